@@ -5,28 +5,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use ringmq_load::record::SecondFigures;
-use ringmq_load::run::{Progress, Run};
-use ringmq_load::text::duration_us;
-use ringmq_load::text::grouped;
+use ringmq_load::record::SecondStats;
+use ringmq_load::run::{LoadRun, RunProgress};
+use ringmq_load::text::format_us;
+use ringmq_load::text::group_digits;
 
-/// When a run ends.
+/// When a run ends, for the estimate of the time left.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Goal {
-    /// It ends after this time.
+pub struct ProgressTarget {
+    /// The run ends after this time.
     pub duration: Option<Duration>,
-    /// It ends after this many messages: sent, or received if none are sent.
+    /// The run ends after this many messages: sent, or received if none are sent.
     pub messages: Option<u64>,
 }
 
-/// Shown until dropped.
+/// The progress line, which is shown until this is dropped.
 #[derive(Debug)]
-pub struct Display {
+pub struct ProgressLine {
     task: tokio::task::JoinHandle<()>,
     bar: ProgressBar,
 }
 
-impl Drop for Display {
+impl Drop for ProgressLine {
     fn drop(&mut self) {
         self.task.abort();
         self.bar.finish_and_clear();
@@ -34,7 +34,7 @@ impl Drop for Display {
 }
 
 /// Shows the progress each second. `None` if stderr is not a terminal.
-pub fn show(run: &Arc<Run>, goal: Goal, title: &str) -> Option<Display> {
+pub fn show(run: &Arc<LoadRun>, target: ProgressTarget, title: &str) -> Option<ProgressLine> {
     if !stderr().is_terminal() {
         return None;
     }
@@ -42,31 +42,32 @@ pub fn show(run: &Arc<Run>, goal: Goal, title: &str) -> Option<Display> {
     let style = ProgressStyle::with_template("{spinner} {prefix}{wide_msg}");
     bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_spinner()));
     bar.set_prefix(if title.is_empty() { String::new() } else { format!("{title}  ") });
-    let (run, shown) = (Arc::clone(run), bar.clone());
+    let run = Arc::clone(run);
+    let shown = bar.clone();
     let task = tokio::spawn(async move {
         let mut every = tokio::time::interval(Duration::from_secs(1));
-        let mut before = look(&run);
+        let mut before = snapshot(&run);
         loop {
             every.tick().await;
-            let now = look(&run);
-            shown.set_message(line(&before, &now, goal));
+            let now = snapshot(&run);
+            shown.set_message(format_line(&before, &now, target));
             shown.tick();
             before = now;
         }
     });
-    Some(Display { task, bar })
+    Some(ProgressLine { task, bar })
 }
 
 #[derive(Debug, Clone)]
-struct Look {
+struct ProgressSnapshot {
     at_ns: u64,
-    progress: Progress,
-    produced: Option<SecondFigures>,
-    received: Option<SecondFigures>,
+    progress: RunProgress,
+    produced: Option<SecondStats>,
+    received: Option<SecondStats>,
 }
 
-fn look(run: &Run) -> Look {
-    Look {
+fn snapshot(run: &LoadRun) -> ProgressSnapshot {
+    ProgressSnapshot {
         at_ns: run.clock.now_ns(),
         progress: run.progress(),
         produced: run.produced().last_second().cloned(),
@@ -74,36 +75,38 @@ fn look(run: &Run) -> Look {
     }
 }
 
-fn line(before: &Look, now: &Look, goal: Goal) -> String {
+fn format_line(
+    before: &ProgressSnapshot,
+    now: &ProgressSnapshot,
+    target: ProgressTarget,
+) -> String {
     let elapsed = (now.at_ns.saturating_sub(before.at_ns) as f64 / 1e9).max(1e-3);
-    let rate = |of: fn(&Progress) -> u64| {
-        let more = of(&now.progress).saturating_sub(of(&before.progress));
+    let rate = |counter: fn(&RunProgress) -> u64| {
+        let more = counter(&now.progress).saturating_sub(counter(&before.progress));
         (more as f64 / elapsed).round() as u64
     };
-    let (sent, received) = (rate(|p| p.acknowledged), rate(|p| p.received));
-    let mut parts = vec![format!("in {}/s  out {}/s", grouped(sent), grouped(received))];
+    let sent = rate(|p| p.acknowledged);
+    let received = rate(|p| p.received);
+    let mut parts = vec![format!("in {}/s  out {}/s", group_digits(sent), group_digits(received))];
     if let Some(second) = now.produced.as_ref().or(now.received.as_ref()) {
-        parts.push(format!(
-            "p50 {}  p99 {}",
-            duration_us(second.p50_us),
-            duration_us(second.p99_us)
-        ));
+        parts.push(format!("p50 {}  p99 {}", format_us(second.p50_us), format_us(second.p99_us)));
     }
     parts.push(match now.progress.failed {
         0 => "no errors".to_owned(),
-        failed => format!("{} failed", grouped(failed)),
+        failed => format!("{} failed", group_digits(failed)),
     });
-    parts.extend(left(now, goal, sent.max(received)).map(|left| format!("{left} s left")));
+    parts
+        .extend(seconds_left(now, target, sent.max(received)).map(|left| format!("{left} s left")));
     parts.join("  ")
 }
 
-/// Seconds until the first of both ends is reached.
-fn left(now: &Look, goal: Goal, rate: u64) -> Option<u64> {
-    let by_time = goal.duration.map(|all| {
+/// Seconds until the duration or the message count is reached, whichever is first.
+fn seconds_left(now: &ProgressSnapshot, target: ProgressTarget, rate: u64) -> Option<u64> {
+    let by_time = target.duration.map(|all| {
         let elapsed = Duration::from_nanos(now.at_ns);
         all.saturating_sub(elapsed).as_secs_f64().ceil() as u64
     });
-    let by_count = goal.messages.filter(|_| rate > 0).map(|all| {
+    let by_count = target.messages.filter(|_| rate > 0).map(|all| {
         let done = now.progress.sent.max(now.progress.received);
         all.saturating_sub(done).div_ceil(rate)
     });
@@ -117,15 +120,15 @@ fn left(now: &Look, goal: Goal, rate: u64) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn look(second: u64, messages: u64, failed: u64) -> Look {
-        let progress = Progress {
+    fn snapshot(second: u64, messages: u64, failed: u64) -> ProgressSnapshot {
+        let progress = RunProgress {
             sent: messages,
             acknowledged: messages,
             failed,
             received: messages / 2,
             last_arrival_ns: 0,
         };
-        let figures = SecondFigures {
+        let stats = SecondStats {
             second,
             messages,
             bytes: 0,
@@ -135,25 +138,25 @@ mod tests {
             max_us: 2_000.0,
         };
         let at_ns = second * 1_000_000_000;
-        Look { at_ns, progress, produced: Some(figures), received: None }
+        ProgressSnapshot { at_ns, progress, produced: Some(stats), received: None }
     }
 
     #[test]
-    fn rates_latencies_errors_and_the_time_left_are_told() {
-        let goal = Goal { duration: Some(Duration::from_secs(10)), messages: None };
-        let text = line(&look(2, 20_000, 0), &look(3, 32_000, 0), goal);
+    fn rates_latencies_errors_and_the_time_left_are_shown() {
+        let target = ProgressTarget { duration: Some(Duration::from_secs(10)), messages: None };
+        let text = format_line(&snapshot(2, 20_000, 0), &snapshot(3, 32_000, 0), target);
         let expected = "in 12 000/s  out 6 000/s  p50 210 µs  p99 1.50 ms  no errors  7 s left";
         assert_eq!(text, expected);
-        let goal = Goal { duration: None, messages: Some(56_000) };
-        let text = line(&look(2, 20_000, 0), &look(3, 32_000, 1_234), goal);
+        let target = ProgressTarget { duration: None, messages: Some(56_000) };
+        let text = format_line(&snapshot(2, 20_000, 0), &snapshot(3, 32_000, 1_234), target);
         assert!(text.ends_with("1 234 failed  2 s left"), "{text}");
     }
 
     #[test]
-    fn without_a_goal_or_a_rate_nothing_is_promised() {
-        let text = line(&look(2, 0, 0), &look(3, 0, 0), Goal::default());
+    fn without_a_target_or_a_rate_no_time_is_estimated() {
+        let text = format_line(&snapshot(2, 0, 0), &snapshot(3, 0, 0), ProgressTarget::default());
         assert!(text.ends_with("no errors"), "{text}");
-        let goal = Goal { duration: None, messages: Some(5) };
-        assert!(!line(&look(2, 0, 0), &look(3, 0, 0), goal).contains("left"));
+        let target = ProgressTarget { duration: None, messages: Some(5) };
+        assert!(!format_line(&snapshot(2, 0, 0), &snapshot(3, 0, 0), target).contains("left"));
     }
 }

@@ -1,4 +1,4 @@
-//! The verbs of the load generator, against real servers.
+//! The subcommands of the load generator, against real servers.
 
 #[cfg(target_os = "linux")]
 mod cluster;

@@ -1,24 +1,25 @@
-//! Every verb against real servers in this process: exit codes, `run.json`, and planted faults.
+//! Every subcommand against real servers in this process: exit codes, `run.json`, and injected
+//! faults.
 #![cfg(target_os = "linux")]
 
 use std::process::Command;
 
-use crate::cluster::{Cluster, text};
+use crate::cluster::{BenchCluster, output_text};
 use ringmq::{Client, Message};
-use ringmq_load::payload::Template;
+use ringmq_load::payload::BodyGenerator;
 use serde_json::Value;
 
-impl Cluster {
-    /// Runs a verb that must end with one of `codes`. Returns its run.json.
+impl BenchCluster {
+    /// Runs a subcommand that must exit with one of `codes`. Returns its run.json.
     fn run(&self, codes: &[i32], arguments: &[&str]) -> Value {
         self.run_to("out", codes, arguments)
     }
 
-    /// The same with results in another directory.
+    /// Like `run`, with the results in the directory `out`.
     fn run_to(&self, out: &str, codes: &[i32], arguments: &[&str]) -> Value {
-        let output = self.bench(&[arguments, &["--out", out]].concat());
+        let output = self.run_bench(&[arguments, &["--out", out]].concat());
         let code = output.status.code().expect("it ended by itself");
-        assert!(codes.contains(&code), "{arguments:?} ended with {code}: {}", text(&output));
+        assert!(codes.contains(&code), "{arguments:?} ended with {code}: {}", output_text(&output));
         let file = self.path(out).join("run.json");
         let report = std::fs::read_to_string(file).expect("run.json");
         let report: Value = serde_json::from_str(&report).expect("JSON");
@@ -27,7 +28,7 @@ impl Cluster {
     }
 
     /// Sends bodies to one queue, in this order.
-    fn plant(&self, topic: &str, bodies: &[Vec<u8>]) {
+    fn send_bodies(&self, topic: &str, bodies: &[Vec<u8>]) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.expect("a runtime").block_on(async {
             let client = Client::connect(self.namesrv.address().to_string()).await.expect("up");
@@ -43,7 +44,7 @@ impl Cluster {
 
 #[test]
 fn the_closed_loop_reads_back_what_it_stored() {
-    let cluster = Cluster::start();
+    let cluster = BenchCluster::start();
     let report = cluster.run(&[0], &["produce", "--count", "2000", "--in-flight", "16"]);
     assert_eq!(report["correctness"]["acknowledged"], 2_000);
     assert_eq!(report["correctness"]["received"], 2_000);
@@ -59,7 +60,7 @@ fn the_closed_loop_reads_back_what_it_stored() {
 
 #[test]
 fn the_open_loop_sends_what_is_due() {
-    let cluster = Cluster::start();
+    let cluster = BenchCluster::start();
     let open = "produce --rate 200 --duration 1s --warmup 200ms";
     // On a machine that is busy with other tests, the generator may not keep the schedule, and
     // reports that.
@@ -71,7 +72,7 @@ fn the_open_loop_sends_what_is_due() {
 
 #[test]
 fn a_rate_out_of_reach_is_called_saturated() {
-    let cluster = Cluster::start();
+    let cluster = BenchCluster::start();
     let arguments = "produce --rate 1000000000 --duration 100ms --warmup 0s";
     let report = cluster.run(&[3], &arguments.split(' ').collect::<Vec<_>>());
     assert_eq!(report["generator"]["saturated"], true);
@@ -79,8 +80,8 @@ fn a_rate_out_of_reach_is_called_saturated() {
 }
 
 #[test]
-fn load_and_raw_figures_take_turns() {
-    let cluster = Cluster::start();
+fn load_and_raw_measurements_are_interleaved() {
+    let cluster = BenchCluster::start();
     let arguments = "produce --with-limits --duration 1s --warmup 0s";
     let report = cluster.run(&[0], &arguments.split(' ').collect::<Vec<_>>());
     let raw = &report["raw"];
@@ -95,20 +96,20 @@ fn load_and_raw_figures_take_turns() {
     let report = cluster.run(&[0], &arguments.split(' ').collect::<Vec<_>>());
     assert_eq!(report["limits"]["source"], "interleaved");
     assert_eq!(report["correctness"]["received"], report["correctness"]["acknowledged"]);
-    // The last message arrives its latency after it was sent. Both times leave out the turns of the
-    // raw figures.
+    // The last message arrives its latency after it was sent. Both times leave out the raw
+    // measurements.
     let number = |pointer| report.pointer(pointer).and_then(Value::as_f64).expect(pointer);
     let latest_ms = number("/produce/measured_ms") + number("/receive/response/max_us") / 1e3;
     assert!(number("/receive/measured_ms") <= latest_ms, "{report}");
 }
 
 #[test]
-fn limits_that_were_measured_before_are_held_against() {
-    let cluster = Cluster::start();
+fn cached_limits_are_used_as_the_baseline() {
+    let cluster = BenchCluster::start();
     let produce: Vec<&str> = "produce --count 200".split(' ').collect();
     assert_eq!(cluster.run(&[0], &produce)["limits"], Value::Null, "nothing was measured");
-    let output = cluster.bench(&["limits", "--duration", "40ms"]);
-    assert_eq!(output.status.code(), Some(0), "{}", text(&output));
+    let output = cluster.run_bench(&["limits", "--duration", "40ms"]);
+    assert_eq!(output.status.code(), Some(0), "{}", output_text(&output));
     let report = cluster.run(&[0], &produce);
     let source = report["limits"]["source"].as_str().unwrap_or_default();
     assert!(source.ends_with("ringmq-bench/limits.json"), "{}", report["limits"]);
@@ -118,7 +119,7 @@ fn limits_that_were_measured_before_are_held_against() {
 
 #[test]
 fn end_to_end_receives_everything() {
-    let cluster = Cluster::start();
+    let cluster = BenchCluster::start();
     let arguments = "e2e --count 2000 --in-flight 32 --consumers 2";
     let report = cluster.run(&[0], &arguments.split(' ').collect::<Vec<_>>());
     assert_eq!(report["correctness"]["received"], 2_000);
@@ -127,7 +128,7 @@ fn end_to_end_receives_everything() {
 
 #[test]
 fn consume_finds_planted_faults() {
-    let cluster = Cluster::start();
+    let cluster = BenchCluster::start();
     let produce = "produce --topic kept --queues 2 --count 3000 --batch 50";
     cluster.run(&[0], &produce.split(' ').collect::<Vec<_>>());
     for mode in ["push", "pull"] {
@@ -135,11 +136,12 @@ fn consume_finds_planted_faults() {
         assert_eq!(report["correctness"]["received"], 3_000, "{mode}");
     }
 
-    let mut template = Template::new(1, 1, 100);
-    let (first, second) = (template.next(0).1, template.next(0).1);
-    let mut damaged = template.next(0).1;
-    damaged[70] ^= 1;
-    cluster.plant("kept", &[second.clone(), first, second, damaged]);
+    let mut template = BodyGenerator::new(1, 1, 100);
+    let first = template.next(0).1;
+    let second = template.next(0).1;
+    let mut corrupt = template.next(0).1;
+    corrupt[70] ^= 1;
+    cluster.send_bodies("kept", &[second.clone(), first, second, corrupt]);
     let report = cluster.run(&[1], &["consume", "--topic", "kept", "--mode", "pull"]);
     let correctness = &report["correctness"];
     assert_eq!(correctness["duplicated"], 1, "{correctness}");
@@ -150,23 +152,24 @@ fn consume_finds_planted_faults() {
 }
 
 #[test]
-fn a_run_that_would_measure_nothing_or_a_part_says_so() {
-    let cluster = Cluster::start();
+fn an_empty_measurement_or_an_offline_broker_is_reported() {
+    let cluster = BenchCluster::start();
     let second = cluster.add_broker("second");
-    let said = text(&cluster.bench(&["produce", "--topic=kept", "--count=5", "--warmup=1h"]));
-    assert!(said.contains("no send was measured"), "{said}");
+    let output =
+        output_text(&cluster.run_bench(&["produce", "--topic=kept", "--count=5", "--warmup=1h"]));
+    assert!(output.contains("no send was measured"), "{output}");
     second.stop().expect("a clean stop");
     cluster.wait_for_brokers(1);
-    let refused = cluster.bench(&["consume", "--topic=kept"]);
+    let rejected = cluster.run_bench(&["consume", "--topic=kept"]);
     assert!(
-        !refused.status.success() && text(&refused).contains("broker second has queues"),
+        !rejected.status.success() && output_text(&rejected).contains("broker second has queues"),
         "{}",
-        text(&refused)
+        output_text(&rejected)
     );
 }
 
 #[test]
-fn contradictions_are_usage() {
+fn invalid_options_are_usage_errors() {
     for arguments in [
         "produce --batch 5000 --size 1024",
         "produce --size 10",
@@ -177,6 +180,6 @@ fn contradictions_are_usage() {
             .args(arguments.split(' '))
             .output()
             .expect("the binary runs");
-        assert_eq!(output.status.code(), Some(2), "{arguments}: {}", text(&output));
+        assert_eq!(output.status.code(), Some(2), "{arguments}: {}", output_text(&output));
     }
 }

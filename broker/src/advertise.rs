@@ -1,13 +1,13 @@
-//! The address that clients are told.
+//! Chooses the address that the broker advertises to clients.
 //!
-//! Invariant: an address from the settings is used unchanged. A broker that listens at every
-//! address of its machine names one that other machines can reach, if there is one.
+//! Invariant: a configured address is used unchanged. A broker that listens on a wildcard address
+//! advertises one that other machines can reach, if there is one.
 
 use crate::config::BrokerConfig;
 use std::net::{IpAddr, SocketAddr};
 
-/// Returns the address that clients are told of a broker that listens at `address`.
-pub(crate) fn advertised(config: &BrokerConfig, address: SocketAddr) -> String {
+/// Returns the address to advertise to clients for a broker that listens on `address`.
+pub(crate) fn advertised_address(config: &BrokerConfig, address: SocketAddr) -> String {
     match &config.advertise {
         Some(name) if name.parse::<SocketAddr>().is_ok() => name.clone(),
         Some(name)
@@ -19,21 +19,21 @@ pub(crate) fn advertised(config: &BrokerConfig, address: SocketAddr) -> String {
         }
         Some(name) => format!("{name}:{}", address.port()),
         None if address.ip().is_unspecified() => {
-            SocketAddr::new(own_address(address.ip()), address.port()).to_string()
+            SocketAddr::new(choose_local_ip(address.ip()), address.port()).to_string()
         }
         None => address.to_string(),
     }
 }
 
-/// Returns one of the machine's addresses, for a broker that listens at all of them.
-fn own_address(listen: IpAddr) -> IpAddr {
+/// Returns one of the machine's addresses, for a broker that listens on a wildcard address.
+fn choose_local_ip(listen: IpAddr) -> IpAddr {
     let interfaces = if_addrs::get_if_addrs().unwrap_or_else(|error| {
         tracing::warn!("cannot list the addresses of this machine: {error}");
         Vec::new()
     });
     let all: Vec<_> = interfaces.into_iter().map(|found| (found.ip(), found.name)).collect();
     let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
-    let found = reachable(listen, &all, default_interface(&routes));
+    let found = reachable_addresses(listen, &all, default_interface(&routes));
     match &found[..] {
         [] => tracing::warn!(
             "this machine has no externally reachable address, so only local clients can connect \
@@ -58,12 +58,16 @@ fn own_address(listen: IpAddr) -> IpAddr {
 
 /// Returns the addresses that other machines may reach, the likeliest first: that of the interface
 /// with the default route.
-fn reachable(listen: IpAddr, all: &[(IpAddr, String)], preferred: Option<&str>) -> Vec<IpAddr> {
-    let is_meant = |ip: &IpAddr| match ip {
+fn reachable_addresses(
+    listen: IpAddr,
+    all: &[(IpAddr, String)],
+    preferred: Option<&str>,
+) -> Vec<IpAddr> {
+    let is_candidate = |ip: &IpAddr| match ip {
         IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_link_local(),
         IpAddr::V6(ip) => listen.is_ipv6() && !ip.is_loopback() && !ip.is_unicast_link_local(),
     };
-    let mut found: Vec<_> = all.iter().filter(|(ip, _)| is_meant(ip)).collect();
+    let mut found: Vec<_> = all.iter().filter(|(ip, _)| is_candidate(ip)).collect();
     // A socket at `::` accepts IPv4 and IPv6, and more clients have IPv4.
     found.sort_by_key(|(ip, name)| (Some(name.as_str()) != preferred, ip.is_ipv6()));
     found.into_iter().map(|(ip, _)| *ip).collect()
@@ -73,7 +77,8 @@ fn reachable(listen: IpAddr, all: &[(IpAddr, String)], preferred: Option<&str>) 
 fn default_interface(routes: &str) -> Option<&str> {
     let defaults = routes.lines().skip(1).filter_map(|line| {
         let mut fields = line.split_whitespace();
-        let (name, to) = (fields.next()?, fields.next()?);
+        let name = fields.next()?;
+        let to = fields.next()?;
         let metric: u32 = fields.nth(4)?.parse().ok()?;
         (to == "00000000").then_some((metric, name))
     });
@@ -85,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_are_told_of_an_address_that_others_reach() {
+    fn an_externally_reachable_address_is_advertised() {
         let all = [
             ("127.0.0.1", "lo"),
             ("172.17.0.1", "docker0"),
@@ -95,17 +100,17 @@ mod tests {
         ];
         let all = all.map(|(ip, name)| (ip.parse::<IpAddr>().unwrap(), name.to_owned()));
         let texts = |listen: &str, preferred| {
-            let found = reachable(listen.parse().unwrap(), &all, preferred);
+            let found = reachable_addresses(listen.parse().unwrap(), &all, preferred);
             found.iter().map(ToString::to_string).collect::<Vec<_>>()
         };
         assert_eq!(texts("0.0.0.0", Some("eth0")), ["192.168.1.7", "172.17.0.1"]);
         assert_eq!(texts("::", Some("eth0")), ["192.168.1.7", "2001:db8::7", "172.17.0.1"]);
         assert_eq!(texts("0.0.0.0", None), ["172.17.0.1", "192.168.1.7"]);
-        assert!(reachable([0, 0, 0, 0].into(), &all[..1], None).is_empty());
+        assert!(reachable_addresses([0, 0, 0, 0].into(), &all[..1], None).is_empty());
     }
 
     #[test]
-    fn the_default_route_with_the_least_metric_counts() {
+    fn the_default_route_with_the_lowest_metric_wins() {
         let routes = "Iface Destination Gateway Flags RefCnt Use Metric Mask\n\
             wlan0 00000000 0101A8C0 0003 0 0 600 00000000 0 0 0\n\
             eth0 00000000 0101A8C0 0003 0 0 100 00000000 0 0 0\n\
@@ -115,14 +120,14 @@ mod tests {
     }
 
     #[test]
-    fn a_setting_is_taken_as_it_is() {
+    fn a_configured_address_is_advertised_unchanged() {
         let address = "0.0.0.0:7".parse().unwrap();
-        for (name, told) in [("a.b", "a.b:7"), ("a.b:9", "a.b:9"), ("[::2]:9", "[::2]:9")] {
+        for (name, announced) in [("a.b", "a.b:7"), ("a.b:9", "a.b:9"), ("[::2]:9", "[::2]:9")] {
             let config =
                 BrokerConfig { advertise: Some(name.to_owned()), ..BrokerConfig::default() };
-            assert_eq!(advertised(&config, address), told);
+            assert_eq!(advertised_address(&config, address), announced);
         }
-        let told = advertised(&BrokerConfig::default(), address);
-        assert!(told.ends_with(":7") && !told.starts_with("0.0.0.0"), "{told}");
+        let announced = advertised_address(&BrokerConfig::default(), address);
+        assert!(announced.ends_with(":7") && !announced.starts_with("0.0.0.0"), "{announced}");
     }
 }

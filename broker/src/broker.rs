@@ -1,37 +1,37 @@
 //! A running broker: start, addresses, stop.
 //!
 //! Invariants:
-//! - everything that can be refused is refused before a thread starts, and leaves nothing behind;
+//! - all validation happens before a thread starts, and a failure leaves nothing behind;
 //! - the broker counts as ready only when every shard is ready;
-//! - a broker that stops takes no more requests, finishes what it began, makes that durable, and
-//!   leaves the name servers.
+//! - a stopping broker accepts no more requests, finishes those in flight, makes them durable, and
+//!   unregisters from the name servers.
 
-use crate::advertise::advertised;
-use crate::config::live::{self, Live};
-use crate::config::{BrokerConfig, Layers, Role, Value as _};
-use crate::control::{Control, ControlConfig, Shared, set};
-use crate::data_dir::{DataDir, Owner, new_logs, random_id};
+use crate::advertise::advertised_address;
+use crate::config::live::{self, LiveConfig};
+use crate::config::{BrokerConfig, BrokerRole, Layers, SettingValue as _};
+use crate::control::{ControlConfig, ControlPlane, ControlState, replica_set};
+use crate::data_dir::{DataDir, DataDirOwner, new_logs, random_id};
 use crate::disk;
-use crate::disk::beside::{self, Beside, Job};
-use crate::disk::recovery::{check_folder, last_page};
-use crate::disk::removal::{Removals, Remover};
+use crate::disk::blocking_pool::{self, BlockingPool, FileJob};
+use crate::disk::recovery::{check_shard_dir, read_replica_page};
+use crate::disk::removal::{RemovalQueue, RemovalWorker};
 use crate::executor::accept::surplus_max;
-use crate::executor::audit::Audit;
-use crate::executor::loans::loans_max;
-use crate::executor::mesh::{Mesh, Parcel};
-use crate::executor::state::{BrokerState, Checks, RoleState, Threads};
-use crate::executor::{self, Start};
-use crate::machine::{Machine, available_memory};
+use crate::executor::audit::AuditLog;
+use crate::executor::mesh::{ExecutorMesh, MeshMessage};
+use crate::executor::state::{AccessServices, BackgroundThreads, BrokerState, RoleState};
+use crate::executor::transfer_tracker::transfers_max;
+use crate::executor::{self, ExecutorParams};
+use crate::machine::{HostResources, available_memory};
 use crate::net::listen;
-use crate::net::transfer::{Desk, Transfers};
-use crate::sys::runtime::{EndsProcessOnPanic, Kind};
+use crate::net::transfer::{TransferPool, TransferWorker};
+use crate::sys::runtime::{PanicExitGuard, RuntimeKind};
 use crate::{preflight, sys};
 use anyhow::{Context, bail};
-use ringmq_access::exchange::Credentials;
-use ringmq_access::guard::Guard;
-use ringmq_core::elect::{Me, Next};
+use ringmq_access::authenticator::Authenticator;
+use ringmq_access::handshake::Credentials;
+use ringmq_core::election::{LocalReplica, NextRole};
 use ringmq_service::MetricsToken;
-use ringmq_service::tls::{Dial, Tls};
+use ringmq_service::tls::{PeerDialer, ServerTls};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
@@ -40,110 +40,117 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Priority of the threads that send to consumers which catch up. When they compete with an
+/// Nice value of the transfer threads, which send to lagging consumers. When they compete with an
 /// executor for a CPU, they get a fifth of it, as the same work inside the executor does.
 const TRANSFER_NICE: i32 = 7;
 /// If the shards are open but not ready after this time, the start fails.
-const READY_PATIENCE: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts brokers.
 #[derive(Debug)]
 pub struct Broker;
 
-/// A broker that serves. Dropping it without [`BrokerHandle::stop`] stops it too.
+/// Handle of a running broker. Dropping it without [`BrokerHandle::stop`] stops it too.
 #[derive(Debug)]
 pub struct BrokerHandle {
-    port: listen::Reservation,
+    port: listen::PortReservation,
     advertised: String,
     http_address: Option<SocketAddr>,
     metrics_token: Option<MetricsToken>,
     runtime: &'static str,
     state: Arc<BrokerState>,
     executors: Vec<JoinHandle<anyhow::Result<()>>>,
-    /// They serve the executors, and end after them.
+    /// Background threads that work for the executors, and exit after them.
     threads: Vec<JoinHandle<()>>,
-    watch: Option<(Sender<()>, JoinHandle<()>)>,
-    control: Option<Control>,
+    disk_monitor: Option<(Sender<()>, JoinHandle<()>)>,
+    control: Option<ControlPlane>,
 }
 
 impl Broker {
-    /// Starts a broker and waits until all of its shards are ready. What `ringmq config set` changed
-    /// counts if `config` has the default there.
+    /// Starts a broker and waits until all of its shards are ready. Overrides from `ringmq config
+    /// set` apply to the settings that `config` leaves at their defaults.
     pub fn start(config: BrokerConfig) -> anyhow::Result<BrokerHandle> {
-        let below = live::of_program(&config);
-        Broker::start_from(config, below)
+        let layers = live::layers_from_config(&config);
+        Broker::start_with_layers(config, layers)
     }
 
-    /// The same with the source of each setting.
-    pub(crate) fn start_from(
+    /// Like [`Broker::start`], with the source of each setting in `layers`.
+    pub(crate) fn start_with_layers(
         mut config: BrokerConfig,
-        below: Layers,
+        layers: Layers,
     ) -> anyhow::Result<BrokerHandle> {
         config.check()?;
-        let live = Live::open(&mut config, below)?;
-        let page = last_page(&config.data_dir.join("shard-0000"));
-        let own = advertised(&config, SocketAddr::new(config.listen, config.port));
-        let set_role = config.role;
-        let dial = Dial::new(Tls::load(config.tls_files())?).with(config.credentials()?);
+        let live = LiveConfig::open(&mut config, layers)?;
+        let page = read_replica_page(&config.data_dir.join("shard-0000"));
+        let own_address = advertised_address(&config, SocketAddr::new(config.listen, config.port));
+        let configured_role = config.role;
+        let dialer = PeerDialer::new(ServerTls::load(config.tls_files())?)
+            .with_credentials(config.credentials()?);
         let metrics_token = MetricsToken::read(config.metrics_token_file.as_deref())?;
-        config.role = set::role((&config, &dial), page.as_ref(), &own)?;
-        let mut term = RoleState::new(set_role, config.role, page.as_ref());
+        config.role = replica_set::startup_role((&config, &dialer), page.as_ref(), &own_address)?;
+        let mut term = RoleState::new(configured_role, config.role, page.as_ref());
         // A controller that knows only slaves adopts this log.
-        term.claims |=
-            set_role != Role::Slave && page.is_none() && DataDir::exists(&config.data_dir);
-        Broker::start_term(config, &live, term, dial, metrics_token)
+        term.claims_master |= configured_role != BrokerRole::Slave
+            && page.is_none()
+            && DataDir::exists(&config.data_dir);
+        Broker::start_in_role(config, &live, term, dialer, metrics_token)
     }
 
-    fn start_term(
+    fn start_in_role(
         mut config: BrokerConfig,
-        live: &Live,
+        live: &LiveConfig,
         term: RoleState,
-        dial: Dial,
+        dialer: PeerDialer,
         metrics_token: Option<MetricsToken>,
     ) -> anyhow::Result<BrokerHandle> {
-        let machine = Machine::look();
+        let machine = HostResources::detect();
         let directories = u16::try_from(config.extra_data_dirs.len() + 1).unwrap_or(u16::MAX);
-        let (default_shards, why) = match machine.shards() {
+        let (default_shards, why) = match machine.default_shards() {
             (shards, _) if shards < directories => {
                 (directories, "one for each directory".to_owned())
             }
             fitting => fitting,
         };
-        let owner =
-            Owner { cluster: &config.cluster, broker: &config.broker, broker_id: config.broker_id };
+        let owner = DataDirOwner {
+            cluster: &config.cluster,
+            broker: &config.broker,
+            broker_id: config.broker_id,
+        };
         let shards = config.shards.unwrap_or(default_shards);
-        let follows = config.role == Role::Slave;
-        let logs = match follows && !DataDir::exists(&config.data_dir) {
-            true => set::logs(&config, &dial)?,
+        let is_slave = config.role == BrokerRole::Slave;
+        let logs = match is_slave && !DataDir::exists(&config.data_dir) {
+            true => replica_set::wait_for_master_logs(&config, &dialer)?,
             false => new_logs(shards),
         };
         let extra = &config.extra_data_dirs;
-        let data = DataDir::open_with(&config.data_dir, extra, owner, logs, config.shards)?;
-        let shards = data.shards();
-        // All folders are checked before the first shard is opened, because opening one may write.
+        let data_dir = DataDir::open_with(&config.data_dir, extra, owner, logs, config.shards)?;
+        let shards = data_dir.shards();
+        // All shard directories are checked before the first shard is opened, because opening one
+        // may write.
         for shard in 0..shards {
-            let own = config.shard(shard, shards, data.log_id(shard));
-            check_folder(&own, &data.shard_path(shard))?;
+            let shard_config = config.shard(shard, shards, data_dir.log_id(shard));
+            check_shard_dir(&shard_config, &data_dir.shard_path(shard))?;
         }
         let executors =
-            config.cores.map_or(machine.cpus_busy, usize::from).min(usize::from(shards));
-        let files = files_wanted(&config, usize::from(shards), executors);
-        let possible =
-            preflight::check(&data.probe_path(), config.runtime, executors, files as u64)?;
-        preflight::check_extra(&config.extra_data_dirs);
-        // Any earlier, the allocator would keep the ring memory of the check's executor.
+            config.cores.map_or(machine.cpu_quota, usize::from).min(usize::from(shards));
+        let files = required_fds(&config, usize::from(shards), executors);
+        let capabilities =
+            preflight::check(&data_dir.probe_path(), config.runtime, executors, files as u64)?;
+        preflight::check_extra_dirs(&config.extra_data_dirs);
+        // Any earlier, the allocator would keep the ring memory of the preflight check's executor.
         sys::keep_freed_blocks();
-        let executors = possible.executors;
-        let most = connections_within(preflight::files_max(), usize::from(shards), executors);
-        if most < config.max_connections {
+        let executors = capabilities.executors;
+        let max_connections =
+            connection_limit(preflight::files_max(), usize::from(shards), executors);
+        if max_connections < config.max_connections {
             tracing::warn!(
-                "at most {most} connections are accepted: the log needs the other files that may be open"
+                "at most {max_connections} connections are accepted: the log needs the other files that may be open"
             );
-            config.max_connections = most;
+            config.max_connections = max_connections;
         }
         config.fit_memory(machine.memory, shards, executors);
-        let rooms = data.rooms(&config)?;
-        if let Some((disk, shards)) = rooms.tightest() {
+        let disk_spaces = data_dir.disk_spaces(&config)?;
+        if let Some((disk, shards)) = disk_spaces.tightest_disk() {
             config.fit_disk(disk, shards);
         }
         let why = match config.shards {
@@ -155,31 +162,31 @@ impl Broker {
             shards,
             why,
             executors,
-            cpus = machine.cpus_busy,
+            cpus = machine.cpu_quota,
             memory_mib = machine.memory >> 20,
-            cache_mib_each = config.memory().caches() >> 20,
+            cache_mib_each = config.memory_budget().cache_bytes() >> 20,
             segment_mib = config.segment_bytes.0 >> 20,
             "chosen for this machine"
         );
-        let guard = Guard::new(dial.credentials().map(Credentials::password));
-        let audit = Audit::start(config.audit_file.as_deref())?;
+        let guard = Authenticator::new(dialer.credentials().map(Credentials::password));
+        let audit = AuditLog::start(config.audit_file.as_deref())?;
         let (listener, port) = listen::bind(SocketAddr::new(config.listen, config.port))?;
         let address = port.address;
-        let shared = Arc::new(Shared::new(shards));
-        let instance = instance_now();
-        let advertise = advertised(&config, address);
-        warn_if_alone(&config);
+        let shared = Arc::new(ControlState::new(shards));
+        let instance = new_instance_id();
+        let advertise = advertised_address(&config, address);
+        warn_if_no_name_server(&config);
         config.advertise = Some(advertise.clone());
         let control = ControlConfig {
             cluster: config.cluster.clone(),
             broker: config.broker.clone(),
-            // Clients look for the master, whatever its number is.
-            broker_id: if follows { config.broker_id + 1 } else { 0 },
-            me: Me {
+            // Clients look for the master under ID 0, whatever its configured ID.
+            broker_id: if is_slave { config.broker_id + 1 } else { 0 },
+            identity: LocalReplica {
                 replica: config.broker_id,
-                run: term.run,
-                claims: term.claims,
-                leads: !follows,
+                incarnation: term.incarnation,
+                claims_master: term.claims_master,
+                is_master: !is_slave,
                 is_confirmed: term.is_confirmed,
             },
             elected: term.elected.clone(),
@@ -187,69 +194,70 @@ impl Broker {
             advertise: advertise.clone(),
             instance,
             shards,
-            data: data.log_id(0),
-            peers_file: Some(data.peers_path()),
-            own: (!follows).then(|| reached_from_here(address)),
+            data_dir_id: data_dir.log_id(0),
+            peers_file: Some(data_dir.peers_path()),
+            local_address: (!is_slave).then(|| local_connect_address(address)),
             namesrv: config.name_servers().to_vec(),
-            endpoint: config.endpoint()?,
+            endpoint: config.namesrv_endpoint()?,
             namesrv_poll: config.namesrv_poll,
             namesrv_lookup: config.namesrv_lookup,
             http_listen: config.http_listen,
             metrics_token,
-            runtime: possible.kind.name(),
-            dial: dial.clone(),
+            runtime: capabilities.kind.name(),
+            dial: dialer.clone(),
         };
-        let control = Control::start(control, Arc::clone(&shared))?;
-        let ready_bytes = config.memory().ready;
-        let (mesh, ears) = Mesh::new(executors).context("cannot connect the executors")?;
-        let disks = data.disks()?;
+        let control = ControlPlane::start(control, Arc::clone(&shared))?;
+        let ready_bytes = config.memory_budget().preallocated;
+        let (mesh, wake_sockets) =
+            ExecutorMesh::new(executors).context("cannot connect the executors")?;
+        let disks = data_dir.device_ids()?;
         let threads = usize::from(config.transfer_threads);
-        let (transfers, desks) = Transfers::new(threads, config.transfer_pause, &disks)
+        let (transfers, workers) = TransferPool::new(threads, config.transfer_pause, &disks)
             .context("cannot create the channels to the transfer threads")?;
-        let (beside, jobs) = Beside::new(executors);
-        let (removals, remover) = Removals::new();
-        let threads = Threads { beside, removals, transfers };
-        let live = live.start(&config, most);
+        let (blocking_pool, jobs) = BlockingPool::new(executors);
+        let (removals, remover) = RemovalQueue::new();
+        let threads = BackgroundThreads { blocking_pool, removals, transfers };
+        let live = live.for_startup(&config, max_connections);
         let state = Arc::new(BrokerState::new(
-            (config, live, term, Checks { guard, audit }),
-            (data, rooms),
+            (config, live, term, AccessServices { guard, audit }),
+            (data_dir, disk_spaces),
             executors,
             instance,
-            (shared, dial),
+            (shared, dialer),
             mesh,
             threads,
         ));
-        let bells = state.mesh.bells().context("cannot reach the executors")?;
-        state.control.hear(bells);
+        let wakers = state.mesh.wakers().context("cannot reach the executors")?;
+        state.control.set_wakers(wakers);
         let mut handle = BrokerHandle {
             port,
             advertised: advertise,
             http_address: control.http_address(),
             metrics_token,
-            runtime: possible.kind.name(),
+            runtime: capabilities.kind.name(),
             state,
             executors: Vec::new(),
             threads: Vec::new(),
-            watch: None,
+            disk_monitor: None,
             control: Some(control),
         };
-        handle.start_threads(jobs, remover, desks)?;
-        handle.start_executors(listener, ears, &machine, possible.kind)?;
-        handle.watch = Some(watch_disk(Arc::clone(&handle.state))?);
+        handle.start_threads(jobs, remover, workers)?;
+        handle.start_executors(listener, wake_sockets, &machine, capabilities.kind)?;
+        handle.disk_monitor = Some(spawn_disk_monitor(Arc::clone(&handle.state))?);
         handle.wait_until_ready()?;
-        if let Err(error) = handle.state.data.note_complete() {
+        if let Err(error) = handle.state.data_dir.mark_complete() {
             // A full disk must not keep the broker from starting.
             tracing::warn!("{error:#}");
         }
         handle.state.control.set_ready(handle.state.all_ready());
-        // This comes last, because programs that wait for the broker need the CPU more.
+        // This comes last, because applications that wait for the broker need the CPU more.
         ringmq_blocks::keep_ready(executors * ready_bytes);
         Ok(handle)
     }
 }
 
-/// Replaces the address of a broker that listens at every address by loopback.
-fn reached_from_here(address: SocketAddr) -> SocketAddr {
+/// Replaces a wildcard listen address with loopback.
+fn local_connect_address(address: SocketAddr) -> SocketAddr {
     let ip = match address.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
@@ -259,12 +267,12 @@ fn reached_from_here(address: SocketAddr) -> SocketAddr {
 }
 
 impl BrokerHandle {
-    /// Returns the address at which it accepts connections.
+    /// Returns the address on which the broker accepts connections.
     pub fn address(&self) -> SocketAddr {
         self.port.address
     }
 
-    /// Returns the address that clients are told.
+    /// Returns the address that is advertised to clients.
     pub fn advertised(&self) -> &str {
         &self.advertised
     }
@@ -274,12 +282,12 @@ impl BrokerHandle {
         self.http_address
     }
 
-    /// Returns what its executors run on: `io_uring` or `portable`.
+    /// Returns the I/O runtime of the executors: `io_uring` or `portable`.
     pub fn runtime(&self) -> &'static str {
         self.runtime
     }
 
-    /// Returns the settings in force.
+    /// Returns the effective settings.
     pub fn config(&self) -> &BrokerConfig {
         &self.state.config
     }
@@ -289,102 +297,111 @@ impl BrokerHandle {
         self.state.shards()
     }
 
-    /// Whether every executor has turned since the last call, or since the start. They do so at least
-    /// once a second.
+    /// Whether every executor has run its event loop since the last call, or since the start. They
+    /// do so at least once a second.
     pub fn is_alive(&self) -> bool {
-        self.state.have_turned()
+        self.state.check_liveness()
     }
 
-    /// Whether the broker is to start again in another role: call [`BrokerHandle::restart`].
+    /// Whether the broker must restart in another role: call [`BrokerHandle::restart`].
     pub fn wants_restart(&self) -> bool {
-        if self.state.control.next().is_some() {
+        if self.state.control.pending_role().is_some() {
             return true;
         }
-        // A master that was elected has yet to hear from its controller, and the routes may still have the one
-        // before it.
-        let is_elected = self.state.term.elected.is_some();
+        // An elected master learns of its replacement from the controller, because the routes may
+        // still name the previous master.
+        let is_elected = self.state.role_state.elected.is_some();
         let is_replaced = || !is_elected && self.state.control.is_replaced();
         if self.state.next_role().is_none() && is_replaced() {
             tracing::warn!(
                 "another broker is now the master of the replica set: this broker becomes its slave"
             );
-            self.state.change_role(Role::Slave);
+            self.state.change_role(BrokerRole::Slave);
         }
         self.state.next_role().is_some()
     }
 
-    /// Stops the broker and starts it again at the same addresses, in the role that it was given.
-    /// `stopped` is called in between.
-    pub fn restart(self, stopped: impl FnOnce()) -> anyhow::Result<BrokerHandle> {
-        // The rest of the state has to go: it holds the lock of the data directory.
+    /// Restarts the broker on the same addresses, in its newly assigned role. `on_stopped` is
+    /// called between stop and start.
+    pub fn restart(self, on_stopped: impl FnOnce()) -> anyhow::Result<BrokerHandle> {
+        // The rest of the state must be dropped: it holds the lock of the data directory.
         let live = Arc::clone(&self.state.live);
-        let (port, http_port) = (self.address().port(), self.http_address.map(|http| http.port()));
-        let mut term = self.state.term.clone();
-        // Files that were damaged meanwhile do not keep it from starting again.
-        let (dial, metrics_token) = (self.state.dial.clone(), self.metrics_token);
+        let port = self.address().port();
+        let http_port = self.http_address.map(|http| http.port());
+        let mut term = self.state.role_state.clone();
+        // Reuse the loaded credentials, so that files corrupted since then cannot prevent the
+        // restart.
+        let dialer = self.state.dial.clone();
+        let metrics_token = self.metrics_token;
         term.elected = None;
         term.is_confirmed |= self.state.control.is_confirmed();
-        let (clock, mut lead_from_us) = (self.state.clock, 0);
-        // What was begun with the log comes first. Then the controller may elect this broker again.
-        let next = match (self.state.next_role(), self.state.control.next()) {
+        let clock = self.state.clock;
+        let mut lead_from_us = 0;
+        // A role change that began in the log takes precedence. The controller may elect this
+        // broker again afterwards.
+        let next = match (self.state.next_role(), self.state.control.pending_role()) {
             (Some(role), _) => role,
-            (None, Some(Next::Leads(elected, from_us))) => {
+            (None, Some(NextRole::Master(elected, from_us))) => {
                 (term.elected, lead_from_us) = (Some(elected), from_us);
-                Role::AsyncMaster
+                BrokerRole::AsyncMaster
             }
-            (None, Some(Next::Follows)) => Role::Slave,
+            (None, Some(NextRole::Slave)) => BrokerRole::Slave,
             (None, None) => self.state.config.role,
         };
         if term.elected.is_none() {
-            term.run = random_id();
+            term.incarnation = random_id();
         }
         let _reserved = (self.port.clone(), self.control.as_ref().map(|it| it.http_port.clone()));
         self.stop()?;
-        stopped();
+        on_stopped();
         let mut config = BrokerConfig::clone(&live.config());
         config.port = port;
         if let (Some(listen), Some(port)) = (&mut config.http_listen, http_port) {
             listen.set_port(port);
         }
-        std::thread::sleep(Duration::from_micros(lead_from_us.saturating_sub(clock.us())));
+        std::thread::sleep(Duration::from_micros(lead_from_us.saturating_sub(clock.elapsed_us())));
         config.role = match next {
-            Role::Slave => Role::Slave,
+            BrokerRole::Slave => BrokerRole::Slave,
             _ => {
-                let page = last_page(&config.data_dir.join("shard-0000"));
-                set::leading(term.set_role, page.as_ref())
+                let page = read_replica_page(&config.data_dir.join("shard-0000"));
+                replica_set::master_role(term.configured_role, page.as_ref())
             }
         };
-        term.claims = config.role != Role::Slave;
+        term.claims_master = config.role != BrokerRole::Slave;
         let epoch = term.elected.as_ref().map(|elected| elected.epoch);
         tracing::info!(role = config.role.show(), epoch, "starting again");
-        Broker::start_term(config, &live, term, dial, metrics_token)
+        Broker::start_in_role(config, &live, term, dialer, metrics_token)
     }
 
-    /// Stops the broker. It accepts no more connections and requests, finishes what it began, makes
-    /// that durable, tells the name servers, and ends every thread.
+    /// Stops the broker. It accepts no more connections and requests, finishes those in flight,
+    /// makes them durable, notifies the name servers, and joins every thread.
     pub fn stop(mut self) -> anyhow::Result<()> {
-        self.end()
+        self.shut_down()
     }
 
     fn start_threads(
         &mut self,
-        jobs: Vec<Receiver<Job>>,
-        remover: Remover,
-        desks: Vec<Desk>,
+        jobs: Vec<Receiver<FileJob>>,
+        remover: RemovalWorker,
+        workers: Vec<TransferWorker>,
     ) -> anyhow::Result<()> {
         for (number, jobs) in jobs.into_iter().enumerate() {
             let state = Arc::clone(&self.state);
-            self.start_thread(format!("ringmq-index-{number}"), beside::NICE, move || {
-                beside::run(&jobs, &state.threads.removals, |shard, done| {
-                    state.mesh.send(state.executor_of(shard), Parcel::Beside { shard, done });
+            self.start_thread(format!("ringmq-index-{number}"), blocking_pool::NICE, move || {
+                blocking_pool::run(&jobs, &state.threads.removals, |shard, done| {
+                    state
+                        .mesh
+                        .send(state.executor_of(shard), MeshMessage::FileJobDone { shard, done });
                 });
             })?;
         }
         self.start_thread("ringmq-remove".to_owned(), 0, move || remover.run())?;
-        for (number, desk) in desks.into_iter().enumerate() {
+        for (number, worker) in workers.into_iter().enumerate() {
             let state = Arc::clone(&self.state);
             self.start_thread(format!("ringmq-transfer-{number}"), TRANSFER_NICE, move || {
-                desk.run(|back| state.mesh.send(back.executor, Parcel::Returned(back)));
+                worker.run(|returned| {
+                    state.mesh.send(returned.executor, MeshMessage::TransferDone(returned))
+                });
             })?;
         }
         Ok(())
@@ -397,7 +414,7 @@ impl BrokerHandle {
         run: impl FnOnce() + Send + 'static,
     ) -> anyhow::Result<()> {
         let thread = std::thread::Builder::new().name(name.clone()).spawn(move || {
-            let _ends_process = EndsProcessOnPanic;
+            let _ends_process = PanicExitGuard;
             if nice > 0 {
                 // Without permission for this, the thread competes with the executors as an equal.
                 let _ = rustix::process::setpriority_process(None, nice);
@@ -411,62 +428,63 @@ impl BrokerHandle {
     fn start_executors(
         &mut self,
         listener: socket2::Socket,
-        ears: Vec<UnixStream>,
-        machine: &Machine,
-        kind: Kind,
+        wake_sockets: Vec<UnixStream>,
+        machine: &HostResources,
+        kind: RuntimeKind,
     ) -> anyhow::Result<()> {
         let executors = self.state.executors;
         let cpus = &machine.cpus;
         let pinned = match self.state.config.pin.as_deref() {
             Some(pin) => pin == "true",
-            None => machine.pins(executors),
+            None => machine.should_pin(executors),
         };
-        let (opened, answers) = mpsc::channel();
+        let (opened, open_results) = mpsc::channel();
         let mut listener = Some(listener);
-        let mut goes = Vec::new();
-        for (executor, ear) in ears.into_iter().enumerate() {
-            let (go, may_go) = mpsc::channel();
-            goes.push(go);
-            self.executors.push(executor::spawn(Start {
+        let mut start_senders = Vec::new();
+        for (executor, wake_socket) in wake_sockets.into_iter().enumerate() {
+            let (start_sender, start_receiver) = mpsc::channel();
+            start_senders.push(start_sender);
+            self.executors.push(executor::spawn(ExecutorParams {
                 executor,
                 state: Arc::clone(&self.state),
-                ear,
+                wake_socket,
                 listener: listener.take(),
                 cpu: cpus.get(executor).copied().filter(|_| pinned),
-                kind,
+                runtime_kind: kind,
                 opened: opened.clone(),
-                go: may_go,
+                start_signal: start_receiver,
             })?);
         }
         drop(opened);
         for _ in 0..executors {
-            match answers.recv() {
+            match open_results.recv() {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => return Err(error),
                 Err(_) => bail!("an executor ended before it opened its shards"),
             }
         }
-        for go in goes {
-            let _ = go.send(());
+        for start_sender in start_senders {
+            let _ = start_sender.send(());
         }
         Ok(())
     }
 
     fn wait_until_ready(&self) -> anyhow::Result<()> {
-        let begun = Instant::now();
+        let started = Instant::now();
         while !self.state.all_ready() {
-            // Another broker was elected before the slaves had the first unit of this one's epoch.
-            if self.state.control.next().is_some() {
+            // Another broker was elected before the slaves had the first write unit of this
+            // broker's epoch.
+            if self.state.control.pending_role().is_some() {
                 return Ok(());
             }
             if self.executors.iter().any(JoinHandle::is_finished) {
                 bail!("an executor ended before the broker was ready");
             }
-            if self.state.control.failed().contains(&true) {
-                bail!("{}", self.state.control.unready().unwrap_or_default());
+            if self.state.control.failed_shards().contains(&true) {
+                bail!("{}", self.state.control.unready_reason().unwrap_or_default());
             }
-            if begun.elapsed() > READY_PATIENCE {
-                let seconds = READY_PATIENCE.as_secs();
+            if started.elapsed() > READY_TIMEOUT {
+                let seconds = READY_TIMEOUT.as_secs();
                 bail!("the shards were not ready within {seconds} s; the messages above say why");
             }
             std::thread::sleep(Duration::from_millis(2));
@@ -474,43 +492,43 @@ impl BrokerHandle {
         Ok(())
     }
 
-    fn end(&mut self) -> anyhow::Result<()> {
+    fn shut_down(&mut self) -> anyhow::Result<()> {
         self.state.control.set_ready(false);
         self.state.stop();
-        let mut first = Ok(());
+        let mut result = Ok(());
         for executor in self.executors.drain(..) {
-            let ended =
+            let joined =
                 executor.join().unwrap_or_else(|_| Err(anyhow::anyhow!("an executor panicked")));
-            first = first.and(ended);
+            result = result.and(joined);
         }
-        self.state.threads.beside.end();
-        self.state.threads.removals.end();
-        self.state.threads.transfers.end();
+        self.state.threads.blocking_pool.stop();
+        self.state.threads.removals.stop();
+        self.state.threads.transfers.stop();
         for thread in self.threads.drain(..) {
-            let ended = thread.join().map_err(|_| anyhow::anyhow!("a thread panicked"));
-            first = first.and(ended);
+            let joined = thread.join().map_err(|_| anyhow::anyhow!("a thread panicked"));
+            result = result.and(joined);
         }
-        if let Some((stop, watch)) = self.watch.take() {
+        if let Some((stop, watch)) = self.disk_monitor.take() {
             drop(stop);
             let _ = watch.join();
         }
         if let Some(control) = self.control.take() {
-            first = first.and(control.stop().context("stopping the control plane"));
+            result = result.and(control.stop().context("stopping the control plane"));
         }
-        first
+        result
     }
 }
 
 impl Drop for BrokerHandle {
     fn drop(&mut self) {
-        if let Err(error) = self.end() {
+        if let Err(error) = self.shut_down() {
             tracing::error!("stopping: {error:#}");
         }
     }
 }
 
-/// Warns if the broker cannot be found.
-fn warn_if_alone(config: &BrokerConfig) {
+/// Warns if no name server is configured, because clients cannot discover the broker then.
+fn warn_if_no_name_server(config: &BrokerConfig) {
     if config.namesrv.is_empty() && config.namesrv_url.is_none() {
         tracing::warn!(
             "no name server is set, so clients and other brokers cannot find this broker. Set one with \
@@ -519,86 +537,86 @@ fn warn_if_alone(config: &BrokerConfig) {
     }
 }
 
-/// Files that the log may have open, and 256 for rings, name servers, requests for metrics and the
-/// program itself.
-fn files_of_log(shards: usize) -> usize {
+/// File descriptors reserved for the logs, plus 256 for rings, name servers, metrics requests and
+/// the process itself.
+fn reserved_fds(shards: usize) -> usize {
     shards * disk::FILES_OPEN_MAX + 256
 }
 
-/// Returns the number of connections that leaves the log its files when only `files` may be open.
-/// If that is very few, the log gets two thirds.
-fn connections_within(files: usize, shards: usize, executors: usize) -> usize {
-    let rest = files - files_of_log(shards).min(files / 3 * 2);
+/// Returns the connection limit that leaves the log its file descriptors when only `files` may be
+/// open. If that is very few, the log gets two thirds.
+fn connection_limit(files: usize, shards: usize, executors: usize) -> usize {
+    let rest = files - reserved_fds(shards).min(files / 3 * 2);
     let rest = rest.saturating_sub(executors);
     rest.saturating_sub(surplus_max(rest)).max(1)
 }
 
 /// Returns the number of files and sockets that may be open at once with these settings.
-fn files_wanted(config: &BrokerConfig, shards: usize, executors: usize) -> usize {
+fn required_fds(config: &BrokerConfig, shards: usize, executors: usize) -> usize {
     // A connection that moves to another executor has two descriptors for a moment.
     let connections = config.max_connections + surplus_max(config.max_connections) + executors;
-    let loans = match config.transfer_threads {
+    let transfers = match config.transfer_threads {
         0 => 0,
-        _ => executors * loans_max(config.transfer_bytes.as_usize()),
+        _ => executors * transfers_max(config.transfer_bytes.as_usize()),
     };
-    connections + loans + files_of_log(shards)
+    connections + transfers + reserved_fds(shards)
 }
 
-/// Returns a number for this start. Later starts have larger numbers, unless the clock goes back.
-/// When name servers contradict each other about a broker, clients believe the one that knows its
-/// newest start.
-fn instance_now() -> u64 {
+/// Returns an ID for this incarnation of the broker. Later starts have larger IDs, unless the clock
+/// goes back. When name servers disagree about a broker, clients trust the one with the newest ID.
+fn new_instance_id() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let random = random_id() & ((1 << 20) - 1);
     ((now.as_millis() as u64) << 20) | random
 }
 
-/// Pause between two looks at the free space. A look costs microseconds. In a whole second a fast
-/// disk may fill what is left below the watermark, and then not even a shorter retention can be
-/// stored.
-const LOOK_AT_DISK_EVERY: Duration = Duration::from_millis(100);
-const LOOK_AT_MEMORY_EVERY: Duration = Duration::from_secs(1);
+/// Interval between free space checks, each of which costs microseconds. In a whole second a fast
+/// disk could use up the minimum free space, and then not even a shorter retention could be stored.
+const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Checks regularly whether the data directory is in its place, and whether each disk has free space above
-/// its watermark. Counts the files of truncated messages too, because operators delete them, and
-/// notes the available memory.
-fn watch_disk(state: Arc<BrokerState>) -> anyhow::Result<(Sender<()>, JoinHandle<()>)> {
+/// Starts a thread that periodically checks that the data directory still exists and that each disk
+/// has its minimum free space. It also samples the available memory, and counts the files of
+/// truncated messages, because operators delete them.
+fn spawn_disk_monitor(state: Arc<BrokerState>) -> anyhow::Result<(Sender<()>, JoinHandle<()>)> {
     let (stop, stopped) = mpsc::channel();
-    let mut memory_seen = Instant::now();
-    let mut is_readable = vec![true; state.rooms.all().len()];
-    let mut look = move || {
-        if memory_seen.elapsed() >= LOOK_AT_MEMORY_EVERY {
-            memory_seen = Instant::now();
+    let mut memory_checked_at = Instant::now();
+    let mut is_readable = vec![true; state.disk_spaces.all().len()];
+    let mut check = move || {
+        if memory_checked_at.elapsed() >= MEMORY_CHECK_INTERVAL {
+            memory_checked_at = Instant::now();
             state.available_memory.store(available_memory(), Ordering::Relaxed);
         }
-        if state.lost().is_some() {
+        if state.data_dir_error().is_some() {
             return;
         }
-        if let Err(error) = state.data.look() {
-            return state.lose(error);
+        if let Err(error) = state.data_dir.check_present() {
+            return state.mark_data_dir_lost(error);
         }
-        let truncated = disk::truncated::count(&state.data.truncated_path());
+        let truncated = disk::truncated::count_files(&state.data_dir.truncated_path());
         state.control.truncated_files.store(truncated as i64, Ordering::Relaxed);
-        let found =
-            state.rooms.all().iter().zip(&mut is_readable).filter_map(|(room, is_readable)| {
-                let found = room.note();
+        let found = state.disk_spaces.all().iter().zip(&mut is_readable).filter_map(
+            |(space, is_readable)| {
+                let found = space.refresh();
                 if let (true, Err(error)) = (std::mem::replace(is_readable, found.is_ok()), &found)
                 {
                     tracing::warn!(
                         "cannot read the free space of {}: {error}",
-                        room.path.display()
+                        space.path.display()
                     );
                 }
                 found.ok()
-            });
-        if let Some(fullest) = found.min_by_key(|it| i128::from(it.free) - i128::from(it.wanted)) {
-            state.control.disk_has(fullest.free, fullest.wanted);
+            },
+        );
+        if let Some(fullest) = found.min_by_key(|it| i128::from(it.free) - i128::from(it.min_free))
+        {
+            state.control.set_disk_space(fullest.free, fullest.min_free);
         }
     };
-    look();
+    check();
     let watch = std::thread::Builder::new().name("ringmq-disk-watch".to_owned()).spawn(move || {
-        while let Err(RecvTimeoutError::Timeout) = stopped.recv_timeout(LOOK_AT_DISK_EVERY) {
-            look();
+        while let Err(RecvTimeoutError::Timeout) = stopped.recv_timeout(DISK_CHECK_INTERVAL) {
+            check();
         }
     });
     Ok((stop, watch.context("cannot start a thread")?))
@@ -607,32 +625,35 @@ fn watch_disk(state: Arc<BrokerState>) -> anyhow::Result<(Sender<()>, JoinHandle
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Bytes;
+    use crate::config::ByteSize;
 
     #[test]
     fn the_files_that_may_be_open_follow_from_the_settings() {
         let config = BrokerConfig::default();
-        let usual = files_wanted(&config, 2, 2);
+        let usual = required_fds(&config, 2, 2);
         assert!((10_000..20_000).contains(&usual), "{usual} is what many systems allow");
         let more = BrokerConfig { max_connections: 20_000, ..BrokerConfig::default() };
-        assert_eq!(files_wanted(&more, 2, 2), usual + 10_000);
-        assert_eq!(files_wanted(&config, 4, 2), usual + 2 * disk::FILES_OPEN_MAX);
+        assert_eq!(required_fds(&more, 2, 2), usual + 10_000);
+        assert_eq!(required_fds(&config, 4, 2), usual + 2 * disk::FILES_OPEN_MAX);
         let none = BrokerConfig { transfer_threads: 0, ..BrokerConfig::default() };
-        let few = BrokerConfig { transfer_bytes: Bytes::mib(1), ..BrokerConfig::default() };
-        assert!(files_wanted(&none, 2, 2) < files_wanted(&few, 2, 2));
-        assert!(files_wanted(&few, 2, 2) < usual - 1000);
+        let few = BrokerConfig { transfer_bytes: ByteSize::mib(1), ..BrokerConfig::default() };
+        assert!(required_fds(&none, 2, 2) < required_fds(&few, 2, 2));
+        assert!(required_fds(&few, 2, 2) < usual - 1000);
     }
 
     #[test]
     fn connections_leave_the_log_its_files() {
-        let log = files_of_log(2);
+        let log = reserved_fds(2);
         for files in [4096, 20_000] {
-            let most = connections_within(files, 2, 2);
-            assert!(most + surplus_max(most) + 2 + log <= files, "{most} of {files}");
-            assert!(most > files - log - 100, "{most} of {files}");
+            let max_connections = connection_limit(files, 2, 2);
+            assert!(
+                max_connections + surplus_max(max_connections) + 2 + log <= files,
+                "{max_connections} of {files}"
+            );
+            assert!(max_connections > files - log - 100, "{max_connections} of {files}");
         }
-        let most = connections_within(128, 2, 2);
-        assert!((30..=42).contains(&most), "{most}");
-        assert_eq!(connections_within(3, 2, 2), 1);
+        let max_connections = connection_limit(128, 2, 2);
+        assert!((30..=42).contains(&max_connections), "{max_connections}");
+        assert_eq!(connection_limit(3, 2, 2), 1);
     }
 }

@@ -2,10 +2,10 @@
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// Counts from the broker's start. It runs while the machine sleeps: another broker may lead by the
-/// time it wakes.
+/// Monotonic time since the broker's start. It advances while the machine is suspended, because
+/// another broker may be the master by the time it resumes.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Clock {
+pub(crate) struct BrokerClock {
     started_us: u64,
 }
 
@@ -14,14 +14,14 @@ fn now_us() -> u64 {
     now.tv_sec as u64 * 1_000_000 + now.tv_nsec as u64 / 1000
 }
 
-impl Clock {
-    /// Begins at 0.
-    pub(crate) fn start() -> Clock {
-        Clock { started_us: now_us() }
+impl BrokerClock {
+    /// Starts a clock at 0.
+    pub(crate) fn start() -> BrokerClock {
+        BrokerClock { started_us: now_us() }
     }
 
     /// Time since the start, as in `Now::mono_us`.
-    pub(crate) fn us(self) -> u64 {
+    pub(crate) fn elapsed_us(self) -> u64 {
         now_us() - self.started_us
     }
 }

@@ -4,29 +4,29 @@
 //! DIR/ringmq.toml             format, identity, number of shards, identity of each log
 //! DIR/config-set.toml         settings that were changed while the broker ran; see `config/live.rs`
 //! DIR/format-max              the newest format of the release that made the directory
-//! DIR/peers                   names of the other brokers; see `control/roster.rs`
+//! DIR/peers                   names of the other brokers; see `control/peer_store.rs`
 //! DIR/lock                    held locked for the life of the process
 //! DIR/complete                empty; every shard has had a log
 //! DIR/probe                   4 KiB, so that each executor finds out what the device can do
 //! DIR/shard-0000/<base>.log   segments: position of the first byte, 20 digits
-//! DIR/shard-0001              may be a link to another disk; see `shard_folders.rs`
+//! DIR/shard-0001              may be a link to another disk; see `shard_dirs.rs`
 //! ```
 //!
 //! Invariants:
 //! - nothing is read or written before the lock is held;
 //! - `ringmq.toml` appears whole and durable, or not at all; the directory's own name is durable
 //!   before;
-//! - only its format changes, upwards and when the log needs it ([`Format`]).
+//! - only its format changes, upwards and when the log needs it ([`DataFormat`]).
 
 pub(crate) mod salvage;
 
 use crate::config::BrokerConfig;
-use crate::directory::{make_private, replace_file, sync_directory, sync_names_above};
-use crate::disk::file_check::{is_gone, leads_to};
-use crate::disk::room::Rooms;
-use crate::shard_folders::{self, Places};
+use crate::directory::{create_private_dir, replace_file, sync_ancestors, sync_directory};
+use crate::disk::file_check::{check_same_file, missing_file_error};
+use crate::disk::free_space::DiskSpaces;
+use crate::shard_dirs::{self, ShardPlacement};
 use anyhow::{Context, bail};
-use ringmq_core::{DiskError, Format};
+use ringmq_core::{DataFormat, DiskError};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Write};
@@ -34,26 +34,27 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-/// The broker's identity, and the format of its directory.
+/// File with the broker's identity and the format of its directory.
 pub const IDENTITY: &str = "ringmq.toml";
-/// Locked while a broker uses the directory.
+/// File that is locked while a broker uses the directory.
 pub const LOCK: &str = "lock";
-/// A file of its own, because earlier releases refuse unknown keys in [`IDENTITY`].
+/// File with the newest format of the release that created the directory. It is separate, because
+/// earlier releases reject unknown keys in [`IDENTITY`].
 pub const FORMAT_MAX: &str = "format-max";
-/// The names of the other brokers.
+/// File with the names of the other brokers.
 pub const PEERS: &str = "peers";
-/// The brokers that were retired or forgotten.
+/// File with the names of brokers that were retired or forgotten.
 pub const REMOVED_PEERS: &str = "peers.removed";
-/// The folder for the messages that shards truncate.
+/// Directory in which shards save the messages that they truncate.
 pub const TRUNCATED: &str = "truncated";
 
 /// The content of `ringmq.toml`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Identity {
+struct DataDirIdentity {
     format: u32,
-    /// For the error of a release that does not know the format. Format 1 has none, because its
-    /// releases refuse unknown keys.
+    /// The oldest release that reads this format, for the error message of older ones. Format 1 has
+    /// none, because its releases reject unknown keys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     oldest_release: Option<String>,
     cluster: String,
@@ -68,10 +69,10 @@ struct Identity {
 #[derive(Debug)]
 pub(crate) struct DataDir {
     path: PathBuf,
-    identity: Identity,
-    /// Locked while it is raised.
-    format: Mutex<Format>,
-    format_max: Format,
+    identity: DataDirIdentity,
+    /// The current format. The lock is held while it is raised.
+    format: Mutex<DataFormat>,
+    format_max: DataFormat,
     log_ids: Vec<u64>,
     lock: File,
     _shard_locks: Vec<File>,
@@ -79,65 +80,65 @@ pub(crate) struct DataDir {
 
 /// The broker that the directory belongs to.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Owner<'a> {
+pub(crate) struct DataDirOwner<'a> {
     pub(crate) cluster: &'a str,
     pub(crate) broker: &'a str,
     pub(crate) broker_id: u32,
 }
 
-/// What a new directory is made for.
+/// The logs with which a new data directory is created.
 #[derive(Debug)]
-pub(crate) struct NewLogs {
-    /// One for each shard.
+pub(crate) struct InitialLogs {
+    /// The log ID of each shard.
     pub(crate) ids: Vec<u64>,
     /// False for the slave of a master whose upgrade can still be rolled back.
     pub(crate) is_finalized: bool,
 }
 
 impl DataDir {
-    /// Opens the directory, or makes it with `shards` shards on one disk. `wanted` is a number of
-    /// shards that was set explicitly: it must match the directory.
+    /// Opens the directory, or creates it with `shards` shards on one disk. `explicit_shards`, if
+    /// set, must match the directory.
     pub(crate) fn open(
         path: &Path,
-        owner: Owner<'_>,
+        owner: DataDirOwner<'_>,
         shards: u16,
-        wanted: Option<u16>,
+        explicit_shards: Option<u16>,
     ) -> anyhow::Result<DataDir> {
-        DataDir::open_with(path, &[], owner, new_logs(shards), wanted)
+        DataDir::open_with(path, &[], owner, new_logs(shards), explicit_shards)
     }
 
-    /// As [`DataDir::open`], but a new directory is for these logs, which are spread over it and the
-    /// extra ones.
+    /// As [`DataDir::open`], but a new directory is created with these logs, which are spread over
+    /// it and the extra ones.
     pub(crate) fn open_with(
         path: &Path,
         extra: &[PathBuf],
-        owner: Owner<'_>,
-        logs: NewLogs,
-        wanted: Option<u16>,
+        owner: DataDirOwner<'_>,
+        logs: InitialLogs,
+        explicit_shards: Option<u16>,
     ) -> anyhow::Result<DataDir> {
-        make_private(path)?;
-        // glommio opens what a relative path names, but not what a later one beside it names.
+        create_private_dir(path)?;
+        // Use an absolute path: glommio opens a relative one, but fails on a later one next to it.
         let path = &fs::canonicalize(path)
             .with_context(|| format!("cannot find the data directory {}", path.display()))?;
-        let places = Places::new(path, extra)?;
+        let places = ShardPlacement::new(path, extra)?;
         let lock = lock(path)?;
         let file = path.join(IDENTITY);
         let identity = match fs::read_to_string(&file) {
-            Ok(text) => parse(&text, &file)?,
+            Ok(text) => parse_identity(&text, &file)?,
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 places.check_unused()?;
-                make(path, owner, &logs)?
+                initialize(path, owner, &logs)?
             }
             Err(error) => {
                 return Err(error).with_context(|| format!("cannot read {}", file.display()));
             }
         };
-        check(&identity, owner, wanted, path)?;
-        let log_ids = log_ids(&identity, &file)?;
-        let format = Mutex::new(Format(identity.format).max(Format::FIRST));
-        // Without a readable file the upgrade is to be finalized, which loses nothing.
+        check_identity(&identity, owner, explicit_shards, path)?;
+        let log_ids = parse_log_ids(&identity, &file)?;
+        let format = Mutex::new(DataFormat(identity.format).max(DataFormat::FIRST));
+        // Without a readable file the upgrade counts as not finalized, which loses nothing.
         let text = fs::read_to_string(path.join(FORMAT_MAX)).unwrap_or_default();
-        let format_max = text.trim().parse().map_or(Format::FIRST, Format);
+        let format_max = text.trim().parse().map_or(DataFormat::FIRST, DataFormat);
         let _shard_locks = places.open(identity.shards)?;
         Ok(DataDir {
             path: path.to_owned(),
@@ -150,7 +151,7 @@ impl DataDir {
         })
     }
 
-    /// Whether a broker has made its directory here.
+    /// Whether `path` is an initialised data directory.
     pub(crate) fn exists(path: &Path) -> bool {
         path.join(IDENTITY).exists()
     }
@@ -160,27 +161,28 @@ impl DataDir {
         self.identity.shards
     }
 
-    /// Returns the format that the directory names.
-    pub(crate) fn format(&self) -> Format {
+    /// Returns the format recorded in the directory.
+    pub(crate) fn format(&self) -> DataFormat {
         *self.format.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the newest format that the directory may get before an operator finalizes an upgrade.
-    pub(crate) fn format_max(&self) -> Format {
-        self.format_max.max(self.format()).clamp(Format::UNFINALIZED_MAX, Format::NEWEST)
+    pub(crate) fn format_max(&self) -> DataFormat {
+        self.format_max.max(self.format()).clamp(DataFormat::UNFINALIZED_MAX, DataFormat::NEWEST)
     }
 
     /// Records durably that the directory has at least this format.
-    pub(crate) fn raise_format(&self, format: Format) -> anyhow::Result<()> {
-        let mut present = self.format.lock().unwrap_or_else(PoisonError::into_inner);
-        if format > *present {
+    pub(crate) fn raise_format(&self, format: DataFormat) -> anyhow::Result<()> {
+        let mut current = self.format.lock().unwrap_or_else(PoisonError::into_inner);
+        if format > *current {
             let release = format.oldest_release();
             let oldest_release = Some(release.to_owned());
-            let identity = Identity { format: format.0, oldest_release, ..self.identity.clone() };
+            let identity =
+                DataDirIdentity { format: format.0, oldest_release, ..self.identity.clone() };
             // A shorter retention must be stored on a full disk too.
-            store(&self.path, &identity)
+            write_identity(&self.path, &identity)
                 .or_else(|error| overwrite_format(&self.path, format).map_err(|_| error))?;
-            *present = format;
+            *current = format;
             tracing::info!(format = format.0, "the data directory needs RingMQ {release} or later");
         }
         Ok(())
@@ -193,42 +195,43 @@ impl DataDir {
 
     /// Returns an error if a restart would not find the directory, or another broker could use it
     /// meanwhile.
-    pub(crate) fn look(&self) -> Result<(), DiskError> {
-        leads_to(&self.path.join(LOCK), &self.lock)?;
+    pub(crate) fn check_present(&self) -> Result<(), DiskError> {
+        check_same_file(&self.path.join(LOCK), &self.lock)?;
         let identity = self.path.join(IDENTITY);
         match fs::metadata(&identity) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Err(is_gone(&identity)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Err(missing_file_error(&identity)),
             _ => Ok(()),
         }
     }
 
-    /// Returns the folder of a shard's segments.
+    /// Returns the directory of a shard's segments.
     pub(crate) fn shard_path(&self, shard: u16) -> PathBuf {
-        self.path.join(shard_folders::name(shard))
+        self.path.join(shard_dirs::shard_dir_name(shard))
     }
 
-    /// From here on, a shard without files keeps the broker from starting, and the others can be salvaged.
-    pub(crate) fn note_complete(&self) -> anyhow::Result<()> {
-        shard_folders::note_complete(&self.path, self.shards())?;
+    /// Records that every shard has a log. From now on, a shard without files prevents startup, and
+    /// the others can be salvaged.
+    pub(crate) fn mark_complete(&self) -> anyhow::Result<()> {
+        shard_dirs::mark_complete(&self.path, self.shards())?;
         self.copy_identity()
     }
 
-    /// Returns the system's number of each shard's disk.
-    pub(crate) fn disks(&self) -> anyhow::Result<Vec<u64>> {
-        let of = |path: PathBuf| {
+    /// Returns the device ID of each shard's disk.
+    pub(crate) fn device_ids(&self) -> anyhow::Result<Vec<u64>> {
+        let device_id = |path: PathBuf| {
             let found = fs::metadata(&path).map(|found| found.dev());
             found.with_context(|| format!("looking at {}", path.display()))
         };
-        (0..self.shards()).map(|shard| of(self.shard_path(shard))).collect()
+        (0..self.shards()).map(|shard| device_id(self.shard_path(shard))).collect()
     }
 
-    /// Returns the accounts of free space on these disks.
-    pub(crate) fn rooms(&self, config: &BrokerConfig) -> anyhow::Result<Rooms> {
-        let folders = (0..self.shards()).map(|shard| self.shard_path(shard));
-        Ok(Rooms::new(config, folders.zip(self.disks()?)))
+    /// Returns the free space trackers of the shards' disks.
+    pub(crate) fn disk_spaces(&self, config: &BrokerConfig) -> anyhow::Result<DiskSpaces> {
+        let dirs = (0..self.shards()).map(|shard| self.shard_path(shard));
+        Ok(DiskSpaces::new(config, dirs.zip(self.device_ids()?)))
     }
 
-    /// Returns the folder for the messages that shards truncate.
+    /// Returns the directory for the messages that shards truncate.
     pub(crate) fn truncated_path(&self) -> PathBuf {
         self.path.join(TRUNCATED)
     }
@@ -238,7 +241,7 @@ impl DataDir {
         self.path.join(PEERS)
     }
 
-    /// Returns a file that is never empty.
+    /// Returns the path of the non-empty file with which executors probe the device.
     pub(crate) fn probe_path(&self) -> PathBuf {
         self.path.join("probe")
     }
@@ -266,44 +269,49 @@ fn lock(path: &Path) -> anyhow::Result<File> {
         }
         return Err(error).with_context(|| format!("cannot lock {}", name.display()));
     }
-    // Only information for people: the lock itself is flock's.
+    // The process ID is only informational: `flock` is the lock.
     file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id())).ok();
     Ok(file)
 }
 
-fn parse(text: &str, file: &Path) -> anyhow::Result<Identity> {
+fn parse_identity(text: &str, file: &Path) -> anyhow::Result<DataDirIdentity> {
     // The format is read first, because a newer file may look different altogether.
     let table: toml::Table =
         toml::from_str(text).with_context(|| format!("{} is corrupt", file.display()))?;
     let format = table.get("format").and_then(toml::Value::as_integer).unwrap_or_default();
-    if format > i64::from(Format::NEWEST.0) {
+    if format > i64::from(DataFormat::NEWEST.0) {
         let release = table.get("oldest_release").and_then(toml::Value::as_str);
         bail!(
             "{} was written by a newer version of RingMQ: it has format {format}, and this version \
              reads formats up to {}. Keep the data directory as it is, and start {}",
             file.display(),
-            Format::NEWEST.0,
+            DataFormat::NEWEST.0,
             release.map_or("the newer version".to_owned(), |oldest| format!("{oldest} or later")),
         );
     }
     toml::from_str(text).with_context(|| format!("{} is corrupt", file.display()))
 }
 
-fn make(path: &Path, owner: Owner<'_>, logs: &NewLogs) -> anyhow::Result<Identity> {
-    if let Some(found) = first_shard_folder(path)? {
+fn initialize(
+    path: &Path,
+    owner: DataDirOwner<'_>,
+    logs: &InitialLogs,
+) -> anyhow::Result<DataDirIdentity> {
+    if let Some(found) = first_shard_dir(path)? {
         bail!(
             "{} holds {found} but no {IDENTITY}: it belongs to a broker whose identity is lost. \
              Restore the file from a backup, or choose another --data-dir",
             path.display()
         );
     }
-    // Otherwise a power loss could take the whole directory with its name.
-    sync_names_above(path)?;
-    let format_max = if logs.is_finalized { Format::NEWEST } else { Format::UNFINALIZED_MAX };
+    // Otherwise a power loss could lose the directory's entry, and so the whole directory.
+    sync_ancestors(path)?;
+    let format_max =
+        if logs.is_finalized { DataFormat::NEWEST } else { DataFormat::UNFINALIZED_MAX };
     replace_file(&path.join(FORMAT_MAX), &format!("{}\n", format_max.0))?;
     let log_ids = logs.ids.iter().map(|id| format!("{id:016x}")).collect();
-    let identity = Identity {
-        format: Format::FIRST.0,
+    let identity = DataDirIdentity {
+        format: DataFormat::FIRST.0,
         oldest_release: None,
         cluster: owner.cluster.to_owned(),
         broker: owner.broker.to_owned(),
@@ -311,19 +319,19 @@ fn make(path: &Path, owner: Owner<'_>, logs: &NewLogs) -> anyhow::Result<Identit
         shards: logs.ids.len() as u16,
         log_ids,
     };
-    store(path, &identity)?;
+    write_identity(path, &identity)?;
     Ok(identity)
 }
 
-fn store(path: &Path, identity: &Identity) -> anyhow::Result<()> {
+fn write_identity(path: &Path, identity: &DataDirIdentity) -> anyhow::Result<()> {
     let text = toml::to_string(identity).context("cannot write the broker's identity as TOML")?;
     replace_file(&path.join(IDENTITY), &text)
 }
 
 /// Changes the one digit of the format in place, which needs no free space and cannot be torn.
-fn overwrite_format(path: &Path, format: Format) -> anyhow::Result<()> {
+fn overwrite_format(path: &Path, format: DataFormat) -> anyhow::Result<()> {
     const KEY: &str = "format = ";
-    const _: () = assert!(Format::NEWEST.0 <= 9);
+    const _: () = assert!(DataFormat::NEWEST.0 <= 9);
     let file = path.join(IDENTITY);
     anyhow::ensure!(fs::read_to_string(&file)?.starts_with(KEY), "it was edited");
     let out = OpenOptions::new().write(true).open(&file)?;
@@ -332,7 +340,7 @@ fn overwrite_format(path: &Path, format: Format) -> anyhow::Result<()> {
     sync_directory(path)
 }
 
-fn first_shard_folder(path: &Path) -> anyhow::Result<Option<String>> {
+fn first_shard_dir(path: &Path) -> anyhow::Result<Option<String>> {
     let entries = fs::read_dir(path).with_context(|| format!("cannot list {}", path.display()))?;
     for entry in entries {
         let name = entry?.file_name().to_string_lossy().into_owned();
@@ -343,32 +351,30 @@ fn first_shard_folder(path: &Path) -> anyhow::Result<Option<String>> {
     Ok(None)
 }
 
-fn check(
-    identity: &Identity,
-    owner: Owner<'_>,
-    wanted: Option<u16>,
+fn check_identity(
+    identity: &DataDirIdentity,
+    owner: DataDirOwner<'_>,
+    explicit_shards: Option<u16>,
     path: &Path,
 ) -> anyhow::Result<()> {
-    let (is, asked) = (
-        (identity.cluster.as_str(), identity.broker.as_str(), identity.broker_id),
-        (owner.cluster, owner.broker, owner.broker_id),
-    );
-    if is != asked {
+    let stored = (identity.cluster.as_str(), identity.broker.as_str(), identity.broker_id);
+    let configured = (owner.cluster, owner.broker, owner.broker_id);
+    if stored != configured {
         bail!(
             "the data directory {} belongs to broker {:?} (id {}) of cluster {:?}, not to {:?} (id {}) \
              of {:?}: use those names, or choose another --data-dir",
             path.display(),
-            is.1,
-            is.2,
-            is.0,
-            asked.1,
-            asked.2,
-            asked.0,
+            stored.1,
+            stored.2,
+            stored.0,
+            configured.1,
+            configured.2,
+            configured.0,
         );
     }
-    match wanted {
-        Some(wanted) if wanted != identity.shards => bail!(
-            "the data directory {} has {} shards, which cannot be changed, but {wanted} were \
+    match explicit_shards {
+        Some(explicit_shards) if explicit_shards != identity.shards => bail!(
+            "the data directory {} has {} shards, which cannot be changed, but {explicit_shards} were \
              requested: leave `shards` unset (the number of cores may change at every start)",
             path.display(),
             identity.shards
@@ -377,7 +383,7 @@ fn check(
     }
 }
 
-fn log_ids(identity: &Identity, file: &Path) -> anyhow::Result<Vec<u64>> {
+fn parse_log_ids(identity: &DataDirIdentity, file: &Path) -> anyhow::Result<Vec<u64>> {
     let ids: Result<Vec<u64>, _> =
         identity.log_ids.iter().map(|id| u64::from_str_radix(id, 16)).collect();
     let ids = ids.with_context(|| format!("{}: a log id is not a number", file.display()))?;
@@ -387,9 +393,9 @@ fn log_ids(identity: &Identity, file: &Path) -> anyhow::Result<Vec<u64>> {
     Ok(ids)
 }
 
-/// Identities for the logs of a new broker.
-pub(crate) fn new_logs(shards: u16) -> NewLogs {
-    NewLogs { ids: (0..shards).map(|_| random_id()).collect(), is_finalized: true }
+/// Generates random log IDs for a new broker.
+pub(crate) fn new_logs(shards: u16) -> InitialLogs {
+    InitialLogs { ids: (0..shards).map(|_| random_id()).collect(), is_finalized: true }
 }
 
 /// 64 random bits.
@@ -401,7 +407,7 @@ pub(crate) fn random_id() -> u64 {
 mod tests {
     use super::*;
 
-    const OWNER: Owner<'static> = Owner { cluster: "c", broker: "b", broker_id: 0 };
+    const OWNER: DataDirOwner<'static> = DataDirOwner { cluster: "c", broker: "b", broker_id: 0 };
 
     #[test]
     fn identity_is_made_once_and_kept() {
@@ -424,15 +430,18 @@ mod tests {
             if is_full {
                 fs::create_dir(dir.path().join("ringmq.toml.new")).unwrap();
             }
-            first.raise_format(Format::OF_0_3).unwrap();
-            first.raise_format(Format::FIRST).unwrap();
+            first.raise_format(DataFormat::V0_3).unwrap();
+            first.raise_format(DataFormat::FIRST).unwrap();
             drop(first);
-            assert_eq!(DataDir::open(dir.path(), OWNER, 1, None).unwrap().format(), Format::OF_0_3);
+            assert_eq!(
+                DataDir::open(dir.path(), OWNER, 1, None).unwrap().format(),
+                DataFormat::V0_3
+            );
         }
     }
 
     #[test]
-    fn a_second_broker_is_refused_while_the_first_lives() {
+    fn a_second_broker_is_rejected_while_the_first_holds_the_lock() {
         let dir = tempfile::tempdir().unwrap();
         let first = DataDir::open(dir.path(), OWNER, 1, None).unwrap();
         let error = DataDir::open(dir.path(), OWNER, 1, None).unwrap_err().to_string();
@@ -446,7 +455,7 @@ mod tests {
     fn foreign_newer_and_differing_directories_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         drop(DataDir::open(dir.path(), OWNER, 2, None).unwrap());
-        let other = Owner { broker: "other", ..OWNER };
+        let other = DataDirOwner { broker: "other", ..OWNER };
         let error = DataDir::open(dir.path(), other, 2, None).unwrap_err().to_string();
         assert!(error.contains("belongs to broker \"b\""), "{error}");
         let error = DataDir::open(dir.path(), OWNER, 2, Some(4)).unwrap_err().to_string();

@@ -1,5 +1,5 @@
-//! Durability of names: a file that was created or renamed survives a crash only once its directory
-//! is synced.
+//! Durability of directory entries: a file that was created or renamed survives a crash only once
+//! its directory is synced.
 
 use anyhow::Context;
 use std::fs::{self, File};
@@ -20,18 +20,18 @@ pub(crate) fn replace_file(file: &Path, text: &str) -> anyhow::Result<()> {
     sync_directory(file.parent().unwrap_or(Path::new(".")))
 }
 
-/// Makes the names in a directory durable.
+/// Makes the entries in a directory durable.
 pub(crate) fn sync_directory(path: &Path) -> anyhow::Result<()> {
     File::open(path)
         .and_then(|dir| dir.sync_all())
         .with_context(|| format!("cannot sync the directory {}", path.display()))
 }
 
-/// Makes the name of a directory durable, and the names of all directories above it: an earlier
-/// start may have made them and failed before it synced them.
-pub(crate) fn sync_names_above(path: &Path) -> anyhow::Result<()> {
-    for folder in path.ancestors().skip(1) {
-        match File::open(folder).and_then(|folder| folder.sync_all()) {
+/// Syncs all ancestors of `path`: an earlier start may have created them and failed before it
+/// synced them.
+pub(crate) fn sync_ancestors(path: &Path) -> anyhow::Result<()> {
+    for dir in path.ancestors().skip(1) {
+        match File::open(dir).and_then(|dir| dir.sync_all()) {
             // A broker can read and sync the directories that it made. One that it cannot read
             // existed before.
             Err(error)
@@ -40,15 +40,16 @@ pub(crate) fn sync_names_above(path: &Path) -> anyhow::Result<()> {
                     ErrorKind::PermissionDenied | ErrorKind::InvalidInput
                 ) => {}
             synced => {
-                synced.with_context(|| format!("cannot sync the directory {}", folder.display()))?
+                synced.with_context(|| format!("cannot sync the directory {}", dir.display()))?
             }
         }
     }
     Ok(())
 }
 
-/// Makes a data directory that other users of the host cannot read. One that exists keeps its mode.
-pub(crate) fn make_private(path: &Path) -> anyhow::Result<()> {
+/// Creates a data directory that other users of the host cannot read. One that exists keeps its
+/// mode.
+pub(crate) fn create_private_dir(path: &Path) -> anyhow::Result<()> {
     let parent = path.parent().map_or(Ok(()), fs::create_dir_all);
     parent
         .and_then(|()| fs::DirBuilder::new().recursive(true).mode(0o750).create(path))

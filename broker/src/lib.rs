@@ -29,27 +29,27 @@ mod disk;
 mod executor;
 mod machine;
 mod net;
+mod peer_identity;
 mod preflight;
 pub mod program;
-mod shard_folders;
+mod shard_dirs;
 mod signal;
 mod sys;
-mod visitor;
 
-/// The names in a data directory, for tools that read one.
+/// File names in a data directory, for tools that read one.
 pub mod file_names {
-    pub use crate::config::live::CHANGES;
+    pub use crate::config::live::OVERRIDES_FILE;
     pub use crate::data_dir::{FORMAT_MAX, IDENTITY, LOCK, PEERS, REMOVED_PEERS, TRUNCATED};
     pub use crate::disk::names::{STAGING_RING, base_of, file_name, index_name};
-    pub use crate::shard_folders::{COMPLETE, name as shard_name};
+    pub use crate::shard_dirs::{COMPLETE, shard_dir_name as shard_name};
 }
 
 pub use broker::{Broker, BrokerHandle};
 pub use config::BrokerConfig;
-pub use data_dir::salvage::Salvage;
+pub use data_dir::salvage::SalvagePlan;
 #[doc(hidden)]
-pub use executor::alone;
-pub use preflight::{RuntimeHere, runtime_here};
+pub use executor::log_bench;
+pub use preflight::{DetectedRuntime, detect_runtime};
 pub use ringmq_core::FlushMode;
-pub use sys::Signals;
-pub use sys::runtime::choice::{KERNEL_MIN, WantedRuntime};
+pub use sys::ShutdownSignals;
+pub use sys::runtime::choice::{KERNEL_MIN, RuntimePreference};

@@ -1,8 +1,8 @@
 //! The binary `ringmq-broker`.
 //!
 //! It prints one line to stdout when the broker is ready. Everything else goes to stderr. SIGTERM
-//! and SIGINT stop the broker in order. It exits with 0 then, with 1 if the broker cannot start or
-//! does not stop in time, and with 2 for bad settings.
+//! and SIGINT shut the broker down gracefully. It exits with 0 then, with 1 if the broker cannot
+//! start or does not stop in time, and with 2 for bad settings.
 
 use std::process::ExitCode;
 

@@ -3,7 +3,7 @@
 //! Each check that fails reports in one line what is missing and how to get it.
 
 use crate::sys;
-use crate::sys::runtime::choice::{Choice, Refusal, WantedRuntime, choose};
+use crate::sys::runtime::choice::{IoUringDenial, RuntimeChoice, RuntimePreference, choose};
 use anyhow::{Context, anyhow, bail};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -15,58 +15,61 @@ const PROBE_BYTES: usize = 4096;
 /// and the number of executors that are possible.
 pub(crate) fn check(
     probe: &Path,
-    runtime: WantedRuntime,
+    runtime: RuntimePreference,
     executors: usize,
     files: u64,
-) -> anyhow::Result<Choice> {
+) -> anyhow::Result<RuntimeChoice> {
     let choice = choose(runtime, executors)
-        .map_err(|refusal| anyhow!("{refusal}. Or run without io_uring: `--runtime auto`"))?;
-    if let Some(Refusal { cause, .. }) = &choice.refusal {
+        .map_err(|denial| anyhow!("{denial}. Or run without io_uring: `--runtime auto`"))?;
+    if let Some(IoUringDenial { cause, .. }) = &choice.denial {
         tracing::info!(
             "io_uring is denied here ({cause}), so the portable runtime is used: same files, same guarantees, a little \
              slower. `ringmq tune check` says how to allow it."
         );
     }
-    open_files(files);
-    place(probe.parent().unwrap_or(probe));
-    disk(probe)?;
+    raise_file_limit(files);
+    warn_if_ephemeral(probe.parent().unwrap_or(probe));
+    probe_disk(probe)?;
     Ok(choice)
 }
 
 /// Checks the extra data directories. They get no probe: a full disk must not keep the shards on the others
 /// from starting.
-pub(crate) fn check_extra(folders: &[PathBuf]) {
-    folders.iter().for_each(|folder| place(folder));
+pub(crate) fn check_extra_dirs(dirs: &[PathBuf]) {
+    dirs.iter().for_each(|dir| warn_if_ephemeral(dir));
 }
 
 /// The runtime that a broker gets on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RuntimeHere {
+pub struct DetectedRuntime {
     /// `io_uring` or `portable`.
     pub name: &'static str,
     /// Why it is not io_uring, and what would allow it.
-    pub refusal: Option<String>,
+    pub fallback_reason: Option<String>,
 }
 
 /// Finds the runtime that a broker gets on this host.
-pub fn runtime_here() -> RuntimeHere {
-    match choose(WantedRuntime::Auto, 1) {
-        Ok(Choice { kind, refusal, .. }) => {
-            RuntimeHere { name: kind.name(), refusal: refusal.map(|refusal| refusal.to_string()) }
+pub fn detect_runtime() -> DetectedRuntime {
+    match choose(RuntimePreference::Auto, 1) {
+        Ok(RuntimeChoice { kind, denial, .. }) => DetectedRuntime {
+            name: kind.name(),
+            fallback_reason: denial.map(|denial| denial.to_string()),
+        },
+        Err(denial) => {
+            DetectedRuntime { name: "portable", fallback_reason: Some(denial.to_string()) }
         }
-        Err(refusal) => RuntimeHere { name: "portable", refusal: Some(refusal.to_string()) },
     }
 }
 
 /// Warns if the data directory does not survive a restart of the machine, or the container.
-fn place(folder: &Path) {
-    let Ok(found) = rustix::fs::statfs(folder) else { return };
-    if let Some(fate) = fate(found.f_type as u64) {
-        tracing::warn!("{} {fate}", folder.display());
+fn warn_if_ephemeral(dir: &Path) {
+    let Ok(found) = rustix::fs::statfs(dir) else { return };
+    if let Some(warning) = ephemeral_warning(found.f_type as u64) {
+        tracing::warn!("{} {warning}", dir.display());
     }
 }
 
-fn fate(file_system: u64) -> Option<&'static str> {
+fn ephemeral_warning(file_system: u64) -> Option<&'static str> {
     match file_system {
         // tmpfs and ramfs.
         0x0102_1994 | 0x8584_58f6 => Some(
@@ -82,12 +85,12 @@ fn fate(file_system: u64) -> Option<&'static str> {
     }
 }
 
-/// Raises the soft limit as far as possible. A hard limit that is too low only reduces the number
-/// of connections.
-fn open_files(wanted: u64) {
+/// Raises the soft limit of open files as far as possible. A hard limit that is too low only
+/// reduces the number of connections.
+fn raise_file_limit(wanted: u64) {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
-    let reachable = limit.maximum.map_or(wanted, |most| wanted.min(most));
+    let reachable = limit.maximum.map_or(wanted, |max| wanted.min(max));
     if limit.current.is_some_and(|current| current < reachable) {
         let raised = Rlimit { current: Some(reachable), maximum: limit.maximum };
         if let Err(error) = setrlimit(Resource::Nofile, raised) {
@@ -105,11 +108,11 @@ fn open_files(wanted: u64) {
 /// Returns the number of files that may be open.
 pub(crate) fn files_max() -> usize {
     use rustix::process::{Resource, getrlimit};
-    let most = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    usize::try_from(most).unwrap_or(usize::MAX)
+    let max = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    usize::try_from(max).unwrap_or(usize::MAX)
 }
 
-fn disk(probe: &Path) -> anyhow::Result<()> {
+fn probe_disk(probe: &Path) -> anyhow::Result<()> {
     let folder = probe.parent().unwrap_or(probe).display();
     let write = || -> std::io::Result<()> {
         let mut file = std::fs::File::create(probe)?;
@@ -134,19 +137,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_passes_and_a_folder_that_takes_no_files_is_refused() {
+    fn a_disk_passes_and_an_unwritable_directory_is_rejected() {
         let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
-        let check = |path: &Path| check(path, WantedRuntime::Auto, 1, 64);
+        let check = |path: &Path| check(path, RuntimePreference::Auto, 1, 64);
         assert_eq!(check(&dir.path().join("probe")).unwrap().executors, 1);
         let error = check(Path::new("/proc/probe")).unwrap_err();
         assert!(error.to_string().contains("cannot write in the data directory"), "{error}");
     }
 
     #[test]
-    fn what_does_not_last_is_said() {
-        assert!(fate(0x0102_1994).unwrap().contains("restarts"));
-        assert!(fate(0x794c_7630).unwrap().contains("volume"));
+    fn ephemeral_file_systems_get_a_warning() {
+        assert!(ephemeral_warning(0x0102_1994).unwrap().contains("restarts"));
+        assert!(ephemeral_warning(0x794c_7630).unwrap().contains("volume"));
         // ext4.
-        assert_eq!(fate(0xef53), None);
+        assert_eq!(ephemeral_warning(0xef53), None);
     }
 }

@@ -1,4 +1,4 @@
-//! A broker as a process, through its wire.
+//! Tests of a broker process through its wire protocol.
 
 mod bad_input;
 mod control;

@@ -8,9 +8,9 @@ use std::net::TcpStream;
 
 #[test]
 fn no_connection_takes_the_ports_of_a_broker_that_changes_its_role() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let config = BrokerConfig {
-        data_dir: folder.path().join("data"),
+        data_dir: dir.path().join("data"),
         port: 0,
         http_listen: Some("127.0.0.1:0".parse().unwrap()),
         shards: Some(1),

@@ -5,16 +5,16 @@
 //! `instructions.txt` beside this file, and fails if a path takes over a tenth more; `-- --write`
 //! writes a new file.
 //!
-//! The servers are those of the tests, in the process that counts: their instructions are not
+//! The servers are the tests' fakes, and run in the parent process: their instructions are not
 //! counted. `-- serve` only starts them, and prints how to run a path, for a profiler.
-#![allow(clippy::unwrap_used, clippy::expect_used)] // A failure here is the benchmark's.
+#![allow(clippy::unwrap_used, clippy::expect_used)] // A failure here is a bug in the benchmark.
 
 #[path = "../../broker/core/benches/counting/mod.rs"]
 mod counting;
 #[path = "../tests/fake/mod.rs"]
 mod fake;
 
-use fake::Fake;
+use fake::FakeCluster;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use ringmq::{Client, Compression, ConsumeFrom, Delivery, Filter, Message, Producer};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
@@ -27,17 +27,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// Messages of the shorter count. The longer one has twice as many.
+/// Number of messages in the shorter run. The longer run has twice as many.
 const MESSAGES: u64 = 20_000;
-/// Messages until buffers are reused.
-const WARM_UP: u64 = 20_000;
+/// Number of messages after which buffers are reused.
+const WARM_UP_MESSAGES: u64 = 20_000;
 const BODY: [u8; 1024] = [7; 1024];
-const BATCH: u64 = 100;
-/// Batches in flight.
-const BATCHES: usize = 64;
+const BATCH_MESSAGES: u64 = 100;
+const BATCHES_IN_FLIGHT: usize = 64;
 const QUEUES: u32 = 4;
-const SILENCE: Duration = Duration::from_secs(60);
-const COUNTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/instructions.txt");
+const TIMEOUT: Duration = Duration::from_secs(60);
+const BASELINE_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/instructions.txt");
 const PATHS: [&str; 4] = ["send_batch, 100 messages", "enqueue", "poll", "listen"];
 
 fn main() -> ExitCode {
@@ -45,40 +44,48 @@ fn main() -> ExitCode {
     if let [run, path, messages, servers] = args.as_slice()
         && run == "run"
     {
-        let (path, messages): (usize, u64) = (path.parse().unwrap(), messages.parse().unwrap());
-        // With one thread, its tasks take turns in the same way each time.
+        let path: usize = path.parse().unwrap();
+        let messages: u64 = messages.parse().unwrap();
+        // With one thread, tasks are scheduled in the same order in every run.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(follow(path, messages, servers.clone()));
+        runtime.block_on(run_path(path, messages, servers.clone()));
         return ExitCode::SUCCESS;
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
-    let servers = runtime.block_on(Fake::start(&["b"]));
+    let servers = runtime.block_on(FakeCluster::start(&["b"]));
     let _entered = runtime.enter();
     if args.iter().any(|arg| arg == "serve") {
-        let most = 2_000_000;
-        fill(&servers, most);
-        println!("run 0 to {}, up to {most} messages, {}", PATHS.len() - 1, servers.name_server);
+        let max_messages = 2_000_000;
+        fill_topic(&servers, max_messages);
+        println!(
+            "run 0 to {}, up to {max_messages} messages, {}",
+            PATHS.len() - 1,
+            servers.name_server
+        );
         runtime.block_on(std::future::pending::<()>());
     }
     let counted = PATHS.iter().enumerate().map(|(path, name)| {
         let count = |messages: u64| {
-            fill(&servers, WARM_UP + messages);
-            let (path, messages) = (path.to_string(), (WARM_UP + messages).to_string());
+            fill_topic(&servers, WARM_UP_MESSAGES + messages);
+            let path = path.to_string();
+            let messages = (WARM_UP_MESSAGES + messages).to_string();
             counting::count(&["run", &path, &messages, &servers.name_server])
         };
-        let more = count(2 * MESSAGES) - count(MESSAGES);
-        (*name, more as f64 / MESSAGES as f64)
+        let difference = count(2 * MESSAGES) - count(MESSAGES);
+        (*name, difference as f64 / MESSAGES as f64)
     });
-    counting::compare(COUNTS, counted)
+    counting::compare(BASELINE_FILE, counted)
 }
 
 /// Empties the broker, and fills the topic `full` with this many messages.
-fn fill(servers: &Fake, messages: u64) {
-    servers.with(0, |broker| (broker.queues.clear(), broker.groups.clear(), broker.topics.clear()));
-    servers.topic("empty", QUEUES).topic("full", QUEUES);
+fn fill_topic(servers: &FakeCluster, messages: u64) {
+    servers.with_broker(0, |broker| {
+        (broker.queues.clear(), broker.groups.clear(), broker.topics.clear())
+    });
+    servers.create_topic("empty", QUEUES).create_topic("full", QUEUES);
     let mut built = Vec::new();
     let spec = MessageSpec { body: &BODY, ..MessageSpec::default() };
-    servers.with(0, |broker| {
+    servers.with_broker(0, |broker| {
         let (topic, _) = broker.topics["full"];
         for queue in 0..QUEUES {
             built.clear();
@@ -97,7 +104,7 @@ fn fill(servers: &Fake, messages: u64) {
 }
 
 /// Sends or receives this many messages.
-async fn follow(path: usize, messages: u64, servers: String) {
+async fn run_path(path: usize, messages: u64, servers: String) {
     let client = Client::connect(servers).await.unwrap();
     match path {
         0 => send_batches(&producer(&client).await, messages).await,
@@ -108,7 +115,7 @@ async fn follow(path: usize, messages: u64, servers: String) {
 }
 
 async fn producer(client: &Client) -> Producer {
-    client.producer("p").compression(Compression::None).timeout(SILENCE).build().await.unwrap()
+    client.producer("p").compression(Compression::None).timeout(TIMEOUT).build().await.unwrap()
 }
 
 fn message(topic: &Arc<str>) -> Message {
@@ -116,29 +123,31 @@ fn message(topic: &Arc<str>) -> Message {
 }
 
 async fn send_batches(producer: &Producer, messages: u64) {
-    let (topic, mut sending) = (Arc::from("empty"), FuturesUnordered::new());
-    for _ in 0..messages / BATCH {
-        if sending.len() == BATCHES {
-            let sent: Option<ringmq::Result<_>> = sending.next().await;
+    let topic = Arc::from("empty");
+    let mut in_flight = FuturesUnordered::new();
+    for _ in 0..messages / BATCH_MESSAGES {
+        if in_flight.len() == BATCHES_IN_FLIGHT {
+            let sent: Option<ringmq::Result<_>> = in_flight.next().await;
             sent.unwrap().unwrap();
         }
-        let batch: Vec<Message> = (0..BATCH).map(|_| message(&topic)).collect();
-        sending.push(producer.send_batch(batch));
+        let batch: Vec<Message> = (0..BATCH_MESSAGES).map(|_| message(&topic)).collect();
+        in_flight.push(producer.send_batch(batch));
     }
-    while let Some(sent) = sending.next().await {
+    while let Some(sent) = in_flight.next().await {
         sent.unwrap();
     }
 }
 
 async fn enqueue(producer: &Producer, messages: u64) {
-    let (topic, mut sending) = (Arc::from("empty"), VecDeque::<Delivery>::new());
+    let topic = Arc::from("empty");
+    let mut in_flight = VecDeque::<Delivery>::new();
     for _ in 0..messages {
-        if sending.len() == BATCHES * BATCH as usize {
-            drop(sending.pop_front().unwrap().await.unwrap());
+        if in_flight.len() == BATCHES_IN_FLIGHT * BATCH_MESSAGES as usize {
+            drop(in_flight.pop_front().unwrap().await.unwrap());
         }
-        sending.push_back(producer.enqueue(message(&topic)).await.unwrap());
+        in_flight.push_back(producer.enqueue(message(&topic)).await.unwrap());
     }
-    for sent in sending {
+    for sent in in_flight {
         drop(sent.await.unwrap());
     }
 }
@@ -146,18 +155,20 @@ async fn enqueue(producer: &Producer, messages: u64) {
 async fn poll(client: &Client, messages: u64) {
     let builder = client.pull_consumer("pull").from(ConsumeFrom::First);
     let mut consumer = builder.assign_topic("full", Filter::all()).build().await.unwrap();
-    let mut came = 0;
-    while came < messages {
-        let records = consumer.poll(SILENCE).await.unwrap();
+    let mut received = 0;
+    while received < messages {
+        let records = consumer.poll(TIMEOUT).await.unwrap();
         assert!(records.iter().all(|record| record.body().len() == BODY.len()));
-        came += records.len() as u64;
+        received += records.len() as u64;
     }
 }
 
 async fn listen(client: &Client, messages: u64) {
-    let (came, all) = (Arc::new(AtomicU64::new(0)), Arc::new(Notify::new()));
-    let (counter, done) = (Arc::clone(&came), Arc::clone(&all));
-    // Another one could still own the queues.
+    let received = Arc::new(AtomicU64::new(0));
+    let all_received = Arc::new(Notify::new());
+    let counter = Arc::clone(&received);
+    let done = Arc::clone(&all_received);
+    // A new group, because the consumer of an earlier run could still own the queues.
     let group = format!("push-{}", std::process::id());
     let builder = client.push_consumer(group).from(ConsumeFrom::First);
     let listener = move |record: ringmq::Record| {
@@ -168,5 +179,5 @@ async fn listen(client: &Client, messages: u64) {
         std::future::ready(Ok::<(), String>(()))
     };
     let _consumer = builder.subscribe("full", Filter::all()).listen(listener).await.unwrap();
-    all.notified().await;
+    all_received.notified().await;
 }

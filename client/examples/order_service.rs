@@ -8,7 +8,8 @@ use tokio::sync::mpsc;
 
 /// Called for each order. After an error the order is redelivered.
 async fn collect(order: Record, paid: mpsc::UnboundedSender<String>) -> Result<(), &'static str> {
-    let (name, attempt) = (String::from_utf8_lossy(order.body()), order.delivery_attempt());
+    let name = String::from_utf8_lossy(order.body());
+    let attempt = order.delivery_attempt();
     if name == "order 2" && attempt == 1 {
         println!("{name}: the bank does not answer");
         return Err("the bank does not answer");

@@ -13,7 +13,9 @@ use std::time::{Duration, Instant};
 async fn main() -> Result<(), ringmq::Error> {
     let mut numbers = std::env::args().skip(1).map(|n| n.parse().expect("a number"));
     let mut number = |default: usize| numbers.next().unwrap_or(default);
-    let (count, bytes, queues) = (number(100_000), number(1024), number(4));
+    let count = number(100_000);
+    let bytes = number(1024);
+    let queues = number(4);
     let client = Client::from_env().await?;
     let topic: Arc<str> = format!("roundtrip-{}", std::process::id()).into();
     let admin = client.admin();

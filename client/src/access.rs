@@ -1,4 +1,4 @@
-//! Users and their rules: see [`Admin::users`](crate::Admin::users).
+//! Users and their ACL rules: see [`Admin::users`](crate::Admin::users).
 //!
 //! ```no_run
 //! # use ringmq::access::{Action, Rule, UserSpec};
@@ -12,9 +12,9 @@
 
 use crate::error::{Error, ErrorKind, Result};
 use ringmq_access as rules;
-use ringmq_access::exchange::Credentials;
+use ringmq_access::handshake::Credentials;
 use ringmq_access::signing::{self, SigningKey};
-use ringmq_schema::named::{FieldSet, user as field};
+use ringmq_schema::field_ids::{FieldSet, user as field};
 use ringmq_text::{BOM, secret};
 use std::env::{self, VarError};
 use std::fmt;
@@ -23,50 +23,51 @@ use std::sync::Arc;
 
 pub use ringmq_access::Action;
 
-/// Name of the user as which clients of this host connect.
-const USER: &str = "RINGMQ_USER";
-/// File with its password.
-const PASSWORD_FILE: &str = "RINGMQ_PASSWORD_FILE";
-/// The password itself.
-const PASSWORD: &str = "RINGMQ_PASSWORD";
+/// Environment variable with the user name for clients of this host.
+const USER_VAR: &str = "RINGMQ_USER";
+/// Environment variable with the path of the password file.
+const PASSWORD_FILE_VAR: &str = "RINGMQ_PASSWORD_FILE";
+/// Environment variable with the password.
+const PASSWORD_VAR: &str = "RINGMQ_PASSWORD";
 
 /// An ACL rule: what a user may or may not do. A deny rule overrides all allow rules, and anything
 /// that no rule allows is denied. A rule without a resource matches nothing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
-pub struct Rule(rules::Rule);
+pub struct Rule(rules::AclRule);
 
 impl Rule {
     /// An ACL rule that allows these actions on the cluster, unless another resource is set.
     pub fn allow(actions: impl IntoIterator<Item = Action>) -> Rule {
-        let (subject, actions) = (rules::Subject::Cluster, actions.into_iter().collect());
-        Rule(rules::Rule { denies: false, subject, actions, sources: Vec::new() })
+        let subject = rules::ResourcePattern::Cluster;
+        let actions = actions.into_iter().collect();
+        Rule(rules::AclRule { denies: false, subject, actions, sources: Vec::new() })
     }
 
     /// An ACL rule that denies these actions.
     pub fn deny(actions: impl IntoIterator<Item = Action>) -> Rule {
         let Rule(rule) = Rule::allow(actions);
-        Rule(rules::Rule { denies: true, ..rule })
+        Rule(rules::AclRule { denies: true, ..rule })
     }
 
     /// Applies the rule to this topic. A trailing `*` matches any suffix.
     pub fn topics(mut self, pattern: &str) -> Rule {
-        let (name, is_prefix) = read_pattern(pattern);
-        self.0.subject = rules::Subject::Topic(name, is_prefix);
+        let (name, is_prefix) = parse_pattern(pattern);
+        self.0.subject = rules::ResourcePattern::Topic(name, is_prefix);
         self
     }
 
     /// Applies the rule to this consumer group. A trailing `*` matches any suffix.
     pub fn groups(mut self, pattern: &str) -> Rule {
-        let (name, is_prefix) = read_pattern(pattern);
-        self.0.subject = rules::Subject::Group(name, is_prefix);
+        let (name, is_prefix) = parse_pattern(pattern);
+        self.0.subject = rules::ResourcePattern::Group(name, is_prefix);
         self
     }
 
     /// Applies the rule to the MQTT topics that this filter matches, for MQTT clients only. `${username}`
     /// and `${clientid}` stand for those of the client. The actions are publish and subscribe.
     pub fn mqtt_topics(mut self, filter: &str) -> Rule {
-        self.0.subject = rules::Subject::MqttTopic(filter.to_owned());
+        self.0.subject = rules::ResourcePattern::MqttTopic(filter.to_owned());
         self
     }
 
@@ -78,48 +79,50 @@ impl Rule {
         Ok(self)
     }
 
-    /// Whether it denies.
+    /// Whether this is a deny rule.
     pub fn denies(&self) -> bool {
         self.0.denies
     }
 
-    /// The actions.
+    /// The actions that the rule allows or denies.
     pub fn actions(&self) -> impl Iterator<Item = Action> + '_ {
         self.0.actions.iter()
     }
 
-    /// `cluster`, `topic`, `group` or `mqtt-topic`.
+    /// The resource type: `cluster`, `topic`, `group` or `mqtt-topic`.
     pub fn resource(&self) -> &'static str {
         match self.0.subject {
-            rules::Subject::Cluster => "cluster",
-            rules::Subject::Topic(..) => "topic",
-            rules::Subject::Group(..) => "group",
-            rules::Subject::MqttTopic(_) => "mqtt-topic",
+            rules::ResourcePattern::Cluster => "cluster",
+            rules::ResourcePattern::Topic(..) => "topic",
+            rules::ResourcePattern::Group(..) => "group",
+            rules::ResourcePattern::MqttTopic(_) => "mqtt-topic",
         }
     }
 
-    /// The name of the topic or group. `*` at the end stands for any rest. For MQTT topics, their filter.
+    /// The name of the topic or group. A trailing `*` matches any suffix. For MQTT topics, their
+    /// filter.
     pub fn pattern(&self) -> String {
         match &self.0.subject {
-            rules::Subject::Cluster => String::new(),
-            rules::Subject::MqttTopic(filter) => filter.clone(),
-            rules::Subject::Topic(name, is_prefix) | rules::Subject::Group(name, is_prefix) => {
+            rules::ResourcePattern::Cluster => String::new(),
+            rules::ResourcePattern::MqttTopic(filter) => filter.clone(),
+            rules::ResourcePattern::Topic(name, is_prefix)
+            | rules::ResourcePattern::Group(name, is_prefix) => {
                 format!("{name}{}", if *is_prefix { "*" } else { "" })
             }
         }
     }
 
-    /// Networks from which it counts. Empty: from everywhere.
+    /// The client networks that the rule applies to. Empty: all.
     pub fn networks(&self) -> Vec<String> {
         self.0.sources.iter().map(ToString::to_string).collect()
     }
 
-    pub(crate) fn inner(&self) -> &rules::Rule {
+    pub(crate) fn inner(&self) -> &rules::AclRule {
         &self.0
     }
 }
 
-fn read_pattern(pattern: &str) -> (String, bool) {
+fn parse_pattern(pattern: &str) -> (String, bool) {
     let prefix = pattern.strip_suffix('*');
     (prefix.unwrap_or(pattern).to_owned(), prefix.is_some())
 }
@@ -128,73 +131,76 @@ fn read_pattern(pattern: &str) -> (String, bool) {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct User {
-    /// Its name.
+    /// The user name.
     pub name: String,
-    /// May do everything.
+    /// Whether the user may do everything.
     pub is_administrator: bool,
-    /// What it may do otherwise.
+    /// The ACL rules, which apply unless the user is an administrator.
     pub rules: Vec<Rule>,
-    /// Most connections to each broker.
+    /// Maximum number of connections to each broker.
     pub max_connections: Option<u32>,
-    /// Most bytes of messages that it may send to each broker in a second.
+    /// Maximum message bytes per second that the user may send to each broker.
     pub max_bytes_in: Option<u64>,
-    /// Most bytes of messages that it may get from each broker in a second.
+    /// Maximum message bytes per second that the user may receive from each broker.
     pub max_bytes_out: Option<u64>,
-    /// Most topics on each broker, of those that it may create.
+    /// Maximum number of topics on each broker, counting those that the user may create.
     pub max_topics: Option<u32>,
-    /// Most consumer groups on each broker, of those that it may create or consume as.
+    /// Maximum number of consumer groups on each broker, counting those that the user may create or
+    /// consume as.
     pub max_groups: Option<u32>,
-    /// Most bytes on each broker, in the topics that it may publish to.
+    /// Maximum stored bytes on each broker, in the topics that the user may publish to.
     pub max_stored_bytes: Option<u64>,
-    /// Most pending delayed messages on each broker, for the topics that it may publish to.
+    /// Maximum number of pending delayed messages on each broker, for the topics that the user may
+    /// publish to.
     pub max_delayed: Option<u64>,
-    /// Names of the access keys with which its clients of RocketMQ sign requests.
+    /// Names of the access keys with which the user's RocketMQ clients sign requests.
     pub access_keys: Vec<String>,
 }
 
 impl User {
-    pub(crate) fn read(user: rules::User) -> User {
+    pub(crate) fn from_stored(user: rules::User) -> User {
         let access_keys = user.access_keys.into_iter().map(|key| key.name).collect();
         let rules = user.rules.into_iter().map(Rule).collect();
-        let rules::Quotas { connections, bytes_in, bytes_out } = user.quotas;
-        let rules::Limits { topics, groups, stored_bytes, delayed } = user.limits;
+        let rules::UserQuotas { connections, bytes_in, bytes_out } = user.quotas;
+        let rules::UserLimits { topics, groups, stored_bytes, delayed } = user.limits;
         User {
             name: user.name,
             is_administrator: user.is_administrator,
             rules,
-            max_connections: Some(connections).filter(|most| *most > 0),
-            max_bytes_in: Some(bytes_in).filter(|most| *most > 0),
-            max_bytes_out: Some(bytes_out).filter(|most| *most > 0),
-            max_topics: Some(topics).filter(|most| *most > 0),
-            max_groups: Some(groups).filter(|most| *most > 0),
-            max_stored_bytes: Some(stored_bytes).filter(|most| *most > 0),
-            max_delayed: Some(delayed).filter(|most| *most > 0),
+            max_connections: Some(connections).filter(|max| *max > 0),
+            max_bytes_in: Some(bytes_in).filter(|max| *max > 0),
+            max_bytes_out: Some(bytes_out).filter(|max| *max > 0),
+            max_topics: Some(topics).filter(|max| *max > 0),
+            max_groups: Some(groups).filter(|max| *max > 0),
+            max_stored_bytes: Some(stored_bytes).filter(|max| *max > 0),
+            max_delayed: Some(delayed).filter(|max| *max > 0),
             access_keys,
         }
     }
 
-    /// Whether its clients at this address may read the messages of a topic.
+    /// Whether the user's clients at this address may read the messages of a topic.
     pub fn may_read(&self, topic: &str, from: IpAddr) -> bool {
-        self.may(Action::Subscribe, rules::Resource::of_topic(topic), from)
+        self.is_allowed(Action::Subscribe, rules::AclResource::for_topic(topic), from)
     }
 
-    /// Whether its clients at this address may send messages to a topic.
+    /// Whether the user's clients at this address may send messages to a topic.
     pub fn may_write(&self, topic: &str, from: IpAddr) -> bool {
-        self.may(Action::Publish, rules::Resource::of_topic(topic), from)
+        self.is_allowed(Action::Publish, rules::AclResource::for_topic(topic), from)
     }
 
-    /// Whether its clients at this address may consume for a group.
+    /// Whether the user's clients at this address may consume for a group.
     pub fn may_consume(&self, group: &str, from: IpAddr) -> bool {
-        self.may(Action::Subscribe, rules::Resource::Group(group), from)
+        self.is_allowed(Action::Subscribe, rules::AclResource::Group(group), from)
     }
 
-    /// Whether its clients at this address may answer transaction check-backs for a producer group.
+    /// Whether the user's clients at this address may respond to transaction check-backs for a
+    /// producer group.
     pub fn may_produce(&self, group: &str, from: IpAddr) -> bool {
-        self.may(Action::Publish, rules::Resource::Group(group), from)
+        self.is_allowed(Action::Publish, rules::AclResource::Group(group), from)
     }
 
-    fn may(&self, action: Action, resource: rules::Resource<'_>, from: IpAddr) -> bool {
-        let rules: Vec<rules::Rule> = self.rules.iter().map(|rule| rule.0.clone()).collect();
+    fn is_allowed(&self, action: Action, resource: rules::AclResource<'_>, from: IpAddr) -> bool {
+        let rules: Vec<rules::AclRule> = self.rules.iter().map(|rule| rule.0.clone()).collect();
         self.is_administrator || rules::rule::allows(&rules, action, resource, from)
     }
 }
@@ -208,7 +214,7 @@ pub struct AccessKey {
 }
 
 impl AccessKey {
-    /// Makes a new one.
+    /// Generates a random access key and secret.
     pub fn generate() -> AccessKey {
         let (name, secret) = signing::new_access_key();
         AccessKey { name, secret }
@@ -224,7 +230,7 @@ impl AccessKey {
         &self.name
     }
 
-    /// Its secret.
+    /// The secret key.
     pub fn secret(&self) -> &str {
         &self.secret
     }
@@ -248,18 +254,18 @@ impl Signer {
         Signer { user, key }
     }
 
-    /// The user.
+    /// The user that owns the access key.
     pub fn user(&self) -> &User {
         &self.user
     }
 
-    /// Whether this is the user's signature (HMAC-SHA1) of these parts, one after the other.
+    /// Whether this is the user's signature (HMAC-SHA1) of the concatenated parts.
     pub fn has_signed<'a>(
         &self,
         parts: impl IntoIterator<Item = &'a [u8]>,
         signature: &[u8],
     ) -> bool {
-        self.key.has_signed(parts, signature)
+        self.key.verify(parts, signature)
     }
 }
 
@@ -272,8 +278,8 @@ pub struct UserSpec {
     pub(crate) password: Option<String>,
     pub(crate) is_administrator: bool,
     pub(crate) rules: Vec<Rule>,
-    pub(crate) quotas: rules::Quotas,
-    pub(crate) limits: rules::Limits,
+    pub(crate) quotas: rules::UserQuotas,
+    pub(crate) limits: rules::UserLimits,
     pub(crate) named: FieldSet,
     pub(crate) removed_rules: Vec<Rule>,
 }
@@ -286,15 +292,15 @@ impl UserSpec {
             password: None,
             is_administrator: false,
             rules: Vec::new(),
-            quotas: rules::Quotas::default(),
-            limits: rules::Limits::default(),
+            quotas: rules::UserQuotas::default(),
+            limits: rules::UserLimits::default(),
             named: FieldSet::default(),
             removed_rules: Vec::new(),
         }
     }
 
-    /// The password. It does not leave this process: brokers get keys that are made from it. A user
-    /// who is changed keeps the password if this is left out.
+    /// The password. It does not leave this process: brokers get keys that are derived from it. A
+    /// user who is changed keeps the password if this is left out.
     pub fn password(mut self, password: impl Into<String>) -> UserSpec {
         self.password = Some(password.into());
         self
@@ -320,66 +326,66 @@ impl UserSpec {
         self
     }
 
-    /// Most connections to each broker. `None`: no limit.
+    /// Maximum number of connections to each broker. `None`: no limit.
     ///
     /// A client has up to three connections to each shard of a broker, and opens another one when one
     /// of them seems dead.
-    pub fn max_connections(mut self, most: impl Into<Option<u32>>) -> UserSpec {
-        self.quotas.connections = most.into().unwrap_or(0);
+    pub fn max_connections(mut self, max: impl Into<Option<u32>>) -> UserSpec {
+        self.quotas.connections = max.into().unwrap_or(0);
         self.named.add(field::CONNECTIONS);
         self
     }
 
-    /// Most bytes of messages that the user may send to each broker in a second. `None`: no limit.
-    /// Clients wait when they reach it.
-    pub fn max_bytes_in(mut self, most: impl Into<Option<u64>>) -> UserSpec {
-        self.quotas.bytes_in = most.into().unwrap_or(0);
+    /// Maximum bytes of messages that the user may send to each broker in a second. `None`: no
+    /// limit. Clients wait when they reach it.
+    pub fn max_bytes_in(mut self, max: impl Into<Option<u64>>) -> UserSpec {
+        self.quotas.bytes_in = max.into().unwrap_or(0);
         self.named.add(field::BYTES_IN);
         self
     }
 
-    /// Most bytes of messages that the user may get from each broker in a second. `None`: no limit.
-    /// Clients wait when they reach it.
-    pub fn max_bytes_out(mut self, most: impl Into<Option<u64>>) -> UserSpec {
-        self.quotas.bytes_out = most.into().unwrap_or(0);
+    /// Maximum bytes of messages that the user may receive from each broker in a second. `None`: no
+    /// limit. Clients wait when they reach it.
+    pub fn max_bytes_out(mut self, max: impl Into<Option<u64>>) -> UserSpec {
+        self.quotas.bytes_out = max.into().unwrap_or(0);
         self.named.add(field::BYTES_OUT);
         self
     }
 
-    /// Most topics on each broker. Every topic that the user may create counts, whoever created it.
-    /// `None`: no limit.
-    pub fn max_topics(mut self, most: impl Into<Option<u32>>) -> UserSpec {
-        self.limits.topics = most.into().unwrap_or(0);
+    /// Maximum number of topics on each broker. Every topic that the user may create counts,
+    /// whoever created it. `None`: no limit.
+    pub fn max_topics(mut self, max: impl Into<Option<u32>>) -> UserSpec {
+        self.limits.topics = max.into().unwrap_or(0);
         self.named.add(field::TOPICS);
         self
     }
 
-    /// Most consumer groups on each broker. Every group that the user may create or consume as counts.
-    /// `None`: no limit.
-    pub fn max_groups(mut self, most: impl Into<Option<u32>>) -> UserSpec {
-        self.limits.groups = most.into().unwrap_or(0);
+    /// Maximum number of consumer groups on each broker. Every group that the user may create or
+    /// consume as counts. `None`: no limit.
+    pub fn max_groups(mut self, max: impl Into<Option<u32>>) -> UserSpec {
+        self.limits.groups = max.into().unwrap_or(0);
         self.named.add(field::GROUPS);
         self
     }
 
-    /// Most bytes on each broker, in all topics that the user may publish to. At the limit, its sends fail
-    /// with [`ErrorKind::Busy`]. `None`: no limit.
-    pub fn max_stored_bytes(mut self, most: impl Into<Option<u64>>) -> UserSpec {
-        self.limits.stored_bytes = most.into().unwrap_or(0);
+    /// Maximum stored bytes on each broker, in all topics that the user may publish to. At the
+    /// limit, its sends fail with [`ErrorKind::Busy`]. `None`: no limit.
+    pub fn max_stored_bytes(mut self, max: impl Into<Option<u64>>) -> UserSpec {
+        self.limits.stored_bytes = max.into().unwrap_or(0);
         self.named.add(field::STORED_BYTES);
         self
     }
 
-    /// Most pending delayed messages on each broker, for all topics that the user may publish to. At the
-    /// limit, its delayed sends fail with [`ErrorKind::Busy`]. `None`: no limit.
-    pub fn max_delayed(mut self, most: impl Into<Option<u64>>) -> UserSpec {
-        self.limits.delayed = most.into().unwrap_or(0);
+    /// Maximum number of pending delayed messages on each broker, for all topics that the user may
+    /// publish to. At the limit, its delayed sends fail with [`ErrorKind::Busy`]. `None`: no limit.
+    pub fn max_delayed(mut self, max: impl Into<Option<u64>>) -> UserSpec {
+        self.limits.delayed = max.into().unwrap_or(0);
         self.named.add(field::DELAYED);
         self
     }
 }
 
-/// What is known of a user, to change it.
+/// Starts a spec from an existing user's settings, in order to change them.
 impl From<User> for UserSpec {
     fn from(user: User) -> UserSpec {
         let User { max_connections, max_bytes_in, max_bytes_out, .. } = user;
@@ -408,16 +414,18 @@ impl fmt::Debug for UserSpec {
     }
 }
 
-/// Returns the name and password that this host sets for all clients.
-pub(crate) fn configured() -> Result<Option<Credentials>> {
-    let Some(user) = variable(USER)? else { return Ok(None) };
-    let password = match (variable(PASSWORD_FILE)?, variable(PASSWORD)?) {
-        (Some(path), _) => secret::password_in(path.as_ref())
-            .map_err(|error| invalid(PASSWORD_FILE, format!("cannot read {path}: {error}")))?,
+/// Returns the user name and password from the environment, if set.
+pub(crate) fn credentials_from_env() -> Result<Option<Credentials>> {
+    let Some(user) = env_var(USER_VAR)? else { return Ok(None) };
+    let password = match (env_var(PASSWORD_FILE_VAR)?, env_var(PASSWORD_VAR)?) {
+        (Some(path), _) => secret::read_password_file(path.as_ref()).map_err(|error| {
+            invalid_variable(PASSWORD_FILE_VAR, format!("cannot read {path}: {error}"))
+        })?,
         (None, Some(password)) => password,
         (None, None) => {
-            let why = format!("{USER} is set, and neither {PASSWORD_FILE} nor {PASSWORD} is");
-            return Err(invalid(USER, why));
+            let reason =
+                format!("{USER_VAR} is set, and neither {PASSWORD_FILE_VAR} nor {PASSWORD_VAR} is");
+            return Err(invalid_variable(USER_VAR, reason));
         }
     };
     Ok(Some(credentials(user.into(), &password)))
@@ -430,20 +438,20 @@ pub(crate) fn credentials(user: Arc<str>, password: &str) -> Credentials {
     let is_user = *user != *rules::SERVER;
     let credentials = Credentials::new(user, password);
     if let Some(unmarked) = password.strip_prefix(BOM).filter(|_| is_user) {
-        credentials.expect(unmarked);
+        credentials.add_next_password(unmarked);
     }
     credentials
 }
 
-fn invalid(name: &str, why: impl Into<String>) -> Error {
-    Error::new(ErrorKind::Invalid, "connect", why).on(name)
+fn invalid_variable(name: &str, reason: impl Into<String>) -> Error {
+    Error::new(ErrorKind::Invalid, "connect", reason).on(name)
 }
 
-/// Text from a variable of the environment. An empty one counts as not set.
-fn variable(name: &str) -> Result<Option<String>> {
+/// Reads an environment variable. An empty one counts as not set.
+fn env_var(name: &str) -> Result<Option<String>> {
     match env::var(name) {
         Ok(text) => Ok(Some(text).filter(|text| !text.is_empty())),
         Err(VarError::NotPresent) => Ok(None),
-        Err(VarError::NotUnicode(_)) => Err(invalid(name, "its value is not text")),
+        Err(VarError::NotUnicode(_)) => Err(invalid_variable(name, "its value is not text")),
     }
 }

@@ -32,15 +32,16 @@ impl BackgroundThread {
         std::thread::Builder::new()
             .name("ringmq-session".into())
             .spawn(run)
-            .map_err(cannot_start)?;
-        let runtime = Builder::new_current_thread().enable_all().build().map_err(cannot_start)?;
+            .map_err(thread_start_error)?;
+        let runtime =
+            Builder::new_current_thread().enable_all().build().map_err(thread_start_error)?;
         let handle = runtime.handle().clone();
         hand_over.send(runtime).expect("the thread waits for its runtime");
         Ok(BackgroundThread { runtime: handle, _stop: stop })
     }
 }
 
-pub(crate) fn cannot_start(cause: std::io::Error) -> Error {
+pub(crate) fn thread_start_error(cause: std::io::Error) -> Error {
     Error::new(ErrorKind::Server, "start the client's thread", cause.to_string())
 }
 

@@ -1,16 +1,16 @@
-//! What the producers and consumers of a client share. They import this module, and each adds the
-//! method of [`Client`] that builds it.
+//! The state that the producers and consumers of a client share. They import this module, and each
+//! adds the method of [`Client`] that builds it.
 
 use crate::boxed::BoxFuture;
-use crate::closing::{self, Closing, Mode, Parts};
-use crate::connection::Actor;
+use crate::closing::{self, CloseMode, Closeable, OpenComponents};
+use crate::connection::ImpersonatedUser;
 use crate::error::Result;
-use crate::failures::Failures;
-use crate::pool::Pool;
+use crate::failures::SendFailures;
+use crate::pool::ConnectionPool;
 use crate::registration::{ClientInfo, RegisteredClient};
-use crate::replies::Inboxes;
-use crate::route::Routes;
-use crate::trace::Trace;
+use crate::replies::ReplyInboxes;
+use crate::route::RouteCache;
+use crate::trace::MessageTracer;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -25,17 +25,17 @@ pub struct Client {
 pub(crate) struct ClientInner {
     name: String,
     request_timeout: Duration,
-    pool: Arc<Pool>,
-    routes: Arc<Routes>,
+    pool: Arc<ConnectionPool>,
+    routes: Arc<RouteCache>,
     /// Background tasks. They end when this is dropped.
     tasks: Mutex<JoinSet<()>>,
-    parts: Parts,
-    pub(crate) failures: Arc<Failures>,
-    inboxes: Inboxes,
-    /// Held while a topic is created by sending to it.
-    pub(crate) creating: tokio::sync::Mutex<()>,
-    trace: Option<Arc<Trace>>,
-    /// Of a client that acts for a user: the one whose connections it uses.
+    components: OpenComponents,
+    pub(crate) failures: Arc<SendFailures>,
+    inboxes: ReplyInboxes,
+    /// Held while a topic is created automatically by a send.
+    pub(crate) auto_create_lock: tokio::sync::Mutex<()>,
+    trace: Option<Arc<MessageTracer>>,
+    /// For a client that acts for a user: the client whose connections it uses.
     owner: Option<Client>,
 }
 
@@ -43,80 +43,80 @@ impl ClientInner {
     pub(crate) fn new(
         name: String,
         request_timeout: Duration,
-        pool: Arc<Pool>,
-        routes: Arc<Routes>,
-        trace: Option<Arc<Trace>>,
+        pool: Arc<ConnectionPool>,
+        routes: Arc<RouteCache>,
+        trace: Option<Arc<MessageTracer>>,
         tasks: JoinSet<()>,
     ) -> ClientInner {
         ClientInner {
-            inboxes: Inboxes::new(Arc::clone(&pool), Arc::clone(&routes), request_timeout),
+            inboxes: ReplyInboxes::new(Arc::clone(&pool), Arc::clone(&routes), request_timeout),
             name,
             request_timeout,
             pool,
             routes,
             tasks: Mutex::new(tasks),
-            parts: Parts::default(),
+            components: OpenComponents::default(),
             failures: Arc::default(),
-            creating: Default::default(),
+            auto_create_lock: Default::default(),
             trace,
             owner: None,
         }
     }
 
-    pub(crate) fn pool(&self) -> Arc<Pool> {
+    pub(crate) fn pool(&self) -> Arc<ConnectionPool> {
         Arc::clone(&self.pool)
     }
 
-    pub(crate) fn routes(&self) -> Arc<Routes> {
+    pub(crate) fn routes(&self) -> Arc<RouteCache> {
         Arc::clone(&self.routes)
     }
 
-    /// Where replies to requests come.
-    pub(crate) fn inboxes(&self) -> &Inboxes {
+    /// The inboxes that receive the replies of request-reply.
+    pub(crate) fn inboxes(&self) -> &ReplyInboxes {
         &self.inboxes
     }
 
     /// Where sends and deliveries are reported, if messages are traced.
-    pub(crate) fn trace(&self) -> Option<&Arc<Trace>> {
+    pub(crate) fn trace(&self) -> Option<&Arc<MessageTracer>> {
         self.trace.as_ref()
     }
 
-    /// Limit for one request. Sends and long polls have their own limits.
+    /// Timeout for one request. Sends and long polls have their own timeouts.
     pub(crate) fn request_timeout(&self) -> Duration {
         self.request_timeout
     }
 
-    /// Name of the program that uses this client.
+    /// Name of the application that uses this client.
     pub(crate) fn name(&self) -> &str {
         &self.name
     }
 
-    /// Makes `shutdown` close this, too.
-    pub(crate) fn register<C: Closing + 'static>(&self, closing: &Arc<C>) {
-        self.parts.add(Arc::<C>::downgrade(closing));
+    /// Registers a component for `shutdown` to close.
+    pub(crate) fn close_on_shutdown<C: Closeable + 'static>(&self, component: &Arc<C>) {
+        self.components.add(Arc::<C>::downgrade(component));
     }
 }
 
 /// Clients that act for users close with the one whose connections they use.
-impl Closing for ClientInner {
-    fn drain(&self, until: Instant) -> BoxFuture<'_, ()> {
-        Box::pin(self.parts.drain(until))
+impl Closeable for ClientInner {
+    fn drain(&self, deadline: Instant) -> BoxFuture<'_, ()> {
+        Box::pin(self.components.drain(deadline))
     }
 
-    fn flush(&self, until: Instant) -> BoxFuture<'_, ()> {
-        Box::pin(self.parts.flush(until))
+    fn flush(&self, deadline: Instant) -> BoxFuture<'_, ()> {
+        Box::pin(self.components.flush(deadline))
     }
 
-    fn close_within(self: Arc<Self>, limit: Duration) -> BoxFuture<'static, Result<()>> {
+    fn close_within(self: Arc<Self>, timeout: Duration) -> BoxFuture<'static, Result<()>> {
         Box::pin(async move {
-            let closed = self.parts.close_within(limit).await;
+            let closed = self.components.close_within(timeout).await;
             self.inboxes.close();
             closed
         })
     }
 
-    fn report(&self) -> Result<()> {
-        self.parts.report().and(self.failures.report("shut down"))
+    fn report_failures(&self) -> Result<()> {
+        self.components.report_failures().and(self.failures.report("shut down"))
     }
 }
 
@@ -131,16 +131,16 @@ impl Client {
         self.inner.pool.user()
     }
 
-    /// Returns the addresses of the name servers that this client asks at the moment.
+    /// Returns the addresses of the name servers that this client currently uses.
     pub fn name_servers(&self) -> Vec<Arc<str>> {
         self.inner.routes.addresses()
     }
 
-    /// Says that this client stands for another one, as a gateway does for its devices. Operators
-    /// see that client with `ringmq cluster clients` until the returned value is dropped. To change
-    /// what they see, register the same id again.
+    /// Registers another client that this one represents, as a gateway does for its devices.
+    /// Operators see that client with `ringmq cluster clients` until the returned value is dropped.
+    /// To change what they see, register the same id again.
     ///
-    /// Brokers are told soon after, while they have connections of this client.
+    /// Brokers are notified soon after, while they have connections of this client.
     ///
     /// ```no_run
     /// # use ringmq::{Client, ClientInfo, Filter};
@@ -154,8 +154,8 @@ impl Client {
         self.inner.pool.registrations.register(client)
     }
 
-    /// How many reports of the [message trace](crate::ClientBuilder::trace) were dropped: more came than
-    /// the brokers took, or the brokers refused them.
+    /// How many reports of the [message trace](crate::ClientBuilder::trace) were dropped: they were
+    /// produced faster than the brokers accepted them, or the brokers rejected them.
     pub fn dropped_trace_reports(&self) -> u64 {
         self.inner.trace().map_or(0, |trace| trace.dropped())
     }
@@ -163,13 +163,17 @@ impl Client {
     /// Returns a client that sends its requests for this user, as if they came from the user's own
     /// client at `address`. It has the user's rights, and uses the connections of this client.
     ///
-    /// For servers with clients of their own, such as gateways. They connect as user `$server`, with
-    /// the cluster key as password; brokers refuse such requests of everybody else.
+    /// For servers with clients of their own, such as gateways. They connect as user `$server`,
+    /// with the cluster key as password; brokers reject such requests from everybody else.
     pub fn acting_for(&self, user: impl Into<Arc<str>>, address: IpAddr) -> Client {
-        self.acting(Actor { user: user.into(), address: address.to_canonical(), is_mqtt: false })
+        self.with_actor(ImpersonatedUser {
+            user: user.into(),
+            address: address.to_canonical(),
+            is_mqtt: false,
+        })
     }
 
-    pub(crate) fn acting(&self, actor: Actor) -> Client {
+    pub(crate) fn with_actor(&self, actor: ImpersonatedUser) -> Client {
         let owner = self.inner.owner.as_ref().unwrap_or(self);
         let pool = Arc::new(owner.inner.pool.acting_for(actor));
         let ClientInner { name, request_timeout, routes, trace, failures, .. } = &*owner.inner;
@@ -185,34 +189,34 @@ impl Client {
                 JoinSet::new(),
             )
         });
-        owner.inner.register(&inner);
+        owner.inner.close_on_shutdown(&inner);
         Client { inner }
     }
 
     /// Closes every consumer and producer of this client, then its connections. Consumers finish
     /// the messages that they are processing, producers are flushed, offsets are committed, and
-    /// groups are left, in this order. Anything still open after `limit` is closed by force.
+    /// groups are left, in this order. Anything still open after `timeout` is closed by force.
     ///
     /// Returns the first failure. That includes failed messages as for
     /// [`Producer::close`](crate::Producer::close), also those of producers that were dropped.
     ///
     /// If a listener calls this, its own message is not committed, and is delivered again.
-    pub async fn shutdown(&self, limit: Duration) -> Result<()> {
-        self.close(limit, Mode::Graceful).await
+    pub async fn shutdown(&self, timeout: Duration) -> Result<()> {
+        self.close(timeout, CloseMode::Graceful).await
     }
 
-    pub(crate) async fn close(&self, limit: Duration, mode: Mode) -> Result<()> {
-        let begun = Instant::now();
-        // A part that the application drops meanwhile must still report its result.
-        let parts = self.inner.parts.open();
-        let closed = closing::close(Arc::<ClientInner>::clone(&self.inner), limit, mode).await;
-        drop(parts);
+    pub(crate) async fn close(&self, timeout: Duration, mode: CloseMode) -> Result<()> {
+        let started = Instant::now();
+        // A component that the application drops meanwhile must still report its result.
+        let components = self.inner.components.snapshot();
+        let closed = closing::close(Arc::<ClientInner>::clone(&self.inner), timeout, mode).await;
+        drop(components);
         if self.inner.owner.is_some() {
             return closed;
         }
-        // After the last reports of producers and consumers.
+        // Close the trace last, so that it sends the final reports of producers and consumers.
         if let Some(trace) = &self.inner.trace {
-            trace.close(limit.saturating_sub(begun.elapsed())).await;
+            trace.close(timeout.saturating_sub(started.elapsed())).await;
         }
         let mut tasks = {
             let mut tasks = self.inner.tasks.lock().expect("nothing panics with it locked");

@@ -1,37 +1,37 @@
 //! Clocks of servers, which may differ from ours and from each other.
 //!
-//! A moment is kept in monotonic time, and converted to a server's wall clock. Servers send their
-//! time in the greeting and in answers to pings.
+//! An instant is kept in monotonic time, and converted to a server's wall clock. Servers send their
+//! time in the responses to `Hello` and to pings.
 
 use crate::types::unix_ms;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Moments are counted from here.
+/// The reference point from which instants are measured.
 static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
-/// A moment can stand in the place of a time in ms: as this number plus its distance from the
-/// origin in ms. That is far below every real time, and below every number with a special meaning.
-const MOMENTS: i64 = i64::MIN / 2;
-const MOMENTS_END: i64 = MOMENTS / 2;
+/// An instant is encoded in a timestamp field as this number plus its distance from the origin in
+/// ms. That is far below every real timestamp and every sentinel value.
+const ENCODED_INSTANT_BASE: i64 = i64::MIN / 2;
+const ENCODED_INSTANT_END: i64 = ENCODED_INSTANT_BASE / 2;
 
-/// An answer with a server's time is at most this old when it arrives.
-const DISTANCE_MS: i64 = 250;
+/// A response with a server's time is at most this old when it arrives.
+const RESPONSE_DELAY_MAX_MS: i64 = 250;
 
-/// Encodes a moment in the place of a time, for [`ServerClock::reckon`].
-pub(crate) fn moment(at: Instant) -> i64 {
-    MOMENTS + since_origin(at)
+/// Encodes an instant as a timestamp, which [`ServerClock::resolve_ms`] converts.
+pub(crate) fn encode_instant(at: Instant) -> i64 {
+    ENCODED_INSTANT_BASE + since_origin(at)
 }
 
-/// Encodes a moment as a time long before 1970, which no message has.
-pub(crate) fn time_of_moment(at: Instant) -> SystemTime {
-    UNIX_EPOCH - Duration::from_millis(moment(at).unsigned_abs())
+/// Encodes an instant as a time long before 1970, which no message has.
+pub(crate) fn encode_instant_as_time(at: Instant) -> SystemTime {
+    UNIX_EPOCH - Duration::from_millis(encode_instant(at).unsigned_abs())
 }
 
-/// Converts a time to ms since 1970, or to the moment that it encodes.
-pub(crate) fn ms_or_moment(time: SystemTime) -> i64 {
+/// Converts a time to ms since 1970, or to the encoded instant that it holds.
+pub(crate) fn to_ms_or_encoded_instant(time: SystemTime) -> i64 {
     let before = UNIX_EPOCH.duration_since(time).unwrap_or_default();
     match i64::try_from(before.as_millis()) {
-        Ok(ms) if -ms < MOMENTS_END => -ms,
+        Ok(ms) if -ms < ENCODED_INSTANT_END => -ms,
         _ => unix_ms(time),
     }
 }
@@ -47,37 +47,40 @@ fn since_origin(at: Instant) -> i64 {
 /// The wall clock of a server.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ServerClock {
-    /// Time that it showed at the origin, in ms since 1970.
+    /// The server's time at the origin, in ms since 1970.
     at_origin_ms: i64,
 }
 
 impl ServerClock {
-    /// A clock that shows this time now.
-    pub(crate) fn showing(ms: i64) -> ServerClock {
+    /// Creates the clock from the server's current time.
+    pub(crate) fn from_now_ms(ms: i64) -> ServerClock {
         ServerClock { at_origin_ms: ms - since_origin(Instant::now()) }
     }
 
-    /// Time that it shows now.
+    /// The server's current time, in ms since 1970.
     pub(crate) fn now_ms(self) -> i64 {
         self.at_origin_ms + since_origin(Instant::now())
     }
 
-    /// Converts a moment to the time that this clock showed then. Returns real times unchanged.
-    pub(crate) fn reckon(self, at_ms: i64) -> i64 {
+    /// Converts an encoded instant to the server's time at that instant. Returns real timestamps
+    /// unchanged.
+    pub(crate) fn resolve_ms(self, at_ms: i64) -> i64 {
         match at_ms {
-            ..MOMENTS_END => (at_ms - MOMENTS + self.at_origin_ms).max(0),
+            ..ENCODED_INSTANT_END => (at_ms - ENCODED_INSTANT_BASE + self.at_origin_ms).max(0),
             _ => at_ms,
         }
     }
 
-    /// How far it is ahead of our clock, in ms. 0 if the difference is within the measuring error.
+    /// How far the server's clock is ahead of ours, in ms. 0 if the difference is within the
+    /// measuring error.
     pub(crate) fn ahead_ms(self) -> i64 {
         let ahead_ms = self.now_ms() - unix_ms(SystemTime::now());
-        // The time was read before the answer arrived, so the clock is ahead by more than it seems.
-        if ahead_ms.abs() <= DISTANCE_MS { 0 } else { ahead_ms + DISTANCE_MS }
+        // The time was read before the response arrived, so the clock is ahead by more than it
+        // seems.
+        if ahead_ms.abs() <= RESPONSE_DELAY_MAX_MS { 0 } else { ahead_ms + RESPONSE_DELAY_MAX_MS }
     }
 
-    /// How long ago it showed this time.
+    /// The age of a timestamp, by the server's clock.
     pub(crate) fn age(self, at_ms: i64) -> Duration {
         Duration::from_millis(u64::try_from(self.now_ms() - at_ms).unwrap_or(0))
     }
@@ -88,20 +91,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_moment_is_converted_by_the_clock_of_each_server() {
+    fn an_instant_is_converted_by_the_clock_of_each_server() {
         let now = Instant::now();
-        let minute_ago = moment(now - Duration::from_secs(60));
-        for shown_ms in [1_769_860_805_250, 1_769_860_505_250] {
-            let clock = ServerClock::showing(shown_ms);
-            let reckoned = clock.reckon(minute_ago);
-            assert!((shown_ms - 61_000..=shown_ms - 59_000).contains(&reckoned), "{reckoned}");
-            let as_a_time = time_of_moment(now - Duration::from_secs(60));
-            assert_eq!(ms_or_moment(as_a_time), minute_ago);
-            assert!(clock.age(shown_ms - 5_000) >= Duration::from_secs(5));
-            for as_it_is in [shown_ms, 0, -1, -2] {
-                assert_eq!(clock.reckon(as_it_is), as_it_is);
+        let minute_ago = encode_instant(now - Duration::from_secs(60));
+        for server_ms in [1_769_860_805_250, 1_769_860_505_250] {
+            let clock = ServerClock::from_now_ms(server_ms);
+            let converted = clock.resolve_ms(minute_ago);
+            assert!((server_ms - 61_000..=server_ms - 59_000).contains(&converted), "{converted}");
+            let as_a_time = encode_instant_as_time(now - Duration::from_secs(60));
+            assert_eq!(to_ms_or_encoded_instant(as_a_time), minute_ago);
+            assert!(clock.age(server_ms - 5_000) >= Duration::from_secs(5));
+            for unchanged in [server_ms, 0, -1, -2] {
+                assert_eq!(clock.resolve_ms(unchanged), unchanged);
             }
         }
-        assert_eq!(ServerClock::showing(0).reckon(minute_ago), 0, "before 1970 there was nothing");
+        assert_eq!(
+            ServerClock::from_now_ms(0).resolve_ms(minute_ago),
+            0,
+            "before 1970 there was nothing"
+        );
     }
 }

@@ -31,32 +31,32 @@ pub enum Compression {
 }
 
 impl Compression {
-    /// Compresses the body if that pays. A body beyond the limit stays as it is, and is refused
-    /// later.
-    pub(crate) fn apply(self, message: &mut Message) {
+    /// Compresses the body if it shrinks enough. A body beyond the limit stays as it is, and is
+    /// rejected later.
+    pub(crate) fn compress_body(self, message: &mut Message) {
         if !(BYTES_MIN..=BODY_BYTES_MAX).contains(&message.body.len()) {
             return;
         }
-        let (smaller, flag) = match self {
+        let (compressed, flag) = match self {
             Compression::None => return,
             Compression::Lz4 => (compress_prepend_size(&message.body), FLAG_COMPRESSION_LZ4),
             Compression::Zstd => {
                 // It fails only without memory for its tables.
                 let level = zstd::DEFAULT_COMPRESSION_LEVEL;
-                let Ok(smaller) = zstd::bulk::compress(&message.body, level) else { return };
-                (smaller, FLAG_COMPRESSION_ZSTD)
+                let Ok(compressed) = zstd::bulk::compress(&message.body, level) else { return };
+                (compressed, FLAG_COMPRESSION_ZSTD)
             }
         };
-        if smaller.len() <= message.body.len() / 8 * 7 {
-            message.body = smaller.into();
+        if compressed.len() <= message.body.len() / 8 * 7 {
+            message.body = compressed.into();
             message.compression = flag;
         }
     }
 }
 
 /// Decompresses the body of a record with these flags; `None` if it is not compressed.
-pub(crate) fn unpack(flags: u16, stored: &[u8]) -> Result<Option<Bytes>, String> {
-    let body = ringmq_compression::unpack(flags, stored, BODY_BYTES_MAX);
+pub(crate) fn decompress_body(flags: u16, stored: &[u8]) -> Result<Option<Bytes>, String> {
+    let body = ringmq_compression::decompress(flags, stored, BODY_BYTES_MAX);
     Ok(body.map_err(|error| error.to_string())?.map(Bytes::from))
 }
 
@@ -66,9 +66,9 @@ mod tests {
     use ringmq_schema::record::FLAG_COMPRESSION_MASK;
     use std::io::Write;
 
-    const BOTH: [Compression; 2] = [Compression::Lz4, Compression::Zstd];
+    const CODECS: [Compression; 2] = [Compression::Lz4, Compression::Zstd];
 
-    /// Numbers of xorshift: as bytes, they cannot be compressed.
+    /// An xorshift sequence, whose bytes are incompressible.
     fn random() -> impl Iterator<Item = u64> {
         let mut state = 1u64;
         std::iter::repeat_with(move || {
@@ -79,77 +79,79 @@ mod tests {
         })
     }
 
-    fn pack(compression: Compression, body: &[u8]) -> Message {
-        let mut packed = Message::new("t", body.to_vec());
-        compression.apply(&mut packed);
-        packed
+    fn compressed_message(compression: Compression, body: &[u8]) -> Message {
+        let mut compressed = Message::new("t", body.to_vec());
+        compression.compress_body(&mut compressed);
+        compressed
     }
 
     #[test]
-    fn bodies_are_compressed_where_it_pays_and_come_back_whole() {
+    fn only_compressible_bodies_are_compressed_and_they_round_trip() {
         let text = "a line that repeats itself\n".repeat(1000);
-        for compression in BOTH {
-            let packed = pack(compression, text.as_bytes());
-            assert!(packed.body.len() < text.len() / 20);
-            let back = unpack(packed.compression, &packed.body).unwrap();
+        for compression in CODECS {
+            let compressed = compressed_message(compression, text.as_bytes());
+            assert!(compressed.body.len() < text.len() / 20);
+            let back = decompress_body(compressed.compression, &compressed.body).unwrap();
             assert_eq!(back.as_deref(), Some(text.as_bytes()));
             let noise: Vec<u8> = random().map(|number| number as u8).take(8192).collect();
             for body in [noise, vec![7; BYTES_MIN - 1], vec![0; BODY_BYTES_MAX + 1]] {
-                let sent = pack(compression, &body);
+                let sent = compressed_message(compression, &body);
                 assert!(sent.body == body && sent.compression == 0);
-                assert_eq!(unpack(0, &sent.body), Ok(None));
+                assert_eq!(decompress_body(0, &sent.body), Ok(None));
             }
         }
-        assert_eq!(pack(Compression::None, &[7; 1 << 20]).compression, 0);
+        assert_eq!(compressed_message(Compression::None, &[7; 1 << 20]).compression, 0);
     }
 
     #[test]
-    fn random_bodies_come_back_whole_and_damaged_ones_stay_within_the_limit() {
+    fn random_bodies_round_trip_and_corrupt_ones_stay_within_the_limit() {
         let mut numbers = random();
         let mut next = |below: usize| numbers.next().unwrap() as usize % below;
         for round in 0..400 {
             // Repeated pieces of a few letters: each body shrinks by another factor.
-            let (length, letters) = (BYTES_MIN + next(60_000), 2 + next(6));
+            let length = BYTES_MIN + next(60_000);
+            let letters = 2 + next(6);
             let mut body: Vec<u8> = Vec::new();
             while body.len() < length {
                 let piece: Vec<u8> = (0..1 + next(40)).map(|_| next(letters) as u8).collect();
                 body.extend(piece.repeat(1 + next(9)));
             }
-            let packed = pack(BOTH[round % 2], &body);
-            assert_ne!(packed.compression, 0);
-            let back = unpack(packed.compression, &packed.body).unwrap().unwrap();
+            let compressed = compressed_message(CODECS[round % 2], &body);
+            assert_ne!(compressed.compression, 0);
+            let back = decompress_body(compressed.compression, &compressed.body).unwrap().unwrap();
             assert!(back == body, "round {round}");
-            let mut damaged = packed.body.to_vec();
+            let mut corrupt = compressed.body.to_vec();
             for _ in 0..20 {
-                let at = next(damaged.len());
-                damaged[at] = next(256) as u8;
-                if let Ok(read) = unpack(packed.compression, &damaged) {
+                let at = next(corrupt.len());
+                corrupt[at] = next(256) as u8;
+                if let Ok(read) = decompress_body(compressed.compression, &corrupt) {
                     assert!(read.unwrap().len() <= BODY_BYTES_MAX);
                 }
             }
-            let cut = &packed.body[..1 + next(packed.body.len() - 1)];
-            assert!(unpack(packed.compression, cut).unwrap_err().contains("corrupt"));
+            let cut = &compressed.body[..1 + next(compressed.body.len() - 1)];
+            assert!(decompress_body(compressed.compression, cut).unwrap_err().contains("corrupt"));
         }
     }
 
     #[test]
     fn a_manipulated_body_takes_no_memory_and_is_reported() {
-        let lz4 = |stored: &[u8]| unpack(FLAG_COMPRESSION_LZ4, stored).unwrap_err();
-        let packed = compress_prepend_size(&[7; 10_000]);
+        let lz4 = |stored: &[u8]| decompress_body(FLAG_COMPRESSION_LZ4, stored).unwrap_err();
+        let compressed = compress_prepend_size(&[7; 10_000]);
         assert!(lz4(&u32::MAX.to_le_bytes()).contains("4294967295 bytes; at most"));
-        for damaged in [&packed[..3], &packed[..20], &[9, 0, 0, 0, 255, 255, 255]] {
-            assert!(lz4(damaged).contains("corrupt"));
+        for corrupt in [&compressed[..3], &compressed[..20], &[9, 0, 0, 0, 255, 255, 255]] {
+            assert!(lz4(corrupt).contains("corrupt"));
         }
-        let (mut longer, mut shorter) = (packed.clone(), packed);
+        let mut longer = compressed.clone();
+        let mut shorter = compressed;
         longer[0] += 1;
         shorter[0] -= 1;
         assert!(lz4(&longer).contains("corrupt") && lz4(&shorter).contains("corrupt"));
-        assert!(unpack(FLAG_COMPRESSION_MASK, &[]).unwrap_err().contains("unknown way"));
+        assert!(decompress_body(FLAG_COMPRESSION_MASK, &[]).unwrap_err().contains("unknown way"));
     }
 
     #[test]
     fn the_limit_holds_for_zstd_with_and_without_a_length() {
-        let zstd = |stored: &[u8]| unpack(FLAG_COMPRESSION_ZSTD, stored);
+        let zstd = |stored: &[u8]| decompress_body(FLAG_COMPRESSION_ZSTD, stored);
         let long = vec![0; BODY_BYTES_MAX + 1];
         let with_length = |body: &[u8]| zstd::bulk::compress(body, 1).unwrap();
         let without = |body: &[u8]| {

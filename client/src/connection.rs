@@ -1,39 +1,39 @@
 //! One TCP connection to a server.
 //!
-//! Requests are pipelined, and answers come in any order: a correlation id assigns them. A
-//! requester writes its frame to the socket itself, without waking another task. The connection's
-//! writer only writes what the socket did not take at once. The reader hands out all frames of one
-//! read, as slices of the same bytes.
+//! Requests are pipelined. Responses arrive in any order and are matched by correlation id. A
+//! caller writes its frame to the socket itself, without waking another task. The writer task only
+//! writes what the socket did not accept at once. The reader task dispatches all frames of one read
+//! as slices of the same buffer.
 //!
 //! Invariants:
 //! - frames are written in the order in which they were started;
-//! - every waiter is called exactly once, with its answer or with the error that closed the
+//! - every waiter is called exactly once, with its response or with the error that closed the
 //!   connection;
 //! - waiters are never called with the state locked.
 
-mod acting;
 mod buffers;
-mod opening;
+mod handshake;
+mod impersonation;
+mod liveness;
 mod reading;
 #[cfg(feature = "tls")]
 mod secured;
 #[cfg(not(feature = "tls"))]
 #[path = "connection/without_tls.rs"]
 mod secured;
-mod silence;
 mod writing;
 
-pub(crate) use acting::{Actor, Connection};
-pub(crate) use secured::Connector;
-pub(crate) use silence::PingInterval;
+pub(crate) use impersonation::{Connection, ImpersonatedUser};
+pub(crate) use liveness::PingInterval;
+pub(crate) use secured::TlsConnector;
 
 use crate::clock::ServerClock;
 use crate::counter_map::CounterMap;
 use crate::deadline;
 use crate::error::{Error, ErrorKind, Result};
-use acting::Numbers;
 use bytes::Bytes;
-use ringmq_access::exchange::Credentials;
+use impersonation::UserNumbers;
+use ringmq_access::handshake::Credentials;
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::connection::{Ping, PingAnswer, PingArgs};
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, Follow, Verifiable, WIPOffset};
@@ -41,7 +41,7 @@ use ringmq_schema::frame::{
     self, ANY_SHARD, FEATURE_ACCESS, FLAG_ONE_WAY, FrameHeader, HEADER_BYTES,
 };
 use ringmq_schema::opcode::Opcode;
-use secured::Secured;
+use secured::SharedTlsSession;
 use std::collections::VecDeque;
 use std::fmt;
 use std::io;
@@ -54,58 +54,57 @@ use std::time::Duration;
 use tokio::net::tcp::OwnedWriteHalf;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
-/// Callback for an answer. It is called once.
-pub(crate) type Done = Box<dyn FnOnce(Result<Answer>) + Send>;
+/// Called once with the response to a request, or with its error.
+pub(crate) type ResponseCallback = Box<dyn FnOnce(Result<ResponseFrame>) + Send>;
 
-/// Builder of a request's table.
-pub(crate) type Tables = FlatBufferBuilder<'static>;
+/// Builder of a request's FlatBuffers table.
+pub(crate) type TableBuilder = FlatBufferBuilder<'static>;
 
 /// Writes the table of a request, whatever its type is. Code that takes it is compiled once, and not
 /// for each request.
-pub(crate) type Build<'a> = &'a (dyn Fn(&mut Tables) -> WIPOffset<()> + Sync);
+pub(crate) type BuildTableFn<'a> = &'a (dyn Fn(&mut TableBuilder) -> WIPOffset<()> + Sync);
 
-/// Makes a closure for a [`Build`].
-pub(crate) fn untyped<T>(
-    build: impl Fn(&mut Tables) -> WIPOffset<T>,
-) -> impl Fn(&mut Tables) -> WIPOffset<()> {
+/// Erases the table's type from a closure, for use as a [`BuildTableFn`].
+pub(crate) fn erase_table_type<T>(
+    build: impl Fn(&mut TableBuilder) -> WIPOffset<T>,
+) -> impl Fn(&mut TableBuilder) -> WIPOffset<()> {
     move |fbb| WIPOffset::new(build(fbb).value())
 }
 
-/// Header of a request.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Request {
+pub(crate) struct RequestHeader {
     pub(crate) opcode: Opcode,
     pub(crate) shard: u16,
     pub(crate) one_way: bool,
-    /// The user's operation, for errors.
+    /// Name of the API operation, for error messages.
     pub(crate) operation: &'static str,
 }
 
-impl Request {
-    pub(crate) fn new(opcode: Opcode, operation: &'static str) -> Request {
-        Request { opcode, shard: ANY_SHARD, one_way: false, operation }
+impl RequestHeader {
+    pub(crate) fn new(opcode: Opcode, operation: &'static str) -> RequestHeader {
+        RequestHeader { opcode, shard: ANY_SHARD, one_way: false, operation }
     }
 
-    pub(crate) fn shard(mut self, shard: u16) -> Request {
+    pub(crate) fn shard(mut self, shard: u16) -> RequestHeader {
         self.shard = shard;
         self
     }
 }
 
-/// An answer, or a frame that the server sent without a request.
+/// A response, or a frame that the server pushed without a request.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct ResponseFrame {
     frame: Bytes,
     table: Range<usize>,
 }
 
-impl Answer {
-    /// An answer as a server sends it, with a table and records.
+impl ResponseFrame {
+    /// Builds a response as a server would send it, from a table and records.
     #[cfg(test)]
-    pub(crate) fn of(table: &[u8], run: &[u8]) -> Answer {
-        let padding = vec![0; frame::padded(table.len()) - table.len()];
-        let frame = [&[0; HEADER_BYTES], table, &padding, run].concat().into();
-        Answer { frame, table: HEADER_BYTES..HEADER_BYTES + table.len() }
+    pub(crate) fn from_parts(table: &[u8], records: &[u8]) -> ResponseFrame {
+        let padding = vec![0; frame::padded_len(table.len()) - table.len()];
+        let frame = [&[0; HEADER_BYTES], table, &padding, records].concat().into();
+        ResponseFrame { frame, table: HEADER_BYTES..HEADER_BYTES + table.len() }
     }
 
     /// Verifies the table and returns it.
@@ -123,23 +122,23 @@ impl Answer {
     }
 
     /// The records after the table.
-    pub(crate) fn run(&self) -> Bytes {
-        self.frame.slice(HEADER_BYTES + frame::padded(self.table.len())..)
+    pub(crate) fn records(&self) -> Bytes {
+        self.frame.slice(HEADER_BYTES + frame::padded_len(self.table.len())..)
     }
 }
 
-/// Names a broker, as a server says of itself, or as a route says.
+/// Identifies a broker, as reported in its handshake or listed in a route.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Identity {
+pub(crate) struct BrokerIdentity {
     pub(crate) cluster: Arc<str>,
     pub(crate) broker: Arc<str>,
-    /// 0: master, above: slave.
+    /// 0 for the master, higher for slaves.
     pub(crate) broker_id: u32,
 }
 
-impl fmt::Display for Identity {
+impl fmt::Display for BrokerIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Identity { cluster, broker, broker_id } = self;
+        let BrokerIdentity { cluster, broker, broker_id } = self;
         match broker_id {
             0 => write!(f, "broker {broker} of cluster {cluster}"),
             // Slaves are listed above the master, which has 0.
@@ -150,195 +149,201 @@ impl fmt::Display for Identity {
 
 /// Settings for opening a connection.
 #[derive(Debug, Clone)]
-pub(crate) struct Opening {
+pub(crate) struct ConnectOptions {
     pub(crate) shard: u16,
     pub(crate) client: String,
     pub(crate) client_id: Arc<str>,
-    pub(crate) limit: Duration,
+    pub(crate) timeout: Duration,
     /// The only cluster that the client uses.
     pub(crate) cluster: Option<Arc<str>>,
-    /// The broker that must answer. Another one would have other ids for its topics and groups, so
+    /// The broker expected at the address. Another one would have different topic and group ids, so
     /// it gets no request.
-    pub(crate) expected: Option<Identity>,
-    /// Takes frames that the server sends without a request.
-    pub(crate) pushes: Option<mpsc::Sender<Answer>>,
-    /// How often the connection is pinged while nothing is due on it.
-    pub(crate) ping: PingInterval,
-    /// If connections are encrypted.
-    pub(crate) tls: Option<Connector>,
+    pub(crate) expected_broker: Option<BrokerIdentity>,
+    /// Receives frames that the server pushes without a request.
+    pub(crate) pushes: Option<mpsc::Sender<ResponseFrame>>,
+    /// How often the connection is pinged while no response is due on it.
+    pub(crate) ping_interval: PingInterval,
+    /// Set if connections use TLS.
+    pub(crate) tls: Option<TlsConnector>,
     /// The host:port for which the server must show a certificate, if it is not the address that is
     /// dialled.
-    pub(crate) known_as: Option<Arc<str>>,
-    /// Who connects.
+    pub(crate) tls_name: Option<Arc<str>>,
+    /// Credentials with which the connection authenticates.
     pub(crate) credentials: Option<Credentials>,
-    /// For whom requests are sent, if not for the one who connects.
-    pub(crate) acts_for: Option<Arc<Actor>>,
+    /// The user on whose behalf requests are sent, if not the authenticated one.
+    pub(crate) acts_for: Option<Arc<ImpersonatedUser>>,
 }
 
 /// A TCP connection with its requests in flight. Each [`Connection`] uses one, for one user.
-pub(crate) struct Socket {
+pub(crate) struct PipelinedSocket {
     stream: OwnedWriteHalf,
-    /// If the connection is encrypted.
-    secured: Option<Secured>,
+    /// Set if the connection uses TLS.
+    tls: Option<SharedTlsSession>,
     address: Arc<str>,
     /// The address that `address` was resolved to.
     peer: SocketAddr,
-    /// The server's clock, as the server last told it.
+    /// The server's clock, as last reported.
     clock: Mutex<ServerClock>,
-    /// See [`Socket::instance`].
+    /// Identifies the server's incarnation: it changes with each restart.
     instance: AtomicU64,
-    /// What the server said of itself in `HelloAnswer`, a bit each.
+    /// Feature bits from the server's `HelloAnswer`.
     features: AtomicU64,
-    state: Mutex<State>,
+    state: Mutex<SocketState>,
     /// Number of reads that returned data, and of writes for which the peer made space.
-    heard: AtomicU64,
-    /// Wakes the watcher when an answer is due.
-    asked: Notify,
+    activity_count: AtomicU64,
+    /// Wakes the liveness watcher when a response is due.
+    response_due: Notify,
     /// Wakes the writer when data waits to be written, or writing failed.
-    unwritten: Notify,
+    wake_writer: Notify,
     closed: watch::Sender<bool>,
 }
 
 #[derive(Default)]
-struct State {
+struct SocketState {
     frames: FrameBuilder,
-    actors: Numbers,
+    user_numbers: UserNumbers,
     head: Vec<u8>,
     out: VecDeque<Bytes>,
     out_bytes: usize,
     /// Bytes that have left `out` so far.
     out_written: u64,
-    /// See [`Socket::limit_unsent`].
+    /// Whether [`PipelinedSocket::limit_unsent`] has set the socket option.
     limits_unsent: bool,
-    waiters: CounterMap<Waiter>,
+    waiters: CounterMap<ResponseWaiter>,
     correlation: u64,
-    /// The watcher looks soon by itself whether an answer is late.
+    /// The liveness watcher will soon check for overdue responses, so it needs no wake-up.
     is_watched: bool,
-    /// Something was requested since the watcher last looked.
+    /// A request other than a ping was sent since the liveness watcher's last check.
     is_used: bool,
     /// Why writing failed. The writer then closes the connection.
-    broken: Option<Error>,
+    write_error: Option<Error>,
     closed: Option<Error>,
 }
 
-/// A request that waits for its answer.
-struct Waiter {
+/// A request that waits for its response.
+struct ResponseWaiter {
     opcode: Opcode,
     operation: &'static str,
-    run_bytes: usize,
-    done: Done,
+    record_bytes: usize,
+    callback: ResponseCallback,
 }
 
-impl Socket {
+impl PipelinedSocket {
     /// The server's wall clock.
     pub(crate) fn clock(&self) -> ServerClock {
         *self.clock.lock().expect("nothing panics with it locked")
     }
 
-    fn set_clock(&self, shown_ms: i64) {
+    fn set_clock(&self, server_ms: i64) {
         // Older servers send no time. Their clock is taken to be the same as ours.
-        if shown_ms > 0 {
-            let clock = ServerClock::showing(shown_ms);
+        if server_ms > 0 {
+            let clock = ServerClock::from_now_ms(server_ms);
             *self.clock.lock().expect("nothing panics with it locked") = clock;
         }
     }
 
-    /// Sends a request and waits for its answer for at most `limit`.
+    /// Sends a request and waits up to `timeout` for its response.
     pub(crate) async fn call<T>(
         &self,
-        request: Request,
-        limit: Duration,
-        build: impl FnOnce(&mut Tables) -> WIPOffset<T>,
-    ) -> Result<Answer> {
-        self.call_with_run((request, None), limit, &Bytes::new(), build).await
+        request: RequestHeader,
+        timeout: Duration,
+        build: impl FnOnce(&mut TableBuilder) -> WIPOffset<T>,
+    ) -> Result<ResponseFrame> {
+        self.call_with_records((request, None), timeout, &Bytes::new(), build).await
     }
 
-    /// Like [`Socket::call`], with records after the table, and for a user.
-    async fn call_with_run<T>(
+    /// Like [`PipelinedSocket::call`], with records after the table, and optionally on behalf of a user.
+    async fn call_with_records<T>(
         &self,
-        (request, acts_for): (Request, Option<&Arc<Actor>>),
-        limit: Duration,
-        run: &Bytes,
-        build: impl FnOnce(&mut Tables) -> WIPOffset<T>,
-    ) -> Result<Answer> {
-        self.begin((request, acts_for), run, build)?.answer_within(limit).await
+        (request, acts_for): (RequestHeader, Option<&Arc<ImpersonatedUser>>),
+        timeout: Duration,
+        records: &Bytes,
+        build: impl FnOnce(&mut TableBuilder) -> WIPOffset<T>,
+    ) -> Result<ResponseFrame> {
+        self.begin_call((request, acts_for), records, build)?.response_within(timeout).await
     }
 
-    /// Sends a request. Its answer is forgotten when the result is dropped.
-    fn begin<T>(
+    /// Sends a request. Dropping the returned call discards the response.
+    fn begin_call<T>(
         &self,
-        (request, acts_for): (Request, Option<&Arc<Actor>>),
-        run: &Bytes,
-        build: impl FnOnce(&mut Tables) -> WIPOffset<T>,
-    ) -> Result<Call<'_>> {
-        let (done, answer) = answer_channel();
-        let correlation = self.start(request, acts_for, build, run, Some(done), false)?;
-        Ok(Call { connection: self, correlation, request, answer })
+        (request, acts_for): (RequestHeader, Option<&Arc<ImpersonatedUser>>),
+        records: &Bytes,
+        build: impl FnOnce(&mut TableBuilder) -> WIPOffset<T>,
+    ) -> Result<InFlightCall<'_>> {
+        let (callback, response) = response_channel();
+        let correlation =
+            self.send_request(request, acts_for, build, records, Some(callback), false)?;
+        Ok(InFlightCall { connection: self, correlation, request, response })
     }
 
-    /// Sends a request. `done` is called with its answer, unless this function fails. With
-    /// `corked`, the bytes wait for [`Socket::uncork`].
-    pub(crate) fn start<T>(
+    /// Sends a request. `callback` is called with its response, unless this function fails. With
+    /// `corked`, the bytes wait for [`PipelinedSocket::uncork`].
+    pub(crate) fn send_request<T>(
         &self,
-        request: Request,
-        acts_for: Option<&Arc<Actor>>,
-        build: impl FnOnce(&mut Tables) -> WIPOffset<T>,
-        run: &Bytes,
-        done: Option<Done>,
+        request: RequestHeader,
+        acts_for: Option<&Arc<ImpersonatedUser>>,
+        build: impl FnOnce(&mut TableBuilder) -> WIPOffset<T>,
+        records: &Bytes,
+        callback: Option<ResponseCallback>,
         corked: bool,
     ) -> Result<u64> {
         let mut build = Some(build);
-        let mut build_once = |fbb: &mut Tables| {
+        let mut build_once = |fbb: &mut TableBuilder| {
             let build = build.take().expect("a frame has one table");
             WIPOffset::new(build(fbb).value())
         };
-        self.start_untyped(request, acts_for, &mut build_once, run, done, corked)
+        self.send_untyped(request, acts_for, &mut build_once, records, callback, corked)
     }
 
-    fn start_untyped(
+    fn send_untyped(
         &self,
-        request: Request,
-        acts_for: Option<&Arc<Actor>>,
-        build: &mut dyn FnMut(&mut Tables) -> WIPOffset<()>,
-        run: &Bytes,
-        done: Option<Done>,
+        request: RequestHeader,
+        acts_for: Option<&Arc<ImpersonatedUser>>,
+        build: &mut dyn FnMut(&mut TableBuilder) -> WIPOffset<()>,
+        records: &Bytes,
+        callback: Option<ResponseCallback>,
         corked: bool,
     ) -> Result<u64> {
         let mut guard = self.lock();
         let state = &mut *guard;
-        if let Some(error) = state.closed.as_ref().or(state.broken.as_ref()) {
+        if let Some(error) = state.closed.as_ref().or(state.write_error.as_ref()) {
             return Err(error.clone().during(request.operation));
         }
         state.correlation += 1;
         let correlation = state.correlation;
         let flags = if request.one_way { FLAG_ONE_WAY } else { 0 };
-        let Request { opcode, shard, operation, .. } = request;
+        let RequestHeader { opcode, shard, operation, .. } = request;
         state.head.clear();
         let sender = match acts_for {
-            Some(actor) => self.introduce(state, actor, operation)?,
+            Some(actor) => self.announce_user(state, actor, operation)?,
             None => 0,
         };
-        let (head, run_bytes) = (&mut state.head, run.len());
+        let head = &mut state.head;
+        let record_bytes = records.len();
         let begin = head.len();
-        state.frames.request_head(head, opcode, flags, shard, correlation, run_bytes, build);
+        state.frames.request_head(head, opcode, flags, shard, correlation, record_bytes, build);
         if sender > 0 {
-            FrameHeader::act_for(&mut head[begin..], sender);
+            FrameHeader::set_acting_user(&mut head[begin..], sender);
         }
-        if let Some(done) = done {
-            state.waiters.insert(correlation, Waiter { opcode, operation, run_bytes, done });
-            if silence::is_due(opcode) && !std::mem::replace(&mut state.is_watched, true) {
-                self.asked.notify_one();
+        if let Some(callback) = callback {
+            state
+                .waiters
+                .insert(correlation, ResponseWaiter { opcode, operation, record_bytes, callback });
+            if liveness::expects_prompt_response(opcode)
+                && !std::mem::replace(&mut state.is_watched, true)
+            {
+                self.response_due.notify_one();
             }
         }
         state.is_used |= opcode != Opcode::Ping;
-        self.limit_unsent(state, run_bytes);
+        self.limit_unsent(state, record_bytes);
         let mut written = 0;
         if state.out.is_empty() && !corked {
-            written = self.write_now(state, run);
+            written = self.write_now(state, records);
         }
-        state.queue_rest(written, run);
+        state.queue_rest(written, records);
         if !state.out.is_empty() && !corked {
-            self.unwritten.notify_one();
+            self.wake_writer.notify_one();
         }
         Ok(correlation)
     }
@@ -353,19 +358,19 @@ impl Socket {
         self.lock().out_bytes
     }
 
-    /// The bytes that wait to be written, as positions among all that ever had to wait.
+    /// Range of the unwritten bytes within the stream of all bytes ever queued.
     pub(crate) fn queued_range(&self) -> Range<u64> {
         let state = self.lock();
         state.out_written..state.out_written + state.out_bytes as u64
     }
 
-    /// Stops waiting for an answer.
-    pub(crate) fn forget(&self, correlation: u64) {
+    /// Stops waiting for a response.
+    pub(crate) fn remove_waiter(&self, correlation: u64) {
         let waiter = self.lock().waiters.remove(&correlation);
         drop(waiter);
     }
 
-    /// The address that it was opened with.
+    /// The address that the socket was opened with.
     pub(crate) fn address(&self) -> Arc<str> {
         Arc::clone(&self.address)
     }
@@ -375,23 +380,23 @@ impl Socket {
         self.peer
     }
 
-    /// Identifies the start of the server: it is different after a restart.
+    /// Identifies the server's incarnation: it changes with each restart.
     pub(crate) fn instance(&self) -> u64 {
         self.instance.load(Ordering::Relaxed)
     }
 
     /// Whether the broker wants producers to create topics that no broker has.
-    pub(crate) fn wants_topics(&self) -> bool {
+    pub(crate) fn auto_creates_topics(&self) -> bool {
         self.features.load(Ordering::Relaxed) & frame::FEATURE_CREATE_TOPICS != 0
     }
 
-    /// Whether the broker ends long polls for single messages when it is asked to.
-    pub(crate) fn ends_pops(&self) -> bool {
+    /// Whether the broker can end pending pop long polls on request.
+    pub(crate) fn supports_end_pops(&self) -> bool {
         self.features.load(Ordering::Relaxed) & frame::FEATURE_END_POPS != 0
     }
 
-    /// Whether the broker can leave messages to other filters of a group.
-    pub(crate) fn keeps_unwanted(&self) -> bool {
+    /// Whether the broker can keep non-matching messages for other filters of a consumer group.
+    pub(crate) fn keeps_unmatched(&self) -> bool {
         self.features.load(Ordering::Relaxed) & frame::FEATURE_KEEP_UNWANTED != 0
     }
 
@@ -411,15 +416,15 @@ impl Socket {
         self.features.load(Ordering::Relaxed) & frame::FEATURE_FIXED_TOPICS != 0
     }
 
-    /// Whether the server serves only users that it knows.
-    pub(crate) fn asks_for_users(&self) -> bool {
+    /// Whether the server has access control enabled.
+    pub(crate) fn requires_auth(&self) -> bool {
         self.features.load(Ordering::Relaxed) & FEATURE_ACCESS != 0
     }
 
     /// Whether requests can no longer be sent.
     pub(crate) fn is_closed(&self) -> bool {
         let state = self.lock();
-        state.closed.is_some() || state.broken.is_some()
+        state.closed.is_some() || state.write_error.is_some()
     }
 
     /// Waits until either side has closed the connection.
@@ -442,93 +447,94 @@ impl Socket {
             std::mem::take(&mut state.waiters)
         };
         self.closed.send_replace(true);
-        if let Some(secured) = &self.secured {
+        if let Some(secured) = &self.tls {
             secured.close(self.stream.as_ref());
         }
         // The other side may have closed already.
         let _ = socket2::SockRef::from(self.stream.as_ref()).shutdown(std::net::Shutdown::Both);
-        for Waiter { operation, done, .. } in waiters.into_values() {
-            done(Err(error.clone().during(operation)));
+        for ResponseWaiter { operation, callback, .. } in waiters.into_values() {
+            callback(Err(error.clone().during(operation)));
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, SocketState> {
         self.state.lock().expect("no panic happens with the state locked")
     }
 
-    /// Asks for a sign of life, and for the server's time.
-    async fn ping(&self, limit: Duration) -> Result<()> {
-        let request = Request::new(Opcode::Ping, "ping");
-        let build = |fbb: &mut Tables| Ping::create(fbb, &PingArgs { sent_ms: 0 });
-        let answer = self.call(request, limit, build).await?;
-        self.set_clock(answer.read::<PingAnswer<'_>>("ping")?.server_ms());
+    /// Pings the server, and updates its clock from the response.
+    async fn ping(&self, timeout: Duration) -> Result<()> {
+        let request = RequestHeader::new(Opcode::Ping, "ping");
+        let build = |fbb: &mut TableBuilder| Ping::create(fbb, &PingArgs { sent_ms: 0 });
+        let response = self.call(request, timeout, build).await?;
+        self.set_clock(response.read::<PingAnswer<'_>>("ping")?.server_ms());
         Ok(())
     }
 }
 
-impl State {
-    /// Returns whether an answer is due. If none is, the next request wakes the watcher.
-    fn note_watched(&mut self) -> bool {
-        self.is_watched = self.waiters.values().any(|waiter| silence::is_due(waiter.opcode));
+impl SocketState {
+    /// Returns whether a response is due. If none is, the next request wakes the liveness watcher.
+    fn update_watched(&mut self) -> bool {
+        self.is_watched =
+            self.waiters.values().any(|waiter| liveness::expects_prompt_response(waiter.opcode));
         self.is_watched
     }
 
-    /// Bytes of all unanswered records.
-    fn unanswered_bytes(&self) -> usize {
-        self.waiters.values().map(|waiter| waiter.run_bytes).sum()
+    /// Total size of the records in requests that await a response.
+    fn in_flight_bytes(&self) -> usize {
+        self.waiters.values().map(|waiter| waiter.record_bytes).sum()
     }
 }
 
-fn answer_channel() -> (Done, oneshot::Receiver<Result<Answer>>) {
-    let (answered, answer) = oneshot::channel();
-    (Box::new(move |answer| drop(answered.send(answer))), answer)
+fn response_channel() -> (ResponseCallback, oneshot::Receiver<Result<ResponseFrame>>) {
+    let (sender, response) = oneshot::channel();
+    (Box::new(move |response| drop(sender.send(response))), response)
 }
 
 /// A request in flight. Its waiter is removed when this is dropped.
-struct Call<'a> {
-    connection: &'a Socket,
+struct InFlightCall<'a> {
+    connection: &'a PipelinedSocket,
     correlation: u64,
-    request: Request,
-    answer: oneshot::Receiver<Result<Answer>>,
+    request: RequestHeader,
+    response: oneshot::Receiver<Result<ResponseFrame>>,
 }
 
-impl Call<'_> {
-    async fn answer(mut self) -> Result<Answer> {
-        let answer = (&mut self.answer).await;
-        answer.unwrap_or_else(|_| {
+impl InFlightCall<'_> {
+    async fn await_response(mut self) -> Result<ResponseFrame> {
+        let response = (&mut self.response).await;
+        response.unwrap_or_else(|_| {
             Err(Error::closed(self.request.operation).on(&*self.connection.address))
         })
     }
 
-    async fn answer_within(self, limit: Duration) -> Result<Answer> {
+    async fn response_within(self, timeout: Duration) -> Result<ResponseFrame> {
         let connection = self.connection;
-        let Request { opcode, operation, .. } = self.request;
-        let answer = pin!(self.answer());
+        let RequestHeader { opcode, operation, .. } = self.request;
+        let response = pin!(self.await_response());
         // Checks for stalls would wake every idle long poll.
-        let answered = match silence::is_due(opcode) {
-            true => deadline::within(&mut deadline::after(limit), answer).await,
-            false => tokio::time::timeout(limit, answer).await,
+        let result = match liveness::expects_prompt_response(opcode) {
+            true => deadline::within(&mut deadline::after(timeout), response).await,
+            false => tokio::time::timeout(timeout, response).await,
         };
-        answered.unwrap_or_else(|cause| {
-            let text = format!("no response within {limit:?}");
+        result.unwrap_or_else(|cause| {
+            let text = format!("no response within {timeout:?}");
             let error = Error::new(ErrorKind::Unknown, operation, text);
-            Err(error.on(&*connection.address).because(cause))
+            Err(error.on(&*connection.address).caused_by(cause))
         })
     }
 }
 
-impl Drop for Call<'_> {
+impl Drop for InFlightCall<'_> {
     fn drop(&mut self) {
-        self.connection.forget(self.correlation);
+        self.connection.remove_waiter(self.correlation);
     }
 }
 
-fn broken(operation: &'static str, address: &str, cause: io::Error) -> Error {
+fn io_error(operation: &'static str, address: &str, cause: io::Error) -> Error {
     Error::new(ErrorKind::Unknown, operation, format!("the connection broke: {cause}"))
         .on(address)
-        .because(cause)
+        .caused_by(cause)
 }
 
-fn broken_by(address: &str, cause: io::Error) -> Error {
-    broken("read", address, cause)
+fn read_error(address: &str, cause: io::Error) -> Error {
+    io_error("read", address, cause)
 }

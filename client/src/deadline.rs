@@ -1,29 +1,29 @@
 //! Deadlines.
 //!
 //! Invariants:
-//! - no limit overflows a deadline: `Duration::MAX` means no limit;
+//! - no timeout overflows a deadline: `Duration::MAX` means no timeout;
 //! - a server is not blamed for a stall, a time in which the client's task could not run because
 //!   the application blocked the runtime or the process was paused.
 
 use std::pin::Pin;
 use std::time::{Duration, Instant};
 
-/// Longer limits are cut to this, as Tokio does.
-const LIMIT_MAX: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
+/// Longer timeouts are capped at this, as Tokio does.
+const TIMEOUT_MAX: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 /// A timer that fires later than this shows a stall. Shorter delays are ordinary scheduling.
 const STALL_MIN: Duration = Duration::from_millis(100);
 /// A wait checks this many times for a stall, so that one stall costs at most this share of it.
 /// Opening a connection with TLS and authentication takes about half as many steps.
 pub(crate) const STALL_CHECKS: u32 = 16;
 
-/// Returns a limit that can be added to any time.
-pub(crate) fn capped(limit: Duration) -> Duration {
-    limit.min(LIMIT_MAX)
+/// Returns a timeout that can be added to any time.
+pub(crate) fn capped(timeout: Duration) -> Duration {
+    timeout.min(TIMEOUT_MAX)
 }
 
-/// Returns the deadline for a limit that starts now.
-pub(crate) fn after(limit: Duration) -> Instant {
-    Instant::now() + capped(limit)
+/// Returns the deadline for a timeout that starts now.
+pub(crate) fn after(timeout: Duration) -> Instant {
+    Instant::now() + capped(timeout)
 }
 
 /// Returns the length of the stall, if a task that was due at `due` had one.
@@ -55,20 +55,20 @@ mod tests {
     use std::pin::pin;
 
     #[test]
-    fn the_longest_limit_does_not_overflow() {
-        assert!(after(Duration::MAX) + capped(Duration::MAX) > Instant::now() + LIMIT_MAX);
+    fn the_longest_timeout_does_not_overflow() {
+        assert!(after(Duration::MAX) + capped(Duration::MAX) > Instant::now() + TIMEOUT_MAX);
     }
 
     #[tokio::test]
     async fn stalls_do_not_count_and_other_time_does() {
-        let limit = STALL_MIN * 2;
+        let timeout = STALL_MIN * 2;
         let blocking = async {
             for _ in 0..3 {
-                std::thread::sleep(limit);
+                std::thread::sleep(timeout);
                 tokio::task::yield_now().await;
             }
         };
-        assert!(within(&mut after(limit), pin!(blocking)).await.is_ok());
-        assert!(within(&mut after(limit), pin!(std::future::pending::<()>())).await.is_err());
+        assert!(within(&mut after(timeout), pin!(blocking)).await.is_ok());
+        assert!(within(&mut after(timeout), pin!(std::future::pending::<()>())).await.is_err());
     }
 }

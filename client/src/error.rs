@@ -25,7 +25,7 @@ pub enum ErrorKind {
     Invalid,
     /// No such topic, queue, group, broker or message.
     NotFound,
-    /// It already exists, with other settings.
+    /// The topic or other resource already exists, with other settings.
     Exists,
     /// The user is unknown, or has no permission for this. Or client and server do not agree on TLS: one
     /// does not accept the certificate of the other, or only one of them encrypts.
@@ -71,11 +71,11 @@ pub enum ErrorKind {
 
 /// An operation that failed.
 pub struct Error {
-    inner: Box<Inner>,
+    inner: Box<ErrorInner>,
 }
 
 #[derive(Clone)]
-struct Inner {
+struct ErrorInner {
     kind: ErrorKind,
     operation: &'static str,
     target: String,
@@ -96,7 +96,7 @@ impl Error {
         message: impl Into<String>,
     ) -> Error {
         Error {
-            inner: Box::new(Inner {
+            inner: Box::new(ErrorInner {
                 kind,
                 operation,
                 target: String::new(),
@@ -130,40 +130,42 @@ impl Error {
         Error::new(ErrorKind::Protocol, operation, cause.to_string())
     }
 
-    /// The error in the answer to a refused request.
-    pub(crate) fn refused(operation: &'static str, status: Status, table: &[u8]) -> Error {
-        let mut error = Error::of_status(operation, status);
-        if let Ok(refusal) = frame::read_table::<Refusal<'_>>(table) {
-            if let Some(message) = refusal.message() {
+    /// Builds the error from a server's error response.
+    pub(crate) fn from_response(operation: &'static str, status: Status, table: &[u8]) -> Error {
+        let mut error = Error::from_status(operation, status);
+        if let Ok(rejection) = frame::read_table::<Refusal<'_>>(table) {
+            if let Some(message) = rejection.message() {
                 error.inner.message = message.to_owned();
             }
-            if refusal.retry_after_ms() > 0 {
-                let pause = Duration::from_millis(u64::from(refusal.retry_after_ms()));
-                error.inner.retry_after = Some(pause);
+            if rejection.retry_after_ms() > 0 {
+                let backoff = Duration::from_millis(u64::from(rejection.retry_after_ms()));
+                error.inner.retry_after = Some(backoff);
             }
-            error.inner.fence = refusal.fence();
-            if refusal.maybe_stored() {
+            error.inner.fence = rejection.fence();
+            if rejection.maybe_stored() {
                 error.inner.kind = ErrorKind::Unknown;
             }
             // Offsets that the server omits are read as 0.
-            if status == Status::OffsetOutOfRange && refusal.max_offset() > 0 {
-                error.inner.bounds = Some((refusal.min_offset(), refusal.max_offset()));
+            if status == Status::OffsetOutOfRange && rejection.max_offset() > 0 {
+                error.inner.bounds = Some((rejection.min_offset(), rejection.max_offset()));
             }
         }
         error
     }
 
-    pub(crate) fn of_status(operation: &'static str, status: Status) -> Error {
+    pub(crate) fn from_status(operation: &'static str, status: Status) -> Error {
         let mut error = Error::new(kind_of(status), operation, format!("refused with {status}"));
         error.inner.status = Some(status);
         error
     }
 
+    /// Sets the error's target: an address, topic, queue or group.
     pub(crate) fn on(mut self, target: impl Into<String>) -> Error {
         self.inner.target = target.into();
         self
     }
 
+    /// Sets the name of the operation that failed.
     pub(crate) fn during(mut self, operation: &'static str) -> Error {
         self.inner.operation = operation;
         self
@@ -177,17 +179,17 @@ impl Error {
         self
     }
 
-    /// The index of the fence for which a batch was refused.
+    /// The index of the fence for which a batch was rejected.
     pub(crate) fn outdated_fence(&self) -> Option<usize> {
         (self.inner.status == Some(Status::Fenced)).then_some(self.inner.fence as usize)
     }
 
     /// Target and message, for a list of failures.
-    pub(crate) fn located(&self) -> String {
+    pub(crate) fn target_and_message(&self) -> String {
         format!("{}: {}", self.inner.target, self.inner.message)
     }
 
-    pub(crate) fn say(&mut self, message: impl Into<String>) {
+    pub(crate) fn set_message(&mut self, message: impl Into<String>) {
         self.inner.message = message.into();
     }
 
@@ -202,7 +204,7 @@ impl Error {
         self
     }
 
-    pub(crate) fn because(
+    pub(crate) fn caused_by(
         mut self,
         cause: impl Into<Box<dyn std::error::Error + Send + Sync>>,
     ) -> Error {
@@ -229,7 +231,7 @@ impl Error {
         &self.inner.target
     }
 
-    /// The status code, if a server refused the request.
+    /// The status code, if a server rejected the request.
     pub fn status(&self) -> Option<Status> {
         self.inner.status
     }
@@ -306,7 +308,7 @@ impl Clone for Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Inner { operation, target, message, .. } = &*self.inner;
+        let ErrorInner { operation, target, message, .. } = &*self.inner;
         if target.is_empty() {
             write!(f, "cannot {operation}: {message}")
         } else {
@@ -326,10 +328,10 @@ impl fmt::Debug for Error {
                 // From our own errors only the message is added: the text already names the
                 // operation.
                 let own = cause.downcast_ref::<Error>().map(|error| error.inner.message.clone());
-                let said = own.unwrap_or_else(|| cause.to_string());
-                if !text.contains(&said) {
+                let message = own.unwrap_or_else(|| cause.to_string());
+                if !text.contains(&message) {
                     text.push_str(": ");
-                    text.push_str(&said);
+                    text.push_str(&message);
                 }
                 source = cause.source();
             }

@@ -1,4 +1,4 @@
-//! Failed sends that the application has not been told of. `close` and `shutdown` report them.
+//! Failed sends that have not been reported to the application. `close` and `shutdown` report them.
 //!
 //! Invariants:
 //! - a failure is counted before its `Delivery` can return it, and until it has been returned once;
@@ -11,24 +11,24 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The unreported failures of a producer or a client.
 #[derive(Default)]
-pub(crate) struct Failures {
-    parent: Option<Arc<Failures>>,
-    unreported: Mutex<Option<Unreported>>,
+pub(crate) struct SendFailures {
+    parent: Option<Arc<SendFailures>>,
+    unreported: Mutex<Option<UnreportedFailures>>,
     errors_returned: AtomicU32,
 }
 
-struct Unreported {
+struct UnreportedFailures {
     messages: u64,
     /// The first error, or the first of kind `Unknown`: other kinds say what became of a message.
     error: Error,
 }
 
-impl Failures {
-    pub(crate) fn child(self: &Arc<Self>) -> Arc<Failures> {
-        Arc::new(Failures { parent: Some(Arc::clone(self)), ..Failures::default() })
+impl SendFailures {
+    pub(crate) fn child(self: &Arc<Self>) -> Arc<SendFailures> {
+        Arc::new(SendFailures { parent: Some(Arc::clone(self)), ..SendFailures::default() })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Unreported>> {
+    fn lock(&self) -> MutexGuard<'_, Option<UnreportedFailures>> {
         self.unreported.lock().expect("nothing panics with it locked")
     }
 
@@ -37,13 +37,14 @@ impl Failures {
         self.errors_returned.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn note_error_returned(&self) {
+    pub(crate) fn count_error_returned(&self) {
         self.errors_returned.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(crate) fn add(&self, messages: u64, error: &Error) {
         let mut guard = self.lock();
-        let known = guard.get_or_insert_with(|| Unreported { messages: 0, error: error.clone() });
+        let known =
+            guard.get_or_insert_with(|| UnreportedFailures { messages: 0, error: error.clone() });
         known.messages += messages;
         if error.kind() == ErrorKind::Unknown && known.error.kind() != ErrorKind::Unknown {
             known.error = error.clone();
@@ -53,7 +54,7 @@ impl Failures {
         }
     }
 
-    /// The application has been told of this many.
+    /// Subtracts failures that have been reported to the application.
     pub(crate) fn remove(&self, messages: u64) {
         let mut guard = self.lock();
         let Some(known) = &mut *guard else { return };
@@ -65,13 +66,15 @@ impl Failures {
         }
     }
 
-    /// Returns all as one error, and forgets them.
+    /// Returns all unreported failures as one error, and clears them.
     pub(crate) fn report(&self, operation: &'static str) -> Result<()> {
-        let Some(Unreported { messages, mut error }) = self.lock().take() else { return Ok(()) };
+        let Some(UnreportedFailures { messages, mut error }) = self.lock().take() else {
+            return Ok(());
+        };
         if let Some(parent) = &self.parent {
             parent.remove(messages);
         }
-        error.say(match messages {
+        error.set_message(match messages {
             1 => format!("1 message failed: {}", error.message()),
             _ => format!("{messages} messages failed, for example: {}", error.message()),
         });

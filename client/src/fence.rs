@@ -1,5 +1,4 @@
-//! The right of one connection to a gateway to store messages for a client that sends them again on its
-//! next connection.
+//! Fencing tokens for gateway connections whose clients resend messages on their next connection.
 //!
 //! Invariant: no message is sent once its fence is revoked, so none overtakes an earlier one that failed.
 
@@ -32,7 +31,8 @@ impl Fence {
         self.is_revoked.store(true, Ordering::SeqCst);
     }
 
-    /// One of its messages has failed. Revokes it if the cause is an outage, and not a broker's decision.
+    /// Handles the failure of one of the fence's messages. Revokes the fence if the cause is an
+    /// outage, and not a broker's decision.
     pub fn fail(&self, error: &Error) {
         let is_outage = match error.status() {
             Some(status) => {

@@ -5,7 +5,7 @@
 //! the message itself.
 
 use crate::error::{Error, ErrorKind, Result};
-use ringmq_filter::Expression;
+use ringmq_filter::FilterExpression;
 use ringmq_schema::consume::FilterKind;
 use ringmq_schema::record;
 use std::fmt;
@@ -13,31 +13,31 @@ use std::fmt;
 /// Selects messages of a topic.
 #[derive(Debug, Clone, Eq, Default)]
 pub struct Filter {
-    wanted: Wanted,
+    selector: FilterSelector,
     /// Properties that were written as conditions by themselves, and may be calls without parentheses.
     pub(crate) bare_names: Box<[String]>,
 }
 
-/// The spelling does not count.
+/// Compares canonical forms, so different spellings of a filter are equal.
 impl PartialEq for Filter {
     fn eq(&self, other: &Filter) -> bool {
-        self.wanted == other.wanted
+        self.selector == other.selector
     }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Wanted {
+enum FilterSelector {
     /// Tags, sorted and without duplicates. None means every message.
     Tags(Vec<String>),
     /// The canonical text of the expression.
     Sql(String),
     /// An invalid expression with its error, which is returned when somebody subscribes with it.
-    Bad(String, ringmq_filter::Error),
+    Invalid(String, ringmq_filter::Error),
 }
 
-impl Default for Wanted {
-    fn default() -> Wanted {
-        Wanted::Tags(Vec::new())
+impl Default for FilterSelector {
+    fn default() -> FilterSelector {
+        FilterSelector::Tags(Vec::new())
     }
 }
 
@@ -58,7 +58,7 @@ impl Filter {
         let mut tags: Vec<String> = tags.map(str::to_owned).collect();
         tags.sort_unstable();
         tags.dedup();
-        Filter { wanted: Wanted::Tags(tags), ..Filter::default() }
+        Filter { selector: FilterSelector::Tags(tags), ..Filter::default() }
     }
 
     /// Messages with exactly this tag. Unlike [`Filter::tags`], it also takes tags such as
@@ -66,8 +66,8 @@ impl Filter {
     pub fn tag(tag: impl AsRef<str>) -> Filter {
         let tag = tag.as_ref();
         let filter = Filter::tags(tag);
-        match &filter.wanted {
-            Wanted::Tags(tags) if tags.len() == 1 && tags[0] == tag => filter,
+        match &filter.selector {
+            FilterSelector::Tags(tags) if tags.len() == 1 && tags[0] == tag => filter,
             _ => Filter::sql(format!("TAGS = '{}'", tag.replace('\'', "''"))),
         }
     }
@@ -87,38 +87,39 @@ impl Filter {
     /// [`Admin::deploy_function`](crate::Admin::deploy_function).
     pub fn sql(expression: impl AsRef<str>) -> Filter {
         let text = expression.as_ref();
-        match Expression::parse(text) {
+        match FilterExpression::parse(text) {
             Ok(parsed) => Filter {
-                wanted: Wanted::Sql(parsed.to_string()),
+                selector: FilterSelector::Sql(parsed.to_string()),
                 bare_names: parsed.bare_names().into(),
             },
-            Err(error) => {
-                Filter { wanted: Wanted::Bad(text.to_owned(), error), ..Filter::default() }
-            }
+            Err(error) => Filter {
+                selector: FilterSelector::Invalid(text.to_owned(), error),
+                ..Filter::default()
+            },
         }
     }
 
     /// The canonical text of the filter. All members of a group must have the same. Different
     /// spellings of an SQL expression have one canonical text.
     pub fn expression(&self) -> String {
-        match &self.wanted {
-            Wanted::Tags(tags) if tags.is_empty() => "*".to_owned(),
-            Wanted::Tags(tags) => tags.join(" || "),
-            Wanted::Sql(text) | Wanted::Bad(text, _) => text.clone(),
+        match &self.selector {
+            FilterSelector::Tags(tags) if tags.is_empty() => "*".to_owned(),
+            FilterSelector::Tags(tags) => tags.join(" || "),
+            FilterSelector::Sql(text) | FilterSelector::Invalid(text, _) => text.clone(),
         }
     }
 
     /// The names of the functions that the filter calls.
     pub fn functions(&self) -> Vec<String> {
-        let expression = self.sql_text().and_then(|text| Expression::parse(text).ok());
-        expression.iter().flat_map(Expression::calls).map(|call| call.name.clone()).collect()
+        let expression = self.sql_text().and_then(|text| FilterExpression::parse(text).ok());
+        expression.iter().flat_map(FilterExpression::calls).map(|call| call.name.clone()).collect()
     }
 
-    /// The same filter, decided by the broker alone: it compares hashes of tags, and tags themselves
-    /// only in an expression.
-    pub(crate) fn exact(&self) -> Filter {
-        match &self.wanted {
-            Wanted::Tags(tags) if !tags.is_empty() => {
+    /// An equivalent filter that the broker evaluates exactly. For a tag filter it only compares
+    /// hashes, so tags become an SQL expression.
+    pub(crate) fn to_exact(&self) -> Filter {
+        match &self.selector {
+            FilterSelector::Tags(tags) if !tags.is_empty() => {
                 let quoted = |tag: &String| format!("'{}'", tag.replace('\'', "''"));
                 let tags: Vec<String> = tags.iter().map(quoted).collect();
                 Filter::sql(format!("TAGS IN ({})", tags.join(", ")))
@@ -128,54 +129,57 @@ impl Filter {
     }
 
     pub(crate) fn is_all(&self) -> bool {
-        matches!(&self.wanted, Wanted::Tags(tags) if tags.is_empty())
+        matches!(&self.selector, FilterSelector::Tags(tags) if tags.is_empty())
     }
 
     pub(crate) fn kind(&self) -> FilterKind {
-        match self.wanted {
-            Wanted::Tags(_) => FilterKind::Tags,
-            Wanted::Sql(_) | Wanted::Bad(..) => FilterKind::Sql92,
+        match self.selector {
+            FilterSelector::Tags(_) => FilterKind::Tags,
+            FilterSelector::Sql(_) | FilterSelector::Invalid(..) => FilterKind::Sql92,
         }
     }
 
     /// Hashes of the tags, which the broker compares with its index; `None` for an expression.
-    pub(crate) fn hashes(&self) -> Option<Vec<u32>> {
-        match &self.wanted {
-            Wanted::Tags(tags) => Some(tags.iter().map(|tag| record::tag_hash(tag)).collect()),
-            Wanted::Sql(_) | Wanted::Bad(..) => None,
+    pub(crate) fn tag_hashes(&self) -> Option<Vec<u32>> {
+        match &self.selector {
+            FilterSelector::Tags(tags) => {
+                Some(tags.iter().map(|tag| record::tag_hash(tag)).collect())
+            }
+            FilterSelector::Sql(_) | FilterSelector::Invalid(..) => None,
         }
     }
 
     /// The expression that the broker evaluates.
     pub(crate) fn sql_text(&self) -> Option<&str> {
-        match &self.wanted {
-            Wanted::Tags(_) => None,
-            Wanted::Sql(text) | Wanted::Bad(text, _) => Some(text),
+        match &self.selector {
+            FilterSelector::Tags(_) => None,
+            FilterSelector::Sql(text) | FilterSelector::Invalid(text, _) => Some(text),
         }
     }
 
     /// Whether the filter selects a message with this tag, which the broker has already filtered.
     pub(crate) fn matches(&self, tag: Option<&str>) -> bool {
-        match &self.wanted {
-            Wanted::Tags(tags) => {
-                tags.is_empty() || tag.is_some_and(|tag| tags.iter().any(|wanted| wanted == tag))
+        match &self.selector {
+            FilterSelector::Tags(tags) => {
+                tags.is_empty()
+                    || tag.is_some_and(|tag| tags.iter().any(|selected| selected == tag))
             }
-            Wanted::Sql(_) | Wanted::Bad(..) => true,
+            FilterSelector::Sql(_) | FilterSelector::Invalid(..) => true,
         }
     }
 
     /// Returns the error with which subscribing would fail, if the filter is invalid.
     pub fn check(&self) -> Result<()> {
-        match &self.wanted {
-            Wanted::Tags(tags) if tags.iter().any(|tag| tag == "*") => {
+        match &self.selector {
+            FilterSelector::Tags(tags) if tags.iter().any(|tag| tag == "*") => {
                 let text = "\"*\" selects every message, so it cannot stand beside other tags";
                 Err(Error::invalid("subscribe", text))
             }
-            Wanted::Bad(_, error) => {
+            FilterSelector::Invalid(_, error) => {
                 let text = format!("{error}\n{}", error.caret());
                 Err(Error::new(ErrorKind::BadFilter, "subscribe", text))
             }
-            Wanted::Tags(_) | Wanted::Sql(_) => Ok(()),
+            FilterSelector::Tags(_) | FilterSelector::Sql(_) => Ok(()),
         }
     }
 }
@@ -203,7 +207,7 @@ mod tests {
         assert_eq!(sql.expression(), "region = 'eu' AND amount > 5");
         assert_eq!(sql, Filter::sql("(region = 'eu') AND amount > 5.0"));
         assert!(
-            sql.check().is_ok() && !sql.is_all() && sql.matches(None) && sql.hashes().is_none()
+            sql.check().is_ok() && !sql.is_all() && sql.matches(None) && sql.tag_hashes().is_none()
         );
         assert_eq!(sql.kind(), FilterKind::Sql92);
     }

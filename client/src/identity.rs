@@ -44,7 +44,8 @@ impl FromStr for RecallHandle {
             let due_ms = parts.next()?.parse().ok()?;
             let position = u64::from_str_radix(parts.next()?, 16).ok()?;
             let queue = parts.next()?.parse().ok()?;
-            let (topic, broker) = (parts.next()?, parts.next()?);
+            let topic = parts.next()?;
+            let broker = parts.next()?;
             let queue = Queue::new(topic, broker, queue);
             Some(RecallHandle { queue, position, due_ms, message_id })
         };
@@ -92,7 +93,7 @@ impl FromStr for MessageRef {
     fn from_str(text: &str) -> Result<MessageRef> {
         match text.parse() {
             Ok(stored) => Ok(MessageRef::Stored(stored)),
-            // Its broker is missing.
+            // A stored id without its broker name is an error, as is an empty text.
             Err(error) if text.is_empty() || text.parse::<StoredId>().is_ok() => Err(error),
             Err(_) => Ok(MessageRef::Unique(MessageId::of(text))),
         }

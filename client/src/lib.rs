@@ -75,7 +75,7 @@
 //!
 //! # Requests and replies
 //!
-//! A producer can wait for what a consumer says to a message:
+//! A producer can wait for a consumer's reply to a message:
 //!
 //! ```no_run
 //! # use ringmq::{Client, Filter, Message, Record};
@@ -92,17 +92,18 @@
 //!
 //! Replies are not stored: they wait in a broker's memory until the producer has them.
 //!
-//! # When something is away
+//! # Timeouts and outages
 //!
-//! Every call ends within its limit. Until then it waits for outages to end: a broker that
+//! Every call ends within its timeout. Until then it waits for outages to end: a broker that
 //! restarts, perhaps at another address, a server that does not respond, or name servers that have
 //! not started yet. A call fails with "does not exist" ([`ErrorKind::NotFound`]) only if a server
 //! has reported this.
 //!
-//! - The limits are [`ProducerBuilder::timeout`] for sends, [`ClientBuilder::connect_timeout`] for
-//!   connecting, [`ClientBuilder::request_timeout`] for everything else. They are extended while
-//!   the application blocks the runtime, and while a send moves up behind others on a slow link.
-//! - A client asks all name servers at the same time. One response is enough.
+//! - The timeouts are [`ProducerBuilder::timeout`] for sends, [`ClientBuilder::connect_timeout`]
+//!   for connecting, [`ClientBuilder::request_timeout`] for everything else. They are extended
+//!   while the application blocks the runtime, and while a send advances behind others on a slow
+//!   link.
+//! - A client queries all name servers at the same time. One response is enough.
 //! - A message goes to another broker if its own is offline or does not respond. Messages with a
 //!   message group, and those for a chosen queue, wait for their broker. The name of a message
 //!   group and the number of writable queues determine the group's queue. This number counts the

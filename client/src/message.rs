@@ -66,24 +66,25 @@ pub struct Message {
     pub(crate) flag: i32,
     pub(crate) deliver_ms: i64,
     /// `deliver_ms` was calculated from a delay, which passes by the broker's clock.
-    pub(crate) relative: bool,
+    pub(crate) is_relative_delay: bool,
     pub(crate) flush: Flush,
     /// Producer group of a half message, which belongs to a transaction.
-    pub(crate) half_of: Option<Arc<str>>,
-    /// When the producers of a half message are first asked how its transaction ended.
+    pub(crate) transaction_group: Option<Arc<str>>,
+    /// Delay before the first check-back for a half message.
     pub(crate) check_after: Option<Duration>,
     pub(crate) queue: Option<Queue>,
     /// The id that the sender chose. By default the producer makes one.
     pub(crate) id: Option<MessageId>,
-    /// The birth time that the sender gave. By default it is the time of the send.
+    /// The born timestamp that the sender gave. By default it is the time of the send.
     pub(crate) born_ms: Option<i64>,
     /// The host that the sender named.
     pub(crate) born_host: Option<String>,
-    /// Where the reply to it goes, or it is a reply and goes there itself.
+    /// For a request, where its reply goes. For a reply, its destination.
     pub(crate) reply: Option<Arc<ReplyAddress>>,
-    /// It has the higher limits of keys and properties that messages from RocketMQ's clients have.
+    /// The message has the higher limits of keys and properties that messages from RocketMQ's
+    /// clients have.
     pub(crate) lenient: bool,
-    /// Its producer would not learn of an error.
+    /// The message's producer would not learn of an error, so no rate limit may reject it.
     pub(crate) unattended: bool,
 }
 
@@ -105,9 +106,9 @@ impl Message {
             fence: None,
             flag: 0,
             deliver_ms: 0,
-            relative: false,
+            is_relative_delay: false,
             flush: Flush::Default,
-            half_of: None,
+            transaction_group: None,
             check_after: None,
             queue: None,
             id: None,
@@ -135,7 +136,7 @@ impl Message {
         let text = id.into();
         self.properties.retain(|(key, _)| key != ID_PROPERTY);
         let id = MessageId::of(&text);
-        if !id.is_written_as(&text) {
+        if !id.is_canonical_text(&text) {
             self.properties.push((ID_PROPERTY.to_owned(), text));
         }
         self.id = Some(id);
@@ -148,7 +149,7 @@ impl Message {
         self
     }
 
-    /// Names the host that produced the message. Gateways say with it from whom they have the
+    /// Names the host that produced the message. Gateways set it to the client that sent the
     /// message; see [`Record::born_host`](crate::Record::born_host).
     pub fn born_host(mut self, host: impl Into<String>) -> Message {
         self.born_host = Some(host.into());
@@ -185,8 +186,8 @@ impl Message {
         self
     }
 
-    /// Sets the priority, from 0 (the lowest) on. It counts in a
-    /// [priority topic](crate::MessageType::Priority), whose last queue takes all higher priorities. A
+    /// Sets the priority, from 0 (the lowest) on. It applies in a [priority
+    /// topic](crate::MessageType::Priority), whose last queue takes all higher priorities. A
     /// message without one has priority 0 there. It is stored as the property `_SYS_MSG_PRIORITY_`.
     pub fn priority(mut self, priority: u32) -> Message {
         self.properties.retain(|(key, _)| key != ringmq_schema::priority::PROPERTY);
@@ -195,7 +196,9 @@ impl Message {
 
     pub(crate) fn given_priority(&self) -> Option<u32> {
         let value_of = |name: &str| self.properties.iter().find(|(key, _)| key == name);
-        ringmq_schema::priority::of(|name| value_of(name).map(|(_, value)| value.as_str()))
+        ringmq_schema::priority::from_properties(|name| {
+            value_of(name).map(|(_, value)| value.as_str())
+        })
     }
 
     /// Sets a number that only the application interprets.
@@ -210,16 +213,16 @@ impl Message {
     /// it back. Topics of type [`Delay`](crate::MessageType::Delay) and
     /// [`Unspecified`](crate::MessageType::Unspecified) take delayed messages.
     pub fn deliver_at(mut self, at: SystemTime) -> Message {
-        (self.deliver_ms, self.relative) = (unix_ms(at).max(1), false);
+        (self.deliver_ms, self.is_relative_delay) = (unix_ms(at).max(1), false);
         self
     }
 
     /// Delays the message by this time. Client and broker may have different clocks.
     pub fn deliver_after(self, delay: Duration) -> Message {
         let at = SystemTime::now().checked_add(delay);
-        // Beyond the range of `SystemTime`: a time that every broker refuses as too late.
+        // Beyond the range of `SystemTime`: a time that every broker rejects as too late.
         let at = at.unwrap_or(UNIX_EPOCH + Duration::from_millis(i64::MAX as u64));
-        Message { relative: true, ..self.deliver_at(at) }
+        Message { is_relative_delay: true, ..self.deliver_at(at) }
     }
 
     /// Delays the message by one of RocketMQ's levels: 1 to 18 stand for 1 s, 5 s, 10 s, 30 s, 1 to
@@ -228,18 +231,18 @@ impl Message {
     pub fn delay_level(self, level: u8) -> Message {
         match usize::from(level).min(DELAY_LEVELS_MS.len()).checked_sub(1) {
             Some(at) => self.deliver_after(Duration::from_millis(DELAY_LEVELS_MS[at])),
-            None => Message { deliver_ms: 0, relative: false, ..self },
+            None => Message { deliver_ms: 0, is_relative_delay: false, ..self },
         }
     }
 
-    /// When this message is acknowledged. This setting precedes those of the producer and the
+    /// When this message is acknowledged. This setting overrides those of the producer and the
     /// topic.
     pub fn flush(mut self, flush: Flush) -> Message {
         self.flush = flush;
         self
     }
 
-    /// Sets when the broker first asks how the transaction of this message ends, if neither a
+    /// Sets when the broker first checks back on the transaction of this message, if neither a
     /// commit nor a rollback came. Default: the broker's setting, 6 s. Only
     /// [`Producer::begin`](crate::Producer::begin) uses it.
     pub fn check_after(mut self, time: Duration) -> Message {
@@ -289,8 +292,8 @@ impl Message {
             deliver_ms: self.deliver_ms,
             message_id,
             flush: flush.code(),
-            half_of: self.half_of.as_deref(),
-            reply: self.reply.as_deref().map(ReplyAddress::spec),
+            producer_group: self.transaction_group.as_deref(),
+            reply: self.reply.as_deref().map(ReplyAddress::as_reply_to),
             lenient: self.lenient,
             ..MessageSpec::default()
         })

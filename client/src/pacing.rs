@@ -12,13 +12,13 @@ pub(crate) const TIME_SLICE: Duration = Duration::from_millis(20);
 const YIELDS: usize = 2;
 
 /// Makes a loop yield once in each [`TIME_SLICE`].
-pub(crate) struct Pacer {
+pub(crate) struct YieldPacer {
     yield_at: Instant,
 }
 
-impl Pacer {
-    pub(crate) fn new() -> Pacer {
-        Pacer { yield_at: Instant::now() + TIME_SLICE }
+impl YieldPacer {
+    pub(crate) fn new() -> YieldPacer {
+        YieldPacer { yield_at: Instant::now() + TIME_SLICE }
     }
 
     /// For a loop that reads the clock anyway.
@@ -26,12 +26,13 @@ impl Pacer {
         now >= self.yield_at
     }
 
-    pub(crate) async fn pace(&mut self) {
+    pub(crate) async fn yield_if_due(&mut self) {
         if self.is_due(Instant::now()) {
-            // Also before, so that a caller who always cancels the yield makes progress.
-            *self = Pacer::new();
+            // Also reset before yielding, so that a caller who always cancels the yield makes
+            // progress.
+            *self = YieldPacer::new();
             yield_to_io().await;
-            *self = Pacer::new();
+            *self = YieldPacer::new();
         }
     }
 }

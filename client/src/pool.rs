@@ -6,20 +6,23 @@
 //! Requests name their broker, and only the pool knows addresses. If a broker starts at another
 //! address, the pool finds it there for everyone.
 //!
-//! A broker is the master of its set. Readers may connect to its slaves too, whose logs are the same.
+//! A broker is the master of its replica set. Readers may connect to its slaves too, whose logs are
+//! the same.
 //!
 //! Invariants:
 //! - a connection is handed out only after the server has confirmed that it is this broker;
-//! - a working connection is replaced by one to another address only after the broker has answered
+//! - a working connection is replaced by one to another address only after the broker has responded
 //!   there;
 //! - connections of the background thread are opened and read there, whoever asks for them.
 
 use crate::background::{BackgroundThread, spawn_guarded};
 use crate::boxed::BoxFuture;
-use crate::connection::{Actor, Connection, Connector, Identity, Opening, PingInterval};
+use crate::connection::{
+    BrokerIdentity, ConnectOptions, Connection, ImpersonatedUser, PingInterval, TlsConnector,
+};
 use crate::error::{CloseReason, Error, ErrorKind, Result};
-use crate::registration::Registrations;
-use ringmq_access::exchange::Credentials;
+use crate::registration::ClientRegistrations;
+use ringmq_access::handshake::Credentials;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
@@ -30,122 +33,127 @@ use tokio::task::JoinSet;
 
 /// What a connection is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum Purpose {
+pub(crate) enum ConnectionPurpose {
     Produce,
     Control,
     Fetch,
 }
 
-/// Names a connection.
+/// Identifies a connection in the pool.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Key {
+pub(crate) struct ConnectionKey {
     /// Name of the master broker, whatever its address is.
     pub(crate) broker: Arc<str>,
     pub(crate) shard: u16,
-    pub(crate) purpose: Purpose,
-    /// 0: the master. Otherwise this slave of its set, as name servers number it.
+    pub(crate) purpose: ConnectionPurpose,
+    /// 0: the master. Otherwise this slave of its replica set, as name servers number it.
     slave: u32,
-    /// It belongs to the background thread. The pool sets this.
+    /// The connection belongs to the background thread. The pool sets this.
     is_background: bool,
 }
 
-impl Key {
-    pub(crate) fn broker(broker: &Arc<str>, shard: u16, purpose: Purpose) -> Key {
-        Key { broker: Arc::clone(broker), shard, purpose, slave: 0, is_background: false }
+impl ConnectionKey {
+    pub(crate) fn broker(
+        broker: &Arc<str>,
+        shard: u16,
+        purpose: ConnectionPurpose,
+    ) -> ConnectionKey {
+        ConnectionKey { broker: Arc::clone(broker), shard, purpose, slave: 0, is_background: false }
     }
 
     /// For fetches from a slave.
-    pub(crate) fn slave(broker: &Arc<str>, slave: u32, shard: u16) -> Key {
-        Key { slave, ..Key::broker(broker, shard, Purpose::Fetch) }
+    pub(crate) fn slave(broker: &Arc<str>, slave: u32, shard: u16) -> ConnectionKey {
+        ConnectionKey { slave, ..ConnectionKey::broker(broker, shard, ConnectionPurpose::Fetch) }
     }
 }
 
-/// Where a broker is, as the name servers last said.
+/// A broker's cluster and address, as the name servers last reported.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Located {
+struct BrokerAddress {
     cluster: Arc<str>,
     address: Arc<str>,
 }
 
 /// Slaves by the name of their broker, and by number.
-type Slaves = HashMap<Arc<str>, BTreeMap<u32, Located>>;
+type SlaveAddresses = HashMap<Arc<str>, BTreeMap<u32, BrokerAddress>>;
 
-/// The pool as its users see it: connections send requests for the client itself, or for one user.
-pub(crate) struct Pool {
-    shared: Arc<Shared>,
-    acts_for: Option<Arc<Actor>>,
-    /// It hands out the connections of the background thread.
+/// A handle to the pool of broker connections. Its connections send requests as the client itself,
+/// or on behalf of one user.
+pub(crate) struct ConnectionPool {
+    shared: Arc<SharedPool>,
+    acts_for: Option<Arc<ImpersonatedUser>>,
+    /// This handle returns the connections of the background thread.
     is_background: bool,
 }
 
 /// The client's [own thread](crate::background), and a pool whose connections run there.
 #[derive(Clone)]
-pub(crate) struct Background {
+pub(crate) struct BackgroundContext {
     pub(crate) runtime: Handle,
-    pub(crate) pool: Arc<Pool>,
+    pub(crate) pool: Arc<ConnectionPool>,
 }
 
-/// See the module.
-pub(crate) struct Shared {
-    slots: Mutex<HashMap<Key, Arc<Slot>>>,
-    brokers: Mutex<HashMap<Arc<str>, Located>>,
+/// The connections, broker addresses and settings that all handles of a pool share.
+pub(crate) struct SharedPool {
+    slots: Mutex<HashMap<ConnectionKey, Arc<ConnectionSlot>>>,
+    brokers: Mutex<HashMap<Arc<str>, BrokerAddress>>,
     /// The slaves of each broker, by their numbers.
-    slaves: Mutex<Slaves>,
+    slaves: Mutex<SlaveAddresses>,
     /// Grows when a broker gets another address.
-    moves: watch::Sender<u64>,
+    address_changes: watch::Sender<u64>,
     /// Notified when a broker was not found at its address.
     pub(crate) not_found: Notify,
     /// Grows when a connection was opened.
     pub(crate) opened: watch::Sender<u64>,
-    /// What brokers are told of this client.
-    pub(crate) registrations: Arc<Registrations>,
+    /// What this client registers with brokers.
+    pub(crate) registrations: Arc<ClientRegistrations>,
     client: String,
     cluster: Option<Arc<str>>,
-    limit: Duration,
+    connect_timeout: Duration,
     ping: PingInterval,
-    tls: Option<Connector>,
+    tls: Option<TlsConnector>,
     credentials: Option<Credentials>,
-    /// Started by its first use.
+    /// The background thread, started on first use.
     thread: Mutex<Option<BackgroundThread>>,
     closed: OnceLock<CloseReason>,
-    /// Ends the task of [`Pool::close_with_runtime`].
+    /// Ends the task of [`ConnectionPool::close_with_runtime`].
     closing: Arc<Notify>,
 }
 
 #[derive(Default)]
-struct Slot {
+struct ConnectionSlot {
     current: Mutex<Option<Arc<Connection>>>,
     /// When and how the last attempt to connect failed. Locked during an attempt, so that everyone
     /// who needs the connection waits for the same one.
     connecting: tokio::sync::Mutex<Option<(Instant, Error)>>,
 }
 
-impl Slot {
+impl ConnectionSlot {
     fn ready(&self) -> Option<Arc<Connection>> {
         let current = self.current.lock().expect("nothing panics with it locked");
         current.as_ref().filter(|connection| !connection.is_closed()).cloned()
     }
 }
 
-impl Pool {
+impl ConnectionPool {
     pub(crate) fn new(
         client: String,
         cluster: Option<Arc<str>>,
-        limit: Duration,
+        timeout: Duration,
         ping: PingInterval,
-        (tls, credentials): (Option<Connector>, Option<Credentials>),
-    ) -> Pool {
-        let shared = Shared {
+        (tls, credentials): (Option<TlsConnector>, Option<Credentials>),
+    ) -> ConnectionPool {
+        let shared = SharedPool {
             slots: Mutex::default(),
             brokers: Mutex::default(),
             slaves: Mutex::default(),
-            moves: watch::Sender::new(0),
+            address_changes: watch::Sender::new(0),
             not_found: Notify::new(),
             opened: watch::Sender::new(0),
-            registrations: Registrations::new(&client),
+            registrations: ClientRegistrations::new(&client),
             client,
             cluster,
-            limit,
+            connect_timeout: timeout,
             ping,
             tls,
             credentials,
@@ -153,7 +161,7 @@ impl Pool {
             closed: OnceLock::new(),
             closing: Arc::default(),
         };
-        Pool { shared: Arc::new(shared), acts_for: None, is_background: false }
+        ConnectionPool { shared: Arc::new(shared), acts_for: None, is_background: false }
     }
 
     /// Closes the pool when the current runtime ends, because routes are followed there.
@@ -168,63 +176,67 @@ impl Pool {
     }
 
     /// Starts the background thread if necessary. Its pool sends requests for the same user.
-    pub(crate) fn background(&self) -> Result<Background> {
+    pub(crate) fn background(&self) -> Result<BackgroundContext> {
         let shared = Arc::clone(&self.shared);
-        let pool = Pool { shared, acts_for: self.acts_for.clone(), is_background: true };
-        Ok(Background { runtime: self.background_runtime()?, pool: Arc::new(pool) })
+        let pool = ConnectionPool { shared, acts_for: self.acts_for.clone(), is_background: true };
+        Ok(BackgroundContext { runtime: self.background_runtime()?, pool: Arc::new(pool) })
     }
 
-    fn own_key(&self, key: &Key) -> Key {
-        Key { is_background: self.is_background, ..key.clone() }
+    fn own_key(&self, key: &ConnectionKey) -> ConnectionKey {
+        ConnectionKey { is_background: self.is_background, ..key.clone() }
     }
 
     /// Opens a connection on the runtime that is to read it.
     async fn connect(
         &self,
-        opening: BoxFuture<'static, Result<Arc<Connection>>>,
+        attempt: BoxFuture<'static, Result<Arc<Connection>>>,
     ) -> Result<Arc<Connection>> {
         self.check_open("connect")?;
         if !self.is_background {
-            return Ok(opening.await?.acting(self.acts_for()));
+            return Ok(attempt.await?.on_behalf_of(self.acts_for()));
         }
         // Cancels the attempt when it is dropped.
         let mut task = JoinSet::new();
-        task.spawn_on(opening, &self.background_runtime()?);
+        task.spawn_on(attempt, &self.background_runtime()?);
         match task.join_next().await {
-            Some(Ok(opened)) => Ok(opened?.acting(self.acts_for())),
+            Some(Ok(opened)) => Ok(opened?.on_behalf_of(self.acts_for())),
             _ => self.check_open("connect").and(Err(Error::closed("connect"))),
         }
     }
 
     /// The same connections, for requests of this user.
-    pub(crate) fn acting_for(&self, actor: Actor) -> Pool {
-        Pool { shared: Arc::clone(&self.shared), acts_for: Some(Arc::new(actor)), ..*self }
+    pub(crate) fn acting_for(&self, actor: ImpersonatedUser) -> ConnectionPool {
+        ConnectionPool {
+            shared: Arc::clone(&self.shared),
+            acts_for: Some(Arc::new(actor)),
+            ..*self
+        }
     }
 
-    /// For whom requests are sent, if not for the client itself.
-    pub(crate) fn acts_for(&self) -> Option<&Arc<Actor>> {
+    /// The user on whose behalf requests are sent, if not for the client itself.
+    pub(crate) fn acts_for(&self) -> Option<&Arc<ImpersonatedUser>> {
         self.acts_for.as_ref()
     }
 
-    /// The user whose rights requests have, if there is one.
+    /// The user whose permissions requests have, if there is one.
     pub(crate) fn user(&self) -> Option<&str> {
         let own = || self.shared.credentials.as_ref().map(Credentials::user);
         self.acts_for().map(|actor| &*actor.user).or_else(own)
     }
 
     /// Returns the connection if it is open.
-    pub(crate) fn ready(&self, key: &Key) -> Option<Arc<Connection>> {
-        Some(self.shared.ready(&self.own_key(key))?.acting(self.acts_for()))
+    pub(crate) fn connected(&self, key: &ConnectionKey) -> Option<Arc<Connection>> {
+        Some(self.shared.connected(&self.own_key(key))?.on_behalf_of(self.acts_for()))
     }
 
     /// Returns an open connection to a broker: one for control, if there is any.
-    pub(crate) fn any_ready(&self, broker: &str) -> Option<Arc<Connection>> {
-        Some(self.shared.any_ready(broker)?.acting(self.acts_for()))
+    pub(crate) fn any_connected(&self, broker: &str) -> Option<Arc<Connection>> {
+        Some(self.shared.any_connected(broker)?.on_behalf_of(self.acts_for()))
     }
 
     /// Returns the connection. Opens it first if necessary.
-    pub(crate) async fn get(&self, key: &Key) -> Result<Arc<Connection>> {
-        if let Some(connection) = self.ready(key) {
+    pub(crate) async fn get(&self, key: &ConnectionKey) -> Result<Arc<Connection>> {
+        if let Some(connection) = self.connected(key) {
             return Ok(connection);
         }
         let shared = Arc::clone(&self.shared);
@@ -240,26 +252,26 @@ impl Pool {
     }
 
     /// Settings for a connection to any server.
-    pub(crate) fn opening(&self, shard: u16) -> Opening {
-        Opening { acts_for: self.acts_for.clone(), ..self.shared.opening(shard) }
+    pub(crate) fn connect_options(&self, shard: u16) -> ConnectOptions {
+        ConnectOptions { acts_for: self.acts_for.clone(), ..self.shared.connect_options(shard) }
     }
 
-    /// Notes the address of a master broker, from a name server. See [`Shared::locate`].
-    pub(crate) fn locate(&self, broker: &str, cluster: &str, address: &str) {
-        self.shared.locate(broker, cluster, address);
+    /// Records the address of a master broker, from a name server. See [`SharedPool::set_master_address`].
+    pub(crate) fn set_master_address(&self, broker: &str, cluster: &str, address: &str) {
+        self.shared.set_master_address(broker, cluster, address);
     }
 }
 
-/// Everything that has nothing to do with the sender of requests.
-impl Deref for Pool {
-    type Target = Shared;
+/// Exposes the operations that do not depend on the requesting user.
+impl Deref for ConnectionPool {
+    type Target = SharedPool;
 
-    fn deref(&self) -> &Shared {
+    fn deref(&self) -> &SharedPool {
         &self.shared
     }
 }
 
-impl Shared {
+impl SharedPool {
     /// Fails if the client was shut down, or its runtime has ended.
     pub(crate) fn check_open(&self, operation: &'static str) -> Result<()> {
         self.closed.get().map_or(Ok(()), |reason| Err(reason(operation)))
@@ -275,18 +287,18 @@ impl Shared {
         }
     }
 
-    fn slots(&self) -> MutexGuard<'_, HashMap<Key, Arc<Slot>>> {
+    fn slots(&self) -> MutexGuard<'_, HashMap<ConnectionKey, Arc<ConnectionSlot>>> {
         self.slots.lock().expect("nothing panics with it locked")
     }
 
-    fn located(&self, broker: &str, slave: u32) -> Option<Located> {
+    fn address_of(&self, broker: &str, slave: u32) -> Option<BrokerAddress> {
         match slave {
             0 => self.brokers.lock().expect("nothing panics with it locked").get(broker).cloned(),
             _ => self.known_slaves().get(broker)?.get(&slave).cloned(),
         }
     }
 
-    fn known_slaves(&self) -> MutexGuard<'_, Slaves> {
+    fn known_slaves(&self) -> MutexGuard<'_, SlaveAddresses> {
         self.slaves.lock().expect("nothing panics with it locked")
     }
 
@@ -296,20 +308,20 @@ impl Shared {
         slaves.get(broker).map_or_else(Vec::new, |slaves| slaves.keys().copied().collect())
     }
 
-    /// Notes all slaves that name servers know: broker, number, cluster and address of each.
-    pub(crate) fn locate_slaves(
+    /// Records all slaves that name servers know: broker, number, cluster and address of each.
+    pub(crate) fn set_slave_addresses(
         &self,
         found: impl Iterator<Item = (Arc<str>, u32, Arc<str>, Arc<str>)>,
     ) {
-        let mut all = Slaves::new();
+        let mut all = SlaveAddresses::new();
         for (broker, slave, cluster, address) in found {
-            all.entry(broker).or_default().insert(slave, Located { cluster, address });
+            all.entry(broker).or_default().insert(slave, BrokerAddress { cluster, address });
         }
         *self.known_slaves() = all;
     }
 
     /// Returns the connection if it is open.
-    fn ready(&self, key: &Key) -> Option<Arc<Connection>> {
+    fn connected(&self, key: &ConnectionKey) -> Option<Arc<Connection>> {
         self.slots().get(key).and_then(|slot| slot.ready())
     }
 
@@ -319,34 +331,34 @@ impl Shared {
     }
 
     /// Returns an open connection to a broker: one for control, if there is any.
-    fn any_ready(&self, broker: &str) -> Option<Arc<Connection>> {
+    fn any_connected(&self, broker: &str) -> Option<Arc<Connection>> {
         let slots = self.slots();
         let of_broker = slots.iter().filter(|(key, _)| *key.broker == *broker && key.slave == 0);
         let ready = of_broker.filter_map(|(key, slot)| Some((key, slot.ready()?)));
-        let best = ready.min_by_key(|(key, _)| key.purpose != Purpose::Control);
+        let best = ready.min_by_key(|(key, _)| key.purpose != ConnectionPurpose::Control);
         best.map(|(_, connection)| connection)
     }
 
     /// Returns the connection. Opens it first if necessary.
-    async fn get(&self, key: &Key) -> Result<Arc<Connection>> {
+    async fn get(&self, key: &ConnectionKey) -> Result<Arc<Connection>> {
         let slot = Arc::clone(self.slots().entry(key.clone()).or_default());
         if let Some(connection) = slot.ready() {
             return Ok(connection);
         }
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let mut failed = slot.connecting.lock().await;
         if let Some(connection) = slot.ready() {
             return Ok(connection);
         }
         // All requests that waited for this attempt share its failure. Otherwise each of them would
-        // wait for a silent server, one after the other.
+        // wait for an unresponsive server, one after the other.
         if let Some((at, error)) = &*failed
-            && *at >= asked
+            && *at >= requested_at
         {
             return Err(error.clone());
         }
         match self.open_at(&key.broker, key.slave, key.shard).await {
-            Ok(connection) => self.put(&slot, connection),
+            Ok(connection) => self.install_connection(&slot, connection),
             Err(error) => {
                 *failed = Some((Instant::now(), error.clone()));
                 Err(error)
@@ -354,7 +366,11 @@ impl Shared {
         }
     }
 
-    fn put(&self, slot: &Slot, connection: Arc<Connection>) -> Result<Arc<Connection>> {
+    fn install_connection(
+        &self,
+        slot: &ConnectionSlot,
+        connection: Arc<Connection>,
+    ) -> Result<Arc<Connection>> {
         let mut current = slot.current.lock().expect("nothing panics with it locked");
         // Checked with the slot locked: either `close` sees the connection, or this sees that the
         // pool is closed.
@@ -378,55 +394,56 @@ impl Shared {
         self.open_at(broker, 0, shard).await
     }
 
-    /// Whether a broker knows a user with this password.
-    pub(crate) async fn has_password(
+    /// Whether a broker accepts these credentials.
+    pub(crate) async fn verify_credentials(
         &self,
         broker: &Arc<str>,
         credentials: &Credentials,
     ) -> Result<bool> {
-        let nobody = Opening { credentials: None, ..self.opening(0) };
-        let connection = self.open_with(broker, 0, nobody).await?;
-        let checked = connection.knows(credentials, self.limit).await;
+        let anonymous = ConnectOptions { credentials: None, ..self.connect_options(0) };
+        let connection = self.open_with(broker, 0, anonymous).await?;
+        let checked = connection.verify_credentials(credentials, self.connect_timeout).await;
         connection.close(Error::closed("connect"));
         checked
     }
 
     async fn open_at(&self, broker: &Arc<str>, slave: u32, shard: u16) -> Result<Arc<Connection>> {
-        self.open_with(broker, slave, self.opening(shard)).await
+        self.open_with(broker, slave, self.connect_options(shard)).await
     }
 
     fn open_with<'a>(
         &'a self,
         broker: &'a Arc<str>,
         slave: u32,
-        opening: Opening,
+        options: ConnectOptions,
     ) -> BoxFuture<'a, Result<Arc<Connection>>> {
         Box::pin(async move {
             loop {
-                let Some(Located { cluster, address }) = self.located(broker, slave) else {
+                let Some(BrokerAddress { cluster, address }) = self.address_of(broker, slave)
+                else {
                     let text = "the name servers have not named this broker";
                     return Err(Error::new(ErrorKind::Unreachable, "connect", text).on(&**broker));
                 };
-                let mut opening = opening.clone();
-                opening.expected =
-                    Some(Identity { cluster, broker: Arc::clone(broker), broker_id: slave });
+                let mut options = options.clone();
+                options.expected_broker =
+                    Some(BrokerIdentity { cluster, broker: Arc::clone(broker), broker_id: slave });
                 tokio::select! {
-                    opened = Connection::open(Arc::clone(&address), opening) => {
+                    opened = Connection::open(Arc::clone(&address), options) => {
                         if opened.is_err() {
                             self.not_found.notify_one();
                         }
                         return opened;
                     }
-                    () = self.leaves(broker, slave, &address) => {}
+                    () = self.wait_address_change(broker, slave, &address) => {}
                 }
             }
         })
     }
 
     /// Returns when a broker is not at this address any more.
-    pub(crate) async fn leaves(&self, broker: &str, slave: u32, address: &str) {
-        let mut moves = self.moves.subscribe();
-        while self.located(broker, slave).is_some_and(|now| *now.address == *address) {
+    pub(crate) async fn wait_address_change(&self, broker: &str, slave: u32, address: &str) {
+        let mut moves = self.address_changes.subscribe();
+        while self.address_of(broker, slave).is_some_and(|now| *now.address == *address) {
             // The sender lives as long as `self`.
             let _ = moves.changed().await;
         }
@@ -434,36 +451,36 @@ impl Shared {
 
     /// Whether a connection leads to the known address of its broker.
     pub(crate) fn is_current(&self, broker: &str, connection: &Connection) -> bool {
-        self.located(broker, 0).is_none_or(|located| located.address == connection.address())
+        self.address_of(broker, 0).is_none_or(|location| location.address == connection.address())
     }
 
-    /// Whether a name server has named this broker.
-    pub(crate) fn knows(&self, broker: &str) -> bool {
-        self.located(broker, 0).is_some()
+    /// Whether a name server has reported this broker.
+    pub(crate) fn has_address(&self, broker: &str) -> bool {
+        self.address_of(broker, 0).is_some()
     }
 
-    /// Notes the address of a master broker, from a name server. Connections to its earlier address
-    /// are replaced as soon as the broker answers at the new one. Requests that wait on them fail
-    /// then, and are repeated, because the process there is no longer this broker.
-    fn locate(self: &Arc<Self>, broker: &str, cluster: &str, address: &str) {
+    /// Records the address of a master broker, from a name server. Connections to its earlier
+    /// address are replaced as soon as the broker responds at the new one. Requests that wait on
+    /// them fail then, and are retried, because the process there is no longer this broker.
+    fn set_master_address(self: &Arc<Self>, broker: &str, cluster: &str, address: &str) {
         {
             let mut brokers = self.brokers.lock().expect("nothing panics with it locked");
             let known = brokers.get(broker);
             if known.is_some_and(|known| *known.cluster == *cluster && *known.address == *address) {
                 return;
             }
-            let located = Located { cluster: cluster.into(), address: address.into() };
-            brokers.insert(broker.into(), located);
+            let location = BrokerAddress { cluster: cluster.into(), address: address.into() };
+            brokers.insert(broker.into(), location);
         }
-        self.moves.send_modify(|moves| *moves += 1);
-        let is_left = |key: &Key, slot: &Slot| {
+        self.address_changes.send_modify(|moves| *moves += 1);
+        let is_stale = |key: &ConnectionKey, slot: &ConnectionSlot| {
             *key.broker == *broker
                 && key.slave == 0
                 && slot.ready().is_some_and(|connection| *connection.address() != *address)
         };
         let slots = self.slots();
-        for (key, slot) in slots.iter().filter(|(key, slot)| is_left(key, slot)) {
-            let replacing = Arc::clone(self).replace(key.clone(), Arc::clone(slot));
+        for (key, slot) in slots.iter().filter(|(key, slot)| is_stale(key, slot)) {
+            let replacing = Arc::clone(self).replace_connection(key.clone(), Arc::clone(slot));
             if !key.is_background {
                 tokio::spawn(replacing);
             } else if let Ok(runtime) = self.background_runtime() {
@@ -472,31 +489,33 @@ impl Shared {
         }
     }
 
-    async fn replace(self: Arc<Self>, key: Key, slot: Arc<Slot>) {
+    async fn replace_connection(self: Arc<Self>, key: ConnectionKey, slot: Arc<ConnectionSlot>) {
         let broker = &key.broker;
         let _one_at_a_time = slot.connecting.lock().await;
         if slot.ready().is_none_or(|connection| self.is_current(broker, &connection)) {
             return;
         }
         let replaced = self.open(&key.broker, key.shard).await;
-        if let Err(error) = replaced.and_then(|connection| self.put(&slot, connection)) {
+        if let Err(error) =
+            replaced.and_then(|connection| self.install_connection(&slot, connection))
+        {
             tracing::debug!(%error, %broker, "the broker is not responding at its new address yet");
         }
     }
 
-    fn opening(&self, shard: u16) -> Opening {
-        Opening {
+    fn connect_options(&self, shard: u16) -> ConnectOptions {
+        ConnectOptions {
             shard,
             client: self.client.clone(),
             client_id: Arc::clone(&self.registrations.id),
-            limit: self.limit,
+            timeout: self.connect_timeout,
             cluster: self.cluster.clone(),
-            expected: None,
+            expected_broker: None,
             pushes: None,
-            ping: self.ping,
+            ping_interval: self.ping,
             #[cfg_attr(not(feature = "tls"), allow(clippy::clone_on_copy))]
             tls: self.tls.clone(),
-            known_as: None,
+            tls_name: None,
             credentials: self.credentials.clone(),
             acts_for: None,
         }
@@ -509,15 +528,15 @@ impl Shared {
         server.map(Credentials::password)
     }
 
-    /// This user is getting another password.
+    /// Registers a user's upcoming password, if the client authenticates as that user.
     pub(crate) fn expect_password(&self, user: &str, password: &str) {
         if let Some(own) = self.credentials.as_ref().filter(|own| own.user() == user) {
-            own.expect(password);
+            own.add_next_password(password);
         }
     }
 
-    /// Whether connections are those of a user.
-    pub(crate) fn has_user(&self) -> bool {
+    /// Whether connections authenticate with credentials.
+    pub(crate) fn has_credentials(&self) -> bool {
         self.credentials.is_some()
     }
 
@@ -541,7 +560,7 @@ impl Shared {
     }
 }
 
-impl Drop for Shared {
+impl Drop for SharedPool {
     fn drop(&mut self) {
         self.close();
     }

@@ -1,4 +1,4 @@
-//! Attempts that run side by side, so that a silent server does not hold up the others.
+//! Concurrent attempts, so that an unresponsive server does not hold up the others.
 
 use crate::error::{Error, Result};
 use futures_util::StreamExt as _;
@@ -10,7 +10,7 @@ pub(crate) const HEAD_START: Duration = Duration::from_millis(250);
 
 /// Returns the result of the first attempt that succeeds, or all failures if none does. Each
 /// attempt starts [`HEAD_START`] after the one before it, or at once if that one failed.
-pub(crate) async fn first_of<F, T>(attempts: Vec<F>) -> Result<T, Vec<Error>>
+pub(crate) async fn first_success<F, T>(attempts: Vec<F>) -> Result<T, Vec<Error>>
 where
     F: Future<Output = Result<T>>,
 {
@@ -20,7 +20,7 @@ where
     let mut failures = Vec::new();
     loop {
         tokio::select! {
-            ended = running.next() => match ended {
+            result = running.next() => match result {
                 Some(Ok(found)) => return Ok(found),
                 Some(Err(error)) => failures.push(error),
                 None => return Err(failures),
@@ -31,37 +31,38 @@ where
     }
 }
 
-/// Runs tasks side by side and hands each result to `take`. Once `take` has returned true, the
-/// tasks that are left have only `moment` to end: a silent server does not hold up what the others
-/// answered. Returns whether all ended.
-pub(crate) async fn side_by_side<F: Future>(
+/// Runs tasks concurrently and passes each result to `on_result`. Once that has returned true, the
+/// remaining tasks have only `grace` to finish, so that an unresponsive server does not hold up the
+/// others. Returns whether all finished.
+pub(crate) async fn join_with_grace<F: Future>(
     tasks: impl IntoIterator<Item = F>,
-    moment: Duration,
-    mut take: impl FnMut(F::Output) -> bool,
+    grace: Duration,
+    mut on_result: impl FnMut(F::Output) -> bool,
 ) -> bool {
     let mut running: FuturesUnordered<F> = tasks.into_iter().collect();
-    while let Some(ended) = running.next().await {
-        if take(ended) {
+    while let Some(result) = running.next().await {
+        if on_result(result) {
             let rest = async {
-                while let Some(ended) = running.next().await {
-                    take(ended);
+                while let Some(result) = running.next().await {
+                    on_result(result);
                 }
             };
-            return tokio::time::timeout(moment, rest).await.is_ok();
+            return tokio::time::timeout(grace, rest).await.is_ok();
         }
     }
     true
 }
 
 /// Joins the errors of several attempts into one.
-pub(crate) fn joined(mut failures: Vec<Error>) -> Option<Error> {
+pub(crate) fn combine_errors(mut failures: Vec<Error>) -> Option<Error> {
     let last = failures.pop()?;
     if failures.is_empty() {
         return Some(last);
     }
-    let texts: Vec<String> = failures.iter().chain([&last]).map(Error::located).collect();
+    let texts: Vec<String> =
+        failures.iter().chain([&last]).map(Error::target_and_message).collect();
     let kind = last.kind();
-    Some(Error::new(kind, last.operation(), texts.join("; ")).because(last))
+    Some(Error::new(kind, last.operation(), texts.join("; ")).caused_by(last))
 }
 
 #[cfg(test)]
@@ -70,31 +71,33 @@ mod tests {
     use crate::error::ErrorKind;
     use futures_util::future::{BoxFuture, FutureExt as _, pending, ready};
 
-    fn failed() -> BoxFuture<'static, Result<u32>> {
+    fn failing_attempt() -> BoxFuture<'static, Result<u32>> {
         ready(Err(Error::new(ErrorKind::Unreachable, "connect", "refused"))).boxed()
     }
 
     #[tokio::test]
-    async fn a_silent_attempt_costs_its_head_start_and_a_failed_one_nothing() {
-        assert_eq!(first_of(vec![failed(), ready(Ok(1)).boxed()]).await.unwrap(), 1);
-        assert_eq!(first_of(vec![pending().boxed(), ready(Ok(2)).boxed()]).await.unwrap(), 2);
+    async fn a_hanging_attempt_costs_its_head_start_and_a_failed_one_nothing() {
+        assert_eq!(first_success(vec![failing_attempt(), ready(Ok(1)).boxed()]).await.unwrap(), 1);
+        assert_eq!(first_success(vec![pending().boxed(), ready(Ok(2)).boxed()]).await.unwrap(), 2);
         let both = vec![ready(Ok(3)).boxed(), ready(Ok(4)).boxed()];
-        assert_eq!(first_of(both).await.unwrap(), 3, "the second did not begin");
-        let failures = first_of(vec![failed(), failed()]).await.unwrap_err();
-        assert_eq!(joined(failures).unwrap().kind(), ErrorKind::Unreachable);
-        assert!(first_of(Vec::<BoxFuture<'_, Result<u32>>>::new()).await.unwrap_err().is_empty());
+        assert_eq!(first_success(both).await.unwrap(), 3, "the second did not begin");
+        let failures = first_success(vec![failing_attempt(), failing_attempt()]).await.unwrap_err();
+        assert_eq!(combine_errors(failures).unwrap().kind(), ErrorKind::Unreachable);
+        assert!(
+            first_success(Vec::<BoxFuture<'_, Result<u32>>>::new()).await.unwrap_err().is_empty()
+        );
     }
 
     #[tokio::test]
-    async fn a_silent_task_does_not_hold_up_the_others() {
+    async fn a_hanging_task_does_not_hold_up_the_others() {
         let mut taken = Vec::new();
         let tasks = [pending().boxed(), ready(1).boxed(), ready(2).boxed()];
-        let have_all_ended = side_by_side(tasks, Duration::from_millis(1), |number| {
+        let have_all_ended = join_with_grace(tasks, Duration::from_millis(1), |number| {
             taken.push(number);
             true
         });
         assert!(!have_all_ended.await);
         assert_eq!(taken, [1, 2]);
-        assert!(side_by_side([ready(3)], Duration::from_millis(1), |_| false).await);
+        assert!(join_with_grace([ready(3)], Duration::from_millis(1), |_| false).await);
     }
 }

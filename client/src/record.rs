@@ -8,9 +8,9 @@
 use crate::compression;
 use crate::error::Error;
 use crate::message::{Flush, Message};
-use crate::rpc::Asker;
+use crate::rpc::BrokerRpc;
 use crate::types::{
-    ID_PROPERTY, MessageId, Queue, ReplyAddress, StoredMessageId, time_of, unix_ms,
+    ID_PROPERTY, MessageId, Queue, ReplyAddress, StoredMessageId, from_unix_ms, unix_ms,
 };
 use bytes::Bytes;
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
@@ -35,15 +35,15 @@ pub struct Record {
     body: Range<u32>,
     /// The decompressed body, if the stored one is compressed. Boxed, because records are moved
     /// several times on their way to the user, and most have none.
-    unpacked: Option<Box<Bytes>>,
+    decompressed: Option<Box<Bytes>>,
     tag: Range<u32>,
     origin_topic: Range<u32>,
     attempt: u32,
     wants_reply: bool,
-    /// Of a half message in a check-back: how often the broker has asked.
-    pub(crate) checks: u8,
-    /// To reply with; only in requests that a consumer received.
-    asker: Option<Arc<Asker>>,
+    /// For a half message in a check-back: the number of check-backs so far.
+    pub(crate) check_backs: u8,
+    /// Used to send a reply. Set only in request messages that a consumer received.
+    rpc: Option<Arc<BrokerRpc>>,
 }
 
 /// Where a message was stored before it first failed and went to another topic.
@@ -70,7 +70,7 @@ impl Record {
     /// # Ok::<(), ringmq::Error>(())
     /// ```
     pub fn from_message(message: Message) -> Result<Record, Error> {
-        let invalid = |why: String| Error::invalid("build a record", why).on(message.topic());
+        let invalid = |reason: String| Error::invalid("build a record", reason).on(message.topic());
         let queue = message.queue.clone().unwrap_or_else(|| Queue::new(message.topic(), "test", 0));
         let id = message.id.map_or_else(|| uuid::Uuid::now_v7().into_bytes(), |id| id.0);
         let now_ms = unix_ms(SystemTime::now());
@@ -88,10 +88,10 @@ impl Record {
 
     /// Verifies the one record that fills `bytes`.
     pub(crate) fn verify(queue: &Arc<Queue>, shard: u16, bytes: Bytes) -> Result<Record, String> {
-        let (_, found) = record::read_one(&bytes, 0).map_err(|error| error.to_string())?;
+        let (_, found) = record::read_at(&bytes, 0).map_err(|error| error.to_string())?;
         let Some(found) = found else { return Err("a control record".to_owned()) };
         found.check_header().map_err(|error| error.to_string())?;
-        Record::verify_payload(Arc::clone(queue), shard, bytes).map_err(|(why, _)| why)
+        Record::verify_payload(Arc::clone(queue), shard, bytes).map_err(|(reason, _)| reason)
     }
 
     /// Like [`Record::verify`], for a record whose header was verified before. Returns the bytes of
@@ -101,41 +101,43 @@ impl Record {
         shard: u16,
         bytes: Bytes,
     ) -> Result<Record, (String, Bytes)> {
-        match Parts::read(&bytes) {
-            Ok(Parts { body, unpacked, tag, origin_topic, attempt, wants_reply }) => Ok(Record {
-                queue,
-                shard,
-                bytes,
-                body,
-                unpacked,
-                tag,
-                origin_topic,
-                attempt,
-                wants_reply,
-                checks: 0,
-                asker: None,
-            }),
-            Err(why) => Err((why, bytes)),
+        match ParsedPayload::parse(&bytes) {
+            Ok(ParsedPayload { body, decompressed, tag, origin_topic, attempt, wants_reply }) => {
+                Ok(Record {
+                    queue,
+                    shard,
+                    bytes,
+                    body,
+                    decompressed,
+                    tag,
+                    origin_topic,
+                    attempt,
+                    wants_reply,
+                    check_backs: 0,
+                    rpc: None,
+                })
+            }
+            Err(reason) => Err((reason, bytes)),
         }
     }
 
-    /// The record as a consumer gets it, which may reply.
+    /// Attaches the means to send a reply, if the record expects one.
     #[inline]
-    pub(crate) fn received_by(mut self, asker: &Asker) -> Record {
-        if self.wants_reply && self.asker.is_none() {
-            self.asker = Some(Arc::new(asker.clone()));
+    pub(crate) fn with_reply_rpc(mut self, rpc: &BrokerRpc) -> Record {
+        if self.wants_reply && self.rpc.is_none() {
+            self.rpc = Some(Arc::new(rpc.clone()));
         }
         self
     }
 
-    pub(crate) fn asker(&self) -> Option<&Asker> {
-        self.asker.as_deref()
+    pub(crate) fn rpc(&self) -> Option<&BrokerRpc> {
+        self.rpc.as_deref()
     }
 
     /// Where a reply goes.
     pub(crate) fn reply_address(&self) -> Option<ReplyAddress> {
-        let correlation = self.fields().text(Field::VT_CORRELATION).unwrap_or_default();
-        Some(ReplyAddress::of(self.fields().text(Field::VT_REPLY_TO)?, correlation))
+        let correlation = self.fields().string_field(Field::VT_CORRELATION).unwrap_or_default();
+        Some(ReplyAddress::new(self.fields().string_field(Field::VT_REPLY_TO)?, correlation))
     }
 
     /// Whether its producer waits for a reply ([`crate::Producer::request`]), or did when it sent the message.
@@ -144,12 +146,12 @@ impl Record {
     }
 
     /// Sets the number of the delivery attempt, as the broker counted it.
-    pub(crate) fn on_attempt(mut self, attempt: u32) -> Record {
+    pub(crate) fn with_attempt(mut self, attempt: u32) -> Record {
         self.attempt = attempt;
         self
     }
 
-    pub(crate) fn again(mut self) -> Record {
+    pub(crate) fn next_attempt(mut self) -> Record {
         self.attempt += 1;
         self
     }
@@ -165,7 +167,8 @@ impl Record {
     }
 
     fn fields(&self) -> MessageFields<'_> {
-        MessageFields::of(&self.bytes[record::HEADER_BYTES..]).expect("verified when it was made")
+        MessageFields::parse(&self.bytes[record::HEADER_BYTES..])
+            .expect("verified when it was made")
     }
 
     /// The queue it was read from.
@@ -184,14 +187,14 @@ impl Record {
     /// Its original queue and offset, if it comes from a retry topic or a dead-letter topic.
     pub fn origin(&self) -> Option<Origin> {
         let topic = self.text(&self.origin_topic)?;
-        let id = u32::from_le_bytes(self.fields().number(Field::VT_ORIGIN_QUEUE));
-        let offset = u64::from_le_bytes(self.fields().number(Field::VT_ORIGIN_OFFSET));
+        let id = u32::from_le_bytes(self.fields().scalar_field(Field::VT_ORIGIN_QUEUE));
+        let offset = u64::from_le_bytes(self.fields().scalar_field(Field::VT_ORIGIN_OFFSET));
         Some(Origin { queue: Queue::new(topic, Arc::clone(&self.queue.broker), id), offset })
     }
 
     /// The error of its last failed attempt, if it comes from a retry topic or a dead-letter topic.
     pub fn last_error(&self) -> Option<&str> {
-        self.fields().text(Field::VT_LAST_ERROR)
+        self.fields().string_field(Field::VT_LAST_ERROR)
     }
 
     /// Name of the broker that stores it.
@@ -235,7 +238,7 @@ impl Record {
 
     /// The body.
     pub fn body(&self) -> &[u8] {
-        match &self.unpacked {
+        match &self.decompressed {
             Some(body) => body,
             None => self.stored_body(),
         }
@@ -244,7 +247,7 @@ impl Record {
     /// The body without a copy: it shares the received bytes, unless it was compressed.
     pub fn body_bytes(&self) -> Bytes {
         let stored = || self.bytes.slice(self.body.start as usize..self.body.end as usize);
-        self.unpacked.as_deref().cloned().unwrap_or_else(stored)
+        self.decompressed.as_deref().cloned().unwrap_or_else(stored)
     }
 
     fn stored_body(&self) -> &[u8] {
@@ -280,38 +283,38 @@ impl Record {
 
     /// Its [priority](crate::Message::priority), or its `JMSPriority`.
     pub fn priority(&self) -> Option<u32> {
-        ringmq_schema::priority::of(|name| self.property(name))
+        ringmq_schema::priority::from_properties(|name| self.property(name))
     }
 
     /// Its message group.
     pub fn group(&self) -> Option<&str> {
-        self.fields().text(Field::VT_GROUP)
+        self.fields().string_field(Field::VT_GROUP)
     }
 
     /// The number that the application set with [`Message::flag`](crate::Message::flag).
     pub fn flag(&self) -> i32 {
-        i32::from_le_bytes(self.fields().number(Field::VT_FLAG))
+        i32::from_le_bytes(self.fields().scalar_field(Field::VT_FLAG))
     }
 
     /// When the producer created it, by the producer's clock.
     pub fn born_at(&self) -> SystemTime {
-        time_of(self.header().born_ms.get())
+        from_unix_ms(self.header().born_ms.get())
     }
 
     /// The host of its producer, if the message names it.
     pub fn born_host(&self) -> Option<&str> {
-        self.fields().text(Field::VT_BORN_HOST)
+        self.fields().string_field(Field::VT_BORN_HOST)
     }
 
     /// When the broker stored it, by the broker's clock.
     pub fn stored_at(&self) -> SystemTime {
-        time_of(self.header().store_ms.get())
+        from_unix_ms(self.header().store_ms.get())
     }
 
     /// The earliest time of delivery, if the message was delayed.
     pub fn deliver_at(&self) -> Option<SystemTime> {
         let due_ms = self.header().deliver_ms.get();
-        (due_ms != 0).then(|| time_of(due_ms))
+        (due_ms != 0).then(|| from_unix_ms(due_ms))
     }
 
     /// The durability that the producer asked for.
@@ -320,12 +323,13 @@ impl Record {
     }
 
     /// Passes the message to `use_spec`, in the form that the record builder takes, to store it
-    /// again. It keeps its id and birth time, and has no delivery time.
+    /// again. It keeps its id and born timestamp, and has no delivery time.
     pub(crate) fn with_spec<R>(&self, use_spec: impl FnOnce(MessageSpec<'_>) -> R) -> R {
-        let (keys, properties) = (self.keys(), self.properties());
+        let keys = self.keys();
+        let properties = self.properties();
         let reply = self.reply_address();
         use_spec(MessageSpec {
-            // As it is stored: compressing it again would waste time.
+            // The body stays as it is stored: compressing it again would waste time.
             body: self.stored_body(),
             compression: self.header().flags.get(),
             tag: self.tag(),
@@ -336,8 +340,8 @@ impl Record {
             born_host: self.born_host(),
             born_ms: self.header().born_ms.get(),
             message_id: self.header().message_id,
-            reply: reply.as_ref().map(ReplyAddress::spec),
-            // A broker has accepted it.
+            reply: reply.as_ref().map(ReplyAddress::as_reply_to),
+            // A broker has already accepted the message, so the higher limits apply.
             lenient: true,
             ..MessageSpec::default()
         })
@@ -349,19 +353,19 @@ impl Record {
     }
 }
 
-/// What a record found in its bytes.
-struct Parts {
+/// The fields that are extracted when a record's payload is verified.
+struct ParsedPayload {
     body: Range<u32>,
-    unpacked: Option<Box<Bytes>>,
+    decompressed: Option<Box<Bytes>>,
     tag: Range<u32>,
     origin_topic: Range<u32>,
     attempt: u32,
     wants_reply: bool,
 }
 
-impl Parts {
-    fn read(bytes: &[u8]) -> Result<Parts, String> {
-        let (_, found) = record::read_one(bytes, 0).map_err(|error| error.to_string())?;
+impl ParsedPayload {
+    fn parse(bytes: &[u8]) -> Result<ParsedPayload, String> {
+        let (_, found) = record::read_at(bytes, 0).map_err(|error| error.to_string())?;
         let Some(found) = found else { return Err("a control record".to_owned()) };
         found.check_payload().map_err(|error| error.to_string())?;
         let (stored, tag, origin, wants_reply) = match found.only_body() {
@@ -373,13 +377,13 @@ impl Parts {
                 (stored, message.tag(), message.origin_topic(), wants_reply)
             }
         };
-        let unpacked = compression::unpack(found.header.flags.get(), stored)?;
+        let decompressed = compression::decompress_body(found.header.flags.get(), stored)?;
         let body = if stored.is_empty() { 0..0 } else { range_in(&found, stored) };
         let tag = tag.map_or(0..0, |tag| range_in(&found, tag.as_bytes()));
         let origin_topic = origin.map_or(0..0, |topic| range_in(&found, topic.as_bytes()));
         let attempt = u32::from(found.header.attempts.get()) + 1;
-        let unpacked = unpacked.map(Box::new);
-        Ok(Parts { body, unpacked, tag, origin_topic, attempt, wants_reply })
+        let decompressed = decompressed.map(Box::new);
+        Ok(ParsedPayload { body, decompressed, tag, origin_topic, attempt, wants_reply })
     }
 }
 

@@ -1,15 +1,16 @@
-//! What this client tells brokers of itself, and of the clients for which it stands: an operator
-//! then sees who is connected.
+//! Registers this client, and the clients that it represents, with brokers, so that operators see
+//! who is connected.
 //!
-//! One task for each broker does this beside everything else, on a connection that is open anyway.
-//! No send and no fetch waits for it.
+//! One task for each broker does this in the background, on a connection that is open anyway. No
+//! send and no fetch waits for it.
 //!
 //! Invariants:
-//! - each connection that is used for this is told every client once, and again when it changes;
+//! - every client is announced once on each connection that is used for this, and again when it
+//!   changes;
 //! - a change costs the same with any number of clients;
-//! - an older broker, which knows no such request, is asked no more on that connection.
+//! - an older broker that does not support the request gets no further one on that connection.
 
-use crate::connection::{Connection, Request, Tables};
+use crate::connection::{Connection, RequestHeader, TableBuilder};
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use ringmq_schema::client as wire;
@@ -22,27 +23,27 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 const REGISTER: &str = "register clients";
-/// Pause after a broker could not take a request.
-const PAUSE: Duration = Duration::from_secs(1);
-/// Pause after a broker refused a request: a limit is reached, or the broker is older.
-const REFUSED_PAUSE: Duration = Duration::from_secs(60);
-/// Most subscriptions of one client that brokers are told.
+/// Backoff after a transient failure.
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
+/// Backoff after a broker rejected a request: a limit is reached, or the broker is older.
+const REJECTED_BACKOFF: Duration = Duration::from_secs(60);
+/// Maximum number of subscriptions that are reported for one client.
 const SUBSCRIPTIONS_MAX: usize = 1_000;
-/// Most tables and bytes in one request. One client always fits.
+/// Maximum number of FlatBuffers tables in one request. One client always fits.
 const TABLES_MAX: usize = 2_000;
-/// See [`TABLES_MAX`].
+/// Size limit of one request. One client always fits.
 const BYTES_MAX: usize = 256 << 10;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Subscribed {
-    /// Empty: none.
+struct RegisteredSubscription {
+    /// The consumer group; empty if there is none.
     group: String,
     topic: String,
     expression: String,
     kind: u8,
 }
 
-/// A client for which this one stands: a device behind a gateway, for example. See
+/// A client that this one represents: a device behind a gateway, for example. See
 /// [`Client::register`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[must_use]
@@ -52,7 +53,7 @@ pub struct ClientInfo {
     version: String,
     user: String,
     producer_groups: BTreeSet<String>,
-    subscriptions: BTreeSet<Subscribed>,
+    subscriptions: BTreeSet<RegisteredSubscription>,
 }
 
 impl ClientInfo {
@@ -73,8 +74,8 @@ impl ClientInfo {
         self
     }
 
-    /// The user as whom it has logged in, who may then see it. This counts only from a server of the
-    /// cluster.
+    /// The user as whom it has logged in, who may then see it. Brokers accept this only from a
+    /// server of the cluster.
     pub fn user(mut self, user: impl Into<String>) -> ClientInfo {
         self.user = user.into();
         self
@@ -94,7 +95,7 @@ impl ClientInfo {
         topic: impl Into<String>,
         filter: &Filter,
     ) -> ClientInfo {
-        self.subscriptions.insert(Subscribed {
+        self.subscriptions.insert(RegisteredSubscription {
             group: group.into(),
             topic: topic.into(),
             expression: filter.expression(),
@@ -103,11 +104,11 @@ impl ClientInfo {
         self
     }
 
-    fn tables(&self) -> usize {
+    fn table_count(&self) -> usize {
         1 + self.subscriptions.len().min(SUBSCRIPTIONS_MAX)
     }
 
-    fn bytes(&self) -> usize {
+    fn estimated_bytes(&self) -> usize {
         let groups = self.producer_groups.iter().map(String::len);
         let subscriptions = self.subscriptions.iter().take(SUBSCRIPTIONS_MAX);
         let subscriptions =
@@ -115,14 +116,14 @@ impl ClientInfo {
         self.id.len() + self.user.len() + groups.chain(subscriptions).sum::<usize>()
     }
 
-    fn write(&self, fbb: &mut Tables) -> WIPOffset<wire::Registration<'static>> {
+    fn encode(&self, fbb: &mut TableBuilder) -> WIPOffset<wire::Registration<'static>> {
         let groups: Vec<_> =
             self.producer_groups.iter().map(|group| fbb.create_string(group)).collect();
         let subscriptions: Vec<_> = self
             .subscriptions
             .iter()
             .take(SUBSCRIPTIONS_MAX)
-            .map(|Subscribed { group, topic, expression, kind }| {
+            .map(|RegisteredSubscription { group, topic, expression, kind }| {
                 let args = wire::SubscribedArgs {
                     group: (!group.is_empty()).then(|| fbb.create_string(group)),
                     topic: Some(fbb.create_string(topic)),
@@ -144,11 +145,12 @@ impl ClientInfo {
     }
 }
 
-/// Keeps a client registered that this one stands for. When it is dropped, the client has left.
+/// Keeps a client registered that this one represents. When it is dropped, the client is
+/// unregistered.
 #[derive(Debug)]
 #[must_use = "the client leaves when this is dropped"]
 pub struct RegisteredClient {
-    registrations: Arc<Registrations>,
+    registrations: Arc<ClientRegistrations>,
     id: Arc<str>,
     change: u64,
 }
@@ -159,17 +161,17 @@ impl Drop for RegisteredClient {
         // The id may have been registered again.
         if state.clients.get(&self.id).is_some_and(|(change, _)| *change == self.change) {
             state.remove(&self.id);
-            self.registrations.changed(state);
+            self.registrations.unlock_and_notify(state);
         }
     }
 }
 
 /// Name and process id of a client, as operators see it.
-pub(crate) fn name_in_lists(name: &str) -> String {
+pub(crate) fn display_name(name: &str) -> String {
     format!("{name}@{}", std::process::id())
 }
 
-impl Registrations {
+impl ClientRegistrations {
     pub(crate) fn register(self: &Arc<Self>, client: ClientInfo) -> Result<RegisteredClient> {
         let id: Arc<str> = client.id.as_str().into();
         if id.is_empty() || id.len() > CLIENT_ID_BYTES_MAX {
@@ -182,69 +184,70 @@ impl Registrations {
         let registrations = Arc::clone(self);
         let mut state = registrations.lock();
         let change = state.put(Arc::clone(&id), client);
-        registrations.changed(state);
+        registrations.unlock_and_notify(state);
         Ok(RegisteredClient { registrations, id, change })
     }
 }
 
-/// Keeps a producer or consumer among what this client says of itself.
+/// Keeps a producer or consumer in this client's registration until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Role {
-    registrations: Arc<Registrations>,
+pub(crate) struct RoleRegistration {
+    registrations: Arc<ClientRegistrations>,
     number: u64,
 }
 
-impl Drop for Role {
+impl Drop for RoleRegistration {
     fn drop(&mut self) {
         let mut state = self.registrations.lock();
         state.roles.remove(&self.number);
-        self.registrations.describe_self(state);
+        self.registrations.update_own_entry(state);
     }
 }
 
-/// See the module.
+/// The clients that this one registers with brokers, including itself, and the changes that each
+/// broker has yet to get.
 #[derive(Debug)]
-pub(crate) struct Registrations {
+pub(crate) struct ClientRegistrations {
     /// Id of this client.
     pub(crate) id: Arc<str>,
-    state: Mutex<State>,
+    state: Mutex<RegistrationState>,
     changes: watch::Sender<u64>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct RegistrationState {
     /// Producers and consumers of this client.
     roles: BTreeMap<u64, ClientInfo>,
-    /// All clients of which brokers are told, each with the number of its last change.
+    /// All clients that are registered with brokers, each with the number of its last change.
     clients: BTreeMap<Arc<str>, (u64, Arc<ClientInfo>)>,
-    /// For each [`Listener`].
-    backlogs: BTreeMap<u64, Backlog>,
-    numbers: u64,
+    /// The unsent changes of each [`BrokerAnnouncer`].
+    backlogs: BTreeMap<u64, RegistrationBacklog>,
+    last_number: u64,
 }
 
-/// What a broker has yet to be told on a connection.
+/// Registration changes that have yet to be sent on a broker connection.
 #[derive(Debug, Default)]
-struct Backlog {
+struct RegistrationBacklog {
     /// Ids of clients that came, changed or left.
     changed: BTreeSet<Arc<str>>,
     /// Ids that the broker may know.
-    told: HashSet<Arc<str>>,
+    announced: HashSet<Arc<str>>,
 }
 
-impl State {
+impl RegistrationState {
     fn put(&mut self, id: Arc<str>, client: ClientInfo) -> u64 {
-        self.numbers += 1;
+        self.last_number += 1;
         for backlog in self.backlogs.values_mut() {
             backlog.changed.insert(Arc::clone(&id));
         }
-        self.clients.insert(id, (self.numbers, Arc::new(client)));
-        self.numbers
+        self.clients.insert(id, (self.last_number, Arc::new(client)));
+        self.last_number
     }
 
     fn remove(&mut self, id: &Arc<str>) {
         self.clients.remove(id);
-        for Backlog { changed, told } in self.backlogs.values_mut() {
-            if told.contains(id) {
+        for RegistrationBacklog { changed, announced } in self.backlogs.values_mut() {
+            if announced.contains(id) {
                 changed.insert(Arc::clone(id));
             } else {
                 changed.remove(id);
@@ -253,73 +256,75 @@ impl State {
     }
 }
 
-/// What one request tells.
+/// The new, changed and removed clients in one `RegisterClients` request.
 #[derive(Debug, Default)]
-struct News {
+struct RegistrationDelta {
     new: Vec<Arc<ClientInfo>>,
     gone: Vec<Arc<str>>,
 }
 
-/// A broker on one connection, for which changes are noted until this is dropped.
-struct Listener<'a> {
-    registrations: &'a Registrations,
+/// Announces registrations on one broker connection. Changes are queued for it until it is dropped.
+struct BrokerAnnouncer<'a> {
+    registrations: &'a ClientRegistrations,
     number: u64,
 }
 
-impl Drop for Listener<'_> {
+impl Drop for BrokerAnnouncer<'_> {
     fn drop(&mut self) {
         self.registrations.lock().backlogs.remove(&self.number);
     }
 }
 
-impl Registrations {
-    pub(crate) fn new(name: &str) -> Arc<Registrations> {
+impl ClientRegistrations {
+    pub(crate) fn new(name: &str) -> Arc<ClientRegistrations> {
         let name = &name[..name.floor_char_boundary(CLIENT_ID_BYTES_MAX - 32)];
         let (random, _) = uuid::Uuid::new_v4().as_u64_pair();
-        let id = format!("{}-{:08x}", name_in_lists(name), random as u32);
-        let (state, changes) = (Mutex::default(), watch::Sender::new(0));
-        Arc::new(Registrations { id: id.into(), state, changes })
+        let id = format!("{}-{:08x}", display_name(name), random as u32);
+        let state = Mutex::default();
+        let changes = watch::Sender::new(0);
+        Arc::new(ClientRegistrations { id: id.into(), state, changes })
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, RegistrationState> {
         self.state.lock().expect("nothing panics with it locked")
     }
 
-    fn changed(&self, state: MutexGuard<'_, State>) {
+    fn unlock_and_notify(&self, state: MutexGuard<'_, RegistrationState>) {
         drop(state);
         self.changes.send_modify(|changes| *changes += 1);
     }
 
-    /// This client has a producer of this name.
-    pub(crate) fn produces(self: &Arc<Self>, name: &str) -> Role {
-        self.begin(ClientInfo::default().producer_group(name))
+    /// Registers a producer of this client.
+    pub(crate) fn register_producer(self: &Arc<Self>, name: &str) -> RoleRegistration {
+        self.add_role(ClientInfo::default().producer_group(name))
     }
 
-    /// This client has a consumer with these subscriptions.
-    pub(crate) fn consumes<'a>(
+    /// Registers a consumer of this client, with its subscriptions.
+    pub(crate) fn register_consumer<'a>(
         self: &Arc<Self>,
         group: &str,
         subscriptions: impl Iterator<Item = (&'a str, &'a Filter)>,
-    ) -> Role {
+    ) -> RoleRegistration {
         let consumer = ClientInfo::default();
-        self.begin(
+        self.add_role(
             subscriptions.fold(consumer, |consumer, (topic, filter)| {
                 consumer.subscribe(group, topic, filter)
             }),
         )
     }
 
-    fn begin(self: &Arc<Self>, role: ClientInfo) -> Role {
+    fn add_role(self: &Arc<Self>, role: ClientInfo) -> RoleRegistration {
         let mut state = self.lock();
-        state.numbers += 1;
-        let number = state.numbers;
+        state.last_number += 1;
+        let number = state.last_number;
         state.roles.insert(number, role);
-        self.describe_self(state);
-        Role { registrations: Arc::clone(self), number }
+        self.update_own_entry(state);
+        RoleRegistration { registrations: Arc::clone(self), number }
     }
 
-    /// Puts all roles together. A client without any is not registered: it only administers.
-    fn describe_self(&self, mut state: MutexGuard<'_, State>) {
+    /// Merges all roles into this client's registration. A client without any is not registered: it
+    /// only administers.
+    fn update_own_entry(&self, mut state: MutexGuard<'_, RegistrationState>) {
         let mut own =
             ClientInfo::new(&*self.id).language("rust").version(env!("CARGO_PKG_VERSION"));
         for role in state.roles.values() {
@@ -332,32 +337,34 @@ impl Registrations {
         } else if known != Some(&own) {
             state.put(Arc::clone(&self.id), own);
         }
-        self.changed(state);
+        self.unlock_and_notify(state);
     }
 
     /// Keeps a broker informed until the connection closes.
-    pub(crate) async fn announce(&self, broker: &str, connection: &Connection, limit: Duration) {
+    pub(crate) async fn announce(&self, broker: &str, connection: &Connection, timeout: Duration) {
         let mut changes = self.changes.subscribe();
-        let listener = self.listen();
+        let announcer = self.new_announcer();
         while !connection.is_closed() {
             changes.borrow_and_update();
-            let pause = match listener.tell(connection, limit).await {
+            let backoff = match announcer.send_delta(connection, timeout).await {
                 Ok(true) => continue,
                 Ok(false) => None,
-                Err(error) if error.is_retryable() => Some(error.retry_after().unwrap_or(PAUSE)),
+                Err(error) if error.is_retryable() => {
+                    Some(error.retry_after().unwrap_or(RETRY_BACKOFF))
+                }
                 Err(error) if error.kind() == ErrorKind::Unsupported => {
-                    drop(listener);
+                    drop(announcer);
                     connection.wait_closed().await;
                     break;
                 }
                 Err(error) => {
                     tracing::warn!(%error, %broker, "operators do not see all clients");
-                    Some(REFUSED_PAUSE)
+                    Some(REJECTED_BACKOFF)
                 }
             };
             let next = async {
-                match pause {
-                    Some(pause) => tokio::time::sleep(pause).await,
+                match backoff {
+                    Some(backoff) => tokio::time::sleep(backoff).await,
                     // The sender lives as long as the pool.
                     None => drop(changes.changed().await),
                 }
@@ -369,67 +376,77 @@ impl Registrations {
         }
     }
 
-    /// Begins with a broker that knows nobody.
-    fn listen(&self) -> Listener<'_> {
+    /// Creates the announcer for a broker that knows none of the clients yet.
+    fn new_announcer(&self) -> BrokerAnnouncer<'_> {
         let mut state = self.lock();
-        state.numbers += 1;
-        let (number, changed) = (state.numbers, state.clients.keys().cloned().collect());
-        state.backlogs.insert(number, Backlog { changed, told: HashSet::new() });
-        Listener { registrations: self, number }
+        state.last_number += 1;
+        let number = state.last_number;
+        let changed = state.clients.keys().cloned().collect();
+        state.backlogs.insert(number, RegistrationBacklog { changed, announced: HashSet::new() });
+        BrokerAnnouncer { registrations: self, number }
     }
 }
 
-impl Listener<'_> {
+impl BrokerAnnouncer<'_> {
     /// Takes as many changes out of the backlog as fit one request.
-    fn take(&self) -> News {
-        let State { clients, backlogs, .. } = &mut *self.registrations.lock();
-        let Backlog { changed, told } = backlogs.entry(self.number).or_default();
-        let (mut news, mut tables, mut bytes) = (News::default(), 0, 0);
+    fn take_delta(&self) -> RegistrationDelta {
+        let RegistrationState { clients, backlogs, .. } = &mut *self.registrations.lock();
+        let RegistrationBacklog { changed, announced } = backlogs.entry(self.number).or_default();
+        let mut delta = RegistrationDelta::default();
+        let mut tables = 0;
+        let mut bytes = 0;
         while let Some(id) = changed.first() {
-            let (client, is_first) = (clients.get(id).map(|(_, client)| client), tables == 0);
-            tables += client.map_or(1, |client| client.tables());
-            bytes += client.map_or(id.len(), |client| client.bytes());
+            let client = clients.get(id).map(|(_, client)| client);
+            let is_first = tables == 0;
+            tables += client.map_or(1, |client| client.table_count());
+            bytes += client.map_or(id.len(), |client| client.estimated_bytes());
             if !is_first && (tables > TABLES_MAX || bytes > BYTES_MAX) {
                 break;
             }
             match client {
                 Some(client) => {
-                    told.insert(Arc::clone(id));
-                    news.new.push(Arc::clone(client));
+                    announced.insert(Arc::clone(id));
+                    delta.new.push(Arc::clone(client));
                 }
                 None => {
-                    told.remove(id);
-                    news.gone.push(Arc::clone(id));
+                    announced.remove(id);
+                    delta.gone.push(Arc::clone(id));
                 }
             }
             changed.pop_first();
         }
-        news
+        delta
     }
 
-    /// The broker may not have got these.
-    fn put_back(&self, News { new, gone }: News) {
+    /// Requeues changes that the broker may not have received.
+    fn requeue(&self, RegistrationDelta { new, gone }: RegistrationDelta) {
         let mut state = self.registrations.lock();
-        let Backlog { changed, told } = state.backlogs.entry(self.number).or_default();
-        told.extend(gone.iter().cloned());
+        let RegistrationBacklog { changed, announced } =
+            state.backlogs.entry(self.number).or_default();
+        announced.extend(gone.iter().cloned());
         changed.extend(new.iter().map(|client| client.id.as_str().into()).chain(gone));
     }
 
-    /// Tells the broker the next news. Returns whether there were any.
-    async fn tell(&self, on: &Connection, limit: Duration) -> Result<bool> {
-        let news = self.take();
-        if news.new.is_empty() && news.gone.is_empty() {
+    /// Sends the next changes to the broker. Returns whether there were any.
+    async fn send_delta(&self, connection: &Connection, timeout: Duration) -> Result<bool> {
+        let delta = self.take_delta();
+        if delta.new.is_empty() && delta.gone.is_empty() {
             return Ok(false);
         }
-        let asked = on.call(Request::new(Opcode::RegisterClients, REGISTER), limit, |fbb| {
-            let clients: Vec<_> = news.new.iter().map(|client| client.write(fbb)).collect();
-            let left: Vec<_> = news.gone.iter().map(|id| fbb.create_string(id)).collect();
-            let (clients, gone) = (fbb.create_vector(&clients), fbb.create_vector(&left));
-            let args = wire::RegisterClientsArgs { clients: Some(clients), gone: Some(gone) };
-            wire::RegisterClients::create(fbb, &args)
-        });
-        let answer = asked.await;
-        answer.map(|_| true).inspect_err(|_| self.put_back(news))
+        let call = connection.call(
+            RequestHeader::new(Opcode::RegisterClients, REGISTER),
+            timeout,
+            |fbb| {
+                let clients: Vec<_> = delta.new.iter().map(|client| client.encode(fbb)).collect();
+                let left: Vec<_> = delta.gone.iter().map(|id| fbb.create_string(id)).collect();
+                let clients = fbb.create_vector(&clients);
+                let gone = fbb.create_vector(&left);
+                let args = wire::RegisterClientsArgs { clients: Some(clients), gone: Some(gone) };
+                wire::RegisterClients::create(fbb, &args)
+            },
+        );
+        let response = call.await;
+        response.map(|_| true).inspect_err(|_| self.requeue(delta))
     }
 }
 
@@ -437,60 +454,62 @@ impl Listener<'_> {
 mod tests {
     use super::*;
 
-    fn registrations() -> Arc<Registrations> {
-        Registrations::new("shop")
+    fn registrations() -> Arc<ClientRegistrations> {
+        ClientRegistrations::new("shop")
     }
 
-    /// Ids of what a broker is to be told, which it then was.
-    fn hear(listener: &Listener<'_>) -> (Vec<String>, usize) {
-        let News { new, gone } = listener.take();
+    /// Takes the next delta. Returns the ids of its new or changed clients, and the number of
+    /// removed ones.
+    fn next_delta(announcer: &BrokerAnnouncer<'_>) -> (Vec<String>, usize) {
+        let RegistrationDelta { new, gone } = announcer.take_delta();
         (new.iter().map(|client| client.id.clone()).collect(), gone.len())
     }
 
     #[test]
-    fn only_changes_are_noted_and_a_failed_request_is_repeated() {
+    fn only_changes_are_sent_and_a_failed_request_is_retried() {
         let known = registrations();
         let put = |id: &str| known.lock().put(id.into(), ClientInfo::new(id));
         let remove = |id: &str| known.lock().remove(&id.into());
         put("early");
-        let (listener, offline) = (known.listen(), known.listen());
+        let announcer = known.new_announcer();
+        let offline = known.new_announcer();
         put("late");
-        assert_eq!(hear(&listener), (vec!["early".into(), "late".into()], 0));
+        assert_eq!(next_delta(&announcer), (vec!["early".into(), "late".into()], 0));
         remove("early");
         put("late");
         put("brief");
         remove("brief");
-        listener.put_back(listener.take());
-        assert_eq!(hear(&listener), (vec!["late".into()], 1));
-        assert_eq!(hear(&listener), (vec![], 0));
-        assert_eq!(hear(&offline), (vec!["late".into()], 0));
-        drop((listener, offline));
+        announcer.requeue(announcer.take_delta());
+        assert_eq!(next_delta(&announcer), (vec!["late".into()], 1));
+        assert_eq!(next_delta(&announcer), (vec![], 0));
+        assert_eq!(next_delta(&offline), (vec!["late".into()], 0));
+        drop((announcer, offline));
         assert!(known.lock().backlogs.is_empty());
     }
 
     #[test]
-    fn a_client_says_what_its_producers_and_consumers_do_while_they_live() {
+    fn a_client_registers_its_producers_and_consumers_while_they_live() {
         let known = registrations();
-        let told = known.listen();
-        assert_eq!(hear(&told), (vec![], 0), "it only administers");
-        let orders = known.produces("orders");
+        let announcer = known.new_announcer();
+        assert_eq!(next_delta(&announcer), (vec![], 0), "it only administers");
+        let orders = known.register_producer("orders");
         let all = Filter::all();
-        let billing = known.consumes("billing", [("orders", &all)].into_iter());
+        let billing = known.register_consumer("billing", [("orders", &all)].into_iter());
         let id = known.id.to_string();
         assert!(id.starts_with("shop@"), "{id}");
-        assert_eq!(hear(&told), (vec![id.clone()], 0));
-        let again = known.produces("orders");
-        assert_eq!(hear(&told), (vec![], 0), "nothing is new");
+        assert_eq!(next_delta(&announcer), (vec![id.clone()], 0));
+        let again = known.register_producer("orders");
+        assert_eq!(next_delta(&announcer), (vec![], 0), "nothing is new");
         drop((orders, again));
-        assert_eq!(hear(&told), (vec![id], 0));
+        assert_eq!(next_delta(&announcer), (vec![id], 0));
         drop(billing);
-        assert_eq!(hear(&told), (vec![], 1));
+        assert_eq!(next_delta(&announcer), (vec![], 1));
     }
 
     #[test]
     fn many_clients_take_several_requests() {
         let known = registrations();
-        let told = known.listen();
+        let announcer = known.new_announcer();
         let mut state = known.lock();
         for number in 0..5_000 {
             let id = format!("meter-{number}");
@@ -499,7 +518,7 @@ mod tests {
         drop(state);
         let mut counts = Vec::new();
         loop {
-            match hear(&told).0.len() {
+            match next_delta(&announcer).0.len() {
                 0 => break,
                 count => counts.push(count),
             }
@@ -508,6 +527,6 @@ mod tests {
         let long = "x".repeat(BYTES_MAX);
         let all = Filter::all();
         known.lock().put("long".into(), ClientInfo::new("long").subscribe("", long, &all));
-        assert_eq!(hear(&told).0, ["long"], "one always fits");
+        assert_eq!(next_delta(&announcer).0, ["long"], "one always fits");
     }
 }

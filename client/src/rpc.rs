@@ -1,10 +1,10 @@
-//! Requests to a broker on its control connection, repeated within a limit after temporary errors.
+//! Requests to a broker on its control connection, retried within a timeout after transient errors.
 
 use crate::boxed::BoxFuture;
 use crate::clock::ServerClock;
-use crate::connection::{Answer, Build, Connection, Request, untyped};
+use crate::connection::{BuildTableFn, Connection, RequestHeader, ResponseFrame, erase_table_type};
 use crate::error::{Error, Result};
-use crate::pool::{Key, Pool, Purpose};
+use crate::pool::{ConnectionKey, ConnectionPool, ConnectionPurpose};
 use crate::retry::RetryDeadline;
 use ringmq_schema::admin::{CreateGroup, CreateGroupArgs, GroupAnswer};
 use ringmq_schema::error::Status;
@@ -16,58 +16,58 @@ use std::time::Duration;
 
 /// Sends requests to brokers, on their control connections.
 #[derive(Clone)]
-pub(crate) struct Asker {
-    pub(crate) pool: Arc<Pool>,
-    pub(crate) limit: Duration,
+pub(crate) struct BrokerRpc {
+    pub(crate) pool: Arc<ConnectionPool>,
+    pub(crate) timeout: Duration,
 }
 
-impl Asker {
-    pub(crate) async fn control(&self, broker: &Arc<str>) -> Result<Arc<Connection>> {
-        self.pool.get(&Key::broker(broker, ANY_SHARD, Purpose::Control)).await
+impl BrokerRpc {
+    pub(crate) async fn control_connection(&self, broker: &Arc<str>) -> Result<Arc<Connection>> {
+        self.pool.get(&ConnectionKey::broker(broker, ANY_SHARD, ConnectionPurpose::Control)).await
     }
 
     /// Returns a broker's clock.
     pub(crate) async fn clock(&self, broker: &Arc<str>) -> Result<ServerClock> {
-        let mut retry = RetryDeadline::new(self.limit);
+        let mut retry = RetryDeadline::new(self.timeout);
         loop {
-            match self.control(broker).await {
+            match self.control_connection(broker).await {
                 Ok(connection) => return Ok(connection.clock()),
-                Err(error) => retry.after(error).await?,
+                Err(error) => retry.back_off(error).await?,
             }
         }
     }
 
-    /// Sends a request to a broker. Repeats it within the limit while the broker refuses it for a
-    /// temporary reason.
-    pub(crate) async fn ask<T>(
+    /// Sends a request to a broker, and retries within the timeout after transient errors.
+    pub(crate) async fn call<T>(
         &self,
         broker: &Arc<str>,
-        request: Request,
+        request: RequestHeader,
         build: impl Fn(&mut FlatBufferBuilder<'static>) -> WIPOffset<T> + Sync,
-    ) -> Result<Answer> {
-        self.ask_untyped(broker, request, &untyped(build)).await
+    ) -> Result<ResponseFrame> {
+        self.call_untyped(broker, request, &erase_table_type(build)).await
     }
 
-    fn ask_untyped<'a>(
+    fn call_untyped<'a>(
         &'a self,
         broker: &'a Arc<str>,
-        request: Request,
-        build: Build<'a>,
-    ) -> BoxFuture<'a, Result<Answer>> {
+        request: RequestHeader,
+        build: BuildTableFn<'a>,
+    ) -> BoxFuture<'a, Result<ResponseFrame>> {
         Box::pin(async move {
-            let mut retry = RetryDeadline::new(self.limit);
+            let mut retry = RetryDeadline::new(self.timeout);
             loop {
-                let connecting = tokio::time::timeout(retry.left(), self.control(broker));
-                let asked = match connecting.await {
-                    Ok(Ok(connection)) => connection.call(request, retry.left(), build).await,
+                let connecting =
+                    tokio::time::timeout(retry.remaining(), self.control_connection(broker));
+                let result = match connecting.await {
+                    Ok(Ok(connection)) => connection.call(request, retry.remaining(), build).await,
                     Ok(Err(error)) => Err(error),
-                    Err(_) => Err(retry.over(request.operation, broker)),
+                    Err(_) => Err(retry.timeout_error(request.operation, broker)),
                 };
-                match asked {
-                    Ok(answer) => return Ok(answer),
+                match result {
+                    Ok(response) => return Ok(response),
                     // A drain lasts until an operator ends it.
                     Err(error) if error.status() == Some(Status::NotWritable) => return Err(error),
-                    Err(error) => retry.after(error).await?,
+                    Err(error) => retry.back_off(error).await?,
                 }
             }
         })
@@ -75,30 +75,31 @@ impl Asker {
 
     /// Returns the group's id on a broker. Creates the group if it does not exist there.
     pub(crate) async fn group_id(&self, broker: &Arc<str>, group: &str) -> Result<u32> {
-        let request = Request::new(Opcode::CreateGroup, "create group");
-        let answer = self
-            .control(broker)
+        let request = RequestHeader::new(Opcode::CreateGroup, "create group");
+        let response = self
+            .control_connection(broker)
             .await?
-            .call(request, self.limit, |fbb| {
+            .call(request, self.timeout, |fbb| {
                 let name = Some(fbb.create_string(group));
                 CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None })
             })
             .await
             .map_err(|error| error.on(group))?;
-        let table = answer.read::<GroupAnswer<'_>>("create group")?;
+        let table = response.read::<GroupAnswer<'_>>("create group")?;
         match table.group() {
             Some(group) => Ok(group.id()),
             None => Err(Error::protocol("create group", "the response names no group")),
         }
     }
 
-    /// The same, but waits while another request creates the group, or the broker takes it over from another.
-    pub(crate) async fn group_id_patiently(&self, broker: &Arc<str>, group: &str) -> Result<u32> {
-        let mut retry = RetryDeadline::new(self.limit);
+    /// Like `group_id`, but retries while another request creates the group, or the broker takes it
+    /// over from another broker.
+    pub(crate) async fn group_id_with_retry(&self, broker: &Arc<str>, group: &str) -> Result<u32> {
+        let mut retry = RetryDeadline::new(self.timeout);
         loop {
             match self.group_id(broker, group).await {
                 Ok(id) => return Ok(id),
-                Err(error) => retry.after(error).await?,
+                Err(error) => retry.back_off(error).await?,
             }
         }
     }

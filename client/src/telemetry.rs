@@ -1,7 +1,8 @@
 //! OpenTelemetry: spans of sends and deliveries, joined by the context that messages carry.
 //!
-//! The program chooses exporter and propagator. Without them nothing is recorded and nothing added to
-//! messages. Names of spans and attributes are those of OpenTelemetry's conventions for messaging.
+//! The application chooses exporter and propagator. Without them nothing is recorded and nothing
+//! added to messages. Names of spans and attributes are those of OpenTelemetry's conventions for
+//! messaging.
 
 use crate::error::Result;
 use crate::message::Message;
@@ -17,14 +18,15 @@ const LIBRARY: &str = "ringmq";
 
 /// The span of a send. It ends when the outcome is known, or when nobody waits for that any more.
 #[derive(Default)]
-pub(crate) struct Sending(Option<Context>);
+pub(crate) struct SendSpan(Option<Context>);
 
-impl Sending {
-    /// Begins the span of these messages, which go to one topic, and names it in each of them.
-    pub(crate) fn begin(messages: &mut [Message]) -> Sending {
-        let Some(first) = messages.first() else { return Sending(None) };
+impl SendSpan {
+    /// Begins the span of these messages, which go to one topic, and injects its context into each
+    /// of them.
+    pub(crate) fn begin(messages: &mut [Message]) -> SendSpan {
+        let Some(first) = messages.first() else { return SendSpan(None) };
         let topic = first.topic.to_string();
-        let mut attributes = about("send", &topic);
+        let mut attributes = span_attributes("send", &topic);
         attributes.push(match &*messages {
             [one] => KeyValue::new("messaging.message.body.size", one.body.len() as i64),
             many => KeyValue::new("messaging.batch.message_count", many.len() as i64),
@@ -34,11 +36,11 @@ impl Sending {
         let span = tracer.build(span.with_attributes(attributes));
         let context = Context::current_with_span(span);
         global::get_text_map_propagator(|propagator| {
-            let mut carried = Carried::default();
-            propagator.inject_context(&context, &mut carried);
-            messages.iter_mut().for_each(|message| carried.add_to(message));
+            let mut injected = PropertyInjector::default();
+            propagator.inject_context(&context, &mut injected);
+            messages.iter_mut().for_each(|message| injected.add_to(message));
         });
-        Sending(Some(context))
+        SendSpan(Some(context))
     }
 
     pub(crate) fn end<T>(&mut self, result: &Result<T>) {
@@ -58,9 +60,10 @@ pub(crate) async fn process<T>(
     group: &str,
     listener: impl Future<Output = Result<T, String>>,
 ) -> Result<T, String> {
-    let (tracer, parent) = (global::tracer(LIBRARY), record.telemetry_context());
+    let tracer = global::tracer(LIBRARY);
+    let parent = record.telemetry_context();
     let topic = record.topic();
-    let mut attributes = about("process", topic);
+    let mut attributes = span_attributes("process", topic);
     attributes.push(KeyValue::new("messaging.consumer.group.name", group.to_owned()));
     attributes.push(KeyValue::new("messaging.message.id", record.id().to_string()));
     let span = tracer.span_builder(format!("process {topic}")).with_kind(SpanKind::Consumer);
@@ -74,7 +77,7 @@ pub(crate) async fn process<T>(
     done
 }
 
-fn about(operation: &'static str, topic: &str) -> Vec<KeyValue> {
+fn span_attributes(operation: &'static str, topic: &str) -> Vec<KeyValue> {
     vec![
         KeyValue::new("messaging.system", LIBRARY),
         KeyValue::new("messaging.operation.name", operation),
@@ -87,13 +90,13 @@ impl Record {
     /// The OpenTelemetry context that the message carries, for applications that pull messages. The
     /// spans of listeners have it as their parent already.
     pub fn telemetry_context(&self) -> Context {
-        global::get_text_map_propagator(|propagator| propagator.extract(&Properties(self)))
+        global::get_text_map_propagator(|propagator| propagator.extract(&PropertyExtractor(self)))
     }
 }
 
-struct Properties<'a>(&'a Record);
+struct PropertyExtractor<'a>(&'a Record);
 
-impl Extractor for Properties<'_> {
+impl Extractor for PropertyExtractor<'_> {
     fn get(&self, key: &str) -> Option<&str> {
         self.0.property(key)
     }
@@ -105,9 +108,9 @@ impl Extractor for Properties<'_> {
 
 /// Properties that a propagator adds.
 #[derive(Default)]
-struct Carried(Vec<(String, String)>);
+struct PropertyInjector(Vec<(String, String)>);
 
-impl Injector for Carried {
+impl Injector for PropertyInjector {
     fn set(&mut self, key: &str, value: String) {
         if !value.is_empty() {
             self.0.push((key.to_owned(), value));
@@ -115,8 +118,9 @@ impl Injector for Carried {
     }
 }
 
-impl Carried {
-    /// They replace those of the way that the message came, and never make it too large to send.
+impl PropertyInjector {
+    /// Adds the properties to a message, replacing those from earlier hops. Does nothing if the
+    /// message would exceed the property limits.
     fn add_to(&self, message: &mut Message) {
         let is_new = |(key, _): &&(String, String)| !self.0.iter().any(|(new, _)| new == key);
         let kept = || message.properties.iter().filter(is_new).chain(&self.0);

@@ -1,20 +1,20 @@
 //! How a client connects with TLS.
 
 use crate::error::{Error, Result};
-use ringmq_tls::Connector;
-use ringmq_tls::files::{self, Identity, SYSTEM};
+use ringmq_tls::TlsConnector;
+use ringmq_tls::files::{self, SYSTEM_CAS, TlsIdentity};
 use std::path::{Path, PathBuf};
 
-/// TLS for [`ClientBuilder::tls`](crate::ClientBuilder::tls): whom the client trusts, and how it shows
-/// who it is.
+/// TLS for [`ClientBuilder::tls`](crate::ClientBuilder::tls): the CAs that the client trusts, and
+/// its own certificate.
 ///
 /// Servers must show a certificate for the host that the client dials. The files are read when the
 /// client connects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 pub struct Tls {
-    /// `None`: the last certificate of the client's own file.
-    authorities: Option<PathBuf>,
+    /// The CA file. With `None`, the last certificate of the client's own file is trusted.
+    ca_file: Option<PathBuf>,
     certificate: Option<(PathBuf, PathBuf)>,
     server_name: Option<String>,
 }
@@ -22,12 +22,12 @@ pub struct Tls {
 impl Tls {
     /// Trusts the CAs in the system trust store.
     pub fn system() -> Tls {
-        Tls::ca_file(SYSTEM)
+        Tls::ca_file(SYSTEM_CAS)
     }
 
     /// Trusts the CA certificates in this file (PEM).
     pub fn ca_file(path: impl Into<PathBuf>) -> Tls {
-        Tls { authorities: Some(path.into()), certificate: None, server_name: None }
+        Tls { ca_file: Some(path.into()), certificate: None, server_name: None }
     }
 
     /// Presents this certificate to servers that ask for one (`tls_client_ca`): files with the
@@ -59,10 +59,10 @@ impl Tls {
         Tls::from_files(named("RINGMQ_TLS_CA"), named("RINGMQ_TLS_CERT"), named("RINGMQ_TLS_KEY"))
     }
 
-    /// With these files, of which each may be missing. Without a CA file, the last certificate in
-    /// the client's own file is trusted. Returns `None` without any file.
+    /// Creates the settings from these files, each of which is optional. Without a CA file, the
+    /// last certificate in the client's own file is trusted. Returns `None` without any file.
     pub fn from_files(
-        authorities: Option<PathBuf>,
+        ca_file: Option<PathBuf>,
         certificate: Option<PathBuf>,
         key: Option<PathBuf>,
     ) -> Result<Option<Tls>> {
@@ -74,31 +74,33 @@ impl Tls {
                 return Err(Error::invalid("connect", text));
             }
         };
-        let is_any = authorities.is_some() || certificate.is_some();
-        Ok(is_any.then_some(Tls { authorities, certificate, server_name: None }))
+        let is_any = ca_file.is_some() || certificate.is_some();
+        Ok(is_any.then_some(Tls { ca_file, certificate, server_name: None }))
     }
 
     /// Reads the files.
     #[doc(hidden)]
-    pub fn connector(&self) -> Result<Connector> {
-        let bad = |error: files::BadFile| {
+    pub fn connector(&self) -> Result<TlsConnector> {
+        let bad = |error: files::TlsFileError| {
             Error::invalid("connect", format!("the files for TLS cannot be used: {error}"))
         };
         let identity = match &self.certificate {
-            Some((certificate, key)) => Some(Identity::read(certificate, key).map_err(bad)?),
+            Some((certificate, key)) => Some(TlsIdentity::read(certificate, key).map_err(bad)?),
             None => None,
         };
-        let roots = match (&self.authorities, &self.certificate, &identity) {
-            (Some(path), ..) => files::authorities(path),
+        let roots = match (&self.ca_file, &self.certificate, &identity) {
+            (Some(path), ..) => files::read_trusted_cas(path),
             (None, Some((path, _)), Some(identity)) => {
-                files::trust(path, identity.certificates.last().cloned())
+                files::build_root_store(path, identity.certificates.last().cloned())
             }
-            _ => files::authorities(Path::new(SYSTEM)),
+            _ => files::read_trusted_cas(Path::new(SYSTEM_CAS)),
         };
-        let connector = Connector::new(roots.map_err(bad)?, identity);
+        let connector = TlsConnector::new(roots.map_err(bad)?, identity);
         let connector = connector.map_err(|error| Error::invalid("connect", error))?;
         match &self.server_name {
-            Some(name) => connector.named(name).map_err(|error| Error::invalid("connect", error)),
+            Some(name) => {
+                connector.with_server_name(name).map_err(|error| Error::invalid("connect", error))
+            }
             None => Ok(connector),
         }
     }

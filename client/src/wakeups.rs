@@ -54,16 +54,16 @@ pub struct IdleTimer {
 }
 
 impl IdleTimer {
-    /// Starts a timer that expires after `limit`.
-    pub fn new(limit: Duration) -> IdleTimer {
-        let deadline = crate::deadline::after(limit).into();
+    /// Starts a timer that expires after `timeout`.
+    pub fn new(timeout: Duration) -> IdleTimer {
+        let deadline = crate::deadline::after(timeout).into();
         let timer = Box::pin(sleep_until(deadline));
         IdleTimer { deadline, timer, wakeups: WakeFilter::default() }
     }
 
-    /// Lets it expire `limit` from this moment.
-    pub fn restart(&mut self, limit: Duration) {
-        self.deadline = crate::deadline::after(limit).into();
+    /// Moves the deadline to `timeout` from now.
+    pub fn restart(&mut self, timeout: Duration) {
+        self.deadline = crate::deadline::after(timeout).into();
         if self.deadline < self.timer.deadline() {
             self.timer.as_mut().reset(self.deadline);
             self.wakeups = WakeFilter::default();

@@ -6,11 +6,11 @@ use crate::record::Record;
 use std::future::Future;
 
 #[derive(Default)]
-pub(crate) struct Sending(());
+pub(crate) struct SendSpan(());
 
-impl Sending {
-    pub(crate) fn begin(_: &mut [Message]) -> Sending {
-        Sending(())
+impl SendSpan {
+    pub(crate) fn begin(_: &mut [Message]) -> SendSpan {
+        SendSpan(())
     }
 
     pub(crate) fn end<T>(&mut self, _: &Result<T>) {}

@@ -2,20 +2,20 @@
 
 #![allow(clippy::unwrap_used, unused_must_use)]
 
-use crate::fake::{Fake, eventually};
+use crate::fake::{FakeCluster, eventually};
 use futures_util::FutureExt as _;
 use ringmq::{Client, ErrorKind, Message, Producer, Status};
 use ringmq_schema::produce::SendStatus;
 use std::pin::pin;
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-async fn start() -> (Fake, Client, Producer) {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
+async fn start() -> (FakeCluster, Client, Producer) {
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
     let client = fake.client().await;
-    let producer = client.producer("p").timeout(LIMIT).build().await.unwrap();
+    let producer = client.producer("p").timeout(TIMEOUT).build().await.unwrap();
     (fake, client, producer)
 }
 
@@ -23,20 +23,20 @@ fn message() -> Message {
     Message::new("t", "x")
 }
 
-fn reject_all(fake: &Fake) {
-    fake.with(0, |broker| broker.refuse.extend([Status::Denied; 100]));
+fn reject_all(fake: &FakeCluster) {
+    fake.with_broker(0, |broker| broker.produce_errors.extend([Status::Denied; 100]));
 }
 
 #[tokio::test]
 async fn shutdown_reports_messages_that_time_out_while_it_waits() {
     let (fake, client, _) = start().await;
-    fake.with(0, |broker| broker.is_frozen = true);
+    fake.with_broker(0, |broker| broker.is_frozen = true);
     let producer = client.producer("p").topic("t").timeout(Duration::from_millis(200));
     let producer = producer.build().await.unwrap();
     for _ in 0..1000 {
         producer.enqueue(message()).await.unwrap();
     }
-    let error = client.shutdown(LIMIT).await.unwrap_err();
+    let error = client.shutdown(TIMEOUT).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
     assert!(error.to_string().contains("1000 messages failed"), "{error}");
 }
@@ -44,12 +44,12 @@ async fn shutdown_reports_messages_that_time_out_while_it_waits() {
 #[tokio::test]
 async fn a_gateway_stops_cleanly_after_failures_whose_senders_have_gone() {
     let (fake, client, _) = start().await;
-    let producer = client.producer("gateway").timeout(LIMIT).build().await.unwrap();
+    let producer = client.producer("gateway").timeout(TIMEOUT).build().await.unwrap();
     reject_all(&fake);
     assert!(producer.enqueue(message()).await.unwrap().await.is_err());
     producer.enqueue(message()).await.unwrap();
     producer.flush().await;
-    ringmq::gateway::shutdown(&client, LIMIT).await.unwrap();
+    ringmq::gateway::shutdown(&client, TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
@@ -60,7 +60,7 @@ async fn shutdown_reports_earlier_failures_of_a_dropped_producer() {
     producer.flush().await;
     drop(producer);
     client.admin().route("t").await.unwrap();
-    assert_eq!(client.shutdown(LIMIT).await.unwrap_err().status(), Some(Status::Denied));
+    assert_eq!(client.shutdown(TIMEOUT).await.unwrap_err().status(), Some(Status::Denied));
 }
 
 #[tokio::test]
@@ -78,9 +78,9 @@ async fn a_failure_is_reported_once() {
         delivery.await.unwrap_err();
     }
     producer.flush().await;
-    let error = producer.close(LIMIT).await.unwrap_err();
+    let error = producer.close(TIMEOUT).await.unwrap_err();
     assert!(error.to_string().contains(" 3 messages failed"), "{error}");
-    client.shutdown(LIMIT).await.unwrap();
+    client.shutdown(TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
@@ -95,23 +95,23 @@ async fn an_error_stands_for_the_deliveries_that_are_dropped_because_of_it() {
     first.await.unwrap_err();
     drop((failed, pending));
     drop(producer.enqueue(message()).await.unwrap());
-    let error = producer.close(LIMIT).await.unwrap_err();
+    let error = producer.close(TIMEOUT).await.unwrap_err();
     assert!(error.to_string().contains(" 2 messages failed"), "the first and the last: {error}");
 }
 
 #[tokio::test]
 async fn close_reports_a_message_that_is_not_flushed() {
     let (fake, _, producer) = start().await;
-    fake.with(0, |broker| broker.stored_as = SendStatus::FlushDiskTimeout);
+    fake.with_broker(0, |broker| broker.send_status = SendStatus::FlushDiskTimeout);
     producer.enqueue(message()).await.unwrap();
-    assert_eq!(producer.close(LIMIT).await.unwrap_err().kind(), ErrorKind::StoredWeaker);
+    assert_eq!(producer.close(TIMEOUT).await.unwrap_err().kind(), ErrorKind::StoredWeaker);
 }
 
 #[tokio::test]
 async fn close_reports_a_one_way_message_that_it_cannot_send() {
     let (_fake, _, producer) = start().await;
     producer.send_oneway(Message::new("nowhere", "x")).unwrap();
-    producer.close(LIMIT).await.unwrap_err();
+    producer.close(TIMEOUT).await.unwrap_err();
     assert_eq!(producer.in_flight(), (0, 0));
 }
 
@@ -119,44 +119,44 @@ async fn close_reports_a_one_way_message_that_it_cannot_send() {
 async fn an_abandoned_message_that_may_be_stored_has_an_unknown_outcome() {
     let (fake, _, producer) = start().await;
     producer.send(message()).await.unwrap();
-    fake.with(0, |broker| broker.is_frozen = true);
+    fake.with_broker(0, |broker| broker.is_frozen = true);
     let delivery = producer.enqueue(message()).await.unwrap();
-    eventually("it is stored", || fake.stored("t") == 2).await;
-    let connections = fake.with(0, |broker| broker.connections);
-    fake.cut_connections();
-    fake.wait("it is retried", |world| world.brokers[0].connections > connections).await;
+    eventually("it is stored", || fake.stored_count("t") == 2).await;
+    let connections = fake.with_broker(0, |broker| broker.connections);
+    fake.close_connections();
+    fake.wait_until("it is retried", |world| world.brokers[0].connections > connections).await;
     producer.close(Duration::ZERO).await.unwrap_err();
     assert_eq!(delivery.await.unwrap_err().kind(), ErrorKind::Unknown);
 }
 
 #[tokio::test]
 async fn flush_neither_blocks_later_messages_nor_waits_for_them() {
-    let fake = Fake::start(&["a", "b"]).await;
-    fake.topic("t", 1);
+    let fake = FakeCluster::start(&["a", "b"]).await;
+    fake.create_topic("t", 1);
     let producer = fake.client().await.producer("p").timeout(Duration::MAX).fail_fast(true);
     let producer = producer.build().await.unwrap();
     let to = |broker| message().queue(ringmq::Queue::new("t", broker, 0));
-    fake.with(1, |broker| broker.hold = true);
+    fake.with_broker(1, |broker| broker.stalls_produce = true);
     let earlier = producer.enqueue(to("a")).await.unwrap();
     let mut flush = pin!(producer.flush());
     assert!(flush.as_mut().now_or_never().is_none());
     producer.send_oneway(to("b")).unwrap();
     producer.enqueue(to("b")).await.unwrap();
-    tokio::time::timeout(LIMIT, flush).await.unwrap();
+    tokio::time::timeout(TIMEOUT, flush).await.unwrap();
     earlier.now_or_never().unwrap().unwrap();
 }
 
 #[tokio::test]
 async fn flush_ends_the_linger_time_and_no_message_lingers_until_its_deadline() {
     let (fake, client, _) = start().await;
-    let lingering = client.producer("p").linger(100 * LIMIT);
+    let lingering = client.producer("p").linger(100 * TIMEOUT);
     lingering.clone().build().await.unwrap().send(message()).await.unwrap();
     let producer = lingering.linger(Duration::MAX).timeout(Duration::MAX).build().await.unwrap();
     producer.enqueue(message()).await.unwrap();
-    fake.topic("new", 1);
+    fake.create_topic("new", 1);
     producer.send_oneway(Message::new("new", "x").group("g")).unwrap();
-    tokio::time::timeout(LIMIT, producer.flush()).await.unwrap();
-    assert_eq!((fake.stored("t"), fake.stored("new")), (2, 1));
+    tokio::time::timeout(TIMEOUT, producer.flush()).await.unwrap();
+    assert_eq!((fake.stored_count("t"), fake.stored_count("new")), (2, 1));
     client.shutdown(Duration::MAX).await.unwrap();
 }
 
@@ -168,7 +168,7 @@ async fn one_way_messages_keep_their_order_while_their_route_is_queried() {
         producer.send_oneway(numbered(number)).unwrap();
     }
     assert_eq!(producer.send(numbered(2000)).await.unwrap().offset, 2000);
-    let records = fake.with(0, |broker| broker.queues.values().next().unwrap().clone());
+    let records = fake.with_broker(0, |broker| broker.queues.values().next().unwrap().clone());
     for (number, record) in records.iter().enumerate() {
         assert!(String::from_utf8_lossy(record).contains(&format!("<{number:04}>")), "{number}");
     }

@@ -1,9 +1,9 @@
-//! Consuming from servers in memory: assignment, commits, redelivery, fences, filters, positions.
+//! Consuming from servers in memory: assignment, commits, redelivery, fencing, filters, positions.
 
 #![allow(clippy::unwrap_used, unused_must_use)]
 
 use crate::fake;
-use crate::fake::{Fake, eventually};
+use crate::fake::{FakeCluster, eventually};
 use ringmq::Status;
 use ringmq::{Client, ConsumeFrom, Filter, Message, Missed, MissedCause, Queue, Record, SeekTo};
 use std::collections::HashMap;
@@ -11,13 +11,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-const SOON: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a listener got: queue, offset, attempt.
+/// The messages that a listener received: queue, offset and delivery attempt.
 #[derive(Clone, Default)]
-struct Seen(Arc<Mutex<Vec<(Queue, u64, u32)>>>);
+struct DeliveryLog(Arc<Mutex<Vec<(Queue, u64, u32)>>>);
 
-impl Seen {
+impl DeliveryLog {
     fn add(&self, record: &Record) {
         let seen = (record.queue().clone(), record.offset(), record.delivery_attempt());
         self.0.lock().unwrap().push(seen);
@@ -45,11 +45,11 @@ async fn send(client: &Client, topic: &str, count: usize) {
 
 #[tokio::test]
 async fn a_group_gets_every_message_once_in_order_per_queue() {
-    let fake = Fake::start(&["a", "b"]).await;
-    fake.topic("t", 4);
+    let fake = FakeCluster::start(&["a", "b"]).await;
+    fake.create_topic("t", 4);
     let client = fake.client().await;
     send(&client, "t", 5000).await;
-    let seen = Seen::default();
+    let seen = DeliveryLog::default();
     let listener = seen.clone();
     let consumer = client
         .push_consumer("g")
@@ -71,9 +71,9 @@ async fn a_group_gets_every_message_once_in_order_per_queue() {
         *at += 1;
     }
     assert_eq!(consumer.queues().len(), 8);
-    consumer.close(SOON).await.unwrap();
+    consumer.close(TIMEOUT).await.unwrap();
     for broker in 0..2 {
-        fake.with(broker, |broker| {
+        fake.with_broker(broker, |broker| {
             assert_eq!(broker.leaves, 1);
             let group = &broker.groups["g"];
             let committed: u64 = group.committed.values().sum();
@@ -86,12 +86,12 @@ async fn a_group_gets_every_message_once_in_order_per_queue() {
 
 #[tokio::test]
 async fn offsets_are_resumed_and_a_new_group_starts_at_the_tail() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
     let client = fake.client().await;
     send(&client, "t", 10).await;
     for round in 0..2u64 {
-        let seen = Seen::default();
+        let seen = DeliveryLog::default();
         let listener = seen.clone();
         let consumer = client
             .push_consumer("g")
@@ -103,25 +103,30 @@ async fn offsets_are_resumed_and_a_new_group_starts_at_the_tail() {
             .await
             .unwrap();
         eventually("a queue", || consumer.queues().len() == 1).await;
-        // The start is committed before anything was consumed.
-        assert_eq!(fake.with(0, |b| b.groups["g"].committed.clone())[&(1, 0)], 10 + round * 3);
+        // The start offset is committed before anything was consumed.
+        assert_eq!(
+            fake.with_broker(0, |b| b.groups["g"].committed.clone())[&(1, 0)],
+            10 + round * 3
+        );
         send(&client, "t", 3).await;
         eventually("3 messages", || seen.count() == 3).await;
         let offsets: Vec<u64> = seen.all().iter().map(|(_, offset, _)| *offset).collect();
         assert_eq!(offsets.iter().min(), Some(&(10 + round * 3)));
-        consumer.close(SOON).await.unwrap();
+        consumer.close(TIMEOUT).await.unwrap();
     }
 }
 
 #[tokio::test]
 async fn a_failed_message_goes_to_the_retry_topic_and_is_committed_past_only_then() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
-    fake.with(0, |b| b.refuse_retries.extend([Status::NotReady; 3]));
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
+    fake.with_broker(0, |b| b.send_back_errors.extend([Status::NotReady; 3]));
     let client = fake.client().await;
     send(&client, "t", 10).await;
-    let (seen, cured) = (Seen::default(), Arc::new(AtomicBool::new(false)));
-    let (listener, cure) = (seen.clone(), Arc::clone(&cured));
+    let seen = DeliveryLog::default();
+    let cured = Arc::new(AtomicBool::new(false));
+    let listener = seen.clone();
+    let cure = Arc::clone(&cured);
     let consumer = client
         .push_consumer("g")
         .subscribe("t", Filter::all())
@@ -134,29 +139,29 @@ async fn a_failed_message_goes_to_the_retry_topic_and_is_committed_past_only_the
         })
         .await
         .unwrap();
-    let committed = || fake.with(0, |b| b.groups["g"].committed.get(&(1, 0)).copied());
+    let committed = || fake.with_broker(0, |b| b.groups["g"].committed.get(&(1, 0)).copied());
     // The brokers' retry topic is not there yet: nothing can be sent back.
     eventually("all others", || seen.count() == 10).await;
     eventually("a commit up to it", || committed() == Some(3)).await;
     assert_eq!(consumer.positions()[0].1, 3);
     cured.store(true, Ordering::SeqCst);
-    fake.topic("%RETRY%g", 1);
+    fake.create_topic("%RETRY%g", 1);
     eventually("a commit past it", || committed() == Some(10)).await;
     eventually("it comes again", || seen.count() == 11).await;
     let all = seen.all();
     let (queue, offset, attempt) = &all[10];
     assert_eq!((&*queue.topic, *offset, *attempt), ("%RETRY%g", 0, 2));
     assert_eq!(all.iter().filter(|s| s.1 == 3).count(), 1, "the others came once");
-    client.shutdown(SOON).await.unwrap();
+    client.shutdown(TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
 async fn orderly_listeners_wait_for_a_failed_message() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
     let client = fake.client().await;
     send(&client, "t", 6).await;
-    let seen = Seen::default();
+    let seen = DeliveryLog::default();
     let listener = seen.clone();
     let consumer = client
         .push_consumer("g")
@@ -174,16 +179,17 @@ async fn orderly_listeners_wait_for_a_failed_message() {
     eventually("all", || seen.all().iter().any(|s| s.1 == 5)).await;
     let order: Vec<(u64, u32)> = seen.all().iter().map(|s| (s.1, s.2)).collect();
     assert_eq!(order, [(0, 1), (1, 1), (2, 1), (2, 2), (3, 1), (4, 1), (4, 2), (4, 3), (5, 1)]);
-    consumer.close(SOON).await.unwrap();
+    consumer.close(TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
 async fn queues_move_to_a_member_that_joins_and_back_when_it_leaves() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 4);
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 4);
     let client = fake.client().await;
-    let (first_seen, second_seen) = (Seen::default(), Seen::default());
-    let start = |seen: Seen| {
+    let first_seen = DeliveryLog::default();
+    let second_seen = DeliveryLog::default();
+    let start = |seen: DeliveryLog| {
         let consumer = client.push_consumer("g").subscribe("t", Filter::all());
         consumer.from(ConsumeFrom::First).listen(move |record| {
             seen.add(&record);
@@ -198,7 +204,7 @@ async fn queues_move_to_a_member_that_joins_and_back_when_it_leaves() {
     eventually("half", || first.queues().len() == 2 && second.queues().len() == 2).await;
     send(&client, "t", 400).await;
     eventually("800", || first_seen.count() + second_seen.count() == 800).await;
-    second.close(SOON).await.unwrap();
+    second.close(TIMEOUT).await.unwrap();
     eventually("all again", || first.queues().len() == 4).await;
     send(&client, "t", 400).await;
     eventually("1200", || first_seen.count() + second_seen.count() == 1200).await;
@@ -207,19 +213,21 @@ async fn queues_move_to_a_member_that_joins_and_back_when_it_leaves() {
     all.sort();
     all.dedup();
     assert_eq!(all.len(), 1200, "nothing twice over clean moves");
-    // Dropping stops, too.
+    // Dropping a consumer also makes it leave the group.
     drop(first);
-    eventually("left", || fake.with(0, |b| b.groups["g"].members.is_empty())).await;
+    eventually("left", || fake.with_broker(0, |b| b.groups["g"].members.is_empty())).await;
 }
 
 #[tokio::test]
 async fn a_fenced_queue_is_dropped_and_nothing_of_it_committed() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
     let client = fake.client().await;
     send(&client, "t", 5).await;
-    let (seen, gate) = (Seen::default(), Arc::new(tokio::sync::Semaphore::new(0)));
-    let (listener, wait) = (seen.clone(), Arc::clone(&gate));
+    let seen = DeliveryLog::default();
+    let gate = Arc::new(tokio::sync::Semaphore::new(0));
+    let listener = seen.clone();
+    let wait = Arc::clone(&gate);
     let consumer = client
         .push_consumer("g")
         .subscribe("t", Filter::all())
@@ -233,27 +241,28 @@ async fn a_fenced_queue_is_dropped_and_nothing_of_it_committed() {
         .await
         .unwrap();
     eventually("the first message", || seen.count() == 1).await;
-    // The queue goes to a stranger, who commits.
-    fake.with(0, |broker| {
+    // Reassign the queue to another member, which commits an offset.
+    fake.with_broker(0, |broker| {
         let group = broker.groups.get_mut("g").unwrap();
         group.owners.insert((1, 0), ((9, 9), 77));
-        group
-            .members
-            .insert((0, 0), fake::Joined { topics: vec!["t".into()], ..Default::default() });
-        group.members.insert((9, 9), fake::Joined::default());
+        group.members.insert(
+            (0, 0),
+            fake::FakeGroupMember { topics: vec!["t".into()], ..Default::default() },
+        );
+        group.members.insert((9, 9), fake::FakeGroupMember::default());
         group.committed.insert((1, 0), 2);
     });
     gate.add_permits(100);
     eventually("the queue dropped", || consumer.queues().is_empty()).await;
-    assert_eq!(fake.with(0, |b| b.groups["g"].committed[&(1, 0)]), 2);
-    consumer.close(SOON).await.unwrap();
-    assert_eq!(fake.with(0, |b| b.groups["g"].committed[&(1, 0)]), 2);
+    assert_eq!(fake.with_broker(0, |b| b.groups["g"].committed[&(1, 0)]), 2);
+    consumer.close(TIMEOUT).await.unwrap();
+    assert_eq!(fake.with_broker(0, |b| b.groups["g"].committed[&(1, 0)]), 2);
 }
 
 #[tokio::test]
 async fn tag_filters_are_exact() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
     let client = fake.client().await;
     let producer = client.producer("p").build().await.unwrap();
     for tag in ["paid", "open", "refunded", "paid"] {
@@ -280,27 +289,28 @@ async fn tag_filters_are_exact() {
         .unwrap();
     eventually("past all", || consumer.positions().first().is_some_and(|p| p.1 == 7)).await;
     assert_eq!(*bodies.lock().unwrap(), ["paid", "paid", "plumless"]);
-    consumer.close(SOON).await.unwrap();
+    consumer.close(TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
 async fn concurrent_listeners_run_in_parallel_up_to_the_limit() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
     let client = fake.client().await;
     send(&client, "t", 64).await;
-    let (running, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let running = Arc::new(AtomicUsize::new(0));
+    let peak = Arc::new(AtomicUsize::new(0));
     let gate = Arc::new(tokio::sync::Semaphore::new(0));
-    let shared = (Arc::clone(&running), Arc::clone(&most), Arc::clone(&gate));
+    let shared = (Arc::clone(&running), Arc::clone(&peak), Arc::clone(&gate));
     let consumer = client
         .push_consumer("g")
         .subscribe("t", Filter::all())
         .from(ConsumeFrom::First)
         .concurrency(8)
         .listen(move |_| {
-            let (running, most, gate) = shared.clone();
+            let (running, peak, gate) = shared.clone();
             async move {
-                most.fetch_max(running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+                peak.fetch_max(running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
                 let entered = gate.acquire().await.map(drop);
                 running.fetch_sub(1, Ordering::SeqCst);
                 entered
@@ -311,16 +321,16 @@ async fn concurrent_listeners_run_in_parallel_up_to_the_limit() {
     eventually("eight at a time", || running.load(Ordering::SeqCst) == 8).await;
     gate.add_permits(1000);
     eventually("all", || consumer.positions()[0].1 == 64).await;
-    assert_eq!(most.load(Ordering::SeqCst), 8);
-    consumer.close(SOON).await.unwrap();
+    assert_eq!(peak.load(Ordering::SeqCst), 8);
+    consumer.close(TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_consumer_survives_broken_connections() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 2);
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 2);
     let client = fake.client().await;
-    let seen = Seen::default();
+    let seen = DeliveryLog::default();
     let listener = seen.clone();
     let consumer = client
         .push_consumer("g")
@@ -335,17 +345,17 @@ async fn a_consumer_survives_broken_connections() {
     for round in 1..=3 {
         send(&client, "t", 100).await;
         eventually("a round", || seen.count() == 100 * round).await;
-        fake.cut_connections();
+        fake.close_connections();
     }
-    consumer.close(SOON).await.unwrap();
+    consumer.close(TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_long_poll_on_a_connection_that_a_firewall_forgot_is_repeated() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
+async fn a_long_poll_on_a_connection_that_a_firewall_dropped_is_retried() {
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
     let client = fake.client().await;
-    let seen = Seen::default();
+    let seen = DeliveryLog::default();
     let listener = seen.clone();
     let consumer = client
         .push_consumer("g")
@@ -359,32 +369,32 @@ async fn a_long_poll_on_a_connection_that_a_firewall_forgot_is_repeated() {
         .unwrap();
     send(&client, "t", 1).await;
     eventually("the first", || seen.count() == 1).await;
-    fake.forget_connections();
+    fake.blackhole_connections();
     send(&fake.client().await, "t", 1).await;
     eventually("the second", || seen.count() == 2).await;
-    consumer.close(SOON).await.unwrap();
+    consumer.close(TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_frozen_broker_holds_up_no_consumer_while_another_refuses_for_a_moment() {
-    let fake = Fake::start(&["a", "b"]).await;
-    fake.topic("t", 1);
-    fake.with(0, |broker| broker.is_frozen = true);
-    fake.with(1, |broker| broker.refuse_heartbeats.push_back(Status::NotReady));
+async fn a_frozen_broker_blocks_no_consumer_while_another_rejects_a_heartbeat() {
+    let fake = FakeCluster::start(&["a", "b"]).await;
+    fake.create_topic("t", 1);
+    fake.with_broker(0, |broker| broker.is_frozen = true);
+    fake.with_broker(1, |broker| broker.heartbeat_errors.push_back(Status::NotReady));
     let hour = Duration::from_secs(3600);
     let client = Client::builder(fake.name_server.clone()).request_timeout(hour);
     let client = client.connect_timeout(hour).connect().await.unwrap();
     let consumer = client.push_consumer("g").subscribe("t", Filter::all()).from(ConsumeFrom::First);
     let listening = consumer.listen(async |_| Ok::<(), std::convert::Infallible>(()));
-    tokio::time::timeout(SOON * 12, listening).await.expect("it waits for a").unwrap();
+    tokio::time::timeout(TIMEOUT * 12, listening).await.expect("it waits for a").unwrap();
 }
 
 #[tokio::test]
-async fn closing_keeps_its_limit_also_during_a_commit_that_is_not_answered() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
+async fn close_respects_its_timeout_while_a_commit_gets_no_response() {
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
     let client = fake.client().await;
-    let seen = Seen::default();
+    let seen = DeliveryLog::default();
     let listener = seen.clone();
     let consumer = client
         .push_consumer("g")
@@ -399,50 +409,51 @@ async fn closing_keeps_its_limit_also_during_a_commit_that_is_not_answered() {
         .unwrap();
     send(&client, "t", 1).await;
     eventually("a message", || seen.count() == 1).await;
-    fake.with(0, |broker| broker.is_frozen = true);
-    // A commit is under way by then.
+    fake.with_broker(0, |broker| broker.is_frozen = true);
+    // A commit is in flight by then.
     tokio::time::sleep(Duration::from_millis(300)).await;
-    let (begun, limit) = (Instant::now(), Duration::from_secs(1));
-    consumer.close(limit).await;
-    assert!(begun.elapsed() < 2 * limit, "{:?}", begun.elapsed());
+    let started = Instant::now();
+    let timeout = Duration::from_secs(1);
+    consumer.close(timeout).await;
+    assert!(started.elapsed() < 2 * timeout, "{:?}", started.elapsed());
 }
 
 #[tokio::test]
 async fn polls_seek_commit_and_pause() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
     let client = fake.client().await;
     send(&client, "t", 20).await;
     let queue = Queue::new("t", "a", 0);
     let builder = client.pull_consumer("audit").from(ConsumeFrom::First).max_records(8);
     let mut pull = builder.clone().assign(queue.clone(), Filter::all()).build().await.unwrap();
-    let first = pull.poll(SOON).await.unwrap();
+    let first = pull.poll(TIMEOUT).await.unwrap();
     assert_eq!(first.iter().map(Record::offset).collect::<Vec<_>>(), (0..8).collect::<Vec<_>>());
     assert_eq!(pull.positions(), [(queue.clone(), 8)]);
     pull.commit().await.unwrap();
     pull.seek(&queue, SeekTo::Offset(15)).await.unwrap();
-    assert_eq!(pull.poll(SOON).await.unwrap()[0].offset(), 15);
+    assert_eq!(pull.poll(TIMEOUT).await.unwrap()[0].offset(), 15);
     pull.seek(&queue, SeekTo::First).await.unwrap();
-    assert_eq!(pull.poll(SOON).await.unwrap()[0].offset(), 0);
+    assert_eq!(pull.poll(TIMEOUT).await.unwrap()[0].offset(), 0);
     pull.seek(&queue, SeekTo::Last).await.unwrap();
     assert!(pull.poll(Duration::from_millis(20)).await.unwrap().is_empty());
     pull.pause(&queue);
     send(&client, "t", 1).await;
     assert!(pull.poll(Duration::from_millis(20)).await.unwrap().is_empty());
     pull.resume(&queue);
-    assert_eq!(pull.poll(SOON).await.unwrap()[0].offset(), 20);
+    assert_eq!(pull.poll(TIMEOUT).await.unwrap()[0].offset(), 20);
     let nowhere = Queue::new("t", "a", 7);
     assert!(pull.seek(&nowhere, SeekTo::First).await.is_err());
-    pull.close(SOON).await.unwrap();
-    // The commit is where the next one begins; closing committed nothing.
+    pull.close(TIMEOUT).await.unwrap();
+    // The next consumer starts at the explicit commit; closing committed nothing.
     let mut again = builder.subscribe("t", Filter::all()).build().await.unwrap();
-    assert_eq!(again.poll(SOON).await.unwrap()[0].offset(), 8);
+    assert_eq!(again.poll(TIMEOUT).await.unwrap()[0].offset(), 8);
 }
 
 #[tokio::test]
 async fn a_minute_ago_is_calculated_by_each_brokers_own_clock() {
-    let fake = Fake::start(&["a", "b"]).await;
-    fake.topic("t", 1);
+    let fake = FakeCluster::start(&["a", "b"]).await;
+    fake.create_topic("t", 1);
     fake.lock().brokers[1].clock_ahead_ms = 300_000;
     let client = fake.client().await;
     let builder = client.pull_consumer("audit").assign_topic("t", Filter::all());
@@ -452,17 +463,20 @@ async fn a_minute_ago_is_calculated_by_each_brokers_own_clock() {
         pull.seek(&Queue::new("t", broker, 0), SeekTo::since(minute_ago)).await.unwrap();
     }
     for broker in &fake.lock().brokers {
-        let wanted = broker.clock_ms() - 60_000;
+        let expected = broker.clock_ms() - 60_000;
         let searched = *broker.searched_ms.last().unwrap();
-        assert!((wanted - 30_000..=wanted + 1_000).contains(&searched), "{wanted}: {searched}");
+        assert!(
+            (expected - 30_000..=expected + 1_000).contains(&searched),
+            "{expected}: {searched}"
+        );
     }
-    pull.close(SOON).await.unwrap();
+    pull.close(TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_poll_that_is_dropped_loses_nothing() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
     let client = fake.client().await;
     let pull = client.pull_consumer("audit").from(ConsumeFrom::First);
     let mut pull = pull.subscribe("t", Filter::all()).build().await.unwrap();
@@ -470,34 +484,36 @@ async fn a_poll_that_is_dropped_loses_nothing() {
     for n in 0..50 {
         send(&client, "t", 4).await;
         while offsets.len() < (n + 1) * 2 {
-            let limit = Duration::from_micros(50 * (n as u64 % 7));
-            let polled = tokio::time::timeout(limit, pull.poll(SOON)).await;
+            let timeout = Duration::from_micros(50 * (n as u64 % 7));
+            let polled = tokio::time::timeout(timeout, pull.poll(TIMEOUT)).await;
             offsets.extend(polled.into_iter().flatten().flatten().map(|r| r.offset()));
         }
     }
     while offsets.len() < 200 {
-        offsets.extend(pull.poll(SOON).await.unwrap().iter().map(Record::offset));
+        offsets.extend(pull.poll(TIMEOUT).await.unwrap().iter().map(Record::offset));
     }
     assert_eq!(offsets, (0..200).collect::<Vec<_>>());
 }
 
 #[tokio::test]
-async fn an_orderly_listener_has_one_message_of_a_queue_also_when_that_is_reset() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
+async fn an_orderly_listener_gets_one_message_at_a_time_even_across_an_offset_reset() {
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
     let client = fake.client().await;
     send(&client, "t", 5).await;
-    let (seen, gate) = (Seen::default(), Arc::new(tokio::sync::Semaphore::new(0)));
-    let (running, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
-    let shared = (seen.clone(), Arc::clone(&gate), Arc::clone(&running), Arc::clone(&most));
+    let seen = DeliveryLog::default();
+    let gate = Arc::new(tokio::sync::Semaphore::new(0));
+    let running = Arc::new(AtomicUsize::new(0));
+    let peak = Arc::new(AtomicUsize::new(0));
+    let shared = (seen.clone(), Arc::clone(&gate), Arc::clone(&running), Arc::clone(&peak));
     let consumer = client
         .push_consumer("g")
         .subscribe("t", Filter::all())
         .from(ConsumeFrom::First)
         .listen_orderly(move |record| {
-            let (seen, gate, running, most) = shared.clone();
+            let (seen, gate, running, peak) = shared.clone();
             async move {
-                most.fetch_max(running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+                peak.fetch_max(running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
                 seen.add(&record);
                 let entered = gate.acquire().await.map(drop);
                 running.fetch_sub(1, Ordering::SeqCst);
@@ -508,27 +524,30 @@ async fn an_orderly_listener_has_one_message_of_a_queue_also_when_that_is_reset(
         .unwrap();
     eventually("the first message", || seen.count() == 1).await;
     // A reset: the same member has the queue under a new generation, from the first message on.
-    let fetches = fake.with(0, |broker| {
+    let fetches = fake.with_broker(0, |broker| {
         let group = broker.groups.get_mut("g").unwrap();
         group.owners.get_mut(&(1, 0)).unwrap().1 += 1;
         group.committed.insert((1, 0), 0);
         broker.fetches
     });
-    // One brings its messages, the next asks for those behind them.
-    eventually("it is fetched anew", || fake.with(0, |broker| broker.fetches) >= fetches + 2).await;
-    assert_eq!((seen.count(), most.load(Ordering::SeqCst)), (1, 1));
+    // The first fetch returns the queue's messages; the second polls for later ones.
+    eventually("it is fetched anew", || {
+        fake.with_broker(0, |broker| broker.fetches) >= fetches + 2
+    })
+    .await;
+    assert_eq!((seen.count(), peak.load(Ordering::SeqCst)), (1, 1));
     gate.add_permits(100);
     eventually("all from the first on", || seen.count() == 6).await;
-    assert_eq!(most.load(Ordering::SeqCst), 1);
+    assert_eq!(peak.load(Ordering::SeqCst), 1);
     let offsets: Vec<u64> = seen.all().iter().map(|(_, offset, _)| *offset).collect();
     assert_eq!(offsets, [0, 0, 1, 2, 3, 4]);
-    consumer.close(SOON).await.unwrap();
+    consumer.close(TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_paused_queue_stays_paused_when_it_leaves_and_returns() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 2);
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 2);
     let client = fake.client().await;
     let member =
         || client.pull_consumer("g").from(ConsumeFrom::First).subscribe("t", Filter::all());
@@ -538,36 +557,36 @@ async fn a_paused_queue_stays_paused_when_it_leaves_and_returns() {
     queues.iter().for_each(|queue| first.pause(queue));
     let second = member().build().await.unwrap();
     eventually("one each", || first.positions().len() == 1 && second.positions().len() == 1).await;
-    second.close(SOON).await.unwrap();
+    second.close(TIMEOUT).await.unwrap();
     eventually("both again", || first.positions().len() == 2).await;
     send(&client, "t", 40).await;
     assert!(first.poll(Duration::from_millis(50)).await.unwrap().is_empty());
     queues.iter().for_each(|queue| first.resume(queue));
     let mut got = 0;
     while got < 40 {
-        got += first.poll(SOON).await.unwrap().len();
+        got += first.poll(TIMEOUT).await.unwrap().len();
     }
 }
 
-/// Of 100 messages the first 20 expired, and 30 others are damaged.
-async fn with_losses() -> (Fake, Client) {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
+/// A cluster with 100 messages, of which the first 20 have expired and 30 others are corrupt.
+async fn cluster_with_losses() -> (FakeCluster, Client) {
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
     let client = fake.client().await;
     send(&client, "t", 100).await;
-    fake.with(0, |broker| {
-        // A group that stood at the fifth.
-        broker.groups.insert("g".to_owned(), fake::Group { id: 1, ..Default::default() });
+    fake.with_broker(0, |broker| {
+        // A group whose committed offset is 5.
+        broker.groups.insert("g".to_owned(), fake::FakeGroup { id: 1, ..Default::default() });
         broker.groups.get_mut("g").unwrap().committed.insert((1, 0), 5);
-        broker.mins.insert((1, 0), 20);
-        broker.damaged.insert((1, 0), 40..70);
+        broker.min_offsets.insert((1, 0), 20);
+        broker.corrupt.insert((1, 0), 40..70);
     });
     (fake, client)
 }
 
-type Losses = Arc<Mutex<Vec<(u64, u64, MissedCause)>>>;
+type MissedRanges = Arc<Mutex<Vec<(u64, u64, MissedCause)>>>;
 
-fn noting(losses: &Losses) -> impl Fn(&Missed) + Send + Sync + 'static {
+fn record_missed(losses: &MissedRanges) -> impl Fn(&Missed) + Send + Sync + 'static {
     let losses = Arc::clone(losses);
     move |missed| {
         assert_eq!(missed.queue, Queue::new("t", "a", 0));
@@ -576,33 +595,35 @@ fn noting(losses: &Losses) -> impl Fn(&Missed) + Send + Sync + 'static {
     }
 }
 
-const LOSSES: [(u64, u64, MissedCause); 2] =
+const EXPECTED_LOSSES: [(u64, u64, MissedCause); 2] =
     [(5, 20, MissedCause::Expired), (40, 70, MissedCause::Damaged)];
 
 #[tokio::test]
 async fn a_pull_consumer_learns_once_of_each_missed_range() {
-    let (_fake, client) = with_losses().await;
-    let losses = Losses::default();
-    let pull = client.pull_consumer("g").subscribe("t", Filter::all()).on_missed(noting(&losses));
+    let (_fake, client) = cluster_with_losses().await;
+    let losses = MissedRanges::default();
+    let pull =
+        client.pull_consumer("g").subscribe("t", Filter::all()).on_missed(record_missed(&losses));
     let mut pull = pull.build().await.unwrap();
     let mut got = Vec::new();
     while got.last() != Some(&99) {
-        got.extend(pull.poll(SOON).await.unwrap().iter().map(Record::offset));
+        got.extend(pull.poll(TIMEOUT).await.unwrap().iter().map(Record::offset));
     }
     assert_eq!(got, (20..40).chain(70..100).collect::<Vec<_>>());
-    assert_eq!(*losses.lock().unwrap(), LOSSES);
-    pull.close(SOON).await.unwrap();
+    assert_eq!(*losses.lock().unwrap(), EXPECTED_LOSSES);
+    pull.close(TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_push_consumer_learns_once_of_each_missed_range() {
-    let (_fake, client) = with_losses().await;
-    let (losses, seen) = (Losses::default(), Seen::default());
+    let (_fake, client) = cluster_with_losses().await;
+    let losses = MissedRanges::default();
+    let seen = DeliveryLog::default();
     let listener = seen.clone();
     let consumer = client
         .push_consumer("g")
         .subscribe("t", Filter::all())
-        .on_missed(noting(&losses))
+        .on_missed(record_missed(&losses))
         .listen(move |record| {
             listener.add(&record);
             async { Ok::<(), String>(()) }
@@ -610,6 +631,6 @@ async fn a_push_consumer_learns_once_of_each_missed_range() {
         .await
         .unwrap();
     eventually("what is there", || seen.count() == 50).await;
-    assert_eq!(*losses.lock().unwrap(), LOSSES);
-    consumer.close(SOON).await.unwrap();
+    assert_eq!(*losses.lock().unwrap(), EXPECTED_LOSSES);
+    consumer.close(TIMEOUT).await.unwrap();
 }

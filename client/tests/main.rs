@@ -1,7 +1,7 @@
 //! The client against a fake broker.
 
 mod backpressure;
-mod choice;
+mod broker_selection;
 mod closing;
 mod consume;
 mod fake;

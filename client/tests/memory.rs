@@ -1,19 +1,19 @@
-//! A producer's memory while its broker is away. In a program of its own, because it measures the
-//! process.
+//! A producer's memory while its broker is offline. In a test binary of its own, because it
+//! measures the process.
 
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)]
 
 mod fake;
 
-use fake::Fake;
+use fake::FakeCluster;
 use ringmq::{Compression, Message};
 use std::time::Duration;
 
 const WINDOW_BYTES: usize = 8 << 20;
 const BODY_BYTES: usize = 10_000;
 
-/// Bytes of this process that are in memory.
+/// The resident set size of this process.
 fn resident_bytes() -> usize {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
@@ -21,10 +21,10 @@ fn resident_bytes() -> usize {
 }
 
 #[tokio::test]
-async fn memory_stays_flat_while_the_broker_is_away() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
-    fake.with(0, |broker| (broker.alive, broker.is_frozen) = (false, true));
+async fn memory_stays_flat_while_the_broker_is_offline() {
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
+    fake.with_broker(0, |broker| (broker.alive, broker.is_frozen) = (false, true));
     let producer = fake.client().await.producer("p").max_in_flight_bytes(WINDOW_BYTES);
     let producer = producer.timeout(Duration::from_millis(50)).compression(Compression::None);
     let producer = producer.build().await.unwrap();

@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, unused_must_use)]
 
-use crate::fake::{Fake, eventually};
+use crate::fake::{FakeCluster, eventually};
 use ringmq::{Compression, Error, ErrorKind, Message, Producer, Queue, SendStatus, Status};
 use ringmq_schema::produce as wire;
 use std::collections::HashMap;
@@ -12,14 +12,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-async fn producer(fake: &Fake) -> Producer {
+async fn producer(fake: &FakeCluster) -> Producer {
     fake.client().await.producer("p").build().await.unwrap()
 }
 
 #[tokio::test]
-async fn messages_arrive_and_receipts_say_where() {
-    let fake = Fake::start(&["a", "b"]).await;
-    fake.topic("t", 2);
+async fn receipts_have_the_queue_and_offset_of_each_message() {
+    let fake = FakeCluster::start(&["a", "b"]).await;
+    fake.create_topic("t", 2);
     let producer = producer(&fake).await;
     let mut offsets: HashMap<Queue, u64> = HashMap::new();
     for n in 0..20 {
@@ -35,8 +35,8 @@ async fn messages_arrive_and_receipts_say_where() {
 
 #[tokio::test]
 async fn waiting_messages_are_sent_together_and_in_order() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
     let producer = producer(&fake).await;
     let mut deliveries = Vec::new();
     for n in 0..10_000u32 {
@@ -50,58 +50,60 @@ async fn waiting_messages_are_sent_together_and_in_order() {
         ids.push(receipt.message_id);
     }
     assert!(ids.windows(2).all(|pair| pair[0] < pair[1]), "ids sort as they were made");
-    let frames = fake.with(0, |broker| broker.produced.len());
+    let frames = fake.with_broker(0, |broker| broker.produced.len());
     assert!(frames < 1000, "{frames} requests for 10 000 messages");
     assert_eq!(producer.in_flight(), (0, 0));
 }
 
 #[tokio::test]
 async fn a_full_window_waits_or_fails_fast() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
     let client = fake.client().await;
     let waiting = client.producer("w").max_in_flight(2).build().await.unwrap();
     let failing = client.producer("f").max_in_flight(2).fail_fast(true).build().await.unwrap();
-    fake.with(0, |broker| broker.hold = true);
+    fake.with_broker(0, |broker| broker.stalls_produce = true);
     for producer in [&waiting, &failing] {
         for _ in 0..2 {
             drop(producer.enqueue(Message::new("t", "x")).await.unwrap());
         }
     }
-    let refused = failing.send(Message::new("t", "x")).await.unwrap_err();
-    assert_eq!(refused.kind(), ErrorKind::WindowFull);
-    assert!(refused.is_retryable());
+    let rejected = failing.send(Message::new("t", "x")).await.unwrap_err();
+    assert_eq!(rejected.kind(), ErrorKind::WindowFull);
+    assert!(rejected.is_retryable());
     let mut third = std::pin::pin!(waiting.enqueue(Message::new("t", "x")));
     let polled = poll_fn(|context| Poll::Ready(third.as_mut().poll(context).is_pending())).await;
     assert!(polled, "there is no room yet");
     assert_eq!(waiting.in_flight().0, 2);
-    fake.with(0, |broker| broker.hold = false);
+    fake.with_broker(0, |broker| broker.stalls_produce = false);
     third.await.unwrap().await.unwrap();
     waiting.flush().await;
     assert_eq!(waiting.in_flight(), (0, 0));
 }
 
 #[tokio::test]
-async fn retryable_refusals_go_to_another_broker() {
-    let fake = Fake::start(&["a", "b"]).await;
-    fake.topic("t", 1);
+async fn retryable_errors_are_retried_on_another_broker() {
+    let fake = FakeCluster::start(&["a", "b"]).await;
+    fake.create_topic("t", 1);
     let producer = producer(&fake).await;
-    fake.with(0, |broker| broker.refuse.extend([Status::DiskFull; 8]));
+    fake.with_broker(0, |broker| broker.produce_errors.extend([Status::DiskFull; 8]));
     for _ in 0..4 {
         let receipt = producer.send(Message::new("t", "x")).await.unwrap();
         assert_eq!(receipt.broker(), "b");
     }
-    let tried = fake.with(0, |broker| broker.produced.len());
+    let tried = fake.with_broker(0, |broker| broker.produced.len());
     assert_eq!(tried, 1, "the broker that failed is left alone for a while");
 }
 
 #[tokio::test]
-async fn permanent_refusals_are_returned_at_once() {
-    let fake = Fake::start(&["a", "b"]).await;
-    fake.topic("t", 1);
+async fn permanent_errors_are_returned_at_once() {
+    let fake = FakeCluster::start(&["a", "b"]).await;
+    fake.create_topic("t", 1);
     let producer = producer(&fake).await;
     for broker in 0..2 {
-        fake.with(broker, |broker| broker.refuse.push_back(Status::WrongMessageType));
+        fake.with_broker(broker, |broker| {
+            broker.produce_errors.push_back(Status::WrongMessageType)
+        });
     }
     let error = producer.send(Message::new("t", "x")).await.unwrap_err();
     assert_eq!(
@@ -117,16 +119,16 @@ async fn permanent_refusals_are_returned_at_once() {
 }
 
 #[tokio::test]
-async fn groups_keep_their_queue_and_order_over_retries() {
-    let fake = Fake::start(&["a", "b"]).await;
-    fake.topic("t", 4);
+async fn message_groups_keep_their_queue_and_order_across_retries() {
+    let fake = FakeCluster::start(&["a", "b"]).await;
+    fake.create_topic("t", 4);
     let producer = producer(&fake).await;
     let mut deliveries = Vec::new();
     for n in 0..300u32 {
         for broker in 0..2 {
-            fake.with(broker, |broker| {
+            fake.with_broker(broker, |broker| {
                 if n % 50 == 0 {
-                    broker.refuse.push_back(Status::Busy);
+                    broker.produce_errors.push_back(Status::Busy);
                 }
             });
         }
@@ -141,17 +143,17 @@ async fn groups_keep_their_queue_and_order_over_retries() {
         }
         last = Some((receipt.queue, receipt.offset));
     }
-    assert_eq!(fake.stored("t"), 300);
+    assert_eq!(fake.stored_count("t"), 300);
 }
 
 #[tokio::test]
 async fn a_broken_connection_is_survived() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 2);
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 2);
     let producer = producer(&fake).await;
     for n in 0..20 {
         if n % 5 == 0 {
-            fake.cut_connections();
+            fake.close_connections();
         }
         let sent = producer.send(Message::new("t", "x")).await;
         assert!(sent.is_ok(), "{sent:?}");
@@ -159,46 +161,46 @@ async fn a_broken_connection_is_survived() {
 }
 
 #[tokio::test]
-async fn the_deadline_covers_a_broker_that_never_answers() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
+async fn the_deadline_covers_a_broker_that_never_responds() {
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
     let client = fake.client().await;
-    let limit = Duration::from_millis(150);
-    let producer = client.producer("p").timeout(limit).build().await.unwrap();
-    fake.with(0, |broker| broker.hold = true);
+    let timeout = Duration::from_millis(150);
+    let producer = client.producer("p").timeout(timeout).build().await.unwrap();
+    fake.with_broker(0, |broker| broker.stalls_produce = true);
     let error = producer.send(Message::new("t", "x")).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unknown, "it may be stored: {error}");
     assert_eq!(producer.in_flight(), (0, 0));
 }
 
 #[tokio::test]
-async fn a_broker_that_freezes_between_two_sends_costs_the_limit_and_no_more() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
+async fn a_send_times_out_if_the_broker_froze_since_the_last_one() {
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
     let client = fake.client().await;
     let producer = client.producer("p").timeout(Duration::from_millis(150)).build().await.unwrap();
     producer.send(Message::new("t", "x")).await.unwrap();
-    // The producer has nothing to do by now.
+    // Let the producer become idle.
     tokio::time::sleep(Duration::from_millis(150)).await;
-    fake.with(0, |broker| broker.is_frozen = true);
+    fake.with_broker(0, |broker| broker.is_frozen = true);
     let sent = tokio::time::timeout(Duration::from_secs(10), producer.send(Message::new("t", "y")));
     let error = sent.await.expect("the limit holds").unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unknown, "{error}");
 }
 
 #[tokio::test]
-async fn sends_to_a_topic_that_is_deleted_while_they_wait_for_a_connection_end() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
+async fn sends_fail_if_their_topic_is_deleted_while_they_wait_for_a_connection() {
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
     let producer = producer(&fake).await;
-    fake.with(0, |broker| broker.is_frozen = true);
+    fake.with_broker(0, |broker| broker.is_frozen = true);
     let waiting = producer.enqueue(Message::new("t", "x")).await.unwrap();
-    fake.with(0, |broker| broker.topics.clear());
-    // Until the producer knows.
+    fake.with_broker(0, |broker| broker.topics.clear());
+    // Wait until the producer learns of the deletion.
     while producer.enqueue(Message::new("t", "y")).await.is_ok() {
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
-    fake.with(0, |broker| broker.is_frozen = false);
+    fake.with_broker(0, |broker| broker.is_frozen = false);
     let ended = tokio::time::timeout(Duration::from_secs(60), waiting).await;
     let error = ended.expect("the limit holds").unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NotFound, "{error}");
@@ -206,28 +208,28 @@ async fn sends_to_a_topic_that_is_deleted_while_they_wait_for_a_connection_end()
 }
 
 #[tokio::test]
-async fn a_connection_that_a_firewall_forgot_is_replaced() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
+async fn a_connection_that_a_firewall_dropped_is_replaced() {
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
     let client = fake.client().await;
     let producer = client.producer("p").timeout(Duration::from_secs(10)).build().await.unwrap();
     producer.send(Message::new("t", "x")).await.unwrap();
-    fake.forget_connections();
+    fake.blackhole_connections();
     producer.send(Message::new("t", "y")).await.unwrap();
-    assert_eq!(fake.stored("t"), 2);
+    assert_eq!(fake.stored_count("t"), 2);
 }
 
 #[tokio::test]
 async fn a_dead_connection_is_found_while_nothing_is_sent() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
     let producer = producer(&fake).await;
     producer.send(Message::new("t", "x")).await.unwrap();
-    let connections = || fake.with(0, |broker| broker.connections);
+    let connections = || fake.with_broker(0, |broker| broker.connections);
     let before = connections();
-    fake.forget_connections();
+    fake.blackhole_connections();
     let found = async {
-        // It is pinged every few seconds.
+        // An idle connection is pinged every few seconds.
         while connections() == before {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -237,52 +239,54 @@ async fn a_dead_connection_is_found_while_nothing_is_sent() {
 
 #[tokio::test]
 async fn a_frozen_broker_keeps_its_connections_and_gets_no_message_twice() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
     let client = fake.client().await;
     let producer = client.producer("p").timeout(Duration::from_secs(20)).build().await.unwrap();
     producer.send(Message::new("t", "x")).await.unwrap();
-    let before = fake.with(0, |broker| {
+    let before = fake.with_broker(0, |broker| {
         broker.is_frozen = true;
         broker.connections
     });
     let waiting = producer.enqueue(Message::new("t", "y")).await.unwrap();
-    fake.wait("another connection is tried", |world| world.brokers[0].connections > before).await;
+    fake.wait_until("another connection is tried", |world| world.brokers[0].connections > before)
+        .await;
     tokio::time::sleep(Duration::from_secs(1)).await;
-    fake.with(0, |broker| broker.is_frozen = false);
+    fake.with_broker(0, |broker| broker.is_frozen = false);
     waiting.await.unwrap();
     producer.send(Message::new("t", "z")).await.unwrap();
-    assert_eq!(fake.stored("t"), 3);
-    assert_eq!(fake.with(0, |broker| broker.connections), before + 1);
+    assert_eq!(fake.stored_count("t"), 3);
+    assert_eq!(fake.with_broker(0, |broker| broker.connections), before + 1);
 }
 
 #[tokio::test]
-async fn sends_wait_for_a_broker_that_is_away() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
-    fake.with(0, |broker| (broker.alive, broker.is_frozen) = (false, true));
+async fn sends_wait_for_an_offline_broker() {
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
+    fake.with_broker(0, |broker| (broker.alive, broker.is_frozen) = (false, true));
     let client = fake.client().await;
-    let hasty = client.producer("h").timeout(Duration::from_millis(200)).build().await.unwrap();
-    let error = hasty.send(Message::new("t", "x")).await.unwrap_err();
+    let short_timeout =
+        client.producer("h").timeout(Duration::from_millis(200)).build().await.unwrap();
+    let error = short_timeout.send(Message::new("t", "x")).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
     assert!(error.to_string().contains("broker a was offline"), "{error}");
     let patient = client.producer("p").timeout(Duration::from_secs(30)).build().await.unwrap();
     let waiting = patient.enqueue(Message::new("t", "x")).await.unwrap();
-    fake.with(0, |broker| (broker.alive, broker.is_frozen) = (true, false));
+    fake.with_broker(0, |broker| (broker.alive, broker.is_frozen) = (true, false));
     waiting.await.unwrap();
     let error = patient.send(Message::new("nowhere", "x")).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NotFound, "{error}");
 }
 
 #[tokio::test]
-async fn messages_do_not_wait_for_a_frozen_broker_while_others_answer() {
-    let fake = Fake::start(&["a", "b", "c"]).await;
-    fake.topic("t", 1);
+async fn messages_do_not_wait_for_a_frozen_broker_while_others_respond() {
+    let fake = FakeCluster::start(&["a", "b", "c"]).await;
+    fake.create_topic("t", 1);
     let producer = producer(&fake).await;
     for _ in 0..6 {
         producer.send(Message::new("t", "x")).await.unwrap();
     }
-    fake.with(1, |broker| broker.is_frozen = true);
+    fake.with_broker(1, |broker| broker.is_frozen = true);
     let mut deliveries = Vec::new();
     for _ in 0..300 {
         deliveries.push(producer.enqueue(Message::new("t", "y")).await.unwrap());
@@ -294,15 +298,15 @@ async fn messages_do_not_wait_for_a_frozen_broker_while_others_answer() {
 }
 
 #[tokio::test]
-async fn a_silent_name_server_holds_nobody_up() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
-    // The kernel takes the connection, and nobody reads from it.
+async fn an_unresponsive_name_server_does_not_block_the_client() {
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
+    // The kernel accepts the connection, and nobody reads from it.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let servers = format!("{};{}", silent.local_addr().unwrap(), fake.name_server);
-    let limit = Duration::from_secs(60);
-    let client = ringmq::Client::builder(servers).connect_timeout(limit).request_timeout(limit);
-    let sent = tokio::time::timeout(limit / 2, async {
+    let timeout = Duration::from_secs(60);
+    let client = ringmq::Client::builder(servers).connect_timeout(timeout).request_timeout(timeout);
+    let sent = tokio::time::timeout(timeout / 2, async {
         let client = client.connect().await.unwrap();
         client.admin().route("t").await.unwrap();
         client.producer("p").build().await.unwrap().send(Message::new("t", "x")).await.unwrap();
@@ -312,8 +316,8 @@ async fn a_silent_name_server_holds_nobody_up() {
 
 #[tokio::test]
 async fn explicit_batches_stay_together() {
-    let fake = Fake::start(&["a", "b"]).await;
-    fake.topic("t", 2);
+    let fake = FakeCluster::start(&["a", "b"]).await;
+    fake.create_topic("t", 2);
     let producer = producer(&fake).await;
     let messages = (0..100).map(|n| Message::new("t", n.to_string()));
     let receipts = producer.send_batch(messages).await.unwrap();
@@ -323,22 +327,22 @@ async fn explicit_batches_stay_together() {
     let mixed = [Message::new("t", "x"), Message::new("u", "x")];
     assert_eq!(producer.send_batch(mixed).await.unwrap_err().kind(), ErrorKind::Invalid);
     let large = (0..5).map(|_| Message::new("t", vec![0; 1 << 20]));
-    let as_it_is = fake.client().await.producer("q").compression(Compression::None);
-    let as_it_is = as_it_is.build().await.unwrap();
-    assert_eq!(as_it_is.send_batch(large).await.unwrap_err().kind(), ErrorKind::Invalid);
+    let uncompressed = fake.client().await.producer("q").compression(Compression::None);
+    let uncompressed = uncompressed.build().await.unwrap();
+    assert_eq!(uncompressed.send_batch(large).await.unwrap_err().kind(), ErrorKind::Invalid);
     assert!(producer.send_batch([]).await.unwrap().is_empty());
 }
 
 #[tokio::test]
 async fn a_batch_waits_for_more_messages_for_the_linger_time_or_until_it_is_large() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
     let client = fake.client().await;
     let build = async |linger| {
         let producer = client.producer("p").timeout(2 * HOUR).linger(linger).batch_bytes(100_000);
         producer.compression(Compression::None).build().await.unwrap()
     };
-    let requests = || fake.with(0, |broker| std::mem::take(&mut broker.produced));
+    let requests = || fake.with_broker(0, |broker| std::mem::take(&mut broker.produced));
     let lingering = build(Duration::from_secs(2)).await;
     let mut deliveries = Vec::new();
     for _ in 0..50 {
@@ -361,9 +365,9 @@ async fn a_batch_waits_for_more_messages_for_the_linger_time_or_until_it_is_larg
 }
 
 #[tokio::test]
-async fn a_weaker_result_is_an_error_with_the_receipt_unless_it_is_accepted() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
+async fn reduced_durability_is_an_error_with_the_receipt_unless_it_is_accepted() {
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
     let client = fake.client().await;
     let strict = producer(&fake).await;
     let lenient = client.producer("l").accept_weaker(true).build().await.unwrap();
@@ -372,8 +376,8 @@ async fn a_weaker_result_is_an_error_with_the_receipt_unless_it_is_accepted() {
         (wire::SendStatus::FlushSlaveTimeout, SendStatus::FlushSlaveTimeout),
         (wire::SendStatus::SlaveNotAvailable, SendStatus::SlaveNotAvailable),
     ];
-    for (offset, (said, status)) in weaker.into_iter().enumerate() {
-        fake.with(0, |broker| broker.stored_as = said);
+    for (offset, (reported, status)) in weaker.into_iter().enumerate() {
+        fake.with_broker(0, |broker| broker.send_status = reported);
         let error = strict.send(Message::new("t", "x")).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::StoredWeaker, "{error}");
         let receipt = error.receipt().unwrap();
@@ -381,18 +385,18 @@ async fn a_weaker_result_is_an_error_with_the_receipt_unless_it_is_accepted() {
         let receipt = lenient.send(Message::new("t", "x")).await.unwrap();
         assert_eq!((receipt.offset, receipt.status), (2 * offset as u64 + 1, status));
     }
-    assert_eq!(fake.stored("t"), 6, "none is sent again");
+    assert_eq!(fake.stored_count("t"), 6, "none is sent again");
 }
 
 #[tokio::test]
 async fn one_way_messages_and_chosen_queues_arrive() {
-    let fake = Fake::start(&["a", "b"]).await;
-    fake.topic("t", 2);
+    let fake = FakeCluster::start(&["a", "b"]).await;
+    fake.create_topic("t", 2);
     let producer = producer(&fake).await;
     for _ in 0..10 {
         producer.send_oneway(Message::new("t", "x")).unwrap();
     }
-    eventually("one-way messages", || fake.stored("t") == 10).await;
+    eventually("one-way messages", || fake.stored_count("t") == 10).await;
     for queue in producer.queues("t").await.unwrap() {
         let receipt = producer.send(Message::new("t", "x").queue(queue.clone())).await.unwrap();
         assert_eq!(*receipt.queue, queue);
@@ -402,9 +406,9 @@ async fn one_way_messages_and_chosen_queues_arrive() {
 }
 
 #[tokio::test]
-async fn shutdown_drains_and_then_refuses() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 4);
+async fn shutdown_drains_and_then_rejects_sends() {
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 4);
     let client = fake.client().await;
     let linger = Duration::from_secs(60);
     let producer = client.producer("p").linger(linger).build().await.unwrap();
@@ -416,26 +420,27 @@ async fn shutdown_drains_and_then_refuses() {
     for delivery in deliveries {
         delivery.await.unwrap();
     }
-    assert_eq!(fake.stored("t"), 50);
+    assert_eq!(fake.stored_count("t"), 50);
     let late: Error = producer.send(Message::new("t", "x")).await.unwrap_err();
     assert_eq!(late.kind(), ErrorKind::Closed);
 }
 
 #[tokio::test]
 async fn known_routes_outlive_the_name_servers() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
     let producer = producer(&fake).await;
     producer.send(Message::new("t", "x")).await.map(drop).unwrap();
     fake.stop_name_server();
-    fake.cut_connections();
+    fake.close_connections();
     producer.send(Message::new("t", "y")).await.map(drop).unwrap();
 }
 
 #[tokio::test]
 async fn no_name_server_is_a_clear_error() {
-    let hasty = ringmq::Client::builder("127.0.0.1:1").connect_timeout(Duration::from_millis(50));
-    let error = hasty.connect().await.err().unwrap();
+    let short_timeout =
+        ringmq::Client::builder("127.0.0.1:1").connect_timeout(Duration::from_millis(50));
+    let error = short_timeout.connect().await.err().unwrap();
     assert_eq!(error.kind(), ErrorKind::Unreachable);
     assert!(error.to_string().contains("127.0.0.1:1"), "{error}");
     let error = ringmq::Client::connect("nonsense").await.err().unwrap();
@@ -443,43 +448,46 @@ async fn no_name_server_is_a_clear_error() {
 }
 
 #[tokio::test]
-async fn a_temporary_refusal_is_waited_out_within_the_limit() {
-    let fake = Fake::start(&["a", "b"]).await;
-    fake.topic("t", 1);
+async fn a_transient_error_is_retried_until_the_timeout() {
+    let fake = FakeCluster::start(&["a", "b"]).await;
+    fake.create_topic("t", 1);
     let client = fake.client().await;
     let patient = client.producer("p").timeout(Duration::from_secs(30)).build().await.unwrap();
-    // More often than a send is tried again, by every broker there is.
+    // Every broker rejects more requests than a send has retries.
     for broker in 0..2 {
-        fake.with(broker, |broker| broker.refuse.extend([Status::DiskFull; 5]));
+        fake.with_broker(broker, |broker| broker.produce_errors.extend([Status::DiskFull; 5]));
     }
     patient.send(Message::new("t", "x")).await.unwrap();
     patient.send(Message::new("t", "x").group("g")).await.unwrap();
 
-    let limit = Duration::from_millis(200);
-    let hasty = client.producer("h").timeout(limit).build().await.unwrap();
+    let timeout = Duration::from_millis(200);
+    let short_timeout = client.producer("h").timeout(timeout).build().await.unwrap();
     for broker in 0..2 {
-        fake.with(broker, |broker| broker.refuse.extend([Status::DiskFull; 1000]));
+        fake.with_broker(broker, |broker| broker.produce_errors.extend([Status::DiskFull; 1000]));
     }
-    let error = hasty.send(Message::new("t", "x")).await.unwrap_err();
+    let error = short_timeout.send(Message::new("t", "x")).await.unwrap_err();
     assert_eq!((error.kind(), error.status()), (ErrorKind::Busy, Some(Status::DiskFull)));
-    let asked: usize = (0..2).map(|at| fake.with(at, |broker| broker.produced.len())).sum();
-    assert!(asked < 40, "{asked} requests: it pauses between them");
+    let requests: usize =
+        (0..2).map(|at| fake.with_broker(at, |broker| broker.produced.len())).sum();
+    assert!(requests < 40, "{requests} requests: it pauses between them");
     let once = client.producer("o").retries(0).build().await.unwrap();
-    let before = fake.with(0, |a| a.refuse.len()) + fake.with(1, |b| b.refuse.len());
+    let before = fake.with_broker(0, |a| a.produce_errors.len())
+        + fake.with_broker(1, |b| b.produce_errors.len());
     assert_eq!(once.send(Message::new("t", "x")).await.unwrap_err().kind(), ErrorKind::Busy);
-    let after = fake.with(0, |a| a.refuse.len()) + fake.with(1, |b| b.refuse.len());
+    let after = fake.with_broker(0, |a| a.produce_errors.len())
+        + fake.with_broker(1, |b| b.produce_errors.len());
     assert_eq!(before - after, 1, "without retries it is told at once");
 }
 
 #[tokio::test]
-async fn plain_and_delayed_messages_gather_side_by_side() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
+async fn interleaved_plain_and_delayed_messages_are_batched_separately() {
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
     let producer = producer(&fake).await;
     for group in [None, Some("g")] {
-        let before = fake.with(0, |broker| {
-            // What follows the first requests gathers until they are answered.
-            broker.hold = true;
+        let before = fake.with_broker(0, |broker| {
+            // Later messages accumulate in batches until the first requests get responses.
+            broker.stalls_produce = true;
             broker.produced.len()
         });
         let mut deliveries = Vec::new();
@@ -493,22 +501,22 @@ async fn plain_and_delayed_messages_gather_side_by_side() {
             }
             deliveries.push(producer.enqueue(message).await.unwrap());
         }
-        fake.with(0, |broker| broker.hold = false);
+        fake.with_broker(0, |broker| broker.stalls_produce = false);
         let mut last = [None, None];
         for (n, delivery) in deliveries.into_iter().enumerate() {
             let offset = delivery.await.unwrap().offset;
             assert!(last[n % 2] < Some(offset), "messages of a kind keep their order");
             last[n % 2] = Some(offset);
         }
-        let requests = fake.with(0, |broker| broker.produced.len()) - before;
+        let requests = fake.with_broker(0, |broker| broker.produced.len()) - before;
         assert!(requests < 100, "{requests} requests for 2000 messages");
     }
 }
 
 #[tokio::test]
-async fn messages_that_are_due_keep_their_place_among_the_others() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
+async fn messages_that_are_already_due_stay_in_order_with_plain_ones() {
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
     let producer = producer(&fake).await;
     let mut deliveries = Vec::new();
     for n in 0..100u32 {
@@ -532,31 +540,31 @@ async fn messages_that_are_due_keep_their_place_among_the_others() {
 
 #[tokio::test]
 async fn one_way_messages_outlive_the_producer_that_took_them() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1).topic("u", 1);
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1).create_topic("u", 1);
     let client = fake.client().await;
     let build = async || {
         let producer = client.producer("p").compression(Compression::None);
         producer.build().await.unwrap()
     };
-    // Dropped before the topic's route has come.
+    // The producer is dropped before the topic's route arrives.
     build().await.send_oneway(Message::new("t", "x")).unwrap();
-    eventually("the message of a dropped producer", || fake.stored("t") == 1).await;
-    // More than a socket takes at once: the rest waits in the client.
+    eventually("the message of a dropped producer", || fake.stored_count("t") == 1).await;
+    // More than the socket buffer holds: the rest waits in the client.
     let producer = build().await;
     for _ in 0..100 {
         producer.send_oneway(Message::new("u", vec![b'x'; 100_000])).unwrap();
     }
     client.shutdown(Duration::from_secs(20)).await.unwrap();
-    eventually("everything that was taken", || fake.stored("u") == 100).await;
+    eventually("everything that was taken", || fake.stored_count("u") == 100).await;
 }
 
 #[tokio::test]
-async fn a_delay_passes_by_the_brokers_clock_and_a_time_is_a_time() {
+async fn a_delay_follows_the_brokers_clock_and_an_absolute_time_is_unchanged() {
     for ahead_ms in [60_000, -60_000] {
-        let fake = Fake::start(&["a"]).await;
-        fake.topic("t", 1);
-        fake.with(0, |broker| broker.clock_ahead_ms = ahead_ms);
+        let fake = FakeCluster::start(&["a"]).await;
+        fake.create_topic("t", 1);
+        fake.with_broker(0, |broker| broker.clock_ahead_ms = ahead_ms);
         let producer = producer(&fake).await;
         let delay = Duration::from_secs(5);
         let begun = SystemTime::now();
@@ -564,7 +572,7 @@ async fn a_delay_passes_by_the_brokers_clock_and_a_time_is_a_time() {
         let ended = SystemTime::now();
         producer.send(Message::new("t", "x").deliver_at(begun + delay)).await.unwrap();
         let ms = |at: SystemTime| at.duration_since(UNIX_EPOCH).unwrap().as_millis() as i64;
-        let due: Vec<i64> = fake.with(0, |broker| {
+        let due: Vec<i64> = fake.with_broker(0, |broker| {
             let records = broker.queues.values().flatten();
             let due = |record: &Vec<u8>| {
                 ringmq_schema::record::records(record)
@@ -577,8 +585,9 @@ async fn a_delay_passes_by_the_brokers_clock_and_a_time_is_a_time() {
             };
             records.map(due).collect()
         });
-        // What took time, and the distance, may have made the delay longer, but not shorter.
-        let (first, last) = (ms(begun) + 5_000 + ahead_ms, ms(ended) + 6_000 + ahead_ms);
+        // Processing time and network latency may lengthen the delay, but never shorten it.
+        let first = ms(begun) + 5_000 + ahead_ms;
+        let last = ms(ended) + 6_000 + ahead_ms;
         assert!((first..=last).contains(&due[0]), "{first} <= {due:?} <= {last}");
         assert_eq!(due[1], ms(begun + delay));
     }
@@ -586,15 +595,15 @@ async fn a_delay_passes_by_the_brokers_clock_and_a_time_is_a_time() {
 
 #[tokio::test]
 async fn the_broker_can_recognise_a_delayed_message_that_is_sent_again() {
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
     let producer = producer(&fake).await;
     let delayed = Message::new("t", "x").deliver_after(HOUR);
     producer.send(delayed.clone()).await.unwrap();
     producer.send_batch([delayed]).await.unwrap();
     producer.send(Message::new("t", "x")).await.unwrap();
-    let run = fake.with(0, |broker| broker.queues.values().next().unwrap().concat());
-    let records = ringmq_schema::record::records(&run);
+    let bytes = fake.with_broker(0, |broker| broker.queues.values().next().unwrap().concat());
+    let records = ringmq_schema::record::records(&bytes);
     let numbered: Vec<_> = records.map(|it| it.unwrap().header.producer_id.get() != 0).collect();
     assert_eq!(numbered, [true, true, false]);
 }

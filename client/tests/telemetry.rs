@@ -4,7 +4,7 @@
 
 mod fake;
 
-use fake::{Fake, eventually};
+use fake::{FakeCluster, eventually};
 use opentelemetry::context::FutureExt;
 use opentelemetry::trace::{SpanKind, Status, TraceContextExt, Tracer};
 use opentelemetry::{Context, global};
@@ -23,8 +23,8 @@ async fn a_listener_continues_the_trace_of_its_message() {
         let finished = spans.get_finished_spans().unwrap();
         finished.into_iter().filter(|span| span.name == name).collect()
     };
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", 1);
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", 1);
     let client = fake.client().await;
     let producer = client.producer("p").build().await.unwrap();
 
@@ -50,7 +50,8 @@ async fn a_listener_continues_the_trace_of_its_message() {
         .await
         .unwrap();
     eventually("all listeners ran", || named("process t").len() >= 4).await;
-    let (sent, processed) = (named("send t"), named("process t"));
+    let sent = named("send t");
+    let processed = named("process t");
     assert_eq!(sent.len(), 3, "one message, a batch, and one that is too large");
     assert!(matches!(sent[2].status, Status::Error { .. }), "{:?}", sent[2].status);
     assert_eq!(sent[0].parent_span_id, request.span().span_context().span_id());

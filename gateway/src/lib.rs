@@ -2,9 +2,10 @@
 //!
 //! The Rust API of this crate is internal to RingMQ and may change in any release.
 //!
-//! A gateway stands between: it speaks RocketMQ's two protocols, MQTT and AMQP 1.0 with those clients, and
-//! is an ordinary client of the brokers. It keeps nothing on disk, so any number of them can run, and one
-//! can be replaced at any time. `docs/clients/rocketmq.md`, `docs/clients/mqtt.md` and `docs/clients/jms.md` say what works.
+//! A gateway is a proxy: it speaks RocketMQ's two protocols, MQTT and AMQP 1.0 with those clients,
+//! and is an ordinary client of the brokers. It keeps nothing on disk, so any number of them can
+//! run, and one can be replaced at any time. `docs/clients/rocketmq.md`, `docs/clients/mqtt.md` and
+//! `docs/clients/jms.md` say what works.
 //!
 //! | in `gateway/` | |
 //! |---|---|
@@ -16,6 +17,6 @@
 pub mod program;
 mod server;
 
-pub use ringmq_gateway_base::metrics::{METRICS, Metric};
+pub use ringmq_gateway_base::metrics::{METRICS, MetricDescriptor};
 pub use ringmq_gateway_base::{Config, MqttOrder};
-pub use server::{Running, run, start};
+pub use server::{RunningGateway, run, start};

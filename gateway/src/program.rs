@@ -1,42 +1,43 @@
-//! The program of a gateway. `ringmq-gateway` and `ringmq gateway` run it.
+//! The entry point of a gateway. `ringmq-gateway` and `ringmq gateway` run it.
 
-use crate::{Config, Running};
+use crate::{Config, RunningGateway};
 use anyhow::Context;
-use ringmq_gateway_base::Secrets;
-use ringmq_service::program::{self, Server};
+use ringmq_gateway_base::GatewaySecrets;
+use ringmq_service::program::{self, ServerProgram};
 use std::ffi::OsString;
 use std::process::ExitCode;
 use tokio::runtime::Builder;
 
-/// Files beside those of the clients: connections to the cluster, logs, listeners.
-const OTHER_FILES: u64 = 500;
+/// File descriptors in addition to those of the clients: connections to the cluster, logs,
+/// listeners.
+const RESERVED_FILES: u64 = 500;
 
 /// Runs a gateway until it is told to stop. `arguments` begin with the name of the program.
 pub fn main(arguments: Vec<OsString>) -> ExitCode {
-    program::main::<Running>(arguments)
+    program::main::<RunningGateway>(arguments)
 }
 
-/// Its command line.
+/// The gateway's command line.
 pub fn command() -> clap::Command {
-    program::command::<Running>()
+    program::command::<RunningGateway>()
 }
 
-impl Server for Running {
+impl ServerProgram for RunningGateway {
     type Config = Config;
     const NAME: &'static str = "ringmq-gateway";
     const ABOUT: &'static str =
         "RingMQ gateway: lets unmodified RocketMQ, MQTT and JMS clients use the cluster";
 
     fn check_files(config: &Config) -> anyhow::Result<()> {
-        Secrets::read(config).map(drop)
+        GatewaySecrets::read(config).map(drop)
     }
 
     fn runtime() -> Builder {
         Builder::new_multi_thread()
     }
 
-    async fn start(config: Config) -> anyhow::Result<Running> {
-        allow_files(config.connections_max);
+    async fn start(config: Config) -> anyhow::Result<RunningGateway> {
+        raise_open_file_limit(config.connections_max);
         crate::start(config).await
     }
 
@@ -58,17 +59,18 @@ impl Server for Running {
     }
 
     async fn stop(self) -> anyhow::Result<()> {
-        Running::stop(self).await.context("some messages may not be stored")
+        RunningGateway::stop(self).await.context("some messages may not be stored")
     }
 }
 
 /// Lets the process open a file for each connection, and some more. Many systems allow 1024 until a process asks.
-fn allow_files(connections: usize) {
+fn raise_open_file_limit(connections: usize) {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-    let (now, wanted) = (getrlimit(Resource::Nofile), connections as u64 + OTHER_FILES);
-    let reachable = now.maximum.map_or(wanted, |most| wanted.min(most));
-    if now.current.is_some_and(|current| current < reachable) {
-        let raised = Rlimit { current: Some(reachable), maximum: now.maximum };
+    let limit = getrlimit(Resource::Nofile);
+    let wanted = connections as u64 + RESERVED_FILES;
+    let reachable = limit.maximum.map_or(wanted, |max| wanted.min(max));
+    if limit.current.is_some_and(|current| current < reachable) {
+        let raised = Rlimit { current: Some(reachable), maximum: limit.maximum };
         if let Err(error) = setrlimit(Resource::Nofile, raised) {
             tracing::warn!(%error, reachable, "cannot raise the limit of open files");
         }

@@ -1,15 +1,15 @@
-//! Listeners, and what runs beside the connections.
+//! The gateway's listeners and background tasks.
 //!
 //! Invariant: every task belongs to the running gateway, and ends with it.
 
 use anyhow::Context;
 use futures_util::future::BoxFuture;
-use ringmq_gateway_amqp::{self as amqp, Amqp};
-use ringmq_gateway_base::{Base, Config, metrics, readiness, socket};
+use ringmq_gateway_amqp::{self as amqp, AmqpState};
+use ringmq_gateway_base::{Config, GatewayBase, metrics, readiness, socket};
 use ringmq_gateway_http::HttpApi;
-use ringmq_gateway_mqtt::{self as mqtt, Mqtt};
-use ringmq_gateway_rocketmq::{self as rocketmq, Listening, RocketMq};
-use ringmq_service::settings::Config as _;
+use ringmq_gateway_mqtt::{self as mqtt, MqttGateway};
+use ringmq_gateway_rocketmq::{self as rocketmq, BrokerListener, RocketMqGateway};
+use ringmq_service::settings::ServerSettings as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,20 +18,21 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
 /// How often expired clients and locks are looked for, and transactions without a gateway.
-const LOOK: Duration = Duration::from_secs(5);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long the last messages may take when the gateway stops.
-const CLOSE_LIMIT: Duration = Duration::from_secs(5);
-/// How long clients wait for transactions of gateways that died.
-const FINISH_LIMIT: Duration = Duration::from_secs(5);
-/// How long MQTT, AMQP and HTTP clients may take to hear that the gateway stops, and sessions to be handed over.
-const FAREWELL_LIMIT: Duration = Duration::from_secs(5);
-/// Pause after a connection could not be accepted.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for completing the JMS transactions of dead gateways. At startup, clients wait for that.
+const TRANSACTION_RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long MQTT, AMQP and HTTP clients may take to learn that the gateway stops, and sessions to
+/// be handed over.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Backoff after a connection could not be accepted.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
-/// Who connects to a port.
+/// The protocol that a listener serves.
 #[derive(Debug, Clone)]
-enum Port {
-    /// Remoting clients that ask this broker, or what name servers know.
+enum ListenerProtocol {
+    /// The remoting protocol for this broker, or for name server requests if there is none.
     Remoting(Option<Arc<str>>),
     Grpc,
     HttpApi,
@@ -45,16 +46,16 @@ enum Port {
 
 /// The state of each protocol, and what they share.
 #[derive(Clone)]
-struct Protocols {
-    base: Arc<Base>,
-    rocketmq: Arc<RocketMq>,
-    mqtt: Arc<Mqtt>,
-    amqp: Arc<Amqp>,
+struct ProtocolStates {
+    base: Arc<GatewayBase>,
+    rocketmq: Arc<RocketMqGateway>,
+    mqtt: Arc<MqttGateway>,
+    amqp: Arc<AmqpState>,
     http_api: HttpApi,
 }
 
-/// A gateway that runs. It stops when this is dropped.
-pub struct Running {
+/// A handle to a running gateway, which stops when this is dropped.
+pub struct RunningGateway {
     address: SocketAddr,
     grpc_address: Option<SocketAddr>,
     mqtt_address: Option<SocketAddr>,
@@ -62,43 +63,42 @@ pub struct Running {
     http_api_address: Option<SocketAddr>,
     tls_addresses: [Option<SocketAddr>; 2],
     http_address: Option<SocketAddr>,
-    protocols: Protocols,
+    protocols: ProtocolStates,
     tasks: JoinSet<()>,
 }
 
-impl Running {
-    /// The address for what clients ask name servers: RocketMQ's clients can be given it as
-    /// `namesrvAddr`.
+impl RunningGateway {
+    /// The address for name server requests: RocketMQ's clients can be given it as `namesrvAddr`.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// The address for clients with gRPC; `None` if their port is switched off, or taken.
+    /// The gRPC address; `None` if its port is disabled or already in use.
     pub fn grpc_address(&self) -> Option<SocketAddr> {
         self.grpc_address
     }
 
-    /// The address for clients with MQTT; `None` if their port is switched off, or taken.
+    /// The MQTT address; `None` if its port is disabled or already in use.
     pub fn mqtt_address(&self) -> Option<SocketAddr> {
         self.mqtt_address
     }
 
-    /// The address for clients with AMQP; `None` if their port is switched off, or taken.
+    /// The AMQP address; `None` if its port is disabled or already in use.
     pub fn amqp_address(&self) -> Option<SocketAddr> {
         self.amqp_address
     }
 
-    /// The address for clients with MQTT that takes only TLS; `None` also without a certificate.
+    /// The TLS-only MQTT address; `None` also without a certificate.
     pub fn mqtt_tls_address(&self) -> Option<SocketAddr> {
         self.tls_addresses[0]
     }
 
-    /// The same for AMQP.
+    /// The TLS-only AMQP address; `None` also without a certificate.
     pub fn amqp_tls_address(&self) -> Option<SocketAddr> {
         self.tls_addresses[1]
     }
 
-    /// The address of the HTTP API; `None` if its port is switched off, or taken.
+    /// The address of the HTTP API; `None` if its port is disabled or already in use.
     pub fn http_api_address(&self) -> Option<SocketAddr> {
         self.http_api_address
     }
@@ -111,15 +111,15 @@ impl Running {
     /// Closes all connections. Messages that clients sent before are stored.
     pub fn stop(mut self) -> BoxFuture<'static, ringmq::Result<()>> {
         Box::pin(async move {
-            let Protocols { base, mqtt, amqp, http_api, .. } = &self.protocols;
+            let ProtocolStates { base, mqtt, amqp, http_api, .. } = &self.protocols;
             base.stopping.send_replace(true);
             tokio::join!(
-                mqtt::close(mqtt, FAREWELL_LIMIT),
-                amqp::close(amqp, FAREWELL_LIMIT),
-                http_api.close(FAREWELL_LIMIT)
+                mqtt::close(mqtt, DISCONNECT_TIMEOUT),
+                amqp::close(amqp, DISCONNECT_TIMEOUT),
+                http_api.close(DISCONNECT_TIMEOUT)
             );
             self.tasks.shutdown().await;
-            base.close(CLOSE_LIMIT).await
+            base.close(CLOSE_TIMEOUT).await
         })
     }
 }
@@ -134,7 +134,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
 /// Connects to the cluster, listens, and serves clients in the background.
 ///
 /// The future is boxed, so that the server is compiled in this crate and not in each caller.
-pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
+pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<RunningGateway>> {
     Box::pin(async move {
         let listen = config.listen;
         config.check()?;
@@ -148,32 +148,40 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
             })?),
             None => None,
         };
-        let base = Base::connect(config).await?;
-        let (open, of_brokers) = mpsc::unbounded_channel();
-        let protocols = Protocols {
-            mqtt: Arc::new(Mqtt::new(Arc::clone(&base))?),
-            amqp: Arc::new(Amqp::new(Arc::clone(&base))),
+        let base = GatewayBase::connect(config).await?;
+        let (listener_sender, broker_listeners) = mpsc::unbounded_channel();
+        let protocols = ProtocolStates {
+            mqtt: Arc::new(MqttGateway::new(Arc::clone(&base))?),
+            amqp: Arc::new(AmqpState::new(Arc::clone(&base))),
             http_api: HttpApi::new(Arc::clone(&base)),
-            rocketmq: rocketmq::open(Arc::clone(&base), open).await?,
+            rocketmq: rocketmq::open(Arc::clone(&base), listener_sender).await?,
             base: Arc::clone(&base),
         };
-        let mut listeners = vec![(listener, Port::Remoting(None))];
+        let mut listeners = vec![(listener, ListenerProtocol::Remoting(None))];
         let Config { grpc_port, mqtt_port, amqp_port, mqtt_tls_port, amqp_tls_port, .. } =
             base.config;
         if amqp_port.is_some() {
-            // Before clients see a part of what was decided.
+            // This comes first, so that clients see no partly applied transaction.
             finish_transactions(&protocols.amqp).await;
         }
         let has_certificate = !base.config.tls_certificate.is_empty();
         let with_tls = |plain: Option<u16>, port| plain.filter(|_| has_certificate).and(port);
         let mut addresses = [None; 6];
         let ports = [
-            ("grpc_port", grpc_port, Port::Grpc),
-            ("mqtt_port", mqtt_port, Port::Mqtt { needs_tls: false }),
-            ("amqp_port", amqp_port, Port::Amqp { needs_tls: false }),
-            ("http_api_port", base.config.http_api_port, Port::HttpApi),
-            ("mqtt_tls_port", with_tls(mqtt_port, mqtt_tls_port), Port::Mqtt { needs_tls: true }),
-            ("amqp_tls_port", with_tls(amqp_port, amqp_tls_port), Port::Amqp { needs_tls: true }),
+            ("grpc_port", grpc_port, ListenerProtocol::Grpc),
+            ("mqtt_port", mqtt_port, ListenerProtocol::Mqtt { needs_tls: false }),
+            ("amqp_port", amqp_port, ListenerProtocol::Amqp { needs_tls: false }),
+            ("http_api_port", base.config.http_api_port, ListenerProtocol::HttpApi),
+            (
+                "mqtt_tls_port",
+                with_tls(mqtt_port, mqtt_tls_port),
+                ListenerProtocol::Mqtt { needs_tls: true },
+            ),
+            (
+                "amqp_tls_port",
+                with_tls(amqp_port, amqp_tls_port),
+                ListenerProtocol::Amqp { needs_tls: true },
+            ),
         ];
         for (found, (setting, number, port)) in addresses.iter_mut().zip(ports) {
             let Some(number) = number else { continue };
@@ -183,7 +191,7 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
                     *found = Some(address);
                     listeners.push((listener, port));
                 }
-                // The others do not need it.
+                // The other protocols work without this port.
                 Err(error) => {
                     tracing::warn!(%error, %at, "clients cannot connect: choose another {setting}")
                 }
@@ -192,8 +200,8 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
         let [grpc_address, mqtt_address, amqp_address, http_api_address, tls_addresses @ ..] =
             addresses;
         let mut tasks = JoinSet::new();
-        tasks.spawn(accept_all(protocols.clone(), listeners, of_brokers));
-        tasks.spawn(look_after(protocols.clone()));
+        tasks.spawn(accept_all(protocols.clone(), listeners, broker_listeners));
+        tasks.spawn(run_maintenance(protocols.clone()));
         protocols.rocketmq.spawn(&mut tasks);
         amqp::spawn(&protocols.amqp, &mut tasks);
         if mqtt_port.is_some() {
@@ -201,28 +209,28 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
         }
         if base.config.access || mqtt_port.is_some() {
             let base = Arc::clone(&base);
-            tasks.spawn(async move { base.accounts.follow(&base.admin).await });
+            tasks.spawn(async move { base.accounts.keep_synced(&base.admin).await });
         }
-        if let Some(tls) = base.tls.given().cloned() {
-            tasks.spawn(async move { tls.follow().await });
+        if let Some(tls) = base.tls.configured_certificate().cloned() {
+            tasks.spawn(async move { tls.watch_files().await });
         }
-        // Name servers pass on what clients send to them, which is plain text.
+        // Name servers forward what clients send to them, which is plain text.
         if base.config.register && !base.config.tls_required {
             let base = Arc::clone(&base);
             tasks.spawn(async move {
                 tokio::select! {
                     () = rocketmq::keep_registered(Arc::clone(&base), address) => {}
-                    () = base.stops() => {}
+                    () = base.wait_for_shutdown() => {}
                 }
             });
         }
         let http_address = http.as_ref().map(|(_, address)| *address);
         if let Some((listener, _)) = http {
             let (checked, is_ready) = watch::channel(readiness::without_master());
-            tasks.spawn(readiness::keep(base.admin.clone(), checked));
+            tasks.spawn(readiness::monitor(base.admin.clone(), checked));
             tasks.spawn(metrics::serve(listener, Arc::clone(&base), is_ready));
         }
-        Ok(Running {
+        Ok(RunningGateway {
             address,
             grpc_address,
             mqtt_address,
@@ -243,32 +251,42 @@ fn listen_on(at: SocketAddr) -> std::io::Result<(TcpListener, SocketAddr)> {
 }
 
 async fn accept_all(
-    protocols: Protocols,
-    fixed: Vec<(TcpListener, Port)>,
-    mut of_brokers: mpsc::UnboundedReceiver<Listening>,
+    protocols: ProtocolStates,
+    fixed: Vec<(TcpListener, ListenerProtocol)>,
+    mut broker_listeners: mpsc::UnboundedReceiver<BrokerListener>,
 ) {
-    let room = Arc::new(Semaphore::new(protocols.base.config.connections_max));
+    let permits = Arc::new(Semaphore::new(protocols.base.config.connections_max));
     let mut listeners = JoinSet::new();
     let mut listen = |listener, port| {
-        listeners.spawn(accept(protocols.clone(), listener, port, Arc::clone(&room)));
+        listeners.spawn(accept_loop(protocols.clone(), listener, port, Arc::clone(&permits)));
     };
     fixed.into_iter().for_each(|(listener, port)| listen(listener, port));
-    while let Some((listener, broker)) = of_brokers.recv().await {
-        listen(listener, Port::Remoting(Some(broker)));
+    while let Some((listener, broker)) = broker_listeners.recv().await {
+        listen(listener, ListenerProtocol::Remoting(Some(broker)));
     }
 }
 
-async fn accept(protocols: Protocols, listener: TcpListener, port: Port, room: Arc<Semaphore>) {
+async fn accept_loop(
+    protocols: ProtocolStates,
+    listener: TcpListener,
+    port: ListenerProtocol,
+    permits: Arc<Semaphore>,
+) {
     let mut connections = JoinSet::new();
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             Some(_) = connections.join_next() => continue,
-            () = protocols.base.stops() => break,
+            () = protocols.base.wait_for_shutdown() => break,
         };
-        match (accepted, Arc::clone(&room).try_acquire_owned()) {
-            (Ok((stream, _)), Ok(place)) => {
-                connections.spawn(serve(protocols.clone(), stream, port.clone(), place));
+        match (accepted, Arc::clone(&permits).try_acquire_owned()) {
+            (Ok((stream, _)), Ok(permit)) => {
+                connections.spawn(serve_connection(
+                    protocols.clone(),
+                    stream,
+                    port.clone(),
+                    permit,
+                ));
             }
             (Ok((_, peer)), Err(_)) => {
                 let max = protocols.base.config.connections_max;
@@ -277,7 +295,7 @@ async fn accept(protocols: Protocols, listener: TcpListener, port: Port, room: A
             (Err(error), _) => {
                 // Most likely there are no descriptors left, and others must close first.
                 tracing::warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
@@ -286,32 +304,39 @@ async fn accept(protocols: Protocols, listener: TcpListener, port: Port, room: A
     while connections.join_next().await.is_some() {}
 }
 
-async fn serve(protocols: Protocols, stream: TcpStream, port: Port, _place: OwnedSemaphorePermit) {
+async fn serve_connection(
+    protocols: ProtocolStates,
+    stream: TcpStream,
+    port: ListenerProtocol,
+    _permit: OwnedSemaphorePermit,
+) {
     let peer = stream.peer_addr().ok().map(tracing::field::display);
-    let Protocols { base, rocketmq, mqtt, amqp, http_api } = protocols;
-    let _counted = base.figures.count(match port {
-        Port::Remoting(_) => |figures| &figures.remoting,
-        Port::Grpc => |figures| &figures.grpc,
-        Port::HttpApi => |figures| &figures.http,
-        Port::Mqtt { .. } => |figures| &figures.mqtt,
-        Port::Amqp { .. } => |figures| &figures.amqp,
+    let ProtocolStates { base, rocketmq, mqtt, amqp, http_api } = protocols;
+    let _counted = base.metrics.count_connection(match port {
+        ListenerProtocol::Remoting(_) => |metrics| &metrics.remoting,
+        ListenerProtocol::Grpc => |metrics| &metrics.grpc,
+        ListenerProtocol::HttpApi => |metrics| &metrics.http,
+        ListenerProtocol::Mqtt { .. } => |metrics| &metrics.mqtt,
+        ListenerProtocol::Amqp { .. } => |metrics| &metrics.amqp,
     });
     let served = match port {
-        Port::Remoting(broker) => rocketmq::serve_remoting(rocketmq, stream, broker),
-        Port::Grpc => rocketmq::serve_grpc(rocketmq, stream),
-        Port::HttpApi => http_api.serve(stream),
-        Port::Mqtt { needs_tls } => mqtt::serve(mqtt, stream, needs_tls),
-        Port::Amqp { needs_tls } => amqp::serve(amqp, stream, needs_tls),
+        ListenerProtocol::Remoting(broker) => rocketmq::serve_remoting(rocketmq, stream, broker),
+        ListenerProtocol::Grpc => rocketmq::serve_grpc(rocketmq, stream),
+        ListenerProtocol::HttpApi => http_api.serve(stream),
+        ListenerProtocol::Mqtt { needs_tls } => mqtt::serve(mqtt, stream, needs_tls),
+        ListenerProtocol::Amqp { needs_tls } => amqp::serve(amqp, stream, needs_tls),
     };
-    match base.figures.stalls.watch(served).await {
+    match base.metrics.stalls.measure(served).await {
         Ok(()) => tracing::debug!(peer, "connection closed"),
         Err(error) => tracing::info!(peer, %error, "connection closed"),
     }
 }
 
 /// Finishes transactions of JMS clients whose gateway died.
-async fn finish_transactions(amqp: &Arc<Amqp>) {
-    match tokio::time::timeout(FINISH_LIMIT, amqp::take_over(amqp)).await {
+async fn finish_transactions(amqp: &Arc<AmqpState>) {
+    match tokio::time::timeout(TRANSACTION_RECOVERY_TIMEOUT, amqp::take_over_transactions(amqp))
+        .await
+    {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::debug!(%error, "transactions are finished later"),
         Err(_) => {
@@ -320,10 +345,10 @@ async fn finish_transactions(amqp: &Arc<Amqp>) {
     }
 }
 
-async fn look_after(Protocols { base, rocketmq, amqp, .. }: Protocols) {
+async fn run_maintenance(ProtocolStates { base, rocketmq, amqp, .. }: ProtocolStates) {
     loop {
-        tokio::time::sleep(LOOK).await;
-        base.agents.expire(base.config.client_expiry).await;
+        tokio::time::sleep(MAINTENANCE_INTERVAL).await;
+        base.user_clients.expire(base.config.client_expiry).await;
         base.receivers.expire(base.config.client_expiry);
         rocketmq::expire(&rocketmq).await;
         if base.config.amqp_port.is_some() {

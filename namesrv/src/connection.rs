@@ -1,25 +1,25 @@
 //! One connection to the name server.
 //!
-//! One task reads, answers and pushes in turn. There are deadlines for `Hello` after connecting,
-//! for the rest of a frame after its first byte, for the next frame, and for the peer to take what
+//! One task reads, responds and pushes in turn. There are deadlines for `Hello` after connecting,
+//! for the rest of a frame after its first byte, for the next frame, and for the peer to read what
 //! is sent.
 
 use crate::config::NamesrvConfig;
 use crate::controller::requests;
-use crate::gateways::{First, Registered};
-use crate::route::Session;
-use crate::service::Peer;
-use crate::shared::Shared;
-use crate::users::Visitor;
-use crate::wire::ASKED_MAX;
+use crate::gateways::{DetectedProtocol, GatewayRegistration};
+use crate::route::SessionId;
+use crate::service::PeerSession;
+use crate::shared::NamesrvContext;
+use crate::users::PeerIdentity;
+use crate::wire::CONTROLLER_REQUESTS_MAX;
 use bytes::{Buf, BytesMut};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::{self, Frame};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::route::RegisterGateway;
-use ringmq_service::tls::name_in;
-use ringmq_tls::{Stream, TLS_ONLY};
+use ringmq_service::tls::certificate_name;
+use ringmq_tls::{MaybeTlsStream, TLS_ONLY};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -32,77 +32,90 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 /// Longest frame before `Hello`, because the client is not known yet.
 const HELLO_BYTES_MAX: u32 = 64 << 10;
-/// Requests are answered and pushes built until this many bytes wait to be sent.
-const OUT_BYTES: usize = 1 << 20;
-/// Room made for each read.
+/// Requests are handled and pushes built until this many bytes wait to be sent.
+const OUTPUT_BYTES_MAX: usize = 1 << 20;
+/// Buffer space reserved for each read.
 const READ_BYTES: usize = 16 << 10;
-/// A refused connection stays open for this long, so that the refusal arrives.
+/// A rejected connection stays open for this long, so that the error arrives.
 const LINGER: Duration = Duration::from_secs(1);
-/// Most bytes that a peer may still send in that time.
+/// Maximum bytes that a peer may still send during [`LINGER`].
 const LINGER_BYTES_MAX: usize = 1 << 20;
 
-/// See the module.
-pub(crate) struct Connection {
-    stream: Stream,
+/// An accepted connection, with its buffers and read deadline.
+pub(crate) struct NamesrvConnection {
+    stream: MaybeTlsStream,
     from: SocketAddr,
-    peer: Peer,
+    peer: PeerSession,
     waker: Arc<Notify>,
-    shared: Arc<Shared>,
+    shared: Arc<NamesrvContext>,
     input: BytesMut,
     out: Vec<u8>,
     /// Deadline for the peer's next bytes.
-    due: Instant,
-    /// The peer is a gateway.
-    gateway: Option<Registered>,
-    /// Requests that the controller works on. They end with the connection.
-    asked: JoinSet<Vec<u8>>,
+    deadline: Instant,
+    /// Set if the peer has registered as a gateway.
+    gateway: Option<GatewayRegistration>,
+    /// Controller requests in flight. They are aborted when the connection closes.
+    controller_tasks: JoinSet<Vec<u8>>,
 }
 
-/// Forgets the session, however its task ends.
-struct Guard {
-    session: Session,
-    shared: Arc<Shared>,
+/// Removes the session on drop, however its task ends.
+struct SessionGuard {
+    session: SessionId,
+    shared: Arc<NamesrvContext>,
 }
 
-impl Drop for Guard {
+impl Drop for SessionGuard {
     fn drop(&mut self) {
         let mut state = self.shared.lock();
         state.wakers.remove(&self.session);
         state.service.counters.connections -= 1;
-        state.service.closed(self.session, self.shared.now());
-        state.wake();
+        state.service.close_session(self.session, self.shared.now());
+        state.wake_subscribers();
     }
 }
 
-impl Connection {
+impl NamesrvConnection {
     pub(crate) fn new(
-        stream: Stream,
+        stream: MaybeTlsStream,
         from: SocketAddr,
-        session: Session,
+        session: SessionId,
         waker: Arc<Notify>,
-        shared: Arc<Shared>,
-    ) -> Connection {
-        let due = Instant::now() + shared.config.handshake_timeout;
-        let peer = Peer {
+        shared: Arc<NamesrvContext>,
+    ) -> NamesrvConnection {
+        let deadline = Instant::now() + shared.config.handshake_timeout;
+        let peer = PeerSession {
             session,
-            greeted: false,
+            hello_done: false,
             features: 0,
             cluster: None,
-            visitor: Visitor::new(from.ip()),
+            identity: PeerIdentity::new(from.ip()),
         };
-        let (input, out) = (BytesMut::new(), Vec::new());
-        let (gateway, asked) = (None, JoinSet::new());
-        Connection { stream, from, peer, waker, shared, input, out, due, gateway, asked }
+        let input = BytesMut::new();
+        let out = Vec::new();
+        let gateway = None;
+        let controller_tasks = JoinSet::new();
+        NamesrvConnection {
+            stream,
+            from,
+            peer,
+            waker,
+            shared,
+            input,
+            out,
+            deadline,
+            gateway,
+            controller_tasks,
+        }
     }
 
     pub(crate) async fn run(mut self) {
-        let _guard = Guard { session: self.peer.session, shared: self.shared.clone() };
-        prepare(self.stream.socket(), &self.shared.config);
+        let _guard = SessionGuard { session: self.peer.session, shared: self.shared.clone() };
+        set_socket_options(self.stream.socket(), &self.shared.config);
         match self.serve().await {
             Ok(()) => tracing::debug!(from = %self.from, "connection closed"),
             Err(error) => {
                 tracing::debug!(from = %self.from, %error, "connection closed");
-                // The reason of a failure of TLS is on its way.
+                // Let the TLS alert reach the peer.
                 if error.kind() == io::ErrorKind::InvalidData {
                     let _ = linger(&mut self.stream).await;
                 }
@@ -112,23 +125,27 @@ impl Connection {
 
     async fn serve(&mut self) -> io::Result<()> {
         loop {
-            let first = if self.peer.greeted { First::Ours } else { First::of(&self.input) };
+            let first = if self.peer.hello_done {
+                DetectedProtocol::Native
+            } else {
+                DetectedProtocol::detect(&self.input)
+            };
             let gateways = &self.shared.gateways;
             let more = match first {
-                _ if self.lacks_tls() => self.refuse_plain(),
-                First::RocketMq if gateways.is_any() => {
-                    return gateways.pass_on(&mut self.stream, &self.input).await;
+                _ if self.is_plaintext_on_tls() => self.reject_plaintext(),
+                DetectedProtocol::RocketMq if gateways.has_gateway() => {
+                    return gateways.proxy(&mut self.stream, &self.input).await;
                 }
-                // A gateway that registers like this says nothing of itself, and would get what clients
-                // send. See `RegisterGateway`.
-                First::Gateway(_) if self.shared.config.access => return Ok(()),
-                First::Gateway(port) => {
+                // A gateway that registers this way is not authenticated, and would receive what
+                // clients send. See `RegisterGateway`.
+                DetectedProtocol::Gateway(_) if self.shared.config.access => return Ok(()),
+                DetectedProtocol::Gateway(port) => {
                     return gateways.register(&mut self.stream, self.from.ip(), port).await;
                 }
-                First::Unknown => Ok(false),
-                First::Ours | First::RocketMq => self.answer(),
+                DetectedProtocol::Incomplete => Ok(false),
+                DetectedProtocol::Native | DetectedProtocol::RocketMq => self.handle_frames(),
             };
-            let pushed = self.peer.greeted && self.push();
+            let pushed = self.peer.hello_done && self.queue_pushes();
             self.flush().await?;
             if let Err(()) = more {
                 return linger(&mut self.stream).await;
@@ -138,98 +155,112 @@ impl Connection {
             }
             self.input.reserve(READ_BYTES);
             tokio::select! {
-                read = timeout_at(self.due, self.stream.read_buf(&mut self.input)) => {
+                read = timeout_at(self.deadline, self.stream.read_buf(&mut self.input)) => {
                     match read {
                         Ok(Ok(0)) => return Ok(()),
                         Ok(Ok(_)) => {}
                         Ok(Err(error)) => return Err(error),
-                        Err(_) => return self.too_late().await,
+                        Err(_) => return self.handle_read_timeout().await,
                     }
                 }
                 () = self.waker.notified() => {}
-                Some(answer) = self.asked.join_next() => self.out.extend(answer.unwrap_or_default()),
+                Some(response) = self.controller_tasks.join_next() => self.out.extend(response.unwrap_or_default()),
             }
         }
     }
 
-    /// Whether the client began without TLS, where only TLS is spoken.
-    fn lacks_tls(&self) -> bool {
-        self.stream.session().is_some_and(|session| session.is_plain())
+    /// Whether the client sent plaintext to a TLS port.
+    fn is_plaintext_on_tls(&self) -> bool {
+        self.stream.session().is_some_and(|session| session.is_plaintext())
     }
 
-    /// Tells a client without TLS what is wrong, as the answer to its first frame.
-    fn refuse_plain(&mut self) -> Result<bool, ()> {
+    /// Responds to a plaintext client's first frame with the error that TLS is required.
+    fn reject_plaintext(&mut self) -> Result<bool, ()> {
         let (opcode, correlation) = match frame::parse(&self.input, HELLO_BYTES_MAX) {
             Ok(None) => return Ok(false),
             Ok(Some(frame)) => (frame.header.opcode.get(), frame.header.correlation.get()),
             Err(_) => (0, 0),
         };
-        FrameBuilder::new().refuse(&mut self.out, opcode, correlation, Status::Denied, TLS_ONLY);
+        FrameBuilder::new().error_response(
+            &mut self.out,
+            opcode,
+            correlation,
+            Status::Denied,
+            TLS_ONLY,
+        );
         Err(())
     }
 
-    /// Answers the frames that have arrived. Returns whether there are more. An error means that
-    /// the bytes are not frames: the peer is told, and the connection must end.
-    fn answer(&mut self) -> Result<bool, ()> {
+    /// Handles the frames that have arrived. Returns whether there are more. `Err` means that the
+    /// bytes are not frames: the peer gets an error, and the connection must close.
+    fn handle_frames(&mut self) -> Result<bool, ()> {
         let config = &self.shared.config;
-        let mut answered = false;
-        if config.access && !self.peer.visitor.is_known() {
+        let mut handled = false;
+        if config.access && !self.peer.identity.is_authenticated() {
             let certificate = self.stream.session().and_then(|session| session.peer_certificate());
-            if let Some(name) = certificate.and_then(name_in) {
-                self.shared.lock().service.recognize(&mut self.peer, &name);
+            if let Some(name) = certificate.and_then(certificate_name) {
+                self.shared.lock().service.authenticate_certificate(&mut self.peer, &name);
             }
         }
         while !self.input.is_empty() {
-            if self.out.len() >= OUT_BYTES {
+            if self.out.len() >= OUTPUT_BYTES_MAX {
                 return Ok(true);
             }
-            let most = config.frame_bytes_max;
-            let limit = if self.peer.greeted { most } else { most.min(HELLO_BYTES_MAX) };
+            let max = config.frame_bytes_max;
+            let limit = if self.peer.hello_done { max } else { max.min(HELLO_BYTES_MAX) };
             match frame::parse(&self.input, limit) {
                 Ok(Some(parsed)) => {
                     let length = parsed.header.length.get() as usize;
-                    if self.peer.greeted
-                        && self.shared.lock().service.admits(&self.peer, &parsed)
-                        && ask_controller(&self.shared, &parsed, &mut self.asked, &mut self.out)
+                    if self.peer.hello_done
+                        && self.shared.lock().service.is_authorized(&self.peer, &parsed)
+                        && dispatch_to_controller(
+                            &self.shared,
+                            &parsed,
+                            &mut self.controller_tasks,
+                            &mut self.out,
+                        )
                     {
                         self.input.advance(length);
-                        answered = true;
+                        handled = true;
                         continue;
                     }
-                    if self.peer.greeted
+                    if self.peer.hello_done
                         && parsed.header.opcode() == Some(Opcode::RegisterGateway)
-                        && self.shared.lock().service.admits(&self.peer, &parsed)
+                        && self.shared.lock().service.is_authorized(&self.peer, &parsed)
                     {
-                        let registered = gateway_at(self.from, &parsed);
+                        let registered = gateway_address(self.from, &parsed);
                         if let Ok(address) = registered
-                            && self.gateway.as_ref().map(Registered::address) != Some(address)
+                            && self.gateway.as_ref().map(GatewayRegistration::address)
+                                != Some(address)
                         {
-                            self.gateway = Some(Registered::new(&self.shared.gateways, address));
+                            self.gateway =
+                                Some(GatewayRegistration::new(&self.shared.gateways, address));
                         }
-                        self.gateway.iter().for_each(Registered::hear);
-                        answer_gateway(&parsed, registered, &mut self.out);
+                        self.gateway.iter().for_each(GatewayRegistration::record_heartbeat);
+                        respond_to_gateway(&parsed, registered, &mut self.out);
                         self.input.advance(length);
-                        answered = true;
+                        handled = true;
                         continue;
                     }
                     let mut state = self.shared.lock();
                     let now = self.shared.now();
                     state.service.handle(&mut self.peer, parsed, now, &mut self.out);
-                    state.wake();
+                    state.wake_subscribers();
                     drop(state);
                     self.input.advance(length);
-                    answered = true;
+                    handled = true;
                 }
                 Ok(None) => break,
                 Err(error) => {
-                    let (status, message) = (error.status(), error.to_string());
-                    FrameBuilder::new().refuse(&mut self.out, 0, 0, status, &message);
+                    let status = error.status();
+                    let message = error.to_string();
+                    FrameBuilder::new().error_response(&mut self.out, 0, 0, status, &message);
                     tracing::debug!(from = %self.from, message, "the bytes are not a frame");
                     return Err(());
                 }
             }
         }
-        self.set_due(answered);
+        self.update_deadline(handled);
         if self.input.is_empty() && self.input.capacity() > READ_BYTES {
             // The buffer of a large frame is not kept for small ones.
             self.input = BytesMut::new();
@@ -239,27 +270,29 @@ impl Connection {
 
     /// Sets the deadline for the next bytes: of `Hello`, of a frame that has begun, or of any
     /// frame.
-    fn set_due(&mut self, answered: bool) {
+    fn update_deadline(&mut self, handled: bool) {
         let config = &self.shared.config;
-        // A client without a user has as little time as one that says nothing.
-        if !self.peer.greeted || config.access && !self.peer.visitor.is_known() {
+        // An unauthenticated client keeps the handshake deadline.
+        if !self.peer.hello_done || config.access && !self.peer.identity.is_authenticated() {
             return;
         }
         if self.input.is_empty() {
-            if answered {
-                self.due = Instant::now() + config.idle_timeout;
+            if handled {
+                self.deadline = Instant::now() + config.idle_timeout;
             }
             return;
         }
         let rest = Instant::now() + config.frame_timeout;
         // This counts from the frame's first byte, however slowly the others arrive.
-        self.due = if answered { rest } else { self.due.min(rest) };
+        self.deadline = if handled { rest } else { self.deadline.min(rest) };
     }
 
-    fn push(&mut self) -> bool {
+    fn queue_pushes(&mut self) -> bool {
         let mut pushed = false;
         let mut state = self.shared.lock();
-        while self.out.len() < OUT_BYTES && state.service.push(&self.peer, &mut self.out) {
+        while self.out.len() < OUTPUT_BYTES_MAX
+            && state.service.push_routes(&self.peer, &mut self.out)
+        {
             pushed = true;
         }
         pushed
@@ -276,77 +309,88 @@ impl Connection {
         };
         let written = timeout(wait, written).await;
         self.out.clear();
-        self.out.shrink_to(OUT_BYTES / 16);
+        self.out.shrink_to(OUTPUT_BYTES_MAX / 16);
         written.unwrap_or_else(|_| {
             Err(io::Error::new(io::ErrorKind::TimedOut, "the peer is not reading"))
         })
     }
 
-    async fn too_late(&mut self) -> io::Result<()> {
+    async fn handle_read_timeout(&mut self) -> io::Result<()> {
         if self.stream.session().is_some_and(|session| session.is_handshaking()) {
-            // Nothing can be said before keys were exchanged.
+            // No error can be sent before the TLS handshake is complete.
             return Ok(());
         }
         let config = &self.shared.config;
-        let message = match (self.peer.greeted, self.input.is_empty()) {
+        let message = match (self.peer.hello_done, self.input.is_empty()) {
             (false, _) => format!("no Hello within {:?}", config.handshake_timeout),
             (true, false) => {
                 format!("the rest of a frame did not arrive within {:?}", config.frame_timeout)
             }
             (true, true) => return Ok(()),
         };
-        FrameBuilder::new().refuse(&mut self.out, 0, 0, Status::BadFrame, &message);
+        FrameBuilder::new().error_response(&mut self.out, 0, 0, Status::BadFrame, &message);
         self.flush().await?;
         linger(&mut self.stream).await
     }
 }
 
-/// Where a gateway takes clients: at the machine from which it registers, so that nobody can make this
-/// server connect elsewhere.
-fn gateway_at(from: SocketAddr, request: &Frame<'_>) -> Result<SocketAddr, &'static str> {
+/// The address at which a gateway accepts clients. The host is always the one it registers from, so
+/// that nobody can make this server connect elsewhere.
+fn gateway_address(from: SocketAddr, request: &Frame<'_>) -> Result<SocketAddr, &'static str> {
     let request = frame::read_table::<RegisterGateway<'_>>(request.table);
     let port = request.map_err(|_| "malformed RegisterGateway request")?.port();
     if port == 0 { Err("a gateway has a port") } else { Ok(SocketAddr::new(from.ip(), port)) }
 }
 
-fn answer_gateway(request: &Frame<'_>, done: Result<SocketAddr, &str>, out: &mut Vec<u8>) {
+fn respond_to_gateway(request: &Frame<'_>, result: Result<SocketAddr, &str>, out: &mut Vec<u8>) {
     let header = request.header;
-    let (opcode, correlation) = (header.opcode.get(), header.correlation.get());
-    match done {
+    let opcode = header.opcode.get();
+    let correlation = header.correlation.get();
+    match result {
         _ if header.is_one_way() => {}
-        Ok(_) => FrameBuilder::new().done(out, opcode, correlation),
-        Err(why) => {
-            FrameBuilder::new().refuse(out, opcode, correlation, Status::BadRequest, why);
+        Ok(_) => FrameBuilder::new().empty_response(out, opcode, correlation),
+        Err(reason) => {
+            FrameBuilder::new().error_response(
+                out,
+                opcode,
+                correlation,
+                Status::BadRequest,
+                reason,
+            );
         }
     }
 }
 
 /// Hands a request to the controller, if it is for the controller and there is one here.
-fn ask_controller(
-    shared: &Shared,
+fn dispatch_to_controller(
+    shared: &NamesrvContext,
     frame: &Frame<'_>,
-    asked: &mut JoinSet<Vec<u8>>,
+    controller_tasks: &mut JoinSet<Vec<u8>>,
     out: &mut Vec<u8>,
 ) -> bool {
-    let opcode = frame.header.opcode().filter(|opcode| requests::are_for_controller(*opcode));
+    let opcode = frame.header.opcode().filter(|opcode| requests::is_controller_opcode(*opcode));
     let (Some(controller), Some(opcode), false) =
-        (&shared.controller, opcode, frame.header.is_answer())
+        (&shared.controller, opcode, frame.header.is_response())
     else {
         return false;
     };
     shared.lock().service.counters.requests += 1;
-    if asked.len() >= ASKED_MAX {
-        let text = format!("{ASKED_MAX} requests wait on this connection; that is the limit");
-        let (code, correlation) = (opcode.code(), frame.header.correlation.get());
-        FrameBuilder::new().refuse(out, code, correlation, Status::TooManyInFlight, &text);
+    if controller_tasks.len() >= CONTROLLER_REQUESTS_MAX {
+        let text = format!(
+            "{CONTROLLER_REQUESTS_MAX} requests wait on this connection; that is the limit"
+        );
+        let code = opcode.code();
+        let correlation = frame.header.correlation.get();
+        FrameBuilder::new().error_response(out, code, correlation, Status::TooManyInFlight, &text);
     } else {
-        asked.spawn(requests::serve(controller, &shared.config, opcode, frame));
+        controller_tasks.spawn(requests::handle_request(controller, &shared.config, opcode, frame));
     }
     true
 }
 
-/// Sends small frames at once, and notices a peer that vanished while there is something to send.
-fn prepare(stream: &TcpStream, config: &NamesrvConfig) {
+/// Sets `TCP_NODELAY`, and `TCP_USER_TIMEOUT` to detect a peer that vanished while data is
+/// unacknowledged.
+fn set_socket_options(stream: &TcpStream, config: &NamesrvConfig) {
     let socket = socket2::SockRef::from(stream);
     let set = socket.set_tcp_nodelay(true);
     #[cfg(target_os = "linux")]
@@ -358,13 +402,13 @@ fn prepare(stream: &TcpStream, config: &NamesrvConfig) {
     }
 }
 
-/// Tells a connection above the limit why it is not served.
-pub(crate) async fn refuse_connection(mut stream: Stream, limit: usize) {
+/// Rejects a connection above the limit with `TooManyConnections`.
+pub(crate) async fn reject_connection(mut stream: MaybeTlsStream, limit: usize) {
     let message = format!(
         "this name server has {limit} connections; that is the limit. Close some, or try again later"
     );
     let mut out = Vec::new();
-    FrameBuilder::new().refuse(&mut out, 0, 0, Status::TooManyConnections, &message);
+    FrameBuilder::new().error_response(&mut out, 0, 0, Status::TooManyConnections, &message);
     if timeout(LINGER, stream.write_all(&out)).await.is_ok() {
         // It is closed in any case.
         let _ = linger(&mut stream).await;
@@ -372,11 +416,12 @@ pub(crate) async fn refuse_connection(mut stream: Stream, limit: usize) {
 }
 
 /// Closes so that the last bytes arrive: closing with unread bytes would reset the connection.
-async fn linger(stream: &mut Stream) -> io::Result<()> {
+async fn linger(stream: &mut MaybeTlsStream) -> io::Result<()> {
     stream.shutdown().await?;
     let deadline = Instant::now() + LINGER;
-    let (mut waste, mut total) = (vec![0; READ_BYTES], 0);
-    while let Ok(Ok(read)) = timeout_at(deadline, stream.read(&mut waste)).await {
+    let mut discarded = vec![0; READ_BYTES];
+    let mut total = 0;
+    while let Ok(Ok(read)) = timeout_at(deadline, stream.read(&mut discarded)).await {
         total += read;
         if read == 0 || total > LINGER_BYTES_MAX {
             break;

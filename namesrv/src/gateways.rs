@@ -1,14 +1,15 @@
-//! Clients of other protocols, which are passed on to a gateway.
+//! Proxies clients of other protocols to a gateway.
 //!
-//! RocketMQ's clients look for a name server at the port of ours. Their first byte is 0, since they
-//! begin with the length of a frame; ours begin with `RMQ1`. A gateway registers with a line of text
-//! on a connection, or as a server of the cluster with a request, and counts as alive while the
-//! connection is open. One that has stopped its heartbeats gets no clients while another one sends them.
+//! RocketMQ's clients connect to our name server's port. Their first byte is 0, since they begin
+//! with the length of a frame; ours begin with `RMQ1`. A gateway registers with a line of text on a
+//! connection, or as a server of the cluster with a request, and counts as alive while the
+//! connection is open. One that has stopped its heartbeats gets no clients while another one sends
+//! them.
 //!
-//! Invariant: a connection is only passed on to the machine from which a gateway registered, so
+//! Invariant: a connection is only proxied to the machine from which a gateway registered, so
 //! nobody can make this server connect elsewhere.
 
-use ringmq_tls::Stream;
+use ringmq_tls::MaybeTlsStream;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
@@ -18,87 +19,92 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-/// Begins the line of a gateway. The port follows at which it takes RocketMQ's clients.
-const GATEWAY: &[u8] = b"GATEWAY ";
-/// Longest such line.
+/// Prefix of a gateway's registration line. The port at which it accepts RocketMQ's clients
+/// follows.
+const LINE_PREFIX: &[u8] = b"GATEWAY ";
+/// Maximum length of a registration line.
 const LINE_BYTES_MAX: usize = 32;
-/// The answer to it.
-const ANSWER: &[u8] = b"OK\n";
+/// The response to a registration line.
+const OK_RESPONSE: &[u8] = b"OK\n";
 /// How long a gateway may take to accept a connection.
-const CONNECT_LIMIT: Duration = Duration::from_secs(3);
-/// How often a silent connection is tried, so that one whose peer vanished ends.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Idle time before TCP keepalive probes, which close a connection whose peer vanished.
 const KEEP_ALIVE: Duration = Duration::from_secs(60);
 
 /// A gateway that has missed three heartbeats is frozen, or cut off.
-const SILENCE: Duration = Duration::from_secs(7);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// One registration.
+/// Address and liveness of one registered gateway.
 #[derive(Debug)]
-struct Gateway {
+struct RegisteredGateway {
     address: SocketAddr,
-    /// Its last heartbeat. Gateways of 0.2.0 without a cluster key send none.
-    heard: Mutex<Option<Instant>>,
+    /// Time of the last heartbeat. Gateways of 0.2.0 without a cluster key send none.
+    last_heartbeat: Mutex<Option<Instant>>,
 }
 
-impl Gateway {
-    fn heard(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.heard.lock().expect("nothing panics with it locked")
+impl RegisteredGateway {
+    fn last_heartbeat(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.last_heartbeat.lock().expect("nothing panics with it locked")
     }
 
     fn is_silent(&self) -> bool {
-        self.heard().is_some_and(|heard| heard.elapsed() > SILENCE)
+        self.last_heartbeat().is_some_and(|at| at.elapsed() > HEARTBEAT_TIMEOUT)
     }
 }
 
 /// The gateways that are registered.
 #[derive(Debug, Default)]
-pub(crate) struct Gateways {
-    live: Mutex<Vec<Arc<Gateway>>>,
-    /// Takes turns among them.
-    turn: AtomicUsize,
-    missed: AtomicBool,
+pub(crate) struct GatewayRegistry {
+    live: Mutex<Vec<Arc<RegisteredGateway>>>,
+    /// Round-robin counter.
+    round_robin: AtomicUsize,
+    has_warned: AtomicBool,
 }
 
-/// What the first bytes of a connection say.
+/// The protocol of a connection, detected from its first bytes.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum First {
-    /// A client or broker of ours, or nobody that is known.
-    Ours,
+pub(crate) enum DetectedProtocol {
+    /// RingMQ's protocol, or anything unrecognized.
+    Native,
     /// A client of RocketMQ.
     RocketMq,
     /// A gateway, with its port.
     Gateway(u16),
     /// More bytes are needed.
-    Unknown,
+    Incomplete,
 }
 
-impl First {
-    pub(crate) fn of(input: &[u8]) -> First {
+impl DetectedProtocol {
+    pub(crate) fn detect(input: &[u8]) -> DetectedProtocol {
         if input.first() == Some(&0) {
-            return First::RocketMq;
+            return DetectedProtocol::RocketMq;
         }
-        let begun = input.len().min(GATEWAY.len());
-        if input[..begun] != GATEWAY[..begun] {
-            return First::Ours;
+        let prefix_len = input.len().min(LINE_PREFIX.len());
+        if input[..prefix_len] != LINE_PREFIX[..prefix_len] {
+            return DetectedProtocol::Native;
         }
         let Some(end) = input.iter().position(|byte| *byte == b'\n') else {
-            return if input.len() < LINE_BYTES_MAX { First::Unknown } else { First::Ours };
+            return if input.len() < LINE_BYTES_MAX {
+                DetectedProtocol::Incomplete
+            } else {
+                DetectedProtocol::Native
+            };
         };
         let port =
-            std::str::from_utf8(&input[GATEWAY.len()..end]).ok().and_then(|p| p.parse().ok());
-        port.map_or(First::Ours, First::Gateway)
+            std::str::from_utf8(&input[LINE_PREFIX.len()..end]).ok().and_then(|p| p.parse().ok());
+        port.map_or(DetectedProtocol::Native, DetectedProtocol::Gateway)
     }
 }
 
-impl Gateways {
-    fn live(&self) -> MutexGuard<'_, Vec<Arc<Gateway>>> {
+impl GatewayRegistry {
+    fn live(&self) -> MutexGuard<'_, Vec<Arc<RegisteredGateway>>> {
         self.live.lock().expect("nothing panics with it locked")
     }
 
-    /// Whether a client of RocketMQ can be passed on.
-    pub(crate) fn is_any(&self) -> bool {
+    /// Whether any gateway is registered. Logs a warning the first time that there is none.
+    pub(crate) fn has_gateway(&self) -> bool {
         let is_any = !self.live().is_empty();
-        if !is_any && !self.missed.swap(true, Relaxed) {
+        if !is_any && !self.has_warned.swap(true, Relaxed) {
             tracing::warn!(
                 "a RocketMQ client is refused: start ringmq-gateway to serve them, or give them \
                  the address of a gateway that has tls_required"
@@ -110,35 +116,40 @@ impl Gateways {
     /// Keeps a gateway registered until its connection ends.
     pub(crate) async fn register(
         self: &Arc<Self>,
-        stream: &mut Stream,
+        stream: &mut MaybeTlsStream,
         ip: IpAddr,
         port: u16,
     ) -> io::Result<()> {
         let address = SocketAddr::new(ip, port);
-        keep_alive(stream.socket());
-        stream.write_all(ANSWER).await?;
+        enable_keepalive(stream.socket());
+        stream.write_all(OK_RESPONSE).await?;
         stream.flush().await?;
-        let registered = Registered::new(self, address);
+        let registered = GatewayRegistration::new(self, address);
         let mut heartbeats = [0; 64];
         while stream.read(&mut heartbeats).await? > 0 {
-            registered.hear();
+            registered.record_heartbeat();
         }
         Ok(())
     }
 
-    /// Passes a connection on, with the bytes that came so far, until it ends.
-    pub(crate) async fn pass_on(&self, stream: &mut Stream, first: &[u8]) -> io::Result<()> {
+    /// Proxies a connection to a gateway until it closes, starting with the bytes already received.
+    pub(crate) async fn proxy(
+        &self,
+        stream: &mut MaybeTlsStream,
+        received: &[u8],
+    ) -> io::Result<()> {
         let (mut gateway, address) = self.connect().await?;
         for stream in [stream.socket(), &gateway] {
             stream.set_nodelay(true)?;
-            keep_alive(stream);
+            enable_keepalive(stream);
         }
-        let (from, to) = (stream.socket().peer_addr()?, stream.socket().local_addr()?);
-        gateway.write_all(proxy_line(from, to).as_bytes()).await?;
-        gateway.write_all(first).await?;
+        let from = stream.socket().peer_addr()?;
+        let to = stream.socket().local_addr()?;
+        gateway.write_all(proxy_header(from, to).as_bytes()).await?;
+        gateway.write_all(received).await?;
         let replaced = async {
-            while self.choices().contains(&address) || !self.is_registered(address) {
-                sleep(SILENCE / 4).await;
+            while self.eligible_addresses().contains(&address) || !self.is_registered(address) {
+                sleep(HEARTBEAT_TIMEOUT / 4).await;
             }
         };
         tokio::select! {
@@ -153,7 +164,7 @@ impl Gateways {
     }
 
     /// The gateways that may get clients: the silent ones only if all are.
-    fn choices(&self) -> Vec<SocketAddr> {
+    fn eligible_addresses(&self) -> Vec<SocketAddr> {
         let live = self.live();
         let are_all_silent = live.iter().all(|gateway| gateway.is_silent());
         let chosen = live.iter().filter(|gateway| are_all_silent || !gateway.is_silent());
@@ -161,60 +172,60 @@ impl Gateways {
     }
 
     async fn connect(&self) -> io::Result<(TcpStream, SocketAddr)> {
-        let mut live = self.choices();
+        let mut live = self.eligible_addresses();
         if !live.is_empty() {
-            let turn = self.turn.fetch_add(1, Relaxed) % live.len();
-            live.rotate_left(turn);
+            let start = self.round_robin.fetch_add(1, Relaxed) % live.len();
+            live.rotate_left(start);
         }
-        let mut failed = ErrorKind::NotConnected.into();
+        let mut last_error = ErrorKind::NotConnected.into();
         for address in live {
-            match timeout(CONNECT_LIMIT, TcpStream::connect(address)).await {
+            match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
                 Ok(Ok(stream)) => return Ok((stream, address)),
-                Ok(Err(error)) => failed = error,
-                Err(_) => failed = ErrorKind::TimedOut.into(),
+                Ok(Err(error)) => last_error = error,
+                Err(_) => last_error = ErrorKind::TimedOut.into(),
             }
         }
-        Err(failed)
+        Err(last_error)
     }
 }
 
-/// A gateway on the list, for as long as this lives.
-pub(crate) struct Registered(Arc<Gateways>, Arc<Gateway>);
+/// Keeps a gateway registered until it is dropped.
+pub(crate) struct GatewayRegistration(Arc<GatewayRegistry>, Arc<RegisteredGateway>);
 
-impl Registered {
-    pub(crate) fn new(gateways: &Arc<Gateways>, address: SocketAddr) -> Registered {
-        let gateway = Arc::new(Gateway { address, heard: Mutex::default() });
+impl GatewayRegistration {
+    pub(crate) fn new(gateways: &Arc<GatewayRegistry>, address: SocketAddr) -> GatewayRegistration {
+        let gateway = Arc::new(RegisteredGateway { address, last_heartbeat: Mutex::default() });
         gateways.live().push(Arc::clone(&gateway));
         tracing::info!(%address, "RocketMQ's clients are passed on to a gateway");
-        Registered(Arc::clone(gateways), gateway)
+        GatewayRegistration(Arc::clone(gateways), gateway)
     }
 
     pub(crate) fn address(&self) -> SocketAddr {
         self.1.address
     }
 
-    /// A heartbeat came.
-    pub(crate) fn hear(&self) {
-        *self.1.heard() = Some(Instant::now());
+    pub(crate) fn record_heartbeat(&self) {
+        *self.1.last_heartbeat() = Some(Instant::now());
     }
 }
 
-impl Drop for Registered {
+impl Drop for GatewayRegistration {
     fn drop(&mut self) {
         // Another connection may have registered the same address.
         self.0.live().retain(|gateway| !Arc::ptr_eq(gateway, &self.1));
     }
 }
 
-/// Says who connected, and to which address (PROXY protocol, version 1).
-fn proxy_line(from: SocketAddr, to: SocketAddr) -> String {
+/// The PROXY protocol v1 header, with the client's source and destination address.
+fn proxy_header(from: SocketAddr, to: SocketAddr) -> String {
     let kind = if from.is_ipv4() { "TCP4" } else { "TCP6" };
     format!("PROXY {kind} {} {} {} {}\r\n", from.ip(), to.ip(), from.port(), to.port())
 }
 
-fn keep_alive(stream: &TcpStream) {
-    let often = socket2::TcpKeepalive::new().with_time(KEEP_ALIVE).with_interval(KEEP_ALIVE / 6);
-    if let Err(error) = socket2::SockRef::from(stream).set_tcp_keepalive(&often) {
+fn enable_keepalive(stream: &TcpStream) {
+    let keepalive =
+        socket2::TcpKeepalive::new().with_time(KEEP_ALIVE).with_interval(KEEP_ALIVE / 6);
+    if let Err(error) = socket2::SockRef::from(stream).set_tcp_keepalive(&keepalive) {
         tracing::debug!(%error, "cannot set the options of a connection");
     }
 }
@@ -224,20 +235,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_bytes_say_who_it_is() {
+    fn the_first_bytes_identify_the_protocol() {
         for (input, first) in [
-            (&b""[..], First::Unknown),
-            (b"RMQ1", First::Ours),
-            (b"\0", First::RocketMq),
-            (b"GATE", First::Unknown),
-            (b"GATEWAY 10920\n", First::Gateway(10920)),
-            (b"GATEWAY 10920", First::Unknown),
-            (b"GATEWAY 70000\n", First::Ours),
-            (b"GATEWAY \xff\n", First::Ours),
-            (b"GATEWAY 1000000000000000000000000000000", First::Ours),
-            (b"GET / HTTP/1.1\r\n", First::Ours),
+            (&b""[..], DetectedProtocol::Incomplete),
+            (b"RMQ1", DetectedProtocol::Native),
+            (b"\0", DetectedProtocol::RocketMq),
+            (b"GATE", DetectedProtocol::Incomplete),
+            (b"GATEWAY 10920\n", DetectedProtocol::Gateway(10920)),
+            (b"GATEWAY 10920", DetectedProtocol::Incomplete),
+            (b"GATEWAY 70000\n", DetectedProtocol::Native),
+            (b"GATEWAY \xff\n", DetectedProtocol::Native),
+            (b"GATEWAY 1000000000000000000000000000000", DetectedProtocol::Native),
+            (b"GET / HTTP/1.1\r\n", DetectedProtocol::Native),
         ] {
-            assert_eq!(First::of(input), first, "{:?}", String::from_utf8_lossy(input));
+            assert_eq!(
+                DetectedProtocol::detect(input),
+                first,
+                "{:?}",
+                String::from_utf8_lossy(input)
+            );
         }
     }
 }

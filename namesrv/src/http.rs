@@ -1,25 +1,25 @@
 //! What a name server reports at `/metrics` and `/readyz`.
 
-use crate::shared::Shared;
+use crate::shared::NamesrvContext;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
-use ringmq_service::http::Report;
+use ringmq_service::http::StatusReporter;
 use std::sync::Arc;
 
 #[derive(Clone)]
-pub(crate) struct Figures(pub(crate) Arc<Shared>);
+pub(crate) struct NamesrvMetrics(pub(crate) Arc<NamesrvContext>);
 
-impl std::fmt::Debug for Figures {
+impl std::fmt::Debug for NamesrvMetrics {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Figures")
     }
 }
 
-impl Collector for Figures {
+impl Collector for NamesrvMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let (counters, sizes) = {
             let state = self.0.lock();
@@ -28,7 +28,7 @@ impl Collector for Figures {
         let expiry = self.0.dial.tls().map_or(0, |tls| tls.expiry());
         let gauges: [(&str, &str, usize); 6] = [
             ("ringmq_namesrv_brokers", "Registered brokers, including slaves.", sizes.brokers),
-            ("ringmq_namesrv_brokers_away", "Known brokers that are offline.", sizes.away),
+            ("ringmq_namesrv_brokers_away", "Known brokers that are offline.", sizes.offline),
             ("ringmq_namesrv_topics", "Topics that at least one broker has.", sizes.topics),
             (
                 "ringmq_namesrv_subscriptions",
@@ -47,19 +47,17 @@ impl Collector for Figures {
             gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;
         }
         if let Some(controller) = &self.0.controller {
-            let leads = controller.working_leader() == Some(controller.node());
-            let gauge = ConstGauge::new(i64::from(leads));
+            let is_leader = controller.working_leader() == Some(controller.node_id());
+            let gauge = ConstGauge::new(i64::from(is_leader));
             let (name, help) = (
                 "ringmq_controller_is_leader",
                 "1 if this name server is the controller leader. Without a leader, no master can \
                  be elected.",
             );
             gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;
-            let counter = ConstCounter::new(controller.table(|table| table.elections));
-            let (name, help) = (
-                "ringmq_controller_elections",
-                "Master elections since the controller was first started.",
-            );
+            let counter = ConstCounter::new(controller.with_table(|table| table.elections));
+            let name = "ringmq_controller_elections";
+            let help = "Master elections since the controller was first started.";
             counter.encode(encoder.encode_descriptor(
                 name,
                 help,
@@ -69,7 +67,7 @@ impl Collector for Figures {
         }
         let counts: [(&str, &str, u64); 4] = [
             ("ringmq_namesrv_requests", "Requests received.", counters.requests),
-            ("ringmq_namesrv_requests_refused", "Requests rejected.", counters.refused),
+            ("ringmq_namesrv_requests_refused", "Requests rejected.", counters.rejected),
             ("ringmq_namesrv_routes_pushed", "Routes sent to subscribers.", counters.pushed),
             (
                 "ringmq_namesrv_brokers_expired",
@@ -90,9 +88,10 @@ impl Collector for Figures {
     }
 }
 
-impl Report for Figures {
+impl StatusReporter for NamesrvMetrics {
     fn metrics(&self) -> Result<String, std::fmt::Error> {
-        let (mut registry, mut text) = (Registry::default(), String::new());
+        let mut registry = Registry::default();
+        let mut text = String::new();
         registry.register_collector(Box::new(self.clone()));
         encode(&mut text, &registry).map(|()| text)
     }

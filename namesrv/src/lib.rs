@@ -6,13 +6,13 @@
 //! Routes are in memory and come from the brokers' registrations and heartbeats. Running clients and
 //! brokers continue without name servers.
 //!
-//! With `--controller`, name servers also elect the masters of broker sets: see [`controller`]. Only
-//! then do they talk to each other, and keep something on disk.
+//! With `--controller`, name servers also elect the masters of replica sets: see [`controller`].
+//! Only then do they talk to each other, and keep state on disk.
 //!
-//! - [`route`]: the table of brokers and topics. [`liveness`]: when brokers were last heard of.
+//! - [`route`]: the table of brokers and topics. [`liveness`]: the brokers' last heartbeats.
 //!   [`subscribe`]: which connection wants which topics. All are plain data without I/O;
-//! - [`service`]: requests in, answers out, with these three;
-//! - `gateways`: clients of other protocols, which are passed on;
+//! - [`service`]: turns requests into responses, using these three;
+//! - `gateways`: proxies clients of other protocols to a gateway;
 //! - [`server`]: the tokio thread around it. [`config`]: its settings.
 
 #![forbid(unsafe_code)]
@@ -30,7 +30,7 @@ pub mod server;
 pub mod service;
 mod shared;
 pub mod subscribe;
-mod unheard;
+mod unregistered_sets;
 mod users;
 pub mod wire;
 

@@ -1,7 +1,7 @@
-//! The program of a name server. `ringmq-namesrv` and `ringmq namesrv` run it.
+//! The entry point of a name server. `ringmq-namesrv` and `ringmq namesrv` run it.
 
 use crate::{NameServer, NameServerHandle, NamesrvConfig};
-use ringmq_service::program::{self, Server};
+use ringmq_service::program::{self, ServerProgram};
 use std::ffi::OsString;
 use std::process::ExitCode;
 use tokio::runtime::Builder;
@@ -11,24 +11,25 @@ pub fn main(arguments: Vec<OsString>) -> ExitCode {
     program::main::<NameServerHandle>(arguments)
 }
 
-/// Its command line.
+/// Returns the definition of the name server's command line.
 pub fn command() -> clap::Command {
     program::command::<NameServerHandle>()
 }
 
-impl Server for NameServerHandle {
+impl ServerProgram for NameServerHandle {
     type Config = NamesrvConfig;
     const NAME: &'static str = "ringmq-namesrv";
     const ABOUT: &'static str =
         "RingMQ name server: tells clients and brokers which broker has a topic";
-    /// The controller says itself what matters of its Raft library, which logs every vote.
+    /// Silences the Raft library, which logs every vote. The controller logs the important events
+    /// itself.
     const LOG_FILTER: &'static str = "info,openraft=off";
 
     fn check_files(config: &NamesrvConfig) -> anyhow::Result<()> {
         NameServer::check(config)
     }
 
-    /// It only waits for signals: the server has a thread of its own.
+    /// This runtime only waits for signals: the server has a thread of its own.
     fn runtime() -> Builder {
         Builder::new_current_thread()
     }

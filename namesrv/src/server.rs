@@ -1,27 +1,27 @@
-//! The name server's thread: sockets around [`Service`].
+//! The name server's thread: sockets around [`NamesrvService`].
 //!
 //! Invariants:
-//! - each connection has one task. It reads only after it has written its answers, so a peer that
-//!   does not take them is not read either, and is closed after a while;
-//! - the memory of a connection is bounded: one frame in, and out as much as one turn of requests
-//!   or pushes makes;
+//! - each connection has one task. It reads only after it has written its responses, so a peer that
+//!   does not read them is not read either, and is closed after a while;
+//! - the memory of a connection is bounded: one frame in, and out as much as one batch of requests
+//!   or pushes produces;
 //! - `run` owns every task, and ends them all before the thread ends.
 
 use crate::clock::wall_ms;
 use crate::config::NamesrvConfig;
-use crate::connection::{Connection, refuse_connection};
+use crate::connection::{NamesrvConnection, reject_connection};
 use crate::controller::node;
-use crate::gateways::Gateways;
-use crate::http::Figures;
-use crate::service::{Now, Service, Wakers};
-use crate::shared::{Shared, State};
+use crate::gateways::GatewayRegistry;
+use crate::http::NamesrvMetrics;
+use crate::service::{ClockReading, NamesrvService, SessionWakers};
+use crate::shared::{NamesrvContext, NamesrvState};
 use anyhow::{Context, anyhow};
-use ringmq_access::exchange::Credentials;
-use ringmq_access::guard::Guard;
-use ringmq_service::settings::Config as _;
-use ringmq_service::tls::{Dial, Tls, TlsFiles};
+use ringmq_access::authenticator::Authenticator;
+use ringmq_access::handshake::Credentials;
+use ringmq_service::settings::ServerSettings as _;
+use ringmq_service::tls::{PeerDialer, ServerTls, TlsFiles};
 use ringmq_service::{MetricsToken, http};
-use ringmq_tls::Stream;
+use ringmq_tls::MaybeTlsStream;
 use socket2::{Domain, Socket, Type};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, mpsc};
@@ -30,10 +30,11 @@ use tokio::net::TcpListener;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 
-/// Most connections that wait to be accepted.
+/// Maximum number of connections that wait to be accepted.
 const BACKLOG: i32 = 1024;
-/// Most connections above the limit that are told why at the same time. Others are only closed.
-const REFUSALS_MAX: usize = 64;
+/// Maximum number of connections above the limit that are sent an error at the same time. Others
+/// are only closed.
+const REJECTIONS_MAX: usize = 64;
 
 /// A name server in this process.
 #[derive(Debug)]
@@ -49,9 +50,11 @@ pub struct NameServerHandle {
 }
 
 /// Checks the settings and reads the certificates, the cluster key and the metrics token.
-fn prepare(config: &NamesrvConfig) -> anyhow::Result<(Dial, Option<MetricsToken>)> {
+fn load_security_files(
+    config: &NamesrvConfig,
+) -> anyhow::Result<(PeerDialer, Option<MetricsToken>)> {
     config.check()?;
-    let tls = Tls::load(TlsFiles {
+    let tls = ServerTls::load(TlsFiles {
         cert: config.tls_cert.clone(),
         key: config.tls_key.clone(),
         client_ca: config.tls_client_ca.clone(),
@@ -59,18 +62,18 @@ fn prepare(config: &NamesrvConfig) -> anyhow::Result<(Dial, Option<MetricsToken>
         ca: config.tls_ca.clone(),
     })?;
     let metrics_token = MetricsToken::read(config.metrics_token_file.as_deref())?;
-    Ok((Dial::new(tls).with(config.credentials()?), metrics_token))
+    Ok((PeerDialer::new(tls).with_credentials(config.credentials()?), metrics_token))
 }
 
 impl NameServer {
     /// Checks whether a name server could start with these settings and files.
     pub fn check(config: &NamesrvConfig) -> anyhow::Result<()> {
-        prepare(config).map(drop)
+        load_security_files(config).map(drop)
     }
 
     /// Binds its ports, then serves on its own thread.
     pub fn start(config: NamesrvConfig) -> anyhow::Result<NameServerHandle> {
-        let (dial, metrics_token) = prepare(&config)?;
+        let (dial, metrics_token) = load_security_files(&config)?;
         let listener = bind(config.listen)?;
         let http_listener = config.http_listen.map(bind).transpose()?;
         let address = listener.local_addr().context("reading the address listened on")?;
@@ -120,27 +123,27 @@ impl NameServer {
 }
 
 impl NameServerHandle {
-    /// Returns the address at which it listens.
+    /// Returns the address at which the name server listens.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Returns the address of metrics and health.
+    /// Returns the address of the metrics and health endpoints.
     pub fn http_address(&self) -> Option<SocketAddr> {
         self.http_address
     }
 
-    /// Whether its thread runs. It ends by [`NameServerHandle::stop`], or by a fault of ours.
+    /// Whether the server's thread is running. Only [`NameServerHandle::stop`] or a bug ends it.
     pub fn is_running(&self) -> bool {
         self.thread.as_ref().is_some_and(|thread| !thread.is_finished())
     }
 
     /// Closes all connections and ends the thread.
     pub fn stop(mut self) -> anyhow::Result<()> {
-        self.end()
+        self.stop_and_join()
     }
 
-    fn end(&mut self) -> anyhow::Result<()> {
+    fn stop_and_join(&mut self) -> anyhow::Result<()> {
         // An error means that the thread has already ended, and joining tells why.
         let _ = self.stop.take().map(|stop| stop.send(()));
         let Some(thread) = self.thread.take() else { return Ok(()) };
@@ -150,7 +153,7 @@ impl NameServerHandle {
 
 impl Drop for NameServerHandle {
     fn drop(&mut self) {
-        if let Err(error) = self.end() {
+        if let Err(error) = self.stop_and_join() {
             tracing::error!("{error:#}");
         }
     }
@@ -171,20 +174,23 @@ fn bind(address: SocketAddr) -> anyhow::Result<std::net::TcpListener> {
 }
 
 /// Returns a different number at every start.
-fn instance() -> u64 {
+fn new_instance_id() -> u64 {
     let nanos = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos());
     ringmq_schema::placement::mix(nanos as u64 ^ (u64::from(std::process::id()) << 40))
 }
 
-async fn accept(listener: &TcpListener, dial: &Dial) -> std::io::Result<(Stream, SocketAddr)> {
+async fn accept(
+    listener: &TcpListener,
+    dial: &PeerDialer,
+) -> std::io::Result<(MaybeTlsStream, SocketAddr)> {
     let (socket, from) = listener.accept().await?;
-    Ok((Stream::accept(socket, dial.tls().map(|tls| tls.server()))?, from))
+    Ok((MaybeTlsStream::accept(socket, dial.tls().map(|tls| tls.server_config()))?, from))
 }
 
 async fn run(
-    (config, dial, metrics_token): (NamesrvConfig, Dial, Option<MetricsToken>),
+    (config, dial, metrics_token): (NamesrvConfig, PeerDialer, Option<MetricsToken>),
     (listener, http_listener): (std::net::TcpListener, Option<std::net::TcpListener>),
-    controller: Option<node::Running>,
+    controller: Option<node::ControllerHandle>,
     mut stopped: oneshot::Receiver<()>,
     ready: &mpsc::Sender<std::io::Result<()>>,
 ) -> std::io::Result<()> {
@@ -193,27 +199,29 @@ async fn run(
     // The receiver waits for exactly this message.
     let _ = ready.send(Ok(()));
     let started = Instant::now();
-    let now = Now { mono_ms: 0, wall_ms: wall_ms() };
-    let mut service = Service::new(config.clone(), instance(), now);
-    service.guard(Guard::new(dial.credentials().map(Credentials::password)));
+    let now = ClockReading { mono_ms: 0, wall_ms: wall_ms() };
+    let mut service = NamesrvService::new(config.clone(), new_instance_id(), now);
+    service.set_authenticator(Authenticator::new(dial.credentials().map(Credentials::password)));
     if let Some(running) = &controller {
-        service.follow(running.controller().clone());
+        service.set_controller(running.controller().clone());
     }
-    let state = Mutex::new(State { service, wakers: Wakers::new() });
+    let state = Mutex::new(NamesrvState { service, wakers: SessionWakers::new() });
     let check_every = (config.expiry / 10).clamp(Duration::from_millis(5), Duration::from_secs(1));
     let controller = controller.as_ref().map(|running| running.controller().clone());
-    let gateways = Arc::new(Gateways::default());
-    let shared = Arc::new(Shared { config, state, started, gateways, dial, controller });
-    let mut others = JoinSet::new();
-    others.spawn({
+    let gateways = Arc::new(GatewayRegistry::default());
+    let shared = Arc::new(NamesrvContext { config, state, started, gateways, dial, controller });
+    let mut background = JoinSet::new();
+    background.spawn({
         let dial = shared.dial.clone();
-        async move { dial.follow().await }
+        async move { dial.watch_tls_files().await }
     });
     if let Some(listener) = http_listener {
-        let (tls, report) = (shared.dial.tls().cloned(), Arc::new(Figures(shared.clone())));
-        others.spawn(http::serve(listener, tls, metrics_token, report));
+        let tls = shared.dial.tls().cloned();
+        let report = Arc::new(NamesrvMetrics(shared.clone()));
+        background.spawn(http::serve(listener, tls, metrics_token, report));
     }
-    let (mut connections, mut refusals) = (JoinSet::new(), JoinSet::new());
+    let mut connections = JoinSet::new();
+    let mut rejections = JoinSet::new();
     let mut next_session = 1;
     let mut check = tokio::time::interval(check_every);
     check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
@@ -221,16 +229,16 @@ async fn run(
         tokio::select! {
             _ = &mut stopped => break,
             Some(_) = connections.join_next() => {}
-            Some(_) = refusals.join_next() => {}
+            Some(_) = rejections.join_next() => {}
             _ = check.tick() => {
                 let mut state = shared.lock();
-                state.service.expire(shared.now());
-                state.wake();
+                state.service.expire_brokers(shared.now());
+                state.wake_subscribers();
             }
             accepted = accept(&listener, &shared.dial) => match accepted {
                 Ok((stream, _)) if connections.len() >= shared.config.connections_max => {
-                    if refusals.len() < REFUSALS_MAX {
-                        refusals.spawn(refuse_connection(stream, shared.config.connections_max));
+                    if rejections.len() < REJECTIONS_MAX {
+                        rejections.spawn(reject_connection(stream, shared.config.connections_max));
                     }
                 }
                 Ok((stream, from)) => {
@@ -241,7 +249,7 @@ async fn run(
                     drop(state);
                     let session = next_session;
                     next_session += 1;
-                    let connection = Connection::new(stream, from, session, waker, shared.clone());
+                    let connection = NamesrvConnection::new(stream, from, session, waker, shared.clone());
                     connections.spawn(connection.run());
                 }
                 Err(error) => {
@@ -254,7 +262,7 @@ async fn run(
     }
     drop(listener);
     connections.shutdown().await;
-    refusals.shutdown().await;
-    others.shutdown().await;
+    rejections.shutdown().await;
+    background.shutdown().await;
     Ok(())
 }

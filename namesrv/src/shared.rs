@@ -3,44 +3,44 @@
 use crate::clock::wall_ms;
 use crate::config::NamesrvConfig;
 use crate::controller::node::Controller;
-use crate::gateways::Gateways;
-use crate::service::{Now, Service, Wakers};
-use ringmq_service::tls::Dial;
+use crate::gateways::GatewayRegistry;
+use crate::service::{ClockReading, NamesrvService, SessionWakers};
+use ringmq_service::tls::PeerDialer;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 /// Shared by all connections. Locks are short and never held across an await.
-pub(crate) struct Shared {
+pub(crate) struct NamesrvContext {
     pub(crate) config: NamesrvConfig,
-    pub(crate) state: Mutex<State>,
+    pub(crate) state: Mutex<NamesrvState>,
     pub(crate) started: Instant,
-    pub(crate) gateways: Arc<Gateways>,
-    /// The certificate, if there is one.
-    pub(crate) dial: Dial,
+    pub(crate) gateways: Arc<GatewayRegistry>,
+    /// The server's TLS configuration and credentials, if it has any.
+    pub(crate) dial: PeerDialer,
     pub(crate) controller: Option<Arc<Controller>>,
 }
 
-pub(crate) struct State {
-    pub(crate) service: Service,
-    pub(crate) wakers: Wakers,
+pub(crate) struct NamesrvState {
+    pub(crate) service: NamesrvService,
+    pub(crate) wakers: SessionWakers,
 }
 
-impl Shared {
+impl NamesrvContext {
     /// Locks the state. If a task panics with the lock, the others continue: no call that changes
     /// the tables panics half-way.
-    pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, NamesrvState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn now(&self) -> Now {
-        Now { mono_ms: self.started.elapsed().as_millis() as u64, wall_ms: wall_ms() }
+    pub(crate) fn now(&self) -> ClockReading {
+        ClockReading { mono_ms: self.started.elapsed().as_millis() as u64, wall_ms: wall_ms() }
     }
 }
 
-impl State {
-    /// Wakes the connections that have something for their subscriber.
-    pub(crate) fn wake(&mut self) {
-        for session in self.service.take_wake() {
+impl NamesrvState {
+    /// Wakes the connections that have route changes to push.
+    pub(crate) fn wake_subscribers(&mut self) {
+        for session in self.service.take_sessions_to_wake() {
             if let Some(waker) = self.wakers.get(&session) {
                 waker.notify_one();
             }

@@ -1,39 +1,42 @@
-//! Which session wants which topics, and what it has not been told yet.
+//! Which session subscribes to which topics, and which route changes are still to be pushed.
 //!
-//! Invariant: for each subscriber only a set of topic names waits, at most those that it subscribed
-//! to, however slowly it reads. It gets the route that is in force when the push is built (promise:
-//! bounded).
+//! Invariant: for each subscriber only a set of topic names is pending, at most those that it
+//! subscribed to, however slowly it reads. It gets the route that is current when the push is built
+//! (promise: bounded).
 
-use crate::route::Session;
+use crate::route::SessionId;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 #[derive(Debug, Default)]
-struct Subscriber {
+struct RouteSubscriber {
     topics: BTreeSet<Arc<str>>,
     due: BTreeSet<Arc<str>>,
 }
 
-/// See the module.
+/// The route subscriptions of all sessions, indexed by session and by topic.
 #[derive(Debug, Default)]
-pub struct Subscriptions {
-    sessions: HashMap<Session, Subscriber>,
-    by_topic: HashMap<Arc<str>, BTreeSet<Session>>,
+pub struct RouteSubscriptions {
+    sessions: HashMap<SessionId, RouteSubscriber>,
+    by_topic: HashMap<Arc<str>, BTreeSet<SessionId>>,
 }
 
-impl Subscriptions {
+impl RouteSubscriptions {
     /// Subscribes to all of `topics`. If the session would have more than `limit`, it subscribes to
     /// none, and the error is the number that it would have.
     pub fn subscribe(
         &mut self,
-        session: Session,
+        session: SessionId,
         topics: &[&str],
         limit: usize,
     ) -> Result<(), usize> {
-        let has = self.sessions.get(&session).map(|s| &s.topics);
-        let new: BTreeSet<&str> =
-            topics.iter().copied().filter(|t| !has.is_some_and(|has| has.contains(*t))).collect();
-        let total = has.map_or(0, BTreeSet::len) + new.len();
+        let existing = self.sessions.get(&session).map(|s| &s.topics);
+        let new: BTreeSet<&str> = topics
+            .iter()
+            .copied()
+            .filter(|t| !existing.is_some_and(|existing| existing.contains(*t)))
+            .collect();
+        let total = existing.map_or(0, BTreeSet::len) + new.len();
         if total > limit {
             return Err(total);
         }
@@ -47,9 +50,8 @@ impl Subscriptions {
         Ok(())
     }
 
-    /// The routes of these topics have changed. Returns the sessions that have something to be
-    /// told.
-    pub fn changed(&mut self, topics: &[Arc<str>]) -> BTreeSet<Session> {
+    /// Marks the routes of these topics as changed. Returns the sessions that subscribe to them.
+    pub fn mark_changed(&mut self, topics: &[Arc<str>]) -> BTreeSet<SessionId> {
         let mut wake = BTreeSet::new();
         for name in topics {
             for session in self.by_topic.get(name).into_iter().flatten() {
@@ -62,14 +64,14 @@ impl Subscriptions {
         wake
     }
 
-    /// Takes up to `max` topics whose route the session is to be told.
-    pub fn take_due(&mut self, session: Session, max: usize) -> Vec<Arc<str>> {
+    /// Takes up to `max` topics whose route is to be pushed to the session.
+    pub fn take_due(&mut self, session: SessionId, max: usize) -> Vec<Arc<str>> {
         let Some(subscriber) = self.sessions.get_mut(&session) else { return Vec::new() };
         std::iter::from_fn(|| subscriber.due.pop_first()).take(max).collect()
     }
 
-    /// The session has ended.
-    pub fn remove(&mut self, session: Session) {
+    /// Removes all subscriptions of a session.
+    pub fn remove(&mut self, session: SessionId) {
         let Some(subscriber) = self.sessions.remove(&session) else { return };
         for name in subscriber.topics {
             if let Some(sessions) = self.by_topic.get_mut(&name) {
@@ -96,13 +98,13 @@ mod tests {
     }
 
     #[test]
-    fn changes_wait_as_a_set() {
-        let mut subscriptions = Subscriptions::default();
+    fn pending_changes_are_coalesced() {
+        let mut subscriptions = RouteSubscriptions::default();
         subscriptions.subscribe(1, &["a", "b", "a"], 2).unwrap();
         subscriptions.subscribe(2, &["b"], 2).unwrap();
         assert_eq!(subscriptions.count(), 3);
-        assert!(subscriptions.changed(&names(&["a", "b", "c"])).into_iter().eq([1, 2]));
-        assert!(subscriptions.changed(&names(&["a"])).into_iter().eq([1]));
+        assert!(subscriptions.mark_changed(&names(&["a", "b", "c"])).into_iter().eq([1, 2]));
+        assert!(subscriptions.mark_changed(&names(&["a"])).into_iter().eq([1]));
         assert_eq!(subscriptions.take_due(1, 1), names(&["a"]));
         assert_eq!(subscriptions.take_due(1, 9), names(&["b"]));
         assert!(subscriptions.take_due(1, 9).is_empty());
@@ -110,14 +112,14 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_counts_each_topic_once_and_refuses_as_a_whole() {
-        let mut subscriptions = Subscriptions::default();
+    fn the_limit_counts_each_topic_once_and_rejects_the_entire_request() {
+        let mut subscriptions = RouteSubscriptions::default();
         subscriptions.subscribe(1, &["a", "b"], 2).unwrap();
         subscriptions.subscribe(1, &["b", "a"], 2).unwrap();
         assert_eq!(subscriptions.subscribe(1, &["a", "c", "d"], 3), Err(4));
-        assert!(subscriptions.changed(&names(&["c"])).is_empty());
+        assert!(subscriptions.mark_changed(&names(&["c"])).is_empty());
         subscriptions.remove(1);
         assert_eq!(subscriptions.count(), 0);
-        assert!(subscriptions.changed(&names(&["a"])).is_empty());
+        assert!(subscriptions.mark_changed(&names(&["a"])).is_empty());
     }
 }

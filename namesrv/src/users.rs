@@ -1,22 +1,23 @@
-//! Users of the cluster, as its brokers tell them, and who sends the requests of a connection.
+//! The cluster's users as brokers report them, and the authentication and authorization of
+//! connections.
 //!
 //! Invariants:
-//! - changes of a user merge as they do on brokers, whichever broker tells them;
-//! - nobody is judged before a broker has told all of its users;
-//! - a connection whose user was deleted or has another password is answered nothing more.
+//! - changes of a user merge as they do on brokers, whichever broker reports them;
+//! - no user is authenticated or authorized before a broker has reported all its users;
+//! - once a connection's user is deleted or has another password, its requests are rejected.
 
-use crate::route::Session;
-use ringmq_access::acting::{Actors, nobody};
-use ringmq_access::certificates::no_user;
-use ringmq_access::gate::NoNames;
-use ringmq_access::guard::{Guard, Login, names_server};
-use ringmq_access::scram::Keys;
+use crate::route::SessionId;
+use ringmq_access::authenticator::{Authenticator, LoginState, claims_server};
+use ringmq_access::authorization::NoResourceNames;
+use ringmq_access::certificates::unknown_user_message;
+use ringmq_access::impersonation::{ImpersonatedUsers, unknown_number_message};
+use ringmq_access::scram::ScramKeys;
 use ringmq_access::{
-    Action, Caller, Decisions, Resource, SERVER, User, UserDefinition, gate, user,
+    AclResource, Action, Caller, PermissionCache, SERVER, User, UserDefinition, authorization, user,
 };
 use ringmq_schema::access::{ShareUsers, UserChange};
 use ringmq_schema::admin::{Definition, DefinitionArgs, Definitions, DefinitionsArgs};
-use ringmq_schema::entries::Entries;
+use ringmq_schema::entries::FieldEntries;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::frame::{Frame, FrameHeader};
@@ -25,67 +26,69 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-/// Most names, those of deleted users included. Brokers have the same limit.
+/// Maximum number of users, including deleted ones. Brokers have the same limit.
 const USERS_MAX: usize = 10_000;
 /// A response with newer users ends after this many bytes.
-const NEWER_BYTES: usize = 256 << 10;
-/// Pause before a client that came too early tries again, ms.
+const NEWER_USERS_BYTES_MAX: usize = 256 << 10;
+/// Backoff for a client that connects before the users are known.
 const RETRY_AFTER_MS: u32 = 200;
 
-/// Who is on the other side of a connection.
+/// Address and authentication state of a connection's peer.
 #[derive(Debug)]
-pub struct Visitor {
+pub struct PeerIdentity {
     address: IpAddr,
-    login: Login,
-    known: Option<(Caller, Option<Keys>)>,
-    /// Users for whom it acts, if it is a server.
-    actors: Actors,
-    /// Its certificate is for this user, whom no broker has named yet.
-    stranger: Option<String>,
+    login: LoginState,
+    authenticated: Option<(Caller, Option<ScramKeys>)>,
+    /// Users on whose behalf the peer acts, if it is a server.
+    actors: ImpersonatedUsers,
+    /// The user in the peer's certificate, if no broker has reported that user yet.
+    unknown_cert_user: Option<String>,
 }
 
-impl Visitor {
-    /// A connection from this address.
-    pub fn new(address: IpAddr) -> Visitor {
-        let (login, actors) = (Login::default(), Actors::default());
-        Visitor { address, login, known: None, actors, stranger: None }
+impl PeerIdentity {
+    /// An unauthenticated peer at this address.
+    pub fn new(address: IpAddr) -> PeerIdentity {
+        let login = LoginState::default();
+        let actors = ImpersonatedUsers::default();
+        PeerIdentity { address, login, authenticated: None, actors, unknown_cert_user: None }
     }
 }
 
-impl Visitor {
-    /// Notes for whom a server of the cluster acts. The table is that of `ActFor`.
-    pub(crate) fn act_for(&mut self, table: &[u8]) -> Result<(), Refusal> {
-        self.actors.take(table).map_err(|error| (Status::BadRequest, error.to_string(), 0))
+impl PeerIdentity {
+    /// Records for whom a server of the cluster acts. The table is that of `ActFor`.
+    pub(crate) fn act_for(&mut self, table: &[u8]) -> Result<(), AuthRejection> {
+        self.actors
+            .handle_act_for(table)
+            .map_err(|error| (Status::BadRequest, error.to_string(), 0))
     }
 
-    /// Who sends a request, if anybody is known.
+    /// The user on whose behalf a request is sent, if known.
     fn sender(&self, header: &FrameHeader) -> Option<&Caller> {
-        match header.acts_for() {
-            0 => self.known.as_ref().map(|(caller, _)| caller),
+        match header.acting_user() {
+            0 => self.authenticated.as_ref().map(|(caller, _)| caller),
             number => self.actors.get(number).map(|caller| &**caller),
         }
     }
 
-    /// Whether it has authenticated.
-    pub(crate) fn is_known(&self) -> bool {
-        self.known.is_some()
+    pub(crate) fn is_authenticated(&self) -> bool {
+        self.authenticated.is_some()
     }
 }
 
-impl Default for Visitor {
-    fn default() -> Visitor {
-        Visitor::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED))
+impl Default for PeerIdentity {
+    fn default() -> PeerIdentity {
+        PeerIdentity::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED))
     }
 }
 
-/// A refusal: status, message, and the pause before another try in ms.
-pub(crate) type Refusal = (Status, String, u32);
+/// An authentication or authorization error: status, message, and retry backoff in ms.
+pub(crate) type AuthRejection = (Status, String, u32);
 
-fn too_early() -> Refusal {
+fn users_not_ready() -> AuthRejection {
     (Status::NotReady, "no broker has reported its users yet".to_owned(), RETRY_AFTER_MS)
 }
 
-fn bad_user(error: user::BadUser) -> Refusal {
+fn bad_user(error: user::UserError) -> AuthRejection {
     (Status::BadRequest, error.to_string(), 0)
 }
 
@@ -93,81 +96,89 @@ fn name_of<'a>(change: &UserChange<'a>) -> Option<&'a str> {
     change.user().map(|user| user.name()).or(change.deleted())
 }
 
-fn read_definition(name: &str, change: &UserChange<'_>) -> Result<UserDefinition, user::BadUser> {
+fn read_definition(name: &str, change: &UserChange<'_>) -> Result<UserDefinition, user::UserError> {
     user::check_name(name)?;
     let user = change.user().map(|user| User::read(&user, None)).transpose()?.map(Arc::new);
-    let entries = Entries::read(change.entries()).ok_or(user::BadUser::Table)?;
-    UserDefinition::checked(name, user, change.changed(), entries).ok_or(user::BadUser::Table)
+    let entries = FieldEntries::read(change.entries()).ok_or(user::UserError::Malformed)?;
+    UserDefinition::from_peer(name, user, change.changed(), entries)
+        .ok_or(user::UserError::Malformed)
 }
 
-/// See the module.
-pub(crate) struct Users {
-    /// Whether only known users are served.
+/// The name server's copy of the cluster's users. Authenticates and authorizes connections.
+pub(crate) struct UserRegistry {
+    /// Whether access control is on.
     is_on: bool,
-    guard: Guard,
+    guard: Authenticator,
     /// By name, deleted users included.
-    all: BTreeMap<String, UserDefinition>,
-    /// A broker has told all of its users.
+    definitions: BTreeMap<String, UserDefinition>,
+    /// A broker has reported all of its users.
     is_complete: bool,
     /// Who authenticated on which connection.
-    sessions: HashMap<Session, Arc<str>>,
+    sessions: HashMap<SessionId, Arc<str>>,
 }
 
-impl Users {
-    pub(crate) fn new(is_on: bool, guard: Guard) -> Users {
-        let (all, sessions) = (BTreeMap::new(), HashMap::new());
-        Users { is_on, guard, all, is_complete: false, sessions }
+impl UserRegistry {
+    pub(crate) fn new(is_on: bool, guard: Authenticator) -> UserRegistry {
+        let definitions = BTreeMap::new();
+        let sessions = HashMap::new();
+        UserRegistry { is_on, guard, definitions, is_complete: false, sessions }
     }
 
     fn user(&self, name: &str) -> Option<&Arc<User>> {
-        self.all.get(name)?.user.as_ref()
+        self.definitions.get(name)?.user.as_ref()
     }
 
     fn is_empty(&self) -> bool {
-        self.all.values().all(|known| known.user.is_none())
+        self.definitions.values().all(|known| known.user.is_none())
     }
 
-    /// Takes what a broker tells. Returns the connections of users that are no longer who they were.
-    pub(crate) fn learn(&mut self, told: &ShareUsers<'_>) -> Result<Vec<Session>, Refusal> {
-        let mut left = Vec::new();
-        for change in told.users().into_iter().flatten() {
+    /// Merges the users that a broker reports. Returns the sessions of users that were deleted or
+    /// have another password.
+    pub(crate) fn merge_reported(
+        &mut self,
+        request: &ShareUsers<'_>,
+    ) -> Result<Vec<SessionId>, AuthRejection> {
+        let mut revoked = Vec::new();
+        for change in request.users().into_iter().flatten() {
             let Some(name) = name_of(&change) else { continue };
             let theirs = read_definition(name, &change).map_err(bad_user)?;
-            let known = self.all.get(name);
+            let known = self.definitions.get(name);
             let merged = known.map_or(Some(theirs.clone()), |known| known.merged(name, &theirs));
-            let merged = merged.ok_or_else(|| bad_user(user::BadUser::Table))?;
-            if known.is_none() && self.all.len() >= USERS_MAX {
+            let merged = merged.ok_or_else(|| bad_user(user::UserError::Malformed))?;
+            if known.is_none() && self.definitions.len() >= USERS_MAX {
                 let text = format!("there are {USERS_MAX} users, the most allowed");
                 return Err((Status::TooMany, text, 0));
             }
             let keys = |user: Option<&Arc<User>>| user.map(|user| user.keys.clone());
             if keys(self.user(name)) != keys(merged.user.as_ref()) {
                 let of_user = self.sessions.iter().filter(|(_, user)| ***user == *name);
-                left.extend(of_user.map(|(session, _)| *session));
+                revoked.extend(of_user.map(|(session, _)| *session));
             }
-            self.all.insert(name.to_owned(), merged);
+            self.definitions.insert(name.to_owned(), merged);
         }
-        self.is_complete |= told.complete();
-        Ok(left)
+        self.is_complete |= request.complete();
+        Ok(revoked)
     }
 
-    /// Writes the changes that a broker has missed, of the users that it has told.
+    /// Writes the changes that a broker has missed, for the users that it reported.
     pub(crate) fn write_newer(
         &self,
         fbb: &mut FlatBufferBuilder<'static>,
-        told: &ShareUsers<'_>,
+        request: &ShareUsers<'_>,
     ) -> WIPOffset<Definitions<'static>> {
-        let (mut newer, mut more) = (Vec::new(), false);
-        // Without access control, anybody could have told these users, and could read their keys.
-        for change in told.users().filter(|_| self.is_on).into_iter().flatten() {
-            let known = name_of(&change).and_then(|name| self.all.get_key_value(name));
+        let mut newer = Vec::new();
+        let mut more = false;
+        // Without access control, anybody could have reported these users, and could read their
+        // keys.
+        for change in request.users().filter(|_| self.is_on).into_iter().flatten() {
+            let known = name_of(&change).and_then(|name| self.definitions.get_key_value(name));
             let Some((name, known)) = known else { continue };
             let Ok(theirs) = read_definition(name, &change) else { continue };
             if theirs.merged(name, known).is_none_or(|merged| merged == theirs) {
                 continue;
             }
             let UserDefinition { changed, user, entries } = known;
-            more = fbb.unfinished_data().len() >= NEWER_BYTES;
+            more = fbb.unfinished_data().len() >= NEWER_USERS_BYTES_MAX;
             if more {
                 break;
             }
@@ -187,83 +198,92 @@ impl Users {
         )
     }
 
-    /// Takes a message of an authentication. Returns the answer.
+    /// Handles one message of the authentication exchange. Returns the response.
     pub(crate) fn authenticate(
         &mut self,
-        session: Session,
-        visitor: &mut Visitor,
+        session: SessionId,
+        identity: &mut PeerIdentity,
         table: &[u8],
         now_ms: u64,
-    ) -> Result<String, Refusal> {
-        if visitor.known.is_some() {
+    ) -> Result<String, AuthRejection> {
+        if identity.authenticated.is_some() {
             let text = "this connection has a user already: open another one";
             return Err((Status::BadRequest, text.to_owned(), 0));
         }
-        if !visitor.login.has_begun() && !names_server(table) && !self.is_complete {
-            return Err(too_early());
+        if !identity.login.awaits_proof() && !claims_server(table) && !self.is_complete {
+            return Err(users_not_ready());
         }
-        let Users { guard, all, .. } = self;
-        let keys_of = |name: &str| Some(all.get(name)?.user.as_ref()?.keys.clone());
-        let from = (visitor.address, now_ms);
-        let step = guard.step(&mut visitor.login, table, from, keys_of);
+        let UserRegistry { guard, definitions, .. } = self;
+        let keys_of = |name: &str| Some(definitions.get(name)?.user.as_ref()?.keys.clone());
+        let from = (identity.address, now_ms);
+        let step = guard.handle_authenticate(&mut identity.login, table, from, keys_of);
         let (message, user) = step.map_err(|error| {
             let (status, retry_after_ms) = error.status();
-            tracing::info!(address = %visitor.address, %error, "authentication failed");
+            tracing::info!(address = %identity.address, %error, "authentication failed");
             (status, error.to_string(), retry_after_ms)
         })?;
         if let Some(user) = user {
             let keys = keys_of(&user);
             self.sessions.insert(session, Arc::clone(&user));
-            visitor.known = Some((Caller::new(user, visitor.address), keys));
+            identity.authenticated = Some((Caller::new(user, identity.address), keys));
         }
         Ok(message)
     }
 
-    /// A connection has shown a certificate that stands for this user.
-    pub(crate) fn recognize(&mut self, session: Session, visitor: &mut Visitor, user: &str) {
+    /// Authenticates a connection as the user that its certificate maps to.
+    pub(crate) fn authenticate_certificate(
+        &mut self,
+        session: SessionId,
+        identity: &mut PeerIdentity,
+        user: &str,
+    ) {
         let keys = self.user(user).map(|user| user.keys.clone());
         if keys.is_none() && user != SERVER {
-            visitor.stranger = Some(user.to_owned());
+            identity.unknown_cert_user = Some(user.to_owned());
             return;
         }
         let user: Arc<str> = user.into();
         self.sessions.insert(session, Arc::clone(&user));
-        visitor.known = Some((Caller::new(user, visitor.address), keys));
+        identity.authenticated = Some((Caller::new(user, identity.address), keys));
     }
 
     /// Checks that the sender of a request may send it.
-    pub(crate) fn check(
+    pub(crate) fn authorize(
         &self,
-        visitor: &Visitor,
+        identity: &PeerIdentity,
         opcode: Opcode,
         frame: &Frame<'_>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), AuthRejection> {
         if !self.is_on || matches!(opcode, Opcode::Hello | Opcode::Ping | Opcode::Authenticate) {
             return Ok(());
         }
-        let unknown = |text: String| Err((Status::Unauthenticated, text, 0));
-        let Some((caller, keys)) = &visitor.known else {
-            let is_here = visitor.address.to_canonical().is_loopback();
-            if self.is_empty() && is_here && opcode == Opcode::QueryCluster {
-                // The first user is made at a broker, which has to be found.
+        let unauthenticated = |text: String| Err((Status::Unauthenticated, text, 0));
+        let Some((caller, keys)) = &identity.authenticated else {
+            let is_loopback = identity.address.to_canonical().is_loopback();
+            if self.is_empty() && is_loopback && opcode == Opcode::QueryCluster {
+                // The first user is created on a broker, which the client must be able to find.
                 return Ok(());
             }
-            if let Some(name) = &visitor.stranger {
-                return if self.is_complete { unknown(no_user(name)) } else { Err(too_early()) };
+            if let Some(name) = &identity.unknown_cert_user {
+                return if self.is_complete {
+                    unauthenticated(unknown_user_message(name))
+                } else {
+                    Err(users_not_ready())
+                };
             }
-            return unknown(
+            return unauthenticated(
                 "access control is on: name a user with --user and --password-file, or with \
                  RINGMQ_USER and RINGMQ_PASSWORD_FILE. On the host of the brokers, `ringmq user \
                  create NAME --administrator yes` creates the first user"
                     .to_owned(),
             );
         };
-        let number = frame.header.acts_for();
+        let number = frame.header.acting_user();
         if number == 0 && caller.is_server() {
             return Ok(());
         }
-        let Some(caller) = visitor.sender(frame.header) else {
-            return Err((Status::Denied, nobody(number), 0));
+        let Some(caller) = identity.sender(frame.header) else {
+            return Err((Status::Denied, unknown_number_message(number), 0));
         };
         if number > 0 && !self.is_complete {
             let text = "no broker has reported its users yet";
@@ -271,35 +291,38 @@ impl Users {
         }
         let has_keys = |user: &&Arc<User>| number > 0 || Some(&user.keys) == keys.as_ref();
         let Some(user) = self.user(&caller.user).filter(has_keys) else {
-            return unknown(format!("user {} was deleted or has another password", caller.user));
+            return unauthenticated(format!(
+                "user {} was deleted or has another password",
+                caller.user
+            ));
         };
-        let known = Decisions::new(&user.rules);
-        gate::check((user, &known), caller, opcode, frame.table, &NoNames)
-            .map_err(|refused| (refused.status(), refused.to_string(), 0))
+        let known = PermissionCache::new(&user.rules);
+        authorization::authorize((user, &known), caller, opcode, frame.table, &NoResourceNames)
+            .map_err(|error| (error.status(), error.to_string(), 0))
     }
 
-    /// Whether the answer to a request may have the topic.
-    pub(crate) fn may(
+    /// Whether the sender may perform `action` on the topic, so that the response may include it.
+    pub(crate) fn is_allowed(
         &self,
-        (visitor, request): (&Visitor, &FrameHeader),
+        (identity, request): (&PeerIdentity, &FrameHeader),
         action: Action,
         topic: &str,
     ) -> bool {
         if !self.is_on {
             return true;
         }
-        let Some(caller) = visitor.sender(request) else { return false };
-        let may = |user: &Arc<User>| user.may(action, Resource::of_topic(topic), caller.address);
+        let Some(caller) = identity.sender(request) else { return false };
+        let may =
+            |user: &Arc<User>| user.may(action, AclResource::for_topic(topic), caller.address);
         caller.is_server() || self.user(&caller.user).is_some_and(may)
     }
 
-    /// Whether only known users are served.
+    /// Whether access control is on.
     pub(crate) fn is_on(&self) -> bool {
         self.is_on
     }
 
-    /// The connection is closed.
-    pub(crate) fn forget(&mut self, session: Session) {
+    pub(crate) fn remove_session(&mut self, session: SessionId) {
         self.sessions.remove(&session);
     }
 }

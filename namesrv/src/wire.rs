@@ -1,9 +1,11 @@
-//! Converts tables of the wire to plain data and back. Input is checked here, once.
+//! Converts FlatBuffers tables to plain data and back. Input is checked here, once.
 
-use crate::route::{Broker, Place, Registered, Topic, TopicEntry, TopicSnapshot};
+use crate::route::{
+    BrokerTableSummary, BrokerTopic, RegisteredBroker, TopicEntry, TopicHost, TopicSnapshot,
+};
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, ForwardsUOffset, Vector, WIPOffset};
-use ringmq_schema::layout::Layout;
-use ringmq_schema::places::Places;
+use ringmq_schema::layout::TopicLayout;
+use ringmq_schema::places::QueuePlaces;
 use ringmq_schema::route::{
     BrokerEntry, BrokerEntryArgs, BrokerRoute, BrokerRouteArgs, RegisterBroker, RouteAnswer,
     RouteAnswerArgs, TopicRegistration, TopicRoute, TopicRouteArgs,
@@ -14,11 +16,15 @@ use std::sync::Arc;
 
 /// Longest broker name, cluster name and address (a DNS name has at most 253 characters).
 pub const LABEL_BYTES_MAX: usize = 260;
-/// Most requests of a connection that wait for the controller. A broker needs two for each set.
-pub(crate) const ASKED_MAX: usize = 64;
+/// Maximum number of controller requests in flight per connection. A broker needs two for each
+/// replica set.
+pub(crate) const CONTROLLER_REQUESTS_MAX: usize = 64;
 
 /// Reads the broker of a registration. `features` are those of its `Hello`.
-pub fn broker(table: &RegisterBroker<'_>, features: u64) -> Result<Broker, String> {
+pub fn decode_broker(
+    table: &RegisterBroker<'_>,
+    features: u64,
+) -> Result<RegisteredBroker, String> {
     for (what, text) in [("cluster", table.cluster()), ("broker name", table.broker())] {
         check_label(what, text)?;
     }
@@ -26,19 +32,19 @@ pub fn broker(table: &RegisterBroker<'_>, features: u64) -> Result<Broker, Strin
     if table.shards() == 0 {
         return Err("the broker says it has 0 shards: at least 1 is needed".to_owned());
     }
-    Ok(Broker {
+    Ok(RegisteredBroker {
         cluster: table.cluster().to_owned(),
         name: table.broker().to_owned(),
         id: table.broker_id(),
         address: table.address().to_owned(),
         instance: table.instance(),
         shards: table.shards(),
-        data: table.data(),
+        data_dir_id: table.data(),
         features,
     })
 }
 
-/// Checks that clients can connect to it.
+/// Checks that the address is host:port, with a port that is not 0.
 pub(crate) fn check_address(address: &str) -> Result<(), String> {
     check_label("address", address)?;
     let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
@@ -63,13 +69,13 @@ pub(crate) fn check_label(what: &str, text: &str) -> Result<(), String> {
 }
 
 /// Reads the topics of a registration or of changes.
-pub fn topics(
+pub fn decode_topics(
     list: Option<Vector<'_, ForwardsUOffset<TopicRegistration<'_>>>>,
 ) -> Result<Vec<TopicEntry>, String> {
-    list.into_iter().flatten().map(|entry| topic(&entry)).collect()
+    list.into_iter().flatten().map(|entry| decode_topic(&entry)).collect()
 }
 
-fn topic(entry: &TopicRegistration<'_>) -> Result<TopicEntry, String> {
+fn decode_topic(entry: &TopicRegistration<'_>) -> Result<TopicEntry, String> {
     names::check_topic(entry.name()).map_err(|error| error.to_string())?;
     let name: Arc<str> = entry.name().into();
     if entry.deleted() {
@@ -80,8 +86,8 @@ fn topic(entry: &TopicRegistration<'_>) -> Result<TopicEntry, String> {
         let max = limits::QUEUES_PER_TOPIC_MAX;
         return Err(format!("topic {name} has {queues} queues, at most {max} are allowed"));
     }
-    let layout = entry.layout().map(|bytes| Layout::from_bytes(bytes.bytes())).transpose();
-    let topic = Topic {
+    let layout = entry.layout().map(|bytes| TopicLayout::from_bytes(bytes.bytes())).transpose();
+    let topic = BrokerTopic {
         id: entry.id(),
         version: entry.version(),
         read_queues: entry.read_queues(),
@@ -90,60 +96,67 @@ fn topic(entry: &TopicRegistration<'_>) -> Result<TopicEntry, String> {
         message_type: entry.message_type(),
         latest_per_key: entry.latest_per_key(),
         layout: layout.map_err(|error| format!("topic {name}: {error}"))?,
-        places: Places::read(entry.places()).map_err(|error| format!("topic {name}: {error}"))?,
+        places: QueuePlaces::read(entry.places())
+            .map_err(|error| format!("topic {name}: {error}"))?,
     };
     Ok((name, Some(topic)))
 }
 
-/// Returns the most bytes that the route may take in an answer.
+/// Returns an upper bound on the route's size in a response.
 pub fn route_bytes(snapshot: &TopicSnapshot) -> usize {
     // Measured on the tables: 36 for a topic, and 96 for a broker without its strings, which are
     // shared.
     let layout = snapshot.layout().map_or(0, |layout| 16 + layout.encoded_bytes())
         + snapshot.places().encoded_bytes();
-    64 + snapshot.topic.len() + layout + (snapshot.brokers.len() + snapshot.away.len()) * 112
+    64 + snapshot.topic.len() + layout + (snapshot.brokers.len() + snapshot.offline.len()) * 112
 }
 
-/// Builds the answer with these routes. Strings of brokers are written once.
-pub fn routes<'a>(
+/// Builds the response with these routes. Strings of brokers are written once.
+pub fn encode_routes<'a>(
     fbb: &mut FlatBufferBuilder<'a>,
     snapshots: &[Arc<TopicSnapshot>],
     starting: bool,
 ) -> WIPOffset<RouteAnswer<'a>> {
     // Clients mostly ask for one topic, which has each of its brokers once.
-    let mut shared = (snapshots.len() > 1).then(HashMap::new);
+    let mut strings = (snapshots.len() > 1).then(HashMap::new);
     let mut topics = Vec::with_capacity(snapshots.len());
     for snapshot in snapshots {
-        let brokers = Some(places(fbb, &snapshot.brokers, &mut shared));
+        let brokers = Some(encode_hosts(fbb, &snapshot.brokers, &mut strings));
         // Present even if it is empty: this tells a client that no broker with the topic is
         // restarting.
-        let away = Some(places(fbb, &snapshot.away, &mut shared));
+        let offline = Some(encode_hosts(fbb, &snapshot.offline, &mut strings));
         let topic = Some(fbb.create_string(&snapshot.topic));
         let layout = snapshot.layout().map(|layout| fbb.create_vector(&layout.to_bytes()));
         let places = snapshot.places().write(fbb);
-        let args =
-            TopicRouteArgs { topic, version: snapshot.version, brokers, away, layout, places };
+        let args = TopicRouteArgs {
+            topic,
+            version: snapshot.version,
+            brokers,
+            away: offline,
+            layout,
+            places,
+        };
         topics.push(TopicRoute::create(fbb, &args));
     }
     let topics = Some(fbb.create_vector(&topics));
     RouteAnswer::create(fbb, &RouteAnswerArgs { topics, starting })
 }
 
-type List<'a, T> = WIPOffset<Vector<'a, ForwardsUOffset<T>>>;
+type TableVectorOffset<'a, T> = WIPOffset<Vector<'a, ForwardsUOffset<T>>>;
 /// Cluster, name and address of brokers that are already written.
-type Shared<'a> = HashMap<*const Broker, [WIPOffset<&'a str>; 3]>;
+type BrokerStringCache<'a> = HashMap<*const RegisteredBroker, [WIPOffset<&'a str>; 3]>;
 
-fn places<'a>(
+fn encode_hosts<'a>(
     fbb: &mut FlatBufferBuilder<'a>,
-    places: &[Place],
-    shared: &mut Option<Shared<'a>>,
-) -> List<'a, BrokerRoute<'a>> {
-    let mut list = Vec::with_capacity(places.len());
-    for (broker, topic) in places {
+    hosts: &[TopicHost],
+    strings: &mut Option<BrokerStringCache<'a>>,
+) -> TableVectorOffset<'a, BrokerRoute<'a>> {
+    let mut list = Vec::with_capacity(hosts.len());
+    for (broker, topic) in hosts {
         let mut write =
             || [&broker.cluster, &broker.name, &broker.address].map(|s| fbb.create_string(s));
-        let [cluster, name, address] = match shared {
-            Some(shared) => *shared.entry(Arc::as_ptr(broker)).or_insert_with(write),
+        let [cluster, name, address] = match strings {
+            Some(strings) => *strings.entry(Arc::as_ptr(broker)).or_insert_with(write),
             None => write(),
         };
         let args = BrokerRouteArgs {
@@ -165,13 +178,13 @@ fn places<'a>(
     fbb.create_vector(&list)
 }
 
-/// Builds the list of brokers, each with the time since it was last heard of, in ms.
-pub fn entries<'a, 'b>(
+/// Builds the list of brokers, each with the time since it was last seen, in ms.
+pub fn encode_brokers<'a, 'b>(
     fbb: &mut FlatBufferBuilder<'a>,
-    brokers: impl Iterator<Item = (Registered<'b>, u64)>,
-) -> List<'a, BrokerEntry<'a>> {
+    brokers: impl Iterator<Item = (BrokerTableSummary<'b>, u64)>,
+) -> TableVectorOffset<'a, BrokerEntry<'a>> {
     let list: Vec<_> = brokers
-        .map(|(Registered { broker, topics, version, lost }, idle_ms)| {
+        .map(|(BrokerTableSummary { broker, topics, version, lost }, idle_ms)| {
             let args = BrokerEntryArgs {
                 cluster: Some(fbb.create_string(&broker.cluster)),
                 broker: Some(fbb.create_string(&broker.name)),

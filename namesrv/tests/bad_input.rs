@@ -1,8 +1,8 @@
-//! Any input from the network gets a clear refusal, and the server continues (promise: no-trust).
+//! Any input from the network gets a clear error, and the server continues (promise: no-trust).
 
 #![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
-use crate::peer::{Peer, at, config, start, topic};
+use crate::peer::{NamesrvTestClient, config, expected_route, start, topic};
 use ringmq_namesrv::{NameServer, NamesrvConfig};
 use ringmq_schema::connection::{Hello, HelloArgs, Ping, PingAnswer, PingArgs};
 use ringmq_schema::error::Status;
@@ -12,13 +12,13 @@ use ringmq_schema::zerocopy::IntoBytes;
 use std::io::Write;
 use std::time::Duration;
 
-fn raw(code: u16, table: &[u8], run: &[u8]) -> Vec<u8> {
+fn raw_frame(code: u16, table: &[u8], records: &[u8]) -> Vec<u8> {
     let header =
-        FrameHeader::new(code, 0, frame::ANY_SHARD, Status::Ok, 77, table.len(), run.len());
+        FrameHeader::new(code, 0, frame::ANY_SHARD, Status::Ok, 77, table.len(), records.len());
     let mut bytes = header.as_bytes().to_vec();
     bytes.extend_from_slice(table);
-    bytes.resize(HEADER_BYTES + frame::padded(table.len()), 0);
-    bytes.extend_from_slice(run);
+    bytes.resize(HEADER_BYTES + frame::padded_len(table.len()), 0);
+    bytes.extend_from_slice(records);
     bytes
 }
 
@@ -26,11 +26,11 @@ fn raw(code: u16, table: &[u8], run: &[u8]) -> Vec<u8> {
 fn bytes_that_are_no_frames_close_the_connection_with_a_reason() {
     let server = start(config());
     let long = FrameHeader::new(64, 0, 0, Status::Ok, 1, 64, 1 << 30);
-    let mut version = raw(1, &[], &[]);
+    let mut version = raw_frame(1, &[], &[]);
     version[8] = 9;
     let checksum = crc(&version[..28]).to_le_bytes();
     version[28..].copy_from_slice(&checksum);
-    let mut flipped = raw(1, &[], &[]);
+    let mut flipped = raw_frame(1, &[], &[]);
     flipped[12] ^= 1;
     let cases: [(Vec<u8>, Status, &str); 5] = [
         (b"GET / HTTP/1.1\r\nHost: x\r\n\r\n".to_vec(), Status::BadFrame, "not a RingMQ frame"),
@@ -41,15 +41,19 @@ fn bytes_that_are_no_frames_close_the_connection_with_a_reason() {
     ];
     for (bytes, status, text) in cases {
         for greeted in [false, true] {
-            let mut peer = if greeted { Peer::new(&server) } else { Peer::silent(&server) };
+            let mut peer = if greeted {
+                NamesrvTestClient::new(&server)
+            } else {
+                NamesrvTestClient::without_hello(&server)
+            };
             peer.stream.write_all(&bytes).unwrap();
-            let refused = peer.read();
-            assert_eq!(refused.status, status);
-            assert!(refused.refusal().contains(text), "{}", refused.refusal());
-            peer.closed();
+            let rejected = peer.read();
+            assert_eq!(rejected.status, status);
+            assert!(rejected.error_message().contains(text), "{}", rejected.error_message());
+            peer.assert_closed();
         }
     }
-    Peer::new(&server).query(&["t"], false);
+    NamesrvTestClient::new(&server).query_routes(&["t"], false);
     server.stop().unwrap();
 }
 
@@ -63,59 +67,67 @@ fn crc(bytes: &[u8]) -> u32 {
 }
 
 #[test]
-fn requests_that_cannot_be_served_are_refused_and_the_connection_goes_on() {
+fn invalid_requests_are_rejected_and_the_connection_stays_open() {
     let server = start(config());
-    let mut peer = Peer::silent(&server);
-    let refused = peer.query(&["t"], false);
-    assert_eq!(refused.status, Status::HelloRequired);
+    let mut peer = NamesrvTestClient::without_hello(&server);
+    let rejected = peer.query_routes(&["t"], false);
+    assert_eq!(rejected.status, Status::HelloRequired);
     let old = peer.call(Opcode::Hello, |fbb| Hello::create(fbb, &HelloArgs::default()));
     assert_eq!(old.status, Status::VersionMismatch);
 
-    let mut peer = Peer::new(&server);
+    let mut peer = NamesrvTestClient::new(&server);
     let garbage: Vec<u8> = (0..100).map(|i| (i * 37 + 11) as u8).collect();
     let cases: [(Vec<u8>, Status, &str); 6] = [
-        (raw(999, &[], &[]), Status::UnknownOpcode, "999"),
-        (raw(Opcode::Produce.code(), &[], &[]), Status::Unsupported, "Produce"),
-        (raw(Opcode::Controller.code(), &[], &[]), Status::Unsupported, "Controller"),
-        (raw(Opcode::QueryRoute.code(), &garbage, &[]), Status::BadRequest, "QueryRoute"),
-        (raw(Opcode::RegisterBroker.code(), &[], &[]), Status::BadRequest, "RegisterBroker"),
-        (raw(Opcode::Ping.code(), &[], &[0; 16]), Status::BadRequest, "16 bytes"),
+        (raw_frame(999, &[], &[]), Status::UnknownOpcode, "999"),
+        (raw_frame(Opcode::Produce.code(), &[], &[]), Status::Unsupported, "Produce"),
+        (raw_frame(Opcode::Controller.code(), &[], &[]), Status::Unsupported, "Controller"),
+        (raw_frame(Opcode::QueryRoute.code(), &garbage, &[]), Status::BadRequest, "QueryRoute"),
+        (raw_frame(Opcode::RegisterBroker.code(), &[], &[]), Status::BadRequest, "RegisterBroker"),
+        (raw_frame(Opcode::Ping.code(), &[], &[0; 16]), Status::BadRequest, "16 bytes"),
     ];
     for (bytes, status, text) in cases {
         peer.stream.write_all(&bytes).unwrap();
-        let refused = peer.read();
-        assert_eq!((refused.status, refused.correlation), (status, 77));
-        assert!(refused.refusal().contains(text), "{}", refused.refusal());
+        let rejected = peer.read();
+        assert_eq!((rejected.status, rejected.correlation), (status, 77));
+        assert!(rejected.error_message().contains(text), "{}", rejected.error_message());
     }
-    let refused = peer.query(&["a b"], false);
-    assert_eq!(refused.status, Status::BadName);
-    let refused = peer.register("has space", 1, &[]);
-    assert_eq!(refused.status, Status::BadRequest);
-    let refused = peer.register("a", 1, &[topic("bad/name", 1)]);
-    assert_eq!(refused.status, Status::BadRequest);
-    assert!(refused.refusal().contains("bad/name"), "{}", refused.refusal());
+    let rejected = peer.query_routes(&["a b"], false);
+    assert_eq!(rejected.status, Status::BadName);
+    let rejected = peer.register("has space", 1, &[]);
+    assert_eq!(rejected.status, Status::BadRequest);
+    let rejected = peer.register("a", 1, &[topic("bad/name", 1)]);
+    assert_eq!(rejected.status, Status::BadRequest);
+    assert!(rejected.error_message().contains("bad/name"), "{}", rejected.error_message());
     let pong = peer.call(Opcode::Ping, |fbb| Ping::create(fbb, &PingArgs { sent_ms: 5 }));
     assert_eq!(frame::read_table::<PingAnswer>(&pong.table).unwrap().sent_ms(), 5);
     server.stop().unwrap();
 }
 
 #[test]
-fn half_a_frame_or_no_hello_ends_in_time() {
+fn a_partial_frame_or_a_missing_hello_times_out() {
     let short = Duration::from_millis(100);
     let server = start(NamesrvConfig { handshake_timeout: short, ..config() });
-    let mut silent = Peer::silent(&server);
-    let refused = silent.read();
-    assert!(refused.refusal().contains("no Hello within 100ms"), "{}", refused.refusal());
-    silent.closed();
+    let mut silent = NamesrvTestClient::without_hello(&server);
+    let rejected = silent.read();
+    assert!(
+        rejected.error_message().contains("no Hello within 100ms"),
+        "{}",
+        rejected.error_message()
+    );
+    silent.assert_closed();
     server.stop().unwrap();
     let server = start(NamesrvConfig { frame_timeout: short, ..config() });
-    let frame = raw(Opcode::QueryRoute.code(), &[0; 64], &[]);
+    let frame = raw_frame(Opcode::QueryRoute.code(), &[0; 64], &[]);
     for end in [1, 10, HEADER_BYTES, HEADER_BYTES + 10] {
-        let mut peer = Peer::new(&server);
+        let mut peer = NamesrvTestClient::new(&server);
         peer.stream.write_all(&frame[..end]).unwrap();
-        let refused = peer.read();
-        assert!(refused.refusal().contains("rest of a frame"), "{}", refused.refusal());
-        peer.closed();
+        let rejected = peer.read();
+        assert!(
+            rejected.error_message().contains("rest of a frame"),
+            "{}",
+            rejected.error_message()
+        );
+        peer.assert_closed();
     }
     server.stop().unwrap();
 }
@@ -123,18 +135,19 @@ fn half_a_frame_or_no_hello_ends_in_time() {
 #[test]
 fn an_idle_connection_is_closed_and_a_busy_one_is_not() {
     let server = start(NamesrvConfig { idle_timeout: Duration::from_secs(1), ..config() });
-    let (mut idle, mut busy) = (Peer::new(&server), Peer::new(&server));
-    let begun = std::time::Instant::now();
-    while begun.elapsed() < Duration::from_millis(1_200) {
-        busy.query(&["t"], false);
+    let mut idle = NamesrvTestClient::new(&server);
+    let mut busy = NamesrvTestClient::new(&server);
+    let started = std::time::Instant::now();
+    while started.elapsed() < Duration::from_millis(1_200) {
+        busy.query_routes(&["t"], false);
     }
-    idle.closed();
-    busy.query(&["t"], false);
+    idle.assert_closed();
+    busy.query_routes(&["t"], false);
     server.stop().unwrap();
 }
 
 #[test]
-fn limits_are_refused_with_the_number() {
+fn limit_errors_name_the_limit() {
     let small = NamesrvConfig {
         connections_max: 2,
         subscriptions_max: 2,
@@ -143,21 +156,22 @@ fn limits_are_refused_with_the_number() {
         ..config()
     };
     let server = start(small);
-    let (mut first, mut second) = (Peer::new(&server), Peer::new(&server));
-    let mut third = Peer::silent(&server);
-    let refused = third.read();
-    assert_eq!(refused.status, Status::TooManyConnections);
-    assert!(refused.refusal().contains("has 2 connections"), "{}", refused.refusal());
-    third.closed();
-    let refused = first.query(&["a", "b", "c", "d"], false);
-    assert_eq!(refused.status, Status::TooMany);
-    let refused = first.query(&["a", "b", "c"], true);
-    assert!(refused.refusal().contains("at most 2"), "{}", refused.refusal());
-    first.query(&["a", "b"], true).routes();
-    let refused = second.register("a", 1, &[topic("a", 1), topic("b", 2)]);
-    assert_eq!(refused.status, Status::TooMany);
+    let mut first = NamesrvTestClient::new(&server);
+    let mut second = NamesrvTestClient::new(&server);
+    let mut third = NamesrvTestClient::without_hello(&server);
+    let rejected = third.read();
+    assert_eq!(rejected.status, Status::TooManyConnections);
+    assert!(rejected.error_message().contains("has 2 connections"), "{}", rejected.error_message());
+    third.assert_closed();
+    let rejected = first.query_routes(&["a", "b", "c", "d"], false);
+    assert_eq!(rejected.status, Status::TooMany);
+    let rejected = first.query_routes(&["a", "b", "c"], true);
+    assert!(rejected.error_message().contains("at most 2"), "{}", rejected.error_message());
+    first.query_routes(&["a", "b"], true).routes();
+    let rejected = second.register("a", 1, &[topic("a", 1), topic("b", 2)]);
+    assert_eq!(rejected.status, Status::TooMany);
     second.register("a", 1, &[topic("a", 1)]);
-    assert_eq!(first.pushed(), [at("a", &[("a", 1)])]);
+    assert_eq!(first.next_push(), [expected_route("a", &[("a", 1)])]);
     server.stop().unwrap();
 }
 
@@ -165,11 +179,12 @@ fn limits_are_refused_with_the_number() {
 fn a_subscriber_that_does_not_drain_is_closed_and_others_go_on() {
     let short = Duration::from_millis(200);
     let server = start(NamesrvConfig { write_timeout: short, ..config() });
-    let (mut deaf, mut broker) = (Peer::new(&server), Peer::new(&server));
+    let mut stalled = NamesrvTestClient::new(&server);
+    let mut broker = NamesrvTestClient::new(&server);
     let names: Vec<String> = (0..4_000).map(|n| format!("{n:0>120}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    deaf.query(&names, true);
-    // Sends requests and never reads an answer: megabytes that fit into no socket buffer.
+    stalled.query_routes(&names, true);
+    // Sends requests and never reads a response: megabytes that fit into no socket buffer.
     for _ in 0..40 {
         let mut out = Vec::new();
         for name in names.chunks(1_000) {
@@ -187,16 +202,16 @@ fn a_subscriber_that_does_not_drain_is_closed_and_others_go_on() {
                 },
             );
         }
-        deaf.stream.set_write_timeout(Some(Duration::from_secs(5))).unwrap();
-        if deaf.stream.write_all(&out).is_err() {
+        stalled.stream.set_write_timeout(Some(Duration::from_secs(5))).unwrap();
+        if stalled.stream.write_all(&out).is_err() {
             break;
         }
-        broker.query(&["t"], false);
+        broker.query_routes(&["t"], false);
     }
-    let error = deaf.stream.write_all(&vec![0; 1 << 20]).expect_err("closed by the server");
+    let error = stalled.stream.write_all(&vec![0; 1 << 20]).expect_err("closed by the server");
     assert_ne!(error.kind(), std::io::ErrorKind::WouldBlock, "{error}");
     broker.register("a", 1, &[topic("t", 1)]);
-    assert_eq!(broker.query(&["t"], false).routes(), [at("t", &[("a", 1)])]);
+    assert_eq!(broker.query_routes(&["t"], false).routes(), [expected_route("t", &[("a", 1)])]);
     server.stop().unwrap();
 }
 

@@ -1,116 +1,126 @@
-//! Three name server processes decide which broker of a set leads.
+//! Three name server processes elect the master of a replica set.
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
-use crate::group::broker::{Broker, State, brokers, disk, register, step_down};
-use crate::group::client::Client;
-use crate::group::{PATIENCE, Servers, until};
+use crate::quorum::broker::{
+    FakeBroker, FakeBrokerState, broker_state, register, start_brokers, step_down,
+};
+use crate::quorum::client::ControllerTestClient;
+use crate::quorum::{TestQuorum, WAIT_TIMEOUT, wait_until};
 
 #[test]
 fn a_silent_master_is_replaced_and_follows_when_it_returns() {
-    let servers = Servers::start();
-    let brokers = brokers(&servers, 3);
-    let first = brokers[0].state().leads;
+    let servers = TestQuorum::start();
+    let brokers = start_brokers(&servers, 3);
+    let first = brokers[0].state().master_epoch;
     brokers[0].state().cut_off = servers.addresses.values().cloned().collect();
-    let second = until("another broker leads", || {
-        let leads = brokers[1..].iter().map(|broker| broker.state().leads).max()?;
-        (leads > first).then_some(leads)
+    let second = wait_until("another broker leads", || {
+        let master_epoch = brokers[1..].iter().map(|broker| broker.state().master_epoch).max()?;
+        (master_epoch > first).then_some(master_epoch)
     });
     assert_eq!(second, first + 1);
     brokers[0].state().cut_off.clear();
-    until("the old master follows and is in sync again", || {
+    wait_until("the old master follows and is in sync again", || {
         let state = brokers[0].state();
-        (state.leads == 0 && state.entry.in_sync() == [0, 1, 2]).then_some(())
+        (state.master_epoch == 0 && state.entry.in_sync() == [0, 1, 2]).then_some(())
     });
 }
 
 #[test]
 fn a_name_server_that_lost_contact_deposes_nobody() {
-    let servers = Servers::start();
-    let brokers = brokers(&servers, 2);
-    let epoch = brokers[0].state().leads;
-    let leader = servers.elected();
+    let servers = TestQuorum::start();
+    let brokers = start_brokers(&servers, 2);
+    let epoch = brokers[0].state().master_epoch;
+    let leader = servers.wait_for_leader();
     brokers[0].state().cut_off.insert(servers.addresses[&leader].clone());
-    until("the leader has missed the master for long", || {
+    wait_until("the leader has missed the master for long", || {
         let (_, _, idle_ms) = servers.entry(leader)?.replicas[&0];
         (idle_ms > 3_000).then_some(())
     });
     let entry = servers.entry(leader).unwrap();
     assert_eq!((entry.epoch, entry.electing, entry.master), (epoch, 0, 0));
-    // The master still reaches the leader, by way of the others.
-    let more = Broker::start(servers.addresses.values(), disk(2));
-    until("the set grows", || (more.state().entry.in_sync().len() == 3).then_some(()));
+    // The master still reaches the leader, through the other name servers.
+    let more = FakeBroker::start(servers.addresses.values(), broker_state(2));
+    wait_until("the set grows", || (more.state().entry.in_sync().len() == 3).then_some(()));
 }
 
 #[test]
 fn one_name_server_may_be_gone_and_without_two_nothing_changes() {
-    let mut servers = Servers::start();
-    let mut brokers = brokers(&servers, 3);
-    let first = brokers[0].state().leads;
-    servers.kill(servers.elected());
-    let left = servers.elected();
+    let mut servers = TestQuorum::start();
+    let mut brokers = start_brokers(&servers, 3);
+    let first = brokers[0].state().master_epoch;
+    servers.kill(servers.wait_for_leader());
+    let left = servers.wait_for_leader();
     let gone = (1..=3).find(|number| servers.status(*number).is_none()).unwrap();
     let mut disk = brokers.remove(0).kill();
-    let second = until("another broker leads", || {
-        let leads = brokers.iter().map(|broker| broker.state().leads).max()?;
-        (leads > first).then_some(leads)
+    let second = wait_until("another broker leads", || {
+        let master_epoch = brokers.iter().map(|broker| broker.state().master_epoch).max()?;
+        (master_epoch > first).then_some(master_epoch)
     });
     let last = (1..=3).find(|number| ![left, gone].contains(number)).unwrap();
-    until("the other server knows it", || (servers.entry(last)?.epoch == second).then_some(()));
+    wait_until("the other server knows it", || {
+        (servers.entry(last)?.epoch == second).then_some(())
+    });
     servers.kill(left);
-    // A broker that starts now waits, and the others go on.
+    // A broker that starts now waits, and the others keep running.
     disk.claims = true;
-    let old = Broker::start(servers.addresses.values(), disk);
-    until("the broker that starts is told why it waits", || {
-        old.state().refusals.iter().any(|refusal| refusal.contains("leader")).then_some(())
+    let old = FakeBroker::start(servers.addresses.values(), disk);
+    wait_until("the broker that starts is told why it waits", || {
+        old.state().errors.iter().any(|error| error.contains("leader")).then_some(())
     });
     let entry = servers.entry(last).unwrap();
     assert_eq!((entry.epoch, entry.electing), (second, 0));
-    assert!(brokers.iter().any(|broker| broker.state().leads == second));
-    assert_eq!(old.state().leads, 0);
-    servers.run(left);
-    servers.run(gone);
-    until("the old master follows", || (old.state().entry.in_sync().len() == 3).then_some(()));
-    assert!(brokers.iter().any(|broker| broker.state().leads == second), "nobody was deposed");
+    assert!(brokers.iter().any(|broker| broker.state().master_epoch == second));
+    assert_eq!(old.state().master_epoch, 0);
+    servers.start_node(left);
+    servers.start_node(gone);
+    wait_until("the old master follows", || (old.state().entry.in_sync().len() == 3).then_some(()));
+    assert!(
+        brokers.iter().any(|broker| broker.state().master_epoch == second),
+        "nobody was deposed"
+    );
 }
 
 #[test]
 fn entries_survive_when_all_name_servers_lose_power() {
-    let mut servers = Servers::start();
-    let brokers = brokers(&servers, 2);
+    let mut servers = TestQuorum::start();
+    let brokers = start_brokers(&servers, 2);
     let before = servers.entry(1).unwrap();
     for number in 1..=3 {
         servers.kill(number);
     }
     for number in 1..=3 {
-        servers.run(number);
+        servers.start_node(number);
     }
-    let leader = servers.elected();
-    until("the leader heard of the master", || {
+    let leader = servers.wait_for_leader();
+    wait_until("the leader heard of the master", || {
         let (_, _, idle_ms) = servers.entry(leader)?.replicas[&0];
         (idle_ms < 600).then_some(())
     });
     let after = servers.entry(leader).unwrap();
     assert_eq!((after.epoch, after.master_run), (before.epoch, before.master_run));
     let state = brokers[0].state().clone();
-    until("the master may leave", || step_down(&servers.addresses[&1], &state).ok());
-    brokers[1].leads_after(before.epoch);
+    wait_until("the master may leave", || step_down(&servers.addresses[&1], &state).ok());
+    brokers[1].wait_until_master_after(before.epoch);
 }
 
 #[test]
 fn an_elected_master_gets_the_route_at_once() {
-    let servers = Servers::start();
-    let brokers = brokers(&servers, 2);
+    let servers = TestQuorum::start();
+    let brokers = start_brokers(&servers, 2);
     let address = &servers.addresses[&1];
-    let (mut old, mut new) = (Client::connect(address).unwrap(), Client::connect(address).unwrap());
+    let mut old = ControllerTestClient::connect(address).unwrap();
+    let mut new = ControllerTestClient::connect(address).unwrap();
     assert_eq!(old.register_route("s", "127.0.0.1:1"), Ok(()));
-    let refused = new.register_route("s", "127.0.0.1:2").unwrap_err();
-    assert!(refused.contains("already runs at 127.0.0.1:1"), "{refused}");
+    let error = new.register_route("s", "127.0.0.1:2").unwrap_err();
+    assert!(error.contains("already runs at 127.0.0.1:1"), "{error}");
     let state = brokers[0].state().clone();
-    until("the master may leave", || step_down(address, &state).ok());
-    brokers[1].leads_after(state.leads);
-    until("the name server knows the election", || (servers.entry(1)?.master == 1).then_some(()));
-    // The old one still sends heartbeats.
+    wait_until("the master may leave", || step_down(address, &state).ok());
+    brokers[1].wait_until_master_after(state.master_epoch);
+    wait_until("the name server knows the election", || {
+        (servers.entry(1)?.master == 1).then_some(())
+    });
+    // The old master still sends heartbeats.
     assert_eq!(old.register_route("s", "127.0.0.1:1"), Ok(()));
     assert_eq!(new.register_route("s", "127.0.0.1:2"), Ok(()));
     assert!(old.register_route("s", "127.0.0.1:1").is_err());
@@ -118,92 +128,95 @@ fn an_elected_master_gets_the_route_at_once() {
 
 #[test]
 fn a_name_server_that_lost_its_disk_returns_under_a_new_number() {
-    let mut servers = Servers::start();
-    let brokers = brokers(&servers, 2);
+    let mut servers = TestQuorum::start();
+    let brokers = start_brokers(&servers, 2);
     servers.kill(3);
-    std::fs::remove_dir_all(servers.data(3)).unwrap();
-    servers.run(3);
-    let fault = until("it takes no part", || servers.status(3)?.fault);
+    std::fs::remove_dir_all(servers.data_dir(3)).unwrap();
+    servers.start_node(3);
+    let fault = wait_until("it takes no part", || servers.status(3)?.fault);
     assert!(fault.contains("has lost its disk") && fault.contains("--controller 4"), "{fault}");
     servers.kill(3);
     let address = servers.addresses.remove(&3).unwrap();
     servers.addresses.insert(4, address);
-    servers.run(4);
-    until("it is in the group", || (servers.status(1)?.voters == [1, 2, 4]).then_some(()));
-    until("it has the sets", || servers.entry(4));
-    // It is as good as the old one.
+    servers.start_node(4);
+    wait_until("it is in the group", || (servers.status(1)?.voters == [1, 2, 4]).then_some(()));
+    wait_until("it has the sets", || servers.entry(4));
+    // The new name server counts towards the majority.
     servers.kill(1);
-    servers.elected();
+    servers.wait_for_leader();
     let state = brokers[0].state().clone();
-    until("the master may leave", || step_down(&servers.addresses[&4], &state).ok());
-    brokers[1].leads_after(state.leads);
+    wait_until("the master may leave", || step_down(&servers.addresses[&4], &state).ok());
+    brokers[1].wait_until_master_after(state.master_epoch);
 }
 
 #[test]
-fn what_a_master_did_alone_is_taken_over() {
-    let mut servers = Servers::start();
-    let mut brokers = brokers(&servers, 2);
-    let epoch = brokers[0].state().leads;
+fn an_epoch_begun_without_the_controller_is_accepted() {
+    let mut servers = TestQuorum::start();
+    let mut brokers = start_brokers(&servers, 2);
+    let epoch = brokers[0].state().master_epoch;
     servers.kill(1);
     servers.kill(2);
     let slave = brokers.remove(1).kill();
     // `isr --alone`
     {
         let mut master = brokers[0].state();
-        (master.leads, master.log_epoch, master.alone) = (epoch + 1, epoch + 1, true);
+        (master.master_epoch, master.log_epoch, master.alone) = (epoch + 1, epoch + 1, true);
     }
-    servers.run(1);
-    servers.run(2);
-    until("the controller knows of it", || {
+    servers.start_node(1);
+    servers.start_node(2);
+    wait_until("the controller knows of it", || {
         let entry = servers.entry(1)?;
         (entry.epoch == epoch + 1 && entry.master == 0).then_some(())
     });
-    let slave = Broker::start(servers.addresses.values(), slave);
-    until("the slave is in sync", || (slave.state().entry.in_sync() == [0, 1]).then_some(()));
+    let slave = FakeBroker::start(servers.addresses.values(), slave);
+    wait_until("the slave is in sync", || (slave.state().entry.in_sync() == [0, 1]).then_some(()));
 }
 
 #[test]
 fn two_masters_of_one_set_wait_until_an_operator_chooses() {
-    let servers = Servers::start();
-    let one = Broker::start(servers.addresses.values(), disk(0));
-    let two = Broker::start(servers.addresses.values(), State { claims: true, ..disk(1) });
-    until("both are refused", || (servers.entry(1)?.rivals == [0, 1]).then_some(()));
-    let refused = servers.fail_over(1, -1, false).unwrap_err();
-    assert!(refused.contains("failover SET --to N"), "{refused}");
-    until("one is chosen", || servers.fail_over(2, 1, false).ok());
-    two.leads_after(0);
-    until("the other one follows", || (one.state().leads == 0).then_some(()));
+    let servers = TestQuorum::start();
+    let one = FakeBroker::start(servers.addresses.values(), broker_state(0));
+    let two = FakeBroker::start(
+        servers.addresses.values(),
+        FakeBrokerState { claims: true, ..broker_state(1) },
+    );
+    wait_until("both are refused", || (servers.entry(1)?.rivals == [0, 1]).then_some(()));
+    let error = servers.fail_over(1, -1, false).unwrap_err();
+    assert!(error.contains("failover SET --to N"), "{error}");
+    wait_until("one is chosen", || servers.fail_over(2, 1, false).ok());
+    two.wait_until_master_after(0);
+    wait_until("the other one follows", || (one.state().master_epoch == 0).then_some(()));
 }
 
 #[test]
 fn a_name_server_that_joins_late_gets_a_snapshot() {
-    let mut servers = Servers::start();
+    let mut servers = TestQuorum::start();
     let address = servers.addresses[&1].clone();
-    let mut client = Client::connect(&address).unwrap();
-    // Each start of a broker is an entry of the log. Old ones are dropped at some time.
+    let mut client = ControllerTestClient::connect(&address).unwrap();
+    // Each start of a broker is an entry of the log. Old ones are purged eventually.
     let starts = 1_300;
     for run in 1..=starts {
-        let disk = State { run, claims: false, ..disk(0) };
+        let disk = FakeBrokerState { run, claims: false, ..broker_state(0) };
         register(&mut client, &disk).unwrap();
         if run > 50 {
-            client.receive(PATIENCE).unwrap().unwrap();
+            client.receive(WAIT_TIMEOUT).unwrap().unwrap();
         }
     }
-    until("the log is cut", || servers.data(1).join("snapshot").exists().then_some(()));
+    wait_until("the log is cut", || servers.data_dir(1).join("snapshot").exists().then_some(()));
     servers.kill(3);
-    std::fs::remove_dir_all(servers.data(3)).unwrap();
+    std::fs::remove_dir_all(servers.data_dir(3)).unwrap();
     let address = servers.addresses.remove(&3).unwrap();
     servers.addresses.insert(4, address);
-    servers.run(4);
-    until("it has the sets", || servers.entry(4));
-    assert!(servers.data(4).join("snapshot").exists());
+    servers.start_node(4);
+    wait_until("it has the sets", || servers.entry(4));
+    assert!(servers.data_dir(4).join("snapshot").exists());
     for number in [1, 2, 4] {
         servers.kill(number);
     }
     for number in [1, 2, 4] {
-        servers.run(number);
+        servers.start_node(number);
     }
-    servers.elected();
-    let known = until("the set is there again", || servers.entry(1));
+    servers.wait_for_leader();
+    let known = wait_until("the set is there again", || servers.entry(1));
     assert_eq!(known.replicas.len(), 1);
 }

@@ -1,9 +1,9 @@
-//! Wrong and excessive requests to a name server that is a whole controller.
+//! Invalid and excessive requests to a single-node controller.
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
-use crate::group::client::{Client, Entry, message};
-use crate::group::until;
+use crate::quorum::client::{ControllerTestClient, DecodedSetEntry, error_message};
+use crate::quorum::wait_until;
 use ringmq_namesrv::{NameServer, NameServerHandle, NamesrvConfig};
 use ringmq_schema::controller::*;
 use ringmq_schema::error::Status;
@@ -13,22 +13,29 @@ use std::net::TcpStream;
 use std::time::Duration;
 use tempfile::TempDir;
 
-fn start() -> (NameServerHandle, Client, TempDir) {
-    let folder = tempfile::tempdir().unwrap();
+fn start() -> (NameServerHandle, ControllerTestClient, TempDir) {
+    let dir = tempfile::tempdir().unwrap();
     let listen = "127.0.0.1:0".parse().unwrap();
-    let (controller, data_dir) = (1, folder.path().join("data"));
+    let controller = 1;
+    let data_dir = dir.path().join("data");
     let known = NamesrvConfig { listen, controller, data_dir, ..NamesrvConfig::default() };
     let config = NamesrvConfig { http_listen: Some(listen), brokers_max: 2, ..known };
     let server = NameServer::start(config).unwrap();
-    let client = Client::connect(&server.address().to_string()).unwrap();
-    (server, client, folder)
+    let client = ControllerTestClient::connect(&server.address().to_string()).unwrap();
+    (server, client, dir)
 }
 
-/// Registers replica 0 of a set. It leads epoch 1.
-fn register(client: &mut Client, set: &str, id: u64, address: &str) -> Result<Entry, String> {
+/// Registers replica 0 of a replica set, as the master of epoch 1.
+fn register(
+    client: &mut ControllerTestClient,
+    set: &str,
+    id: u64,
+    address: &str,
+) -> Result<DecodedSetEntry, String> {
     let run = address.len() as u64;
-    client.entry(Opcode::RegisterReplica, |fbb| {
-        let (set, address) = (Some(fbb.create_string(set)), Some(fbb.create_string(address)));
+    client.call_for_entry(Opcode::RegisterReplica, |fbb| {
+        let set = Some(fbb.create_string(set));
+        let address = Some(fbb.create_string(address));
         let shards = Some(fbb.create_vector(&[ShardLog::new(10, 1)]));
         let known = RegisterReplicaArgs { set, address, shards, id, ..Default::default() };
         RegisterReplica::create(fbb, &RegisterReplicaArgs { run, leads: 1, ..known })
@@ -36,8 +43,8 @@ fn register(client: &mut Client, set: &str, id: u64, address: &str) -> Result<En
 }
 
 #[test]
-fn tables_that_make_no_sense_are_refused() {
-    let (server, mut client, _folder) = start();
+fn malformed_requests_are_rejected() {
+    let (server, mut client, _dir) = start();
     register(&mut client, "a", 5, "b:1").unwrap();
     let opcodes = [
         Opcode::Controller,
@@ -52,7 +59,7 @@ fn tables_that_make_no_sense_are_refused() {
         // None of these tables has a required field.
         let (status, table) =
             client.call(opcode, |fbb| QueryController::create(fbb, &QueryControllerArgs {}));
-        assert_eq!(status, Status::BadRequest, "{opcode:?}: {}", message(&table));
+        assert_eq!(status, Status::BadRequest, "{opcode:?}: {}", error_message(&table));
     }
     for (set, id, address, part) in [
         ("", 5, "b:1", "is empty"),
@@ -60,14 +67,14 @@ fn tables_that_make_no_sense_are_refused() {
         ("a", 0, "b:1", "must not be 0"),
         ("a", 5, "b", "host:port"),
     ] {
-        let refused = register(&mut client, set, id, address).unwrap_err();
-        assert!(refused.contains(part), "{refused}");
+        let error = register(&mut client, set, id, address).unwrap_err();
+        assert!(error.contains(part), "{error}");
     }
-    let refused = client.entry(Opcode::FailOver, |fbb| {
+    let error = client.call_for_entry(Opcode::FailOver, |fbb| {
         let set = Some(fbb.create_string("a"));
         FailOver::create(fbb, &FailOverArgs { set, to: -7, accept_loss: true })
     });
-    assert!(refused.unwrap_err().contains("-7 is not a valid replica number"));
+    assert!(error.unwrap_err().contains("-7 is not a valid replica number"));
     let (_, table) = client.call(Opcode::Controller, |fbb| {
         let body = Some(fbb.create_vector(b"{\"to\":null,\"ask\":\"Nothing\"}"));
         PeerMessage::create(fbb, &PeerMessageArgs { body })
@@ -79,10 +86,10 @@ fn tables_that_make_no_sense_are_refused() {
 
 #[test]
 fn a_second_broker_does_not_get_the_number_of_one_that_runs() {
-    let (server, mut client, _folder) = start();
+    let (server, mut client, _dir) = start();
     register(&mut client, "a", 5, "one:1").unwrap();
-    let refused = register(&mut client, "a", 6, "two:1").unwrap_err();
-    assert!(refused.contains("Denied") && refused.contains("already runs at one:1"), "{refused}");
+    let error = register(&mut client, "a", 6, "two:1").unwrap_err();
+    assert!(error.contains("Denied") && error.contains("already runs at one:1"), "{error}");
     let copy = register(&mut client, "a", 5, "three:1").unwrap_err();
     assert!(copy.contains("already runs at one:1"), "{copy}");
     server.stop().unwrap();
@@ -90,11 +97,11 @@ fn a_second_broker_does_not_get_the_number_of_one_that_runs() {
 
 #[test]
 fn sets_and_waiting_requests_have_limits() {
-    let (server, mut client, _folder) = start();
+    let (server, mut client, _dir) = start();
     register(&mut client, "a", 5, "b:1").unwrap();
     register(&mut client, "b", 5, "b:1").unwrap();
-    let refused = register(&mut client, "c", 5, "b:1").unwrap_err();
-    assert!(refused.contains("TooMany") && refused.contains("`brokers_max`"), "{refused}");
+    let error = register(&mut client, "c", 5, "b:1").unwrap_err();
+    assert!(error.contains("TooMany") && error.contains("`brokers_max`"), "{error}");
     for _ in 0..65 {
         let sent = client.send(Opcode::WatchSet, |fbb| {
             let set = Some(fbb.create_string("a"));
@@ -102,30 +109,30 @@ fn sets_and_waiting_requests_have_limits() {
         });
         sent.unwrap();
     }
-    let answer = until("one is refused", || client.receive(Duration::from_secs(1)).unwrap());
-    assert_eq!((answer.0, answer.2), (Opcode::WatchSet, Status::TooManyInFlight));
+    let response = wait_until("one is refused", || client.receive(Duration::from_secs(1)).unwrap());
+    assert_eq!((response.0, response.2), (Opcode::WatchSet, Status::TooManyInFlight));
     server.stop().unwrap();
 }
 
 #[test]
-fn metrics_say_who_leads_and_count_elections() {
-    let (server, _, _folder) = start();
-    until("the metrics are there", || {
+fn metrics_show_the_leader_and_count_elections() {
+    let (server, _, _dir) = start();
+    wait_until("the metrics are there", || {
         let mut stream = TcpStream::connect(server.http_address().unwrap()).unwrap();
         write!(stream, "GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").unwrap();
         let mut text = String::new();
         stream.read_to_string(&mut text).unwrap();
-        let leads = text.contains("ringmq_controller_is_leader 1");
-        (leads && text.contains("ringmq_controller_elections_total 0")).then_some(())
+        let is_leader = text.contains("ringmq_controller_is_leader 1");
+        (is_leader && text.contains("ringmq_controller_elections_total 0")).then_some(())
     });
     server.stop().unwrap();
 }
 
 #[test]
 fn settings_that_cannot_work_are_refused_at_the_start() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let listen = "127.0.0.1:0".parse().unwrap();
-    let data_dir = folder.path().join("data");
+    let data_dir = dir.path().join("data");
     let usual = NamesrvConfig { listen, controller: 1, data_dir, ..NamesrvConfig::default() };
     let election_timeout = Duration::from_millis(1);
     let hasty = NamesrvConfig { election_timeout, ..usual.clone() };

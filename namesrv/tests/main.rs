@@ -1,4 +1,4 @@
-//! A name server and its controller, through their wire.
+//! Tests of the name server and its controller, over the wire protocol.
 
 mod bad_input;
 mod brokers;
@@ -8,7 +8,7 @@ mod controller_input;
 mod controller_network;
 mod controller_recovery;
 mod gateways;
-#[cfg(target_os = "linux")]
-mod group;
 mod peer;
 mod process;
+#[cfg(target_os = "linux")]
+mod quorum;

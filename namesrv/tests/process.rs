@@ -14,20 +14,20 @@ fn run(args: &[&str]) -> (i32, String, String) {
     (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
 }
 
-/// Is killed if its test fails.
-struct Server(Child);
+/// A name server process that is killed on drop, so also if its test fails.
+struct NamesrvProcess(Child);
 
-impl Server {
-    /// Also returns the ready line.
-    fn start(command: &mut Command) -> (Server, String) {
+impl NamesrvProcess {
+    /// Spawns the process, and returns it with its ready line.
+    fn start(command: &mut Command) -> (NamesrvProcess, String) {
         let mut server =
-            Server(command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());
+            NamesrvProcess(command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());
         let mut line = String::new();
         BufReader::new(server.0.stdout.take().unwrap()).read_line(&mut line).unwrap();
         (server, line)
     }
 
-    /// Returns the exit code.
+    /// Sends SIGTERM, and returns the exit code.
     fn terminate(mut self) -> Option<i32> {
         // The shell's own `kill`: the program of that name is missing from small images.
         let status = Command::new("sh").args(["-c", &format!("kill {}", self.0.id())]).status();
@@ -36,7 +36,7 @@ impl Server {
     }
 }
 
-impl Drop for Server {
+impl Drop for NamesrvProcess {
     fn drop(&mut self) {
         let _ = self.0.kill().and_then(|()| self.0.wait());
     }
@@ -44,7 +44,7 @@ impl Drop for Server {
 
 #[test]
 fn it_says_when_it_is_ready_serves_and_ends_on_sigterm() {
-    let (server, line) = Server::start(Command::new(BINARY).args([
+    let (server, line) = NamesrvProcess::start(Command::new(BINARY).args([
         "--listen",
         "127.0.0.1:0",
         "--http-listen=127.0.0.1:0",
@@ -71,17 +71,17 @@ fn it_says_when_it_is_ready_serves_and_ends_on_sigterm() {
 
 #[test]
 fn without_a_controller_nothing_is_written() {
-    let folder = tempfile::tempdir().unwrap();
-    let (server, line) = Server::start(
-        Command::new(BINARY).args(["--listen", "127.0.0.1:0"]).current_dir(folder.path()),
+    let dir = tempfile::tempdir().unwrap();
+    let (server, line) = NamesrvProcess::start(
+        Command::new(BINARY).args(["--listen", "127.0.0.1:0"]).current_dir(dir.path()),
     );
     assert!(line.starts_with("ready namesrv"), "{line}");
     assert_eq!(server.terminate(), Some(0));
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
 #[test]
-fn settings_are_printed_and_faults_are_named() {
+fn settings_are_printed_and_errors_name_their_cause() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "expiry = \"3 s\"\n").unwrap();
     let path = file.path().to_str().unwrap();

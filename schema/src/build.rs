@@ -3,15 +3,15 @@
 use crate::checksum::crc32;
 use crate::connection::{Refusal, RefusalArgs};
 use crate::error::Status;
-use crate::frame::{self, FLAG_ANSWER, FrameHeader};
+use crate::frame::{self, FLAG_RESPONSE, FrameHeader};
 use crate::limits;
 use crate::message_table::MessageTableWriter;
 use crate::opcode::Opcode;
-use crate::record::{self, Kind, RecordHeader};
+use crate::record::{self, RecordHeader, RecordKind};
 use flatbuffers::{FlatBufferBuilder, WIPOffset};
 use zerocopy::IntoBytes;
 
-/// Appends whole frames to a buffer.
+/// Appends complete frames to a buffer.
 #[derive(Default)]
 pub struct FrameBuilder {
     fbb: FlatBufferBuilder<'static>,
@@ -23,7 +23,8 @@ impl FrameBuilder {
         FrameBuilder::default()
     }
 
-    /// Appends a request with the table that `build` returns and a copy of `run`.
+    /// Appends a request with the FlatBuffers table that `build` returns, followed by a copy of the
+    /// records in `run`.
     pub fn request<T>(
         &mut self,
         out: &mut Vec<u8>,
@@ -33,7 +34,7 @@ impl FrameBuilder {
         run: &[u8],
         build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
     ) {
-        self.frame(out, (opcode.code(), 0, shard, Status::Ok, correlation), run.len(), build);
+        self.build_frame(out, (opcode.code(), 0, shard, Status::Ok, correlation), run.len(), build);
         out.extend_from_slice(run);
     }
 
@@ -43,8 +44,8 @@ impl FrameBuilder {
         push_frame(out, parts, table, 0);
     }
 
-    /// Appends a request without its run: exactly `run_bytes` of records must follow on the wire.
-    /// `flags` may hold [`frame::FLAG_ONE_WAY`].
+    /// Appends a request without its records: exactly `run_bytes` of records must follow on the
+    /// wire. `flags` may hold [`frame::FLAG_ONE_WAY`].
     #[allow(clippy::too_many_arguments)]
     pub fn request_head<T>(
         &mut self,
@@ -56,11 +57,17 @@ impl FrameBuilder {
         run_bytes: usize,
         build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
     ) {
-        self.frame(out, (opcode.code(), flags, shard, Status::Ok, correlation), run_bytes, build);
+        self.build_frame(
+            out,
+            (opcode.code(), flags, shard, Status::Ok, correlation),
+            run_bytes,
+            build,
+        );
     }
 
-    /// Appends an answer without its run: exactly `run_bytes` of records must follow on the wire.
-    pub fn answer<T>(
+    /// Appends a response without its records: exactly `run_bytes` of records must follow on the
+    /// wire.
+    pub fn response<T>(
         &mut self,
         out: &mut Vec<u8>,
         opcode: u16,
@@ -68,19 +75,26 @@ impl FrameBuilder {
         run_bytes: usize,
         build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
     ) {
-        let parts = (opcode, FLAG_ANSWER, frame::ANY_SHARD, Status::Ok, correlation);
-        self.frame(out, parts, run_bytes, build);
+        let parts = (opcode, FLAG_RESPONSE, frame::ANY_SHARD, Status::Ok, correlation);
+        self.build_frame(out, parts, run_bytes, build);
     }
 
-    /// Appends an answer without content, which means "done".
-    pub fn done(&mut self, out: &mut Vec<u8>, opcode: u16, correlation: u64) {
-        let header =
-            FrameHeader::new(opcode, FLAG_ANSWER, frame::ANY_SHARD, Status::Ok, correlation, 0, 0);
+    /// Appends an empty success response.
+    pub fn empty_response(&mut self, out: &mut Vec<u8>, opcode: u16, correlation: u64) {
+        let header = FrameHeader::new(
+            opcode,
+            FLAG_RESPONSE,
+            frame::ANY_SHARD,
+            Status::Ok,
+            correlation,
+            0,
+            0,
+        );
         out.extend_from_slice(header.as_bytes());
     }
 
-    /// Appends a refusal.
-    pub fn refuse(
+    /// Appends an error response.
+    pub fn error_response(
         &mut self,
         out: &mut Vec<u8>,
         opcode: u16,
@@ -88,27 +102,35 @@ impl FrameBuilder {
         status: Status,
         message: &str,
     ) {
-        self.refuse_with(out, opcode, correlation, status, message, &RefusalArgs::default());
+        self.error_response_with(
+            out,
+            opcode,
+            correlation,
+            status,
+            message,
+            &RefusalArgs::default(),
+        );
     }
 
-    /// Appends a refusal with more fields than a message. Ignores `more.message`.
-    pub fn refuse_with(
+    /// Appends an error response with the additional fields of `details`. Ignores
+    /// `details.message`.
+    pub fn error_response_with(
         &mut self,
         out: &mut Vec<u8>,
         opcode: u16,
         correlation: u64,
         status: Status,
         message: &str,
-        more: &RefusalArgs<'_>,
+        details: &RefusalArgs<'_>,
     ) {
-        let parts = (opcode, FLAG_ANSWER, frame::ANY_SHARD, status, correlation);
-        self.frame(out, parts, 0, |fbb| {
+        let parts = (opcode, FLAG_RESPONSE, frame::ANY_SHARD, status, correlation);
+        self.build_frame(out, parts, 0, |fbb| {
             let message = Some(fbb.create_string(message));
-            Refusal::create(fbb, &RefusalArgs { message, ..*more })
+            Refusal::create(fbb, &RefusalArgs { message, ..*details })
         });
     }
 
-    fn frame<T>(
+    fn build_frame<T>(
         &mut self,
         out: &mut Vec<u8>,
         (opcode, flags, shard, status, correlation): (u16, u8, u16, Status, u64),
@@ -133,13 +155,13 @@ fn push_frame(
         FrameHeader::new(opcode, flags, shard, status, correlation, table.len(), run_bytes);
     out.extend_from_slice(header.as_bytes());
     out.extend_from_slice(table);
-    out.resize(out.len() + frame::padded(table.len()) - table.len(), 0);
+    out.resize(out.len() + frame::padded_len(table.len()) - table.len(), 0);
 }
 
 /// The content of a message. It is borrowed, so that building copies each byte once.
 #[derive(Debug, Clone, Default)]
 pub struct MessageSpec<'a> {
-    /// The user's bytes.
+    /// The message body.
     pub body: &'a [u8],
     /// How the body is compressed: bits of [`record::FLAG_COMPRESSION_MASK`].
     pub compression: u16,
@@ -155,34 +177,34 @@ pub struct MessageSpec<'a> {
     pub flag: i32,
     /// Host that produced the message.
     pub born_host: Option<&'a str>,
-    /// When it was produced, ms since epoch.
+    /// Born timestamp, ms since epoch.
     pub born_ms: i64,
     /// Earliest time of delivery, ms since epoch; 0: at once.
     pub deliver_ms: i64,
     /// UUID v7.
     pub message_id: [u8; 16],
-    /// Wanted flush mode: a `produce::Flush` value.
+    /// Requested flush mode: a `produce::Flush` value.
     pub flush: u8,
     /// Producer id and sequence number; (0, 0) without idempotence.
     pub producer: (u64, u32),
-    /// Original place of a message that is sent back.
-    pub origin: Option<Origin<'a>>,
-    /// Its last error, at most [`limits::LAST_ERROR_BYTES_MAX`] bytes.
+    /// Original topic, queue and offset of a message that is sent back for a retry.
+    pub origin: Option<MessageOrigin<'a>>,
+    /// The consumer's last error, at most [`limits::LAST_ERROR_BYTES_MAX`] bytes.
     pub last_error: Option<&'a str>,
-    /// Of a half message: group of the producers that know how its transaction ends. `deliver_ms`
-    /// is then the earliest time at which they are asked; 0: after the broker's usual time.
-    pub half_of: Option<&'a str>,
-    /// Where its producer waits for a reply, and which one this is or belongs to.
-    pub reply: Option<ReplyTo<'a>>,
-    /// It may have [`limits::LENIENT_COUNT_MAX`] keys, and as many properties.
+    /// Set only for a half message: the producer group that receives its check-backs. `deliver_ms`
+    /// is then the earliest time of a check-back; 0: the broker's default.
+    pub producer_group: Option<&'a str>,
+    /// For request-reply: the requester's inbox and the correlation id.
+    pub reply: Option<ReplyTarget<'a>>,
+    /// The message may have [`limits::LENIENT_COUNT_MAX`] keys, and as many properties.
     pub lenient: bool,
 }
 
 impl MessageSpec<'_> {
-    /// Whether the table has nothing but a body. All else is in the header.
+    /// Whether the message's FlatBuffers table has nothing but a body. All else is in the header.
     fn has_only_body(&self) -> bool {
         let MessageSpec { tag, keys, properties, group, flag, born_host, .. } = self;
-        let MessageSpec { origin, last_error, half_of, reply, .. } = self;
+        let MessageSpec { origin, last_error, producer_group: half_of, reply, .. } = self;
         let texts = [tag, group, born_host, last_error, half_of];
         texts.iter().all(|text| text.is_none())
             && (keys.is_empty() && properties.is_empty() && *flag == 0)
@@ -190,19 +212,19 @@ impl MessageSpec<'_> {
     }
 }
 
-/// The address of a reply.
+/// Where the reply to a request message is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ReplyTo<'a> {
+pub struct ReplyTarget<'a> {
     /// `broker/shard/name` of the inbox.
     pub inbox: &'a str,
-    /// Which of the requester's messages is meant.
+    /// Correlation id that links the reply to its request.
     pub correlation: &'a str,
 }
 
-/// The original place of a message.
+/// Where a message was stored before it was sent back for a retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Origin<'a> {
-    /// Its topic.
+pub struct MessageOrigin<'a> {
+    /// The original topic.
     pub topic: &'a str,
     /// Queue of the topic, on the same broker.
     pub queue: u32,
@@ -217,7 +239,7 @@ pub enum MessageError {
     /// The body is larger than [`limits::BODY_BYTES_MAX`].
     #[error("the body has {bytes} bytes; at most {max} are allowed", max = limits::BODY_BYTES_MAX)]
     Body {
-        /// Its length.
+        /// Length of the body.
         bytes: usize,
     },
     /// The properties exceed [`limits::PROPERTIES_BYTES_MAX`] or [`limits::PROPERTIES_MAX`].
@@ -226,9 +248,9 @@ pub enum MessageError {
         max_bytes = limits::PROPERTIES_BYTES_MAX
     )]
     Properties {
-        /// Their number.
+        /// Number of properties.
         count: usize,
-        /// The limit of that number.
+        /// Maximum number of properties.
         max: usize,
         /// Bytes of keys and values.
         bytes: usize,
@@ -242,9 +264,9 @@ pub enum MessageError {
     Keys {
         /// Number of keys.
         keys: usize,
-        /// The limit of that number.
+        /// Maximum number of keys.
         max: usize,
-        /// Their bytes, together.
+        /// Total bytes of tag, keys, group, host and reply address.
         bytes: usize,
     },
 }
@@ -270,12 +292,12 @@ impl RecordBuilder {
         queue: u32,
         spec: &MessageSpec<'_>,
     ) -> Result<usize, MessageError> {
-        let property_bytes = check(spec)?;
+        let property_bytes = check_limits(spec)?;
         let start = out.len();
         out.resize(start + record::HEADER_BYTES, 0);
-        self.payload(out, spec);
+        self.append_payload(out, spec);
         let payload = &out[start + record::HEADER_BYTES..];
-        let mut header = RecordHeader::new(Kind::Message, payload.len());
+        let mut header = RecordHeader::new(RecordKind::Message, payload.len());
         header.prefix.key_count = spec.keys.len().min(u8::MAX.into()) as u8;
         header.payload_checksum = crc32(payload).into();
         header.topic = topic.into();
@@ -286,7 +308,8 @@ impl RecordBuilder {
         header.producer_sequence = spec.producer.1.into();
         header.tag_hash = spec.tag.map_or(0, record::tag_hash).into();
         let compression = spec.compression & record::FLAG_COMPRESSION_MASK;
-        let half = if spec.half_of.is_some() { half_flags(spec.properties) } else { 0 };
+        let half =
+            if spec.producer_group.is_some() { half_message_flags(spec.properties) } else { 0 };
         let flush = u16::from(spec.flush) & record::FLAG_FLUSH_MASK;
         header.flags = (flush | compression | half).into();
         header.property_count = (spec.properties.len() as u16).into();
@@ -301,14 +324,14 @@ impl RecordBuilder {
         Ok(bytes)
     }
 
-    /// Appends the table of a message.
-    fn payload(&mut self, out: &mut Vec<u8>, spec: &MessageSpec<'_>) {
+    /// Appends the FlatBuffers table of a message.
+    fn append_payload(&mut self, out: &mut Vec<u8>, spec: &MessageSpec<'_>) {
         if spec.has_only_body() {
-            out.reserve(spec.body.len() + record::BEFORE_ONLY_BODY.len() + record::ALIGNMENT);
-            out.extend_from_slice(&record::BEFORE_ONLY_BODY);
+            out.reserve(spec.body.len() + record::BODY_ONLY_PREFIX.len() + record::ALIGNMENT);
+            out.extend_from_slice(&record::BODY_ONLY_PREFIX);
             out.extend_from_slice(&(spec.body.len() as u32).to_le_bytes());
             out.extend_from_slice(spec.body);
-            // A zero, and what makes the length a multiple of four.
+            // A zero terminator, and padding to a multiple of four bytes.
             out.extend_from_slice(&[0; 4][spec.body.len() % 4..]);
             return;
         }
@@ -331,17 +354,17 @@ pub fn readdress(run: &mut [u8], topic: u32, queue: u32) {
     }
 }
 
-/// Gives the records in `run` an idempotent producer's id and the number of their batch.
+/// Sets an idempotent producer's id and the batch's sequence number in the records of `run`.
 ///
 /// `run` must have been made by [`RecordBuilder`].
-pub fn number(run: &mut [u8], producer: u64, number: u32) {
+pub fn set_sequence(run: &mut [u8], producer: u64, number: u32) {
     const ID: usize = std::mem::offset_of!(record::RecordHeader, producer_id);
-    const NUMBER: usize = std::mem::offset_of!(record::RecordHeader, producer_sequence);
+    const SEQUENCE: usize = std::mem::offset_of!(record::RecordHeader, producer_sequence);
     let mut at = 0;
     while let Some(header) = run.get_mut(at..at + record::HEADER_BYTES) {
         let length = u32::from_le_bytes([header[0], header[1], header[2], header[3]]) as usize;
         header[ID..ID + 8].copy_from_slice(&producer.to_le_bytes());
-        header[NUMBER..NUMBER + 4].copy_from_slice(&number.to_le_bytes());
+        header[SEQUENCE..SEQUENCE + 4].copy_from_slice(&number.to_le_bytes());
         assert!(length >= record::HEADER_BYTES, "the run was made by RecordBuilder");
         at += length;
     }
@@ -351,12 +374,12 @@ pub fn number(run: &mut [u8], producer: u64, number: u32) {
 /// once".
 ///
 /// `run` must have been made by [`RecordBuilder`].
-pub fn postpone(run: &mut [u8], ms: i64) {
-    const AT: usize = std::mem::offset_of!(record::RecordHeader, deliver_ms);
+pub fn shift_delivery_times(run: &mut [u8], ms: i64) {
+    const DELIVER_MS_AT: usize = std::mem::offset_of!(record::RecordHeader, deliver_ms);
     let mut at = 0;
     while let Some(header) = run.get_mut(at..at + record::HEADER_BYTES) {
         let length = u32::from_le_bytes([header[0], header[1], header[2], header[3]]) as usize;
-        if let Some(field) = header[AT..].first_chunk_mut() {
+        if let Some(field) = header[DELIVER_MS_AT..].first_chunk_mut() {
             *field = i64::from_le_bytes(*field).saturating_add(ms).max(1).to_le_bytes();
         }
         assert!(length >= record::HEADER_BYTES, "the run was made by RecordBuilder");
@@ -365,14 +388,14 @@ pub fn postpone(run: &mut [u8], ms: i64) {
 }
 
 /// Checks a message against the limits of the protocol, and returns the bytes of its properties.
-pub fn check(spec: &MessageSpec<'_>) -> Result<usize, MessageError> {
+pub fn check_limits(spec: &MessageSpec<'_>) -> Result<usize, MessageError> {
     if spec.body.len() > limits::BODY_BYTES_MAX {
         return Err(MessageError::Body { bytes: spec.body.len() });
     }
     let bytes: usize = spec.properties.iter().map(|(k, v)| k.len() + v.len()).sum();
     let count = spec.properties.len();
-    let most = |usual| if spec.lenient { limits::LENIENT_COUNT_MAX } else { usual };
-    let max = most(limits::PROPERTIES_MAX);
+    let count_limit = |usual| if spec.lenient { limits::LENIENT_COUNT_MAX } else { usual };
+    let max = count_limit(limits::PROPERTIES_MAX);
     if bytes > limits::PROPERTIES_BYTES_MAX || count > max {
         return Err(MessageError::Properties { count, max, bytes });
     }
@@ -381,7 +404,7 @@ pub fn check(spec: &MessageSpec<'_>) -> Result<usize, MessageError> {
     let texts = [spec.tag, spec.group, spec.born_host, inbox, correlation];
     let labels = texts.iter().flatten().map(|t| t.len()).sum::<usize>()
         + spec.keys.iter().map(|k| k.len()).sum::<usize>();
-    let max = most(limits::KEYS_MAX);
+    let max = count_limit(limits::KEYS_MAX);
     if spec.keys.len() > max || labels > limits::RECORD_OVERHEAD_BYTES_MAX / 2 {
         return Err(MessageError::Keys { keys: spec.keys.len(), max, bytes: labels });
     }
@@ -389,7 +412,7 @@ pub fn check(spec: &MessageSpec<'_>) -> Result<usize, MessageError> {
 }
 
 #[cold]
-fn half_flags(properties: &[(&str, &str)]) -> u16 {
+fn half_message_flags(properties: &[(&str, &str)]) -> u16 {
     let is_delayed = properties.iter().any(|(key, _)| *key == record::DUE_PROPERTY);
     record::FLAG_TRANSACTION | if is_delayed { record::FLAG_DELAYED } else { 0 }
 }
@@ -431,15 +454,15 @@ mod tests {
     }
 
     #[test]
-    fn a_body_that_the_builder_never_saw_lies_as_if_it_had() {
-        let origin = Some(Origin { topic: "first", queue: 3, offset: 1 << 40 });
+    fn a_directly_copied_body_has_the_flatbuffers_layout() {
+        let origin = Some(MessageOrigin { topic: "first", queue: 3, offset: 1 << 40 });
         let mut builder = RecordBuilder::new();
         for length in 0..70 {
             let body: Vec<u8> = (0..length).map(|at| at as u8 + 1).collect();
             for (tag, origin) in [(None, None), (Some("paid"), None), (None, origin)] {
                 let spec = MessageSpec { body: &body, tag, origin, ..MessageSpec::default() };
                 let mut ours = Vec::new();
-                builder.payload(&mut ours, &spec);
+                builder.append_payload(&mut ours, &spec);
                 let mut fbb = FlatBufferBuilder::new();
                 let body = Some(WIPOffset::new(fbb.create_byte_string(&body).value()));
                 let tag = tag.map(|tag| fbb.create_string(tag));
@@ -458,7 +481,7 @@ mod tests {
                 assert_eq!(ours, fbb.finished_data(), "{length} bytes");
                 let mut run = Vec::new();
                 builder.append(&mut run, 1, 2, &spec).unwrap();
-                let (_, found) = record::read_one(&run, 0).unwrap();
+                let (_, found) = record::read_at(&run, 0).unwrap();
                 let has_more = spec.tag.is_some() || spec.origin.is_some();
                 assert_eq!(found.unwrap().only_body(), (!has_more).then_some(spec.body));
             }
@@ -469,14 +492,14 @@ mod tests {
     fn limits_are_checked() {
         let body = vec![0; limits::BODY_BYTES_MAX + 1];
         let spec = MessageSpec { body: &body, ..MessageSpec::default() };
-        assert_eq!(check(&spec), Err(MessageError::Body { bytes: body.len() }));
+        assert_eq!(check_limits(&spec), Err(MessageError::Body { bytes: body.len() }));
         let value = "v".repeat(limits::PROPERTIES_BYTES_MAX);
         let properties = [("k", value.as_str())];
         let spec = MessageSpec { properties: &properties, ..MessageSpec::default() };
-        assert!(matches!(check(&spec), Err(MessageError::Properties { count: 1, .. })));
+        assert!(matches!(check_limits(&spec), Err(MessageError::Properties { count: 1, .. })));
         let properties = [("k", "v"); limits::PROPERTIES_MAX + 1];
         let spec = MessageSpec { properties: &properties, ..MessageSpec::default() };
-        assert!(matches!(check(&spec), Err(MessageError::Properties { count: 129, .. })));
+        assert!(matches!(check_limits(&spec), Err(MessageError::Properties { count: 129, .. })));
     }
 
     #[test]
@@ -490,7 +513,7 @@ mod tests {
             body: &body,
             properties: &properties,
             tag: Some(&tag),
-            origin: Some(Origin { topic: &"o".repeat(127), queue: 1, offset: 2 }),
+            origin: Some(MessageOrigin { topic: &"o".repeat(127), queue: 1, offset: 2 }),
             last_error: Some(&"e".repeat(limits::LAST_ERROR_BYTES_MAX)),
             ..MessageSpec::default()
         };

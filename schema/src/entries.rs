@@ -1,10 +1,11 @@
-//! The entries of a topic, group or user: which command gave which field which value. Brokers and name
-//! servers merge them, and derive the settings from the result.
+//! Per-field entries of a topic, group or user: each has the value that an admin command gave a
+//! field, and the command's stamp. Brokers and name servers merge them, and derive the settings
+//! from the result.
 //!
 //! A merge is the union, without the entries that another one supersedes:
 //! - a *strong* entry supersedes older entries of its key within its scope;
 //! - a *weak* entry supersedes only older defaults, and older weak entries with the same value;
-//! - a strong entry of the key [`ROOT`] supersedes older entries of all keys.
+//! - a strong entry of the key [`ROOT_KEY`] supersedes older entries of all keys.
 //!
 //! Superseding is transitive, so the merge is commutative, associative and idempotent.
 
@@ -12,10 +13,11 @@ use std::fmt;
 use std::sync::Arc;
 
 /// The key of the object itself, for its creation or deletion.
-pub const ROOT: &[u8] = &[];
-/// The stamp of a default value. Only what is left of a deleted object has a lower one.
+pub const ROOT_KEY: &[u8] = &[];
+/// The stamp of a default value. Only the entries of a deleted object have a lower one.
 pub const DEFAULT_STAMP: u64 = 1;
-/// A broker replaces longer entries by the whole object, so removed ACL rules do not add up for ever.
+/// Above this size a broker replaces the entries by the whole object, so that removed ACL rules do
+/// not accumulate.
 pub const ENTRIES_BYTES_MAX: usize = 64 << 10;
 
 const FLAG_STRONG: u8 = 1;
@@ -23,30 +25,31 @@ const FLAG_BROKER: u8 = 2;
 
 /// Where an entry applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Scope {
+pub enum EntryScope {
     /// On all brokers.
     Cluster,
-    /// On the broker that has it. Other servers never get it.
+    /// Only on the broker that stores the entry. It is never sent to other servers.
     Broker,
 }
 
-/// One value of one field.
+/// A stamped value of one field of a topic, group or user.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Entry {
-    /// The field: its number in [`crate::named`], and for the item of a list its identity.
+pub struct FieldEntry {
+    /// The field: its number in [`crate::field_ids`], and for the item of a list its identity.
     pub key: Vec<u8>,
-    /// Where it applies.
-    pub scope: Scope,
+    /// Whether the entry applies to the cluster or to one broker.
+    pub scope: EntryScope,
     /// The encoded value.
     pub value: Vec<u8>,
-    /// Stamp of the command.
+    /// Stamp of the admin command that set the value. Higher is newer.
     pub stamp: u64,
-    /// It supersedes all older entries of its key within its scope, whatever their values.
+    /// Whether the entry supersedes all older entries of its key within its scope, whatever their
+    /// values.
     pub is_strong: bool,
 }
 
 /// Leaves out the value, which may be a credential.
-impl fmt::Debug for Entry {
+impl fmt::Debug for FieldEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let strength = if self.is_strong { "strong" } else { "weak" };
         write!(f, "{:?} {:?} {strength} at {}", self.key, self.scope, self.stamp)
@@ -55,46 +58,46 @@ impl fmt::Debug for Entry {
 
 /// Sorted entries, of which none supersedes another. Clones share them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Entries(Arc<[Entry]>);
+pub struct FieldEntries(Arc<[FieldEntry]>);
 
-impl Entries {
-    /// Whether there are none.
+impl FieldEntries {
+    /// Whether there are no entries.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// All entries, sorted by key.
-    pub fn iter(&self) -> impl Iterator<Item = &Entry> {
+    pub fn iter(&self) -> impl Iterator<Item = &FieldEntry> {
         self.0.iter()
     }
 
     /// The highest stamp, or 0.
-    pub fn newest(&self) -> u64 {
+    pub fn max_stamp(&self) -> u64 {
         self.iter().map(|entry| entry.stamp).max().unwrap_or(0)
     }
 
-    /// Whether the command with this stamp has written one of them.
+    /// Whether the command with this stamp has written one of the entries.
     pub fn has_command(&self, stamp: u64) -> bool {
         stamp > DEFAULT_STAMP && self.iter().any(|entry| entry.stamp == stamp)
     }
 
     /// The union of both, without superseded entries.
     #[must_use]
-    pub fn merged(&self, other: &Entries) -> Entries {
+    pub fn merged(&self, other: &FieldEntries) -> FieldEntries {
         self.iter().chain(other.iter()).cloned().collect()
     }
 
-    /// The entries for other servers.
+    /// The entries with cluster scope, which are sent to other servers.
     #[must_use]
-    pub fn shared(&self) -> Entries {
-        self.iter().filter(|entry| entry.scope == Scope::Cluster).cloned().collect()
+    pub fn cluster_scoped(&self) -> FieldEntries {
+        self.iter().filter(|entry| entry.scope == EntryScope::Cluster).cloned().collect()
     }
 
     /// The entries after a deletion with this stamp: those up to it yield to any other entry.
     #[must_use]
-    pub fn demoted(&self, stamp: u64) -> Entries {
-        let demote = |entry: Entry| match entry.stamp <= stamp {
-            true => Entry { stamp: 0, is_strong: false, ..entry },
+    pub fn demoted(&self, stamp: u64) -> FieldEntries {
+        let demote = |entry: FieldEntry| match entry.stamp <= stamp {
+            true => FieldEntry { stamp: 0, is_strong: false, ..entry },
             false => entry,
         };
         self.iter().cloned().map(demote).collect()
@@ -102,27 +105,28 @@ impl Entries {
 
     /// The entry of a key that applies in a scope: the one with the highest `safety`, and of those the
     /// newest. On its broker, a strong entry hides those of the cluster that are not newer.
-    pub fn applied<R: Ord>(
+    pub fn effective_entry<R: Ord>(
         &self,
         key: &[u8],
-        scope: Scope,
+        scope: EntryScope,
         safety: impl Fn(&[u8]) -> R,
-    ) -> Option<&Entry> {
+    ) -> Option<&FieldEntry> {
         let first = self.0.partition_point(|entry| *entry.key < *key);
         let visible = self.0[first..].iter().take_while(|it| it.key == key && it.scope <= scope);
-        let overrides = visible.clone().filter(|it| it.scope == Scope::Broker && it.is_strong);
+        let overrides = visible.clone().filter(|it| it.scope == EntryScope::Broker && it.is_strong);
         let hidden_until = overrides.map(|it| it.stamp).max();
         visible
-            .filter(|it| it.scope == Scope::Broker || Some(it.stamp) > hidden_until)
+            .filter(|it| it.scope == EntryScope::Broker || Some(it.stamp) > hidden_until)
             .max_by_key(|it| (safety(&it.value), it.stamp))
     }
 
-    /// `(u8 flags, u64 stamp, u32 bytes, key, u32 bytes, value)*`, little-endian.
+    /// Encodes the entries as `(u8 flags, u64 stamp, u32 bytes, key, u32 bytes, value)*`,
+    /// little-endian.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::new();
         for entry in self.iter() {
             let strong = if entry.is_strong { FLAG_STRONG } else { 0 };
-            let scope = if entry.scope == Scope::Broker { FLAG_BROKER } else { 0 };
+            let scope = if entry.scope == EntryScope::Broker { FLAG_BROKER } else { 0 };
             out.push(strong | scope);
             out.extend_from_slice(&entry.stamp.to_le_bytes());
             for part in [&entry.key, &entry.value] {
@@ -133,65 +137,72 @@ impl Entries {
         out
     }
 
-    /// Reads what [`Entries::to_bytes`] wrote. `None`: it is truncated, or has an unknown flag.
-    pub fn from_bytes(mut bytes: &[u8]) -> Option<Entries> {
-        fn part(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    /// Reads what [`FieldEntries::to_bytes`] wrote. `None`: it is truncated, or has an unknown flag.
+    pub fn from_bytes(mut bytes: &[u8]) -> Option<FieldEntries> {
+        fn split_length_prefixed(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
             let (length, rest) = bytes.split_first_chunk()?;
             rest.split_at_checked(u32::from_le_bytes(*length) as usize)
         }
         let mut all = Vec::new();
         while let Some((flags, rest)) = bytes.split_first() {
             let (stamp, rest) = rest.split_first_chunk()?;
-            let (key, rest) = part(rest)?;
-            let (value, rest) = part(rest)?;
+            let (key, rest) = split_length_prefixed(rest)?;
+            let (value, rest) = split_length_prefixed(rest)?;
             if flags & !(FLAG_STRONG | FLAG_BROKER) != 0 {
                 return None;
             }
-            all.push(Entry {
+            all.push(FieldEntry {
                 key: key.to_vec(),
-                scope: if flags & FLAG_BROKER == 0 { Scope::Cluster } else { Scope::Broker },
+                scope: if flags & FLAG_BROKER == 0 {
+                    EntryScope::Cluster
+                } else {
+                    EntryScope::Broker
+                },
                 value: value.to_vec(),
                 stamp: u64::from_le_bytes(*stamp),
                 is_strong: flags & FLAG_STRONG != 0,
             });
             bytes = rest;
         }
-        Some(Entries::pruned(all))
+        Some(FieldEntries::without_superseded(all))
     }
 
-    /// Reads the field of a message from another server, in which they may be absent.
-    pub fn read(field: Option<flatbuffers::Vector<'_, u8>>) -> Option<Entries> {
-        Some(Entries::from_bytes(field.map_or(&[], |field| field.bytes()))?.shared())
+    /// Decodes the cluster-scoped entries from an optional FlatBuffers field that another server
+    /// sent.
+    pub fn read(field: Option<flatbuffers::Vector<'_, u8>>) -> Option<FieldEntries> {
+        Some(FieldEntries::from_bytes(field.map_or(&[], |field| field.bytes()))?.cluster_scoped())
     }
 
-    /// Writes the field of a message to another server, unless it would be empty.
+    /// Encodes the cluster-scoped entries as a FlatBuffers field. `None` if there are none.
     pub fn write<'a>(
         &self,
         fbb: &mut flatbuffers::FlatBufferBuilder<'a>,
     ) -> Option<flatbuffers::WIPOffset<flatbuffers::Vector<'a, u8>>> {
-        let bytes = self.shared().to_bytes();
+        let bytes = self.cluster_scoped().to_bytes();
         (!bytes.is_empty()).then(|| fbb.create_vector(&bytes))
     }
 
-    fn pruned(mut all: Vec<Entry>) -> Entries {
+    fn without_superseded(mut all: Vec<FieldEntry>) -> FieldEntries {
         all.sort_unstable();
         all.dedup();
-        let is_root = |it: &&Entry| it.key == ROOT && it.is_strong && it.scope == Scope::Cluster;
+        let is_root = |it: &&FieldEntry| {
+            it.key == ROOT_KEY && it.is_strong && it.scope == EntryScope::Cluster
+        };
         let root = all.iter().filter(is_root).map(|it| it.stamp).max();
         let mut kept = Vec::with_capacity(all.len());
-        for of_key in all.chunk_by(|a, b| a.key == b.key) {
+        for same_key in all.chunk_by(|a, b| a.key == b.key) {
             // The cluster's scope comes first, and includes the broker's.
             let mut newest = None;
             let mut newest_strong = root;
-            for of_scope in of_key.chunk_by(|a, b| a.scope == b.scope) {
-                for entry in of_scope {
+            for same_scope in same_key.chunk_by(|a, b| a.scope == b.scope) {
+                for entry in same_scope {
                     newest = newest.max(Some(entry.stamp));
                     newest_strong = newest_strong.max(entry.is_strong.then_some(entry.stamp));
                 }
-                for (index, entry) in of_scope.iter().enumerate() {
+                for (index, entry) in same_scope.iter().enumerate() {
                     let is_old_default = entry.stamp <= DEFAULT_STAMP && Some(entry.stamp) < newest;
                     let is_repeated =
-                        of_scope.get(index + 1).is_some_and(|next| next.value == entry.value);
+                        same_scope.get(index + 1).is_some_and(|next| next.value == entry.value);
                     let is_superseded = Some(entry.stamp) < newest_strong
                         || !entry.is_strong && (is_old_default || is_repeated);
                     if !is_superseded {
@@ -200,12 +211,12 @@ impl Entries {
                 }
             }
         }
-        Entries(kept.into())
+        FieldEntries(kept.into())
     }
 }
 
-impl FromIterator<Entry> for Entries {
-    fn from_iter<T: IntoIterator<Item = Entry>>(entries: T) -> Entries {
-        Entries::pruned(Vec::from_iter(entries))
+impl FromIterator<FieldEntry> for FieldEntries {
+    fn from_iter<T: IntoIterator<Item = FieldEntry>>(entries: T) -> FieldEntries {
+        FieldEntries::without_superseded(Vec::from_iter(entries))
     }
 }

@@ -1,24 +1,24 @@
-//! Status codes of answers, and how a client may retry after each.
+//! Status codes of responses, and how a client may retry after each.
 //!
 //! The `status` of a frame is one of these. 0 is success. All others come with a `Refusal` table,
-//! which has a message for people. Features that are not built yet have their codes already.
+//! which has a human-readable message. Features that are not built yet have their codes already.
 
-/// How a client may retry a refused request.
+/// How a client may retry a rejected request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retry {
-    /// The same request will be refused again.
+    /// The same request will be rejected again.
     Never,
-    /// The same request may succeed here after a pause.
+    /// The same request may succeed on this server after a backoff.
     Here,
-    /// Another broker may take it at once; this one after a pause.
+    /// Another broker may accept the request immediately; this one after a backoff.
     Elsewhere,
-    /// The request may succeed after the client has asked for the route or assignment again.
+    /// The request may succeed after the client has refreshed its route or assignment.
     AfterRefresh,
 }
 
 macro_rules! status {
     ($($(#[$doc:meta])* $name:ident = $code:literal, $retry:ident;)*) => {
-        /// Status of an answer.
+        /// Status code of a response.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         #[repr(u16)]
         #[non_exhaustive]
@@ -47,7 +47,7 @@ macro_rules! status {
 }
 
 status! {
-    /// The request was done.
+    /// The request succeeded.
     Ok = 0, Never;
     // 1..: the request itself.
     /// The frame cannot be read: magic, version, checksum or lengths are wrong. The connection
@@ -65,7 +65,7 @@ status! {
     VersionMismatch = 6, Never;
     /// A request came before `Hello`.
     HelloRequired = 7, Never;
-    /// The request belongs to another shard, named in the refusal.
+    /// The request belongs to another shard, named in the error response.
     WrongShard = 8, AfterRefresh;
     // 20..: authentication and permissions.
     /// Authentication is needed or failed.
@@ -73,7 +73,7 @@ status! {
     /// The user may not do this.
     Denied = 21, Never;
     // 30..: topics, queues, groups.
-    /// A name outside the rules.
+    /// The name is invalid.
     BadName = 30, Never;
     /// This broker has no topic with that name or id.
     UnknownTopic = 31, AfterRefresh;
@@ -83,30 +83,32 @@ status! {
     UnknownGroup = 33, AfterRefresh;
     /// A topic with that name exists with other settings.
     TopicExists = 34, Never;
-    /// The topic takes no messages: its permission says so, or the broker is drained.
+    /// The topic accepts no messages: its permission forbids writes, or the broker is drained.
     NotWritable = 35, Elsewhere;
-    /// The topic cannot be read: its permission says so, or the group's consumption is switched
-    /// off.
+    /// The topic cannot be read: its permission forbids reads, or the group's consumption is
+    /// switched off.
     NotReadable = 36, Never;
     /// A limit on topics, queues, groups or members is reached.
     TooMany = 37, Never;
-    /// The topic takes messages of another type.
+    /// The topic accepts messages of another type.
     WrongMessageType = 38, Never;
     /// A group with that name exists with other settings.
     GroupExists = 39, Never;
     // 50..: messages.
     /// The body, the properties or the batch are larger than allowed.
     MessageTooLarge = 50, Never;
-    /// A record in the run is malformed.
+    /// A record in the batch is malformed.
     BadRecord = 51, Never;
     /// A record's payload does not match the checksum in its header.
     BadChecksum = 52, Here;
-    /// A batch of an idempotent producer is older than all that are remembered: it may be stored.
+    /// A batch of an idempotent producer is older than the deduplication window: it may already be
+    /// stored.
     OutOfSequence = 53, Never;
     // 60..: state of the broker.
-    /// There is too much work, or the request waited too long. The refusal says when to retry.
+    /// The server is overloaded, or the request waited too long. The error response says when to
+    /// retry.
     Busy = 60, Elsewhere;
-    /// The disk has too little free space. Messages are refused until there is more.
+    /// The disk has too little free space. Messages are rejected until there is more.
     DiskFull = 61, Elsewhere;
     /// The shard stopped writing after a disk error.
     ShardFailed = 62, Elsewhere;
@@ -118,7 +120,7 @@ status! {
     TooManyInFlight = 65, Here;
     /// The broker has reached its limit of connections.
     TooManyConnections = 66, Elsewhere;
-    // 70..: stored, but weaker than asked for.
+    // 70..: stored, but not flushed or replicated as requested.
     /// The message is stored, but was not confirmed to be durable in time.
     FlushDiskTimeout = 70, Never;
     /// The message is stored, but no slave confirmed it in time.
@@ -126,7 +128,7 @@ status! {
     /// The message is stored, but there is no slave to replicate it.
     SlaveNotAvailable = 72, Never;
     // 80..: consuming.
-    /// The offset is outside of the stored messages. The refusal names the bounds.
+    /// The offset is outside of the stored messages. The error response names the bounds.
     OffsetOutOfRange = 80, Never;
     /// Another member owns the queue, or the generation is outdated.
     Fenced = 81, AfterRefresh;
@@ -136,18 +138,18 @@ status! {
     BadFilter = 83, Never;
     /// The receipt handle is outdated or belongs to another message.
     BadReceipt = 84, Never;
-    /// The range is damaged on disk.
+    /// The range is corrupt on disk.
     Corrupt = 85, Never;
     /// Reading the range from disk failed.
     ReadFailed = 86, Here;
     /// The broker does not know the member, which must join first.
     UnknownMember = 87, AfterRefresh;
-    /// The group was reset in this queue, and the consumer has not continued there yet.
+    /// The group's offset in this queue was reset, and the consumer has not yet resumed from it.
     WasReset = 88, Never;
     // 90..
     /// Nothing has that id.
     NotFound = 90, Never;
-    /// The epoch or position of a replica does not fit.
+    /// The epoch or position of a replica does not match.
     EpochMismatch = 91, Never;
     /// A bug in the server. The message says where.
     Internal = 99, Here;

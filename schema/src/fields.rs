@@ -8,78 +8,87 @@
 //! - nothing outside of the payload is read, whatever its offsets say.
 
 use crate::message::{Message, Property};
-use crate::tables::{Table, number};
+use crate::tables::{TableReader, read_array};
 use flatbuffers::{SIZE_UOFFSET, VOffsetT};
 
 /// The fields of a [`Message`].
 #[derive(Debug, Clone, Copy)]
 pub struct MessageFields<'a> {
     payload: &'a [u8],
-    table: Table<'a>,
+    table: TableReader<'a>,
 }
 
 impl<'a> MessageFields<'a> {
     /// Returns `None` if the payload has no table.
-    pub fn of(payload: &'a [u8]) -> Option<MessageFields<'a>> {
-        Some(MessageFields { payload, table: Table::of(payload)? })
+    pub fn parse(payload: &'a [u8]) -> Option<MessageFields<'a>> {
+        Some(MessageFields { payload, table: TableReader::root(payload)? })
     }
 
-    /// A string, such as [`Message::VT_GROUP`].
-    pub fn text(&self, field: VOffsetT) -> Option<&'a str> {
-        text(string(self.table.rest_from(field)?)?)
+    /// Reads a string field, such as [`Message::VT_GROUP`].
+    pub fn string_field(&self, field: VOffsetT) -> Option<&'a str> {
+        as_utf8(read_string(self.table.bytes_from_field(field)?)?)
     }
 
-    /// The bytes of a number, such as [`Message::VT_FLAG`].
-    pub fn number<const BYTES: usize>(&self, field: VOffsetT) -> [u8; BYTES] {
-        self.table.rest_from(field).and_then(|rest| number(rest, 0)).unwrap_or([0; BYTES])
+    /// Reads the bytes of a scalar field, such as [`Message::VT_FLAG`]. Zeros if it is absent.
+    pub fn scalar_field<const BYTES: usize>(&self, field: VOffsetT) -> [u8; BYTES] {
+        self.table
+            .bytes_from_field(field)
+            .and_then(|rest| read_array(rest, 0))
+            .unwrap_or([0; BYTES])
     }
 
-    /// The keys.
+    /// The message's keys.
     pub fn keys(&self) -> Vec<&'a str> {
-        self.elements(Message::VT_KEYS).filter_map(|element| text(string(element)?)).collect()
+        self.elements(Message::VT_KEYS)
+            .filter_map(|element| as_utf8(read_string(element)?))
+            .collect()
     }
 
     /// The properties, in the producer's order.
     pub fn properties(&self) -> Vec<(&'a str, &'a str)> {
-        self.pairs().filter_map(|(key, value)| Some((text(key)?, text(value)?))).collect()
+        self.raw_properties()
+            .filter_map(|(key, value)| Some((as_utf8(key)?, as_utf8(value)?)))
+            .collect()
     }
 
     /// The value of the first property with this key.
     pub fn property(&self, key: &str) -> Option<&'a str> {
-        text(self.pairs().find(|(own, _)| *own == key.as_bytes())?.1)
+        as_utf8(self.raw_properties().find(|(own, _)| *own == key.as_bytes())?.1)
     }
 
-    fn pairs(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
+    fn raw_properties(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
         self.elements(Message::VT_PROPERTIES).filter_map(|element| {
-            let table = Table::at(self.payload, self.payload.len() - follow(element)?.len())?;
-            let part = |field| string(table.rest_from(field)?);
+            let table =
+                TableReader::at(self.payload, self.payload.len() - follow_offset(element)?.len())?;
+            let part = |field| read_string(table.bytes_from_field(field)?);
             Some((part(Property::VT_KEY)?, part(Property::VT_VALUE)?))
         })
     }
 
     /// For each offset in a vector, the payload from that offset on.
     fn elements(&self, field: VOffsetT) -> impl Iterator<Item = &'a [u8]> {
-        let (count, rest) = self.table.rest_from(field).and_then(vector).unwrap_or_default();
+        let (count, rest) =
+            self.table.bytes_from_field(field).and_then(read_vector).unwrap_or_default();
         (0..count).map_while(move |index| rest.get(index * SIZE_UOFFSET..))
     }
 }
 
 /// Follows the offset with which `rest` begins.
-fn follow(rest: &[u8]) -> Option<&[u8]> {
-    rest.get(u32::from_le_bytes(number(rest, 0)?) as usize..)
+fn follow_offset(rest: &[u8]) -> Option<&[u8]> {
+    rest.get(u32::from_le_bytes(read_array(rest, 0)?) as usize..)
 }
 
 /// Follows an offset to a vector. Returns its length, and the payload from its first element on.
-fn vector(rest: &[u8]) -> Option<(usize, &[u8])> {
-    let (count, elements) = follow(rest)?.split_first_chunk()?;
+fn read_vector(rest: &[u8]) -> Option<(usize, &[u8])> {
+    let (count, elements) = follow_offset(rest)?.split_first_chunk()?;
     Some((u32::from_le_bytes(*count) as usize, elements))
 }
 
-fn string(rest: &[u8]) -> Option<&[u8]> {
-    vector(rest).and_then(|(bytes, rest)| rest.get(..bytes))
+fn read_string(rest: &[u8]) -> Option<&[u8]> {
+    read_vector(rest).and_then(|(bytes, rest)| rest.get(..bytes))
 }
 
-fn text(bytes: &[u8]) -> Option<&str> {
+fn as_utf8(bytes: &[u8]) -> Option<&str> {
     std::str::from_utf8(bytes).ok()
 }
 
@@ -94,13 +103,13 @@ pub fn compare_with_flatbuffers(payload: &[u8]) -> bool {
         Message::VT_CORRELATION,
         Message::VT_LAST_ERROR,
     ];
-    let read = MessageFields::of(payload).map(|fields| {
+    let read = MessageFields::parse(payload).map(|fields| {
         let numbers = (
-            i32::from_le_bytes(fields.number(Message::VT_FLAG)),
-            u32::from_le_bytes(fields.number(Message::VT_ORIGIN_QUEUE)),
-            u64::from_le_bytes(fields.number(Message::VT_ORIGIN_OFFSET)),
+            i32::from_le_bytes(fields.scalar_field(Message::VT_FLAG)),
+            u32::from_le_bytes(fields.scalar_field(Message::VT_ORIGIN_QUEUE)),
+            u64::from_le_bytes(fields.scalar_field(Message::VT_ORIGIN_OFFSET)),
         );
-        let texts = texts.map(|field| fields.text(field));
+        let texts = texts.map(|field| fields.string_field(field));
         (numbers, texts, fields.keys(), fields.property("a"), fields.properties())
     });
     let Ok(it) = crate::frame::read_table::<Message<'_>>(payload) else { return false };
@@ -122,9 +131,10 @@ mod tests {
     use crate::message::{MessageArgs, PropertyArgs};
     use flatbuffers::FlatBufferBuilder;
 
-    /// A message with the fields whose bits are set.
-    fn payload(set: u32) -> Vec<u8> {
-        let (fbb, is) = (&mut FlatBufferBuilder::new(), |bit: u32| set >> bit & 1 == 1);
+    /// Builds a message with the fields that the bits of `mask` select.
+    fn payload(mask: u32) -> Vec<u8> {
+        let fbb = &mut FlatBufferBuilder::new();
+        let is = |bit: u32| mask >> bit & 1 == 1;
         let [a, b, c, empty] = ["a", "größe", "last", ""].map(|text| fbb.create_string(text));
         let properties = [(b, empty), (a, b), (a, c)].map(|(key, value)| {
             Property::create(fbb, &PropertyArgs { key: Some(key), value: Some(value) })

@@ -33,40 +33,40 @@ pub const VERSION: u8 = 1;
 pub const FEATURE_CREATE_TOPICS: u64 = 1;
 /// Feature in `HelloAnswer`: the server checks names and passwords ([`Opcode::Authenticate`]).
 pub const FEATURE_AUTHENTICATE: u64 = 2;
-/// Feature in `HelloAnswer`: access control is on, so only known users are served.
+/// Feature in `HelloAnswer`: access control is on, so only authenticated users are served.
 pub const FEATURE_ACCESS: u64 = 4;
 /// Feature in `HelloAnswer`: servers of the cluster may act for users ([`Opcode::ActFor`]).
 pub const FEATURE_ACT_FOR: u64 = 8;
-/// Feature in `HelloAnswer`: the broker knows `keep_unwanted` of a `Pop`.
+/// Feature in `HelloAnswer`: the broker supports `keep_unwanted` of a `Pop`.
 pub const FEATURE_KEEP_UNWANTED: u64 = 16;
-/// Feature in `HelloAnswer`: the broker knows `end_waiting` of a `Pop`.
+/// Feature in `HelloAnswer`: the broker supports `end_waiting` of a `Pop`.
 pub const FEATURE_END_POPS: u64 = 32;
 /// Feature in `HelloAnswer`, and in a broker's `Hello` to a name server: the server supports fixed
 /// topics.
 pub const FEATURE_FIXED_TOPICS: u64 = 1 << 8;
-/// Feature in `HelloAnswer`: the broker holds the state of gateways' consumers. It knows
-/// [`Opcode::LockQueues`], and `follows_resets`, `rewinds`, `keeps_receipt`, `unplaced`, `own_limit`,
-/// `lenient` and `any_type` in requests.
+/// Feature in `HelloAnswer`: the broker holds the state of gateways' consumers. It supports
+/// [`Opcode::LockQueues`], and `follows_resets`, `rewinds`, `keeps_receipt`, `unplaced`,
+/// `own_limit`, `lenient` and `any_type` in requests.
 pub const FEATURE_GATEWAY_STATE: u64 = 1 << 9;
 /// Feature in `HelloAnswer`, and in a broker's `Hello` to a name server: the broker stores filter
 /// functions.
 pub const FEATURE_FUNCTIONS: u64 = 1 << 10;
-/// Feature in `HelloAnswer`, and in a broker's `Hello` to a name server: the broker knows `Limits`, rules
-/// for MQTT topics, and `own_keys` of a `ChangeAccess`.
+/// Feature in `HelloAnswer`, and in a broker's `Hello` to a name server: the broker supports
+/// `Limits`, ACL rules for MQTT topics, and `own_keys` of a `ChangeAccess`.
 pub const FEATURE_USER_LIMITS: u64 = 1 << 11;
-/// Feature in `HelloAnswer`, and in a broker's `Hello` to a name server: the broker knows rate limits of
-/// topics and groups, and priority topics.
+/// Feature in `HelloAnswer`, and in a broker's `Hello` to a name server: the broker supports rate
+/// limits of topics and groups, and priority topics.
 pub const FEATURE_FLOW_CONTROL: u64 = 1 << 12;
-/// A server can move queues, and a client follows them.
+/// Feature bit: a server can move queues between brokers, or a client can follow moved queues.
 pub const FEATURE_MOVES: u64 = 1 << 13;
 /// Feature in `HelloAnswer`, and in a broker's `Hello` to a name server: the server merges definitions per
 /// field. A broker also keeps a trash, checks the moves that it receives, and grows fixed topics.
 pub const FEATURE_METADATA: u64 = 1 << 14;
 /// Length of the frame header.
 pub const HEADER_BYTES: usize = 32;
-/// The frame is an answer.
-pub const FLAG_ANSWER: u8 = 1;
-/// The request wants no answer, or the server sends this without a request.
+/// The frame is a response.
+pub const FLAG_RESPONSE: u8 = 1;
+/// The request expects no response, or the server pushes this frame without a request.
 pub const FLAG_ONE_WAY: u8 = 2;
 /// In `shard`: the shard that serves the connection.
 pub const ANY_SHARD: u16 = u16::MAX;
@@ -81,15 +81,15 @@ pub struct FrameHeader {
     pub length: U32,
     /// [`VERSION`].
     pub version: u8,
-    /// [`FLAG_ANSWER`], [`FLAG_ONE_WAY`].
+    /// [`FLAG_RESPONSE`], [`FLAG_ONE_WAY`].
     pub flags: u8,
     /// See [`Opcode`].
     pub opcode: U16,
     /// The shard that the request is for, or [`ANY_SHARD`].
     pub shard: U16,
-    /// See [`Status`]. Requests: see [`FrameHeader::acts_for`].
+    /// See [`Status`]. Requests: see [`FrameHeader::acting_user`].
     pub status: U16,
-    /// Links an answer to its request.
+    /// Links a response to its request.
     pub correlation: U64,
     /// Bytes of the table, without padding.
     pub table_bytes: U32,
@@ -111,7 +111,7 @@ impl FrameHeader {
         table_bytes: usize,
         run_bytes: usize,
     ) -> FrameHeader {
-        let length = HEADER_BYTES + padded(table_bytes) + run_bytes;
+        let length = HEADER_BYTES + padded_len(table_bytes) + run_bytes;
         let mut header = FrameHeader {
             magic: MAGIC.into(),
             length: u32::try_from(length).expect("frames are limited far below 4 GiB").into(),
@@ -128,12 +128,12 @@ impl FrameHeader {
         header
     }
 
-    /// Whether this is an answer.
-    pub fn is_answer(&self) -> bool {
-        self.flags & FLAG_ANSWER != 0
+    /// Whether this is a response.
+    pub fn is_response(&self) -> bool {
+        self.flags & FLAG_RESPONSE != 0
     }
 
-    /// Whether no answer is wanted.
+    /// Whether no response is expected.
     pub fn is_one_way(&self) -> bool {
         self.flags & FLAG_ONE_WAY != 0
     }
@@ -143,21 +143,21 @@ impl FrameHeader {
         Opcode::from_code(self.opcode.get())
     }
 
-    /// The answer's status.
+    /// The status of a response.
     pub fn status(&self) -> Status {
         Status::from_code(self.status.get())
     }
 
-    /// Of a request: the number of the user for whom it is sent, as [`Opcode::ActFor`] gave it. 0: for
-    /// the user of the connection.
-    pub fn acts_for(&self) -> u16 {
+    /// In a request: the number that [`Opcode::ActFor`] assigned to the user on whose behalf it is
+    /// sent. 0: the connection's own user.
+    pub fn acting_user(&self) -> u16 {
         self.status.get()
     }
 
-    /// Sets for whom a request is sent, in the bytes of a frame.
-    pub fn act_for(frame: &mut [u8], number: u16) {
+    /// Sets the user on whose behalf an encoded request is sent, and updates the checksum.
+    pub fn set_acting_user(frame: &mut [u8], user_number: u16) {
         if let Ok((header, _)) = FrameHeader::mut_from_prefix(frame) {
-            header.status = number.into();
+            header.status = user_number.into();
             header.checksum = header.computed_checksum().into();
         }
     }
@@ -169,7 +169,7 @@ impl FrameHeader {
     /// Returns this header, whose correlation is 0, with another correlation. Cheaper than
     /// [`FrameHeader::new`].
     #[inline]
-    pub(crate) fn numbered(&self, correlation: u64) -> FrameHeader {
+    pub(crate) fn with_correlation(&self, correlation: u64) -> FrameHeader {
         debug_assert_eq!(self.correlation.get(), 0);
         let checksum = self.checksum.get() ^ crc32_difference(correlation);
         FrameHeader { correlation: correlation.into(), checksum: checksum.into(), ..*self }
@@ -177,11 +177,11 @@ impl FrameHeader {
 }
 
 /// Length of a table in a frame, with padding.
-pub fn padded(table_bytes: usize) -> usize {
+pub fn padded_len(table_bytes: usize) -> usize {
     table_bytes.next_multiple_of(8)
 }
 
-/// One whole frame.
+/// A complete, parsed frame.
 #[derive(Debug, Clone, Copy)]
 pub struct Frame<'a> {
     /// The header, which was checked.
@@ -204,7 +204,7 @@ pub enum FrameError {
         /// First four bytes.
         found: u32,
     },
-    /// The header was damaged.
+    /// The header is corrupt.
     #[error(
         "the frame header is corrupt: its checksum is {found:#010x} instead of {expected:#010x}"
     )]
@@ -217,15 +217,15 @@ pub enum FrameError {
     /// This side does not know the protocol version.
     #[error("protocol version {found} is not supported; expected {VERSION}")]
     Version {
-        /// In the header.
+        /// The version in the header.
         found: u8,
     },
     /// The frame is longer than allowed.
     #[error("the frame has {bytes} bytes; at most {limit} are allowed here")]
     TooLarge {
-        /// In the header.
+        /// The frame length in the header.
         bytes: u32,
-        /// The limit.
+        /// The maximum frame length.
         limit: u32,
     },
     /// The lengths in the header contradict each other.
@@ -239,7 +239,7 @@ pub enum FrameError {
 }
 
 impl FrameError {
-    /// The status of the last answer before the connection closes.
+    /// The status of the last response before the connection closes.
     pub fn status(&self) -> Status {
         match self {
             FrameError::TooLarge { .. } => Status::FrameTooLarge,
@@ -252,19 +252,19 @@ impl FrameError {
 /// Parses the frames of a connection faster than [`parse`]. Most headers differ from the one before
 /// only in their correlation, so their checksum follows from the last one.
 #[derive(Debug, Clone)]
-pub struct Parser {
+pub struct FrameParser {
     /// The last header, with 0 as its correlation.
     last: FrameHeader,
 }
 
-impl Default for Parser {
-    fn default() -> Parser {
-        Parser { last: FrameHeader::new(0, 0, 0, Status::Ok, 0, 0, 0) }
+impl Default for FrameParser {
+    fn default() -> FrameParser {
+        FrameParser { last: FrameHeader::new(0, 0, 0, Status::Ok, 0, 0, 0) }
     }
 }
 
-impl Parser {
-    /// See [`parse`].
+impl FrameParser {
+    /// Returns the frame at the start of `bytes`, or `None` while it is incomplete, like [`parse`].
     #[inline]
     pub fn parse<'a>(
         &mut self,
@@ -273,10 +273,11 @@ impl Parser {
     ) -> Result<Option<Frame<'a>>, FrameError> {
         parse_with(bytes, limit, |header| {
             let last = &mut self.last;
-            const NUMBER: usize = std::mem::offset_of!(FrameHeader, correlation);
-            let is_alike = header.as_bytes()[..NUMBER] == last.as_bytes()[..NUMBER]
+            const CORRELATION_AT: usize = std::mem::offset_of!(FrameHeader, correlation);
+            let matches_last = header.as_bytes()[..CORRELATION_AT]
+                == last.as_bytes()[..CORRELATION_AT]
                 && header.table_bytes == last.table_bytes;
-            if !is_alike {
+            if !matches_last {
                 *last = FrameHeader { correlation: 0.into(), ..*header };
                 last.checksum = last.computed_checksum().into();
             }
@@ -294,7 +295,7 @@ pub fn parse_header(bytes: &[u8], limit: u32) -> Result<Option<&FrameHeader>, Fr
 fn parse_header_with(
     bytes: &[u8],
     limit: u32,
-    sum: impl FnOnce(&FrameHeader) -> u32,
+    checksum: impl FnOnce(&FrameHeader) -> u32,
 ) -> Result<Option<&FrameHeader>, FrameError> {
     // Four bytes are enough to recognise another protocol, which may not send more.
     if bytes.len() >= 4 {
@@ -304,19 +305,21 @@ fn parse_header_with(
         }
     }
     let Ok((header, _)) = FrameHeader::ref_from_prefix(bytes) else { return Ok(None) };
-    let (found, expected) = (header.checksum.get(), sum(header));
+    let found = header.checksum.get();
+    let expected = checksum(header);
     if found != expected {
         return Err(FrameError::Checksum { found, expected });
     }
     if header.version != VERSION {
         return Err(FrameError::Version { found: header.version });
     }
-    let (length, table_bytes) = (header.length.get(), header.table_bytes.get());
+    let length = header.length.get();
+    let table_bytes = header.table_bytes.get();
     if length > limit {
         return Err(FrameError::TooLarge { bytes: length, limit });
     }
     let table_max = (limit as usize).min(length as usize);
-    let table_end = HEADER_BYTES + padded(table_bytes as usize);
+    let table_end = HEADER_BYTES + padded_len(table_bytes as usize);
     if (length as usize) < HEADER_BYTES || table_bytes as usize > table_max {
         return Err(FrameError::Lengths { length, table_bytes });
     }
@@ -336,17 +339,18 @@ pub fn parse(bytes: &[u8], limit: u32) -> Result<Option<Frame<'_>>, FrameError> 
 fn parse_with(
     bytes: &[u8],
     limit: u32,
-    sum: impl FnOnce(&FrameHeader) -> u32,
+    checksum: impl FnOnce(&FrameHeader) -> u32,
 ) -> Result<Option<Frame<'_>>, FrameError> {
-    let Some(header) = parse_header_with(bytes, limit, sum)? else { return Ok(None) };
-    let (length, table_bytes) = (header.length.get() as usize, header.table_bytes.get() as usize);
+    let Some(header) = parse_header_with(bytes, limit, checksum)? else { return Ok(None) };
+    let length = header.length.get() as usize;
+    let table_bytes = header.table_bytes.get() as usize;
     if bytes.len() < length {
         return Ok(None);
     }
     Ok(Some(Frame {
         header,
         table: &bytes[HEADER_BYTES..HEADER_BYTES + table_bytes],
-        run: &bytes[HEADER_BYTES + padded(table_bytes)..length],
+        run: &bytes[HEADER_BYTES + padded_len(table_bytes)..length],
     }))
 }
 
@@ -358,7 +362,7 @@ where
     read_table_with::<T>(table, limits::VERIFIER_TABLES_MAX)
 }
 
-/// Like [`read_table`], for answers and registrations, which may have many more tables.
+/// Like [`read_table`], for responses and registrations, which may have many more tables.
 pub fn read_large_table<'a, T>(table: &'a [u8]) -> Result<T::Inner, flatbuffers::InvalidFlatbuffer>
 where
     T: flatbuffers::Follow<'a> + flatbuffers::Verifiable + 'a,
@@ -408,40 +412,40 @@ mod tests {
     }
 
     #[test]
-    fn a_parser_takes_what_is_taken_alone() {
-        let mut parser = Parser::default();
+    fn the_caching_parser_agrees_with_the_stateless_one() {
+        let mut parser = FrameParser::default();
         for (length, correlation) in [(0, 0), (8, 1), (8, 2), (8, u64::MAX), (0, 3), (0, 1 << 40)] {
             let run = vec![7; length];
             let mut header =
                 FrameHeader::new(10, 0, 3, Status::Ok, correlation, 0, length).as_bytes().to_vec();
             header.extend_from_slice(&run);
-            let alone = parse(&header, 100).unwrap().unwrap();
+            let stateless = parse(&header, 100).unwrap().unwrap();
             let frame = parser.parse(&header, 100).unwrap().unwrap();
-            assert_eq!(frame.header.as_bytes(), alone.header.as_bytes());
-            assert_eq!((frame.table, frame.run), (alone.table, &run[..]));
+            assert_eq!(frame.header.as_bytes(), stateless.header.as_bytes());
+            assert_eq!((frame.table, frame.run), (stateless.table, &run[..]));
         }
     }
 
     #[test]
-    fn every_prefix_waits_and_every_flipped_header_bit_is_refused() {
+    fn every_prefix_is_incomplete_and_every_flipped_header_bit_is_rejected() {
         let bytes = ping();
         for end in 0..bytes.len() {
             assert!(parse(&bytes[..end], 1 << 20).unwrap().is_none(), "{end}");
         }
         for bit in 0..HEADER_BYTES * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            let refused = parse(&damaged, 1 << 20).unwrap_err();
-            let mut parser = Parser::default();
+            let mut corrupt = bytes.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            let error = parse(&corrupt, 1 << 20).unwrap_err();
+            let mut parser = FrameParser::default();
             for before in [None, Some(&bytes)] {
                 let _ = before.map(|bytes| parser.parse(bytes, 1 << 20).unwrap().unwrap());
-                assert_eq!(parser.parse(&damaged, 1 << 20).unwrap_err(), refused, "bit {bit}");
+                assert_eq!(parser.parse(&corrupt, 1 << 20).unwrap_err(), error, "bit {bit}");
             }
         }
     }
 
     #[test]
-    fn limits_come_before_bytes() {
+    fn lengths_are_checked_before_the_body_arrives() {
         let header = FrameHeader::new(2, 0, 0, Status::Ok, 1, 0, 1 << 20);
         let error = parse(header.as_bytes(), 1 << 20).unwrap_err();
         assert_eq!(error.status(), Status::FrameTooLarge);

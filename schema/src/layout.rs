@@ -12,27 +12,28 @@ use std::fmt;
 use std::sync::Arc;
 
 /// Bit of the permission in `admin.Topic` that is set together with `layout`. Releases without
-/// fixed topics refuse it; they would give the topic queues outside its layout.
+/// fixed topics reject it; they would give the topic queues outside its layout.
 pub const PERMISSION_FIXED: u8 = 8;
 
 /// Bytes of a broker's entry without its name.
 const ENTRY_BYTES: usize = 6;
 
-/// See the module. It has at least one broker, each once and with at least one queue.
+/// The brokers of a fixed topic with their queue counts. Has at least one broker, each once and
+/// with at least one queue.
 ///
 /// Brokers that could not reach each other may have fixed a topic differently. Then the greater
 /// layout wins everywhere: the one with more brokers, and among those the one that sorts last.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Layout(Arc<[(Arc<str>, u32)]>);
+pub struct TopicLayout(Arc<[(Arc<str>, u32)]>);
 
-/// Why a layout is refused.
+/// Why a layout is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LayoutError {
-    /// It has no broker.
+    /// The layout has no broker.
     #[error("the layout has no broker")]
     Empty,
-    /// It takes this many bytes.
+    /// The encoded layout has this many bytes, which exceeds the limit.
     #[error("the layout has {0} bytes, at most {LAYOUT_BYTES_MAX} are allowed")]
     TooLong(usize),
     /// A broker has no queues, or too many.
@@ -46,9 +47,9 @@ pub enum LayoutError {
     Malformed,
 }
 
-impl Layout {
+impl TopicLayout {
     /// A layout of these brokers, which are sorted by name.
-    pub fn new(brokers: Vec<(Arc<str>, u32)>) -> Result<Layout, LayoutError> {
+    pub fn new(brokers: Vec<(Arc<str>, u32)>) -> Result<TopicLayout, LayoutError> {
         let Some((first, _)) = brokers.first() else { return Err(LayoutError::Empty) };
         if first.is_empty() || !brokers.is_sorted_by(|a, b| a.0 < b.0) {
             return Err(LayoutError::Names);
@@ -57,15 +58,15 @@ impl Layout {
         if let Some((name, queues)) = brokers.iter().find(|(_, queues)| !allowed.contains(queues)) {
             return Err(LayoutError::Queues(Arc::clone(name), *queues));
         }
-        let layout = Layout(brokers.into());
+        let layout = TopicLayout(brokers.into());
         match layout.encoded_bytes() {
             bytes if bytes > LAYOUT_BYTES_MAX => Err(LayoutError::TooLong(bytes)),
             _ => Ok(layout),
         }
     }
 
-    /// Reads what [`Layout::to_bytes`] wrote.
-    pub fn from_bytes(mut bytes: &[u8]) -> Result<Layout, LayoutError> {
+    /// Reads what [`TopicLayout::to_bytes`] wrote.
+    pub fn from_bytes(mut bytes: &[u8]) -> Result<TopicLayout, LayoutError> {
         if bytes.len() > LAYOUT_BYTES_MAX {
             return Err(LayoutError::TooLong(bytes.len()));
         }
@@ -73,10 +74,10 @@ impl Layout {
         while !bytes.is_empty() {
             brokers.push(read_entry(&mut bytes).ok_or(LayoutError::Malformed)?);
         }
-        Layout::new(brokers)
+        TopicLayout::new(brokers)
     }
 
-    /// Its bytes on the wire and in the log.
+    /// Encodes the layout for the wire and the log.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.encoded_bytes());
         for (name, queues) in self.brokers() {
@@ -87,24 +88,24 @@ impl Layout {
         out
     }
 
-    /// Length of [`Layout::to_bytes`].
+    /// Length of [`TopicLayout::to_bytes`].
     pub fn encoded_bytes(&self) -> usize {
         self.0.iter().map(|(name, _)| ENTRY_BYTES + name.len()).sum()
     }
 
-    /// Its brokers, sorted by name, each with its number of queues.
+    /// The brokers, sorted by name, each with its number of queues.
     pub fn brokers(&self) -> &[(Arc<str>, u32)] {
         &self.0
     }
 
     /// The layout with `factor` times as many queues on each broker.
-    pub fn multiplied(&self, factor: u32) -> Result<Layout, LayoutError> {
+    pub fn multiplied(&self, factor: u32) -> Result<TopicLayout, LayoutError> {
         let grown = self.0.iter().map(|(name, n)| (Arc::clone(name), n.saturating_mul(factor)));
-        Layout::new(grown.collect())
+        TopicLayout::new(grown.collect())
     }
 
     /// Number of queues on a broker; 0 outside the layout.
-    pub fn queues_of(&self, broker: &str) -> u32 {
+    pub fn queue_count_on(&self, broker: &str) -> u32 {
         self.0.iter().find(|(name, _)| **name == *broker).map_or(0, |(_, queues)| *queues)
     }
 }
@@ -117,20 +118,20 @@ fn read_entry(bytes: &mut &[u8]) -> Option<(Arc<str>, u32)> {
     Some((std::str::from_utf8(name).ok()?.into(), u32::from_le_bytes(*queues)))
 }
 
-impl Ord for Layout {
-    fn cmp(&self, other: &Layout) -> Ordering {
+impl Ord for TopicLayout {
+    fn cmp(&self, other: &TopicLayout) -> Ordering {
         (self.0.len(), &self.0).cmp(&(other.0.len(), &other.0))
     }
 }
 
-impl PartialOrd for Layout {
-    fn partial_cmp(&self, other: &Layout) -> Option<Ordering> {
+impl PartialOrd for TopicLayout {
+    fn partial_cmp(&self, other: &TopicLayout) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-/// As in `8 on broker-a, 8 on broker-b`.
-impl fmt::Display for Layout {
+/// Formats as `8 on broker-a, 8 on broker-b`.
+impl fmt::Display for TopicLayout {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (at, (name, queues)) in self.0.iter().enumerate() {
             write!(f, "{}{queues} on {name}", if at == 0 { "" } else { ", " })?;

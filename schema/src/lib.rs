@@ -11,28 +11,28 @@
 //! - [`error`]: status codes, and how a client may retry after them;
 //! - [`limits`]: every number a peer must respect;
 //! - [`placement`]: the shard of each queue and group;
-//! - [`latest`]: how topics that keep the newest message of each key look to old releases;
+//! - [`compacted`]: the permission bit that makes old releases reject compacted topics;
 //! - [`layout`]: the queues of a fixed topic;
-//! - [`places`]: where queues are that have moved;
-//! - [`entries`], [`named`]: how topics, groups and users merge per field, and the numbers of the fields;
+//! - [`places`]: which brokers host moved queues;
+//! - [`entries`], [`field_ids`]: how topics, groups and users merge per field, and the numbers of the fields;
 //! - [`names`]: rules for the names of topics and groups;
-//! - [`stored_id`]: ids of messages by their place in the log;
+//! - [`stored_id`]: message ids made of shard and log position;
 //! - [`build`]: reusable builders of frames and records;
 //! - [`fields`]: single fields of a message that was verified;
 //! - [`tables`]: fast reading and writing of the tables that come with every message.
 
 pub mod build;
 pub mod checksum;
+pub mod compacted;
 pub mod entries;
 pub mod error;
+pub mod field_ids;
 pub mod fields;
 pub mod frame;
-pub mod latest;
 pub mod layout;
 pub mod limits;
 mod message_table;
 pub mod move_terms;
-pub mod named;
 pub mod names;
 pub mod opcode;
 pub mod placement;

@@ -28,31 +28,31 @@ pub const RECORD_BYTES_MAX: usize =
 pub const BATCH_BYTES_MAX: usize = RECORD_BYTES_MAX;
 /// Highest number of records in one produce request.
 pub const BATCH_RECORDS_MAX: usize = 65_536;
-/// Most fences of one `Produce`.
+/// Highest number of fences in one `Produce`.
 pub const FENCES_MAX: usize = 1_024;
-/// Largest table before a run, in bytes.
+/// Largest FlatBuffers table of a frame, in bytes.
 pub const TABLE_BYTES_MAX: usize = 1 << 20;
 /// Largest frame with its header, in bytes. This is the default of the server's setting.
 pub const FRAME_BYTES_MAX: usize = BATCH_BYTES_MAX + TABLE_BYTES_MAX;
-/// Largest answer to a fetch, in bytes, even if the client asks for more. A record of the largest
-/// size fits.
+/// Largest fetch response, in bytes, even if the client asks for more. A record of the largest size
+/// fits.
 pub const FETCH_BYTES_MAX: usize = 8 << 20;
 /// Highest number of queues in one fetch, commit, query or search.
 pub const QUEUES_PER_REQUEST_MAX: usize = 16_384;
-/// Highest number of messages in one answer to a look-up by key (RocketMQ `maxMsgsNumBatch`).
+/// Highest number of messages in one response to a look-up by key (RocketMQ `maxMsgsNumBatch`).
 pub const FIND_RECORDS_MAX: usize = 64;
-/// Highest number of pending messages in one answer to `ListTimers`.
+/// Highest number of pending messages in one response to `ListTimers`.
 pub const LIST_TIMERS_MAX: usize = 1_000;
-/// Open transactions in one answer.
+/// Highest number of open transactions in one response to `ListTransactions`.
 pub const LIST_TRANSACTIONS_MAX: usize = 1_000;
-/// Highest number of messages in one answer to a `Pop` (RocketMQ: 32).
+/// Highest number of messages in one response to a `Pop` (RocketMQ: 32).
 pub const POP_RECORDS_MAX: usize = 32;
 /// Highest number of receipts in one `Ack` or `ChangeInvisible`.
 pub const RECEIPTS_MAX: usize = 4_096;
 /// Highest number of further transactions that one `EndTransaction` commits.
 pub const FOLLOWING_COMMITS_MAX: usize = 255;
-/// How long a lock from before a broker's start holds without a renewal, ms. RocketMQ's clients trust a
-/// lock for 30 s.
+/// How long a queue lock from before a broker's restart stays valid without a renewal, ms.
+/// RocketMQ's clients trust a lock for 30 s.
 pub const LOCK_AFTER_START_MS: u64 = 60_000;
 /// Highest number of inboxes in one `AwaitReplies`.
 pub const INBOXES_MAX: usize = 1_024;
@@ -62,13 +62,13 @@ pub const INBOX_NAME_BYTES_MAX: usize = 64;
 pub const ACTORS_MAX: usize = 1_024;
 /// Longest id of a client, and longest name in its `Hello`, in bytes.
 pub const CLIENT_ID_BYTES_MAX: usize = 255;
-/// Highest number of entries in one answer to `ListClients`.
+/// Highest number of entries in one response to `ListClients`.
 pub const LIST_CLIENTS_MAX: usize = 1_000;
 /// Shortest invisible time of a `Pop`, ms (RocketMQ `minInvisibleTime`), unless the group has its own.
 /// `ChangeInvisible` may set a shorter one, to have the message redelivered soon.
 pub const INVISIBLE_MS_MIN: u32 = 10_000;
-/// The least that a group can set instead of [`INVISIBLE_MS_MIN`], ms. Below that, a short pause of a
-/// consumer would let others have its messages, too.
+/// The minimum that a group can set instead of [`INVISIBLE_MS_MIN`], ms. Below that, a short pause
+/// of a consumer would redeliver its messages to others.
 pub const INVISIBLE_MS_LEAST: u32 = 1_000;
 /// Longest invisible time, ms (RocketMQ `maxInvisibleTime`, 12 h).
 pub const INVISIBLE_MS_MAX: u32 = 12 * 3_600_000;
@@ -80,19 +80,19 @@ pub const DELAY_LEVELS_MS: [u64; 18] = [
     1_000, 5_000, 10_000, 30_000, 60_000, 120_000, 180_000, 240_000, 300_000, 360_000, 420_000,
     480_000, 540_000, 600_000, 1_200_000, 1_800_000, 3_600_000, 7_200_000,
 ];
-/// Pauses before a failed message is redelivered, ms. The last one repeats. These are RocketMQ's
-/// levels from the third on (`delayLevelWhenNextConsume`).
+/// Backoff delays before a failed message is redelivered, ms. The last one repeats. These are
+/// RocketMQ's levels from the third on (`delayLevelWhenNextConsume`).
 pub const RETRY_DELAYS_MS: [u64; 16] = [
     10_000, 30_000, 60_000, 120_000, 180_000, 240_000, 300_000, 360_000, 420_000, 480_000, 540_000,
     600_000, 1_200_000, 1_800_000, 3_600_000, 7_200_000,
 ];
 /// Longest note of a group, in bytes.
 pub const GROUP_NOTE_BYTES_MAX: usize = 16 << 10;
-/// Highest number of pauses in a group's list.
+/// Highest number of retry delays in a group's backoff list.
 pub const RETRY_DELAYS_MAX: usize = 64;
 /// After this many failed attempts a message becomes a dead letter (RocketMQ `maxReconsumeTimes`).
 pub const ATTEMPTS_MAX_DEFAULT: u16 = 16;
-/// Longest text of a message's last error, in bytes. A longer one is cut.
+/// Longest text of a message's last error, in bytes. A longer one is truncated.
 pub const LAST_ERROR_BYTES_MAX: usize = 1024;
 /// Longest time that a server holds a long poll, ms.
 pub const LONG_POLL_MS_MAX: u32 = 60_000;
@@ -100,7 +100,7 @@ pub const LONG_POLL_MS_MAX: u32 = 60_000;
 pub const QUEUES_PER_TOPIC_MAX: u32 = 65_536;
 /// Longest layout of a fixed topic. Each broker takes 6 bytes and its name.
 pub const LAYOUT_BYTES_MAX: usize = 16 << 10;
-/// Most queues of one topic that have moved. Each route of the topic lists them.
+/// Highest number of moved queues of one topic. Each route of the topic lists them.
 pub const MOVED_QUEUES_MAX: usize = 1_024;
 /// Longest name of a broker.
 pub const BROKER_NAME_BYTES_MAX: usize = 127;
@@ -110,11 +110,11 @@ pub const FUNCTION_BYTES_MAX: usize = 768 << 10;
 /// a frame of 404 bytes can take 54 ms of CPU (measured). With these limits, it takes at most 0.2
 /// ms.
 pub const VERIFIER_DEPTH_MAX: usize = 8;
-/// Highest number of tables in a flatbuffer, for the same reason. Answers may have
-/// [`VERIFIER_TABLES_MAX_ANSWER`].
+/// Highest number of tables in a flatbuffer, which bounds the verifier's CPU time. Responses may
+/// have [`VERIFIER_TABLES_MAX_ANSWER`].
 pub const VERIFIER_TABLES_MAX: usize = 4_096;
-/// Highest number of tables in answers, such as routes and lists of topics, and in a broker's full
-/// registration. 100 000 topics are normal.
+/// Highest number of tables in responses, such as routes and lists of topics, and in a broker's
+/// full registration. 100 000 topics are normal.
 pub const VERIFIER_TABLES_MAX_ANSWER: usize = 1_000_000;
 /// Default number of queues of a topic (RocketMQ `defaultTopicQueueNums`).
 pub const QUEUES_DEFAULT: u32 = 8;

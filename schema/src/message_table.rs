@@ -1,4 +1,4 @@
-//! Writes the table of a message, without the bookkeeping that a builder for any table needs.
+//! Writes the FlatBuffers table of a message, without the bookkeeping of the generic builder.
 //!
 //! Invariant: the bytes are those that `FlatBufferBuilder` writes.
 //!
@@ -12,16 +12,17 @@ use crate::record;
 const WORD: usize = 4;
 /// Size and alignment of a 64-bit number.
 const LONG: usize = 8;
-/// Its own length, that of a `Property`, and where key and value are in that.
+/// The vtable of a `Property`: its own length, the table's length, and the offsets of key and
+/// value.
 const PROPERTY_VTABLE: [u8; 8] = [8, 0, 12, 0, 4, 0, 8, 0];
 /// Entries of the vtable of a message with all fields: two lengths, and one for each field.
 const VTABLE_ENTRIES_MAX: usize = Message::VT_PRODUCER_GROUP as usize / 2 + 1;
-/// Upper bounds of what a key, a property and the rest of a message take beside their texts.
+/// Upper bounds of the encoding overhead of a key, a property and the rest of a message.
 const KEY_OVERHEAD_BYTES: usize = 12;
 const PROPERTY_OVERHEAD_BYTES: usize = 32;
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
 
-/// Keeps its memory from one message to the next.
+/// Encodes the FlatBuffers table of a message, and reuses its buffers between messages.
 #[derive(Default)]
 pub(crate) struct MessageTableWriter {
     buffer: Vec<u8>,
@@ -33,7 +34,7 @@ impl MessageTableWriter {
     /// Appends the table. The body is copied once, from the user's memory to `out`: the buffer gets
     /// a few bytes in its place, which align everything else as the body would.
     pub(crate) fn append(&mut self, out: &mut Vec<u8>, spec: &MessageSpec<'_>) {
-        let texts = texts(spec);
+        let texts = string_fields(spec);
         let property_bytes =
             |(key, value): &(&str, &str)| key.len() + value.len() + PROPERTY_OVERHEAD_BYTES;
         let bytes_max = MESSAGE_OVERHEAD_BYTES
@@ -45,24 +46,24 @@ impl MessageTableWriter {
         let mut writer = BackwardWriter { zeros: &mut self.buffer, used: 0 };
 
         let placeholder = &[0; LONG][..spec.body.len() % LONG];
-        let body = writer.string(placeholder);
+        let body = writer.put_string(placeholder);
         let mut targets = [0; VTABLE_ENTRIES_MAX];
-        targets[entry(Message::VT_BODY)] = body;
+        targets[vtable_index(Message::VT_BODY)] = body;
         for (field, text) in texts {
             if let Some(text) = text {
-                targets[entry(field)] = writer.string(text.as_bytes());
+                targets[vtable_index(field)] = writer.put_string(text.as_bytes());
             }
         }
         self.elements.clear();
-        self.elements.extend(spec.keys.iter().map(|key| writer.string(key.as_bytes())));
+        self.elements.extend(spec.keys.iter().map(|key| writer.put_string(key.as_bytes())));
         let mut vtable = None;
         for (key, value) in spec.properties {
-            self.elements.push(writer.property(key, value, &mut vtable));
+            self.elements.push(writer.put_property(key, value, &mut vtable));
         }
         let (keys, properties) = self.elements.split_at(spec.keys.len());
-        targets[entry(Message::VT_KEYS)] = writer.vector(keys);
-        targets[entry(Message::VT_PROPERTIES)] = writer.vector(properties);
-        let used = writer.root(spec, &targets);
+        targets[vtable_index(Message::VT_KEYS)] = writer.put_vector(keys);
+        targets[vtable_index(Message::VT_PROPERTIES)] = writer.put_vector(properties);
+        let used = writer.put_root(spec, &targets);
 
         let (before, vector) = self.buffer[bytes_max - used..].split_at(used - body);
         out.reserve(used + spec.body.len() + record::ALIGNMENT);
@@ -74,21 +75,21 @@ impl MessageTableWriter {
 }
 
 /// The fields that are single strings, in the order in which they are written.
-fn texts<'a>(spec: &MessageSpec<'a>) -> [(u16, Option<&'a str>); 8] {
+fn string_fields<'a>(spec: &MessageSpec<'a>) -> [(u16, Option<&'a str>); 8] {
     [
         (Message::VT_TAG, spec.tag),
         (Message::VT_GROUP, spec.group),
         (Message::VT_BORN_HOST, spec.born_host),
         (Message::VT_ORIGIN_TOPIC, spec.origin.map(|origin| origin.topic)),
         (Message::VT_LAST_ERROR, spec.last_error),
-        (Message::VT_PRODUCER_GROUP, spec.half_of),
+        (Message::VT_PRODUCER_GROUP, spec.producer_group),
         (Message::VT_REPLY_TO, spec.reply.map(|reply| reply.inbox)),
         (Message::VT_CORRELATION, spec.reply.map(|reply| reply.correlation)),
     ]
 }
 
 /// The index of a field in its vtable.
-fn entry(field: u16) -> usize {
+fn vtable_index(field: u16) -> usize {
     usize::from(field / 2)
 }
 
@@ -114,68 +115,70 @@ impl BackwardWriter<'_> {
     }
 
     #[inline]
-    fn word(&mut self, word: usize) -> usize {
+    fn put_word(&mut self, word: usize) -> usize {
         self.put(&(word as u32).to_le_bytes())
     }
 
     #[inline]
-    fn reference(&mut self, target: usize) -> usize {
-        self.word(self.used + WORD - target)
+    fn put_reference(&mut self, target: usize) -> usize {
+        self.put_word(self.used + WORD - target)
     }
 
-    fn string(&mut self, text: &[u8]) -> usize {
-        // A zero follows it.
+    fn put_string(&mut self, text: &[u8]) -> usize {
+        // Space for the zero terminator.
         self.used += 1;
         self.align(text.len(), WORD);
         self.put(text);
-        self.word(text.len())
+        self.put_word(text.len())
     }
 
     /// An empty vector is left out, and has the offset 0.
-    fn vector(&mut self, elements: &[usize]) -> usize {
+    fn put_vector(&mut self, elements: &[usize]) -> usize {
         for element in elements.iter().rev() {
-            self.reference(*element);
+            self.put_reference(*element);
         }
-        if elements.is_empty() { 0 } else { self.word(elements.len()) }
+        if elements.is_empty() { 0 } else { self.put_word(elements.len()) }
     }
 
     /// All properties share the `vtable` of the first.
-    fn property(&mut self, key: &str, value: &str, vtable: &mut Option<usize>) -> usize {
-        let key = self.string(key.as_bytes());
-        let value = self.string(value.as_bytes());
-        self.reference(value);
-        self.reference(key);
+    fn put_property(&mut self, key: &str, value: &str, vtable: &mut Option<usize>) -> usize {
+        let key = self.put_string(key.as_bytes());
+        let value = self.put_string(value.as_bytes());
+        self.put_reference(value);
+        self.put_reference(key);
         if let Some(vtable) = *vtable {
-            return self.word(vtable.wrapping_sub(self.used + WORD));
+            return self.put_word(vtable.wrapping_sub(self.used + WORD));
         }
-        let table = self.word(PROPERTY_VTABLE.len());
+        let table = self.put_word(PROPERTY_VTABLE.len());
         *vtable = Some(self.put(&PROPERTY_VTABLE));
         table
     }
 
-    /// Ends the buffer with the message. `targets` has the offsets of its strings and vectors.
-    fn root(&mut self, spec: &MessageSpec<'_>, targets: &[usize; VTABLE_ENTRIES_MAX]) -> usize {
+    /// Writes the message's root table. `targets` has the offsets of its strings and vectors.
+    fn put_root(&mut self, spec: &MessageSpec<'_>, targets: &[usize; VTABLE_ENTRIES_MAX]) -> usize {
         let end = self.used;
         let mut fields = [0; VTABLE_ENTRIES_MAX];
         let mut alignment = WORD;
         if let Some(origin) = spec.origin.filter(|origin| origin.offset != 0) {
             alignment = LONG;
             self.align(LONG, LONG);
-            fields[entry(Message::VT_ORIGIN_OFFSET)] = self.put(&origin.offset.to_le_bytes());
+            fields[vtable_index(Message::VT_ORIGIN_OFFSET)] =
+                self.put(&origin.offset.to_le_bytes());
         }
         let mut numbers = [0; VTABLE_ENTRIES_MAX];
-        numbers[entry(Message::VT_FLAG)] = spec.flag as u32;
-        numbers[entry(Message::VT_ORIGIN_QUEUE)] = spec.origin.map_or(0, |origin| origin.queue);
-        let first = entry(Message::VT_BODY);
+        numbers[vtable_index(Message::VT_FLAG)] = spec.flag as u32;
+        numbers[vtable_index(Message::VT_ORIGIN_QUEUE)] =
+            spec.origin.map_or(0, |origin| origin.queue);
+        let first = vtable_index(Message::VT_BODY);
         for index in (first..VTABLE_ENTRIES_MAX).rev() {
             if targets[index] != 0 {
-                fields[index] = self.reference(targets[index]);
+                fields[index] = self.put_reference(targets[index]);
             } else if numbers[index] != 0 {
                 fields[index] = self.put(&numbers[index].to_le_bytes());
             }
         }
         let entries = fields.iter().rposition(|field| *field != 0).unwrap_or(first) + 1;
-        let table = self.word(2 * entries);
+        let table = self.put_word(2 * entries);
         for field in fields[first..entries].iter().rev() {
             let within = if *field == 0 { 0 } else { table - field };
             self.put(&(within as u16).to_le_bytes());
@@ -183,20 +186,21 @@ impl BackwardWriter<'_> {
         self.put(&((table - end) as u16).to_le_bytes());
         self.put(&(2 * entries as u16).to_le_bytes());
         self.align(WORD, alignment);
-        self.reference(table)
+        self.put_reference(table)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::build::{Origin, ReplyTo};
+    use crate::build::{MessageOrigin, ReplyTarget};
     use crate::message::{MessageArgs, Property, PropertyArgs};
     use crate::placement::mix;
     use flatbuffers::{FlatBufferBuilder, WIPOffset};
 
-    /// It names every field, so a new one does not compile until it is written.
-    fn by_the_library(spec: &MessageSpec<'_>) -> Vec<u8> {
+    /// Encodes with the generated builder. Names every field, so that a new field fails to compile
+    /// until it is handled.
+    fn encode_with_flatbuffers(spec: &MessageSpec<'_>) -> Vec<u8> {
         let fbb = &mut FlatBufferBuilder::new();
         let body = Some(WIPOffset::new(fbb.create_byte_string(spec.body).value()));
         let tag = spec.tag.map(|tag| fbb.create_string(tag));
@@ -204,7 +208,7 @@ mod tests {
         let born_host = spec.born_host.map(|host| fbb.create_string(host));
         let origin_topic = spec.origin.map(|origin| fbb.create_string(origin.topic));
         let last_error = spec.last_error.map(|error| fbb.create_string(error));
-        let producer_group = spec.half_of.map(|group| fbb.create_string(group));
+        let producer_group = spec.producer_group.map(|group| fbb.create_string(group));
         let reply_to = spec.reply.map(|reply| fbb.create_string(reply.inbox));
         let correlation = spec.reply.map(|reply| fbb.create_string(reply.correlation));
         let keys: Vec<_> = spec.keys.iter().map(|key| fbb.create_string(key)).collect();
@@ -251,7 +255,8 @@ mod tests {
             let count = || below(if round % 100 < 2 { 1_025 } else { 4 });
             let keys: Vec<_> = (0..count()).map(|_| text()).collect();
             let properties: Vec<_> = (0..count()).map(|_| (text(), text())).collect();
-            let origin = |topic| Origin { topic, queue: below(3) as u32, offset: below(3) << 31 };
+            let origin =
+                |topic| MessageOrigin { topic, queue: below(3) as u32, offset: below(3) << 31 };
             let spec = MessageSpec {
                 body: text().as_bytes(),
                 tag: maybe(),
@@ -262,13 +267,13 @@ mod tests {
                 born_host: maybe(),
                 origin: maybe().map(origin),
                 last_error: maybe(),
-                half_of: maybe(),
-                reply: maybe().map(|inbox| ReplyTo { inbox, correlation: text() }),
+                producer_group: maybe(),
+                reply: maybe().map(|inbox| ReplyTarget { inbox, correlation: text() }),
                 ..MessageSpec::default()
             };
             let mut written = Vec::new();
             writer.append(&mut written, &spec);
-            assert_eq!(written, by_the_library(&spec), "{spec:?}");
+            assert_eq!(written, encode_with_flatbuffers(&spec), "{spec:?}");
         }
     }
 }

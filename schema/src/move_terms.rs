@@ -1,8 +1,8 @@
-//! Whether a broker may take over queues of another. A client's plan and the source's mover both ask
-//! [`objections`], with what the brokers' shards report at that moment.
+//! Whether a broker may take over queues of another. A client's plan and the source's mover both
+//! call [`objections`], with what the brokers' shards report at that moment.
 //!
 //! Invariants:
-//! - terms are only relaxed, and only by what an [`Objection`] named. A risk that arises later stops
+//! - terms are only relaxed, and only by what an [`MoveObjection`] named. A risk that arises later stops
 //!   the move again;
 //! - a broker that cannot report is a risk itself.
 
@@ -11,7 +11,7 @@ use crate::moves::{MoveTerms, QueryProfile, QueryProfileAnswer, QueryProfileArgs
 use crate::produce::Flush;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most topics in one `QueryProfile`.
+/// Maximum number of topics in one `QueryProfile`.
 pub const PROFILE_TOPICS_MAX: usize = 256;
 
 /// What an operator can accept for a move, with its bit in [`MoveTerms::accepted`].
@@ -21,7 +21,7 @@ pub enum MoveRisk {
     Loss = 1,
     /// A broker is too old to report its profile.
     Unchecked = 2,
-    /// An acknowledgement of the target stands for fewer replicas.
+    /// The target waits for fewer replicas before it acknowledges.
     Replication = 4,
     /// The target acknowledges before it flushes.
     Flush = 8,
@@ -42,7 +42,7 @@ pub struct BrokerProfile {
     pub broker: String,
     /// In-sync replicas of the shard that has the fewest. `None`: no shard has reported.
     pub in_sync: Option<u32>,
-    /// Replicas that an acknowledgement stands for.
+    /// Replicas that must have a message before it is acknowledged.
     pub min_in_sync: u32,
     defaults: StoragePolicy,
     topics: BTreeMap<String, TopicProfile>,
@@ -66,26 +66,26 @@ struct TopicProfile {
 #[derive(Debug, Clone, Default)]
 struct UserProfile {
     topics: BTreeSet<String>,
-    limit: Volume,
-    by_shard: BTreeMap<u16, Volume>,
+    limit: MessageVolume,
+    by_shard: BTreeMap<u16, MessageVolume>,
 }
 
 /// An amount of stored messages.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Volume {
+pub struct MessageVolume {
     /// Bytes in queues.
     pub bytes: u64,
     /// Pending delayed messages.
     pub delayed: u64,
 }
 
-/// Why a move must wait.
+/// A risk that blocks a queue move until it is removed or the operator accepts it.
 #[derive(Debug, Clone)]
-pub struct Objection {
-    /// For the operator.
+pub struct MoveObjection {
+    /// Explanation for the operator.
     pub reason: String,
-    /// The terms that accept it.
-    pub needs: MoveTerms,
+    /// The move terms that would accept this risk.
+    pub required_terms: MoveTerms,
 }
 
 impl Eq for MoveTerms {}
@@ -101,21 +101,21 @@ impl MoveTerms {
         MoveTerms::new(self.replicas().min(other.replicas()), self.accepted() | other.accepted())
     }
 
-    /// Whether they accept all that `needs` accepts.
-    pub fn cover(self, needs: MoveTerms) -> bool {
-        self.relaxed(needs) == self
+    /// Whether these terms accept every risk that `required` accepts.
+    pub fn covers(self, required: MoveTerms) -> bool {
+        self.relaxed(required) == self
     }
 
-    /// Whether they accept this risk.
-    pub fn accept(self, risk: MoveRisk) -> bool {
+    /// Whether these terms accept this risk.
+    pub fn accepts(self, risk: MoveRisk) -> bool {
         self.accepted() & risk as u32 != 0
     }
 }
 
-impl Volume {
-    /// The sum of both.
-    pub fn plus(self, other: Volume) -> Volume {
-        Volume {
+impl MessageVolume {
+    /// The saturating sum of both volumes.
+    pub fn plus(self, other: MessageVolume) -> MessageVolume {
+        MessageVolume {
             bytes: self.bytes.saturating_add(other.bytes),
             delayed: self.delayed.saturating_add(other.delayed),
         }
@@ -123,13 +123,13 @@ impl Volume {
 }
 
 impl BrokerProfile {
-    /// Before any shard has reported.
+    /// Creates an empty profile, to which the shards' reports are added.
     pub fn new(broker: &str) -> BrokerProfile {
         BrokerProfile { broker: broker.to_owned(), ..BrokerProfile::default() }
     }
 
-    /// The request for a shard's report.
-    pub fn query<'a>(
+    /// Builds the `QueryProfile` request for a shard.
+    pub fn build_query<'a>(
         fbb: &mut FlatBufferBuilder<'a>,
         topics: &[&str],
     ) -> WIPOffset<QueryProfile<'a>> {
@@ -139,7 +139,7 @@ impl BrokerProfile {
     }
 
     /// Adds a shard's report. Each shard reports a topic once.
-    pub fn add(&mut self, shard: u16, report: &QueryProfileAnswer<'_>) {
+    pub fn add_report(&mut self, shard: u16, report: &QueryProfileAnswer<'_>) {
         self.in_sync = Some(report.in_sync().min(self.in_sync.unwrap_or(u32::MAX)));
         self.min_in_sync = report.min_in_sync();
         self.defaults = StoragePolicy {
@@ -162,29 +162,31 @@ impl BrokerProfile {
             let known = self.users.entry(user.name().to_owned()).or_default();
             let own = user.topics().into_iter().flatten().filter_map(|at| topics.get(at as usize));
             known.topics.extend(own.map(|it| it.name().to_owned()));
-            known.limit = Volume { bytes: user.bytes_max(), delayed: user.delayed_max() };
-            known.by_shard.insert(shard, Volume { bytes: user.bytes(), delayed: user.delayed() });
+            known.limit = MessageVolume { bytes: user.bytes_max(), delayed: user.delayed_max() };
+            known
+                .by_shard
+                .insert(shard, MessageVolume { bytes: user.bytes(), delayed: user.delayed() });
         }
     }
 
-    /// What it holds of a topic.
-    pub fn bytes_of(&self, topic: &str) -> u64 {
+    /// Bytes of a topic that the broker stores.
+    pub fn topic_bytes(&self, topic: &str) -> u64 {
         self.topics.get(topic).map_or(0, |it| it.bytes)
     }
 
-    /// Objects if it has fewer in-sync replicas than the terms require.
-    pub fn lacks_replicas(&self, terms: MoveTerms) -> Option<Objection> {
+    /// Returns an objection if the broker has fewer in-sync replicas than the terms require.
+    pub fn replica_objection(&self, terms: MoveTerms) -> Option<MoveObjection> {
         let in_sync = self.in_sync.filter(|it| *it < terms.replicas())?;
         let reason = format!(
             "broker {} has fewer replicas in sync ({in_sync}) than the move requires ({})",
             self.broker,
             terms.replicas()
         );
-        Some(Objection { reason, needs: MoveTerms::new(in_sync, 0) })
+        Some(MoveObjection { reason, required_terms: MoveTerms::new(in_sync, 0) })
     }
 
-    /// What a topic's own settings mean here. No limit is the greatest value.
-    fn applied(&self, own: StoragePolicy) -> StoragePolicy {
+    /// Fills in a topic's unset values with the broker's defaults. Unlimited becomes `u64::MAX`.
+    fn effective_policy(&self, own: StoragePolicy) -> StoragePolicy {
         let limit = |all: [u64; 2]| all.into_iter().find(|it| *it > 0).unwrap_or(u64::MAX);
         StoragePolicy {
             retention_ms: limit([own.retention_ms, self.defaults.retention_ms]),
@@ -200,14 +202,14 @@ pub fn objections(
     source: &BrokerProfile,
     target: &BrokerProfile,
     topic: &str,
-    arriving: &BTreeMap<&str, Volume>,
+    arriving: &BTreeMap<&str, MessageVolume>,
     terms: MoveTerms,
-) -> Vec<Objection> {
-    let mut found = Vec::from_iter(target.lacks_replicas(terms));
+) -> Vec<MoveObjection> {
+    let mut found = Vec::from_iter(target.replica_objection(terms));
     let mut object = |risk: MoveRisk, broker: &BrokerProfile, text: &str| {
-        if !terms.accept(risk) {
+        if !terms.accepts(risk) {
             let reason = format!("broker {} {text}", broker.broker);
-            found.push(Objection { reason, needs: MoveTerms::accepting(risk) });
+            found.push(MoveObjection { reason, required_terms: MoveTerms::accepting(risk) });
         }
     };
     for old in [source, target].into_iter().filter(|it| it.in_sync.is_none()) {
@@ -231,8 +233,8 @@ pub fn objections(
     let before = source.topics.get(topic);
     let inherited = TopicProfile { bytes: 0, ..before.copied().unwrap_or_default() };
     let after = target.topics.get(topic).unwrap_or(&inherited);
-    let policy = target.applied(after.policy);
-    if let Some(before) = before.map(|it| source.applied(it.policy)) {
+    let policy = target.effective_policy(after.policy);
+    if let Some(before) = before.map(|it| source.effective_policy(it.policy)) {
         if before.flush == Flush::Sync && policy.flush != Flush::Sync {
             let text = format!("flushes {topic} asynchronously, and {from} synchronously");
             object(MoveRisk::Flush, target, &text);
@@ -268,9 +270,12 @@ pub fn objections(
 }
 
 impl UserProfile {
-    fn reached_limits(&self, arriving: &BTreeMap<&str, Volume>) -> Vec<&'static str> {
+    fn reached_limits(&self, arriving: &BTreeMap<&str, MessageVolume>) -> Vec<&'static str> {
         let more = self.topics.iter().filter_map(|name| arriving.get(name.as_str()));
-        let sum = more.chain(self.by_shard.values()).copied().fold(Volume::default(), Volume::plus);
+        let sum = more
+            .chain(self.by_shard.values())
+            .copied()
+            .fold(MessageVolume::default(), MessageVolume::plus);
         let bytes = (1..=sum.bytes).contains(&self.limit.bytes).then_some("--max-stored-bytes");
         let delayed = (1..=sum.delayed).contains(&self.limit.delayed).then_some("--max-delayed");
         bytes.into_iter().chain(delayed).collect()
@@ -284,8 +289,8 @@ mod tests {
     fn profile() -> BrokerProfile {
         let user = UserProfile {
             topics: BTreeSet::from(["t".to_owned()]),
-            limit: Volume { bytes: 31, delayed: 6 },
-            by_shard: BTreeMap::from([(0, Volume { bytes: 10, delayed: 0 })]),
+            limit: MessageVolume { bytes: 31, delayed: 6 },
+            by_shard: BTreeMap::from([(0, MessageVolume { bytes: 10, delayed: 0 })]),
         };
         BrokerProfile {
             broker: "b".to_owned(),
@@ -309,7 +314,7 @@ mod tests {
             |it| it.defaults.retention_bytes = 29,
             |it| it.users.values_mut().for_each(|user| user.limit.delayed = 5),
         ];
-        let arriving = BTreeMap::from([("t", Volume { bytes: 20, delayed: 5 })]);
+        let arriving = BTreeMap::from([("t", MessageVolume { bytes: 20, delayed: 5 })]);
         let check = |change: fn(&mut BrokerProfile), terms| {
             let mut target = profile();
             change(&mut target);
@@ -318,7 +323,7 @@ mod tests {
         let strict = MoveTerms::new(2, 0);
         assert!(check(|_| (), strict).is_empty());
         for (accepted, change) in changes.into_iter().enumerate() {
-            let terms = strict.relaxed(check(change, strict)[0].needs);
+            let terms = strict.relaxed(check(change, strict)[0].required_terms);
             for (other, change) in changes.into_iter().enumerate() {
                 assert_eq!(check(change, terms).len(), usize::from(other != accepted));
             }

@@ -10,31 +10,32 @@ pub const RETRY_PREFIX: &str = "%RETRY%";
 pub const DEAD_LETTER_PREFIX: &str = "%DLQ%";
 /// Prefix of system topics.
 pub const SYSTEM_PREFIX: &str = "RMQ_SYS_";
-/// Prefix of groups without members. Each keeps, as its note, a pair of key and value that tools of
-/// RocketMQ set: so pairs are stored, and spread to all brokers, as groups are. Lists of groups leave
-/// them out, unless they are asked for this prefix.
-pub const PAIR_PREFIX: &str = "RMQ_SYS_PAIR_";
-/// Topic for messages of transactions that no producer ended, as RocketMQ names it.
-pub const GIVEN_UP_TRANSACTIONS: &str = "RMQ_SYS_TRANS_CHECK_MAX_TIME_TOPIC";
-/// Topic for what clients report about traced messages, as RocketMQ names it.
+/// Prefix of the memberless groups that store RocketMQ's KV config. Each keeps one key and value as
+/// its note, so entries are stored and propagated to all brokers like groups. Group lists omit them
+/// unless this prefix is requested.
+pub const KV_CONFIG_PREFIX: &str = "RMQ_SYS_PAIR_";
+/// Topic for messages of transactions that were never committed or rolled back, as RocketMQ names
+/// it.
+pub const ABANDONED_TRANSACTIONS_TOPIC: &str = "RMQ_SYS_TRANS_CHECK_MAX_TIME_TOPIC";
+/// Topic for clients' message traces, as RocketMQ names it.
 pub const TRACE_TOPIC: &str = "RMQ_SYS_TRACE_TOPIC";
 
-/// Topics in which gateways keep what they share: only servers of the cluster read and write them.
-/// Without access control, every client can.
+/// Topics in which gateways keep their shared state: only servers of the cluster read and write
+/// them. Without access control, every client can.
 pub const SERVER_TOPICS: [&str; 5] =
     [MQTT_SESSION_TOPIC, MQTT_RETAINED_TOPIC, GATEWAY_TOPIC, AMQP_REPLY_TOPIC, AMQP_COMMIT_TOPIC];
 /// Sessions of MQTT clients, by client id.
 pub const MQTT_SESSION_TOPIC: &str = "RMQ_SYS_MQTT_SESSION";
 /// Retained messages of MQTT, by MQTT topic.
 pub const MQTT_RETAINED_TOPIC: &str = "RMQ_SYS_MQTT_RETAINED";
-/// Gateways that run, and the MQTT clients at each of them.
+/// Running gateways, and the MQTT clients connected to each.
 pub const GATEWAY_TOPIC: &str = "RMQ_SYS_GATEWAY";
 /// Messages for temporary queues of AMQP clients.
 pub const AMQP_REPLY_TOPIC: &str = "RMQ_SYS_AMQP_REPLY";
-/// How transactions of AMQP clients ended, by transaction.
+/// Outcomes of AMQP transactions, by transaction.
 pub const AMQP_COMMIT_TOPIC: &str = "RMQ_SYS_AMQP_COMMIT";
 
-/// Why a name is refused, for the person who chose it.
+/// Why a topic or group name is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NameError {
@@ -48,7 +49,7 @@ pub enum NameError {
         kind: &'static str,
         /// Length of the name.
         bytes: usize,
-        /// The limit.
+        /// The maximum length.
         max: usize,
     },
     /// The name has a character that is not allowed.
@@ -77,14 +78,14 @@ pub enum NameError {
 
 /// Checks the name of a topic. Reserved names pass (see [`is_reserved`]).
 pub fn check_topic(name: &str) -> Result<(), NameError> {
-    check("topic", name, TOPIC_NAME_BYTES_MAX)
+    check_name("topic", name, TOPIC_NAME_BYTES_MAX)
 }
 
-/// Checks the name of a group. Refuses reserved names, because a group must not have the name of
-/// another group's retry or dead-letter topic. Only those with [`PAIR_PREFIX`] pass.
+/// Checks the name of a group. Rejects reserved names, because a group must not have the name of
+/// another group's retry or dead-letter topic. Only those with [`KV_CONFIG_PREFIX`] pass.
 pub fn check_group(name: &str) -> Result<(), NameError> {
-    check("group", name, GROUP_NAME_BYTES_MAX)?;
-    if is_reserved(name) && !name.starts_with(PAIR_PREFIX) {
+    check_name("group", name, GROUP_NAME_BYTES_MAX)?;
+    if is_reserved(name) && !name.starts_with(KV_CONFIG_PREFIX) {
         return Err(NameError::Reserved { kind: "group", name: name.to_owned() });
     }
     Ok(())
@@ -95,7 +96,7 @@ pub fn check_group(name: &str) -> Result<(), NameError> {
 /// because gateways are clients.
 pub fn check_new_topic(name: &str) -> Result<(), NameError> {
     check_topic(name)?;
-    if is_reserved(name) && name != TRACE_TOPIC && !is_of_servers(name) {
+    if is_reserved(name) && name != TRACE_TOPIC && !is_server_topic(name) {
         return Err(NameError::Reserved { kind: "topic", name: name.to_owned() });
     }
     Ok(())
@@ -104,25 +105,25 @@ pub fn check_new_topic(name: &str) -> Result<(), NameError> {
 /// Checks the name of a topic whose settings a user changes. The retry and dead-letter topics of
 /// groups pass, because their retention can be changed.
 pub fn check_altered_topic(name: &str) -> Result<(), NameError> {
-    if group_of(name).is_some() { check_topic(name) } else { check_new_topic(name) }
+    if owning_group(name).is_some() { check_topic(name) } else { check_new_topic(name) }
 }
 
-/// Checks the name of a topic that a person or a program uses for messages of its own: as
+/// Checks the name of a topic that an application uses for its own messages: as
 /// [`check_new_topic`], without [`SERVER_TOPICS`].
-pub fn check_own_topic(name: &str) -> Result<(), NameError> {
-    if is_of_servers(name) {
+pub fn check_application_topic(name: &str) -> Result<(), NameError> {
+    if is_server_topic(name) {
         return Err(NameError::Reserved { kind: "topic", name: name.to_owned() });
     }
     check_new_topic(name)
 }
 
 /// Returns whether this is one of [`SERVER_TOPICS`].
-pub fn is_of_servers(name: &str) -> bool {
+pub fn is_server_topic(name: &str) -> bool {
     name.starts_with(SYSTEM_PREFIX) && SERVER_TOPICS.contains(&name)
 }
 
 /// Returns the group that has this retry or dead-letter topic.
-pub fn group_of(topic: &str) -> Option<&str> {
+pub fn owning_group(topic: &str) -> Option<&str> {
     topic.strip_prefix(RETRY_PREFIX).or_else(|| topic.strip_prefix(DEAD_LETTER_PREFIX))
 }
 
@@ -141,11 +142,12 @@ pub fn is_reserved(name: &str) -> bool {
     [RETRY_PREFIX, DEAD_LETTER_PREFIX, SYSTEM_PREFIX].iter().any(|p| name.starts_with(p))
 }
 
-fn check(kind: &'static str, name: &str, max: usize) -> Result<(), NameError> {
+fn check_name(kind: &'static str, name: &str, max: usize) -> Result<(), NameError> {
     if name.is_empty() {
         return Err(NameError::Empty(kind));
     }
-    // Characters come first. In other alphabets, the length in bytes would confuse the reader.
+    // Characters are checked first: for non-ASCII names, an error about the length in bytes would
+    // be confusing.
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '%' | '|' | '-' | '_');
     if let Some(character) = name.chars().find(|c| !allowed(*c)) {
         let name = name.chars().take(max).collect();
@@ -159,7 +161,7 @@ fn check(kind: &'static str, name: &str, max: usize) -> Result<(), NameError> {
 
 /// Whether only brokers write to a topic, each shard to a queue of its own.
 pub fn is_per_shard(topic: &str) -> bool {
-    group_of(topic).is_some() || topic == GIVEN_UP_TRANSACTIONS
+    owning_group(topic).is_some() || topic == ABANDONED_TRANSACTIONS_TOPIC
 }
 
 #[cfg(test)]
@@ -183,7 +185,7 @@ mod tests {
         assert!(check_topic("%RETRY%g|x-_9").is_ok());
         for own in ["%DLQ%g", "%RETRY%g"] {
             assert!(matches!(check_new_topic(own), Err(NameError::Reserved { .. })));
-            assert_eq!((check_altered_topic(own), group_of(own)), (Ok(()), Some("g")));
+            assert_eq!((check_altered_topic(own), owning_group(own)), (Ok(()), Some("g")));
         }
         assert!(matches!(check_altered_topic("RMQ_SYS_t"), Err(NameError::Reserved { .. })));
         assert_eq!(
@@ -194,11 +196,14 @@ mod tests {
             assert_eq!((check_new_topic(name), check_altered_topic(name)), (Ok(()), Ok(())));
             assert!(
                 is_reserved(name)
-                    && matches!(check_own_topic(name), Err(NameError::Reserved { .. }))
+                    && matches!(check_application_topic(name), Err(NameError::Reserved { .. }))
             );
         }
-        assert!(!is_of_servers("RMQ_SYS_MQTT_SESSIONS") && check_own_topic(TRACE_TOPIC).is_ok());
-        assert!(check_new_topic(GIVEN_UP_TRANSACTIONS).is_err() && is_reserved(TRACE_TOPIC));
+        assert!(
+            !is_server_topic("RMQ_SYS_MQTT_SESSIONS")
+                && check_application_topic(TRACE_TOPIC).is_ok()
+        );
+        assert!(check_new_topic(ABANDONED_TRANSACTIONS_TOPIC).is_err() && is_reserved(TRACE_TOPIC));
         assert!(check_altered_topic("%DLQ%a b").is_err() && check_altered_topic("t").is_ok());
     }
 }

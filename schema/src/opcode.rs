@@ -1,7 +1,7 @@
 //! The requests: their numbers, the permission that each needs, and where each is served.
 //!
 //! Servers and clients share this complete table. Requests of features that are not built yet have
-//! their numbers already, and are answered with `Unsupported`.
+//! their numbers already, and are rejected with `Unsupported`.
 
 /// The permission that a request needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -14,13 +14,13 @@ pub enum Permission {
     Subscribe,
     /// To create a topic, group or user.
     Create,
-    /// To change one.
+    /// To change a topic, group or user.
     Update,
-    /// To delete one.
+    /// To delete a topic, group or user.
     Delete,
-    /// To see one.
+    /// To describe a topic, group or user.
     Get,
-    /// To list them.
+    /// To list topics, groups or users.
     List,
     /// To act as a server of the cluster.
     Peer,
@@ -28,7 +28,7 @@ pub enum Permission {
 
 /// Where a request is served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Place {
+pub enum RequestTarget {
     /// On the executor of the connection, whatever the shard.
     Connection,
     /// On the shard in the frame header.
@@ -41,7 +41,7 @@ pub enum Place {
 
 macro_rules! opcodes {
     ($($(#[$doc:meta])* $name:ident = $code:literal, $permission:ident, $place:ident, $served:literal;)*) => {
-        /// Kind of a request and of its answer.
+        /// Kind of a request and of its response.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         #[repr(u16)]
         // Not `non_exhaustive`: access control has a `match` that must name every opcode.
@@ -67,8 +67,8 @@ macro_rules! opcodes {
             }
 
             /// Returns where the request is served.
-            pub fn place(self) -> Place {
-                match self { $(Opcode::$name => Place::$place,)* }
+            pub fn place(self) -> RequestTarget {
+                match self { $(Opcode::$name => RequestTarget::$place,)* }
             }
 
             /// Returns whether this version serves the request.
@@ -85,15 +85,16 @@ opcodes! {
     Hello = 1, Open, Connection, true;
     /// `Ping` → `PingAnswer`.
     Ping = 2, Open, Connection, true;
-    /// `Authenticate` → `AuthenticateAnswer`: proves who the client is, in two steps.
+    /// `Authenticate` → `AuthenticateAnswer`: authenticates the client, in two steps.
     Authenticate = 3, Open, Connection, true;
-    /// `ActFor` → empty: a server of the cluster gives a number to the user for whom it acts.
+    /// `ActFor` → empty: a server of the cluster assigns a number to a user on whose behalf it
+    /// sends requests.
     ActFor = 4, Peer, Connection, true;
     // access.fbs
     /// `SealSecret` → `SealSecretAnswer`: encrypts the secret of an access key. Only for administrators.
     SealSecret = 5, Update, Connection, true;
     // client.fbs
-    /// `RegisterClients` → empty: says which clients a connection stands for.
+    /// `RegisterClients` → empty: registers the clients behind a connection.
     RegisterClients = 6, Get, Home, true;
     /// `ListClients` → `ListClientsAnswer`: lists connections, clients and members of groups.
     ListClients = 7, List, Shard, true;
@@ -107,7 +108,8 @@ opcodes! {
     Produce = 10, Publish, Shard, true;
     /// `EndTransaction` → `EndTransactionAnswer`: commits or rolls back a transaction.
     EndTransaction = 11, Publish, Shard, true;
-    /// `CheckBack` → `CheckBackAnswer` + run: waits for transactions whose end is missing.
+    /// `CheckBack` → `CheckBackAnswer` + run: long-polls for check-backs of unresolved
+    /// transactions.
     CheckBack = 12, Publish, Home, true;
     /// `Recall` → empty: recalls a delayed message.
     Recall = 13, Publish, Shard, true;
@@ -155,12 +157,12 @@ opcodes! {
     // reply.fbs
     /// `AwaitReplies` → `AwaitRepliesAnswer` + run: waits for replies to requests.
     AwaitReplies = 36, Publish, Shard, true;
-    /// `Reply` + run → empty: answers a request.
+    /// `Reply` + run → empty: replies to a request message.
     Reply = 37, Subscribe, Shard, true;
     // admin.fbs
-    /// `ListProgress` → `ListProgressAnswer`: how groups stand in the queues of the shard.
+    /// `ListProgress` → `ListProgressAnswer`: the progress of groups in the queues of the shard.
     ListProgress = 38, List, Shard, true;
-    /// `ListStored` → `ListStoredAnswer`: what topics hold on the shard.
+    /// `ListStored` → `ListStoredAnswer`: what each topic stores on the shard.
     ListStored = 39, List, Shard, true;
     /// `CreateTopic` → `TopicAnswer`.
     CreateTopic = 40, Create, Home, true;
@@ -202,7 +204,7 @@ opcodes! {
     TakeDefinitions = 56, Peer, Home, true;
     /// `DrainBroker` → empty.
     DrainBroker = 57, Update, Home, true;
-    /// `ChangeRole` → empty: the broker leads its set from here on, or follows.
+    /// `ChangeRole` → empty: the broker becomes the master of its replica set, or a slave.
     ChangeRole = 58, Update, Connection, true;
     /// `QueryBroker` → `QueryBrokerAnswer`: version, clock, settings and metrics.
     QueryBroker = 59, Get, Connection, true;
@@ -230,10 +232,10 @@ opcodes! {
     /// `ForgetBroker` → empty.
     ForgetBroker = 69, Delete, NameServer, true;
     // access.fbs
-    /// `ShareUsers` → `Definitions`: a broker tells a name server its users, and gets newer ones.
+    /// `ShareUsers` → `Definitions`: a broker sends a name server its users, and gets newer ones.
     ShareUsers = 70, Peer, NameServer, true;
     // route.fbs
-    /// `RegisterGateway` → empty: the name server passes clients of RocketMQ on to the sender.
+    /// `RegisterGateway` → empty: the name server passes RocketMQ clients on to this gateway.
     RegisterGateway = 71, Peer, NameServer, true;
     // consume.fbs
     /// `LockQueues` → `LockQueuesAnswer`: locks queues for an orderly consumer of a gateway. Shard:
@@ -254,9 +256,11 @@ opcodes! {
     /// `ListFunctions` → `ListFunctionsAnswer`: the functions, with the shard's counters.
     ListFunctions = 79, List, Shard, true;
     // replicate.fbs
-    /// `ReplicateFetch` → `ReplicateFetchAnswer` + write units: a slave copies its master's log.
+    /// `ReplicateFetch` → `ReplicateFetchAnswer` + write units: a slave replicates its master's
+    /// log.
     ReplicateFetch = 80, Peer, Shard, true;
-    /// `ReplicateEpochs` → `ReplicateEpochsAnswer`: from where on a slave has to copy.
+    /// `ReplicateEpochs` → `ReplicateEpochsAnswer`: the position from which a slave must
+    /// replicate.
     ReplicateEpochs = 81, Peer, Shard, true;
     /// `ReplicateRead` → `ReplicateReadAnswer` + write units: reads a range of the log.
     ReplicateRead = 82, Peer, Shard, true;
@@ -283,9 +287,9 @@ opcodes! {
     /// `ImportRun` + run → `ImportRunAnswer`.
     ImportRun = 92, Peer, Shard, true;
     // controller.fbs
-    /// `RegisterReplica` → `SetEntry`: a broker joins its set.
+    /// `RegisterReplica` → `SetEntry`: a broker joins its replica set.
     RegisterReplica = 96, Peer, NameServer, true;
-    /// `ReportReplica` → empty: a sign of life.
+    /// `ReportReplica` → empty: a replica's heartbeat.
     ReportReplica = 97, Peer, NameServer, true;
     /// `ChangeInSync` → `SetEntry`: a master adds a replica to the in-sync set, or removes it.
     ChangeInSync = 98, Peer, NameServer, true;
@@ -295,11 +299,11 @@ opcodes! {
     WatchSet = 100, Peer, NameServer, true;
     /// `PromiseEpoch` → `SetEntry`: a replica gives its promise in an election.
     PromiseEpoch = 101, Peer, NameServer, true;
-    /// `FailOver` → `SetEntry`: an operator wants another master.
+    /// `FailOver` → `SetEntry`: an operator requests a failover.
     FailOver = 102, Update, NameServer, true;
     /// `QueryController` → `QueryControllerAnswer`.
     QueryController = 103, List, NameServer, true;
-    /// `ForgetReplica` → `SetEntry`: a replica that is away does not come back.
+    /// `ForgetReplica` → `SetEntry`: removes an offline replica permanently.
     ForgetReplica = 104, Delete, NameServer, true;
     // retry.fbs
     /// `ListTrash` → `ListTrashAnswer`: what moves and other brokers' deletions have removed.
@@ -307,9 +311,9 @@ opcodes! {
     /// `EmptyTrash` → `RemovedAnswer`: frees the trash of a topic or group.
     EmptyTrash = 115, Delete, Shard, true;
     // admin.fbs
-    /// `FinalizeFormat` → empty: ends the way back to the previous release.
+    /// `FinalizeFormat` → empty: rules out a downgrade to the previous release.
     FinalizeFormat = 118, Update, Home, true;
-    /// `PeerName` → `ForgetPeerAnswer`: the broker no longer waits for that one.
+    /// `PeerName` → `ForgetPeerAnswer`: the broker no longer waits for this peer.
     ForgetPeer = 119, Delete, Connection, true;
     /// `PeerName` → empty: a broker introduces itself to another.
     AddPeer = 120, Peer, Connection, true;

@@ -33,37 +33,37 @@ pub fn queue_on_shard(topic: u32, shard: u16, shards: u16) -> u32 {
     (u32::from(shard) + u32::from(shards) - u32::from(start)) % u32::from(shards)
 }
 
-/// Lists the queues of brokers that have these numbers of them: the first one of every broker, the
-/// second one of every broker, and so on. Each is the index of its broker and its id there.
-pub fn interleaved<N>(brokers: &[(N, u32)]) -> impl Iterator<Item = (usize, u32)> {
-    let most = brokers.iter().map(|(_, queues)| *queues).max().unwrap_or(0);
-    (0..most).flat_map(move |id| {
+/// Lists queues round-robin over brokers with these queue counts: the first of every broker, then
+/// the second, and so on. Yields (broker index, queue id).
+pub fn interleaved_queues<N>(brokers: &[(N, u32)]) -> impl Iterator<Item = (usize, u32)> {
+    let max_queues = brokers.iter().map(|(_, queues)| *queues).max().unwrap_or(0);
+    (0..max_queues).flat_map(move |id| {
         (0..brokers.len()).filter(move |at| id < brokers[*at].1).map(move |at| (at, id))
     })
 }
 
-/// Returns which of `count` [`interleaved`] queues a message group belongs to.
+/// Returns which of `count` [`interleaved_queues`] queues a message group belongs to.
 #[inline]
-pub fn of_message_group(group: &str, count: usize) -> usize {
+pub fn queue_of_message_group(group: &str, count: usize) -> usize {
     (mix(fnv1a(group.as_bytes())) % count as u64) as usize
 }
 
 /// The owner of a queue that no member may read, because their subscriptions conflict.
 pub const PAUSED_OWNER: u128 = u128::MAX;
 
-/// The bits that tell the holder of a lock from a member: "LOCK", and the version and variant of a
-/// UUID of version 8.
-const HOLDER: u128 = 0x4c4f_434b_0000_8000_8000_0000_0000_0000;
-const HOLDER_MASK: u128 = 0xffff_ffff_0000_f000_c000_0000_0000_0000;
+/// The bits that distinguish a lock holder's id from a member's: "LOCK", and the version and
+/// variant of a UUID of version 8.
+const LOCK_HOLDER_BITS: u128 = 0x4c4f_434b_0000_8000_8000_0000_0000_0000;
+const LOCK_HOLDER_MASK: u128 = 0xffff_ffff_0000_f000_c000_0000_0000_0000;
 
 /// Returns the id under which a consumer locks queues, from a hash of what identifies it.
-pub fn holder(hash: u128) -> u128 {
-    hash & !HOLDER_MASK | HOLDER
+pub fn lock_holder_id(hash: u128) -> u128 {
+    hash & !LOCK_HOLDER_MASK | LOCK_HOLDER_BITS
 }
 
-/// Whether the owner of a queue holds a lock, and is no member of the group.
-pub fn is_holder(owner: u128) -> bool {
-    owner & HOLDER_MASK == HOLDER
+/// Whether the owner of a queue is a lock holder rather than a group member.
+pub fn is_lock_holder(owner: u128) -> bool {
+    owner & LOCK_HOLDER_MASK == LOCK_HOLDER_BITS
 }
 
 /// Returns the shard that manages a group's members on each broker: `hash(group name) mod shards`.
@@ -72,20 +72,21 @@ pub fn shard_of_group(group: &str, shards: u16) -> u16 {
     (mix(fnv1a(group.as_bytes())) % u64::from(shards)) as u16
 }
 
-/// Numbers of the queues that a consumer gets with RocketMQ's `AllocateMessageQueueAveragely`. `at` is its
-/// place among the sorted ids of the consumers. Each gets as many queues, and the first ones one more if
-/// some are left over.
-pub fn averagely(queues: usize, consumers: usize, at: usize) -> Range<usize> {
-    let (each, left_over) = (queues / consumers, queues % consumers);
-    let begin = at * each + at.min(left_over);
-    begin..begin + each + usize::from(at < left_over)
+/// Numbers of the queues that a consumer gets with RocketMQ's `AllocateMessageQueueAveragely`.
+/// `index` is its position among the sorted ids of the consumers. Each gets the same number of
+/// queues, and the first ones one more if some are left over.
+pub fn allocate_averagely(queues: usize, consumers: usize, index: usize) -> Range<usize> {
+    let each = queues / consumers;
+    let left_over = queues % consumers;
+    let begin = index * each + index.min(left_over);
+    begin..begin + each + usize::from(index < left_over)
 }
 
 /// Home shard of a broker. Changes of topics and groups begin here.
 pub const HOME_SHARD: u16 = 0;
 
-/// Returns the part of one topic in a broker's route hash. The route hash is the wrapping sum over
-/// all topics, so it can be updated with each change, in any order.
+/// Returns the contribution of one topic to a broker's route hash. The route hash is the wrapping
+/// sum over all topics, so it can be updated with each change, in any order.
 #[allow(clippy::too_many_arguments)]
 pub fn route_hash(
     name: &str,
@@ -121,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn each_shard_has_one_queue_of_a_topic_with_as_many() {
+    fn with_as_many_queues_as_shards_each_shard_has_one() {
         for (topic, shards) in (1..50).flat_map(|topic| (1..9).map(move |shards| (topic, shards))) {
             for shard in 0..shards {
                 let queue = queue_on_shard(topic, shard, shards);

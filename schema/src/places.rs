@@ -1,11 +1,11 @@
-//! Where the queues of a fixed topic are that have moved.
+//! Which brokers host the moved queues of a fixed topic.
 //!
 //! A queue's *name* is the broker and the id with which it was created, for ever. Its *place* is the
 //! broker that hosts it, and its number there. Requests have numbers; applications see names.
 //!
 //! Invariants:
 //! - only the host of a queue gives it another place, with a higher generation. So copies of the
-//!   table are merged in any order, and the highest generation counts;
+//!   table are merged in any order, and the highest generation wins;
 //! - a broker never gives a number to two queues of a topic. So a stale route reaches the right queue
 //!   or a closed one;
 //! - when a topic grows, a broker's count of created queues passes only names that have a place. So
@@ -21,60 +21,61 @@ use std::sync::Arc;
 /// The broker and the id with which a queue was created.
 pub type QueueName = (Arc<str>, u32);
 
-/// Where a queue is.
+/// The current location of a queue.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct QueuePlace {
     /// Rises with each move, also with a cancelled one.
     pub generation: u32,
-    /// The broker that has the queue.
+    /// The broker that hosts the queue.
     pub host: Arc<str>,
-    /// The queue's number there.
+    /// The queue's number on its host.
     pub number: u32,
 }
 
 /// Where the moved queues of a topic are. It is cheap to clone.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Places(Option<Arc<Table>>);
+pub struct QueuePlaces(Option<Arc<PlaceTable>>);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Table {
+struct PlaceTable {
     /// By broker: how many queues were created there, and the id of the topic.
-    own: BTreeMap<Arc<str>, (u32, u32)>,
-    places: BTreeMap<QueueName, Place>,
+    created: BTreeMap<Arc<str>, (u32, u32)>,
+    places: BTreeMap<QueueName, QueuePlace>,
     /// The reverse of `places`.
     names: BTreeMap<(Arc<str>, u32), QueueName>,
 }
 
-/// Bytes that are not a table of places.
+/// Error: the encoded places of a topic's queues are malformed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the places of its queues are malformed")]
 pub struct MalformedPlaces;
 
-impl Places {
+impl QueuePlaces {
     /// Whether no move of the topic has begun.
     pub fn is_empty(&self) -> bool {
         self.0.is_none()
     }
 
     /// The queues that have moved.
-    pub fn moved(&self) -> impl Iterator<Item = (&QueueName, &Place)> {
+    pub fn moved(&self) -> impl Iterator<Item = (&QueueName, &QueuePlace)> {
         self.0.iter().flat_map(|table| &table.places)
     }
 
     /// How many queues were created on a broker that has taken part in a move.
-    pub fn own(&self, broker: &str) -> Option<u32> {
-        Some(self.0.as_ref()?.own.get(broker)?.0)
+    pub fn created_count(&self, broker: &str) -> Option<u32> {
+        Some(self.0.as_ref()?.created.get(broker)?.0)
     }
 
-    /// The id that the topic had on such a broker. Clients know by it that a moved queue is still the same.
+    /// The id that the topic had on a broker that has taken part in a move. Clients use it to
+    /// recognise a moved queue.
     pub fn topic_id(&self, broker: &str) -> Option<u32> {
-        Some(self.0.as_ref()?.own.get(broker)?.1)
+        Some(self.0.as_ref()?.created.get(broker)?.1)
     }
 
-    /// Where a queue is.
-    pub fn place(&self, broker: &Arc<str>, id: u32) -> Place {
+    /// The current location of the queue that was created as `id` on `broker`.
+    pub fn place(&self, broker: &Arc<str>, id: u32) -> QueuePlace {
         let moved = self.0.as_ref().and_then(|table| table.places.get(&(Arc::clone(broker), id)));
-        moved.cloned().unwrap_or_else(|| Place {
+        moved.cloned().unwrap_or_else(|| QueuePlace {
             generation: 0,
             host: Arc::clone(broker),
             number: id,
@@ -83,93 +84,101 @@ impl Places {
 
     /// The queue that has this number on a broker with `count` read queues. `None`: it has left, or not
     /// arrived.
-    pub fn name(&self, host: &Arc<str>, count: u32, number: u32) -> Option<QueueName> {
+    pub fn queue_name(&self, host: &Arc<str>, count: u32, number: u32) -> Option<QueueName> {
         let at = (Arc::clone(host), number);
         let Some(table) = &self.0 else { return (number < count).then_some(at) };
-        let is_own = number < self.own(host).unwrap_or(count) && !table.places.contains_key(&at);
+        let is_own =
+            number < self.created_count(host).unwrap_or(count) && !table.places.contains_key(&at);
         table.names.get(&at).cloned().or(is_own.then_some(at))
     }
 
     /// The queues on a broker with `count` read queues, by number.
-    pub fn hosted<'a>(
+    pub fn hosted_queues<'a>(
         &'a self,
         host: &'a Arc<str>,
         count: u32,
     ) -> impl Iterator<Item = (u32, QueueName)> + 'a {
-        let own = self.own(host).unwrap_or(count);
-        let guests = self.0.iter().flat_map(move |table| {
+        let own = self.created_count(host).unwrap_or(count);
+        let moved_in = self.0.iter().flat_map(move |table| {
             table.names.range((Arc::clone(host), own)..=(Arc::clone(host), u32::MAX))
         });
-        let numbers = (0..own).chain(guests.map(|((_, number), _)| *number));
-        numbers.filter_map(move |number| Some((number, self.name(host, count, number)?)))
+        let numbers = (0..own).chain(moved_in.map(|((_, number), _)| *number));
+        numbers.filter_map(move |number| Some((number, self.queue_name(host, count, number)?)))
     }
 
-    /// Notes how many queues were created on a broker, unless that is known.
-    pub fn with_own(&self, broker: &Arc<str>, count: u32, topic_id: u32) -> Places {
-        self.changed(|table| _ = table.own.entry(Arc::clone(broker)).or_insert((count, topic_id)))
+    /// Records how many queues were created on a broker, unless that is already known.
+    pub fn with_created_count(&self, broker: &Arc<str>, count: u32, topic_id: u32) -> QueuePlaces {
+        self.with_change(|table| {
+            _ = table.created.entry(Arc::clone(broker)).or_insert((count, topic_id))
+        })
     }
 
     /// Gives a queue a place, unless it has a newer one.
-    pub fn with_place(&self, name: &QueueName, place: &Place) -> Places {
-        self.changed(|table| table.put(name, place))
+    pub fn with_place(&self, name: &QueueName, place: &QueuePlace) -> QueuePlaces {
+        self.with_change(|table| table.insert_if_newer(name, place))
     }
 
-    /// The same for several queues.
-    pub fn with_places(&self, all: impl Iterator<Item = (QueueName, Place)>) -> Places {
-        self.changed(|table| all.for_each(|(name, place)| table.put(&name, &place)))
+    /// Gives several queues their places, except those that have a newer one.
+    pub fn with_places(&self, all: impl Iterator<Item = (QueueName, QueuePlace)>) -> QueuePlaces {
+        self.with_change(|table| all.for_each(|(name, place)| table.insert_if_newer(&name, &place)))
     }
 
-    /// Only what names these queues of a broker.
-    pub fn naming(&self, host: &str, numbers: impl Iterator<Item = u32>) -> Places {
-        let Some(all) = &self.0 else { return Places::default() };
-        Places::default().changed(|part| {
+    /// The subset of the table that is needed to name these queue numbers of `host`.
+    pub fn subset_for(&self, host: &str, numbers: impl Iterator<Item = u32>) -> QueuePlaces {
+        let Some(all) = &self.0 else { return QueuePlaces::default() };
+        QueuePlaces::default().with_change(|part| {
             for name in numbers.filter_map(|number| all.names.get(&(host.into(), number))) {
-                part.put(name, &self.place(&name.0, name.1));
-                part.own.extend(all.own.get(&name.0).map(|own| (Arc::clone(&name.0), *own)));
+                part.insert_if_newer(name, &self.place(&name.0, name.1));
+                part.created
+                    .extend(all.created.get(&name.0).map(|own| (Arc::clone(&name.0), *own)));
             }
         })
     }
 
-    /// What two copies know together.
-    pub fn merged(&self, other: &Places) -> Places {
+    /// Merges two tables. For each queue, the highest generation wins.
+    pub fn merged(&self, other: &QueuePlaces) -> QueuePlaces {
         match &other.0 {
             _ if self.is_empty() => other.clone(),
-            Some(theirs) if self != other => self.changed(|table| {
-                for (broker, count) in &theirs.own {
-                    let known = table.own.entry(Arc::clone(broker)).or_insert(*count);
+            Some(theirs) if self != other => self.with_change(|table| {
+                for (broker, count) in &theirs.created {
+                    let known = table.created.entry(Arc::clone(broker)).or_insert(*count);
                     *known = (*count).max(*known);
                 }
-                theirs.places.iter().for_each(|(name, place)| table.put(name, place));
+                theirs.places.iter().for_each(|(name, place)| table.insert_if_newer(name, place));
             }),
             _ => self.clone(),
         }
     }
 
-    fn changed(&self, change: impl FnOnce(&mut Table)) -> Places {
+    fn with_change(&self, change: impl FnOnce(&mut PlaceTable)) -> QueuePlaces {
         let mut table = self.0.as_deref().cloned().unwrap_or_default();
         change(&mut table);
-        for (broker, (count, _)) in &mut table.own {
+        for (broker, (count, _)) in &mut table.created {
             while *count < QUEUES_PER_TOPIC_MAX
                 && table.places.contains_key(&(Arc::clone(broker), *count))
             {
                 *count += 1;
             }
         }
-        let at = |place: &Place| (Arc::clone(&place.host), place.number);
+        let at = |place: &QueuePlace| (Arc::clone(&place.host), place.number);
         table.names = table.places.iter().map(|(name, place)| (at(place), name.clone())).collect();
-        if self.0.as_deref() == Some(&table) { self.clone() } else { Places(Some(Arc::new(table))) }
+        if self.0.as_deref() == Some(&table) {
+            self.clone()
+        } else {
+            QueuePlaces(Some(Arc::new(table)))
+        }
     }
 
-    /// Reads a field that [`Places::write`] wrote.
-    pub fn read(field: Option<Vector<'_, u8>>) -> Result<Places, MalformedPlaces> {
-        field.map_or(Ok(Places::default()), |bytes| Places::from_bytes(bytes.bytes()))
+    /// Reads a field that [`QueuePlaces::write`] wrote.
+    pub fn read(field: Option<Vector<'_, u8>>) -> Result<QueuePlaces, MalformedPlaces> {
+        field.map_or(Ok(QueuePlaces::default()), |bytes| QueuePlaces::from_bytes(bytes.bytes()))
     }
 
-    /// Reads the bytes of that field.
-    pub fn from_bytes(bytes: &[u8]) -> Result<Places, MalformedPlaces> {
+    /// Decodes the bytes of a field that [`QueuePlaces::write`] wrote.
+    pub fn from_bytes(bytes: &[u8]) -> Result<QueuePlaces, MalformedPlaces> {
         let table = read_table::<wire::Places<'_>>(bytes).map_err(|_| MalformedPlaces)?;
-        let (names, queues) =
-            (table.brokers().unwrap_or_default(), table.queues().unwrap_or_default());
+        let names = table.brokers().unwrap_or_default();
+        let queues = table.queues().unwrap_or_default();
         // Several brokers can reach the limit at the same time. Strings can share their bytes.
         let text: usize = names.iter().map(str::len).sum();
         if queues.len() > 16 * MOVED_QUEUES_MAX || text > bytes.len() {
@@ -178,27 +187,28 @@ impl Places {
         let brokers: Vec<Arc<str>> = names.iter().map(Arc::from).collect();
         let broker = |at: u16| brokers.get(usize::from(at)).cloned().ok_or(MalformedPlaces);
         let bounded = |n: u32| if n <= QUEUES_PER_TOPIC_MAX { Ok(n) } else { Err(MalformedPlaces) };
-        let mut read = Table::default();
+        let mut read = PlaceTable::default();
         let own = table.own().into_iter().flatten().zip(table.topic_ids().unwrap_or_default());
         for (name, (count, topic_id)) in brokers.iter().zip(own) {
             if count != u32::MAX {
-                read.own.insert(Arc::clone(name), (bounded(count)?, topic_id));
+                read.created.insert(Arc::clone(name), (bounded(count)?, topic_id));
             }
         }
         for queue in queues {
-            let (host, number) = (broker(queue.host())?, bounded(queue.number())?);
-            let place = Place { generation: queue.generation(), host, number };
-            read.put(&(broker(queue.broker())?, bounded(queue.id())?), &place);
+            let host = broker(queue.host())?;
+            let number = bounded(queue.number())?;
+            let place = QueuePlace { generation: queue.generation(), host, number };
+            read.insert_if_newer(&(broker(queue.broker())?, bounded(queue.id())?), &place);
         }
-        Ok(Places::default().changed(|table| *table = read))
+        Ok(QueuePlaces::default().with_change(|table| *table = read))
     }
 
-    /// Writes them as a field of a table.
+    /// Encodes the places as a FlatBuffers field. `None` if no move has begun.
     pub fn write<'a>(&self, fbb: &mut FlatBufferBuilder<'a>) -> Option<WIPOffset<Vector<'a, u8>>> {
         Some(fbb.create_vector(&self.0.as_ref()?.to_bytes()))
     }
 
-    /// About how many bytes that field takes.
+    /// Approximate size of the encoded field.
     pub fn encoded_bytes(&self) -> usize {
         self.0.as_ref().map_or(0, |table| {
             let brokers: usize = table.brokers().iter().map(|name| 20 + name.len()).sum();
@@ -207,8 +217,8 @@ impl Places {
     }
 }
 
-impl Table {
-    fn put(&mut self, name: &QueueName, place: &Place) {
+impl PlaceTable {
+    fn insert_if_newer(&mut self, name: &QueueName, place: &QueuePlace) {
         if self.places.get(name).is_none_or(|known| known < place) {
             self.places.insert(name.clone(), place.clone());
         }
@@ -216,16 +226,18 @@ impl Table {
 
     fn brokers(&self) -> Vec<&Arc<str>> {
         let named = self.places.iter().flat_map(|((broker, _), place)| [broker, &place.host]);
-        named.chain(self.own.keys()).collect::<BTreeSet<_>>().into_iter().collect()
+        named.chain(self.created.keys()).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     fn to_bytes(&self) -> Vec<u8> {
-        let (mut fbb, brokers) = (FlatBufferBuilder::new(), self.brokers());
+        let mut fbb = FlatBufferBuilder::new();
+        let brokers = self.brokers();
         let at = |name: &Arc<str>| brokers.partition_point(|other| *other < name) as u16;
         let queues = self.places.iter().map(|((broker, id), place)| {
             wire::PlacedQueue::new(at(broker), at(&place.host), *id, place.number, place.generation)
         });
-        let own = brokers.iter().map(|name| self.own.get(*name).copied().unwrap_or((u32::MAX, 0)));
+        let own =
+            brokers.iter().map(|name| self.created.get(*name).copied().unwrap_or((u32::MAX, 0)));
         let names: Vec<_> = brokers.iter().map(|name| fbb.create_string(name)).collect();
         let args = wire::PlacesArgs {
             brokers: Some(fbb.create_vector(&names)),
@@ -244,13 +256,23 @@ mod tests {
     use super::*;
     use crate::placement::mix;
 
-    fn moved(from: &Places, id: u32, generation: u32, host: &str, number: u32) -> Places {
-        from.with_place(&("a".into(), id), &Place { generation, host: host.into(), number })
+    fn with_move(
+        from: &QueuePlaces,
+        id: u32,
+        generation: u32,
+        host: &str,
+        number: u32,
+    ) -> QueuePlaces {
+        from.with_place(&("a".into(), id), &QueuePlace { generation, host: host.into(), number })
     }
 
-    fn sample() -> Places {
-        moved(
-            &Places::default().with_own(&"a".into(), 3, 7).with_own(&"b".into(), 1, 8),
+    fn sample() -> QueuePlaces {
+        with_move(
+            &QueuePlaces::default().with_created_count(&"a".into(), 3, 7).with_created_count(
+                &"b".into(),
+                1,
+                8,
+            ),
             1,
             1,
             "b",
@@ -258,9 +280,9 @@ mod tests {
         )
     }
 
-    fn hosted(places: &Places, host: &str) -> Vec<String> {
+    fn hosted(places: &QueuePlaces, host: &str) -> Vec<String> {
         places
-            .hosted(&host.into(), 9)
+            .hosted_queues(&host.into(), 9)
             .map(|(at, (broker, id))| format!("{at}={broker}{id}"))
             .collect()
     }
@@ -269,29 +291,31 @@ mod tests {
     fn a_queue_that_returns_has_another_number() {
         assert_eq!(hosted(&sample(), "a"), ["0=a0", "2=a2"]);
         assert_eq!(hosted(&sample(), "b"), ["0=b0", "2=a1"]);
-        let back = moved(&sample(), 1, 2, "a", 3);
+        let back = with_move(&sample(), 1, 2, "a", 3);
         assert_eq!(hosted(&back, "a"), ["0=a0", "2=a2", "3=a1"]);
         assert_eq!(hosted(&back, "b"), ["0=b0"]);
     }
 
     #[test]
     fn copies_merge_in_any_order() {
-        let (one, other) = (moved(&sample(), 1, 2, "c", 0), moved(&sample(), 2, 1, "b", 3));
+        let one = with_move(&sample(), 1, 2, "c", 0);
+        let other = with_move(&sample(), 2, 1, "b", 3);
         assert_eq!(one.merged(&other), other.merged(&one));
         assert_eq!(hosted(&one.merged(&other), "b"), ["0=b0", "3=a2"]);
         assert_eq!(one.merged(&sample()), one);
     }
 
     #[test]
-    fn altered_bytes_are_refused_or_read_as_a_table_that_can_be_written() {
+    fn corrupt_bytes_are_rejected_or_round_trip() {
         let bytes = sample().0.unwrap().to_bytes();
-        assert_eq!(Places::from_bytes(&bytes), Ok(sample()));
+        assert_eq!(QueuePlaces::from_bytes(&bytes), Ok(sample()));
         assert!(bytes.len() <= sample().encoded_bytes());
         for seed in 0..5_000 {
-            let (mut altered, random) = (bytes.clone(), mix(seed));
+            let mut altered = bytes.clone();
+            let random = mix(seed);
             altered[random as usize % bytes.len()] = (random >> 32) as u8;
-            if let Ok(read) = Places::from_bytes(&altered) {
-                assert_eq!(Places::from_bytes(&read.0.as_ref().unwrap().to_bytes()), Ok(read));
+            if let Ok(read) = QueuePlaces::from_bytes(&altered) {
+                assert_eq!(QueuePlaces::from_bytes(&read.0.as_ref().unwrap().to_bytes()), Ok(read));
             }
         }
     }

@@ -7,7 +7,7 @@ pub const JMS_PROPERTY: &str = "JMSPriority";
 
 /// The priority of a message, whose properties `value_of` looks up. A value that is negative or no number
 /// counts as none, as in RocketMQ.
-pub fn of<'a>(value_of: impl Fn(&str) -> Option<&'a str>) -> Option<u32> {
+pub fn from_properties<'a>(value_of: impl Fn(&str) -> Option<&'a str>) -> Option<u32> {
     [PROPERTY, JMS_PROPERTY].into_iter().find_map(|name| value_of(name)?.parse().ok())
 }
 
@@ -21,8 +21,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_number_from_0_is_a_priority() {
-        let read = |own, jms| of(|name| if name == PROPERTY { own } else { jms });
+    fn only_a_non_negative_number_is_a_priority() {
+        let read = |own, jms| from_properties(|name| if name == PROPERTY { own } else { jms });
         assert_eq!(read(Some("7"), Some("4")), Some(7));
         assert_eq!(read(Some("-1"), Some("4")), Some(4));
         assert_eq!((read(Some("high"), None), read(None, None)), (None, None));

@@ -5,7 +5,7 @@
 //!   0 u32 length            of the whole record, a multiple of 8
 //!   4 u8  magic             0xA7
 //!   5 u8  version
-//!   6 u8  kind              see `Kind`
+//!   6 u8  kind              see `RecordKind`
 //!   7 u8  key_count
 //!   8 u32 header_checksum   broker: CRC-32 of bytes 0..8 and 12..128
 //!  12 u32 payload_checksum  producer: CRC-32 of the payload
@@ -58,7 +58,7 @@ pub const FLAG_COMPRESSION_LZ4: u16 = 0b0100;
 /// The body is one or more Zstandard frames (RFC 8878).
 pub const FLAG_COMPRESSION_ZSTD: u16 = 0b1000;
 /// Half message of a transaction. On a message or `Timer`: its transaction was committed, and
-/// `producer_id` is where its half message was first.
+/// `producer_id` is the original position of its half message.
 pub const FLAG_TRANSACTION: u16 = 0b1_0000;
 /// The broker delivered the message after a delay. `producer_id` is the position of its `Timer`
 /// record. On a half message: it has [`DUE_PROPERTY`].
@@ -66,21 +66,21 @@ pub const FLAG_DELAYED: u16 = 0b10_0000;
 /// The delivery time of a half message, ms since epoch. Its header has the time of the check-back.
 pub const DUE_PROPERTY: &str = "RMQ_SYS_DUE";
 
-/// The broker appended the message again because it is the newest of its key, in a topic that keeps
-/// such messages. `producer_id` is when it was first stored, ms since epoch.
-pub const FLAG_KEPT: u16 = 0b100_0000;
+/// The broker appended the message again because it is the newest of its key, in a compacted topic.
+/// `producer_id` is when it was first stored, ms since epoch.
+pub const FLAG_REAPPENDED: u16 = 0b100_0000;
 /// The message came from another broker with its queue. `producer_id` and `store_ms` say nothing about
 /// this log.
 pub const FLAG_MOVED: u16 = 0b1000_0000;
 
-/// `base_offset` in the answer for delayed messages, which get their offsets when they are due.
+/// `base_offset` in the response for delayed messages, which get their offsets when they are due.
 pub const NO_OFFSET: u64 = u64::MAX;
 
 /// Kind of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 #[non_exhaustive]
-pub enum Kind {
+pub enum RecordKind {
     /// A user's message.
     Message = 1,
     /// A topic was created, changed or deleted.
@@ -91,11 +91,11 @@ pub enum Kind {
     Offsets = 18,
     /// The owner and generation of a queue in a group.
     Owner = 19,
-    /// A transaction was rolled back, or given up.
+    /// A transaction was rolled back, or abandoned.
     TransactionEnd = 20,
     /// Changes of popped messages.
     Pop = 21,
-    /// A delayed message that waits for its time. If `offset` is not 0, this is a copy, and the
+    /// A delayed message that is not yet due. If `offset` is not 0, this is a copy, and the
     /// original was at position `offset - 1`.
     Timer = 22,
     /// A hole will be punched.
@@ -106,7 +106,7 @@ pub enum Kind {
     Snapshot = 25,
     /// A delayed message was recalled.
     TimerEnd = 26,
-    /// A group starts in a topic, with the ends of the queues at that time.
+    /// A group starts in a topic, with the end offsets of the queues at that time.
     Begin = 27,
     /// The wall clock jumped.
     Leap = 28,
@@ -122,29 +122,29 @@ pub enum Kind {
     Seal = 130,
 }
 
-impl Kind {
+impl RecordKind {
     /// Returns the kind with this number.
-    pub fn from_code(code: u8) -> Option<Kind> {
+    pub fn from_code(code: u8) -> Option<RecordKind> {
         Some(match code {
-            1 => Kind::Message,
-            16 => Kind::Topic,
-            17 => Kind::Group,
-            18 => Kind::Offsets,
-            19 => Kind::Owner,
-            20 => Kind::TransactionEnd,
-            21 => Kind::Pop,
-            22 => Kind::Timer,
-            23 => Kind::Hole,
-            24 => Kind::Epoch,
-            25 => Kind::Snapshot,
-            26 => Kind::TimerEnd,
-            27 => Kind::Begin,
-            28 => Kind::Leap,
-            29 => Kind::Half,
-            30 => Kind::Removal,
-            128 => Kind::Pad,
-            129 => Kind::Unit,
-            130 => Kind::Seal,
+            1 => RecordKind::Message,
+            16 => RecordKind::Topic,
+            17 => RecordKind::Group,
+            18 => RecordKind::Offsets,
+            19 => RecordKind::Owner,
+            20 => RecordKind::TransactionEnd,
+            21 => RecordKind::Pop,
+            22 => RecordKind::Timer,
+            23 => RecordKind::Hole,
+            24 => RecordKind::Epoch,
+            25 => RecordKind::Snapshot,
+            26 => RecordKind::TimerEnd,
+            27 => RecordKind::Begin,
+            28 => RecordKind::Leap,
+            29 => RecordKind::Half,
+            30 => RecordKind::Removal,
+            128 => RecordKind::Pad,
+            129 => RecordKind::Unit,
+            130 => RecordKind::Seal,
             _ => return None,
         })
     }
@@ -158,14 +158,14 @@ impl Kind {
 /// First eight bytes of every record.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
-pub struct Prefix {
+pub struct RecordPrefix {
     /// Length of the whole record.
     pub length: U32,
     /// [`MAGIC`].
     pub magic: u8,
     /// [`VERSION`].
     pub version: u8,
-    /// See [`Kind`].
+    /// See [`RecordKind`].
     pub kind: u8,
     /// Number of keys of a message.
     pub key_count: u8,
@@ -176,7 +176,7 @@ pub struct Prefix {
 #[repr(C)]
 #[allow(missing_docs)] // The table at the top of this file explains the fields.
 pub struct RecordHeader {
-    pub prefix: Prefix,
+    pub prefix: RecordPrefix,
     pub header_checksum: U32,
     pub payload_checksum: U32,
     pub payload_bytes: U32,
@@ -205,9 +205,9 @@ const _: () = assert!(size_of::<UnitHeader>() == UNIT_HEADER_BYTES);
 impl RecordHeader {
     /// Creates a header with lengths and kind; all else is zero. `payload_bytes` is without
     /// padding.
-    pub fn new(kind: Kind, payload_bytes: usize) -> RecordHeader {
+    pub fn new(kind: RecordKind, payload_bytes: usize) -> RecordHeader {
         let mut header = RecordHeader::new_zeroed();
-        header.prefix = Prefix {
+        header.prefix = RecordPrefix {
             length: (record_bytes(payload_bytes) as u32).into(),
             magic: MAGIC,
             version: VERSION,
@@ -234,7 +234,7 @@ impl RecordHeader {
 #[repr(C)]
 pub struct UnitHeader {
     /// Length 64, kind `Unit`.
-    pub prefix: Prefix,
+    pub prefix: RecordPrefix,
     /// CRC-32 of bytes 0..8 and 12..64.
     pub header_checksum: U32,
     /// Length of the whole unit: this header, records and padding.
@@ -247,9 +247,10 @@ pub struct UnitHeader {
     pub shard: U32,
     /// End of the durable part of the log, as known when the unit was built.
     pub flushed: U64,
-    /// Identity of the log, by which a segment of another log is refused.
+    /// Identity of the log, by which a segment of another log is rejected.
     pub log_id: U64,
-    /// Position of the newest snapshot that was whole and durable when the unit was built; 0: none.
+    /// Position of the newest snapshot that was complete and durable when the unit was built; 0:
+    /// none.
     pub snapshot: U64,
     /// Random id of the epoch; 0: it was begun before epochs had ids.
     pub epoch_id: U64,
@@ -269,11 +270,11 @@ impl UnitHeader {
         epoch_id: u64,
     ) -> UnitHeader {
         let mut header = UnitHeader {
-            prefix: Prefix {
+            prefix: RecordPrefix {
                 length: (UNIT_HEADER_BYTES as u32).into(),
                 magic: MAGIC,
                 version: VERSION,
-                kind: Kind::Unit as u8,
+                kind: RecordKind::Unit as u8,
                 key_count: 0,
             },
             header_checksum: 0.into(),
@@ -295,7 +296,7 @@ impl UnitHeader {
         let (header, _) = UnitHeader::ref_from_prefix(bytes).ok()?;
         let ok = header.prefix.magic == MAGIC
             && header.prefix.version == VERSION
-            && header.prefix.kind == Kind::Unit as u8
+            && header.prefix.kind == RecordKind::Unit as u8
             && header.prefix.length.get() as usize == UNIT_HEADER_BYTES
             && header.header_checksum.get() == header.computed_checksum();
         ok.then_some(header)
@@ -330,11 +331,11 @@ pub fn write_padding(gap: &mut [u8], seal: bool) {
         return;
     }
     gap.fill(0);
-    let prefix = Prefix {
+    let prefix = RecordPrefix {
         length: (gap.len() as u32).into(),
         magic: MAGIC,
         version: VERSION,
-        kind: if seal { Kind::Seal } else { Kind::Pad } as u8,
+        kind: if seal { RecordKind::Seal } else { RecordKind::Pad } as u8,
         key_count: 0,
     };
     gap[..8].copy_from_slice(prefix.as_bytes());
@@ -347,7 +348,7 @@ pub enum RecordError {
     /// There are too few bytes.
     #[error("the run ends within a record: it has {have} of {need} bytes")]
     Short {
-        /// Number of bytes.
+        /// Number of bytes available.
         have: usize,
         /// Number of bytes that the record needs.
         need: usize,
@@ -355,7 +356,7 @@ pub enum RecordError {
     /// Magic, version, kind or lengths are wrong.
     #[error("there is no record at byte {at} of the run: {what}")]
     Malformed {
-        /// The record's place in the run.
+        /// Byte offset of the record in its batch.
         at: usize,
         /// What is wrong.
         what: &'static str,
@@ -363,18 +364,18 @@ pub enum RecordError {
     /// The header does not match its checksum.
     #[error("the header checksum of the record at byte {at} does not match")]
     HeaderChecksum {
-        /// The record's place in the run.
+        /// Byte offset of the record in its batch.
         at: usize,
     },
     /// The payload does not match its checksum.
     #[error("the payload checksum of the record at byte {at} does not match")]
     PayloadChecksum {
-        /// The record's place in the run.
+        /// Byte offset of the record in its batch.
         at: usize,
     },
 }
 
-/// One record of a run.
+/// A borrowed record within a run of consecutive records.
 #[derive(Debug, Clone, Copy)]
 pub struct RecordRef<'a> {
     /// The header. Its lengths were checked, its checksum was not.
@@ -383,11 +384,11 @@ pub struct RecordRef<'a> {
     pub payload: &'a [u8],
     /// The whole record.
     pub bytes: &'a [u8],
-    /// The record's place in the run.
+    /// Byte offset of the record in its batch.
     pub at: usize,
 }
 
-/// How the table of a message begins that has a body and nothing else. Length and bytes of the body
+/// The constant FlatBuffers prefix of a message that has only a body. Length and bytes of the body
 /// follow.
 ///
 /// ```text
@@ -395,14 +396,14 @@ pub struct RecordRef<'a> {
 /// 12 i32 6: where the list is           where the body's place is in the table
 /// 16 u32 4: where the body is
 /// ```
-pub(crate) const BEFORE_ONLY_BODY: [u8; 20] =
+pub(crate) const BODY_ONLY_PREFIX: [u8; 20] =
     [12, 0, 0, 0, 0, 0, 6, 0, 8, 0, 4, 0, 6, 0, 0, 0, 4, 0, 0, 0];
 
 impl<'a> RecordRef<'a> {
     /// Returns the body if the message has nothing else. This costs much less than
-    /// [`RecordRef::message`], which is for all messages.
+    /// [`RecordRef::message`], which works for all messages.
     pub fn only_body(&self) -> Option<&'a [u8]> {
-        let vector = self.payload.strip_prefix(&BEFORE_ONLY_BODY)?;
+        let vector = self.payload.strip_prefix(&BODY_ONLY_PREFIX)?;
         let (length, rest) = vector.split_first_chunk()?;
         rest.get(..u32::from_le_bytes(*length) as usize)
     }
@@ -416,7 +417,7 @@ impl<'a> RecordRef<'a> {
         }
     }
 
-    /// Compares the payload's checksum.
+    /// Checks the payload's checksum.
     pub fn check_payload(&self) -> Result<(), RecordError> {
         if self.header.payload_checksum.get() == crc32(self.payload) {
             Ok(())
@@ -431,19 +432,19 @@ impl<'a> RecordRef<'a> {
     }
 }
 
-/// Walks the records of a run; control records are skipped. Ends after the first error.
-pub fn records(run: &[u8]) -> Records<'_> {
-    Records { run, at: 0 }
+/// Iterates over consecutive records; control records are skipped. Ends after the first error.
+pub fn records(run: &[u8]) -> RecordIter<'_> {
+    RecordIter { run, at: 0 }
 }
 
-/// See [`records`].
+/// Iterator over consecutive records, created by [`records`].
 #[derive(Debug, Clone)]
-pub struct Records<'a> {
+pub struct RecordIter<'a> {
     run: &'a [u8],
     at: usize,
 }
 
-impl<'a> Iterator for Records<'a> {
+impl<'a> Iterator for RecordIter<'a> {
     type Item = Result<RecordRef<'a>, RecordError>;
 
     #[inline]
@@ -452,7 +453,7 @@ impl<'a> Iterator for Records<'a> {
             if self.at >= self.run.len() {
                 return None;
             }
-            match read_one(self.run, self.at) {
+            match read_at(self.run, self.at) {
                 Ok((end, record)) => {
                     self.at = end;
                     if let Some(record) = record {
@@ -471,10 +472,10 @@ impl<'a> Iterator for Records<'a> {
 /// Returns the record at `at` and where the next one begins. Instead of a control record, returns
 /// `None`.
 #[inline(always)]
-pub fn read_one(run: &[u8], at: usize) -> Result<(usize, Option<RecordRef<'_>>), RecordError> {
+pub fn read_at(run: &[u8], at: usize) -> Result<(usize, Option<RecordRef<'_>>), RecordError> {
     let rest = &run[at..];
-    let Ok((prefix, _)) = Prefix::ref_from_prefix(rest) else {
-        return Err(RecordError::Short { have: rest.len(), need: size_of::<Prefix>() });
+    let Ok((prefix, _)) = RecordPrefix::ref_from_prefix(rest) else {
+        return Err(RecordError::Short { have: rest.len(), need: size_of::<RecordPrefix>() });
     };
     let malformed = |what| Err(RecordError::Malformed { at, what });
     if prefix.magic != MAGIC {
@@ -483,9 +484,9 @@ pub fn read_one(run: &[u8], at: usize) -> Result<(usize, Option<RecordRef<'_>>),
     if prefix.version != VERSION {
         return malformed("unknown version");
     }
-    let Some(kind) = Kind::from_code(prefix.kind) else { return malformed("unknown kind") };
+    let Some(kind) = RecordKind::from_code(prefix.kind) else { return malformed("unknown kind") };
     let length = prefix.length.get() as usize;
-    if length < size_of::<Prefix>() || !length.is_multiple_of(ALIGNMENT) {
+    if length < size_of::<RecordPrefix>() || !length.is_multiple_of(ALIGNMENT) {
         return malformed("length too small or not a multiple of 8");
     }
     if length > rest.len() {
@@ -510,7 +511,7 @@ mod tests {
     use super::*;
 
     fn record(payload: &[u8]) -> Vec<u8> {
-        let mut header = RecordHeader::new(Kind::Message, payload.len());
+        let mut header = RecordHeader::new(RecordKind::Message, payload.len());
         header.payload_checksum = crc32(payload).into();
         header.seal();
         let mut bytes = header.as_bytes().to_vec();
@@ -533,13 +534,13 @@ mod tests {
     }
 
     #[test]
-    fn any_flipped_bit_is_noticed() {
+    fn any_flipped_bit_is_detected() {
         let bytes = record(b"payload");
         // No checksum covers the padding after the payload.
         for bit in 0..(HEADER_BYTES + 7) * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            let noticed = match records(&damaged).next() {
+            let mut corrupt = bytes.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            let noticed = match records(&corrupt).next() {
                 Some(Ok(r)) => r.check_header().is_err() || r.check_payload().is_err(),
                 Some(Err(_)) | None => true,
             };
@@ -553,9 +554,9 @@ mod tests {
         let bytes = unit.as_bytes();
         assert_eq!(UnitHeader::read(bytes).unwrap().unit_bytes.get(), 8192);
         for bit in 0..UNIT_HEADER_BYTES * 8 {
-            let mut damaged = bytes.to_vec();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(UnitHeader::read(&damaged).is_none(), "bit {bit}");
+            let mut corrupt = bytes.to_vec();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(UnitHeader::read(&corrupt).is_none(), "bit {bit}");
         }
     }
 }

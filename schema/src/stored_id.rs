@@ -7,7 +7,7 @@ use crate::record::ALIGNMENT;
 use std::fmt;
 use std::str::FromStr;
 
-/// The place of a message on a broker. As text, it is the shard and the position in hexadecimal:
+/// The location of a message on a broker. As text, it is the shard and the position in hexadecimal:
 /// `0003-00000000000a1b2c`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StoredId {
@@ -23,13 +23,13 @@ pub struct StoredId {
 pub struct StoredIdError(pub String);
 
 impl StoredId {
-    /// The place as one number of at most 63 bits, on a broker with this many shards. RocketMQ's
-    /// clients name transactions by such a number alone.
-    pub fn number(self, shards: u16) -> u64 {
+    /// Packs the id into one number of at most 63 bits, on a broker with this many shards.
+    /// RocketMQ's clients identify transactions by such a number alone.
+    pub fn to_number(self, shards: u16) -> u64 {
         self.position / ALIGNMENT as u64 * u64::from(shards.max(1)) + u64::from(self.shard)
     }
 
-    /// The place that [`StoredId::number`] stands for.
+    /// The inverse of [`StoredId::to_number`].
     pub fn from_number(number: u64, shards: u16) -> StoredId {
         let shards = u64::from(shards.max(1));
         let position = (number / shards).saturating_mul(ALIGNMENT as u64);
@@ -47,13 +47,13 @@ impl FromStr for StoredId {
     type Err = StoredIdError;
 
     fn from_str(text: &str) -> Result<StoredId, StoredIdError> {
-        let fault = || StoredIdError(text.to_owned());
+        let error = || StoredIdError(text.to_owned());
         let digits = |part: &str, count: usize| {
             let all = part.len() == count && part.bytes().all(|byte| byte.is_ascii_hexdigit());
-            all.then(|| u64::from_str_radix(part, 16).ok()).flatten().ok_or_else(fault)
+            all.then(|| u64::from_str_radix(part, 16).ok()).flatten().ok_or_else(error)
         };
-        let (shard, position) = text.split_once('-').ok_or_else(fault)?;
-        let shard = u16::try_from(digits(shard, 4)?).map_err(|_| fault())?;
+        let (shard, position) = text.split_once('-').ok_or_else(error)?;
+        let shard = u16::try_from(digits(shard, 4)?).map_err(|_| error())?;
         Ok(StoredId { shard, position: digits(position, 16)? })
     }
 }
@@ -67,8 +67,8 @@ mod tests {
         for (shard, shards) in [(0, 1), (3, 4), (63, 64)] {
             for position in [0, 64, 1 << 56] {
                 let id = StoredId { shard, position };
-                assert_eq!(StoredId::from_number(id.number(shards), shards), id);
-                assert!(id.number(shards) < 1 << 63);
+                assert_eq!(StoredId::from_number(id.to_number(shards), shards), id);
+                assert!(id.to_number(shards) < 1 << 63);
             }
         }
         StoredId::from_number(u64::MAX, 0);
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_refused() {
+    fn malformed_ids_are_rejected() {
         for text in [
             "",
             "-",

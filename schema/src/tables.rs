@@ -1,16 +1,16 @@
-//! Reads and writes the tables of `Produce` and its answer without the verifier and builder of
+//! Reads and writes the tables of `Produce` and its response without the verifier and builder of
 //! flatbuffers.
 //!
-//! A single message needs one of each, and they have only numbers. Verifying and building them took
-//! a quarter of the instructions that a shard spends on such a message (`cargo bench -p ringmq-core
-//! --bench instructions`).
+//! A single message needs one of each, and they have only scalar fields. Verifying and building
+//! them took a quarter of the instructions that a shard spends on such a message (`cargo bench -p
+//! ringmq-core --bench instructions`).
 //!
 //! Invariants:
 //! - nothing outside of the table is read, whatever its offsets say;
-//! - flatbuffers reads the same values from a request, and can read the answer.
+//! - flatbuffers reads the same values from a request, and can read the response.
 
 use crate::error::Status;
-use crate::frame::{ANY_SHARD, FLAG_ANSWER, FrameHeader};
+use crate::frame::{ANY_SHARD, FLAG_RESPONSE, FrameHeader};
 use crate::opcode::Opcode;
 use crate::produce::{Flush, Produce, ProduceAnswer, ProduceAnswerArgs, ProduceArgs, SendStatus};
 use flatbuffers::VOffsetT;
@@ -18,20 +18,21 @@ use std::sync::LazyLock;
 use zerocopy::little_endian::{I32, I64, U16, U32, U64};
 use zerocopy::{Immutable, IntoBytes, Unaligned};
 
-/// The offsets of a table lead out of it.
+/// Error: an offset in a FlatBuffers table is out of bounds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("an offset in the FlatBuffers table is out of bounds")]
-pub struct BadTable;
+pub struct TableBoundsError;
 
 /// Reads one of the flags of a `Produce` request, such as [`Produce::VT_LENIENT`].
 pub fn has_produce_flag(table: &[u8], flag: VOffsetT) -> bool {
-    Table::of(table).is_some_and(|numbers| matches!(numbers.field(flag), Ok(Some([1..=u8::MAX]))))
+    TableReader::root(table)
+        .is_some_and(|numbers| matches!(numbers.field(flag), Ok(Some([1..=u8::MAX]))))
 }
 
-/// Reads the table of a `Produce` request without its flags, which matter only to one that would be
-/// refused.
-pub fn read_produce(table: &[u8]) -> Result<ProduceArgs<'static>, BadTable> {
-    let numbers = Table::of(table).ok_or(BadTable)?;
+/// Reads the table of a `Produce` request without its flags, which matter only to a request that
+/// would be rejected.
+pub fn read_produce(table: &[u8]) -> Result<ProduceArgs<'static>, TableBoundsError> {
+    let numbers = TableReader::root(table).ok_or(TableBoundsError)?;
     let u32_of = |field| Ok(numbers.field(field)?.map_or(0, u32::from_le_bytes));
     Ok(ProduceArgs {
         topic: u32_of(Produce::VT_TOPIC)?,
@@ -47,8 +48,8 @@ pub fn read_produce(table: &[u8]) -> Result<ProduceArgs<'static>, BadTable> {
 }
 
 /// Reads the response to a `Produce` without the store time, which receipts do not have.
-pub fn read_produce_response(table: &[u8]) -> Result<ProduceAnswerArgs, BadTable> {
-    let numbers = Table::of(table).ok_or(BadTable)?;
+pub fn read_produce_response(table: &[u8]) -> Result<ProduceAnswerArgs, TableBoundsError> {
+    let numbers = TableReader::root(table).ok_or(TableBoundsError)?;
     let u64_of = |field| Ok(numbers.field(field)?.map_or(0, u64::from_le_bytes));
     Ok(ProduceAnswerArgs {
         base_offset: u64_of(ProduceAnswer::VT_BASE_OFFSET)?,
@@ -61,64 +62,69 @@ pub fn read_produce_response(table: &[u8]) -> Result<ProduceAnswerArgs, BadTable
 
 /// Whether a `Produce` request has fences. Only the verifier can read them.
 pub fn has_fences(table: &[u8]) -> bool {
-    Table::of(table).is_some_and(|numbers| numbers.field::<4>(Produce::VT_FENCES) != Ok(None))
+    TableReader::root(table)
+        .is_some_and(|numbers| numbers.field::<4>(Produce::VT_FENCES) != Ok(None))
 }
 
-/// A table that is read with bounds checks.
+/// An unverified FlatBuffers table that is read with bounds checks.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Table<'a> {
-    /// The table, in which the places of the fields are counted.
+pub(crate) struct TableReader<'a> {
+    /// The bytes from the start of the table, to which field offsets are relative.
     fields: &'a [u8],
-    /// Two lengths, then the place of each field, or 0 if it is missing.
-    places: &'a [u8],
+    /// Two lengths, then the offset of each field, or 0 if it is missing.
+    vtable: &'a [u8],
 }
 
-impl<'a> Table<'a> {
-    pub(crate) fn of(bytes: &'a [u8]) -> Option<Table<'a>> {
-        Table::at(bytes, u32::from_le_bytes(number(bytes, 0)?) as usize)
+impl<'a> TableReader<'a> {
+    pub(crate) fn root(bytes: &'a [u8]) -> Option<TableReader<'a>> {
+        TableReader::at(bytes, u32::from_le_bytes(read_array(bytes, 0)?) as usize)
     }
 
     #[inline]
-    pub(crate) fn at(bytes: &'a [u8], root: usize) -> Option<Table<'a>> {
+    pub(crate) fn at(bytes: &'a [u8], root: usize) -> Option<TableReader<'a>> {
         let fields = bytes.get(root..)?;
-        let back = i32::from_le_bytes(number(fields, 0)?);
-        let places = bytes.get(usize::try_from(root as i64 - i64::from(back)).ok()?..)?;
-        let length = u16::from_le_bytes(number(places, 0)?);
-        Some(Table { fields, places: places.get(..usize::from(length))? })
+        let vtable_offset = i32::from_le_bytes(read_array(fields, 0)?);
+        let vtable = bytes.get(usize::try_from(root as i64 - i64::from(vtable_offset)).ok()?..)?;
+        let length = u16::from_le_bytes(read_array(vtable, 0)?);
+        Some(TableReader { fields, vtable: vtable.get(..usize::from(length))? })
     }
 
     /// The bytes from a field to the end of the buffer, unless the field is missing.
     #[inline]
-    pub(crate) fn rest_from(&self, field: VOffsetT) -> Option<&'a [u8]> {
-        let place = u16::from_le_bytes(number(self.places, usize::from(field))?);
-        self.fields.get(usize::from(place)..).filter(|_| place != 0)
+    pub(crate) fn bytes_from_field(&self, field: VOffsetT) -> Option<&'a [u8]> {
+        let offset = u16::from_le_bytes(read_array(self.vtable, usize::from(field))?);
+        self.fields.get(usize::from(offset)..).filter(|_| offset != 0)
     }
 
     /// Returns `None` for a missing field, which has its default value.
-    fn field<const BYTES: usize>(&self, at: VOffsetT) -> Result<Option<[u8; BYTES]>, BadTable> {
-        match number(self.places, usize::from(at)).map_or(0, u16::from_le_bytes) {
+    fn field<const BYTES: usize>(
+        &self,
+        at: VOffsetT,
+    ) -> Result<Option<[u8; BYTES]>, TableBoundsError> {
+        match read_array(self.vtable, usize::from(at)).map_or(0, u16::from_le_bytes) {
             0 => Ok(None),
-            place => number(self.fields, usize::from(place)).map(Some).ok_or(BadTable),
+            offset => {
+                read_array(self.fields, usize::from(offset)).map(Some).ok_or(TableBoundsError)
+            }
         }
     }
 }
 
-pub(crate) fn number<const BYTES: usize>(bytes: &[u8], at: usize) -> Option<[u8; BYTES]> {
+pub(crate) fn read_array<const BYTES: usize>(bytes: &[u8], at: usize) -> Option<[u8; BYTES]> {
     bytes.get(at..)?.first_chunk().copied()
 }
 
-/// The table of an answer in the layout of flatbuffers: the table's place, the places of the
-/// fields, and the fields.
+/// A produce response in FlatBuffers layout: root offset, vtable and fields.
 #[derive(IntoBytes, Immutable, Unaligned)]
 #[repr(C)]
-struct Answer {
+struct ProduceResponseTable {
     root: U32,
-    places_bytes: U16,
+    vtable_bytes: U16,
     fields_bytes: U16,
-    places: [U16; 5],
+    field_offsets: [U16; 5],
     padding: [u8; 2],
     /// The table begins here.
-    back: I32,
+    vtable_offset: I32,
     base_offset: U64,
     position: U64,
     store_ms: I64,
@@ -127,39 +133,40 @@ struct Answer {
     end: [u8; 3],
 }
 
-/// Appends the whole frame that answers a `Produce`.
-pub fn push_produce_answer(out: &mut Vec<u8>, correlation: u64, answer: &ProduceAnswerArgs) {
-    const FIELDS: usize = std::mem::offset_of!(Answer, back);
-    const PLACES: usize = std::mem::offset_of!(Answer, places_bytes);
+/// Appends the complete response frame for a `Produce`.
+pub fn push_produce_response(out: &mut Vec<u8>, correlation: u64, response: &ProduceAnswerArgs) {
+    const FIELDS: usize = std::mem::offset_of!(ProduceResponseTable, vtable_offset);
+    const VTABLE: usize = std::mem::offset_of!(ProduceResponseTable, vtable_bytes);
     /// In the order of the schema, which begins with [`ProduceAnswer::VT_BASE_OFFSET`].
-    const FIELD_PLACES: [usize; 5] = [
-        std::mem::offset_of!(Answer, base_offset) - FIELDS,
-        std::mem::offset_of!(Answer, records) - FIELDS,
-        std::mem::offset_of!(Answer, position) - FIELDS,
-        std::mem::offset_of!(Answer, store_ms) - FIELDS,
-        std::mem::offset_of!(Answer, status) - FIELDS,
+    const FIELD_OFFSETS: [usize; 5] = [
+        std::mem::offset_of!(ProduceResponseTable, base_offset) - FIELDS,
+        std::mem::offset_of!(ProduceResponseTable, records) - FIELDS,
+        std::mem::offset_of!(ProduceResponseTable, position) - FIELDS,
+        std::mem::offset_of!(ProduceResponseTable, store_ms) - FIELDS,
+        std::mem::offset_of!(ProduceResponseTable, status) - FIELDS,
     ];
-    const _: () = assert!(ProduceAnswer::VT_STATUS as usize == 4 + 2 * (FIELD_PLACES.len() - 1));
-    let table = Answer {
+    const _: () = assert!(ProduceAnswer::VT_STATUS as usize == 4 + 2 * (FIELD_OFFSETS.len() - 1));
+    let table = ProduceResponseTable {
         root: (FIELDS as u32).into(),
-        places_bytes: ((4 + 2 * FIELD_PLACES.len()) as u16).into(),
-        fields_bytes: ((size_of::<Answer>() - FIELDS) as u16).into(),
-        places: FIELD_PLACES.map(|place| (place as u16).into()),
+        vtable_bytes: ((4 + 2 * FIELD_OFFSETS.len()) as u16).into(),
+        fields_bytes: ((size_of::<ProduceResponseTable>() - FIELDS) as u16).into(),
+        field_offsets: FIELD_OFFSETS.map(|offset| (offset as u16).into()),
         padding: [0; 2],
-        back: ((FIELDS - PLACES) as i32).into(),
-        base_offset: answer.base_offset.into(),
-        position: answer.position.into(),
-        store_ms: answer.store_ms.into(),
-        records: answer.records.into(),
-        status: answer.status.0,
+        vtable_offset: ((FIELDS - VTABLE) as i32).into(),
+        base_offset: response.base_offset.into(),
+        position: response.position.into(),
+        store_ms: response.store_ms.into(),
+        records: response.records.into(),
+        status: response.status.0,
         end: [0; 3],
     };
-    /// Only the correlation differs between answers.
+    /// Only the correlation differs between responses.
     static HEADER: LazyLock<FrameHeader> = LazyLock::new(|| {
-        let (opcode, bytes) = (Opcode::Produce.code(), size_of::<Answer>());
-        FrameHeader::new(opcode, FLAG_ANSWER, ANY_SHARD, Status::Ok, 0, bytes, 0)
+        let opcode = Opcode::Produce.code();
+        let bytes = size_of::<ProduceResponseTable>();
+        FrameHeader::new(opcode, FLAG_RESPONSE, ANY_SHARD, Status::Ok, 0, bytes, 0)
     });
-    out.extend_from_slice(HEADER.numbered(correlation).as_bytes());
+    out.extend_from_slice(HEADER.with_correlation(correlation).as_bytes());
     out.extend_from_slice(table.as_bytes());
 }
 
@@ -176,12 +183,12 @@ mod tests {
         fbb.finished_data().to_vec()
     }
 
-    fn told(args: &ProduceArgs<'_>) -> (u32, u32, u32, u8, u32) {
+    fn scalar_fields(args: &ProduceArgs<'_>) -> (u32, u32, u32, u8, u32) {
         (args.topic, args.queue, args.records, args.flush.0, args.timeout_ms)
     }
 
     #[test]
-    fn requests_are_read_as_flatbuffers_reads_them_and_damage_never_leads_out() {
+    fn requests_are_read_as_flatbuffers_reads_them_and_corrupt_ones_within_bounds() {
         let number = |set: bool, number| if set { number } else { 0 };
         for set in 0..32u32 {
             let is = |bit: u32| set >> bit & 1 == 1;
@@ -194,14 +201,14 @@ mod tests {
                 ..Default::default()
             };
             let table = request(&args);
-            assert_eq!(read_produce(&table).as_ref().map(told), Ok(told(&args)));
+            assert_eq!(read_produce(&table).as_ref().map(scalar_fields), Ok(scalar_fields(&args)));
             for at in 0..table.len() {
                 assert!(read_produce(&table[..at]).is_err() || at > 16, "cut at {at}");
                 for bit in 0..8 {
-                    let mut damaged = table.clone();
-                    damaged[at] ^= 1 << bit;
-                    let Ok(verified) = frame::read_table::<Produce<'_>>(&damaged) else {
-                        let _ = read_produce(&damaged);
+                    let mut corrupt = table.clone();
+                    corrupt[at] ^= 1 << bit;
+                    let Ok(verified) = frame::read_table::<Produce<'_>>(&corrupt) else {
+                        let _ = read_produce(&corrupt);
                         continue;
                     };
                     let expected = (
@@ -211,14 +218,14 @@ mod tests {
                         verified.flush().0,
                         verified.timeout_ms(),
                     );
-                    assert_eq!(read_produce(&damaged).as_ref().map(told), Ok(expected));
+                    assert_eq!(read_produce(&corrupt).as_ref().map(scalar_fields), Ok(expected));
                 }
             }
         }
     }
 
     #[test]
-    fn flatbuffers_reads_the_answer() {
+    fn flatbuffers_reads_the_response() {
         let args = ProduceAnswerArgs {
             base_offset: u64::MAX - 1,
             records: 77,
@@ -227,16 +234,17 @@ mod tests {
             status: SendStatus::FlushDiskTimeout,
         };
         let mut out = b"before".to_vec();
-        push_produce_answer(&mut out, 42, &args);
+        push_produce_response(&mut out, 42, &args);
         // The verifier needs aligned memory, which frames have.
         let frame = frame::parse(&out[6..], u32::MAX).unwrap().unwrap();
-        let (header, table) = (frame.header, frame.table.to_vec());
-        assert!(header.is_answer() && header.opcode() == Some(Opcode::Produce));
+        let header = frame.header;
+        let table = frame.table.to_vec();
+        assert!(header.is_response() && header.opcode() == Some(Opcode::Produce));
         assert_eq!((header.correlation.get(), frame.run.len()), (42, 0));
-        let answer = frame::read_table::<ProduceAnswer<'_>>(&table).unwrap();
-        assert_eq!((answer.base_offset(), answer.records()), (args.base_offset, 77));
-        assert_eq!((answer.position(), answer.store_ms()), (1 << 40, -5));
-        assert_eq!(answer.status(), SendStatus::FlushDiskTimeout);
+        let response = frame::read_table::<ProduceAnswer<'_>>(&table).unwrap();
+        assert_eq!((response.base_offset(), response.records()), (args.base_offset, 77));
+        assert_eq!((response.position(), response.store_ms()), (1 << 40, -5));
+        assert_eq!(response.status(), SendStatus::FlushDiskTimeout);
     }
 
     #[test]

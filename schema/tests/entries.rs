@@ -1,14 +1,14 @@
 //! The merge of entries, on seeded sets with few keys, values and stamps, so that they collide.
 
-use ringmq_schema::entries::{Entries, Entry, Scope};
+use ringmq_schema::entries::{EntryScope, FieldEntries, FieldEntry};
 use ringmq_schema::placement::mix;
 
-fn entries(seed: u64) -> Entries {
+fn entries(seed: u64) -> FieldEntries {
     let entry = |index| {
         let [key, scope, value, stamp, strong, ..] = mix(seed << 8 | index).to_le_bytes();
-        Entry {
+        FieldEntry {
             key: if key < 16 { Vec::new() } else { vec![key % 2] },
-            scope: if scope < 64 { Scope::Broker } else { Scope::Cluster },
+            scope: if scope < 64 { EntryScope::Broker } else { EntryScope::Cluster },
             value: vec![value % 3],
             stamp: u64::from(stamp % 6),
             is_strong: strong < 100,
@@ -26,7 +26,11 @@ fn the_order_of_merges_does_not_matter() {
         assert_eq!(both, both.merged(&a), "seed {seed}");
         assert_eq!(both.merged(&c), a.merged(&b.merged(&c)), "seed {seed}");
         // A broker's own entries hide nothing from the others.
-        assert_eq!(both.shared(), a.shared().merged(&b.shared()), "seed {seed}");
+        assert_eq!(
+            both.cluster_scoped(),
+            a.cluster_scoped().merged(&b.cluster_scoped()),
+            "seed {seed}"
+        );
     }
 }
 
@@ -34,10 +38,10 @@ fn the_order_of_merges_does_not_matter() {
 fn entries_are_read_as_they_are_written_and_malformed_ones_are_rejected() {
     for written in (0..200).map(entries).filter(|entries| !entries.is_empty()) {
         let mut bytes = written.to_bytes();
-        assert_eq!(Entries::from_bytes(&bytes).as_ref(), Some(&written));
-        let prefixes = (0..bytes.len()).filter_map(|end| Entries::from_bytes(&bytes[..end]));
+        assert_eq!(FieldEntries::from_bytes(&bytes).as_ref(), Some(&written));
+        let prefixes = (0..bytes.len()).filter_map(|end| FieldEntries::from_bytes(&bytes[..end]));
         assert_eq!(prefixes.count(), written.iter().count(), "only whole entries");
         bytes[0] |= 4;
-        assert_eq!(Entries::from_bytes(&bytes), None);
+        assert_eq!(FieldEntries::from_bytes(&bytes), None);
     }
 }

@@ -42,7 +42,8 @@ fn generated_code_is_current() {
         .status()
         .unwrap();
     assert!(status.success(), "flatc does not take the schemas");
-    let (made, committed) = (files(made.path()), files(&Path::new(OWN).join("src/generated")));
+    let made = files(made.path());
+    let committed = files(&Path::new(OWN).join("src/generated"));
     assert!(made.keys().eq(committed.keys()), "{:?} / {:?}", made.keys(), committed.keys());
     for (name, text) in &made {
         assert!(*text == committed[name], "{name} is not current: run `cargo xtask codegen`");

@@ -7,20 +7,20 @@ use ringmq_schema::connection::{Ping, PingArgs};
 use ringmq_schema::error::{Retry, Status};
 use ringmq_schema::frame;
 use ringmq_schema::limits;
-use ringmq_schema::opcode::{Opcode, Permission, Place};
+use ringmq_schema::opcode::{Opcode, Permission, RequestTarget};
 use ringmq_schema::placement::{fnv1a, mix, route_hash, shard_of_group, shard_of_queue};
-use ringmq_schema::record::{self, Kind};
+use ringmq_schema::record::{self, RecordKind};
 use std::fmt::Write;
 
 const PAGE: &str = include_str!("../PROTOCOL.md");
 
 #[track_caller]
-fn says(text: &str) {
+fn assert_documented(text: &str) {
     assert!(PAGE.contains(text), "PROTOCOL.md does not say:\n{text}");
 }
 
 #[test]
-fn every_opcode_stands_in_the_page() {
+fn every_opcode_is_documented() {
     for opcode in Opcode::ALL {
         let permission = match opcode.permission() {
             Permission::Open => "open",
@@ -34,20 +34,21 @@ fn every_opcode_stands_in_the_page() {
             Permission::Peer => "peer",
         };
         let place = match opcode.place() {
-            Place::Connection => "connection",
-            Place::Shard => "shard",
-            Place::Home => "home",
-            Place::NameServer => "name server",
+            RequestTarget::Connection => "connection",
+            RequestTarget::Shard => "shard",
+            RequestTarget::Home => "home",
+            RequestTarget::NameServer => "name server",
         };
-        let (code, name) = (opcode.code(), opcode.name());
+        let code = opcode.code();
+        let name = opcode.name();
         // Requests that are not served yet are listed too, and marked.
         let later = if opcode.is_served() { "" } else { " *later*" };
-        says(&format!("\n| {code} | `{name}`{later} | {permission} | {place} |"));
+        assert_documented(&format!("\n| {code} | `{name}`{later} | {permission} | {place} |"));
     }
 }
 
 #[test]
-fn every_status_stands_in_the_page() {
+fn every_status_is_documented() {
     for status in Status::ALL {
         let retry = match status.retry() {
             Retry::Never => "never",
@@ -55,56 +56,59 @@ fn every_status_stands_in_the_page() {
             Retry::Elsewhere => "elsewhere",
             Retry::AfterRefresh => "after refresh",
         };
-        says(&format!("\n| {} | `{}` | {retry} |", status.code(), status.name()));
+        assert_documented(&format!("\n| {} | `{}` | {retry} |", status.code(), status.name()));
     }
 }
 
 #[test]
-fn every_record_kind_stands_in_the_page() {
+fn every_record_kind_is_documented() {
     for code in 0..=u8::MAX {
-        if let Some(kind) = Kind::from_code(code) {
-            says(&format!("\n| {code} | `{kind:?}` |"));
+        if let Some(kind) = RecordKind::from_code(code) {
+            assert_documented(&format!("\n| {code} | `{kind:?}` |"));
         }
     }
 }
 
 #[test]
-fn worked_values_of_hashes() {
+fn example_hashes_match() {
     for text in ["", "a", "billing"] {
-        says(&format!("fnv1a({text:?}) = {:#018x}", fnv1a(text.as_bytes())));
+        assert_documented(&format!("fnv1a({text:?}) = {:#018x}", fnv1a(text.as_bytes())));
     }
     for value in [0, 1, u64::MAX] {
-        says(&format!("mix({value:#x}) = {:#018x}", mix(value)));
+        assert_documented(&format!("mix({value:#x}) = {:#018x}", mix(value)));
     }
     for (topic, queue, shards) in [(1, 0, 4), (1, 1, 4), (1, 3, 4), (7, 5, 3), (1000, 0, 2)] {
         let shard = shard_of_queue(topic, queue, shards);
-        says(&format!("shard_of_queue({topic}, {queue}, {shards}) = {shard}"));
+        assert_documented(&format!("shard_of_queue({topic}, {queue}, {shards}) = {shard}"));
     }
     for (group, shards) in [("billing", 4), ("billing", 3), ("audit", 4)] {
-        says(&format!("shard_of_group({group:?}, {shards}) = {}", shard_of_group(group, shards)));
+        assert_documented(&format!(
+            "shard_of_group({group:?}, {shards}) = {}",
+            shard_of_group(group, shards)
+        ));
     }
     let hash = route_hash("orders", 3, 17, 8, 8, 6, 0);
-    says(&format!("route_hash(\"orders\", 3, 17, 8, 8, 6, 0) = {hash:#018x}"));
+    assert_documented(&format!("route_hash(\"orders\", 3, 17, 8, 8, 6, 0) = {hash:#018x}"));
     for tag in ["paid", "refunded"] {
-        says(&format!("tag_hash({tag:?}) = {:#010x}", record::tag_hash(tag)));
+        assert_documented(&format!("tag_hash({tag:?}) = {:#010x}", record::tag_hash(tag)));
         assert_eq!(record::tag_hash(tag), record::key_hash(tag));
     }
 }
 
 #[test]
-fn worked_frames() {
+fn example_frames_match() {
     let mut bytes = Vec::new();
     FrameBuilder::new().request(&mut bytes, Opcode::Ping, frame::ANY_SHARD, 7, &[], |fbb| {
         Ping::create(fbb, &PingArgs { sent_ms: 42 })
     });
-    says(&dump(&bytes));
+    assert_documented(&hex_dump(&bytes));
     let mut bytes = Vec::new();
-    FrameBuilder::new().done(&mut bytes, Opcode::GroupLeave.code(), 9);
-    says(&dump(&bytes));
+    FrameBuilder::new().empty_response(&mut bytes, Opcode::GroupLeave.code(), 9);
+    assert_documented(&hex_dump(&bytes));
 }
 
 #[test]
-fn a_worked_record() {
+fn the_example_record_matches() {
     let spec = MessageSpec {
         body: b"hello",
         tag: Some("paid"),
@@ -115,10 +119,10 @@ fn a_worked_record() {
     };
     let mut run = Vec::new();
     RecordBuilder::new().append(&mut run, 3, 5, &spec).unwrap();
-    says(&dump(&run));
+    assert_documented(&hex_dump(&run));
 }
 
-fn dump(bytes: &[u8]) -> String {
+fn hex_dump(bytes: &[u8]) -> String {
     let mut text = String::new();
     for (at, line) in bytes.chunks(16).enumerate() {
         let hex: Vec<_> = line.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -128,7 +132,7 @@ fn dump(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn limits_stand_in_the_page() {
+fn limits_are_documented() {
     for (name, value) in [
         ("TOPIC_NAME_BYTES_MAX", limits::TOPIC_NAME_BYTES_MAX),
         ("GROUP_NAME_BYTES_MAX", limits::GROUP_NAME_BYTES_MAX),
@@ -166,6 +170,6 @@ fn limits_stand_in_the_page() {
         ("VERIFIER_TABLES_MAX_ANSWER", limits::VERIFIER_TABLES_MAX_ANSWER),
         ("QUEUES_DEFAULT", limits::QUEUES_DEFAULT as usize),
     ] {
-        says(&format!("\n| `{name}` | {value} |"));
+        assert_documented(&format!("\n| `{name}` | {value} |"));
     }
 }

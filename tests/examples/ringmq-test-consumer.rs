@@ -39,7 +39,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 }
 
 async fn note(record: Record, pause: Duration) -> Result<(), Infallible> {
-    let (queue, offset) = (record.queue(), record.offset());
+    let queue = record.queue();
+    let offset = record.offset();
     let hex: String = record.body().iter().map(|byte| format!("{byte:02x}")).collect();
     say(&format!("> {} {} {offset} {} {hex}\n", queue.broker, queue.id, now_ns()));
     if !pause.is_zero() {

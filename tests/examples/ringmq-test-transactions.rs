@@ -6,7 +6,7 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use ringmq::{Client, Message, Resolution};
-use ringmq_tests::transactions::{Local, local};
+use ringmq_tests::transactions::{LocalOutcome, local_outcome};
 use std::io::Read;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,15 +17,16 @@ async fn main() {
     let [_, namesrv, first, tasks] = &args[..] else { panic!("NAMESRV FIRST TASKS") };
     let client = Client::connect(namesrv.as_str()).await.unwrap();
     let producer = client.producer("shop").transactional(|record| async move {
-        match local(String::from_utf8_lossy(record.body()).parse().unwrap()) {
-            Local::Succeeds => Resolution::Commit,
-            Local::Fails => Resolution::Rollback,
+        match local_outcome(String::from_utf8_lossy(record.body()).parse().unwrap()) {
+            LocalOutcome::Succeeds => Resolution::Commit,
+            LocalOutcome::Fails => Resolution::Rollback,
         }
     });
     let producer = producer.build().await.unwrap();
     let next = Arc::new(AtomicU64::new(first.parse().unwrap()));
     for _ in 0..tasks.parse().unwrap() {
-        let (producer, next) = (producer.clone(), Arc::clone(&next));
+        let producer = producer.clone();
+        let next = Arc::clone(&next);
         tokio::spawn(async move {
             loop {
                 let number = next.fetch_add(1, Ordering::Relaxed);
@@ -33,15 +34,15 @@ async fn main() {
                 let message = Message::new("orders", number.to_string());
                 let Ok(transaction) = producer.begin(message).await else { continue };
                 println!("begun {number}");
-                match local(number) {
+                match local_outcome(number) {
                     // This one leaves the end to the broker's question.
                     _ if number % 16 == 15 => {}
-                    Local::Succeeds => {
+                    LocalOutcome::Succeeds => {
                         if transaction.commit().await.is_ok() {
                             println!("committed {number}");
                         }
                     }
-                    Local::Fails => {
+                    LocalOutcome::Fails => {
                         if transaction.rollback().await.is_ok() {
                             println!("rolled {number}");
                         }

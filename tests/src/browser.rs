@@ -10,18 +10,18 @@ use std::process::{Child, Command, Stdio};
 
 /// A browser with one window.
 #[derive(Debug)]
-pub struct Browser {
+pub struct HeadlessBrowser {
     driver: Child,
     port: u16,
     session: String,
 }
 
 /// Returns the driver and its port, or `None` if it has exited.
-fn start_driver(folder: &Path) -> Option<(Child, u16)> {
+fn start_driver(directory: &Path) -> Option<(Child, u16)> {
     let mut driver = Command::new("chromedriver")
         .arg("--port=0")
         // The browser leaves files there.
-        .env("HOME", folder)
+        .env("HOME", directory)
         .stdout(Stdio::piped())
         .spawn()
         .expect("apt-get install chromium-driver");
@@ -38,12 +38,13 @@ fn start_driver(folder: &Path) -> Option<(Child, u16)> {
     }
 }
 
-impl Browser {
-    /// Starts it with its files in this folder. It accepts any certificate.
-    pub fn start(folder: &Path) -> Browser {
-        // With port 0 it takes a free port of IPv6, and exits if that of IPv4 is in use.
-        let (driver, port) = (0..5).find_map(|_| start_driver(folder)).expect("it says its port");
-        let mut browser = Browser { driver, port, session: String::new() };
+impl HeadlessBrowser {
+    /// Starts the browser with its files in this directory. It accepts any certificate.
+    pub fn start(directory: &Path) -> HeadlessBrowser {
+        // With port 0 the driver takes a free port of IPv6, and exits if that of IPv4 is in use.
+        let (driver, port) =
+            (0..5).find_map(|_| start_driver(directory)).expect("it says its port");
+        let mut browser = HeadlessBrowser { driver, port, session: String::new() };
         let mut args = vec![
             "--headless".to_owned(),
             "--disable-gpu".to_owned(),
@@ -52,21 +53,21 @@ impl Browser {
             "--disable-background-networking".to_owned(),
             "--disable-component-update".to_owned(),
             "--disable-sync".to_owned(),
-            format!("--user-data-dir={}", folder.join("browser").display()),
+            format!("--user-data-dir={}", directory.join("browser").display()),
         ];
-        // Without this, it does not start as root.
+        // Without this, Chromium does not start as root.
         args.extend(rustix::process::geteuid().is_root().then(|| "--no-sandbox".to_owned()));
-        let wanted = json!({ "capabilities": { "alwaysMatch": {
+        let capabilities = json!({ "capabilities": { "alwaysMatch": {
             "acceptInsecureCerts": true,
             "goog:chromeOptions": { "args": args },
             "goog:loggingPrefs": { "browser": "ALL" },
         } } });
-        let session = browser.call("POST", "", &wanted);
+        let session = browser.call("POST", "", &capabilities);
         browser.session = format!("/{}", session["sessionId"].as_str().expect("a session"));
         browser
     }
 
-    /// A command of the WebDriver protocol, which must succeed.
+    /// Sends a WebDriver command, which must succeed, and returns its value.
     pub fn call(&self, method: &str, path: &str, body: &Value) -> Value {
         let (status, body) = self.send(method, path, body).unwrap();
         assert!(status.starts_with("HTTP/1.1 200"), "{path}: {body}");
@@ -75,7 +76,8 @@ impl Browser {
 
     fn send(&self, method: &str, path: &str, body: &Value) -> std::io::Result<(String, String)> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port))?;
-        let (session, body) = (&self.session, body.to_string());
+        let session = &self.session;
+        let body = body.to_string();
         let body = if method == "POST" { &*body } else { "" };
         write!(
             stream,
@@ -84,17 +86,19 @@ impl Browser {
             body.len()
         )?;
         // The driver does not close the connection.
-        let mut answer = BufReader::new(stream);
-        let (mut status, mut length, mut line) = (String::new(), 0, String::new());
-        answer.read_line(&mut status)?;
-        while answer.read_line(&mut line)? > 2 {
+        let mut response = BufReader::new(stream);
+        let mut status = String::new();
+        let mut length = 0;
+        let mut line = String::new();
+        response.read_line(&mut status)?;
+        while response.read_line(&mut line)? > 2 {
             if let Some(value) = line.to_lowercase().strip_prefix("content-length:") {
                 length = value.trim().parse().unwrap_or(0);
             }
             line.clear();
         }
         let mut body = vec![0; length];
-        answer.read_exact(&mut body)?;
+        response.read_exact(&mut body)?;
         Ok((status, String::from_utf8_lossy(&body).into_owned()))
     }
 
@@ -104,7 +108,7 @@ impl Browser {
     }
 
     /// Runs a script in the page, and returns its value.
-    pub fn run(&self, script: &str) -> Value {
+    pub fn run_script(&self, script: &str) -> Value {
         self.call("POST", "/execute/sync", &json!({ "script": script, "args": [] }))
     }
 
@@ -115,13 +119,14 @@ impl Browser {
             json!(selector)
         );
         assert_eq!(
-            self.run(&script),
+            self.run_script(&script),
             json!(true),
             "no {selector} on {}",
-            self.run("return location.href")
+            self.run_script("return location.href")
         );
         eventually(&format!("a click on {selector} opens a page"), || {
-            self.run("return !window.isOld && document.readyState === 'complete'") == json!(true)
+            self.run_script("return !window.isOld && document.readyState === 'complete'")
+                == json!(true)
         });
     }
 
@@ -138,7 +143,7 @@ impl Browser {
         self.call("POST", "/goog/cdp/execute", &body);
     }
 
-    /// Errors of scripts and refusals of the page's policy since the last call.
+    /// Script errors and Content Security Policy violations since the last call.
     pub fn errors(&self) -> Vec<Value> {
         let entries = self.call("POST", "/se/log", &json!({ "type": "browser" }));
         let entries = entries.as_array().cloned().unwrap_or_default();
@@ -146,7 +151,7 @@ impl Browser {
     }
 }
 
-impl Drop for Browser {
+impl Drop for HeadlessBrowser {
     fn drop(&mut self) {
         // This ends the browser. Nothing can be done if it fails.
         let _ = self.send("DELETE", "", &Value::Null);

@@ -1,93 +1,95 @@
 //! Certificates as `ringmq generate certificates` makes them, and servers that use them.
 #![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
 
-use crate::server::{BrokerOptions, PATIENCE, Process, binary};
+use crate::server::{BrokerOptions, ServerProcess, WAIT_TIMEOUT, binary};
 use ringmq::{Client, ErrorKind, Tls};
-use ringmq_tls::files::{self, Identity};
-use ringmq_tls::{BlockingStream, Connector, Session};
+use ringmq_tls::files::{self, TlsIdentity};
+use ringmq_tls::{BlockingStream, TlsConnector, TlsSession};
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-/// A folder with an authority, and with certificates for servers and clients.
+/// A directory with a CA, and with server and client certificates.
 #[derive(Debug, Clone)]
-pub struct Certificates(PathBuf);
+pub struct TestCertificates(PathBuf);
 
-impl Certificates {
-    /// Makes them in this folder, for this host and these.
-    pub fn new(folder: &Path, hosts: &[SocketAddr]) -> Certificates {
-        let output = Certificates::make(folder, hosts);
+impl TestCertificates {
+    /// Generates certificates in this directory, for the local host and `hosts`.
+    pub fn new(directory: &Path, hosts: &[SocketAddr]) -> TestCertificates {
+        let output = TestCertificates::run_generate(directory, hosts);
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        Certificates(folder.to_owned())
+        TestCertificates(directory.to_owned())
     }
 
-    /// Those that are in this folder.
-    pub fn at(folder: &Path) -> Certificates {
-        Certificates(folder.to_owned())
+    /// Uses the existing certificates in this directory.
+    pub fn from_directory(directory: &Path) -> TestCertificates {
+        TestCertificates(directory.to_owned())
     }
 
-    /// Runs the command that makes them.
-    pub fn make(folder: &Path, hosts: &[SocketAddr]) -> Output {
+    /// Runs `ringmq generate certificates`.
+    pub fn run_generate(directory: &Path, hosts: &[SocketAddr]) -> Output {
         let mut command = Command::new(binary("ringmq"));
-        command.args(["generate", "certificates"]).arg(folder);
+        command.args(["generate", "certificates"]).arg(directory);
         for host in hosts {
             command.args(["--host", &host.ip().to_string()]);
         }
         command.output().expect("the command runs")
     }
 
-    /// One of the files.
+    /// The path of a certificate or key file.
     pub fn path(&self, file: &str) -> PathBuf {
         self.0.join(file)
     }
 
-    /// Flags of a server. If `asks`, clients must show a certificate.
-    pub fn flags(&self, asks: bool) -> Vec<String> {
+    /// A server's TLS flags. With `mutual_tls`, clients must present a certificate.
+    pub fn server_flags(&self, mutual_tls: bool) -> Vec<String> {
         let flag = |name: &str, file: &str| format!("--{name}={}", self.path(file).display());
         let mut flags = vec![flag("tls-cert", "server.pem"), flag("tls-key", "server.key")];
-        flags.extend(asks.then(|| flag("tls-client-ca", "ca.pem")));
+        flags.extend(mutual_tls.then(|| flag("tls-client-ca", "ca.pem")));
         flags
     }
 
-    /// What a client without a certificate knows.
-    pub fn trusted(&self) -> Tls {
+    /// Client TLS settings that trust the CA, without a client certificate.
+    pub fn client_tls(&self) -> Tls {
         Tls::ca_file(self.path("ca.pem"))
     }
 
-    /// What a client with a certificate knows.
-    pub fn known(&self) -> Tls {
-        self.trusted().client_certificate(self.path("client.pem"), self.path("client.key"))
+    /// Client TLS settings with a client certificate.
+    pub fn client_mtls(&self) -> Tls {
+        self.client_tls().client_certificate(self.path("client.pem"), self.path("client.key"))
     }
 
-    /// A connection that trusts them, and shows the certificate of a client if there is one.
+    /// Opens a TLS connection that trusts the CA, and presents the certificate of `client`, if any.
     pub fn stream(
         &self,
         address: SocketAddr,
-        client: Option<&Certificates>,
+        client: Option<&TestCertificates>,
     ) -> io::Result<BlockingStream> {
         let socket = TcpStream::connect(address)?;
-        socket.set_read_timeout(Some(PATIENCE))?;
+        socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
         BlockingStream::new(socket, Some(self.session(address, client)))
     }
 
-    /// The session for such a connection.
-    pub fn session(&self, address: SocketAddr, client: Option<&Certificates>) -> Session {
-        self.connector(client).session(&address.to_string()).expect("a session")
+    /// Creates a client's TLS session for `address`.
+    pub fn session(&self, address: SocketAddr, client: Option<&TestCertificates>) -> TlsSession {
+        self.connector(client).new_session(&address.to_string()).expect("a session")
     }
 
-    /// What begins such connections.
-    pub fn connector(&self, client: Option<&Certificates>) -> Connector {
-        let roots = files::authorities(&self.path("ca.pem")).expect("an authority");
-        let read =
-            |of: &Certificates| Identity::read(&of.path("client.pem"), &of.path("client.key"));
-        let connector = Connector::new(roots, client.map(read).transpose().expect("a certificate"));
+    /// Creates a TLS connector that trusts the CA, with an optional client certificate.
+    pub fn connector(&self, client: Option<&TestCertificates>) -> TlsConnector {
+        let roots = files::read_trusted_cas(&self.path("ca.pem")).expect("an authority");
+        let read = |certificates: &TestCertificates| {
+            TlsIdentity::read(&certificates.path("client.pem"), &certificates.path("client.key"))
+        };
+        let connector =
+            TlsConnector::new(roots, client.map(read).transpose().expect("a certificate"));
         connector.expect("it can be trusted")
     }
 
-    /// What a server responds to a request for its metrics over HTTPS.
-    pub fn metrics(&self, server: &Process) -> String {
-        let address = server.value("http").parse().expect("an address");
+    /// Fetches a server's `/metrics` over HTTPS.
+    pub fn metrics(&self, server: &ServerProcess) -> String {
+        let address = server.ready_value("http").parse().expect("an address");
         let mut stream = self.stream(address, None).expect("it serves HTTPS");
         let request = b"GET /metrics HTTP/1.1\r\nHost: tests\r\nConnection: close\r\n\r\n";
         stream.write_all(request).and_then(|()| stream.flush()).expect("it reads");
@@ -96,16 +98,16 @@ impl Certificates {
         text
     }
 
-    /// A name server on a port of its own.
-    pub fn namesrv(&self, asks: bool) -> Process {
+    /// Starts a name server with TLS on a free port.
+    pub fn start_namesrv(&self, mutual_tls: bool) -> ServerProcess {
         let mut args = vec!["--listen=127.0.0.1:0".to_owned(), "--http-listen=off".to_owned()];
-        args.extend(self.flags(asks));
-        Process::start("names", "ringmq-namesrv", &args)
+        args.extend(self.server_flags(mutual_tls));
+        ServerProcess::start("names", "ringmq-namesrv", &args)
     }
 
-    /// Has a broker use them.
-    pub fn broker(&self, mut options: BrokerOptions, asks: bool) -> BrokerOptions {
-        options.more.extend(self.flags(asks));
+    /// Adds the TLS flags to a broker's options.
+    pub fn configure_broker(&self, mut options: BrokerOptions, mutual_tls: bool) -> BrokerOptions {
+        options.flags.extend(self.server_flags(mutual_tls));
         options
     }
 }
@@ -115,8 +117,8 @@ pub async fn connect(namesrv: SocketAddr, tls: impl Into<Option<Tls>>) -> ringmq
     Client::builder(namesrv.to_string()).tls(tls).connect().await
 }
 
-/// Expects that client and server do not agree, and that the error says these words.
-pub fn refused<T>(result: ringmq::Result<T>, words: &[&str]) {
+/// Asserts a non-retryable `Denied` error whose text contains these words.
+pub fn assert_denied<T>(result: ringmq::Result<T>, words: &[&str]) {
     let error = result.err().expect("they do not agree");
     assert!(error.kind() == ErrorKind::Denied && !error.is_retryable(), "{error:?}");
     for word in words {

@@ -1,38 +1,42 @@
 //! Runs the program `ringmq` against a cluster.
-#![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
+#![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
 use crate::server::binary;
 use std::process::Command;
 
-/// What a command did.
+/// The exit code and output of a finished command.
 #[derive(Debug)]
-pub struct Ran {
+pub struct CommandOutput {
     /// Its exit code.
     pub code: Option<i32>,
     /// Its standard output.
-    pub out: String,
+    pub stdout: String,
     /// Its standard error.
-    pub err: String,
+    pub stderr: String,
 }
 
-impl Ran {
-    /// Runs a command to its end.
-    pub fn of(command: &mut Command) -> Ran {
+impl CommandOutput {
+    /// Runs a command until it exits.
+    pub fn capture(command: &mut Command) -> CommandOutput {
         let output = command.output().expect("the program is there");
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        Ran { code: output.status.code(), out: text(&output.stdout), err: text(&output.stderr) }
+        CommandOutput {
+            code: output.status.code(),
+            stdout: text(&output.stdout),
+            stderr: text(&output.stderr),
+        }
     }
 }
 
 /// Runs a command whose arguments are separated by spaces.
-pub fn ringmq(namesrv: &str, line: &str) -> Ran {
+pub fn ringmq(namesrv: &str, line: &str) -> CommandOutput {
     let mut command = Command::new(binary("ringmq"));
-    Ran::of(command.args(["--namesrv", namesrv]).args(line.split(' ')))
+    CommandOutput::capture(command.args(["--namesrv", namesrv]).args(line.split(' ')))
 }
 
-/// The JSON of a command that succeeds.
+/// Runs a command that must succeed, and parses its JSON output.
 pub fn json(namesrv: &str, line: &str) -> serde_json::Value {
-    let ran = ringmq(namesrv, &format!("{line} -o json"));
-    assert_eq!(ran.code, Some(0), "{line}: {ran:?}");
-    serde_json::from_str(&ran.out).unwrap_or_else(|_| panic!("{line}: {ran:?}"))
+    let output = ringmq(namesrv, &format!("{line} -o json"));
+    assert_eq!(output.code, Some(0), "{line}: {output:?}");
+    serde_json::from_str(&output.stdout).unwrap_or_else(|_| panic!("{line}: {output:?}"))
 }

@@ -1,8 +1,8 @@
 //! A group's consumer, through the public client.
-#![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
+#![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
-use crate::runtime::Runtime;
-use crate::site::wait_for_topic;
+use crate::runtime::TestRuntime;
+use crate::test_cluster::wait_for_topic;
 use crate::wait::eventually;
 use ringmq::{Client, ConsumeFrom, Filter};
 use std::collections::BTreeMap;
@@ -12,16 +12,16 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// How often each queue and offset was delivered.
-pub type Delivered = BTreeMap<(u32, u64), u32>;
+pub type DeliveryCounts = BTreeMap<(u32, u64), u32>;
 
-/// Consumes a topic as a member of a group, a new one from the first offset on, until `is_enough`; then leaves
-/// with what was consumed committed.
+/// Consumes a topic as a member of a group until `is_enough`, then commits and leaves. A new group
+/// starts at the first offset.
 pub fn consume(
     namesrv: SocketAddr,
     group: &str,
     topic: &str,
-    is_enough: impl Fn(&Delivered) -> bool + Send + 'static,
-) -> Delivered {
+    is_enough: impl Fn(&DeliveryCounts) -> bool + Send + 'static,
+) -> DeliveryCounts {
     consume_until(namesrv, group, topic, Box::new(is_enough))
 }
 
@@ -30,18 +30,19 @@ fn consume_until(
     namesrv: SocketAddr,
     group: &str,
     topic: &str,
-    is_enough: Box<dyn Fn(&Delivered) -> bool + Send>,
-) -> Delivered {
-    let got: Arc<Mutex<Delivered>> = Arc::default();
-    let (into, seen) = (Arc::clone(&got), Arc::clone(&got));
-    let runtime = Runtime::new();
+    is_enough: Box<dyn Fn(&DeliveryCounts) -> bool + Send>,
+) -> DeliveryCounts {
+    let counts: Arc<Mutex<DeliveryCounts>> = Arc::default();
+    let listener_counts = Arc::clone(&counts);
+    let seen = Arc::clone(&counts);
+    let runtime = TestRuntime::new();
     let consumed = runtime.block_on(async move {
         let client = Client::connect(&namesrv.to_string()).await?;
         wait_for_topic(&client, topic).await;
         let consumer = client.push_consumer(group).subscribe(topic, Filter::all());
         let listener = move |record: ringmq::Record| {
-            let place = (record.queue().id, record.offset());
-            *into.lock().expect("not poisoned").entry(place).or_default() += 1;
+            let queue_offset = (record.queue().id, record.offset());
+            *listener_counts.lock().expect("not poisoned").entry(queue_offset).or_default() += 1;
             async { Ok::<(), Infallible>(()) }
         };
         let consumer = consumer.from(ConsumeFrom::First).listen(listener).await?;
@@ -53,6 +54,6 @@ fn consume_until(
         client.shutdown(Duration::from_secs(10)).await
     });
     consumed.expect("a consumer joins, consumes and leaves");
-    let got = got.lock().expect("not poisoned");
-    got.clone()
+    let counts = counts.lock().expect("not poisoned");
+    counts.clone()
 }

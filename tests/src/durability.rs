@@ -3,11 +3,11 @@
 //! Every message is numbered; it is acknowledged with its offset, or its outcome is unknown. After a restart
 //! everything acknowledged must be at its offset with its bytes; what was unknown may be there; nothing
 //! else may, offsets have no gap, and what was read once is there for ever.
-#![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
+#![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
-use crate::server::{BrokerOptions, PATIENCE, Process};
+use crate::server::{BrokerOptions, ServerProcess, WAIT_TIMEOUT};
 use crate::wait::eventually;
-use crate::wire::{Fetched, Wire, base_offset, is_flush_late, run};
+use crate::wire::{QueueFetchResult, WireClient, base_offset, encode_records, is_flush_timeout};
 use ringmq_schema::error::Status;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::produce::Flush;
@@ -18,55 +18,55 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-const IN_FLIGHT: usize = 16;
+const MAX_BATCHES_IN_FLIGHT: usize = 16;
 
 /// Topic id, queue, shard.
-pub type Target = (u32, u32, u16);
+pub type QueueTarget = (u32, u32, u16);
 
-/// Of one queue.
+/// What was acknowledged, rejected and read back in one queue.
 #[derive(Debug, Default)]
-struct Journal {
-    /// Acknowledged: number by offset.
+struct QueueJournal {
+    /// Numbers of the acknowledged messages, by offset.
     acknowledged: BTreeMap<u64, u64>,
     /// First offset whose content was not read yet.
     verified: u64,
-    /// Number at each offset that was read.
+    /// Message number at each offset that was read.
     read: Vec<u64>,
-    /// Refused for want of room: none of these was taken.
-    refused: BTreeSet<u64>,
+    /// Numbers of the messages rejected with `DiskFull` or `Busy`. None of them may be stored.
+    rejected: BTreeSet<u64>,
 }
 
 /// Load on every queue of a topic, and its journal.
 #[derive(Debug)]
-pub struct Load {
+pub struct JournaledLoad {
     topic: u32,
     shards: u16,
     /// How many of three batches are ASYNC, from the next start on.
     pub async_thirds: u64,
     numbers: Arc<AtomicU64>,
     acknowledged: Arc<AtomicU64>,
-    /// Batches refused for want of room.
-    refusals: Arc<AtomicU64>,
-    journals: Vec<Arc<Mutex<Journal>>>,
+    /// Number of batches rejected because the disk was full.
+    disk_full_rejections: Arc<AtomicU64>,
+    journals: Vec<Arc<Mutex<QueueJournal>>>,
 }
 
 /// Why a producer ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum End {
-    /// The connection is gone.
-    Gone,
-    /// It was refused with this, and sees no use in another try here.
-    Refused(Status, String),
+pub enum ProducerExit {
+    /// The connection failed or was closed.
+    Disconnected,
+    /// The broker responded with this error, and a retry there would be useless.
+    Rejected(Status, String),
 }
 
-/// Producers at work, one a queue.
+/// The running producer threads, one per queue.
 #[derive(Debug)]
-pub struct Producers(Vec<std::thread::JoinHandle<End>>);
+pub struct ProducerThreads(Vec<std::thread::JoinHandle<ProducerExit>>);
 
-impl Producers {
-    /// Waits until all have noticed that the broker is gone; how each of them did.
-    pub fn join(self) -> Vec<End> {
-        let join = |producer: std::thread::JoinHandle<End>| {
+impl ProducerThreads {
+    /// Waits until all producers have exited, and returns the reason of each.
+    pub fn join(self) -> Vec<ProducerExit> {
+        let join = |producer: std::thread::JoinHandle<ProducerExit>| {
             producer.join().expect("a producer found a broken promise")
         };
         self.0.into_iter().map(join).collect()
@@ -78,24 +78,24 @@ impl Producers {
     }
 }
 
-impl Load {
-    /// Makes a topic of `queues` queues to load.
-    pub fn new(broker: &Process, queues: u32, mixed: bool) -> Load {
-        let mut wire = Wire::connect(broker.address(), 0).expect("the broker serves");
-        let topic = wire.create_topic("orders", queues).expect("the topic is made");
-        Load {
+impl JournaledLoad {
+    /// Creates a topic with `queues` queues. With `mixed`, a third of the batches is ASYNC.
+    pub fn new(broker: &ServerProcess, queues: u32, mixed: bool) -> JournaledLoad {
+        let mut connection = WireClient::connect(broker.address(), 0).expect("the broker serves");
+        let topic = connection.create_topic("orders", queues).expect("the topic is made");
+        JournaledLoad {
             topic,
-            shards: wire.shards,
+            shards: connection.shards,
             async_thirds: mixed.into(),
             numbers: Arc::default(),
             acknowledged: Arc::default(),
-            refusals: Arc::default(),
+            disk_full_rejections: Arc::default(),
             journals: (0..queues).map(|_| Arc::default()).collect(),
         }
     }
 
-    /// Where a queue of the topic is.
-    pub fn target(&self, queue: u32) -> Target {
+    /// The topic id, number and shard of a queue.
+    pub fn target(&self, queue: u32) -> QueueTarget {
         (self.topic, queue, shard_of_queue(self.topic, queue, self.shards))
     }
 
@@ -104,9 +104,9 @@ impl Load {
         self.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// Batches that were refused for want of room so far.
-    pub fn refusals(&self) -> u64 {
-        self.refusals.load(Ordering::Relaxed)
+    /// Number of batches rejected so far because the disk was full.
+    pub fn disk_full_rejections(&self) -> u64 {
+        self.disk_full_rejections.load(Ordering::Relaxed)
     }
 
     /// The queues on this shard.
@@ -115,10 +115,10 @@ impl Load {
         queues.filter(|queue| self.target(*queue).2 == shard).collect()
     }
 
-    /// Waits until so many more are acknowledged in each of these queues.
+    /// Waits until `more` further messages are acknowledged in each of these queues.
     pub fn wait_for_queues(&self, queues: &[u32], more: u64) {
-        let ends = |load: &Load| -> Vec<u64> {
-            let all = load.snapshot();
+        let ends = |load: &JournaledLoad| -> Vec<u64> {
+            let all = load.acknowledged_ends();
             queues.iter().map(|queue| all[*queue as usize]).collect()
         };
         let before = ends(self);
@@ -127,26 +127,33 @@ impl Load {
         });
     }
 
-    /// A producer for each queue, until the broker is gone.
-    pub fn start(&self, address: SocketAddr) -> Producers {
-        let start = |(queue, journal): (usize, &Arc<Mutex<Journal>>)| {
+    /// Starts a producer for each queue. They run until the broker is gone.
+    pub fn start(&self, address: SocketAddr) -> ProducerThreads {
+        let start = |(queue, journal): (usize, &Arc<Mutex<QueueJournal>>)| {
             let target = self.target(queue as u32);
-            let (numbers, acknowledged) =
-                (Arc::clone(&self.numbers), Arc::clone(&self.acknowledged));
+            let numbers = Arc::clone(&self.numbers);
+            let acknowledged = Arc::clone(&self.acknowledged);
             let journal = Arc::clone(journal);
             let async_thirds = self.async_thirds;
-            let refusals = Arc::clone(&self.refusals);
+            let refusals = Arc::clone(&self.disk_full_rejections);
             std::thread::spawn(move || {
-                send(address, target, async_thirds, &numbers, &journal, [&acknowledged, &refusals])
+                run_producer(
+                    address,
+                    target,
+                    async_thirds,
+                    &numbers,
+                    &journal,
+                    [&acknowledged, &refusals],
+                )
             })
         };
-        Producers(self.journals.iter().enumerate().map(start).collect())
+        ProducerThreads(self.journals.iter().enumerate().map(start).collect())
     }
 
-    /// Waits until so many more are acknowledged.
-    pub fn wait_for(&self, more: u64) {
+    /// Waits until `more` further messages are acknowledged.
+    pub fn wait_for_acks(&self, more: u64) {
         let goal = self.acknowledged() + more;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while self.acknowledged() < goal {
             assert!(Instant::now() < deadline, "the broker takes nothing");
             std::thread::park_timeout(Duration::from_micros(200));
@@ -158,9 +165,10 @@ impl Load {
         body(self.numbers.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// What is acknowledged in each queue at this moment: the end of what must survive.
-    pub fn snapshot(&self) -> Vec<u64> {
-        let end = |journal: &Arc<Mutex<Journal>>| {
+    /// For each queue, the offset after the last acknowledged message: the end of what must
+    /// survive.
+    pub fn acknowledged_ends(&self) -> Vec<u64> {
+        let end = |journal: &Arc<Mutex<QueueJournal>>| {
             let journal = journal.lock().expect("not poisoned");
             journal.acknowledged.last_key_value().map_or(0, |(offset, _)| offset + 1)
         };
@@ -171,14 +179,15 @@ impl Load {
     pub fn wait_until_durable(&self, address: SocketAddr, ends: &[u64]) {
         for (queue, end) in (0..).zip(ends) {
             let target = self.target(queue);
-            let mut wire = Wire::connect(address, target.2).expect("the broker serves");
+            let mut connection = WireClient::connect(address, target.2).expect("the broker serves");
             eventually("the queue is flushed", || {
-                wire.fetch(target, 0, 0).expect("the queue can be read").high >= *end
+                connection.fetch(target, 0, 0).expect("the queue can be read").high_watermark
+                    >= *end
             });
         }
     }
 
-    /// Whatever was acknowledged at or after these offsets is of unknown outcome.
+    /// Treats the messages acknowledged at or after these offsets as of unknown outcome.
     pub fn forget_beyond(&self, ends: &[u64]) {
         for (journal, end) in self.journals.iter().zip(ends) {
             journal.lock().expect("not poisoned").acknowledged.split_off(end);
@@ -189,65 +198,73 @@ impl Load {
     pub fn verify(&self, address: SocketAddr) {
         for (queue, journal) in self.journals.iter().enumerate() {
             let mut journal = journal.lock().expect("not poisoned");
-            verify(address, self.target(queue as u32), &mut journal);
+            verify_queue(address, self.target(queue as u32), &mut journal);
         }
     }
 
-    /// Reads everything from the beginning: what was seen is never taken back.
+    /// Rereads every queue from the start, and checks that all messages read earlier are still
+    /// there.
     pub fn verify_all(&self, address: SocketAddr) {
         for (queue, journal) in self.journals.iter().enumerate() {
             let mut journal = journal.lock().expect("not poisoned");
             let seen = std::mem::take(&mut journal.read);
             journal.verified = 0;
-            verify(address, self.target(queue as u32), &mut journal);
+            verify_queue(address, self.target(queue as u32), &mut journal);
             assert_eq!(journal.read[..seen.len()], seen[..], "queue {queue}");
         }
     }
 
-    /// Reads a queue from the beginning, and goes on behind each offset that is answered with `fault`: these
-    /// are returned, and what was read has the bytes it must have.
-    pub fn read_around(&self, address: SocketAddr, queue: u32, fault: Status) -> Read {
+    /// Reads a queue from the start and verifies the bodies. Skips and reports the offsets that are
+    /// corrupt or fail with `fault`.
+    pub fn read_skipping_errors(
+        &self,
+        address: SocketAddr,
+        queue: u32,
+        fault: Status,
+    ) -> QueueScan {
         let journal = self.journals[queue as usize].lock().expect("not poisoned");
         let (topic, _, shard) = self.target(queue);
-        let mut wire = Wire::connect(address, shard).expect("the broker serves");
-        wire.checked = true;
-        let (mut read, mut at) = (Read::default(), 0);
+        let mut connection = WireClient::connect(address, shard).expect("the broker serves");
+        connection.checked = true;
+        let mut scan = QueueScan::default();
+        let mut at = 0;
         loop {
-            let mut all = wire.fetch_queues(topic, shard, &[(queue, at)], 0).expect("it answers");
-            let fetched = all.remove(&queue).unwrap_or_else(|| Fetched::nothing(at));
-            for ((offset, bytes), place) in fetched.bodies.into_iter().zip(fetched.places) {
+            let mut all =
+                connection.fetch_queues(topic, shard, &[(queue, at)], 0).expect("it answers");
+            let fetched = all.remove(&queue).unwrap_or_else(|| QueueFetchResult::empty(at));
+            for ((offset, bytes), log_range) in fetched.bodies.into_iter().zip(fetched.log_ranges) {
                 let number = u64::from_le_bytes(bytes[..8].try_into().expect("eight bytes"));
                 assert_eq!(bytes, body(number), "queue {queue}, offset {offset}: foreign bytes");
                 let expected = journal.acknowledged.get(&offset);
                 assert!(expected.is_none_or(|expected| *expected == number), "offset {offset}");
-                read.places.insert(offset, place);
+                scan.log_ranges.insert(offset, log_range);
                 at = offset + 1;
             }
-            at = fetched.damaged.last().map_or(at, |damaged| at.max(damaged + 1));
-            read.missing.extend(fetched.damaged);
+            at = fetched.corrupt.last().map_or(at, |corrupt| at.max(corrupt + 1));
+            scan.missing.extend(fetched.corrupt);
             if fetched.status == fault {
-                // A damaged stretch is passed over at once, what cannot be read one by one.
-                let next = fetched.next.max(at + 1);
-                read.missing.extend(at..next);
+                // A corrupt range is skipped at once, unreadable messages one by one.
+                let next = fetched.next_offset.max(at + 1);
+                scan.missing.extend(at..next);
                 at = next;
             } else {
                 assert_eq!(fetched.status, Status::Ok, "queue {queue}, offset {at}");
-                if at >= fetched.high {
+                if at >= fetched.high_watermark {
                     break;
                 }
             }
         }
-        read
+        scan
     }
 }
 
-/// What [`Load::read_around`] found.
+/// The result of [`JournaledLoad::read_skipping_errors`] for one queue.
 #[derive(Debug, Clone, Default)]
-pub struct Read {
+pub struct QueueScan {
     /// Offsets that cannot be read.
     pub missing: BTreeSet<u64>,
-    /// Where in the shard's log the others lie.
-    pub places: BTreeMap<u64, Range<u64>>,
+    /// The range of each readable message in the shard's log, by offset.
+    pub log_ranges: BTreeMap<u64, Range<u64>>,
 }
 
 fn body(number: u64) -> Vec<u8> {
@@ -258,51 +275,55 @@ fn body(number: u64) -> Vec<u8> {
 }
 
 /// Sends until the broker dies; journals what it acknowledged.
-fn send(
+fn run_producer(
     address: SocketAddr,
-    (topic, queue, shard): Target,
+    (topic, queue, shard): QueueTarget,
     async_thirds: u64,
     numbers: &AtomicU64,
-    journal: &Mutex<Journal>,
-    [acknowledged, refusals]: [&AtomicU64; 2],
-) -> End {
-    let Ok(mut wire) = Wire::connect(address, shard) else { return End::Gone };
+    journal: &Mutex<QueueJournal>,
+    [acknowledged, rejections]: [&AtomicU64; 2],
+) -> ProducerExit {
+    let Ok(mut connection) = WireClient::connect(address, shard) else {
+        return ProducerExit::Disconnected;
+    };
     let mut in_flight: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
     loop {
-        while in_flight.len() < IN_FLIGHT {
+        while in_flight.len() < MAX_BATCHES_IN_FLIGHT {
             let count = 1 + numbers.load(Ordering::Relaxed) % 7;
             let first = numbers.fetch_add(count, Ordering::Relaxed);
             let batch: Vec<u64> = (first..first + count).collect();
             let bodies: Vec<Vec<u8>> = batch.iter().map(|n| body(*n)).collect();
-            let records = run(topic, queue, &bodies);
+            let records = encode_records(topic, queue, &bodies);
             let to = (topic, queue, shard);
             // SYNC and ASYNC mixed: both survive kill -9.
             let flush = if first % 3 < async_thirds { Flush::Async } else { Flush::Sync };
-            let Ok(id) = wire.produce(to, &records, count as u32, flush) else { return End::Gone };
+            let Ok(id) = connection.produce(to, &records, count as u32, flush) else {
+                return ProducerExit::Disconnected;
+            };
             in_flight.insert(id, batch);
         }
-        let Ok(answer) = wire.receive() else { return End::Gone };
-        // A disk that is gone refuses writes, and a broker that stops all requests: as good as dead.
-        // So is a topic that was deleted.
-        let ends = [Status::ShardFailed, Status::NotReady, Status::UnknownTopic];
-        if ends.contains(&answer.status) {
-            return End::Refused(answer.status, answer.refusal());
+        let Ok(response) = connection.receive() else { return ProducerExit::Disconnected };
+        // A failed disk rejects writes, and a stopping broker all requests. Both end the producer,
+        // and so does a deleted topic.
+        let fatal = [Status::ShardFailed, Status::NotReady, Status::UnknownTopic];
+        if fatal.contains(&response.status) {
+            return ProducerExit::Rejected(response.status, response.error_message());
         }
-        let batch = in_flight.remove(&answer.correlation).expect("it was asked for");
-        // Busy: a slow disk has not taken the indexes of full segments yet.
-        if matches!(answer.status, Status::DiskFull | Status::Busy) {
-            let is_full = answer.status == Status::DiskFull;
-            refusals.fetch_add(u64::from(is_full), Ordering::Relaxed);
-            journal.lock().expect("not poisoned").refused.extend(batch);
+        let batch = in_flight.remove(&response.correlation).expect("it was asked for");
+        // Busy: a slow disk has not written the indexes of full segments yet.
+        if matches!(response.status, Status::DiskFull | Status::Busy) {
+            let is_full = response.status == Status::DiskFull;
+            rejections.fetch_add(u64::from(is_full), Ordering::Relaxed);
+            journal.lock().expect("not poisoned").rejected.extend(batch);
             std::thread::park_timeout(Duration::from_millis(5));
             continue;
         }
-        assert_eq!(answer.status, Status::Ok, "{}", answer.refusal());
-        if is_flush_late(&answer).expect("an answer to produce") {
-            // Taken while a segment could not be made: of unknown outcome.
+        assert_eq!(response.status, Status::Ok, "{}", response.error_message());
+        if is_flush_timeout(&response).expect("an answer to produce") {
+            // Accepted while a segment could not be created: the outcome is unknown.
             continue;
         }
-        let base = base_offset(&answer).expect("an answer to produce");
+        let base = base_offset(&response).expect("an answer to produce");
         acknowledged.fetch_add(batch.len() as u64, Ordering::Relaxed);
         let mut journal = journal.lock().expect("not poisoned");
         for (n, number) in batch.into_iter().enumerate() {
@@ -312,12 +333,18 @@ fn send(
 }
 
 /// Reads what is new in a queue and compares it with the journal.
-fn verify(address: SocketAddr, (topic, queue, shard): Target, journal: &mut Journal) {
-    let mut wire = Wire::connect(address, shard).expect("the broker serves");
+fn verify_queue(
+    address: SocketAddr,
+    (topic, queue, shard): QueueTarget,
+    journal: &mut QueueJournal,
+) {
+    let mut connection = WireClient::connect(address, shard).expect("the broker serves");
     loop {
-        let fetched =
-            wire.fetch((topic, queue, shard), journal.verified, 0).expect("the queue can be read");
-        let (next, high) = (fetched.next, fetched.high);
+        let fetched = connection
+            .fetch((topic, queue, shard), journal.verified, 0)
+            .expect("the queue can be read");
+        let next = fetched.next_offset;
+        let high = fetched.high_watermark;
         for (offset, bytes) in fetched.bodies {
             assert_eq!(offset, journal.read.len() as u64, "queue {queue}: offsets have a gap");
             let number = u64::from_le_bytes(bytes[..8].try_into().expect("eight bytes"));
@@ -325,7 +352,7 @@ fn verify(address: SocketAddr, (topic, queue, shard): Target, journal: &mut Jour
             if let Some(expected) = journal.acknowledged.get(&offset) {
                 assert_eq!(number, *expected, "queue {queue}, offset {offset}: another message");
             }
-            let is_refused = journal.refused.contains(&number);
+            let is_refused = journal.rejected.contains(&number);
             assert!(!is_refused, "queue {queue}, offset {offset}: it was refused, and is there");
             journal.read.push(number);
         }
@@ -342,11 +369,12 @@ fn verify(address: SocketAddr, (topic, queue, shard): Target, journal: &mut Jour
     );
 }
 
-/// After kill -9 the kernel still tears the rings down for some ms: the lock holds until then.
-pub fn restart(options: &BrokerOptions) -> Process {
-    let deadline = Instant::now() + PATIENCE;
+/// Restarts a broker, and retries while its directory is locked: after kill -9 the kernel holds the
+/// lock for some ms, until it has torn down the io_uring rings.
+pub fn restart(options: &BrokerOptions) -> ServerProcess {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
-        match Process::try_start(&options.name, "ringmq-broker", &options.args()) {
+        match ServerProcess::try_start(&options.name, "ringmq-broker", &options.args()) {
             Ok(process) => return process,
             Err(error) => {
                 let locked = error.contains("lock") || error.contains("another broker");
@@ -358,9 +386,9 @@ pub fn restart(options: &BrokerOptions) -> Process {
 }
 
 /// Waits until the first shard has its staging ring.
-pub fn wait_for_ring(options: &BrokerOptions) {
+pub fn wait_for_staging_ring(options: &BrokerOptions) {
     let ring = options.data_dir.join("shard-0000/staging.ring");
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !ring.exists() {
         assert!(Instant::now() < deadline, "there is no staging ring");
         std::thread::park_timeout(Duration::from_micros(200));

@@ -1,11 +1,11 @@
-//! Three name servers with a controller, and a set of three brokers whose master is lost again and
-//! again, in ways that the caller chooses.
-#![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
+//! Three name servers with a controller, and a replica set of three brokers whose master is lost
+//! repeatedly, in ways that the caller chooses.
+#![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
-use crate::certificates::Certificates;
-use crate::runtime::Runtime;
-use crate::server::{BrokerOptions, PATIENCE, Process, binary};
-use crate::site::read_topic;
+use crate::certificates::TestCertificates;
+use crate::runtime::TestRuntime;
+use crate::server::{BrokerOptions, ServerProcess, WAIT_TIMEOUT, binary};
+use crate::test_cluster::read_topic;
 use crate::wait::eventually_ok;
 use ringmq::{BrokerSetStatus, Client, Message, Producer, TopicSpec};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,104 +16,106 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-const SET: &str = "broker-a";
+const REPLICA_SET: &str = "broker-a";
 const TOPIC: &str = "orders";
 
-/// What servers ask for, and what clients show. Nothing, unless a test says otherwise.
+/// Authentication and TLS settings of servers and clients. Both are off by default.
 #[derive(Debug, Clone, Default)]
-struct Guard {
+struct SecuritySetup {
     flags: Vec<String>,
-    /// Of the administrator.
+    /// File with the administrator's password.
     password_file: Option<PathBuf>,
-    certificates: Option<Certificates>,
+    certificates: Option<TestCertificates>,
 }
 
 const ADMINISTRATOR: &str = "root";
 const PASSWORD: &str = "correct horse";
 
-impl Guard {
-    /// Access control with a cluster key, and perhaps TLS.
-    fn new(folder: &Path, hosts: &Hosts, has_tls: bool) -> Guard {
-        let key = folder.join("cluster.key");
-        let made =
+impl SecuritySetup {
+    /// Access control with a cluster key, and optionally TLS.
+    fn new(directory: &Path, hosts: &ClusterHosts, has_tls: bool) -> SecuritySetup {
+        let key = directory.join("cluster.key");
+        let generated =
             Command::new(binary("ringmq")).args(["generate", "cluster-key"]).arg(&key).status();
-        assert!(made.expect("the command runs").success());
-        let password_file = folder.join("password");
+        assert!(generated.expect("the command runs").success());
+        let password_file = directory.join("password");
         std::fs::write(&password_file, PASSWORD).expect("there is room");
         let mut flags =
             vec!["--access=on".to_owned(), format!("--cluster-key-file={}", key.display())];
-        let certificates =
-            has_tls.then(|| Certificates::new(&folder.join("certificates"), &hosts.names));
-        flags.extend(certificates.iter().flat_map(|made| made.flags(false)));
-        Guard { flags, password_file: Some(password_file), certificates }
+        let certificates = has_tls
+            .then(|| TestCertificates::new(&directory.join("certificates"), &hosts.name_servers));
+        flags.extend(certificates.iter().flat_map(|generated| generated.server_flags(false)));
+        SecuritySetup { flags, password_file: Some(password_file), certificates }
     }
 
     fn command(&self) -> Command {
         let mut command = Command::new(binary("ringmq"));
-        if let Some(made) = &self.certificates {
-            command.arg("--tls-ca").arg(made.path("ca.pem"));
+        if let Some(certificates) = &self.certificates {
+            command.arg("--tls-ca").arg(certificates.path("ca.pem"));
         }
         command
     }
 }
 
-/// See the module.
+/// Three name servers and a replica set of three brokers, for failover tests.
 #[derive(Debug)]
-pub struct Cluster {
-    names: Vec<Process>,
-    folder: PathBuf,
-    hosts: Hosts,
-    guard: Guard,
+pub struct FailoverCluster {
+    name_servers: Vec<ServerProcess>,
+    directory: PathBuf,
+    hosts: ClusterHosts,
+    security: SecuritySetup,
     /// How each broker is started.
     pub options: Vec<BrokerOptions>,
-    running: Vec<Option<Process>>,
-    runtime: Runtime,
+    running: Vec<Option<ServerProcess>>,
+    runtime: TestRuntime,
 }
 
 /// Where a message was stored: queue and offset, shard and position in its log. And in which round.
 #[derive(Debug)]
 #[allow(dead_code, reason = "a failure prints it")]
-struct Place {
-    at: (u32, u64),
-    stored: Option<String>,
+struct AckedLocation {
+    queue_offset: (u32, u64),
+    stored_id: Option<String>,
     round: u64,
 }
 
-/// What producers know.
+/// The results of the producer's sends.
 #[derive(Debug, Default)]
-struct Kept {
-    acknowledged: BTreeMap<u64, Place>,
+struct SendJournal {
+    acknowledged: BTreeMap<u64, AckedLocation>,
     round: u64,
-    refused: u64,
-    last: Option<Instant>,
+    failed: u64,
+    last_ack_at: Option<Instant>,
 }
 
-/// What happened in all rounds.
+/// The results of all failover rounds.
 #[derive(Debug, Default)]
-pub struct Losses {
-    /// From the loss of a master until a message was acknowledged again.
-    pub times: Vec<Duration>,
+pub struct FailoverReport {
+    /// For each round, the time from the loss of a master until a message was acknowledged again.
+    pub failover_times: Vec<Duration>,
     /// Messages that were acknowledged.
     pub acknowledged: usize,
     /// Sends that ended with an error.
-    pub refused: u64,
+    pub failed: u64,
 }
 
-impl Losses {
-    /// A line for people.
+impl FailoverReport {
+    /// A human-readable summary in one line.
     pub fn describe(&mut self) -> String {
-        self.times.sort();
-        let at =
-            |part: usize| self.times[(self.times.len() * part / 100).min(self.times.len() - 1)];
+        self.failover_times.sort();
+        let percentile = |percent: usize| {
+            self.failover_times
+                [(self.failover_times.len() * percent / 100).min(self.failover_times.len() - 1)]
+        };
         format!(
             "{} masters lost, {} messages acknowledged, 0 of them lost, {} sends failed; sends succeed again after \
              p50 {:?}, p99 {:?}, at most {:?}",
-            self.times.len(),
+            self.failover_times.len(),
             self.acknowledged,
-            self.refused,
-            at(50),
-            at(99),
-            at(100)
+            self.failed,
+            percentile(50),
+            percentile(99),
+            percentile(100)
         )
     }
 }
@@ -125,114 +127,123 @@ pub fn free_address(number: u8) -> SocketAddr {
     listener.and_then(|listener| listener.local_addr()).expect("loopback has free ports")
 }
 
-/// Where everything runs.
+/// The addresses at which the cluster's servers run.
 #[derive(Debug, Clone)]
-pub struct Hosts {
+pub struct ClusterHosts {
     /// Where name servers listen.
-    pub names: Vec<SocketAddr>,
+    pub name_servers: Vec<SocketAddr>,
     /// Network namespace and address of each broker. Without any, all are on this host.
     pub brokers: Vec<(String, IpAddr)>,
 }
 
-impl Hosts {
-    /// This host.
-    pub fn local() -> Hosts {
-        Hosts { names: (1..=3).map(free_address).collect(), brokers: Vec::new() }
+impl ClusterHosts {
+    /// Puts all servers on this host.
+    pub fn local() -> ClusterHosts {
+        ClusterHosts { name_servers: (1..=3).map(free_address).collect(), brokers: Vec::new() }
     }
 }
 
-/// Starts those after the first `running` ones.
-fn name_servers(
-    folder: &Path,
-    (hosts, guard): (&Hosts, &Guard),
+/// Starts the name servers after the first `running` ones.
+fn start_name_servers(
+    directory: &Path,
+    (hosts, security): (&ClusterHosts, &SecuritySetup),
     has_controller: bool,
     running: usize,
-) -> impl Iterator<Item = Process> {
-    let peers: Vec<_> = (1..).zip(&hosts.names).map(|(n, at)| format!("{n}={at}")).collect();
+) -> impl Iterator<Item = ServerProcess> {
+    let peers: Vec<_> = (1..).zip(&hosts.name_servers).map(|(n, at)| format!("{n}={at}")).collect();
     let start = move |(number, at): (usize, &SocketAddr)| {
         let mut args =
             vec![format!("--listen={at}"), "--http-listen=off".to_owned(), "--insecure".to_owned()];
-        args.extend_from_slice(&guard.flags);
+        args.extend_from_slice(&security.flags);
         if has_controller {
             args.push(format!("--controller={number}"));
             args.push(format!("--peers={}", peers.join(",")));
-            args.push(format!("--data-dir={}", folder.join(format!("names-{number}")).display()));
+            args.push(format!(
+                "--data-dir={}",
+                directory.join(format!("names-{number}")).display()
+            ));
         }
-        Process::start(&format!("names-{number}"), "ringmq-namesrv", &args)
+        ServerProcess::start(&format!("names-{number}"), "ringmq-namesrv", &args)
     };
-    (1..).zip(&hosts.names).skip(running).map(start)
+    (1..).zip(&hosts.name_servers).skip(running).map(start)
 }
 
-impl Cluster {
-    /// Starts all of them, with their data in the folders `0` to `2` of `folder`.
-    pub fn new(folder: &Path, hosts: &Hosts, more: &[(&str, &str)]) -> Cluster {
-        Cluster::with(folder, (hosts, Guard::default()), more, true)
+impl FailoverCluster {
+    /// Starts all servers. The brokers have their data in the subdirectories `0` to `2` of
+    /// `directory`.
+    pub fn new(directory: &Path, hosts: &ClusterHosts, flags: &[(&str, &str)]) -> FailoverCluster {
+        FailoverCluster::launch(directory, (hosts, SecuritySetup::default()), flags, true)
     }
 
-    /// The same on this host, with access control, and perhaps with TLS.
-    pub fn guarded(folder: &Path, has_tls: bool) -> Cluster {
-        let hosts = Hosts::local();
-        let guard = Guard::new(folder, &hosts, has_tls);
-        let cluster = Cluster::with(folder, (&hosts, guard), &[], true);
-        let file = cluster.guard.password_file.clone().expect("it was written");
+    /// Starts a cluster on this host with access control, and optionally with TLS.
+    pub fn with_access_control(directory: &Path, has_tls: bool) -> FailoverCluster {
+        let hosts = ClusterHosts::local();
+        let security = SecuritySetup::new(directory, &hosts, has_tls);
+        let cluster = FailoverCluster::launch(directory, (&hosts, security), &[], true);
+        let file = cluster.security.password_file.clone().expect("it was written");
         let file = file.to_str().expect("tests have names in ASCII");
         let create = ["user", "create", ADMINISTRATOR, "--administrator", "yes"];
-        cluster
-            .run(cluster.guard.command(), &[&create[..], &["--new-password-file", file]].concat());
+        cluster.run_until_success(
+            cluster.security.command(),
+            &[&create[..], &["--new-password-file", file]].concat(),
+        );
         cluster
     }
 
-    /// The same with name servers that elect nobody.
-    pub fn without_controller(folder: &Path) -> Cluster {
-        let here = (&Hosts::local(), Guard::default());
-        Cluster::with(folder, here, &[("--replica-silence", "10 s")], false)
+    /// Starts a cluster on this host whose name servers have no controller, so there are no
+    /// elections.
+    pub fn without_controller(directory: &Path) -> FailoverCluster {
+        let here = (&ClusterHosts::local(), SecuritySetup::default());
+        FailoverCluster::launch(directory, here, &[("--replica-silence", "10 s")], false)
     }
 
     /// Starts the name servers again, with a controller.
     pub fn add_controller(&mut self) {
-        self.names.clear();
-        self.return_name_servers();
+        self.name_servers.clear();
+        self.restart_name_servers();
     }
 
-    /// Two of the three name servers end, so the controller has no majority.
-    pub fn lose_name_servers(&mut self) {
-        self.names.truncate(1);
+    /// Kills two of the three name servers, so the controller has no majority.
+    pub fn kill_name_server_majority(&mut self) {
+        self.name_servers.truncate(1);
     }
 
     /// Starts all name servers that do not run, with a controller.
-    pub fn return_name_servers(&mut self) {
-        let running = self.names.len();
-        let how = (&self.hosts, &self.guard);
-        self.names.extend(name_servers(&self.folder, how, true, running));
+    pub fn restart_name_servers(&mut self) {
+        let running = self.name_servers.len();
+        let setup = (&self.hosts, &self.security);
+        self.name_servers.extend(start_name_servers(&self.directory, setup, true, running));
     }
 
-    fn with(
-        folder: &Path,
-        (hosts, guard): (&Hosts, Guard),
-        more: &[(&str, &str)],
+    fn launch(
+        directory: &Path,
+        (hosts, security): (&ClusterHosts, SecuritySetup),
+        flags: &[(&str, &str)],
         has_controller: bool,
-    ) -> Cluster {
-        let names = name_servers(folder, (hosts, &guard), has_controller, 0).collect();
+    ) -> FailoverCluster {
+        let names = start_name_servers(directory, (hosts, &security), has_controller, 0).collect();
         let options = (0..3).map(|number: usize| {
-            let mut options = BrokerOptions::new(SET, &folder.join(number.to_string()));
-            options.namesrv = hosts.names.clone();
-            options.more.extend_from_slice(&guard.flags);
+            let mut options = BrokerOptions::new(REPLICA_SET, &directory.join(number.to_string()));
+            options.namesrv = hosts.name_servers.clone();
+            options.flags.extend_from_slice(&security.flags);
             let role = if number == 0 { "sync_master" } else { "slave" };
-            let options = options.with("--role", role).with("--broker-id", &number.to_string());
-            let mut options = more.iter().fold(options, |all, (flag, value)| all.with(flag, value));
+            let options =
+                options.with_flag("--role", role).with_flag("--broker-id", &number.to_string());
+            let mut options =
+                flags.iter().fold(options, |all, (flag, value)| all.with_flag(flag, value));
             if let Some((_, address)) = hosts.brokers.get(number) {
                 options.port = 10911;
-                options.more.extend([format!("--listen={address}"), "--insecure".to_owned()]);
+                options.flags.extend([format!("--listen={address}"), "--insecure".to_owned()]);
             }
             options
         });
-        let runtime = Runtime::new();
-        let mut cluster = Cluster {
-            names,
-            folder: folder.to_owned(),
+        let runtime = TestRuntime::new();
+        let mut cluster = FailoverCluster {
+            name_servers: names,
+            directory: directory.to_owned(),
             hosts: hosts.clone(),
             options: options.collect(),
-            guard,
+            security,
             running: vec![None, None, None],
             runtime,
         };
@@ -241,16 +252,16 @@ impl Cluster {
     }
 
     /// Runs a command of `ringmq` until it succeeds.
-    pub fn command(&self, args: &[&str]) {
-        let mut command = self.guard.command();
-        if let Some(file) = &self.guard.password_file {
+    pub fn run_cli(&self, args: &[&str]) {
+        let mut command = self.security.command();
+        if let Some(file) = &self.security.password_file {
             command.args(["--user", ADMINISTRATOR, "--password-file"]).arg(file);
         }
-        self.run(command, args);
+        self.run_until_success(command, args);
     }
 
-    fn run(&self, mut command: Command, args: &[&str]) {
-        command.args(["--namesrv", &self.names[0].address().to_string()]).args(args);
+    fn run_until_success(&self, mut command: Command, args: &[&str]) {
+        command.args(["--namesrv", &self.name_servers[0].address().to_string()]).args(args);
         eventually_ok(&format!("{args:?}"), || {
             let output = command.output().map_err(|error| error.to_string())?;
             let text = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -259,30 +270,33 @@ impl Cluster {
     }
 
     fn client(&self) -> Client {
-        let names: Vec<_> = self.names.iter().map(|n| n.address().to_string()).collect();
+        let names: Vec<_> = self.name_servers.iter().map(|n| n.address().to_string()).collect();
         let mut builder = Client::builder(names.join(";"));
-        if self.guard.password_file.is_some() {
+        if self.security.password_file.is_some() {
             builder = builder.credentials(ADMINISTRATOR, PASSWORD);
         }
-        builder = builder.tls(self.guard.certificates.as_ref().map(Certificates::trusted));
+        builder =
+            builder.tls(self.security.certificates.as_ref().map(TestCertificates::client_tls));
         self.runtime.block_on(builder.connect()).expect("a name server answers")
     }
 
-    fn status(&self, client: &Client) -> Result<BrokerSetStatus, String> {
+    fn replica_set_status(&self, client: &Client) -> Result<BrokerSetStatus, String> {
         let status = self.runtime.block_on(client.admin().controller());
         let sets = status.map_err(|error| error.to_string())?.sets;
-        sets.into_iter().find(|set| set.name == SET).ok_or_else(|| "it is not known".to_owned())
+        sets.into_iter()
+            .find(|set| set.name == REPLICA_SET)
+            .ok_or_else(|| "it is not known".to_owned())
     }
 
-    /// Waits until all brokers are in sync. Returns who leads.
-    fn whole(&self, client: &Client) -> usize {
+    /// Waits until all brokers are in sync. Returns the number of the master.
+    fn wait_until_in_sync(&self, client: &Client) -> usize {
         let mut master = 0;
         eventually_ok("all brokers are in sync", || {
-            let set = self.status(client)?;
+            let set = self.replica_set_status(client)?;
             let in_sync = set.replicas.iter().filter(|replica| replica.in_sync).count();
             match set.master {
-                Some(leads) if in_sync == self.options.len() && set.electing.is_none() => {
-                    master = leads as usize;
+                Some(id) if in_sync == self.options.len() && set.electing.is_none() => {
+                    master = id as usize;
                     Ok(())
                 }
                 _ => Err(format!("{set:?}")),
@@ -292,7 +306,7 @@ impl Cluster {
     }
 
     /// The process of a broker.
-    pub fn broker(&mut self, number: usize) -> &mut Option<Process> {
+    pub fn broker(&mut self, number: usize) -> &mut Option<ServerProcess> {
         &mut self.running[number]
     }
 
@@ -305,56 +319,61 @@ impl Cluster {
                 let mut command = Command::new("ip");
                 command.args(["netns", "exec", namespace]).arg(binary("ringmq-broker"));
                 command.args(options.args());
-                Process::try_run(SET, command).expect("it starts")
+                ServerProcess::try_run(REPLICA_SET, command).expect("it starts")
             }
         };
-        // It is found there after a restart too.
+        // The broker keeps its port across restarts.
         self.options[number].port = broker.address().port();
         self.running[number] = Some(broker);
     }
 
-    /// `lose` takes the master away in each round, and `bring_back` ends that. Both get the number of the
-    /// round and of the broker.
-    pub fn lose_masters(
+    /// Forces `rounds` failovers under load, and checks that no acknowledged message is lost.
+    /// `fail_master` takes the master offline in each round, and `restore` undoes that. Both get
+    /// the number of the round and of the broker.
+    pub fn run_failovers(
         &mut self,
         rounds: u64,
-        mut lose: impl FnMut(&mut Cluster, u64, usize),
-        mut bring_back: impl FnMut(&mut Cluster, u64, usize),
-    ) -> Losses {
+        mut fail_master: impl FnMut(&mut FailoverCluster, u64, usize),
+        mut restore: impl FnMut(&mut FailoverCluster, u64, usize),
+    ) -> FailoverReport {
         let client = self.client();
-        self.whole(&client);
-        let (stops, kept) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::default()));
+        self.wait_until_in_sync(&client);
+        let should_stop = Arc::new(AtomicBool::new(false));
+        let journal = Arc::new(Mutex::default());
         let producer = self.runtime.block_on(async {
             let topic = TopicSpec::new(TOPIC).queues(4);
             client.admin().create_topic(topic).await.expect("the topic is new");
             client.producer("p").build().await.expect("the client works")
         });
-        let producing = produce(producer, Arc::clone(&stops), Arc::clone(&kept));
+        let producing = produce(producer, Arc::clone(&should_stop), Arc::clone(&journal));
         let producing = self.runtime.spawn(producing);
-        let mut losses = Losses::default();
+        let mut report = FailoverReport::default();
         for round in 0..rounds {
-            let master = self.whole(&client);
-            let before = locked(&kept).acknowledged.len();
+            let master = self.wait_until_in_sync(&client);
+            let before = lock_journal(&journal).acknowledged.len();
             eventually_ok("messages are sent", || {
-                let now = locked(&kept).acknowledged.len();
+                let now = lock_journal(&journal).acknowledged.len();
                 if now >= before + 100 { Ok(()) } else { Err(format!("{now} after {before}")) }
             });
-            locked(&kept).round = round;
-            lose(self, round, master);
+            lock_journal(&journal).round = round;
+            fail_master(self, round, master);
             let lost = Instant::now();
             let mut took = Duration::ZERO;
             eventually_ok("messages are sent again", || {
-                // What was on its way says nothing about the next master.
+                // Acknowledgements that were already in flight say nothing about the next master.
                 let after = |last: &Instant| *last > lost + Duration::from_millis(50);
-                let last = locked(&kept).last.filter(after).ok_or("no message was taken")?;
+                let last = lock_journal(&journal)
+                    .last_ack_at
+                    .filter(after)
+                    .ok_or("no message was taken")?;
                 took = last - lost;
                 Ok(())
             });
-            losses.times.push(took);
-            bring_back(self, round, master);
+            report.failover_times.push(took);
+            restore(self, round, master);
         }
-        self.whole(&client);
-        stops.store(true, Ordering::Relaxed);
+        self.wait_until_in_sync(&client);
+        should_stop.store(true, Ordering::Relaxed);
         self.runtime.block_on(async {
             producing.await.expect("it does not panic");
             let found = read_topic(&client, TOPIC).await.into_values().flatten();
@@ -364,26 +383,28 @@ impl Cluster {
             };
             let found: BTreeMap<(u32, u64), u64> = found.map(number).collect();
             let numbers: BTreeSet<u64> = found.values().copied().collect();
-            let kept = locked(&kept);
-            let lost = kept.acknowledged.iter().filter(|(number, _)| !numbers.contains(number));
-            // What is at the offset tells a message that was cut off from one that was not read.
+            let journal = lock_journal(&journal);
+            let lost = journal.acknowledged.iter().filter(|(number, _)| !numbers.contains(number));
+            // What is at the offset distinguishes a message that was truncated from one that was
+            // not read.
             let lost: Vec<_> = lost
-                .map(|(number, place)| (number, place, found.get(&place.at)))
+                .map(|(number, location)| (number, location, found.get(&location.queue_offset)))
                 .take(10)
                 .collect();
-            let all = kept.acknowledged.len();
+            let all = journal.acknowledged.len();
             assert!(lost.is_empty(), "of {all} acknowledged messages these are lost: {lost:#?}");
-            (losses.acknowledged, losses.refused) = (all, kept.refused);
+            (report.acknowledged, report.failed) = (all, journal.failed);
         });
-        self.check_logs();
-        self.runtime.block_on(client.shutdown(PATIENCE)).expect("everything is closed");
-        losses
+        self.wait_for_equal_logs();
+        self.runtime.block_on(client.shutdown(WAIT_TIMEOUT)).expect("everything is closed");
+        report
     }
 
-    /// All logs are equal.
-    fn check_logs(&self) {
+    /// Waits until the logs of all replicas are equal.
+    fn wait_for_equal_logs(&self) {
         let directory = |number: usize| self.options[number].data_dir.display().to_string();
-        let (first, names) = (directory(0), self.names[0].address().to_string());
+        let first = directory(0);
+        let names = self.name_servers[0].address().to_string();
         for other in 1..self.options.len() {
             eventually_ok("the logs are equal", || {
                 let mut command = Command::new(binary("ringmq"));
@@ -396,14 +417,18 @@ impl Cluster {
     }
 }
 
-fn locked(kept: &Mutex<Kept>) -> MutexGuard<'_, Kept> {
-    kept.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock_journal(journal: &Mutex<SendJournal>) -> MutexGuard<'_, SendJournal> {
+    journal.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Sends numbers until it is to stop, 20 at a time.
-async fn produce(producer: Producer, stops: Arc<AtomicBool>, kept: Arc<Mutex<Kept>>) {
+/// Sends numbered messages, 20 at a time, until `should_stop` is set.
+async fn produce(
+    producer: Producer,
+    should_stop: Arc<AtomicBool>,
+    journal: Arc<Mutex<SendJournal>>,
+) {
     let mut next = 0;
-    while !stops.load(Ordering::Relaxed) {
+    while !should_stop.load(Ordering::Relaxed) {
         let mut sent = Vec::new();
         for number in next..next + 20 {
             if let Ok(delivery) = producer.enqueue(Message::new(TOPIC, number.to_string())).await {
@@ -413,24 +438,24 @@ async fn produce(producer: Producer, stops: Arc<AtomicBool>, kept: Arc<Mutex<Kep
         next += 20;
         for (number, delivery) in sent {
             let delivered = delivery.await;
-            let mut kept = locked(&kept);
+            let mut journal = lock_journal(&journal);
             match delivered {
                 Ok(receipt) => {
                     let at = (receipt.queue.id, receipt.offset);
-                    let place = Place {
-                        at,
-                        stored: receipt.stored_id().map(|id| id.to_string()),
-                        round: kept.round,
+                    let location = AckedLocation {
+                        queue_offset: at,
+                        stored_id: receipt.stored_id().map(|id| id.to_string()),
+                        round: journal.round,
                     };
-                    kept.acknowledged.insert(number, place);
-                    kept.last = Some(Instant::now());
+                    journal.acknowledged.insert(number, location);
+                    journal.last_ack_at = Some(Instant::now());
                 }
                 Err(error) => {
                     eprintln!("[producer] {number}: {error}");
-                    kept.refused += 1;
+                    journal.failed += 1;
                 }
             }
         }
     }
-    producer.close(PATIENCE).await.expect("nothing is left to send");
+    producer.close(WAIT_TIMEOUT).await.expect("nothing is left to send");
 }

@@ -1,89 +1,94 @@
-//! Judges what the members of a group did with the queues between them. promise: one-owner, at-least-once, fifo.
+//! Checks how the members of a consumer group handed queues over to each other. promise: one-owner,
+//! at-least-once, fifo.
 
-use crate::member::Delivery;
+use crate::member::ListenerCall;
 use std::collections::BTreeMap;
 
-/// What one member did.
+/// The deliveries to one member of the group.
 #[derive(Debug, Clone, Default)]
-pub struct History {
-    /// In its order.
-    pub seen: Vec<Delivery>,
-    /// It did not give its queues back.
+pub struct MemberHistory {
+    /// The deliveries, in the order in which the member got them.
+    pub deliveries: Vec<ListenerCall>,
+    /// The member was killed, so it did not release its queues.
     pub was_killed: bool,
 }
 
-/// In what order a queue's messages are given out.
+/// In what order a queue's messages are delivered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Order {
-    /// By offset, the next when the one before has ended.
-    OneByOne,
-    /// Several at once.
-    Any,
+pub enum DeliveryOrder {
+    /// By offset, each message after the listener has finished the previous one.
+    Orderly,
+    /// Several messages at once.
+    Concurrent,
 }
 
 /// A broker that was killed.
 #[derive(Debug, Clone)]
-pub struct Outage {
+pub struct BrokerOutage {
     /// Its name.
     pub broker: String,
-    /// When, on the clock of [`Delivery`].
-    pub begun_ns: u64,
+    /// When it was killed, on the clock of [`ListenerCall`].
+    pub started_ns: u64,
 }
 
-/// Messages that a group was given again, by what had happened in between.
+/// Numbers of redelivered messages, by cause.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Again {
-    /// The member that had it was killed.
+pub struct RedeliveryCounts {
+    /// The member that had the message was killed.
     pub after_a_kill: u64,
     /// The queue's broker was killed.
     pub after_the_outage: u64,
-    /// The member gave the queue back.
+    /// The member released the queue.
     pub after_a_hand_over: u64,
 }
 
-/// Looks at every queue. An error says where two members were at work on it at once, where messages were left out, or where one
-/// came twice for no reason.
-pub fn judge(members: &[History], order: Order, outage: &Outage) -> Result<Again, String> {
-    let mut queues: BTreeMap<(&str, u32), Vec<(usize, &Delivery)>> = BTreeMap::new();
+/// Checks every queue. An error says where two members consumed it at once, where messages were
+/// skipped, or where one was redelivered for no reason.
+pub fn check_handovers(
+    members: &[MemberHistory],
+    order: DeliveryOrder,
+    outage: &BrokerOutage,
+) -> Result<RedeliveryCounts, String> {
+    let mut queues: BTreeMap<(&str, u32), Vec<(usize, &ListenerCall)>> = BTreeMap::new();
     for (member, history) in members.iter().enumerate() {
-        for delivery in &history.seen {
-            let (broker, queue, _) = &delivery.place;
+        for delivery in &history.deliveries {
+            let (broker, queue, _) = &delivery.location;
             queues.entry((broker, *queue)).or_default().push((member, delivery));
         }
     }
-    let mut again = Again::default();
+    let mut redeliveries = RedeliveryCounts::default();
     for ((broker, queue), mut deliveries) in queues {
-        deliveries.sort_by_key(|(_, delivery)| delivery.begun_ns);
+        deliveries.sort_by_key(|(_, delivery)| delivery.started_ns);
         let at = |text: String| format!("{broker}/{queue}: {text}");
-        one_owner(&deliveries).map_err(at)?;
-        if order == Order::OneByOne {
-            nothing_left_out(&deliveries).map_err(at)?;
+        check_single_owner(&deliveries).map_err(at)?;
+        if order == DeliveryOrder::Orderly {
+            check_no_gaps(&deliveries).map_err(at)?;
         }
-        let outage_ns = (outage.broker == broker).then_some(outage.begun_ns);
-        count_again(members, &deliveries, outage_ns, &mut again).map_err(at)?;
+        let outage_ns = (outage.broker == broker).then_some(outage.started_ns);
+        count_redeliveries(members, &deliveries, outage_ns, &mut redeliveries).map_err(at)?;
     }
-    Ok(again)
+    Ok(redeliveries)
 }
 
-/// While one member's listener runs, no other's begins.
-fn one_owner(deliveries: &[(usize, &Delivery)]) -> Result<(), String> {
+/// Checks that no listener starts while that of another member is running.
+fn check_single_owner(deliveries: &[(usize, &ListenerCall)]) -> Result<(), String> {
     let mut busy_until: BTreeMap<usize, u64> = BTreeMap::new();
     for (member, delivery) in deliveries {
         let mut others = busy_until.iter().filter(|(other, _)| *other != member);
-        if let Some((other, _)) = others.find(|(_, until)| **until > delivery.begun_ns) {
+        if let Some((other, _)) = others.find(|(_, until)| **until > delivery.started_ns) {
             return Err(format!("{other} was at work when {member} was given {delivery:?}"));
         }
         let until = busy_until.entry(*member).or_default();
-        *until = (*until).max(delivery.ended_ns.unwrap_or(delivery.begun_ns));
+        *until = (*until).max(delivery.ended_ns.unwrap_or(delivery.started_ns));
     }
     Ok(())
 }
 
-/// Whoever comes next goes on where the one before was, or further back.
-fn nothing_left_out(deliveries: &[(usize, &Delivery)]) -> Result<(), String> {
+/// Checks that each delivery continues at the next offset, or at an earlier one.
+fn check_no_gaps(deliveries: &[(usize, &ListenerCall)]) -> Result<(), String> {
     let mut next = 0;
     for (member, delivery) in deliveries {
-        let (_, _, offset) = delivery.place;
+        let (_, _, offset) = delivery.location;
         if offset > next {
             return Err(format!("{member} was given {offset}, and {next} was left out"));
         }
@@ -92,27 +97,27 @@ fn nothing_left_out(deliveries: &[(usize, &Delivery)]) -> Result<(), String> {
     Ok(())
 }
 
-fn count_again(
-    members: &[History],
-    deliveries: &[(usize, &Delivery)],
+fn count_redeliveries(
+    members: &[MemberHistory],
+    deliveries: &[(usize, &ListenerCall)],
     outage_ns: Option<u64>,
-    again: &mut Again,
+    redeliveries: &mut RedeliveryCounts,
 ) -> Result<(), String> {
-    let mut given: BTreeMap<u64, usize> = BTreeMap::new();
-    // A member works through what it has prefetched while the broker is offline, and cannot commit it.
-    // So the queue goes back once, over messages that were first given during the outage too.
-    let mut went_back_at = None;
+    let mut last_delivery: BTreeMap<u64, usize> = BTreeMap::new();
+    // A member works through what it has prefetched while the broker is offline, and cannot commit
+    // it. So the queue rewinds once, over messages that were first delivered during the outage too.
+    let mut rewound_at = None;
     for (at, (member, delivery)) in deliveries.iter().enumerate() {
-        let (_, _, offset) = delivery.place;
-        let Some(before) = given.insert(offset, at) else { continue };
-        let (had_by, _) = deliveries[before];
-        let is_after_kill = outage_ns.is_some_and(|begun_ns| begun_ns < delivery.begun_ns);
-        let is_uncommitted = is_after_kill && before < *went_back_at.get_or_insert(at);
+        let (_, _, offset) = delivery.location;
+        let Some(before) = last_delivery.insert(offset, at) else { continue };
+        let (previous_member, _) = deliveries[before];
+        let is_after_kill = outage_ns.is_some_and(|begun_ns| begun_ns < delivery.started_ns);
+        let is_uncommitted = is_after_kill && before < *rewound_at.get_or_insert(at);
         let changed_hands = deliveries[before..at].iter().any(|(other, _)| other != member);
         match () {
-            () if is_uncommitted => again.after_the_outage += 1,
-            () if members[had_by].was_killed => again.after_a_kill += 1,
-            () if changed_hands => again.after_a_hand_over += 1,
+            () if is_uncommitted => redeliveries.after_the_outage += 1,
+            () if members[previous_member].was_killed => redeliveries.after_a_kill += 1,
+            () if changed_hands => redeliveries.after_a_hand_over += 1,
             () => return Err(format!("{member} was given {offset} twice")),
         }
     }
@@ -124,57 +129,65 @@ mod tests {
     use super::*;
 
     /// A member's deliveries: offset, from, until (0: it never ended).
-    fn member(seen: &[(u64, u64, u64)]) -> History {
-        let delivery = |&(offset, begun_ns, until): &(u64, u64, u64)| Delivery {
-            place: ("a".into(), 0, offset),
+    fn member(seen: &[(u64, u64, u64)]) -> MemberHistory {
+        let delivery = |&(offset, begun_ns, until): &(u64, u64, u64)| ListenerCall {
+            location: ("a".into(), 0, offset),
             body: String::new(),
-            begun_ns,
+            started_ns: begun_ns,
             ended_ns: (until > 0).then_some(until),
         };
-        History { seen: seen.iter().map(delivery).collect(), was_killed: false }
+        MemberHistory { deliveries: seen.iter().map(delivery).collect(), was_killed: false }
     }
 
-    fn judged(members: &[History]) -> Result<Again, String> {
-        judge(members, Order::OneByOne, &Outage { broker: "a".into(), begun_ns: 1000 })
+    fn check_orderly(members: &[MemberHistory]) -> Result<RedeliveryCounts, String> {
+        check_handovers(
+            members,
+            DeliveryOrder::Orderly,
+            &BrokerOutage { broker: "a".into(), started_ns: 1000 },
+        )
     }
 
     #[test]
-    fn a_clean_hand_over_is_good() {
+    fn a_clean_handover_passes() {
         let members =
             [member(&[(0, 1, 2), (1, 2, 3), (4, 9, 10)]), member(&[(2, 3, 5), (3, 6, 8)])];
-        assert_eq!(judged(&members), Ok(Again::default()));
+        assert_eq!(check_orderly(&members), Ok(RedeliveryCounts::default()));
     }
 
     #[test]
-    fn two_at_work_are_found() {
-        let found = judged(&[member(&[(0, 1, 5)]), member(&[(1, 4, 6)])]).unwrap_err();
+    fn two_concurrent_owners_are_detected() {
+        let found = check_orderly(&[member(&[(0, 1, 5)]), member(&[(1, 4, 6)])]).unwrap_err();
         assert!(found.contains("a/0: 0 was at work when 1"), "{found}");
-        // Whatever came in between.
+        // The overlap is detected even with another delivery in between.
         let members = [member(&[(0, 1, 9), (1, 2, 3)]), member(&[(2, 4, 6)])];
-        let found = judge(&members, Order::Any, &Outage { broker: "b".into(), begun_ns: 0 });
+        let found = check_handovers(
+            &members,
+            DeliveryOrder::Concurrent,
+            &BrokerOutage { broker: "b".into(), started_ns: 0 },
+        );
         assert!(found.unwrap_err().contains("at work"));
     }
 
     #[test]
-    fn what_was_left_out_is_found() {
-        let found = judged(&[member(&[(0, 1, 2)]), member(&[(2, 3, 4)])]).unwrap_err();
+    fn skipped_messages_are_detected() {
+        let found = check_orderly(&[member(&[(0, 1, 2)]), member(&[(2, 3, 4)])]).unwrap_err();
         assert!(found.contains("1 was left out"), "{found}");
     }
 
     #[test]
-    fn what_came_again_is_counted_by_its_reason() {
+    fn redeliveries_are_counted_by_cause() {
         let mut killed = member(&[(0, 1, 2), (1, 3, 0)]);
         killed.was_killed = true;
-        let expected = Again { after_a_kill: 1, ..Again::default() };
-        assert_eq!(judged(&[killed, member(&[(1, 5, 6)])]), Ok(expected));
-        let expected = Again { after_a_hand_over: 1, ..Again::default() };
-        assert_eq!(judged(&[member(&[(0, 1, 2)]), member(&[(0, 5, 6)])]), Ok(expected));
-        let expected = Again { after_the_outage: 1, ..Again::default() };
-        assert_eq!(judged(&[member(&[(0, 1, 2), (0, 1001, 1002)])]), Ok(expected));
+        let expected = RedeliveryCounts { after_a_kill: 1, ..RedeliveryCounts::default() };
+        assert_eq!(check_orderly(&[killed, member(&[(1, 5, 6)])]), Ok(expected));
+        let expected = RedeliveryCounts { after_a_hand_over: 1, ..RedeliveryCounts::default() };
+        assert_eq!(check_orderly(&[member(&[(0, 1, 2)]), member(&[(0, 5, 6)])]), Ok(expected));
+        let expected = RedeliveryCounts { after_the_outage: 1, ..RedeliveryCounts::default() };
+        assert_eq!(check_orderly(&[member(&[(0, 1, 2), (0, 1001, 1002)])]), Ok(expected));
         let prefetched = [(0, 1001, 1002), (0, 1003, 1004), (0, 1005, 1006)];
-        assert_eq!(judged(&[member(&prefetched[..2])]), Ok(expected));
-        assert!(judged(&[member(&prefetched)]).is_err(), "the broker was killed once");
-        let found = judged(&[member(&[(0, 1, 2), (0, 5, 6)])]).unwrap_err();
+        assert_eq!(check_orderly(&[member(&prefetched[..2])]), Ok(expected));
+        assert!(check_orderly(&[member(&prefetched)]).is_err(), "the broker was killed once");
+        let found = check_orderly(&[member(&[(0, 1, 2), (0, 5, 6)])]).unwrap_err();
         assert!(found.contains("0 was given 0 twice"), "{found}");
     }
 }

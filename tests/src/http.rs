@@ -1,7 +1,7 @@
 //! A client of the HTTP API on one connection. It shares no code with the gateway.
-#![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
+#![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
-use crate::server::{PATIENCE, Process};
+use crate::server::{ServerProcess, WAIT_TIMEOUT};
 use crate::signatures::base64;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -9,15 +9,15 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-/// A connection.
+/// A blocking connection to the gateway's HTTP API.
 #[derive(Debug)]
-pub struct Http {
+pub struct HttpTestClient {
     stream: BufReader<TcpStream>,
-    /// Of each request.
+    /// Headers sent with each request.
     pub headers: BTreeMap<&'static str, String>,
 }
 
-/// What came back.
+/// A response of the HTTP API.
 #[derive(Debug)]
 pub struct HttpResponse {
     /// Its status code.
@@ -28,25 +28,26 @@ pub struct HttpResponse {
     pub json: Value,
 }
 
-impl Http {
+impl HttpTestClient {
     /// Connects without TLS.
-    pub fn connect(gateway: &Process) -> Http {
-        let address = gateway.value("http_api").parse().expect("an address");
-        Http::try_connect(address, PATIENCE).expect("it listens")
+    pub fn connect(gateway: &ServerProcess) -> HttpTestClient {
+        let address = gateway.ready_value("http_api").parse().expect("an address");
+        HttpTestClient::try_connect(address, WAIT_TIMEOUT).expect("it listens")
     }
 
-    /// The same with a gateway that may be offline. `limit` applies to each read and write.
-    pub fn try_connect(address: SocketAddr, limit: Duration) -> Option<Http> {
-        let stream = TcpStream::connect_timeout(&address, limit).ok()?;
-        stream.set_read_timeout(Some(limit)).and(stream.set_write_timeout(Some(limit))).ok()?;
-        Some(Http {
+    /// Like `connect`, but returns `None` if the gateway is offline. `timeout` applies to each read
+    /// and write.
+    pub fn try_connect(address: SocketAddr, timeout: Duration) -> Option<HttpTestClient> {
+        let stream = TcpStream::connect_timeout(&address, timeout).ok()?;
+        stream.set_read_timeout(Some(timeout)).and(stream.set_write_timeout(Some(timeout))).ok()?;
+        Some(HttpTestClient {
             stream: BufReader::new(stream),
             headers: [("Host", address.to_string())].into(),
         })
     }
 
     /// Sends these credentials with each request.
-    pub fn user(mut self, name: &str, password: &str) -> Http {
+    pub fn with_credentials(mut self, name: &str, password: &str) -> HttpTestClient {
         let encoded = base64(format!("{name}:{password}").as_bytes());
         self.headers.insert("Authorization", format!("Basic {encoded}"));
         self
@@ -54,24 +55,24 @@ impl Http {
 
     /// Posts to a path below `/v1/`.
     pub fn post(&mut self, path: &str, body: impl AsRef<[u8]>) -> HttpResponse {
-        self.begin(path, body).and_then(|()| self.read()).expect("a response")
+        self.send_post(path, body).and_then(|()| self.read_response()).expect("a response")
     }
 
-    /// The same without waiting for the response. `None`: the connection has failed.
-    pub fn begin(&mut self, path: &str, body: impl AsRef<[u8]>) -> Option<()> {
+    /// Posts without waiting for the response. `None`: the connection has failed.
+    pub fn send_post(&mut self, path: &str, body: impl AsRef<[u8]>) -> Option<()> {
         let body = body.as_ref();
         let mut head = format!("POST /v1/{path} HTTP/1.1\r\nContent-Length: {}\r\n", body.len());
         head.extend(self.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")));
         self.write([head.as_bytes(), b"\r\n", body].concat())
     }
 
-    /// Sends any bytes.
+    /// Sends raw bytes.
     pub fn write(&mut self, bytes: impl AsRef<[u8]>) -> Option<()> {
         self.stream.get_mut().write_all(bytes.as_ref()).ok()
     }
 
-    /// `None`: the connection has ended, or the time is over.
-    pub fn read(&mut self) -> Option<HttpResponse> {
+    /// Reads the next response. `None`: the connection was closed, or the read timed out.
+    pub fn read_response(&mut self) -> Option<HttpResponse> {
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
             self.stream.read_line(&mut head).ok().filter(|bytes| *bytes > 0)?;
@@ -97,7 +98,7 @@ impl HttpResponse {
 }
 
 /// The body that acknowledges, releases or extends these messages.
-pub fn handles(messages: &[Value]) -> String {
+pub fn receipt_handles_body(messages: &[Value]) -> String {
     let handles: Vec<_> = messages.iter().map(|message| &message["receipt_handle"]).collect();
     json!({ "receipt_handles": handles }).to_string()
 }

@@ -1,14 +1,14 @@
 //! Members of a consumer group as processes, and what each of them did when.
-#![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
+#![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::{Arc, Mutex};
 
 /// Broker, queue, offset.
-pub type Place = (String, u32, u64);
+pub type BrokerQueueOffset = (String, u32, u64);
 
-/// The clock of [`Delivery`], ns: all processes of a machine share it.
+/// The clock of [`ListenerCall`], ns: all processes of a machine share it.
 pub fn now_ns() -> u64 {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
     u64::try_from(now.tv_sec * 1_000_000_000 + now.tv_nsec).expect("it counts from the start")
@@ -16,74 +16,74 @@ pub fn now_ns() -> u64 {
 
 /// A message that a member's listener was called with.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Delivery {
-    /// Where the message lies.
-    pub place: Place,
+pub struct ListenerCall {
+    /// Where the message is stored.
+    pub location: BrokerQueueOffset,
     /// Its body in hexadecimal.
     pub body: String,
     /// When the listener was called, on the clock that all processes of a machine share, ns.
-    pub begun_ns: u64,
-    /// When it ended; `None`: the member died in it, or is in it.
+    pub started_ns: u64,
+    /// When the listener returned. `None`: it is still running, or the member died in it.
     pub ended_ns: Option<u64>,
 }
 
 /// A member of a group in a process of its own; killed when it is dropped.
 #[derive(Debug)]
-pub struct Member {
+pub struct ConsumerProcess {
     child: Child,
     stdin: Option<ChildStdin>,
-    seen: Arc<Mutex<Vec<Delivery>>>,
+    deliveries: Arc<Mutex<Vec<ListenerCall>>>,
     reader: Option<std::thread::JoinHandle<()>>,
 }
 
-impl Member {
+impl ConsumerProcess {
     /// Starts `ringmq-test-consumer` with these arguments.
-    pub fn start(args: &[&str]) -> Member {
+    pub fn start(args: &[&str]) -> ConsumerProcess {
         let mut command = Command::new(crate::server::example("ringmq-test-consumer"));
         command.args(args).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().expect("a process starts");
         let stdin = child.stdin.take();
         let stdout = child.stdout.take().expect("piped");
-        let seen: Arc<Mutex<Vec<Delivery>>> = Arc::default();
-        let into = Arc::clone(&seen);
+        let deliveries: Arc<Mutex<Vec<ListenerCall>>> = Arc::default();
+        let sink = Arc::clone(&deliveries);
         let reader = std::thread::spawn(move || {
             for line in BufReader::new(stdout).lines().map_while(Result::ok) {
-                note(&mut into.lock().expect("not poisoned"), &line);
+                record_output_line(&mut sink.lock().expect("not poisoned"), &line);
             }
         });
-        Member { child, stdin, seen, reader: Some(reader) }
+        ConsumerProcess { child, stdin, deliveries, reader: Some(reader) }
     }
 
-    /// What it was given so far, in its order.
-    pub fn seen(&self) -> Vec<Delivery> {
-        self.seen.lock().expect("not poisoned").clone()
+    /// The deliveries to this member so far, in order.
+    pub fn deliveries(&self) -> Vec<ListenerCall> {
+        self.deliveries.lock().expect("not poisoned").clone()
     }
 
-    /// Whether it was given anything.
-    pub fn has_seen(&self) -> bool {
-        !self.seen.lock().expect("not poisoned").is_empty()
+    /// Whether any message was delivered to this member.
+    pub fn has_deliveries(&self) -> bool {
+        !self.deliveries.lock().expect("not poisoned").is_empty()
     }
 
-    /// Whether neither [`Member::kill`] nor [`Member::close`] was called.
+    /// Whether neither [`ConsumerProcess::kill`] nor [`ConsumerProcess::close`] was called.
     pub fn is_alive(&self) -> bool {
         self.reader.is_some()
     }
 
-    /// kill -9; what it printed counts all the same.
+    /// Kills the process with SIGKILL. The deliveries that it has printed are still recorded.
     pub fn kill(&mut self) {
         self.child.kill().expect("it was ours");
         self.child.wait().expect("it was ours");
         self.read_to_end();
     }
 
-    /// Asks it to leave its group; [`Member::close`] waits for it.
-    pub fn ask_to_leave(&mut self) {
+    /// Signals the member to leave its group; [`ConsumerProcess::close`] waits for it.
+    pub fn request_leave(&mut self) {
         drop(self.stdin.take());
     }
 
-    /// Leaves the group as it should.
+    /// Leaves the group gracefully, and waits for the process to exit.
     pub fn close(&mut self) {
-        self.ask_to_leave();
+        self.request_leave();
         let status = self.child.wait().expect("it was ours");
         assert!(status.success(), "a member left with {status}");
         self.read_to_end();
@@ -96,29 +96,29 @@ impl Member {
     }
 }
 
-impl Drop for Member {
+impl Drop for ConsumerProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// `> broker queue offset ns body` when a listener is called, `< broker queue offset ns` when it ends. A line that a kill
-/// cut off is none.
-fn note(seen: &mut Vec<Delivery>, line: &str) {
+/// Records a line of the member's output: `> broker queue offset ns body` when a listener is
+/// called, `< broker queue offset ns` when it returns. A line that a kill has truncated is ignored.
+fn record_output_line(deliveries: &mut Vec<ListenerCall>, line: &str) {
     let words: Vec<&str> = line.split(' ').collect();
     let [sign, broker, queue, offset, at_ns, ref rest @ ..] = words[..] else { return };
     let (Ok(queue), Ok(offset), Ok(at_ns)) = (queue.parse(), offset.parse(), at_ns.parse()) else {
         return;
     };
-    let place = (broker.to_owned(), queue, offset);
+    let location = (broker.to_owned(), queue, offset);
     match (sign, rest) {
         (">", [body]) => {
             let body = (*body).to_owned();
-            seen.push(Delivery { place, body, begun_ns: at_ns, ended_ns: None });
+            deliveries.push(ListenerCall { location, body, started_ns: at_ns, ended_ns: None });
         }
         ("<", []) => {
-            let open = seen.iter_mut().rev().find(|one| one.place == place);
+            let open = deliveries.iter_mut().rev().find(|one| one.location == location);
             open.expect("what ends began").ended_ns = Some(at_ns);
         }
         _ => {}

@@ -1,21 +1,22 @@
 //! Reads the report of `ringmq mirror check`, and writes what a source of the mirror stores.
-#![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
+#![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
 use crate::cli::ringmq;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// The JSON of a check.
+/// The JSON report of `ringmq mirror check`.
 #[derive(Debug)]
-pub struct CheckReport(pub Value);
+pub struct MirrorCheckReport(pub Value);
 
-impl CheckReport {
+impl MirrorCheckReport {
     /// Runs a check with these arguments.
-    pub fn run(namesrv: &str, arguments: &str) -> CheckReport {
-        let ran = ringmq(namesrv, &format!("mirror check {arguments} -o json"));
-        let json: Value = serde_json::from_str(&ran.out).unwrap_or_else(|_| panic!("{ran:?}"));
-        let report = CheckReport(json["check"].clone());
-        assert_eq!(ran.code, Some((!report.is_safe()).into()), "{ran:?}");
+    pub fn run(namesrv: &str, arguments: &str) -> MirrorCheckReport {
+        let output = ringmq(namesrv, &format!("mirror check {arguments} -o json"));
+        let json: Value =
+            serde_json::from_str(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+        let report = MirrorCheckReport(json["check"].clone());
+        assert_eq!(output.code, Some((!report.is_safe()).into()), "{output:?}");
         report
     }
 
@@ -23,19 +24,19 @@ impl CheckReport {
         self.0[key].as_array().expect("a list").iter()
     }
 
-    /// Whether the step is safe.
+    /// Whether the checked migration step is safe.
     pub fn is_safe(&self) -> bool {
         self.0["safe"] == true
     }
 
-    /// The places with this verdict, joined by commas.
+    /// The report's `places` with this verdict, joined by commas.
     pub fn places(&self, verdict: &str) -> String {
         let places = self.list("places").filter(|it| it["verdict"] == verdict);
         Vec::from_iter(places.filter_map(|it| it["place"].as_str())).join(",")
     }
 
     /// The counts of the blocking findings: by place if they can be accepted, otherwise by kind.
-    pub fn blocking(&self) -> BTreeMap<&str, u64> {
+    pub fn blocking_counts(&self) -> BTreeMap<&str, u64> {
         let mut counts = BTreeMap::new();
         for finding in self.list("findings").filter(|it| it["level"] == "blocks") {
             let name = finding["accept"].as_str().or(finding["kind"].as_str());
@@ -45,14 +46,14 @@ impl CheckReport {
         counts
     }
 
-    /// Whether a finding has these words.
-    pub fn says(&self, words: &str) -> bool {
+    /// Whether the text of any finding contains these words.
+    pub fn mentions(&self, words: &str) -> bool {
         self.list("findings").filter_map(|it| it["text"].as_str()).any(|text| text.contains(words))
     }
 }
 
-/// The body of a batch. Each message has its body as its ID.
-pub fn batch(bodies: &[impl AsRef<str>]) -> Vec<u8> {
+/// Encodes the body of a RocketMQ batch send. Each message has its body as its ID.
+pub fn encode_batch(bodies: &[impl AsRef<str>]) -> Vec<u8> {
     let mut batch = Vec::new();
     for body in bodies.iter().map(AsRef::as_ref) {
         let properties = format!("UNIQ_KEY\u{1}{body}\u{2}");

@@ -8,32 +8,33 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex, OnceLock};
 
-/// Path of a binary of this workspace, in the profile of the test that asks.
+/// Path of a binary of this workspace, in the profile of the calling test.
 pub fn binary(name: &str) -> PathBuf {
-    built(["--bin", name]).join(name)
+    build_once(["--bin", name]).join(name)
 }
 
 /// Path of an example of this workspace.
 pub fn example(name: &str) -> PathBuf {
-    built(["--example", name]).join("examples").join(name)
+    build_once(["--example", name]).join("examples").join(name)
 }
 
-/// The folder with all binaries, for tests whose scripts choose among them.
+/// The directory with all binaries, for tests whose scripts choose among them.
 pub fn all_binaries() -> PathBuf {
-    built(ALL_PROGRAMS)
+    build_once(ALL_PROGRAMS)
 }
 
 const ALL_PROGRAMS: [&str; 2] = ["--bins", "--examples"];
 
-/// Builds what cargo's flags `targets` select, once for each process, and returns its folder.
-fn built(targets: [&str; 2]) -> PathBuf {
+/// Builds what cargo's flags `targets` select, once for each process, and returns the output
+/// directory.
+fn build_once(targets: [&str; 2]) -> PathBuf {
     static BUILDS: Mutex<BTreeMap<String, Arc<OnceLock<bool>>>> = Mutex::new(BTreeMap::new());
 
-    if let Some(folder) = std::env::var_os("TEST_PROGRAMS") {
-        return workspace().join(folder);
+    if let Some(directory) = std::env::var_os("TEST_PROGRAMS") {
+        return workspace().join(directory);
     }
     let test = std::env::current_exe().expect("a test has a path");
-    let folder = test.parent().and_then(Path::parent).expect("target/PROFILE/deps/test");
+    let directory = test.parent().and_then(Path::parent).expect("target/PROFILE/deps/test");
     // A run without a filter needs every program, and no test should meet a build halfway.
     let unfiltered = std::env::args().skip(1).all(|argument| argument.starts_with('-'));
     let mut builds = BUILDS.lock().expect("not poisoned");
@@ -42,9 +43,9 @@ fn built(targets: [&str; 2]) -> PathBuf {
     let flags = targets.join(" ");
     let build = Arc::clone(builds.entry(flags.clone()).or_default());
     drop(builds);
-    let succeeded = build.get_or_init(|| run_cargo(targets, folder.ends_with("release")));
+    let succeeded = build.get_or_init(|| run_cargo(targets, directory.ends_with("release")));
     assert!(succeeded, "cargo build {flags} failed");
-    folder.to_owned()
+    directory.to_owned()
 }
 
 fn workspace() -> &'static Path {
@@ -53,16 +54,17 @@ fn workspace() -> &'static Path {
 
 fn run_cargo(targets: [&str; 2], release: bool) -> bool {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    forget_package(&mut cargo);
+    remove_package_env(&mut cargo);
     // With `--workspace`, dependencies have the features that `cargo test --workspace` gave them.
     cargo.args(["build", "--quiet", "--workspace"]).args(targets);
     cargo.args(release.then_some("--release"));
     cargo.current_dir(workspace()).status().expect("cargo runs").success()
 }
 
-/// Removes what cargo tells a program of its package. The build script of `ring` watches these
-/// variables, so with them cargo would build it again, and everything that depends on it.
-fn forget_package(cargo: &mut Command) {
+/// Removes the environment variables in which cargo describes the test's package. The build script
+/// of `ring` watches these variables, so with them cargo would build it again, and everything that
+/// depends on it.
+fn remove_package_env(cargo: &mut Command) {
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("CARGO_PKG_")

@@ -1,10 +1,10 @@
-//! A loopback proxy in front of a broker that can cut it off from other brokers, without root.
+//! A loopback proxy in front of a broker that can partition it from other brokers, without root.
 //! Clients still reach the broker, and the broker still reaches the name servers.
 //!
-//! A client can have a [`Link`] of its own, with latency, a bandwidth and faults.
-#![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
+//! A client can have a [`SimulatedLink`] of its own, with latency, a bandwidth and faults.
+#![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
-use crate::runtime::Runtime;
+use crate::runtime::TestRuntime;
 use ringmq_schema::connection::Hello;
 use ringmq_schema::frame::{self, Frame};
 use std::collections::HashMap;
@@ -19,139 +19,141 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
 /// How a broker names itself in its `Hello`.
-const BROKER: &str = "ringmq-broker ";
-/// The connections of a link take turns in packets of this size.
+const BROKER_CLIENT_PREFIX: &str = "ringmq-broker ";
+/// The connections of a link are interleaved in packets of this size.
 const PACKET_BYTES: usize = 16 << 10;
 /// Packets in flight in one direction of a connection, like TCP's window.
-const PACKETS_MAX: usize = 256;
+const MAX_PACKETS_IN_FLIGHT: usize = 256;
 
-/// See the module. It ends with its runtime.
+/// A TCP proxy in front of a broker that injects network faults. It ends with its runtime.
 #[derive(Clone)]
-pub struct Proxy {
+pub struct BrokerProxy {
     /// The address for the broker to advertise.
     pub address: SocketAddr,
-    is_cut: watch::Sender<bool>,
-    trap: Arc<Mutex<Trap>>,
+    is_partitioned: watch::Sender<bool>,
+    trigger: Arc<Mutex<PartitionTrigger>>,
     target: watch::Sender<Option<SocketAddr>>,
-    links: Arc<Mutex<HashMap<String, Arc<Link>>>>,
+    links: Arc<Mutex<HashMap<String, Arc<SimulatedLink>>>>,
 }
 
 /// The network of one client. Its connections share the bandwidth, also across proxies.
-pub struct Link {
+pub struct SimulatedLink {
     round_trip: Duration,
     bits_per_second: Option<u64>,
-    state: watch::Sender<LinkState>,
+    state: watch::Sender<SimulatedLinkState>,
     /// Until when each direction is transmitting.
     busy_until: [Mutex<Instant>; 2],
 }
 
-/// What a [`Link`] does with its connections.
+/// What a [`SimulatedLink`] does with its connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LinkState {
-    /// They pass bytes.
+pub enum SimulatedLinkState {
+    /// Connections forward bytes.
     Up,
-    /// They stay open and pass nothing, as if packets were dropped.
+    /// Connections stay open and forward nothing, as if packets were dropped.
     Partitioned,
-    /// They are closed at both ends, and so are new ones.
+    /// Connections are closed at both ends, and so are new ones.
     Down,
 }
 
-type Condition = Box<dyn Fn(&Frame<'_>) -> bool + Send>;
+type FramePredicate = Box<dyn Fn(&Frame<'_>) -> bool + Send>;
 
 #[derive(Default)]
-struct Trap {
-    condition: Option<Condition>,
-    sprung_by: Option<String>,
+struct PartitionTrigger {
+    condition: Option<FramePredicate>,
+    fired_by: Option<String>,
 }
 
-impl Proxy {
-    /// Passes connections on to the broker at `target`.
-    pub fn new(runtime: &Runtime, target: SocketAddr) -> Proxy {
-        let proxy = Proxy::without_target(runtime);
+impl BrokerProxy {
+    /// Starts a proxy that forwards connections to the broker at `target`.
+    pub fn new(runtime: &TestRuntime, target: SocketAddr) -> BrokerProxy {
+        let proxy = BrokerProxy::without_target(runtime);
         proxy.set_target(Some(target));
         proxy
     }
 
-    /// For a server that has yet to start. It closes connections until it has a target.
-    pub fn without_target(runtime: &Runtime) -> Proxy {
+    /// Starts a proxy for a server that has yet to start. It closes connections until it has a
+    /// target.
+    pub fn without_target(runtime: &TestRuntime) -> BrokerProxy {
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0"));
         let listener = listener.expect("loopback has free ports");
         let address = listener.local_addr().expect("it is bound");
-        let proxy = Proxy {
+        let proxy = BrokerProxy {
             address,
-            is_cut: watch::Sender::new(false),
-            trap: Arc::default(),
+            is_partitioned: watch::Sender::new(false),
+            trigger: Arc::default(),
             target: watch::Sender::new(None),
             links: Arc::default(),
         };
-        let watched = proxy.clone();
+        let shared = proxy.clone();
         runtime.spawn(async move {
             while let Ok((caller, _)) = listener.accept().await {
-                let Some(target) = *watched.target.borrow() else { continue };
-                tokio::spawn(serve(caller, target, watched.clone()));
+                let Some(target) = *shared.target.borrow() else { continue };
+                tokio::spawn(serve(caller, target, shared.clone()));
             }
         });
         proxy
     }
 
-    /// Where new connections go.
+    /// Sets the address to which new connections are forwarded.
     pub fn set_target(&self, target: Option<SocketAddr>) {
         self.target.send_replace(target);
     }
 
     /// New connections of the client with this name go through `link`.
-    pub fn attach(&self, client: &str, link: &Arc<Link>) {
+    pub fn attach_link(&self, client: &str, link: &Arc<SimulatedLink>) {
         self.links.lock().expect("not poisoned").insert(client.to_owned(), Arc::clone(link));
     }
 
-    /// Cuts the link right before the next request of a broker for which this holds.
-    pub fn cut_at(&self, condition: impl Fn(&Frame<'_>) -> bool + Send + 'static) {
-        self.trap().condition = Some(Box::new(condition));
+    /// Starts the partition right before the next request of a broker that matches `condition`.
+    pub fn partition_at(&self, condition: impl Fn(&Frame<'_>) -> bool + Send + 'static) {
+        self.trigger().condition = Some(Box::new(condition));
     }
 
-    /// The broker whose request has cut the link.
-    pub fn cut_by(&self) -> Option<String> {
-        self.trap().sprung_by.clone()
+    /// The broker whose request has triggered the partition.
+    pub fn partitioned_by(&self) -> Option<String> {
+        self.trigger().fired_by.clone()
     }
 
-    fn trap(&self) -> MutexGuard<'_, Trap> {
-        self.trap.lock().expect("not poisoned")
+    fn trigger(&self) -> MutexGuard<'_, PartitionTrigger> {
+        self.trigger.lock().expect("not poisoned")
     }
 
-    /// Brokers wait for each response, so a read begins with a request.
-    fn inspect(&self, sender: &str, bytes: &[u8]) {
-        let mut trap = self.trap();
+    /// Starts the partition if these bytes match the trigger. Brokers wait for each response, so a
+    /// read begins with a request.
+    fn check_trigger(&self, sender: &str, bytes: &[u8]) {
+        let mut trigger = self.trigger();
         if let Ok(Some(frame)) = frame::parse(bytes, u32::MAX)
-            && !frame.header.is_answer()
-            && trap.condition.take_if(|holds| holds(&frame)).is_some()
+            && !frame.header.is_response()
+            && trigger.condition.take_if(|holds| holds(&frame)).is_some()
         {
-            trap.sprung_by = Some(sender.to_owned());
-            self.is_cut.send_replace(true);
+            trigger.fired_by = Some(sender.to_owned());
+            self.is_partitioned.send_replace(true);
         }
     }
 
-    /// While it is cut, connections of brokers stay open and pass nothing, as if packets were
-    /// dropped.
-    pub fn cut(&self, is_cut: bool) {
-        self.trap().sprung_by = None;
-        self.is_cut.send_replace(is_cut);
+    /// Starts or ends the partition. During it, connections of brokers stay open and forward
+    /// nothing, as if packets were dropped.
+    pub fn set_partitioned(&self, is_partitioned: bool) {
+        self.trigger().fired_by = None;
+        self.is_partitioned.send_replace(is_partitioned);
     }
 }
 
-impl Link {
+impl SimulatedLink {
     /// A link that is up. The bandwidth is that of each direction.
-    pub fn new(round_trip: Duration, bits_per_second: Option<u64>) -> Arc<Link> {
-        let state = watch::Sender::new(LinkState::Up);
+    pub fn new(round_trip: Duration, bits_per_second: Option<u64>) -> Arc<SimulatedLink> {
+        let state = watch::Sender::new(SimulatedLinkState::Up);
         let busy_until = [Instant::now(); 2].map(Mutex::new);
-        Arc::new(Link { round_trip, bits_per_second, state, busy_until })
+        Arc::new(SimulatedLink { round_trip, bits_per_second, state, busy_until })
     }
 
     /// Begins or ends a fault.
-    pub fn set(&self, state: LinkState) {
+    pub fn set_state(&self, state: SimulatedLinkState) {
         self.state.send_replace(state);
     }
 
-    async fn reaches(&self, state: LinkState) {
+    async fn wait_for_state(&self, state: SimulatedLinkState) {
         self.state.subscribe().wait_for(|it| *it == state).await.expect("the link has the sender");
     }
 
@@ -167,8 +169,8 @@ impl Link {
         sleep_until(until).await;
     }
 
-    async fn carry(&self, direction: usize, mut from: ReadHalf<'_>, mut to: WriteHalf<'_>) {
-        let (sender, mut in_flight) = mpsc::channel(PACKETS_MAX);
+    async fn forward(&self, direction: usize, mut from: ReadHalf<'_>, mut to: WriteHalf<'_>) {
+        let (sender, mut in_flight) = mpsc::channel(MAX_PACKETS_IN_FLIGHT);
         let reading = async move {
             let mut buffer = vec![0; PACKET_BYTES];
             while let Ok(bytes @ 1..) = from.read(&mut buffer).await {
@@ -184,7 +186,7 @@ impl Link {
                 if arrival > Instant::now() {
                     sleep_until(arrival).await;
                 }
-                self.reaches(LinkState::Up).await;
+                self.wait_for_state(SimulatedLinkState::Up).await;
                 if to.write_all(&packet).await.is_err() {
                     break;
                 }
@@ -192,49 +194,54 @@ impl Link {
         };
         tokio::join!(reading, writing);
         // The end of a connection does not cross a partition either.
-        self.reaches(LinkState::Up).await;
+        self.wait_for_state(SimulatedLinkState::Up).await;
     }
 }
 
-async fn serve(mut caller: TcpStream, target: SocketAddr, proxy: Proxy) -> io::Result<()> {
+async fn serve(mut caller: TcpStream, target: SocketAddr, proxy: BrokerProxy) -> io::Result<()> {
     // A `Hello` is one small write, which loopback does not split.
     let mut hello = [0; 1024];
     let bytes = caller.peek(&mut hello).await?;
     let hello = frame::parse(&hello[..bytes], u32::MAX).ok().flatten();
     let client = hello.and_then(|it| frame::read_table::<Hello<'_>>(it.table).ok()?.client());
-    let sender = client.and_then(|it| it.strip_prefix(BROKER)?.rsplit(' ').next());
-    let cuts = sender.map(|sender| (&proxy, sender));
+    let sender = client.and_then(|it| it.strip_prefix(BROKER_CLIENT_PREFIX)?.rsplit(' ').next());
+    let partition = sender.map(|sender| (&proxy, sender));
     let link = client.and_then(|it| proxy.links.lock().expect("not poisoned").get(it).cloned());
     let mut broker = TcpStream::connect(target).await?;
     caller.set_nodelay(true)?;
     broker.set_nodelay(true)?;
-    let ((from_caller, to_caller), (from_broker, to_broker)) = (caller.split(), broker.split());
+    let (from_caller, to_caller) = caller.split();
+    let (from_broker, to_broker) = broker.split();
     if let Some(link) = link {
         tokio::select! {
-            () = link.reaches(LinkState::Down) => {}
-            () = link.carry(0, from_caller, to_broker) => {}
-            () = link.carry(1, from_broker, to_caller) => {}
+            () = link.wait_for_state(SimulatedLinkState::Down) => {}
+            () = link.forward(0, from_caller, to_broker) => {}
+            () = link.forward(1, from_broker, to_caller) => {}
         }
         return Ok(());
     }
     tokio::select! {
-        ended = pass(from_caller, to_broker, cuts) => ended,
-        ended = pass(from_broker, to_caller, cuts) => ended,
+        ended = forward_unless_partitioned(from_caller, to_broker, partition) => ended,
+        ended = forward_unless_partitioned(from_broker, to_caller, partition) => ended,
     }
 }
 
-async fn pass(
+async fn forward_unless_partitioned(
     mut from: ReadHalf<'_>,
     mut to: WriteHalf<'_>,
-    cuts: Option<(&Proxy, &str)>,
+    partition: Option<(&BrokerProxy, &str)>,
 ) -> io::Result<()> {
     let mut buffer = vec![0; 64 << 10];
     loop {
         let bytes = from.read(&mut buffer).await?;
-        if let Some((proxy, sender)) = cuts {
-            proxy.inspect(sender, &buffer[..bytes]);
-            let mut is_cut = proxy.is_cut.subscribe();
-            is_cut.wait_for(|is_cut| !is_cut).await.map(drop).map_err(io::Error::other)?;
+        if let Some((proxy, sender)) = partition {
+            proxy.check_trigger(sender, &buffer[..bytes]);
+            let mut is_partitioned = proxy.is_partitioned.subscribe();
+            is_partitioned
+                .wait_for(|is_partitioned| !is_partitioned)
+                .await
+                .map(drop)
+                .map_err(io::Error::other)?;
         }
         if bytes == 0 {
             return Ok(());

@@ -1,15 +1,15 @@
 //! Three name servers with the controller, and a `sync_master` replica set of three, whose servers
-//! can be killed, paused and started one by one and in any order. [`ReplicaSet::with_gateways`] has a
+//! can be killed, paused and started one by one and in any order. [`SupervisedCluster::with_gateways`] has a
 //! second such set, two gateways and access control.
 //!
 //! Unlike in [`crate::elections`], no start waits for its server, which may need another that is
-//! started later. A server that ends by itself is started again, as a service manager would.
-#![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
+//! started later. A server that exits by itself is restarted, as a service manager would.
+#![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
-use crate::damage;
+use crate::corruption;
 use crate::elections::free_address;
-use crate::runtime::Runtime;
-use crate::server::{BrokerOptions, Process, binary};
+use crate::runtime::TestRuntime;
+use crate::server::{BrokerOptions, ServerProcess, binary};
 use crate::wait::{eventually, eventually_ok};
 use ringmq::{BrokerSetStatus, Client, Record};
 use std::ffi::OsString;
@@ -21,139 +21,145 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 /// The name of the replica set.
-pub const SET: &str = "broker-a";
-/// The name of the second one.
+pub const FIRST_SET: &str = "broker-a";
+/// The name of the second replica set.
 pub const SECOND_SET: &str = "broker-b";
-/// With the spare one, of replicas 6 to 8.
-pub const SETS: [&str; 3] = [SET, SECOND_SET, "broker-c"];
+/// The names of all replica sets. The last is the spare one, of replicas 6 to 8.
+pub const REPLICA_SETS: [&str; 3] = [FIRST_SET, SECOND_SET, "broker-c"];
 /// The name servers' `return_wait`.
 pub const RETURN_WAIT: Duration = Duration::from_millis(500);
 /// The port for gRPC at the address of each gateway.
 pub const GRPC_PORT: u16 = 8081;
-/// A server that ends this often in a row refuses to start.
-const EXITS_MAX: u32 = 3;
+/// A server that exits this often in a row counts as unable to start.
+const MAX_CONSECUTIVE_EXITS: u32 = 3;
 
-/// One of the servers.
+/// Identifies a server of a [`SupervisedCluster`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Server {
+pub enum ServerId {
     /// A name server, from 0 to 2.
-    Names(usize),
-    /// A broker, by its `broker_id` from 0 to 2. Those of the second set are 3 to 5.
+    NameServer(usize),
+    /// A broker, by its `broker_id` from 0 to 2. Those of the second replica set are 3 to 5.
     Replica(usize),
     /// A gateway, 0 or 1. It has the usual broker ports at an address of its own.
     Gateway(usize),
 }
 
-impl Server {
+impl ServerId {
     /// The name servers.
-    pub const NAMES: [Server; 3] = [Server::Names(0), Server::Names(1), Server::Names(2)];
-    /// Name servers come first: once they are killed, no replica leaves the in-sync replicas.
-    pub const ALL: [Server; 6] = [
-        Server::Names(0),
-        Server::Names(1),
-        Server::Names(2),
-        Server::Replica(0),
-        Server::Replica(1),
-        Server::Replica(2),
+    pub const NAME_SERVERS: [ServerId; 3] =
+        [ServerId::NameServer(0), ServerId::NameServer(1), ServerId::NameServer(2)];
+    /// The name servers and the first replica set. Name servers come first: once they are killed,
+    /// no replica leaves the in-sync replicas.
+    pub const ALL: [ServerId; 6] = [
+        ServerId::NameServer(0),
+        ServerId::NameServer(1),
+        ServerId::NameServer(2),
+        ServerId::Replica(0),
+        ServerId::Replica(1),
+        ServerId::Replica(2),
     ];
 
     fn index(self) -> usize {
         match self {
-            Server::Names(number) => number,
-            Server::Replica(spare @ 6..) => 5 + spare,
-            Server::Replica(number) => 3 + number,
-            Server::Gateway(number) => 9 + number,
+            ServerId::NameServer(number) => number,
+            ServerId::Replica(spare @ 6..) => 5 + spare,
+            ServerId::Replica(number) => 3 + number,
+            ServerId::Gateway(number) => 9 + number,
         }
     }
 }
 
-impl fmt::Display for Server {
+impl fmt::Display for ServerId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Server::Names(number) => write!(f, "names-{}", number + 1),
-            Server::Replica(number) => write!(f, "replica-{number}"),
-            Server::Gateway(number) => write!(f, "gateway-{number}"),
+            ServerId::NameServer(number) => write!(f, "names-{}", number + 1),
+            ServerId::Replica(number) => write!(f, "replica-{number}"),
+            ServerId::Gateway(number) => write!(f, "gateway-{number}"),
         }
     }
 }
 
 #[derive(Debug)]
-struct Slot {
+struct SupervisedServer {
     address: SocketAddr,
     flags: Vec<String>,
-    variables: Vec<(&'static str, OsString)>,
-    process: Option<Process>,
+    env: Vec<(&'static str, OsString)>,
+    process: Option<ServerProcess>,
     exits: u32,
     is_replaceable: bool,
 }
 
-/// See the module.
-pub struct ReplicaSet {
-    servers: Vec<Server>,
-    slots: Vec<Slot>,
-    /// With access control.
+/// Name servers with the controller, replica sets and optional gateways, as processes that are
+/// restarted when they exit by themselves.
+pub struct SupervisedCluster {
+    servers: Vec<ServerId>,
+    slots: Vec<SupervisedServer>,
+    /// The cluster key, if access control is on.
     cluster_key: Option<String>,
-    folder: PathBuf,
+    root: PathBuf,
     /// What the processes that have ended wrote to standard error.
     logs: Vec<String>,
     client: Option<Client>,
     /// Runs the client.
-    pub runtime: Runtime,
+    pub runtime: TestRuntime,
 }
 
-impl ReplicaSet {
-    /// Chooses addresses and directories. Nothing runs before [`ReplicaSet::start_all`].
-    pub fn new(folder: &Path) -> ReplicaSet {
-        ReplicaSet::of(folder, Server::ALL.to_vec())
+impl SupervisedCluster {
+    /// Chooses addresses and directories. Nothing runs before [`SupervisedCluster::start_all`].
+    pub fn new(root: &Path) -> SupervisedCluster {
+        SupervisedCluster::with_servers(root, ServerId::ALL.to_vec())
     }
 
-    /// The same with a second set, two gateways and access control. The client is a server of the cluster.
-    pub fn with_gateways(folder: &Path) -> ReplicaSet {
-        ReplicaSet::secured(folder, 0)
+    /// Like `new`, with a second replica set, two gateways and access control. The client
+    /// authenticates as a server of the cluster.
+    pub fn with_gateways(root: &Path) -> SupervisedCluster {
+        SupervisedCluster::with_access_control(root, 0)
     }
 
-    /// The same with a third replica set, which [`ReplicaSet::start_all`] leaves out.
-    pub fn with_spare_set(folder: &Path) -> ReplicaSet {
-        ReplicaSet::secured(folder, 3)
+    /// Like `with_gateways`, with a third replica set, which [`SupervisedCluster::start_all`] leaves out.
+    pub fn with_spare_set(root: &Path) -> SupervisedCluster {
+        SupervisedCluster::with_access_control(root, 3)
     }
 
-    fn secured(folder: &Path, spares: usize) -> ReplicaSet {
-        let more = (3..6).map(Server::Replica).chain([0, 1].map(Server::Gateway));
-        let more = more.chain((6..6 + spares).map(Server::Replica));
-        let mut set = ReplicaSet::of(folder, Server::ALL.into_iter().chain(more).collect());
-        let key = folder.join("key");
-        let made =
+    fn with_access_control(root: &Path, spares: usize) -> SupervisedCluster {
+        let more = (3..6).map(ServerId::Replica).chain([0, 1].map(ServerId::Gateway));
+        let more = more.chain((6..6 + spares).map(ServerId::Replica));
+        let mut cluster =
+            SupervisedCluster::with_servers(root, ServerId::ALL.into_iter().chain(more).collect());
+        let key = root.join("key");
+        let generated =
             Command::new(binary("ringmq")).args(["generate", "cluster-key"]).arg(&key).output();
-        assert!(made.expect("the program is there").status.success());
-        set.cluster_key =
+        assert!(generated.expect("the program is there").status.success());
+        cluster.cluster_key =
             Some(std::fs::read_to_string(&key).expect("it was made").trim().to_owned());
-        for server in set.servers.clone() {
-            set.add_flags(
+        for server in cluster.servers.clone() {
+            cluster.add_flags(
                 server,
                 &["--access=on", &format!("--cluster-key-file={}", key.display())],
             );
         }
-        set
+        cluster
     }
 
-    fn of(folder: &Path, servers: Vec<Server>) -> ReplicaSet {
+    fn with_servers(root: &Path, servers: Vec<ServerId>) -> SupervisedCluster {
         // A loopback address for each server, so that no other test takes the port of a killed one.
         static HOSTS: AtomicU8 = AtomicU8::new(0);
-        let slots = servers.iter().map(|_| Slot {
+        let slots = servers.iter().map(|_| SupervisedServer {
             address: free_address(10 + HOSTS.fetch_add(1, Ordering::Relaxed) % 240),
             flags: Vec::new(),
-            variables: Vec::new(),
+            env: Vec::new(),
             process: None,
             exits: 0,
             is_replaceable: false,
         });
-        let (folder, runtime) = (folder.to_owned(), Runtime::new());
+        let root = root.to_owned();
+        let runtime = TestRuntime::new();
         let slots = slots.collect();
-        ReplicaSet {
+        SupervisedCluster {
             servers,
             slots,
             cluster_key: None,
-            folder,
+            root,
             logs: Vec::new(),
             client: None,
             runtime,
@@ -161,48 +167,48 @@ impl ReplicaSet {
     }
 
     /// All servers.
-    pub fn servers(&self) -> Vec<Server> {
+    pub fn servers(&self) -> Vec<ServerId> {
         self.servers.clone()
     }
 
     /// Gives a server more flags, each as `--name=value`, from its next start on.
-    pub fn add_flags(&mut self, server: Server, flags: &[&str]) {
+    pub fn add_flags(&mut self, server: ServerId, flags: &[&str]) {
         self.slots[server.index()].flags.extend(flags.iter().map(|flag| (*flag).to_owned()));
     }
 
     /// Loads a shared library into a server from its next start on.
-    pub fn preload(&mut self, server: Server, library: &Path) {
-        self.slots[server.index()].variables.push(("LD_PRELOAD", library.into()));
+    pub fn preload(&mut self, server: ServerId, library: &Path) {
+        self.slots[server.index()].env.push(("LD_PRELOAD", library.into()));
     }
 
     /// Makes a server log at the level `info` from its next start on.
-    pub fn log_more(&mut self, server: Server) {
-        self.slots[server.index()].variables.push(("RINGMQ_LOG", "info".into()));
+    pub fn enable_info_log(&mut self, server: ServerId) {
+        self.slots[server.index()].env.push(("RINGMQ_LOG", "info".into()));
     }
 
-    /// If this server refuses to start before the set has healed, it gets an empty directory, as
-    /// from an operator who replaces its disk.
-    pub fn allow_replacing(&mut self, server: Server) {
+    /// If this server refuses to start before the replica set has recovered, it gets an empty
+    /// directory, as from an operator who replaces its disk.
+    pub fn allow_disk_replacement(&mut self, server: ServerId) {
         self.slots[server.index()].is_replaceable = true;
     }
 
     /// Where a server listens.
-    pub fn address(&self, server: Server) -> SocketAddr {
+    pub fn address(&self, server: ServerId) -> SocketAddr {
         self.slots[server.index()].address
     }
 
     /// The data directory of a server.
-    pub fn directory(&self, server: Server) -> PathBuf {
-        self.folder.join(server.to_string())
+    pub fn directory(&self, server: ServerId) -> PathBuf {
+        self.root.join(server.to_string())
     }
 
-    /// Where the name servers are, as clients are told.
+    /// The name servers' addresses, in the form that clients take.
     pub fn namesrv(&self) -> String {
-        Server::NAMES.map(|server| self.address(server).to_string()).join(";")
+        ServerId::NAME_SERVERS.map(|server| self.address(server).to_string()).join(";")
     }
 
     /// The process of a server that runs.
-    pub fn process(&self, server: Server) -> &Process {
+    pub fn process(&self, server: ServerId) -> &ServerProcess {
         self.slots[server.index()].process.as_ref().expect("the server runs")
     }
 
@@ -213,37 +219,38 @@ impl ReplicaSet {
 
     /// Starts all servers for the first time, and waits until the replicas are in sync.
     pub fn start_all(&mut self) {
-        let used = self.servers().into_iter().filter(|it| !matches!(it, Server::Replica(6..)));
+        let used = self.servers().into_iter().filter(|it| !matches!(it, ServerId::Replica(6..)));
         used.for_each(|server| self.start(server));
-        self.wait("a name server responds", |set| {
-            let mut client = Client::builder(set.namesrv());
-            if let Some(key) = &set.cluster_key {
+        self.wait_until("a name server responds", |cluster| {
+            let mut client = Client::builder(cluster.namesrv());
+            if let Some(key) = &cluster.cluster_key {
                 // A login derives a key, which takes seconds in a debug build on a busy machine.
                 client = client.connect_timeout(Duration::from_secs(20));
                 client = client.credentials(ringmq_access::SERVER, &**key);
             }
-            let connected = set.runtime.block_on(client.connect());
-            set.client = Some(connected.map_err(|error| error.to_string())?);
+            let connected = cluster.runtime.block_on(client.connect());
+            cluster.client = Some(connected.map_err(|error| error.to_string())?);
             Ok(())
         });
-        self.wait_until_healed();
+        self.wait_until_in_sync();
     }
 
     /// Starts a server, or lets it continue if it is paused.
-    pub fn start(&mut self, server: Server) {
+    pub fn start(&mut self, server: ServerId) {
         if let Some(process) = &self.slots[server.index()].process {
             return process.thaw();
         }
-        let process = Process::spawn(&server.to_string(), self.command(server));
+        let process = ServerProcess::spawn(&server.to_string(), self.command(server));
         self.slots[server.index()].process = Some(process.expect("the program is there"));
     }
 
-    fn command(&self, server: Server) -> Command {
-        let (slot, directory) = (&self.slots[server.index()], self.directory(server));
+    fn command(&self, server: ServerId) -> Command {
+        let slot = &self.slots[server.index()];
+        let directory = self.directory(server);
         let (program, args) = match server {
-            Server::Names(number) => {
-                let peers =
-                    Server::NAMES.map(|it| format!("{}={}", it.index() + 1, self.address(it)));
+            ServerId::NameServer(number) => {
+                let peers = ServerId::NAME_SERVERS
+                    .map(|it| format!("{}={}", it.index() + 1, self.address(it)));
                 let args = vec![
                     format!("--listen={}", slot.address),
                     format!("--controller={}", number + 1),
@@ -253,12 +260,13 @@ impl ReplicaSet {
                 ];
                 ("ringmq-namesrv", [args, slot.flags.clone()].concat())
             }
-            Server::Replica(number) => {
-                let (set, number) = (SETS[number / 3], number % 3);
+            ServerId::Replica(number) => {
+                let set = REPLICA_SETS[number / 3];
+                let number = number % 3;
                 let mut options = BrokerOptions::new(set, &directory);
-                options.namesrv = Server::NAMES.map(|it| self.address(it)).to_vec();
+                options.namesrv = ServerId::NAME_SERVERS.map(|it| self.address(it)).to_vec();
                 options.port = slot.address.port();
-                options.more = vec![
+                options.flags = vec![
                     format!("--listen={}", slot.address.ip()),
                     format!("--broker-id={number}"),
                     format!("--role={}", if number == 0 { "sync_master" } else { "slave" }),
@@ -268,11 +276,11 @@ impl ReplicaSet {
                     "--ready-memory-bytes=0".to_owned(),
                 ];
                 let is_role = |flag: &String| flag.starts_with("--role=");
-                options.more.retain(|flag| !is_role(flag) || !slot.flags.iter().any(is_role));
-                options.more.extend_from_slice(&slot.flags);
+                options.flags.retain(|flag| !is_role(flag) || !slot.flags.iter().any(is_role));
+                options.flags.extend_from_slice(&slot.flags);
                 ("ringmq-broker", options.args())
             }
-            Server::Gateway(_) => {
+            ServerId::Gateway(_) => {
                 let own = [
                     format!("--listen={}", slot.address),
                     format!("--namesrv={}", self.namesrv()),
@@ -282,40 +290,41 @@ impl ReplicaSet {
             }
         };
         let mut command = Command::new(binary(program));
-        command.args(args).envs(slot.variables.clone());
+        command.args(args).envs(slot.env.clone());
         command
     }
 
     /// kill -9 of those servers that run. Their directories may be changed afterwards.
-    pub fn kill(&mut self, servers: &[Server]) {
+    pub fn kill(&mut self, servers: &[ServerId]) {
         // All at once: a process can take long enough to end for the next one to be elected alone.
         for server in servers {
-            self.slots[server.index()].process.iter_mut().for_each(Process::send_kill);
+            self.slots[server.index()].process.iter_mut().for_each(ServerProcess::send_kill);
         }
         for server in servers {
             let process = self.slots[server.index()].process.take();
-            self.logs.extend(process.map(|mut process| process.end()));
+            self.logs.extend(process.map(|mut process| process.kill_and_read_log()));
         }
-        servers.iter().for_each(|server| damage::wait_until_unlocked(&self.directory(*server)));
+        servers.iter().for_each(|server| corruption::wait_until_unlocked(&self.directory(*server)));
     }
 
-    /// SIGTERM to a server that runs. It is killed if it has not ended within `limit`, as by a service
-    /// manager.
-    pub fn stop(&mut self, server: Server, limit: Duration) {
-        let (begun, slot) = (std::time::Instant::now(), &mut self.slots[server.index()]);
+    /// SIGTERM to a server that runs. It is killed if it has not ended within `grace`, as by a
+    /// service manager.
+    pub fn stop(&mut self, server: ServerId, grace: Duration) {
+        let started = std::time::Instant::now();
+        let slot = &mut self.slots[server.index()];
         if let Some(process) = &mut slot.process {
-            if !process.has_left() {
-                process.ask_to_stop();
+            if !process.has_exited() {
+                process.send_sigterm();
             }
-            eventually("it ends", || process.has_left() || begun.elapsed() > limit);
+            eventually("it ends", || process.has_exited() || started.elapsed() > grace);
         }
         self.kill(&[server]);
     }
 
     /// Copies the directory of a running server, like a snapshot of its disk.
-    pub fn back_up(&self, server: Server, to: &Path) {
+    pub fn back_up(&self, server: ServerId, to: &Path) {
         self.process(server).freeze();
-        damage::copy(&self.directory(server), to);
+        corruption::copy_directory(&self.directory(server), to);
         self.process(server).thaw();
     }
 
@@ -325,33 +334,34 @@ impl ReplicaSet {
         self.logs.iter().cloned().chain(running).collect()
     }
 
-    /// Starts the servers again that have ended by themselves.
+    /// Restarts the servers that have exited by themselves.
     pub fn supervise(&mut self) {
         for server in self.servers() {
             let slot = &mut self.slots[server.index()];
-            if !slot.process.as_mut().is_some_and(Process::has_left) {
+            if !slot.process.as_mut().is_some_and(ServerProcess::has_exited) {
                 continue;
             }
             self.kill(&[server]);
-            let (slot, log) = (&mut self.slots[server.index()], &self.logs[self.logs.len() - 1]);
+            let slot = &mut self.slots[server.index()];
+            let log = &self.logs[self.logs.len() - 1];
             let last = log.lines().last().unwrap_or_default();
             // The kernel closes the socket of a killed broker a moment after its process.
             slot.exits += u32::from(!last.contains("in use"));
-            if slot.exits >= EXITS_MAX {
+            if slot.exits >= MAX_CONSECUTIVE_EXITS {
                 assert!(slot.is_replaceable, "{server} refuses to start: {last}");
                 eprintln!("[test] {server} refuses to start, and gets an empty directory");
                 (slot.exits, slot.is_replaceable) = (0, false);
-                damage::wipe(&self.directory(server));
+                corruption::wipe(&self.directory(server));
             }
             self.start(server);
         }
     }
 
     /// [`eventually_ok`], while the servers are supervised. Returns the first `Ok`.
-    pub fn wait<T>(
+    pub fn wait_until<T>(
         &mut self,
         what: &str,
-        mut attempt: impl FnMut(&mut ReplicaSet) -> Result<T, String>,
+        mut attempt: impl FnMut(&mut SupervisedCluster) -> Result<T, String>,
     ) -> T {
         let mut done = None;
         eventually_ok(what, || {
@@ -361,12 +371,12 @@ impl ReplicaSet {
         done.expect("the wait has ended")
     }
 
-    /// What the controller says of the set, if it has a leader.
+    /// The controller's status of the first replica set. Fails if the controller has no leader.
     pub fn status(&self) -> Result<BrokerSetStatus, String> {
         let status = self.runtime.block_on(self.client().admin().controller());
         let status = status.map_err(|error| error.to_string())?;
         status.leader.ok_or("the controller has no leader")?;
-        let set = status.sets.into_iter().find(|set| set.name == SET);
+        let set = status.sets.into_iter().find(|set| set.name == FIRST_SET);
         set.ok_or_else(|| "the controller does not know the set".to_owned())
     }
 
@@ -379,14 +389,15 @@ impl ReplicaSet {
 
     /// Waits until the controller and the master both count all replicas as in sync. Returns the
     /// master.
-    pub fn wait_until_healed(&mut self) -> usize {
-        let master = self.wait("all replicas are in sync", |set| {
-            let status = set.status()?;
+    pub fn wait_until_in_sync(&mut self) -> usize {
+        let master = self.wait_until("all replicas are in sync", |cluster| {
+            let status = cluster.status()?;
             let in_sync = status.replicas.iter().filter(|replica| replica.in_sync).count();
             let master = status.master.filter(|_| in_sync == 3 && status.electing.is_none());
             let master = master.ok_or_else(|| format!("{status:?}"))?;
-            // After a crash of all servers, the controller still says what held before it.
-            let shards = set.runtime.block_on(set.client().admin().shards(SET));
+            // After a crash of all servers, the controller still reports the state from before the
+            // crash.
+            let shards = cluster.runtime.block_on(cluster.client().admin().shards(FIRST_SET));
             for shard in shards.map_err(|error| format!("{error}; {status:?}"))? {
                 if shard.slaves.iter().filter(|slave| slave.is_in_sync).count() < 2 {
                     return Err(format!("shard {}: {:?}; {status:?}", shard.shard, shard.slaves));
@@ -399,7 +410,7 @@ impl ReplicaSet {
     }
 
     /// All messages of a topic, queue by queue.
-    pub fn read(&self, topic: &str) -> Result<Vec<Record>, String> {
+    pub fn read_topic(&self, topic: &str) -> Result<Vec<Record>, String> {
         let admin = self.client().admin();
         let read: ringmq::Result<Vec<Record>> = self.runtime.block_on(async {
             let mut records = Vec::new();

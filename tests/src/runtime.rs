@@ -6,33 +6,34 @@
 use std::pin::Pin;
 use tokio::task::JoinHandle;
 
-/// A future that may move between threads, without its type.
-pub type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+/// A boxed future that may move between threads.
+pub type BoxedFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// A runtime with a thread for each core. It must not be dropped in async code.
 #[derive(Debug)]
-pub struct Runtime(tokio::runtime::Runtime);
+pub struct TestRuntime(tokio::runtime::Runtime);
 
-impl Default for Runtime {
-    fn default() -> Runtime {
-        Runtime::new()
+impl Default for TestRuntime {
+    fn default() -> TestRuntime {
+        TestRuntime::new()
     }
 }
 
-impl Runtime {
+impl TestRuntime {
     /// Starts its threads.
-    pub fn new() -> Runtime {
-        Runtime(tokio::runtime::Runtime::new().expect("threads can be made"))
+    pub fn new() -> TestRuntime {
+        TestRuntime(tokio::runtime::Runtime::new().expect("threads can be made"))
     }
 
     /// Runs `work` to its end on this thread.
     pub fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
-        let (work, mut done) = (Box::pin(work), None);
-        self.drive(Box::pin(async { done = Some(work.await) }));
+        let work = Box::pin(work);
+        let mut done = None;
+        self.block_on_boxed(Box::pin(async { done = Some(work.await) }));
         done.expect("the work has ended")
     }
 
-    fn drive(&self, work: Pin<Box<dyn Future<Output = ()> + '_>>) {
+    fn block_on_boxed(&self, work: Pin<Box<dyn Future<Output = ()> + '_>>) {
         self.0.block_on(work);
     }
 
@@ -41,7 +42,7 @@ impl Runtime {
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {
-        let work: Boxed<T> = Box::pin(work);
+        let work: BoxedFuture<T> = Box::pin(work);
         self.0.spawn(work)
     }
 }

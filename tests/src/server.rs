@@ -1,4 +1,4 @@
-//! Servers as processes: the real binaries, on ports of their own, gone when the test is.
+//! Servers as processes: the real binaries, on ports of their own, killed when the test ends.
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -9,56 +9,63 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::JoinHandle;
 
 pub use crate::programs::{all_binaries, binary, example};
-pub use crate::wait::{PATIENCE, eventually};
+pub use crate::wait::{WAIT_TIMEOUT, eventually};
 
-/// A process that is killed when it is dropped.
+/// A server process that is killed when it is dropped.
 #[derive(Debug)]
-pub struct Process {
+pub struct ServerProcess {
     name: String,
     child: Child,
     /// The ready line, or `None` once the process has ended without one.
-    ready: Arc<OnceLock<Option<String>>>,
+    ready_line: Arc<OnceLock<Option<String>>>,
     log: Arc<Mutex<String>>,
     logger: Option<JoinHandle<()>>,
 }
 
-impl Process {
+impl ServerProcess {
     /// Starts a server and waits for its ready line.
-    pub fn start(name: &str, binary_name: &str, args: &[String]) -> Process {
-        Process::try_start(name, binary_name, args)
+    pub fn start(name: &str, binary_name: &str, args: &[String]) -> ServerProcess {
+        ServerProcess::try_start(name, binary_name, args)
             .unwrap_or_else(|error| panic!("{name} does not start: {error}"))
     }
 
-    /// Starts a server; what it says on standard error when it ends before it is ready is the
-    /// error.
-    pub fn try_start(name: &str, binary_name: &str, args: &[String]) -> Result<Process, String> {
+    /// Starts a server. If it exits before it is ready, the error has its standard error.
+    pub fn try_start(
+        name: &str,
+        binary_name: &str,
+        args: &[String],
+    ) -> Result<ServerProcess, String> {
         let mut command = Command::new(binary(binary_name));
         command.args(args);
-        Process::try_run(name, command)
+        ServerProcess::try_run(name, command)
     }
 
-    /// The same with a command that ends as a server, such as one that limits what the server may
-    /// do.
-    pub fn try_run(name: &str, command: Command) -> Result<Process, String> {
-        let mut process = Process::spawn(name, command)?;
-        if process.ready.wait().is_some() {
+    /// Like `try_start`, with any command that runs a server, such as a wrapper that limits what
+    /// the server may do.
+    pub fn try_run(name: &str, command: Command) -> Result<ServerProcess, String> {
+        let mut process = ServerProcess::spawn(name, command)?;
+        if process.ready_line.wait().is_some() {
             return Ok(process);
         }
-        let log = process.end();
+        let log = process.kill_and_read_log();
         let status = process.child.wait().map_err(|error| error.to_string())?;
         Err(format!("{status}: {log}"))
     }
 
     /// Starts a server, and does not wait for its ready line: a slave with an empty directory
     /// prints it only once there is a master.
-    pub fn spawn(name: &str, mut command: Command) -> Result<Process, String> {
-        let own = command.get_envs().find(|(key, _)| *key == "RINGMQ_LOG");
-        let own = own.and_then(|(_, level)| Some(level?.to_owned()));
-        let level = own.or_else(|| std::env::var_os("TEST_LOG")).unwrap_or_else(|| "warn".into());
-        // RINGMQ_* are a server's settings, and our own switches are none of them. All tests can
-        // run on either runtime.
-        let ours = |key: &str| key.starts_with("RINGMQ_") && key != "RINGMQ_RUNTIME";
-        for (key, _) in std::env::vars_os().filter(|(key, _)| key.to_str().is_some_and(ours)) {
+    pub fn spawn(name: &str, mut command: Command) -> Result<ServerProcess, String> {
+        let explicit_level = command.get_envs().find(|(key, _)| *key == "RINGMQ_LOG");
+        let explicit_level = explicit_level.and_then(|(_, level)| Some(level?.to_owned()));
+        let level = explicit_level
+            .or_else(|| std::env::var_os("TEST_LOG"))
+            .unwrap_or_else(|| "warn".into());
+        // A server reads RINGMQ_* as settings, which the tests' own variables are not.
+        // RINGMQ_RUNTIME stays, so that all tests can run on either runtime.
+        let is_test_variable = |key: &str| key.starts_with("RINGMQ_") && key != "RINGMQ_RUNTIME";
+        for (key, _) in
+            std::env::vars_os().filter(|(key, _)| key.to_str().is_some_and(is_test_variable))
+        {
             command.env_remove(key);
         }
         let mut child = command
@@ -73,30 +80,30 @@ impl Process {
         let title = name.to_owned();
         // Standard error is read all the time: a full pipe would stop the server.
         let log: Arc<Mutex<String>> = Arc::default();
-        let into = Arc::clone(&log);
+        let sink = Arc::clone(&log);
         let logger = Some(std::thread::spawn(move || {
             for line in BufReader::new(stderr).lines().map_while(Result::ok) {
                 eprintln!("[{title}] {line}");
-                into.lock().expect("not poisoned").extend([line.as_str(), "\n"]);
+                sink.lock().expect("not poisoned").extend([line.as_str(), "\n"]);
             }
         }));
         let ready: Arc<OnceLock<Option<String>>> = Arc::default();
-        let into = Arc::clone(&ready);
+        let sink = Arc::clone(&ready);
         std::thread::spawn(move || {
             let mut lines = BufReader::new(stdout).lines().map_while(Result::ok);
-            into.get_or_init(|| lines.find(|line| line.starts_with("ready")));
+            sink.get_or_init(|| lines.find(|line| line.starts_with("ready")));
             lines.for_each(drop);
         });
-        Ok(Process { name: name.to_owned(), child, ready, log, logger })
+        Ok(ServerProcess { name: name.to_owned(), child, ready_line: ready, log, logger })
     }
 
-    /// What it has written to standard error so far.
+    /// What the server has written to standard error so far.
     pub fn log(&self) -> String {
         self.log.lock().expect("not poisoned").clone()
     }
 
     /// kill -9, unless it has ended. Returns all that it wrote to standard error.
-    pub fn end(&mut self) -> String {
+    pub fn kill_and_read_log(&mut self) -> String {
         let _ = self.child.kill();
         let _ = self.child.wait();
         if let Some(logger) = self.logger.take() {
@@ -106,37 +113,37 @@ impl Process {
     }
 
     /// The value of `key=value` in the ready line.
-    pub fn value(&self, key: &str) -> &str {
+    pub fn ready_value(&self, key: &str) -> &str {
         let prefix = format!("{key}=");
-        let ready = self.ready.wait().as_deref().unwrap_or_default();
+        let ready = self.ready_line.wait().as_deref().unwrap_or_default();
         let found = ready.split_whitespace().find_map(|word| word.strip_prefix(&prefix));
         found.unwrap_or_else(|| panic!("{} says no {key}: {ready}", self.name))
     }
 
-    /// Where it listens.
+    /// The address at which the server listens.
     pub fn address(&self) -> SocketAddr {
-        self.value("listen").parse().expect("an address")
+        self.ready_value("listen").parse().expect("an address")
     }
 
-    /// What its HTTP side answers: status and body.
-    pub fn http(&self, path: &str) -> (u16, String) {
-        let mut stream = TcpStream::connect(self.value("http")).expect("it serves HTTP");
+    /// Sends a GET to the server's HTTP port. Returns the status and the body.
+    pub fn http_get(&self, path: &str) -> (u16, String) {
+        let mut stream = TcpStream::connect(self.ready_value("http")).expect("it serves HTTP");
         let request = format!("GET {path} HTTP/1.1\r\nHost: tests\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).expect("it reads");
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("it answers in text");
-        let (head, body) = answer.split_once("\r\n\r\n").expect("a head and a body");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).expect("it answers in text");
+        let (head, body) = response.split_once("\r\n\r\n").expect("a head and a body");
         let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
         (status.expect("a status"), body.to_owned())
     }
 
     /// The sum of a metric over its labels.
     pub fn metric(&self, name: &str) -> f64 {
-        let (_, text) = self.http("/metrics");
-        let mine = text.lines().filter(|line| {
+        let (_, text) = self.http_get("/metrics");
+        let samples = text.lines().filter(|line| {
             line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' ']))
         });
-        mine.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum()
+        samples.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum()
     }
 
     /// Its process id.
@@ -156,17 +163,17 @@ impl Process {
         let _ = self.child.kill();
     }
 
-    /// SIGTERM.
-    pub fn ask_to_stop(&self) {
+    /// Sends SIGTERM, without waiting for the exit.
+    pub fn send_sigterm(&self) {
         self.signal(Signal::TERM);
     }
 
-    /// SIGSTOP: it still takes connections, and answers nothing.
+    /// Sends SIGSTOP: connections are still accepted, but get no response.
     pub fn freeze(&self) {
         crate::wait::freeze(&self.child);
     }
 
-    /// SIGCONT.
+    /// Resumes a frozen server with SIGCONT.
     pub fn thaw(&self) {
         self.signal(Signal::CONT);
     }
@@ -175,16 +182,16 @@ impl Process {
         kill_process(Pid::from_child(&self.child), signal).expect("it runs");
     }
 
-    /// Whether it has ended, but for threads that the kernel keeps until a disk answers.
-    pub fn has_left(&mut self) -> bool {
+    /// Whether the process has exited, except for threads that are blocked on a disk in the kernel.
+    pub fn has_exited(&mut self) -> bool {
         let status = std::fs::read_to_string(format!("/proc/{}/stat", self.pid()));
         let state = status.ok().and_then(|text| text.rsplit(") ").next()?.chars().next());
         state.is_none_or(|state| state == 'Z') || !matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// SIGTERM; the exit code.
+    /// Sends SIGTERM, waits for the exit, and returns the exit code.
     pub fn terminate(mut self) -> Option<i32> {
-        self.ask_to_stop();
+        self.send_sigterm();
         let mut status = None;
         eventually(&format!("{} ends", self.name), || {
             status = self.child.try_wait().expect("it was ours");
@@ -194,23 +201,23 @@ impl Process {
     }
 }
 
-impl Drop for Process {
+impl Drop for ServerProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// A name server on a port of its own.
-pub fn namesrv(name: &str) -> Process {
-    namesrv_at(name, (Ipv4Addr::LOCALHOST, 0).into())
+/// Starts a name server on a free port.
+pub fn start_namesrv(name: &str) -> ServerProcess {
+    start_namesrv_at(name, (Ipv4Addr::LOCALHOST, 0).into())
 }
 
-/// A name server where one was before.
-pub fn namesrv_at(name: &str, address: SocketAddr) -> Process {
+/// Starts a name server at this address, such as that of a killed one.
+pub fn start_namesrv_at(name: &str, address: SocketAddr) -> ServerProcess {
     let listen = address.to_string();
     let args = ["--listen", &listen, "--name", name, "--http-listen", "off"];
-    Process::start(name, "ringmq-namesrv", &args.map(str::to_owned))
+    ServerProcess::start(name, "ringmq-namesrv", &args.map(str::to_owned))
 }
 
 /// How a broker is started.
@@ -220,20 +227,20 @@ pub struct BrokerOptions {
     pub name: String,
     /// Its data directory.
     pub data_dir: PathBuf,
-    /// 0 picks one.
+    /// Its port; 0 picks a free one.
     pub port: u16,
-    /// Shards, when the directory is new.
+    /// Number of shards, when the directory is new.
     pub shards: u16,
-    /// Executors.
+    /// Number of executors.
     pub cores: u16,
     /// Addresses of name servers.
     pub namesrv: Vec<SocketAddr>,
-    /// More flags.
-    pub more: Vec<String>,
+    /// Additional flags, which override the defaults.
+    pub flags: Vec<String>,
 }
 
 impl BrokerOptions {
-    /// A broker with small files, that leaves the disk's last bytes to others.
+    /// Options with small segments and a low minimum of free disk space.
     pub fn new(name: &str, data_dir: &Path) -> BrokerOptions {
         BrokerOptions {
             name: name.to_owned(),
@@ -242,23 +249,23 @@ impl BrokerOptions {
             shards: 2,
             cores: 1,
             namesrv: Vec::new(),
-            more: Vec::new(),
+            flags: Vec::new(),
         }
     }
 
-    /// The same on the usual runtime and on the portable one, for starts in turns: both have the
-    /// same files.
+    /// These options for the default runtime and for the portable one, for alternating starts on
+    /// the same files.
     pub fn on_each_runtime(self) -> [BrokerOptions; 2] {
-        [self.clone().with("--runtime", "auto"), self.with("--runtime", "portable")]
+        [self.clone().with_flag("--runtime", "auto"), self.with_flag("--runtime", "portable")]
     }
 
-    /// With one more flag.
-    pub fn with(mut self, flag: &str, value: &str) -> BrokerOptions {
-        self.more.extend([flag.to_owned(), value.to_owned()]);
+    /// Adds a flag.
+    pub fn with_flag(mut self, flag: &str, value: &str) -> BrokerOptions {
+        self.flags.extend([flag.to_owned(), value.to_owned()]);
         self
     }
 
-    /// Its command line.
+    /// The broker's command line.
     pub fn args(&self) -> Vec<String> {
         let namesrv: Vec<String> = self.namesrv.iter().map(ToString::to_string).collect();
         let mut args = vec![
@@ -273,15 +280,15 @@ impl BrokerOptions {
             "--zero-ahead-bytes=0".to_owned(),
             "--disk-free-bytes=64 MiB".to_owned(),
         ];
-        // What a test asks for stands in the place of what is usual.
+        // A test's flags override the defaults.
         let key = |arg: &str| arg.split('=').next().unwrap_or_default().to_owned();
-        args.retain(|arg| !self.more.iter().any(|more| key(more) == key(arg)));
-        args.extend(self.more.iter().cloned());
+        args.retain(|arg| !self.flags.iter().any(|flag| key(flag) == key(arg)));
+        args.extend(self.flags.iter().cloned());
         args
     }
 
-    /// Starts it.
-    pub fn start(&self) -> Process {
-        Process::start(&self.name, "ringmq-broker", &self.args())
+    /// Starts the broker, and waits until it is ready.
+    pub fn start(&self) -> ServerProcess {
+        ServerProcess::start(&self.name, "ringmq-broker", &self.args())
     }
 }

@@ -1,28 +1,28 @@
 //! Requests with the signature of an access key, as RocketMQ's clients make it.
 
-use crate::remoting::{Answer, Remoting};
+use crate::remoting::{RemotingFrame, RemotingTestClient};
 use ring::hmac;
 use std::collections::BTreeMap;
 
-const SEND: i64 = 310;
+const SEND_MESSAGE_V2: i64 = 310;
 
 /// An access key and its secret.
-pub type Key = (String, String);
+pub type AccessKeyPair = (String, String);
 
 /// Signs a request as RocketMQ's clients do, and sends it.
-pub fn signed(
-    to: &mut Remoting,
-    key: &Key,
+pub fn call_signed(
+    client: &mut RemotingTestClient,
+    key: &AccessKeyPair,
     code: i64,
     fields: &[(&str, &str)],
     body: &[u8],
-) -> Answer {
-    with_signature(key, fields, body, |fields| to.call(code, fields, body))
+) -> RemotingFrame {
+    with_signature(key, fields, body, |fields| client.call(code, fields, body))
 }
 
-/// Passes on the fields of a request, with its access key and signature.
+/// Calls `send` with the fields of a request plus its access key and signature.
 pub fn with_signature<T>(
-    key: &Key,
+    key: &AccessKeyPair,
     fields: &[(&str, &str)],
     body: &[u8],
     send: impl FnOnce(&[(&str, &str)]) -> T,
@@ -50,13 +50,22 @@ pub(crate) fn base64(bytes: &[u8]) -> String {
     bytes.chunks(3).map(group).collect()
 }
 
-/// Sends a message to queue 0 of a topic.
-pub fn send(to: &mut Remoting, key: &Key, topic: &str) -> Answer {
-    send_body(to, key, topic, b"hello")
+/// Sends a signed message to queue 0 of a topic.
+pub fn send_signed(
+    client: &mut RemotingTestClient,
+    key: &AccessKeyPair,
+    topic: &str,
+) -> RemotingFrame {
+    send_signed_body(client, key, topic, b"hello")
 }
 
-/// The same with this body.
-pub fn send_body(to: &mut Remoting, key: &Key, topic: &str, body: &[u8]) -> Answer {
+/// Sends a signed message with this body to queue 0 of a topic.
+pub fn send_signed_body(
+    client: &mut RemotingTestClient,
+    key: &AccessKeyPair,
+    topic: &str,
+    body: &[u8],
+) -> RemotingFrame {
     let fields = [
         ("a", "p"),
         ("b", topic),
@@ -72,11 +81,11 @@ pub fn send_body(to: &mut Remoting, key: &Key, topic: &str, body: &[u8]) -> Answ
         ("k", "false"),
         ("m", "false"),
     ];
-    signed(to, key, SEND, &fields, body)
+    call_signed(client, key, SEND_MESSAGE_V2, &fields, body)
 }
 
 /// The headers that sign every request of a gRPC client.
-pub fn grpc_headers((access_key, secret): &Key) -> Vec<(&'static str, String)> {
+pub fn grpc_headers((access_key, secret): &AccessKeyPair) -> Vec<(&'static str, String)> {
     let date = "20260101T000000Z";
     let secret = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, secret.as_bytes());
     let signature = hmac::sign(&secret, date.as_bytes());

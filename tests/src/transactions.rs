@@ -1,47 +1,47 @@
-//! Producers of transactions as processes, and what each of them was told.
-#![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
+//! Transactional producers as processes, and which of their requests were acknowledged.
+#![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 
-/// How the local transaction of a number ends.
+/// The outcome of a producer's local transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Local {
+pub enum LocalOutcome {
     /// Its message is to be delivered.
     Succeeds,
     /// Nobody may ever get its message.
     Fails,
 }
 
-/// See [`Local`].
-pub fn local(number: u64) -> Local {
-    if number % 3 == 1 { Local::Fails } else { Local::Succeeds }
+/// The outcome of the local transaction with this number: every third fails.
+pub fn local_outcome(number: u64) -> LocalOutcome {
+    if number % 3 == 1 { LocalOutcome::Fails } else { LocalOutcome::Succeeds }
 }
 
-/// Numbers of transactions, by what producers were told.
+/// Numbers of transactions, by the step that was acknowledged to their producers.
 #[derive(Debug, Default, Clone)]
-pub struct Told {
+pub struct TransactionJournal {
     /// The half message is stored.
     pub begun: BTreeSet<u64>,
-    /// The message is delivered.
+    /// The commit was acknowledged.
     pub committed: BTreeSet<u64>,
-    /// The message is dropped.
+    /// The rollback was acknowledged.
     pub rolled_back: BTreeSet<u64>,
 }
 
-impl Told {
-    /// What was said in all.
+impl TransactionJournal {
+    /// The total number of acknowledged steps.
     pub fn count(&self) -> usize {
         self.begun.len() + self.committed.len() + self.rolled_back.len()
     }
 
-    fn note(&mut self, line: &str) {
-        // A line that a kill cut off says nothing: the next word is missing, or shorter than it was.
-        let Some((what, number)) = line.split_once(' ') else { return };
+    fn record_line(&mut self, line: &str) {
+        // A line that a kill has truncated must not count: its number is missing or incomplete.
+        let Some((step, number)) = line.split_once(' ') else { return };
         let Ok(number) = number.parse() else { return };
-        match what {
+        match step {
             "begun" => self.begun.insert(number),
             "committed" => self.committed.insert(number),
             "rolled" => self.rolled_back.insert(number),
@@ -52,35 +52,40 @@ impl Told {
 
 /// A producer in a process of its own; killed when it is dropped.
 #[derive(Debug)]
-pub struct TransactionProducer {
+pub struct TransactionProducerProcess {
     child: Child,
     reader: Option<std::thread::JoinHandle<()>>,
 }
 
-impl TransactionProducer {
+impl TransactionProducerProcess {
     /// Starts `ringmq-test-transactions`, which numbers its transactions from `first` on.
-    pub fn start(namesrv: &str, first: u64, tasks: u32, told: &Arc<Mutex<Told>>) -> Self {
+    pub fn start(
+        namesrv: &str,
+        first: u64,
+        tasks: u32,
+        journal: &Arc<Mutex<TransactionJournal>>,
+    ) -> Self {
         let mut command = Command::new(crate::server::example("ringmq-test-transactions"));
         command.args([namesrv, &first.to_string(), &tasks.to_string()]);
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("a process starts");
         let stdout = child.stdout.take().expect("piped");
-        let told = Arc::clone(told);
+        let journal = Arc::clone(journal);
         let reader = std::thread::spawn(move || {
             let mut lines = BufReader::new(stdout);
             let mut line = String::new();
             while lines.read_line(&mut line).is_ok_and(|bytes| bytes > 0) {
-                if let Some(whole) = line.strip_suffix('\n') {
-                    told.lock().expect("not poisoned").note(whole);
+                if let Some(complete) = line.strip_suffix('\n') {
+                    journal.lock().expect("not poisoned").record_line(complete);
                 }
                 line.clear();
             }
         });
-        TransactionProducer { child, reader: Some(reader) }
+        TransactionProducerProcess { child, reader: Some(reader) }
     }
 }
 
-impl Drop for TransactionProducer {
+impl Drop for TransactionProducerProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();

@@ -1,24 +1,24 @@
 //! TLS for the clients that speak only plain text: a loopback port that encrypts what it forwards.
-#![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
+#![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
-use crate::runtime::Runtime;
-use ringmq_tls::Connector;
+use crate::runtime::TestRuntime;
+use ringmq_tls::TlsConnector;
 use std::io;
 use std::net::SocketAddr;
 use tokio::net::{TcpListener, TcpStream};
 
-/// Each connection to it becomes a TLS connection to the server, until it is dropped.
+/// A local port that forwards each connection to a server over TLS, until it is dropped.
 #[derive(Debug)]
-pub struct Tunnel {
+pub struct TlsTunnel {
     /// Where clients connect.
     pub address: SocketAddr,
-    _runtime: Runtime,
+    _runtime: TestRuntime,
 }
 
-impl Tunnel {
-    /// Opens it. A client's connection ends if the handshake fails.
-    pub fn to(server: SocketAddr, connector: Connector) -> Tunnel {
-        let runtime = Runtime::new();
+impl TlsTunnel {
+    /// Opens a tunnel to `server`. A client's connection ends if the handshake fails.
+    pub fn open(server: SocketAddr, connector: TlsConnector) -> TlsTunnel {
+        let runtime = TestRuntime::new();
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).expect("a free port");
         let address = listener.local_addr().expect("it listens");
         runtime.spawn(async move {
@@ -31,11 +31,11 @@ impl Tunnel {
                 });
             }
         });
-        Tunnel { address, _runtime: runtime }
+        TlsTunnel { address, _runtime: runtime }
     }
 }
 
-async fn forward(mut client: TcpStream, server: SocketAddr, tls: &Connector) -> io::Result<()> {
+async fn forward(mut client: TcpStream, server: SocketAddr, tls: &TlsConnector) -> io::Result<()> {
     let mut stream = tls.connect(&server.to_string(), TcpStream::connect(server).await?).await?;
     tokio::io::copy_bidirectional(&mut client, &mut stream).await.map(drop)
 }

@@ -1,6 +1,6 @@
-//! A client of the bare wire: blocking, and able to say anything, also what no client should.
+//! A blocking client of the raw wire protocol. It can send any request, including invalid ones.
 
-use ringmq_access::exchange::{self, Credentials, Exchange, Next};
+use ringmq_access::handshake::{self, AuthExchange, AuthStep, Credentials};
 use ringmq_schema::admin::{CreateTopic, CreateTopicArgs, Topic, TopicAnswer, TopicArgs};
 use ringmq_schema::build::{FrameBuilder, MessageSpec, RecordBuilder};
 use ringmq_schema::connection::{Hello, HelloAnswer, HelloArgs, Refusal};
@@ -17,149 +17,150 @@ use std::net::{SocketAddr, TcpStream};
 use std::ops::Range;
 use std::time::Duration;
 
-/// An answer, copied out of its frame.
+/// A response, copied out of its frame.
 #[derive(Debug, Clone)]
-pub struct Answer {
-    /// Of the request.
+pub struct WireResponse {
+    /// The correlation id of the request.
     pub correlation: u64,
-    /// How it went.
+    /// The status in the frame's header.
     pub status: Status,
-    /// The answer's table, or the refusal's.
+    /// The FlatBuffers table of the response or of the error.
     pub table: Vec<u8>,
-    /// Records.
-    pub run: Vec<u8>,
+    /// The encoded records after the table.
+    pub records: Vec<u8>,
 }
 
-impl Answer {
-    /// What a refusal says.
-    pub fn refusal(&self) -> String {
+impl WireResponse {
+    /// The message of an error response.
+    pub fn error_message(&self) -> String {
         let refusal = frame::read_table::<Refusal<'_>>(&self.table);
         refusal.ok().and_then(|r| r.message().map(str::to_owned)).unwrap_or_default()
     }
 }
 
-/// What a fetch brought of a queue.
+/// The result of a fetch for one queue.
 #[derive(Debug, Clone)]
-pub struct Fetched {
-    /// How it went.
+pub struct QueueFetchResult {
+    /// The status of this queue.
     pub status: Status,
     /// Bodies by offset.
     pub bodies: Vec<(u64, Vec<u8>)>,
-    /// Offsets of those whose payload is not what the producer sent.
-    pub damaged: Vec<u64>,
-    /// Where in the shard's log the others lie.
-    pub places: Vec<Range<u64>>,
-    /// Where to go on.
-    pub next: u64,
+    /// Offsets of the records whose payload fails its checksum.
+    pub corrupt: Vec<u64>,
+    /// The range in the shard's log of each record in `bodies`.
+    pub log_ranges: Vec<Range<u64>>,
+    /// The offset to fetch next.
+    pub next_offset: u64,
     /// The high watermark.
-    pub high: u64,
+    pub high_watermark: u64,
     /// The first offset that can be read.
-    pub min: u64,
+    pub min_offset: u64,
 }
 
-impl Fetched {
-    /// Of a queue that an answer does not name.
-    pub fn nothing(offset: u64) -> Fetched {
-        Fetched {
+impl QueueFetchResult {
+    /// The result for a queue that the response does not list.
+    pub fn empty(offset: u64) -> QueueFetchResult {
+        QueueFetchResult {
             status: Status::Ok,
             bodies: Vec::new(),
-            damaged: Vec::new(),
-            places: Vec::new(),
-            next: offset,
-            high: offset,
-            min: 0,
+            corrupt: Vec::new(),
+            log_ranges: Vec::new(),
+            next_offset: offset,
+            high_watermark: offset,
+            min_offset: 0,
         }
     }
 }
 
-/// One connection.
+/// A blocking connection that speaks RingMQ's wire protocol directly.
 #[derive(Debug)]
-pub struct Wire {
-    /// The socket, for those who want to misuse it.
+pub struct WireClient {
+    /// The socket, for tests that write raw bytes.
     pub stream: TcpStream,
     received: Vec<u8>,
     correlation: u64,
-    /// Whether the broker is to look at records before it sends them.
+    /// Whether fetches ask the broker to verify records before it sends them.
     pub checked: bool,
-    /// Shards of the broker, as it says.
+    /// The broker's number of shards, from its response to `Hello`.
     pub shards: u16,
 }
 
-impl Wire {
-    /// Connects without a word.
-    pub fn silent(address: SocketAddr) -> Result<Wire> {
+impl WireClient {
+    /// Connects without sending `Hello`.
+    pub fn connect_without_hello(address: SocketAddr) -> Result<WireClient> {
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(Duration::from_secs(60)))?;
-        Ok(Wire { stream, received: Vec::new(), correlation: 0, checked: false, shards: 0 })
+        Ok(WireClient { stream, received: Vec::new(), correlation: 0, checked: false, shards: 0 })
     }
 
-    /// Connects to a shard's core.
-    pub fn connect(address: SocketAddr, shard: u16) -> Result<Wire> {
-        let mut wire = Wire::silent(address)?;
-        let answer = wire.call(Opcode::Hello, ANY_SHARD, &[], |fbb| {
+    /// Connects to the executor that runs `shard`.
+    pub fn connect(address: SocketAddr, shard: u16) -> Result<WireClient> {
+        let mut connection = WireClient::connect_without_hello(address)?;
+        let response = connection.call(Opcode::Hello, ANY_SHARD, &[], |fbb| {
             let client = Some(fbb.create_string("ringmq-tests"));
             let version = u16::from(frame::VERSION);
             Hello::create(fbb, &HelloArgs { version, shard, client, ..HelloArgs::default() })
         })?;
-        if answer.status != Status::Ok {
-            return Err(Error::other(format!("{}: {}", answer.status, answer.refusal())));
+        if response.status != Status::Ok {
+            return Err(Error::other(format!("{}: {}", response.status, response.error_message())));
         }
-        let hello = frame::read_table::<HelloAnswer<'_>>(&answer.table).map_err(Error::other)?;
-        wire.shards = hello.shards();
-        Ok(wire)
+        let hello = frame::read_table::<HelloAnswer<'_>>(&response.table).map_err(Error::other)?;
+        connection.shards = hello.shards();
+        Ok(connection)
     }
 
-    /// Proves to be this user. An error says how the server refused that.
+    /// Authenticates as this user. Returns the server's status and error message.
     pub fn authenticate(&mut self, user: &str, password: &str) -> Result<(Status, String)> {
-        self.sign_in(&Credentials::new(user, password))
+        self.authenticate_with(&Credentials::new(user, password))
     }
 
-    /// The same with credentials that are used again: hashing a password takes long.
-    pub fn sign_in(&mut self, credentials: &Credentials) -> Result<(Status, String)> {
-        let (mut exchange, mut message) = Exchange::begin(credentials);
+    /// Like `authenticate`, with reusable credentials: hashing a password is slow.
+    pub fn authenticate_with(&mut self, credentials: &Credentials) -> Result<(Status, String)> {
+        let (mut exchange, mut message) = AuthExchange::begin(credentials);
         loop {
-            let build = |fbb: &mut FlatBufferBuilder<'static>| exchange::write(fbb, &message);
-            let answer = self.call(Opcode::Authenticate, ANY_SHARD, &[], build)?;
-            if answer.status != Status::Ok {
-                return Ok((answer.status, answer.refusal()));
+            let build =
+                |fbb: &mut FlatBufferBuilder<'static>| handshake::build_authenticate(fbb, &message);
+            let response = self.call(Opcode::Authenticate, ANY_SHARD, &[], build)?;
+            if response.status != Status::Ok {
+                return Ok((response.status, response.error_message()));
             }
-            match exchange.answered(credentials, &answer.table).map_err(Error::other)? {
-                Next::Done => return Ok((Status::Ok, String::new())),
-                Next::Send(next, text) => (exchange, message) = (next, text),
+            match exchange.handle_response(credentials, &response.table).map_err(Error::other)? {
+                AuthStep::Done => return Ok((Status::Ok, String::new())),
+                AuthStep::Send(next, text) => (exchange, message) = (next, text),
             }
         }
     }
 
-    /// Sends a request; its correlation id.
+    /// Sends a request, and returns its correlation id.
     pub fn send<T>(
         &mut self,
         opcode: Opcode,
         shard: u16,
-        run: &[u8],
+        records: &[u8],
         build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
     ) -> Result<u64> {
         self.correlation += 1;
         let mut bytes = Vec::new();
-        FrameBuilder::new().request(&mut bytes, opcode, shard, self.correlation, run, build);
+        FrameBuilder::new().request(&mut bytes, opcode, shard, self.correlation, records, build);
         self.stream.write_all(&bytes)?;
         Ok(self.correlation)
     }
 
-    /// Waits for the next answer.
-    pub fn receive(&mut self) -> Result<Answer> {
+    /// Waits for the next response.
+    pub fn receive(&mut self) -> Result<WireResponse> {
         loop {
             let parsed = frame::parse(&self.received, u32::MAX).map_err(Error::other)?;
             if let Some(frame) = parsed {
-                let answer = Answer {
+                let response = WireResponse {
                     correlation: frame.header.correlation.get(),
                     status: frame.header.status(),
                     table: frame.table.to_vec(),
-                    run: frame.run.to_vec(),
+                    records: frame.run.to_vec(),
                 };
                 let length = frame.header.length.get() as usize;
                 self.received.drain(..length);
-                return Ok(answer);
+                return Ok(response);
             }
             let mut buffer = [0; 65_536];
             let count = self.stream.read(&mut buffer)?;
@@ -170,25 +171,25 @@ impl Wire {
         }
     }
 
-    /// Sends a request and waits for its answer.
+    /// Sends a request and waits for its response.
     pub fn call<T>(
         &mut self,
         opcode: Opcode,
         shard: u16,
-        run: &[u8],
+        records: &[u8],
         build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
-    ) -> Result<Answer> {
-        let correlation = self.send(opcode, shard, run, build)?;
+    ) -> Result<WireResponse> {
+        let correlation = self.send(opcode, shard, records, build)?;
         loop {
-            let answer = self.receive()?;
-            if answer.correlation == correlation {
-                return Ok(answer);
+            let response = self.receive()?;
+            if response.correlation == correlation {
+                return Ok(response);
             }
         }
     }
 
-    /// Sends these bytes as the table of a request, whatever they are, and waits for its answer.
-    pub fn call_with(&mut self, opcode: Opcode, table: &[u8]) -> Result<Answer> {
+    /// Sends these bytes as the table of a request, whatever they are, and waits for its response.
+    pub fn call_raw(&mut self, opcode: Opcode, table: &[u8]) -> Result<WireResponse> {
         self.correlation += 1;
         let mut bytes = Vec::new();
         FrameBuilder::forward(&mut bytes, opcode, self.correlation, table);
@@ -196,31 +197,33 @@ impl Wire {
         self.receive()
     }
 
-    /// Makes a topic; its id.
+    /// Creates a topic, and returns its id.
     pub fn create_topic(&mut self, name: &str, queues: u32) -> Result<u32> {
-        let answer = self.call(Opcode::CreateTopic, ANY_SHARD, &[], |fbb| {
+        let response = self.call(Opcode::CreateTopic, ANY_SHARD, &[], |fbb| {
             let name = Some(fbb.create_string(name));
-            let (read_queues, write_queues) = (queues, queues);
+            let read_queues = queues;
+            let write_queues = queues;
             let args = TopicArgs { name, read_queues, write_queues, ..TopicArgs::default() };
             let topic = Some(Topic::create(fbb, &args));
             CreateTopic::create(fbb, &CreateTopicArgs { topic })
         })?;
-        if answer.status != Status::Ok {
-            return Err(Error::other(format!("{}: {}", answer.status, answer.refusal())));
+        if response.status != Status::Ok {
+            return Err(Error::other(format!("{}: {}", response.status, response.error_message())));
         }
-        let answer = frame::read_table::<TopicAnswer<'_>>(&answer.table).map_err(Error::other)?;
-        Ok(answer.topic().map_or(0, |topic| topic.id()))
+        let response =
+            frame::read_table::<TopicAnswer<'_>>(&response.table).map_err(Error::other)?;
+        Ok(response.topic().map_or(0, |topic| topic.id()))
     }
 
-    /// Sends a batch; its correlation id.
+    /// Sends a batch, and returns its correlation id.
     pub fn produce(
         &mut self,
         (topic, queue, shard): (u32, u32, u16),
-        run: &[u8],
+        batch: &[u8],
         records: u32,
         flush: Flush,
     ) -> Result<u64> {
-        self.send(Opcode::Produce, shard, run, |fbb| {
+        self.send(Opcode::Produce, shard, batch, |fbb| {
             let args = ProduceArgs {
                 topic,
                 queue,
@@ -239,12 +242,12 @@ impl Wire {
         (topic, queue, shard): (u32, u32, u16),
         offset: u64,
         wait_ms: u32,
-    ) -> Result<Fetched> {
+    ) -> Result<QueueFetchResult> {
         let mut all = self.fetch_queues(topic, shard, &[(queue, offset)], wait_ms)?;
-        let fetched = all.remove(&queue).unwrap_or_else(|| Fetched::nothing(offset));
+        let fetched = all.remove(&queue).unwrap_or_else(|| QueueFetchResult::empty(offset));
         match fetched.status {
-            Status::Ok if !fetched.damaged.is_empty() => {
-                Err(Error::other(format!("offset {}: its payload is damaged", fetched.damaged[0])))
+            Status::Ok if !fetched.corrupt.is_empty() => {
+                Err(Error::other(format!("offset {}: its payload is damaged", fetched.corrupt[0])))
             }
             Status::Ok => Ok(fetched),
             status => Err(Error::other(format!("offset {offset}: {status}"))),
@@ -258,9 +261,9 @@ impl Wire {
         shard: u16,
         queues: &[(u32, u64)],
         wait_ms: u32,
-    ) -> Result<BTreeMap<u32, Fetched>> {
+    ) -> Result<BTreeMap<u32, QueueFetchResult>> {
         let checked = self.checked;
-        let answer = self.call(Opcode::Fetch, shard, &[], |fbb| {
+        let response = self.call(Opcode::Fetch, shard, &[], |fbb| {
             let queue =
                 |(queue, offset): &(u32, u64)| FetchQueue::new(topic, *queue, *offset, 0, 0, 0);
             let queues: Vec<FetchQueue> = queues.iter().map(queue).collect();
@@ -277,24 +280,24 @@ impl Wire {
             };
             Fetch::create(fbb, &args)
         })?;
-        if answer.status != Status::Ok {
-            return Err(Error::other(format!("{}: {}", answer.status, answer.refusal())));
+        if response.status != Status::Ok {
+            return Err(Error::other(format!("{}: {}", response.status, response.error_message())));
         }
-        let table = frame::read_table::<FetchAnswer<'_>>(&answer.table).map_err(Error::other)?;
+        let table = frame::read_table::<FetchAnswer<'_>>(&response.table).map_err(Error::other)?;
         let mut all = BTreeMap::new();
         for fetched in table.queues().unwrap_or_default() {
-            let found = Fetched {
+            let found = QueueFetchResult {
                 status: Status::from_code(fetched.status()),
                 bodies: Vec::new(),
-                damaged: Vec::new(),
-                places: Vec::new(),
-                next: fetched.next_offset(),
-                high: fetched.high_watermark(),
-                min: fetched.min_offset(),
+                corrupt: Vec::new(),
+                log_ranges: Vec::new(),
+                next_offset: fetched.next_offset(),
+                high_watermark: fetched.high_watermark(),
+                min_offset: fetched.min_offset(),
             };
             all.insert(fetched.queue(), found);
         }
-        for found in record::records(&answer.run) {
+        for found in record::records(&response.records) {
             let found = found.map_err(Error::other)?;
             found.check_header().map_err(Error::other)?;
             let header = found.header;
@@ -302,37 +305,38 @@ impl Wire {
             let (Some(queue), true) = (queue, header.topic.get() == topic) else {
                 return Err(Error::other("a record of a foreign queue"));
             };
-            // The broker does not compare it: that is for the consumer.
+            // The broker does not verify the payload's checksum here: that is left to the consumer.
             if found.check_payload().is_err() {
-                queue.damaged.push(header.offset.get());
+                queue.corrupt.push(header.offset.get());
                 continue;
             }
             let message = found.message().map_err(Error::other)?;
             let body = message.body().map(|b| b.bytes().to_vec()).unwrap_or_default();
             queue.bodies.push((header.offset.get(), body));
             let position = header.position.get();
-            queue.places.push(position..position + found.bytes.len() as u64);
+            queue.log_ranges.push(position..position + found.bytes.len() as u64);
         }
         Ok(all)
     }
 }
 
-fn produced(answer: &Answer) -> Result<ProduceAnswer<'_>> {
-    frame::read_table::<ProduceAnswer<'_>>(&answer.table).map_err(Error::other)
+fn parse_produce_response(response: &WireResponse) -> Result<ProduceAnswer<'_>> {
+    frame::read_table::<ProduceAnswer<'_>>(&response.table).map_err(Error::other)
 }
 
-/// The base offset that a produce answer gives.
-pub fn base_offset(answer: &Answer) -> Result<u64> {
-    Ok(produced(answer)?.base_offset())
+/// The base offset in a produce response.
+pub fn base_offset(response: &WireResponse) -> Result<u64> {
+    Ok(parse_produce_response(response)?.base_offset())
 }
 
-/// Whether a produce answer says that the messages were not durable in time: the broker has them, a crash may take them.
-pub fn is_flush_late(answer: &Answer) -> Result<bool> {
-    Ok(produced(answer)?.status() == SendStatus::FlushDiskTimeout)
+/// Whether a produce response reports a flush timeout: the broker has the messages, but a crash may
+/// lose them.
+pub fn is_flush_timeout(response: &WireResponse) -> Result<bool> {
+    Ok(parse_produce_response(response)?.status() == SendStatus::FlushDiskTimeout)
 }
 
-/// A run of messages with these bodies.
-pub fn run(topic: u32, queue: u32, bodies: &[Vec<u8>]) -> Vec<u8> {
+/// Encodes a batch of records with these bodies.
+pub fn encode_records(topic: u32, queue: u32, bodies: &[Vec<u8>]) -> Vec<u8> {
     let mut builder = RecordBuilder::new();
     let mut out = Vec::new();
     for body in bodies {

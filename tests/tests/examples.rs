@@ -1,18 +1,17 @@
-//! The first lines of Rust that a newcomer copies do what is written beside them, on a fresh
-//! cluster and without one.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! The introductory Rust examples behave as documented, both on a fresh cluster and without one.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq_tests::server::{binary, eventually, example};
-use ringmq_tests::site::Site;
+use ringmq_tests::test_cluster::TestCluster;
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-const README: &str = "ringmq-test-readme";
-const CRATE: &str = "ringmq-test-crate-docs";
+const README_EXAMPLE: &str = "ringmq-test-readme";
+const CRATE_DOCS_EXAMPLE: &str = "ringmq-test-crate-docs";
 
-fn run(name: &str, namesrv: &str) -> (Option<i32>, String, String) {
+fn run_example(name: &str, namesrv: &str) -> (Option<i32>, String, String) {
     let Output { status, stdout, stderr } =
         Command::new(example(name)).arg(namesrv).output().unwrap();
     (status.code(), String::from_utf8(stdout).unwrap(), String::from_utf8(stderr).unwrap())
@@ -20,21 +19,21 @@ fn run(name: &str, namesrv: &str) -> (Option<i32>, String, String) {
 
 #[test]
 fn the_examples_print_what_they_send_and_end_cleanly() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    // The broker is registered then.
+    let dir = tempfile::tempdir().unwrap();
+    let site = TestCluster::new(dir.path(), &[]);
+    // Waits until the broker is registered.
     site.run(async |_| {});
-    // Twice: the second time topics and groups are there.
+    // Run twice: the second time, the topics and groups already exist.
     for _ in 0..2 {
-        let (code, stdout, stderr) = run(README, &site.namesrv());
+        let (code, stdout, stderr) = run_example(README_EXAMPLE, &site.namesrv());
         assert_eq!((code, stderr.as_str()), (Some(0), ""));
         let lines: Vec<&str> = stdout.lines().collect();
         assert!(lines[0].starts_with("sent to queue "), "{stdout}");
         assert_eq!(lines[1..], ["received hello"]);
 
-        let (code, stdout, stderr) = run(CRATE, &site.namesrv());
+        let (code, stdout, stderr) = run_example(CRATE_DOCS_EXAMPLE, &site.namesrv());
         assert_eq!((code, stderr.as_str()), (Some(0), ""));
-        // The listener prints when it is called.
+        // The listener prints asynchronously, so the order of lines varies.
         let lines: BTreeSet<&str> = stdout.lines().collect();
         assert!(lines.iter().any(|line| line.starts_with("stored at offset ")), "{stdout}");
         for line in ["bill a book", "audit a book", "ship a book"] {
@@ -48,35 +47,35 @@ fn the_examples_print_what_they_send_and_end_cleanly() {
             assert!(members.is_empty(), "{group} was not left: {members:?}");
         }
     });
-    site.end();
+    site.shut_down();
 }
 
 #[test]
 fn the_quickstart_of_the_readme_checks_every_message_and_cleans_up() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let quickstart = |directory: &Path| {
         let mut command = Command::new(binary("ringmq-quickstart"));
         command.args(["--count", "2000", "--in-flight", "4", "--calm", "0", "--dir"]);
         let Output { status, stdout, stderr } = command.arg(directory).output().unwrap();
         (status.code(), String::from_utf8([stdout, stderr].concat()).unwrap())
     };
-    let (code, text) = quickstart(folder.path());
+    let (code, text) = quickstart(dir.path());
     assert_eq!(code, Some(0), "{text}");
     assert!(text.contains("2 000 acknowledged, 2 000 received: nothing lost"), "{text}");
     assert!(text.contains("cargo install --locked --path client/cli"), "{text}");
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 
-    let (code, text) = quickstart(&folder.path().join("missing"));
+    let (code, text) = quickstart(&dir.path().join("missing"));
     assert_eq!(code, Some(1), "{text}");
     assert!(text.contains("choose another directory with --dir"), "{text}");
 }
 
-/// What an example of `client/examples` prints, when it ends well.
-fn printed(name: &str, namesrv: &str, folder: &Path) -> Vec<String> {
-    let ran = Command::new(example(name)).arg(namesrv).current_dir(folder).output().unwrap();
-    let errors = String::from_utf8_lossy(&ran.stderr);
-    assert!(ran.status.success() && errors.is_empty(), "{name}: {}, {errors}", ran.status);
-    String::from_utf8(ran.stdout).unwrap().lines().map(str::to_owned).collect()
+/// Runs an example of `client/examples`, asserts that it succeeds, and returns its stdout lines.
+fn example_output(name: &str, namesrv: &str, dir: &Path) -> Vec<String> {
+    let output = Command::new(example(name)).arg(namesrv).current_dir(dir).output().unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && errors.is_empty(), "{name}: {}, {errors}", output.status);
+    String::from_utf8(output.stdout).unwrap().lines().map(str::to_owned).collect()
 }
 
 /// Whether a process has a handler for SIGINT, which is signal 2.
@@ -87,13 +86,13 @@ fn catches_interrupts(pid: u32) -> bool {
 }
 
 #[test]
-fn the_small_programs_do_what_they_describe() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    // The broker is registered then.
+fn the_client_examples_do_what_they_describe() {
+    let dir = tempfile::tempdir().unwrap();
+    let site = TestCluster::new(dir.path(), &[]);
+    // Waits until the broker is registered.
     site.run(async |_| {});
     let namesrv = site.namesrv();
-    let printed = |name| printed(name, &namesrv, folder.path());
+    let printed = |name| example_output(name, &namesrv, dir.path());
 
     let lines = printed("order_service");
     for line in [
@@ -140,11 +139,11 @@ fn the_small_programs_do_what_they_describe() {
     let count = |end| printed.iter().filter(|line| line.ends_with(end)).count();
     assert_eq!(count(" begins"), count(" is done"), "{printed:?}");
     assert_eq!(printed.last().unwrap(), "stopped");
-    site.end();
+    site.shut_down();
 }
 
 #[test]
-fn the_page_of_the_client_names_each_small_program() {
+fn the_rust_client_page_links_every_example() {
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
     let page = std::fs::read_to_string(format!("{root}/docs/clients/rust.md")).unwrap();
     for file in std::fs::read_dir(format!("{root}/client/examples")).unwrap() {
@@ -154,29 +153,29 @@ fn the_page_of_the_client_names_each_small_program() {
 }
 
 #[test]
-fn the_readme_names_the_rust_that_is_needed() {
+fn the_readme_states_the_minimum_rust_version() {
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
     let read = |name| std::fs::read_to_string(format!("{root}/{name}")).unwrap();
     let manifest = read("Cargo.toml");
     let needed = manifest.lines().find_map(|line| line.strip_prefix("rust-version = ")).unwrap();
     for page in ["README.md", "CONTRIBUTING.md"] {
-        let said = format!("Rust {} or newer", needed.trim_matches('"'));
-        assert!(read(page).contains(&said), "{page} does not say {said}");
+        let expected = format!("Rust {} or newer", needed.trim_matches('"'));
+        assert!(read(page).contains(&expected), "{page} does not say {expected}");
     }
 }
 
 #[test]
-fn without_a_cluster_the_examples_say_what_does_not_answer() {
+fn without_a_cluster_the_examples_report_the_unreachable_address() {
     // Nobody listens where a listener has just been closed.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let nobody = listener.local_addr().unwrap().to_string();
+    let closed_address = listener.local_addr().unwrap().to_string();
     drop(listener);
-    for example in [README, CRATE] {
-        let (code, stdout, stderr) = run(example, &nobody);
+    for example in [README_EXAMPLE, CRATE_DOCS_EXAMPLE] {
+        let (code, stdout, stderr) = run_example(example, &closed_address);
         assert_eq!((code, stdout.as_str()), (Some(1), ""));
         let lines: Vec<&str> = stderr.lines().collect();
         let [line] = lines[..] else { panic!("{stderr}") };
-        assert!(line.starts_with(&format!("Error: cannot connect ({nobody}): ")), "{line}");
+        assert!(line.starts_with(&format!("Error: cannot connect ({closed_address}): ")), "{line}");
         assert_eq!(line.matches("Connection refused").count(), 1, "{line}");
     }
 }

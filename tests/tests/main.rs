@@ -1,6 +1,6 @@
-//! What users may rely on, tried through the public client on real processes: a folder for each
-//! subject. One program, because each would compile the client anew, and because most tests wait more
-//! than they work.
+//! End-to-end tests of what users may rely on, through the public client on real processes, in a
+//! directory for each subject. They are one program, because each would compile the client anew,
+//! and because most tests wait more than they work.
 
 mod access;
 mod cluster;

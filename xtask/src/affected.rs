@@ -1,24 +1,24 @@
 //! `cargo xtask affected REV`: the steps of `.ci/run` that the changes since a commit can affect.
 //!
-//! Invariant: a path that no rule knows affects every step.
+//! Invariant: a path that no rule matches affects every step.
 
 use anyhow::{Context, bail, ensure};
 use std::collections::BTreeSet;
 use std::process::Command;
 
-/// They read every file of the repository.
-const ALWAYS: &str = "lint test:project";
-const EVERYTHING: &str = "clippy tests portable faults interop compare";
-/// What links the client, or runs the program `ringmq`. That leaves out the simulations, and the
-/// tests of the core and of single servers.
-const CLIENT: &str = "clippy unit test:client test:memory test:bench test:cli test:live \
+/// Steps that read every file of the repository.
+const ALWAYS_STEPS: &str = "lint test:project";
+const ALL_STEPS: &str = "clippy tests portable faults interop compare";
+/// Steps that link the client, or run the program `ringmq`. That leaves out the simulations, and
+/// the tests of the core and of single servers.
+const CLIENT_STEPS: &str = "clippy unit test:client test:memory test:bench test:cli test:live \
                       test:elections test:applications test:operators faults interop compare";
-const GATEWAY: &str = "clippy unit test:cli test:live faults interop compare";
-const TOOLS: &str = "clippy unit test:cli test:live test:elections test:applications:manual:: \
+const GATEWAY_STEPS: &str = "clippy unit test:cli test:live faults interop compare";
+const TOOL_STEPS: &str = "clippy unit test:cli test:live test:elections test:applications:manual:: \
                      test:operators faults interop";
 
-/// The first rule whose prefix a path has names its steps. Tests run the commands of some pages of
-/// the manual.
+/// Path prefixes and the steps that they affect; the first match wins. Tests run the commands of
+/// some pages of the manual.
 const RULES: &[(&str, &str)] = &[
     ("ARCHITECTURE.md", ""),
     ("CONTRIBUTING.md", "test:live:examples::"),
@@ -35,18 +35,18 @@ const RULES: &[(&str, &str)] = &[
     ("deploy/", "test:live:operate::containers:: faults"),
     ("Dockerfile", "faults"),
     ("bench/benches/", "clippy"),
-    ("bench/quickstart/", TOOLS),
+    ("bench/quickstart/", TOOL_STEPS),
     ("bench/", "clippy unit test:bench test:cli test:live"),
     ("broker/core/tests/", "clippy test:core test:allocations"),
-    ("client/args/", TOOLS),
+    ("client/args/", TOOL_STEPS),
     ("client/cli/tests/", "clippy test:cli"),
-    ("client/cli/", TOOLS),
-    ("client/commands/", TOOLS),
-    ("client/dashboard/", TOOLS),
-    ("client/inspect/", TOOLS),
-    ("client/terminal/", TOOLS),
-    ("client/", CLIENT),
-    ("gateway/", GATEWAY),
+    ("client/cli/", TOOL_STEPS),
+    ("client/commands/", TOOL_STEPS),
+    ("client/dashboard/", TOOL_STEPS),
+    ("client/inspect/", TOOL_STEPS),
+    ("client/terminal/", TOOL_STEPS),
+    ("client/", CLIENT_STEPS),
+    ("gateway/", GATEWAY_STEPS),
     ("tests/applications/", "clippy test:applications"),
     ("tests/interop/", "faults interop compare"),
     ("tests/kubernetes/", "faults"),
@@ -78,7 +78,7 @@ fn git(args: &[&str]) -> anyhow::Result<String> {
 }
 
 fn steps<'a>(paths: impl IntoIterator<Item = &'a str>) -> Vec<&'static str> {
-    let lists = paths.into_iter().flat_map(|path| [ALWAYS, steps_of(path)]);
+    let lists = paths.into_iter().flat_map(|path| [ALWAYS_STEPS, steps_of(path)]);
     let steps: BTreeSet<&str> = lists.flat_map(str::split_whitespace).collect();
     let is_included = |part: &str| steps.iter().any(|whole| includes(whole, part));
     steps.iter().copied().filter(|step| !is_included(step)).collect()
@@ -87,7 +87,7 @@ fn steps<'a>(paths: impl IntoIterator<Item = &'a str>) -> Vec<&'static str> {
 fn steps_of(path: &str) -> &'static str {
     // A manifest can change the features of a dependency for every crate.
     let rule = RULES.iter().find(|(prefix, _)| path.starts_with(prefix));
-    rule.filter(|_| !path.ends_with("Cargo.toml")).map_or(EVERYTHING, |(_, steps)| steps)
+    rule.filter(|_| !path.ends_with("Cargo.toml")).map_or(ALL_STEPS, |(_, steps)| steps)
 }
 
 fn includes(whole: &str, part: &str) -> bool {
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn every_rule_names_a_path_that_exists_and_that_no_earlier_rule_takes() {
+    fn every_rule_names_an_existing_path_and_is_not_shadowed() {
         for (index, (prefix, _)) in RULES.iter().enumerate() {
             assert!(crate::root().join(prefix).exists(), "{prefix}");
             let first = RULES.iter().position(|(other, _)| prefix.starts_with(other));

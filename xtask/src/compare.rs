@@ -3,7 +3,7 @@
 //! (`tests/tests/interop/compare.rs`).
 
 use crate::faults::find_tool;
-use crate::interop::{self, AMQP_CLIENT, MQTT_CLIENT, NODE_CLIENT, PYTHON_CLIENT, results};
+use crate::interop::{self, AMQP_CLIENT, MQTT_CLIENT, NODE_CLIENT, PYTHON_CLIENT, build_dir};
 use crate::root;
 use anyhow::{Context, ensure};
 use std::path::PathBuf;
@@ -30,10 +30,10 @@ const CLIENTS: [&str; 18] = [
     "amqp-go-1.5.1",
     "amqp-rhea-3.0.5",
 ];
-const ROCKETMQ: &str = "5.3.3";
+const ROCKETMQ_VERSION: &str = "5.3.3";
 /// Older releases, such as that of Debian 12, send retained messages to shared subscriptions.
-const MOSQUITTO: &str = "2.0.20";
-const ARTEMIS: &str = "2.55.0";
+const MOSQUITTO_VERSION: &str = "2.0.20";
+const ARTEMIS_VERSION: &str = "2.55.0";
 const PYTHON_LINTER: &str = "ruff==0.14.0";
 const NODE_LINTER: [&str; 3] = ["eslint@9.37.0", "@eslint/js@9.37.0", "globals@16.4.0"];
 
@@ -50,87 +50,91 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
     }
     let mut clients = CLIENTS.to_vec();
     clients.retain(|client| named.is_empty() || named.iter().any(|name| is_named(client, name)));
-    let mut test = interop::test();
+    let mut test = interop::test_command();
     test.arg("compare::");
     match flags[..] {
         ["--committed"] => {}
         ["--lint"] => return lint(),
         [] | ["--record"] => {
-            test.envs(references(&clients)?);
+            test.envs(reference_servers(&clients)?);
             test.envs(flags.first().map(|_| ("COMPARE_RECORD", "1")));
         }
         _ => anyhow::bail!("use at most one of --committed, --record and --lint"),
     }
     let mut built = String::new();
     for client in clients {
-        built += &format!("{client}={}\n", build(client)?.display());
+        built += &format!("{client}={}\n", build_client(client)?.display());
     }
     test.env("COMPARE_CLIENTS", built);
     crate::run(test)
 }
 
-/// Finds or builds the references of these clients. Returns the variables that tell the test of them.
-fn references(clients: &[&str]) -> anyhow::Result<Vec<(&'static str, PathBuf)>> {
+/// Finds or builds the reference servers for these clients. Returns the environment variables that
+/// pass their paths to the test.
+fn reference_servers(clients: &[&str]) -> anyhow::Result<Vec<(&'static str, PathBuf)>> {
     let count = |protocol| clients.iter().filter(|client| client.starts_with(protocol)).count();
-    let (mqtt, amqp) = (count("mqtt-"), count("amqp-"));
-    let server = |name, release| maven(name, release, results(&format!("{name}-{release}")));
+    let mqtt = count("mqtt-");
+    let amqp = count("amqp-");
+    let server =
+        |name, release| build_with_maven(name, release, build_dir(&format!("{name}-{release}")));
     let mut found = Vec::new();
     if mqtt > 0 {
-        found.push(("COMPARE_MOSQUITTO", mosquitto()?));
+        found.push(("COMPARE_MOSQUITTO", install_mosquitto()?));
     }
     if amqp > 0 {
-        found.push(("COMPARE_ARTEMIS", server("artemis", ARTEMIS)?));
+        found.push(("COMPARE_ARTEMIS", server("artemis", ARTEMIS_VERSION)?));
     }
     if clients.len() > mqtt + amqp {
-        found.push(("COMPARE_ROCKETMQ", server("rocketmq", ROCKETMQ)?));
+        found.push(("COMPARE_ROCKETMQ", server("rocketmq", ROCKETMQ_VERSION)?));
     }
     Ok(found)
 }
 
-/// Installs mosquitto from conda-forge. Without micromamba, the one on the path must do.
-fn mosquitto() -> anyhow::Result<PathBuf> {
-    let folder = results(&format!("mosquitto-{MOSQUITTO}"));
-    let program = folder.join("sbin/mosquitto");
+/// Installs mosquitto from conda-forge. Without micromamba, the one on the `PATH` is used.
+fn install_mosquitto() -> anyhow::Result<PathBuf> {
+    let dir = build_dir(&format!("mosquitto-{MOSQUITTO_VERSION}"));
+    let program = dir.join("sbin/mosquitto");
     if program.exists() {
         return Ok(program);
     }
     let Some(micromamba) = find_tool("micromamba") else {
         return find_tool("mosquitto").with_context(|| {
-            format!("install micromamba or mosquitto {MOSQUITTO}, or use --committed")
+            format!("install micromamba or mosquitto {MOSQUITTO_VERSION}, or use --committed")
         });
     };
     let mut install = Command::new(micromamba);
-    install.args(["create", "-y", "-q", "-c", "conda-forge", "-p"]).arg(folder);
-    install.arg(format!("mosquitto={MOSQUITTO}"));
+    install.args(["create", "-y", "-q", "-c", "conda-forge", "-p"]).arg(dir);
+    install.arg(format!("mosquitto={MOSQUITTO_VERSION}"));
     crate::run(install)?;
     Ok(program)
 }
 
-/// Returns what the test needs to start the program of a client.
-fn build(client: &str) -> anyhow::Result<PathBuf> {
+/// Builds or installs a client. Returns the path that the test needs to start its program.
+fn build_client(client: &str) -> anyhow::Result<PathBuf> {
     let (kind, release) = client.rsplit_once('-').unwrap_or((client, ""));
-    let folder = results(&format!("compare-{client}"));
+    let dir = build_dir(&format!("compare-{client}"));
     match kind {
-        "java" => maven("remoting", release, folder),
+        "java" => build_with_maven("remoting", release, dir),
         "go" => interop::build_go_program("compare", "./compare"),
         "python" => interop::install_python("python", &[PYTHON_CLIENT]),
-        // Its module has the name of the other client's.
+        // A separate environment, because its Python module has the same name as that of the gRPC
+        // client.
         "cpp" => interop::install_python("cpp", &[&format!("rocketmq=={release}")]),
         "node" => interop::install_node("node", &[NODE_CLIENT]),
         "mqtt-paho3" | "mqtt-paho5" => interop::install_python("python", &[MQTT_CLIENT]),
         "amqp-proton" => interop::install_python("python", &[AMQP_CLIENT]),
         "amqp-go" => interop::build_go_program("amqp", "./amqp"),
         "amqp-rhea" => interop::install_node("rhea", &[&format!("rhea@{release}")]),
-        _ => maven(kind, release, folder),
+        _ => build_with_maven(kind, release, dir),
     }
 }
 
-fn maven(programs: &str, release: &str, folder: PathBuf) -> anyhow::Result<PathBuf> {
-    crate::run(interop::maven(&format!("compare/{programs}"), release, &folder))?;
-    Ok(folder)
+fn build_with_maven(programs: &str, release: &str, dir: PathBuf) -> anyhow::Result<PathBuf> {
+    crate::run(interop::maven_command(&format!("compare/{programs}"), release, &dir))?;
+    Ok(dir)
 }
 
-/// Runs the linters of the programs. That of Java is part of its build.
+/// Runs the linters of the programs. Java is linted as part of its build.
 fn lint() -> anyhow::Result<()> {
     let sources = root().join("tests/interop/compare");
     let mut ruff = Command::new(interop::install_python("python", &[PYTHON_LINTER])?);
@@ -141,24 +145,25 @@ fn lint() -> anyhow::Result<()> {
     let mut eslint = Command::new(modules.join(".bin/eslint"));
     eslint.env("NODE_PATH", &modules).current_dir(&sources);
     crate::run(eslint)?;
-    let mut vet = interop::go("vet", "tests/interop/go");
+    let mut vet = interop::go_command("vet", "tests/interop/go");
     vet.args(["./compare", "./amqp"]);
     crate::run(vet)?;
     lint_load_generators()?;
     ["java-5.3.3", "grpc-5.2.2", "spring-2.3.3", "amqp-jms-2.10.0", "amqp-spring-7.0.11"]
         .into_iter()
-        .try_for_each(|client| build(client).map(drop))?;
-    maven("artemis", ARTEMIS, results(&format!("artemis-{ARTEMIS}"))).map(drop)
+        .try_for_each(|client| build_client(client).map(drop))?;
+    build_with_maven("artemis", ARTEMIS_VERSION, build_dir(&format!("artemis-{ARTEMIS_VERSION}")))
+        .map(drop)
 }
 
-/// The same for the programs with which the benchmark drives other brokers.
+/// Lints the programs with which the benchmark drives other brokers.
 fn lint_load_generators() -> anyhow::Result<()> {
-    let mut vet = interop::go("vet", "bench/peers/nats");
+    let mut vet = interop::go_command("vet", "bench/peers/nats");
     vet.arg(".");
     crate::run(vet)?;
     ["kafka", "rocketmq"].into_iter().try_for_each(|peer| {
-        let folder = results(&format!("peers-{peer}"));
-        let mut maven = interop::compile_java(&root().join("bench/peers/java"), &folder);
+        let dir = build_dir(&format!("peers-{peer}"));
+        let mut maven = interop::compile_java(&root().join("bench/peers/java"), &dir);
         maven.args(["-P", peer]);
         crate::run(maven)
     })

@@ -1,6 +1,6 @@
 //! `cargo xtask dist`: a tarball of stripped programs and the manual, with checksums.
 
-use crate::{cargo, root, target};
+use crate::{cargo, root, target_dir};
 use anyhow::{Context, bail, ensure};
 use std::fs;
 use std::path::Path;
@@ -34,10 +34,10 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
     let mut build = cargo(&["build", "--locked", "--profile", profile]);
     build.args(PROGRAMS.iter().flat_map(|program| ["--bin", program]));
     crate::run(build)?;
-    let built = target().join(if profile == "dev" { "debug" } else { profile });
+    let built = target_dir().join(if profile == "dev" { "debug" } else { profile });
 
     let name = format!("ringmq-{}-{}-linux", env!("CARGO_PKG_VERSION"), std::env::consts::ARCH);
-    let results = target().join("dist");
+    let results = target_dir().join("dist");
     let folder = results.join(&name);
     if folder.exists() {
         fs::remove_dir_all(&folder).with_context(|| format!("removing {}", folder.display()))?;
@@ -66,8 +66,8 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
 
 /// Writes a file into `folder` that `sha256sum -c` reads there.
 fn write_checksums(folder: &Path, files: &[&str], name: &str) -> anyhow::Result<()> {
-    let summed = Command::new("sha256sum").args(files).current_dir(folder).output();
-    let summed = summed.context("starting sha256sum")?;
-    ensure!(summed.status.success(), "sha256sum: {}", String::from_utf8_lossy(&summed.stderr));
-    fs::write(folder.join(name), summed.stdout).with_context(|| format!("writing {name}"))
+    let output = Command::new("sha256sum").args(files).current_dir(folder).output();
+    let output = output.context("starting sha256sum")?;
+    ensure!(output.status.success(), "sha256sum: {}", String::from_utf8_lossy(&output.stderr));
+    fs::write(folder.join(name), output.stdout).with_context(|| format!("writing {name}"))
 }

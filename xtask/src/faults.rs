@@ -1,11 +1,11 @@
-//! `cargo xtask faults`: the second suite, which breaks disks and networks for real.
+//! `cargo xtask faults`: the fault injection suite, which breaks disks and networks for real.
 
 use crate::cargo;
 use anyhow::bail;
 use std::path::{Path, PathBuf};
 
 /// Programs that the suite runs, and the Debian packages that have them.
-const TOOLS: &[(&str, &str)] = &[
+const REQUIRED_TOOLS: &[(&str, &str)] = &[
     ("mkfs.ext4", "e2fsprogs"),
     ("losetup", "mount"),
     ("xfs_io", "xfsprogs"),
@@ -26,8 +26,11 @@ const TOOLS: &[(&str, &str)] = &[
 ];
 
 pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
-    let mut missing: Vec<_> =
-        TOOLS.iter().filter(|(tool, _)| !is_there(tool)).map(|(_, package)| *package).collect();
+    let mut missing: Vec<_> = REQUIRED_TOOLS
+        .iter()
+        .filter(|(tool, _)| !is_installed(tool))
+        .map(|(_, package)| *package)
+        .collect();
     missing.dedup();
     if !missing.is_empty() {
         bail!("tools are missing: apt-get install {}", missing.join(" "));
@@ -40,7 +43,7 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
     }
     let mut command = cargo(&[
         "test",
-        // With the whole workspace dependencies have the features that they were built with before.
+        // With the whole workspace, dependencies keep the features of earlier builds.
         "--workspace",
         "--features",
         "ringmq-tests/faults",
@@ -53,7 +56,7 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
     crate::run(command)
 }
 
-pub(crate) fn is_there(tool: &str) -> bool {
+pub(crate) fn is_installed(tool: &str) -> bool {
     find_tool(tool).is_some()
 }
 

@@ -1,15 +1,15 @@
 //! `cargo xtask interop`: official clients of RocketMQ, and clients of MQTT and JMS, use a cluster
 //! through the gateway.
 
-use crate::faults::is_there;
-use crate::{cargo, root, target};
+use crate::faults::is_installed;
+use crate::{cargo, root, target_dir};
 use anyhow::{Context, ensure};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
-/// A client of each generation, and the one with gRPC: folder of the programs, release, and folder for
-/// the results.
-const CLIENTS: [[&str; 3]; 3] =
+/// A Java client of each generation, and the gRPC one: source directory, release, and build
+/// directory.
+const JAVA_CLIENTS: [[&str; 3]; 3] =
     [["java", "4.9.8", "4.9.8"], ["java", "5.3.3", "5.3.3"], ["grpc", "5.2.2", "grpc-5.2.2"]];
 /// The tools of RocketMQ, such as mqadmin.
 const TOOLS: [&str; 3] = ["tools", "5.3.3", "tools-5.3.3"];
@@ -44,20 +44,20 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
         ("chromedriver", "chromium chromium-driver"),
     ];
     let skips = |tests: &str| args.windows(2).any(|pair| pair == ["--skip", tests]);
-    // The client for Rust takes minutes to build, and generates its messages.
+    // The client for Rust takes minutes to build, and generates its protobuf code.
     let skips_rust = skips("official_rust");
     let protoc = (!skips_rust).then_some(("protoc", "protobuf-compiler"));
     let missing: Vec<_> = tools
         .into_iter()
         .chain(protoc)
-        .filter(|(tool, _)| !is_there(tool))
+        .filter(|(tool, _)| !is_installed(tool))
         .map(|(_, package)| package)
         .collect();
     ensure!(missing.is_empty(), "tools are missing: apt-get install {}", missing.join(" "));
-    // At the same time: most of it is waiting for downloads.
+    // Build in parallel: most of the time is spent on downloads.
     let building: Vec<(PathBuf, Child)> =
-        CLIENTS.into_iter().map(build).collect::<Result<_, _>>()?;
-    // With the filter of its tests, if only one module needs a program.
+        JAVA_CLIENTS.into_iter().map(spawn_java_build).collect::<Result<_, _>>()?;
+    // Each program's variable and build, and a test filter if only one module needs it.
     let programs = [
         ("INTEROP_TOOLS", TOOLS, None),
         ("INTEROP_JMS", JMS, Some("jms::")),
@@ -72,24 +72,24 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
     let building_programs: Vec<_> = programs
         .into_iter()
         .filter(|(_, _, tests)| !tests.is_some_and(skips))
-        .map(|(variable, program, _)| Ok((variable, build(program)?)))
+        .map(|(variable, program, _)| Ok((variable, spawn_java_build(program)?)))
         .collect::<anyhow::Result<_>>()?;
     let python = install_python("python", &[PYTHON_CLIENT, MQTT_CLIENT, AMQP_CLIENT])?;
     let node = install_node("node", &[NODE_CLIENT])?;
     let go = build_go_program("interop", ".")?;
     let rust = if skips_rust { None } else { Some(build_rust_program()?) };
-    let finish = |(folder, mut maven): (PathBuf, Child)| -> anyhow::Result<PathBuf> {
+    let finish = |(dir, mut maven): (PathBuf, Child)| -> anyhow::Result<PathBuf> {
         let status = maven.wait().context("waiting for mvn")?;
-        ensure!(status.success(), "mvn for {}: {status}", folder.display());
-        Ok(folder)
+        ensure!(status.success(), "mvn for {}: {status}", dir.display());
+        Ok(dir)
     };
-    let folders: Vec<PathBuf> = building.into_iter().map(finish).collect::<Result<_, _>>()?;
-    let mut command = test();
-    // `cargo xtask compare` runs those.
+    let dirs: Vec<PathBuf> = building.into_iter().map(finish).collect::<Result<_, _>>()?;
+    let mut command = test_command();
+    // `cargo xtask compare` runs the comparison tests.
     command
         .args(["--skip", "compare::"])
         .args(args)
-        .env("INTEROP_JAVA", std::env::join_paths(folders)?);
+        .env("INTEROP_JAVA", std::env::join_paths(dirs)?);
     for (variable, program) in building_programs {
         command.env(variable, finish(program)?);
     }
@@ -104,10 +104,10 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
 }
 
 /// The command that runs the tests with clients.
-pub(crate) fn test() -> Command {
+pub(crate) fn test_command() -> Command {
     cargo(&[
         "test",
-        // With the whole workspace dependencies have the features that they were built with before.
+        // With the whole workspace, dependencies keep the features of earlier builds.
         "--workspace",
         "--features",
         "ringmq-tests/interop",
@@ -122,10 +122,10 @@ pub(crate) fn test() -> Command {
 
 /// Installs packages for Python in the environment of this name. Returns its interpreter.
 pub(crate) fn install_python(name: &str, packages: &[&str]) -> anyhow::Result<PathBuf> {
-    let folder = results(name);
-    let python = folder.join("bin/python");
+    let dir = build_dir(name);
+    let python = dir.join("bin/python");
     let mut environment = Command::new("python3");
-    environment.args(["-m", "venv"]).arg(&folder);
+    environment.args(["-m", "venv"]).arg(&dir);
     if !python.exists() {
         crate::run(environment)?;
     }
@@ -136,29 +136,30 @@ pub(crate) fn install_python(name: &str, packages: &[&str]) -> anyhow::Result<Pa
     Ok(python)
 }
 
-/// Installs packages for Node.js under this name. Returns the folder with all modules.
+/// Installs packages for Node.js under this name. Returns the directory with all modules.
 pub(crate) fn install_node(name: &str, packages: &[&str]) -> anyhow::Result<PathBuf> {
-    let folder = results(name);
+    let dir = build_dir(name);
     let mut npm = Command::new("npm");
     npm.args(["install", "--silent", "--no-package-lock", "--ignore-scripts", "--prefix"]);
-    npm.arg(&folder).args(packages);
+    npm.arg(&dir).args(packages);
     crate::run(npm)?;
-    Ok(folder.join("node_modules"))
+    Ok(dir.join("node_modules"))
 }
 
-/// A command of Go in a folder of the workspace. All have the same flags, and so share their cache.
-pub(crate) fn go(verb: &str, folder: &str) -> Command {
+/// A `go` command in a directory of the workspace. All have the same flags, and so share their
+/// cache.
+pub(crate) fn go_command(verb: &str, dir: &str) -> Command {
     let mut go = Command::new("go");
     // The programs end before optimised code would pay off.
     go.args([verb, "-gcflags=all=-N -l -dwarf=false"]).env("CGO_ENABLED", "0");
-    go.current_dir(root().join(folder));
+    go.current_dir(root().join(dir));
     go
 }
 
 /// Builds a program with the client for Go.
 pub(crate) fn build_go_program(name: &str, package: &str) -> anyhow::Result<PathBuf> {
-    let program = results("go").join(name);
-    let mut go = go("build", "tests/interop/go");
+    let program = build_dir("go").join(name);
+    let mut go = go_command("build", "tests/interop/go");
     go.arg("-o").arg(&program).arg(package);
     crate::run(go)?;
     Ok(program)
@@ -166,31 +167,31 @@ pub(crate) fn build_go_program(name: &str, package: &str) -> anyhow::Result<Path
 
 /// Builds the program with the client for Rust.
 fn build_rust_program() -> anyhow::Result<PathBuf> {
-    let folder = results("rust");
+    let dir = build_dir("rust");
     let manifest = root().join("tests/interop/rust/Cargo.toml");
     let mut command = cargo(&["build", "--quiet", "--locked", "--manifest-path"]);
-    command.arg(manifest).arg("--target-dir").arg(&folder);
+    command.arg(manifest).arg("--target-dir").arg(&dir);
     crate::run(command)?;
-    Ok(folder.join("debug/interop"))
+    Ok(dir.join("debug/interop"))
 }
 
 /// Where programs are built.
-pub(crate) fn results(name: &str) -> PathBuf {
-    target().join("interop").join(name)
+pub(crate) fn build_dir(name: &str) -> PathBuf {
+    target_dir().join("interop").join(name)
 }
 
-/// The command that builds the Java programs in a folder of `tests/interop` with this client.
-pub(crate) fn maven(programs: &str, release: &str, folder: &Path) -> Command {
-    let mut maven = compile_java(&root().join("tests/interop").join(programs), folder);
+/// The command that builds the Java programs in a directory of `tests/interop` with this client.
+pub(crate) fn maven_command(programs: &str, release: &str, dir: &Path) -> Command {
+    let mut maven = compile_java(&root().join("tests/interop").join(programs), dir);
     maven.arg("dependency:copy-dependencies").arg(format!("-Dclient.version={release}"));
     maven
 }
 
-/// The command that compiles a Maven project into this folder.
-pub(crate) fn compile_java(project: &Path, folder: &Path) -> Command {
+/// The command that compiles a Maven project into `dir`.
+pub(crate) fn compile_java(project: &Path, dir: &Path) -> Command {
     let mut maven = Command::new("mvn");
-    maven.args(["-q", "-B", "compile"]).arg(format!("-Dfolder={}", folder.display()));
-    // It ends before optimised code would pay off.
+    maven.args(["-q", "-B", "compile"]).arg(format!("-Dfolder={}", dir.display()));
+    // Maven exits before optimised code would pay off.
     maven.env(
         "MAVEN_OPTS",
         std::env::var("MAVEN_OPTS").unwrap_or_default() + " -XX:TieredStopAtLevel=1",
@@ -199,10 +200,11 @@ pub(crate) fn compile_java(project: &Path, folder: &Path) -> Command {
     maven
 }
 
-/// Begins to build the Java programs with this client. Returns the folder with the results.
-fn build([programs, release, name]: [&str; 3]) -> anyhow::Result<(PathBuf, Child)> {
-    let folder = results(name);
-    let mut maven = maven(programs, release, &folder);
+/// Starts building the Java programs with this client. Returns the build directory and the Maven
+/// process.
+fn spawn_java_build([programs, release, name]: [&str; 3]) -> anyhow::Result<(PathBuf, Child)> {
+    let dir = build_dir(name);
+    let mut maven = maven_command(programs, release, &dir);
     println!("$ {maven:?}");
-    Ok((folder, maven.spawn().context("starting mvn")?))
+    Ok((dir, maven.spawn().context("starting mvn")?))
 }

@@ -42,13 +42,13 @@ fn main() -> ExitCode {
     let task = args.next().unwrap_or_default();
     let rest: Vec<String> = args.collect();
     let result = match task.as_str() {
-        "check" => none(&rest).and_then(|()| check()),
+        "check" => expect_no_args(&rest).and_then(|()| check()),
         "affected" => affected::run(&rest),
         "sim" => sim(&rest),
         "prove" => prove::run(&rest),
-        "codegen" => none(&rest).and_then(|()| codegen::run()),
+        "codegen" => expect_no_args(&rest).and_then(|()| codegen::run()),
         #[cfg(feature = "protobuf")]
-        "protobuf" => none(&rest).and_then(|()| codegen::protobuf()),
+        "protobuf" => expect_no_args(&rest).and_then(|()| codegen::protobuf()),
         "dev" => dev(&rest),
         "dist" => dist::run(&rest),
         "faults" => faults::run(&rest),
@@ -72,7 +72,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn none(args: &[String]) -> anyhow::Result<()> {
+fn expect_no_args(args: &[String]) -> anyhow::Result<()> {
     ensure!(args.is_empty(), "no arguments are taken, not {}", args.join(" "));
     Ok(())
 }
@@ -114,15 +114,15 @@ fn root() -> PathBuf {
 }
 
 /// Where cargo puts what it builds.
-fn target() -> PathBuf {
+fn target_dir() -> PathBuf {
     root().join(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
 }
 
 /// The cargo that runs this, in the workspace.
 fn cargo(args: &[&str]) -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    // They are about this program. The build script of `ring` watches them, so with them cargo would
-    // build it again, and everything that depends on it.
+    // These variables describe xtask itself. The build script of `ring` watches them, so with them
+    // cargo would build it again, and everything that depends on it.
     let own = |name: &String| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
     for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()).filter(own) {
         command.env_remove(name);

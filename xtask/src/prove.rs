@@ -1,4 +1,4 @@
-//! `cargo xtask prove`: fresh seeds of the simulations and of real processes, for as long as asked.
+//! `cargo xtask prove`: fresh seeds of the simulations and of real processes, for a given time.
 //!
 //! The suites are ordinary tests. They run in interleaved batches, and their output is read for
 //! counts and failing seeds. A batch that fails, or that prints no counts, is never taken as clean.
@@ -14,125 +14,125 @@ const SEED_MAX: u64 = u64::MAX / 2;
 
 /// A test that takes seeds from the environment.
 #[derive(Debug)]
-struct Suite {
+struct SeededSuite {
     title: &'static str,
     program: &'static str,
     test: &'static str,
-    /// How its lines of counts and failures begin.
+    /// Prefix of the output lines with counts and failures.
     prefix: &'static str,
     /// Seeds of one batch.
-    batch: u64,
-    kind: Kind,
+    batch_size: u64,
+    kind: SuiteKind,
 }
 
 /// Decides which variables give a suite its seeds.
 #[derive(Debug, PartialEq, Eq)]
-enum Kind {
+enum SuiteKind {
     Simulation,
     Chaos,
     Applications,
     Histories,
 }
 
-const SUITES: [Suite; 9] = [
-    Suite {
+const SUITES: [SeededSuite; 9] = [
+    SeededSuite {
         title: "simulated brokers",
         program: "sim",
         test: "simulation_seeds_are_clean",
         prefix: "simulation: ",
-        batch: 200,
-        kind: Kind::Simulation,
+        batch_size: 200,
+        kind: SuiteKind::Simulation,
     },
-    Suite {
+    SeededSuite {
         title: "simulated replica sets",
         program: "sim",
         test: "sets_of_replicas_lose_nothing",
         prefix: "replicas: ",
-        batch: 100,
-        kind: Kind::Simulation,
+        batch_size: 100,
+        kind: SuiteKind::Simulation,
     },
-    Suite {
+    SeededSuite {
         title: "real processes",
         program: "live",
         test: "pairs_of_faults_lose_nothing",
         prefix: "chaos: ",
-        batch: 1,
-        kind: Kind::Chaos,
+        batch_size: 1,
+        kind: SuiteKind::Chaos,
     },
-    Suite {
+    SeededSuite {
         title: "simulated clusters",
         program: "sim",
         test: "drains_and_new_brokers_reorder_no_message_group",
         prefix: "cluster: ",
-        batch: 200,
-        kind: Kind::Simulation,
+        batch_size: 200,
+        kind: SuiteKind::Simulation,
     },
-    Suite {
+    SeededSuite {
         title: "simulated functions",
         program: "sim",
         test: "functions_skip_nothing_through_deploys_faults_and_crashes",
         prefix: "functions: ",
-        batch: 50,
-        kind: Kind::Simulation,
+        batch_size: 50,
+        kind: SuiteKind::Simulation,
     },
-    Suite {
+    SeededSuite {
         title: "simulated moves",
         program: "sim",
-        test: "a_moved_queue_is_whole_in_one_place",
+        test: "a_moved_queue_is_complete_in_one_place",
         prefix: "moves: ",
-        batch: 100,
-        kind: Kind::Simulation,
+        batch_size: 100,
+        kind: SuiteKind::Simulation,
     },
-    Suite {
+    SeededSuite {
         title: "generated applications",
         program: "applications",
         test: "generated_applications_are_clean",
         prefix: "applications: ",
-        batch: 200,
-        kind: Kind::Applications,
+        batch_size: 200,
+        kind: SuiteKind::Applications,
     },
-    Suite {
+    SeededSuite {
         title: "generated histories",
         program: "operators",
         test: "generated_histories_are_clean",
         prefix: "histories: ",
-        batch: 40,
-        kind: Kind::Histories,
+        batch_size: 40,
+        kind: SuiteKind::Histories,
     },
-    Suite {
+    SeededSuite {
         title: "simulated histories",
         program: "sim",
         test: "simulated_histories_are_clean",
         prefix: "operators: ",
-        batch: 500,
-        kind: Kind::Simulation,
+        batch_size: 500,
+        kind: SuiteKind::Simulation,
     },
 ];
 
 #[derive(Debug, PartialEq, Eq)]
-struct Options {
+struct ProveOptions {
     minutes: u64,
     seed: Option<u64>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Failure {
-    what: String,
+struct SeedFailure {
+    description: String,
     replay: String,
 }
 
-/// What one suite has done.
+/// The accumulated results of one suite.
 #[derive(Debug, Default)]
-struct Tally {
+struct SuiteTally {
     seeds: u64,
     /// The sums of what the real processes count, by name.
     counts: Vec<(String, u64)>,
-    failures: Vec<Failure>,
+    failures: Vec<SeedFailure>,
     spent: Duration,
 }
 
 pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
-    let options = parse(args)?;
+    let options = parse_options(args)?;
     let mut build = cargo(&["test", "--workspace", "--no-run"]);
     build.args([
         "--test",
@@ -146,13 +146,15 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
     ]);
     crate::run(build)?;
     crate::run(cargo(&["build", "--workspace", "--bins", "--examples"]))?;
-    // No run uses a seed in each microsecond, so no later run repeats one.
+    // The first seed is the time in microseconds. No run uses seeds that fast, so no later run
+    // repeats one.
     let now = SystemTime::now().duration_since(UNIX_EPOCH).context("reading the clock")?;
     let first = options.seed.unwrap_or(now.as_micros() as u64);
     println!("seeds from {first} on, for {} min", options.minutes);
-    let (mut tallies, begun) = (<[Tally; SUITES.len()]>::default(), Instant::now());
+    let mut tallies = <[SuiteTally; SUITES.len()]>::default();
+    let started = Instant::now();
     let limit = Duration::from_secs(options.minutes * 60);
-    while begun.elapsed() < limit || tallies.iter().any(|tally| tally.seeds == 0) {
+    while started.elapsed() < limit || tallies.iter().any(|tally| tally.seeds == 0) {
         let next = SUITES.iter().zip(&mut tallies).min_by_key(|(_, tally)| tally.spent);
         let (suite, tally) = next.expect("there are suites");
         run_batch(suite, first + tally.seeds, tally)?;
@@ -163,8 +165,9 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn parse(args: &[String]) -> anyhow::Result<Options> {
-    let (mut minutes, mut seed) = (None, None);
+fn parse_options(args: &[String]) -> anyhow::Result<ProveOptions> {
+    let mut minutes = None;
+    let mut seed = None;
     let mut words = args.iter().flat_map(|arg| arg.splitn(2, '='));
     while let Some(flag) = words.next() {
         let (into, range) = match flag {
@@ -178,27 +181,27 @@ fn parse(args: &[String]) -> anyhow::Result<Options> {
         };
         ensure!(into.replace(number).is_none(), "{flag} is given twice");
     }
-    Ok(Options { minutes: minutes.context("say for how long, as in --minutes 10")?, seed })
+    Ok(ProveOptions { minutes: minutes.context("say for how long, as in --minutes 10")?, seed })
 }
 
-fn run_batch(suite: &Suite, first: u64, tally: &mut Tally) -> anyhow::Result<()> {
-    let mut command = cargo(&suite.args());
+fn run_batch(suite: &SeededSuite, first: u64, tally: &mut SuiteTally) -> anyhow::Result<()> {
+    let mut command = cargo(&suite.cargo_args());
     // These would replace the batch with one seed, or change its seeds.
     command.env_remove("RINGMQ_SIM_SEED").env_remove("RINGMQ_SIM_STEP");
     command.env_remove("RINGMQ_APP_SEED").env_remove("RINGMQ_APP_PLAN");
     command.env_remove("RINGMQ_OPS_SEED").env_remove("RINGMQ_OPS_STEPS");
-    let begun = Instant::now();
+    let started = Instant::now();
     let output = command.envs(suite.variables(first)).output().context("starting cargo")?;
-    tally.spent += begun.elapsed();
+    tally.spent += started.elapsed();
     let text = [&output.stdout, &output.stderr].map(|it| String::from_utf8_lossy(it)).join("\n");
     let before = tally.failures.len();
-    tally.add(suite, first, output.status.success(), &text);
+    tally.add_batch(suite, first, output.status.success(), &text);
     if tally.failures.len() == before {
         println!("{}: {} seeds", suite.title, tally.seeds);
         return Ok(());
     }
-    // Real processes may take another course in a replay, so their logs are kept.
-    let folder = crate::target().join("prove");
+    // Real processes may behave differently in a replay, so their logs are kept.
+    let folder = crate::target_dir().join("prove");
     let path = folder.join(format!("{}-{first}.log", suite.test));
     let written = std::fs::create_dir_all(&folder).and_then(|()| std::fs::write(&path, text));
     written.with_context(|| format!("writing {}", path.display()))?;
@@ -207,63 +210,80 @@ fn run_batch(suite: &Suite, first: u64, tally: &mut Tally) -> anyhow::Result<()>
     Ok(())
 }
 
-impl Suite {
-    fn args(&self) -> [&'static str; 7] {
+impl SeededSuite {
+    fn cargo_args(&self) -> [&'static str; 7] {
         ["test", "--workspace", "--test", self.program, self.test, "--", "--nocapture"]
     }
 
     /// The environment of the batch that begins with the seed `first`.
     fn variables(&self, first: u64) -> [(&'static str, String); 2] {
         let variables = match self.kind {
-            Kind::Simulation => [("RINGMQ_SIM_FIRST", first), ("RINGMQ_SIM_SEEDS", self.batch)],
-            Kind::Chaos => [("RINGMQ_CHAOS_SEED", first), ("RINGMQ_CHAOS_ROUNDS", 3 * self.batch)],
-            Kind::Applications => [("RINGMQ_APP_FIRST", first), ("RINGMQ_APP_SEEDS", self.batch)],
-            Kind::Histories => [("RINGMQ_OPS_FIRST", first), ("RINGMQ_OPS_SEEDS", self.batch)],
+            SuiteKind::Simulation => {
+                [("RINGMQ_SIM_FIRST", first), ("RINGMQ_SIM_SEEDS", self.batch_size)]
+            }
+            SuiteKind::Chaos => {
+                [("RINGMQ_CHAOS_SEED", first), ("RINGMQ_CHAOS_ROUNDS", 3 * self.batch_size)]
+            }
+            SuiteKind::Applications => {
+                [("RINGMQ_APP_FIRST", first), ("RINGMQ_APP_SEEDS", self.batch_size)]
+            }
+            SuiteKind::Histories => {
+                [("RINGMQ_OPS_FIRST", first), ("RINGMQ_OPS_SEEDS", self.batch_size)]
+            }
         };
         variables.map(|(name, number)| (name, number.to_string()))
     }
 
     fn replay_batch(&self, first: u64) -> String {
         let variables = self.variables(first).map(|(name, value)| format!("{name}={value}"));
-        format!("{} cargo {}", variables.join(" "), self.args().join(" "))
+        format!("{} cargo {}", variables.join(" "), self.cargo_args().join(" "))
     }
 
     fn replay_seed(&self, seed: u64) -> String {
         match self.kind {
-            Kind::Simulation => format!("RINGMQ_SIM_SEED={seed} cargo {}", self.args().join(" ")),
-            Kind::Chaos => self.replay_batch(seed),
-            Kind::Histories => format!("RINGMQ_OPS_SEED={seed} cargo {}", self.args().join(" ")),
-            Kind::Applications => format!("RINGMQ_APP_SEED={seed} cargo {}", self.args().join(" ")),
+            SuiteKind::Simulation => {
+                format!("RINGMQ_SIM_SEED={seed} cargo {}", self.cargo_args().join(" "))
+            }
+            SuiteKind::Chaos => self.replay_batch(seed),
+            SuiteKind::Histories => {
+                format!("RINGMQ_OPS_SEED={seed} cargo {}", self.cargo_args().join(" "))
+            }
+            SuiteKind::Applications => {
+                format!("RINGMQ_APP_SEED={seed} cargo {}", self.cargo_args().join(" "))
+            }
         }
     }
 }
 
-impl Tally {
-    /// Takes the output of a batch.
-    fn add(&mut self, suite: &Suite, first: u64, has_passed: bool, output: &str) {
-        let (before, mut has_counts) = (self.failures.len(), false);
-        self.seeds += suite.batch;
+impl SuiteTally {
+    /// Parses the output of a batch, and adds its counts and failures.
+    fn add_batch(&mut self, suite: &SeededSuite, first: u64, has_passed: bool, output: &str) {
+        let before = self.failures.len();
+        let mut has_counts = false;
+        self.seeds += suite.batch_size;
         // With one thread, the test harness leaves the name of the test at the beginning of a line.
         for (_, line) in output.lines().filter_map(|line| line.split_once(suite.prefix)) {
             let seed = line.strip_prefix("seed ").and_then(|rest| rest.split([' ', ':']).next());
             if let Some(seed) = seed.and_then(|seed| seed.parse().ok()) {
-                let (what, replay) = (line.to_owned(), suite.replay_seed(seed));
-                self.failures.push(Failure { what, replay });
+                let what = line.to_owned();
+                let replay = suite.replay_seed(seed);
+                self.failures.push(SeedFailure { description: what, replay });
             } else if line.starts_with(|first: char| first.is_ascii_digit()) {
                 has_counts = true;
-                if suite.kind != Kind::Simulation {
-                    self.count(line.split(';').next().unwrap_or(line));
+                if suite.kind != SuiteKind::Simulation {
+                    self.add_counts(line.split(';').next().unwrap_or(line));
                 }
             }
         }
         if self.failures.len() == before && !(has_passed && has_counts) {
             let what = format!("the batch from seed {first} on ended without a result");
-            self.failures.push(Failure { what, replay: suite.replay_batch(first) });
+            self.failures
+                .push(SeedFailure { description: what, replay: suite.replay_batch(first) });
         }
     }
 
     /// Adds a list such as `3 rounds, 0 lost`.
-    fn count(&mut self, list: &str) {
+    fn add_counts(&mut self, list: &str) {
         for (number, name) in list.split(", ").filter_map(|item| item.split_once(' ')) {
             let Ok(number) = number.parse::<u64>() else { continue };
             match self.counts.iter_mut().find(|(known, _)| known == name) {
@@ -274,13 +294,14 @@ impl Tally {
     }
 }
 
-fn report(tallies: &[Tally; SUITES.len()]) -> String {
+fn report(tallies: &[SuiteTally; SUITES.len()]) -> String {
     let mut text = String::new();
     for (suite, tally) in SUITES.iter().zip(tallies) {
         let counts: String = tally.counts.iter().map(|(name, n)| format!(", {n} {name}")).collect();
-        let (seeds, failures) = (tally.seeds, tally.failures.len());
+        let seeds = tally.seeds;
+        let failures = tally.failures.len();
         let _ = writeln!(text, "{}: {seeds} seeds{counts}; failures: {failures}", suite.title);
-        for Failure { what, replay } in &tally.failures {
+        for SeedFailure { description: what, replay } in &tally.failures {
             let _ = writeln!(text, "  {what}\n    replay: {replay}");
         }
     }
@@ -291,17 +312,17 @@ fn report(tallies: &[Tally; SUITES.len()]) -> String {
 mod tests {
     use super::*;
 
-    fn parsed(line: &str) -> Result<Options, String> {
+    fn parsed(line: &str) -> Result<ProveOptions, String> {
         let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        parse(&args).map_err(|error| error.to_string())
+        parse_options(&args).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn prove_takes_minutes_and_a_seed_and_refuses_all_else() {
-        assert_eq!(parsed("--minutes 10"), Ok(Options { minutes: 10, seed: None }));
+    fn prove_takes_minutes_and_a_seed_and_rejects_all_else() {
+        assert_eq!(parsed("--minutes 10"), Ok(ProveOptions { minutes: 10, seed: None }));
         assert_eq!(
             parsed("--seed 0 --minutes=10080"),
-            Ok(Options { minutes: 10080, seed: Some(0) })
+            Ok(ProveOptions { minutes: 10080, seed: Some(0) })
         );
         for (line, error) in [
             ("", "say for how long"),
@@ -321,9 +342,9 @@ mod tests {
 
     #[test]
     fn prove_reports_counts_and_a_replay_for_each_failure() {
-        let mut tallies = <[Tally; SUITES.len()]>::default();
+        let mut tallies = <[SuiteTally; SUITES.len()]>::default();
         let mut add = |at: usize, first, has_passed, output| {
-            tallies[at].add(&SUITES[at], first, has_passed, output);
+            tallies[at].add_batch(&SUITES[at], first, has_passed, output);
         };
         add(0, 1, true, "test a ... simulation: 200 seeds clean, 9 crashes (1 power losses)");
         add(0, 201, false, "simulation: seed 207 and 2 like it: lost\nsimulation: 197 seeds clean");
@@ -359,9 +380,9 @@ simulated histories: 0 seeds; failures: 0
     #[test]
     fn prove_fails_a_batch_that_panics_or_runs_no_test() {
         for (has_passed, output) in [(false, "thread panicked"), (true, "running 0 tests")] {
-            let mut tally = Tally::default();
-            tally.add(&SUITES[1], 7, has_passed, output);
-            let [Failure { replay, .. }] = &tally.failures[..] else { panic!("{tally:?}") };
+            let mut tally = SuiteTally::default();
+            tally.add_batch(&SUITES[1], 7, has_passed, output);
+            let [SeedFailure { replay, .. }] = &tally.failures[..] else { panic!("{tally:?}") };
             assert!(replay.starts_with("RINGMQ_SIM_FIRST=7 RINGMQ_SIM_SEEDS=100 cargo test"));
         }
     }

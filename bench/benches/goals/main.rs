@@ -1,13 +1,14 @@
-//! The goals of RingMQ: each figure beside the least code that does the same work, in one run.
+//! Benchmarks of RingMQ's performance goals: each result beside a minimal baseline that does the
+//! same work, in one run.
 //!
-//! `cargo bench -p ringmq-benchmarks --bench goals -- NAME [--options]` measures a subject. Its sides
-//! take turns, because a machine drifts by more than the difference that matters; a figure is the
-//! median of the rounds. Data lies in a temporary folder below `--dir`, which should be on the disk
-//! to measure.
+//! `cargo bench -p ringmq-benchmarks --bench goals -- NAME [--options]` runs one benchmark. RingMQ
+//! and its baseline are interleaved, because a machine drifts by more than the difference that
+//! matters; a result is the median of the rounds. Data is stored in a temporary directory below
+//! `--dir`, which should be on the disk to measure.
 //!
-//! Broker and name server are processes of their own. The broker's executor stays on the first CPU
-//! and the client on the second, where that matters. Two clients are measured: the bare one, which
-//! sends requests made before and does not look at records, and the client crate.
+//! Broker and name server are processes of their own. The broker's executor is pinned to the first
+//! CPU and the client to the second, where that matters. Two clients are measured: the bare one,
+//! which sends prebuilt requests and does not parse records, and the client crate.
 #![allow(missing_docs, unreachable_pub, reason = "a benchmark is not a library")]
 
 #[cfg(target_os = "linux")]
@@ -25,7 +26,7 @@ fn main() -> anyhow::Result<()> {
     subjects::main()
 }
 
-/// The list of subjects. Each has a file of its own.
+/// The benchmarks, one per file.
 #[cfg(target_os = "linux")]
 mod subjects {
     mod access;
@@ -45,7 +46,7 @@ mod subjects {
     mod mirror;
     mod moves;
     mod noise;
-    mod one;
+    mod one_in_flight;
     mod padding;
     mod peers;
     mod produce;
@@ -65,138 +66,138 @@ mod subjects {
     mod timers;
     mod write;
 
-    use crate::rig::place::Place;
+    use crate::rig::bench_env::BenchEnv;
     use clap::{Parser, Subcommand};
-    use ringmq_bench::goals::Results;
+    use ringmq_bench::goals::SubjectResults;
     use ringmq_load::json::write_json;
     use std::path::PathBuf;
 
     #[derive(Debug, Subcommand)]
-    enum Subject {
+    enum GoalBenchmark {
         /// The log alone against raw sequential writes
-        Write(write::Options),
+        Write(write::WriteArgs),
         /// Padding in the log with single messages in flight
-        Padding(padding::Options),
+        Padding(padding::PaddingArgs),
         /// One consumer reads everything from disk, against bare sendfile of the same files
-        CatchUp(catch_up::Options),
+        CatchUp(catch_up::CatchUpBenchArgs),
         /// Many queues against one
-        Queues(queues::Options),
+        Queues(queues::QueuesArgs),
         /// From start to ready, with a full log
-        Restart(restart::Options),
+        Restart(restart::RestartArgs),
         /// Look-ups by key, from disk
-        Lookup(lookup::Options),
+        Lookup(lookup::LookupArgs),
         /// Memory of a shard with many messages
-        Memory(memory::Options),
+        Memory(memory::MemoryArgs),
         /// Messages that one CPU examines for a filter
-        Filter(filter::Options),
+        Filter(filter::FilterBenchArgs),
         /// Messages that one CPU examines with a filter function, and sends beside endless loops
-        Functions(functions::Options),
+        Functions(functions::FunctionsBenchArgs),
         /// Delayed messages: how late they are, and their memory
-        Timers(timers::Options),
+        Timers(timers::TimersArgs),
         /// Pop against push on the same messages
-        Throughput(throughput::Options),
+        Throughput(throughput::ThroughputArgs),
         /// One durable message in flight, against a raw durable write and a round trip
-        One(one::Options),
+        One(one_in_flight::OneInFlightArgs),
         /// Batches at full speed, against one stream over the loopback
-        Produce(produce::Options),
+        Produce(produce::ProduceArgs),
         /// Single durable messages on many connections, against an echo of the same frames
-        Singles(singles::Options),
+        Singles(singles::SinglesArgs),
         /// Single messages, idempotent producers and transactions, with the client crate
-        Sending(sending::Options),
+        Sending(sending::SendingArgs),
         /// A durable message beside a noisy client, against the noise on another broker
-        Noise(noise::Options),
+        Noise(noise::NoiseArgs),
         /// One consumer of messages in memory, against one stream over the loopback
-        Tail(tail::Options),
+        Tail(tail::TailArgs),
         /// A thousand connections against one
-        Connections(connections::Options),
+        Connections(connections::ConnectionsBenchArgs),
         /// Messages of 64 bytes, in and out
-        Small(small::Options),
+        Small(small::SmallMessagesArgs),
         /// Stalls of lone messages, and those of the host
-        Stalls(stalls::Options),
+        Stalls(stalls::StallsArgs),
         /// CPU of the broker for each message
-        Cpu(cpu::Options),
+        Cpu(cpu::CpuBenchArgs),
         /// Tail latency at most of the full load, beside a consumer that catches up
-        Load(load::Options),
+        Load(load::LoadBenchArgs),
         /// A broker without work, and how soon it is ready
-        Idle(idle::Options),
+        Idle(idle::IdleBenchArgs),
         /// The portable runtime against io_uring
-        Runtimes(runtimes::Options),
+        Runtimes(runtimes::RuntimesArgs),
         /// A sync_master with one slave, against a single broker
-        Replicas(replicas::Options),
+        Replicas(replicas::ReplicasArgs),
         /// A queue that moves to another broker: its speed, and what producers notice
-        Moves(moves::Options),
+        Moves(moves::MovesArgs),
         /// A continuous backup: its uploads, time and memory, and what producers notice
-        Backup(backup::Options),
+        Backup(backup::BackupBenchArgs),
         /// Access control and TLS, against neither
-        Access(access::Options),
+        Access(access::AccessBenchArgs),
         /// RocketMQ's Java client on RingMQ with a gateway, against RocketMQ
-        Rocketmq(rocketmq::Options),
+        Rocketmq(rocketmq::RocketMqArgs),
         /// `ringmq mirror`, against RocketMQ's own consumer
-        Mirror(mirror::Options),
+        Mirror(mirror::MirrorArgs),
         /// The client crate on RingMQ, against Kafka, NATS JetStream and RocketMQ with their clients
-        Peers(peers::Options),
+        Peers(peers::PeersArgs),
         /// Durable sends through the HTTP API, against gRPC
-        Http(http::Options),
+        Http(http::HttpBenchArgs),
         /// A name server of 100 000 topics
-        Routes(routes::Options),
+        Routes(routes::RoutesArgs),
         /// Devices with MQTT at a gateway
-        Devices(devices::Options),
+        Devices(devices::DevicesBenchArgs),
         /// MQTT sessions that reconnect at once, and retained publishes, against mosquitto
-        Fleet(fleet::Options),
+        Fleet(fleet::FleetBenchArgs),
         /// A gateway with ten times the topics or clients of another
-        Scale(scale::Options),
+        Scale(scale::ScaleArgs),
     }
 
-    impl Subject {
-        fn measure(&self, place: &Place) -> anyhow::Result<Results> {
+    impl GoalBenchmark {
+        fn measure(&self, env: &BenchEnv) -> anyhow::Result<SubjectResults> {
             match self {
-                Subject::Write(options) => write::run(place, options),
-                Subject::Padding(options) => padding::run(place, options),
-                Subject::CatchUp(options) => catch_up::run(place, options),
-                Subject::Queues(options) => queues::run(place, options),
-                Subject::Restart(options) => restart::run(place, options),
-                Subject::Functions(options) => functions::run(place, options),
-                Subject::Lookup(options) => lookup::run(place, options),
-                Subject::Memory(options) => memory::run(options),
-                Subject::Filter(options) => filter::run(options),
-                Subject::Timers(options) => timers::run(place, options),
-                Subject::Throughput(options) => throughput::run(place, options),
-                Subject::One(options) => one::run(place, options),
-                Subject::Produce(options) => produce::run(place, options),
-                Subject::Singles(options) => singles::run(place, options),
-                Subject::Sending(options) => sending::run(place, options),
-                Subject::Noise(options) => noise::run(place, options),
-                Subject::Tail(options) => tail::run(place, options),
-                Subject::Connections(options) => connections::run(place, options),
-                Subject::Small(options) => small::run(place, options),
-                Subject::Stalls(options) => stalls::run(place, options),
-                Subject::Cpu(options) => cpu::run(place, options),
-                Subject::Load(options) => load::run(place, options),
-                Subject::Idle(options) => idle::run(place, options),
-                Subject::Runtimes(options) => runtimes::run(place, options),
-                Subject::Moves(options) => moves::run(place, options),
-                Subject::Replicas(options) => replicas::run(place, options),
-                Subject::Backup(options) => backup::run(place, options),
-                Subject::Access(options) => access::run(place, options),
-                Subject::Rocketmq(options) => rocketmq::run(place, options),
-                Subject::Mirror(options) => mirror::run(place, options),
-                Subject::Peers(options) => peers::run(place, options),
-                Subject::Http(options) => http::run(place, options),
-                Subject::Routes(options) => routes::run(options),
-                Subject::Devices(options) => devices::run(place, options),
-                Subject::Fleet(options) => fleet::run(place, options),
-                Subject::Scale(options) => scale::run(place, options),
+                GoalBenchmark::Write(options) => write::run(env, options),
+                GoalBenchmark::Padding(options) => padding::run(env, options),
+                GoalBenchmark::CatchUp(options) => catch_up::run(env, options),
+                GoalBenchmark::Queues(options) => queues::run(env, options),
+                GoalBenchmark::Restart(options) => restart::run(env, options),
+                GoalBenchmark::Functions(options) => functions::run(env, options),
+                GoalBenchmark::Lookup(options) => lookup::run(env, options),
+                GoalBenchmark::Memory(options) => memory::run(options),
+                GoalBenchmark::Filter(options) => filter::run(options),
+                GoalBenchmark::Timers(options) => timers::run(env, options),
+                GoalBenchmark::Throughput(options) => throughput::run(env, options),
+                GoalBenchmark::One(options) => one_in_flight::run(env, options),
+                GoalBenchmark::Produce(options) => produce::run(env, options),
+                GoalBenchmark::Singles(options) => singles::run(env, options),
+                GoalBenchmark::Sending(options) => sending::run(env, options),
+                GoalBenchmark::Noise(options) => noise::run(env, options),
+                GoalBenchmark::Tail(options) => tail::run(env, options),
+                GoalBenchmark::Connections(options) => connections::run(env, options),
+                GoalBenchmark::Small(options) => small::run(env, options),
+                GoalBenchmark::Stalls(options) => stalls::run(env, options),
+                GoalBenchmark::Cpu(options) => cpu::run(env, options),
+                GoalBenchmark::Load(options) => load::run(env, options),
+                GoalBenchmark::Idle(options) => idle::run(env, options),
+                GoalBenchmark::Runtimes(options) => runtimes::run(env, options),
+                GoalBenchmark::Moves(options) => moves::run(env, options),
+                GoalBenchmark::Replicas(options) => replicas::run(env, options),
+                GoalBenchmark::Backup(options) => backup::run(env, options),
+                GoalBenchmark::Access(options) => access::run(env, options),
+                GoalBenchmark::Rocketmq(options) => rocketmq::run(env, options),
+                GoalBenchmark::Mirror(options) => mirror::run(env, options),
+                GoalBenchmark::Peers(options) => peers::run(env, options),
+                GoalBenchmark::Http(options) => http::run(env, options),
+                GoalBenchmark::Routes(options) => routes::run(options),
+                GoalBenchmark::Devices(options) => devices::run(env, options),
+                GoalBenchmark::Fleet(options) => fleet::run(env, options),
+                GoalBenchmark::Scale(options) => scale::run(env, options),
             }
         }
     }
 
     /// The goals of RingMQ, each beside the least code that does the same work.
     #[derive(Debug, Parser)]
-    struct Arguments {
+    struct GoalsArgs {
         #[command(subcommand)]
-        subject: Subject,
+        subject: GoalBenchmark,
         #[command(flatten)]
-        place: Place,
+        place: BenchEnv,
         /// Folder for the results as JSON
         #[arg(long, global = true, value_name = "DIR")]
         out: Option<PathBuf>,
@@ -206,7 +207,7 @@ mod subjects {
     }
 
     pub(super) fn main() -> anyhow::Result<()> {
-        let Arguments { subject, place, out, .. } = Arguments::parse();
+        let GoalsArgs { subject, place, out, .. } = GoalsArgs::parse();
         let results = subject.measure(&place)?;
         print!("{}", results.table());
         if let Some(out) = out {

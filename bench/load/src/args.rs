@@ -1,4 +1,4 @@
-//! Options that several verbs have: the cluster, the load, and what is watched beside it.
+//! Options shared by several subcommands: the cluster, the load, and what is monitored besides it.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,15 +7,15 @@ use clap::{Args, ValueEnum};
 use ringmq::Tls;
 use serde::Serialize;
 
-pub use crate::values::Rate;
+pub use crate::values::SendRate;
 use crate::values::{as_ms, body_bytes, duration, rate, rate_as_text};
 
-/// The most bytes of bodies in a batch.
+/// Max total body bytes of a batch.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
 /// The cluster, and the folder for results.
 #[derive(Debug, Clone, Args, Serialize)]
-pub struct Target {
+pub struct TargetArgs {
     /// Name servers, host:port, `;` between several
     #[arg(long, env = "NAMESRV_ADDR", default_value = "127.0.0.1:9876")]
     pub namesrv: String,
@@ -42,7 +42,7 @@ pub struct Target {
 
 /// What is measured besides the load.
 #[derive(Debug, Clone, Args, Serialize)]
-pub struct Watch {
+pub struct MonitorArgs {
     /// A broker's process on this host, to measure its CPU too [default: the only broker's, if it
     /// listens on the loopback]
     #[arg(long, value_name = "PID")]
@@ -54,11 +54,11 @@ pub struct Watch {
 
 /// What is sent, and how.
 #[derive(Debug, Clone, Args, Serialize)]
-pub struct Load {
+pub struct LoadArgs {
     /// Messages per second (open loop: sent when due, however slow the responses), or `max`
     #[arg(long, default_value = "max", value_parser = rate)]
     #[serde(serialize_with = "rate_as_text")]
-    pub rate: Rate,
+    pub rate: SendRate,
     /// Requests in flight over all producers (closed loop, only with --rate max)
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub in_flight: u32,
@@ -108,18 +108,19 @@ impl From<FlushMode> for ringmq::Flush {
     }
 }
 
-impl Load {
+impl LoadArgs {
     /// Whether it is a closed loop with many requests in flight.
     pub fn is_queued(&self) -> bool {
-        self.rate == Rate::Max && self.in_flight > 1
+        self.rate == SendRate::Max && self.in_flight > 1
     }
 
-    /// Refuses options that contradict each other or exceed a limit.
-    pub fn check(&self) -> Result<(), String> {
-        let (batch, size) = (self.batch as usize, self.size);
+    /// Rejects options that contradict each other or exceed a limit.
+    pub fn validate(&self) -> Result<(), String> {
+        let batch = self.batch as usize;
+        let size = self.size;
         if batch > 1 && batch.saturating_mul(size) > BATCH_BYTES_MAX {
-            let most = BATCH_BYTES_MAX / size;
-            return Err(format!("a batch has at most 4 MiB: {most} messages of {size} bytes"));
+            let max = BATCH_BYTES_MAX / size;
+            return Err(format!("a batch has at most 4 MiB: {max} messages of {size} bytes"));
         }
         Ok(())
     }

@@ -1,14 +1,14 @@
-//! The machine of a run. Without it no figure can be compared with another.
+//! Describes the machine of a run. Results cannot be compared without it.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-/// What figures depend on.
+/// The hardware, kernel and build that results depend on.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the names are the keys of run.json and say it")]
-pub struct Environment {
+pub struct HostEnvironment {
     pub kernel: String,
     pub cpu: String,
     pub cores: usize,
@@ -27,13 +27,14 @@ pub struct Environment {
     pub started_at_ms: u64,
 }
 
-impl Environment {
-    /// Reads it. Values that cannot be read are empty or zero. The disk is that of `directory`.
-    pub fn read(directory: &Path) -> Environment {
+impl HostEnvironment {
+    /// Reads this host's environment. Values that cannot be read are empty or zero. The disk is
+    /// that of `directory`.
+    pub fn read(directory: &Path) -> HostEnvironment {
         let (disk_device, disk_filesystem) = mount_of(directory).unwrap_or_default();
-        Environment {
+        HostEnvironment {
             kernel: first_line("/proc/sys/kernel/osrelease"),
-            cpu: field("/proc/cpuinfo", "model name").unwrap_or_default(),
+            cpu: read_field("/proc/cpuinfo", "model name").unwrap_or_default(),
             cores: std::thread::available_parallelism().map_or(1, usize::from),
             memory_bytes: memory_bytes(),
             directory: directory.display().to_string(),
@@ -48,12 +49,12 @@ impl Environment {
         }
     }
 
-    /// Whether the disk lies in memory: a loop device, as `bench/README.md` makes one.
-    pub fn disk_is_in_memory(&self) -> bool {
+    /// Whether the disk is a RAM disk: a loop device, as `bench/README.md` makes one.
+    pub fn is_ram_disk(&self) -> bool {
         self.disk_device.starts_with("/dev/loop")
     }
 
-    /// One line for people.
+    /// A human-readable summary in one line.
     pub fn summary(&self) -> String {
         let ahead = self.disk_read_ahead_kib;
         let ahead = ahead.map_or(String::new(), |kib| format!(", which reads {kib} KiB ahead"));
@@ -62,7 +63,9 @@ impl Environment {
             name => format!(", TCP with {name}"),
         };
         let workers = match self.kernel_workers_cpu_mask.as_str() {
-            mask if bits(mask) >= self.cores as u32 || bits(mask) == 0 => String::new(),
+            mask if cpus_in_mask(mask) >= self.cores as u32 || cpus_in_mask(mask) == 0 => {
+                String::new()
+            }
             mask => format!(" with its workers on CPU mask {mask}"),
         };
         format!(
@@ -72,19 +75,19 @@ impl Environment {
     }
 }
 
-/// The read-ahead of the disk below a directory: the cost of catching up depends on it, also for
-/// others. `None` without a disk.
+/// The read-ahead of the disk that holds `directory`. The cost of catch-up reads depends on it, for
+/// other brokers too. `None` without a disk.
 fn read_ahead_kib(directory: &Path) -> Option<u64> {
     let device = std::fs::metadata(directory).ok()?.dev();
     let disk = format!("/sys/dev/block/{}:{}", libc::major(device), libc::minor(device));
-    // A partition uses its disk's.
+    // A partition uses the setting of its disk.
     let files = ["queue", "../queue"].map(|queue| format!("{disk}/{queue}/read_ahead_kb"));
     files.iter().find_map(|file| first_line(file).parse().ok())
 }
 
 /// The number of CPUs in a mask as sysfs writes it: hexadecimal digits with a comma after each
 /// eight.
-fn bits(mask: &str) -> u32 {
+fn cpus_in_mask(mask: &str) -> u32 {
     mask.chars().filter_map(|digit| digit.to_digit(16)).map(u32::count_ones).sum()
 }
 
@@ -95,13 +98,15 @@ pub fn since_epoch_ms() -> u64 {
         .map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// `2026-01-31 12:00:05Z` of milliseconds since 1970.
-pub fn utc(ms: u64) -> String {
-    let (days, seconds) = (ms / 86_400_000, ms / 1_000 % 86_400);
+/// Formats milliseconds since 1970 like `2026-01-31 12:00:05Z`.
+pub fn format_utc(ms: u64) -> String {
+    let days = ms / 86_400_000;
+    let seconds = ms / 1_000 % 86_400;
     // Howard Hinnant's `civil_from_days`: years begin in March, so that the leap day is the last
     // one.
     let shifted = days + 719_468;
-    let (era, day_of_era) = (shifted / 146_097, shifted % 146_097);
+    let era = shifted / 146_097;
+    let day_of_era = shifted % 146_097;
     let year_of_era =
         (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
@@ -109,7 +114,9 @@ pub fn utc(ms: u64) -> String {
     let day = day_of_year - (153 * march + 2) / 5 + 1;
     let month = if march < 10 { march + 3 } else { march - 9 };
     let year = era * 400 + year_of_era + u64::from(month <= 2);
-    let (hour, minute, second) = (seconds / 3_600, seconds / 60 % 60, seconds % 60);
+    let hour = seconds / 3_600;
+    let minute = seconds / 60 % 60;
+    let second = seconds % 60;
     format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}Z")
 }
 
@@ -118,7 +125,7 @@ fn first_line(path: &str) -> String {
     text.lines().next().unwrap_or_default().trim().to_owned()
 }
 
-fn field(path: &str, key: &str) -> Option<String> {
+fn read_field(path: &str, key: &str) -> Option<String> {
     let text = std::fs::read_to_string(path).ok()?;
     text.lines().find_map(|line| {
         let (name, value) = line.split_once(':')?;
@@ -127,7 +134,7 @@ fn field(path: &str, key: &str) -> Option<String> {
 }
 
 fn memory_bytes() -> u64 {
-    let line = field("/proc/meminfo", "MemTotal").unwrap_or_default();
+    let line = read_field("/proc/meminfo", "MemTotal").unwrap_or_default();
     let kib: u64 = line.trim_end_matches(" kB").parse().unwrap_or(0);
     kib * 1024
 }
@@ -144,11 +151,13 @@ fn longest_mount(mounts: &str, directory: &Path) -> Option<(String, String)> {
         .lines()
         .filter_map(|line| {
             let mut words = line.split(' ');
-            let (device, point, kind) = (words.next()?, words.next()?, words.next()?);
+            let device = words.next()?;
+            let point = words.next()?;
+            let kind = words.next()?;
             let point = point.replace("\\040", " ");
             directory.starts_with(&point).then_some((point.len(), device, kind))
         })
-        // Of equal ones, the last is mounted over the others.
+        // Of several mounts on the same point, the last hides the others.
         .max_by_key(|(length, ..)| *length)
         .map(|(_, device, kind)| (device.to_owned(), kind.to_owned()))
 }
@@ -160,25 +169,29 @@ mod tests {
     #[test]
     fn the_innermost_mount_holds_a_directory() {
         let mounts = "/dev/a / ext4 rw 0 0\n/dev/b /mnt/my\\040disk xfs rw 0 0\n";
-        let of = |path: &str| longest_mount(mounts, Path::new(path)).map(|(device, _)| device);
-        assert_eq!(of("/mnt/my disk/x").as_deref(), Some("/dev/b"));
-        assert_eq!(of("/mnt/other").as_deref(), Some("/dev/a"));
+        let device_of =
+            |path: &str| longest_mount(mounts, Path::new(path)).map(|(device, _)| device);
+        assert_eq!(device_of("/mnt/my disk/x").as_deref(), Some("/dev/b"));
+        assert_eq!(device_of("/mnt/other").as_deref(), Some("/dev/a"));
     }
 
     #[test]
     fn dates_are_written() {
-        assert_eq!(utc(1_769_860_805_250), "2026-01-31 12:00:05Z");
-        assert_eq!(utc(951_782_400_000), "2000-02-29 00:00:00Z");
+        assert_eq!(format_utc(1_769_860_805_250), "2026-01-31 12:00:05Z");
+        assert_eq!(format_utc(951_782_400_000), "2000-02-29 00:00:00Z");
     }
 
     #[test]
     fn masks_are_counted() {
-        assert_eq!((bits("2"), bits("ffffffff,fffffffe"), bits("")), (1, 63, 0));
+        assert_eq!(
+            (cpus_in_mask("2"), cpus_in_mask("ffffffff,fffffffe"), cpus_in_mask("")),
+            (1, 63, 0)
+        );
     }
 
     #[test]
     fn the_environment_can_be_read_here() {
-        let environment = Environment::read(Path::new("."));
+        let environment = HostEnvironment::read(Path::new("."));
         assert!(environment.cores > 0);
         assert!(environment.started_at_ms > 0);
     }

@@ -9,8 +9,8 @@
 //!
 //! Invariants:
 //! - the checksum covers stamp and filler, so a flipped bit anywhere is found;
-//! - the filler does not compress, so that as many bytes are sent as were asked for;
-//! - `due` has a meaning only in the process that wrote it: it counts from its [`Clock`].
+//! - the filler does not compress, so that as many bytes are sent as were requested;
+//! - `due` has a meaning only in the process that wrote it: it counts from its [`RunClock`].
 
 use bytes::Bytes;
 use std::ops::Range;
@@ -21,18 +21,18 @@ use std::time::Instant;
 pub const STAMP_BYTES: usize = 40;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"RQb1");
-const CHECKED_FROM: usize = 8;
+const CHECKSUM_START: usize = 8;
 
-/// The run's clock: nanoseconds since it was made, monotone.
+/// The run's monotonic clock, in nanoseconds since its start.
 #[derive(Debug, Clone, Copy)]
-pub struct Clock {
+pub struct RunClock {
     origin: Instant,
 }
 
-impl Clock {
+impl RunClock {
     /// Starts at zero, now.
-    pub fn start() -> Clock {
-        Clock { origin: Instant::now() }
+    pub fn start() -> RunClock {
+        RunClock { origin: Instant::now() }
     }
 
     /// Nanoseconds since the start.
@@ -48,38 +48,38 @@ impl Clock {
 
 /// The identity of a message, and when it was due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Stamp {
+pub struct MessageStamp {
     /// The run that sent it. It distinguishes messages of other runs in the same topic.
     pub run: u64,
     /// The stream within the run: sequences count up within one.
     pub stream: u32,
-    /// Its number in the stream, from 0.
+    /// The message's number in its stream, from 0.
     pub sequence: u64,
-    /// When it was due, on the sender's clock.
+    /// The scheduled send time, on the sender's clock.
     pub due_ns: u64,
 }
 
 /// Why a body has no valid stamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Unreadable {
-    /// It does not start like a measured message: another program sent it.
+pub enum StampError {
+    /// The body has no stamp: another application sent it.
     Foreign,
-    /// It starts like one, but its checksum is wrong.
+    /// The body has a stamp, but its checksum is wrong.
     Corrupt,
 }
 
-/// The content of bodies, which use the fillers in turn. The stamp is written over the first bytes.
+/// Contents for message bodies, used in round-robin order. The stamp overwrites the first bytes.
 #[derive(Debug, Clone)]
-pub struct Fillers(Arc<[Vec<u8>]>);
+pub struct BodyFillers(Arc<[Vec<u8>]>);
 
-impl Fillers {
+impl BodyFillers {
     /// One filler of `size` bytes that does not compress.
-    pub fn noise(seed: u64, size: usize) -> Fillers {
-        Fillers::random(seed, size, 1.0, 1)
+    pub fn noise(seed: u64, size: usize) -> BodyFillers {
+        BodyFillers::random(seed, size, 1.0, 1)
     }
 
     /// `number` fillers of `size` bytes. The share `ratio` of each is noise, the rest zeros.
-    pub fn random(seed: u64, size: usize, ratio: f64, number: usize) -> Fillers {
+    pub fn random(seed: u64, size: usize, ratio: f64, number: usize) -> BodyFillers {
         let size = size.max(STAMP_BYTES);
         let noise = ((size as f64 * ratio.clamp(0.0, 1.0)).round() as usize).min(size);
         // xorshift64*: it does not compress, and is the same for the same seed.
@@ -94,34 +94,38 @@ impl Fillers {
             }
             bytes
         };
-        Fillers((0..number.max(1)).map(filler).collect())
+        BodyFillers((0..number.max(1)).map(filler).collect())
     }
 
     /// One filler with these bytes.
-    pub fn fixed(mut bytes: Vec<u8>) -> Fillers {
+    pub fn fixed(mut bytes: Vec<u8>) -> BodyFillers {
         bytes.resize(bytes.len().max(STAMP_BYTES), 0);
-        Fillers([bytes].into())
+        BodyFillers([bytes].into())
     }
 }
 
-/// Makes the bodies of one stream.
+/// Generates the stamped bodies of one stream.
 #[derive(Debug, Clone)]
-pub struct Template {
-    fillers: Fillers,
+pub struct BodyGenerator {
+    fillers: BodyFillers,
     run: u64,
     stream: u32,
     sequence: u64,
 }
 
-impl Template {
+impl BodyGenerator {
     /// Bodies of `size` bytes (at least [`STAMP_BYTES`]) for `stream` of `run`.
-    pub fn new(run: u64, stream: u32, size: usize) -> Template {
-        Template::of(run, stream, &Fillers::noise(run ^ (u64::from(stream) << 32), size))
+    pub fn new(run: u64, stream: u32, size: usize) -> BodyGenerator {
+        BodyGenerator::with_fillers(
+            run,
+            stream,
+            &BodyFillers::noise(run ^ (u64::from(stream) << 32), size),
+        )
     }
 
     /// Bodies made of `fillers`.
-    pub fn of(run: u64, stream: u32, fillers: &Fillers) -> Template {
-        Template { fillers: fillers.clone(), run, stream, sequence: 0 }
+    pub fn with_fillers(run: u64, stream: u32, fillers: &BodyFillers) -> BodyGenerator {
+        BodyGenerator { fillers: fillers.clone(), run, stream, sequence: 0 }
     }
 
     /// The next body, and its sequence number.
@@ -134,9 +138,9 @@ impl Template {
     fn append(&mut self, due_ns: u64, out: &mut Vec<u8>) -> u64 {
         let sequence = self.sequence;
         self.sequence += 1;
-        let turn = (sequence % self.fillers.0.len() as u64) as usize;
+        let filler_index = (sequence % self.fillers.0.len() as u64) as usize;
         let start = out.len();
-        out.extend_from_slice(&self.fillers.0[turn]);
+        out.extend_from_slice(&self.fillers.0[filler_index]);
         let body = &mut out[start..];
         body[0..4].copy_from_slice(&MAGIC.to_le_bytes());
         body[8..16].copy_from_slice(&self.run.to_le_bytes());
@@ -144,7 +148,7 @@ impl Template {
         body[24..32].copy_from_slice(&due_ns.to_le_bytes());
         body[32..36].copy_from_slice(&self.stream.to_le_bytes());
         body[36..STAMP_BYTES].fill(0);
-        let checksum = crc32fast::hash(&body[CHECKED_FROM..]);
+        let checksum = crc32fast::hash(&body[CHECKSUM_START..]);
         body[4..8].copy_from_slice(&checksum.to_le_bytes());
         sequence
     }
@@ -157,13 +161,13 @@ impl Template {
             return vec![(sequence, body.into())];
         }
         let mut all = Vec::with_capacity(messages as usize * self.body_bytes());
-        let place = |_| {
+        let range = |_| {
             let start = all.len();
             (self.append(due_ns, &mut all), start..all.len())
         };
-        let places: Vec<(u64, Range<usize>)> = (0..messages).map(place).collect();
+        let ranges: Vec<(u64, Range<usize>)> = (0..messages).map(range).collect();
         let all = Bytes::from(all);
-        places.into_iter().map(|(sequence, place)| (sequence, all.slice(place))).collect()
+        ranges.into_iter().map(|(sequence, range)| (sequence, all.slice(range))).collect()
     }
 
     /// Bytes of a body.
@@ -171,21 +175,21 @@ impl Template {
         self.fillers.0[0].len()
     }
 
-    /// How many bodies were made.
-    pub fn made(&self) -> u64 {
+    /// Number of bodies generated so far.
+    pub fn generated_count(&self) -> u64 {
         self.sequence
     }
 }
 
 /// Reads a body's stamp and checks every byte of it.
-pub fn read(body: &[u8]) -> Result<Stamp, Unreadable> {
+pub fn read_stamp(body: &[u8]) -> Result<MessageStamp, StampError> {
     if body.len() < STAMP_BYTES || read_u32(body, 0) != MAGIC {
-        return Err(Unreadable::Foreign);
+        return Err(StampError::Foreign);
     }
-    if crc32fast::hash(&body[CHECKED_FROM..]) != read_u32(body, 4) {
-        return Err(Unreadable::Corrupt);
+    if crc32fast::hash(&body[CHECKSUM_START..]) != read_u32(body, 4) {
+        return Err(StampError::Corrupt);
     }
-    Ok(Stamp {
+    Ok(MessageStamp {
         run: read_u64(body, 8),
         stream: read_u32(body, 32),
         sequence: read_u64(body, 16),
@@ -206,52 +210,53 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stamps_come_back_and_count_up() {
-        let mut template = Template::new(7, 3, 100);
+    fn stamps_round_trip_and_count_up() {
+        let mut template = BodyGenerator::new(7, 3, 100);
         for expected in 0..3 {
             let (sequence, body) = template.next(1_000 + expected);
             assert_eq!((sequence, body.len()), (expected, 100));
-            let stamp = Stamp { run: 7, stream: 3, sequence, due_ns: 1_000 + expected };
-            assert_eq!(read(&body), Ok(stamp));
+            let stamp = MessageStamp { run: 7, stream: 3, sequence, due_ns: 1_000 + expected };
+            assert_eq!(read_stamp(&body), Ok(stamp));
         }
-        assert_eq!(template.made(), 3);
+        assert_eq!(template.generated_count(), 3);
     }
 
     #[test]
-    fn fillers_take_turns_and_are_as_random_as_asked() {
-        let fillers = Fillers::random(1, 1_000, 0.3, 3);
-        let mut template = Template::of(7, 3, &fillers);
+    fn fillers_rotate_and_are_as_random_as_requested() {
+        let fillers = BodyFillers::random(1, 1_000, 0.3, 3);
+        let mut template = BodyGenerator::with_fillers(7, 3, &fillers);
         let bodies: Vec<Vec<u8>> = (0..6).map(|_| template.next(0).1).collect();
         assert_ne!(bodies[0][STAMP_BYTES..], bodies[1][STAMP_BYTES..]);
         assert_eq!(bodies[0][STAMP_BYTES..], bodies[3][STAMP_BYTES..]);
         assert!(bodies.iter().all(|body| body[300..].iter().all(|byte| *byte == 0)));
         assert!(bodies[0][290..300].iter().any(|byte| *byte != 0));
-        assert!(bodies.iter().all(|body| read(body).is_ok()));
-        let fixed = Template::of(1, 1, &Fillers::fixed(vec![b'x'; 60])).next(0).1;
+        assert!(bodies.iter().all(|body| read_stamp(body).is_ok()));
+        let fixed =
+            BodyGenerator::with_fillers(1, 1, &BodyFillers::fixed(vec![b'x'; 60])).next(0).1;
         assert_eq!(fixed[STAMP_BYTES..], [b'x'; 20]);
     }
 
     #[test]
     fn every_flipped_byte_is_found() {
-        let (_, body) = Template::new(1, 0, 64).next(5);
+        let (_, body) = BodyGenerator::new(1, 0, 64).next(5);
         for at in 0..body.len() {
-            let mut damaged = body.clone();
-            damaged[at] ^= 0x10;
-            let expected = if at < 4 { Unreadable::Foreign } else { Unreadable::Corrupt };
-            assert_eq!(read(&damaged), Err(expected), "byte {at}");
+            let mut corrupt = body.clone();
+            corrupt[at] ^= 0x10;
+            let expected = if at < 4 { StampError::Foreign } else { StampError::Corrupt };
+            assert_eq!(read_stamp(&corrupt), Err(expected), "byte {at}");
         }
     }
 
     #[test]
-    fn short_and_cut_bodies_are_not_read() {
-        assert_eq!(read(b""), Err(Unreadable::Foreign));
-        let (_, body) = Template::new(1, 0, 64).next(5);
-        assert_eq!(read(&body[..STAMP_BYTES - 1]), Err(Unreadable::Foreign));
-        assert_eq!(read(&body[..63]), Err(Unreadable::Corrupt));
+    fn short_and_truncated_bodies_are_rejected() {
+        assert_eq!(read_stamp(b""), Err(StampError::Foreign));
+        let (_, body) = BodyGenerator::new(1, 0, 64).next(5);
+        assert_eq!(read_stamp(&body[..STAMP_BYTES - 1]), Err(StampError::Foreign));
+        assert_eq!(read_stamp(&body[..63]), Err(StampError::Corrupt));
     }
 
     #[test]
     fn a_size_below_the_stamp_is_raised_to_it() {
-        assert_eq!(Template::new(1, 0, 1).next(0).1.len(), STAMP_BYTES);
+        assert_eq!(BodyGenerator::new(1, 0, 1).next(0).1.len(), STAMP_BYTES);
     }
 }

@@ -5,8 +5,8 @@
 
 use std::fmt::Write as _;
 
-use crate::record::Latencies;
-use crate::text::duration;
+use crate::record::LatencyHistogram;
+use crate::text::format_ns;
 
 /// The labels below the curve.
 const LABELS: [(f64, &str); 6] =
@@ -17,18 +17,19 @@ const ROWS: usize = 10;
 
 /// One curve and its name.
 #[derive(Debug, Clone, Copy)]
-pub struct Curve<'a> {
+pub struct PercentileCurve<'a> {
     /// Shown in the legend.
     pub name: &'a str,
     /// The character that it is drawn with.
     pub mark: char,
-    /// Its samples.
-    pub latencies: &'a Latencies,
+    /// The samples to plot.
+    pub latencies: &'a LatencyHistogram,
 }
 
 /// Draws the curves. Empty without samples.
-pub fn percentile_curves(curves: &[Curve<'_>]) -> String {
-    let curves: Vec<&Curve<'_>> = curves.iter().filter(|c| c.latencies.count() > 0).collect();
+pub fn percentile_curves(curves: &[PercentileCurve<'_>]) -> String {
+    let curves: Vec<&PercentileCurve<'_>> =
+        curves.iter().filter(|c| c.latencies.count() > 0).collect();
     let columns: Vec<Vec<f64>> = curves.iter().map(|curve| heights(curve.latencies)).collect();
     let all = || columns.iter().flatten().copied();
     let lowest = all().fold(f64::INFINITY, f64::min);
@@ -50,8 +51,10 @@ pub fn percentile_curves(curves: &[Curve<'_>]) -> String {
 }
 
 /// ln(latency) at each column's percentile.
-fn heights(latencies: &Latencies) -> Vec<f64> {
-    (0..COLUMNS).map(|column| (latencies.at_ns(percentile_of(column)).max(1) as f64).ln()).collect()
+fn heights(latencies: &LatencyHistogram) -> Vec<f64> {
+    (0..COLUMNS)
+        .map(|column| (latencies.percentile_ns(percentile_of(column)).max(1) as f64).ln())
+        .collect()
 }
 
 /// Column 0 is the minimum; each decade further is ten times rarer.
@@ -59,12 +62,17 @@ fn percentile_of(column: usize) -> f64 {
     100.0 - 100.0 / 10f64.powf(column as f64 / COLUMNS_PER_DECADE as f64)
 }
 
-fn render(grid: &[[char; COLUMNS]], lowest: f64, span: f64, curves: &[&Curve<'_>]) -> String {
+fn render(
+    grid: &[[char; COLUMNS]],
+    lowest: f64,
+    span: f64,
+    curves: &[&PercentileCurve<'_>],
+) -> String {
     let mut text = String::new();
     for (row, cells) in grid.iter().enumerate() {
         let label = if row % 3 == 0 {
             let height = lowest + span * (ROWS - 1 - row) as f64 / (ROWS - 1) as f64;
-            duration(height.exp() as u64)
+            format_ns(height.exp() as u64)
         } else {
             String::new()
         };
@@ -91,11 +99,12 @@ mod tests {
 
     #[test]
     fn a_curve_rises_to_the_right() {
-        let mut latencies = Latencies::default();
+        let mut latencies = LatencyHistogram::default();
         for value in 1..100_000u64 {
             latencies.add(value * 100, 1);
         }
-        let text = percentile_curves(&[Curve { name: "all", mark: 'o', latencies: &latencies }]);
+        let text =
+            percentile_curves(&[PercentileCurve { name: "all", mark: 'o', latencies: &latencies }]);
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines.len(), ROWS + 3, "{text}");
         let first_mark = |line: &str| line.find('o').expect("a mark in this row");
@@ -106,15 +115,22 @@ mod tests {
 
     #[test]
     fn nothing_is_drawn_without_samples() {
-        let none = Latencies::default();
-        assert_eq!(percentile_curves(&[Curve { name: "none", mark: 'o', latencies: &none }]), "");
+        let none = LatencyHistogram::default();
+        assert_eq!(
+            percentile_curves(&[PercentileCurve { name: "none", mark: 'o', latencies: &none }]),
+            ""
+        );
     }
 
     #[test]
     fn a_flat_line_stays_flat() {
-        let mut latencies = Latencies::default();
+        let mut latencies = LatencyHistogram::default();
         latencies.add(5_000, 10);
-        let text = percentile_curves(&[Curve { name: "flat", mark: '#', latencies: &latencies }]);
+        let text = percentile_curves(&[PercentileCurve {
+            name: "flat",
+            mark: '#',
+            latencies: &latencies,
+        }]);
         let rows = text.lines().take(ROWS).filter(|line| line.contains('#')).count();
         assert_eq!(rows, 1, "{text}");
     }

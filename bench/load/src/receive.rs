@@ -1,4 +1,4 @@
-//! The receivers of a run.
+//! The consumers of a run.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -11,115 +11,115 @@ use ringmq::{
     Client, ConsumeFrom, Filter, PullConsumer, PushConsumer, Queue, QueueStats, Record, SeekTo,
 };
 
-use crate::run::Run;
+use crate::run::LoadRun;
 
-/// Time between two looks while waiting for a condition.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// A topic from which nothing comes for this long has nothing more.
-const SILENCE_MAX: Duration = Duration::from_secs(15);
-const CLOSE_LIMIT: Duration = Duration::from_secs(5);
-const POLL: Duration = Duration::from_millis(500);
+/// Polling interval while waiting for a condition.
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+/// A topic that delivers nothing for this long counts as drained.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 const RECORDS_PER_POLL: usize = 4096;
 
 /// Settings of a run's push consumer.
 #[derive(Debug, Clone)]
 pub struct PushSettings {
-    /// Its group.
+    /// The consumer group.
     pub group: String,
-    /// Its topic.
+    /// The subscribed topic.
     pub topic: String,
     /// The offset that it starts from.
     pub from: ConsumeFrom,
-    /// Listener calls at a time.
+    /// Max concurrent listener calls.
     pub concurrency: usize,
-    /// Messages of a queue that may wait in the client.
-    pub waiting: usize,
+    /// Max messages per queue that the client buffers.
+    pub max_waiting: usize,
 }
 
-/// Selects the checker of a receiver.
+/// Identifies a subscription within a run, and so its checker.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Place {
-    /// Number of the topic.
+pub struct SubscriptionIndex {
+    /// Index of the topic.
     pub topic: usize,
-    /// Number of the subscription of the topic.
+    /// Index of the subscription within the topic.
     pub subscription: usize,
 }
 
 /// Starts a push consumer that passes each message to the run, and waits until it owns `queues`
 /// queues.
-pub async fn push(
+pub async fn start_push_consumer(
     client: &Client,
-    run: &Arc<Run>,
+    run: &Arc<LoadRun>,
     settings: &PushSettings,
     queues: usize,
 ) -> anyhow::Result<PushConsumer> {
-    push_at(client, run, settings, queues, Place::default()).await
+    start_push_consumer_for(client, run, settings, queues, SubscriptionIndex::default()).await
 }
 
-/// The same, for one subscription of several.
-pub async fn push_at(
+/// Like [`start_push_consumer`], for one of several subscriptions.
+pub async fn start_push_consumer_for(
     client: &Client,
-    run: &Arc<Run>,
+    run: &Arc<LoadRun>,
     settings: &PushSettings,
     queues: usize,
-    place: Place,
+    index: SubscriptionIndex,
 ) -> anyhow::Result<PushConsumer> {
-    let shown_to = Arc::clone(run);
+    let listener_run = Arc::clone(run);
     let consumer = client
         .push_consumer(settings.group.as_str())
         .subscribe(settings.topic.as_str(), Filter::all())
         .from(settings.from)
         .concurrency(settings.concurrency)
-        .max_waiting(settings.waiting)
+        .max_waiting(settings.max_waiting)
         .listen(move |record: Record| {
-            shown_to.note_received_by(place.topic, place.subscription, &record);
+            listener_run.record_received_by(index.topic, index.subscription, &record);
             ready(Ok::<(), Infallible>(()))
         })
         .await
         .with_context(|| format!("starting the consumer group {}", settings.group))?;
     let start = Instant::now();
     while consumer.queues().len() < queues {
-        if start.elapsed() > SILENCE_MAX {
+        if start.elapsed() > IDLE_TIMEOUT {
             bail!(
-                "the group {} got {} of {queues} queues in {SILENCE_MAX:?}",
+                "the group {} got {} of {queues} queues in {IDLE_TIMEOUT:?}",
                 settings.group,
                 consumer.queues().len()
             );
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
     Ok(consumer)
 }
 
-/// Waits until every acknowledged message has come, or none comes any more.
-pub async fn drain(run: &Run) {
+/// Waits until every acknowledged message is received, or deliveries stop.
+pub async fn drain(run: &LoadRun) {
     let mut last = (run.progress(), Instant::now());
     while run.outstanding() > 0 {
         let now = run.progress();
         if now.received != last.0.received {
             last = (now, Instant::now());
-        } else if last.1.elapsed() > SILENCE_MAX {
+        } else if last.1.elapsed() > IDLE_TIMEOUT {
             return;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
-/// Reads the messages between two states of a topic's queues, and passes them to `run`. Other
-/// groups may read there too.
+/// Reads the messages between two snapshots of a topic's queue offsets, and passes them to `run`.
+/// Other groups may read there too.
 pub async fn read_between(
     client: &Client,
-    run: &Run,
+    run: &LoadRun,
     from: &[QueueStats],
     to: &[QueueStats],
 ) -> anyhow::Result<()> {
-    read_between_of(client, run, 0, from, to).await
+    read_topic_between(client, run, 0, from, to).await
 }
 
-/// The same for one of several topics.
-pub async fn read_between_of(
+/// Like [`read_between`], for one of several topics.
+pub async fn read_topic_between(
     client: &Client,
-    run: &Run,
+    run: &LoadRun,
     topic: usize,
     from: &[QueueStats],
     to: &[QueueStats],
@@ -138,7 +138,7 @@ pub async fn read_between_of(
     let mut builder = client.pull_consumer(group.as_str());
     for (queue, start, _) in &ranges {
         builder = builder.assign((*queue).clone(), Filter::all());
-        run.checker_of(topic, 0).starts_at(&queue.broker, queue.id, *start);
+        run.checker_of(topic, 0).set_start_offset(&queue.broker, queue.id, *start);
     }
     let mut consumer = builder
         .from(ConsumeFrom::First)
@@ -151,32 +151,32 @@ pub async fn read_between_of(
     }
     let ends = ranges.iter().map(|(queue, _, end)| ((*queue).clone(), *end)).collect();
     let read = read_topic_to(&mut consumer, run, topic, ends).await;
-    consumer.close(CLOSE_LIMIT).await.context("closing the checking consumer")?;
+    consumer.close(CLOSE_TIMEOUT).await.context("closing the checking consumer")?;
     client.admin().delete_group(&group).await.context("removing the checking consumer's group")?;
     read
 }
 
 /// Passes records to `run` until every queue has reached its end.
-pub async fn read_to(
+pub async fn read_to_offsets(
     consumer: &mut PullConsumer,
-    run: &Run,
-    missing: HashMap<Queue, u64>,
+    run: &LoadRun,
+    end_offsets: HashMap<Queue, u64>,
 ) -> anyhow::Result<()> {
-    read_topic_to(consumer, run, 0, missing).await
+    read_topic_to(consumer, run, 0, end_offsets).await
 }
 
 async fn read_topic_to(
     consumer: &mut PullConsumer,
-    run: &Run,
+    run: &LoadRun,
     topic: usize,
-    mut missing: HashMap<Queue, u64>,
+    mut end_offsets: HashMap<Queue, u64>,
 ) -> anyhow::Result<()> {
     let mut last = Instant::now();
-    missing.retain(|_, end| *end > 0);
-    while !missing.is_empty() {
-        let records = consumer.poll(POLL).await.context("reading what was stored")?;
+    end_offsets.retain(|_, end| *end > 0);
+    while !end_offsets.is_empty() {
+        let records = consumer.poll(POLL_TIMEOUT).await.context("reading what was stored")?;
         if records.is_empty() {
-            if last.elapsed() > SILENCE_MAX {
+            if last.elapsed() > IDLE_TIMEOUT {
                 // The checker reports what is lost.
                 return Ok(());
             }
@@ -184,13 +184,13 @@ async fn read_topic_to(
         }
         last = Instant::now();
         for record in &records {
-            run.note_received_by(topic, 0, record);
+            run.record_received_by(topic, 0, record);
         }
         // Only the last record of a queue can reach its end, and a poll may have records of many
         // queues.
         for record in &records {
-            if missing.get(record.queue()).is_some_and(|end| record.offset() + 1 >= *end) {
-                missing.remove(record.queue());
+            if end_offsets.get(record.queue()).is_some_and(|end| record.offset() + 1 >= *end) {
+                end_offsets.remove(record.queue());
             }
         }
     }

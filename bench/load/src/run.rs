@@ -1,6 +1,6 @@
 //! One run: its clock, checkers, recorders, and counters for the progress line.
 //!
-//! Senders and receivers of one process share it. Locks are held while one message is noted, and
+//! Senders and receivers of one process share it. Locks are held while one message is recorded, and
 //! never across an `await`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,31 +8,31 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use ringmq::Record;
 
-use crate::check::{Arrival, Checker};
-use crate::payload::Clock;
-use crate::record::{Recorder, Sample};
+use crate::check::{ArrivalKind, DeliveryChecker};
+use crate::payload::RunClock;
+use crate::record::{RequestSample, SampleRecorder};
 
 /// State of a run.
 #[derive(Debug)]
-pub struct Run {
+pub struct LoadRun {
     /// Distinguishes messages of this run from others in the same topic.
     pub id: u64,
     /// The clock of due times and latencies.
-    pub clock: Clock,
+    pub clock: RunClock,
     /// When the clock was started, ms since 1970.
     pub started_at_ms: u64,
     warm_up_ns: AtomicU64,
     /// One for each subscription of each topic, in the order of the topics.
-    checkers: Vec<Mutex<Checker>>,
+    checkers: Vec<Mutex<DeliveryChecker>>,
     checkers_per_topic: usize,
-    produced: Mutex<Recorder>,
-    received: Mutex<Recorder>,
+    produced: Mutex<SampleRecorder>,
+    received: Mutex<SampleRecorder>,
     first_failure: Mutex<Option<ringmq::Error>>,
-    counters: Counters,
+    counters: RunCounters,
 }
 
 #[derive(Debug, Default)]
-struct Counters {
+struct RunCounters {
     sent: AtomicU64,
     acknowledged: AtomicU64,
     failed: AtomicU64,
@@ -42,64 +42,65 @@ struct Counters {
 
 /// The progress of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Progress {
+pub struct RunProgress {
     /// Messages given to the client.
     pub sent: u64,
     /// Messages that were acknowledged.
     pub acknowledged: u64,
     /// Messages that failed.
     pub failed: u64,
-    /// Messages of this run that came. Repeated ones count once.
+    /// Messages of this run that were received. Duplicates count once.
     pub received: u64,
-    /// When the last message came.
+    /// When the last message arrived.
     pub last_arrival_ns: u64,
 }
 
-impl Run {
-    /// Starts the clock; figures count from `warm_up_ns` on.
-    pub fn start(warm_up_ns: u64, checker: impl FnOnce(u64) -> Checker) -> Run {
+impl LoadRun {
+    /// Starts the clock; samples count from `warm_up_ns` on.
+    pub fn start(warm_up_ns: u64, checker: impl FnOnce(u64) -> DeliveryChecker) -> LoadRun {
         let mut checker = Some(checker);
         let only = |id| checker.take().expect("one checker is asked for")(id);
-        Run::start_over(warm_up_ns, 1, 1, only)
+        LoadRun::start_with_topics(warm_up_ns, 1, 1, only)
     }
 
-    /// The same for several topics. Each of `subscriptions` (at least one) reads its whole topic.
-    pub fn start_over(
+    /// Starts a run over several topics. Each of `subscriptions` (at least one) reads its whole
+    /// topic.
+    pub fn start_with_topics(
         warm_up_ns: u64,
         topics: usize,
         subscriptions: usize,
-        mut checker: impl FnMut(u64) -> Checker,
-    ) -> Run {
+        mut checker: impl FnMut(u64) -> DeliveryChecker,
+    ) -> LoadRun {
         let started_at_ms = crate::environment::since_epoch_ms();
-        // Time and process together, so that two programs that start at once have different runs.
+        // The id combines time and PID, so that two processes that start at once get different ids.
         let id = (started_at_ms << 20) ^ u64::from(std::process::id());
-        Run {
+        LoadRun {
             id,
-            clock: Clock::start(),
+            clock: RunClock::start(),
             started_at_ms,
             warm_up_ns: AtomicU64::new(warm_up_ns),
             checkers: (0..topics * subscriptions).map(|_| Mutex::new(checker(id))).collect(),
             checkers_per_topic: subscriptions,
-            produced: Mutex::new(Recorder::new(warm_up_ns)),
-            received: Mutex::new(Recorder::new(warm_up_ns)),
+            produced: Mutex::new(SampleRecorder::new(warm_up_ns)),
+            received: Mutex::new(SampleRecorder::new(warm_up_ns)),
             first_failure: Mutex::new(None),
-            counters: Counters::default(),
+            counters: RunCounters::default(),
         }
     }
 
     /// Locks the first checker, the only one of a run with one topic.
-    pub fn checker(&self) -> MutexGuard<'_, Checker> {
+    pub fn checker(&self) -> MutexGuard<'_, DeliveryChecker> {
         self.checker_of(0, 0)
     }
 
     /// Locks the checker of a subscription of a topic.
-    pub fn checker_of(&self, topic: usize, subscription: usize) -> MutexGuard<'_, Checker> {
-        locked(&self.checkers[topic * self.checkers_per_topic + subscription])
+    pub fn checker_of(&self, topic: usize, subscription: usize) -> MutexGuard<'_, DeliveryChecker> {
+        lock(&self.checkers[topic * self.checkers_per_topic + subscription])
     }
 
     /// All checkers in the order of their topics, and the number for each topic.
-    pub fn checkers(&self) -> (impl Iterator<Item = MutexGuard<'_, Checker>>, usize) {
-        (self.checkers.iter().map(locked), self.checkers_per_topic)
+    pub fn checkers(&self) -> (impl Iterator<Item = MutexGuard<'_, DeliveryChecker>>, usize) {
+        (self.checkers.iter().map(lock), self.checkers_per_topic)
     }
 
     /// Acknowledged messages that a subscription has not received yet.
@@ -113,48 +114,54 @@ impl Run {
     }
 
     /// Starts the warm-up now: everything is ready to send.
-    pub fn warm_up_for(&self, warm_up: std::time::Duration) {
+    pub fn start_warm_up(&self, warm_up: std::time::Duration) {
         let length = u64::try_from(warm_up.as_nanos()).unwrap_or(u64::MAX);
         let until_ns = self.clock.now_ns().saturating_add(length);
         self.warm_up_ns.store(until_ns, Ordering::Relaxed);
-        self.produced().warm_until(until_ns);
-        self.received().warm_until(until_ns);
+        self.produced().set_warm_up_end(until_ns);
+        self.received().set_warm_up_end(until_ns);
     }
 
     /// Latencies of sends.
-    pub fn produced(&self) -> MutexGuard<'_, Recorder> {
-        locked(&self.produced)
+    pub fn produced(&self) -> MutexGuard<'_, SampleRecorder> {
+        lock(&self.produced)
     }
 
     /// Latencies from due to received.
-    pub fn received(&self) -> MutexGuard<'_, Recorder> {
-        locked(&self.received)
+    pub fn received(&self) -> MutexGuard<'_, SampleRecorder> {
+        lock(&self.received)
     }
 
-    /// Its progress.
-    pub fn progress(&self) -> Progress {
-        let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        Progress {
-            sent: of(&self.counters.sent),
-            acknowledged: of(&self.counters.acknowledged),
-            failed: of(&self.counters.failed),
-            received: of(&self.counters.received),
-            last_arrival_ns: of(&self.counters.last_arrival_ns),
+    /// A snapshot of the counters.
+    pub fn progress(&self) -> RunProgress {
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        RunProgress {
+            sent: load(&self.counters.sent),
+            acknowledged: load(&self.counters.acknowledged),
+            failed: load(&self.counters.failed),
+            received: load(&self.counters.received),
+            last_arrival_ns: load(&self.counters.last_arrival_ns),
         }
     }
 
     /// The first send that failed.
     pub fn first_failure(&self) -> Option<ringmq::Error> {
-        locked(&self.first_failure).clone()
+        lock(&self.first_failure).clone()
     }
 
-    /// Notes messages that were given to the client.
-    pub fn note_sent(&self, messages: u64) {
+    /// Counts messages that were given to the client.
+    pub fn record_sent(&self, messages: u64) {
         self.counters.sent.fetch_add(messages, Ordering::Relaxed);
     }
 
-    /// Notes an acknowledged request: messages of a stream of a topic, from sequence `first` on.
-    pub fn note_acknowledged(&self, topic: usize, stream: u32, first: u64, sample: Sample) {
+    /// Records an acknowledged request: messages of a stream of a topic, from sequence `first` on.
+    pub fn record_acknowledged(
+        &self,
+        topic: usize,
+        stream: u32,
+        first: u64,
+        sample: RequestSample,
+    ) {
         for subscription in 0..self.checkers_per_topic {
             let mut checker = self.checker_of(topic, subscription);
             for sequence in first..first + sample.messages {
@@ -162,23 +169,28 @@ impl Run {
             }
         }
         self.counters.acknowledged.fetch_add(sample.messages, Ordering::Relaxed);
-        self.produced().note(sample);
+        self.produced().record(sample);
     }
 
-    /// Notes a request that failed.
-    pub fn note_failed(&self, messages: u64, error: ringmq::Error) {
+    /// Records a request that failed.
+    pub fn record_failed(&self, messages: u64, error: ringmq::Error) {
         self.counters.failed.fetch_add(messages, Ordering::Relaxed);
-        self.produced().note_failed(self.clock.now_ns(), messages);
-        locked(&self.first_failure).get_or_insert(error);
+        self.produced().record_failed(self.clock.now_ns(), messages);
+        lock(&self.first_failure).get_or_insert(error);
     }
 
-    /// Notes a message that came.
-    pub fn note_received(&self, record: &Record) -> Arrival {
-        self.note_received_by(0, 0, record)
+    /// Checks and records a received message.
+    pub fn record_received(&self, record: &Record) -> ArrivalKind {
+        self.record_received_by(0, 0, record)
     }
 
-    /// Notes a message that came to a subscription of a topic.
-    pub fn note_received_by(&self, topic: usize, subscription: usize, record: &Record) -> Arrival {
+    /// Checks and records a message that one subscription of a topic received.
+    pub fn record_received_by(
+        &self,
+        topic: usize,
+        subscription: usize,
+        record: &Record,
+    ) -> ArrivalKind {
         let done_ns = self.clock.now_ns();
         let body = record.body();
         let queue = record.queue();
@@ -188,9 +200,9 @@ impl Run {
             record.offset(),
             body,
         );
-        if let Arrival::Fresh(stamp) = arrival {
+        if let ArrivalKind::First(stamp) = arrival {
             self.counters.received.fetch_add(1, Ordering::Relaxed);
-            self.received().note(Sample {
+            self.received().record(RequestSample {
                 due_ns: stamp.due_ns,
                 sent_ns: stamp.due_ns,
                 done_ns,
@@ -203,7 +215,7 @@ impl Run {
     }
 }
 
-/// If a holder panicked, the data is still valid: every note is a few additions.
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+/// Ignores poisoning. The data is still valid, because every update is a few additions.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -6,7 +6,8 @@
 //!
 //! Invariants:
 //! - due times never drift, because they are computed from *i* and not added up;
-//! - a generator that does not keep its schedule reports that: its figures are not the system's.
+//! - a generator that does not keep its schedule reports that: its results do not describe the
+//!   system under test.
 
 /// A request counts as late if it starts later than this after it was due.
 pub const LATE_AFTER_NS: u64 = 1_000_000;
@@ -16,16 +17,16 @@ const LATE_ONE_IN: u64 = 1_000;
 
 /// Due times at a fixed rate.
 #[derive(Debug, Clone, Copy)]
-pub struct Schedule {
+pub struct SendSchedule {
     start_ns: u64,
     messages_per_second: u64,
     messages_per_request: u64,
 }
 
-impl Schedule {
+impl SendSchedule {
     /// Requests of `messages_per_request` from `start_ns` on. Both numbers are at least 1.
-    pub fn new(start_ns: u64, messages_per_second: u64, messages_per_request: u64) -> Schedule {
-        Schedule {
+    pub fn new(start_ns: u64, messages_per_second: u64, messages_per_request: u64) -> SendSchedule {
+        SendSchedule {
             start_ns,
             messages_per_second: messages_per_second.max(1),
             messages_per_request: messages_per_request.max(1),
@@ -50,7 +51,7 @@ impl Schedule {
 
 /// How well the generator kept the schedule.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Punctuality {
+pub struct ScheduleAdherence {
     /// Requests that were due. Those that were never started count as late.
     pub started: u64,
     /// Requests that were over [`LATE_AFTER_NS`] late.
@@ -62,10 +63,10 @@ pub struct Punctuality {
     pub late_ns_max: u64,
 }
 
-impl Punctuality {
-    /// Notes a request. `held_ns` is how long requests have waited for room in the client's window
-    /// since one was last on time.
-    pub fn note(&mut self, due_ns: u64, started_ns: u64, held_ns: u64) {
+impl ScheduleAdherence {
+    /// Records the start of a request. `held_ns` is how long requests have waited for space in the
+    /// client's window since one was last on time.
+    pub fn record(&mut self, due_ns: u64, started_ns: u64, held_ns: u64) {
         let delay_ns = started_ns.saturating_sub(due_ns);
         let late = delay_ns > LATE_AFTER_NS;
         self.started += 1;
@@ -74,25 +75,25 @@ impl Punctuality {
         self.late_ns_max = self.late_ns_max.max(delay_ns);
     }
 
-    /// Notes requests that were never started. The first was due at `due_ns`, and they were given
+    /// Records requests that were never started. The first was due at `due_ns`, and they were given
     /// up at `now_ns`.
-    pub fn note_missed(&mut self, requests: u64, due_ns: u64, now_ns: u64, held_ns: u64) {
+    pub fn record_missed(&mut self, requests: u64, due_ns: u64, now_ns: u64, held_ns: u64) {
         let held = now_ns.saturating_sub(due_ns).saturating_sub(held_ns) <= LATE_AFTER_NS;
         self.started += requests;
         self.late += requests;
         self.held_back += if held { requests } else { 0 };
     }
 
-    /// Adds another generator's.
-    pub fn merge(&mut self, other: Punctuality) {
+    /// Adds the counts of another generator.
+    pub fn merge(&mut self, other: ScheduleAdherence) {
         self.started += other.started;
         self.late += other.late;
         self.held_back += other.held_back;
         self.late_ns_max = self.late_ns_max.max(other.late_ns_max);
     }
 
-    /// Whether more than 0.1 % of the requests were late because of the generator. Then the figures
-    /// are not the system's.
+    /// Whether more than 0.1 % of the requests were late because of the generator. Then the results
+    /// do not describe the system under test.
     pub fn is_saturated(&self) -> bool {
         let own = self.late - self.held_back;
         own.saturating_mul(LATE_ONE_IN) > self.started
@@ -105,7 +106,7 @@ mod tests {
 
     #[test]
     fn due_times_do_not_drift() {
-        let schedule = Schedule::new(1_000, 3, 1);
+        let schedule = SendSchedule::new(1_000, 3, 1);
         assert_eq!(schedule.due_ns(0), 1_000);
         assert_eq!(schedule.due_ns(1), 1_000 + 333_333_333);
         assert_eq!(schedule.due_ns(3), 1_000 + 1_000_000_000);
@@ -114,7 +115,7 @@ mod tests {
 
     #[test]
     fn a_batch_spaces_its_requests() {
-        let schedule = Schedule::new(0, 10_000, 100);
+        let schedule = SendSchedule::new(0, 10_000, 100);
         assert_eq!(schedule.due_ns(1), 10_000_000);
         assert_eq!(schedule.requests_in(1_000_000_000), 100);
     }
@@ -122,44 +123,44 @@ mod tests {
     #[test]
     fn requests_in_a_duration_are_those_due_before_its_end() {
         for rate in [1, 3, 7, 1_000, 333_333] {
-            let schedule = Schedule::new(0, rate, 1);
+            let schedule = SendSchedule::new(0, rate, 1);
             let count = schedule.requests_in(2_000_000_000);
             assert!(schedule.due_ns(count - 1) < 2_000_000_000, "rate {rate}");
             assert!(schedule.due_ns(count) >= 2_000_000_000 - 1, "rate {rate}");
         }
-        assert_eq!(Schedule::new(0, 5, 1).requests_in(0), 0);
+        assert_eq!(SendSchedule::new(0, 5, 1).requests_in(0), 0);
     }
 
     #[test]
     fn more_than_one_in_a_thousand_late_is_saturated() {
-        let mut punctuality = Punctuality::default();
+        let mut punctuality = ScheduleAdherence::default();
         for _ in 0..999 {
-            punctuality.note(0, LATE_AFTER_NS, 0);
+            punctuality.record(0, LATE_AFTER_NS, 0);
         }
         assert_eq!(punctuality.late, 0);
-        punctuality.note(0, LATE_AFTER_NS + 1, 0);
+        punctuality.record(0, LATE_AFTER_NS + 1, 0);
         assert!(!punctuality.is_saturated(), "one in a thousand is allowed");
-        punctuality.note(0, 5 * LATE_AFTER_NS, 0);
+        punctuality.record(0, 5 * LATE_AFTER_NS, 0);
         assert!(punctuality.is_saturated());
         assert_eq!(punctuality.late_ns_max, 5 * LATE_AFTER_NS);
     }
 
     #[test]
-    fn who_waits_for_the_system_is_late_and_not_saturated() {
-        let mut punctuality = Punctuality::default();
-        punctuality.note(0, 50 * LATE_AFTER_NS, 49 * LATE_AFTER_NS);
-        punctuality.note_missed(10, 0, 60 * LATE_AFTER_NS, 60 * LATE_AFTER_NS);
+    fn backpressure_makes_requests_late_without_saturation() {
+        let mut punctuality = ScheduleAdherence::default();
+        punctuality.record(0, 50 * LATE_AFTER_NS, 49 * LATE_AFTER_NS);
+        punctuality.record_missed(10, 0, 60 * LATE_AFTER_NS, 60 * LATE_AFTER_NS);
         assert_eq!((punctuality.late, punctuality.held_back), (11, 11));
         assert!(!punctuality.is_saturated());
-        punctuality.note(0, 50 * LATE_AFTER_NS, 40 * LATE_AFTER_NS);
+        punctuality.record(0, 50 * LATE_AFTER_NS, 40 * LATE_AFTER_NS);
         assert!(punctuality.is_saturated(), "it was late beyond what it had to wait");
     }
 
     #[test]
     fn an_early_start_is_not_late() {
-        let mut punctuality = Punctuality::default();
-        punctuality.note(10, 5, 0);
+        let mut punctuality = ScheduleAdherence::default();
+        punctuality.record(10, 5, 0);
         assert_eq!((punctuality.late, punctuality.late_ns_max), (0, 0));
-        assert!(!Punctuality::default().is_saturated());
+        assert!(!ScheduleAdherence::default().is_saturated());
     }
 }

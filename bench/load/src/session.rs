@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use ringmq::{Admin, Client, ErrorKind, Producer, QueueStats, Tls, TopicSpec};
 
-use crate::args::{Load, Target, Watch};
+use crate::args::{LoadArgs, MonitorArgs, TargetArgs};
 use crate::cpu::listener_on_loopback;
 use crate::environment::since_epoch_ms;
 
-/// Messages in flight that a client always has room for.
+/// Lower bound on a producer's window of messages in flight.
 const WINDOW_MESSAGES_MIN: usize = 65_536;
 const WINDOW_BYTES_MIN: usize = 64 << 20;
 /// An open loop has at most this many messages waiting for a slow broker.
@@ -19,24 +19,24 @@ pub(crate) const WINDOW_BYTES_OPEN: usize = 512 << 20;
 pub(crate) const RECORD_EXTRA_BYTES: usize = 256;
 /// Long, so that latencies are measured and not cut off.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
-const CLOSE_LIMIT: Duration = Duration::from_secs(10);
-/// Ten times the default after which an ASYNC message is visible at the latest.
-const VISIBLE_LIMIT: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Ten times the default max delay until an ASYNC message is visible.
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Brokers register within a second of their start.
-const BROKER_LIMIT: Duration = Duration::from_secs(5);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Clients and topic of a run.
-pub struct Session {
+pub struct BenchSession {
     clients: Vec<Client>,
     topics: Vec<String>,
-    topics_are_ours: bool,
+    owns_topics: bool,
 }
 
 /// The number of masters. It waits for the first one, because the cluster may have just been
 /// started.
-async fn masters(admin: &Admin, namesrv: &str) -> anyhow::Result<u32> {
-    let deadline = Instant::now() + BROKER_LIMIT;
+async fn wait_for_masters(admin: &Admin, namesrv: &str) -> anyhow::Result<u32> {
+    let deadline = Instant::now() + REGISTRATION_TIMEOUT;
     loop {
         let brokers = admin.brokers().await.context("asking for the brokers")?;
         let masters = brokers.iter().filter(|b| b.broker_id == 0 && b.shards > 0).count() as u32;
@@ -46,7 +46,7 @@ async fn masters(admin: &Admin, namesrv: &str) -> anyhow::Result<u32> {
         if Instant::now() >= deadline {
             bail!("the name server at {namesrv} knows no broker");
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
@@ -65,9 +65,9 @@ async fn connect(
     Ok(clients)
 }
 
-impl Session {
+impl BenchSession {
     /// Connects, and creates the topic if it does not exist.
-    pub async fn open(target: &Target, may_create: bool) -> anyhow::Result<Session> {
+    pub async fn open(target: &TargetArgs, may_create: bool) -> anyhow::Result<BenchSession> {
         let clients = connect(&target.namesrv, target.connections, target.tls.as_ref()).await?;
         let admin = clients[0].admin();
         let fresh = || format!("bench-{:x}-{}", since_epoch_ms(), std::process::id());
@@ -81,7 +81,8 @@ impl Session {
             },
         };
         if exists {
-            // A part of the topic would be measured and checked as if it were all.
+            // With a broker offline, a part of the topic would be measured and checked as if it
+            // were complete.
             let route = admin.route(&topic).await.context("looking for the topic")?;
             let is_online = |name: &str| {
                 route.brokers.iter().any(|on| *on.broker == *name && on.broker_id == 0)
@@ -99,23 +100,23 @@ impl Session {
             );
         }
         if !exists {
-            masters(&admin, &target.namesrv).await?;
+            wait_for_masters(&admin, &target.namesrv).await?;
             let spec = TopicSpec::new(topic.as_str()).queues(target.queues);
             admin.create_topic(spec).await.context("making the topic")?;
         }
-        Ok(Session { clients, topics_are_ours: target.topic.is_none(), topics: vec![topic] })
+        Ok(BenchSession { clients, owns_topics: target.topic.is_none(), topics: vec![topic] })
     }
 
     /// Connects, and creates `topics` topics, each with `queues` queues on all brokers together.
-    pub async fn open_fresh(
+    pub async fn open_with_new_topics(
         namesrv: &str,
         (connections, tls): (u32, Option<&Tls>),
         topics: u32,
         queues: u32,
-    ) -> anyhow::Result<Session> {
+    ) -> anyhow::Result<BenchSession> {
         let clients = connect(namesrv, connections, tls).await?;
         let admin = clients[0].admin();
-        let masters = masters(&admin, namesrv).await?;
+        let masters = wait_for_masters(&admin, namesrv).await?;
         if !queues.is_multiple_of(masters) {
             bail!(
                 "{queues} queues cannot be spread evenly over {masters} brokers: every broker of a \
@@ -128,7 +129,7 @@ impl Session {
             let spec = TopicSpec::new(topic.as_str()).queues(queues / masters);
             admin.create_topic(spec).await.with_context(|| format!("making the topic {topic}"))?;
         }
-        Ok(Session { clients, topics, topics_are_ours: true })
+        Ok(BenchSession { clients, topics, owns_topics: true })
     }
 
     /// The topic of the run; of several, the first.
@@ -147,48 +148,50 @@ impl Session {
     }
 
     /// The offsets of all queues of the topic.
-    pub async fn queues(&self) -> anyhow::Result<Vec<QueueStats>> {
-        self.queues_of(self.topic()).await
+    pub async fn queue_stats(&self) -> anyhow::Result<Vec<QueueStats>> {
+        self.queue_stats_of(self.topic()).await
     }
 
-    /// The same for one of several topics.
-    pub async fn queues_of(&self, topic: &str) -> anyhow::Result<Vec<QueueStats>> {
+    /// The offsets of all queues of `topic`.
+    pub async fn queue_stats_of(&self, topic: &str) -> anyhow::Result<Vec<QueueStats>> {
         let stats = self.clients[0].admin().topic_stats(topic).await;
         stats.context("asking where the topic's queues stand")
     }
 
-    /// The offsets of the queues when `messages` more than at `before` can be read. ASYNC messages
-    /// can be read when they are durable. After a few seconds it returns the offsets as they are.
-    pub async fn queues_after(
+    /// Waits until `messages` more than in `before` are readable, and returns the queues' offsets.
+    /// ASYNC messages are readable once durable. After a few seconds it returns the offsets as they
+    /// are.
+    pub async fn wait_for_messages(
         &self,
         before: &[QueueStats],
         messages: u64,
     ) -> anyhow::Result<Vec<QueueStats>> {
-        self.queues_at(self.topic(), total(before) + messages).await
+        self.wait_for_total(self.topic(), total_messages(before) + messages).await
     }
 
-    /// The same for one of the topics that were created for the run.
-    pub async fn queues_of_after(
+    /// Waits until `messages` are readable in a topic that was created for the run, and returns its
+    /// queues' offsets.
+    pub async fn wait_for_messages_in(
         &self,
         topic: &str,
         messages: u64,
     ) -> anyhow::Result<Vec<QueueStats>> {
-        self.queues_at(topic, messages).await
+        self.wait_for_total(topic, messages).await
     }
 
-    async fn queues_at(&self, topic: &str, goal: u64) -> anyhow::Result<Vec<QueueStats>> {
-        let deadline = Instant::now() + VISIBLE_LIMIT;
+    async fn wait_for_total(&self, topic: &str, goal: u64) -> anyhow::Result<Vec<QueueStats>> {
+        let deadline = Instant::now() + VISIBILITY_TIMEOUT;
         loop {
-            let after = self.queues_of(topic).await?;
-            if total(&after) >= goal || Instant::now() >= deadline {
+            let after = self.queue_stats_of(topic).await?;
+            if total_messages(&after) >= goal || Instant::now() >= deadline {
                 return Ok(after);
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
     /// A producer on each client.
-    pub async fn producers(&self, load: &Load) -> anyhow::Result<Vec<Producer>> {
+    pub async fn producers(&self, load: &LoadArgs) -> anyhow::Result<Vec<Producer>> {
         let mut producers = Vec::new();
         for client in 0..self.clients.len() {
             producers.push(self.producer(client, self.topic(), load).await?);
@@ -201,16 +204,16 @@ impl Session {
         &self,
         client: usize,
         topic: &str,
-        load: &Load,
+        load: &LoadArgs,
     ) -> anyhow::Result<Producer> {
         let batch = load.batch as usize;
         let waiting = load.in_flight as usize * batch;
         let bytes = waiting.saturating_mul(load.size + RECORD_EXTRA_BYTES);
         let (messages, bytes) = match load.rate {
-            crate::args::Rate::Max => {
+            crate::args::SendRate::Max => {
                 (waiting.max(WINDOW_MESSAGES_MIN), bytes.max(WINDOW_BYTES_MIN))
             }
-            crate::args::Rate::PerSecond(_) => (WINDOW_MESSAGES_OPEN, WINDOW_BYTES_OPEN),
+            crate::args::SendRate::PerSecond(_) => (WINDOW_MESSAGES_OPEN, WINDOW_BYTES_OPEN),
         };
         let builder = self
             .client(client)
@@ -227,7 +230,7 @@ impl Session {
 
     /// The broker process to measure: the given one, or the only broker of the cluster if it
     /// listens on this host's loopback.
-    pub async fn broker_pid(&self, watch: &Watch) -> anyhow::Result<Option<u32>> {
+    pub async fn broker_pid(&self, watch: &MonitorArgs) -> anyhow::Result<Option<u32>> {
         if watch.broker_pid.is_some() {
             return Ok(watch.broker_pid);
         }
@@ -240,20 +243,20 @@ impl Session {
 
     /// Deletes the topics that were created for the run, and closes the clients.
     pub async fn close(self) -> anyhow::Result<()> {
-        if self.topics_are_ours {
+        if self.owns_topics {
             let admin = self.clients[0].admin();
             for topic in &self.topics {
                 admin.delete_topic(topic).await.context("removing the run's topic")?;
             }
         }
         for client in self.clients {
-            client.shutdown(CLOSE_LIMIT).await.context("closing the client")?;
+            client.shutdown(CLOSE_TIMEOUT).await.context("closing the client")?;
         }
         Ok(())
     }
 }
 
 /// The number of messages that were ever stored in a topic.
-fn total(stats: &[QueueStats]) -> u64 {
+fn total_messages(stats: &[QueueStats]) -> u64 {
     stats.iter().map(|queue| queue.max_offset).sum()
 }

@@ -1,6 +1,6 @@
 //! The streams of a run, which send its messages.
 //!
-//! A [`Stream`] numbers its messages. It keeps a number of requests in flight (closed loop) or
+//! A [`SendStream`] numbers its messages. It keeps a number of requests in flight (closed loop) or
 //! follows a schedule (open loop). It enqueues from one task or thread only, so its messages are
 //! stored in order within a queue (promise: fifo), which the checker verifies.
 //!
@@ -23,73 +23,73 @@ use ringmq::{Message, Producer};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use crate::payload::Template;
-use crate::record::Sample;
-use crate::run::Run;
-use crate::schedule::{LATE_AFTER_NS, Punctuality, Schedule};
+use crate::payload::BodyGenerator;
+use crate::record::RequestSample;
+use crate::run::LoadRun;
+use crate::schedule::{LATE_AFTER_NS, ScheduleAdherence, SendSchedule};
 use crate::session::{RECORD_EXTRA_BYTES, WINDOW_BYTES_OPEN, WINDOW_MESSAGES_OPEN};
 
-/// A stream gives up after this many failed requests: the reason will not pass.
+/// A stream gives up after this many failed requests: the cause is not transient.
 const FAILURES_MAX: u64 = 100;
 
 /// An open loop that is late ends this long after its last request was due. Requests that it did
 /// not start count as late.
 const OVERRUN_NS: u64 = 1_000_000_000;
 
-/// A request in flight. It is ready after its result was noted.
-type InFlight = Pin<Box<dyn Future<Output = Outcome> + Send>>;
+/// A request in flight. It is ready after its result was recorded.
+type InFlightRequest = Pin<Box<dyn Future<Output = SendOutcome> + Send>>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Outcome {
+enum SendOutcome {
     Acknowledged,
     Failed,
 }
 
 /// When a closed loop starts no more requests.
 #[derive(Debug, Clone)]
-pub struct Until {
-    /// At this time.
+pub struct StopCondition {
+    /// Stop at this time on the run's clock.
     pub time_ns: u64,
-    /// After this many messages of the stream, including earlier slices.
+    /// Stop after this many messages of the stream, including earlier time slices.
     pub messages: u64,
-    /// When this is true.
+    /// Stop when this flag is set.
     pub stop: Arc<AtomicBool>,
 }
 
 /// The number of different keys, as in the OpenMessaging benchmark.
-const KEYS: u64 = 10_000;
+const KEY_COUNT: u64 = 10_000;
 
 /// How messages get a key.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Keys {
-    /// They have none.
+pub enum KeyDistribution {
+    /// Messages have no key.
     #[default]
     None,
     /// One key after the other.
     RoundRobin,
-    /// Any key.
+    /// A pseudo-random key.
     Random,
 }
 
-impl Keys {
-    fn of(self, sequence: u64) -> Option<String> {
+impl KeyDistribution {
+    fn key_for(self, sequence: u64) -> Option<String> {
         let number = match self {
-            Keys::None => return None,
-            Keys::RoundRobin => sequence % KEYS,
+            KeyDistribution::None => return None,
+            KeyDistribution::RoundRobin => sequence % KEY_COUNT,
             // splitmix64: spread well, and the same in every run.
-            Keys::Random => {
+            KeyDistribution::Random => {
                 let mixed = sequence.wrapping_mul(0x9e37_79b9_7f4a_7c15);
                 let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-                (mixed ^ (mixed >> 27)) % KEYS
+                (mixed ^ (mixed >> 27)) % KEY_COUNT
             }
         };
         Some(format!("key-{number:04}"))
     }
 }
 
-/// Where a stream's messages go.
+/// The producer and topic of a stream.
 #[derive(Clone)]
-pub struct Lane {
+pub struct StreamTarget {
     /// The producer.
     pub producer: Producer,
     /// The topic.
@@ -98,55 +98,64 @@ pub struct Lane {
     pub topic_number: usize,
 }
 
-/// A numbered sequence of messages.
-pub struct Stream {
-    run: Arc<Run>,
-    lane: Lane,
+/// Sends a numbered sequence of messages.
+pub struct SendStream {
+    run: Arc<LoadRun>,
+    target: StreamTarget,
     number: u32,
     batch: u64,
-    template: Template,
-    keys: Keys,
+    body_generator: BodyGenerator,
+    keys: KeyDistribution,
     failures: u64,
 }
 
-impl Stream {
-    /// A stream that sends requests of `batch` messages. `template` makes them, with the same
-    /// stream number.
+impl SendStream {
+    /// A stream that sends requests of `batch` messages. `body_generator` must have the same stream
+    /// number.
     pub fn new(
-        run: &Arc<Run>,
-        lane: Lane,
+        run: &Arc<LoadRun>,
+        target: StreamTarget,
         number: u32,
-        template: Template,
-        keys: Keys,
+        body_generator: BodyGenerator,
+        keys: KeyDistribution,
         batch: usize,
-    ) -> Stream {
+    ) -> SendStream {
         let batch = batch.max(1) as u64;
-        Stream { run: Arc::clone(run), lane, number, batch, template, keys, failures: 0 }
+        SendStream {
+            run: Arc::clone(run),
+            target,
+            number,
+            batch,
+            body_generator,
+            keys,
+            failures: 0,
+        }
     }
 
-    /// Messages numbered so far.
-    pub fn made(&self) -> u64 {
-        self.template.made()
+    /// Number of messages generated so far.
+    pub fn generated_count(&self) -> u64 {
+        self.body_generator.generated_count()
     }
 
-    /// Whether it sends no more, because too many requests failed.
+    /// Whether the stream has stopped because too many requests failed.
     pub fn has_given_up(&self) -> bool {
         self.failures >= FAILURES_MAX
     }
 
     /// Keeps `in_flight` requests in flight until `until`, then waits for the last of them.
-    pub async fn closed_loop(&mut self, in_flight: usize, until: Until) {
+    pub async fn run_closed_loop(&mut self, in_flight: usize, until: StopCondition) {
         let mut waiting = FuturesUnordered::new();
         loop {
-            // Note answers before making the next request, which takes time: otherwise that would
-            // count as latency of earlier requests.
+            // Record responses before building the next request, which takes time: otherwise that
+            // would count as latency of earlier requests.
             while let Some(Some(outcome)) = waiting.next().now_or_never() {
-                self.failures += u64::from(outcome == Outcome::Failed);
+                self.failures += u64::from(outcome == SendOutcome::Failed);
             }
-            if waiting.len() < in_flight && self.goes_on(&until) {
+            if waiting.len() < in_flight && self.should_continue(&until) {
                 let now_ns = self.run.clock.now_ns();
-                let messages = self.batch.min(until.messages - self.template.made());
-                if let Some(request) = self.start(now_ns, messages).await {
+                let messages =
+                    self.batch.min(until.messages - self.body_generator.generated_count());
+                if let Some(request) = self.start_request(now_ns, messages).await {
                     waiting.push(request);
                 }
                 if self.batch > 1 {
@@ -156,14 +165,14 @@ impl Stream {
                 continue;
             }
             match waiting.next().await {
-                Some(outcome) => self.failures += u64::from(outcome == Outcome::Failed),
+                Some(outcome) => self.failures += u64::from(outcome == SendOutcome::Failed),
                 None => return,
             }
         }
     }
 
-    fn goes_on(&self, until: &Until) -> bool {
-        self.template.made() < until.messages
+    fn should_continue(&self, until: &StopCondition) -> bool {
+        self.body_generator.generated_count() < until.messages
             && self.failures < FAILURES_MAX
             && self.run.clock.now_ns() < until.time_ns
             && !until.stop.load(Ordering::Relaxed)
@@ -171,12 +180,12 @@ impl Stream {
 
     /// Starts requests when they are due, unless `stop` is true, and waits for the last of them.
     /// Returns the stream for the next slice.
-    pub async fn open_loop(
+    pub async fn run_open_loop(
         mut self,
-        schedule: Schedule,
+        schedule: SendSchedule,
         requests: u64,
         stop: Arc<AtomicBool>,
-    ) -> anyhow::Result<(Stream, Punctuality)> {
+    ) -> anyhow::Result<(SendStream, ScheduleAdherence)> {
         let (started, mut to_await) = mpsc::unbounded_channel();
         let runtime = Handle::current();
         let name = format!("schedule-{}", self.number);
@@ -184,17 +193,18 @@ impl Stream {
             .name(name)
             .spawn(move || {
                 wake_precisely();
-                let punctuality = self.follow(&runtime, schedule, requests, &stop, &started);
-                (self, punctuality)
+                let adherence = self.follow_schedule(&runtime, schedule, requests, &stop, &started);
+                (self, adherence)
             })
             .context("starting the thread that keeps the schedule")?;
         let mut waiting = FuturesUnordered::new();
-        let (mut open, mut failures) = (true, 0);
+        let mut open = true;
+        let mut failures = 0;
         while open || !waiting.is_empty() {
             tokio::select! {
-                // Note results before taking new requests.
+                // Record results before taking new requests.
                 biased;
-                Some(outcome) = waiting.next() => failures += u64::from(outcome == Outcome::Failed),
+                Some(outcome) = waiting.next() => failures += u64::from(outcome == SendOutcome::Failed),
                 request = to_await.recv(), if open => match request {
                     Some(request) => waiting.push(request),
                     None => open = false,
@@ -207,23 +217,23 @@ impl Stream {
         }
         // A short wait: the thread ends now, or at its next request.
         let ended = tokio::task::spawn_blocking(move || thread.join()).await;
-        let (mut stream, punctuality) = ended
+        let (mut stream, adherence) = ended
             .context("waiting for the thread that keeps the schedule")?
             .map_err(|_| anyhow!("the thread that keeps the schedule panicked"))?;
         stream.failures += failures;
-        Ok((stream, punctuality))
+        Ok((stream, adherence))
     }
 
-    fn follow(
+    fn follow_schedule(
         &mut self,
         runtime: &Handle,
-        schedule: Schedule,
+        schedule: SendSchedule,
         requests: u64,
         stop: &AtomicBool,
-        started: &mpsc::UnboundedSender<InFlight>,
-    ) -> Punctuality {
-        let mut punctuality = Punctuality::default();
-        // How long requests have waited for room in the window since one was on time.
+        started: &mpsc::UnboundedSender<InFlightRequest>,
+    ) -> ScheduleAdherence {
+        let mut adherence = ScheduleAdherence::default();
+        // How long requests have waited for space in the window since one was on time.
         let mut held_ns = 0;
         let give_up_ns = schedule.due_ns(requests).saturating_add(OVERRUN_NS);
         for index in 0..requests {
@@ -237,18 +247,18 @@ impl Stream {
                 break;
             }
             if now_ns > give_up_ns {
-                punctuality.note_missed(requests - index, due_ns, now_ns, held_ns);
+                adherence.record_missed(requests - index, due_ns, now_ns, held_ns);
                 break;
             }
             if now_ns <= due_ns + LATE_AFTER_NS {
                 held_ns = 0;
             }
-            punctuality.note(due_ns, now_ns, held_ns);
+            adherence.record(due_ns, now_ns, held_ns);
             let messages = self.batch;
             // Backpressure makes `enqueue` wait before the window is full.
             let mut has_waited = false;
             let request = {
-                let mut starting = std::pin::pin!(self.start(due_ns, messages));
+                let mut starting = std::pin::pin!(self.start_request(due_ns, messages));
                 runtime.block_on(poll_fn(|context| {
                     let polled = starting.as_mut().poll(context);
                     has_waited |= polled.is_pending();
@@ -262,53 +272,55 @@ impl Stream {
                 break;
             }
         }
-        punctuality
+        adherence
     }
 
     /// Whether the client takes no more messages until some are acknowledged. Then the last request
     /// waited, and the next one would.
     fn window_is_full(&self) -> bool {
-        let (messages, bytes) = self.lane.producer.in_flight();
+        let (messages, bytes) = self.target.producer.in_flight();
         // The client also counts the bytes of a record besides its body.
-        let next_bytes = self.batch as usize * (self.template.body_bytes() + RECORD_EXTRA_BYTES);
+        let next_bytes =
+            self.batch as usize * (self.body_generator.body_bytes() + RECORD_EXTRA_BYTES);
         messages + self.batch as usize > WINDOW_MESSAGES_OPEN
             || bytes + next_bytes > WINDOW_BYTES_OPEN
     }
 
-    /// Hands a request to the client. `None` if the client refused it.
-    async fn start(&mut self, due_ns: u64, messages: u64) -> Option<InFlight> {
+    /// Hands a request to the client. `None` if the client rejected it.
+    async fn start_request(&mut self, due_ns: u64, messages: u64) -> Option<InFlightRequest> {
         let sent_ns = self.run.clock.now_ns();
-        let first = self.template.made();
+        let first = self.body_generator.generated_count();
         let message = |(sequence, body): (u64, Bytes)| {
-            let message = Message::new(Arc::clone(&self.lane.topic), body);
-            match self.keys.of(sequence) {
+            let message = Message::new(Arc::clone(&self.target.topic), body);
+            match self.keys.key_for(sequence) {
                 Some(key) => message.key(key),
                 None => message,
             }
         };
-        let bodies = self.template.next_batch(due_ns, messages);
+        let bodies = self.body_generator.next_batch(due_ns, messages);
         let bytes = bodies.iter().map(|(_, body)| body.len() as u64).sum();
         let mut batch: Vec<Message> = bodies.into_iter().map(message).collect();
         let mut request: Pin<Box<dyn Future<Output = ringmq::Result<()>> + Send>> =
             match batch.pop_if(|_| messages == 1) {
-                Some(single) => match self.lane.producer.enqueue(single).await {
+                Some(single) => match self.target.producer.enqueue(single).await {
                     Ok(delivery) => Box::pin(async move { delivery.await.map(drop) }),
                     Err(error) => {
-                        self.run.note_failed(1, error);
+                        self.run.record_failed(1, error);
                         self.failures += 1;
                         return None;
                     }
                 },
                 None => {
-                    let producer = self.lane.producer.clone();
+                    let producer = self.target.producer.clone();
                     Box::pin(async move { producer.send_batch(batch).await.map(drop) })
                 }
             };
-        self.run.note_sent(messages);
+        self.run.record_sent(messages);
         // A batch is only sent when it is polled. Poll it now, or the next one might overtake it.
         let early = poll_fn(|context| Poll::Ready(request.as_mut().poll(context))).await;
-        let (run, stream) = (Arc::clone(&self.run), self.number);
-        let topic = self.lane.topic_number;
+        let run = Arc::clone(&self.run);
+        let stream = self.number;
+        let topic = self.target.topic_number;
         Some(Box::pin(async move {
             let result = match early {
                 Poll::Ready(result) => result,
@@ -317,13 +329,13 @@ impl Stream {
             let done_ns = run.clock.now_ns();
             match result {
                 Ok(()) => {
-                    let sample = Sample { due_ns, sent_ns, done_ns, messages, bytes };
-                    run.note_acknowledged(topic, stream, first, sample);
-                    Outcome::Acknowledged
+                    let sample = RequestSample { due_ns, sent_ns, done_ns, messages, bytes };
+                    run.record_acknowledged(topic, stream, first, sample);
+                    SendOutcome::Acknowledged
                 }
                 Err(error) => {
-                    run.note_failed(messages, error);
-                    Outcome::Failed
+                    run.record_failed(messages, error);
+                    SendOutcome::Failed
                 }
             }
         }))
@@ -347,9 +359,10 @@ mod tests {
 
     #[test]
     fn keys_are_many_and_spread() {
-        assert_eq!(Keys::None.of(5), None);
-        assert_eq!(Keys::RoundRobin.of(10_003).as_deref(), Some("key-0003"));
-        let seen: std::collections::HashSet<_> = (0..50_000).map(|n| Keys::Random.of(n)).collect();
+        assert_eq!(KeyDistribution::None.key_for(5), None);
+        assert_eq!(KeyDistribution::RoundRobin.key_for(10_003).as_deref(), Some("key-0003"));
+        let seen: std::collections::HashSet<_> =
+            (0..50_000).map(|n| KeyDistribution::Random.key_for(n)).collect();
         assert!(seen.len() > 9_000, "{} of 10000 keys in 50000 messages", seen.len());
     }
 }

@@ -1,11 +1,11 @@
-//! Numbers, durations, errors and tables as people read them.
+//! Human-readable formatting of numbers, durations, errors and tables.
 
 use std::ops::Range;
 
 use comfy_table::{CellAlignment, Table, presets};
 
-/// `1 234 567`.
-pub fn grouped(number: u64) -> String {
+/// Formats a number with thousands separators: `1 234 567`.
+pub fn group_digits(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::with_capacity(digits.len() * 4 / 3);
     for (at, digit) in digits.chars().enumerate() {
@@ -18,7 +18,7 @@ pub fn grouped(number: u64) -> String {
 }
 
 /// A duration with three digits and a fitting unit.
-pub fn duration(ns: u64) -> String {
+pub fn format_ns(ns: u64) -> String {
     let value = ns as f64;
     let (value, unit) = match ns {
         0..1_000 => return format!("{ns} ns"),
@@ -33,9 +33,9 @@ pub fn duration(ns: u64) -> String {
     }
 }
 
-/// The same for microseconds.
-pub fn duration_us(us: f64) -> String {
-    duration((us * 1e3).round() as u64)
+/// Like [`format_ns`], for microseconds.
+pub fn format_us(us: f64) -> String {
+    format_ns((us * 1e3).round() as u64)
 }
 
 /// An error and its causes in one line.
@@ -50,8 +50,8 @@ pub fn error_chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// A table without lines. The columns `right` are aligned to the right.
-pub fn table<const COLUMNS: usize>(
+/// A table without borders. The columns `right` are aligned to the right.
+pub fn format_table<const COLUMNS: usize>(
     head: [&str; COLUMNS],
     rows: impl IntoIterator<Item = [String; COLUMNS]>,
     right: Range<usize>,
@@ -70,9 +70,9 @@ mod tests {
 
     #[test]
     fn numbers_are_grouped() {
-        assert_eq!(grouped(0), "0");
-        assert_eq!(grouped(999), "999");
-        assert_eq!(grouped(1_234_567), "1 234 567");
+        assert_eq!(group_digits(0), "0");
+        assert_eq!(group_digits(999), "999");
+        assert_eq!(group_digits(1_234_567), "1 234 567");
     }
 
     #[test]
@@ -86,13 +86,13 @@ mod tests {
             (3_000_000_000, "3.00 s"),
         ];
         for (ns, expected) in cases {
-            assert_eq!(duration(ns), expected);
+            assert_eq!(format_ns(ns), expected);
         }
     }
 
     #[test]
     fn tables_have_no_trailing_spaces() {
         let rows = [["a".to_owned(), "1".to_owned()], ["bcd".to_owned(), "23".to_owned()]];
-        assert_eq!(table(["", "n"], rows, 1..2), "       n\n a     1\n bcd  23\n");
+        assert_eq!(format_table(["", "n"], rows, 1..2), "       n\n a     1\n bcd  23\n");
     }
 }

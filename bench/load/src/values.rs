@@ -8,37 +8,35 @@ use crate::payload::STAMP_BYTES;
 
 /// Rate of sending.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Rate {
-    /// As fast as answers come: a closed loop.
+pub enum SendRate {
+    /// As fast as responses arrive: a closed loop.
     Max,
     /// This many messages per second: an open loop.
     PerSecond(u64),
 }
 
-/// `10s`, `500ms`, `1h 30m`; a bare number is seconds.
-/// Parses a duration, such as `30s`.
+/// Parses a duration, such as `10s`, `500ms` or `1h 30m`. A bare number is seconds.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    ringmq_units::duration(text)
+    ringmq_units::parse_duration(text)
 }
 
-pub(crate) fn rate(text: &str) -> Result<Rate, String> {
+pub(crate) fn rate(text: &str) -> Result<SendRate, String> {
     match text.replace('_', "").parse() {
-        _ if text == "max" => Ok(Rate::Max),
+        _ if text == "max" => Ok(SendRate::Max),
         Ok(0) | Err(_) => Err("a number of messages per second above 0, or max".to_owned()),
-        Ok(per_second) => Ok(Rate::PerSecond(per_second)),
+        Ok(per_second) => Ok(SendRate::PerSecond(per_second)),
     }
 }
 
 /// Parses the size of a body, which must hold its stamp.
 pub fn body_bytes(text: &str) -> Result<usize, String> {
-    match ringmq_units::bytes(text).map(|bytes| bytes as usize) {
+    match ringmq_units::parse_bytes(text).map(|bytes| bytes as usize) {
         Ok(bytes) if (STAMP_BYTES..=4 << 20).contains(&bytes) => Ok(bytes),
         _ => Err(format!("bytes from {STAMP_BYTES} (what identifies a message) to 4194304")),
     }
 }
 
-/// `5%` or `0.05`, above 0 and at most 1.
-/// Parses a percentage.
+/// Parses a percentage, written as `5%` or `0.05`: above 0 and at most 1.
 pub fn percent(text: &str) -> Result<f64, String> {
     let (number, divisor) = match text.strip_suffix('%') {
         Some(number) => (number, 100.0),
@@ -66,21 +64,27 @@ pub fn scale(text: &str) -> Result<f64, String> {
     }
 }
 
-pub(crate) fn rate_as_text<S: serde::Serializer>(rate: &Rate, to: S) -> Result<S::Ok, S::Error> {
+pub(crate) fn rate_as_text<S: serde::Serializer>(
+    rate: &SendRate,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     match rate {
-        Rate::Max => to.serialize_str("max"),
-        Rate::PerSecond(per_second) => to.serialize_u64(*per_second),
+        SendRate::Max => serializer.serialize_str("max"),
+        SendRate::PerSecond(per_second) => serializer.serialize_u64(*per_second),
     }
 }
 
 /// Serializes an optional duration as milliseconds.
-pub fn as_ms<S: serde::Serializer>(duration: &Option<Duration>, to: S) -> Result<S::Ok, S::Error> {
-    duration.map(|duration| duration.as_millis() as u64).serialize(to)
+pub fn as_ms<S: serde::Serializer>(
+    duration: &Option<Duration>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    duration.map(|duration| duration.as_millis() as u64).serialize(serializer)
 }
 
 /// Serializes a duration as milliseconds.
-pub fn in_ms<S: serde::Serializer>(duration: &Duration, to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_u64(duration.as_millis() as u64)
+pub fn in_ms<S: serde::Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_u64(duration.as_millis() as u64)
 }
 
 #[cfg(test)]
@@ -94,8 +98,8 @@ mod tests {
         assert_eq!(duration("1.5"), Ok(Duration::from_millis(1_500)));
         assert!(duration("10 parsecs").is_err());
         assert!(duration("s").is_err());
-        assert_eq!(rate("max"), Ok(Rate::Max));
-        assert_eq!(rate("10_000"), Ok(Rate::PerSecond(10_000)));
+        assert_eq!(rate("max"), Ok(SendRate::Max));
+        assert_eq!(rate("10_000"), Ok(SendRate::PerSecond(10_000)));
         assert!(rate("0").is_err());
         assert!(body_bytes("39").is_err() && body_bytes("1KiB") == Ok(1024));
         assert_eq!((percent("5%"), percent("0.05")), (Ok(0.05), Ok(0.05)));

@@ -113,8 +113,10 @@ type Polled = Result<PolledMessages, IggyError>;
 impl IggyTopic {
     /// Polls a partition until the consumer is closed.
     async fn read(self, partition: u32, sender: mpsc::Sender<Polled>) {
-        let (reader, stream) = (&self.server.readers[partition as usize], &self.server.stream);
-        let (consumer, mut from) = (Consumer::default(), PollingStrategy::offset(0));
+        let reader = &self.server.readers[partition as usize];
+        let stream = &self.server.stream;
+        let consumer = Consumer::default();
+        let mut from = PollingStrategy::offset(0);
         let partition = Some(partition);
         while !sender.is_closed() {
             let polled = reader

@@ -5,18 +5,18 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use ringmq_service::eprintln;
-use ringmq_terminal::options::Quickstart;
+use ringmq_terminal::options::QuickstartArgs;
 
-/// Gives memory to the broker in this process.
+/// The allocator of the broker in this process.
 #[global_allocator]
 static ALLOCATOR: ringmq_blocks::BlockAllocator = ringmq_blocks::BlockAllocator;
 
 /// Send a million durable messages through a temporary cluster, check them, and clean up
 #[derive(Debug, Parser)]
 #[command(version, max_term_width = 100)]
-struct Arguments {
+struct QuickstartCli {
     #[command(flatten)]
-    quickstart: Quickstart,
+    quickstart: QuickstartArgs,
     /// Print no progress and no hints
     #[arg(short, long, conflicts_with = "verbose")]
     quiet: bool,
@@ -26,10 +26,10 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    let Arguments { quickstart, quiet, verbose } = Arguments::parse();
+    let QuickstartCli { quickstart, quiet, verbose } = QuickstartCli::parse();
     ringmq_service::start_logging(ringmq_terminal::options::log_filter(verbose));
     if let Err(failure) = ringmq_quickstart::run(&quickstart, quiet) {
-        failure.show(quiet);
+        failure.print(quiet);
         return failure.exit.into();
     }
     if !quiet {

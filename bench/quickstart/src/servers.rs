@@ -4,13 +4,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
 use anyhow::Context as _;
-use ringmq_broker::config::Bytes;
-use ringmq_broker::{Broker, BrokerConfig, BrokerHandle, FlushMode, WantedRuntime};
+use ringmq_broker::config::ByteSize;
+use ringmq_broker::{Broker, BrokerConfig, BrokerHandle, FlushMode, RuntimePreference};
 use ringmq_namesrv::{NameServer, NameServerHandle, NamesrvConfig};
-use ringmq_terminal::failure::Failure;
-use ringmq_terminal::options::Runtime;
+use ringmq_terminal::failure::CommandError;
+use ringmq_terminal::options::RuntimeArg;
 
-/// Begins the error of a name server that did not start.
+/// Prefix of the error message if the name server does not start.
 pub const NAMESRV_FAILED: &str = "the name server did not start";
 
 /// Settings of the servers. Port 0 picks a free one.
@@ -18,9 +18,9 @@ pub const NAMESRV_FAILED: &str = "the name server did not start";
 pub struct ServerSettings {
     /// The broker's data directory.
     pub data: PathBuf,
-    /// Address on which all of them listen.
+    /// Address on which all servers listen.
     pub listen: IpAddr,
-    /// Whether this may be an address beyond loopback.
+    /// Whether `listen` may be an address beyond loopback.
     pub insecure: bool,
     /// Address at which clients reach the broker.
     pub advertise: Option<String>,
@@ -33,8 +33,8 @@ pub struct ServerSettings {
     /// Number of shards in a new data directory; `None`: one per CPU.
     pub shards: Option<u16>,
     /// What the broker's executors run on.
-    pub runtime: Runtime,
-    /// Whether messages that do not choose for themselves are acknowledged only when they survive
+    pub runtime: RuntimeArg,
+    /// Whether messages without a flush mode of their own are acknowledged only when they survive
     /// power loss.
     pub flush_sync: bool,
     /// Whether the tail cache may grow into free memory, for consumers that read a backlog.
@@ -43,15 +43,15 @@ pub struct ServerSettings {
 
 /// Running servers. Dropping them stops them, the broker first.
 #[derive(Debug)]
-pub struct Servers {
+pub struct EmbeddedServers {
     // Fields are dropped in this order, because a broker that stops unregisters from its name
     // server.
     broker: BrokerHandle,
     namesrv: NameServerHandle,
 }
 
-/// A server that listens on every address is reached at loopback.
-pub fn from_here(address: SocketAddr) -> SocketAddr {
+/// The address at which this host reaches a server: loopback if it listens on all interfaces.
+pub fn local_address(address: SocketAddr) -> SocketAddr {
     let loopback = match address.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
@@ -60,20 +60,23 @@ pub fn from_here(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(loopback, address.port())
 }
 
-/// Returns the result of blocking work on the servers.
-pub fn joined<T>(ended: Result<anyhow::Result<T>, tokio::task::JoinError>) -> Result<T, Failure> {
-    match ended {
-        Ok(result) => result.map_err(|error| Failure::of_servers(&error)),
-        Err(_) => {
-            Err(Failure::new("a thread of a server panicked", "report this with the text above"))
-        }
+/// Converts the result of a blocking task that starts or stops servers. A panic becomes a failure.
+pub fn flatten_join_result<T>(
+    joined: Result<anyhow::Result<T>, tokio::task::JoinError>,
+) -> Result<T, CommandError> {
+    match joined {
+        Ok(result) => result.map_err(|error| CommandError::from_server_error(&error)),
+        Err(_) => Err(CommandError::new(
+            "a thread of a server panicked",
+            "report this with the text above",
+        )),
     }
 }
 
-impl Servers {
+impl EmbeddedServers {
     /// Starts the name server, then the broker, and waits until it is ready. Errors name the cause
     /// and the remedy.
-    pub fn start(settings: &ServerSettings) -> anyhow::Result<Servers> {
+    pub fn start(settings: &ServerSettings) -> anyhow::Result<EmbeddedServers> {
         let &ServerSettings { listen, insecure, .. } = settings;
         let namesrv = NameServer::start(NamesrvConfig {
             listen: SocketAddr::new(listen, settings.namesrv_port),
@@ -89,26 +92,26 @@ impl Servers {
             insecure,
             advertise: settings.advertise.clone().or(everywhere),
             http_listen: settings.http_port.map(|port| SocketAddr::new(listen, port)),
-            namesrv: vec![from_here(namesrv.address()).to_string()],
+            namesrv: vec![local_address(namesrv.address()).to_string()],
             data_dir: settings.data.clone(),
             shards: settings.shards,
             runtime: match settings.runtime {
-                Runtime::Auto => WantedRuntime::Auto,
-                Runtime::IoUring => WantedRuntime::IoUring,
-                Runtime::Portable => WantedRuntime::Portable,
+                RuntimeArg::Auto => RuntimePreference::Auto,
+                RuntimeArg::IoUring => RuntimePreference::IoUring,
+                RuntimeArg::Portable => RuntimePreference::Portable,
             },
             flush: if settings.flush_sync { FlushMode::Sync } else { FlushMode::Async },
             auto_create_topics: true,
-            tail_cache_growth_bytes: (!settings.grows_cache).then_some(Bytes(0)),
+            tail_cache_growth_bytes: (!settings.grows_cache).then_some(ByteSize(0)),
             ..BrokerConfig::default()
         })
         .context("the broker did not start")?;
-        Ok(Servers { broker, namesrv })
+        Ok(EmbeddedServers { broker, namesrv })
     }
 
     /// Address of the name server for clients on this machine.
     pub fn namesrv_address(&self) -> SocketAddr {
-        from_here(self.namesrv.address())
+        local_address(self.namesrv.address())
     }
 
     /// Address of the broker.
@@ -118,7 +121,7 @@ impl Servers {
 
     /// Address of metrics and health checks.
     pub fn http_address(&self) -> Option<SocketAddr> {
-        self.broker.http_address().map(from_here)
+        self.broker.http_address().map(local_address)
     }
 
     /// The broker's runtime: `io_uring` or `portable`.

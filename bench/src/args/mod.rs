@@ -1,6 +1,6 @@
 //! The command line of `ringmq-bench`.
 
-mod verbs;
+mod subcommands;
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -11,54 +11,58 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use ringmq::Tls;
 
-pub use ringmq_load::args::{FlushMode, Load, Rate, Target, Watch};
-pub use verbs::{
-    Compare, Consume, EndToEnd, Limits, Of, Produce, Receive, Reproduce, Sweep, Workload,
-    WorkloadLimits,
+pub use ringmq_load::args::{FlushMode, LoadArgs, MonitorArgs, SendRate, TargetArgs};
+pub use subcommands::{
+    CompareArgs, ConsumeArgs, ConsumerMode, EndToEndArgs, LimitsArgs, ProduceArgs, ReproduceArgs,
+    SweepArgs, SweepLatency, WorkloadArgs, WorkloadLimits,
 };
 
 /// Load generator for RingMQ: rates, latency percentiles, and a check of every message.
 #[derive(Debug, Parser)]
 #[command(name = "ringmq-bench", version, arg_required_else_help = true)]
-pub struct Arguments {
+pub struct BenchCli {
     /// What to run.
     #[command(subcommand)]
-    pub verb: Verb,
+    pub verb: BenchCommand,
 }
 
 /// What to run.
 #[derive(Debug, Subcommand)]
-pub enum Verb {
+pub enum BenchCommand {
     /// Send, then read back and check what was stored
-    Produce(Produce),
+    Produce(ProduceArgs),
     /// Read an existing --topic from its beginning to its end
-    Consume(Consume),
+    Consume(ConsumeArgs),
     /// Send and receive at the same time: latency from due to received
-    E2e(EndToEnd),
+    E2e(EndToEndArgs),
     /// Find the highest rate at which a latency bound holds
-    Sweep(Sweep),
+    Sweep(SweepArgs),
     /// Run a workload file of the OpenMessaging benchmark
-    Workload(Workload),
+    Workload(WorkloadArgs),
     /// Compare result B with result A; exits with 1 if B is worse
-    Compare(Compare),
+    Compare(CompareArgs),
     /// Measure the raw disk and loopback: the baseline for the other results
-    Limits(Limits),
+    Limits(LimitsArgs),
     /// Measure the goals of RingMQ again, in a checkout, and write the page of results
-    Reproduce(Reproduce),
+    Reproduce(ReproduceArgs),
 }
 
-impl Arguments {
-    /// Parses `words`, beginning with the name of the program, and ends the process if they are
-    /// wrong. `namesrv` is used if they name none, and connections are encrypted as `tls` says.
-    pub fn parse_as(words: Vec<OsString>, namesrv: Option<&str>, tls: Option<Tls>) -> Arguments {
-        let name = words.first().map(|name| name.to_string_lossy().into_owned());
+impl BenchCli {
+    /// Parses `argv`, which starts with the program name, and exits the process if it is invalid.
+    /// `namesrv` is the default name server, and `tls` applies to all connections.
+    pub fn parse_with_defaults(
+        argv: Vec<OsString>,
+        namesrv: Option<&str>,
+        tls: Option<Tls>,
+    ) -> BenchCli {
+        let name = argv.first().map(|name| name.to_string_lossy().into_owned());
         let mut command = match name {
-            Some(name) => Arguments::command().bin_name(name),
-            None => Arguments::command(),
+            Some(name) => BenchCli::command().bin_name(name),
+            None => BenchCli::command(),
         };
-        let matches = command.clone().get_matches_from(words);
+        let matches = command.clone().get_matches_from(argv);
         let mut arguments =
-            Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+            BenchCli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
         if let (Some(namesrv), Some((_, verb))) = (namesrv, matches.subcommand())
             && let Ok(Some(ValueSource::DefaultValue)) =
                 verb.try_contains_id("namesrv").map(|_| verb.value_source("namesrv"))
@@ -66,63 +70,65 @@ impl Arguments {
             arguments.verb.set_namesrv(namesrv);
         }
         arguments.verb.set_tls(tls);
-        if let Err(text) = arguments.check() {
+        if let Err(text) = arguments.validate() {
             command.error(ErrorKind::ValueValidation, text).exit();
         }
         arguments
     }
 
-    /// The folder for results.
-    pub fn out(&self) -> Option<&Path> {
+    /// The directory for results.
+    pub fn out_dir(&self) -> Option<&Path> {
         match &self.verb {
-            Verb::Produce(args) => args.target.out.as_deref(),
-            Verb::Consume(args) => args.target.out.as_deref(),
-            Verb::E2e(args) => args.target.out.as_deref(),
-            Verb::Sweep(args) => args.target.out.as_deref(),
-            Verb::Workload(args) => args.out.as_deref(),
-            Verb::Compare(args) => args.out.as_deref(),
-            Verb::Limits(args) => args.out.as_deref(),
-            Verb::Reproduce(_) => None,
+            BenchCommand::Produce(args) => args.target.out.as_deref(),
+            BenchCommand::Consume(args) => args.target.out.as_deref(),
+            BenchCommand::E2e(args) => args.target.out.as_deref(),
+            BenchCommand::Sweep(args) => args.target.out.as_deref(),
+            BenchCommand::Workload(args) => args.out.as_deref(),
+            BenchCommand::Compare(args) => args.out.as_deref(),
+            BenchCommand::Limits(args) => args.out.as_deref(),
+            BenchCommand::Reproduce(_) => None,
         }
     }
 
     /// Checks options that could contradict each other.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<(), String> {
         match &self.verb {
-            Verb::Produce(args) => args.load.check(),
-            Verb::E2e(args) => args.load.check(),
-            Verb::Sweep(args) => args.check(),
-            Verb::Consume(_)
-            | Verb::Limits(_)
-            | Verb::Workload(_)
-            | Verb::Compare(_)
-            | Verb::Reproduce(_) => Ok(()),
+            BenchCommand::Produce(args) => args.load.validate(),
+            BenchCommand::E2e(args) => args.load.validate(),
+            BenchCommand::Sweep(args) => args.validate(),
+            BenchCommand::Consume(_)
+            | BenchCommand::Limits(_)
+            | BenchCommand::Workload(_)
+            | BenchCommand::Compare(_)
+            | BenchCommand::Reproduce(_) => Ok(()),
         }
     }
 }
 
-impl Verb {
+impl BenchCommand {
     fn set_tls(&mut self, tls: Option<Tls>) {
         match self {
-            Verb::Produce(args) => args.target.tls = tls,
-            Verb::Consume(args) => args.target.tls = tls,
-            Verb::E2e(args) => args.target.tls = tls,
-            Verb::Sweep(args) => args.target.tls = tls,
-            Verb::Workload(args) => args.tls = tls,
-            Verb::Compare(_) | Verb::Limits(_) | Verb::Reproduce(_) => {}
+            BenchCommand::Produce(args) => args.target.tls = tls,
+            BenchCommand::Consume(args) => args.target.tls = tls,
+            BenchCommand::E2e(args) => args.target.tls = tls,
+            BenchCommand::Sweep(args) => args.target.tls = tls,
+            BenchCommand::Workload(args) => args.tls = tls,
+            BenchCommand::Compare(_) | BenchCommand::Limits(_) | BenchCommand::Reproduce(_) => {}
         }
     }
 
     fn set_namesrv(&mut self, namesrv: &str) {
-        let set = match self {
-            Verb::Produce(args) => &mut args.target.namesrv,
-            Verb::Consume(args) => &mut args.target.namesrv,
-            Verb::E2e(args) => &mut args.target.namesrv,
-            Verb::Sweep(args) => &mut args.target.namesrv,
-            Verb::Workload(args) => &mut args.namesrv,
-            Verb::Compare(_) | Verb::Limits(_) | Verb::Reproduce(_) => return,
+        let field = match self {
+            BenchCommand::Produce(args) => &mut args.target.namesrv,
+            BenchCommand::Consume(args) => &mut args.target.namesrv,
+            BenchCommand::E2e(args) => &mut args.target.namesrv,
+            BenchCommand::Sweep(args) => &mut args.target.namesrv,
+            BenchCommand::Workload(args) => &mut args.namesrv,
+            BenchCommand::Compare(_) | BenchCommand::Limits(_) | BenchCommand::Reproduce(_) => {
+                return;
+            }
         };
-        *set = namesrv.to_owned();
+        *field = namesrv.to_owned();
     }
 }
 
@@ -132,16 +138,16 @@ mod tests {
 
     #[test]
     fn the_command_line_is_consistent() {
-        Arguments::command().debug_assert();
+        BenchCli::command().debug_assert();
     }
 
     #[test]
-    fn a_name_server_is_taken_over_where_none_is_named() {
+    fn the_default_name_server_applies_if_none_is_given() {
         let parsed = |words: &[&str]| {
             let words = words.iter().map(OsString::from).collect();
-            match Arguments::parse_as(words, Some("there:1"), None).verb {
-                Verb::Produce(args) => args.target.namesrv,
-                Verb::Limits(_) => "none".to_owned(),
+            match BenchCli::parse_with_defaults(words, Some("there:1"), None).verb {
+                BenchCommand::Produce(args) => args.target.namesrv,
+                BenchCommand::Limits(_) => "none".to_owned(),
                 other => panic!("{other:?}"),
             }
         };

@@ -3,31 +3,32 @@
 
 use ringmq_load::json::write_json;
 
-use super::usage::Usage;
-use crate::args::Compare as Args;
-use crate::compare::{Comparison, Judgement, Side};
+use super::usage::UsageError;
+use crate::args::CompareArgs as Args;
+use crate::compare::{ChangeVerdict, ComparisonSide, RunComparison};
 use crate::html;
 use crate::outcome::PAGE_FILE;
 
 pub(super) fn run(args: &Args) -> anyhow::Result<u8> {
-    let (before, after) = (Side::read(&args.before)?, Side::read(&args.after)?);
-    let mut against = before.differences(&after);
-    against.extend(before.unfit());
-    against.extend(after.unfit());
-    if !against.is_empty() && !args.force {
-        let list: String = against.iter().map(|reason| format!("\n  {reason}")).collect();
+    let before = ComparisonSide::read(&args.before)?;
+    let after = ComparisonSide::read(&args.after)?;
+    let mut mismatches = before.differences(&after);
+    mismatches.extend(before.invalid_runs());
+    mismatches.extend(after.invalid_runs());
+    if !mismatches.is_empty() && !args.force {
+        let list: String = mismatches.iter().map(|reason| format!("\n  {reason}")).collect();
         let text = format!("these results cannot be compared (--force does it anyway):{list}");
-        return Err(Usage(text).into());
+        return Err(UsageError(text).into());
     }
-    let comparison = Comparison::of(&before, &after, args.tolerance);
+    let comparison = RunComparison::new(&before, &after, args.tolerance);
     if comparison.rows.is_empty() {
-        return Err(Usage("the results have no metric in common".to_owned()).into());
+        return Err(UsageError("the results have no metric in common".to_owned()).into());
     }
     let list = |names: &[String]| names.join(", ");
     println!("A  {}\nB  {}\n", list(&comparison.before), list(&comparison.after));
     println!("{}", comparison.table());
     println!("resampled: {}; tolerance {:.1} %", comparison.resampled, args.tolerance * 100.0);
-    for reason in &against {
+    for reason in &mismatches {
         println!("forced though they differ: {reason}");
     }
     for remark in &comparison.remarks {
@@ -36,10 +37,10 @@ pub(super) fn run(args: &Args) -> anyhow::Result<u8> {
     let worse: Vec<&str> = comparison
         .rows
         .iter()
-        .filter(|row| row.judgement == Judgement::Regression)
+        .filter(|row| row.judgement == ChangeVerdict::Regression)
         .map(|row| row.figure.as_str())
         .collect();
-    if comparison.rows.iter().all(|row| row.judgement == Judgement::NotJudged) {
+    if comparison.rows.iter().all(|row| row.judgement == ChangeVerdict::NotJudged) {
         println!("nothing was judged: the runs have too few samples");
     } else if worse.is_empty() {
         println!("no regression");

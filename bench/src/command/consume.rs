@@ -6,52 +6,53 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use ringmq::{ConsumeFrom, Filter, Queue, QueueStats};
-use ringmq_load::check::Checker;
-use ringmq_load::cpu::CpuWatch;
-use ringmq_load::receive::{PushSettings, push, read_to};
-use ringmq_load::run::Run;
-use ringmq_load::session::Session;
+use ringmq_load::check::DeliveryChecker;
+use ringmq_load::cpu::CpuSampler;
+use ringmq_load::receive::{PushSettings, read_to_offsets, start_push_consumer};
+use ringmq_load::run::LoadRun;
+use ringmq_load::session::BenchSession;
 use tokio::task::JoinSet;
 
-use super::conclusion::conclude;
-use crate::args::{Consume, Receive};
-use crate::measured::{Frame, Measured, Receiving};
-use crate::progress::{self, Goal};
+use super::output::report_results;
+use crate::args::{ConsumeArgs, ConsumerMode};
+use crate::finished_run::{FinishedRun, ReceiveMetrics, ReportContext};
+use crate::progress::{self, ProgressTarget};
 
-const WAITING_PER_QUEUE: usize = 20_000;
+const BUFFERED_PER_QUEUE: usize = 20_000;
 const RECORDS_PER_POLL: usize = 8_192;
 /// Receive requests in flight. More do not make it faster.
 const POPS_MAX: usize = 16;
 const RECORDS_PER_POP: usize = 32;
-const CLOSE_LIMIT: Duration = Duration::from_secs(10);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
-const SILENCE_MAX: Duration = Duration::from_secs(15);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
-pub(super) async fn run(args: &Consume) -> anyhow::Result<u8> {
+pub(super) async fn run(args: &ConsumeArgs) -> anyhow::Result<u8> {
     if args.target.topic.is_none() {
         bail!(
             "no topic is given: use --topic T, after `ringmq-bench produce --topic T` has filled it"
         );
     }
-    let session = Session::open(&args.target, false).await?;
-    let queues = session.queues().await?;
-    let there: u64 = queues.iter().map(|q| q.max_offset - q.min_offset).sum();
-    let wanted = args.count.unwrap_or(there).min(there);
-    if wanted == 0 {
+    let session = BenchSession::open(&args.target, false).await?;
+    let queues = session.queue_stats().await?;
+    let stored: u64 = queues.iter().map(|q| q.max_offset - q.min_offset).sum();
+    let expected = args.count.unwrap_or(stored).min(stored);
+    if expected == 0 {
         bail!("the topic {} is empty", session.topic());
     }
-    let run = Arc::new(Run::start(0, |_| Checker::of_any_run(None)));
+    let run = Arc::new(LoadRun::start(0, |_| DeliveryChecker::for_any_run(None)));
     for queue in &queues {
-        run.checker().starts_at(&queue.queue.broker, queue.queue.id, queue.min_offset);
+        run.checker().set_start_offset(&queue.queue.broker, queue.queue.id, queue.min_offset);
     }
     let group = args.group.clone().unwrap_or_else(|| format!("bench-{:x}", run.id));
-    let shown = progress::show(&run, Goal { duration: None, messages: Some(wanted) }, "");
-    let cpu = CpuWatch::start(&run, session.broker_pid(&args.watch).await?)?;
+    let progress_display =
+        progress::show(&run, ProgressTarget { duration: None, messages: Some(expected) }, "");
+    let cpu = CpuSampler::start(&run, session.broker_pid(&args.watch).await?)?;
     let start_ns = run.clock.now_ns();
     match args.mode {
-        Receive::Push => by_push(args, &session, &run, &group, wanted).await?,
-        Receive::Pull => by_pull(&session, &run, &group, &queues).await?,
-        Receive::Pop => by_pop(args, &session, &run, &group, wanted).await?,
+        ConsumerMode::Push => consume_by_push(args, &session, &run, &group, expected).await?,
+        ConsumerMode::Pull => consume_by_pull(&session, &run, &group, &queues).await?,
+        ConsumerMode::Pop => consume_by_pop(args, &session, &run, &group, expected).await?,
     }
     let end_ns = run.progress().last_arrival_ns;
     let cpu = cpu.map(|watch| watch.finish(start_ns, end_ns));
@@ -59,72 +60,77 @@ pub(super) async fn run(args: &Consume) -> anyhow::Result<u8> {
         let admin = session.client(0).admin();
         admin.delete_group(&group).await.context("removing the run's group")?;
     }
-    drop(shown);
+    drop(progress_display);
     session.close().await?;
 
-    let measured = Measured {
+    let measured = FinishedRun {
         run,
         sent_ns: None,
-        punctuality: None,
-        // Due times are of another process.
-        receiving: Receiving::Rate(end_ns.saturating_sub(start_ns)),
+        adherence: None,
+        // No latency: the due times are on the clock of another process.
+        receiving: ReceiveMetrics::Rate(end_ns.saturating_sub(start_ns)),
         checked: true,
         raw: None,
         cpu,
     };
     let out = args.target.out.as_deref();
-    let frame = Frame { verb: "consume", disk: &args.watch.dir, flush: None, queued: false, out };
-    let mut outcome = measured.outcome(&frame, args)?;
+    let frame =
+        ReportContext { verb: "consume", disk: &args.watch.dir, flush: None, queued: false, out };
+    let mut outcome = measured.into_result(&frame, args)?;
     if args.count.is_none() {
-        // Nothing was sent here: all messages that the topic had when the run began must come.
-        outcome.report.correctness.expect_stored(there);
+        // Nothing was sent here: all messages that the topic had when the run began must be
+        // received.
+        outcome.report.correctness.expect_stored(stored);
     }
-    conclude(&outcome, out)
+    report_results(&outcome, out)
 }
 
-/// How many stored messages have come, also those that a producer has stored twice or damaged.
-fn arrived(run: &Run) -> u64 {
+/// Number of stored messages received, including foreign, duplicated and corrupt ones.
+fn arrived_count(run: &LoadRun) -> u64 {
     let received = run.progress().received;
     let checker = run.checker();
-    received + checker.foreign() + checker.so_far().duplicated + checker.so_far().corrupt
+    received
+        + checker.foreign()
+        + checker.faults_so_far().duplicated
+        + checker.faults_so_far().corrupt
 }
 
-async fn by_push(
-    args: &Consume,
-    session: &Session,
-    run: &Arc<Run>,
+async fn consume_by_push(
+    args: &ConsumeArgs,
+    session: &BenchSession,
+    run: &Arc<LoadRun>,
     group: &str,
-    wanted: u64,
+    expected: u64,
 ) -> anyhow::Result<()> {
     let settings = PushSettings {
         group: group.to_owned(),
         topic: session.topic().to_owned(),
         from: ConsumeFrom::First,
         concurrency: args.concurrency,
-        waiting: WAITING_PER_QUEUE,
+        max_waiting: BUFFERED_PER_QUEUE,
     };
-    let consumer = push(session.client(0), run, &settings, 0).await?;
+    let consumer = start_push_consumer(session.client(0), run, &settings, 0).await?;
 
     let mut last = (0, std::time::Instant::now());
-    while arrived(run) < wanted {
-        if arrived(run) != last.0 {
-            last = (arrived(run), std::time::Instant::now());
-        } else if last.1.elapsed() > SILENCE_MAX {
+    while arrived_count(run) < expected {
+        if arrived_count(run) != last.0 {
+            last = (arrived_count(run), std::time::Instant::now());
+        } else if last.1.elapsed() > IDLE_TIMEOUT {
             let hint =
                 if args.group.is_some() { "; the group continues at its offsets" } else { "" };
-            bail!("{} of {wanted} messages came, then none for {SILENCE_MAX:?}{hint}", last.0);
+            bail!("{} of {expected} messages came, then none for {IDLE_TIMEOUT:?}{hint}", last.0);
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
-    consumer.close(CLOSE_LIMIT).await.context("closing the consumer")
+    consumer.close(CLOSE_TIMEOUT).await.context("closing the consumer")
 }
 
-async fn by_pop(
-    args: &Consume,
-    session: &Session,
-    run: &Arc<Run>,
+async fn consume_by_pop(
+    args: &ConsumeArgs,
+    session: &BenchSession,
+    run: &Arc<LoadRun>,
     group: &str,
-    wanted: u64,
+    expected: u64,
 ) -> anyhow::Result<()> {
     let consumer = session
         .client(0)
@@ -136,18 +142,19 @@ async fn by_pop(
         .context("starting the consumer")?;
     let mut workers = JoinSet::new();
     for _ in 0..args.concurrency.min(POPS_MAX) {
-        let (consumer, run) = (consumer.clone(), Arc::clone(run));
+        let consumer = consumer.clone();
+        let run = Arc::clone(run);
         workers.spawn(async move {
             let mut last = std::time::Instant::now();
-            while arrived(&run) < wanted {
-                let received = consumer.receive(RECORDS_PER_POP, LOOK_EVERY).await?;
+            while arrived_count(&run) < expected {
+                let received = consumer.receive(RECORDS_PER_POP, CHECK_INTERVAL).await?;
                 if !received.is_empty() {
                     last = std::time::Instant::now();
-                } else if last.elapsed() > SILENCE_MAX {
+                } else if last.elapsed() > IDLE_TIMEOUT {
                     break;
                 }
                 for message in &received {
-                    run.note_received(message.record());
+                    run.record_received(message.record());
                 }
                 for acknowledged in consumer.ack_batch(received).await {
                     acknowledged?;
@@ -159,12 +166,12 @@ async fn by_pop(
     while let Some(ended) = workers.join_next().await {
         ended.context("a worker panicked")?.context("receiving")?;
     }
-    consumer.close(CLOSE_LIMIT).await.context("closing the consumer")
+    consumer.close(CLOSE_TIMEOUT).await.context("closing the consumer")
 }
 
-async fn by_pull(
-    session: &Session,
-    run: &Run,
+async fn consume_by_pull(
+    session: &BenchSession,
+    run: &LoadRun,
     group: &str,
     queues: &[QueueStats],
 ) -> anyhow::Result<()> {
@@ -175,7 +182,7 @@ async fn by_pull(
     let mut consumer = builder
         .from(ConsumeFrom::First)
         .max_records(RECORDS_PER_POLL)
-        .max_waiting(WAITING_PER_QUEUE)
+        .max_waiting(BUFFERED_PER_QUEUE)
         .build()
         .await
         .context("starting the consumer")?;
@@ -184,6 +191,6 @@ async fn by_pull(
         .filter(|q| q.max_offset > q.min_offset)
         .map(|q| (q.queue.clone(), q.max_offset))
         .collect();
-    read_to(&mut consumer, run, ends).await?;
-    consumer.close(CLOSE_LIMIT).await.context("closing the consumer")
+    read_to_offsets(&mut consumer, run, ends).await?;
+    consumer.close(CLOSE_TIMEOUT).await.context("closing the consumer")
 }

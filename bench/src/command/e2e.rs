@@ -5,62 +5,62 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringmq::ConsumeFrom;
-use ringmq_load::check::Checker;
-use ringmq_load::cpu::CpuWatch;
-use ringmq_load::receive::{PushSettings, drain, push};
-use ringmq_load::run::Run;
-use ringmq_load::sending::Sending;
-use ringmq_load::session::Session;
+use ringmq_load::check::DeliveryChecker;
+use ringmq_load::cpu::CpuSampler;
+use ringmq_load::generator::LoadGenerator;
+use ringmq_load::receive::{PushSettings, drain, start_push_consumer};
+use ringmq_load::run::LoadRun;
+use ringmq_load::session::BenchSession;
 
-use super::conclusion::conclude;
-use super::extent::Extent;
+use super::output::report_results;
 use super::produce;
-use crate::args::{EndToEnd, Load, Watch};
-use crate::measured::{Frame, Measured, Receiving};
+use super::run_length::RunLength;
+use crate::args::{EndToEndArgs, LoadArgs, MonitorArgs};
+use crate::finished_run::{FinishedRun, ReceiveMetrics, ReportContext};
 use crate::progress;
 
-pub(super) const WAITING_PER_QUEUE: usize = 10_000;
-pub(super) const CLOSE_LIMIT: Duration = Duration::from_secs(10);
+pub(super) const BUFFERED_PER_QUEUE: usize = 10_000;
+pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The consumers.
+/// Size and concurrency of the consumer group.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Members {
+pub(super) struct ConsumerGroupSize {
     pub consumers: u32,
-    /// Listener calls at a time, each consumer.
+    /// Concurrent listener calls per consumer.
     pub concurrency: usize,
 }
 
-pub(super) async fn run(args: &EndToEnd) -> anyhow::Result<u8> {
-    let session = Session::open(&args.target, true).await?;
-    let members = Members { consumers: args.consumers, concurrency: args.concurrency };
+pub(super) async fn run(args: &EndToEndArgs) -> anyhow::Result<u8> {
+    let session = BenchSession::open(&args.target, true).await?;
+    let members = ConsumerGroupSize { consumers: args.consumers, concurrency: args.concurrency };
     let raw = args.with_limits.then_some(args.watch.dir.as_path());
     let measured = measure(&session, &args.load, members, &args.watch, raw, "").await?;
     session.close().await?;
-    let frame = Frame {
+    let frame = ReportContext {
         verb: "e2e",
         disk: &args.watch.dir,
         flush: Some(args.load.flush),
         queued: args.load.is_queued(),
         out: args.target.out.as_deref(),
     };
-    conclude(&measured.outcome(&frame, args)?, args.target.out.as_deref())
+    report_results(&measured.into_result(&frame, args)?, args.target.out.as_deref())
 }
 
 /// Sends `load` and receives it with a new group.
 pub(super) async fn measure(
-    session: &Session,
-    load: &Load,
-    members: Members,
-    watch: &Watch,
+    session: &BenchSession,
+    load: &LoadArgs,
+    members: ConsumerGroupSize,
+    watch: &MonitorArgs,
     raw: Option<&Path>,
     title: &str,
-) -> anyhow::Result<Measured> {
-    let extent = Extent::of(load);
+) -> anyhow::Result<FinishedRun> {
+    let length = RunLength::from_load(load);
     let producers = session.producers(load).await?;
-    let queues = session.queues().await?;
-    let run = Arc::new(Run::start(extent.warm_up_ns(), |id| Checker::new(id, None)));
+    let queues = session.queue_stats().await?;
+    let run = Arc::new(LoadRun::start(length.warm_up_ns(), |id| DeliveryChecker::new(id, None)));
     for queue in &queues {
-        run.checker().starts_at(&queue.queue.broker, queue.queue.id, queue.max_offset);
+        run.checker().set_start_offset(&queue.queue.broker, queue.queue.id, queue.max_offset);
     }
     let settings = PushSettings {
         group: format!("bench-{:x}", run.id),
@@ -68,31 +68,33 @@ pub(super) async fn measure(
         // Older messages are of another run.
         from: ConsumeFrom::Last,
         concurrency: members.concurrency,
-        waiting: WAITING_PER_QUEUE,
+        max_waiting: BUFFERED_PER_QUEUE,
     };
     let mut consumers = Vec::new();
     for index in 0..members.consumers as usize {
-        // The first gets all queues. The others only have to be members.
-        let wanted = if index == 0 { queues.len() } else { 0 };
-        consumers.push(push(session.client(index), &run, &settings, wanted).await?);
+        // Wait until the first consumer owns all queues. The others only have to join.
+        let queues_min = if index == 0 { queues.len() } else { 0 };
+        consumers
+            .push(start_push_consumer(session.client(index), &run, &settings, queues_min).await?);
     }
-    let cpu = CpuWatch::start(&run, session.broker_pid(watch).await?)?;
+    let cpu = CpuSampler::start(&run, session.broker_pid(watch).await?)?;
     let topic = session.topic();
-    let mut sending = Sending::new(&run, &producers, topic, load, extent.messages, extent.warm_up);
-    sending.warm_up_for(extent.warm_up);
-    let shown = progress::show(&run, extent.goal(), title);
-    let raw = produce::send(&mut sending, &extent, raw).await?;
+    let mut sending =
+        LoadGenerator::new(&run, &producers, topic, load, length.messages, length.warm_up);
+    sending.start_warm_up(length.warm_up);
+    let progress_display = progress::show(&run, length.progress_target(), title);
+    let raw = produce::send(&mut sending, &length, raw).await?;
     drain(&run).await;
     let cpu = cpu.map(|watch| watch.finish(run.warm_up_ns(), run.progress().last_arrival_ns));
     for consumer in consumers {
-        consumer.close(CLOSE_LIMIT).await?;
+        consumer.close(CLOSE_TIMEOUT).await?;
     }
     session.client(0).admin().delete_group(&settings.group).await?;
-    drop(shown);
-    Ok(Measured {
+    drop(progress_display);
+    Ok(FinishedRun {
         sent_ns: Some(sending.measured_ns()),
-        punctuality: sending.punctuality(),
-        receiving: Receiving::Latency(sending.paused_ns()),
+        adherence: sending.schedule_adherence(),
+        receiving: ReceiveMetrics::Latency(sending.paused_ns()),
         checked: true,
         raw,
         cpu,

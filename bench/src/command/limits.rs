@@ -1,22 +1,22 @@
-//! `limits`: disk and loopback alone.
+//! `limits`: measures the raw disk and loopback.
 
-use crate::args::Limits;
+use crate::args::LimitsArgs;
 
 #[cfg(target_os = "linux")]
-pub(super) fn run(args: &Limits) -> anyhow::Result<()> {
-    use ringmq_load::environment::Environment;
-    use ringmq_load::limits::kept::{self, Document};
-    use ringmq_load::report::figures_table;
+pub(super) fn run(args: &LimitsArgs) -> anyhow::Result<()> {
+    use ringmq_load::environment::HostEnvironment;
+    use ringmq_load::limits::cache::{self, LimitsFile};
+    use ringmq_load::report::latency_summary_table;
 
     let limits = ringmq_load::limits::measure(&args.dir, args.duration)?;
-    let environment = Environment::read(&args.dir);
+    let environment = HostEnvironment::read(&args.dir);
     println!("{}\n", environment.summary());
     let rows = [
         ("durable write, 4 KiB", &limits.durable_write_4kib),
         ("loopback, 256 B, two CPUs", &limits.loopback_round_trip_256b_two_cpus),
         ("loopback, 256 B, one CPU", &limits.loopback_round_trip_256b_one_cpu),
     ];
-    println!("{}", figures_table(&rows));
+    println!("{}", latency_summary_table(&rows));
     let rates = [
         ("sequential write, 1 MiB x 4", Some(limits.sequential_write_1mib_qd4_bytes_per_second)),
         ("loopback, one stream", Some(limits.loopback_one_stream_bytes_per_second)),
@@ -28,15 +28,15 @@ pub(super) fn run(args: &Limits) -> anyhow::Result<()> {
             None => println!("{name:<30}not available here"),
         }
     }
-    let document = Document::new(environment, limits);
+    let document = LimitsFile::new(environment, limits);
     if let Some(directory) = &args.out {
-        kept::keep(&document, &[directory])?;
-        eprintln!("wrote {}", directory.join(kept::FILE).display());
+        cache::save(&document, &[directory])?;
+        eprintln!("wrote {}", directory.join(cache::FILE).display());
     }
-    // Later runs on this host are compared with it. Without a cache they report that nothing was
-    // measured.
-    if let Some(cache) = kept::cache_directory()
-        && let Err(error) = kept::keep(&document, &[&cache])
+    // Later runs on this host are compared with the cached limits. Without a cache they report that
+    // nothing was measured.
+    if let Some(cache) = cache::cache_directory()
+        && let Err(error) = cache::save(&document, &[&cache])
     {
         eprintln!("not kept for later runs: {error:#}");
     }
@@ -44,6 +44,6 @@ pub(super) fn run(args: &Limits) -> anyhow::Result<()> {
 }
 
 #[cfg(not(target_os = "linux"))]
-pub(super) fn run(_: &Limits) -> anyhow::Result<()> {
+pub(super) fn run(_: &LimitsArgs) -> anyhow::Result<()> {
     anyhow::bail!("the raw disk is measured through io_uring, which only Linux has")
 }

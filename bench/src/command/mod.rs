@@ -1,46 +1,46 @@
-//! The verbs.
+//! The subcommands of `ringmq-bench`.
 
 mod compare;
-mod conclusion;
 mod consume;
 mod e2e;
-mod extent;
 mod limits;
+mod output;
 mod produce;
 mod reproduce;
+mod run_length;
 mod sweep;
 mod usage;
 mod workload;
 
 use anyhow::Context as _;
 
-use crate::args::{Arguments, Verb};
-use usage::Usage;
+use crate::args::{BenchCli, BenchCommand};
+use usage::UsageError;
 
 /// Runs what the command line asks for and returns the exit code.
-pub fn run(arguments: Arguments) -> anyhow::Result<u8> {
-    if let Some(directory) = arguments.out() {
+pub fn run(arguments: BenchCli) -> anyhow::Result<u8> {
+    if let Some(directory) = arguments.out_dir() {
         // Before the run, so that a directory that cannot be made does not cost an hour.
         std::fs::create_dir_all(directory)
             .with_context(|| format!("making the directory {}", directory.display()))?;
     }
     match arguments.verb {
-        Verb::Produce(args) => block_on(args.target.threads, produce::run(&args)),
-        Verb::Consume(args) => block_on(args.target.threads, consume::run(&args)),
-        Verb::E2e(args) => block_on(args.target.threads, e2e::run(&args)),
-        Verb::Sweep(args) => block_on(args.target.threads, sweep::run(&args)),
-        Verb::Workload(args) => block_on(args.threads, workload::run(&args)),
-        Verb::Compare(args) => compare::run(&args),
-        Verb::Limits(args) => limits::run(&args).map(|()| 0),
-        Verb::Reproduce(args) => reproduce::run(&args).map(|()| 0),
+        BenchCommand::Produce(args) => block_on(args.target.threads, produce::run(&args)),
+        BenchCommand::Consume(args) => block_on(args.target.threads, consume::run(&args)),
+        BenchCommand::E2e(args) => block_on(args.target.threads, e2e::run(&args)),
+        BenchCommand::Sweep(args) => block_on(args.target.threads, sweep::run(&args)),
+        BenchCommand::Workload(args) => block_on(args.threads, workload::run(&args)),
+        BenchCommand::Compare(args) => compare::run(&args),
+        BenchCommand::Limits(args) => limits::run(&args).map(|()| 0),
+        BenchCommand::Reproduce(args) => reproduce::run(&args).map(|()| 0),
     }
 }
 
-/// Runs it and prints an error. Returns the exit code in any case.
-pub fn run_to_code(arguments: Arguments) -> u8 {
+/// Like [`run`], but prints an error and converts it to an exit code.
+pub fn run_to_exit_code(arguments: BenchCli) -> u8 {
     run(arguments).unwrap_or_else(|error| {
         eprintln!("error: {error:#}");
-        if error.is::<Usage>() { 2 } else { 1 }
+        if error.is::<UsageError>() { 2 } else { 1 }
     })
 }
 

@@ -9,69 +9,70 @@ use std::time::Duration;
 use anyhow::Context as _;
 use anyhow::bail;
 
-use super::conclusion::conclude;
-use super::extent::Extent;
-use crate::args::{Load, Produce, Watch};
-use crate::measured::{Frame, Measured, Receiving};
+use super::output::report_results;
+use super::run_length::RunLength;
+use crate::args::{LoadArgs, MonitorArgs, ProduceArgs};
+use crate::finished_run::{FinishedRun, ReceiveMetrics, ReportContext};
 use crate::progress;
-use ringmq_load::check::Checker;
-use ringmq_load::cpu::CpuWatch;
+use ringmq_load::check::DeliveryChecker;
+use ringmq_load::cpu::CpuSampler;
+use ringmq_load::generator::LoadGenerator;
 use ringmq_load::limits::RawSamples;
 use ringmq_load::receive::read_between;
-use ringmq_load::run::Run;
-use ringmq_load::sending::Sending;
-use ringmq_load::session::Session;
+use ringmq_load::run::LoadRun;
+use ringmq_load::session::BenchSession;
 
-/// Length of the turns of load and raw measurement.
+/// Length of the alternating time slices of load and raw measurement.
 #[cfg(target_os = "linux")]
 const SLICE: Duration = Duration::from_secs(1);
 
-pub(super) async fn run(args: &Produce) -> anyhow::Result<u8> {
-    let session = Session::open(&args.target, true).await?;
+pub(super) async fn run(args: &ProduceArgs) -> anyhow::Result<u8> {
+    let session = BenchSession::open(&args.target, true).await?;
     let raw = args.with_limits.then_some(args.watch.dir.as_path());
     let measured = measure(&session, &args.load, &args.watch, raw, !args.no_check, "").await?;
     session.close().await?;
-    let frame = Frame {
+    let frame = ReportContext {
         verb: "produce",
         disk: &args.watch.dir,
         flush: Some(args.load.flush),
         queued: args.load.is_queued(),
         out: args.target.out.as_deref(),
     };
-    conclude(&measured.outcome(&frame, args)?, args.target.out.as_deref())
+    report_results(&measured.into_result(&frame, args)?, args.target.out.as_deref())
 }
 
-/// Sends `load` and, with `check`, reads it back. `raw` is the directory to measure in turns with
-/// it.
+/// Sends `load` and, with `check`, reads it back. `raw` is the directory for interleaved raw
+/// measurements.
 pub(super) async fn measure(
-    session: &Session,
-    load: &Load,
-    watch: &Watch,
+    session: &BenchSession,
+    load: &LoadArgs,
+    watch: &MonitorArgs,
     raw: Option<&Path>,
     check: bool,
     title: &str,
-) -> anyhow::Result<Measured> {
-    let extent = Extent::of(load);
+) -> anyhow::Result<FinishedRun> {
+    let length = RunLength::from_load(load);
     let producers = session.producers(load).await?;
-    let before = session.queues().await?;
-    let run = Arc::new(Run::start(extent.warm_up_ns(), |id| Checker::new(id, None)));
-    let cpu = CpuWatch::start(&run, session.broker_pid(watch).await?)?;
+    let before = session.queue_stats().await?;
+    let run = Arc::new(LoadRun::start(length.warm_up_ns(), |id| DeliveryChecker::new(id, None)));
+    let cpu = CpuSampler::start(&run, session.broker_pid(watch).await?)?;
     let topic = session.topic();
-    let mut sending = Sending::new(&run, &producers, topic, load, extent.messages, extent.warm_up);
-    sending.warm_up_for(extent.warm_up);
-    let shown = progress::show(&run, extent.goal(), title);
-    let raw = send(&mut sending, &extent, raw).await?;
+    let mut sending =
+        LoadGenerator::new(&run, &producers, topic, load, length.messages, length.warm_up);
+    sending.start_warm_up(length.warm_up);
+    let progress_display = progress::show(&run, length.progress_target(), title);
+    let raw = send(&mut sending, &length, raw).await?;
     let cpu = cpu.map(|watch| watch.finish(run.warm_up_ns(), run.clock.now_ns()));
     if check {
         let acknowledged = run.checker().acknowledged();
-        let after = session.queues_after(&before, acknowledged).await?;
+        let after = session.wait_for_messages(&before, acknowledged).await?;
         read_between(session.client(0), &run, &before, &after).await?;
     }
-    drop(shown);
-    Ok(Measured {
+    drop(progress_display);
+    Ok(FinishedRun {
         sent_ns: Some(sending.measured_ns()),
-        punctuality: sending.punctuality(),
-        receiving: Receiving::Nothing,
+        adherence: sending.schedule_adherence(),
+        receiving: ReceiveMetrics::Nothing,
         checked: check,
         raw,
         cpu,
@@ -79,41 +80,41 @@ pub(super) async fn measure(
     })
 }
 
-/// Sends in one piece, or in turns with raw measurements in the directory `raw`.
+/// Sends continuously, or interleaved with raw measurements in the directory `raw`.
 pub(super) async fn send(
-    sending: &mut Sending,
-    extent: &Extent,
+    sending: &mut LoadGenerator,
+    length: &RunLength,
     raw: Option<&Path>,
 ) -> anyhow::Result<Option<RawSamples>> {
     match raw {
         None => {
-            sending.slice(extent.duration).await?;
+            sending.send_for(length.duration).await?;
             Ok(None)
         }
         #[cfg(target_os = "linux")]
-        Some(directory) => in_turns(sending, directory, extent.duration).await.map(Some),
+        Some(directory) => send_interleaved(sending, directory, length.duration).await.map(Some),
         #[cfg(not(target_os = "linux"))]
         Some(_) => bail!("--with-limits measures through io_uring, which only Linux has"),
     }
 }
 
 #[cfg(target_os = "linux")]
-async fn in_turns(
-    sending: &mut Sending,
+async fn send_interleaved(
+    sending: &mut LoadGenerator,
     directory: &Path,
     duration: Duration,
 ) -> anyhow::Result<RawSamples> {
     if duration.is_zero() {
         bail!("--with-limits needs time to measure in: give a longer --duration");
     }
-    let mut probes = ringmq_load::limits::Probes::start(directory)?;
+    let mut probes = ringmq_load::limits::HardwareProbes::start(directory)?;
     let mut left = duration;
     while !left.is_zero() && !sending.is_done() {
         let slice = left.min(SLICE);
-        sending.slice(slice).await?;
+        sending.send_for(slice).await?;
         left -= slice;
         // The probes block, and the client's runtime must continue to send heartbeats.
-        probes = tokio::task::spawn_blocking(move || probes.slice(SLICE).map(|()| probes))
+        probes = tokio::task::spawn_blocking(move || probes.measure_slice(SLICE).map(|()| probes))
             .await
             .context("measuring raw disk and loopback")??;
     }

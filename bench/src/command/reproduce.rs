@@ -1,29 +1,29 @@
 //! `reproduce`: measures the goals of RingMQ again, and writes `bench/RESULTS.md`.
 //!
 //! cargo builds and runs the benchmark in a checkout. The page is written from all results that are
-//! kept there, so one subject or one row of the scoreboard can be measured alone.
+//! stored there, so one subject or one row of the scoreboard can be measured alone.
 
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, bail};
-use ringmq_load::environment::{Environment, since_epoch_ms};
+use ringmq_load::environment::{HostEnvironment, since_epoch_ms};
 use ringmq_load::json::read_json;
 
-use super::usage::Usage;
-use crate::args::Reproduce;
-use crate::goals::kept::{Kept, read_all};
-use crate::goals::page::page;
+use super::usage::UsageError;
+use crate::args::ReproduceArgs;
+use crate::goals::page::render_page;
 use crate::goals::peers;
-use crate::goals::scoreboard::{self, ENTRIES, Entry, Scoreboard};
-use crate::goals::subjects::{SUBJECTS, Subject};
+use crate::goals::saved::{SavedRun, read_all};
+use crate::goals::scoreboard::{self, ENTRIES, Scoreboard, ScoreboardEntry};
+use crate::goals::subjects::{BenchSubject, SUBJECTS};
 
 /// The arguments of cargo that build and start the benchmark.
 const CARGO_ARGUMENTS: [&str; 6] = ["bench", "-p", "ringmq-benchmarks", "--bench", "goals", "--"];
-/// Names a build of the benchmark to run instead.
-const PROGRAM: &str = "BENCH_GOALS";
+/// Environment variable that names a prebuilt benchmark to run instead.
+const PROGRAM_ENV: &str = "BENCH_GOALS";
 
-pub(super) fn run(args: &Reproduce) -> anyhow::Result<()> {
+pub(super) fn run(args: &ReproduceArgs) -> anyhow::Result<()> {
     if args.list {
         for subject in &SUBJECTS {
             println!("{:<12}{}", subject.name, subject.title);
@@ -36,11 +36,12 @@ pub(super) fn run(args: &Reproduce) -> anyhow::Result<()> {
         return Ok(());
     }
     let is_known = |name: &str| {
-        SUBJECTS.iter().any(|it| it.name == name) || ENTRIES.iter().any(|it| it.is_named(name))
+        SUBJECTS.iter().any(|it| it.name == name)
+            || ENTRIES.iter().any(|it| it.is_selected_by(name))
     };
     if let Some(unknown) = args.subjects.iter().find(|name| !is_known(name)) {
         let text = format!("there is no subject {unknown}: --list names all subjects and rows");
-        return Err(Usage(text).into());
+        return Err(UsageError(text).into());
     }
     let bench = args.checkout.join("bench");
     if !bench.join("benches/goals").is_dir() {
@@ -48,34 +49,37 @@ pub(super) fn run(args: &Reproduce) -> anyhow::Result<()> {
             "{} is no checkout of this version of RingMQ: name one with --checkout",
             args.checkout.display()
         );
-        return Err(Usage(text).into());
+        return Err(UsageError(text).into());
     }
     if let Some(iggy) = args.iggy.as_ref().filter(|iggy| !iggy.join("iggy-server").is_file()) {
-        return Err(Usage(format!("--iggy: there is no iggy-server in {}", iggy.display())).into());
+        return Err(
+            UsageError(format!("--iggy: there is no iggy-server in {}", iggy.display())).into()
+        );
     }
     let measured = if args.page_only { Ok(()) } else { measure_all(&bench.join("results"), args) };
     // The runs before a failure are kept, so the page must have them.
     measured.and(write_page(&bench))
 }
 
-fn measure_all(results: &Path, args: &Reproduce) -> anyhow::Result<()> {
+fn measure_all(results: &Path, args: &ReproduceArgs) -> anyhow::Result<()> {
     let names = &args.subjects;
-    let is_selected =
-        |entry: &&Entry| names.is_empty() || names.iter().any(|name| entry.is_named(name));
-    let selected: Vec<&Entry> = ENTRIES.iter().filter(is_selected).collect();
+    let is_selected = |entry: &&ScoreboardEntry| {
+        names.is_empty() || names.iter().any(|name| entry.is_selected_by(name))
+    };
+    let selected: Vec<&ScoreboardEntry> = ENTRIES.iter().filter(is_selected).collect();
     let mut board = Scoreboard::read(results)?;
     for entries in selected.chunk_by(|a, b| a.run == b.run) {
         let numbers: Vec<String> = entries.iter().map(|entry| entry.number.to_string()).collect();
         let rows = format!("--rows={}", numbers.join(","));
         let mut arguments: Vec<&str> = entries[0].run.to_vec();
-        arguments.extend(entries[0].is_of_peers().then_some(rows.as_str()));
+        arguments.extend(entries[0].is_peer_comparison().then_some(rows.as_str()));
         board.merge(entries, measure(&arguments, args)?)?;
         board.write(results)?;
     }
-    let is_wanted =
-        |subject: &&Subject| names.is_empty() || names.iter().any(|name| name == subject.name);
-    for subject in SUBJECTS.iter().filter(is_wanted) {
-        subject.keep(results, &measure(&subject.arguments(), args)?)?;
+    let is_requested =
+        |subject: &&BenchSubject| names.is_empty() || names.iter().any(|name| name == subject.name);
+    for subject in SUBJECTS.iter().filter(is_requested) {
+        subject.save(results, &measure(&subject.arguments(), args)?)?;
     }
     Ok(())
 }
@@ -84,7 +88,8 @@ fn measure_all(results: &Path, args: &Reproduce) -> anyhow::Result<()> {
 fn write_page(bench: &Path) -> anyhow::Result<()> {
     let all = read_all(&bench.join("results"))?;
     let board = Scoreboard::read(&bench.join("results"))?;
-    let files = [("RESULTS.md", page(&board, &all)?), ("results/scoreboard.svg", board.chart()?)];
+    let files =
+        [("RESULTS.md", render_page(&board, &all)?), ("results/scoreboard.svg", board.chart()?)];
     for (name, text) in files {
         let path = bench.join(name);
         std::fs::write(&path, text).with_context(|| format!("writing {}", path.display()))?;
@@ -94,7 +99,7 @@ fn write_page(bench: &Path) -> anyhow::Result<()> {
 }
 
 /// Runs the benchmark in a checkout. The first argument is the subject.
-fn measure(arguments: &[&str], args: &Reproduce) -> anyhow::Result<Kept> {
+fn measure(arguments: &[&str], args: &ReproduceArgs) -> anyhow::Result<SavedRun> {
     let out = tempfile::tempdir().context("making a directory for the result")?;
     let iggy = args.iggy.as_ref().filter(|_| arguments[0] == peers::SUBJECT);
     let command = format!(
@@ -105,7 +110,7 @@ fn measure(arguments: &[&str], args: &Reproduce) -> anyhow::Result<Kept> {
     );
     eprintln!("{command}");
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let program = std::env::var_os(PROGRAM);
+    let program = std::env::var_os(PROGRAM_ENV);
     let mut run = Command::new(program.as_ref().unwrap_or(&cargo));
     if program.is_none() {
         run.args(CARGO_ARGUMENTS);
@@ -123,11 +128,11 @@ fn measure(arguments: &[&str], args: &Reproduce) -> anyhow::Result<Kept> {
     if !status.success() {
         bail!("{command} ended with {status}");
     }
-    Ok(Kept {
+    Ok(SavedRun {
         command,
         commit: commit_of(&args.checkout),
         measured_at_ms: since_epoch_ms(),
-        environment: Environment::read(args.dir.as_deref().unwrap_or(&args.checkout)),
+        environment: HostEnvironment::read(args.dir.as_deref().unwrap_or(&args.checkout)),
         results: read_json(&out.path().join(format!("{}.json", arguments[0])))?,
     })
 }

@@ -1,57 +1,58 @@
-//! `sweep`: the highest open-loop rate at which the bounds hold.
+//! `sweep`: the highest open-loop rate that meets the SLO.
 
 use std::time::Duration;
 
-use ringmq_load::report::{Step, Sweep};
-use ringmq_load::search::{Answer, Next, Search, Verdict};
-use ringmq_load::session::Session;
-use ringmq_load::text::grouped;
+use ringmq_load::report::{SweepReport, SweepStep};
+use ringmq_load::search::{NextSearchStep, RateSearch, SearchOutcome, StepVerdict};
+use ringmq_load::session::BenchSession;
+use ringmq_load::text::group_digits;
 
-use super::conclusion::{closing_lines, tables, write};
-use super::e2e::{self, Members};
+use super::e2e::{self, ConsumerGroupSize};
+use super::output::{closing_lines, result_tables, write_files};
 use super::produce;
-use crate::args::{Of, Sweep as Args};
-use crate::measured::Frame;
-use crate::outcome::{Outcome, Track};
+use crate::args::{SweepArgs as Args, SweepLatency};
+use crate::finished_run::ReportContext;
+use crate::outcome::{LatencySeries, RunResult};
 
-/// Listener calls at a time, each consumer.
+/// Concurrent listener calls per consumer.
 const CONCURRENCY: usize = 64;
 
 pub(super) async fn run(args: &Args) -> anyhow::Result<u8> {
-    let session = Session::open(&args.target, true).await?;
-    let mut search = Search::new(args.min_rate, args.max_rate, args.resolution);
-    let (mut steps, mut last) = (Vec::new(), None);
-    let answer = loop {
+    let session = BenchSession::open(&args.target, true).await?;
+    let mut search = RateSearch::new(args.min_rate, args.max_rate, args.resolution);
+    let mut steps = Vec::new();
+    let mut last = None;
+    let result = loop {
         let (rate, confirmation) = match search.next() {
-            Next::Done(answer) => break answer,
-            Next::Try(rate) => (rate, false),
-            Next::Confirm(rate) => (rate, true),
+            NextSearchStep::Done(result) => break result,
+            NextSearchStep::Try(rate) => (rate, false),
+            NextSearchStep::Confirm(rate) => (rate, true),
         };
         let duration = if confirmation {
             args.confirm_duration.unwrap_or(args.step_duration * 2)
         } else {
             args.step_duration
         };
-        let title = format!("step {} at {}/s", steps.len() + 1, grouped(rate));
-        let outcome = one_step(args, &session, rate, duration, &title).await?;
-        let step = judge(args, rate, confirmation, &outcome);
-        eprintln!("{title}: {}", step.words());
-        search.note(step.verdict);
+        let title = format!("step {} at {}/s", steps.len() + 1, group_digits(rate));
+        let outcome = run_step(args, &session, rate, duration, &title).await?;
+        let step = evaluate_step(args, rate, confirmation, &outcome);
+        eprintln!("{title}: {}", step.verdict_text());
+        search.record_verdict(step.verdict);
         steps.push(step);
         last = Some(outcome);
     };
     session.close().await?;
     let mut outcome = last.expect("a search makes at least one step");
-    let mut sweep = Sweep::new(args.slo.to_string(), answer, steps);
-    if let Answer::Rate(rate, _) = answer {
+    let mut sweep = SweepReport::new(args.slo.to_string(), result, steps);
+    if let SearchOutcome::Rate(rate, _) = result {
         let measured = (args.step_duration - args.warmup).as_secs_f64();
-        sweep.remark = args.slo.thin((rate as f64 * measured) as u64);
+        sweep.remark = args.slo.few_samples_warning((rate as f64 * measured) as u64);
     }
     outcome.report.sweep = Some(sweep.clone());
-    write(&outcome, args.target.out.as_deref())?;
+    write_files(&outcome, args.target.out.as_deref())?;
     println!("{}", sweep.table());
-    // Figures of the last step: the confirmation, or the step at which the search ended.
-    print!("{}", tables(&outcome));
+    // Results of the last step: the confirmation, or the step at which the search ended.
+    print!("{}", result_tables(&outcome));
     for line in closing_lines(&outcome.report) {
         println!("{line}");
     }
@@ -59,74 +60,76 @@ pub(super) async fn run(args: &Args) -> anyhow::Result<u8> {
     if let Some(remark) = &sweep.remark {
         println!("note: {remark}");
     }
-    Ok(exit_code(answer))
+    Ok(exit_code(result))
 }
 
-fn exit_code(answer: Answer) -> u8 {
-    match answer {
-        Answer::Rate(..) => 0,
-        Answer::Nothing | Answer::Unsteady | Answer::Faulty => 1,
-        Answer::Saturated => 3,
+fn exit_code(result: SearchOutcome) -> u8 {
+    match result {
+        SearchOutcome::Rate(..) => 0,
+        SearchOutcome::NoRate | SearchOutcome::Unsteady | SearchOutcome::Faulty => 1,
+        SearchOutcome::Saturated => 3,
     }
 }
 
-async fn one_step(
+async fn run_step(
     args: &Args,
-    session: &Session,
+    session: &BenchSession,
     rate: u64,
     duration: Duration,
     title: &str,
-) -> anyhow::Result<Outcome> {
+) -> anyhow::Result<RunResult> {
     let load = args.load(rate, duration);
     let measured = match args.of {
-        Of::Produce => produce::measure(session, &load, &args.watch, None, true, title).await?,
-        Of::E2e => {
-            let members = Members { consumers: args.consumers, concurrency: CONCURRENCY };
+        SweepLatency::Produce => {
+            produce::measure(session, &load, &args.watch, None, true, title).await?
+        }
+        SweepLatency::E2e => {
+            let members = ConsumerGroupSize { consumers: args.consumers, concurrency: CONCURRENCY };
             e2e::measure(session, &load, members, &args.watch, None, title).await?
         }
     };
-    let frame = Frame {
+    let frame = ReportContext {
         verb: "sweep",
         disk: &args.watch.dir,
         flush: Some(args.flush),
         queued: false,
         out: args.target.out.as_deref(),
     };
-    measured.outcome(&frame, args)
+    measured.into_result(&frame, args)
 }
 
-fn judge(args: &Args, rate: u64, confirmation: bool, outcome: &Outcome) -> Step {
+fn evaluate_step(args: &Args, rate: u64, confirmation: bool, outcome: &RunResult) -> SweepStep {
     let report = &outcome.report;
     let direction = match args.of {
-        Of::Produce => "produce",
-        Of::E2e => "receive",
+        SweepLatency::Produce => "produce",
+        SweepLatency::E2e => "receive",
     };
-    let track = outcome.tracks.iter().find(|track| track.direction == direction);
+    let track = outcome.series.iter().find(|track| track.direction == direction);
     let saturated = report.generator.as_ref().is_some_and(|generator| generator.saturated);
     let mut reasons = Vec::new();
     let verdict = if !report.correctness.faults.is_clean() {
         reasons.push(report.correctness.faults.to_string());
-        Verdict::Faulty
+        StepVerdict::Faulty
     } else if report.correctness.failed > 0 {
-        reasons.push(format!("{} sends failed", grouped(report.correctness.failed)));
-        Verdict::Misses
+        reasons.push(format!("{} sends failed", group_digits(report.correctness.failed)));
+        StepVerdict::Misses
     } else if saturated {
-        Verdict::Saturated
+        StepVerdict::Saturated
     } else {
-        reasons.extend(track.map(|track| args.slo.misses(&track.response)).unwrap_or_default());
-        if reasons.is_empty() { Verdict::Holds } else { Verdict::Misses }
+        reasons.extend(track.map(|track| args.slo.violations(&track.response)).unwrap_or_default());
+        if reasons.is_empty() { StepVerdict::Holds } else { StepVerdict::Misses }
     };
-    let figures = match args.of {
-        Of::Produce => report.produce.as_ref(),
-        Of::E2e => report.receive.as_ref(),
+    let stats = match args.of {
+        SweepLatency::Produce => report.produce.as_ref(),
+        SweepLatency::E2e => report.receive.as_ref(),
     };
-    Step {
+    SweepStep {
         messages_per_second: rate,
         confirmation,
         verdict,
         reasons,
-        achieved_messages_per_second: figures.map_or(0.0, |figures| figures.messages_per_second),
+        achieved_messages_per_second: stats.map_or(0.0, |stats| stats.messages_per_second),
         late_requests: report.generator.as_ref().map_or(0, |generator| generator.late_requests),
-        response: track.map(|track: &Track| track.response.figures()),
+        response: track.map(|track: &LatencySeries| track.response.summary()),
     }
 }

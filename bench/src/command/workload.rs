@@ -8,47 +8,49 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use ringmq::{ConsumeFrom, PushConsumer};
-use ringmq_load::check::Checker;
-use ringmq_load::cpu::CpuWatch;
-use ringmq_load::payload::Fillers;
-use ringmq_load::receive::{Place, PushSettings, drain, push_at, read_between_of};
-use ringmq_load::report::Backlog;
-use ringmq_load::run::Run;
-use ringmq_load::sending::Sending;
-use ringmq_load::session::Session;
-use ringmq_load::stream::Lane;
+use ringmq_load::check::DeliveryChecker;
+use ringmq_load::cpu::CpuSampler;
+use ringmq_load::generator::LoadGenerator;
+use ringmq_load::payload::BodyFillers;
+use ringmq_load::receive::{
+    PushSettings, SubscriptionIndex, drain, read_topic_between, start_push_consumer_for,
+};
+use ringmq_load::report::BacklogReport;
+use ringmq_load::run::LoadRun;
+use ringmq_load::session::BenchSession;
+use ringmq_load::stream::StreamTarget;
 use serde::Serialize;
 
-use super::conclusion::conclude;
-use super::usage::Usage;
-use crate::args::{Load, Rate, Workload as Args};
-use crate::measured::{Frame, Measured, Receiving};
-use crate::progress::{self, Goal};
-use crate::workload::Workload;
+use super::output::report_results;
+use super::usage::UsageError;
+use crate::args::{LoadArgs, SendRate, WorkloadArgs as Args};
+use crate::finished_run::{FinishedRun, ReceiveMetrics, ReportContext};
+use crate::progress::{self, ProgressTarget};
+use crate::workload::WorkloadFile;
 
-const WAITING_PER_QUEUE: usize = 2_000;
+const BUFFERED_PER_QUEUE: usize = 2_000;
 const CONCURRENCY: usize = 64;
-const CLOSE_LIMIT: Duration = Duration::from_secs(10);
-const LOOK_EVERY: Duration = Duration::from_millis(5);
-/// Groups that join at a time.
-const JOINING: usize = 16;
-/// A backlog must be built and drained within this many durations of the test, and a minute.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_millis(5);
+/// Consumer groups that start concurrently.
+const CONCURRENT_JOINS: usize = 16;
+/// A backlog must be built and drained within this many durations of the test, plus a minute.
 const BACKLOG_TESTS_MAX: u32 = 10;
 const BACKLOG_EXTRA: Duration = Duration::from_secs(60);
 
 #[derive(Serialize)]
-struct Parameters<'a> {
+struct WorkloadParameters<'a> {
     #[serde(flatten)]
     args: &'a Args,
-    workload: &'a Workload,
+    workload: &'a WorkloadFile,
 }
 
 pub(super) async fn run(args: &Args) -> anyhow::Result<u8> {
-    let (workload, fillers) =
-        Workload::read(&args.file, &args.limits).map_err(|refused| Usage(refused.to_string()))?;
+    let (workload, fillers) = WorkloadFile::read(&args.file, &args.limits)
+        .map_err(|error| UsageError(error.to_string()))?;
     let load = load_of(args, &workload);
-    load.check().map_err(Usage)?;
-    let session = Session::open_fresh(
+    load.validate().map_err(UsageError)?;
+    let session = BenchSession::open_with_new_topics(
         &args.namesrv,
         (args.connections, args.tls.as_ref()),
         workload.topics,
@@ -56,31 +58,34 @@ pub(super) async fn run(args: &Args) -> anyhow::Result<u8> {
     )
     .await?;
     let (measured, backlog) =
-        Test { args, workload: &workload, load: &load, session: &session }.run(&fillers).await?;
+        WorkloadRun { args, workload: &workload, load: &load, session: &session }
+            .run(&fillers)
+            .await?;
     session.close().await?;
     let out = args.out.as_deref();
-    let frame = Frame {
+    let frame = ReportContext {
         verb: "workload",
         disk: &args.watch.dir,
         flush: Some(args.flush),
         queued: load.is_queued(),
         out,
     };
-    let mut outcome = measured.outcome(&frame, &Parameters { args, workload: &workload })?;
+    let mut outcome =
+        measured.into_result(&frame, &WorkloadParameters { args, workload: &workload })?;
     outcome.report.backlog = backlog;
     println!("{}\n", workload.name);
     if let Some(backlog) = &outcome.report.backlog {
-        println!("{}\n", backlog.line());
+        println!("{}\n", backlog.summary_line());
     }
-    conclude(&outcome, out.map(Path::new))
+    report_results(&outcome, out.map(Path::new))
 }
 
-fn load_of(args: &Args, workload: &Workload) -> Load {
+fn load_of(args: &Args, workload: &WorkloadFile) -> LoadArgs {
     let (warm_up, test) = workload.durations(args.duration_scale);
-    Load {
+    LoadArgs {
         rate: match workload.producer_rate {
-            0 => Rate::Max,
-            rate => Rate::PerSecond(rate),
+            0 => SendRate::Max,
+            rate => SendRate::PerSecond(rate),
         },
         in_flight: args.in_flight.max(workload.topics * workload.producers_per_topic),
         count: None,
@@ -93,47 +98,59 @@ fn load_of(args: &Args, workload: &Workload) -> Load {
     }
 }
 
-struct Test<'a> {
+struct WorkloadRun<'a> {
     args: &'a Args,
-    workload: &'a Workload,
-    load: &'a Load,
-    session: &'a Session,
+    workload: &'a WorkloadFile,
+    load: &'a LoadArgs,
+    session: &'a BenchSession,
 }
 
-impl Test<'_> {
-    async fn run(&self, fillers: &Fillers) -> anyhow::Result<(Measured, Option<Backlog>)> {
+impl WorkloadRun<'_> {
+    async fn run(
+        &self,
+        fillers: &BodyFillers,
+    ) -> anyhow::Result<(FinishedRun, Option<BacklogReport>)> {
         let subscriptions = self.workload.subscriptions_per_topic as usize;
         let topics = self.session.topics();
-        let fresh = |id| Checker::new(id, Some(0));
-        let run = Arc::new(Run::start_over(0, topics.len(), subscriptions.max(1), fresh));
-        let lanes = self.lanes().await?;
-        let readers = self.start_readers(&run).await?;
+        let fresh = |id| DeliveryChecker::new(id, Some(0));
+        let run =
+            Arc::new(LoadRun::start_with_topics(0, topics.len(), subscriptions.max(1), fresh));
+        let targets = self.stream_targets().await?;
+        let consumers = self.start_consumers(&run).await?;
         let (warm_up, test) = self.workload.durations(self.args.duration_scale);
         let keys = self.workload.key_distributor.into();
-        let mut sending =
-            Sending::over(&run, lanes, self.load, Some(fillers), keys, u64::MAX, warm_up);
-        let cpu = CpuWatch::start(&run, self.session.broker_pid(&self.args.watch).await?)?;
-        sending.warm_up_for(warm_up);
-        let goal = Goal { duration: Some(warm_up + test), messages: None };
-        let shown = progress::show(&run, goal, "");
+        let mut sending = LoadGenerator::with_targets(
+            &run,
+            targets,
+            self.load,
+            Some(fillers),
+            keys,
+            u64::MAX,
+            warm_up,
+        );
+        let cpu = CpuSampler::start(&run, self.session.broker_pid(&self.args.watch).await?)?;
+        sending.start_warm_up(warm_up);
+        let goal = ProgressTarget { duration: Some(warm_up + test), messages: None };
+        let progress_display = progress::show(&run, goal, "");
         let backlog_bytes = self.workload.backlog_bytes(self.args.duration_scale);
-        let (readers, backlog) = match backlog_bytes {
+        let (consumers, backlog) = match backlog_bytes {
             0 => {
-                sending.slice(warm_up + test).await?;
-                (readers, None)
+                sending.send_for(warm_up + test).await?;
+                (consumers, None)
             }
             bytes => {
-                let limit = test * BACKLOG_TESTS_MAX + BACKLOG_EXTRA;
-                let stop = sending.stop();
-                let steered = async {
-                    let result = self.build_and_drain(&run, readers, bytes, limit).await;
+                let timeout = test * BACKLOG_TESTS_MAX + BACKLOG_EXTRA;
+                let stop = sending.stop_flag();
+                let backlog_phase = async {
+                    let result = self.build_and_drain(&run, consumers, bytes, timeout).await;
                     stop.store(true, Ordering::Relaxed);
                     result
                 };
-                let (sent, steered) = tokio::join!(sending.slice(warm_up + limit), steered);
+                let (sent, backlog_phase) =
+                    tokio::join!(sending.send_for(warm_up + timeout), backlog_phase);
                 sent?;
-                let (readers, backlog) = steered?;
-                (readers, Some(backlog))
+                let (consumers, backlog) = backlog_phase?;
+                (consumers, Some(backlog))
             }
         };
         let sent_until_ns = run.clock.now_ns();
@@ -143,15 +160,15 @@ impl Test<'_> {
             self.read_back(&run).await?;
         }
         let cpu = cpu.map(|watch| watch.finish(run.warm_up_ns(), sent_until_ns));
-        drop(shown);
-        self.stop_readers(&run, readers).await?;
+        drop(progress_display);
+        self.close_and_delete_groups(&run, consumers).await?;
         let receiving = match subscriptions {
-            0 => Receiving::Nothing,
-            _ => Receiving::Latency(sending.paused_ns()),
+            0 => ReceiveMetrics::Nothing,
+            _ => ReceiveMetrics::Latency(sending.paused_ns()),
         };
-        let measured = Measured {
+        let measured = FinishedRun {
             sent_ns: Some(sending.measured_ns()),
-            punctuality: sending.punctuality(),
+            adherence: sending.schedule_adherence(),
             receiving,
             checked: true,
             raw: None,
@@ -162,124 +179,134 @@ impl Test<'_> {
     }
 
     /// A producer for each stream.
-    async fn lanes(&self) -> anyhow::Result<Vec<Lane>> {
-        let mut lanes = Vec::new();
-        for turn in 0..self.workload.producers_per_topic as usize {
+    async fn stream_targets(&self) -> anyhow::Result<Vec<StreamTarget>> {
+        let mut targets = Vec::new();
+        for producer_number in 0..self.workload.producers_per_topic as usize {
             for (topic_number, topic) in self.session.topics().iter().enumerate() {
-                let client = turn + topic_number;
+                let client = producer_number + topic_number;
                 let producer = self.session.producer(client, topic, self.load).await?;
-                lanes.push(Lane { producer, topic: topic.as_str().into(), topic_number });
+                targets.push(StreamTarget { producer, topic: topic.as_str().into(), topic_number });
             }
         }
-        Ok(lanes)
+        Ok(targets)
     }
 
-    fn group(&self, run: &Run, place: Place) -> String {
-        format!("bench-{:x}-{}-{}", run.id, place.topic, place.subscription)
+    fn group_name(&self, run: &LoadRun, index: SubscriptionIndex) -> String {
+        format!("bench-{:x}-{}-{}", run.id, index.topic, index.subscription)
     }
 
-    fn places(&self) -> impl Iterator<Item = Place> + use<> {
+    fn subscriptions(&self) -> impl Iterator<Item = SubscriptionIndex> + use<> {
         let subscriptions = self.workload.subscriptions_per_topic as usize;
         (0..self.workload.topics as usize).flat_map(move |topic| {
-            (0..subscriptions).map(move |subscription| Place { topic, subscription })
+            (0..subscriptions).map(move |subscription| SubscriptionIndex { topic, subscription })
         })
     }
 
     /// Starts the consumers of all subscriptions, and waits until each subscription owns all
     /// queues.
-    async fn start_readers(&self, run: &Arc<Run>) -> anyhow::Result<Vec<PushConsumer>> {
-        let queues = self.session.queues().await?.len();
-        let started = stream::iter(self.places()).map(|place| async move {
+    async fn start_consumers(&self, run: &Arc<LoadRun>) -> anyhow::Result<Vec<PushConsumer>> {
+        let queues = self.session.queue_stats().await?.len();
+        let started = stream::iter(self.subscriptions()).map(|index| async move {
             let settings = PushSettings {
-                group: self.group(run, place),
-                topic: self.session.topics()[place.topic].clone(),
+                group: self.group_name(run, index),
+                topic: self.session.topics()[index.topic].clone(),
                 from: ConsumeFrom::First,
                 concurrency: CONCURRENCY,
-                waiting: WAITING_PER_QUEUE,
+                max_waiting: BUFFERED_PER_QUEUE,
             };
             let mut members = Vec::new();
             for member in 0..self.workload.consumer_per_subscription as usize {
-                // The first gets all queues. The others only have to be members.
-                let wanted = if member == 0 { queues } else { 0 };
-                let client = self.session.client(place.topic + place.subscription + member);
-                members.push(push_at(client, run, &settings, wanted, place).await?);
+                // Wait until the first consumer owns all queues. The others only have to join.
+                let queues_min = if member == 0 { queues } else { 0 };
+                let client = self.session.client(index.topic + index.subscription + member);
+                members.push(
+                    start_push_consumer_for(client, run, &settings, queues_min, index).await?,
+                );
             }
             anyhow::Ok(members)
         });
-        let all: Vec<Vec<PushConsumer>> = started.buffer_unordered(JOINING).try_collect().await?;
+        let all: Vec<Vec<PushConsumer>> =
+            started.buffer_unordered(CONCURRENT_JOINS).try_collect().await?;
         Ok(all.into_iter().flatten().collect())
     }
 
-    async fn close_readers(&self, readers: Vec<PushConsumer>) -> anyhow::Result<()> {
-        for reader in readers {
-            reader.close(CLOSE_LIMIT).await.context("closing a consumer")?;
+    async fn close_consumers(&self, consumers: Vec<PushConsumer>) -> anyhow::Result<()> {
+        for consumer in consumers {
+            consumer.close(CLOSE_TIMEOUT).await.context("closing a consumer")?;
         }
         Ok(())
     }
 
-    async fn stop_readers(&self, run: &Run, readers: Vec<PushConsumer>) -> anyhow::Result<()> {
-        self.close_readers(readers).await?;
+    async fn close_and_delete_groups(
+        &self,
+        run: &LoadRun,
+        consumers: Vec<PushConsumer>,
+    ) -> anyhow::Result<()> {
+        self.close_consumers(consumers).await?;
         let admin = self.session.client(0).admin();
-        for place in self.places() {
-            let group = self.group(run, place);
+        for index in self.subscriptions() {
+            let group = self.group_name(run, index);
             admin.delete_group(&group).await.context("removing a group of the run")?;
         }
         Ok(())
     }
 
-    /// After the warm-up: stops the consumers until `bytes` wait for them, starts them again, and
+    /// After the warm-up: stops the consumers until the backlog has `bytes`, starts them again, and
     /// waits until they have caught up and the test's time is over.
     async fn build_and_drain(
         &self,
-        run: &Arc<Run>,
-        readers: Vec<PushConsumer>,
+        run: &Arc<LoadRun>,
+        consumers: Vec<PushConsumer>,
         bytes: u64,
-        limit: Duration,
-    ) -> anyhow::Result<(Vec<PushConsumer>, Backlog)> {
+        timeout: Duration,
+    ) -> anyhow::Result<(Vec<PushConsumer>, BacklogReport)> {
         let (warm_up, test) = self.workload.durations(self.args.duration_scale);
-        let begun = Instant::now();
-        let waiting = || {
+        let started = Instant::now();
+        let backlog_bytes = || {
             let progress = run.progress();
             let subscriptions = u64::from(self.workload.subscriptions_per_topic);
-            let owed = (progress.acknowledged * subscriptions).saturating_sub(progress.received);
-            owed * self.workload.message_size as u64
+            let lag = (progress.acknowledged * subscriptions).saturating_sub(progress.received);
+            lag * self.workload.message_size as u64
         };
         tokio::time::sleep(warm_up).await;
-        self.close_readers(readers).await?;
+        self.close_consumers(consumers).await?;
         let until = async |reached: &dyn Fn() -> bool, doing: &str| {
             let since = Instant::now();
             while !reached() {
-                if begun.elapsed() > warm_up + limit {
-                    bail!("the backlog was not {doing} in {limit:?}; {} bytes wait", waiting());
+                if started.elapsed() > warm_up + timeout {
+                    bail!(
+                        "the backlog was not {doing} in {timeout:?}; {} bytes wait",
+                        backlog_bytes()
+                    );
                 }
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(CHECK_INTERVAL).await;
             }
             Ok(since.elapsed())
         };
-        let built = until(&|| waiting() >= bytes, "built").await?;
-        let most = waiting();
-        let readers = self.start_readers(run).await?;
+        let built = until(&|| backlog_bytes() >= bytes, "built").await?;
+        let peak = backlog_bytes();
+        let consumers = self.start_consumers(run).await?;
         let received = run.progress().received;
         let left = ((1.0 - self.workload.backlog_drain_ratio) * bytes as f64) as u64;
-        let drained = until(&|| waiting() <= left, "drained").await?;
+        let drained = until(&|| backlog_bytes() <= left, "drained").await?;
         let received = run.progress().received - received;
-        tokio::time::sleep((warm_up + test).saturating_sub(begun.elapsed())).await;
-        let backlog = Backlog {
+        tokio::time::sleep((warm_up + test).saturating_sub(started.elapsed())).await;
+        let backlog = BacklogReport {
             wanted_bytes: bytes,
-            reached_bytes: most,
+            reached_bytes: peak,
             build_ms: built.as_secs_f64() * 1e3,
             drain_ms: drained.as_secs_f64() * 1e3,
             drain_messages_per_second: received as f64 / drained.as_secs_f64().max(1e-6),
         };
-        Ok((readers, backlog))
+        Ok((consumers, backlog))
     }
 
     /// Without subscriptions: reads back what was stored, as `produce` does.
-    async fn read_back(&self, run: &Run) -> anyhow::Result<()> {
+    async fn read_back(&self, run: &LoadRun) -> anyhow::Result<()> {
         for (number, topic) in self.session.topics().iter().enumerate() {
             let acknowledged = run.checker_of(number, 0).acknowledged();
-            let end = self.session.queues_of_after(topic, acknowledged).await?;
-            read_between_of(self.session.client(0), run, number, &[], &end).await?;
+            let end = self.session.wait_for_messages_in(topic, acknowledged).await?;
+            read_topic_between(self.session.client(0), run, number, &[], &end).await?;
         }
         Ok(())
     }

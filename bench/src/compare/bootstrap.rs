@@ -1,4 +1,4 @@
-//! How much a ratio would differ in other runs: the bootstrap.
+//! Bootstrap confidence intervals: how much a ratio would vary in other runs.
 //!
 //! Units are drawn with replacement. They are whole runs if each side has at least [`REPEATS_MIN`]
 //! repeats, because runs differ more than the seconds of a run. Otherwise they are blocks of
@@ -7,18 +7,18 @@
 //!
 //! The seed is constant, so the same files always give the same interval.
 
-use ringmq_load::record::{Cells, at_ns};
+use ringmq_load::record::{SparseHistogram, percentile_ns};
 
 /// Whole runs are drawn if each side has at least this many repeats.
 pub const REPEATS_MIN: usize = 3;
-/// The most blocks of seconds of one side.
+/// Max blocks of seconds per side.
 pub const BLOCKS_MAX: usize = 120;
 /// A side with fewer units gives no interval.
 const UNITS_MIN: usize = 3;
 const RESAMPLES: usize = 1_000;
 const SEED: u64 = 0x52_69_6e_67_4d_51;
 /// The share of the resampled ratios below the interval, and above it.
-const OUTSIDE: f64 = 0.025;
+const TAIL_PROBABILITY: f64 = 0.025;
 
 /// The percentiles that are estimated besides the rate.
 pub const PERCENTILES: [(f64, &str); 4] =
@@ -26,43 +26,43 @@ pub const PERCENTILES: [(f64, &str); 4] =
 
 /// A unit that is drawn: seconds, or a run.
 #[derive(Debug, Clone, Default)]
-pub struct Drawn {
+pub struct ResamplingUnit {
     /// Response times.
-    pub cells: Cells,
-    /// Messages.
+    pub cells: SparseHistogram,
+    /// Number of messages.
     pub messages: u64,
-    /// How long it was.
+    /// Duration of the unit.
     pub seconds: f64,
 }
 
 /// The samples of one direction of a side.
 #[derive(Debug, Clone, Default)]
-pub struct Samples {
-    /// The whole seconds of each run.
-    pub runs: Vec<Vec<Drawn>>,
+pub struct SideSamples {
+    /// The complete seconds of each run.
+    pub runs: Vec<Vec<ResamplingUnit>>,
 }
 
-/// The figures of one resample.
+/// The metrics of one resample.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Estimates {
+pub struct ResampleEstimates {
     /// Messages per second.
     pub rate: f64,
-    /// At each of [`PERCENTILES`].
+    /// Latency at each of [`PERCENTILES`].
     pub at_ns: [u64; PERCENTILES.len()],
 }
 
-/// Pairs of resamples.
+/// The resamples of both sides, in pairs.
 #[derive(Debug, Clone)]
-pub struct Resampled {
+pub struct ResamplePairs {
     /// The unit that was drawn, in words.
     pub unit: String,
-    pairs: Vec<(Estimates, Estimates)>,
+    pairs: Vec<(ResampleEstimates, ResampleEstimates)>,
 }
 
-impl Resampled {
-    /// The interval that has 95 % of the ratios of a figure.
-    pub fn interval(&self, figure: &dyn Fn(&Estimates) -> f64) -> Option<(f64, f64)> {
-        let ratio = |(a, b): &(Estimates, Estimates)| figure(b) / figure(a);
+impl ResamplePairs {
+    /// The 95 % confidence interval of a metric's ratio.
+    pub fn interval(&self, metric: &dyn Fn(&ResampleEstimates) -> f64) -> Option<(f64, f64)> {
+        let ratio = |(a, b): &(ResampleEstimates, ResampleEstimates)| metric(b) / metric(a);
         let mut ratios: Vec<f64> =
             self.pairs.iter().map(ratio).filter(|ratio| ratio.is_finite()).collect();
         if ratios.len() < self.pairs.len() || ratios.is_empty() {
@@ -71,17 +71,17 @@ impl Resampled {
         ratios.sort_by(f64::total_cmp);
         let last = (ratios.len() - 1) as f64;
         let at = |share: f64| ratios[(share * last).round() as usize];
-        Some((at(OUTSIDE), at(1.0 - OUTSIDE)))
+        Some((at(TAIL_PROBABILITY), at(1.0 - TAIL_PROBABILITY)))
     }
 }
 
-/// Draws both sides again and again.
-pub fn resample(before: &Samples, after: &Samples) -> Resampled {
+/// Resamples both sides repeatedly.
+pub fn resample(before: &SideSamples, after: &SideSamples) -> ResamplePairs {
     let by_run = before.runs.len() >= REPEATS_MIN && after.runs.len() >= REPEATS_MIN;
     let (a, b, unit) = if by_run {
         (before.by_run(), after.by_run(), "whole runs".to_owned())
     } else {
-        let length = before.block().max(after.block());
+        let length = before.block_length().max(after.block_length());
         let unit = match length {
             1 => "seconds of the runs".to_owned(),
             _ => format!("blocks of {length} seconds of the runs"),
@@ -89,31 +89,35 @@ pub fn resample(before: &Samples, after: &Samples) -> Resampled {
         (before.blocks(length), after.blocks(length), unit)
     };
     if a.len() < UNITS_MIN || b.len() < UNITS_MIN {
-        return Resampled { unit: "nothing: the runs are too short".to_owned(), pairs: Vec::new() };
+        return ResamplePairs {
+            unit: "nothing: the runs are too short".to_owned(),
+            pairs: Vec::new(),
+        };
     }
-    let (a, b) = (Urn::new(&a), Urn::new(&b));
-    let mut random = Random(SEED);
+    let a = UnitPool::new(&a);
+    let b = UnitPool::new(&b);
+    let mut random = SplitMix64(SEED);
     let pairs = (0..RESAMPLES).map(|_| (a.draw(&mut random), b.draw(&mut random))).collect();
-    Resampled { unit, pairs }
+    ResamplePairs { unit, pairs }
 }
 
-impl Samples {
-    fn by_run(&self) -> Vec<Drawn> {
-        self.runs.iter().map(|seconds| joined(seconds)).collect()
+impl SideSamples {
+    fn by_run(&self) -> Vec<ResamplingUnit> {
+        self.runs.iter().map(|seconds| merge_units(seconds)).collect()
     }
 
     /// The length of a block in seconds, so that there are at most [`BLOCKS_MAX`].
-    fn block(&self) -> usize {
+    fn block_length(&self) -> usize {
         let seconds: usize = self.runs.iter().map(Vec::len).sum();
         seconds.div_ceil(BLOCKS_MAX).max(1)
     }
 
-    fn blocks(&self, length: usize) -> Vec<Drawn> {
-        self.runs.iter().flat_map(|seconds| seconds.chunks(length)).map(joined).collect()
+    fn blocks(&self, length: usize) -> Vec<ResamplingUnit> {
+        self.runs.iter().flat_map(|seconds| seconds.chunks(length)).map(merge_units).collect()
     }
 }
 
-fn joined(parts: &[Drawn]) -> Drawn {
+fn merge_units(parts: &[ResamplingUnit]) -> ResamplingUnit {
     let mut pairs: Vec<(u64, u64)> =
         parts.iter().flat_map(|part| part.cells.pairs().iter().copied()).collect();
     pairs.sort_unstable();
@@ -122,28 +126,29 @@ fn joined(parts: &[Drawn]) -> Drawn {
         kept.1 += if same { next.1 } else { 0 };
         same
     });
-    Drawn {
-        cells: Cells::new(pairs),
+    ResamplingUnit {
+        cells: SparseHistogram::new(pairs),
         messages: parts.iter().map(|part| part.messages).sum(),
         seconds: parts.iter().map(|part| part.seconds).sum(),
     }
 }
 
-/// Units whose cells are numbered, so that adding them up is adding arrays.
-struct Urn {
+/// The units to draw from. Their cells index one shared list of values, so that merging them is
+/// adding arrays.
+struct UnitPool {
     values: Vec<u64>,
-    units: Vec<Numbered>,
+    units: Vec<IndexedUnit>,
 }
 
-/// A unit whose values are positions in `Urn::values`.
-struct Numbered {
+/// A unit whose values are indexes into `UnitPool::values`.
+struct IndexedUnit {
     cells: Vec<(u32, u64)>,
     messages: u64,
     seconds: f64,
 }
 
-impl Urn {
-    fn new(units: &[Drawn]) -> Urn {
+impl UnitPool {
+    fn new(units: &[ResamplingUnit]) -> UnitPool {
         let mut values: Vec<u64> = units
             .iter()
             .flat_map(|unit| unit.cells.pairs().iter().map(|(value, _)| *value))
@@ -152,17 +157,19 @@ impl Urn {
         values.dedup();
         let number =
             |value: &u64| values.binary_search(value).expect("every value is in it") as u32;
-        let numbered = |unit: &Drawn| {
+        let numbered = |unit: &ResamplingUnit| {
             let cells = unit.cells.pairs().iter().map(|(value, n)| (number(value), *n)).collect();
-            Numbered { cells, messages: unit.messages, seconds: unit.seconds }
+            IndexedUnit { cells, messages: unit.messages, seconds: unit.seconds }
         };
         let units = units.iter().map(numbered).collect();
-        Urn { values, units }
+        UnitPool { values, units }
     }
 
-    fn draw(&self, random: &mut Random) -> Estimates {
+    fn draw(&self, random: &mut SplitMix64) -> ResampleEstimates {
         let mut counts = vec![0u64; self.values.len()];
-        let (mut total, mut messages, mut seconds) = (0, 0, 0.0);
+        let mut total = 0;
+        let mut messages = 0;
+        let mut seconds = 0.0;
         for _ in 0..self.units.len() {
             let unit = &self.units[random.below(self.units.len())];
             for (number, count) in &unit.cells {
@@ -176,17 +183,16 @@ impl Urn {
             let all = self.values.iter().copied().zip(counts.iter().copied());
             all.filter(|(_, count)| *count > 0)
         };
-        Estimates {
+        ResampleEstimates {
             rate: messages as f64 / seconds.max(f64::MIN_POSITIVE),
-            at_ns: PERCENTILES.map(|(percentile, _)| at_ns(pairs(), total, percentile)),
+            at_ns: PERCENTILES.map(|(percentile, _)| percentile_ns(pairs(), total, percentile)),
         }
     }
 }
 
-/// splitmix64.
-struct Random(u64);
+struct SplitMix64(u64);
 
-impl Random {
+impl SplitMix64 {
     fn below(&mut self, bound: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -201,44 +207,46 @@ impl Random {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ringmq_load::record::Latencies;
+    use ringmq_load::record::LatencyHistogram;
 
     /// A second of `messages` around `ns`, some of them 20 times as long.
-    fn second(ns: u64, messages: u64, seed: u64) -> Drawn {
-        let (mut latencies, mut random) = (Latencies::default(), Random(seed));
+    fn second(ns: u64, messages: u64, seed: u64) -> ResamplingUnit {
+        let mut latencies = LatencyHistogram::default();
+        let mut random = SplitMix64(seed);
         for _ in 0..messages {
             let slow = if random.below(500) == 0 { 20 } else { 1 };
             latencies.add(slow * (ns + random.below(ns as usize / 2) as u64), 1);
         }
-        Drawn { cells: latencies.cells(), messages, seconds: 1.0 }
+        ResamplingUnit { cells: latencies.to_sparse(), messages, seconds: 1.0 }
     }
 
-    fn run(ns: u64, seconds: u64, seed: u64) -> Vec<Drawn> {
-        let mut random = Random(seed);
+    fn run(ns: u64, seconds: u64, seed: u64) -> Vec<ResamplingUnit> {
+        let mut random = SplitMix64(seed);
         (0..seconds)
             .map(|at| second(ns, 900 + random.below(200) as u64, seed * 1_000 + at))
             .collect()
     }
 
-    fn samples(ns: u64, runs: u64, seed: u64) -> Samples {
-        Samples { runs: (0..runs).map(|at| run(ns, 20, seed + at)).collect() }
+    fn samples(ns: u64, runs: u64, seed: u64) -> SideSamples {
+        SideSamples { runs: (0..runs).map(|at| run(ns, 20, seed + at)).collect() }
     }
 
     #[test]
-    fn the_interval_holds_one_for_equal_sides_and_not_for_others() {
-        let drawn = resample(&samples(100_000, 1, 1), &samples(100_000, 1, 50));
-        let (low, high) = drawn.interval(&|estimates| estimates.at_ns[0] as f64).unwrap();
+    fn the_interval_contains_one_only_for_equal_sides() {
+        let resamples = resample(&samples(100_000, 1, 1), &samples(100_000, 1, 50));
+        let (low, high) = resamples.interval(&|estimates| estimates.at_ns[0] as f64).unwrap();
         assert!(low < 1.0 && 1.0 < high && high - low < 0.05, "{low} - {high}");
-        let (low, high) = drawn.interval(&|estimates| estimates.rate).unwrap();
+        let (low, high) = resamples.interval(&|estimates| estimates.rate).unwrap();
         assert!(low < 1.0 && 1.0 < high && high - low < 0.2, "{low} - {high}");
-        let drawn = resample(&samples(100_000, 1, 1), &samples(110_000, 1, 50));
-        let (low, high) = drawn.interval(&|estimates| estimates.at_ns[0] as f64).unwrap();
+        let resamples = resample(&samples(100_000, 1, 1), &samples(110_000, 1, 50));
+        let (low, high) = resamples.interval(&|estimates| estimates.at_ns[0] as f64).unwrap();
         assert!(1.05 < low && low < 1.10 && 1.10 < high && high < 1.15, "{low} - {high}");
     }
 
     #[test]
-    fn the_draw_is_the_same_at_every_call() {
-        let (a, b) = (samples(100_000, 2, 1), samples(105_000, 2, 9));
+    fn resampling_is_deterministic() {
+        let a = samples(100_000, 2, 1);
+        let b = samples(105_000, 2, 9);
         let interval = || resample(&a, &b).interval(&|estimates| estimates.at_ns[2] as f64);
         assert_eq!(interval(), interval());
     }
@@ -250,19 +258,20 @@ mod tests {
             resample(&samples(1_000, 3, 1), &samples(1_000, 2, 9)).unit,
             "seconds of the runs"
         );
-        let long = Samples { runs: vec![run(1_000, 300, 5)] };
-        let drawn = resample(&long, &samples(1_000, 1, 9));
-        assert_eq!(drawn.unit, "blocks of 3 seconds of the runs");
-        let short = Samples { runs: vec![run(1_000, 2, 5)] };
+        let long = SideSamples { runs: vec![run(1_000, 300, 5)] };
+        let resamples = resample(&long, &samples(1_000, 1, 9));
+        assert_eq!(resamples.unit, "blocks of 3 seconds of the runs");
+        let short = SideSamples { runs: vec![run(1_000, 2, 5)] };
         assert_eq!(resample(&short, &long).interval(&|estimates| estimates.rate), None);
     }
 
     #[test]
     fn joining_adds_cells_up() {
-        let (a, b) = (second(1_000, 500, 1), second(1_200, 400, 2));
-        let both = joined(&[a.clone(), b.clone()]);
-        let merged: Latencies = [a.cells, b.cells].into_iter().collect();
-        assert_eq!(both.cells, merged.cells());
+        let a = second(1_000, 500, 1);
+        let b = second(1_200, 400, 2);
+        let both = merge_units(&[a.clone(), b.clone()]);
+        let merged: LatencyHistogram = [a.cells, b.cells].into_iter().collect();
+        assert_eq!(both.cells, merged.to_sparse());
         assert_eq!((both.messages, both.seconds), (900, 2.0));
     }
 }

@@ -1,29 +1,29 @@
-//! Result B against result A.
+//! Compares result B with result A.
 //!
 //! Invariants:
 //! - repeats of a side are merged through their histograms; no percentile is ever averaged;
-//! - every ratio has an interval from resampling ([`bootstrap`]), which is always the same;
-//! - a figure is only worse if it is worse beyond the interval and beyond the tolerance.
+//! - every ratio has a confidence interval from resampling ([`bootstrap`]), which is deterministic;
+//! - a metric regresses only if it is worse beyond both the interval and the tolerance.
 
 pub mod bootstrap;
 mod side;
 
 use serde::Serialize;
 
-pub use side::Side;
+pub use side::ComparisonSide;
 
 use crate::outcome::DIRECTIONS;
-use bootstrap::{Estimates, PERCENTILES, Resampled};
-use ringmq_load::record::Cells;
-use ringmq_load::text::{duration, grouped, table};
+use bootstrap::{PERCENTILES, ResampleEstimates, ResamplePairs};
+use ringmq_load::record::SparseHistogram;
+use ringmq_load::text::{format_ns, format_table, group_digits};
 
-/// Samples that must lie beyond a percentile to judge it. Fewer say nothing.
-const BEYOND_MIN: f64 = 10.0;
+/// Min samples above a percentile for it to be judged. Fewer are not significant.
+const TAIL_SAMPLES_MIN: f64 = 10.0;
 
 /// The result, and the content of `compare.json`.
 #[derive(Debug, Clone, Serialize)]
 #[allow(missing_docs, reason = "the names are the keys of compare.json and say it")]
-pub struct Comparison {
+pub struct RunComparison {
     pub schema: u32,
     pub before: Vec<String>,
     pub after: Vec<String>,
@@ -33,52 +33,53 @@ pub struct Comparison {
     pub differences: Vec<String>,
     /// Differences of the hosts.
     pub remarks: Vec<String>,
-    pub rows: Vec<Row>,
+    pub rows: Vec<MetricComparison>,
     pub regression: bool,
 }
 
-/// One figure of both sides.
+/// One metric of both sides.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[allow(missing_docs, reason = "the names are the keys of compare.json and say it")]
-pub struct Row {
+pub struct MetricComparison {
     pub figure: String,
-    pub unit: Unit,
+    pub unit: MetricUnit,
     pub before: f64,
     pub after: f64,
     /// After / before.
     pub ratio: f64,
     /// 95 % of the resampled ratios lie between these. `None` if there is too little to resample.
     pub interval: Option<(f64, f64)>,
-    pub judgement: Judgement,
+    pub judgement: ChangeVerdict,
 }
 
-/// The unit of a figure.
+/// The unit of a metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[allow(missing_docs, reason = "the names are the values in compare.json and say it")]
-pub enum Unit {
+pub enum MetricUnit {
     MessagesPerSecond,
     Nanoseconds,
 }
 
-/// The judgement of a ratio.
+/// Whether a metric changed significantly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Judgement {
+pub enum ChangeVerdict {
     /// Worse beyond interval and tolerance.
     Regression,
     /// Better beyond interval and tolerance.
     Improvement,
-    /// Neither.
+    /// Neither a regression nor an improvement.
     Same,
-    /// There are too few samples, or a single one decides the figure.
+    /// There are too few samples, or a single one decides the metric.
     NotJudged,
 }
 
-impl Comparison {
+impl RunComparison {
     /// Compares two sides, whose runs must be comparable unless --force is given.
-    pub fn of(before: &Side, after: &Side, tolerance: f64) -> Comparison {
-        let (mut rows, mut resampled) = (Vec::new(), String::new());
+    pub fn new(before: &ComparisonSide, after: &ComparisonSide, tolerance: f64) -> RunComparison {
+        let mut rows = Vec::new();
+        let mut resampled = String::new();
         if let Some(row) = sweep_row(before, after, tolerance) {
             resampled = "nothing: a sweep is as exact as its resolution".to_owned();
             rows.push(row);
@@ -87,14 +88,14 @@ impl Comparison {
                 let Some((a, b)) = before.samples(direction).zip(after.samples(direction)) else {
                     continue;
                 };
-                let drawn = bootstrap::resample(&a, &b);
-                resampled.clone_from(&drawn.unit);
-                rows.extend(rows_of(direction, before, after, &drawn, tolerance));
+                let resamples = bootstrap::resample(&a, &b);
+                resampled.clone_from(&resamples.unit);
+                rows.extend(direction_rows(direction, before, after, &resamples, tolerance));
             }
         }
-        let regression = rows.iter().any(|row| row.judgement == Judgement::Regression);
-        Comparison {
-            schema: ringmq_load::json::SCHEMA,
+        let regression = rows.iter().any(|row| row.judgement == ChangeVerdict::Regression);
+        RunComparison {
+            schema: ringmq_load::json::SCHEMA_VERSION,
             before: before.names(),
             after: after.names(),
             tolerance_ratio: tolerance,
@@ -106,41 +107,41 @@ impl Comparison {
         }
     }
 
-    /// For people.
+    /// The comparison as a text table.
     pub fn table(&self) -> String {
         let head = ["metric", "A", "B", "B / A", "95 % interval", "verdict"];
-        table(head, self.rows.iter().map(Row::words), 1..5)
+        format_table(head, self.rows.iter().map(MetricComparison::table_cells), 1..5)
     }
 }
 
-impl Row {
+impl MetricComparison {
     fn new(
-        figure: String,
-        unit: Unit,
+        metric: String,
+        unit: MetricUnit,
         (before, after): (f64, f64),
         interval: Option<(f64, f64)>,
         judged: bool,
         tolerance: f64,
-    ) -> Row {
+    ) -> MetricComparison {
         let ratio = after / before.max(f64::MIN_POSITIVE);
         let judgement = match interval.filter(|_| judged) {
-            Some(interval) => judge(unit, ratio, interval, tolerance),
-            None => Judgement::NotJudged,
+            Some(interval) => classify_change(unit, ratio, interval, tolerance),
+            None => ChangeVerdict::NotJudged,
         };
-        Row { figure, unit, before, after, ratio, interval, judgement }
+        MetricComparison { figure: metric, unit, before, after, ratio, interval, judgement }
     }
 
     /// A cell for each column.
-    pub fn words(&self) -> [String; 6] {
+    pub fn table_cells(&self) -> [String; 6] {
         let shown = |value: f64| match self.unit {
-            Unit::MessagesPerSecond => format!("{}/s", grouped(value.round() as u64)),
-            Unit::Nanoseconds => duration(value as u64),
+            MetricUnit::MessagesPerSecond => format!("{}/s", group_digits(value.round() as u64)),
+            MetricUnit::Nanoseconds => format_ns(value as u64),
         };
         let verdict = match self.judgement {
-            Judgement::Regression => "REGRESSION",
-            Judgement::Improvement => "better",
-            Judgement::Same => "same",
-            Judgement::NotJudged => "not judged",
+            ChangeVerdict::Regression => "REGRESSION",
+            ChangeVerdict::Improvement => "better",
+            ChangeVerdict::Same => "same",
+            ChangeVerdict::NotJudged => "not judged",
         };
         [
             self.figure.clone(),
@@ -154,8 +155,8 @@ impl Row {
     }
 }
 
-fn remarks(before: &Side, after: &Side) -> Vec<String> {
-    let mut remarks = before.remarks(after);
+fn remarks(before: &ComparisonSide, after: &ComparisonSide) -> Vec<String> {
+    let mut remarks = before.host_differences(after);
     if before.names().len().min(after.names().len()) < bootstrap::REPEATS_MIN {
         remarks.push(format!(
             "fewer than {} repeats a side: the intervals do not show how runs differ from each other",
@@ -166,44 +167,54 @@ fn remarks(before: &Side, after: &Side) -> Vec<String> {
 }
 
 /// Lower latencies are better, and higher rates.
-fn judge(unit: Unit, ratio: f64, (low, high): (f64, f64), tolerance: f64) -> Judgement {
-    let (greater, smaller) =
-        (low > 1.0 && ratio > 1.0 + tolerance, high < 1.0 && ratio < 1.0 - tolerance);
+fn classify_change(
+    unit: MetricUnit,
+    ratio: f64,
+    (low, high): (f64, f64),
+    tolerance: f64,
+) -> ChangeVerdict {
+    let greater = low > 1.0 && ratio > 1.0 + tolerance;
+    let smaller = high < 1.0 && ratio < 1.0 - tolerance;
     match (unit, greater, smaller) {
-        (_, false, false) => Judgement::Same,
-        (Unit::Nanoseconds, true, _) | (Unit::MessagesPerSecond, _, true) => Judgement::Regression,
-        _ => Judgement::Improvement,
+        (_, false, false) => ChangeVerdict::Same,
+        (MetricUnit::Nanoseconds, true, _) | (MetricUnit::MessagesPerSecond, _, true) => {
+            ChangeVerdict::Regression
+        }
+        _ => ChangeVerdict::Improvement,
     }
 }
 
-fn rows_of(
+fn direction_rows(
     direction: &str,
-    before: &Side,
-    after: &Side,
-    drawn: &Resampled,
+    before: &ComparisonSide,
+    after: &ComparisonSide,
+    resamples: &ResamplePairs,
     tolerance: f64,
-) -> Vec<Row> {
-    let interval = |of: &dyn Fn(&Estimates) -> f64| drawn.interval(of);
+) -> Vec<MetricComparison> {
+    let interval = |value_of: &dyn Fn(&ResampleEstimates) -> f64| resamples.interval(value_of);
     let rates = (before.rate(direction), after.rate(direction));
     let rate = interval(&|estimates| estimates.rate);
-    let mut rows = vec![Row::new(
+    let mut rows = vec![MetricComparison::new(
         format!("{direction} rate"),
-        Unit::MessagesPerSecond,
+        MetricUnit::MessagesPerSecond,
         rates,
         rate,
         true,
         tolerance,
     )];
-    let Some((a, b)) = before.merged(direction).zip(after.merged(direction)) else { return rows };
+    let Some((a, b)) = before.sparse_latencies(direction).zip(after.sparse_latencies(direction))
+    else {
+        return rows;
+    };
     for (at, (percentile, name)) in PERCENTILES.iter().enumerate() {
-        let of = |cells: &Cells| cells.at_ns(*percentile) as f64;
+        let value_of = |cells: &SparseHistogram| cells.percentile_ns(*percentile) as f64;
         let beyond = a.count().min(b.count()) as f64 * (1.0 - percentile / 100.0);
-        rows.push(Row::new(
+        rows.push(MetricComparison::new(
             format!("{direction} {name}"),
-            Unit::Nanoseconds,
-            (of(&a), of(&b)),
+            MetricUnit::Nanoseconds,
+            (value_of(&a), value_of(&b)),
             interval(&|estimates| estimates.at_ns[at] as f64),
-            beyond >= BEYOND_MIN,
+            beyond >= TAIL_SAMPLES_MIN,
             tolerance,
         ));
     }
@@ -211,12 +222,25 @@ fn rows_of(
 }
 
 /// Sweeps are compared by their rates: latencies at different rates are not comparable.
-fn sweep_row(before: &Side, after: &Side, tolerance: f64) -> Option<Row> {
-    let ((a, coarse), (b, also)) = (before.sweep_rate()?, after.sweep_rate()?);
-    let (ratio, slack) = (b / a.max(f64::MIN_POSITIVE), 1.0 + coarse.max(also));
+fn sweep_row(
+    before: &ComparisonSide,
+    after: &ComparisonSide,
+    tolerance: f64,
+) -> Option<MetricComparison> {
+    let (a, resolution_a) = before.sweep_rate()?;
+    let (b, resolution_b) = after.sweep_rate()?;
+    let ratio = b / a.max(f64::MIN_POSITIVE);
+    let slack = 1.0 + resolution_a.max(resolution_b);
     let interval = Some((ratio / slack, ratio * slack));
-    let figure = "highest rate".to_owned();
-    Some(Row::new(figure, Unit::MessagesPerSecond, (a, b), interval, true, tolerance))
+    let metric = "highest rate".to_owned();
+    Some(MetricComparison::new(
+        metric,
+        MetricUnit::MessagesPerSecond,
+        (a, b),
+        interval,
+        true,
+        tolerance,
+    ))
 }
 
 #[cfg(test)]
@@ -225,24 +249,39 @@ mod tests {
 
     #[test]
     fn worse_is_beyond_interval_and_tolerance() {
-        let latency = |ratio, interval| judge(Unit::Nanoseconds, ratio, interval, 0.05);
-        assert_eq!(latency(1.20, (1.1, 1.3)), Judgement::Regression);
-        assert_eq!(latency(1.20, (0.9, 1.5)), Judgement::Same, "within the interval");
-        assert_eq!(latency(1.04, (1.03, 1.05)), Judgement::Same, "within the tolerance");
-        assert_eq!(latency(0.80, (0.7, 0.9)), Judgement::Improvement);
-        let rate = |ratio, interval| judge(Unit::MessagesPerSecond, ratio, interval, 0.05);
-        assert_eq!(rate(0.80, (0.7, 0.9)), Judgement::Regression);
-        assert_eq!(rate(1.20, (1.1, 1.3)), Judgement::Improvement);
-        assert_eq!(rate(0.97, (0.96, 0.98)), Judgement::Same);
+        let latency =
+            |ratio, interval| classify_change(MetricUnit::Nanoseconds, ratio, interval, 0.05);
+        assert_eq!(latency(1.20, (1.1, 1.3)), ChangeVerdict::Regression);
+        assert_eq!(latency(1.20, (0.9, 1.5)), ChangeVerdict::Same, "within the interval");
+        assert_eq!(latency(1.04, (1.03, 1.05)), ChangeVerdict::Same, "within the tolerance");
+        assert_eq!(latency(0.80, (0.7, 0.9)), ChangeVerdict::Improvement);
+        let rate =
+            |ratio, interval| classify_change(MetricUnit::MessagesPerSecond, ratio, interval, 0.05);
+        assert_eq!(rate(0.80, (0.7, 0.9)), ChangeVerdict::Regression);
+        assert_eq!(rate(1.20, (1.1, 1.3)), ChangeVerdict::Improvement);
+        assert_eq!(rate(0.97, (0.96, 0.98)), ChangeVerdict::Same);
     }
 
     #[test]
-    fn what_is_not_judged_is_no_regression() {
-        let row =
-            Row::new("p99.9".into(), Unit::Nanoseconds, (1.0, 9.0), Some((8.0, 9.5)), false, 0.0);
-        assert_eq!((row.ratio, row.judgement), (9.0, Judgement::NotJudged));
-        let row = Row::new("p50".into(), Unit::Nanoseconds, (1.0, 9.0), None, true, 0.0);
-        assert_eq!(row.judgement, Judgement::NotJudged);
-        assert_eq!(row.words()[4], "-");
+    fn a_metric_that_is_not_judged_is_no_regression() {
+        let row = MetricComparison::new(
+            "p99.9".into(),
+            MetricUnit::Nanoseconds,
+            (1.0, 9.0),
+            Some((8.0, 9.5)),
+            false,
+            0.0,
+        );
+        assert_eq!((row.ratio, row.judgement), (9.0, ChangeVerdict::NotJudged));
+        let row = MetricComparison::new(
+            "p50".into(),
+            MetricUnit::Nanoseconds,
+            (1.0, 9.0),
+            None,
+            true,
+            0.0,
+        );
+        assert_eq!(row.judgement, ChangeVerdict::NotJudged);
+        assert_eq!(row.table_cells()[4], "-");
     }
 }

@@ -5,43 +5,43 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
-use ringmq_load::record::Cells;
-use ringmq_load::record::Latencies;
-use ringmq_load::report::{Figures, Report};
+use ringmq_load::record::LatencyHistogram;
+use ringmq_load::record::SparseHistogram;
+use ringmq_load::report::{RunReport, TrafficStats};
 use serde_json::Value;
 
-use super::bootstrap::{Drawn, Samples};
-use crate::outcome::{Outcome, RUN_FILE, Track};
+use super::bootstrap::{ResamplingUnit, SideSamples};
+use crate::outcome::{LatencySeries, RUN_FILE, RunResult};
 
-/// Parameters that may differ: places and names, which do not change the work.
-const FREE: [&str; 8] =
+/// Parameters that may differ: addresses, paths and names, which do not change the work.
+const IGNORED_PARAMETERS: [&str; 8] =
     ["namesrv", "topic", "out", "dir", "broker_pid", "group", "file", "no_check"];
 
 /// A result or repeats of it.
 #[derive(Debug, Clone)]
-pub struct Side {
-    runs: Vec<(String, Outcome)>,
+pub struct ComparisonSide {
+    runs: Vec<(String, RunResult)>,
 }
 
-impl Side {
+impl ComparisonSide {
     /// Reads `A`, `A1,A2` or a directory of results.
-    pub fn read(text: &str) -> anyhow::Result<Side> {
+    pub fn read(text: &str) -> anyhow::Result<ComparisonSide> {
         let mut runs = Vec::new();
         for name in text.split(',').map(str::trim).filter(|name| !name.is_empty()) {
-            for path in results(Path::new(name))? {
-                let outcome = Outcome::read(&path)?;
+            for path in result_paths(Path::new(name))? {
+                let outcome = RunResult::read(&path)?;
                 runs.push((path.display().to_string(), outcome));
             }
         }
         if runs.is_empty() {
             bail!("\"{text}\" names no result: give a directory with a {RUN_FILE}");
         }
-        Ok(Side { runs })
+        Ok(ComparisonSide { runs })
     }
 
-    /// A side of these outcomes.
-    pub fn of(runs: Vec<(String, Outcome)>) -> Side {
-        Side { runs }
+    /// Creates a side from named results.
+    pub fn new(runs: Vec<(String, RunResult)>) -> ComparisonSide {
+        ComparisonSide { runs }
     }
 
     /// The files of the runs.
@@ -50,18 +50,19 @@ impl Side {
     }
 
     /// The first run's report.
-    pub fn first(&self) -> &Report {
+    pub fn first_report(&self) -> &RunReport {
         &self.runs[0].1.report
     }
 
     /// Parameters in which any run differs from this side's first run, as `key: value and value`.
-    pub fn differences(&self, other: &Side) -> Vec<String> {
-        let expected = parameters(self.first());
+    pub fn differences(&self, other: &ComparisonSide) -> Vec<String> {
+        let expected = parameters(self.first_report());
         let mut differences = BTreeMap::new();
         for (_, outcome) in self.runs.iter().chain(&other.runs) {
             let found = parameters(&outcome.report);
             for key in expected.keys().chain(found.keys()) {
-                let (ours, theirs) = (shown(expected.get(key)), shown(found.get(key)));
+                let ours = format_value(expected.get(key));
+                let theirs = format_value(found.get(key));
                 if ours != theirs {
                     differences.insert(key.clone(), format!("{key}: {ours} and {theirs}"));
                 }
@@ -70,10 +71,10 @@ impl Side {
         differences.into_values().collect()
     }
 
-    /// Runs that lost messages or had a saturated generator: their figures are not the system's.
-    pub fn unfit(&self) -> Vec<String> {
-        let unfit = |(name, outcome): &(String, Outcome)| match outcome.report.exit_code() {
-            // The last step of a sweep may fail. Only the answer counts.
+    /// Describes the runs that failed or had a saturated generator, whose results are not valid.
+    pub fn invalid_runs(&self) -> Vec<String> {
+        let unfit = |(name, outcome): &(String, RunResult)| match outcome.report.exit_code() {
+            // The last step of a sweep may fail. Only the rate that it found counts.
             _ if outcome
                 .report
                 .sweep
@@ -93,8 +94,9 @@ impl Side {
     }
 
     /// Differences of the hosts.
-    pub fn remarks(&self, other: &Side) -> Vec<String> {
-        let (a, b) = (&self.first().environment, &other.first().environment);
+    pub fn host_differences(&self, other: &ComparisonSide) -> Vec<String> {
+        let a = &self.first_report().environment;
+        let b = &other.first_report().environment;
         let cores = |cores: usize| cores.to_string();
         let pairs = [
             ("kernel", a.kernel.clone(), b.kernel.clone()),
@@ -117,20 +119,21 @@ impl Side {
 
     /// Messages per second of all runs together.
     pub fn rate(&self, direction: &str) -> f64 {
-        let figures = || self.runs.iter().filter_map(|(_, run)| figures(&run.report, direction));
-        let messages: u64 = figures().map(|figures| figures.messages).sum();
-        let ms: f64 = figures().map(|figures| figures.measured_ms).sum();
+        let stats =
+            || self.runs.iter().filter_map(|(_, run)| traffic_stats(&run.report, direction));
+        let messages: u64 = stats().map(|stats| stats.messages).sum();
+        let ms: f64 = stats().map(|stats| stats.measured_ms).sum();
         messages as f64 / (ms / 1e3).max(f64::MIN_POSITIVE)
     }
 
     /// Response times of all runs together; `None` without any.
-    pub fn merged(&self, direction: &str) -> Option<Cells> {
-        self.latencies(direction).map(|latencies| latencies.cells())
+    pub fn sparse_latencies(&self, direction: &str) -> Option<SparseHistogram> {
+        self.latencies(direction).map(|latencies| latencies.to_sparse())
     }
 
-    /// The same as a histogram.
-    pub fn latencies(&self, direction: &str) -> Option<Latencies> {
-        let mut merged = Latencies::default();
+    /// Response times of all runs together, as a full histogram.
+    pub fn latencies(&self, direction: &str) -> Option<LatencyHistogram> {
+        let mut merged = LatencyHistogram::default();
         for (_, outcome) in &self.runs {
             merged.merge(&track(outcome, direction)?.response);
         }
@@ -138,22 +141,23 @@ impl Side {
     }
 
     /// The samples to resample; `None` if a run does not have this direction.
-    pub fn samples(&self, direction: &str) -> Option<Samples> {
-        let run = |(_, outcome): &(String, Outcome)| {
-            let figures = figures(&outcome.report, direction)?;
+    pub fn samples(&self, direction: &str) -> Option<SideSamples> {
+        let run = |(_, outcome): &(String, RunResult)| {
+            let stats = traffic_stats(&outcome.report, direction)?;
             Some(match track(outcome, direction) {
-                // Nothing was sent between slices if the run took turns with raw measurements.
+                // Nothing was sent between time slices if the run was interleaved with raw
+                // measurements.
                 Some(track) => seconds_of(track, outcome.report.raw.is_none()),
-                None => seconds_without_latency(figures),
+                None => seconds_without_latency(stats),
             })
         };
-        let runs: Option<Vec<Vec<Drawn>>> = self.runs.iter().map(run).collect();
-        Some(Samples { runs: runs? })
+        let runs: Option<Vec<Vec<ResamplingUnit>>> = self.runs.iter().map(run).collect();
+        Some(SideSamples { runs: runs? })
     }
 
     /// The mean rate of sweeps and their resolution; `None` if a run is no sweep or found no rate.
     pub fn sweep_rate(&self) -> Option<(f64, f64)> {
-        let found = |(_, run): &(String, Outcome)| {
+        let found = |(_, run): &(String, RunResult)| {
             let rate = run.report.sweep.as_ref()?.messages_per_second?;
             Some((rate as f64, run.report.parameters["resolution_ratio"].as_f64()?))
         };
@@ -164,41 +168,41 @@ impl Side {
     }
 }
 
-fn figures<'a>(report: &'a Report, direction: &str) -> Option<&'a Figures> {
+fn traffic_stats<'a>(report: &'a RunReport, direction: &str) -> Option<&'a TrafficStats> {
     match direction {
         "produce" => report.produce.as_ref(),
         _ => report.receive.as_ref(),
     }
 }
 
-fn track<'a>(outcome: &'a Outcome, direction: &str) -> Option<&'a Track> {
-    outcome.tracks.iter().find(|track| track.direction == direction)
+fn track<'a>(outcome: &'a RunResult, direction: &str) -> Option<&'a LatencySeries> {
+    outcome.series.iter().find(|track| track.direction == direction)
 }
 
-/// Whole seconds, without the first and the last if there are others. Seconds without messages
+/// Complete seconds, without the first and the last if there are others. Seconds without messages
 /// count as such if `with_empty`.
-fn seconds_of(track: &Track, with_empty: bool) -> Vec<Drawn> {
+fn seconds_of(track: &LatencySeries, with_empty: bool) -> Vec<ResamplingUnit> {
     let mut seconds = Vec::new();
     let Some(first) = track.intervals.first() else { return seconds };
     let mut next = first.second;
     for interval in &track.intervals {
         while with_empty && next < interval.second {
-            seconds.push(Drawn { seconds: 1.0, ..Drawn::default() });
+            seconds.push(ResamplingUnit { seconds: 1.0, ..ResamplingUnit::default() });
             next += 1;
         }
         let messages = interval.response.count();
-        seconds.push(Drawn { cells: interval.response.clone(), messages, seconds: 1.0 });
+        seconds.push(ResamplingUnit { cells: interval.response.clone(), messages, seconds: 1.0 });
         next = interval.second + 1;
     }
     without_edges(seconds)
 }
 
-fn seconds_without_latency(figures: &Figures) -> Vec<Drawn> {
-    let second = |messages| Drawn { messages, seconds: 1.0, ..Drawn::default() };
-    without_edges(figures.seconds.iter().map(|at| second(at.messages)).collect())
+fn seconds_without_latency(stats: &TrafficStats) -> Vec<ResamplingUnit> {
+    let second = |messages| ResamplingUnit { messages, seconds: 1.0, ..ResamplingUnit::default() };
+    without_edges(stats.seconds.iter().map(|at| second(at.messages)).collect())
 }
 
-fn without_edges(mut seconds: Vec<Drawn>) -> Vec<Drawn> {
+fn without_edges(mut seconds: Vec<ResamplingUnit>) -> Vec<ResamplingUnit> {
     if seconds.len() > 2 {
         seconds.pop();
         seconds.remove(0);
@@ -207,7 +211,7 @@ fn without_edges(mut seconds: Vec<Drawn>) -> Vec<Drawn> {
 }
 
 /// The result in a directory, or those in its directories.
-fn results(path: &Path) -> anyhow::Result<Vec<PathBuf>> {
+fn result_paths(path: &Path) -> anyhow::Result<Vec<PathBuf>> {
     if !path.is_dir() || path.join(RUN_FILE).is_file() {
         return Ok(vec![path.to_owned()]);
     }
@@ -224,10 +228,10 @@ fn results(path: &Path) -> anyhow::Result<Vec<PathBuf>> {
 }
 
 /// The parameters as a flat list: `workload.topics` beside `size_bytes`.
-fn parameters(report: &Report) -> BTreeMap<String, Value> {
+fn parameters(report: &RunReport) -> BTreeMap<String, Value> {
     let mut flat = BTreeMap::from([("verb".to_owned(), Value::from(report.verb.as_str()))]);
     flatten(&report.parameters, "", &mut flat);
-    flat.retain(|key, _| !FREE.contains(&key.as_str()));
+    flat.retain(|key, _| !IGNORED_PARAMETERS.contains(&key.as_str()));
     flat
 }
 
@@ -242,7 +246,7 @@ fn flatten(value: &Value, prefix: &str, to: &mut BTreeMap<String, Value>) {
     }
 }
 
-fn shown(value: Option<&Value>) -> String {
+fn format_value(value: Option<&Value>) -> String {
     match value {
         None | Some(Value::Null) => "none".to_owned(),
         Some(Value::String(text)) => text.clone(),
@@ -253,24 +257,27 @@ fn shown(value: Option<&Value>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ringmq_load::record::Interval;
+    use ringmq_load::record::IntervalHistogram;
 
     #[test]
-    fn parameters_are_flat_and_places_are_none_of_them() {
+    fn parameters_are_flattened_and_paths_are_ignored() {
         let mut flat = BTreeMap::new();
         flatten(&serde_json::json!({"a": 1, "workload": {"topics": 2}, "out": "x"}), "", &mut flat);
         let names: Vec<&str> = flat.keys().map(String::as_str).collect();
         assert_eq!(names, ["a", "out", "workload.topics"]);
-        assert!(FREE.contains(&"out") && !FREE.contains(&"workload.topics"));
+        assert!(
+            IGNORED_PARAMETERS.contains(&"out") && !IGNORED_PARAMETERS.contains(&"workload.topics")
+        );
     }
 
     #[test]
     fn a_stall_counts_and_parts_of_seconds_do_not() {
-        let mut one = Latencies::default();
+        let mut one = LatencyHistogram::default();
         one.add(1_000, 5);
-        let interval = |second| Interval { second, response: one.cells() };
+        let interval = |second| IntervalHistogram { second, response: one.to_sparse() };
         let intervals = [2, 3, 5, 6].map(interval).to_vec();
-        let track = Track { direction: "produce", response: one.clone(), service: None, intervals };
+        let track =
+            LatencySeries { direction: "produce", response: one.clone(), service: None, intervals };
         let messages = |with_empty| -> Vec<u64> {
             seconds_of(&track, with_empty).iter().map(|second| second.messages).collect()
         };

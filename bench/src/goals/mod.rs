@@ -1,140 +1,143 @@
-//! The results of a subject of the benchmark `goals`: figures, what they are compared with, and
-//! whether the goals hold.
+//! The results of a subject of the benchmark `goals`: measurements, their baselines, and whether
+//! the goals are met.
 //!
-//! A goal is a ratio wherever that is possible. Both sides are measured in turns in one run,
-//! because a machine drifts by more than the difference that matters.
+//! A goal is a ratio wherever that is possible. Both sides are interleaved in one run, because a
+//! machine drifts by more than the difference that matters.
 
-pub mod kept;
+mod bar_chart;
 pub mod page;
 pub mod peers;
-mod picture;
+pub mod saved;
 pub mod scoreboard;
 pub mod subjects;
 
-use ringmq_load::text::{duration_us, grouped, table};
+use ringmq_load::text::{format_table, format_us, group_digits};
 use serde::{Deserialize, Serialize};
 
-/// The bound of a ratio, or of a figure that is not compared.
+/// The bound on a ratio, or on a value without a baseline.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Goal {
-    /// At least this.
+pub enum GoalBound {
+    /// A lower bound.
     AtLeast(f64),
-    /// At most this.
+    /// An upper bound.
     AtMost(f64),
-    /// None: the figure is only shown.
+    /// No bound: the value is only reported.
     Shown,
 }
 
-impl Goal {
-    fn holds(self, value: f64) -> Option<bool> {
+impl GoalBound {
+    fn is_met_by(self, value: f64) -> Option<bool> {
         match self {
-            Goal::AtLeast(goal) => Some(value >= goal),
-            Goal::AtMost(goal) => Some(value <= goal),
-            Goal::Shown => None,
+            GoalBound::AtLeast(goal) => Some(value >= goal),
+            GoalBound::AtMost(goal) => Some(value <= goal),
+            GoalBound::Shown => None,
         }
     }
 }
 
-/// One figure.
+/// One measured value, with its baseline and goal.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Row {
+pub struct Measurement {
     /// What was measured.
     pub what: String,
-    /// RingMQ's figure, in `unit`.
+    /// RingMQ's value, in `unit`.
     pub figure: f64,
-    /// The figure that it is compared with, in the same unit.
+    /// The baseline value, in the same unit.
     pub against: Option<f64>,
-    /// What that figure is of.
+    /// The name of the baseline.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub compared_with: String,
     /// The unit as it is printed.
     pub unit: String,
     /// The bound.
-    pub goal: Goal,
+    pub goal: GoalBound,
     /// `figure / against` in each round, if the rounds are paired.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ratios: Vec<f64>,
 }
 
-impl Row {
-    /// The ratio, or the figure itself when it is not compared.
-    pub(crate) fn judged(&self) -> f64 {
+impl Measurement {
+    /// The ratio to the baseline, or the value itself without one.
+    pub(crate) fn ratio_or_value(&self) -> f64 {
         if !self.ratios.is_empty() {
             return median(&self.ratios);
         }
         self.against.map_or(self.figure, |against| self.figure / against)
     }
 
-    /// What the goal asks, `None` without one.
-    pub(crate) fn asks(&self) -> Option<String> {
+    /// The goal in words; `None` without one.
+    pub(crate) fn goal_text(&self) -> Option<String> {
         let (bound, value) = match self.goal {
-            Goal::AtLeast(value) => ("at least", value),
-            Goal::AtMost(value) => ("at most", value),
-            Goal::Shown => return None,
+            GoalBound::AtLeast(value) => ("at least", value),
+            GoalBound::AtMost(value) => ("at most", value),
+            GoalBound::Shown => return None,
         };
         Some(match self.against {
             Some(_) => format!("{bound} {value} times {}", self.compared_with),
-            None if self.unit == "us" => format!("{bound} {}", duration_us(value)),
+            None if self.unit == "us" => format!("{bound} {}", format_us(value)),
             None => format!("{bound} {value} {}", self.unit),
         })
     }
 
-    /// The figure with its unit.
-    pub(crate) fn shown(&self) -> String {
-        amount(self.figure, &self.unit)
+    /// The value with its unit.
+    pub(crate) fn value_text(&self) -> String {
+        format_with_unit(self.figure, &self.unit)
     }
 
-    /// What it is compared with: figure, unit and name. Empty when it is not compared.
-    pub(crate) fn compared(&self) -> String {
-        let compared = |against| format!("{}: {}", amount(against, &self.unit), self.compared_with);
+    /// The baseline's value, unit and name. Empty without a baseline.
+    pub(crate) fn baseline_text(&self) -> String {
+        let compared =
+            |against| format!("{}: {}", format_with_unit(against, &self.unit), self.compared_with);
         self.against.map_or_else(String::new, compared)
     }
 
-    /// The ratio, and whether the goal holds.
+    /// The ratio, and whether the goal is met.
     pub(crate) fn verdict(&self) -> String {
-        let ratio = self.against.map(|_| format!("{:.2}", self.judged()));
-        let word = self.holds().map(|holds| if holds { "holds" } else { "MISSED" }.to_owned());
+        let ratio = self.against.map(|_| format!("{:.2}", self.ratio_or_value()));
+        let word = self.meets_goal().map(|holds| if holds { "holds" } else { "MISSED" }.to_owned());
         word.into_iter().chain(ratio).collect::<Vec<_>>().join(", ")
     }
 
-    /// Whether the goal holds; `None` without one.
-    pub fn holds(&self) -> Option<bool> {
-        self.goal.holds(self.judged())
+    /// Whether the goal is met; `None` without one.
+    pub fn meets_goal(&self) -> Option<bool> {
+        self.goal.is_met_by(self.ratio_or_value())
     }
 }
 
 /// Everything that was measured of one subject.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Results {
-    /// Its name.
+pub struct SubjectResults {
+    /// The name of the subject.
     pub subject: String,
-    /// In the order in which they are shown.
-    pub rows: Vec<Row>,
-    /// Further lines: the figures of each round, and conditions.
+    /// The measurements, in display order.
+    pub rows: Vec<Measurement>,
+    /// Further lines: the values of each round, and conditions.
     pub notes: Vec<String>,
 }
 
-impl Results {
-    /// No figures yet.
-    pub fn new(subject: &str) -> Results {
-        Results { subject: subject.to_owned(), rows: Vec::new(), notes: Vec::new() }
+impl SubjectResults {
+    /// Creates empty results.
+    pub fn new(subject: &str) -> SubjectResults {
+        SubjectResults { subject: subject.to_owned(), rows: Vec::new(), notes: Vec::new() }
     }
 
-    /// Adds a figure and the one that it is compared with.
-    pub fn ratio(
+    /// Adds a value and its baseline.
+    pub fn add_ratio(
         &mut self,
         what: impl Into<String>,
         unit: &str,
-        (figure, against): (f64, f64),
+        (value, against): (f64, f64),
         compared_with: &str,
-        goal: Goal,
+        goal: GoalBound,
     ) {
-        let (unit, compared_with) = (unit.to_owned(), compared_with.to_owned());
-        let (what, against) = (what.into(), Some(against));
-        self.rows.push(Row {
+        let unit = unit.to_owned();
+        let compared_with = compared_with.to_owned();
+        let what = what.into();
+        let against = Some(against);
+        self.rows.push(Measurement {
             what,
-            figure,
+            figure: value,
             against,
             compared_with,
             unit,
@@ -143,30 +146,32 @@ impl Results {
         });
     }
 
-    /// The same from the rounds of both sides. The median of their ratios is judged, so a drift of
-    /// the machine cancels out.
-    pub fn paired(
+    /// Adds a ratio from the rounds of both sides. The median of their ratios is judged, so a drift
+    /// of the machine cancels out.
+    pub fn add_paired(
         &mut self,
         what: impl Into<String>,
         unit: &str,
         (ours, theirs): (&[f64], &[f64]),
         compared_with: &str,
-        goal: Goal,
+        goal: GoalBound,
     ) {
         assert_eq!(ours.len(), theirs.len(), "both sides have a turn in each round");
-        self.ratio(what, unit, (median(ours), median(theirs)), compared_with, goal);
+        self.add_ratio(what, unit, (median(ours), median(theirs)), compared_with, goal);
         let row = self.rows.last_mut().expect("it was added");
         row.ratios = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs).collect();
         // A short round can take less than one tick of CPU time, and JSON has no infinity.
         row.ratios.retain(|ratio| ratio.is_finite());
     }
 
-    /// Adds a figure that is not compared.
-    pub fn figure(&mut self, what: impl Into<String>, unit: &str, figure: f64, goal: Goal) {
-        let (what, unit, compared_with) = (what.into(), unit.to_owned(), String::new());
-        self.rows.push(Row {
+    /// Adds a value without a baseline.
+    pub fn add_value(&mut self, what: impl Into<String>, unit: &str, value: f64, goal: GoalBound) {
+        let what = what.into();
+        let unit = unit.to_owned();
+        let compared_with = String::new();
+        self.rows.push(Measurement {
             what,
-            figure,
+            figure: value,
             against: None,
             compared_with,
             unit,
@@ -175,44 +180,43 @@ impl Results {
         });
     }
 
-    /// Adds a line.
-    pub fn note(&mut self, line: impl Into<String>) {
+    /// Adds a line to the notes.
+    pub fn add_note(&mut self, line: impl Into<String>) {
         self.notes.push(line.into());
     }
 
-    /// The figures as a table for a terminal, and the notes.
+    /// The measurements as a table for a terminal, and the notes.
     pub fn table(&self) -> String {
         let head = [self.subject.as_str(), "RingMQ", "compared with", "goal", ""];
         let rows = self.rows.iter().map(|row| {
-            let goal = row.asks().unwrap_or_default();
-            [row.what.clone(), row.shown(), row.compared(), goal, row.verdict()]
+            let goal = row.goal_text().unwrap_or_default();
+            [row.what.clone(), row.value_text(), row.baseline_text(), goal, row.verdict()]
         });
-        table(head, rows, 1..2)
+        format_table(head, rows, 1..2)
             + &self.notes.iter().map(|note| format!("{note}\n")).collect::<String>()
     }
 }
 
-/// A figure and its unit, for people.
-fn amount(figure: f64, unit: &str) -> String {
+fn format_with_unit(value: f64, unit: &str) -> String {
     match unit {
-        "us" => duration_us(figure),
-        _ if figure >= 1e4 => format!("{} {unit}", grouped(figure.round() as u64)),
-        _ => format!("{} {unit}", shown(figure)),
+        "us" => format_us(value),
+        _ if value >= 1e4 => format!("{} {unit}", group_digits(value.round() as u64)),
+        _ => format!("{} {unit}", format_number(value)),
     }
 }
 
-/// A figure with three digits or more.
-fn shown(figure: f64) -> String {
-    match figure.abs() {
-        large if large >= 100.0 => format!("{figure:.0}"),
-        small if small >= 1.0 => format!("{figure:.2}"),
-        _ => format!("{figure:.3}"),
+/// Formats a value with three digits or more.
+fn format_number(value: f64) -> String {
+    match value.abs() {
+        large if large >= 100.0 => format!("{value:.0}"),
+        small if small >= 1.0 => format!("{value:.2}"),
+        _ => format!("{value:.3}"),
     }
 }
 
-/// The figure in the middle, or the mean of the two there.
-pub fn median(figures: &[f64]) -> f64 {
-    let mut sorted = figures.to_vec();
+/// The middle value, or the mean of the two middle ones. NaN without values.
+pub fn median(values: &[f64]) -> f64 {
+    let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
     match sorted.len() {
         0 => f64::NAN,
@@ -221,9 +225,9 @@ pub fn median(figures: &[f64]) -> f64 {
     }
 }
 
-/// A note with the figures of all rounds.
-pub fn rounds(what: &str, figures: &[f64]) -> String {
-    let all: Vec<String> = figures.iter().map(|figure| shown(*figure)).collect();
+/// A note with the values of all rounds.
+pub fn rounds_note(what: &str, values: &[f64]) -> String {
+    let all: Vec<String> = values.iter().map(|value| format_number(*value)).collect();
     format!("{what}, round by round: {}", all.join(", "))
 }
 
@@ -232,21 +236,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ratios_and_figures_are_judged_and_kept() {
-        let mut results = Results::new("write");
-        results.ratio("append", "GB/s", (1.5, 2.0), "the raw disk", Goal::AtLeast(0.9));
-        results.figure("memory", "MiB", 249.4, Goal::AtMost(256.0));
-        results.ratio("client", "GB/s", (1.0, 2.0), "the raw disk", Goal::Shown);
-        results.note(rounds("append", &[1.0, 2.0]));
+    fn ratios_and_values_are_evaluated_and_serialized() {
+        let mut results = SubjectResults::new("write");
+        results.add_ratio("append", "GB/s", (1.5, 2.0), "the raw disk", GoalBound::AtLeast(0.9));
+        results.add_value("memory", "MiB", 249.4, GoalBound::AtMost(256.0));
+        results.add_ratio("client", "GB/s", (1.0, 2.0), "the raw disk", GoalBound::Shown);
+        results.add_note(rounds_note("append", &[1.0, 2.0]));
         let [append, memory, client] = &results.rows[..] else { panic!("three rows") };
-        assert_eq!(append.asks().as_deref(), Some("at least 0.9 times the raw disk"));
-        assert_eq!(append.compared(), "2.00 GB/s: the raw disk");
-        assert_eq!((append.holds(), append.verdict()), (Some(false), "MISSED, 0.75".to_owned()));
-        assert_eq!(memory.asks().as_deref(), Some("at most 256 MiB"));
-        assert_eq!((memory.holds(), memory.verdict()), (Some(true), "holds".to_owned()));
-        assert_eq!((client.asks(), client.verdict()), (None, "0.50".to_owned()));
+        assert_eq!(append.goal_text().as_deref(), Some("at least 0.9 times the raw disk"));
+        assert_eq!(append.baseline_text(), "2.00 GB/s: the raw disk");
+        assert_eq!(
+            (append.meets_goal(), append.verdict()),
+            (Some(false), "MISSED, 0.75".to_owned())
+        );
+        assert_eq!(memory.goal_text().as_deref(), Some("at most 256 MiB"));
+        assert_eq!((memory.meets_goal(), memory.verdict()), (Some(true), "holds".to_owned()));
+        assert_eq!((client.goal_text(), client.verdict()), (None, "0.50".to_owned()));
         assert!(results.table().ends_with("append, round by round: 1.00, 2.00\n"));
         let text = serde_json::to_string(&results).unwrap();
-        assert_eq!(serde_json::from_str::<Results>(&text).unwrap(), results);
+        assert_eq!(serde_json::from_str::<SubjectResults>(&text).unwrap(), results);
     }
 }

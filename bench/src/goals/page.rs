@@ -3,17 +3,20 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 
-use ringmq_load::environment::utc;
+use ringmq_load::environment::format_utc;
 
-use super::Row;
-use super::kept::Kept;
+use super::Measurement;
+use super::saved::SavedRun;
 use super::scoreboard::Scoreboard;
-use super::subjects::Subject;
+use super::subjects::BenchSubject;
 
 const MISSED: Option<bool> = Some(false);
 
-/// The page.
-pub fn page(board: &Scoreboard, all: &[(&Subject, Kept)]) -> Result<String, fmt::Error> {
+/// Renders the page as Markdown.
+pub fn render_page(
+    board: &Scoreboard,
+    all: &[(&BenchSubject, SavedRun)],
+) -> Result<String, fmt::Error> {
     let mut text = String::new();
     writeln!(text, "# What RingMQ reaches\n\n## Scoreboard\n")?;
     writeln!(text, "![Every row of the scoreboard](results/scoreboard.svg)\n")?;
@@ -25,26 +28,28 @@ pub fn page(board: &Scoreboard, all: &[(&Subject, Kept)]) -> Result<String, fmt:
          ([method](README.md#scoreboard)).\n"
     )?;
     writeln!(text, "{}\n{}", board.table(), board.peers_table())?;
-    machines(&mut text, board.runs.iter())?;
+    write_machines(&mut text, board.runs.iter())?;
     writeln!(text, "\n## Regression checks\n")?;
-    missed(&mut text, all)?;
+    write_missed_goals(&mut text, all)?;
     writeln!(text, "| subject | RingMQ | compared with | limits | commit |")?;
     writeln!(text, "|---|---:|---|---|---|")?;
-    for (subject, kept) in all {
-        let rows = &kept.results.rows;
-        let headline = rows.iter().find(|row| row.holds() == MISSED);
-        let headline = headline.or_else(|| with_goal(kept).next()).or(rows.first());
+    for (subject, saved) in all {
+        let rows = &saved.results.rows;
+        let headline = rows.iter().find(|row| row.meets_goal() == MISSED);
+        let headline = headline.or_else(|| rows_with_goal(saved).next()).or(rows.first());
         let Some(row) = headline else { continue };
         let name = format!("[{}](results/{}.json): {}", subject.title, subject.name, row.what);
-        let mark = if kept.environment.disk_is_in_memory() { " ¹" } else { "" };
-        let (shown, compared, goals) = (row.shown(), row.compared(), tally(kept));
-        writeln!(text, "| {name} | {shown}{mark} | {compared} | {goals} | {} |", kept.commit)?;
+        let mark = if saved.environment.is_ram_disk() { " ¹" } else { "" };
+        let shown = row.value_text();
+        let compared = row.baseline_text();
+        let goals = goal_summary(saved);
+        writeln!(text, "| {name} | {shown}{mark} | {compared} | {goals} | {} |", saved.commit)?;
     }
     writeln!(text)?;
-    if all.iter().any(|(_, kept)| kept.environment.disk_is_in_memory()) {
+    if all.iter().any(|(_, saved)| saved.environment.is_ram_disk()) {
         writeln!(text, "¹ On a [RAM disk](README.md#ram-disk): the CPU is the limit.\n")?;
     }
-    machines(&mut text, all.iter().map(|(_, kept)| kept))?;
+    write_machines(&mut text, all.iter().map(|(_, saved)| saved))?;
     writeln!(text)?;
     writeln!(
         text,
@@ -55,15 +60,15 @@ pub fn page(board: &Scoreboard, all: &[(&Subject, Kept)]) -> Result<String, fmt:
     Ok(text)
 }
 
-fn with_goal(kept: &Kept) -> impl Iterator<Item = &Row> {
-    kept.results.rows.iter().filter(|row| row.holds().is_some())
+fn rows_with_goal(saved: &SavedRun) -> impl Iterator<Item = &Measurement> {
+    saved.results.rows.iter().filter(|row| row.meets_goal().is_some())
 }
 
-/// The subjects with missed goals, by reason.
-fn missed(text: &mut String, all: &[(&Subject, Kept)]) -> fmt::Result {
+/// Lists the subjects with missed goals, by reason.
+fn write_missed_goals(text: &mut String, all: &[(&BenchSubject, SavedRun)]) -> fmt::Result {
     let mut reasons: Vec<(&str, Vec<String>)> = Vec::new();
-    for (subject, kept) in all {
-        let count = with_goal(kept).filter(|row| row.holds() == MISSED).count();
+    for (subject, saved) in all {
+        let count = rows_with_goal(saved).filter(|row| row.meets_goal() == MISSED).count();
         if count == 0 {
             continue;
         }
@@ -72,24 +77,24 @@ fn missed(text: &mut String, all: &[(&Subject, Kept)]) -> fmt::Result {
         } else {
             subject.title.to_owned()
         };
-        match reasons.iter_mut().find(|(why, _)| *why == subject.why_missed) {
+        match reasons.iter_mut().find(|(reason, _)| *reason == subject.miss_reason) {
             Some((_, names)) => names.push(name),
-            None => reasons.push((subject.why_missed, vec![name])),
+            None => reasons.push((subject.miss_reason, vec![name])),
         }
     }
     if reasons.is_empty() {
         return Ok(());
     }
     writeln!(text, "Beyond their limits:\n")?;
-    for (why, names) in reasons {
-        writeln!(text, "- {}: {why}.", names.join(", "))?;
+    for (reason, names) in reasons {
+        writeln!(text, "- {}: {reason}.", names.join(", "))?;
     }
     writeln!(text)
 }
 
-fn tally(kept: &Kept) -> String {
-    let (goals, missed) =
-        (with_goal(kept).count(), with_goal(kept).filter(|row| row.holds() == MISSED).count());
+fn goal_summary(saved: &SavedRun) -> String {
+    let goals = rows_with_goal(saved).count();
+    let missed = rows_with_goal(saved).filter(|row| row.meets_goal() == MISSED).count();
     match (goals, missed) {
         (0, _) => "none".to_owned(),
         (1, 0) => "holds".to_owned(),
@@ -99,18 +104,22 @@ fn tally(kept: &Kept) -> String {
     }
 }
 
-/// When and on which machines the subjects were measured.
-fn machines<'a>(text: &mut String, all: impl Iterator<Item = &'a Kept> + Clone) -> fmt::Result {
+/// Writes when and on which machines the subjects were measured.
+fn write_machines<'a>(
+    text: &mut String,
+    all: impl Iterator<Item = &'a SavedRun> + Clone,
+) -> fmt::Result {
     let mut machines: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-    for kept in all.clone() {
-        let of = &kept.environment;
-        let disk = if of.disk_is_in_memory() { " with a RAM disk" } else { "" };
-        let machine = format!("{} cores of {}{disk}", of.cores, of.cpu);
-        machines.entry(machine).or_default().push(&kept.results.subject);
+    for saved in all.clone() {
+        let host = &saved.environment;
+        let disk = if host.is_ram_disk() { " with a RAM disk" } else { "" };
+        let machine = format!("{} cores of {}{disk}", host.cores, host.cpu);
+        machines.entry(machine).or_default().push(&saved.results.subject);
     }
-    let date = |kept: &Kept| utc(kept.measured_at_ms)[..10].to_owned();
+    let date = |saved: &SavedRun| format_utc(saved.measured_at_ms)[..10].to_owned();
     let dates = || all.clone().map(date);
-    let (first, last) = (dates().min().unwrap_or_default(), dates().max().unwrap_or_default());
+    let first = dates().min().unwrap_or_default();
+    let last = dates().max().unwrap_or_default();
     let when =
         if first == last { format!("on {first}") } else { format!("from {first} to {last}") };
     let named = machines.iter().map(|(name, subjects)| match machines.len() {
@@ -125,20 +134,20 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::goals::kept::read_all;
+    use crate::goals::saved::read_all;
 
     #[test]
-    fn the_page_is_that_of_the_results_and_says_why_goals_are_missed() {
+    fn the_page_matches_the_results_and_explains_missed_goals() {
         let bench = Path::new(env!("CARGO_MANIFEST_DIR"));
         let all = read_all(&bench.join("results")).unwrap();
         let written = std::fs::read_to_string(bench.join("RESULTS.md")).unwrap();
         let board = Scoreboard::read(&bench.join("results")).unwrap();
         let chart = std::fs::read_to_string(bench.join("results/scoreboard.svg")).unwrap();
-        let made = (page(&board, &all).unwrap(), board.chart().unwrap());
-        assert_eq!(made, (written, chart), "run `ringmq-bench reproduce --page-only`");
-        for (subject, kept) in &all {
-            let misses = with_goal(kept).any(|row| row.holds() == MISSED);
-            assert!(!misses || !subject.why_missed.is_empty(), "{}: say why", subject.name);
+        let rendered = (render_page(&board, &all).unwrap(), board.chart().unwrap());
+        assert_eq!(rendered, (written, chart), "run `ringmq-bench reproduce --page-only`");
+        for (subject, saved) in &all {
+            let misses = rows_with_goal(saved).any(|row| row.meets_goal() == MISSED);
+            assert!(!misses || !subject.miss_reason.is_empty(), "{}: say why", subject.name);
         }
     }
 }

@@ -1,19 +1,19 @@
 //! The page of a comparison.
 
-use ringmq_load::environment::utc;
+use ringmq_load::environment::format_utc;
 
-use super::charts::percentiles::{Curve, percentile_curves};
-use super::charts::ratios::ratios;
+use super::charts::percentiles::{SvgCurve, percentile_curves};
+use super::charts::ratios::ratio_chart;
 use super::lists;
-use super::page::{Card, List, Page, Section, badge};
-use crate::compare::{Comparison, Judgement, Row, Side};
+use super::page::{KeyValueList, MetricCard, ReportPage, ReportSection, badge};
+use crate::compare::{ChangeVerdict, ComparisonSide, MetricComparison, RunComparison};
 use crate::outcome::DIRECTIONS;
 
-/// The page of a comparison.
+/// Renders the HTML report of a comparison.
 pub fn compare_page(
-    comparison: &Comparison,
-    before: &Side,
-    after: &Side,
+    comparison: &RunComparison,
+    before: &ComparisonSide,
+    after: &ComparisonSide,
 ) -> anyhow::Result<String> {
     let verdict = if comparison.regression {
         badge("bad", "B is a regression")
@@ -23,7 +23,7 @@ pub fn compare_page(
     let mut badges = vec![verdict];
     badges.extend(comparison.differences.iter().map(|text| badge("warn", text)));
     badges.extend(comparison.remarks.iter().map(|text| badge("warn", text)));
-    let mut sections = vec![Section {
+    let mut sections = vec![ReportSection {
         title: "Ratios",
         note: format!(
             "B / A with 95 % bootstrap intervals; resampled: {}. Of latencies, left of 1 is \
@@ -32,57 +32,61 @@ pub fn compare_page(
             comparison.resampled,
             comparison.tolerance_ratio * 100.0
         ),
-        plots: ratios(&comparison.rows).into_iter().collect(),
+        plots: ratio_chart(&comparison.rows).into_iter().collect(),
         head: vec!["metric", "A", "B", "B / A", "95 % interval", "verdict"],
-        rows: comparison.rows.iter().map(|row| row.words().to_vec()).collect(),
+        rows: comparison.rows.iter().map(|row| row.table_cells().to_vec()).collect(),
         numbers: true,
         words_last: true,
     }];
     for direction in DIRECTIONS {
-        let Some((a, b)) = before.merged(direction).zip(after.merged(direction)) else { continue };
+        let Some((a, b)) =
+            before.sparse_latencies(direction).zip(after.sparse_latencies(direction))
+        else {
+            continue;
+        };
         let curves = [
-            Curve { name: "A", class: "l1", dashed: true, cells: a },
-            Curve { name: "B", class: "l2", dashed: false, cells: b },
+            SvgCurve { name: "A", class: "l1", dashed: true, cells: a },
+            SvgCurve { name: "B", class: "l2", dashed: false, cells: b },
         ];
-        sections.push(Section {
+        sections.push(ReportSection {
             title: if direction == "produce" { "Produce response" } else { "End to end" },
             note: "Repeats merged through their histograms.".to_owned(),
             plots: percentile_curves(&curves).into_iter().collect(),
-            ..Section::default()
+            ..ReportSection::default()
         });
     }
-    let side = |name: &str, side: &Side| List {
+    let side = |name: &str, side: &ComparisonSide| KeyValueList {
         title: format!("{name}: {}", side.names().join(", ")),
-        rows: lists::environment(&side.first().environment),
+        rows: lists::environment_rows(&side.first_report().environment),
     };
-    let page = Page {
-        title: format!("{}: B against A", before.first().verb),
+    let page = ReportPage {
+        title: format!("{}: B against A", before.first_report().verb),
         subtitle: format!(
             "A {} and B {}",
-            utc(before.first().environment.started_at_ms),
-            utc(after.first().environment.started_at_ms)
+            format_utc(before.first_report().environment.started_at_ms),
+            format_utc(after.first_report().environment.started_at_ms)
         ),
         badges,
-        cards: vec![comparison.rows.iter().take(4).map(compared).collect()],
+        cards: vec![comparison.rows.iter().take(4).map(ratio_card).collect()],
         sections,
         lists: vec![
-            List {
+            KeyValueList {
                 title: "Parameters of A".to_owned(),
-                rows: lists::parameters(&before.first().parameters),
+                rows: lists::parameter_rows(&before.first_report().parameters),
             },
             side("A", before),
             side("B", after),
         ],
     };
-    page.html()
+    page.to_html()
 }
 
-fn compared(row: &Row) -> Card {
-    let [figure, _, _, ratio, interval, _] = row.words();
+fn ratio_card(row: &MetricComparison) -> MetricCard {
+    let [metric, _, _, ratio, interval, _] = row.table_cells();
     let value = match row.judgement {
-        Judgement::Regression => format!("{ratio} worse"),
-        Judgement::Improvement => format!("{ratio} better"),
+        ChangeVerdict::Regression => format!("{ratio} worse"),
+        ChangeVerdict::Improvement => format!("{ratio} better"),
         _ => ratio,
     };
-    Card { name: figure, value, note: interval }
+    MetricCard { name: metric, value, note: interval }
 }

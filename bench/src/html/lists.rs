@@ -1,15 +1,15 @@
 //! The tables of a report.
 
-use ringmq_load::environment::Environment;
-use ringmq_load::record::{Latencies, PERCENTILES};
-use ringmq_load::report::{Report, Step, Sweep};
-use ringmq_load::text::{duration_us, grouped};
+use ringmq_load::environment::HostEnvironment;
+use ringmq_load::record::{LatencyHistogram, PERCENTILES};
+use ringmq_load::report::{RunReport, SweepReport, SweepStep};
+use ringmq_load::text::{format_us, group_digits};
 use serde_json::Value;
 
-use crate::outcome::Outcome;
+use crate::outcome::RunResult;
 
-/// Names and values. Those of inner objects have the name of their object before their own.
-pub(super) fn parameters(value: &Value) -> Vec<(String, String)> {
+/// Names and values of the parameters. Nested names are prefixed with that of their object.
+pub(super) fn parameter_rows(value: &Value) -> Vec<(String, String)> {
     let mut rows = Vec::new();
     flatten(value, "", &mut rows);
     rows
@@ -29,16 +29,23 @@ fn flatten(value: &Value, prefix: &str, rows: &mut Vec<(String, String)>) {
     }
 }
 
-pub(super) fn environment(of: &Environment) -> Vec<(String, String)> {
-    let gib = of.memory_bytes as f64 / f64::from(1 << 30);
+pub(super) fn environment_rows(host: &HostEnvironment) -> Vec<(String, String)> {
+    let gib = host.memory_bytes as f64 / f64::from(1 << 30);
     [
-        ("kernel", of.kernel.clone()),
-        ("CPU", format!("{} cores of {}", of.cores, of.cpu)),
+        ("kernel", host.kernel.clone()),
+        ("CPU", format!("{} cores of {}", host.cores, host.cpu)),
         ("memory", format!("{gib:.1} GiB")),
-        ("disk", format!("{} on {}, holding {}", of.disk_filesystem, of.disk_device, of.directory)),
+        (
+            "disk",
+            format!("{} on {}, holding {}", host.disk_filesystem, host.disk_device, host.directory),
+        ),
         (
             "client",
-            format!("{}, {}", of.client_version, if of.optimised { "release" } else { "debug" }),
+            format!(
+                "{}, {}",
+                host.client_version,
+                if host.optimised { "release" } else { "debug" }
+            ),
         ),
     ]
     .into_iter()
@@ -46,48 +53,50 @@ pub(super) fn environment(of: &Environment) -> Vec<(String, String)> {
     .collect()
 }
 
-pub(super) fn correctness(report: &Report) -> Vec<(String, String)> {
-    let of = &report.correctness;
-    let mut rows = vec![("sent".to_owned(), grouped(of.sent))];
+pub(super) fn correctness_rows(report: &RunReport) -> Vec<(String, String)> {
+    let counts = &report.correctness;
+    let mut rows = vec![("sent".to_owned(), group_digits(counts.sent))];
     let mut row = |name: &str, value: String| rows.push((name.to_owned(), value));
-    row("acknowledged", grouped(of.acknowledged));
-    if of.checked {
-        row("received", grouped(of.received));
-        row("faults", of.faults.to_string());
+    row("acknowledged", group_digits(counts.acknowledged));
+    if counts.checked {
+        row("received", group_digits(counts.received));
+        row("faults", counts.faults.to_string());
     }
-    row("failed", grouped(of.failed));
-    if let Some(reason) = &of.first_failure {
+    row("failed", group_digits(counts.failed));
+    if let Some(reason) = &counts.first_failure {
         row("first failure", reason.clone());
     }
-    for example in &of.faults.examples {
+    for example in &counts.faults.examples {
         row("example", example.clone());
     }
     if let Some(generator) = &report.generator {
-        let (late, all) = (grouped(generator.late_requests), grouped(generator.requests));
+        let late = group_digits(generator.late_requests);
+        let all = group_digits(generator.requests);
         row(
             "over 1 ms late",
-            format!("{late} of {all} requests, at worst {}", duration_us(generator.late_us_max)),
+            format!("{late} of {all} requests, at worst {}", format_us(generator.late_us_max)),
         );
     }
     if let Some(held) = report.generator.as_ref().map(|g| g.held_back_requests).filter(|n| *n > 0) {
-        row("held back by a full window", grouped(held));
+        row("held back by a full window", group_digits(held));
     }
     if let Some(backlog) = &report.backlog {
-        row("backlog", backlog.line());
+        row("backlog", backlog.summary_line());
     }
     rows
 }
 
-pub(super) fn percentiles(outcome: &Outcome) -> Vec<Vec<String>> {
-    let row = |name: &str, latencies: &Latencies| {
-        let figures = latencies.figures();
+pub(super) fn percentile_rows(outcome: &RunResult) -> Vec<Vec<String>> {
+    let row = |name: &str, latencies: &LatencyHistogram| {
+        let summary = latencies.summary();
         let mut cells =
-            vec![name.to_owned(), grouped(figures.samples), duration_us(figures.mean_us)];
-        cells.extend(PERCENTILES.map(|(at, _)| duration_us(latencies.at_ns(at) as f64 / 1e3)));
+            vec![name.to_owned(), group_digits(summary.samples), format_us(summary.mean_us)];
+        cells
+            .extend(PERCENTILES.map(|(at, _)| format_us(latencies.percentile_ns(at) as f64 / 1e3)));
         cells
     };
     let mut rows = Vec::new();
-    for track in &outcome.tracks {
+    for track in &outcome.series {
         let name = if track.direction == "produce" { "produce response" } else { "end to end" };
         rows.push(row(name, &track.response));
         rows.extend(track.service.as_ref().map(|service| row("produce service", service)));
@@ -95,16 +104,15 @@ pub(super) fn percentiles(outcome: &Outcome) -> Vec<Vec<String>> {
     rows
 }
 
-pub(super) fn steps(sweep: &Sweep) -> Vec<Vec<String>> {
-    let row = |step: &Step| {
-        let achieved = grouped(step.achieved_messages_per_second.round() as u64);
-        let mut cells = vec![grouped(step.messages_per_second), achieved];
-        let figures = step.response.as_ref();
-        let all = figures.map(|f| [f.p50_us, f.p99_us, f.p99_9_us, f.max_us]);
-        cells.extend(
-            all.map_or_else(|| vec!["-".to_owned(); 4], |all| all.map(duration_us).to_vec()),
-        );
-        cells.extend([grouped(step.late_requests), step.words()]);
+pub(super) fn sweep_rows(sweep: &SweepReport) -> Vec<Vec<String>> {
+    let row = |step: &SweepStep| {
+        let achieved = group_digits(step.achieved_messages_per_second.round() as u64);
+        let mut cells = vec![group_digits(step.messages_per_second), achieved];
+        let summary = step.response.as_ref();
+        let all = summary.map(|f| [f.p50_us, f.p99_us, f.p99_9_us, f.max_us]);
+        cells
+            .extend(all.map_or_else(|| vec!["-".to_owned(); 4], |all| all.map(format_us).to_vec()));
+        cells.extend([group_digits(step.late_requests), step.verdict_text()]);
         cells
     };
     sweep.steps.iter().map(row).collect()
@@ -115,9 +123,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parameters_are_flat_and_nothing_is_left_out_but_none() {
+    fn parameters_are_flattened_and_only_null_is_omitted() {
         let value = serde_json::json!({"a": 1, "b": null, "c": {"d": "x<y", "e": [1, 2]}});
-        let rows = parameters(&value);
+        let rows = parameter_rows(&value);
         let expected = [("a", "1"), ("c.d", "x<y"), ("c.e", "[1,2]")];
         assert_eq!(rows, expected.map(|(a, b)| (a.to_owned(), b.to_owned())));
     }

@@ -2,9 +2,8 @@
 //!
 //! Invariants:
 //! - everything is in the page: style, plots as SVG, tables;
-//! - text from outside (parameters, names, errors) is escaped, by the template or by
-//!   `svg::escaped`;
-//! - it warns if figures are not the system's: of a saturated generator or a debug build, or
+//! - text from outside (parameters, names, errors) is escaped, by the template or by `svg::escape`;
+//! - the page warns if results are unreliable: from a saturated generator or a debug build, or
 //!   compared with old limits.
 
 mod charts;

@@ -2,14 +2,14 @@
 
 use std::path::PathBuf;
 
-use ringmq_load::stream::Keys;
+use ringmq_load::stream::KeyDistribution;
 use serde::{Deserialize, Serialize};
 
-/// A workload.
+/// The content of a workload file.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[allow(missing_docs, reason = "the names are the file's keys")]
-pub struct Workload {
+pub struct WorkloadFile {
     pub name: String,
     pub topics: u32,
     pub partitions_per_topic: u32,
@@ -46,21 +46,21 @@ fn one() -> f64 {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum KeyDistributor {
-    /// They have none.
+    /// Messages have no key.
     #[default]
     NoKey,
-    /// One after the other.
+    /// Keys in round-robin order.
     KeyRoundRobin,
-    /// Any.
+    /// Pseudo-random keys.
     RandomNano,
 }
 
-impl From<KeyDistributor> for Keys {
-    fn from(distributor: KeyDistributor) -> Keys {
+impl From<KeyDistributor> for KeyDistribution {
+    fn from(distributor: KeyDistributor) -> KeyDistribution {
         match distributor {
-            KeyDistributor::NoKey => Keys::None,
-            KeyDistributor::KeyRoundRobin => Keys::RoundRobin,
-            KeyDistributor::RandomNano => Keys::Random,
+            KeyDistributor::NoKey => KeyDistribution::None,
+            KeyDistributor::KeyRoundRobin => KeyDistribution::RoundRobin,
+            KeyDistributor::RandomNano => KeyDistribution::Random,
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The names of the keys, and a suggestion for a misspelt one.
 
-use super::refused::{Refused, refuse};
+use super::error::{InvalidWorkload, reject};
 
 /// Every key of a workload file.
 const KEYS: [&str; 19] = [
@@ -27,18 +27,18 @@ const KEYS: [&str; 19] = [
 ];
 const UNSUPPORTED: [&str; 2] = ["workloadFile", "driverFile"];
 
-/// Refuses a key that a workload does not have.
-pub(super) fn check(key: &str) -> Result<(), Refused> {
+/// Rejects a key that a workload does not have.
+pub(super) fn check_key(key: &str) -> Result<(), InvalidWorkload> {
     if !KEYS.contains(&key) {
-        return refuse(unknown(key));
+        return reject(unknown_key_message(key));
     }
     if UNSUPPORTED.contains(&key) {
-        return refuse(format!("{key} is no key of a workload"));
+        return reject(format!("{key} is no key of a workload"));
     }
     Ok(())
 }
 
-fn unknown(key: &str) -> String {
+fn unknown_key_message(key: &str) -> String {
     let nearest = KEYS
         .iter()
         .filter(|known| !UNSUPPORTED.contains(known))

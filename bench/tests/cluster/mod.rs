@@ -11,21 +11,21 @@ use ringmq_namesrv::{NameServer, NameServerHandle, NamesrvConfig};
 use tempfile::TempDir;
 
 /// A broker registers far sooner.
-const REGISTERED_LIMIT: Duration = Duration::from_secs(30);
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(crate) struct Cluster {
+pub(crate) struct BenchCluster {
     broker: Option<BrokerHandle>,
     pub(crate) namesrv: NameServerHandle,
     pub(crate) directory: TempDir,
 }
 
-impl Cluster {
-    pub(crate) fn start() -> Cluster {
+impl BenchCluster {
+    pub(crate) fn start() -> BenchCluster {
         let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("on a disk");
         let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let namesrv = NameServer::start(NamesrvConfig { listen, ..NamesrvConfig::default() })
             .expect("the name server starts");
-        let mut cluster = Cluster { broker: None, namesrv, directory };
+        let mut cluster = BenchCluster { broker: None, namesrv, directory };
         cluster.broker = Some(cluster.add_broker("broker-a"));
         cluster
     }
@@ -50,9 +50,9 @@ impl Cluster {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.expect("a runtime").block_on(async {
             let client = Client::connect(self.namesrv.address().to_string()).await.expect("up");
-            let begun = Instant::now();
+            let started = Instant::now();
             while client.admin().brokers().await.expect("an answer").len() != count {
-                assert!(begun.elapsed() < REGISTERED_LIMIT, "the broker does not register");
+                assert!(started.elapsed() < REGISTRATION_TIMEOUT, "the broker does not register");
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         });
@@ -63,7 +63,7 @@ impl Cluster {
     }
 
     /// Runs the binary in the cluster's directory.
-    pub(crate) fn bench(&self, arguments: &[&str]) -> Output {
+    pub(crate) fn run_bench(&self, arguments: &[&str]) -> Output {
         Command::new(env!("CARGO_BIN_EXE_ringmq-bench"))
             .args(arguments)
             .env("NAMESRV_ADDR", self.namesrv.address().to_string())
@@ -75,7 +75,7 @@ impl Cluster {
     }
 }
 
-impl Drop for Cluster {
+impl Drop for BenchCluster {
     fn drop(&mut self) {
         if let Some(broker) = self.broker.take() {
             broker.stop().expect("a clean stop");
@@ -83,8 +83,8 @@ impl Drop for Cluster {
     }
 }
 
-/// Its output on both streams.
-pub(crate) fn text(output: &Output) -> String {
-    let of = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    of(&output.stdout) + &of(&output.stderr)
+/// The stdout and stderr of a process, concatenated.
+pub(crate) fn output_text(output: &Output) -> String {
+    let decode = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    decode(&output.stdout) + &decode(&output.stderr)
 }

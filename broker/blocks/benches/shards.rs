@@ -21,12 +21,12 @@ const UNITS: usize = 50_000;
 const ROUNDS: usize = 5;
 
 #[derive(Default)]
-struct Cache {
+struct SimulatedTailCache {
     blocks: VecDeque<(*mut u8, Layout)>,
     bytes: usize,
 }
 
-impl Cache {
+impl SimulatedTailCache {
     fn add(&mut self, bytes: usize) {
         let layout = Layout::from_size_align(bytes, 4096).expect("a power of two");
         // SAFETY: the layout has a size.
@@ -46,36 +46,39 @@ impl Cache {
 }
 
 fn main() {
-    caches();
+    bench_caches();
     let counter = AtomicU64::new(0);
-    contended("add to a counter and subtract", 2_000_000, || {
+    bench_contended("add to a counter and subtract", 2_000_000, || {
         counter.fetch_add(1, Relaxed);
         counter.fetch_sub(1, Relaxed);
     });
-    contended("compare and swap", 2_000_000, || {
-        let _ = counter.fetch_update(Relaxed, Relaxed, |paid| Some(paid + 1));
+    bench_contended("compare and swap", 2_000_000, || {
+        let _ = counter.fetch_update(Relaxed, Relaxed, |count| Some(count + 1));
     });
     let inbox = Mutex::new(VecDeque::new());
     let lock = || inbox.lock().expect("nobody panics");
-    contended("pass 1 KiB through a locked queue", 200_000, || {
+    bench_contended("pass 1 KiB through a locked queue", 200_000, || {
         let frame = black_box(vec![1u8; 1024]);
         lock().push_back(frame);
-        let parcels = std::mem::take(&mut *lock());
-        black_box(parcels);
+        let frames = std::mem::take(&mut *lock());
+        black_box(frames);
     });
-    let (bell, ear) = UnixStream::pair().expect("two file descriptors are free");
-    contended("pass a byte through a socket", 50_000, || {
-        (&bell).write_all(&[1]).and_then(|()| (&ear).read_exact(&mut [0])).expect("it is open");
+    let (sender, receiver) = UnixStream::pair().expect("two file descriptors are free");
+    bench_contended("pass a byte through a socket", 50_000, || {
+        (&sender)
+            .write_all(&[1])
+            .and_then(|()| (&receiver).read_exact(&mut [0]))
+            .expect("it is open");
     });
-    contended("take a block of 1 MiB and free it", 200_000, || {
-        let mut cache = Cache::default();
+    bench_contended("take a block of 1 MiB and free it", 200_000, || {
+        let mut cache = SimulatedTailCache::default();
         cache.add(1 << 20);
         cache.shrink_to(0);
     });
 }
 
 /// Prints the time of a step while another thread repeats it too.
-fn contended(what: &str, steps: u32, step: impl Fn() + Sync) {
+fn bench_contended(label: &str, steps: u32, step: impl Fn() + Sync) {
     let start = Barrier::new(2);
     let repeat = || {
         start.wait();
@@ -90,12 +93,13 @@ fn contended(what: &str, steps: u32, step: impl Fn() + Sync) {
         })
     });
     rounds.sort();
-    println!("2 threads {what}: {} ns", rounds[ROUNDS / 2].as_nanos());
+    println!("2 threads {label}: {} ns", rounds[ROUNDS / 2].as_nanos());
 }
 
-fn caches() {
+fn bench_caches() {
     for (shards, cache_mib) in [(2, 64), (32, 64), (32, 1024)] {
-        let mut caches: Vec<Cache> = (0..shards).map(|_| Cache::default()).collect();
+        let mut caches: Vec<SimulatedTailCache> =
+            (0..shards).map(|_| SimulatedTailCache::default()).collect();
         let mut seed = 1u64;
         let mut write = |units: usize| {
             let begun = Instant::now();

@@ -1,5 +1,5 @@
-//! Memory for the device: aligned blocks in huge pages, and everything else from the system's
-//! allocator.
+//! A global allocator for disk I/O: aligned blocks in huge pages, and everything else from the
+//! system's allocator.
 //!
 //! The Rust API of this crate is internal to RingMQ and may change in any release.
 //!
@@ -26,105 +26,106 @@
 //!   returned to the system.
 #![allow(unsafe_code)]
 
-mod pages;
 mod pool;
+mod slabs;
 
 pub use pool::SPARE_CHUNKS_MAX;
 
-use pages::{Pages, SLAB_BYTES};
-use pool::{CHUNK_BYTES, Pool, SLOT_BYTES};
+use pool::{CHUNK_BYTES, HugePagePool, SLOT_BYTES};
+use slabs::{SLAB_BYTES, SlabArena};
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, Once, PoisonError};
 use std::time::Duration;
 
-/// The alignment that the device needs. Nothing else asks for it.
+/// The alignment that the device needs. Nothing else requests it.
 const ALIGNMENT: usize = 4096;
-/// Pause after the system had no memory.
-const NO_MEMORY_PAUSE: Duration = Duration::from_secs(1);
+/// Backoff after the system ran out of memory.
+const OUT_OF_MEMORY_BACKOFF: Duration = Duration::from_secs(1);
 
 /// One pool for the process. Blocks come and go once for each write unit, some thousand times a
 /// second and core.
-static POOL: Mutex<Pool> = Mutex::new(Pool::new());
-/// Small blocks come and go more often, so each of the first threads that use any has a lane of its
-/// own.
-static LANES: [Mutex<Pages>; 64] = [const { Mutex::new(Pages::new()) }; 64];
-/// Fewer or more chunks are ready than should be.
-static NEEDS_UPKEEP: Condvar = Condvar::new();
+static POOL: Mutex<HugePagePool> = Mutex::new(HugePagePool::new());
+/// Small blocks are allocated more often, so each of the first threads that use any has its own
+/// arena.
+static ARENAS: [Mutex<SlabArena>; 64] = [const { Mutex::new(SlabArena::new()) }; 64];
+/// Signalled when too few or too many empty chunks are ready.
+static NEEDS_MAINTENANCE: Condvar = Condvar::new();
 
-/// See the crate.
+/// A global allocator that serves 4 KiB-aligned blocks from huge pages, and everything else from
+/// the system's allocator.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct BlockAllocator;
 
-/// Whether such memory is a block.
+/// Whether an allocation with this layout is served as a block.
 fn is_block(layout: Layout) -> bool {
     layout.align() == ALIGNMENT
 }
 
-fn pool() -> MutexGuard<'static, Pool> {
+fn lock_pool() -> MutexGuard<'static, HugePagePool> {
     POOL.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns the lanes, this thread's first.
-fn lanes() -> impl Iterator<Item = MutexGuard<'static, Pages>> {
+/// Locks the arenas one at a time, this thread's first.
+fn lock_arenas() -> impl Iterator<Item = MutexGuard<'static, SlabArena>> {
     static THREADS: AtomicUsize = AtomicUsize::new(0);
     // This has no destructor and needs no allocation, because an allocator may not allocate.
     thread_local!(static LANE: Cell<Option<usize>> = const { Cell::new(None) });
     let own = LANE.get().unwrap_or_else(|| {
-        let own = THREADS.fetch_add(1, Ordering::Relaxed) % LANES.len();
+        let own = THREADS.fetch_add(1, Ordering::Relaxed) % ARENAS.len();
         LANE.set(Some(own));
         own
     });
-    let (before, from) = LANES.split_at(own);
-    let lanes = from.iter().chain(before);
-    lanes.map(|lane| lane.lock().unwrap_or_else(PoisonError::into_inner))
+    let (before, from) = ARENAS.split_at(own);
+    let arenas = from.iter().chain(before);
+    arenas.map(|arena| arena.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
-fn take(bytes: usize) -> Option<*mut u8> {
+fn allocate_block(bytes: usize) -> Option<*mut u8> {
     if bytes < SLOT_BYTES {
-        lanes().next()?.take(bytes, || take_slots(SLAB_BYTES))
+        lock_arenas().next()?.allocate(bytes, || allocate_slots(SLAB_BYTES))
     } else if bytes <= CHUNK_BYTES {
-        take_slots(bytes)
+        allocate_slots(bytes)
     } else {
-        take_chunks(bytes.div_ceil(CHUNK_BYTES))
+        allocate_chunks(bytes.div_ceil(CHUNK_BYTES))
     }
 }
 
-/// The system's allocator would keep such a block after it is freed, and a mapping of its own would
-/// be fresh memory each time.
-fn take_chunks(count: usize) -> Option<*mut u8> {
-    let empty = change_pool(|pool| pool.take_empty(count));
-    let block = pool::join(&empty, count)?;
-    pool().add_used(block, count);
+/// Allocates a block of several chunks. The system's allocator would keep such a block after it is
+/// freed, and a mapping of its own would be fresh memory each time.
+fn allocate_chunks(count: usize) -> Option<*mut u8> {
+    let empty = with_pool(|pool| pool.take_empty(count));
+    let block = pool::join_chunks(&empty, count)?;
+    lock_pool().add_used(block, count);
     Some(block)
 }
 
-/// Returns `false` if it is not a block, but memory from the system's allocator.
-fn give_back(block: *mut u8, bytes: usize) -> bool {
+/// Frees a block. Returns `false` if the memory came from the system's allocator instead.
+fn free_block(block: *mut u8, bytes: usize) -> bool {
     if bytes > CHUNK_BYTES {
         let mut chunks = (0..bytes).step_by(CHUNK_BYTES).map(|at| block.wrapping_add(at));
-        return change_pool(|pool| chunks.all(|chunk| pool.give_back(chunk, CHUNK_BYTES)));
+        return with_pool(|pool| chunks.all(|chunk| pool.deallocate(chunk, CHUNK_BYTES)));
     }
     if bytes >= SLOT_BYTES {
-        return change_pool(|pool| pool.give_back(block, bytes));
+        return with_pool(|pool| pool.deallocate(block, bytes));
     }
-    let rest = |slab| {
-        let is_known = change_pool(|pool| pool.give_back(slab, SLAB_BYTES));
+    let release_slab = |slab| {
+        let is_known = with_pool(|pool| pool.deallocate(slab, SLAB_BYTES));
         debug_assert!(is_known, "slabs are the pool's");
     };
-    lanes().any(|mut lane| lane.give_back(block, bytes, rest))
+    lock_arenas().any(|mut arena| arena.deallocate(block, bytes, release_slab))
 }
 
-fn take_slots(bytes: usize) -> Option<*mut u8> {
-    change_pool(|pool| pool.take(bytes))
+fn allocate_slots(bytes: usize) -> Option<*mut u8> {
+    with_pool(|pool| pool.allocate(bytes))
 }
 
-fn change_pool<T>(change: impl FnOnce(&mut Pool) -> T) -> T {
-    let mut pool = pool();
+fn with_pool<T>(change: impl FnOnce(&mut HugePagePool) -> T) -> T {
+    let mut pool = lock_pool();
     let result = change(&mut pool);
-    if pool.asks() {
-        NEEDS_UPKEEP.notify_one();
+    if pool.should_wake_maintenance() {
+        NEEDS_MAINTENANCE.notify_one();
     }
     result
 }
@@ -132,7 +133,7 @@ fn change_pool<T>(change: impl FnOnce(&mut Pool) -> T) -> T {
 /// Whether enough is [kept ready](keep_ready) for a cache to grow. If caches grow only then, they
 /// never make an executor wait for memory.
 pub fn has_reserve() -> bool {
-    pool().has_reserve()
+    lock_pool().has_reserve()
 }
 
 /// Keeps up to this many bytes of empty blocks ready, however many are in use: when half of them are
@@ -146,48 +147,49 @@ pub fn keep_ready(bytes: usize) {
     static STARTED: Once = Once::new();
     let chunks = bytes.div_ceil(CHUNK_BYTES);
     {
-        let mut pool = pool();
-        pool.ready_min = pool.ready_min.max(chunks);
+        let mut pool = lock_pool();
+        pool.reserve_target = pool.reserve_target.max(chunks);
     }
     STARTED.call_once(|| {
         let thread = std::thread::Builder::new().name("ringmq-memory".to_owned());
-        if thread.spawn(make_ready).is_err() {
+        if thread.spawn(maintain_reserve).is_err() {
             // Without the thread, executors wait for their memory themselves.
-            pool().ready_min = 0;
+            lock_pool().reserve_target = 0;
         }
     });
-    NEEDS_UPKEEP.notify_one();
+    NEEDS_MAINTENANCE.notify_one();
 }
 
-/// Makes chunks ready when there are too few, and returns them when there are too many.
-fn make_ready() {
+/// The background thread's loop: pre-touches chunks when too few are ready, and unmaps them when
+/// there are too many.
+fn maintain_reserve() {
     loop {
-        let waited = NEEDS_UPKEEP.wait_while(pool(), |pool| !pool.needs_upkeep());
+        let waited = NEEDS_MAINTENANCE.wait_while(lock_pool(), |pool| !pool.needs_maintenance());
         let surplus = waited.unwrap_or_else(PoisonError::into_inner).take_surplus();
         if let Some(chunk) = surplus {
             pool::unmap(chunk, CHUNK_BYTES);
             continue;
         }
         match pool::map_touched() {
-            Some(chunk) => pool().add(chunk),
-            None => std::thread::sleep(NO_MEMORY_PAUSE),
+            Some(chunk) => lock_pool().add_empty(chunk),
+            None => std::thread::sleep(OUT_OF_MEMORY_BACKOFF),
         }
     }
 }
 
-// SAFETY: blocks come from `Pool` and `Pages`, which hand out each slot or page to one at a time
+// SAFETY: blocks come from `HugePagePool` and `SlabArena`, which hand out each slot or page to one at a time
 // until it is freed, aligned to `ALIGNMENT` at least and whole; the rest is `System`'s, for which
 // the contract is passed on as it is. Nothing here panics, and their own lists are too little
 // aligned to be blocks, so they never ask for one.
 unsafe impl GlobalAlloc for BlockAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        let block = is_block(layout).then(|| take(layout.size())).flatten();
+        let block = is_block(layout).then(|| allocate_block(layout.size())).flatten();
         // SAFETY: the caller's promise about `layout`.
         block.unwrap_or_else(|| unsafe { System.alloc(layout) })
     }
 
     unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
-        if is_block(layout) && give_back(memory, layout.size()) {
+        if is_block(layout) && free_block(memory, layout.size()) {
             return;
         }
         // SAFETY: not from the pool, so `System` made it, with this layout.
@@ -240,16 +242,18 @@ mod tests {
     }
 
     #[test]
-    fn blocks_are_whole_apart_and_theirs_alone() {
-        // Sizes come from a linear congruence, so that each run is the same.
-        let (mut seed, mut held) = (7u64, Vec::new());
+    fn blocks_are_aligned_and_do_not_overlap() {
+        // Sizes come from a linear congruential generator, so that each run is the same.
+        let mut seed = 7u64;
+        let mut held = Vec::new();
         for step in 0..20_000u64 {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             let layout = layout(((seed >> 33) % (5 << 20)) as usize + 1);
             // SAFETY: the layout has a size.
             let memory = unsafe { ALLOCATOR.alloc(layout) };
             assert_eq!(memory as usize % ALIGNMENT, 0);
-            let (first, last) = (memory.cast::<u64>(), memory as usize + layout.size() - 8);
+            let first = memory.cast::<u64>();
+            let last = memory as usize + layout.size() - 8;
             if layout.size() >= 16 {
                 // SAFETY: within the memory that came.
                 unsafe {
@@ -279,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_block_goes_back_to_the_thread_that_took_it() {
+    fn a_small_block_returns_to_the_allocating_threads_arena() {
         let block = layout(12 << 10);
         // SAFETY: the layout has a size.
         let mine = unsafe { ALLOCATOR.alloc(block) } as usize;
@@ -302,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn zeroed_is_zero_and_what_grows_keeps_its_bytes() {
+    fn alloc_zeroed_clears_and_realloc_preserves_bytes() {
         let block = layout(1 << 20);
         // SAFETY: layouts have sizes, and each piece is used within it and freed once.
         unsafe {
@@ -312,7 +316,8 @@ mod tests {
             let memory = ALLOCATOR.alloc_zeroed(block);
             assert!(std::slice::from_raw_parts(memory, block.size()).iter().all(|b| *b == 0));
             ALLOCATOR.dealloc(memory, block);
-            let (small, large) = (layout(4096), layout(3 << 20));
+            let small = layout(4096);
+            let large = layout(3 << 20);
             let mut memory = ALLOCATOR.alloc(small);
             memory.write_bytes(9, small.size());
             memory = ALLOCATOR.realloc(memory, small, block.size());

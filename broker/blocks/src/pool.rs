@@ -3,7 +3,7 @@
 //! Invariants:
 //! - chunks are sorted by address, and each has a block. The bit of a slot is set while a block
 //!   uses it;
-//! - an empty chunk is used only when no other has room, because a chunk that is kept ready must
+//! - an empty chunk is used only when no other has space, because a chunk that is kept ready must
 //!   then be replaced.
 
 use std::ptr::null_mut;
@@ -16,39 +16,40 @@ pub(super) const SLOT_BYTES: usize = CHUNK_BYTES / u64::BITS as usize;
 /// The smallest page size of any system.
 pub(super) const PAGE_BYTES: usize = 4096;
 
-/// Most empty chunks that are kept: 16 MiB, twice the most that the units in flight of one executor
-/// need.
+/// Maximum number of empty chunks that are kept: 16 MiB, twice the most that the units in flight of
+/// one executor need.
 pub const SPARE_CHUNKS_MAX: usize = 8;
 
+/// A chunk or slab: a memory region that is divided into 64 slots.
 #[derive(Debug)]
-pub(super) struct Chunk {
+pub(super) struct SlotRegion {
     pub(super) address: usize,
     /// One bit for each slot.
     pub(super) used: u64,
 }
 
-/// See the module.
+/// Allocates blocks from chunks of one huge page each, and keeps a reserve of empty chunks.
 #[derive(Debug)]
-pub(super) struct Pool {
-    chunks: Vec<Chunk>,
-    /// For each chunk, its most free slots in a row. Nearly every chunk has a gap, and the caches of
-    /// a large host have thousands of chunks, which are searched with the pool locked.
+pub(super) struct HugePagePool {
+    chunks: Vec<SlotRegion>,
+    /// For each chunk, its longest run of free slots. Nearly every chunk has a gap, and the caches
+    /// of a large host have thousands of chunks, which are searched with the pool locked.
     gaps: Vec<u8>,
     /// Addresses of empty chunks. The last one was used last.
     empty: Vec<usize>,
-    /// When half of this many are left, they are refilled to this many.
-    pub(super) ready_min: usize,
-    /// Upkeep was already asked for.
-    has_asked: bool,
+    /// Target number of empty chunks. They are refilled when half are left.
+    pub(super) reserve_target: usize,
+    /// Maintenance was already requested.
+    is_maintenance_requested: bool,
 }
 
-/// Returns as many bits as `bytes` need slots.
-pub(super) fn mask(bytes: usize, slot_bytes: usize) -> u64 {
+/// A mask with one low bit for each slot that `bytes` need.
+pub(super) fn slot_mask(bytes: usize, slot_bytes: usize) -> u64 {
     u64::MAX >> (u64::BITS as usize - bytes.div_ceil(slot_bytes))
 }
 
-/// Returns the lowest place with this many free slots in a row.
-pub(super) fn find(used: u64, slots: u32) -> Option<u32> {
+/// The first slot of the lowest run of this many free slots.
+pub(super) fn find_free_run(used: u64, slots: u32) -> Option<u32> {
     let mut begins = !used;
     // A bit stays set if it and the bits above it are free. Above the highest bit nothing is free.
     for _ in 1..slots {
@@ -57,9 +58,10 @@ pub(super) fn find(used: u64, slots: u32) -> Option<u32> {
     (begins != 0).then(|| begins.trailing_zeros())
 }
 
-/// Returns the most free slots in a row.
+/// The length of the longest run of free slots.
 fn longest_gap(used: u64) -> u8 {
-    let (mut begins, mut slots) = (!used, 0);
+    let mut begins = !used;
+    let mut slots = 0;
     while begins != 0 {
         (begins, slots) = (begins & begins >> 1, slots + 1);
     }
@@ -67,8 +69,8 @@ fn longest_gap(used: u64) -> u8 {
 }
 
 /// Frees the slots of a block. Returns its chunk, or `None` if it is in none of these.
-pub(super) fn free(
-    chunks: &mut [Chunk],
+pub(super) fn free_slots(
+    chunks: &mut [SlotRegion],
     block: *mut u8,
     bytes: usize,
     slot_bytes: usize,
@@ -79,32 +81,35 @@ pub(super) fn free(
     if slot >= u64::BITS as usize {
         return None;
     }
-    chunks[at].used &= !(mask(bytes, slot_bytes) << slot);
+    chunks[at].used &= !(slot_mask(bytes, slot_bytes) << slot);
     Some(at)
 }
 
-impl Pool {
-    pub(super) const fn new() -> Pool {
-        Pool {
+impl HugePagePool {
+    pub(super) const fn new() -> HugePagePool {
+        HugePagePool {
             chunks: Vec::new(),
             gaps: Vec::new(),
             empty: Vec::new(),
-            ready_min: 0,
-            has_asked: false,
+            reserve_target: 0,
+            is_maintenance_requested: false,
         }
     }
 
-    /// Whether fewer or more chunks are ready than should be.
-    pub(super) fn needs_upkeep(&mut self) -> bool {
+    /// Whether too few or too many empty chunks are ready.
+    pub(super) fn needs_maintenance(&mut self) -> bool {
         // A light load stays within the first half, so no memory is touched while it is served.
-        let is_refilled = self.has_asked || 2 * self.empty.len() <= self.ready_min;
-        self.has_asked = is_refilled && self.empty.len() < self.ready_min || self.has_surplus();
-        self.has_asked
+        let is_refilled =
+            self.is_maintenance_requested || 2 * self.empty.len() <= self.reserve_target;
+        self.is_maintenance_requested =
+            is_refilled && self.empty.len() < self.reserve_target || self.has_surplus();
+        self.is_maintenance_requested
     }
 
-    /// Twice `ready_min` stay, so that bursts do not take new chunks from the system each time.
+    /// Whether there are too many empty chunks. Twice `reserve_target` are kept, so that bursts do
+    /// not take new chunks from the system each time.
     fn has_surplus(&self) -> bool {
-        self.empty.len() > SPARE_CHUNKS_MAX.max(2 * self.ready_min)
+        self.empty.len() > SPARE_CHUNKS_MAX.max(2 * self.reserve_target)
     }
 
     /// An empty chunk that is to be returned to the system.
@@ -112,74 +117,78 @@ impl Pool {
         if self.has_surplus() { self.empty.pop() } else { None }
     }
 
-    /// Whether at least a quarter of the chunks are ready that should be.
+    /// Whether at least a quarter of the target reserve is ready.
     pub(super) fn has_reserve(&self) -> bool {
-        4 * self.empty.len() >= self.ready_min
+        4 * self.empty.len() >= self.reserve_target
     }
 
-    /// Whether to ask for upkeep, which is done once.
-    pub(super) fn asks(&mut self) -> bool {
-        !self.has_asked && self.needs_upkeep()
+    /// Whether to wake the maintenance thread. Returns `true` once per request.
+    pub(super) fn should_wake_maintenance(&mut self) -> bool {
+        !self.is_maintenance_requested && self.needs_maintenance()
     }
 
-    /// Adds a chunk of [`map_touched`].
-    pub(super) fn add(&mut self, chunk: *mut u8) {
+    /// Adds an empty chunk from [`map_touched`].
+    pub(super) fn add_empty(&mut self, chunk: *mut u8) {
         self.empty.push(chunk as usize);
     }
 
-    /// Takes at most `count` empty chunks for [`join`]. Those of a freed block keep their order.
+    /// Takes at most `count` empty chunks for [`join_chunks`]. Those of a freed block keep their order.
     pub(super) fn take_empty(&mut self, count: usize) -> Vec<usize> {
         self.empty.split_off(self.empty.len().saturating_sub(count))
     }
 
-    /// Adds the chunks of a block of [`join`].
+    /// Adds the chunks of a block of [`join_chunks`].
     pub(super) fn add_used(&mut self, block: *mut u8, count: usize) {
         for index in 0..count {
-            self.insert(Chunk { address: block as usize + index * CHUNK_BYTES, used: u64::MAX });
+            self.insert(SlotRegion {
+                address: block as usize + index * CHUNK_BYTES,
+                used: u64::MAX,
+            });
         }
     }
 
-    fn insert(&mut self, chunk: Chunk) {
+    fn insert(&mut self, chunk: SlotRegion) {
         let at = self.chunks.partition_point(|other| other.address < chunk.address);
         self.gaps.insert(at, longest_gap(chunk.used));
         self.chunks.insert(at, chunk);
     }
 
     /// The lowest chunk with this many free slots in a row.
-    fn first_with(&self, slots: u8) -> Option<usize> {
-        // Without an early end, the compiler tests a whole group at once.
+    fn first_fit(&self, slots: u8) -> Option<usize> {
+        // Without an early exit, the compiler tests a whole group at once.
         const GROUP: usize = 64;
         let is_full = |group: &&[u8; GROUP]| group.iter().copied().fold(0, u8::max) < slots;
-        let passed = self.gaps.as_chunks().0.iter().take_while(is_full).count() * GROUP;
-        Some(passed + self.gaps[passed..].iter().position(|gap| *gap >= slots)?)
+        let skipped = self.gaps.as_chunks().0.iter().take_while(is_full).count() * GROUP;
+        Some(skipped + self.gaps[skipped..].iter().position(|gap| *gap >= slots)?)
     }
 
     /// Returns a block of this many bytes, at least one and at most a chunk's, or `None` if the
     /// system has no memory.
-    pub(super) fn take(&mut self, bytes: usize) -> Option<*mut u8> {
-        let wanted = mask(bytes, SLOT_BYTES);
-        let slots = wanted.count_ones();
-        if let Some(at) = self.first_with(slots as u8) {
+    pub(super) fn allocate(&mut self, bytes: usize) -> Option<*mut u8> {
+        let bits = slot_mask(bytes, SLOT_BYTES);
+        let slots = bits.count_ones();
+        if let Some(at) = self.first_fit(slots as u8) {
             let chunk = &mut self.chunks[at];
-            let slot = find(chunk.used, slots)?;
-            chunk.used |= wanted << slot;
+            let slot = find_free_run(chunk.used, slots)?;
+            chunk.used |= bits << slot;
             self.gaps[at] = longest_gap(chunk.used);
             return Some((chunk.address + slot as usize * SLOT_BYTES) as *mut u8);
         }
-        let address = self.empty.pop().or_else(|| map(CHUNK_BYTES).map(|chunk| chunk as usize))?;
-        self.insert(Chunk { address, used: wanted });
+        let address =
+            self.empty.pop().or_else(|| map_chunks(CHUNK_BYTES).map(|chunk| chunk as usize))?;
+        self.insert(SlotRegion { address, used: bits });
         Some(address as *mut u8)
     }
 
-    /// Takes a block back. Returns `false` if it is not from here.
-    pub(super) fn give_back(&mut self, block: *mut u8, bytes: usize) -> bool {
-        let Some(at) = free(&mut self.chunks, block, bytes, SLOT_BYTES) else { return false };
+    /// Frees a block. Returns `false` if it is not from this pool.
+    pub(super) fn deallocate(&mut self, block: *mut u8, bytes: usize) -> bool {
+        let Some(at) = free_slots(&mut self.chunks, block, bytes, SLOT_BYTES) else { return false };
         self.gaps[at] = longest_gap(self.chunks[at].used);
         if self.chunks[at].used == 0 {
             self.gaps.remove(at);
             self.empty.push(self.chunks.remove(at).address);
             // Otherwise the thread that keeps chunks ready does this, with the pool unlocked.
-            if self.ready_min == 0
+            if self.reserve_target == 0
                 && let Some(address) = self.take_surplus()
             {
                 unmap(address, CHUNK_BYTES);
@@ -189,13 +198,14 @@ impl Pool {
     }
 }
 
-/// Returns `count` adjacent chunks, which have the pages of these empty ones as far as they last.
-pub(super) fn join(empty: &[usize], count: usize) -> Option<*mut u8> {
+/// Returns `count` adjacent chunks, reusing the pages of these empty chunks for as many as
+/// possible.
+pub(super) fn join_chunks(empty: &[usize], count: usize) -> Option<*mut u8> {
     if empty.len() == count && empty.is_sorted_by(|a, b| a + CHUNK_BYTES == *b) {
         return empty.first().map(|first| *first as *mut u8);
     }
     let unmap_all = |chunks: &[usize]| chunks.iter().for_each(|chunk| unmap(*chunk, CHUNK_BYTES));
-    let Some(block) = map(count * CHUNK_BYTES) else {
+    let Some(block) = map_chunks(count * CHUNK_BYTES) else {
         unmap_all(empty);
         return None;
     };
@@ -215,10 +225,10 @@ pub(super) fn join(empty: &[usize], count: usize) -> Option<*mut u8> {
     Some(block)
 }
 
-/// Takes this many bytes of new, adjacent chunks from the system.
-fn map(bytes: usize) -> Option<*mut u8> {
-    let (access, kind) =
-        (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
+/// Maps this many bytes of new, adjacent chunks from the system.
+fn map_chunks(bytes: usize) -> Option<*mut u8> {
+    let access = libc::PROT_READ | libc::PROT_WRITE;
+    let kind = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
     // With one chunk more, aligned ones fit wherever it lies; the rest goes back.
     // SAFETY: new memory wherever the kernel likes; nothing that is in use changes.
     let mapped = unsafe { libc::mmap(null_mut(), bytes + CHUNK_BYTES, access, kind, -1, 0) };
@@ -235,9 +245,9 @@ fn map(bytes: usize) -> Option<*mut u8> {
     Some(chunk as *mut u8)
 }
 
-/// Takes a new chunk, and touches every page.
+/// Maps a new chunk, and touches every page.
 pub(super) fn map_touched() -> Option<*mut u8> {
-    let chunk = map(CHUNK_BYTES)?;
+    let chunk = map_chunks(CHUNK_BYTES)?;
     for page in (0..CHUNK_BYTES).step_by(PAGE_BYTES) {
         // SAFETY: within what was mapped for nobody else; volatile, for nobody reads it.
         unsafe { chunk.add(page).write_volatile(0) };
@@ -245,7 +255,7 @@ pub(super) fn map_touched() -> Option<*mut u8> {
     Some(chunk)
 }
 
-/// Returns memory of [`map`] to the system.
+/// Returns memory of [`map_chunks`] to the system.
 pub(super) fn unmap(address: usize, bytes: usize) {
     if bytes > 0 {
         // SAFETY: `map` mapped it, and no block lies in it.
@@ -258,70 +268,76 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slots_in_a_row_are_found_at_the_lowest_place() {
-        assert_eq!(find(0, 64), Some(0));
-        assert_eq!(find(1, 64), None);
-        assert_eq!(find(0b1011, 1), Some(2));
-        assert_eq!(find(0b1011, 2), Some(4));
-        assert_eq!(find(0xffff_0000_ffff, 16), Some(16));
-        assert_eq!(find(0x0001_ffff_ffff_ffff, 16), None, "nothing lies behind the end");
-        assert_eq!(mask(1, SLOT_BYTES), 1);
-        assert_eq!(mask(SLOT_BYTES + 1, SLOT_BYTES), 0b11);
-        assert_eq!(mask(CHUNK_BYTES, SLOT_BYTES), u64::MAX);
+    fn the_lowest_run_of_free_slots_is_found() {
+        assert_eq!(find_free_run(0, 64), Some(0));
+        assert_eq!(find_free_run(1, 64), None);
+        assert_eq!(find_free_run(0b1011, 1), Some(2));
+        assert_eq!(find_free_run(0b1011, 2), Some(4));
+        assert_eq!(find_free_run(0xffff_0000_ffff, 16), Some(16));
+        assert_eq!(find_free_run(0x0001_ffff_ffff_ffff, 16), None, "nothing lies behind the end");
+        assert_eq!(slot_mask(1, SLOT_BYTES), 1);
+        assert_eq!(slot_mask(SLOT_BYTES + 1, SLOT_BYTES), 0b11);
+        assert_eq!(slot_mask(CHUNK_BYTES, SLOT_BYTES), u64::MAX);
     }
 
-    fn unmap_all(pool: &mut Pool) {
+    fn unmap_all(pool: &mut HugePagePool) {
         let used = pool.chunks.drain(..).map(|chunk| chunk.address);
         used.chain(pool.empty.drain(..)).for_each(|address| unmap(address, CHUNK_BYTES));
     }
 
     #[test]
-    fn what_is_ready_is_taken_first_and_asked_for_once() {
-        let mut pool = Pool::new();
-        pool.ready_min = 2;
-        assert!(pool.needs_upkeep() && !pool.asks(), "it was asked for");
+    fn the_reserve_is_used_first_and_its_refill_requested_once() {
+        let mut pool = HugePagePool::new();
+        pool.reserve_target = 2;
+        assert!(pool.needs_maintenance() && !pool.should_wake_maintenance(), "it was asked for");
         let ready = [(); 2].map(|()| map_touched().unwrap());
-        ready.into_iter().for_each(|chunk| pool.add(chunk));
-        assert!(!pool.needs_upkeep() && !pool.asks());
-        let block = pool.take(CHUNK_BYTES).unwrap();
+        ready.into_iter().for_each(|chunk| pool.add_empty(chunk));
+        assert!(!pool.needs_maintenance() && !pool.should_wake_maintenance());
+        let block = pool.allocate(CHUNK_BYTES).unwrap();
         assert!(ready.contains(&block) && pool.empty.len() == 1);
-        assert!(pool.asks() && !pool.asks());
-        assert!(pool.give_back(block, CHUNK_BYTES));
-        assert!(!pool.needs_upkeep() && pool.empty.len() == 2);
+        assert!(pool.should_wake_maintenance() && !pool.should_wake_maintenance());
+        assert!(pool.deallocate(block, CHUNK_BYTES));
+        assert!(!pool.needs_maintenance() && pool.empty.len() == 2);
         unmap_all(&mut pool);
     }
 
     #[test]
-    fn a_chunk_that_is_begun_is_filled_before_another_wherever_they_lie() {
-        let mut pool = Pool::new();
+    fn a_partly_used_chunk_is_filled_first_regardless_of_address() {
+        let mut pool = HugePagePool::new();
         let mut ready = [(); 3].map(|()| map_touched().unwrap());
         ready.sort_unstable();
-        pool.add(ready[1]);
-        let first = pool.take(SLOT_BYTES).unwrap();
-        pool.add(ready[0]);
-        pool.add(ready[2]);
+        pool.add_empty(ready[1]);
+        let first = pool.allocate(SLOT_BYTES).unwrap();
+        pool.add_empty(ready[0]);
+        pool.add_empty(ready[2]);
         for slot in 1..u64::BITS as usize {
-            assert_eq!(pool.take(SLOT_BYTES).unwrap() as usize, first as usize + slot * SLOT_BYTES);
+            assert_eq!(
+                pool.allocate(SLOT_BYTES).unwrap() as usize,
+                first as usize + slot * SLOT_BYTES
+            );
         }
         assert_eq!((pool.chunks.len(), pool.empty.len()), (1, 2));
-        assert!(pool.take(SLOT_BYTES).is_some());
+        assert!(pool.allocate(SLOT_BYTES).is_some());
         assert_eq!((pool.chunks.len(), pool.empty.len()), (2, 1));
         unmap_all(&mut pool);
     }
 
     #[test]
     fn the_lowest_gap_that_fits_is_found_among_many_chunks() {
-        let (mut pool, mut held, mut seed) = (Pool::new(), Vec::new(), 3u64);
+        let mut pool = HugePagePool::new();
+        let mut held = Vec::new();
+        let mut seed = 3u64;
         for _ in 0..3000 {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             let slots = (seed >> 33) as u32 % 64 + 1;
-            let lowest = pool.chunks.iter().position(|chunk| find(chunk.used, slots).is_some());
-            assert_eq!(pool.first_with(slots as u8), lowest);
+            let lowest =
+                pool.chunks.iter().position(|chunk| find_free_run(chunk.used, slots).is_some());
+            assert_eq!(pool.first_fit(slots as u8), lowest);
             let bytes = slots as usize * SLOT_BYTES;
-            held.push((pool.take(bytes).unwrap(), bytes));
+            held.push((pool.allocate(bytes).unwrap(), bytes));
             if held.len() > 300 {
                 let (block, bytes) = held.swap_remove((seed >> 45) as usize % 300);
-                assert!(pool.give_back(block, bytes));
+                assert!(pool.deallocate(block, bytes));
             }
         }
         assert!(pool.chunks.len() > 128);
@@ -330,53 +346,54 @@ mod tests {
 
     #[test]
     fn a_full_chunk_is_followed_by_another_and_few_empty_ones_stay() {
-        let mut pool = Pool::new();
-        let halves: Vec<_> = (0..40).map(|_| pool.take(CHUNK_BYTES / 2).unwrap()).collect();
+        let mut pool = HugePagePool::new();
+        let halves: Vec<_> = (0..40).map(|_| pool.allocate(CHUNK_BYTES / 2).unwrap()).collect();
         assert_eq!((pool.chunks.len(), pool.empty.len()), (20, 0));
         assert!(pool.chunks.is_sorted_by_key(|chunk| chunk.address));
         let again = halves[7];
-        assert!(pool.give_back(again, CHUNK_BYTES / 2));
-        assert_eq!(pool.take(CHUNK_BYTES / 2).unwrap(), again);
+        assert!(pool.deallocate(again, CHUNK_BYTES / 2));
+        assert_eq!(pool.allocate(CHUNK_BYTES / 2).unwrap(), again);
         for block in halves {
-            assert!(pool.give_back(block, CHUNK_BYTES / 2));
+            assert!(pool.deallocate(block, CHUNK_BYTES / 2));
         }
         assert_eq!((pool.chunks.len(), pool.empty.len()), (0, SPARE_CHUNKS_MAX));
-        assert!(!pool.give_back(4096 as *mut u8, 4096), "not from here");
-        let block = pool.take(SLOT_BYTES).unwrap();
+        assert!(!pool.deallocate(4096 as *mut u8, 4096), "not from here");
+        let block = pool.allocate(SLOT_BYTES).unwrap();
         assert_eq!((pool.chunks.len(), pool.empty.len()), (1, SPARE_CHUNKS_MAX - 1));
-        pool.give_back(block, SLOT_BYTES);
+        pool.deallocate(block, SLOT_BYTES);
         unmap_all(&mut pool);
     }
 
     #[test]
     fn ready_chunks_are_refilled_only_when_half_are_taken() {
-        let mut pool = Pool::new();
-        pool.ready_min = 8;
+        let mut pool = HugePagePool::new();
+        pool.reserve_target = 8;
         for _ in 0..2 {
-            while pool.needs_upkeep() {
-                pool.add(map(CHUNK_BYTES).unwrap());
+            while pool.needs_maintenance() {
+                pool.add_empty(map_chunks(CHUNK_BYTES).unwrap());
             }
             assert_eq!(pool.empty.len(), 8);
-            let asks = [(); 4].map(|()| pool.take(CHUNK_BYTES).is_some() && pool.asks());
-            assert_eq!(asks, [false, false, false, true]);
+            let wakes = [(); 4]
+                .map(|()| pool.allocate(CHUNK_BYTES).is_some() && pool.should_wake_maintenance());
+            assert_eq!(wakes, [false, false, false, true]);
             assert!(pool.has_reserve());
         }
         unmap_all(&mut pool);
     }
 
     #[test]
-    fn a_large_block_has_the_pages_of_empty_chunks() {
+    fn a_large_block_reuses_the_pages_of_empty_chunks() {
         let empty = [7, 8].map(|mark| {
-            let chunk = map(CHUNK_BYTES).unwrap();
+            let chunk = map_chunks(CHUNK_BYTES).unwrap();
             // SAFETY: mapped above.
             unsafe { chunk.write(mark) };
             chunk as usize
         });
-        let block = join(&empty, 3).unwrap();
+        let block = join_chunks(&empty, 3).unwrap();
         let chunks = [0, 1, 2].map(|index| block as usize + index * CHUNK_BYTES);
         // SAFETY: within the block.
         assert_eq!(chunks.map(|chunk| unsafe { (chunk as *const u8).read() }), [7, 8, 0]);
-        assert_eq!(join(&chunks, 3), Some(block), "adjacent chunks stay where they are");
+        assert_eq!(join_chunks(&chunks, 3), Some(block), "adjacent chunks stay where they are");
         unmap(block as usize, 3 * CHUNK_BYTES);
     }
 }

@@ -1,5 +1,5 @@
-//! Measures how long a shard takes for messages, path by path, and how much of that records take,
-//! without disk and network.
+//! Measures how long a shard takes for messages, path by path, and how long building and checking
+//! records takes, without disk and network.
 //!
 //! `cargo bench -p ringmq-core --bench hot [-- FILTER]` compares two builds on one machine. CI
 //! counts instructions instead (`instructions.rs`).
@@ -14,27 +14,28 @@ use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::record;
 use std::hint::black_box;
 
-const BODIES: [usize; 3] = [64, 1024, 16 << 10];
+const BODY_SIZES: [usize; 3] = [64, 1024, 16 << 10];
 
 #[divan::bench(args = PATHS.iter().map(|path| path.name))]
 fn shard(bencher: Bencher<'_, '_>, name: &str) {
     let path = PATHS.iter().find(|path| path.name == name).unwrap();
-    let mut round = (path.begin)();
+    let mut round = (path.setup)();
     bencher.counter(ItemsCount::new(path.messages)).bench_local(&mut round);
 }
 
-#[divan::bench(args = BODIES)]
+#[divan::bench(args = BODY_SIZES)]
 fn build_record(bencher: Bencher<'_, '_>, body_bytes: usize) {
     let body = vec![7; body_bytes];
     let spec = MessageSpec { body: &body, ..MessageSpec::default() };
-    let (mut builder, mut run) = (RecordBuilder::new(), Vec::new());
+    let mut builder = RecordBuilder::new();
+    let mut run = Vec::new();
     bencher.counter(BytesCount::new(body_bytes)).bench_local(|| {
         run.clear();
         builder.append(&mut run, 1, 0, &spec).unwrap();
     });
 }
 
-#[divan::bench(args = BODIES)]
+#[divan::bench(args = BODY_SIZES)]
 fn check_record(bencher: Bencher<'_, '_>, body_bytes: usize) {
     let body = vec![7; body_bytes];
     let spec = MessageSpec { body: &body, ..MessageSpec::default() };

@@ -15,15 +15,16 @@ use std::process::ExitCode;
 const ROUNDS: u64 = 200;
 /// Rounds until memory is reused, and all tables have their full size.
 const WARM_UP: u64 = 400;
-const COUNTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/instructions.txt");
+const BASELINE_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/instructions.txt");
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     if let [run, path, rounds] = args.as_slice()
         && run == "run"
     {
-        let (path, rounds): (usize, u64) = (path.parse().unwrap(), rounds.parse().unwrap());
-        let mut round = (PATHS[path].begin)();
+        let path: usize = path.parse().unwrap();
+        let rounds: u64 = rounds.parse().unwrap();
+        let mut round = (PATHS[path].setup)();
         (0..WARM_UP + rounds).for_each(|_| round());
         return ExitCode::SUCCESS;
     }
@@ -33,5 +34,5 @@ fn main() -> ExitCode {
         let more = count(2 * ROUNDS) - count(ROUNDS);
         (path.name, more as f64 / (ROUNDS * path.messages) as f64)
     });
-    counting::compare(COUNTS, counted)
+    counting::compare(BASELINE_FILE, counted)
 }

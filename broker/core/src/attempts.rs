@@ -19,9 +19,9 @@ const FILTER_SAMPLE: u64 = 100_000;
 /// Delivery attempts that have ended.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct AttemptCounts {
-    /// With any result.
+    /// All attempts, whatever their result.
     pub all: u64,
-    /// Those that failed, or whose invisible time ended.
+    /// Attempts that failed, or whose invisible time expired.
     pub failed: u64,
 }
 
@@ -32,14 +32,15 @@ impl std::ops::AddAssign for AttemptCounts {
     }
 }
 
-/// The attempts of one group in one topic.
+/// The recent delivery attempts of one group in one topic.
 #[derive(Debug, Default)]
 pub(crate) struct AttemptWindow {
     previous: AttemptCounts,
     current: AttemptCounts,
     begun_us: u64,
     last_us: u64,
-    /// Failed messages that a commit has yet to pass. They are no successes then.
+    /// Failed messages that the committed offset has not passed yet. When it does, they do not
+    /// count as successes.
     uncommitted_failures: u64,
     /// Messages that the group's filter has examined, and selected. A commit passes the others too.
     examined: u64,
@@ -47,34 +48,35 @@ pub(crate) struct AttemptWindow {
 }
 
 impl AttemptWindow {
-    pub(crate) fn succeeded(&mut self, count: u64, now_us: u64) {
+    pub(crate) fn record_successes(&mut self, count: u64, now_us: u64) {
         self.add(AttemptCounts { all: count, failed: 0 }, now_us);
     }
 
-    /// Attempts failed whose messages stay in their queue.
-    pub(crate) fn failed(&mut self, count: u64, now_us: u64) {
+    /// Records failed attempts whose messages stay in their queue.
+    pub(crate) fn record_failures(&mut self, count: u64, now_us: u64) {
         self.add(AttemptCounts { all: count, failed: count }, now_us);
     }
 
-    /// A failed message went to the retry or dead-letter topic.
-    pub(crate) fn sent_back(&mut self, now_us: u64) {
-        self.failed(1, now_us);
+    /// Records that a failed message went to the retry or dead-letter topic.
+    pub(crate) fn record_send_back(&mut self, now_us: u64) {
+        self.record_failures(1, now_us);
         self.uncommitted_failures += 1;
     }
 
-    pub(crate) fn filtered(&mut self, examined: u64, selected: u64) {
+    pub(crate) fn record_filter_sample(&mut self, examined: u64, selected: u64) {
         let divisor = 1 + self.examined / FILTER_SAMPLE;
         self.examined = self.examined / divisor + examined.max(selected);
         self.selected = self.selected / divisor + selected;
     }
 
-    /// A commit passed this many offsets.
-    pub(crate) fn committed(&mut self, offsets: u64, now_us: u64) {
+    /// Records a commit that advanced by this many offsets. They count as successes, less filtered
+    /// and failed messages.
+    pub(crate) fn record_commit(&mut self, offsets: u64, now_us: u64) {
         let scaled = offsets.saturating_mul(self.selected).saturating_add(self.examined / 2);
         let delivered = scaled.checked_div(self.examined).unwrap_or(offsets);
         let failures = delivered.min(self.uncommitted_failures);
         self.uncommitted_failures -= failures;
-        self.succeeded(delivered - failures, now_us);
+        self.record_successes(delivered - failures, now_us);
     }
 
     fn add(&mut self, counts: AttemptCounts, now_us: u64) {
@@ -82,7 +84,7 @@ impl AttemptWindow {
             return;
         }
         if self.current.all == 0 || self.is_complete(now_us) || self.is_idle(now_us) {
-            self.previous = self.latest(now_us);
+            self.previous = self.recent_counts(now_us);
             self.current = AttemptCounts::default();
             self.begun_us = now_us;
         }
@@ -98,7 +100,7 @@ impl AttemptWindow {
         now_us >= self.last_us + IDLE_US
     }
 
-    fn latest(&self, now_us: u64) -> AttemptCounts {
+    fn recent_counts(&self, now_us: u64) -> AttemptCounts {
         let mut counts = self.current;
         if !self.is_complete(now_us) {
             counts += self.previous;
@@ -107,17 +109,17 @@ impl AttemptWindow {
     }
 }
 
-/// The windows of a shard, by group and topic.
+/// The delivery attempt windows of a shard, by group and topic.
 #[derive(Debug, Default)]
 pub(crate) struct RecentAttempts(BTreeMap<(u32, u32), AttemptWindow>);
 
 impl RecentAttempts {
-    pub(crate) fn of(&mut self, group: u32, topic: u32) -> &mut AttemptWindow {
+    pub(crate) fn window_mut(&mut self, group: u32, topic: u32) -> &mut AttemptWindow {
         self.0.entry((group, topic)).or_default()
     }
 
-    pub(crate) fn latest(&self, group: u32, topic: u32, now_us: u64) -> AttemptCounts {
-        self.0.get(&(group, topic)).map(|window| window.latest(now_us)).unwrap_or_default()
+    pub(crate) fn recent_counts(&self, group: u32, topic: u32, now_us: u64) -> AttemptCounts {
+        self.0.get(&(group, topic)).map(|window| window.recent_counts(now_us)).unwrap_or_default()
     }
 
     /// Keeps the windows of the groups and topics that exist.
@@ -134,14 +136,14 @@ mod tests {
 
     #[test]
     fn a_busy_group_that_begins_to_fail_shows_within_two_windows() {
-        for turn in 30..50 {
+        for failing_from in 30..50 {
             let mut window = AttemptWindow::default();
-            (0..turn).for_each(|second| window.committed(100_000, second * SECOND));
-            for second in turn..turn + 40 {
-                window.sent_back(second * SECOND);
-                window.committed(1, second * SECOND);
+            (0..failing_from).for_each(|second| window.record_commit(100_000, second * SECOND));
+            for second in failing_from..failing_from + 40 {
+                window.record_send_back(second * SECOND);
+                window.record_commit(1, second * SECOND);
             }
-            let counts = window.latest((turn + 40) * SECOND);
+            let counts = window.recent_counts((failing_from + 40) * SECOND);
             assert!(counts.failed == counts.all && counts.all >= WINDOW_ATTEMPTS_MIN, "{counts:?}");
         }
     }
@@ -149,19 +151,22 @@ mod tests {
     #[test]
     fn failures_outlast_a_backoff_and_end_with_successes_or_idleness() {
         let mut window = AttemptWindow::default();
-        window.failed(100, 0);
-        assert_eq!(window.latest(IDLE_US - 1).failed, 100);
-        assert_eq!(window.latest(IDLE_US).all, 0);
-        window.succeeded(10, 60 * SECOND);
-        assert_eq!(window.latest(60 * SECOND + WINDOW_US), AttemptCounts { all: 10, failed: 0 });
+        window.record_failures(100, 0);
+        assert_eq!(window.recent_counts(IDLE_US - 1).failed, 100);
+        assert_eq!(window.recent_counts(IDLE_US).all, 0);
+        window.record_successes(10, 60 * SECOND);
+        assert_eq!(
+            window.recent_counts(60 * SECOND + WINDOW_US),
+            AttemptCounts { all: 10, failed: 0 }
+        );
     }
 
     #[test]
     fn messages_that_a_filter_skips_are_no_successes() {
         let mut window = AttemptWindow::default();
-        (0..3).for_each(|_| window.filtered(FILTER_SAMPLE, FILTER_SAMPLE / 50));
-        (0..15).for_each(|_| window.sent_back(0));
-        window.committed(1000, 0);
-        assert_eq!(window.latest(0), AttemptCounts { all: 20, failed: 15 });
+        (0..3).for_each(|_| window.record_filter_sample(FILTER_SAMPLE, FILTER_SAMPLE / 50));
+        (0..15).for_each(|_| window.record_send_back(0));
+        window.record_commit(1000, 0);
+        assert_eq!(window.recent_counts(0), AttemptCounts { all: 20, failed: 15 });
     }
 }

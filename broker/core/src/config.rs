@@ -1,43 +1,44 @@
-//! Settings, limits and figures of a shard.
+//! Settings, limits and metrics of a shard.
 
-use crate::discard::ReasonCounts;
-use crate::format::Format;
-use crate::left::Left;
-use crate::settings::{Retention, SharedSettings};
-use ringmq_access::rates::Rates;
+use crate::discard::DiscardCounts;
+use crate::format::DataFormat;
+use crate::leave_reason::MemberLeaveReason;
+use crate::settings::{RetentionLimits, SharedSettings};
+use ringmq_access::rates::MessageRateLimiters;
 use std::sync::Arc;
 
 /// How durable a message is when it is acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FlushMode {
-    /// When it is durable.
+    /// Acknowledged once it is durable.
     Sync,
-    /// When it survives `kill -9`. It is durable at most [`ShardConfig::async_flush_ms`] later.
+    /// Acknowledged once it survives `kill -9`. It is durable at most
+    /// [`ShardConfig::async_flush_ms`] later.
     Async,
 }
 
-/// How a log is copied to other brokers of the same name.
+/// How the log is replicated within a replica set: the brokers of the same name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Replication {
-    /// Number of this broker among them; it never changes.
+pub struct ReplicationConfig {
+    /// Number of this broker in the replica set; it never changes.
     pub replica: u32,
     /// Random; used when the shard has no replica page yet.
     pub replica_id: u64,
     /// Random id of the epoch that a master begins, another one at each start.
     pub epoch_id: u64,
-    /// host:port of this broker, for people.
+    /// host:port of this broker, for display.
     pub address: String,
     /// Whether a master acknowledges a message only when its slaves have it too (`sync_master`).
-    pub waits: bool,
-    /// Copies that an acknowledgement stands for, the master's included.
+    pub is_sync_master: bool,
+    /// Replicas that must have a message before it is acknowledged, including the master.
     pub min_in_sync: u32,
-    /// With fewer, messages are rejected instead of stored.
-    pub rejects: bool,
-    /// An idle master sends its slaves a sign of life after this time, ms.
-    pub beat_ms: u64,
-    /// A slave that was not heard for this long is not waited for, ms.
+    /// Whether messages are rejected while fewer than `min_in_sync` replicas are in sync.
+    pub rejects_below_min: bool,
+    /// An idle master sends its slaves a heartbeat after this time, ms.
+    pub heartbeat_ms: u64,
+    /// The master stops waiting for a slave that has been silent for this long, ms.
     pub silence_ms: u64,
-    /// Nor is one that lacks data which was written this long ago, ms.
+    /// The master stops waiting for a slave that is missing data written this long ago, ms.
     pub lag_ms: u64,
     /// A message that the slaves do not have after this time is acknowledged with
     /// `FlushSlaveTimeout`, ms.
@@ -45,60 +46,62 @@ pub struct Replication {
     /// Consumers and delayed messages wait this long for the repair of a corrupt range, ms. The time runs
     /// while all replicas are online.
     pub repair_wait_ms: u64,
-    /// It runs while one is offline too.
+    /// Whether `repair_wait_ms` also runs while a replica is offline.
     pub skips_unrepaired: bool,
-    /// With a controller, a master answers until no slave has acknowledged anything for this long, ms.
+    /// With a controller, a master serves requests until no slave has acknowledged anything for
+    /// this long, ms.
     pub lease_ms: u64,
     /// What the controller decided, if there is one and it elected this broker.
-    pub elected: Option<Elected>,
+    pub elected: Option<ElectedEpoch>,
     /// Consumers that read old messages are sent to a slave that has them.
     pub read_from_slaves: bool,
     /// What this broker's own configuration retains, without overrides.
-    pub retention: Retention,
-    /// The settings of the replica set that the runtime has put in force.
+    pub retention: RetentionLimits,
+    /// The settings of the replica set that the runtime has applied.
     pub settings: Arc<SharedSettings>,
 }
 
-/// A broker is the master of its set in this epoch.
+/// The controller's decision that this broker is the master of its replica set in an epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Elected {
+pub struct ElectedEpoch {
     /// Number of the epoch.
     pub epoch: u32,
-    /// The slaves that were in sync then.
-    pub in_sync: InSync,
+    /// The slaves that were in sync at the election.
+    pub in_sync: InSyncSet,
 }
 
 /// A slave that the master waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Counted {
-    /// Its number in the set.
+pub struct InSyncMember {
+    /// Its number in the replica set.
     pub replica: u32,
     /// Its replica id. 0: that disk is gone.
     pub id: u64,
-    /// The controller counts it. Otherwise it is about to be asked, or its answer may be lost.
+    /// Whether the controller has confirmed it as in sync. If not, the request is about to be sent,
+    /// or its response may be lost.
     pub is_approved: bool,
 }
 
-/// Whom a master waits for.
+/// The in-sync replicas: the slaves that a master waits for.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct InSync {
-    /// Later ones have higher numbers.
-    pub number: u64,
-    /// All but the master itself.
-    pub members: Vec<Counted>,
+pub struct InSyncSet {
+    /// Version of the set; later sets have higher versions.
+    pub version: u64,
+    /// The in-sync replicas, except the master.
+    pub members: Vec<InSyncMember>,
 }
 
-impl Default for Replication {
-    fn default() -> Replication {
-        Replication {
+impl Default for ReplicationConfig {
+    fn default() -> ReplicationConfig {
+        ReplicationConfig {
             replica: 0,
             replica_id: 0,
             epoch_id: 0,
             address: String::new(),
-            waits: false,
+            is_sync_master: false,
             min_in_sync: 2,
-            rejects: false,
-            beat_ms: 200,
+            rejects_below_min: false,
+            heartbeat_ms: 200,
             silence_ms: 600,
             lag_ms: 2_000,
             timeout_ms: 2_500,
@@ -107,7 +110,7 @@ impl Default for Replication {
             lease_ms: 1_000,
             elected: None,
             read_from_slaves: false,
-            retention: Retention::default(),
+            retention: RetentionLimits::default(),
             settings: Arc::default(),
         }
     }
@@ -116,22 +119,22 @@ impl Default for Replication {
 /// Limits of filter functions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FunctionConfig {
-    /// Without it, deploys are refused, and consumers wait as for a missing function.
+    /// If false, deploys are rejected, and consumers wait as for a missing function.
     pub is_enabled: bool,
-    /// Without it, functions are called although the broker may have missed a deploy.
+    /// If false, functions are called although the broker may have missed a deploy.
     pub needs_confirmation: bool,
-    /// Most functions.
+    /// Maximum number of functions.
     pub count: usize,
-    /// Largest module.
+    /// Maximum size of a module.
     pub module_bytes: usize,
-    /// Most bytes of all modules. Every snapshot of every shard has them.
+    /// Maximum total size of all modules. Every snapshot of every shard has them.
     pub total_bytes: usize,
-    /// Most instances that a shard keeps.
+    /// Maximum number of instances that a shard keeps.
     pub instances: usize,
     /// Percentage of a shard's time that functions may use.
     pub share_percent: u32,
     /// Limits of each call.
-    pub call: ringmq_function::Limits,
+    pub call: ringmq_function::FunctionLimits,
 }
 
 impl Default for FunctionConfig {
@@ -144,7 +147,7 @@ impl Default for FunctionConfig {
             total_bytes: 4 << 20,
             instances: 16,
             share_percent: 25,
-            call: ringmq_function::Limits::default(),
+            call: ringmq_function::FunctionLimits::default(),
         }
     }
 }
@@ -152,18 +155,18 @@ impl Default for FunctionConfig {
 /// Settings of one shard. [`ShardConfig::new`] has the defaults.
 #[derive(Debug, Clone)]
 pub struct ShardConfig {
-    /// This shard, and how many the broker has: fixed when the data directory is made.
+    /// Number of this shard.
     pub shard: u16,
-    /// See `shard`.
+    /// Number of shards of the broker, fixed when the data directory is created.
     pub shards: u16,
     /// Identity of this shard's log: random, made with the data directory.
     pub log_id: u64,
     /// Format of the data directory when the shard is opened.
-    pub format: Format,
-    /// The newest format that it may get. Finalizing an upgrade raises it.
-    pub format_max: Format,
+    pub format: DataFormat,
+    /// The newest format that may be written. Finalizing an upgrade raises it.
+    pub format_max: DataFormat,
     /// State of the rate limits of topics and groups, which all shards of a broker share.
-    pub rates: Arc<Rates>,
+    pub rates: Arc<MessageRateLimiters>,
     /// Name of the broker.
     pub broker: String,
     /// Flush mode of topics and messages that do not set one.
@@ -177,24 +180,24 @@ pub struct ShardConfig {
     /// at a time; meanwhile records collect in the next unit. 128 KiB: above it the cost of a
     /// device write depends on its bytes, not on the number of writes.
     pub small_unit_bytes: usize,
-    /// See `small_unit_bytes`.
+    /// Maximum number of concurrent writes of units shorter than `small_unit_bytes`.
     pub small_units_in_flight: usize,
     /// A unit is closed at this length. 4 writes of 1 MiB at a time saturate the disks measured.
     pub unit_bytes: usize,
-    /// Most units of any size that are written at a time.
+    /// Maximum number of concurrent writes of units of any size.
     pub units_in_flight: usize,
     /// If more bytes than this wait for the device, the runtime stops reading from connections. At
-    /// twice this, requests are refused with `Busy`.
+    /// twice this, requests are rejected with `Busy`.
     pub backlog_bytes: usize,
     /// Newest bytes of the log that are kept in memory, for consumers near its end.
     pub tail_cache_bytes: usize,
     /// Longest time between an ASYNC acknowledgement and durability, ms.
     pub async_flush_ms: u64,
-    /// After this many written bytes at the latest, the log is synced before that time.
+    /// The log is synced before `async_flush_ms` has passed once this many bytes were written.
     pub async_flush_bytes: usize,
     /// Length of the staging ring, if a segment is as long; 0: there is none.
     pub staging_bytes: u64,
-    /// After this time an idle shard writes its `flushed` into the log, ms.
+    /// After this time an idle shard writes its flushed position into the log, ms.
     pub idle_mark_ms: u64,
     /// A snapshot of the state is written when the log has grown by this many bytes since the last
     /// one, or by 32 times the length of the last one if that is more. Recovery reads at most this
@@ -202,135 +205,138 @@ pub struct ShardConfig {
     /// than half a second on the disks measured.
     pub snapshot_bytes: u64,
     /// Shortest time between two snapshots, ms, unless the log grew by twice `snapshot_bytes`.
-    pub snapshot_pause_ms: u64,
-    /// The space of expired messages is given back in ranges of at least this many bytes; 0: never.
+    pub snapshot_interval_ms: u64,
+    /// The space of expired messages is freed by punching holes, in ranges of at least this many
+    /// bytes; 0: never.
     pub hole_bytes_min: u64,
-    /// A segment has about this many holes at most, the longest ones: each costs memory and time of
-    /// the disk.
+    /// A segment has about this many holes at most, the longest ones: each costs memory and disk
+    /// time.
     pub holes_per_segment: usize,
     /// How long messages of a topic are kept unless the topic sets it, ms; 0: for ever. RocketMQ
     /// `fileReservedTime`, 72 h.
     pub retention_ms: u64,
     /// How many bytes of a topic are kept on this broker unless the topic sets it; 0: any number.
     pub retention_bytes: u64,
-    /// After a leap the wall clock must hold for this long before messages are deleted by its time,
-    /// ms; 0: the clock is always believed.
+    /// After a clock jump the wall clock must hold for this long before messages are deleted by its
+    /// time, ms; 0: the clock is always trusted.
     pub clock_hold_ms: u64,
-    /// The same for the delivery of delayed messages. It is shorter, as they must not be late for
-    /// long either.
+    /// Like `clock_hold_ms`, for the delivery of delayed messages. It is shorter, as they must not
+    /// be late for long either.
     pub delay_hold_ms: u64,
     /// Bytes of index pages kept in memory for look-ups and for consumers that are behind; at least
     /// 512 KiB.
     pub index_cache_bytes: usize,
-    /// Most look-ups by time, key or id that wait for the disk at a time.
+    /// Maximum number of look-ups by time, key or id that wait for the disk at a time.
     pub lookups: usize,
-    /// Most segments that one request for messages by key or id searches. The answer says where to
-    /// continue.
+    /// Maximum number of segments that one request for messages by key or id searches. The response
+    /// says where to continue.
     pub lookup_segments: usize,
     /// Bytes of log windows that are kept in memory after they were read for consumers that are
     /// behind.
     pub read_cache_bytes: usize,
-    /// Most bytes in one answer to a fetch; one record always fits.
+    /// Maximum size of a fetch response; one record always fits.
     pub fetch_bytes: usize,
     /// Records of a sealed segment are sent from file to socket in runs of at least this many
     /// bytes; 0: never. The benchmarks in `bench` show where it pays.
     pub transfer_bytes_min: usize,
     /// Longest delay of a message, ms.
     pub delay_ms_max: u64,
-    /// Most delayed messages that are due before one that was already delivered. There are such
-    /// messages after the clock was set back.
+    /// Maximum number of delayed messages that are due before one that was already delivered. There
+    /// are such messages after the clock was set back.
     pub timers_behind: usize,
-    /// Most recalled messages whose time has not come yet.
+    /// Maximum number of recalled delayed messages that are not due yet.
     pub timers_recalled: usize,
-    /// Most pairs of an idempotent producer and a queue that are remembered.
+    /// Maximum number of pairs of an idempotent producer and a queue that are remembered.
     pub idempotent_producers: usize,
     /// Idempotent producers are remembered for this time after their last message, ms.
     pub idempotence_memory_ms: u64,
-    /// Most keys of which topics keep the newest message. Each takes about 80 bytes of memory.
+    /// Maximum number of keys in compacted topics. Each takes about 80 bytes of memory.
     pub latest_keys: usize,
-    /// How long such a topic keeps a message that deleted its key, ms.
+    /// How long a compacted topic keeps a tombstone, ms.
     pub deleted_keys_ms: u64,
-    /// Most open transactions.
+    /// Maximum number of open transactions.
     pub transactions: usize,
-    /// Most ended transactions whose end is remembered, and for how long, ms.
-    pub transactions_ended: usize,
-    /// See `transactions_ended`.
+    /// Maximum number of resolved transactions whose outcome is remembered.
+    pub transactions_resolved: usize,
+    /// How long the outcome of a resolved transaction is remembered, ms.
     pub transaction_memory_ms: u64,
-    /// After this the producers of an open transaction are asked how it ends, ms, unless its half message says another
-    /// time.
+    /// Time until the first check-back of an open transaction, ms, unless its half message sets
+    /// another.
     pub transaction_check_ms: u64,
-    /// Time between two such questions, ms.
-    pub transaction_check_pause_ms: u64,
-    /// After this many questions the message goes to `RMQ_SYS_TRANS_CHECK_MAX_TIME_TOPIC`.
+    /// Time between two check-backs, ms.
+    pub transaction_check_interval_ms: u64,
+    /// After this many check-backs the message goes to `RMQ_SYS_TRANS_CHECK_MAX_TIME_TOPIC`.
     pub transaction_checks: u32,
-    /// Most messages that a group has popped from one queue without acknowledging them. At this
-    /// limit it gets no new ones from the queue.
+    /// Maximum number of messages that a group has popped from one queue without acknowledging
+    /// them. At this limit it gets no new ones from the queue.
     pub pop_in_flight: usize,
-    /// Most messages of one queue that the filters of a group have left to each other. At this limit
-    /// their pops get no new ones from the queue.
-    pub pop_unwanted: usize,
-    /// Most messages that are popped, or left to other filters, of all groups and queues together.
+    /// Maximum number of messages of one queue that one filter of a group has skipped and left for
+    /// its other filters. At this limit their pops get no new ones from the queue.
+    pub pop_unmatched: usize,
+    /// Maximum number of messages that are popped, or left to other filters, of all groups and
+    /// queues together.
     pub pops_in_flight: usize,
-    /// Most lanes that are bound to consumers. Above it, the least recently used binding ends.
+    /// Maximum number of lanes that are bound to consumers. Above it, the least recently used
+    /// binding ends.
     pub pop_bindings: usize,
-    /// All shards of the broker together read this many bytes a second of full segments, to find damage;
-    /// 0: only where damage was met.
+    /// Bytes per second of sealed segments that all shards together read to detect corruption; 0:
+    /// only where a read hit corruption.
     pub scrub_rate: u64,
     /// How queues move to other brokers.
     pub moves: MoveConfig,
-    /// Most fetches waiting for messages. The same limit holds for pops.
+    /// Maximum number of fetches waiting for messages. The same limit holds for pops.
     pub waiting_fetches: usize,
-    /// Most fetches waiting for messages of one queue.
+    /// Maximum number of fetches waiting for messages of one queue.
     pub queue_fetches: usize,
-    /// Most fetches of one connection that read from the disk at a time. The others wait for their
-    /// turn, so that a connection with many of them holds up no other.
+    /// Maximum number of fetches of one connection that read from the disk at a time. The others
+    /// wait for their turn, so that a connection with many of them holds up no other.
     pub connection_reads: usize,
-    /// Most filters of one fetch.
+    /// Maximum number of filters of one fetch.
     pub fetch_filters: usize,
-    /// Most tags of one filter: each record is compared with each tag.
+    /// Maximum number of tags of one filter: each record is compared with each tag.
     pub filter_tags: usize,
-    /// Most bytes of SQL expressions in one fetch: each may have to be parsed.
+    /// Maximum bytes of SQL expressions in one fetch: each may have to be parsed.
     pub filter_bytes: usize,
     /// Limits of filter functions.
     pub functions: FunctionConfig,
-    /// Most produce requests waiting for their write.
+    /// Maximum number of produce requests waiting for their write.
     pub waiting_produces: usize,
-    /// Messages that waited for longer than this before the shard could take them are refused, ms.
+    /// Messages that waited for longer than this before the shard could take them are rejected, ms.
     /// RocketMQ `waitTimeMillsInSendQueue`, 200 there. Senders at full speed wait for longer than
     /// that behind a disk at its limit, and would have to send everything again.
     pub request_wait_ms: u64,
-    /// Most sealed segments whose indexes are not written yet. Their rows stay in memory until
-    /// then: up to 50 MiB for a segment of 256 MiB with small messages (measured: `goals
-    /// memory`).
+    /// Maximum number of sealed segments whose indexes are not written yet. Their rows stay in
+    /// memory until then: up to 50 MiB for a segment of 256 MiB with small messages (measured:
+    /// `goals memory`).
     pub unindexed_segments: usize,
-    /// Most inboxes in which requesters await replies.
+    /// Maximum number of inboxes in which requesters await replies.
     pub inboxes: usize,
-    /// How long an inbox lasts for which no request waits, ms.
+    /// How long a reply inbox is kept while no request polls it, ms.
     pub inbox_expiry_ms: u64,
-    /// Most replies that wait for their requesters.
+    /// Maximum number of replies that wait for their requesters.
     pub waiting_replies: usize,
-    /// Most bytes of these replies.
+    /// Maximum total size of the waiting replies.
     pub reply_bytes: usize,
-    /// Most clients that register on one connection.
+    /// Maximum number of clients that register on one connection.
     pub connection_clients: usize,
-    /// Most registered clients.
+    /// Maximum number of registered clients.
     pub clients: usize,
-    /// Most bytes that they take.
+    /// Maximum memory of all client registrations.
     pub client_bytes: usize,
-    /// Most topics.
+    /// Maximum number of topics.
     pub topics: usize,
-    /// Most queues of all topics together.
+    /// Maximum number of queues of all topics together.
     pub queues: u64,
-    /// Most groups.
+    /// Maximum number of consumer groups.
     pub groups: usize,
-    /// How long deleted topics and groups are remembered, ms. A broker that was away for longer
+    /// How long deleted topics and groups are remembered, ms. A broker that was offline for longer
     /// brings them back.
     pub remember_deletions_ms: u64,
     /// How long the trash is kept, and retention waits for offline brokers, ms.
     pub deletion_grace_ms: u64,
-    /// Most members of a group.
+    /// Maximum number of members of a group.
     pub members: usize,
-    /// Longest session timeout that a member may ask for, ms. A timeout below 1000 is raised to
+    /// Longest session timeout that a member may request, ms. A timeout below 1000 is raised to
     /// 1000.
     pub session_timeout_ms: u64,
     /// How long a member may take to reconnect after its connection closed, ms. After that its
@@ -338,8 +344,8 @@ pub struct ShardConfig {
     pub reconnect_ms: u64,
     /// Whether an unknown group is created on first use.
     pub create_groups: bool,
-    /// How the log is copied.
-    pub replication: Replication,
+    /// How the log is replicated.
+    pub replication: ReplicationConfig,
 }
 
 /// How queues move to other brokers.
@@ -348,25 +354,25 @@ pub struct MoveConfig {
     /// Bytes a second, for the whole broker; 0: no limit.
     pub rate: u64,
     /// Queues that are copied at a time.
-    pub at_once: u32,
-    /// Longest wait for the owners of a queue.
+    pub concurrency: u32,
+    /// Maximum time to wait for consumers to release a moving queue.
     pub release_ms: u64,
-    /// Longest time for which nobody serves it.
+    /// Maximum time for which a moving queue is frozen, so that no broker serves it.
     pub freeze_ms: u64,
     /// Delayed messages that are due within this time are not copied.
     pub timer_lead_ms: u64,
 }
 
 impl ShardConfig {
-    /// Length of the segment that begins at `base`, if the disk has room for it. Each segment is up
-    /// to twice as long as the one before, so an unused shard takes little of the disk.
+    /// Length of the segment that begins at `base`, if the disk has space for it. Each segment is
+    /// up to twice as long as the one before, so an unused shard takes little of the disk.
     pub fn segment_bytes_at(&self, base: u64) -> u64 {
         segment_bytes_at(base, self.first_segment_bytes, self.segment_bytes)
     }
 
-    /// Takes over those settings that can change while the shard is open. Everything reads them here
-    /// each time, so they count at once.
-    pub(crate) fn take_over(&mut self, new: &ShardConfig) {
+    /// Applies the settings that can change while the shard is open. They are never cached, so they
+    /// take effect at once.
+    pub(crate) fn apply_live_settings(&mut self, new: &ShardConfig) {
         self.retention_ms = new.retention_ms;
         self.retention_bytes = new.retention_bytes;
         self.deletion_grace_ms = new.deletion_grace_ms;
@@ -377,7 +383,7 @@ impl ShardConfig {
         self.deleted_keys_ms = new.deleted_keys_ms;
         self.transactions = new.transactions;
         self.pop_in_flight = new.pop_in_flight;
-        self.pop_unwanted = new.pop_unwanted;
+        self.pop_unmatched = new.pop_unmatched;
         self.functions.is_enabled = new.functions.is_enabled;
         self.functions.needs_confirmation = new.functions.needs_confirmation;
         self.functions.share_percent = new.functions.share_percent;
@@ -395,8 +401,8 @@ impl ShardConfig {
             shard,
             shards,
             log_id,
-            format: Format::FIRST,
-            format_max: Format::NEWEST,
+            format: DataFormat::FIRST,
+            format_max: DataFormat::NEWEST,
             rates: Arc::default(),
             broker: "broker-a".to_owned(),
             flush: FlushMode::Sync,
@@ -413,7 +419,7 @@ impl ShardConfig {
             staging_bytes: 32 << 20,
             idle_mark_ms: 500,
             snapshot_bytes: 256 << 20,
-            snapshot_pause_ms: 10_000,
+            snapshot_interval_ms: 10_000,
             hole_bytes_min: 64 << 10,
             holes_per_segment: 1024,
             retention_ms: 72 * 3_600_000,
@@ -434,19 +440,19 @@ impl ShardConfig {
             latest_keys: 5_000_000,
             deleted_keys_ms: 24 * 3_600_000,
             transactions: 100_000,
-            transactions_ended: 100_000,
+            transactions_resolved: 100_000,
             transaction_memory_ms: 24 * 3_600_000,
             transaction_check_ms: 6_000,
-            transaction_check_pause_ms: 30_000,
+            transaction_check_interval_ms: 30_000,
             transaction_checks: 15,
             pop_in_flight: 10_000,
-            pop_unwanted: 10_000,
+            pop_unmatched: 10_000,
             pop_bindings: 100_000,
             pops_in_flight: 1_000_000,
             scrub_rate: 10 << 20,
             moves: MoveConfig {
                 rate: 100 << 20,
-                at_once: 4,
+                concurrency: 4,
                 release_ms: 10_000,
                 freeze_ms: 2_000,
                 timer_lead_ms: 600_000,
@@ -477,16 +483,16 @@ impl ShardConfig {
             session_timeout_ms: 300_000,
             reconnect_ms: 2000,
             create_groups: true,
-            replication: Replication::default(),
+            replication: ReplicationConfig::default(),
         }
     }
 }
 
 /// See [`ShardConfig::segment_bytes_at`].
-pub(crate) fn segment_bytes_at(base: u64, first: u64, whole: u64) -> u64 {
+pub(crate) fn segment_bytes_at(base: u64, first: u64, max: u64) -> u64 {
     let steps = (base / first.max(1)).saturating_add(1).ilog2();
     let bytes = first.checked_shl(steps).filter(|bytes| bytes >> steps == first);
-    bytes.unwrap_or(whole).min(whole)
+    bytes.unwrap_or(max).min(max)
 }
 
 #[cfg(test)]
@@ -507,37 +513,37 @@ fn segments_grow_with_the_log() {
     assert_eq!(segment_bytes_at(0, 8192, 4096), 4096);
 }
 
-/// What the runtime knows and the shard reports when it is asked.
+/// Statistics that the runtime measures, and the shard reports on request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Host {
+pub struct HostStats {
     /// Connections to the shard.
     pub connections: u32,
     /// Size of the disk with the data directory.
     pub disk_bytes: u64,
-    /// Free space on it.
+    /// Free space on that disk.
     pub disk_free: u64,
-    /// The broker takes no messages while less than this is free.
+    /// The broker rejects messages while less than this is free.
     pub disk_reserve: u64,
-    /// 99 of 100 messages were stored and acknowledged within this time, µs.
+    /// p99 of the time to store and acknowledge a message, µs.
     pub append_p99_us: u64,
-    /// 99 of 100 durable writes ended within this time, µs.
+    /// p99 latency of durable writes, µs.
     pub flush_p99_us: u64,
     /// CPU time of the thread that runs the shard, µs.
     pub busy_us: u64,
 }
 
-impl Host {
+impl HostStats {
     /// A disk is under pressure below this multiple of its minimum free space.
-    const PRESSURE_RESERVES: u64 = 2;
+    const PRESSURE_FACTOR: u64 = 2;
 
     pub(crate) fn is_under_pressure(&self) -> bool {
-        self.disk_free < self.disk_reserve.saturating_mul(Host::PRESSURE_RESERVES)
+        self.disk_free < self.disk_reserve.saturating_mul(HostStats::PRESSURE_FACTOR)
     }
 }
 
-/// Figures of one shard since it was opened; the runtime publishes them.
+/// Metrics of one shard since it was opened; the runtime publishes them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Figures {
+pub struct ShardMetrics {
     /// The broker is being drained.
     pub drained: bool,
     /// Retention runs although other brokers may have newer settings.
@@ -545,40 +551,40 @@ pub struct Figures {
     /// Messages that are left to consume: those that groups have not consumed in the topics
     /// that they consume, over all groups, and delayed messages that wait. While the broker is
     /// drained, messages that no group reads count too.
-    pub behind: u64,
+    pub backlog: u64,
     /// Current epoch.
     pub epoch: u32,
-    /// End of what is in memory.
+    /// Log position up to which records are appended in memory.
     pub appended: u64,
-    /// End of what the device took without a gap.
+    /// Log position up to which all writes have completed.
     pub written: u64,
-    /// End of what is durable without a gap.
+    /// Log position up to which everything is durable.
     pub flushed: u64,
-    /// Messages stored, and their records' bytes.
+    /// Messages stored.
     pub messages_in: u64,
-    /// See `messages_in`.
+    /// Record bytes of the messages stored.
     pub bytes_in: u64,
-    /// Messages sent to consumers, and their records' bytes.
+    /// Messages sent to consumers.
     pub messages_out: u64,
-    /// See `messages_out`.
+    /// Record bytes of the messages sent to consumers.
     pub bytes_out: u64,
-    /// Write units handed to the device, their bytes, and the padding among them.
+    /// Write units submitted to the device.
     pub units: u64,
-    /// See `units`.
+    /// Bytes of the submitted write units.
     pub unit_bytes: u64,
-    /// See `units`.
+    /// Bytes of padding in the submitted write units.
     pub padding_bytes: u64,
-    /// Syncs of their own (not O_DSYNC writes).
+    /// Explicit syncs (not O_DSYNC writes).
     pub syncs: u64,
     /// Bytes of units that were copied to the staging ring.
     pub staged_bytes: u64,
-    /// Requests refused.
-    pub refused: u64,
-    /// Refused requests that had messages to store.
-    pub produces_refused: u64,
-    /// Batches acknowledged with another status than `SendOk`: with fewer copies, or not durable.
-    pub stored_weaker: u64,
-    /// How often a master could not answer, because another one might have been elected.
+    /// Requests rejected.
+    pub rejected: u64,
+    /// Produce requests rejected.
+    pub produces_rejected: u64,
+    /// Batches acknowledged with another status than `SendOk`: under-replicated, or not flushed.
+    pub degraded_acks: u64,
+    /// How often a master could not respond, because another one might have been elected.
     pub leases_lost: u64,
     /// Bytes that the log takes on the disk.
     pub log_bytes: u64,
@@ -590,8 +596,8 @@ pub struct Figures {
     pub active_groups: u64,
     /// Fetches waiting for messages.
     pub waiting_fetches: u64,
-    /// Fetches that waited although messages were ready for them, until the shard found them: a
-    /// fault of the broker.
+    /// Fetches that waited although messages were ready for them, until the shard found them: a bug
+    /// in the broker.
     pub stalled_fetches: u64,
     /// Bytes of the log in memory.
     pub tail_bytes: u64,
@@ -601,138 +607,138 @@ pub struct Figures {
     pub lookups: u64,
     /// Pages of indexes read from disk.
     pub index_reads: u64,
-    /// Records replayed at start, and bytes cut off as a torn tail.
+    /// Records replayed at startup.
     pub replayed: u64,
-    /// See `replayed`.
+    /// Bytes of a torn tail that were truncated at startup.
     pub torn_bytes: u64,
-    /// Damaged bytes of the log. What lay there is lost, everything around it is kept.
-    pub fenced_bytes: u64,
-    /// Damaged bytes that are known and not repaired yet.
+    /// Bytes in corrupt ranges of the log. Their records are lost; everything around them is kept.
+    pub corrupt_bytes: u64,
+    /// Corrupt bytes that are known and not repaired yet.
     pub unrepaired_bytes: u64,
-    /// Damaged bytes that another replica had.
+    /// Corrupt bytes that were repaired from another replica.
     pub repaired_bytes: u64,
-    /// Bytes of full segments that were read to find damage.
+    /// Bytes of sealed segments that were read to detect corruption.
     pub scrubbed_bytes: u64,
-    /// Topics and groups that the home shard had to send again, because a crash or damage lost
+    /// Topics and groups that the home shard had to send again, because a crash or corruption lost
     /// them.
     pub registry_restored: u64,
     /// Indexes of segments written.
     pub segments_indexed: u64,
-    /// Damaged indexes that were rebuilt.
-    pub indexes_mended: u64,
-    /// Segments retired, and messages that consumers can no longer read.
+    /// Corrupt indexes that were rebuilt.
+    pub indexes_rebuilt: u64,
+    /// Segments that retention has retired.
     pub segments_retired: u64,
-    /// See `segments_retired`.
+    /// Messages that have expired, so consumers can no longer read them.
     pub expired_messages: u64,
     /// Messages that were destroyed.
-    pub discarded: ReasonCounts,
+    pub discarded: DiscardCounts,
     /// Messages in the trash.
-    pub trashed: ReasonCounts,
+    pub trashed: DiscardCounts,
     /// How far the wall clock is ahead of the time that retention uses, ms. It is not 0 after a
-    /// leap, until the clock has held for long enough.
+    /// clock jump, until the clock has held for long enough.
     pub clock_ahead_ms: u64,
-    /// The same, but 0 if the clock did not leap since the start: the broker was off.
-    pub clock_leapt_ms: u64,
-    /// Runs sent from file to socket, and their bytes.
+    /// Like `clock_ahead_ms`, but 0 if the clock has not jumped since startup: then the gap is
+    /// downtime.
+    pub clock_jumped_ms: u64,
+    /// Runs of records sent from file to socket.
     pub transfers: u64,
-    /// See `transfers`.
+    /// Bytes sent from file to socket.
     pub transfer_bytes: u64,
-    /// Records that could not be read, and records that were read but are damaged.
+    /// Records that could not be read.
     pub failed_reads: u64,
-    /// See `failed_reads`.
+    /// Records that were read but are corrupt.
     pub corrupt_reads: u64,
-    /// Bytes given back by holes.
+    /// Bytes freed by punching holes.
     pub punched_bytes: u64,
-    /// Queues in which a consumer or a group had come further than the log when it was opened: the
-    /// log is an older copy, or positions of another broker were committed here. Each queue counts
-    /// once.
-    pub queues_set_back: u64,
+    /// Queues in which a consumer or a group was ahead of the log when it was opened: the log is an
+    /// older copy, or offsets of another broker were committed here. Each queue counts once.
+    pub queues_rewound: u64,
     /// Fetches from an offset that does not exist, or no longer.
     pub out_of_range: u64,
-    /// Records that SQL filters left out.
-    pub sql_left_out: u64,
-    /// Times that a rate limit rejected a batch, and that one held back messages of a fetch or pop.
+    /// Records that did not match an SQL filter.
+    pub sql_filtered_out: u64,
+    /// Times that a rate limit rejected a batch.
     pub sends_throttled: u64,
-    /// See `sends_throttled`.
+    /// Times that a rate limit held back messages of a fetch or pop.
     pub reads_throttled: u64,
-    /// Time of the turns in which functions ran, and time that requests waited for a turn, µs.
+    /// Time spent in turns of filter functions, µs.
     pub function_busy_us: u64,
-    /// See `function_busy_us`.
+    /// Time that requests waited for their turn to call filter functions, µs.
     pub function_wait_us: u64,
-    /// Fetches and pops that were refused because a function is missing.
+    /// Fetches and pops that were rejected because a function is missing.
     pub function_missing: u64,
     /// Snapshots of the state written.
     pub snapshots: u64,
-    /// Delayed messages that wait for their time.
+    /// Delayed messages that are not delivered yet.
     pub timers_pending: u64,
-    /// The same, with those of deleted topics and moved queues that the log still holds.
+    /// Like `timers_pending`, plus the delayed messages of deleted topics and moved queues that the
+    /// log still holds.
     pub timers_stored: u64,
-    /// Delayed messages delivered, recalled, copied before their segment was deleted, and lost to
-    /// damage.
+    /// Delayed messages delivered.
     pub timers_fired: u64,
-    /// See `timers_fired`.
+    /// Delayed messages recalled.
     pub timers_recalled: u64,
-    /// See `timers_fired`.
+    /// Delayed messages copied before their segment was deleted.
     pub timers_moved: u64,
-    /// See `timers_fired`.
+    /// Delayed messages lost to corruption.
     pub timers_lost: u64,
-    /// Keys of which topics keep the newest message.
-    pub latest_keys: u64,
-    /// Such messages that were appended again before their segment was deleted, and lost to damage.
-    pub latest_renewed: u64,
-    /// See `latest_renewed`.
-    pub latest_lost: u64,
+    /// Keys in compacted topics.
+    pub compacted_keys: u64,
+    /// Messages of compacted topics that were appended again before their segment was deleted.
+    pub compacted_rewritten: u64,
+    /// Messages of compacted topics that were lost to corruption.
+    pub compacted_lost: u64,
     /// On the home shard: queues that are moving away.
     pub moves: u64,
-    /// Those whose last attempt failed.
+    /// Queue moves whose last attempt failed.
     pub moves_failing: u64,
-    /// Bytes that they have yet to copy.
+    /// Bytes that queue moves have yet to copy.
     pub move_left_bytes: u64,
     /// Bytes that moves have copied to this shard.
     pub moved_in_bytes: u64,
-    /// As the runtime last set it.
-    pub host: Host,
+    /// The statistics that the runtime last reported.
+    pub host: HostStats,
     /// Registered clients.
     pub clients: u64,
-    /// Members that left their group, for each reason of [`Left::ALL`].
-    pub members_left: [u64; Left::ALL.len()],
+    /// Members that left their group, for each reason of [`MemberLeaveReason::ALL`].
+    pub members_left: [u64; MemberLeaveReason::ALL.len()],
     /// Batches of idempotent producers that arrived again and were not stored twice.
-    pub repeated_batches: u64,
+    pub duplicate_batches: u64,
     /// Transactions that are open.
     pub transactions_open: u64,
-    /// Transactions begun, committed, rolled back, and given up because no producer knew their end.
+    /// Transactions begun.
     pub transactions_begun: u64,
-    /// See `transactions_begun`.
+    /// Transactions committed.
     pub transactions_committed: u64,
-    /// See `transactions_begun`.
+    /// Transactions rolled back.
     pub transactions_rolled_back: u64,
-    /// See `transactions_begun`.
-    pub transactions_given_up: u64,
-    /// Questions to producers about open transactions.
+    /// Transactions abandoned because no producer knew their outcome.
+    pub transactions_abandoned: u64,
+    /// Check-backs sent to producers for open transactions.
     pub transaction_checks: u64,
     /// Pops waiting for messages.
     pub waiting_pops: u64,
     /// Messages that were popped and not acknowledged.
     pub popped_in_flight: u64,
-    /// Messages popped; popped again; acknowledged; and kept back, because their attempts are used
-    /// up and there is no dead-letter topic.
+    /// Messages popped.
     pub popped: u64,
-    /// See `popped`.
+    /// Popped messages that were redelivered.
     pub popped_again: u64,
-    /// See `popped`.
+    /// Popped messages that were acknowledged.
     pub popped_acked: u64,
-    /// See `popped`.
-    pub popped_kept_back: u64,
-    /// Lateness of delivered messages: how many were late by at most each of
-    /// [`LATENESS_BOUNDS_MS`], the last one by more; and the sum, ms.
+    /// Popped messages withheld because their attempts are exhausted and there is no dead-letter
+    /// topic.
+    pub popped_withheld: u64,
+    /// Histogram of how late delayed messages were delivered: a bucket for each of
+    /// [`LATENESS_BOUNDS_MS`], and one for the rest.
     pub timers_late: [u64; LATENESS_BOUNDS_MS.len() + 1],
-    /// See `timers_late`.
+    /// Sum of the lateness of delivered delayed messages, ms.
     pub timers_late_ms: u64,
     /// Inboxes in which requesters await replies.
     pub inboxes: u64,
     /// Replies that wait for their requesters.
     pub waiting_replies: u64,
-    /// Replies that were taken in.
+    /// Replies accepted.
     pub replies: u64,
     /// Replies for which no requester waited any more.
     pub replies_dropped: u64,
@@ -742,30 +748,30 @@ pub struct Figures {
     pub dead_letters: u64,
     /// Dead letters that were neither retried nor discarded, and have not expired.
     pub dead_letters_unhandled: u64,
-    /// End of what all replicas have durably.
+    /// Log position up to which all replicas have flushed.
     pub watermark: u64,
-    /// The shard copies the log of a master.
-    pub follows: bool,
-    /// Slaves that copy this log.
+    /// The shard replicates the log of a master.
+    pub is_slave: bool,
+    /// Slaves that replicate this log.
     pub slaves: u32,
     /// Replicas that have everything up to the watermark, the master included.
     pub in_sync: u32,
-    /// Bytes of the log that the slave which is furthest behind lacks, or that this slave lacks.
+    /// Replication lag in bytes: of the slowest slave on a master, or of this slave.
     pub replica_lag_bytes: u64,
-    /// The log has been copied to others, or from another.
-    pub is_in_set: bool,
-    /// The master may have gone on without this slave.
+    /// The log has been replicated to or from another broker.
+    pub is_replicated: bool,
+    /// The master may have continued without this slave.
     pub is_in_doubt: bool,
-    /// Bytes that consumers of the master may have seen and this slave lacks.
+    /// Bytes that consumers of the master may have seen and this slave is missing.
     pub seen_elsewhere_bytes: u64,
-    /// For how long it has lacked something, ms.
+    /// Replication lag as time: for how long the slave has been behind, ms.
     pub replica_lag_ms: u64,
     /// Bytes of the log that were sent to slaves, or copied from the master.
     pub replicated_bytes: u64,
-    /// Bytes that this replica cut off because its master does not have them.
-    pub cut_bytes: u64,
+    /// Bytes that this replica truncated because its master does not have them.
+    pub truncated_bytes: u64,
 }
 
-/// Upper bounds of the classes of lateness, ms.
+/// Upper bounds of the histogram buckets for the lateness of delayed messages, ms.
 pub const LATENESS_BOUNDS_MS: [u64; 13] =
     [1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000, 5_000, 30_000, 300_000];

@@ -9,12 +9,12 @@
 //! - `origin.changed` rises whenever the cluster's settings change, because older brokers compare nothing else.
 
 use crate::config::ShardConfig;
-use crate::peer::Origin;
-use ringmq_schema::entries::{DEFAULT_STAMP, Entries, Entry, Scope};
-use ringmq_schema::named::FieldSet;
+use crate::peer::DefinitionOrigin;
+use ringmq_schema::entries::{DEFAULT_STAMP, EntryScope, FieldEntries, FieldEntry};
+use ringmq_schema::field_ids::FieldSet;
 
 /// Settings that merge per field.
-pub(crate) trait Fields: Clone {
+pub(crate) trait MergeableSettings: Clone {
     /// The fields of which a wrong value can lose messages.
     const CRITICAL: &[u8] = &[];
 
@@ -35,112 +35,127 @@ pub(crate) trait Fields: Clone {
 
 /// The settings of a topic or group, with the entries that they are derived from.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Definition<S> {
-    pub(crate) origin: Origin,
+pub(crate) struct ObjectDefinition<S> {
+    pub(crate) origin: DefinitionOrigin,
     pub(crate) settings: S,
-    pub(crate) entries: Entries,
+    pub(crate) entries: FieldEntries,
 }
 
 /// What a request does to a definition.
 #[derive(Debug)]
-pub(crate) struct Alteration<S> {
+pub(crate) struct DefinitionUpdate<S> {
     /// The settings on this broker afterwards.
     pub(crate) settings: S,
     /// The fields that the request has.
     pub(crate) fields: FieldSet,
-    /// The sender does not say which of them its user named.
+    /// The sender does not say which fields its user named.
     pub(crate) is_whole: bool,
-    pub(crate) scope: Scope,
+    pub(crate) scope: EntryScope,
     pub(crate) stamp: u64,
 }
 
-impl<S: Fields> Definition<S> {
-    /// A definition from another broker. `None`: this release does not understand one of the entries.
-    pub(crate) fn checked(origin: Origin, settings: S, entries: Entries) -> Option<Definition<S>> {
+impl<S: MergeableSettings> ObjectDefinition<S> {
+    /// Validates a definition from another broker. `None`: this release does not understand one of
+    /// the entries.
+    pub(crate) fn from_peer(
+        origin: DefinitionOrigin,
+        settings: S,
+        entries: FieldEntries,
+    ) -> Option<ObjectDefinition<S>> {
         let mut scratch = settings.clone();
         for entry in entries.iter() {
             let [field] = entry.key[..] else { return None };
             scratch.set(field, &entry.value)?;
         }
-        Some(Definition { origin, settings, entries })
+        Some(ObjectDefinition { origin, settings, entries })
     }
 
-    /// Its entries, also if they are only implied.
-    pub(crate) fn all_entries(&self) -> Entries {
-        if self.entries.is_empty() { self.implied() } else { self.entries.clone() }
+    /// The definition's entries, stored or implied.
+    pub(crate) fn all_entries(&self) -> FieldEntries {
+        if self.entries.is_empty() { self.implied_entries() } else { self.entries.clone() }
     }
 
-    pub(crate) fn altered(&self, alteration: Alteration<S>, config: &ShardConfig) -> Definition<S> {
-        let Alteration { settings, fields, is_whole, scope, stamp } = alteration;
+    pub(crate) fn with_update(
+        &self,
+        update: DefinitionUpdate<S>,
+        config: &ShardConfig,
+    ) -> ObjectDefinition<S> {
+        let DefinitionUpdate { settings, fields, is_whole, scope, stamp } = update;
         let before = self.all_entries();
         let present = self.settings.values();
         let given = settings.values().into_iter().filter(|(field, _)| fields.has(*field));
         let (named, unchanged): (Vec<_>, Vec<_>) =
             given.partition(|value| !is_whole || !present.contains(value));
-        let named = named.into_iter().map(|(field, value)| strong(field, value, scope, stamp));
-        let entries =
-            before.merged(&named.chain(self.inferred(unchanged, scope, stamp, config)).collect());
+        let named =
+            named.into_iter().map(|(field, value)| strong_entry(field, value, scope, stamp));
+        let entries = before
+            .merged(&named.chain(self.infer_entries(unchanged, scope, stamp, config)).collect());
         let mut origin = self.origin;
-        if scope == Scope::Cluster && entries != before {
+        if scope == EntryScope::Cluster && entries != before {
             origin.changed = stamp.max(origin.changed.saturating_add(1));
         }
-        Definition { origin, settings, entries }.derived(config)
+        ObjectDefinition { origin, settings, entries }.derive_settings(config)
     }
 
     /// The definition after a create for all brokers, of an object that was on some only.
-    pub(crate) fn spread(&self, stamp: u64, config: &ShardConfig) -> Definition<S> {
+    pub(crate) fn to_cluster_wide(&self, stamp: u64, config: &ShardConfig) -> ObjectDefinition<S> {
         let mut next = self.clone();
         next.origin.everywhere = true;
         next.origin.changed = stamp.max(self.origin.changed);
-        next.entries = self.all_entries().merged(&self.created(stamp));
+        next.entries = self.all_entries().merged(&self.creation_entries(stamp));
         next.renew_overrides();
-        next.derived(config)
+        next.derive_settings(config)
     }
 
     /// Makes the entries for this broker as new as the last change for all brokers.
     pub(crate) fn renew_overrides(&mut self) {
-        let renew = |entry: Entry| match entry.scope == Scope::Broker && entry.is_strong {
-            true => Entry { stamp: entry.stamp.max(self.origin.changed), ..entry },
+        let renew = |entry: FieldEntry| match entry.scope == EntryScope::Broker && entry.is_strong {
+            true => FieldEntry { stamp: entry.stamp.max(self.origin.changed), ..entry },
             false => entry,
         };
         self.entries = self.entries.iter().cloned().map(renew).collect();
     }
 
     /// Merges the definition of another broker. Merging the same one again changes nothing.
-    pub(crate) fn merged(&self, theirs: &Definition<S>, config: &ShardConfig) -> Definition<S> {
-        let incoming = self.incoming(theirs, config);
+    pub(crate) fn merged(
+        &self,
+        theirs: &ObjectDefinition<S>,
+        config: &ShardConfig,
+    ) -> ObjectDefinition<S> {
+        let incoming = self.incoming_entries(theirs, config);
         let fields = self.settings.values();
-        let merges = |entry: &&Entry| fields.iter().any(|(field, _)| entry.key == [*field]);
-        let entries: Entries =
+        let merges = |entry: &&FieldEntry| fields.iter().any(|(field, _)| entry.key == [*field]);
+        let entries: FieldEntries =
             self.all_entries().iter().chain(incoming.iter()).filter(merges).cloned().collect();
         let is_taken = !incoming.is_empty() || self.is_older_than(theirs);
         let changed = self.origin.changed.max(if is_taken { theirs.origin.changed } else { 0 });
-        let is_outdated = |side: &Definition<S>| {
+        let is_outdated = |side: &ObjectDefinition<S>| {
             side.origin.changed == changed && side.differs_from(&entries, config)
         };
-        let is_news = is_outdated(self) || is_taken && is_outdated(theirs);
-        let origin = Origin {
+        let is_changed = is_outdated(self) || is_taken && is_outdated(theirs);
+        let origin = DefinitionOrigin {
             life: self.origin.life.max(theirs.origin.life),
-            changed: changed.saturating_add(is_news.into()),
+            changed: changed.saturating_add(is_changed.into()),
             everywhere: self.origin.everywhere || theirs.origin.everywhere,
             ..self.origin
         };
         let settings = self.settings.clone();
-        let mut merged = Definition { origin, settings, entries }.derived(config);
+        let mut merged = ObjectDefinition { origin, settings, entries }.derive_settings(config);
         let was_whole =
             self.entries.is_empty() && (theirs.entries.is_empty() || origin == self.origin);
-        if was_whole && merged.entries == merged.implied() {
-            merged.entries = Entries::default();
+        if was_whole && merged.entries == merged.implied_entries() {
+            merged.entries = FieldEntries::default();
         }
         merged
     }
 
     /// Sets each field that has an entry.
-    pub(crate) fn derived(mut self, config: &ShardConfig) -> Definition<S> {
-        self.origin.own &= self.entries.is_empty();
+    pub(crate) fn derive_settings(mut self, config: &ShardConfig) -> ObjectDefinition<S> {
+        self.origin.has_local_settings &= self.entries.is_empty();
         for (field, present) in self.settings.values() {
-            let here = applied::<S>(&self.entries, field, Scope::Broker, config);
-            self.origin.own |= here != applied::<S>(&self.entries, field, Scope::Cluster, config);
+            let here = effective_value::<S>(&self.entries, field, EntryScope::Broker, config);
+            self.origin.has_local_settings |=
+                here != effective_value::<S>(&self.entries, field, EntryScope::Cluster, config);
             if let Some(value) = here.filter(|value| **value != present) {
                 self.settings.set(field, value);
             }
@@ -148,109 +163,119 @@ impl<S: Fields> Definition<S> {
         self
     }
 
-    fn implied(&self) -> Entries {
-        let Origin { life, changed, own, .. } = self.origin;
+    fn implied_entries(&self) -> FieldEntries {
+        let DefinitionOrigin { life, changed, has_local_settings: own, .. } = self.origin;
         if changed == 0 {
-            return Entries::default();
+            return FieldEntries::default();
         }
         if changed == life && !own {
-            return self.created(changed);
+            return self.creation_entries(changed);
         }
-        let scope = if own { Scope::Broker } else { Scope::Cluster };
+        let scope = if own { EntryScope::Broker } else { EntryScope::Cluster };
         let values = self.settings.values().into_iter();
-        values.map(|(field, value)| strong(field, value, scope, changed)).collect()
+        values.map(|(field, value)| strong_entry(field, value, scope, changed)).collect()
     }
 
     /// The entries of a create. Its user relies on critical fields even without naming them.
-    fn created(&self, stamp: u64) -> Entries {
+    fn creation_entries(&self, stamp: u64) -> FieldEntries {
         let values = self.settings.values().into_iter();
         values
             .map(|(field, value)| {
                 let yields = !S::CRITICAL.contains(&field) && S::is_default(field, &value);
-                weak(field, value, Scope::Cluster, if yields { DEFAULT_STAMP } else { stamp })
+                weak_entry(
+                    field,
+                    value,
+                    EntryScope::Cluster,
+                    if yields { DEFAULT_STAMP } else { stamp },
+                )
             })
             .collect()
     }
 
     /// Whether an older broker would replace this definition by the other.
-    fn is_older_than(&self, theirs: &Definition<S>) -> bool {
-        !theirs.origin.own && theirs.origin.changed > self.origin.changed
+    fn is_older_than(&self, theirs: &ObjectDefinition<S>) -> bool {
+        !theirs.origin.has_local_settings && theirs.origin.changed > self.origin.changed
     }
 
     /// The entries that the definition of another broker contributes.
-    fn incoming(&self, theirs: &Definition<S>, config: &ShardConfig) -> Entries {
-        let Origin { life, changed, .. } = theirs.origin;
+    fn incoming_entries(&self, theirs: &ObjectDefinition<S>, config: &ShardConfig) -> FieldEntries {
+        let DefinitionOrigin { life, changed, .. } = theirs.origin;
         let is_exact = !theirs.entries.is_empty() || changed == life;
         // Two brokers got the same last command, and have forgotten their entries. One may have missed another.
-        let is_tie = self.entries.is_empty() && !self.origin.own && changed == self.origin.changed;
+        let is_tie = self.entries.is_empty()
+            && !self.origin.has_local_settings
+            && changed == self.origin.changed;
         let mut incoming = Vec::new();
         if is_exact || is_tie {
-            incoming.extend(theirs.all_entries().shared().iter().cloned());
+            incoming.extend(theirs.all_entries().cluster_scoped().iter().cloned());
         } else if self.is_older_than(theirs) {
-            incoming = self.inferred(theirs.settings.values(), Scope::Cluster, changed, config);
+            incoming =
+                self.infer_entries(theirs.settings.values(), EntryScope::Cluster, changed, config);
         }
         // A second creation must shorten no retention, even if one side has no entries that say so.
         let is_unstamped = self.origin.life == 0 && self.origin.changed == 0;
         if life > self.origin.life && self.is_older_than(theirs) && (!is_exact || is_unstamped) {
             let values = self.settings.values().into_iter();
             let critical = values.filter(|(field, _)| S::CRITICAL.contains(field));
-            incoming
-                .extend(critical.map(|(field, value)| weak(field, value, Scope::Cluster, changed)));
+            incoming.extend(
+                critical
+                    .map(|(field, value)| weak_entry(field, value, EntryScope::Cluster, changed)),
+            );
         }
         incoming.into_iter().collect()
     }
 
     /// The entries for the values of a whole object: strong ones where they differ from what this broker knows.
     /// An unchanged critical value gets a weak one, as the user may have named it while this broker is stale.
-    fn inferred(
+    fn infer_entries(
         &self,
         values: Vec<(u8, Vec<u8>)>,
-        scope: Scope,
+        scope: EntryScope,
         stamp: u64,
         config: &ShardConfig,
-    ) -> Vec<Entry> {
+    ) -> Vec<FieldEntry> {
         let entries = self.all_entries();
         let present = self.settings.values();
         let mut inferred = Vec::new();
         for (field, value) in values {
             let applies_here = present.iter().any(|it| it.0 == field && it.1 == value);
             let is_known =
-                applied::<S>(&entries, field, scope, config).is_some_and(|it| *it == value);
+                effective_value::<S>(&entries, field, scope, config).is_some_and(|it| *it == value);
             if S::CRITICAL.contains(&field) && (applies_here || is_known) {
-                inferred.push(weak(field, value, scope, stamp));
+                inferred.push(weak_entry(field, value, scope, stamp));
             } else if !is_known {
-                inferred.push(strong(field, value, scope, stamp));
+                inferred.push(strong_entry(field, value, scope, stamp));
             }
         }
         inferred
     }
 
     /// Whether these entries give the cluster other settings than this definition does.
-    fn differs_from(&self, entries: &Entries, config: &ShardConfig) -> bool {
+    fn differs_from(&self, entries: &FieldEntries, config: &ShardConfig) -> bool {
         let own = self.all_entries();
         self.settings.values().iter().any(|(field, value)| {
-            let before = applied::<S>(&own, *field, Scope::Cluster, config);
+            let before = effective_value::<S>(&own, *field, EntryScope::Cluster, config);
             // A broker's own settings say nothing about those of the cluster.
-            let before = before.or((!self.origin.own).then_some(&value[..]));
-            let after = applied::<S>(entries, *field, Scope::Cluster, config);
+            let before = before.or((!self.origin.has_local_settings).then_some(&value[..]));
+            let after = effective_value::<S>(entries, *field, EntryScope::Cluster, config);
             before.zip(after).is_some_and(|(before, after)| before != after)
         })
     }
 }
 
-fn applied<'a, S: Fields>(
-    entries: &'a Entries,
+fn effective_value<'a, S: MergeableSettings>(
+    entries: &'a FieldEntries,
     field: u8,
-    scope: Scope,
+    scope: EntryScope,
     config: &ShardConfig,
 ) -> Option<&'a [u8]> {
-    Some(&entries.applied(&[field], scope, |value| S::safety(field, value, config))?.value)
+    Some(&entries.effective_entry(&[field], scope, |value| S::safety(field, value, config))?.value)
 }
 
-fn strong(field: u8, value: Vec<u8>, scope: Scope, stamp: u64) -> Entry {
-    Entry { key: vec![field], scope, value, stamp, is_strong: true }
+fn strong_entry(field: u8, value: Vec<u8>, scope: EntryScope, stamp: u64) -> FieldEntry {
+    FieldEntry { key: vec![field], scope, value, stamp, is_strong: true }
 }
 
-fn weak(field: u8, value: Vec<u8>, scope: Scope, stamp: u64) -> Entry {
-    Entry { is_strong: false, ..strong(field, value, scope, stamp) }
+fn weak_entry(field: u8, value: Vec<u8>, scope: EntryScope, stamp: u64) -> FieldEntry {
+    FieldEntry { is_strong: false, ..strong_entry(field, value, scope, stamp) }
 }

@@ -1,6 +1,6 @@
 //! Why messages and offsets are destroyed, and the permit that the tables demand for it.
 //!
-//! Invariant: a queue drops messages only against a [`Permit`], which counts them under its reason.
+//! Invariant: a queue drops messages only against a [`DiscardPermit`], which counts them under its reason.
 //! `context/discard.rs` issues the permits of a master, writes the log line and fills the trash.
 
 use std::fmt;
@@ -12,7 +12,7 @@ const SHOWN_MAX: usize = 32;
 
 /// Why data is destroyed. The trash stores the numbers, and frees lower ones first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reason {
+pub enum DiscardReason {
     /// A user's request to this broker.
     Command = 0,
     /// The retention of the topic.
@@ -27,10 +27,10 @@ pub enum Reason {
     Conflict = 5,
 }
 
-impl Reason {
+impl DiscardReason {
     /// All reasons, by number.
-    pub const ALL: [Reason; 6] = {
-        use Reason::{Cancelled, Command, Conflict, Deleted, Moved, Retention};
+    pub const ALL: [DiscardReason; 6] = {
+        use DiscardReason::{Cancelled, Command, Conflict, Deleted, Moved, Retention};
         [Command, Retention, Cancelled, Moved, Deleted, Conflict]
     };
 
@@ -41,33 +41,33 @@ impl Reason {
 
     /// Whether the data goes to the trash.
     pub fn is_trashed(self) -> bool {
-        self >= Reason::Moved
+        self >= DiscardReason::Moved
     }
 }
 
-/// Numbers of messages, by [`Reason`].
+/// Numbers of messages, by [`DiscardReason`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct ReasonCounts(pub(crate) [u64; Reason::ALL.len()]);
+pub struct DiscardCounts(pub(crate) [u64; DiscardReason::ALL.len()]);
 
-impl ReasonCounts {
+impl DiscardCounts {
     /// The number for one reason.
-    pub fn of(&self, reason: Reason) -> u64 {
+    pub fn count(&self, reason: DiscardReason) -> u64 {
         self.0[reason as usize]
     }
 
-    pub(crate) fn permit(&mut self, reason: Reason) -> Permit<'_> {
-        Permit(Some(&mut self.0[reason as usize]))
+    pub(crate) fn permit(&mut self, reason: DiscardReason) -> DiscardPermit<'_> {
+        DiscardPermit(Some(&mut self.0[reason as usize]))
     }
 }
 
-/// Allows the tables to forget messages or offsets.
+/// Allows the tables to drop messages or offsets, and counts the messages.
 #[derive(Debug)]
-pub(crate) struct Permit<'a>(Option<&'a mut u64>);
+pub(crate) struct DiscardPermit<'a>(Option<&'a mut u64>);
 
-impl Permit<'_> {
+impl DiscardPermit<'_> {
     /// For recovery and replication, which repeat what a master has decided and counted.
-    pub(crate) fn replay() -> Permit<'static> {
-        Permit(None)
+    pub(crate) fn replay() -> DiscardPermit<'static> {
+        DiscardPermit(None)
     }
 
     pub(crate) fn count(&mut self, messages: u64) {
@@ -95,13 +95,13 @@ impl ObjectId {
 
 /// What one shard discards of a topic or group.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Discarded {
+pub struct DiscardedMessages {
     /// The topic or group.
     pub object: ObjectId,
-    /// Its name.
+    /// The name of the topic or group.
     pub name: String,
-    /// Why.
-    pub reason: Reason,
+    /// Why the data is discarded.
+    pub reason: DiscardReason,
     /// The messages, without queues that have none.
     pub queues: Vec<DiscardedQueue>,
     /// The committed offsets at that time.
@@ -111,7 +111,7 @@ pub struct Discarded {
 /// The discarded messages of one queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiscardedQueue {
-    /// Its number on this broker.
+    /// The queue's number on this broker.
     pub queue: u32,
     /// Offsets of the messages.
     pub offsets: Range<u64>,
@@ -130,7 +130,7 @@ pub struct DiscardedOffset {
     pub offset: u64,
 }
 
-impl Discarded {
+impl DiscardedMessages {
     /// Number of messages, with delayed and half ones.
     pub fn messages(&self) -> u64 {
         let counts = self.queues.iter().map(|it| [it.offsets.end - it.offsets.start, it.pending]);
@@ -138,7 +138,7 @@ impl Discarded {
     }
 }
 
-impl fmt::Display for Discarded {
+impl fmt::Display for DiscardedMessages {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", if self.object.is_group() { "group" } else { "topic" }, self.name)?;
         for DiscardedQueue { queue, offsets, .. } in self.queues.iter().take(SHOWN_MAX) {
@@ -154,29 +154,30 @@ impl fmt::Display for Discarded {
     }
 }
 
-/// One line of the broker's log.
+/// An event about discarded data, which the broker logs as one line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiscardEvent {
-    /// The data.
-    pub what: Discarded,
-    /// What happened to it.
+    /// The affected messages and offsets.
+    pub data: DiscardedMessages,
+    /// What happened to the data.
     pub action: &'static str,
-    /// The user who asked for it, with access control.
+    /// The user who requested it, if authentication is on.
     pub user: Option<Arc<str>>,
 }
 
-/// Between the shards of a broker; `topics/deletions.rs` has the protocol.
+/// Coordinates a deletion between the shards of a broker; `topics/deletions.rs` has the protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub enum DeletionMessage {
     /// To all shards: a user deletes this name, so its trash is emptied.
     Requested { is_group: bool, name: String, object: Option<ObjectId>, user: Option<Arc<str>> },
-    /// To all shards: a peer's deletion of this topic wants no trash. Only what may be newer stays there.
+    /// To all shards: a peer's deletion of this topic bypasses the trash. Only what may be newer
+    /// stays there.
     Erased { name: String, stamp: u64 },
     /// To all shards: stop sends to these objects, and look for data newer than the stamp.
     Check { number: u64, objects: Vec<ObjectId>, stamp: u64 },
     /// To all shards: the objects will be deleted. Put their data into the trash.
-    TrashAll { number: u64, reason: Reason },
+    TrashAll { number: u64, reason: DiscardReason },
     /// To all shards: the topic survives. Put its older messages into the trash.
     TrashOlder { number: u64 },
     /// To all shards: the objects stay, and sends resume.

@@ -1,23 +1,25 @@
 //! Filters of fetches: by tag, from the index, or by SQL92 expression, from the records themselves.
 //!
 //! Invariants:
-//! - a record is left out only if it is certainly not wanted: one that does not verify, or exceeds
+//! - a record is skipped only if it certainly does not match: one that does not verify, or exceeds
 //!   the limits of messages, goes to the consumer, which sets it aside;
 //! - everything that a filter examines costs work, and a fetch has a limited amount of it (promise:
 //!   isolation);
 //! - a fault of a function satisfies its own term, with or without `NOT`, and no other;
 //! - no memory is allocated for a record, unless an expression names its keys or calls a function.
 
-use crate::calls::runner::Runner;
-use crate::index::Entry;
-use crate::log::tail::Tail;
+use crate::calls::runner::FunctionRunner;
+use crate::index::IndexEntry;
+use crate::interface::Block;
+use crate::log::tail_cache::TailCache;
 use crate::peer::{FunctionModule, QueueId};
-use crate::reads::cut::is_record;
-use crate::reads::windows::Windows;
-use crate::request::{Refuse, refuse};
-use crate::seam::Block;
-use ringmq_filter::{Call, Error, Expression, KEYS, MESSAGE_GROUP, Properties, TAGS, evaluate};
-use ringmq_function::FaultKind;
+use crate::reads::record_slices::is_expected_record;
+use crate::reads::windows::WindowCache;
+use crate::request::{RequestError, request_error};
+use ringmq_filter::{
+    Error, FilterExpression, FunctionCall, KEYS, MESSAGE_GROUP, MessageProperties, TAGS, evaluate,
+};
+use ringmq_function::FunctionFaultKind;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{ForwardsUOffset, Vector};
 use ringmq_schema::limits::{LENIENT_COUNT_MAX, PROPERTIES_BYTES_MAX};
@@ -28,10 +30,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// Most parsed expressions that are kept, since long polls repeat them.
-const PROGRAMS_MAX: usize = 256;
+/// Maximum number of parsed expressions that are cached, since long polls repeat them.
+const CACHED_FILTERS_MAX: usize = 256;
 /// Work of verifying and evaluating a small message: 1.3 µs with four properties and three terms.
-/// Leaving out a record by the hash of its tag costs 1 and takes 13 ns (`goals filter`, a busy
+/// Skipping a record by the hash of its tag costs 1 and takes 13 ns (`goals filter`, a busy
 /// machine). So the filters of a fetch take about a millisecond at most.
 const MESSAGE_WORK: u32 = 64;
 /// This many bytes of a message cost 1 more, for its checksum and for verifying its strings.
@@ -40,82 +42,85 @@ const BYTES_PER_WORK: usize = 256;
 const VALUE_BYTES_PER_WORK: usize = 32;
 /// Work of a message that cannot be verified, or has too many properties: the verifier takes at
 /// most 0.2 ms.
-pub(crate) const STRANGE_WORK: u32 = 10_000;
-/// Most work of evaluating one message. Within the limits of properties and expressions none costs
-/// more.
+pub(crate) const MALFORMED_WORK: u32 = 10_000;
+/// Maximum work of evaluating one message. Within the limits of properties and expressions none
+/// costs more.
 const EVALUATION_WORK_MAX: u32 = 1_000_000;
 /// This much fuel of a function costs 1.
 const FUEL_PER_WORK: u64 = 8;
-/// Least work of a call that ran out of fuel: all that a request has, so endless loops never run in a row.
-pub(crate) const LOOP_WORK: u32 = 50_000;
+/// Minimum work of a call that ran out of fuel: a request's whole budget, so endless loops never
+/// run in a row.
+pub(crate) const OUT_OF_FUEL_WORK: u32 = 50_000;
 
-/// Selects the records of a queue that a fetch wants.
+/// A subscription's filter, by tags or by SQL92 expression.
 #[derive(Debug, Clone)]
-pub(crate) enum Filter {
+pub(crate) enum MessageFilter {
     /// Hashes of tags; the client compares the tags themselves.
     Tags(Vec<u32>),
-    Sql(Rc<Sql>),
+    Sql(Rc<SqlFilter>),
 }
 
-impl Filter {
-    /// A text that only the same filter has.
-    pub(crate) fn name(&self) -> Rc<str> {
+impl MessageFilter {
+    /// A string that uniquely identifies this filter.
+    pub(crate) fn identity(&self) -> Rc<str> {
         match self {
-            Filter::Tags(tags) => format!("{tags:?}").into(),
-            Filter::Sql(sql) => sql.name().into(),
+            MessageFilter::Tags(tags) => format!("{tags:?}").into(),
+            MessageFilter::Sql(sql) => sql.identity().into(),
         }
     }
 
-    /// Whether a record may be wanted, judging by its entry in the index.
-    pub(crate) fn admits(&self, entry: &Entry) -> bool {
+    /// Whether a record may match, judging by its entry in the index.
+    pub(crate) fn may_match(&self, entry: &IndexEntry) -> bool {
         match self {
-            Filter::Tags(tags) => tags.contains(&entry.tag_hash),
-            Filter::Sql(sql) => sql.tags.as_ref().is_none_or(|tags| tags.contains(&entry.tag_hash)),
+            MessageFilter::Tags(tags) => tags.contains(&entry.tag_hash),
+            MessageFilter::Sql(sql) => {
+                sql.tags.as_ref().is_none_or(|tags| tags.contains(&entry.tag_hash))
+            }
         }
     }
 }
 
-/// An expression that is ready to be evaluated.
+/// A parsed SQL92 filter expression.
 #[derive(Debug)]
-pub(crate) struct Sql {
-    expression: Rc<Expression>,
+pub(crate) struct SqlFilter {
+    expression: Rc<FilterExpression>,
     /// The functions that it calls, once a request has bound them.
-    bound: Option<Bound>,
+    bound: Option<BoundFunctions>,
     /// Only records with one of these hashes are examined: equal tags have equal hashes.
     tags: Option<Vec<u32>>,
 }
 
 /// The versions of functions that an expression calls.
 #[derive(Debug)]
-struct Bound {
-    /// One for each call.
+struct BoundFunctions {
+    /// One module for each call in the expression.
     modules: Vec<Arc<FunctionModule>>,
-    /// Of all functions of the shard at that time.
+    /// Digest of all functions of the shard at the time of binding.
     digest: u64,
     /// The canonical text with the hashes of the modules.
-    name: String,
-    runner: Rc<RefCell<Runner>>,
+    identity: String,
+    runner: Rc<RefCell<FunctionRunner>>,
 }
 
-/// The result of examining a record.
+/// Whether a record matches a filter, and the work that the evaluation cost.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Judged {
-    pub(crate) is_wanted: bool,
+pub(crate) struct FilterVerdict {
+    pub(crate) is_match: bool,
     pub(crate) work: u32,
 }
 
-impl Sql {
+impl SqlFilter {
     /// The expression's canonical text.
     pub(crate) fn text(&self) -> &str {
         self.expression.as_str()
     }
 
-    /// A text that only the same expression with the same versions of functions has.
-    fn name(&self) -> &str {
-        self.bound.as_ref().map_or(self.text(), |bound| &bound.name)
+    /// A string that uniquely identifies the expression and the versions of its functions.
+    fn identity(&self) -> &str {
+        self.bound.as_ref().map_or(self.text(), |bound| &bound.identity)
     }
 
-    pub(crate) fn calls(&self) -> &[Call] {
+    pub(crate) fn calls(&self) -> &[FunctionCall] {
         self.expression.calls()
     }
 
@@ -124,44 +129,58 @@ impl Sql {
         &self,
         modules: Vec<Arc<FunctionModule>>,
         digest: u64,
-        runner: Rc<RefCell<Runner>>,
-    ) -> Sql {
+        runner: Rc<RefCell<FunctionRunner>>,
+    ) -> SqlFilter {
         let hashes: Vec<_> = modules.iter().map(|module| module.sha256).collect();
-        let bound = Bound { name: format!("{} {hashes:x?}", self.text()), modules, digest, runner };
-        Sql { expression: Rc::clone(&self.expression), bound: Some(bound), tags: self.tags.clone() }
+        let bound = BoundFunctions {
+            identity: format!("{} {hashes:x?}", self.text()),
+            modules,
+            digest,
+            runner,
+        };
+        SqlFilter {
+            expression: Rc::clone(&self.expression),
+            bound: Some(bound),
+            tags: self.tags.clone(),
+        }
     }
 
-    /// Examines a record, of which `bytes` has everything. The checksum is verified only if it
-    /// comes from disk. `None`: that takes a turn to call functions (`calls/`).
+    /// Evaluates the filter for the complete record in `bytes`. The checksum is verified only if it
+    /// comes from disk. `None`: it needs a turn to call functions (`calls/`).
     #[inline]
-    pub(crate) fn judge(&self, bytes: &[u8], is_from_disk: bool) -> Option<Judged> {
+    pub(crate) fn try_evaluate(&self, bytes: &[u8], is_from_disk: bool) -> Option<FilterVerdict> {
         match &self.bound {
-            None => Some(self.examine(bytes, is_from_disk)),
-            Some(bound) => self.judge_in_turn(bound, bytes, is_from_disk),
+            None => Some(self.evaluate_record(bytes, is_from_disk)),
+            Some(bound) => self.evaluate_in_turn(bound, bytes, is_from_disk),
         }
     }
 
     #[inline(never)] // It stays out of the loops of fetches without functions.
-    fn judge_in_turn(&self, bound: &Bound, bytes: &[u8], is_from_disk: bool) -> Option<Judged> {
+    fn evaluate_in_turn(
+        &self,
+        bound: &BoundFunctions,
+        bytes: &[u8],
+        is_from_disk: bool,
+    ) -> Option<FilterVerdict> {
         let mut turn = bound.runner.borrow().turn.filter(|turn| turn.digest == bound.digest)?;
-        let judged = self.examine(bytes, is_from_disk);
-        turn.work = turn.work.saturating_add(judged.work);
+        let verdict = self.evaluate_record(bytes, is_from_disk);
+        turn.work = turn.work.saturating_add(verdict.work);
         bound.runner.borrow_mut().turn = Some(turn);
-        Some(judged)
+        Some(verdict)
     }
 
-    fn examine(&self, bytes: &[u8], is_from_disk: bool) -> Judged {
-        let strange = Judged { is_wanted: true, work: STRANGE_WORK };
-        let Ok((_, Some(found))) = record::read_one(bytes, 0) else { return strange };
+    fn evaluate_record(&self, bytes: &[u8], is_from_disk: bool) -> FilterVerdict {
+        let malformed = FilterVerdict { is_match: true, work: MALFORMED_WORK };
+        let Ok((_, Some(found))) = record::read_at(bytes, 0) else { return malformed };
         if is_from_disk && found.check_payload().is_err() {
-            return strange;
+            return malformed;
         }
-        let Ok(message) = found.message() else { return strange };
+        let Ok(message) = found.message() else { return malformed };
         let properties = message.properties();
         if properties.is_some_and(|properties| properties.len() > LENIENT_COUNT_MAX) {
-            return strange;
+            return malformed;
         }
-        let message = Seen {
+        let message = FilterMessageView {
             sql: self,
             header: found.header,
             message,
@@ -173,8 +192,8 @@ impl Sql {
         };
         let is_true = evaluate(&self.expression, &message) == Some(true);
         let work = message.work.get();
-        Judged {
-            is_wanted: is_true || work > EVALUATION_WORK_MAX,
+        FilterVerdict {
+            is_match: is_true || work > EVALUATION_WORK_MAX,
             work: MESSAGE_WORK
                 + (bytes.len() / BYTES_PER_WORK) as u32
                 + work
@@ -184,20 +203,21 @@ impl Sql {
 }
 
 /// A message as expressions see it. It counts the work of reading it.
-struct Seen<'a> {
-    sql: &'a Sql,
+struct FilterMessageView<'a> {
+    sql: &'a SqlFilter,
     header: &'a RecordHeader,
     message: Message<'a>,
     properties: Option<Vector<'a, ForwardsUOffset<Property<'a>>>>,
     keys: OnceCell<String>,
     work: Cell<u32>,
-    /// Apart from `work`, because a call within its fuel has a result, however much that is.
+    /// Work of function calls. It is separate from `work`, because a call within its fuel limit has
+    /// a result, whatever it costs.
     call_work: Cell<u32>,
     has_fault: Cell<bool>,
 }
 
-impl Seen<'_> {
-    /// Not more than a message may have, whatever the record says.
+impl FilterMessageView<'_> {
+    /// The message's keys, joined by spaces. Keys beyond the limits of a message are ignored.
     #[cold]
     fn keys(&self) -> &str {
         self.keys.get_or_init(|| {
@@ -207,7 +227,7 @@ impl Seen<'_> {
     }
 }
 
-impl Properties for Seen<'_> {
+impl MessageProperties for FilterMessageView<'_> {
     fn get(&self, name: &str) -> Option<&str> {
         let mut work = self.work.get() + 1;
         if work > EVALUATION_WORK_MAX {
@@ -241,8 +261,8 @@ impl Properties for Seen<'_> {
         };
         let call = (&self.sql.calls()[index], &bound.modules[index]);
         let (result, fuel) = bound.runner.borrow_mut().call(call, (self.header, self.message));
-        let least = if result == Err(FaultKind::Fuel) { LOOP_WORK } else { 0 };
-        let work = (fuel / FUEL_PER_WORK).clamp(least.into(), EVALUATION_WORK_MAX.into()) as u32;
+        let min = if result == Err(FunctionFaultKind::Fuel) { OUT_OF_FUEL_WORK } else { 0 };
+        let work = (fuel / FUEL_PER_WORK).clamp(min.into(), EVALUATION_WORK_MAX.into()) as u32;
         self.call_work.set(self.call_work.get() + work);
         self.has_fault.set(result.is_err());
         result.unwrap_or(None)
@@ -252,56 +272,60 @@ impl Properties for Seen<'_> {
         self.has_fault.get()
     }
 
-    fn compared(&self, characters: usize) {
+    fn record_comparisons(&self, characters: usize) {
         let more = (characters / VALUE_BYTES_PER_WORK) as u32;
         self.work.set(self.work.get().saturating_add(more));
     }
 }
 
-/// Examines records that are in memory, before it is decided what must be read.
-pub(crate) struct InMemory<'a, B> {
-    tail: &'a Tail<B>,
-    windows: &'a mut Windows<B>,
+/// Evaluates SQL filters on cached records, before it is decided what must be read from disk.
+pub(crate) struct CachedRecordEvaluator<'a, B> {
+    tail: &'a TailCache<B>,
+    windows: &'a mut WindowCache<B>,
     last: Option<(u64, Rc<B>)>,
 }
 
-impl<'a, B: Block> InMemory<'a, B> {
-    pub(crate) fn new(tail: &'a Tail<B>, windows: &'a mut Windows<B>) -> InMemory<'a, B> {
-        InMemory { tail, windows, last: None }
+impl<'a, B: Block> CachedRecordEvaluator<'a, B> {
+    pub(crate) fn new(
+        tail: &'a TailCache<B>,
+        windows: &'a mut WindowCache<B>,
+    ) -> CachedRecordEvaluator<'a, B> {
+        CachedRecordEvaluator { tail, windows, last: None }
     }
 
-    /// `None`: the record must be read first, or needs a turn to call functions.
-    pub(crate) fn judge(
+    /// Evaluates the filter for a cached record. `None`: the record must be read first, or needs a
+    /// turn to call functions.
+    pub(crate) fn try_evaluate(
         &mut self,
-        sql: &Sql,
+        sql: &SqlFilter,
         (id, offset): (QueueId, u64),
         (base, position, bytes): (u64, u64, u32),
-    ) -> Option<Judged> {
+    ) -> Option<FilterVerdict> {
         if let Some(slice) = self.tail.slice(position, bytes) {
-            return sql.judge(slice.bytes(), false);
+            return sql.try_evaluate(slice.bytes(), false);
         }
-        let slice = self.windows.record(&mut self.last, base, position, bytes)?;
+        let slice = self.windows.cached_record(&mut self.last, base, position, bytes)?;
         // A record that is not the one in the index is reported when it is to be sent.
-        let is_sound = is_record(&slice, id, offset);
-        Some(if is_sound {
-            sql.judge(slice.bytes(), true)?
+        let matches_index = is_expected_record(&slice, id, offset);
+        Some(if matches_index {
+            sql.try_evaluate(slice.bytes(), true)?
         } else {
-            Judged { is_wanted: true, work: MESSAGE_WORK }
+            FilterVerdict { is_match: true, work: MESSAGE_WORK }
         })
     }
 }
 
-/// Expressions that were used recently, by their text as received.
+/// LRU cache of parsed SQL filters, by their text as received.
 #[derive(Debug, Default)]
-pub(crate) struct Programs {
-    by_text: BTreeMap<Rc<str>, (u64, Rc<Sql>)>,
+pub(crate) struct SqlFilterCache {
+    by_text: BTreeMap<Rc<str>, (u64, Rc<SqlFilter>)>,
     by_use: BTreeMap<u64, Rc<str>>,
     uses: u64,
 }
 
-impl Programs {
-    /// Returns an expression, and parses it if it is not kept. Its calls are not bound.
-    pub(crate) fn get(&mut self, text: &str) -> Result<Rc<Sql>, Refuse> {
+impl SqlFilterCache {
+    /// Returns an expression, and parses it if it is not cached. Its calls are not bound.
+    pub(crate) fn get_or_parse(&mut self, text: &str) -> Result<Rc<SqlFilter>, RequestError> {
         self.uses += 1;
         if let Some((used, sql)) = self.by_text.get_mut(text) {
             if let Some(text) = self.by_use.remove(used) {
@@ -310,14 +334,14 @@ impl Programs {
             *used = self.uses;
             return Ok(Rc::clone(sql));
         }
-        let expression = Expression::parse(text).map_err(|error| bad_filter(&error))?;
+        let expression = FilterExpression::parse(text).map_err(|error| bad_filter(&error))?;
         let hashes = |tags: &mut dyn Iterator<Item = &str>| tags.map(record::tag_hash).collect();
         let tags = expression.tags().map(|mut tags| hashes(&mut tags));
-        let sql = Rc::new(Sql { expression: Rc::new(expression), bound: None, tags });
+        let sql = Rc::new(SqlFilter { expression: Rc::new(expression), bound: None, tags });
         let text: Rc<str> = text.into();
         self.by_use.insert(self.uses, Rc::clone(&text));
         self.by_text.insert(text, (self.uses, Rc::clone(&sql)));
-        if self.by_text.len() > PROGRAMS_MAX
+        if self.by_text.len() > CACHED_FILTERS_MAX
             && let Some((_, oldest)) = self.by_use.pop_first()
         {
             self.by_text.remove(&oldest);
@@ -326,8 +350,8 @@ impl Programs {
     }
 }
 
-fn bad_filter(error: &Error) -> Refuse {
-    refuse(Status::BadFilter, format!("{error}\n{}", error.caret()))
+fn bad_filter(error: &Error) -> RequestError {
+    request_error(Status::BadFilter, format!("{error}\n{}", error.caret()))
 }
 
 #[cfg(test)]
@@ -343,12 +367,12 @@ mod tests {
         run
     }
 
-    fn sql(text: &str) -> Rc<Sql> {
-        Programs::default().get(text).unwrap()
+    fn sql(text: &str) -> Rc<SqlFilter> {
+        SqlFilterCache::default().get_or_parse(text).unwrap()
     }
 
     #[test]
-    fn properties_and_the_tag_are_seen() {
+    fn expressions_see_properties_and_the_tag() {
         let bytes = record(&[("region", "eu"), ("amount", "120")], Some("paid"));
         for (text, expected) in [
             ("region = 'eu' AND amount > 100 AND TAGS = 'paid'", true),
@@ -357,31 +381,31 @@ mod tests {
             ("missing = 'x'", false),
             ("missing IS NULL AND TAGS IS NOT NULL", true),
         ] {
-            let judged = sql(text).examine(&bytes, true);
-            assert_eq!(judged.is_wanted, expected, "{text}");
-            assert!(judged.work >= MESSAGE_WORK && judged.work < 100);
+            let verdict = sql(text).evaluate_record(&bytes, true);
+            assert_eq!(verdict.is_match, expected, "{text}");
+            assert!(verdict.work >= MESSAGE_WORK && verdict.work < 100);
         }
-        assert!(sql("TAGS IS NULL").examine(&record(&[], Some("")), false).is_wanted);
+        assert!(sql("TAGS IS NULL").evaluate_record(&record(&[], Some("")), false).is_match);
     }
 
     #[test]
     fn a_message_that_does_not_verify_goes_to_the_consumer() {
         let mut bytes = record(&[("a", "1")], None);
         let filter = sql("a = '2'");
-        assert!(!filter.examine(&bytes, true).is_wanted);
+        assert!(!filter.evaluate_record(&bytes, true).is_match);
         let last = record::HEADER_BYTES + 20;
         bytes[last] ^= 1;
-        assert!(filter.examine(&bytes, true).is_wanted, "its checksum is wrong");
+        assert!(filter.evaluate_record(&bytes, true).is_match, "its checksum is wrong");
         for at in record::HEADER_BYTES..bytes.len() {
-            // Damaged bytes never cause a panic. The checksum is not verified here.
-            let mut damaged = bytes.clone();
-            damaged[at] = 0xff;
-            filter.examine(&damaged, false);
+            // Corrupt bytes never cause a panic. The checksum is not verified here.
+            let mut corrupt = bytes.clone();
+            corrupt[at] = 0xff;
+            filter.evaluate_record(&corrupt, false);
         }
         let payload = record::HEADER_BYTES;
         bytes[payload..payload + 4].copy_from_slice(&[0xff; 4]);
-        let judged = filter.examine(&bytes, false);
-        assert!(judged.is_wanted && judged.work == STRANGE_WORK);
+        let verdict = filter.evaluate_record(&bytes, false);
+        assert!(verdict.is_match && verdict.work == MALFORMED_WORK);
     }
 
     /// promise: bounded
@@ -390,9 +414,9 @@ mod tests {
         let long = "x".repeat(30_000);
         let bytes = record(&[("a", &long)], None);
         let terms = vec!["a CONTAINS 'xy'"; 200].join(" OR ");
-        let judged = sql(&terms).examine(&bytes, false);
-        assert!(!judged.is_wanted && judged.work > 200 * 30_000 / 32, "{}", judged.work);
-        assert!(judged.work < EVALUATION_WORK_MAX);
+        let verdict = sql(&terms).evaluate_record(&bytes, false);
+        assert!(!verdict.is_match && verdict.work > 200 * 30_000 / 32, "{}", verdict.work);
+        assert!(verdict.work < EVALUATION_WORK_MAX);
     }
 
     /// No client builds such a message: its header does not show it, and its properties exceed all
@@ -405,7 +429,8 @@ mod tests {
             let value = "x".repeat(bytes);
             let properties: Vec<_> = (0..count)
                 .map(|_| {
-                    let (key, value) = (fbb.create_string("a"), fbb.create_string(&value));
+                    let key = fbb.create_string("a");
+                    let value = fbb.create_string(&value);
                     Property::create(&mut fbb, &PropertyArgs { key: Some(key), value: Some(value) })
                 })
                 .collect();
@@ -413,34 +438,37 @@ mod tests {
             let root = Message::create(&mut fbb, &MessageArgs { properties, ..Default::default() });
             fbb.finish_minimal(root);
             let payload = fbb.finished_data();
-            let header = record::RecordHeader::new(record::Kind::Message, payload.len());
+            let header = record::RecordHeader::new(record::RecordKind::Message, payload.len());
             let mut bytes = header.as_bytes().to_vec();
             bytes.extend_from_slice(payload);
             bytes.resize(record::record_bytes(payload.len()), 0);
-            let judged = sql("a = 'y'").examine(&bytes, false);
-            assert!(judged.is_wanted && judged.work >= STRANGE_WORK);
+            let verdict = sql("a = 'y'").evaluate_record(&bytes, false);
+            assert!(verdict.is_match && verdict.work >= MALFORMED_WORK);
         }
     }
 
     #[test]
-    fn programs_are_kept_and_the_one_used_longest_ago_is_dropped() {
-        let mut programs = Programs::default();
-        let first = programs.get("a = 0").unwrap();
-        for n in 1..PROGRAMS_MAX {
-            programs.get(&format!("a = {n}")).unwrap();
+    fn the_filter_cache_evicts_the_least_recently_used() {
+        let mut cache = SqlFilterCache::default();
+        let first = cache.get_or_parse("a = 0").unwrap();
+        for n in 1..CACHED_FILTERS_MAX {
+            cache.get_or_parse(&format!("a = {n}")).unwrap();
         }
-        assert!(Rc::ptr_eq(&first, &programs.get("a = 0").unwrap()));
-        let second = programs.get("a = 2").unwrap();
-        for n in 0..PROGRAMS_MAX - 2 {
-            programs.get(&format!("b = {n}")).unwrap();
+        assert!(Rc::ptr_eq(&first, &cache.get_or_parse("a = 0").unwrap()));
+        let second = cache.get_or_parse("a = 2").unwrap();
+        for n in 0..CACHED_FILTERS_MAX - 2 {
+            cache.get_or_parse(&format!("b = {n}")).unwrap();
         }
-        assert_eq!((programs.by_text.len(), programs.by_use.len()), (PROGRAMS_MAX, PROGRAMS_MAX));
-        assert!(Rc::ptr_eq(&first, &programs.get("a = 0").unwrap()));
-        assert!(Rc::ptr_eq(&second, &programs.get("a = 2").unwrap()));
-        programs.get("c = 1").unwrap();
-        programs.get("c = 2").unwrap();
-        assert!(programs.by_text.contains_key("a = 0") && !programs.by_text.contains_key("a = 1"));
-        assert_eq!(programs.get("a = ").unwrap_err().status, Status::BadFilter);
-        assert_eq!(programs.by_text.len(), PROGRAMS_MAX);
+        assert_eq!(
+            (cache.by_text.len(), cache.by_use.len()),
+            (CACHED_FILTERS_MAX, CACHED_FILTERS_MAX)
+        );
+        assert!(Rc::ptr_eq(&first, &cache.get_or_parse("a = 0").unwrap()));
+        assert!(Rc::ptr_eq(&second, &cache.get_or_parse("a = 2").unwrap()));
+        cache.get_or_parse("c = 1").unwrap();
+        cache.get_or_parse("c = 2").unwrap();
+        assert!(cache.by_text.contains_key("a = 0") && !cache.by_text.contains_key("a = 1"));
+        assert_eq!(cache.get_or_parse("a = ").unwrap_err().status, Status::BadFilter);
+        assert_eq!(cache.by_text.len(), CACHED_FILTERS_MAX);
     }
 }

@@ -10,43 +10,44 @@
 //!
 //! [`Change::format`](crate::peer::Change::format) says which format a change needs.
 
-/// See the module.
+/// The version of a data directory's on-disk format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Format(pub u32);
+pub struct DataFormat(pub u32);
 
-impl Format {
+impl DataFormat {
     /// Everything that 0.2.0 reads.
-    pub const FIRST: Format = Format(1);
-    /// Also fixed topics and the settings of a replica set.
-    pub const OF_0_3: Format = Format(2);
-    /// Also purged messages and handled dead letters.
-    pub const REMOVALS: Format = Format(3);
-    /// Also filter functions.
-    pub const FUNCTIONS: Format = Format(4);
-    /// Also users with limits, or with ACL rules for MQTT topics.
-    pub const USER_LIMITS: Format = Format(5);
-    /// Also rate limits of topics and groups, and priority topics.
-    pub const FLOW_CONTROL: Format = Format(6);
-    /// Also queues that move between brokers.
-    pub const MOVES: Format = Format(7);
-    /// Also definitions that merge per field, the trash, and the terms of moves.
-    pub const METADATA: Format = Format(8);
-    /// Also orderly groups, and the staging ring, whose acknowledged messages an older broker would ignore.
-    pub const STAGING: Format = Format(9);
-    /// The newest that this version reads.
-    pub const NEWEST: Format = Format::STAGING;
-    /// The newest that an upgraded directory gets before the upgrade is finalized.
-    pub const UNFINALIZED_MAX: Format = Format::MOVES;
+    pub const FIRST: DataFormat = DataFormat(1);
+    /// Adds fixed topics and the settings of a replica set.
+    pub const V0_3: DataFormat = DataFormat(2);
+    /// Adds purged messages and handled dead letters.
+    pub const REMOVALS: DataFormat = DataFormat(3);
+    /// Adds filter functions.
+    pub const FUNCTIONS: DataFormat = DataFormat(4);
+    /// Adds users with limits, or with ACL rules for MQTT topics.
+    pub const USER_LIMITS: DataFormat = DataFormat(5);
+    /// Adds rate limits of topics and groups, and priority topics.
+    pub const FLOW_CONTROL: DataFormat = DataFormat(6);
+    /// Adds queues that move between brokers.
+    pub const MOVES: DataFormat = DataFormat(7);
+    /// Adds definitions that merge per field, the trash, and the terms of moves.
+    pub const METADATA: DataFormat = DataFormat(8);
+    /// Adds orderly groups, and the staging ring, whose acknowledged messages an older broker would
+    /// ignore.
+    pub const STAGING: DataFormat = DataFormat(9);
+    /// The newest format that this version reads.
+    pub const NEWEST: DataFormat = DataFormat::STAGING;
+    /// The newest format that an upgraded directory gets before the upgrade is finalized.
+    pub const UNFINALIZED_MAX: DataFormat = DataFormat::MOVES;
 
     /// The oldest release that reads all of this format.
     pub fn oldest_release(self) -> &'static str {
         match self {
-            _ if self <= Format::FIRST => "0.2.0",
-            _ if self <= Format::MOVES => "0.3.0",
+            _ if self <= DataFormat::FIRST => "0.2.0",
+            _ if self <= DataFormat::MOVES => "0.3.0",
             _ => "0.4.0",
         }
     }
 }
 
 /// Why a record with correct checksums cannot be read. It is not corruption: the record must stay.
-pub(crate) const NEWER: &str = "it was written by a newer version of RingMQ";
+pub(crate) const WRITTEN_BY_NEWER_VERSION: &str = "it was written by a newer version of RingMQ";

@@ -1,24 +1,24 @@
-//! From when on a group consumes a topic, as all brokers of a cluster come to know it.
+//! The time from which a group consumes a topic, as synced between the brokers of a cluster.
 //!
 //! Invariant: the starts of one group in one topic are totally ordered, so brokers agree on one in
-//! whatever order they hear of them.
+//! whatever order they receive them.
 //!
 //! Starts are not entries of the group's definition, which is logged whole and is limited in size: a
 //! group may consume 10 000 topics.
 
-use crate::reader::Reader;
+use crate::reader::ByteReader;
 use ringmq_schema::admin;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-/// The start of a group in a topic.
+/// The time from which a consumer group consumes a topic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupStart {
     /// The group's id on this broker.
     pub(crate) group: u32,
     pub(crate) group_name: String,
-    /// A name, because this broker may get the topic only later.
+    /// The topic by name, because this broker may get the topic only later.
     pub(crate) topic: String,
     /// Grows each time the group's offsets in the topic are deleted.
     pub(crate) epoch: u64,
@@ -26,7 +26,7 @@ pub struct GroupStart {
     pub(crate) at_ms: Option<i64>,
     /// The topic's id if this change deletes the group's offsets on this broker, otherwise 0.
     pub(crate) cleared_topic: u32,
-    /// The user who deletes them, for each shard's log line. It is not stored.
+    /// The user who deletes the offsets, for each shard's log line. It is not stored.
     pub(crate) cleared_by: Option<Arc<str>>,
 }
 
@@ -36,7 +36,7 @@ impl GroupStart {
         (self.epoch, self.at_ms.map(Reverse)) > (other.epoch, other.at_ms.map(Reverse))
     }
 
-    /// What other brokers are told.
+    /// Encodes this start as the FlatBuffers table that other brokers receive.
     pub(crate) fn write_table(
         &self,
         fbb: &mut FlatBufferBuilder<'static>,
@@ -47,9 +47,9 @@ impl GroupStart {
         admin::GroupStart::create(fbb, &args)
     }
 
-    /// `u32 group, u32 cleared topic, u64 epoch, i64 time or -1, u32 bytes`, the group's name, the
-    /// topic.
-    pub(crate) fn write(&self, out: &mut Vec<u8>) {
+    /// Encodes the log record: `u32 group, u32 cleared topic, u64 epoch, i64 time or -1, u32
+    /// bytes`, the group's name, the topic.
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.group.to_le_bytes());
         out.extend_from_slice(&self.cleared_topic.to_le_bytes());
         out.extend_from_slice(&self.epoch.to_le_bytes());
@@ -59,8 +59,8 @@ impl GroupStart {
         out.extend_from_slice(self.topic.as_bytes());
     }
 
-    /// Reads what follows the group's id.
-    pub(crate) fn read(group: u32, reader: &mut Reader<'_>) -> Option<GroupStart> {
+    /// Decodes the part of the record after the group's id.
+    pub(crate) fn decode(group: u32, reader: &mut ByteReader<'_>) -> Option<GroupStart> {
         let cleared_topic = reader.u32()?;
         let epoch = reader.u64()?;
         let at_ms = i64::try_from(reader.u64()?).ok();

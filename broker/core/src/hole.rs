@@ -1,9 +1,9 @@
-//! Holes: ranges of a sealed segment whose space was given back to the disk, because no record
+//! Holes: ranges of a sealed segment whose space was returned to the file system, because no record
 //! there was needed any more.
 //!
 //! The record of a hole ([`Kind::Hole`]) is durable before anything is punched. So recovery and
-//! verification know that zeros there are not damage, and that the messages there have expired for
-//! good.
+//! verification know that zeros there are not corruption, and that the messages there have expired
+//! for good.
 //!
 //! ```text
 //! u8 version, u64 segment's base, u32 ranges, (u64 position, u64 bytes)*, u32 topics, u32 topic*
@@ -11,7 +11,7 @@
 //!
 //! [`Kind::Hole`]: ringmq_schema::record::Kind::Hole
 
-use crate::reader::Reader;
+use crate::reader::ByteReader;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ const VERSION: u8 = 1;
 
 /// The holes of one segment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Hole {
+pub struct SegmentHoles {
     /// Base of the segment.
     pub base: u64,
     /// First positions and lengths, by rising position; whole write units.
@@ -28,9 +28,9 @@ pub struct Hole {
     pub topics: BTreeSet<u32>,
 }
 
-impl Hole {
-    /// Payload of its record.
-    pub fn write(&self) -> Vec<u8> {
+impl SegmentHoles {
+    /// Encodes the payload of a hole record.
+    pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![VERSION];
         out.extend_from_slice(&self.base.to_le_bytes());
         out.extend_from_slice(&(self.ranges.len() as u32).to_le_bytes());
@@ -43,9 +43,9 @@ impl Hole {
         out
     }
 
-    /// Reads the payload of its record; `None` when that does not parse.
-    pub fn read(payload: &[u8]) -> Option<Hole> {
-        let mut reader = Reader(payload);
+    /// Decodes the payload of a hole record; `None` if it is malformed.
+    pub fn decode(payload: &[u8]) -> Option<SegmentHoles> {
+        let mut reader = ByteReader(payload);
         if reader.u8()? != VERSION {
             return None;
         }
@@ -54,32 +54,36 @@ impl Hole {
         let ranges: Vec<_> = (0..expected).map_while(|_| reader.u64().zip(reader.u64())).collect();
         let count = reader.u32()?;
         let topics: BTreeSet<u32> = (0..count).map_while(|_| reader.u32()).collect();
-        let in_order = ranges.windows(2).all(|two| end(two[0]) <= Some(two[1].0))
-            && ranges.iter().all(|range| range.0 >= base && end(*range).is_some());
-        let is_whole = ranges.len() == expected as usize && topics.len() == count as usize;
-        (in_order && is_whole && reader.0.is_empty()).then_some(Hole { base, ranges, topics })
+        let in_order = ranges.windows(2).all(|two| range_end(two[0]) <= Some(two[1].0))
+            && ranges.iter().all(|range| range.0 >= base && range_end(*range).is_some());
+        let is_complete = ranges.len() == expected as usize && topics.len() == count as usize;
+        (in_order && is_complete && reader.0.is_empty()).then_some(SegmentHoles {
+            base,
+            ranges,
+            topics,
+        })
     }
 }
 
-fn end((position, bytes): (u64, u64)) -> Option<u64> {
+fn range_end((position, bytes): (u64, u64)) -> Option<u64> {
     position.checked_add(bytes)
 }
 
-impl Hole {
-    /// Bytes that were given back.
+impl SegmentHoles {
+    /// Bytes that the holes have freed.
     pub(crate) fn bytes(&self) -> u64 {
         self.ranges.iter().map(|(_, bytes)| bytes).sum()
     }
 
     /// Returns the ranges that `known`, an earlier state of this segment's holes, does not have.
-    pub(crate) fn beyond(&self, known: Option<&Hole>) -> Vec<(u64, u64)> {
+    pub(crate) fn new_ranges(&self, known: Option<&SegmentHoles>) -> Vec<(u64, u64)> {
         let known = known.map_or(&[][..], |known| &known.ranges);
         let is_new = |range: &&(u64, u64)| known.binary_search(range).is_err();
         self.ranges.iter().filter(is_new).copied().collect()
     }
 
     /// Returns where the first range after a position begins.
-    pub(crate) fn next_from(&self, position: u64) -> Option<u64> {
+    pub(crate) fn next_range_start(&self, position: u64) -> Option<u64> {
         let next = self.ranges.partition_point(|(from, _)| *from <= position);
         self.ranges.get(next).map(|(from, _)| *from)
     }
@@ -92,8 +96,8 @@ impl Hole {
     }
 
     /// Adds the ranges and topics of another hole of the same segment. What was punched once stays
-    /// a hole, whatever a later look at the segment finds.
-    pub(crate) fn unite(&mut self, other: &Hole) {
+    /// a hole, whatever a later scan of the segment finds.
+    pub(crate) fn merge(&mut self, other: &SegmentHoles) {
         let mut ranges = std::mem::take(&mut self.ranges);
         ranges.extend_from_slice(&other.ranges);
         ranges.sort_unstable();
@@ -111,26 +115,26 @@ impl Hole {
 
 /// All holes of a log, by the base of their segment.
 #[derive(Debug, Clone, Default)]
-pub struct Holes {
-    by_base: BTreeMap<u64, Hole>,
+pub struct LogHoles {
+    by_base: BTreeMap<u64, SegmentHoles>,
     bytes: u64,
 }
 
-impl Holes {
-    /// Takes over the record of a hole.
-    pub fn insert(&mut self, hole: Hole) {
+impl LogHoles {
+    /// Adds the ranges and topics of a hole record.
+    pub fn insert(&mut self, hole: SegmentHoles) {
         match self.by_base.entry(hole.base) {
             Entry::Vacant(none) => self.bytes += none.insert(hole).bytes(),
             Entry::Occupied(mut known) => {
                 let known = known.get_mut();
                 let before = known.bytes();
-                known.unite(&hole);
+                known.merge(&hole);
                 self.bytes += known.bytes() - before;
             }
         }
     }
 
-    /// Bytes given back in all segments.
+    /// Bytes freed in all segments.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -140,23 +144,23 @@ impl Holes {
         self.bytes -= self.by_base.remove(&base).map_or(0, |hole| hole.bytes());
     }
 
-    pub(crate) fn get(&self, base: u64) -> Option<&Hole> {
+    pub(crate) fn get(&self, base: u64) -> Option<&SegmentHoles> {
         self.by_base.get(&base)
     }
 
     /// Holes of the segments after this base; `None`: of all segments.
-    pub(crate) fn after(&self, base: Option<u64>) -> impl Iterator<Item = &Hole> {
+    pub(crate) fn after(&self, base: Option<u64>) -> impl Iterator<Item = &SegmentHoles> {
         use std::ops::Bound::{Excluded, Unbounded};
         self.by_base.range((base.map_or(Unbounded, Excluded), Unbounded)).map(|(_, hole)| hole)
     }
 
-    /// All of them.
-    pub fn iter(&self) -> impl Iterator<Item = &Hole> {
+    /// The holes of all segments.
+    pub fn iter(&self) -> impl Iterator<Item = &SegmentHoles> {
         self.by_base.values()
     }
 
     /// Whether a position lies in a hole.
-    pub(crate) fn contain(&self, position: u64) -> bool {
+    pub(crate) fn contains(&self, position: u64) -> bool {
         self.range_at(position).is_some()
     }
 
@@ -165,7 +169,7 @@ impl Holes {
     }
 
     /// Whether holes cover all of a range.
-    pub fn cover(&self, from: u64, to: u64) -> bool {
+    pub fn covers(&self, from: u64, to: u64) -> bool {
         let mut at = from;
         while at < to {
             let Some((position, bytes)) = self.range_at(at) else { return false };
@@ -181,49 +185,52 @@ mod tests {
 
     #[test]
     fn what_was_punched_once_stays_a_hole() {
-        let of = |ranges: &[(u64, u64)], topic| Hole {
+        let with_ranges = |ranges: &[(u64, u64)], topic| SegmentHoles {
             base: 0,
             ranges: ranges.to_vec(),
             topics: BTreeSet::from([topic]),
         };
-        let mut holes = Holes::default();
-        holes.insert(of(&[(4096, 8192), (32768, 4096), (65536, 4096)], 1));
+        let mut holes = LogHoles::default();
+        holes.insert(with_ranges(&[(4096, 8192), (32768, 4096), (65536, 4096)], 1));
         // A rebuilt index knows nothing of what is gone.
-        holes.insert(of(&[(12288, 4096), (28672, 12288)], 2));
+        holes.insert(with_ranges(&[(12288, 4096), (28672, 12288)], 2));
         let hole = holes.get(0).unwrap();
         assert_eq!(hole.ranges, [(4096, 12288), (28672, 12288), (65536, 4096)]);
         assert_eq!(hole.topics, BTreeSet::from([1, 2]));
-        assert_eq!(Hole::read(&hole.write()).as_ref(), Some(hole));
+        assert_eq!(SegmentHoles::decode(&hole.encode()).as_ref(), Some(hole));
     }
 
     #[test]
-    fn a_payload_is_read_as_it_was_written_and_nothing_else_is() {
-        let hole = Hole {
+    fn a_payload_round_trips_and_malformed_ones_are_rejected() {
+        let hole = SegmentHoles {
             base: 4096,
             ranges: vec![(8192, 4096), (16384, 8192)],
             topics: BTreeSet::from([3, 9]),
         };
-        let bytes = hole.write();
-        assert_eq!(Hole::read(&bytes), Some(hole.clone()));
+        let bytes = hole.encode();
+        assert_eq!(SegmentHoles::decode(&bytes), Some(hole.clone()));
         for end in 0..bytes.len() {
-            assert_eq!(Hole::read(&bytes[..end]), None, "{end}");
+            assert_eq!(SegmentHoles::decode(&bytes[..end]), None, "{end}");
         }
-        let disordered = Hole { ranges: vec![(16384, 8192), (8192, 4096)], ..hole.clone() };
-        assert_eq!(Hole::read(&disordered.write()), None);
-        let foreign = Hole { ranges: vec![(0, 4096)], ..hole };
-        assert_eq!(Hole::read(&foreign.write()), None);
+        let disordered = SegmentHoles { ranges: vec![(16384, 8192), (8192, 4096)], ..hole.clone() };
+        assert_eq!(SegmentHoles::decode(&disordered.encode()), None);
+        let foreign = SegmentHoles { ranges: vec![(0, 4096)], ..hole };
+        assert_eq!(SegmentHoles::decode(&foreign.encode()), None);
     }
 
     #[test]
-    fn ranges_that_adjoin_cover_together() {
-        let mut holes = Holes::default();
-        let hole =
-            |base, ranges: &[(u64, u64)]| Hole { base, ranges: ranges.to_vec(), ..Hole::default() };
+    fn adjacent_holes_cover_a_range_together() {
+        let mut holes = LogHoles::default();
+        let hole = |base, ranges: &[(u64, u64)]| SegmentHoles {
+            base,
+            ranges: ranges.to_vec(),
+            ..SegmentHoles::default()
+        };
         holes.insert(hole(0, &[(4096, 4096), (12288, 4096)]));
         holes.insert(hole(16384, &[(16384, 4096)]));
-        assert!(holes.cover(4096, 8192) && holes.cover(5000, 6000) && holes.cover(12288, 20480));
-        assert!(holes.contain(4096) && holes.contain(16384) && !holes.contain(8192));
-        assert!(!holes.cover(4096, 8193) && !holes.cover(0, 4096) && !holes.cover(4000, 4100));
+        assert!(holes.covers(4096, 8192) && holes.covers(5000, 6000) && holes.covers(12288, 20480));
+        assert!(holes.contains(4096) && holes.contains(16384) && !holes.contains(8192));
+        assert!(!holes.covers(4096, 8193) && !holes.covers(0, 4096) && !holes.covers(4000, 4100));
         assert_eq!(holes.after(Some(0)).next().map(|hole| hole.base), Some(16384));
         assert_eq!(holes.after(Some(16384)).next(), None);
     }

@@ -3,11 +3,11 @@
 //! The Rust API of this crate is internal to RingMQ and may change in any release.
 //!
 //! **Invariant: no I/O.** No code here uses a file, socket, clock, thread, random number or the
-//! iteration order of a hash map (`clippy.toml` beside this crate refuses them). So the same code
+//! iteration order of a hash map (`clippy.toml` beside this crate forbids them). So the same code
 //! runs in production and in tests with a simulated disk and clock, where a seed replays
 //! everything.
 //!
-//! [`seam`] is the whole interface: a [`Shard`] takes an [`Input`] and leaves [`Action`]s in an
+//! [`interface`] is the whole interface: a [`Shard`] takes an [`Input`] and leaves [`Action`]s in an
 //! [`Outbox`].
 
 #![forbid(unsafe_code)]
@@ -16,12 +16,14 @@ mod attempts;
 mod calls;
 mod clients;
 mod clock;
+mod clock_jumps;
+mod compacted;
 pub mod config;
 mod context;
+mod dead_letter;
 mod definition;
 pub mod discard;
-pub mod elect;
-pub mod exchange;
+pub mod election;
 mod fetch;
 mod filter;
 mod follow;
@@ -29,14 +31,16 @@ mod format;
 mod functions;
 mod group_start;
 mod groups;
+mod hash_map;
 pub mod hole;
+mod id_base;
 pub mod index;
-mod latest;
-mod leaps;
-mod left;
-mod letter;
+pub mod interface;
+mod leave_reason;
 mod log;
 mod lookup;
+mod maintenance;
+pub mod metadata_sync;
 pub mod moves;
 pub mod offline;
 pub mod peer;
@@ -52,36 +56,33 @@ mod replies;
 mod report;
 mod request;
 pub mod route;
-mod run;
 mod scrub;
-pub mod seam;
 pub mod settings;
 mod shard;
 mod state;
-mod table;
 mod timers;
 mod topic_moves;
 mod topics;
 mod transactions;
-mod upkeep;
 mod users;
 
 pub use attempts::AttemptCounts;
-pub use calls::runner::{FunctionUsage, LastFault};
+pub use calls::runner::{FunctionUsage, LastFunctionFault};
 pub use config::{
-    Figures, FlushMode, FunctionConfig, Host, LATENESS_BOUNDS_MS, Replication, ShardConfig,
+    FlushMode, FunctionConfig, HostStats, LATENESS_BOUNDS_MS, ReplicationConfig, ShardConfig,
+    ShardMetrics,
 };
-pub use follow::Follower;
-pub use format::Format;
-pub use left::Left;
+pub use follow::SlaveShard;
+pub use format::DataFormat;
+pub use interface::{
+    Action, AppendStamp, BLOCK_BYTES, Block, BlockSlice, ClientHello, ConnectionId, CorruptRange,
+    CorruptionEvent, DiskError, Input, LogFiles, Memory, NoReplicas, Now, OtherReplicas, Outbox,
+    SegmentFile, SpareMemory, StagedUnit,
+};
+pub use leave_reason::MemberLeaveReason;
 pub use log::error::OpenError;
 pub use log::ring_file::{RingLayout, StagedUnits};
 pub use position::LogPosition;
-pub use replica::Replica;
-pub use ringmq_function::{FaultKind, Limits as CallLimits};
-pub use seam::{
-    Action, BLOCK_BYTES, Block, ConnectionId, DamagedRange, DiskError, Finding, Greeting, Input,
-    LogFiles, Memory, NoReplicas, Now, OtherReplicas, Outbox, SegmentFile, Slice, SpareMemory,
-    StagedUnit, Stamp,
-};
+pub use replica::ShardReplica;
+pub use ringmq_function::{FunctionFaultKind, FunctionLimits as CallLimits};
 pub use shard::{GroupLag, Shard, check_segment};

@@ -1,27 +1,27 @@
 //! Messages between the shards of one broker. Plain data: it crosses threads.
 
 use crate::discard::DeletionMessage;
-use crate::format::Format;
+use crate::format::DataFormat;
 pub use crate::group_start::GroupStart;
 use crate::settings::SharedSettings;
-use crate::topic_moves::{Move, TopicMoves};
+use crate::topic_moves::{QueueMove, TopicMoves};
 use ringmq_access::User;
 use ringmq_schema::consume::MemberId;
-use ringmq_schema::entries::Entries;
-use ringmq_schema::layout::Layout;
-use ringmq_schema::places::{Places, QueueName};
+use ringmq_schema::entries::FieldEntries;
+use ringmq_schema::layout::TopicLayout;
+use ringmq_schema::places::{QueueName, QueuePlaces};
 use std::sync::Arc;
 
 /// A member of a group, 128 random bits chosen by the client.
-pub type Member = u128;
+pub type GroupMemberId = u128;
 
 /// The member id of a request.
-pub fn member_of(id: Option<&MemberId>) -> Member {
+pub fn decode_member_id(id: Option<&MemberId>) -> GroupMemberId {
     id.map_or(0, |id| (u128::from(id.high()) << 64) | u128::from(id.low()))
 }
 
-/// A member id for an answer.
-pub fn member_id(member: Member) -> MemberId {
+/// A member id for a response.
+pub fn encode_member_id(member: GroupMemberId) -> MemberId {
     MemberId::new((member >> 64) as u64, member as u64)
 }
 
@@ -47,58 +47,59 @@ pub struct TopicSize {
 
 /// Which member may consume a queue for a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ownership {
+pub struct QueueOwnership {
     /// Group id.
     pub group: u32,
     /// The queue.
     pub queue: QueueId,
     /// Owner; 0: nobody.
-    pub member: Member,
-    /// Grows with every change of owner. Commits with an older one are refused.
+    pub member: GroupMemberId,
+    /// Grows with every change of owner. Commits with an older one are rejected.
     pub generation: u32,
 }
 
 /// A topic as the registry keeps it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopicSettings {
-    /// Its name.
+    /// The topic name.
     pub name: String,
     /// Queues that can be read.
     pub read_queues: u32,
     /// Queues that can be written.
     pub write_queues: u32,
-    /// 4 read, 2 write.
+    /// Permission bits: 4 read, 2 write.
     pub permission: u8,
     /// `admin::MessageType`.
     pub message_type: u8,
-    /// 0: the broker's default.
+    /// Retention time; 0: the broker's default.
     pub retention_ms: u64,
-    /// 0: no bound.
+    /// Retention size; 0: no limit.
     pub retention_bytes: u64,
     /// `produce::Flush`.
     pub flush: u8,
     /// Not 0: queues from this number on are closed to readers as soon as they are empty.
     pub closes_from: u32,
-    /// The newest message of each key is kept for ever.
+    /// A compacted topic: the newest message of each key is kept for ever.
     pub latest_per_key: bool,
     /// The queues of a fixed topic on all brokers. `write_queues` is this broker's number there.
-    pub layout: Option<Layout>,
-    /// Set from its first move on. The numbers of queues then reach up to the last one that is here.
+    pub layout: Option<TopicLayout>,
+    /// Set from the topic's first move on. The queue counts then reach up to the last one that is
+    /// here.
     pub moves: Option<Arc<TopicMoves>>,
-    /// Most messages a second that the broker accepts for it. 0: no limit.
+    /// Maximum messages per second that the broker accepts for the topic. 0: no limit.
     pub send_rate: u32,
-    /// Most messages a second that the broker delivers from it. 0: no limit.
+    /// Maximum messages per second that the broker delivers from the topic. 0: no limit.
     pub consume_rate: u32,
 }
 
 impl TopicSettings {
-    /// Where its queues are that have moved.
-    pub fn places(&self) -> Places {
+    /// The places of the topic's moved queues.
+    pub fn places(&self) -> QueuePlaces {
         self.moves.as_ref().map(|moves| moves.places.clone()).unwrap_or_default()
     }
 
-    /// Its queues that are on their way from or to this broker.
-    pub fn moves(&self) -> impl Iterator<Item = &Move> {
+    /// The topic's queue moves in progress, from or to this broker.
+    pub fn moves(&self) -> impl Iterator<Item = &QueueMove> {
         self.moves.iter().flat_map(|moves| &moves.list).map(Arc::as_ref)
     }
 
@@ -109,7 +110,7 @@ impl TopicSettings {
 
     /// The name of the queue with this number, if queues of the topic have moved.
     pub(crate) fn moved_name(&self, number: u32) -> Option<QueueName> {
-        self.moves.as_ref()?.name(number)
+        self.moves.as_ref()?.queue_name(number)
     }
 
     /// Whether a drained broker still accepts its messages, because message groups or keys must
@@ -118,7 +119,7 @@ impl TopicSettings {
         self.latest_per_key || self.layout.is_some()
     }
 
-    /// Whether it has a rate limit or is a priority topic.
+    /// Whether the topic has a rate limit or is a priority topic.
     pub(crate) fn has_flow_control(&self) -> bool {
         self.send_rate > 0
             || self.consume_rate > 0
@@ -133,82 +134,82 @@ pub struct GroupSettings {
     pub consume_enabled: bool,
     /// After this many failed attempts a message goes to the dead letters; at least 1.
     pub max_attempts: u16,
-    /// Pauses before a failed message is delivered again.
-    pub retry: RetryPauses,
-    /// What programs keep with the group.
+    /// Backoff before a failed message is delivered again.
+    pub retry: RetryBackoff,
+    /// Free text that applications store with the group.
     pub note: String,
     /// Shortest invisible time of its pops, ms.
     pub shortest_invisible_ms: u32,
-    /// Most messages a second that the broker delivers to it. 0: no limit.
+    /// Maximum messages per second that the broker delivers to the group. 0: no limit.
     pub consume_rate: u32,
     /// Its pops get the messages of a queue in order, also outside FIFO topics.
     pub orderly: bool,
 }
 
-/// Pauses between the attempts of a message.
+/// The backoff between the delivery attempts of a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum RetryPauses {
-    /// Those of `limits::RETRY_DELAYS_MS`.
+pub enum RetryBackoff {
+    /// The delays of `limits::RETRY_DELAYS_MS`.
     Default,
-    /// One after another, ms; the last holds for all further attempts. Not empty.
+    /// A delay for each attempt, ms; the last applies to all further attempts. Not empty.
     List(Vec<u64>),
-    /// Each longer than the one before.
-    Growing {
-        /// After the first attempt, ms.
+    /// Exponential backoff.
+    Exponential {
+        /// Delay after the first attempt, ms.
         first_ms: u64,
-        /// Each further pause, in percent of the one before.
+        /// Each further delay, in percent of the one before.
         factor_percent: u32,
-        /// Longest pause, ms.
-        longest_ms: u64,
+        /// Maximum delay, ms.
+        max_ms: u64,
     },
 }
 
 /// What brokers compare to agree about a topic or a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Origin {
+pub struct DefinitionOrigin {
     /// Tells apart topics or groups that had the same name: the stamp of the change that created
-    /// this one. 0: a release created it that gave no stamps.
+    /// this one. 0: created by a release without stamps.
     pub life: u64,
     /// Stamp of the change that last set its settings, or deleted it. 0: older than all others.
     pub changed: u64,
-    /// It belongs on every broker.
+    /// The topic or group belongs on every broker.
     pub everywhere: bool,
     /// Some of its settings are for this broker only.
-    pub own: bool,
+    pub has_local_settings: bool,
 }
 
 /// A change of the registry of topics and groups.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
+pub enum RegistryOp {
     /// A topic is created or has new settings.
     Topic {
-        /// Its id.
+        /// The topic id.
         id: u32,
         /// All of its settings.
         settings: TopicSettings,
     },
     /// A topic is deleted.
     TopicDeleted {
-        /// Its id.
+        /// The topic id.
         id: u32,
     },
     /// A group is created or has new settings.
     Group {
-        /// Its id.
+        /// The group id.
         id: u32,
-        /// Its name.
+        /// The group name.
         name: String,
         /// All of its settings.
         settings: GroupSettings,
     },
     /// A group is deleted.
     GroupDeleted {
-        /// Its id.
+        /// The group id.
         id: u32,
     },
-    /// True: the broker takes no messages and no new topics. False: it takes them again.
+    /// True: the broker accepts no messages and no new topics. False: it accepts them again.
     Drained(bool),
-    /// A group consumes a topic from some time on, or no longer.
+    /// Records since when a group consumes a topic, or that it no longer does.
     GroupStart(Arc<GroupStart>),
     /// The replica set has new settings.
     Settings(Arc<SharedSettings>),
@@ -216,21 +217,21 @@ pub enum Change {
     DeletedElsewhere {
         /// True for a group, false for a topic.
         is_group: bool,
-        /// Its name.
+        /// The name of the topic or group.
         name: String,
     },
     /// A user is created, changed or deleted.
     User {
-        /// Its name.
+        /// The user name.
         name: String,
-        /// `None`: it is deleted.
+        /// `None`: the user is deleted.
         user: Option<Arc<User>>,
     },
     /// A filter function is deployed or deleted.
     Function {
-        /// Its name.
+        /// The function name.
         name: String,
-        /// `None`: it is deleted.
+        /// `None`: the function is deleted.
         module: Option<Arc<FunctionModule>>,
     },
 }
@@ -240,7 +241,7 @@ pub enum Change {
 pub struct FunctionModule {
     /// The module in binary format.
     pub wasm: Box<[u8]>,
-    /// Its hash.
+    /// The hash of `wasm`.
     pub sha256: [u8; 32],
     /// Name of a user; empty without access control.
     pub deployed_by: String,
@@ -266,24 +267,30 @@ impl std::fmt::Debug for FunctionModule {
     }
 }
 
-impl Change {
+impl RegistryOp {
     /// The format that a data directory needs to hold this change. Whatever the last release cannot
     /// read has an arm here.
-    pub fn format(&self) -> Format {
+    pub fn required_format(&self) -> DataFormat {
         match self {
-            Change::Settings(_) => Format::OF_0_3,
-            Change::Function { .. } => Format::FUNCTIONS,
-            Change::GroupStart(_) => Format::METADATA,
-            Change::User { user: Some(user), .. } if user.needs_0_3() => Format::USER_LIMITS,
-            Change::Topic { settings, .. } if settings.moves().any(|it| it.terms.is_some()) => {
-                Format::METADATA
+            RegistryOp::Settings(_) => DataFormat::V0_3,
+            RegistryOp::Function { .. } => DataFormat::FUNCTIONS,
+            RegistryOp::GroupStart(_) => DataFormat::METADATA,
+            RegistryOp::User { user: Some(user), .. } if user.needs_0_3() => {
+                DataFormat::USER_LIMITS
             }
-            Change::Topic { settings, .. } if settings.moves.is_some() => Format::MOVES,
-            Change::Topic { settings, .. } if settings.has_flow_control() => Format::FLOW_CONTROL,
-            Change::Group { settings, .. } if settings.orderly => Format::STAGING,
-            Change::Group { settings, .. } if settings.consume_rate > 0 => Format::FLOW_CONTROL,
-            Change::Topic { settings, .. } if settings.layout.is_some() => Format::OF_0_3,
-            _ => Format::FIRST,
+            RegistryOp::Topic { settings, .. } if settings.moves().any(|it| it.terms.is_some()) => {
+                DataFormat::METADATA
+            }
+            RegistryOp::Topic { settings, .. } if settings.moves.is_some() => DataFormat::MOVES,
+            RegistryOp::Topic { settings, .. } if settings.has_flow_control() => {
+                DataFormat::FLOW_CONTROL
+            }
+            RegistryOp::Group { settings, .. } if settings.orderly => DataFormat::STAGING,
+            RegistryOp::Group { settings, .. } if settings.consume_rate > 0 => {
+                DataFormat::FLOW_CONTROL
+            }
+            RegistryOp::Topic { settings, .. } if settings.layout.is_some() => DataFormat::V0_3,
+            _ => DataFormat::FIRST,
         }
     }
 }
@@ -291,26 +298,27 @@ impl Change {
 /// One change of the registry of topics and groups. Versions count up from 1 without a gap.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegistryChange {
-    /// Its number.
+    /// The registry version that this change creates.
     pub version: u64,
-    /// What other brokers compare.
-    pub origin: Origin,
-    /// What it does.
-    pub change: Change,
+    /// The stamps that brokers compare to find the newer definition.
+    pub origin: DefinitionOrigin,
+    /// The operation.
+    pub change: RegistryOp,
     /// All entries of the topic, group or user afterwards.
     pub entries: RegistryEntries,
 }
 
 impl RegistryChange {
     /// A change without entries.
-    pub fn new(version: u64, origin: Origin, change: Change) -> RegistryChange {
+    pub fn new(version: u64, origin: DefinitionOrigin, change: RegistryOp) -> RegistryChange {
         RegistryChange { version, origin, change, entries: RegistryEntries::default() }
     }
 
-    /// The format that a data directory needs to hold it.
-    pub fn format(&self) -> Format {
-        let of_entries = if self.entries.are_stored { Format::METADATA } else { Format::FIRST };
-        self.change.format().max(of_entries)
+    /// The format that a data directory needs to hold this change.
+    pub fn required_format(&self) -> DataFormat {
+        let of_entries =
+            if self.entries.are_stored { DataFormat::METADATA } else { DataFormat::FIRST };
+        self.change.required_format().max(of_entries)
     }
 }
 
@@ -318,19 +326,20 @@ impl RegistryChange {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RegistryEntries {
     /// Empty: its origin and settings imply them.
-    pub all: Entries,
-    /// Records and snapshots have them. In an older format, they last until the broker stops.
+    pub all: FieldEntries,
+    /// Whether records and snapshots store the entries. In an older format, they last until the
+    /// broker stops.
     pub are_stored: bool,
 }
 
 /// All topics and groups, as the home shard has them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WholeRegistry {
+pub struct FullRegistry {
     /// Version of the last change.
     pub version: u64,
-    /// The last topic id that was given out.
+    /// The last topic id that was assigned.
     pub last_topic: u32,
-    /// The last group id that was given out.
+    /// The last group id that was assigned.
     pub last_group: u32,
     /// Each topic and group with the version of its own last change.
     pub changes: Vec<RegistryChange>,
@@ -349,41 +358,41 @@ pub enum PeerMessage {
         version: u64,
     },
     /// To the home shard at start: what this shard has durably.
-    RegistryHeld {
+    RegistryStatus {
         /// Last version.
         version: u64,
-        /// Digest of all topics and groups. Damage to the log may have lost some without lowering
-        /// the version.
+        /// Digest of all topics and groups. Corruption of the log may have lost some without
+        /// lowering the version.
         digest: u64,
     },
     /// To the home shard: this shard's part of the queues that the topic is closing is empty.
-    Emptied {
+    QueuesEmptied {
         /// Topic id.
         topic: u32,
         /// Version of the topic's last change, as the sender knows it.
         version: u64,
     },
-    /// From the home shard to one that has something else: make durable what you lack, then confirm
-    /// it with `RegistryDone`.
-    RegistryWhole(Arc<WholeRegistry>),
-    /// From a home shard with an empty log: respond with `RegistryWhole`.
-    RegistryWanted,
+    /// From the home shard to one whose registry differs: make the missing changes durable, then
+    /// confirm with `RegistryDone`.
+    RegistryFull(Arc<FullRegistry>),
+    /// From a home shard with an empty log: respond with `RegistryFull`.
+    RegistryRequest,
     /// A step in the deletion of a topic or group.
     Deletion(Box<DeletionMessage>),
-    /// From a group's shard to all shards: the group begins in these topics.
-    Begin {
+    /// From a group's shard to all shards: the group starts consuming these topics.
+    StartOffsets {
         /// Number of the request.
         number: u64,
         /// Group id.
         group: u32,
-        /// Topic ids, each with how long ago the group began there on another broker, ms.
+        /// Topic ids, each with how long ago the group started there on another broker, ms.
         topics: Arc<[(u32, u64)]>,
         /// True: make durable where the queues of these topics end. False: only report in which of
         /// them the group has committed offsets.
         write: bool,
     },
-    /// To the group's shard: the answer to `Begin`.
-    Began {
+    /// To the group's shard: the response to `StartOffsets`.
+    StartOffsetsDone {
         /// Number of the request.
         number: u64,
         /// Group id.
@@ -393,14 +402,14 @@ pub enum PeerMessage {
     },
     /// To the home shard: create this group if it does not exist.
     EnsureGroup {
-        /// Its name.
+        /// The group name.
         name: String,
     },
     /// To the home shard: create this group of another broker, unless it exists or was deleted.
     AdoptGroup {
-        /// Its name.
+        /// The group name.
         name: String,
-        /// Its life on that broker.
+        /// The group's creation stamp on that broker.
         life: u64,
     },
     /// To the home shard: create the group's retry topic or its dead-letter topic if it does not
@@ -411,41 +420,41 @@ pub enum PeerMessage {
         /// True for the dead-letter topic, false for the retry topic.
         dead_letters: bool,
     },
-    /// To home: a producer of this group is to say how a transaction ends.
+    /// To the home shard: send a check-back for a transaction to a producer of this group.
     CheckBack {
-        /// Its number.
+        /// The transaction's number.
         transaction: u64,
-        /// Group of its producers.
+        /// The producer group.
         group: Arc<str>,
-        /// How often they were asked, this time included.
+        /// Number of check-backs, including this one.
         checks: u32,
         /// The half message.
         record: Arc<[u8]>,
     },
-    /// From home: a producer got the question about this transaction.
+    /// From the home shard: a producer received the check-back for this transaction.
     CheckedBack {
         /// First position of its half message.
         position: u64,
-        /// How often producers got it, this time included.
+        /// Number of check-backs delivered, including this one.
         checks: u32,
     },
-    /// To home: make the topic for transactions that nobody ended, if it is not there.
+    /// To the home shard: create the topic for abandoned transactions if it does not exist.
     EnsureGivenUpTopic,
     /// A group consumes a topic. Its shard adds since when, and the home shard records it.
     GroupStarted(Box<GroupStart>),
-    /// From a group's shard to a queue's shard: make this ownership durable, then answer with
+    /// From a group's shard to a queue's shard: make this ownership durable, then respond with
     /// `Assigned`.
-    Assign(Ownership),
+    Assign(QueueOwnership),
     /// From a queue's shard to the group's shard: `ownership` is durable. If the queue already had
     /// this generation or a newer one, `accepted` is false and `ownership` is what the queue had.
     Assigned {
         /// The ownership as the queue's shard has it.
-        ownership: Ownership,
+        ownership: QueueOwnership,
         /// Whether it is the one that was requested.
         accepted: bool,
     },
     /// From a queue's shard to the group's shard at start: the last owner of a queue.
-    Owned(Ownership),
+    Owned(QueueOwnership),
     /// To all shards: the upgrade is finalized.
     Finalized,
     /// To all shards: these groups consume these topics, so their lag counts on every shard.
@@ -453,12 +462,12 @@ pub enum PeerMessage {
     /// To the other shards of topics with a `retention_bytes`: what these hold on the sender.
     TopicSizes(Vec<TopicSize>),
     /// To all shards: what the topics of a user with limits hold on the sender.
-    Held {
+    QuotaUsage {
         /// Name of the user.
         user: Arc<str>,
         /// Stored bytes.
         bytes: u64,
-        /// Delayed messages that wait.
+        /// Pending delayed messages.
         delayed: u64,
     },
 }

@@ -1,12 +1,14 @@
-//! Two numbers that must not be confused with each other, or with lengths, times and ids.
+//! Log positions and queue offsets, which must not be confused with each other, or with lengths,
+//! times and ids.
 //!
-//! Replication and the ends of the log use these types. The wire, the disk and `seam` have bare
-//! numbers, and both types print as one.
+//! Replication and the log's progress use these types. The wire, the disk and `interface` have bare
+//! numbers, and both types print as bare numbers.
 
 use std::fmt;
 use std::ops::{Add, AddAssign, Sub};
 
-/// A place in the log of a shard, in bytes from its very beginning. It is the same on all replicas.
+/// A position in the log of a shard, in bytes from its very beginning. It is the same on all
+/// replicas.
 ///
 /// A length can be added to a position, and the difference of two positions is a length.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]

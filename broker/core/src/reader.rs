@@ -1,9 +1,9 @@
 //! Reads little-endian numbers off the front of a payload. Too few bytes give `None`, not a panic.
 
-/// The bytes that are not read yet.
-pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
+/// A cursor over the unread bytes of a payload.
+pub(crate) struct ByteReader<'a>(pub(crate) &'a [u8]);
 
-impl<'a> Reader<'a> {
+impl<'a> ByteReader<'a> {
     pub(crate) fn take(&mut self, bytes: usize) -> Option<&'a [u8]> {
         let (head, rest) = self.0.split_at_checked(bytes)?;
         self.0 = rest;

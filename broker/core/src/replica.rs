@@ -5,11 +5,11 @@
 //! A slave serves readers from tables that get each record once it is below that watermark.
 
 use crate::calls::runner::FunctionUsage;
-use crate::config::{Figures, Host, ShardConfig};
-use crate::follow::Follower;
+use crate::config::{HostStats, ShardConfig, ShardMetrics};
+use crate::follow::SlaveShard;
+use crate::interface::{CorruptRange, Input, LogFiles, Memory, Now, OtherReplicas, Outbox};
 use crate::log::error::OpenError;
-use crate::replicate::view::View;
-use crate::seam::{DamagedRange, Input, LogFiles, Memory, Now, OtherReplicas, Outbox};
+use crate::replicate::view::ShardView;
 use crate::settings::SharedSettings;
 use crate::shard::{GroupLag, Shard};
 use ringmq_access::{Caller, User};
@@ -17,28 +17,28 @@ use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;
 use std::sync::Arc;
 
-/// See the module.
+/// A shard as master or as slave.
 #[derive(Debug)]
-pub enum Replica<M: Memory> {
-    /// It serves clients.
-    Leads(Box<Shard<M>>),
-    /// It copies the log of a master.
-    Follows(Box<Follower<M>>),
+pub enum ShardReplica<M: Memory> {
+    /// Serves clients.
+    Master(Box<Shard<M>>),
+    /// Replicates the log of a master.
+    Slave(Box<SlaveShard<M>>),
 }
 
-impl<M: Memory> Replica<M> {
-    /// Opens a shard; see [`Shard::open_in_set`] and [`Follower::open`].
+impl<M: Memory> ShardReplica<M> {
+    /// Opens a shard; see [`Shard::open_in_replica_set`] and [`SlaveShard::open`].
     pub fn open(
         config: ShardConfig,
-        follows: bool,
+        is_slave: bool,
         memory: M,
         (files, others): (&mut dyn LogFiles, &mut dyn OtherReplicas),
         now: Now,
         out: &mut Outbox<M::Block>,
-    ) -> Result<Replica<M>, OpenError> {
-        Ok(match follows {
-            true => Replica::Follows(Box::new(Follower::open(config, memory, files, now)?)),
-            false => Replica::Leads(Box::new(Shard::open_in_set(
+    ) -> Result<ShardReplica<M>, OpenError> {
+        Ok(match is_slave {
+            true => ShardReplica::Slave(Box::new(SlaveShard::open(config, memory, files, now)?)),
+            false => ShardReplica::Master(Box::new(Shard::open_in_replica_set(
                 config,
                 memory,
                 (files, others),
@@ -52,24 +52,24 @@ impl<M: Memory> Replica<M> {
     #[inline]
     pub fn handle(&mut self, now: Now, input: Input<'_, M::Block>, out: &mut Outbox<M::Block>) {
         match self {
-            Replica::Leads(shard) => shard.handle(now, input, out),
-            Replica::Follows(follower) => follower.handle(now, input, out),
+            ShardReplica::Master(shard) => shard.handle(now, input, out),
+            ShardReplica::Slave(follower) => follower.handle(now, input, out),
         }
     }
 
     /// See [`Shard::next_wake`].
     pub fn next_wake(&self) -> Option<u64> {
         match self {
-            Replica::Leads(shard) => shard.next_wake(),
-            Replica::Follows(follower) => follower.next_wake(),
+            ShardReplica::Master(shard) => shard.next_wake(),
+            ShardReplica::Slave(follower) => follower.next_wake(),
         }
     }
 
     /// See [`Shard::is_ready`].
     pub fn is_ready(&self) -> bool {
         match self {
-            Replica::Leads(shard) => shard.is_ready(),
-            Replica::Follows(follower) => follower.is_ready(),
+            ShardReplica::Master(shard) => shard.is_ready(),
+            ShardReplica::Slave(follower) => follower.is_ready(),
         }
     }
 
@@ -77,119 +77,119 @@ impl<M: Memory> Replica<M> {
     #[inline]
     pub fn is_congested(&self) -> bool {
         match self {
-            Replica::Leads(shard) => shard.is_congested(),
-            Replica::Follows(_) => false,
+            ShardReplica::Master(shard) => shard.is_congested(),
+            ShardReplica::Slave(_) => false,
         }
     }
 
     /// Why the shard stopped writing, if it did.
     pub fn failure(&self) -> Option<&str> {
         match self {
-            Replica::Leads(shard) => shard.failure(),
-            Replica::Follows(follower) => follower.failure(),
+            ShardReplica::Master(shard) => shard.failure(),
+            ShardReplica::Slave(follower) => follower.failure(),
         }
     }
 
     /// The user of this name. An error: the users are not known yet.
     pub fn user(&self, name: &str) -> Result<Option<&User>, String> {
         match self {
-            Replica::Leads(shard) => Ok(shard.user(name)),
-            Replica::Follows(follower) => follower.user(name),
+            ShardReplica::Master(shard) => Ok(shard.user(name)),
+            ShardReplica::Slave(follower) => follower.user(name),
         }
     }
 
     /// Checks that the sender of a request may send it. For requests that the runtime itself serves.
     pub fn check_caller(&self, caller: &Caller, frame: &Frame<'_>) -> Result<(), (Status, String)> {
         match self {
-            Replica::Leads(shard) => shard.check_caller(caller, frame),
-            Replica::Follows(follower) => follower.check_caller(caller, frame),
+            ShardReplica::Master(shard) => shard.authorize(caller, frame),
+            ShardReplica::Slave(follower) => follower.check_caller(caller, frame),
         }
     }
 
-    /// Returns why the shard refuses all messages although it can write, or `None`.
-    pub fn refuses_messages(&self) -> Option<String> {
+    /// Returns why the shard rejects all messages although it can write, or `None`.
+    pub fn rejection_reason(&self) -> Option<String> {
         match self {
-            Replica::Leads(shard) => shard.refuses_messages(),
-            Replica::Follows(_) => None,
+            ShardReplica::Master(shard) => shard.send_rejection_reason(),
+            ShardReplica::Slave(_) => None,
         }
     }
 
-    /// Damaged ranges of the log, as found when the shard was opened.
-    pub fn damage(&self) -> &[DamagedRange] {
+    /// Corrupt ranges of the log, as found when the shard was opened.
+    pub fn corrupt_ranges(&self) -> &[CorruptRange] {
         match self {
-            Replica::Leads(shard) => shard.damage(),
-            Replica::Follows(_) => &[],
+            ShardReplica::Master(shard) => shard.corrupt_ranges(),
+            ShardReplica::Slave(_) => &[],
         }
     }
 
     /// The shard's settings.
     pub fn config(&self) -> &ShardConfig {
         match self {
-            Replica::Leads(shard) => shard.config(),
-            Replica::Follows(follower) => follower.config(),
+            ShardReplica::Master(shard) => shard.config(),
+            ShardReplica::Slave(follower) => follower.config(),
         }
     }
 
     /// The settings of the replica set that the log has, if any.
     pub fn shared_settings(&self) -> Option<Arc<SharedSettings>> {
         match self {
-            Replica::Leads(shard) => shard.shared_settings(),
-            // A slave goes by what its master tells it: its log may be far behind.
-            Replica::Follows(_) => None,
+            ShardReplica::Master(shard) => shard.shared_settings(),
+            // A slave uses the settings that its master sends: its log may be far behind.
+            ShardReplica::Slave(_) => None,
         }
     }
 
-    /// Returns the shard's figures since it was opened.
-    pub fn figures(&self) -> Figures {
+    /// Returns the shard's metrics since it was opened.
+    pub fn metrics(&self) -> ShardMetrics {
         match self {
-            Replica::Leads(shard) => shard.figures(),
-            Replica::Follows(follower) => follower.figures(),
+            ShardReplica::Master(shard) => shard.metrics(),
+            ShardReplica::Slave(follower) => follower.metrics(),
         }
     }
 
-    /// What those have to know who speak with a controller.
-    pub fn view(&self) -> View {
+    /// The shard's state for elections and for reports to the controller.
+    pub fn controller_view(&self) -> ShardView {
         match self {
-            Replica::Leads(shard) => shard.view(),
-            Replica::Follows(follower) => follower.view(),
+            ShardReplica::Master(shard) => shard.replica_view(),
+            ShardReplica::Slave(follower) => follower.replica_view(),
         }
     }
 
-    /// Changes when a controller must hear at once what has changed.
+    /// A number that changes whenever the controller must be notified immediately.
     #[inline]
-    pub fn news(&self) -> u64 {
+    pub fn view_version(&self) -> u64 {
         match self {
-            Replica::Leads(shard) => shard.news(),
-            Replica::Follows(follower) => follower.news(),
+            ShardReplica::Master(shard) => shard.view_version(),
+            ShardReplica::Slave(follower) => follower.view_version(),
         }
     }
 
-    /// Sets what the runtime knows. Only the figures of the shard show it.
-    pub fn set_host(&mut self, host: Host) {
+    /// Sets the host statistics that the runtime measures. They appear only in the shard's metrics.
+    pub fn set_host(&mut self, host: HostStats) {
         match self {
-            Replica::Leads(shard) => shard.set_host(host),
-            Replica::Follows(follower) => follower.set_host(host),
+            ShardReplica::Master(shard) => shard.set_host(host),
+            ShardReplica::Slave(follower) => follower.set_host(host),
         }
     }
 
     /// The counters of each function.
     pub fn function_usage(&self) -> Vec<FunctionUsage> {
         match self {
-            Replica::Leads(shard) => shard.function_usage(),
-            Replica::Follows(follower) => follower.function_usage(),
+            ShardReplica::Master(shard) => shard.function_usage(),
+            ShardReplica::Slave(follower) => follower.function_usage(),
         }
     }
 
-    /// Whether it leads a shard that is drained and has nothing left to consume.
-    pub fn is_emptied(&self) -> bool {
-        matches!(self, Replica::Leads(shard) if shard.is_emptied())
+    /// Whether this is the master of a shard that is drained and has nothing left to consume.
+    pub fn is_fully_drained(&self) -> bool {
+        matches!(self, ShardReplica::Master(shard) if shard.is_drain_complete())
     }
 
-    /// How far groups are behind.
+    /// The lag of consumer groups.
     pub fn lags(&self) -> Arc<[GroupLag]> {
         match self {
-            Replica::Leads(shard) => shard.lags(),
-            Replica::Follows(_) => Arc::default(),
+            ShardReplica::Master(shard) => shard.lags(),
+            ShardReplica::Slave(_) => Arc::default(),
         }
     }
 }

@@ -1,70 +1,70 @@
-//! What a shard says of itself when it is asked (`QueryShard`).
+//! The response to `QueryShard`.
 
-use crate::config::Figures;
+use crate::config::ShardMetrics;
 use crate::replicate::SlaveState;
 use ringmq_schema::admin::{QueryShardAnswer, QueryShardAnswerArgs, Slave, SlaveArgs};
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 
-/// See the module.
+/// The metrics and health of one shard.
 #[derive(Debug, Default)]
-pub(crate) struct Report {
+pub(crate) struct ShardStatusReport {
     pub(crate) shard: u16,
-    pub(crate) figures: Figures,
+    pub(crate) metrics: ShardMetrics,
     pub(crate) uptime_ms: u64,
-    pub(crate) failed: Option<String>,
-    pub(crate) refuses: Option<String>,
+    pub(crate) failure: Option<String>,
+    pub(crate) rejection_reason: Option<String>,
     pub(crate) slaves: Vec<SlaveState>,
 }
 
-impl Report {
+impl ShardStatusReport {
     pub(crate) fn build<'a>(
         &self,
         fbb: &mut FlatBufferBuilder<'a>,
     ) -> WIPOffset<QueryShardAnswer<'a>> {
-        let figures = &self.figures;
-        let failed = self.failed.as_ref().map(|reason| fbb.create_string(reason));
-        let refuses = self.refuses.as_ref().map(|reason| fbb.create_string(reason));
+        let metrics = &self.metrics;
+        let failed = self.failure.as_ref().map(|reason| fbb.create_string(reason));
+        let refuses = self.rejection_reason.as_ref().map(|reason| fbb.create_string(reason));
         let slaves = self.slaves.iter().map(|slave| {
             let address = Some(fbb.create_string(&slave.address));
-            let SlaveState { replica, is_member, behind_bytes, behind_ms, .. } = *slave;
+            let SlaveState { replica, is_in_sync: is_member, behind_bytes, behind_ms, .. } = *slave;
             Slave::create(fbb, &SlaveArgs { replica, address, is_member, behind_bytes, behind_ms })
         });
         let slaves: Vec<_> = slaves.collect();
         let slaves = (!slaves.is_empty()).then(|| fbb.create_vector(&slaves));
-        // What consumers could not read then is back.
-        let is_repaired = figures.repaired_bytes > 0 && figures.unrepaired_bytes == 0;
+        // After a complete repair, the messages that consumers could not read are back.
+        let is_repaired = metrics.repaired_bytes > 0 && metrics.unrepaired_bytes == 0;
         let args = QueryShardAnswerArgs {
             shard: self.shard,
-            epoch: figures.epoch,
-            appended: figures.appended,
-            written: figures.written,
-            flushed: figures.flushed,
-            messages_in: figures.messages_in,
-            messages_out: figures.messages_out,
-            bytes_in: figures.bytes_in,
-            bytes_out: figures.bytes_out,
-            queues: figures.queues as u32,
-            connections: figures.host.connections,
+            epoch: metrics.epoch,
+            appended: metrics.appended,
+            written: metrics.written,
+            flushed: metrics.flushed,
+            messages_in: metrics.messages_in,
+            messages_out: metrics.messages_out,
+            bytes_in: metrics.bytes_in,
+            bytes_out: metrics.bytes_out,
+            queues: metrics.queues as u32,
+            connections: metrics.host.connections,
             uptime_ms: self.uptime_ms,
             failed,
-            damaged_bytes: figures.unrepaired_bytes,
-            damaged_messages: if is_repaired { 0 } else { figures.corrupt_reads },
-            drained: figures.drained,
-            behind: figures.behind,
+            damaged_bytes: metrics.unrepaired_bytes,
+            damaged_messages: if is_repaired { 0 } else { metrics.corrupt_reads },
+            drained: metrics.drained,
+            behind: metrics.backlog,
             refuses,
-            log_bytes: figures.log_bytes,
-            queues_set_back: figures.queues_set_back,
-            follows: figures.follows,
-            watermark: figures.watermark,
+            log_bytes: metrics.log_bytes,
+            queues_set_back: metrics.queues_rewound,
+            follows: metrics.is_slave,
+            watermark: metrics.watermark,
             slaves,
-            behind_bytes: figures.replica_lag_bytes,
-            behind_ms: figures.replica_lag_ms,
-            disk_bytes: figures.host.disk_bytes,
-            disk_free: figures.host.disk_free,
-            disk_reserve: figures.host.disk_reserve,
-            append_p99_us: figures.host.append_p99_us,
-            flush_p99_us: figures.host.flush_p99_us,
-            busy_us: figures.host.busy_us,
+            behind_bytes: metrics.replica_lag_bytes,
+            behind_ms: metrics.replica_lag_ms,
+            disk_bytes: metrics.host.disk_bytes,
+            disk_free: metrics.host.disk_free,
+            disk_reserve: metrics.host.disk_reserve,
+            append_p99_us: metrics.host.append_p99_us,
+            flush_p99_us: metrics.host.flush_p99_us,
+            busy_us: metrics.host.busy_us,
         };
         QueryShardAnswer::create(fbb, &args)
     }

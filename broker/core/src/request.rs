@@ -1,11 +1,11 @@
-//! What all requests share: where the answer goes, and refusals.
+//! What all requests share: where the response goes, and errors.
 
-use crate::seam::{Action, ConnectionId, Outbox};
+use crate::interface::{Action, ConnectionId, Outbox};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;
 use ringmq_schema::limits::QUEUES_PER_REQUEST_MAX;
 
-/// Where an answer goes.
+/// Where a response goes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ReplyTo {
     pub(crate) connection: ConnectionId,
@@ -15,12 +15,12 @@ pub(crate) struct ReplyTo {
 }
 
 impl ReplyTo {
-    /// For what the shard asks itself.
+    /// For internal requests, which get no response.
     pub(crate) const NOBODY: ReplyTo =
         ReplyTo { connection: ConnectionId::MAX, correlation: 0, opcode: 0, one_way: true };
 
     /// The sender of a request.
-    pub(crate) fn of(connection: ConnectionId, frame: &Frame<'_>) -> ReplyTo {
+    pub(crate) fn from_frame(connection: ConnectionId, frame: &Frame<'_>) -> ReplyTo {
         let header = frame.header;
         ReplyTo {
             connection,
@@ -31,9 +31,9 @@ impl ReplyTo {
     }
 }
 
-/// Why a request is refused.
+/// Why a request is rejected.
 #[derive(Debug)]
-pub(crate) struct Refuse {
+pub(crate) struct RequestError {
     pub(crate) status: Status,
     pub(crate) message: String,
     pub(crate) retry_after_ms: u32,
@@ -42,9 +42,9 @@ pub(crate) struct Refuse {
     pub(crate) maybe_stored: bool,
 }
 
-pub(crate) fn refuse(status: Status, message: impl Into<String>) -> Refuse {
+pub(crate) fn request_error(status: Status, message: impl Into<String>) -> RequestError {
     let shard = ringmq_schema::frame::ANY_SHARD;
-    Refuse {
+    RequestError {
         status,
         message: message.into(),
         retry_after_ms: 0,
@@ -54,45 +54,45 @@ pub(crate) fn refuse(status: Status, message: impl Into<String>) -> Refuse {
     }
 }
 
-pub(crate) type Handled = Result<(), Refuse>;
+pub(crate) type RequestResult = Result<(), RequestError>;
 
-/// Adds an answer whose head is all of `out.heads` from `start` on.
-pub(crate) fn push_answer<B>(connection: ConnectionId, start: usize, out: &mut Outbox<B>) {
+/// Adds a response whose head is all of `out.heads` from `start` on.
+pub(crate) fn push_response<B>(connection: ConnectionId, start: usize, out: &mut Outbox<B>) {
     let slices = out.slices.len()..out.slices.len();
-    out.actions.push(Action::Answer { connection, head: start..out.heads.len(), slices });
+    out.actions.push(Action::Respond { connection, head: start..out.heads.len(), slices });
 }
 
-/// Adds an answer that is a whole frame already, unless that is empty.
+/// Adds a response that is a complete frame already, unless that is empty.
 pub(crate) fn push_frame<B>(connection: ConnectionId, frame: &[u8], out: &mut Outbox<B>) {
     if !frame.is_empty() {
         let start = out.heads.len();
         out.heads.extend_from_slice(frame);
-        push_answer(connection, start, out);
+        push_response(connection, start, out);
     }
 }
 
 /// Verifies the table of a request.
-pub(crate) fn read<'a, T>(table: &'a [u8]) -> Result<T::Inner, Refuse>
+pub(crate) fn parse_table<'a, T>(table: &'a [u8]) -> Result<T::Inner, RequestError>
 where
     T: ringmq_schema::flatbuffers::Follow<'a> + ringmq_schema::flatbuffers::Verifiable + 'a,
 {
     ringmq_schema::frame::read_table::<T>(table).map_err(|error| {
         let text = error.to_string();
         let first = text.lines().next().unwrap_or_default();
-        refuse(Status::BadRequest, format!("malformed request: {first}"))
+        request_error(Status::BadRequest, format!("malformed request: {first}"))
     })
 }
 
-pub(crate) fn check_count(count: usize) -> Handled {
+pub(crate) fn check_queue_count(count: usize) -> RequestResult {
     if count <= QUEUES_PER_REQUEST_MAX {
         return Ok(());
     }
     let text =
         format!("the request names {count} queues, at most {QUEUES_PER_REQUEST_MAX} are allowed");
-    Err(refuse(Status::BadRequest, text))
+    Err(request_error(Status::BadRequest, text))
 }
 
-/// Refuses a request that names no queues.
-pub(crate) fn nothing() -> Refuse {
-    refuse(Status::BadRequest, "the request names no queues")
+/// The error for a request that names no queues.
+pub(crate) fn no_queues_error() -> RequestError {
+    request_error(Status::BadRequest, "the request names no queues")
 }

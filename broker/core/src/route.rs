@@ -2,13 +2,13 @@
 
 use crate::peer::TopicSettings;
 use ringmq_access::User;
-use ringmq_schema::entries::Entries;
+use ringmq_schema::entries::FieldEntries;
 use std::sync::Arc;
 
 /// A change of a topic of this broker, for the name servers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopicChange {
-    /// Its id.
+    /// The topic id.
     pub id: u32,
     /// Registry version of the change.
     pub version: u64,
@@ -21,26 +21,26 @@ pub struct TopicChange {
 /// A change of a user, for the name servers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UserChange {
-    /// Its name.
+    /// The user name.
     pub name: String,
     /// Stamp of the change.
     pub changed: u64,
-    /// `None`: it was deleted.
+    /// `None`: the user was deleted.
     pub user: Option<Arc<User>>,
-    /// What name servers merge.
-    pub entries: Entries,
+    /// The entries of the user's definition, which name servers merge.
+    pub entries: FieldEntries,
 }
 
 /// One broker that has a topic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BrokerRoute {
-    /// Its name.
+    /// The broker name.
     pub broker: String,
     /// 0: master.
     pub broker_id: u32,
-    /// The topic's id there.
+    /// The topic's id on that broker.
     pub topic: u32,
-    /// Its number of shards.
+    /// The broker's number of shards.
     pub shards: u16,
     /// Queues that can be read.
     pub read_queues: u32,

@@ -7,18 +7,19 @@ use ringmq_schema::checksum::crc32;
 use std::collections::BTreeMap;
 
 /// Settings that `ringmq config set` changed, by name, each as a settings file has it.
-pub type Overrides = BTreeMap<String, String>;
+pub type SettingOverrides = BTreeMap<String, String>;
 
-/// See the module.
+/// The settings that all brokers of a replica set share.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SharedSettings {
-    /// Rises with each record. 0: no log has them, and the overrides are those of one directory.
+    /// The version, which rises with each record. 0: no log has them, and the overrides are those
+    /// of one directory.
     pub number: u64,
     /// All overrides. They replace those before.
-    pub overrides: Overrides,
+    pub overrides: SettingOverrides,
     /// By replica number: the configuration of each master that had a slave which retains less.
     /// Later masters retain at least as much.
-    pub masters: BTreeMap<u32, Retention>,
+    pub masters: BTreeMap<u32, RetentionLimits>,
 }
 
 impl SharedSettings {
@@ -32,12 +33,12 @@ impl SharedSettings {
 /// The broker settings that delete messages: time in ms, bytes, and the time for tombstones in ms. A
 /// higher number always retains more, and `u64::MAX` is unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Retention(pub [u64; 3]);
+pub struct RetentionLimits(pub [u64; 3]);
 
-impl Retention {
+impl RetentionLimits {
     /// The lower of each setting.
-    pub(crate) fn least(self, other: Retention) -> Retention {
-        Retention(std::array::from_fn(|at| self.0[at].min(other.0[at])))
+    pub(crate) fn min_each(self, other: RetentionLimits) -> RetentionLimits {
+        RetentionLimits(std::array::from_fn(|at| self.0[at].min(other.0[at])))
     }
 }
 
@@ -46,12 +47,12 @@ impl Retention {
 pub struct SettingsChange {
     /// Where the request came from.
     pub connection: u64,
-    /// Of the request.
+    /// Correlation id of the request.
     pub correlation: u64,
     /// Each name with its new value; `None` removes the override.
     pub overrides: Vec<(String, Option<String>)>,
-    /// Only check that it can be made.
+    /// Only check that the change can be made.
     pub dry_run: bool,
-    /// The whole frame to send when the in-sync replicas have the change; empty: none.
+    /// The complete frame to send when the in-sync replicas have the change; empty: none.
     pub response: Vec<u8>,
 }

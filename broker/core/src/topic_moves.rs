@@ -2,22 +2,23 @@
 //! of a move is a change of the registry: durable on all shards, replicated and in snapshots.
 //!
 //! Invariants:
-//! - a number is open only while the places give it a name and no move has frozen it. So a target
-//!   opens a queue only when it learns that the source has given it, and never on a timeout;
-//! - numbers only rise, so nothing that is stored under one is ever taken for another queue's.
+//! - a local queue number is open only while the places map a queue name to it and no move has
+//!   frozen it. So a target opens a queue only when it learns that the source has handed it over,
+//!   never on a timeout;
+//! - queue numbers only rise, so data stored under one is never mistaken for another queue's.
 
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::frame::read_large_table;
 use ringmq_schema::limits::QUEUES_PER_TOPIC_MAX;
 use ringmq_schema::moves::{self as wire, MoveTerms, Stage};
-use ringmq_schema::places::{Place, Places, QueueName};
+use ringmq_schema::places::{QueueName, QueuePlace, QueuePlaces};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// One queue on its way from or to this broker. `Move` in `moves.fbs` explains the fields.
+/// The move of one queue from or to this broker. `Move` in `moves.fbs` explains the fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub struct Move {
+pub struct QueueMove {
     pub id: u64,
     pub name: QueueName,
     pub generation: u32,
@@ -35,29 +36,29 @@ pub struct Move {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopicMoves {
     pub(crate) broker: Arc<str>,
-    pub(crate) places: Places,
-    /// The number that the next incoming queue gets.
+    pub(crate) places: QueuePlaces,
+    /// The local queue number that the next incoming queue gets.
     pub(crate) next_number: u32,
-    pub(crate) list: Vec<Arc<Move>>,
-    /// Follows from the other fields.
+    pub(crate) list: Vec<Arc<QueueMove>>,
+    /// Queue numbers that are closed to clients; derived from the other fields.
     closed: BTreeSet<u32>,
 }
 
-impl Move {
-    /// Whether it leads away from this broker and can still be cancelled.
+impl QueueMove {
+    /// Whether the move is outgoing and can still be cancelled.
     pub fn is_undecided(&self) -> bool {
         self.stage < Stage::Given
     }
 
-    /// Whether it leads away from this broker and has steps left.
+    /// Whether this broker is the source, and the move has steps left.
     pub fn is_outgoing(&self) -> bool {
         self.stage < Stage::Done
     }
 
-    pub(crate) fn read(table: &wire::Move<'_>) -> Option<Move> {
+    pub(crate) fn read(table: &wire::Move<'_>) -> Option<QueueMove> {
         let is_valid = table.stage().variant_name().is_some()
             && table.queue().max(table.number()) < QUEUES_PER_TOPIC_MAX;
-        is_valid.then(|| Move {
+        is_valid.then(|| QueueMove {
             id: table.id(),
             name: (table.broker().into(), table.queue()),
             generation: table.generation(),
@@ -97,97 +98,112 @@ impl TopicMoves {
         TopicMoves { broker: broker.into(), places, next_number: 0, list, closed }
     }
 
-    /// Drops the moves that the places have decided, and finds the closed numbers.
-    pub(crate) fn settled(mut self) -> TopicMoves {
-        let (broker, places) = (&self.broker, &self.places);
+    /// Drops the moves that the places have decided, and recomputes the closed queue numbers.
+    pub(crate) fn normalize(mut self) -> TopicMoves {
+        let broker = &self.broker;
+        let places = &self.places;
         self.list.retain(|it| {
             let is_open = it.is_undecided() || it.stage == Stage::Incoming;
             !is_open || places.place(&it.name.0, it.name.1).generation < it.generation
         });
-        let hosted = places.hosted(broker, 0).last().map_or(0, |(number, _)| number + 1);
-        self.next_number = self.next_number.max(hosted).max(places.own(broker).unwrap_or(0));
-        let nameless = (0..self.next_number).filter(|number| self.hosted(*number).is_none());
+        let hosted = places.hosted_queues(broker, 0).last().map_or(0, |(number, _)| number + 1);
+        self.next_number =
+            self.next_number.max(hosted).max(places.created_count(broker).unwrap_or(0));
+        let nameless = (0..self.next_number).filter(|number| self.hosted_name(*number).is_none());
         let frozen = self.list.iter().filter(|it| it.stage >= Stage::Frozen).map(|it| it.number);
         self.closed = nameless.chain(frozen).collect();
         self
     }
 
-    fn hosted(&self, number: u32) -> Option<QueueName> {
-        self.places.name(&self.broker, u32::MAX, number)
+    fn hosted_name(&self, number: u32) -> Option<QueueName> {
+        self.places.queue_name(&self.broker, u32::MAX, number)
     }
 
-    /// Whether clients are refused at this number.
+    /// Whether the queue with this local number rejects clients.
     #[cold]
     pub(crate) fn is_closed(&self, number: u32) -> bool {
         self.closed.contains(&number)
     }
 
-    pub(crate) fn closed(&self) -> impl Iterator<Item = u32> {
+    pub(crate) fn closed_queues(&self) -> impl Iterator<Item = u32> {
         self.closed.iter().copied()
     }
 
     /// The move of the queue with this number.
-    pub(crate) fn at(&self, number: u32) -> Option<&Move> {
+    pub(crate) fn move_by_queue(&self, number: u32) -> Option<&QueueMove> {
         self.list.iter().find(|it| it.number == number).map(Arc::as_ref)
     }
 
-    pub(crate) fn with_id(&self, id: u64) -> Option<&Move> {
+    pub(crate) fn move_by_id(&self, id: u64) -> Option<&QueueMove> {
         self.list.iter().find(|it| it.id == id).map(Arc::as_ref)
     }
 
     /// The name of a queue that is here, or whose move has not ended.
-    pub(crate) fn name(&self, number: u32) -> Option<QueueName> {
-        self.hosted(number).or_else(|| Some(self.at(number)?.name.clone()))
+    pub(crate) fn queue_name(&self, number: u32) -> Option<QueueName> {
+        self.hosted_name(number).or_else(|| Some(self.move_by_queue(number)?.name.clone()))
     }
 
-    /// How far the queue with this number has left. `None`: it stays, or is arriving.
-    pub(crate) fn departure(&self, number: u32) -> Option<Stage> {
-        let stage = || self.at(number).map_or(Stage::Done, |it| it.stage);
+    /// The stage of a queue that was handed over to another broker. `None`: it stays, or is
+    /// incoming.
+    pub(crate) fn outgoing_stage(&self, number: u32) -> Option<Stage> {
+        let stage = || self.move_by_queue(number).map_or(Stage::Done, |it| it.stage);
         self.is_closed(number).then(stage).filter(|it| (Stage::Given..=Stage::Done).contains(it))
     }
 
-    /// The numbers whose departure has reached this stage since `before`.
-    pub(crate) fn reached(&self, stage: Stage, before: Option<&TopicMoves>) -> BTreeSet<u32> {
-        let has = |moves: &TopicMoves, number| moves.departure(number) >= Some(stage);
-        self.closed().filter(|n| has(self, *n) && !before.is_some_and(|it| has(it, *n))).collect()
+    /// The queues whose outgoing move has reached this stage since `before`.
+    pub(crate) fn queues_reaching(
+        &self,
+        stage: Stage,
+        before: Option<&TopicMoves>,
+    ) -> BTreeSet<u32> {
+        let has_reached = |moves: &TopicMoves, number| moves.outgoing_stage(number) >= Some(stage);
+        self.closed_queues()
+            .filter(|n| has_reached(self, *n) && !before.is_some_and(|it| has_reached(it, *n)))
+            .collect()
     }
 
     /// Whether another broker delivers this delayed message.
     pub(crate) fn has_handed_over(&self, number: u32, due_ms: i64) -> bool {
-        match self.departure(number) {
+        match self.outgoing_stage(number) {
             None | Some(Stage::Given) => false,
-            Some(Stage::Waiting) => self.at(number).is_some_and(|it| due_ms > it.cutoff_ms),
+            Some(Stage::Waiting) => {
+                self.move_by_queue(number).is_some_and(|it| due_ms > it.cutoff_ms)
+            }
             Some(_) => true,
         }
     }
 
-    /// Ends a move that is undecided. The queue stays, under a generation by which the target knows
+    /// Cancels an undecided move. The queue stays, under a generation by which the target knows
     /// that it may discard its copy.
-    pub(crate) fn cancel(&mut self, entry: &Move) {
+    pub(crate) fn cancel(&mut self, entry: &QueueMove) {
         self.list.retain(|it| it.id != entry.id);
         if !self.places.is_empty() {
-            let (generation, host) = (entry.generation.saturating_add(1), Arc::clone(&self.broker));
-            let place = Place { generation, host, number: entry.number };
+            let generation = entry.generation.saturating_add(1);
+            let host = Arc::clone(&self.broker);
+            let place = QueuePlace { generation, host, number: entry.number };
             self.places = self.places.with_place(&entry.name, &place);
         }
     }
 
-    /// What the sources must know of the copies here, if there are any.
+    /// The incoming moves, to be reported to their source brokers; `None`: there are none.
     pub(crate) fn incoming(&self) -> Option<TopicMoves> {
         let copies = self.list.iter().filter(|it| it.stage == Stage::Incoming);
-        let list: Vec<_> = copies.map(|it| Arc::new(Move { id: 0, ..Move::clone(it) })).collect();
+        let list: Vec<_> =
+            copies.map(|it| Arc::new(QueueMove { id: 0, ..QueueMove::clone(it) })).collect();
         (!list.is_empty()).then(|| TopicMoves { list, ..TopicMoves::new(&self.broker) })
     }
 
     /// Cancels the moves of this broker's queues that only their target knows, as after a restore.
     /// Returns whether there were any.
-    pub(crate) fn cancel_forgotten(&mut self, incoming: &[Arc<Move>]) -> bool {
+    pub(crate) fn cancel_orphaned(&mut self, incoming: &[Arc<QueueMove>]) -> bool {
         let before = self.places.clone();
         for copy in incoming {
-            let Place { generation, host, number } = self.places.place(&copy.name.0, copy.name.1);
-            let is_here = host == self.broker && self.hosted(number).as_ref() == Some(&copy.name);
-            if is_here && generation < copy.generation && self.at(number).is_none() {
-                self.cancel(&Move { number, ..Move::clone(copy) });
+            let QueuePlace { generation, host, number } =
+                self.places.place(&copy.name.0, copy.name.1);
+            let is_here =
+                host == self.broker && self.hosted_name(number).as_ref() == Some(&copy.name);
+            if is_here && generation < copy.generation && self.move_by_queue(number).is_none() {
+                self.cancel(&QueueMove { number, ..QueueMove::clone(copy) });
             }
         }
         self.places != before
@@ -209,13 +225,13 @@ impl TopicMoves {
 
     pub(crate) fn from_bytes(bytes: &[u8]) -> Option<TopicMoves> {
         let table = read_large_table::<wire::TopicMoves<'_>>(bytes).ok()?;
-        let list = table.moves()?.iter().map(|it| Move::read(&it).map(Arc::new));
+        let list = table.moves()?.iter().map(|it| QueueMove::read(&it).map(Arc::new));
         let read = TopicMoves {
-            places: Places::read(table.places()).ok()?,
+            places: QueuePlaces::read(table.places()).ok()?,
             next_number: table.next_number().min(QUEUES_PER_TOPIC_MAX),
             list: list.collect::<Option<_>>()?,
             ..TopicMoves::new(table.broker())
         };
-        Some(read.settled())
+        Some(read.normalize())
     }
 }

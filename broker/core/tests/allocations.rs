@@ -8,7 +8,7 @@
 
 mod bare;
 
-use bare::{World, fetch_frame, produce_frame, world};
+use bare::{BareShard, fetch_frame, open_shard, produce_frame};
 use ringmq_core::Input;
 use ringmq_schema::build::FrameBuilder;
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
@@ -20,44 +20,46 @@ static COUNTING: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 /// There is one test only, because the counter counts for the whole process.
 #[test]
 fn append_and_fetch_allocate_nothing_per_message() {
-    // Records in a batch, batches in a turn, the filter, and how many messages there are for each
-    // one that it wants.
+    // Records per batch, batches per turn, the filter, and the number of messages per match.
     let some = "region = 'eu' AND n < 10 AND missing IS NULL";
-    for (records, turn, filter, part) in
+    for (records, batches, filter, part) in
         [(100u32, 1u32, None, 1), (1, 64, None, 1), (100, 1, Some(some), 10)]
     {
-        let mut world = world();
+        let mut world = open_shard();
         let produce = produce_frame(records);
-        let (mut frames, mut fetch, mut offset) = (FrameBuilder::new(), Vec::new(), 0u64);
-        let mut rounds = |world: &mut World, count: u32| {
+        let mut frames = FrameBuilder::new();
+        let mut fetch = Vec::new();
+        let mut offset = 0u64;
+        let mut rounds = |world: &mut BareShard, count: u32| {
             for _ in 0..count {
                 fetch_frame(&mut frames, &mut fetch, offset, filter);
                 world.request(&fetch);
-                for _ in 0..turn {
+                for _ in 0..batches {
                     world.request(&produce);
                 }
                 world.handle(Input::TurnEnd);
-                offset += u64::from(records * turn);
+                offset += u64::from(records * batches);
             }
         };
         rounds(&mut world, 400);
-        let (units, answers, run_bytes) =
-            (world.shard.figures().units, world.answers, world.run_bytes);
+        let units = world.shard.metrics().units;
+        let responses = world.responses;
+        let run_bytes = world.run_bytes;
         let region = Region::new(COUNTING);
         let count = 1000;
         rounds(&mut world, count);
         let stats = region.change();
         let allocations = (stats.allocations + stats.reallocations) as u64;
-        let messages = u64::from(count * records * turn);
-        let units = world.shard.figures().units - units;
+        let messages = u64::from(count * records * batches);
+        let units = world.shard.metrics().units - units;
         println!(
             "batches of {records}: {allocations} allocations, {messages} messages, {units} units"
         );
-        assert_eq!(world.answers - answers, u64::from(count * (turn + 1)));
-        let wanted = messages / part;
-        assert!(world.run_bytes - run_bytes >= wanted * 1024, "all of it was fetched");
-        let most = wanted * 1400;
-        assert!(world.run_bytes - run_bytes <= most, "and nothing else");
+        assert_eq!(world.responses - responses, u64::from(count * (batches + 1)));
+        let matching = messages / part;
+        assert!(world.run_bytes - run_bytes >= matching * 1024, "all of it was fetched");
+        let max = matching * 1400;
+        assert!(world.run_bytes - run_bytes <= max, "and nothing else");
         // Only the unit's shared block and the tables that grow with the log may allocate.
         assert!(
             allocations <= 2 * units + messages / 100 + u64::from(count),

@@ -1,7 +1,7 @@
-//! Who is connected: greetings, registered clients, and what a shard lists of them.
+//! Connected clients: handshakes, registrations, and how a shard lists them.
 
-use crate::desk::{Answer, Desk, Files, config};
-use ringmq_core::{Greeting, Input, Left, ShardConfig};
+use crate::harness::{MemoryFiles, TestResponse, TestShard, config};
+use ringmq_core::{ClientHello, Input, MemberLeaveReason, ShardConfig};
 use ringmq_schema::client::{
     ListClients, ListClientsAnswer, ListClientsArgs, Place, PlaceArgs, RegisterClients,
     RegisterClientsArgs, Registration, RegistrationArgs, Subscribed, SubscribedArgs,
@@ -14,9 +14,9 @@ use ringmq_schema::error::Status;
 use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 
-/// Registers clients with this producer group, and says that others leave.
-fn register(desk: &mut Desk, clients: &[&str], group: &str, gone: &[&str]) -> Answer {
-    desk.call(Opcode::RegisterClients, &[], |fbb| {
+/// Registers `clients` with this producer group, and unregisters those in `gone`.
+fn register(shard: &mut TestShard, clients: &[&str], group: &str, gone: &[&str]) -> TestResponse {
+    shard.call(Opcode::RegisterClients, &[], |fbb| {
         let clients: Vec<_> = clients
             .iter()
             .map(|client| {
@@ -45,22 +45,26 @@ fn register(desk: &mut Desk, clients: &[&str], group: &str, gone: &[&str]) -> An
 }
 
 /// Everything that the shard lists, in pages of `max` entries: a line for each.
-fn list(desk: &mut Desk, max: u32) -> Vec<String> {
-    let (mut all, mut after) = (Vec::new(), None::<(u64, String, u32, MemberId)>);
+fn list_clients(shard: &mut TestShard, max: u32) -> Vec<String> {
+    let mut all = Vec::new();
+    let mut after = None::<(u64, String, u32, MemberId)>;
     loop {
-        let answer = desk.call(Opcode::ListClients, &[], |fbb| {
+        let response = shard.call(Opcode::ListClients, &[], |fbb| {
             let after = after.as_ref().map(|(connection, client, group, member)| {
                 let client = Some(fbb.create_string(client));
-                let (member_high, member_low) = (member.high(), member.low());
-                let (connection, group) = (*connection, *group);
+                let member_high = member.high();
+                let member_low = member.low();
+                let connection = *connection;
+                let group = *group;
                 let args = PlaceArgs { connection, client, group, member_high, member_low };
                 Place::create(fbb, &args)
             });
             ListClients::create(fbb, &ListClientsArgs { after, max })
         });
-        assert_eq!(answer.status, Status::Ok);
-        let table = read_table::<ListClientsAnswer<'_>>(&answer.table).unwrap();
-        let (connected, members) = (table.connected().unwrap(), table.members().unwrap());
+        assert_eq!(response.status, Status::Ok);
+        let table = read_table::<ListClientsAnswer<'_>>(&response.table).unwrap();
+        let connected = table.connected().unwrap();
+        let members = table.members().unwrap();
         assert!(connected.len() + members.len() <= max as usize);
         all.extend(connected.iter().map(|entry| {
             let number = entry.connection();
@@ -77,7 +81,8 @@ fn list(desk: &mut Desk, max: u32) -> Vec<String> {
             let topic = topics[0].topic();
             let held: usize =
                 member.held().into_iter().flatten().map(|h| h.queues().unwrap().len()).sum();
-            let (number, group) = (member.connection(), member.group().unwrap());
+            let number = member.connection();
+            let group = member.group().unwrap();
             format!("{number} member {} of {group}: {held} of {topic}", member.member_low())
         }));
         let Some(next) = table.next() else { return all };
@@ -87,116 +92,122 @@ fn list(desk: &mut Desk, max: u32) -> Vec<String> {
     }
 }
 
-fn connect(desk: &mut Desk, connection: u64, name: &str) {
-    let greeting = Greeting { name, client: "", address: "10.0.0.7:4711", features: 0 };
-    desk.handle(Input::Connected { connection, greeting });
+fn connect(shard: &mut TestShard, connection: u64, name: &str) {
+    let greeting = ClientHello { name, client: "", address: "10.0.0.7:4711", features: 0 };
+    shard.handle(Input::Connected { connection, hello: greeting });
 }
 
-fn close(desk: &mut Desk, connection: u64) {
-    desk.handle(Input::ConnectionClosed { connection });
+fn close(shard: &mut TestShard, connection: u64) {
+    shard.handle(Input::ConnectionClosed { connection });
 }
 
-fn join(desk: &mut Desk, low: u64) {
-    let beat = desk.send(Opcode::GroupHeartbeat, &[], |fbb| {
+fn join_group(shard: &mut TestShard, member_id: u64) {
+    let heartbeat = shard.send(Opcode::GroupHeartbeat, &[], |fbb| {
         let topic = Some(fbb.create_string("orders"));
         let subscription =
             Subscription::create(fbb, &SubscriptionArgs { topic, ..Default::default() });
         let args = GroupHeartbeatArgs {
             group: Some(fbb.create_string("billing")),
-            member: Some(&MemberId::new(0, low)),
+            member: Some(&MemberId::new(0, member_id)),
             subscriptions: Some(fbb.create_vector(&[subscription])),
             ..Default::default()
         };
         GroupHeartbeat::create(fbb, &args)
     });
-    desk.handle(Input::TurnEnd);
-    while desk.take(beat).is_none() {
-        desk.advance(100);
+    shard.handle(Input::TurnEnd);
+    while shard.take_response(heartbeat).is_none() {
+        shard.advance(100);
     }
 }
 
-fn leave(desk: &mut Desk, low: u64, reason: LeaveReason) {
-    let answer = desk.call(Opcode::GroupLeave, &[], |fbb| {
-        let (group, member) = (Some(fbb.create_string("billing")), MemberId::new(0, low));
+fn leave_group(shard: &mut TestShard, member_id: u64, reason: LeaveReason) {
+    let response = shard.call(Opcode::GroupLeave, &[], |fbb| {
+        let group = Some(fbb.create_string("billing"));
+        let member = MemberId::new(0, member_id);
         GroupLeave::create(fbb, &GroupLeaveArgs { group, member: Some(&member), reason })
     });
-    assert_eq!(answer.status, Status::Ok);
+    assert_eq!(response.status, Status::Ok);
 }
 
 #[test]
 fn clients_are_listed_until_they_leave_or_their_connection_closes() {
-    let mut desk = Desk::open(config(), Files::default());
-    connect(&mut desk, 9, "gateway");
-    connect(&mut desk, 10, "shop");
-    assert_eq!(register(&mut desk, &["a", "b"], "one", &[]).status, Status::Ok);
+    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    connect(&mut shard, 9, "gateway");
+    connect(&mut shard, 10, "shop");
+    assert_eq!(register(&mut shard, &["a", "b"], "one", &[]).status, Status::Ok);
     // Another connection may name the same client: the old one may not be closed yet.
-    desk.connection = 11;
-    assert_eq!(register(&mut desk, &["a"], "one", &[]).status, Status::Ok);
-    desk.connection = 9;
-    assert_eq!(register(&mut desk, &["b"], "two", &["a", "never there"]).status, Status::Ok);
-    let (gateway, shop) = ("9 gateway 10.0.0.7:4711", "10 shop 10.0.0.7:4711");
+    shard.connection = 11;
+    assert_eq!(register(&mut shard, &["a"], "one", &[]).status, Status::Ok);
+    shard.connection = 9;
+    assert_eq!(register(&mut shard, &["b"], "two", &["a", "never there"]).status, Status::Ok);
+    let gateway = "9 gateway 10.0.0.7:4711";
+    let shop = "10 shop 10.0.0.7:4711";
     for max in [1, 2, 1000] {
-        let listed = list(&mut desk, max);
+        let listed = list_clients(&mut shard, max);
         assert_eq!(listed, [gateway, "9 client b two", shop, "11 client a one"], "pages of {max}");
     }
-    assert_eq!(desk.shard.figures().clients, 2);
-    close(&mut desk, 9);
-    assert_eq!(list(&mut desk, 1000), [shop, "11 client a one"]);
-    desk.connection = 11;
-    assert_eq!(register(&mut desk, &[], "", &["a"]).status, Status::Ok);
-    assert_eq!(list(&mut desk, 1000), [shop]);
-    assert_eq!(desk.shard.figures().clients, 0);
+    assert_eq!(shard.core.metrics().clients, 2);
+    close(&mut shard, 9);
+    assert_eq!(list_clients(&mut shard, 1000), [shop, "11 client a one"]);
+    shard.connection = 11;
+    assert_eq!(register(&mut shard, &[], "", &["a"]).status, Status::Ok);
+    assert_eq!(list_clients(&mut shard, 1000), [shop]);
+    assert_eq!(shard.core.metrics().clients, 0);
 }
 
 #[test]
 fn registered_clients_and_their_bytes_are_limited() {
     let limits = ShardConfig { connection_clients: 2, clients: 3, ..config() };
-    let mut desk = Desk::open(limits, Files::default());
-    let refused = |answer: Answer, setting: &str| {
-        assert_eq!(answer.status, Status::TooMany);
-        let text = String::from_utf8_lossy(&answer.table).into_owned();
+    let mut shard = TestShard::open(limits, MemoryFiles::default());
+    let assert_rejected = |response: TestResponse, setting: &str| {
+        assert_eq!(response.status, Status::TooMany);
+        let text = String::from_utf8_lossy(&response.table).into_owned();
         assert!(text.contains(setting), "{text}");
     };
-    assert_eq!(register(&mut desk, &["a", "b"], "g", &[]).status, Status::Ok);
-    refused(register(&mut desk, &["c"], "g", &[]), "max_connection_clients");
-    assert_eq!(register(&mut desk, &["c"], "g", &["a"]).status, Status::Ok, "one made room");
-    assert_eq!(register(&mut desk, &["c"], "g", &[]).status, Status::Ok, "it was there");
-    desk.connection = 10;
-    refused(register(&mut desk, &["d", "e"], "g", &[]), "max_clients");
-    // A refused request registers none of its clients.
-    assert_eq!(list(&mut desk, 1000), ["9 client b g", "9 client c g"]);
-    close(&mut desk, 9);
-    assert_eq!(register(&mut desk, &["d", "e"], "g", &[]).status, Status::Ok);
+    assert_eq!(register(&mut shard, &["a", "b"], "g", &[]).status, Status::Ok);
+    assert_rejected(register(&mut shard, &["c"], "g", &[]), "max_connection_clients");
+    assert_eq!(register(&mut shard, &["c"], "g", &["a"]).status, Status::Ok, "one made room");
+    assert_eq!(register(&mut shard, &["c"], "g", &[]).status, Status::Ok, "it was there");
+    shard.connection = 10;
+    assert_rejected(register(&mut shard, &["d", "e"], "g", &[]), "max_clients");
+    // A rejected request registers none of its clients.
+    assert_eq!(list_clients(&mut shard, 1000), ["9 client b g", "9 client c g"]);
+    close(&mut shard, 9);
+    assert_eq!(register(&mut shard, &["d", "e"], "g", &[]).status, Status::Ok);
 
-    let mut desk = Desk::open(ShardConfig { client_bytes: 2500, ..config() }, Files::default());
+    let mut shard =
+        TestShard::open(ShardConfig { client_bytes: 2500, ..config() }, MemoryFiles::default());
     let long = "g".repeat(800);
-    assert_eq!(register(&mut desk, &["a"], &long, &[]).status, Status::Ok);
-    refused(register(&mut desk, &["b"], &long, &[]), "max_client_bytes");
-    assert_eq!(register(&mut desk, &["b"], &long, &["a"]).status, Status::Ok);
+    assert_eq!(register(&mut shard, &["a"], &long, &[]).status, Status::Ok);
+    assert_rejected(register(&mut shard, &["b"], &long, &[]), "max_client_bytes");
+    assert_eq!(register(&mut shard, &["b"], &long, &["a"]).status, Status::Ok);
     for id in ["", &"i".repeat(256)] {
-        assert_eq!(register(&mut desk, &[id], "g", &[]).status, Status::BadRequest);
+        assert_eq!(register(&mut shard, &[id], "g", &[]).status, Status::BadRequest);
     }
 }
 
 #[test]
 fn members_are_listed_with_their_queues_and_counted_when_they_leave() {
-    let mut desk = Desk::open(config(), Files::default());
-    desk.create_topic("orders", 3);
-    join(&mut desk, 1);
+    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    shard.create_topic("orders", 3);
+    join_group(&mut shard, 1);
     for max in [1, 1000] {
-        assert_eq!(list(&mut desk, max), ["9 member 1 of billing: 3 of orders"]);
+        assert_eq!(list_clients(&mut shard, max), ["9 member 1 of billing: 3 of orders"]);
     }
-    leave(&mut desk, 1, LeaveReason::Failed);
-    // One that is not a member leaves nothing.
-    leave(&mut desk, 1, LeaveReason::Closed);
-    join(&mut desk, 2);
-    leave(&mut desk, 2, LeaveReason::Rebalanced);
-    join(&mut desk, 3);
-    close(&mut desk, 9);
-    while desk.left.len() < 3 {
-        desk.advance(1000);
+    leave_group(&mut shard, 1, LeaveReason::Failed);
+    // A leave request of a non-member is not counted.
+    leave_group(&mut shard, 1, LeaveReason::Closed);
+    join_group(&mut shard, 2);
+    leave_group(&mut shard, 2, LeaveReason::Rebalanced);
+    join_group(&mut shard, 3);
+    close(&mut shard, 9);
+    while shard.leave_reasons.len() < 3 {
+        shard.advance(1000);
     }
-    assert_eq!(desk.left, [Left::Failed, Left::Rebalanced, Left::Lost]);
-    assert_eq!(desk.shard.figures().members_left, [0, 1, 1, 1]);
-    assert!(list(&mut desk, 1000).is_empty());
+    assert_eq!(
+        shard.leave_reasons,
+        [MemberLeaveReason::Failed, MemberLeaveReason::Rebalanced, MemberLeaveReason::Lost]
+    );
+    assert_eq!(shard.core.metrics().members_left, [0, 1, 1, 1]);
+    assert!(list_clients(&mut shard, 1000).is_empty());
 }

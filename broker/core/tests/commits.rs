@@ -1,9 +1,9 @@
 //! Commits of several transactions at once, and of delayed half messages.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::desk::{Desk, Files, START, config, numbered_body};
-use crate::transactions::{begin, fetch, pass, send};
-use ringmq_core::{Format, ShardConfig};
+use crate::harness::{MemoryFiles, START, TestShard, config, numbered_body};
+use crate::transactions::{fetch, run_for, send, send_half};
+use ringmq_core::{DataFormat, ShardConfig};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::read_table;
@@ -16,10 +16,11 @@ use ringmq_schema::transaction::{
     EndTransaction, EndTransactionAnswer, EndTransactionArgs, Outcome, TransactionRef,
 };
 
-/// Returns the offsets of those that were committed. `id_low`: what the following ones claim as their id.
-fn commit(desk: &mut Desk, all: &[u64], id_low: u64) -> Vec<u64> {
+/// Commits transactions in one request, and returns the offsets of the committed ones. `id_low` is
+/// the message id given for all but the first.
+fn commit(shard: &mut TestShard, all: &[u64], id_low: u64) -> Vec<u64> {
     let following: Vec<_> = all[1..].iter().map(|it| TransactionRef::new(*it, 0, id_low)).collect();
-    let answer = desk.call(Opcode::EndTransaction, &[], |fbb| {
+    let response = shard.call(Opcode::EndTransaction, &[], |fbb| {
         let following = Some(fbb.create_vector(&following));
         let args = EndTransactionArgs {
             transaction: all[0],
@@ -29,69 +30,73 @@ fn commit(desk: &mut Desk, all: &[u64], id_low: u64) -> Vec<u64> {
         };
         EndTransaction::create(fbb, &args)
     });
-    assert_eq!(answer.status, Status::Ok);
-    let table = read_table::<EndTransactionAnswer<'_>>(&answer.table).unwrap();
+    assert_eq!(response.status, Status::Ok);
+    let table = read_table::<EndTransactionAnswer<'_>>(&response.table).unwrap();
     [table.offset()].into_iter().chain(table.following_offsets().into_iter().flatten()).collect()
 }
 
-fn begin_delayed(desk: &mut Desk, topic: u32, body: &[u8], due: &str) -> Result<u64, Status> {
+fn begin_delayed(shard: &mut TestShard, topic: u32, body: &[u8], due: &str) -> Result<u64, Status> {
     let properties = [(DUE_PROPERTY, due)];
-    let spec =
-        MessageSpec { body, half_of: Some("shop"), properties: &properties, ..Default::default() };
+    let spec = MessageSpec {
+        body,
+        producer_group: Some("shop"),
+        properties: &properties,
+        ..Default::default()
+    };
     let mut run = Vec::new();
     RecordBuilder::new().append(&mut run, topic, 0, &spec).unwrap();
-    let answer = send(desk, &run, topic);
-    if answer.status != Status::Ok {
-        return Err(answer.status);
+    let response = send(shard, &run, topic);
+    if response.status != Status::Ok {
+        return Err(response.status);
     }
-    let position = read_table::<ProduceAnswer<'_>>(&answer.table).unwrap().position();
-    Ok(StoredId { shard: 0, position }.number(1))
+    let position = read_table::<ProduceAnswer<'_>>(&response.table).unwrap().position();
+    Ok(StoredId { shard: 0, position }.to_number(1))
 }
 
 #[test]
 fn one_request_commits_a_bounded_prefix_of_its_transactions_in_order() {
     let config = ShardConfig { tail_cache_bytes: 256 << 20, segment_bytes: 8 << 20, ..config() };
-    let mut desk = Desk::open(config, Files::default());
-    let topic = desk.create_topic("orders", 1);
-    let all: Vec<u64> = (0..270).map(|number| begin(&mut desk, topic, number)).collect();
-    assert_eq!(commit(&mut desk, &all, 2), [0, 1], "the third has another id");
-    assert_eq!(commit(&mut desk, &[all[2], all[3], all[3], all[4]], 0), [2, 3]);
-    assert_eq!(commit(&mut desk, &all[4..], 0).len(), FOLLOWING_COMMITS_MAX + 1);
-    assert_eq!(fetch(&mut desk, topic, 0), Vec::from_iter(0..260));
-    let large = [0; 13].map(|_| begin_delayed(&mut desk, topic, &vec![0; 100_000], "1").unwrap());
-    assert_eq!(commit(&mut desk, &large, 0).len(), 11, "these exceed 1 MiB");
-    assert_eq!(desk.reopened().shard.figures().transactions_open, 12);
+    let mut shard = TestShard::open(config, MemoryFiles::default());
+    let topic = shard.create_topic("orders", 1);
+    let all: Vec<u64> = (0..270).map(|number| send_half(&mut shard, topic, number)).collect();
+    assert_eq!(commit(&mut shard, &all, 2), [0, 1], "the third has another id");
+    assert_eq!(commit(&mut shard, &[all[2], all[3], all[3], all[4]], 0), [2, 3]);
+    assert_eq!(commit(&mut shard, &all[4..], 0).len(), FOLLOWING_COMMITS_MAX + 1);
+    assert_eq!(fetch(&mut shard, topic, 0), Vec::from_iter(0..260));
+    let large = [0; 13].map(|_| begin_delayed(&mut shard, topic, &vec![0; 100_000], "1").unwrap());
+    assert_eq!(commit(&mut shard, &large, 0).len(), 11, "these exceed 1 MiB");
+    assert_eq!(shard.reopen().core.metrics().transactions_open, 12);
 }
 
 /// promise: never-early
 #[test]
 fn a_delayed_half_message_is_delivered_once_after_its_commit_and_its_time() {
-    let mut desk = Desk::open(config(), Files::default());
-    let topic = desk.create_topic("orders", 1);
+    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let topic = shard.create_topic("orders", 1);
     let due = (START.wall_ms + 3_000).to_string();
     let [early, late] = [1, 2]
-        .map(|number| begin_delayed(&mut desk, topic, &numbered_body(number, 100), &due).unwrap());
+        .map(|number| begin_delayed(&mut shard, topic, &numbered_body(number, 100), &due).unwrap());
     for _ in 0..2 {
-        assert_eq!(commit(&mut desk, &[early], 0), [NO_OFFSET]);
-        pass(&mut desk, 500);
-        assert!(fetch(&mut desk, topic, 0).is_empty());
-        desk = desk.reopened();
+        assert_eq!(commit(&mut shard, &[early], 0), [NO_OFFSET]);
+        run_for(&mut shard, 500);
+        assert!(fetch(&mut shard, topic, 0).is_empty());
+        shard = shard.reopen();
     }
-    pass(&mut desk, 4_000);
-    assert_eq!(fetch(&mut desk, topic, 0), [1]);
-    assert_eq!(commit(&mut desk, &[late], 0), [1]);
-    desk = desk.reopened();
-    pass(&mut desk, 4_000);
-    assert_eq!(fetch(&mut desk, topic, 0), [1, 2]);
+    run_for(&mut shard, 4_000);
+    assert_eq!(fetch(&mut shard, topic, 0), [1]);
+    assert_eq!(commit(&mut shard, &[late], 0), [1]);
+    shard = shard.reopen();
+    run_for(&mut shard, 4_000);
+    assert_eq!(fetch(&mut shard, topic, 0), [1, 2]);
 }
 
 #[test]
 fn a_delayed_half_message_needs_a_valid_time_and_a_finalized_upgrade() {
-    let config = ShardConfig { format_max: Format::UNFINALIZED_MAX, ..config() };
-    let mut desk = Desk::open(config, Files::default());
-    let topic = desk.create_topic("orders", 1);
+    let config = ShardConfig { format_max: DataFormat::UNFINALIZED_MAX, ..config() };
+    let mut shard = TestShard::open(config, MemoryFiles::default());
+    let topic = shard.create_topic("orders", 1);
     for due in ["soon", "-5", "9000000000000"] {
-        assert_eq!(begin_delayed(&mut desk, topic, b"x", due), Err(Status::BadRecord), "{due}");
+        assert_eq!(begin_delayed(&mut shard, topic, b"x", due), Err(Status::BadRecord), "{due}");
     }
-    assert!(begin_delayed(&mut desk, topic, b"x", "1").is_err());
+    assert!(begin_delayed(&mut shard, topic, b"x", "1").is_err());
 }

@@ -5,8 +5,8 @@
 //! the simulated world. These tests show that no step relies on a later one.
 #![allow(clippy::unwrap_used)]
 
-use crate::desk::Watch;
-use crate::desk::{Desk, Files, run};
+use crate::harness::CrashPoint;
+use crate::harness::{MemoryFiles, TestShard, build_batch};
 use ringmq_core::{Action, Block, Input, Now, Outbox, Shard, ShardConfig};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{FetchAnswer, FetchQueue};
@@ -14,7 +14,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::{Flush, ProduceAnswer};
-use ringmq_schema::record::{self, Kind};
+use ringmq_schema::record::{self, RecordKind};
 use ringmq_schema::timer::{Recall, RecallArgs};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +26,7 @@ fn config() -> ShardConfig {
         units_in_flight: 2,
         tail_cache_bytes: 32 << 10,
         snapshot_bytes: 100 << 10,
-        snapshot_pause_ms: 0,
+        snapshot_interval_ms: 0,
         retention_ms: 1_500,
         hole_bytes_min: 8 << 10,
         transfer_bytes_min: 4 << 10,
@@ -34,8 +34,8 @@ fn config() -> ShardConfig {
     }
 }
 
-/// Each of these points must have been reached.
-const POINTS: [&str; 19] = [
+/// Each of these crash points must have been reached.
+const CRASH_POINTS: [&str; 19] = [
     "append: a message's unit",
     "timers: set",
     "timers: deliver",
@@ -58,29 +58,31 @@ const POINTS: [&str; 19] = [
 ];
 
 /// Names the step that the shard is about to take.
-fn name(action: &Action<ringmq_sim::memory::SimBlock>) -> &'static str {
+fn step_name(action: &Action<ringmq_sim::memory::SimBlock>) -> &'static str {
     let segment_bytes = config().segment_bytes;
     match action {
         Action::Write { position, block, .. } => {
             let mut kinds = BTreeSet::new();
-            let (mut delivers, mut again) = (false, false);
+            let mut delivers = false;
+            let mut again = false;
             let mut seals = false;
-            let (mut at, bytes) = (record::UNIT_HEADER_BYTES, block.bytes());
+            let mut at = record::UNIT_HEADER_BYTES;
+            let bytes = block.bytes();
             while at < bytes.len() {
-                seals |= bytes[at..].get(6) == Some(&(Kind::Seal as u8));
-                let Ok((next, found)) = record::read_one(bytes, at) else { break };
+                seals |= bytes[at..].get(6) == Some(&(RecordKind::Seal as u8));
+                let Ok((next, found)) = record::read_at(bytes, at) else { break };
                 if let Some(found) = found {
                     let part = found.payload.get(1).copied().unwrap_or(0);
-                    let kind = Kind::from_code(found.header.prefix.kind);
+                    let kind = RecordKind::from_code(found.header.prefix.kind);
                     delivers |= found.header.flags.get() & record::FLAG_DELAYED != 0;
-                    again |= kind == Some(Kind::Timer) && found.header.offset.get() != 0;
+                    again |= kind == Some(RecordKind::Timer) && found.header.offset.get() != 0;
                     kinds.insert((kind.map(|kind| kind as u8), part));
                 }
                 at = next;
             }
-            let has = |kind: Kind| kinds.iter().any(|(found, _)| *found == Some(kind as u8));
+            let has = |kind: RecordKind| kinds.iter().any(|(found, _)| *found == Some(kind as u8));
             let has_part = |part: u8| {
-                kinds.iter().any(|(k, p)| *k == Some(Kind::Snapshot as u8) && *p == part)
+                kinds.iter().any(|(k, p)| *k == Some(RecordKind::Snapshot as u8) && *p == part)
             };
             match () {
                 () if seals => "roll: seal the full one",
@@ -89,14 +91,14 @@ fn name(action: &Action<ringmq_sim::memory::SimBlock>) -> &'static str {
                 }
                 () if has_part(6) => "snapshot: its end",
                 () if has_part(1) => "snapshot: its beginning",
-                () if has(Kind::Snapshot) => "snapshot: a slice",
-                () if has(Kind::Hole) => "holes: record them",
-                () if has(Kind::Epoch) => "open: begin the epoch",
+                () if has(RecordKind::Snapshot) => "snapshot: a slice",
+                () if has(RecordKind::Hole) => "holes: record them",
+                () if has(RecordKind::Epoch) => "open: begin the epoch",
                 () if again => "timers: copy",
-                () if has(Kind::TimerEnd) => "timers: recall",
-                () if has(Kind::Timer) => "timers: set",
+                () if has(RecordKind::TimerEnd) => "timers: recall",
+                () if has(RecordKind::Timer) => "timers: set",
                 () if delivers => "timers: deliver",
-                () if has(Kind::Message) => "append: a message's unit",
+                () if has(RecordKind::Message) => "append: a message's unit",
                 () if kinds.is_empty() => "stop: the last mark",
                 () => "append: other state",
             }
@@ -105,18 +107,18 @@ fn name(action: &Action<ringmq_sim::memory::SimBlock>) -> &'static str {
         Action::MakeSegment { .. } => "roll: make the next segment",
         Action::WriteIndex { .. } => "seal: write the index",
         Action::ReadIndex { read, .. } if read >> 60 == 1 => "timers: read a page of an index",
-        Action::Punch { .. } => "holes: punch",
-        Action::Retire { .. } => "retention: retire a segment",
-        Action::Answer { .. } => "append: acknowledge",
+        Action::PunchHole { .. } => "holes: punch",
+        Action::RetireSegment { .. } => "retention: retire a segment",
+        Action::Respond { .. } => "append: acknowledge",
         _ => "other",
     }
 }
 
 const QUEUES: u32 = 2;
 
-/// What was acknowledged (the number by queue and offset), and what was sent but never answered.
+/// The messages that the shard acknowledged: their numbers by queue and offset.
 #[derive(Default, Clone)]
-struct Journal {
+struct AckJournal {
     acknowledged: BTreeMap<(u32, u64), u64>,
     next: u64,
     /// Delayed messages that were acknowledged: number, due time and position.
@@ -127,157 +129,181 @@ struct Journal {
 
 /// `topics` are one with [`QUEUES`] queues, and one that keeps a message in most segments for
 /// longer.
-fn produce(desk: &mut Desk, topics: [u32; 3], journal: &mut Journal, messages: u64) {
+fn produce(shard: &mut TestShard, topics: [u32; 3], journal: &mut AckJournal, messages: u64) {
     for _ in 0..messages {
-        let (number, queue) = (journal.next, (journal.next % u64::from(QUEUES)) as u32);
+        let number = journal.next;
+        let queue = (journal.next % u64::from(QUEUES)) as u32;
         let is_kept = number % 20 == 7;
         let (topic, queue) = if is_kept { (topics[1], 0) } else { (topics[0], queue) };
         journal.next += 1;
-        let flush = if number % 3 == 0 { Flush::Async } else { Flush::Sync };
+        let flush = if number.is_multiple_of(3) { Flush::Async } else { Flush::Sync };
         // Units of one or two blocks: so in some segments the last unit is one block too short to
         // fill them.
-        let bytes = if number % 4 == 0 { 5000 } else { 1500 };
-        let sent = desk.produce(topic, queue, &run(topic, queue, number, 1, bytes), 1, flush);
-        desk.handle(Input::TurnEnd);
-        let Some(answer) = desk.take(sent).filter(|answer| answer.status == Status::Ok) else {
+        let bytes = if number.is_multiple_of(4) { 5000 } else { 1500 };
+        let sent =
+            shard.produce(topic, queue, &build_batch(topic, queue, number, 1, bytes), 1, flush);
+        shard.handle(Input::TurnEnd);
+        let Some(response) =
+            shard.take_response(sent).filter(|response| response.status == Status::Ok)
+        else {
             continue;
         };
-        let table = read_table::<ProduceAnswer<'_>>(&answer.table).unwrap();
+        let table = read_table::<ProduceAnswer<'_>>(&response.table).unwrap();
         let at = (if is_kept { QUEUES } else { queue }, table.base_offset());
         assert_eq!(journal.acknowledged.insert(at, number), None, "an offset was used twice");
     }
 }
 
 /// Delayed messages have numbers from here on.
-const DELAYED: u64 = 1 << 32;
+const FIRST_DELAYED_NUMBER: u64 = 1 << 32;
 
 /// Sends a delayed message to the topic that keeps its messages.
-fn delay(desk: &mut Desk, topic: u32, journal: &mut Journal, delay_ms: i64) {
-    let (number, deliver_ms) = (DELAYED + journal.next, desk.now.wall_ms + delay_ms);
+fn send_delayed(shard: &mut TestShard, topic: u32, journal: &mut AckJournal, delay_ms: i64) {
+    let number = FIRST_DELAYED_NUMBER + journal.next;
+    let deliver_ms = shard.now.wall_ms + delay_ms;
     journal.next += 1;
     let mut run = Vec::new();
     let message_id = u128::from(number).to_be_bytes();
     let body = number.to_le_bytes();
     let spec = MessageSpec { body: &body, deliver_ms, message_id, ..MessageSpec::default() };
     RecordBuilder::new().append(&mut run, topic, 0, &spec).expect("fits");
-    let sent = desk.produce(topic, 0, &run, 1, Flush::Sync);
-    desk.handle(Input::TurnEnd);
-    let Some(answer) = desk.take(sent).filter(|answer| answer.status == Status::Ok) else { return };
-    let table = read_table::<ProduceAnswer<'_>>(&answer.table).unwrap();
+    let sent = shard.produce(topic, 0, &run, 1, Flush::Sync);
+    shard.handle(Input::TurnEnd);
+    let Some(response) = shard.take_response(sent).filter(|response| response.status == Status::Ok)
+    else {
+        return;
+    };
+    let table = read_table::<ProduceAnswer<'_>>(&response.table).unwrap();
     assert_eq!(table.base_offset(), record::NO_OFFSET);
     journal.delayed.insert(number, (deliver_ms, table.position()));
 }
 
 /// Recalls the last delayed message that was acknowledged.
-fn recall_last(desk: &mut Desk, topic: u32, journal: &mut Journal) {
+fn recall_last(shard: &mut TestShard, topic: u32, journal: &mut AckJournal) {
     let Some((number, (due_ms, position))) = journal.delayed.last_key_value() else { return };
-    let (number, due_ms, position) = (*number, *due_ms, *position);
+    let number = *number;
+    let due_ms = *due_ms;
+    let position = *position;
     let args =
         RecallArgs { moved: false, topic, queue: 0, position, due_ms, id_high: 0, id_low: number };
-    let sent = desk.send(Opcode::Recall, &[], |fbb| Recall::create(fbb, &args));
-    desk.handle(Input::TurnEnd);
-    let done = desk.take(sent).is_some_and(|answer| answer.status == Status::Ok);
+    let sent = shard.send(Opcode::Recall, &[], |fbb| Recall::create(fbb, &args));
+    shard.handle(Input::TurnEnd);
+    let done = shard.take_response(sent).is_some_and(|response| response.status == Status::Ok);
     journal.recalled.insert(number, done);
 }
 
 /// Every delayed message that was not recalled arrives once, at its time.
-fn check_delayed(desk: &Desk, journal: &Journal, seen: &[(u64, i64)], what: &str) {
+fn check_delayed(shard: &TestShard, journal: &AckJournal, seen: &[(u64, i64)], context: &str) {
     let mut arrived = BTreeSet::new();
-    for (number, stored_ms) in seen.iter().filter(|(number, _)| *number >= DELAYED) {
-        assert!(arrived.insert(*number), "{what}: {number} arrived twice");
+    for (number, stored_ms) in seen.iter().filter(|(number, _)| *number >= FIRST_DELAYED_NUMBER) {
+        assert!(arrived.insert(*number), "{context}: {number} arrived twice");
         let known = journal.delayed.get(number);
         // promise: never-early
-        assert!(known.is_none_or(|(due_ms, _)| stored_ms >= due_ms), "{what}: {number} is early");
-        assert_ne!(journal.recalled.get(number), Some(&true), "{what}: {number} was recalled");
+        assert!(
+            known.is_none_or(|(due_ms, _)| stored_ms >= due_ms),
+            "{context}: {number} is early"
+        );
+        assert_ne!(journal.recalled.get(number), Some(&true), "{context}: {number} was recalled");
     }
     for number in journal.delayed.keys() {
         let gone = journal.recalled.contains_key(number) || arrived.contains(number);
-        assert!(gone, "{what}: {number} is lost: {:?}", desk.shard.figures());
+        assert!(gone, "{context}: {number} is lost: {:?}", shard.core.metrics());
     }
 }
 
-fn topics(desk: &mut Desk) -> Option<[u32; 3]> {
+fn create_topics(shard: &mut TestShard) -> Option<[u32; 3]> {
     Some([
-        desk.create_topic_as("orders", QUEUES, 0)?,
-        desk.create_topic_as("kept", 1, 4_000)?,
-        desk.create_topic_as("delayed", 1, 1 << 40)?,
+        shard.try_create_expiring_topic("orders", QUEUES, 0)?,
+        shard.try_create_expiring_topic("kept", 1, 4_000)?,
+        shard.try_create_expiring_topic("delayed", 1, 1 << 40)?,
     ])
 }
 
-/// The shard runs twice. The first run ends cleanly, the second one does not. Returns its steps if
-/// it was not stopped.
-fn live(files: &Files, journal: &mut Journal, stop_at: usize) -> Vec<&'static str> {
-    let watch = Watch { name, stop_at };
-    let mut desk = Desk::watched(config(), files.clone(), watch);
-    let Some(topics) = topics(&mut desk) else { return desk.names };
+/// Runs the shard twice: the first run ends cleanly, the second does not. Returns the steps that it
+/// took before `stop_at`.
+fn run_workload(
+    files: &MemoryFiles,
+    journal: &mut AckJournal,
+    stop_at: usize,
+) -> Vec<&'static str> {
+    let crash_point = CrashPoint { name: step_name, stop_at };
+    let mut shard = TestShard::with_crash_point(config(), files.clone(), crash_point);
+    let Some(topics) = create_topics(&mut shard) else { return shard.step_names };
     for delay_ms in [60_000, 8_000_000, 9_000_000] {
-        delay(&mut desk, topics[2], journal, delay_ms);
+        send_delayed(&mut shard, topics[2], journal, delay_ms);
     }
-    recall_last(&mut desk, topics[2], journal);
-    produce(&mut desk, topics, journal, 120);
-    desk.advance(200);
-    desk.handle(Input::Stop);
-    let (names, is_dead) = (std::mem::take(&mut desk.names), desk.is_dead);
+    recall_last(&mut shard, topics[2], journal);
+    produce(&mut shard, topics, journal, 120);
+    shard.advance(200);
+    shard.handle(Input::Stop);
+    let names = std::mem::take(&mut shard.step_names);
+    let is_dead = shard.has_crashed;
     if is_dead {
         return names;
     }
-    let watch = Watch { name, stop_at: stop_at - names.len() };
-    let mut desk = Desk::watched(config(), files.clone(), watch);
+    let crash_point = CrashPoint { name: step_name, stop_at: stop_at - names.len() };
+    let mut shard = TestShard::with_crash_point(config(), files.clone(), crash_point);
     for _ in 0..6 {
-        produce(&mut desk, topics, journal, 40);
-        delay(&mut desk, topics[2], journal, 700);
-        desk.advance(1000);
+        produce(&mut shard, topics, journal, 40);
+        send_delayed(&mut shard, topics[2], journal, 700);
+        shard.advance(1000);
     }
-    [names, std::mem::take(&mut desk.names)].concat()
+    [names, std::mem::take(&mut shard.step_names)].concat()
 }
 
 /// Everything that was acknowledged can be read, except what has expired. New messages get new
 /// offsets.
-fn check(files: Files, journal: &Journal, what: &str) {
-    let mut desk = Desk::open(config(), files);
-    let topics = topics(&mut desk).expect("answered");
+fn check_recovery(files: MemoryFiles, journal: &AckJournal, context: &str) {
+    let mut shard = TestShard::open(config(), files);
+    let topics = create_topics(&mut shard).expect("answered");
     let kept = (QUEUES, topics[1], 0);
     for (known, topic, queue) in (0..QUEUES).map(|q| (q, topics[0], q)).chain([kept]) {
-        let (mut next, mut end) = (0, false);
+        let mut next = 0;
+        let mut end = false;
         while !end {
-            let sent = desk.fetch(&[FetchQueue::new(topic, queue, next, 0, 0, 0)], 0);
-            let answer = desk.take(sent).expect("answered at once");
-            let numbers = crate::desk::numbers(&answer.run);
-            let table = read_table::<FetchAnswer<'_>>(&answer.table).unwrap();
+            let sent = shard.fetch(&[FetchQueue::new(topic, queue, next, 0, 0, 0)], 0);
+            let response = shard.take_response(sent).expect("answered at once");
+            let numbers = crate::harness::body_numbers(&response.run);
+            let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
             let found = table.queues().and_then(|queues| queues.iter().next());
             let status = found.map_or(Status::Ok, |found| Status::from_code(found.status()));
             match status {
                 Status::OffsetOutOfRange if next == 0 => {
                     next = found.unwrap().min_offset();
-                    assert!(next > 0, "{what}");
+                    assert!(next > 0, "{context}");
                     continue;
                 }
                 Status::Ok => {}
-                other => panic!("{what}: queue {known} at {next}: {other}"),
+                other => panic!("{context}: queue {known} at {next}: {other}"),
             }
             for (offset, number) in (next..).zip(&numbers) {
                 let sent = journal.acknowledged.get(&(known, offset));
-                assert!(sent.is_none_or(|sent| sent == number), "{what}: {known} {offset}");
+                assert!(sent.is_none_or(|sent| sent == number), "{context}: {known} {offset}");
             }
             next += numbers.len() as u64;
             end = numbers.is_empty();
         }
         let last = journal.acknowledged.range((known, 0)..(known + 1, 0)).next_back();
         let acknowledged = last.map_or(0, |((_, offset), _)| offset + 1);
-        assert!(next >= acknowledged, "{what}: queue {known} ends at {next}, not {acknowledged}");
+        assert!(
+            next >= acknowledged,
+            "{context}: queue {known} ends at {next}, not {acknowledged}"
+        );
     }
-    desk.now.wall_ms += 100_000_000;
-    desk.now.mono_us += 100_000_000_000;
+    shard.now.wall_ms += 100_000_000;
+    shard.now.mono_us += 100_000_000_000;
     for _ in 0..20 {
-        desk.handle(Input::Tick);
+        shard.handle(Input::Tick);
     }
     let mut seen = Vec::new();
     let mut next = 0;
     loop {
-        let sent = desk.fetch(&[FetchQueue::new(topics[2], 0, next, 0, 0, 0)], 0);
-        let answer = desk.take(sent).expect("answered at once");
+        let sent = shard.fetch(&[FetchQueue::new(topics[2], 0, next, 0, 0, 0)], 0);
+        let response = shard.take_response(sent).expect("answered at once");
         let before = seen.len();
-        for (found, number) in record::records(&answer.run).zip(crate::desk::numbers(&answer.run)) {
+        for (found, number) in
+            record::records(&response.run).zip(crate::harness::body_numbers(&response.run))
+        {
             seen.push((number, found.unwrap().header.store_ms.get()));
         }
         next += (seen.len() - before) as u64;
@@ -285,47 +311,50 @@ fn check(files: Files, journal: &Journal, what: &str) {
             break;
         }
     }
-    check_delayed(&desk, journal, &seen, what);
+    check_delayed(&shard, journal, &seen, context);
     let mut after = journal.clone();
-    produce(&mut desk, topics, &mut after, 6);
-    assert_eq!(after.acknowledged.len(), journal.acknowledged.len() + 6, "{what}");
+    produce(&mut shard, topics, &mut after, 6);
+    assert_eq!(after.acknowledged.len(), journal.acknowledged.len() + 6, "{context}");
 }
 
 /// promise: ack-is-durable, for every step.
 #[test]
 fn the_shard_may_stop_before_any_step() {
-    let mut journal = Journal::default();
-    let files = Files::default();
-    let all = live(&files, &mut journal, usize::MAX);
-    check(files, &journal, "not stopped");
+    let mut journal = AckJournal::default();
+    let files = MemoryFiles::default();
+    let all = run_workload(&files, &mut journal, usize::MAX);
+    check_recovery(files, &journal, "not stopped");
     assert!(journal.acknowledged.len() == 360 && all.len() > 700, "{}", all.len());
-    for point in POINTS {
+    for point in CRASH_POINTS {
         assert!(all.contains(&point), "{point} is never reached");
     }
     for (stop_at, name) in all.iter().enumerate() {
-        let (mut journal, files) = (Journal::default(), Files::default());
-        let names = live(&files, &mut journal, stop_at);
+        let mut journal = AckJournal::default();
+        let files = MemoryFiles::default();
+        let names = run_workload(&files, &mut journal, stop_at);
         assert_eq!(names, all[..stop_at], "the same steps as before");
-        check(files, &journal, &format!("stopped at {stop_at}, before {name:?}"));
+        check_recovery(files, &journal, &format!("stopped at {stop_at}, before {name:?}"));
     }
 }
 
 /// Recovery may also stop before anything that it writes.
 #[test]
 fn recovery_may_stop_before_anything_it_writes() {
-    let (mut journal, files) = (Journal::default(), Files::default());
-    let all = live(&files, &mut journal, usize::MAX);
-    let mut most = 0;
+    let mut journal = AckJournal::default();
+    let files = MemoryFiles::default();
+    let all = run_workload(&files, &mut journal, usize::MAX);
+    let mut max_calls = 0;
     for stop_at in (0..all.len()).step_by(37) {
-        let (mut journal, files) = (Journal::default(), Files::default());
-        live(&files, &mut journal, stop_at);
+        let mut journal = AckJournal::default();
+        let files = MemoryFiles::default();
+        run_workload(&files, &mut journal, stop_at);
         // Without indexes, there is more to write.
         if stop_at % 2 == 0 {
             files.1.borrow_mut().clear();
         }
         for calls in 0.. {
             let files = files.deep_copy();
-            let mut limited = crate::desk::Limited { files: files.clone(), calls };
+            let mut limited = crate::harness::FailingFiles { files: files.clone(), calls };
             let opened = Shard::open(
                 config(),
                 ringmq_sim::memory::SimMemory,
@@ -335,12 +364,16 @@ fn recovery_may_stop_before_anything_it_writes() {
             );
             let is_open = opened.is_ok();
             drop(opened);
-            check(files, &journal, &format!("stopped at {stop_at}, recovery at call {calls}"));
+            check_recovery(
+                files,
+                &journal,
+                &format!("stopped at {stop_at}, recovery at call {calls}"),
+            );
             if is_open {
-                most = most.max(calls);
+                max_calls = max_calls.max(calls);
                 break;
             }
         }
     }
-    assert!(most >= 3, "{most}");
+    assert!(max_calls >= 3, "{max_calls}");
 }

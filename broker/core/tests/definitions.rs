@@ -1,6 +1,6 @@
 //! Brokers end up with the same topics and groups, and none causes another to lose anything.
 
-use crate::desk::{Desk, Files, config, run};
+use crate::harness::{MemoryFiles, TestShard, build_batch, config};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::access::{
     ChangeAccess, ChangeAccessArgs, ListUsers, ListUsersAnswer, ListUsersArgs, User,
@@ -11,90 +11,93 @@ use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::Flush;
 
-/// A broker's home shard. It marks its changes with its own number.
-fn broker(number: u64) -> Desk {
-    Desk::open(ShardConfig { log_id: number, ..config() }, Files::default())
+/// A broker's home shard. It stamps its changes with `number`.
+fn broker(number: u64) -> TestShard {
+    TestShard::open(ShardConfig { log_id: number, ..config() }, MemoryFiles::default())
 }
 
-struct Made<'a> {
+struct TestTopicSpec<'a> {
     name: &'a str,
     retention_ms: u64,
     shared: bool,
     flush: Flush,
 }
 
-fn made(name: &str) -> Made<'_> {
-    Made { name, retention_ms: 0, shared: true, flush: Flush::Default }
+fn topic_spec(name: &str) -> TestTopicSpec<'_> {
+    TestTopicSpec { name, retention_ms: 0, shared: true, flush: Flush::Default }
 }
 
 /// Creates or alters a topic. Returns its id.
-fn ask(desk: &mut Desk, opcode: Opcode, made: &Made<'_>) -> u32 {
-    let answer = desk.call(opcode, &[], |fbb| {
+fn upsert_topic(shard: &mut TestShard, opcode: Opcode, spec: &TestTopicSpec<'_>) -> u32 {
+    let response = shard.call(opcode, &[], |fbb| {
         let args = TopicArgs {
-            name: Some(fbb.create_string(made.name)),
+            name: Some(fbb.create_string(spec.name)),
             read_queues: 2,
             write_queues: 2,
-            retention_ms: made.retention_ms,
-            shared: made.shared,
-            flush: made.flush.0,
+            retention_ms: spec.retention_ms,
+            shared: spec.shared,
+            flush: spec.flush.0,
             ..TopicArgs::default()
         };
         // Both requests have the topic in the same place.
         let topic = Some(Topic::create(fbb, &args));
         CreateTopic::create(fbb, &CreateTopicArgs { topic })
     });
-    assert_eq!(answer.status, Status::Ok);
-    read_table::<TopicAnswer<'_>>(&answer.table).unwrap().topic().unwrap().id()
+    assert_eq!(response.status, Status::Ok);
+    read_table::<TopicAnswer<'_>>(&response.table).unwrap().topic().unwrap().id()
 }
 
-fn create(desk: &mut Desk, topic: &Made<'_>) -> u32 {
-    ask(desk, Opcode::CreateTopic, topic)
+fn create(shard: &mut TestShard, topic: &TestTopicSpec<'_>) -> u32 {
+    upsert_topic(shard, Opcode::CreateTopic, topic)
 }
 
 #[test]
 fn queues_that_a_topic_no_longer_has_are_read_until_they_are_empty() {
     let config = ShardConfig { retention_ms: 60_000, ..config() };
-    let mut desk = Desk::open(config, Files::default());
-    let topic = desk.create_topic("orders", 4);
-    let sent = desk.produce(topic, 3, &run(topic, 3, 0, 3, 10), 3, Flush::Sync);
-    desk.handle(Input::TurnEnd);
-    assert_eq!(desk.take(sent).unwrap().status, Status::Ok);
-    let answer = desk.call(Opcode::AlterTopic, &[], |fbb| {
+    let mut shard = TestShard::open(config, MemoryFiles::default());
+    let topic = shard.create_topic("orders", 4);
+    let sent = shard.produce(topic, 3, &build_batch(topic, 3, 0, 3, 10), 3, Flush::Sync);
+    shard.handle(Input::TurnEnd);
+    assert_eq!(shard.take_response(sent).unwrap().status, Status::Ok);
+    let response = shard.call(Opcode::AlterTopic, &[], |fbb| {
         let name = Some(fbb.create_string("orders"));
-        let (read_queues, write_queues, closes_from) = (4, 1, 1);
+        let read_queues = 4;
+        let write_queues = 1;
+        let closes_from = 1;
         let args =
             TopicArgs { name, read_queues, write_queues, closes_from, ..TopicArgs::default() };
         let topic = Some(Topic::create(fbb, &args));
         AlterTopic::create(fbb, &AlterTopicArgs { topic })
     });
-    assert_eq!(answer.status, Status::Ok);
-    let read_queues = |desk: &mut Desk| {
-        let answer = desk.call(Opcode::DescribeTopic, &[], |fbb| {
+    assert_eq!(response.status, Status::Ok);
+    let read_queues = |shard: &mut TestShard| {
+        let response = shard.call(Opcode::DescribeTopic, &[], |fbb| {
             let name = Some(fbb.create_string("orders"));
             DescribeTopic::create(fbb, &DescribeTopicArgs { name })
         });
-        read_table::<TopicAnswer<'_>>(&answer.table).unwrap().topic().unwrap().read_queues()
+        read_table::<TopicAnswer<'_>>(&response.table).unwrap().topic().unwrap().read_queues()
     };
-    (0..5).for_each(|_| desk.advance(1_000));
-    let mut desk = desk.reopened();
-    (0..5).for_each(|_| desk.advance(1_000));
-    assert_eq!(read_queues(&mut desk), 4, "a consumer may still need the messages there");
+    (0..5).for_each(|_| shard.advance(1_000));
+    let mut shard = shard.reopen();
+    (0..5).for_each(|_| shard.advance(1_000));
+    assert_eq!(read_queues(&mut shard), 4, "a consumer may still need the messages there");
     // Messages in the active segment do not expire.
     for n in 0..30 {
-        let sent = desk.produce(topic, 0, &run(topic, 0, n * 100, 100, 1000), 100, Flush::Sync);
-        desk.handle(Input::TurnEnd);
-        assert_eq!(desk.take(sent).unwrap().status, Status::Ok);
+        let sent =
+            shard.produce(topic, 0, &build_batch(topic, 0, n * 100, 100, 1000), 100, Flush::Sync);
+        shard.handle(Input::TurnEnd);
+        assert_eq!(shard.take_response(sent).unwrap().status, Status::Ok);
     }
     let expired = (0..200).any(|_| {
-        desk.advance(1_000);
-        desk.handle(Input::TurnEnd);
-        read_queues(&mut desk) == 1
+        shard.advance(1_000);
+        shard.handle(Input::TurnEnd);
+        read_queues(&mut shard) == 1
     });
     assert!(expired, "nothing is left to be read");
 }
 
-/// `to` asks `from` for all definitions and takes over what it needs, until nothing changes.
-pub(crate) fn tell(from: &mut Desk, to: &mut Desk) {
+/// `to` queries all definitions of `from`, and merges them until nothing changes.
+pub(crate) fn sync_definitions(from: &mut TestShard, to: &mut TestShard) {
     let mut after = 0;
     loop {
         let page = from.call(Opcode::QueryDefinitions, &[], |fbb| {
@@ -102,9 +105,9 @@ pub(crate) fn tell(from: &mut Desk, to: &mut Desk) {
         });
         assert_eq!(page.status, Status::Ok);
         for _ in 0..10 {
-            let answer = to.forward(Opcode::TakeDefinitions, &page.table);
-            assert_eq!(answer.status, Status::Ok);
-            let taken = read_table::<TakeDefinitionsAnswer<'_>>(&answer.table).unwrap();
+            let response = to.forward(Opcode::TakeDefinitions, &page.table);
+            assert_eq!(response.status, Status::Ok);
+            let taken = read_table::<TakeDefinitionsAnswer<'_>>(&response.table).unwrap();
             if taken.changed() == 0 {
                 break;
             }
@@ -118,31 +121,31 @@ pub(crate) fn tell(from: &mut Desk, to: &mut Desk) {
 }
 
 /// All topics, with id and retention.
-fn topics(desk: &mut Desk) -> Vec<(String, u32, u64)> {
-    let answer = desk.call(Opcode::ListTopics, &[], |fbb| {
+fn topics(shard: &mut TestShard) -> Vec<(String, u32, u64)> {
+    let response = shard.call(Opcode::ListTopics, &[], |fbb| {
         ListTopics::create(fbb, &ListTopicsArgs { prefix: None })
     });
-    let table = read_table::<ListTopicsAnswer<'_>>(&answer.table).unwrap();
+    let table = read_table::<ListTopicsAnswer<'_>>(&response.table).unwrap();
     let topic = |t: Topic<'_>| (t.name().to_owned(), t.id(), t.retention_ms());
     table.topics().unwrap().iter().map(topic).collect()
 }
 
-fn names(desk: &mut Desk) -> Vec<String> {
-    topics(desk).into_iter().map(|(name, ..)| name).collect()
+fn topic_names(shard: &mut TestShard) -> Vec<String> {
+    topics(shard).into_iter().map(|(name, ..)| name).collect()
 }
 
 /// All groups, with their number of attempts.
-fn groups(desk: &mut Desk) -> Vec<(String, u16)> {
-    let answer = desk.call(Opcode::ListGroups, &[], |fbb| {
+fn groups(shard: &mut TestShard) -> Vec<(String, u16)> {
+    let response = shard.call(Opcode::ListGroups, &[], |fbb| {
         ListGroups::create(fbb, &ListGroupsArgs { prefix: None })
     });
-    let table = read_table::<ListGroupsAnswer<'_>>(&answer.table).unwrap();
+    let table = read_table::<ListGroupsAnswer<'_>>(&response.table).unwrap();
     let group = |g: Group<'_>| (g.name().to_owned(), g.settings().unwrap().max_attempts());
     table.groups().unwrap().iter().map(group).collect()
 }
 
-fn create_group(desk: &mut Desk, name: &str, max_attempts: Option<u16>) {
-    let answer = desk.call(Opcode::CreateGroup, &[], |fbb| {
+fn create_group(shard: &mut TestShard, name: &str, max_attempts: Option<u16>) {
+    let response = shard.call(Opcode::CreateGroup, &[], |fbb| {
         let settings = max_attempts.map(|max_attempts| {
             let args = GroupSettingsArgs { max_attempts, ..GroupSettingsArgs::default() };
             GroupSettings::create(fbb, &args)
@@ -150,107 +153,122 @@ fn create_group(desk: &mut Desk, name: &str, max_attempts: Option<u16>) {
         let name = Some(fbb.create_string(name));
         CreateGroup::create(fbb, &CreateGroupArgs { name, settings })
     });
-    assert_eq!(answer.status, Status::Ok);
+    assert_eq!(response.status, Status::Ok);
 }
 
-fn delete_group(desk: &mut Desk, name: &str) {
-    let answer = desk.call(Opcode::DeleteGroup, &[], |fbb| {
+fn delete_group(shard: &mut TestShard, name: &str) {
+    let response = shard.call(Opcode::DeleteGroup, &[], |fbb| {
         let name = Some(fbb.create_string(name));
         DeleteGroup::create(fbb, &DeleteGroupArgs { name, change: 0 })
     });
-    assert_eq!(answer.status, Status::Ok);
+    assert_eq!(response.status, Status::Ok);
 }
 
 #[test]
-fn a_broker_that_was_away_takes_over_what_changed() {
-    let (mut a, mut b) = (broker(1), broker(2));
+fn a_broker_that_was_offline_catches_up_on_changes() {
+    let mut a = broker(1);
+    let mut b = broker(2);
     for name in ["kept", "altered", "deleted"] {
-        create(&mut a, &made(name));
+        create(&mut a, &topic_spec(name));
     }
     for name in ["kept", "deleted"] {
         create_group(&mut a, name, Some(3));
     }
-    tell(&mut a, &mut b);
+    sync_definitions(&mut a, &mut b);
     assert_eq!(topics(&mut a), topics(&mut b));
     assert_eq!(groups(&mut b), [("deleted".to_owned(), 3), ("kept".to_owned(), 3)]);
-    // From here on `b` is away.
+    // From here on `b` is offline.
     a.delete_topic("deleted");
-    ask(&mut a, Opcode::AlterTopic, &Made { retention_ms: 77, ..made("altered") });
-    create(&mut a, &made("new"));
+    upsert_topic(
+        &mut a,
+        Opcode::AlterTopic,
+        &TestTopicSpec { retention_ms: 77, ..topic_spec("altered") },
+    );
+    create(&mut a, &topic_spec("new"));
     delete_group(&mut a, "deleted");
     create_group(&mut a, "new", Some(2));
-    let mut b = b.reopened();
-    tell(&mut b, &mut a);
-    assert_eq!(names(&mut a), ["altered", "kept", "new"], "an older broker changes nothing");
-    tell(&mut a, &mut b);
+    let mut b = b.reopen();
+    sync_definitions(&mut b, &mut a);
+    assert_eq!(topic_names(&mut a), ["altered", "kept", "new"], "an older broker changes nothing");
+    sync_definitions(&mut a, &mut b);
     assert_eq!(topics(&mut a), topics(&mut b));
     assert_eq!(groups(&mut a), groups(&mut b));
     assert_eq!(groups(&mut b), [("kept".to_owned(), 3), ("new".to_owned(), 2)]);
     // This also holds if both were stopped in between, and the log begins with a snapshot.
-    let (mut a, mut b) = (a.reopened(), b.reopened());
+    let mut a = a.reopen();
+    let mut b = b.reopen();
     let before = topics(&mut a);
-    tell(&mut b, &mut a);
-    tell(&mut a, &mut b);
+    sync_definitions(&mut b, &mut a);
+    sync_definitions(&mut a, &mut b);
     assert_eq!((topics(&mut a), topics(&mut b)), (before.clone(), before));
 }
 
 #[test]
-fn an_empty_broker_makes_nobody_lose_anything() {
-    let (mut a, mut empty) = (broker(1), broker(2));
-    let topic = create(&mut a, &made("orders"));
+fn syncing_with_an_empty_broker_loses_nothing() {
+    let mut a = broker(1);
+    let mut empty = broker(2);
+    let topic = create(&mut a, &topic_spec("orders"));
     create_group(&mut a, "billing", Some(5));
-    let sent = a.produce(topic, 0, &run(topic, 0, 0, 3, 10), 3, Flush::Sync);
+    let sent = a.produce(topic, 0, &build_batch(topic, 0, 0, 3, 10), 3, Flush::Sync);
     a.handle(Input::TurnEnd);
-    assert_eq!(a.take(sent).unwrap().status, Status::Ok);
-    tell(&mut empty, &mut a);
+    assert_eq!(a.take_response(sent).unwrap().status, Status::Ok);
+    sync_definitions(&mut empty, &mut a);
     assert_eq!(topics(&mut a), [("orders".to_owned(), topic, 0)]);
-    tell(&mut a, &mut empty);
-    assert_eq!(names(&mut empty), ["orders"]);
+    sync_definitions(&mut a, &mut empty);
+    assert_eq!(topic_names(&mut empty), ["orders"]);
     assert_eq!(groups(&mut empty), [("billing".to_owned(), 5)]);
 }
 
 #[test]
 fn a_topic_that_was_deleted_and_created_again_is_a_new_one() {
-    let (mut a, mut b, mut c) = (broker(1), broker(2), broker(3));
-    let old = create(&mut a, &made("orders"));
-    tell(&mut a, &mut b);
-    tell(&mut a, &mut c);
+    let mut a = broker(1);
+    let mut b = broker(2);
+    let mut c = broker(3);
+    let old = create(&mut a, &topic_spec("orders"));
+    sync_definitions(&mut a, &mut b);
+    sync_definitions(&mut a, &mut c);
     a.delete_topic("orders");
-    let new = create(&mut a, &made("orders"));
+    let new = create(&mut a, &topic_spec("orders"));
     assert_ne!(old, new);
     // A broker that has the old topic can neither restore it nor cause the new one to be deleted.
-    tell(&mut b, &mut a);
+    sync_definitions(&mut b, &mut a);
     assert_eq!(topics(&mut a), [("orders".to_owned(), new, 0)]);
-    tell(&mut a, &mut b);
+    sync_definitions(&mut a, &mut b);
     let anew = topics(&mut b);
     assert_eq!(anew, [("orders".to_owned(), old + 1, 0)], "without the messages of the old one");
     // A deletion also reaches a broker that learns of it from a third one.
-    tell(&mut b, &mut c);
+    sync_definitions(&mut b, &mut c);
     assert_eq!(topics(&mut c), anew);
-    tell(&mut c, &mut b);
+    sync_definitions(&mut c, &mut b);
     assert_eq!(topics(&mut b), anew);
 }
 
 #[test]
 fn topics_and_settings_for_one_broker_stay_there() {
-    let (mut a, mut b) = (broker(1), broker(2));
-    let own = |name, retention_ms| Made { retention_ms, shared: false, ..made(name) };
+    let mut a = broker(1);
+    let mut b = broker(2);
+    let own =
+        |name, retention_ms| TestTopicSpec { retention_ms, shared: false, ..topic_spec(name) };
     create(&mut a, &own("here", 0));
-    create(&mut a, &made("both"));
-    tell(&mut a, &mut b);
-    assert_eq!(names(&mut b), ["both"]);
-    ask(&mut a, Opcode::AlterTopic, &own("both", 5));
-    tell(&mut a, &mut b);
+    create(&mut a, &topic_spec("both"));
+    sync_definitions(&mut a, &mut b);
+    assert_eq!(topic_names(&mut b), ["both"]);
+    upsert_topic(&mut a, Opcode::AlterTopic, &own("both", 5));
+    sync_definitions(&mut a, &mut b);
     assert_eq!(topics(&mut b)[0].2, 0);
     // A later change on all brokers applies there too.
     b.advance(1);
-    ask(&mut b, Opcode::AlterTopic, &Made { retention_ms: 9, ..made("both") });
-    tell(&mut b, &mut a);
+    upsert_topic(
+        &mut b,
+        Opcode::AlterTopic,
+        &TestTopicSpec { retention_ms: 9, ..topic_spec("both") },
+    );
+    sync_definitions(&mut b, &mut a);
     let both = topics(&mut a).into_iter().find(|(name, ..)| name == "both");
     assert_eq!(both.unwrap().2, 9);
     // Groups belong to all brokers.
     create_group(&mut b, "g", Some(4));
-    tell(&mut b, &mut a);
+    sync_definitions(&mut b, &mut a);
     assert_eq!(groups(&mut a), [("g".to_owned(), 4)]);
 }
 
@@ -259,51 +277,66 @@ fn a_topic_that_is_created_twice_keeps_the_longer_retention_until_it_is_altered(
     const MONTH: u64 = 30 * 86_400_000;
     for (first, second, kept) in [(MONTH, 0, MONTH), (0, 5, 0), (5, MONTH, MONTH)] {
         let open = |log_id| ShardConfig { log_id, retention_ms: MONTH / 10, ..config() };
-        let [mut a, mut b] = [1, 2].map(|number| Desk::open(open(number), Files::default()));
-        create(&mut a, &Made { retention_ms: first, ..made("t") });
+        let [mut a, mut b] =
+            [1, 2].map(|number| TestShard::open(open(number), MemoryFiles::default()));
+        create(&mut a, &TestTopicSpec { retention_ms: first, ..topic_spec("t") });
         b.advance(1_000);
-        create(&mut b, &Made { retention_ms: second, ..made("t") });
+        create(&mut b, &TestTopicSpec { retention_ms: second, ..topic_spec("t") });
         for _ in 0..2 {
-            tell(&mut a, &mut b);
-            tell(&mut b, &mut a);
+            sync_definitions(&mut a, &mut b);
+            sync_definitions(&mut b, &mut a);
             assert_eq!(topics(&mut a)[0].2, kept);
         }
         assert_eq!(topics(&mut b)[0].2, kept);
-        ask(&mut b, Opcode::AlterTopic, &Made { retention_ms: 9, ..made("t") });
-        tell(&mut b, &mut a);
+        upsert_topic(
+            &mut b,
+            Opcode::AlterTopic,
+            &TestTopicSpec { retention_ms: 9, ..topic_spec("t") },
+        );
+        sync_definitions(&mut b, &mut a);
         assert_eq!(topics(&mut a)[0].2, 9);
     }
 }
 
 #[test]
 fn a_topic_that_is_created_twice_keeps_its_synchronous_flush() {
-    let (default, sync, not_sync) = (Flush::Default, Flush::Sync, Flush::Async);
+    let default = Flush::Default;
+    let sync = Flush::Sync;
+    let not_sync = Flush::Async;
     for (first, second, kept) in
         [(sync, not_sync, sync), (default, not_sync, default), (not_sync, sync, sync)]
     {
-        let (mut a, mut b) = (broker(1), broker(2));
-        create(&mut a, &Made { flush: first, ..made("t") });
+        let mut a = broker(1);
+        let mut b = broker(2);
+        create(&mut a, &TestTopicSpec { flush: first, ..topic_spec("t") });
         b.advance(1_000);
-        create(&mut b, &Made { flush: second, ..made("t") });
-        tell(&mut b, &mut a);
-        tell(&mut a, &mut b);
-        for desk in [&mut a, &mut b] {
-            let answer = desk.call(Opcode::ListTopics, &[], |fbb| {
+        create(&mut b, &TestTopicSpec { flush: second, ..topic_spec("t") });
+        sync_definitions(&mut b, &mut a);
+        sync_definitions(&mut a, &mut b);
+        for shard in [&mut a, &mut b] {
+            let response = shard.call(Opcode::ListTopics, &[], |fbb| {
                 ListTopics::create(fbb, &ListTopicsArgs { prefix: None })
             });
-            let table = read_table::<ListTopicsAnswer<'_>>(&answer.table).unwrap();
+            let table = read_table::<ListTopicsAnswer<'_>>(&response.table).unwrap();
             assert_eq!(Flush(table.topics().unwrap().get(0).flush()), kept);
         }
     }
 }
 
 /// Creates, changes or deletes a user.
-fn change_user(desk: &mut Desk, name: &str, administrator: Option<bool>, creates: bool) -> Status {
-    let answer = desk.call(Opcode::ChangeAccess, &[], |fbb| {
+fn change_user(
+    shard: &mut TestShard,
+    name: &str,
+    administrator: Option<bool>,
+    creates: bool,
+) -> Status {
+    let response = shard.call(Opcode::ChangeAccess, &[], |fbb| {
         let user = administrator.map(|is_administrator| {
-            let keys = ringmq_access::scram::Keys::of_nobody(b"", name);
-            let (name, rules) = (name.to_owned(), Vec::new());
-            let (quotas, access_keys) = (ringmq_access::Quotas::default(), Vec::new());
+            let keys = ringmq_access::scram::ScramKeys::decoy(b"", name);
+            let name = name.to_owned();
+            let rules = Vec::new();
+            let quotas = ringmq_access::UserQuotas::default();
+            let access_keys = Vec::new();
             let user = ringmq_access::User {
                 name,
                 keys,
@@ -322,15 +355,15 @@ fn change_user(desk: &mut Desk, name: &str, administrator: Option<bool>, creates
             &ChangeAccessArgs { user, deleted, creates, ..Default::default() },
         )
     });
-    answer.status
+    response.status
 }
 
 /// Names of all users; those of administrators with a star.
-fn users(desk: &mut Desk) -> Vec<String> {
-    let answer = desk.call(Opcode::ListUsers, &[], |fbb| {
+fn users(shard: &mut TestShard) -> Vec<String> {
+    let response = shard.call(Opcode::ListUsers, &[], |fbb| {
         ListUsers::create(fbb, &ListUsersArgs { own: false, prefix: None })
     });
-    let table = read_table::<ListUsersAnswer<'_>>(&answer.table).unwrap();
+    let table = read_table::<ListUsersAnswer<'_>>(&response.table).unwrap();
     let users = table.users().unwrap();
     assert!(users.iter().all(|user| user.keys().is_none()), "clients get no keys");
     let star = |user: &User<'_>| if user.administrator() { "*" } else { "" };
@@ -339,7 +372,8 @@ fn users(desk: &mut Desk) -> Vec<String> {
 
 #[test]
 fn changes_of_users_merge_on_all_brokers_and_after_restarts() {
-    let (mut a, mut b) = (broker(1), broker(2));
+    let mut a = broker(1);
+    let mut b = broker(2);
     assert_eq!(
         change_user(&mut a, "ann", Some(false), true),
         Status::BadRequest,
@@ -351,31 +385,31 @@ fn changes_of_users_merge_on_all_brokers_and_after_restarts() {
     for name in ["bob", "eve"] {
         assert_eq!(change_user(&mut a, name, Some(false), true), Status::Ok);
     }
-    tell(&mut a, &mut b);
+    sync_definitions(&mut a, &mut b);
     assert_eq!(users(&mut b), ["ann*", "bob", "eve"]);
-    // Each changes one while the other is away.
+    // Each broker changes users while the other is offline.
     a.advance(10);
     assert_eq!(change_user(&mut a, "bob", None, false), Status::Ok);
     b.advance(20);
     assert_eq!(change_user(&mut b, "eve", Some(true), false), Status::Ok);
     assert_eq!(change_user(&mut b, "bob", Some(false), false), Status::Ok);
-    (a, b) = (a.reopened(), b.reopened());
-    tell(&mut a, &mut b);
-    tell(&mut b, &mut a);
-    for desk in [&mut a, &mut b] {
-        assert_eq!(users(desk), ["ann*", "eve*"], "no alter revives bob");
+    (a, b) = (a.reopen(), b.reopen());
+    sync_definitions(&mut a, &mut b);
+    sync_definitions(&mut b, &mut a);
+    for shard in [&mut a, &mut b] {
+        assert_eq!(users(shard), ["ann*", "eve*"], "no alter revives bob");
     }
     assert_eq!(change_user(&mut b, "bob", Some(false), true), Status::Ok);
-    tell(&mut b, &mut a);
+    sync_definitions(&mut b, &mut a);
     a.advance(30);
     assert_eq!(change_user(&mut a, "bob", None, false), Status::Ok);
-    tell(&mut b, &mut a);
+    sync_definitions(&mut b, &mut a);
     assert_eq!(users(&mut a), ["ann*", "eve*"], "nobody brings back a deleted user");
-    tell(&mut a, &mut b);
+    sync_definitions(&mut a, &mut b);
     assert_eq!(change_user(&mut b, "ann", None, false), Status::Ok);
     assert_eq!(change_user(&mut b, "eve", None, false), Status::BadRequest, "the last one stays");
     // A clean stop writes a snapshot, and the next start reads it.
     b.handle(Input::Stop);
-    b.carry_out();
-    assert_eq!(users(&mut b.reopened()), ["eve*"]);
+    b.run_actions();
+    assert_eq!(users(&mut b.reopen()), ["eve*"]);
 }

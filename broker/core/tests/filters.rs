@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::desk::{Answer, Desk, Files, numbered_body, numbers};
+use crate::harness::{MemoryFiles, TestResponse, TestShard, body_numbers, numbered_body};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::connection::Refusal;
@@ -32,8 +32,9 @@ fn config() -> ShardConfig {
     }
 }
 
-/// Message `n`. Its number and region are properties, and its tag says whether the number is even.
-fn message(topic: u32, queue: u32, n: u64, bytes: usize, out: &mut Vec<u8>) {
+/// Appends message `n` to `out`. Its number and region are properties, and its tag says whether the
+/// number is even.
+fn append_message(topic: u32, queue: u32, n: u64, bytes: usize, out: &mut Vec<u8>) {
     let body = numbered_body(n, bytes);
     let number = n.to_string();
     let region = ["eu", "us", "asia"][(n % 3) as usize];
@@ -44,27 +45,29 @@ fn message(topic: u32, queue: u32, n: u64, bytes: usize, out: &mut Vec<u8>) {
 }
 
 /// Queue `n % QUEUES` gets message `n`.
-fn fill(desk: &mut Desk, topic: u32, numbers: std::ops::Range<u64>, bytes: usize) {
+fn fill(shard: &mut TestShard, topic: u32, numbers: std::ops::Range<u64>, bytes: usize) {
     for n in numbers {
         let queue = (n % u64::from(QUEUES)) as u32;
         let mut run = Vec::new();
-        message(topic, queue, n, bytes, &mut run);
-        let sent = desk.produce(topic, queue, &run, 1, Flush::Sync);
+        append_message(topic, queue, n, bytes, &mut run);
+        let sent = shard.produce(topic, queue, &run, 1, Flush::Sync);
         if n % 4 == 3 {
-            desk.handle(Input::TurnEnd);
+            shard.handle(Input::TurnEnd);
         }
         if n % 100 == 99 {
-            desk.advance(10);
+            shard.advance(10);
         }
-        desk.answers.retain(|answer| answer.correlation != sent || answer.status != Status::Ok);
+        shard
+            .responses
+            .retain(|response| response.correlation != sent || response.status != Status::Ok);
     }
-    desk.handle(Input::TurnEnd);
-    desk.answers.retain(|answer| answer.status != Status::Ok);
-    assert!(desk.answers.is_empty(), "{:?}", desk.answers);
+    shard.handle(Input::TurnEnd);
+    shard.responses.retain(|response| response.status != Status::Ok);
+    assert!(shard.responses.is_empty(), "{:?}", shard.responses);
 }
 
-fn send(desk: &mut Desk, sql: &[&str], queues: &[FetchQueue], wait_ms: u32) -> u64 {
-    desk.send(Opcode::Fetch, &[], |fbb| {
+fn send_fetch(shard: &mut TestShard, sql: &[&str], queues: &[FetchQueue], wait_ms: u32) -> u64 {
+    shard.send(Opcode::Fetch, &[], |fbb| {
         let filters: Vec<_> = sql
             .iter()
             .map(|sql| {
@@ -78,33 +81,35 @@ fn send(desk: &mut Desk, sql: &[&str], queues: &[FetchQueue], wait_ms: u32) -> u
     })
 }
 
-fn next(answer: &Answer, queue: u32) -> Option<u64> {
-    let table = read_table::<FetchAnswer<'_>>(&answer.table).unwrap();
+fn next_offset(response: &TestResponse, queue: u32) -> Option<u64> {
+    let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
     let found = table.queues()?.iter().find(|found| found.queue() == queue)?;
     assert_eq!(found.status(), 0);
     Some(found.next_offset())
 }
 
-/// Reads all queues to their ends with a filter. Returns the messages, and the number of answers.
+/// Reads all queues to their ends with a filter. Returns the messages, and the number of responses.
 fn read_all(
-    desk: &mut Desk,
+    shard: &mut TestShard,
     topic: u32,
     sql: &str,
     ends: [u64; QUEUES as usize],
 ) -> (Vec<u64>, u32) {
-    let (mut at, mut all, mut rounds) = ([0; QUEUES as usize], Vec::new(), 0);
+    let mut at = [0; QUEUES as usize];
+    let mut all = Vec::new();
+    let mut rounds = 0;
     while at != ends {
         let queues: Vec<FetchQueue> =
             (0..QUEUES).map(|q| FetchQueue::new(topic, q, at[q as usize], 0, 1, 0)).collect();
-        let sent = send(desk, &[sql], &queues, 0);
-        let answer = desk.take(sent).expect("answered at once");
-        assert_eq!(answer.status, Status::Ok);
+        let sent = send_fetch(shard, &[sql], &queues, 0);
+        let response = shard.take_response(sent).expect("answered at once");
+        assert_eq!(response.status, Status::Ok);
         let before = at;
         for queue in 0..QUEUES {
-            at[queue as usize] = next(&answer, queue).unwrap_or(at[queue as usize]);
+            at[queue as usize] = next_offset(&response, queue).unwrap_or(at[queue as usize]);
         }
         assert_ne!(before, at, "the count makes progress");
-        all.extend(numbers(&answer.run));
+        all.extend(body_numbers(&response.run));
         rounds += 1;
         assert!(rounds < 10_000);
     }
@@ -112,9 +117,9 @@ fn read_all(
     (all, rounds)
 }
 
-type IsWanted = fn(u64) -> bool;
+type MatchPredicate = fn(u64) -> bool;
 
-const FILTERS: [(&str, IsWanted); 6] = [
+const FILTERS: [(&str, MatchPredicate); 6] = [
     ("region = 'eu'", |n| n % 3 == 0),
     ("n BETWEEN 500 AND 509.5 OR n = 7", |n| (500..510).contains(&n) || n == 7),
     ("TAGS = 'odd' AND region <> 'us'", |n| n % 2 == 1 && n % 3 != 1),
@@ -127,138 +132,139 @@ const FILTERS: [(&str, IsWanted); 6] = [
 #[test]
 fn filters_return_the_same_from_memory_from_disk_and_after_a_restart() {
     const COUNT: u64 = 2000;
-    let files = Files::default();
-    let mut desk = Desk::open(config(), files.clone());
-    let topic = desk.create_topic("t", QUEUES);
-    fill(&mut desk, topic, 0..COUNT, 600);
+    let files = MemoryFiles::default();
+    let mut shard = TestShard::open(config(), files.clone());
+    let topic = shard.create_topic("t", QUEUES);
+    fill(&mut shard, topic, 0..COUNT, 600);
     assert!(files.1.borrow().len() > 5, "most lies in sealed segments");
     let ends = [COUNT / 2; QUEUES as usize];
     // With a cache for reads, and without one.
     for read_cache_bytes in [16 << 20, 0] {
-        for (sql, is_wanted) in FILTERS {
-            let expected: Vec<u64> = (0..COUNT).filter(|n| is_wanted(*n)).collect();
-            let left_out = desk.shard.figures().sql_left_out;
-            let (found, _) = read_all(&mut desk, topic, sql, ends);
+        for (sql, is_match) in FILTERS {
+            let expected: Vec<u64> = (0..COUNT).filter(|n| is_match(*n)).collect();
+            let skipped = shard.core.metrics().sql_filtered_out;
+            let (found, _) = read_all(&mut shard, topic, sql, ends);
             assert_eq!(found, expected, "{sql}");
-            let left_out = desk.shard.figures().sql_left_out - left_out;
-            assert_eq!(left_out, COUNT - expected.len() as u64, "{sql}: counted");
+            let skipped = shard.core.metrics().sql_filtered_out - skipped;
+            assert_eq!(skipped, COUNT - expected.len() as u64, "{sql}: counted");
         }
-        assert_eq!(desk.transfers, 0, "a run from the file may hold messages that do not match");
-        assert!(desk.reads > 0);
-        desk = Desk::open(ShardConfig { read_cache_bytes, ..config() }, files.clone());
+        assert_eq!(shard.transfers, 0, "a run from the file may hold messages that do not match");
+        assert!(shard.reads > 0);
+        shard = TestShard::open(ShardConfig { read_cache_bytes, ..config() }, files.clone());
     }
 }
 
-/// A record that its tag excludes is not read.
 #[test]
 fn records_that_their_tag_excludes_are_not_read() {
-    let files = Files::default();
-    let mut desk = Desk::open(config(), files.clone());
-    let topic = desk.create_topic("t", QUEUES);
-    fill(&mut desk, topic, 0..1000, 600);
-    let mut desk = Desk::open(config(), files);
-    let (found, _) = read_all(&mut desk, topic, "TAGS = 'none' AND n > 5", [500, 500]);
+    let files = MemoryFiles::default();
+    let mut shard = TestShard::open(config(), files.clone());
+    let topic = shard.create_topic("t", QUEUES);
+    fill(&mut shard, topic, 0..1000, 600);
+    let mut shard = TestShard::open(config(), files);
+    let (found, _) = read_all(&mut shard, topic, "TAGS = 'none' AND n > 5", [500, 500]);
     assert!(found.is_empty());
-    assert_eq!(desk.reads, 0);
-    let (found, _) = read_all(&mut desk, topic, "TAGS = 'none' OR n = 5", [500, 500]);
+    assert_eq!(shard.reads, 0);
+    let (found, _) = read_all(&mut shard, topic, "TAGS = 'none' OR n = 5", [500, 500]);
     assert_eq!(found, [5]);
-    assert!(desk.reads > 0);
+    assert!(shard.reads > 0);
 }
 
-/// A long poll is answered when a matching message arrives, and not before its time otherwise.
+/// A long poll returns when a matching message arrives, and not before its timeout otherwise.
 #[test]
 fn a_long_poll_waits_for_a_message_that_matches() {
-    let mut desk = Desk::open(config(), Files::default());
-    let topic = desk.create_topic("t", QUEUES);
+    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let topic = shard.create_topic("t", QUEUES);
     let queue = [FetchQueue::new(topic, 0, 0, 0, 1, 0)];
-    let sent = send(&mut desk, &["n = 8"], &queue, 10_000);
-    fill(&mut desk, topic, 0..8, 10);
-    assert!(desk.take(sent).is_none());
+    let sent = send_fetch(&mut shard, &["n = 8"], &queue, 10_000);
+    fill(&mut shard, topic, 0..8, 10);
+    assert!(shard.take_response(sent).is_none());
     let mut run = Vec::new();
-    message(topic, 0, 8, 10, &mut run);
-    desk.produce(topic, 0, &run, 1, Flush::Sync);
-    desk.handle(Input::TurnEnd);
-    let answer = desk.take(sent).unwrap();
-    assert_eq!((numbers(&answer.run), next(&answer, 0)), (vec![8], Some(5)));
-    assert_eq!(desk.shard.figures().sql_left_out, 4);
-    // When its time is over, the answer says how far the shard has looked.
-    let sent = send(&mut desk, &["n = 9"], &queue, 1000);
-    assert!(desk.take(sent).is_none());
-    desk.advance(1000);
-    let answer = desk.take(sent).unwrap();
-    assert_eq!((answer.run.len(), next(&answer, 0)), (0, Some(5)));
+    append_message(topic, 0, 8, 10, &mut run);
+    shard.produce(topic, 0, &run, 1, Flush::Sync);
+    shard.handle(Input::TurnEnd);
+    let response = shard.take_response(sent).unwrap();
+    assert_eq!((body_numbers(&response.run), next_offset(&response, 0)), (vec![8], Some(5)));
+    assert_eq!(shard.core.metrics().sql_filtered_out, 4);
+    // After the timeout, the response says how far the shard has scanned.
+    let sent = send_fetch(&mut shard, &["n = 9"], &queue, 1000);
+    assert!(shard.take_response(sent).is_none());
+    shard.advance(1000);
+    let response = shard.take_response(sent).unwrap();
+    assert_eq!((response.run.len(), next_offset(&response, 0)), (0, Some(5)));
 }
 
 /// promise: isolation. A fetch costs a bounded amount of work, and always makes progress.
 #[test]
 fn a_filter_does_bounded_work_and_continues_where_it_stopped() {
     let config = ShardConfig { tail_cache_bytes: 64 << 20, segment_bytes: 64 << 20, ..config() };
-    let files = Files::default();
-    let mut desk = Desk::open(config.clone(), files.clone());
-    let topic = desk.create_topic("t", QUEUES);
-    fill(&mut desk, topic, 0..8000, 8);
+    let files = MemoryFiles::default();
+    let mut shard = TestShard::open(config.clone(), files.clone());
+    let topic = shard.create_topic("t", QUEUES);
+    fill(&mut shard, topic, 0..8000, 8);
     let terms = vec!["region CONTAINS 'x'"; 150].join(" OR ");
-    let (ends, some) = ([4000, 4000], "n = 7999");
-    let (found, cheap) = read_all(&mut desk, topic, some, ends);
+    let ends = [4000, 4000];
+    let some = "n = 7999";
+    let (found, cheap) = read_all(&mut shard, topic, some, ends);
     assert_eq!(found, [7999]);
     assert!((5..20).contains(&cheap), "{cheap}");
-    let (found, dear) = read_all(&mut desk, topic, &terms, ends);
+    let (found, costly) = read_all(&mut shard, topic, &terms, ends);
     assert!(found.is_empty());
-    assert!((cheap * 3..500).contains(&dear), "{dear}");
+    assert!((cheap * 3..500).contains(&costly), "{costly}");
     // The same holds for reads from disk, even if nothing that was read is kept.
     for read_cache_bytes in [16 << 20, 0] {
         let config = ShardConfig { read_cache_bytes, ..config.clone() };
-        let mut desk = Desk::open(config, files.clone());
-        assert_eq!(read_all(&mut desk, topic, some, ends).0, [7999]);
-        assert!(read_all(&mut desk, topic, &terms, ends).0.is_empty());
+        let mut shard = TestShard::open(config, files.clone());
+        assert_eq!(read_all(&mut shard, topic, some, ends).0, [7999]);
+        assert!(read_all(&mut shard, topic, &terms, ends).0.is_empty());
     }
     // One message costs more than a fetch may spend. The fetch still makes progress.
     let value = "y".repeat(30_000);
     let mut run = Vec::new();
     for body in [8000u64, 8001, 8002] {
-        let (body, properties) = (body.to_le_bytes(), [("region", value.as_str())]);
+        let body = body.to_le_bytes();
+        let properties = [("region", value.as_str())];
         let spec = MessageSpec { body: &body, properties: &properties, ..MessageSpec::default() };
         RecordBuilder::new().append(&mut run, topic, 0, &spec).unwrap();
     }
-    desk.produce(topic, 0, &run, 3, Flush::Sync);
-    desk.handle(Input::TurnEnd);
-    assert!(read_all(&mut desk, topic, &terms, [4003, 4000]).0.is_empty());
+    shard.produce(topic, 0, &run, 3, Flush::Sync);
+    shard.handle(Input::TurnEnd);
+    assert!(read_all(&mut shard, topic, &terms, [4003, 4000]).0.is_empty());
     let all = format!("{terms} OR region STARTSWITH 'yyy'");
-    assert_eq!(read_all(&mut desk, topic, &all, [4003, 4000]).0, [8000, 8001, 8002]);
-    let mut desk = Desk::open(config, files);
-    assert_eq!(read_all(&mut desk, topic, &all, [4003, 4000]).0, [8000, 8001, 8002]);
+    assert_eq!(read_all(&mut shard, topic, &all, [4003, 4000]).0, [8000, 8001, 8002]);
+    let mut shard = TestShard::open(config, files);
+    assert_eq!(read_all(&mut shard, topic, &all, [4003, 4000]).0, [8000, 8001, 8002]);
 }
 
 /// The broker does not apply filters to what it cannot verify: the consumer sets it aside.
 #[test]
-fn a_damaged_payload_goes_to_the_consumer() {
-    let files = Files::default();
-    let mut desk = Desk::open(config(), files.clone());
-    let topic = desk.create_topic("t", QUEUES);
-    fill(&mut desk, topic, 0..400, 600);
-    desk.handle(Input::Stop);
-    let mut damaged = 0;
+fn a_corrupt_payload_goes_to_the_consumer() {
+    let files = MemoryFiles::default();
+    let mut shard = TestShard::open(config(), files.clone());
+    let topic = shard.create_topic("t", QUEUES);
+    fill(&mut shard, topic, 0..400, 600);
+    shard.handle(Input::Stop);
+    let mut corrupted = 0;
     for file in files.0.borrow_mut().values_mut() {
-        // One byte in the body of each of these is damaged.
+        // Corrupt one byte in the body of each of these messages.
         for n in [100u64, 101, 301] {
             let body = numbered_body(n, 64);
             if let Some(at) = file.windows(64).position(|window| window == body) {
                 file[at + 10] ^= 1;
-                damaged += 1;
+                corrupted += 1;
             }
         }
     }
-    assert_eq!(damaged, 3);
-    let mut desk = Desk::open(config(), files);
+    assert_eq!(corrupted, 3);
+    let mut shard = TestShard::open(config(), files);
     let mut seen = Vec::new();
     for queue in 0..QUEUES {
         let mut at = 0;
         while at < 200 {
             let queues = [FetchQueue::new(topic, queue, at, 0, 1, 0)];
-            let sent = send(&mut desk, &["n = 5"], &queues, 0);
-            let answer = desk.take(sent).unwrap();
-            at = next(&answer, queue).unwrap();
-            for found in record::records(&answer.run) {
+            let sent = send_fetch(&mut shard, &["n = 5"], &queues, 0);
+            let response = shard.take_response(sent).unwrap();
+            at = next_offset(&response, queue).unwrap();
+            for found in record::records(&response.run) {
                 let found = found.unwrap();
                 let number = found.header.offset.get() * u64::from(QUEUES) + u64::from(queue);
                 seen.push((number, found.check_payload().is_ok()));
@@ -271,96 +277,110 @@ fn a_damaged_payload_goes_to_the_consumer() {
 
 #[test]
 fn several_filters_side_by_side() {
-    let mut desk = Desk::open(config(), Files::default());
-    let topic = desk.create_topic("t", QUEUES);
-    fill(&mut desk, topic, 0..20, 10);
+    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let topic = shard.create_topic("t", QUEUES);
+    fill(&mut shard, topic, 0..20, 10);
     let queues = [FetchQueue::new(topic, 0, 0, 0, 2, 0), FetchQueue::new(topic, 1, 0, 0, 1, 0)];
-    let sent = send(&mut desk, &["n < 10", "n >= 10"], &queues, 0);
-    let mut found = numbers(&desk.take(sent).unwrap().run);
+    let sent = send_fetch(&mut shard, &["n < 10", "n >= 10"], &queues, 0);
+    let mut found = body_numbers(&shard.take_response(sent).unwrap().run);
     found.sort_unstable();
     assert_eq!(found, [1, 3, 5, 7, 9, 10, 12, 14, 16, 18]);
 }
 
-fn refusal(answer: &Answer) -> (Status, String) {
-    let refusal = read_table::<Refusal<'_>>(&answer.table).unwrap();
-    (answer.status, refusal.message().unwrap().to_owned())
+fn error_of(response: &TestResponse) -> (Status, String) {
+    let refusal = read_table::<Refusal<'_>>(&response.table).unwrap();
+    (response.status, refusal.message().unwrap().to_owned())
 }
 
-/// `docs/internals/guarantees.md`, "SQL92": the refusal of a bad expression shows the position of the fault.
+/// `docs/internals/guarantees.md`, "SQL92": the error for a bad expression shows the position of
+/// the fault.
 #[test]
-fn bad_filters_are_refused() {
-    let mut desk = Desk::open(config(), Files::default());
-    let topic = desk.create_topic("t", QUEUES);
+fn bad_filters_are_rejected() {
+    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let topic = shard.create_topic("t", QUEUES);
     let queues = [FetchQueue::new(topic, 0, 0, 0, 1, 0)];
-    let sent = send(&mut desk, &["n > 'x'"], &queues, 0);
-    let (status, text) = refusal(&desk.take(sent).unwrap());
+    let sent = send_fetch(&mut shard, &["n > 'x'"], &queues, 0);
+    let (status, text) = error_of(&shard.take_response(sent).unwrap());
     assert_eq!(status, Status::BadFilter);
     assert!(text.contains("byte 4") && text.ends_with("n > 'x'\n    ^"), "{text}");
-    let sent = send(&mut desk, &["("; 1000], &queues, 0);
-    assert_eq!(refusal(&desk.take(sent).unwrap()).0, Status::BadFilter);
+    let sent = send_fetch(&mut shard, &["("; 1000], &queues, 0);
+    assert_eq!(error_of(&shard.take_response(sent).unwrap()).0, Status::BadFilter);
     let long = format!("a = '{}'", "x".repeat(4000));
-    let sent = send(&mut desk, &[long.as_str(); 20], &queues, 0);
-    assert_eq!(refusal(&desk.take(sent).unwrap()).0, Status::TooMany);
-    let both = desk.call(Opcode::Fetch, &[], |fbb| {
-        let (hashes, sql) = (Some(fbb.create_vector(&[1u32])), Some(fbb.create_string("a = 1")));
+    let sent = send_fetch(&mut shard, &[long.as_str(); 20], &queues, 0);
+    assert_eq!(error_of(&shard.take_response(sent).unwrap()).0, Status::TooMany);
+    let both = shard.call(Opcode::Fetch, &[], |fbb| {
+        let hashes = Some(fbb.create_vector(&[1u32]));
+        let sql = Some(fbb.create_string("a = 1"));
         let filter = TagFilter::create(fbb, &TagFilterArgs { hashes, sql });
         let filters = Some(fbb.create_vector(&[filter]));
         let queues = Some(fbb.create_vector(&queues));
         Fetch::create(fbb, &FetchArgs { queues, filters, ..FetchArgs::default() })
     });
-    assert_eq!(refusal(&both).0, Status::BadRequest);
-    let answer = heartbeat(&mut desk, 1, FilterKind::Sql92, "region =");
-    let (status, text) = refusal(&answer);
+    assert_eq!(error_of(&both).0, Status::BadRequest);
+    let response = heartbeat(&mut shard, 1, FilterKind::Sql92, "region =");
+    let (status, text) = error_of(&response);
     assert_eq!(status, Status::BadFilter);
     assert!(text.contains("topic t") && text.ends_with("region =\n        ^"), "{text}");
 }
 
 /// Each limit of a filter is a setting, and applies wherever a filter is given.
 #[test]
-fn too_many_tags_are_refused_wherever_a_filter_is_given() {
+fn too_many_tags_are_rejected_wherever_a_filter_is_given() {
     let limits = ShardConfig { filter_tags: 3, fetch_filters: 2, filter_bytes: 20, ..config() };
-    let mut desk = Desk::open(limits, Files::default());
-    let topic = desk.create_topic("t", QUEUES);
-    let is_refused = |answer: &Answer, words: &[&str]| {
-        let (status, text) = refusal(answer);
+    let mut shard = TestShard::open(limits, MemoryFiles::default());
+    let topic = shard.create_topic("t", QUEUES);
+    let assert_rejected = |response: &TestResponse, words: &[&str]| {
+        let (status, text) = error_of(response);
         assert_eq!(status, Status::TooMany, "{text}");
         assert!(words.iter().all(|word| text.contains(word)), "{text}");
     };
     let tags = ["4 tags", "at most 3", "max_filter_tags"];
-    let joined = heartbeat(&mut desk, 1, FilterKind::Tags, "a || b || c");
+    let joined = heartbeat(&mut shard, 1, FilterKind::Tags, "a || b || c");
     assert_eq!(joined.status, Status::Ok);
     let group = read_table::<GroupHeartbeatAnswer<'_>>(&joined.table).unwrap().group();
-    is_refused(&heartbeat(&mut desk, 1, FilterKind::Tags, "a || b || c || d"), &tags);
+    assert_rejected(&heartbeat(&mut shard, 1, FilterKind::Tags, "a || b || c || d"), &tags);
     let queue = FetchQueue::new(topic, 0, 0, 0, 1, 0);
-    let fetch = desk.call(Opcode::Fetch, &[], |fbb| {
+    let fetch = shard.call(Opcode::Fetch, &[], |fbb| {
         let hashes = Some(fbb.create_vector(&[1u32, 2, 3, 4]));
         let filter = TagFilter::create(fbb, &TagFilterArgs { hashes, sql: None });
         let filters = Some(fbb.create_vector(&[filter]));
         let queues = Some(fbb.create_vector(&[queue]));
         Fetch::create(fbb, &FetchArgs { queues, filters, ..FetchArgs::default() })
     });
-    is_refused(&fetch, &tags);
-    let count = desk.call(Opcode::CountMessages, &[], |fbb| {
+    assert_rejected(&fetch, &tags);
+    let count = shard.call(Opcode::CountMessages, &[], |fbb| {
         let hashes = Some(fbb.create_vector(&[1u32, 2, 3, 4]));
         let filter = Some(TagFilter::create(fbb, &TagFilterArgs { hashes, sql: None }));
         CountMessages::create(fbb, &CountMessagesArgs { topic, filter, ..Default::default() })
     });
-    is_refused(&count, &tags);
-    let pop = desk.call(Opcode::Pop, &[], |fbb| {
+    assert_rejected(&count, &tags);
+    let pop = shard.call(Opcode::Pop, &[], |fbb| {
         let tags = Some(fbb.create_vector(&[1u32, 2, 3, 4]));
         let args = PopArgs { group, topic, tags, invisible_ms: 10_000, ..PopArgs::default() };
         Pop::create(fbb, &args)
     });
-    is_refused(&pop, &tags);
-    let sent = send(&mut desk, &["a = 1"; 3], &[queue], 0);
-    is_refused(&desk.take(sent).unwrap(), &["3 filters", "at most 2", "max_fetch_filters"]);
-    let sent = send(&mut desk, &["a = 1234567"; 2], &[queue], 0);
-    is_refused(&desk.take(sent).unwrap(), &["22 bytes", "at most 20", "max_filter_bytes"]);
+    assert_rejected(&pop, &tags);
+    let sent = send_fetch(&mut shard, &["a = 1"; 3], &[queue], 0);
+    assert_rejected(
+        &shard.take_response(sent).unwrap(),
+        &["3 filters", "at most 2", "max_fetch_filters"],
+    );
+    let sent = send_fetch(&mut shard, &["a = 1234567"; 2], &[queue], 0);
+    assert_rejected(
+        &shard.take_response(sent).unwrap(),
+        &["22 bytes", "at most 20", "max_filter_bytes"],
+    );
 }
 
-fn heartbeat(desk: &mut Desk, member: u64, kind: FilterKind, expression: &str) -> Answer {
-    desk.call(Opcode::GroupHeartbeat, &[], |fbb| {
-        let (topic, text) = (Some(fbb.create_string("t")), Some(fbb.create_string(expression)));
+fn heartbeat(
+    shard: &mut TestShard,
+    member: u64,
+    kind: FilterKind,
+    expression: &str,
+) -> TestResponse {
+    shard.call(Opcode::GroupHeartbeat, &[], |fbb| {
+        let topic = Some(fbb.create_string("t"));
+        let text = Some(fbb.create_string(expression));
         let args = SubscriptionArgs { topic, kind, expression: text };
         let subscription = Subscription::create(fbb, &args);
         let args = GroupHeartbeatArgs {
@@ -374,25 +394,25 @@ fn heartbeat(desk: &mut Desk, member: u64, kind: FilterKind, expression: &str) -
     })
 }
 
-/// Messages that lie together are sent in one piece, but never with messages that another queue's
-/// filter left out.
+/// Adjacent messages are sent in one piece, but never with messages that another queue's filter
+/// left out.
 #[test]
 fn a_message_that_a_filter_leaves_out_is_not_sent_with_another_queue() {
-    let mut desk = Desk::open(config(), Files::default());
-    let topic = desk.create_topic("t", QUEUES);
+    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let topic = shard.create_topic("t", QUEUES);
     // In the log, messages 0 and 1 of the first queue come directly before 2 and 3 of the second.
     for (queue, numbers) in [(0, 0..2), (1, 2..4)] {
         let mut run = Vec::new();
-        numbers.for_each(|n| message(topic, queue, n, 100, &mut run));
-        desk.produce(topic, queue, &run, 2, Flush::Sync);
+        numbers.for_each(|n| append_message(topic, queue, n, 100, &mut run));
+        shard.produce(topic, queue, &run, 2, Flush::Sync);
     }
-    desk.handle(Input::TurnEnd);
-    // This is repeated, because the first queue of an answer changes.
+    shard.handle(Input::TurnEnd);
+    // This is repeated, because the first queue of a response changes.
     for _ in 0..4 {
         let queues = [FetchQueue::new(topic, 0, 0, 0, 1, 0), FetchQueue::new(topic, 1, 0, 0, 0, 0)];
-        let sent = send(&mut desk, &["n = 0"], &queues, 0);
-        let answer = desk.take(sent).expect("answered at once");
-        let mut all = numbers(&answer.run);
+        let sent = send_fetch(&mut shard, &["n = 0"], &queues, 0);
+        let response = shard.take_response(sent).expect("answered at once");
+        let mut all = body_numbers(&response.run);
         all.sort_unstable();
         assert_eq!(all, [0, 2, 3]);
     }

@@ -1,8 +1,8 @@
 //! promise: isolation. A queue that cannot be served is reported, and the other queues of the fetch
-//! get their messages, also from disk, whatever the consumer keeps asking for.
+//! get their messages, also from disk, whatever the consumer keeps requesting.
 #![allow(clippy::unwrap_used)]
 
-use crate::desk::{Desk, Files, run};
+use crate::harness::{MemoryFiles, TestShard, build_batch};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::consume::{
     FetchAnswer, FetchQueue, GroupHeartbeat, GroupHeartbeatAnswer, GroupHeartbeatArgs, MemberId,
@@ -32,75 +32,74 @@ fn config(transfer_bytes_min: usize) -> ShardConfig {
 
 /// A shard with a topic of this many queues, and the id of the topic. None of its messages are in
 /// memory.
-fn with_a_past(transfer_bytes_min: usize, queues: u32) -> (Desk, u32) {
-    with_a_past_in_order(config(transfer_bytes_min), &(0..queues).collect::<Vec<_>>())
+fn with_backlog(transfer_bytes_min: usize, queues: u32) -> (TestShard, u32) {
+    with_ordered_backlog(config(transfer_bytes_min), &(0..queues).collect::<Vec<_>>())
 }
 
-/// The same, with [`RECORDS`] messages sent to each of these queues in turn.
-fn with_a_past_in_order(config: ShardConfig, queues: &[u32]) -> (Desk, u32) {
-    let mut desk = Desk::open(config, Files::default());
-    let topic = desk.create_topic("orders", queues.iter().max().unwrap() + 1);
-    let other = desk.create_topic("other", 1);
+/// Like [`with_backlog`], with [`RECORDS`] messages sent to each of `queues`, in that order.
+fn with_ordered_backlog(config: ShardConfig, queues: &[u32]) -> (TestShard, u32) {
+    let mut shard = TestShard::open(config, MemoryFiles::default());
+    let topic = shard.create_topic("orders", queues.iter().max().unwrap() + 1);
+    let other = shard.create_topic("other", 1);
     let mut send = |topic: u32, queue: u32, first: u64| {
-        let records = run(topic, queue, first, RECORDS, 1000);
-        let sent = desk.produce(topic, queue, &records, RECORDS as u32, Flush::Sync);
-        desk.handle(Input::TurnEnd);
-        assert_eq!(desk.take(sent).expect("answered").status, Status::Ok);
+        let records = build_batch(topic, queue, first, RECORDS, 1000);
+        let sent = shard.produce(topic, queue, &records, RECORDS as u32, Flush::Sync);
+        shard.handle(Input::TurnEnd);
+        assert_eq!(shard.take_response(sent).expect("answered").status, Status::Ok);
     };
     for queue in queues {
         send(topic, *queue, 0);
     }
     (0..15).for_each(|n| send(other, 0, n * RECORDS));
-    (desk, topic)
+    (shard, topic)
 }
 
-/// The result of a fetch: faults by queue, and the offsets and positions of records.
+/// The result of a fetch: errors by queue, and the offsets and positions of records.
 #[derive(Debug, Default)]
-struct Brought {
-    faults: BTreeMap<u32, Status>,
+struct FetchSummary {
+    errors: BTreeMap<u32, Status>,
     records: BTreeMap<u32, Vec<(u64, u64)>>,
 }
 
-fn fetch(desk: &mut Desk, topic: u32, wanted: &[(u32, u64)]) -> Brought {
-    let wanted: Vec<FetchQueue> =
-        wanted.iter().map(|(q, offset)| FetchQueue::new(topic, *q, *offset, 0, 0, 0)).collect();
-    let sent = desk.fetch(&wanted, 0);
-    let answer = desk.take(sent).expect("answered at once");
-    assert_eq!(answer.status, Status::Ok);
-    let mut brought = Brought::default();
-    for found in record::records(&answer.run) {
+fn fetch(shard: &mut TestShard, topic: u32, entries: &[(u32, u64)]) -> FetchSummary {
+    let entries: Vec<FetchQueue> =
+        entries.iter().map(|(q, offset)| FetchQueue::new(topic, *q, *offset, 0, 0, 0)).collect();
+    let sent = shard.fetch(&entries, 0);
+    let response = shard.take_response(sent).expect("answered at once");
+    assert_eq!(response.status, Status::Ok);
+    let mut result = FetchSummary::default();
+    for found in record::records(&response.run) {
         let header = found.unwrap().header;
         let place = (header.offset.get(), header.position.get());
-        brought.records.entry(header.queue.get()).or_default().push(place);
+        result.records.entry(header.queue.get()).or_default().push(place);
     }
-    let table = read_table::<FetchAnswer<'_>>(&answer.table).unwrap();
+    let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
     for found in table.queues().into_iter().flatten().filter(|found| found.status() != 0) {
-        brought.faults.insert(found.queue(), Status::from_code(found.status()));
+        result.errors.insert(found.queue(), Status::from_code(found.status()));
     }
-    brought
+    result
 }
 
-/// A consumer that asks for all of these queues each time, whatever the answer. Returns how many
-/// fetches it takes until the `good` queues are read to their ends. It asks for `stuck` queues at
-/// the same offset each time.
-fn keep_asking(
-    desk: &mut Desk,
+/// Fetches all of these queues repeatedly, whatever the response, and the `stuck` ones always at
+/// the same offset. Returns how many fetches it takes to read the `good` queues to their ends.
+fn fetch_until_drained(
+    shard: &mut TestShard,
     topic: u32,
     good: &BTreeSet<u32>,
     stuck: &BTreeMap<u32, (u64, Status)>,
 ) -> usize {
     let mut next: BTreeMap<u32, u64> = good.iter().map(|queue| (*queue, 0)).collect();
     let mut reported = BTreeSet::new();
-    for turn in 1..1000 {
-        let mut wanted: Vec<(u32, u64)> = next.iter().map(|(q, offset)| (*q, *offset)).collect();
-        wanted.extend(stuck.iter().map(|(queue, (offset, _))| (*queue, *offset)));
-        wanted.sort_unstable();
-        let brought = fetch(desk, topic, &wanted);
-        for (queue, status) in brought.faults {
+    for count in 1..1000 {
+        let mut entries: Vec<(u32, u64)> = next.iter().map(|(q, offset)| (*q, *offset)).collect();
+        entries.extend(stuck.iter().map(|(queue, (offset, _))| (*queue, *offset)));
+        entries.sort_unstable();
+        let result = fetch(shard, topic, &entries);
+        for (queue, status) in result.errors {
             assert_eq!(Some(status), stuck.get(&queue).map(|(_, status)| *status), "queue {queue}");
             reported.insert(queue);
         }
-        for (queue, records) in brought.records {
+        for (queue, records) in result.records {
             let next = next.get_mut(&queue).expect("the other queues return nothing");
             for (offset, _) in records {
                 assert_eq!(offset, *next, "queue {queue}");
@@ -109,76 +108,78 @@ fn keep_asking(
         }
         if next.values().all(|next| *next == RECORDS) {
             assert_eq!(reported, stuck.keys().copied().collect(), "all stuck queues are reported");
-            return turn;
+            return count;
         }
     }
     panic!("the others starve: {next:?}");
 }
 
 /// Makes the first record of these queues unreadable.
-fn damage(desk: &mut Desk, topic: u32, queues: impl IntoIterator<Item = u32>) {
+fn make_unreadable(shard: &mut TestShard, topic: u32, queues: impl IntoIterator<Item = u32>) {
     for queue in queues {
-        let (_, position) = fetch(desk, topic, &[(queue, 0)]).records[&queue][0];
+        let (_, position) = fetch(shard, topic, &[(queue, 0)]).records[&queue][0];
         let block = position / 4096 * 4096;
-        desk.unreadable.push(block..block + 4096);
+        shard.unreadable.push(block..block + 4096);
     }
 }
 
-/// A connection asks for many queues that lie on the disk, each with a fetch of its own, and then
-/// another connection for one. Returns how many reads end before that one is answered.
+/// One connection fetches many queues from disk, each with its own request, and then another
+/// connection fetches one. Returns how many reads complete before the second connection gets its
+/// response.
 fn reads_before_the_other(connection_reads: usize) -> usize {
     let config = ShardConfig { connection_reads, ..config(0) };
-    let (mut desk, topic) = with_a_past_in_order(config, &(0..200).collect::<Vec<_>>());
-    desk.hold_reads = true;
-    let mut ask = |connection, queue| {
-        desk.connection = connection;
-        desk.fetch(&[FetchQueue::new(topic, queue, 0, 0, 0, 0)], 0)
+    let (mut shard, topic) = with_ordered_backlog(config, &(0..200).collect::<Vec<_>>());
+    shard.hold_reads = true;
+    let mut send_fetch = |connection, queue| {
+        shard.connection = connection;
+        shard.fetch(&[FetchQueue::new(topic, queue, 0, 0, 0, 0)], 0)
     };
-    let of_noisy: Vec<u64> = (0..150).map(|queue| ask(1, queue)).collect();
-    let of_other = ask(2, 199);
-    let reads = desk.reads;
-    while !desk.answers.iter().any(|answer| answer.correlation == of_other) {
-        assert!(desk.finish_one_read(), "it waits for nothing");
+    let noisy_fetches: Vec<u64> = (0..150).map(|queue| send_fetch(1, queue)).collect();
+    let other_fetch = send_fetch(2, 199);
+    let reads = shard.reads;
+    while !shard.responses.iter().any(|response| response.correlation == other_fetch) {
+        assert!(shard.finish_one_read(), "it waits for nothing");
     }
-    let before = desk.reads - reads;
-    while desk.finish_one_read() {}
-    for fetch in of_noisy {
-        assert!(!desk.take(fetch).expect("each has its turn").run.is_empty());
+    let before = shard.reads - reads;
+    while shard.finish_one_read() {}
+    for fetch in noisy_fetches {
+        assert!(!shard.take_response(fetch).expect("each has its turn").run.is_empty());
     }
     before
 }
 
 #[test]
 fn many_fetches_of_one_connection_do_not_hold_up_the_one_of_another() {
-    let (in_turn, all_at_once) = (reads_before_the_other(2), reads_before_the_other(1_000));
-    assert!(in_turn <= 12 && all_at_once > 3 * in_turn, "{in_turn}, or {all_at_once} reads before");
+    let limited = reads_before_the_other(2);
+    let unlimited = reads_before_the_other(1_000);
+    assert!(limited <= 12 && unlimited > 3 * limited, "{limited}, or {unlimited} reads before");
 }
 
 #[test]
 fn a_queue_that_cannot_be_read_does_not_keep_cold_records_of_others_back() {
-    let (mut desk, topic) = with_a_past(0, 6);
-    // One of them is the lowest in the log, the other lies between good ones.
-    damage(&mut desk, topic, [0, 3]);
+    let (mut shard, topic) = with_backlog(0, 6);
+    // One unreadable queue is the first in the log, the other lies between good ones.
+    make_unreadable(&mut shard, topic, [0, 3]);
     let stuck = [0, 3].map(|queue| (queue, (0, Status::ReadFailed))).into();
-    let turns = keep_asking(&mut desk, topic, &[1, 2, 4, 5].into(), &stuck);
-    assert!(turns <= 40, "{turns} fetches");
-    desk.unreadable.clear();
-    assert_eq!(fetch(&mut desk, topic, &[(0, 0)]).records[&0][0].0, 0, "the queues recover");
+    let fetches = fetch_until_drained(&mut shard, topic, &[1, 2, 4, 5].into(), &stuck);
+    assert!(fetches <= 40, "{fetches} fetches");
+    shard.unreadable.clear();
+    assert_eq!(fetch(&mut shard, topic, &[(0, 0)]).records[&0][0].0, 0, "the queues recover");
 }
 
 #[test]
-fn a_run_that_begins_elsewhere_after_a_failed_read_skips_no_message() {
+fn a_transfer_that_begins_elsewhere_after_a_failed_read_skips_no_message() {
     let config = ShardConfig { segment_bytes: 256 << 10, ..config(4096) };
-    let (mut desk, topic) = with_a_past_in_order(config, &[0, 3, 2, 1, 2]);
-    // These are too few for a run from the file, so the shard reads them. After that it continues
-    // with queue 1, which lies after half of queue 2.
-    let wanted = [(0, RECORDS - 2), (1, 0), (2, 0)];
-    let (_, position) = fetch(&mut desk, topic, &wanted[..1]).records[&0][0];
-    desk.unreadable.push(position / 4096 * 4096..position + 1);
-    let before = desk.transfers;
-    let brought = fetch(&mut desk, topic, &wanted);
-    assert!(desk.transfers > before && brought.records.contains_key(&1), "{brought:?}");
-    for (queue, records) in brought.records {
+    let (mut shard, topic) = with_ordered_backlog(config, &[0, 3, 2, 1, 2]);
+    // Queue 0 has too few records left for a file transfer, so the shard reads them. After that it
+    // continues with queue 1, which lies after half of queue 2.
+    let entries = [(0, RECORDS - 2), (1, 0), (2, 0)];
+    let (_, position) = fetch(&mut shard, topic, &entries[..1]).records[&0][0];
+    shard.unreadable.push(position / 4096 * 4096..position + 1);
+    let before = shard.transfers;
+    let result = fetch(&mut shard, topic, &entries);
+    assert!(shard.transfers > before && result.records.contains_key(&1), "{result:?}");
+    for (queue, records) in result.records {
         for (nth, (offset, _)) in records.into_iter().enumerate() {
             assert_eq!(offset, nth as u64, "queue {queue}");
         }
@@ -187,48 +188,49 @@ fn a_run_that_begins_elsewhere_after_a_failed_read_skips_no_message() {
 
 #[test]
 fn many_queues_that_cannot_be_read_do_not_starve_the_few_that_can() {
-    let (mut desk, topic) = with_a_past(0, 30);
+    let (mut shard, topic) = with_backlog(0, 30);
     let good = BTreeSet::from([11, 29]);
     let bad = || (0..30).filter(|queue| !good.contains(queue));
-    damage(&mut desk, topic, bad());
+    make_unreadable(&mut shard, topic, bad());
     let stuck = bad().map(|queue| (queue, (0, Status::ReadFailed))).collect();
-    let turns = keep_asking(&mut desk, topic, &good, &stuck);
-    assert!(turns <= 200, "{turns} fetches");
-    let reads = desk.reads;
-    fetch(&mut desk, topic, &bad().map(|queue| (queue, 0)).collect::<Vec<_>>());
-    assert!(desk.reads - reads <= 32, "a fetch must give up at some time");
+    let fetches = fetch_until_drained(&mut shard, topic, &good, &stuck);
+    assert!(fetches <= 200, "{fetches} fetches");
+    let reads = shard.reads;
+    fetch(&mut shard, topic, &bad().map(|queue| (queue, 0)).collect::<Vec<_>>());
+    assert!(shard.reads - reads <= 32, "a fetch must give up at some time");
 }
 
 #[test]
 fn a_faulty_queue_is_reported_beside_cold_records_of_others() {
     for transfer_bytes_min in [0, 4096] {
-        let (mut desk, topic) = with_a_past(transfer_bytes_min, 4);
+        let (mut shard, topic) = with_backlog(transfer_bytes_min, 4);
         let stuck = [
             (1, (RECORDS + 1, Status::OffsetOutOfRange)),
             (3, (u64::MAX, Status::OffsetOutOfRange)),
             (9, (0, Status::UnknownQueue)),
         ];
-        let turns = keep_asking(&mut desk, topic, &[0, 2].into(), &stuck.into());
-        assert!(turns <= 40, "{turns} fetches");
-        assert_eq!(desk.transfers > 0, transfer_bytes_min > 0, "{} transfers", desk.transfers);
+        let fetches = fetch_until_drained(&mut shard, topic, &[0, 2].into(), &stuck.into());
+        assert!(fetches <= 40, "{fetches} fetches");
+        assert_eq!(shard.transfers > 0, transfer_bytes_min > 0, "{} transfers", shard.transfers);
     }
 }
 
 #[test]
-fn the_core_reads_while_nothing_can_go_from_the_file() {
-    let (mut desk, topic) = with_a_past(4096, 1);
-    let everything = |desk: &mut Desk| fetch(desk, topic, &[(0, 0)]).records[&0].len();
-    assert!(everything(&mut desk) > 0 && desk.transfers > 0);
-    let (reads, transfers) = (desk.reads, desk.transfers);
-    desk.handle(Input::CanTransfer(false));
-    assert!(everything(&mut desk) > 0 && desk.transfers == transfers && desk.reads > reads);
-    desk.handle(Input::CanTransfer(true));
-    assert!(everything(&mut desk) > 0 && desk.transfers > transfers);
+fn the_core_falls_back_to_reads_while_transfers_are_unavailable() {
+    let (mut shard, topic) = with_backlog(4096, 1);
+    let everything = |shard: &mut TestShard| fetch(shard, topic, &[(0, 0)]).records[&0].len();
+    assert!(everything(&mut shard) > 0 && shard.transfers > 0);
+    let reads = shard.reads;
+    let transfers = shard.transfers;
+    shard.handle(Input::CanTransfer(false));
+    assert!(everything(&mut shard) > 0 && shard.transfers == transfers && shard.reads > reads);
+    shard.handle(Input::CanTransfer(true));
+    assert!(everything(&mut shard) > 0 && shard.transfers > transfers);
 }
 
 /// Sends a member's heartbeat, which waits for changes.
-fn heartbeat(desk: &mut Desk, known_version: u64) -> u64 {
-    let sent = desk.send(Opcode::GroupHeartbeat, &[], |fbb| {
+fn heartbeat(shard: &mut TestShard, known_version: u64) -> u64 {
+    let sent = shard.send(Opcode::GroupHeartbeat, &[], |fbb| {
         let topic = Some(fbb.create_string("orders"));
         let topic = Subscription::create(fbb, &SubscriptionArgs { topic, ..Default::default() });
         let args = GroupHeartbeatArgs {
@@ -241,28 +243,28 @@ fn heartbeat(desk: &mut Desk, known_version: u64) -> u64 {
         };
         GroupHeartbeat::create(fbb, &args)
     });
-    desk.handle(Input::TurnEnd);
+    shard.handle(Input::TurnEnd);
     sent
 }
 
 #[test]
-fn a_large_group_rests_after_its_queues_were_looked_at_and_others_are_served() {
-    let mut desk = Desk::open(crate::desk::config(), Files::default());
-    desk.create_topic("orders", 1000);
-    let other = desk.create_topic("other", 1);
+fn a_large_group_is_throttled_after_a_queue_scan_and_others_are_served() {
+    let mut shard = TestShard::open(crate::harness::config(), MemoryFiles::default());
+    shard.create_topic("orders", 1000);
+    let other = shard.create_topic("other", 1);
     // The group is created when it is first used.
-    let joined = heartbeat(&mut desk, 0);
-    let answer = desk.take(joined).expect("answered at once");
-    let version = read_table::<GroupHeartbeatAnswer<'_>>(&answer.table).unwrap().version();
-    let waits = heartbeat(&mut desk, version);
-    assert!(desk.take(waits).is_none(), "its queues were examined a moment ago");
-    let sent = desk.produce(other, 0, &run(other, 0, 0, 1, 100), 1, Flush::Sync);
-    desk.handle(Input::TurnEnd);
-    assert_eq!(desk.take(sent).expect("served meanwhile").status, Status::Ok);
-    let due_us = desk.shard.next_wake().expect("the group continues by itself");
-    assert!((1..=10_000).contains(&(due_us - desk.now.mono_us)));
-    desk.advance(10);
-    let answer = desk.take(waits).expect("its pause is over");
-    let table = read_table::<GroupHeartbeatAnswer<'_>>(&answer.table).unwrap();
+    let joined = heartbeat(&mut shard, 0);
+    let response = shard.take_response(joined).expect("answered at once");
+    let version = read_table::<GroupHeartbeatAnswer<'_>>(&response.table).unwrap().version();
+    let waits = heartbeat(&mut shard, version);
+    assert!(shard.take_response(waits).is_none(), "its queues were examined a moment ago");
+    let sent = shard.produce(other, 0, &build_batch(other, 0, 0, 1, 100), 1, Flush::Sync);
+    shard.handle(Input::TurnEnd);
+    assert_eq!(shard.take_response(sent).expect("served meanwhile").status, Status::Ok);
+    let due_us = shard.core.next_wake().expect("the group continues by itself");
+    assert!((1..=10_000).contains(&(due_us - shard.now.mono_us)));
+    shard.advance(10);
+    let response = shard.take_response(waits).expect("its pause is over");
+    let table = read_table::<GroupHeartbeatAnswer<'_>>(&response.table).unwrap();
     assert_eq!(table.queues().unwrap().len(), 1000);
 }

@@ -1,7 +1,7 @@
 //! The lag of groups: counts by filter, messages in flight, and delayed messages.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::desk::{Desk, Files};
+use crate::harness::{MemoryFiles, TestShard};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::admin::{CreateGroup, CreateGroupArgs, GroupAnswer};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
@@ -29,17 +29,19 @@ fn config() -> ShardConfig {
         small_unit_bytes: 16 << 10,
         tail_cache_bytes: 32 << 10,
         snapshot_bytes: 256 << 10,
-        snapshot_pause_ms: 0,
+        snapshot_interval_ms: 0,
         ..ShardConfig::new(0, 1, 77)
     }
 }
 
-/// A run of messages with these numbers and this delivery time. Number and parity are properties,
-/// and the tag is one of five.
+/// A batch of messages with these numbers and this delivery time. The number is a property, and the
+/// tag is one of five.
 fn messages(topic: u32, numbers: std::ops::Range<u64>, deliver_ms: i64) -> Vec<u8> {
-    let (mut builder, mut run) = (RecordBuilder::new(), Vec::new());
+    let mut builder = RecordBuilder::new();
+    let mut run = Vec::new();
     for n in numbers {
-        let (number, tag) = (n.to_string(), format!("t{}", n % 5));
+        let number = n.to_string();
+        let tag = format!("t{}", n % 5);
         let properties = [("n", number.as_str())];
         let message_id = u128::from(n + 1).to_be_bytes();
         let spec = MessageSpec {
@@ -55,41 +57,41 @@ fn messages(topic: u32, numbers: std::ops::Range<u64>, deliver_ms: i64) -> Vec<u
     run
 }
 
-fn send(desk: &mut Desk, topic: u32, numbers: std::ops::Range<u64>, deliver_ms: i64) -> u64 {
+fn send(shard: &mut TestShard, topic: u32, numbers: std::ops::Range<u64>, deliver_ms: i64) -> u64 {
     let count = (numbers.end - numbers.start) as u32;
     let run = messages(topic, numbers, deliver_ms);
-    let sent = desk.produce(topic, 0, &run, count, Flush::Sync);
-    desk.handle(Input::TurnEnd);
-    let answer = desk.take(sent).unwrap();
-    assert_eq!(answer.status, Status::Ok);
-    read_table::<ringmq_schema::produce::ProduceAnswer<'_>>(&answer.table).unwrap().position()
+    let sent = shard.produce(topic, 0, &run, count, Flush::Sync);
+    shard.handle(Input::TurnEnd);
+    let response = shard.take_response(sent).unwrap();
+    assert_eq!(response.status, Status::Ok);
+    read_table::<ringmq_schema::produce::ProduceAnswer<'_>>(&response.table).unwrap().position()
 }
 
-fn fill(desk: &mut Desk, topic: u32, count: u64) {
+fn fill(shard: &mut TestShard, topic: u32, count: u64) {
     for first in (0..count).step_by(50) {
-        send(desk, topic, first..(first + 50).min(count), 0);
-        desk.advance(1);
+        send(shard, topic, first..(first + 50).min(count), 0);
+        shard.advance(1);
     }
 }
 
-/// Lets time pass as the shard asks for it.
-fn pass_until<T>(desk: &mut Desk, mut done: impl FnMut(&mut Desk) -> Option<T>) -> T {
+/// Advances time from one wake-up of the shard to the next, until `done` returns a value.
+fn advance_until<T>(shard: &mut TestShard, mut done: impl FnMut(&mut TestShard) -> Option<T>) -> T {
     for _ in 0..100_000 {
-        if let Some(found) = done(desk) {
+        if let Some(found) = done(shard) {
             return found;
         }
-        let wake = desk.shard.next_wake().unwrap_or(u64::MAX);
-        let step_us = wake.saturating_sub(desk.now.mono_us).clamp(1, 1_000);
-        let ms = (desk.now.mono_us + step_us) / 1000 - desk.now.mono_us / 1000;
-        desk.now.mono_us += step_us;
-        desk.now.wall_ms += ms as i64;
-        desk.handle(Input::Tick);
+        let wake = shard.core.next_wake().unwrap_or(u64::MAX);
+        let step_us = wake.saturating_sub(shard.now.mono_us).clamp(1, 1_000);
+        let ms = (shard.now.mono_us + step_us) / 1000 - shard.now.mono_us / 1000;
+        shard.now.mono_us += step_us;
+        shard.now.wall_ms += ms as i64;
+        shard.handle(Input::Tick);
     }
     panic!("the condition is never met");
 }
 
 #[derive(Clone, Copy)]
-enum By<'a> {
+enum CountFilter<'a> {
     All,
     Tags(&'a [&'a str]),
     Sql(&'a str),
@@ -97,38 +99,42 @@ enum By<'a> {
 }
 
 /// Counts to the end. Returns how many match, how many are unreadable, when the first was stored,
-/// and the number of answers.
-fn count(
-    desk: &mut Desk,
+/// and the number of responses.
+fn count_messages(
+    shard: &mut TestShard,
     topic: u32,
     range: std::ops::Range<u64>,
-    by: By<'_>,
+    by: CountFilter<'_>,
 ) -> (u64, u64, i64, u32) {
-    let (mut matching, mut unreadable, mut first_ms, mut rounds) = (0, 0, 0, 0);
-    let (mut begin, end) = (range.start, range.end);
+    let mut matching = 0;
+    let mut unreadable = 0;
+    let mut first_ms = 0;
+    let mut rounds = 0;
+    let mut begin = range.start;
+    let end = range.end;
     loop {
-        let sent = desk.send(Opcode::CountMessages, &[], |fbb| {
+        let sent = shard.send(Opcode::CountMessages, &[], |fbb| {
             let hashes = match by {
-                By::Tags(tags) => {
+                CountFilter::Tags(tags) => {
                     let hashes: Vec<u32> = tags.iter().map(|tag| tag_hash(tag)).collect();
                     Some(fbb.create_vector(&hashes))
                 }
                 _ => None,
             };
             let sql = match by {
-                By::Sql(text) => Some(fbb.create_string(text)),
+                CountFilter::Sql(text) => Some(fbb.create_string(text)),
                 _ => None,
             };
             let is_filtered = hashes.is_some() || sql.is_some();
             let filter =
                 is_filtered.then(|| TagFilter::create(fbb, &TagFilterArgs { hashes, sql }));
-            let popped_by = if let By::Group(group) = by { group } else { 0 };
+            let popped_by = if let CountFilter::Group(group) = by { group } else { 0 };
             let args = CountMessagesArgs { topic, queue: 0, begin, end, filter, popped_by };
             CountMessages::create(fbb, &args)
         });
-        let answer = pass_until(desk, |desk| desk.take(sent));
-        assert_eq!(answer.status, Status::Ok, "{:?}", String::from_utf8_lossy(&answer.table));
-        let table = read_table::<CountMessagesAnswer<'_>>(&answer.table).unwrap();
+        let response = advance_until(shard, |shard| shard.take_response(sent));
+        assert_eq!(response.status, Status::Ok, "{:?}", String::from_utf8_lossy(&response.table));
+        let table = read_table::<CountMessagesAnswer<'_>>(&response.table).unwrap();
         matching += table.matching();
         unreadable += table.unreadable();
         first_ms = if first_ms == 0 { table.first_ms() } else { first_ms };
@@ -141,169 +147,185 @@ fn count(
     }
 }
 
-pub(crate) fn group(desk: &mut Desk, name: &str) -> u32 {
-    let answer = desk.call(Opcode::CreateGroup, &[], |fbb| {
+pub(crate) fn create_group(shard: &mut TestShard, name: &str) -> u32 {
+    let response = shard.call(Opcode::CreateGroup, &[], |fbb| {
         let name = Some(fbb.create_string(name));
         CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None })
     });
-    read_table::<GroupAnswer<'_>>(&answer.table).unwrap().group().unwrap().id()
+    read_table::<GroupAnswer<'_>>(&response.table).unwrap().group().unwrap().id()
 }
 
-fn lag(desk: &mut Desk, group: u32, topic: u32) -> QueueLag {
-    let answer = desk.call(Opcode::QueryLag, &[], |fbb| {
+fn query_lag(shard: &mut TestShard, group: u32, topic: u32) -> QueueLag {
+    let response = shard.call(Opcode::QueryLag, &[], |fbb| {
         let queues = Some(fbb.create_vector(&[QueueRef::new(topic, 0)]));
         QueryLag::create(fbb, &QueryLagArgs { group, queues, unacked_from: None })
     });
-    assert_eq!(answer.status, Status::Ok);
-    let table = read_table::<QueryLagAnswer<'_>>(&answer.table).unwrap();
+    assert_eq!(response.status, Status::Ok);
+    let table = read_table::<QueryLagAnswer<'_>>(&response.table).unwrap();
     let found = *table.queues().unwrap().get(0);
     assert_eq!(found.status(), 0);
     found
 }
 
-fn reopen(mut desk: Desk, clean: bool) -> Desk {
-    let (files, now) = (desk.files.clone(), desk.now);
+fn reopen(mut shard: TestShard, clean: bool) -> TestShard {
+    let files = shard.files.clone();
+    let now = shard.now;
     if clean {
-        desk.handle(Input::Stop);
-        pass_until(&mut desk, |desk| desk.stopped.then_some(()));
+        shard.handle(Input::Stop);
+        advance_until(&mut shard, |shard| shard.stopped.then_some(()));
     }
-    drop(desk);
-    Desk::open_at(config(), files, now)
+    drop(shard);
+    TestShard::open_at(config(), files, now)
 }
 
 /// The count is exact in memory, on disk and in parts, whatever the filter.
 #[test]
 fn counts_are_exact_in_memory_and_on_disk() {
-    let mut desk = Desk::open(config(), Files::default());
-    let topic = desk.create_topic("orders", 1);
-    let begun_ms = desk.now.wall_ms;
-    fill(&mut desk, topic, 4000);
+    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let topic = shard.create_topic("orders", 1);
+    let started_ms = shard.now.wall_ms;
+    fill(&mut shard, topic, 4000);
     for round in 0..3 {
-        assert!(desk.files.1.borrow().len() > 5, "sealed segments");
-        let found = count(&mut desk, topic, 0..u64::MAX, By::All);
-        assert_eq!((found.0, found.1, found.2), (4000, 0, begun_ms), "{round}");
-        assert_eq!(count(&mut desk, topic, 10..3333, By::All).0, 3323);
-        assert_eq!(count(&mut desk, topic, 0..u64::MAX, By::Tags(&["t1", "t3", "x"])).0, 1600);
-        assert_eq!(count(&mut desk, topic, 7..4000, By::Tags(&["t2"])).0, 799);
-        let found = count(&mut desk, topic, 0..u64::MAX, By::Sql("n BETWEEN 1000 AND 1999.5"));
-        assert_eq!((found.0, found.1, found.2), (1000, 0, begun_ms + 20));
-        let sql = By::Sql("TAGS = 't1' AND n < 500");
-        assert_eq!(count(&mut desk, topic, 100..4000, sql).0, 80);
-        assert_eq!(count(&mut desk, topic, 4000..u64::MAX, By::All).0, 0);
-        assert_eq!(count(&mut desk, topic, 3..3, By::Sql("n = 3")), (0, 0, 0, 1));
-        desk = reopen(desk, round == 0);
+        assert!(shard.files.1.borrow().len() > 5, "sealed segments");
+        let found = count_messages(&mut shard, topic, 0..u64::MAX, CountFilter::All);
+        assert_eq!((found.0, found.1, found.2), (4000, 0, started_ms), "{round}");
+        assert_eq!(count_messages(&mut shard, topic, 10..3333, CountFilter::All).0, 3323);
+        assert_eq!(
+            count_messages(&mut shard, topic, 0..u64::MAX, CountFilter::Tags(&["t1", "t3", "x"])).0,
+            1600
+        );
+        assert_eq!(count_messages(&mut shard, topic, 7..4000, CountFilter::Tags(&["t2"])).0, 799);
+        let found = count_messages(
+            &mut shard,
+            topic,
+            0..u64::MAX,
+            CountFilter::Sql("n BETWEEN 1000 AND 1999.5"),
+        );
+        assert_eq!((found.0, found.1, found.2), (1000, 0, started_ms + 20));
+        let sql = CountFilter::Sql("TAGS = 't1' AND n < 500");
+        assert_eq!(count_messages(&mut shard, topic, 100..4000, sql).0, 80);
+        assert_eq!(count_messages(&mut shard, topic, 4000..u64::MAX, CountFilter::All).0, 0);
+        assert_eq!(
+            count_messages(&mut shard, topic, 3..3, CountFilter::Sql("n = 3")),
+            (0, 0, 0, 1)
+        );
+        shard = reopen(shard, round == 0);
     }
 }
 
 /// promise: isolation. However long a count takes, each step is short, and there is time for others
 /// between the steps.
 #[test]
-fn counting_is_paced_and_answered_in_parts() {
-    let mut desk = Desk::open(config(), Files::default());
-    let topic = desk.create_topic("orders", 1);
-    fill(&mut desk, topic, 40_000);
-    let begun_us = desk.now.mono_us;
-    let (matching, _, _, rounds) = count(&mut desk, topic, 0..u64::MAX, By::Sql("n >= 0"));
-    let took_us = desk.now.mono_us - begun_us;
+fn counting_is_paced_and_returns_partial_results() {
+    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let topic = shard.create_topic("orders", 1);
+    fill(&mut shard, topic, 40_000);
+    let started_us = shard.now.mono_us;
+    let (matching, _, _, rounds) =
+        count_messages(&mut shard, topic, 0..u64::MAX, CountFilter::Sql("n >= 0"));
+    let elapsed_us = shard.now.mono_us - started_us;
     // A message costs 64 units of work, a step has 8000, and there is one step every 500 us.
-    assert!(took_us > 40_000 * 64 / 8_000 * 500, "{took_us}");
-    assert_eq!((matching, rounds), (40_000, took_us.div_ceil(200_000) as u32));
-    let cached = desk.index_reads;
-    count(&mut desk, topic, 0..u64::MAX, By::Tags(&["t1"]));
-    assert!(desk.index_reads > cached, "its reads are not cached");
+    assert!(elapsed_us > 40_000 * 64 / 8_000 * 500, "{elapsed_us}");
+    assert_eq!((matching, rounds), (40_000, elapsed_us.div_ceil(200_000) as u32));
+    let cached = shard.index_reads;
+    count_messages(&mut shard, topic, 0..u64::MAX, CountFilter::Tags(&["t1"]));
+    assert!(shard.index_reads > cached, "its reads are not cached");
 }
 
-/// However slow the disk is, each answer makes progress.
+/// However slow the disk is, each response makes progress.
 #[test]
 fn a_slow_disk_delays_a_count_and_does_not_stop_it() {
-    let mut desk = Desk::open(config(), Files::default());
-    let topic = desk.create_topic("orders", 1);
-    fill(&mut desk, topic, 1000);
-    desk.hold_reads = true;
-    let sent = desk.send(Opcode::CountMessages, &[], |fbb| {
+    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let topic = shard.create_topic("orders", 1);
+    fill(&mut shard, topic, 1000);
+    shard.hold_reads = true;
+    let sent = shard.send(Opcode::CountMessages, &[], |fbb| {
         let sql = Some(fbb.create_string("n >= 0"));
         let filter = Some(TagFilter::create(fbb, &TagFilterArgs { hashes: None, sql }));
         CountMessages::create(fbb, &CountMessagesArgs { topic, filter, ..Default::default() })
     });
-    let answer = pass_until(&mut desk, |desk| {
-        desk.advance(500);
-        desk.hold_reads = false;
-        desk.finish_reads();
-        desk.hold_reads = true;
-        desk.take(sent)
+    let response = advance_until(&mut shard, |shard| {
+        shard.advance(500);
+        shard.hold_reads = false;
+        shard.finish_reads();
+        shard.hold_reads = true;
+        shard.take_response(sent)
     });
-    let table = read_table::<CountMessagesAnswer<'_>>(&answer.table).unwrap();
+    let table = read_table::<CountMessagesAnswer<'_>>(&response.table).unwrap();
     assert!(table.next() > 0 && table.matching() == table.next() && !table.complete());
 }
 
 /// Lost and unreadable messages are reported, and everything else is counted.
 #[test]
 fn unreadable_messages_are_counted_separately() {
-    let mut desk = Desk::open(config(), Files::default());
-    let topic = desk.create_topic("orders", 1);
-    fill(&mut desk, topic, 4000);
-    let (from, to) = (200_000, 230_000);
-    desk.unreadable.push(from..to);
-    let (matching, unreadable, ..) = count(&mut desk, topic, 0..u64::MAX, By::Sql("n >= 0"));
+    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let topic = shard.create_topic("orders", 1);
+    fill(&mut shard, topic, 4000);
+    let from = 200_000;
+    let to = 230_000;
+    shard.unreadable.push(from..to);
+    let (matching, unreadable, ..) =
+        count_messages(&mut shard, topic, 0..u64::MAX, CountFilter::Sql("n >= 0"));
     assert!(unreadable > 20 && unreadable < 200, "{unreadable}");
     assert_eq!(matching + unreadable, 4000);
     // A count by tag reads only the index.
-    let all = By::Tags(&["t0", "t1", "t2", "t3", "t4"]);
-    assert_eq!(count(&mut desk, topic, 0..u64::MAX, all).0, 4000);
-    desk.failing_reads = true;
-    let sent = desk.send(Opcode::CountMessages, &[], |fbb| {
+    let all = CountFilter::Tags(&["t0", "t1", "t2", "t3", "t4"]);
+    assert_eq!(count_messages(&mut shard, topic, 0..u64::MAX, all).0, 4000);
+    shard.failing_reads = true;
+    let sent = shard.send(Opcode::CountMessages, &[], |fbb| {
         let hashes = Some(fbb.create_vector(&[1u32]));
         let filter = Some(TagFilter::create(fbb, &TagFilterArgs { hashes, sql: None }));
         CountMessages::create(fbb, &CountMessagesArgs { topic, filter, ..Default::default() })
     });
-    let answer = pass_until(&mut desk, |desk| desk.take(sent));
-    assert_eq!(answer.status, Status::ReadFailed);
+    let response = advance_until(&mut shard, |shard| shard.take_response(sent));
+    assert_eq!(response.status, Status::ReadFailed);
 }
 
 /// Messages that the owner fetched and did not commit are in flight. After a restart this holds
 /// again as soon as it fetches.
 #[test]
 fn messages_that_the_owner_fetched_are_in_flight() {
-    let mut desk = Desk::open(config(), Files::default());
-    let topic = desk.create_topic("orders", 1);
-    let (group, generation) =
-        pass_until(&mut desk, |desk| Some(join(desk)).filter(|(_, generation)| *generation > 0));
-    fill(&mut desk, topic, 100);
-    commit(&mut desk, group, topic, (0, generation));
-    let answer = lag(&mut desk, group, topic);
-    assert_eq!((answer.committed(), answer.fetched(), answer.popped()), (0, -1, -1));
-    fetch(&mut desk, group, (topic, 0, generation), 30);
-    assert_eq!(lag(&mut desk, group, topic).fetched(), 30);
-    commit(&mut desk, group, topic, (10, generation));
-    let answer = lag(&mut desk, group, topic);
-    assert_eq!((answer.committed(), answer.fetched(), answer.max_offset()), (10, 30, 100));
+    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let topic = shard.create_topic("orders", 1);
+    let (group, generation) = advance_until(&mut shard, |shard| {
+        Some(join_group(shard)).filter(|(_, generation)| *generation > 0)
+    });
+    fill(&mut shard, topic, 100);
+    commit(&mut shard, group, topic, (0, generation));
+    let response = query_lag(&mut shard, group, topic);
+    assert_eq!((response.committed(), response.fetched(), response.popped()), (0, -1, -1));
+    fetch(&mut shard, group, (topic, 0, generation), 30);
+    assert_eq!(query_lag(&mut shard, group, topic).fetched(), 30);
+    commit(&mut shard, group, topic, (10, generation));
+    let response = query_lag(&mut shard, group, topic);
+    assert_eq!((response.committed(), response.fetched(), response.max_offset()), (10, 30, 100));
     // Only the owner counts.
-    fetch(&mut desk, group, (topic, 50, generation + 1), 10);
-    assert_eq!(lag(&mut desk, group, topic).fetched(), 30);
-    let metric = |desk: &mut Desk| {
-        desk.advance(2000);
-        desk.advance(1);
-        desk.advance(1);
-        let lags = desk.shard.lags();
+    fetch(&mut shard, group, (topic, 50, generation + 1), 10);
+    assert_eq!(query_lag(&mut shard, group, topic).fetched(), 30);
+    let metric = |shard: &mut TestShard| {
+        shard.advance(2000);
+        shard.advance(1);
+        shard.advance(1);
+        let lags = shard.core.lags();
         lags.first().map(|lag| (lag.messages, lag.in_flight))
     };
-    assert_eq!(metric(&mut desk), Some((90, 20)));
-    let mut desk = reopen(desk, false);
-    assert_eq!(lag(&mut desk, group, topic).fetched(), -1);
-    fetch(&mut desk, group, (topic, 30, generation), 5);
-    assert_eq!(lag(&mut desk, group, topic).fetched(), 35);
+    assert_eq!(metric(&mut shard), Some((90, 20)));
+    let mut shard = reopen(shard, false);
+    assert_eq!(query_lag(&mut shard, group, topic).fetched(), -1);
+    fetch(&mut shard, group, (topic, 30, generation), 5);
+    assert_eq!(query_lag(&mut shard, group, topic).fetched(), 35);
     // A reset fences the owner, so messages that it fetched no longer count.
-    let answer = desk.call(Opcode::ResetOffsets, &[], |fbb| {
+    let response = shard.call(Opcode::ResetOffsets, &[], |fbb| {
         let entries = Some(fbb.create_vector(&[CommitEntry::new(topic, 0, 5, 0, 0, 0)]));
         ResetOffsets::create(fbb, &ResetOffsetsArgs { group, entries })
     });
-    assert_eq!(answer.status, Status::Ok);
-    let answer = lag(&mut desk, group, topic);
-    assert_eq!((answer.committed(), answer.fetched()), (5, -1));
+    assert_eq!(response.status, Status::Ok);
+    let response = query_lag(&mut shard, group, topic);
+    assert_eq!((response.committed(), response.fetched()), (5, -1));
 }
 
-fn join(desk: &mut Desk) -> (u32, u32) {
-    let answer = desk.call(Opcode::GroupHeartbeat, &[], |fbb| {
+fn join_group(shard: &mut TestShard) -> (u32, u32) {
+    let response = shard.call(Opcode::GroupHeartbeat, &[], |fbb| {
         let topic = Some(fbb.create_string("orders"));
         let one = Subscription::create(fbb, &SubscriptionArgs { topic, ..Default::default() });
         let args = GroupHeartbeatArgs {
@@ -314,147 +336,165 @@ fn join(desk: &mut Desk) -> (u32, u32) {
         };
         GroupHeartbeat::create(fbb, &args)
     });
-    assert_eq!(answer.status, Status::Ok);
-    let table = read_table::<GroupHeartbeatAnswer<'_>>(&answer.table).unwrap();
+    assert_eq!(response.status, Status::Ok);
+    let table = read_table::<GroupHeartbeatAnswer<'_>>(&response.table).unwrap();
     let owned = table.queues().and_then(|queues| queues.iter().next());
     (table.group(), owned.map_or(0, |owned| owned.generation()))
 }
 
-pub(crate) fn commit(desk: &mut Desk, group: u32, topic: u32, (offset, generation): (u64, u32)) {
-    let answer = desk.call(Opcode::CommitOffsets, &[], |fbb| {
+pub(crate) fn commit(
+    shard: &mut TestShard,
+    group: u32,
+    topic: u32,
+    (offset, generation): (u64, u32),
+) {
+    let response = shard.call(Opcode::CommitOffsets, &[], |fbb| {
         let entry = CommitEntry::new(topic, 0, offset, generation, 0, 0);
         let entries = Some(fbb.create_vector(&[entry]));
         let args =
             CommitOffsetsArgs { group, member: Some(&MEMBER), entries, ..Default::default() };
         CommitOffsets::create(fbb, &args)
     });
-    assert_eq!(answer.status, Status::Ok);
-    let table = read_table::<CommitOffsetsAnswer<'_>>(&answer.table).unwrap();
+    assert_eq!(response.status, Status::Ok);
+    let table = read_table::<CommitOffsetsAnswer<'_>>(&response.table).unwrap();
     assert_eq!(table.entries().unwrap().get(0).status(), 0);
 }
 
-fn fetch(desk: &mut Desk, group: u32, (topic, offset, generation): (u32, u64, u32), most: u32) {
-    let sent = desk.send(Opcode::Fetch, &[], |fbb| {
+fn fetch(
+    shard: &mut TestShard,
+    group: u32,
+    (topic, offset, generation): (u32, u64, u32),
+    max: u32,
+) {
+    let sent = shard.send(Opcode::Fetch, &[], |fbb| {
         let queues = [FetchQueue::new(topic, 0, offset, generation, 0, 0)];
         let args = FetchArgs {
             group,
             member: Some(&MEMBER),
-            max_records: most,
+            max_records: max,
             queues: Some(fbb.create_vector(&queues)),
             ..FetchArgs::default()
         };
         Fetch::create(fbb, &args)
     });
-    desk.handle(Input::TurnEnd);
-    assert_eq!(desk.take(sent).unwrap().status, Status::Ok);
+    shard.handle(Input::TurnEnd);
+    assert_eq!(shard.take_response(sent).unwrap().status, Status::Ok);
 }
 
-/// Popped messages are in flight until their time is over, and then wait to be redelivered. The
-/// count for a group uses the filter of its last pop.
 #[test]
 fn the_age_of_a_message_in_a_sealed_segment_is_not_that_of_the_segment() {
-    let mut desk = Desk::open(config(), Files::default());
-    let topic = desk.create_topic("orders", 1);
-    send(&mut desk, topic, 0..1, 0);
-    desk.advance(500_000);
-    let sent_ms = desk.now.wall_ms;
-    fill(&mut desk, topic, 2000);
-    let (group, generation) =
-        pass_until(&mut desk, |desk| Some(join(desk)).filter(|(_, generation)| *generation > 0));
-    commit(&mut desk, group, topic, (1, generation));
-    desk = reopen(desk, true);
+    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let topic = shard.create_topic("orders", 1);
+    send(&mut shard, topic, 0..1, 0);
+    shard.advance(500_000);
+    let sent_ms = shard.now.wall_ms;
+    fill(&mut shard, topic, 2000);
+    let (group, generation) = advance_until(&mut shard, |shard| {
+        Some(join_group(shard)).filter(|(_, generation)| *generation > 0)
+    });
+    commit(&mut shard, group, topic, (1, generation));
+    shard = reopen(shard, true);
     for _ in 0..10 {
-        desk.advance(500);
+        shard.advance(500);
     }
-    assert_eq!(desk.shard.lags()[0].oldest_ms, sent_ms);
-    let reads = desk.shard.figures().index_reads;
-    (0..10).for_each(|_| desk.advance(5000));
-    assert_eq!(desk.shard.figures().index_reads, reads);
+    assert_eq!(shard.core.lags()[0].oldest_ms, sent_ms);
+    let reads = shard.core.metrics().index_reads;
+    (0..10).for_each(|_| shard.advance(5000));
+    assert_eq!(shard.core.metrics().index_reads, reads);
 }
 
+/// Popped messages are in flight until their invisible time ends, and then wait to be redelivered.
+/// The count for a group uses the filter of its last pop.
 #[test]
-fn popped_messages_are_in_flight_and_come_back() {
-    let mut desk = Desk::open(config(), Files::default());
-    let topic = desk.create_topic("orders", 1);
-    let group = group(&mut desk, "billing");
-    fill(&mut desk, topic, 100);
-    let pop = |desk: &mut Desk, tag: &str, most: u32| {
-        let answer = desk.call(Opcode::Pop, &[], |fbb| {
+fn popped_messages_are_in_flight_until_they_are_visible_again() {
+    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let topic = shard.create_topic("orders", 1);
+    let group = create_group(&mut shard, "billing");
+    fill(&mut shard, topic, 100);
+    let pop = |shard: &mut TestShard, tag: &str, max: u32| {
+        let response = shard.call(Opcode::Pop, &[], |fbb| {
             let tags = Some(fbb.create_vector(&[tag_hash(tag)]));
-            let (start, invisible_ms) = (-1, 30_000);
+            let start = -1;
+            let invisible_ms = 30_000;
             let args = PopArgs {
                 group,
                 topic,
                 start,
                 tags,
-                max_records: most,
+                max_records: max,
                 invisible_ms,
                 ..PopArgs::default()
             };
             Pop::create(fbb, &args)
         });
-        assert_eq!(answer.status, Status::Ok);
+        assert_eq!(response.status, Status::Ok);
     };
-    pop(&mut desk, "t1", 0);
-    pop(&mut desk, "t1", 3);
-    let answer = lag(&mut desk, group, topic);
+    pop(&mut shard, "t1", 0);
+    pop(&mut shard, "t1", 3);
+    let response = query_lag(&mut shard, group, topic);
     assert_eq!(
-        (answer.committed(), answer.popped(), answer.in_flight(), answer.back()),
+        (response.committed(), response.popped(), response.in_flight(), response.back()),
         (1, 12, 3, 0)
     );
-    let left = count(&mut desk, topic, 12..u64::MAX, By::Group(group));
+    let left = count_messages(&mut shard, topic, 12..u64::MAX, CountFilter::Group(group));
     assert_eq!(left.0, 17, "of 20 with that tag 3 are in flight");
-    desk.advance(2000);
-    desk.advance(1);
-    desk.advance(1);
-    let lags = desk.shard.lags();
+    shard.advance(2000);
+    shard.advance(1);
+    shard.advance(1);
+    let lags = shard.core.lags();
     let lags: Vec<_> = lags.iter().map(|lag| (lag.messages, lag.in_flight)).collect();
     assert_eq!(lags, [(91, 3)]);
-    desk.advance(40_000);
-    let answer = lag(&mut desk, group, topic);
-    assert_eq!((answer.in_flight(), answer.back()), (0, 3));
-    let mut desk = reopen(desk, false);
-    let answer = lag(&mut desk, group, topic);
-    assert_eq!((answer.popped(), answer.in_flight(), answer.back()), (12, 0, 3));
+    shard.advance(40_000);
+    let response = query_lag(&mut shard, group, topic);
+    assert_eq!((response.in_flight(), response.back()), (0, 3));
+    let mut shard = reopen(shard, false);
+    let response = query_lag(&mut shard, group, topic);
+    assert_eq!((response.popped(), response.in_flight(), response.back()), (12, 0, 3));
     // The group's filter is no longer known, so everything counts.
-    assert_eq!(count(&mut desk, topic, 12..u64::MAX, By::Group(group)).0, 88);
+    assert_eq!(count_messages(&mut shard, topic, 12..u64::MAX, CountFilter::Group(group)).0, 88);
 }
 
-/// Messages are set, recalled, delivered and copied, and the shard stops at any point: the count
-/// stays right.
+/// Messages are scheduled, recalled, delivered and copied, and the shard stops at any point: the
+/// count stays right.
 #[test]
 fn delayed_messages_are_counted_per_queue() {
-    let mut desk = Desk::open(config(), Files::default());
-    let (topic, other) = (desk.create_topic("orders", 1), desk.create_topic("other", 1));
-    let group = group(&mut desk, "billing");
-    let start_ms = desk.now.wall_ms;
+    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let topic = shard.create_topic("orders", 1);
+    let other = shard.create_topic("other", 1);
+    let group = create_group(&mut shard, "billing");
+    let start_ms = shard.now.wall_ms;
     let hour = start_ms + 3_600_000;
-    let position = send(&mut desk, topic, 0..7, hour);
-    send(&mut desk, topic, 7..12, start_ms + 60_000);
-    send(&mut desk, other, 12..15, hour);
-    let waiting =
-        |desk: &mut Desk| (lag(desk, group, topic).delayed(), lag(desk, group, other).delayed());
-    assert_eq!(waiting(&mut desk), (12, 3));
+    let position = send(&mut shard, topic, 0..7, hour);
+    send(&mut shard, topic, 7..12, start_ms + 60_000);
+    send(&mut shard, other, 12..15, hour);
+    let waiting = |shard: &mut TestShard| {
+        (query_lag(shard, group, topic).delayed(), query_lag(shard, group, other).delayed())
+    };
+    assert_eq!(waiting(&mut shard), (12, 3));
     let args = RecallArgs { topic, position, due_ms: hour, id_low: 1, ..Default::default() };
-    let answer = desk.call(Opcode::Recall, &[], |fbb| Recall::create(fbb, &args));
-    assert_eq!(answer.status, Status::Ok);
+    let response = shard.call(Opcode::Recall, &[], |fbb| Recall::create(fbb, &args));
+    assert_eq!(response.status, Status::Ok);
     for clean in [false, true, false] {
-        assert_eq!(waiting(&mut desk), (11, 3));
-        desk = reopen(desk, clean);
+        assert_eq!(waiting(&mut shard), (11, 3));
+        shard = reopen(shard, clean);
     }
     // Snapshots are written, and segments are deleted.
-    fill(&mut desk, topic, 8000);
-    assert!(desk.shard.figures().snapshots > 2);
-    assert_eq!(waiting(&mut desk), (11, 3));
-    desk = reopen(desk, false);
-    assert_eq!(waiting(&mut desk), (11, 3));
-    desk.advance(60_000);
-    pass_until(&mut desk, |desk| (lag(desk, group, topic).delayed() == 6).then_some(()));
-    desk = reopen(desk, false);
-    assert_eq!(waiting(&mut desk), (6, 3));
-    desk.delete_topic("other");
-    desk.advance(3_600_000);
-    pass_until(&mut desk, |desk| (lag(desk, group, topic).delayed() == 0).then_some(()));
-    desk = reopen(desk, true);
-    assert_eq!(lag(&mut desk, group, topic).delayed(), 0);
+    fill(&mut shard, topic, 8000);
+    assert!(shard.core.metrics().snapshots > 2);
+    assert_eq!(waiting(&mut shard), (11, 3));
+    shard = reopen(shard, false);
+    assert_eq!(waiting(&mut shard), (11, 3));
+    shard.advance(60_000);
+    advance_until(&mut shard, |shard| {
+        (query_lag(shard, group, topic).delayed() == 6).then_some(())
+    });
+    shard = reopen(shard, false);
+    assert_eq!(waiting(&mut shard), (6, 3));
+    shard.delete_topic("other");
+    shard.advance(3_600_000);
+    advance_until(&mut shard, |shard| {
+        (query_lag(shard, group, topic).delayed() == 0).then_some(())
+    });
+    shard = reopen(shard, true);
+    assert_eq!(query_lag(&mut shard, group, topic).delayed(), 0);
 }

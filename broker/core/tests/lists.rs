@@ -1,7 +1,8 @@
-//! Lists of all groups and topics: complete over several pages, with the figures of single requests.
+//! Lists of all groups and topics: complete over several pages, with the same values as single
+//! requests.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::desk::{Desk, Files};
+use crate::harness::{MemoryFiles, TestShard};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::admin::{
     CreateGroup, CreateGroupArgs, GroupAnswer, ListProgress, ListProgressAnswer, ListProgressArgs,
@@ -15,84 +16,95 @@ use ringmq_schema::opcode::Opcode;
 use ringmq_schema::pop::{Pop, PopArgs};
 use ringmq_schema::produce::Flush;
 
-/// More than an answer has.
+/// More queues than fit in one response.
 const QUEUES: u32 = 2500;
 
-fn group(desk: &mut Desk, name: &str) -> u32 {
-    let answer = desk.call(Opcode::CreateGroup, &[], |fbb| {
+fn create_group(shard: &mut TestShard, name: &str) -> u32 {
+    let response = shard.call(Opcode::CreateGroup, &[], |fbb| {
         let name = Some(fbb.create_string(name));
         CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None })
     });
-    read_table::<GroupAnswer<'_>>(&answer.table).unwrap().group().unwrap().id()
+    read_table::<GroupAnswer<'_>>(&response.table).unwrap().group().unwrap().id()
 }
 
-/// All pages: group, topic and figures of each queue, and the number of answers.
-fn progress(desk: &mut Desk, group: Option<&str>) -> (Vec<(String, String, QueueProgress)>, u32) {
-    let (mut found, mut after, mut answers) = (Vec::new(), None::<ProgressPlace>, 0);
+/// Reads all pages. Returns group, topic and progress of each queue, and the number of pages.
+fn list_progress(
+    shard: &mut TestShard,
+    group: Option<&str>,
+) -> (Vec<(String, String, QueueProgress)>, u32) {
+    let mut found = Vec::new();
+    let mut after = None::<ProgressPlace>;
+    let mut pages = 0;
     loop {
-        let answer = desk.call(Opcode::ListProgress, &[], |fbb| {
+        let response = shard.call(Opcode::ListProgress, &[], |fbb| {
             let group = group.map(|group| fbb.create_string(group));
             ListProgress::create(
                 fbb,
                 &ListProgressArgs { topic: None, group, after: after.as_ref() },
             )
         });
-        assert_eq!(answer.status, Status::Ok);
-        let table = read_table::<ListProgressAnswer<'_>>(&answer.table).unwrap();
+        assert_eq!(response.status, Status::Ok);
+        let table = read_table::<ListProgressAnswer<'_>>(&response.table).unwrap();
         for part in table.groups().unwrap() {
             let names = (part.group().unwrap(), part.topic().unwrap());
             let queues = part.queues().unwrap().iter();
             found.extend(queues.map(|q| (names.0.to_owned(), names.1.to_owned(), *q)));
         }
-        answers += 1;
+        pages += 1;
         after = table.next().copied();
         if after.is_none() {
-            return (found, answers);
+            return (found, pages);
         }
     }
 }
 
 #[test]
 fn groups_and_topics_are_listed_in_pages() {
-    let mut desk = Desk::open(ShardConfig::new(0, 1, 77), Files::default());
-    let (many, one) = (desk.create_topic("many", QUEUES), desk.create_topic("one", 1));
-    let (billing, audit) = (group(&mut desk, "billing"), group(&mut desk, "audit"));
+    let mut shard = TestShard::open(ShardConfig::new(0, 1, 77), MemoryFiles::default());
+    let many = shard.create_topic("many", QUEUES);
+    let one = shard.create_topic("one", 1);
+    let billing = create_group(&mut shard, "billing");
+    let audit = create_group(&mut shard, "audit");
     let mut builder = RecordBuilder::new();
-    let places = (0..QUEUES).map(|queue| (many, queue)).chain([(one, 0); 3]);
-    for (number, (topic, queue)) in places.enumerate() {
+    let targets = (0..QUEUES).map(|queue| (many, queue)).chain([(one, 0); 3]);
+    for (number, (topic, queue)) in targets.enumerate() {
         let message_id = (number as u128 + 1).to_be_bytes();
         let spec = MessageSpec { body: b"a body", message_id, ..MessageSpec::default() };
         let mut run = Vec::new();
         builder.append(&mut run, topic, queue, &spec).unwrap();
-        let sent = desk.produce(topic, queue, &run, 1, Flush::Sync);
-        desk.handle(Input::TurnEnd);
-        assert_eq!(desk.take(sent).unwrap().status, Status::Ok);
+        let sent = shard.produce(topic, queue, &run, 1, Flush::Sync);
+        shard.handle(Input::TurnEnd);
+        assert_eq!(shard.take_response(sent).unwrap().status, Status::Ok);
     }
-    let commit = |desk: &mut Desk, group: u32, entries: &[CommitEntry]| {
-        let answer = desk.call(Opcode::CommitOffsets, &[], |fbb| {
+    let commit = |shard: &mut TestShard, group: u32, entries: &[CommitEntry]| {
+        let response = shard.call(Opcode::CommitOffsets, &[], |fbb| {
             let entries = Some(fbb.create_vector(entries));
             CommitOffsets::create(
                 fbb,
                 &CommitOffsetsArgs { group, member: None, entries, ..Default::default() },
             )
         });
-        assert_eq!(answer.status, Status::Ok);
+        assert_eq!(response.status, Status::Ok);
     };
     let consumed: Vec<_> = (0..QUEUES)
         .map(|queue| CommitEntry::new(many, queue, u64::from(queue % 2), 0, 0, 0))
         .collect();
-    commit(&mut desk, billing, &consumed);
-    commit(&mut desk, billing, &[CommitEntry::new(one, 0, 1, 0, 0, 0)]);
-    let popped = desk.call(Opcode::Pop, &[], |fbb| {
-        let (group, topic, start, max_records, invisible_ms) = (audit, one, -1, 1, 30_000);
+    commit(&mut shard, billing, &consumed);
+    commit(&mut shard, billing, &[CommitEntry::new(one, 0, 1, 0, 0, 0)]);
+    let popped = shard.call(Opcode::Pop, &[], |fbb| {
+        let group = audit;
+        let topic = one;
+        let start = -1;
+        let max_records = 1;
+        let invisible_ms = 30_000;
         let args = PopArgs { group, topic, start, max_records, invisible_ms, ..PopArgs::default() };
         Pop::create(fbb, &args)
     });
     assert_eq!(popped.status, Status::Ok);
-    desk.advance(5000);
+    shard.advance(5000);
 
-    let (found, answers) = progress(&mut desk, None);
-    assert_eq!((found.len(), answers), (QUEUES as usize + 2, 2));
+    let (found, pages) = list_progress(&mut shard, None);
+    assert_eq!((found.len(), pages), (QUEUES as usize + 2, 2));
     let waiting: u64 =
         found.iter().filter(|(_, topic, _)| topic == "many").map(|f| f.2.messages()).sum();
     assert_eq!(waiting, u64::from(QUEUES) / 2);
@@ -103,23 +115,24 @@ fn groups_and_topics_are_listed_in_pages() {
     };
     assert_eq!(of_one("billing"), (1, 2, 0, true));
     assert_eq!(of_one("audit"), (0, 3, 1, true));
-    // One group alone, and one that is not there.
-    assert_eq!(progress(&mut desk, Some("audit")).0.len(), 1);
-    assert_eq!(progress(&mut desk, Some("billing")).0.len(), QUEUES as usize + 1);
-    let answer = desk.call(Opcode::ListProgress, &[], |fbb| {
+    // One group alone, and one that does not exist.
+    assert_eq!(list_progress(&mut shard, Some("audit")).0.len(), 1);
+    assert_eq!(list_progress(&mut shard, Some("billing")).0.len(), QUEUES as usize + 1);
+    let response = shard.call(Opcode::ListProgress, &[], |fbb| {
         let group = Some(fbb.create_string("nobody"));
         ListProgress::create(fbb, &ListProgressArgs { topic: None, group, after: None })
     });
-    assert_eq!(answer.status, Status::UnknownGroup);
+    assert_eq!(response.status, Status::UnknownGroup);
 
-    // An answer about topics ends after some thousand queues.
-    let more: Vec<u32> = (0..3).map(|n| desk.create_topic(&format!("more-{n}"), 1)).collect();
-    let (mut topics, mut after) = (Vec::new(), 0);
+    // A page of topics ends after some thousand queues.
+    let more: Vec<u32> = (0..3).map(|n| shard.create_topic(&format!("more-{n}"), 1)).collect();
+    let mut topics = Vec::new();
+    let mut after = 0;
     loop {
-        let answer = desk.call(Opcode::ListStored, &[], |fbb| {
+        let response = shard.call(Opcode::ListStored, &[], |fbb| {
             ListStored::create(fbb, &ListStoredArgs { after })
         });
-        let table = read_table::<ListStoredAnswer<'_>>(&answer.table).unwrap();
+        let table = read_table::<ListStoredAnswer<'_>>(&response.table).unwrap();
         topics.extend(table.topics().unwrap().iter().map(|topic| {
             (topic.name().unwrap().to_owned(), topic.messages(), topic.stored(), topic.bytes() > 0)
         }));

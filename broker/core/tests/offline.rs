@@ -1,25 +1,25 @@
-//! A log that is read from outside: a whole log is clean, damage is found, named and judged, and no
-//! bytes do harm.
+//! Offline verification of a log: an intact log is clean, corruption is located and classified, and
+//! arbitrary bytes cause no panic.
 
-use crate::desk::{Desk, Files, Random, config, run, survey};
+use crate::harness::{MemoryFiles, TestShard, XorShiftRng, build_batch, config, survey};
 use ringmq_core::SegmentFile;
-use ringmq_core::offline::{Check, Event, Log, Verdict, Walk};
+use ringmq_core::offline::{CorruptionClass, LogIdentity, LogWalker, VerifyLevel, WalkEvent};
 use ringmq_schema::produce::Flush;
-use ringmq_schema::record::{Kind, MAGIC, VERSION};
+use ringmq_schema::record::{MAGIC, RecordKind, VERSION};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-const LOG: Log = Log { id: 77, shard: 0 };
+const LOG: LogIdentity = LogIdentity { id: 77, shard: 0 };
 const BLOCK: u64 = 4096;
 
-type Disk = BTreeMap<u64, Vec<u8>>;
+type SegmentMap = BTreeMap<u64, Vec<u8>>;
 
 /// Position and length of a unit, and topic, queue and offset of each of its messages.
-type Unit = (u64, u64, Vec<(u32, u32, u64)>);
+type UnitSummary = (u64, u64, Vec<(u32, u32, u64)>);
 
-fn units(disk: &Disk) -> Vec<Unit> {
-    let mut walk = Walk::new(Some(LOG), Check::Everything);
-    let mut units: Vec<Unit> = Vec::new();
+fn units(disk: &SegmentMap) -> Vec<UnitSummary> {
+    let mut walk = LogWalker::new(Some(LOG), VerifyLevel::Everything);
+    let mut units: Vec<UnitSummary> = Vec::new();
     for (&base, file) in disk {
         let mut read = |position: u64, out: &mut [u8]| {
             let at = (position - base) as usize;
@@ -29,11 +29,11 @@ fn units(disk: &Disk) -> Vec<Unit> {
         let segment = SegmentFile { base, bytes: file.len() as u64 };
         let _ = walk.segment(segment, &mut read, &mut |event| {
             match event {
-                Event::Unit { header } => {
+                WalkEvent::Unit { header } => {
                     let bytes = u64::from(header.unit_bytes.get());
                     units.push((header.position.get(), bytes, Vec::new()));
                 }
-                Event::Record { record, .. } if record.header.prefix.kind == 1 => {
+                WalkEvent::Record { record, .. } if record.header.prefix.kind == 1 => {
                     let h = record.header;
                     let message = (h.topic.get(), h.queue.get(), h.offset.get());
                     units.last_mut().expect("a unit is open").2.push(message);
@@ -47,15 +47,15 @@ fn units(disk: &Disk) -> Vec<Unit> {
 }
 
 /// A log of two queues and several segments.
-fn log() -> Disk {
-    let files = Files::default();
-    let mut desk = Desk::open(config(), files.clone());
-    let topic = desk.create_topic("t", 2);
+fn sample_log() -> SegmentMap {
+    let files = MemoryFiles::default();
+    let mut shard = TestShard::open(config(), files.clone());
+    let topic = shard.create_topic("t", 2);
     for round in 0..60 {
         for queue in 0..2 {
-            let bytes = run(topic, queue, round * 10, 10, 3_000);
-            desk.produce(topic, queue, &bytes, 10, Flush::Sync);
-            desk.handle(ringmq_core::Input::TurnEnd);
+            let bytes = build_batch(topic, queue, round * 10, 10, 3_000);
+            shard.produce(topic, queue, &bytes, 10, Flush::Sync);
+            shard.handle(ringmq_core::Input::TurnEnd);
         }
     }
     let disk = files.0.borrow().clone();
@@ -63,20 +63,20 @@ fn log() -> Disk {
     disk
 }
 
-fn flip(disk: &mut Disk, position: u64) {
+fn flip_bit(disk: &mut SegmentMap, position: u64) {
     let (base, file) = disk.range_mut(..=position).next_back().expect("a segment");
     file[(position - base) as usize] ^= 0x10;
 }
 
-fn wipe(disk: &mut Disk, from: u64, bytes: u64) {
+fn wipe(disk: &mut SegmentMap, from: u64, bytes: u64) {
     let (base, file) = disk.range_mut(..=from).next_back().expect("a segment");
     let at = (from - base) as usize;
     file[at..at + bytes as usize].fill(0);
 }
 
 #[test]
-fn a_whole_log_is_clean() {
-    let disk = log();
+fn an_intact_log_is_clean() {
+    let disk = sample_log();
     let report = survey(&disk, Some(LOG));
     assert_eq!(report.losses, []);
     let messages: u64 = report.segments.iter().map(|segment| segment.messages).sum();
@@ -92,101 +92,104 @@ fn a_whole_log_is_clean() {
 }
 
 #[test]
-fn a_flipped_bit_is_interior_damage_and_costs_its_unit() {
-    let whole = log();
-    let units = units(&whole);
-    let durable = survey(&whole, Some(LOG)).flushed;
+fn a_flipped_bit_is_interior_corruption_and_loses_its_unit() {
+    let intact = sample_log();
+    let units = units(&intact);
+    let durable = survey(&intact, Some(LOG)).flushed;
     for (position, bytes, messages) in units.iter().step_by(7) {
         if *position >= durable || messages.is_empty() {
             continue;
         }
         // In the header of the unit, in the header of a record, and in a payload.
         for at in [40, 70, 300] {
-            let mut disk = whole.clone();
-            flip(&mut disk, position + at);
+            let mut disk = intact.clone();
+            flip_bit(&mut disk, position + at);
             let report = survey(&disk, Some(LOG));
             assert_eq!(report.losses.len(), 1, "{position}+{at}: {:?}", report.losses);
             let loss = &report.losses[0];
-            assert_eq!(loss.verdict, Verdict::Interior);
-            assert_eq!((loss.damage.from, loss.damage.to), (*position, position + bytes));
+            assert_eq!(loss.class, CorruptionClass::Interior);
+            assert_eq!((loss.corruption.from, loss.corruption.to), (*position, position + bytes));
             for (topic, queue, offset) in messages {
-                let (first, end) = loss.covers[&(*topic, *queue)];
+                let (first, end) = loss.affected_offsets[&(*topic, *queue)];
                 assert!((first..end).contains(offset), "{offset} is in {first}..{end}");
             }
-            assert!(report.is_damaged());
+            assert!(report.is_corrupt());
         }
     }
 }
 
 #[test]
-fn a_lost_write_and_a_lost_file_are_damage() {
-    let whole = log();
-    let units = units(&whole);
+fn a_lost_write_and_a_lost_file_are_corruption() {
+    let intact = sample_log();
+    let units = units(&intact);
     let (position, bytes, _) = units[units.len() / 2];
-    let mut disk = whole.clone();
+    let mut disk = intact.clone();
     wipe(&mut disk, position, bytes);
     let report = survey(&disk, Some(LOG));
     assert_eq!(report.losses.len(), 1);
-    assert_eq!(report.losses[0].damage.from, position);
-    assert!(report.is_damaged());
+    assert_eq!(report.losses[0].corruption.from, position);
+    assert!(report.is_corrupt());
 
     // The end of a segment was never written: there are zeros up to the next one, where the log
     // continues.
-    let mut disk = whole.clone();
+    let mut disk = intact.clone();
     let second = *disk.keys().nth(1).expect("segments");
     let (tail, ..) = *units.iter().rfind(|(at, ..)| *at + 8 * BLOCK < second).expect("a unit");
     wipe(&mut disk, tail, second - tail);
     let report = survey(&disk, Some(LOG));
     assert_eq!(report.losses.len(), 1, "{:?}", report.losses);
-    assert_eq!((report.losses[0].damage.from, report.losses[0].damage.to), (tail, second));
-    assert!(report.is_damaged());
+    assert_eq!((report.losses[0].corruption.from, report.losses[0].corruption.to), (tail, second));
+    assert!(report.is_corrupt());
 
-    let mut disk = whole.clone();
+    let mut disk = intact.clone();
     disk.remove(&second);
     let report = survey(&disk, Some(LOG));
     assert_eq!(report.losses.len(), 1, "{:?}", report.losses);
-    assert_eq!(report.losses[0].damage.from, second);
-    assert!(!report.losses[0].covers.is_empty(), "the offsets of the queues show what is lost");
-    assert!(report.is_damaged());
+    assert_eq!(report.losses[0].corruption.from, second);
+    assert!(
+        !report.losses[0].affected_offsets.is_empty(),
+        "the offsets of the queues show what is lost"
+    );
+    assert!(report.is_corrupt());
 }
 
 #[test]
-fn a_garbled_or_cut_tail_is_torn() {
-    let whole = log();
-    let units = units(&whole);
+fn a_garbled_or_truncated_tail_is_torn() {
+    let intact = sample_log();
+    let units = units(&intact);
     let (last, bytes, _) = *units.last().expect("units");
-    let mut garbled = whole.clone();
-    flip(&mut garbled, last + bytes / 2);
-    let mut appended = whole.clone();
-    flip(&mut appended, last + bytes + 5_000);
-    let mut cut = whole.clone();
+    let mut garbled = intact.clone();
+    flip_bit(&mut garbled, last + bytes / 2);
+    let mut appended = intact.clone();
+    flip_bit(&mut appended, last + bytes + 5_000);
+    let mut cut = intact.clone();
     let segment = *cut.range(..=last).next_back().expect("a segment").0;
     cut.split_off(&(segment + 1));
     let length = (last + bytes - 100 - segment) as usize;
     cut.get_mut(&segment).expect("it is there").truncate(length);
     for (disk, from) in [(garbled, last), (appended, last + bytes), (cut, last)] {
         let report = survey(&disk, Some(LOG));
-        assert!(!report.is_damaged(), "{:?}", report.losses);
+        assert!(!report.is_corrupt(), "{:?}", report.losses);
         assert_eq!(report.losses.len(), 1);
-        assert_eq!(report.losses[0].verdict, Verdict::TornTail);
-        assert_eq!((report.losses[0].damage.from, report.end), (from, from));
+        assert_eq!(report.losses[0].class, CorruptionClass::TornTail);
+        assert_eq!((report.losses[0].corruption.from, report.end), (from, from));
     }
 }
 
 #[test]
 fn a_shard_continues_where_the_survey_finds_the_end_of_the_log() {
-    let whole = log();
-    let durable = survey(&whole, Some(LOG)).flushed;
-    let units = units(&whole);
+    let intact = sample_log();
+    let durable = survey(&intact, Some(LOG)).flushed;
+    let units = units(&intact);
     for (position, bytes, _) in units.iter().filter(|(position, ..)| *position >= durable) {
         for at in [8, 100, bytes - 1, bytes + 9_000] {
-            let mut disk = whole.clone();
-            flip(&mut disk, position + at);
+            let mut disk = intact.clone();
+            flip_bit(&mut disk, position + at);
             let before = survey(&disk, Some(LOG));
-            assert!(!before.is_damaged(), "{:?}", before.losses);
-            let files = Files::default();
+            assert!(!before.is_corrupt(), "{:?}", before.losses);
+            let files = MemoryFiles::default();
             *files.0.borrow_mut() = disk;
-            drop(Desk::open(config(), files.clone()));
+            drop(TestShard::open(config(), files.clone()));
             let disk = files.0.borrow().clone();
             assert_eq!(survey(&disk, Some(LOG)).losses, [], "the torn tail is gone");
             let next =
@@ -198,20 +201,20 @@ fn a_shard_continues_where_the_survey_finds_the_end_of_the_log() {
 
 #[test]
 fn units_of_another_log_do_not_count() {
-    let disk = log();
-    let report = survey(&disk, Some(Log { id: 78, shard: 0 }));
+    let disk = sample_log();
+    let report = survey(&disk, Some(LogIdentity { id: 78, shard: 0 }));
     assert_eq!(report.segments.iter().map(|segment| segment.records).sum::<u64>(), 0);
-    assert!(report.losses.iter().all(|loss| loss.damage.what.contains("another log")));
+    assert!(report.losses.iter().all(|loss| loss.corruption.reason.contains("another log")));
     assert!(!report.losses.is_empty());
 }
 
 #[test]
-fn no_bytes_do_harm() {
-    let whole = log();
-    let first: Vec<u8> = whole[&0][..64 << 10].to_vec();
-    let mut random = Random(0x5eed);
+fn arbitrary_bytes_are_surveyed_safely() {
+    let intact = sample_log();
+    let first: Vec<u8> = intact[&0][..64 << 10].to_vec();
+    let mut random = XorShiftRng(0x5eed);
     for case in 0..3_000 {
-        let mut disk = Disk::new();
+        let mut disk = SegmentMap::new();
         for _ in 0..=random.below(3) {
             let length = random.below(40 << 10) as usize;
             let mut bytes: Vec<u8> = if case % 2 == 0 {
@@ -226,7 +229,7 @@ fn no_bytes_do_harm() {
                 let value = random.next() as u8;
                 bytes[at..end].fill(value);
             }
-            reseal(&mut bytes, &mut random);
+            forge_unit_headers(&mut bytes, &mut random);
             let base = match random.below(4) {
                 0 => 0,
                 1 => random.below(64) * BLOCK,
@@ -238,20 +241,20 @@ fn no_bytes_do_harm() {
         let log = (case % 3 == 0).then_some(LOG);
         let report = survey(&disk, log);
         for loss in &report.losses {
-            assert!(loss.damage.from < loss.damage.to, "case {case}: {loss:?}");
+            assert!(loss.corruption.from < loss.corruption.to, "case {case}: {loss:?}");
         }
         let total: u64 = report.segments.iter().map(|segment| segment.used_bytes).sum();
         assert!(total <= disk.values().map(|file| file.len() as u64).sum());
     }
 }
 
-/// Corrects some checksums after random changes, so that they do not reveal the damage.
-fn reseal(bytes: &mut [u8], random: &mut Random) {
+/// Corrects some checksums after random changes, so that they do not reveal the corruption.
+fn forge_unit_headers(bytes: &mut [u8], random: &mut XorShiftRng) {
     for block in bytes.chunks_mut(BLOCK as usize) {
         if block.len() < 64 || random.below(4) != 0 {
             continue;
         }
-        block[..8].copy_from_slice(&[64, 0, 0, 0, MAGIC, VERSION, Kind::Unit as u8, 0]);
+        block[..8].copy_from_slice(&[64, 0, 0, 0, MAGIC, VERSION, RecordKind::Unit as u8, 0]);
         let length = random.next() as u32 >> random.below(32);
         let length = if random.below(2) == 0 { length & !0xFFF } else { length };
         block[12..16].copy_from_slice(&length.to_le_bytes());

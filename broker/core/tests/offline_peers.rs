@@ -1,110 +1,115 @@
-//! A shard that is not caught up deletes nothing, until the grace is over or its disk is nearly full.
+//! A shard that is not caught up deletes nothing, until the grace period is over or its disk is
+//! nearly full.
 #![allow(clippy::unwrap_used)]
 
-use crate::desk::{Desk, Files, run};
-use crate::replicas::{Slave, master};
-use ringmq_core::seam::CatchUp;
-use ringmq_core::{Host, Input, ShardConfig};
+use crate::harness::{MemoryFiles, TestShard, build_batch};
+use crate::replicas::{TestSlave, open_master};
+use ringmq_core::interface::MetadataSyncStatus;
+use ringmq_core::{HostStats, Input, ShardConfig};
 use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
 
 const SEGMENT_BYTES: u64 = 128 << 10;
 const GRACE_SECONDS: u64 = 1_000;
 
-/// A shard that has this news, and its topic with a retention of 5 s.
-fn open(news: CatchUp) -> (Desk, u32) {
+/// A shard with this catch-up state, and its topic with a retention of 5 s.
+fn open(catch_up: MetadataSyncStatus) -> (TestShard, u32) {
     let config = ShardConfig {
         segment_bytes: SEGMENT_BYTES,
         unit_bytes: 32 << 10,
         small_unit_bytes: 16 << 10,
         snapshot_bytes: SEGMENT_BYTES,
-        snapshot_pause_ms: 0,
+        snapshot_interval_ms: 0,
         deletion_grace_ms: GRACE_SECONDS * 1000,
         ..ShardConfig::new(0, 1, 77)
     };
-    let mut desk = Desk::open(config, Files::default());
-    desk.handle(Input::CatchUp(news));
-    let topic = desk.create_topic_for("short", 1, 5_000);
-    (desk, topic)
+    let mut shard = TestShard::open(config, MemoryFiles::default());
+    shard.handle(Input::CatchUp(catch_up));
+    let topic = shard.create_expiring_topic("short", 1, 5_000);
+    (shard, topic)
 }
 
-fn send(desk: &mut Desk, topic: u32) -> Status {
-    let sent = desk.produce(topic, 0, &run(topic, 0, 7, 1, 12_000), 1, Flush::Sync);
-    desk.handle(Input::TurnEnd);
-    desk.take(sent).unwrap().status
+fn send(shard: &mut TestShard, topic: u32) -> Status {
+    let sent = shard.produce(topic, 0, &build_batch(topic, 0, 7, 1, 12_000), 1, Flush::Sync);
+    shard.handle(Input::TurnEnd);
+    shard.take_response(sent).unwrap().status
 }
 
-fn filled(news: CatchUp) -> Desk {
-    let (mut desk, topic) = open(news);
-    (0..40).for_each(|_| assert_eq!(send(&mut desk, topic), Status::Ok));
-    desk
+fn filled_shard(catch_up: MetadataSyncStatus) -> TestShard {
+    let (mut shard, topic) = open(catch_up);
+    (0..40).for_each(|_| assert_eq!(send(&mut shard, topic), Status::Ok));
+    shard
 }
 
-fn expires_within(desk: &mut Desk, seconds: u64) -> bool {
-    (0..seconds).for_each(|_| desk.advance(1000));
-    desk.shard.figures().expired_messages > 0
+fn expires_within(shard: &mut TestShard, seconds: u64) -> bool {
+    (0..seconds).for_each(|_| shard.advance(1000));
+    shard.core.metrics().expired_messages > 0
 }
 
 #[test]
 fn retention_needs_a_lease_and_the_definitions_that_came_with_it() {
-    let mut desk = filled(CatchUp { lease_us: 2_000_000, ..CatchUp::default() });
-    assert!(!expires_within(&mut desk, 20));
-    let caught_up = CatchUp { lease_us: 60_000_000, ..CatchUp::default() };
-    desk.handle(Input::CatchUp(CatchUp { version: u64::MAX, ..caught_up }));
-    assert!(!expires_within(&mut desk, 20));
-    desk.handle(Input::CatchUp(caught_up));
-    assert!(expires_within(&mut desk, 2) && !desk.shard.figures().ignores_peers);
+    let mut shard =
+        filled_shard(MetadataSyncStatus { lease_us: 2_000_000, ..MetadataSyncStatus::default() });
+    assert!(!expires_within(&mut shard, 20));
+    let caught_up = MetadataSyncStatus { lease_us: 60_000_000, ..MetadataSyncStatus::default() };
+    shard.handle(Input::CatchUp(MetadataSyncStatus { version: u64::MAX, ..caught_up }));
+    assert!(!expires_within(&mut shard, 20));
+    shard.handle(Input::CatchUp(caught_up));
+    assert!(expires_within(&mut shard, 2) && !shard.core.metrics().ignores_peers);
 }
 
 #[test]
-fn retention_resumes_after_the_grace() {
-    let mut desk = filled(CatchUp::default());
-    assert!(!expires_within(&mut desk, GRACE_SECONDS - 1));
-    desk.handle(Input::CatchUp(CatchUp::default()));
-    assert!(expires_within(&mut desk, 2) && desk.shard.figures().ignores_peers);
+fn retention_resumes_after_the_grace_period() {
+    let mut shard = filled_shard(MetadataSyncStatus::default());
+    assert!(!expires_within(&mut shard, GRACE_SECONDS - 1));
+    shard.handle(Input::CatchUp(MetadataSyncStatus::default()));
+    assert!(expires_within(&mut shard, 2) && shard.core.metrics().ignores_peers);
 }
 
 #[test]
 fn no_disk_fills_up_while_a_peer_is_offline() {
-    let (mut desk, topic) = open(CatchUp::default());
-    desk.capacity = 24 * SEGMENT_BYTES;
+    let (mut shard, topic) = open(MetadataSyncStatus::default());
+    shard.capacity = 24 * SEGMENT_BYTES;
     let disk_reserve = 4 * SEGMENT_BYTES;
-    let mut least_free = u64::MAX;
-    // This is three times the disk.
+    let mut min_free = u64::MAX;
+    // The sends total three times the disk's capacity.
     for _ in 0..GRACE_SECONDS * 4 / 5 {
-        let disk_free = desk.capacity - desk.used();
-        least_free = least_free.min(disk_free);
-        desk.shard.set_host(Host { disk_free, disk_reserve, ..Host::default() });
-        assert_eq!(send(&mut desk, topic), Status::Ok);
-        desk.advance(1000);
+        let disk_free = shard.capacity - shard.used_bytes();
+        min_free = min_free.min(disk_free);
+        shard.core.set_host(HostStats { disk_free, disk_reserve, ..HostStats::default() });
+        assert_eq!(send(&mut shard, topic), Status::Ok);
+        shard.advance(1000);
     }
-    assert!((disk_reserve..2 * disk_reserve).contains(&least_free), "{least_free}");
+    assert!((disk_reserve..2 * disk_reserve).contains(&min_free), "{min_free}");
 }
 
 #[test]
-fn sends_and_delayed_messages_wait_for_the_first_exchange() {
-    let (mut desk, topic) = open(CatchUp::default());
-    let due_ms = desk.now.wall_ms + 1_000;
-    crate::timers::send(&mut desk, topic, &[(1, due_ms)], 100);
-    let mut desk = desk.reopened();
-    desk.handle(Input::CatchUp(CatchUp { is_starting: true, ..CatchUp::default() }));
-    desk.advance(2_000);
-    assert_eq!(send(&mut desk, topic), Status::NotReady);
-    assert_eq!(desk.shard.figures().timers_fired, 0);
-    desk.handle(Input::CatchUp(CatchUp::default()));
-    assert_eq!(desk.shard.figures().timers_fired, 1);
-    assert_eq!(send(&mut desk, topic), Status::Ok);
+fn sends_and_delayed_messages_wait_for_the_first_metadata_sync() {
+    let (mut shard, topic) = open(MetadataSyncStatus::default());
+    let due_ms = shard.now.wall_ms + 1_000;
+    crate::timers::send_delayed(&mut shard, topic, &[(1, due_ms)], 100);
+    let mut shard = shard.reopen();
+    shard.handle(Input::CatchUp(MetadataSyncStatus {
+        is_starting: true,
+        ..MetadataSyncStatus::default()
+    }));
+    shard.advance(2_000);
+    assert_eq!(send(&mut shard, topic), Status::NotReady);
+    assert_eq!(shard.core.metrics().timers_fired, 0);
+    shard.handle(Input::CatchUp(MetadataSyncStatus::default()));
+    assert_eq!(shard.core.metrics().timers_fired, 1);
+    assert_eq!(send(&mut shard, topic), Status::Ok);
 }
 
 #[test]
 fn a_nearly_full_slave_ends_the_wait() {
-    let mut master = master();
-    master.handle(Input::CatchUp(CatchUp::default()));
-    let mut slave = Slave::open(Files::default(), master.now);
-    slave.link(&mut master);
+    let mut master = open_master();
+    master.handle(Input::CatchUp(MetadataSyncStatus::default()));
+    let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
+    slave.connect(&mut master);
     for disk_free in [200, 199, 200] {
-        slave.follower.set_host(Host { disk_free, disk_reserve: 100, ..Host::default() });
-        (0..10).for_each(|_| slave.pass(&mut master, 500));
-        assert_eq!(master.shard.figures().ignores_peers, disk_free < 200);
+        slave.follower.set_host(HostStats { disk_free, disk_reserve: 100, ..HostStats::default() });
+        (0..10).for_each(|_| slave.pass_time(&mut master, 500));
+        assert_eq!(master.core.metrics().ignores_peers, disk_free < 200);
     }
 }

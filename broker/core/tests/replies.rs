@@ -1,23 +1,23 @@
-//! Inboxes and the replies in them.
+//! Request-reply: inboxes, and the replies in them.
 
-use crate::desk::{Answer, Desk, Files, config, numbers, run};
+use crate::harness::{MemoryFiles, TestResponse, TestShard, body_numbers, build_batch, config};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::reply::{AwaitReplies, AwaitRepliesAnswer, AwaitRepliesArgs, Reply, ReplyArgs};
 
-/// Later than the time for which a shard counts as starting.
+/// Longer than the time for which a shard counts as starting.
 const STARTED_MS: u64 = 3_000;
 
-fn open(config: ShardConfig) -> Desk {
-    let mut desk = Desk::open(config, Files::default());
-    desk.advance(STARTED_MS);
-    desk
+fn open(config: ShardConfig) -> TestShard {
+    let mut shard = TestShard::open(config, MemoryFiles::default());
+    shard.advance(STARTED_MS);
+    shard
 }
 
-fn send_await(desk: &mut Desk, inboxes: &[&str], args: &AwaitRepliesArgs<'_>) -> u64 {
-    desk.send(Opcode::AwaitReplies, &[], |fbb| {
+fn send_await(shard: &mut TestShard, inboxes: &[&str], args: &AwaitRepliesArgs<'_>) -> u64 {
+    shard.send(Opcode::AwaitReplies, &[], |fbb| {
         let names: Vec<_> = inboxes.iter().map(|name| fbb.create_string(name)).collect();
         let inboxes = Some(fbb.create_vector(&names));
         let AwaitRepliesArgs { received, wait_ms, max_bytes, unwanted, .. } = *args;
@@ -26,156 +26,165 @@ fn send_await(desk: &mut Desk, inboxes: &[&str], args: &AwaitRepliesArgs<'_>) ->
     })
 }
 
-fn wait(wait_ms: u32) -> AwaitRepliesArgs<'static> {
+fn wait_args(wait_ms: u32) -> AwaitRepliesArgs<'static> {
     AwaitRepliesArgs { wait_ms, ..AwaitRepliesArgs::default() }
 }
 
-/// What is there, after the replies up to `received`.
-fn look(desk: &mut Desk, inboxes: &[&str], received: u64) -> (u64, Vec<u64>) {
-    let asked = send_await(desk, inboxes, &AwaitRepliesArgs { received, ..wait(0) });
-    let answer = desk.take(asked).expect("answered at once");
-    taken(&answer)
+/// Polls without waiting, and confirms the replies up to `received`.
+fn poll(shard: &mut TestShard, inboxes: &[&str], received: u64) -> (u64, Vec<u64>) {
+    let sent = send_await(shard, inboxes, &AwaitRepliesArgs { received, ..wait_args(0) });
+    let response = shard.take_response(sent).expect("answered at once");
+    parse_replies(&response)
 }
 
 /// Number of the last reply, and the bodies of all.
-fn taken(answer: &Answer) -> (u64, Vec<u64>) {
-    assert_eq!(answer.status, Status::Ok);
-    let last = frame::read_table::<AwaitRepliesAnswer<'_>>(&answer.table).unwrap().last();
-    (last, numbers(&answer.run))
+fn parse_replies(response: &TestResponse) -> (u64, Vec<u64>) {
+    assert_eq!(response.status, Status::Ok);
+    let last = frame::read_table::<AwaitRepliesAnswer<'_>>(&response.table).unwrap().last();
+    (last, body_numbers(&response.run))
 }
 
-fn reply(desk: &mut Desk, inbox: &str, run: &[u8]) -> Status {
-    let answer = desk.call(Opcode::Reply, run, |fbb| {
+fn reply(shard: &mut TestShard, inbox: &str, run: &[u8]) -> Status {
+    let response = shard.call(Opcode::Reply, run, |fbb| {
         let inbox = Some(fbb.create_string(inbox));
         Reply::create(fbb, &ReplyArgs { inbox })
     });
-    answer.status
+    response.status
 }
 
 fn body(number: u64) -> Vec<u8> {
-    run(0, 0, number, 1, 8)
+    build_batch(0, 0, number, 1, 8)
 }
 
 #[test]
 fn a_reply_goes_to_the_request_that_waits_for_its_inbox() {
-    let mut desk = open(config());
-    let waiting = send_await(&mut desk, &["a", "b"], &wait(10_000));
-    let other = send_await(&mut desk, &["c"], &wait(10_000));
-    assert_eq!(reply(&mut desk, "b", &body(7)), Status::Ok);
-    let (last, bodies) = taken(&desk.take(waiting).expect("answered"));
+    let mut shard = open(config());
+    let waiting = send_await(&mut shard, &["a", "b"], &wait_args(10_000));
+    let other = send_await(&mut shard, &["c"], &wait_args(10_000));
+    assert_eq!(reply(&mut shard, "b", &body(7)), Status::Ok);
+    let (last, bodies) = parse_replies(&shard.take_response(waiting).expect("answered"));
     assert_eq!(bodies, [7]);
-    // Until it is confirmed, it is sent again: the answer may have been lost.
-    assert_eq!(look(&mut desk, &["a", "b"], 0), (last, vec![7]));
-    assert_eq!(look(&mut desk, &["a", "b"], last), (0, vec![]));
-    assert!(desk.take(other).is_none());
-    desk.advance(10_000);
-    assert_eq!(taken(&desk.take(other).expect("its time is over")), (0, vec![]));
+    // A reply is sent again until it is confirmed, because the response may have been lost.
+    assert_eq!(poll(&mut shard, &["a", "b"], 0), (last, vec![7]));
+    assert_eq!(poll(&mut shard, &["a", "b"], last), (0, vec![]));
+    assert!(shard.take_response(other).is_none());
+    shard.advance(10_000);
+    assert_eq!(parse_replies(&shard.take_response(other).expect("its time is over")), (0, vec![]));
 }
 
 #[test]
 fn replies_of_several_inboxes_come_in_order_and_none_is_confirmed_unseen() {
-    let mut desk = open(config());
-    look(&mut desk, &["a", "b"], 0);
+    let mut shard = open(config());
+    poll(&mut shard, &["a", "b"], 0);
     for (inbox, number) in [("a", 1), ("b", 2), ("a", 3)] {
-        assert_eq!(reply(&mut desk, inbox, &body(number)), Status::Ok);
+        assert_eq!(reply(&mut shard, inbox, &body(number)), Status::Ok);
     }
-    let first = send_await(&mut desk, &["a", "b"], &AwaitRepliesArgs { max_bytes: 1, ..wait(0) });
-    assert_eq!(taken(&desk.take(first).unwrap()).1, [1], "one always fits");
-    let (last, bodies) = look(&mut desk, &["a"], 0);
+    let first =
+        send_await(&mut shard, &["a", "b"], &AwaitRepliesArgs { max_bytes: 1, ..wait_args(0) });
+    assert_eq!(parse_replies(&shard.take_response(first).unwrap()).1, [1], "one always fits");
+    let (last, bodies) = poll(&mut shard, &["a"], 0);
     assert_eq!(bodies, [1, 3]);
     // The reply in b is older than the last one of a, and was never sent.
-    assert_eq!(look(&mut desk, &["a", "b"], last).1, [2]);
+    assert_eq!(poll(&mut shard, &["a", "b"], last).1, [2]);
 }
 
 #[test]
-fn the_latest_request_has_an_inbox_also_when_the_connection_of_an_earlier_one_closes() {
-    let mut desk = open(config());
-    let earlier = send_await(&mut desk, &["a"], &wait(10_000));
-    desk.connection = 10;
-    let latest = send_await(&mut desk, &["a"], &wait(10_000));
-    assert_eq!(taken(&desk.take(earlier).expect("ended")), (0, vec![]));
-    desk.handle(Input::ConnectionClosed { connection: 9 });
-    reply(&mut desk, "a", &body(1));
-    assert_eq!(taken(&desk.take(latest).expect("answered")).1, [1]);
+fn the_latest_request_keeps_its_inbox_when_an_earlier_connection_closes() {
+    let mut shard = open(config());
+    let earlier = send_await(&mut shard, &["a"], &wait_args(10_000));
+    shard.connection = 10;
+    let latest = send_await(&mut shard, &["a"], &wait_args(10_000));
+    assert_eq!(parse_replies(&shard.take_response(earlier).expect("ended")), (0, vec![]));
+    shard.handle(Input::ConnectionClosed { connection: 9 });
+    reply(&mut shard, "a", &body(1));
+    assert_eq!(parse_replies(&shard.take_response(latest).expect("answered")).1, [1]);
     // Replies wait for a requester whose connection broke.
-    send_await(&mut desk, &["b"], &wait(10_000));
-    desk.handle(Input::ConnectionClosed { connection: 10 });
-    assert_eq!(reply(&mut desk, "b", &body(2)), Status::Ok);
-    assert_eq!(look(&mut desk, &["b"], 0).1, [2]);
+    send_await(&mut shard, &["b"], &wait_args(10_000));
+    shard.handle(Input::ConnectionClosed { connection: 10 });
+    assert_eq!(reply(&mut shard, "b", &body(2)), Status::Ok);
+    assert_eq!(poll(&mut shard, &["b"], 0).1, [2]);
 }
 
 #[test]
 fn an_inbox_expires_when_no_request_names_it_and_late_replies_are_counted() {
-    let mut desk = open(ShardConfig { inbox_expiry_ms: 500, ..config() });
-    let waiting = send_await(&mut desk, &["a"], &wait(1_000));
-    desk.advance(999);
-    desk.advance(1);
-    assert!(desk.take(waiting).is_some());
-    desk.advance(499);
-    assert_eq!(reply(&mut desk, "a", &body(1)), Status::Ok);
-    assert_eq!(desk.shard.figures().waiting_replies, 1);
-    desk.advance(1);
-    let figures = desk.shard.figures();
-    assert_eq!((figures.inboxes, figures.waiting_replies, figures.replies_dropped), (0, 0, 1));
-    assert_eq!(reply(&mut desk, "a", &body(2)), Status::NotFound);
-    send_await(&mut desk, &["a"], &AwaitRepliesArgs { unwanted: 3, ..wait(0) });
-    assert_eq!((desk.shard.figures().replies, desk.shard.figures().replies_dropped), (1, 5));
+    let mut shard = open(ShardConfig { inbox_expiry_ms: 500, ..config() });
+    let waiting = send_await(&mut shard, &["a"], &wait_args(1_000));
+    shard.advance(999);
+    shard.advance(1);
+    assert!(shard.take_response(waiting).is_some());
+    shard.advance(499);
+    assert_eq!(reply(&mut shard, "a", &body(1)), Status::Ok);
+    assert_eq!(shard.core.metrics().waiting_replies, 1);
+    shard.advance(1);
+    let metrics = shard.core.metrics();
+    assert_eq!((metrics.inboxes, metrics.waiting_replies, metrics.replies_dropped), (0, 0, 1));
+    assert_eq!(reply(&mut shard, "a", &body(2)), Status::NotFound);
+    send_await(&mut shard, &["a"], &AwaitRepliesArgs { unwanted: 3, ..wait_args(0) });
+    assert_eq!((shard.core.metrics().replies, shard.core.metrics().replies_dropped), (1, 5));
 }
 
 #[test]
-fn a_shard_that_started_a_moment_ago_has_consumers_repeat_replies_to_unknown_inboxes() {
-    let mut desk = open(config());
-    look(&mut desk, &["a"], 0);
-    reply(&mut desk, "a", &body(1));
-    let (last, _) = look(&mut desk, &["a"], 0);
-    let mut desk = desk.reopened();
-    assert_eq!(reply(&mut desk, "a", &body(2)), Status::NotReady);
-    look(&mut desk, &["a"], last);
-    assert_eq!(reply(&mut desk, "a", &body(2)), Status::Ok);
-    assert_eq!(look(&mut desk, &["a"], last).1, [2], "numbers go on after a restart");
+fn replies_to_unknown_inboxes_are_retriable_just_after_a_start() {
+    let mut shard = open(config());
+    poll(&mut shard, &["a"], 0);
+    reply(&mut shard, "a", &body(1));
+    let (last, _) = poll(&mut shard, &["a"], 0);
+    let mut shard = shard.reopen();
+    assert_eq!(reply(&mut shard, "a", &body(2)), Status::NotReady);
+    poll(&mut shard, &["a"], last);
+    assert_eq!(reply(&mut shard, "a", &body(2)), Status::Ok);
+    assert_eq!(poll(&mut shard, &["a"], last).1, [2], "numbers go on after a restart");
 }
 
 #[test]
 fn inboxes_replies_and_their_bytes_are_limited() {
     let bytes = body(1).len();
     let limits = ShardConfig { inboxes: 2, waiting_replies: 2, ..config() };
-    let mut desk = open(ShardConfig { reply_bytes: 3 * bytes, ..limits });
-    look(&mut desk, &["a", "b"], 0);
-    let refused = send_await(&mut desk, &["b", "c"], &wait(0));
-    assert_eq!(desk.take(refused).unwrap().status, Status::TooMany);
-    assert_eq!(reply(&mut desk, "a", &body(1)), Status::Ok);
-    assert_eq!(reply(&mut desk, "b", &run(0, 0, 2, 1, 8 + 2 * bytes)), Status::Busy, "bytes");
-    assert_eq!(reply(&mut desk, "b", &body(2)), Status::Ok);
-    assert_eq!(reply(&mut desk, "b", &body(3)), Status::Busy, "replies");
-    let (last, _) = look(&mut desk, &["a", "b"], 0);
-    look(&mut desk, &["a", "b"], last);
-    assert_eq!(reply(&mut desk, "b", &body(3)), Status::Ok);
+    let mut shard = open(ShardConfig { reply_bytes: 3 * bytes, ..limits });
+    poll(&mut shard, &["a", "b"], 0);
+    let rejected = send_await(&mut shard, &["b", "c"], &wait_args(0));
+    assert_eq!(shard.take_response(rejected).unwrap().status, Status::TooMany);
+    assert_eq!(reply(&mut shard, "a", &body(1)), Status::Ok);
+    assert_eq!(
+        reply(&mut shard, "b", &build_batch(0, 0, 2, 1, 8 + 2 * bytes)),
+        Status::Busy,
+        "bytes"
+    );
+    assert_eq!(reply(&mut shard, "b", &body(2)), Status::Ok);
+    assert_eq!(reply(&mut shard, "b", &body(3)), Status::Busy, "replies");
+    let (last, _) = poll(&mut shard, &["a", "b"], 0);
+    poll(&mut shard, &["a", "b"], last);
+    assert_eq!(reply(&mut shard, "b", &body(3)), Status::Ok);
 }
 
 #[test]
-fn bad_requests_are_refused_and_change_nothing() {
-    let mut desk = open(config());
+fn bad_requests_are_rejected_and_change_nothing() {
+    let mut shard = open(config());
     let long = "n".repeat(65);
     let many: Vec<String> = (0..1025).map(|number| number.to_string()).collect();
     let many: Vec<&str> = many.iter().map(String::as_str).collect();
     for inboxes in [&[][..], &[""], &[&long], &many] {
-        let refused = send_await(&mut desk, inboxes, &wait(0));
-        assert_eq!(desk.take(refused).unwrap().status, Status::BadRequest);
+        let rejected = send_await(&mut shard, inboxes, &wait_args(0));
+        assert_eq!(shard.take_response(rejected).unwrap().status, Status::BadRequest);
     }
-    assert_eq!(desk.shard.figures().inboxes, 0);
-    look(&mut desk, &["a"], 0);
-    let mut damaged = body(1);
-    damaged[128] ^= 1;
-    assert_eq!(reply(&mut desk, "a", &damaged), Status::BadChecksum);
-    assert_eq!(reply(&mut desk, "a", &run(0, 0, 0, 2, 8)), Status::BadRecord, "two records");
-    assert_eq!(reply(&mut desk, "a", &[]), Status::BadRecord);
-    assert_eq!(look(&mut desk, &["a"], 0), (0, vec![]));
+    assert_eq!(shard.core.metrics().inboxes, 0);
+    poll(&mut shard, &["a"], 0);
+    let mut corrupt = body(1);
+    corrupt[128] ^= 1;
+    assert_eq!(reply(&mut shard, "a", &corrupt), Status::BadChecksum);
+    assert_eq!(
+        reply(&mut shard, "a", &build_batch(0, 0, 0, 2, 8)),
+        Status::BadRecord,
+        "two records"
+    );
+    assert_eq!(reply(&mut shard, "a", &[]), Status::BadRecord);
+    assert_eq!(poll(&mut shard, &["a"], 0), (0, vec![]));
 }
 
 #[test]
-fn a_shard_that_stops_answers_those_who_wait() {
-    let mut desk = open(config());
-    let waiting = send_await(&mut desk, &["a"], &wait(10_000));
-    desk.handle(Input::Stop);
-    assert_eq!(taken(&desk.take(waiting).expect("answered")), (0, vec![]));
+fn a_shard_that_stops_completes_waiting_polls() {
+    let mut shard = open(config());
+    let waiting = send_await(&mut shard, &["a"], &wait_args(10_000));
+    shard.handle(Input::Stop);
+    assert_eq!(parse_replies(&shard.take_response(waiting).expect("answered")), (0, vec![]));
 }

@@ -1,15 +1,15 @@
-//! Messages that are sent back: who may do that, when they are redelivered, and where they end.
-//! Also settings of groups.
+//! Messages that are sent back for a retry: who may do that, when they are redelivered, and where
+//! they end. Also settings of groups.
 
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::desk::{Answer, Desk, Files, config};
+use crate::harness::{MemoryFiles, TestResponse, TestShard, config};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::admin::{
     self, AlterGroup, AlterGroupArgs, CreateGroup, CreateGroupArgs, DeleteGroup, DeleteGroupArgs,
     DescribeTopic, DescribeTopicArgs, GroupAnswer, GroupSettings, GroupSettingsArgs,
 };
-use ringmq_schema::build::{MessageSpec, Origin, RecordBuilder};
+use ringmq_schema::build::{MessageOrigin, MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{
     CommitEntry, CommitOffsets, CommitOffsetsAnswer, CommitOffsetsArgs, Fetch, FetchAnswer,
     FetchArgs, FetchQueue, FetchedQueue, GroupHeartbeat, GroupHeartbeatAnswer, GroupHeartbeatArgs,
@@ -26,25 +26,25 @@ const MEMBER: (u64, u64) = (7, 7);
 const ID: [u8; 16] = [9; 16];
 const BORN_MS: i64 = 1_600_000_000_000;
 
-/// A desk with a topic of one queue, a message in it, and a member of a group that owns the queue.
-struct World {
-    desk: Desk,
+/// A shard with a topic of one queue, a message in it, and a member of a group that owns the queue.
+struct RetryFixture {
+    shard: TestShard,
     topic: u32,
     group: u32,
     generation: u32,
 }
 
-fn settings(pauses_ms: &[u64], max_attempts: u16, consume_enabled: bool) -> (Vec<u64>, u16, bool) {
-    (pauses_ms.to_vec(), max_attempts, consume_enabled)
+fn settings(delays_ms: &[u64], max_attempts: u16, consume_enabled: bool) -> (Vec<u64>, u16, bool) {
+    (delays_ms.to_vec(), max_attempts, consume_enabled)
 }
 
 fn create_group(
-    desk: &mut Desk,
-    (pauses, max_attempts, consume_enabled): (Vec<u64>, u16, bool),
-) -> Answer {
-    desk.call(Opcode::CreateGroup, &[], |fbb| {
+    shard: &mut TestShard,
+    (delays, max_attempts, consume_enabled): (Vec<u64>, u16, bool),
+) -> TestResponse {
+    shard.call(Opcode::CreateGroup, &[], |fbb| {
         let name = Some(fbb.create_string("billing"));
-        let retry_delays_ms = Some(fbb.create_vector(&pauses));
+        let retry_delays_ms = Some(fbb.create_vector(&delays));
         let args = GroupSettingsArgs {
             retry_delays_ms,
             max_attempts,
@@ -57,12 +57,12 @@ fn create_group(
 }
 
 fn alter_group(
-    desk: &mut Desk,
-    (pauses, max_attempts, consume_enabled): (Vec<u64>, u16, bool),
-) -> Answer {
-    desk.call(Opcode::AlterGroup, &[], |fbb| {
+    shard: &mut TestShard,
+    (delays, max_attempts, consume_enabled): (Vec<u64>, u16, bool),
+) -> TestResponse {
+    shard.call(Opcode::AlterGroup, &[], |fbb| {
         let name = Some(fbb.create_string("billing"));
-        let retry_delays_ms = Some(fbb.create_vector(&pauses));
+        let retry_delays_ms = Some(fbb.create_vector(&delays));
         let args = GroupSettingsArgs {
             retry_delays_ms,
             max_attempts,
@@ -74,22 +74,22 @@ fn alter_group(
     })
 }
 
-/// The settings of the group: the answer to creating it again has them.
-fn settings_of(desk: &mut Desk) -> (Vec<u64>, u16, bool) {
-    let answer = desk.call(Opcode::CreateGroup, &[], |fbb| {
+/// The settings of the group: the response to creating it again has them.
+fn settings_of(shard: &mut TestShard) -> (Vec<u64>, u16, bool) {
+    let response = shard.call(Opcode::CreateGroup, &[], |fbb| {
         let name = Some(fbb.create_string("billing"));
         CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None })
     });
-    let answer = read_table::<GroupAnswer<'_>>(&answer.table).unwrap();
-    let settings = answer.group().unwrap().settings().unwrap();
-    let pauses: Vec<u64> = settings.retry_delays_ms().into_iter().flatten().collect();
-    (pauses, settings.max_attempts(), settings.consume_enabled())
+    let response = read_table::<GroupAnswer<'_>>(&response.table).unwrap();
+    let settings = response.group().unwrap().settings().unwrap();
+    let delays: Vec<u64> = settings.retry_delays_ms().into_iter().flatten().collect();
+    (delays, settings.max_attempts(), settings.consume_enabled())
 }
 
 /// Sends a heartbeat that subscribes to these topics. Returns the group, and each queue that is
 /// owned with its generation.
-fn join(desk: &mut Desk, topics: &[&str]) -> (u32, Vec<(u32, u32)>) {
-    let answer = desk.call(Opcode::GroupHeartbeat, &[], |fbb| {
+fn join_group(shard: &mut TestShard, topics: &[&str]) -> (u32, Vec<(u32, u32)>) {
+    let response = shard.call(Opcode::GroupHeartbeat, &[], |fbb| {
         let subscriptions: Vec<_> = topics
             .iter()
             .map(|topic| {
@@ -105,21 +105,21 @@ fn join(desk: &mut Desk, topics: &[&str]) -> (u32, Vec<(u32, u32)>) {
         };
         GroupHeartbeat::create(fbb, &args)
     });
-    assert_eq!(answer.status, Status::Ok, "{:?}", answer.table);
-    let answer = read_table::<GroupHeartbeatAnswer<'_>>(&answer.table).unwrap();
-    let queues = answer.queues().into_iter().flatten();
-    (answer.group(), queues.map(|queue| (queue.topic(), queue.generation())).collect())
+    assert_eq!(response.status, Status::Ok, "{:?}", response.table);
+    let response = read_table::<GroupHeartbeatAnswer<'_>>(&response.table).unwrap();
+    let queues = response.queues().into_iter().flatten();
+    (response.group(), queues.map(|queue| (queue.topic(), queue.generation())).collect())
 }
 
-/// A message as a consumer returns it.
-fn returned(topic: u32) -> Vec<u8> {
+/// A message as a consumer sends it back.
+fn retry_record(topic: u32) -> Vec<u8> {
     let mut run = Vec::new();
     let spec = MessageSpec {
         body: b"hello",
         tag: Some("paid"),
         born_ms: BORN_MS,
         message_id: ID,
-        origin: Some(Origin { topic: "orders", queue: 0, offset: 0 }),
+        origin: Some(MessageOrigin { topic: "orders", queue: 0, offset: 0 }),
         last_error: Some("no connection to the bank"),
         ..MessageSpec::default()
     };
@@ -127,18 +127,24 @@ fn returned(topic: u32) -> Vec<u8> {
     run
 }
 
-impl World {
-    fn new(given: (Vec<u64>, u16, bool)) -> World {
-        let mut desk = Desk::open(config(), Files::default());
-        assert_eq!(create_group(&mut desk, given).status, Status::Ok);
-        let topic = desk.create_topic("orders", 1);
-        let sent = desk.produce(topic, 0, &crate::desk::run(topic, 0, 0, 1, 16), 1, Flush::Sync);
-        desk.handle(Input::TurnEnd);
-        assert_eq!(desk.take(sent).unwrap().status, Status::Ok);
-        join(&mut desk, &["orders"]);
-        let (group, owned) = join(&mut desk, &["orders"]);
+impl RetryFixture {
+    fn new(given: (Vec<u64>, u16, bool)) -> RetryFixture {
+        let mut shard = TestShard::open(config(), MemoryFiles::default());
+        assert_eq!(create_group(&mut shard, given).status, Status::Ok);
+        let topic = shard.create_topic("orders", 1);
+        let sent = shard.produce(
+            topic,
+            0,
+            &crate::harness::build_batch(topic, 0, 0, 1, 16),
+            1,
+            Flush::Sync,
+        );
+        shard.handle(Input::TurnEnd);
+        assert_eq!(shard.take_response(sent).unwrap().status, Status::Ok);
+        join_group(&mut shard, &["orders"]);
+        let (group, owned) = join_group(&mut shard, &["orders"]);
         let [(_, generation)] = owned[..] else { panic!("it owns the queue, not {owned:?}") };
-        World { desk, topic, group, generation }
+        RetryFixture { shard, topic, group, generation }
     }
 
     fn args(&self, attempts: u16) -> RetryLaterArgs {
@@ -157,37 +163,37 @@ impl World {
         }
     }
 
-    fn retry(&mut self, args: &RetryLaterArgs) -> Answer {
-        let run = returned(self.topic);
-        self.desk.call(Opcode::RetryLater, &run, |fbb| RetryLater::create(fbb, args))
+    fn retry(&mut self, args: &RetryLaterArgs) -> TestResponse {
+        let run = retry_record(self.topic);
+        self.shard.call(Opcode::RetryLater, &run, |fbb| RetryLater::create(fbb, args))
     }
 
-    /// Sends the message back until the topic for it exists. Returns whether it is a dead letter,
-    /// and when it is redelivered.
-    fn retry_well(&mut self, args: &RetryLaterArgs) -> (bool, i64) {
-        let mut answer = self.retry(args);
-        if answer.status == Status::NotReady {
-            answer = self.retry(args);
+    /// Sends the message back successfully, twice if its retry or dead-letter topic must be created
+    /// first. Returns whether it is a dead letter, and when it is redelivered.
+    fn retry_ok(&mut self, args: &RetryLaterArgs) -> (bool, i64) {
+        let mut response = self.retry(args);
+        if response.status == Status::NotReady {
+            response = self.retry(args);
         }
-        assert_eq!(answer.status, Status::Ok, "{:?}", String::from_utf8_lossy(&answer.table));
-        let answer = read_table::<RetryLaterAnswer<'_>>(&answer.table).unwrap();
-        (answer.dead_lettered(), answer.deliver_ms())
+        assert_eq!(response.status, Status::Ok, "{:?}", String::from_utf8_lossy(&response.table));
+        let response = read_table::<RetryLaterAnswer<'_>>(&response.table).unwrap();
+        (response.dead_lettered(), response.deliver_ms())
     }
 
     fn topic_id(&mut self, name: &str) -> Option<u32> {
-        let answer = self.desk.call(Opcode::DescribeTopic, &[], |fbb| {
+        let response = self.shard.call(Opcode::DescribeTopic, &[], |fbb| {
             let name = Some(fbb.create_string(name));
             DescribeTopic::create(fbb, &DescribeTopicArgs { name })
         });
-        let answered = || read_table::<admin::TopicAnswer<'_>>(&answer.table).unwrap();
-        (answer.status == Status::Ok).then(|| answered().topic().unwrap().id())
+        let parsed = || read_table::<admin::TopicAnswer<'_>>(&response.table).unwrap();
+        (response.status == Status::Ok).then(|| parsed().topic().unwrap().id())
     }
 
     /// Reads a queue of the group's own topics, and checks the records.
     fn read(&mut self, name: &str) -> Vec<RecordHeader> {
         let topic = self.topic_id(name).expect("the topic is there");
-        let fetch = self.desk.fetch(&[FetchQueue::new(topic, 0, 0, 0, 0, 0)], 0);
-        let run = self.desk.take(fetch).expect("answered at once").run;
+        let fetch = self.shard.fetch(&[FetchQueue::new(topic, 0, 0, 0, 0, 0)], 0);
+        let run = self.shard.take_response(fetch).expect("answered at once").run;
         let checked = records(&run).map(|found| {
             let found = found.unwrap();
             found.check_header().unwrap();
@@ -205,15 +211,15 @@ impl World {
 
 #[test]
 fn only_the_owner_of_the_queue_sends_its_messages_back() {
-    let mut world = World::new(settings(&[100], 3, true));
-    let good = world.args(1);
-    let strangers = [
+    let mut fixture = RetryFixture::new(settings(&[100], 3, true));
+    let good = fixture.args(1);
+    let non_owners = [
         RetryLaterArgs { member_low: 8, ..good },
         RetryLaterArgs { generation: good.generation + 1, ..good },
         RetryLaterArgs { generation: 0, ..good },
     ];
-    for args in strangers {
-        assert_eq!(world.retry(&args).status, Status::Fenced, "promise: one-owner");
+    for args in non_owners {
+        assert_eq!(fixture.retry(&args).status, Status::Fenced, "promise: one-owner");
     }
     for (args, status) in [
         (RetryLaterArgs { offset: 1, ..good }, Status::OffsetOutOfRange),
@@ -221,117 +227,117 @@ fn only_the_owner_of_the_queue_sends_its_messages_back() {
         (RetryLaterArgs { queue: 1, ..good }, Status::UnknownQueue),
         (RetryLaterArgs { delay_ms: u64::MAX, ..good }, Status::BadRequest),
     ] {
-        assert_eq!(world.retry(&args).status, status);
+        assert_eq!(fixture.retry(&args).status, status);
     }
-    assert_eq!(world.topic_id("%RETRY%billing"), None, "the retry topic was not needed");
-    let (dead_lettered, _) = world.retry_well(&good);
+    assert_eq!(fixture.topic_id("%RETRY%billing"), None, "the retry topic was not needed");
+    let (dead_lettered, _) = fixture.retry_ok(&good);
     assert!(!dead_lettered);
-    assert_eq!(world.desk.shard.figures().timers_pending, 1);
+    assert_eq!(fixture.shard.core.metrics().timers_pending, 1);
 }
 
 #[test]
-fn the_pause_grows_with_the_attempts_and_the_last_is_followed_by_the_dead_letters() {
-    let mut world = World::new(settings(&[100, 250], 4, true));
-    let begun = world.desk.now.wall_ms;
-    assert_eq!(world.retry_well(&world.args(1)), (false, begun + 100));
-    assert_eq!(world.retry_well(&world.args(2)), (false, begun + 250));
+fn the_backoff_grows_with_each_attempt_and_the_last_is_dead_lettered() {
+    let mut fixture = RetryFixture::new(settings(&[100, 250], 4, true));
+    let start_ms = fixture.shard.now.wall_ms;
+    assert_eq!(fixture.retry_ok(&fixture.args(1)), (false, start_ms + 100));
+    assert_eq!(fixture.retry_ok(&fixture.args(2)), (false, start_ms + 250));
     assert_eq!(
-        world.retry_well(&world.args(3)),
-        (false, begun + 250),
+        fixture.retry_ok(&fixture.args(3)),
+        (false, start_ms + 250),
         "the last pause is used again"
     );
-    let given = RetryLaterArgs { delay_ms: 40, ..world.args(3) };
-    assert_eq!(world.retry_well(&given), (false, begun + 40));
-    assert_eq!(world.retry_well(&world.args(4)), (true, 0));
-    let at_once = RetryLaterArgs { dead_letter: true, ..world.args(1) };
-    assert_eq!(world.retry_well(&at_once), (true, 0));
+    let given = RetryLaterArgs { delay_ms: 40, ..fixture.args(3) };
+    assert_eq!(fixture.retry_ok(&given), (false, start_ms + 40));
+    assert_eq!(fixture.retry_ok(&fixture.args(4)), (true, 0));
+    let at_once = RetryLaterArgs { dead_letter: true, ..fixture.args(1) };
+    assert_eq!(fixture.retry_ok(&at_once), (true, 0));
     let attempts = |all: Vec<RecordHeader>| -> Vec<u16> {
         all.iter().map(|header| header.attempts.get()).collect()
     };
-    assert_eq!(attempts(world.read("%DLQ%billing")), [4, 1]);
+    assert_eq!(attempts(fixture.read("%DLQ%billing")), [4, 1]);
     for (advance_ms, expected) in
         [(39, &[][..]), (1, &[3]), (59, &[3]), (1, &[3, 1]), (149, &[3, 1]), (1, &[3, 1, 2, 3])]
     {
-        world.desk.advance(advance_ms);
+        fixture.shard.advance(advance_ms);
         // promise: never-early
-        assert_eq!(attempts(world.read("%RETRY%billing")), expected);
+        assert_eq!(attempts(fixture.read("%RETRY%billing")), expected);
     }
 }
 
 #[test]
 fn a_message_sent_back_survives_a_crash_and_is_delivered_once() {
-    let mut world = World::new(settings(&[5_000], 3, true));
-    world.retry_well(&world.args(1));
-    let files = world.desk.files.deep_copy();
-    let World { topic, group, generation, .. } = world;
-    let desk = Desk::open(config(), files);
-    let mut world = World { desk, topic, group, generation };
-    assert_eq!(settings_of(&mut world.desk), settings(&[5_000], 3, true));
-    assert!(world.read("%RETRY%billing").is_empty());
-    world.desk.advance(5_000);
-    let delivered = world.read("%RETRY%billing");
+    let mut fixture = RetryFixture::new(settings(&[5_000], 3, true));
+    fixture.retry_ok(&fixture.args(1));
+    let files = fixture.shard.files.deep_copy();
+    let RetryFixture { topic, group, generation, .. } = fixture;
+    let shard = TestShard::open(config(), files);
+    let mut fixture = RetryFixture { shard, topic, group, generation };
+    assert_eq!(settings_of(&mut fixture.shard), settings(&[5_000], 3, true));
+    assert!(fixture.read("%RETRY%billing").is_empty());
+    fixture.shard.advance(5_000);
+    let delivered = fixture.read("%RETRY%billing");
     assert_eq!(delivered.len(), 1);
     assert_eq!(delivered[0].attempts.get(), 1);
     // After the restart, the queue still has the same owner.
-    world.retry_well(&world.args(2));
-    world.desk.advance(5_000);
-    assert_eq!(world.read("%RETRY%billing").len(), 2);
+    fixture.retry_ok(&fixture.args(2));
+    fixture.shard.advance(5_000);
+    assert_eq!(fixture.read("%RETRY%billing").len(), 2);
 }
 
 #[test]
 fn settings_of_a_group_survive_restart_and_snapshot() {
-    let small = || ShardConfig { snapshot_bytes: 1, snapshot_pause_ms: 0, ..config() };
-    let mut desk = Desk::open(small(), Files::default());
-    assert_eq!(create_group(&mut desk, settings(&[10, 20], 2, true)).status, Status::Ok);
-    assert_eq!(create_group(&mut desk, settings(&[10, 20], 2, true)).status, Status::Ok);
-    let other = create_group(&mut desk, settings(&[10], 2, true));
+    let small = || ShardConfig { snapshot_bytes: 1, snapshot_interval_ms: 0, ..config() };
+    let mut shard = TestShard::open(small(), MemoryFiles::default());
+    assert_eq!(create_group(&mut shard, settings(&[10, 20], 2, true)).status, Status::Ok);
+    assert_eq!(create_group(&mut shard, settings(&[10, 20], 2, true)).status, Status::Ok);
+    let other = create_group(&mut shard, settings(&[10], 2, true));
     assert_eq!(other.status, Status::GroupExists);
     let altered = settings(&[30], 9, false);
-    assert_eq!(alter_group(&mut desk, altered.clone()).status, Status::Ok);
-    assert_eq!(settings_of(&mut desk), altered);
-    let mut desk = Desk::open(small(), desk.files.deep_copy());
-    assert_eq!(settings_of(&mut desk), altered, "replayed");
-    desk.advance(20_000);
-    assert!(desk.shard.figures().snapshots > 0);
-    desk.handle(Input::Stop);
-    assert!(desk.stopped);
-    let mut desk = Desk::open(small(), desk.files.deep_copy());
-    assert_eq!(settings_of(&mut desk), altered, "from the snapshot");
+    assert_eq!(alter_group(&mut shard, altered.clone()).status, Status::Ok);
+    assert_eq!(settings_of(&mut shard), altered);
+    let mut shard = TestShard::open(small(), shard.files.deep_copy());
+    assert_eq!(settings_of(&mut shard), altered, "replayed");
+    shard.advance(20_000);
+    assert!(shard.core.metrics().snapshots > 0);
+    shard.handle(Input::Stop);
+    assert!(shard.stopped);
+    let mut shard = TestShard::open(small(), shard.files.deep_copy());
+    assert_eq!(settings_of(&mut shard), altered, "from the snapshot");
 }
 
 #[test]
-fn settings_that_make_no_sense_are_refused() {
-    let mut desk = Desk::open(config(), Files::default());
+fn invalid_group_settings_are_rejected() {
+    let mut shard = TestShard::open(config(), MemoryFiles::default());
     for bad in [settings(&[0], 1, true), settings(&[1], 0, true), settings(&[1; 65], 1, true)] {
-        assert_eq!(create_group(&mut desk, bad.clone()).status, Status::BadRequest, "{bad:?}");
+        assert_eq!(create_group(&mut shard, bad.clone()).status, Status::BadRequest, "{bad:?}");
     }
-    assert_eq!(alter_group(&mut desk, settings(&[1], 1, true)).status, Status::UnknownGroup);
+    assert_eq!(alter_group(&mut shard, settings(&[1], 1, true)).status, Status::UnknownGroup);
 }
 
 #[test]
-fn a_group_is_deleted_with_what_waits_for_another_attempt_but_not_its_dead_letters() {
-    let mut world = World::new(settings(&[100], 2, true));
-    world.retry_well(&world.args(1));
-    world.retry_well(&world.args(2));
-    let answer = world.desk.call(Opcode::DeleteGroup, &[], |fbb| {
+fn deleting_a_group_deletes_its_pending_retries_but_not_its_dead_letters() {
+    let mut fixture = RetryFixture::new(settings(&[100], 2, true));
+    fixture.retry_ok(&fixture.args(1));
+    fixture.retry_ok(&fixture.args(2));
+    let response = fixture.shard.call(Opcode::DeleteGroup, &[], |fbb| {
         let name = Some(fbb.create_string("billing"));
         DeleteGroup::create(fbb, &DeleteGroupArgs { name, change: 0 })
     });
-    assert_eq!(answer.status, Status::Ok);
-    assert_eq!(world.topic_id("%RETRY%billing"), None);
-    world.desk.advance(1_000);
-    assert_eq!(world.read("%DLQ%billing").len(), 1);
-    assert_eq!(world.retry(&world.args(1)).status, Status::UnknownGroup);
+    assert_eq!(response.status, Status::Ok);
+    assert_eq!(fixture.topic_id("%RETRY%billing"), None);
+    fixture.shard.advance(1_000);
+    assert_eq!(fixture.read("%DLQ%billing").len(), 1);
+    assert_eq!(fixture.retry(&fixture.args(1)).status, Status::UnknownGroup);
 }
 
 /// The settings of a topic.
-fn describe(desk: &mut Desk, name: &str) -> admin::TopicArgs<'static> {
-    let answer = desk.call(Opcode::DescribeTopic, &[], |fbb| {
+fn describe(shard: &mut TestShard, name: &str) -> admin::TopicArgs<'static> {
+    let response = shard.call(Opcode::DescribeTopic, &[], |fbb| {
         let name = Some(fbb.create_string(name));
         DescribeTopic::create(fbb, &DescribeTopicArgs { name })
     });
-    let answer = read_table::<admin::TopicAnswer<'_>>(&answer.table).unwrap();
-    let topic = answer.topic().unwrap();
+    let response = read_table::<admin::TopicAnswer<'_>>(&response.table).unwrap();
+    let topic = response.topic().unwrap();
     admin::TopicArgs {
         name: None,
         id: 0,
@@ -349,79 +355,86 @@ fn describe(desk: &mut Desk, name: &str) -> admin::TopicArgs<'static> {
 
 #[test]
 fn only_the_retention_of_a_groups_own_topics_can_be_changed() {
-    let mut world = World::new(settings(&[100], 2, true));
-    world.retry_well(&world.args(1));
-    world.retry_well(&world.args(2));
-    let alter = |desk: &mut Desk, topic: &str, args: admin::TopicArgs<'_>| {
-        let answer = desk.call(Opcode::AlterTopic, &[], |fbb| {
+    let mut fixture = RetryFixture::new(settings(&[100], 2, true));
+    fixture.retry_ok(&fixture.args(1));
+    fixture.retry_ok(&fixture.args(2));
+    let alter = |shard: &mut TestShard, topic: &str, args: admin::TopicArgs<'_>| {
+        let response = shard.call(Opcode::AlterTopic, &[], |fbb| {
             let name = Some(fbb.create_string(topic));
             let topic = Some(admin::Topic::create(fbb, &admin::TopicArgs { name, ..args }));
             admin::AlterTopic::create(fbb, &admin::AlterTopicArgs { topic })
         });
-        answer.status
+        response.status
     };
-    let delete = |desk: &mut Desk, topic: &str| {
-        let answer = desk.call(Opcode::DeleteTopic, &[], |fbb| {
+    let delete = |shard: &mut TestShard, topic: &str| {
+        let response = shard.call(Opcode::DeleteTopic, &[], |fbb| {
             let name = Some(fbb.create_string(topic));
             admin::DeleteTopic::create(
                 fbb,
                 &admin::DeleteTopicArgs { name, no_trash: false, change: 0 },
             )
         });
-        answer.status
+        response.status
     };
     for name in ["%DLQ%billing", "%RETRY%billing"] {
-        let desk = &mut world.desk;
-        let present = describe(desk, name);
-        let wanted = admin::TopicArgs { retention_ms: 1 << 32, retention_bytes: 7, ..present };
-        assert_eq!(alter(desk, name, wanted), Status::Ok);
-        let changed = describe(desk, name);
+        let shard = &mut fixture.shard;
+        let present = describe(shard, name);
+        let update = admin::TopicArgs { retention_ms: 1 << 32, retention_bytes: 7, ..present };
+        assert_eq!(alter(shard, name, update), Status::Ok);
+        let changed = describe(shard, name);
         assert_eq!((changed.retention_ms, changed.retention_bytes), (1 << 32, 7));
-        let wanted = admin::TopicArgs { permission: 6, ..changed };
-        assert_eq!(alter(desk, name, wanted), Status::BadRequest);
-        assert_eq!(alter(desk, "RMQ_SYS_t", Default::default()), Status::BadName);
+        let update = admin::TopicArgs { permission: 6, ..changed };
+        assert_eq!(alter(shard, name, update), Status::BadRequest);
+        assert_eq!(alter(shard, "RMQ_SYS_t", Default::default()), Status::BadName);
     }
     // Deleting the topic deletes its dead letters.
-    assert_eq!(delete(&mut world.desk, "%DLQ%billing"), Status::Ok);
+    assert_eq!(delete(&mut fixture.shard, "%DLQ%billing"), Status::Ok);
 }
 
 #[test]
 fn a_subscription_to_the_retry_topic_creates_it() {
-    let mut world = World::new(settings(&[100], 2, true));
-    join(&mut world.desk, &["orders", "%RETRY%other"]);
-    assert_eq!(world.topic_id("%RETRY%other"), None, "of another group");
-    join(&mut world.desk, &["orders", "%RETRY%billing"]);
-    let topic = world.topic_id("%RETRY%billing").expect("made");
-    let (_, owned) = join(&mut world.desk, &["orders", "%RETRY%billing"]);
-    assert!(owned.iter().any(|(of, _)| *of == topic), "{owned:?}");
+    let mut fixture = RetryFixture::new(settings(&[100], 2, true));
+    join_group(&mut fixture.shard, &["orders", "%RETRY%other"]);
+    assert_eq!(fixture.topic_id("%RETRY%other"), None, "of another group");
+    join_group(&mut fixture.shard, &["orders", "%RETRY%billing"]);
+    let topic = fixture.topic_id("%RETRY%billing").expect("made");
+    let (_, owned) = join_group(&mut fixture.shard, &["orders", "%RETRY%billing"]);
+    assert!(owned.iter().any(|(id, _)| *id == topic), "{owned:?}");
     // Only the broker writes to this topic.
-    let sent = world.desk.produce(topic, 0, &crate::desk::run(topic, 0, 0, 1, 16), 1, Flush::Sync);
-    world.desk.handle(Input::TurnEnd);
-    assert_eq!(world.desk.take(sent).unwrap().status, Status::NotWritable);
+    let sent = fixture.shard.produce(
+        topic,
+        0,
+        &crate::harness::build_batch(topic, 0, 0, 1, 16),
+        1,
+        Flush::Sync,
+    );
+    fixture.shard.handle(Input::TurnEnd);
+    assert_eq!(fixture.shard.take_response(sent).unwrap().status, Status::NotWritable);
 }
 
 #[test]
 fn a_group_whose_consumption_is_switched_off_gets_nothing_and_can_commit() {
-    let mut world = World::new(settings(&[100], 2, true));
-    let fetch = |world: &mut World| -> (Status, usize) {
-        let (group, generation) = (world.group, world.generation);
-        let queue = FetchQueue::new(world.topic, 0, 0, generation, 0, 0);
-        let answer = world.desk.call(Opcode::Fetch, &[], |fbb| {
+    let mut fixture = RetryFixture::new(settings(&[100], 2, true));
+    let fetch = |fixture: &mut RetryFixture| -> (Status, usize) {
+        let group = fixture.group;
+        let generation = fixture.generation;
+        let queue = FetchQueue::new(fixture.topic, 0, 0, generation, 0, 0);
+        let response = fixture.shard.call(Opcode::Fetch, &[], |fbb| {
             let member = MemberId::new(MEMBER.0, MEMBER.1);
             let queues = Some(fbb.create_vector(&[queue]));
             let args = FetchArgs { group, member: Some(&member), queues, ..Default::default() };
             Fetch::create(fbb, &args)
         });
-        let fetched = read_table::<FetchAnswer<'_>>(&answer.table).unwrap();
+        let fetched = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
         let fetched: &FetchedQueue = fetched.queues().unwrap().get(0);
-        (Status::from_code(fetched.status()), records(&answer.run).count())
+        (Status::from_code(fetched.status()), records(&response.run).count())
     };
-    assert_eq!(fetch(&mut world), (Status::Ok, 1));
-    alter_group(&mut world.desk, settings(&[100], 2, false));
-    assert_eq!(fetch(&mut world), (Status::NotReadable, 0));
-    let entry = CommitEntry::new(world.topic, 0, 1, world.generation, 0, 0);
-    let group = world.group;
-    let answer = world.desk.call(Opcode::CommitOffsets, &[], |fbb| {
+    assert_eq!(fetch(&mut fixture), (Status::Ok, 1));
+    alter_group(&mut fixture.shard, settings(&[100], 2, false));
+    assert_eq!(fetch(&mut fixture), (Status::NotReadable, 0));
+    let entry = CommitEntry::new(fixture.topic, 0, 1, fixture.generation, 0, 0);
+    let group = fixture.group;
+    let response = fixture.shard.call(Opcode::CommitOffsets, &[], |fbb| {
         let member = MemberId::new(MEMBER.0, MEMBER.1);
         let entries = Some(fbb.create_vector(&[entry]));
         CommitOffsets::create(
@@ -429,19 +442,19 @@ fn a_group_whose_consumption_is_switched_off_gets_nothing_and_can_commit() {
             &CommitOffsetsArgs { group, member: Some(&member), entries, ..Default::default() },
         )
     });
-    let committed = read_table::<CommitOffsetsAnswer<'_>>(&answer.table).unwrap();
+    let committed = read_table::<CommitOffsetsAnswer<'_>>(&response.table).unwrap();
     assert_eq!(committed.entries().unwrap().get(0).status(), Status::Ok.code());
-    alter_group(&mut world.desk, settings(&[100], 2, true));
-    assert_eq!(fetch(&mut world), (Status::Ok, 1));
+    alter_group(&mut fixture.shard, settings(&[100], 2, true));
+    assert_eq!(fetch(&mut fixture), (Status::Ok, 1));
 }
 
 #[test]
 fn a_producer_cannot_set_the_attempts_of_a_message() {
-    let mut world = World::new(settings(&[100], 2, true));
-    let mut run = crate::desk::run(world.topic, 0, 0, 1, 16);
+    let mut fixture = RetryFixture::new(settings(&[100], 2, true));
+    let mut run = crate::harness::build_batch(fixture.topic, 0, 0, 1, 16);
     // This byte is `attempts`, see schema/PROTOCOL.md.
     run[102] = 1;
-    let sent = world.desk.produce(world.topic, 0, &run, 1, Flush::Sync);
-    world.desk.handle(Input::TurnEnd);
-    assert_eq!(world.desk.take(sent).unwrap().status, Status::BadRecord);
+    let sent = fixture.shard.produce(fixture.topic, 0, &run, 1, Flush::Sync);
+    fixture.shard.handle(Input::TurnEnd);
+    assert_eq!(fixture.shard.take_response(sent).unwrap().status, Status::BadRecord);
 }

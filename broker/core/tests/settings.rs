@@ -1,14 +1,16 @@
 //! Settings of a replica set in its log, and the format that their record needs.
 
-use crate::desk::{Desk, Files, START, config};
-use crate::replicas::{LINK, Slave, fill, master, master_with, settings, take};
-use ringmq_core::settings::{Retention, SettingsChange, SharedSettings};
-use ringmq_core::{Format, Input, OpenError, Outbox, Replication, Shard, ShardConfig};
+use crate::harness::{MemoryFiles, START, TestShard, config};
+use crate::replicas::{
+    SLAVE_LINK, TestSlave, client_response, fill, master_with, open_master, slave_config_for,
+};
+use ringmq_core::settings::{RetentionLimits, SettingsChange, SharedSettings};
+use ringmq_core::{DataFormat, Input, OpenError, Outbox, ReplicationConfig, Shard, ShardConfig};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::checksum::crc32;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::record::{self, HEADER_BYTES, Kind, RecordHeader, UNIT_HEADER_BYTES};
+use ringmq_schema::record::{self, HEADER_BYTES, RecordHeader, RecordKind, UNIT_HEADER_BYTES};
 use ringmq_schema::replicate::{
     ReplicateEpochs, ReplicateEpochsArgs, ReplicateFetch, ReplicateFetchArgs,
 };
@@ -16,76 +18,91 @@ use ringmq_schema::zerocopy::FromBytes as _;
 use ringmq_sim::memory::SimMemory;
 use std::sync::Arc;
 
-/// Correlation of changes.
-const CHANGE: u64 = 9999;
+/// Correlation ID of the `ChangeConfig` requests.
+const CHANGE_ID: u64 = 9999;
 
-fn set(master: &mut Desk, value: &str) {
+fn set_retention(master: &mut TestShard, value: &str) {
     let mut response = Vec::new();
-    FrameBuilder::new().done(&mut response, Opcode::ChangeConfig.code(), CHANGE);
+    FrameBuilder::new().empty_response(&mut response, Opcode::ChangeConfig.code(), CHANGE_ID);
     let overrides = vec![("retention".to_owned(), Some(value.to_owned()))];
-    let change =
-        SettingsChange { connection: 9, correlation: CHANGE, overrides, dry_run: false, response };
+    let change = SettingsChange {
+        connection: 9,
+        correlation: CHANGE_ID,
+        overrides,
+        dry_run: false,
+        response,
+    };
     master.handle(Input::ChangeSettings(Box::new(change)));
 }
 
-fn overriding(number: u64, value: &str) -> Arc<SharedSettings> {
+fn retention_override(number: u64, value: &str) -> Arc<SharedSettings> {
     let overrides = [("retention".to_owned(), value.to_owned())].into();
     Arc::new(SharedSettings { number, overrides, ..SharedSettings::default() })
 }
 
-fn join(master: &mut Desk, retention: [u64; 3], known: Arc<SharedSettings>) -> Slave {
-    master.handle(Input::ConnectionClosed { connection: LINK });
-    master.answers.clear();
-    let mut config = settings(1);
-    (config.replication.retention, config.replication.settings) = (Retention(retention), known);
-    let mut slave = Slave::open_with(config, Files::default(), master.now);
-    slave.link(master);
-    slave.pass(master, 300);
+fn attach_slave(
+    master: &mut TestShard,
+    retention: [u64; 3],
+    known: Arc<SharedSettings>,
+) -> TestSlave {
+    master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
+    master.responses.clear();
+    let mut config = slave_config_for(1);
+    (config.replication.retention, config.replication.settings) =
+        (RetentionLimits(retention), known);
+    let mut slave = TestSlave::open_with(config, MemoryFiles::default(), master.now);
+    slave.connect(master);
+    slave.pass_time(master, 300);
     slave
 }
 
-/// The first request of a slave of 0.2.0.
-fn greet_as_old_slave(master: &mut Desk) -> Status {
+/// Sends the first replication request as a slave of version 0.2.0 does.
+fn handshake_as_old_slave(master: &mut TestShard) -> Status {
     let args = ReplicateEpochsArgs { log_id: 77, replica: 1, replica_id: 5, ..Default::default() };
     master.call(Opcode::ReplicateEpochs, &[], |fbb| ReplicateEpochs::create(fbb, &args)).status
 }
 
 #[test]
-fn a_change_is_answered_when_the_slave_has_it_and_outlasts_its_segment() {
+fn a_change_is_acknowledged_once_replicated_and_outlives_its_segment() {
     let short = ShardConfig { retention_ms: 1000, snapshot_bytes: 1 << 18, ..config() };
-    let mut master = Desk::open(ShardConfig { snapshot_pause_ms: 0, ..short }, Files::default());
+    let mut master =
+        TestShard::open(ShardConfig { snapshot_interval_ms: 0, ..short }, MemoryFiles::default());
     let topic = master.create_topic("t", 1);
-    let mut slave = join(&mut master, [0; 3], Arc::default());
+    let mut slave = attach_slave(&mut master, [0; 3], Arc::default());
     assert!(master.formats.is_empty() && slave.formats.is_empty(), "0.2.0 still reads both");
-    let end = master.shard.figures().flushed;
-    set(&mut master, "30d");
-    assert!(take(&mut master, CHANGE).is_none());
-    slave.pass(&mut master, 300);
-    assert_eq!(take(&mut master, CHANGE).unwrap().status, Status::Ok);
-    assert_eq!(master.formats, [Format::OF_0_3]);
-    assert!(matches!(slave.formats[..], [(Format::OF_0_3, at)] if at <= end), "before the record");
+    let end = master.core.metrics().flushed;
+    set_retention(&mut master, "30d");
+    assert!(client_response(&mut master, CHANGE_ID).is_none());
+    slave.pass_time(&mut master, 300);
+    assert_eq!(client_response(&mut master, CHANGE_ID).unwrap().status, Status::Ok);
+    assert_eq!(master.formats, [DataFormat::V0_3]);
+    assert!(
+        matches!(slave.formats[..], [(DataFormat::V0_3, at)] if at <= end),
+        "before the record"
+    );
 
     for round in 0..8 {
         fill(&mut master, topic, round * 600, 30);
-        slave.pass(&mut master, 1500);
+        slave.pass_time(&mut master, 1500);
     }
     assert!(!slave.files.0.borrow().contains_key(&0), "only snapshots have the settings");
-    let promoted = master_with(Replication::default(), slave.files, master.now);
-    assert_eq!(promoted.shard.shared_settings(), Some(overriding(1, "30d")));
+    let promoted = master_with(ReplicationConfig::default(), slave.files, master.now);
+    assert_eq!(promoted.core.shared_settings(), Some(retention_override(1, "30d")));
 }
 
 #[test]
-fn a_slave_is_told_the_settings_before_the_log_and_writes_them_if_it_is_promoted_early() {
-    let settings = overriding(4, "30d");
-    let known = Replication { settings: Arc::clone(&settings), ..Replication::default() };
-    let mut master = master_with(known, Files::default(), START);
+fn a_slave_receives_the_settings_before_the_log_and_writes_them_if_promoted_early() {
+    let settings = retention_override(4, "30d");
+    let replication =
+        ReplicationConfig { settings: Arc::clone(&settings), ..ReplicationConfig::default() };
+    let mut master = master_with(replication, MemoryFiles::default(), START);
     master.advance(50);
-    assert_eq!(master.shard.shared_settings(), Some(overriding(5, "30d")));
-    let mut slave = Slave::open(Files::default(), master.now);
-    slave.handle(&mut master, Input::Linked);
-    while slave.follower.figures().flushed == 0 {
+    assert_eq!(master.core.shared_settings(), Some(retention_override(5, "30d")));
+    let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
+    slave.handle(&mut master, Input::MasterConnected);
+    while slave.follower.metrics().flushed == 0 {
         assert_eq!(slave.settings, None);
-        let frame = master.answers.remove(0).frame;
+        let frame = master.responses.remove(0).frame;
         let frame = ringmq_schema::frame::parse(&frame, u32::MAX).unwrap().unwrap();
         slave.handle(&mut master, Input::FromMaster { frame });
     }
@@ -94,60 +111,68 @@ fn a_slave_is_told_the_settings_before_the_log_and_writes_them_if_it_is_promoted
 
 #[test]
 fn a_master_records_its_retention_only_for_a_slave_that_retains_less() {
-    let own = Retention([30, 30, 30]);
-    let with = |replica, retention| Replication { replica, retention, ..Replication::default() };
+    let own = RetentionLimits([30, 30, 30]);
+    let with = |replica, retention| ReplicationConfig {
+        replica,
+        retention,
+        ..ReplicationConfig::default()
+    };
     for shorter in [[1, 99, 30], [30, 1, 30], [30, 30, 1]] {
-        let mut master = master_with(with(0, own), Files::default(), START);
-        join(&mut master, own.0, Arc::default());
-        join(&mut master, [99; 3], Arc::default());
-        assert!(master.shard.shared_settings().is_none() && master.formats.is_empty());
-        join(&mut master, shorter, Arc::default());
-        assert_eq!(master.shard.shared_settings().unwrap().masters, [(0, own)].into());
+        let mut master = master_with(with(0, own), MemoryFiles::default(), START);
+        attach_slave(&mut master, own.0, Arc::default());
+        attach_slave(&mut master, [99; 3], Arc::default());
+        assert!(master.core.shared_settings().is_none() && master.formats.is_empty());
+        attach_slave(&mut master, shorter, Arc::default());
+        assert_eq!(master.core.shared_settings().unwrap().masters, [(0, own)].into());
     }
 
-    // Replica 1 was the master. It returns with the same configuration, and then with a shorter one.
-    let mut master = master_with(with(1, own), Files::default(), START);
-    let config = ShardConfig { replication: with(2, Retention([1; 3])), ..config() };
-    let mut slave = Slave::open_with(config, Files::default(), master.now);
-    slave.link(&mut master);
-    slave.pass(&mut master, 300);
-    let mut next = master_with(with(2, Retention([1; 3])), slave.files, master.now);
+    // Replica 1 was the master. It returns with the same configuration, and then with a shorter
+    // retention.
+    let mut master = master_with(with(1, own), MemoryFiles::default(), START);
+    let config = ShardConfig { replication: with(2, RetentionLimits([1; 3])), ..config() };
+    let mut slave = TestSlave::open_with(config, MemoryFiles::default(), master.now);
+    slave.connect(&mut master);
+    slave.pass_time(&mut master, 300);
+    let mut next = master_with(with(2, RetentionLimits([1; 3])), slave.files, master.now);
     for retention in [own.0, [1; 3]] {
-        join(&mut next, retention, Arc::default());
-        let masters = next.shard.shared_settings().unwrap().masters.clone();
-        assert_eq!(masters, [(1, Retention(retention))].into());
+        attach_slave(&mut next, retention, Arc::default());
+        let masters = next.core.shared_settings().unwrap().masters.clone();
+        assert_eq!(masters, [(1, RetentionLimits(retention))].into());
     }
 }
 
 #[test]
-fn overrides_of_one_directory_go_into_the_log_when_a_slave_has_others() {
-    let known = Replication { settings: overriding(0, "30d"), ..Replication::default() };
-    let mut master = master_with(known, Files::default(), START);
-    join(&mut master, [0; 3], overriding(0, "30d"));
+fn local_overrides_are_written_to_the_log_when_a_slave_has_different_ones() {
+    let replication = ReplicationConfig {
+        settings: retention_override(0, "30d"),
+        ..ReplicationConfig::default()
+    };
+    let mut master = master_with(replication, MemoryFiles::default(), START);
+    attach_slave(&mut master, [0; 3], retention_override(0, "30d"));
     assert!(master.formats.is_empty(), "a plain upgrade can be rolled back");
-    join(&mut master, [0; 3], Arc::default());
-    assert_eq!(master.shard.shared_settings(), Some(overriding(1, "30d")));
+    attach_slave(&mut master, [0; 3], Arc::default());
+    assert_eq!(master.core.shared_settings(), Some(retention_override(1, "30d")));
 }
 
 #[test]
-fn an_older_slave_holds_back_a_change_or_is_refused() {
-    let mut master = master();
-    master.connection = LINK;
-    assert_eq!(greet_as_old_slave(&mut master), Status::Ok);
-    set(&mut master, "30d");
-    assert_eq!(take(&mut master, CHANGE).unwrap().status, Status::Unsupported);
+fn a_slave_of_an_older_version_blocks_a_change_or_is_rejected() {
+    let mut master = open_master();
+    master.connection = SLAVE_LINK;
+    assert_eq!(handshake_as_old_slave(&mut master), Status::Ok);
+    set_retention(&mut master, "30d");
+    assert_eq!(client_response(&mut master, CHANGE_ID).unwrap().status, Status::Unsupported);
     assert!(master.formats.is_empty());
 
-    master.handle(Input::ConnectionClosed { connection: LINK });
-    set(&mut master, "30d");
-    assert_eq!(take(&mut master, CHANGE).unwrap().status, Status::Ok);
-    assert_eq!(greet_as_old_slave(&mut master), Status::VersionMismatch);
+    master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
+    set_retention(&mut master, "30d");
+    assert_eq!(client_response(&mut master, CHANGE_ID).unwrap().status, Status::Ok);
+    assert_eq!(handshake_as_old_slave(&mut master), Status::VersionMismatch);
     let args = ReplicateFetchArgs::default();
     let fetched = master.call(Opcode::ReplicateFetch, &[], |f| ReplicateFetch::create(f, &args));
     assert!(fetched.status != Status::Ok && fetched.run.is_empty());
 }
 
-/// promise: prefix. Such a record is the last one, where corruption would be truncated.
+/// promise: prefix. The record is the last in the log, where corruption would be truncated.
 #[test]
 fn an_intact_record_of_a_newer_version_is_neither_corruption_nor_a_torn_tail() {
     let changes: [fn(&mut RecordHeader, &mut [u8]); 5] = [
@@ -155,20 +180,20 @@ fn an_intact_record_of_a_newer_version_is_neither_corruption_nor_a_torn_tail() {
         |header, _| header.prefix.version += 1,
         |_, payload| payload[0] = 9,
         |_, payload| payload[9] = 99,
-        |header, payload| (header.prefix.kind, payload[1]) = (Kind::Snapshot as u8, 99),
+        |header, payload| (header.prefix.kind, payload[1]) = (RecordKind::Snapshot as u8, 99),
     ];
     for change in changes {
-        let mut desk = master();
-        let at = desk.shard.figures().flushed as usize + UNIT_HEADER_BYTES;
-        set(&mut desk, "30d");
-        let mut files = desk.files.deep_copy();
+        let mut shard = open_master();
+        let at = shard.core.metrics().flushed as usize + UNIT_HEADER_BYTES;
+        set_retention(&mut shard, "30d");
+        let mut files = shard.files.deep_copy();
         {
             let mut segments = files.0.borrow_mut();
             let log = segments.get_mut(&0).unwrap();
-            let length = record::read_one(log, at).unwrap().1.unwrap().payload.len();
+            let length = record::read_at(log, at).unwrap().1.unwrap().payload.len();
             let (header, payload) = log[at..].split_at_mut(HEADER_BYTES);
-            let (header, payload) =
-                (RecordHeader::mut_from_bytes(header).unwrap(), &mut payload[..length]);
+            let header = RecordHeader::mut_from_bytes(header).unwrap();
+            let payload = &mut payload[..length];
             change(header, payload);
             header.payload_checksum = crc32(payload).into();
             header.seal();

@@ -1,25 +1,27 @@
-//! Replicas that come back with less than they had, and a master with too few of them.
+//! Replicas that rejoin with less data than they had, and a master with too few in-sync replicas.
 
-use crate::desk::{Desk, Files, START, config, run};
-use crate::repairs::Others;
-use crate::replicas::{LINK, Slave, assert_copied, fill, master, master_with, take};
-use ringmq_core::{DiskError, Input, LogFiles, Replication, ShardConfig};
+use crate::harness::{MemoryFiles, START, TestShard, build_batch, config};
+use crate::repairs::FakeReplicas;
+use crate::replicas::{
+    SLAVE_LINK, TestSlave, assert_replicated, client_response, fill, master_with, open_master,
+};
+use ringmq_core::{DiskError, Input, LogFiles, ReplicationConfig, ShardConfig};
 use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
 
 /// A master and its slave, both with `batches` of messages.
-fn pair(batches: u64) -> (Desk, Slave, u32) {
-    let mut master = master();
+fn filled_pair(batches: u64) -> (TestShard, TestSlave, u32) {
+    let mut master = open_master();
     let topic = master.create_topic("t", 1);
     fill(&mut master, topic, 0, batches);
-    let mut slave = Slave::open(Files::default(), master.now);
-    slave.link(&mut master);
-    slave.pass(&mut master, 1500);
+    let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
+    slave.connect(&mut master);
+    slave.pass_time(&mut master, 1500);
     (master, slave, topic)
 }
 
-fn snapshot(files: &Files) -> Files {
-    let mut copy = Files::default();
+fn copy_files(files: &MemoryFiles) -> MemoryFiles {
+    let mut copy = MemoryFiles::default();
     copy.0.borrow_mut().clone_from(&files.0.borrow());
     copy.1.borrow_mut().clone_from(&files.1.borrow());
     let page = files.clone().replica_page().unwrap();
@@ -31,136 +33,149 @@ fn snapshot(files: &Files) -> Files {
 
 #[test]
 fn a_former_master_keeps_what_its_slaves_acknowledged_until_a_loss_is_accepted() {
-    let (mut old, mut slave, topic) = pair(10);
-    let restored = snapshot(&slave.files);
+    let (mut old, mut slave, topic) = filled_pair(10);
+    let restored = copy_files(&slave.files);
     fill(&mut old, topic, 200, 10);
-    slave.pass(&mut old, 1000);
-    let replication = Replication { epoch_id: 5002, ..Replication::default() };
+    slave.pass_time(&mut old, 1000);
+    let replication = ReplicationConfig { epoch_id: 5002, ..ReplicationConfig::default() };
     let mut new = master_with(replication, restored, old.now);
 
-    let mut former = Slave::open(old.files, new.now);
-    former.link(&mut new);
+    let mut former = TestSlave::open(old.files, new.now);
+    former.connect(&mut new);
     assert!(!former.wants_reopening);
-    let [why] = &former.trouble[..] else { panic!("{:?}", former.trouble) };
-    assert!(why.contains("--accept-loss") && !why.contains("remove"), "{why}");
+    let [reason] = &former.errors[..] else { panic!("{:?}", former.errors) };
+    assert!(reason.contains("--accept-loss") && !reason.contains("remove"), "{reason}");
     former.handle(&mut new, Input::Promise { epoch: 0, may_lose: true });
-    former.link(&mut new);
+    former.connect(&mut new);
     assert!(former.wants_reopening);
 }
 
 #[test]
-fn a_slave_with_a_shortened_segment_says_so_and_replicates_it_again() {
-    let (mut master, mut slave, topic) = pair(10);
+fn a_slave_with_a_truncated_segment_reports_it_and_replicates_it_again() {
+    let (mut master, mut slave, topic) = filled_pair(10);
     slave.handle(&mut master, Input::Stop);
-    master.handle(Input::ConnectionClosed { connection: LINK });
-    let end = slave.follower.view().end;
+    master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
+    let end = slave.follower.replica_view().end;
     {
         let mut segments = slave.files.0.borrow_mut();
         let (base, last) = segments.iter_mut().next_back().unwrap();
         last.truncate(((end - base) / 2).next_multiple_of(4096) as usize);
     }
-    let mut slave = Slave::open(slave.files, master.now);
-    let view = slave.follower.view();
+    let mut slave = TestSlave::open(slave.files, master.now);
+    let view = slave.follower.replica_view();
     assert!(view.end < end && view.watermark == end && !view.has_caught_up, "{view:?}");
 
-    slave.link(&mut master);
-    assert!(slave.wants_reopening, "{:?}", slave.trouble);
-    master.handle(Input::ConnectionClosed { connection: LINK });
-    let mut slave = Slave::open(slave.files, master.now);
+    slave.connect(&mut master);
+    assert!(slave.wants_reopening, "{:?}", slave.errors);
+    master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
+    let mut slave = TestSlave::open(slave.files, master.now);
     fill(&mut master, topic, 200, 5);
-    slave.link(&mut master);
-    slave.pass(&mut master, 1000);
-    assert_copied(&master, &slave);
-    assert!(slave.follower.view().has_caught_up);
+    slave.connect(&mut master);
+    slave.pass_time(&mut master, 1000);
+    assert_replicated(&master, &slave);
+    assert!(slave.follower.replica_view().has_caught_up);
 }
 
 #[test]
-fn a_master_below_its_minimum_stores_nothing_if_it_is_to_reject() {
-    let replication =
-        Replication { waits: true, rejects: true, epoch_id: 7, ..Replication::default() };
-    let mut master =
-        Desk::one_of_several(ShardConfig { replication, ..config() }, Files::default(), START);
+fn a_master_below_min_in_sync_stores_nothing_if_configured_to_reject() {
+    let replication = ReplicationConfig {
+        is_sync_master: true,
+        rejects_below_min: true,
+        epoch_id: 7,
+        ..ReplicationConfig::default()
+    };
+    let mut master = TestShard::one_of_several(
+        ShardConfig { replication, ..config() },
+        MemoryFiles::default(),
+        START,
+    );
     master.advance(2001);
     let topic = master.create_topic("t", 1);
-    let send = |master: &mut Desk| {
-        let sent = master.produce(topic, 0, &run(topic, 0, 0, 1, 100), 1, Flush::Sync);
+    let send = |master: &mut TestShard| {
+        let sent = master.produce(topic, 0, &build_batch(topic, 0, 0, 1, 100), 1, Flush::Sync);
         master.handle(Input::TurnEnd);
         sent
     };
-    let alone = send(&mut master);
-    assert_eq!(take(&mut master, alone).unwrap().status, Status::NotReady);
-    assert_eq!(master.shard.figures().messages_in, 0);
-    let mut slave = Slave::open(Files::default(), master.now);
-    slave.link(&mut master);
-    slave.pass(&mut master, 300);
-    let both = send(&mut master);
-    slave.hear(&mut master);
-    assert_eq!(take(&mut master, both).unwrap().status, Status::Ok);
-    assert_eq!(master.shard.figures().messages_in, 1);
+    let unreplicated = send(&mut master);
+    assert_eq!(client_response(&mut master, unreplicated).unwrap().status, Status::NotReady);
+    assert_eq!(master.core.metrics().messages_in, 0);
+    let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
+    slave.connect(&mut master);
+    slave.pass_time(&mut master, 300);
+    let replicated = send(&mut master);
+    slave.receive_from(&mut master);
+    assert_eq!(client_response(&mut master, replicated).unwrap().status, Status::Ok);
+    assert_eq!(master.core.metrics().messages_in, 1);
 }
 
-fn sync_master(epoch_id: u64) -> ShardConfig {
-    let replication =
-        Replication { waits: true, epoch_id, replica_id: 900, ..Replication::default() };
+fn sync_master_config(epoch_id: u64) -> ShardConfig {
+    let replication = ReplicationConfig {
+        is_sync_master: true,
+        epoch_id,
+        replica_id: 900,
+        ..ReplicationConfig::default()
+    };
     ShardConfig { replication, ..config() }
 }
 
-/// A slave has a message whose write at the `sync_master` has not ended. Also returns the master's
-/// files without that write, and the request.
-fn slave_ahead() -> (Desk, Slave, Files, u64) {
-    let mut master = Desk::one_of_several(sync_master(7), Files::default(), START);
+/// Sets up a slave that has a message whose write is still in flight on the `sync_master_config`. Also
+/// returns the master's files without that write, and the send's correlation ID.
+fn slave_ahead_of_master() -> (TestShard, TestSlave, MemoryFiles, u64) {
+    let mut master =
+        TestShard::one_of_several(sync_master_config(7), MemoryFiles::default(), START);
     master.advance(2001);
     let topic = master.create_topic("t", 1);
-    let mut slave = Slave::open(Files::default(), master.now);
-    slave.link(&mut master);
-    slave.pass(&mut master, 1500);
-    let files = snapshot(&master.files);
-    let watermark = master.shard.figures().watermark;
+    let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
+    slave.connect(&mut master);
+    slave.pass_time(&mut master, 1500);
+    let files = copy_files(&master.files);
+    let watermark = master.core.metrics().watermark;
     master.hold_writes = true;
-    let sent = master.produce(topic, 0, &run(topic, 0, 0, 1, 100), 1, Flush::Sync);
+    let sent = master.produce(topic, 0, &build_batch(topic, 0, 0, 1, 100), 1, Flush::Sync);
     master.handle(Input::TurnEnd);
-    slave.hear(&mut master);
-    assert!(slave.follower.figures().flushed > master.shard.figures().flushed);
-    assert_eq!(master.shard.figures().watermark, watermark);
-    assert!(take(&mut master, sent).is_none());
+    slave.receive_from(&mut master);
+    assert!(slave.follower.metrics().flushed > master.core.metrics().flushed);
+    assert_eq!(master.core.metrics().watermark, watermark);
+    assert!(client_response(&mut master, sent).is_none());
     (master, slave, files, sent)
 }
 
 #[test]
-fn a_slave_writes_beside_its_master_and_the_acknowledgement_waits_for_both() {
-    let (mut master, mut slave, _, sent) = slave_ahead();
-    master.handle(Input::ConnectionClosed { connection: LINK });
-    slave.handle(&mut master, Input::Unlinked);
-    slave.link(&mut master);
-    slave.pass(&mut master, 300);
-    assert!(!slave.wants_reopening && slave.trouble.is_empty(), "{:?}", slave.trouble);
-    assert!(take(&mut master, sent).is_none());
+fn master_and_slave_write_in_parallel_and_the_acknowledgement_waits_for_both() {
+    let (mut master, mut slave, _, sent) = slave_ahead_of_master();
+    master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
+    slave.handle(&mut master, Input::MasterDisconnected);
+    slave.connect(&mut master);
+    slave.pass_time(&mut master, 300);
+    assert!(!slave.wants_reopening && slave.errors.is_empty(), "{:?}", slave.errors);
+    assert!(client_response(&mut master, sent).is_none());
     master.finish_writes();
-    assert_eq!(take(&mut master, sent).unwrap().status, Status::Ok);
+    assert_eq!(client_response(&mut master, sent).unwrap().status, Status::Ok);
 }
 
 #[test]
-fn a_master_whose_write_was_lost_takes_it_back_or_its_slave_truncates_it() {
+fn a_write_that_the_master_lost_is_recovered_from_its_slave_or_truncated_there() {
     for is_online in [true, false] {
-        let (mut failed, mut slave, files, sent) = slave_ahead();
+        let (mut failed, mut slave, files, sent) = slave_ahead_of_master();
         let error = DiskError { operation: "write".to_owned(), reason: "I/O error".to_owned() };
-        let write = failed.held[0];
+        let write = failed.held_writes[0];
         failed.handle(Input::Written { write, result: Err(error) });
-        slave.pass(&mut failed, 300);
-        assert_ne!(take(&mut failed, sent).unwrap().status, Status::Ok);
+        slave.pass_time(&mut failed, 300);
+        assert_ne!(client_response(&mut failed, sent).unwrap().status, Status::Ok);
 
-        let mut others = Others::default();
+        let mut others = FakeReplicas::default();
         others.files.extend(is_online.then(|| slave.files.clone()));
-        let mut master = Desk::in_set(sync_master(8), (files, &mut others), failed.now);
-        slave.handle(&mut master, Input::Unlinked);
-        slave.link(&mut master);
-        assert_eq!(slave.trouble, [""; 0]);
+        let mut master =
+            TestShard::in_replica_set(sync_master_config(8), (files, &mut others), failed.now);
+        slave.handle(&mut master, Input::MasterDisconnected);
+        slave.connect(&mut master);
+        assert_eq!(slave.errors, [""; 0]);
         assert_eq!(slave.wants_reopening, !is_online);
-        master.handle(Input::ConnectionClosed { connection: LINK });
-        let mut slave = Slave::open(slave.files, master.now);
-        slave.link(&mut master);
-        slave.pass(&mut master, 1000);
-        assert_copied(&master, &slave);
-        assert_eq!(master.shard.figures().in_sync, 2);
+        master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
+        let mut slave = TestSlave::open(slave.files, master.now);
+        slave.connect(&mut master);
+        slave.pass_time(&mut master, 1000);
+        assert_replicated(&master, &slave);
+        assert_eq!(master.core.metrics().in_sync, 2);
     }
 }

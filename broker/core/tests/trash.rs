@@ -1,25 +1,26 @@
-//! A peer's tombstone covers only its past, and what it removes stays in the trash for a limited time.
+//! A peer's tombstone covers only data older than itself, and what it removes stays in the trash
+//! for a limited time.
 
-use crate::beginnings::Broker;
-use crate::definitions::tell;
-use crate::desk::{Desk, Files, numbers, run};
-use crate::pop::{self, Asked};
-use ringmq_core::discard::Reason;
-use ringmq_core::offline::{Check, Event, TrashScan, Walk};
-use ringmq_core::seam::CatchUp;
-use ringmq_core::{Format, Host, Input, SegmentFile, ShardConfig};
+use crate::definitions::sync_definitions;
+use crate::harness::{MemoryFiles, TestShard, body_numbers, build_batch};
+use crate::pop::{self, PopSpec};
+use crate::start_offsets::MultiShardBroker;
+use ringmq_core::discard::DiscardReason;
+use ringmq_core::interface::MetadataSyncStatus;
+use ringmq_core::offline::{LogWalker, TrashScan, VerifyLevel, WalkEvent};
+use ringmq_core::{DataFormat, HostStats, Input, SegmentFile, ShardConfig};
 use ringmq_schema::admin::*;
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
+use ringmq_schema::compacted::write_permission;
 use ringmq_schema::consume::{CommitEntry, CommitOffsets, CommitOffsetsArgs};
 use ringmq_schema::consume::{FetchAnswer, FetchQueue};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::read_table;
-use ringmq_schema::latest::write_permission;
-use ringmq_schema::layout::Layout;
+use ringmq_schema::layout::TopicLayout;
 use ringmq_schema::moves::{AcceptMove, AcceptMoveArgs, Move, MoveArgs};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::shard_of_queue;
-use ringmq_schema::places::{Place, Places};
+use ringmq_schema::places::{QueuePlace, QueuePlaces};
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::RecordRef;
 use ringmq_schema::retry::{EmptyTrash, EmptyTrashArgs, ListTrash, ListTrashAnswer, ListTrashArgs};
@@ -38,45 +39,51 @@ fn config() -> ShardConfig {
         small_unit_bytes: 16 << 10,
         hole_bytes_min: 8 << 10,
         snapshot_bytes: SEGMENT_BYTES,
-        snapshot_pause_ms: 0,
+        snapshot_interval_ms: 0,
         clock_hold_ms: 0,
         retention_ms: RETENTION_MS,
         deletion_grace_ms: GRACE_MS,
-        ..crate::desk::config()
+        ..crate::harness::config()
     }
 }
 
-fn open() -> Desk {
-    Desk::open(config(), Files::default())
+fn open_shard() -> TestShard {
+    TestShard::open(config(), MemoryFiles::default())
 }
 
-fn send(desk: &mut Desk, topic: u32, numbers: Range<u64>) {
+fn send(shard: &mut TestShard, topic: u32, numbers: Range<u64>) {
     for number in numbers {
-        let sent = desk.produce(topic, 0, &run(topic, 0, number, 1, MESSAGE_BYTES), 1, Flush::Sync);
-        desk.handle(Input::TurnEnd);
-        assert_eq!(desk.take(sent).unwrap().status, Status::Ok);
+        let sent = shard.produce(
+            topic,
+            0,
+            &build_batch(topic, 0, number, 1, MESSAGE_BYTES),
+            1,
+            Flush::Sync,
+        );
+        shard.handle(Input::TurnEnd);
+        assert_eq!(shard.take_response(sent).unwrap().status, Status::Ok);
     }
 }
 
-/// Creates or alters `t` for all brokers.
-fn define(desk: &mut Desk, opcode: Opcode, args: &TopicArgs<'_>) -> u32 {
-    let answer = desk.call(opcode, &[], |fbb| {
+/// Creates or alters the topic `t` for all brokers.
+fn define_topic(shard: &mut TestShard, opcode: Opcode, args: &TopicArgs<'_>) -> u32 {
+    let response = shard.call(opcode, &[], |fbb| {
         let name = Some(fbb.create_string("t"));
         let args = TopicArgs { name, read_queues: 1, write_queues: 1, shared: true, ..*args };
         let topic = Some(Topic::create(fbb, &args));
         CreateTopic::create(fbb, &CreateTopicArgs { topic })
     });
-    assert_eq!(answer.status, Status::Ok);
-    read_table::<TopicAnswer<'_>>(&answer.table).unwrap().topic().unwrap().id()
+    assert_eq!(response.status, Status::Ok);
+    read_table::<TopicAnswer<'_>>(&response.table).unwrap().topic().unwrap().id()
 }
 
-fn create(desk: &mut Desk) -> u32 {
-    define(desk, Opcode::CreateTopic, &TopicArgs::default())
+fn create_topic(shard: &mut TestShard) -> u32 {
+    define_topic(shard, Opcode::CreateTopic, &TopicArgs::default())
 }
 
 /// Reads the definition of a topic or group, if it exists.
-fn definition<T>(desk: &mut Desk, name: &str, read: fn(Definition<'_>) -> T) -> Option<T> {
-    let page = desk.call(Opcode::QueryDefinitions, &[], |fbb| {
+fn definition<T>(shard: &mut TestShard, name: &str, read: fn(Definition<'_>) -> T) -> Option<T> {
+    let page = shard.call(Opcode::QueryDefinitions, &[], |fbb| {
         QueryDefinitions::create(fbb, &QueryDefinitionsArgs::default())
     });
     let mut all = read_table::<Definitions<'_>>(&page.table).unwrap().definitions()?.iter();
@@ -86,34 +93,36 @@ fn definition<T>(desk: &mut Desk, name: &str, read: fn(Definition<'_>) -> T) -> 
     all.find(is_named).map(read)
 }
 
-fn life(desk: &mut Desk, name: &str) -> Option<u64> {
-    definition(desk, name, |it| it.life())
+fn incarnation_of(shard: &mut TestShard, name: &str) -> Option<u64> {
+    definition(shard, name, |it| it.life())
 }
 
-/// A deletion on another broker, which this one hears of later.
-struct Tombstone<'a> {
+/// A deletion of a topic or group on another broker, which this broker learns of later.
+struct PeerTombstone<'a> {
     name: &'a str,
     is_group: bool,
-    life: u64,
+    incarnation: u64,
     changed: u64,
 }
 
-impl Tombstone<'_> {
-    fn now<'a>(desk: &mut Desk, name: &'a str) -> Tombstone<'a> {
-        let (life, is_group) =
-            definition(desk, name, |it| (it.life(), it.group().is_some())).unwrap();
-        let changed = (desk.now.wall_ms as u64 + 5) << 16;
-        desk.advance(10);
-        Tombstone { name, is_group, life, changed }
+impl PeerTombstone<'_> {
+    /// A tombstone for the current incarnation of `name`, newer than everything that the shard has
+    /// stored so far.
+    fn now<'a>(shard: &mut TestShard, name: &'a str) -> PeerTombstone<'a> {
+        let (incarnation, is_group) =
+            definition(shard, name, |it| (it.life(), it.group().is_some())).unwrap();
+        let changed = (shard.now.wall_ms as u64 + 5) << 16;
+        shard.advance(10);
+        PeerTombstone { name, is_group, incarnation, changed }
     }
 
-    fn reach(&self, desk: &mut Desk) {
-        let answer = desk.call(Opcode::TakeDefinitions, &[], |fbb| {
+    fn deliver_to(&self, shard: &mut TestShard) {
+        let response = shard.call(Opcode::TakeDefinitions, &[], |fbb| {
             let name = Some(fbb.create_string(self.name));
             let args = DefinitionArgs {
                 deleted_topic: name.filter(|_| !self.is_group),
                 deleted_group: name.filter(|_| self.is_group),
-                life: self.life,
+                life: self.incarnation,
                 changed: self.changed,
                 ..Default::default()
             };
@@ -121,22 +130,26 @@ impl Tombstone<'_> {
             let definitions = Some(fbb.create_vector(&[definition]));
             Definitions::create(fbb, &DefinitionsArgs { definitions, ..Default::default() })
         });
-        assert_eq!(answer.status, Status::Ok);
-        desk.advance(0);
+        assert_eq!(response.status, Status::Ok);
+        shard.advance(0);
     }
 }
 
-fn delete_elsewhere(desk: &mut Desk, name: &str) {
-    Tombstone::now(desk, name).reach(desk);
+fn delete_on_peer(shard: &mut TestShard, name: &str) {
+    PeerTombstone::now(shard, name).deliver_to(shard);
 }
 
-/// A peer says that the queue of this life of `t` is on broker b.
-fn move_elsewhere(desk: &mut Desk, life: u64) {
-    let layout = Layout::new(vec![("a".into(), 1)]).unwrap().to_bytes();
-    let place = Place { generation: 1, host: "b".into(), number: 0 };
-    let places = Places::default().with_own(&"a".into(), 1, 1).with_own(&"b".into(), 0, 1);
+/// Delivers a peer's definition that places the queue of this incarnation of topic `t` on broker b.
+fn move_to_peer(shard: &mut TestShard, incarnation: u64) {
+    let layout = TopicLayout::new(vec![("a".into(), 1)]).unwrap().to_bytes();
+    let place = QueuePlace { generation: 1, host: "b".into(), number: 0 };
+    let places = QueuePlaces::default().with_created_count(&"a".into(), 1, 1).with_created_count(
+        &"b".into(),
+        0,
+        1,
+    );
     let places = places.with_place(&("a".into(), 0), &place);
-    desk.call(Opcode::TakeDefinitions, &[], |fbb| {
+    shard.call(Opcode::TakeDefinitions, &[], |fbb| {
         let args = TopicArgs {
             name: Some(fbb.create_string("t")),
             layout: Some(fbb.create_vector(&layout)),
@@ -146,7 +159,8 @@ fn move_elsewhere(desk: &mut Desk, life: u64) {
             ..Default::default()
         };
         let topic = Some(Topic::create(fbb, &args));
-        let args = DefinitionArgs { topic, life, changed: life, ..Default::default() };
+        let args =
+            DefinitionArgs { topic, life: incarnation, changed: incarnation, ..Default::default() };
         let definition = Definition::create(fbb, &args);
         let definitions = Some(fbb.create_vector(&[definition]));
         Definitions::create(fbb, &DefinitionsArgs { definitions, ..Default::default() })
@@ -154,42 +168,42 @@ fn move_elsewhere(desk: &mut Desk, life: u64) {
 }
 
 /// A shard with the messages 0 to 39 of `t` in its trash.
-fn with_trash(config: ShardConfig, reason: Reason) -> Desk {
-    let mut desk = Desk::open(config, Files::default());
-    let topic = create(&mut desk);
-    send(&mut desk, topic, 0..40);
-    let life = life(&mut desk, "t").unwrap();
+fn open_with_trash(config: ShardConfig, reason: DiscardReason) -> TestShard {
+    let mut shard = TestShard::open(config, MemoryFiles::default());
+    let topic = create_topic(&mut shard);
+    send(&mut shard, topic, 0..40);
+    let incarnation = incarnation_of(&mut shard, "t").unwrap();
     match reason {
-        Reason::Conflict => move_elsewhere(&mut desk, life),
-        _ => delete_elsewhere(&mut desk, "t"),
+        DiscardReason::Conflict => move_to_peer(&mut shard, incarnation),
+        _ => delete_on_peer(&mut shard, "t"),
     }
-    assert_eq!(trashed(&desk, reason), 40);
-    desk
+    assert_eq!(trashed_count(&shard, reason), 40);
+    shard
 }
 
-fn trashed(desk: &Desk, reason: Reason) -> u64 {
-    desk.shard.figures().trashed.of(reason)
+fn trashed_count(shard: &TestShard, reason: DiscardReason) -> u64 {
+    shard.core.metrics().trashed.count(reason)
 }
 
-fn list<T>(desk: &mut Desk, skip: u32, read: fn(ListTrashAnswer<'_>) -> T) -> T {
+fn list_trash<T>(shard: &mut TestShard, skip: u32, read: fn(ListTrashAnswer<'_>) -> T) -> T {
     let args = ListTrashArgs { name: None, skip };
-    let answer = desk.call(Opcode::ListTrash, &[], |fbb| ListTrash::create(fbb, &args));
-    read(read_table::<ListTrashAnswer<'_>>(&answer.table).unwrap())
+    let response = shard.call(Opcode::ListTrash, &[], |fbb| ListTrash::create(fbb, &args));
+    read(read_table::<ListTrashAnswer<'_>>(&response.table).unwrap())
 }
 
-fn survivors(desk: &mut Desk) -> usize {
-    list(desk, 0, |it| it.survivors().unwrap().len())
+fn survivor_count(shard: &mut TestShard) -> usize {
+    list_trash(shard, 0, |it| it.survivors().unwrap().len())
 }
 
-fn walk(desk: &Desk, visit: &mut dyn FnMut(&RecordRef<'_>)) {
-    let mut walk = Walk::new(None, Check::Everything);
-    for (&base, file) in desk.files.0.borrow().iter() {
+fn walk_records(shard: &TestShard, visit: &mut dyn FnMut(&RecordRef<'_>)) {
+    let mut walk = LogWalker::new(None, VerifyLevel::Everything);
+    for (&base, file) in shard.files.0.borrow().iter() {
         let mut read = |position: u64, out: &mut [u8]| {
             let at = (position - base) as usize;
             file.get(at..at + out.len()).map(|bytes| out.copy_from_slice(bytes)).is_some()
         };
         _ = walk.segment(SegmentFile { base, bytes: file.len() as u64 }, &mut read, &mut |event| {
-            if let Event::Record { record, .. } = event {
+            if let WalkEvent::Record { record, .. } = event {
                 visit(&record);
             }
             ControlFlow::Continue(())
@@ -198,12 +212,12 @@ fn walk(desk: &Desk, visit: &mut dyn FnMut(&RecordRef<'_>)) {
 }
 
 /// The numbers of the messages that `ringmq log trash` finds in the files.
-fn exported(desk: &Desk) -> Vec<u64> {
+fn export_trash(shard: &TestShard) -> Vec<u64> {
     let mut trash = TrashScan::default();
-    walk(desk, &mut |record| trash.take(record));
+    walk_records(shard, &mut |record| trash.add_record(record));
     let mut found = Vec::new();
-    walk(desk, &mut |record| {
-        if trash.entries().any(|entry| trash.is_in(entry, record)) {
+    walk_records(shard, &mut |record| {
+        if trash.entries().any(|entry| trash.entry_contains(entry, record)) {
             let body = record.message().unwrap().body().unwrap().bytes();
             found.push(u64::from_le_bytes(body[..8].try_into().unwrap()));
         }
@@ -211,115 +225,120 @@ fn exported(desk: &Desk) -> Vec<u64> {
     found
 }
 
-fn readable(desk: &mut Desk, topic: u32, queue: u32) -> Vec<u64> {
+fn read_queue(shard: &mut TestShard, topic: u32, queue: u32) -> Vec<u64> {
     let mut all = Vec::new();
     let mut first = 0;
     loop {
         let next = first + all.len() as u64;
-        let sent = desk.fetch(&[FetchQueue::new(topic, queue, next, 0, 0, 0)], 0);
-        desk.handle(Input::TurnEnd);
-        let answer = desk.take(sent).unwrap();
-        let table = read_table::<FetchAnswer<'_>>(&answer.table).unwrap();
+        let sent = shard.fetch(&[FetchQueue::new(topic, queue, next, 0, 0, 0)], 0);
+        shard.handle(Input::TurnEnd);
+        let response = shard.take_response(sent).unwrap();
+        let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
         match table.queues().and_then(|queues| queues.iter().next()) {
             Some(range) if range.min_offset() > next => first = range.min_offset(),
-            _ if answer.run.is_empty() => return all,
-            _ => all.extend(numbers(&answer.run)),
+            _ if response.run.is_empty() => return all,
+            _ => all.extend(body_numbers(&response.run)),
         }
     }
 }
 
 /// Writes several segments and snapshots, whose messages expire at once.
-fn churn(desk: &mut Desk) {
-    let filler = desk.create_topic_for("filler", 1, 1_000);
+fn churn(shard: &mut TestShard) {
+    let filler = shard.create_expiring_topic("filler", 1, 1_000);
     for _ in 0..16 {
-        send(desk, filler, 0..5);
-        desk.advance(1_000);
+        send(shard, filler, 0..5);
+        shard.advance(1_000);
     }
 }
 
-fn has_first_segment(desk: &Desk) -> bool {
-    desk.files.0.borrow().contains_key(&0)
+fn has_first_segment(shard: &TestShard) -> bool {
+    shard.files.0.borrow().contains_key(&0)
 }
 
 #[test]
 fn a_tombstone_covers_only_older_messages() {
-    let mut peer = Desk::open(ShardConfig { log_id: 5, ..config() }, Files::default());
-    let mut desk = open();
-    let topic = create(&mut desk);
-    tell(&mut desk, &mut peer);
-    send(&mut desk, topic, 0..25);
+    let mut peer = TestShard::open(ShardConfig { log_id: 5, ..config() }, MemoryFiles::default());
+    let mut shard = open_shard();
+    let topic = create_topic(&mut shard);
+    sync_definitions(&mut shard, &mut peer);
+    send(&mut shard, topic, 0..25);
     peer.advance(10);
     peer.delete_topic("t");
-    desk.advance(20);
-    send(&mut desk, topic, 25..50);
+    shard.advance(20);
+    send(&mut shard, topic, 25..50);
     for _ in 0..2 {
-        tell(&mut peer, &mut desk);
-        (0..20).for_each(|_| desk.advance(0));
-        tell(&mut desk, &mut peer);
-        assert_eq!(readable(&mut desk, topic, 0), Vec::from_iter(25..50));
-        assert_eq!((life(&mut peer, "t"), survivors(&mut desk)), (None, 1));
-        churn(&mut desk);
-        assert_eq!(exported(&desk), Vec::from_iter(0..25));
-        desk = desk.reopened();
+        sync_definitions(&mut peer, &mut shard);
+        (0..20).for_each(|_| shard.advance(0));
+        sync_definitions(&mut shard, &mut peer);
+        assert_eq!(read_queue(&mut shard, topic, 0), Vec::from_iter(25..50));
+        assert_eq!((incarnation_of(&mut peer, "t"), survivor_count(&mut shard)), (None, 1));
+        churn(&mut shard);
+        assert_eq!(export_trash(&shard), Vec::from_iter(0..25));
+        shard = shard.reopen();
     }
-    create(&mut peer);
-    tell(&mut peer, &mut desk);
-    assert_eq!((life(&mut desk, "t"), survivors(&mut desk)), (life(&mut peer, "t"), 0));
-    assert_eq!(readable(&mut desk, topic, 0).len(), 25);
+    create_topic(&mut peer);
+    sync_definitions(&mut peer, &mut shard);
+    assert_eq!(
+        (incarnation_of(&mut shard, "t"), survivor_count(&mut shard)),
+        (incarnation_of(&mut peer, "t"), 0)
+    );
+    assert_eq!(read_queue(&mut shard, topic, 0).len(), 25);
 }
 
 #[test]
-fn a_newer_alter_delayed_message_or_half_message_keeps_a_topic() {
-    let uses: [fn(&mut Desk, u32); 3] = [
-        |desk, _| {
-            _ = define(
-                desk,
+fn a_topic_survives_a_tombstone_with_a_newer_alter_delayed_message_or_half_message() {
+    let uses: [fn(&mut TestShard, u32); 3] = [
+        |shard, _| {
+            _ = define_topic(
+                shard,
                 Opcode::AlterTopic,
                 &TopicArgs { retention_ms: 7, ..Default::default() },
             )
         },
-        |desk, topic| _ = crate::timers::send(desk, topic, &[(1, desk.now.wall_ms + 900_000)], 100),
-        |desk, topic| _ = crate::transactions::begin(desk, topic, 1),
+        |shard, topic| {
+            _ = crate::timers::send_delayed(shard, topic, &[(1, shard.now.wall_ms + 900_000)], 100)
+        },
+        |shard, topic| _ = crate::transactions::send_half(shard, topic, 1),
     ];
     for (index, use_topic) in uses.into_iter().enumerate() {
         for is_newer in [false, true] {
-            let mut desk = open();
-            let topic = create(&mut desk);
-            let earlier = Tombstone::now(&mut desk, "t");
-            use_topic(&mut desk, topic);
-            churn(&mut desk);
-            let later = Tombstone::now(&mut desk, "t");
-            desk = desk.reopened();
-            if is_newer { earlier } else { later }.reach(&mut desk);
-            assert_eq!(life(&mut desk, "t").is_some(), is_newer, "{index}");
-            churn(&mut desk);
-            assert_eq!(exported(&desk), Vec::from_iter((index > 0 && !is_newer).then_some(1)));
+            let mut shard = open_shard();
+            let topic = create_topic(&mut shard);
+            let earlier = PeerTombstone::now(&mut shard, "t");
+            use_topic(&mut shard, topic);
+            churn(&mut shard);
+            let later = PeerTombstone::now(&mut shard, "t");
+            shard = shard.reopen();
+            if is_newer { earlier } else { later }.deliver_to(&mut shard);
+            assert_eq!(incarnation_of(&mut shard, "t").is_some(), is_newer, "{index}");
+            churn(&mut shard);
+            assert_eq!(export_trash(&shard), Vec::from_iter((index > 0 && !is_newer).then_some(1)));
         }
     }
 }
 
 #[test]
-fn a_successor_takes_only_the_settings_that_were_altered_after_the_deletion() {
+fn a_recreated_topic_inherits_only_settings_altered_after_the_deletion() {
     let retention = |retention_ms| TopicArgs { retention_ms, ..Default::default() };
     for (altered_ms, expected_ms) in [(None, 5_000), (Some(7_000), 7_000)] {
-        let mut peer = open();
-        let mut stale = open();
-        let topic = define(&mut stale, Opcode::CreateTopic, &retention(9_000));
-        tell(&mut stale, &mut peer);
+        let mut peer = open_shard();
+        let mut stale = open_shard();
+        let topic = define_topic(&mut stale, Opcode::CreateTopic, &retention(9_000));
+        sync_definitions(&mut stale, &mut peer);
         peer.advance(10);
         peer.delete_topic("t");
-        define(&mut peer, Opcode::CreateTopic, &retention(5_000));
+        define_topic(&mut peer, Opcode::CreateTopic, &retention(5_000));
         stale.advance(20);
         send(&mut stale, topic, 0..1);
         if let Some(ms) = altered_ms {
-            define(&mut stale, Opcode::AlterTopic, &retention(ms));
+            define_topic(&mut stale, Opcode::AlterTopic, &retention(ms));
         }
         for _ in 0..2 {
-            tell(&mut stale, &mut peer);
-            tell(&mut peer, &mut stale);
-            for desk in [&mut peer, &mut stale] {
+            sync_definitions(&mut stale, &mut peer);
+            sync_definitions(&mut peer, &mut stale);
+            for shard in [&mut peer, &mut stale] {
                 assert_eq!(
-                    definition(desk, "t", |it| it.topic().unwrap().retention_ms()),
+                    definition(shard, "t", |it| it.topic().unwrap().retention_ms()),
                     Some(expected_ms)
                 );
             }
@@ -328,250 +347,269 @@ fn a_successor_takes_only_the_settings_that_were_altered_after_the_deletion() {
 }
 
 #[test]
-fn a_group_survives_only_with_a_newer_commit_and_its_tombstone_keeps_its_stamp() {
-    let mut desks = [1, 2].map(|_| open());
-    for (desk, is_newer) in desks.iter_mut().zip([false, true]) {
-        let topic = create(desk);
-        send(desk, topic, 0..2);
-        let answer = desk.call(Opcode::CreateGroup, &[], |fbb| {
+fn a_group_survives_only_with_a_newer_commit_and_its_tombstone_keeps_its_timestamp() {
+    let mut shards = [1, 2].map(|_| open_shard());
+    for (shard, is_newer) in shards.iter_mut().zip([false, true]) {
+        let topic = create_topic(shard);
+        send(shard, topic, 0..2);
+        let response = shard.call(Opcode::CreateGroup, &[], |fbb| {
             let name = Some(fbb.create_string("g"));
             CreateGroup::create(fbb, &CreateGroupArgs { name, ..Default::default() })
         });
-        let group = read_table::<GroupAnswer<'_>>(&answer.table).unwrap().group().unwrap().id();
-        desk.advance(if is_newer { 100 } else { 0 });
-        let answer = desk.call(Opcode::CommitOffsets, &[], |fbb| {
+        let group = read_table::<GroupAnswer<'_>>(&response.table).unwrap().group().unwrap().id();
+        shard.advance(if is_newer { 100 } else { 0 });
+        let response = shard.call(Opcode::CommitOffsets, &[], |fbb| {
             let entries = Some(fbb.create_vector(&[CommitEntry::new(topic, 0, 1, 0, 0, 0)]));
             CommitOffsets::create(fbb, &CommitOffsetsArgs { group, entries, ..Default::default() })
         });
-        assert_eq!(answer.status, Status::Ok);
+        assert_eq!(response.status, Status::Ok);
     }
-    let [mut idle, mut used] = desks;
-    let tombstone = Tombstone::now(&mut idle, "g");
+    let [mut idle, mut used] = shards;
+    let tombstone = PeerTombstone::now(&mut idle, "g");
     idle.advance(1_000);
-    tombstone.reach(&mut idle);
-    tell(&mut idle, &mut used);
-    assert_eq!([life(&mut idle, "g"), life(&mut used, "g")], [None, Some(tombstone.life + 1)]);
-    assert_eq!(list(&mut idle, 0, |it| it.entries().unwrap().get(0).offsets()), 1);
+    tombstone.deliver_to(&mut idle);
+    sync_definitions(&mut idle, &mut used);
+    assert_eq!(
+        [incarnation_of(&mut idle, "g"), incarnation_of(&mut used, "g")],
+        [None, Some(tombstone.incarnation + 1)]
+    );
+    assert_eq!(list_trash(&mut idle, 0, |it| it.entries().unwrap().get(0).offsets()), 1);
 }
 
 #[test]
 fn a_group_survives_only_with_a_newer_pop_also_after_snapshots() {
     for (is_newer, restarts) in [(false, 0), (false, 2), (true, 0), (true, 2)] {
-        let mut desk = open();
-        let topic = create(&mut desk);
-        let groups = ["g", "other"].map(|name| pop::group(&mut desk, name));
-        send(&mut desk, topic, 0..1);
-        assert_eq!(Asked::new(groups[0], topic).take(&mut desk).len(), 1);
-        let tombstone = Tombstone::now(&mut desk, "g");
-        send(&mut desk, topic, 1..2);
-        assert!(!Asked::new(groups[usize::from(!is_newer)], topic).take(&mut desk).is_empty());
+        let mut shard = open_shard();
+        let topic = create_topic(&mut shard);
+        let groups = ["g", "other"].map(|name| pop::create_group(&mut shard, name));
+        send(&mut shard, topic, 0..1);
+        assert_eq!(PopSpec::new(groups[0], topic).pop(&mut shard).len(), 1);
+        let tombstone = PeerTombstone::now(&mut shard, "g");
+        send(&mut shard, topic, 1..2);
+        assert!(!PopSpec::new(groups[usize::from(!is_newer)], topic).pop(&mut shard).is_empty());
         for _ in 0..restarts {
-            churn(&mut desk);
-            desk = desk.reopened();
+            churn(&mut shard);
+            shard = shard.reopen();
         }
-        tombstone.reach(&mut desk);
-        assert_eq!(life(&mut desk, "g").is_some(), is_newer, "after {restarts} restarts");
+        tombstone.deliver_to(&mut shard);
+        assert_eq!(
+            incarnation_of(&mut shard, "g").is_some(),
+            is_newer,
+            "after {restarts} restarts"
+        );
     }
 }
 
 #[test]
 fn a_compacted_topic_with_newer_messages_is_a_conflict_that_never_expires() {
-    let mut desk = open();
+    let mut shard = open_shard();
     let permission = write_permission(6, true);
     let args = TopicArgs { latest_per_key: true, permission, ..Default::default() };
-    let topic = define(&mut desk, Opcode::CreateTopic, &args);
-    let tombstone = Tombstone::now(&mut desk, "t");
+    let topic = define_topic(&mut shard, Opcode::CreateTopic, &args);
+    let tombstone = PeerTombstone::now(&mut shard, "t");
     let mut record = Vec::new();
     let spec = MessageSpec { body: &[0; 8], keys: &["k"], ..Default::default() };
     RecordBuilder::new().append(&mut record, topic, 0, &spec).unwrap();
-    desk.produce(topic, 0, &record, 1, Flush::Sync);
-    tombstone.reach(&mut desk);
-    desk.advance(2 * RETENTION_MS);
-    assert_eq!((life(&mut desk, "t"), trashed(&desk, Reason::Conflict)), (None, 1));
+    shard.produce(topic, 0, &record, 1, Flush::Sync);
+    tombstone.deliver_to(&mut shard);
+    shard.advance(2 * RETENTION_MS);
+    assert_eq!(
+        (incarnation_of(&mut shard, "t"), trashed_count(&shard, DiscardReason::Conflict)),
+        (None, 1)
+    );
 }
 
 #[test]
 fn the_places_of_an_earlier_incarnation_remove_no_queue() {
-    let mut desk = open();
-    let topic = create(&mut desk);
-    send(&mut desk, topic, 0..2);
-    let life = life(&mut desk, "t").unwrap();
-    move_elsewhere(&mut desk, life - 9);
-    assert_eq!(readable(&mut desk, topic, 0), [0, 1]);
+    let mut shard = open_shard();
+    let topic = create_topic(&mut shard);
+    send(&mut shard, topic, 0..2);
+    let incarnation = incarnation_of(&mut shard, "t").unwrap();
+    move_to_peer(&mut shard, incarnation - 9);
+    assert_eq!(read_queue(&mut shard, topic, 0), [0, 1]);
 }
 
 #[test]
 fn a_crash_at_any_step_of_a_deletion_loses_nothing() {
     for is_used in [false, true] {
         for delivered_max in 0..10 {
-            let mut broker = Broker::new();
-            let topic = broker.topic("t", 2, Opcode::CreateTopic);
-            let far = u32::from(shard_of_queue(topic, 0, 2) == 0);
+            let mut broker = MultiShardBroker::new();
+            let topic = broker.upsert_topic("t", 2, Opcode::CreateTopic);
+            let remote_queue = u32::from(shard_of_queue(topic, 0, 2) == 0);
             (0..2).for_each(|queue| broker.send(topic, queue, 3));
-            let tombstone = Tombstone::now(&mut broker.desks[0], "t");
+            let tombstone = PeerTombstone::now(&mut broker.shards[0], "t");
             broker.advance(10);
             if is_used {
-                broker.send(topic, far, 1);
+                broker.send(topic, remote_queue, 1);
             }
             for delivered_max in [delivered_max, usize::MAX] {
                 broker.delivered_max = delivered_max;
-                tombstone.reach(&mut broker.desks[0]);
+                tombstone.deliver_to(&mut broker.shards[0]);
                 broker.advance(0);
                 broker = broker.restart();
             }
-            assert_eq!(life(&mut broker.desks[0], "t").is_some(), is_used);
-            broker.desks.iter().for_each(|desk| assert_eq!(exported(desk), [0, 1, 2]));
+            assert_eq!(incarnation_of(&mut broker.shards[0], "t").is_some(), is_used);
+            broker.shards.iter().for_each(|shard| assert_eq!(export_trash(shard), [0, 1, 2]));
             if is_used {
-                assert_eq!(readable(&mut broker.desks[1], topic, far), [0]);
+                assert_eq!(read_queue(&mut broker.shards[1], topic, remote_queue), [0]);
             }
         }
     }
 }
 
 #[test]
-fn sends_stop_while_the_shards_decide_and_resume_if_one_is_silent() {
-    let mut broker = Broker::new();
-    let topic = broker.topic("t", 2, Opcode::CreateTopic);
-    let near = u32::from(shard_of_queue(topic, 0, 2) != 0);
-    let home = &mut broker.desks[0];
-    delete_elsewhere(home, "t");
-    let sent = home.produce(topic, near, &run(topic, near, 0, 1, 8), 1, Flush::Sync);
-    assert_eq!(home.take(sent).unwrap().status, Status::NotReady);
+fn sends_stop_while_shards_decide_on_a_deletion_and_resume_if_one_does_not_respond() {
+    let mut broker = MultiShardBroker::new();
+    let topic = broker.upsert_topic("t", 2, Opcode::CreateTopic);
+    let home_queue = u32::from(shard_of_queue(topic, 0, 2) != 0);
+    let home = &mut broker.shards[0];
+    delete_on_peer(home, "t");
+    let sent =
+        home.produce(topic, home_queue, &build_batch(topic, home_queue, 0, 1, 8), 1, Flush::Sync);
+    assert_eq!(home.take_response(sent).unwrap().status, Status::NotReady);
     home.advance(6_000);
     broker.advance(0);
     (0..2).for_each(|queue| broker.send(topic, queue, 1));
 }
 
 #[test]
-fn a_pin_lasts_through_restarts_until_its_deadline_and_no_longer() {
-    for (reason, keep_ms) in [(Reason::Deleted, GRACE_MS), (Reason::Conflict, RETENTION_MS)] {
-        let mut desk = with_trash(config(), reason);
-        desk.advance(keep_ms - 100_000);
-        // From its record, and then from snapshots.
+fn the_trash_pins_segments_across_restarts_until_its_deadline_and_no_longer() {
+    for (reason, keep_ms) in
+        [(DiscardReason::Deleted, GRACE_MS), (DiscardReason::Conflict, RETENTION_MS)]
+    {
+        let mut shard = open_with_trash(config(), reason);
+        shard.advance(keep_ms - 100_000);
+        // The trash entry is recovered first from its log record, then from snapshots.
         for _ in 0..3 {
-            desk = desk.reopened();
-            churn(&mut desk);
-            assert_eq!(exported(&desk), Vec::from_iter(0..40));
+            shard = shard.reopen();
+            churn(&mut shard);
+            assert_eq!(export_trash(&shard), Vec::from_iter(0..40));
         }
-        assert!(desk.shard.figures().punched_bytes > 4 * SEGMENT_BYTES, "later segments are freed");
-        desk.advance(100_000);
-        desk = desk.reopened();
-        assert_eq!(trashed(&desk, reason), 0);
-        churn(&mut desk);
-        assert!(!has_first_segment(&desk) && exported(&desk).is_empty());
+        assert!(shard.core.metrics().punched_bytes > 4 * SEGMENT_BYTES, "later segments are freed");
+        shard.advance(100_000);
+        shard = shard.reopen();
+        assert_eq!(trashed_count(&shard, reason), 0);
+        churn(&mut shard);
+        assert!(!has_first_segment(&shard) && export_trash(&shard).is_empty());
     }
 }
 
 #[test]
-fn a_request_frees_the_trash_of_its_name() {
-    let requests: [fn(&mut Desk); 3] = [
-        |desk| {
-            desk.call(Opcode::EmptyTrash, &[], |fbb| {
+fn an_explicit_request_frees_the_trash_entries_of_a_topic_name() {
+    let requests: [fn(&mut TestShard); 3] = [
+        |shard| {
+            shard.call(Opcode::EmptyTrash, &[], |fbb| {
                 let name = Some(fbb.create_string("t"));
                 EmptyTrash::create(fbb, &EmptyTrashArgs { name, is_group: false })
             });
         },
-        |desk| {
-            create(desk);
-            desk.delete_topic("t");
+        |shard| {
+            create_topic(shard);
+            shard.delete_topic("t");
         },
-        |desk| {
-            let topic = create(desk);
-            send(desk, topic, 0..1);
-            desk.advance(60_000);
-            let mut peer = Desk::open_at(config(), Files::default(), desk.now);
-            tell(desk, &mut peer);
+        |shard| {
+            let topic = create_topic(shard);
+            send(shard, topic, 0..1);
+            shard.advance(60_000);
+            let mut peer = TestShard::open_at(config(), MemoryFiles::default(), shard.now);
+            sync_definitions(shard, &mut peer);
             peer.call(Opcode::DeleteTopic, &[], |fbb| {
                 let name = Some(fbb.create_string("t"));
                 DeleteTopic::create(fbb, &DeleteTopicArgs { name, no_trash: true, change: 0 })
             });
-            tell(&mut peer, desk);
-            assert_eq!(life(desk, "t"), None);
+            sync_definitions(&mut peer, shard);
+            assert_eq!(incarnation_of(shard, "t"), None);
         },
     ];
     for request in requests {
-        let mut desk = with_trash(config(), Reason::Deleted);
-        request(&mut desk);
-        desk = desk.reopened();
-        assert_eq!(trashed(&desk, Reason::Deleted), 0);
-        churn(&mut desk);
-        assert!(!has_first_segment(&desk));
+        let mut shard = open_with_trash(config(), DiscardReason::Deleted);
+        request(&mut shard);
+        shard = shard.reopen();
+        assert_eq!(trashed_count(&shard, DiscardReason::Deleted), 0);
+        churn(&mut shard);
+        assert!(!has_first_segment(&shard));
     }
 }
 
 /// Without a trash, this load needs a few segments. With an unlimited one, three times the disk.
 #[test]
-fn a_full_trash_fills_no_disk() {
-    let mut desk = with_trash(config(), Reason::Conflict);
-    desk.capacity = 40 * SEGMENT_BYTES;
+fn the_trash_is_evicted_before_the_disk_fills() {
+    let mut shard = open_with_trash(config(), DiscardReason::Conflict);
+    shard.capacity = 40 * SEGMENT_BYTES;
     let disk_reserve = 8 * SEGMENT_BYTES;
-    let step = |desk: &mut Desk, topic| {
-        let disk_free = desk.capacity - desk.used();
+    let step = |shard: &mut TestShard, topic| {
+        let disk_free = shard.capacity - shard.used_bytes();
         assert!(disk_free >= disk_reserve, "sends are rejected with {disk_free} bytes free");
-        desk.shard.set_host(Host { disk_free, disk_reserve, ..Host::default() });
-        send(desk, topic, 0..2);
-        desk.advance(1_000);
+        shard.core.set_host(HostStats { disk_free, disk_reserve, ..HostStats::default() });
+        send(shard, topic, 0..2);
+        shard.advance(1_000);
     };
     for round in 0..50 {
         let name = format!("t{round}");
-        let topic = desk.create_topic(&name, 1);
-        (0..10).for_each(|_| step(&mut desk, topic));
-        delete_elsewhere(&mut desk, &name);
+        let topic = shard.create_topic(&name, 1);
+        (0..10).for_each(|_| step(&mut shard, topic));
+        delete_on_peer(&mut shard, &name);
     }
-    assert!(trashed(&desk, Reason::Deleted) > 0);
-    // The conflict is the oldest entry. It goes when the remains of later segments add up.
-    let mut evicted = desk.discards.iter().filter(|it| it.action.ends_with("lack of space"));
-    assert!(evicted.position(|it| it.what.reason == Reason::Conflict) > Some(10));
+    assert!(trashed_count(&shard, DiscardReason::Deleted) > 0);
+    // The conflict is the oldest entry. It is evicted when the remains of later segments add up.
+    let mut evicted = shard.discards.iter().filter(|it| it.action.ends_with("lack of space"));
+    assert!(evicted.position(|it| it.data.reason == DiscardReason::Conflict) > Some(10));
 }
 
 #[test]
 fn a_disk_that_fills_without_warning_empties_the_trash() {
-    let mut desk = with_trash(config(), Reason::Conflict);
-    desk.capacity = desk.used() + 4 * SEGMENT_BYTES;
-    let kept = desk.create_topic("kept", 1);
-    crate::full_disk::fill(&mut desk, kept);
-    crate::full_disk::wait_for_room(&mut desk, kept, 10_000);
-    assert_eq!(trashed(&desk, Reason::Conflict), 0);
+    let mut shard = open_with_trash(config(), DiscardReason::Conflict);
+    shard.capacity = shard.used_bytes() + 4 * SEGMENT_BYTES;
+    let kept = shard.create_topic("kept", 1);
+    crate::full_disk::fill_disk(&mut shard, kept);
+    crate::full_disk::wait_for_space(&mut shard, kept, 10_000);
+    assert_eq!(trashed_count(&shard, DiscardReason::Conflict), 0);
 }
 
 #[test]
 fn the_trash_and_its_list_have_limits() {
-    let mut desk = Desk::open(crate::desk::config(), Files::default());
+    let mut shard = TestShard::open(crate::harness::config(), MemoryFiles::default());
     for _ in 0..4_100 {
-        let life = (desk.now.wall_ms as u64) << 16;
-        let args = TopicArgs { change: life, ..Default::default() };
-        let topic = define(&mut desk, Opcode::CreateTopic, &args);
-        let sent = desk.produce(topic, 0, &run(topic, 0, 0, 1, 8), 1, Flush::Sync);
-        Tombstone { name: "t", is_group: false, life, changed: life + 1 }.reach(&mut desk);
-        desk.take(sent).unwrap();
-        desk.advance(1);
+        let incarnation = (shard.now.wall_ms as u64) << 16;
+        let args = TopicArgs { change: incarnation, ..Default::default() };
+        let topic = define_topic(&mut shard, Opcode::CreateTopic, &args);
+        let sent = shard.produce(topic, 0, &build_batch(topic, 0, 0, 1, 8), 1, Flush::Sync);
+        PeerTombstone { name: "t", is_group: false, incarnation, changed: incarnation + 1 }
+            .deliver_to(&mut shard);
+        shard.take_response(sent).unwrap();
+        shard.advance(1);
     }
-    desk.advance(1_000);
-    let pages =
-        [0, 4_000].map(|skip| list(&mut desk, skip, |it| (it.entries().unwrap().len(), it.more())));
+    shard.advance(1_000);
+    let pages = [0, 4_000]
+        .map(|skip| list_trash(&mut shard, skip, |it| (it.entries().unwrap().len(), it.more())));
     assert_eq!(pages, [(500, true), (96, false)]);
 }
 
 #[test]
 fn before_an_upgrade_is_finalized_the_trash_pins_without_a_record() {
-    let mut desk =
-        with_trash(ShardConfig { format_max: Format::MOVES, ..config() }, Reason::Deleted);
-    churn(&mut desk);
-    assert!(has_first_segment(&desk) && !desk.formats.contains(&Format::METADATA));
-    assert!(exported(&desk).is_empty());
+    let mut shard = open_with_trash(
+        ShardConfig { format_max: DataFormat::MOVES, ..config() },
+        DiscardReason::Deleted,
+    );
+    churn(&mut shard);
+    assert!(has_first_segment(&shard) && !shard.formats.contains(&DataFormat::METADATA));
+    assert!(export_trash(&shard).is_empty());
 }
 
 #[test]
 fn every_removal_is_counted_and_all_but_retention_logged() {
-    let mut desk = with_trash(config(), Reason::Deleted);
-    let topic = desk.create_topic("u", 1);
-    send(&mut desk, topic, 0..3);
-    desk.delete_topic("u");
-    churn(&mut desk);
-    let counts = desk.shard.figures().discarded;
-    assert_eq!([counts.of(Reason::Deleted), counts.of(Reason::Command)], [40, 3]);
-    assert!(counts.of(Reason::Retention) > 0);
-    let lines = desk.discards.iter().map(|it| format!("{}: {}", it.action, it.what));
+    let mut shard = open_with_trash(config(), DiscardReason::Deleted);
+    let topic = shard.create_topic("u", 1);
+    send(&mut shard, topic, 0..3);
+    shard.delete_topic("u");
+    churn(&mut shard);
+    let counts = shard.core.metrics().discarded;
+    assert_eq!(
+        [counts.count(DiscardReason::Deleted), counts.count(DiscardReason::Command)],
+        [40, 3]
+    );
+    assert!(counts.count(DiscardReason::Retention) > 0);
+    let lines = shard.discards.iter().map(|it| format!("{}: {}", it.action, it.data));
     assert_eq!(
         Vec::from_iter(lines),
         [
@@ -579,57 +617,64 @@ fn every_removal_is_counted_and_all_but_retention_logged() {
             "discarded: topic u, queue 0 offsets 0..3"
         ]
     );
-    let desk = desk.reopened();
-    assert!(desk.discards.is_empty() && desk.shard.figures().discarded.of(Reason::Deleted) == 0);
+    let shard = shard.reopen();
+    assert!(
+        shard.discards.is_empty()
+            && shard.core.metrics().discarded.count(DiscardReason::Deleted) == 0
+    );
 }
 
 #[test]
 fn expired_messages_do_not_return_with_a_longer_retention_and_a_restart() {
     let retention = |retention_ms| TopicArgs { retention_ms, ..Default::default() };
-    let mut desk = open();
-    let topic = define(&mut desk, Opcode::CreateTopic, &retention(1_000));
-    send(&mut desk, topic, 0..15);
-    (0..3).for_each(|_| desk.advance(1_000));
-    let left = readable(&mut desk, topic, 0);
-    assert!(left.len() < 15 && has_first_segment(&desk));
-    define(&mut desk, Opcode::AlterTopic, &retention(RETENTION_MS));
-    assert_eq!(readable(&mut desk.reopened(), topic, 0), left);
+    let mut shard = open_shard();
+    let topic = define_topic(&mut shard, Opcode::CreateTopic, &retention(1_000));
+    send(&mut shard, topic, 0..15);
+    (0..3).for_each(|_| shard.advance(1_000));
+    let remaining = read_queue(&mut shard, topic, 0);
+    assert!(remaining.len() < 15 && has_first_segment(&shard));
+    define_topic(&mut shard, Opcode::AlterTopic, &retention(RETENTION_MS));
+    assert_eq!(read_queue(&mut shard.reopen(), topic, 0), remaining);
 }
 
 #[test]
 fn a_deletion_covers_a_topic_that_was_created_separately_before_it() {
     for (created_ms, is_covered) in [(0, true), (20, true), (40, false)] {
-        let mut peer = open();
+        let mut peer = open_shard();
         peer.advance(10);
-        create(&mut peer);
+        create_topic(&mut peer);
         peer.advance(20);
         let change = (peer.now.wall_ms as u64) << 16;
         peer.call(Opcode::DeleteTopic, &[], |fbb| {
             let name = Some(fbb.create_string("t"));
             DeleteTopic::create(fbb, &DeleteTopicArgs { name, no_trash: false, change })
         });
-        let mut offline = open();
+        let mut offline = open_shard();
         offline.advance(created_ms);
-        let topic = create(&mut offline);
+        let topic = create_topic(&mut offline);
         send(&mut offline, topic, 0..1);
-        tell(&mut offline, &mut peer);
-        tell(&mut peer, &mut offline);
-        assert_eq!(trashed(&offline, Reason::Deleted), u64::from(is_covered));
-        for desk in [&mut peer, &mut offline] {
-            assert_eq!(life(desk, "t").is_none(), is_covered, "{created_ms}");
+        sync_definitions(&mut offline, &mut peer);
+        sync_definitions(&mut peer, &mut offline);
+        assert_eq!(trashed_count(&offline, DiscardReason::Deleted), u64::from(is_covered));
+        for shard in [&mut peer, &mut offline] {
+            assert_eq!(incarnation_of(shard, "t").is_none(), is_covered, "{created_ms}");
         }
     }
 }
 
 #[test]
 fn a_deleted_topic_with_moved_queues_keeps_its_later_alters() {
-    let mut desk = open();
-    create(&mut desk);
-    let tombstone = Tombstone::now(&mut desk, "t");
-    define(&mut desk, Opcode::AlterTopic, &TopicArgs { retention_ms: 7, ..Default::default() });
-    move_elsewhere(&mut desk, tombstone.life);
-    tombstone.reach(&mut desk);
-    let found = definition(&mut desk.reopened(), "t", |it| {
+    let mut shard = open_shard();
+    create_topic(&mut shard);
+    let tombstone = PeerTombstone::now(&mut shard, "t");
+    define_topic(
+        &mut shard,
+        Opcode::AlterTopic,
+        &TopicArgs { retention_ms: 7, ..Default::default() },
+    );
+    move_to_peer(&mut shard, tombstone.incarnation);
+    tombstone.deliver_to(&mut shard);
+    let found = definition(&mut shard.reopen(), "t", |it| {
         (it.topic().unwrap().retention_ms(), it.topic().unwrap().places().is_some())
     });
     assert_eq!(found, Some((7, false)));
@@ -642,18 +687,18 @@ fn a_deleted_compacted_topic_keeps_its_later_alters_and_compacts_no_plain_succes
         TopicArgs { latest_per_key, permission, retention_ms, ..Default::default() }
     };
     for is_compacted in [false, true] {
-        let [mut peer, mut stale] = [open(), open()];
-        define(&mut stale, Opcode::CreateTopic, &args(true, 9_000));
-        tell(&mut stale, &mut peer);
+        let [mut peer, mut stale] = [open_shard(), open_shard()];
+        define_topic(&mut stale, Opcode::CreateTopic, &args(true, 9_000));
+        sync_definitions(&mut stale, &mut peer);
         peer.advance(10);
         peer.delete_topic("t");
-        define(&mut peer, Opcode::CreateTopic, &args(is_compacted, 5_000));
+        define_topic(&mut peer, Opcode::CreateTopic, &args(is_compacted, 5_000));
         stale.advance(20);
-        define(&mut stale, Opcode::AlterTopic, &args(true, 7_000));
-        tell(&mut peer, &mut stale);
-        tell(&mut stale, &mut peer);
-        for desk in [peer, stale] {
-            let found = definition(&mut desk.reopened(), "t", |it| {
+        define_topic(&mut stale, Opcode::AlterTopic, &args(true, 7_000));
+        sync_definitions(&mut peer, &mut stale);
+        sync_definitions(&mut stale, &mut peer);
+        for shard in [peer, stale] {
+            let found = definition(&mut shard.reopen(), "t", |it| {
                 (it.topic().unwrap().retention_ms(), it.topic().unwrap().latest_per_key())
             });
             assert_eq!(found, Some((7_000, is_compacted)));
@@ -664,51 +709,54 @@ fn a_deleted_compacted_topic_keeps_its_later_alters_and_compacts_no_plain_succes
 #[test]
 fn a_deletion_without_trash_erases_nothing_that_clock_skew_makes_older() {
     for (survives, kept) in [(false, 0..4), (true, 2..4)] {
-        let mut desk = open();
-        let topic = create(&mut desk);
-        send(&mut desk, topic, 0..2);
-        desk.advance(2_000);
-        send(&mut desk, topic, 2..4);
-        desk.advance(59_000);
-        let mut tombstone = Tombstone::now(&mut desk, "t");
+        let mut shard = open_shard();
+        let topic = create_topic(&mut shard);
+        send(&mut shard, topic, 0..2);
+        shard.advance(2_000);
+        send(&mut shard, topic, 2..4);
+        shard.advance(59_000);
+        let mut tombstone = PeerTombstone::now(&mut shard, "t");
         tombstone.changed |= 0xffff;
-        send(&mut desk, topic, 4..4 + u64::from(survives));
-        tombstone.reach(&mut desk);
-        (0..20).for_each(|_| desk.advance(0));
-        assert_eq!(trashed(&desk, Reason::Conflict), kept.end - kept.start);
-        assert_eq!(exported(&desk), Vec::from_iter(kept));
+        send(&mut shard, topic, 4..4 + u64::from(survives));
+        tombstone.deliver_to(&mut shard);
+        (0..20).for_each(|_| shard.advance(0));
+        assert_eq!(trashed_count(&shard, DiscardReason::Conflict), kept.end - kept.start);
+        assert_eq!(export_trash(&shard), Vec::from_iter(kept));
     }
 }
 
 #[test]
 fn a_source_that_is_caught_up_cancels_a_move_that_only_its_target_knows() {
-    let mut source = open();
+    let mut source = open_shard();
     let mut target =
-        Desk::open(ShardConfig { broker: "b".to_owned(), ..config() }, Files::default());
-    let topic = create(&mut source);
+        TestShard::open(ShardConfig { broker: "b".to_owned(), ..config() }, MemoryFiles::default());
+    let topic = create_topic(&mut source);
     send(&mut source, topic, 0..2);
-    let layout = Layout::new(vec![("a".into(), 1)]).unwrap().to_bytes();
+    let layout = TopicLayout::new(vec![("a".into(), 1)]).unwrap().to_bytes();
     source.call(Opcode::AlterTopic, &[], |fbb| {
         let name = Some(fbb.create_string("t"));
         let layout = Some(fbb.create_vector(&layout));
         let topic = Some(Topic::create(fbb, &TopicArgs { name, layout, ..Default::default() }));
         AlterTopic::create(fbb, &AlterTopicArgs { topic })
     });
-    tell(&mut source, &mut target);
-    let life = life(&mut target, "t").unwrap();
+    sync_definitions(&mut source, &mut target);
+    let incarnation = incarnation_of(&mut target, "t").unwrap();
     let response = target.call(Opcode::AcceptMove, &[], |fbb| {
-        let places = Places::default().with_own(&"a".into(), 1, topic).write(fbb);
+        let places = QueuePlaces::default().with_created_count(&"a".into(), 1, topic).write(fbb);
         let [topic, broker, peer] = ["t", "a", "b"].map(|name| Some(fbb.create_string(name)));
         let args = MoveArgs { id: 7, broker, peer, generation: 1, ..Default::default() };
         let entry = Some(Move::create(fbb, &args));
-        AcceptMove::create(fbb, &AcceptMoveArgs { topic, life, places, entry })
+        AcceptMove::create(fbb, &AcceptMoveArgs { topic, life: incarnation, places, entry })
     });
     assert_eq!(response.status, Status::Ok);
     for lease_us in [0, u64::MAX] {
-        source.handle(Input::CatchUp(CatchUp { lease_us, ..CatchUp::default() }));
-        tell(&mut target, &mut source);
-        tell(&mut source, &mut target);
+        source.handle(Input::CatchUp(MetadataSyncStatus {
+            lease_us,
+            ..MetadataSyncStatus::default()
+        }));
+        sync_definitions(&mut target, &mut source);
+        sync_definitions(&mut source, &mut target);
         assert_eq!(definition(&mut target, "t", |it| it.incoming().is_some()), Some(lease_us == 0));
     }
-    assert_eq!(readable(&mut source, topic, 0), [0, 1]);
+    assert_eq!(read_queue(&mut source, topic, 0), [0, 1]);
 }

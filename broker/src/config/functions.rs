@@ -1,17 +1,18 @@
-//! The settings of filter functions, as shards take them.
+//! Validates the settings of filter functions, and converts them for the shards.
 
-use super::{Access, BrokerConfig, ConfigError};
+use super::{BrokerConfig, ConfigError, OnOff};
 use ringmq_core::{CallLimits, FunctionConfig};
 use ringmq_schema::limits::{BODY_BYTES_MAX, FUNCTION_BYTES_MAX};
 
-/// For each shard, if there is enough memory.
-const INSTANCES: u16 = 16;
-/// The calls of one expression must not evict each other.
+/// Function instances per shard, if there is enough memory.
+const INSTANCES_DEFAULT: u16 = 16;
+/// Enough instances that the calls of one filter expression do not evict each other.
 const INSTANCES_MIN: u16 = 3;
 
 impl BrokerConfig {
     pub(super) fn check_functions(&self) -> Result<(), ConfigError> {
-        let (module_max, body_max) = (FUNCTION_BYTES_MAX as u64, BODY_BYTES_MAX as u64);
+        let module_max = FUNCTION_BYTES_MAX as u64;
+        let body_max = BODY_BYTES_MAX as u64;
         for (key, value, range, reason) in [
             ("max_function_bytes", self.max_function_bytes.0, 1..=module_max, "1 B to 768 KiB"),
             ("function_memory", self.function_memory.0, 64 << 10..=256 << 20, "64 KiB to 256 MiB"),
@@ -20,27 +21,28 @@ impl BrokerConfig {
             ("function_share", self.function_share.into(), 1..=90, "1 to 90"),
         ] {
             if !range.contains(&value) {
-                return Err(ConfigError::Refused { key, reason: reason.to_owned() });
+                return Err(ConfigError::Rejected { key, reason: reason.to_owned() });
             }
         }
         Ok(())
     }
 
-    /// Instances of all shards may take an eighth of this memory.
+    /// Sets the default number of function instances, so that those of all shards use up to an
+    /// eighth of `memory`.
     pub(super) fn fit_functions(&mut self, memory: u64, shards: u16) {
         let fitting = memory / 8 / (u64::from(shards) * self.function_memory.0).max(1);
-        let count = fitting.clamp(INSTANCES_MIN.into(), INSTANCES.into()) as u16;
+        let count = fitting.clamp(INSTANCES_MIN.into(), INSTANCES_DEFAULT.into()) as u16;
         self.function_instances.get_or_insert(count);
     }
 
     pub(crate) fn function_config(&self) -> FunctionConfig {
         FunctionConfig {
-            is_enabled: self.functions == Access::On,
-            needs_confirmation: self.confirm_functions == Access::On,
+            is_enabled: self.functions == OnOff::On,
+            needs_confirmation: self.confirm_functions == OnOff::On,
             count: self.max_functions,
             module_bytes: self.max_function_bytes.as_usize(),
             total_bytes: self.max_function_total_bytes.as_usize(),
-            instances: self.function_instances.unwrap_or(INSTANCES).into(),
+            instances: self.function_instances.unwrap_or(INSTANCES_DEFAULT).into(),
             share_percent: self.function_share,
             call: CallLimits {
                 memory_bytes: self.function_memory.as_usize(),

@@ -1,20 +1,20 @@
 //! Sources of the broker's settings: defaults < TOML file < environment `RINGMQ_*` < flags.
 
 use super::{BrokerConfig, KEYS};
-use ringmq_service::exposure::{self, Guards};
-use ringmq_service::settings::{self, Config, Key};
+use ringmq_service::exposure::{self, PortProtection};
+use ringmq_service::settings::{self, ServerSettings, SettingKey};
 use std::path::PathBuf;
 
-pub use ringmq_service::settings::{ConfigError, Source};
+pub use ringmq_service::settings::{ConfigError, SettingSource};
 
 /// The broker's settings, each with its source.
-pub type Layers = settings::Layers<BrokerConfig>;
+pub type Layers = settings::SettingLayers<BrokerConfig>;
 
-impl Config for BrokerConfig {
-    const KEYS: &'static [Key<BrokerConfig>] = KEYS;
-    const PREFIX: &'static str = "RINGMQ_";
+impl ServerSettings for BrokerConfig {
+    const KEYS: &'static [SettingKey<BrokerConfig>] = KEYS;
+    const ENV_PREFIX: &'static str = "RINGMQ_";
     /// The last four are those of clients, and may be set in the shell that starts a broker.
-    const RESERVED: &'static [&'static str] = &[
+    const ENV_RESERVED: &'static [&'static str] = &[
         "RINGMQ_CONFIG",
         "RINGMQ_LOG",
         "RINGMQ_CLUSTER_NAME",
@@ -23,15 +23,20 @@ impl Config for BrokerConfig {
         "RINGMQ_PASSWORD_FILE",
     ];
     /// Clients read this variable for name servers, too.
-    const ALIASES: &'static [(&'static str, &'static str)] = &[("NAMESRV_ADDR", "namesrv")];
+    const ENV_ALIASES: &'static [(&'static str, &'static str)] = &[("NAMESRV_ADDR", "namesrv")];
 
     fn check(&self) -> Result<(), ConfigError> {
         BrokerConfig::check(self)
     }
 
     fn warning(&self) -> Option<String> {
-        let (tls, access_control) = (self.tls_cert.is_some(), self.metrics_token_file.is_some());
-        exposure::metrics_warning(self.http_listen, self.insecure, Guards { tls, access_control })
+        let tls = self.tls_cert.is_some();
+        let access_control = self.metrics_token_file.is_some();
+        exposure::metrics_warning(
+            self.http_listen,
+            self.insecure,
+            PortProtection { tls, access_control },
+        )
     }
 }
 
@@ -52,7 +57,7 @@ pub fn command() -> clap::Command {
              set`, then the file given with --config. RINGMQ_LOG sets what is logged (default: info).",
         )
         .arg(path)
-        .args(ringmq_service::program::actions())
+        .args(ringmq_service::program::action_flags())
         .args(settings::arguments::<BrokerConfig>())
 }
 
@@ -70,17 +75,17 @@ mod tests {
         )
         .unwrap();
         let mut layers = Layers::default();
-        layers.file(&file).unwrap();
+        layers.load_file(&file).unwrap();
         let variables = [("RINGMQ_PORT", "2"), ("RINGMQ_BROKER", "e"), ("HOME", "x")];
         let variables = variables.map(|(k, v)| (k.to_owned(), v.to_owned()));
-        layers.environment(variables.into_iter()).unwrap();
+        layers.load_environment(variables.into_iter()).unwrap();
         let matches = command().get_matches_from(["b", "--port", "3", "--insecure"]);
-        layers.flags(&matches).unwrap();
+        layers.load_flags(&matches).unwrap();
         let config = layers.resolve().unwrap();
         assert_eq!((config.port, config.broker.as_str(), config.cluster.as_str()), (3, "e", "f"));
         assert_eq!(config.namesrv, ["a:1", "b:2"]);
         assert!(config.insecure);
-        assert_eq!(layers.source("port"), Source::Flag("--port".to_owned()));
+        assert_eq!(layers.source("port"), SettingSource::Flag("--port".to_owned()));
         let shown = config.describe(&layers);
         assert!(
             shown.contains("environment RINGMQ_BROKER") && shown.contains("# default"),
@@ -89,16 +94,17 @@ mod tests {
     }
 
     #[test]
-    fn unknown_keys_are_refused_with_the_nearest() {
+    fn unknown_keys_are_rejected_with_a_suggestion() {
         let mut layers = Layers::default();
-        let error = layers.put("segment_byte", "1".to_owned(), Source::Default).unwrap_err();
+        let error = layers.put("segment_byte", "1".to_owned(), SettingSource::Default).unwrap_err();
         assert!(error.to_string().contains("did you mean \"segment_bytes\""), "{error}");
-        let error = layers.put("zzzzzz", String::new(), Source::Default).unwrap_err().to_string();
+        let error =
+            layers.put("zzzzzz", String::new(), SettingSource::Default).unwrap_err().to_string();
         assert!(!error.contains("did you mean"), "{error}");
     }
 
     #[test]
-    fn variables_that_others_made_are_no_errors() {
+    fn unrelated_environment_variables_only_cause_warnings() {
         let mut layers = Layers::default();
         let variables = [
             ("RINGMQ_SERVICE_HOST", "10.0.0.7"),
@@ -108,7 +114,7 @@ mod tests {
             ("NAMESRV_ADDR", "a:1,b:2"),
         ];
         let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        layers.environment(variables.clone().into_iter()).unwrap();
+        layers.load_environment(variables.clone().into_iter()).unwrap();
         let config = layers.resolve().unwrap();
         assert_eq!(
             (config.port, config.namesrv),
@@ -121,16 +127,16 @@ mod tests {
         let own = ("RINGMQ_NAMESRV".to_owned(), "c:3".to_owned());
         for both in [[own.clone(), variables[4].clone()], [variables[4].clone(), own]] {
             let mut layers = Layers::default();
-            layers.environment(both.into_iter()).unwrap();
+            layers.load_environment(both.into_iter()).unwrap();
             assert_eq!(layers.resolve().unwrap().namesrv, ["c:3"]);
         }
     }
 
     #[test]
-    fn times_that_may_mean_something_else_are_named() {
+    fn ambiguous_durations_cause_warnings() {
         let mut layers = Layers::default();
         for (key, value) in [("retention", "72"), ("idle_timeout", "1M"), ("send_timeout", "5m")] {
-            layers.put(key, value.to_owned(), Source::Default).unwrap();
+            layers.put(key, value.to_owned(), SettingSource::Default).unwrap();
         }
         assert_eq!(layers.resolve().unwrap().retention.as_secs(), 72);
         let warnings = layers.warnings();
@@ -139,9 +145,9 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_value_names_its_place() {
+    fn a_bad_value_is_reported_with_its_source() {
         let mut layers = Layers::default();
-        layers.put("port", "many".to_owned(), Source::Flag("--port".to_owned())).unwrap();
+        layers.put("port", "many".to_owned(), SettingSource::Flag("--port".to_owned())).unwrap();
         let error = layers.resolve().unwrap_err().to_string();
         assert!(error.contains("flag --port: port: \"many\""), "{error}");
     }

@@ -1,223 +1,241 @@
-//! Settings that can change while the broker runs, and the file that keeps the changes.
+//! Settings that can change while the broker runs, and the file that persists the changes.
 //!
 //! ```text
 //! DIR/config-set.toml    a settings file with everything that `ringmq config set` changed
 //! ```
 //!
 //! Invariants:
-//! - a change counts only when a restart finds it: in the file, or in the log of a replica set;
+//! - a change takes effect only once it is persisted: in the file, or in the log of a replica set;
 //! - once a replica set has settings in its log, they replace those of each directory. The file is
 //!   then a copy, for a replica that has only a part of the log;
-//! - flags and variables of the environment win over the file. So a setting that has one cannot be
-//!   changed here: the next start would take the change back.
+//! - flags and environment variables take precedence over the file. So a setting that has one
+//!   cannot be changed here: the next start would revert the change.
 
-use super::overrides::{InForce, LIVE, Own};
-use super::{BrokerConfig, KEYS, Layers, Source};
+use super::overrides::{BaseConfig, EffectiveConfig, LIVE_KEYS};
+use super::{BrokerConfig, KEYS, Layers, SettingSource};
 use crate::directory::replace_file;
 use ringmq_core::ShardConfig;
 use ringmq_core::settings::SharedSettings;
-use ringmq_service::settings::{ConfigError, Key, nearest};
+use ringmq_service::settings::{ConfigError, SettingKey, nearest_key};
 use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Name of the file in the data directory.
-pub const CHANGES: &str = "config-set.toml";
-/// Takes a change back.
+/// Name of the file with the overrides, in the data directory.
+pub const OVERRIDES_FILE: &str = "config-set.toml";
+/// The value that removes an override.
 const DEFAULT: &str = "default";
-/// Begins the line of the file that has the settings of the replica set, as their record has them.
-const SHARED: &str = "# replica set: ";
+/// Prefix of the line in the file that holds the replica set's settings, encoded as in their log
+/// record.
+const SHARED_LINE_PREFIX: &str = "# replica set: ";
 
-/// A setting in force, as text.
+/// A setting's effective value and its source, as text.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Shown {
+pub(crate) struct SettingDescription {
     pub(crate) key: &'static str,
     pub(crate) value: String,
     pub(crate) source: String,
     pub(crate) before: Option<String>,
 }
 
-/// A change that was validated.
+/// A change of settings that has been validated but not applied.
 #[derive(Debug)]
-pub(crate) struct Plan {
-    /// Each setting as it will be.
-    pub(crate) shown: Vec<Shown>,
+pub(crate) struct ConfigChangePlan {
+    /// Each requested setting as it will be after the change.
+    pub(crate) descriptions: Vec<SettingDescription>,
     /// Each name with its new value; `None` removes the override.
     pub(crate) overrides: Vec<(String, Option<String>)>,
-    before: Arc<InForce>,
-    after: InForce,
+    before: Arc<EffectiveConfig>,
+    after: EffectiveConfig,
 }
 
-/// See the module.
+/// The broker's current settings, including those changed at run time.
 #[derive(Debug)]
-pub(crate) struct Live {
-    own: Own,
-    changes: AtomicU64,
+pub(crate) struct LiveConfig {
+    base: BaseConfig,
+    version: AtomicU64,
     /// Executors read it, so it is never locked for long.
-    in_force: Mutex<Arc<InForce>>,
+    effective: Mutex<Arc<EffectiveConfig>>,
     /// Locked while the file is written.
-    writing: Mutex<()>,
+    write_lock: Mutex<()>,
 }
 
-impl Live {
-    /// Takes over the changes in the data directory. `below` has the source of each setting.
-    pub(crate) fn open(config: &mut BrokerConfig, below: Layers) -> Result<Live, ConfigError> {
-        let file = config.data_dir.join(CHANGES);
-        let mut layers = below.clone();
+impl LiveConfig {
+    /// Loads the overrides from the data directory and applies them to `config`. `base_layers` has
+    /// the source of each setting.
+    pub(crate) fn open(
+        config: &mut BrokerConfig,
+        base_layers: Layers,
+    ) -> Result<LiveConfig, ConfigError> {
+        let file = config.data_dir.join(OVERRIDES_FILE);
+        let mut layers = base_layers.clone();
         if file.exists() {
-            layers.later_file(&file)?;
+            layers.load_override_file(&file)?;
         }
-        let (from_file, mut local) = (Source::File(file.clone()), SharedSettings::default());
+        let from_file = SettingSource::File(file.clone());
+        let mut local = SharedSettings::default();
         for key in KEYS.iter().filter(|key| layers.source(key.name) == from_file) {
-            let value = layers.text_of(key.name).unwrap_or_default().to_owned();
+            let value = layers.raw_value(key.name).unwrap_or_default().to_owned();
             (key.set)(config, &value).map_err(|reason| {
-                let (at, value) = (from_file.clone(), value.clone());
+                let at = from_file.clone();
+                let value = value.clone();
                 ConfigError::Value { at, key: key.name, value, reason }
             })?;
             local.overrides.insert(key.name.to_owned(), value);
         }
         config.check()?;
-        let settings = read_shared(&file).unwrap_or_else(|| local.clone());
-        let mut own = Own::new(config, &local, below, file);
-        let in_force = own.apply((config, &local), Arc::new(settings));
-        config.clone_from(&in_force.config);
-        own.connections_most = config.max_connections;
-        Ok(Live::new(own, in_force))
+        let settings = read_shared_settings(&file).unwrap_or_else(|| local.clone());
+        let mut base = BaseConfig::new(config, &local, base_layers, file);
+        let effective = base.apply((config, &local), Arc::new(settings));
+        config.clone_from(&effective.config);
+        base.connection_limit = config.max_connections;
+        Ok(LiveConfig::new(base, effective))
     }
 
-    fn new(own: Own, in_force: InForce) -> Live {
-        let in_force = Mutex::new(Arc::new(in_force));
-        Live { own, changes: AtomicU64::new(0), in_force, writing: Mutex::new(()) }
+    fn new(base: BaseConfig, effective: EffectiveConfig) -> LiveConfig {
+        let effective = Mutex::new(Arc::new(effective));
+        LiveConfig { base, version: AtomicU64::new(0), effective, write_lock: Mutex::new(()) }
     }
 
-    /// For a broker that starts with these settings, which follow from those before and from the
+    /// Returns a copy for a broker that starts with `config`: the current settings, fitted to the
     /// machine.
-    pub(crate) fn start(&self, config: &BrokerConfig, connections_most: usize) -> Live {
-        let in_force = InForce { config: Arc::new(config.clone()), ..InForce::clone(&self.now()) };
-        Live::new(Own { connections_most, ..self.own.clone() }, in_force)
+    pub(crate) fn for_startup(&self, config: &BrokerConfig, connection_limit: usize) -> LiveConfig {
+        let effective = EffectiveConfig {
+            config: Arc::new(config.clone()),
+            ..EffectiveConfig::clone(&self.current())
+        };
+        LiveConfig::new(BaseConfig { connection_limit, ..self.base.clone() }, effective)
     }
 
-    fn now(&self) -> Arc<InForce> {
-        Arc::clone(&lock(&self.in_force))
+    fn current(&self) -> Arc<EffectiveConfig> {
+        Arc::clone(&lock(&self.effective))
     }
 
-    /// Grows with each change.
-    pub(crate) fn changes(&self) -> u64 {
-        self.changes.load(Ordering::Acquire)
+    /// Returns a counter that increases with each change of settings.
+    pub(crate) fn version(&self) -> u64 {
+        self.version.load(Ordering::Acquire)
     }
 
-    /// Returns the settings in force.
+    /// Returns the effective settings.
     pub(crate) fn config(&self) -> Arc<BrokerConfig> {
-        Arc::clone(&self.now().config)
+        Arc::clone(&self.current().config)
     }
 
     /// Whether the overrides are those of a replica set, and so change only through its log.
     pub(crate) fn is_shared(&self) -> bool {
-        self.now().settings.number > 0
+        self.current().settings.number > 0
     }
 
-    /// Adds what a shard compares with other replicas.
-    pub(crate) fn complete(&self, shard: &mut ShardConfig) {
-        shard.replication.retention = self.own.retention;
-        shard.replication.settings = Arc::clone(&self.now().settings);
+    /// Fills in the retention and the shared settings, which a shard compares with those of other
+    /// replicas.
+    pub(crate) fn fill_shard_config(&self, shard: &mut ShardConfig) {
+        shard.replication.retention = self.base.retention;
+        shard.replication.settings = Arc::clone(&self.current().settings);
     }
 
     /// Returns every setting with its source.
-    pub(crate) fn show(&self) -> Vec<Shown> {
-        let in_force = self.now();
-        let show = |key: &Key<BrokerConfig>| Shown {
+    pub(crate) fn describe(&self) -> Vec<SettingDescription> {
+        let effective = self.current();
+        let show = |key: &SettingKey<BrokerConfig>| SettingDescription {
             key: key.name,
-            value: without_secret(key.name, (key.show)(&in_force.config)),
-            source: self.own.source(&in_force, key.name),
+            value: redact_secret(key.name, (key.show)(&effective.config)),
+            source: self.base.source(&effective, key.name),
             before: None,
         };
         KEYS.iter().map(show).collect()
     }
 
     /// Validates a change of all of these settings. `is_shared`: it is for the replica set.
-    pub(crate) fn plan(&self, wanted: &[(&str, &str)], is_shared: bool) -> Result<Plan, String> {
-        let before = self.now();
+    pub(crate) fn plan_change(
+        &self,
+        requested: &[(&str, &str)],
+        is_shared: bool,
+    ) -> Result<ConfigChangePlan, String> {
+        let before = self.current();
         let mut next = SharedSettings::clone(&before.settings);
         next.number = next.number.saturating_add(u64::from(is_shared));
         let mut config = BrokerConfig::clone(&before.config);
-        let (mut keys, mut overrides) = (Vec::new(), Vec::new());
-        for (name, value) in wanted {
-            let key = changeable(name)?;
+        let mut keys = Vec::new();
+        let mut overrides = Vec::new();
+        for (name, value) in requested {
+            let key = find_live_key(name)?;
             // An override that came from another replica can be removed whatever is set here.
             if *value != DEFAULT || !next.overrides.contains_key(key.name) {
-                self.own.check_unpinned(key.name)?;
+                self.base.check_unpinned(key.name)?;
             }
             if *value == DEFAULT {
                 next.overrides.remove(key.name);
             } else {
                 // Here a wrong value deletes messages at once.
-                if let Some(doubt) = (key.doubt)(value) {
+                if let Some(doubt) = (key.ambiguity)(value) {
                     return Err(format!("{}: {doubt}", key.name));
                 }
-                (key.set)(&mut config, value).map_err(|why| format!("{}: {why}", key.name))?;
+                (key.set)(&mut config, value)
+                    .map_err(|reason| format!("{}: {reason}", key.name))?;
                 next.overrides.insert(key.name.to_owned(), (key.show)(&config));
             }
             overrides.push((key.name.to_owned(), next.overrides.get(key.name).cloned()));
             keys.push(key);
         }
         config.check().map_err(|error| error.to_string())?;
-        if config.max_connections > self.own.connections_most {
+        if config.max_connections > self.base.connection_limit {
             return Err(format!(
                 "max_connections: at most {} until the next start, because of the limit of open files",
-                self.own.connections_most
+                self.base.connection_limit
             ));
         }
-        let after = self.own.apply((&before.config, &before.settings), Arc::new(next));
-        let shown = keys.iter().map(|key| Shown {
+        let after = self.base.apply((&before.config, &before.settings), Arc::new(next));
+        let shown = keys.iter().map(|key| SettingDescription {
             key: key.name,
             value: (key.show)(&after.config),
-            source: self.own.source(&after, key.name),
+            source: self.base.source(&after, key.name),
             before: Some((key.show)(&before.config)),
         });
-        Ok(Plan { shown: shown.collect(), overrides, before, after })
+        Ok(ConfigChangePlan { descriptions: shown.collect(), overrides, before, after })
     }
 
-    /// Whether the overrides are as planned.
-    pub(crate) fn has(&self, plan: &Plan) -> bool {
-        let (now, planned) = (self.now(), &plan.after.settings.overrides);
+    /// Whether the current overrides match `plan`.
+    pub(crate) fn is_applied(&self, plan: &ConfigChangePlan) -> bool {
+        let now = self.current();
+        let planned = &plan.after.settings.overrides;
         plan.overrides.iter().all(|(key, _)| now.settings.overrides.get(key) == planned.get(key))
     }
 
-    /// Changes all of these settings in this directory, or none if one is refused. With `dry_run` it
-    /// only returns what would change.
+    /// Changes all of these settings in this directory, or none if one is rejected. With `dry_run`
+    /// it only returns what would change.
     pub(crate) fn change(
         &self,
-        wanted: &[(&str, &str)],
+        requested: &[(&str, &str)],
         dry_run: bool,
-    ) -> Result<Vec<Shown>, String> {
-        let _writing = lock(&self.writing);
-        let plan = self.plan(wanted, false)?;
+    ) -> Result<Vec<SettingDescription>, String> {
+        let _writing = lock(&self.write_lock);
+        let plan = self.plan_change(requested, false)?;
         if dry_run {
-            return Ok(plan.shown);
+            return Ok(plan.descriptions);
         }
         if plan.before.settings.number == 0 {
-            write(&self.own.file, &plan.after).map_err(|error| format!("{error:#}"))?;
-            let mut in_force = lock(&self.in_force);
-            if Arc::ptr_eq(&in_force, &plan.before) {
-                self.replace(&mut in_force, plan.after);
-                return Ok(plan.shown);
+            write_overrides(&self.base.file, &plan.after).map_err(|error| format!("{error:#}"))?;
+            let mut effective = lock(&self.effective);
+            if Arc::ptr_eq(&effective, &plan.before) {
+                self.replace(&mut effective, plan.after);
+                return Ok(plan.descriptions);
             }
         }
-        // The settings of the replica set came meanwhile, and will replace the file.
-        match self.has(&plan) {
-            true => Ok(plan.shown),
+        // The settings of the replica set arrived meanwhile, and will replace the file.
+        match self.is_applied(&plan) {
+            true => Ok(plan.descriptions),
             false => Err("the replica set has just changed its settings: try again".to_owned()),
         }
     }
 
-    /// Puts the settings of the replica set in force, without waiting for the disk. Returns whether
-    /// they are new; then [`Live::store`] is to follow.
+    /// Applies the settings of the replica set without waiting for the disk. Returns whether they
+    /// are new; if so, call [`LiveConfig::persist`].
     pub(crate) fn adopt(&self, settings: Arc<SharedSettings>) -> bool {
         self.adopt_if(settings, |known, new| known != new)
     }
 
-    /// The same for settings from a log, which may be older than those that are known.
+    /// Like `adopt`, but ignores older settings, which a log may contain.
     pub(crate) fn adopt_newer(&self, settings: Arc<SharedSettings>) -> bool {
         self.adopt_if(settings, |known, new| known != new && known.number <= new.number)
     }
@@ -227,42 +245,44 @@ impl Live {
         settings: Arc<SharedSettings>,
         is_new: fn(&SharedSettings, &SharedSettings) -> bool,
     ) -> bool {
-        let mut in_force = lock(&self.in_force);
-        let is_new = is_new(&in_force.settings, &settings);
+        let mut effective = lock(&self.effective);
+        let is_new = is_new(&effective.settings, &settings);
         if is_new {
-            let next = self.own.apply((&in_force.config, &in_force.settings), settings);
-            self.replace(&mut in_force, next);
+            let next = self.base.apply((&effective.config, &effective.settings), settings);
+            self.replace(&mut effective, next);
         }
         is_new
     }
 
-    fn replace(&self, in_force: &mut Arc<InForce>, next: InForce) {
-        for key in KEYS.iter().filter(|key| LIVE.contains(&key.name)) {
-            let (before, value) = ((key.show)(&in_force.config), (key.show)(&next.config));
+    fn replace(&self, effective: &mut Arc<EffectiveConfig>, next: EffectiveConfig) {
+        for key in KEYS.iter().filter(|key| LIVE_KEYS.contains(&key.name)) {
+            let before = (key.show)(&effective.config);
+            let value = (key.show)(&next.config);
             if value != before {
-                let source = self.own.source(&next, key.name);
+                let source = self.base.source(&next, key.name);
                 tracing::info!(key = key.name, value, before, source, "a setting was changed");
             }
         }
-        *in_force = Arc::new(next);
-        self.changes.fetch_add(1, Ordering::Release);
+        *effective = Arc::new(next);
+        self.version.fetch_add(1, Ordering::Release);
     }
 
-    /// Writes what is in force into the file.
-    pub(crate) fn store(&self) -> anyhow::Result<()> {
-        let _writing = lock(&self.writing);
-        write(&self.own.file, &self.now())
+    /// Writes the current overrides to the file.
+    pub(crate) fn persist(&self) -> anyhow::Result<()> {
+        let _writing = lock(&self.write_lock);
+        write_overrides(&self.base.file, &self.current())
     }
 }
 
-fn changeable(name: &str) -> Result<&'static Key<BrokerConfig>, String> {
-    let wanted = name.replace('-', "_");
-    let Some(key) = KEYS.iter().find(|key| key.name == wanted) else {
-        let near = nearest::<BrokerConfig>(&wanted).map(|near| format!(": did you mean {near}?"));
+fn find_live_key(name: &str) -> Result<&'static SettingKey<BrokerConfig>, String> {
+    let requested = name.replace('-', "_");
+    let Some(key) = KEYS.iter().find(|key| key.name == requested) else {
+        let near =
+            nearest_key::<BrokerConfig>(&requested).map(|near| format!(": did you mean {near}?"));
         return Err(format!("there is no setting {name:?}{}", near.unwrap_or_default()));
     };
-    if !LIVE.contains(&key.name) {
-        let all = LIVE.join(", ");
+    if !LIVE_KEYS.contains(&key.name) {
+        let all = LIVE_KEYS.join(", ");
         return Err(format!(
             "{} takes effect only after a restart: set it with a flag, an environment variable or \
              a file. These settings can be changed at runtime: {all}",
@@ -272,58 +292,62 @@ fn changeable(name: &str) -> Result<&'static Key<BrokerConfig>, String> {
     Ok(key)
 }
 
-/// What is locked is replaced as a whole, so a panic elsewhere does not damage it.
+/// Locks, ignoring poisoning: values are replaced as a whole, so a panic cannot leave them
+/// inconsistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The sources of settings that a program made: what differs from the defaults is its own.
-pub(crate) fn of_program(config: &BrokerConfig) -> Layers {
-    let (mut layers, defaults) = (Layers::default(), BrokerConfig::default());
+/// Returns the sources for a config built by an embedding application: non-default values are
+/// attributed to it.
+pub(crate) fn layers_from_config(config: &BrokerConfig) -> Layers {
+    let mut layers = Layers::default();
+    let defaults = BrokerConfig::default();
     for key in KEYS {
         let value = (key.show)(config);
         if value != (key.show)(&defaults) {
-            // The key is in the list.
-            let _ = layers.put(key.name, value, Source::Program);
+            // Cannot fail: the key comes from `KEYS`.
+            let _ = layers.put(key.name, value, SettingSource::Application);
         }
     }
     layers
 }
 
-/// Hides what would let a reader in somewhere else. Settings of that kind have names that say so.
-fn without_secret(key: &str, value: String) -> String {
+/// Redacts passwords, secrets and tokens, which are recognised by the setting's name.
+fn redact_secret(key: &str, value: String) -> String {
     let is_secret = ["password", "secret", "token"].iter().any(|word| key.contains(word));
     match value.split_once('?') {
         _ if is_secret && !value.is_empty() => "(hidden)".to_owned(),
-        // The list of name servers may need a key.
+        // The query of the name server URL may contain a key.
         Some((url, _)) if ringmq_addresses::is_url(url) => format!("{url}?(hidden)"),
         _ => value,
     }
 }
 
-/// The settings of the replica set in the file. If they cannot be read, its other lines count until
-/// the log or the master brings them again.
-fn read_shared(file: &Path) -> Option<SharedSettings> {
+/// Reads the replica set's settings from the file. If they are unreadable, its other lines apply
+/// until the log or the master supplies them again.
+fn read_shared_settings(file: &Path) -> Option<SharedSettings> {
     let text = fs::read_to_string(file).ok()?;
-    let digits = text.lines().find_map(|line| line.strip_prefix(SHARED))?;
+    let digits = text.lines().find_map(|line| line.strip_prefix(SHARED_LINE_PREFIX))?;
     let byte = |at: usize| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
     let bytes: Option<Vec<u8>> = (0..digits.len()).step_by(2).map(byte).collect();
     SharedSettings::from_bytes(&bytes?)
 }
 
 /// Writes the file so that a crash leaves the old one or the new one.
-fn write(file: &Path, in_force: &InForce) -> anyhow::Result<()> {
+fn write_overrides(file: &Path, effective: &EffectiveConfig) -> anyhow::Result<()> {
     let mut text =
         "# Made by `ringmq config set`. Flags and variables of the environment win over it.\n"
             .to_owned();
-    let settings = &in_force.settings;
-    for (key, value) in settings.overrides.iter().filter(|(key, _)| !in_force.unused.contains(*key))
+    let settings = &effective.settings;
+    for (key, value) in
+        settings.overrides.iter().filter(|(key, _)| !effective.unused.contains(*key))
     {
         text.push_str(&format!("{key} = {value:?}\n"));
     }
     if settings.number > 0 {
         text.push_str("# The next line decides. Change it with `ringmq config set` only.\n");
-        text.push_str(SHARED);
+        text.push_str(SHARED_LINE_PREFIX);
         settings.to_bytes().iter().for_each(|byte| text.push_str(&format!("{byte:02x}")));
         text.push('\n');
     }
@@ -334,42 +358,45 @@ fn write(file: &Path, in_force: &InForce) -> anyhow::Result<()> {
 mod tests {
     use super::*;
 
-    fn live(folder: &Path, below: Layers) -> (BrokerConfig, Live) {
-        let mut config = BrokerConfig { data_dir: folder.to_owned(), ..below.resolve().unwrap() };
-        let live = Live::open(&mut config, below).unwrap();
+    fn live(dir: &Path, base_layers: Layers) -> (BrokerConfig, LiveConfig) {
+        let mut config =
+            BrokerConfig { data_dir: dir.to_owned(), ..base_layers.resolve().unwrap() };
+        let live = LiveConfig::open(&mut config, base_layers).unwrap();
         (config, live)
     }
 
     #[test]
-    fn a_change_counts_at_once_and_after_a_restart_until_it_is_taken_back() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut below = Layers::default();
-        let file = Source::File("b.toml".into());
-        below.put("retention", "48h".to_owned(), file).unwrap();
-        let (_, first) = live(folder.path(), below.clone());
-        let wanted = [("retention", "24 h"), ("max-topics", "7")];
-        let shown = first.change(&wanted, true).unwrap();
+    fn a_change_applies_at_once_and_after_a_restart_until_it_is_reverted() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut base_layers = Layers::default();
+        let file = SettingSource::File("b.toml".into());
+        base_layers.put("retention", "48h".to_owned(), file).unwrap();
+        let (_, first) = live(dir.path(), base_layers.clone());
+        let requested = [("retention", "24 h"), ("max-topics", "7")];
+        let shown = first.change(&requested, true).unwrap();
         assert_eq!((shown[0].before.as_deref(), &*shown[0].value), (Some("2d"), "1d"));
-        assert!(first.changes() == 0 && !folder.path().join(CHANGES).exists(), "a dry run");
-        first.change(&wanted, false).unwrap();
-        assert_eq!((first.changes(), first.config().max_topics), (1, 7));
-        let (config, second) = live(folder.path(), below.clone());
+        assert!(first.version() == 0 && !dir.path().join(OVERRIDES_FILE).exists(), "a dry run");
+        first.change(&requested, false).unwrap();
+        assert_eq!((first.version(), first.config().max_topics), (1, 7));
+        let (config, second) = live(dir.path(), base_layers.clone());
         assert_eq!((config.retention.as_secs(), config.max_topics), (86_400, 7));
-        let all = second.show();
+        let all = second.describe();
         let retention = all.iter().find(|shown| shown.key == "retention").unwrap();
-        assert!(retention.source.ends_with(CHANGES), "{retention:?}");
+        assert!(retention.source.ends_with(OVERRIDES_FILE), "{retention:?}");
         let shown = second.change(&[("retention", "default")], false).unwrap();
         assert_eq!((&*shown[0].value, &*shown[0].source), ("2d", "b.toml"));
-        assert_eq!(live(folder.path(), below).0.retention.as_secs(), 2 * 86_400);
+        assert_eq!(live(dir.path(), base_layers).0.retention.as_secs(), 2 * 86_400);
     }
 
     #[test]
-    fn what_cannot_change_is_refused_with_the_reason_and_nothing_changes() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut below = Layers::default();
-        below.put("max_groups", "5".to_owned(), Source::Flag("--max-groups".to_owned())).unwrap();
-        let (_, live) = live(folder.path(), below);
-        for (key, value, why) in [
+    fn an_invalid_change_is_rejected_with_the_reason_and_nothing_changes() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut base_layers = Layers::default();
+        base_layers
+            .put("max_groups", "5".to_owned(), SettingSource::Flag("--max-groups".to_owned()))
+            .unwrap();
+        let (_, live) = live(dir.path(), base_layers);
+        for (key, value, reason) in [
             ("port", "1", "retention, retention_bytes"),
             ("max_topic", "1", "did you mean max_topics?"),
             ("max_groups", "1", "flag --max-groups"),
@@ -379,35 +406,39 @@ mod tests {
             ("max_connections", "10001", "at most 10000"),
         ] {
             let error = live.change(&[("retention", "1h"), (key, value)], false).unwrap_err();
-            assert!(error.contains(why), "{key}: {error}");
+            assert!(error.contains(reason), "{key}: {error}");
         }
-        assert_eq!((live.changes(), live.config().retention.as_secs()), (0, 72 * 3600));
+        assert_eq!((live.version(), live.config().retention.as_secs()), (0, 72 * 3600));
     }
 
-    fn shown(live: &Live, key: &str) -> (String, String) {
-        let shown = live.show().into_iter().find(|shown| shown.key == key).unwrap();
+    fn shown(live: &LiveConfig, key: &str) -> (String, String) {
+        let shown = live.describe().into_iter().find(|shown| shown.key == key).unwrap();
         (shown.value, shown.source)
     }
 
     #[test]
-    fn the_settings_of_a_set_replace_those_of_the_directory_and_never_retain_less() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut below = Layers::default();
+    fn replica_set_settings_replace_local_ones_and_never_shorten_retention() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut base_layers = Layers::default();
         for (key, value) in [("retention", "10s"), ("max_groups", "5")] {
-            below.put(key, value.to_owned(), Source::Flag(format!("--{key}"))).unwrap();
+            base_layers
+                .put(key, value.to_owned(), SettingSource::Flag(format!("--{key}")))
+                .unwrap();
         }
-        below.put("retention_bytes", "1 MiB".to_owned(), Source::File("b.toml".into())).unwrap();
-        let (_, first) = live(folder.path(), below.clone());
+        base_layers
+            .put("retention_bytes", "1 MiB".to_owned(), SettingSource::File("b.toml".into()))
+            .unwrap();
+        let (_, first) = live(dir.path(), base_layers.clone());
         first.change(&[("max_topics", "7")], false).unwrap();
         let overrides = [("retention", "30d"), ("max_groups", "9"), ("of_the_future", "1")];
         let settings = Arc::new(SharedSettings {
             number: 3,
             overrides: overrides.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
-            masters: [(1, ringmq_core::settings::Retention([1, u64::MAX, 1]))].into(),
+            masters: [(1, ringmq_core::settings::RetentionLimits([1, u64::MAX, 1]))].into(),
         });
         assert!(first.adopt(Arc::clone(&settings)) && !first.adopt(settings));
-        first.store().unwrap();
-        for live in [first, live(folder.path(), below).1] {
+        first.persist().unwrap();
+        for live in [first, live(dir.path(), base_layers).1] {
             assert!(
                 !live.adopt_newer(Arc::new(SharedSettings { number: 2, ..Default::default() }))
             );
@@ -417,25 +448,28 @@ mod tests {
             assert!(shown(&live, "retention_bytes").1.starts_with("replica 1"));
             assert_eq!(shown(&live, "max_groups").1, "flag --max_groups");
             assert!(live.change(&[("max_topics", "7")], false).is_err(), "only through the log");
-            assert_eq!(live.plan(&[("retention", "default")], true).unwrap().shown[0].value, "10s");
+            assert_eq!(
+                live.plan_change(&[("retention", "default")], true).unwrap().descriptions[0].value,
+                "10s"
+            );
         }
     }
 
     #[test]
     fn every_changeable_setting_exists_and_secrets_are_hidden() {
-        assert!(LIVE.iter().all(|name| KEYS.iter().any(|key| key.name == *name)));
-        let hidden = |key, value: &str| without_secret(key, value.to_owned());
+        assert!(LIVE_KEYS.iter().all(|name| KEYS.iter().any(|key| key.name == *name)));
+        let hidden = |key, value: &str| redact_secret(key, value.to_owned());
         assert_eq!(hidden("some_password", "x"), "(hidden)");
         assert_eq!(hidden("namesrv_url", "http://a/b?key=x"), "http://a/b?(hidden)");
         assert_eq!(hidden("broker", "what?"), "what?");
     }
 
     #[test]
-    fn a_damaged_file_is_named() {
-        let folder = tempfile::tempdir().unwrap();
-        fs::write(folder.path().join(CHANGES), "retention = ").unwrap();
-        let mut config = BrokerConfig { data_dir: folder.path().into(), ..BrokerConfig::default() };
-        let error = Live::open(&mut config, Layers::default()).unwrap_err().to_string();
-        assert!(error.contains(CHANGES), "{error}");
+    fn a_corrupt_file_is_named_in_the_error() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(OVERRIDES_FILE), "retention = ").unwrap();
+        let mut config = BrokerConfig { data_dir: dir.path().into(), ..BrokerConfig::default() };
+        let error = LiveConfig::open(&mut config, Layers::default()).unwrap_err().to_string();
+        assert!(error.contains(OVERRIDES_FILE), "{error}");
     }
 }

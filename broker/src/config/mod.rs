@@ -11,23 +11,23 @@ mod memory;
 pub(crate) mod overrides;
 mod value;
 
-pub use layers::{ConfigError, Layers, Source, command};
-pub use ringmq_service::settings::{Bytes, Value};
-pub use value::{Access, Role};
+pub use layers::{ConfigError, Layers, SettingSource, command};
+pub use ringmq_service::settings::{ByteSize, SettingValue};
+pub use value::{BrokerRole, OnOff};
 
-use crate::sys::runtime::choice::WantedRuntime;
-use ringmq_access::Certificates;
-use ringmq_access::exchange::Credentials;
-use ringmq_addresses::{Endpoint, Poll, is_address, is_url};
-use ringmq_core::{FlushMode, Replication, ShardConfig};
+use crate::sys::runtime::choice::RuntimePreference;
+use ringmq_access::CertificateMapping;
+use ringmq_access::handshake::Credentials;
+use ringmq_addresses::{DiscoveryEndpoint, EndpointPoller, is_address, is_url};
+use ringmq_core::{FlushMode, ReplicationConfig, ShardConfig};
 use ringmq_schema::limits;
-use ringmq_service::exposure::{self, Guards};
-use ringmq_service::tls::{Tls, TlsFiles};
+use ringmq_service::exposure::{self, PortProtection};
+use ringmq_service::tls::{ServerTls, TlsFiles};
 use ringmq_service::{MetricsToken, cluster_key};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
-use value::{Flush, List};
+use value::{FlushFormat, ListFormat};
 
 ringmq_service::settings! {
     /// All settings. Each field is a key of the file, `RINGMQ_NAME` in the environment, and `--name`
@@ -45,7 +45,7 @@ ringmq_service::settings! {
     /// Replication role. `async_master` acknowledges messages without waiting for slaves,
     /// `sync_master` waits until they are replicated, and `slave` replicates the master's log. A
     /// broker that was promoted or demoted keeps its new role.
-    role: Role = Role::AsyncMaster;
+    role: BrokerRole = BrokerRole::AsyncMaster;
     /// Address (host:port) of the master that a slave replicates from (auto: ask the name servers).
     master: Option<String> = None;
     /// Minimum number of in-sync replicas, including the master, for a sync_master to report a
@@ -73,7 +73,7 @@ ringmq_service::settings! {
     skip_unrepaired: bool = false;
     /// Maximum size of the messages that a shard saves each time it truncates its log to follow a
     /// master. If there are more, the broker exits and keeps them in the log.
-    save_truncated_bytes: Bytes = Bytes::mib(4096);
+    save_truncated_bytes: ByteSize = ByteSize::mib(4096);
     /// Whether a master redirects consumers of old messages to a slave, to keep its own disk free
     /// for producers. While the master is unreachable, consumers read from slaves regardless of
     /// this setting.
@@ -103,27 +103,27 @@ ringmq_service::settings! {
     tls_ca: Option<PathBuf> = None;
     /// Access control. `on`: clients must authenticate, and requests are authorized by ACLs. `off`:
     /// all requests are allowed. Name servers have the same setting.
-    access: Access = Access::Off;
+    access: OnOff = OnOff::Off;
     /// File with the shared secret that brokers and name servers use to authenticate each other.
     /// Create it with `ringmq generate cluster-key FILE`. Required with `access = "on"`.
     cluster_key_file: Option<PathBuf> = None;
     /// `on`: with access control, authenticate a client as the user named in its certificate,
     /// without a password.
-    certificate_users: Access = Access::Off;
+    certificate_users: OnOff = OnOff::Off;
     /// Certificate names of the cluster's servers, separated by `;`. A server that presents one of
     /// them is authenticated without the cluster key.
-    certificate_servers: Vec<String> as List = Vec::new();
+    certificate_servers: Vec<String> as ListFormat = Vec::new();
     /// Audit log file. One JSON line is appended for each change to users, topics and groups, and
     /// for denied requests.
     audit_file: Option<PathBuf> = None;
     /// Name server addresses, separated by `;`, or an HTTP URL that returns this list.
-    namesrv: Vec<String> as List = Vec::new();
+    namesrv: Vec<String> as ListFormat = Vec::new();
     /// HTTP URL that returns the list of name servers. Used only if namesrv is not set. Only
     /// http:// is supported, and redirects are not followed.
     namesrv_url: Option<String> = None;
     /// Interval for polling the name server URL. Clients should use about the same interval. The
     /// broker disconnects from a name server that is missing from six consecutive responses.
-    namesrv_poll: Duration = Poll::EVERY;
+    namesrv_poll: Duration = EndpointPoller::DEFAULT_INTERVAL;
     /// Timeout for a request to the name server URL.
     namesrv_url_timeout: Duration = Duration::from_secs(5);
     /// Interval between DNS lookups of name server host names. The broker registers with every
@@ -133,7 +133,7 @@ ringmq_service::settings! {
     data_dir: PathBuf = PathBuf::from("ringmq-data");
     /// Directories on further disks, separated by `;` or `,`. When the data directory is created, the
     /// shards are spread over it and these. `ringmq log move` moves a shard later.
-    extra_data_dirs: Vec<PathBuf> as List = Vec::new();
+    extra_data_dirs: Vec<PathBuf> as ListFormat = Vec::new();
     /// Number of shards, each with its own log. Fixed when the data directory is created (auto: one
     /// per available CPU, less one if they are then pinned; at most one per 256 MiB of memory, and at
     /// least one per directory).
@@ -144,7 +144,7 @@ ringmq_service::settings! {
     /// spare, and never in a container).
     pin: Option<String> = None;
     /// I/O runtime: `io_uring`, `portable`, or `auto`, which uses io_uring if the host allows it.
-    runtime: WantedRuntime = WantedRuntime::Auto;
+    runtime: RuntimePreference = RuntimePreference::Auto;
     /// Time that a shard thread busy-polls for requests before it sleeps, in µs; 0 disables
     /// polling. A thread without a dedicated CPU polls for at most 25 µs, and the portable runtime
     /// never polls.
@@ -157,23 +157,23 @@ ringmq_service::settings! {
     metrics_token_file: Option<PathBuf> = None;
     /// Flush mode. `sync`: acknowledge messages once they are durable on disk. `async`: acknowledge
     /// them once they survive a crash of the broker, and flush within async_flush.
-    flush: FlushMode as Flush = FlushMode::Sync;
+    flush: FlushMode as FlushFormat = FlushMode::Sync;
     /// Maximum time between acknowledging a message and flushing it with `flush = "async"`.
     async_flush: Duration = Duration::from_millis(500);
     /// Maximum amount of written data that waits for a flush to begin.
-    async_flush_bytes: Bytes = Bytes::mib(16);
+    async_flush_bytes: ByteSize = ByteSize::mib(16);
     /// Size of each shard's staging ring for ASYNC messages, capped at segment_bytes; 0 disables it.
-    staging_bytes: Bytes = Bytes::mib(32);
+    staging_bytes: ByteSize = ByteSize::mib(32);
     /// Size of a log segment file, at least 1 MiB.
-    segment_bytes: Bytes = Bytes::mib(256);
+    segment_bytes: ByteSize = ByteSize::mib(256);
     /// Size of the first segment of a new log, at least 64 KiB. Each following segment is up to
     /// twice as large, until segment_bytes is reached.
-    first_segment_bytes: Bytes = Bytes::mib(1);
+    first_segment_bytes: ByteSize = ByteSize::mib(1);
     /// Retention time for topics that do not set their own, applied to whole segments; 0 means
     /// unlimited.
     retention: Duration = Duration::from_secs(72 * 3600);
     /// Retention size per topic on this broker, unless the topic sets its own; 0 means unlimited.
-    retention_bytes: Bytes = Bytes(0);
+    retention_bytes: ByteSize = ByteSize(0);
     /// Time to wait after a system clock jump before retention uses the new time; 0 uses it
     /// immediately.
     clock_hold: Duration = Duration::from_secs(600);
@@ -182,36 +182,36 @@ ringmq_service::settings! {
     delay_hold: Duration = Duration::from_secs(10);
     /// Log growth after which a shard writes a snapshot of its state. This limits how much of the
     /// log is replayed on restart.
-    snapshot_bytes: Bytes = Bytes::mib(256);
+    snapshot_bytes: ByteSize = ByteSize::mib(256);
     /// Minimum interval between snapshots, unless the log has grown by twice snapshot_bytes.
     snapshot_pause: Duration = Duration::from_secs(10);
     /// Idle time after which a shard records the flushed position of its log.
     idle_mark: Duration = Duration::from_millis(500);
     /// Minimum size of a range of expired messages that is freed by punching a hole in its segment
     /// file; 0 disables hole punching.
-    hole_bytes_min: Bytes = Bytes(64 << 10);
+    hole_bytes_min: ByteSize = ByteSize(64 << 10);
     /// Maximum number of holes punched in one segment file; the largest ranges are freed first.
     /// Each hole costs 16 bytes of memory and some disk I/O.
     max_holes_per_segment: usize = 1024;
     /// Size of the index page cache per shard (auto: 16 MiB, less on hosts with little memory).
-    index_cache_bytes: Option<Bytes> = None;
+    index_cache_bytes: Option<ByteSize> = None;
     /// Size of the per-shard cache for log data read from disk for lagging consumers (auto: 16 MiB,
     /// less on hosts with little memory).
-    read_cache_bytes: Option<Bytes> = None;
+    read_cache_bytes: Option<ByteSize> = None;
     /// Size of the per-shard cache for the most recently written log data (auto: 64 MiB, less on
     /// hosts with little memory).
-    tail_cache_bytes: Option<Bytes> = None;
+    tail_cache_bytes: Option<ByteSize> = None;
     /// Maximum growth of each shard's tail cache for bulk writes that a consumer group or slave has
     /// not read; 0 disables growth. Together they grow by at most a fifth of the available memory
     /// beyond 1 GiB (auto: 4 GiB, or 0 if tail_cache_bytes is set).
-    tail_cache_growth_bytes: Option<Bytes> = None;
+    tail_cache_growth_bytes: Option<ByteSize> = None;
     /// How long a grown tail cache keeps log data before it returns the memory.
     tail_cache_growth_time: Duration = Duration::from_secs(60);
     /// Memory preallocated for log buffers per shard thread; 0 disables preallocation (auto: 32
     /// MiB, less on hosts with little memory).
-    ready_memory_bytes: Option<Bytes> = None;
+    ready_memory_bytes: Option<ByteSize> = None;
     /// Maximum size of a single write to the log.
-    unit_bytes: Bytes = Bytes::mib(1);
+    unit_bytes: ByteSize = ByteSize::mib(1);
     /// Maximum delay of a delayed message.
     max_delay: Duration = Duration::from_millis(limits::DELAY_MS_MAX);
     /// Maximum number of pending delayed messages per shard that are due earlier than one already
@@ -259,27 +259,27 @@ ringmq_service::settings! {
     /// Maximum number of concurrent log writes per shard.
     units_in_flight: usize = 8;
     /// Size up to which a log write counts as small for small_units_in_flight.
-    small_unit_bytes: Bytes = Bytes(128 << 10);
+    small_unit_bytes: ByteSize = ByteSize(128 << 10);
     /// Maximum number of concurrent small durable writes. At the limit, messages are batched into
     /// larger writes.
     small_units_in_flight: usize = 2;
     /// Maximum amount of received but unwritten data per shard before producers have to wait (auto:
     /// 16 MiB, less on hosts with little memory).
-    backlog_bytes: Option<Bytes> = None;
+    backlog_bytes: Option<ByteSize> = None;
     /// Maximum amount of log data in one fetch response.
-    fetch_bytes: Bytes = Bytes::mib(4);
+    fetch_bytes: ByteSize = ByteSize::mib(4);
     /// Amount of space after the end of the log that is pre-filled with zeros while the write rate
     /// is low, which speeds up short writes; 0 disables this.
-    zero_ahead_bytes: Bytes = Bytes::mib(4);
+    zero_ahead_bytes: ByteSize = ByteSize::mib(4);
     /// Maximum number of concurrent disk reads per shard.
     reads_in_flight: usize = 16;
     /// Rate at which full segments are scanned for corruption, in bytes per second for the whole
     /// broker; 0 scans only where corruption was detected. Corrupt ranges are repaired from another
     /// replica.
-    scrub_rate: Bytes = Bytes::mib(10);
+    scrub_rate: ByteSize = ByteSize::mib(10);
     /// Rate at which queues are copied to other brokers, in bytes per second for the whole broker; 0
     /// is no limit.
-    move_rate: Bytes = Bytes::mib(100);
+    move_rate: ByteSize = ByteSize::mib(100);
     /// Maximum number of queues that are copied to other brokers at a time.
     max_moves: u32 = 4;
     /// How long a move waits for consumers to commit and release its queue.
@@ -297,10 +297,10 @@ ringmq_service::settings! {
     transfer_threads: u16 = 2;
     /// Minimum size of a contiguous range of messages that is sent by zero-copy transfer; 0
     /// disables such transfers.
-    transfer_bytes_min: Bytes = Bytes(64 << 10);
+    transfer_bytes_min: ByteSize = ByteSize(64 << 10);
     /// Maximum amount of data that each shard thread has queued for the transfer threads, at least
     /// 1 MiB.
-    transfer_bytes: Bytes = Bytes::mib(256);
+    transfer_bytes: ByteSize = ByteSize::mib(256);
     /// Maximum time that a transfer thread yields to durable writes on its disk. It pauses no
     /// longer than it has been reading; 0 disables pausing.
     transfer_pause: Duration = Duration::from_millis(20);
@@ -308,18 +308,18 @@ ringmq_service::settings! {
     /// few file descriptors for the log.
     max_connections: usize = 10_000;
     /// Maximum size of a request frame, up to the protocol limit.
-    max_frame_bytes: Bytes = Bytes(limits::FRAME_BYTES_MAX as u64);
+    max_frame_bytes: ByteSize = ByteSize(limits::FRAME_BYTES_MAX as u64);
     /// Maximum number of in-flight requests per connection.
     max_in_flight: usize = 8192;
     /// Maximum total size of in-flight requests per connection. Above it, the broker stops reading
     /// from the connection.
-    max_in_flight_bytes: Bytes = Bytes::mib(32);
+    max_in_flight_bytes: ByteSize = ByteSize::mib(32);
     /// Maximum size of unsent responses per connection. Above it, the broker stops reading from the
     /// connection; at four times this size, it closes the connection.
-    max_output_bytes: Bytes = Bytes::mib(16);
+    max_output_bytes: ByteSize = ByteSize::mib(16);
     /// Minimum free disk space. Messages are rejected while free space is below both this value and
     /// disk_free_percent.
-    disk_free_bytes: Bytes = Bytes(1 << 30);
+    disk_free_bytes: ByteSize = ByteSize(1 << 30);
     /// Minimum free disk space as a percentage of the disk size. The smaller of this and
     /// disk_free_bytes applies.
     disk_free_percent: u16 = 5;
@@ -340,7 +340,7 @@ ringmq_service::settings! {
     /// Maximum number of registered clients on the broker. Others work, but are not listed in full.
     max_clients: usize = 100_000;
     /// Maximum memory used for client registrations.
-    max_client_bytes: Bytes = Bytes::mib(32);
+    max_client_bytes: ByteSize = ByteSize::mib(32);
     /// Maximum number of topics.
     max_topics: usize = 100_000;
     /// Maximum number of queues across all topics.
@@ -368,26 +368,26 @@ ringmq_service::settings! {
     /// Maximum number of tags per filter.
     max_filter_tags: usize = 64;
     /// Maximum total size of the SQL filter expressions in one fetch request.
-    max_filter_bytes: Bytes = Bytes(64 << 10);
+    max_filter_bytes: ByteSize = ByteSize(64 << 10);
     /// Whether filter functions run. `off`: deploys are rejected, and consumers whose filters call a
     /// function wait.
-    functions: Access = Access::On;
+    functions: OnOff = OnOff::On;
     /// Whether a broker that may have missed a deploy calls functions only after it has reached the
     /// other brokers. `off`: it calls the versions that it has, which can skip messages.
-    confirm_functions: Access = Access::On;
+    confirm_functions: OnOff = OnOff::On;
     /// Maximum number of filter functions.
     max_functions: usize = 64;
     /// Maximum size of a filter function's module, up to 768 KiB.
-    max_function_bytes: Bytes = Bytes(256 << 10);
+    max_function_bytes: ByteSize = ByteSize(256 << 10);
     /// Maximum total size of all modules. Every snapshot of every shard contains them.
-    max_function_total_bytes: Bytes = Bytes::mib(4);
+    max_function_total_bytes: ByteSize = ByteSize::mib(4);
     /// Maximum memory of a function instance, from 64 KiB to 256 MiB.
-    function_memory: Bytes = Bytes::mib(4);
+    function_memory: ByteSize = ByteSize::mib(4);
     /// Number of function instances that a shard keeps between calls (auto: 16, fewer on hosts with
     /// little memory).
     function_instances: Option<u16> = None;
     /// Longest body that a function sees, after decompression. Of a longer one it gets the length.
-    function_body_bytes: Bytes = Bytes(64 << 10);
+    function_body_bytes: ByteSize = ByteSize(64 << 10);
     /// Fuel of one function call. A WebAssembly instruction uses about 1. The shard does nothing else
     /// during a call.
     function_fuel: u32 = 100_000;
@@ -416,7 +416,7 @@ ringmq_service::settings! {
     max_waiting_replies: usize = 65_536;
     /// Maximum total size of undelivered replies per shard; at least 5 MiB, so that the largest
     /// reply fits.
-    max_reply_bytes: Bytes = Bytes::mib(16);
+    max_reply_bytes: ByteSize = ByteSize::mib(16);
     /// Maximum session timeout that a consumer group member may request.
     max_session_timeout: Duration = Duration::from_secs(300);
     /// Grace period for a disconnected consumer to reconnect before its queues are reassigned.
@@ -429,29 +429,29 @@ ringmq_service::settings! {
 }
 
 impl BrokerConfig {
-    /// Refuses values that are out of bounds or contradict each other.
+    /// Rejects values that are out of bounds or contradict each other.
     pub fn check(&self) -> Result<(), ConfigError> {
-        let refuse = |key: &'static str, reason: String| Err(ConfigError::Refused { key, reason });
+        let reject = |key: &'static str, reason: String| Err(ConfigError::Rejected { key, reason });
         let name = |key: &'static str, text: &str| {
-            let fine = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+            let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
             if !text.is_empty()
                 && text.len() <= ringmq_schema::limits::BROKER_NAME_BYTES_MAX
-                && text.chars().all(fine)
+                && text.chars().all(is_allowed)
             {
                 Ok(())
             } else {
-                refuse(key, format!("{text:?}: letters, digits, - _ and . are allowed"))
+                reject(key, format!("{text:?}: letters, digits, - _ and . are allowed"))
             }
         };
         name("cluster", &self.cluster)?;
         name("broker", &self.broker)?;
         if self.max_moves == 0 {
-            return refuse("max_moves", "at least 1 is required".to_owned());
+            return reject("max_moves", "at least 1 is required".to_owned());
         }
         if self.move_freeze < Duration::from_millis(10) {
-            return refuse("move_freeze", "at least 10ms are required".to_owned());
+            return reject("move_freeze", "at least 10ms are required".to_owned());
         }
-        self.endpoint()?;
+        self.namesrv_endpoint()?;
         if let Some(address) = self.name_servers().iter().find(|address| !is_address(address)) {
             let reason = match is_url(address) {
                 true => format!("the URL {address:?} cannot be combined with other addresses"),
@@ -460,111 +460,110 @@ impl BrokerConfig {
                      [::1]:9876"
                 ),
             };
-            return refuse("namesrv", reason);
+            return reject("namesrv", reason);
         }
-        let guards = Guards { tls: self.tls_cert.is_some(), access_control: self.checks_access() };
+        let guards =
+            PortProtection { tls: self.tls_cert.is_some(), access_control: self.checks_access() };
         if let Err(reason) = exposure::check(self.listen, self.insecure, guards) {
-            return refuse("listen", reason);
+            return reject("listen", reason);
         }
-        if self.certificates().count() && self.tls_client_ca.is_none() {
+        if self.certificate_mapping().is_enabled() && self.tls_client_ca.is_none() {
             let reason = "required to request client certificates when certificate_users or \
                           certificate_servers is set";
-            return refuse("tls_client_ca", reason.to_owned());
+            return reject("tls_client_ca", reason.to_owned());
         }
-        let is_known = self.cluster_key_file.is_some() || !self.certificate_servers.is_empty();
-        if self.access == Access::On && !is_known {
+        let has_server_auth =
+            self.cluster_key_file.is_some() || !self.certificate_servers.is_empty();
+        if self.access == OnOff::On && !has_server_auth {
             let reason = "the servers of a cluster with access control need a shared secret: \
                           create it once for all of them with `ringmq generate cluster-key FILE`. \
                           With TLS, certificate_servers can be used instead";
-            return refuse("cluster_key_file", reason.to_owned());
+            return reject("cluster_key_file", reason.to_owned());
         }
         let unit = self.unit_bytes.0;
         if !(64 << 10..=16 << 20).contains(&unit) || !unit.is_multiple_of(4096) {
-            return refuse("unit_bytes", "64 KiB to 16 MiB, in steps of 4 KiB".to_owned());
+            return reject("unit_bytes", "64 KiB to 16 MiB, in steps of 4 KiB".to_owned());
         }
         let segment = self.segment_bytes.0;
         if segment < 1 << 20 || !segment.is_multiple_of(4096) || segment > 16 << 30 {
-            return refuse("segment_bytes", "1 MiB to 16 GiB, in steps of 4 KiB".to_owned());
+            return reject("segment_bytes", "1 MiB to 16 GiB, in steps of 4 KiB".to_owned());
         }
         let first = self.first_segment_bytes.0;
         if first < 64 << 10 || !first.is_multiple_of(4096) {
-            return refuse("first_segment_bytes", "at least 64 KiB, in steps of 4 KiB".to_owned());
+            return reject("first_segment_bytes", "at least 64 KiB, in steps of 4 KiB".to_owned());
         }
         if segment < 2 * unit {
-            let most = Bytes(segment / 2).show();
-            return refuse(
-                "unit_bytes",
-                format!("at most half of segment_bytes, {most}: set both"),
-            );
+            let max = ByteSize(segment / 2).show();
+            return reject("unit_bytes", format!("at most half of segment_bytes, {max}: set both"));
         }
         let frame = self.max_frame_bytes.0;
         if !(64 << 10..=limits::FRAME_BYTES_MAX as u64).contains(&frame) {
-            let most = Bytes(limits::FRAME_BYTES_MAX as u64).show();
-            return refuse("max_frame_bytes", format!("64 KiB to {most}, the protocol's bound"));
+            let max = ByteSize(limits::FRAME_BYTES_MAX as u64).show();
+            return reject("max_frame_bytes", format!("64 KiB to {max}, the protocol's bound"));
         }
         if self.transfer_threads > 64 {
-            return refuse("transfer_threads", "at most 64".to_owned());
+            return reject("transfer_threads", "at most 64".to_owned());
         }
         if self.transfer_bytes.0 < 1 << 20 {
-            return refuse("transfer_bytes", "at least 1 MiB".to_owned());
+            return reject("transfer_bytes", "at least 1 MiB".to_owned());
         }
         if self.transfer_pause > Duration::from_secs(1) {
-            return refuse(
+            return reject(
                 "transfer_pause",
                 "at most 1 s, because consumers wait meanwhile".to_owned(),
             );
         }
         if self.disk_timeout < Duration::from_secs(1) {
-            return refuse("disk_timeout", "at least 1 s, because disks may pause".to_owned());
+            return reject("disk_timeout", "at least 1 s, because disks may pause".to_owned());
         }
         let idle = Duration::from_millis(10)..=Duration::from_secs(60);
         if !idle.contains(&self.idle_mark) {
-            return refuse(
+            return reject(
                 "idle_mark",
                 "10 ms to 1 min, because each record is a write".to_owned(),
             );
         }
         let lookup = Duration::from_millis(10)..=Duration::from_secs(3600);
         if !lookup.contains(&self.namesrv_lookup) {
-            return refuse("namesrv_lookup", "10 ms to 1 h".to_owned());
+            return reject("namesrv_lookup", "10 ms to 1 h".to_owned());
         }
         if !lookup.contains(&self.namesrv_poll) {
-            return refuse("namesrv_poll", "10 ms to 1 h".to_owned());
+            return reject("namesrv_poll", "10 ms to 1 h".to_owned());
         }
         if self.namesrv_url_timeout.is_zero() {
-            return refuse("namesrv_url_timeout", "must be above 0".to_owned());
+            return reject("namesrv_url_timeout", "must be above 0".to_owned());
         }
-        let least = Duration::from_millis(10);
-        if self.transaction_check_interval < least {
-            return refuse("transaction_check_interval", "at least 10 ms".to_owned());
+        let min = Duration::from_millis(10);
+        if self.transaction_check_interval < min {
+            return reject("transaction_check_interval", "at least 10 ms".to_owned());
         }
         if self.max_session_timeout < Duration::from_secs(1) {
-            return refuse("max_session_timeout", "at least 1 s, the shortest session".to_owned());
+            return reject("max_session_timeout", "at least 1 s, the shortest session".to_owned());
         }
         if self.max_reply_bytes.0 < 5 << 20 {
-            return refuse("max_reply_bytes", "at least 5 MiB".to_owned());
+            return reject("max_reply_bytes", "at least 5 MiB".to_owned());
         }
         if let Some(master) = self.master.as_ref().filter(|master| !is_address(master)) {
-            return refuse(
+            return reject(
                 "master",
                 format!("{master:?} has no port; expected host:port, such as 127.0.0.1:10911"),
             );
         }
         if self.min_in_sync == 0 || self.min_in_sync > 9 {
-            return refuse("min_in_sync", "1 to 9".to_owned());
+            return reject("min_in_sync", "1 to 9".to_owned());
         }
-        let beat = Duration::from_millis(10)..=Duration::from_secs(10);
-        if !beat.contains(&self.replica_beat) {
-            return refuse("replica_beat", "10 ms to 10 s".to_owned());
+        let heartbeat_range = Duration::from_millis(10)..=Duration::from_secs(10);
+        if !heartbeat_range.contains(&self.replica_beat) {
+            return reject("replica_beat", "10 ms to 10 s".to_owned());
         }
         if self.replica_silence < 2 * self.replica_beat {
-            return refuse("replica_silence", "at least twice replica_beat".to_owned());
+            return reject("replica_silence", "at least twice replica_beat".to_owned());
         }
         if self.disk_free_percent > 99 {
-            return refuse("disk_free_percent", "at most 99".to_owned());
+            return reject("disk_free_percent", "at most 99".to_owned());
         }
         if !matches!(self.pin.as_deref(), None | Some("true" | "false")) {
-            return refuse("pin", "auto, true or false".to_owned());
+            return reject("pin", "auto, true or false".to_owned());
         }
         self.check_functions()?;
         let positive = [
@@ -594,12 +593,12 @@ impl BrokerConfig {
             ("max_waiting_replies", self.max_waiting_replies),
         ];
         match positive.into_iter().find(|(_, value)| *value == 0) {
-            Some((key, _)) => refuse(key, "must be above 0".to_owned()),
+            Some((key, _)) => reject(key, "must be above 0".to_owned()),
             None => Ok(()),
         }
     }
 
-    /// Returns the files with certificates.
+    /// Returns the paths of the TLS certificates and the key.
     pub(crate) fn tls_files(&self) -> TlsFiles {
         TlsFiles {
             cert: self.tls_cert.clone(),
@@ -612,19 +611,18 @@ impl BrokerConfig {
 
     /// Reads the certificates, the metrics token and the cluster key, as a start does.
     pub(crate) fn check_files(&self) -> Result<(), ConfigError> {
-        Tls::load(self.tls_files())?;
+        ServerTls::load(self.tls_files())?;
         MetricsToken::read(self.metrics_token_file.as_deref())?;
         self.credentials().map(drop)
     }
 
-    /// Returns whom certificates of clients stand for.
-    pub(crate) fn certificates(&self) -> Certificates {
+    /// Returns how client certificates map to users and servers.
+    pub(crate) fn certificate_mapping(&self) -> CertificateMapping {
         let servers = self.certificate_servers.clone();
-        Certificates { are_users: self.certificate_users == Access::On, servers }
+        CertificateMapping { are_users: self.certificate_users == OnOff::On, servers }
     }
 
-    /// Returns the addresses of the name servers that are set. There are none if an endpoint names
-    /// them.
+    /// Returns the configured name server addresses. Empty if they come from an HTTP endpoint.
     pub(crate) fn name_servers(&self) -> &[String] {
         match &self.namesrv[..] {
             [url] if is_url(url) => &[],
@@ -632,8 +630,8 @@ impl BrokerConfig {
         }
     }
 
-    /// Returns the web server that answers with the name servers, if one is set.
-    pub(crate) fn endpoint(&self) -> Result<Option<Endpoint>, ConfigError> {
+    /// Returns the HTTP endpoint that lists the name servers, if one is configured.
+    pub(crate) fn namesrv_endpoint(&self) -> Result<Option<DiscoveryEndpoint>, ConfigError> {
         let (key, url) = match &self.namesrv[..] {
             [url] if is_url(url) => ("namesrv", url),
             [] => match &self.namesrv_url {
@@ -642,34 +640,34 @@ impl BrokerConfig {
             },
             _ => return Ok(None),
         };
-        let endpoint = Endpoint::new(url, self.namesrv_url_timeout);
-        endpoint.map(Some).map_err(|reason| ConfigError::Refused { key, reason })
+        let endpoint = DiscoveryEndpoint::new(url, self.namesrv_url_timeout);
+        endpoint.map(Some).map_err(|reason| ConfigError::Rejected { key, reason })
     }
 
-    /// Whether only known users are served.
+    /// Whether access control is on.
     #[inline]
     pub(crate) fn checks_access(&self) -> bool {
-        self.access == Access::On
+        self.access == OnOff::On
     }
 
-    /// Returns the name and password of servers, if there is a cluster key.
+    /// Returns the credentials for connecting to other servers, if there is a cluster key.
     pub(crate) fn credentials(&self) -> Result<Option<Credentials>, ConfigError> {
         let Some(path) = &self.cluster_key_file else { return Ok(None) };
         let key = cluster_key::read(path)
-            .map_err(|reason| ConfigError::Refused { key: "cluster_key_file", reason })?;
-        Ok(Some(Credentials::of_server(&key)))
+            .map_err(|reason| ConfigError::Rejected { key: "cluster_key_file", reason })?;
+        Ok(Some(Credentials::for_server(&key)))
     }
 
     /// Returns the settings of one shard.
     pub(crate) fn shard(&self, shard: u16, shards: u16, log_id: u64) -> ShardConfig {
-        let memory = self.memory();
-        // The rest of the defaults is not used, so a limit without a setting does not compile.
+        let memory = self.memory_budget();
+        // No `..Default::default()` here, so that a limit without a setting does not compile.
         ShardConfig {
             shard,
             shards,
             log_id,
-            format: ringmq_core::Format::FIRST,
-            format_max: ringmq_core::Format::NEWEST,
+            format: ringmq_core::DataFormat::FIRST,
+            format_max: ringmq_core::DataFormat::NEWEST,
             rates: Default::default(),
             broker: self.broker.clone(),
             flush: self.flush,
@@ -686,7 +684,7 @@ impl BrokerConfig {
             staging_bytes: self.staging_bytes.0,
             idle_mark_ms: ms(self.idle_mark),
             snapshot_bytes: self.snapshot_bytes.0,
-            snapshot_pause_ms: ms(self.snapshot_pause),
+            snapshot_interval_ms: ms(self.snapshot_pause),
             hole_bytes_min: self.hole_bytes_min.0,
             holes_per_segment: self.max_holes_per_segment,
             retention_ms: ms(self.retention),
@@ -707,19 +705,19 @@ impl BrokerConfig {
             latest_keys: self.max_latest_keys,
             deleted_keys_ms: ms(self.keep_deleted_keys),
             transactions: self.max_open_transactions,
-            transactions_ended: self.max_ended_transactions,
+            transactions_resolved: self.max_ended_transactions,
             transaction_memory_ms: ms(self.transaction_memory),
             transaction_check_ms: ms(self.transaction_timeout),
-            transaction_check_pause_ms: ms(self.transaction_check_interval),
+            transaction_check_interval_ms: ms(self.transaction_check_interval),
             transaction_checks: self.max_transaction_checks as u32,
             pop_in_flight: self.max_pop_in_flight,
-            pop_unwanted: self.max_pop_unwanted,
+            pop_unmatched: self.max_pop_unwanted,
             pop_bindings: self.max_pop_bindings,
             pops_in_flight: self.max_pops_in_flight,
             scrub_rate: self.scrub_rate.0,
             moves: ringmq_core::config::MoveConfig {
                 rate: self.move_rate.0,
-                at_once: self.max_moves,
+                concurrency: self.max_moves,
                 release_ms: ms(self.move_release),
                 freeze_ms: ms(self.move_freeze),
                 timer_lead_ms: ms(self.move_timer_lead),
@@ -750,20 +748,20 @@ impl BrokerConfig {
             session_timeout_ms: ms(self.max_session_timeout),
             reconnect_ms: ms(self.reconnect_time),
             create_groups: self.create_groups,
-            replication: Replication {
+            replication: ReplicationConfig {
                 replica: self.broker_id,
                 address: self.advertise.clone().unwrap_or_default(),
-                waits: self.role == Role::SyncMaster,
+                is_sync_master: self.role == BrokerRole::SyncMaster,
                 min_in_sync: self.min_in_sync,
-                rejects: self.reject_under_replicated,
-                beat_ms: ms(self.replica_beat),
+                rejects_below_min: self.reject_under_replicated,
+                heartbeat_ms: ms(self.replica_beat),
                 silence_ms: ms(self.replica_silence),
                 lag_ms: ms(self.replica_lag),
                 timeout_ms: ms(self.replica_timeout),
                 repair_wait_ms: ms(self.repair_wait),
                 skips_unrepaired: self.skip_unrepaired,
                 read_from_slaves: self.read_from_slaves,
-                ..Replication::default()
+                ..ReplicationConfig::default()
             },
         }
     }

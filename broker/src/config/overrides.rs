@@ -1,21 +1,23 @@
-//! What is in force on one broker, given its own configuration and the settings of its replica set.
+//! Computes a broker's effective settings from its own configuration and the settings of its
+//! replica set.
 //!
 //! Flags and the environment win over overrides, and overrides over the file. Settings that delete
 //! messages differ, so that a failover deletes nothing that the last master kept:
 //! - an override wins over a flag or variable that retains less;
-//! - without an override, a broker retains at least what the set's earlier masters are configured to.
+//! - without an override, a broker retains at least what the replica set's earlier masters are
+//!   configured to.
 
-use super::{BrokerConfig, Bytes, KEYS, Layers, Source, ms};
-use ringmq_core::settings::{Retention, SharedSettings};
-use ringmq_service::settings::Key;
+use super::{BrokerConfig, ByteSize, KEYS, Layers, SettingSource, ms};
+use ringmq_core::settings::{RetentionLimits, SharedSettings};
+use ringmq_service::settings::SettingKey;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Settings whose readers see a new value: those of `ShardConfig::take_over`, of the free space,
-/// and what executors read from `Executor::settings`.
-pub(crate) const LIVE: &[&str] = &[
+/// Settings that can change at run time: those of `ShardConfig::apply_live_settings`, the minimum free space,
+/// and those that executors read from `Executor::settings`.
+pub(crate) const LIVE_KEYS: &[&str] = &[
     "retention",
     "retention_bytes",
     "scrub_rate",
@@ -50,57 +52,60 @@ pub(crate) const LIVE: &[&str] = &[
     "function_share",
 ];
 
-/// Names of the settings in a [`Retention`].
-const RETENTION: [&str; 3] = ["retention", "retention_bytes", "keep_deleted_keys"];
+/// Names of the settings in a [`RetentionLimits`].
+const RETENTION_KEYS: [&str; 3] = ["retention", "retention_bytes", "keep_deleted_keys"];
 
-/// A broker's own configuration.
+/// A broker's own configuration, before overrides are applied.
 #[derive(Debug, Clone)]
-pub(super) struct Own {
+pub(super) struct BaseConfig {
     /// All settings without overrides.
-    pub(super) below: Layers,
-    /// It has the overrides.
+    pub(super) layers: Layers,
+    /// The file that stores the overrides.
     pub(super) file: PathBuf,
-    pub(super) retention: Retention,
-    /// More connections than this would take the log its files.
-    pub(super) connections_most: usize,
+    pub(super) retention: RetentionLimits,
+    /// More connections than this would leave too few file descriptors for the log.
+    pub(super) connection_limit: usize,
 }
 
-/// See the module.
+/// A broker's settings after overrides and the replica set's retention are applied.
 #[derive(Debug, Clone)]
-pub(super) struct InForce {
+pub(super) struct EffectiveConfig {
     pub(super) config: Arc<BrokerConfig>,
     pub(super) settings: Arc<SharedSettings>,
-    /// Where values come from that are not the broker's own.
+    /// Source of each value that is not from the broker's own configuration.
     pub(super) sources: BTreeMap<&'static str, String>,
     /// Overrides that this broker does not know, or cannot use.
     pub(super) unused: BTreeSet<String>,
 }
 
-impl Own {
-    /// `config` has the overrides of `applied`.
+impl BaseConfig {
+    /// Derives the base configuration from `config`, which already includes the overrides in
+    /// `applied`.
     pub(super) fn new(
         config: &BrokerConfig,
         applied: &SharedSettings,
-        below: Layers,
+        layers: Layers,
         file: PathBuf,
-    ) -> Own {
-        let retention = Retention::default();
-        let mut own = Own { below, file, retention, connections_most: usize::MAX };
+    ) -> BaseConfig {
+        let retention = RetentionLimits::default();
+        let mut base = BaseConfig { layers, file, retention, connection_limit: usize::MAX };
         let mut config = config.clone();
         for key in KEYS.iter().filter(|key| applied.overrides.contains_key(key.name)) {
-            own.reset(&mut config, key);
+            base.reset(&mut config, key);
         }
-        own.retention = retention_of(&config);
-        own
+        base.retention = retention_of(&config);
+        base
     }
 
-    /// Returns what is in force with `settings`. `config` has the overrides of `applied`.
+    /// Returns the effective configuration under `settings`. `config` already includes the
+    /// overrides in `applied`.
     pub(super) fn apply(
         &self,
         (config, applied): (&BrokerConfig, &SharedSettings),
         settings: Arc<SharedSettings>,
-    ) -> InForce {
-        let (mut config, mut sources) = (config.clone(), BTreeMap::new());
+    ) -> EffectiveConfig {
+        let mut config = config.clone();
+        let mut sources = BTreeMap::new();
         let mut unused: BTreeSet<String> = settings.overrides.keys().cloned().collect();
         let source = match settings.number {
             0 => self.file.display().to_string(),
@@ -115,7 +120,7 @@ impl Own {
                 continue;
             };
             let mut next = config.clone();
-            let is_allowed = settings.number == 0 || LIVE.contains(&key.name);
+            let is_allowed = settings.number == 0 || LIVE_KEYS.contains(&key.name);
             if !is_allowed || (key.set)(&mut next, value).is_err() || next.check().is_err() {
                 continue;
             }
@@ -127,37 +132,39 @@ impl Own {
             }
         }
         let mut retention = retention_of(&config);
-        for (at, key) in RETENTION.into_iter().enumerate() {
+        for (index, key) in RETENTION_KEYS.into_iter().enumerate() {
             if settings.overrides.contains_key(key) && !unused.contains(key) {
                 continue;
             }
             for (replica, promised) in &settings.masters {
-                if *replica != config.broker_id && promised.0[at] > retention.0[at] {
-                    retention.0[at] = promised.0[at];
+                if *replica != config.broker_id && promised.0[index] > retention.0[index] {
+                    retention.0[index] = promised.0[index];
                     sources.insert(key, format!("replica {replica}, an earlier or current master"));
                 }
             }
         }
         set_retention(&mut config, retention);
-        if config.max_connections > self.connections_most {
-            config.max_connections = self.connections_most;
+        if config.max_connections > self.connection_limit {
+            config.max_connections = self.connection_limit;
             sources.insert("max_connections", "the limit of open files".to_owned());
         }
         if !unused.is_empty() {
             tracing::warn!(?unused, "this broker cannot use some settings of its replica set");
         }
-        InForce { config: Arc::new(config), settings, sources, unused }
+        EffectiveConfig { config: Arc::new(config), settings, sources, unused }
     }
 
-    /// Where the value of a setting comes from, for people.
-    pub(super) fn source(&self, in_force: &InForce, key: &str) -> String {
-        in_force.sources.get(key).cloned().unwrap_or_else(|| self.below.source(key).to_string())
+    /// Returns a human-readable source of a setting's value.
+    pub(super) fn source(&self, effective: &EffectiveConfig, key: &str) -> String {
+        effective.sources.get(key).cloned().unwrap_or_else(|| self.layers.source(key).to_string())
     }
 
-    /// Refuses a setting that a flag or the environment sets.
+    /// Rejects a setting that a flag or the environment sets.
     pub(super) fn check_unpinned(&self, key: &str) -> Result<(), String> {
-        match self.below.source(key) {
-            source @ (Source::Environment(_) | Source::Flag(_) | Source::Program) => Err(format!(
+        match self.layers.source(key) {
+            source @ (SettingSource::Environment(_)
+            | SettingSource::Flag(_)
+            | SettingSource::Application) => Err(format!(
                 "{key} is set by {source}, which takes precedence at the next start: change it \
                  there, and restart the broker"
             )),
@@ -165,22 +172,26 @@ impl Own {
         }
     }
 
-    fn reset(&self, config: &mut BrokerConfig, key: &Key<BrokerConfig>) {
+    fn reset(&self, config: &mut BrokerConfig, key: &SettingKey<BrokerConfig>) {
         let default = (key.show)(&BrokerConfig::default());
-        // The start has checked this value.
-        let _ = (key.set)(config, self.below.text_of(key.name).unwrap_or(&default));
+        // This value was validated at startup.
+        let _ = (key.set)(config, self.layers.raw_value(key.name).unwrap_or(&default));
     }
 }
 
-fn retention_of(config: &BrokerConfig) -> Retention {
+fn retention_of(config: &BrokerConfig) -> RetentionLimits {
     let limit = |value: u64| if value == 0 { u64::MAX } else { value };
-    let (time_ms, bytes) = (limit(ms(config.retention)), limit(config.retention_bytes.0));
-    Retention([time_ms, bytes, ms(config.keep_deleted_keys)])
+    let time_ms = limit(ms(config.retention));
+    let bytes = limit(config.retention_bytes.0);
+    RetentionLimits([time_ms, bytes, ms(config.keep_deleted_keys)])
 }
 
-fn set_retention(config: &mut BrokerConfig, Retention([time_ms, bytes, tombstones_ms]): Retention) {
+fn set_retention(
+    config: &mut BrokerConfig,
+    RetentionLimits([time_ms, bytes, tombstones_ms]): RetentionLimits,
+) {
     let value = |limit: u64| if limit == u64::MAX { 0 } else { limit };
     config.retention = Duration::from_millis(value(time_ms));
-    config.retention_bytes = Bytes(value(bytes));
+    config.retention_bytes = ByteSize(value(bytes));
     config.keep_deleted_keys = Duration::from_millis(tombstones_ms);
 }

@@ -5,7 +5,8 @@ use super::*;
 #[test]
 fn a_shard_has_the_brokers_settings_and_the_same_defaults() {
     let defaults = BrokerConfig::default();
-    let (ours, cores) = (defaults.shard(1, 3, 7), ShardConfig::new(1, 3, 7));
+    let ours = defaults.shard(1, 3, 7);
+    let cores = ShardConfig::new(1, 3, 7);
     assert_eq!(format!("{ours:?}"), format!("{cores:?}"));
     let mut config = defaults;
     for (name, value) in [
@@ -58,11 +59,11 @@ fn every_limit_is_explained_and_what_is_printed_can_be_read_as_a_file() {
     let config = BrokerConfig { max_lookups: 9, ..BrokerConfig::default() };
     let text = config.describe(&Layers::default());
     assert!(KEYS.iter().all(|key| text.contains(key.about.trim()) && key.about.len() > 10));
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("printed.toml");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("printed.toml");
     std::fs::write(&file, &text).unwrap();
     let mut layers = Layers::default();
-    layers.file(&file).unwrap();
+    layers.load_file(&file).unwrap();
     assert_eq!(layers.resolve().unwrap(), config);
     let none = BrokerConfig { max_lookups: 0, ..BrokerConfig::default() };
     let error = none.check().unwrap_err().to_string();
@@ -87,14 +88,14 @@ fn every_default_can_be_written_and_read_back() {
 }
 
 #[test]
-fn contradictions_are_refused_in_words() {
+fn contradictory_settings_are_rejected_with_a_reason() {
     let open = BrokerConfig { listen: "0.0.0.0".parse().unwrap(), ..BrokerConfig::default() };
     let error = open.check().unwrap_err().to_string();
     assert!(error.contains("--insecure"), "{error}");
     BrokerConfig { insecure: true, ..open }.check().unwrap();
-    let small = BrokerConfig { segment_bytes: Bytes(4096), ..BrokerConfig::default() };
+    let small = BrokerConfig { segment_bytes: ByteSize(4096), ..BrokerConfig::default() };
     assert!(small.check().unwrap_err().to_string().contains("1 MiB"));
-    let narrow = BrokerConfig { segment_bytes: Bytes::mib(1), ..BrokerConfig::default() };
+    let narrow = BrokerConfig { segment_bytes: ByteSize::mib(1), ..BrokerConfig::default() };
     let error = narrow.check().unwrap_err().to_string();
     assert!(error.contains("unit_bytes") && error.contains("512 KiB"), "{error}");
 }

@@ -1,14 +1,14 @@
 //! Values of settings that only the broker has.
 
-use crate::sys::runtime::choice::WantedRuntime;
+use crate::sys::runtime::choice::RuntimePreference;
 use ringmq_core::FlushMode;
-use ringmq_service::settings::{Format, Value};
+use ringmq_service::settings::{SettingFormat, SettingValue};
 use std::path::PathBuf;
 
-/// `sync` or `async`.
-pub(super) struct Flush;
+/// Text format of the flush mode: `sync` or `async`.
+pub(super) struct FlushFormat;
 
-impl Format<FlushMode> for Flush {
+impl SettingFormat<FlushMode> for FlushFormat {
     fn parse(text: &str) -> Result<FlushMode, String> {
         match text.to_ascii_lowercase().as_str() {
             "sync" => Ok(FlushMode::Sync),
@@ -25,68 +25,68 @@ impl Format<FlushMode> for Flush {
     }
 }
 
-impl Value for WantedRuntime {
-    fn parse(text: &str) -> Result<WantedRuntime, String> {
+impl SettingValue for RuntimePreference {
+    fn parse(text: &str) -> Result<RuntimePreference, String> {
         match text.to_ascii_lowercase().as_str() {
-            "auto" => Ok(WantedRuntime::Auto),
-            "io_uring" => Ok(WantedRuntime::IoUring),
-            "portable" => Ok(WantedRuntime::Portable),
+            "auto" => Ok(RuntimePreference::Auto),
+            "io_uring" => Ok(RuntimePreference::IoUring),
+            "portable" => Ok(RuntimePreference::Portable),
             _ => Err(format!("{text:?} is none of \"auto\", \"io_uring\" and \"portable\"")),
         }
     }
 
     fn show(&self) -> String {
         match self {
-            WantedRuntime::Auto => "auto".to_owned(),
-            WantedRuntime::IoUring => "io_uring".to_owned(),
-            WantedRuntime::Portable => "portable".to_owned(),
+            RuntimePreference::Auto => "auto".to_owned(),
+            RuntimePreference::IoUring => "io_uring".to_owned(),
+            RuntimePreference::Portable => "portable".to_owned(),
         }
     }
 }
 
-/// Whether requests are checked. Other settings with `on` and `off` use it too.
+/// A setting that is `on` or `off`, such as access control.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Access {
-    /// Everybody may do everything.
+pub enum OnOff {
+    /// Disabled. For access control: all requests are allowed.
     Off,
-    /// Only known users are served, and each may do what its rules allow.
+    /// Enabled. For access control: clients must authenticate, and ACLs authorize their requests.
     On,
 }
 
-impl Value for Access {
-    fn parse(text: &str) -> Result<Access, String> {
+impl SettingValue for OnOff {
+    fn parse(text: &str) -> Result<OnOff, String> {
         match text.to_ascii_lowercase().as_str() {
-            "off" => Ok(Access::Off),
-            "on" => Ok(Access::On),
+            "off" => Ok(OnOff::Off),
+            "on" => Ok(OnOff::On),
             _ => Err(format!("{text:?} is neither \"on\" nor \"off\"")),
         }
     }
 
     fn show(&self) -> String {
         match self {
-            Access::Off => "off".to_owned(),
-            Access::On => "on".to_owned(),
+            OnOff::Off => "off".to_owned(),
+            OnOff::On => "on".to_owned(),
         }
     }
 }
 
-/// What a broker does in its set.
+/// A broker's role in its replica set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
-    /// It serves clients. Its slaves follow when they can.
+pub enum BrokerRole {
+    /// A master that acknowledges messages without waiting for its slaves.
     AsyncMaster,
-    /// It serves clients, and acknowledges messages when its slaves have them.
+    /// A master that acknowledges messages once its slaves have them.
     SyncMaster,
-    /// It copies the log of its master.
+    /// A slave, which replicates its master's log.
     Slave,
 }
 
-impl Value for Role {
-    fn parse(text: &str) -> Result<Role, String> {
+impl SettingValue for BrokerRole {
+    fn parse(text: &str) -> Result<BrokerRole, String> {
         match text.to_ascii_lowercase().as_str() {
-            "async_master" => Ok(Role::AsyncMaster),
-            "sync_master" => Ok(Role::SyncMaster),
-            "slave" => Ok(Role::Slave),
+            "async_master" => Ok(BrokerRole::AsyncMaster),
+            "sync_master" => Ok(BrokerRole::SyncMaster),
+            "slave" => Ok(BrokerRole::Slave),
             _ => {
                 Err(format!("{text:?} is none of \"async_master\", \"sync_master\" and \"slave\""))
             }
@@ -95,17 +95,18 @@ impl Value for Role {
 
     fn show(&self) -> String {
         match self {
-            Role::AsyncMaster => "async_master".to_owned(),
-            Role::SyncMaster => "sync_master".to_owned(),
-            Role::Slave => "slave".to_owned(),
+            BrokerRole::AsyncMaster => "async_master".to_owned(),
+            BrokerRole::SyncMaster => "sync_master".to_owned(),
+            BrokerRole::Slave => "slave".to_owned(),
         }
     }
 }
 
-/// Several paths or addresses, separated by `;` or `,`, or one URL, which may have these characters.
-pub(super) struct List;
+/// Text format of a list: paths or addresses, separated by `;` or `,`, or one URL, which may have
+/// these characters.
+pub(super) struct ListFormat;
 
-impl Format<Vec<String>> for List {
+impl SettingFormat<Vec<String>> for ListFormat {
     fn parse(text: &str) -> Result<Vec<String>, String> {
         if ringmq_addresses::is_url(text) {
             return Ok(vec![text.trim().to_owned()]);
@@ -118,7 +119,7 @@ impl Format<Vec<String>> for List {
     }
 }
 
-impl Format<Vec<PathBuf>> for List {
+impl SettingFormat<Vec<PathBuf>> for ListFormat {
     fn parse(text: &str) -> Result<Vec<PathBuf>, String> {
         if text.contains(":/") {
             return Err(format!("{text:?} has a colon between paths: separate them by `;`"));

@@ -1,12 +1,12 @@
-//! Speaks with the controller, on the connection to each name server.
+//! The broker's side of the controller protocol, on the connection to each name server.
 //!
-//! What this broker wants to say is in [`Candidate`], which all connections share. Every request may
-//! be sent on several of them: copies change nothing.
+//! This broker's election state is in [`ElectionParticipant`], which all connections share. Every request may
+//! be sent on several of them: duplicates have no effect.
 
 use super::ControlConfig;
-use super::session::Session;
-use ringmq_core::elect::{Candidate, Change, Entry, Standing};
-use ringmq_core::replicate::view::View;
+use super::session::NamesrvSession;
+use ringmq_core::election::{ElectionParticipant, InSyncChange, ReplicaSetEntry, ReplicaStanding};
+use ringmq_core::replicate::view::ShardView;
 use ringmq_schema::connection::Refusal;
 use ringmq_schema::controller::{
     ChangeInSync, ChangeInSyncArgs, PromiseEpoch, PromiseEpochArgs, RegisterReplica,
@@ -19,125 +19,133 @@ use ringmq_schema::opcode::Opcode;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A request without an effect is repeated after this time, and a sign of life is due.
-const REPEAT: Duration = Duration::from_millis(200);
-/// A registration that was refused is tried again after this time.
-const RETRY: Duration = Duration::from_secs(1);
-/// Longest wait for news of the set.
-const WATCH_MS: u32 = 10_000;
+/// Interval between heartbeats to the controller, and between resends of a request that had no
+/// effect.
+const RESEND_INTERVAL: Duration = Duration::from_millis(200);
+/// Backoff after a rejected registration.
+const REGISTER_BACKOFF: Duration = Duration::from_secs(1);
+/// Long-poll timeout for changes of the replica set.
+const WATCH_TIMEOUT_MS: u32 = 10_000;
 
-/// What was asked on one connection.
+/// Tracks the requests sent to the controller on one connection.
 #[derive(Debug, Default)]
-pub(super) struct Asks {
+pub(super) struct ControllerSession {
     /// The name server has no controller.
-    is_off: bool,
-    registered: Option<Standing>,
-    /// The registration was answered, and accepted.
-    is_answered: bool,
-    is_known: bool,
-    retry: Option<Instant>,
+    is_disabled: bool,
+    registered: Option<ReplicaStanding>,
+    /// The registration got a response; `is_accepted` says whether it succeeded.
+    has_response: bool,
+    is_accepted: bool,
+    retry_at: Option<Instant>,
     is_watching: bool,
-    /// Newest change that was seen here.
-    seen: u64,
-    reported: Option<Instant>,
-    changed: Option<(Change, Instant)>,
-    promised: Option<(u32, Instant)>,
-    gave_up: Option<(u64, Instant)>,
+    /// Number of the newest replica set change seen on this connection.
+    seen_change: u64,
+    reported_at: Option<Instant>,
+    last_change: Option<(InSyncChange, Instant)>,
+    last_promise: Option<(u32, Instant)>,
+    last_step_down: Option<(u64, Instant)>,
 }
 
-fn is_due<T: PartialEq>(last: &Option<(T, Instant)>, what: &T, now: Instant) -> bool {
-    last.as_ref().is_none_or(|(asked, at)| asked != what || now >= *at + REPEAT)
+fn is_due<T: PartialEq>(last: &Option<(T, Instant)>, request: &T, now: Instant) -> bool {
+    last.as_ref().is_none_or(|(sent, at)| sent != request || now >= *at + RESEND_INTERVAL)
 }
 
-impl Asks {
-    /// Whether there is a controller, so that signs of life are due.
-    pub(super) fn is_on(&self) -> bool {
-        self.is_known && !self.is_off
+impl ControllerSession {
+    /// Whether a controller has accepted this broker, and so expects heartbeats.
+    pub(super) fn is_active(&self) -> bool {
+        self.is_accepted && !self.is_disabled
     }
 
-    /// Whether the controller may still say that another broker leads: then the name server would
-    /// refuse this one.
-    pub(super) fn is_open(&self) -> bool {
-        !self.is_off && !self.is_answered
+    /// Whether the controller may still report that another broker is the master, in which case the
+    /// name server would reject this one.
+    pub(super) fn is_pending(&self) -> bool {
+        !self.is_disabled && !self.has_response
     }
 
-    /// Appends everything that is due.
-    pub(super) fn update(
+    /// Appends all controller requests that are due to `out`.
+    pub(super) fn append_due_requests(
         &mut self,
         config: &ControlConfig,
-        (candidate, views): (&Candidate, &[View]),
-        session: &mut Session,
+        (candidate, views): (&ElectionParticipant, &[ShardView]),
+        session: &mut NamesrvSession,
         out: &mut Vec<u8>,
     ) {
         let now = Instant::now();
-        if self.is_off || self.retry.is_some_and(|retry| now < retry) {
+        if self.is_disabled || self.retry_at.is_some_and(|retry| now < retry) {
             return;
         }
-        let me = candidate.me();
-        let (set, address) = (&config.broker, &config.advertise);
+        let me = candidate.local_replica();
+        let set = &config.broker;
+        let address = &config.advertise;
         let id = views.first().map_or(0, |view| view.replica_id);
         let shards: Vec<_> = views.iter().map(|view| ShardLog::new(view.end, view.epoch)).collect();
         let watermarks: Vec<_> = views.iter().map(|view| view.watermark).collect();
-        let leads = candidate.leads(views);
+        let leads = candidate.master_epoch(views);
         if let Some(standing) = candidate.registration(views, self.registered) {
             self.registered = Some(standing);
-            self.retry = None;
+            self.retry_at = None;
             return session.request(out, Opcode::RegisterReplica, |fbb| {
-                let (set, address) = (fbb.create_string(set), fbb.create_string(address));
+                let set = fbb.create_string(set);
+                let address = fbb.create_string(address);
                 let args = RegisterReplicaArgs {
                     set: Some(set),
                     replica: me.replica,
                     id,
-                    run: me.run,
+                    run: me.incarnation,
                     address: Some(address),
                     cluster: Some(fbb.create_string(&config.cluster)),
                     shards: Some(fbb.create_vector(&shards)),
                     promised: standing.promised,
-                    leads: standing.leads,
-                    claims: me.claims,
+                    leads: standing.master_epoch,
+                    claims: me.claims_master,
                     votes: true,
                     roster: Some(fbb.create_vector(candidate.roster(views))),
                 };
                 RegisterReplica::create(fbb, &args)
             });
         }
-        if !self.is_known {
+        if !self.is_accepted {
             return;
         }
         if !self.is_watching {
             self.is_watching = true;
             session.request(out, Opcode::WatchSet, |fbb| {
                 let set = Some(fbb.create_string(set));
-                WatchSet::create(fbb, &WatchSetArgs { set, after: self.seen, wait_ms: WATCH_MS })
+                WatchSet::create(
+                    fbb,
+                    &WatchSetArgs { set, after: self.seen_change, wait_ms: WATCH_TIMEOUT_MS },
+                )
             });
         }
-        // A master that may not answer is no better than a silent one.
-        let may_answer = views.iter().all(|view| !view.lacks_lease);
-        if may_answer && self.reported.is_none_or(|at| now >= at + REPEAT) {
-            self.reported = Some(now);
-            let reached = if leads > 0 { candidate.reached(views) } else { Vec::new() };
+        // A master without its lease cannot serve, so it sends no heartbeats.
+        let has_lease = views.iter().all(|view| !view.is_lease_expired);
+        if has_lease && self.reported_at.is_none_or(|at| now >= at + RESEND_INTERVAL) {
+            self.reported_at = Some(now);
+            let reached = if leads > 0 { candidate.members_in_epoch(views) } else { Vec::new() };
             let watermarks = if leads > 0 { &watermarks[..] } else { &[] };
             session.request(out, Opcode::ReportReplica, |fbb| {
                 let args = ReportReplicaArgs {
                     set: Some(fbb.create_string(set)),
                     replica: me.replica,
                     id,
-                    run: me.run,
+                    run: me.incarnation,
                     shards: Some(fbb.create_vector(&shards)),
                     leads,
-                    alone: candidate.is_alone(views),
+                    alone: candidate.is_self_appointed(views),
                     watermarks: Some(fbb.create_vector(watermarks)),
                     reached: Some(fbb.create_vector(&reached)),
                     wall_ms: super::wall_ms(),
                     full: views.iter().any(|view| view.is_full),
-                    lacks_master: views.iter().any(|view| view.lacks_master),
+                    lacks_master: views.iter().any(|view| view.is_master_silent),
                 };
                 ReportReplica::create(fbb, &args)
             });
         }
-        if let Some(change) = candidate.asked_change().filter(|c| is_due(&self.changed, c, now)) {
-            self.changed = Some((change, now));
-            let Change { epoch, version, replica, id, add } = change;
+        if let Some(change) =
+            candidate.requested_change().filter(|c| is_due(&self.last_change, c, now))
+        {
+            self.last_change = Some((change, now));
+            let InSyncChange { epoch, version, replica, id, add } = change;
             session.request(out, Opcode::ChangeInSync, |fbb| {
                 let set = Some(fbb.create_string(set));
                 let min_in_sync = views.first().map_or(0, |view| view.min_in_sync);
@@ -145,13 +153,15 @@ impl Asks {
                 ChangeInSync::create(fbb, &args)
             });
         }
-        let change = candidate.entry().change;
-        if candidate.gives_up(views) && is_due(&self.gave_up, &change, now) {
-            self.gave_up = Some((change, now));
-            self.leave(config, (candidate, views), session, out);
+        let change = candidate.entry().revision;
+        if candidate.wants_failover(views) && is_due(&self.last_step_down, &change, now) {
+            self.last_step_down = Some((change, now));
+            self.step_down(config, (candidate, views), session, out);
         }
-        if let Some(epoch) = candidate.promised(views).filter(|e| is_due(&self.promised, e, now)) {
-            self.promised = Some((epoch, now));
+        if let Some(epoch) =
+            candidate.promised_epoch(views).filter(|e| is_due(&self.last_promise, e, now))
+        {
+            self.last_promise = Some((epoch, now));
             let crashed = views.iter().any(|view| view.has_crashed);
             session.request(out, Opcode::PromiseEpoch, |fbb| {
                 let args = PromiseEpochArgs {
@@ -160,7 +170,7 @@ impl Asks {
                     replica: me.replica,
                     id,
                     shards: Some(fbb.create_vector(&shards)),
-                    damaged: views.iter().any(|view| view.is_damaged),
+                    damaged: views.iter().any(|view| view.is_corrupt),
                     crashed,
                     restarted: !me.is_confirmed,
                     watermarks: Some(fbb.create_vector(&watermarks)),
@@ -170,29 +180,35 @@ impl Asks {
         }
     }
 
-    /// Appends that this master stops, or cannot write: another broker may lead at once.
-    pub(super) fn leave(
+    /// Appends a `StepDown` for a master that stops or cannot write, so that another broker can be
+    /// elected at once.
+    pub(super) fn step_down(
         &self,
         config: &ControlConfig,
-        (candidate, views): (&Candidate, &[View]),
-        session: &mut Session,
+        (candidate, views): (&ElectionParticipant, &[ShardView]),
+        session: &mut NamesrvSession,
         out: &mut Vec<u8>,
     ) {
         let entry = candidate.entry();
-        if self.is_on() && entry.epoch > 0 && candidate.leads(views) == entry.epoch {
+        if self.is_active() && entry.epoch > 0 && candidate.master_epoch(views) == entry.epoch {
             session.request(out, Opcode::StepDown, |fbb| {
                 let set = Some(fbb.create_string(&config.broker));
-                let (epoch, version) = (entry.epoch, entry.version);
-                let replica = candidate.me().replica;
+                let epoch = entry.epoch;
+                let version = entry.version;
+                let replica = candidate.local_replica().replica;
                 StepDown::create(fbb, &StepDownArgs { set, epoch, version, replica })
             });
         }
     }
 
-    /// Takes an answer. Returns the entry that it has.
-    pub(super) fn receive(&mut self, opcode: Opcode, frame: &Frame<'_>) -> Option<Entry> {
+    /// Handles a controller response. Returns the replica set entry in it, if any.
+    pub(super) fn handle_response(
+        &mut self,
+        opcode: Opcode,
+        frame: &Frame<'_>,
+    ) -> Option<ReplicaSetEntry> {
         let status = frame.header.status();
-        self.is_answered |= opcode == Opcode::RegisterReplica;
+        self.has_response |= opcode == Opcode::RegisterReplica;
         if opcode == Opcode::WatchSet {
             self.is_watching = false;
         }
@@ -200,35 +216,42 @@ impl Asks {
             if opcode == Opcode::ReportReplica {
                 return None;
             }
-            let entry = Entry::read(&frame::read_large_table::<SetEntry<'_>>(frame.table).ok()?);
-            self.seen = self.seen.max(entry.change);
-            self.is_known = true;
+            let entry = ReplicaSetEntry::decode(
+                &frame::read_large_table::<SetEntry<'_>>(frame.table).ok()?,
+            );
+            self.seen_change = self.seen_change.max(entry.revision);
+            self.is_accepted = true;
             return Some(entry);
         }
-        let refusal = frame::read_table::<Refusal<'_>>(frame.table).ok();
-        let why = refusal.and_then(|refusal| refusal.message()).unwrap_or("no reason given");
+        let rejection = frame::read_table::<Refusal<'_>>(frame.table).ok();
+        let reason =
+            rejection.and_then(|rejection| rejection.message()).unwrap_or("no reason given");
         match (status, opcode) {
-            (Status::Unsupported | Status::UnknownOpcode, _) => self.is_off = true,
+            (Status::Unsupported | Status::UnknownOpcode, _) => self.is_disabled = true,
             (_, Opcode::RegisterReplica) => {
-                let is_wrong = !matches!(status, Status::NotReady | Status::EpochMismatch);
-                if is_wrong && self.retry.is_none() {
-                    tracing::warn!("the controller rejected this broker: {why}");
+                let is_unexpected = !matches!(status, Status::NotReady | Status::EpochMismatch);
+                if is_unexpected && self.retry_at.is_none() {
+                    tracing::warn!("the controller rejected this broker: {reason}");
                 }
-                self.retry = Some(Instant::now() + if is_wrong { RETRY } else { REPEAT });
+                self.retry_at = Some(
+                    Instant::now() + if is_unexpected { REGISTER_BACKOFF } else { RESEND_INTERVAL },
+                );
                 self.registered = None;
             }
             (Status::NotFound, Opcode::ReportReplica | Opcode::WatchSet) => {
-                (self.registered, self.is_known) = (None, false);
+                (self.registered, self.is_accepted) = (None, false);
             }
-            // The next entry says what holds.
-            _ => tracing::debug!(opcode = opcode.name(), %status, why, "the controller refused"),
+            // The next replica set entry brings the current state.
+            _ => {
+                tracing::debug!(opcode = opcode.name(), %status, why = reason, "the controller refused")
+            }
         }
         None
     }
 }
 
-/// Whether an answer with this opcode comes from the controller.
-pub(super) fn is_answered_by_controller(opcode: Opcode) -> bool {
+/// Whether a response with this opcode comes from the controller.
+pub(super) fn is_controller_opcode(opcode: Opcode) -> bool {
     matches!(
         opcode,
         Opcode::RegisterReplica

@@ -1,19 +1,21 @@
 //! `/metrics`, `/healthz` and `/readyz`.
 //!
-//! `/healthz` only tells that the process runs. Faults that a restart would not cure, such as a
+//! `/healthz` only reports that the process runs. Faults that a restart would not cure, such as a
 //! full disk, are reported by `/readyz`.
 
-use super::scrape::Scraper;
-use super::{ControlConfig, Shared, until_stopped};
-use crate::net::listen::{self, Reservation};
+use super::scrape::MetricsExporter;
+use super::{ControlConfig, ControlState, until_stopped};
+use crate::net::listen::{self, PortReservation};
 use anyhow::Context as _;
-use ringmq_service::http::{self, Report};
+use ringmq_service::http::{self, StatusReporter};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-pub(super) fn bind(address: SocketAddr) -> anyhow::Result<(std::net::TcpListener, Reservation)> {
+pub(super) fn bind(
+    address: SocketAddr,
+) -> anyhow::Result<(std::net::TcpListener, PortReservation)> {
     let (listener, port) = listen::open(address).with_context(|| {
         format!(
             "cannot serve metrics and health on {address} (is another broker running? set http_listen: port 0 picks one)"
@@ -26,7 +28,7 @@ pub(super) fn bind(address: SocketAddr) -> anyhow::Result<(std::net::TcpListener
 pub(super) async fn run(
     listener: Option<std::net::TcpListener>,
     config: ControlConfig,
-    shared: Arc<Shared>,
+    shared: Arc<ControlState>,
     mut stopped: watch::Receiver<bool>,
 ) {
     let Some(listener) = listener else { return };
@@ -34,36 +36,36 @@ pub(super) async fn run(
         Ok(listener) => listener,
         Err(error) => return tracing::error!(%error, "metrics and health are not served"),
     };
-    let scraper = Scraper::new(
+    let scraper = MetricsExporter::new(
         (&config.cluster, &config.broker),
         config.runtime,
         (shared.clone(), config.dial.clone()),
     );
-    let report = Arc::new(BrokerReport { scraper, shared, is_to_be_found: !config.is_alone() });
+    let report =
+        Arc::new(BrokerHealthReport { scraper, shared, has_name_servers: !config.is_standalone() });
     tokio::select! {
         () = http::serve(listener, config.dial.tls().cloned(), config.metrics_token, report) => {}
         () = until_stopped(&mut stopped) => {}
     }
 }
 
-struct BrokerReport {
-    scraper: Scraper,
-    shared: Arc<Shared>,
-    /// It has name servers.
-    is_to_be_found: bool,
+struct BrokerHealthReport {
+    scraper: MetricsExporter,
+    shared: Arc<ControlState>,
+    has_name_servers: bool,
 }
 
-impl Report for BrokerReport {
+impl StatusReporter for BrokerHealthReport {
     fn metrics(&self) -> Result<String, std::fmt::Error> {
         self.scraper.scrape()
     }
 
     fn readiness(&self) -> Result<String, String> {
-        if let Some(reason) = self.shared.unready() {
+        if let Some(reason) = self.shared.unready_reason() {
             return Err(reason);
         }
         // A restart would not cure this, and clients that know the broker are served.
-        if self.is_to_be_found && self.shared.link_count() == 0 {
+        if self.has_name_servers && self.shared.link_count() == 0 {
             let text =
                 "ready, but registered at no name server: new clients do not find this broker";
             return Ok(text.to_owned());

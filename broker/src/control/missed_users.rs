@@ -1,11 +1,11 @@
-//! Asks the name servers for changes of users that this broker has missed. They know them even while every
-//! broker that has them is offline.
+//! Queries the name servers for user changes that this broker has missed. They know them even while
+//! every broker that has them is offline.
 //!
 //! Invariant: a name server only returns users that this broker has, so an empty broker stays empty.
 
-use super::peer::Peer;
+use super::peer::ServerConnection;
 use super::shared::lock;
-use super::{ControlConfig, Shared, users};
+use super::{ControlConfig, ControlState, users};
 use ringmq_schema::admin::Definitions;
 use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
@@ -16,23 +16,24 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 /// Once a name server has responded, each further one gets this long. A frozen one must not delay a failover.
-const STRAGGLER: Duration = Duration::from_millis(250);
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Returns tables `Definitions` with newer users.
-pub(super) async fn ask(config: &ControlConfig, shared: &Arc<Shared>) -> Vec<Vec<u8>> {
-    if config.dial.credentials().is_none() || lock(&shared.users).last() == 0 {
+/// Queries all name servers. Returns encoded `Definitions` tables with the newer users.
+pub(super) async fn query_all(config: &ControlConfig, shared: &Arc<ControlState>) -> Vec<Vec<u8>> {
+    if config.dial.credentials().is_none() || lock(&shared.users).last_sequence() == 0 {
         return Vec::new();
     }
-    let (mut asking, mut pages) = (JoinSet::new(), Vec::new());
-    for (at, (name, _)) in shared.name_servers() {
-        asking.spawn(ask_one(config.clone(), Arc::clone(shared), (at, name)));
+    let mut queries = JoinSet::new();
+    let mut pages = Vec::new();
+    for (address, (name, _)) in shared.name_servers() {
+        queries.spawn(query_one(config.clone(), Arc::clone(shared), (address, name)));
     }
-    let mut limit = Duration::MAX;
-    while let Ok(Some(Ok(asked))) = timeout(limit, asking.join_next()).await {
-        match asked {
+    let mut max_wait = Duration::MAX;
+    while let Ok(Some(Ok(result))) = timeout(max_wait, queries.join_next()).await {
+        match result {
             Ok(newer) => {
                 pages.extend(newer);
-                limit = STRAGGLER;
+                max_wait = STRAGGLER_TIMEOUT;
             }
             Err(error) => tracing::debug!("users of a name server: {error:#}"),
         }
@@ -40,25 +41,27 @@ pub(super) async fn ask(config: &ControlConfig, shared: &Arc<Shared>) -> Vec<Vec
     pages
 }
 
-async fn ask_one(
+async fn query_one(
     config: ControlConfig,
-    shared: Arc<Shared>,
+    shared: Arc<ControlState>,
     (address, name): (SocketAddr, String),
 ) -> anyhow::Result<Vec<Vec<u8>>> {
     let mut server =
-        Peer::connect_as(&config.dial, &address.to_string(), &name, &config.broker).await?;
+        ServerConnection::connect_as(&config.dial, &address.to_string(), &name, &config.broker)
+            .await?;
     let is_trusted = server.server().features & frame::FEATURE_AUTHENTICATE != 0;
     anyhow::ensure!(is_trusted, "{name} does not authenticate");
-    let (mut told, mut pages) = (0, Vec::new());
-    while told < lock(&shared.users).last() {
-        let asking = server.ask(Opcode::ShareUsers, |fbb| {
+    let mut last_sent = 0;
+    let mut pages = Vec::new();
+    while last_sent < lock(&shared.users).last_sequence() {
+        let request = server.request(Opcode::ShareUsers, |fbb| {
             let all = lock(&shared.users);
-            let (changes, last) = all.after(told);
-            told = last;
-            // These may be stale, so the name server must not begin to judge by them.
-            users::write(fbb, &changes, false)
+            let (changes, last) = all.changes_after(last_sent);
+            last_sent = last;
+            // These may be stale, so the name server must not start checking access against them.
+            users::encode_share_users(fbb, &changes, false)
         });
-        let page = asking.await?;
+        let page = request.await?;
         if has_users(&page)? {
             pages.push(page);
         }

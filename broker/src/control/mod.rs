@@ -1,117 +1,125 @@
 //! The control plane: one ordinary thread beside the executors.
 //!
-//! It registers at the name servers and takes their routes (`link`), compares topics and groups
-//! with other brokers (`exchange`), moves queues (`moves`), and serves metrics and health (`http`). Executors and this
-//! thread meet only in [`Shared`], which never makes an executor wait: a stalled executor does not
-//! block a scrape, and a stuck name server does not block an executor.
+//! It registers at the name servers and receives their routes (`namesrv_link`), compares topics and
+//! groups with other brokers (`metadata_sync`), moves queues (`moves`), and serves metrics and
+//! health (`http`). Executors and this thread communicate only through [`ControlState`], which never
+//! makes an executor wait: a stalled executor does not block a scrape, and a stuck name server does
+//! not block an executor.
 
 mod dial;
-mod elected;
+mod election_state;
 mod elections;
-mod exchange;
 mod http;
-mod link;
-mod lookup;
-mod members;
+mod metadata_sync;
 mod metrics;
 mod missed_users;
 mod moves;
+mod namesrv_dns;
+mod namesrv_endpoint;
+mod namesrv_link;
 mod peer;
-mod roster;
+mod peer_store;
+pub(crate) mod replica_set;
 mod routes;
 mod scrape;
 mod session;
-pub(crate) mod set;
 mod shared;
 mod topics;
 mod users;
 
-pub(crate) use elected::Orders;
-pub use metrics::{Kind, METRICS, Metric};
-pub(crate) use scrape::Scraper;
-pub use shared::{Latency, Shared};
+pub(crate) use election_state::ControllerDirectives;
+pub use metrics::{BrokerMetric, METRICS, MetricKind};
+pub(crate) use scrape::MetricsExporter;
+pub use shared::{ControlState, ShardLatencies};
 
-use crate::net::listen::Reservation;
+use crate::net::listen::PortReservation;
 use anyhow::{Context, anyhow, bail};
-use ringmq_addresses::Endpoint;
-use ringmq_core::config::Elected;
-use ringmq_core::elect::Me;
+use ringmq_addresses::DiscoveryEndpoint;
+use ringmq_core::config::ElectedEpoch;
+use ringmq_core::election::LocalReplica;
 use ringmq_service::MetricsToken;
-use ringmq_service::tls::Dial;
+use ringmq_service::tls::PeerDialer;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Longest time for stopping. A name server that does not answer is left without a word.
-const STOP_WITHIN: Duration = Duration::from_secs(2);
+/// Timeout for stopping. The broker does not unregister from a name server that is unresponsive.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Identity of the broker, and the servers that it talks to.
 #[derive(Debug, Clone)]
 pub struct ControlConfig {
-    /// Its cluster.
+    /// Cluster name.
     pub cluster: String,
-    /// Its name.
+    /// Broker name, shared by its replica set.
     pub broker: String,
-    /// 0: master.
+    /// Broker ID in routes; 0 is the master.
     pub broker_id: u32,
-    /// This broker towards a controller, if the name servers have one.
-    pub me: Me,
-    /// What the controller decided, if it elected this broker.
-    pub elected: Option<Elected>,
-    /// For how long a master may answer without its slaves.
+    /// This broker's identity for the controller, if the name servers run one.
+    pub identity: LocalReplica,
+    /// The election result, if the controller elected this broker.
+    pub elected: Option<ElectedEpoch>,
+    /// How long a master may keep responding without acknowledgements from its slaves.
     pub lease_ms: u64,
     /// host:port that clients use.
     pub advertise: String,
-    /// A different number at every start.
+    /// ID of this incarnation, different at every start.
     pub instance: u64,
-    /// Its number of shards.
+    /// Number of shards.
     pub shards: u16,
     /// Identity of the data directory.
-    pub data: u64,
-    /// What its executors run on.
+    pub data_dir_id: u64,
+    /// Name of the executors' I/O runtime.
     pub runtime: &'static str,
-    /// Where this broker reaches itself. `None`: topics and groups are not compared with other
-    /// brokers.
-    pub own: Option<SocketAddr>,
-    /// Where the broker keeps the names of the others.
+    /// Address at which this broker connects to itself. `None`: topics and groups are not compared
+    /// with other brokers.
+    pub local_address: Option<SocketAddr>,
+    /// File that stores the names of the other brokers.
     pub peers_file: Option<PathBuf>,
-    /// host:port of each name server. Without any, and without an endpoint, the broker is alone.
+    /// host:port of each name server. Without any, and without an endpoint, the broker is
+    /// standalone.
     pub namesrv: Vec<String>,
-    /// A web server that answers with the name servers, if none are set.
-    pub endpoint: Option<Endpoint>,
-    /// It is asked again after this time.
+    /// HTTP endpoint that lists the name servers, if none are configured.
+    pub endpoint: Option<DiscoveryEndpoint>,
+    /// Interval for polling `endpoint`.
     pub namesrv_poll: Duration,
-    /// The names are looked up again after this time.
+    /// Interval between DNS lookups of the name servers.
     pub namesrv_lookup: Duration,
     /// Where to serve `/metrics`, `/healthz` and `/readyz`; port 0 picks one.
     pub http_listen: Option<SocketAddr>,
-    /// What `/metrics` asks for.
+    /// Bearer token that `/metrics` requires.
     pub metrics_token: Option<MetricsToken>,
-    /// How it connects to other servers, with the certificate of its own ports.
-    pub dial: Dial,
+    /// Connects to other servers. Also holds the certificate of this broker's own ports.
+    pub dial: PeerDialer,
 }
 
 impl ControlConfig {
     /// Whether there will never be a name server.
-    fn is_alone(&self) -> bool {
+    fn is_standalone(&self) -> bool {
         self.namesrv.is_empty() && self.endpoint.is_none()
     }
 }
 
 #[cfg(test)]
 impl ControlConfig {
-    /// Of a broker without name servers.
+    /// A test configuration without name servers.
     fn sample() -> ControlConfig {
         ControlConfig {
-            own: None,
+            local_address: None,
             peers_file: None,
-            data: 1,
+            data_dir_id: 1,
             cluster: "c".to_owned(),
             broker: "b".to_owned(),
             broker_id: 0,
-            me: Me { replica: 0, run: 1, claims: true, leads: true, is_confirmed: true },
+            identity: LocalReplica {
+                replica: 0,
+                incarnation: 1,
+                claims_master: true,
+                is_master: true,
+                is_confirmed: true,
+            },
             elected: None,
             lease_ms: 1_000,
             advertise: "127.0.0.1:1".to_owned(),
@@ -123,27 +131,27 @@ impl ControlConfig {
             namesrv_lookup: Duration::from_secs(5),
             http_listen: None,
             metrics_token: None,
-            dial: Dial::default(),
+            dial: PeerDialer::default(),
             runtime: "io_uring",
         }
     }
 }
 
-/// The running control plane. Dropping it without [`Control::stop`] ends its thread too, and
+/// The running control plane. Dropping it without [`ControlPlane::stop`] ends its thread too, and
 /// reports no error.
 #[derive(Debug)]
-pub struct Control {
-    pub(crate) http_port: Option<Reservation>,
+pub struct ControlPlane {
+    pub(crate) http_port: Option<PortReservation>,
     stop: watch::Sender<bool>,
     ended: mpsc::Receiver<()>,
     thread: std::thread::JoinHandle<()>,
 }
 
-impl Control {
+impl ControlPlane {
     /// Binds the port of metrics and health, then works on its own thread.
-    pub fn start(config: ControlConfig, shared: Arc<Shared>) -> anyhow::Result<Control> {
-        let waits = config.own.is_some() && !config.is_alone();
-        shared.roster.open(config.peers_file.clone(), waits)?;
+    pub fn start(config: ControlConfig, shared: Arc<ControlState>) -> anyhow::Result<ControlPlane> {
+        let awaits_peers = config.local_address.is_some() && !config.is_standalone();
+        shared.roster.open(config.peers_file.clone(), awaits_peers)?;
         let (listener, http_port) = config.http_listen.map(http::bind).transpose()?.unzip();
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -157,13 +165,13 @@ impl Control {
             .name("ringmq-control".to_owned())
             .spawn(move || {
                 runtime.block_on(run(config, shared, listener, stopped));
-                // A name look-up may hang for longer than this.
+                // A DNS lookup may hang for longer than this.
                 runtime.shutdown_timeout(Duration::from_millis(100));
-                // Nothing may be waiting any more.
+                // The receiver may be gone.
                 let _ = end.send(());
             })
             .context("starting the control plane's thread")?;
-        Ok(Control { http_port, stop, ended, thread })
+        Ok(ControlPlane { http_port, stop, ended, thread })
     }
 
     /// Returns the address of metrics and health.
@@ -171,13 +179,13 @@ impl Control {
         self.http_port.as_ref().map(|port| port.address)
     }
 
-    /// Leaves the name servers and ends the thread, within 2 s.
+    /// Unregisters from the name servers and ends the thread, within 2 s.
     pub fn stop(self) -> anyhow::Result<()> {
         // An error means that the thread has ended.
         let _ = self.stop.send(true);
-        match self.ended.recv_timeout(STOP_WITHIN) {
+        match self.ended.recv_timeout(STOP_TIMEOUT) {
             Err(mpsc::RecvTimeoutError::Timeout) => {
-                bail!("the control plane did not end within {STOP_WITHIN:?}")
+                bail!("the control plane did not end within {STOP_TIMEOUT:?}")
             }
             // If there was no message, the thread panicked, which joining reports.
             Ok(()) | Err(mpsc::RecvTimeoutError::Disconnected) => {}
@@ -188,18 +196,20 @@ impl Control {
 
 async fn run(
     config: ControlConfig,
-    shared: Arc<Shared>,
+    shared: Arc<ControlState>,
     listener: Option<std::net::TcpListener>,
     stopped: watch::Receiver<bool>,
 ) {
-    let (peers, news) = watch::channel(None);
-    let links = lookup::run(config.clone(), shared.clone(), peers, stopped.clone());
-    let moves = moves::run(config.clone(), shared.clone(), news.clone(), stopped.clone());
-    let exchange = exchange::run(config.clone(), shared.clone(), news, stopped.clone());
-    let (dial, mut ends) = (config.dial.clone(), stopped.clone());
+    let (peers, peer_updates) = watch::channel(None);
+    let links = namesrv_dns::run(config.clone(), shared.clone(), peers, stopped.clone());
+    let moves = moves::run(config.clone(), shared.clone(), peer_updates.clone(), stopped.clone());
+    let exchange =
+        metadata_sync::run(config.clone(), shared.clone(), peer_updates, stopped.clone());
+    let dial = config.dial.clone();
+    let mut ends = stopped.clone();
     let certificates = async move {
         tokio::select! {
-            () = dial.follow() => {}
+            () = dial.watch_tls_files() => {}
             () = until_stopped(&mut ends) => {}
         }
     };
@@ -212,9 +222,9 @@ async fn run(
     );
 }
 
-/// Returns when the control plane is to end.
+/// Waits for the signal to stop.
 async fn until_stopped(stopped: &mut watch::Receiver<bool>) {
-    // An error means that the sender is gone, and then the control plane is to end too.
+    // An error means that the sender is gone, which also means stop.
     let _ = stopped.wait_for(|stop| *stop).await;
 }
 

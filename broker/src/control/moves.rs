@@ -1,12 +1,12 @@
-//! Runs the moves away from this broker: gives the core's mover connections and a clock, and decides
-//! which moves have their turn.
+//! Runs queue moves away from this broker: gives the core's mover connections and a clock, and
+//! schedules the moves.
 
-use super::exchange::Known;
-use super::peer::Peer;
-use super::{ControlConfig, Shared, until_stopped};
+use super::metadata_sync::ListedBroker;
+use super::peer::ServerConnection;
+use super::{ControlConfig, ControlState, until_stopped};
 use anyhow::Context;
 use ringmq_addresses::Backoff;
-use ringmq_core::moves::{Link, Move, Mover};
+use ringmq_core::moves::{MoverTransport, QueueMove, QueueMover};
 use ringmq_core::route::TopicChange;
 use ringmq_schema::moves::Stage;
 use std::cell::RefCell;
@@ -18,37 +18,40 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep, timeout};
 
-/// Pause after a failed attempt. It doubles with each freeze of the queue.
-const PAUSE: Duration = Duration::from_millis(250);
-const BACKOFF: Backoff = Backoff { first: PAUSE, max: Duration::from_secs(64) };
-/// How often moves that wait for their turn are looked at.
-const TURN: Duration = Duration::from_millis(50);
+/// Backoff after a failed attempt. It doubles with each freeze of the queue.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
+const BACKOFF: Backoff = Backoff { first: INITIAL_BACKOFF, max: Duration::from_secs(64) };
+/// Interval for checking whether queued moves can start.
+const SCHEDULE_INTERVAL: Duration = Duration::from_millis(50);
 /// A move that has waited this long for its next attempt counts as queued, not as failing.
-const STALE: Duration = Duration::from_secs(2);
-/// Most connections to one shard of a broker.
+const REQUEUE_AFTER: Duration = Duration::from_secs(2);
+/// Maximum number of connections to one shard of a broker.
 const CONNECTIONS_MAX: usize = 8;
 /// A connection that was idle for longer is not used: its broker may have closed it.
 const IDLE_MAX: Duration = Duration::from_secs(5);
 
 /// The moves away from this broker, by topic.
-type Outgoing = BTreeMap<String, Vec<Move>>;
+type OutgoingMoves = BTreeMap<String, Vec<QueueMove>>;
 
-struct Brokers {
+struct MoverConnections {
     config: ControlConfig,
-    peers: watch::Receiver<Option<Vec<Known>>>,
-    /// By address and shard.
-    pools: RefCell<BTreeMap<(String, u16), Rc<Pool>>>,
-    begun: Instant,
+    peers: watch::Receiver<Option<Vec<ListedBroker>>>,
+    /// Connection pools by broker address and shard.
+    pools: RefCell<BTreeMap<(String, u16), Rc<ShardConnectionPool>>>,
+    started: Instant,
 }
 
-struct Pool {
-    idle: RefCell<Vec<(Peer, Instant)>>,
-    turns: Semaphore,
+struct ShardConnectionPool {
+    idle: RefCell<Vec<(ServerConnection, Instant)>>,
+    permits: Semaphore,
 }
 
-/// Takes the moves from a change of their topic.
-pub(super) fn note(shared: &Shared, TopicChange { settings, deleted, .. }: &TopicChange) {
-    let moves: Vec<Move> =
+/// Updates a topic's outgoing moves from its changed settings.
+pub(super) fn handle_topic_change(
+    shared: &ControlState,
+    TopicChange { settings, deleted, .. }: &TopicChange,
+) {
+    let moves: Vec<QueueMove> =
         settings.moves().filter(|it| it.is_outgoing() && !deleted).cloned().collect();
     shared.moves.send_if_modified(|all| {
         if moves.is_empty() {
@@ -62,17 +65,21 @@ pub(super) fn note(shared: &Shared, TopicChange { settings, deleted, .. }: &Topi
 /// Runs until the control plane stops. A slave moves nothing.
 pub(super) async fn run(
     config: ControlConfig,
-    shared: Arc<Shared>,
-    peers: watch::Receiver<Option<Vec<Known>>>,
+    shared: Arc<ControlState>,
+    peers: watch::Receiver<Option<Vec<ListedBroker>>>,
     mut stopped: watch::Receiver<bool>,
 ) {
     let mut outgoing = shared.moves.subscribe();
     let work = async {
-        while config.own.is_some() && outgoing.wait_for(|all| !all.is_empty()).await.is_ok() {
-            let (pools, begun) = (RefCell::default(), Instant::now());
-            let brokers = Brokers { config: config.clone(), peers: peers.clone(), pools, begun };
-            let mover = Rc::new(Mover::new(&config.broker, brokers));
-            LocalSet::new().run_until(finish_all(mover, &outgoing)).await;
+        while config.local_address.is_some()
+            && outgoing.wait_for(|all| !all.is_empty()).await.is_ok()
+        {
+            let pools = RefCell::default();
+            let started = Instant::now();
+            let brokers =
+                MoverConnections { config: config.clone(), peers: peers.clone(), pools, started };
+            let mover = Rc::new(QueueMover::new(&config.broker, brokers));
+            LocalSet::new().run_until(run_outgoing_moves(mover, &outgoing)).await;
         }
     };
     tokio::select! {
@@ -81,8 +88,12 @@ pub(super) async fn run(
     }
 }
 
-async fn finish_all(mover: Rc<Mover<Brokers>>, outgoing: &watch::Receiver<Outgoing>) {
-    let (mut tasks, mut running) = (JoinSet::new(), BTreeSet::new());
+async fn run_outgoing_moves(
+    mover: Rc<QueueMover<MoverConnections>>,
+    outgoing: &watch::Receiver<OutgoingMoves>,
+) {
+    let mut tasks = JoinSet::new();
+    let mut running = BTreeSet::new();
     let mut failed: BTreeMap<u64, (Instant, String)> = BTreeMap::new();
     loop {
         for loss in mover.take_losses() {
@@ -93,26 +104,27 @@ async fn finish_all(mover: Rc<Mover<Brokers>>, outgoing: &watch::Receiver<Outgoi
             return;
         }
         let mut all: Vec<_> =
-            all.iter().flat_map(|(topic, of)| of.iter().map(move |it| (topic, it))).collect();
-        // Moves that fail do not keep the others from their turn.
+            all.iter().flat_map(|(topic, moves)| moves.iter().map(move |it| (topic, it))).collect();
+        // Failed moves go last, so that they do not starve the others.
         all.sort_by_key(|(_, it)| failed.get(&it.id).map(|(at, _)| *at));
         let mut copying =
             all.iter().filter(|(_, it)| it.is_undecided() && running.contains(&it.id)).count();
         for (topic, entry) in all {
             let is_copying = entry.stage == Stage::Copying;
-            let pause = if is_copying {
+            let backoff = if is_copying {
                 BACKOFF.without_jitter(entry.round.saturating_add(1))
             } else {
-                PAUSE
+                INITIAL_BACKOFF
             };
-            let rests = failed.get(&entry.id).is_some_and(|(at, _)| at.elapsed() < pause);
-            if rests || running.contains(&entry.id) {
+            let is_backing_off =
+                failed.get(&entry.id).is_some_and(|(at, _)| at.elapsed() < backoff);
+            if is_backing_off || running.contains(&entry.id) {
                 continue;
             }
-            if is_copying && copying >= mover.at_once() {
+            if is_copying && copying >= mover.max_concurrent() {
                 if let Some((at, reason)) = failed.get_mut(&entry.id)
                     && !reason.is_empty()
-                    && at.elapsed() > pause + STALE
+                    && at.elapsed() > backoff + REQUEUE_AFTER
                     && mover.requeue(entry.id).await.is_ok()
                 {
                     reason.clear();
@@ -121,13 +133,15 @@ async fn finish_all(mover: Rc<Mover<Brokers>>, outgoing: &watch::Receiver<Outgoi
             }
             running.insert(entry.id);
             copying += usize::from(entry.is_undecided());
-            let (mover, topic, entry) = (Rc::clone(&mover), topic.clone(), entry.clone());
+            let mover = Rc::clone(&mover);
+            let topic = topic.clone();
+            let entry = entry.clone();
             tasks.spawn_local(async move { (mover.advance(&topic, entry.id).await, topic, entry) });
         }
         tokio::select! {
             Some(Ok((result, topic, entry))) = tasks.join_next() => {
                 running.remove(&entry.id);
-                let Move { id, name: (broker, queue), peer, .. } = entry;
+                let QueueMove { id, name: (broker, queue), peer, .. } = entry;
                 let reason = result.err().map(|it| it.reason).unwrap_or_default();
                 let before = failed.insert(id, (Instant::now(), reason.clone()));
                 if reason.is_empty() {
@@ -136,55 +150,66 @@ async fn finish_all(mover: Rc<Mover<Brokers>>, outgoing: &watch::Receiver<Outgoi
                     tracing::warn!("the move of queue {topic}/{broker}/{queue} to {peer} will be retried: {reason}");
                 }
             }
-            () = sleep(TURN) => {}
+            () = sleep(SCHEDULE_INTERVAL) => {}
         }
     }
 }
 
-impl Brokers {
-    /// Where a master is, and the address by which others know it.
-    fn address(&self, broker: &str) -> Option<(String, String)> {
+impl MoverConnections {
+    /// Returns a master's address to connect to, and its advertised address.
+    fn master_addresses(&self, broker: &str) -> Option<(String, String)> {
         if broker == self.config.broker {
-            return Some((self.config.own?.to_string(), self.config.advertise.clone()));
+            return Some((self.config.local_address?.to_string(), self.config.advertise.clone()));
         }
         let peers = self.peers.borrow();
         let known = peers.as_ref()?.iter().find(|it| it.is_master && it.broker == broker)?;
         Some((known.address.clone(), known.address.clone()))
     }
 
-    async fn exchange(&self, broker: &str, shard: u16, frame: &[u8]) -> anyhow::Result<Vec<u8>> {
-        let (address, known_as) = self.address(broker).context("its master is offline")?;
-        let new =
-            || Rc::new(Pool { idle: RefCell::default(), turns: Semaphore::new(CONNECTIONS_MAX) });
+    async fn round_trip(&self, broker: &str, shard: u16, frame: &[u8]) -> anyhow::Result<Vec<u8>> {
+        let (address, server_name) =
+            self.master_addresses(broker).context("its master is offline")?;
+        let new = || {
+            Rc::new(ShardConnectionPool {
+                idle: RefCell::default(),
+                permits: Semaphore::new(CONNECTIONS_MAX),
+            })
+        };
         let pool =
             Rc::clone(self.pools.borrow_mut().entry((address.clone(), shard)).or_insert_with(new));
-        let _turn = pool.turns.acquire().await?;
+        let _permit = pool.permits.acquire().await?;
         pool.idle.borrow_mut().retain(|(_, since)| since.elapsed() < IDLE_MAX);
         let idle = pool.idle.borrow_mut().pop();
-        let ControlConfig { dial, broker: own, cluster, .. } = &self.config;
+        let ControlConfig { dial, broker: own_name, cluster, .. } = &self.config;
         let mut peer = match idle {
             Some((peer, _)) => peer,
-            None => Peer::connect_shard(dial, (&address, &known_as), own, shard).await?,
+            None => {
+                ServerConnection::connect_shard(dial, (&address, &server_name), own_name, shard)
+                    .await?
+            }
         };
         let server = peer.server();
-        let is_it = server.broker == broker && server.cluster == *cluster && server.broker_id == 0;
-        anyhow::ensure!(is_it, "another server responds at {address}");
+        let is_expected =
+            server.broker == broker && server.cluster == *cluster && server.broker_id == 0;
+        anyhow::ensure!(is_expected, "another server responds at {address}");
         let response =
-            peer.exchange(frame).await.inspect_err(|_| pool.idle.borrow_mut().clear())?;
+            peer.round_trip(frame).await.inspect_err(|_| pool.idle.borrow_mut().clear())?;
         pool.idle.borrow_mut().push((peer, Instant::now()));
         Ok(response)
     }
 }
 
-impl Link for Brokers {
+impl MoverTransport for MoverConnections {
     async fn call(
         &self,
         broker: &str,
         shard: u16,
         frame: &[u8],
-        limit_ms: u64,
+        timeout_ms: u64,
     ) -> Result<Vec<u8>, String> {
-        match timeout(Duration::from_millis(limit_ms), self.exchange(broker, shard, frame)).await {
+        match timeout(Duration::from_millis(timeout_ms), self.round_trip(broker, shard, frame))
+            .await
+        {
             Ok(response) => response.map_err(|error| format!("{error:#}")),
             Err(_) => Err("no response in time".to_owned()),
         }
@@ -195,6 +220,6 @@ impl Link for Brokers {
     }
 
     fn now_us(&self) -> u64 {
-        self.begun.elapsed().as_micros() as u64
+        self.started.elapsed().as_micros() as u64
     }
 }

@@ -1,10 +1,10 @@
-//! The routes of the topics that shards watch, from what all name servers say: plain data.
+//! Merges the routes that all name servers report for the topics that shards watch. Does no I/O.
 //!
 //! Rules:
 //! - a broker has a topic if any reachable name server says so. If they describe it differently,
-//!   the newest answer counts. So a name server that has just started and knows few brokers removes
+//!   the newest response wins. So a name server that has just started and knows few brokers removes
 //!   nothing, and a dead broker is removed when the last name server has noticed;
-//! - when a name server cannot be reached, nothing changes until another one answers. If none can
+//! - when a name server cannot be reached, nothing changes until another one responds. If none can
 //!   be reached, the routes stay as they are;
 //! - a shard gets the routes of a topic that it watches when they differ from what it got before.
 
@@ -12,41 +12,42 @@ use ringmq_core::route::{BrokerRoute, TopicRoutes};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]
-struct Watched {
+struct WatchedTopic {
     shards: BTreeSet<u16>,
-    /// By name server: when its answer came, and what it says.
-    answers: BTreeMap<usize, (u64, Vec<BrokerRoute>)>,
-    view: Option<Vec<BrokerRoute>>,
+    /// By name server: the arrival number of its last response, and the routes in it.
+    responses: BTreeMap<usize, (u64, Vec<BrokerRoute>)>,
+    merged: Option<Vec<BrokerRoute>>,
 }
 
-/// See the module.
+/// Routes of the topics that shards watch, merged from all name servers.
 #[derive(Debug, Default)]
-pub(crate) struct Routes {
-    watched: BTreeMap<String, Watched>,
-    /// In the order in which they were asked for. Each link remembers how many it has asked for.
+pub(crate) struct WatchedRoutes {
+    watched: BTreeMap<String, WatchedTopic>,
+    /// Topics in order of subscription. Each link remembers how many of them it has queried.
     names: Vec<String>,
     arrivals: u64,
 }
 
-impl Routes {
-    /// A shard watches a topic. Returns what is already known of it.
+impl WatchedRoutes {
+    /// Subscribes a shard to a topic's routes. Returns the routes if they are already known.
     pub(crate) fn watch(&mut self, topic: &str, shard: u16) -> Option<TopicRoutes> {
         if !self.watched.contains_key(topic) {
             self.names.push(topic.to_owned());
         }
         let watched = self.watched.entry(topic.to_owned()).or_default();
         watched.shards.insert(shard);
-        let brokers = watched.view.clone()?;
+        let brokers = watched.merged.clone()?;
         Some(TopicRoutes { topic: topic.to_owned(), brokers })
     }
 
-    /// Returns every watched topic, in the order in which they were asked for.
-    pub(crate) fn names(&self) -> &[String] {
+    /// Returns every watched topic, in order of subscription.
+    pub(crate) fn topic_names(&self) -> &[String] {
         &self.names
     }
 
-    /// A name server answers. Returns the news, and the shards that watch the topic.
-    pub(crate) fn answer(
+    /// Merges a name server's response. If the routes changed, returns them and the shards that
+    /// watch the topic.
+    pub(crate) fn merge_response(
         &mut self,
         server: usize,
         topic: &str,
@@ -54,26 +55,26 @@ impl Routes {
     ) -> Option<(TopicRoutes, Vec<u16>)> {
         self.arrivals += 1;
         let watched = self.watched.get_mut(topic)?;
-        watched.answers.insert(server, (self.arrivals, brokers));
-        let mut answers: Vec<_> = watched.answers.values().collect();
-        answers.sort_by_key(|(arrival, _)| *arrival);
+        watched.responses.insert(server, (self.arrivals, brokers));
+        let mut responses: Vec<_> = watched.responses.values().collect();
+        responses.sort_by_key(|(arrival, _)| *arrival);
         let mut view: BTreeMap<(&str, u32), &BrokerRoute> = BTreeMap::new();
-        for route in answers.into_iter().flat_map(|(_, routes)| routes) {
+        for route in responses.into_iter().flat_map(|(_, routes)| routes) {
             view.insert((&route.broker, route.broker_id), route);
         }
         let view: Vec<BrokerRoute> = view.into_values().cloned().collect();
-        if watched.view.as_ref() == Some(&view) {
+        if watched.merged.as_ref() == Some(&view) {
             return None;
         }
-        watched.view = Some(view.clone());
+        watched.merged = Some(view.clone());
         let routes = TopicRoutes { topic: topic.to_owned(), brokers: view };
         Some((routes, watched.shards.iter().copied().collect()))
     }
 
-    /// A name server cannot be reached any more.
-    pub(crate) fn lost(&mut self, server: usize) {
+    /// Drops the responses of a name server that has become unreachable.
+    pub(crate) fn forget_server(&mut self, server: usize) {
         for watched in self.watched.values_mut() {
-            watched.answers.remove(&server);
+            watched.responses.remove(&server);
         }
     }
 }
@@ -88,38 +89,39 @@ mod tests {
     }
 
     #[test]
-    fn a_young_name_server_takes_nothing_away() {
-        let mut routes = Routes::default();
+    fn a_newly_started_name_server_removes_no_routes() {
+        let mut routes = WatchedRoutes::default();
         assert_eq!(routes.watch("t", 3), None);
-        let (told, shards) = routes.answer(0, "t", vec![route("a", 1), route("b", 1)]).unwrap();
-        assert_eq!((told.brokers.len(), shards), (2, vec![3]));
-        assert_eq!(routes.answer(1, "t", vec![]), None);
-        assert_eq!(routes.answer(1, "t", vec![route("b", 1)]), None);
+        let (merged, shards) =
+            routes.merge_response(0, "t", vec![route("a", 1), route("b", 1)]).unwrap();
+        assert_eq!((merged.brokers.len(), shards), (2, vec![3]));
+        assert_eq!(routes.merge_response(1, "t", vec![]), None);
+        assert_eq!(routes.merge_response(1, "t", vec![route("b", 1)]), None);
         // A newer description replaces an older one. A broker that both lack is removed.
-        let (told, _) = routes.answer(1, "t", vec![route("b", 9)]).unwrap();
-        assert_eq!(told.brokers, [route("a", 1), route("b", 9)]);
-        let (told, _) = routes.answer(0, "t", vec![]).unwrap();
-        assert_eq!(told.brokers, [route("b", 9)]);
+        let (merged, _) = routes.merge_response(1, "t", vec![route("b", 9)]).unwrap();
+        assert_eq!(merged.brokers, [route("a", 1), route("b", 9)]);
+        let (merged, _) = routes.merge_response(0, "t", vec![]).unwrap();
+        assert_eq!(merged.brokers, [route("b", 9)]);
     }
 
     #[test]
-    fn what_was_known_outlives_the_name_servers() {
-        let mut routes = Routes::default();
+    fn routes_are_kept_while_no_name_server_is_reachable() {
+        let mut routes = WatchedRoutes::default();
         routes.watch("t", 0);
-        routes.answer(0, "t", vec![route("a", 1)]).unwrap();
-        routes.lost(0);
+        routes.merge_response(0, "t", vec![route("a", 1)]).unwrap();
+        routes.forget_server(0);
         assert_eq!(routes.watch("t", 1).unwrap().brokers, [route("a", 1)]);
-        // If it returns with the same routes, there is no news. If it returns without any, the
-        // topic is gone.
-        assert_eq!(routes.answer(0, "t", vec![route("a", 1)]), None);
-        let (told, shards) = routes.answer(0, "t", vec![]).unwrap();
-        assert_eq!((told.brokers.len(), shards), (0, vec![0, 1]));
+        // If the name server returns with the same routes, nothing changes. If it returns without
+        // any, the topic is gone.
+        assert_eq!(routes.merge_response(0, "t", vec![route("a", 1)]), None);
+        let (merged, shards) = routes.merge_response(0, "t", vec![]).unwrap();
+        assert_eq!((merged.brokers.len(), shards), (0, vec![0, 1]));
     }
 
     #[test]
-    fn an_answer_to_nobodys_question_is_dropped() {
-        let mut routes = Routes::default();
-        assert_eq!(routes.answer(0, "t", vec![route("a", 1)]), None);
-        assert!(routes.names().is_empty());
+    fn a_response_for_an_unwatched_topic_is_dropped() {
+        let mut routes = WatchedRoutes::default();
+        assert_eq!(routes.merge_response(0, "t", vec![route("a", 1)]), None);
+        assert!(routes.topic_names().is_empty());
     }
 }

@@ -7,11 +7,11 @@
 //!   everything is sent again.
 
 use super::ControlConfig;
-use super::exchange::Known;
-use super::routes::Routes;
-use super::topics::Topics;
-use super::users::{self, Users};
-use ringmq_access::exchange::{ClientHello, Handshake, ServerHello, reason};
+use super::metadata_sync::ListedBroker;
+use super::routes::WatchedRoutes;
+use super::topics::RegisteredTopics;
+use super::users::{self, UserChangeLog};
+use ringmq_access::handshake::{ClientHello, Handshake, ServerHello, error_message};
 use ringmq_core::route::{BrokerRoute, TopicChange};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::connection::{Ping, PingArgs};
@@ -26,55 +26,56 @@ use ringmq_schema::route::{
     UnregisterBroker, UnregisterBrokerArgs,
 };
 
-/// Most bytes of topics in one frame. If the name server accepts less, three quarters of that.
+/// Maximum bytes of topics in one frame. If the name server accepts less, three quarters of that.
 const TOPIC_BYTES: usize = 512 << 10;
-/// The name server is asked for the list of brokers once in this many heartbeats.
-const BROKERS_BEATS: u32 = 5;
-/// Most topics of one route query.
-const QUERY_TOPICS: usize = 1_024;
+/// The name server is queried for the list of brokers once in this many heartbeats.
+const BROKER_QUERY_HEARTBEATS: u32 = 5;
+/// Maximum number of topics in one route query.
+const QUERY_TOPICS_MAX: usize = 1_024;
 
-/// What the name server knows from this connection.
+/// How much of the topic table this connection has sent to the name server.
 #[derive(Debug, Clone, Copy)]
-struct Told {
+struct SentRegistration {
     /// Number of the change after the last one that was sent.
     end: u64,
     version: u64,
-    /// Answers to earlier requests do not concern this registration.
-    since: u64,
+    /// Responses with a lower correlation ID do not concern this registration.
+    first_correlation: u64,
 }
 
-/// The content of a frame.
+/// What a frame from a name server means for the link.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Received {
-    /// Nothing that matters outside.
+pub(super) enum NamesrvEvent {
+    /// The caller has nothing to do.
     Nothing,
-    /// The name server answers. `instance` is a different number at each of its starts.
-    Greeted { instance: u64, features: u64 },
-    /// The name server accepted something, so the connection works.
+    /// The handshake is complete. `instance` differs at each start of the name server.
+    HandshakeDone { instance: u64, features: u64 },
+    /// The name server accepted a registration, change or heartbeat, so the connection works.
     Accepted,
     /// Routes of topics.
     Routes(Vec<(String, Vec<BrokerRoute>)>),
-    /// All brokers that are present.
-    Brokers(Vec<Known>),
+    /// All brokers that the name server lists.
+    Brokers(Vec<ListedBroker>),
 }
 
 /// The state of one connection to a name server.
-pub(super) struct Session {
+pub(super) struct NamesrvSession {
     builder: FrameBuilder,
     correlation: u64,
-    told: Option<Told>,
-    asked: usize,
+    registration: Option<SentRegistration>,
+    queried_topics: usize,
     topic_bytes: usize,
-    /// Heartbeats until the name server is asked for the list of brokers.
-    until_brokers: u32,
+    /// Heartbeats until the name server is queried for the list of brokers.
+    broker_query_countdown: u32,
     handshake: Handshake,
-    /// Number of the last change of a user that was sent; `None`: the name server takes none.
-    users_told: Option<u64>,
+    /// Sequence number of the last user change sent; `None` if the name server does not accept
+    /// users.
+    users_sent: Option<u64>,
 }
 
-impl Session {
-    /// Begins a connection: appends the greeting.
-    pub(super) fn begin(config: &ControlConfig, out: &mut Vec<u8>) -> Session {
+impl NamesrvSession {
+    /// Starts a session, and appends its `Hello` request.
+    pub(super) fn begin(config: &ControlConfig, out: &mut Vec<u8>) -> NamesrvSession {
         let client = format!("ringmq-broker {} {}", env!("CARGO_PKG_VERSION"), config.broker);
         let features = frame::FEATURE_FIXED_TOPICS
             | frame::FEATURE_FUNCTIONS
@@ -83,196 +84,211 @@ impl Session {
             | frame::FEATURE_MOVES
             | frame::FEATURE_METADATA;
         let hello = ClientHello { features, ..ClientHello::new(&client) };
-        Session {
+        NamesrvSession {
             builder: FrameBuilder::new(),
             correlation: 0,
-            told: None,
-            asked: 0,
+            registration: None,
+            queried_topics: 0,
             topic_bytes: TOPIC_BYTES,
-            until_brokers: 0,
+            broker_query_countdown: 0,
             handshake: Handshake::begin(hello, config.dial.credentials(), out),
-            users_told: None,
+            users_sent: None,
         }
     }
 
-    /// Whether the handshake is done.
-    pub(super) fn is_greeted(&self) -> bool {
+    pub(super) fn is_established(&self) -> bool {
         self.handshake.is_done()
     }
 
     /// Appends everything that the name server does not know yet. A broker that is drained and
     /// leaves is forgotten.
-    pub(super) fn update(
+    pub(super) fn append_updates(
         &mut self,
         config: &ControlConfig,
-        (ready, is_done): (bool, bool),
-        (topics, routes): (&Topics, &Routes),
+        (ready, can_be_forgotten): (bool, bool),
+        (topics, routes): (&RegisteredTopics, &WatchedRoutes),
         out: &mut Vec<u8>,
     ) {
-        if !self.is_greeted() {
+        if !self.is_established() {
             return;
         }
-        match self.told {
+        match self.registration {
             None if ready => self.register(config, topics, out),
             Some(_) if !ready => {
-                self.leave(is_done, out);
+                self.unregister(can_be_forgotten, out);
             }
-            Some(told) if told.end != topics.end() => self.changes(config, told, topics, out),
+            Some(sent) if sent.end != topics.next_sequence() => {
+                self.append_changes(config, sent, topics, out)
+            }
             _ => {}
         }
-        for names in routes.names()[self.asked..].chunks(QUERY_TOPICS) {
+        for names in routes.topic_names()[self.queried_topics..].chunks(QUERY_TOPICS_MAX) {
             self.request(out, Opcode::QueryRoute, |fbb| {
                 let names: Vec<_> = names.iter().map(|name| fbb.create_string(name)).collect();
                 let topics = Some(fbb.create_vector(&names));
                 QueryRoute::create(fbb, &QueryRouteArgs { topics, subscribe: true })
             });
         }
-        self.asked = routes.names().len();
-        if self.until_brokers == 0 {
+        self.queried_topics = routes.topic_names().len();
+        if self.broker_query_countdown == 0 {
             self.query_brokers(out);
             if config.broker_id > 0 {
-                // A slave follows the next master soon.
-                self.until_brokers = 1;
+                // A slave queries with every heartbeat, to find a new master quickly.
+                self.broker_query_countdown = 1;
             }
         }
     }
 
-    /// Appends the users that the name server does not know yet. It decides by the newest change, so
-    /// a broker may tell it before it registers.
-    pub(super) fn share(&mut self, users: &Users, out: &mut Vec<u8>) {
-        while let Some(told) = self.users_told.filter(|told| *told < users.last()) {
-            let (changes, last) = users.after(told);
-            let is_last = last == users.last();
-            self.request(out, Opcode::ShareUsers, |fbb| users::write(fbb, &changes, is_last));
-            self.users_told = Some(last);
+    /// Appends the users that the name server does not know yet. The newest change wins there, so a
+    /// broker may send them before it registers.
+    pub(super) fn share_users(&mut self, users: &UserChangeLog, out: &mut Vec<u8>) {
+        while let Some(sent) = self.users_sent.filter(|sent| *sent < users.last_sequence()) {
+            let (changes, last) = users.changes_after(sent);
+            let is_last = last == users.last_sequence();
+            self.request(out, Opcode::ShareUsers, |fbb| {
+                users::encode_share_users(fbb, &changes, is_last)
+            });
+            self.users_sent = Some(last);
         }
     }
 
-    /// Asks for the list of brokers with the next heartbeat at the latest.
-    pub(super) fn watch_brokers(&mut self) {
-        self.until_brokers = self.until_brokers.min(1);
+    /// Schedules a query of the broker list for the next heartbeat at the latest.
+    pub(super) fn query_brokers_soon(&mut self) {
+        self.broker_query_countdown = self.broker_query_countdown.min(1);
     }
 
-    /// Asks for the list of brokers.
+    /// Appends a query for the list of brokers.
     fn query_brokers(&mut self, out: &mut Vec<u8>) {
-        self.until_brokers = BROKERS_BEATS;
+        self.broker_query_countdown = BROKER_QUERY_HEARTBEATS;
         self.request(out, Opcode::QueryCluster, |fbb| {
             QueryCluster::create(fbb, &QueryClusterArgs {})
         });
     }
 
     /// Appends a heartbeat, which is due each second.
-    pub(super) fn heartbeat(&mut self, topics: &Topics, out: &mut Vec<u8>) {
-        self.until_brokers = self.until_brokers.saturating_sub(1);
-        match self.told {
-            Some(told) if told.end == topics.end() => {
-                let (version, hash) = topics.state();
+    pub(super) fn heartbeat(&mut self, topics: &RegisteredTopics, out: &mut Vec<u8>) {
+        self.broker_query_countdown = self.broker_query_countdown.saturating_sub(1);
+        match self.registration {
+            Some(sent) if sent.end == topics.next_sequence() => {
+                let (version, hash) = topics.version_and_hash();
                 self.request(out, Opcode::BrokerHeartbeat, |fbb| {
                     BrokerHeartbeat::create(fbb, &BrokerHeartbeatArgs { version, hash })
                 });
             }
-            _ if self.is_greeted() => {
+            _ if self.is_established() => {
                 self.request(out, Opcode::Ping, |fbb| Ping::create(fbb, &PingArgs { sent_ms: 0 }));
             }
             _ => {}
         }
     }
 
-    /// Appends that the broker leaves, perhaps for good. Returns false if it was not registered.
-    pub(super) fn leave(&mut self, for_good: bool, out: &mut Vec<u8>) -> bool {
-        let registered = self.told.take().is_some();
+    /// Appends an `UnregisterBroker` request. Returns false if the broker was not registered.
+    pub(super) fn unregister(&mut self, permanently: bool, out: &mut Vec<u8>) -> bool {
+        let registered = self.registration.take().is_some();
         if registered {
             self.request(out, Opcode::UnregisterBroker, |fbb| {
-                UnregisterBroker::create(fbb, &UnregisterBrokerArgs { for_good })
+                UnregisterBroker::create(fbb, &UnregisterBrokerArgs { for_good: permanently })
             });
         }
         registered
     }
 
-    /// Takes a frame. An error ends the connection.
-    pub(super) fn receive(
+    /// Handles a frame from the name server. An error closes the connection.
+    pub(super) fn handle_frame(
         &mut self,
         frame: &Frame<'_>,
         out: &mut Vec<u8>,
-    ) -> Result<Received, String> {
-        if !self.is_greeted() {
-            return self.greet(frame, out);
+    ) -> Result<NamesrvEvent, String> {
+        if !self.is_established() {
+            return self.handle_handshake(frame, out);
         }
         let Some(opcode) = frame.header.opcode() else {
-            return Err(refusal(frame, "the connection"));
+            return Err(rejection_message(frame, "the connection"));
         };
         if frame.header.status() != Status::Ok {
-            let fault = refusal(frame, opcode.name());
+            let message = rejection_message(frame, opcode.name());
             if opcode == Opcode::QueryCluster {
-                tracing::warn!("{fault}");
-                return Ok(Received::Brokers(Vec::new()));
+                tracing::warn!("{message}");
+                return Ok(NamesrvEvent::Brokers(Vec::new()));
             }
             if opcode == Opcode::QueryRoute {
                 // The registration is still useful without routes.
-                tracing::warn!("{fault}");
-                return Ok(Received::Nothing);
+                tracing::warn!("{message}");
+                return Ok(NamesrvEvent::Nothing);
             }
-            return Err(fault);
+            return Err(message);
         }
-        let unreadable = |error| format!("the response to {} is malformed: {error}", opcode.name());
+        let malformed = |error| format!("the response to {} is malformed: {error}", opcode.name());
         match opcode {
             Opcode::RegisterBroker | Opcode::BrokerChanges | Opcode::BrokerHeartbeat => {
-                let answer = frame::read_table::<BrokerAnswer>(frame.table).map_err(unreadable)?;
+                let response = frame::read_table::<BrokerAnswer>(frame.table).map_err(malformed)?;
                 let correlation = frame.header.correlation.get();
-                let counts = self.told.is_some_and(|told| correlation >= told.since);
-                if answer.need_full() && counts {
-                    self.told = None;
+                let is_current =
+                    self.registration.is_some_and(|sent| correlation >= sent.first_correlation);
+                if response.need_full() && is_current {
+                    self.registration = None;
                 }
-                Ok(Received::Accepted)
+                Ok(NamesrvEvent::Accepted)
             }
             Opcode::QueryRoute | Opcode::RouteChanged => {
-                let answer =
-                    frame::read_large_table::<RouteAnswer>(frame.table).map_err(unreadable)?;
-                let topics = answer.topics().into_iter().flatten();
-                Ok(Received::Routes(topics.map(|topic| route_of(&topic)).collect()))
+                let response =
+                    frame::read_large_table::<RouteAnswer>(frame.table).map_err(malformed)?;
+                let topics = response.topics().into_iter().flatten();
+                Ok(NamesrvEvent::Routes(topics.map(|topic| decode_route(&topic)).collect()))
             }
             Opcode::QueryCluster => {
-                let answer = frame::read_large_table::<QueryClusterAnswer>(frame.table)
-                    .map_err(unreadable)?;
-                let connected = answer.brokers().into_iter().flatten().map(|it| (it, true));
+                let response = frame::read_large_table::<QueryClusterAnswer>(frame.table)
+                    .map_err(malformed)?;
+                let connected = response.brokers().into_iter().flatten().map(|it| (it, true));
                 let all =
-                    connected.chain(answer.away().into_iter().flatten().map(|it| (it, false)));
-                let known = all.map(|(broker, is_connected)| Known {
+                    connected.chain(response.away().into_iter().flatten().map(|it| (it, false)));
+                let known = all.map(|(broker, is_connected)| ListedBroker {
                     cluster: broker.cluster().unwrap_or_default().to_owned(),
                     broker: broker.broker().to_owned(),
                     address: broker.address().to_owned(),
                     instance: broker.instance(),
                     is_master: is_connected && broker.broker_id() == 0,
                 });
-                Ok(Received::Brokers(known.collect()))
+                Ok(NamesrvEvent::Brokers(known.collect()))
             }
-            _ => Ok(Received::Nothing),
+            _ => Ok(NamesrvEvent::Nothing),
         }
     }
 
-    fn greet(&mut self, frame: &Frame<'_>, out: &mut Vec<u8>) -> Result<Received, String> {
-        let server = self.handshake.take(frame, out).map_err(|error| error.to_string())?;
+    fn handle_handshake(
+        &mut self,
+        frame: &Frame<'_>,
+        out: &mut Vec<u8>,
+    ) -> Result<NamesrvEvent, String> {
+        let server =
+            self.handshake.handle_response(frame, out).map_err(|error| error.to_string())?;
         let &ServerHello { instance, frame_bytes_max, features, .. } = server;
-        if !self.is_greeted() {
-            return Ok(Received::Nothing);
+        if !self.is_established() {
+            return Ok(NamesrvEvent::Nothing);
         }
         self.topic_bytes = TOPIC_BYTES.min(frame_bytes_max as usize / 4 * 3);
-        self.users_told = (features & frame::FEATURE_AUTHENTICATE != 0).then_some(0);
-        Ok(Received::Greeted { instance, features })
+        self.users_sent = (features & frame::FEATURE_AUTHENTICATE != 0).then_some(0);
+        Ok(NamesrvEvent::HandshakeDone { instance, features })
     }
 
-    fn register(&mut self, config: &ControlConfig, topics: &Topics, out: &mut Vec<u8>) {
-        let (version, hash) = topics.state();
+    fn register(&mut self, config: &ControlConfig, topics: &RegisteredTopics, out: &mut Vec<u8>) {
+        let (version, hash) = topics.version_and_hash();
         let all: Vec<_> = topics.all().collect();
-        let mut frames = split(&all, self.topic_bytes).into_iter();
-        self.told = Some(Told { end: topics.end(), version, since: self.correlation + 1 });
+        let mut frames = split_into_frames(&all, self.topic_bytes).into_iter();
+        self.registration = Some(SentRegistration {
+            end: topics.next_sequence(),
+            version,
+            first_correlation: self.correlation + 1,
+        });
         let first = frames.next().unwrap_or_default();
         self.request(out, Opcode::RegisterBroker, |fbb| {
             let cluster = Some(fbb.create_string(&config.cluster));
             let broker = Some(fbb.create_string(&config.broker));
             let address = Some(fbb.create_string(&config.advertise));
-            let topics = Some(registrations(fbb, first));
-            let (broker_id, instance, shards) = (config.broker_id, config.instance, config.shards);
+            let topics = Some(encode_registrations(fbb, first));
+            let broker_id = config.broker_id;
+            let instance = config.instance;
+            let shards = config.shards;
             let args = RegisterBrokerArgs {
                 cluster,
                 broker,
@@ -283,29 +299,39 @@ impl Session {
                 version,
                 hash,
                 topics,
-                data: config.data,
+                data: config.data_dir_id,
             };
             RegisterBroker::create(fbb, &args)
         });
         for rest in frames {
-            self.change_frame(version, (version, hash), rest, out);
+            self.append_change_frame(version, (version, hash), rest, out);
         }
     }
 
-    fn changes(&mut self, config: &ControlConfig, told: Told, topics: &Topics, out: &mut Vec<u8>) {
-        let changes: Option<Vec<_>> = topics.since(told.end).map(Iterator::collect);
+    fn append_changes(
+        &mut self,
+        config: &ControlConfig,
+        sent: SentRegistration,
+        topics: &RegisteredTopics,
+        out: &mut Vec<u8>,
+    ) {
+        let changes: Option<Vec<_>> = topics.changes_since(sent.end).map(Iterator::collect);
         // The hash is that of the table after all changes, so they go into one frame or not at all.
-        match changes.filter(|changes| split(changes, self.topic_bytes).len() == 1) {
+        match changes.filter(|changes| split_into_frames(changes, self.topic_bytes).len() == 1) {
             None => self.register(config, topics, out),
             Some(changes) => {
-                let state = topics.state();
-                self.change_frame(told.version, state, &changes, out);
-                self.told = Some(Told { end: topics.end(), version: state.0, ..told });
+                let state = topics.version_and_hash();
+                self.append_change_frame(sent.version, state, &changes, out);
+                self.registration = Some(SentRegistration {
+                    end: topics.next_sequence(),
+                    version: state.0,
+                    ..sent
+                });
             }
         }
     }
 
-    fn change_frame(
+    fn append_change_frame(
         &mut self,
         from_version: u64,
         (version, hash): (u64, u64),
@@ -313,7 +339,7 @@ impl Session {
         out: &mut Vec<u8>,
     ) {
         self.request(out, Opcode::BrokerChanges, |fbb| {
-            let topics = Some(registrations(fbb, changes));
+            let topics = Some(encode_registrations(fbb, changes));
             let args = BrokerChangesArgs { from_version, version, hash, topics };
             BrokerChanges::create(fbb, &args)
         });
@@ -330,31 +356,35 @@ impl Session {
     }
 }
 
-/// Cuts the list so that the topics of each part fit into a frame.
-fn split<'a>(topics: &'a [&'a TopicChange], bytes: usize) -> Vec<&'a [&'a TopicChange]> {
+/// Splits the list so that the topics of each part fit into a frame.
+fn split_into_frames<'a>(
+    topics: &'a [&'a TopicChange],
+    bytes: usize,
+) -> Vec<&'a [&'a TopicChange]> {
     let mut frames = Vec::new();
-    let (mut start, mut taken) = (0, 0);
-    for (at, topic) in topics.iter().enumerate() {
-        // Vector slot, table, vtable, string with its length and padding: 64 is the most.
+    let mut start = 0;
+    let mut used = 0;
+    for (index, topic) in topics.iter().enumerate() {
+        // Vector slot, table, vtable, string with its length and padding: at most 64 bytes.
         let layout = topic.settings.layout.as_ref().map_or(0, |layout| 16 + layout.encoded_bytes());
-        let needs =
+        let size =
             64 + topic.settings.name.len() + layout + topic.settings.places().encoded_bytes();
-        if taken + needs > bytes && at > start {
-            frames.push(&topics[start..at]);
-            (start, taken) = (at, 0);
+        if used + size > bytes && index > start {
+            frames.push(&topics[start..index]);
+            (start, used) = (index, 0);
         }
-        taken += needs;
+        used += size;
     }
     frames.push(&topics[start..]);
     frames
 }
 
-type Registrations<'a> = WIPOffset<Vector<'a, ForwardsUOffset<TopicRegistration<'a>>>>;
+type TopicRegistrationVector<'a> = WIPOffset<Vector<'a, ForwardsUOffset<TopicRegistration<'a>>>>;
 
-fn registrations(
+fn encode_registrations(
     fbb: &mut FlatBufferBuilder<'static>,
     changes: &[&TopicChange],
-) -> Registrations<'static> {
+) -> TopicRegistrationVector<'static> {
     let mut list = Vec::with_capacity(changes.len());
     for change in changes {
         let settings = &change.settings;
@@ -376,7 +406,7 @@ fn registrations(
     fbb.create_vector(&list)
 }
 
-fn route_of(topic: &TopicRoute<'_>) -> (String, Vec<BrokerRoute>) {
+fn decode_route(topic: &TopicRoute<'_>) -> (String, Vec<BrokerRoute>) {
     let brokers = topic.brokers().into_iter().flatten();
     let routes = brokers.filter(|route| route.shards() > 0).map(|route| BrokerRoute {
         broker: route.broker().to_owned(),
@@ -388,6 +418,6 @@ fn route_of(topic: &TopicRoute<'_>) -> (String, Vec<BrokerRoute>) {
     (topic.topic().to_owned(), routes.collect())
 }
 
-fn refusal(frame: &Frame<'_>, what: &str) -> String {
-    format!("{what} was refused with {}: {}", frame.header.status(), reason(frame))
+fn rejection_message(frame: &Frame<'_>, what: &str) -> String {
+    format!("{what} was refused with {}: {}", frame.header.status(), error_message(frame))
 }

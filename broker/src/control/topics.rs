@@ -1,4 +1,4 @@
-//! The broker's topics for the name servers: plain data.
+//! The topic table that the broker registers at the name servers. Does no I/O.
 //!
 //! Invariants:
 //! - `hash` is the wrapping sum of `route_hash` over the existing topics, updated with each change;
@@ -9,21 +9,22 @@ use ringmq_core::route::TopicChange;
 use ringmq_schema::placement::route_hash;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Most changes that are kept. A link that lacks more sends the whole table.
+/// Maximum number of changes kept. A link that is further behind sends the whole table.
 const CHANGES_KEPT: usize = 4_096;
 
-/// See the module.
+/// The broker's topics and their recent changes, for full or incremental registration at name
+/// servers.
 #[derive(Debug, Default)]
-pub(crate) struct Topics {
+pub(crate) struct RegisteredTopics {
     live: BTreeMap<String, TopicChange>,
     version: u64,
     hash: u64,
     recent: VecDeque<TopicChange>,
-    /// Number of the change after the newest.
-    end: u64,
+    /// Sequence number of the next change.
+    next_sequence: u64,
 }
 
-impl Topics {
+impl RegisteredTopics {
     pub(crate) fn apply(&mut self, change: TopicChange) {
         let name = &change.settings.name;
         let before = self.live.get(name);
@@ -32,16 +33,16 @@ impl Topics {
             return;
         }
         if let Some(before) = before {
-            self.hash = self.hash.wrapping_sub(hash_of(before));
+            self.hash = self.hash.wrapping_sub(topic_hash(before));
         }
         if change.deleted {
             self.live.remove(name);
         } else {
-            self.hash = self.hash.wrapping_add(hash_of(&change));
+            self.hash = self.hash.wrapping_add(topic_hash(&change));
             self.live.insert(name.clone(), change.clone());
         }
         self.version = self.version.max(change.version);
-        self.end += 1;
+        self.next_sequence += 1;
         self.recent.push_back(change);
         if self.recent.len() > CHANGES_KEPT {
             self.recent.pop_front();
@@ -49,13 +50,13 @@ impl Topics {
     }
 
     /// Returns the version and the hash of the table.
-    pub(crate) fn state(&self) -> (u64, u64) {
+    pub(crate) fn version_and_hash(&self) -> (u64, u64) {
         (self.version, self.hash)
     }
 
-    /// Returns the number of the change after the newest.
-    pub(crate) fn end(&self) -> u64 {
-        self.end
+    /// Returns the sequence number of the next change.
+    pub(crate) fn next_sequence(&self) -> u64 {
+        self.next_sequence
     }
 
     pub(crate) fn all(&self) -> impl Iterator<Item = &TopicChange> {
@@ -72,14 +73,14 @@ impl Topics {
     }
 
     /// Returns the changes from number `from` on, or `None` if they are no longer kept.
-    pub(crate) fn since(&self, from: u64) -> Option<impl Iterator<Item = &TopicChange>> {
-        let missing = usize::try_from(self.end.checked_sub(from)?).ok()?;
+    pub(crate) fn changes_since(&self, from: u64) -> Option<impl Iterator<Item = &TopicChange>> {
+        let missing = usize::try_from(self.next_sequence.checked_sub(from)?).ok()?;
         let skip = self.recent.len().checked_sub(missing)?;
         Some(self.recent.iter().skip(skip))
     }
 }
 
-fn hash_of(topic: &TopicChange) -> u64 {
+fn topic_hash(topic: &TopicChange) -> u64 {
     let s = &topic.settings;
     let queues = (s.read_queues, s.write_queues);
     let kind = (s.permission, s.message_type);
@@ -113,37 +114,37 @@ pub(crate) mod tests {
 
     #[test]
     fn the_hash_follows_every_change() {
-        let mut topics = Topics::default();
+        let mut topics = RegisteredTopics::default();
         topics.apply(change("a", 1, 1, false));
-        let one = topics.state();
+        let one = topics.version_and_hash();
         topics.apply(change("b", 2, 2, false));
         topics.apply(change("b", 2, 3, true));
-        assert_eq!(topics.state(), (3, one.1));
+        assert_eq!(topics.version_and_hash(), (3, one.1));
         topics.apply(change("a", 1, 4, true));
-        assert_eq!(topics.state(), (4, 0));
+        assert_eq!(topics.version_and_hash(), (4, 0));
         assert_eq!(topics.all().count(), 0);
     }
 
     #[test]
-    fn a_late_deletion_does_not_hit_the_topic_made_again() {
-        let mut topics = Topics::default();
+    fn a_late_deletion_does_not_affect_a_recreated_topic() {
+        let mut topics = RegisteredTopics::default();
         topics.apply(change("a", 2, 5, false));
-        let before = topics.state();
+        let before = topics.version_and_hash();
         topics.apply(change("a", 1, 4, true));
-        assert_eq!(topics.state(), before);
-        assert_eq!(topics.end(), 1);
+        assert_eq!(topics.version_and_hash(), before);
+        assert_eq!(topics.next_sequence(), 1);
     }
 
     #[test]
     fn only_the_newest_changes_are_kept() {
-        let mut topics = Topics::default();
+        let mut topics = RegisteredTopics::default();
         let total = CHANGES_KEPT as u64 + 10;
         for version in 1..=total {
             topics.apply(change("a", 1, version, false));
         }
-        assert!(topics.since(9).is_none());
-        assert_eq!(topics.since(10).unwrap().count(), CHANGES_KEPT);
-        assert_eq!(topics.since(total).unwrap().count(), 0);
-        assert!(topics.since(total + 1).is_none());
+        assert!(topics.changes_since(9).is_none());
+        assert_eq!(topics.changes_since(10).unwrap().count(), CHANGES_KEPT);
+        assert_eq!(topics.changes_since(total).unwrap().count(), 0);
+        assert!(topics.changes_since(total + 1).is_none());
     }
 }

@@ -1,4 +1,4 @@
-//! The broker's users for the name servers.
+//! The user table that the broker sends to the name servers.
 //!
 //! Invariant: changes are numbered as they come, so that each link sends those that it has not sent yet.
 
@@ -7,48 +7,50 @@ use ringmq_schema::access::{ShareUsers, ShareUsersArgs, UserChangeArgs};
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use std::collections::BTreeMap;
 
-/// Most users in one request.
-const PAGE: usize = 100;
+/// Maximum number of users in one request.
+const PAGE_USERS_MAX: usize = 100;
 /// A request ends before its entries have this many bytes.
 const PAGE_ENTRIES_BYTES: usize = 2 * ringmq_schema::entries::ENTRIES_BYTES_MAX;
 
-/// See the module.
+/// The latest change of each user, numbered so that links can send them incrementally.
 #[derive(Debug, Default)]
-pub(super) struct Users {
-    /// By name, with the number of its last change.
+pub(super) struct UserChangeLog {
+    /// By user name: the last change and its sequence number.
     all: BTreeMap<String, (u64, UserChange)>,
     /// Number of the newest change.
-    last: u64,
+    last_sequence: u64,
 }
 
-impl Users {
+impl UserChangeLog {
     pub(super) fn apply(&mut self, change: UserChange) {
-        self.last += 1;
-        self.all.insert(change.name.clone(), (self.last, change));
+        self.last_sequence += 1;
+        self.all.insert(change.name.clone(), (self.last_sequence, change));
     }
 
     /// Number of the newest change.
-    pub(super) fn last(&self) -> u64 {
-        self.last
+    pub(super) fn last_sequence(&self) -> u64 {
+        self.last_sequence
     }
 
-    /// The next changes after number `told`, in order, and the number of the last of them.
-    pub(super) fn after(&self, told: u64) -> (Vec<&UserChange>, u64) {
-        let mut news: Vec<_> = self.all.values().filter(|(number, _)| *number > told).collect();
-        news.sort_unstable_by_key(|(number, _)| *number);
+    /// Returns the next page of changes after `last_sent`, in order, and the sequence number of the
+    /// last of them.
+    pub(super) fn changes_after(&self, last_sent: u64) -> (Vec<&UserChange>, u64) {
+        let mut unsent: Vec<_> =
+            self.all.values().filter(|(sequence, _)| *sequence > last_sent).collect();
+        unsent.sort_unstable_by_key(|(sequence, _)| *sequence);
         let mut bytes = 0;
-        let fitting = news.iter().take(PAGE).take_while(|(_, change)| {
+        let fitting = unsent.iter().take(PAGE_USERS_MAX).take_while(|(_, change)| {
             bytes += change.entries.to_bytes().len();
             bytes < PAGE_ENTRIES_BYTES
         });
-        news.truncate(fitting.count().max(1));
-        let last = news.last().map_or(self.last, |(number, _)| *number);
-        (news.into_iter().map(|(_, change)| change).collect(), last)
+        unsent.truncate(fitting.count().max(1));
+        let last = unsent.last().map_or(self.last_sequence, |(sequence, _)| *sequence);
+        (unsent.into_iter().map(|(_, change)| change).collect(), last)
     }
 }
 
-/// Writes the request that tells a name server of them.
-pub(super) fn write(
+/// Encodes a `ShareUsers` request with these changes.
+pub(super) fn encode_share_users(
     fbb: &mut FlatBufferBuilder<'static>,
     changes: &[&UserChange],
     complete: bool,

@@ -2,40 +2,45 @@
 //!
 //! Invariants:
 //! - no log is changed or deleted;
-//! - a lost shard gets a new log ID, so its old files are refused if the disk returns;
+//! - a lost shard gets a new log ID, so its old files are rejected if the disk returns;
 //! - the broker refuses the directory until the last step, and an interrupted run can be repeated.
 
-use super::{DataDir, IDENTITY, Identity, lock, log_ids, parse, random_id, store};
-use crate::directory::{make_private, replace_file, sync_directory, sync_names_above};
+use super::{
+    DataDir, DataDirIdentity, IDENTITY, lock, parse_identity, parse_log_ids, random_id,
+    write_identity,
+};
+use crate::directory::{create_private_dir, replace_file, sync_ancestors, sync_directory};
 use crate::disk::names::STAGING_RING;
-use crate::shard_folders::{self, COMPLETE, IDENTITY_COPY, folders_in, has_files, name};
+use crate::shard_dirs::{self, COMPLETE, IDENTITY_COPY, has_files, shard_dir_name, shard_dirs_in};
 use anyhow::{Context, bail, ensure};
-use ringmq_core::Format;
+use ringmq_core::DataFormat;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-/// What is left of a stopped broker. It holds the locks of its directories.
+/// A plan for restarting a stopped broker with its surviving shards. It holds the locks of its
+/// directories.
 #[derive(Debug)]
-pub struct Salvage {
+pub struct SalvagePlan {
     /// The shards without a log.
     pub lost_shards: Vec<u16>,
     /// The data directory itself is lost, with the settings that were changed at run time.
     pub is_directory_lost: bool,
     path: PathBuf,
-    identity: Identity,
-    /// Folders that need a link in the data directory.
+    identity: DataDirIdentity,
+    /// Shard directories that need a symlink in the data directory.
     unlinked: BTreeMap<u16, PathBuf>,
     _locks: Vec<File>,
 }
 
 impl DataDir {
-    /// Gives each shard on a further disk what [`Salvage`] needs if the data directory is lost.
+    /// Copies the identity to each shard on an extra disk, which [`SalvagePlan`] needs if the data
+    /// directory is lost.
     pub(super) fn copy_identity(&self) -> anyhow::Result<()> {
         let text = toml::to_string(&self.identity)?;
-        let folders = (0..self.shards()).map(|shard| self.shard_path(shard));
-        for copy in folders.filter(|it| it.is_symlink()).map(|it| it.join(IDENTITY_COPY)) {
+        let dirs = (0..self.shards()).map(|shard| self.shard_path(shard));
+        for copy in dirs.filter(|it| it.is_symlink()).map(|it| it.join(IDENTITY_COPY)) {
             if !fs::read_to_string(&copy).is_ok_and(|found| found == text) {
                 replace_file(&copy, &text)?;
             }
@@ -44,41 +49,41 @@ impl DataDir {
     }
 }
 
-impl Salvage {
+impl SalvagePlan {
     /// Finds the shards of the data directory at `path`, also in the `extra` directories.
-    pub fn plan(path: &Path, extra: &[PathBuf]) -> anyhow::Result<Salvage> {
-        let mut folders = Vec::new();
+    pub fn plan(path: &Path, extra: &[PathBuf]) -> anyhow::Result<SalvagePlan> {
+        let mut dirs = Vec::new();
         for directory in extra {
             let cannot = || format!("cannot find {}", directory.display());
-            let before = folders.len();
-            folders.extend(folders_in(&fs::canonicalize(directory).with_context(cannot)?));
+            let before = dirs.len();
+            dirs.extend(shard_dirs_in(&fs::canonicalize(directory).with_context(cannot)?));
             ensure!(
-                folders.len() > before,
+                dirs.len() > before,
                 "{} has no folder shard-NNNN with a log",
                 directory.display()
             );
         }
         let is_directory_lost = !DataDir::exists(path);
-        let mut identity = match folders.first() {
-            _ if !is_directory_lost => read(&path.join(IDENTITY))?,
+        let mut identity = match dirs.first() {
+            _ if !is_directory_lost => read_identity(&path.join(IDENTITY))?,
             // The format may have been raised after the copy was written.
-            Some(folder) => Identity {
-                format: Format::NEWEST.0,
-                oldest_release: Some(Format::NEWEST.oldest_release().to_owned()),
-                ..read(&folder.join(IDENTITY_COPY))?
+            Some(dir) => DataDirIdentity {
+                format: DataFormat::NEWEST.0,
+                oldest_release: Some(DataFormat::NEWEST.oldest_release().to_owned()),
+                ..read_identity(&dir.join(IDENTITY_COPY))?
             },
             None => bail!(
                 "{} has no {IDENTITY}: name the directories on the other disks after it",
                 path.display()
             ),
         };
-        make_private(path)?;
+        create_private_dir(path)?;
         let path = fs::canonicalize(path)?;
         let mut locks = vec![lock(&path)?];
         let mut unlinked = BTreeMap::new();
-        for folder in folders {
-            let copy = read(&folder.join(IDENTITY_COPY))?;
-            let shard = (0..identity.shards).find(|shard| folder.ends_with(name(*shard)));
+        for dir in dirs {
+            let copy = read_identity(&dir.join(IDENTITY_COPY))?;
+            let shard = (0..identity.shards).find(|shard| dir.ends_with(shard_dir_name(*shard)));
             let is_ours = |shard: &u16| {
                 copy.log_ids.get(usize::from(*shard)) == identity.log_ids.get(usize::from(*shard))
                     && copy.broker_id == identity.broker_id
@@ -86,22 +91,22 @@ impl Salvage {
             let Some(shard) = shard.filter(is_ours) else {
                 bail!(
                     "{} is no shard of broker {}, or was given up",
-                    folder.display(),
+                    dir.display(),
                     identity.broker
                 );
             };
-            if let Some(other) = unlinked.insert(shard, folder.clone()) {
+            if let Some(other) = unlinked.insert(shard, dir.clone()) {
                 bail!(
                     "{} and {} are both shard {shard}: move the unused one away",
                     other.display(),
-                    folder.display()
+                    dir.display()
                 );
             }
-            locks.push(shard_folders::lock(&folder)?);
+            locks.push(shard_dirs::lock(&dir)?);
         }
         let mut lost_shards = Vec::new();
         for shard in 0..identity.shards {
-            if has_log(&path.join(name(shard)))? {
+            if has_log(&path.join(shard_dir_name(shard)))? {
                 unlinked.remove(&shard);
             } else if !unlinked.contains_key(&shard) {
                 lost_shards.push(shard);
@@ -113,31 +118,32 @@ impl Salvage {
             "no shard of {} has a log",
             path.display()
         );
-        Ok(Salvage { lost_shards, is_directory_lost, path, identity, unlinked, _locks: locks })
+        Ok(SalvagePlan { lost_shards, is_directory_lost, path, identity, unlinked, _locks: locks })
     }
 
-    /// Gives up the lost shards. Their empty successors are in the data directory.
+    /// Replaces the lost shards with empty ones in the data directory, and links the surviving
+    /// ones.
     pub fn apply(&self) -> anyhow::Result<()> {
         for shard in self.lost_shards.iter().chain(self.unlinked.keys()) {
-            let entry = self.path.join(name(*shard));
+            let entry = self.path.join(shard_dir_name(*shard));
             let replace = || {
                 if entry.is_symlink() {
                     fs::remove_file(&entry)?;
                 }
-                // It would keep the new log from starting.
+                // An old staging ring would prevent the new log from starting.
                 let ring = entry.join(STAGING_RING);
                 if ring.exists() {
                     fs::remove_file(ring)?;
                 }
                 match self.unlinked.get(shard) {
-                    Some(folder) => std::os::unix::fs::symlink(folder, &entry),
+                    Some(dir) => std::os::unix::fs::symlink(dir, &entry),
                     None => fs::create_dir_all(&entry),
                 }
             };
             replace().with_context(|| format!("cannot replace {}", entry.display()))?;
         }
-        sync_names_above(&self.path.join(IDENTITY))?;
-        store(&self.path, &self.identity)?;
+        sync_ancestors(&self.path.join(IDENTITY))?;
+        write_identity(&self.path, &self.identity)?;
         let complete = self.path.join(COMPLETE);
         if !self.lost_shards.is_empty() && complete.exists() {
             fs::remove_file(&complete)
@@ -147,20 +153,21 @@ impl Salvage {
     }
 }
 
-fn read(file: &Path) -> anyhow::Result<Identity> {
+fn read_identity(file: &Path) -> anyhow::Result<DataDirIdentity> {
     let text =
         fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
-    let identity = parse(&text, file)?;
-    log_ids(&identity, file)?;
+    let identity = parse_identity(&text, file)?;
+    parse_log_ids(&identity, file)?;
     Ok(identity)
 }
 
-/// A folder that cannot be read may have a log: its disk must be unmounted to give it up.
-fn has_log(folder: &Path) -> anyhow::Result<bool> {
-    match fs::read_dir(folder) {
+/// Whether the directory has a log. An unreadable one may have a log, so it is an error: unmount
+/// its disk to abandon it.
+fn has_log(dir: &Path) -> anyhow::Result<bool> {
+    match fs::read_dir(dir) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
-            bail!("cannot read {}: {error}. If its disk has failed, unmount it", folder.display())
+            bail!("cannot read {}: {error}. If its disk has failed, unmount it", dir.display())
         }
-        _ => Ok(has_files(folder)),
+        _ => Ok(has_files(dir)),
     }
 }

@@ -1,58 +1,62 @@
-//! Restores the length of segments that were cut short, before the log is read.
+//! Restores the length of segments that were truncated, before the log is read.
 //!
-//! The lost bytes are replaced by zeros. Recovery treats them as a torn tail, or as damage in the
-//! interior, which it reports. So a file that lost its end costs only the messages in that part.
+//! The lost bytes are replaced by zeros. Recovery treats them as a torn tail, or as corruption in
+//! the interior, which it reports. So a file that lost its end costs only the messages in that
+//! part.
 //!
 //! Invariants:
 //! - a file only grows, and its content never changes;
 //! - a replica gets zeros for a missing file of known length, and repairs them from another replica.
 //!   Without that file it would, as the master, make the others delete their copies;
-//! - no other missing file is replaced: the folder is refused as it is, so that the file can be restored.
+//! - no other missing file is replaced: the directory is rejected unchanged, so that the file can
+//!   be restored.
 
 use super::markers;
-use super::names::{REPLICA_PAGE, failed, file_name, index_base_of, index_name, start_name};
-use ringmq_core::index::{Header, PAGE_BYTES};
+use super::names::{REPLICA_PAGE, disk_error, file_name, index_base_of, index_name, start_name};
+use ringmq_core::index::{IndexHeader, PAGE_BYTES};
 use ringmq_core::{BLOCK_BYTES, DiskError, SegmentFile, ShardConfig};
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// Most adjoining segments that a replica replaces. A file's name may have any number.
+/// Maximum number of adjacent missing segments that a replica replaces. A file name can claim any
+/// position.
 const MISSING_MAX: usize = 1 << 16;
 
 /// Restores the lengths of these segments, in the order of the log.
 pub(super) fn restore(
-    folder: &Path,
+    dir: &Path,
     segments: &mut Vec<SegmentFile>,
     config: &ShardConfig,
 ) -> Result<(), DiskError> {
     let original = |at: usize| SegmentFile {
         base: segments[at].base,
-        bytes: original_bytes(folder, &segments[at..], config).max(segments[at].bytes),
+        bytes: original_bytes(dir, &segments[at..], config).max(segments[at].bytes),
     };
     let mut originals: Vec<SegmentFile> = (0..segments.len()).map(original).collect();
-    if is_replica(folder) {
-        let missing = missing_segments(folder, &originals, config);
-        originals.extend(missing.map_err(|e| failed(format!("list {}", folder.display()), e))?);
+    if is_replica(dir) {
+        let missing = missing_segments(dir, &originals, config);
+        originals.extend(missing.map_err(|e| disk_error(format!("list {}", dir.display()), e))?);
         originals.sort_by_key(|segment| segment.base);
     }
-    check_complete(folder, &originals)?;
-    // From the end, so that after a crash the next segment tells the length of a new file.
+    check_complete(dir, &originals)?;
+    // Go backwards, so that after a crash the next segment gives the length of a new file.
     for &SegmentFile { base, bytes: was } in originals.iter().rev() {
         let found = segments.binary_search_by_key(&base, |segment| segment.base);
         let bytes = found.map_or(0, |at| segments[at].bytes);
         if was == bytes {
             continue;
         }
-        let path = folder.join(file_name(base));
+        let path = dir.join(file_name(base));
         let grow = || {
             let file = OpenOptions::new().write(true).create(true).truncate(false).open(&path)?;
             file.set_len(was)?;
             file.sync_all()?;
-            File::open(folder)?.sync_all()
+            File::open(dir)?.sync_all()
         };
-        grow()
-            .map_err(|error| failed(format!("restore the length of {}", path.display()), error))?;
+        grow().map_err(|error| {
+            disk_error(format!("restore the length of {}", path.display()), error)
+        })?;
         tracing::error!(
             file = %path.display(), bytes, was,
             "a segment was truncated or removed: the missing part is replaced with zeros, and its \
@@ -63,31 +67,31 @@ pub(super) fn restore(
     Ok(())
 }
 
-fn is_replica(folder: &Path) -> bool {
-    folder.join(REPLICA_PAGE).exists()
+fn is_replica(dir: &Path) -> bool {
+    dir.join(REPLICA_PAGE).exists()
 }
 
 /// Returns the segments that are missing before or between these, where their lengths are known.
 fn missing_segments(
-    folder: &Path,
+    dir: &Path,
     segments: &[SegmentFile],
     config: &ShardConfig,
 ) -> std::io::Result<Vec<SegmentFile>> {
     let Some(first) = segments.first() else { return Ok(Vec::new()) };
-    let adjoins = |base: &u64| indexed_bytes(folder, *base) == first.base.checked_sub(*base);
-    let indexed = markers::bases(folder, index_base_of)?.into_iter();
+    let adjoins = |base: &u64| indexed_bytes(dir, *base) == first.base.checked_sub(*base);
+    let indexed = markers::list_bases(dir, index_base_of)?.into_iter();
     let indexed = indexed.filter(|base| *base < first.base).filter(adjoins);
-    let start = indexed.chain(markers::start(folder)?).min().unwrap_or(first.base);
+    let start = indexed.chain(markers::recorded_start(dir)?).min().unwrap_or(first.base);
     let ends = segments.iter().map(|segment| segment.base + segment.bytes);
     let mut missing = Vec::new();
     for (mut base, next) in [start].into_iter().chain(ends).zip(segments) {
         let mut gap = Vec::new();
         while base < next.base && gap.len() < MISSING_MAX {
-            let bytes = indexed_bytes(folder, base).unwrap_or(config.segment_bytes_at(base));
+            let bytes = indexed_bytes(dir, base).unwrap_or(config.segment_bytes_at(base));
             gap.push(SegmentFile { base, bytes });
             base = base.saturating_add(bytes);
         }
-        // Otherwise the segments were made with other settings.
+        // If the sizes do not add up to the gap, the segments were created with other settings.
         if base == next.base {
             missing.append(&mut gap);
         }
@@ -96,36 +100,40 @@ fn missing_segments(
 }
 
 /// Returns the length that the first of these segments had.
-fn original_bytes(folder: &Path, segments: &[SegmentFile], config: &ShardConfig) -> u64 {
+fn original_bytes(dir: &Path, segments: &[SegmentFile], config: &ShardConfig) -> u64 {
     let SegmentFile { base, bytes } = segments[0];
-    let reach = segments.get(1).map(|next| next.base - base);
-    let fits = |indexed: &u64| reach.is_none_or(|reach| *indexed <= reach);
-    if let Some(indexed) = indexed_bytes(folder, base).filter(fits) {
+    let distance_to_next = segments.get(1).map(|next| next.base - base);
+    let fits = |indexed: &u64| {
+        distance_to_next.is_none_or(|distance_to_next| *indexed <= distance_to_next)
+    };
+    if let Some(indexed) = indexed_bytes(dir, base).filter(fits) {
         return indexed;
     }
-    let is_blocks = bytes > 0 && bytes.is_multiple_of(BLOCK_BYTES as u64);
+    let is_block_aligned = bytes > 0 && bytes.is_multiple_of(BLOCK_BYTES as u64);
     let planned = config.segment_bytes_at(base);
-    match reach {
-        // The last segment may have any length if nothing else tells it.
-        None if is_blocks => bytes,
+    match distance_to_next {
+        // The last segment may have any length if nothing else determines it.
+        None if is_block_aligned => bytes,
         None => bytes.next_multiple_of(BLOCK_BYTES as u64).max(config.segment_bytes),
         // Segments grow with the log, so two early ones are shorter than one of the usual length.
-        Some(reach) if bytes == planned || reach > config.segment_bytes => bytes,
-        Some(reach) => reach,
+        Some(distance_to_next) if bytes == planned || distance_to_next > config.segment_bytes => {
+            bytes
+        }
+        Some(distance_to_next) => distance_to_next,
     }
 }
 
-/// Refuses a log that lacks a segment. At its ends a marker or an index shows that: a segment that is
-/// deleted in order loses these first.
-fn check_complete(folder: &Path, segments: &[SegmentFile]) -> Result<(), DiskError> {
+/// Rejects a log with a missing segment. At either end of the log, a leftover marker or index
+/// reveals that, because a regular deletion removes those first.
+fn check_complete(dir: &Path, segments: &[SegmentFile]) -> Result<(), DiskError> {
     let missing = |base: u64, otherwise: String| {
         let remedy = format!(
             "the segment is missing. Nothing was changed. Restore it from a backup; a replica can \
              instead start with an empty data directory, if another one has the log{otherwise}"
         );
-        Err(failed(format!("open {}", folder.join(file_name(base)).display()), remedy))
+        Err(disk_error(format!("open {}", dir.join(file_name(base)).display()), remedy))
     };
-    let by = |step: String| match is_replica(folder) {
+    let advice = |step: String| match is_replica(dir) {
         true => format!(
             ". Only if no replica has the segment, {step} to start without its messages: as the \
              master, this replica would make the others delete them too"
@@ -136,49 +144,53 @@ fn check_complete(folder: &Path, segments: &[SegmentFile]) -> Result<(), DiskErr
     if let Some(pair) = segments.windows(2).find(|pair| end(&pair[0]) < pair[1].base) {
         return missing(end(&pair[0]), String::new());
     }
-    let list = |error| failed(format!("list {}", folder.display()), error);
+    let list = |error| disk_error(format!("list {}", dir.display()), error);
     let is_lost = |start: &u64| segments.first().is_none_or(|first| first.base > *start);
-    if let Some(start) = markers::start(folder).map_err(list)?.filter(is_lost) {
+    if let Some(start) = markers::recorded_start(dir).map_err(list)?.filter(is_lost) {
         // A replica has a copy of the marker, so removing it is not enough.
-        let step = match segments.first().filter(|_| is_replica(folder)) {
+        let step = match segments.first().filter(|_| is_replica(dir)) {
             Some(first) => format!("create the empty file {}", start_name(first.base)),
             None => format!("remove {}", start_name(start)),
         };
-        return missing(start, by(step));
+        return missing(start, advice(step));
     }
     let Some((first, last)) = segments.first().zip(segments.last()) else { return Ok(()) };
-    for base in markers::bases(folder, index_base_of).map_err(list)? {
+    for base in markers::list_bases(dir, index_base_of).map_err(list)? {
         let is_outside = base < first.base || base == end(last);
-        let bytes = is_outside.then(|| indexed_bytes(folder, base)).flatten();
+        let bytes = is_outside.then(|| indexed_bytes(dir, base)).flatten();
         if bytes.is_some_and(|bytes| base > first.base || base + bytes == first.base) {
-            return missing(base, by(format!("remove {}", index_name(base))));
+            return missing(base, advice(format!("remove {}", index_name(base))));
         }
     }
     Ok(())
 }
 
 /// Returns the length of a segment according to its index.
-fn indexed_bytes(folder: &Path, base: u64) -> Option<u64> {
+fn indexed_bytes(dir: &Path, base: u64) -> Option<u64> {
     let mut page = [0; PAGE_BYTES];
-    let file = File::open(folder.join(index_name(base))).ok()?;
+    let file = File::open(dir.join(index_name(base))).ok()?;
     file.read_exact_at(&mut page, 0).ok()?;
-    Some(Header::read(&page, base).ok()?.bytes)
+    Some(IndexHeader::read(&page, base).ok()?.bytes)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::disk::names::base_of;
-    use ringmq_core::index::SegmentRows;
+    use ringmq_core::index::SegmentIndexRows;
 
     /// Segments of 8, 16 and 32 KiB, and then of 64 KiB.
     fn config() -> ShardConfig {
-        let (first_segment_bytes, segment_bytes) = (8192, 65_536);
+        let first_segment_bytes = 8192;
+        let segment_bytes = 65_536;
         ShardConfig { first_segment_bytes, segment_bytes, ..ShardConfig::new(0, 1, 7) }
     }
 
     /// Returns the lengths of these files after a start, or its error.
-    fn start(files: &[(u64, usize)], indexes: &[(u64, u64)]) -> Result<Vec<u64>, String> {
+    fn restored_lengths(
+        files: &[(u64, usize)],
+        indexes: &[(u64, u64)],
+    ) -> Result<Vec<u64>, String> {
         let dir = tempfile::tempdir().unwrap();
         let mut segments = Vec::new();
         for &(base, bytes) in files {
@@ -186,7 +198,8 @@ mod tests {
             segments.push(SegmentFile { base, bytes: bytes as u64 });
         }
         for &(base, bytes) in indexes {
-            let rows = SegmentRows { base, bytes, end: base + bytes, ..SegmentRows::default() };
+            let rows =
+                SegmentIndexRows { base, bytes, end: base + bytes, ..SegmentIndexRows::default() };
             std::fs::write(dir.path().join(index_name(base)), rows.encode()).unwrap();
         }
         let restored = restore(dir.path(), &mut segments, &config());
@@ -202,11 +215,11 @@ mod tests {
     }
 
     #[test]
-    fn what_was_cut_is_filled() {
+    fn truncated_segments_are_padded_with_zeros() {
         let files = [(0, 4096), (8192, 5000), (24_576, 0), (57_344, 100)];
-        assert_eq!(start(&files, &[(0, 8192)]).unwrap(), [8192, 16_384, 32_768, 65_536]);
+        assert_eq!(restored_lengths(&files, &[(0, 8192)]).unwrap(), [8192, 16_384, 32_768, 65_536]);
         // A last segment of whole blocks may have had this length from the start.
-        assert_eq!(start(&[(0, 8192), (8192, 4096)], &[]).unwrap(), [8192, 4096]);
+        assert_eq!(restored_lengths(&[(0, 8192), (8192, 4096)], &[]).unwrap(), [8192, 4096]);
     }
 
     #[test]
@@ -222,7 +235,7 @@ mod tests {
             let mut segments =
                 files.iter().map(|&(base, bytes)| SegmentFile { base, bytes }).collect();
             let restored = restore(dir.path(), &mut segments, &config()).ok();
-            assert_eq!(markers::bases(dir.path(), base_of).unwrap().len(), segments.len());
+            assert_eq!(markers::list_bases(dir.path(), base_of).unwrap().len(), segments.len());
             let length = |base| std::fs::metadata(dir.path().join(file_name(base))).unwrap().len();
             restored.map(|()| segments.iter().map(|s| length(s.base)).collect::<Vec<_>>())
         };
@@ -235,9 +248,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_named_and_not_filled() {
+    fn a_missing_segment_is_reported_and_not_replaced() {
         let is_missing = |files: &[(u64, usize)], indexes: &[(u64, u64)], base: u64| {
-            let error = start(files, indexes).unwrap_err();
+            let error = restored_lengths(files, indexes).unwrap_err();
             assert!(error.contains(&file_name(base)) && error.contains("is missing"), "{error}");
         };
         is_missing(&[(0, 8192), (24_576, 32_768)], &[(0, 8192)], 8192);
@@ -246,6 +259,6 @@ mod tests {
         is_missing(&[(8192, 16_384)], &[(0, 8192)], 0);
         is_missing(&[(0, 8192)], &[(8192, 16_384)], 8192);
         // This index is of a segment that expired long ago.
-        assert_eq!(start(&[(24_576, 32_768)], &[(0, 8192)]).unwrap(), [32_768]);
+        assert_eq!(restored_lengths(&[(24_576, 32_768)], &[(0, 8192)]).unwrap(), [32_768]);
     }
 }

@@ -1,17 +1,17 @@
-//! Blocks of the log in memory, as the device needs them.
+//! In-memory blocks of the log, aligned for direct I/O.
 //!
 //! Invariant: a block is exactly as long as the operation that uses it. Whole buffers are written,
 //! and a buffer that was trimmed cannot grow again.
 
 use glommio::io::DmaBuffer;
-use ringmq_core::{BLOCK_BYTES, Block, Memory, Slice, Stamp};
+use ringmq_core::{AppendStamp, BLOCK_BYTES, Block, BlockSlice, Memory};
 use std::rc::Rc;
 
 /// A block of the log in memory.
 #[derive(Debug)]
 pub(crate) struct LogBlock(Rc<DmaBuffer>);
 
-/// Makes blocks with the process's allocator, which uses their memory again.
+/// Allocates log blocks from the process's allocator, which recycles their memory.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BlockMemory;
 
@@ -37,7 +37,7 @@ pub(crate) fn new_buffer(bytes: usize) -> DmaBuffer {
 
 impl LogBlock {
     /// Returns the buffer for the device.
-    pub(crate) fn shared(&self) -> Rc<DmaBuffer> {
+    pub(crate) fn io_buffer(&self) -> Rc<DmaBuffer> {
         crate::sys::end_copies_past_caches();
         Rc::clone(&self.0)
     }
@@ -55,14 +55,14 @@ impl Block for LogBlock {
     }
 
     fn bytes_mut(&mut self) -> &mut [u8] {
-        self.own().as_bytes_mut()
+        self.unique_buffer().as_bytes_mut()
     }
 
     fn put(&mut self, at: usize, bytes: &[u8]) {
         crate::sys::copy_past_caches(&mut self.bytes_mut()[at..at + bytes.len()], bytes);
     }
 
-    fn put_record(&mut self, at: usize, record: &[u8], stamp: &Stamp) -> u32 {
+    fn put_record(&mut self, at: usize, record: &[u8], stamp: &AppendStamp) -> u32 {
         crate::sys::copy_record(&mut self.bytes_mut()[at..at + record.len()], record, stamp)
     }
 
@@ -76,25 +76,25 @@ impl Block for LogBlock {
             short.as_bytes_mut().copy_from_slice(&self.bytes()[..bytes]);
             *self = short.into();
         } else {
-            self.own().trim_to_size(bytes)
+            self.unique_buffer().trim_to_size(bytes)
         }
     }
 }
 
 impl LogBlock {
     /// Returns the buffer of a block that nothing else uses.
-    fn own(&mut self) -> &mut DmaBuffer {
+    fn unique_buffer(&mut self) -> &mut DmaBuffer {
         Rc::get_mut(&mut self.0).expect("a block that was handed out is never written to again")
     }
 }
 
-/// Returns the length of these blocks together.
+/// Returns the total length of these blocks.
 pub(crate) fn total_bytes(blocks: &[impl std::ops::Deref<Target = LogBlock>]) -> usize {
     blocks.iter().map(|block| block.bytes().len()).sum()
 }
 
 /// Returns the bytes of a slice.
-pub(crate) fn bytes_of(slice: &Slice<LogBlock>) -> &[u8] {
+pub(crate) fn bytes_of(slice: &BlockSlice<LogBlock>) -> &[u8] {
     &slice.block.bytes()[slice.range.start as usize..slice.range.end as usize]
 }
 
@@ -103,16 +103,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_shrink_and_keep_what_is_left() {
+    fn truncating_a_block_keeps_its_prefix() {
         let mut memory = BlockMemory;
-        for (whole, left) in [(1 << 20, 4096), (1 << 20, 900 << 10), (8192, 8192)] {
-            let mut block = memory.allocate(whole);
-            assert_eq!(block.bytes().len(), whole);
+        for (allocated, kept) in [(1 << 20, 4096), (1 << 20, 900 << 10), (8192, 8192)] {
+            let mut block = memory.allocate(allocated);
+            assert_eq!(block.bytes().len(), allocated);
             for (i, byte) in block.bytes_mut().iter_mut().enumerate() {
                 *byte = i as u8;
             }
-            block.truncate(left);
-            assert_eq!(block.bytes().len(), left);
+            block.truncate(kept);
+            assert_eq!(block.bytes().len(), kept);
             assert!(block.bytes().iter().enumerate().all(|(i, b)| *b == i as u8));
             assert_eq!(block.bytes().as_ptr() as usize % BLOCK_BYTES, 0);
         }

@@ -3,7 +3,7 @@
 use ringmq_core::DiskError;
 use std::path::{Path, PathBuf};
 
-/// Most retired segments of a shard that are kept to become new ones. Each snapshot retires several
+/// Maximum number of retired segments that a shard keeps for reuse. Each snapshot retires several
 /// at a time. A log at the speed of the disk soon needs them all, and a disk writes nothing while
 /// it frees one.
 pub(crate) const SPARES_MAX: usize = 16;
@@ -24,9 +24,9 @@ pub(super) fn start_name(base: u64) -> String {
     format!("start-{base:020}.new")
 }
 
-/// Returns the position in the name of such a marker.
+/// Parses the log position from the name of a start marker.
 pub(super) fn start_base_of(name: &str) -> Option<u64> {
-    base_before(name.strip_prefix("start-")?, ".new")
+    parse_base(name.strip_prefix("start-")?, ".new")
 }
 
 /// Returns the name of the segment that begins at `base`.
@@ -34,14 +34,14 @@ pub fn file_name(base: u64) -> String {
     format!("{base:020}.log")
 }
 
-/// Returns the name of its index.
+/// Returns the name of the index of the segment that begins at `base`.
 pub fn index_name(base: u64) -> String {
     format!("{base:020}.index")
 }
 
-/// Returns the places of indexes that are no longer needed and are kept to be used again.
-pub(super) fn spare_indexes(folder: &Path) -> impl Iterator<Item = PathBuf> {
-    (0..SPARES_MAX).map(|number| folder.join(format!("spare-{number}.index")))
+/// Returns the paths under which obsolete index files are kept for reuse.
+pub(super) fn spare_index_paths(dir: &Path) -> impl Iterator<Item = PathBuf> {
+    (0..SPARES_MAX).map(|number| dir.join(format!("spare-{number}.index")))
 }
 
 /// Returns the name of a retired segment that is kept to be used again.
@@ -51,28 +51,28 @@ pub(crate) fn spare_name(base: u64) -> String {
 
 /// Returns the base of the segment with this name.
 pub fn base_of(name: &str) -> Option<u64> {
-    base_before(name, ".log")
+    parse_base(name, ".log")
 }
 
 /// Returns the base of the retired segment with this name.
 pub(crate) fn spare_base_of(name: &str) -> Option<u64> {
-    base_before(name, ".spare")
+    parse_base(name, ".spare")
 }
 
 /// Returns the base of the segment whose index has this name.
 pub(super) fn index_base_of(name: &str) -> Option<u64> {
-    base_before(name, ".index")
+    parse_base(name, ".index")
 }
 
-fn base_before(name: &str, suffix: &str) -> Option<u64> {
+fn parse_base(name: &str, suffix: &str) -> Option<u64> {
     let digits = name.strip_suffix(suffix)?;
     (digits.len() == 20 && digits.bytes().all(|b| b.is_ascii_digit()))
         .then(|| digits.parse().ok())
         .flatten()
 }
 
-/// Makes a disk error.
-pub(crate) fn failed(operation: String, error: impl std::fmt::Display) -> DiskError {
+/// Builds a [`DiskError`] from the failed operation and its cause.
+pub(crate) fn disk_error(operation: String, error: impl std::fmt::Display) -> DiskError {
     DiskError { operation, reason: error.to_string() }
 }
 
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_say_the_base() {
+    fn file_names_encode_the_base_position() {
         assert_eq!(file_name(4096), "00000000000000004096.log");
         assert_eq!(base_of(&file_name(u64::MAX)), Some(u64::MAX));
         assert_eq!(spare_base_of(&spare_name(7)), Some(7));

@@ -1,4 +1,4 @@
-//! The log's files before the shard serves, with plain blocking calls on the shard's own thread.
+//! Access to the log's files during recovery, with plain blocking calls on the shard's own thread.
 //!
 //! Invariants:
 //! - nothing else has the files open. The kernel drops what this leaves in the page cache when
@@ -8,14 +8,14 @@
 
 use super::markers;
 use super::names::{
-    REPLICA_PAGE, SPARES_MAX, STAGING_RING, base_of, failed, file_name, index_name, spare_base_of,
-    spare_indexes, spare_name, start_base_of,
+    REPLICA_PAGE, SPARES_MAX, STAGING_RING, base_of, disk_error, file_name, index_name,
+    spare_base_of, spare_index_paths, spare_name, start_base_of,
 };
-use super::removal::{is_leaving, remove};
+use super::removal::{is_pending_removal, remove_if_exists};
 use crate::sys;
-use crate::sys::runtime::file::takes_direct_io;
+use crate::sys::runtime::file::supports_direct_io;
 use anyhow::Context;
-use ringmq_core::replicate::page::Page;
+use ringmq_core::replicate::page::ReplicaPage;
 use ringmq_core::{BLOCK_BYTES, DiskError, LogFiles, SegmentFile, ShardConfig, check_segment};
 use std::fs::{self, File, OpenOptions};
 use std::io::ErrorKind;
@@ -26,34 +26,36 @@ use std::time::{Duration, Instant};
 /// Zeros written at once.
 const WIPE_BYTES: usize = 1 << 20;
 
-/// Reads of at least this length go through the log from front to back.
-const AHEAD_BYTES_MIN: usize = 1 << 20;
+/// Reads of at least this size are sequential, and trigger read-ahead.
+const READ_AHEAD_BYTES_MIN: usize = 1 << 20;
 
-/// Longest wait for the writes of a broker that was killed. They took some 10 ms in tests. A disk
-/// that takes longer than this for one write is broken.
-const LANDING_MAX: Duration = Duration::from_secs(10);
+/// Timeout for the in-flight writes of a broker that was killed. They took some 10 ms in tests. A
+/// disk that takes longer than this for one write is broken.
+const STALE_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// See the module.
+/// Blocking access to one shard's files, for recovery before the shard serves.
 #[derive(Debug)]
 pub(crate) struct RecoveryFiles {
-    folder: PathBuf,
+    dir: PathBuf,
     segments: Vec<SegmentFile>,
     spares: Vec<SegmentFile>,
-    leaving: Vec<PathBuf>,
+    to_remove: Vec<PathBuf>,
     open: Option<(SegmentFile, File)>,
     open_index: Option<(u64, File)>,
 }
 
 impl RecoveryFiles {
-    /// Lists the segments of a folder, and removes the files that a crash left incomplete.
-    pub(crate) fn open(folder: PathBuf) -> Result<RecoveryFiles, DiskError> {
+    /// Lists the segments of a shard directory, and removes the files that a crash left incomplete.
+    pub(crate) fn open(shard_dir: PathBuf) -> Result<RecoveryFiles, DiskError> {
         let list = || -> std::io::Result<_> {
-            let (mut segments, mut spares, mut leaving) = (Vec::new(), Vec::new(), Vec::new());
-            for entry in fs::read_dir(&folder)? {
+            let mut segments = Vec::new();
+            let mut spares = Vec::new();
+            let mut to_remove = Vec::new();
+            for entry in fs::read_dir(&shard_dir)? {
                 let entry = entry?;
                 let name = entry.file_name().to_string_lossy().into_owned();
-                if is_leaving(&entry.path()) {
-                    leaving.push(entry.path());
+                if is_pending_removal(&entry.path()) {
+                    to_remove.push(entry.path());
                 } else if name.ends_with(".new") && start_base_of(&name).is_none() {
                     fs::remove_file(entry.path())?;
                 } else if let Some(base) = base_of(&name) {
@@ -63,26 +65,33 @@ impl RecoveryFiles {
                 }
             }
             segments.sort_by_key(|segment| segment.base);
-            Ok((segments, spares, leaving))
+            Ok((segments, spares, to_remove))
         };
-        let (segments, spares, leaving) =
-            list().map_err(|e| failed(format!("list {}", folder.display()), e))?;
+        let (segments, spares, to_remove) =
+            list().map_err(|e| disk_error(format!("list {}", shard_dir.display()), e))?;
         for segment in &segments {
-            await_landing(&folder.join(file_name(segment.base)))?;
+            wait_for_stale_writes(&shard_dir.join(file_name(segment.base)))?;
         }
-        Ok(RecoveryFiles { folder, segments, spares, leaving, open: None, open_index: None })
+        Ok(RecoveryFiles {
+            dir: shard_dir,
+            segments,
+            spares,
+            to_remove,
+            open: None,
+            open_index: None,
+        })
     }
 
-    /// Restores the length of segments that were cut short, and refuses a log that lacks one.
+    /// Restores the length of truncated segments, and rejects a log with a missing segment.
     pub(crate) fn restore_lengths(&mut self, config: &ShardConfig) -> Result<(), DiskError> {
-        super::lengths::restore(&self.folder, &mut self.segments, config)
+        super::lengths::restore(&self.dir, &mut self.segments, config)
     }
 
-    /// Marks what the folder has after recovery.
-    pub(crate) fn mark(&self) {
-        markers::mark_start(&self.folder);
-        if last_page(&self.folder).is_some() {
-            markers::mark_replicated(&self.folder);
+    /// Writes the start and replication markers after recovery.
+    pub(crate) fn write_markers(&self) {
+        markers::mark_start(&self.dir);
+        if read_replica_page(&self.dir).is_some() {
+            markers::mark_replicated(&self.dir);
         }
     }
 
@@ -94,33 +103,32 @@ impl RecoveryFiles {
             if spare.bytes == bytes && kept.len() < SPARES_MAX {
                 kept.push(spare)
             } else {
-                self.leaving.push(self.folder.join(spare_name(spare.base)))
+                self.to_remove.push(self.dir.join(spare_name(spare.base)))
             }
         }
         kept
     }
 
-    /// Takes the large files that are to be removed, which takes time.
-    pub(crate) fn take_leaving(&mut self) -> Vec<PathBuf> {
-        std::mem::take(&mut self.leaving)
+    /// Takes the paths of large files that await removal, which is slow.
+    pub(crate) fn take_pending_removals(&mut self) -> Vec<PathBuf> {
+        std::mem::take(&mut self.to_remove)
     }
 
-    /// Returns the segments.
-    pub(crate) fn list(&self) -> &[SegmentFile] {
+    pub(crate) fn segment_files(&self) -> &[SegmentFile] {
         &self.segments
     }
 
-    fn file(&mut self, position: u64, bytes: u64) -> Result<(&File, u64), DiskError> {
+    fn file_at(&mut self, position: u64, bytes: u64) -> Result<(&File, u64), DiskError> {
         let found = self.segments.iter().rev().find(|segment| segment.base <= position).copied();
-        let missing = || failed(format!("find position {position}"), "no segment has it");
+        let missing = || disk_error(format!("find position {position}"), "no segment has it");
         let segment = found.ok_or_else(missing)?;
         if position + bytes > segment.base + segment.bytes {
             return Err(missing());
         }
         if self.open.as_ref().is_none_or(|(open, _)| *open != segment) {
-            let path = self.folder.join(file_name(segment.base));
+            let path = self.dir.join(file_name(segment.base));
             let opened = OpenOptions::new().read(true).write(true).open(&path);
-            let file = opened.map_err(|e| failed(format!("open {}", path.display()), e))?;
+            let file = opened.map_err(|e| disk_error(format!("open {}", path.display()), e))?;
             self.open = Some((segment, file));
         }
         let (_, file) = self.open.as_ref().expect("opened above");
@@ -128,62 +136,67 @@ impl RecoveryFiles {
     }
 }
 
-/// Returns the replica page of a shard; `None`: the shard was never copied.
-pub(crate) fn last_page(folder: &Path) -> Option<Page> {
-    markers::newest_page(&fs::read(folder.join(REPLICA_PAGE)).ok()?).map(|(page, _)| page)
+/// Returns the replica page of a shard; `None`: the shard was never replicated.
+pub(crate) fn read_replica_page(shard_dir: &Path) -> Option<ReplicaPage> {
+    markers::newest_page(&fs::read(shard_dir.join(REPLICA_PAGE)).ok()?).map(|(page, _)| page)
 }
 
 /// Writes a block of the replica page. When this returns, the block is durable, and the file's name
 /// too.
-pub(crate) fn write_replica_page(folder: &Path, block: u64, bytes: &[u8]) -> Result<(), DiskError> {
-    let path = folder.join(REPLICA_PAGE);
+pub(crate) fn write_replica_page(
+    shard_dir: &Path,
+    block: u64,
+    bytes: &[u8],
+) -> Result<(), DiskError> {
+    let path = shard_dir.join(REPLICA_PAGE);
     let write = || -> std::io::Result<()> {
         let is_new = !path.exists();
         let file = OpenOptions::new().write(true).create(true).truncate(false).open(&path)?;
         // Retention moves the start from another thread.
         file.lock()?;
-        let start = markers::start(folder)?;
+        let start = markers::recorded_start(shard_dir)?;
         file.write_all_at(bytes, block * bytes.len() as u64)?;
-        // On a full disk the page has to be written all the same.
-        let _ = markers::write_copy(folder, &file, start);
+        // Ignore errors: the page must be written even on a full disk.
+        let _ = markers::write_start_copy(shard_dir, &file, start);
         file.sync_data()?;
         if is_new {
-            File::open(folder)?.sync_all()?;
+            File::open(shard_dir)?.sync_all()?;
         }
-        markers::mark_replicated(folder);
+        markers::mark_replicated(shard_dir);
         Ok(())
     };
-    write().map_err(|error| failed(format!("write {}", path.display()), error))
+    write().map_err(|error| disk_error(format!("write {}", path.display()), error))
 }
 
 /// Bytes of an index that are written at once. A whole index has 12 MiB and more, and would delay
 /// the log's own small writes.
 const INDEX_CHUNK_BYTES: usize = 1 << 20;
 
-/// A new index of a segment, which replaces the one that exists. It is complete and durable before
-/// it gets its name.
-pub(super) struct NewIndex {
+/// Writes a segment's index file, replacing any existing one. It is complete and durable before it
+/// gets its name.
+pub(super) struct IndexFileWriter {
     path: PathBuf,
-    new: PathBuf,
+    temp_path: PathBuf,
     /// After the first failure nothing more is written.
     file: std::io::Result<File>,
     end: u64,
 }
 
-impl NewIndex {
-    pub(super) fn begin(folder: &Path, base: u64) -> NewIndex {
-        let path = folder.join(index_name(base));
-        let new = folder.join(format!("{}.new", index_name(base)));
-        let file = if spare_indexes(folder).any(|spare| fs::rename(spare, &new).is_ok()) {
-            OpenOptions::new().write(true).open(&new)
-        } else {
-            File::create(&new)
-        };
-        NewIndex { path, new, file, end: 0 }
+impl IndexFileWriter {
+    pub(super) fn create(shard_dir: &Path, base: u64) -> IndexFileWriter {
+        let path = shard_dir.join(index_name(base));
+        let temp_path = shard_dir.join(format!("{}.new", index_name(base)));
+        let file =
+            if spare_index_paths(shard_dir).any(|spare| fs::rename(spare, &temp_path).is_ok()) {
+                OpenOptions::new().write(true).open(&temp_path)
+            } else {
+                File::create(&temp_path)
+            };
+        IndexFileWriter { path, temp_path, file, end: 0 }
     }
 
     /// Writes a piece of about [`INDEX_CHUNK_BYTES`] at most, and waits for the disk.
-    /// [`NewIndex::finish`] returns the first failure.
+    /// [`IndexFileWriter::finish`] returns the first failure.
     pub(super) fn write(&mut self, at: u64, bytes: &[u8]) {
         self.end = self.end.max(at + bytes.len() as u64);
         let Ok(file) = &self.file else { return };
@@ -194,51 +207,52 @@ impl NewIndex {
     }
 
     pub(super) fn finish(self) -> Result<(), DiskError> {
-        let NewIndex { path, new, file, end } = self;
+        let IndexFileWriter { path, temp_path, file, end } = self;
         let finish = || -> std::io::Result<()> {
             let file = file?;
             file.set_len(end)?;
             file.sync_data()?;
             // Indexes are read without the page cache.
             rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
-            // A power loss may take the name, and then the index is made again. One more flush with
+            // A power loss may undo the rename, and then the index is rebuilt. One more flush with
             // each segment would slow all writes down.
-            fs::rename(&new, &path)
+            fs::rename(&temp_path, &path)
         };
-        finish().map_err(|error| failed(format!("write {}", path.display()), error))
+        finish().map_err(|error| disk_error(format!("write {}", path.display()), error))
     }
 
-    /// Keeps the index that existed before.
-    pub(super) fn give_up(self) -> std::io::Result<()> {
-        remove(&self.new)
+    /// Removes the temporary file, and keeps the previous index.
+    pub(super) fn abort(self) -> std::io::Result<()> {
+        remove_if_exists(&self.temp_path)
     }
 }
 
 /// Writes the index of a segment.
-pub(super) fn write_index(folder: &Path, base: u64, bytes: &[u8]) -> Result<(), DiskError> {
-    let mut index = NewIndex::begin(folder, base);
-    let places = (0u64..).step_by(INDEX_CHUNK_BYTES);
-    bytes.chunks(INDEX_CHUNK_BYTES).zip(places).for_each(|(chunk, at)| index.write(at, chunk));
+pub(super) fn write_index(shard_dir: &Path, base: u64, bytes: &[u8]) -> Result<(), DiskError> {
+    let mut index = IndexFileWriter::create(shard_dir, base);
+    let offsets = (0u64..).step_by(INDEX_CHUNK_BYTES);
+    bytes.chunks(INDEX_CHUNK_BYTES).zip(offsets).for_each(|(chunk, at)| index.write(at, chunk));
     index.finish()
 }
 
-/// Refuses a folder that has segments of another log or of a newer version, or that has lost its
-/// replica page. Changes nothing.
-pub(crate) fn check_folder(config: &ShardConfig, folder: &Path) -> anyhow::Result<()> {
+/// Rejects a shard directory that has segments of another log or of a newer version, or that has
+/// lost its replica page. Changes nothing.
+pub(crate) fn check_shard_dir(config: &ShardConfig, shard_dir: &Path) -> anyhow::Result<()> {
     let shard = config.shard;
-    let unreadable = || format!("shard {shard}: cannot read {}", folder.display());
-    if last_page(folder).is_none() {
-        markers::check_never_replicated(folder)?;
+    let unreadable = || format!("shard {shard}: cannot read {}", shard_dir.display());
+    if read_replica_page(shard_dir).is_none() {
+        markers::check_never_replicated(shard_dir)?;
     }
-    for entry in fs::read_dir(folder).with_context(unreadable)? {
+    for entry in fs::read_dir(shard_dir).with_context(unreadable)? {
         let entry = entry.with_context(unreadable)?;
         let Some(base) = base_of(&entry.file_name().to_string_lossy()) else { continue };
         let mut block = [0; BLOCK_BYTES];
         let file = File::open(entry.path()).with_context(unreadable)?;
         // Recovery decides about a segment that cannot be read.
         if file.read_exact_at(&mut block, 0).is_ok() {
-            check_segment(config, base, &block)
-                .with_context(|| format!("shard {shard} in {} does not open", folder.display()))?;
+            check_segment(config, base, &block).with_context(|| {
+                format!("shard {shard} in {} does not open", shard_dir.display())
+            })?;
         }
     }
     Ok(())
@@ -246,24 +260,24 @@ pub(crate) fn check_folder(config: &ShardConfig, folder: &Path) -> anyhow::Resul
 
 /// Waits until all writes of an earlier process to a file have ended: each holds a shared lock
 /// until then.
-fn await_landing(path: &Path) -> Result<(), DiskError> {
-    let failed = |error: std::io::Error| failed(format!("lock {}", path.display()), error);
-    let file = File::open(path).map_err(failed)?;
-    let begun = Instant::now();
+fn wait_for_stale_writes(path: &Path) -> Result<(), DiskError> {
+    let lock_error = |error: std::io::Error| disk_error(format!("lock {}", path.display()), error);
+    let file = File::open(path).map_err(lock_error)?;
+    let started = Instant::now();
     loop {
         match rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => break,
-            Err(rustix::io::Errno::WOULDBLOCK) if begun.elapsed() < LANDING_MAX => {
+            Err(rustix::io::Errno::WOULDBLOCK) if started.elapsed() < STALE_WRITE_TIMEOUT => {
                 std::thread::park_timeout(Duration::from_millis(1));
             }
-            Err(error) => return Err(failed(error.into())),
+            Err(error) => return Err(lock_error(error.into())),
         }
     }
-    if !takes_direct_io(path).map_err(failed)? {
+    if !supports_direct_io(path).map_err(lock_error)? {
         // A write that failed had gone to the page cache first, where it would be read as if it
         // were on the disk.
         rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)
-            .map_err(|error| failed(error.into()))?;
+            .map_err(|error| lock_error(error.into()))?;
     }
     Ok(())
 }
@@ -274,21 +288,21 @@ impl LogFiles for RecoveryFiles {
     }
 
     fn read(&mut self, position: u64, out: &mut [u8]) -> Result<(), DiskError> {
-        let (file, at) = self.file(position, out.len() as u64)?;
+        let (file, at) = self.file_at(position, out.len() as u64)?;
         let operation = || format!("read {} bytes at position {position}", out.len());
         let operation = operation();
-        if out.len() >= AHEAD_BYTES_MIN {
+        if out.len() >= READ_AHEAD_BYTES_MIN {
             // The log is read from front to back: while this part is replayed, the disk reads the
             // next one. This is only advice, so its result does not matter.
             let next = at + out.len() as u64;
             let length = std::num::NonZeroU64::new(out.len() as u64);
             let _ = rustix::fs::fadvise(file, next, length, rustix::fs::Advice::WillNeed);
         }
-        file.read_exact_at(out, at).map_err(|e| failed(operation, e))
+        file.read_exact_at(out, at).map_err(|e| disk_error(operation, e))
     }
 
     fn wipe(&mut self, position: u64, bytes: u64) -> Result<(), DiskError> {
-        let (file, at) = self.file(position, bytes)?;
+        let (file, at) = self.file_at(position, bytes)?;
         let zeros = vec![0; WIPE_BYTES.min(usize::try_from(bytes).unwrap_or(WIPE_BYTES))];
         let write = || -> std::io::Result<()> {
             let mut done = 0;
@@ -299,27 +313,27 @@ impl LogFiles for RecoveryFiles {
             }
             file.sync_data()
         };
-        write().map_err(|e| failed(format!("wipe {bytes} bytes at position {position}"), e))
+        write().map_err(|e| disk_error(format!("wipe {bytes} bytes at position {position}"), e))
     }
 
-    fn mend(&mut self, position: u64, units: &[u8]) -> Result<(), DiskError> {
+    fn write_repair(&mut self, position: u64, units: &[u8]) -> Result<(), DiskError> {
         let bytes = units.len() as u64;
-        let (file, at) = self.file(position, bytes)?;
+        let (file, at) = self.file_at(position, bytes)?;
         let written = file.write_all_at(units, at).and_then(|()| file.sync_data());
-        written.map_err(|e| failed(format!("repair {bytes} bytes at position {position}"), e))
+        written.map_err(|e| disk_error(format!("repair {bytes} bytes at position {position}"), e))
     }
 
     fn index_bytes(&mut self, base: u64) -> Result<Option<u64>, DiskError> {
-        let path = self.folder.join(index_name(base));
+        let path = self.dir.join(index_name(base));
         match fs::metadata(&path) {
             Ok(found) => Ok(Some(found.len())),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(failed(format!("look at {}", path.display()), error)),
+            Err(error) => Err(disk_error(format!("look at {}", path.display()), error)),
         }
     }
 
     fn read_index(&mut self, base: u64, at: u64, out: &mut [u8]) -> Result<(), DiskError> {
-        let path = self.folder.join(index_name(base));
+        let path = self.dir.join(index_name(base));
         let operation = format!("read {} bytes at {at} of {}", out.len(), path.display());
         let mut read = || -> std::io::Result<()> {
             if self.open_index.as_ref().is_none_or(|(open, _)| *open != base) {
@@ -328,69 +342,69 @@ impl LogFiles for RecoveryFiles {
             let (_, file) = self.open_index.as_ref().expect("opened above");
             file.read_exact_at(out, at)
         };
-        read().map_err(|error| failed(operation, error))
+        read().map_err(|error| disk_error(operation, error))
     }
 
     fn write_index(&mut self, base: u64, bytes: &[u8]) -> Result<(), DiskError> {
         self.open_index = None;
-        write_index(&self.folder, base, bytes)
+        write_index(&self.dir, base, bytes)
     }
 
     fn remove_index(&mut self, base: u64) -> Result<(), DiskError> {
         self.open_index = None;
-        let path = self.folder.join(index_name(base));
-        let removed = remove(&path).and_then(|()| File::open(&self.folder)?.sync_all());
-        removed.map_err(|error| failed(format!("remove {}", path.display()), error))
+        let path = self.dir.join(index_name(base));
+        let removed = remove_if_exists(&path).and_then(|()| File::open(&self.dir)?.sync_all());
+        removed.map_err(|error| disk_error(format!("remove {}", path.display()), error))
     }
 
     fn remove_segment(&mut self, base: u64) -> Result<(), DiskError> {
         if self.segments.first().is_some_and(|first| first.base == base) {
-            let operation = || format!("unmark the first segment in {}", self.folder.display());
-            markers::clear_start(&self.folder).map_err(|error| failed(operation(), error))?;
+            let operation = || format!("unmark the first segment in {}", self.dir.display());
+            markers::clear_start(&self.dir).map_err(|error| disk_error(operation(), error))?;
         }
         self.remove_index(base)?;
         self.open = None;
-        let path = self.folder.join(file_name(base));
-        let removed = remove(&path).and_then(|()| File::open(&self.folder)?.sync_all());
-        removed.map_err(|error| failed(format!("remove {}", path.display()), error))?;
+        let path = self.dir.join(file_name(base));
+        let removed = remove_if_exists(&path).and_then(|()| File::open(&self.dir)?.sync_all());
+        removed.map_err(|error| disk_error(format!("remove {}", path.display()), error))?;
         self.segments.retain(|segment| segment.base != base);
         Ok(())
     }
 
     fn replica_page(&mut self) -> Result<Vec<u8>, DiskError> {
-        let path = self.folder.join(REPLICA_PAGE);
+        let path = self.dir.join(REPLICA_PAGE);
         match fs::read(&path) {
             Ok(bytes) => Ok(bytes),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-            Err(error) => Err(failed(format!("read {}", path.display()), error)),
+            Err(error) => Err(disk_error(format!("read {}", path.display()), error)),
         }
     }
 
     fn write_replica_page(&mut self, block: u64, bytes: &[u8]) -> Result<(), DiskError> {
-        write_replica_page(&self.folder, block, bytes)
+        write_replica_page(&self.dir, block, bytes)
     }
 
-    fn ring(&mut self) -> Result<Option<Vec<u8>>, DiskError> {
-        let path = self.folder.join(STAGING_RING);
+    fn read_ring(&mut self) -> Result<Option<Vec<u8>>, DiskError> {
+        let path = self.dir.join(STAGING_RING);
         match fs::read(&path) {
             Ok(bytes) => Ok(Some(bytes)),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(failed(format!("read {}", path.display()), error)),
+            Err(error) => Err(disk_error(format!("read {}", path.display()), error)),
         }
     }
 
     fn remove_ring(&mut self) -> Result<(), DiskError> {
-        super::staging::remove_ring(&self.folder)
+        super::staging::remove_ring(&self.dir)
     }
 
     fn sync(&mut self) -> Result<(), DiskError> {
         for segment in &self.segments {
-            let path = self.folder.join(file_name(segment.base));
+            let path = self.dir.join(file_name(segment.base));
             let synced = File::open(&path).and_then(|file| file.sync_data());
-            synced.map_err(|e| failed(format!("sync {}", path.display()), e))?;
+            synced.map_err(|e| disk_error(format!("sync {}", path.display()), e))?;
         }
-        let synced = File::open(&self.folder).and_then(|folder| folder.sync_all());
-        synced.map_err(|e| failed(format!("sync {}", self.folder.display()), e))
+        let synced = File::open(&self.dir).and_then(|shard_dir| shard_dir.sync_all());
+        synced.map_err(|e| disk_error(format!("sync {}", self.dir.display()), e))
     }
 }
 
@@ -399,7 +413,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn segments_are_listed_read_wiped_and_leftovers_go() {
+    fn segments_are_listed_read_and_wiped_and_leftovers_are_removed() {
         let dir = tempfile::tempdir().unwrap();
         for base in [8192u64, 0] {
             fs::write(dir.path().join(file_name(base)), vec![base as u8 | 1; 8192]).unwrap();
@@ -437,22 +451,22 @@ mod tests {
         }
         assert!(files.read_index(0, 8190, &mut out).is_err(), "past the end");
         let files = RecoveryFiles::open(dir.path().to_owned()).unwrap();
-        assert_eq!(files.list(), [SegmentFile { base: 0, bytes: 4096 }]);
+        assert_eq!(files.segment_files(), [SegmentFile { base: 0, bytes: 4096 }]);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
     }
 
     #[test]
-    fn spares_of_the_wanted_length_are_kept_up_to_their_number() {
+    fn spares_of_the_right_length_are_kept_up_to_the_limit() {
         let dir = tempfile::tempdir().unwrap();
         let right = (1..20).map(|number| (number * 4096, 4096));
         for (base, bytes) in [(0, 8192)].into_iter().chain(right) {
             fs::write(dir.path().join(spare_name(base)), vec![0; bytes]).unwrap();
         }
         let mut files = RecoveryFiles::open(dir.path().to_owned()).unwrap();
-        assert_eq!(files.list(), []);
+        assert_eq!(files.segment_files(), []);
         let kept = files.take_spares(4096);
         assert!(kept.len() == SPARES_MAX && kept.iter().all(|spare| spare.bytes == 4096));
-        assert_eq!(files.take_leaving().len(), 20 - SPARES_MAX);
+        assert_eq!(files.take_pending_removals().len(), 20 - SPARES_MAX);
     }
 
     #[test]
@@ -462,10 +476,10 @@ mod tests {
         fs::write(&path, vec![0; 4096]).unwrap();
         let held = File::open(&path).unwrap();
         rustix::fs::flock(&held, rustix::fs::FlockOperation::LockShared).unwrap();
-        let folder = dir.path().to_owned();
+        let shard_dir = dir.path().to_owned();
         let (sender, opened) = std::sync::mpsc::channel();
         let recovery = std::thread::spawn(move || {
-            let files = RecoveryFiles::open(folder);
+            let files = RecoveryFiles::open(shard_dir);
             sender.send(()).unwrap();
             files.unwrap();
         });

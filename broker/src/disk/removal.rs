@@ -1,8 +1,8 @@
 //! Frees the space of large files, which takes seconds. One thread does it for all executors.
 //!
 //! Invariants:
-//! - a file first gets another name, by which the next start finds it. So nothing waits for this
-//!   thread at the end;
+//! - a file is first renamed, so that the next start can finish its removal. So shutdown need not
+//!   wait for this thread;
 //! - space is freed in small pieces, with a pause after each that is as long as the piece took.
 
 use rustix::fs::FallocateFlags;
@@ -16,106 +16,107 @@ use std::time::{Duration, Instant};
 
 /// Bytes that are freed at once. A disk that is mounted with `discard` may write nothing meanwhile:
 /// 25 to 50 ms for 200 MB (measured). With this length, a write waits 1 to 2 ms.
-pub(super) const GIVEN_BACK_AT_ONCE: u64 = 8 << 20;
+pub(super) const FREE_CHUNK_BYTES: u64 = 8 << 20;
 
 /// The extension of files that are being removed.
-const LEAVING: &str = "leaving";
+const REMOVAL_EXTENSION: &str = "leaving";
 
-/// The channel to the thread.
+/// Queues files for the removal thread.
 #[derive(Debug)]
-pub(crate) struct Removals {
-    /// `None` is the last message.
+pub(crate) struct RemovalQueue {
+    /// `None` stops the thread.
     files: Sender<Option<PathBuf>>,
-    is_ending: Arc<AtomicBool>,
+    is_stopping: Arc<AtomicBool>,
 }
 
-/// The work of the thread.
+/// The removal thread, which frees queued files chunk by chunk.
 #[derive(Debug)]
-pub(crate) struct Remover {
+pub(crate) struct RemovalWorker {
     files: Receiver<Option<PathBuf>>,
-    is_ending: Arc<AtomicBool>,
+    is_stopping: Arc<AtomicBool>,
 }
 
-impl Removals {
-    pub(crate) fn new() -> (Removals, Remover) {
+impl RemovalQueue {
+    pub(crate) fn new() -> (RemovalQueue, RemovalWorker) {
         let (sender, receiver) = channel();
-        let is_ending = Arc::new(AtomicBool::new(false));
-        let remover = Remover { files: receiver, is_ending: Arc::clone(&is_ending) };
-        (Removals { files: sender, is_ending }, remover)
+        let is_stopping = Arc::new(AtomicBool::new(false));
+        let remover = RemovalWorker { files: receiver, is_stopping: Arc::clone(&is_stopping) };
+        (RemovalQueue { files: sender, is_stopping }, remover)
     }
 
     /// Removes files that nothing uses. They need not exist.
     pub(crate) fn remove(&self, paths: impl IntoIterator<Item = PathBuf>) {
         for path in paths {
-            // The next start removes the rest.
+            // If the thread has stopped, the next start removes the file.
             let _ = self.files.send(Some(path));
         }
     }
 
-    /// Ends the thread, whatever is left to do.
-    pub(crate) fn end(&self) {
-        self.is_ending.store(true, Ordering::Relaxed);
+    /// Stops the thread without finishing the queued removals.
+    pub(crate) fn stop(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
         // This fails only if the thread never started.
         let _ = self.files.send(None);
     }
 }
 
-impl Remover {
-    /// Removes files until [`Removals::end`].
+impl RemovalWorker {
+    /// Removes files until [`RemovalQueue::stop`].
     pub(crate) fn run(self) {
         while let Ok(Some(path)) = self.files.recv() {
-            let removed = take_name(&path).and_then(|leaving| self.remove(&leaving));
+            let removed = rename_for_removal(&path).and_then(|renamed| self.remove(&renamed));
             if let Err(error) = removed {
                 tracing::warn!("cannot remove {}: {error}", path.display());
             }
         }
     }
 
-    fn remove(&self, leaving: &Path) -> std::io::Result<()> {
-        let goes_on = || !self.is_ending.load(Ordering::Relaxed);
-        if let Ok(file) = OpenOptions::new().write(true).open(leaving) {
-            let (mut at, end) = (0, file.metadata()?.len());
-            while at < end && goes_on() {
+    fn remove(&self, renamed: &Path) -> std::io::Result<()> {
+        let is_running = || !self.is_stopping.load(Ordering::Relaxed);
+        if let Ok(file) = OpenOptions::new().write(true).open(renamed) {
+            let mut at = 0;
+            let end = file.metadata()?.len();
+            while at < end && is_running() {
                 // Where holes are impossible, the whole file is removed at once.
-                let Ok((bytes, pause)) = give_back(&file, at, end - at) else { break };
+                let Ok((bytes, pause)) = free_chunk(&file, at, end - at) else { break };
                 at += bytes;
                 std::thread::sleep(pause);
             }
         }
-        if goes_on() { remove(leaving) } else { Ok(()) }
+        if is_running() { remove_if_exists(renamed) } else { Ok(()) }
     }
 }
 
 /// Whether this is the name of a file that is being removed.
-pub(super) fn is_leaving(path: &Path) -> bool {
-    path.extension().is_some_and(|extension| extension == LEAVING)
+pub(super) fn is_pending_removal(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == REMOVAL_EXTENSION)
 }
 
 /// Renames a file that is to be removed, if it exists. Returns the new name.
-pub(super) fn take_name(path: &Path) -> std::io::Result<PathBuf> {
-    let leaving = path.with_extension(LEAVING);
-    unless_missing(fs::rename(path, &leaving))?;
-    Ok(leaving)
+pub(super) fn rename_for_removal(path: &Path) -> std::io::Result<PathBuf> {
+    let renamed = path.with_extension(REMOVAL_EXTENSION);
+    ignore_not_found(fs::rename(path, &renamed))?;
+    Ok(renamed)
 }
 
-/// Frees a range that nothing uses, up to the length that is freed at once. Returns that length,
-/// and how long writes should have the disk now.
-pub(super) fn give_back(file: &File, at: u64, bytes: u64) -> std::io::Result<(u64, Duration)> {
+/// Frees up to [`FREE_CHUNK_BYTES`] of an unused range. Returns the bytes freed, and how long to
+/// pause in favour of writes.
+pub(super) fn free_chunk(file: &File, at: u64, bytes: u64) -> std::io::Result<(u64, Duration)> {
     let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-    let (begun, bytes) = (Instant::now(), bytes.min(GIVEN_BACK_AT_ONCE));
+    let started = Instant::now();
+    let bytes = bytes.min(FREE_CHUNK_BYTES);
     rustix::fs::fallocate(file, flags, at, bytes)?;
-    Ok((bytes, begun.elapsed()))
+    Ok((bytes, started.elapsed()))
 }
 
-/// Removes a file. It need not exist.
-pub(super) fn remove(path: &Path) -> std::io::Result<()> {
-    unless_missing(fs::remove_file(path))
+pub(super) fn remove_if_exists(path: &Path) -> std::io::Result<()> {
+    ignore_not_found(fs::remove_file(path))
 }
 
-pub(super) fn unless_missing(done: std::io::Result<()>) -> std::io::Result<()> {
-    match done {
+pub(super) fn ignore_not_found(result: std::io::Result<()>) -> std::io::Result<()> {
+    match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        done => done,
+        result => result,
     }
 }
 
@@ -124,25 +125,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_go_and_what_is_left_at_the_end_has_another_name() {
+    fn files_are_removed_and_those_pending_at_shutdown_are_renamed() {
         let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
         let [segment, spare, last] =
             ["1.log", "2.spare", "3.log"].map(|name| dir.path().join(name));
         for path in [&segment, &spare, &last] {
-            fs::write(path, vec![7; (GIVEN_BACK_AT_ONCE + 4096) as usize]).unwrap();
+            fs::write(path, vec![7; (FREE_CHUNK_BYTES + 4096) as usize]).unwrap();
         }
-        let (removals, remover) = Removals::new();
-        let leaving = take_name(&segment).unwrap();
-        assert!(is_leaving(&leaving) && !is_leaving(&segment));
-        assert!(!is_leaving(Path::new("1.index.new")));
-        removals.remove([leaving, spare, dir.path().join("missing.log")]);
+        let (removals, remover) = RemovalQueue::new();
+        let renamed = rename_for_removal(&segment).unwrap();
+        assert!(is_pending_removal(&renamed) && !is_pending_removal(&segment));
+        assert!(!is_pending_removal(Path::new("1.index.new")));
+        removals.remove([renamed, spare, dir.path().join("missing.log")]);
         removals.files.send(None).unwrap();
         remover.run();
         assert!(fs::read_dir(dir.path()).unwrap().count() == 1 && last.exists());
 
-        let (removals, remover) = Removals::new();
+        let (removals, remover) = RemovalQueue::new();
         removals.remove([last.clone()]);
-        removals.end();
+        removals.stop();
         remover.run();
         assert!(!last.exists() && dir.path().join("3.leaving").exists());
     }

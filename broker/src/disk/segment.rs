@@ -6,17 +6,17 @@
 //!   and O_DSYNC for durable writes, several of which may be in progress; and buffered, for
 //!   transfers;
 //! - at most [`OPEN_MAX`] segments of a shard have open files, not counting those in use;
-//! - every use of a segment holds it as [`InUse`]. It is taken out, to be removed or used again,
-//!   only when nothing uses it;
+//! - every use of a segment holds a [`SegmentGuard`]. A segment is removed or recycled only when nothing
+//!   uses it;
 //! - each open file has a shared lock. The kernel keeps it until the last write on that descriptor
 //!   has ended, even if the process was killed. Recovery waits for it, so that no write of a dead
 //!   broker can overwrite its successor's.
 
-use super::file_check::{LOOK_EVERY, is_gone, leads_to};
-use super::names::{failed, file_name, spare_indexes, spare_name};
-use crate::signal::Waiters;
-use crate::sys::runtime::Runtime;
-use crate::sys::runtime::file::{Access, File};
+use super::file_check::{CHECK_INTERVAL, check_same_file, missing_file_error};
+use super::names::{disk_error, file_name, spare_index_paths, spare_name};
+use crate::signal::TaskWaiters;
+use crate::sys::runtime::IoRuntime;
+use crate::sys::runtime::file::{DirectFile, OpenMode};
 use ringmq_core::{DiskError, SegmentFile};
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
@@ -30,25 +30,25 @@ use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-/// Most segments of a shard with open files: those that are written and read. Opening one again
-/// costs two system calls.
+/// Maximum number of segments of a shard with open files: those that are written and read. Opening
+/// one again costs two system calls.
 pub(super) const OPEN_MAX: usize = 32;
 /// Retired segments that are kept while the log is idle: one to become the next segment, and one
 /// for while that is being made.
-pub(crate) const SPARES_AT_REST: usize = 2;
+pub(crate) const IDLE_SPARES: usize = 2;
 /// The file of a segment for transfers, opened by the first thread that needs it.
 #[derive(Debug)]
-pub(crate) struct Buffered {
+pub(crate) struct TransferFile {
     path: PathBuf,
     file: OnceLock<fs::File>,
 }
 
-impl Buffered {
-    pub(crate) fn new(path: PathBuf) -> Buffered {
-        Buffered { path, file: OnceLock::new() }
+impl TransferFile {
+    pub(crate) fn new(path: PathBuf) -> TransferFile {
+        TransferFile { path, file: OnceLock::new() }
     }
 
-    /// Returns the file. Opening it blocks, so only threads beside the executors may call this.
+    /// Returns the file. Opening it blocks, so executors must not call this.
     pub(crate) fn file(&self) -> io::Result<&fs::File> {
         if let Some(file) = self.file.get() {
             return Ok(file);
@@ -58,91 +58,92 @@ impl Buffered {
     }
 }
 
-/// One segment.
+/// One segment of the log, with its lazily opened files and use counts.
 #[derive(Debug)]
-pub(crate) struct Segment {
+pub(crate) struct SegmentHandle {
     pub(crate) base: u64,
     pub(crate) bytes: u64,
-    /// It was another segment before, so all of its blocks were written once.
+    /// The file was another segment before, so all of its blocks were written once.
     pub(crate) is_recycled: bool,
     path: PathBuf,
-    plain: RefCell<Option<Rc<File>>>,
-    durable: RefCell<Option<Rc<File>>>,
-    buffered: RefCell<Arc<Buffered>>,
-    used: Cell<u64>,
+    plain: RefCell<Option<Rc<DirectFile>>>,
+    durable: RefCell<Option<Rc<DirectFile>>>,
+    transfer_file: RefCell<Arc<TransferFile>>,
+    last_use: Cell<u64>,
     is_listed: Cell<bool>,
-    /// When the file was last found under its name.
-    found: Cell<Option<Instant>>,
-    /// Number of uses that began in this era, and in the one before: see
-    /// [`Segment::current_uses_ended`].
+    /// When the file was last verified to exist at its path.
+    checked_at: Cell<Option<Instant>>,
+    /// Number of uses that began in this generation, and in the one before: see
+    /// [`SegmentHandle::wait_for_current_uses`].
     uses: [Cell<usize>; 2],
-    era: Cell<usize>,
-    ended: Waiters,
+    generation: Cell<usize>,
+    waiters: TaskWaiters,
 }
 
-/// Held while a segment is used.
+/// Keeps a segment from being retired or closed while it is used.
 #[derive(Debug)]
-pub(crate) struct InUse {
-    segment: Rc<Segment>,
-    era: usize,
+pub(crate) struct SegmentGuard {
+    segment: Rc<SegmentHandle>,
+    generation: usize,
 }
 
-impl Deref for InUse {
-    type Target = Segment;
+impl Deref for SegmentGuard {
+    type Target = SegmentHandle;
 
-    fn deref(&self) -> &Segment {
+    fn deref(&self) -> &SegmentHandle {
         &self.segment
     }
 }
 
-impl Drop for InUse {
+impl Drop for SegmentGuard {
     fn drop(&mut self) {
-        let uses = &self.segment.uses[self.era];
+        let uses = &self.segment.uses[self.generation];
         uses.set(uses.get() - 1);
         if uses.get() == 0 {
-            self.segment.ended.wake();
+            self.segment.waiters.wake();
         }
     }
 }
 
-impl Segment {
-    fn new(folder: &Path, file: SegmentFile, is_recycled: bool) -> Rc<Segment> {
-        let path = folder.join(file_name(file.base));
-        Rc::new(Segment {
+impl SegmentHandle {
+    fn new(dir: &Path, file: SegmentFile, is_recycled: bool) -> Rc<SegmentHandle> {
+        let path = dir.join(file_name(file.base));
+        Rc::new(SegmentHandle {
             base: file.base,
             bytes: file.bytes,
             is_recycled,
             plain: RefCell::new(None),
             durable: RefCell::new(None),
-            buffered: RefCell::new(Arc::new(Buffered::new(path.clone()))),
+            transfer_file: RefCell::new(Arc::new(TransferFile::new(path.clone()))),
             path,
-            used: Cell::new(0),
+            last_use: Cell::new(0),
             is_listed: Cell::new(false),
-            found: Cell::new(None),
+            checked_at: Cell::new(None),
             uses: Default::default(),
-            era: Cell::new(0),
-            ended: Waiters::default(),
+            generation: Cell::new(0),
+            waiters: TaskWaiters::default(),
         })
     }
 
-    fn in_use(self: &Rc<Self>) -> InUse {
-        let era = self.era.get();
-        self.uses[era].set(self.uses[era].get() + 1);
-        InUse { segment: Rc::clone(self), era }
+    fn acquire(self: &Rc<Self>) -> SegmentGuard {
+        let generation = self.generation.get();
+        self.uses[generation].set(self.uses[generation].get() + 1);
+        SegmentGuard { segment: Rc::clone(self), generation }
     }
 
     fn is_used(&self) -> bool {
         self.uses.iter().any(|uses| uses.get() > 0)
     }
 
-    /// Waits until all present uses have ended. Uses that begin meanwhile are not waited for.
-    async fn current_uses_ended(&self) {
-        // Only one task waits at a time: an era must end before the one after the next begins.
-        let other = || self.uses[1 - self.era.get()].get() > 0;
-        self.ended.wait_while(other).await;
-        let ending = self.era.get();
-        self.era.set(1 - ending);
-        self.ended.wait_while(|| self.uses[ending].get() > 0).await;
+    /// Waits until all current uses have ended. Uses that begin meanwhile are not waited for.
+    async fn wait_for_current_uses(&self) {
+        // Only one task waits at a time: a generation must end before the one after the next
+        // begins.
+        let other = || self.uses[1 - self.generation.get()].get() > 0;
+        self.waiters.wait_while(other).await;
+        let ending = self.generation.get();
+        self.generation.set(1 - ending);
+        self.waiters.wait_while(|| self.uses[ending].get() > 0).await;
     }
 
     pub(crate) fn end(&self) -> u64 {
@@ -152,9 +153,9 @@ impl Segment {
     /// Returns the file for durable writes, or for everything else.
     pub(crate) async fn file(
         &self,
-        runtime: &Runtime,
+        runtime: &IoRuntime,
         durable: bool,
-    ) -> Result<Rc<File>, DiskError> {
+    ) -> Result<Rc<DirectFile>, DiskError> {
         let slot = if durable { &self.durable } else { &self.plain };
         if let Some(file) = slot.borrow().as_ref() {
             return Ok(Rc::clone(file));
@@ -168,51 +169,51 @@ impl Segment {
 
     /// Returns an error if a restart would not find what was just written to this file of the
     /// segment.
-    pub(super) fn has_its_name(&self, file: &File) -> Result<(), DiskError> {
-        if self.found.get().is_none_or(|found| found.elapsed() >= LOOK_EVERY) {
-            leads_to(&self.path, file)?;
-            self.found.set(Some(Instant::now()));
+    pub(super) fn check_file_path(&self, file: &DirectFile) -> Result<(), DiskError> {
+        if self.checked_at.get().is_none_or(|checked_at| checked_at.elapsed() >= CHECK_INTERVAL) {
+            check_same_file(&self.path, file)?;
+            self.checked_at.set(Some(Instant::now()));
         }
         Ok(())
     }
 
-    /// The same for a unit that is yet to be written to it.
-    pub(super) fn check_name(&self) -> Result<(), DiskError> {
+    /// Returns an error if a restart would not find this segment. For a write unit that is not
+    /// written yet.
+    pub(super) fn check_path(&self) -> Result<(), DiskError> {
         let open = self.plain.borrow().clone().or_else(|| self.durable.borrow().clone());
         match open {
-            Some(file) => self.has_its_name(&file),
+            Some(file) => self.check_file_path(&file),
             None if self.path.exists() => Ok(()),
-            None => Err(is_gone(&self.path)),
+            None => Err(missing_file_error(&self.path)),
         }
     }
 
-    /// Returns the file for transfers.
-    pub(crate) fn buffered(&self) -> Arc<Buffered> {
-        Arc::clone(&self.buffered.borrow())
+    pub(crate) fn transfer_file(&self) -> Arc<TransferFile> {
+        Arc::clone(&self.transfer_file.borrow())
     }
 
     #[cfg(test)]
     fn is_open(&self) -> bool {
         self.plain.borrow().is_some()
             || self.durable.borrow().is_some()
-            || self.buffered.borrow().file.get().is_some()
+            || self.transfer_file.borrow().file.get().is_some()
     }
 
     /// Drops its files. Each is closed when its last user drops it.
     fn close(&self) {
-        self.buffered.replace(Arc::new(Buffered::new(self.path.clone())));
+        self.transfer_file.replace(Arc::new(TransferFile::new(self.path.clone())));
         self.plain.take();
         self.durable.take();
     }
 }
 
 /// Opens the file of a segment for durable writes, or for everything else. This blocks.
-fn open(path: &Path, durable: bool) -> Result<File, DiskError> {
-    let access = if durable { Access::WriteDurably } else { Access::Write };
-    let file = File::open(path, access);
-    let file = file.map_err(|error| failed(format!("open {}", path.display()), error))?;
+fn open(path: &Path, durable: bool) -> Result<DirectFile, DiskError> {
+    let access = if durable { OpenMode::WriteDurably } else { OpenMode::Write };
+    let file = DirectFile::open(path, access);
+    let file = file.map_err(|error| disk_error(format!("open {}", path.display()), error))?;
     rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockShared)
-        .map_err(|error| failed(format!("lock {}", path.display()), error))?;
+        .map_err(|error| disk_error(format!("lock {}", path.display()), error))?;
     Ok(file)
 }
 
@@ -227,45 +228,45 @@ pub(super) fn create_allocated(path: &Path, bytes: u64) -> io::Result<fs::File> 
     Ok(file)
 }
 
-/// Makes the file of a segment, from a retired one if possible. Its whole length is allocated and
+/// Creates the file of a segment, from a retired one if possible. Its whole length is allocated and
 /// its name is durable. This blocks.
-fn make(folder: &Path, new: SegmentFile, spare: Option<SegmentFile>) -> io::Result<()> {
-    let path = folder.join(file_name(new.base));
+fn create_segment_file(dir: &Path, new: SegmentFile, spare: Option<SegmentFile>) -> io::Result<()> {
+    let path = dir.join(file_name(new.base));
     if let Some(spare) = spare {
-        fs::rename(folder.join(spare_name(spare.base)), &path)?;
+        fs::rename(dir.join(spare_name(spare.base)), &path)?;
     } else {
         // The file gets its name only with its whole length. What a crash leaves incomplete has the
         // other name, and is removed at the next start.
-        let unnamed = path.with_extension("new");
-        create_allocated(&unnamed, new.bytes)?.sync_data()?;
-        fs::rename(&unnamed, &path)?;
+        let temp_path = path.with_extension("new");
+        create_allocated(&temp_path, new.bytes)?.sync_data()?;
+        fs::rename(&temp_path, &path)?;
     }
-    fs::File::open(folder)?.sync_all()
+    fs::File::open(dir)?.sync_all()
 }
 
-/// The segments of one shard.
+/// The segments of one shard, and its spares.
 #[derive(Debug)]
-pub(crate) struct Segments {
-    pub(crate) folder: PathBuf,
-    all: RefCell<BTreeMap<u64, Rc<Segment>>>,
+pub(crate) struct ShardSegments {
+    pub(crate) dir: PathBuf,
+    all: RefCell<BTreeMap<u64, Rc<SegmentHandle>>>,
     /// Segments that may have open files.
-    listed: RefCell<Vec<Rc<Segment>>>,
+    listed: RefCell<Vec<Rc<SegmentHandle>>>,
     spares: RefCell<Vec<SegmentFile>>,
-    /// The fewest retired segments since the last [`Segments::take_idle_spare`].
+    /// The lowest number of spares since the last [`ShardSegments::take_idle_spare`].
     idle_spares: Cell<usize>,
     uses: Cell<u64>,
 }
 
-impl Segments {
+impl ShardSegments {
     pub(crate) fn new(
-        folder: PathBuf,
+        dir: PathBuf,
         files: &[SegmentFile],
         spares: Vec<SegmentFile>,
-    ) -> Segments {
-        let segment = |file: &SegmentFile| (file.base, Segment::new(&folder, *file, false));
+    ) -> ShardSegments {
+        let segment = |file: &SegmentFile| (file.base, SegmentHandle::new(&dir, *file, false));
         let all = files.iter().map(segment).collect();
-        Segments {
-            folder,
+        ShardSegments {
+            dir,
             all: RefCell::new(all),
             listed: RefCell::default(),
             idle_spares: Cell::new(spares.len()),
@@ -275,22 +276,22 @@ impl Segments {
     }
 
     /// Returns the segment that holds this position.
-    pub(crate) fn at(&self, position: u64) -> Option<InUse> {
+    pub(crate) fn containing(&self, position: u64) -> Option<SegmentGuard> {
         let all = self.all.borrow();
         let (_, segment) = all.range(..=position).next_back()?;
         if position >= segment.end() {
             return None;
         }
-        Some(self.in_use(segment))
+        Some(self.acquire(segment))
     }
 
-    fn in_use(&self, segment: &Rc<Segment>) -> InUse {
+    fn acquire(&self, segment: &Rc<SegmentHandle>) -> SegmentGuard {
         self.uses.set(self.uses.get() + 1);
-        segment.used.set(self.uses.get());
+        segment.last_use.set(self.uses.get());
         if !segment.is_listed.replace(true) {
             self.listed.borrow_mut().push(Rc::clone(segment));
         }
-        segment.in_use()
+        segment.acquire()
     }
 
     /// Whether the log has no segment yet.
@@ -304,56 +305,61 @@ impl Segments {
     }
 
     /// Returns the segments that hold bytes of this range.
-    pub(crate) fn within(&self, from: u64, to: u64) -> Vec<InUse> {
+    pub(crate) fn overlapping(&self, from: u64, to: u64) -> Vec<SegmentGuard> {
         let all = self.all.borrow();
-        let covers = |segment: &&Rc<Segment>| segment.end() > from;
-        all.range(..to).map(|(_, segment)| segment).filter(covers).map(|s| self.in_use(s)).collect()
+        let covers = |segment: &&Rc<SegmentHandle>| segment.end() > from;
+        all.range(..to)
+            .map(|(_, segment)| segment)
+            .filter(covers)
+            .map(|s| self.acquire(s))
+            .collect()
     }
 
-    /// Makes a segment with its whole length allocated, its name durable, and open for writing.
+    /// Creates a segment with its whole length allocated, its name durable, and open for writing.
     /// Returns whether a retired one was used for it.
-    pub(crate) async fn make(
+    pub(crate) async fn create(
         &self,
-        runtime: &Runtime,
+        runtime: &IoRuntime,
         base: u64,
         bytes: u64,
     ) -> Result<bool, DiskError> {
-        let there = self.at(base);
-        if let Some(segment) = there.filter(|s| s.base == base && s.bytes == bytes) {
+        let existing = self.containing(base);
+        if let Some(segment) = existing.filter(|s| s.base == base && s.bytes == bytes) {
             return segment.file(runtime, true).await.map(|_| false);
         }
-        let (spare, folder, new) =
-            (self.take_spare(bytes), self.folder.clone(), SegmentFile { base, bytes });
-        let made = runtime.blocking(move || make(&folder, new, spare)).await;
-        made.map_err(|error| {
-            let path = self.folder.join(file_name(base));
-            failed(format!("make segment {}", path.display()), error)
+        let spare = self.take_spare(bytes);
+        let dir = self.dir.clone();
+        let new = SegmentFile { base, bytes };
+        let created = runtime.blocking(move || create_segment_file(&dir, new, spare)).await;
+        created.map_err(|error| {
+            let path = self.dir.join(file_name(base));
+            disk_error(format!("make segment {}", path.display()), error)
         })?;
         let is_recycled = spare.is_some();
-        let segment = Segment::new(&self.folder, new, is_recycled);
-        let in_use = self.in_use(&segment);
-        in_use.file(runtime, false).await?;
-        in_use.file(runtime, true).await?;
-        drop(in_use);
+        let segment = SegmentHandle::new(&self.dir, new, is_recycled);
+        let guard = self.acquire(&segment);
+        guard.file(runtime, false).await?;
+        guard.file(runtime, true).await?;
+        drop(guard);
         self.all.borrow_mut().insert(base, segment);
         self.close_surplus();
         Ok(is_recycled)
     }
 
-    /// Takes a segment out when nothing uses it any more, and closes it.
-    pub(crate) async fn take_out(&self, base: u64) -> Option<SegmentFile> {
+    /// Removes a segment from the set, waits until nothing uses it, and closes it.
+    pub(crate) async fn detach(&self, base: u64) -> Option<SegmentFile> {
         let segment = self.all.borrow_mut().remove(&base)?;
-        segment.ended.wait_while(|| segment.is_used()).await;
+        segment.waiters.wait_while(|| segment.is_used()).await;
         self.listed.borrow_mut().retain(|listed| !Rc::ptr_eq(listed, &segment));
         segment.close();
         Some(SegmentFile { base, bytes: segment.bytes })
     }
 
-    /// Waits until all present uses of a segment have ended.
-    pub(crate) async fn current_uses_ended(&self, base: u64) {
+    /// Waits until all current uses of a segment have ended.
+    pub(crate) async fn wait_for_current_uses(&self, base: u64) {
         let segment = self.all.borrow().get(&base).cloned();
         if let Some(segment) = segment {
-            segment.current_uses_ended().await;
+            segment.wait_for_current_uses().await;
         }
     }
 
@@ -366,50 +372,50 @@ impl Segments {
     }
 
     /// Returns how many retired segments are kept to become new ones.
-    pub(crate) fn spares(&self) -> usize {
+    pub(crate) fn spare_count(&self) -> usize {
         self.spares.borrow().len()
     }
 
-    /// A retired segment is kept to be used again.
+    /// Keeps a retired segment for reuse.
     pub(crate) fn add_spare(&self, spare: SegmentFile) {
         self.spares.borrow_mut().push(spare);
     }
 
-    /// Forgets all retired segments but this many. Returns their files, and those of the indexes
-    /// that were kept with them.
-    pub(crate) fn take_spares(&self, but: usize) -> Vec<PathBuf> {
+    /// Releases all but `keep` spares. Returns their files, and those of the indexes that were kept
+    /// with them.
+    pub(crate) fn take_spares(&self, keep: usize) -> Vec<PathBuf> {
         let mut spares = self.spares.borrow_mut();
-        if spares.len() <= but {
+        if spares.len() <= keep {
             return Vec::new();
         }
-        let segments = spares.drain(but..).map(|spare| self.folder.join(spare_name(spare.base)));
-        segments.chain(spare_indexes(&self.folder).skip(but)).collect()
+        let segments = spares.drain(keep..).map(|spare| self.dir.join(spare_name(spare.base)));
+        segments.chain(spare_index_paths(&self.dir).skip(keep)).collect()
     }
 
-    /// Does the same with one retired segment, if more than [`SPARES_AT_REST`] were not needed
+    /// Releases one spare and returns its files, if more than [`IDLE_SPARES`] were not needed
     /// since the last call.
     pub(crate) fn take_idle_spare(&self) -> Vec<PathBuf> {
-        let idle = self.idle_spares.get().min(self.spares());
-        let paths = self.take_spares(self.spares() - usize::from(idle > SPARES_AT_REST));
-        self.idle_spares.set(self.spares());
+        let idle = self.idle_spares.get().min(self.spare_count());
+        let paths = self.take_spares(self.spare_count() - usize::from(idle > IDLE_SPARES));
+        self.idle_spares.set(self.spare_count());
         paths
     }
 
-    /// If too many files are open, closes those that were not used for the longest time.
+    /// If too many files are open, closes the least recently used ones.
     pub(crate) fn close_surplus(&self) {
-        let surplus: Vec<Rc<Segment>> = {
+        let surplus: Vec<Rc<SegmentHandle>> = {
             let mut listed = self.listed.borrow_mut();
             if listed.len() <= OPEN_MAX {
                 return;
             }
-            listed.sort_by_key(|segment| segment.used.get());
+            listed.sort_by_key(|segment| segment.last_use.get());
             let mut surplus = listed.len() - OPEN_MAX;
-            let goes = |segment: &mut Rc<Segment>| {
-                let goes = surplus > 0 && !segment.is_used();
-                surplus -= usize::from(goes);
-                goes
+            let evict = |segment: &mut Rc<SegmentHandle>| {
+                let evict = surplus > 0 && !segment.is_used();
+                surplus -= usize::from(evict);
+                evict
             };
-            listed.extract_if(.., goes).collect()
+            listed.extract_if(.., evict).collect()
         };
         for segment in surplus {
             segment.is_listed.set(false);

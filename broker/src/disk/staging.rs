@@ -1,16 +1,16 @@
 //! The staging ring of a shard: a file in the page cache, which outlives the process.
 //!
 //! Invariants:
-//! - a unit counts as staged only while both the ring and the unit's segment have their names;
-//! - after a failed copy, the ring takes no more;
+//! - a unit counts as staged only while both the ring and the unit's segment exist at their paths;
+//! - after a failed copy, the ring accepts no more units;
 //! - a copy runs on the executor, and the kernel can make it wait for the disk. So a broker with
 //!   several disks has no rings: one that hangs would stop the others.
 
-use super::Disk;
-use super::file_check::{LOOK_EVERY, leads_to};
+use super::ShardDisk;
+use super::file_check::{CHECK_INTERVAL, check_same_file};
 use super::memory::LogBlock;
-use super::names::{STAGING_RING, failed};
-use super::removal::remove;
+use super::names::{STAGING_RING, disk_error};
+use super::removal::remove_if_exists;
 use super::segment::create_allocated;
 use ringmq_core::{DiskError, RingLayout, StagedUnit};
 use std::fs::{self, File};
@@ -25,58 +25,60 @@ pub(super) struct StagingRing {
     path: PathBuf,
     file: File,
     layout: RingLayout,
-    /// When the file was last found under its name.
-    found: Instant,
+    /// When the file was last verified to exist at its path.
+    checked_at: Instant,
 }
 
 impl StagingRing {
-    /// This blocks. The name needs no sync: after a power loss, the ring promises nothing.
+    /// Creates the ring file, blocking. The directory needs no sync: the ring guarantees nothing
+    /// after a power loss.
     fn create(path: PathBuf, layout: RingLayout) -> Result<StagingRing, DiskError> {
-        let new = path.with_added_extension("new");
+        let temp_path = path.with_added_extension("new");
         let create = || -> io::Result<File> {
-            let file = create_allocated(&new, layout.file_bytes())?;
+            let file = create_allocated(&temp_path, layout.file_bytes())?;
             file.write_all_at(&layout.header(), 0)?;
             file.sync_data()?;
-            fs::rename(&new, &path)?;
+            fs::rename(&temp_path, &path)?;
             Ok(file)
         };
         let file = create().map_err(|error| {
             // If this fails too, the next start removes it.
-            let _ = remove(&new);
-            failed(format!("create {}", path.display()), error)
+            let _ = remove_if_exists(&temp_path);
+            disk_error(format!("create {}", path.display()), error)
         })?;
-        Ok(StagingRing { path, file, layout, found: Instant::now() })
+        Ok(StagingRing { path, file, layout, checked_at: Instant::now() })
     }
 
-    fn copy(&mut self, unit: &StagedUnit<LogBlock>) -> Result<(), DiskError> {
-        let copied = self.layout.place(unit, |at, pieces| -> io::Result<()> {
+    fn write_unit(&mut self, unit: &StagedUnit<LogBlock>) -> Result<(), DiskError> {
+        let copied = self.layout.write_unit(unit, |at, pieces| -> io::Result<()> {
             let written = rustix::io::pwritev(&self.file, &pieces.map(IoSlice::new), at)?;
             match written == pieces[0].len() + pieces[1].len() {
                 true => Ok(()),
                 false => Err(io::Error::other(format!("only {written} bytes were written"))),
             }
         });
-        copied.map_err(|error| failed(format!("write {}", self.path.display()), error))?;
-        if self.found.elapsed() >= LOOK_EVERY {
-            leads_to(&self.path, &self.file)?;
-            self.found = Instant::now();
+        copied.map_err(|error| disk_error(format!("write {}", self.path.display()), error))?;
+        if self.checked_at.elapsed() >= CHECK_INTERVAL {
+            check_same_file(&self.path, &self.file)?;
+            self.checked_at = Instant::now();
         }
         Ok(())
     }
 }
 
-/// Removes the ring of a shard's folder, durably. This blocks.
-pub(super) fn remove_ring(folder: &Path) -> Result<(), DiskError> {
-    let path = folder.join(STAGING_RING);
-    let removed = remove(&path).and_then(|()| File::open(folder)?.sync_all());
-    removed.map_err(|error| failed(format!("remove {}", path.display()), error))
+/// Removes the ring of a shard's directory, durably. This blocks.
+pub(super) fn remove_ring(dir: &Path) -> Result<(), DiskError> {
+    let path = dir.join(STAGING_RING);
+    let removed = remove_if_exists(&path).and_then(|()| File::open(dir)?.sync_all());
+    removed.map_err(|error| disk_error(format!("remove {}", path.display()), error))
 }
 
-impl Disk {
+impl ShardDisk {
     /// Creates an empty ring, in place of an older one.
     pub(crate) async fn open_ring(&self, layout: RingLayout) -> Result<(), DiskError> {
-        let path = self.folder().join(STAGING_RING);
-        // Closed while it has its name: the last close of a removed file waits for the disk.
+        let path = self.dir().join(STAGING_RING);
+        // Close the old ring before it is replaced: the last close of a removed file waits for the
+        // disk.
         self.ring.take();
         let ring = self.runtime.blocking(move || StagingRing::create(path, layout)).await?;
         self.ring.replace(Some(ring));
@@ -85,23 +87,24 @@ impl Disk {
 
     /// Copies a unit to the ring.
     pub(crate) fn stage(&self, unit: &StagedUnit<LogBlock>) -> Result<(), DiskError> {
-        let (Some(mut ring), Some(segment)) = (self.ring.take(), self.segments.at(unit.position))
+        let (Some(mut ring), Some(segment)) =
+            (self.ring.take(), self.segments.containing(unit.position))
         else {
             let operation = format!("stage position {}", unit.position);
-            return Err(failed(operation, "the ring or the segment is not open"));
+            return Err(disk_error(operation, "the ring or the segment is not open"));
         };
         crate::sys::end_copies_past_caches();
-        ring.copy(unit)?;
-        segment.check_name()?;
+        ring.write_unit(unit)?;
+        segment.check_path()?;
         self.ring.replace(Some(ring));
         Ok(())
     }
 
     /// Removes the ring of a log that is durable to its end. This blocks.
     pub(crate) fn discard_ring(&self) {
-        // One that has failed is closed, but has messages too.
-        if (self.ring.take().is_some() || self.folder().join(STAGING_RING).exists())
-            && let Err(error) = remove_ring(&self.folder())
+        // A failed ring is already closed, but its file has messages too.
+        if (self.ring.take().is_some() || self.dir().join(STAGING_RING).exists())
+            && let Err(error) = remove_ring(&self.dir())
         {
             tracing::warn!("{error}; the next start removes it");
         }

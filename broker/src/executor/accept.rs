@@ -1,13 +1,13 @@
 //! Accepts connections, on the first executor.
 //!
-//! Invariant: beyond `max_connections` a few more are accepted only to tell them why they are
-//! refused. The rest are closed at once.
+//! Invariant: beyond `max_connections` a few more are accepted only to send them the reason for the
+//! rejection. The rest are closed at once.
 
 use super::executor::Executor;
 use super::serve;
 use crate::net::listen;
-use crate::sys::runtime::file::Socket;
-use ringmq_tls::Session;
+use crate::sys::runtime::file::AsyncSocket;
+use ringmq_tls::TlsSession;
 use rustix::event::PollFlags;
 use rustix::net::{SocketFlags, accept_with};
 use std::cell::RefCell;
@@ -17,15 +17,14 @@ use std::os::fd::AsFd;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// Most surplus connections that are told why at the same time.
+/// Maximum number of surplus connections that are open at once to receive a rejection.
 const SURPLUS_MAX: usize = 64;
-/// Pause after an accept that failed for lack of descriptors or memory.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// Refused connections are reported at most this often.
-const REPORT_PAUSE: Duration = Duration::from_secs(60);
+/// Backoff after an accept that failed for lack of descriptors or memory.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
+/// Rejected connections are logged at most this often.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Returns how many surplus connections are told why at the same time, if `connections` are
-/// allowed.
+/// Returns how many connections beyond the limit `connections` are accepted to receive a rejection.
 pub(crate) fn surplus_max(connections: usize) -> usize {
     (connections / 8 + 1).min(SURPLUS_MAX)
 }
@@ -42,7 +41,9 @@ pub(crate) fn start(executor: &Rc<Executor>, listener: socket2::Socket) {
         Err(error) => tracing::warn!("the listener cannot be stopped before the end: {error}"),
     }
     let accepting = Rc::clone(executor);
-    executor.loops.spawn(async move { accept(accepting, Rc::new(Socket::from(listener))).await });
+    executor
+        .loops
+        .spawn(async move { accept_loop(accepting, Rc::new(AsyncSocket::from(listener))).await });
 }
 
 /// Stops accepting.
@@ -52,12 +53,12 @@ pub(crate) fn stop() {
     }
 }
 
-async fn accept(executor: Rc<Executor>, listener: Rc<Socket>) {
+async fn accept_loop(executor: Rc<Executor>, listener: Rc<AsyncSocket>) {
     let mut reported: Option<Instant> = None;
     let mut report = |text: std::fmt::Arguments<'_>| {
-        if reported.is_none_or(|at| at.elapsed() >= REPORT_PAUSE) {
+        if reported.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             reported = Some(Instant::now());
-            tracing::warn!("{text} (reported once in {REPORT_PAUSE:?})");
+            tracing::warn!("{text} (reported once in {LOG_INTERVAL:?})");
         }
     };
     loop {
@@ -73,30 +74,38 @@ async fn accept(executor: Rc<Executor>, listener: Rc<Socket>) {
             Err(error) if error.kind() == ErrorKind::WouldBlock => continue,
             Err(error) => {
                 report(format_args!("a connection could not be accepted: {error}"));
-                executor.runtime.sleep(ACCEPT_PAUSE).await;
+                executor.runtime.sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
         };
-        let before = executor.state.connection_came();
-        let most = executor.settings().max_connections;
-        if before >= most {
-            report(format_args!("connections are refused: {most} are open, the most allowed"));
+        let before = executor.state.add_connection();
+        let max_connections = executor.settings().max_connections;
+        if before >= max_connections {
+            report(format_args!(
+                "connections are refused: {max_connections} are open, the most allowed"
+            ));
         }
-        if before >= most + surplus_max(most) {
-            executor.state.connection_went();
+        if before >= max_connections + surplus_max(max_connections) {
+            executor.state.remove_connection();
             continue;
         }
-        listen::prepare(stream.as_fd(), executor.state.config.send_timeout);
-        let tls = executor.state.dial.tls().map(|tls| Session::accept(tls.server())).transpose();
+        listen::set_socket_options(stream.as_fd(), executor.state.config.send_timeout);
+        let tls = executor
+            .state
+            .dial
+            .tls()
+            .map(|tls| TlsSession::accept(tls.server_config()))
+            .transpose();
         let tls = match tls {
             Ok(tls) => tls.map(Box::new),
             Err(error) => {
                 report(format_args!("a connection could not be encrypted: {error}"));
-                executor.state.connection_went();
+                executor.state.remove_connection();
                 continue;
             }
         };
-        let connection = executor.connections.add(stream, tls, &executor.runtime, before >= most);
+        let connection =
+            executor.connections.add(stream, tls, &executor.runtime, before >= max_connections);
         let serving = Rc::clone(&executor);
         executor.tasks.spawn(async move { serve::serve(serving, connection, Vec::new()).await });
     }

@@ -1,19 +1,18 @@
-//! Who sends the requests of a connection: names and passwords are checked here, and what each may do
-//! by the shard that serves the request.
+//! Authenticates connections. The shard that serves a request authorizes it.
 //!
 //! Invariants:
 //! - a connection has one user for as long as it is open;
-//! - it ends within a second after that user is deleted or gets another password, and a connection
-//!   without a user ends after `handshake_timeout`;
+//! - it is closed within a second after that user is deleted or gets another password, and a
+//!   connection without a user is closed after `handshake_timeout`;
 //! - without access control, every client is served, whatever name it gives.
 
 use super::executor::Executor;
 use crate::net::connection::Connection;
-use ringmq_access::acting::nobody;
-use ringmq_access::certificates::no_user;
-use ringmq_access::guard::{claimed, names_server};
-use ringmq_access::scram::Keys;
-use ringmq_access::{Caller, Quotas, SERVER};
+use ringmq_access::authenticator::{claimed_user, claims_server};
+use ringmq_access::certificates::unknown_user_message;
+use ringmq_access::impersonation::unknown_number_message;
+use ringmq_access::scram::ScramKeys;
+use ringmq_access::{Caller, SERVER, UserQuotas};
 use ringmq_core::Input;
 use ringmq_schema::access::{SealSecret, SealSecretAnswer, SealSecretAnswerArgs};
 use ringmq_schema::connection::{AuthenticateAnswer, AuthenticateAnswerArgs};
@@ -25,64 +24,71 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Pause before a client that came too early tries again.
+/// Backoff for a client that connects before the broker knows its users.
 const RETRY_AFTER_MS: u32 = 200;
 
-/// Pause before a client tries again whose user has too many connections.
+/// Backoff for a client whose user has too many connections.
 const FULL_RETRY_AFTER_MS: u32 = 1000;
 
-/// A refusal: status, message, and the pause before another try in ms.
-pub(super) type Refusal = (Status, String, u32);
+/// An error response: status, message, and retry backoff in ms.
+pub(super) type Rejection = (Status, String, u32);
 
-/// Returns who sends the requests of a connection.
-pub(super) fn caller_of(connection: &Connection) -> Arc<Caller> {
-    connection.visitor.caller(|| address_of(connection))
+/// Returns the user and address of a connection.
+pub(super) fn connection_caller(connection: &Connection) -> Arc<Caller> {
+    connection.identity.caller(|| peer_ip(connection))
 }
 
-/// Returns who sends a request: the user of the connection, or the one for whom a server acts on it.
-pub(super) fn sender_of(
+/// Returns the caller of a request: the user of the connection, or the one for whom a server acts
+/// on it.
+pub(super) fn request_caller(
     connection: &Connection,
     header: &FrameHeader,
-) -> Result<Arc<Caller>, Refusal> {
-    match header.acts_for() {
-        0 => Ok(caller_of(connection)),
-        number => {
-            let actors = connection.visitor.actors.borrow();
-            actors.get(number).cloned().ok_or_else(|| (Status::Denied, nobody(number), 0))
+) -> Result<Arc<Caller>, Rejection> {
+    match header.acting_user() {
+        0 => Ok(connection_caller(connection)),
+        actor => {
+            let actors = connection.identity.actors.borrow();
+            actors
+                .get(actor)
+                .cloned()
+                .ok_or_else(|| (Status::Denied, unknown_number_message(actor), 0))
         }
     }
 }
 
-fn address_of(connection: &Connection) -> IpAddr {
-    let peer = connection.peer().parse::<SocketAddr>();
+fn peer_ip(connection: &Connection) -> IpAddr {
+    let peer = connection.peer_address().parse::<SocketAddr>();
     // The address of a broken connection is not known, and gives no rights.
     peer.map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |peer| peer.ip())
 }
 
 impl Executor {
-    /// Takes a message of an authentication, and sends the answer.
+    /// Handles one step of an authentication exchange, and sends the response.
     pub(super) fn authenticate(
         self: &Rc<Self>,
         connection: &Rc<Connection>,
         frame: Frame<'_>,
-    ) -> Result<(), Refusal> {
-        let (visitor, state) = (&connection.visitor, &self.state);
-        let mut login = visitor.login.borrow_mut();
-        if !login.has_begun() {
-            visitor.claimed.replace(claimed(frame.table));
-            if !names_server(frame.table) {
-                self.check_knows_users()?;
+    ) -> Result<(), Rejection> {
+        let identity = &connection.identity;
+        let state = &self.state;
+        let mut login = identity.login.borrow_mut();
+        if !login.awaits_proof() {
+            identity.claimed_user.replace(claimed_user(frame.table));
+            if !claims_server(frame.table) {
+                self.check_users_synced()?;
             }
         }
-        let known = visitor.caller.borrow().as_ref().is_some_and(|caller| !caller.user.is_empty());
-        if known {
+        let has_user =
+            identity.caller.borrow().as_ref().is_some_and(|caller| !caller.user.is_empty());
+        if has_user {
             let text = "this connection has a user already: open another one";
             return Err((Status::BadRequest, text.to_owned(), 0));
         }
-        let address = address_of(connection);
+        let address = peer_ip(connection);
         let now_ms = state.now().mono_us / 1000;
         let keys_of = |name: &str| self.find_user(connection, name).map(|(keys, _)| keys);
-        let step = state.guard.step(&mut login, frame.table, (address, now_ms), keys_of);
+        let step =
+            state.guard.handle_authenticate(&mut login, frame.table, (address, now_ms), keys_of);
         let (message, user) = step.map_err(|error| {
             let (status, retry_after_ms) = error.status();
             tracing::info!(%address, %error, "authentication failed");
@@ -92,169 +98,178 @@ impl Executor {
         if let Some(user) = user {
             let (keys, quotas) = self.find_user(connection, &user).unzip();
             if let Some(quotas) = quotas.filter(|_| state.checks_access()) {
-                self.seat(connection, &user, quotas)?;
+                self.admit_connection(connection, &user, quotas)?;
             }
-            self.name_user(connection, &user);
-            visitor.keys.replace(keys);
+            self.notify_authenticated(connection, &user);
+            identity.keys.replace(keys);
             tracing::debug!(connection = connection.id, user = &*user, "authenticated");
-            visitor.caller.replace(Some(Arc::new(Caller::new(user, address))));
+            identity.caller.replace(Some(Arc::new(Caller::new(user, address))));
         }
         let mut out = self.scratch.borrow_mut();
         out.clear();
-        let (opcode, correlation) = (frame.header.opcode.get(), frame.header.correlation.get());
-        self.frames.borrow_mut().answer(&mut out, opcode, correlation, 0, |fbb| {
+        let opcode = frame.header.opcode.get();
+        let correlation = frame.header.correlation.get();
+        self.frames.borrow_mut().response(&mut out, opcode, correlation, 0, |fbb| {
             let message = Some(fbb.create_vector(message.as_bytes()));
             AuthenticateAnswer::create(fbb, &AuthenticateAnswerArgs { message })
         });
         connection.push(&out, &[]);
-        self.to_flush(Rc::clone(connection));
+        self.schedule_flush(Rc::clone(connection));
         Ok(())
     }
 
-    /// Notes for whom a server of the cluster acts.
-    pub(super) fn act_for(
+    /// Handles `ActFor`: registers a user on whose behalf a server of the cluster sends requests.
+    pub(super) fn handle_act_for(
         &self,
         connection: &Connection,
         frame: &Frame<'_>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         if self.state.checks_access() {
-            self.check_caller(connection, frame)?;
+            self.authorize(connection, frame)?;
         }
-        let noted = connection.visitor.actors.borrow_mut().take(frame.table);
-        noted.map_err(|error| (Status::BadRequest, error.to_string(), 0))
+        let result = connection.identity.actors.borrow_mut().handle_act_for(frame.table);
+        result.map_err(|error| (Status::BadRequest, error.to_string(), 0))
     }
 
-    /// Encrypts the secret of an access key. The answer goes to the administrator who stores it.
+    /// Encrypts the secret of an access key. The response goes to the administrator who stores it.
     pub(super) fn seal_secret(
         self: &Rc<Self>,
         connection: &Rc<Connection>,
         frame: &Frame<'_>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         if self.state.checks_access() {
-            self.check_caller(connection, frame)?;
+            self.authorize(connection, frame)?;
         }
-        let refused = |text: String| (Status::BadRequest, text, 0);
+        let bad_request = |text: String| (Status::BadRequest, text, 0);
         let request = frame::read_table::<SealSecret<'_>>(frame.table)
-            .map_err(|_| refused("malformed SealSecret request".to_owned()))?;
+            .map_err(|_| bad_request("malformed SealSecret request".to_owned()))?;
         let sealer = self.state.guard.sealer().ok_or_else(|| {
             let text = "access keys need a cluster key: give all servers the same cluster_key_file";
-            refused(text.to_owned())
+            bad_request(text.to_owned())
         })?;
         let sealed = sealer.seal(request.user(), request.access_key(), request.secret());
-        let sealed = sealed.map_err(|error| refused(error.to_string()))?;
+        let sealed = sealed.map_err(|error| bad_request(error.to_string()))?;
         let mut out = self.scratch.borrow_mut();
         out.clear();
-        let (opcode, correlation) = (frame.header.opcode.get(), frame.header.correlation.get());
-        self.frames.borrow_mut().answer(&mut out, opcode, correlation, 0, |fbb| {
+        let opcode = frame.header.opcode.get();
+        let correlation = frame.header.correlation.get();
+        self.frames.borrow_mut().response(&mut out, opcode, correlation, 0, |fbb| {
             let secret = Some(fbb.create_vector(&sealed));
             SealSecretAnswer::create(fbb, &SealSecretAnswerArgs { secret })
         });
-        self.audit_answers(connection, &out);
+        self.audit_responses(connection, &out);
         connection.push(&out, &[]);
-        self.to_flush(Rc::clone(connection));
+        self.schedule_flush(Rc::clone(connection));
         Ok(())
     }
 
-    /// Finds the user of a connection by its certificate, unless it has one already. Without a user,
-    /// requests are refused later.
-    pub(super) fn recognize(
+    /// Authenticates a connection by its client certificate, unless it has a user already. Without
+    /// a user, requests are rejected later.
+    pub(super) fn identify_by_certificate(
         self: &Rc<Self>,
         connection: &Connection,
         opcode: Opcode,
-    ) -> Result<(), Refusal> {
-        let (visitor, state) = (&connection.visitor, &self.state);
-        if !state.certificates.count() || visitor.caller.borrow().is_some() {
+    ) -> Result<(), Rejection> {
+        let identity = &connection.identity;
+        let state = &self.state;
+        if !state.certificates.is_enabled() || identity.caller.borrow().is_some() {
             return Ok(());
         }
         let Some(name) = connection.certificate_name() else { return Ok(()) };
         let Some(user) = state.certificates.user_of(&name) else { return Ok(()) };
         let user: Arc<str> = user.into();
         if *user != *SERVER {
-            self.check_knows_users()?;
+            self.check_users_synced()?;
             let Some((keys, quotas)) = self.find_user(connection, &user) else {
-                // Nobody is a user yet when the first one is created.
+                // The request that creates the first user cannot come from an existing one.
                 let is_first = opcode == Opcode::ChangeAccess;
-                let refused = (Status::Unauthenticated, no_user(&user), 0);
-                return if is_first { Ok(()) } else { Err(refused) };
+                let rejection = (Status::Unauthenticated, unknown_user_message(&user), 0);
+                return if is_first { Ok(()) } else { Err(rejection) };
             };
-            self.seat(connection, &user, quotas)?;
-            visitor.keys.replace(Some(keys));
+            self.admit_connection(connection, &user, quotas)?;
+            identity.keys.replace(Some(keys));
         }
-        self.name_user(connection, &user);
+        self.notify_authenticated(connection, &user);
         tracing::debug!(connection = connection.id, user = &*user, "known by its certificate");
-        let address = address_of(connection);
-        visitor.caller.replace(Some(Arc::new(Caller::new(user, address))));
+        let address = peer_ip(connection);
+        identity.caller.replace(Some(Arc::new(Caller::new(user, address))));
         Ok(())
     }
 
-    /// Tells the shard of a connection who it belongs to, for lists of clients.
-    fn name_user(self: &Rc<Self>, connection: &Connection, user: &str) {
-        if let Some(at) = connection.shard.get().and_then(|shard| self.slot_of(shard)) {
+    /// Reports the connection's user to its shard, for client listings.
+    fn notify_authenticated(self: &Rc<Self>, connection: &Connection, user: &str) {
+        if let Some(slot_index) = connection.shard.get().and_then(|shard| self.slot_of(shard)) {
             let connection = connection.id;
-            self.drive(at, self.state.now(), Input::Authenticated { connection, user });
+            self.drive(slot_index, self.state.now(), Input::Authenticated { connection, user });
         }
     }
 
-    /// Returns keys and limits of a user.
-    pub(super) fn find_user(&self, connection: &Connection, name: &str) -> Option<(Keys, Quotas)> {
-        let own = connection.shard.get().and_then(|shard| self.slot_of(shard));
-        let shard = self.slots.get(own?)?.shard.borrow();
+    /// Returns the keys and quotas of a user.
+    pub(super) fn find_user(
+        &self,
+        connection: &Connection,
+        name: &str,
+    ) -> Option<(ScramKeys, UserQuotas)> {
+        let own_slot = connection.shard.get().and_then(|shard| self.slot_of(shard));
+        let shard = self.slots.get(own_slot?)?.shard.borrow();
         shard.user(name).ok().flatten().map(|user| (user.keys.clone(), user.quotas))
     }
 
-    /// Counts a connection of this user, or refuses it.
-    fn seat(
+    /// Counts the connection against the user's connection quota, or rejects it.
+    fn admit_connection(
         &self,
         connection: &Connection,
         user: &Arc<str>,
-        quotas: Quotas,
-    ) -> Result<(), Refusal> {
+        quotas: UserQuotas,
+    ) -> Result<(), Rejection> {
         let state = &self.state;
-        let seat = state.usages.seat(user, quotas, "broker").map_err(|text| {
+        let seat = state.usages.acquire_connection(user, quotas, "broker").map_err(|text| {
             state.control.over_quota.fetch_add(1, Ordering::Relaxed);
             (Status::TooManyConnections, text, FULL_RETRY_AFTER_MS)
         })?;
-        connection.visitor.seat.replace(Some(seat));
+        connection.identity.quota_slot.replace(Some(seat));
         Ok(())
     }
 
-    /// Refuses while users may have been deleted elsewhere without this broker knowing.
-    pub(super) fn check_knows_users(&self) -> Result<(), Refusal> {
+    /// Fails with `NotReady` while this broker may have missed the deletion of a user.
+    pub(super) fn check_users_synced(&self) -> Result<(), Rejection> {
         let shard = self.slots.first().map(|slot| slot.shard.borrow());
         let unknown = shard.and_then(|shard| shard.user("").err());
-        let why = match unknown {
-            Some(why) => why,
-            None if self.state.checks_access() && !self.state.control.is_settled() => {
+        let reason = match unknown {
+            Some(reason) => reason,
+            None if self.state.checks_access() && !self.state.control.is_synced() => {
                 "the broker has just started and is synchronizing users with the other brokers"
                     .to_owned()
             }
             None => return Ok(()),
         };
-        Err((Status::NotReady, why, RETRY_AFTER_MS))
+        Err((Status::NotReady, reason, RETRY_AFTER_MS))
     }
 
-    /// Checks a request that the executor itself serves.
-    pub(super) fn check_caller(
+    /// Authorizes a request that the executor itself serves.
+    pub(super) fn authorize(
         &self,
         connection: &Connection,
         frame: &Frame<'_>,
-    ) -> Result<(), Refusal> {
-        let caller = sender_of(connection, frame.header)?;
-        let own = connection.shard.get().and_then(|shard| self.slot_of(shard));
-        let Some(slot) = own.and_then(|at| self.slots.get(at)) else { return Ok(()) };
+    ) -> Result<(), Rejection> {
+        let caller = request_caller(connection, frame.header)?;
+        let own_slot = connection.shard.get().and_then(|shard| self.slot_of(shard));
+        let Some(slot) = own_slot.and_then(|slot_index| self.slots.get(slot_index)) else {
+            return Ok(());
+        };
         let checked = slot.shard.borrow().check_caller(&caller, frame);
         checked.map_err(|(status, message)| (status, message, 0))
     }
 
-    /// Closes connections whose user was deleted or has another password. Those of other users get the
-    /// limits that these have now.
-    pub(super) fn dismiss(&self) {
+    /// Closes connections that did not authenticate in time, or whose user was deleted or has a new
+    /// password. Refreshes the quotas of the others.
+    pub(super) fn revalidate_users(&self) {
         if !self.state.checks_access() {
             return;
         }
-        self.connections.each(|connection| {
-            let visitor = &connection.visitor;
-            let caller = visitor.caller.borrow();
+        self.connections.for_each(|connection| {
+            let identity = &connection.identity;
+            let caller = identity.caller.borrow();
             let Some(caller) = caller.as_ref().filter(|caller| !caller.user.is_empty()) else {
                 if connection.is_older_than(self.state.config.handshake_timeout) {
                     tracing::debug!(connection = connection.id, "closed: it has not authenticated");
@@ -262,24 +277,26 @@ impl Executor {
                 }
                 return;
             };
-            let own = connection.shard.get().and_then(|shard| self.slot_of(shard));
-            let Some(slot) = own.and_then(|at| self.slots.get(at)) else { return };
+            let own_slot = connection.shard.get().and_then(|shard| self.slot_of(shard));
+            let Some(slot) = own_slot.and_then(|slot_index| self.slots.get(slot_index)) else {
+                return;
+            };
             let shard = slot.shard.borrow();
             let user = shard.user(&caller.user);
-            if let (Ok(Some(user)), Some(seat)) = (&user, &*visitor.seat.borrow()) {
-                seat.usage().set(user.quotas);
+            if let (Ok(Some(user)), Some(seat)) = (&user, &*identity.quota_slot.borrow()) {
+                seat.usage().set_quotas(user.quotas);
             }
-            visitor.usages.borrow_mut().retain(|name, usage| match shard.user(name) {
+            identity.usages.borrow_mut().retain(|name, usage| match shard.user(name) {
                 Ok(Some(user)) => {
-                    usage.set(user.quotas);
+                    usage.set_quotas(user.quotas);
                     true
                 }
                 _ => false,
             });
             let keys = user.map(|user| user.map(|user| &user.keys));
-            let is_known = *caller.user == *SERVER
-                || keys.map_or(true, |keys| keys == visitor.keys.borrow().as_ref());
-            if !is_known {
+            let is_valid = *caller.user == *SERVER
+                || keys.map_or(true, |keys| keys == identity.keys.borrow().as_ref());
+            if !is_valid {
                 tracing::info!(
                     user = &*caller.user,
                     "closed: the user has no such password any more"

@@ -1,20 +1,20 @@
-//! Who changed what, and who was refused: one line each, in the log with the target `audit`, and in a
-//! file if one is set.
+//! The audit log of changes and denied requests: one line each, in the log with the target `audit`,
+//! and in a file if one is set.
 //!
 //! Invariants:
-//! - a change is written down with its result, when it is answered;
-//! - at most [`REFUSALS_MAX`] refusals a second are written down, and the number of the others;
+//! - a change is logged with its result, when its response is sent;
+//! - at most [`DENIALS_MAX`] denials a second are logged, and the number of the others;
 //! - no executor waits for the file.
 
-use super::access::caller_of;
-use super::altered;
+use super::access::connection_caller;
 use super::executor::Executor;
+use super::settings_diff;
 use crate::net::connection::Connection;
-use crate::visitor::Begun;
+use crate::peer_identity::PendingAuditEntry;
 use anyhow::Context as _;
-use ringmq_access::gate::{Need, NoNames, touched};
-use ringmq_access::{Rule, User};
-use ringmq_core::Replica;
+use ringmq_access::authorization::{NoResourceNames, Requirement, for_each_requirement};
+use ringmq_access::{AclRule, User};
+use ringmq_core::ShardReplica;
 use ringmq_core::peer::FunctionModule;
 use ringmq_schema::access::ChangeAccess;
 use ringmq_schema::admin::{
@@ -34,30 +34,30 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
 
-/// Most refusals that are written down in a second, for each executor.
-const REFUSALS_MAX: u64 = 10;
-/// Most lines that wait for the file. Further ones are only in the log.
-const WAITING_MAX: usize = 4096;
+/// Maximum number of denied requests that are logged per second.
+const DENIALS_MAX: u64 = 10;
+/// Maximum number of lines queued for the file. Further ones are only in the log.
+const QUEUED_LINES_MAX: usize = 4096;
 
-/// Most characters that say what changed.
+/// Maximum length of a change's description, in characters.
 const DETAILS_MAX: usize = 1000;
 
-/// See the module.
+/// Writes audit entries to the broker's log and to the optional audit file.
 #[derive(Debug, Default)]
-pub(crate) struct Audit {
+pub(crate) struct AuditLog {
     lines: Option<SyncSender<String>>,
-    /// The second of the last refusals, and their number.
-    refused: (AtomicU64, AtomicU64),
+    /// The second of the latest denials, and their count.
+    denials: (AtomicU64, AtomicU64),
 }
 
-impl Audit {
+impl AuditLog {
     /// Opens the file, and starts the thread that appends to it.
-    pub(crate) fn start(path: Option<&Path>) -> anyhow::Result<Audit> {
-        let Some(path) = path else { return Ok(Audit::default()) };
+    pub(crate) fn start(path: Option<&Path>) -> anyhow::Result<AuditLog> {
+        let Some(path) = path else { return Ok(AuditLog::default()) };
         let file = OpenOptions::new().create(true).append(true).open(path);
         let mut file =
             file.with_context(|| format!("audit_file: cannot open {}", path.display()))?;
-        let (lines, waiting) = sync_channel::<String>(WAITING_MAX);
+        let (lines, waiting) = sync_channel::<String>(QUEUED_LINES_MAX);
         let write = move || {
             for line in waiting {
                 if let Err(error) = file.write_all(line.as_bytes()) {
@@ -65,9 +65,9 @@ impl Audit {
                 }
             }
         };
-        // It ends with the last sender.
+        // The thread exits when the last sender is dropped.
         std::thread::Builder::new().name("ringmq-audit".to_owned()).spawn(write)?;
-        Ok(Audit { lines: Some(lines), ..Audit::default() })
+        Ok(AuditLog { lines: Some(lines), ..AuditLog::default() })
     }
 
     fn write(
@@ -92,21 +92,22 @@ impl Audit {
         }
     }
 
-    /// Whether one more refusal is written down in this second.
-    fn takes_refusal(&self, second: u64) -> bool {
-        let (at, count) = &self.refused;
+    /// Counts a denial. Returns whether the rate limit allows logging it.
+    fn should_log_denial(&self, second: u64) -> bool {
+        let (at, count) = &self.denials;
         if at.swap(second, Ordering::Relaxed) != second {
-            let left_out = count.swap(0, Ordering::Relaxed).saturating_sub(REFUSALS_MAX);
+            let left_out = count.swap(0, Ordering::Relaxed).saturating_sub(DENIALS_MAX);
             if left_out > 0 {
                 tracing::info!(target: "audit", left_out, "there were more refusals");
             }
         }
-        count.fetch_add(1, Ordering::Relaxed) < REFUSALS_MAX
+        count.fetch_add(1, Ordering::Relaxed) < DENIALS_MAX
     }
 }
 
-/// Returns what a request changes, if it changes users, functions, topics, groups or the broker.
-fn change_in(opcode: Opcode, table: &[u8]) -> Option<(&'static str, String)> {
+/// Returns the action and resource of a request, if it changes users, functions, topics, groups or
+/// the broker.
+fn action_and_resource(opcode: Opcode, table: &[u8]) -> Option<(&'static str, String)> {
     if opcode == Opcode::ChangeAccess {
         let change = frame::read_table::<ChangeAccess<'_>>(table).ok()?;
         if change.own_keys().is_some() {
@@ -145,14 +146,14 @@ fn change_in(opcode: Opcode, table: &[u8]) -> Option<(&'static str, String)> {
             | Opcode::ChangeRole
             | Opcode::ChangeConfig
     );
-    let only_asks = || {
+    let is_dry_run = || {
         let change = frame::read_table::<ChangeConfig<'_>>(table);
         change.is_ok_and(|change| change.dry_run())
     };
     let mut found = None;
-    if is_change && !(opcode == Opcode::ChangeConfig && only_asks()) {
-        let read = touched(opcode, table, &NoNames, &mut |need| {
-            if let Need::Of(action, resource) = need {
+    if is_change && !(opcode == Opcode::ChangeConfig && is_dry_run()) {
+        let read = for_each_requirement(opcode, table, &NoResourceNames, &mut |need| {
+            if let Requirement::On(action, resource) = need {
                 found = Some((action.name(), resource.to_string()));
             }
             Ok(())
@@ -162,19 +163,19 @@ fn change_in(opcode: Opcode, table: &[u8]) -> Option<(&'static str, String)> {
     found
 }
 
-/// Says what changes where action and resource leave it open.
-fn details(
+/// Describes a change, for requests whose action and resource do not say enough.
+fn describe_change(
     opcode: Opcode,
     table: &[u8],
     broker: &str,
-    find: impl Fn(&str) -> Option<User>,
+    find_user: impl Fn(&str) -> Option<User>,
 ) -> Option<String> {
     let text = match opcode {
         Opcode::EmptyTrash => "empty its trash".to_owned(),
         Opcode::BeginMoves => {
             let request = frame::read_table::<BeginMoves<'_>>(table).ok()?;
             let mut terms = request.terms().into_iter().flatten();
-            let is_lossy = terms.any(|it| it.terms().accept(MoveRisk::Loss));
+            let is_lossy = terms.any(|it| it.terms().accepts(MoveRisk::Loss));
             let loss = if is_lossy { ", and skip corrupt messages" } else { "" };
             format!(
                 "move {} queues of topic {} from broker {broker}{loss}",
@@ -229,7 +230,7 @@ fn details(
             match (change.access_key(), change.dropped_key(), change.user()) {
                 (Some(key), ..) => format!("new access key {}", key.name()),
                 (None, Some(name), _) => format!("access key {name} deleted"),
-                (None, None, user) => changes_of_user(&change, &find(user?.name())?)?,
+                (None, None, user) => diff_user(&change, &find_user(user?.name())?)?,
             }
         }
         _ => return None,
@@ -237,124 +238,132 @@ fn details(
     Some(text)
 }
 
-/// Compares a user with what it becomes.
-fn changes_of_user(request: &ChangeAccess<'_>, present: &User) -> Option<String> {
-    let next = ringmq_access::UserEdit::read(present, request).ok()?.user;
+/// Describes how a request changes a user.
+fn diff_user(request: &ChangeAccess<'_>, current: &User) -> Option<String> {
+    let next = ringmq_access::UserEdit::read(current, request).ok()?.user;
     let mut all = Vec::new();
     if request.user()?.keys().is_some() {
         all.push("new password".to_owned());
     }
-    if next.is_administrator != present.is_administrator {
+    if next.is_administrator != current.is_administrator {
         let text = if next.is_administrator { "administrator" } else { "no administrator" };
         all.push(text.to_owned());
     }
-    let beside = |rules: &[Rule], others: &[Rule], what: &str| -> Vec<String> {
+    let rules_only_in = |rules: &[AclRule], others: &[AclRule], label: &str| -> Vec<String> {
         let only_here = rules.iter().filter(|rule| !others.contains(rule));
-        only_here.map(|rule| format!("{what}: {rule}")).collect()
+        only_here.map(|rule| format!("{label}: {rule}")).collect()
     };
-    all.extend(beside(&next.rules, &present.rules, "new rule"));
-    all.extend(beside(&present.rules, &next.rules, "rule deleted"));
-    all.extend(altered::of_quotas(present.quotas, next.quotas));
-    all.extend(altered::of_limits(present.limits, next.limits));
+    all.extend(rules_only_in(&next.rules, &current.rules, "new rule"));
+    all.extend(rules_only_in(&current.rules, &next.rules, "rule deleted"));
+    all.extend(settings_diff::diff_quotas(current.quotas, next.quotas));
+    all.extend(settings_diff::diff_limits(current.limits, next.limits));
     (!all.is_empty()).then(|| all.join("; "))
 }
 
 impl Executor {
-    /// A request arrived that will be answered: notes what it changes.
+    /// Remembers what a request changes, to be logged when its response is sent.
     pub(super) fn audit_request(&self, connection: &Connection, opcode: Opcode, frame: &Frame<'_>) {
-        let (found, removed) = match self.removal_in(opcode, frame.table) {
+        let (found, removed) = match self.describe_removal(opcode, frame.table) {
             Some((action, resource, change)) => (Some((action, resource)), Some(change)),
-            None => (change_in(opcode, frame.table), None),
+            None => (action_and_resource(opcode, frame.table), None),
         };
         if let Some((action, resource)) = found {
             let find = |name: &str| {
                 let slot = self.slots.first()?.shard.borrow();
                 slot.user(name).ok().flatten().cloned()
             };
-            let change = details(opcode, frame.table, &self.state.config.broker, find);
-            let change = change.or(removed).or_else(|| self.altered_settings(opcode, frame.table));
+            let change = describe_change(opcode, frame.table, &self.state.config.broker, find);
+            let change = change.or(removed).or_else(|| self.diff_settings(opcode, frame.table));
             let change = change.map(|text| text.chars().take(DETAILS_MAX).collect());
             let correlation = frame.header.correlation.get();
-            let mut changes = connection.visitor.changes.borrow_mut();
-            changes.push(Begun { correlation, action, resource, change });
-            connection.visitor.is_audited.set(true);
+            let mut changes = connection.identity.pending_audits.borrow_mut();
+            changes.push(PendingAuditEntry { correlation, action, resource, change });
+            connection.identity.has_pending_audits.set(true);
         }
     }
 
     /// Action, resource and details of a request that purges messages or discards dead letters.
-    fn removal_in(&self, opcode: Opcode, table: &[u8]) -> Option<(&'static str, String, String)> {
+    fn describe_removal(
+        &self,
+        opcode: Opcode,
+        table: &[u8],
+    ) -> Option<(&'static str, String, String)> {
         let (action, topic, change) = match opcode {
             Opcode::PurgeQueue => {
                 let purge = frame::read_table::<PurgeQueue<'_>>(table).ok()?;
-                let (queue, before) = (purge.queue(), Some(purge.before()).filter(|it| *it > 0)?);
+                let queue = purge.queue();
+                let before = Some(purge.before()).filter(|it| *it > 0)?;
                 ("delete", purge.topic(), format!("purge queue {queue} before offset {before}"))
             }
             Opcode::DiscardLetters => {
                 let discard = frame::read_table::<DiscardLetters<'_>>(table).ok()?;
                 let all = discard.letters()?.iter().take(DETAILS_MAX);
                 let all: Vec<_> = all.map(|it| format!("{}..{}", it.from(), it.to())).collect();
-                let (queue, all) = (discard.queue(), all.join(", "));
+                let queue = discard.queue();
+                let all = all.join(", ");
                 ("alter", discard.topic(), format!("discard dead letters {all} of queue {queue}"))
             }
             _ => return None,
         };
         let replica = self.slots.first()?.shard.borrow();
-        let Replica::Leads(shard) = &*replica else { return None };
+        let ShardReplica::Master(shard) = &*replica else { return None };
         Some((action, format!("topic {}", shard.topic_name(topic)?), change))
     }
 
-    /// Compares a topic or group with what a request makes of it. Every shard has all of them.
-    fn altered_settings(&self, opcode: Opcode, table: &[u8]) -> Option<String> {
+    /// Describes how a request alters a topic or group. Every shard has all of them.
+    fn diff_settings(&self, opcode: Opcode, table: &[u8]) -> Option<String> {
         let replica = self.slots.first()?.shard.borrow();
-        let Replica::Leads(shard) = &*replica else { return None };
+        let ShardReplica::Master(shard) = &*replica else { return None };
         match opcode {
             Opcode::AlterTopic => {
                 let request = frame::read_table::<AlterTopic<'_>>(table).ok()?;
-                Some(altered::of_topic(&shard.altered_topic(&request)?))
+                Some(settings_diff::diff_topic(&shard.preview_alter_topic(&request)?))
             }
             Opcode::AlterGroup => {
                 let request = frame::read_table::<AlterGroup<'_>>(table).ok()?;
-                Some(altered::of_group(&shard.altered_group(&request)?))
+                Some(settings_diff::diff_group(&shard.preview_alter_group(&request)?))
             }
             _ => None,
         }
     }
 
-    /// Answers are sent: writes down the changes and refusals among them.
-    pub(super) fn audit_answers(&self, connection: &Connection, mut frames: &[u8]) {
-        let mut changes = connection.visitor.changes.borrow_mut();
+    /// Logs the changes and denials among these outgoing response frames.
+    pub(super) fn audit_responses(&self, connection: &Connection, mut frames: &[u8]) {
+        let mut changes = connection.identity.pending_audits.borrow_mut();
         while let Ok(Some(header)) = frame::parse_header(frames, u32::MAX) {
-            let (correlation, status) = (header.correlation.get(), header.status());
-            let acted = connection.visitor.acted.borrow_mut().remove(&correlation);
+            let correlation = header.correlation.get();
+            let status = header.status();
+            let delegated = connection.identity.delegated.borrow_mut().remove(&correlation);
             let at = changes.iter().position(|change| change.correlation == correlation);
             let change = at.map(|at| changes.swap_remove(at));
-            let is_refused = matches!(status, Status::Denied | Status::Unauthenticated);
-            let takes = || self.state.audit.takes_refusal(self.state.now().mono_us / 1_000_000);
-            if change.is_some() || is_refused && takes() {
-                let caller = acted.unwrap_or_else(|| caller_of(connection));
+            let is_denied = matches!(status, Status::Denied | Status::Unauthenticated);
+            let should_log =
+                || self.state.audit.should_log_denial(self.state.now().mono_us / 1_000_000);
+            if change.is_some() || is_denied && should_log() {
+                let caller = delegated.unwrap_or_else(|| connection_caller(connection));
                 let address = caller.address.to_string();
                 let opcode = header.opcode().map_or("?", Opcode::name);
                 let (action, resource, change) = change.map_or_else(
                     || (opcode, String::new(), None),
-                    |begun| (begun.action, begun.resource, begun.change),
+                    |pending| (pending.action, pending.resource, pending.change),
                 );
-                let claimed = connection.visitor.claimed.borrow();
+                let claimed = connection.identity.claimed_user.borrow();
                 let user = match &*caller.user {
                     "" if opcode == Opcode::Authenticate.name() => claimed.as_deref(),
                     user => Some(user),
                 };
-                let refusal = frame::parse(frames, u32::MAX).ok().flatten().filter(|_| is_refused);
-                let why = refusal.and_then(|frame| {
-                    let refusal = frame::read_table::<Refusal<'_>>(frame.table).ok()?;
-                    refusal.message().map(str::to_owned)
+                let denial = frame::parse(frames, u32::MAX).ok().flatten().filter(|_| is_denied);
+                let reason = denial.and_then(|frame| {
+                    let denial = frame::read_table::<Refusal<'_>>(frame.table).ok()?;
+                    denial.message().map(str::to_owned)
                 });
-                let result = why.unwrap_or_else(|| status.name().to_owned());
-                let (user, done) =
-                    (user.unwrap_or_default(), (action, &*resource, change.as_deref()));
-                self.state.audit.write((user, &address), done, &result);
+                let result = reason.unwrap_or_else(|| status.name().to_owned());
+                let user = user.unwrap_or_default();
+                let entry = (action, &*resource, change.as_deref());
+                self.state.audit.write((user, &address), entry, &result);
             }
             frames = frames.get(header.length.get() as usize..).unwrap_or_default();
         }
-        connection.visitor.is_audited.set(!changes.is_empty());
+        connection.identity.has_pending_audits.set(!changes.is_empty());
     }
 }

@@ -11,63 +11,66 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// The executor checks deadlines ten times a second. Beyond this gap between two checks, it did not run.
-const GAP_MAX: Duration = Duration::from_millis(500);
+/// The executor checks deadlines ten times a second. A longer gap between two checks means that it
+/// was paused.
+const CHECK_GAP_MAX: Duration = Duration::from_millis(500);
 
-/// An operation, with the shard's number for it.
+/// A disk operation, with the shard's ID for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Operation {
+pub(crate) enum DiskOperation {
     Write(u64),
     Sync(u64),
-    /// Making the segment that begins at this position.
+    /// Creating the segment that begins at this position.
     Segment(u64),
     Read(u64),
     IndexRead(u64),
-    /// Writing over a damaged range.
+    /// Repairing a corrupt range.
     Mend,
-    /// Reading the answer to this connection.
+    /// Reading the records for a response to this connection.
     Answer(ConnectionId),
 }
 
-/// The operations of one shard that are in progress.
+/// Tracks one shard's disk operations in flight, to time them out.
 #[derive(Debug, Default)]
-pub(crate) struct Deadlines {
-    next: Cell<u64>,
-    checked: Cell<Option<Instant>>,
-    /// In the order in which they began.
-    under_way: RefCell<BTreeMap<u64, (Instant, Operation)>>,
+pub(crate) struct DiskDeadlines {
+    next_ticket: Cell<u64>,
+    last_check: Cell<Option<Instant>>,
+    /// Operations by ticket, and so in the order in which they began.
+    in_flight: RefCell<BTreeMap<u64, (Instant, DiskOperation)>>,
 }
 
-impl Deadlines {
-    /// An operation begins. Returns the ticket with which it ends.
-    pub(crate) fn begin(&self, now: Instant, operation: Operation) -> u64 {
-        let ticket = self.next.get();
-        self.next.set(ticket + 1);
-        self.under_way.borrow_mut().insert(ticket, (now, operation));
+impl DiskDeadlines {
+    /// Starts tracking an operation. Returns the ticket to pass to `end`.
+    pub(crate) fn begin(&self, now: Instant, operation: DiskOperation) -> u64 {
+        let ticket = self.next_ticket.get();
+        self.next_ticket.set(ticket + 1);
+        self.in_flight.borrow_mut().insert(ticket, (now, operation));
         ticket
     }
 
-    /// An operation ended. Returns whether it is still to be reported.
+    /// Stops tracking an operation. Returns false if it was already reported as timed out.
     pub(crate) fn end(&self, ticket: u64) -> bool {
-        self.under_way.borrow_mut().remove(&ticket).is_some()
+        self.in_flight.borrow_mut().remove(&ticket).is_some()
     }
 
-    /// Whether a write has not ended for longer than `limit`.
-    pub(crate) fn holds_writes(&self, now: Instant, limit: Duration) -> bool {
-        let under_way = self.under_way.borrow();
-        let mut old = under_way.values().take_while(|(begun, _)| now - *begun > limit);
-        old.any(|(_, operation)| matches!(operation, Operation::Write(_) | Operation::Sync(_)))
+    /// Whether a write or sync has been in flight for longer than `timeout`.
+    pub(crate) fn has_stalled_write(&self, now: Instant, timeout: Duration) -> bool {
+        let in_flight = self.in_flight.borrow();
+        let mut old = in_flight.values().take_while(|(started, _)| now - *started > timeout);
+        old.any(|(_, operation)| {
+            matches!(operation, DiskOperation::Write(_) | DiskOperation::Sync(_))
+        })
     }
 
-    /// Removes and returns an operation that began longer ago than `limit`.
-    pub(crate) fn overdue(&self, now: Instant, limit: Duration) -> Option<Operation> {
-        let mut under_way = self.under_way.borrow_mut();
-        let gap = self.checked.replace(Some(now)).map(|checked| now - checked);
-        if let Some(pause) = gap.and_then(|gap| gap.checked_sub(GAP_MAX)) {
-            under_way.values_mut().for_each(|(begun, _)| *begun = now.min(*begun + pause));
+    /// Removes and returns an operation that began longer ago than `timeout`.
+    pub(crate) fn pop_overdue(&self, now: Instant, timeout: Duration) -> Option<DiskOperation> {
+        let mut in_flight = self.in_flight.borrow_mut();
+        let gap = self.last_check.replace(Some(now)).map(|checked| now - checked);
+        if let Some(pause) = gap.and_then(|gap| gap.checked_sub(CHECK_GAP_MAX)) {
+            in_flight.values_mut().for_each(|(started, _)| *started = now.min(*started + pause));
         }
-        let first = under_way.first_entry()?;
-        let is_overdue = now.saturating_duration_since(first.get().0) > limit;
+        let first = in_flight.first_entry()?;
+        let is_overdue = now.saturating_duration_since(first.get().0) > timeout;
         is_overdue.then(|| first.remove().1)
     }
 }
@@ -77,32 +80,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_overdue_is_reported_once_and_its_end_ignored() {
-        let (deadlines, begun) = (Deadlines::default(), Instant::now());
-        let at = |ms| begun + Duration::from_millis(ms);
-        let limit = Duration::from_millis(100);
-        let slow = deadlines.begin(at(0), Operation::Write(7));
-        let fast = deadlines.begin(at(10), Operation::Sync(1));
-        let later = deadlines.begin(at(200), Operation::Read(2));
+    fn an_overdue_operation_is_reported_once_and_its_completion_ignored() {
+        let deadlines = DiskDeadlines::default();
+        let started = Instant::now();
+        let at = |ms| started + Duration::from_millis(ms);
+        let timeout = Duration::from_millis(100);
+        let slow = deadlines.begin(at(0), DiskOperation::Write(7));
+        let fast = deadlines.begin(at(10), DiskOperation::Sync(1));
+        let later = deadlines.begin(at(200), DiskOperation::Read(2));
         assert!(deadlines.end(fast));
-        assert_eq!(deadlines.overdue(at(100), limit), None);
-        assert!(!deadlines.holds_writes(at(100), limit) && deadlines.holds_writes(at(101), limit));
-        assert_eq!(deadlines.overdue(at(201), limit), Some(Operation::Write(7)));
-        assert_eq!(deadlines.overdue(at(201), limit), None);
+        assert_eq!(deadlines.pop_overdue(at(100), timeout), None);
+        assert!(
+            !deadlines.has_stalled_write(at(100), timeout)
+                && deadlines.has_stalled_write(at(101), timeout)
+        );
+        assert_eq!(deadlines.pop_overdue(at(201), timeout), Some(DiskOperation::Write(7)));
+        assert_eq!(deadlines.pop_overdue(at(201), timeout), None);
         assert!(!deadlines.end(slow) && deadlines.end(later) && !deadlines.end(later));
     }
 
     #[test]
     fn a_pause_of_the_executor_postpones_deadlines() {
-        let (deadlines, begun) = (Deadlines::default(), Instant::now());
-        let at = |ms| begun + Duration::from_millis(ms);
-        let overdue = |ms| deadlines.overdue(at(ms), Duration::from_secs(1));
+        let deadlines = DiskDeadlines::default();
+        let started = Instant::now();
+        let at = |ms| started + Duration::from_millis(ms);
+        let overdue = |ms| deadlines.pop_overdue(at(ms), Duration::from_secs(1));
         assert_eq!(overdue(0), None);
-        deadlines.begin(at(0), Operation::Write(1));
-        deadlines.begin(at(60_000), Operation::Write(2));
+        deadlines.begin(at(0), DiskOperation::Write(1));
+        deadlines.begin(at(60_000), DiskOperation::Write(2));
         assert_eq!([60_000, 60_500].map(overdue), [None; 2]);
-        assert_eq!([60_501, 61_000].map(overdue), [Some(Operation::Write(1)), None]);
+        assert_eq!([60_501, 61_000].map(overdue), [Some(DiskOperation::Write(1)), None]);
         // An executor that is always slow still finds a disk that hangs.
-        assert_eq!(overdue(70_000), Some(Operation::Write(2)));
+        assert_eq!(overdue(70_000), Some(DiskOperation::Write(2)));
     }
 }

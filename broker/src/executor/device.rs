@@ -1,17 +1,16 @@
-//! Carries out what a shard asks of its device: on the ring of this executor, or on a thread beside
-//! it.
+//! Executes a shard's disk actions, on this executor's ring or in the blocking pool.
 //!
-//! Invariant: each operation is answered by exactly one input, by its deadline at the latest.
+//! Invariant: each operation completes with exactly one input, by its deadline at the latest.
 
-use super::deadline::Operation;
+use super::deadline::DiskOperation;
 use super::executor::{EXECUTOR_SHIFT, Executor};
-use super::mesh::Parcel;
-use crate::disk::beside::{Done, Job};
+use super::mesh::MeshMessage;
+use crate::disk::blocking_pool::{FileJob, FileJobResult};
 use crate::disk::memory::{LogBlock, total_bytes};
-use crate::disk::names::failed;
+use crate::disk::names::disk_error;
 use crate::disk::recovery::write_replica_page;
-use ringmq_core::index::SegmentRows;
-use ringmq_core::{BLOCK_BYTES, ConnectionId, DiskError, Format, Input, Slice};
+use ringmq_core::index::SegmentIndexRows;
+use ringmq_core::{BLOCK_BYTES, BlockSlice, ConnectionId, DataFormat, DiskError, Input};
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -19,213 +18,252 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 impl Executor {
-    pub(super) fn write(
+    pub(super) fn start_write(
         self: &Rc<Self>,
-        at: usize,
+        slot_index: usize,
         write: u64,
         position: u64,
         blocks: impl AsRef<[Rc<LogBlock>]> + 'static,
         durable: bool,
     ) {
-        if let Some(error) = self.slots[at].format_failure.get() {
-            let (executor, result) = (Rc::clone(self), Err(error.clone()));
+        if let Some(error) = self.slots[slot_index].format_failure.get() {
+            let executor = Rc::clone(self);
+            let result = Err(error.clone());
             return self.tasks.spawn(async move {
-                // The shard's actions are still being carried out.
+                // Defer the completion, because the shard's actions are still being executed.
                 executor.runtime.sleep(Duration::from_millis(1)).await;
-                executor.complete(at, Input::Written { write, result });
+                executor.complete(slot_index, Input::Written { write, result });
             });
         }
-        self.slots[at].disk.announce(position, total_bytes(blocks.as_ref()), durable);
+        self.slots[slot_index].disk.announce_write(position, total_bytes(blocks.as_ref()), durable);
         let executor = Rc::clone(self);
-        let begun = Instant::now();
-        let ticket = self.slots[at].deadlines.begin(begun, Operation::Write(write));
+        let started = Instant::now();
+        let ticket = self.slots[slot_index].deadlines.begin(started, DiskOperation::Write(write));
         self.tasks.spawn(async move {
-            let slot = &executor.slots[at];
+            let slot = &executor.slots[slot_index];
             let writes = &executor.state.threads.transfers.writes;
-            let under_way = durable.then(|| writes.begin(slot.number));
+            let guard = durable.then(|| writes.begin(slot.number));
             let result = slot.disk.write(position, blocks.as_ref(), durable).await;
-            drop(under_way);
+            drop(guard);
             if durable {
-                executor.flush_took(at, begun);
+                executor.record_flush_latency(slot_index, started);
             }
-            executor.ended(at, ticket, Input::Written { write, result });
+            executor.finish_operation(slot_index, ticket, Input::Written { write, result });
         });
     }
 
-    /// Blocks the executor, so that no write overtakes it. That happens once for each format in the
-    /// life of a directory.
-    pub(super) fn raise_format(&self, at: usize, format: Format) {
-        if let Err(error) = self.state.data.raise_format(format) {
+    /// Records a newer format in the data directory. Blocks the executor, so that no write
+    /// overtakes it. That happens once for each format in the life of a directory.
+    pub(super) fn raise_format(&self, slot_index: usize, format: DataFormat) {
+        if let Err(error) = self.state.data_dir.raise_format(format) {
             let operation = "recording the format of the data directory".to_owned();
-            let _ = self.slots[at].format_failure.set(failed(operation, format!("{error:#}")));
+            let _ = self.slots[slot_index]
+                .format_failure
+                .set(disk_error(operation, format!("{error:#}")));
         }
     }
 
-    pub(super) fn sync(self: &Rc<Self>, at: usize, sync: u64, from: u64, to: u64) {
+    pub(super) fn start_sync(self: &Rc<Self>, slot_index: usize, sync: u64, from: u64, to: u64) {
         let executor = Rc::clone(self);
-        let begun = Instant::now();
-        let ticket = self.slots[at].deadlines.begin(begun, Operation::Sync(sync));
+        let started = Instant::now();
+        let ticket = self.slots[slot_index].deadlines.begin(started, DiskOperation::Sync(sync));
         self.tasks.spawn(async move {
-            let result = executor.slots[at].disk.sync(from, to).await;
-            executor.flush_took(at, begun);
-            executor.ended(at, ticket, Input::Synced { sync, result });
+            let result = executor.slots[slot_index].disk.sync(from, to).await;
+            executor.record_flush_latency(slot_index, started);
+            executor.finish_operation(slot_index, ticket, Input::Synced { sync, result });
         });
     }
 
-    fn flush_took(&self, at: usize, begun: Instant) {
-        self.slots[at].latency.borrow_mut().flush.saturating_record(nanos(begun.elapsed()));
+    fn record_flush_latency(&self, slot_index: usize, started: Instant) {
+        self.slots[slot_index]
+            .latency
+            .borrow_mut()
+            .flush
+            .saturating_record(nanos(started.elapsed()));
     }
 
-    pub(super) fn make_segment(self: &Rc<Self>, at: usize, base: u64, bytes: u64) {
+    pub(super) fn create_segment(self: &Rc<Self>, slot_index: usize, base: u64, bytes: u64) {
         let executor = Rc::clone(self);
-        let ticket = self.slots[at].deadlines.begin(Instant::now(), Operation::Segment(base));
+        let ticket =
+            self.slots[slot_index].deadlines.begin(Instant::now(), DiskOperation::Segment(base));
         self.tasks.spawn(async move {
-            let slot = &executor.slots[at];
-            // A short segment is the reserve for work that frees space. The watermark keeps room
-            // for it.
-            let is_whole = bytes >= slot.shard.borrow().config().segment_bytes_at(base);
-            let room = executor.state.rooms.of(slot.number);
-            let promise = if is_whole && !slot.disk.has_spare() { room.promise(bytes).map(Some) } else { Ok(None) };
-            let made = match &promise {
-                Ok(_) => slot.disk.make_segment(base, bytes).await,
+            let slot = &executor.slots[slot_index];
+            // A short segment is the reserve for work that frees space. It may use the minimum free
+            // space.
+            let is_full_size = bytes >= slot.shard.borrow().config().segment_bytes_at(base);
+            let space = executor.state.disk_spaces.for_shard(slot.number);
+            let reservation = if is_full_size && !slot.disk.has_spare() { space.reserve_required(bytes).map(Some) } else { Ok(None) };
+            let created = match &reservation {
+                Ok(_) => slot.disk.create_segment(base, bytes).await,
                 Err(error) => Err(error.clone()),
             };
-            drop(promise);
-            match &made {
+            drop(reservation);
+            match &created {
                 Ok(is_recycled) => {
                     let recycled = u64::from(*is_recycled);
                     executor.state.control.recycled.fetch_add(recycled, Ordering::Relaxed);
-                    if is_whole {
-                        slot.lacks_segments.set(false);
-                        room.was_found();
+                    if is_full_size {
+                        slot.segment_failed.set(false);
+                        space.clear_shortage();
                     }
                 }
-                Err(error) if !slot.lacks_segments.replace(true) => tracing::error!(
+                Err(error) if !slot.segment_failed.replace(true) => tracing::error!(
                     shard = slot.number,
                     "cannot make a segment: {error}. The broker tries again each second; until it succeeds, messages \
                      may be refused"
                 ),
                 Err(_) => {}
             }
-            executor.ended(at, ticket, Input::SegmentReady { base, result: made.map(drop) });
+            executor.finish_operation(slot_index, ticket, Input::SegmentReady { base, result: created.map(drop) });
         });
     }
 
-    pub(super) fn read(self: &Rc<Self>, at: usize, read: u64, position: u64, bytes: u32) {
+    pub(super) fn start_read(
+        self: &Rc<Self>,
+        slot_index: usize,
+        read: u64,
+        position: u64,
+        bytes: u32,
+    ) {
         let executor = Rc::clone(self);
-        let ticket = self.slots[at].deadlines.begin(Instant::now(), Operation::Read(read));
-        self.tasks.spawn_behind(async move {
-            let result = executor.slots[at].disk.read(position, bytes as usize).await;
-            executor.ended(at, ticket, Input::Read { read, result: result.map(Rc::new) });
+        let ticket =
+            self.slots[slot_index].deadlines.begin(Instant::now(), DiskOperation::Read(read));
+        self.tasks.spawn_low_priority(async move {
+            let result = executor.slots[slot_index].disk.read(position, bytes as usize).await;
+            executor.finish_operation(
+                slot_index,
+                ticket,
+                Input::Read { read, result: result.map(Rc::new) },
+            );
         });
     }
 
     pub(super) fn read_index(
         self: &Rc<Self>,
-        at: usize,
+        slot_index: usize,
         read: u64,
         base: u64,
         from: u64,
         bytes: u32,
     ) {
         let executor = Rc::clone(self);
-        let ticket = self.slots[at].deadlines.begin(Instant::now(), Operation::IndexRead(read));
-        self.tasks.spawn_behind(async move {
-            let result = executor.slots[at].disk.read_index(base, from, bytes as usize).await;
-            executor.ended(at, ticket, Input::IndexRead { read, result: result.map(Rc::new) });
+        let ticket =
+            self.slots[slot_index].deadlines.begin(Instant::now(), DiskOperation::IndexRead(read));
+        self.tasks.spawn_low_priority(async move {
+            let result =
+                executor.slots[slot_index].disk.read_index(base, from, bytes as usize).await;
+            executor.finish_operation(
+                slot_index,
+                ticket,
+                Input::IndexRead { read, result: result.map(Rc::new) },
+            );
         });
     }
 
-    pub(super) fn write_index(&self, at: usize, rows: Arc<SegmentRows>) {
-        let slot = &self.slots[at];
-        let (shard, folder) = (slot.number, slot.disk.folder());
-        self.beside(at, Job::Index { shard, folder, rows });
+    pub(super) fn write_index(&self, slot_index: usize, rows: Arc<SegmentIndexRows>) {
+        let slot = &self.slots[slot_index];
+        let shard = slot.number;
+        let dir = slot.disk.dir();
+        self.submit_file_job(slot_index, FileJob::WriteIndex { shard, dir, rows });
     }
 
-    pub(super) fn retire(self: &Rc<Self>, at: usize, base: u64) {
+    pub(super) fn retire_segment(self: &Rc<Self>, slot_index: usize, base: u64) {
         let executor = Rc::clone(self);
         self.tasks.spawn(async move {
-            let slot = &executor.slots[at];
-            let has_room = || executor.state.rooms.of(slot.number).is_plenty();
-            slot.disk.retire(slot.number, base, has_room, |job| executor.beside(at, job)).await;
+            let slot = &executor.slots[slot_index];
+            let has_space = || executor.state.disk_spaces.for_shard(slot.number).can_keep_spares();
+            slot.disk
+                .retire(slot.number, base, has_space, |job| {
+                    executor.submit_file_job(slot_index, job)
+                })
+                .await;
         });
     }
 
-    pub(super) fn punch(self: &Rc<Self>, at: usize, position: u64, bytes: u64) {
+    pub(super) fn punch_hole(self: &Rc<Self>, slot_index: usize, position: u64, bytes: u64) {
         let executor = Rc::clone(self);
         self.tasks.spawn(async move {
-            let slot = &executor.slots[at];
-            match slot.disk.punch(slot.number, position, bytes).await {
-                Ok(job) => executor.beside(at, job),
-                Err(error) => executor.punched(at, position, Err(error)),
+            let slot = &executor.slots[slot_index];
+            match slot.disk.prepare_punch(slot.number, position, bytes).await {
+                Ok(job) => executor.submit_file_job(slot_index, job),
+                Err(error) => executor.complete_punch(slot_index, position, Err(error)),
             }
         });
     }
 
     /// Writes a block of the replica page, which happens rarely.
-    pub(super) fn write_page(self: &Rc<Self>, at: usize, block: u64, bytes: Vec<u8>) {
-        let (executor, folder) = (Rc::clone(self), self.slots[at].disk.folder());
+    pub(super) fn write_page(self: &Rc<Self>, slot_index: usize, block: u64, bytes: Vec<u8>) {
+        let executor = Rc::clone(self);
+        let dir = self.slots[slot_index].disk.dir();
         self.tasks.spawn(async move {
-            let write = move || write_replica_page(&folder, block, &bytes);
+            let write = move || write_replica_page(&dir, block, &bytes);
             let result = executor.runtime.blocking(write).await;
-            executor.complete(at, Input::PageWritten { result });
+            executor.complete(slot_index, Input::PageWritten { result });
         });
     }
 
-    /// Gives a job to a thread beside the executors, which answers by parcel.
-    fn beside(&self, at: usize, job: Job) {
-        self.state.threads.beside.send(self.slots[at].number, job);
+    /// Submits a job to the blocking pool, which returns the result in a mesh message.
+    fn submit_file_job(&self, slot_index: usize, job: FileJob) {
+        self.state.threads.blocking_pool.send(self.slots[slot_index].number, job);
     }
 
-    /// Removes the files that are kept for later: the disk is below its watermark.
-    pub(super) fn drop_spares(&self, at: usize) {
-        self.state.threads.removals.remove(self.slots[at].disk.drop_spares());
+    /// Removes all spare files, because the disk is short of space.
+    pub(super) fn drop_spares(&self, slot_index: usize) {
+        self.state.threads.removals.remove(self.slots[slot_index].disk.drop_spares());
     }
 
-    /// Removes some of the files that are kept for later, if they were not needed since the last
-    /// call.
-    pub(super) fn drop_idle_spare(&self, at: usize) {
-        self.state.threads.removals.remove(self.slots[at].disk.drop_idle_spare());
+    /// Removes some spare files, if they were not needed since the last call.
+    pub(super) fn drop_idle_spare(&self, slot_index: usize) {
+        self.state.threads.removals.remove(self.slots[slot_index].disk.drop_idle_spare());
     }
 
     /// Stops a shard if a restart would not find its files.
-    pub(super) fn look_for_files(self: &Rc<Self>, at: usize) {
-        let slot = &self.slots[at];
+    pub(super) fn check_files(self: &Rc<Self>, slot_index: usize) {
+        let slot = &self.slots[slot_index];
         if slot.shard.borrow().failure().is_some() {
             return;
         }
-        match slot.disk.look(slot.number) {
-            Ok(job) => job.into_iter().for_each(|job| self.beside(at, job)),
-            Err(error) => self.complete(at, Input::DiskFailed { error }),
+        match slot.disk.check_dir(slot.number) {
+            Ok(job) => job.into_iter().for_each(|job| self.submit_file_job(slot_index, job)),
+            Err(error) => self.complete(slot_index, Input::DiskFailed { error }),
         }
     }
 
-    /// A thread beside the executors ended a job.
-    pub(super) fn beside_done(self: &Rc<Self>, shard: u16, done: Done) {
-        let Some(at) = self.slot_of(shard) else { return };
-        let slot = &self.slots[at];
-        match done {
-            Done::Index { base, result, took } => {
-                slot.latency.borrow_mut().index.saturating_record(nanos(took));
-                slot.disk.index_was_written(base);
-                self.complete(at, Input::IndexWritten { base, result });
+    /// Handles the result of a job of the blocking pool.
+    pub(super) fn handle_job_result(self: &Rc<Self>, shard: u16, job_result: FileJobResult) {
+        let Some(slot_index) = self.slot_of(shard) else { return };
+        let slot = &self.slots[slot_index];
+        match job_result {
+            FileJobResult::Index { base, result, elapsed } => {
+                slot.latency.borrow_mut().index.saturating_record(nanos(elapsed));
+                slot.disk.invalidate_index(base);
+                self.complete(slot_index, Input::IndexWritten { base, result });
             }
-            Done::Punched { position, result } => self.punched(at, position, result),
-            Done::Looked(Ok(())) => {}
-            Done::Looked(Err(error)) => self.complete(at, Input::DiskFailed { error }),
-            Done::Retired { segment, is_spare, was_to_keep } => {
-                slot.disk.retired(segment, is_spare, was_to_keep);
-                if !self.state.rooms.of(slot.number).is_plenty() {
-                    self.drop_spares(at);
+            FileJobResult::Punched { position, result } => {
+                self.complete_punch(slot_index, position, result)
+            }
+            FileJobResult::Checked(Ok(())) => {}
+            FileJobResult::Checked(Err(error)) => {
+                self.complete(slot_index, Input::DiskFailed { error })
+            }
+            FileJobResult::Retired { segment, is_spare, keep_requested } => {
+                slot.disk.finish_retire(segment, is_spare, keep_requested);
+                if !self.state.disk_spaces.for_shard(slot.number).can_keep_spares() {
+                    self.drop_spares(slot_index);
                 }
             }
         }
     }
 
-    fn punched(self: &Rc<Self>, at: usize, position: u64, result: Result<(), DiskError>) {
-        let slot = &self.slots[at];
+    fn complete_punch(
+        self: &Rc<Self>,
+        slot_index: usize,
+        position: u64,
+        result: Result<(), DiskError>,
+    ) {
+        let slot = &self.slots[slot_index];
         if let Err(error) = &result
-            && !slot.lacks_holes.replace(true)
+            && !slot.punch_failed.replace(true)
         {
             tracing::warn!(
                 shard = slot.number,
@@ -233,36 +271,48 @@ impl Executor {
                  when whole segments are deleted"
             );
         }
-        self.complete(at, Input::Punched { position, result });
+        self.complete(slot_index, Input::Punched { position, result });
     }
 
-    /// Answers with a range of the log, from file to socket if this executor has the connection.
+    /// Responds with a range of the log, from file to socket if this executor has the connection.
     pub(super) fn transfer(
         self: &Rc<Self>,
-        at: usize,
+        slot_index: usize,
         connection: ConnectionId,
         head: &[u8],
         position: u64,
         bytes: u32,
     ) {
-        let slot = &self.slots[at];
+        let slot = &self.slots[slot_index];
         if (connection >> EXECUTOR_SHIFT) as usize != self.id
             || self.state.threads.transfers.is_empty()
         {
-            return self.answer_from_memory(at, connection, head.to_vec(), position, bytes);
+            return self.respond_from_memory(
+                slot_index,
+                connection,
+                head.to_vec(),
+                position,
+                bytes,
+            );
         }
         let Some(connection) = self.connections.find(connection) else { return };
-        if !connection.sends_files() {
-            return self.answer_from_memory(at, connection.id, head.to_vec(), position, bytes);
+        if !connection.can_sendfile() {
+            return self.respond_from_memory(
+                slot_index,
+                connection.id,
+                head.to_vec(),
+                position,
+                bytes,
+            );
         }
-        self.count_answer(&connection, head, bytes as usize);
-        if !connection.visitor.acted.borrow().is_empty() {
-            self.audit_answers(&connection, head);
+        self.charge_response(&connection, head, bytes as usize);
+        if !connection.identity.delegated.borrow().is_empty() {
+            self.audit_responses(&connection, head);
         }
-        if let Some(took) = connection.answered(head) {
-            slot.latency.borrow_mut().append.saturating_record(took);
+        if let Some(elapsed) = connection.track_responses(head) {
+            slot.latency.borrow_mut().append.saturating_record(elapsed);
         }
-        let Some(segment) = slot.disk.hold(position, u64::from(bytes)) else {
+        let Some(segment) = slot.disk.pin_segment(position, u64::from(bytes)) else {
             tracing::error!(
                 shard = slot.number,
                 position,
@@ -271,100 +321,123 @@ impl Executor {
             );
             return connection.kill();
         };
-        connection.push_file(head, segment, position, bytes as usize, at);
-        self.to_flush(connection);
+        connection.push_file(head, segment, position, bytes as usize, slot_index);
+        self.schedule_flush(connection);
     }
 
-    /// Answers with a range of the log that cannot go from file to socket.
-    fn answer_from_memory(
+    /// Reads a range of the log into memory and responds with it, when it cannot go from file to
+    /// socket.
+    fn respond_from_memory(
         self: &Rc<Self>,
-        at: usize,
+        slot_index: usize,
         connection: ConnectionId,
         head: Vec<u8>,
         position: u64,
         bytes: u32,
     ) {
         let executor = Rc::clone(self);
-        let ticket = self.slots[at].deadlines.begin(Instant::now(), Operation::Answer(connection));
-        self.tasks.spawn_behind(async move {
-            let (slot, (from, length, range)) = (&executor.slots[at], blocks_of(position, bytes));
+        let ticket = self.slots[slot_index]
+            .deadlines
+            .begin(Instant::now(), DiskOperation::Answer(connection));
+        self.tasks.spawn_low_priority(async move {
+            let slot = &executor.slots[slot_index];
+            let (from, length, range) = enclosing_blocks(position, bytes);
             let read = slot.disk.read(from, length).await;
             if !slot.deadlines.end(ticket) {
                 return;
             }
             match read {
                 Ok(block) => {
-                    let (block, range) = (Rc::new(block), range.start as u32..range.end as u32);
-                    executor.answer(slot, connection, &head, &[Slice { block, range }]);
+                    let block = Rc::new(block);
+                    let range = range.start as u32..range.end as u32;
+                    executor.send_response(slot, connection, &head, &[BlockSlice { block, range }]);
                 }
                 Err(error) => {
                     tracing::warn!(
                         connection,
                         "closed: the data for its response cannot be read: {error}"
                     );
-                    executor.send_parcel(connection, Parcel::Cut { connection });
+                    executor.send_to_owner(connection, MeshMessage::Disconnect { connection });
                 }
             }
         });
     }
 
-    /// Gives a parcel to the executor that has the connection.
-    fn send_parcel(self: &Rc<Self>, connection: ConnectionId, parcel: Parcel) {
+    /// Sends a mesh message to the executor that owns the connection.
+    fn send_to_owner(self: &Rc<Self>, connection: ConnectionId, message: MeshMessage) {
         match (connection >> EXECUTOR_SHIFT) as usize {
-            here if here == self.id => self.take_parcel(parcel),
-            there => self.state.mesh.send(there, parcel),
+            here if here == self.id => self.handle_mesh_message(message),
+            there => self.state.mesh.send(there, message),
         }
     }
 
-    /// Reports operations that did not end in time.
-    pub(super) fn report_overdue(self: &Rc<Self>, at: usize) {
-        let limit = self.state.config.disk_timeout;
-        while let Some(operation) = self.slots[at].deadlines.overdue(Instant::now(), limit) {
+    /// Fails the disk operations that have exceeded `disk_timeout`.
+    pub(super) fn report_overdue(self: &Rc<Self>, slot_index: usize) {
+        let timeout = self.state.config.disk_timeout;
+        while let Some(operation) =
+            self.slots[slot_index].deadlines.pop_overdue(Instant::now(), timeout)
+        {
             tracing::error!(
-                shard = self.slots[at].number,
+                shard = self.slots[slot_index].number,
                 ?operation,
                 "the disk is not responding"
             );
-            match late(operation, limit) {
-                Ok(input) => self.complete(at, input),
-                Err(connection) => self.send_parcel(connection, Parcel::Cut { connection }),
+            match timeout_input(operation, timeout) {
+                Ok(input) => self.complete(slot_index, input),
+                Err(connection) => {
+                    self.send_to_owner(connection, MeshMessage::Disconnect { connection })
+                }
             }
         }
     }
 
-    /// A device operation ended. If it was already reported as late, this is ignored.
-    pub(super) fn ended(self: &Rc<Self>, at: usize, ticket: u64, input: Input<'_, LogBlock>) {
-        if self.slots[at].deadlines.end(ticket) {
-            self.complete(at, input);
+    /// Passes the result of a disk operation to the shard, unless it has already timed out.
+    pub(super) fn finish_operation(
+        self: &Rc<Self>,
+        slot_index: usize,
+        ticket: u64,
+        input: Input<'_, LogBlock>,
+    ) {
+        if self.slots[slot_index].deadlines.end(ticket) {
+            self.complete(slot_index, input);
         }
     }
 
-    pub(super) fn complete(self: &Rc<Self>, at: usize, input: Input<'_, LogBlock>) {
-        self.drive(at, self.state.now(), input);
-        self.turn.set();
+    /// Passes a completion to the shard, and schedules the end of the turn.
+    pub(super) fn complete(self: &Rc<Self>, slot_index: usize, input: Input<'_, LogBlock>) {
+        self.drive(slot_index, self.state.now(), input);
+        self.turn_signal.set();
     }
 }
 
-/// Returns the input for an operation that took too long, or the connection that gets no answer.
-fn late(operation: Operation, limit: Duration) -> Result<Input<'static, LogBlock>, ConnectionId> {
+/// Returns the input for an operation that timed out, or the connection that gets no response.
+fn timeout_input(
+    operation: DiskOperation,
+    timeout: Duration,
+) -> Result<Input<'static, LogBlock>, ConnectionId> {
     let error = |name: &str| -> DiskError {
-        failed(name.to_owned(), format!("the disk did not respond within {} ms", limit.as_millis()))
+        disk_error(
+            name.to_owned(),
+            format!("the disk did not respond within {} ms", timeout.as_millis()),
+        )
     };
     Ok(match operation {
-        Operation::Write(write) => Input::Written { write, result: Err(error("a write")) },
-        Operation::Sync(sync) => Input::Synced { sync, result: Err(error("a sync")) },
-        Operation::Segment(_) => Input::DiskFailed { error: error("making a segment") },
-        Operation::Read(read) => Input::Read { read, result: Err(error("a read")) },
-        Operation::IndexRead(read) => {
+        DiskOperation::Write(write) => Input::Written { write, result: Err(error("a write")) },
+        DiskOperation::Sync(sync) => Input::Synced { sync, result: Err(error("a sync")) },
+        DiskOperation::Segment(_) => Input::DiskFailed { error: error("making a segment") },
+        DiskOperation::Read(read) => Input::Read { read, result: Err(error("a read")) },
+        DiskOperation::IndexRead(read) => {
             Input::IndexRead { read, result: Err(error("a read of an index")) }
         }
-        Operation::Mend => Input::Mended { result: Err(error("a write over a corrupt range")) },
-        Operation::Answer(connection) => return Err(connection),
+        DiskOperation::Mend => {
+            Input::RepairWritten { result: Err(error("a write over a corrupt range")) }
+        }
+        DiskOperation::Answer(connection) => return Err(connection),
     })
 }
 
 /// Returns the whole blocks around a range of the log, and where the range lies in them.
-fn blocks_of(position: u64, bytes: u32) -> (u64, usize, Range<usize>) {
+fn enclosing_blocks(position: u64, bytes: u32) -> (u64, usize, Range<usize>) {
     let from = position - position % BLOCK_BYTES as u64;
     let start = (position - from) as usize;
     let end = start + bytes as usize;
@@ -378,19 +451,19 @@ fn nanos(time: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::live::Live;
-    use crate::config::{BrokerConfig, Bytes, Layers};
-    use crate::control::Shared;
-    use crate::data_dir::{DataDir, Owner};
-    use crate::disk::beside::{self, Beside};
+    use crate::config::live::LiveConfig;
+    use crate::config::{BrokerConfig, ByteSize, Layers};
+    use crate::control::ControlState;
+    use crate::data_dir::{DataDir, DataDirOwner};
+    use crate::disk::blocking_pool::{self, BlockingPool};
     use crate::disk::names::{file_name, index_name};
-    use crate::disk::removal::Removals;
-    use crate::executor::mesh::Mesh;
-    use crate::executor::parcels;
-    use crate::executor::state::{BrokerState, RoleState, Threads};
+    use crate::disk::removal::RemovalQueue;
+    use crate::executor::inbox;
+    use crate::executor::mesh::ExecutorMesh;
+    use crate::executor::state::{BackgroundThreads, BrokerState, RoleState};
     use crate::net::connection::Connection;
-    use crate::net::transfer::Transfers;
-    use crate::sys::runtime::Runtime;
+    use crate::net::transfer::TransferPool;
+    use crate::sys::runtime::IoRuntime;
     use crate::sys::runtime::tests::on_runtime;
     use std::io::{Read, Write};
     use std::net::{TcpListener, TcpStream};
@@ -407,47 +480,49 @@ mod tests {
     }
 
     /// Makes the first of a broker's two executors, with a transfer thread and without listeners.
-    async fn executor(path: &Path, runtime: &Runtime) -> (Rc<Executor>, Receiver<Job>) {
+    async fn test_executor(path: &Path, runtime: &IoRuntime) -> (Rc<Executor>, Receiver<FileJob>) {
         let mut config = BrokerConfig {
             data_dir: path.to_owned(),
-            segment_bytes: Bytes(SEGMENT),
-            first_segment_bytes: Bytes(SEGMENT),
-            zero_ahead_bytes: Bytes(0),
-            transfer_bytes: Bytes::mib(1),
+            segment_bytes: ByteSize(SEGMENT),
+            first_segment_bytes: ByteSize(SEGMENT),
+            zero_ahead_bytes: ByteSize(0),
+            transfer_bytes: ByteSize::mib(1),
             ..BrokerConfig::default()
         };
-        let owner = Owner { cluster: "c", broker: "b", broker_id: 0 };
+        let owner = DataDirOwner { cluster: "c", broker: "b", broker_id: 0 };
         let data = DataDir::open(path, owner, 2, None).unwrap();
-        let (mesh, mut ears) = Mesh::new(2).unwrap();
-        let (transfers, mut desks) = Transfers::new(1, Duration::ZERO, &[0, 0]).unwrap();
-        let (beside, mut jobs) = Beside::new(2);
-        let (removals, _) = Removals::new();
-        let (shared, threads) = (Arc::new(Shared::new(2)), Threads { beside, removals, transfers });
+        let (mesh, mut wake_sockets) = ExecutorMesh::new(2).unwrap();
+        let (transfers, mut workers) = TransferPool::new(1, Duration::ZERO, &[0, 0]).unwrap();
+        let (pool, mut jobs) = BlockingPool::new(2);
+        let (removals, _) = RemovalQueue::new();
+        let shared = Arc::new(ControlState::new(2));
+        let threads = BackgroundThreads { blocking_pool: pool, removals, transfers };
         let term = RoleState::new(config.role, config.role, None);
-        let live = Live::open(&mut config, Layers::default()).unwrap();
-        let rooms = data.rooms(&config).unwrap();
+        let live = LiveConfig::open(&mut config, Layers::default()).unwrap();
+        let disk_spaces = data.disk_spaces(&config).unwrap();
         let state = Arc::new(BrokerState::new(
             (config, live, term, Default::default()),
-            (data, rooms),
+            (data, disk_spaces),
             2,
             1,
             (shared, Default::default()),
             mesh,
             threads,
         ));
-        let (desk, lender) = (desks.remove(0), Arc::clone(&state));
+        let worker = workers.remove(0);
+        let worker_state = Arc::clone(&state);
         std::thread::spawn(move || {
-            desk.run(|back| {
-                lender.mesh.send(back.executor, Parcel::Returned(back));
+            worker.run(|result| {
+                worker_state.mesh.send(result.executor, MeshMessage::TransferDone(result));
             });
         });
         let slots = super::super::open_shards(0, &state, runtime).unwrap();
         let executor = Executor::new(0, state, slots, runtime.clone());
-        executor.loops.spawn(parcels::receive(Rc::clone(&executor), ears.remove(0)));
-        executor.loops.spawn(Rc::clone(&executor).turns());
-        executor.loops.spawn(Rc::clone(&executor).relieve());
-        executor.carry_out(0);
-        until(runtime, || executor.slots[0].disk.hold(0, SEGMENT).is_some()).await;
+        executor.loops.spawn(inbox::receive(Rc::clone(&executor), wake_sockets.remove(0)));
+        executor.loops.spawn(Rc::clone(&executor).run_turn_loop());
+        executor.loops.spawn(Rc::clone(&executor).run_resume_loop());
+        executor.execute_actions(0);
+        wait_until(runtime, || executor.slots[0].disk.pin_segment(0, SEGMENT).is_some()).await;
         let log = path.join("shard-0000").join(file_name(0));
         let file = std::fs::File::options().write(true).open(log).unwrap();
         let bytes = content(CONTENT_FROM, (SEGMENT - CONTENT_FROM) as usize);
@@ -456,33 +531,33 @@ mod tests {
         (executor, jobs.remove(0))
     }
 
-    async fn until(runtime: &Runtime, is_so: impl Fn() -> bool) {
-        let begun = Instant::now();
-        while !is_so() {
-            assert!(begun.elapsed() < Duration::from_secs(20), "it never came");
+    async fn wait_until(runtime: &IoRuntime, condition: impl Fn() -> bool) {
+        let started = Instant::now();
+        while !condition() {
+            assert!(started.elapsed() < Duration::from_secs(20), "it never came");
             runtime.sleep(Duration::from_micros(200)).await;
         }
     }
 
-    async fn end(executor: Rc<Executor>) {
+    async fn stop_executor(executor: Rc<Executor>) {
         executor.connections.close_all();
-        executor.state.threads.transfers.end();
-        until(&executor.runtime, || executor.tasks.running() == 0).await;
+        executor.state.threads.transfers.stop();
+        wait_until(&executor.runtime, || executor.tasks.running() == 0).await;
         executor.finish();
-        executor.loops.ended().await;
+        executor.loops.join_all().await;
         executor.slots[0].disk.close();
     }
 
-    fn on_executor(test: impl AsyncFnOnce(Rc<Executor>, Receiver<Job>)) {
+    fn on_executor(test: impl AsyncFnOnce(Rc<Executor>, Receiver<FileJob>)) {
         let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
         on_runtime(async |runtime| {
-            let (executor, jobs) = executor(dir.path(), &runtime).await;
+            let (executor, jobs) = test_executor(dir.path(), &runtime).await;
             test(Rc::clone(&executor), jobs).await;
-            end(executor).await;
+            stop_executor(executor).await;
         });
     }
 
-    fn connected(executor: &Rc<Executor>) -> (Rc<Connection>, TcpStream) {
+    fn connect_client(executor: &Rc<Executor>) -> (Rc<Connection>, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (server, _) = listener.accept().unwrap();
@@ -490,12 +565,12 @@ mod tests {
     }
 
     #[test]
-    fn answers_from_files_keep_their_place_on_the_stream() {
+    fn responses_from_files_keep_their_order_on_the_stream() {
         on_executor(async |executor, _jobs| {
             let mut readers = Vec::new();
-            // Three connections, of which only one can have its loan at a time.
+            // Three connections, of which only one can have a transfer in flight at a time.
             for number in 0..3u64 {
-                let (connection, mut client) = connected(&executor);
+                let (connection, mut client) = connect_client(&executor);
                 let mut expected = Vec::new();
                 for round in 0..3u64 {
                     let position = CONTENT_FROM + 8 * (number + round);
@@ -505,7 +580,7 @@ mod tests {
                     expected.extend_from_slice(head.as_bytes());
                     expected.extend(content(position, bytes));
                     connection.push(b"later", &[]);
-                    executor.to_flush(Rc::clone(&connection));
+                    executor.schedule_flush(Rc::clone(&connection));
                     expected.extend_from_slice(b"later");
                 }
                 readers.push((
@@ -519,7 +594,7 @@ mod tests {
                 ));
             }
             for (connection, reader) in readers {
-                until(&executor.runtime, || reader.is_finished()).await;
+                wait_until(&executor.runtime, || reader.is_finished()).await;
                 let (is_equal, client) = reader.join().unwrap();
                 assert!(is_equal, "connection {}", connection.id);
                 // The executor still receives from the client.
@@ -534,97 +609,100 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_is_retired_when_its_transfers_have_ended_however() {
+    fn a_segment_is_retired_once_its_transfers_end_even_if_they_fail() {
         on_executor(async |executor, jobs| {
-            let (connection, client) = connected(&executor);
+            let (connection, client) = connect_client(&executor);
             for _ in 0..8 {
                 executor.transfer(0, connection.id, b"head", CONTENT_FROM, 3 << 20);
             }
-            executor.retire(0, 0);
+            executor.retire_segment(0, 0);
             executor.flush();
             for _ in 0..20 {
                 executor.runtime.sleep(Duration::from_micros(200)).await;
                 assert!(jobs.try_recv().is_err(), "transfers wait for a client that reads nothing");
             }
             drop(client);
-            until(&executor.runtime, || connection.is_dead()).await;
+            wait_until(&executor.runtime, || connection.is_dead()).await;
             executor.connections.remove(connection.id);
             drop(connection);
             let retired = std::cell::RefCell::new(None);
-            until(&executor.runtime, || {
+            wait_until(&executor.runtime, || {
                 let job = jobs.try_recv().ok();
                 retired.replace(job);
                 retired.borrow().is_some()
             })
             .await;
             let job = retired.take().unwrap();
-            assert!(matches!(job, Job::Retire { shard: 0, keep: true, .. }), "{job:?}");
+            assert!(matches!(job, FileJob::Retire { shard: 0, keep: true, .. }), "{job:?}");
         });
     }
 
     #[test]
-    fn a_connection_of_another_executor_gets_the_range_by_parcel() {
+    fn a_connection_of_another_executor_gets_the_range_through_the_mesh() {
         on_executor(async |executor, _jobs| {
             let connection = (1 << EXECUTOR_SHIFT) + 5;
             executor.transfer(0, connection, b"head", CONTENT_FROM + 8, 5000);
             executor.transfer(0, connection, b"head", 9 * SEGMENT, 5000);
-            until(&executor.runtime, || executor.tasks.running() == 0).await;
-            let parcels = executor.state.mesh.take(1);
-            let mut answers = 0;
-            for parcel in parcels {
-                match parcel {
-                    Parcel::Answer { connection: to, frame } if to == connection => {
+            wait_until(&executor.runtime, || executor.tasks.running() == 0).await;
+            let messages = executor.state.mesh.take_messages(1);
+            let mut responses = 0;
+            for message in messages {
+                match message {
+                    MeshMessage::Response { connection: to, frame } if to == connection => {
                         assert_eq!(frame[..4], *b"head");
                         assert!(frame[4..] == content(CONTENT_FROM + 8, 5000));
-                        answers += 1;
+                        responses += 1;
                     }
-                    Parcel::Cut { connection: cut } => assert_eq!(cut, connection),
+                    MeshMessage::Disconnect { connection: cut } => assert_eq!(cut, connection),
                     _ => {}
                 }
             }
-            assert_eq!(answers, 1);
+            assert_eq!(responses, 1);
         });
     }
 
     #[test]
-    fn an_index_is_written_beside_the_executor_which_hears_of_it() {
+    fn the_blocking_pool_writes_an_index_and_notifies_the_executor() {
         on_executor(async |executor, jobs| {
-            let rows = SegmentRows { base: 0, bytes: SEGMENT, ..SegmentRows::default() };
+            let rows = SegmentIndexRows { base: 0, bytes: SEGMENT, ..SegmentIndexRows::default() };
             executor.write_index(0, Arc::new(rows));
-            executor.beside(0, Job::End);
+            executor.submit_file_job(0, FileJob::Stop);
             let state = Arc::clone(&executor.state);
             let thread = std::thread::spawn(move || {
-                beside::run(&jobs, &state.threads.removals, |shard, done| {
-                    state.mesh.send(0, Parcel::Beside { shard, done });
+                blocking_pool::run(&jobs, &state.threads.removals, |shard, done| {
+                    state.mesh.send(0, MeshMessage::FileJobDone { shard, done });
                 });
             });
-            until(&executor.runtime, || executor.slots[0].latency.borrow().index.len() == 1).await;
+            wait_until(&executor.runtime, || executor.slots[0].latency.borrow().index.len() == 1)
+                .await;
             thread.join().unwrap();
-            assert!(executor.slots[0].disk.folder().join(index_name(0)).exists());
+            assert!(executor.slots[0].disk.dir().join(index_name(0)).exists());
         });
     }
 
     #[test]
     fn a_range_is_found_in_its_blocks() {
-        assert_eq!(blocks_of(8192, 4096), (8192, 4096, 0..4096));
-        assert_eq!(blocks_of(8200, 4096), (8192, 8192, 8..4104));
-        assert_eq!(blocks_of(4088, 8), (0, 4096, 4088..4096));
+        assert_eq!(enclosing_blocks(8192, 4096), (8192, 4096, 0..4096));
+        assert_eq!(enclosing_blocks(8200, 4096), (8192, 8192, 8..4104));
+        assert_eq!(enclosing_blocks(4088, 8), (0, 4096, 4088..4096));
     }
 
     #[test]
-    fn what_is_late_is_answered_with_an_error_that_says_so() {
-        let limit = Duration::from_secs(30);
-        let Ok(Input::Written { write: 9, result: Err(error) }) = late(Operation::Write(9), limit)
+    fn an_overdue_operation_fails_with_a_timeout_error() {
+        let timeout = Duration::from_secs(30);
+        let Ok(Input::Written { write: 9, result: Err(error) }) =
+            timeout_input(DiskOperation::Write(9), timeout)
         else {
             panic!("the write is not answered")
         };
         assert_eq!(error.to_string(), "a write failed: the disk did not respond within 30000 ms");
-        let Ok(Input::DiskFailed { error }) = late(Operation::Segment(0), limit) else {
+        let Ok(Input::DiskFailed { error }) = timeout_input(DiskOperation::Segment(0), timeout)
+        else {
             panic!("a segment that is never made stops nobody")
         };
         assert!(error.to_string().starts_with("making a segment failed"), "{error}");
         assert!(matches!(
-            late(Operation::IndexRead(3), limit),
+            timeout_input(DiskOperation::IndexRead(3), timeout),
             Ok(Input::IndexRead { read: 3, result: Err(_) })
         ));
     }

@@ -2,29 +2,29 @@
 //!
 //! Invariants:
 //! - a shard is never entered while it is being driven: the consequences of its actions come later;
-//! - actions are carried out in order, before the outbox is used again;
+//! - actions are executed in order, before the outbox is used again;
 //! - no `RefCell` is borrowed across an `await`.
 
-use super::alarm::Alarm;
-use super::deadline::Deadlines;
-use super::link::Link;
-use super::loans::Loans;
-use super::mesh::Parcel;
+use super::alarm::TickTimer;
+use super::deadline::DiskDeadlines;
+use super::master_link::MasterLink;
+use super::mesh::MeshMessage;
 use super::repair;
-use super::staging::RingReport;
+use super::staging::StagingProgress;
 use super::state::BrokerState;
+use super::transfer_tracker::TransferTracker;
 use crate::config::BrokerConfig;
-use crate::control::{Latency, Orders};
-use crate::disk::Disk;
+use crate::control::{ControllerDirectives, ShardLatencies};
+use crate::disk::ShardDisk;
 use crate::disk::memory::{BlockMemory, LogBlock, bytes_of};
-use crate::net::connection::{Connection, Connections, Next};
-use crate::signal::{Signal, Waiters};
-use crate::sys::runtime::{Runtime, Tasks};
+use crate::net::connection::{Connection, ConnectionTable, OutputAction};
+use crate::signal::{TaskWaiters, WakeSignal};
+use crate::sys::runtime::{IoRuntime, TaskGroup};
 use ringmq_access::Caller;
-use ringmq_core::discard::{DiscardEvent, Reason};
+use ringmq_core::discard::{DiscardEvent, DiscardReason};
 use ringmq_core::peer::PeerMessage;
-use ringmq_core::replicate::view::View;
-use ringmq_core::{Action, ConnectionId, DiskError, Input, Now, Outbox, Replica, Slice};
+use ringmq_core::replicate::view::ShardView;
+use ringmq_core::{Action, BlockSlice, ConnectionId, DiskError, Input, Now, Outbox, ShardReplica};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::frame::Frame;
 use std::cell::{Cell, OnceCell, Ref, RefCell};
@@ -33,118 +33,119 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Most bytes received at once, for all connections of the executor. Single messages reach 0.49 of
-/// the rate of an echo with this, 0.45 with 64 KiB, and no more with 512 KiB (`goals singles`,
+/// Maximum bytes received at once, for all connections of the executor. Single messages reach 0.49
+/// of the rate of an echo with this, 0.45 with 64 KiB, and no more with 512 KiB (`goals singles`,
 /// Skylake with 1 MiB of L2).
 pub(crate) const RECEIVE_BYTES: usize = 256 << 10;
-/// Room after them for the rest of the last frame.
-const REST_BYTES: usize = 256 << 10;
-/// Readers take this many bytes of requests before the ring is entered, which gives the device the
-/// resulting writes. A smaller value costs system calls, a larger one leaves the device idle in
+/// Extra space in the receive buffer for the rest of the last frame.
+const OVERFLOW_BYTES: usize = 256 << 10;
+/// Readers handle this many bytes of requests before the ring is entered, which gives the device
+/// the resulting writes. A smaller value costs system calls, a larger one leaves the device idle in
 /// between (measured: `goals write`).
 const ROUND_BYTES: usize = 1 << 20;
 /// The highest bits of a connection's number are the number of its executor.
 pub(super) const EXECUTOR_SHIFT: u32 = 48;
 
-/// A shard and what belongs to it.
-pub(crate) struct Slot {
+/// A shard with its disk and the executor's state for it.
+pub(crate) struct ShardSlot {
     pub(crate) number: u16,
-    pub(crate) shard: RefCell<Replica<BlockMemory>>,
-    /// To the master, if the shard copies its log.
-    pub(super) link: Link,
-    pub(crate) disk: Rc<Disk>,
-    pub(super) ring: RingReport,
-    pub(crate) latency: RefCell<Latency>,
-    pub(crate) deadlines: Deadlines,
+    pub(crate) shard: RefCell<ShardReplica<BlockMemory>>,
+    /// The connection to the master, if this broker is a slave.
+    pub(super) link: MasterLink,
+    pub(crate) disk: Rc<ShardDisk>,
+    pub(super) ring: StagingProgress,
+    pub(crate) latency: RefCell<ShardLatencies>,
+    pub(crate) deadlines: DiskDeadlines,
     outbox: RefCell<Outbox<LogBlock>>,
     has_requests: Cell<bool>,
     pub(crate) was_ready: Cell<bool>,
-    /// The last try to make a whole segment failed.
-    pub(crate) lacks_segments: Cell<bool>,
-    /// A hole could not be made, which is reported once.
-    pub(crate) lacks_holes: Cell<bool>,
-    /// Whether retention waits for the system's clock to hold.
-    pub(crate) clock_leapt: Cell<bool>,
-    /// Queues that are reported as shorter than consumers had read.
+    /// The last attempt to create a full-size segment failed.
+    pub(crate) segment_failed: Cell<bool>,
+    /// Punching a hole has failed, which is logged once.
+    pub(crate) punch_failed: Cell<bool>,
+    /// Whether retention is waiting after a jump of the system clock.
+    pub(crate) clock_jumped: Cell<bool>,
+    /// Number of queues already logged as shorter than consumers had read.
     pub(crate) queues_set_back: Cell<u64>,
     pub(crate) has_stopped: Cell<bool>,
-    /// Why the directory does not name the format that the log needs. Then nothing is written.
+    /// The error from recording a newer format in the data directory. While it is set, nothing is
+    /// written.
     pub(super) format_failure: OnceCell<DiskError>,
-    /// The log says that retention no longer waits for other brokers.
+    /// It has been logged that retention no longer waits for other brokers.
     pub(super) ignores_peers: Cell<bool>,
-    /// [`Replica::news`] when the control plane was shown the shard last.
-    news: Cell<u64>,
+    /// [`ShardReplica::view_version`] when the shard's view was last published to the control plane.
+    published_version: Cell<u64>,
 }
 
-impl Slot {
+impl ShardSlot {
     pub(crate) fn new(
         number: u16,
-        shard: Replica<BlockMemory>,
-        disk: Rc<Disk>,
+        shard: ShardReplica<BlockMemory>,
+        disk: Rc<ShardDisk>,
         outbox: Outbox<LogBlock>,
-    ) -> Slot {
-        Slot {
+    ) -> ShardSlot {
+        ShardSlot {
             number,
             shard: RefCell::new(shard),
-            link: Link::default(),
+            link: MasterLink::default(),
             disk,
-            ring: RingReport::default(),
-            latency: RefCell::new(Latency::default()),
-            deadlines: Deadlines::default(),
+            ring: StagingProgress::default(),
+            latency: RefCell::new(ShardLatencies::default()),
+            deadlines: DiskDeadlines::default(),
             outbox: RefCell::new(outbox),
             has_requests: Cell::new(false),
             was_ready: Cell::new(false),
-            clock_leapt: Cell::new(false),
+            clock_jumped: Cell::new(false),
             queues_set_back: Cell::new(0),
-            lacks_segments: Cell::new(false),
-            lacks_holes: Cell::new(false),
+            segment_failed: Cell::new(false),
+            punch_failed: Cell::new(false),
             has_stopped: Cell::new(false),
             format_failure: OnceCell::new(),
             ignores_peers: Cell::new(false),
-            news: Cell::new(0),
+            published_version: Cell::new(0),
         }
     }
 }
 
-/// See the module.
+/// The event loop of one CPU, with its shards and connections.
 pub(crate) struct Executor {
     pub(crate) id: usize,
     pub(crate) state: Arc<BrokerState>,
-    /// Settings in force, and the number of the last change among them.
+    /// The effective settings, and their version.
     settings: RefCell<Arc<BrokerConfig>>,
-    changes_taken: Cell<u64>,
-    pub(crate) slots: Vec<Slot>,
-    /// The place of each shard in `slots`, if it is there. It is needed for each message, and a
+    settings_version: Cell<u64>,
+    pub(crate) slots: Vec<ShardSlot>,
+    /// The index of each shard in `slots`, if it is there. It is needed for each message, and a
     /// table is faster than a division.
     slot_of: Vec<Option<usize>>,
-    pub(crate) connections: Connections,
-    pub(crate) loans: Loans,
+    pub(crate) connections: ConnectionTable,
+    pub(crate) loans: TransferTracker,
     /// The buffer of every `recv` of the executor. Connections only keep unfinished frames.
-    pub(crate) receive: RefCell<Vec<u8>>,
+    pub(crate) receive_buffer: RefCell<Vec<u8>>,
     pub(crate) frames: RefCell<FrameBuilder>,
     pub(crate) scratch: RefCell<Vec<u8>>,
-    pub(crate) runtime: Runtime,
-    /// Something is to be written, sent or checked.
-    pub(crate) turn: Signal,
+    pub(crate) runtime: IoRuntime,
+    /// Schedules the end of the event loop's turn: something is to be written, sent or checked.
+    pub(crate) turn_signal: WakeSignal,
     /// Readers that wait until a shard's backlog is shorter, or until the ring was entered.
-    pub(crate) congested: Waiters,
-    /// These readers may continue after the ring was entered the next time.
-    relief: Signal,
+    pub(crate) congested: TaskWaiters,
+    /// Requests that paused readers resume after the ring is next entered.
+    resume_signal: WakeSignal,
     /// Bytes of requests since the ring was entered.
     round_bytes: Cell<usize>,
-    /// Device operations and connections.
-    pub(crate) tasks: Rc<Tasks>,
+    /// Tasks of disk operations and connections.
+    pub(crate) tasks: Rc<TaskGroup>,
     /// Loops of the executor itself.
-    pub(crate) loops: Rc<Tasks>,
+    pub(crate) loops: Rc<TaskGroup>,
     /// When a shard wants its next tick, in `Now::mono_us`.
-    pub(crate) wake: Alarm,
-    pub(crate) finished: Signal,
+    pub(crate) tick_timer: TickTimer,
+    pub(crate) finished: WakeSignal,
     has_finished: Cell<bool>,
-    /// Number of the last orders that its shards got.
-    orders_taken: Cell<u64>,
-    to_flush: RefCell<Vec<Rc<Connection>>>,
-    peers: RefCell<VecDeque<(u16, u16, PeerMessage)>>,
-    delivers: Cell<bool>,
+    /// Version of the last controller directives that the shards received.
+    directives_version: Cell<u64>,
+    flush_queue: RefCell<Vec<Rc<Connection>>>,
+    peer_messages: RefCell<VecDeque<(u16, u16, PeerMessage)>>,
+    is_delivering: Cell<bool>,
 }
 
 impl Executor {
@@ -152,18 +153,20 @@ impl Executor {
     pub(crate) fn new(
         id: usize,
         state: Arc<BrokerState>,
-        slots: Vec<Slot>,
-        runtime: Runtime,
+        slots: Vec<ShardSlot>,
+        runtime: IoRuntime,
     ) -> Rc<Executor> {
         // The log of any shard may have had newer settings than this one was opened with. Retention
         // must not run once without them.
-        let (changes, config) = (state.live.changes(), state.live.config());
-        for slot in slots.iter().filter(|_| changes > 0) {
+        let version = state.live.version();
+        let config = state.live.config();
+        for slot in slots.iter().filter(|_| version > 0) {
             let input = state.settings_input(&config, slot.number);
             slot.shard.borrow_mut().handle(state.now(), input, &mut slot.outbox.borrow_mut());
         }
-        // Nor before the shard knows whether it is caught up.
-        let catch_up = state.control.roster.with(|peers, now_us| peers.catch_up(now_us));
+        // Nor may retention run before the shard knows whether it is caught up.
+        let catch_up =
+            state.control.roster.with_peers(|peers, now_us| peers.catch_up_status(now_us));
         for slot in &slots {
             let input = Input::CatchUp(catch_up);
             slot.shard.borrow_mut().handle(state.now(), input, &mut slot.outbox.borrow_mut());
@@ -173,60 +176,61 @@ impl Executor {
         Rc::new(Executor {
             id,
             settings: RefCell::new(config),
-            changes_taken: Cell::new(changes),
+            settings_version: Cell::new(version),
             state,
             slots,
             slot_of,
-            connections: Connections::new((id as u64) << EXECUTOR_SHIFT),
-            loans: Loans::default(),
-            receive: RefCell::new(vec![0; RECEIVE_BYTES + REST_BYTES]),
+            connections: ConnectionTable::new((id as u64) << EXECUTOR_SHIFT),
+            loans: TransferTracker::default(),
+            receive_buffer: RefCell::new(vec![0; RECEIVE_BYTES + OVERFLOW_BYTES]),
             frames: RefCell::default(),
             scratch: RefCell::default(),
-            tasks: runtime.tasks(),
-            loops: runtime.tasks(),
+            tasks: runtime.task_group(),
+            loops: runtime.task_group(),
             runtime,
-            turn: Signal::default(),
-            congested: Waiters::default(),
-            relief: Signal::default(),
+            turn_signal: WakeSignal::default(),
+            congested: TaskWaiters::default(),
+            resume_signal: WakeSignal::default(),
             round_bytes: Cell::new(0),
-            wake: Alarm::default(),
-            finished: Signal::default(),
+            tick_timer: TickTimer::default(),
+            finished: WakeSignal::default(),
             has_finished: Cell::new(false),
-            orders_taken: Cell::new(0),
-            to_flush: RefCell::default(),
-            peers: RefCell::default(),
-            delivers: Cell::new(false),
+            directives_version: Cell::new(0),
+            flush_queue: RefCell::default(),
+            peer_messages: RefCell::default(),
+            is_delivering: Cell::new(false),
         })
     }
 
-    /// Returns the settings in force. Those that cannot change are in `state.config`, too.
+    /// Returns the effective settings. Those that cannot change are in `state.config`, too.
     pub(crate) fn settings(&self) -> Ref<'_, BrokerConfig> {
         Ref::map(self.settings.borrow(), |settings| &**settings)
     }
 
-    /// Takes over settings that were changed.
-    pub(crate) fn take_settings(self: &Rc<Self>) {
-        let changes = self.state.live.changes();
-        if self.changes_taken.replace(changes) == changes {
+    /// Passes changed settings to the shards.
+    pub(crate) fn refresh_settings(self: &Rc<Self>) {
+        let version = self.state.live.version();
+        if self.settings_version.replace(version) == version {
             return;
         }
-        let (config, now) = (self.state.live.config(), self.state.now());
-        for (at, slot) in self.slots.iter().enumerate() {
-            self.drive(at, now, self.state.settings_input(&config, slot.number));
+        let config = self.state.live.config();
+        let now = self.state.now();
+        for (slot_index, slot) in self.slots.iter().enumerate() {
+            self.drive(slot_index, now, self.state.settings_input(&config, slot.number));
         }
         *self.settings.borrow_mut() = config;
-        self.turn.set();
+        self.turn_signal.set();
     }
 
-    /// Returns the place of a shard in `slots`, if this executor runs it.
+    /// Returns the index of a shard in `slots`, if this executor runs it.
     pub(crate) fn slot_of(&self, shard: u16) -> Option<usize> {
         self.slot_of.get(usize::from(shard)).copied().flatten()
     }
 
-    /// Gives a request to its shard, on whichever executor that runs. `waited_us`
-    /// says for how long it may have waited, and `bytes` are the whole frame. With a `caller`, the shard
-    /// checks what that may do.
-    pub(crate) fn request(
+    /// Passes a request to its shard, on whichever executor that runs. `waited_us` says for how
+    /// long it may have waited, and `bytes` are the whole frame. With a `caller`, the shard
+    /// authorizes the request.
+    pub(crate) fn submit_request(
         self: &Rc<Self>,
         (now, waited_us): (Now, u64),
         shard: u16,
@@ -236,12 +240,12 @@ impl Executor {
     ) {
         self.round_bytes.set(self.round_bytes.get() + bytes.len());
         if self.round_bytes.get() >= ROUND_BYTES {
-            self.relief.set();
+            self.resume_signal.set();
         }
         match self.slot_of(shard) {
-            Some(at) => {
-                if !self.slots[at].has_requests.replace(true) {
-                    self.turn.set();
+            Some(slot_index) => {
+                if !self.slots[slot_index].has_requests.replace(true) {
+                    self.turn_signal.set();
                 }
                 let input = match (waited_us, caller) {
                     (_, Some(caller)) => {
@@ -250,38 +254,39 @@ impl Executor {
                     (0, None) => Input::Request { connection, frame },
                     (_, None) => Input::LateRequest { connection, frame, waited_us },
                 };
-                self.drive(at, now, input);
+                self.drive(slot_index, now, input);
             }
             None => {
-                let parcel = Parcel::Request {
+                let mesh_message = MeshMessage::Request {
                     shard,
                     connection,
                     caller: caller.cloned(),
                     frame: bytes.to_vec(),
                 };
-                self.state.mesh.send(self.state.executor_of(shard), parcel);
+                self.state.mesh.send(self.state.executor_of(shard), mesh_message);
             }
         }
     }
 
-    /// Drives a shard by one step, and carries out everything that follows on this executor.
-    pub(crate) fn drive(self: &Rc<Self>, at: usize, now: Now, input: Input<'_, LogBlock>) {
-        self.step(at, now, input);
-        if self.delivers.replace(true) {
+    /// Passes one input to a shard, executes its actions, and delivers the resulting messages
+    /// between this executor's shards.
+    pub(crate) fn drive(self: &Rc<Self>, slot_index: usize, now: Now, input: Input<'_, LogBlock>) {
+        self.step(slot_index, now, input);
+        if self.is_delivering.replace(true) {
             return;
         }
         loop {
-            let next = self.peers.borrow_mut().pop_front();
+            let next = self.peer_messages.borrow_mut().pop_front();
             let Some((from, to, message)) = next else { break };
-            if let Some(at) = self.slot_of(to) {
-                self.step(at, now, Input::Peer { from, message });
+            if let Some(slot_index) = self.slot_of(to) {
+                self.step(slot_index, now, Input::Peer { from, message });
             }
         }
-        self.delivers.set(false);
+        self.is_delivering.set(false);
     }
 
-    fn step(self: &Rc<Self>, at: usize, now: Now, input: Input<'_, LogBlock>) {
-        let slot = &self.slots[at];
+    fn step(self: &Rc<Self>, slot_index: usize, now: Now, input: Input<'_, LogBlock>) {
+        let slot = &self.slots[slot_index];
         {
             let mut out = slot.outbox.borrow_mut();
             slot.shard.borrow_mut().handle(now, input, &mut out);
@@ -290,69 +295,78 @@ impl Executor {
                 return;
             }
         }
-        self.carry_out(at);
+        self.execute_actions(slot_index);
     }
 
-    /// Carries out the actions that the shard left when it was opened, or in its last step.
-    pub(crate) fn carry_out(self: &Rc<Self>, at: usize) {
-        let slot = &self.slots[at];
+    /// Executes the actions that the shard left when it was opened, or in its last step.
+    pub(crate) fn execute_actions(self: &Rc<Self>, slot_index: usize) {
+        let slot = &self.slots[slot_index];
         let mut out = slot.outbox.take();
         let Outbox { actions, heads, slices } = &mut out;
         for action in actions.drain(..) {
             match action {
                 Action::Write { write, position, block, durable } => {
-                    self.write(at, write, position, [block], durable);
+                    self.start_write(slot_index, write, position, [block], durable);
                 }
                 Action::WriteUnits { write, position, blocks, durable } => {
-                    self.write(at, write, position, blocks, durable);
+                    self.start_write(slot_index, write, position, blocks, durable);
                 }
-                Action::OpenRing { log_id, bytes } => self.open_ring(at, log_id, bytes),
-                Action::Stage(unit) => self.stage(at, &unit),
-                Action::RaiseFormat(format) => self.raise_format(at, format),
-                Action::Sync { sync, from, to } => self.sync(at, sync, from, to),
-                Action::MakeSegment { base, bytes } => self.make_segment(at, base, bytes),
-                Action::Read { read, position, bytes } => self.read(at, read, position, bytes),
-                Action::WriteIndex { rows } => self.write_index(at, rows),
+                Action::OpenRing { log_id, bytes } => self.open_ring(slot_index, log_id, bytes),
+                Action::Stage(unit) => self.stage(slot_index, &unit),
+                Action::RaiseFormat(format) => self.raise_format(slot_index, format),
+                Action::Sync { sync, from, to } => self.start_sync(slot_index, sync, from, to),
+                Action::MakeSegment { base, bytes } => self.create_segment(slot_index, base, bytes),
+                Action::Read { read, position, bytes } => {
+                    self.start_read(slot_index, read, position, bytes)
+                }
+                Action::WriteIndex { rows } => self.write_index(slot_index, rows),
                 Action::ReadIndex { read, base, at: from, bytes } => {
-                    self.read_index(at, read, base, from, bytes);
+                    self.read_index(slot_index, read, base, from, bytes);
                 }
-                Action::Retire { base } => self.retire(at, base),
-                Action::Punch { position, bytes } => self.punch(at, position, bytes),
+                Action::RetireSegment { base } => self.retire_segment(slot_index, base),
+                Action::PunchHole { position, bytes } => {
+                    self.punch_hole(slot_index, position, bytes)
+                }
                 Action::Transfer { connection, head, position, bytes } => {
-                    self.transfer(at, connection, &heads[head], position, bytes);
+                    self.transfer(slot_index, connection, &heads[head], position, bytes);
                 }
-                Action::Answer { connection, head, slices: range } => {
-                    self.answer(slot, connection, &heads[head], &slices[range]);
+                Action::Respond { connection, head, slices: range } => {
+                    self.send_response(slot, connection, &heads[head], &slices[range]);
                 }
                 Action::Peer { to, message } => match self.slot_of(to) {
-                    Some(_) => self.peers.borrow_mut().push_back((slot.number, to, message)),
+                    Some(_) => {
+                        self.peer_messages.borrow_mut().push_back((slot.number, to, message))
+                    }
                     None => {
-                        let parcel = Parcel::Peer { from: slot.number, to, message };
-                        self.state.mesh.send(self.state.executor_of(to), parcel);
+                        let mesh_message = MeshMessage::Peer { from: slot.number, to, message };
+                        self.state.mesh.send(self.state.executor_of(to), mesh_message);
                     }
                 },
-                Action::Topic(change) => self.state.control.topic(change),
-                Action::User(change) => self.state.control.user(change),
+                Action::Topic(change) => self.state.control.report_topic_change(change),
+                Action::User(change) => self.state.control.report_user_change(change),
                 Action::Settings(settings) => self.adopt_settings(settings),
-                Action::WatchRoute { topic } => self.state.control.watch(topic, slot.number),
-                Action::Discarded(event) => log_discard(self.slots[at].number, &event),
-                Action::MemberLeft { group, member, client, why } => {
-                    let (member, why) = (format_args!("{member:032x}"), why.name());
+                Action::WatchRoute { topic } => self.state.control.watch_routes(topic, slot.number),
+                Action::Discarded(event) => log_discard(self.slots[slot_index].number, &event),
+                Action::MemberLeft { group, member, client, reason: why } => {
+                    let member = format_args!("{member:032x}");
+                    let why = why.name();
                     tracing::info!(group, %member, ?client, why, "a member left its group");
                 }
-                Action::WritePage { block, bytes } => self.write_page(at, block, bytes),
+                Action::WritePage { block, bytes } => self.write_page(slot_index, block, bytes),
                 Action::ToMaster { head } => slot.link.send(&heads[head]),
-                Action::Unlink { why } => slot.link.give_up(slot.number, why),
-                Action::AskReplica { address, position, bytes } => {
-                    self.ask_replica(at, address, position, bytes);
+                Action::DisconnectMaster { reason: why } => slot.link.abort(slot.number, why),
+                Action::ReadFromReplica { address, position, bytes } => {
+                    self.fetch_from_replica(slot_index, address, position, bytes);
                 }
-                Action::Mend { position, block } => self.mend(at, position, block),
-                Action::Report(finding) => repair::report(slot.number, finding),
-                Action::Reopen { why } => self.reopen(slot.number, &why),
+                Action::WriteRepair { position, block } => {
+                    self.repair_range(slot_index, position, block)
+                }
+                Action::Report(finding) => repair::log_finding(slot.number, finding),
+                Action::Reopen { reason: why } => self.request_restart(slot.number, &why),
                 Action::Stopped => {
                     slot.link.close();
                     if !slot.has_stopped.replace(true) {
-                        self.state.shard_has_stopped();
+                        self.state.mark_shard_stopped();
                     }
                 }
             }
@@ -362,150 +376,157 @@ impl Executor {
     }
 
     /// Sends whole frames, or the head of a frame with the slices that follow it.
-    pub(super) fn answer(
+    pub(super) fn send_response(
         self: &Rc<Self>,
-        slot: &Slot,
+        slot: &ShardSlot,
         connection: ConnectionId,
         head: &[u8],
-        slices: &[Slice<LogBlock>],
+        slices: &[BlockSlice<LogBlock>],
     ) {
         let executor = (connection >> EXECUTOR_SHIFT) as usize;
         if executor != self.id {
-            let run: usize = slices.iter().map(|slice| slice.range.len()).sum();
-            let mut frame = Vec::with_capacity(head.len() + run);
+            let record_bytes: usize = slices.iter().map(|slice| slice.range.len()).sum();
+            let mut frame = Vec::with_capacity(head.len() + record_bytes);
             frame.extend_from_slice(head);
             for slice in slices {
                 frame.extend_from_slice(bytes_of(slice));
             }
-            self.state.mesh.send(executor, Parcel::Answer { connection, frame });
+            self.state.mesh.send(executor, MeshMessage::Response { connection, frame });
             return;
         }
         let Some(connection) = self.connections.find(connection) else { return };
-        if connection.visitor.is_audited.get() || self.state.checks_access() {
-            let run = slices.iter().map(|slice| slice.range.len()).sum();
-            self.count_answer(&connection, head, run);
-            self.audit_answers(&connection, head);
+        if connection.identity.has_pending_audits.get() || self.state.checks_access() {
+            let record_bytes = slices.iter().map(|slice| slice.range.len()).sum();
+            self.charge_response(&connection, head, record_bytes);
+            self.audit_responses(&connection, head);
         }
-        if let Some(took) = connection.answered(head) {
-            slot.latency.borrow_mut().append.saturating_record(took);
+        if let Some(latency_ns) = connection.track_responses(head) {
+            slot.latency.borrow_mut().append.saturating_record(latency_ns);
         }
         connection.push(head, slices);
-        self.to_flush(connection);
+        self.schedule_flush(connection);
     }
 
     /// Sends the connection's output at the end of the turn.
-    pub(crate) fn to_flush(&self, connection: Rc<Connection>) {
-        if !connection.is_to_flush.replace(true) {
-            self.to_flush.borrow_mut().push(connection);
-            self.turn.set();
+    pub(crate) fn schedule_flush(&self, connection: Rc<Connection>) {
+        if !connection.is_flush_queued.replace(true) {
+            self.flush_queue.borrow_mut().push(connection);
+            self.turn_signal.set();
         }
     }
 
     /// Tells the shards of this executor that a connection is closed.
-    pub(crate) fn closed(self: &Rc<Self>, now: Now, connection: ConnectionId) {
-        for at in 0..self.slots.len() {
-            self.drive(at, now, Input::ConnectionClosed { connection });
+    pub(crate) fn notify_closed(self: &Rc<Self>, now: Now, connection: ConnectionId) {
+        for slot_index in 0..self.slots.len() {
+            self.drive(slot_index, now, Input::ConnectionClosed { connection });
         }
-        self.turn.set();
+        self.turn_signal.set();
     }
 
-    /// Ends each turn: lets shards write what arrived together, sends answers, and lets readers
-    /// continue. Tasks that became ready together run before it, so several connections share a
-    /// turn.
-    pub(crate) async fn turns(self: Rc<Self>) {
+    /// Ends each turn of the event loop: lets shards write what arrived together, sends responses,
+    /// and lets readers continue. Tasks that became ready together run before it, so several
+    /// connections share a turn.
+    pub(crate) async fn run_turn_loop(self: Rc<Self>) {
         while !self.has_finished.get() {
-            self.turn.wait().await;
+            self.turn_signal.wait().await;
             let now = self.state.now();
-            for (at, slot) in self.slots.iter().enumerate() {
+            for (slot_index, slot) in self.slots.iter().enumerate() {
                 if slot.has_requests.take() {
-                    self.drive(at, now, Input::TurnEnd);
+                    self.drive(slot_index, now, Input::TurnEnd);
                 }
-                self.report_staged(at, now);
+                self.report_staged(slot_index, now);
             }
             self.flush();
-            self.show(false);
+            self.publish_views(false);
             if !self.congested.is_empty() {
-                self.relief.set();
+                self.resume_signal.set();
             }
             let next = self.slots.iter().filter_map(|slot| slot.shard.borrow().next_wake()).min();
-            self.wake.sooner(next);
+            self.tick_timer.set_if_earlier(next);
         }
     }
 
-    /// Lets readers continue after the ring was entered.
-    pub(crate) async fn relieve(self: Rc<Self>) {
+    /// Resumes paused readers each time the ring has been entered.
+    pub(crate) async fn run_resume_loop(self: Rc<Self>) {
         while !self.has_finished.get() {
-            self.relief.wait().await;
-            self.runtime.passed().await;
+            self.resume_signal.wait().await;
+            self.runtime.yield_to_io().await;
             self.round_bytes.set(0);
             self.congested.wake();
         }
     }
 
-    /// Shows the control plane what a controller has to know of each shard.
-    pub(crate) fn show(&self, is_always: bool) {
+    /// Publishes each shard's replication status for the controller, if it changed or with `force`.
+    pub(crate) fn publish_views(&self, force: bool) {
         if !self.state.control.wants_views() {
             return;
         }
         for slot in &self.slots {
             let shard = slot.shard.borrow();
-            let is_news = slot.news.replace(shard.news()) != shard.news();
-            if is_news || is_always {
-                let limit = Duration::from_millis(shard.config().replication.lease_ms);
-                let is_stuck =
-                    shard.failure().is_some() || slot.deadlines.holds_writes(Instant::now(), limit);
-                let view = View { is_stuck, ..shard.view() };
-                self.state.control.show(slot.number, view, is_news);
+            let has_changed =
+                slot.published_version.replace(shard.view_version()) != shard.view_version();
+            if has_changed || force {
+                let lease = Duration::from_millis(shard.config().replication.lease_ms);
+                let is_stuck = shard.failure().is_some()
+                    || slot.deadlines.has_stalled_write(Instant::now(), lease);
+                let view = ShardView { is_stuck, ..shard.controller_view() };
+                self.state.control.publish_view(slot.number, view, has_changed);
             }
         }
     }
 
-    /// Hands the shards what a controller decided.
-    pub(crate) fn take_orders(self: &Rc<Self>) {
-        let mut taken = self.orders_taken.get();
-        let orders = self.state.control.take_orders(&mut taken);
-        self.orders_taken.set(taken);
-        let Some(Orders { promise, may_lose, in_sync, roster }) = orders else { return };
+    /// Passes new controller directives to the shards.
+    pub(crate) fn apply_directives(self: &Rc<Self>) {
+        let mut version = self.directives_version.get();
+        let directives = self.state.control.poll_directives(&mut version);
+        self.directives_version.set(version);
+        let Some(ControllerDirectives { promised_epoch, may_lose, in_sync, roster }) = directives
+        else {
+            return;
+        };
         let now = self.state.now();
-        for at in 0..self.slots.len() {
+        for slot_index in 0..self.slots.len() {
             if !roster.is_empty() {
-                self.drive(at, now, Input::Roster(&roster));
+                self.drive(slot_index, now, Input::Roster(&roster));
             }
             match &in_sync {
-                Some(in_sync) => self.drive(at, now, Input::InSync(Arc::clone(in_sync))),
-                None => self.drive(at, now, Input::Promise { epoch: promise, may_lose }),
+                Some(in_sync) => self.drive(slot_index, now, Input::InSync(Arc::clone(in_sync))),
+                None => {
+                    self.drive(slot_index, now, Input::Promise { epoch: promised_epoch, may_lose })
+                }
             }
         }
-        self.turn.set();
+        self.turn_signal.set();
     }
 
-    /// Sends all output that waits.
+    /// Sends all pending output.
     pub(crate) fn flush(self: &Rc<Self>) {
-        let mut connections = self.to_flush.take();
+        let mut connections = self.flush_queue.take();
         for connection in connections.drain(..) {
-            connection.is_to_flush.set(false);
+            connection.is_flush_queued.set(false);
             let next = connection.flush(&self.settings());
-            self.go_on(connection, next);
+            self.continue_output(connection, next);
         }
-        // The list keeps its memory. Nothing was added meanwhile, because sending makes no answers.
-        let mut list = self.to_flush.borrow_mut();
+        // The list keeps its memory. Nothing was added meanwhile, because sending produces no
+        // responses.
+        let mut list = self.flush_queue.borrow_mut();
         if list.is_empty() {
             *list = connections;
         }
     }
 
-    /// Does what the connection needs next.
-    pub(crate) fn go_on(self: &Rc<Self>, connection: Rc<Connection>, next: Next) {
+    /// Takes the next step in sending a connection's output.
+    pub(crate) fn continue_output(self: &Rc<Self>, connection: Rc<Connection>, next: OutputAction) {
         match next {
-            Next::Nothing => {}
-            Next::Flush => self.to_flush(connection),
-            Next::Lend => self.lend(connection),
-            Next::LendBehind => self.lend_behind(&connection),
-            Next::Drain => {
+            OutputAction::Nothing => {}
+            OutputAction::Flush => self.schedule_flush(connection),
+            OutputAction::Transfer => self.start_transfer(connection),
+            OutputAction::PipelineTransfer => self.pipeline_transfer(&connection),
+            OutputAction::Drain => {
                 let executor = Rc::clone(self);
                 self.tasks.spawn(async move {
                     let next = connection.drain().await;
-                    executor.go_on(connection, next);
+                    executor.continue_output(connection, next);
                 });
             }
         }
@@ -515,16 +536,18 @@ impl Executor {
     /// or the ring is to be entered first.
     pub(crate) fn is_congested(&self, shard: u16) -> bool {
         self.round_bytes.get() >= ROUND_BYTES
-            || self.slot_of(shard).is_some_and(|at| self.slots[at].shard.borrow().is_congested())
+            || self
+                .slot_of(shard)
+                .is_some_and(|slot_index| self.slots[slot_index].shard.borrow().is_congested())
     }
 
     /// Ends the executor's loops.
     pub(crate) fn finish(&self) {
         self.has_finished.set(true);
-        self.turn.set();
-        self.relief.set();
-        self.wake.ring();
-        self.state.mesh.ring(self.id);
+        self.turn_signal.set();
+        self.resume_signal.set();
+        self.tick_timer.notify();
+        self.state.mesh.wake(self.id);
     }
 
     pub(crate) fn has_finished(&self) -> bool {
@@ -533,11 +556,11 @@ impl Executor {
 }
 
 #[cold]
-fn log_discard(shard: u16, DiscardEvent { what, action, user }: &DiscardEvent) {
+fn log_discard(shard: u16, DiscardEvent { data: what, action, user }: &DiscardEvent) {
     let reason = what.reason.label();
     let messages = what.messages();
     let user = user.as_deref();
-    if what.reason == Reason::Conflict {
+    if what.reason == DiscardReason::Conflict {
         tracing::warn!(shard, reason, messages, user, "{action}: {what}");
     } else {
         tracing::info!(shard, reason, messages, user, "{action}: {what}");

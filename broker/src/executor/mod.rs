@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - a shard, its disk and its connections live on one thread. Other executors reach them only by
-//!   parcels;
-//! - every task has an owner that waits for it ([`Tasks`](crate::sys::runtime::Tasks)). Loops end
+//!   mesh messages;
+//! - every task has an owner that waits for it ([`TaskGroup`](crate::sys::runtime::TaskGroup)). Loops end
 //!   by a flag and are not cancelled, because glommio leaks tasks that are cancelled or left
 //!   behind;
 //! - a panic on an executor ends the process.
@@ -11,35 +11,35 @@
 pub(crate) mod accept;
 mod access;
 mod alarm;
-pub mod alone;
-mod altered;
 pub(crate) mod audit;
 pub(crate) mod deadline;
 pub(crate) mod device;
 mod dispatch;
 #[expect(clippy::module_inception, reason = "the type that the folder is about")]
 pub(crate) mod executor;
-mod lending;
-mod link;
-pub(crate) mod loans;
+mod inbox;
+pub mod log_bench;
+mod master_link;
 pub(crate) mod mesh;
 mod operator;
-mod parcels;
 mod quotas;
 mod repair;
 mod serve;
 mod settings;
+mod settings_diff;
 mod staging;
 pub(crate) mod state;
 pub(crate) mod tick;
+mod transfer_handoff;
+pub(crate) mod transfer_tracker;
 
 use crate::data_dir::random_id;
 use crate::disk::memory::BlockMemory;
-use crate::disk::recovery::{RecoveryFiles, last_page};
-use crate::disk::{Disk, Limits, truncated};
-use crate::sys::runtime::{EndsProcessOnPanic, Kind, Runtime};
+use crate::disk::recovery::{RecoveryFiles, read_replica_page};
+use crate::disk::{DiskLimits, ShardDisk, truncated};
+use crate::sys::runtime::{IoRuntime, PanicExitGuard, RuntimeKind};
 use anyhow::{Context, anyhow};
-use ringmq_core::{DamagedRange, Outbox, Replica};
+use ringmq_core::{CorruptRange, Outbox, ShardReplica};
 use state::BrokerState;
 use std::os::unix::net::UnixStream;
 use std::rc::Rc;
@@ -48,36 +48,36 @@ use std::sync::mpsc::{Receiver, Sender};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use self::executor::{Executor, Slot};
+use self::executor::{Executor, ShardSlot};
 
 /// Longest time that an executor without its own CPU polls: as long as one sleep and wake-up take.
 /// Clients may need the CPU.
 const SHARED_BUSY_POLL: Duration = Duration::from_micros(25);
-/// Time for connections to take their last answers when the broker stops.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+/// Timeout for each step of an executor's shutdown, such as sending the last responses.
+const SHUTDOWN_STEP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What one executor needs to start.
-pub(crate) struct Start {
+pub(crate) struct ExecutorParams {
     pub(crate) executor: usize,
     pub(crate) state: Arc<BrokerState>,
-    /// The end at which the executor hears of parcels.
-    pub(crate) ear: UnixStream,
+    /// Socket that becomes readable when mesh messages arrive.
+    pub(crate) wake_socket: UnixStream,
     /// Only the first executor has the listener.
     pub(crate) listener: Option<socket2::Socket>,
     pub(crate) cpu: Option<usize>,
-    pub(crate) kind: Kind,
-    /// Receives one message: the shards are open, or why they are not.
+    pub(crate) runtime_kind: RuntimeKind,
+    /// The executor reports here, once, whether its shards opened.
     pub(crate) opened: Sender<anyhow::Result<()>>,
     /// Receives a message when every executor has opened its shards, and is closed without one if
     /// an executor could not.
-    pub(crate) go: Receiver<()>,
+    pub(crate) start_signal: Receiver<()>,
 }
 
 /// Starts an executor on a thread of its own.
-pub(crate) fn spawn(start: Start) -> anyhow::Result<JoinHandle<anyhow::Result<()>>> {
+pub(crate) fn spawn(start: ExecutorParams) -> anyhow::Result<JoinHandle<anyhow::Result<()>>> {
     let thread = std::thread::Builder::new().name(format!("ringmq-core-{}", start.executor));
     let thread = thread.spawn(move || {
-        let _ends_process = EndsProcessOnPanic;
+        let _ends_process = PanicExitGuard;
         // A sleeping CPU takes long to wake, some 50 µs on virtual machines. A client with one
         // message in flight pays that twice: when its request arrives and when its write has ended.
         // So executors poll for a while before they sleep.
@@ -85,19 +85,21 @@ pub(crate) fn spawn(start: Start) -> anyhow::Result<JoinHandle<anyhow::Result<()
         let busy_poll =
             if start.cpu.is_some() { busy_poll } else { busy_poll.min(SHARED_BUSY_POLL) };
         let opened = start.opened.clone();
-        let ended =
-            start.kind.run(start.cpu, busy_poll, async |runtime| serve(start, runtime).await);
-        if let Err(error) = &ended {
+        let result = start
+            .runtime_kind
+            .run(start.cpu, busy_poll, async |runtime| run_executor(start, runtime).await);
+        if let Err(error) = &result {
             // The thread that waits for these shards reports why they do not open.
             let _ = opened.send(Err(anyhow!("{error:#}")));
         }
-        ended
+        result
     });
     thread.context("cannot start a thread")
 }
 
-async fn serve(start: Start, runtime: Runtime) {
-    let Start { executor: id, state, ear, listener, opened, go, .. } = start;
+async fn run_executor(start: ExecutorParams, runtime: IoRuntime) {
+    let ExecutorParams { executor: id, state, wake_socket, listener, opened, start_signal, .. } =
+        start;
     let slots = match open_shards(id, &state, &runtime) {
         Ok(slots) => slots,
         Err(error) => {
@@ -108,19 +110,19 @@ async fn serve(start: Start, runtime: Runtime) {
     let _ = opened.send(Ok(()));
     drop(opened);
     // This blocks the thread: nothing is served yet.
-    if go.recv().is_err() {
+    if start_signal.recv().is_err() {
         return;
     }
-    runtime.serves();
+    runtime.start_serving();
     let executor = Executor::new(id, state, slots, runtime);
-    executor.loops.spawn(parcels::receive(Rc::clone(&executor), ear));
-    executor.loops.spawn(Rc::clone(&executor).turns());
-    executor.loops.spawn(Rc::clone(&executor).relieve());
-    for at in 0..executor.slots.len() {
-        executor.loops.spawn(Rc::clone(&executor.slots[at].disk).write_ahead());
-        executor.carry_out(at);
-        if executor.state.follows() {
-            executor.loops.spawn(Rc::clone(&executor).follow(at));
+    executor.loops.spawn(inbox::receive(Rc::clone(&executor), wake_socket));
+    executor.loops.spawn(Rc::clone(&executor).run_turn_loop());
+    executor.loops.spawn(Rc::clone(&executor).run_resume_loop());
+    for slot_index in 0..executor.slots.len() {
+        executor.loops.spawn(Rc::clone(&executor.slots[slot_index].disk).run_zero_fill());
+        executor.execute_actions(slot_index);
+        if executor.state.is_slave() {
+            executor.loops.spawn(Rc::clone(&executor).follow_master(slot_index));
         }
     }
     executor.loops.spawn(tick::run(Rc::clone(&executor)));
@@ -128,7 +130,7 @@ async fn serve(start: Start, runtime: Runtime) {
         accept::start(&executor, listener);
     }
     executor.finished.wait().await;
-    end(executor).await;
+    shut_down(executor).await;
 }
 
 /// Recovers the shards of an executor, one after the other. This blocks the thread: nothing is
@@ -136,67 +138,70 @@ async fn serve(start: Start, runtime: Runtime) {
 fn open_shards(
     id: usize,
     state: &Arc<BrokerState>,
-    runtime: &Runtime,
-) -> anyhow::Result<Vec<Slot>> {
-    let (mut slots, begun) = (Vec::new(), Instant::now());
+    runtime: &IoRuntime,
+) -> anyhow::Result<Vec<ShardSlot>> {
+    let mut slots = Vec::new();
+    let started = Instant::now();
     for number in (0..state.shards()).filter(|shard| state.executor_of(*shard) == id) {
-        let folder = state.data.shard_path(number);
-        let mut config = state.config.shard(number, state.shards(), state.data.log_id(number));
+        let dir = state.data_dir.shard_path(number);
+        let mut config = state.config.shard(number, state.shards(), state.data_dir.log_id(number));
         config.rates = Arc::clone(&state.rates);
-        state.live.complete(&mut config);
-        config.format = state.data.format();
-        config.format_max = state.data.format_max();
-        if state.rooms.all().len() > 1 {
+        state.live.fill_shard_config(&mut config);
+        config.format = state.data_dir.format();
+        config.format_max = state.data_dir.format_max();
+        if state.disk_spaces.all().len() > 1 {
             // See `disk/staging.rs`.
             config.staging_bytes = 0;
         }
         config.replication.epoch_id = random_id();
-        config.replication.replica_id = state.term.replica_id;
-        config.replication.elected = state.term.elected.clone();
-        let mut files = RecoveryFiles::open(folder.clone())?;
-        let limits = Limits {
+        config.replication.replica_id = state.role_state.replica_id;
+        config.replication.elected = state.role_state.elected.clone();
+        let mut files = RecoveryFiles::open(dir.clone())?;
+        let limits = DiskLimits {
             zero_ahead_bytes: state.config.zero_ahead_bytes.0,
             reads_max: state.config.reads_in_flight,
             writes_max: state.config.units_in_flight,
             segment_bytes: state.config.segment_bytes.0,
         };
         files.restore_lengths(&config)?;
-        if let Some(page) = last_page(&folder) {
-            let (to, bytes_max) = (state.data.truncated_path(), state.config.save_truncated_bytes);
-            truncated::save(&mut files, &page, number, &to, bytes_max.0)?;
+        if let Some(page) = read_replica_page(&dir) {
+            let to = state.data_dir.truncated_path();
+            let bytes_max = state.config.save_truncated_bytes;
+            truncated::save_messages(&mut files, &page, number, &to, bytes_max.0)?;
         }
         let spares = files.take_spares(limits.segment_bytes);
-        state.threads.removals.remove(files.take_leaving());
-        let (mut out, now) = (Outbox::default(), state.now());
-        let others = &mut repair::ReplicaSet::new(state, number, begun);
-        let opened = Replica::open(
+        state.threads.removals.remove(files.take_pending_removals());
+        let mut out = Outbox::default();
+        let now = state.now();
+        let others = &mut repair::RepairSources::new(state, number, started);
+        let opened = ShardReplica::open(
             config,
-            state.follows(),
+            state.is_slave(),
             BlockMemory,
             (&mut files, others),
             now,
             &mut out,
         );
-        let shard = opened
-            .with_context(|| format!("shard {number} in {} does not open", folder.display()))?;
+        let shard =
+            opened.with_context(|| format!("shard {number} in {} does not open", dir.display()))?;
         if let Some(settings) = shard.shared_settings()
             && state.live.adopt_newer(settings)
         {
-            state.settings_changed();
+            state.broadcast_settings();
             state.store_settings();
         }
-        files.mark();
+        files.write_markers();
         // A slave may have removed segments.
-        let disk = Disk::new(folder, files.list(), spares, limits, runtime);
-        let figures = shard.figures();
-        if figures.torn_bytes > 0 {
+        let disk = ShardDisk::new(dir, files.segment_files(), spares, limits, runtime);
+        let stats = shard.metrics();
+        if stats.torn_bytes > 0 {
             tracing::warn!(
                 shard = number,
-                bytes = figures.torn_bytes,
+                bytes = stats.torn_bytes,
                 "truncated an incomplete write at the end of the log"
             );
         }
-        for DamagedRange { from, to, what } in shard.damage() {
+        for CorruptRange { from, to, reason: what } in shard.corrupt_ranges() {
             tracing::error!(
                 shard = number,
                 from,
@@ -207,30 +212,26 @@ fn open_shards(
                  shows what is affected"
             );
         }
-        tracing::info!(
-            shard = number,
-            records = figures.replayed,
-            end = figures.flushed,
-            "recovered"
-        );
-        slots.push(Slot::new(number, shard, disk, out));
+        tracing::info!(shard = number, records = stats.replayed, end = stats.flushed, "recovered");
+        slots.push(ShardSlot::new(number, shard, disk, out));
     }
     Ok(slots)
 }
 
-/// Sends the last answers, then ends every task. Everything that began has ended or had its time.
-async fn end(executor: Rc<Executor>) {
+/// Sends the last responses, then stops every task. All in-flight work has finished or timed out by
+/// now.
+async fn shut_down(executor: Rc<Executor>) {
     executor.flush();
-    within(&executor, LAST_WORDS, || !executor.connections.have_output()).await;
+    wait_until(&executor, SHUTDOWN_STEP_TIMEOUT, || !executor.connections.have_output()).await;
     executor.connections.close_all();
-    within(&executor, LAST_WORDS, || executor.tasks.running() == 0).await;
+    wait_until(&executor, SHUTDOWN_STEP_TIMEOUT, || executor.tasks.running() == 0).await;
     for slot in &executor.slots {
-        slot.disk.stop();
+        slot.disk.stop_zero_fill();
     }
     executor.finish();
-    within(&executor, LAST_WORDS, || executor.loops.running() == 0).await;
+    wait_until(&executor, SHUTDOWN_STEP_TIMEOUT, || executor.loops.running() == 0).await;
     if executor.tasks.running() == 0 && executor.loops.running() == 0 {
-        executor.loops.ended().await;
+        executor.loops.join_all().await;
         for slot in &executor.slots {
             if slot.has_stopped.get() && slot.shard.borrow().failure().is_none() {
                 slot.disk.discard_ring();
@@ -245,10 +246,10 @@ async fn end(executor: Rc<Executor>) {
     }
 }
 
-/// Waits for a condition, at most for this time.
-async fn within(executor: &Executor, limit: Duration, is_done: impl Fn() -> bool) {
-    let begun = Instant::now();
-    while !is_done() && begun.elapsed() < limit {
+/// Waits until `is_done` returns true, or `timeout` has passed.
+async fn wait_until(executor: &Executor, timeout: Duration, is_done: impl Fn() -> bool) {
+    let started = Instant::now();
+    while !is_done() && started.elapsed() < timeout {
         executor.runtime.sleep(Duration::from_millis(1)).await;
     }
 }

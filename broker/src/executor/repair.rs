@@ -1,23 +1,23 @@
-//! What a shard asks for to repair its log: ranges of other replicas, writes over damage, and lines in the
-//! broker's log.
+//! Executes a shard's repair actions: fetches ranges from other replicas, overwrites corrupt
+//! ranges, and logs findings.
 
-use super::deadline::Operation;
+use super::deadline::DiskOperation;
 use super::executor::Executor;
-use super::link::{FRAME_BYTES_MAX, check_member, greet};
+use super::master_link::{FRAME_BYTES_MAX, begin_handshake, check_same_replica_set};
 use super::state::BrokerState;
-use crate::config::Role;
-use crate::control::set::other_replicas;
+use crate::config::BrokerRole;
+use crate::control::replica_set::other_replicas;
 use crate::disk::memory::LogBlock;
 use anyhow::{Context as _, anyhow, bail};
-use ringmq_access::exchange::reason;
-use ringmq_core::seam::Awaited;
-use ringmq_core::{DamagedRange, DiskError, Finding, Input, OtherReplicas};
+use ringmq_access::handshake::error_message;
+use ringmq_core::interface::AwaitedRepair;
+use ringmq_core::{CorruptRange, CorruptionEvent, DiskError, Input, OtherReplicas};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::{self, Frame, HEADER_BYTES};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::replicate::{ReplicateRead, ReplicateReadArgs};
-use ringmq_service::tls::explained;
+use ringmq_service::tls::with_tls_explanation;
 use ringmq_tls::BlockingStream;
 use std::io::{Read as _, Write as _};
 use std::net::{TcpStream, ToSocketAddrs as _};
@@ -25,48 +25,49 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A replica that does not connect, or sends nothing for this long, cannot help at present.
-const PATIENCE: Duration = Duration::from_secs(3);
-/// Pause before a master that starts asks offline replicas again.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Timeout for connecting to a replica, and for each read and write.
+const REPLICA_TIMEOUT: Duration = Duration::from_secs(3);
+/// Backoff before a starting master tries offline replicas again.
+const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
-/// A replica does not have a range, or cannot read it. Waiting does not change that.
+/// A replica does not have a range, or cannot read it. Not retriable.
 #[derive(Debug, thiserror::Error)]
 #[error("it rejected the request: {0}")]
-struct Unavailable(String);
+struct RangeUnavailable(String);
 
-/// The other replicas, for a shard that is being opened.
-pub(super) struct ReplicaSet<'a> {
+/// Blocking access to the other replicas, to repair a shard's log while it is opened.
+pub(super) struct RepairSources<'a> {
     state: &'a BrokerState,
     shard: u16,
     /// When the broker began to open its shards.
-    begun: Instant,
+    started: Instant,
     /// In this round, a replica was offline, or none was known.
-    lacks_response: bool,
+    has_unreachable: bool,
     has_waited: bool,
     has_controller: bool,
 }
 
-impl ReplicaSet<'_> {
-    pub(super) fn new(state: &BrokerState, shard: u16, begun: Instant) -> ReplicaSet<'_> {
-        ReplicaSet {
+impl RepairSources<'_> {
+    pub(super) fn new(state: &BrokerState, shard: u16, started: Instant) -> RepairSources<'_> {
+        RepairSources {
             state,
             shard,
-            begun,
-            lacks_response: false,
+            started,
+            has_unreachable: false,
             has_waited: false,
             has_controller: false,
         }
     }
 }
 
-impl OtherReplicas for ReplicaSet<'_> {
+impl OtherReplicas for RepairSources<'_> {
     fn addresses(&mut self) -> Vec<String> {
-        let (config, dial) = (&self.state.config, &self.state.dial);
-        // It needs a runtime of its own, and this thread has one.
+        let config = &self.state.config;
+        let dial = &self.state.dial;
+        // The query starts its own runtime, which cannot be nested in this thread's.
         let found = std::thread::scope(|scope| scope.spawn(|| other_replicas(config, dial)).join());
         let (found, has_controller) = found.ok().and_then(Result::ok).unwrap_or_default();
-        (self.lacks_response, self.has_controller) = (found.is_empty(), has_controller);
+        (self.has_unreachable, self.has_controller) = (found.is_empty(), has_controller);
         found.into_iter().collect()
     }
 
@@ -75,27 +76,28 @@ impl OtherReplicas for ReplicaSet<'_> {
     }
 
     fn read(&mut self, address: &str, position: u64, bytes: u32) -> Result<Vec<u8>, String> {
-        ask(self.state, self.shard, address, (position, bytes)).map_err(|error| {
-            self.lacks_response |= !error.is::<Unavailable>();
+        fetch_range(self.state, self.shard, address, (position, bytes)).map_err(|error| {
+            self.has_unreachable |= !error.is::<RangeUnavailable>();
             format!("{error:#}")
         })
     }
 
-    fn wait(&mut self, awaited: Awaited) -> Result<bool, DiskError> {
+    fn wait_for_retry(&mut self, awaited: AwaitedRepair) -> Result<bool, DiskError> {
         let config = &self.state.config;
         let (may_help, what) = match awaited {
             // Only a controller knows all replicas: name servers forget slaves.
-            Awaited::Range => (
-                self.lacks_response || self.state.term.elected.is_none(),
+            AwaitedRepair::Range => (
+                self.has_unreachable || self.state.role_state.elected.is_none(),
                 "the log has a corrupt range",
             ),
             // Without name servers, no slave would ever be found.
-            Awaited::LastWrite => (
-                self.lacks_response && (!config.namesrv.is_empty() || config.namesrv_url.is_some()),
+            AwaitedRepair::LastWrite => (
+                self.has_unreachable
+                    && (!config.namesrv.is_empty() || config.namesrv_url.is_some()),
                 "the last write of the log is torn or corrupt",
             ),
         };
-        if !may_help || config.skip_unrepaired && self.begun.elapsed() >= config.repair_wait {
+        if !may_help || config.skip_unrepaired && self.started.elapsed() >= config.repair_wait {
             return Ok(false);
         }
         if !std::mem::replace(&mut self.has_waited, true) {
@@ -107,62 +109,74 @@ impl OtherReplicas for ReplicaSet<'_> {
                  range after repair_wait"
             );
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(RETRY_BACKOFF);
         Ok(true)
     }
 
-    fn report(&mut self, finding: Finding) {
-        report(self.shard, finding);
+    fn report(&mut self, finding: CorruptionEvent) {
+        log_finding(self.shard, finding);
     }
 }
 
 impl Executor {
-    /// Has the broker start again, so that its shards are opened again.
-    pub(super) fn reopen(&self, shard: u16, why: &str) {
-        tracing::info!(shard, "the broker starts again: {why}");
+    /// Requests a restart of the broker, so that its shards are reopened.
+    pub(super) fn request_restart(&self, shard: u16, reason: &str) {
+        tracing::info!(shard, "the broker starts again: {reason}");
         // With a controller, only an election makes a master.
-        let is_governed = self.state.control.is_governed() || self.state.term.elected.is_some();
-        self.state.change_role(if is_governed { Role::Slave } else { self.state.config.role });
+        let has_controller =
+            self.state.control.has_controller() || self.state.role_state.elected.is_some();
+        self.state.change_role(if has_controller {
+            BrokerRole::Slave
+        } else {
+            self.state.config.role
+        });
     }
 
-    /// Asks another replica for a range of its log, on a connection of its own. Damage is rare.
-    pub(super) fn ask_replica(
+    /// Fetches a log range from another replica. It opens a new connection, because corruption is
+    /// rare.
+    pub(super) fn fetch_from_replica(
         self: &Rc<Self>,
-        at: usize,
+        slot_index: usize,
         address: String,
         position: u64,
         bytes: u32,
     ) {
         let executor = Rc::clone(self);
         self.tasks.spawn(async move {
-            let (state, shard) = (Arc::clone(&executor.state), executor.slots[at].number);
-            let address = if address.is_empty() { state.master() } else { Some(address) };
-            let ask = move || {
+            let state = Arc::clone(&executor.state);
+            let shard = executor.slots[slot_index].number;
+            let address = if address.is_empty() { state.master_address() } else { Some(address) };
+            let fetch = move || {
                 let address = address.context("no name server knows the master")?;
-                ask(&state, shard, &address, (position, bytes))
+                fetch_range(&state, shard, &address, (position, bytes))
             };
-            // An answer may take long, and others need the executor's own threads.
-            let asked = executor.runtime.with_threads(1).blocking(ask).await;
-            let result = asked.as_deref().map_err(|error| format!("{error:#}"));
-            executor.complete(at, Input::ReplicaAnswered { result });
+            // The response may take long, and others need the executor's own threads.
+            let fetched = executor.runtime.with_threads(1).blocking(fetch).await;
+            let result = fetched.as_deref().map_err(|error| format!("{error:#}"));
+            executor.complete(slot_index, Input::ReplicaResponse { result });
         });
     }
 
-    /// Writes over a damaged range.
-    pub(super) fn mend(self: &Rc<Self>, at: usize, position: u64, block: Rc<LogBlock>) {
+    /// Overwrites a corrupt range with intact data.
+    pub(super) fn repair_range(
+        self: &Rc<Self>,
+        slot_index: usize,
+        position: u64,
+        block: Rc<LogBlock>,
+    ) {
         let executor = Rc::clone(self);
-        let ticket = self.slots[at].deadlines.begin(Instant::now(), Operation::Mend);
+        let ticket = self.slots[slot_index].deadlines.begin(Instant::now(), DiskOperation::Mend);
         self.tasks.spawn(async move {
-            let result = executor.slots[at].disk.mend(position, &block).await;
-            executor.ended(at, ticket, Input::Mended { result });
+            let result = executor.slots[slot_index].disk.repair(position, &block).await;
+            executor.finish_operation(slot_index, ticket, Input::RepairWritten { result });
         });
     }
 }
 
-/// Logs what a shard found out about damage.
-pub(super) fn report(shard: u16, finding: Finding) {
+/// Logs a shard's finding about corruption.
+pub(super) fn log_finding(shard: u16, finding: CorruptionEvent) {
     match finding {
-        Finding::Damaged(DamagedRange { from, to, what }) => tracing::error!(
+        CorruptionEvent::Detected(CorruptRange { from, to, reason: what }) => tracing::error!(
             shard,
             from,
             to,
@@ -172,7 +186,7 @@ pub(super) fn report(shard: u16, finding: Finding) {
              skip_unrepaired. Otherwise reads of these messages fail \
              with Corrupt; all others are served"
         ),
-        Finding::Repaired { from, to, replica, was_replayed } => {
+        CorruptionEvent::Repaired { from, to, replica, needs_replay: was_replayed } => {
             let replica = if replica.is_empty() { "the master" } else { &replica };
             tracing::info!(shard, from, to, replica, "repaired a corrupt range in the log");
             if was_replayed {
@@ -186,7 +200,7 @@ pub(super) fn report(shard: u16, finding: Finding) {
                 );
             }
         }
-        Finding::NotRepaired { from, to, why } => {
+        CorruptionEvent::NotRepaired { from, to, reason: why } => {
             tracing::error!(
                 shard,
                 from,
@@ -198,48 +212,53 @@ pub(super) fn report(shard: u16, finding: Finding) {
     }
 }
 
-/// Asks a replica for a range of a shard's log. This blocks.
-fn ask(
+/// Fetches a range of a shard's log from a replica. This blocks.
+fn fetch_range(
     state: &BrokerState,
     shard: u16,
     address: &str,
     (position, bytes): (u64, u32),
 ) -> anyhow::Result<Vec<u8>> {
     let target = address.to_socket_addrs()?.next().ok_or_else(|| anyhow!("it has no address"))?;
-    let socket = TcpStream::connect_timeout(&target, PATIENCE)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
-    socket.set_write_timeout(Some(PATIENCE))?;
-    let session = state.dial.connector().map(|connector| connector.session(address)).transpose()?;
-    let mut stream = BlockingStream::new(socket, session).map_err(explained)?;
-    let (mut request, mut buffer) = (Vec::new(), Vec::new());
-    let mut handshake = greet(state, shard, &mut request);
+    let socket = TcpStream::connect_timeout(&target, REPLICA_TIMEOUT)?;
+    socket.set_read_timeout(Some(REPLICA_TIMEOUT))?;
+    socket.set_write_timeout(Some(REPLICA_TIMEOUT))?;
+    let session =
+        state.dial.connector().map(|connector| connector.new_session(address)).transpose()?;
+    let mut stream = BlockingStream::new(socket, session).map_err(with_tls_explanation)?;
+    let mut request = Vec::new();
+    let mut buffer = Vec::new();
+    let mut handshake = begin_handshake(state, shard, &mut request);
     while !handshake.is_done() {
         stream.write_all(&std::mem::take(&mut request))?;
         stream.flush()?;
-        let server = handshake.take(&receive(&mut stream, &mut buffer)?, &mut request)?;
-        check_member(state, server).map_err(anyhow::Error::msg)?;
+        let server =
+            handshake.handle_response(&receive_frame(&mut stream, &mut buffer)?, &mut request)?;
+        check_same_replica_set(state, server).map_err(anyhow::Error::msg)?;
     }
     FrameBuilder::new().request(&mut request, Opcode::ReplicateRead, shard, 1, &[], |fbb| {
         ReplicateRead::create(fbb, &ReplicateReadArgs { position, bytes })
     });
     stream.write_all(&request)?;
     stream.flush()?;
-    let answer = receive(&mut stream, &mut buffer)?;
-    if answer.header.status() != Status::Ok {
-        let message = reason(&answer);
-        if matches!(answer.header.status(), Status::OffsetOutOfRange | Status::ReadFailed) {
-            return Err(Unavailable(message.to_owned()).into());
+    let response = receive_frame(&mut stream, &mut buffer)?;
+    if response.header.status() != Status::Ok {
+        let message = error_message(&response);
+        if matches!(response.header.status(), Status::OffsetOutOfRange | Status::ReadFailed) {
+            return Err(RangeUnavailable(message.to_owned()).into());
         }
         bail!("it rejected the request: {message}");
     }
-    if answer.run.len() != bytes as usize {
-        bail!("it sent {} bytes instead of {bytes}", answer.run.len());
+    if response.run.len() != bytes as usize {
+        bail!("it sent {} bytes instead of {bytes}", response.run.len());
     }
-    Ok(answer.run.to_vec())
+    Ok(response.run.to_vec())
 }
 
-/// Receives one frame.
-fn receive<'a>(stream: &mut BlockingStream, buffer: &'a mut Vec<u8>) -> anyhow::Result<Frame<'a>> {
+fn receive_frame<'a>(
+    stream: &mut BlockingStream,
+    buffer: &'a mut Vec<u8>,
+) -> anyhow::Result<Frame<'a>> {
     buffer.resize(HEADER_BYTES, 0);
     stream.read_exact(buffer)?;
     let header =

@@ -1,4 +1,4 @@
-//! Puts settings in force: those that an operator changed here, and those of the replica set.
+//! Applies changed settings: those that an operator changed here, and those of the replica set.
 
 use super::executor::Executor;
 use super::state::BrokerState;
@@ -9,42 +9,43 @@ use ringmq_core::settings::SharedSettings;
 use std::sync::Arc;
 
 impl BrokerState {
-    /// Returns what tells a shard the settings in force.
+    /// Returns the input that passes the effective settings to a shard.
     pub(super) fn settings_input(
         &self,
         config: &BrokerConfig,
         shard: u16,
     ) -> Input<'static, LogBlock> {
-        let mut settings = config.shard(shard, self.shards(), self.data.log_id(shard));
-        self.live.complete(&mut settings);
+        let mut settings = config.shard(shard, self.shards(), self.data_dir.log_id(shard));
+        self.live.fill_shard_config(&mut settings);
         Input::Settings(Box::new(settings))
     }
 
-    /// Tells everything that reads settings.
-    pub(super) fn settings_changed(&self) {
+    /// Updates the minimum free space, and wakes the executors to load the new settings.
+    pub(super) fn broadcast_settings(&self) {
         let config = self.live.config();
-        self.rooms.all().iter().for_each(|room| room.set(&config));
-        (0..self.executors).for_each(|executor| self.mesh.ring(executor));
+        self.disk_spaces.all().iter().for_each(|space| space.set_min_free(&config));
+        (0..self.executors).for_each(|executor| self.mesh.wake(executor));
     }
 
-    /// Keeps the settings of the replica set for the next start. This blocks the thread.
+    /// Persists the settings of the replica set for the next start. This blocks the thread.
     pub(super) fn store_settings(&self) {
-        // The log has them too, or the master tells them again.
-        if let Err(error) = self.live.store() {
+        // A failure loses nothing: the log has the settings too, or the master sends them again.
+        if let Err(error) = self.live.persist() {
             tracing::warn!("the settings of the replica set are in force, but: {error:#}");
         }
     }
 }
 
 impl Executor {
-    /// The replica set has these settings.
+    /// Applies the replica set's settings if they are new, and persists them in the background.
     pub(super) fn adopt_settings(&self, settings: Arc<SharedSettings>) {
         if !self.state.live.adopt(settings) {
             return;
         }
-        self.state.settings_changed();
-        // Its own thread: the executor's threads may be needed for the log.
-        let (state, runtime) = (Arc::clone(&self.state), self.runtime.with_threads(1));
+        self.state.broadcast_settings();
+        // Use a dedicated thread: the executor's threads may be needed for the log.
+        let state = Arc::clone(&self.state);
+        let runtime = self.runtime.with_threads(1);
         self.tasks.spawn(async move { runtime.blocking(move || state.store_settings()).await });
     }
 }

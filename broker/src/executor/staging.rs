@@ -1,6 +1,7 @@
-//! Carries out what a shard asks of its staging ring.
+//! Executes a shard's staging ring actions.
 //!
-//! Invariant: the copies of a turn are reported together, before its responses are sent.
+//! Invariant: the copies of one event loop turn are reported together, before its responses are
+//! sent.
 
 use super::executor::Executor;
 use crate::data_dir::random_id;
@@ -10,9 +11,9 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Instant;
 
-/// What is yet to be reported of a shard's ring.
+/// Results of copies to the staging ring that the shard has not received yet.
 #[derive(Default)]
-pub(super) struct RingReport {
+pub(super) struct StagingProgress {
     /// The fields of [`Input::Staged`].
     copies: Cell<Option<(u64, Result<u64, DiskError>)>>,
     /// A failure was logged, and no ring was created since.
@@ -20,54 +21,55 @@ pub(super) struct RingReport {
 }
 
 impl Executor {
-    pub(super) fn open_ring(self: &Rc<Self>, at: usize, log_id: u64, bytes: u64) {
+    pub(super) fn open_ring(self: &Rc<Self>, slot_index: usize, log_id: u64, bytes: u64) {
         // An older release would ignore the ring. The shard fails with its next write.
-        if self.slots[at].format_failure.get().is_some() {
+        if self.slots[slot_index].format_failure.get().is_some() {
             return;
         }
         let executor = Rc::clone(self);
         self.tasks.spawn(async move {
-            // The shard's actions are still being carried out.
-            executor.runtime.passed().await;
-            let slot = &executor.slots[at];
-            let result = match executor.state.rooms.of(slot.number).promise_optional(bytes) {
-                Ok(_promise) => {
-                    slot.disk.open_ring(RingLayout { log_id, key: random_id(), bytes }).await
-                }
-                Err(error) => Err(error),
-            };
+            // Yield first, because the shard's actions are still being executed.
+            executor.runtime.yield_to_io().await;
+            let slot = &executor.slots[slot_index];
+            let result =
+                match executor.state.disk_spaces.for_shard(slot.number).reserve_optional(bytes) {
+                    Ok(_reservation) => {
+                        slot.disk.open_ring(RingLayout { log_id, key: random_id(), bytes }).await
+                    }
+                    Err(error) => Err(error),
+                };
             match &result {
                 Ok(()) => slot.ring.has_warned.set(false),
-                Err(error) => executor.warn_of_ring(at, error),
+                Err(error) => executor.warn_ring_failure(slot_index, error),
             }
-            executor.complete(at, Input::RingReady { result });
+            executor.complete(slot_index, Input::RingReady { result });
         });
     }
 
-    pub(super) fn stage(&self, at: usize, unit: &StagedUnit<LogBlock>) {
-        let slot = &self.slots[at];
+    pub(super) fn stage(&self, slot_index: usize, unit: &StagedUnit<LogBlock>) {
+        let slot = &self.slots[slot_index];
         let earlier = slot.ring.copies.take().map_or(Ok(0), |(_, result)| result);
         let result = earlier.and_then(|longest_us| {
-            let begun = Instant::now();
-            self.state.control.note_copy(slot.number, Some(begun));
+            let started = Instant::now();
+            self.state.control.set_staging_copy_start(slot.number, Some(started));
             let copied = slot.disk.stage(unit);
-            self.state.control.note_copy(slot.number, None);
-            copied.inspect_err(|error| self.warn_of_ring(at, error))?;
-            Ok(longest_us.max(begun.elapsed().as_micros() as u64))
+            self.state.control.set_staging_copy_start(slot.number, None);
+            copied.inspect_err(|error| self.warn_ring_failure(slot_index, error))?;
+            Ok(longest_us.max(started.elapsed().as_micros() as u64))
         });
         slot.ring.copies.set(Some((unit.position + unit.block.bytes().len() as u64, result)));
-        self.turn.set();
+        self.turn_signal.set();
     }
 
-    /// Tells the shard of the copies since the last call.
-    pub(super) fn report_staged(self: &Rc<Self>, at: usize, now: Now) {
-        if let Some((end, result)) = self.slots[at].ring.copies.take() {
-            self.drive(at, now, Input::Staged { end, result });
+    /// Reports the copies since the last call to the shard.
+    pub(super) fn report_staged(self: &Rc<Self>, slot_index: usize, now: Now) {
+        if let Some((end, result)) = self.slots[slot_index].ring.copies.take() {
+            self.drive(slot_index, now, Input::Staged { end, result });
         }
     }
 
-    fn warn_of_ring(&self, at: usize, error: &DiskError) {
-        let slot = &self.slots[at];
+    fn warn_ring_failure(&self, slot_index: usize, error: &DiskError) {
+        let slot = &self.slots[slot_index];
         if !slot.ring.has_warned.replace(true) {
             tracing::warn!(
                 shard = slot.number,

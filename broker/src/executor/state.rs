@@ -1,190 +1,195 @@
 //! What all executors of a broker share: settings, identity, and a few flags that other threads
 //! set.
 //!
-//! Invariant: no request touches this. Executors look at the flags regularly.
+//! Invariant: no request touches this. Executors poll the flags regularly.
 
-use super::audit::Audit;
-use super::mesh::Mesh;
-use crate::clock::Clock;
-use crate::config::live::Live;
-use crate::config::{BrokerConfig, Role};
+use super::audit::AuditLog;
+use super::mesh::ExecutorMesh;
+use crate::clock::BrokerClock;
+use crate::config::live::LiveConfig;
+use crate::config::{BrokerConfig, BrokerRole};
 use crate::control;
 use crate::data_dir::{DataDir, random_id};
-use crate::disk::beside::Beside;
-use crate::disk::removal::Removals;
-use crate::disk::room::Rooms;
-use crate::net::transfer::Transfers;
-use ringmq_access::quotas::Usages;
-use ringmq_access::rates::Rates;
+use crate::disk::blocking_pool::BlockingPool;
+use crate::disk::free_space::DiskSpaces;
+use crate::disk::removal::RemovalQueue;
+use crate::net::transfer::TransferPool;
+use ringmq_access::quotas::UsageByUser;
+use ringmq_access::rates::MessageRateLimiters;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-use ringmq_access::Certificates;
-use ringmq_access::guard::Guard;
-use ringmq_core::config::Elected;
-use ringmq_core::replicate::page::Page;
+use ringmq_access::CertificateMapping;
+use ringmq_access::authenticator::Authenticator;
+use ringmq_core::config::ElectedEpoch;
+use ringmq_core::replicate::page::ReplicaPage;
 use ringmq_core::{DiskError, Now};
-use ringmq_service::tls::Dial;
+use ringmq_service::tls::PeerDialer;
 
-/// Channels to the threads beside the executors, which answer by parcel.
+/// Channels to the threads that work for the executors. Results return as mesh messages.
 #[derive(Debug)]
-pub(crate) struct Threads {
-    pub(crate) beside: Beside,
-    pub(crate) removals: Removals,
-    pub(crate) transfers: Transfers,
+pub(crate) struct BackgroundThreads {
+    pub(crate) blocking_pool: BlockingPool,
+    pub(crate) removals: RemovalQueue,
+    pub(crate) transfers: TransferPool,
 }
 
-/// What access control needs.
+/// The authenticator and the audit log.
 #[derive(Debug, Default)]
-pub(crate) struct Checks {
-    pub(crate) guard: Guard,
-    pub(crate) audit: Audit,
+pub(crate) struct AccessServices {
+    pub(crate) guard: Authenticator,
+    pub(crate) audit: AuditLog,
 }
 
-/// For how long the broker has its role, and why.
+/// The broker's replica identity and election state, which survive a restart in another role.
 #[derive(Debug, Clone)]
 pub(crate) struct RoleState {
-    /// The role that is set. A slave that is elected leads in this way, or as its master did.
-    pub(crate) set_role: Role,
+    /// The configured role. An elected slave takes its replication mode from this, or from its
+    /// former master.
+    pub(crate) configured_role: BrokerRole,
     /// Identity of the disk among the replicas.
     pub(crate) replica_id: u64,
     /// A different number at each start, but an elected slave keeps it.
-    pub(crate) run: u64,
-    /// It would lead if there were no controller.
-    pub(crate) claims: bool,
-    /// A controller elected it.
-    pub(crate) elected: Option<Elected>,
-    /// This process has had the whole log in an earlier role, so its disk is no old copy.
+    pub(crate) incarnation: u64,
+    /// The broker would be the master if there were no controller.
+    pub(crate) claims_master: bool,
+    /// The election result, if a controller elected this broker.
+    pub(crate) elected: Option<ElectedEpoch>,
+    /// This process has had the complete log in an earlier role, so its disk is not a restored
+    /// backup.
     pub(crate) is_confirmed: bool,
 }
 
 impl RoleState {
-    /// Of a broker that was just started, and has this role.
-    pub(crate) fn new(set_role: Role, role: Role, page: Option<&Page>) -> RoleState {
-        // A slave follows somebody who leads. Only a controller that has lost its entries may find no
-        // master: then the last one has the messages.
-        let has_led = || page.is_some_and(|page| page.is_governed && page.leads);
-        let claims = role != Role::Slave || has_led();
+    /// Creates the state of a broker that has just started in `role`.
+    pub(crate) fn new(
+        configured_role: BrokerRole,
+        role: BrokerRole,
+        page: Option<&ReplicaPage>,
+    ) -> RoleState {
+        // A slave normally has a master. Only a controller that has lost its state may find none,
+        // and then the last master has the messages.
+        let was_master = || page.is_some_and(|page| page.has_controller && page.is_master);
+        let claims_master = role != BrokerRole::Slave || was_master();
         let replica_id = page.map_or_else(random_id, |page| page.replica_id);
         RoleState {
-            set_role,
+            configured_role,
             replica_id,
-            run: random_id(),
-            claims,
+            incarnation: random_id(),
+            claims_master,
             elected: None,
             is_confirmed: false,
         }
     }
 }
 
-/// See the module.
+/// State shared by all executors of a broker: settings, identity, channels and flags.
 #[derive(Debug)]
 pub(crate) struct BrokerState {
-    /// As the broker started. [`BrokerState::live`] has what changed since.
+    /// The settings at startup. [`BrokerState::live`] has what changed since.
     pub(crate) config: BrokerConfig,
-    /// A broker that starts again in another role takes it over.
-    pub(crate) live: Arc<Live>,
-    pub(crate) term: RoleState,
-    pub(crate) data: DataDir,
+    /// The current settings, which survive a restart in another role.
+    pub(crate) live: Arc<LiveConfig>,
+    pub(crate) role_state: RoleState,
+    pub(crate) data_dir: DataDir,
     pub(crate) executors: usize,
     /// A different number at every start.
     pub(crate) instance: u64,
-    pub(crate) control: Arc<control::Shared>,
+    pub(crate) control: Arc<control::ControlState>,
     /// The certificate, and how other brokers are reached.
-    pub(crate) dial: Dial,
-    pub(crate) mesh: Mesh,
-    pub(crate) threads: Threads,
-    pub(crate) rooms: Rooms,
-    pub(crate) clock: Clock,
+    pub(crate) dial: PeerDialer,
+    pub(crate) mesh: ExecutorMesh,
+    pub(crate) threads: BackgroundThreads,
+    pub(crate) disk_spaces: DiskSpaces,
+    pub(crate) clock: BrokerClock,
     /// Checks names and passwords.
-    pub(crate) guard: Guard,
-    pub(crate) audit: Audit,
-    /// Whom certificates of clients stand for.
-    pub(crate) certificates: Certificates,
-    /// What each user takes.
-    pub(crate) usages: Usages,
+    pub(crate) guard: Authenticator,
+    pub(crate) audit: AuditLog,
+    /// How client certificates map to users and servers.
+    pub(crate) certificates: CertificateMapping,
+    /// Quota usage of each user.
+    pub(crate) usages: UsageByUser,
     /// State of the rate limits of topics and groups.
-    pub(crate) rates: Arc<Rates>,
+    pub(crate) rates: Arc<MessageRateLimiters>,
     /// See [`crate::machine::available_memory`].
     pub(crate) available_memory: AtomicU64,
     stopping: AtomicBool,
-    lost: OnceLock<DiskError>,
+    data_dir_error: OnceLock<DiskError>,
     ready_shards: AtomicU32,
     stopped_shards: AtomicU32,
     connections: AtomicUsize,
-    /// Executors that have turned since somebody looked.
-    turned: Vec<AtomicBool>,
-    /// How the broker is to start again.
-    next_role: Mutex<Option<Role>>,
+    /// For each executor: whether it has ticked since the last liveness check.
+    alive: Vec<AtomicBool>,
+    /// The role in which the broker must restart.
+    next_role: Mutex<Option<BrokerRole>>,
 }
 
 impl BrokerState {
     pub(crate) fn new(
-        (config, live, term, checks): (BrokerConfig, Live, RoleState, Checks),
-        (data, rooms): (DataDir, Rooms),
+        (config, live, role_state, access): (BrokerConfig, LiveConfig, RoleState, AccessServices),
+        (data_dir, disk_spaces): (DataDir, DiskSpaces),
         executors: usize,
         instance: u64,
-        (control, dial): (Arc<control::Shared>, Dial),
-        mesh: Mesh,
-        threads: Threads,
+        (control, dial): (Arc<control::ControlState>, PeerDialer),
+        mesh: ExecutorMesh,
+        threads: BackgroundThreads,
     ) -> BrokerState {
         BrokerState {
-            rooms,
-            certificates: config.certificates(),
+            disk_spaces,
+            certificates: config.certificate_mapping(),
             config,
             live: Arc::new(live),
-            term,
-            data,
+            role_state,
+            data_dir,
             executors,
             instance,
             control,
             dial,
             mesh,
             threads,
-            clock: Clock::start(),
-            guard: checks.guard,
-            audit: checks.audit,
-            usages: Usages::default(),
+            clock: BrokerClock::start(),
+            guard: access.guard,
+            audit: access.audit,
+            usages: UsageByUser::default(),
             rates: Arc::default(),
             available_memory: AtomicU64::new(crate::machine::available_memory()),
             stopping: AtomicBool::new(false),
-            lost: OnceLock::new(),
+            data_dir_error: OnceLock::new(),
             ready_shards: AtomicU32::new(0),
             stopped_shards: AtomicU32::new(0),
             connections: AtomicUsize::new(0),
-            turned: (0..executors).map(|_| AtomicBool::new(false)).collect(),
+            alive: (0..executors).map(|_| AtomicBool::new(false)).collect(),
             next_role: Mutex::new(None),
         }
     }
 
-    /// Whether only known users are served.
+    /// Whether access control is on.
     #[inline]
     pub(crate) fn checks_access(&self) -> bool {
         self.config.checks_access()
     }
 
-    /// Whether this broker copies the log of another.
-    pub(crate) fn follows(&self) -> bool {
-        self.config.role == Role::Slave
+    pub(crate) fn is_slave(&self) -> bool {
+        self.config.role == BrokerRole::Slave
     }
 
-    /// Returns host:port of the master to copy from.
-    pub(crate) fn master(&self) -> Option<String> {
+    /// Returns host:port of the master to replicate from.
+    pub(crate) fn master_address(&self) -> Option<String> {
         self.config.master.clone().or_else(|| self.control.master())
     }
 
-    /// Has the broker start again in this role.
-    pub(crate) fn change_role(&self, role: Role) {
+    /// Requests a restart of the broker in this role.
+    pub(crate) fn change_role(&self, role: BrokerRole) {
         *self.next_role.lock().unwrap_or_else(PoisonError::into_inner) = Some(role);
     }
 
-    pub(crate) fn next_role(&self) -> Option<Role> {
+    pub(crate) fn next_role(&self) -> Option<BrokerRole> {
         *self.next_role.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the number of shards.
     pub(crate) fn shards(&self) -> u16 {
-        self.data.shards()
+        self.data_dir.shards()
     }
 
     /// Returns the executor that runs a shard.
@@ -192,9 +197,9 @@ impl BrokerState {
         usize::from(shard) % self.executors
     }
 
-    /// Returns the time for a shard.
+    /// Returns the monotonic and wall-clock time, as passed to shards.
     pub(crate) fn now(&self) -> Now {
-        Now { mono_us: self.clock.us(), wall_ms: control::wall_ms() }
+        Now { mono_us: self.clock.elapsed_us(), wall_ms: control::wall_ms() }
     }
 
     pub(crate) fn stop(&self) {
@@ -205,18 +210,17 @@ impl BrokerState {
         self.stopping.load(Ordering::Acquire)
     }
 
-    /// A restart would not find the data directory, for this reason.
-    pub(crate) fn lose(&self, why: DiskError) {
-        // The first reason stays.
-        let _ = self.lost.set(why);
+    /// Records that a restart would not find the data directory.
+    pub(crate) fn mark_data_dir_lost(&self, error: DiskError) {
+        // The first error is kept.
+        let _ = self.data_dir_error.set(error);
     }
 
-    pub(crate) fn lost(&self) -> Option<&DiskError> {
-        self.lost.get()
+    pub(crate) fn data_dir_error(&self) -> Option<&DiskError> {
+        self.data_dir_error.get()
     }
 
-    /// One more shard is ready.
-    pub(crate) fn shard_is_ready(&self) {
+    pub(crate) fn mark_shard_ready(&self) {
         self.ready_shards.fetch_add(1, Ordering::Release);
     }
 
@@ -224,8 +228,7 @@ impl BrokerState {
         self.ready_shards.load(Ordering::Acquire) == u32::from(self.shards())
     }
 
-    /// One more shard has finished its work.
-    pub(crate) fn shard_has_stopped(&self) {
+    pub(crate) fn mark_shard_stopped(&self) {
         self.stopped_shards.fetch_add(1, Ordering::Release);
     }
 
@@ -233,29 +236,29 @@ impl BrokerState {
         self.stopped_shards.load(Ordering::Acquire) == u32::from(self.shards())
     }
 
-    /// An executor does its regular work.
-    pub(crate) fn turns(&self, executor: usize) {
-        self.turned[executor].store(true, Ordering::Relaxed);
+    /// Records that an executor's event loop is running.
+    pub(crate) fn mark_alive(&self, executor: usize) {
+        self.alive[executor].store(true, Ordering::Relaxed);
     }
 
-    /// Whether each of them did so since the last call.
-    pub(crate) fn have_turned(&self) -> bool {
-        if !self.turned.iter().all(|turned| turned.load(Ordering::Relaxed)) {
+    /// Whether every executor has been marked alive. If so, clears the marks.
+    pub(crate) fn check_liveness(&self) -> bool {
+        if !self.alive.iter().all(|alive| alive.load(Ordering::Relaxed)) {
             return false;
         }
-        self.turned.iter().for_each(|turned| turned.store(false, Ordering::Relaxed));
+        self.alive.iter().for_each(|alive| alive.store(false, Ordering::Relaxed));
         true
     }
 
-    /// A connection was accepted. Returns how many there were before.
-    pub(crate) fn connection_came(&self) -> usize {
-        self.control.connections(1);
+    /// Counts an accepted connection. Returns how many there were before.
+    pub(crate) fn add_connection(&self) -> usize {
+        self.control.add_connections(1);
         self.connections.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// A connection was closed.
-    pub(crate) fn connection_went(&self) {
-        self.control.connections(-1);
+    /// Counts a closed connection.
+    pub(crate) fn remove_connection(&self) {
+        self.control.add_connections(-1);
         self.connections.fetch_sub(1, Ordering::Relaxed);
     }
 }

@@ -1,31 +1,31 @@
 //! One connection, and all connections of an executor.
 //!
 //! Invariants:
-//! - one task reads. Answers are added by whatever has them, and the end of the turn sends them in
-//!   one system call;
-//! - a socket that takes no more is left to one task that waits for it;
-//! - a connection whose next bytes lie in a file is lent to a transfer thread. Nothing else sends
-//!   until all loans are back;
+//! - one task reads. Any task may queue responses, and the end of the event loop's turn sends them
+//!   in one system call;
+//! - a full socket is left to one task that waits until it is writable;
+//! - a connection whose next bytes lie in a file is handed to a transfer thread. Nothing else sends
+//!   until all its transfers have returned;
 //! - deadlines are checked once a second for all connections, not by a timer for each;
 //! - on a port with TLS every byte goes through the connection's session, so nothing is sent from a
-//!   file there ([`Connection::sends_files`]).
+//!   file there ([`Connection::can_sendfile`]).
 
-use super::held::Held;
-use super::output::{FileRange, Output};
-use super::partial::{KEPT_BYTES, Partial};
-use super::secured::{AtOnce, receive};
-use super::transfer::{End, Returned};
+use super::output::{FileRange, OutputQueue};
+use super::partial::{KEPT_BYTES, PartialFrame};
+use super::read_stall::ReadStall;
+use super::tls_io::{NonBlockingWriter, receive};
+use super::transfer::{TransferResult, TransferStatus};
 use crate::config::BrokerConfig;
 use crate::disk::memory::LogBlock;
-use crate::disk::segment::InUse;
-use crate::sys::runtime::file::Socket;
-use crate::sys::runtime::{Operation, Runtime};
-use ringmq_core::{ConnectionId, Slice};
+use crate::disk::segment::SegmentGuard;
+use crate::sys::runtime::file::AsyncSocket;
+use crate::sys::runtime::{IoRuntime, SocketReadiness};
+use ringmq_core::{BlockSlice, ConnectionId};
 use ringmq_schema::frame::FrameHeader;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::zerocopy::FromBytes as _;
-use ringmq_service::tls::name_in;
-use ringmq_tls::Session;
+use ringmq_service::tls::certificate_name;
+use ringmq_tls::TlsSession;
 use rustix::event::PollFlags;
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags};
@@ -42,127 +42,127 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-use crate::signal::Waiters;
-use crate::visitor::Visitor;
+use crate::peer_identity::PeerIdentity;
+use crate::signal::TaskWaiters;
 
-/// A refused connection stays open for this long, so that the client can read why.
+/// A rejected connection stays open for this long, so that the client can read the error.
 const LINGER: Duration = Duration::from_secs(2);
 /// How far sending got.
-enum Sent {
+enum SendProgress {
     All,
     Blocked,
     /// A range of a file follows.
     UpToFile,
 }
 
-/// What the executor is to do next for a connection.
+/// What the executor must do next to send a connection's output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
-pub(crate) enum Next {
+pub(crate) enum OutputAction {
     Nothing,
     /// Send the output at the end of the turn.
     Flush,
     /// Run [`Connection::drain`] in a task.
     Drain,
-    /// Lend the range of a file that its output begins with.
-    Lend,
-    /// Lend the next range too, if it can follow the one that is lent.
-    LendBehind,
+    /// Hand the file range at the front of the output to a transfer thread.
+    Transfer,
+    /// Queue the next file range too, if it can follow the one in flight.
+    PipelineTransfer,
 }
 
-/// The part of a connection's output that transfer threads have.
+/// The part of a connection's output that has been handed to a transfer thread.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Lent {
-    pub(crate) loans: usize,
+pub(crate) struct TransferHandoff {
+    pub(crate) jobs: usize,
     pub(crate) bytes: usize,
-    /// The thread, and the place in the executor's slots of the shard whose log it reads.
+    /// The transfer thread, and the slot index of the shard whose log it reads.
     pub(crate) thread: usize,
     pub(crate) slot: usize,
 }
 
-/// See the module.
+/// An accepted connection: its socket, TLS session, peer identity, buffers and deadlines.
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) id: ConnectionId,
-    socket: Rc<Socket>,
-    runtime: Runtime,
-    /// Whether it came to a port with TLS: then `tls` has its session until it moves to another
-    /// executor.
+    socket: Rc<AsyncSocket>,
+    runtime: IoRuntime,
+    /// Whether the connection was accepted on a port with TLS: then `tls` has its session until it
+    /// moves to another executor.
     has_tls: bool,
-    tls: RefCell<Option<Box<Session>>>,
-    /// Pending while there is nothing to read.
-    reading: RefCell<Option<Operation>>,
-    /// The shard that serves it; `None` before `Hello`.
+    tls: RefCell<Option<Box<TlsSession>>>,
+    /// The wait for readability, while there is nothing to read.
+    reading: RefCell<Option<SocketReadiness>>,
+    /// The shard that serves the connection; `None` before `Hello`.
     pub(crate) shard: Cell<Option<u16>>,
-    /// Who is on the other side.
-    pub(crate) visitor: Visitor,
-    /// The broker has too many connections, and this one is told so.
+    pub(crate) identity: PeerIdentity,
+    /// The connection exceeds `max_connections`, and only receives a rejection.
     pub(crate) is_surplus: bool,
-    /// Requests went to other executors, which must learn that it is closed.
-    pub(crate) reached_out: Cell<bool>,
-    pub(crate) partial: RefCell<Partial>,
-    pub(crate) is_to_flush: Cell<bool>,
-    output: RefCell<Output>,
+    /// Requests went to other executors, which must learn when the connection closes.
+    pub(crate) used_other_executors: Cell<bool>,
+    pub(crate) partial: RefCell<PartialFrame>,
+    pub(crate) is_flush_queued: Cell<bool>,
+    output: RefCell<OutputQueue>,
     /// `drain` or a transfer thread uses the socket.
     is_blocked: Cell<bool>,
-    is_lent: Cell<bool>,
-    was_lent: Cell<bool>,
-    pub(crate) lent: Cell<Lent>,
-    /// See [`Loan`](super::transfer::Loan).
-    pub(crate) has_stopped: Arc<AtomicBool>,
+    in_transfer: Cell<bool>,
+    is_nonblocking: Cell<bool>,
+    pub(crate) handoff: Cell<TransferHandoff>,
+    /// Set when a transfer ends early; see [`TransferJob`](super::transfer::TransferJob).
+    pub(crate) transfer_stopped: Arc<AtomicBool>,
     is_dead: Cell<bool>,
-    refused: Cell<Option<Instant>>,
+    rejected_at: Cell<Option<Instant>>,
     in_flight: Cell<usize>,
     in_flight_bytes: Cell<usize>,
     /// Only one request at a time is timed: its correlation, and when it arrived.
-    timed: Cell<Option<(u64, Instant)>>,
-    opened: Instant,
-    active: Cell<Instant>,
-    progress: Cell<Instant>,
+    timed_request: Cell<Option<(u64, Instant)>>,
+    opened_at: Instant,
+    last_active: Cell<Instant>,
+    last_progress: Cell<Instant>,
     /// Requests in the socket that waited while it was not read.
-    pub(crate) held: Cell<Option<Held>>,
-    /// Its reader waits here while too much output or too many requests are in progress.
-    pub(crate) room: Waiters,
+    pub(crate) stall: Cell<Option<ReadStall>>,
+    /// The reading task waits here while there is too much unsent output or too many requests are
+    /// in flight.
+    pub(crate) backpressure: TaskWaiters,
 }
 
 impl Connection {
     fn new(
         id: ConnectionId,
         socket: OwnedFd,
-        tls: Option<Box<Session>>,
-        runtime: Runtime,
+        tls: Option<Box<TlsSession>>,
+        runtime: IoRuntime,
         is_surplus: bool,
     ) -> Connection {
         let now = Instant::now();
         Connection {
             id,
-            socket: Rc::new(Socket::from(socket)),
+            socket: Rc::new(AsyncSocket::from(socket)),
             runtime,
             has_tls: tls.is_some(),
             tls: RefCell::new(tls),
             reading: RefCell::default(),
             shard: Cell::new(None),
-            visitor: Visitor::default(),
+            identity: PeerIdentity::default(),
             is_surplus,
-            reached_out: Cell::new(false),
+            used_other_executors: Cell::new(false),
             partial: RefCell::default(),
-            is_to_flush: Cell::new(false),
+            is_flush_queued: Cell::new(false),
             output: RefCell::default(),
             is_blocked: Cell::new(false),
-            is_lent: Cell::new(false),
-            was_lent: Cell::new(false),
-            lent: Cell::default(),
-            has_stopped: Arc::default(),
+            in_transfer: Cell::new(false),
+            is_nonblocking: Cell::new(false),
+            handoff: Cell::default(),
+            transfer_stopped: Arc::default(),
             is_dead: Cell::new(false),
-            refused: Cell::new(None),
+            rejected_at: Cell::new(None),
             in_flight: Cell::new(0),
             in_flight_bytes: Cell::new(0),
-            timed: Cell::new(None),
-            opened: now,
-            active: Cell::new(now),
-            progress: Cell::new(now),
-            held: Cell::new(None),
-            room: Waiters::default(),
+            timed_request: Cell::new(None),
+            opened_at: now,
+            last_active: Cell::new(now),
+            last_progress: Cell::new(now),
+            stall: Cell::new(None),
+            backpressure: TaskWaiters::default(),
         }
     }
 
@@ -182,7 +182,7 @@ impl Connection {
                 *reading = None;
             }
             let read = if self.has_tls {
-                self.read_secured(into)
+                self.read_tls(into)
             } else {
                 rustix::net::recv(&*self.socket, &mut *into, RecvFlags::DONTWAIT).map(|read| read.0)
             };
@@ -198,7 +198,7 @@ impl Connection {
                 Err(Errno::WOULDBLOCK) => {}
                 Err(error) => return Poll::Ready(Err(error.into())),
                 Ok(bytes) => {
-                    self.active.set(Instant::now());
+                    self.last_active.set(Instant::now());
                     return Poll::Ready(Ok(bytes));
                 }
             }
@@ -206,23 +206,24 @@ impl Connection {
     }
 
     /// Receives and decrypts what has arrived. Fills `into` unless nothing more is there.
-    fn read_secured(&self, mut into: &mut [u8]) -> Result<usize, Errno> {
+    fn read_tls(&self, mut into: &mut [u8]) -> Result<usize, Errno> {
         let mut tls = self.tls.borrow_mut();
         let Some(session) = &mut *tls else { return Ok(0) };
         let length = into.len();
-        let ended = loop {
+        let result = loop {
             let read = session.read(|into| receive(&self.socket, into), &mut into);
-            // A part of the handshake, or the reason of a failure. What the socket does not take goes
-            // with the next answer.
-            let _ = session.send(&mut AtOnce::new(&self.socket));
+            // Send pending TLS output: a handshake message or an alert. What does not fit goes out
+            // with the next response.
+            let _ = session.send(&mut NonBlockingWriter::new(&self.socket));
             match read {
                 Ok(0) => break Ok(0),
                 Ok(_) if into.is_empty() => return Ok(length),
                 Ok(_) => {}
                 Err(error) if error.kind() == ErrorKind::InvalidData => {
                     tracing::debug!(connection = self.id, "closed: TLS failed: {error}");
-                    // The client reads the reason, then the end. What it still sends is thrown away.
-                    self.refuse();
+                    // The client reads the alert, then end of stream. Its further input is
+                    // discarded.
+                    self.reject();
                     let _ = socket2::SockRef::from(&*self.socket).shutdown(Shutdown::Write);
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
@@ -232,84 +233,87 @@ impl Connection {
             }
         };
         // The next call reports an end or an error again.
-        if into.len() < length { Ok(length - into.len()) } else { ended }
+        if into.len() < length { Ok(length - into.len()) } else { result }
     }
 
-    /// Returns its session, for another executor.
-    pub(crate) fn take_session(&self) -> Option<Box<Session>> {
+    /// Takes the TLS session, to move it to another executor.
+    pub(crate) fn take_session(&self) -> Option<Box<TlsSession>> {
         self.tls.borrow_mut().take()
     }
 
-    /// Whether the client began without TLS, where only TLS is spoken.
+    /// Whether the client sent plaintext to a TLS port.
     pub(crate) fn lacks_tls(&self) -> bool {
-        self.has_tls && self.tls.borrow().as_ref().is_some_and(|session| session.is_plain())
+        self.has_tls && self.tls.borrow().as_ref().is_some_and(|session| session.is_plaintext())
     }
 
-    /// Returns the name in the client's certificate, which an authority in `tls_client_ca` vouches for:
-    /// the common name, or else the first host or URI.
+    /// Returns the name in the client's certificate, which a CA in `tls_client_ca` has signed: the
+    /// common name, or else the first host or URI.
     pub(crate) fn certificate_name(&self) -> Option<String> {
-        name_in(self.tls.borrow().as_ref()?.peer_certificate()?)
+        certificate_name(self.tls.borrow().as_ref()?.peer_certificate()?)
     }
 
-    /// Whether its answers may be sent from file to socket.
-    pub(crate) fn sends_files(&self) -> bool {
+    /// Whether responses may be sent from file to socket.
+    pub(crate) fn can_sendfile(&self) -> bool {
         !self.has_tls
     }
 
     /// Reads what has arrived without waiting. Returns 0 if there is nothing. The next
     /// [`Connection::poll_read`] reports an end or an error. With TLS it reads nothing.
-    pub(crate) fn read_at_once(&self, into: &mut [u8]) -> usize {
+    pub(crate) fn try_read(&self, into: &mut [u8]) -> usize {
         if self.has_tls {
             return 0;
         }
         rustix::net::recv(&*self.socket, into, RecvFlags::DONTWAIT).map_or(0, |(bytes, _)| bytes)
     }
 
-    /// It was not read since this time, in `Now::mono_us`: notes how much has arrived meanwhile.
-    pub(crate) fn was_held(&self, since_us: u64) {
+    /// Records that the socket was not read since `since_us` (in `Now::mono_us`), and how much
+    /// arrived meanwhile.
+    pub(crate) fn record_stall(&self, since_us: u64) {
         let arrived = rustix::io::ioctl_fionread(&*self.socket).unwrap_or(0) as usize;
         let bytes = arrived + self.partial.borrow().filled;
-        self.held.set(Held::new(since_us, bytes));
+        self.stall.set(ReadStall::new(since_us, bytes));
     }
 
-    /// A request was accepted that will be answered.
-    pub(crate) fn requested(&self, opcode: Opcode, correlation: u64, bytes: usize) {
+    /// Counts a request that expects a response as in flight.
+    pub(crate) fn track_request(&self, opcode: Opcode, correlation: u64, bytes: usize) {
         self.in_flight.set(self.in_flight.get() + 1);
         self.in_flight_bytes.set(self.in_flight_bytes.get() + bytes);
-        if opcode == Opcode::Produce && self.timed.get().is_none() {
-            self.timed.set(Some((correlation, Instant::now())));
+        if opcode == Opcode::Produce && self.timed_request.get().is_none() {
+            self.timed_request.set(Some((correlation, Instant::now())));
         }
     }
 
-    /// Answers exist: whole frames, or the head of one. If the request that is timed is among them,
-    /// returns how long it took, in ns.
-    pub(crate) fn answered(&self, mut frames: &[u8]) -> Option<u64> {
-        let timed = self.timed.get();
-        let (mut count, mut took) = (0, None);
+    /// Counts responses: complete frames, or the head of one. If the timed request is among them,
+    /// returns its latency in ns.
+    pub(crate) fn track_responses(&self, mut frames: &[u8]) -> Option<u64> {
+        let timed = self.timed_request.get();
+        let mut count = 0;
+        let mut latency_ns = None;
         while let Ok((header, _)) = FrameHeader::ref_from_prefix(frames) {
             count += 1;
-            if let Some((correlation, begun)) = timed
+            if let Some((correlation, started)) = timed
                 && header.correlation.get() == correlation
             {
-                self.timed.set(None);
-                took = Some(u64::try_from(begun.elapsed().as_nanos()).unwrap_or(u64::MAX));
+                self.timed_request.set(None);
+                latency_ns = Some(u64::try_from(started.elapsed().as_nanos()).unwrap_or(u64::MAX));
             }
             frames = frames.get(header.length.get() as usize..).unwrap_or_default();
         }
         // The size of each request is not kept, so the average is subtracted.
-        let (in_flight, bytes) = (self.in_flight.get(), self.in_flight_bytes.get());
+        let in_flight = self.in_flight.get();
+        let bytes = self.in_flight_bytes.get();
         if let Some(average) = bytes.checked_div(in_flight) {
             self.in_flight_bytes.set(bytes - average * count.min(in_flight));
             self.in_flight.set(in_flight - count.min(in_flight));
         }
-        took
+        latency_ns
     }
 
     pub(crate) fn in_flight(&self) -> usize {
         self.in_flight.get()
     }
 
-    /// Whether as much output waits as is allowed.
+    /// Whether the unsent output exceeds `max_output_bytes`.
     pub(crate) fn output_is_full(&self, config: &BrokerConfig) -> bool {
         self.unsent_bytes() > config.max_output_bytes.as_usize()
     }
@@ -320,18 +324,18 @@ impl Connection {
         if !self.has_tls {
             return plain;
         }
-        plain + self.tls.borrow().as_ref().map_or(0, |session| session.unsent())
+        plain + self.tls.borrow().as_ref().map_or(0, |session| session.unsent_bytes())
     }
 
-    /// Whether its reader should pause.
-    pub(crate) fn is_full(&self, config: &BrokerConfig) -> bool {
+    /// Whether reading should pause, because of too many bytes unsent or in flight.
+    pub(crate) fn is_backpressured(&self, config: &BrokerConfig) -> bool {
         !self.is_dead.get()
             && (self.output_is_full(config)
                 || self.in_flight_bytes.get() > config.max_in_flight_bytes.as_usize())
     }
 
     /// Adds a frame to the output.
-    pub(crate) fn push(&self, head: &[u8], slices: &[Slice<LogBlock>]) {
+    pub(crate) fn push(&self, head: &[u8], slices: &[BlockSlice<LogBlock>]) {
         if self.is_dead.get() {
             return;
         }
@@ -342,12 +346,12 @@ impl Connection {
         }
     }
 
-    /// Adds a frame whose records are a range of a segment's file. `slot` is the place of the shard
+    /// Adds a frame whose records are a range of a segment's file. `slot` is the index of the shard
     /// in the executor's slots.
     pub(crate) fn push_file(
         &self,
         head: &[u8],
-        segment: InUse,
+        segment: SegmentGuard,
         position: u64,
         bytes: usize,
         slot: usize,
@@ -360,24 +364,27 @@ impl Connection {
         output.push_file(FileRange { segment: Rc::new(segment), position, bytes, slot });
     }
 
-    fn begin_push(&self) -> std::cell::RefMut<'_, Output> {
+    fn begin_push(&self) -> std::cell::RefMut<'_, OutputQueue> {
         let output = self.output.borrow_mut();
         if output.bytes() == 0 {
-            self.progress.set(Instant::now());
+            self.last_progress.set(Instant::now());
         }
         output
     }
 
-    /// Returns the next range of a file after what is lent, with the bytes that go in front of it.
-    pub(crate) fn next_file(&self, most: usize) -> Option<(Vec<u8>, FileRange)> {
+    /// Returns the next file range that is not yet handed to a transfer thread, with the bytes that
+    /// precede it.
+    pub(crate) fn next_file(&self, max_bytes: usize) -> Option<(Vec<u8>, FileRange)> {
         let output = self.output.borrow();
-        output.next_file(self.lent.get().bytes, most).map(|(head, file)| (head.to_vec(), file))
+        output
+            .next_file(self.handoff.get().bytes, max_bytes)
+            .map(|(head, file)| (head.to_vec(), file))
     }
 
-    /// Returns the socket for a transfer thread.
-    pub(crate) fn lent_socket(&self) -> io::Result<OwnedFd> {
+    /// Returns a non-blocking duplicate of the socket for a transfer thread.
+    pub(crate) fn transfer_socket(&self) -> io::Result<OwnedFd> {
         let socket = self.duplicate()?;
-        if !self.was_lent.replace(true) {
+        if !self.is_nonblocking.replace(true) {
             // The executor's descriptor shares this flag. It does not matter there: glommio waits
             // for readiness, then receives and sends with MSG_DONTWAIT.
             rustix::io::ioctl_fionbio(&socket, true)?;
@@ -385,80 +392,84 @@ impl Connection {
         Ok(socket)
     }
 
-    fn lend(&self) -> Next {
+    fn begin_transfer(&self) -> OutputAction {
         self.is_blocked.set(true);
-        self.is_lent.set(true);
-        Next::Lend
+        self.in_transfer.set(true);
+        OutputAction::Transfer
     }
 
-    /// A transfer thread returned a loan.
-    pub(crate) fn came_back(&self, back: &Returned) -> Next {
-        let Lent { loans, bytes, .. } = self.lent.get();
-        let lent = Lent { loans: loans - 1, bytes: bytes - back.lent, ..self.lent.get() };
-        self.lent.set(lent);
-        self.is_lent.set(lent.loans > 0);
-        if back.result.is_err() {
+    /// Advances the output by what a transfer thread has sent.
+    pub(crate) fn complete_transfer(&self, completion: &TransferResult) -> OutputAction {
+        let TransferHandoff { jobs, bytes, .. } = self.handoff.get();
+        let handoff = TransferHandoff {
+            jobs: jobs - 1,
+            bytes: bytes - completion.job_bytes,
+            ..self.handoff.get()
+        };
+        self.handoff.set(handoff);
+        self.in_transfer.set(handoff.jobs > 0);
+        if completion.result.is_err() {
             self.kill();
         }
         if self.is_dead.get() {
-            if lent.loans == 0 {
+            if handoff.jobs == 0 {
                 self.output.borrow_mut().clear();
             }
-            return Next::Nothing;
+            return OutputAction::Nothing;
         }
-        if back.sent > 0 {
-            self.output.borrow_mut().sent(back.sent);
-            self.active.set(Instant::now());
-            self.progress.set(Instant::now());
-            self.room.wake();
+        if completion.sent > 0 {
+            self.output.borrow_mut().advance(completion.sent);
+            self.last_active.set(Instant::now());
+            self.last_progress.set(Instant::now());
+            self.backpressure.wake();
         }
-        if lent.loans > 0 {
-            return Next::LendBehind;
+        if handoff.jobs > 0 {
+            return OutputAction::PipelineTransfer;
         }
-        self.has_stopped.store(false, Ordering::Relaxed);
-        if matches!(back.result, Ok(End::Full)) {
-            return Next::Drain;
+        self.transfer_stopped.store(false, Ordering::Relaxed);
+        if matches!(completion.result, Ok(TransferStatus::SocketFull)) {
+            return OutputAction::Drain;
         }
         self.is_blocked.set(false);
-        Next::Flush
+        OutputAction::Flush
     }
 
-    /// Sends as much as the socket takes at once.
-    pub(crate) fn flush(&self, config: &BrokerConfig) -> Next {
+    /// Sends as much as the socket accepts without blocking.
+    pub(crate) fn flush(&self, config: &BrokerConfig) -> OutputAction {
         if self.is_blocked.get() || self.is_dead.get() {
-            let most = config.max_output_bytes.as_usize().saturating_mul(4);
-            if self.unsent_bytes() > most {
+            let max_bytes = config.max_output_bytes.as_usize().saturating_mul(4);
+            if self.unsent_bytes() > max_bytes {
                 tracing::info!(
                     connection = self.id,
                     "closed: the client is not reading its responses"
                 );
                 self.kill();
             }
-            return Next::LendBehind;
+            return OutputAction::PipelineTransfer;
         }
         match self.send() {
-            Ok(Sent::All) => self.sent_some(),
-            Ok(Sent::UpToFile) => return self.lend(),
-            Ok(Sent::Blocked) => {
+            Ok(SendProgress::All) => self.handle_all_sent(),
+            Ok(SendProgress::UpToFile) => return self.begin_transfer(),
+            Ok(SendProgress::Blocked) => {
                 self.is_blocked.set(true);
-                return Next::Drain;
+                return OutputAction::Drain;
             }
             Err(_) => self.kill(),
         }
-        Next::Nothing
+        OutputAction::Nothing
     }
 
-    /// Sends until nothing is left, the socket takes no more, or a range of a file follows.
-    fn send(&self) -> io::Result<Sent> {
+    /// Sends until nothing is left, the socket is full, or a range of a file follows.
+    fn send(&self) -> io::Result<SendProgress> {
         if self.has_tls {
-            return self.send_secured();
+            return self.send_tls();
         }
         let mut output = self.output.borrow_mut();
         while output.bytes() > 0 {
             let mut ranges: Vec<IoSlice<'_>> = Vec::with_capacity(8);
-            let file_follows = output.ranges(&mut ranges);
+            let file_follows = output.fill_io_slices(&mut ranges);
             if ranges.is_empty() {
-                return Ok(Sent::UpToFile);
+                return Ok(SendProgress::UpToFile);
             }
             let mut flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
             flags.set(SendFlags::MORE, file_follows);
@@ -470,116 +481,118 @@ impl Connection {
             match sent {
                 Ok(bytes) => {
                     drop(ranges);
-                    output.sent(bytes);
+                    output.advance(bytes);
                     let now = Instant::now();
-                    self.active.set(now);
-                    self.progress.set(now);
+                    self.last_active.set(now);
+                    self.last_progress.set(now);
                 }
-                Err(rustix::io::Errno::WOULDBLOCK) => return Ok(Sent::Blocked),
+                Err(rustix::io::Errno::WOULDBLOCK) => return Ok(SendProgress::Blocked),
                 Err(rustix::io::Errno::INTR) => {}
                 Err(error) => return Err(error.into()),
             }
         }
-        Ok(Sent::All)
+        Ok(SendProgress::All)
     }
 
-    /// The same, encrypted. There is no range of a file.
-    fn send_secured(&self) -> io::Result<Sent> {
-        let (mut output, mut tls) = (self.output.borrow_mut(), self.tls.borrow_mut());
+    /// Like `send`, with TLS. The output has no file ranges then.
+    fn send_tls(&self) -> io::Result<SendProgress> {
+        let mut output = self.output.borrow_mut();
+        let mut tls = self.tls.borrow_mut();
         let session = tls.as_mut().ok_or(ErrorKind::NotConnected)?;
         loop {
-            let mut socket = AtOnce::new(&self.socket);
+            let mut socket = NonBlockingWriter::new(&self.socket);
             let is_sent = session.send(&mut socket)?;
             if socket.sent > 0 {
                 let now = Instant::now();
-                self.active.set(now);
-                self.progress.set(now);
+                self.last_active.set(now);
+                self.last_progress.set(now);
             }
             if !is_sent {
-                return Ok(Sent::Blocked);
+                return Ok(SendProgress::Blocked);
             }
             if output.bytes() == 0 {
-                return Ok(Sent::All);
+                return Ok(SendProgress::All);
             }
             let mut ranges: Vec<IoSlice<'_>> = Vec::with_capacity(8);
-            output.ranges(&mut ranges);
+            output.fill_io_slices(&mut ranges);
             match session.encrypt(&ranges)? {
                 0 => return Err(ErrorKind::WriteZero.into()),
                 bytes => {
                     drop(ranges);
-                    output.sent(bytes);
+                    output.advance(bytes);
                 }
             }
         }
     }
 
-    /// Says on a connection with TLS that nothing follows.
-    fn say_end(&self) {
+    /// Sends `close_notify`, if the connection uses TLS.
+    fn close_tls(&self) {
         // A session that is in use is about to end by itself.
         if let Ok(mut tls) = self.tls.try_borrow_mut()
             && let Some(session) = &mut *tls
         {
             session.close();
-            let _ = session.send(&mut AtOnce::new(&self.socket));
+            let _ = session.send(&mut NonBlockingWriter::new(&self.socket));
         }
     }
 
-    fn sent_some(&self) {
-        self.progress.set(Instant::now());
-        self.room.wake();
-        if self.refused.get().is_some() {
-            self.say_end();
-            // The client reads the refusal, then the end. What it still sends is thrown away.
+    fn handle_all_sent(&self) {
+        self.last_progress.set(Instant::now());
+        self.backpressure.wake();
+        if self.rejected_at.get().is_some() {
+            self.close_tls();
+            // The client reads the error response, then end of stream. Its further input is
+            // discarded.
             let _ = socket2::SockRef::from(&*self.socket).shutdown(Shutdown::Write);
         }
     }
 
-    /// Waits for the socket to take more, until nothing is left.
-    pub(crate) async fn drain(&self) -> Next {
+    /// Sends the remaining output, waiting whenever the socket is full.
+    pub(crate) async fn drain(&self) -> OutputAction {
         while !self.is_dead.get() {
             let ready = self.runtime.ready(&self.socket, PollFlags::OUT).await;
             let ready = PollFlags::from_bits_retain(ready.unwrap_or_default() as u16);
             if self.is_dead.get() || !ready.contains(PollFlags::OUT) {
-                // The connection is broken, or the client closed its side and takes nothing: both
+                // The connection is broken, or the client closed its side and reads nothing: both
                 // end this wait each time.
                 self.kill();
                 break;
             }
             let sent = self.send();
-            self.room.wake();
+            self.backpressure.wake();
             match sent {
-                Ok(Sent::UpToFile) => {
-                    self.progress.set(Instant::now());
-                    return self.lend();
+                Ok(SendProgress::UpToFile) => {
+                    self.last_progress.set(Instant::now());
+                    return self.begin_transfer();
                 }
-                Ok(Sent::All) => {
+                Ok(SendProgress::All) => {
                     self.is_blocked.set(false);
-                    self.sent_some();
-                    return Next::Flush;
+                    self.handle_all_sent();
+                    return OutputAction::Flush;
                 }
-                Ok(Sent::Blocked) => {}
+                Ok(SendProgress::Blocked) => {}
                 Err(_) => self.kill(),
             }
         }
         self.output.borrow_mut().clear();
-        Next::Nothing
+        OutputAction::Nothing
     }
 
-    /// Throws away everything that still arrives. The output is still sent.
-    pub(crate) fn refuse(&self) {
-        self.refused.set(Some(Instant::now()));
+    /// Marks the connection as rejected: further input is discarded, but the output is still sent.
+    pub(crate) fn reject(&self) {
+        self.rejected_at.set(Some(Instant::now()));
     }
 
-    pub(crate) fn is_refused(&self) -> bool {
-        self.refused.get().is_some()
+    pub(crate) fn is_rejected(&self) -> bool {
+        self.rejected_at.get().is_some()
     }
 
-    /// Closes it at once. Its reader and its writer notice.
+    /// Closes the connection immediately, which ends its reading and writing tasks.
     pub(crate) fn kill(&self) {
         if !self.is_dead.replace(true) {
-            self.say_end();
+            self.close_tls();
             let _ = socket2::SockRef::from(&*self.socket).shutdown(Shutdown::Both);
-            self.room.wake();
+            self.backpressure.wake();
         }
     }
 
@@ -588,7 +601,7 @@ impl Connection {
     }
 
     /// Returns host:port of the other side; empty if the connection is broken.
-    pub(crate) fn peer(&self) -> String {
+    pub(crate) fn peer_address(&self) -> String {
         let peer = socket2::SockRef::from(&*self.socket).peer_addr().ok();
         peer.and_then(|peer| peer.as_socket()).map_or_else(String::new, |peer| peer.to_string())
     }
@@ -598,47 +611,47 @@ impl Connection {
         Ok(rustix::io::fcntl_dupfd_cloexec(&*self.socket, 3)?)
     }
 
-    /// It is in use, although nothing is read.
+    /// Resets the idle timer.
     pub(crate) fn touch(&self) {
-        self.active.set(Instant::now());
+        self.last_active.set(Instant::now());
     }
 
-    /// Whether it was opened longer ago than this.
+    /// Whether the connection has been open for longer than `limit`.
     pub(crate) fn is_older_than(&self, limit: Duration) -> bool {
-        self.opened.elapsed() > limit
+        self.opened_at.elapsed() > limit
     }
 
-    /// Returns why it is to be closed, if a deadline has passed.
-    fn overdue(&self, config: &BrokerConfig, now: Instant) -> Option<&'static str> {
+    /// Returns why the connection must be closed, if a deadline has passed.
+    fn timeout_reason(&self, config: &BrokerConfig, now: Instant) -> Option<&'static str> {
         let past = |since: Instant, limit: Duration| now.saturating_duration_since(since) > limit;
-        if let Some(since) = self.refused.get() {
+        if let Some(since) = self.rejected_at.get() {
             return past(since, LINGER).then_some("refused");
         }
-        if self.shard.get().is_none() && past(self.opened, config.handshake_timeout) {
+        if self.shard.get().is_none() && past(self.opened_at, config.handshake_timeout) {
             return Some("no Hello arrived in time");
         }
-        // While it is lent, the transfer thread checks whether it takes anything.
-        let waits = self.unsent_bytes() > 0 && !self.is_lent.get();
-        if waits && past(self.progress.get(), config.send_timeout) {
+        // During a transfer, the transfer thread detects a stalled socket.
+        let waits = self.unsent_bytes() > 0 && !self.in_transfer.get();
+        if waits && past(self.last_progress.get(), config.send_timeout) {
             return Some("the client is not reading its responses");
         }
         // The client is not late if the broker itself paused the reader.
         let partial = self.partial.borrow();
         if partial.since.is_some_and(|since| past(since, config.frame_timeout))
-            && self.room.is_empty()
+            && self.backpressure.is_empty()
         {
             return Some("the rest of a frame did not arrive in time");
         }
-        let silent = past(self.active.get(), config.idle_timeout);
+        let silent = past(self.last_active.get(), config.idle_timeout);
         (silent && self.in_flight.get() == 0).then_some("idle")
     }
 }
 
-/// Spreads consecutive numbers over a table.
+/// A multiplicative hasher for consecutive connection IDs.
 #[derive(Debug, Default)]
-pub(crate) struct NumberHasher(u64);
+pub(crate) struct ConnectionIdHasher(u64);
 
-impl Hasher for NumberHasher {
+impl Hasher for ConnectionIdHasher {
     fn finish(&self) -> u64 {
         self.0
     }
@@ -656,25 +669,25 @@ impl Hasher for NumberHasher {
 
 /// The connections of one executor.
 #[derive(Debug)]
-pub(crate) struct Connections {
-    next: Cell<ConnectionId>,
-    all: RefCell<HashMap<ConnectionId, Rc<Connection>, BuildHasherDefault<NumberHasher>>>,
+pub(crate) struct ConnectionTable {
+    next_id: Cell<ConnectionId>,
+    all: RefCell<HashMap<ConnectionId, Rc<Connection>, BuildHasherDefault<ConnectionIdHasher>>>,
 }
 
-impl Connections {
-    pub(crate) fn new(first: ConnectionId) -> Connections {
-        Connections { next: Cell::new(first + 1), all: RefCell::default() }
+impl ConnectionTable {
+    pub(crate) fn new(first: ConnectionId) -> ConnectionTable {
+        ConnectionTable { next_id: Cell::new(first + 1), all: RefCell::default() }
     }
 
     pub(crate) fn add(
         &self,
         socket: OwnedFd,
-        tls: Option<Box<Session>>,
-        runtime: &Runtime,
+        tls: Option<Box<TlsSession>>,
+        runtime: &IoRuntime,
         is_surplus: bool,
     ) -> Rc<Connection> {
-        let id = self.next.get();
-        self.next.set(id + 1);
+        let id = self.next_id.get();
+        self.next_id.set(id + 1);
         let connection = Connection::new(id, socket, tls, runtime.clone(), is_surplus);
         let connection = Rc::new(connection);
         self.all.borrow_mut().insert(id, Rc::clone(&connection));
@@ -690,7 +703,7 @@ impl Connections {
     }
 
     /// Number of connections to a shard.
-    pub(crate) fn count_of(&self, shard: u16) -> u32 {
+    pub(crate) fn count_for_shard(&self, shard: u16) -> u32 {
         let is_to = |connection: &&Rc<Connection>| connection.shard.get() == Some(shard);
         self.all.borrow().values().filter(is_to).count() as u32
     }
@@ -701,28 +714,27 @@ impl Connections {
         self.all.borrow().values().any(waits)
     }
 
-    /// Closes connections whose deadline has passed, and frees the memory of quiet ones.
+    /// Closes connections whose deadline has passed, and frees the memory of idle ones.
     pub(crate) fn sweep(&self, config: &BrokerConfig) {
         let now = Instant::now();
         for connection in self.all.borrow().values() {
-            if let Some(reason) = connection.overdue(config, now) {
+            if let Some(reason) = connection.timeout_reason(config, now) {
                 tracing::debug!(connection = connection.id, reason, "closed");
                 connection.kill();
             }
             let mut partial = connection.partial.borrow_mut();
-            let is_quiet = now.saturating_duration_since(connection.active.get()).as_secs() >= 1;
+            let is_quiet =
+                now.saturating_duration_since(connection.last_active.get()).as_secs() >= 1;
             if partial.filled == 0 && partial.bytes.len() > KEPT_BYTES && is_quiet {
-                *partial = Partial::default();
+                *partial = PartialFrame::default();
             }
         }
     }
 
-    /// Calls `visit` for each.
-    pub(crate) fn each(&self, visit: impl Fn(&Connection)) {
+    pub(crate) fn for_each(&self, visit: impl Fn(&Connection)) {
         self.all.borrow().values().for_each(|connection| visit(connection));
     }
 
-    /// Closes all.
     pub(crate) fn close_all(&self) {
         for connection in self.all.borrow().values() {
             connection.kill();

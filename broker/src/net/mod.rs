@@ -1,4 +1,4 @@
-//! Connections: their bytes in and out. This folder knows no executor.
+//! Network input and output of connections. This module does not depend on executors.
 //!
 //! Invariants:
 //! - a client can only lose its own connection, whatever it sends;
@@ -6,9 +6,9 @@
 //!   be sent.
 
 pub(crate) mod connection;
-pub(crate) mod held;
 pub(crate) mod listen;
 pub(crate) mod output;
 pub(crate) mod partial;
-pub(crate) mod secured;
+pub(crate) mod read_stall;
+pub(crate) mod tls_io;
 pub(crate) mod transfer;

@@ -1,14 +1,15 @@
-//! What waits to be sent on one connection.
+//! The queue of unsent output of one connection.
 //!
 //! Invariants:
 //! - bytes leave in the order in which they were added;
-//! - a range of a file is never sent from here. It is lent when it is at the front;
-//! - large ranges of log blocks are sent from their place. Small ones are copied, because a
-//!   reference count and an entry in a system call's list cost more than 16 KiB of copying.
+//! - a range of a file is never sent from here. It is handed to a transfer thread when it is at the
+//!   front;
+//! - large ranges of log blocks are sent without a copy. Small ones are copied, because a reference
+//!   count and an entry in a system call's list cost more than 16 KiB of copying.
 
 use crate::disk::memory::{LogBlock, bytes_of};
-use crate::disk::segment::InUse;
-use ringmq_core::Slice;
+use crate::disk::segment::SegmentGuard;
+use ringmq_core::BlockSlice;
 use std::collections::VecDeque;
 use std::io::IoSlice;
 use std::rc::Rc;
@@ -17,9 +18,9 @@ use std::rc::Rc;
 const SHARED_BYTES_MIN: usize = 16 << 10;
 /// A part of a block is copied too if it is shorter than this and than a quarter of the block.
 const PINNED_BYTES_MIN: usize = 128 << 10;
-/// Most ranges in one system call.
+/// Maximum number of buffers in one system call.
 const RANGES_MAX: usize = 64;
-/// Most bytes that are lent in front of a range of a file: the heads of many answers.
+/// Maximum bytes that a transfer sends before its file range: the heads of many responses.
 const HEAD_BYTES_MAX: usize = 16 << 10;
 /// Memory for copied bytes that an idle connection keeps.
 const KEPT_BYTES: usize = 16 << 10;
@@ -27,62 +28,62 @@ const KEPT_BYTES: usize = 16 << 10;
 /// A range of the log in one segment.
 #[derive(Debug, Clone)]
 pub(crate) struct FileRange {
-    pub(crate) segment: Rc<InUse>,
+    pub(crate) segment: Rc<SegmentGuard>,
     pub(crate) position: u64,
     pub(crate) bytes: usize,
-    /// The place of its shard in the executor's slots.
+    /// The index of its shard in the executor's slots.
     pub(crate) slot: usize,
 }
 
 #[derive(Debug)]
-enum Piece {
+enum OutputChunk {
     /// This many bytes of `copied`.
     Copied(usize),
-    Shared(Slice<LogBlock>),
+    Shared(BlockSlice<LogBlock>),
     File(FileRange),
 }
 
-impl Piece {
+impl OutputChunk {
     fn len(&self) -> usize {
         match self {
-            Piece::Copied(bytes) => *bytes,
-            Piece::Shared(slice) => slice.range.len(),
-            Piece::File(file) => file.bytes,
+            OutputChunk::Copied(bytes) => *bytes,
+            OutputChunk::Shared(slice) => slice.range.len(),
+            OutputChunk::File(file) => file.bytes,
         }
     }
 }
 
-/// See the module.
+/// A connection's unsent output, in order: copied bytes, slices of log blocks, and file ranges.
 #[derive(Debug, Default)]
-pub(crate) struct Output {
-    pieces: VecDeque<Piece>,
+pub(crate) struct OutputQueue {
+    chunks: VecDeque<OutputChunk>,
     copied: Vec<u8>,
     /// Bytes at the front of `copied` that are already sent.
     copied_sent: usize,
     bytes: usize,
 }
 
-impl Output {
-    /// Returns the number of bytes that wait.
+impl OutputQueue {
+    /// Returns the number of unsent bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Adds bytes.
+    /// Appends a copy of `bytes`.
     pub(crate) fn push(&mut self, bytes: &[u8]) {
         if bytes.is_empty() {
             return;
         }
         self.copied.extend_from_slice(bytes);
         self.bytes += bytes.len();
-        match self.pieces.back_mut() {
-            Some(Piece::Copied(length)) => *length += bytes.len(),
-            _ => self.pieces.push_back(Piece::Copied(bytes.len())),
+        match self.chunks.back_mut() {
+            Some(OutputChunk::Copied(length)) => *length += bytes.len(),
+            _ => self.chunks.push_back(OutputChunk::Copied(bytes.len())),
         }
     }
 
     /// Adds a range of a block.
-    pub(crate) fn push_slice(&mut self, slice: &Slice<LogBlock>) {
+    pub(crate) fn push_slice(&mut self, slice: &BlockSlice<LogBlock>) {
         // A small part of a large block is copied too: otherwise it would hold the whole block
         // while it waits.
         let pins = slice.range.len() * 4 < ringmq_core::Block::bytes(&*slice.block).len();
@@ -90,84 +91,90 @@ impl Output {
             return self.push(bytes_of(slice));
         }
         self.bytes += slice.range.len();
-        let slice = Slice { block: Rc::clone(&slice.block), range: slice.range.clone() };
-        self.pieces.push_back(Piece::Shared(slice));
+        let slice = BlockSlice { block: Rc::clone(&slice.block), range: slice.range.clone() };
+        self.chunks.push_back(OutputChunk::Shared(slice));
     }
 
     /// Adds a range of a file.
     pub(crate) fn push_file(&mut self, file: FileRange) {
         if file.bytes > 0 {
             self.bytes += file.bytes;
-            self.pieces.push_back(Piece::File(file));
+            self.chunks.push_back(OutputChunk::File(file));
         }
     }
 
-    /// Returns the first range of a file after `lent` bytes, at most `most` bytes of it, and the
-    /// few bytes in front of it. Returns `None` if there is none, or if more than the head of an
-    /// answer must be sent before it.
-    pub(crate) fn next_file(&self, lent: usize, most: usize) -> Option<(&[u8], FileRange)> {
-        let (mut left, mut at) = (lent, self.copied_sent);
+    /// Returns the first range of a file after `handed_off` bytes, at most `max_bytes` bytes of it,
+    /// and the few bytes in front of it. Returns `None` if there is none, or if more than the head
+    /// of a response must be sent before it.
+    pub(crate) fn next_file(
+        &self,
+        handed_off: usize,
+        max_bytes: usize,
+    ) -> Option<(&[u8], FileRange)> {
+        let mut left = handed_off;
+        let mut at = self.copied_sent;
         let mut head = at..at;
-        for piece in &self.pieces {
+        for piece in &self.chunks {
             let skipped = left.min(piece.len());
             left -= skipped;
             match piece {
-                Piece::Copied(length) => {
+                OutputChunk::Copied(length) => {
                     (head, at) = (at + skipped..at + length, at + length);
                 }
-                Piece::File(file) if skipped < file.bytes => {
-                    let (position, bytes) = (file.position + skipped as u64, file.bytes - skipped);
-                    let file = FileRange { position, bytes: bytes.min(most), ..file.clone() };
+                OutputChunk::File(file) if skipped < file.bytes => {
+                    let position = file.position + skipped as u64;
+                    let bytes = file.bytes - skipped;
+                    let file = FileRange { position, bytes: bytes.min(max_bytes), ..file.clone() };
                     return (head.len() <= HEAD_BYTES_MAX).then_some((&self.copied[head], file));
                 }
-                Piece::Shared(slice) if skipped < slice.range.len() => return None,
-                Piece::File(_) | Piece::Shared(_) => head = at..at,
+                OutputChunk::Shared(slice) if skipped < slice.range.len() => return None,
+                OutputChunk::File(_) | OutputChunk::Shared(_) => head = at..at,
             }
         }
         None
     }
 
-    /// Adds what one system call is to send next, up to a range of a file. Returns whether such a
-    /// range follows.
-    pub(crate) fn ranges<'a>(&'a self, into: &mut Vec<IoSlice<'a>>) -> bool {
+    /// Collects the buffers for the next system call, up to a range of a file. Returns whether such
+    /// a range follows.
+    pub(crate) fn fill_io_slices<'a>(&'a self, into: &mut Vec<IoSlice<'a>>) -> bool {
         let mut copied = &self.copied[self.copied_sent..];
-        for piece in self.pieces.iter().take(RANGES_MAX) {
+        for piece in self.chunks.iter().take(RANGES_MAX) {
             match piece {
-                Piece::Copied(length) => {
+                OutputChunk::Copied(length) => {
                     let (now, later) = copied.split_at(*length);
                     into.push(IoSlice::new(now));
                     copied = later;
                 }
-                Piece::Shared(slice) => into.push(IoSlice::new(bytes_of(slice))),
-                Piece::File(_) => return true,
+                OutputChunk::Shared(slice) => into.push(IoSlice::new(bytes_of(slice))),
+                OutputChunk::File(_) => return true,
             }
         }
         false
     }
 
-    /// This many bytes were sent.
-    pub(crate) fn sent(&mut self, mut bytes: usize) {
+    /// Removes this many sent bytes from the front.
+    pub(crate) fn advance(&mut self, mut bytes: usize) {
         self.bytes -= bytes;
         while bytes > 0 {
-            let piece = self.pieces.front_mut().expect("no more is sent than waits");
+            let piece = self.chunks.front_mut().expect("no more is sent than waits");
             let part = bytes.min(piece.len());
             match piece {
-                Piece::Copied(length) => {
+                OutputChunk::Copied(length) => {
                     *length -= part;
                     self.copied_sent += part;
                 }
-                Piece::Shared(slice) => slice.range.start += part as u32,
-                Piece::File(file) => {
+                OutputChunk::Shared(slice) => slice.range.start += part as u32,
+                OutputChunk::File(file) => {
                     file.position += part as u64;
                     file.bytes -= part;
                 }
             }
             if piece.len() == 0 {
-                self.pieces.pop_front();
+                self.chunks.pop_front();
             }
             bytes -= part;
         }
-        if self.pieces.is_empty() {
+        if self.chunks.is_empty() {
             self.copied.clear();
             self.copied_sent = 0;
             self.copied.shrink_to(KEPT_BYTES);
@@ -181,7 +188,7 @@ impl Output {
 
     /// Drops everything.
     pub(crate) fn clear(&mut self) {
-        *self = Output::default();
+        *self = OutputQueue::default();
     }
 }
 
@@ -189,60 +196,63 @@ impl Output {
 mod tests {
     use super::*;
     use crate::disk::memory::BlockMemory;
-    use crate::disk::segment::Segments;
+    use crate::disk::segment::ShardSegments;
     use ringmq_core::{Block, Memory, SegmentFile};
 
     #[test]
-    fn bytes_leave_in_order_however_they_are_cut() {
+    fn bytes_are_sent_in_order_however_the_writes_are_split() {
         let mut block = BlockMemory.allocate(64 << 10);
         for (i, byte) in block.bytes_mut().iter_mut().enumerate() {
             *byte = (i / 7) as u8;
         }
         let block = Rc::new(block);
         for step in [1usize, 1000, 17_000, 1 << 20] {
-            let (mut output, mut expected) = (Output::default(), Vec::new());
+            let mut output = OutputQueue::default();
+            let mut expected = Vec::new();
             for range in [0..10u32, 100..20_000, 0..16_384, 5..6] {
                 output.push(b"head");
                 expected.extend_from_slice(b"head");
-                let slice = Slice { block: Rc::clone(&block), range };
+                let slice = BlockSlice { block: Rc::clone(&block), range };
                 expected.extend_from_slice(bytes_of(&slice));
                 output.push_slice(&slice);
             }
             let mut got = Vec::new();
             while output.bytes() > 0 {
                 let mut ranges = Vec::new();
-                output.ranges(&mut ranges);
+                output.fill_io_slices(&mut ranges);
                 let all = ranges.iter().map(|range| &range[..]).collect::<Vec<_>>().concat();
                 assert_eq!(all.len(), output.bytes());
                 let part = step.min(all.len());
                 got.extend_from_slice(&all[..part]);
-                output.sent(part);
+                output.advance(part);
             }
             assert_eq!(got, expected, "step {step}");
-            assert!(output.pieces.is_empty() && output.copied.is_empty());
+            assert!(output.chunks.is_empty() && output.copied.is_empty());
         }
     }
 
     #[test]
-    fn a_file_waits_for_what_is_before_it_and_holds_up_what_is_behind() {
+    fn a_file_range_keeps_its_order_among_other_output() {
         let segment = SegmentFile { base: 4096, bytes: 8192 };
-        let segments = Segments::new("unused".into(), &[segment], Vec::new());
-        let segment = Rc::new(segments.at(5000).unwrap());
-        let mut output = Output::default();
+        let segments = ShardSegments::new("unused".into(), &[segment], Vec::new());
+        let segment = Rc::new(segments.containing(5000).unwrap());
+        let mut output = OutputQueue::default();
         output.push(b"head");
         let file = FileRange { segment: Rc::clone(&segment), position: 5000, bytes: 100, slot: 0 };
         output.push_file(file);
         output.push(b"later");
         assert_eq!(output.bytes(), 109);
         let mut ranges = Vec::new();
-        assert!(output.ranges(&mut ranges) && ranges.len() == 1 && &ranges[0][..] == b"head");
+        assert!(
+            output.fill_io_slices(&mut ranges) && ranges.len() == 1 && &ranges[0][..] == b"head"
+        );
         drop(ranges);
-        let next = |output: &Output, lent, most| {
-            let found = output.next_file(lent, most);
+        let next = |output: &OutputQueue, handed_off, max_bytes| {
+            let found = output.next_file(handed_off, max_bytes);
             found.map(|(head, file)| (head.to_vec(), file.position, file.bytes))
         };
         assert_eq!(next(&output, 0, 70), Some((b"head".to_vec(), 5000, 70)));
-        output.sent(4);
+        output.advance(4);
         assert_eq!(next(&output, 0, 1000), Some((Vec::new(), 5000, 100)));
         assert_eq!(next(&output, 70, 1000), Some((Vec::new(), 5070, 30)), "behind what is lent");
         assert_eq!(next(&output, 100, 1000), None);
@@ -261,14 +271,16 @@ mod tests {
             slot: 0,
         });
         assert_eq!(next(&output, 114, 1000), None, "more than a head");
-        assert!(output.ranges(&mut Vec::new()));
-        output.sent(60);
+        assert!(output.fill_io_slices(&mut Vec::new()));
+        output.advance(60);
         assert_eq!(next(&output, 0, 1000), Some((Vec::new(), 5060, 40)));
-        output.sent(40);
+        output.advance(40);
         let mut ranges = Vec::new();
-        assert!(output.ranges(&mut ranges) && ranges.len() == 1 && &ranges[0][..] == b"later");
+        assert!(
+            output.fill_io_slices(&mut ranges) && ranges.len() == 1 && &ranges[0][..] == b"later"
+        );
         drop(ranges);
-        output.sent(output.bytes());
+        output.advance(output.bytes());
         assert_eq!((output.bytes(), Rc::strong_count(&segment)), (0, 1));
     }
 }

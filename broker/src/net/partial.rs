@@ -1,22 +1,22 @@
 //! The beginning of a frame whose rest has not arrived yet.
 //!
-//! Invariant: memory is kept for the next long frame, but not by a connection that is quiet.
+//! Invariant: memory is kept for the next long frame, but not by a connection that is idle.
 
 use std::time::Instant;
 
-/// Most memory for unfinished frames that a quiet connection keeps.
+/// Maximum buffer size for partial frames that an idle connection keeps.
 pub(super) const KEPT_BYTES: usize = 4 << 10;
 
-/// An unfinished frame.
+/// A partially received frame.
 #[derive(Debug, Default)]
-pub(crate) struct Partial {
+pub(crate) struct PartialFrame {
     /// Only the first `filled` bytes are used.
     pub(crate) bytes: Vec<u8>,
     pub(crate) filled: usize,
     pub(crate) since: Option<Instant>,
 }
 
-impl Partial {
+impl PartialFrame {
     /// Keeps the beginning of a frame.
     pub(crate) fn keep(&mut self, bytes: &[u8]) {
         if bytes.is_empty() {

@@ -1,21 +1,22 @@
-//! Threads beside the executors that send ranges of the log from file to socket.
+//! Background threads that send ranges of the log from file to socket.
 //!
-//! An executor lends a connection's socket and a range of a segment's file to such a thread, and
+//! An executor hands a connection's socket and a range of a segment's file to such a thread, and
 //! gets both back with the number of bytes sent. sendfile waits for the disk if the range is not in
 //! the page cache, which must not happen on an executor.
 //!
 //! Invariants:
-//! - while a socket is lent, nothing else sends on it;
-//! - loans of one connection are sent one after the other. If one is not sent to its end, those
-//!   after it come back untouched;
-//! - each loan comes back exactly once: sent, failed, or partly sent after [`LOAN_TIME`];
-//! - a socket that takes nothing delays no other: a thread waits for all of its sockets together,
-//!   and returns a socket after [`STALL`] so that its executor waits for it;
-//! - a disk that does not answer only delays its own threads: each disk has some;
-//! - the files of a loan stay unchanged while it is lent, because the executor holds the segment.
+//! - while a transfer thread has a socket, nothing else sends on it;
+//! - the jobs of one connection are sent in order. If one is not sent completely, those after it
+//!   return untouched;
+//! - each job returns exactly once: sent, failed, or partly sent after [`JOB_TIME_MAX`];
+//! - a stalled socket delays no other: a thread waits for all of its sockets together, and returns
+//!   a socket after [`STALL_TIMEOUT`] so that its executor waits for it;
+//! - a disk that hangs only delays its own threads: each disk has some;
+//! - a job's file stays unchanged while the job is in flight, because the executor pins the
+//!   segment.
 
-use crate::disk::precedence::{DurableWrites, Reader};
-use crate::disk::segment::Buffered;
+use crate::disk::io_priority::{DurableWrites, ReadThrottle};
+use crate::disk::segment::TransferFile;
 use ringmq_core::ConnectionId;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::io::Errno;
@@ -28,241 +29,249 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Most bytes of one loan: as many as an answer has. Each loan wakes a thread and its executor
-/// once.
-pub(crate) const LOAN_BYTES_MAX: usize = 4 << 20;
+/// Maximum bytes of one job: the size of a response. Each job wakes a thread and its executor once.
+pub(crate) const TRANSFER_JOB_BYTES_MAX: usize = 4 << 20;
 /// A slow transfer is returned after this time, so that its executor sees progress.
-const LOAN_TIME: Duration = Duration::from_secs(1);
+const JOB_TIME_MAX: Duration = Duration::from_secs(1);
 /// Bytes sent for one connection before the next has its turn.
 const ROUND_BYTES: usize = 256 << 10;
-/// A socket that takes nothing is returned after this time.
-const STALL: Duration = Duration::from_millis(50);
-/// Pause between two checks for that.
-const LOOK: Timespec = Timespec { tv_sec: 0, tv_nsec: STALL.subsec_nanos() as i64 };
+/// A job whose socket accepts nothing is returned after this time.
+const STALL_TIMEOUT: Duration = Duration::from_millis(50);
+/// Poll timeout, so that stalled sockets are noticed.
+const POLL_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: STALL_TIMEOUT.subsec_nanos() as i64 };
 
-/// What an executor lends.
+/// A file range that a transfer thread sends to a connection's socket.
 #[derive(Debug)]
-pub(crate) struct Loan {
+pub(crate) struct TransferJob {
     pub(crate) executor: usize,
     pub(crate) connection: ConnectionId,
-    /// The executor's number for the loan.
-    pub(crate) number: u64,
+    /// The executor's ID for the job.
+    pub(crate) id: u64,
     /// Another descriptor of the connection's socket, with O_NONBLOCK.
     pub(crate) socket: OwnedFd,
     /// Bytes to be sent before the range.
     pub(crate) head: Vec<u8>,
-    pub(crate) file: Arc<Buffered>,
-    /// The beginning of the range in the file.
-    pub(crate) at: u64,
+    pub(crate) file: Arc<TransferFile>,
+    /// Offset of the range in the file.
+    pub(crate) offset: u64,
     pub(crate) bytes: usize,
-    /// Belongs to the connection. Set when a loan was not sent to its end: until all loans are
-    /// back, none after it may be sent.
-    pub(crate) has_stopped: Arc<AtomicBool>,
+    /// Shared by the connection's jobs. Set when one was not sent completely: no later one may be
+    /// sent until all have returned.
+    pub(crate) stopped: Arc<AtomicBool>,
 }
 
-impl Loan {
+impl TransferJob {
     /// Returns the number of bytes to be sent.
     pub(crate) fn len(&self) -> usize {
         self.head.len() + self.bytes
     }
 }
 
-/// A loan that comes back.
+/// The result of a [`TransferJob`], returned to its executor.
 #[derive(Debug)]
-pub(crate) struct Returned {
+pub(crate) struct TransferResult {
     pub(crate) executor: usize,
     pub(crate) connection: ConnectionId,
-    pub(crate) number: u64,
-    /// Bytes of the loan, including its head.
-    pub(crate) lent: usize,
-    /// How many of them were sent.
+    pub(crate) id: u64,
+    /// Size of the job, including its head.
+    pub(crate) job_bytes: usize,
+    /// Number of the job's bytes that were sent.
     pub(crate) sent: usize,
-    pub(crate) sent_of_file: usize,
+    pub(crate) file_bytes_sent: usize,
     /// Whether the connection can continue.
-    pub(crate) result: io::Result<End>,
+    pub(crate) result: io::Result<TransferStatus>,
 }
 
-/// Why a loan comes back if its connection can continue.
+/// Why a transfer ended without an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum End {
-    /// All was sent, or a part in [`LOAN_TIME`].
+pub(crate) enum TransferStatus {
+    /// All was sent, or a part in [`JOB_TIME_MAX`].
     Sent,
-    /// The socket takes no more at the moment.
-    Full,
+    /// The socket's send buffer is full.
+    SocketFull,
 }
 
-/// What one thread shares with the executors.
+/// The job queue that one transfer thread shares with the executors.
 #[derive(Debug, Default)]
-struct Work {
-    waiting: Vec<Loan>,
-    /// Loans that are not back yet, including those that wait.
-    out: usize,
-    has_ended: bool,
+struct TransferQueue {
+    waiting: Vec<TransferJob>,
+    /// Jobs that have not returned yet, including the waiting ones.
+    in_flight: usize,
+    is_stopped: bool,
 }
 
-/// Where executors leave the loans of one thread.
+/// The executors' end of one transfer thread's queue.
 #[derive(Debug)]
-struct Counter {
-    work: Arc<Mutex<Work>>,
-    bell: UnixStream,
+struct TransferInbox {
+    queue: Arc<Mutex<TransferQueue>>,
+    waker: UnixStream,
 }
 
-/// Where one thread takes its loans.
+/// The state of one transfer thread.
 #[derive(Debug)]
-pub(crate) struct Desk {
-    work: Arc<Mutex<Work>>,
-    ear: UnixStream,
-    reader: Reader,
+pub(crate) struct TransferWorker {
+    queue: Arc<Mutex<TransferQueue>>,
+    wake_socket: UnixStream,
+    throttle: ReadThrottle,
 }
 
-/// All of the threads, as executors see them.
+/// The executors' handle to all transfer threads.
 #[derive(Debug)]
-pub(crate) struct Transfers {
+pub(crate) struct TransferPool {
     /// The threads of the first disk, then those of the next.
-    counters: Vec<Counter>,
+    inboxes: Vec<TransferInbox>,
     /// Number of threads for each disk.
     threads: usize,
-    /// By shard: the place of its disk among the disks.
+    /// By shard: the index of its disk.
     disks: Vec<usize>,
     /// Durable writes have priority over the threads.
     pub(crate) writes: Arc<DurableWrites>,
 }
 
-fn lock(work: &Mutex<Work>) -> MutexGuard<'_, Work> {
-    work.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(queue: &Mutex<TransferQueue>) -> MutexGuard<'_, TransferQueue> {
+    queue.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Transfers {
-    /// Makes the desks at which this many threads for each disk are to run. `devices` has the disk
-    /// of each shard.
+impl TransferPool {
+    /// Creates the pool, and `threads` workers for each disk. `devices` has the disk of each shard.
     pub(crate) fn new(
         threads: usize,
         pause_max: Duration,
         devices: &[u64],
-    ) -> io::Result<(Transfers, Vec<Desk>)> {
+    ) -> io::Result<(TransferPool, Vec<TransferWorker>)> {
         let mut distinct = devices.to_vec();
         distinct.sort_unstable();
         distinct.dedup();
         let disks = devices.iter().map(|device| distinct.partition_point(|other| other < device));
         let disks: Vec<usize> = disks.collect();
         let writes = Arc::new(DurableWrites::new(disks.len()));
-        let (mut counters, mut desks) = (Vec::new(), Vec::new());
+        let mut inboxes = Vec::new();
+        let mut workers = Vec::new();
         for thread in 0..threads * distinct.len() {
             let is_here = |shard: &usize| disks[*shard] == thread / threads;
             let shards = (0..disks.len()).filter(is_here).collect();
-            let (bell, ear) = UnixStream::pair()?;
-            bell.set_nonblocking(true)?;
-            ear.set_nonblocking(true)?;
-            let work = Arc::new(Mutex::default());
-            counters.push(Counter { work: Arc::clone(&work), bell });
-            let reader = Reader::new(Arc::clone(&writes), shards, pause_max);
-            desks.push(Desk { work, ear, reader });
+            let (waker, wake_socket) = UnixStream::pair()?;
+            waker.set_nonblocking(true)?;
+            wake_socket.set_nonblocking(true)?;
+            let queue = Arc::new(Mutex::default());
+            inboxes.push(TransferInbox { queue: Arc::clone(&queue), waker });
+            let throttle = ReadThrottle::new(Arc::clone(&writes), shards, pause_max);
+            workers.push(TransferWorker { queue, wake_socket, throttle });
         }
-        Ok((Transfers { counters, threads, disks, writes }, desks))
+        Ok((TransferPool { inboxes, threads, disks, writes }, workers))
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.counters.is_empty()
+        self.inboxes.is_empty()
     }
 
-    /// Lends a range of a shard's log to a thread of its disk: to the one with the least work, and
-    /// among equals always to the same one for a connection, whose socket its CPU knows. A range
-    /// `behind` another one of its connection goes to the same thread as that. Returns the thread.
-    pub(crate) fn lend(&self, shard: u16, loan: Loan, behind: Option<usize>) -> usize {
+    /// Submits a job to the least loaded thread of the shard's disk. Ties always go to the same
+    /// thread for a connection, whose CPU has the socket cached. A job that follows another of its
+    /// connection goes to `same_thread`. Returns the thread.
+    pub(crate) fn submit(&self, shard: u16, job: TransferJob, same_thread: Option<usize>) -> usize {
         let first = self.disks[usize::from(shard)] * self.threads;
-        let preferred = loan.connection as usize % self.threads;
-        let in_turn = (preferred..self.threads).chain(0..preferred).map(|thread| first + thread);
-        let loans_of = |thread: &usize| lock(&self.counters[*thread].work).out;
-        let thread = behind.or_else(|| in_turn.min_by_key(loans_of)).unwrap_or(first);
-        let counter = &self.counters[thread];
+        let preferred = job.connection as usize % self.threads;
+        let candidates = (preferred..self.threads).chain(0..preferred).map(|thread| first + thread);
+        let load = |thread: &usize| lock(&self.inboxes[*thread].queue).in_flight;
+        let thread = same_thread.or_else(|| candidates.min_by_key(load)).unwrap_or(first);
+        let inbox = &self.inboxes[thread];
         {
-            let mut work = lock(&counter.work);
-            work.out += 1;
-            work.waiting.push(loan);
+            let mut queue = lock(&inbox.queue);
+            queue.in_flight += 1;
+            queue.waiting.push(job);
         }
-        counter.ring();
+        inbox.wake();
         thread
     }
 
-    /// Ends the threads. Loans that are still out do not come back.
-    pub(crate) fn end(&self) {
-        for counter in &self.counters {
-            lock(&counter.work).has_ended = true;
-            counter.ring();
+    /// Stops the threads. Jobs in flight do not return.
+    pub(crate) fn stop(&self) {
+        for inbox in &self.inboxes {
+            lock(&inbox.queue).is_stopped = true;
+            inbox.wake();
         }
     }
 }
 
-impl Counter {
-    fn ring(&self) {
-        // A bell that is full rings already.
-        let _ = (&self.bell).write(&[1]);
+impl TransferInbox {
+    fn wake(&self) {
+        // A full socket already has a wake-up pending.
+        let _ = (&self.waker).write(&[1]);
     }
 }
 
-/// A loan in progress.
+/// A transfer job that is being sent.
 #[derive(Debug)]
-struct Running {
-    loan: Loan,
+struct ActiveTransfer {
+    job: TransferJob,
     sent: usize,
-    begun: Instant,
-    progress: Instant,
+    started: Instant,
+    last_progress: Instant,
     is_ready: bool,
-    /// More loans of the same connection.
-    behind: VecDeque<Loan>,
+    /// Later jobs of the same connection.
+    queued: VecDeque<TransferJob>,
 }
 
-impl Desk {
-    /// Sends what is lent until [`Transfers::end`].
-    pub(crate) fn run(mut self, back: impl Fn(Returned)) {
-        let mut running: Vec<Running> = Vec::new();
+impl TransferWorker {
+    /// Runs jobs until [`TransferPool::stop`].
+    pub(crate) fn run(mut self, on_result: impl Fn(TransferResult)) {
+        let mut running: Vec<ActiveTransfer> = Vec::new();
         loop {
             {
-                let mut work = lock(&self.work);
-                if work.has_ended {
+                let mut queue = lock(&self.queue);
+                if queue.is_stopped {
                     return;
                 }
-                for loan in work.waiting.drain(..) {
-                    let whose = |loan: &Loan| (loan.executor, loan.connection);
-                    match running.iter_mut().find(|one| whose(&one.loan) == whose(&loan)) {
-                        Some(before) => before.behind.push_back(loan),
-                        None => running.push(Running::new(loan)),
+                for job in queue.waiting.drain(..) {
+                    let owner = |job: &TransferJob| (job.executor, job.connection);
+                    match running.iter_mut().find(|active| owner(&active.job) == owner(&job)) {
+                        Some(before) => before.queued.push_back(job),
+                        None => running.push(ActiveTransfer::new(job)),
                     }
                 }
             }
             let mut at = 0;
             while at < running.len() {
-                let Some(result) = running[at].step(&mut self.reader) else {
+                let Some(result) = running[at].step(&mut self.throttle) else {
                     at += 1;
                     continue;
                 };
-                let Running { loan, sent, mut behind, .. } = running.swap_remove(at);
-                if sent < loan.len() {
-                    loan.has_stopped.store(true, Ordering::Relaxed);
+                let ActiveTransfer { job, sent, mut queued, .. } = running.swap_remove(at);
+                if sent < job.len() {
+                    job.stopped.store(true, Ordering::Relaxed);
                 }
-                // The next loan begins at once, so that the executor's work causes no delay.
-                let next = behind.pop_front().map(Running::new);
-                running.extend(next.map(|next| Running { behind, ..next }));
-                lock(&self.work).out -= 1;
-                let (lent, sent_of_file) = (loan.len(), sent.saturating_sub(loan.head.len()));
-                let Loan { executor, connection, number, .. } = loan;
-                back(Returned { executor, connection, number, lent, sent, sent_of_file, result });
+                // The next job begins at once, so that the executor's work causes no delay.
+                let next = queued.pop_front().map(ActiveTransfer::new);
+                running.extend(next.map(|next| ActiveTransfer { queued, ..next }));
+                lock(&self.queue).in_flight -= 1;
+                let job_bytes = job.len();
+                let file_bytes_sent = sent.saturating_sub(job.head.len());
+                let TransferJob { executor, connection, id, .. } = job;
+                on_result(TransferResult {
+                    executor,
+                    connection,
+                    id,
+                    job_bytes,
+                    sent,
+                    file_bytes_sent,
+                    result,
+                });
             }
-            if running.is_empty() || running.iter().any(|one| !one.is_ready) {
+            if running.is_empty() || running.iter().any(|active| !active.is_ready) {
                 self.wait(&mut running);
             }
         }
     }
 
-    /// Waits for a socket that takes more, for a new loan, or for the next check of deadlines.
-    fn wait(&self, running: &mut [Running]) {
+    /// Waits for a writable socket, for a new job, or for the next check of deadlines.
+    fn wait(&self, running: &mut [ActiveTransfer]) {
         let mut fds = Vec::with_capacity(running.len() + 1);
-        fds.push(PollFd::new(&self.ear, PollFlags::IN));
-        for one in running.iter() {
-            fds.push(PollFd::new(&one.loan.socket, PollFlags::OUT));
+        fds.push(PollFd::new(&self.wake_socket, PollFlags::IN));
+        for active in running.iter() {
+            fds.push(PollFd::new(&active.job.socket, PollFlags::OUT));
         }
-        let limit = (!running.is_empty()).then_some(&LOOK);
-        let polled = rustix::event::poll(&mut fds, limit);
+        let timeout = (!running.is_empty()).then_some(&POLL_TIMEOUT);
+        let polled = rustix::event::poll(&mut fds, timeout);
         let is_ready: Vec<bool> = fds.iter().map(|fd| !fd.revents().is_empty()).collect();
         drop(fds);
         if let Err(error) = polled
@@ -271,80 +280,83 @@ impl Desk {
             // At worst memory is short. Then the sockets are tried one after another.
             tracing::warn!("transfer threads cannot wait for sockets: {error}");
             std::thread::park_timeout(Duration::from_millis(10));
-            return running.iter_mut().for_each(|one| one.is_ready = true);
+            return running.iter_mut().for_each(|active| active.is_ready = true);
         }
         if is_ready[0] {
-            let mut rings = [0; 256];
-            while matches!((&self.ear).read(&mut rings), Ok(bytes) if bytes == rings.len()) {}
+            let mut wake_ups = [0; 256];
+            while matches!((&self.wake_socket).read(&mut wake_ups), Ok(bytes) if bytes == wake_ups.len())
+            {
+            }
         }
-        for (one, is_ready) in running.iter_mut().zip(&is_ready[1..]) {
-            one.is_ready = *is_ready;
+        for (active, is_ready) in running.iter_mut().zip(&is_ready[1..]) {
+            active.is_ready = *is_ready;
         }
     }
 }
 
-impl Running {
-    fn new(loan: Loan) -> Running {
+impl ActiveTransfer {
+    fn new(job: TransferJob) -> ActiveTransfer {
         let now = Instant::now();
-        // Most sockets have room, so they are tried without asking first.
-        Running {
-            loan,
+        // Most sockets are writable, so they are tried without polling first.
+        ActiveTransfer {
+            job,
             sent: 0,
-            begun: now,
-            progress: now,
+            started: now,
+            last_progress: now,
             is_ready: true,
-            behind: VecDeque::new(),
+            queued: VecDeque::new(),
         }
     }
 
-    /// Sends a part of a loan. Returns how it ended, if it did.
-    fn step(&mut self, reader: &mut Reader) -> Option<io::Result<End>> {
-        if self.sent == 0 && self.loan.has_stopped.load(Ordering::Relaxed) {
-            return Some(Ok(End::Full));
+    /// Sends a part of a job. Returns how it ended, if it did.
+    fn step(&mut self, throttle: &mut ReadThrottle) -> Option<io::Result<TransferStatus>> {
+        if self.sent == 0 && self.job.stopped.load(Ordering::Relaxed) {
+            return Some(Ok(TransferStatus::SocketFull));
         }
-        // Checked before sending, because a slow disk does not mean that the socket takes nothing.
+        // Checked before sending, because a slow disk does not mean that the socket is stalled.
         let now = Instant::now();
         if self.is_ready {
-            match self.send(reader) {
+            match self.send(throttle) {
                 Ok(0) => self.is_ready = false,
                 Ok(bytes) => {
                     self.sent += bytes;
-                    self.progress = Instant::now();
-                    if self.sent == self.loan.len() {
-                        return Some(Ok(End::Sent));
+                    self.last_progress = Instant::now();
+                    if self.sent == self.job.len() {
+                        return Some(Ok(TransferStatus::Sent));
                     }
                 }
                 Err(error) => return Some(Err(error)),
             }
         }
-        if now.duration_since(self.progress) >= STALL {
-            return Some(Ok(End::Full));
+        if now.duration_since(self.last_progress) >= STALL_TIMEOUT {
+            return Some(Ok(TransferStatus::SocketFull));
         }
-        (self.sent > 0 && now.duration_since(self.begun) > LOAN_TIME).then_some(Ok(End::Sent))
+        (self.sent > 0 && now.duration_since(self.started) > JOB_TIME_MAX)
+            .then_some(Ok(TransferStatus::Sent))
     }
 
-    /// Sends what the socket takes at once, when durable writes permit it. Rust programs ignore
-    /// SIGPIPE.
-    fn send(&self, reader: &mut Reader) -> io::Result<usize> {
-        let Some(sent) = self.sent.checked_sub(self.loan.head.len()) else {
+    /// Sends what the socket accepts without blocking, when durable writes permit it. Rust programs
+    /// ignore SIGPIPE.
+    fn send(&self, throttle: &mut ReadThrottle) -> io::Result<usize> {
+        let Some(sent) = self.sent.checked_sub(self.job.head.len()) else {
             let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL | SendFlags::MORE;
-            return match rustix::net::send(&self.loan.socket, &self.loan.head[self.sent..], flags) {
+            return match rustix::net::send(&self.job.socket, &self.job.head[self.sent..], flags) {
                 Err(Errno::WOULDBLOCK | Errno::INTR) => Ok(0),
                 sent => Ok(sent?),
             };
         };
-        let file = self.loan.file.file()?;
-        let mut at = self.loan.at + sent as u64;
-        let bytes = (self.loan.bytes - sent).min(ROUND_BYTES);
-        reader.give_way();
-        let begun = Instant::now();
-        match rustix::fs::sendfile(&self.loan.socket, file, Some(&mut at), bytes) {
+        let file = self.job.file.file()?;
+        let mut at = self.job.offset + sent as u64;
+        let bytes = (self.job.bytes - sent).min(ROUND_BYTES);
+        throttle.yield_to_writes();
+        let started = Instant::now();
+        match rustix::fs::sendfile(&self.job.socket, file, Some(&mut at), bytes) {
             Ok(0) => Err(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
                 "the segment ends before the range does",
             )),
             Ok(sent) => {
-                reader.has_read(begun.elapsed());
+                throttle.record_read(started.elapsed());
                 Ok(sent)
             }
             Err(Errno::WOULDBLOCK | Errno::INTR) => Ok(0),
@@ -360,17 +372,17 @@ mod tests {
     use std::sync::mpsc::{Receiver, channel};
     use std::thread::JoinHandle;
 
-    fn started() -> (Transfers, Receiver<Returned>, JoinHandle<()>) {
-        let (transfers, mut desks) = Transfers::new(1, Duration::ZERO, &[7]).unwrap();
+    fn start_pool() -> (TransferPool, Receiver<TransferResult>, JoinHandle<()>) {
+        let (transfers, mut workers) = TransferPool::new(1, Duration::ZERO, &[7]).unwrap();
         let (sender, returned) = channel();
-        let desk = desks.pop().unwrap();
+        let worker = workers.pop().unwrap();
         let thread = std::thread::spawn(move || {
-            desk.run(|back| sender.send(back).unwrap());
+            worker.run(|done| sender.send(done).unwrap());
         });
         (transfers, returned, thread)
     }
 
-    fn pair() -> (OwnedFd, TcpStream) {
+    fn socket_pair() -> (OwnedFd, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (server, _) = listener.accept().unwrap();
@@ -378,152 +390,169 @@ mod tests {
         (server.into(), client)
     }
 
-    fn file(bytes: usize) -> (tempfile::NamedTempFile, Arc<Buffered>, Vec<u8>) {
+    fn file(bytes: usize) -> (tempfile::NamedTempFile, Arc<TransferFile>, Vec<u8>) {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         let content: Vec<u8> = (0..bytes).map(|at| (at / 13) as u8).collect();
         file.write_all(&content).unwrap();
-        let buffered = Arc::new(Buffered::new(file.path().to_owned()));
+        let buffered = Arc::new(TransferFile::new(file.path().to_owned()));
         (file, buffered, content)
     }
 
     #[test]
-    fn ranges_arrive_as_they_are_beside_a_socket_that_takes_nothing() {
-        let (transfers, returned, thread) = started();
+    fn ranges_arrive_intact_despite_another_stalled_socket() {
+        let (transfers, returned, thread) = start_pool();
         let (_file, buffered, content) = file(4 << 20);
-        let (stuck, _silent) = pair();
-        let (socket, mut client) = pair();
-        let loan = |number, socket: &OwnedFd, at, bytes| Loan {
+        let (stuck, _silent) = socket_pair();
+        let (socket, mut client) = socket_pair();
+        let job = |number, socket: &OwnedFd, at, bytes| TransferJob {
             executor: 1,
-            number,
-            at,
-            ..loan_of(number, socket, &buffered, bytes)
+            id: number,
+            offset: at,
+            ..new_job(number, socket, &buffered, bytes)
         };
         // More than loopback accepts at once.
         for number in 100..116 {
-            transfers.lend(0, loan(number, &stuck, 0, LOAN_BYTES_MAX), None);
+            transfers.submit(0, job(number, &stuck, 0, TRANSFER_JOB_BYTES_MAX), None);
         }
         let reader = std::thread::spawn(move || {
             let mut got = vec![0; 3 << 20];
             client.read_exact(&mut got).unwrap();
             got
         });
-        let (mut at, end) = (8, 8 + (3 << 20));
+        let mut at = 8;
+        let end = 8 + (3 << 20);
         while at < end {
-            let bytes = (end - at).min(LOAN_BYTES_MAX);
-            transfers.lend(0, loan(7, &socket, at as u64, bytes), None);
-            let back = loop {
-                let back = returned.recv_timeout(Duration::from_secs(20)).unwrap();
-                if back.number == 7 {
-                    break back;
+            let bytes = (end - at).min(TRANSFER_JOB_BYTES_MAX);
+            transfers.submit(0, job(7, &socket, at as u64, bytes), None);
+            let done = loop {
+                let done = returned.recv_timeout(Duration::from_secs(20)).unwrap();
+                if done.id == 7 {
+                    break done;
                 }
             };
-            back.result.unwrap();
-            assert!(back.executor == 1 && back.connection == 7 && back.sent > 0);
-            at += back.sent;
+            done.result.unwrap();
+            assert!(done.executor == 1 && done.connection == 7 && done.sent > 0);
+            at += done.sent;
         }
         assert!(reader.join().unwrap() == content[8..end]);
-        transfers.end();
+        transfers.stop();
         thread.join().unwrap();
     }
 
-    fn loan_of(connection: u64, socket: &OwnedFd, file: &Arc<Buffered>, bytes: usize) -> Loan {
-        Loan {
+    fn new_job(
+        connection: u64,
+        socket: &OwnedFd,
+        file: &Arc<TransferFile>,
+        bytes: usize,
+    ) -> TransferJob {
+        TransferJob {
             executor: 0,
             connection,
-            number: 0,
+            id: 0,
             socket: socket.try_clone().unwrap(),
             head: Vec::new(),
             file: Arc::clone(file),
-            at: 0,
+            offset: 0,
             bytes,
-            has_stopped: Arc::default(),
+            stopped: Arc::default(),
         }
     }
 
     #[test]
-    fn loans_of_a_connection_follow_each_other_or_come_back() {
-        let (transfers, returned, thread) = started();
+    fn jobs_of_a_connection_are_sent_in_order_or_returned() {
+        let (transfers, returned, thread) = start_pool();
         let (_file, buffered, content) = file(4 << 20);
-        let (socket, mut client) = pair();
-        let lend = |number, has_stopped: &Arc<AtomicBool>| {
-            let (head, has_stopped) = (vec![number as u8; 50], Arc::clone(has_stopped));
-            let loan = loan_of(3, &socket, &buffered, 4 << 20);
-            transfers.lend(0, Loan { number, head, has_stopped, ..loan }, Some(0));
+        let (socket, mut client) = socket_pair();
+        let submit = |number, stopped: &Arc<AtomicBool>| {
+            let head = vec![number as u8; 50];
+            let stopped = Arc::clone(stopped);
+            let job = new_job(3, &socket, &buffered, 4 << 20);
+            transfers.submit(0, TransferJob { id: number, head, stopped, ..job }, Some(0));
             50 + (4 << 20)
         };
-        let has_stopped = Arc::default();
+        let stopped = Arc::default();
         let reader = std::thread::spawn(move || {
             let mut got = vec![0; 3 * (50 + (4 << 20))];
             client.read_exact(&mut got).unwrap();
             (got, client)
         });
-        let lent: Vec<usize> = (0..3).map(|number| lend(number, &has_stopped)).collect();
-        for (number, lent) in lent.into_iter().enumerate() {
-            let back = returned.recv_timeout(Duration::from_secs(20)).unwrap();
-            assert_eq!((back.number, back.sent, back.lent), (number as u64, lent, lent));
-            assert_eq!((back.sent_of_file, back.result.unwrap()), (4 << 20, End::Sent));
+        let size: Vec<usize> = (0..3).map(|number| submit(number, &stopped)).collect();
+        for (number, size) in size.into_iter().enumerate() {
+            let done = returned.recv_timeout(Duration::from_secs(20)).unwrap();
+            assert_eq!((done.id, done.sent, done.job_bytes), (number as u64, size, size));
+            assert_eq!(
+                (done.file_bytes_sent, done.result.unwrap()),
+                (4 << 20, TransferStatus::Sent)
+            );
         }
         let (got, _client) = reader.join().unwrap();
-        for (number, answer) in got.chunks_exact(50 + (4 << 20)).enumerate() {
-            assert!(answer[..50] == [number as u8; 50] && answer[50..] == content);
+        for (number, response) in got.chunks_exact(50 + (4 << 20)).enumerate() {
+            assert!(response[..50] == [number as u8; 50] && response[50..] == content);
         }
-        // Nobody reads any more. The first loan that does not fit stops those after it.
+        // Nobody reads any more. The first job that does not fit stops those after it.
         let mut sent = (0..3).map(|number| {
-            lend(number, &has_stopped);
-            lend(number + 10, &has_stopped);
-            let back = || returned.recv_timeout(Duration::from_secs(20)).unwrap();
-            (back(), back())
+            submit(number, &stopped);
+            submit(number + 10, &stopped);
+            let done = || returned.recv_timeout(Duration::from_secs(20)).unwrap();
+            (done(), done())
         });
-        let (first, second) = sent.find(|(first, _)| first.sent < first.lent).unwrap();
-        assert_eq!((second.sent, second.result.unwrap()), (0, End::Full));
-        assert!(first.result.unwrap() == End::Full && has_stopped.load(Ordering::Relaxed));
-        transfers.end();
+        let (first, second) = sent.find(|(first, _)| first.sent < first.job_bytes).unwrap();
+        assert_eq!((second.sent, second.result.unwrap()), (0, TransferStatus::SocketFull));
+        assert!(
+            first.result.unwrap() == TransferStatus::SocketFull && stopped.load(Ordering::Relaxed)
+        );
+        transfers.stop();
         thread.join().unwrap();
     }
 
     #[test]
     fn each_disk_has_threads_of_its_own() {
-        let (transfers, desks) = Transfers::new(2, Duration::ZERO, &[70, 50, 70]).unwrap();
-        assert_eq!((desks.len(), &transfers.disks[..]), (4, &[1, 0, 1][..]));
+        let (transfers, workers) = TransferPool::new(2, Duration::ZERO, &[70, 50, 70]).unwrap();
+        assert_eq!((workers.len(), &transfers.disks[..]), (4, &[1, 0, 1][..]));
         let (_file, file, _) = file(4096);
-        let lend = |shard, connection| {
-            transfers.lend(shard, loan_of(connection, &pair().0, &file, 1), None);
+        let submit = |shard, connection| {
+            transfers.submit(shard, new_job(connection, &socket_pair().0, &file, 1), None);
         };
-        let lent = || desks.iter().map(|desk| lock(&desk.work).waiting.len()).collect::<Vec<_>>();
-        lend(1, 5);
-        assert_eq!(lent(), [0, 1, 0, 0]);
+        let queued =
+            || workers.iter().map(|worker| lock(&worker.queue).waiting.len()).collect::<Vec<_>>();
+        submit(1, 5);
+        assert_eq!(queued(), [0, 1, 0, 0]);
         for _ in 0..3 {
-            lend(0, 5);
-            *lock(&desks[3].work) = Work::default();
+            submit(0, 5);
+            *lock(&workers[3].queue) = TransferQueue::default();
         }
-        assert_eq!(lent(), [0, 1, 0, 0], "one connection's go to one thread");
-        lend(0, 5);
-        lend(2, 5);
-        lend(2, 5);
-        assert_eq!(lent(), [0, 1, 1, 2], "while that one has no more to do than others");
+        assert_eq!(queued(), [0, 1, 0, 0], "one connection's go to one thread");
+        submit(0, 5);
+        submit(2, 5);
+        submit(2, 5);
+        assert_eq!(queued(), [0, 1, 1, 2], "while that one has no more to do than others");
     }
 
     #[test]
-    fn what_cannot_be_sent_comes_back_as_failed() {
-        let (transfers, returned, thread) = started();
-        let (held, buffered, _) = file(1 << 20);
-        let lend = |socket: &OwnedFd, file: &Arc<Buffered>, at| {
-            transfers.lend(0, Loan { at, ..loan_of(0, socket, file, 1 << 20) }, None);
-            let back = returned.recv_timeout(Duration::from_secs(20)).unwrap();
-            back.result.map_err(|error| error.kind())
+    fn a_job_that_cannot_be_sent_returns_an_error() {
+        let (transfers, returned, thread) = start_pool();
+        let (temp_file, buffered, _) = file(1 << 20);
+        let submit = |socket: &OwnedFd, file: &Arc<TransferFile>, at| {
+            transfers.submit(
+                0,
+                TransferJob { offset: at, ..new_job(0, socket, file, 1 << 20) },
+                None,
+            );
+            let done = returned.recv_timeout(Duration::from_secs(20)).unwrap();
+            done.result.map_err(|error| error.kind())
         };
-        let (socket, client) = pair();
-        assert_eq!(lend(&socket, &buffered, 1 << 20), Err(io::ErrorKind::UnexpectedEof));
-        let gone = Arc::new(Buffered::new(held.path().with_extension("gone")));
-        assert_eq!(lend(&socket, &gone, 0), Err(io::ErrorKind::NotFound));
-        // A connection that took nothing can continue when it takes bytes again.
-        assert!((0..64).any(|_| lend(&socket, &buffered, 0) == Ok(End::Full)));
+        let (socket, client) = socket_pair();
+        assert_eq!(submit(&socket, &buffered, 1 << 20), Err(io::ErrorKind::UnexpectedEof));
+        let gone = Arc::new(TransferFile::new(temp_file.path().with_extension("gone")));
+        assert_eq!(submit(&socket, &gone, 0), Err(io::ErrorKind::NotFound));
+        // A stalled socket is no error: its connection can continue later.
+        assert!((0..64).any(|_| submit(&socket, &buffered, 0) == Ok(TransferStatus::SocketFull)));
         drop(client);
-        let (socket, client) = pair();
+        let (socket, client) = socket_pair();
         drop(client);
-        let cut = (0..64).find_map(|_| lend(&socket, &buffered, 0).err()).unwrap();
+        let cut = (0..64).find_map(|_| submit(&socket, &buffered, 0).err()).unwrap();
         assert!([io::ErrorKind::BrokenPipe, io::ErrorKind::ConnectionReset].contains(&cut));
-        transfers.end();
+        transfers.stop();
         thread.join().unwrap();
     }
 }

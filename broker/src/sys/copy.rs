@@ -1,52 +1,55 @@
 //! Copies into blocks of the log without reading them first.
 //!
 //! A block was last used some 64 MiB of log ago, so it lies in no cache. An ordinary store first
-//! fetches the line that it is about to overwrite, and evicts lines that are still needed. Stores
-//! past the caches do neither. On CPUs where these are slow, ordinary stores go to lines that were
-//! fetched before ([`ahead`]). `docs/internals/tuning.md` has the measurements for this folder.
+//! fetches the line that it is about to overwrite, and evicts lines that are still needed.
+//! Non-temporal stores do neither. On CPUs where these are slow, ordinary stores go to lines that
+//! were prefetched ([`prefetch`]). `docs/internals/tuning.md` has the measurements for this module.
 //!
 //! Invariant: other CPUs and the device see these bytes only after [`end_copies_past_caches`]. This
 //! thread always sees them.
 
 #[cfg(target_arch = "x86_64")]
-mod ahead;
+mod crc;
 #[cfg(target_arch = "x86_64")]
 mod folded;
 #[cfg(target_arch = "x86_64")]
 mod header;
 #[cfg(target_arch = "x86_64")]
-mod sum;
+mod prefetch;
 
-use ringmq_core::Stamp;
+#[cfg(target_arch = "x86_64")]
+use crc::crc32;
+use ringmq_core::AppendStamp;
 #[cfg(not(target_arch = "x86_64"))]
 use ringmq_schema::checksum::crc32;
 use ringmq_schema::record::{HEADER_BYTES, RecordHeader};
 use ringmq_schema::zerocopy::{FromBytes as _, IntoBytes as _};
-#[cfg(target_arch = "x86_64")]
-use sum::crc32;
 
-/// Copies `from` to `to`, which have the same length.
+/// Copies `from` to `to`, which have the same length, with non-temporal stores where they are
+/// faster.
 #[cfg(target_arch = "x86_64")]
 pub(crate) fn copy_past_caches(to: &mut [u8], from: &[u8]) {
-    if *ahead::IS_FASTER { to.copy_from_slice(from) } else { stream(to, from) }
+    if *prefetch::IS_FASTER { to.copy_from_slice(from) } else { copy_non_temporal(to, from) }
 }
 
 #[cfg(target_arch = "x86_64")]
-fn stream(to: &mut [u8], from: &[u8]) {
+fn copy_non_temporal(to: &mut [u8], from: &[u8]) {
     use std::arch::x86_64::{__m128i, _mm_loadu_si128, _mm_stream_si64, _mm_stream_si128};
     /// Bytes of a word and of a vector.
     const WORD: usize = 8;
     const VECTOR: usize = 16;
     assert_eq!(to.len(), from.len(), "a copy is as long as what is copied");
-    // Up to an aligned vector, which is at most a word away, because records are aligned to words.
+    // The head reaches up to an aligned vector, which is at most a word away, because records are
+    // aligned to words.
     let head = to.as_ptr().align_offset(VECTOR).min(to.len());
     if !head.is_multiple_of(WORD) || !to.len().is_multiple_of(WORD) {
         return to.copy_from_slice(from);
     }
-    let ((to_head, to), (from_head, from)) = (to.split_at_mut(head), from.split_at(head));
+    let (to_head, to) = to.split_at_mut(head);
+    let (from_head, from) = from.split_at(head);
     let tail = to.len() % VECTOR;
-    let ((to, to_tail), (from, from_tail)) =
-        (to.split_at_mut(to.len() - tail), from.split_at(from.len() - tail));
+    let (to, to_tail) = to.split_at_mut(to.len() - tail);
+    let (from, from_tail) = from.split_at(from.len() - tail);
     let words = [(to_head, from_head), (to_tail, from_tail)];
     let [before, behind] = words.map(|(to, from)| (to.as_mut_ptr(), from));
     let word = |(to, from): (*mut u8, &[u8])| {
@@ -70,7 +73,7 @@ fn stream(to: &mut [u8], from: &[u8]) {
 /// Copies a record, with `stamp` and the checksum in its header. Returns the CRC-32 of its payload.
 ///
 /// Panics if `record` is not one whole record, or `to` is shorter.
-pub(crate) fn copy_record(to: &mut [u8], record: &[u8], stamp: &Stamp) -> u32 {
+pub(crate) fn copy_record(to: &mut [u8], record: &[u8], stamp: &AppendStamp) -> u32 {
     let (to_header, to_payload) =
         to.split_first_chunk_mut::<HEADER_BYTES>().expect("there is room for a header");
     let (from, payload) = record.split_first_chunk().expect("a record begins with its header");
@@ -85,27 +88,28 @@ pub(crate) fn copy_record(to: &mut [u8], record: &[u8], stamp: &Stamp) -> u32 {
         header.seal();
         copy_past_caches(to_header, header.as_bytes());
     }
-    copy_summed(to_payload, payload, header.payload_bytes.get() as usize)
+    copy_with_crc(to_payload, payload, header.payload_bytes.get() as usize)
 }
 
-/// Does the same as [`copy_past_caches`], and returns the CRC-32 of the first `summed` bytes.
+/// Does the same as [`copy_past_caches`], and returns the CRC-32 of the first `crc_bytes` bytes.
 ///
-/// The copy waits for memory and the sum for the CPU, so both together take little longer than one.
-fn copy_summed(to: &mut [u8], from: &[u8], summed: usize) -> u32 {
+/// The copy waits for memory and the checksum for the CPU, so both together take little longer than
+/// one.
+fn copy_with_crc(to: &mut [u8], from: &[u8], crc_bytes: usize) -> u32 {
     #[cfg(target_arch = "x86_64")]
-    if let Some(sum) = folded::copy_summed(to, from, summed) {
-        return sum;
+    if let Some(checksum) = folded::copy_with_crc(to, from, crc_bytes) {
+        return checksum;
     }
-    let sum = crc32(&from[..summed]);
+    let checksum = crc32(&from[..crc_bytes]);
     copy_past_caches(to, from);
     #[cfg(target_arch = "x86_64")]
-    if *ahead::IS_FASTER {
-        ahead::fetch_behind(to);
+    if *prefetch::IS_FASTER {
+        prefetch::prefetch_after(to);
     }
-    sum
+    checksum
 }
 
-/// Makes these copies visible to other CPUs and the device.
+/// Makes earlier non-temporal copies visible to other CPUs and the device.
 #[cfg(target_arch = "x86_64")]
 pub(crate) fn end_copies_past_caches() {
     // SAFETY: a fence touches no memory; SSE is part of every x86-64.
@@ -126,7 +130,7 @@ pub(crate) fn end_copies_past_caches() {}
 mod tests {
     use super::*;
     use ringmq_schema::checksum::crc32;
-    use ringmq_schema::record::{Kind, record_bytes};
+    use ringmq_schema::record::{RecordKind, record_bytes};
 
     #[cfg(target_arch = "x86_64")]
     #[test]
@@ -134,7 +138,7 @@ mod tests {
         let from: Vec<u8> = (0..300u32).map(|at| (at * 7) as u8 | 1).collect();
         for (at, bytes) in (0..40).flat_map(|at| (0..200).map(move |bytes| (at, bytes))) {
             let mut to = vec![0; 300];
-            stream(&mut to[at..at + bytes], &from[..bytes]);
+            copy_non_temporal(&mut to[at..at + bytes], &from[..bytes]);
             end_copies_past_caches();
             assert!(to[at..at + bytes] == from[..bytes], "{bytes} at {at}");
             assert!(to[..at].iter().chain(&to[at + bytes..]).all(|byte| *byte == 0));
@@ -142,11 +146,15 @@ mod tests {
     }
 
     #[test]
-    fn a_record_is_stamped_and_sealed_on_its_way() {
-        let stamp =
-            Stamp { epoch: !7, offset: 1 << 63 | 5, position: 0x0123_4567_89ab_cdef, store_ms: -2 };
+    fn a_record_is_stamped_and_sealed_while_it_is_copied() {
+        let stamp = AppendStamp {
+            epoch: !7,
+            offset: 1 << 63 | 5,
+            position: 0x0123_4567_89ab_cdef,
+            store_ms: -2,
+        };
         for payload_bytes in [0, 1, 40, 1030] {
-            let mut header = RecordHeader::new(Kind::Message, payload_bytes);
+            let mut header = RecordHeader::new(RecordKind::Message, payload_bytes);
             let mut record: Vec<u8> =
                 (0..record_bytes(payload_bytes)).map(|at| (at * 11) as u8 | 1).collect();
             for (at, byte) in header.as_mut_bytes().iter_mut().enumerate().skip(20) {
@@ -159,9 +167,9 @@ mod tests {
             let mut to = vec![0u64; record.len() / 8 + 3];
             for at in [8, 16] {
                 let to = &mut to.as_mut_bytes()[at..at + record.len()];
-                let sum = copy_record(to, &record, &stamp);
+                let checksum = copy_record(to, &record, &stamp);
                 end_copies_past_caches();
-                assert_eq!(sum, crc32(&record[HEADER_BYTES..][..payload_bytes]));
+                assert_eq!(checksum, crc32(&record[HEADER_BYTES..][..payload_bytes]));
                 assert_eq!(to[..HEADER_BYTES], *header.as_bytes());
                 assert!(to[HEADER_BYTES..] == record[HEADER_BYTES..]);
             }
@@ -169,16 +177,16 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_summed_as_it_would_be_alone() {
+    fn the_checksum_of_a_copy_equals_the_plain_crc() {
         let from: Vec<u8> = (0..9000u32).map(|at| ((at * at) >> 5) as u8 | 1).collect();
         let lengths = (0..40).chain(240..420).chain([1000, 1024, 4096, 8888]);
         for (at, bytes) in lengths.flat_map(|bytes| (0..40).map(move |at| (at, bytes))) {
             let from = &from[at..at + bytes];
             let mut to = vec![0; 9000];
-            for summed in [bytes, bytes.saturating_sub(7)] {
-                let sum = copy_summed(&mut to[at..at + bytes], from, summed);
+            for crc_bytes in [bytes, bytes.saturating_sub(7)] {
+                let checksum = copy_with_crc(&mut to[at..at + bytes], from, crc_bytes);
                 end_copies_past_caches();
-                assert_eq!(sum, crc32(&from[..summed]), "{summed} of {bytes} at {at}");
+                assert_eq!(checksum, crc32(&from[..crc_bytes]), "{crc_bytes} of {bytes} at {at}");
                 assert!(to[at..at + bytes] == *from, "{bytes} at {at}");
                 assert!(to[..at].iter().chain(&to[at + bytes..]).all(|byte| *byte == 0));
             }

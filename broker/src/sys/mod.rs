@@ -1,5 +1,5 @@
 //! System calls, descriptors and instructions that no safe crate offers. Of the servers' code, only
-//! this folder and `ringmq-blocks` are `unsafe`.
+//! this module and `ringmq-blocks` are `unsafe`.
 //!
 //! Invariant: each `unsafe` block is one operation, with the reason why it is sound beside it.
 #![allow(unsafe_code)]
@@ -12,7 +12,7 @@ use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::path::Path;
 
-/// Tries whether this process may make an io_uring, with the smallest possible ring.
+/// Tests whether this process may create an io_uring, with the smallest possible ring.
 pub(crate) fn probe_io_uring() -> io::Result<()> {
     // `struct io_uring_params` is 120 bytes of plain numbers; zero asks for the defaults.
     let mut params = [0u64; 15];
@@ -40,8 +40,8 @@ pub(crate) fn direct_io_alignment(path: &Path) -> io::Result<Option<(u32, u32)>>
     if code != 0 {
         return Err(io::Error::last_os_error());
     }
-    let says = found.stx_mask & libc::STATX_DIOALIGN != 0;
-    Ok(says.then_some((found.stx_dio_mem_align, found.stx_dio_offset_align)))
+    let is_reported = found.stx_mask & libc::STATX_DIOALIGN != 0;
+    Ok(is_reported.then_some((found.stx_dio_mem_align, found.stx_dio_offset_align)))
 }
 
 /// Makes the allocator keep freed buffers of requests instead of returning them to the system: each
@@ -89,13 +89,13 @@ pub(crate) fn blocks_read_by_thread() -> u64 {
 
 /// Waits for SIGTERM and SIGINT.
 #[derive(Debug)]
-pub struct Signals {
+pub struct ShutdownSignals {
     set: libc::sigset_t,
 }
 
-impl Signals {
-    /// Blocks them for this thread and for those that it starts later.
-    pub fn block() -> io::Result<Signals> {
+impl ShutdownSignals {
+    /// Blocks SIGTERM and SIGINT for this thread and for those that it starts later.
+    pub fn block() -> io::Result<ShutdownSignals> {
         // SAFETY: a signal set is plain bits, for which zero is a value; `sigemptyset` sets them.
         let mut set: libc::sigset_t = unsafe { std::mem::zeroed() };
         // SAFETY: `set` is valid for the calls, which only write to it.
@@ -106,12 +106,12 @@ impl Signals {
         }
         // SAFETY: `set` is initialised, the old mask is not asked for.
         match unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, &set, std::ptr::null_mut()) } {
-            0 => Ok(Signals { set }),
+            0 => Ok(ShutdownSignals { set }),
             code => Err(io::Error::from_raw_os_error(code)),
         }
     }
 
-    /// Waits for one of them. Returns its name.
+    /// Waits for SIGTERM or SIGINT. Returns the signal's name.
     pub fn wait(&self) -> io::Result<&'static str> {
         let mut signal = 0;
         // SAFETY: both pointers are to values of ours that outlive the call.

@@ -23,10 +23,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// A whole answer.
-pub struct Answer(Vec<u8>);
+/// A complete response frame.
+pub struct RawResponse(Vec<u8>);
 
-impl Answer {
+impl RawResponse {
     pub fn frame(&self) -> Frame<'_> {
         frame::parse(&self.0, u32::MAX).unwrap().unwrap()
     }
@@ -35,63 +35,63 @@ impl Answer {
         self.frame().header.status()
     }
 
-    pub fn refusal(&self) -> String {
+    pub fn error_text(&self) -> String {
         let frame = self.frame();
-        let refusal = frame::read_table::<Refusal<'_>>(frame.table).unwrap();
-        format!("{}: {}", self.status(), refusal.message().unwrap_or_default())
+        let error = frame::read_table::<Refusal<'_>>(frame.table).unwrap();
+        format!("{}: {}", self.status(), error.message().unwrap_or_default())
     }
 
-    pub fn ok(self) -> Answer {
-        assert_eq!(self.status(), Status::Ok, "{}", self.refusal());
+    pub fn expect_ok(self) -> RawResponse {
+        assert_eq!(self.status(), Status::Ok, "{}", self.error_text());
         self
     }
 }
 
-/// A connection.
-pub struct Wire {
+/// A blocking connection to a broker that sends and receives raw frames.
+pub struct RawConnection {
     pub stream: TcpStream,
     frames: FrameBuilder,
-    next: u64,
+    next_correlation: u64,
 }
 
-impl Wire {
+impl RawConnection {
     /// Connects without sending anything.
-    pub fn silent(address: &str) -> Wire {
+    pub fn connect_without_hello(address: &str) -> RawConnection {
         let stream = TcpStream::connect(address).unwrap();
         stream.set_nodelay(true).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-        Wire { stream, frames: FrameBuilder::new(), next: 1 }
+        RawConnection { stream, frames: FrameBuilder::new(), next_correlation: 1 }
     }
 
-    /// Connects and says `Hello` for a shard.
-    pub fn connect(address: &str, shard: u16) -> Wire {
-        let mut wire = Wire::silent(address);
-        wire.hello(shard).ok();
+    /// Connects and sends `Hello` for a shard.
+    pub fn connect(address: &str, shard: u16) -> RawConnection {
+        let mut wire = RawConnection::connect_without_hello(address);
+        wire.hello(shard).expect_ok();
         wire
     }
 
-    pub fn hello(&mut self, shard: u16) -> Answer {
+    pub fn hello(&mut self, shard: u16) -> RawResponse {
         self.request(Opcode::Hello, ANY_SHARD, &[], |fbb| {
             let client = Some(fbb.create_string("test"));
             Hello::create(fbb, &HelloArgs { version: 1, shard, client, ..Default::default() })
         })
     }
 
-    /// Sends a request and waits for its answer.
+    /// Sends a request and waits for its response.
     pub fn request<T>(
         &mut self,
         opcode: Opcode,
         shard: u16,
         run: &[u8],
         build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
-    ) -> Answer {
+    ) -> RawResponse {
         let sent = self.send(opcode, shard, run, build);
-        let answer = self.receive().expect("the broker answers");
-        assert_eq!(answer.frame().header.correlation.get(), sent);
-        answer
+        let response = self.receive().expect("the broker answers");
+        assert_eq!(response.frame().header.correlation.get(), sent);
+        response
     }
 
-    /// Sends a request. Returns its correlation.
+    /// Sends a request. Returns its correlation id.
     pub fn send<T>(
         &mut self,
         opcode: Opcode,
@@ -100,21 +100,21 @@ impl Wire {
         build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
     ) -> u64 {
         let mut out = Vec::new();
-        let correlation = self.next;
-        self.next += 1;
+        let correlation = self.next_correlation;
+        self.next_correlation += 1;
         self.frames.request(&mut out, opcode, shard, correlation, run, build);
         self.stream.write_all(&out).unwrap();
         correlation
     }
 
     /// Returns the next frame, or `None` if the connection has ended.
-    pub fn receive(&mut self) -> Option<Answer> {
+    pub fn receive(&mut self) -> Option<RawResponse> {
         let mut bytes = vec![0; HEADER_BYTES];
         self.stream.read_exact(&mut bytes).ok()?;
         let header = frame::parse_header(&bytes, u32::MAX).unwrap().unwrap();
         bytes.resize(header.length.get() as usize, 0);
         self.stream.read_exact(&mut bytes[HEADER_BYTES..]).ok()?;
-        Some(Answer(bytes))
+        Some(RawResponse(bytes))
     }
 
     /// Whether the broker closes the connection.
@@ -122,28 +122,29 @@ impl Wire {
         self.receive().is_none()
     }
 
-    /// Makes a topic. Returns its id.
+    /// Creates a topic. Returns its id.
     pub fn create_topic(&mut self, name: &str, queues: u32) -> u32 {
-        let answer = self.request(Opcode::CreateTopic, ANY_SHARD, &[], |fbb| {
+        let response = self.request(Opcode::CreateTopic, ANY_SHARD, &[], |fbb| {
             let name = Some(fbb.create_string(name));
-            let (read_queues, write_queues) = (queues, queues);
+            let read_queues = queues;
+            let write_queues = queues;
             let args = TopicArgs { name, read_queues, write_queues, ..TopicArgs::default() };
             let topic = Some(Topic::create(fbb, &args));
             CreateTopic::create(fbb, &CreateTopicArgs { topic })
         });
-        let answer = answer.ok();
-        let table = frame::read_table::<TopicAnswer<'_>>(answer.frame().table).unwrap();
+        let response = response.expect_ok();
+        let table = frame::read_table::<TopicAnswer<'_>>(response.frame().table).unwrap();
         table.topic().unwrap().id()
     }
 
-    /// Makes a consumer group that stands at the start of the topic's first queue, on shard 0.
+    /// Creates a consumer group and commits offset 0 for the topic's first queue, on shard 0.
     pub fn subscribe(&mut self, name: &str, topic: u32) {
-        let answer = self.request(Opcode::CreateGroup, ANY_SHARD, &[], |fbb| {
+        let response = self.request(Opcode::CreateGroup, ANY_SHARD, &[], |fbb| {
             let name = Some(fbb.create_string(name));
             CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None })
         });
-        let answer = answer.ok();
-        let table = frame::read_table::<GroupAnswer<'_>>(answer.frame().table).unwrap();
+        let response = response.expect_ok();
+        let table = frame::read_table::<GroupAnswer<'_>>(response.frame().table).unwrap();
         let group = table.group().unwrap().id();
         let committed = self.request(Opcode::CommitOffsets, 0, &[], |fbb| {
             let entries = Some(fbb.create_vector(&[CommitEntry::new(topic, 0, 0, 0, 0, 0)]));
@@ -151,10 +152,10 @@ impl Wire {
             let args = CommitOffsetsArgs { group, member, entries, ..Default::default() };
             CommitOffsets::create(fbb, &args)
         });
-        committed.ok();
+        committed.expect_ok();
     }
 
-    /// Sends a batch to a queue. Returns the offset of its first message, or the refusal.
+    /// Sends a batch to a queue. Returns the offset of its first message, or the error.
     pub fn produce(
         &mut self,
         topic: u32,
@@ -162,19 +163,19 @@ impl Wire {
         shard: u16,
         bodies: &[&[u8]],
     ) -> Result<u64, String> {
-        let run = run(topic, queue, bodies);
+        let run = encode_records(topic, queue, bodies);
         let records = bodies.len() as u32;
-        let answer = self.request(Opcode::Produce, shard, &run, |fbb| {
+        let response = self.request(Opcode::Produce, shard, &run, |fbb| {
             Produce::create(fbb, &ProduceArgs { topic, queue, records, ..Default::default() })
         });
-        if answer.status() != Status::Ok {
-            return Err(answer.refusal());
+        if response.status() != Status::Ok {
+            return Err(response.error_text());
         }
-        let table = frame::read_table::<ProduceAnswer<'_>>(answer.frame().table).unwrap();
+        let table = frame::read_table::<ProduceAnswer<'_>>(response.frame().table).unwrap();
         Ok(table.base_offset())
     }
 
-    /// Asks for the messages of a queue from an offset on. Returns the correlation.
+    /// Sends a fetch for a queue from `offset`. Returns the correlation id.
     pub fn send_fetch(&mut self, topic: u32, queue: u32, shard: u16, offset: u64) -> u64 {
         self.send(Opcode::Fetch, shard, &[], |fbb| {
             let queues = fbb.create_vector(&[FetchQueue::new(topic, queue, offset, 0, 0, 0)]);
@@ -189,13 +190,13 @@ impl Wire {
         })
     }
 
-    /// Returns the bodies of a queue from an offset on, as many as one answer has.
+    /// Returns the bodies of a queue from an offset on, as many as one response has.
     pub fn fetch(&mut self, topic: u32, queue: u32, shard: u16, offset: u64) -> Vec<Vec<u8>> {
         let sent = self.send_fetch(topic, queue, shard, offset);
-        let answer = self.receive().expect("the broker answers").ok();
-        assert_eq!(answer.frame().header.correlation.get(), sent);
-        frame::read_table::<FetchAnswer<'_>>(answer.frame().table).unwrap();
-        let records = record::records(answer.frame().run);
+        let response = self.receive().expect("the broker answers").expect_ok();
+        assert_eq!(response.frame().header.correlation.get(), sent);
+        frame::read_table::<FetchAnswer<'_>>(response.frame().table).unwrap();
+        let records = record::records(response.frame().run);
         let body = |record: Result<_, _>| {
             let record: record::RecordRef<'_> = record.unwrap();
             record.check_payload().unwrap();
@@ -206,8 +207,9 @@ impl Wire {
 }
 
 /// Builds records with these bodies.
-pub fn run(topic: u32, queue: u32, bodies: &[&[u8]]) -> Vec<u8> {
-    let (mut run, mut builder) = (Vec::new(), RecordBuilder::new());
+pub fn encode_records(topic: u32, queue: u32, bodies: &[&[u8]]) -> Vec<u8> {
+    let mut run = Vec::new();
+    let mut builder = RecordBuilder::new();
     for body in bodies {
         let spec = MessageSpec { body, ..MessageSpec::default() };
         builder.append(&mut run, topic, queue, &spec).unwrap();
@@ -216,15 +218,15 @@ pub fn run(topic: u32, queue: u32, bodies: &[&[u8]]) -> Vec<u8> {
 }
 
 /// A broker process; killed when dropped.
-pub struct Process {
+pub struct BrokerProcess {
     child: Child,
     pub address: String,
-    pub ready: String,
+    pub ready_line: String,
 }
 
-impl Process {
-    /// Returns a folder on a disk for data, removed when dropped.
-    pub fn folder() -> tempfile::TempDir {
+impl BrokerProcess {
+    /// Creates a temporary directory on a real disk, removed when dropped.
+    pub fn temp_dir() -> tempfile::TempDir {
         tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
     }
 
@@ -249,23 +251,23 @@ impl Process {
     }
 
     /// Starts a broker and waits until it is ready.
-    pub fn start(data: &Path, more: &[&str]) -> Process {
-        let mut command = Process::command(data);
-        command.args(more);
-        Process::run(command)
+    pub fn start(data: &Path, flags: &[&str]) -> BrokerProcess {
+        let mut command = BrokerProcess::command(data);
+        command.args(flags);
+        BrokerProcess::spawn(command)
     }
 
-    /// Runs a command that is a broker, until it is ready.
-    pub fn run(mut command: Command) -> Process {
+    /// Spawns a broker command and waits for its ready line.
+    pub fn spawn(mut command: Command) -> BrokerProcess {
         let mut child = command.spawn().unwrap();
         let mut ready = String::new();
         BufReader::new(child.stdout.take().unwrap()).read_line(&mut ready).unwrap();
         let address = ready.split_whitespace().find_map(|word| word.strip_prefix("listen="));
         let address = address.expect("a ready line with the address").to_owned();
-        Process { child, address, ready }
+        BrokerProcess { child, address, ready_line: ready }
     }
 
-    /// Returns the CPU time that it has used, in hundredths of a second.
+    /// Returns the CPU time that the broker has used, in hundredths of a second.
     pub fn cpu_ticks(&self) -> u64 {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.id())).unwrap();
         let fields: Vec<&str> = stat.rsplit_once(')').unwrap().1.split_whitespace().collect();
@@ -276,13 +278,13 @@ impl Process {
         self.child.id()
     }
 
-    /// Kills it.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
     }
 
-    /// Asks it to end. Returns its exit code.
+    /// Sends SIGTERM and returns the exit code.
     pub fn terminate(mut self) -> Option<i32> {
         let pid = rustix::process::Pid::from_child(&self.child);
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
@@ -290,7 +292,7 @@ impl Process {
     }
 }
 
-impl Drop for Process {
+impl Drop for BrokerProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -298,6 +300,6 @@ impl Drop for Process {
 }
 
 /// Returns the data directory of a broker in these tests.
-pub fn data(folder: &tempfile::TempDir) -> PathBuf {
-    folder.path().join("data")
+pub fn data_dir(dir: &tempfile::TempDir) -> PathBuf {
+    dir.path().join("data")
 }

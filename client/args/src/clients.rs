@@ -1,10 +1,10 @@
-//! `cluster clients`.
+//! Arguments of `ringmq cluster clients`.
 
 use clap::Args;
 
 /// `cluster clients`.
 #[derive(Debug, Args)]
-pub struct Clients {
+pub struct ClusterClientsArgs {
     /// Only clients that consume this topic
     #[arg(long)]
     pub topic: Option<String>,

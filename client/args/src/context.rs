@@ -1,4 +1,4 @@
-//! `context`.
+//! Arguments of `ringmq context`.
 
 use clap::Subcommand;
 

@@ -1,4 +1,4 @@
-//! `dashboard`.
+//! Arguments of `ringmq dashboard`.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use crate::values;
 
 /// `dashboard`.
 #[derive(Debug, Args)]
-pub struct Dashboard {
+pub struct DashboardArgs {
     /// Address to listen on; any other than loopback needs --https-cert or --insecure
     #[arg(long, default_value_t = IpAddr::V4(Ipv4Addr::LOCALHOST), value_name = "IP")]
     pub listen: IpAddr,

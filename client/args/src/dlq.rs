@@ -1,4 +1,4 @@
-//! `dlq`.
+//! Arguments of `ringmq dlq`.
 
 use std::path::PathBuf;
 
@@ -10,24 +10,24 @@ pub enum DlqVerb {
     /// List the groups that have dead letters, with the number of unhandled ones
     Ls,
     /// Show a group's dead letters: where each came from, its attempts, and its last error
-    Show(Show),
+    Show(DlqShowArgs),
     /// Redeliver dead letters to their group alone, each once, and mark them as handled
     ///
     /// A message gets all its attempts again. If it fails them, it becomes a new dead letter.
-    Retry(Chosen),
+    Retry(DlqSelectionArgs),
     /// Discard dead letters: mark them as handled without redelivering them
-    Rm(Chosen),
+    Rm(DlqSelectionArgs),
     /// Resend dead letters to their original topic, where every consumer group gets them again
     ///
     /// They stay unhandled, so a second run sends them again. `dlq retry` has neither effect.
-    Resend(Chosen),
+    Resend(DlqSelectionArgs),
     /// Write a group's dead letters as JSON, one per line
-    Export(Export),
+    Export(DlqExportArgs),
 }
 
 /// `dlq show`.
 #[derive(Debug, Args)]
-pub struct Show {
+pub struct DlqShowArgs {
     /// The group
     pub group: String,
     /// Maximum number of dead letters to show, the newest ones
@@ -40,7 +40,7 @@ pub struct Show {
 
 /// `dlq retry`, `dlq rm` and `dlq resend`.
 #[derive(Debug, Args)]
-pub struct Chosen {
+pub struct DlqSelectionArgs {
     /// The group
     pub group: String,
     /// Unique ids of the messages, if not --all
@@ -53,7 +53,7 @@ pub struct Chosen {
 
 /// `dlq export`.
 #[derive(Debug, Args)]
-pub struct Export {
+pub struct DlqExportArgs {
     /// The group
     pub group: String,
     /// Write to this new file [default: stdout]

@@ -10,17 +10,17 @@ pub enum FunctionVerb {
     /// Create the directory NAME with an example function and sample messages
     New {
         /// Name of the function
-        #[arg(value_parser = name)]
+        #[arg(value_parser = parse_function_name)]
         name: String,
         /// Language of the example
-        #[arg(long, value_enum, default_value_t = Language::Rust)]
-        language: Language,
+        #[arg(long, value_enum, default_value_t = FunctionLanguage::Rust)]
+        language: FunctionLanguage,
     },
     /// Build a function and run it here, on sample messages or on those of a topic
     #[command(
         after_help = "Exits with 1 if a call fails, a sample expects another result, or results depend on earlier calls."
     )]
-    Test(FunctionTest),
+    Test(FunctionTestArgs),
     /// Build a function and deploy it to all brokers, or replace the one of this name
     #[command(
         after_help = "Before it replaces a function, it compares both versions on the newest messages of --topic, or\nof the topics whose connected consumers call it."
@@ -52,7 +52,7 @@ pub enum FunctionVerb {
 
 /// A language with a template.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Language {
+pub enum FunctionLanguage {
     /// Needs cargo and the target wasm32-unknown-unknown
     Rust,
     /// Needs make, clang and lld
@@ -65,7 +65,7 @@ pub enum Language {
 #[derive(Debug, Args)]
 pub struct FunctionSource {
     /// Name of the function
-    #[arg(value_parser = name)]
+    #[arg(value_parser = parse_function_name)]
     pub name: String,
     /// Its directory, or a .wasm or .wat file [default: the directory NAME]
     pub path: Option<PathBuf>,
@@ -82,7 +82,7 @@ pub struct FunctionSource {
 
 /// `function test`.
 #[derive(Debug, Args)]
-pub struct FunctionTest {
+pub struct FunctionTestArgs {
     /// The function.
     #[command(flatten)]
     pub source: FunctionSource,
@@ -96,14 +96,14 @@ pub struct FunctionTest {
     #[arg(long, value_name = "N")]
     pub fuel_per_byte: Option<u16>,
     /// The brokers' function_memory, if it is not the default
-    #[arg(long, value_name = "SIZE", value_parser = ringmq_units::bytes)]
+    #[arg(long, value_name = "SIZE", value_parser = ringmq_units::parse_bytes)]
     pub memory: Option<u64>,
     /// The brokers' function_body_bytes, if it is not the default
-    #[arg(long, value_name = "SIZE", value_parser = ringmq_units::bytes)]
+    #[arg(long, value_name = "SIZE", value_parser = ringmq_units::parse_bytes)]
     pub body_bytes: Option<u64>,
 }
 
-fn name(text: &str) -> Result<String, String> {
+fn parse_function_name(text: &str) -> Result<String, String> {
     // Shells complete a directory with a slash.
     let name = text.trim_end_matches('/');
     let hint = if name.contains(['.', '/']) { "; a path follows the name: NAME PATH" } else { "" };

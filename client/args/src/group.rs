@@ -1,11 +1,11 @@
-//! `group`.
+//! Arguments of `ringmq group`.
 
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use ringmq_inspect::record_format::RecordFormat;
 
-use crate::values::{self, Place};
+use crate::values::{self, QueuePositionArg};
 
 /// `group`.
 #[derive(Debug, Subcommand)]
@@ -17,10 +17,10 @@ pub enum GroupVerb {
         prefix: String,
     },
     /// Create a group; consumers also create a group that does not exist
-    Create(Change),
+    Create(GroupSettingsArgs),
     /// Change a group's settings; omitted settings are unchanged
     #[command(mut_args(super::without_default))]
-    Alter(Change),
+    Alter(GroupSettingsArgs),
     /// Show a group's settings
     Settings {
         /// The group
@@ -38,14 +38,14 @@ pub enum GroupVerb {
         late_after: Duration,
     },
     /// Pop messages one by one, as an additional member of the group
-    Pop(Pop),
+    Pop(GroupPopArgs),
     /// Show a group's members, with their subscriptions and queues
     Members {
         /// The group
         group: String,
     },
     /// Reset a group's offsets, on one topic or on all topics that it consumes
-    Reset(Reset),
+    Reset(GroupResetArgs),
     /// Delete a group's offsets in a topic that it no longer consumes
     OffsetDelete {
         /// The group
@@ -63,12 +63,12 @@ pub enum GroupVerb {
 
 /// `group create` and `group alter`.
 #[derive(Debug, Args)]
-pub struct Change {
+pub struct GroupSettingsArgs {
     /// The group
     pub group: String,
     /// Whether members receive messages [default: on]
     #[arg(long, value_enum)]
-    pub consume: Option<Consumption>,
+    pub consume: Option<ConsumeSwitch>,
     /// Most messages a second that each broker delivers to the group; 0 means no limit [default: 0]
     #[arg(long, value_name = "MESSAGES")]
     pub max_consume_rate: Option<u32>,
@@ -78,7 +78,7 @@ pub struct Change {
     /// Whether simple consumers and RocketMQ's gRPC consumers get the messages of a queue one at a time
     /// [default: off]
     #[arg(long, value_enum)]
-    pub orderly: Option<Orderly>,
+    pub orderly: Option<OrderlySwitch>,
     /// Minimum invisible time for simple consumers, 1s to 12h [default: 10s]
     #[arg(long, value_parser = values::duration, value_name = "TIME")]
     pub shortest_invisible: Option<Duration>,
@@ -99,7 +99,7 @@ pub struct Change {
 
 /// Whether a group consumes each queue in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Orderly {
+pub enum OrderlySwitch {
     /// All topics are consumed in order
     On,
     /// Only FIFO topics are consumed in order
@@ -108,7 +108,7 @@ pub enum Orderly {
 
 /// Whether members of a group receive messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Consumption {
+pub enum ConsumeSwitch {
     /// Members receive messages
     On,
     /// Members receive nothing, and can still commit
@@ -117,7 +117,7 @@ pub enum Consumption {
 
 /// `group pop`.
 #[derive(Debug, Args)]
-pub struct Pop {
+pub struct GroupPopArgs {
     /// The group; it is created if it does not exist
     pub group: String,
     /// The topic
@@ -137,8 +137,8 @@ pub struct Pop {
     #[arg(long)]
     pub ack: bool,
     /// Where a new group starts: first, last, -10m or 2026-01-31T12:00:00Z [default: first]
-    #[arg(long, value_parser = values::place, allow_hyphen_values = true)]
-    pub from: Option<Place>,
+    #[arg(long, value_parser = values::queue_position, allow_hyphen_values = true)]
+    pub from: Option<QueuePositionArg>,
     /// Receive only messages with these tags, as in "paid || refunded"; the others count as
     /// consumed
     #[arg(long, alias = "tag", default_value = "*")]
@@ -164,15 +164,15 @@ pub struct Pop {
 
 /// `group reset`.
 #[derive(Debug, Args)]
-pub struct Reset {
+pub struct GroupResetArgs {
     /// The group
     pub group: String,
     /// The topic [default: all topics of the group except its retry topic]
     #[arg(short, long)]
     pub topic: Option<String>,
     /// The new position: first, last, -10m, 2026-01-31T12:00:00Z or an offset
-    #[arg(long, value_parser = values::place, allow_hyphen_values = true)]
-    pub to: Place,
+    #[arg(long, value_parser = values::queue_position, allow_hyphen_values = true)]
+    pub to: QueuePositionArg,
     /// Only this queue; may be repeated
     #[arg(long = "queue", value_name = "N", requires = "topic")]
     pub queues: Vec<u32>,

@@ -14,16 +14,15 @@ mod clients;
 mod context;
 mod dashboard;
 mod dlq;
-pub mod doubts;
 mod function;
 mod group;
-pub mod habits;
 #[cfg(target_os = "linux")]
 mod log;
 mod message;
 #[cfg(target_os = "linux")]
 mod mirror;
 mod operate;
+pub mod other_tools;
 mod server;
 mod timer;
 mod topic;
@@ -31,6 +30,7 @@ mod transaction;
 mod trash;
 #[cfg(target_os = "linux")]
 mod tune;
+pub mod usage_notes;
 mod user;
 pub mod values;
 
@@ -39,31 +39,39 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 
-pub use clients::Clients;
+pub use clients::ClusterClientsArgs;
 pub use context::ContextVerb;
-pub use dashboard::Dashboard;
-pub use dlq::{Chosen, DlqVerb, Export, Show};
-pub use function::{FunctionSource, FunctionTest, FunctionVerb, Language};
-pub use group::{Change, Consumption, GroupVerb, Orderly, Pop, Reset};
+pub use dashboard::DashboardArgs;
+pub use dlq::{DlqExportArgs, DlqSelectionArgs, DlqShowArgs, DlqVerb};
+pub use function::{FunctionLanguage, FunctionSource, FunctionTestArgs, FunctionVerb};
+pub use group::{
+    ConsumeSwitch, GroupPopArgs, GroupResetArgs, GroupSettingsArgs, GroupVerb, OrderlySwitch,
+};
 #[cfg(target_os = "linux")]
 pub use log::{
-    Copy, Dump, LogTrash, LogVerb, MoveShard, SalvageShards, StoreAccess, Truncated, TruncatedKind,
+    LogCopyArgs, LogDumpArgs, LogMoveArgs, LogSalvageArgs, LogTrashArgs, LogTruncatedArgs, LogVerb,
+    ObjectStoreAuthArgs, TruncatedKind,
 };
-pub use message::{Find, Get, MessageVerb, Print};
+pub use message::{MessageFindArgs, MessageGetArgs, MessagePrintArgs, MessageVerb};
 #[cfg(target_os = "linux")]
-pub use mirror::{Mirror, MirrorStep, MirrorVerb};
-pub use operate::{Bundle, ConfigVerb, Top};
-pub use ringmq_terminal::options::{Flush, Quickstart};
-pub use server::{Dev, ServerFlags};
-pub use timer::{Pending, Recall, TimerVerb};
-pub use topic::{Consume, Create, Input, Kind, Produce, Request, Rights, Settings, TopicVerb};
-pub use transaction::{OpenTransactions, TransactionIds, TxVerb};
+pub use mirror::{MirrorArgs, MirrorStep, MirrorVerb};
+pub use operate::{ConfigVerb, SupportBundleArgs, TopArgs};
+pub use ringmq_terminal::options::{FlushArg, QuickstartArgs};
+pub use server::{DevClusterArgs, ServerFlags};
+pub use timer::{TimerListArgs, TimerRecallArgs, TimerVerb};
+pub use topic::{
+    InputFormat, MessageTypeArg, PermissionArg, TopicConsumeArgs, TopicCreateArgs,
+    TopicProduceArgs, TopicRequestArgs, TopicSettingsArgs, TopicVerb,
+};
+pub use transaction::{TxListArgs, TxResolveArgs, TxVerb};
 pub use trash::TrashVerb;
 #[cfg(target_os = "linux")]
-pub use tune::{Bench, TuneCheck, TuneVerb};
-pub use user::{AclVerb, KeyVerb, NewRule, UserChange, UserVerb, Verb, YesNo};
+pub use tune::{BenchArgs, TuneCheckArgs, TuneVerb};
+pub use user::{
+    AccessKeyVerb, AclActionArg, AclCreateArgs, AclVerb, UserChangeArgs, UserVerb, YesNo,
+};
 
-use ringmq_terminal::output::Form;
+use ringmq_terminal::output::OutputFormat;
 
 /// Command line of RingMQ: run a cluster on this machine, administer one, send and read messages.
 #[derive(Debug, Parser)]
@@ -78,21 +86,21 @@ use ringmq_terminal::output::Form;
                   the list at the URL in RINGMQ_NAMESRV_URL. Each of these may be such a URL.\n\
                   A context (`ringmq context`) replaces that file; flags and variables override it.",
     max_term_width = 100,
-    mut_subcommands(crate::habits::with_aliases)
+    mut_subcommands(crate::other_tools::with_aliases)
 )]
-pub struct Arguments {
+pub struct CliArgs {
     /// Options that every command takes.
     #[command(flatten)]
-    pub global: Global,
+    pub global: GlobalOptions,
     /// The noun.
     #[command(subcommand)]
-    pub noun: Noun,
+    pub noun: TopLevelCommand,
 }
 
 /// Options that every command takes.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Global options")]
-pub struct Global {
+pub struct GlobalOptions {
     /// Name servers as HOST:PORT, separated by `;` [env: NAMESRV_ADDR] [default: 127.0.0.1:9876]
     // `servers_of` in `commands` reads the environment, with the client's own code.
     #[arg(long, global = true, value_name = "A;B")]
@@ -114,8 +122,8 @@ pub struct Global {
     #[arg(long, global = true, value_name = "FILE")]
     pub password_file: Option<PathBuf>,
     /// Format of the output
-    #[arg(short, long, global = true, value_enum, default_value_t = Form::Table, value_name = "FORM")]
-    pub output: Form,
+    #[arg(short, long, global = true, value_enum, default_value_t = OutputFormat::Table, value_name = "FORM")]
+    pub output: OutputFormat,
     /// Use TLS: file with the CA certificates to trust, or `system` [env: RINGMQ_TLS_CA]
     #[arg(long, global = true, value_name = "FILE")]
     pub tls_ca: Option<PathBuf>,
@@ -151,13 +159,13 @@ fn without_default(option: clap::Arg) -> clap::Arg {
 
 /// What a command is about.
 #[derive(Debug, Subcommand)]
-pub enum Noun {
+pub enum TopLevelCommand {
     /// Run a name server and a broker on this machine, with data in ./ringmq-data
     #[cfg(target_os = "linux")]
-    Dev(Dev),
+    Dev(DevClusterArgs),
     /// Send a million durable messages through a temporary cluster, check them, and clean up
     #[cfg(target_os = "linux")]
-    Quickstart(Quickstart),
+    Quickstart(QuickstartArgs),
     /// Run a name server: the same as ringmq-namesrv, with its flags and exit codes
     #[cfg(target_os = "linux")]
     #[command(disable_help_flag = true)]
@@ -174,9 +182,9 @@ pub enum Noun {
     #[command(after_help = "Exits with 1 if something needs attention.")]
     Doctor,
     /// Live view of topics, groups and shards by load
-    Top(Top),
+    Top(TopArgs),
     /// Write a support bundle for a bug report: state, settings and metrics, without messages
-    Bundle(Bundle),
+    Bundle(SupportBundleArgs),
     /// Show and change the settings of running brokers
     #[command(subcommand)]
     Config(ConfigVerb),
@@ -223,28 +231,28 @@ pub enum Noun {
     /// Measure rates and latencies: the same as ringmq-bench, with its exit codes
     #[cfg(target_os = "linux")]
     #[command(disable_help_flag = true)]
-    Bench(Bench),
+    Bench(BenchArgs),
     /// Find host settings that increase latency
     #[cfg(target_os = "linux")]
     #[command(subcommand)]
     Tune(TuneVerb),
     /// Serve the web dashboard: consumer lag and its causes, topics, messages and brokers
-    Dashboard(Dashboard),
+    Dashboard(DashboardArgs),
     /// Copy a RocketMQ cluster into this one, while both are in use
     #[cfg(target_os = "linux")]
     #[command(after_help = "Run it again after an interruption: it resumes where it stopped.")]
-    Mirror(Mirror),
+    Mirror(MirrorArgs),
     /// Generate files: settings, certificates, systemd units, alerts, completions, man pages
     #[command(subcommand)]
     Generate(GenerateVerb),
 }
 
-impl Noun {
+impl TopLevelCommand {
     /// Whether servers run in this process for longer than the command needs them.
     pub fn runs_servers(&self) -> bool {
         #[cfg(target_os = "linux")]
         {
-            matches!(self, Noun::Dev(_))
+            matches!(self, TopLevelCommand::Dev(_))
         }
         #[cfg(not(target_os = "linux"))]
         {
@@ -267,7 +275,7 @@ pub enum ClusterVerb {
     /// List the brokers that are connected to the name servers
     Brokers,
     /// List connected clients: producers, consumers, their groups and subscriptions
-    Clients(Clients),
+    Clients(ClusterClientsArgs),
     /// Show the controller: its name servers, and the master of each replica set
     #[command(
         after_help = "Exit codes: 0 the controller can elect masters, 5 it has no quorum of \
@@ -382,7 +390,7 @@ pub enum GenerateVerb {
         shell: clap_complete::Shell,
     },
     /// Generate a CA, and server and client certificates, for tests and getting started
-    Certificates(Certificates),
+    Certificates(CertificatesArgs),
     /// Generate the shared secret with which servers authenticate each other (cluster_key_file)
     #[cfg(target_os = "linux")]
     ClusterKey {
@@ -402,7 +410,7 @@ pub enum GenerateVerb {
     #[cfg(target_os = "linux")]
     Config {
         /// The server
-        server: Server,
+        server: ConfigurableServer,
     },
     /// Print the manual page of ringmq
     Man {
@@ -415,7 +423,7 @@ pub enum GenerateVerb {
 /// A server that has a settings file.
 #[cfg(target_os = "linux")]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Server {
+pub enum ConfigurableServer {
     /// ringmq-broker
     Broker,
     /// ringmq-namesrv
@@ -441,7 +449,7 @@ pub enum SystemdUnit {
 
 /// `generate certificates`.
 #[derive(Debug, Args)]
-pub struct Certificates {
+pub struct CertificatesArgs {
     /// Directory for the files; none is overwritten
     pub dir: PathBuf,
     /// Sign with the ca.pem and ca.key in this directory, instead of a new CA
@@ -482,6 +490,6 @@ mod tests {
 
     #[test]
     fn the_command_line_is_consistent() {
-        Arguments::command().debug_assert();
+        CliArgs::command().debug_assert();
     }
 }

@@ -1,4 +1,4 @@
-//! `log`.
+//! Arguments of `ringmq log`.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use crate::values::{self, Place};
+use crate::values::{self, QueuePositionArg};
 
 /// `log`.
 #[derive(Debug, Subcommand)]
@@ -17,7 +17,7 @@ pub enum LogVerb {
         dir: PathBuf,
         /// For a URL.
         #[command(flatten)]
-        access: StoreAccess,
+        access: ObjectStoreAuthArgs,
     },
     /// Verify all checksums; exits with 1 if durable data is corrupt
     Verify {
@@ -25,14 +25,14 @@ pub enum LogVerb {
         dir: PathBuf,
         /// For a URL.
         #[command(flatten)]
-        access: StoreAccess,
+        access: ObjectStoreAuthArgs,
     },
     /// Back up a broker's data directory, even while the broker is running, or restore it
-    Copy(Copy),
+    Copy(LogCopyArgs),
     /// Move a shard of a stopped broker to a directory on another disk
-    Move(MoveShard),
+    Move(LogMoveArgs),
     /// Let a stopped broker without replicas start without a lost disk
-    Salvage(SalvageShards),
+    Salvage(LogSalvageArgs),
     /// Compare the logs of two brokers of a replica set; exits with 1 if they differ
     Diff {
         /// Data directory of one broker, or one shard's folder in it
@@ -49,16 +49,16 @@ pub enum LogVerb {
         from: String,
     },
     /// List the records of a segment; `-o wide` also lists padding and unit headers
-    Dump(Dump),
+    Dump(LogDumpArgs),
     /// List or export the messages that a replica saved before it truncated its log
-    Truncated(Truncated),
+    Truncated(LogTruncatedArgs),
     /// List or export the messages in a broker's trash, even while the broker is running
-    Trash(LogTrash),
+    Trash(LogTrashArgs),
 }
 
 /// `log trash`.
 #[derive(Debug, Args)]
-pub struct LogTrash {
+pub struct LogTrashArgs {
     /// A broker's data directory, or one shard's folder in it
     pub dir: PathBuf,
     /// Write the messages of this topic as JSON lines, for `topic produce --input json`
@@ -71,12 +71,12 @@ pub struct LogTrash {
 
 /// `log truncated`.
 #[derive(Debug, Args)]
-pub struct Truncated {
+pub struct LogTruncatedArgs {
     /// The replica's data directory, or a copy of the folder `truncated` in it
     pub dir: PathBuf,
     /// Only messages stored at or after this time
     #[arg(long, value_parser = values::time, allow_hyphen_values = true, value_name = "TIME")]
-    pub from: Option<Place>,
+    pub from: Option<QueuePositionArg>,
     /// Write the messages of this topic as JSON lines, for `topic produce --input json`
     #[arg(long, value_name = "TOPIC")]
     pub export: Option<String>,
@@ -99,7 +99,7 @@ pub enum TruncatedKind {
 
 /// `log copy`.
 #[derive(Debug, Args)]
-pub struct Copy {
+pub struct LogCopyArgs {
     /// A broker's data directory, or the URL of a backup to restore
     pub from: PathBuf,
     /// A new or empty directory, or the URL of an incremental backup: `s3://BUCKET/PREFIX` or `file:///DIR`
@@ -115,7 +115,7 @@ pub struct Copy {
     pub take_over: bool,
     /// Restore the newest point at or before this time: -10m or 2026-01-31T12:00:00Z
     #[arg(long, value_parser = values::time, allow_hyphen_values = true, value_name = "TIME")]
-    pub at: Option<Place>,
+    pub at: Option<QueuePositionArg>,
     /// Restore for the replica with this ID, instead of the one that was backed up
     #[arg(long, value_name = "N")]
     pub broker_id: Option<u32>,
@@ -127,10 +127,11 @@ pub struct Copy {
     pub metrics_token_file: Option<PathBuf>,
     /// For a URL.
     #[command(flatten)]
-    pub access: StoreAccess,
+    pub access: ObjectStoreAuthArgs,
 }
 
-/// A bare number may be meant as days or points, and would delete nearly all of them.
+/// Parses `--keep`. A bare number may be meant as days or restore points, and would delete nearly
+/// all restore points.
 fn duration_with_unit(text: &str) -> Result<Duration, String> {
     match text.trim().parse::<f64>() {
         Ok(_) => Err("expected a time with its unit, as in 24h or 7d".to_owned()),
@@ -140,7 +141,7 @@ fn duration_with_unit(text: &str) -> Result<Duration, String> {
 
 /// How a command authenticates at an object store.
 #[derive(Debug, Args)]
-pub struct StoreAccess {
+pub struct ObjectStoreAuthArgs {
     /// Without AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, use the role of this host or pod for S3
     #[arg(long)]
     pub instance_credentials: bool,
@@ -148,7 +149,7 @@ pub struct StoreAccess {
 
 /// `log move`.
 #[derive(Debug, Args)]
-pub struct MoveShard {
+pub struct LogMoveArgs {
     /// The broker's data directory
     pub dir: PathBuf,
     /// Number of the shard
@@ -161,7 +162,7 @@ pub struct MoveShard {
 
 /// `log salvage`.
 #[derive(Debug, Args)]
-pub struct SalvageShards {
+pub struct LogSalvageArgs {
     /// The broker's data directory; a new one if that was on the lost disk
     pub dir: PathBuf,
     /// With a new data directory: all of the broker's `extra_data_dirs` that are left
@@ -173,7 +174,7 @@ pub struct SalvageShards {
 
 /// `log dump`.
 #[derive(Debug, Args)]
-pub struct Dump {
+pub struct LogDumpArgs {
     /// The segment: a file DIR/shard-NNNN/NUMBER.log
     pub segment: PathBuf,
     /// Start at this position of the log

@@ -1,4 +1,4 @@
-//! `mirror`.
+//! Arguments of `ringmq mirror`.
 
 use crate::values;
 use clap::{Args, Subcommand, ValueEnum};
@@ -9,7 +9,7 @@ use std::time::Duration;
 /// `mirror`.
 #[derive(Debug, Args)]
 #[command(subcommand_negates_reqs = true)]
-pub struct Mirror {
+pub struct MirrorArgs {
     /// What to do instead of copying.
     #[command(subcommand)]
     pub verb: Option<MirrorVerb>,
@@ -36,7 +36,7 @@ pub struct Mirror {
     pub metrics_token_file: Option<PathBuf>,
     /// What is read, and how.
     #[command(flatten)]
-    pub source: MirrorSource,
+    pub source: MirrorSourceArgs,
 }
 
 /// The verbs of `mirror`.
@@ -75,7 +75,7 @@ pub enum MirrorStep {
 /// How the source is read.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Source")]
-pub struct MirrorSource {
+pub struct MirrorSourceArgs {
     /// Topic to copy; may be repeated [default: all except RocketMQ's system topics]
     #[arg(long = "topic", global = true, value_name = "TOPIC")]
     pub topics: Vec<String>,

@@ -1,4 +1,4 @@
-//! `top`, `bundle` and `config`.
+//! Arguments of `ringmq top`, `ringmq bundle` and `ringmq config`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use crate::values;
 
 /// `top`.
 #[derive(Debug, Args)]
-pub struct Top {
+pub struct TopArgs {
     /// Show one table and exit
     #[arg(long)]
     pub once: bool,
@@ -23,7 +23,7 @@ pub struct Top {
 
 /// `bundle`.
 #[derive(Debug, Args)]
-pub struct Bundle {
+pub struct SupportBundleArgs {
     /// The file to write [default: ringmq-bundle-TIME.tar.gz]
     #[arg(long, value_name = "FILE")]
     pub file: Option<PathBuf>,

@@ -1,15 +1,15 @@
-//! `dev`, and the verbs of the servers.
+//! Arguments of `ringmq dev`, and of the commands that run a server.
 
 use std::ffi::OsString;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
 use clap::Args;
-use ringmq_terminal::options::{Flush, Runtime};
+use ringmq_terminal::options::{FlushArg, RuntimeArg};
 
 /// `dev`.
 #[derive(Debug, Args)]
-pub struct Dev {
+pub struct DevClusterArgs {
     /// Directory for the messages
     #[arg(long, default_value = "ringmq-data", value_name = "DIR")]
     pub data: PathBuf,
@@ -65,11 +65,11 @@ pub struct Dev {
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub shards: Option<u16>,
     /// Runtime of the broker; auto takes io_uring if the host allows it, otherwise portable
-    #[arg(long, value_enum, default_value_t = Runtime::Auto, env = "RINGMQ_RUNTIME", hide_env_values = true)]
-    pub runtime: Runtime,
+    #[arg(long, value_enum, default_value_t = RuntimeArg::Auto, env = "RINGMQ_RUNTIME", hide_env_values = true)]
+    pub runtime: RuntimeArg,
     /// Acknowledge messages once they are durable (sync) or before they are flushed (async)
-    #[arg(long, value_enum, default_value_t = Flush::Sync)]
-    pub flush: Flush,
+    #[arg(long, value_enum, default_value_t = FlushArg::Sync)]
+    pub flush: FlushArg,
 }
 
 /// `broker`, `namesrv` and `gateway`.

@@ -1,4 +1,4 @@
-//! `timer`.
+//! Arguments of `ringmq timer`.
 
 use clap::{Args, Subcommand};
 use ringmq::RecallHandle;
@@ -9,14 +9,14 @@ use crate::values;
 #[derive(Debug, Subcommand)]
 pub enum TimerVerb {
     /// List pending delayed messages, in order of delivery time
-    Ls(Pending),
+    Ls(TimerListArgs),
     /// Recall delayed messages before they are delivered
-    Recall(Recall),
+    Recall(TimerRecallArgs),
 }
 
 /// `timer ls`.
 #[derive(Debug, Args)]
-pub struct Pending {
+pub struct TimerListArgs {
     /// List only messages of this topic
     #[arg(long)]
     pub topic: Option<String>,
@@ -27,7 +27,7 @@ pub struct Pending {
 
 /// `timer recall`.
 #[derive(Debug, Args)]
-pub struct Recall {
+pub struct TimerRecallArgs {
     /// Handle of a message, from `timer ls` or from the receipt of the send
     #[arg(required = true, value_name = "HANDLE", value_parser = values::recall_handle)]
     pub handles: Vec<RecallHandle>,

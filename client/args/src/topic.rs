@@ -1,4 +1,4 @@
-//! `topic`.
+//! Arguments of `ringmq topic`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,14 +7,14 @@ use clap::{Args, Subcommand, ValueEnum};
 use ringmq::{MessageType, Permission};
 use ringmq_inspect::record_format::RecordFormat;
 
-use super::Flush;
-use crate::values::{self, Place};
+use super::FlushArg;
+use crate::values::{self, QueuePositionArg};
 
 /// `topic`.
 #[derive(Debug, Subcommand)]
 pub enum TopicVerb {
     /// Create a topic
-    Create(Create),
+    Create(TopicCreateArgs),
     /// List topics
     Ls {
         /// List only names that begin with this
@@ -41,7 +41,7 @@ pub enum TopicVerb {
         // An existing topic cannot get it.
         mut_arg("latest_per_key", |arg| arg.hide(true))
     )]
-    Alter(Create),
+    Alter(TopicCreateArgs),
     /// Multiply the queues of a fixed topic
     ///
     /// Message groups change their queues, so a FIFO topic must be read-only and fully consumed.
@@ -80,18 +80,18 @@ pub enum TopicVerb {
         topic: String,
     },
     /// Send lines, a whole file, exported JSON or generated messages
-    Produce(Produce),
+    Produce(TopicProduceArgs),
     /// Print the messages of a topic; with --follow, new ones too
-    Consume(Consume),
+    Consume(TopicConsumeArgs),
     /// Send a message and print the reply of a consumer
     ///
     /// `topic consume TOPIC --follow --reply TEXT` is such a consumer. --timeout limits the wait.
-    Request(Request),
+    Request(TopicRequestArgs),
 }
 
 /// `topic request`.
 #[derive(Debug, Args)]
-pub struct Request {
+pub struct TopicRequestArgs {
     /// The topic
     pub topic: String,
     /// Body of the message
@@ -106,18 +106,18 @@ pub struct Request {
 
 /// A topic and its settings.
 #[derive(Debug, Args)]
-pub struct Create {
+pub struct TopicCreateArgs {
     /// The topic
     pub topic: String,
     /// The settings.
     #[command(flatten)]
-    pub settings: Settings,
+    pub settings: TopicSettingsArgs,
 }
 
 /// Settings of a topic. Without an option, a new topic gets the default and an existing one keeps
 /// its value.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
-pub struct Settings {
+pub struct TopicSettingsArgs {
     /// Number of queues on each broker [default: 8, or 10 with --type priority]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub queues: Option<u32>,
@@ -126,10 +126,10 @@ pub struct Settings {
     pub read_queues: Option<u32>,
     /// Type of messages that the topic accepts [default: normal]
     #[arg(long = "type", value_enum, value_name = "TYPE")]
-    pub kind: Option<Kind>,
+    pub kind: Option<MessageTypeArg>,
     /// Whether the topic can be read and written [default: read-write]
     #[arg(long, value_enum)]
-    pub permission: Option<Rights>,
+    pub permission: Option<PermissionArg>,
     /// Retention time, as in 72h; `broker` means the broker's setting [default: broker]
     #[arg(long, value_parser = values::retention)]
     pub retention: Option<Duration>,
@@ -139,7 +139,7 @@ pub struct Settings {
     /// Acknowledge messages once they are durable (sync) or before they are flushed (async)
     /// [default: the broker's setting]
     #[arg(long, value_enum)]
-    pub flush: Option<Flush>,
+    pub flush: Option<FlushArg>,
     /// Most messages a second that each broker accepts for the topic; 0 means no limit [default: 0]
     #[arg(long, value_name = "MESSAGES")]
     pub max_send_rate: Option<u32>,
@@ -161,7 +161,7 @@ pub struct Settings {
 
 /// Types of messages that a topic takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Kind {
+pub enum MessageTypeArg {
     /// Messages of every type
     Unspecified,
     /// Ordinary messages
@@ -176,22 +176,22 @@ pub enum Kind {
     Priority,
 }
 
-impl From<Kind> for MessageType {
-    fn from(kind: Kind) -> MessageType {
+impl From<MessageTypeArg> for MessageType {
+    fn from(kind: MessageTypeArg) -> MessageType {
         match kind {
-            Kind::Unspecified => MessageType::Unspecified,
-            Kind::Normal => MessageType::Normal,
-            Kind::Fifo => MessageType::Fifo,
-            Kind::Delay => MessageType::Delay,
-            Kind::Transaction => MessageType::Transaction,
-            Kind::Priority => MessageType::Priority,
+            MessageTypeArg::Unspecified => MessageType::Unspecified,
+            MessageTypeArg::Normal => MessageType::Normal,
+            MessageTypeArg::Fifo => MessageType::Fifo,
+            MessageTypeArg::Delay => MessageType::Delay,
+            MessageTypeArg::Transaction => MessageType::Transaction,
+            MessageTypeArg::Priority => MessageType::Priority,
         }
     }
 }
 
 /// Whether a topic can be read and written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Rights {
+pub enum PermissionArg {
     /// Neither read nor write
     None,
     /// Read only, to drain the topic
@@ -202,20 +202,20 @@ pub enum Rights {
     ReadWrite,
 }
 
-impl From<Rights> for Permission {
-    fn from(rights: Rights) -> Permission {
-        match rights {
-            Rights::None => Permission::None,
-            Rights::Read => Permission::Read,
-            Rights::Write => Permission::Write,
-            Rights::ReadWrite => Permission::ReadWrite,
+impl From<PermissionArg> for Permission {
+    fn from(permission: PermissionArg) -> Permission {
+        match permission {
+            PermissionArg::None => Permission::None,
+            PermissionArg::Read => Permission::Read,
+            PermissionArg::Write => Permission::Write,
+            PermissionArg::ReadWrite => Permission::ReadWrite,
         }
     }
 }
 
 /// How `topic produce` divides its input into messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Input {
+pub enum InputFormat {
     /// Each line is a message
     Lines,
     /// The whole input is one message, byte for byte
@@ -226,15 +226,15 @@ pub enum Input {
 
 /// `topic produce`.
 #[derive(Debug, Args)]
-pub struct Produce {
+pub struct TopicProduceArgs {
     /// The topic
     pub topic: String,
     /// Read this file instead of stdin
     #[arg(long, value_name = "PATH", conflicts_with_all = ["count", "size"])]
     pub file: Option<PathBuf>,
     /// How the input is divided into messages
-    #[arg(long, value_enum, default_value_t = Input::Lines, value_name = "FORM", conflicts_with = "count")]
-    pub input: Input,
+    #[arg(long, value_enum, default_value_t = InputFormat::Lines, value_name = "FORM", conflicts_with = "count")]
+    pub input: InputFormat,
     /// Each line is a key, this separator, and the body; \t is a tab
     #[arg(short = 'K', long, value_name = "TEXT", value_parser = values::separator, conflicts_with = "count")]
     pub key_separator: Option<String>,
@@ -271,7 +271,7 @@ pub struct Produce {
     /// Acknowledge messages once they are durable (sync) or before they are flushed (async)
     /// [default: the topic's setting]
     #[arg(long, value_enum)]
-    pub flush: Option<Flush>,
+    pub flush: Option<FlushArg>,
     /// Deliver each message this long after it is sent, as in 90s or 7d; `timer ls` lists the
     /// waiting ones
     #[arg(long, value_parser = values::duration, value_name = "TIME", allow_hyphen_values = true)]
@@ -286,7 +286,7 @@ pub struct Produce {
 
 /// `topic consume`.
 #[derive(Debug, Args)]
-pub struct Consume {
+pub struct TopicConsumeArgs {
     /// The topic
     pub topic: String,
     /// Format of each message: %t topic, %q queue, %o offset, %k keys, %v body, ...
@@ -300,8 +300,8 @@ pub struct Consume {
     pub format: RecordFormat,
     /// Where to start: first, last, -10m, 2026-01-31T12:00:00Z or an offset [default: first; with
     /// --follow, last]
-    #[arg(long, value_parser = values::place, allow_hyphen_values = true)]
-    pub from: Option<Place>,
+    #[arg(long, value_parser = values::queue_position, allow_hyphen_values = true)]
+    pub from: Option<QueuePositionArg>,
     /// Print only the newest N messages of the topic that match the filter, the oldest of them
     /// first
     #[arg(
@@ -314,11 +314,11 @@ pub struct Consume {
     /// Stop before this time or offset: -10m, 2026-01-31T12:00:00Z or an offset
     #[arg(
         long,
-        value_parser = values::place,
+        value_parser = values::queue_position,
         allow_hyphen_values = true,
         conflicts_with = "follow"
     )]
-    pub until: Option<Place>,
+    pub until: Option<QueuePositionArg>,
     /// Read only this queue; may be repeated
     #[arg(long = "queue", value_name = "N", value_delimiter = ',', conflicts_with = "group")]
     pub queues: Vec<u32>,

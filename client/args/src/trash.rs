@@ -1,4 +1,4 @@
-//! `trash`.
+//! Arguments of `ringmq trash`.
 
 use clap::Subcommand;
 

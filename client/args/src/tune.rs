@@ -1,4 +1,4 @@
-//! `tune` and `bench`.
+//! Arguments of `ringmq tune` and `ringmq bench`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -16,18 +16,18 @@ pub enum TuneVerb {
                       Limits and permissions are those of this process. To check a running broker, run this where it runs:\n\
                       as the same user, or with `docker exec CONTAINER ringmq tune check`."
     )]
-    Check(TuneCheck),
+    Check(TuneCheckArgs),
 }
 
 /// `tune check`.
 #[derive(Debug, Args)]
-pub struct TuneCheck {
+pub struct TuneCheckArgs {
     /// The broker's data directory, or the location of a new one
     #[arg(long, default_value = ".", value_name = "DIR")]
     pub dir: PathBuf,
     /// CPUs that the broker uses, as in 0-3,8 [default: all]
     #[arg(long, value_name = "CPUS", value_parser = values::cpus)]
-    pub cpus: Option<values::Cpus>,
+    pub cpus: Option<values::CpuList>,
     /// Directory that holds /proc and /sys
     #[arg(long, default_value = "/", value_name = "DIR", hide = true)]
     pub root: PathBuf,
@@ -35,7 +35,7 @@ pub struct TuneCheck {
 
 /// `bench`.
 #[derive(Debug, Args)]
-pub struct Bench {
+pub struct BenchArgs {
     /// Verb and options of ringmq-bench: `ringmq bench --help` lists them
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "VERB")]
     pub arguments: Vec<OsString>,

@@ -1,4 +1,4 @@
-//! `user` and `acl`.
+//! Arguments of `ringmq user` and `ringmq acl`.
 
 use std::path::PathBuf;
 
@@ -18,7 +18,7 @@ pub enum UserVerb {
         prefix: String,
     },
     /// Create a user; the first one must be an administrator
-    Create(UserChange),
+    Create(UserChangeArgs),
     /// Show a user, its limits and its ACLs
     Describe {
         /// The user [default: your own]
@@ -33,7 +33,7 @@ pub enum UserVerb {
     },
     /// Change a user's password or limits, or whether it is an administrator
     #[command(mut_args(super::without_default))]
-    Alter(UserChange),
+    Alter(UserChangeArgs),
     /// Delete a user; its connections end within a second
     Rm {
         /// The user
@@ -41,12 +41,12 @@ pub enum UserVerb {
     },
     /// Manage a user's access keys, with which RocketMQ clients sign their requests
     #[command(subcommand)]
-    Key(KeyVerb),
+    Key(AccessKeyVerb),
 }
 
 /// `user key`.
 #[derive(Debug, Subcommand)]
-pub enum KeyVerb {
+pub enum AccessKeyVerb {
     /// List the access keys of a user
     Ls {
         /// The user
@@ -72,7 +72,7 @@ pub enum KeyVerb {
 
 /// `user create` and `user alter`.
 #[derive(Debug, Args)]
-pub struct UserChange {
+pub struct UserChangeArgs {
     /// The user
     pub name: String,
     /// Whether the user is an administrator, with all permissions [default: no]
@@ -135,7 +135,7 @@ pub enum AclVerb {
                       ringmq acl create cars --allow publish,subscribe --mqtt-topic 'cars/${clientid}/#'\n\
                       Consumers need ACLs for the topic and their group. Any permission on a topic \
                       or group also allows viewing it.")]
-    Create(NewRule),
+    Create(AclCreateArgs),
     /// Delete an ACL
     Rm {
         /// The user
@@ -147,12 +147,12 @@ pub enum AclVerb {
 
 /// `acl create`.
 #[derive(Debug, Args)]
-pub struct NewRule {
+pub struct AclCreateArgs {
     /// The user
     pub user: String,
     /// Allow these actions, separated by commas
     #[arg(long, value_enum, value_delimiter = ',', value_name = "ACTIONS")]
-    pub allow: Vec<Verb>,
+    pub allow: Vec<AclActionArg>,
     /// Deny these actions, separated by commas
     #[arg(
         long,
@@ -162,7 +162,7 @@ pub struct NewRule {
         conflicts_with = "allow",
         required_unless_present = "allow"
     )]
-    pub deny: Vec<Verb>,
+    pub deny: Vec<AclActionArg>,
     /// On this topic; a trailing `*` matches any suffix
     #[arg(long, value_name = "NAME")]
     pub topic: Option<String>,
@@ -183,7 +183,7 @@ pub struct NewRule {
 
 /// What a rule is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Verb {
+pub enum AclActionArg {
     /// Send messages
     Publish,
     /// Read messages
@@ -202,18 +202,18 @@ pub enum Verb {
     All,
 }
 
-impl Verb {
-    /// The actions that it stands for.
+impl AclActionArg {
+    /// The ACL actions that this argument stands for.
     pub fn actions(self) -> Vec<Action> {
         match self {
-            Verb::Publish => vec![Action::Publish],
-            Verb::Subscribe => vec![Action::Subscribe],
-            Verb::Create => vec![Action::Create],
-            Verb::Alter => vec![Action::Alter],
-            Verb::Delete => vec![Action::Delete],
-            Verb::Get => vec![Action::Get],
-            Verb::List => vec![Action::List],
-            Verb::All => Action::ALL.to_vec(),
+            AclActionArg::Publish => vec![Action::Publish],
+            AclActionArg::Subscribe => vec![Action::Subscribe],
+            AclActionArg::Create => vec![Action::Create],
+            AclActionArg::Alter => vec![Action::Alter],
+            AclActionArg::Delete => vec![Action::Delete],
+            AclActionArg::Get => vec![Action::Get],
+            AclActionArg::List => vec![Action::List],
+            AclActionArg::All => Action::ALL.to_vec(),
         }
     }
 }

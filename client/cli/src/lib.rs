@@ -3,7 +3,7 @@
 //! The Rust API of this crate is internal to RingMQ and may change in any release.
 //!
 //! Invariants:
-//! - stdout carries data; progress, questions and errors go to stderr;
+//! - stdout carries data; progress, prompts and errors go to stderr;
 //! - JSON is a contract: `"schema": 1`, raw numbers, units in the keys;
 //! - exit codes: 0 done, 1 failed, 2 wrong usage, 3 not found, 4 denied, 5 unreachable or timed
 //!   out;

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-/// Gives memory to a broker in this process and to raw writes of `bench`.
+/// Allocator for an in-process broker and for the raw writes of `bench`.
 #[cfg(target_os = "linux")]
 #[global_allocator]
 static ALLOCATOR: ringmq_blocks::BlockAllocator = ringmq_blocks::BlockAllocator;

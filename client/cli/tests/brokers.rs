@@ -2,7 +2,7 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
-use crate::dev::{Dev, directory, ringmq, wait};
+use crate::dev::{DevCluster, ringmq, temp_dir, wait_for_exit};
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -13,9 +13,9 @@ const LINES: usize = 600;
 
 #[test]
 fn no_command_fails_when_a_broker_is_killed() {
-    let folder = directory();
-    let dev = Dev::start_with(folder.path(), &["--namesrv-port", "0", "--brokers", "3"]);
-    dev.ok(&["topic", "create", "demo"]);
+    let dir = temp_dir();
+    let dev = DevCluster::start_with(dir.path(), &["--namesrv-port", "0", "--brokers", "3"]);
+    dev.run_ok(&["topic", "create", "demo"]);
     let command = |verb: &str| {
         let mut command = ringmq();
         command.args(["--namesrv", &dev.namesrv, "topic", verb, "demo"]);
@@ -31,38 +31,38 @@ fn no_command_fails_when_a_broker_is_killed() {
     };
     let mut seen = BufReader::new(consumer.stdout.take().unwrap()).lines();
     // A line whose acknowledgement was lost with the broker is sent again, and may be there twice.
-    let mut got = BTreeSet::new();
-    let mut see = |count: usize| {
-        while got.len() < count {
-            got.insert(seen.next().unwrap().unwrap().parse::<usize>().unwrap());
+    let mut received = BTreeSet::new();
+    let mut receive_until = |count: usize| {
+        while received.len() < count {
+            received.insert(seen.next().unwrap().unwrap().parse::<usize>().unwrap());
         }
     };
     send(0, LINES / 2);
-    see(LINES / 4);
-    let killed = dev.greeting.lines().find_map(|line| line.trim().strip_prefix("kill -9 "));
+    receive_until(LINES / 4);
+    let killed = dev.banner.lines().find_map(|line| line.trim().strip_prefix("kill -9 "));
     let killed = Pid::from_raw(killed.unwrap().parse().unwrap()).unwrap();
     kill_process(killed, Signal::KILL).unwrap();
     send(LINES / 2, LINES);
     drop(input);
-    see(LINES);
-    assert_eq!(wait(&mut producer, Duration::from_secs(30)), Some(0), "sending");
+    receive_until(LINES);
+    assert_eq!(wait_for_exit(&mut producer, Duration::from_secs(30)), Some(0), "sending");
     kill_process(Pid::from_child(&consumer), Signal::INT).unwrap();
     let output = consumer.wait_with_output().unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && !errors.contains("lost"), "{}: {errors}", output.status);
-    let status = dev.ok(&["cluster", "controller"]);
+    let status = dev.run_ok(&["cluster", "controller"]);
     assert_eq!(status.lines().filter(|line| line.contains(" master ")).count(), 1, "{status}");
     dev.stop(Signal::INT);
 }
 
 #[test]
-fn the_data_of_several_brokers_is_not_taken_for_that_of_one() {
-    let folder = directory();
-    std::fs::create_dir_all(folder.path().join("ringmq-data/broker-0")).unwrap();
-    let output = ringmq().arg("dev").current_dir(folder.path()).output().unwrap();
+fn data_of_a_replica_set_and_of_a_single_broker_are_not_confused() {
+    let dir = temp_dir();
+    std::fs::create_dir_all(dir.path().join("ringmq-data/broker-0")).unwrap();
+    let output = ringmq().arg("dev").current_dir(dir.path()).output().unwrap();
     let text = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && text.contains("--brokers 3"), "{text}");
-    let one = folder.path().join("one");
+    let one = dir.path().join("one");
     std::fs::create_dir_all(&one).unwrap();
     std::fs::write(one.join("ringmq.toml"), "").unwrap();
     let output = ringmq().args(["dev", "--brokers", "3", "--data"]).arg(&one).output().unwrap();

@@ -1,21 +1,21 @@
 //! `topic consume` against brokers in memory: its commits, where it ends, and how it reports
 //! missing messages. Also how `topic produce` reports messages that are not stored.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A failure here fails the test.
 
 use std::fs::File;
 use std::io::Read as _;
 use std::process::{Child, Command, Output, Stdio};
 
-use crate::fake::{Fake, eventually};
+use crate::fake::{FakeCluster, eventually};
 use ringmq::Status;
 use ringmq::{Message, Producer, Queue};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// A cluster whose topic has one queue on each broker, with this many messages in each.
-async fn cluster(brokers: &[&str], lines: usize) -> Fake {
-    let fake = Fake::start(brokers).await;
-    fake.topic("t", 1);
+async fn cluster_with_messages(brokers: &[&str], lines: usize) -> FakeCluster {
+    let fake = FakeCluster::start(brokers).await;
+    fake.create_topic("t", 1);
     let client = fake.client().await;
     let producer: Producer = client.producer("p").build().await.unwrap();
     for broker in brokers {
@@ -32,44 +32,44 @@ async fn cluster(brokers: &[&str], lines: usize) -> Fake {
     fake
 }
 
-fn consume(fake: &Fake, more: &[&str]) -> Command {
-    let mut command = crate::program();
+fn consume_command(fake: &FakeCluster, extra_args: &[&str]) -> Command {
+    let mut command = crate::isolated_command();
     command.args(["--namesrv", &fake.name_server]);
-    command.args(["topic", "consume", "t"]).args(more);
+    command.args(["topic", "consume", "t"]).args(extra_args);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }
 
-/// Waits for the end of a command without blocking the servers, which run in this process.
-async fn ended(child: Child) -> Output {
+/// Waits for a command to exit without blocking the servers, which run in this process.
+async fn wait_for_output(child: Child) -> Output {
     tokio::task::spawn_blocking(move || child.wait_with_output().unwrap()).await.unwrap()
 }
 
-async fn lines(fake: &Fake, more: &[&str]) -> Vec<String> {
-    let output = ended(consume(fake, more).spawn().unwrap()).await;
+async fn consume_lines(fake: &FakeCluster, extra_args: &[&str]) -> Vec<String> {
+    let output = wait_for_output(consume_command(fake, extra_args).spawn().unwrap()).await;
     assert_eq!(output.status.code(), Some(0), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap().lines().map(str::to_owned).collect()
 }
 
-fn committed(fake: &Fake) -> Option<u64> {
-    fake.with(0, |broker| broker.groups.get("g")?.committed.values().next().copied())
+fn committed_offset(fake: &FakeCluster) -> Option<u64> {
+    fake.with_broker(0, |broker| broker.groups.get("g")?.committed.values().next().copied())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_commits_what_was_printed_and_no_more() {
-    let fake = cluster(&["a"], 10).await;
+    let fake = cluster_with_messages(&["a"], 10).await;
     for expected in [["1", "2", "3"], ["4", "5", "6"]] {
-        assert_eq!(lines(&fake, &["--group", "g", "--count", "3"]).await, expected);
+        assert_eq!(consume_lines(&fake, &["--group", "g", "--count", "3"]).await, expected);
     }
-    assert_eq!(committed(&fake), Some(6));
-    assert_eq!(lines(&fake, &["--group", "g"]).await, ["7", "8", "9", "10"]);
-    assert_eq!(committed(&fake), Some(10));
+    assert_eq!(committed_offset(&fake), Some(6));
+    assert_eq!(consume_lines(&fake, &["--group", "g"]).await, ["7", "8", "9", "10"]);
+    assert_eq!(committed_offset(&fake), Some(10));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_the_reader_of_a_pipe_left_in_it_is_not_committed() {
-    let fake = cluster(&["a"], 10).await;
-    let mut child = consume(&fake, &["--group", "g"]).spawn().unwrap();
+async fn messages_left_unread_in_a_pipe_are_not_committed() {
+    let fake = cluster_with_messages(&["a"], 10).await;
+    let mut child = consume_command(&fake, &["--group", "g"]).spawn().unwrap();
     let mut reader = child.stdout.take().unwrap();
     let (read, reader) = tokio::task::spawn_blocking(move || {
         let mut three = [0; 6];
@@ -80,21 +80,21 @@ async fn what_the_reader_of_a_pipe_left_in_it_is_not_committed() {
     .unwrap();
     assert_eq!(&read, b"1\n2\n3\n");
     drop(reader);
-    assert_eq!(ended(child).await.status.code(), Some(0), "its reader has enough");
-    assert!(committed(&fake).is_none_or(|offset| offset <= 3));
-    assert_eq!(lines(&fake, &["--group", "g"]).await.last().unwrap(), "10");
+    assert_eq!(wait_for_output(child).await.status.code(), Some(0), "its reader has enough");
+    assert!(committed_offset(&fake).is_none_or(|offset| offset <= 3));
+    assert_eq!(consume_lines(&fake, &["--group", "g"]).await.last().unwrap(), "10");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_written_or_is_interrupted_is_not_committed() {
-    let fake = cluster(&["a"], 10).await;
+async fn messages_of_a_failed_or_interrupted_write_are_not_committed() {
+    let fake = cluster_with_messages(&["a"], 10).await;
     let full = File::options().write(true).open("/dev/full").unwrap();
-    let child = consume(&fake, &["--group", "g"]).stdout(full).spawn().unwrap();
-    assert_eq!(ended(child).await.status.code(), Some(1));
-    assert_eq!(committed(&fake), None);
+    let child = consume_command(&fake, &["--group", "g"]).stdout(full).spawn().unwrap();
+    assert_eq!(wait_for_output(child).await.status.code(), Some(1));
+    assert_eq!(committed_offset(&fake), None);
     // The reader pauses, and the text is larger than a pipe.
     let long = format!("%v {}\\n", "x".repeat(10_000));
-    let mut command = consume(&fake, &["--group", "g", "--timeout", "1s", "-f", &long]);
+    let mut command = consume_command(&fake, &["--group", "g", "--timeout", "1s", "-f", &long]);
     let mut child = command.spawn().unwrap();
     let mut reader = child.stdout.take().unwrap();
     let (first, reader) = tokio::task::spawn_blocking(move || {
@@ -108,36 +108,36 @@ async fn what_cannot_be_written_or_is_interrupted_is_not_committed() {
     kill_process(Pid::from_child(&child), Signal::INT).unwrap();
     eventually("it ends", || child.try_wait().unwrap().is_some()).await;
     drop(reader);
-    assert_eq!(committed(&fake).unwrap_or(0), 0);
+    assert_eq!(committed_offset(&fake).unwrap_or(0), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_that_is_silent_for_a_while_is_not_the_end() {
-    let fake = cluster(&["a"], 20_000).await;
-    let mut child = consume(&fake, &[]).spawn().unwrap();
+async fn a_briefly_frozen_broker_does_not_end_consumption() {
+    let fake = cluster_with_messages(&["a"], 20_000).await;
+    let mut child = consume_command(&fake, &[]).spawn().unwrap();
     let mut reader = child.stdout.take().unwrap();
     let reading = tokio::task::spawn_blocking(move || {
         let mut text = String::new();
         reader.read_to_string(&mut text).unwrap();
         text
     });
-    eventually("some were sent", || fake.with(0, |broker| broker.fetches) > 1).await;
-    fake.with(0, |broker| broker.is_frozen = true);
+    eventually("some were sent", || fake.with_broker(0, |broker| broker.fetches) > 1).await;
+    fake.with_broker(0, |broker| broker.is_frozen = true);
     let has_ended = |child: &mut Child| child.try_wait().unwrap().is_some();
-    let asks = || fake.with(0, |broker| broker.looks) > 0;
-    eventually("it asks what is left", || asks() || has_ended(&mut child)).await;
-    fake.with(0, |broker| broker.is_frozen = false);
+    let has_queried = || fake.with_broker(0, |broker| broker.short_polls) > 0;
+    eventually("it asks what is left", || has_queried() || has_ended(&mut child)).await;
+    fake.with_broker(0, |broker| broker.is_frozen = false);
     assert_eq!(reading.await.unwrap().lines().count(), 20_000);
-    assert_eq!(ended(child).await.status.code(), Some(0));
+    assert_eq!(wait_for_output(child).await.status.code(), Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_that_stays_away_is_an_error_that_says_how_far_it_came() {
-    let fake = cluster(&["a"], 20_000).await;
-    let child = consume(&fake, &["--timeout", "1s"]).spawn().unwrap();
-    eventually("some were sent", || fake.with(0, |broker| broker.fetches) > 1).await;
-    fake.with(0, |broker| broker.is_frozen = true);
-    let output = ended(child).await;
+async fn an_unresponsive_broker_causes_an_error_that_reports_progress() {
+    let fake = cluster_with_messages(&["a"], 20_000).await;
+    let child = consume_command(&fake, &["--timeout", "1s"]).spawn().unwrap();
+    eventually("some were sent", || fake.with_broker(0, |broker| broker.fetches) > 1).await;
+    fake.with_broker(0, |broker| broker.is_frozen = true);
+    let output = wait_for_output(child).await;
     let text = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(5), "{text}");
     let printed = String::from_utf8_lossy(&output.stdout).lines().count();
@@ -146,41 +146,44 @@ async fn a_broker_that_stays_away_is_an_error_that_says_how_far_it_came() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_end_of_a_new_group_is_that_of_all_queues() {
-    let fake = cluster(&["a", "b"], 10).await;
-    fake.with(1, |broker| broker.refuse_heartbeats.extend([Status::NotReady; 4]));
-    assert_eq!(lines(&fake, &["--group", "g"]).await.len(), 20);
+async fn a_new_group_reads_to_the_end_of_all_queues() {
+    let fake = cluster_with_messages(&["a", "b"], 10).await;
+    fake.with_broker(1, |broker| broker.heartbeat_errors.extend([Status::NotReady; 4]));
+    assert_eq!(consume_lines(&fake, &["--group", "g"]).await.len(), 20);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_end_is_found_behind_messages_that_a_filter_leaves_out() {
-    let fake = cluster(&["a"], 10).await;
-    let child = consume(&fake, &["--group", "g", "--tags", "none"]).spawn().unwrap();
-    let output = ended(child).await;
+async fn the_end_is_detected_after_filtered_out_messages() {
+    let fake = cluster_with_messages(&["a"], 10).await;
+    let child = consume_command(&fake, &["--group", "g", "--tags", "none"]).spawn().unwrap();
+    let output = wait_for_output(child).await;
     assert!(output.status.success() && output.stdout.is_empty());
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(said.contains("do not match the filter count as consumed for the group g"), "{said}");
-    assert_eq!(committed(&fake), Some(10));
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        stderr.contains("do not match the filter count as consumed for the group g"),
+        "{stderr}"
+    );
+    assert_eq!(committed_offset(&fake), Some(10));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_missed_is_a_line_for_each_range_and_damage_is_a_failure() {
-    let fake = cluster(&["a"], 100).await;
-    fake.with(0, |broker| broker.mins.insert((1, 0), 20));
-    let output = ended(consume(&fake, &["--from", "5"]).spawn().unwrap()).await;
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(0), "{said}");
+async fn each_missed_range_is_reported_and_corruption_is_a_failure() {
+    let fake = cluster_with_messages(&["a"], 100).await;
+    fake.with_broker(0, |broker| broker.min_offsets.insert((1, 0), 20));
+    let output = wait_for_output(consume_command(&fake, &["--from", "5"]).spawn().unwrap()).await;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(0), "{stderr}");
     assert_eq!(
-        said,
+        stderr,
         "t/a/0: offsets 5 to 19 expired or were purged before they were read\n\
          missed 15 expired messages\n"
     );
-    fake.with(0, |broker| broker.damaged.insert((1, 0), 40..100));
-    let output = ended(consume(&fake, &["-q"]).spawn().unwrap()).await;
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(1), "{said}");
+    fake.with_broker(0, |broker| broker.corrupt.insert((1, 0), 40..100));
+    let output = wait_for_output(consume_command(&fake, &["-q"]).spawn().unwrap()).await;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
     assert_eq!(
-        said,
+        stderr,
         "t/a/0: offsets 40 to 99 are corrupt on the broker's disk\n\
          error: missed 60 corrupt messages in 1 range\n"
     );
@@ -188,11 +191,11 @@ async fn what_was_missed_is_a_line_for_each_range_and_damage_is_a_failure() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_being_written_at_an_interrupt_is_committed() {
-    let fake = cluster(&["a"], 10).await;
+async fn a_write_that_completes_after_an_interrupt_is_committed() {
+    let fake = cluster_with_messages(&["a"], 10).await;
     // The text is larger than a pipe, so the write lasts until the text is read.
     let long = format!("%v {}\\n", "x".repeat(100_000));
-    let mut child = consume(&fake, &["--group", "g", "-f", &long]).spawn().unwrap();
+    let mut child = consume_command(&fake, &["--group", "g", "-f", &long]).spawn().unwrap();
     let mut reader = child.stdout.take().unwrap();
     let signalled = Pid::from_child(&child);
     let reading = tokio::task::spawn_blocking(move || {
@@ -203,22 +206,23 @@ async fn what_is_being_written_at_an_interrupt_is_committed() {
         text.lines().count() as u64
     });
     assert_eq!(reading.await.unwrap(), 10);
-    assert_eq!(ended(child).await.status.code(), Some(0));
-    assert_eq!(committed(&fake), Some(10));
+    assert_eq!(wait_for_output(child).await.status.code(), Some(0));
+    assert_eq!(committed_offset(&fake), Some(10));
 }
 
 /// A `topic consume --follow` that prints into a file until it is dropped.
-struct Following {
+struct FollowProcess {
     child: Child,
     out: tempfile::NamedTempFile,
 }
 
-impl Following {
-    fn start(fake: &Fake, more: &[&str]) -> Following {
+impl FollowProcess {
+    fn start(fake: &FakeCluster, extra_args: &[&str]) -> FollowProcess {
         let out = tempfile::NamedTempFile::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-        let mut command = consume(fake, &[&["--follow", "--from", "first"], more].concat());
+        let mut command =
+            consume_command(fake, &[&["--follow", "--from", "first"], extra_args].concat());
         let child = command.stdout(out.reopen().unwrap()).stderr(Stdio::null()).spawn().unwrap();
-        Following { child, out }
+        FollowProcess { child, out }
     }
 
     fn lines(&self) -> Vec<String> {
@@ -227,7 +231,7 @@ impl Following {
     }
 }
 
-impl Drop for Following {
+impl Drop for FollowProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -240,15 +244,15 @@ async fn send(producer: &Producer, queue: u32, value: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn following_reads_new_queues_and_a_topic_that_is_made_again() {
-    let fake = cluster(&["a"], 1).await;
-    let following = Following::start(&fake, &[]);
+async fn follow_reads_new_queues_and_a_recreated_topic() {
+    let fake = cluster_with_messages(&["a"], 1).await;
+    let following = FollowProcess::start(&fake, &[]);
     eventually("the first is printed", || following.lines() == ["1"]).await;
     let producer = fake.client().await.producer("p").build().await.unwrap();
-    fake.with(0, |broker| broker.topics.get_mut("t").unwrap().1 = 4);
+    fake.with_broker(0, |broker| broker.topics.get_mut("t").unwrap().1 = 4);
     send(&producer, 3, "new queue").await;
     eventually("a new queue is read", || following.lines() == ["1", "new queue"]).await;
-    fake.with(0, |broker| broker.topics.insert("t".to_owned(), (9, 1)));
+    fake.with_broker(0, |broker| broker.topics.insert("t".to_owned(), (9, 1)));
     let client = fake.client().await;
     let producer: Producer = client.producer("p").build().await.unwrap();
     send(&producer, 0, "made again").await;
@@ -259,17 +263,17 @@ async fn following_reads_new_queues_and_a_topic_that_is_made_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_joins_gets_nothing_that_was_printed() {
     const QUEUES: u32 = 4;
-    let fake = Fake::start(&["a"]).await;
-    fake.topic("t", QUEUES);
+    let fake = FakeCluster::start(&["a"]).await;
+    fake.create_topic("t", QUEUES);
     let client = fake.client().await;
     let producer: Producer = client.producer("p").build().await.unwrap();
     for n in 0..40 {
         send(&producer, n % QUEUES, &n.to_string()).await;
     }
-    let first = Following::start(&fake, &["--group", "g"]);
+    let first = FollowProcess::start(&fake, &["--group", "g"]);
     eventually("all are printed", || first.lines().len() == 40).await;
-    let second = Following::start(&fake, &["--group", "g"]);
-    fake.wait("the members share the queues", |world| {
+    let second = FollowProcess::start(&fake, &["--group", "g"]);
+    fake.wait_until("the members share the queues", |world| {
         let group = &world.brokers[0].groups["g"];
         group.members.len() == 2 && group.members.values().all(|member| member.held.len() == 2)
     })
@@ -284,44 +288,44 @@ async fn a_member_that_joins_gets_nothing_that_was_printed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn messages_on_a_broker_that_is_away_are_said_to_be_missing() {
-    let fake = cluster(&["a", "b"], 10).await;
-    fake.with(1, |broker| broker.alive = false);
-    let output = ended(consume(&fake, &["-q"]).spawn().unwrap()).await;
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(0), "{said}");
-    assert_eq!(said, "b is offline: messages of t there are not shown\n");
+async fn messages_on_an_offline_broker_are_reported_as_missing() {
+    let fake = cluster_with_messages(&["a", "b"], 10).await;
+    fake.with_broker(1, |broker| broker.alive = false);
+    let output = wait_for_output(consume_command(&fake, &["-q"]).spawn().unwrap()).await;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(0), "{stderr}");
+    assert_eq!(stderr, "b is offline: messages of t there are not shown\n");
     assert_eq!(String::from_utf8_lossy(&output.stdout).lines().count(), 10);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lines_that_are_not_stored_are_in_a_file_that_can_be_sent() {
-    let fake = cluster(&["a"], 0).await;
-    let folder = tempfile::tempdir().unwrap();
-    let [input, failed] = ["input", "failed"].map(|name| folder.path().join(name));
+    let fake = cluster_with_messages(&["a"], 0).await;
+    let dir = tempfile::tempdir().unwrap();
+    let [input, failed] = ["input", "failed"].map(|name| dir.path().join(name));
     let lines: Vec<String> = (0..20_000).map(|n| format!("{n:05}")).collect();
     std::fs::write(&input, lines.join("\n")).unwrap();
-    let produce = async |more: &[&str]| {
-        fake.with(0, |broker| broker.refuse.push_back(Status::BadRecord));
-        let mut command = crate::program();
+    let produce = async |extra_args: &[&str]| {
+        fake.with_broker(0, |broker| broker.produce_errors.push_back(Status::BadRecord));
+        let mut command = crate::isolated_command();
         command.args(["--namesrv", &fake.name_server]);
-        command.args(["topic", "produce", "t", "--file"]).arg(&input).args(more);
+        command.args(["topic", "produce", "t", "--file"]).arg(&input).args(extra_args);
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
-        let output = ended(command.spawn().unwrap()).await;
-        let said = String::from_utf8(output.stderr).unwrap();
-        assert_eq!(output.status.code(), Some(1), "{said}");
-        said
+        let output = wait_for_output(command.spawn().unwrap()).await;
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(1), "{stderr}");
+        stderr
     };
-    let said = produce(&["--failed", failed.to_str().unwrap()]).await;
-    assert!(said.contains("lines not stored: see "), "{said}");
+    let stderr = produce(&["--failed", failed.to_str().unwrap()]).await;
+    assert!(stderr.contains("lines not stored: see "), "{stderr}");
     let kept = std::fs::read_to_string(&failed).unwrap();
     let kept: Vec<&str> = kept.lines().collect();
-    assert!(kept.len() < lines.len() && kept.is_sorted(), "{}: {said}", kept.len());
-    let mut all = self::lines(&fake, &[]).await;
+    assert!(kept.len() < lines.len() && kept.is_sorted(), "{}: {stderr}", kept.len());
+    let mut all = self::consume_lines(&fake, &[]).await;
     all.extend(kept.iter().map(|line| (*line).to_owned()));
     all.sort_unstable();
     assert_eq!(all, lines, "each line is stored or in the file");
-    // Without a file, the error names their numbers.
-    let said = produce(&[]).await;
-    assert!(said.contains("not stored: line 1") && said.contains("--failed FILE"), "{said}");
+    // Without a file, the error lists the line numbers.
+    let stderr = produce(&[]).await;
+    assert!(stderr.contains("not stored: line 1") && stderr.contains("--failed FILE"), "{stderr}");
 }

@@ -4,7 +4,7 @@ use std::net::TcpListener;
 use std::process::{Command, Output};
 
 fn ringmq(arguments: &[&str]) -> Output {
-    crate::program().args(arguments).output().expect("the binary runs")
+    crate::isolated_command().args(arguments).output().expect("the binary runs")
 }
 
 fn stderr(output: &Output) -> String {
@@ -12,13 +12,13 @@ fn stderr(output: &Output) -> String {
 }
 
 /// An address without a listener: its port was free a moment ago.
-fn nobody() -> String {
+fn unused_address() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     listener.local_addr().expect("an address").to_string()
 }
 
 #[test]
-fn a_command_line_without_sense_is_usage() {
+fn an_invalid_command_line_is_a_usage_error() {
     for arguments in [
         &["topic", "sing"][..],
         &["topic", "create"],
@@ -36,23 +36,23 @@ fn a_command_line_without_sense_is_usage() {
 }
 
 #[test]
-fn nobody_there_is_unreachable_and_says_what_to_try() {
-    let nobody = nobody();
+fn a_closed_port_exits_as_unreachable_with_advice() {
+    let address = unused_address();
     for arguments in [&["cluster", "status"][..], &["topic", "ls"], &["group", "ls"]] {
-        let mut all = vec!["--namesrv", nobody.as_str(), "--timeout", "2s"];
+        let mut all = vec!["--namesrv", address.as_str(), "--timeout", "2s"];
         all.extend(arguments);
         let output = ringmq(&all);
         assert_eq!(output.status.code(), Some(5), "{arguments:?}: {}", stderr(&output));
         assert!(output.stdout.is_empty(), "{arguments:?}");
         let text = stderr(&output);
-        assert!(text.contains(&nobody), "the address is named: {text}");
+        assert!(text.contains(&address), "the address is named: {text}");
         assert!(text.lines().last().is_some_and(|line| line.starts_with("try: ")), "{text}");
     }
 }
 
 #[test]
 fn advice_names_a_program_that_the_shell_finds() {
-    let output = ringmq(&["--namesrv", &nobody(), "topic", "ls"]);
+    let output = ringmq(&["--namesrv", &unused_address(), "topic", "ls"]);
     let text = stderr(&output);
     let command = text.split('`').nth(1).expect("a command is quoted");
     let program = command.strip_suffix(" dev").expect("it starts a cluster");
@@ -62,8 +62,8 @@ fn advice_names_a_program_that_the_shell_finds() {
 }
 
 #[test]
-fn a_name_server_that_does_not_answer_is_a_timeout() {
-    // The kernel accepts the connection, and no answer follows.
+fn an_unresponsive_name_server_is_a_timeout() {
+    // The kernel accepts the connection, and no response follows.
     let silent = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = silent.local_addr().expect("an address").to_string();
     let output = ringmq(&["--namesrv", &address, "--timeout", "300ms", "topic", "ls"]);
@@ -72,7 +72,7 @@ fn a_name_server_that_does_not_answer_is_a_timeout() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn a_cluster_without_a_broker_is_not_well() {
+fn a_cluster_without_a_broker_is_unhealthy() {
     let listen = "127.0.0.1:0".parse().expect("an address");
     let config = ringmq_namesrv::NamesrvConfig { listen, ..Default::default() };
     let namesrv = ringmq_namesrv::NameServer::start(config).expect("a free port");
@@ -83,20 +83,20 @@ fn a_cluster_without_a_broker_is_not_well() {
 }
 
 #[test]
-fn options_that_are_meant_otherwise_are_told_how() {
-    for (arguments, told) in [
+fn misused_options_get_a_hint() {
+    for (arguments, hint) in [
         (&["topic", "consume", "t", "--from", "10m"][..], "write -10m"),
         (&["topic", "produce", "t", "--delay", "-5s"], "not negative"),
         (&["dlq", "resend", "g"], "--all"),
     ] {
         let output = ringmq(arguments);
         assert_eq!(output.status.code(), Some(2), "{arguments:?}: {}", stderr(&output));
-        assert!(stderr(&output).contains(told), "{arguments:?}: {}", stderr(&output));
+        assert!(stderr(&output).contains(hint), "{arguments:?}: {}", stderr(&output));
     }
 }
 
 #[test]
-fn what_is_waited_for_is_said_and_how_long_a_bare_number_is() {
+fn notes_name_the_awaited_cluster_and_the_unit_of_a_bare_number() {
     let silent = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = silent.local_addr().expect("an address").to_string();
     let output = ringmq(&["--namesrv", &address, "--timeout", "2", "topic", "ls"]);
@@ -107,7 +107,7 @@ fn what_is_waited_for_is_said_and_how_long_a_bare_number_is() {
 
 #[test]
 fn quiet_leaves_the_advice_out() {
-    let output = ringmq(&["-q", "--namesrv", &nobody(), "--timeout", "1s", "topic", "ls"]);
+    let output = ringmq(&["-q", "--namesrv", &unused_address(), "--timeout", "1s", "topic", "ls"]);
     assert_eq!(output.status.code(), Some(5));
     let text = stderr(&output);
     assert!(text.starts_with("error: ") && !text.contains("try: "), "{text}");
@@ -134,15 +134,21 @@ fn a_variable_that_is_not_utf_8_stops_a_server_only_if_it_is_a_setting() {
         ("namesrv", "RINGMQ_NAMESRV_NAME"),
         ("gateway", "RINGMQ_GATEWAY_NAMESRV"),
     ] {
-        let with = |name: &OsStr| {
-            crate::program().args([server, "--print-config"]).env(name, latin).output().unwrap()
+        let run_with_variable = |name: &OsStr| {
+            crate::isolated_command()
+                .args([server, "--print-config"])
+                .env(name, latin)
+                .output()
+                .unwrap()
         };
-        let ignored = with(latin);
+        let ignored = run_with_variable(latin);
         assert!(ignored.status.success(), "{server}: {}", stderr(&ignored));
-        let refused = with(setting.as_ref());
-        let text = stderr(&refused);
+        let rejected = run_with_variable(setting.as_ref());
+        let text = stderr(&rejected);
         assert!(
-            !refused.status.success() && text.contains(setting) && text.contains("not valid UTF-8"),
+            !rejected.status.success()
+                && text.contains(setting)
+                && text.contains("not valid UTF-8"),
             "{server}: {text}"
         );
     }

@@ -1,24 +1,25 @@
-//! What users of rpk, nats and kcat type either works, or gets an error that names our spelling.
+//! Command lines in the style of rpk, nats and kcat either work, or fail with a hint at RingMQ's
+//! syntax.
 #![cfg(target_os = "linux")]
 
 use std::process::Stdio;
 
 use clap::{Command, CommandFactory as _};
-use ringmq_args::Arguments;
+use ringmq_args::CliArgs;
 
-use crate::dev::{Dev, directory, numbers, ringmq, words};
-use Outcome::{Hint, Works};
+use crate::dev::{DevCluster, ringmq, seeded_random, split_args, temp_dir};
+use ExpectedCliResult::{Hint, Works};
 
-enum Outcome {
+enum ExpectedCliResult {
     /// Exit code 0, and this text on stdout or stderr.
     Works(&'static str),
     /// Exit code 2, and this text in a hint.
     Hint(&'static str),
 }
 
-/// They run in this order, against a topic `t` with the messages one, two and three. `ADDRESS` is
-/// the cluster.
-const GUESSES: &[(&str, Outcome)] = &[
+/// Command lines that users of other tools would try. They run in this order, against a topic `t`
+/// with the messages one, two and three. `ADDRESS` is the cluster.
+const FOREIGN_COMMANDS: &[(&str, ExpectedCliResult)] = &[
     // rpk
     ("help", Works("Usage: ringmq [OPTIONS] <COMMAND>")),
     ("help topic consume", Works("Usage: ringmq topic consume")),
@@ -137,16 +138,16 @@ const GUESSES: &[(&str, Outcome)] = &[
 ];
 
 #[test]
-fn a_guess_from_another_tool_works_or_is_told_our_spelling() {
-    let directory = directory();
-    let dev = Dev::small(directory.path());
-    dev.ok(&words("topic create t --queues 1"));
+fn syntax_of_another_tool_works_or_gets_a_hint() {
+    let directory = temp_dir();
+    let dev = DevCluster::start_small(directory.path());
+    dev.run_ok(&split_args("topic create t --queues 1"));
     dev.produce_lines("t", "one\ntwo\nthree\n", &[]);
-    let mut wrong = String::new();
-    for (guess, outcome) in GUESSES {
+    let mut mismatches = String::new();
+    for (guess, outcome) in FOREIGN_COMMANDS {
         let mut command = ringmq();
         command.env("NAMESRV_ADDR", &dev.namesrv).env("XDG_CONFIG_HOME", directory.path());
-        command.args(words(&guess.replace("ADDRESS", &dev.namesrv))).stdin(Stdio::null());
+        command.args(split_args(&guess.replace("ADDRESS", &dev.namesrv))).stdin(Stdio::null());
         let output = command.output().expect("it runs");
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         let is_hint = |line: &str, hint| line.starts_with("try: ") && line.contains(hint);
@@ -156,35 +157,36 @@ fn a_guess_from_another_tool_works_or_is_told_our_spelling() {
             _ => false,
         };
         if !is_right {
-            wrong += &format!("\n$ ringmq {guess}\n{text}{}\n", output.status);
+            mismatches += &format!("\n$ ringmq {guess}\n{text}{}\n", output.status);
         }
     }
-    assert!(wrong.is_empty(), "{wrong}");
+    assert!(mismatches.is_empty(), "{mismatches}");
 }
 
 #[test]
 fn no_alias_hides_a_command_or_a_flag() {
-    Arguments::command().debug_assert();
+    CliArgs::command().debug_assert();
 }
 
 #[test]
 fn a_mistake_without_a_hint_keeps_the_tip_of_the_parser() {
-    let output = ringmq().args(words("topic crate t")).output().expect("it runs");
-    let text = crate::dev::told(&output, 2);
+    let output = ringmq().args(split_args("topic crate t")).output().expect("it runs");
+    let text = crate::dev::expect_exit(&output, 2);
     assert!(text.contains("'create'") && !text.contains("try: "), "{text}");
 }
 
 #[test]
-fn any_refused_command_line_can_be_looked_at() {
-    let known = words("topic consume produce t -o -5 - -- --é=é -é -K: --to= help group -f é");
-    let (mut next, mut hinted) = (numbers(1), 0);
-    let mut parser: Command = Arguments::command();
+fn hints_do_not_panic_on_random_invalid_command_lines() {
+    let known = split_args("topic consume produce t -o -5 - -- --é=é -é -K: --to= help group -f é");
+    let mut next = seeded_random(1);
+    let mut hinted = 0;
+    let mut parser: Command = CliArgs::command();
     for _ in 0..100 {
         let picked: Vec<&str> = (0..next(6)).map(|_| known[next(known.len())]).collect();
         let start = &["ringmq", "topic", "consume"][..1 + next(3)];
         let line: Vec<_> = start.iter().chain(&picked).map(Into::into).collect();
         if let Err(error) = parser.try_get_matches_from_mut(&line) {
-            hinted += ringmq_args::habits::hints(&line, &error).len();
+            hinted += ringmq_args::other_tools::hints(&line, &error).len();
         }
     }
     assert!(hinted > 0);

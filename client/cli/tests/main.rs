@@ -26,12 +26,12 @@ mod servers;
 mod top;
 mod trace;
 mod tune;
-#[allow(dead_code, unreachable_pub)] // These tests use a part of it.
+#[allow(dead_code, unreachable_pub)] // These tests use only part of the module.
 #[path = "../../../tests/src/wait.rs"]
 mod wait;
 
 /// The program, without the address, contexts and `client.toml` of whoever runs the tests.
-fn program() -> std::process::Command {
+fn isolated_command() -> std::process::Command {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_ringmq"));
     for name in ["NAMESRV_ADDR", "RINGMQ_NAMESRV_URL", "RINGMQ_CONTEXT"] {
         command.env_remove(name);

@@ -5,14 +5,14 @@
 //!
 //! - A line that starts with `$ ` is a command. The lines after it are its stdout and stderr.
 //! - `$ ringmq dev` starts a new cluster on free ports, which the following commands use. If its
-//!   greeting suggests a process to kill, `$PID` is that process.
+//!   banner suggests a process to kill, `$PID` is that process.
 //! - A command must succeed, unless the next one is `echo $?`.
 //! - `...` stands for any text within a line, and alone on a line for any number of lines.
 //! - Ids, timestamps, ports, rates and short durations are compared by shape. Spacing is ignored.
 //! - After the line `<!-- test: repeat -->`, each command of the next block is repeated until its
-//!   output matches. That is for commands that only look at something that happens by itself.
+//!   output matches. That is for read-only commands that observe an asynchronous change.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A failure here fails the test.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::process::CommandExt as _;
@@ -21,26 +21,26 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
-use crate::dev::{Dev, directory};
+use crate::dev::{DevCluster, temp_dir};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_ringmq");
-const REPEAT: &str = "<!-- test: repeat -->";
+const REPEAT_MARKER: &str = "<!-- test: repeat -->";
 /// In a command, this stands for the HTTP API of the page's cluster.
 const HTTP_API: &str = "http://127.0.0.1:8083/v1";
 /// The shell prints this after each command, followed by the exit code.
-const END: &str = "end-of-command:";
-/// Limit for one command, and for all repetitions of one.
-const LIMIT: Duration = Duration::from_secs(90);
+const END_MARKER: &str = "end-of-command:";
+/// Timeout for one command, and for all repetitions of one.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[test]
 fn the_tutorial_works_as_printed() {
-    follow("docs/start/tutorial.md");
+    run_page("docs/start/tutorial.md");
 }
 
 #[test]
 fn the_command_line_page_works_as_printed() {
-    follow("docs/start/command-line.md");
+    run_page("docs/start/command-line.md");
 }
 
 #[test]
@@ -51,7 +51,7 @@ fn the_http_page_works_as_printed() {
         assert!(std::env::var_os("CI").is_none(), "{tool} is not installed");
         return eprintln!("skipped: {tool} is not installed");
     }
-    follow("docs/clients/http.md");
+    run_page("docs/clients/http.md");
 }
 
 #[test]
@@ -67,7 +67,7 @@ fn only_values_that_vary_are_ignored() {
         ("a\n...", "a"),
     ];
     for (expected, actual) in same {
-        assert!(matches(expected, actual), "{expected:?} {actual:?}");
+        assert!(output_matches(expected, actual), "{expected:?} {actual:?}");
     }
     let different = [
         ("lag 2", "lag 3"),
@@ -80,12 +80,12 @@ fn only_values_that_vary_are_ignored() {
         ("", "error"),
     ];
     for (expected, actual) in different {
-        assert!(!matches(expected, actual), "{expected:?} {actual:?}");
+        assert!(!output_matches(expected, actual), "{expected:?} {actual:?}");
     }
 }
 
 /// A command of a page, with the output that the page shows.
-struct Step {
+struct DocumentedCommand {
     line: usize,
     command: String,
     expected: String,
@@ -93,60 +93,63 @@ struct Step {
 }
 
 /// Runs all commands of a page, and reports every difference.
-fn follow(page: &str) {
+fn run_page(page: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(page);
-    let steps = steps(&std::fs::read_to_string(path).unwrap());
+    let steps = parse_commands(&std::fs::read_to_string(path).unwrap());
     assert!(steps.first().is_some_and(|step| step.command == "ringmq dev"), "{page}: no cluster");
-    let folder = directory();
-    let mut cluster: Option<Dev> = None;
-    let mut shell = Shell::start(folder.path());
+    let dir = temp_dir();
+    let mut cluster: Option<DevCluster> = None;
+    let mut shell = BashSession::start(dir.path());
     let mut differences = String::new();
     for (index, step) in steps.iter().enumerate() {
-        let place = format!("{page}:{}: $ {}", step.line, step.command);
+        let location = format!("{page}:{}: $ {}", step.line, step.command);
         let may_fail = steps.get(index + 1).is_some_and(|next| next.command == "echo $?");
         let is_right = |(actual, code): &(String, i32)| {
-            (*code == 0 || may_fail) && matches(&step.expected, actual)
+            (*code == 0 || may_fail) && output_matches(&step.expected, actual)
         };
         let mut run = |command: &str| {
             shell.run(command).unwrap_or_else(|output| {
-                panic!("{differences}\n{place}\ndid not end within {LIMIT:?}:\n{output}")
+                panic!(
+                    "{differences}\n{location}\ndid not end within {COMMAND_TIMEOUT:?}:\n{output}"
+                )
             })
         };
         let words: Vec<&str> = step.command.split_whitespace().collect();
         let result = if let ["ringmq", "dev", options @ ..] = &words[..] {
             cluster.take().into_iter().for_each(|dev| dev.stop(Signal::INT));
             let options = [&["--namesrv-port", "0", "--shards", "2"], options].concat();
-            let dev = cluster.insert(Dev::start_with(folder.path(), &options));
-            let pid = dev.greeting.lines().find_map(|line| line.trim().strip_prefix("kill -9 "));
+            let dev = cluster.insert(DevCluster::start_with(dir.path(), &options));
+            let pid = dev.banner.lines().find_map(|line| line.trim().strip_prefix("kill -9 "));
             run(&format!("export NAMESRV_ADDR={} PID={}", dev.namesrv, pid.unwrap_or_default()));
-            (greeting(dev), 0)
+            (normalized_banner(dev), 0)
         } else {
-            let greeting = &cluster.as_ref().unwrap().greeting;
-            let api = greeting.lines().find_map(|line| line.trim().strip_prefix("HTTP API"));
+            let banner = &cluster.as_ref().unwrap().banner;
+            let api = banner.lines().find_map(|line| line.trim().strip_prefix("HTTP API"));
             let command = step.command.replace(HTTP_API, api.unwrap().trim());
-            let begun = Instant::now();
+            let started_at = Instant::now();
             loop {
                 let result = run(&command);
-                if is_right(&result) || !step.repeats || begun.elapsed() > LIMIT {
+                if is_right(&result) || !step.repeats || started_at.elapsed() > COMMAND_TIMEOUT {
                     break result;
                 }
                 std::thread::park_timeout(Duration::from_millis(50));
             }
         };
         if !is_right(&result) {
-            let (expected, (actual, code)) = (&step.expected, result);
+            let expected = &step.expected;
+            let (actual, code) = result;
             differences +=
-                &format!("\n{place}\n--- expected\n{expected}--- actual, exit {code}\n{actual}");
+                &format!("\n{location}\n--- expected\n{expected}--- actual, exit {code}\n{actual}");
         }
     }
     assert!(differences.is_empty(), "{differences}");
     cluster.unwrap().stop(Signal::INT);
 }
 
-/// The greeting as a user sees it, who has `ringmq` on the path and uses the default port.
-fn greeting(dev: &Dev) -> String {
+/// The startup banner as a user sees it, who has `ringmq` on the path and uses the default port.
+fn normalized_banner(dev: &DevCluster) -> String {
     let option = format!(" --namesrv {}", dev.namesrv);
-    let lines = dev.greeting.lines().map(|line| match line.split_once(&option) {
+    let lines = dev.banner.lines().map(|line| match line.split_once(&option) {
         Some((program, arguments)) => {
             let input = program.split_once(" | ").map(|(input, _)| format!("{input} |"));
             format!("{} ringmq{arguments}\n", input.as_deref().unwrap_or(" "))
@@ -156,19 +159,19 @@ fn greeting(dev: &Dev) -> String {
     lines.collect()
 }
 
-fn steps(page: &str) -> Vec<Step> {
-    let mut steps: Vec<Step> = Vec::new();
+fn parse_commands(page: &str) -> Vec<DocumentedCommand> {
+    let mut steps: Vec<DocumentedCommand> = Vec::new();
     let mut repeats = false;
     let mut lines = (1..).zip(page.lines());
     while let Some((_, text)) = lines.next() {
-        repeats |= text == REPEAT;
+        repeats |= text == REPEAT_MARKER;
         if text.trim() != "```console" {
             continue;
         }
         for (line, text) in lines.by_ref().take_while(|(_, text)| text.trim() != "```") {
             if let Some(command) = text.trim_start().strip_prefix("$ ") {
                 let command = command.to_owned();
-                steps.push(Step { line, command, expected: String::new(), repeats });
+                steps.push(DocumentedCommand { line, command, expected: String::new(), repeats });
             } else {
                 let step = steps.last_mut().expect("a block starts with a command");
                 step.expected += &format!("{text}\n");
@@ -180,25 +183,27 @@ fn steps(page: &str) -> Vec<Step> {
 }
 
 /// A bash that keeps its variables from one command to the next.
-struct Shell {
+struct BashSession {
     child: Child,
     lines: Receiver<String>,
-    code: i32,
+    last_exit_code: i32,
 }
 
-impl Shell {
-    fn start(folder: &Path) -> Shell {
+impl BashSession {
+    fn start(dir: &Path) -> BashSession {
         let inherited = std::env::var_os("PATH").unwrap_or_default();
-        let own = Path::new(PROGRAM).parent().unwrap().to_owned();
-        let path = std::env::join_paths([own].into_iter().chain(std::env::split_paths(&inherited)));
+        let program_dir = Path::new(PROGRAM).parent().unwrap().to_owned();
+        let path = std::env::join_paths(
+            [program_dir].into_iter().chain(std::env::split_paths(&inherited)),
+        );
         let (output, writer) = std::io::pipe().unwrap();
         let child = Command::new("bash")
             .args(["--norc", "-o", "pipefail"])
             // The settings of whoever runs the test must not apply.
             .env_clear()
             .env("PATH", path.unwrap())
-            .env("HOME", folder)
-            .current_dir(folder)
+            .env("HOME", dir)
+            .current_dir(dir)
             .stdin(Stdio::piped())
             .stdout(writer.try_clone().unwrap())
             .stderr(writer)
@@ -210,20 +215,25 @@ impl Shell {
             let mut lines = BufReader::new(output).lines().map_while(Result::ok);
             lines.try_for_each(|line| sender.send(line))
         });
-        Shell { child, lines, code: 0 }
+        BashSession { child, lines, last_exit_code: 0 }
     }
 
     /// Returns the output and the exit code, or the output so far if the command does not end.
     fn run(&mut self, command: &str) -> Result<(String, i32), String> {
         // The subshell restores `$?`, and the redirection hides the script from the command.
-        let script =
-            format!("(exit {})\n{{ {command}\n}} </dev/null\necho \"{END}$?\"\n", self.code);
+        let script = format!(
+            "(exit {})\n{{ {command}\n}} </dev/null\necho \"{END_MARKER}$?\"\n",
+            self.last_exit_code
+        );
         self.child.stdin.as_mut().unwrap().write_all(script.as_bytes()).unwrap();
-        let (begun, mut output) = (Instant::now(), String::new());
-        while let Ok(line) = self.lines.recv_timeout(LIMIT.saturating_sub(begun.elapsed())) {
-            if let Some((rest, code)) = line.split_once(END) {
-                self.code = code.parse().unwrap();
-                return Ok((output + rest, self.code));
+        let started_at = Instant::now();
+        let mut output = String::new();
+        while let Ok(line) =
+            self.lines.recv_timeout(COMMAND_TIMEOUT.saturating_sub(started_at.elapsed()))
+        {
+            if let Some((rest, code)) = line.split_once(END_MARKER) {
+                self.last_exit_code = code.parse().unwrap();
+                return Ok((output + rest, self.last_exit_code));
             }
             output += &format!("{line}\n");
         }
@@ -231,19 +241,19 @@ impl Shell {
     }
 }
 
-impl Drop for Shell {
+impl Drop for BashSession {
     fn drop(&mut self) {
-        // The group has the shell and the commands that it runs in the background.
+        // The process group has the shell and the commands that it runs in the background.
         let _ = kill_process_group(Pid::from_child(&self.child), Signal::KILL);
         let _ = self.child.wait();
     }
 }
 
-fn matches(expected: &str, actual: &str) -> bool {
-    let shapes = |text: &str| -> Vec<String> {
-        text.lines().map(shape).filter(|line| !line.is_empty()).collect()
+fn output_matches(expected: &str, actual: &str) -> bool {
+    let normalize = |text: &str| -> Vec<String> {
+        text.lines().map(normalize_line).filter(|line| !line.is_empty()).collect()
     };
-    lines_match(&shapes(expected), &shapes(actual))
+    lines_match(&normalize(expected), &normalize(actual))
 }
 
 fn lines_match(expected: &[String], actual: &[String]) -> bool {
@@ -267,8 +277,8 @@ fn line_matches(expected: &str, actual: &str) -> bool {
 }
 
 /// A line with single spaces, and with placeholders for the values that differ from run to run.
-fn shape(line: &str) -> String {
-    // `0.01 s, 111/s` has its unit apart.
+fn normalize_line(line: &str) -> String {
+    // In `0.01 s, 111/s`, a space precedes the unit.
     let line = line.replace(" s, ", "s, ");
     let words = line.split_whitespace().map(|word| {
         let value = word.trim_matches(|character| "\"(),.:;`".contains(character));

@@ -1,18 +1,19 @@
-//! Options that people mean otherwise keep their meaning and warn; errors and JSON say what is so.
+//! Easily misunderstood options keep their meaning and warn. Error hints and JSON output are
+//! accurate.
 #![cfg(target_os = "linux")]
 
-use ringmq_args::doubts;
+use ringmq_args::usage_notes;
 use serde_json::Value;
 
-use crate::dev::{Dev, directory, json, numbers, told, words};
+use crate::dev::{DevCluster, expect_exit, parse_json, seeded_random, split_args, temp_dir};
 
 #[test]
 fn an_ambiguous_start_or_filter_keeps_its_meaning_and_warns() {
-    let directory = directory();
-    let dev = Dev::small(directory.path());
-    dev.ok(&words("topic create t --queues 1"));
-    dev.produce_lines("t", "first\n", &words("--tag a -p r=eu"));
-    dev.produce_lines("t", "comma\n", &words("--tag a,b -p r=us -p eu=us"));
+    let directory = temp_dir();
+    let dev = DevCluster::start_small(directory.path());
+    dev.run_ok(&split_args("topic create t --queues 1"));
+    dev.produce_lines("t", "first\n", &split_args("--tag a -p r=eu"));
+    dev.produce_lines("t", "comma\n", &split_args("--tag a,b -p r=us -p eu=us"));
     for (options, printed, note) in [
         (&["--from", "-3600"][..], "first\ncomma\n", "--last 3600"),
         (&["--from", "-60M"], "first\ncomma\n", "60 minutes"),
@@ -29,15 +30,15 @@ fn an_ambiguous_start_or_filter_keeps_its_meaning_and_warns() {
         (&["--from", "2020-01-31T12:00Z", "--sql", "r = 'eu'"], "first\n", ""),
     ] {
         let output = dev.run(&[&["topic", "consume", "t"], options].concat());
-        let text = told(&output, 0);
+        let text = expect_exit(&output, 0);
         assert_eq!(String::from_utf8_lossy(&output.stdout), printed, "{options:?}");
         assert!(text.contains(note) && text.is_empty() == note.is_empty(), "{options:?}: {text}");
     }
-    let text = told(&dev.run(&words("group pop p --topic t --tags a|b --wait 0s")), 0);
+    let text = expect_exit(&dev.run(&split_args("group pop p --topic t --tags a|b --wait 0s")), 0);
     assert!(text.contains("--tags \"a || b\""), "{text}");
-    let text = told(&dev.run(&words("topic produce t --count 1 -p a=1,b=2")), 0);
+    let text = expect_exit(&dev.run(&split_args("topic produce t --count 1 -p a=1,b=2")), 0);
     assert!(text.contains("repeat -p"), "{text}");
-    let text = told(&dev.run(&words("topic produce t -q --count 1 -p a=1 -p a=2")), 0);
+    let text = expect_exit(&dev.run(&split_args("topic produce t -q --count 1 -p a=1 -p a=2")), 0);
     assert!(text.contains("stored twice"), "{text}");
     let file = directory.path().join("input");
     for (input, note) in [
@@ -48,21 +49,21 @@ fn an_ambiguous_start_or_filter_keeps_its_meaning_and_warns() {
     ] {
         std::fs::write(&file, input).expect("the directory is there");
         let line = format!("topic produce t -q --file {}", file.display());
-        let text = told(&dev.run(&words(&line)), 0);
+        let text = expect_exit(&dev.run(&split_args(&line)), 0);
         assert!(text.contains(note), "{input:?}: {text}");
     }
 }
 
 #[test]
 fn a_start_that_an_existing_group_ignores_is_reported() {
-    let directory = directory();
-    let dev = Dev::small(directory.path());
-    dev.ok(&words("topic create t --queues 1"));
+    let directory = temp_dir();
+    let dev = DevCluster::start_small(directory.path());
+    dev.run_ok(&split_args("topic create t --queues 1"));
     dev.produce_lines("t", "one\ntwo\nthree\n", &[]);
     for command in ["topic consume t --group g -n 1", "group pop p --topic t --ack"] {
         let run = |more: &str| {
-            let output = dev.run(&words(&format!("{command} -q {more}")));
-            (told(&output, 0), String::from_utf8(output.stdout).expect("text"))
+            let output = dev.run(&split_args(&format!("{command} -q {more}")));
+            (expect_exit(&output, 0), String::from_utf8(output.stdout).expect("text"))
         };
         assert_eq!(run("--from first"), (String::new(), "one\n".to_owned()), "a new group");
         let (text, printed) = run("--from first");
@@ -73,42 +74,42 @@ fn a_start_that_an_existing_group_ignores_is_reported() {
 }
 
 #[test]
-fn only_filters_that_look_like_mistakes_are_doubted() {
+fn only_filters_that_look_like_mistakes_cause_a_warning() {
     for tags in ["a,b", "a b", "a|b", "a OR b", "a && b", "x || a;b", "a*"] {
-        assert!(doubts::tags(tags).is_some(), "{tags}");
+        assert!(usage_notes::tags_note(tags).is_some(), "{tags}");
     }
     for tags in ["*", "", "a", " a || b ", "a.b-c", "or"] {
-        assert_eq!(doubts::tags(tags), None, "{tags}");
+        assert_eq!(usage_notes::tags_note(tags), None, "{tags}");
     }
     for sql in ["r = \"eu\"", "r<>eu", "r IN (\"eu\", \"us\")", "n > 1 AND (\"a-b\" = \"it's\")"] {
-        assert!(doubts::sql(sql).is_some(), "{sql}");
+        assert!(usage_notes::sql_note(sql).is_some(), "{sql}");
     }
     let plain = ["r = 'a = b'", "'eu' = r", "\"a-b\" = 'x'", "a = TRUE", "a > b", "+a = +b"];
     let more = ["a = b + 1", "a + b = c", "a = 1e3", "r IN ('x', 'it''s')", "r = \"eu"];
     for sql in plain.into_iter().chain(more) {
-        assert_eq!(doubts::sql(sql), None, "{sql}");
+        assert_eq!(usage_notes::sql_note(sql), None, "{sql}");
     }
 }
 
 #[test]
-fn a_string_in_single_quotes_is_never_doubted() {
+fn a_string_in_single_quotes_never_causes_a_warning() {
     let parts = ["a", " = ", "\"", "''", ",", "é", " IN (", ")", "\u{a0}", "b"];
-    let mut next = numbers(2);
+    let mut next = seeded_random(2);
     for _ in 0..2_000 {
         let text: String = (0..next(8)).map(|_| parts[next(parts.len())]).collect();
-        assert_eq!(doubts::sql(&format!("r = '{text}'")), None, "{text}");
-        assert!(doubts::sql(&format!("r = '{text}' OR s = eu")).is_some(), "{text}");
+        assert_eq!(usage_notes::sql_note(&format!("r = '{text}'")), None, "{text}");
+        assert!(usage_notes::sql_note(&format!("r = '{text}' OR s = eu")).is_some(), "{text}");
     }
 }
 
 #[test]
 fn a_hint_is_about_what_went_wrong() {
-    let directory = directory();
-    let dev = Dev::small(directory.path());
-    dev.ok(&words("topic create t --queues 1"));
-    dev.ok(&words("topic create ordered --type fifo --queues 1"));
-    dev.ok(&words("topic create prices --latest-per-key --queues 1"));
-    for (command, code, wanted, unwanted) in [
+    let directory = temp_dir();
+    let dev = DevCluster::start_small(directory.path());
+    dev.run_ok(&split_args("topic create t --queues 1"));
+    dev.run_ok(&split_args("topic create ordered --type fifo --queues 1"));
+    dev.run_ok(&split_args("topic create prices --latest-per-key --queues 1"));
+    for (command, code, expected, unexpected) in [
         ("group describe nobody", 3, "group ls", "topic create"),
         ("group members nobody", 3, "group ls", "topic create"),
         ("group rm nobody -y", 3, "group ls", "topic create"),
@@ -120,26 +121,26 @@ fn a_hint_is_about_what_went_wrong() {
         ("topic create a/b", 1, "name", "correct what"),
         ("topic produce ordered --count 1", 1, "needs --group", "correct what"),
     ] {
-        let text = told(&dev.run(&words(command)), code);
-        assert!(text.contains(wanted) && !text.contains(unwanted), "{command}: {text}");
+        let text = expect_exit(&dev.run(&split_args(command)), code);
+        assert!(text.contains(expected) && !text.contains(unexpected), "{command}: {text}");
     }
 }
 
 #[test]
 fn json_has_no_display_text() {
-    fn strings<'a>(value: &'a Value, to: &mut Vec<&'a str>) {
+    fn collect_strings<'a>(value: &'a Value, to: &mut Vec<&'a str>) {
         match value {
             Value::String(text) => to.push(text),
-            Value::Array(items) => items.iter().for_each(|item| strings(item, to)),
-            Value::Object(fields) => fields.values().for_each(|field| strings(field, to)),
+            Value::Array(items) => items.iter().for_each(|item| collect_strings(item, to)),
+            Value::Object(fields) => fields.values().for_each(|field| collect_strings(field, to)),
             _ => {}
         }
     }
-    let directory = directory();
-    let dev = Dev::small(directory.path());
-    let created = json(&dev.ok(&words("topic create t --queues 1 -o json")));
+    let directory = temp_dir();
+    let dev = DevCluster::start_small(directory.path());
+    let created = parse_json(&dev.run_ok(&split_args("topic create t --queues 1 -o json")));
     assert_eq!(created["topic"][0]["flush"], "default");
-    dev.produce_lines("t", "one\n", &words("--key k"));
+    dev.produce_lines("t", "one\n", &split_args("--key k"));
     for command in [
         "topic describe t",
         "topic ls",
@@ -149,14 +150,14 @@ fn json_has_no_display_text() {
         "cluster clients",
         "top --once --every 1ms",
     ] {
-        let document = json(&dev.ok(&words(&format!("{command} -o json"))));
+        let document = parse_json(&dev.run_ok(&split_args(&format!("{command} -o json"))));
         let mut all = Vec::new();
-        strings(&document, &mut all);
-        let is_for_people =
+        collect_strings(&document, &mut all);
+        let is_display_text =
             |text: &&str| ["-", "broker's", "unknown"].contains(text) || text.ends_with(" B");
-        assert_eq!(all.into_iter().find(is_for_people), None, "{command}");
+        assert_eq!(all.into_iter().find(is_display_text), None, "{command}");
     }
-    let changed = json(&dev.ok(&words("topic alter t --permission read -o json")));
+    let changed = parse_json(&dev.run_ok(&split_args("topic alter t --permission read -o json")));
     let topic = &changed["topic"][0];
     assert!(topic["permission"] == "R" && topic["readable"] == true && topic["writable"] == false);
 }

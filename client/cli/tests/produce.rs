@@ -1,6 +1,6 @@
-//! The forms of input of `topic produce`: lines with keys, a whole file, and exported JSON.
+//! The input formats of `topic produce`: lines with keys, a whole file, and exported JSON.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A failure here fails the test.
 
 use std::fs;
 use std::io::{Seek as _, Write as _};
@@ -14,26 +14,29 @@ use ringmq::{Client, Message};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::dev::{Dev, directory, full_disk, json, numbers, signal, told, words};
-use crate::wait::{eventually, freeze, within};
+use crate::dev::{
+    DevCluster, expect_exit, full_disk, parse_json, seeded_random, send_signal, split_args,
+    temp_dir,
+};
+use crate::wait::{eventually, eventually_within, freeze};
 
 const BOM: &str = "\u{feff}";
 
 /// Sends a file to a new topic with one queue.
-fn send_file(dev: &Dev, folder: &Path, topic: &str, options: &str, content: &[u8]) -> Output {
-    let file = folder.join(topic);
+fn send_file(dev: &DevCluster, dir: &Path, topic: &str, options: &str, content: &[u8]) -> Output {
+    let file = dir.join(topic);
     fs::write(&file, content).unwrap();
-    dev.ok(&["topic", "create", topic, "--queues", "1"]);
+    dev.run_ok(&["topic", "create", topic, "--queues", "1"]);
     let command = ["topic", "produce", topic, "--file", file.to_str().unwrap()];
-    dev.run(&[&command[..], &words(options)].concat())
+    dev.run(&[&command[..], &split_args(options)].concat())
 }
 
-fn keys_and_bodies(dev: &Dev, topic: &str) -> String {
-    dev.ok(&["topic", "consume", topic, "-f", "%k=%v|"])
+fn keys_and_bodies(dev: &DevCluster, topic: &str) -> String {
+    dev.run_ok(&["topic", "consume", topic, "-f", "%k=%v|"])
 }
 
-/// What a copy has in common with its original.
-fn content(messages: Vec<Value>) -> Vec<Value> {
+/// The fields that a re-imported message shares with its original.
+fn preserved_fields(messages: Vec<Value>) -> Vec<Value> {
     let fields =
         ["body", "body_hex", "tag", "keys", "properties", "group", "message_id", "born_ms"];
     messages.iter().map(|message| json!(fields.map(|field| &message[field]))).collect()
@@ -41,28 +44,29 @@ fn content(messages: Vec<Value>) -> Vec<Value> {
 
 #[test]
 fn the_id_of_what_was_sent_is_printed_and_sizes_are_exact() {
-    let directory = directory();
-    let dev = Dev::small(directory.path());
-    dev.ok(&words("topic create t --queues 1"));
-    let text = told(&dev.run(&words("topic produce t --count 1 --size 0")), 0);
-    let summary = json(&dev.ok(&words("topic produce t --count 3 --size 1 -o json")));
+    let directory = temp_dir();
+    let dev = DevCluster::start_small(directory.path());
+    dev.run_ok(&split_args("topic create t --queues 1"));
+    let text = expect_exit(&dev.run(&split_args("topic produce t --count 1 --size 0")), 0);
+    let summary =
+        parse_json(&dev.run_ok(&split_args("topic produce t --count 3 --size 1 -o json")));
     let stored = dev.messages("t");
     assert_eq!(stored[0]["body_bytes"], 0);
     assert!(text.contains(&format!("ID {}", stored[0]["message_id"].as_str().unwrap())), "{text}");
     assert_eq!(summary["produced"]["first_message_id"], stored[1]["message_id"]);
     assert_eq!(summary["produced"]["last_message_id"], stored[3]["message_id"]);
-    let text = told(&dev.run(&words("topic produce t --count 1 --size 9000TB")), 1);
+    let text = expect_exit(&dev.run(&split_args("topic produce t --count 1 --size 9000TB")), 1);
     assert!(text.contains("4194304 bytes"), "{text}");
 }
 
 #[test]
 fn an_empty_line_that_deletes_a_key_is_reported_or_skipped() {
-    let directory = directory();
-    let dev = Dev::small(directory.path());
-    dev.ok(&words("topic create prices --latest-per-key --queues 1"));
+    let directory = temp_dir();
+    let dev = DevCluster::start_small(directory.path());
+    dev.run_ok(&split_args("topic create prices --latest-per-key --queues 1"));
     let send = |options: &str, input: &str| {
         let command = format!("topic produce prices -q {options}");
-        told(&dev.pipe(&words(&command), input.as_bytes()), 0)
+        expect_exit(&dev.run_with_stdin(&split_args(&command), input.as_bytes()), 0)
     };
     let text = send("--key a", "1\n\n");
     assert!(text.contains("line 2") && text.contains("tombstone"), "{text}");
@@ -74,62 +78,69 @@ fn an_empty_line_that_deletes_a_key_is_reported_or_skipped() {
     assert!(send("--key f --input whole", "").contains("tombstone"));
     assert_eq!(send("--key g", BOM), "", "an empty file, as Notepad saves it");
     assert_eq!(keys_and_bodies(&dev, "prices"), "a=1|a=|b=2|c=|d=4|e=|f=|");
-    assert_eq!(told(&dev.pipe(&words("topic produce plain -q"), b"1\n\n"), 0), "");
+    assert_eq!(
+        expect_exit(&dev.run_with_stdin(&split_args("topic produce plain -q"), b"1\n\n"), 0),
+        ""
+    );
 }
 
 #[test]
 fn each_line_can_have_its_key() {
-    let directory = directory();
-    let (dev, folder) = (Dev::small(directory.path()), directory.path());
+    let directory = temp_dir();
+    let dev = DevCluster::start_small(directory.path());
+    let dir = directory.path();
     let windows = format!("{BOM}tea:5:00\r\n\r\n  \r\n:none\r\ncafé:6");
-    told(&send_file(&dev, folder, "a", "-K :", windows.as_bytes()), 0);
+    expect_exit(&send_file(&dev, dir, "a", "-K :", windows.as_bytes()), 0);
     assert_eq!(keys_and_bodies(&dev, "a"), "tea=5:00|=none|café=6|");
-    told(&send_file(&dev, folder, "b", "-K \\t --key all", b"k\tv\tw\n"), 0);
+    expect_exit(&send_file(&dev, dir, "b", "-K \\t --key all", b"k\tv\tw\n"), 0);
     assert_eq!(keys_and_bodies(&dev, "b"), "k all=v\tw|");
-    let text = told(&send_file(&dev, folder, "c", "-K ::", b"a::1\nb::2\r\n"), 0);
+    let text = expect_exit(&send_file(&dev, dir, "c", "-K ::", b"a::1\nb::2\r\n"), 0);
     assert!(text.contains("only some lines end with a carriage return"), "{text}");
     assert_eq!(keys_and_bodies(&dev, "c"), "a=1|b=2\r|");
-    let text = told(&send_file(&dev, folder, "mac", "-K :", b"a:1\rb:2\r"), 0);
+    let text = expect_exit(&send_file(&dev, dir, "mac", "-K :", b"a:1\rb:2\r"), 0);
     assert!(text.contains("the input is one line"), "{text}");
 
-    let failed = folder.join("failed");
+    let failed = dir.join("failed");
     let options = format!("-K : --failed {}", failed.display());
-    let text = told(&send_file(&dev, folder, "d", &options, b"a:1\n\nplain\nb:2\n"), 1);
+    let text = expect_exit(&send_file(&dev, dir, "d", &options, b"a:1\n\nplain\nb:2\n"), 1);
     assert!(text.contains("line 3: it has no \":\""), "{text}");
     assert_eq!(keys_and_bodies(&dev, "d"), "a=1|");
     assert_eq!(fs::read_to_string(failed).unwrap(), "plain\nb:2\n");
-    let text = told(&send_file(&dev, folder, "e", "-K :", b"caf\xe9:1\n"), 1);
+    let text = expect_exit(&send_file(&dev, dir, "e", "-K :", b"caf\xe9:1\n"), 1);
     assert!(text.contains("line 1: its key is not UTF-8"), "{text}");
 }
 
 #[test]
 fn a_whole_file_is_one_message_byte_for_byte() {
-    let directory = directory();
-    let (dev, folder) = (Dev::small(directory.path()), directory.path());
+    let directory = temp_dir();
+    let dev = DevCluster::start_small(directory.path());
+    let dir = directory.path();
     let longest = vec![b'\n'; Message::BODY_BYTES_MAX];
     let files = [&b"\xef\xbb\xbfone\r\ntwo\r\n"[..], b"\xff\xfeo\0\n\0", b"", &longest];
     for (topic, file) in ["a", "b", "c", "d"].into_iter().zip(files) {
-        told(&send_file(&dev, folder, topic, "--input whole", file), 0);
+        expect_exit(&send_file(&dev, dir, topic, "--input whole", file), 0);
         let printed = dev.run(&["topic", "consume", topic, "-f", "%v|"]).stdout;
         assert!(printed == [file, b"|"].concat(), "{topic}");
     }
     let longer = [&longest[..], b"x"].concat();
-    let text = told(&dev.pipe(&words("topic produce c --input whole"), &longer), 1);
+    let text =
+        expect_exit(&dev.run_with_stdin(&split_args("topic produce c --input whole"), &longer), 1);
     assert!(
         text.contains("more than 4194304 bytes") && text.contains("0 messages stored"),
         "{text}"
     );
-    told(&dev.run(&words("topic produce c --input whole -K :")), 2);
+    expect_exit(&dev.run(&split_args("topic produce c --input whole -K :")), 2);
 }
 
 #[test]
 fn exported_json_is_sent_back_unchanged() {
-    let directory = directory();
-    let (dev, folder) = (Dev::small(directory.path()), directory.path());
+    let directory = temp_dir();
+    let dev = DevCluster::start_small(directory.path());
+    let dir = directory.path();
     for topic in ["t", "copy"] {
-        dev.ok(&["topic", "create", topic, "--queues", "1", "--type", "unspecified"]);
+        dev.run_ok(&["topic", "create", topic, "--queues", "1", "--type", "unspecified"]);
     }
-    let mut next = numbers(3);
+    let mut next = seeded_random(3);
     let parts = ["a", "\"", "\\", "\n", "\r", "é", "😀", "=", BOM];
     let mut messages = vec![
         Message::new("t", "").id("ID:mainframe:17").group("ada").flag(-7),
@@ -150,110 +161,119 @@ fn exported_json_is_sent_back_unchanged() {
         }
         client.shutdown(Duration::from_secs(10)).await.unwrap();
     });
-    let exported = dev.ok(&words("topic consume t -o json"));
+    let exported = dev.run_ok(&split_args("topic consume t -o json"));
     assert!(exported.contains("body_hex") && exported.contains("\"flag\":-7"));
-    told(&dev.pipe(&words("topic produce copy --input json"), exported.as_bytes()), 0);
-    let original = content(dev.messages("t"));
-    assert_eq!((original.len(), &content(dev.messages("copy"))), (42, &original));
+    expect_exit(
+        &dev.run_with_stdin(&split_args("topic produce copy --input json"), exported.as_bytes()),
+        0,
+    );
+    let original = preserved_fields(dev.messages("t"));
+    assert_eq!((original.len(), &preserved_fields(dev.messages("copy"))), (42, &original));
 
     // As an editor on Windows saves it; the first line has a message group.
     let windows =
         format!("{BOM}{}\r\n", exported.split_once('\n').unwrap().1.replace('\n', "\r\n"));
-    assert_eq!(told(&send_file(&dev, folder, "w", "--input json -q", windows.as_bytes()), 0), "");
-    assert_eq!(content(dev.messages("w")), original[1..]);
+    assert_eq!(
+        expect_exit(&send_file(&dev, dir, "w", "--input json -q", windows.as_bytes()), 0),
+        ""
+    );
+    assert_eq!(preserved_fields(dev.messages("w")), original[1..]);
 }
 
 #[test]
 fn exported_dead_letters_are_sent_back() {
-    let directory = directory();
-    let (dev, folder) = (Dev::small(directory.path()), directory.path());
-    told(&send_file(&dev, folder, "t", "--tag paid --key k -p r=eu", b"\xff\x00\n"), 0);
-    dev.ok(&words("group create g --max-attempts 1"));
-    crate::cluster::fail_all(&dev, "g", "t", 1);
-    let exported = dev.ok(&words("dlq export g"));
-    told(&send_file(&dev, folder, "again", "--input json", exported.as_bytes()), 0);
-    assert_eq!(content(dev.messages("again")), content(dev.messages("t")));
+    let directory = temp_dir();
+    let dev = DevCluster::start_small(directory.path());
+    let dir = directory.path();
+    expect_exit(&send_file(&dev, dir, "t", "--tag paid --key k -p r=eu", b"\xff\x00\n"), 0);
+    dev.run_ok(&split_args("group create g --max-attempts 1"));
+    crate::cluster::dead_letter_all(&dev, "g", "t", 1);
+    let exported = dev.run_ok(&split_args("dlq export g"));
+    expect_exit(&send_file(&dev, dir, "again", "--input json", exported.as_bytes()), 0);
+    assert_eq!(preserved_fields(dev.messages("again")), preserved_fields(dev.messages("t")));
 }
 
 #[test]
-fn a_refused_line_and_all_after_it_are_kept_byte_for_byte() {
-    let directory = directory();
-    let dev = Dev::small(directory.path());
-    dev.ok(&words("topic create t --queues 1"));
+fn a_rejected_line_and_all_after_it_are_kept_byte_for_byte() {
+    let directory = temp_dir();
+    let dev = DevCluster::start_small(directory.path());
+    dev.run_ok(&split_args("topic create t --queues 1"));
     let long = [&vec![b'x'; 5_000_000][..], b"\nc\n"].concat();
     let cases: [(&[u8], &[u8], &str); 2] =
         [(b"", b"\xff\xfea\0\n\0b\0\n\0", "iconv"), (b"a\n", &long, "split it")];
-    for (number, (sent, refused, advice)) in cases.into_iter().enumerate() {
+    for (number, (sent, rejected, advice)) in cases.into_iter().enumerate() {
         let file = directory.path().join(format!("failed-{number}"));
         let command = ["topic", "produce", "t", "--file", "-", "--failed", file.to_str().unwrap()];
-        let text = told(&dev.pipe(&command, &[sent, refused].concat()), 1);
+        let text = expect_exit(&dev.run_with_stdin(&command, &[sent, rejected].concat()), 1);
         assert!(text.contains(advice) && !text.contains("missing"), "{text}");
-        assert!(std::fs::read(file).unwrap() == refused, "case {number}");
+        assert!(std::fs::read(file).unwrap() == rejected, "case {number}");
     }
-    assert_eq!(dev.ok(&words("topic consume t")), "a\n");
-    let text = told(&dev.pipe(&words("topic produce t"), b"a\0:\0\n\0"), 0);
+    assert_eq!(dev.run_ok(&split_args("topic consume t")), "a\n");
+    let text = expect_exit(&dev.run_with_stdin(&split_args("topic produce t"), b"a\0:\0\n\0"), 0);
     assert!(text.contains("looks like UTF-16"), "{text}");
 }
 
 /// Starts to send to a new topic `t`, with `--failed`.
-fn start_sending(dev: &Dev, input: Stdio, failed: &Path) -> Child {
-    dev.ok(&words("topic create t --queues 1"));
+fn start_sending(dev: &DevCluster, input: Stdio, failed: &Path) -> Child {
+    dev.run_ok(&split_args("topic create t --queues 1"));
     let failed = failed.to_str().unwrap();
     dev.spawn(&["topic", "produce", "t", "--timeout=1m", "--failed", failed], input)
 }
 
 fn wait_until_read(pipe: impl AsFd, unread_max: u64) {
-    within(Duration::from_secs(30), "the pipe is read", || {
+    eventually_within(Duration::from_secs(30), "the pipe is read", || {
         let unread = rustix::io::ioctl_fionread(&pipe).unwrap();
         if unread <= unread_max { Ok(()) } else { Err(format!("{unread} bytes are left")) }
     });
 }
 
-fn freeze_after_a_message(dev: &Dev) {
-    dev.ok(&words("topic consume t --from first --follow -n 1"));
+fn freeze_after_a_message(dev: &DevCluster) {
+    dev.run_ok(&split_args("topic consume t --from first --follow -n 1"));
     freeze(&dev.child);
 }
 
 #[test]
 fn the_rest_of_a_file_is_kept_after_an_interrupt() {
-    let directory = directory();
-    let dev = Dev::small(directory.path());
+    let directory = temp_dir();
+    let dev = DevCluster::start_small(directory.path());
     let [input, failed] = ["input", "failed"].map(|name| directory.path().join(name));
     let lines: String = (0..400_000).map(|number| number.to_string() + "\n").collect();
     fs::write(&input, &lines).unwrap();
     let child = start_sending(&dev, fs::File::open(input).unwrap().into(), &failed);
     freeze_after_a_message(&dev);
-    signal(&child, Signal::TERM);
-    signal(&dev.child, Signal::CONT);
-    let text = told(&child.wait_with_output().unwrap(), 1);
+    send_signal(&child, Signal::TERM);
+    send_signal(&dev.child, Signal::CONT);
+    let text = expect_exit(&child.wait_with_output().unwrap(), 1);
     assert!(text.contains("sends the rest"), "{text}");
-    assert!(dev.ok(&words("topic consume t")) + &fs::read_to_string(failed).unwrap() == lines);
+    assert!(
+        dev.run_ok(&split_args("topic consume t")) + &fs::read_to_string(failed).unwrap() == lines
+    );
 }
 
 #[test]
 fn a_file_is_kept_after_an_interrupt_while_its_line_ends_are_examined() {
-    let directory = directory();
-    let dev = Dev::small(directory.path());
+    let directory = temp_dir();
+    let dev = DevCluster::start_small(directory.path());
     let [input, failed] = ["input", "failed"].map(|name| directory.path().join(name));
     let lines = |end| ("x".repeat(1000) + end).repeat(20_000);
     fs::write(&input, lines("\r\n")).unwrap();
     let mut input = fs::File::open(input).unwrap();
-    dev.ok(&words("topic create t --queues 1"));
+    dev.run_ok(&split_args("topic create t --queues 1"));
     freeze(&dev.child);
     let command = ["topic", "produce", "t", "--timeout=1m", "--failed", failed.to_str().unwrap()];
     let child = dev.spawn(&command, input.try_clone().unwrap().into());
     eventually("the file is read", || input.stream_position().unwrap() > 0 || failed.exists());
-    signal(&child, Signal::TERM);
-    signal(&dev.child, Signal::CONT);
-    let text = told(&child.wait_with_output().unwrap(), 1);
+    send_signal(&child, Signal::TERM);
+    send_signal(&dev.child, Signal::CONT);
+    let text = expect_exit(&child.wait_with_output().unwrap(), 1);
     assert!(fs::read_to_string(failed).unwrap() == lines("\n"), "{text}");
 }
 
 /// Interrupts the command after it has read a pipe whose last line has no newline. Returns the error,
 /// and what `--failed` has of that line.
 fn interrupt_within_a_line(closes_pipe: bool) -> (String, String) {
-    let directory = directory();
-    let dev = Dev::small(directory.path());
+    let directory = temp_dir();
+    let dev = DevCluster::start_small(directory.path());
     let (rest, mut pipe) = std::io::pipe().unwrap();
     let child =
         start_sending(&dev, rest.try_clone().unwrap().into(), &directory.path().join("failed"));
@@ -268,9 +288,9 @@ fn interrupt_within_a_line(closes_pipe: bool) -> (String, String) {
         // A process that another test is starting may hold the pipe open for a moment.
         assert_eq!(std::io::read_to_string(rest).unwrap(), "");
     }
-    signal(&child, Signal::INT);
-    signal(&child, Signal::TERM);
-    let text = told(&child.wait_with_output().unwrap(), 1);
+    send_signal(&child, Signal::INT);
+    send_signal(&child, Signal::TERM);
+    let text = expect_exit(&child.wait_with_output().unwrap(), 1);
     let kept = fs::read_to_string(directory.path().join("failed")).unwrap();
     let last = kept.trim_start_matches("first\n").strip_prefix(&lines).expect(&text).to_owned();
     (text, last)
@@ -299,34 +319,36 @@ fn the_unread_rest_of_an_interrupted_pipe_is_reported() {
 
 #[test]
 fn each_line_of_an_interrupted_pipe_is_stored_or_kept_or_still_in_the_pipe() {
-    let directory = directory();
-    let dev = Dev::small(directory.path());
+    let directory = temp_dir();
+    let dev = DevCluster::start_small(directory.path());
     let failed = directory.path().join("failed");
     let (rest, mut pipe) = std::io::pipe().unwrap();
     let child = start_sending(&dev, rest.try_clone().unwrap().into(), &failed);
     pipe.write_all(b"first\n").unwrap();
     freeze_after_a_message(&dev);
-    // They fit into the pipe, are more than may be in flight, and no read ends with a line.
+    // The lines fit into the pipe, are more than may be in flight, and no read ends at a line
+    // boundary.
     let lines: String = (100_000..108_000).map(|number| number.to_string() + "\n").collect();
     pipe.write_all(lines.as_bytes()).unwrap();
     wait_until_read(&pipe, 29_999);
     drop(pipe);
-    signal(&child, Signal::INT);
-    signal(&child, Signal::TERM);
-    let text = told(&child.wait_with_output().unwrap(), 1);
+    send_signal(&child, Signal::INT);
+    send_signal(&child, Signal::TERM);
+    let text = expect_exit(&child.wait_with_output().unwrap(), 1);
     let left = fs::read_to_string(failed).unwrap() + &std::io::read_to_string(rest).unwrap();
     assert!(left.trim_start_matches("first\n") == lines, "{text}");
 }
 
 #[test]
 fn an_interrupt_ends_the_copy_of_a_busy_pipe_between_two_lines() {
-    let directory = directory();
-    let dev = Dev::small(directory.path());
+    let directory = temp_dir();
+    let dev = DevCluster::start_small(directory.path());
     let failed = directory.path().join("failed");
     let (rest, mut pipe) = std::io::pipe().unwrap();
     let command = ["topic", "produce", "no topic", "--failed", failed.to_str().unwrap()];
     let child = dev.spawn(&command, rest.try_clone().unwrap().into());
-    let (block, is_over) = ("abcdef\n".repeat(500), AtomicBool::new(false));
+    let block = "abcdef\n".repeat(500);
+    let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             let blocks = (0..100_000).take_while(|_| !is_over.load(Relaxed));
@@ -335,7 +357,7 @@ fn an_interrupt_ends_the_copy_of_a_busy_pipe_between_two_lines() {
             written
         });
         eventually("lines are copied", || fs::metadata(&failed).is_ok_and(|file| file.len() > 0));
-        signal(&child, Signal::TERM);
+        send_signal(&child, Signal::TERM);
         let text = String::from_utf8(child.wait_with_output().unwrap().stderr).unwrap();
         is_over.store(true, Relaxed);
         let left = fs::read_to_string(&failed).unwrap() + &std::io::read_to_string(rest).unwrap();
@@ -345,11 +367,12 @@ fn an_interrupt_ends_the_copy_of_a_busy_pipe_between_two_lines() {
 }
 
 #[test]
-fn an_interrupted_copy_has_all_refused_bytes_and_names_a_dropped_line() {
-    let directory = directory();
-    let dev = Dev::small(directory.path());
-    dev.ok(&words("topic create t --queues 1"));
-    let (utf_16, long) = (b"\xff\xfea\0\n\0b\0\n\0", vec![b'x'; 6_000_000]);
+fn an_interrupted_copy_has_all_rejected_bytes_and_names_a_dropped_line() {
+    let directory = temp_dir();
+    let dev = DevCluster::start_small(directory.path());
+    dev.run_ok(&split_args("topic create t --queues 1"));
+    let utf_16 = b"\xff\xfea\0\n\0b\0\n\0";
+    let long = vec![b'x'; 6_000_000];
     let cases: [(&[u8], &[u8], &str); 3] = [
         (utf_16, utf_16, "may be incomplete"),
         (&long, &long, "may be incomplete"),
@@ -362,45 +385,46 @@ fn an_interrupted_copy_has_all_refused_bytes_and_names_a_dropped_line() {
         let mut pipe = child.stdin.take().unwrap();
         pipe.write_all(input).unwrap();
         wait_until_read(&pipe, 0);
-        signal(&child, Signal::TERM);
-        let text = told(&child.wait_with_output().unwrap(), 1);
+        send_signal(&child, Signal::TERM);
+        let text = expect_exit(&child.wait_with_output().unwrap(), 1);
         assert!(fs::read(failed).unwrap() == kept && text.contains(note), "case {number}: {text}");
     }
 }
 
 #[test]
-fn lines_that_left_a_pipe_after_a_malformed_one_are_named_or_kept() {
-    let directory = directory();
-    let dev = Dev::small(directory.path());
-    dev.ok(&words("topic create t --queues 1"));
-    let (command, input) = (words("topic produce t -K :"), b"k:a\nb\nk:c\n");
-    let text = told(&dev.pipe(&command, input), 1);
+fn lines_read_from_a_pipe_after_a_malformed_one_are_reported_or_kept() {
+    let directory = temp_dir();
+    let dev = DevCluster::start_small(directory.path());
+    dev.run_ok(&split_args("topic create t --queues 1"));
+    let command = split_args("topic produce t -K :");
+    let input = b"k:a\nb\nk:c\n";
+    let text = expect_exit(&dev.run_with_stdin(&command, input), 1);
     assert!(text.contains("not stored: line 2-3, nothing after line 3 was read"), "{text}");
     let failed = directory.path().join("failed");
     let command = [&command[..], &["--failed", failed.to_str().unwrap()]].concat();
-    let text = told(&dev.pipe(&command, input), 1);
+    let text = expect_exit(&dev.run_with_stdin(&command, input), 1);
     assert!(text.contains("correct the copy of line 2, then "), "{text}");
     assert_eq!(fs::read_to_string(failed).unwrap(), "b\nk:c\n");
 }
 
 #[test]
 fn lines_are_kept_if_stderr_cannot_be_written() {
-    let directory = directory();
-    let dev = Dev::small(directory.path());
-    dev.ok(&words("topic create t --queues 1"));
+    let directory = temp_dir();
+    let dev = DevCluster::start_small(directory.path());
+    dev.run_ok(&split_args("topic create t --queues 1"));
     fs::write(directory.path().join("input"), "k:a\nb\nk:c\n").unwrap();
-    let mut command = dev.command(&words("topic produce t -K : --file input --failed failed"));
-    told(&command.current_dir(&directory).stderr(full_disk()).output().unwrap(), 1);
+    let mut command = dev.command(&split_args("topic produce t -K : --file input --failed failed"));
+    expect_exit(&command.current_dir(&directory).stderr(full_disk()).output().unwrap(), 1);
     assert_eq!(fs::read_to_string(directory.path().join("failed")).unwrap(), "b\nk:c\n");
 }
 
 #[test]
-fn json_that_is_no_message_is_refused_with_its_line() {
-    let directory = directory();
-    let dev = Dev::small(directory.path());
-    dev.ok(&words("topic create t --queues 1"));
-    let command = words("topic produce t --input json --tag new -p r=us");
-    for (line, why) in [
+fn invalid_message_json_is_rejected_with_its_line_number() {
+    let directory = temp_dir();
+    let dev = DevCluster::start_small(directory.path());
+    dev.run_ok(&split_args("topic create t --queues 1"));
+    let command = split_args("topic produce t --input json --tag new -p r=us");
+    for (line, reason) in [
         (&br#"{"value":"x"}"#[..], "\"value\" is unknown"),
         (br#"{"body":"x","key":"k"}"#, "\"key\" is unknown"),
         (br#"{"tag":"x"}"#, "either body or body_hex"),
@@ -412,9 +436,15 @@ fn json_that_is_no_message_is_refused_with_its_line() {
         (b"{", "jq -c"),
         (b"\xff\xfe{\0}\0", "UTF-16"),
     ] {
-        let text = told(&dev.pipe(&command, line), 1);
-        assert!(text.contains("line 1: ") && text.contains(why), "{why}: {text}");
+        let text = expect_exit(&dev.run_with_stdin(&command, line), 1);
+        assert!(text.contains("line 1: ") && text.contains(reason), "{reason}: {text}");
     }
-    told(&dev.pipe(&command, br#"{"body":"x","tag":"old","properties":{"r":"eu","n":"1"}}"#), 0);
-    assert_eq!(dev.ok(&["topic", "consume", "t", "-f", "%v %g %p"]), "x new n=1 r=us");
+    expect_exit(
+        &dev.run_with_stdin(
+            &command,
+            br#"{"body":"x","tag":"old","properties":{"r":"eu","n":"1"}}"#,
+        ),
+        0,
+    );
+    assert_eq!(dev.run_ok(&["topic", "consume", "t", "-f", "%v %g %p"]), "x new n=1 r=us");
 }

@@ -63,18 +63,18 @@ const SPELLINGS: &[(&str, &str, &str, &str)] = &[
     ("gateway", "mqtt-order", " publisher ", "publisher"),
 ];
 
-fn stdout(arguments: &[&str]) -> String {
-    let output = crate::program().env_clear().args(arguments).output().unwrap();
+fn run_for_stdout(arguments: &[&str]) -> String {
+    let output = crate::isolated_command().env_clear().args(arguments).output().unwrap();
     assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// The broker's settings are in `docs/reference/settings.md` with the same words.
+/// The broker needs no snapshot: `docs/reference/settings.md` has the same texts for its settings.
 #[test]
 fn help_and_printed_defaults_are_those_of_the_snapshots() {
     for server in ["namesrv", "gateway"] {
         for flag in ["help", "print-config"] {
-            let text = stdout(&[server, &format!("--{flag}")]);
+            let text = run_for_stdout(&[server, &format!("--{flag}")]);
             let command = format!("ringmq {server} --{flag}");
             insta::assert_snapshot!(format!("{server}_{flag}"), text, &command);
         }
@@ -84,7 +84,7 @@ fn help_and_printed_defaults_are_those_of_the_snapshots() {
 #[test]
 fn every_released_spelling_is_accepted() {
     for (server, flag, written, printed) in SPELLINGS {
-        let text = stdout(&[server, &format!("--{flag}={written}"), "--print-config"]);
+        let text = run_for_stdout(&[server, &format!("--{flag}={written}"), "--print-config"]);
         let line = text.lines().find(|line| line.contains(" # flag")).unwrap();
         let (_, value) = line.split_once(" # flag").unwrap().0.split_once(" = ").unwrap();
         assert_eq!(value.trim_end().trim_matches('"'), *printed, "{server} --{flag}={written}");
@@ -93,7 +93,7 @@ fn every_released_spelling_is_accepted() {
 
 #[test]
 fn a_gateway_checks_its_settings_and_files_without_a_cluster() {
-    assert_eq!(stdout(&["gateway", "--check-config"]), "the settings are valid\n");
+    assert_eq!(run_for_stdout(&["gateway", "--check-config"]), "the settings are valid\n");
     for (flags, reason) in [
         ("--listen=0.0.0.0:10920", "--insecure"),
         ("--created-queues=0", "at least 1"),
@@ -105,7 +105,7 @@ fn a_gateway_checks_its_settings_and_files_without_a_cluster() {
         ("--cluster-tls-ca=/nowhere/ca.pem", "/nowhere/ca.pem"),
         ("--tls-cert=/nowhere/a.pem --tls-key=/nowhere/a.key", "/nowhere/a.pem"),
     ] {
-        let mut command = crate::program();
+        let mut command = crate::isolated_command();
         let output = command.args(["gateway", "--check-config"]).args(flags.split(' ')).output();
         let output = output.unwrap();
         let error = String::from_utf8_lossy(&output.stderr);

@@ -8,28 +8,30 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::dev::{Dev, directory, full_disk, json, ringmq, signal, wait, words};
+use crate::dev::{
+    DevCluster, full_disk, parse_json, ringmq, send_signal, split_args, temp_dir, wait_for_exit,
+};
 
 /// A running server and the address in its ready line. It is killed if it is dropped.
-pub(crate) struct Server(Child, pub(crate) String);
+pub(crate) struct ServerProcess(Child, pub(crate) String);
 
-impl Server {
-    pub(crate) fn start(arguments: &[&str]) -> Server {
-        Server::start_logging_to(Stdio::inherit(), arguments)
+impl ServerProcess {
+    pub(crate) fn start(arguments: &[&str]) -> ServerProcess {
+        ServerProcess::start_logging_to(Stdio::inherit(), arguments)
     }
 
-    fn start_logging_to(log: Stdio, arguments: &[&str]) -> Server {
+    fn start_logging_to(log: Stdio, arguments: &[&str]) -> ServerProcess {
         let mut child =
             ringmq().args(arguments).stdout(Stdio::piped()).stderr(log).spawn().unwrap();
         let ready = BufReader::new(child.stdout.take().unwrap()).lines().next();
-        let mut server = Server(child, String::new());
+        let mut server = ServerProcess(child, String::new());
         let ready = ready.expect("it gets ready").unwrap();
         server.1 = ready.split(' ').find_map(|word| word.strip_prefix("listen=")).unwrap().into();
         server
     }
 }
 
-impl Drop for Server {
+impl Drop for ServerProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -38,22 +40,22 @@ impl Drop for Server {
 
 #[test]
 fn the_three_servers_form_a_cluster_and_stop_on_sigterm() {
-    form_a_cluster_and_stop(Server::start);
+    form_a_cluster_and_stop(ServerProcess::start);
 }
 
 #[test]
 fn servers_run_if_their_log_cannot_be_written() {
-    form_a_cluster_and_stop(|arguments| Server::start_logging_to(full_disk(), arguments));
+    form_a_cluster_and_stop(|arguments| ServerProcess::start_logging_to(full_disk(), arguments));
 }
 
-fn form_a_cluster_and_stop(start: fn(&[&str]) -> Server) {
-    let folder = directory();
-    let names = start(&["namesrv", "--listen=127.0.0.1:0", "--http-listen=off"]);
+fn form_a_cluster_and_stop(start: fn(&[&str]) -> ServerProcess) {
+    let dir = temp_dir();
+    let namesrv = start(&["namesrv", "--listen=127.0.0.1:0", "--http-listen=off"]);
     // `--namesrv` is a global option of commands too: it must reach the server.
     let broker = start(&[
         "broker",
         "--namesrv",
-        &names.1,
+        &namesrv.1,
         "--broker=only",
         "--port=0",
         "--http-listen=off",
@@ -63,12 +65,12 @@ fn form_a_cluster_and_stop(start: fn(&[&str]) -> Server) {
         "--zero-ahead-bytes=0",
         "--disk-free-bytes=64 MiB",
         "--data-dir",
-        folder.path().to_str().unwrap(),
+        dir.path().to_str().unwrap(),
     ]);
     let gateway = start(&[
         "gateway",
         "--namesrv",
-        &names.1,
+        &namesrv.1,
         "--listen=127.0.0.1:0",
         "--grpc-port=any",
         "--mqtt-port=any",
@@ -76,12 +78,12 @@ fn form_a_cluster_and_stop(start: fn(&[&str]) -> Server) {
         "--broker-port=0",
         "--http-listen=off",
     ]);
-    let listed = ["--namesrv", &names.1, "--timeout", "60s", "cluster", "brokers"];
+    let listed = ["--namesrv", &namesrv.1, "--timeout", "60s", "cluster", "brokers"];
     let listed = String::from_utf8(ringmq().args(listed).output().unwrap().stdout).unwrap();
     assert!(listed.contains("only") && listed.contains(&broker.1), "{listed}");
-    for mut server in [gateway, broker, names] {
-        signal(&server.0, Signal::TERM);
-        assert_eq!(wait(&mut server.0, Duration::from_secs(60)), Some(0));
+    for mut server in [gateway, broker, namesrv] {
+        send_signal(&server.0, Signal::TERM);
+        assert_eq!(wait_for_exit(&mut server.0, Duration::from_secs(60)), Some(0));
     }
 }
 
@@ -102,13 +104,13 @@ fn each_verb_has_every_flag_of_its_program() {
 }
 
 #[test]
-fn a_global_option_before_a_server_is_refused_and_not_ignored() {
+fn a_global_option_before_a_server_is_rejected_and_not_ignored() {
     for verb in ["broker", "namesrv", "gateway"] {
         let arguments = ["--namesrv", "127.0.0.1:1", verb, "--print-config"];
         let output = ringmq().args(arguments).output().unwrap();
-        let said = String::from_utf8(output.stderr).unwrap();
-        assert_eq!(output.status.code(), Some(2), "{said}");
-        assert!(said.contains(&format!("put its flags after `{verb}`")), "{said}");
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(2), "{stderr}");
+        assert!(stderr.contains(&format!("put its flags after `{verb}`")), "{stderr}");
     }
 }
 
@@ -127,19 +129,21 @@ fn shells_complete_the_flags_of_servers_and_not_the_global_options() {
 #[test]
 fn dev_prints_its_free_ports_as_one_line_of_json() {
     for brokers in [1, 2] {
-        let directory = directory();
+        let directory = temp_dir();
         let mut child = ringmq()
-            .args(words("-o json dev --namesrv-port 0 --broker-port 0 --http-port 0 --shards 1"))
+            .args(split_args(
+                "-o json dev --namesrv-port 0 --broker-port 0 --http-port 0 --shards 1",
+            ))
             .args(["--amqp-port", "0", "--brokers", &brokers.to_string()])
             .current_dir(directory.path())
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let mut dev = Dev { child, namesrv: String::new(), greeting: String::new() };
-        let addresses = json(&lines.next().unwrap().unwrap());
+        let mut dev = DevCluster { child, namesrv: String::new(), banner: String::new() };
+        let addresses = parse_json(&lines.next().unwrap().unwrap());
         dev.namesrv = addresses["namesrv"].as_str().unwrap().to_owned();
-        dev.ok(&["topic", "create", "orders"]);
+        dev.run_ok(&["topic", "create", "orders"]);
         let listed = addresses["brokers"].as_array().unwrap();
         assert_eq!(listed.len(), brokers);
         for address in listed.iter().chain(["grpc", "mqtt", "dashboard"].map(|key| &addresses[key]))

@@ -1,6 +1,6 @@
-//! `top` in a terminal: it fits, follows the size, quits, and restores the terminal.
+//! `top` in a terminal: it fits, follows resizes, quits, and restores the terminal.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A failure here fails the test.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -14,25 +14,25 @@ use rustix::process::Signal;
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
 
-use crate::dev::{Dev, directory, ringmq, signal, wait, words};
+use crate::dev::{DevCluster, ringmq, send_signal, split_args, temp_dir, wait_for_exit};
 
-const LIMIT: Duration = Duration::from_secs(60);
-/// Each frame begins with it.
-const HOME: &str = "\x1b[H";
-const LEAVE: &str = "\x1b[?1049l";
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The escape sequence that begins each frame.
+const CURSOR_HOME: &str = "\x1b[H";
+const LEAVE_ALTERNATE_SCREEN: &str = "\x1b[?1049l";
 
 /// `top` on a pseudo-terminal. It is killed if it is dropped.
-struct Top {
+struct TopProcess {
     child: Child,
     keyboard: File,
     terminal: OwnedFd,
-    modes: LocalModes,
+    original_modes: LocalModes,
     output: Receiver<Vec<u8>>,
     unread: Vec<u8>,
 }
 
-impl Top {
-    fn start(dev: &Dev, options: &str) -> Top {
+impl TopProcess {
+    fn start(dev: &DevCluster, options: &str) -> TopProcess {
         let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
         let keyboard = File::from(openpt(flags).unwrap());
         unlockpt(&keyboard).unwrap();
@@ -41,45 +41,52 @@ impl Top {
         let modes = tcgetattr(&terminal).unwrap().local_modes;
         let end = || terminal.try_clone().unwrap();
         let mut command = ringmq();
-        command.env("TERM", "xterm").args(["--namesrv", &dev.namesrv, "top"]).args(words(options));
+        command
+            .env("TERM", "xterm")
+            .args(["--namesrv", &dev.namesrv, "top"])
+            .args(split_args(options));
         let child = command.stdin(end()).stdout(end()).stderr(end()).spawn().unwrap();
-        let ((sender, output), mut screen) = (channel(), keyboard.try_clone().unwrap());
+        let (sender, output) = channel();
+        let mut screen = keyboard.try_clone().unwrap();
         std::thread::spawn(move || {
             let mut buffer = [0; 4096];
             while let Ok(count @ 1..) = screen.read(&mut buffer) {
                 let _ = sender.send(buffer[..count].to_vec());
             }
         });
-        Top { child, keyboard, terminal, modes, output, unread: Vec::new() }
+        TopProcess { child, keyboard, terminal, original_modes: modes, output, unread: Vec::new() }
     }
 
     /// Returns the output before the next occurrence of a text.
-    fn until(&mut self, text: &str) -> String {
+    fn read_until(&mut self, text: &str) -> String {
         loop {
             if let Some(at) = self.unread.windows(text.len()).position(|it| it == text.as_bytes()) {
                 let read: Vec<u8> = self.unread.drain(..at + text.len()).take(at).collect();
                 return String::from_utf8(read).unwrap();
             }
-            self.unread.extend(self.output.recv_timeout(LIMIT).expect(text));
+            self.unread.extend(self.output.recv_timeout(TIMEOUT).expect(text));
         }
     }
 
-    /// The lines of the next frame that has this many.
-    fn frame(&mut self, height: usize) -> Vec<String> {
-        let frames = std::iter::repeat_with(|| self.until(HOME).replace("\x1b[2K", ""));
+    /// Returns the lines of the next frame with this height.
+    fn next_frame(&mut self, height: usize) -> Vec<String> {
+        let frames = std::iter::repeat_with(|| self.read_until(CURSOR_HOME).replace("\x1b[2K", ""));
         let mut frames = frames.take(500);
         let frame = frames.find(|it| it.split('\n').count() == height && it.contains("TOPIC"));
         frame.expect("it fits").split('\n').map(|line| line.trim_end().to_owned()).collect()
     }
 
     fn assert_restored(&mut self, code: i32) {
-        assert_eq!(wait(&mut self.child, LIMIT), Some(code));
-        assert!(self.until(LEAVE).ends_with("\x1b[?25h"), "the cursor is shown");
-        assert_eq!(tcgetattr(&self.terminal).unwrap().local_modes, self.modes);
+        assert_eq!(wait_for_exit(&mut self.child, TIMEOUT), Some(code));
+        assert!(
+            self.read_until(LEAVE_ALTERNATE_SCREEN).ends_with("\x1b[?25h"),
+            "the cursor is shown"
+        );
+        assert_eq!(tcgetattr(&self.terminal).unwrap().local_modes, self.original_modes);
     }
 }
 
-impl Drop for Top {
+impl Drop for TopProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -92,8 +99,8 @@ fn set_size(terminal: &OwnedFd, ws_row: u16, ws_col: u16) {
 
 #[test]
 fn top_fits_the_terminal_and_restores_it() {
-    let directory = directory();
-    let dev = Dev::small(directory.path());
+    let directory = temp_dir();
+    let dev = DevCluster::start_small(directory.path());
     let busiest = format!("z-{}", "long".repeat(25));
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let client = Client::connect(&dev.namesrv).await.unwrap();
@@ -102,14 +109,14 @@ fn top_fits_the_terminal_and_restores_it() {
         }
         let producer = client.producer("p").build().await.unwrap();
         let _receipt = producer.send(Message::new(busiest.as_str(), "x")).await.unwrap();
-        client.shutdown(LIMIT).await.unwrap();
+        client.shutdown(TIMEOUT).await.unwrap();
     });
-    dev.ok(&["topic", "consume", &busiest, "--group", "readers"]);
+    dev.run_ok(&["topic", "consume", &busiest, "--group", "readers"]);
 
-    let mut top = Top::start(&dev, "--every 100ms --rows 50");
+    let mut top = TopProcess::start(&dev, "--every 100ms --rows 50");
     for (height, width) in [(24, 80), (8, 60)] {
         set_size(&top.terminal, height, width);
-        let lines = top.frame(height.into());
+        let lines = top.next_frame(height.into());
         let at = |start: &str| lines.iter().position(|line| line.starts_with(start));
         assert!(lines.iter().all(|line| line.chars().count() <= width.into()), "{lines:#?}");
         assert!(lines[0].contains("q quits"), "{lines:#?}");
@@ -120,19 +127,21 @@ fn top_fits_the_terminal_and_restores_it() {
     top.keyboard.write_all(b"xq").unwrap();
     top.assert_restored(0);
 
-    // Between two looks, too.
-    let endings: [fn(&mut Top); 2] =
-        [|top| top.keyboard.write_all(b"\x03").unwrap(), |top| signal(&top.child, Signal::TERM)];
+    // `top` also quits between two refreshes.
+    let endings: [fn(&mut TopProcess); 2] = [
+        |top| top.keyboard.write_all(b"\x03").unwrap(),
+        |top| send_signal(&top.child, Signal::TERM),
+    ];
     for end in endings {
-        let mut top = Top::start(&dev, "--every 1h");
-        top.until("measuring");
+        let mut top = TopProcess::start(&dev, "--every 1h");
+        top.read_until("measuring");
         end(&mut top);
         top.assert_restored(0);
     }
 
-    let mut top = Top::start(&dev, "--every 100ms --timeout 2s");
-    top.frame(24);
+    let mut top = TopProcess::start(&dev, "--every 100ms --timeout 2s");
+    top.next_frame(24);
     dev.stop(Signal::TERM);
     top.assert_restored(5);
-    top.until("error: ");
+    top.read_until("error: ");
 }

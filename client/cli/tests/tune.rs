@@ -4,7 +4,7 @@
 use std::process::Output;
 
 fn ringmq(arguments: &[&str]) -> Output {
-    crate::program().args(arguments).output().expect("the binary runs")
+    crate::isolated_command().args(arguments).output().expect("the binary runs")
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -47,6 +47,6 @@ fn the_bench_has_its_own_exit_codes() {
         let output = ringmq(arguments);
         assert_eq!(output.status.code(), Some(code), "{arguments:?}: {}", text(&output.stderr));
     }
-    let refused = ringmq(&["--namesrv", "127.0.0.1:1", "bench", "produce", "--count", "1"]);
-    assert!(text(&refused.stderr).contains("127.0.0.1:1"), "the name server is taken over");
+    let failed = ringmq(&["--namesrv", "127.0.0.1:1", "bench", "produce", "--count", "1"]);
+    assert!(text(&failed.stderr).contains("127.0.0.1:1"), "the name server is taken over");
 }

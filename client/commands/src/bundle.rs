@@ -1,8 +1,8 @@
-//! `bundle`: one file for a report of a fault.
+//! `bundle`: collects diagnostics into one archive for a bug report.
 //!
 //! Invariants:
 //! - it has no messages and no secrets. Brokers hide secrets before they send their settings;
-//! - what a server does not answer is in the file as an error, and hides nothing else.
+//! - if a server does not respond, the archive has the error in its place, and everything else.
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
@@ -11,79 +11,84 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use ringmq_args::values::utc;
-use ringmq_args::{Bundle, Global};
-use ringmq_terminal::failure::Failure;
-use ringmq_terminal::output::{self, Column, SCHEMA, bytes, epoch_ms};
+use ringmq_args::values::format_utc;
+use ringmq_args::{GlobalOptions, SupportBundleArgs};
+use ringmq_terminal::failure::CommandError;
+use ringmq_terminal::output::{self, ListColumn, SCHEMA, bytes, epoch_ms};
 use serde_json::json;
 
-use super::doctor::{self, Known};
+use super::doctor::{self, ReportedBroker};
 use super::host_check::HostCheck;
-use super::{cluster, reach, servers_of};
+use super::{cluster, connect_name_servers, resolve_name_servers};
 
-/// Most bytes from the end of each log file.
+/// Maximum number of bytes taken from the end of each log file.
 const LOG_BYTES_MAX: u64 = 4 << 20;
 
-/// The archive, and what it has.
-struct Archive {
+/// The archive being written, and the list of its files.
+struct BundleArchive {
     tar: tar::Builder<GzEncoder<File>>,
-    folder: String,
-    parts: Vec<Part>,
+    root_dir: String,
+    parts: Vec<BundleFileRow>,
     modified_s: u64,
 }
 
 #[derive(serde::Serialize)]
-struct Part {
+struct BundleFileRow {
     name: String,
     bytes: u64,
     about: &'static str,
 }
 
-const PARTS: &[Column<Part>] = &[
-    Column::text("FILE", |part: &Part| part.name.clone()),
-    Column::number("SIZE", |part: &Part| bytes(part.bytes)),
-    Column::text("CONTENTS", |part: &Part| part.about.to_owned()),
+const FILE_COLUMNS: &[ListColumn<BundleFileRow>] = &[
+    ListColumn::text("FILE", |part: &BundleFileRow| part.name.clone()),
+    ListColumn::number("SIZE", |part: &BundleFileRow| bytes(part.bytes)),
+    ListColumn::text("CONTENTS", |part: &BundleFileRow| part.about.to_owned()),
 ];
 
-impl Archive {
-    fn add(&mut self, name: &str, text: &str, about: &'static str) -> Result<(), Failure> {
+impl BundleArchive {
+    fn add_file(
+        &mut self,
+        name: &str,
+        text: &str,
+        about: &'static str,
+    ) -> Result<(), CommandError> {
         let mut header = tar::Header::new_gnu();
         header.set_size(text.len() as u64);
         header.set_mode(0o644);
         header.set_mtime(self.modified_s);
-        self.tar.append_data(&mut header, format!("{}/{name}", self.folder), text.as_bytes())?;
-        self.parts.push(Part { name: name.to_owned(), bytes: text.len() as u64, about });
+        self.tar.append_data(&mut header, format!("{}/{name}", self.root_dir), text.as_bytes())?;
+        self.parts.push(BundleFileRow { name: name.to_owned(), bytes: text.len() as u64, about });
         Ok(())
     }
 }
 
 pub(super) async fn run(
-    args: &Bundle,
+    args: &SupportBundleArgs,
     check_host: HostCheck,
-    global: &Global,
-) -> Result<(), Failure> {
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
     let now = SystemTime::now();
-    let stamp = utc(epoch_ms(now) as i64).replace([':', '-'], "");
-    let folder = format!("ringmq-bundle-{}", stamp.split('.').next().unwrap_or_default());
-    let path = args.file.clone().unwrap_or_else(|| format!("{folder}.tar.gz").into());
+    let stamp = format_utc(epoch_ms(now) as i64).replace([':', '-'], "");
+    let directory = format!("ringmq-bundle-{}", stamp.split('.').next().unwrap_or_default());
+    let path = args.file.clone().unwrap_or_else(|| format!("{directory}.tar.gz").into());
     let file = File::create_new(&path).map_err(|error| {
         let text = format!("cannot create {}: {error}", path.display());
-        Failure::new(text, "name another file with --file")
+        CommandError::new(text, "name another file with --file")
     })?;
     let tar = tar::Builder::new(GzEncoder::new(file, Compression::default()));
     let modified_s = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-    let mut archive = Archive { tar, folder, parts: Vec::new(), modified_s };
-    let filled = fill(&mut archive, args, check_host, global).await;
+    let mut archive = BundleArchive { tar, root_dir: directory, parts: Vec::new(), modified_s };
+    let filled = collect_diagnostics(&mut archive, args, check_host, global).await;
     let done = filled.and_then(|()| {
-        let Archive { tar, parts, .. } = archive;
+        let BundleArchive { tar, parts, .. } = archive;
         tar.into_inner()?.finish()?.flush()?;
         Ok(parts)
     });
     let parts = done.inspect_err(|_| {
-        // Half a file is of no use. It may be gone already.
+        // An incomplete archive is useless. It may already be gone.
         let _ = std::fs::remove_file(&path);
     })?;
-    output::list(global.output, "files", &parts, PARTS)?;
+    output::list(global.output, "files", &parts, FILE_COLUMNS)?;
     if !global.quiet {
         eprintln!(
             "wrote {}. It has names of topics, groups and hosts, but no messages and no secrets",
@@ -93,51 +98,64 @@ pub(super) async fn run(
     Ok(())
 }
 
-async fn fill(
-    archive: &mut Archive,
-    args: &Bundle,
+async fn collect_diagnostics(
+    archive: &mut BundleArchive,
+    args: &SupportBundleArgs,
     check_host: HostCheck,
-    global: &Global,
-) -> Result<(), Failure> {
-    archive.add(
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    archive.add_file(
         "host.json",
-        &host(args, check_host)?,
+        &host_json(args, check_host)?,
         "this host: system, memory, settings that matter",
     )?;
     for log in &args.log {
         let name = log.file_name().unwrap_or_default().to_string_lossy();
-        archive.add(&format!("logs/{name}"), &end_of(log)?, "the end of a log file")?;
+        archive.add_file(&format!("logs/{name}"), &read_tail(log)?, "the end of a log file")?;
     }
-    let servers = servers_of(global)?;
-    // A cluster that is gone is a reason for a report, too.
-    let admin = match reach(&servers, global, false).await {
+    let servers = resolve_name_servers(global)?;
+    // The bundle is also useful if the cluster is unreachable.
+    let admin = match connect_name_servers(&servers, global, false).await {
         Ok(client) => client.admin(),
         Err(failure) => {
-            return archive.add("cluster.txt", &failure.message, "why the cluster is unreachable");
+            return archive.add_file(
+                "cluster.txt",
+                &failure.message,
+                "why the cluster is unreachable",
+            );
         }
     };
-    match cluster::states(&admin).await {
-        Ok(cluster::States { rows, .. }) => {
+    match cluster::broker_states(&admin).await {
+        Ok(cluster::BrokerStates { rows, .. }) => {
             let text = format!("{:#}\n", json!({ "schema": SCHEMA, "brokers": rows }));
-            archive.add("status.json", &text, "the state of every broker")?;
+            archive.add_file("status.json", &text, "the state of every broker")?;
         }
-        Err(failure) => archive.add("status.txt", &failure.message, "why there is no state")?,
+        Err(failure) => {
+            archive.add_file("status.txt", &failure.message, "why there is no state")?
+        }
     }
-    if let Ok(findings) = doctor::findings(&admin, &servers, check_host, global).await {
-        archive.add("doctor.json", &findings, "what `ringmq doctor` finds")?;
+    if let Ok(findings) = doctor::findings_json(&admin, &servers, check_host, global).await {
+        archive.add_file("doctor.json", &findings, "what `ringmq doctor` finds")?;
     }
-    for broker in doctor::reports(&admin).await.unwrap_or_default() {
-        report(archive, &broker)?;
+    for broker in doctor::fetch_reports(&admin).await.unwrap_or_default() {
+        add_broker_report(archive, &broker)?;
     }
     Ok(())
 }
 
-fn report(archive: &mut Archive, broker: &Known) -> Result<(), Failure> {
-    let folder = format!("brokers/{}-{}", broker.status.broker, broker.status.broker_id);
+fn add_broker_report(
+    archive: &mut BundleArchive,
+    broker: &ReportedBroker,
+) -> Result<(), CommandError> {
+    let directory = format!("brokers/{}-{}", broker.status.broker, broker.status.broker_id);
     let report = match &broker.report {
         Ok(report) => report,
-        Err(why) => {
-            return archive.add(&format!("{folder}/error.txt"), why, "why it did not respond");
+        Err(reason) => {
+            return archive.add_file(
+                &format!("{directory}/error.txt"),
+                reason,
+                "why it did not respond",
+            );
         }
     };
     let settings = report
@@ -151,12 +169,12 @@ fn report(archive: &mut Archive, broker: &Known) -> Result<(), Failure> {
         report.clock_ahead_ms,
         settings.collect::<String>()
     );
-    archive.add(&format!("{folder}/settings.toml"), &settings, "version and settings")?;
-    archive.add(&format!("{folder}/metrics.txt"), &report.metrics, "all metrics")
+    archive.add_file(&format!("{directory}/settings.toml"), &settings, "version and settings")?;
+    archive.add_file(&format!("{directory}/metrics.txt"), &report.metrics, "all metrics")
 }
 
 /// The last lines of a file.
-fn end_of(path: &Path) -> Result<String, Failure> {
+fn read_tail(path: &Path) -> Result<String, CommandError> {
     let read = || {
         let mut file = File::open(path)?;
         let length = file.metadata()?.len();
@@ -164,20 +182,22 @@ fn end_of(path: &Path) -> Result<String, Failure> {
         let mut end = Vec::new();
         file.take(LOG_BYTES_MAX).read_to_end(&mut end)?;
         let text = String::from_utf8_lossy(&end).into_owned();
-        // The first line is half, unless it is the first of the file.
-        let begins =
-            if length > LOG_BYTES_MAX { text.find('\n').map_or(0, |at| at + 1) } else { 0 };
-        Ok(text[begins..].to_owned())
+        // The first line is partial, unless the whole file was read.
+        let start = if length > LOG_BYTES_MAX { text.find('\n').map_or(0, |at| at + 1) } else { 0 };
+        Ok(text[start..].to_owned())
     };
     read().map_err(|error: std::io::Error| {
-        Failure::new(format!("{}: {error}", path.display()), "name a log file that you may read")
+        CommandError::new(
+            format!("{}: {error}", path.display()),
+            "name a log file that you may read",
+        )
     })
 }
 
-/// What is known of the host without any server.
-fn host(args: &Bundle, check_host: HostCheck) -> Result<String, Failure> {
+/// Describes this host as JSON, without contacting a server.
+fn host_json(args: &SupportBundleArgs, check_host: HostCheck) -> Result<String, CommandError> {
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
-    let lines = |path, most| read(path).lines().take(most).map(str::to_owned).collect::<Vec<_>>();
+    let lines = |path, max| read(path).lines().take(max).map(str::to_owned).collect::<Vec<_>>();
     let tuning = check_host(args.dir.as_deref().unwrap_or(Path::new(".")))?;
     let host = json!({
         "schema": SCHEMA,

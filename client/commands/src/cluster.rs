@@ -1,39 +1,41 @@
-//! `cluster`.
+//! `cluster`: the status of brokers, and the commands that drain, promote and remove them.
 
 mod forget;
 mod moves;
 
 use ringmq::{Admin, BrokerStatus, ErrorKind, ShardStatus, SlaveStatus};
-use ringmq_args::{ClusterVerb, Global};
-use ringmq_gateway_base::homes;
-use ringmq_inspect::cluster::{Health, NoResponse, Offline, Probe, Replication};
-use ringmq_inspect::findings::{self, Finding, Kind};
-use ringmq_inspect::text::quoted;
-use ringmq_terminal::failure::{Exit, Failure};
-use ringmq_terminal::output::{self, Column, age, age_or_dash, bytes, milliseconds};
+use ringmq_args::{ClusterVerb, GlobalOptions};
+use ringmq_gateway_base::table_locations;
+use ringmq_inspect::cluster::{
+    BrokerProbe, ClusterHealth, OfflineBroker, QueryFailure, ReplicaSyncState,
+};
+use ringmq_inspect::findings::{self, Finding, FindingKind};
+use ringmq_inspect::text::shell_quote;
+use ringmq_terminal::failure::{CommandError, CommandExit};
+use ringmq_terminal::output::{self, ListColumn, age, age_or_dash, bytes, milliseconds};
 use serde::Serialize;
 
-use super::fixed;
-use super::{admin, left, reach, servers_of};
+use super::fixed_topics;
+use super::{connect_admin, connect_name_servers, resolve_name_servers, unstarted_backlog};
 
-pub(super) async fn run(verb: &ClusterVerb, global: &Global) -> Result<(), Failure> {
+pub(super) async fn run(verb: &ClusterVerb, global: &GlobalOptions) -> Result<(), CommandError> {
     let admin = match verb {
-        // These are about name servers: no broker has to be there.
+        // These verbs need only the name servers, so no broker has to be online.
         ClusterVerb::Controller
         | ClusterVerb::Failover { .. }
         | ClusterVerb::Isr { alone: false, .. } => {
-            reach(&servers_of(global)?, global, false).await?.admin()
+            connect_name_servers(&resolve_name_servers(global)?, global, false).await?.admin()
         }
-        _ => admin(global).await?,
+        _ => connect_admin(global).await?,
     };
     match verb {
         ClusterVerb::Controller => super::controller::show(&admin, global).await,
         ClusterVerb::Failover { set, to, accept_loss } => {
             super::failover::run(&admin, set, *to, *accept_loss, global).await
         }
-        ClusterVerb::Brokers => brokers(&admin, global).await,
+        ClusterVerb::Brokers => list_brokers(&admin, global).await,
         ClusterVerb::Clients(args) => super::clients::run(args, &admin, global).await,
-        ClusterVerb::Status => status(&admin, global).await,
+        ClusterVerb::Status => show_status(&admin, global).await,
         ClusterVerb::Drain { broker } => drain(broker, &admin, global).await,
         ClusterVerb::Rebalance { topics, options } => {
             moves::rebalance(topics, options, &admin, global).await
@@ -46,34 +48,34 @@ pub(super) async fn run(verb: &ClusterVerb, global: &Global) -> Result<(), Failu
         }
         ClusterVerb::Finalize => finalize(&admin, global).await,
         ClusterVerb::Undrain { broker } => {
-            admin.undrain(broker).await.map_err(no_broker)?;
+            admin.undrain(broker).await.map_err(broker_failure)?;
             if !global.quiet {
                 eprintln!("{broker} accepts new messages and topics again");
             }
             Ok(())
         }
         ClusterVerb::Demote { broker } => {
-            admin.demote(broker).await.map_err(no_broker)?;
+            admin.demote(broker).await.map_err(broker_failure)?;
             if !global.quiet {
-                let name = quoted(broker);
+                let name = shell_quote(broker);
                 eprintln!("{broker} has no master: `ringmq cluster promote {name}` makes one");
             }
             Ok(())
         }
         ClusterVerb::Isr { set, alone } => {
             if *alone {
-                super::controller::go_on_alone(&admin, set, global).await
+                super::controller::continue_unreplicated(&admin, set, global).await
             } else {
-                super::controller::in_sync(&admin, set, global).await
+                super::controller::show_isr(&admin, set, global).await
             }
         }
         ClusterVerb::Promote { broker, number, force } => {
             admin.promote(broker, *number, *force).await.map_err(|error| {
                 let has_controller = error.kind() == ringmq::ErrorKind::Unsupported;
-                let mut failure = no_broker(error);
-                if has_controller || failure.exit == Exit::Denied {
+                let mut failure = broker_failure(error);
+                if has_controller || failure.exit == CommandExit::Denied {
                     failure.advice = String::new();
-                } else if failure.exit != Exit::NotFound && !force {
+                } else if failure.exit != CommandExit::NotFound && !force {
                     failure.advice = "add --force only if no other broker of the replica set will \
                                       return: messages that only they have are lost"
                         .to_owned();
@@ -86,15 +88,15 @@ pub(super) async fn run(verb: &ClusterVerb, global: &Global) -> Result<(), Failu
             Ok(())
         }
         ClusterVerb::Forget { broker, number: Some(number), .. } => {
-            forget::replica(broker, *number, &admin, global).await
+            forget::forget_replica(broker, *number, &admin, global).await
         }
         ClusterVerb::Forget { broker, number: None, force, delete_topics } => {
-            forget::set(broker, (*force, *delete_topics), &admin, global).await
+            forget::forget_replica_set(broker, (*force, *delete_topics), &admin, global).await
         }
     }
 }
 
-async fn finalize(admin: &Admin, global: &Global) -> Result<(), Failure> {
+async fn finalize(admin: &Admin, global: &GlobalOptions) -> Result<(), CommandError> {
     let effect = "makes the data directories of all brokers unreadable for 0.3.0";
     ringmq_terminal::confirm::destructive(effect, global.yes)?;
     admin.finalize_upgrade().await?;
@@ -104,39 +106,42 @@ async fn finalize(admin: &Admin, global: &Global) -> Result<(), Failure> {
     Ok(())
 }
 
-/// What to try when a broker has another name.
+/// The advice when no broker has the given name.
 pub(super) const BROKERS_ADVICE: &str = "`ringmq cluster status` lists the brokers";
 
 /// The failure of a command that names a broker: "not found" means the broker.
-fn no_broker(error: ringmq::Error) -> Failure {
-    let mut failure = Failure::from(error);
-    if failure.exit == Exit::NotFound {
+fn broker_failure(error: ringmq::Error) -> CommandError {
+    let mut failure = CommandError::from(error);
+    if failure.exit == CommandExit::NotFound {
         failure.advice = BROKERS_ADVICE.to_owned();
     }
     failure
 }
 
 /// The failure of a command whose user may not see something.
-pub(super) fn denied(refusal: &NoResponse) -> Failure {
+pub(super) fn permission_denied(rejection: &QueryFailure) -> CommandError {
     let advice = "ask the administrator of the cluster for this permission";
-    Failure { exit: Exit::Denied, ..Failure::new(refusal.why.as_str(), advice) }
+    CommandError {
+        exit: CommandExit::Denied,
+        ..CommandError::new(rejection.reason.as_str(), advice)
+    }
 }
 
-async fn drain(broker: &str, admin: &Admin, global: &Global) -> Result<(), Failure> {
-    admin.drain(broker).await.map_err(no_broker)?;
+async fn drain(broker: &str, admin: &Admin, global: &GlobalOptions) -> Result<(), CommandError> {
+    admin.drain(broker).await.map_err(broker_failure)?;
     if !global.quiet {
         eprintln!(
             "{broker} accepts no new messages or topics; `ringmq cluster status` shows how much \
              is left to consume"
         );
-        let topics = fixed::topics_on(admin, broker).await;
+        let topics = fixed_topics::topics_on(admin, broker).await;
         if !topics.is_empty() {
-            let topics = fixed::named(&topics);
+            let topics = fixed_topics::format_names(&topics);
             eprintln!(
                 "it still accepts messages of fixed topics, which need this broker: {topics}"
             );
         }
-        let topics = homes::topics_on(admin, broker).await.join(", ");
+        let topics = table_locations::topics_on(admin, broker).await.join(", ");
         if !topics.is_empty() {
             eprintln!(
                 "warning: it keeps the gateways' state ({topics}). Without \
@@ -152,7 +157,7 @@ struct BrokerRow {
     cluster: String,
     broker: String,
     broker_id: u32,
-    /// Number of the broker in its set, if it is a slave.
+    /// The replica number within the replica set, if the broker is a slave.
     number: Option<u32>,
     role: &'static str,
     address: String,
@@ -181,26 +186,26 @@ impl From<&BrokerStatus> for BrokerRow {
     }
 }
 
-const BROKER_COLUMNS: &[Column<BrokerRow>] = &[
-    Column::text("CLUSTER", |row: &BrokerRow| row.cluster.clone()),
-    Column::text("BROKER", |row: &BrokerRow| row.broker.clone()),
-    Column::text("ROLE", |row: &BrokerRow| row.role.to_owned()),
-    Column::text("ADDRESS", |row: &BrokerRow| row.address.clone()),
-    Column::number("SHARDS", |row: &BrokerRow| row.shards.to_string()),
-    Column::number("TOPICS", |row: &BrokerRow| row.topics.to_string()),
-    Column::number("HEARTBEAT", |row: &BrokerRow| format!("{}ms ago", row.last_heartbeat_ms)),
-    Column::number("ID", |row: &BrokerRow| row.broker_id.to_string()).wide(),
-    Column::number("VERSION", |row: &BrokerRow| row.topics_version.to_string()).wide(),
-    Column::text("INSTANCE", |row: &BrokerRow| format!("{:016x}", row.instance)).wide(),
+const BROKER_COLUMNS: &[ListColumn<BrokerRow>] = &[
+    ListColumn::text("CLUSTER", |row: &BrokerRow| row.cluster.clone()),
+    ListColumn::text("BROKER", |row: &BrokerRow| row.broker.clone()),
+    ListColumn::text("ROLE", |row: &BrokerRow| row.role.to_owned()),
+    ListColumn::text("ADDRESS", |row: &BrokerRow| row.address.clone()),
+    ListColumn::number("SHARDS", |row: &BrokerRow| row.shards.to_string()),
+    ListColumn::number("TOPICS", |row: &BrokerRow| row.topics.to_string()),
+    ListColumn::number("HEARTBEAT", |row: &BrokerRow| format!("{}ms ago", row.last_heartbeat_ms)),
+    ListColumn::number("ID", |row: &BrokerRow| row.broker_id.to_string()).wide(),
+    ListColumn::number("VERSION", |row: &BrokerRow| row.topics_version.to_string()).wide(),
+    ListColumn::text("INSTANCE", |row: &BrokerRow| format!("{:016x}", row.instance)).wide(),
 ];
 
-async fn brokers(admin: &Admin, global: &Global) -> Result<(), Failure> {
+async fn list_brokers(admin: &Admin, global: &GlobalOptions) -> Result<(), CommandError> {
     let rows: Vec<BrokerRow> = admin.brokers().await?.iter().map(BrokerRow::from).collect();
     output::list(global.output, "brokers", &rows, BROKER_COLUMNS)
 }
 
 #[derive(Default, Serialize)]
-pub(super) struct StatusRow {
+pub(super) struct BrokerStatusRow {
     #[serde(flatten)]
     broker: BrokerRow,
     state: String,
@@ -208,7 +213,7 @@ pub(super) struct StatusRow {
     away_ms: Option<u64>,
     topics_lost: u32,
     drained: bool,
-    /// Messages that groups have not consumed, and delayed messages that wait.
+    /// Messages that groups have not consumed, and pending delayed messages.
     messages_behind: u64,
     uptime_ms: u64,
     messages_in: u64,
@@ -218,11 +223,11 @@ pub(super) struct StatusRow {
     queues: u64,
     connections: u64,
     log_bytes: u64,
-    shard_states: Vec<ShardRow>,
+    shard_states: Vec<ShardStatusRow>,
 }
 
 #[derive(Serialize)]
-struct ShardRow {
+struct ShardStatusRow {
     shard: u16,
     epoch: u32,
     appended_bytes: u64,
@@ -252,9 +257,9 @@ struct SlaveRow {
     behind_ms: u64,
 }
 
-impl From<&ShardStatus> for ShardRow {
-    fn from(status: &ShardStatus) -> ShardRow {
-        ShardRow {
+impl From<&ShardStatus> for ShardStatusRow {
+    fn from(status: &ShardStatus) -> ShardStatusRow {
+        ShardStatusRow {
             shard: status.shard,
             epoch: status.epoch,
             appended_bytes: status.appended,
@@ -289,7 +294,7 @@ impl From<&SlaveStatus> for SlaveRow {
 }
 
 /// A state as tables and errors show it. JSON keeps the released prefixes, which scripts compare.
-fn displayed(state: &str) -> String {
+fn display_state(state: &str) -> String {
     const PREFIXES: [(&str, &str); 4] = [
         ("away", "offline"),
         ("copies nothing", "not replicating"),
@@ -303,89 +308,93 @@ fn displayed(state: &str) -> String {
 }
 
 /// A broker that has not responded has no uptime, and its counters are unknown.
-fn counter(row: &StatusRow, messages: u64) -> String {
+fn format_counter(row: &BrokerStatusRow, messages: u64) -> String {
     if row.uptime_ms == 0 { "-".to_owned() } else { messages.to_string() }
 }
 
-const STATUS_COLUMNS: &[Column<StatusRow>] = &[
-    Column::text("BROKER", |row: &StatusRow| row.broker.broker.clone()),
-    Column::text("ROLE", |row: &StatusRow| match row.broker.number {
+const STATUS_COLUMNS: &[ListColumn<BrokerStatusRow>] = &[
+    ListColumn::text("BROKER", |row: &BrokerStatusRow| row.broker.broker.clone()),
+    ListColumn::text("ROLE", |row: &BrokerStatusRow| match row.broker.number {
         Some(number) => format!("slave {number}"),
         None => row.broker.role.to_owned(),
     }),
-    Column::text("ADDRESS", |row: &StatusRow| row.broker.address.clone()),
-    Column::text("STATE", |row: &StatusRow| displayed(&row.state)),
-    Column::number("SHARDS", |row: &StatusRow| row.broker.shards.to_string()),
-    Column::number("TOPICS", |row: &StatusRow| row.broker.topics.to_string()),
-    Column::number("IN", |row: &StatusRow| counter(row, row.messages_in)),
-    Column::number("OUT", |row: &StatusRow| counter(row, row.messages_out)),
-    Column::number("UPTIME", |row: &StatusRow| {
+    ListColumn::text("ADDRESS", |row: &BrokerStatusRow| row.broker.address.clone()),
+    ListColumn::text("STATE", |row: &BrokerStatusRow| display_state(&row.state)),
+    ListColumn::number("SHARDS", |row: &BrokerStatusRow| row.broker.shards.to_string()),
+    ListColumn::number("TOPICS", |row: &BrokerStatusRow| row.broker.topics.to_string()),
+    ListColumn::number("IN", |row: &BrokerStatusRow| format_counter(row, row.messages_in)),
+    ListColumn::number("OUT", |row: &BrokerStatusRow| format_counter(row, row.messages_out)),
+    ListColumn::number("UPTIME", |row: &BrokerStatusRow| {
         let uptime = std::time::Duration::from_millis(row.uptime_ms);
         age_or_dash(Some(uptime).filter(|uptime| !uptime.is_zero()))
     }),
-    Column::text("CLUSTER", |row: &StatusRow| row.broker.cluster.clone()).wide(),
-    Column::number("QUEUES", |row: &StatusRow| row.queues.to_string()).wide(),
-    Column::number("CONNECTIONS", |row: &StatusRow| row.connections.to_string()).wide(),
-    Column::number("LOG", |row: &StatusRow| bytes(row.log_bytes)).wide(),
-    Column::number("BYTES IN", |row: &StatusRow| bytes(row.bytes_in)).wide(),
-    Column::number("BYTES OUT", |row: &StatusRow| bytes(row.bytes_out)).wide(),
+    ListColumn::text("CLUSTER", |row: &BrokerStatusRow| row.broker.cluster.clone()).wide(),
+    ListColumn::number("QUEUES", |row: &BrokerStatusRow| row.queues.to_string()).wide(),
+    ListColumn::number("CONNECTIONS", |row: &BrokerStatusRow| row.connections.to_string()).wide(),
+    ListColumn::number("LOG", |row: &BrokerStatusRow| bytes(row.log_bytes)).wide(),
+    ListColumn::number("BYTES IN", |row: &BrokerStatusRow| bytes(row.bytes_in)).wide(),
+    ListColumn::number("BYTES OUT", |row: &BrokerStatusRow| bytes(row.bytes_out)).wide(),
 ];
 
 /// The state of every broker.
-pub(super) struct States {
-    pub(super) rows: Vec<StatusRow>,
-    health: Health,
+pub(super) struct BrokerStates {
+    pub(super) rows: Vec<BrokerStatusRow>,
+    health: ClusterHealth,
 }
 
-pub(super) async fn states(admin: &Admin) -> Result<States, Failure> {
-    let mut health = Health::ask(admin).await?;
-    for Probe { status, shards, .. } in &mut health.probes {
+pub(super) async fn broker_states(admin: &Admin) -> Result<BrokerStates, CommandError> {
+    let mut health = ClusterHealth::fetch(admin).await?;
+    for BrokerProbe { status, shards, .. } in &mut health.probes {
         if let Some(shard) = shards.iter_mut().flatten().find(|shard| shard.drained) {
-            shard.behind += left::not_begun(admin, &health.roster.connected, status).await?;
+            shard.behind +=
+                unstarted_backlog::count_on_drained(admin, &health.roster.connected, status)
+                    .await?;
         }
     }
     let connected = health.probes.iter().map(|probe| connected_row(probe, &health));
     let mut rows: Vec<_> = connected.chain(health.roster.offline.iter().map(offline_row)).collect();
     rows.sort_by_key(|row| (row.broker.broker.clone(), row.broker.broker_id));
-    Ok(States { rows, health })
+    Ok(BrokerStates { rows, health })
 }
 
-async fn status(admin: &Admin, global: &Global) -> Result<(), Failure> {
-    let States { rows, health } = states(admin).await?;
+async fn show_status(admin: &Admin, global: &GlobalOptions) -> Result<(), CommandError> {
+    let BrokerStates { rows, health } = broker_states(admin).await?;
     output::list(global.output, "brokers", &rows, STATUS_COLUMNS)?;
     if rows.is_empty() {
-        let namesrv = servers_of(global)?.shown;
-        return Err(Failure {
-            exit: Exit::Unreachable,
+        let namesrv = resolve_name_servers(global)?.label;
+        return Err(CommandError {
+            exit: CommandExit::Unreachable,
             message: format!("no broker is registered with the name server {namesrv}"),
             advice: "start a broker with --namesrv, or `ringmq dev`, which runs both".to_owned(),
         });
     }
-    let findings = findings::of_brokers(&health);
+    let findings = findings::check_brokers(&health);
     let mut failures = health.probes.iter().filter_map(|probe| probe.shards.as_ref().err());
-    let refusal = failures.find(|failure| failure.kind == ErrorKind::Denied);
-    let failure = failure(&findings, Exit::Unreachable)
-        .or_else(|| refusal.map(denied))
-        .or_else(|| failure(&findings, Exit::Failed));
+    let rejection = failures.find(|failure| failure.kind == ErrorKind::Denied);
+    let failure = failure_from_findings(&findings, CommandExit::Unreachable)
+        .or_else(|| rejection.map(permission_denied))
+        .or_else(|| failure_from_findings(&findings, CommandExit::Failed));
     failure.map_or(Ok(()), Err)
 }
 
 /// The exit code of `cluster status` for a finding. Only `doctor` reports the other kinds.
-fn exit_code(kind: Kind) -> Exit {
+fn exit_code(kind: FindingKind) -> CommandExit {
     match kind {
-        Kind::BrokerOffline | Kind::BrokerUnresponsive | Kind::NoMaster => Exit::Unreachable,
-        Kind::ShardFailed
-        | Kind::RejectsMessages
-        | Kind::Corruption
-        | Kind::MessagesLost
-        | Kind::SlaveFull
-        | Kind::NotReplicating => Exit::Failed,
-        _ => Exit::Done,
+        FindingKind::BrokerOffline | FindingKind::BrokerUnresponsive | FindingKind::NoMaster => {
+            CommandExit::Unreachable
+        }
+        FindingKind::ShardFailed
+        | FindingKind::RejectsMessages
+        | FindingKind::Corruption
+        | FindingKind::MessagesLost
+        | FindingKind::SlaveFull
+        | FindingKind::NotReplicating => CommandExit::Failed,
+        _ => CommandExit::Done,
     }
 }
 
 /// Names all findings with this exit code, and gives the advice of the most urgent one.
-fn failure(findings: &[Finding], exit: Exit) -> Option<Failure> {
+fn failure_from_findings(findings: &[Finding], exit: CommandExit) -> Option<CommandError> {
     let found: Vec<&Finding> = findings.iter().filter(|it| exit_code(it.kind) == exit).collect();
     let advice = found.first()?.advice.clone();
     let sentence = |it: &&Finding| {
@@ -393,11 +402,11 @@ fn failure(findings: &[Finding], exit: Exit) -> Option<Failure> {
         format!("{}{link} {}", it.subject, it.found)
     };
     let message = found.iter().map(sentence).collect::<Vec<_>>().join("; ");
-    Some(Failure { exit, message, advice })
+    Some(CommandError { exit, message, advice })
 }
 
-fn offline_row(offline: &Offline) -> StatusRow {
-    let away_ms = offline.absent.map_or(0, milliseconds);
+fn offline_row(offline: &OfflineBroker) -> BrokerStatusRow {
+    let away_ms = offline.offline_for.map_or(0, milliseconds);
     let only_at_controller = || BrokerRow {
         broker: offline.set.clone(),
         broker_id: offline.number.map_or(0, |number| number.saturating_add(1)),
@@ -407,65 +416,68 @@ fn offline_row(offline: &Offline) -> StatusRow {
         last_heartbeat_ms: away_ms,
         ..BrokerRow::default()
     };
-    let state = match offline.absent {
+    let state = match offline.offline_for {
         _ if offline.is_running => "away: not registered with the name servers".to_owned(),
         Some(absent) => format!("away for {}", age(absent)),
         None => "away".to_owned(),
     };
-    StatusRow {
-        broker: offline.listed.as_ref().map_or_else(only_at_controller, BrokerRow::from),
+    BrokerStatusRow {
+        broker: offline.last_registration.as_ref().map_or_else(only_at_controller, BrokerRow::from),
         state,
         away_ms: Some(away_ms),
-        topics_lost: offline.listed.as_ref().map_or(0, |listed| listed.topics_lost),
-        ..StatusRow::default()
+        topics_lost: offline.last_registration.as_ref().map_or(0, |listed| listed.topics_lost),
+        ..BrokerStatusRow::default()
     }
 }
 
-fn connected_row(probe: &Probe, health: &Health) -> StatusRow {
+fn connected_row(probe: &BrokerProbe, health: &ClusterHealth) -> BrokerStatusRow {
     let broker = &probe.status;
     let shards = probe.shards.clone().map_err(|failure| match failure.kind {
         ErrorKind::Denied => "shows its state to other users only".to_owned(),
-        _ => failure.why,
+        _ => failure.reason,
     });
     let mut row = status_row(broker, shards);
     if let Some(number) = row.broker.number {
-        row.state = slave_state(probe, health.replication(&broker.broker, number));
-    } else if health.roster.is_disputed(&broker.broker) {
+        row.state = slave_state(probe, health.sync_state(&broker.broker, number));
+    } else if health.roster.has_rival_masters(&broker.broker) {
         row.state = "two brokers claim to be the master".to_owned();
     }
     row
 }
 
-fn slave_state(slave: &Probe, replication: Replication) -> String {
+fn slave_state(slave: &BrokerProbe, replication: ReplicaSyncState) -> String {
     let state = match replication {
-        Replication::InSync => "in sync".to_owned(),
-        Replication::Behind(lacks) => format!("behind by {}", bytes(lacks)),
-        Replication::Detached => {
+        ReplicaSyncState::InSync => "in sync".to_owned(),
+        ReplicaSyncState::Behind(lag_bytes) => format!("behind by {}", bytes(lag_bytes)),
+        ReplicaSyncState::Detached => {
             "copies nothing: it is not connected to its master, or their logs conflict".to_owned()
         }
-        Replication::NoMaster => "copies nothing: it has no master".to_owned(),
-        Replication::Unknown(why) => format!("unknown: {why}"),
+        ReplicaSyncState::NoMaster => "copies nothing: it has no master".to_owned(),
+        ReplicaSyncState::Unknown(reason) => format!("unknown: {reason}"),
     };
-    match (&slave.report, findings::full_slave(slave)) {
-        (Err(failure), _) if !failure.is_refusal() => failure.why.clone(),
+    match (&slave.report, findings::slave_disk_full_reason(slave)) {
+        (Err(failure), _) if !failure.is_rejection() => failure.reason.clone(),
         (_, Some(full)) => format!("{state}: {full}"),
         (_, None) => state,
     }
 }
 
-fn status_row(broker: &BrokerStatus, asked: Result<Vec<ShardStatus>, String>) -> StatusRow {
-    let (state, shards) = match asked {
+fn status_row(
+    broker: &BrokerStatus,
+    response: Result<Vec<ShardStatus>, String>,
+) -> BrokerStatusRow {
+    let (state, shards) = match response {
         Err(error) => (error, Vec::new()),
         Ok(shards) => {
             let failed = shards.iter().filter(|shard| shard.failed.is_some()).count();
-            let is_damaged =
+            let is_corrupt =
                 |shard: &ShardStatus| shard.damaged_bytes > 0 || shard.damaged_messages > 0;
-            let damaged = shards.iter().filter(|shard| is_damaged(shard)).count();
-            let refuses = shards.iter().find_map(|shard| shard.refuses.as_deref());
+            let corrupt = shards.iter().filter(|shard| is_corrupt(shard)).count();
+            let reject_reason = shards.iter().find_map(|shard| shard.refuses.as_deref());
             let set_back: u64 = shards.iter().map(|shard| shard.queues_set_back).sum();
-            let state = match (failed, damaged) {
-                (0, _) if refuses.is_some() => {
-                    format!("refuses messages: {}", refuses.unwrap_or_default())
+            let state = match (failed, corrupt) {
+                (0, _) if reject_reason.is_some() => {
+                    format!("refuses messages: {}", reject_reason.unwrap_or_default())
                 }
                 (0, 0) if shards.iter().any(|shard| shard.drained) => {
                     let left: u64 = shards.iter().map(|shard| shard.behind).sum();
@@ -480,14 +492,14 @@ fn status_row(broker: &BrokerStatus, asked: Result<Vec<ShardStatus>, String>) ->
                      date"
                 ),
                 (0, 0) => "ok".to_owned(),
-                (0, _) => format!("messages are damaged in {damaged} of {} shards", shards.len()),
+                (0, _) => format!("messages are damaged in {corrupt} of {} shards", shards.len()),
                 _ => format!("{failed} of {} shards do not write", shards.len()),
             };
             (state, shards)
         }
     };
-    let sum = |figure: fn(&ShardStatus) -> u64| shards.iter().map(figure).sum();
-    StatusRow {
+    let sum = |metric: fn(&ShardStatus) -> u64| shards.iter().map(metric).sum();
+    BrokerStatusRow {
         broker: BrokerRow::from(broker),
         state,
         away_ms: None,
@@ -502,6 +514,6 @@ fn status_row(broker: &BrokerStatus, asked: Result<Vec<ShardStatus>, String>) ->
         queues: sum(|shard| u64::from(shard.queues)),
         connections: sum(|shard| u64::from(shard.connections)),
         log_bytes: sum(|shard| shard.log_bytes),
-        shard_states: shards.iter().map(ShardRow::from).collect(),
+        shard_states: shards.iter().map(ShardStatusRow::from).collect(),
     }
 }

@@ -1,146 +1,159 @@
 //! `topic consume`: prints messages. No group is affected unless one is named.
 //!
-//! Without `--follow`, it ends where the queues ended when it began.
+//! Without `--follow`, it stops at the end offsets that the queues had when it started.
 //!
 //! Invariant: a group's commits cover only messages that were printed and that the reader of a pipe
-//! took. All other polled messages are given back before a commit.
+//! has read. Before a commit, the consumer seeks back over all other polled messages.
 
-mod ends;
-mod losses;
+mod end_offsets;
+mod missed;
 mod newest;
 mod range;
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
-use ends::Ends;
+use end_offsets::EndOffsetTracker;
 use futures_util::future::join_all;
-pub(super) use losses::Losses;
-pub(super) use range::note_ignored_start;
+pub(super) use missed::MissedMessageLog;
+pub(super) use range::warn_ignored_start;
 use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, PullConsumer, PullConsumerBuilder, Queue, Record,
     SeekTo,
 };
 
-use super::away::Away;
-use super::{CLOSE_LIMIT, close, connect_tracing, stdout};
-use ringmq_args::values::Place;
-use ringmq_args::{Consume, Global};
+use super::offline::OfflineBrokers;
+use super::{CLOSE_TIMEOUT, close_client, connect_tracing, stdout};
+use ringmq_args::values::QueuePositionArg;
+use ringmq_args::{GlobalOptions, TopicConsumeArgs};
 use ringmq_inspect::record_json::write_json;
-use ringmq_terminal::failure::{Exit, Failure};
-use ringmq_terminal::interrupt::Interrupt;
-use ringmq_terminal::output::{Form, count};
+use ringmq_terminal::failure::{CommandError, CommandExit};
+use ringmq_terminal::interrupt::InterruptListener;
+use ringmq_terminal::output::{OutputFormat, count};
 
 /// How long a poll waits. An interrupt ends it at once.
-const POLL: Duration = Duration::from_millis(500);
+const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Printed messages are committed this often, and whenever a poll returns nothing.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause before a commit is tried again.
-const COMMIT_PAUSE: Duration = Duration::from_millis(100);
-/// Longest wait at the end for brokers that have not answered for `--timeout`.
-const AWAY_LIMIT: Duration = Duration::from_secs(1);
+const COMMIT_RETRY_BACKOFF: Duration = Duration::from_millis(100);
+/// Timeout for closing when brokers have not responded for `--timeout`.
+const OFFLINE_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(super) async fn run(args: &Consume, global: &Global) -> Result<(), Failure> {
+pub(super) async fn run(
+    args: &TopicConsumeArgs,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
     let client = connect_tracing(global, args.trace).await?;
     let admin = client.admin();
-    let from = range::start(args)?;
+    let from = range::resolve_start(args)?;
     let is_whole_topic = args.queues.is_empty() && args.broker.is_none();
-    // Without an end, a broker that does not answer need not hold up what comes from the others.
-    let needs_ends =
-        !args.follow || matches!(from, Place::Offset(_)) || args.last.is_some() || !is_whole_topic;
-    let ends = if needs_ends { range::ends(args, global, &admin).await? } else { HashMap::new() };
-    let away = if args.follow {
-        Away::or_silent_with(&args.topic, &admin).await?
+    // Plain `--follow` needs no end offsets, so an unresponsive broker does not delay the messages
+    // of the others.
+    let needs_ends = !args.follow
+        || matches!(from, QueuePositionArg::Offset(_))
+        || args.last.is_some()
+        || !is_whole_topic;
+    let ends =
+        if needs_ends { range::end_offsets(args, global, &admin).await? } else { HashMap::new() };
+    let offline = if args.follow {
+        OfflineBrokers::or_silent_with_topic(&args.topic, &admin).await?
     } else {
-        Away::with(&args.topic, &admin).await?
+        OfflineBrokers::with_topic(&args.topic, &admin).await?
     };
     if args.follow {
-        away.warn("messages there follow later");
+        offline.warn("messages there follow later");
     }
-    if let Some(most) = args.last {
-        let printed = newest::print(&client, most, &ends, args, global).await;
+    if let Some(max) = args.last {
+        let printed = newest::print(&client, max, &ends, args, global).await;
         if !args.follow {
-            away.warn(&format!("messages of {} there are not shown", args.topic));
-            return close(&client, CLOSE_LIMIT, printed).await;
+            offline.warn(&format!("messages of {} there are not shown", args.topic));
+            return close_client(&client, CLOSE_TIMEOUT, printed).await;
         }
         printed?;
     }
-    let losses = Losses::default();
+    let missed_log = MissedMessageLog::default();
     let consumer = match &args.group {
-        Some(group) => member(&client, group, args, from, &losses).await?,
+        Some(group) => join_group(&client, group, args, from, &missed_log).await?,
         None if args.follow && is_whole_topic => {
-            let builder = onlooker_builder(&client, beginning(from), &losses);
-            start(builder.assign_topic(args.topic.as_str(), filter(args)), from, &ends).await?
+            let builder = groupless_builder(&client, start_position(from), &missed_log);
+            build_and_seek(
+                builder.assign_topic(args.topic.as_str(), filter_from_args(args)),
+                from,
+                &ends,
+            )
+            .await?
         }
-        None => onlooker(&client, &filter(args), from, &ends, &losses).await?,
+        None => {
+            groupless_consumer(&client, &filter_from_args(args), from, &ends, &missed_log).await?
+        }
     };
-    let ends = Ends::new(client.admin(), args.group.clone(), global.timeout, ends);
-    let mut printer = Printer {
+    let ends = EndOffsetTracker::new(client.admin(), args.group.clone(), global.timeout, ends);
+    let mut printer = MessagePrinter {
         consumer,
         args,
         global,
         ends,
-        losses: losses.clone(),
+        missed_log: missed_log.clone(),
         printed: 0,
-        unsettled: BTreeMap::new(),
-        writing: None,
-        uncommitted: None,
+        first_unprinted: BTreeMap::new(),
+        pending_write: None,
+        uncommitted_since: None,
     };
     let printed = printer.run().await;
     if !args.follow {
-        // After the messages, so that it is seen.
-        away.warn(&format!("messages of {} there are not shown", args.topic));
+        // The warning follows the messages, so that the user sees it.
+        offline.warn(&format!("messages of {} there are not shown", args.topic));
     }
-    let leaving = async {
-        let closed = printer.consumer.close(CLOSE_LIMIT).await;
-        close(&client, CLOSE_LIMIT, closed.map_err(Failure::from)).await
+    let closing = async {
+        let closed = printer.consumer.close(CLOSE_TIMEOUT).await;
+        close_client(&client, CLOSE_TIMEOUT, closed.map_err(CommandError::from)).await
     };
-    if printed.as_ref().is_err_and(|failure| failure.exit == Exit::Unreachable) {
-        // The command has already waited for them.
-        let _ = tokio::time::timeout(AWAY_LIMIT, leaving).await;
+    if printed.as_ref().is_err_and(|failure| failure.exit == CommandExit::Unreachable) {
+        // The command has already waited for the unreachable brokers.
+        let _ = tokio::time::timeout(OFFLINE_CLOSE_TIMEOUT, closing).await;
         return printed;
     }
-    let left = leaving.await;
+    let close_result = closing.await;
     printed?;
-    losses.end().and(left)
+    missed_log.finish().and(close_result)
 }
 
 /// Copies messages to stdout.
-struct Printer<'a> {
+struct MessagePrinter<'a> {
     consumer: PullConsumer,
-    args: &'a Consume,
-    global: &'a Global,
-    ends: Ends,
-    losses: Losses,
+    args: &'a TopicConsumeArgs,
+    global: &'a GlobalOptions,
+    ends: EndOffsetTracker,
+    missed_log: MissedMessageLog,
     printed: u64,
     /// First offset of each queue's messages that were polled and are not printed yet.
-    unsettled: BTreeMap<Queue, u64>,
+    first_unprinted: BTreeMap<Queue, u64>,
     /// Text that is being written, and for each queue the first offset that was polled with it and
     /// is not in the text.
-    writing: Option<(stdout::Writing, BTreeMap<Queue, u64>)>,
+    pending_write: Option<(stdout::PendingStdoutWrite, BTreeMap<Queue, u64>)>,
     /// Since when there are printed messages that are not committed.
-    uncommitted: Option<Instant>,
+    uncommitted_since: Option<Instant>,
 }
 
-impl Printer<'_> {
+impl MessagePrinter<'_> {
     /// Prints records until the end, the count or an interrupt.
-    async fn run(&mut self) -> Result<(), Failure> {
-        let mut interrupt = Interrupt::listen()?;
+    async fn run(&mut self) -> Result<(), CommandError> {
+        let mut interrupt = InterruptListener::listen()?;
         let copied = tokio::select! {
-            copied = self.copy() => Some(copied?),
+            copied = self.poll_and_print() => Some(copied?),
             () = interrupt.wait() => None,
         };
         if copied.is_none() {
-            // A write cannot be taken back, so the text counts as printed. A reader that has paused
-            // may never take it.
+            // A write cannot be cancelled, so wait for it and count its text as printed. A paused
+            // reader may never read it.
             let writing = tokio::time::timeout(self.global.timeout, self.finish_writing());
             writing.await.unwrap_or(Ok(()))?;
-            self.give_back().await?;
+            self.rewind_unprinted().await?;
         }
         // After an interrupt, also one that comes during the commit, a silent broker is waited for
         // no longer than this.
         let timeout = self.global.timeout;
-        let limit = async {
+        let deadline = async {
             if copied.is_some() {
                 interrupt.wait().await;
             }
@@ -148,19 +161,20 @@ impl Printer<'_> {
         };
         tokio::select! {
             committed = self.commit() => committed?,
-            () = limit => {}
+            () = deadline => {}
         }
-        self.say_passed();
-        let elsewhere = self.ends.elsewhere();
-        if copied.is_some() && elsewhere > 0 && !self.args.follow && self.has_more() {
+        self.warn_filtered_consumed();
+        let elsewhere = self.ends.unread_queue_count();
+        if copied.is_some() && elsewhere > 0 && !self.args.follow && self.is_below_count() {
             let queues = count(elsewhere as u64, "queue");
             eprintln!("{queues} not read: other members of the group own them");
         }
         Ok(())
     }
 
-    /// Says that a filter uses up the group's backlog. Consumers do not learn how much of it.
-    fn say_passed(&self) {
+    /// Notes that filtered-out messages count as consumed for the group. Consumers do not learn how
+    /// many there were.
+    fn warn_filtered_consumed(&self) {
         let is_filtered = self.args.sql.is_some() || self.args.tags != "*";
         let Some(group) = self.args.group.as_ref().filter(|_| is_filtered) else { return };
         if !self.global.quiet {
@@ -171,17 +185,19 @@ impl Printer<'_> {
     }
 
     /// Whether more messages may be printed.
-    fn has_more(&self) -> bool {
-        self.args.count.is_none_or(|most| self.printed < most)
+    fn is_below_count(&self) -> bool {
+        self.args.count.is_none_or(|max| self.printed < max)
     }
 
-    async fn copy(&mut self) -> Result<(), Failure> {
-        let commits_skipped = self.args.group.is_some() && filter(self.args) != Filter::all();
+    async fn poll_and_print(&mut self) -> Result<(), CommandError> {
+        let commits_skipped =
+            self.args.group.is_some() && filter_from_args(self.args) != Filter::all();
         let mut positions = Vec::new();
-        while self.has_more() && (self.args.follow || !self.ends.are_reached(&self.consumer)) {
-            let records = match self.consumer.poll(POLL).await {
+        while self.is_below_count() && (self.args.follow || !self.ends.are_reached(&self.consumer))
+        {
+            let records = match self.consumer.poll(POLL_TIMEOUT).await {
                 Err(error) => {
-                    self.forgive(error)?;
+                    self.tolerate_commit_error(error)?;
                     continue;
                 }
                 Ok(records) => records,
@@ -191,54 +207,57 @@ impl Printer<'_> {
             // Messages that the filter skips move the positions too.
             if is_idle && commits_skipped {
                 let before = std::mem::replace(&mut positions, self.consumer.positions());
-                self.uncommitted = self.uncommitted.or((before != positions).then(Instant::now));
+                self.uncommitted_since =
+                    self.uncommitted_since.or((before != positions).then(Instant::now));
             }
-            let is_late = |at: Instant| is_idle || at.elapsed() >= COMMIT_INTERVAL;
-            if self.uncommitted.is_some_and(is_late) || self.consumer.is_commit_due() {
-                stdout::taken().await?;
-                self.uncommitted = None;
-                // Without waiting, because one silent broker must not hold up messages of the
-                // others.
-                self.consumer.commit_async().or_else(|error| self.forgive(error))?;
+            let is_due = |at: Instant| is_idle || at.elapsed() >= COMMIT_INTERVAL;
+            if self.uncommitted_since.is_some_and(is_due) || self.consumer.is_commit_due() {
+                stdout::wait_until_drained().await?;
+                self.uncommitted_since = None;
+                // Commits asynchronously, because one silent broker must not hold up messages of
+                // the others.
+                self.consumer.commit_async().or_else(|error| self.tolerate_commit_error(error))?;
             }
             if is_idle {
-                self.losses.print();
+                self.missed_log.print_pending();
             }
             if is_idle && !self.args.follow {
-                self.ends.look(&mut self.consumer, self.printed).await?;
+                self.ends.check_progress(&mut self.consumer, self.printed).await?;
             }
         }
         Ok(())
     }
 
-    async fn print(&mut self, records: Vec<Record>) -> Result<(), Failure> {
-        let (mut text, mut unprinted) = (Vec::new(), BTreeMap::new());
+    async fn print(&mut self, records: Vec<Record>) -> Result<(), CommandError> {
+        let mut text = Vec::new();
+        let mut unprinted = BTreeMap::new();
         let mut requests = Vec::new();
         let before = self.printed;
         for record in &records {
-            let (queue, offset) = (record.queue(), record.offset());
-            note_first(&mut self.unsettled, queue, offset);
-            let is_later = !self.args.follow && self.ends.is_later(queue, offset);
-            if is_later || !self.has_more() {
-                note_first(&mut unprinted, queue, offset);
+            let queue = record.queue();
+            let offset = record.offset();
+            record_first_offset(&mut self.first_unprinted, queue, offset);
+            let is_past_end = !self.args.follow && self.ends.is_past_end(queue, offset);
+            if is_past_end || !self.is_below_count() {
+                record_first_offset(&mut unprinted, queue, offset);
             } else {
                 self.printed += 1;
-                write(record, self.args, self.global.output, &mut text);
+                format_record(record, self.args, self.global.output, &mut text);
                 if record.wants_reply() {
                     requests.push(record);
                 }
             }
         }
         if text.is_empty() {
-            self.unsettled = unprinted;
+            self.first_unprinted = unprinted;
         } else {
-            self.writing = Some((stdout::begin_write(text), unprinted));
+            self.pending_write = Some((stdout::begin_write(text), unprinted));
             self.finish_writing().await?;
         }
         if self.args.group.is_some() && self.printed > before {
-            self.uncommitted.get_or_insert_with(Instant::now);
+            self.uncommitted_since.get_or_insert_with(Instant::now);
         }
-        self.give_back().await?;
+        self.rewind_unprinted().await?;
         self.reply(&requests).await;
         Ok(())
     }
@@ -256,98 +275,109 @@ impl Printer<'_> {
 
     /// Waits until the text is written. Dropping the future loses nothing: another call continues
     /// to wait.
-    async fn finish_writing(&mut self) -> Result<(), Failure> {
-        let Some((writing, _)) = &mut self.writing else { return Ok(()) };
-        let written = stdout::written(writing.await);
-        if let Some((_, unprinted)) = self.writing.take()
+    async fn finish_writing(&mut self) -> Result<(), CommandError> {
+        let Some((writing, _)) = &mut self.pending_write else { return Ok(()) };
+        let written = stdout::write_result(writing.await);
+        if let Some((_, unprinted)) = self.pending_write.take()
             && written.is_ok()
         {
-            self.unsettled = unprinted;
+            self.first_unprinted = unprinted;
         }
         Ok(written?)
     }
 
     /// Seeks back to messages that were polled and not printed, and pauses their queues.
-    async fn give_back(&mut self) -> Result<(), Failure> {
-        while let Some((queue, offset)) = self.unsettled.first_key_value() {
+    async fn rewind_unprinted(&mut self) -> Result<(), CommandError> {
+        while let Some((queue, offset)) = self.first_unprinted.first_key_value() {
             self.consumer.pause(queue);
             match self.consumer.seek(queue, SeekTo::Offset(*offset)).await {
                 // Another member has the queue now, and starts at the last commit.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 sought => sought?,
             }
-            self.unsettled.pop_first();
+            self.first_unprinted.pop_first();
         }
         Ok(())
     }
 
-    /// Commits the printed messages once the reader of a pipe has taken them.
-    async fn commit(&mut self) -> Result<(), Failure> {
+    /// Commits the printed messages once the reader of a pipe has read them.
+    async fn commit(&mut self) -> Result<(), CommandError> {
         if self.args.group.is_none() {
             return Ok(());
         }
-        stdout::taken().await?;
-        let begun = Instant::now();
+        stdout::wait_until_drained().await?;
+        let started_at = Instant::now();
         while let Err(error) = self.consumer.commit().await {
-            if begun.elapsed() >= self.global.timeout {
+            if started_at.elapsed() >= self.global.timeout {
                 return Err(error.into());
             }
-            self.forgive(error)?;
-            tokio::time::sleep(COMMIT_PAUSE).await;
+            self.tolerate_commit_error(error)?;
+            tokio::time::sleep(COMMIT_RETRY_BACKOFF).await;
         }
         Ok(())
     }
 
     /// Ignores errors that the next commit repairs, and errors about queues that another member has
     /// now.
-    fn forgive(&mut self, error: ringmq::Error) -> Result<(), Failure> {
+    fn tolerate_commit_error(&mut self, error: ringmq::Error) -> Result<(), CommandError> {
         if !error.is_retryable() && error.kind() != ErrorKind::Fenced {
             return Err(error.into());
         }
         tracing::info!(%error, "a commit failed");
         if self.args.group.is_some() {
-            self.uncommitted.get_or_insert_with(Instant::now);
+            self.uncommitted_since.get_or_insert_with(Instant::now);
         }
         Ok(())
     }
 }
 
-fn note_first(firsts: &mut BTreeMap<Queue, u64>, queue: &Queue, offset: u64) {
+fn record_first_offset(firsts: &mut BTreeMap<Queue, u64>, queue: &Queue, offset: u64) {
     if !firsts.contains_key(queue) {
         firsts.insert(queue.clone(), offset);
     }
 }
 
-fn write(record: &Record, args: &Consume, form: Form, to: &mut Vec<u8>) {
-    match form {
-        Form::Json => write_json(record, to),
-        Form::Table | Form::Wide => args.format.write(record, to),
+fn format_record(record: &Record, args: &TopicConsumeArgs, format: OutputFormat, to: &mut Vec<u8>) {
+    match format {
+        OutputFormat::Json => write_json(record, to),
+        OutputFormat::Table | OutputFormat::Wide => args.format.write(record, to),
     }
 }
 
-fn filter(args: &Consume) -> Filter {
+fn filter_from_args(args: &TopicConsumeArgs) -> Filter {
     match &args.sql {
         Some(expression) => Filter::sql(expression),
         None => Filter::tags(&args.tags),
     }
 }
 
-/// Reads these queues without a group, so that nothing is left on the brokers.
-pub(super) async fn onlooker(
+/// Builds a consumer of these queues without a group, so that no state is left on the brokers.
+pub(super) async fn groupless_consumer(
     client: &Client,
     filter: &Filter,
-    from: Place,
+    from: QueuePositionArg,
     ends: &HashMap<Queue, u64>,
-    losses: &Losses,
-) -> Result<PullConsumer, Failure> {
-    // A consumer fetches before the seek, and would report corruption in messages that are not asked for.
-    let begin = if matches!(from, Place::Offset(_)) { ConsumeFrom::Last } else { beginning(from) };
-    start(assign(onlooker_builder(client, begin, losses), filter, ends), from, ends).await
+    missed_log: &MissedMessageLog,
+) -> Result<PullConsumer, CommandError> {
+    // A consumer fetches before the seek, and would report corruption in messages that are not
+    // requested.
+    let begin = if matches!(from, QueuePositionArg::Offset(_)) {
+        ConsumeFrom::Last
+    } else {
+        start_position(from)
+    };
+    build_and_seek(
+        assign_queues(groupless_builder(client, begin, missed_log), filter, ends),
+        from,
+        ends,
+    )
+    .await
 }
 
-/// Where to begin in queues. One that is new while the command reads from an offset is read from its first message.
-fn beginning(from: Place) -> ConsumeFrom {
-    match from.seek() {
+/// The start position in queues. With `--from OFFSET`, a queue that is added meanwhile is read from
+/// its first message.
+fn start_position(from: QueuePositionArg) -> ConsumeFrom {
+    match from.to_seek() {
         SeekTo::Last => ConsumeFrom::Last,
         SeekTo::Time(time) => ConsumeFrom::Time(time),
         SeekTo::First | SeekTo::Offset(_) => ConsumeFrom::First,
@@ -355,13 +385,17 @@ fn beginning(from: Place) -> ConsumeFrom {
 }
 
 /// Builds a consumer without a group.
-fn onlooker_builder(client: &Client, from: ConsumeFrom, losses: &Losses) -> PullConsumerBuilder {
-    let losses = losses.clone();
+fn groupless_builder(
+    client: &Client,
+    from: ConsumeFrom,
+    missed_log: &MissedMessageLog,
+) -> PullConsumerBuilder {
+    let missed_log = missed_log.clone();
     let builder = client.pull_consumer("").from(from);
-    builder.on_missed(move |missed| losses.add(missed))
+    builder.on_missed(move |missed| missed_log.add(missed))
 }
 
-fn assign(
+fn assign_queues(
     builder: PullConsumerBuilder,
     filter: &Filter,
     ends: &HashMap<Queue, u64>,
@@ -369,18 +403,19 @@ fn assign(
     ends.keys().fold(builder, |builder, queue| builder.assign(queue.clone(), filter.clone()))
 }
 
-async fn start(
+async fn build_and_seek(
     builder: PullConsumerBuilder,
-    from: Place,
+    from: QueuePositionArg,
     ends: &HashMap<Queue, u64>,
-) -> Result<PullConsumer, Failure> {
+) -> Result<PullConsumer, CommandError> {
     let mut consumer = builder.build().await?;
     for (queue, end) in ends {
         let seek = match from {
             // The end as it was when the command began.
-            Place::Last => SeekTo::Offset(*end),
-            Place::Offset(_) => from.seek(),
-            // It begins there. A seek would fetch again, and report missed messages twice.
+            QueuePositionArg::Last => SeekTo::Offset(*end),
+            QueuePositionArg::Offset(_) => from.to_seek(),
+            // The consumer already starts there. A seek would fetch again, and report missed
+            // messages twice.
             _ => continue,
         };
         consumer.seek(queue, seek).await?;
@@ -388,28 +423,28 @@ async fn start(
     Ok(consumer)
 }
 
-/// Joins a group. `from` counts only for queues without a committed offset.
-async fn member(
+/// Joins a group. `from` applies only to queues without a committed offset.
+async fn join_group(
     client: &Client,
     group: &str,
-    args: &Consume,
-    from: Place,
-    losses: &Losses,
-) -> Result<PullConsumer, Failure> {
-    if let Place::Offset(_) = from {
-        return Err(Failure::usage(
+    args: &TopicConsumeArgs,
+    from: QueuePositionArg,
+    missed_log: &MissedMessageLog,
+) -> Result<PullConsumer, CommandError> {
+    if let QueuePositionArg::Offset(_) = from {
+        return Err(CommandError::usage(
             "a new group starts at first, last or a time, not at an offset",
             format!("run `ringmq group reset {group} --topic {} --to OFFSET` first", args.topic),
         ));
     }
     if args.from.is_some() {
-        note_ignored_start(&client.admin(), group, &args.topic).await;
+        warn_ignored_start(&client.admin(), group, &args.topic).await;
     }
-    let losses = losses.clone();
-    // So that another member that gets a queue does not print the same messages.
-    let builder = client.pull_consumer(group).from(beginning(from)).commit_before_release();
+    let missed_log = missed_log.clone();
+    // Commits before a rebalance, so that a queue's next owner does not print the same messages.
+    let builder = client.pull_consumer(group).from(start_position(from)).commit_before_release();
     // A mistyped filter must not revoke the queues of a live application.
     let builder = builder.require_same_subscriptions();
-    let builder = builder.on_missed(move |missed| losses.add(missed));
-    Ok(builder.subscribe(args.topic.as_str(), filter(args)).build().await?)
+    let builder = builder.on_missed(move |missed| missed_log.add(missed));
+    Ok(builder.subscribe(args.topic.as_str(), filter_from_args(args)).build().await?)
 }

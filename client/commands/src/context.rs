@@ -2,45 +2,53 @@
 
 use std::path::{Path, PathBuf};
 
-use ringmq_args::{ContextVerb, Global};
-use ringmq_terminal::failure::{Failure, note};
-use ringmq_terminal::output::{self, Column};
+use ringmq_args::{ContextVerb, GlobalOptions};
+use ringmq_terminal::failure::{CommandError, print_note};
+use ringmq_terminal::output::{self, ListColumn};
 use serde::Serialize;
 
-use crate::contexts::{self, Context, Contexts};
+use crate::contexts::{self, ConnectionContext, ContextsFile};
 
 #[derive(Serialize)]
-struct Row {
+struct ContextRow {
     name: String,
     current: bool,
     #[serde(flatten)]
-    context: Context,
+    context: ConnectionContext,
 }
 
-const COLUMNS: &[Column<Row>] = &[
-    Column::text("CONTEXT", |row: &Row| {
+const COLUMNS: &[ListColumn<ContextRow>] = &[
+    ListColumn::text("CONTEXT", |row: &ContextRow| {
         format!("{}{}", row.name, if row.current { "*" } else { "" })
     }),
-    Column::text("NAME SERVERS", |row: &Row| row.context.namesrv.clone()),
-    Column::text("USER", |row: &Row| row.context.user.clone().unwrap_or_else(|| "-".to_owned())),
-    Column::text("CA", |row: &Row| shown(row.context.tls_ca.as_deref())),
-    Column::text("PASSWORD FILE", |row: &Row| shown(row.context.password_file.as_deref())).wide(),
-    Column::text("CERTIFICATE", |row: &Row| shown(row.context.tls_cert.as_deref())).wide(),
-    Column::text("KEY", |row: &Row| shown(row.context.tls_key.as_deref())).wide(),
+    ListColumn::text("NAME SERVERS", |row: &ContextRow| row.context.namesrv.clone()),
+    ListColumn::text("USER", |row: &ContextRow| {
+        row.context.user.clone().unwrap_or_else(|| "-".to_owned())
+    }),
+    ListColumn::text("CA", |row: &ContextRow| path_or_dash(row.context.tls_ca.as_deref())),
+    ListColumn::text("PASSWORD FILE", |row: &ContextRow| {
+        path_or_dash(row.context.password_file.as_deref())
+    })
+    .wide(),
+    ListColumn::text("CERTIFICATE", |row: &ContextRow| {
+        path_or_dash(row.context.tls_cert.as_deref())
+    })
+    .wide(),
+    ListColumn::text("KEY", |row: &ContextRow| path_or_dash(row.context.tls_key.as_deref())).wide(),
 ];
 
-fn shown(path: Option<&Path>) -> String {
+fn path_or_dash(path: Option<&Path>) -> String {
     path.map_or_else(|| "-".to_owned(), |path| path.display().to_string())
 }
 
 /// Runs `ringmq context`.
-pub fn run(verb: &ContextVerb, global: &Global) -> Result<(), Failure> {
-    let _lock = (!matches!(verb, ContextVerb::Ls)).then(Contexts::lock);
-    let mut all = Contexts::read()?;
-    let done = match verb {
+pub fn run(verb: &ContextVerb, global: &GlobalOptions) -> Result<(), CommandError> {
+    let _lock = (!matches!(verb, ContextVerb::Ls)).then(ContextsFile::lock);
+    let mut all = ContextsFile::read()?;
+    let summary = match verb {
         ContextVerb::Ls => return ls(all, global),
         ContextVerb::Save { name, select } => {
-            let context = changed(name, all.contexts.remove(name), global)?;
+            let context = updated_context(name, all.contexts.remove(name), global)?;
             all.contexts.insert(name.clone(), context);
             if *select {
                 all.current = Some(name.clone());
@@ -48,16 +56,16 @@ pub fn run(verb: &ContextVerb, global: &Global) -> Result<(), Failure> {
             format!("saved {name}{}", if *select { ", and using it" } else { "" })
         }
         ContextVerb::Use { name: Some(name), .. } => {
-            let done = format!("using {name}: {}", all.named(name)?.namesrv);
+            let summary = format!("using {name}: {}", all.find(name)?.namesrv);
             all.current = Some(name.clone());
-            done
+            summary
         }
         ContextVerb::Use { name: None, .. } => {
             all.current = None;
             "using no context".to_owned()
         }
         ContextVerb::Rm { name } => {
-            all.named(name)?;
+            all.find(name)?;
             all.contexts.remove(name);
             let was_current = all.current.take_if(|current| current == name).is_some();
             format!("deleted {name}{}", if was_current { "; using no context" } else { "" })
@@ -65,34 +73,41 @@ pub fn run(verb: &ContextVerb, global: &Global) -> Result<(), Failure> {
     };
     all.write()?;
     if !global.quiet {
-        eprintln!("{done}");
+        eprintln!("{summary}");
     }
-    note_override(&all);
+    warn_if_overridden(&all);
     Ok(())
 }
 
-fn ls(all: Contexts, global: &Global) -> Result<(), Failure> {
-    note_override(&all);
-    let Contexts { current, contexts } = all;
-    let row = |(name, context)| Row { current: current.as_ref() == Some(&name), name, context };
-    let rows: Vec<Row> = contexts.into_iter().map(row).collect();
+fn ls(all: ContextsFile, global: &GlobalOptions) -> Result<(), CommandError> {
+    warn_if_overridden(&all);
+    let ContextsFile { current, contexts } = all;
+    let row =
+        |(name, context)| ContextRow { current: current.as_ref() == Some(&name), name, context };
+    let rows: Vec<ContextRow> = contexts.into_iter().map(row).collect();
     output::list(global.output, "contexts", &rows, COLUMNS)
 }
 
-/// Says that commands would not use the current context.
-fn note_override(all: &Contexts) {
+/// Warns if an environment variable overrides the current context.
+fn warn_if_overridden(all: &ContextsFile) {
     let Some(current) = &all.current else { return };
-    let other = contexts::variable(contexts::VARIABLE).filter(|name| name != current);
-    if let Some(variable) = other.map(|_| contexts::VARIABLE).or_else(contexts::address_variable) {
-        note(&format!("commands do not use the context {current} while {variable} is set"));
+    let other = contexts::env_var(contexts::CONTEXT_ENV_VAR).filter(|name| name != current);
+    if let Some(variable) =
+        other.map(|_| contexts::CONTEXT_ENV_VAR).or_else(contexts::address_variable)
+    {
+        print_note(&format!("commands do not use the context {current} while {variable} is set"));
     }
 }
 
-/// The context with the flags of this command. The environment is not saved.
-fn changed(name: &str, before: Option<Context>, global: &Global) -> Result<Context, Failure> {
+/// Returns the context updated with the flags of this command. The environment is not saved.
+fn updated_context(
+    name: &str,
+    before: Option<ConnectionContext>,
+    global: &GlobalOptions,
+) -> Result<ConnectionContext, CommandError> {
     if name.is_empty() || !name.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c)) {
         let message = format!("{name:?} cannot be the name of a context");
-        return Err(Failure::usage(message, "use letters, digits, -, _ and ."));
+        return Err(CommandError::usage(message, "use letters, digits, -, _ and ."));
     }
     let mut context = before.unwrap_or_default();
     context.namesrv = global.namesrv.clone().unwrap_or(context.namesrv);
@@ -100,7 +115,7 @@ fn changed(name: &str, before: Option<Context>, global: &Global) -> Result<Conte
     let is_list = !addresses.is_empty() && addresses.into_iter().all(ringmq_addresses::is_address);
     if !is_list && !ringmq_addresses::is_url(&context.namesrv) {
         let message = format!("the context {name} needs the address of its name servers");
-        return Err(Failure::usage(message, "add --namesrv HOST:PORT, as in 127.0.0.1:9876"));
+        return Err(CommandError::usage(message, "add --namesrv HOST:PORT, as in 127.0.0.1:9876"));
     }
     if global.user.is_some() && global.user != context.user {
         (context.user, context.password_file) = (global.user.clone(), None);
@@ -108,9 +123,9 @@ fn changed(name: &str, before: Option<Context>, global: &Global) -> Result<Conte
     if let Some(file) = &global.password_file {
         if context.user.is_none() {
             let message = "--password-file needs the name of a user";
-            return Err(Failure::usage(message, "add --user NAME"));
+            return Err(CommandError::usage(message, "add --user NAME"));
         }
-        contexts::check_private(file)?;
+        contexts::check_password_file(file)?;
     }
     for (saved, flag) in [
         (&mut context.password_file, &global.password_file),
@@ -118,24 +133,28 @@ fn changed(name: &str, before: Option<Context>, global: &Global) -> Result<Conte
         (&mut context.tls_key, &global.tls_key),
     ] {
         if let Some(file) = flag {
-            *saved = Some(absolute(file)?);
+            *saved = Some(absolute_existing(file)?);
         }
     }
     match &global.tls_ca {
         Some(word) if word == Path::new("system") => context.tls_ca = Some(word.clone()),
-        Some(file) => context.tls_ca = Some(absolute(file)?),
+        Some(file) => context.tls_ca = Some(absolute_existing(file)?),
         None => {}
     }
     if context.tls_cert.is_some() != context.tls_key.is_some() {
         let message = "a client certificate and its private key belong together";
-        return Err(Failure::usage(message, "give both --tls-cert and --tls-key"));
+        return Err(CommandError::usage(message, "give both --tls-cert and --tls-key"));
     }
     Ok(context)
 }
 
-/// The path of an existing file, from any directory. Links stay, because renewals replace them.
-fn absolute(file: &Path) -> Result<PathBuf, Failure> {
+/// The absolute path of an existing file. Symbolic links are not resolved, because renewals replace
+/// them.
+fn absolute_existing(file: &Path) -> Result<PathBuf, CommandError> {
     file.metadata().and_then(|_| std::path::absolute(file)).map_err(|error| {
-        Failure::new(format!("cannot read {}: {error}", file.display()), "name an existing file")
+        CommandError::new(
+            format!("cannot read {}: {error}", file.display()),
+            "name an existing file",
+        )
     })
 }

@@ -3,33 +3,37 @@
 use ringmq::{
     Admin, BrokerSetStatus, ControllerServer, ControllerStatus, ErrorKind, ReplicaStatus,
 };
-pub(super) use ringmq_inspect::elections::{fault, is_silent};
+pub(super) use ringmq_inspect::elections::{is_unreachable, master_fault};
 use serde::Serialize;
 use std::time::Duration;
 
-use super::servers_of;
-use ringmq_args::Global;
+use super::resolve_name_servers;
+use ringmq_args::GlobalOptions;
 use ringmq_terminal::confirm;
-use ringmq_terminal::failure::{Exit, Failure};
-use ringmq_terminal::output::{self, Column, Form, age_or_dash, bytes, milliseconds};
+use ringmq_terminal::failure::{CommandError, CommandExit};
+use ringmq_terminal::output::{self, ListColumn, OutputFormat, age_or_dash, bytes, milliseconds};
 
 #[derive(Serialize)]
 struct ControllerRow {
     leader: Option<u64>,
-    name_servers: Vec<ServerRow>,
-    sets: Vec<SetRow>,
+    name_servers: Vec<ControllerNodeRow>,
+    sets: Vec<ReplicaSetRow>,
     rejected: Vec<String>,
 }
 
 #[derive(Serialize)]
-struct ServerRow {
+struct ControllerNodeRow {
     number: u64,
     address: String,
     state: String,
 }
 
-impl ServerRow {
-    fn new(server: &ControllerServer, leader: Option<u64>, are_all_named: bool) -> ServerRow {
+impl ControllerNodeRow {
+    fn new(
+        server: &ControllerServer,
+        leader: Option<u64>,
+        are_all_named: bool,
+    ) -> ControllerNodeRow {
         let ControllerServer { number, address, .. } = server;
         let state = match &server.fault {
             Some(fault) => fault,
@@ -38,15 +42,15 @@ impl ServerRow {
             None if leader == Some(*number) => "leads",
             None => "follows",
         };
-        ServerRow { number: *number, address: address.clone(), state: state.to_owned() }
+        ControllerNodeRow { number: *number, address: address.clone(), state: state.to_owned() }
     }
 }
 
 #[derive(Serialize)]
-struct SetRow {
+struct ReplicaSetRow {
     set: String,
     epoch: u32,
-    /// None during an election.
+    /// The master's replica number; `None` during an election.
     master: Option<u32>,
     /// During an election, the master before it.
     previous_master: Option<u32>,
@@ -73,51 +77,55 @@ impl From<&ReplicaStatus> for ReplicaRow {
             replica: replica.number,
             address: replica.address.clone(),
             in_sync: replica.in_sync,
-            offline: is_silent(replica),
+            offline: is_unreachable(replica),
             last_heard_ms: replica.idle.map(milliseconds),
             log_end: replica.log_end,
         }
     }
 }
 
-/// Which replicas of a set that serves could not take over.
-fn degraded(set: &BrokerSetStatus) -> Option<String> {
-    let lacking = set.replicas.iter().filter(|replica| !replica.in_sync || is_silent(replica));
-    let lacking = lacking.map(|replica| {
-        let how = if is_silent(replica) { "offline" } else { "behind" };
-        format!("replica {} is {how}", replica.number)
+/// Describes the replicas of a serving replica set that could not take over, if any.
+fn describe_degraded(set: &BrokerSetStatus) -> Option<String> {
+    let problems =
+        set.replicas.iter().filter(|replica| !replica.in_sync || is_unreachable(replica));
+    let problems = problems.map(|replica| {
+        let state = if is_unreachable(replica) { "offline" } else { "behind" };
+        format!("replica {} is {state}", replica.number)
     });
-    let mut lacking: Vec<String> = lacking.collect();
-    if lacking.is_empty() {
+    let mut problems: Vec<String> = problems.collect();
+    if problems.is_empty() {
         return None;
     }
-    lacking.extend(set.loss_accepted.then(|| "a loss was accepted".to_owned()));
-    Some(format!("degraded: {}", lacking.join(", ")))
+    problems.extend(set.loss_accepted.then(|| "a loss was accepted".to_owned()));
+    Some(format!("degraded: {}", problems.join(", ")))
 }
 
-impl From<&BrokerSetStatus> for SetRow {
-    fn from(set: &BrokerSetStatus) -> SetRow {
+impl From<&BrokerSetStatus> for ReplicaSetRow {
+    fn from(set: &BrokerSetStatus) -> ReplicaSetRow {
         let rivals: Vec<_> = set.rivals.iter().map(u32::to_string).collect();
         let state = match set.electing {
             _ if !rivals.is_empty() => {
                 format!("replicas {} both claim to be the master", rivals.join(" and "))
             }
-            Some(epoch) => match fault(set) {
+            Some(epoch) => match master_fault(set) {
                 Some((fault, _)) => fault,
                 None => format!("elects a master for epoch {epoch}"),
             },
-            None => match fault(set).map(|(fault, _)| fault).or_else(|| degraded(set)) {
-                Some(fault) => fault,
-                None if set.loss_accepted => "ok, a loss was accepted".to_owned(),
-                None => "ok".to_owned(),
-            },
+            None => {
+                match master_fault(set).map(|(fault, _)| fault).or_else(|| describe_degraded(set)) {
+                    Some(fault) => fault,
+                    None if set.loss_accepted => "ok, a loss was accepted".to_owned(),
+                    None => "ok".to_owned(),
+                }
+            }
         };
-        // Nobody knows which of two logs counts, so no replica has all of it.
+        // With rival masters it is unknown which log is authoritative, so no replica is shown as in
+        // sync.
         let replica = |replica: &ReplicaStatus| ReplicaRow {
             in_sync: replica.in_sync && set.rivals.is_empty(),
             ..ReplicaRow::from(replica)
         };
-        SetRow {
+        ReplicaSetRow {
             set: set.name.clone(),
             epoch: set.epoch,
             master: set.master.filter(|_| set.electing.is_none()),
@@ -132,7 +140,7 @@ impl From<&BrokerSetStatus> for SetRow {
 
 /// A name server's state as the table shows it. JSON keeps the released values, which scripts
 /// compare.
-fn displayed(state: &str) -> &str {
+fn display_state(state: &str) -> &str {
     match state {
         "leads" => "leader",
         "follows" => "follower",
@@ -142,15 +150,15 @@ fn displayed(state: &str) -> &str {
     }
 }
 
-const SERVER_COLUMNS: &[Column<ServerRow>] = &[
-    Column::number("NAME SERVER", |row: &ServerRow| row.number.to_string()),
-    Column::text("ADDRESS", |row: &ServerRow| row.address.clone()),
-    Column::text("STATE", |row: &ServerRow| displayed(&row.state).to_owned()),
+const SERVER_COLUMNS: &[ListColumn<ControllerNodeRow>] = &[
+    ListColumn::number("NAME SERVER", |row: &ControllerNodeRow| row.number.to_string()),
+    ListColumn::text("ADDRESS", |row: &ControllerNodeRow| row.address.clone()),
+    ListColumn::text("STATE", |row: &ControllerNodeRow| display_state(&row.state).to_owned()),
 ];
 
-/// A replica in a table.
+/// A table row for one replica, with the state of its replica set.
 #[derive(Serialize)]
-struct Line {
+struct ReplicaTableRow {
     set: String,
     epoch: u32,
     state: String,
@@ -158,9 +166,9 @@ struct Line {
     replica: ReplicaRow,
 }
 
-impl SetRow {
-    fn lines(self) -> impl Iterator<Item = Line> {
-        let SetRow { set, epoch, master, state, rivals, replicas, .. } = self;
+impl ReplicaSetRow {
+    fn into_table_rows(self) -> impl Iterator<Item = ReplicaTableRow> {
+        let ReplicaSetRow { set, epoch, master, state, rivals, replicas, .. } = self;
         replicas.into_iter().map(move |replica| {
             let role = match replica.in_sync {
                 _ if master == Some(replica.replica) && replica.offline => "offline master",
@@ -171,57 +179,62 @@ impl SetRow {
                 true => "in sync",
                 false => "behind",
             };
-            Line { set: set.clone(), epoch, state: state.clone(), role, replica }
+            ReplicaTableRow { set: set.clone(), epoch, state: state.clone(), role, replica }
         })
     }
 }
 
-const REPLICA_COLUMNS: &[Column<Line>] = &[
-    Column::text("REPLICA SET", |line: &Line| line.set.clone()),
-    Column::number("REPLICA", |line: &Line| line.replica.replica.to_string()),
-    Column::text("ADDRESS", |line: &Line| line.replica.address.clone()),
-    Column::text("ROLE", |line: &Line| line.role.to_owned()),
-    Column::number("HEARTBEAT", |line: &Line| {
+const REPLICA_COLUMNS: &[ListColumn<ReplicaTableRow>] = &[
+    ListColumn::text("REPLICA SET", |line: &ReplicaTableRow| line.set.clone()),
+    ListColumn::number("REPLICA", |line: &ReplicaTableRow| line.replica.replica.to_string()),
+    ListColumn::text("ADDRESS", |line: &ReplicaTableRow| line.replica.address.clone()),
+    ListColumn::text("ROLE", |line: &ReplicaTableRow| line.role.to_owned()),
+    ListColumn::number("HEARTBEAT", |line: &ReplicaTableRow| {
         age_or_dash(line.replica.last_heard_ms.map(Duration::from_millis))
     }),
-    Column::number("LOG", |line: &Line| match line.replica.log_end {
-        // The controller has not heard of it since its own start.
+    ListColumn::number("LOG", |line: &ReplicaTableRow| match line.replica.log_end {
+        // The controller has had no heartbeat from the replica since the controller started.
         0 if line.replica.offline => "unknown".to_owned(),
         end => bytes(end),
     }),
-    Column::number("EPOCH", |line: &Line| line.epoch.to_string()),
-    Column::text("STATE", |line: &Line| line.state.clone()),
+    ListColumn::number("EPOCH", |line: &ReplicaTableRow| line.epoch.to_string()),
+    ListColumn::text("STATE", |line: &ReplicaTableRow| line.state.clone()),
 ];
 
-pub(super) async fn show(admin: &Admin, global: &Global) -> Result<(), Failure> {
-    let status = admin.controller().await.map_err(no_controller)?;
-    let are_all_named = servers_of(global)?.named.split(';').count() >= status.servers.len();
-    let name_server = |server| ServerRow::new(server, status.leader, are_all_named);
+pub(super) async fn show(admin: &Admin, global: &GlobalOptions) -> Result<(), CommandError> {
+    let status = admin.controller().await.map_err(controller_failure)?;
+    let are_all_named =
+        resolve_name_servers(global)?.addresses.split(';').count() >= status.servers.len();
+    let name_server = |server| ControllerNodeRow::new(server, status.leader, are_all_named);
     let row = ControllerRow {
         leader: status.leader,
         name_servers: status.servers.iter().map(name_server).collect(),
-        sets: status.sets.iter().map(SetRow::from).collect(),
+        sets: status.sets.iter().map(ReplicaSetRow::from).collect(),
         rejected: status.rejected.clone(),
     };
-    if global.output == Form::Json {
+    if global.output == OutputFormat::Json {
         output::json("controller", &row)?;
     } else {
         output::list(global.output, "name_servers", &row.name_servers, SERVER_COLUMNS)?;
         output::print("\n")?;
-        let lines: Vec<Line> = row.sets.into_iter().flat_map(SetRow::lines).collect();
+        let lines: Vec<ReplicaTableRow> =
+            row.sets.into_iter().flat_map(ReplicaSetRow::into_table_rows).collect();
         output::list(global.output, "replicas", &lines, REPLICA_COLUMNS)?;
-        for why in &row.rejected {
-            eprintln!("the controller rejects a broker: {}", output::line(why, 1000));
+        for reason in &row.rejected {
+            eprintln!("the controller rejects a broker: {}", output::sanitize_line(reason, 1000));
         }
     }
-    check_majority(&status)?;
-    let found = status.sets.iter().find_map(|set| Some((&set.name, fault(set)?)));
+    check_quorum(&status)?;
+    let found = status.sets.iter().find_map(|set| Some((&set.name, master_fault(set)?)));
     found.map_or(Ok(()), |(name, (fault, advice))| {
-        Err(Failure { exit: Exit::Unreachable, ..Failure::new(format!("{name}: {fault}"), advice) })
+        Err(CommandError {
+            exit: CommandExit::Unreachable,
+            ..CommandError::new(format!("{name}: {fault}"), advice)
+        })
     })
 }
 
-pub(super) fn check_majority(status: &ControllerStatus) -> Result<(), Failure> {
+pub(super) fn check_quorum(status: &ControllerStatus) -> Result<(), CommandError> {
     if status.leader.is_some() {
         return Ok(());
     }
@@ -233,22 +246,36 @@ pub(super) fn check_majority(status: &ControllerStatus) -> Result<(), Failure> {
         }
         false => "start the missing name servers; running brokers keep working meanwhile",
     };
-    Err(Failure { exit: Exit::Unreachable, ..Failure::new(message.to_owned(), advice) })
+    Err(CommandError {
+        exit: CommandExit::Unreachable,
+        ..CommandError::new(message.to_owned(), advice)
+    })
 }
 
-/// The brokers of one set.
-pub(super) async fn in_sync(admin: &Admin, set: &str, global: &Global) -> Result<(), Failure> {
-    let status = admin.controller().await.map_err(no_controller)?;
+/// `cluster isr`: lists the replicas of one replica set.
+pub(super) async fn show_isr(
+    admin: &Admin,
+    set: &str,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let status = admin.controller().await.map_err(controller_failure)?;
     let Some(found) = status.sets.iter().find(|known| known.name == set) else {
         let message = format!("the controller has no replica set {set:?}");
         let advice = "`ringmq cluster controller` lists them";
-        return Err(Failure { exit: Exit::NotFound, ..Failure::new(message, advice) });
+        return Err(CommandError {
+            exit: CommandExit::NotFound,
+            ..CommandError::new(message, advice)
+        });
     };
-    let lines: Vec<Line> = SetRow::from(found).lines().collect();
+    let lines: Vec<ReplicaTableRow> = ReplicaSetRow::from(found).into_table_rows().collect();
     output::list(global.output, "replicas", &lines, REPLICA_COLUMNS)
 }
 
-pub(super) async fn go_on_alone(admin: &Admin, set: &str, global: &Global) -> Result<(), Failure> {
+pub(super) async fn continue_unreplicated(
+    admin: &Admin,
+    set: &str,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
     let effect = format!(
         "lets the master of {set} accept messages without replication; they are lost if another \
          broker of the replica set becomes the master"
@@ -261,7 +288,7 @@ pub(super) async fn go_on_alone(admin: &Admin, set: &str, global: &Global) -> Re
     Ok(())
 }
 
-pub(super) fn no_controller(error: ringmq::Error) -> Failure {
+pub(super) fn controller_failure(error: ringmq::Error) -> CommandError {
     let advice = match error.kind() {
         ErrorKind::Unsupported => Some(
             "start three name servers with --controller; docs/operating/replication.md says how",
@@ -269,7 +296,7 @@ pub(super) fn no_controller(error: ringmq::Error) -> Failure {
         ErrorKind::NotFound => Some("`ringmq cluster controller` lists the replica sets"),
         _ => None,
     };
-    let mut failure = Failure::from(error);
+    let mut failure = CommandError::from(error);
     failure.advice = advice.map_or(failure.advice, str::to_owned);
     failure
 }

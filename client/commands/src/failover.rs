@@ -1,4 +1,4 @@
-//! `cluster failover`.
+//! `cluster failover`: has the controller elect another master, and waits until it serves.
 //!
 //! Invariants:
 //! - it succeeds only when the new master is registered and all its shards accept messages;
@@ -8,18 +8,18 @@
 use std::time::Duration;
 
 use ringmq::{Admin, BrokerSetStatus, ErrorKind, ReplicaStatus, ShardStatus};
-use ringmq_args::Global;
-use ringmq_terminal::failure::{Exit, Failure, chain};
+use ringmq_args::GlobalOptions;
+use ringmq_terminal::failure::{CommandError, CommandExit, error_chain};
 use ringmq_terminal::output::age;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::controller::{check_majority, fault, is_silent, no_controller};
+use super::controller::{check_quorum, controller_failure, is_unreachable, master_fault};
 
-/// Pause between two checks.
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Shortest wait with `--accept-loss`. The acceptance must have expired when the advice to start replicas comes.
-const LOSS_WAIT: Duration = Duration::from_secs(5);
+/// Minimum timeout with `--accept-loss`. The acceptance must have expired before the user is
+/// advised to start replicas.
+const ACCEPT_LOSS_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
 const ELECTION_ADVICE: &str =
     "the election continues; `ringmq cluster controller` shows which brokers are online";
@@ -31,15 +31,19 @@ pub(super) async fn run(
     set: &str,
     to: Option<u32>,
     accept_loss: bool,
-    global: &Global,
-) -> Result<(), Failure> {
-    let status = admin.controller().await.map_err(no_controller)?;
-    check_majority(&status)?;
-    let before = status.sets.iter().find(|known| known.name == set).map_or(0, |set| set.epoch);
-    admin.fail_over(set, to, accept_loss).await.map_err(no_controller)?;
-    let limit = if accept_loss { global.timeout.max(LOSS_WAIT) } else { global.timeout };
-    let missed = format!("no broker of {set} was elected within {}", age(limit));
-    let waited = wait(limit, &missed, async || elected(admin, set, before).await).await;
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let status = admin.controller().await.map_err(controller_failure)?;
+    check_quorum(&status)?;
+    let old_epoch = status.sets.iter().find(|known| known.name == set).map_or(0, |set| set.epoch);
+    admin.fail_over(set, to, accept_loss).await.map_err(controller_failure)?;
+    let timeout =
+        if accept_loss { global.timeout.max(ACCEPT_LOSS_TIMEOUT_MIN) } else { global.timeout };
+    let timeout_message = format!("no broker of {set} was elected within {}", age(timeout));
+    let waited = poll_until_ok(timeout, &timeout_message, async || {
+        elected_master(admin, set, old_epoch).await
+    })
+    .await;
     let (epoch, master) = waited.map_err(|mut failure| {
         if accept_loss {
             failure
@@ -53,85 +57,93 @@ pub(super) async fn run(
         let message = format!(
             "replica {number} is the master of {set}: replica {to} did not respond in time"
         );
-        return Err(Failure::new(message, "try again"));
+        return Err(CommandError::new(message, "try again"));
     }
-    let missed =
-        format!("replica {number} of {set} was elected, but did not serve within {}", age(limit));
+    let timeout_message =
+        format!("replica {number} of {set} was elected, but did not serve within {}", age(timeout));
     let check = async || {
-        let serving = serves(admin, set, &master.address, epoch).await;
-        serving.map_err(|why| Failure::new(why, START_ADVICE))
+        let serving = check_serving(admin, set, &master.address, epoch).await;
+        serving.map_err(|reason| CommandError::new(reason, START_ADVICE))
     };
-    wait(limit, &missed, check).await?;
+    poll_until_ok(timeout, &timeout_message, check).await?;
     if !global.quiet {
         eprintln!("replica {number} is the master of {set}");
     }
     Ok(())
 }
 
-/// Repeats a check until it succeeds. After the limit, fails with `missed` and the last reason.
-async fn wait<T>(
-    limit: Duration,
-    missed: &str,
-    check: impl AsyncFn() -> Result<T, Failure>,
-) -> Result<T, Failure> {
-    let deadline = Instant::now() + limit;
-    // The first check has only the limits of its requests, so that there is always a reason.
+/// Repeats a check until it succeeds. After the timeout, fails with `timeout_message` and the last
+/// reason.
+async fn poll_until_ok<T>(
+    timeout: Duration,
+    timeout_message: &str,
+    check: impl AsyncFn() -> Result<T, CommandError>,
+) -> Result<T, CommandError> {
+    let deadline = Instant::now() + timeout;
+    // The first check has only the timeouts of its requests, so that there is always a reason.
     let mut last = check().await;
     while last.is_err() && Instant::now() < deadline {
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
         last = timeout_at(deadline, check()).await.unwrap_or(last);
     }
-    last.map_err(|Failure { message, advice, .. }| Failure {
-        exit: Exit::Unreachable,
-        message: format!("{missed}: {message}"),
+    last.map_err(|CommandError { message, advice, .. }| CommandError {
+        exit: CommandExit::Unreachable,
+        message: format!("{timeout_message}: {message}"),
         advice,
     })
 }
 
-/// Returns the epoch after `before` and its master, or why there is none yet.
-async fn elected(admin: &Admin, name: &str, before: u32) -> Result<(u32, ReplicaStatus), Failure> {
-    let status = admin.controller().await.map_err(no_controller)?;
+/// Returns the epoch after `old_epoch` and its master, or why there is none yet.
+async fn elected_master(
+    admin: &Admin,
+    name: &str,
+    old_epoch: u32,
+) -> Result<(u32, ReplicaStatus), CommandError> {
+    let status = admin.controller().await.map_err(controller_failure)?;
     let set = status.sets.iter().find(|known| known.name == name);
-    if let Some(set) = set.filter(|set| set.epoch > before && set.electing.is_none())
+    if let Some(set) = set.filter(|set| set.epoch > old_epoch && set.electing.is_none())
         && let Some(master) = set.replicas.iter().find(|it| Some(it.number) == set.master)
     {
         return Ok((set.epoch, master.clone()));
     }
-    check_majority(&status)?;
-    let forgotten = || Failure::new("the controller no longer knows the replica set", "");
-    Err(set.map_or_else(forgotten, awaited))
+    check_quorum(&status)?;
+    let forgotten = || CommandError::new("the controller no longer knows the replica set", "");
+    Err(set.map_or_else(forgotten, election_blocker))
 }
 
-/// What the election of a set waits for.
-fn awaited(set: &BrokerSetStatus) -> Failure {
-    if let Some((fault, advice)) = fault(set) {
-        return Failure::new(fault, advice);
+/// Describes what the election of a replica set is waiting for.
+fn election_blocker(set: &BrokerSetStatus) -> CommandError {
+    if let Some((fault, advice)) = master_fault(set) {
+        return CommandError::new(fault, advice);
     }
     let members = set.replicas.iter().filter(|replica| replica.in_sync).map(|replica| {
-        format!("{}{}", replica.number, if is_silent(replica) { " (offline)" } else { "" })
+        format!("{}{}", replica.number, if is_unreachable(replica) { " (offline)" } else { "" })
     });
     let members = members.collect::<Vec<_>>().join(", ");
-    Failure::new(format!("the election waits for the in-sync replicas {members}"), ELECTION_ADVICE)
+    CommandError::new(
+        format!("the election waits for the in-sync replicas {members}"),
+        ELECTION_ADVICE,
+    )
 }
 
 /// Checks that clients find the master of this epoch at its address, and that it accepts messages.
-async fn serves(admin: &Admin, set: &str, address: &str, epoch: u32) -> Result<(), String> {
-    let brokers = admin.brokers().await.map_err(|error| chain(&error))?;
+async fn check_serving(admin: &Admin, set: &str, address: &str, epoch: u32) -> Result<(), String> {
+    let brokers = admin.brokers().await.map_err(|error| error_chain(&error))?;
     if !brokers.iter().any(|it| it.broker == set && it.broker_id == 0 && it.address == address) {
         return Err("it has not registered as the master with the name servers".to_owned());
     }
     let shards = match admin.shards(set).await {
         // A failover needs no permission to see shards. A master registers when they are ready.
         Err(error) if error.kind() == ErrorKind::Denied => return Ok(()),
-        shards => shards.map_err(|error| chain(&error))?,
+        shards => shards.map_err(|error| error_chain(&error))?,
     };
     let obstacle = |status: &ShardStatus| {
         let shard = status.shard;
         if status.follows || status.epoch < epoch {
             return Some(format!("shard {shard} has not begun epoch {epoch}"));
         }
-        let why = status.failed.as_ref().or(status.refuses.as_ref())?;
-        Some(format!("shard {shard} rejects messages: {why}"))
+        let reason = status.failed.as_ref().or(status.refuses.as_ref())?;
+        Some(format!("shard {shard} rejects messages: {reason}"))
     };
     shards.iter().find_map(obstacle).map_or(Ok(()), Err)
 }

@@ -1,4 +1,4 @@
-//! `group`.
+//! `group`: lists, creates, describes, resets and deletes consumer groups.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -7,35 +7,39 @@ use ringmq::{
     Admin, ConnectedClient, ErrorKind, GroupLag, GroupSettings, GroupSpec, LagBounds, Queue,
     QueueLag, QueueReset, QueueStats, RetryPauses,
 };
-use ringmq_args::values::Place;
-use ringmq_args::values::utc;
-use ringmq_args::{Change, Consumption, Global, GroupVerb, Orderly, Reset};
-use ringmq_inspect::lists::{self, GroupFigures};
-use ringmq_inspect::text::quoted;
+use ringmq_args::values::QueuePositionArg;
+use ringmq_args::values::format_utc;
+use ringmq_args::{
+    ConsumeSwitch, GlobalOptions, GroupResetArgs, GroupSettingsArgs, GroupVerb, OrderlySwitch,
+};
+use ringmq_inspect::lists::{self, GroupListEntry};
+use ringmq_inspect::text::shell_quote;
 use ringmq_terminal::confirm;
-use ringmq_terminal::failure::{Failure, note};
-use ringmq_terminal::output::{self, Column, Form, age, age_or_dash, epoch_ms, line, milliseconds};
+use ringmq_terminal::failure::{CommandError, print_note};
+use ringmq_terminal::output::{
+    self, ListColumn, OutputFormat, age, age_or_dash, epoch_ms, milliseconds, sanitize_line,
+};
 use serde::Serialize;
 
-use super::away::{self, Away};
-use super::clients::{TEXT_MAX, hosts, listed, or_dash};
-use super::{admin, fixed, left};
+use super::clients::{TEXT_MAX, format_hosts, format_list, or_dash};
+use super::offline::{self, OfflineBrokers};
+use super::{connect_admin, fixed_topics, unstarted_backlog};
 
-pub(super) async fn run(verb: &GroupVerb, global: &Global) -> Result<(), Failure> {
+pub(super) async fn run(verb: &GroupVerb, global: &GlobalOptions) -> Result<(), CommandError> {
     if let GroupVerb::Pop(args) = verb {
         return super::pop::run(args, global).await;
     }
-    let admin = admin(global).await?;
+    let admin = connect_admin(global).await?;
     match verb {
         GroupVerb::Pop(_) => Ok(()),
         GroupVerb::Ls { prefix } => ls(prefix, &admin, global).await,
         GroupVerb::Create(args) => create(args, &admin, global).await,
         GroupVerb::Alter(args) => alter(args, &admin, global).await,
-        GroupVerb::Settings { group } => settings(group, &admin, global).await,
+        GroupVerb::Settings { group } => show_settings(group, &admin, global).await,
         GroupVerb::Describe { group, at_most, late_after } => {
             describe(group, (*at_most, *late_after), &admin, global).await
         }
-        GroupVerb::Members { group } => members(group, &admin, global).await,
+        GroupVerb::Members { group } => show_members(group, &admin, global).await,
         GroupVerb::Reset(args) => reset(args, &admin, global).await,
         GroupVerb::OffsetDelete { group, topic } => {
             delete_offsets(group, topic, &admin, global).await
@@ -45,100 +49,119 @@ pub(super) async fn run(verb: &GroupVerb, global: &Global) -> Result<(), Failure
 }
 
 #[derive(Serialize)]
-struct ListRow {
+struct GroupListRow {
     name: String,
     #[serde(flatten)]
-    figures: Option<FiguresRow>,
+    figures: Option<GroupStatsRow>,
 }
 
-/// What the dashboard's list shows, too.
+/// A group's statistics, as in the dashboard's list.
 #[derive(Serialize)]
-struct FiguresRow {
+struct GroupStatsRow {
     topics: Vec<String>,
     queue_delays_ms: Vec<u64>,
     oldest_ms: u64,
     waiting_messages: u64,
-    /// `null`: unknown.
+    /// Number of consumers; `null` if unknown.
     consumers: Option<u64>,
     retrying_messages: u64,
     dead_letters: u64,
-    /// A broker is offline or did not respond: there may be more, and older ones.
+    /// A broker is offline or did not respond: the lag may be larger and older.
     lag_is_at_least: bool,
 }
 
-const LIST_COLUMNS: &[Column<ListRow>] = &[
-    Column::text("GROUP", |row: &ListRow| row.name.clone()),
-    // Every row is as wide as the widest, so all topics of one group would cost groups times topics.
-    Column::text("TOPICS", |row: &ListRow| figure(row, |of| fixed::named(&of.topics))).wide(),
-    Column::text("QUEUES", |row: &ListRow| figure(row, |of| strip(&of.queue_delays_ms))).wide(),
-    Column::number("OLDEST", |row: &ListRow| {
-        lower_bound(row, |of| age(Duration::from_millis(of.oldest_ms)))
+const LIST_COLUMNS: &[ListColumn<GroupListRow>] = &[
+    ListColumn::text("GROUP", |row: &GroupListRow| row.name.clone()),
+    // The list is abbreviated: rows are padded to the widest, so the output would grow with groups
+    // times topics.
+    ListColumn::text("TOPICS", |row: &GroupListRow| {
+        stats_cell(row, |stats| fixed_topics::format_names(&stats.topics))
     })
     .wide(),
-    Column::number("LAG", |row: &ListRow| lower_bound(row, |of| of.waiting_messages.to_string()))
-        .wide(),
-    Column::number("CONSUMERS", |row: &ListRow| {
-        figure(row, |of| of.consumers.map(|count| count.to_string()).unwrap_or_default())
+    ListColumn::text("QUEUES", |row: &GroupListRow| {
+        stats_cell(row, |stats| delay_sparkline(&stats.queue_delays_ms))
     })
     .wide(),
-    Column::number("RETRYING", |row: &ListRow| {
-        lower_bound(row, |of| of.retrying_messages.to_string())
+    ListColumn::number("OLDEST", |row: &GroupListRow| {
+        lower_bound_cell(row, |stats| age(Duration::from_millis(stats.oldest_ms)))
     })
     .wide(),
-    Column::number("DEAD", |row: &ListRow| lower_bound(row, |of| of.dead_letters.to_string()))
-        .wide(),
+    ListColumn::number("LAG", |row: &GroupListRow| {
+        lower_bound_cell(row, |stats| stats.waiting_messages.to_string())
+    })
+    .wide(),
+    ListColumn::number("CONSUMERS", |row: &GroupListRow| {
+        stats_cell(row, |stats| stats.consumers.map(|count| count.to_string()).unwrap_or_default())
+    })
+    .wide(),
+    ListColumn::number("RETRYING", |row: &GroupListRow| {
+        lower_bound_cell(row, |stats| stats.retrying_messages.to_string())
+    })
+    .wide(),
+    ListColumn::number("DEAD", |row: &GroupListRow| {
+        lower_bound_cell(row, |stats| stats.dead_letters.to_string())
+    })
+    .wide(),
 ];
 
-fn figure(row: &ListRow, of: impl Fn(&FiguresRow) -> String) -> String {
-    row.figures.as_ref().map(of).filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned())
+fn stats_cell(row: &GroupListRow, format: impl Fn(&GroupStatsRow) -> String) -> String {
+    row.figures
+        .as_ref()
+        .map(format)
+        .filter(|text| !text.is_empty())
+        .unwrap_or_else(|| "-".to_owned())
 }
 
-fn lower_bound(row: &ListRow, of: impl Fn(&FiguresRow) -> String) -> String {
-    figure(row, |figures| format!("{}{}", at_least(figures.lag_is_at_least), of(figures)))
+fn lower_bound_cell(row: &GroupListRow, format: impl Fn(&GroupStatsRow) -> String) -> String {
+    stats_cell(row, |stats| format!("{}{}", at_least_prefix(stats.lag_is_at_least), format(stats)))
 }
 
-/// Most queues of a strip: those with the longest delays are among them.
-const STRIP_MAX: usize = 32;
+/// Maximum number of queues in a sparkline. Those with the longest delays are shown.
+const SPARKLINE_QUEUES_MAX: usize = 32;
 /// A bar has full height from this delay on.
-const STRIP_FULL_MS: f64 = 60_000.0;
+const SPARKLINE_FULL_MS: f64 = 60_000.0;
 
 /// A bar for each queue, as tall as its delay on a logarithmic scale: one tall bar is one stuck queue,
 /// many are consumers that are too slow.
-fn strip(delays_ms: &[u64]) -> String {
+fn delay_sparkline(delays_ms: &[u64]) -> String {
     const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
     let mut shown: Vec<(usize, u64)> = delays_ms.iter().copied().enumerate().collect();
     shown.sort_by_key(|(at, delay)| (std::cmp::Reverse(*delay), *at));
-    shown.truncate(STRIP_MAX);
+    shown.truncate(SPARKLINE_QUEUES_MAX);
     shown.sort_unstable();
     let bar = |(_, delay): (usize, u64)| {
-        let share = (delay as f64).ln_1p() / STRIP_FULL_MS.ln_1p();
+        let share = (delay as f64).ln_1p() / SPARKLINE_FULL_MS.ln_1p();
         BARS[((share * 7.0) as usize).min(7)]
     };
     shown.into_iter().map(bar).collect()
 }
 
-async fn ls(prefix: &str, admin: &Admin, global: &Global) -> Result<(), Failure> {
-    let names = away::ask(admin, global, async || admin.groups(prefix).await).await?.into_iter();
-    // Names alone are there at once. Brokers of older versions do not know the rest.
+async fn ls(prefix: &str, admin: &Admin, global: &GlobalOptions) -> Result<(), CommandError> {
+    let names = offline::query_brokers(admin, global, async || admin.groups(prefix).await)
+        .await?
+        .into_iter();
+    // The plain table needs only the names. Older brokers do not provide the statistics.
     let known = match global.output {
-        Form::Table => Vec::new(),
-        _ => lists::list(admin).await.map(|(groups, _)| groups).unwrap_or_default(),
+        OutputFormat::Table => Vec::new(),
+        _ => {
+            lists::list_groups_and_topics(admin).await.map(|(groups, _)| groups).unwrap_or_default()
+        }
     };
-    let mut known: HashMap<String, GroupFigures> =
+    let mut known: HashMap<String, GroupListEntry> =
         known.into_iter().map(|group| (group.name.clone(), group)).collect();
-    let row = |name: String| ListRow { figures: known.remove(&name).map(figures_row), name };
-    let rows: Vec<ListRow> = names.map(row).collect();
-    let away = Away::anywhere(admin).await?;
-    away.warn("groups that exist only there are not shown, and messages there are not counted");
+    let row = |name: String| GroupListRow { figures: known.remove(&name).map(stats_row), name };
+    let rows: Vec<GroupListRow> = names.map(row).collect();
+    let offline = OfflineBrokers::in_cluster(admin).await?;
+    offline.warn("groups that exist only there are not shown, and messages there are not counted");
     match global.output {
-        Form::Json => output::json_beside("groups", &rows, away.names(), []),
+        OutputFormat::Json => output::json_with_offline("groups", &rows, offline.names(), []),
         form => output::list(form, "groups", &rows, LIST_COLUMNS),
     }
 }
 
-fn figures_row(group: GroupFigures) -> FiguresRow {
-    FiguresRow {
-        topics: group.reads,
+fn stats_row(group: GroupListEntry) -> GroupStatsRow {
+    GroupStatsRow {
+        topics: group.topics,
         queue_delays_ms: group.delays.into_iter().map(milliseconds).collect(),
         oldest_ms: milliseconds(group.oldest),
         waiting_messages: group.waiting,
@@ -149,13 +172,17 @@ fn figures_row(group: GroupFigures) -> FiguresRow {
     }
 }
 
-async fn create(args: &Change, admin: &Admin, global: &Global) -> Result<(), Failure> {
+async fn create(
+    args: &GroupSettingsArgs,
+    admin: &Admin,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
     // Errors are ignored here: a silent broker does not keep the others from creating the group.
     let known = admin.groups(&args.group).await;
-    let was_there = known.is_ok_and(|names| names.contains(&args.group));
-    admin.create_group(spec_of(args)).await.map_err(|error| {
+    let existed = known.is_ok_and(|names| names.contains(&args.group));
+    admin.create_group(spec_from_args(args)).await.map_err(|error| {
         let exists = error.kind() == ErrorKind::Exists;
-        let mut failure = Failure::from(error);
+        let mut failure = CommandError::from(error);
         if exists {
             failure.advice =
                 "`ringmq group settings` shows its settings, `ringmq group alter` changes them"
@@ -164,33 +191,37 @@ async fn create(args: &Change, admin: &Admin, global: &Global) -> Result<(), Fai
         failure
     })?;
     if !global.quiet {
-        if was_there {
+        if existed {
             eprintln!("{} exists already, with these settings", args.group);
         } else {
             eprintln!("created {}", args.group);
         }
     }
-    settings(&args.group, admin, global).await
+    show_settings(&args.group, admin, global).await
 }
 
-async fn alter(args: &Change, admin: &Admin, global: &Global) -> Result<(), Failure> {
-    admin.update_group(spec_of(args)).await?;
+async fn alter(
+    args: &GroupSettingsArgs,
+    admin: &Admin,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    admin.update_group(spec_from_args(args)).await?;
     if !global.quiet {
         eprintln!("changed {}", args.group);
     }
-    settings(&args.group, admin, global).await
+    show_settings(&args.group, admin, global).await
 }
 
-fn spec_of(args: &Change) -> GroupSpec {
+fn spec_from_args(args: &GroupSettingsArgs) -> GroupSpec {
     let mut spec = GroupSpec::new(args.group.as_str());
     if let Some(consume) = args.consume {
-        spec = spec.consume_enabled(consume == Consumption::On);
+        spec = spec.consume_enabled(consume == ConsumeSwitch::On);
     }
     if let Some(rate) = args.max_consume_rate {
         spec = spec.max_consume_rate(rate);
     }
     if let Some(orderly) = args.orderly {
-        spec = spec.orderly(orderly == Orderly::On);
+        spec = spec.orderly(orderly == OrderlySwitch::On);
     }
     if let Some(attempts) = args.max_attempts {
         spec = spec.max_attempts(attempts);
@@ -208,12 +239,12 @@ fn spec_of(args: &Change) -> GroupSpec {
 }
 
 #[derive(Serialize)]
-struct SettingsRow {
+struct GroupSettingsRow {
     group: String,
     consume_enabled: bool,
     max_attempts: u16,
     shortest_invisible_ms: u64,
-    /// Empty: the default pauses, or growing ones.
+    /// The backoff of each retry. Empty for the default or an exponential backoff.
     retry_pauses_ms: Vec<u64>,
     retry_first_ms: Option<u64>,
     retry_factor_percent: Option<u32>,
@@ -222,19 +253,19 @@ struct SettingsRow {
     orderly: bool,
 }
 
-const SETTINGS_COLUMNS: &[Column<SettingsRow>] = &[
-    Column::text("GROUP", |row: &SettingsRow| row.group.clone()),
-    Column::text("CONSUME", |row: &SettingsRow| {
+const SETTINGS_COLUMNS: &[ListColumn<GroupSettingsRow>] = &[
+    ListColumn::text("GROUP", |row: &GroupSettingsRow| row.group.clone()),
+    ListColumn::text("CONSUME", |row: &GroupSettingsRow| {
         let state = if row.consume_enabled { "on" } else { "off" };
         let order = if row.orderly { ", orderly" } else { "" };
         let rate = row.max_consume_rate.map(|rate| format!(", {rate}/s")).unwrap_or_default();
         format!("{state}{order}{rate}")
     }),
-    Column::number("ATTEMPTS", |row: &SettingsRow| row.max_attempts.to_string()),
-    Column::text("INVISIBLE", |row: &SettingsRow| {
+    ListColumn::number("ATTEMPTS", |row: &GroupSettingsRow| row.max_attempts.to_string()),
+    ListColumn::text("INVISIBLE", |row: &GroupSettingsRow| {
         format!("{} or more", age(Duration::from_millis(row.shortest_invisible_ms)))
     }),
-    Column::text("BACKOFF", |row: &SettingsRow| {
+    ListColumn::text("BACKOFF", |row: &GroupSettingsRow| {
         let shown = |ms: u64| age(Duration::from_millis(ms));
         match (row.retry_first_ms, row.retry_factor_percent, row.retry_longest_ms) {
             (Some(first), Some(factor), Some(longest)) => {
@@ -246,7 +277,11 @@ const SETTINGS_COLUMNS: &[Column<SettingsRow>] = &[
     }),
 ];
 
-async fn settings(group: &str, admin: &Admin, global: &Global) -> Result<(), Failure> {
+async fn show_settings(
+    group: &str,
+    admin: &Admin,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
     let GroupSettings {
         consume_enabled,
         max_attempts,
@@ -256,7 +291,7 @@ async fn settings(group: &str, admin: &Admin, global: &Global) -> Result<(), Fai
         orderly,
         ..
     } = admin.describe_group(group).await?.settings;
-    let mut row = SettingsRow {
+    let mut row = GroupSettingsRow {
         group: group.to_owned(),
         consume_enabled,
         max_attempts,
@@ -283,7 +318,7 @@ async fn settings(group: &str, admin: &Admin, global: &Global) -> Result<(), Fai
 }
 
 #[derive(Serialize)]
-struct LagRow {
+struct QueueLagRow {
     topic: String,
     broker: String,
     queue: u32,
@@ -303,39 +338,46 @@ struct LagRow {
     owner: Option<String>,
 }
 
-const LAG_COLUMNS: &[Column<LagRow>] = &[
-    Column::text("TOPIC", |row: &LagRow| row.topic.clone()),
-    Column::text("BROKER", |row: &LagRow| row.broker.clone()),
-    Column::number("QUEUE", |row: &LagRow| row.queue.to_string()),
-    Column::number("COMMITTED", |row: &LagRow| {
+const LAG_COLUMNS: &[ListColumn<QueueLagRow>] = &[
+    ListColumn::text("TOPIC", |row: &QueueLagRow| row.topic.clone()),
+    ListColumn::text("BROKER", |row: &QueueLagRow| row.broker.clone()),
+    ListColumn::number("QUEUE", |row: &QueueLagRow| row.queue.to_string()),
+    ListColumn::number("COMMITTED", |row: &QueueLagRow| {
         row.committed_offset.map_or_else(|| "-".to_owned(), |offset| offset.to_string())
     }),
-    Column::number("NEXT", |row: &LagRow| row.max_offset.to_string()),
-    Column::number("LAG", |row: &LagRow| {
-        format!("{}{}", at_least(row.lag_is_at_least), row.lag_messages)
+    ListColumn::number("NEXT", |row: &QueueLagRow| row.max_offset.to_string()),
+    ListColumn::number("LAG", |row: &QueueLagRow| {
+        format!("{}{}", at_least_prefix(row.lag_is_at_least), row.lag_messages)
     }),
-    Column::number("READY", |row: &LagRow| row.ready_messages.to_string()),
-    Column::number("IN FLIGHT", |row: &LagRow| row.in_flight_messages.to_string()),
-    Column::number("DELAYED", |row: &LagRow| row.delayed_messages.to_string()),
-    Column::number("AGE", |row: &LagRow| age_or_dash(row.lag_ms.map(Duration::from_millis))),
-    Column::text("OWNER", |row: &LagRow| row.owner.clone().unwrap_or_else(|| "-".to_owned())),
-    Column::number("FIRST", |row: &LagRow| row.min_offset.to_string()).wide(),
-    Column::number("UNREADABLE", |row: &LagRow| row.unreadable_messages.to_string()).wide(),
-    Column::text("COMMITTED AT", |row: &LagRow| {
-        row.committed_ms.map_or_else(|| "-".to_owned(), |at| utc(at as i64))
+    ListColumn::number("READY", |row: &QueueLagRow| row.ready_messages.to_string()),
+    ListColumn::number("IN FLIGHT", |row: &QueueLagRow| row.in_flight_messages.to_string()),
+    ListColumn::number("DELAYED", |row: &QueueLagRow| row.delayed_messages.to_string()),
+    ListColumn::number("AGE", |row: &QueueLagRow| {
+        age_or_dash(row.lag_ms.map(Duration::from_millis))
+    }),
+    ListColumn::text("OWNER", |row: &QueueLagRow| {
+        row.owner.clone().unwrap_or_else(|| "-".to_owned())
+    }),
+    ListColumn::number("FIRST", |row: &QueueLagRow| row.min_offset.to_string()).wide(),
+    ListColumn::number("UNREADABLE", |row: &QueueLagRow| row.unreadable_messages.to_string())
+        .wide(),
+    ListColumn::text("COMMITTED AT", |row: &QueueLagRow| {
+        row.committed_ms.map_or_else(|| "-".to_owned(), |at| format_utc(at as i64))
     })
     .wide(),
-    Column::text("FILTER", |row: &LagRow| row.filter.clone().unwrap_or_else(|| "*".to_owned()))
-        .wide(),
+    ListColumn::text("FILTER", |row: &QueueLagRow| {
+        row.filter.clone().unwrap_or_else(|| "*".to_owned())
+    })
+    .wide(),
 ];
 
-fn at_least(is_lower_bound: bool) -> &'static str {
+fn at_least_prefix(is_lower_bound: bool) -> &'static str {
     if is_lower_bound { "at least " } else { "" }
 }
 
 /// The sums over all queues.
 #[derive(Serialize)]
-struct TotalRow {
+struct LagTotalRow {
     lag_messages: u64,
     ready_messages: u64,
     in_flight_messages: u64,
@@ -349,38 +391,39 @@ async fn describe(
     group: &str,
     (at_most, late_after): (Option<u64>, Duration),
     admin: &Admin,
-    global: &Global,
-) -> Result<(), Failure> {
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
     let bounds = LagBounds::default();
     let bounds = at_most.map_or(bounds, |messages| bounds.messages(messages));
-    let asked = away::ask(admin, global, async || admin.lag_within(group, bounds).await).await;
-    let away = Away::anywhere(admin).await?;
-    let lag = asked.map_err(|failure| away.doubt(failure))?;
-    let mut rows: Vec<LagRow> = lag.iter().map(lag_row).collect();
+    let response =
+        offline::query_brokers(admin, global, async || admin.lag_within(group, bounds).await).await;
+    let offline = OfflineBrokers::in_cluster(admin).await?;
+    let lag = response.map_err(|failure| offline.qualify_not_found(failure))?;
+    let mut rows: Vec<QueueLagRow> = lag.iter().map(lag_row).collect();
     let mut total = total_row(&GroupLag::of(group, &lag));
-    total.lag_is_at_least |= !away.names().is_empty();
-    // Brokers that do not answer are named below.
-    for stats in left::unread(admin, &lag).await.unwrap_or_default() {
+    total.lag_is_at_least |= !offline.names().is_empty();
+    // Errors are ignored: offline brokers are reported below.
+    for stats in unstarted_backlog::unread_queues(admin, &lag).await.unwrap_or_default() {
         let row = unread_row(stats);
         total.lag_messages += row.lag_messages;
         total.ready_messages += row.ready_messages;
         rows.push(row);
     }
-    // The lag is known all the same if nobody says why there is one.
+    // The lag is shown even if its cause cannot be determined.
     let cause = ringmq_inspect::cause::explain(admin, group, late_after).await.unwrap_or_default();
-    if global.output == Form::Json {
-        let why = cause.map(|cause| cause.to_string());
+    if global.output == OutputFormat::Json {
+        let cause_text = cause.map(|cause| cause.to_string());
         let total = serde_json::json!(total);
-        away.warn("messages there are not counted");
-        let more = [("total", total), ("cause", serde_json::json!(why))];
-        return output::json_beside("queues", &rows, away.names(), more);
+        offline.warn("messages there are not counted");
+        let extra = [("total", total), ("cause", serde_json::json!(cause_text))];
+        return output::json_with_offline("queues", &rows, offline.names(), extra);
     }
     output::list(global.output, "queues", &rows, LAG_COLUMNS)?;
-    away.warn("messages there are not counted");
+    offline.warn("messages there are not counted");
     if !global.quiet {
         eprintln!(
             "{}{} behind ({} ready, {} in flight), {} delayed, {} retrying",
-            at_least(total.lag_is_at_least),
+            at_least_prefix(total.lag_is_at_least),
             output::count(total.lag_messages, "message"),
             total.ready_messages,
             total.in_flight_messages,
@@ -394,8 +437,8 @@ async fn describe(
     Ok(())
 }
 
-fn total_row(all: &GroupLag) -> TotalRow {
-    TotalRow {
+fn total_row(all: &GroupLag) -> LagTotalRow {
+    LagTotalRow {
         lag_messages: all.messages,
         ready_messages: all.ready,
         in_flight_messages: all.in_flight,
@@ -406,10 +449,10 @@ fn total_row(all: &GroupLag) -> TotalRow {
     }
 }
 
-/// A queue that the group has not begun to read.
-fn unread_row(stats: QueueStats) -> LagRow {
+/// The row of a queue that the group has not begun to read.
+fn unread_row(stats: QueueStats) -> QueueLagRow {
     let messages = stats.max_offset - stats.min_offset;
-    LagRow {
+    QueueLagRow {
         topic: stats.queue.topic.to_string(),
         broker: stats.queue.broker.to_string(),
         queue: stats.queue.id,
@@ -429,8 +472,8 @@ fn unread_row(stats: QueueStats) -> LagRow {
     }
 }
 
-fn lag_row(lag: &QueueLag) -> LagRow {
-    LagRow {
+fn lag_row(lag: &QueueLag) -> QueueLagRow {
+    QueueLagRow {
         topic: lag.queue.topic.to_string(),
         broker: lag.queue.broker.to_string(),
         queue: lag.queue.id,
@@ -451,15 +494,15 @@ fn lag_row(lag: &QueueLag) -> LagRow {
 }
 
 #[derive(Serialize)]
-struct MemberRow {
+struct GroupMemberRow {
     member: String,
     client: String,
     idle_ms: u64,
-    subscriptions: Vec<SubscriptionRow>,
-    queues: Vec<OwnedRow>,
-    /// The message that its listeners have worked on for longest.
-    longest_running: Option<RunningRow>,
-    /// `null`: it is not connected, or its broker is older.
+    subscriptions: Vec<MemberSubscriptionRow>,
+    queues: Vec<OwnedQueueRow>,
+    /// The message that the member's listeners have worked on for longest.
+    longest_running: Option<RunningMessageRow>,
+    /// `null` if the member's client is not connected, or its broker has an older version.
     client_id: Option<String>,
     language: Option<String>,
     version: Option<String>,
@@ -469,7 +512,7 @@ struct MemberRow {
 }
 
 #[derive(Serialize)]
-struct RunningRow {
+struct RunningMessageRow {
     topic: String,
     broker: String,
     queue: u32,
@@ -478,63 +521,69 @@ struct RunningRow {
 }
 
 #[derive(Serialize)]
-struct SubscriptionRow {
+struct MemberSubscriptionRow {
     topic: String,
     filter: String,
 }
 
 #[derive(Serialize)]
-struct OwnedRow {
+struct OwnedQueueRow {
     topic: String,
     broker: String,
     queue: u32,
     generation: u32,
 }
 
-const MEMBER_COLUMNS: &[Column<MemberRow>] = &[
-    Column::text("MEMBER", |row: &MemberRow| row.member.clone()),
-    Column::text("CLIENT", |row: &MemberRow| line(&row.client, TEXT_MAX)),
-    Column::text("SUBSCRIPTIONS", |row: &MemberRow| {
-        let name = |s: &SubscriptionRow| match s.filter.as_str() {
+const MEMBER_COLUMNS: &[ListColumn<GroupMemberRow>] = &[
+    ListColumn::text("MEMBER", |row: &GroupMemberRow| row.member.clone()),
+    ListColumn::text("CLIENT", |row: &GroupMemberRow| sanitize_line(&row.client, TEXT_MAX)),
+    ListColumn::text("SUBSCRIPTIONS", |row: &GroupMemberRow| {
+        let name = |s: &MemberSubscriptionRow| match s.filter.as_str() {
             "*" => s.topic.clone(),
             filter => format!("{} ({filter})", s.topic),
         };
         row.subscriptions.iter().map(name).collect::<Vec<_>>().join(", ")
     }),
-    Column::number("QUEUES", |row: &MemberRow| row.queues.len().to_string()),
-    Column::number("SEEN", |row: &MemberRow| {
+    ListColumn::number("QUEUES", |row: &GroupMemberRow| row.queues.len().to_string()),
+    ListColumn::number("SEEN", |row: &GroupMemberRow| {
         format!("{} ago", age(Duration::from_millis(row.idle_ms)))
     }),
-    Column::text("LONGEST MESSAGE", |row: &MemberRow| {
+    ListColumn::text("LONGEST MESSAGE", |row: &GroupMemberRow| {
         row.longest_running.as_ref().map_or_else(
             || "-".to_owned(),
-            |RunningRow { topic, broker, queue, offset, running_ms }| {
+            |RunningMessageRow { topic, broker, queue, offset, running_ms }| {
                 let lasts = age(Duration::from_millis(*running_ms));
                 format!("{lasts}, offset {offset} of {topic}/{broker}/{queue}")
             },
         )
     }),
-    Column::text("ADDRESS", |row: &MemberRow| hosts(&row.addresses)).wide(),
-    Column::number("CONNECTED", |row: &MemberRow| {
+    ListColumn::text("ADDRESS", |row: &GroupMemberRow| format_hosts(&row.addresses)).wide(),
+    ListColumn::number("CONNECTED", |row: &GroupMemberRow| {
         age_or_dash(row.connected_ms.map(Duration::from_millis))
     })
     .wide(),
-    Column::text("LANGUAGE", |row: &MemberRow| or_dash(row.language.as_deref())).wide(),
-    Column::text("VERSION", |row: &MemberRow| or_dash(row.version.as_deref())).wide(),
-    Column::text("PRODUCER GROUPS", |row: &MemberRow| listed(&row.producer_groups)).wide(),
-    Column::text("OWNS", |row: &MemberRow| {
-        let name = |q: &OwnedRow| format!("{}/{}/{}", q.topic, q.broker, q.queue);
+    ListColumn::text("LANGUAGE", |row: &GroupMemberRow| or_dash(row.language.as_deref())).wide(),
+    ListColumn::text("VERSION", |row: &GroupMemberRow| or_dash(row.version.as_deref())).wide(),
+    ListColumn::text("PRODUCER GROUPS", |row: &GroupMemberRow| format_list(&row.producer_groups))
+        .wide(),
+    ListColumn::text("OWNS", |row: &GroupMemberRow| {
+        let name = |q: &OwnedQueueRow| format!("{}/{}/{}", q.topic, q.broker, q.queue);
         row.queues.iter().map(name).collect::<Vec<_>>().join(" ")
     })
     .wide(),
 ];
 
-async fn members(group: &str, admin: &Admin, global: &Global) -> Result<(), Failure> {
-    let asked = away::ask(admin, global, async || admin.describe_group(group).await).await;
-    let away = Away::anywhere(admin).await?;
-    let description = asked.map_err(|failure| away.doubt(failure))?;
-    away.warn("members and queues there are not shown");
-    // Brokers of older versions do not know this, and their members are shown all the same.
+async fn show_members(
+    group: &str,
+    admin: &Admin,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let response =
+        offline::query_brokers(admin, global, async || admin.describe_group(group).await).await;
+    let offline = OfflineBrokers::in_cluster(admin).await?;
+    let description = response.map_err(|failure| offline.qualify_not_found(failure))?;
+    offline.warn("members and queues there are not shown");
+    // Older brokers cannot list clients. Their members are shown without client details.
     let clients = admin.clients().await.unwrap_or_default();
     let client_of: HashMap<&str, &ConnectedClient> = clients
         .iter()
@@ -544,14 +593,14 @@ async fn members(group: &str, admin: &Admin, global: &Global) -> Result<(), Fail
         let client = client_of.get(&*member.id).copied().cloned();
         let connected_ms = client.as_ref().map(|client| milliseconds(client.connected));
         let client = client.unwrap_or_default();
-        MemberRow {
+        GroupMemberRow {
             client_id: client.id,
             language: client.language,
             version: client.version,
             addresses: client.addresses.iter().map(ToString::to_string).collect(),
             connected_ms,
             producer_groups: client.producer_groups.into_iter().collect(),
-            longest_running: member.longest_running.map(|running| RunningRow {
+            longest_running: member.longest_running.map(|running| RunningMessageRow {
                 topic: running.queue.topic.to_string(),
                 broker: running.queue.broker.to_string(),
                 queue: running.queue.id,
@@ -564,12 +613,12 @@ async fn members(group: &str, admin: &Admin, global: &Global) -> Result<(), Fail
             subscriptions: member
                 .subscriptions
                 .into_iter()
-                .map(|(topic, filter)| SubscriptionRow { topic, filter })
+                .map(|(topic, filter)| MemberSubscriptionRow { topic, filter })
                 .collect(),
             queues: member
                 .queues
                 .into_iter()
-                .map(|owned| OwnedRow {
+                .map(|owned| OwnedQueueRow {
                     topic: owned.queue.topic.to_string(),
                     broker: owned.queue.broker.to_string(),
                     queue: owned.queue.id,
@@ -578,40 +627,40 @@ async fn members(group: &str, admin: &Admin, global: &Global) -> Result<(), Fail
                 .collect(),
         }
     };
-    let rows: Vec<MemberRow> = description.members.into_iter().map(row).collect();
+    let rows: Vec<GroupMemberRow> = description.members.into_iter().map(row).collect();
     let is_unlisted = |client: &&ConnectedClient| {
         client.subscriptions.iter().any(|it| it.group.as_deref() == Some(group))
             && client.memberships.iter().all(|it| it.group != group)
     };
     let unlisted = clients.iter().filter(is_unlisted).count();
     if unlisted > 0 && !global.quiet {
-        note(&format!(
+        print_note(&format!(
             "the group also has {} whose queues no broker assigns, as with pop or RocketMQ's \
              clients: see `ringmq cluster clients --group {}`",
             output::count(unlisted as u64, "consumer"),
-            quoted(group)
+            shell_quote(group)
         ));
     }
     let last_left = description.last_left;
-    if global.output == Form::Json {
+    if global.output == OutputFormat::Json {
         let left = last_left.map(|left| {
             serde_json::json!({
                 "client": left.client, "how": left.how.to_string(), "left_ms_ago": milliseconds(left.ago)
             })
         });
         let more = [("last_left", serde_json::json!(left))];
-        return output::json_beside("members", &rows, away.names(), more);
+        return output::json_with_offline("members", &rows, offline.names(), more);
     }
     output::list(global.output, "members", &rows, MEMBER_COLUMNS)?;
     if let (Some(left), false) = (last_left, global.quiet) {
-        let client = line(&left.client, TEXT_MAX);
+        let client = sanitize_line(&left.client, TEXT_MAX);
         eprintln!("the last member to leave, {client}, {} {} ago", left.how, age(left.ago));
     }
     Ok(())
 }
 
 #[derive(Serialize)]
-struct ResetRow {
+struct OffsetResetRow {
     topic: String,
     broker: String,
     queue: u32,
@@ -622,125 +671,144 @@ struct ResetRow {
     skipped_messages: u64,
 }
 
-const RESET_COLUMNS: &[Column<ResetRow>] = &[
-    Column::text("TOPIC", |row: &ResetRow| row.topic.clone()),
-    Column::text("BROKER", |row: &ResetRow| row.broker.clone()),
-    Column::number("QUEUE", |row: &ResetRow| row.queue.to_string()),
-    Column::number("OFFSET", |row: &ResetRow| row.offset.to_string()),
-    Column::number("BEFORE", |row: &ResetRow| {
+const RESET_COLUMNS: &[ListColumn<OffsetResetRow>] = &[
+    ListColumn::text("TOPIC", |row: &OffsetResetRow| row.topic.clone()),
+    ListColumn::text("BROKER", |row: &OffsetResetRow| row.broker.clone()),
+    ListColumn::number("QUEUE", |row: &OffsetResetRow| row.queue.to_string()),
+    ListColumn::number("OFFSET", |row: &OffsetResetRow| row.offset.to_string()),
+    ListColumn::number("BEFORE", |row: &OffsetResetRow| {
         row.from_offset.map_or_else(|| "-".to_owned(), |offset| offset.to_string())
     }),
-    Column::number("AGAIN", |row: &ResetRow| row.again_messages.to_string()),
-    Column::number("SKIPPED", |row: &ResetRow| row.skipped_messages.to_string()),
+    ListColumn::number("AGAIN", |row: &OffsetResetRow| row.again_messages.to_string()),
+    ListColumn::number("SKIPPED", |row: &OffsetResetRow| row.skipped_messages.to_string()),
 ];
 
-async fn reset(args: &Reset, admin: &Admin, global: &Global) -> Result<(), Failure> {
-    let place = match args.to {
-        Place::First => "the first message that is stored".to_owned(),
-        Place::Last => "the end, and skips all messages that are stored".to_owned(),
-        Place::Ago(ago) => format!("the messages of the last {}", age(ago)),
-        Place::Time(time) => format!("the messages stored from {} on", utc(epoch_ms(time) as i64)),
-        Place::Offset(offset) => format!("offset {offset} of each queue"),
+async fn reset(
+    args: &GroupResetArgs,
+    admin: &Admin,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let target = match args.to {
+        QueuePositionArg::First => "the first message that is stored".to_owned(),
+        QueuePositionArg::Last => "the end, and skips all messages that are stored".to_owned(),
+        QueuePositionArg::Ago(ago) => format!("the messages of the last {}", age(ago)),
+        QueuePositionArg::Time(time) => {
+            format!("the messages stored from {} on", format_utc(epoch_ms(time) as i64))
+        }
+        QueuePositionArg::Offset(offset) => format!("offset {offset} of each queue"),
     };
-    let mut on = args.topic.clone().unwrap_or_else(|| "every topic that it consumes".to_owned());
+    let mut scope = args.topic.clone().unwrap_or_else(|| "every topic that it consumes".to_owned());
     if !args.queues.is_empty() {
         let numbers: Vec<String> = args.queues.iter().map(u32::to_string).collect();
-        on = format!("{on}, queue {}", numbers.join(", "));
+        scope = format!("{scope}, queue {}", numbers.join(", "));
     }
     if let Some(broker) = &args.broker {
-        on = format!("{on}, on {broker}");
+        scope = format!("{scope}, on {broker}");
     }
     let queues = match &args.topic {
         Some(topic) if !args.queues.is_empty() || args.broker.is_some() => {
-            Some(chosen(args, topic, admin).await?)
+            Some(selected_queues(args, topic, admin).await?)
         }
         _ => None,
     };
-    let preview = admin.preview_reset(&args.group, args.topic.as_deref(), args.to.seek()).await;
-    // A reset also works where only this cannot be found out.
+    let preview = admin.preview_reset(&args.group, args.topic.as_deref(), args.to.to_seek()).await;
+    // A failed preview does not prevent the reset.
     let mut preview = if args.dry_run { preview? } else { preview.unwrap_or_default() };
     preview.retain(|reset| queues.as_ref().is_none_or(|queues| queues.contains(&reset.queue)));
-    if let Place::Offset(offset) = args.to
+    if let QueuePositionArg::Offset(offset) = args.to
         && let Some(end) =
             preview.iter().map(|reset| reset.max_offset).max().filter(|end| offset > *end)
     {
-        note(&format!("{offset} is read as an offset, and no queue goes beyond {end}"));
+        print_note(&format!("{offset} is read as an offset, and no queue goes beyond {end}"));
     }
-    let away = offline_for(args, admin).await?;
-    away.warn("the group's offsets there are unchanged by this reset");
+    let offline = offline_brokers_for(args, admin).await?;
+    offline.warn("the group's offsets there are unchanged by this reset");
     if args.dry_run {
         let row = |reset: &QueueReset| reset_row(&reset.queue, reset.to_offset, Some(reset));
-        let rows: Vec<ResetRow> = preview.iter().map(row).collect();
-        return show_reset(&rows, &away, global);
+        let rows: Vec<OffsetResetRow> = preview.iter().map(row).collect();
+        return show_reset(&rows, &offline, global);
     }
-    let sum = |of: fn(&QueueReset) -> u64| preview.iter().map(of).sum::<u64>();
+    let sum = |field: fn(&QueueReset) -> u64| preview.iter().map(field).sum::<u64>();
     let effect = format!(
-        "moves the group {} on {on} to {place}: it gets {} again and skips {}",
+        "moves the group {} on {scope} to {target}: it gets {} again and skips {}",
         args.group,
         output::count(sum(QueueReset::again), "message"),
         sum(QueueReset::skipped)
     );
     confirm::destructive(&effect, global.yes)?;
     let moved = match (&args.topic, &queues) {
-        (None, _) => admin.reset_group(&args.group, args.to.seek()).await?,
-        (Some(topic), None) => admin.reset_offsets(&args.group, topic, args.to.seek()).await?,
-        (Some(_), Some(queues)) => admin.reset_queues(&args.group, queues, args.to.seek()).await?,
+        (None, _) => admin.reset_group(&args.group, args.to.to_seek()).await?,
+        (Some(topic), None) => admin.reset_offsets(&args.group, topic, args.to.to_seek()).await?,
+        (Some(_), Some(queues)) => {
+            admin.reset_queues(&args.group, queues, args.to.to_seek()).await?
+        }
     };
     if moved.is_empty() && args.topic.is_none() {
-        note(
+        print_note(
             "nothing was reset: the group has consumed no topic that you may see. Name one with --topic",
         );
     }
     let before: HashMap<&Queue, &QueueReset> =
         preview.iter().map(|reset| (&reset.queue, reset)).collect();
     let row = |(queue, to): &(Queue, u64)| reset_row(queue, *to, before.get(queue).copied());
-    let rows: Vec<ResetRow> = moved.iter().map(row).collect();
-    let afterwards = offline_for(args, admin).await?;
-    if afterwards.names() != away.names() {
+    let rows: Vec<OffsetResetRow> = moved.iter().map(row).collect();
+    let afterwards = offline_brokers_for(args, admin).await?;
+    if afterwards.names() != offline.names() {
         afterwards.warn("the group's offsets there are unchanged");
     }
     show_reset(&rows, &afterwards, global)
 }
 
-fn show_reset(rows: &[ResetRow], away: &Away, global: &Global) -> Result<(), Failure> {
+fn show_reset(
+    rows: &[OffsetResetRow],
+    offline: &OfflineBrokers,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
     match global.output {
-        Form::Json => output::json_beside("queues", &rows, away.names(), None),
+        OutputFormat::Json => output::json_with_offline("queues", &rows, offline.names(), None),
         form => output::list(form, "queues", rows, RESET_COLUMNS),
     }
 }
 
 /// The offline brokers that a reset concerns.
-async fn offline_for(args: &Reset, admin: &Admin) -> Result<Away, Failure> {
-    let mut away = match &args.topic {
-        Some(topic) => Away::with(topic, admin).await?,
-        None => Away::anywhere(admin).await?,
+async fn offline_brokers_for(
+    args: &GroupResetArgs,
+    admin: &Admin,
+) -> Result<OfflineBrokers, CommandError> {
+    let mut offline = match &args.topic {
+        Some(topic) => OfflineBrokers::with_topic(topic, admin).await?,
+        None => OfflineBrokers::in_cluster(admin).await?,
     };
     if let Some(broker) = &args.broker {
-        away.only(broker);
+        offline.retain_only(broker);
     }
-    Ok(away)
+    Ok(offline)
 }
 
-/// A queue that moves to this offset. `known` says where the group is before.
-fn reset_row(queue: &Queue, to: u64, known: Option<&QueueReset>) -> ResetRow {
-    let before = known.map(|reset| reset.from_offset);
-    let done = known.cloned().map(|mut reset| {
+/// The row of a queue that is reset to offset `to`. `preview` has the group's previous offset.
+fn reset_row(queue: &Queue, to: u64, preview: Option<&QueueReset>) -> OffsetResetRow {
+    let before = preview.map(|reset| reset.from_offset);
+    let applied = preview.cloned().map(|mut reset| {
         reset.to_offset = to;
         reset
     });
-    ResetRow {
+    OffsetResetRow {
         topic: queue.topic.to_string(),
         broker: queue.broker.to_string(),
         queue: queue.id,
         offset: to,
         from_offset: before,
-        again_messages: done.as_ref().map_or(0, QueueReset::again),
-        skipped_messages: done.as_ref().map_or(0, QueueReset::skipped),
+        again_messages: applied.as_ref().map_or(0, QueueReset::again),
+        skipped_messages: applied.as_ref().map_or(0, QueueReset::skipped),
     }
 }
 
 /// Returns the queues that --queue and --broker choose.
-async fn chosen(args: &Reset, topic: &str, admin: &Admin) -> Result<Vec<Queue>, Failure> {
+async fn selected_queues(
+    args: &GroupResetArgs,
+    topic: &str,
+    admin: &Admin,
+) -> Result<Vec<Queue>, CommandError> {
     let stats = admin.topic_stats(topic).await?;
     let mut queues: Vec<Queue> = stats.into_iter().map(|stats| stats.queue).collect();
     queues.retain(|queue| {
@@ -752,9 +820,9 @@ async fn chosen(args: &Reset, topic: &str, admin: &Admin) -> Result<Vec<Queue>, 
         let what = missing.map_or_else(String::new, |id| format!("queue {id} of "));
         let broker = args.broker.as_deref().unwrap_or("no broker");
         let has = if args.broker.is_some() { "does not have" } else { "has" };
-        return Err(Failure::not_found(
+        return Err(CommandError::not_found(
             format!("{broker} {has} {what}the topic {topic}"),
-            format!("`ringmq topic route {}` shows its brokers and queues", quoted(topic)),
+            format!("`ringmq topic route {}` shows its brokers and queues", shell_quote(topic)),
         ));
     }
     Ok(queues)
@@ -764,8 +832,8 @@ async fn delete_offsets(
     group: &str,
     topic: &str,
     admin: &Admin,
-    global: &Global,
-) -> Result<(), Failure> {
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
     let positions = admin.positions(group, Some(topic)).await?;
     let lag = positions.iter().map(|it| it.max_offset.saturating_sub(it.next_offset)).sum();
     let offsets = format!("the offsets of the group {group} in {topic}");
@@ -778,7 +846,7 @@ async fn delete_offsets(
     Ok(())
 }
 
-async fn rm(group: &str, admin: &Admin, global: &Global) -> Result<(), Failure> {
+async fn rm(group: &str, admin: &Admin, global: &GlobalOptions) -> Result<(), CommandError> {
     let description = admin.describe_group(group).await?;
     let effect = format!(
         "deletes the group {group}, which has {}, and its committed offsets",

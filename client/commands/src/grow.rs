@@ -1,23 +1,24 @@
 //! `topic grow`: multiplies the queues of a fixed topic.
 //!
-//! Invariant: the question names both numbers of queues, because each run multiplies them again.
+//! Invariant: the confirmation prompt names both numbers of queues, because each run multiplies
+//! them again.
 
 use ringmq::Admin;
-use ringmq_args::Global;
+use ringmq_args::GlobalOptions;
 use ringmq_terminal::confirm;
-use ringmq_terminal::failure::Failure;
-use ringmq_terminal::output::{self, Form};
+use ringmq_terminal::failure::CommandError;
+use ringmq_terminal::output::{self, OutputFormat};
 
 pub(super) async fn run(
     topic: &str,
     factor: u32,
     admin: &Admin,
-    global: &Global,
-) -> Result<(), Failure> {
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
     let route = admin.route(topic).await?;
     let before: u64 = route.layout().into_iter().flatten().map(|(_, n)| u64::from(*n)).sum();
     let queues = before.saturating_mul(factor.into());
-    // The client refuses a topic without a layout.
+    // The client rejects a topic without a layout.
     if before > 0 {
         let effect = format!(
             "permanently gives {topic} {queues} queues instead of {before}, and sends message \
@@ -26,7 +27,7 @@ pub(super) async fn run(
         confirm::destructive(&effect, global.yes)?;
     }
     admin.grow_topic(topic, factor).await?;
-    if global.output == Form::Json {
+    if global.output == OutputFormat::Json {
         return output::json("grown", &serde_json::json!({ "topic": topic, "queues": queues }));
     }
     if !global.quiet {

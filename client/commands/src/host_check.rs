@@ -2,65 +2,81 @@
 
 use std::path::Path;
 
-use ringmq_terminal::failure::Failure;
+use ringmq_terminal::failure::CommandError;
 use serde::Serialize;
 
 /// Checks this host for a broker with its data in this directory. The program passes it in, because
 /// the checks need the broker's crate.
-pub type HostCheck = fn(&Path) -> Result<Vec<Finding>, Failure>;
+pub type HostCheck = fn(&Path) -> Result<Vec<HostFinding>, CommandError>;
 
 /// The verdict on a setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum State {
+pub enum HostCheckVerdict {
     /// Nothing needs to change.
     Good,
-    /// It costs speed.
+    /// The setting reduces performance.
     Warn,
     /// A broker would not work, or would break its guarantees.
     Bad,
-    /// The host does not tell.
+    /// The setting could not be determined.
     Unknown,
 }
 
 /// The finding on one setting.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Finding {
+pub struct HostFinding {
     /// The name of the setting.
     pub check: &'static str,
     /// The verdict.
-    pub state: State,
-    /// Its value on this host.
+    pub state: HostCheckVerdict,
+    /// The setting's value on this host.
     pub found: String,
-    /// Why it matters.
+    /// Why the setting matters.
     pub why: &'static str,
-    /// How to change it.
+    /// How to change the setting.
     pub remedy: Option<String>,
 }
 
-impl Finding {
+impl HostFinding {
     /// A setting that has no verdict yet.
-    pub fn new(check: &'static str, why: &'static str) -> Finding {
-        Finding { check, state: State::Unknown, found: String::new(), why, remedy: None }
+    pub fn new(check: &'static str, why: &'static str) -> HostFinding {
+        HostFinding {
+            check,
+            state: HostCheckVerdict::Unknown,
+            found: String::new(),
+            why,
+            remedy: None,
+        }
     }
 
-    /// Gives the verdict [`State::Good`].
-    pub fn good(self, found: impl Into<String>) -> Finding {
-        Finding { state: State::Good, found: found.into(), ..self }
+    /// Gives the verdict [`HostCheckVerdict::Good`].
+    pub fn good(self, found: impl Into<String>) -> HostFinding {
+        HostFinding { state: HostCheckVerdict::Good, found: found.into(), ..self }
     }
 
-    /// Gives the verdict [`State::Warn`].
-    pub fn warn(self, found: impl Into<String>, remedy: impl Into<String>) -> Finding {
-        Finding { state: State::Warn, found: found.into(), remedy: Some(remedy.into()), ..self }
+    /// Gives the verdict [`HostCheckVerdict::Warn`].
+    pub fn warn(self, found: impl Into<String>, remedy: impl Into<String>) -> HostFinding {
+        HostFinding {
+            state: HostCheckVerdict::Warn,
+            found: found.into(),
+            remedy: Some(remedy.into()),
+            ..self
+        }
     }
 
-    /// Gives the verdict [`State::Bad`].
-    pub fn bad(self, found: impl Into<String>, remedy: impl Into<String>) -> Finding {
-        Finding { state: State::Bad, found: found.into(), remedy: Some(remedy.into()), ..self }
+    /// Gives the verdict [`HostCheckVerdict::Bad`].
+    pub fn bad(self, found: impl Into<String>, remedy: impl Into<String>) -> HostFinding {
+        HostFinding {
+            state: HostCheckVerdict::Bad,
+            found: found.into(),
+            remedy: Some(remedy.into()),
+            ..self
+        }
     }
 
     /// Says why there is no verdict.
-    pub fn unknown(self, found: impl Into<String>) -> Finding {
-        Finding { found: found.into(), ..self }
+    pub fn unknown(self, found: impl Into<String>) -> HostFinding {
+        HostFinding { found: found.into(), ..self }
     }
 }

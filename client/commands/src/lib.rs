@@ -3,7 +3,7 @@
 //!
 //! The Rust API of this crate is internal to RingMQ and may change in any release.
 //!
-//! It links no server, so an edit of one does not compile it again.
+//! It links no server, so editing a server does not recompile it.
 
 #![forbid(unsafe_code)]
 
@@ -11,7 +11,6 @@
 #[macro_use(eprintln)]
 extern crate ringmq_service;
 
-mod away;
 mod bundle;
 mod clients;
 mod cluster;
@@ -24,15 +23,15 @@ mod controller;
 mod dlq;
 mod doctor;
 mod failover;
-mod fixed;
+mod fixed_topics;
 mod function;
 mod group;
 mod grow;
 pub mod host_check;
-mod left;
 mod lines;
 mod message;
 pub mod nouns;
+mod offline;
 pub mod password;
 mod pop;
 mod produce;
@@ -46,7 +45,12 @@ mod topic;
 mod trace;
 mod transaction;
 mod trash;
+mod unstarted_backlog;
 mod user;
 
-use connection::{CLOSE_LIMIT, close, connect_tracing, patiently, reach};
-pub use connection::{Cluster, admin, connect, servers_of, tls_of, with_client};
+use connection::{
+    CLOSE_TIMEOUT, close_client, connect_name_servers, connect_tracing, with_wait_notice,
+};
+pub use connection::{
+    NameServerTarget, block_on_command, connect, connect_admin, resolve_name_servers, resolve_tls,
+};

@@ -9,24 +9,24 @@ use futures_util::FutureExt as _;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, BufReader};
 use tokio::task::coop::unconstrained;
 
-/// A stream of lines.
-pub(super) struct Lines<R> {
-    from: BufReader<R>,
+/// A cancellation-safe reader of lines with a maximum length.
+pub(super) struct LineReader<R> {
+    reader: BufReader<R>,
     /// The part of the next line that was read.
-    begun: Vec<u8>,
+    partial_line: Vec<u8>,
     /// Longest allowed line, without its newline.
     bytes_max: usize,
     has_ended: bool,
-    /// Whether [`Lines::next_bytes`] has returned only the beginning of a line that is too long.
+    /// Whether [`LineReader::next_bytes`] has returned only the beginning of a line that is too long.
     is_split: bool,
 }
 
-/// What has left the stream, and was not returned yet.
+/// Input that was read from the stream, but not yet returned.
 #[derive(Default)]
-pub(super) struct Buffered {
+pub(super) struct BufferedInput {
     pub(super) lines: Vec<Vec<u8>>,
     /// The bytes after these lines, if they cannot be sent.
-    pub(super) refused: Vec<u8>,
+    pub(super) rejected: Vec<u8>,
 }
 
 /// Why there is no next line.
@@ -38,91 +38,102 @@ pub(super) enum LineError {
     Io(io::Error),
 }
 
-impl<R: AsyncRead + Unpin> Lines<R> {
-    pub(super) fn new(from: BufReader<R>, bytes_max: usize) -> Lines<R> {
-        Lines { from, begun: Vec::new(), bytes_max, has_ended: false, is_split: false }
+impl<R: AsyncRead + Unpin> LineReader<R> {
+    pub(super) fn new(reader: BufReader<R>, bytes_max: usize) -> LineReader<R> {
+        LineReader {
+            reader,
+            partial_line: Vec::new(),
+            bytes_max,
+            has_ended: false,
+            is_split: false,
+        }
     }
 
     /// The next line without its newline, or `None` at the end. A last line may lack the newline.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<u8>>, LineError> {
-        // A terminal reports its end only once.
+        // A terminal reports EOF only once.
         if self.has_ended {
             return Ok(None);
         }
         loop {
-            // Only this line waits. It consumes nothing, so dropping the future loses nothing.
-            let bytes = self.from.fill_buf().await.map_err(LineError::Io)?;
+            // This is the only await. It consumes nothing, so dropping the future loses nothing.
+            let bytes = self.reader.fill_buf().await.map_err(LineError::Io)?;
             if bytes.is_empty() {
                 self.has_ended = true;
-                let last = std::mem::take(&mut self.begun);
+                let last = std::mem::take(&mut self.partial_line);
                 return Ok((!last.is_empty()).then_some(last));
             }
             let newline = bytes.iter().position(|byte| *byte == b'\n');
             let part = &bytes[..newline.unwrap_or(bytes.len())];
-            if self.begun.len() + part.len() > self.bytes_max {
+            if self.partial_line.len() + part.len() > self.bytes_max {
                 return Err(LineError::TooLong);
             }
-            self.begun.extend_from_slice(part);
+            self.partial_line.extend_from_slice(part);
             let used = part.len() + usize::from(newline.is_some());
-            self.from.consume(used);
+            self.reader.consume(used);
             if newline.is_some() {
-                return Ok(Some(std::mem::take(&mut self.begun)));
+                return Ok(Some(std::mem::take(&mut self.partial_line)));
             }
         }
     }
 
-    /// Takes what has left the stream, except for an unfinished line that could pass for a message.
-    /// `is_refused`: no more messages are cut from this stream, so every byte is taken.
-    pub(super) fn take_buffered(&mut self, is_refused: bool) -> Buffered {
-        self.begun.extend_from_slice(self.from.buffer());
-        self.from.consume(self.from.buffer().len());
-        let mut lines: Vec<_> = self.begun.split(|byte| *byte == b'\n').map(Vec::from).collect();
-        self.begun = lines.pop().unwrap_or_default();
+    /// Takes all input that was read from the stream, except for an unfinished line that could be
+    /// mistaken for a message. With `is_rejected`, no more messages are parsed from this stream, so
+    /// every byte is taken.
+    pub(super) fn take_buffered(&mut self, is_rejected: bool) -> BufferedInput {
+        self.partial_line.extend_from_slice(self.reader.buffer());
+        self.reader.consume(self.reader.buffer().len());
+        let mut lines: Vec<_> =
+            self.partial_line.split(|byte| *byte == b'\n').map(Vec::from).collect();
+        self.partial_line = lines.pop().unwrap_or_default();
         self.is_split &= lines.is_empty();
         lines.extend(self.finish_line());
-        let mut refused = Vec::new();
-        if is_refused || self.is_too_long() {
-            refused = std::mem::take(&mut self.begun);
-        } else if self.has_ended && !self.begun.is_empty() {
-            lines.push(std::mem::take(&mut self.begun));
+        let mut rejected = Vec::new();
+        if is_rejected || self.is_too_long() {
+            rejected = std::mem::take(&mut self.partial_line);
+        } else if self.has_ended && !self.partial_line.is_empty() {
+            lines.push(std::mem::take(&mut self.partial_line));
         }
-        Buffered { lines, refused }
+        BufferedInput { lines, rejected }
     }
 
-    /// Reads up to the newline of the begun line if that needs no wait, so that the stream's next
-    /// reader starts with a whole line. A line that is too long may never end, and stays split.
+    /// Reads up to the newline of the partial line if that needs no wait, so that the stream's next
+    /// reader starts with a complete line. A line that is too long may never end, and stays split.
     fn finish_line(&mut self) -> Option<Vec<u8>> {
-        while !self.begun.is_empty() && !self.has_ended && !self.is_too_long() {
+        while !self.partial_line.is_empty() && !self.has_ended && !self.is_too_long() {
             let mut byte = [0];
-            match unconstrained(self.from.get_mut().read(&mut byte)).now_or_never()?.ok()? {
+            match unconstrained(self.reader.get_mut().read(&mut byte)).now_or_never()?.ok()? {
                 0 => self.has_ended = true,
-                _ if byte == *b"\n" => return Some(std::mem::take(&mut self.begun)),
-                _ => self.begun.extend(byte),
+                _ if byte == *b"\n" => return Some(std::mem::take(&mut self.partial_line)),
+                _ => self.partial_line.extend(byte),
             }
         }
         None
     }
 
     fn is_too_long(&self) -> bool {
-        self.is_split || self.begun.len() > self.bytes_max
+        self.is_split || self.partial_line.len() > self.bytes_max
     }
 
-    /// Undoes the last [`Lines::next`], which returned this line.
+    /// Undoes the last [`LineReader::next`], which returned this line.
     pub(super) fn put_back(&mut self, line: Vec<u8>) {
-        self.begun = line;
-        self.begun.extend((!self.has_ended).then_some(b'\n'));
+        self.partial_line = line;
+        self.partial_line.extend((!self.has_ended).then_some(b'\n'));
     }
 
     /// The next line with its newline, or the next part of one that is too long. Empty at the end.
     pub(super) async fn next_bytes(&mut self) -> io::Result<Vec<u8>> {
-        if !self.has_ended && !self.begun.ends_with(b"\n") {
-            let room = (self.bytes_max + 1).saturating_sub(self.begun.len());
-            (&mut self.from).take(room as u64).read_until(b'\n', &mut self.begun).await?;
-            let lacks_newline = !self.begun.ends_with(b"\n");
-            self.is_split = lacks_newline && self.begun.len() > self.bytes_max;
+        if !self.has_ended && !self.partial_line.ends_with(b"\n") {
+            let capacity = (self.bytes_max + 1).saturating_sub(self.partial_line.len());
+            (&mut self.reader)
+                .take(capacity as u64)
+                .read_until(b'\n', &mut self.partial_line)
+                .await?;
+            let lacks_newline = !self.partial_line.ends_with(b"\n");
+            self.is_split = lacks_newline && self.partial_line.len() > self.bytes_max;
             self.has_ended = lacks_newline && !self.is_split;
         }
-        Ok(std::mem::take(&mut self.begun))
+        Ok(std::mem::take(&mut self.partial_line))
     }
 
     /// Whether the end of the stream was read. A line that came with it has no newline.
@@ -131,8 +142,8 @@ impl<R: AsyncRead + Unpin> Lines<R> {
     }
 
     /// Number of bytes that were read of an unfinished line.
-    pub(super) fn begun_bytes(&self) -> usize {
-        self.begun.len()
+    pub(super) fn partial_line_bytes(&self) -> usize {
+        self.partial_line.len()
     }
 }
 
@@ -144,8 +155,8 @@ mod tests {
 
     use super::*;
 
-    async fn all(text: &[u8]) -> Vec<Vec<u8>> {
-        let mut lines = Lines::new(BufReader::new(text), 8);
+    async fn read_all(text: &[u8]) -> Vec<Vec<u8>> {
+        let mut lines = LineReader::new(BufReader::new(text), 8);
         let mut all = Vec::new();
         while let Some(line) = lines.next().await.unwrap() {
             all.push(line);
@@ -155,16 +166,16 @@ mod tests {
 
     #[tokio::test]
     async fn lines_end_with_a_newline_or_the_stream() {
-        assert_eq!(all(b"").await, Vec::<Vec<u8>>::new());
-        assert_eq!(all(b"one\n\ntwo").await, [&b"one"[..], b"", b"two"]);
-        assert_eq!(all(b"\n").await, [b""]);
-        assert_eq!(all(b"\xff\x00\r\n12345678\n").await, [&b"\xff\x00\r"[..], b"12345678"]);
+        assert_eq!(read_all(b"").await, Vec::<Vec<u8>>::new());
+        assert_eq!(read_all(b"one\n\ntwo").await, [&b"one"[..], b"", b"two"]);
+        assert_eq!(read_all(b"\n").await, [b""]);
+        assert_eq!(read_all(b"\xff\x00\r\n12345678\n").await, [&b"\xff\x00\r"[..], b"12345678"]);
     }
 
     #[tokio::test]
-    async fn a_line_survives_that_waiting_for_it_is_given_up() {
+    async fn a_partial_line_survives_cancellation() {
         let (mut writer, reader) = tokio::io::duplex(64);
-        let mut lines = Lines::new(BufReader::new(reader), 100);
+        let mut lines = LineReader::new(BufReader::new(reader), 100);
         for part in ["first ", "half, ", "second half"] {
             writer.write_all(part.as_bytes()).await.unwrap();
             let mut next = std::pin::pin!(lines.next());
@@ -177,32 +188,33 @@ mod tests {
     }
 
     /// Copies `text` like `--failed`, and is interrupted after `steps`. Returns the copy and the rest.
-    async fn interrupted(text: &[u8], buffer: usize, steps: usize) -> (Vec<u8>, &[u8]) {
-        let mut lines = Lines::new(BufReader::with_capacity(buffer, text), 4);
-        let (mut copy, mut is_refused) = (Vec::new(), false);
-        let ended = |line: Vec<u8>| line.into_iter().chain(*b"\n");
+    async fn copy_until_interrupt(text: &[u8], buffer: usize, steps: usize) -> (Vec<u8>, &[u8]) {
+        let mut lines = LineReader::new(BufReader::with_capacity(buffer, text), 4);
+        let mut copy = Vec::new();
+        let mut is_rejected = false;
+        let with_newline = |line: Vec<u8>| line.into_iter().chain(*b"\n");
         for _ in 0..steps {
-            if is_refused {
+            if is_rejected {
                 copy.extend(lines.next_bytes().await.unwrap());
             } else if let Ok(line) = lines.next().await {
-                copy.extend(line.into_iter().flat_map(ended));
+                copy.extend(line.into_iter().flat_map(with_newline));
             } else {
-                is_refused = true;
+                is_rejected = true;
             }
         }
-        let buffered = lines.take_buffered(is_refused);
-        copy.extend(buffered.lines.into_iter().flat_map(ended).chain(buffered.refused));
-        (copy, lines.from.into_inner())
+        let buffered = lines.take_buffered(is_rejected);
+        copy.extend(buffered.lines.into_iter().flat_map(with_newline).chain(buffered.rejected));
+        (copy, lines.reader.into_inner())
     }
 
     #[tokio::test]
     async fn no_interrupt_loses_a_byte_or_splits_a_line_within_the_limit() {
         for text in ["a\n\nbcde\nfg", "a\n12345\nbcd\nefg\n", "1234567\n\nab\n123456\ncd"] {
             for (buffer, steps) in (1..4).flat_map(|buffer| (0..24).map(move |at| (buffer, at))) {
-                let (copy, rest) = interrupted(text.as_bytes(), buffer, steps).await;
+                let (copy, rest) = copy_until_interrupt(text.as_bytes(), buffer, steps).await;
                 let case = format!("{text:?} by {buffer}, after {steps}");
-                let begun = copy.rsplit(|byte| *byte == b'\n').next().unwrap().len();
-                assert!(begun == 0 || begun > 4 || rest.is_empty(), "{case}");
+                let partial_bytes = copy.rsplit(|byte| *byte == b'\n').next().unwrap().len();
+                assert!(partial_bytes == 0 || partial_bytes > 4 || rest.is_empty(), "{case}");
                 let both = String::from_utf8([&copy, rest].concat()).unwrap();
                 assert_eq!(both.trim_end(), text.trim_end(), "{case}");
             }
@@ -212,22 +224,22 @@ mod tests {
     #[tokio::test]
     async fn an_interrupt_reads_no_more_of_a_line_that_is_too_long() {
         for (steps, read) in [(1, 6), (2, 6), (3, 12)] {
-            let (copy, rest) = interrupted(&[b'x'; 100], 3, steps).await;
+            let (copy, rest) = copy_until_interrupt(&[b'x'; 100], 3, steps).await;
             assert_eq!((copy.len(), rest.len()), (read, 100 - read));
         }
     }
 
     #[tokio::test]
     async fn nothing_is_read_after_the_end() {
-        let mut lines = Lines::new(BufReader::new(&b"one"[..]), 8);
+        let mut lines = LineReader::new(BufReader::new(&b"one"[..]), 8);
         assert_eq!(lines.next().await.unwrap().unwrap(), b"one");
-        *lines.from.get_mut() = b"typed later\n";
+        *lines.reader.get_mut() = b"typed later\n";
         assert_eq!(lines.next().await.unwrap(), None);
     }
 
     #[tokio::test]
-    async fn a_line_above_the_limit_is_refused_before_it_is_held() {
-        let mut lines = Lines::new(BufReader::with_capacity(4, &b"1234\n12345678"[..]), 7);
+    async fn a_line_above_the_limit_is_rejected_before_it_is_buffered() {
+        let mut lines = LineReader::new(BufReader::with_capacity(4, &b"1234\n12345678"[..]), 7);
         assert_eq!(lines.next().await.unwrap().unwrap(), b"1234");
         assert!(matches!(lines.next().await, Err(LineError::TooLong)));
     }

@@ -1,83 +1,87 @@
 //! One function for each noun. None is async, so that its future is compiled in this crate.
 
 use ringmq_args::{
-    AclVerb, Bundle, ClusterVerb, DlqVerb, FunctionVerb, Global, GroupVerb, MessageVerb, TimerVerb,
-    Top, TopicVerb, TrashVerb, TxVerb, UserVerb,
+    AclVerb, ClusterVerb, DlqVerb, FunctionVerb, GlobalOptions, GroupVerb, MessageVerb,
+    SupportBundleArgs, TimerVerb, TopArgs, TopicVerb, TrashVerb, TxVerb, UserVerb,
 };
-use ringmq_terminal::failure::Failure;
+use ringmq_terminal::failure::CommandError;
 
+use crate::block_on_command;
 use crate::host_check::HostCheck;
-use crate::with_client;
 
 pub use crate::config::{run_set as config_set, run_show as config_show};
 pub use crate::context::run as context;
 
 /// Runs `ringmq doctor`.
-pub fn doctor(check_host: HostCheck, global: &Global) -> Result<(), Failure> {
-    with_client(crate::doctor::run(check_host, global))
+pub fn doctor(check_host: HostCheck, global: &GlobalOptions) -> Result<(), CommandError> {
+    block_on_command(crate::doctor::run(check_host, global))
 }
 
 /// Runs `ringmq bundle`.
-pub fn bundle(args: &Bundle, check_host: HostCheck, global: &Global) -> Result<(), Failure> {
-    with_client(crate::bundle::run(args, check_host, global))
+pub fn bundle(
+    args: &SupportBundleArgs,
+    check_host: HostCheck,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    block_on_command(crate::bundle::run(args, check_host, global))
 }
 
 /// Runs `ringmq top`.
-pub fn top(args: &Top, global: &Global) -> Result<(), Failure> {
-    with_client(crate::top::run(args, global))
+pub fn top(args: &TopArgs, global: &GlobalOptions) -> Result<(), CommandError> {
+    block_on_command(crate::top::run(args, global))
 }
 
 /// Runs `ringmq cluster`.
-pub fn cluster(args: &ClusterVerb, global: &Global) -> Result<(), Failure> {
-    with_client(crate::cluster::run(args, global))
+pub fn cluster(args: &ClusterVerb, global: &GlobalOptions) -> Result<(), CommandError> {
+    block_on_command(crate::cluster::run(args, global))
 }
 
 /// Runs `ringmq topic`.
-pub fn topic(args: &TopicVerb, global: &Global) -> Result<(), Failure> {
-    with_client(crate::topic::run(args, global))
+pub fn topic(args: &TopicVerb, global: &GlobalOptions) -> Result<(), CommandError> {
+    block_on_command(crate::topic::run(args, global))
 }
 
 /// Runs `ringmq message`.
-pub fn message(args: &MessageVerb, global: &Global) -> Result<(), Failure> {
-    with_client(crate::message::run(args, global))
+pub fn message(args: &MessageVerb, global: &GlobalOptions) -> Result<(), CommandError> {
+    block_on_command(crate::message::run(args, global))
 }
 
 /// Runs `ringmq dlq`.
-pub fn dlq(args: &DlqVerb, global: &Global) -> Result<(), Failure> {
-    with_client(crate::dlq::run(args, global))
+pub fn dlq(args: &DlqVerb, global: &GlobalOptions) -> Result<(), CommandError> {
+    block_on_command(crate::dlq::run(args, global))
 }
 
 /// Runs `ringmq timer`.
-pub fn timer(args: &TimerVerb, global: &Global) -> Result<(), Failure> {
-    with_client(crate::timer::run(args, global))
+pub fn timer(args: &TimerVerb, global: &GlobalOptions) -> Result<(), CommandError> {
+    block_on_command(crate::timer::run(args, global))
 }
 
 /// Runs `ringmq tx`.
-pub fn tx(args: &TxVerb, global: &Global) -> Result<(), Failure> {
-    with_client(crate::transaction::run(args, global))
+pub fn tx(args: &TxVerb, global: &GlobalOptions) -> Result<(), CommandError> {
+    block_on_command(crate::transaction::run(args, global))
 }
 
 /// Runs `ringmq trash`.
-pub fn trash(args: &TrashVerb, global: &Global) -> Result<(), Failure> {
-    with_client(crate::trash::run(args, global))
+pub fn trash(args: &TrashVerb, global: &GlobalOptions) -> Result<(), CommandError> {
+    block_on_command(crate::trash::run(args, global))
 }
 
 /// Runs `ringmq group`.
-pub fn group(args: &GroupVerb, global: &Global) -> Result<(), Failure> {
-    with_client(crate::group::run(args, global))
+pub fn group(args: &GroupVerb, global: &GlobalOptions) -> Result<(), CommandError> {
+    block_on_command(crate::group::run(args, global))
 }
 
 /// Runs `ringmq function`.
-pub fn function(args: &FunctionVerb, global: &Global) -> Result<(), Failure> {
-    with_client(crate::function::run(args, global))
+pub fn function(args: &FunctionVerb, global: &GlobalOptions) -> Result<(), CommandError> {
+    block_on_command(crate::function::run(args, global))
 }
 
 /// Runs `ringmq user`.
-pub fn user(args: &UserVerb, global: &Global) -> Result<(), Failure> {
-    with_client(crate::user::run(args, global))
+pub fn user(args: &UserVerb, global: &GlobalOptions) -> Result<(), CommandError> {
+    block_on_command(crate::user::run(args, global))
 }
 
 /// Runs `ringmq acl`.
-pub fn acl(args: &AclVerb, global: &Global) -> Result<(), Failure> {
-    with_client(crate::user::run_acl(args, global))
+pub fn acl(args: &AclVerb, global: &GlobalOptions) -> Result<(), CommandError> {
+    block_on_command(crate::user::run_acl(args, global))
 }

@@ -3,32 +3,32 @@
 use std::time::{Duration, Instant};
 
 use ringmq::{Client, ConsumeFrom, Filter, Received, SeekTo, SimpleConsumer};
-use ringmq_args::values::Place;
-use ringmq_args::{Global, Pop};
+use ringmq_args::values::QueuePositionArg;
+use ringmq_args::{GlobalOptions, GroupPopArgs};
 use ringmq_inspect::record_json::write_json;
-use ringmq_terminal::failure::{Exit, Failure};
-use ringmq_terminal::interrupt::Interrupt;
-use ringmq_terminal::output::{Form, age, count};
+use ringmq_terminal::failure::{CommandError, CommandExit};
+use ringmq_terminal::interrupt::InterruptListener;
+use ringmq_terminal::output::{OutputFormat, age, count};
 
-use super::away::Away;
-use super::consume::{Losses, note_ignored_start};
-use super::{CLOSE_LIMIT, close, connect, stdout};
+use super::consume::{MissedMessageLog, warn_ignored_start};
+use super::offline::OfflineBrokers;
+use super::{CLOSE_TIMEOUT, close_client, connect, stdout};
 
-/// Highest number of messages in one request.
-const AT_ONCE: u64 = 32;
-/// Pause before brokers that had no message are asked again.
-const PAUSE: Duration = Duration::from_millis(50);
-/// How long an interrupt waits for the answer to a request.
-const ANSWER_LIMIT: Duration = Duration::from_secs(1);
-const NOT_RECEIVED: &str = "messages there are not received";
+/// Maximum number of messages in one request.
+const BATCH_MAX: u64 = 32;
+/// Backoff before brokers that had no message are polled again.
+const EMPTY_BACKOFF: Duration = Duration::from_millis(50);
+/// How long the command waits for an outstanding response after an interrupt.
+const INTERRUPT_GRACE_PERIOD: Duration = Duration::from_secs(1);
+const NOT_RECEIVED_WARNING: &str = "messages there are not received";
 
-pub(super) async fn run(args: &Pop, global: &Global) -> Result<(), Failure> {
-    let from = match args.from.unwrap_or(Place::First).seek() {
+pub(super) async fn run(args: &GroupPopArgs, global: &GlobalOptions) -> Result<(), CommandError> {
+    let from = match args.from.unwrap_or(QueuePositionArg::First).to_seek() {
         SeekTo::First => ConsumeFrom::First,
         SeekTo::Last => ConsumeFrom::Last,
         SeekTo::Time(time) => ConsumeFrom::Time(time),
         SeekTo::Offset(_) => {
-            return Err(Failure::usage(
+            return Err(CommandError::usage(
                 "a new group starts at first, last or a time, not at an offset",
                 format!(
                     "run `ringmq group reset {} --topic {} --to OFFSET` first",
@@ -43,31 +43,39 @@ pub(super) async fn run(args: &Pop, global: &Global) -> Result<(), Failure> {
     };
     let client = connect(global).await?;
     if args.from.is_some() {
-        note_ignored_start(&client.admin(), &args.group, &args.topic).await;
+        warn_ignored_start(&client.admin(), &args.group, &args.topic).await;
     }
-    let losses = Losses::default();
-    let noted = losses.clone();
+    let missed_log = MissedMessageLog::default();
+    let callback_log = missed_log.clone();
     let consumer = client
         .simple_consumer(args.group.as_str())
         .subscribe(args.topic.as_str(), filter)
         .invisible_for(args.invisible)
         .keep_unwanted(args.keep_unwanted)
         .from(from)
-        .on_missed(move |missed| noted.add(missed))
+        .on_missed(move |missed| callback_log.add(missed))
         .build()
         .await?;
     let offline = warn_of_offline(&client, &args.topic, &[]).await.unwrap_or_default();
-    let mut interrupt = Interrupt::listen()?;
+    let mut interrupt = InterruptListener::listen()?;
     let mut unacknowledged = Vec::new();
-    let popped =
-        pop(&client, &consumer, args, global, &offline, &mut interrupt, &mut unacknowledged).await;
+    let popped = pop_and_print(
+        &client,
+        &consumer,
+        args,
+        global,
+        &offline,
+        &mut interrupt,
+        &mut unacknowledged,
+    )
+    .await;
     if !global.quiet {
-        say_what_follows(&unacknowledged, args, &client).await;
+        report_unacknowledged(&unacknowledged, args, &client).await;
     }
-    let closed = close(&client, CLOSE_LIMIT, Ok(())).await;
-    match (popped, losses.end()) {
+    let closed = close_client(&client, CLOSE_TIMEOUT, Ok(())).await;
+    match (popped, missed_log.finish()) {
         (Err(failure), Err(lost)) => {
-            lost.show(global.quiet);
+            lost.print(global.quiet);
             Err(failure)
         }
         (popped, complete) => popped.and(complete).and(closed),
@@ -75,29 +83,30 @@ pub(super) async fn run(args: &Pop, global: &Global) -> Result<(), Failure> {
 }
 
 /// Prints messages. `unacknowledged` gets the delivery attempts of those that it did not acknowledge.
-async fn pop(
+async fn pop_and_print(
     client: &Client,
     consumer: &SimpleConsumer,
-    args: &Pop,
-    global: &Global,
+    args: &GroupPopArgs,
+    global: &GlobalOptions,
     offline: &[String],
-    interrupt: &mut Interrupt,
+    interrupt: &mut InterruptListener,
     unacknowledged: &mut Vec<u32>,
-) -> Result<(), Failure> {
-    let (deadline, mut printed) = (Instant::now() + args.wait, 0u64);
+) -> Result<(), CommandError> {
+    let deadline = Instant::now() + args.wait;
+    let mut printed = 0u64;
     let mut is_interrupted = false;
     while printed < args.count && !is_interrupted {
-        // `--wait` counts for the first message only.
+        // `--wait` applies to the first message only.
         let may_wait = printed == 0 && Instant::now() < deadline;
         let receiving = receive(consumer, args.count - printed, may_wait);
         tokio::pin!(receiving);
         let received = tokio::select! {
             received = &mut receiving => received,
-            // Messages that a broker is just handing out have used up an attempt too, so they are
+            // Messages in the outstanding response have used up an attempt too, so they are
             // printed.
             () = interrupt.wait() => {
                 is_interrupted = true;
-                tokio::time::timeout(ANSWER_LIMIT, receiving).await.unwrap_or(Ok(Vec::new()))
+                tokio::time::timeout(INTERRUPT_GRACE_PERIOD, receiving).await.unwrap_or(Ok(Vec::new()))
             }
         };
         let received = match received {
@@ -111,15 +120,15 @@ async fn pop(
                 break;
             }
             tokio::select! {
-                () = tokio::time::sleep(PAUSE) => continue,
+                () = tokio::time::sleep(EMPTY_BACKOFF) => continue,
                 () = interrupt.wait() => break,
             }
         }
         printed += received.len() as u64;
-        stdout::write(text_of(&received, args, global.output)).await?;
+        stdout::write(format_messages(&received, args, global.output)).await?;
         if args.ack {
-            // Not before the reader of a pipe took them.
-            stdout::taken().await?;
+            // Acknowledges only after the reader of a pipe has read the messages.
+            stdout::wait_until_drained().await?;
             let acknowledged = consumer.ack_batch(received).await;
             acknowledged.into_iter().collect::<Result<(), _>>()?;
         } else {
@@ -134,20 +143,20 @@ async fn pop(
     Ok(())
 }
 
-/// Asks the shards. Waits for slow ones if no further round follows an empty result.
+/// Pops from the shards. Waits for slow ones if no further round follows an empty result.
 async fn receive(
     consumer: &SimpleConsumer,
-    wanted: u64,
-    asks_again: bool,
+    remaining: u64,
+    will_retry: bool,
 ) -> ringmq::Result<Vec<Received>> {
-    // A `receive` that waits asks all shards at once and may get more messages than wanted, which
-    // would use up attempts of messages that nobody saw. Without a wait, it asks them one after the
-    // other, for no more than is wanted.
-    let most = wanted.min(AT_ONCE) as usize;
-    if asks_again {
-        consumer.receive(most, Duration::ZERO).await
+    // A `receive` that waits polls all shards at once and may get more messages than wanted, which
+    // would use up attempts of messages that nobody saw. Without a wait, it polls them one after
+    // the other, for no more than is wanted.
+    let max = remaining.min(BATCH_MAX) as usize;
+    if will_retry {
+        consumer.receive(max, Duration::ZERO).await
     } else {
-        ringmq::gateway::drain(consumer, most).await
+        ringmq::gateway::drain(consumer, max).await
     }
 }
 
@@ -155,15 +164,15 @@ async fn receive(
 async fn is_finished(
     client: &Client,
     consumer: &SimpleConsumer,
-    args: &Pop,
-    global: &Global,
+    args: &GroupPopArgs,
+    global: &GlobalOptions,
     offline: &[String],
-) -> Result<bool, Failure> {
+) -> Result<bool, CommandError> {
     let mut silent = ringmq::gateway::silent_brokers(consumer);
     if !silent.is_empty()
-        && let Ok(away) = Away::with(&args.topic, &client.admin()).await
+        && let Ok(offline_brokers) = OfflineBrokers::with_topic(&args.topic, &client.admin()).await
     {
-        silent.retain(|broker| !away.names().iter().any(|name| **name == **broker));
+        silent.retain(|broker| !offline_brokers.names().iter().any(|name| **name == **broker));
     }
     if silent.is_empty() {
         let group = client.admin().describe_group(&args.group).await;
@@ -172,13 +181,13 @@ async fn is_finished(
         }
     }
     if let Err(failure) = warn_of_offline(client, &args.topic, offline).await
-        && failure.exit == Exit::Unreachable
+        && failure.exit == CommandExit::Unreachable
     {
         return Err(failure);
     }
     for broker in silent {
         eprintln!(
-            "broker {broker} did not respond within {} (--timeout): {NOT_RECEIVED}; \
+            "broker {broker} did not respond within {} (--timeout): {NOT_RECEIVED_WARNING}; \
              `ringmq cluster status` shows the brokers",
             age(global.timeout)
         );
@@ -191,16 +200,16 @@ async fn warn_of_offline(
     client: &Client,
     topic: &str,
     known: &[String],
-) -> Result<Vec<String>, Failure> {
-    let away = Away::with(topic, &client.admin()).await?;
-    if away.names() != known {
-        away.warn(NOT_RECEIVED);
+) -> Result<Vec<String>, CommandError> {
+    let offline_brokers = OfflineBrokers::with_topic(topic, &client.admin()).await?;
+    if offline_brokers.names() != known {
+        offline_brokers.warn(NOT_RECEIVED_WARNING);
     }
-    Ok(away.names().to_vec())
+    Ok(offline_brokers.names().to_vec())
 }
 
-/// Says what will become of messages that were not acknowledged, by their delivery attempts.
-async fn say_what_follows(attempts: &[u32], args: &Pop, client: &Client) {
+/// Reports what will happen to messages that were not acknowledged, by their delivery attempts.
+async fn report_unacknowledged(attempts: &[u32], args: &GroupPopArgs, client: &Client) {
     if attempts.is_empty() {
         return;
     }
@@ -215,9 +224,9 @@ async fn say_what_follows(attempts: &[u32], args: &Pop, client: &Client) {
     };
     let attempts_max = u32::from(group.settings.max_attempts);
     let last = attempts.iter().filter(|attempt| **attempt >= attempts_max).count() as u64;
-    let again = attempts.len() as u64 - last;
-    if again > 0 {
-        let messages = count(again, "message");
+    let redelivered = attempts.len() as u64 - last;
+    if redelivered > 0 {
+        let messages = count(redelivered, "message");
         eprintln!(
             "not acknowledged (--ack does that): {messages} will be redelivered after {time}"
         );
@@ -231,12 +240,14 @@ async fn say_what_follows(attempts: &[u32], args: &Pop, client: &Client) {
     }
 }
 
-fn text_of(received: &[Received], args: &Pop, form: Form) -> Vec<u8> {
+fn format_messages(received: &[Received], args: &GroupPopArgs, format: OutputFormat) -> Vec<u8> {
     let mut text = Vec::new();
     for message in received {
-        match form {
-            Form::Json => write_json(message.record(), &mut text),
-            Form::Table | Form::Wide => args.format.write(message.record(), &mut text),
+        match format {
+            OutputFormat::Json => write_json(message.record(), &mut text),
+            OutputFormat::Table | OutputFormat::Wide => {
+                args.format.write(message.record(), &mut text)
+            }
         }
     }
     text

@@ -3,12 +3,12 @@
 use std::time::Instant;
 
 use ringmq::{Message, Reply};
-use ringmq_args::{Global, Request};
-use ringmq_terminal::failure::Failure;
-use ringmq_terminal::output::{self, Form};
+use ringmq_args::{GlobalOptions, TopicRequestArgs};
+use ringmq_terminal::failure::CommandError;
+use ringmq_terminal::output::{self, OutputFormat};
 use serde::Serialize;
 
-use super::{CLOSE_LIMIT, close, connect};
+use super::{CLOSE_TIMEOUT, close_client, connect};
 
 #[derive(Serialize)]
 struct JsonReply<'a> {
@@ -23,10 +23,13 @@ struct JsonReply<'a> {
     body_hex: Option<String>,
 }
 
-pub(super) async fn run(args: &Request, global: &Global) -> Result<(), Failure> {
+pub(super) async fn run(
+    args: &TopicRequestArgs,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
     let client = connect(global).await?;
     let producer = client.producer("ringmq-cli").timeout(global.timeout).build().await?;
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let message = Message::new(args.topic.as_str(), args.body.clone());
     let message = message.tag(args.tag.as_deref().unwrap_or_default());
     let message = args
@@ -34,11 +37,11 @@ pub(super) async fn run(args: &Request, global: &Global) -> Result<(), Failure> 
         .iter()
         .fold(message, |message, (key, value)| message.property(key.as_str(), value.as_str()));
     let replied = producer.request(message, global.timeout).await;
-    let elapsed_ms = output::milliseconds(begun.elapsed());
+    let elapsed_ms = output::milliseconds(started_at.elapsed());
     let reply = replied.map_err(|error| {
         // The request is stored, so the cluster works.
         let is_stored = error.receipt().is_some();
-        let mut failure = Failure::from(error);
+        let mut failure = CommandError::from(error);
         if is_stored {
             failure.advice = format!(
                 "does a consumer reply? `ringmq topic consume {} --follow --reply TEXT` does; \
@@ -48,13 +51,18 @@ pub(super) async fn run(args: &Request, global: &Global) -> Result<(), Failure> 
         }
         failure
     });
-    let printed = reply.and_then(|reply| print(&reply, &args.topic, elapsed_ms, global));
-    close(&client, CLOSE_LIMIT, printed).await
+    let printed = reply.and_then(|reply| print_reply(&reply, &args.topic, elapsed_ms, global));
+    close_client(&client, CLOSE_TIMEOUT, printed).await
 }
 
-fn print(reply: &Reply, topic: &str, elapsed_ms: u64, global: &Global) -> Result<(), Failure> {
+fn print_reply(
+    reply: &Reply,
+    topic: &str,
+    elapsed_ms: u64,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
     let body = std::str::from_utf8(reply.body()).ok();
-    if global.output == Form::Json {
+    if global.output == OutputFormat::Json {
         let hex = || reply.body().iter().map(|byte| format!("{byte:02x}")).collect();
         let reply = JsonReply {
             topic,

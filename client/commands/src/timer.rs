@@ -1,17 +1,17 @@
 //! `timer`: lists and recalls delayed messages.
 
 use ringmq::PendingMessage;
-use ringmq_args::values::utc;
-use ringmq_args::{Global, Pending, Recall, TimerVerb};
-use ringmq_terminal::failure::{Exit, Failure};
-use ringmq_terminal::output::{self, Column, Form, bytes, count, epoch_ms};
+use ringmq_args::values::format_utc;
+use ringmq_args::{GlobalOptions, TimerListArgs, TimerRecallArgs, TimerVerb};
+use ringmq_terminal::failure::{CommandError, CommandExit};
+use ringmq_terminal::output::{self, ListColumn, OutputFormat, bytes, count, epoch_ms};
 use serde::Serialize;
 
-use super::admin;
-use super::away::{self, Away};
+use super::connect_admin;
+use super::offline::{self, OfflineBrokers};
 
 #[derive(Serialize)]
-struct Row {
+struct DelayedMessageRow {
     due_ms: u64,
     topic: String,
     broker: String,
@@ -22,57 +22,59 @@ struct Row {
     handle: String,
 }
 
-const COLUMNS: &[Column<Row>] = &[
-    Column::text("DUE AT", |row: &Row| utc(row.due_ms as i64)),
-    Column::text("TOPIC", |row: &Row| row.topic.clone()),
-    Column::text("BROKER", |row: &Row| row.broker.clone()).wide(),
-    Column::number("QUEUE", |row: &Row| row.queue.to_string()).wide(),
-    Column::text("MESSAGE ID", |row: &Row| row.message_id.clone()).wide(),
-    Column::text("STORED AT", |row: &Row| utc(row.stored_ms as i64)).wide(),
-    Column::number("BYTES", |row: &Row| bytes(row.stored_bytes as u64)),
-    Column::text("HANDLE", |row: &Row| row.handle.clone()),
+const COLUMNS: &[ListColumn<DelayedMessageRow>] = &[
+    ListColumn::text("DUE AT", |row: &DelayedMessageRow| format_utc(row.due_ms as i64)),
+    ListColumn::text("TOPIC", |row: &DelayedMessageRow| row.topic.clone()),
+    ListColumn::text("BROKER", |row: &DelayedMessageRow| row.broker.clone()).wide(),
+    ListColumn::number("QUEUE", |row: &DelayedMessageRow| row.queue.to_string()).wide(),
+    ListColumn::text("MESSAGE ID", |row: &DelayedMessageRow| row.message_id.clone()).wide(),
+    ListColumn::text("STORED AT", |row: &DelayedMessageRow| format_utc(row.stored_ms as i64))
+        .wide(),
+    ListColumn::number("BYTES", |row: &DelayedMessageRow| bytes(row.stored_bytes as u64)),
+    ListColumn::text("HANDLE", |row: &DelayedMessageRow| row.handle.clone()),
 ];
 
 #[derive(Serialize)]
-struct Recalled {
+struct RecallSummary {
     recalled: usize,
 }
 
-pub(super) async fn run(verb: &TimerVerb, global: &Global) -> Result<(), Failure> {
+pub(super) async fn run(verb: &TimerVerb, global: &GlobalOptions) -> Result<(), CommandError> {
     match verb {
         TimerVerb::Ls(args) => list(args, global).await,
         TimerVerb::Recall(args) => recall(args, global).await,
     }
 }
 
-async fn list(args: &Pending, global: &Global) -> Result<(), Failure> {
-    let admin = admin(global).await?;
-    let (topic, most) = (args.topic.as_deref(), args.max as usize);
-    let asking = async || admin.pending_messages(topic, most).await;
-    let found = away::ask(&admin, global, asking).await?;
+async fn list(args: &TimerListArgs, global: &GlobalOptions) -> Result<(), CommandError> {
+    let admin = connect_admin(global).await?;
+    let topic = args.topic.as_deref();
+    let max = args.max as usize;
+    let request = async || admin.pending_messages(topic, max).await;
+    let found = offline::query_brokers(&admin, global, request).await?;
     if found.unreadable > 0 {
         eprintln!("{} could not be read", count(found.unreadable, "delayed message"));
     }
-    let rows: Vec<Row> = found.messages.iter().map(row).collect();
-    let away = match topic {
-        Some(topic) => Away::with(topic, &admin).await?,
-        None => Away::anywhere(&admin).await?,
+    let rows: Vec<DelayedMessageRow> = found.messages.iter().map(delayed_message_row).collect();
+    let offline = match topic {
+        Some(topic) => OfflineBrokers::with_topic(topic, &admin).await?,
+        None => OfflineBrokers::in_cluster(&admin).await?,
     };
-    if global.output == Form::Json {
-        output::json_beside("timers", &rows, away.names(), None)?;
+    if global.output == OutputFormat::Json {
+        output::json_with_offline("timers", &rows, offline.names(), None)?;
     } else {
         output::list(global.output, "timers", &rows, COLUMNS)?;
     }
-    away.warn("delayed messages there are not shown");
-    if !global.quiet && global.output != Form::Json {
+    offline.warn("delayed messages there are not shown");
+    if !global.quiet && global.output != OutputFormat::Json {
         eprintln!("{} of {}", rows.len(), count(found.total, "pending message"));
     }
     Ok(())
 }
 
-fn row(message: &PendingMessage) -> Row {
+fn delayed_message_row(message: &PendingMessage) -> DelayedMessageRow {
     let handle = &message.handle;
-    Row {
+    DelayedMessageRow {
         due_ms: epoch_ms(handle.deliver_at()),
         topic: handle.queue().topic.to_string(),
         broker: handle.queue().broker.to_string(),
@@ -84,20 +86,20 @@ fn row(message: &PendingMessage) -> Row {
     }
 }
 
-async fn recall(args: &Recall, global: &Global) -> Result<(), Failure> {
-    let admin = admin(global).await?;
+async fn recall(args: &TimerRecallArgs, global: &GlobalOptions) -> Result<(), CommandError> {
+    let admin = connect_admin(global).await?;
     for handle in &args.handles {
         admin.recall(handle).await.map_err(|error| {
-            let mut failure = Failure::from(error);
-            if failure.exit == Exit::NotFound {
+            let mut failure = CommandError::from(error);
+            if failure.exit == CommandExit::NotFound {
                 failure.advice = "`ringmq timer ls` lists the pending messages".to_owned();
             }
             failure
         })?;
     }
     let recalled = args.handles.len();
-    if global.output == Form::Json {
-        return output::json("recalled", &Recalled { recalled });
+    if global.output == OutputFormat::Json {
+        return output::json("recalled", &RecallSummary { recalled });
     }
     if !global.quiet {
         eprintln!("recalled {}", count(recalled as u64, "message"));

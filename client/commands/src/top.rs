@@ -1,6 +1,7 @@
 //! `top`: topics, groups and shards by load.
 //!
-//! Rates follow from two looks at counters, so the first table comes after the first pause.
+//! Rates are computed from two snapshots of counters, so the first table appears after one
+//! interval.
 
 mod layout;
 mod screen;
@@ -11,27 +12,27 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt as _};
 use ringmq::{Admin, ErrorKind, GroupLag, LagBounds};
-use ringmq_args::{Global, Top};
-use ringmq_terminal::failure::Failure;
-use ringmq_terminal::interrupt::Interrupt;
-use ringmq_terminal::output::{self, Column, Form, age_or_dash, bytes, milliseconds};
+use ringmq_args::{GlobalOptions, TopArgs};
+use ringmq_terminal::failure::CommandError;
+use ringmq_terminal::interrupt::InterruptListener;
+use ringmq_terminal::output::{self, ListColumn, OutputFormat, age_or_dash, bytes, milliseconds};
 use serde::Serialize;
 
-use super::admin;
-use super::away::Away;
-use super::doctor::{Known, reports};
-use screen::{Event, Screen};
+use super::connect_admin;
+use super::doctor::{ReportedBroker, fetch_reports};
+use super::offline::OfflineBrokers;
+use screen::{AlternateScreen, TerminalEvent};
 
-/// Number of topics and groups that are asked about at a time.
-const AT_ONCE: usize = 16;
-/// Most topics of one look, if they have to be asked about one by one.
+/// Number of topics and groups that are queried at a time.
+const CONCURRENT_QUERIES: usize = 16;
+/// Maximum number of topics in a snapshot, if they must be queried one by one.
 const TOPICS_MAX: usize = 500;
-/// Most groups of one look: those with the most messages left.
+/// Maximum number of groups in a snapshot: those with the largest lag.
 const GROUPS_MAX: usize = 32;
 
-/// Counters that only grow, unless a broker starts again.
+/// Counters that only grow, unless a broker restarts.
 #[derive(Debug, Clone, Copy, Default)]
-struct Counters {
+struct ShardTrafficCounters {
     messages_in: u64,
     messages_out: u64,
     bytes_in: u64,
@@ -39,18 +40,19 @@ struct Counters {
 }
 
 #[derive(Debug, Clone, Serialize)]
-struct TopicRow {
+struct TopicLoadRow {
     topic: String,
     messages_in_per_s: f64,
     messages: u64,
     bytes: u64,
-    /// Messages that were ever stored, by broker, so that one that returns is not taken for load.
+    /// Messages ever stored, by broker, so that a broker that comes back online does not appear as
+    /// load.
     #[serde(skip)]
     ends: BTreeMap<String, u64>,
 }
 
 #[derive(Debug, Clone, Serialize)]
-struct GroupRow {
+struct GroupLoadRow {
     group: String,
     consumed_per_s: f64,
     lag_messages: u64,
@@ -61,7 +63,7 @@ struct GroupRow {
 }
 
 #[derive(Debug, Clone, Serialize)]
-struct ShardRow {
+struct ShardLoadRow {
     broker: String,
     shard: u16,
     messages_in_per_s: f64,
@@ -69,121 +71,131 @@ struct ShardRow {
     bytes_in_per_s: f64,
     bytes_out_per_s: f64,
     #[serde(skip)]
-    counters: Counters,
+    counters: ShardTrafficCounters,
 }
 
-/// One look.
+/// The load of topics, groups and shards at one refresh.
 #[derive(Debug, Clone, Serialize)]
-struct Look {
+struct LoadSnapshot {
     seconds: f64,
-    topics: Vec<TopicRow>,
-    groups: Vec<GroupRow>,
-    shards: Vec<ShardRow>,
+    topics: Vec<TopicLoadRow>,
+    groups: Vec<GroupLoadRow>,
+    shards: Vec<ShardLoadRow>,
     /// Masters that are offline or gave no report.
     #[serde(skip)]
     missing: Vec<String>,
-    /// Why the first connected one of them gave no data.
+    /// The error of the first connected master that gave no report.
     #[serde(skip)]
     why_missing: Option<String>,
     #[serde(skip)]
     at: Instant,
 }
 
-const TOPICS: &[Column<TopicRow>] = &[
-    Column::text("TOPIC", |row: &TopicRow| row.topic.clone()),
-    Column::number("IN/S", |row: &TopicRow| rate(row.messages_in_per_s)),
-    Column::number("MESSAGES", |row: &TopicRow| row.messages.to_string()),
-    Column::number("SIZE", |row: &TopicRow| bytes(row.bytes)),
+const TOPIC_COLUMNS: &[ListColumn<TopicLoadRow>] = &[
+    ListColumn::text("TOPIC", |row: &TopicLoadRow| row.topic.clone()),
+    ListColumn::number("IN/S", |row: &TopicLoadRow| format_rate(row.messages_in_per_s)),
+    ListColumn::number("MESSAGES", |row: &TopicLoadRow| row.messages.to_string()),
+    ListColumn::number("SIZE", |row: &TopicLoadRow| bytes(row.bytes)),
 ];
 
-const GROUPS: &[Column<GroupRow>] = &[
-    Column::text("GROUP", |row: &GroupRow| row.group.clone()),
-    Column::number("CONSUMED/S", |row: &GroupRow| rate(row.consumed_per_s)),
-    Column::number("LAG", |row: &GroupRow| row.lag_messages.to_string()),
-    Column::number("IN FLIGHT", |row: &GroupRow| row.in_flight.to_string()),
-    Column::number("OLDEST", |row: &GroupRow| {
+const GROUP_COLUMNS: &[ListColumn<GroupLoadRow>] = &[
+    ListColumn::text("GROUP", |row: &GroupLoadRow| row.group.clone()),
+    ListColumn::number("CONSUMED/S", |row: &GroupLoadRow| format_rate(row.consumed_per_s)),
+    ListColumn::number("LAG", |row: &GroupLoadRow| row.lag_messages.to_string()),
+    ListColumn::number("IN FLIGHT", |row: &GroupLoadRow| row.in_flight.to_string()),
+    ListColumn::number("OLDEST", |row: &GroupLoadRow| {
         age_or_dash(row.oldest_ms.map(Duration::from_millis))
     }),
 ];
 
-const SHARDS: &[Column<ShardRow>] = &[
-    Column::text("SHARD", |row: &ShardRow| format!("{}/{}", row.broker, row.shard)),
-    Column::number("IN/S", |row: &ShardRow| rate(row.messages_in_per_s)),
-    Column::number("OUT/S", |row: &ShardRow| rate(row.messages_out_per_s)),
-    Column::number("BYTES IN/S", |row: &ShardRow| bytes(row.bytes_in_per_s as u64)),
-    Column::number("BYTES OUT/S", |row: &ShardRow| bytes(row.bytes_out_per_s as u64)),
+const SHARD_COLUMNS: &[ListColumn<ShardLoadRow>] = &[
+    ListColumn::text("SHARD", |row: &ShardLoadRow| format!("{}/{}", row.broker, row.shard)),
+    ListColumn::number("IN/S", |row: &ShardLoadRow| format_rate(row.messages_in_per_s)),
+    ListColumn::number("OUT/S", |row: &ShardLoadRow| format_rate(row.messages_out_per_s)),
+    ListColumn::number("BYTES IN/S", |row: &ShardLoadRow| bytes(row.bytes_in_per_s as u64)),
+    ListColumn::number("BYTES OUT/S", |row: &ShardLoadRow| bytes(row.bytes_out_per_s as u64)),
 ];
 
-fn rate(rate: f64) -> String {
+fn format_rate(rate: f64) -> String {
     if rate > 0.0 && rate < 10.0 { format!("{rate:.1}") } else { format!("{rate:.0}") }
 }
 
-pub(super) async fn run(args: &Top, global: &Global) -> Result<(), Failure> {
-    let (admin, mut interrupt) = (admin(global).await?, Interrupt::listen()?);
-    let is_live = !args.once && global.output != Form::Json;
-    let mut screen = if is_live { Screen::open()? } else { None };
-    let mut before: Option<Look> = None;
-    let mut shown: Option<Look> = None;
+pub(super) async fn run(args: &TopArgs, global: &GlobalOptions) -> Result<(), CommandError> {
+    let admin = connect_admin(global).await?;
+    let mut interrupt = InterruptListener::listen()?;
+    let is_live = !args.once && global.output != OutputFormat::Json;
+    let mut screen = if is_live { AlternateScreen::open()? } else { None };
+    let mut before: Option<LoadSnapshot> = None;
+    let mut shown: Option<LoadSnapshot> = None;
     loop {
-        let pause = if before.is_some() { args.every } else { Duration::ZERO };
-        let looking = async {
-            tokio::time::sleep(pause).await;
-            look(&admin).await
+        let delay = if before.is_some() { args.every } else { Duration::ZERO };
+        let sampling = async {
+            tokio::time::sleep(delay).await;
+            take_snapshot(&admin).await
         };
-        tokio::pin!(looking);
-        // Keys work while a slow broker is asked, too.
+        tokio::pin!(sampling);
+        // Keys are handled even while a slow broker is queried.
         let mut now = loop {
             if let Some(screen) = &screen {
-                screen.draw(&layout::lines(shown.as_ref(), args, global.output, screen.size()))?;
+                screen.draw(&layout::render_lines(
+                    shown.as_ref(),
+                    args,
+                    global.output,
+                    screen.size(),
+                ))?;
             }
             tokio::select! {
-                now = &mut looking => break now?,
+                now = &mut sampling => break now?,
                 () = interrupt.wait() => return Ok(()),
-                event = Screen::event(&mut screen) => if event == Event::Quit { return Ok(()) },
+                event = AlternateScreen::next_event(&mut screen) => if event == TerminalEvent::Quit { return Ok(()) },
             }
         };
         let Some(then) = before.replace(now.clone()) else { continue };
-        now.compare(&then);
+        now.compute_rates(&then);
         if screen.is_some() {
-            now.sort(usize::MAX);
+            now.keep_busiest(usize::MAX);
             shown = Some(now);
             continue;
         }
-        now.sort(args.rows);
-        print(&now, args.once, global.output)?;
+        now.keep_busiest(args.rows);
+        print_snapshot(&now, args.once, global.output)?;
         if args.once {
             return Ok(());
         }
     }
 }
 
-fn print(look: &Look, once: bool, form: Form) -> Result<(), Failure> {
-    if !look.missing.is_empty() {
-        eprintln!("{}: load and lag there are not counted", look.missing_text());
-        look.why_missing.iter().for_each(|why| eprintln!("{why}"));
+fn print_snapshot(
+    snapshot: &LoadSnapshot,
+    once: bool,
+    form: OutputFormat,
+) -> Result<(), CommandError> {
+    if !snapshot.missing.is_empty() {
+        eprintln!("{}: load and lag there are not counted", snapshot.missing_text());
+        snapshot.why_missing.iter().for_each(|reason| eprintln!("{reason}"));
     }
-    if form == Form::Json {
-        return output::json_beside("top", look, &look.missing, None);
+    if form == OutputFormat::Json {
+        return output::json_with_offline("top", snapshot, &snapshot.missing, None);
     }
     let parts = [
-        output::table(form, &look.topics, TOPICS),
-        output::table(form, &look.groups, GROUPS),
-        output::table(form, &look.shards, SHARDS),
+        output::table(form, &snapshot.topics, TOPIC_COLUMNS),
+        output::table(form, &snapshot.groups, GROUP_COLUMNS),
+        output::table(form, &snapshot.shards, SHARD_COLUMNS),
     ];
     output::print(&format!("{}{}", parts.join("\n"), if once { "" } else { "\n" }))
 }
 
-impl Look {
+impl LoadSnapshot {
     fn missing_text(&self) -> String {
         format!("no data from {}", self.missing.join(", "))
     }
 
-    /// Sets the rates.
-    fn compare(&mut self, before: &Look) {
+    /// Computes the rates from the difference to an earlier snapshot.
+    fn compute_rates(&mut self, before: &LoadSnapshot) {
         self.seconds = self.at.duration_since(before.at).as_secs_f64().max(1e-3);
-        // A broker that started again counts from 0.
+        // A broker that restarted counts from 0.
         let per_s = |now: u64, then: u64| now.saturating_sub(then) as f64 / self.seconds;
-        let topics: HashMap<&str, &TopicRow> =
+        let topics: HashMap<&str, &TopicLoadRow> =
             before.topics.iter().map(|then| (then.topic.as_str(), then)).collect();
         for row in &mut self.topics {
             if let Some(then) = topics.get(row.topic.as_str()) {
@@ -201,9 +213,11 @@ impl Look {
             }
         }
         for row in &mut self.shards {
-            let is_it = |then: &&ShardRow| (&then.broker, then.shard) == (&row.broker, row.shard);
-            if let Some(then) = before.shards.iter().find(is_it) {
-                let (now, then) = (row.counters, then.counters);
+            let is_same_shard =
+                |then: &&ShardLoadRow| (&then.broker, then.shard) == (&row.broker, row.shard);
+            if let Some(then) = before.shards.iter().find(is_same_shard) {
+                let now = row.counters;
+                let then = then.counters;
                 row.messages_in_per_s = per_s(now.messages_in, then.messages_in);
                 row.messages_out_per_s = per_s(now.messages_out, then.messages_out);
                 row.bytes_in_per_s = per_s(now.bytes_in, then.bytes_in);
@@ -213,8 +227,8 @@ impl Look {
     }
 
     /// Keeps this many rows of each kind, the busiest first.
-    fn sort(&mut self, rows: usize) {
-        let busy = |row: &ShardRow| row.messages_in_per_s + row.messages_out_per_s;
+    fn keep_busiest(&mut self, rows: usize) {
+        let busy = |row: &ShardLoadRow| row.messages_in_per_s + row.messages_out_per_s;
         self.topics.sort_by(|a, b| {
             b.messages_in_per_s.total_cmp(&a.messages_in_per_s).then(b.messages.cmp(&a.messages))
         });
@@ -229,59 +243,69 @@ impl Look {
     }
 }
 
-async fn look(admin: &Admin) -> Result<Look, Failure> {
-    let known = reports(admin).await?;
+async fn take_snapshot(admin: &Admin) -> Result<LoadSnapshot, CommandError> {
+    let brokers = fetch_reports(admin).await?;
     let at = Instant::now();
-    let shards = known.iter().flat_map(shards).collect();
-    let (topics, groups) = tokio::join!(topics(admin, &known), groups(admin, &known));
-    let mut missing = Away::anywhere(admin).await?.names().to_vec();
-    let silent = known.iter().filter(|it| it.status.broker_id == 0 && it.report.is_err());
+    let shards = brokers.iter().flat_map(shard_rows).collect();
+    let (topics, groups) = tokio::join!(topic_rows(admin, &brokers), group_rows(admin, &brokers));
+    let mut missing = OfflineBrokers::in_cluster(admin).await?.names().to_vec();
+    let silent = brokers.iter().filter(|it| it.status.broker_id == 0 && it.report.is_err());
     let why_missing = silent.clone().find_map(|it| it.report.as_ref().err().cloned());
     missing.extend(silent.map(|it| it.status.broker.clone()));
     missing.sort();
     missing.dedup();
-    Ok(Look { seconds: 0.0, topics: topics?, groups, shards, missing, why_missing, at })
+    Ok(LoadSnapshot { seconds: 0.0, topics: topics?, groups, shards, missing, why_missing, at })
 }
 
-fn shards(broker: &Known) -> Vec<ShardRow> {
-    let of = |name: &str, shard: u16| {
+fn shard_rows(broker: &ReportedBroker) -> Vec<ShardLoadRow> {
+    let counter = |name: &str, shard: u16| {
         let shard = shard.to_string();
-        let mut samples = broker.figures.all(name);
+        let mut samples = broker.metrics.all(name);
         samples.find(|sample| sample.label("shard") == shard).map_or(0, |found| found.value as u64)
     };
     let is_master = broker.status.broker_id == 0;
     let numbers = (0..broker.status.shards).filter(|_| is_master);
-    let row = |shard| ShardRow {
+    let row = |shard| ShardLoadRow {
         broker: broker.status.broker.clone(),
         shard,
         messages_in_per_s: 0.0,
         messages_out_per_s: 0.0,
         bytes_in_per_s: 0.0,
         bytes_out_per_s: 0.0,
-        counters: Counters {
-            messages_in: of("rocketmq_messages_in_total", shard),
-            messages_out: of("rocketmq_messages_out_total", shard),
-            bytes_in: of("rocketmq_throughput_in_total", shard),
-            bytes_out: of("rocketmq_throughput_out_total", shard),
+        counters: ShardTrafficCounters {
+            messages_in: counter("rocketmq_messages_in_total", shard),
+            messages_out: counter("rocketmq_messages_out_total", shard),
+            bytes_in: counter("rocketmq_throughput_in_total", shard),
+            bytes_out: counter("rocketmq_throughput_out_total", shard),
         },
     };
     numbers.map(row).collect()
 }
 
-async fn topics(admin: &Admin, known: &[Known]) -> Result<Vec<TopicRow>, Failure> {
+async fn topic_rows(
+    admin: &Admin,
+    brokers: &[ReportedBroker],
+) -> Result<Vec<TopicLoadRow>, CommandError> {
     let mut rows = BTreeMap::new();
-    let masters = known.iter().filter(|broker| broker.status.broker_id == 0);
+    let masters = brokers.iter().filter(|broker| broker.status.broker_id == 0);
     for listed in join_all(masters.map(|master| admin.topic_figures(&master.status))).await {
         match listed {
             Ok(topics) => {
-                for on in topics {
-                    add(&mut rows, &on.topic, &on.broker, on.messages, on.bytes, on.stored);
+                for stats in topics {
+                    add_topic_stats(
+                        &mut rows,
+                        &stats.topic,
+                        &stats.broker,
+                        stats.messages,
+                        stats.bytes,
+                        stats.stored,
+                    );
                 }
             }
             Err(error) if matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::Denied) => {
                 return topics_one_by_one(admin).await;
             }
-            // The live view outlasts a broker that does not respond.
+            // The live view continues if a broker does not respond.
             Err(error) => tracing::info!(%error, "the topics of a broker are not shown"),
         }
     }
@@ -289,28 +313,35 @@ async fn topics(admin: &Admin, known: &[Known]) -> Result<Vec<TopicRow>, Failure
 }
 
 /// For brokers of 0.1.0, and for users who may not list what a broker stores.
-async fn topics_one_by_one(admin: &Admin) -> Result<Vec<TopicRow>, Failure> {
+async fn topics_one_by_one(admin: &Admin) -> Result<Vec<TopicLoadRow>, CommandError> {
     let topics = admin.topics("").await?.into_iter().take(TOPICS_MAX);
-    // A topic may be deleted meanwhile, or its broker may not answer.
-    let asking = topics.map(async |topic| admin.topic_stats(&topic).await.unwrap_or_default());
-    let answers: Vec<_> = stream::iter(asking).buffered(AT_ONCE).collect().await;
+    // A topic may be deleted meanwhile, or its broker may not respond.
+    let queries = topics.map(async |topic| admin.topic_stats(&topic).await.unwrap_or_default());
+    let responses: Vec<_> = stream::iter(queries).buffered(CONCURRENT_QUERIES).collect().await;
     let mut rows = BTreeMap::new();
-    for of in answers.into_iter().flatten() {
-        let messages = of.max_offset.saturating_sub(of.min_offset);
-        add(&mut rows, &of.queue.topic, of.queue.host(), messages, of.bytes, of.max_offset);
+    for stats in responses.into_iter().flatten() {
+        let messages = stats.max_offset.saturating_sub(stats.min_offset);
+        add_topic_stats(
+            &mut rows,
+            &stats.queue.topic,
+            stats.queue.host(),
+            messages,
+            stats.bytes,
+            stats.max_offset,
+        );
     }
     Ok(rows.into_values().collect())
 }
 
-fn add(
-    rows: &mut BTreeMap<String, TopicRow>,
+fn add_topic_stats(
+    rows: &mut BTreeMap<String, TopicLoadRow>,
     topic: &str,
     broker: &str,
     messages: u64,
     bytes: u64,
     end: u64,
 ) {
-    let row = rows.entry(topic.to_owned()).or_insert_with(|| TopicRow {
+    let row = rows.entry(topic.to_owned()).or_insert_with(|| TopicLoadRow {
         topic: topic.to_owned(),
         messages_in_per_s: 0.0,
         messages: 0,
@@ -322,26 +353,26 @@ fn add(
     *row.ends.entry(broker.to_owned()).or_default() += end;
 }
 
-async fn groups(admin: &Admin, known: &[Known]) -> Vec<GroupRow> {
+async fn group_rows(admin: &Admin, brokers: &[ReportedBroker]) -> Vec<GroupLoadRow> {
     let mut lags: BTreeMap<&str, u64> = BTreeMap::new();
-    for sample in known.iter().flat_map(|b| b.figures.all("rocketmq_consumer_lag_messages")) {
+    for sample in brokers.iter().flat_map(|b| b.metrics.all("rocketmq_consumer_lag_messages")) {
         *lags.entry(sample.label("consumer_group")).or_default() += sample.value as u64;
     }
     let mut lags: Vec<_> = lags.into_iter().collect();
     lags.sort_by_key(|(_, lag)| std::cmp::Reverse(*lag));
     lags.truncate(GROUPS_MAX);
-    // A filter is not worth reading messages for.
+    // Tight bounds: the exact lag of a filtered group is not worth reading many messages.
     let bounds = LagBounds::default().time(Duration::from_millis(200)).messages(1_000);
-    let asking = lags.into_iter().map(async |(group, reported)| {
+    let queries = lags.into_iter().map(async |(group, reported)| {
         let queues = match admin.lag_within(group, bounds).await {
             Err(error) if [ErrorKind::NotFound, ErrorKind::Denied].contains(&error.kind()) => {
                 return None;
             }
-            // One silent broker fails the request. Then the metrics of the others stand in.
+            // One silent broker fails the request. Then the metrics of the others are used instead.
             queues => queues.unwrap_or_default(),
         };
         let lag = GroupLag::of(group, &queues);
-        Some(GroupRow {
+        Some(GroupLoadRow {
             group: group.to_owned(),
             consumed_per_s: 0.0,
             lag_messages: if queues.is_empty() { reported } else { lag.messages },
@@ -351,7 +382,7 @@ async fn groups(admin: &Admin, known: &[Known]) -> Vec<GroupRow> {
                 .then(|| queues.iter().filter_map(|queue| queue.committed).sum()),
         })
     });
-    let rows: Vec<_> = stream::iter(asking).buffered(AT_ONCE).collect().await;
+    let rows: Vec<_> = stream::iter(queries).buffered(CONCURRENT_QUERIES).collect().await;
     rows.into_iter().flatten().collect()
 }
 
@@ -360,15 +391,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_follow_from_two_looks_and_the_busiest_come_first() {
-        let topic = |name: &str, end| TopicRow {
+    fn rates_come_from_two_snapshots_and_the_busiest_come_first() {
+        let topic = |name: &str, end| TopicLoadRow {
             topic: name.to_owned(),
             messages_in_per_s: 0.0,
             messages: 0,
             bytes: 0,
             ends: [("broker".to_owned(), end)].into(),
         };
-        let look = |at, topics| Look {
+        let snapshot = |at, topics| LoadSnapshot {
             seconds: 0.0,
             topics,
             groups: vec![],
@@ -378,13 +409,13 @@ mod tests {
             at,
         };
         let now = Instant::now();
-        let before = look(now, vec![topic("a", 10), topic("b", 10), topic("c", 50)]);
+        let before = snapshot(now, vec![topic("a", 10), topic("b", 10), topic("c", 50)]);
         let later = now + Duration::from_secs(2);
-        let mut after = look(later, vec![topic("a", 11), topic("b", 30), topic("c", 0)]);
-        after.compare(&before);
-        after.sort(2);
+        let mut after = snapshot(later, vec![topic("a", 11), topic("b", 30), topic("c", 0)]);
+        after.compute_rates(&before);
+        after.keep_busiest(2);
         let rates: Vec<_> = after.topics.iter().map(|t| (&*t.topic, t.messages_in_per_s)).collect();
         assert_eq!(rates, [("b", 10.0), ("a", 0.5)]);
-        assert_eq!([rate(0.0), rate(0.5), rate(1234.5)], ["0", "0.5", "1234"]);
+        assert_eq!([format_rate(0.0), format_rate(0.5), format_rate(1234.5)], ["0", "0.5", "1234"]);
     }
 }

@@ -4,35 +4,47 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use ringmq::{Admin, Flush, Permission, QueueStats, TopicDescription, TopicSpec};
-use ringmq_args::{Create, Global, Settings, TopicVerb};
-use ringmq_inspect::lists::TopicFigures;
+use ringmq_args::{GlobalOptions, TopicCreateArgs, TopicSettingsArgs, TopicVerb};
+use ringmq_inspect::lists::TopicListEntry;
 use ringmq_terminal::confirm;
-use ringmq_terminal::failure::Failure;
-use ringmq_terminal::output::{self, Column, Form, age_or_dash, bytes, epoch_ms, milliseconds};
+use ringmq_terminal::failure::CommandError;
+use ringmq_terminal::output::{
+    self, ListColumn, OutputFormat, age_or_dash, bytes, epoch_ms, milliseconds,
+};
 use serde::Serialize;
 
-use super::away::{self, Away};
-use super::queues::{self, Queues};
-use super::{admin, consume, produce, request};
+use super::offline::{self, OfflineBrokers};
+use super::queues::{self, TopicQueueTable};
+use super::{connect_admin, consume, produce, request};
 
-/// How long brokers keep messages unless they are set otherwise.
-const RETENTION: Duration = Duration::from_hours(72);
+/// The brokers' default retention time.
+const DEFAULT_RETENTION: Duration = Duration::from_hours(72);
 
-pub(super) async fn run(verb: &TopicVerb, global: &Global) -> Result<(), Failure> {
+pub(super) async fn run(verb: &TopicVerb, global: &GlobalOptions) -> Result<(), CommandError> {
     match verb {
-        TopicVerb::Create(args) => create(args, &admin(global).await?, global).await,
-        TopicVerb::Alter(args) => alter(args, &admin(global).await?, global).await,
+        TopicVerb::Create(args) => create(args, &connect_admin(global).await?, global).await,
+        TopicVerb::Alter(args) => alter(args, &connect_admin(global).await?, global).await,
         TopicVerb::Grow { topic, factor } => {
-            super::grow::run(topic, *factor, &admin(global).await?, global).await
+            super::grow::run(topic, *factor, &connect_admin(global).await?, global).await
         }
-        TopicVerb::Ls { prefix, all } => ls(prefix, *all, &admin(global).await?, global).await,
-        TopicVerb::Describe { topic } => with_queues(topic, &admin(global).await?, global).await,
-        TopicVerb::Route { topic } => route(topic, &admin(global).await?, global).await,
+        TopicVerb::Ls { prefix, all } => {
+            ls(prefix, *all, &connect_admin(global).await?, global).await
+        }
+        TopicVerb::Describe { topic } => {
+            describe_with_queues(topic, &connect_admin(global).await?, global).await
+        }
+        TopicVerb::Route { topic } => {
+            show_route(topic, &connect_admin(global).await?, global).await
+        }
         TopicVerb::Rm { topic, no_trash } => {
-            rm(topic, *no_trash, &admin(global).await?, global).await
+            rm(topic, *no_trash, &connect_admin(global).await?, global).await
         }
-        TopicVerb::Purge { topic } => super::purge::run(topic, &admin(global).await?, global).await,
-        TopicVerb::Stats { topic } => stats(topic, &admin(global).await?, global).await,
+        TopicVerb::Purge { topic } => {
+            super::purge::run(topic, &connect_admin(global).await?, global).await
+        }
+        TopicVerb::Stats { topic } => {
+            show_stats(topic, &connect_admin(global).await?, global).await
+        }
         TopicVerb::Produce(args) => produce::run(args, global).await,
         TopicVerb::Consume(args) => consume::run(args, global).await,
         TopicVerb::Request(args) => request::run(args, global).await,
@@ -42,16 +54,20 @@ pub(super) async fn run(verb: &TopicVerb, global: &Global) -> Result<(), Failure
 /// JMS has the priorities 0 to 9.
 const JMS_PRIORITIES: u32 = 10;
 
-async fn create(args: &Create, admin: &Admin, global: &Global) -> Result<(), Failure> {
+async fn create(
+    args: &TopicCreateArgs,
+    admin: &Admin,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
     let mut spec = TopicSpec::new(args.topic.as_str());
-    let was_there = admin.topics(&args.topic).await?.contains(&args.topic);
-    // An existing topic is compared only with what the user has named.
-    if !was_there && args.settings.kind == Some(ringmq_args::Kind::Priority) {
+    let existed = admin.topics(&args.topic).await?.contains(&args.topic);
+    // An existing topic is compared only with the settings that the user has given.
+    if !existed && args.settings.kind == Some(ringmq_args::MessageTypeArg::Priority) {
         spec = spec.queues(JMS_PRIORITIES);
     }
     spec = with_settings(spec, &args.settings, 0);
-    if was_there && args.settings.fixed && args.settings.brokers.is_empty() {
-        // Bringing the topic to further brokers first would move its message groups.
+    if existed && args.settings.fixed && args.settings.brokers.is_empty() {
+        // Creating the topic on more brokers first would move its message groups.
         let present = admin.describe_topic(&args.topic).await?.into_iter();
         let brokers = present.filter(|on| on.write_queues > 0).map(|on| on.broker);
         spec = brokers.fold(spec, TopicSpec::on_broker);
@@ -61,18 +77,22 @@ async fn create(args: &Create, admin: &Admin, global: &Global) -> Result<(), Fai
         admin.fix_topic(&args.topic).await?;
     }
     if !global.quiet {
-        if was_there {
+        if existed {
             eprintln!("{} exists already, with these settings", args.topic);
         } else {
             eprintln!("created {}", args.topic);
         }
     }
-    describe(&args.topic, admin, global).await
+    show_settings(&args.topic, admin, global).await
 }
 
-async fn alter(args: &Create, admin: &Admin, global: &Global) -> Result<(), Failure> {
-    // Even a change of nothing would give an older, offline broker the others' number of queues.
-    if args.settings != (Settings { fixed: true, ..Settings::default() }) {
+async fn alter(
+    args: &TopicCreateArgs,
+    admin: &Admin,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    // Even an empty update would give an older, offline broker the others' number of queues.
+    if args.settings != (TopicSettingsArgs { fixed: true, ..TopicSettingsArgs::default() }) {
         change_settings(args, admin, global).await?;
     }
     if args.settings.fixed {
@@ -81,43 +101,50 @@ async fn alter(args: &Create, admin: &Admin, global: &Global) -> Result<(), Fail
     if !global.quiet {
         eprintln!("changed {}", args.topic);
     }
-    describe(&args.topic, admin, global).await
+    show_settings(&args.topic, admin, global).await
 }
 
-async fn change_settings(args: &Create, admin: &Admin, global: &Global) -> Result<(), Failure> {
-    let wanted = &args.settings.brokers;
+async fn change_settings(
+    args: &TopicCreateArgs,
+    admin: &Admin,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let requested = &args.settings.brokers;
     let mut present = admin.describe_topic(&args.topic).await?;
-    if let Some(missing) = wanted.iter().find(|name| !present.iter().any(|d| d.broker == **name)) {
-        return Err(Failure::not_found(
+    if let Some(missing) = requested.iter().find(|name| !present.iter().any(|d| d.broker == **name))
+    {
+        return Err(CommandError::not_found(
             format!("{} is not on the broker {missing}", args.topic),
             format!("`ringmq topic route {}` shows its brokers", args.topic),
         ));
     }
-    let much_less = |kept: &TopicDescription| {
-        let before = kept.retention.unwrap_or(RETENTION);
+    let retention_cut = |current: &TopicDescription| {
+        let before = current.retention.unwrap_or(DEFAULT_RETENTION);
         args.settings
             .retention
-            .filter(|wanted| *wanted < before / confirm::MUCH_LESS)
+            .filter(|requested| *requested < before / confirm::SUSPICIOUS_REDUCTION_FACTOR)
             .zip(Some(before))
     };
-    present.retain(|d| wanted.is_empty() || wanted.contains(&d.broker));
-    if let Some((after, before)) = present.iter().find_map(much_less) {
-        let (after, before) = (output::age(after), output::age(before));
+    present.retain(|d| requested.is_empty() || requested.contains(&d.broker));
+    if let Some((after, before)) = present.iter().find_map(retention_cut) {
+        let after = output::age(after);
+        let before = output::age(before);
         let effect = format!(
             "deletes messages of {}: they are kept for {after} instead of {before}",
             args.topic
         );
-        confirm::at_terminal(&effect, global.yes)?;
+        confirm::if_interactive(&effect, global.yes)?;
     }
     let readable = present.iter().map(|d| d.read_queues).max().unwrap_or(0);
     let spec = with_settings(TopicSpec::new(args.topic.as_str()), &args.settings, readable);
     Ok(admin.update_topic(spec).await?)
 }
 
-/// `present` is the number of queues that can be read so far.
-fn with_settings(mut spec: TopicSpec, settings: &Settings, present: u32) -> TopicSpec {
+/// Applies the command's settings to `spec`. `read_queues` is the current number of readable
+/// queues.
+fn with_settings(mut spec: TopicSpec, settings: &TopicSettingsArgs, read_queues: u32) -> TopicSpec {
     if let Some(queues) = settings.queues {
-        spec = if queues < present { spec.shrink_to(queues) } else { spec.queues(queues) };
+        spec = if queues < read_queues { spec.shrink_to(queues) } else { spec.queues(queues) };
     }
     if let Some(queues) = settings.read_queues {
         spec = spec.read_queues(queues);
@@ -125,8 +152,8 @@ fn with_settings(mut spec: TopicSpec, settings: &Settings, present: u32) -> Topi
     if let Some(kind) = settings.kind {
         spec = spec.message_type(kind.into());
     }
-    if let Some(rights) = settings.permission {
-        spec = spec.permission(rights.into());
+    if let Some(permission) = settings.permission {
+        spec = spec.permission(permission.into());
     }
     if let Some(retention) = settings.retention {
         spec = spec.retention(retention);
@@ -150,19 +177,19 @@ fn with_settings(mut spec: TopicSpec, settings: &Settings, present: u32) -> Topi
 }
 
 #[derive(Serialize)]
-struct ListRow {
+struct TopicListRow {
     name: String,
     #[serde(flatten)]
-    figures: Option<FiguresRow>,
+    figures: Option<TopicStatsRow>,
 }
 
-/// What the dashboard's list shows, too.
+/// A topic's statistics, as in the dashboard's list.
 #[derive(Serialize)]
-struct FiguresRow {
+struct TopicStatsRow {
     message_type: String,
     messages: u64,
     bytes: u64,
-    /// `null`: as the brokers are set.
+    /// `null` means the brokers' retention setting.
     retention_ms: Option<u64>,
     groups: u64,
     slowest_group: Option<String>,
@@ -170,54 +197,79 @@ struct FiguresRow {
     latest_per_key: bool,
 }
 
-const LIST_COLUMNS: &[Column<ListRow>] = &[
-    Column::text("TOPIC", |row: &ListRow| row.name.clone()),
-    Column::text("TYPE", |row: &ListRow| figure(row, |of| of.message_type.clone())).wide(),
-    Column::number("MESSAGES", |row: &ListRow| figure(row, |of| of.messages.to_string())).wide(),
-    Column::number("STORED", |row: &ListRow| figure(row, |of| bytes(of.bytes))).wide(),
-    Column::number("RETENTION", |row: &ListRow| {
-        let time = |ms| output::age(std::time::Duration::from_millis(ms));
-        figure(row, |of| of.retention_ms.map_or_else(|| "broker's".to_owned(), time))
+const LIST_COLUMNS: &[ListColumn<TopicListRow>] = &[
+    ListColumn::text("TOPIC", |row: &TopicListRow| row.name.clone()),
+    ListColumn::text("TYPE", |row: &TopicListRow| {
+        stats_cell(row, |stats| stats.message_type.clone())
     })
     .wide(),
-    Column::number("GROUPS", |row: &ListRow| figure(row, |of| of.groups.to_string())).wide(),
-    Column::text("SLOWEST GROUP", |row: &ListRow| {
-        figure(row, |of| {
-            let delay = std::time::Duration::from_millis(of.slowest_ms.unwrap_or(0));
-            let slowest = of.slowest_group.as_ref();
+    ListColumn::number("MESSAGES", |row: &TopicListRow| {
+        stats_cell(row, |stats| stats.messages.to_string())
+    })
+    .wide(),
+    ListColumn::number("STORED", |row: &TopicListRow| stats_cell(row, |stats| bytes(stats.bytes)))
+        .wide(),
+    ListColumn::number("RETENTION", |row: &TopicListRow| {
+        let time = |ms| output::age(std::time::Duration::from_millis(ms));
+        stats_cell(row, |stats| stats.retention_ms.map_or_else(|| "broker's".to_owned(), time))
+    })
+    .wide(),
+    ListColumn::number("GROUPS", |row: &TopicListRow| {
+        stats_cell(row, |stats| stats.groups.to_string())
+    })
+    .wide(),
+    ListColumn::text("SLOWEST GROUP", |row: &TopicListRow| {
+        stats_cell(row, |stats| {
+            let delay = std::time::Duration::from_millis(stats.slowest_ms.unwrap_or(0));
+            let slowest = stats.slowest_group.as_ref();
             slowest.map(|group| format!("{group} {}", output::age(delay))).unwrap_or_default()
         })
     })
     .wide(),
 ];
 
-fn figure(row: &ListRow, of: impl Fn(&FiguresRow) -> String) -> String {
-    row.figures.as_ref().map(of).filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned())
+fn stats_cell(row: &TopicListRow, format: impl Fn(&TopicStatsRow) -> String) -> String {
+    row.figures
+        .as_ref()
+        .map(format)
+        .filter(|text| !text.is_empty())
+        .unwrap_or_else(|| "-".to_owned())
 }
 
-async fn ls(prefix: &str, all: bool, admin: &Admin, global: &Global) -> Result<(), Failure> {
+async fn ls(
+    prefix: &str,
+    all: bool,
+    admin: &Admin,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
     let internal = |name: &str| name.starts_with('%') || name.starts_with("RMQ_SYS_");
     let names = admin.topics(prefix).await?.into_iter();
-    let unheard = Away::unheard(admin).await?;
-    // Names alone are there at once. Brokers of older versions do not know the rest.
+    let unregistered = OfflineBrokers::never_registered(admin).await?;
+    // The plain table needs only the names. Older brokers do not provide the statistics.
     let known = match global.output {
-        Form::Table => Vec::new(),
-        _ => ringmq_inspect::lists::list(admin).await.map(|(_, topics)| topics).unwrap_or_default(),
+        OutputFormat::Table => Vec::new(),
+        _ => ringmq_inspect::lists::list_groups_and_topics(admin)
+            .await
+            .map(|(_, topics)| topics)
+            .unwrap_or_default(),
     };
-    let mut known: HashMap<String, TopicFigures> =
+    let mut known: HashMap<String, TopicListEntry> =
         known.into_iter().map(|topic| (topic.name.clone(), topic)).collect();
-    let row = |name: String| ListRow { figures: known.remove(&name).map(figures_row), name };
-    let rows: Vec<ListRow> = names.filter(|name| all || !internal(name)).map(row).collect();
-    if rows.is_empty() && !unheard.names().is_empty() {
-        return Err(unheard.doubt(Failure::not_found("no topic was found", "")));
+    let row =
+        |name: String| TopicListRow { figures: known.remove(&name).map(topic_stats_row), name };
+    let rows: Vec<TopicListRow> = names.filter(|name| all || !internal(name)).map(row).collect();
+    if rows.is_empty() && !unregistered.names().is_empty() {
+        return Err(
+            unregistered.qualify_not_found(CommandError::not_found("no topic was found", ""))
+        );
     }
-    unheard.warn("topics that exist only there are not shown");
+    unregistered.warn("topics that exist only there are not shown");
     output::list(global.output, "topics", &rows, LIST_COLUMNS)
 }
 
-fn figures_row(topic: TopicFigures) -> FiguresRow {
+fn topic_stats_row(topic: TopicListEntry) -> TopicStatsRow {
     let (slowest_group, slowest) = topic.slowest.unzip();
-    FiguresRow {
+    TopicStatsRow {
         message_type: topic.message_type.to_string(),
         messages: topic.messages,
         bytes: topic.bytes,
@@ -225,12 +277,12 @@ fn figures_row(topic: TopicFigures) -> FiguresRow {
         groups: topic.groups,
         slowest_group,
         slowest_ms: slowest.map(output::milliseconds),
-        latest_per_key: topic.latest_per_key,
+        latest_per_key: topic.is_compacted,
     }
 }
 
 #[derive(Serialize)]
-struct DescriptionRow {
+struct TopicSettingsRow {
     topic: String,
     broker: String,
     topic_id: u32,
@@ -243,7 +295,7 @@ struct DescriptionRow {
     message_type: String,
     retention_ms: Option<u64>,
     retention_bytes: Option<u64>,
-    /// `default`: as the broker is set.
+    /// The flush mode; `default` means the broker's setting.
     flush: &'static str,
     latest_per_key: bool,
     fixed: bool,
@@ -251,18 +303,20 @@ struct DescriptionRow {
     max_consume_rate: Option<u32>,
 }
 
-const DESCRIPTION_COLUMNS: &[Column<DescriptionRow>] = &[
-    Column::text("TOPIC", |row: &DescriptionRow| row.topic.clone()),
-    Column::text("BROKER", |row: &DescriptionRow| row.broker.clone()),
-    Column::text("TYPE", |row: &DescriptionRow| row.message_type.clone()),
-    Column::text("PERMISSION", |row: &DescriptionRow| {
+const SETTINGS_COLUMNS: &[ListColumn<TopicSettingsRow>] = &[
+    ListColumn::text("TOPIC", |row: &TopicSettingsRow| row.topic.clone()),
+    ListColumn::text("BROKER", |row: &TopicSettingsRow| row.broker.clone()),
+    ListColumn::text("TYPE", |row: &TopicSettingsRow| row.message_type.clone()),
+    ListColumn::text("PERMISSION", |row: &TopicSettingsRow| {
         let limits = [("send", row.max_send_rate), ("consume", row.max_consume_rate)];
         let shown =
             limits.into_iter().filter_map(|(what, rate)| Some(format!(", {what} {}/s", rate?)));
         row.permission.clone() + &shown.collect::<String>()
     }),
-    Column::number("QUEUES", |row: &DescriptionRow| queues(row.write_queues, row.fixed)),
-    Column::text("RETENTION", |row: &DescriptionRow| {
+    ListColumn::number("QUEUES", |row: &TopicSettingsRow| {
+        format_queue_count(row.write_queues, row.fixed)
+    }),
+    ListColumn::text("RETENTION", |row: &TopicSettingsRow| {
         let time = row.retention_ms.map(std::time::Duration::from_millis).map(output::age);
         let size = row.retention_bytes.map(bytes);
         match (time, size) {
@@ -271,42 +325,51 @@ const DESCRIPTION_COLUMNS: &[Column<DescriptionRow>] = &[
             (time, size) => [time, size].into_iter().flatten().collect::<Vec<_>>().join(", "),
         }
     }),
-    Column::text("FLUSH", |row: &DescriptionRow| {
+    ListColumn::text("FLUSH", |row: &TopicSettingsRow| {
         (if row.flush == "default" { "broker's" } else { row.flush }).to_owned()
     }),
-    Column::number("READ QUEUES", |row: &DescriptionRow| row.read_queues.to_string()).wide(),
-    Column::number("ID", |row: &DescriptionRow| row.topic_id.to_string()).wide(),
-    Column::number("VERSION", |row: &DescriptionRow| row.version.to_string()).wide(),
+    ListColumn::number("READ QUEUES", |row: &TopicSettingsRow| row.read_queues.to_string()).wide(),
+    ListColumn::number("ID", |row: &TopicSettingsRow| row.topic_id.to_string()).wide(),
+    ListColumn::number("VERSION", |row: &TopicSettingsRow| row.version.to_string()).wide(),
 ];
 
-fn queues(count: u32, is_fixed: bool) -> String {
+fn format_queue_count(count: u32, is_fixed: bool) -> String {
     format!("{count}{}", if is_fixed { " fixed" } else { "" })
 }
 
-async fn describe(topic: &str, admin: &Admin, global: &Global) -> Result<(), Failure> {
-    let rows: Vec<DescriptionRow> =
-        admin.describe_topic(topic).await?.into_iter().map(description_row).collect();
-    output::list(global.output, "topic", &rows, DESCRIPTION_COLUMNS)
+async fn show_settings(
+    topic: &str,
+    admin: &Admin,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let rows: Vec<TopicSettingsRow> =
+        admin.describe_topic(topic).await?.into_iter().map(settings_row).collect();
+    output::list(global.output, "topic", &rows, SETTINGS_COLUMNS)
 }
 
 /// `topic describe`: the settings, and what each queue holds.
-async fn with_queues(topic: &str, admin: &Admin, global: &Global) -> Result<(), Failure> {
-    let described = away::ask(admin, global, async || admin.describe_topic(topic).await).await?;
-    let rows: Vec<DescriptionRow> = described.into_iter().map(description_row).collect();
-    let queues = Queues::of(topic, admin, global).await?;
-    if global.output == Form::Json {
-        output::json_beside("topic", &rows, queues.away.names(), queues.json())?;
+async fn describe_with_queues(
+    topic: &str,
+    admin: &Admin,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let described =
+        offline::query_brokers(admin, global, async || admin.describe_topic(topic).await).await?;
+    let rows: Vec<TopicSettingsRow> = described.into_iter().map(settings_row).collect();
+    let queues = TopicQueueTable::query(topic, admin, global).await?;
+    if global.output == OutputFormat::Json {
+        output::json_with_offline("topic", &rows, queues.offline.names(), queues.json_fields())?;
     } else {
-        let settings = output::table(global.output, &rows, DESCRIPTION_COLUMNS);
+        let settings = output::table(global.output, &rows, SETTINGS_COLUMNS);
         let is_compacted = rows.iter().any(|row| row.latest_per_key);
-        output::print(&format!("{settings}\n{}", queues.text(global.output, is_compacted)))?;
+        output::print(&format!("{settings}\n{}", queues.render(global.output, is_compacted)))?;
     }
-    queues.away.warn("settings and queues there are unknown");
+    queues.offline.warn("settings and queues there are unknown");
     Ok(())
 }
 
-fn description_row(description: TopicDescription) -> DescriptionRow {
-    DescriptionRow {
+fn settings_row(description: TopicDescription) -> TopicSettingsRow {
+    TopicSettingsRow {
         topic: description.name,
         broker: description.broker,
         topic_id: description.id,
@@ -332,7 +395,7 @@ fn description_row(description: TopicDescription) -> DescriptionRow {
 }
 
 #[derive(Serialize)]
-struct RouteRow {
+struct TopicRouteRow {
     cluster: String,
     broker: String,
     broker_id: u32,
@@ -348,33 +411,39 @@ struct RouteRow {
     fixed: bool,
 }
 
-const ROUTE_COLUMNS: &[Column<RouteRow>] = &[
-    Column::text("BROKER", |row: &RouteRow| row.broker.clone()),
-    Column::text("ROLE", |row: &RouteRow| {
+const ROUTE_COLUMNS: &[ListColumn<TopicRouteRow>] = &[
+    ListColumn::text("BROKER", |row: &TopicRouteRow| row.broker.clone()),
+    ListColumn::text("ROLE", |row: &TopicRouteRow| {
         (if row.broker_id == 0 { "master" } else { "slave" }).to_owned()
     }),
-    Column::text("ADDRESS", |row: &RouteRow| row.address.clone()),
-    Column::number("QUEUES", |row: &RouteRow| queues(row.write_queues, row.fixed)),
-    Column::number("SHARDS", |row: &RouteRow| row.shards.to_string()),
-    Column::text("PERMISSION", |row: &RouteRow| {
+    ListColumn::text("ADDRESS", |row: &TopicRouteRow| row.address.clone()),
+    ListColumn::number("QUEUES", |row: &TopicRouteRow| {
+        format_queue_count(row.write_queues, row.fixed)
+    }),
+    ListColumn::number("SHARDS", |row: &TopicRouteRow| row.shards.to_string()),
+    ListColumn::text("PERMISSION", |row: &TopicRouteRow| {
         let right = |is_given, name| if is_given { name } else { "" };
         format!("{}{}", right(row.readable, "R"), right(row.writable, "W"))
     }),
-    Column::text("CLUSTER", |row: &RouteRow| row.cluster.clone()).wide(),
-    Column::number("READ QUEUES", |row: &RouteRow| row.read_queues.to_string()).wide(),
-    Column::number("TOPIC ID", |row: &RouteRow| row.topic_id.to_string()).wide(),
-    Column::text("INSTANCE", |row: &RouteRow| format!("{:016x}", row.instance)).wide(),
+    ListColumn::text("CLUSTER", |row: &TopicRouteRow| row.cluster.clone()).wide(),
+    ListColumn::number("READ QUEUES", |row: &TopicRouteRow| row.read_queues.to_string()).wide(),
+    ListColumn::number("TOPIC ID", |row: &TopicRouteRow| row.topic_id.to_string()).wide(),
+    ListColumn::text("INSTANCE", |row: &TopicRouteRow| format!("{:016x}", row.instance)).wide(),
 ];
 
-async fn route(topic: &str, admin: &Admin, global: &Global) -> Result<(), Failure> {
+async fn show_route(
+    topic: &str,
+    admin: &Admin,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
     let route = admin.route(topic).await?;
     if route.brokers.is_empty() {
-        return Err(Failure::not_found(
+        return Err(CommandError::not_found(
             format!("no broker has the topic {topic}"),
             format!("`ringmq topic create {topic}` creates it, `ringmq topic ls` lists all"),
         ));
     }
-    let row = |broker: &ringmq::BrokerRoute| RouteRow {
+    let row = |broker: &ringmq::BrokerRoute| TopicRouteRow {
         cluster: broker.cluster.clone(),
         broker: broker.broker.to_string(),
         broker_id: broker.broker_id,
@@ -393,13 +462,20 @@ async fn route(topic: &str, admin: &Admin, global: &Global) -> Result<(), Failur
         instance: broker.instance,
         fixed: route.layout().is_some(),
     };
-    let rows: Vec<RouteRow> = route.brokers.iter().map(row).collect();
+    let rows: Vec<TopicRouteRow> = route.brokers.iter().map(row).collect();
     output::list(global.output, "brokers", &rows, ROUTE_COLUMNS)?;
-    Away::with(topic, admin).await?.warn(&format!("queues of {topic} there are not shown"));
+    OfflineBrokers::with_topic(topic, admin)
+        .await?
+        .warn(&format!("queues of {topic} there are not shown"));
     Ok(())
 }
 
-async fn rm(topic: &str, no_trash: bool, admin: &Admin, global: &Global) -> Result<(), Failure> {
+async fn rm(
+    topic: &str,
+    no_trash: bool,
+    admin: &Admin,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
     // A fixed topic can be deleted while all brokers with its queues are offline.
     let is_online = admin.route(topic).await?.brokers.iter().any(|on| on.read_queues > 0);
     let queues = if is_online { admin.topic_stats(topic).await? } else { Vec::new() };
@@ -409,15 +485,17 @@ async fn rm(topic: &str, no_trash: bool, admin: &Admin, global: &Global) -> Resu
         output::count(messages, "message"),
         output::count(queues.len() as u64, "queue")
     );
-    Away::with(topic, admin).await?.warn("messages there are not counted, and are deleted later");
-    let trash = super::trash::ChosenTrash::of_topic(topic, admin).await?;
-    confirm::destructive(&trash.added_to(effect), global.yes)?;
+    OfflineBrokers::with_topic(topic, admin)
+        .await?
+        .warn("messages there are not counted, and are deleted later");
+    let trash = super::trash::TrashSelection::for_topic(topic, admin).await?;
+    confirm::destructive(&trash.extend_prompt(effect), global.yes)?;
     if no_trash {
         admin.delete_topic_without_trash(topic).await?;
     } else {
         admin.delete_topic(topic).await?;
     }
-    trash.empty(admin).await?;
+    trash.free(admin).await?;
     if !global.quiet {
         eprintln!("deleted {topic}");
     }
@@ -425,9 +503,9 @@ async fn rm(topic: &str, no_trash: bool, admin: &Admin, global: &Global) -> Resu
 }
 
 #[derive(Serialize)]
-struct StatsRow {
+struct QueueStatsRow {
     broker: String,
-    /// Where the queue is. It differs from `broker` after a move.
+    /// The broker that hosts the queue. It differs from `broker` after a move.
     host: String,
     queue: u32,
     shard: u16,
@@ -440,38 +518,46 @@ struct StatsRow {
     last_stored_age_ms: Option<u64>,
 }
 
-const STATS_COLUMNS: &[Column<StatsRow>] = &[
-    Column::text("BROKER", |row: &StatsRow| match row.host == row.broker {
+const STATS_COLUMNS: &[ListColumn<QueueStatsRow>] = &[
+    ListColumn::text("BROKER", |row: &QueueStatsRow| match row.host == row.broker {
         true => row.broker.clone(),
         false => format!("{} (on {})", row.broker, row.host),
     }),
-    Column::number("QUEUE", |row: &StatsRow| row.queue.to_string()),
-    Column::number("FIRST", |row: &StatsRow| row.min_offset.to_string()),
-    Column::number("NEXT", |row: &StatsRow| row.max_offset.to_string()),
-    Column::number("MESSAGES", |row: &StatsRow| row.messages.to_string()),
-    Column::number("LAST STORED", |row: &StatsRow| {
+    ListColumn::number("QUEUE", |row: &QueueStatsRow| row.queue.to_string()),
+    ListColumn::number("FIRST", |row: &QueueStatsRow| row.min_offset.to_string()),
+    ListColumn::number("NEXT", |row: &QueueStatsRow| row.max_offset.to_string()),
+    ListColumn::number("MESSAGES", |row: &QueueStatsRow| row.messages.to_string()),
+    ListColumn::number("LAST STORED", |row: &QueueStatsRow| {
         age_or_dash(row.last_stored_age_ms.map(std::time::Duration::from_millis))
     }),
-    Column::number("BYTES", |row: &StatsRow| queues::size(row.bytes, row.bytes_estimated)).wide(),
-    Column::number("SHARD", |row: &StatsRow| row.shard.to_string()).wide(),
+    ListColumn::number("BYTES", |row: &QueueStatsRow| {
+        queues::format_size(row.bytes, row.bytes_estimated)
+    })
+    .wide(),
+    ListColumn::number("SHARD", |row: &QueueStatsRow| row.shard.to_string()).wide(),
 ];
 
-async fn stats(topic: &str, admin: &Admin, global: &Global) -> Result<(), Failure> {
-    let mut queues = away::ask(admin, global, async || admin.topic_stats(topic).await).await?;
+async fn show_stats(
+    topic: &str,
+    admin: &Admin,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let mut queues =
+        offline::query_brokers(admin, global, async || admin.topic_stats(topic).await).await?;
     queues.sort_by(|a, b| a.queue.cmp(&b.queue));
-    let rows: Vec<StatsRow> = queues.iter().map(stats_row).collect();
-    let away = Away::with(topic, admin).await?;
-    if global.output == Form::Json {
-        output::json_beside("queues", &rows, away.names(), None)?;
+    let rows: Vec<QueueStatsRow> = queues.iter().map(queue_stats_row).collect();
+    let offline = OfflineBrokers::with_topic(topic, admin).await?;
+    if global.output == OutputFormat::Json {
+        output::json_with_offline("queues", &rows, offline.names(), None)?;
     } else {
         output::list(global.output, "queues", &rows, STATS_COLUMNS)?;
     }
-    away.warn(&format!("queues of {topic} there are not shown"));
+    offline.warn(&format!("queues of {topic} there are not shown"));
     Ok(())
 }
 
-fn stats_row(stats: &QueueStats) -> StatsRow {
-    StatsRow {
+fn queue_stats_row(stats: &QueueStats) -> QueueStatsRow {
+    QueueStatsRow {
         broker: stats.queue.broker.to_string(),
         host: stats.queue.host().to_string(),
         queue: stats.queue.id,
@@ -480,7 +566,7 @@ fn stats_row(stats: &QueueStats) -> StatsRow {
         max_offset: stats.max_offset,
         messages: stats.max_offset.saturating_sub(stats.min_offset),
         bytes: stats.bytes,
-        bytes_estimated: queues::is_estimated(stats),
+        bytes_estimated: queues::is_size_estimated(stats),
         last_stored_ms: stats.last_stored_at.map(epoch_ms),
         last_stored_age_ms: stats.last_stored_age.map(milliseconds),
     }

@@ -1,45 +1,49 @@
-//! `message trace`: what clients reported about a message, in the order of time.
+//! `message trace`: the trace events of a message, in chronological order.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use ringmq::{Admin, Client, MessageRef, MessageTrace, Queue, TraceReport};
-use ringmq_args::Global;
-use ringmq_args::values::utc;
-use ringmq_terminal::failure::{Exit, Failure};
-use ringmq_terminal::output::{self, Column, Form, line};
+use ringmq_args::GlobalOptions;
+use ringmq_args::values::format_utc;
+use ringmq_terminal::failure::{CommandError, CommandExit};
+use ringmq_terminal::output::{self, ListColumn, OutputFormat, sanitize_line};
 use serde::Serialize;
 
-use super::away::{self, Away};
+use super::offline::{self, OfflineBrokers};
 
 /// Longest name in the table, in characters.
 const NAME_CHARACTERS: usize = 40;
 
-pub(super) async fn run(id: &MessageRef, admin: &Admin, global: &Global) -> Result<(), Failure> {
-    let asking = async || admin.message_trace(id.clone()).await;
-    let traced = away::ask(admin, global, asking).await;
-    let away = Away::anywhere(admin).await?;
+pub(super) async fn run(
+    id: &MessageRef,
+    admin: &Admin,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let request = async || admin.message_trace(id.clone()).await;
+    let traced = offline::query_brokers(admin, global, request).await;
+    let offline = OfflineBrokers::in_cluster(admin).await?;
     let traced = traced.map_err(|mut failure| {
-        if failure.exit == Exit::NotFound {
+        if failure.exit == CommandExit::NotFound {
             failure.advice = "enable tracing before the message is sent: `ringmq topic produce \
                               --trace`, or ClientBuilder::trace(0.01) in your application for one \
                               message in 100"
                 .to_owned();
         }
-        away.doubt(failure)
+        offline.qualify_not_found(failure)
     })?;
-    away.warn("trace events there are not shown");
+    offline.warn("trace events there are not shown");
     if traced.unreadable > 0 {
         let parts = output::count(traced.unreadable, "part");
         eprintln!("{parts} of the log could not be read: trace events may be missing");
     }
-    let rows = rows(&traced);
+    let rows = event_rows(&traced);
     match global.output {
-        Form::Json => output::json_beside("events", &rows, away.names(), None),
+        OutputFormat::Json => output::json_with_offline("events", &rows, offline.names(), None),
         form => output::list(form, "events", &rows, COLUMNS),
     }
 }
 
-/// Says how many reports of a client that was shut down are missing.
+/// Warns of the trace events that a client dropped. Called after the client's shutdown.
 pub(super) fn warn_dropped(client: &Client) {
     let dropped = client.dropped_trace_reports();
     if dropped > 0 {
@@ -48,9 +52,9 @@ pub(super) fn warn_dropped(client: &Client) {
     }
 }
 
-/// What happened, as one event: times in µs since 1970.
+/// One trace event. `at_us` is in µs since 1970.
 #[derive(Default, Serialize)]
-struct Row {
+struct TraceEventRow {
     event: &'static str,
     at_us: u64,
     took_us: Option<u64>,
@@ -67,58 +71,61 @@ struct Row {
     error: Option<String>,
 }
 
-const COLUMNS: &[Column<Row>] = &[
-    Column::text("AT", |row: &Row| utc((row.at_us / 1000) as i64)),
-    Column::text("EVENT", |row: &Row| row.event.to_owned()),
-    Column::text("NAME", |row: &Row| shown(row.name.as_deref())),
-    Column::text("CLIENT", |row: &Row| shown(row.client.as_deref())),
-    Column::text("ADDRESS", |row: &Row| shown(row.address.as_deref())).wide(),
-    Column::number("ATTEMPT", |row: &Row| number(row.attempt)),
-    Column::text("RESULT", |row: &Row| row.result.unwrap_or("-").to_owned()),
-    Column::number("TOOK", |row: &Row| row.took_us.map_or_else(|| "-".to_owned(), took)),
-    Column::text("TOPIC", |row: &Row| shown(row.topic.as_deref())).wide(),
-    Column::text("BROKER", |row: &Row| shown(row.broker.as_deref())),
-    Column::number("QUEUE", |row: &Row| number(row.queue)),
-    Column::number("OFFSET", |row: &Row| number(row.offset)),
-    Column::text("ERROR", |row: &Row| shown(row.error.as_deref())).wide(),
+const COLUMNS: &[ListColumn<TraceEventRow>] = &[
+    ListColumn::text("AT", |row: &TraceEventRow| format_utc((row.at_us / 1000) as i64)),
+    ListColumn::text("EVENT", |row: &TraceEventRow| row.event.to_owned()),
+    ListColumn::text("NAME", |row: &TraceEventRow| text_or_dash(row.name.as_deref())),
+    ListColumn::text("CLIENT", |row: &TraceEventRow| text_or_dash(row.client.as_deref())),
+    ListColumn::text("ADDRESS", |row: &TraceEventRow| text_or_dash(row.address.as_deref())).wide(),
+    ListColumn::number("ATTEMPT", |row: &TraceEventRow| number_or_dash(row.attempt)),
+    ListColumn::text("RESULT", |row: &TraceEventRow| row.result.unwrap_or("-").to_owned()),
+    ListColumn::number("TOOK", |row: &TraceEventRow| {
+        row.took_us.map_or_else(|| "-".to_owned(), format_latency)
+    }),
+    ListColumn::text("TOPIC", |row: &TraceEventRow| text_or_dash(row.topic.as_deref())).wide(),
+    ListColumn::text("BROKER", |row: &TraceEventRow| text_or_dash(row.broker.as_deref())),
+    ListColumn::number("QUEUE", |row: &TraceEventRow| number_or_dash(row.queue)),
+    ListColumn::number("OFFSET", |row: &TraceEventRow| number_or_dash(row.offset)),
+    ListColumn::text("ERROR", |row: &TraceEventRow| text_or_dash(row.error.as_deref())).wide(),
 ];
 
-/// Text of a report for the terminal: anybody may have written it.
-fn shown(text: Option<&str>) -> String {
+/// Formats text of a trace report for the terminal. It is untrusted: any client may have written
+/// it.
+fn text_or_dash(text: Option<&str>) -> String {
     text.filter(|text| !text.is_empty())
-        .map_or_else(|| "-".to_owned(), |text| line(text, NAME_CHARACTERS))
+        .map_or_else(|| "-".to_owned(), |text| sanitize_line(text, NAME_CHARACTERS))
 }
 
-fn number(number: Option<impl ToString>) -> String {
+fn number_or_dash(number: Option<impl ToString>) -> String {
     number.map_or_else(|| "-".to_owned(), |number| number.to_string())
 }
 
-fn took(us: u64) -> String {
+fn format_latency(us: u64) -> String {
     match us {
         0..1_000_000 => format!("{:.2}ms", us as f64 / 1000.0),
         _ => output::age(Duration::from_micros(us)),
     }
 }
 
-/// The sends, then the place of the message, then its deliveries.
-fn rows(traced: &MessageTrace) -> Vec<Row> {
+/// The rows of a trace: the sends, then where the message is stored, then its deliveries.
+fn event_rows(traced: &MessageTrace) -> Vec<TraceEventRow> {
     let (sends, deliveries): (Vec<_>, Vec<_>) =
         traced.reports.iter().partition(|report| report.result.is_send());
-    let stored = traced.message.iter().map(|record| Row {
+    let stored = traced.message.iter().map(|record| TraceEventRow {
         event: "stored",
-        at_us: micros(record.stored_at()),
+        at_us: epoch_us(record.stored_at()),
         offset: Some(record.offset()),
-        ..placed(Some(record.queue()))
+        ..row_with_queue(Some(record.queue()))
     });
-    let sends = sends.into_iter().map(|report| reported("sent", report));
-    let deliveries = deliveries.into_iter().map(|report| reported("delivered", report));
+    let sends = sends.into_iter().map(|report| report_row("sent", report));
+    let deliveries = deliveries.into_iter().map(|report| report_row("delivered", report));
     sends.chain(stored).chain(deliveries).collect()
 }
 
-fn reported(event: &'static str, report: &TraceReport) -> Row {
-    Row {
+fn report_row(event: &'static str, report: &TraceReport) -> TraceEventRow {
+    TraceEventRow {
         event,
-        at_us: micros(report.begun_at),
+        at_us: epoch_us(report.begun_at),
         took_us: u64::try_from(report.took.as_micros()).ok(),
         result: Some(report.result.name()),
         name: Some(report.name.clone()),
@@ -127,20 +134,20 @@ fn reported(event: &'static str, report: &TraceReport) -> Row {
         attempt: Some(report.attempt),
         offset: report.offset,
         error: report.error.clone(),
-        ..placed(report.queue.as_ref())
+        ..row_with_queue(report.queue.as_ref())
     }
 }
 
-fn placed(queue: Option<&Queue>) -> Row {
-    Row {
+fn row_with_queue(queue: Option<&Queue>) -> TraceEventRow {
+    TraceEventRow {
         topic: queue.map(|queue| queue.topic.to_string()),
         broker: queue.map(|queue| queue.broker.to_string()),
         queue: queue.map(|queue| queue.id),
-        ..Row::default()
+        ..TraceEventRow::default()
     }
 }
 
-fn micros(at: SystemTime) -> u64 {
+fn epoch_us(at: SystemTime) -> u64 {
     let since = at.duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
 }

@@ -1,23 +1,24 @@
 //! `trash`: lists and frees what moves and other brokers' deletions have removed.
 //!
-//! Invariant: a broker that cannot be asked is named, and never counts as having an empty trash.
+//! Invariant: a broker that cannot be queried is reported, and never counts as having an empty
+//! trash.
 
 use futures_util::future::join_all;
 use ringmq::{Admin, Trash, TrashEntry};
-use ringmq_args::values::utc;
-use ringmq_args::{Global, TrashVerb};
-use ringmq_inspect::findings::{Finding, Kind, Urgency};
-use ringmq_inspect::text::quoted;
+use ringmq_args::values::format_utc;
+use ringmq_args::{GlobalOptions, TrashVerb};
+use ringmq_inspect::findings::{Finding, FindingKind, Urgency};
+use ringmq_inspect::text::shell_quote;
 use ringmq_terminal::confirm;
-use ringmq_terminal::failure::{Exit, Failure, note};
-use ringmq_terminal::output::{self, Column, Form, count, epoch_ms};
+use ringmq_terminal::failure::{CommandError, CommandExit, print_note};
+use ringmq_terminal::output::{self, ListColumn, OutputFormat, count, epoch_ms};
 use serde::Serialize;
 
-use super::admin;
-use super::away::Away;
+use super::connect_admin;
+use super::offline::OfflineBrokers;
 
 #[derive(Serialize)]
-struct Row {
+struct TrashEntryRow {
     broker: String,
     shard: u16,
     kind: &'static str,
@@ -30,28 +31,28 @@ struct Row {
     durable: bool,
 }
 
-const COLUMNS: &[Column<Row>] = &[
-    Column::text("NAME", |row: &Row| row.name.clone()),
-    Column::text("KIND", |row: &Row| row.kind.to_owned()),
-    Column::text("BROKER", |row: &Row| row.broker.clone()),
-    Column::number("SHARD", |row: &Row| row.shard.to_string()),
-    Column::text("REASON", |row: &Row| row.reason.clone()),
-    Column::number("MESSAGES", |row: &Row| row.messages.to_string()),
-    Column::number("OFFSETS", |row: &Row| row.offsets.to_string()).wide(),
-    Column::text("TRASHED AT", |row: &Row| utc(row.trashed_ms as i64)).wide(),
-    Column::text("EXPIRES AT", |row: &Row| {
-        row.expires_ms.map_or_else(|| "never".to_owned(), |ms| utc(ms as i64))
+const COLUMNS: &[ListColumn<TrashEntryRow>] = &[
+    ListColumn::text("NAME", |row: &TrashEntryRow| row.name.clone()),
+    ListColumn::text("KIND", |row: &TrashEntryRow| row.kind.to_owned()),
+    ListColumn::text("BROKER", |row: &TrashEntryRow| row.broker.clone()),
+    ListColumn::number("SHARD", |row: &TrashEntryRow| row.shard.to_string()),
+    ListColumn::text("REASON", |row: &TrashEntryRow| row.reason.clone()),
+    ListColumn::number("MESSAGES", |row: &TrashEntryRow| row.messages.to_string()),
+    ListColumn::number("OFFSETS", |row: &TrashEntryRow| row.offsets.to_string()).wide(),
+    ListColumn::text("TRASHED AT", |row: &TrashEntryRow| format_utc(row.trashed_ms as i64)).wide(),
+    ListColumn::text("EXPIRES AT", |row: &TrashEntryRow| {
+        row.expires_ms.map_or_else(|| "never".to_owned(), |ms| format_utc(ms as i64))
     }),
 ];
 
 #[derive(Serialize)]
-struct Removed<'a> {
+struct TrashRemovalSummary<'a> {
     name: &'a str,
     messages: u64,
 }
 
-pub(super) async fn run(verb: &TrashVerb, global: &Global) -> Result<(), Failure> {
-    let admin = admin(global).await?;
+pub(super) async fn run(verb: &TrashVerb, global: &GlobalOptions) -> Result<(), CommandError> {
+    let admin = connect_admin(global).await?;
     match verb {
         TrashVerb::Ls { name } => list(name.as_deref(), &admin, global).await,
         TrashVerb::Rm { name, group, broker } => {
@@ -61,7 +62,7 @@ pub(super) async fn run(verb: &TrashVerb, global: &Global) -> Result<(), Failure
 }
 
 /// The trash of each master that is online.
-async fn ask(
+async fn query_trash(
     admin: &Admin,
     name: Option<&str>,
 ) -> ringmq::Result<Vec<(String, ringmq::Result<Trash>)>> {
@@ -69,21 +70,25 @@ async fn ask(
     Ok(join_all(masters.map(async |it| (it.broker.clone(), admin.trash(&it, name).await))).await)
 }
 
-async fn list(name: Option<&str>, admin: &Admin, global: &Global) -> Result<(), Failure> {
+async fn list(
+    name: Option<&str>,
+    admin: &Admin,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
     let mut rows = Vec::new();
-    for (_, trash) in ask(admin, name).await? {
-        rows.extend(trash?.entries.into_iter().map(row));
+    for (_, trash) in query_trash(admin, name).await? {
+        rows.extend(trash?.entries.into_iter().map(entry_row));
     }
     rows.sort_by(|a, b| (&a.name, &a.broker).cmp(&(&b.name, &b.broker)));
-    let away = Away::anywhere(admin).await?;
-    if global.output == Form::Json {
-        output::json_beside("trash", &rows, away.names(), None)?;
+    let offline = OfflineBrokers::in_cluster(admin).await?;
+    if global.output == OutputFormat::Json {
+        output::json_with_offline("trash", &rows, offline.names(), None)?;
     } else {
         output::list(global.output, "trash", &rows, COLUMNS)?;
     }
-    away.warn("the trash there is not shown");
+    offline.warn("the trash there is not shown");
     if rows.iter().any(|row| !row.durable) {
-        note(
+        print_note(
             "some entries cannot be exported, and a restart frees them, until \
              `ringmq cluster finalize` has run",
         );
@@ -91,8 +96,8 @@ async fn list(name: Option<&str>, admin: &Admin, global: &Global) -> Result<(), 
     Ok(())
 }
 
-fn row(entry: TrashEntry) -> Row {
-    Row {
+fn entry_row(entry: TrashEntry) -> TrashEntryRow {
+    TrashEntryRow {
         broker: entry.broker,
         shard: entry.shard,
         kind: if entry.is_group { "group" } else { "topic" },
@@ -111,41 +116,47 @@ async fn remove(
     is_group: bool,
     only: Option<&str>,
     admin: &Admin,
-    global: &Global,
-) -> Result<(), Failure> {
-    let mut away = Away::anywhere(admin).await?;
-    only.into_iter().for_each(|broker| away.only(broker));
-    if !away.names().is_empty() {
-        return Err(Failure {
-            exit: Exit::Unreachable,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let mut offline = OfflineBrokers::in_cluster(admin).await?;
+    only.into_iter().for_each(|broker| offline.retain_only(broker));
+    if !offline.names().is_empty() {
+        return Err(CommandError {
+            exit: CommandExit::Unreachable,
             message: format!(
                 "nothing was removed: the trash of offline {} is unknown",
-                away.names().join(", ")
+                offline.names().join(", ")
             ),
             advice: "repeat the command when all brokers are back, or name one with --broker"
                 .to_owned(),
         });
     }
     let mut entries = Vec::new();
-    for (broker, trash) in ask(admin, Some(name)).await? {
+    for (broker, trash) in query_trash(admin, Some(name)).await? {
         if only.is_none_or(|only| only == broker) {
             entries.extend(trash?.entries.into_iter().filter(|it| it.is_group == is_group));
         }
     }
-    let subject =
-        format!("{} {}", if is_group { "group" } else { "topic" }, output::line(name, 255));
+    let subject = format!(
+        "{} {}",
+        if is_group { "group" } else { "topic" },
+        output::sanitize_line(name, 255)
+    );
     if entries.is_empty() {
         let message = format!("the trash has nothing of the {subject}");
-        return Err(Failure::not_found(message, "`ringmq trash ls` lists it"));
+        return Err(CommandError::not_found(message, "`ringmq trash ls` lists it"));
     }
-    let chosen = ChosenTrash(entries);
+    let selection = TrashSelection(entries);
     confirm::destructive(
-        &format!("permanently removes the {subject} from the trash, with {}", chosen.size()),
+        &format!(
+            "permanently removes the {subject} from the trash, with {}",
+            selection.format_size()
+        ),
         global.yes,
     )?;
-    let messages = chosen.empty(admin).await?;
-    if global.output == Form::Json {
-        return output::json("removed", &Removed { name, messages });
+    let messages = selection.free(admin).await?;
+    if global.output == OutputFormat::Json {
+        return output::json("removed", &TrashRemovalSummary { name, messages });
     }
     if !global.quiet {
         eprintln!("removed the {subject} from the trash");
@@ -153,38 +164,43 @@ async fn remove(
     Ok(())
 }
 
-/// Entries that a command is about to free.
-pub(super) struct ChosenTrash(Vec<TrashEntry>);
+/// Trash entries that a command is about to free.
+pub(super) struct TrashSelection(Vec<TrashEntry>);
 
-impl ChosenTrash {
-    /// For `topic rm` and `topic purge`. It includes brokers from which all queues have moved, so one
-    /// that does not respond does not stop these commands.
-    pub(super) async fn of_topic(topic: &str, admin: &Admin) -> Result<ChosenTrash, Failure> {
+impl TrashSelection {
+    /// A topic's trash entries, for `topic rm` and `topic purge`. The query includes brokers from
+    /// which all queues have moved, so one that does not respond does not stop these commands.
+    pub(super) async fn for_topic(
+        topic: &str,
+        admin: &Admin,
+    ) -> Result<TrashSelection, CommandError> {
         let mut entries = Vec::new();
-        for (broker, trash) in ask(admin, Some(topic)).await? {
+        for (broker, trash) in query_trash(admin, Some(topic)).await? {
             match trash {
                 Ok(trash) => entries.extend(trash.entries.into_iter().filter(|it| !it.is_group)),
-                Err(error) => note(&format!("{topic} may stay in the trash of {broker}: {error}")),
+                Err(error) => {
+                    print_note(&format!("{topic} may stay in the trash of {broker}: {error}"))
+                }
             }
         }
-        Ok(ChosenTrash(entries))
+        Ok(TrashSelection(entries))
     }
 
-    fn size(&self) -> String {
+    fn format_size(&self) -> String {
         count(self.0.iter().map(|entry| entry.messages).sum(), "message")
     }
 
-    /// Adds them to the effect that the user confirms.
-    pub(super) fn added_to(&self, effect: String) -> String {
+    /// Appends the size of these entries to the text of a confirmation prompt.
+    pub(super) fn extend_prompt(&self, effect: String) -> String {
         if self.0.is_empty() {
             effect
         } else {
-            format!("{effect}, and {} in the trash", self.size())
+            format!("{effect}, and {} in the trash", self.format_size())
         }
     }
 
-    /// Returns the number of messages.
-    pub(super) async fn empty(self, admin: &Admin) -> Result<u64, Failure> {
+    /// Frees the entries, and returns their number of messages.
+    pub(super) async fn free(self, admin: &Admin) -> Result<u64, CommandError> {
         let mut messages = 0;
         for entry in &self.0 {
             messages += admin.empty_trash(entry).await?;
@@ -193,20 +209,27 @@ impl ChosenTrash {
     }
 }
 
-/// For `doctor`. A broker that does not respond is a finding of its own.
+/// Findings for `doctor` about deleted topics that survive on a broker. Unresponsive brokers are
+/// reported separately.
 pub(super) async fn surviving_topics(admin: &Admin) -> Vec<Finding> {
     let mut found = Vec::new();
-    for (broker, trash) in ask(admin, None).await.unwrap_or_default() {
+    for (broker, trash) in query_trash(admin, None).await.unwrap_or_default() {
         for topic in trash.unwrap_or_default().surviving_topics {
             let text = format!(
                 "this topic was deleted, but {broker} missed that and keeps what was \
                  sent or altered afterwards"
             );
-            let name = quoted(&topic);
+            let name = shell_quote(&topic);
             let advice = format!(
                 "`ringmq topic rm {name}` deletes that too; `ringmq topic create {name}` keeps it"
             );
-            found.push(Finding::new(Kind::TopicSurvived, Urgency::Warning, &topic, text, advice));
+            found.push(Finding::new(
+                FindingKind::TopicSurvived,
+                Urgency::Warning,
+                &topic,
+                text,
+                advice,
+            ));
         }
     }
     found

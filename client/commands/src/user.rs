@@ -1,33 +1,40 @@
-//! `user` and `acl`.
+//! `user` and `acl`: manage users, their access keys and their ACL rules.
 
 use ringmq::access::{AccessKey, Action, Rule, User, UserSpec};
 use ringmq::{Admin, ErrorKind};
-use ringmq_args::{AclVerb, Global, KeyVerb, NewRule, UserChange, UserVerb, Verb, YesNo};
+use ringmq_args::{
+    AccessKeyVerb, AclActionArg, AclCreateArgs, AclVerb, GlobalOptions, UserChangeArgs, UserVerb,
+    YesNo,
+};
 use ringmq_terminal::confirm;
-use ringmq_terminal::failure::{Exit, Failure};
-use ringmq_terminal::output::{self, Column};
+use ringmq_terminal::failure::{CommandError, CommandExit};
+use ringmq_terminal::output::{self, ListColumn};
 use serde::Serialize;
 
-use super::admin;
+use super::connect_admin;
 use crate::password;
 
-pub(super) async fn run(verb: &UserVerb, global: &Global) -> Result<(), Failure> {
-    let admin = admin(global).await?;
+pub(super) async fn run(verb: &UserVerb, global: &GlobalOptions) -> Result<(), CommandError> {
+    let admin = connect_admin(global).await?;
     match verb {
-        UserVerb::Ls { prefix } => show(&admin.users(prefix).await?, global),
+        UserVerb::Ls { prefix } => show_users(&admin.users(prefix).await?, global),
         UserVerb::Describe { name } => {
             let user = match name {
-                Some(name) => find_or_own(name, &admin).await?,
+                Some(name) => find_user_or_self(name, &admin).await?,
                 None => admin.own_user().await?,
             };
-            if global.output == output::Form::Json {
+            if global.output == output::OutputFormat::Json {
                 let name = &user.name;
-                let rules = user.rules.iter().enumerate().map(|(at, rule)| row(name, at, rule));
+                let rules = user
+                    .rules
+                    .iter()
+                    .enumerate()
+                    .map(|(index, rule)| acl_rule_row(name, index, rule));
                 let mut description = serde_json::json!(user_row(&user));
                 description["rules"] = serde_json::json!(rules.collect::<Vec<_>>());
                 return output::json("user", &description);
             }
-            show(std::slice::from_ref(&user), global)?;
+            show_users(std::slice::from_ref(&user), global)?;
             show_limits(&user, global)?;
             if !user.rules.is_empty() {
                 output::print("\n")?;
@@ -37,76 +44,89 @@ pub(super) async fn run(verb: &UserVerb, global: &Global) -> Result<(), Failure>
         }
         UserVerb::Password { new_password_file } => {
             let name = global.user.clone().unwrap_or_else(|| "your user".to_owned());
-            admin.change_password(&password::new(&name, new_password_file.as_deref())?).await?;
-            say(global, &format!("changed the password of {name}"));
+            admin
+                .change_password(&password::new_password(&name, new_password_file.as_deref())?)
+                .await?;
+            print_status(global, &format!("changed the password of {name}"));
             Ok(())
         }
         UserVerb::Create(args) => create(args, &admin, global).await,
         UserVerb::Alter(args) => alter(args, &admin, global).await,
         UserVerb::Rm { name } => {
-            let user = find(name, &admin).await?;
+            let user = find_user(name, &admin).await?;
             let rules = output::count(user.rules.len() as u64, "ACL");
             let effect = format!("deletes user {name} with {rules}, and ends its connections");
             confirm::destructive(&effect, global.yes)?;
             admin.delete_user(name).await?;
-            say(global, &format!("deleted {name}"));
+            print_status(global, &format!("deleted {name}"));
             Ok(())
         }
         UserVerb::Key(verb) => run_key(verb, &admin, global).await,
     }
 }
 
-async fn run_key(verb: &KeyVerb, admin: &Admin, global: &Global) -> Result<(), Failure> {
+async fn run_key(
+    verb: &AccessKeyVerb,
+    admin: &Admin,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
     match verb {
-        KeyVerb::Ls { user } => {
-            const COLUMNS: &[Column<KeyRow>] =
-                &[Column::text("ACCESS KEY", |row: &KeyRow| row.access_key.clone())];
-            let keys = find(user, admin).await?.access_keys;
-            let rows: Vec<_> = keys.into_iter().map(|access_key| KeyRow { access_key }).collect();
+        AccessKeyVerb::Ls { user } => {
+            const COLUMNS: &[ListColumn<AccessKeyRow>] =
+                &[ListColumn::text("ACCESS KEY", |row: &AccessKeyRow| row.access_key.clone())];
+            let keys = find_user(user, admin).await?.access_keys;
+            let rows: Vec<_> =
+                keys.into_iter().map(|access_key| AccessKeyRow { access_key }).collect();
             output::list(global.output, "access_keys", &rows, COLUMNS)
         }
-        KeyVerb::Create { user, from_file } => {
+        AccessKeyVerb::Create { user, from_file } => {
             let key = match from_file {
-                Some(path) => password::access_key(path)?,
+                Some(path) => password::read_access_key(path)?,
                 None => AccessKey::generate(),
             };
             admin.create_access_key(user, &key).await?;
             if from_file.is_some() {
-                say(global, &format!("{user} has the access key {}", key.name()));
+                print_status(global, &format!("{user} has the access key {}", key.name()));
                 return Ok(());
             }
-            const COLUMNS: &[Column<NewKeyRow>] = &[
-                Column::text("ACCESS KEY", |row: &NewKeyRow| row.access_key.clone()),
-                Column::text("SECRET", |row: &NewKeyRow| row.secret.clone()),
+            const COLUMNS: &[ListColumn<NewAccessKeyRow>] = &[
+                ListColumn::text("ACCESS KEY", |row: &NewAccessKeyRow| row.access_key.clone()),
+                ListColumn::text("SECRET", |row: &NewAccessKeyRow| row.secret.clone()),
             ];
-            let (access_key, secret) = (key.name().to_owned(), key.secret().to_owned());
-            output::list(global.output, "access_keys", &[NewKeyRow { access_key, secret }], COLUMNS)
+            let access_key = key.name().to_owned();
+            let secret = key.secret().to_owned();
+            output::list(
+                global.output,
+                "access_keys",
+                &[NewAccessKeyRow { access_key, secret }],
+                COLUMNS,
+            )
         }
-        KeyVerb::Rm { user, access_key } => {
+        AccessKeyVerb::Rm { user, access_key } => {
             let effect = format!(
                 "revokes the access key {access_key} of {user} for all clients that use it"
             );
             confirm::destructive(&effect, global.yes)?;
             admin.delete_access_key(user, access_key).await?;
-            say(global, &format!("deleted {access_key}"));
+            print_status(global, &format!("deleted {access_key}"));
             Ok(())
         }
     }
 }
 
 #[derive(Serialize)]
-struct KeyRow {
+struct AccessKeyRow {
     access_key: String,
 }
 
 #[derive(Serialize)]
-struct NewKeyRow {
+struct NewAccessKeyRow {
     access_key: String,
     secret: String,
 }
 
-pub(super) async fn run_acl(verb: &AclVerb, global: &Global) -> Result<(), Failure> {
-    let admin = admin(global).await?;
+pub(super) async fn run_acl(verb: &AclVerb, global: &GlobalOptions) -> Result<(), CommandError> {
+    let admin = connect_admin(global).await?;
     match verb {
         AclVerb::Ls { user: None } => match admin.users("").await {
             Err(error) if error.kind() == ErrorKind::Denied => {
@@ -114,69 +134,79 @@ pub(super) async fn run_acl(verb: &AclVerb, global: &Global) -> Result<(), Failu
             }
             users => show_rules(&users?, global),
         },
-        AclVerb::Ls { user: Some(user) } => show_rules(&[find_or_own(user, &admin).await?], global),
+        AclVerb::Ls { user: Some(user) } => {
+            show_rules(&[find_user_or_self(user, &admin).await?], global)
+        }
         AclVerb::Create(args) => {
-            let mut user = find(&args.user, &admin).await?;
-            let rule = new_rule(args)?;
-            // Also if the user has the rule: an offline broker may know of its removal.
+            let mut user = find_user(&args.user, &admin).await?;
+            let rule = rule_from_args(args)?;
+            // Sent even if the user already has the rule: an offline broker may know of its
+            // removal.
             admin.update_user(UserSpec::new(&*args.user).rule(rule.clone())).await?;
             if user.rules.contains(&rule) {
-                say(global, &format!("{} already has this ACL", args.user));
+                print_status(global, &format!("{} already has this ACL", args.user));
             } else {
                 user.rules.push(rule);
             }
             show_rules(&[user], global)
         }
         AclVerb::Rm { user: name, rule } => {
-            let mut user = find(name, &admin).await?;
-            let Some(at) = rule.checked_sub(1).filter(|at| *at < user.rules.len()) else {
+            let mut user = find_user(name, &admin).await?;
+            let Some(index) = rule.checked_sub(1).filter(|index| *index < user.rules.len()) else {
                 let advice = format!("`ringmq acl ls {name}` shows the numbers of its ACLs");
-                return Err(Failure::not_found(format!("user {name} has no ACL {rule}"), advice));
+                return Err(CommandError::not_found(
+                    format!("user {name} has no ACL {rule}"),
+                    advice,
+                ));
             };
-            let RuleRow { effect, actions, resource, name: of, .. } =
-                row(name, at, &user.rules[at]);
+            let AclRuleRow { effect, actions, resource, name: pattern, .. } =
+                acl_rule_row(name, index, &user.rules[index]);
             let effect = format!(
-                "deletes the ACL of {name}: {effect} {} {resource} {of}",
+                "deletes the ACL of {name}: {effect} {} {resource} {pattern}",
                 actions.join(",")
             );
             confirm::destructive(effect.trim_end(), global.yes)?;
-            admin.update_user(UserSpec::new(name).without_rule(user.rules.remove(at))).await?;
+            admin.update_user(UserSpec::new(name).without_rule(user.rules.remove(index))).await?;
             show_rules(&[user], global)
         }
     }
 }
 
-fn say(global: &Global, text: &str) {
+fn print_status(global: &GlobalOptions, text: &str) {
     if !global.quiet {
         eprintln!("{text}");
     }
 }
 
-async fn find(name: &str, admin: &Admin) -> Result<User, Failure> {
+async fn find_user(name: &str, admin: &Admin) -> Result<User, CommandError> {
     let users = admin.users(name).await?;
     users.into_iter().find(|user| user.name == name).ok_or_else(|| {
-        Failure::not_found(format!("there is no user {name}"), "`ringmq user ls` lists them")
+        CommandError::not_found(format!("there is no user {name}"), "`ringmq user ls` lists them")
     })
 }
 
-/// Users who are no administrator find themselves.
-async fn find_or_own(name: &str, admin: &Admin) -> Result<User, Failure> {
-    match find(name, admin).await {
-        Err(failure) if failure.exit == Exit::Denied => {
+/// Finds a user. A non-administrator, who may not list users, can still find their own.
+async fn find_user_or_self(name: &str, admin: &Admin) -> Result<User, CommandError> {
+    match find_user(name, admin).await {
+        Err(failure) if failure.exit == CommandExit::Denied => {
             admin.own_user().await.ok().filter(|own| own.name == name).ok_or(failure)
         }
         found => found,
     }
 }
 
-async fn create(args: &UserChange, admin: &Admin, global: &Global) -> Result<(), Failure> {
+async fn create(
+    args: &UserChangeArgs,
+    admin: &Admin,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
     let password = new_password(args)?;
     let is_administrator = args.administrator == Some(YesNo::Yes);
     let spec = UserSpec::new(&*args.name).password(password).administrator(is_administrator);
     admin.create_user(with_limits(spec, args)).await?;
-    say(global, &format!("created {}", args.name));
+    print_status(global, &format!("created {}", args.name));
     if !is_administrator {
-        say(
+        print_status(
             global,
             &format!("it has no permissions yet: `ringmq acl create {} --help`", args.name),
         );
@@ -184,44 +214,50 @@ async fn create(args: &UserChange, admin: &Admin, global: &Global) -> Result<(),
     Ok(())
 }
 
-/// Without a password, the user gets one that nobody knows.
-fn new_password(args: &UserChange) -> Result<String, Failure> {
+/// Reads the new password. With `--no-password`, the user gets a random one that nobody knows.
+fn new_password(args: &UserChangeArgs) -> Result<String, CommandError> {
     if args.no_password {
         let random = ringmq_access::scram::random::<32>();
         return Ok(random.iter().map(|byte| format!("{byte:02x}")).collect());
     }
-    password::new(&args.name, args.new_password_file.as_deref())
+    password::new_password(&args.name, args.new_password_file.as_deref())
 }
 
-/// Options that were left out change nothing.
-fn with_limits(mut spec: UserSpec, args: &UserChange) -> UserSpec {
-    if let Some(most) = args.max_connections {
-        spec = spec.max_connections(most);
+/// Applies the quota options to `spec`. Omitted ones change nothing.
+fn with_limits(mut spec: UserSpec, args: &UserChangeArgs) -> UserSpec {
+    if let Some(max) = args.max_connections {
+        spec = spec.max_connections(max);
     }
-    if let Some(most) = args.max_bytes_in {
-        spec = spec.max_bytes_in(most);
+    if let Some(max) = args.max_bytes_in {
+        spec = spec.max_bytes_in(max);
     }
-    if let Some(most) = args.max_bytes_out {
-        spec = spec.max_bytes_out(most);
+    if let Some(max) = args.max_bytes_out {
+        spec = spec.max_bytes_out(max);
     }
-    if let Some(most) = args.max_topics {
-        spec = spec.max_topics(most);
+    if let Some(max) = args.max_topics {
+        spec = spec.max_topics(max);
     }
-    if let Some(most) = args.max_groups {
-        spec = spec.max_groups(most);
+    if let Some(max) = args.max_groups {
+        spec = spec.max_groups(max);
     }
-    if let Some(most) = args.max_stored_bytes {
-        spec = spec.max_stored_bytes(most);
+    if let Some(max) = args.max_stored_bytes {
+        spec = spec.max_stored_bytes(max);
     }
-    if let Some(most) = args.max_delayed {
-        spec = spec.max_delayed(u64::from(most));
+    if let Some(max) = args.max_delayed {
+        spec = spec.max_delayed(u64::from(max));
     }
     spec
 }
 
-async fn alter(args: &UserChange, admin: &Admin, global: &Global) -> Result<(), Failure> {
-    let user = find(&args.name, admin).await.map_err(|mut failure| {
-        if failure.exit == Exit::Denied && (args.new_password || args.new_password_file.is_some()) {
+async fn alter(
+    args: &UserChangeArgs,
+    admin: &Admin,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let user = find_user(&args.name, admin).await.map_err(|mut failure| {
+        if failure.exit == CommandExit::Denied
+            && (args.new_password || args.new_password_file.is_some())
+        {
             failure.advice = "`ringmq user password` changes your own password".to_owned();
         }
         failure
@@ -234,14 +270,14 @@ async fn alter(args: &UserChange, admin: &Admin, global: &Global) -> Result<(), 
         spec = spec.password(new_password(args)?);
     }
     admin.update_user(spec).await.map_err(|error| {
-        let is_refused = error.kind() == ErrorKind::Invalid;
-        let mut failure = Failure::from(error);
-        if is_refused {
+        let is_rejected = error.kind() == ErrorKind::Invalid;
+        let mut failure = CommandError::from(error);
+        if is_rejected {
             failure.advice = "`ringmq user ls` shows who is an administrator".to_owned();
         }
         failure
     })?;
-    say(global, &format!("changed {}", args.name));
+    print_status(global, &format!("changed {}", args.name));
     Ok(())
 }
 
@@ -275,35 +311,35 @@ fn user_row(user: &User) -> UserRow {
     }
 }
 
-fn show(users: &[User], global: &Global) -> Result<(), Failure> {
-    const COLUMNS: &[Column<UserRow>] = &[
-        Column::text("USER", |row: &UserRow| row.name.clone()),
-        Column::text("ADMINISTRATOR", |row: &UserRow| {
+fn show_users(users: &[User], global: &GlobalOptions) -> Result<(), CommandError> {
+    const COLUMNS: &[ListColumn<UserRow>] = &[
+        ListColumn::text("USER", |row: &UserRow| row.name.clone()),
+        ListColumn::text("ADMINISTRATOR", |row: &UserRow| {
             if row.administrator { "yes" } else { "no" }.to_owned()
         }),
-        Column::number("ACLS", |row: &UserRow| row.rules.to_string()),
-        Column::number("CONNECTIONS MAX", |row: &UserRow| {
-            row.max_connections.map_or_else(|| "-".to_owned(), |most| most.to_string())
+        ListColumn::number("ACLS", |row: &UserRow| row.rules.to_string()),
+        ListColumn::number("CONNECTIONS MAX", |row: &UserRow| {
+            row.max_connections.map_or_else(|| "-".to_owned(), |max| max.to_string())
         }),
-        Column::number("IN MAX", |row: &UserRow| rate(row.max_bytes_in)),
-        Column::number("OUT MAX", |row: &UserRow| rate(row.max_bytes_out)),
+        ListColumn::number("IN MAX", |row: &UserRow| format_rate_limit(row.max_bytes_in)),
+        ListColumn::number("OUT MAX", |row: &UserRow| format_rate_limit(row.max_bytes_out)),
     ];
     let rows: Vec<UserRow> = users.iter().map(user_row).collect();
     output::list(global.output, "users", &rows, COLUMNS)
 }
 
-/// Shows the limits on what a user holds, if it has any.
-fn show_limits(user: &User, global: &Global) -> Result<(), Failure> {
-    fn count(most: Option<impl ToString>) -> String {
-        most.map_or_else(|| "-".to_owned(), |most| most.to_string())
+/// Shows a user's quotas on topics, groups, storage and delayed messages, if it has any.
+fn show_limits(user: &User, global: &GlobalOptions) -> Result<(), CommandError> {
+    fn limit_or_dash(max: Option<impl ToString>) -> String {
+        max.map_or_else(|| "-".to_owned(), |max| max.to_string())
     }
-    const COLUMNS: &[Column<UserRow>] = &[
-        Column::number("TOPICS MAX", |row: &UserRow| count(row.max_topics)),
-        Column::number("GROUPS MAX", |row: &UserRow| count(row.max_groups)),
-        Column::number("STORED MAX", |row: &UserRow| {
-            count(row.max_stored_bytes.map(output::bytes))
+    const COLUMNS: &[ListColumn<UserRow>] = &[
+        ListColumn::number("TOPICS MAX", |row: &UserRow| limit_or_dash(row.max_topics)),
+        ListColumn::number("GROUPS MAX", |row: &UserRow| limit_or_dash(row.max_groups)),
+        ListColumn::number("STORED MAX", |row: &UserRow| {
+            limit_or_dash(row.max_stored_bytes.map(output::bytes))
         }),
-        Column::number("DELAYED MAX", |row: &UserRow| count(row.max_delayed)),
+        ListColumn::number("DELAYED MAX", |row: &UserRow| limit_or_dash(row.max_delayed)),
     ];
     let counts = user.max_topics.or(user.max_groups);
     if counts.is_none() && user.max_stored_bytes.or(user.max_delayed).is_none() {
@@ -313,13 +349,13 @@ fn show_limits(user: &User, global: &Global) -> Result<(), Failure> {
     output::list(global.output, "users", &[user_row(user)], COLUMNS)
 }
 
-/// A limit of bytes a second.
-fn rate(most: Option<u64>) -> String {
-    most.map_or_else(|| "-".to_owned(), |most| format!("{}/s", output::bytes(most)))
+/// Formats a limit in bytes per second.
+fn format_rate_limit(max: Option<u64>) -> String {
+    max.map_or_else(|| "-".to_owned(), |max| format!("{}/s", output::bytes(max)))
 }
 
 #[derive(Serialize)]
-struct RuleRow {
+struct AclRuleRow {
     user: String,
     rule: usize,
     effect: &'static str,
@@ -329,10 +365,10 @@ struct RuleRow {
     networks: Vec<String>,
 }
 
-fn row(user: &str, at: usize, rule: &Rule) -> RuleRow {
-    RuleRow {
+fn acl_rule_row(user: &str, index: usize, rule: &Rule) -> AclRuleRow {
+    AclRuleRow {
         user: user.to_owned(),
-        rule: at + 1,
+        rule: index + 1,
         effect: if rule.denies() { "deny" } else { "allow" },
         actions: rule.actions().map(|action| action.name()).collect(),
         resource: rule.resource(),
@@ -341,20 +377,24 @@ fn row(user: &str, at: usize, rule: &Rule) -> RuleRow {
     }
 }
 
-fn show_rules(users: &[User], global: &Global) -> Result<(), Failure> {
-    const COLUMNS: &[Column<RuleRow>] = &[
-        Column::text("USER", |row: &RuleRow| row.user.clone()),
-        Column::number("ACL", |row: &RuleRow| row.rule.to_string()),
-        Column::text("EFFECT", |row: &RuleRow| row.effect.to_owned()),
-        Column::text("ACTIONS", |row: &RuleRow| row.actions.join(",")),
-        Column::text("RESOURCE", |row: &RuleRow| row.resource.to_owned()),
-        Column::text("NAME", |row: &RuleRow| or_dash(&row.name)),
-        Column::text("FROM", |row: &RuleRow| or_dash(&row.networks.join(","))),
+fn show_rules(users: &[User], global: &GlobalOptions) -> Result<(), CommandError> {
+    const COLUMNS: &[ListColumn<AclRuleRow>] = &[
+        ListColumn::text("USER", |row: &AclRuleRow| row.user.clone()),
+        ListColumn::number("ACL", |row: &AclRuleRow| row.rule.to_string()),
+        ListColumn::text("EFFECT", |row: &AclRuleRow| row.effect.to_owned()),
+        ListColumn::text("ACTIONS", |row: &AclRuleRow| row.actions.join(",")),
+        ListColumn::text("RESOURCE", |row: &AclRuleRow| row.resource.to_owned()),
+        ListColumn::text("NAME", |row: &AclRuleRow| or_dash(&row.name)),
+        ListColumn::text("FROM", |row: &AclRuleRow| or_dash(&row.networks.join(","))),
     ];
-    let rows = |user: &User| -> Vec<RuleRow> {
-        user.rules.iter().enumerate().map(|(at, rule)| row(&user.name, at, rule)).collect()
+    let rows = |user: &User| -> Vec<AclRuleRow> {
+        user.rules
+            .iter()
+            .enumerate()
+            .map(|(index, rule)| acl_rule_row(&user.name, index, rule))
+            .collect()
     };
-    let rows: Vec<RuleRow> = users.iter().flat_map(rows).collect();
+    let rows: Vec<AclRuleRow> = users.iter().flat_map(rows).collect();
     output::list(global.output, "rules", &rows, COLUMNS)
 }
 
@@ -362,13 +402,15 @@ fn or_dash(text: &str) -> String {
     if text.is_empty() { "-".to_owned() } else { text.to_owned() }
 }
 
-fn new_rule(args: &NewRule) -> Result<Rule, Failure> {
-    let actions = |verbs: &[Verb]| {
-        let of = |verb: &Verb| match verb {
-            Verb::All if args.mqtt_topic.is_some() => vec![Action::Publish, Action::Subscribe],
+fn rule_from_args(args: &AclCreateArgs) -> Result<Rule, CommandError> {
+    let actions = |verbs: &[AclActionArg]| {
+        let expand = |verb: &AclActionArg| match verb {
+            AclActionArg::All if args.mqtt_topic.is_some() => {
+                vec![Action::Publish, Action::Subscribe]
+            }
             verb => verb.actions(),
         };
-        verbs.iter().flat_map(of).collect::<Vec<_>>()
+        verbs.iter().flat_map(expand).collect::<Vec<_>>()
     };
     let mut rule = if args.deny.is_empty() {
         Rule::allow(actions(&args.allow))

@@ -1,4 +1,4 @@
-//! Files that pages need. They are part of the program: nothing is loaded from elsewhere.
+//! Static files of the pages. They are embedded in the program: nothing is loaded from elsewhere.
 
 use axum::http::StatusCode;
 use axum::http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE};
@@ -8,18 +8,19 @@ use flate2::write::GzEncoder;
 use std::io::Write as _;
 use std::sync::LazyLock;
 
-/// A file, as it is and compressed.
-struct Asset {
+/// An embedded file, plain and gzip-compressed.
+struct StaticAsset {
     name: &'static str,
     kind: &'static str,
     text: &'static str,
     compressed: Vec<u8>,
 }
 
-/// The last part of the names changes with the content, so that browsers never keep an old file.
+/// The package version, appended to asset URLs so that browsers do not use cached files of another
+/// release.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-static ASSETS: LazyLock<Vec<Asset>> = LazyLock::new(|| {
+static ASSETS: LazyLock<Vec<StaticAsset>> = LazyLock::new(|| {
     let css = "text/css; charset=utf-8";
     let script = "text/javascript; charset=utf-8";
     let files = [
@@ -32,28 +33,28 @@ static ASSETS: LazyLock<Vec<Asset>> = LazyLock::new(|| {
         ("uplot.js", script, include_str!("../assets/vendor/uplot-1.6.32.min.js")),
         ("icon.svg", "image/svg+xml", include_str!("../assets/icon.svg")),
     ];
-    let read = |(name, kind, text): (_, _, &'static str)| {
+    let read = |(name, content_type, text): (_, _, &'static str)| {
         let compressed = compress(text.as_bytes(), Compression::best());
-        Asset { name, kind, text, compressed }
+        StaticAsset { name, kind: content_type, text, compressed }
     };
     files.into_iter().map(read).collect()
 });
 
-/// Compresses bytes for browsers.
+/// Compresses bytes with gzip.
 pub(crate) fn compress(bytes: &[u8], level: Compression) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), level);
     let written = encoder.write_all(bytes).and_then(|()| encoder.finish());
     written.expect("writing to memory does not fail")
 }
 
-/// Returns a file.
-pub(crate) fn serve(name: &str, takes_gzip: bool) -> Response {
+/// Responds with the asset of this name, or with 404.
+pub(crate) fn serve(name: &str, accepts_gzip: bool) -> Response {
     let Some(asset) = ASSETS.iter().find(|asset| asset.name == name) else {
         return (StatusCode::NOT_FOUND, "there is no such file\n").into_response();
     };
     let headers =
         [(CONTENT_TYPE, asset.kind), (CACHE_CONTROL, "public, max-age=31536000, immutable")];
-    if takes_gzip {
+    if accepts_gzip {
         (headers, [(CONTENT_ENCODING, "gzip")], asset.compressed.clone()).into_response()
     } else {
         (headers, asset.text).into_response()

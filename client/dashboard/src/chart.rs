@@ -1,124 +1,130 @@
 //! Charts. The page has the values, and the browser draws them.
 //!
-//! The axis starts at zero. Only late lines have a colour of their own.
+//! The axis starts at zero. Only the lines of lagging queues have a colour of their own.
 
 use crate::text;
 use askama::Template;
 use serde::Serialize;
 use std::time::Duration;
 
-/// See the module.
+/// A time series chart: its legend, and its values as JSON for the browser to draw.
 #[derive(Debug, Template)]
 #[template(path = "chart.html")]
 pub(crate) struct Chart {
     id: &'static str,
     title: &'static str,
-    /// `low`, `mini`, or nothing.
+    /// CSS class for the size: `low`, `mini`, or empty.
     size: &'static str,
     label: String,
-    keys: Vec<Key>,
+    keys: Vec<LegendEntry>,
     data: String,
 }
 
-/// A line.
+/// One series of a chart.
 #[derive(Debug, Serialize)]
-pub(crate) struct Line {
+pub(crate) struct ChartLine {
     #[serde(skip)]
     pub(crate) name: String,
-    /// `first`, `second`, `hot`, `near` or `many`.
+    /// The line's colour: `first`, `second`, `hot`, `near` or `many`.
     pub(crate) tone: &'static str,
     pub(crate) values: Vec<f64>,
 }
 
 #[derive(Debug)]
-struct Key {
+struct LegendEntry {
     name: String,
     tone: &'static str,
     now: String,
 }
 
 #[derive(Serialize)]
-struct Data<'a> {
+struct ChartJson<'a> {
     /// Unix time of each value, in seconds.
     at: &'a [u64],
-    lines: &'a [Line],
+    lines: &'a [ChartLine],
     is_age: bool,
     is_share: bool,
     limit: Option<f64>,
 }
 
-/// What the values are.
+/// The unit of a chart's values.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Unit {
+enum ChartUnit {
     Rate,
-    /// With the limit above which a queue is late.
+    /// An age in seconds, with the lag threshold.
     Age(Duration),
-    /// In percent.
-    Share,
+    Percent,
 }
 
 impl Chart {
-    /// Messages a second.
+    /// A chart of messages per second.
     pub(crate) fn rates(
         id: &'static str,
         title: &'static str,
         at: &[u64],
-        lines: Vec<Line>,
+        lines: Vec<ChartLine>,
     ) -> Chart {
-        Chart::new((id, title, ""), at, lines, Unit::Rate, text::rate)
+        Chart::new((id, title, ""), at, lines, ChartUnit::Rate, text::rate)
     }
 
-    /// Shares in percent.
-    pub(crate) fn shares(
+    /// A chart of percentages.
+    pub(crate) fn percentages(
         id: &'static str,
         title: &'static str,
         at: &[u64],
-        lines: Vec<Line>,
+        lines: Vec<ChartLine>,
     ) -> Chart {
-        Chart::new((id, title, "low"), at, lines, Unit::Share, |share| format!("{share:.0}%"))
+        Chart::new((id, title, "low"), at, lines, ChartUnit::Percent, |share| {
+            format!("{share:.0}%")
+        })
     }
 
-    /// Ages in seconds. `limit` is the one above which a queue is late.
+    /// A chart of message ages in seconds, with the lag threshold marked.
     pub(crate) fn ages(
         id: &'static str,
         title: &'static str,
         size: &'static str,
         at: &[u64],
-        lines: Vec<Line>,
-        limit: Duration,
+        lines: Vec<ChartLine>,
+        lag_threshold: Duration,
     ) -> Chart {
         // Shorter delays are not recorded.
-        let show = |seconds: f64| match seconds < 1.0 {
+        let format_value = |seconds: f64| match seconds < 1.0 {
             true => "under 1s".to_owned(),
             false => text::age(Duration::from_secs_f64(seconds)),
         };
-        Chart::new((id, title, size), at, lines, Unit::Age(limit), show)
+        Chart::new((id, title, size), at, lines, ChartUnit::Age(lag_threshold), format_value)
     }
 
     fn new(
         (id, title, size): (&'static str, &'static str, &'static str),
         at: &[u64],
-        lines: Vec<Line>,
-        unit: Unit,
-        show: impl Fn(f64) -> String,
+        lines: Vec<ChartLine>,
+        unit: ChartUnit,
+        format_value: impl Fn(f64) -> String,
     ) -> Chart {
-        let last = |line: &Line| show(line.values.last().copied().unwrap_or(0.0));
-        let key = |line: &Line| Key { name: line.name.clone(), tone: line.tone, now: last(line) };
-        let mut keys: Vec<Key> = lines.iter().map(key).collect();
-        let said: Vec<String> =
+        let last = |line: &ChartLine| format_value(line.values.last().copied().unwrap_or(0.0));
+        let key = |line: &ChartLine| LegendEntry {
+            name: line.name.clone(),
+            tone: line.tone,
+            now: last(line),
+        };
+        let mut keys: Vec<LegendEntry> = lines.iter().map(key).collect();
+        let labels: Vec<String> =
             keys.iter().map(|key| format!("{} {}", key.name, key.now)).collect();
-        let label = format!("{title}: {}", said.join(", "));
+        let label = format!("{title}: {}", labels.join(", "));
         let limit = match unit {
-            Unit::Age(limit) => Some(limit),
+            ChartUnit::Age(limit) => Some(limit),
             _ => None,
         };
         if let Some(limit) = limit {
             let name = format!("lag threshold {}", text::span(limit));
-            keys.push(Key { name, tone: "limit", now: String::new() });
+            keys.push(LegendEntry { name, tone: "limit", now: String::new() });
         }
         let limit = limit.map(|limit| limit.as_secs_f64());
-        let (is_age, is_share) = (limit.is_some(), unit == Unit::Share);
-        let data = Data { at, lines: &lines, is_age, is_share, limit };
+        let is_age = limit.is_some();
+        let is_share = unit == ChartUnit::Percent;
+        let data = ChartJson { at, lines: &lines, is_age, is_share, limit };
         let data = serde_json::to_string(&data).unwrap_or_default();
         Chart { id, title, size, label, keys, data }
     }

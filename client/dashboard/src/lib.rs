@@ -1,4 +1,4 @@
-//! The dashboard: web pages that say whether a group is late, why, and where a message is.
+//! The dashboard: web pages that show whether a group is lagging, why, and where a message is.
 //!
 //! The Rust API of this crate is internal to RingMQ and may change in any release.
 //!
@@ -7,15 +7,15 @@
 //!
 //! | in `src/` | |
 //! |---|---|
-//! | `cluster/` | what the dashboard knows of the cluster: one task for each user asks, all pages read |
+//! | `cluster/` | cached cluster state: one task per user polls it, and all pages read it |
 //! | `pages/`, `limits.rs` | one module for each page; what a search for messages may cost |
 //! | `changes/` | one module for each kind of change, with its page |
-//! | `table.rs`, `chart.rs`, `strip.rs`, `prose.rs` | what pages are made of |
-//! | `access.rs`, `sessions.rs`, `sign_in.rs` | who visitors are, and what they may do |
-//! | `server.rs`, `ask.rs`, `form.rs`, `assets.rs` | HTTP |
+//! | `table.rs`, `chart.rs`, `strip.rs`, `rich_text.rs` | what pages are made of |
+//! | `access.rs`, `sessions.rs`, `sign_in.rs` | authentication and authorization of dashboard users |
+//! | `server.rs`, `request.rs`, `form.rs`, `assets.rs` | HTTP |
 
 mod access;
-mod ask;
+mod access_denied;
 mod assets;
 mod changes;
 mod chart;
@@ -23,8 +23,8 @@ mod cluster;
 mod form;
 mod limits;
 mod pages;
-mod prose;
-mod refusal;
+mod request;
+mod rich_text;
 mod server;
 mod sessions;
 mod sign_in;
@@ -33,7 +33,7 @@ mod table;
 
 pub use limits::SearchLimits;
 use ringmq_inspect::cause;
-pub use ringmq_inspect::cause::{Cause, explain};
-pub use ringmq_inspect::lists::{GroupFigures, TopicFigures, list};
+pub use ringmq_inspect::cause::{LagCause, explain};
+pub use ringmq_inspect::lists::{GroupListEntry, TopicListEntry, list_groups_and_topics};
 pub use ringmq_inspect::{record_json, text};
-pub use server::{Config, Login, Running, start};
+pub use server::{DashboardConfig, DashboardServer, LoginCredentials, start};

@@ -11,12 +11,12 @@ const TIME_MAX: Duration = Duration::from_secs(3600);
 pub struct SearchLimits {
     /// Messages that a page reads beyond the first of each queue.
     pub browse_messages: usize,
-    /// Their size.
+    /// Limit on the total size of the messages that `browse_messages` counts.
     pub browse_bytes: u64,
-    /// The time for reading them.
+    /// Time limit for reading one page of messages.
     pub browse_time: Duration,
-    /// Queues that a page merges. Its links have an offset for each, and proxies commonly refuse
-    /// addresses of more than 8 KiB.
+    /// Queues that a page merges. Its links have an offset for each, and proxies commonly reject
+    /// URLs of more than 8 KiB.
     pub browse_queues: usize,
     /// Topics in which a key is looked up: those that got messages last.
     pub search_topics: usize,

@@ -1,21 +1,21 @@
-//! HTTP: listens, finds the page for a path, and answers.
+//! The dashboard's HTTP server: listens, routes requests to pages, and responds.
 //!
 //! Invariants:
-//! - every answer has the headers that keep a browser from loading or running anything from
+//! - every response has the headers that keep a browser from loading or running anything from
 //!   elsewhere;
-//! - only `POST` changes something, only if the dashboard was started with `--writable`, and only with
-//!   a text that its own pages have.
+//! - only `POST` changes something, only if the dashboard was started with `--writable`, and only
+//!   with the CSRF token from its own pages.
 
-use crate::access::{self, Refusal, Visitor};
-use crate::ask::Ask;
+use crate::access::{self, AccessRejection, DashboardUser};
+use crate::access_denied;
 use crate::assets;
-use crate::changes::{self, Undos};
-use crate::cluster::Watch;
-use crate::form::Form;
+use crate::changes::{self, ResetUndoStore};
+use crate::cluster::ClusterPoller;
+use crate::form::SubmittedForm;
 use crate::limits::SearchLimits;
-use crate::pages::{self, Shown, Trouble};
-use crate::refusal;
-use crate::sessions::{Sessions, secret};
+use crate::pages::{self, PageError, PageResponse};
+use crate::request::PageRequest;
+use crate::sessions::{SessionStore, random_token};
 use crate::sign_in;
 use anyhow::{Context as _, ensure};
 use axum::Router;
@@ -30,9 +30,9 @@ use axum::response::{IntoResponse, Response};
 use flate2::Compression;
 use futures_util::future::BoxFuture;
 use ringmq::Tls;
-use ringmq_service::Bounded;
+use ringmq_service::BoundedListener;
 use ringmq_service::tls::{self, TlsFiles};
-use ringmq_text::secret::password_in;
+use ringmq_text::secret::read_password_file;
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -43,73 +43,73 @@ use tokio::task::JoinSet;
 
 /// Settings of the dashboard.
 #[derive(Debug, Clone)]
-pub struct Config {
+pub struct DashboardConfig {
     /// Addresses of the cluster's name servers.
     pub namesrv: String,
     /// The only cluster to show, if several share the name servers.
     pub cluster_name: Option<String>,
     /// How connections to the cluster are encrypted, if they are.
     pub tls: Option<Tls>,
-    /// The user whose view visitors get who have not signed in. Default: the one that the environment
+    /// The credentials used for anonymous dashboard users. Default: the one that the environment
     /// names, if any.
-    pub login: Option<Login>,
+    pub login: Option<LoginCredentials>,
     /// Address to listen on. Port 0 picks a free one.
     pub listen: SocketAddr,
-    /// Serve everybody who can reach the address, even if nobody is asked for a password.
+    /// Serve everybody who can reach the address, even without authentication.
     pub insecure: bool,
-    /// Certificate and private key with which browsers are served, as files.
+    /// Paths of the certificate and private key for HTTPS.
     pub certificate: Option<(PathBuf, PathBuf)>,
     /// Path under which a proxy shows the dashboard, as in `/ringmq`; empty: none.
     pub base_path: String,
     /// Names of hosts under which the dashboard is reached, besides `localhost`.
     pub hosts: Vec<String>,
-    /// A group is late when its oldest message has waited longer than this.
-    pub late_after: Duration,
+    /// A group is lagging when its oldest message has waited longer than this.
+    pub lag_threshold: Duration,
     /// Whether pages can change the cluster.
     pub writable: bool,
-    /// Visitors who open no page for this long have to sign in again.
-    pub idle: Duration,
-    /// Most visitors who are signed in. For one more, the one is signed out who opened no page for
-    /// longest.
+    /// Users who open no page for this long have to sign in again.
+    pub idle_timeout: Duration,
+    /// Maximum number of sessions. Beyond it, the least recently used one is evicted.
     pub sessions_max: usize,
     /// What a search for messages may cost.
     pub limits: SearchLimits,
-    /// How the commands begin that pages show, as in `ringmq --namesrv 10.0.0.1:9876`.
+    /// Prefix of the CLI commands that pages show, as in `ringmq --namesrv 10.0.0.1:9876`.
     pub command: String,
 }
 
 /// Name and password of a user.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Login {
-    /// The name.
+pub struct LoginCredentials {
+    /// The user name.
     pub name: String,
     /// The password.
     pub password: String,
-    /// A file with the password in its first line. It is read again when the cluster refuses the
+    /// A file with the password in its first line. It is read again when the cluster rejects the
     /// password.
     pub file: Option<PathBuf>,
 }
 
-impl Login {
-    /// The same user with the password as it is now. A file that cannot be read changes nothing.
-    pub(crate) fn renewed(&self) -> Login {
-        let password = self.file.as_deref().and_then(|file| password_in(file).ok());
+impl LoginCredentials {
+    /// Returns these credentials with the password reread from its file. An unreadable file changes
+    /// nothing.
+    pub(crate) fn reload_password(&self) -> LoginCredentials {
+        let password = self.file.as_deref().and_then(|file| read_password_file(file).ok());
         // An empty file is about to be written.
         let password = password.filter(|password| !password.is_empty());
         let password = password.unwrap_or_else(|| self.password.clone());
-        Login { password, ..self.clone() }
+        LoginCredentials { password, ..self.clone() }
     }
 }
 
-impl fmt::Debug for Login {
+impl fmt::Debug for LoginCredentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Login({}, ..)", self.name)
     }
 }
 
-impl Default for Config {
-    fn default() -> Config {
-        Config {
+impl Default for DashboardConfig {
+    fn default() -> DashboardConfig {
+        DashboardConfig {
             namesrv: "127.0.0.1:9876".to_owned(),
             cluster_name: None,
             tls: None,
@@ -119,9 +119,9 @@ impl Default for Config {
             certificate: None,
             base_path: String::new(),
             hosts: Vec::new(),
-            late_after: Duration::from_secs(60),
+            lag_threshold: Duration::from_secs(60),
             writable: false,
-            idle: Duration::from_secs(30 * 60),
+            idle_timeout: Duration::from_secs(30 * 60),
             sessions_max: 100,
             limits: SearchLimits::default(),
             command: "ringmq".to_owned(),
@@ -129,30 +129,30 @@ impl Default for Config {
     }
 }
 
-/// What all requests share.
-pub(crate) struct App {
-    pub(crate) config: Config,
-    /// What visitors see who have not signed in.
-    pub(crate) watch: Arc<Watch>,
-    pub(crate) sessions: Sessions,
+/// State shared by all requests.
+pub(crate) struct DashboardState {
+    pub(crate) config: DashboardConfig,
+    /// The cluster poller for anonymous users.
+    pub(crate) poller: Arc<ClusterPoller>,
+    pub(crate) sessions: SessionStore,
     /// Name of the cookie with the session. Browsers send cookies to all ports of a host, so each
     /// dashboard has its own.
     pub(crate) cookie: String,
-    /// Is in the forms of visitors without a session.
+    /// CSRF token for users without a session.
     pub(crate) token: Arc<str>,
-    pub(crate) undos: Undos,
+    pub(crate) undos: ResetUndoStore,
 }
 
-/// A dashboard that runs. It stops when this is dropped.
+/// A running dashboard server. It stops when this is dropped.
 #[derive(Debug)]
-pub struct Running {
+pub struct DashboardServer {
     address: SocketAddr,
     is_encrypted: bool,
     tasks: JoinSet<()>,
 }
 
-impl Running {
-    /// Where it listens.
+impl DashboardServer {
+    /// The address that the server listens on.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -171,7 +171,7 @@ impl Running {
 /// Listens, and serves in the background. The cluster may start later.
 ///
 /// The future is boxed, so that the server is compiled in this crate and not in each caller.
-pub fn start(mut config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
+pub fn start(mut config: DashboardConfig) -> BoxFuture<'static, anyhow::Result<DashboardServer>> {
     Box::pin(async move {
         let listen = config.listen;
         ensure!(
@@ -180,8 +180,8 @@ pub fn start(mut config: Config) -> BoxFuture<'static, anyhow::Result<Running>> 
          on 127.0.0.1, name a certificate with --https-cert and --https-key, or add --insecure if \
          the network is trusted"
         );
-        ensure!(!config.late_after.is_zero(), "--late-after must be greater than 0");
-        ensure!(!config.idle.is_zero(), "--idle must be greater than 0");
+        ensure!(!config.lag_threshold.is_zero(), "--late-after must be greater than 0");
+        ensure!(!config.idle_timeout.is_zero(), "--idle must be greater than 0");
         ensure!(config.sessions_max > 0, "--sessions must be at least 1");
         config.limits.check()?;
         config.base_path = match config.base_path.trim_matches('/') {
@@ -191,7 +191,7 @@ pub fn start(mut config: Config) -> BoxFuture<'static, anyhow::Result<Running>> 
         let tls = match config.certificate.clone() {
             Some((cert, key)) => {
                 let files = TlsFiles { cert: Some(cert), key: Some(key), ..TlsFiles::default() };
-                tls::Tls::load_for_browsers(files).context("cannot serve HTTPS")?
+                tls::ServerTls::load_for_browsers(files).context("cannot serve HTTPS")?
             }
             None => None,
         };
@@ -199,41 +199,41 @@ pub fn start(mut config: Config) -> BoxFuture<'static, anyhow::Result<Running>> 
             format!("cannot serve the dashboard on {listen}: choose another port, or 0 for any")
         })?;
         let address = listener.local_addr()?;
-        let idle = config.idle;
-        let app = Arc::new(App {
-            watch: Arc::new(Watch::new(config.login.clone(), None)),
+        let idle = config.idle_timeout;
+        let app = Arc::new(DashboardState {
+            poller: Arc::new(ClusterPoller::new(config.login.clone(), None)),
             config,
-            sessions: Sessions::new(),
+            sessions: SessionStore::new(),
             cookie: format!("ringmq-session-{}", address.port()),
-            token: secret().into(),
-            undos: Undos::default(),
+            token: random_token().into(),
+            undos: ResetUndoStore::default(),
         });
         let mut tasks = JoinSet::new();
-        let watching = Arc::clone(&app);
-        tasks.spawn(async move { watching.watch.run(&watching.config).await });
+        let polling = Arc::clone(&app);
+        tasks.spawn(async move { polling.poller.run(&polling.config).await });
         let sweeping = Arc::clone(&app);
-        tasks.spawn(async move { sweeping.sessions.sweep(idle).await });
+        tasks.spawn(async move { sweeping.sessions.expire_periodically(idle).await });
         if let Some(tls) = tls.clone() {
-            tasks.spawn(async move { tls.follow().await });
+            tasks.spawn(async move { tls.watch_files().await });
         }
         let is_encrypted = tls.is_some();
         let router = Router::new().fallback(serve).with_state(app);
         tasks.spawn(async move {
-            if let Err(error) = axum::serve(Bounded::new(listener, tls), router).await {
+            if let Err(error) = axum::serve(BoundedListener::new(listener, tls), router).await {
                 tracing::error!(%error, "the dashboard is no longer served");
             }
         });
-        Ok(Running { address, is_encrypted, tasks })
+        Ok(DashboardServer { address, is_encrypted, tasks })
     })
 }
 
-async fn serve(State(app): State<Arc<App>>, request: Request) -> Response {
-    let takes_gzip = request
+async fn serve(State(app): State<Arc<DashboardState>>, request: Request) -> Response {
+    let accepts_gzip = request
         .headers()
         .get_all(ACCEPT_ENCODING)
         .iter()
         .any(|encodings| encodings.to_str().is_ok_and(|encodings| encodings.contains("gzip")));
-    let mut response = answer(&app, request, takes_gzip).await;
+    let mut response = handle_request(&app, request, accepts_gzip).await;
     for (name, value) in [
         ("content-security-policy", "default-src 'self'"),
         ("x-content-type-options", "nosniff"),
@@ -246,7 +246,7 @@ async fn serve(State(app): State<Arc<App>>, request: Request) -> Response {
     response
 }
 
-async fn answer(app: &App, request: Request, takes_gzip: bool) -> Response {
+async fn handle_request(app: &DashboardState, request: Request, accepts_gzip: bool) -> Response {
     let (parts, body) = request.into_parts();
     let is_post = parts.method == Method::POST;
     let read_only = || {
@@ -256,58 +256,61 @@ async fn answer(app: &App, request: Request, takes_gzip: bool) -> Response {
     if !is_post && ![Method::GET, Method::HEAD].contains(&parts.method) {
         return read_only();
     }
-    let ask = Ask::read(&parts.uri, &parts.headers, &app.config.base_path);
-    let path: Vec<&str> = ask.path.iter().map(String::as_str).collect();
+    let request = PageRequest::parse(&parts.uri, &parts.headers, &app.config.base_path);
+    let path: Vec<&str> = request.path.iter().map(String::as_str).collect();
     if let (false, ["assets", name]) = (is_post, path.as_slice()) {
-        return assets::serve(name, takes_gzip);
+        return assets::serve(name, accepts_gzip);
     }
-    let visitor = access::visitor(&parts.headers, app).await;
-    let (visitor, shown) = match (visitor, path.as_slice()) {
-        (Err(Refusal::Denied(trouble)), _) => (None, Err(trouble)),
-        (visitor, ["sign-in"]) => {
-            let has_session = visitor.is_ok_and(|visitor| !visitor.can_sign_in);
-            let shown = match (has_session, is_post) {
-                (true, _) => Ok(Shown::Redirect(ask.root.clone())),
-                (false, false) => Ok(sign_in::page(app, &ask, "", "")),
-                (false, true) => match Form::read(body).await {
-                    Ok(form) => Ok(sign_in::take(app, &ask, &parts.headers, &form).await),
-                    Err(trouble) => Err(trouble),
+    let viewer = access::authenticate(&parts.headers, app).await;
+    let (viewer, response) = match (viewer, path.as_slice()) {
+        (Err(AccessRejection::Denied(error)), _) => (None, Err(error)),
+        (viewer, ["sign-in"]) => {
+            let has_session = viewer.is_ok_and(|viewer| !viewer.can_sign_in);
+            let response = match (has_session, is_post) {
+                (true, _) => Ok(PageResponse::Redirect(request.root.clone())),
+                (false, false) => Ok(sign_in::show_form(app, &request, "", "")),
+                (false, true) => match SubmittedForm::read(body).await {
+                    Ok(form) => {
+                        Ok(sign_in::handle_sign_in(app, &request, &parts.headers, &form).await)
+                    }
+                    Err(error) => Err(error),
                 },
             };
-            (None, shown)
+            (None, response)
         }
-        (Err(Refusal::SignIn), _) => (None, Ok(sign_in::redirect(&ask))),
-        (Ok(visitor), ["sign-out"]) if is_post => {
-            let shown = match Form::read(body).await.and_then(|form| visitor.check(&form)) {
-                Ok(()) => Ok(sign_in::out(app, &ask, &parts.headers)),
-                Err(trouble) => Err(trouble),
-            };
-            (Some(visitor), shown)
+        (Err(AccessRejection::SignInRequired), _) => (None, Ok(sign_in::redirect(&request))),
+        (Ok(viewer), ["sign-out"]) if is_post => {
+            let response =
+                match SubmittedForm::read(body).await.and_then(|form| viewer.check(&form)) {
+                    Ok(()) => Ok(sign_in::handle_sign_out(app, &request, &parts.headers)),
+                    Err(error) => Err(error),
+                };
+            (Some(viewer), response)
         }
-        (Ok(visitor), _) if is_post && !visitor.may_change => {
-            // Somebody may change things after signing in.
-            if !(app.config.writable && visitor.can_sign_in) {
+        (Ok(viewer), _) if is_post && !viewer.may_change => {
+            // The user may be allowed to make changes after signing in.
+            if !(app.config.writable && viewer.can_sign_in) {
                 return read_only();
             }
-            (None, Ok(sign_in::redirect(&ask)))
+            (None, Ok(sign_in::redirect(&request)))
         }
-        (Ok(visitor), _) if is_post => {
-            let shown = take(app, &ask, &visitor, body).await;
-            (Some(visitor), shown)
+        (Ok(viewer), _) if is_post => {
+            let response = handle_post(app, &request, &viewer, body).await;
+            (Some(viewer), response)
         }
-        (Ok(visitor), _) => {
-            let shown = pages::show(app, &ask, &visitor).await;
-            (Some(visitor), shown)
+        (Ok(viewer), _) => {
+            let response = pages::route_page(app, &request, &viewer).await;
+            (Some(viewer), response)
         }
     };
-    match shown {
-        Ok(Shown::Page(html)) => page(StatusCode::OK, html, takes_gzip),
-        Ok(Shown::Refused(status, html)) => page(status, html, takes_gzip),
-        Ok(Shown::Redirect(to)) => (StatusCode::SEE_OTHER, [(LOCATION, to)]).into_response(),
-        Ok(Shown::Cookie { to, cookie }) => {
+    match response {
+        Ok(PageResponse::Page(html)) => html_response(StatusCode::OK, html, accepts_gzip),
+        Ok(PageResponse::Rejected(status, html)) => html_response(status, html, accepts_gzip),
+        Ok(PageResponse::Redirect(to)) => (StatusCode::SEE_OTHER, [(LOCATION, to)]).into_response(),
+        Ok(PageResponse::Cookie { to, cookie }) => {
             (StatusCode::SEE_OTHER, [(LOCATION, to), (SET_COOKIE, cookie)]).into_response()
         }
-        Ok(Shown::File { name, kind, body }) => {
+        Ok(PageResponse::File { name, kind, body }) => {
             let headers = [
                 (CONTENT_TYPE, kind.to_owned()),
                 (CONTENT_DISPOSITION, format!("attachment; filename=\"{name}\"")),
@@ -315,31 +318,40 @@ async fn answer(app: &App, request: Request, takes_gzip: bool) -> Response {
             ];
             (headers, body).into_response()
         }
-        Err(trouble) => {
-            let status = trouble.status;
-            page(status, pages::trouble(app, &ask, visitor.as_ref(), trouble).await, takes_gzip)
+        Err(error) => {
+            let status = error.status;
+            html_response(
+                status,
+                pages::render_error_page(app, &request, viewer.as_ref(), error).await,
+                accepts_gzip,
+            )
         }
     }
 }
 
-/// Makes a change, if the form comes from a page of this dashboard.
-async fn take(app: &App, ask: &Ask, visitor: &Visitor, body: Body) -> pages::Result<Shown> {
-    let form = Form::read(body).await?;
-    visitor.check(&form)?;
-    let context = pages::context(app, ask, visitor).await?;
-    let shown = changes::take(&context, &form).await;
-    // Whatever came of it, the next page shows how things are now.
-    visitor.watch.look_now();
-    shown
+/// Checks the form's CSRF token, and applies its change.
+async fn handle_post(
+    app: &DashboardState,
+    request: &PageRequest,
+    viewer: &DashboardUser,
+    body: Body,
+) -> pages::Result<PageResponse> {
+    let form = SubmittedForm::read(body).await?;
+    viewer.check(&form)?;
+    let context = pages::context(app, request, viewer).await?;
+    let response = changes::submit_form(&context, &form).await;
+    // Poll whatever the outcome, so that the next page shows the current state.
+    viewer.watch.poll_now();
+    response
 }
 
-/// Shorter pages are sent as they are.
-const COMPRESSED_FROM: usize = 1024;
+/// Shorter pages are sent uncompressed.
+const COMPRESS_MIN_BYTES: usize = 1024;
 
-fn page(status: StatusCode, html: String, takes_gzip: bool) -> Response {
-    // Messages do not stay in the browser's storage.
+fn html_response(status: StatusCode, html: String, accepts_gzip: bool) -> Response {
+    // Keep message contents out of the browser's cache.
     let headers = [(CONTENT_TYPE, "text/html; charset=utf-8"), (CACHE_CONTROL, "no-store")];
-    if takes_gzip && html.len() >= COMPRESSED_FROM {
+    if accepts_gzip && html.len() >= COMPRESS_MIN_BYTES {
         let compressed = assets::compress(html.as_bytes(), Compression::fast());
         (status, headers, [(CONTENT_ENCODING, "gzip")], compressed).into_response()
     } else {
@@ -347,17 +359,17 @@ fn page(status: StatusCode, html: String, takes_gzip: bool) -> Response {
     }
 }
 
-impl From<ringmq::Error> for Trouble {
-    fn from(error: ringmq::Error) -> Trouble {
+impl From<ringmq::Error> for PageError {
+    fn from(error: ringmq::Error) -> PageError {
         use ringmq::ErrorKind as K;
         let text = error.to_string();
         match error.kind() {
-            K::NotFound => Trouble::missing(text, "It may have been deleted, or have expired."),
+            K::NotFound => PageError::missing(text, "It may have been deleted, or have expired."),
             K::Invalid | K::Exists | K::BadFilter | K::OutOfRange => {
-                Trouble::new(StatusCode::BAD_REQUEST, text, "Check what you typed.")
+                PageError::new(StatusCode::BAD_REQUEST, text, "Check what you typed.")
             }
-            K::Denied => refusal::trouble(&text),
-            _ => Trouble::away(text, "The page works again when the brokers do."),
+            K::Denied => access_denied::to_page_error(&text),
+            _ => PageError::unavailable(text, "The page works again when the brokers do."),
         }
     }
 }

@@ -1,17 +1,17 @@
-//! Visitors who signed in.
+//! Sessions of signed-in dashboard users.
 //!
-//! Each of them has a client of their own, which connects with the name and password that were typed.
-//! So the brokers decide what a visitor sees and changes, and their audit log names the visitor. The
-//! dashboard needs no rights of its own, and has no rules that could differ from those of the brokers.
+//! Each user has a client that connects with their own credentials. So the brokers decide what the
+//! user may see and change, and their audit log names the user. The dashboard needs no permissions
+//! of its own, and has no ACLs that could differ from the brokers'.
 //!
 //! Invariants:
 //! - names and passwords are only in memory, and leave it when the last session of the user ends;
-//! - a session ends when its visitor signs out, opens no page for the idle time, or is refused by the
+//! - a session ends when its user signs out, opens no page for the idle time, or is rejected by the
 //!   cluster;
-//! - an unknown name and a wrong password are answered alike, after the same work.
+//! - an unknown name and a wrong password get the same response, after the same work.
 
-use crate::cluster::{Watch, connect, is_refusal};
-use crate::server::{App, Login};
+use crate::cluster::{ClusterPoller, connect, is_unauthenticated};
+use crate::server::{DashboardState, LoginCredentials};
 use ringmq::{ErrorKind, Status};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,136 +20,152 @@ use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 use uuid::Uuid;
 
-/// Attempts to sign in at a time.
-const CHECKS_AT_ONCE: usize = 4;
-/// A failed attempt keeps its place for this long. So there are fewer than the ten a second after which
-/// brokers let the address of the dashboard wait.
-const FAILURE_PAUSE: Duration = Duration::from_millis(500);
+/// Maximum number of concurrent sign-in attempts.
+const CONCURRENT_SIGN_INS: usize = 4;
+/// A failed attempt holds its permit for this long. That keeps failures below the ten per second at
+/// which brokers throttle the dashboard's address.
+const FAILURE_DELAY: Duration = Duration::from_millis(500);
 
-/// See the module.
-pub(crate) struct Sessions {
-    open: Mutex<HashMap<String, Session>>,
-    checks: Semaphore,
+/// The open sessions by id, and the limit on concurrent sign-ins.
+pub(crate) struct SessionStore {
+    open: Mutex<HashMap<String, BrowserSession>>,
+    sign_in_permits: Semaphore,
 }
 
-/// A browser whose visitor signed in.
+/// The session of one signed-in browser.
 #[derive(Clone)]
-pub(crate) struct Session {
-    pub(crate) account: Arc<Account>,
-    /// Forms that change something carry it.
+pub(crate) struct BrowserSession {
+    pub(crate) account: Arc<SignedInUser>,
+    /// CSRF token, required in forms that change something.
     pub(crate) token: Arc<str>,
-    used: Instant,
+    last_used: Instant,
 }
 
-/// What all sessions of a user share.
-pub(crate) struct Account {
-    pub(crate) watch: Arc<Watch>,
-    watching: AbortHandle,
+/// The cluster poller that all sessions of a user share. Dropping it stops the poll task.
+pub(crate) struct SignedInUser {
+    pub(crate) poller: Arc<ClusterPoller>,
+    poll_task: AbortHandle,
 }
 
-impl Drop for Account {
+impl Drop for SignedInUser {
     fn drop(&mut self) {
-        self.watching.abort();
+        self.poll_task.abort();
     }
 }
 
-/// Why somebody could not sign in.
+/// Why a sign-in failed.
 #[derive(Debug)]
-pub(crate) enum Unknown {
+pub(crate) enum SignInError {
     /// The name or the password is wrong.
-    Wrong,
-    /// Nobody can be asked at the moment.
-    Away(String),
+    InvalidCredentials,
+    /// The cluster cannot verify the credentials at the moment.
+    Unavailable(String),
 }
 
-/// A random text of 244 bits.
-pub(crate) fn secret() -> String {
+/// A token with 244 random bits.
+pub(crate) fn random_token() -> String {
     format!("{}{}", Uuid::new_v4().simple(), Uuid::new_v4().simple())
 }
 
-impl Sessions {
-    pub(crate) fn new() -> Sessions {
-        Sessions { open: Mutex::default(), checks: Semaphore::new(CHECKS_AT_ONCE) }
+impl SessionStore {
+    pub(crate) fn new() -> SessionStore {
+        SessionStore {
+            open: Mutex::default(),
+            sign_in_permits: Semaphore::new(CONCURRENT_SIGN_INS),
+        }
     }
 
-    fn open(&self) -> MutexGuard<'_, HashMap<String, Session>> {
-        // The map is complete after every statement.
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, BrowserSession>> {
+        // Poisoning is harmless: the map is consistent after every statement.
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Checks name and password with the cluster. Returns the id of the new session.
-    pub(crate) async fn sign_in(&self, app: &App, login: Login) -> Result<String, Unknown> {
-        let _place = self.checks.acquire().await.expect("the semaphore is never closed");
-        let asked = async {
+    pub(crate) async fn sign_in(
+        &self,
+        app: &DashboardState,
+        login: LoginCredentials,
+    ) -> Result<String, SignInError> {
+        let _permit = self.sign_in_permits.acquire().await.expect("the semaphore is never closed");
+        let attempt = async {
             let client = connect(&app.config, Some(&login)).await?;
-            // Name servers may serve everybody while brokers do not. Nobody has this name.
+            // Query a broker too, because name servers may not require authentication. No user is
+            // named `~`.
             match client.admin().users("~").await {
-                // A user who is known, and no administrator.
+                // The user is authenticated, but is not an administrator.
                 Err(error) if error.status() == Some(Status::Denied) => {}
-                asked => drop(asked?),
+                attempt => drop(attempt?),
             }
             Ok::<_, ringmq::Error>(client)
         };
-        let client = match asked.await {
+        let client = match attempt.await {
             Ok(client) => client,
-            Err(error) if is_refusal(&error) || error.kind() == ErrorKind::Invalid => {
-                tokio::time::sleep(FAILURE_PAUSE).await;
-                return Err(Unknown::Wrong);
+            Err(error) if is_unauthenticated(&error) || error.kind() == ErrorKind::Invalid => {
+                tokio::time::sleep(FAILURE_DELAY).await;
+                return Err(SignInError::InvalidCredentials);
             }
-            Err(error) => return Err(Unknown::Away(error.to_string())),
+            Err(error) => return Err(SignInError::Unavailable(error.to_string())),
         };
-        let known = self.open().values().map(|session| &session.account).find_map(|account| {
-            let is_same = account.watch.login() == Some(&login) && !account.watch.is_refused();
+        let existing = self.lock().values().map(|session| &session.account).find_map(|account| {
+            let is_same = account.poller.login() == Some(&login) && !account.poller.is_rejected();
             is_same.then(|| Arc::clone(account))
         });
-        let account = known.unwrap_or_else(|| {
-            let watch = Arc::new(Watch::new(Some(login), Some(client)));
-            let watching = tokio::spawn({
-                let (watch, config) = (Arc::clone(&watch), app.config.clone());
-                async move { watch.run(&config).await }
+        let account = existing.unwrap_or_else(|| {
+            let poller = Arc::new(ClusterPoller::new(Some(login), Some(client)));
+            let poll_task = tokio::spawn({
+                let poller = Arc::clone(&poller);
+                let config = app.config.clone();
+                async move { poller.run(&config).await }
             });
-            Arc::new(Account { watch, watching: watching.abort_handle() })
+            Arc::new(SignedInUser { poller, poll_task: poll_task.abort_handle() })
         });
-        Ok(self.put(account, app.config.sessions_max))
+        Ok(self.insert(account, app.config.sessions_max))
     }
 
-    /// Adds a session, and returns its id.
-    fn put(&self, account: Arc<Account>, most: usize) -> String {
-        let (id, token) = (secret(), secret().into());
-        let mut open = self.open();
-        if open.len() >= most {
-            let idle = open.iter().min_by_key(|(_, session)| session.used);
+    /// Adds a session and returns its id. Evicts the least recently used one if the store is full.
+    fn insert(&self, account: Arc<SignedInUser>, max_sessions: usize) -> String {
+        let id = random_token();
+        let token = random_token().into();
+        let mut open = self.lock();
+        if open.len() >= max_sessions {
+            let idle = open.iter().min_by_key(|(_, session)| session.last_used);
             if let Some(id) = idle.map(|(id, _)| id.clone()) {
                 open.remove(&id);
             }
         }
-        open.insert(id.clone(), Session { account, token, used: Instant::now() });
+        open.insert(id.clone(), BrowserSession { account, token, last_used: Instant::now() });
         id
     }
 
-    /// Returns the session with this id. Only what a visitor does keeps it open, not a page that asks
-    /// for new values by itself.
-    pub(crate) fn find(&self, id: &str, idle: Duration, is_used: bool) -> Option<Session> {
-        let mut open = self.open();
+    /// Drops expired sessions, and returns the one with this id. Only user activity extends it, not
+    /// a page's automatic refresh.
+    pub(crate) fn find(
+        &self,
+        id: &str,
+        idle_timeout: Duration,
+        is_activity: bool,
+    ) -> Option<BrowserSession> {
+        let mut open = self.lock();
         open.retain(|_, session| {
-            session.used.elapsed() < idle && !session.account.watch.is_refused()
+            session.last_used.elapsed() < idle_timeout && !session.account.poller.is_rejected()
         });
         let session = open.get_mut(id)?;
-        if is_used {
-            session.used = Instant::now();
+        if is_activity {
+            session.last_used = Instant::now();
         }
         Some(session.clone())
     }
 
-    pub(crate) fn end(&self, id: &str) {
-        self.open().remove(id);
+    pub(crate) fn remove(&self, id: &str) {
+        self.lock().remove(id);
     }
 
-    /// Ends sessions in time also while nobody opens pages.
-    pub(crate) async fn sweep(&self, idle: Duration) {
+    /// Expires sessions periodically, even while no requests arrive.
+    pub(crate) async fn expire_periodically(&self, idle_timeout: Duration) {
         loop {
-            tokio::time::sleep(idle.clamp(Duration::from_secs(1), Duration::from_secs(60))).await;
-            self.find("", idle, false);
+            tokio::time::sleep(idle_timeout.clamp(Duration::from_secs(1), Duration::from_secs(60)))
+                .await;
+            self.find("", idle_timeout, false);
         }
     }
 }
@@ -160,13 +176,13 @@ mod tests {
 
     #[tokio::test]
     async fn sessions_end_when_they_are_idle_and_when_there_are_too_many() {
-        let sessions = Sessions::new();
-        let account = Arc::new(Account {
-            watch: Arc::new(Watch::new(None, None)),
-            watching: tokio::spawn(async {}).abort_handle(),
+        let sessions = SessionStore::new();
+        let account = Arc::new(SignedInUser {
+            poller: Arc::new(ClusterPoller::new(None, None)),
+            poll_task: tokio::spawn(async {}).abort_handle(),
         });
         let hour = Duration::from_secs(3600);
-        let open = |_| sessions.put(Arc::clone(&account), 3);
+        let open = |_| sessions.insert(Arc::clone(&account), 3);
         let [first, second, third] = [0, 1, 2].map(open);
         assert!(
             sessions.find(&first, hour, true).is_some() && sessions.find("", hour, true).is_none()
@@ -175,7 +191,7 @@ mod tests {
         assert!(sessions.find(&second, hour, false).is_none(), "it was idle for longest");
         let kept = [&first, &third, &fourth].map(|id| sessions.find(id, hour, false).is_some());
         assert_eq!(kept, [true; 3]);
-        sessions.end(&third);
+        sessions.remove(&third);
         assert!(sessions.find(&third, hour, false).is_none());
         assert!(sessions.find(&first, Duration::ZERO, true).is_none(), "its time is over");
         assert_eq!(Arc::strong_count(&account), 1);

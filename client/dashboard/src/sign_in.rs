@@ -1,62 +1,67 @@
-//! The page on which visitors sign in, and its way back.
+//! Sign-in and sign-out, and the redirect back to the requested page.
 
-use crate::ask::{Ask, cookie};
 use crate::assets::VERSION;
-use crate::form::Form;
-use crate::pages::{Shown, own_page, render};
-use crate::server::{App, Login};
-use crate::sessions::Unknown;
+use crate::form::SubmittedForm;
+use crate::pages::{PageResponse, local_url, render};
+use crate::request::{PageRequest, cookie};
+use crate::server::{DashboardState, LoginCredentials};
+use crate::sessions::SignInError;
 use crate::text;
 use askama::Template;
 use axum::http::{HeaderMap, StatusCode};
 
-/// Proxies say with it how a browser reached them.
-const PROTOCOL: &str = "x-forwarded-proto";
+/// Header in which a proxy reports the scheme that the browser used.
+const FORWARDED_PROTO: &str = "x-forwarded-proto";
 
 #[derive(Template)]
 #[template(path = "sign-in.html")]
-struct Page {
+struct SignInPage {
     root: String,
     version: &'static str,
     theme: Option<&'static str>,
-    /// The page that follows, encoded, and a link to it.
+    /// The page to return to after sign-in, URL-encoded and as a link.
     back: String,
     back_link: String,
     token: String,
     user: String,
     trouble: String,
-    /// Why visitors who have not signed in see nothing, although they usually do.
+    /// Explains why anonymous access, which normally works, is unavailable.
     note: String,
 }
 
-/// Leads to the page on which visitors sign in, and from there back to this one.
-pub(crate) fn redirect(ask: &Ask) -> Shown {
-    let back = text::encoded(&ask.here);
+/// Redirects to the sign-in page, which then returns to the requested one.
+pub(crate) fn redirect(request: &PageRequest) -> PageResponse {
+    let back = text::url_encode(&request.here);
     let query = if back.is_empty() { back } else { format!("?back={back}") };
-    Shown::Redirect(format!("{}sign-in{query}", ask.root))
+    PageResponse::Redirect(format!("{}sign-in{query}", request.root))
 }
 
-pub(crate) fn page(app: &App, ask: &Ask, user: &str, trouble: &str) -> Shown {
-    let page = render(&Page {
-        root: ask.root.clone(),
+pub(crate) fn show_form(
+    app: &DashboardState,
+    request: &PageRequest,
+    user: &str,
+    error: &str,
+) -> PageResponse {
+    let page = render(&SignInPage {
+        root: request.root.clone(),
         version: VERSION,
-        theme: ask.theme.attribute(),
-        back: text::encoded(ask.get("back")),
-        back_link: own_page(&ask.root, ask.get("back")),
+        theme: request.theme.attribute(),
+        back: text::url_encode(request.param("back")),
+        back_link: local_url(&request.root, request.param("back")),
         token: app.token.to_string(),
         user: user.to_owned(),
-        trouble: trouble.to_owned(),
-        note: note(app),
+        trouble: error.to_owned(),
+        note: rejected_login_note(app),
     });
-    match trouble {
-        "" => Shown::Page(page),
-        _ => Shown::Refused(StatusCode::FORBIDDEN, page),
+    match error {
+        "" => PageResponse::Page(page),
+        _ => PageResponse::Rejected(StatusCode::FORBIDDEN, page),
     }
 }
 
 /// What is wrong with the dashboard's own user, if it has one. The log names the user.
-fn note(app: &App) -> String {
-    let (Some(login), Some(since)) = (&app.config.login, app.watch.refused_since()) else {
+fn rejected_login_note(app: &DashboardState) -> String {
+    let (Some(login), Some(since)) = (&app.config.login, app.poller.rejected_since()) else {
         return String::new();
     };
     let advice = match login.file {
@@ -67,40 +72,57 @@ fn note(app: &App) -> String {
     format!("The cluster has rejected this dashboard's own password since {since}. {advice}")
 }
 
-/// Takes what was typed.
-pub(crate) async fn take(app: &App, ask: &Ask, headers: &HeaderMap, form: &Form) -> Shown {
+/// Handles the submitted sign-in form.
+pub(crate) async fn handle_sign_in(
+    app: &DashboardState,
+    request: &PageRequest,
+    headers: &HeaderMap,
+    form: &SubmittedForm,
+) -> PageResponse {
     let name = form.get("user");
-    if form.exact("token") != &*app.token {
-        // A page from before a restart, or from elsewhere.
-        return page(app, ask, name, "This page has expired. Sign in again.");
+    if form.untrimmed("token") != &*app.token {
+        // The form predates a restart, or comes from another site.
+        return show_form(app, request, name, "This page has expired. Sign in again.");
     }
-    let login =
-        Login { name: name.to_owned(), password: form.exact("password").to_owned(), file: None };
+    let login = LoginCredentials {
+        name: name.to_owned(),
+        password: form.untrimmed("password").to_owned(),
+        file: None,
+    };
     match app.sessions.sign_in(app, login).await {
-        Ok(id) => Shown::Cookie {
-            to: own_page(&ask.root, ask.get("back")),
-            cookie: format!("{}={id}; {}", app.cookie, attributes(app, headers)),
+        Ok(id) => PageResponse::Cookie {
+            to: local_url(&request.root, request.param("back")),
+            cookie: format!("{}={id}; {}", app.cookie, cookie_attributes(app, headers)),
         },
-        Err(Unknown::Wrong) => page(app, ask, name, "Wrong name or password"),
-        Err(Unknown::Away(why)) => {
-            page(app, ask, name, &format!("Your password cannot be checked at the moment: {why}"))
+        Err(SignInError::InvalidCredentials) => {
+            show_form(app, request, name, "Wrong name or password")
         }
+        Err(SignInError::Unavailable(reason)) => show_form(
+            app,
+            request,
+            name,
+            &format!("Your password cannot be checked at the moment: {reason}"),
+        ),
     }
 }
 
 /// Ends the session.
-pub(crate) fn out(app: &App, ask: &Ask, headers: &HeaderMap) -> Shown {
+pub(crate) fn handle_sign_out(
+    app: &DashboardState,
+    request: &PageRequest,
+    headers: &HeaderMap,
+) -> PageResponse {
     if let Some(id) = cookie(headers, &app.cookie) {
-        app.sessions.end(id);
+        app.sessions.remove(id);
     }
-    let cookie = format!("{}=; Max-Age=0; {}", app.cookie, attributes(app, headers));
-    Shown::Cookie { to: ask.root.clone(), cookie }
+    let cookie = format!("{}=; Max-Age=0; {}", app.cookie, cookie_attributes(app, headers));
+    PageResponse::Cookie { to: request.root.clone(), cookie }
 }
 
-/// Scripts do not see the cookie, and other sites cannot have it sent.
-fn attributes(app: &App, headers: &HeaderMap) -> &'static str {
+/// Attributes of the session cookie: hidden from scripts, and not sent with cross-site requests.
+fn cookie_attributes(app: &DashboardState, headers: &HeaderMap) -> &'static str {
     let is_encrypted = app.config.certificate.is_some()
-        || headers.get(PROTOCOL).is_some_and(|protocol| protocol.as_bytes() == b"https");
+        || headers.get(FORWARDED_PROTO).is_some_and(|protocol| protocol.as_bytes() == b"https");
     match is_encrypted {
         true => "Path=/; HttpOnly; SameSite=Strict; Secure",
         false => "Path=/; HttpOnly; SameSite=Strict",

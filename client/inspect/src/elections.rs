@@ -1,23 +1,24 @@
 //! Why a replica set with a controller has no master, and what helps.
 
-use crate::text::quoted;
-use crate::thresholds::REPLICA_SILENCE;
+use crate::text::shell_quote;
+use crate::thresholds::REPLICA_HEARTBEAT_TIMEOUT;
 use ringmq::{BrokerSetStatus, ReplicaStatus};
 
 /// Whether a replica sends no heartbeats.
-pub fn is_silent(replica: &ReplicaStatus) -> bool {
-    replica.idle.is_none_or(|idle| idle > REPLICA_SILENCE)
+pub fn is_unreachable(replica: &ReplicaStatus) -> bool {
+    replica.idle.is_none_or(|idle| idle > REPLICA_HEARTBEAT_TIMEOUT)
 }
 
-/// What is wrong with the master of a set that was not replaced, and what helps.
-pub fn fault(set: &BrokerSetStatus) -> Option<(String, String)> {
+/// Why a replica set has no working master, and advice for the operator.
+pub fn master_fault(set: &BrokerSetStatus) -> Option<(String, String)> {
     let (fault, advice) = diagnose(set)?;
-    let offline = set.replicas.iter().filter(|replica| is_silent(replica));
-    Some((fault, cautious(advice, offline.map(|replica| replica.number))))
+    let offline = set.replicas.iter().filter(|replica| is_unreachable(replica));
+    Some((fault, add_loss_warning(advice, offline.map(|replica| replica.number))))
 }
 
-/// Even a replica that is not in sync may have more than those that run.
-fn cautious(advice: String, offline: impl Iterator<Item = u32>) -> String {
+/// Adds a warning to advice that accepts a loss: even an out-of-sync offline replica may have more
+/// messages than the running ones.
+fn add_loss_warning(advice: String, offline: impl Iterator<Item = u32>) -> String {
     let offline: Vec<String> = offline.map(|number| number.to_string()).collect();
     if offline.is_empty() || !advice.contains("--accept-loss") {
         return advice;
@@ -31,24 +32,24 @@ fn cautious(advice: String, offline: impl Iterator<Item = u32>) -> String {
 
 fn diagnose(set: &BrokerSetStatus) -> Option<(String, String)> {
     if set.electing.is_some() || !set.rivals.is_empty() {
-        return stuck(set);
+        return diagnose_stuck_election(set);
     }
     let Some(master) = set.replicas.iter().find(|replica| Some(replica.number) == set.master)
     else {
-        return leaderless(set);
+        return diagnose_no_master(set);
     };
-    let what = if !master.in_sync {
+    let problem = if !master.in_sync {
         "its master has a different data directory"
-    } else if is_silent(master) {
+    } else if is_unreachable(master) {
         "its master is unreachable"
     } else {
         return None;
     };
-    let name = quoted(&set.name);
+    let name = shell_quote(&set.name);
     let others = set.replicas.iter().filter(|other| other.in_sync && other.number != master.number);
-    let (away, here): (Vec<_>, Vec<_>) = others.partition(|other| is_silent(other));
-    if let Some(other) = here.first() {
-        let fault = format!("{what}, and replica {} can become the master", other.number);
+    let (offline, online): (Vec<_>, Vec<_>) = others.partition(|other| is_unreachable(other));
+    if let Some(other) = online.first() {
+        let fault = format!("{problem}, and replica {} can become the master", other.number);
         let advice = format!(
             "wait for the election; if none begins, `ringmq cluster failover {name} --to {}` \
              starts one",
@@ -57,19 +58,21 @@ fn diagnose(set: &BrokerSetStatus) -> Option<(String, String)> {
         return Some((fault, advice));
     }
     let without = format!("`ringmq cluster failover {name} --accept-loss` continues without");
-    let Some(other) = away.first() else {
+    let Some(other) = offline.first() else {
         let advice = format!("start the previous master with its data; {without} it");
-        return Some((format!("{what}, and no other broker is in sync"), advice));
+        return Some((format!("{problem}, and no other broker is in sync"), advice));
     };
-    let (number, more) = (other.number, away.len() - 1);
+    let number = other.number;
+    let more = offline.len() - 1;
     let others = if more > 0 { format!(" (and {more} more)") } else { String::new() };
-    let fault = format!("{what}, and replica {number}{others}, which is in sync, is unreachable");
+    let fault =
+        format!("{problem}, and replica {number}{others}, which is in sync, is unreachable");
     Some((fault, format!("start one of them with its data; {without} them")))
 }
 
-/// An election that no broker can win as things are.
-fn stuck(set: &BrokerSetStatus) -> Option<(String, String)> {
-    let name = quoted(&set.name);
+/// Diagnoses an election that no broker can currently win.
+fn diagnose_stuck_election(set: &BrokerSetStatus) -> Option<(String, String)> {
+    let name = shell_quote(&set.name);
     if !set.rivals.is_empty() {
         let advice = format!(
             "`ringmq cluster failover {name} --to N` chooses one; the others then need an empty \
@@ -81,7 +84,7 @@ fn stuck(set: &BrokerSetStatus) -> Option<(String, String)> {
         return Some((format!("it has no master: {fault}"), advice.to_owned()));
     }
     let mut members = set.replicas.iter().filter(|replica| replica.in_sync);
-    if members.any(|member| !is_silent(member)) {
+    if members.any(|member| !is_unreachable(member)) {
         return None;
     }
     let numbers = set.replicas.iter().filter(|replica| replica.in_sync);
@@ -100,11 +103,13 @@ fn stuck(set: &BrokerSetStatus) -> Option<(String, String)> {
     })
 }
 
-/// No broker of the set claims to lead it: the controller is new, and all of them were slaves.
-fn leaderless(set: &BrokerSetStatus) -> Option<(String, String)> {
-    let here = set.replicas.iter().filter(|replica| !is_silent(replica));
-    let longest = here.max_by_key(|replica| replica.log_end)?;
-    let (name, number) = (quoted(&set.name), longest.number);
+/// Diagnoses a replica set in which no broker claims to be master: the controller is new, and all
+/// of them were slaves.
+fn diagnose_no_master(set: &BrokerSetStatus) -> Option<(String, String)> {
+    let online = set.replicas.iter().filter(|replica| !is_unreachable(replica));
+    let longest = online.max_by_key(|replica| replica.log_end)?;
+    let name = shell_quote(&set.name);
+    let number = longest.number;
     let fault = format!("it has no master; replica {number} has the longest log");
     let advice = format!(
         "if all of its brokers run, `ringmq cluster failover {name} --to {number} --accept-loss`"
@@ -114,12 +119,14 @@ fn leaderless(set: &BrokerSetStatus) -> Option<(String, String)> {
 
 #[cfg(test)]
 mod tests {
-    use super::cautious;
+    use super::add_loss_warning;
 
     #[test]
     fn advice_to_accept_a_loss_names_the_offline_replicas() {
-        let told = |advice: &str, offline: &[u32]| cautious(advice.into(), offline.iter().copied());
-        assert!(told("--accept-loss", &[1, 2]).contains("still has its data (1, 2)"));
-        assert_eq!([told("--accept-loss", &[]), told("wait", &[1])], ["--accept-loss", "wait"]);
+        let warned = |advice: &str, offline: &[u32]| {
+            add_loss_warning(advice.into(), offline.iter().copied())
+        };
+        assert!(warned("--accept-loss", &[1, 2]).contains("still has its data (1, 2)"));
+        assert_eq!([warned("--accept-loss", &[]), warned("wait", &[1])], ["--accept-loss", "wait"]);
     }
 }

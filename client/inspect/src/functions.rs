@@ -18,7 +18,7 @@ pub fn callers(clients: &[ConnectedClient]) -> BTreeMap<String, BTreeSet<&str>> 
 }
 
 /// What went wrong, and with which message.
-pub fn describe(fault: &FunctionFault) -> String {
+pub fn describe_fault(fault: &FunctionFault) -> String {
     match &fault.message {
         Some((queue, offset)) => {
             format!("{}, on {} {}/{}@{offset}", fault.reason, queue.topic, queue.broker, queue.id)

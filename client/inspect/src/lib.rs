@@ -6,25 +6,25 @@
 //!
 //! | in `src/` | |
 //! |---|---|
-//! | `cluster/` | asks name servers and brokers, and joins their responses |
+//! | `cluster/` | queries name servers and brokers, and joins their responses |
 //! | `findings/` | what needs attention, how urgently, and what to do |
 //! | `elections.rs` | why a replica set has no master |
 //! | `functions.rs` | who calls which filter function |
-//! | `thresholds.rs` | from where on something needs attention; the Prometheus alerts have the same |
-//! | `late.rs`, `cause.rs` | when a group is lagging, and why |
+//! | `thresholds.rs` | thresholds of the findings; the Prometheus alerts have the same |
+//! | `lag_detector.rs`, `cause.rs` | when a group is lagging, and why |
 //! | `lists.rs`, `record_json.rs`, `record_format.rs` | the columns of lists; messages as JSON, and in a format of the user |
 //! | `message_json.rs` | reads such JSON, for `topic produce` and the HTTP API |
-//! | `figures.rs`, `text.rs` | reads metrics; formats numbers, times and names |
+//! | `metrics.rs`, `text.rs` | reads metrics; formats numbers, times and names |
 
 pub mod cause;
 pub mod cluster;
 pub mod elections;
-pub mod figures;
 pub mod findings;
 pub mod functions;
-mod late;
+mod lag_detector;
 pub mod lists;
 pub mod message_json;
+pub mod metrics;
 pub mod record_format;
 pub mod record_json;
 pub mod resend;

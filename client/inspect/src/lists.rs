@@ -1,24 +1,24 @@
-//! The columns of the lists of groups and topics, for `ringmq group ls` and `ringmq topic ls`. Rates are
-//! left out: they need two looks.
+//! The columns of the lists of groups and topics, for `ringmq group ls` and `ringmq topic ls`.
+//! Rates are left out: they need two polls.
 
-use crate::cluster::{Looker, Purpose};
+use crate::cluster::{ClusterInspector, InspectionMode};
 use futures_util::future::BoxFuture;
 use ringmq::{Admin, MessageType};
 use std::time::Duration;
 
-/// A group.
+/// A consumer group's row in `ringmq group ls`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct GroupFigures {
-    /// Its name.
+pub struct GroupListEntry {
+    /// The group's name.
     pub name: String,
-    /// The topics that it reads.
-    pub reads: Vec<String>,
+    /// The topics that the group consumes.
+    pub topics: Vec<String>,
     /// Age of the oldest waiting message of each queue.
     pub delays: Vec<Duration>,
-    /// The longest of them.
+    /// The longest of `delays`.
     pub oldest: Duration,
-    /// Messages that wait.
+    /// Number of unconsumed messages.
     pub waiting: u64,
     /// Connected consumers; `None`: unknown.
     pub consumers: Option<u64>,
@@ -30,56 +30,58 @@ pub struct GroupFigures {
     pub is_partial: bool,
 }
 
-/// A topic, over all brokers.
+/// A topic's row in `ringmq topic ls`, aggregated over all brokers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct TopicFigures {
-    /// Its name.
+pub struct TopicListEntry {
+    /// The topic's name.
     pub name: String,
-    /// Type of the messages that it takes.
+    /// The message type that the topic accepts.
     pub message_type: MessageType,
-    /// Messages that can be read, and their size.
+    /// Number of readable messages.
     pub messages: u64,
-    /// See `messages`.
+    /// Total size of the readable messages.
     pub bytes: u64,
     /// How long messages are kept; `None`: the broker's default.
     pub retention: Option<Duration>,
-    /// Groups that read it.
+    /// Number of groups that consume the topic.
     pub groups: u64,
-    /// The group with the longest delay there.
+    /// The group with the longest delay in this topic.
     pub slowest: Option<(String, Duration)>,
-    /// The newest message of each key is kept for ever.
-    pub latest_per_key: bool,
+    /// Whether the topic is compacted: the newest message of each key is kept for ever.
+    pub is_compacted: bool,
 }
 
-/// Returns what brokers say of all groups and topics that the user may see, each sorted by name.
-pub fn list(
+/// Returns statistics of all groups and topics that the user may see, each sorted by name.
+pub fn list_groups_and_topics(
     admin: &Admin,
-) -> BoxFuture<'_, ringmq::Result<(Vec<GroupFigures>, Vec<TopicFigures>)>> {
+) -> BoxFuture<'_, ringmq::Result<(Vec<GroupListEntry>, Vec<TopicListEntry>)>> {
     Box::pin(async move {
-        // Whether a group is late is not asked here.
-        let seen = Looker::new(Purpose::List).look(admin, true, Duration::MAX / 8).await?;
-        let is_partial = !seen.away().is_empty();
-        let groups = seen.groups.iter().map(|group| GroupFigures {
+        // The lag state is not needed here, so the threshold is effectively infinite.
+        let snapshot = ClusterInspector::new(InspectionMode::List)
+            .snapshot(admin, true, Duration::MAX / 8)
+            .await?;
+        let is_partial = !snapshot.offline_masters().is_empty();
+        let groups = snapshot.groups.iter().map(|group| GroupListEntry {
             name: group.name.to_string(),
-            reads: group.topics.keys().cloned().collect(),
+            topics: group.topics.keys().cloned().collect(),
             delays: group.delays(),
             oldest: group.oldest,
             waiting: group.waiting,
-            consumers: seen.are_clients_known.then_some(group.consumers.len() as u64),
+            consumers: snapshot.are_clients_known.then_some(group.consumers.len() as u64),
             retrying: group.retrying,
             dead_letters: group.dead_letters,
             is_partial,
         });
-        let mut groups: Vec<GroupFigures> = groups.collect();
+        let mut groups: Vec<GroupListEntry> = groups.collect();
         groups.sort_by(|a, b| a.name.cmp(&b.name));
-        let topics = seen.topics.into_iter().map(|topic| TopicFigures {
+        let topics = snapshot.topics.into_iter().map(|topic| TopicListEntry {
             message_type: topic.message_type,
             messages: topic.messages,
             bytes: topic.bytes,
             retention: topic.retention,
             groups: topic.groups,
-            latest_per_key: topic.latest_per_key,
+            is_compacted: topic.is_compacted,
             slowest: topic.slowest.map(|(group, delay)| (group.to_string(), delay)),
             name: topic.name,
         });

@@ -12,15 +12,15 @@ use ringmq_schema::limits::{KEYS_MAX, PROPERTIES_MAX};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use crate::record_json::SCHEMA;
+use crate::record_json::SCHEMA_VERSION;
 
 /// Why a line is not a message.
 #[derive(Debug, thiserror::Error)]
-pub enum LineError {
-    /// Another release wrote it.
-    #[error("it has schema {0}, and this release reads schema {SCHEMA}")]
+pub enum MessageJsonError {
+    /// The line has the schema version of another release.
+    #[error("it has schema {0}, and this release reads schema {SCHEMA_VERSION}")]
     Schema(u32),
-    /// It is not JSON, or has wrong fields.
+    /// The line is not JSON, or has wrong fields.
     #[error("it is not a message in JSON: {0}")]
     Invalid(String),
 }
@@ -35,7 +35,7 @@ pub struct MessageLine {
 }
 
 #[derive(Deserialize)]
-struct Line {
+struct MessageJsonLine {
     schema: Option<u32>,
     body: Option<String>,
     body_hex: Option<String>,
@@ -50,43 +50,44 @@ struct Line {
     others: BTreeMap<String, IgnoredAny>,
 }
 
-/// Reads a line. `replaced` are properties that the caller sets.
+/// Parses a line of JSON into a message. `replaced` are properties that the caller sets.
 pub fn read_json(
     topic: Arc<str>,
     text: &[u8],
     replaced: &[(String, String)],
-) -> Result<MessageLine, LineError> {
-    let read: Line = serde_json::from_slice(text).map_err(|error| {
-        // The caller names the line.
-        LineError::Invalid(error.to_string().replace(" at line 1 column ", " at column "))
+) -> Result<MessageLine, MessageJsonError> {
+    let line: MessageJsonLine = serde_json::from_slice(text).map_err(|error| {
+        // The caller adds the line number.
+        MessageJsonError::Invalid(error.to_string().replace(" at line 1 column ", " at column "))
     })?;
-    check_fields(&read)?;
-    let body = match (read.body, read.body_hex) {
+    check_fields(&line)?;
+    let body = match (line.body, line.body_hex) {
         (Some(text), None) => text.into_bytes(),
-        (None, Some(hex)) => bytes_of(&hex).ok_or_else(|| {
-            LineError::Invalid("body_hex is not pairs of hexadecimal digits".to_owned())
+        (None, Some(hex)) => decode_hex(&hex).ok_or_else(|| {
+            MessageJsonError::Invalid("body_hex is not pairs of hexadecimal digits".to_owned())
         })?,
-        _ => return Err(LineError::Invalid("it needs either body or body_hex".to_owned())),
+        _ => return Err(MessageJsonError::Invalid("it needs either body or body_hex".to_owned())),
     };
-    let (keys, mut properties) =
-        (read.keys.unwrap_or_default(), read.properties.unwrap_or_default());
-    let ordered_by = read.group.as_ref().or(keys.first()).cloned();
-    let mut message = Message::new(topic, body).tag(read.tag.unwrap_or_default());
+    let keys = line.keys.unwrap_or_default();
+    let mut properties = line.properties.unwrap_or_default();
+    let ordered_by = line.group.as_ref().or(keys.first()).cloned();
+    let mut message = Message::new(topic, body).tag(line.tag.unwrap_or_default());
     if keys.len() > KEYS_MAX || properties.len() > PROPERTIES_MAX {
         // RocketMQ's clients may send that many, and what was stored can be stored again.
         message = ringmq::gateway::lenient(message);
     }
-    // Before the properties, one of which has the text of an ID that is not a UUID.
-    if let Some(id) = read.message_id {
+    // Set the ID before the properties, one of which has the text of an ID that is not a UUID.
+    if let Some(id) = line.message_id {
         message = message.id(id);
     }
-    if let Some(ms) = read.born_ms {
+    if let Some(ms) = line.born_ms {
         let born = UNIX_EPOCH.checked_add(Duration::from_millis(ms));
-        message = message
-            .born(born.ok_or_else(|| LineError::Invalid(format!("born_ms {ms} is too large")))?);
+        message = message.born(
+            born.ok_or_else(|| MessageJsonError::Invalid(format!("born_ms {ms} is too large")))?,
+        );
     }
-    message = message.flag(read.flag.unwrap_or(0));
-    if let Some(group) = read.group {
+    message = message.flag(line.flag.unwrap_or(0));
+    if let Some(group) = line.group {
         message = message.group(group);
     }
     properties.retain(|name, _| replaced.iter().all(|(other, _)| name != other));
@@ -98,18 +99,18 @@ pub fn read_json(
 
 /// A line with our schema may have further fields, also those of a later release. In any other, an
 /// unknown field is a mistake that would lose its value.
-fn check_fields(read: &Line) -> Result<(), LineError> {
-    match (read.schema, read.others.keys().next()) {
-        (Some(SCHEMA), _) | (None, None) => Ok(()),
-        (Some(schema), _) => Err(LineError::Schema(schema)),
+fn check_fields(line: &MessageJsonLine) -> Result<(), MessageJsonError> {
+    match (line.schema, line.others.keys().next()) {
+        (Some(SCHEMA_VERSION), _) | (None, None) => Ok(()),
+        (Some(schema), _) => Err(MessageJsonError::Schema(schema)),
         (None, Some(field)) => {
             let shown = &field[..field.floor_char_boundary(40)];
-            Err(LineError::Invalid(format!("the field {shown:?} is unknown")))
+            Err(MessageJsonError::Invalid(format!("the field {shown:?} is unknown")))
         }
     }
 }
 
-fn bytes_of(hex: &str) -> Option<Vec<u8>> {
+fn decode_hex(hex: &str) -> Option<Vec<u8>> {
     let digit = |byte: Option<&u8>| char::from(*byte?).to_digit(16);
     let byte = |pair: &[u8]| u8::try_from(digit(pair.first())? * 16 + digit(pair.get(1))?).ok();
     hex.as_bytes().chunks(2).map(byte).collect()

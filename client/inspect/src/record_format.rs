@@ -2,16 +2,16 @@
 
 use ringmq::Record;
 
-use crate::record_json::{attempts, epoch_ms};
+use crate::record_json::{delivery_attempts, epoch_ms};
 
 /// A parsed format.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecordFormat {
-    parts: Vec<Part>,
+    parts: Vec<FormatToken>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Part {
+enum FormatToken {
     Text(String),
     Topic,
     Broker,
@@ -58,7 +58,7 @@ impl RecordFormat {
                     plain.push('%');
                     None
                 }
-                ('%', Some(name)) => Some(placeholder(name)?),
+                ('%', Some(name)) => Some(parse_placeholder(name)?),
                 ('%' | '\\', None) => {
                     return Err(format!(
                         "{character} at the end has no meaning; write {character}{character}"
@@ -72,25 +72,29 @@ impl RecordFormat {
             characters.next();
             if let Some(part) = part {
                 if !plain.is_empty() {
-                    parts.push(Part::Text(std::mem::take(&mut plain)));
+                    parts.push(FormatToken::Text(std::mem::take(&mut plain)));
                 }
                 parts.push(part);
             }
         }
         if !plain.is_empty() {
-            parts.push(Part::Text(plain));
+            parts.push(FormatToken::Text(plain));
         }
         Ok(RecordFormat { parts })
     }
 
     /// Returns a note if the format looks like one of rpk or kcat, where it means something else.
-    pub fn doubt(&self) -> Option<&'static str> {
+    pub fn likely_mistake(&self) -> Option<&'static str> {
         let has = |part| self.parts.contains(&part);
-        if matches!(&self.parts[..], [Part::Text(text)] if text.eq_ignore_ascii_case("json")) {
+        if matches!(&self.parts[..], [FormatToken::Text(text)] if text.eq_ignore_ascii_case("json"))
+        {
             Some("-f json prints the word json for each message; -o json prints JSON")
-        } else if has(Part::BodyBytes) && !has(Part::Body) {
+        } else if has(FormatToken::BodyBytes) && !has(FormatToken::Body) {
             Some("%s is the size of the body; %v is the body")
-        } else if has(Part::Properties) && has(Part::Offset) && !has(Part::Queue) {
+        } else if has(FormatToken::Properties)
+            && has(FormatToken::Offset)
+            && !has(FormatToken::Queue)
+        {
             Some("%p is the properties; %q is the queue (partition)")
         } else {
             None
@@ -98,48 +102,50 @@ impl RecordFormat {
     }
 
     /// Appends a message in this format, with the exact bytes of its body.
-    pub fn write(&self, record: &Record, to: &mut Vec<u8>) {
+    pub fn write(&self, record: &Record, out: &mut Vec<u8>) {
         for part in &self.parts {
             match part {
-                Part::Text(text) => to.extend(text.bytes()),
-                Part::Topic => to.extend(record.topic().bytes()),
-                Part::Broker => to.extend(record.queue().broker.bytes()),
-                Part::Queue => to.extend(record.queue().id.to_string().bytes()),
-                Part::Offset => to.extend(record.offset().to_string().bytes()),
-                Part::Keys => to.extend(record.keys().join(" ").bytes()),
-                Part::Body => to.extend(record.body()),
-                Part::BodyBytes => to.extend(record.body().len().to_string().bytes()),
-                Part::Tag => to.extend(record.tag().unwrap_or_default().bytes()),
-                Part::MessageId => to.extend(record.message_id().to_string().bytes()),
-                Part::StoredId => to.extend(record.stored_id().to_string().bytes()),
-                Part::StoredMs => to.extend(epoch_ms(record.stored_at()).to_string().bytes()),
-                Part::Attempt => to.extend(attempts(record).to_string().bytes()),
-                Part::Properties => {
+                FormatToken::Text(text) => out.extend(text.bytes()),
+                FormatToken::Topic => out.extend(record.topic().bytes()),
+                FormatToken::Broker => out.extend(record.queue().broker.bytes()),
+                FormatToken::Queue => out.extend(record.queue().id.to_string().bytes()),
+                FormatToken::Offset => out.extend(record.offset().to_string().bytes()),
+                FormatToken::Keys => out.extend(record.keys().join(" ").bytes()),
+                FormatToken::Body => out.extend(record.body()),
+                FormatToken::BodyBytes => out.extend(record.body().len().to_string().bytes()),
+                FormatToken::Tag => out.extend(record.tag().unwrap_or_default().bytes()),
+                FormatToken::MessageId => out.extend(record.message_id().to_string().bytes()),
+                FormatToken::StoredId => out.extend(record.stored_id().to_string().bytes()),
+                FormatToken::StoredMs => {
+                    out.extend(epoch_ms(record.stored_at()).to_string().bytes())
+                }
+                FormatToken::Attempt => out.extend(delivery_attempts(record).to_string().bytes()),
+                FormatToken::Properties => {
                     let pairs = record.properties();
                     let pairs: Vec<String> =
                         pairs.iter().map(|(k, v)| format!("{k}={v}")).collect();
-                    to.extend(pairs.join(" ").bytes());
+                    out.extend(pairs.join(" ").bytes());
                 }
             }
         }
     }
 }
 
-fn placeholder(name: char) -> Result<Part, String> {
+fn parse_placeholder(name: char) -> Result<FormatToken, String> {
     Ok(match name {
-        't' => Part::Topic,
-        'b' => Part::Broker,
-        'q' => Part::Queue,
-        'o' => Part::Offset,
-        'k' => Part::Keys,
-        'v' => Part::Body,
-        's' => Part::BodyBytes,
-        'g' => Part::Tag,
-        'i' => Part::MessageId,
-        'I' => Part::StoredId,
-        'T' => Part::StoredMs,
-        'p' => Part::Properties,
-        'a' => Part::Attempt,
+        't' => FormatToken::Topic,
+        'b' => FormatToken::Broker,
+        'q' => FormatToken::Queue,
+        'o' => FormatToken::Offset,
+        'k' => FormatToken::Keys,
+        'v' => FormatToken::Body,
+        's' => FormatToken::BodyBytes,
+        'g' => FormatToken::Tag,
+        'i' => FormatToken::MessageId,
+        'I' => FormatToken::StoredId,
+        'T' => FormatToken::StoredMs,
+        'p' => FormatToken::Properties,
+        'a' => FormatToken::Attempt,
         other => return Err(format!("%{other} is unknown; expected {PLACEHOLDERS}")),
     })
 }
@@ -152,12 +158,12 @@ mod tests {
     fn formats_are_parsed() {
         let format = RecordFormat::parse("%t/%q\\t100%% %v\\n").unwrap();
         let expected = [
-            Part::Topic,
-            Part::Text("/".into()),
-            Part::Queue,
-            Part::Text("\t100% ".into()),
-            Part::Body,
-            Part::Text("\n".into()),
+            FormatToken::Topic,
+            FormatToken::Text("/".into()),
+            FormatToken::Queue,
+            FormatToken::Text("\t100% ".into()),
+            FormatToken::Body,
+            FormatToken::Text("\n".into()),
         ];
         assert_eq!(format.parts, expected);
     }

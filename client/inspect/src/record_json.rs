@@ -1,4 +1,4 @@
-//! Messages as JSON. The command line prints the same.
+//! The JSON format of messages, shared by the dashboard and the command line.
 
 use ringmq::Record;
 use serde::Serialize;
@@ -6,14 +6,14 @@ use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Version of the format of all JSON documents.
-pub const SCHEMA: u32 = 1;
+pub const SCHEMA_VERSION: u32 = 1;
 
 /// Prefix of the names of dead-letter topics.
 pub const DEAD_LETTER_PREFIX: &str = "%DLQ%";
 
 /// Number of times that a message was delivered, including this time. Reading a dead letter is not
 /// a delivery to its group, so only the earlier ones count.
-pub fn attempts(record: &Record) -> u32 {
+pub fn delivery_attempts(record: &Record) -> u32 {
     let is_dead_letter = record.topic().starts_with(DEAD_LETTER_PREFIX);
     record.delivery_attempt().saturating_sub(u32::from(is_dead_letter)).max(1)
 }
@@ -47,7 +47,7 @@ pub struct JsonRecord<'a> {
     body_hex: Option<String>,
 }
 
-/// Original place of a message that was sent back.
+/// Original topic, queue and offset of a message that was sent back.
 #[derive(Debug, Serialize)]
 struct JsonOrigin {
     topic: String,
@@ -81,7 +81,7 @@ impl<'a> JsonRecord<'a> {
             flag: Some(record.flag()).filter(|flag| *flag != 0),
             born_ms: epoch_ms(record.born_at()),
             stored_ms: epoch_ms(record.stored_at()),
-            delivery_attempt: attempts(record),
+            delivery_attempt: delivery_attempts(record),
             origin: record.origin().map(|origin| JsonOrigin {
                 topic: origin.queue.topic.to_string(),
                 queue: origin.queue.id,
@@ -103,8 +103,8 @@ struct JsonLine<'a> {
 }
 
 /// Appends a message as a line of JSON.
-pub fn write_json(record: &Record, to: &mut Vec<u8>) {
-    let line = JsonLine { schema: SCHEMA, record: JsonRecord::new(record) };
-    serde_json::to_writer(&mut *to, &line).expect("strings and numbers always serialise");
-    to.push(b'\n');
+pub fn write_json(record: &Record, out: &mut Vec<u8>) {
+    let line = JsonLine { schema: SCHEMA_VERSION, record: JsonRecord::new(record) };
+    serde_json::to_writer(&mut *out, &line).expect("strings and numbers always serialise");
+    out.push(b'\n');
 }

@@ -5,33 +5,37 @@ use std::collections::HashMap;
 use std::time::{Duration, SystemTime};
 
 /// Resends one message at a time, so that the caller decides whether a failure ends the run.
-pub struct Resender {
+pub struct MessageResender {
     admin: Admin,
     producer: Producer,
-    /// Whether a topic takes only messages with a delivery time.
+    /// For each topic seen so far, whether it accepts only messages with a delivery time.
     delays: HashMap<String, bool>,
 }
 
-impl std::fmt::Debug for Resender {
+impl std::fmt::Debug for MessageResender {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Resender").finish_non_exhaustive()
     }
 }
 
-impl Resender {
-    /// Each message has `timeout` to be stored.
-    pub async fn new(client: &Client, name: &str, timeout: Duration) -> ringmq::Result<Resender> {
+impl MessageResender {
+    /// Creates a resender. `timeout` applies to each send.
+    pub async fn new(
+        client: &Client,
+        name: &str,
+        timeout: Duration,
+    ) -> ringmq::Result<MessageResender> {
         let producer = client.producer(name).timeout(timeout).build().await?;
-        Ok(Resender { admin: client.admin(), producer, delays: HashMap::new() })
+        Ok(MessageResender { admin: client.admin(), producer, delays: HashMap::new() })
     }
 
-    /// Every consumer group of the topic gets the message again.
+    /// Resends a message. Every consumer group of the topic gets it again.
     pub async fn send(&mut self, record: &Record) -> ringmq::Result<SendReceipt> {
         let mut message = Message::again(record);
         let topic = message.topic().to_owned();
         if !self.delays.contains_key(&topic) {
-            let described = self.admin.describe_topic(&topic).await?;
-            let is_delay = described.iter().any(|on| on.message_type == MessageType::Delay);
+            let descriptions = self.admin.describe_topic(&topic).await?;
+            let is_delay = descriptions.iter().any(|on| on.message_type == MessageType::Delay);
             self.delays.insert(topic.clone(), is_delay);
         }
         if self.delays[&topic] {
@@ -41,7 +45,7 @@ impl Resender {
     }
 
     /// Closes its producer.
-    pub async fn close(self, limit: Duration) -> ringmq::Result<()> {
-        self.producer.close(limit).await
+    pub async fn close(self, timeout: Duration) -> ringmq::Result<()> {
+        self.producer.close(timeout).await
     }
 }

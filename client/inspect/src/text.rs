@@ -1,9 +1,9 @@
 //! Numbers, times and names for pages and sentences. Every name in a command to copy goes through
-//! [`quoted`].
+//! [`shell_quote`].
 
 use jiff::Timestamp;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use ringmq_units::Precision;
+use ringmq_units::DisplayPrecision;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Groups the digits of a count with a narrow space. Offsets and ids stay as they are, because people
@@ -21,16 +21,16 @@ pub fn count(number: u64) -> String {
 }
 
 /// Formats a number with its noun: `1 message`, `2 messages`.
-pub fn counted(number: u64, what: &str) -> String {
-    format!("{} {what}{}", count(number), if number == 1 { "" } else { "s" })
+pub fn pluralize(number: u64, noun: &str) -> String {
+    format!("{} {noun}{}", count(number), if number == 1 { "" } else { "s" })
 }
 
-/// Formats a number with its noun and what it does: `1 group gets`, `2 groups get`.
-pub fn counted_doing(number: u64, what: &str, verb: &str) -> String {
-    format!("{} {verb}{}", counted(number, what), if number == 1 { "s" } else { "" })
+/// Formats a number with its noun and a verb: `1 group gets`, `2 groups get`.
+pub fn pluralize_with_verb(number: u64, noun: &str, verb: &str) -> String {
+    format!("{} {verb}{}", pluralize(number, noun), if number == 1 { "s" } else { "" })
 }
 
-/// Formats messages a second. Small rates keep one decimal.
+/// Formats a rate in messages per second. Small rates keep one decimal.
 pub fn rate(per_second: f64) -> String {
     if !(0.05..9.95).contains(&per_second) {
         count(per_second.round() as u64)
@@ -41,10 +41,10 @@ pub fn rate(per_second: f64) -> String {
 
 /// Formats a duration with its two largest units, as in `3d 4h`, `4m 12s`, `2.1s` or `830ms`.
 pub fn age(duration: Duration) -> String {
-    ringmq_units::format_age(duration, Precision::Significant)
+    ringmq_units::format_age(duration, DisplayPrecision::Significant)
 }
 
-/// Formats a setting, as in `72h` or `1m`: without units that are zero.
+/// Formats a duration setting, as in `72h` or `1m`: without units that are zero.
 pub fn span(duration: Duration) -> String {
     let text = age(duration);
     match duration.as_secs() {
@@ -55,11 +55,12 @@ pub fn span(duration: Duration) -> String {
     }
 }
 
-/// Formats a time that is far away and not exact, as in `31 hours`.
-pub fn about(duration: Duration) -> String {
-    let (hours, days) = (duration.as_secs() / 3600, duration.as_secs() / 86_400);
+/// Formats a long, estimated duration, as in `31 hours`.
+pub fn rough_duration(duration: Duration) -> String {
+    let hours = duration.as_secs() / 3600;
+    let days = duration.as_secs() / 86_400;
     match hours {
-        0..2 => counted(duration.as_secs() / 60, "minute"),
+        0..2 => pluralize(duration.as_secs() / 60, "minute"),
         2..72 => format!("{hours} hours"),
         72..168 => format!("{days} days"),
         _ => "over a week".to_owned(),
@@ -68,20 +69,20 @@ pub fn about(duration: Duration) -> String {
 
 /// Formats a number of bytes, as in `1.5 MiB`.
 pub fn bytes(count: u64) -> String {
-    ringmq_units::format_bytes(count, Precision::Significant)
+    ringmq_units::format_bytes(count, DisplayPrecision::Significant)
 }
 
 /// Formats a time of today as in `14:02:31`, and an earlier or later one with its day.
 pub fn time(at: SystemTime) -> String {
-    formatted(at, "%H:%M:%S", "%-d %b %H:%M")
+    format_time(at, "%H:%M:%S", "%-d %b %H:%M")
 }
 
 /// Like [`time`], with milliseconds.
 pub fn exact_time(at: SystemTime) -> String {
-    formatted(at, "%H:%M:%S.%3f", "%-d %b %H:%M:%S.%3f")
+    format_time(at, "%H:%M:%S.%3f", "%-d %b %H:%M:%S.%3f")
 }
 
-fn formatted(at: SystemTime, today: &str, other: &str) -> String {
+fn format_time(at: SystemTime, today: &str, other: &str) -> String {
     let stamp = |at: SystemTime| {
         let ms = at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         Timestamp::from_millisecond(i64::try_from(ms).unwrap_or(i64::MAX)).ok()
@@ -93,28 +94,33 @@ fn formatted(at: SystemTime, today: &str, other: &str) -> String {
     at.strftime(if is_today { today } else { other }).to_string()
 }
 
-/// Encodes text for a part of a path, or a value of a query.
-pub fn encoded(text: &str) -> String {
-    const KEPT: AsciiSet = NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
-    utf8_percent_encode(text, &KEPT).to_string()
+/// Percent-encodes text for a URL's path segment or query value.
+pub fn url_encode(text: &str) -> String {
+    const ENCODE_SET: AsciiSet =
+        NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+    utf8_percent_encode(text, &ENCODE_SET).to_string()
 }
 
-/// Numbers from here on are times in ms since 1970, as `topic consume -f %T` and JSON show them.
-/// The first one is in 2001, and no queue has this many messages.
-pub const TIMES_MS_FROM: u64 = 1_000_000_000_000;
+/// Numbers from this one on are read as Unix times in ms, not as offsets, as `topic consume -f %T`
+/// and JSON show them. It is in 2001, and no queue has this many messages.
+pub const TIMESTAMP_MIN_MS: u64 = 1_000_000_000_000;
 
 /// Quotes text for a shell, if it needs that.
-pub fn quoted(text: &str) -> String {
-    if text.starts_with('-') { in_quotes(text) } else { quoted_value(text) }
+pub fn shell_quote(text: &str) -> String {
+    if text.starts_with('-') { single_quote(text) } else { shell_quote_value(text) }
 }
 
-/// Like [`quoted`], after an option that may begin with a hyphen, as `--to -10m`.
-pub fn quoted_value(text: &str) -> String {
+/// Like [`shell_quote`], for an option's value that may begin with a hyphen, as `--to -10m`.
+pub fn shell_quote_value(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:@%+=,".contains(c);
-    if !text.is_empty() && text.chars().all(is_plain) { text.to_owned() } else { in_quotes(text) }
+    if !text.is_empty() && text.chars().all(is_plain) {
+        text.to_owned()
+    } else {
+        single_quote(text)
+    }
 }
 
-fn in_quotes(text: &str) -> String {
+fn single_quote(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
@@ -123,9 +129,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_as_people_read_them() {
+    fn numbers_are_formatted_for_humans() {
         assert_eq!(count(1_234_567), "1\u{202f}234\u{202f}567");
-        assert_eq!((count(999), counted(1, "message")), ("999".to_owned(), "1 message".to_owned()));
+        assert_eq!(
+            (count(999), pluralize(1, "message")),
+            ("999".to_owned(), "1 message".to_owned())
+        );
         assert_eq!(
             (rate(0.42).as_str(), rate(860.4).as_str(), rate(0.0).as_str()),
             ("0.4", "860", "0")
@@ -135,7 +144,7 @@ mod tests {
         assert_eq!(span(Duration::from_secs(72 * 3600)), "72h");
         assert_eq!(span(Duration::from_secs(60)), "1m");
         assert_eq!(bytes(318), "318 B");
-        let about = |hours: u64| about(Duration::from_secs(hours * 3600));
+        let about = |hours: u64| rough_duration(Duration::from_secs(hours * 3600));
         assert_eq!(
             (about(31), about(80), about(200)),
             ("31 hours".into(), "3 days".into(), "over a week".into())
@@ -143,10 +152,10 @@ mod tests {
     }
 
     #[test]
-    fn text_of_users_stays_text() {
-        assert_eq!(encoded("%DLQ%a|b"), "%25DLQ%25a%7Cb");
-        assert_eq!(quoted("orders"), "orders");
-        assert_eq!(quoted("$(rm -r ~)'"), r"'$(rm -r ~)'\'''");
-        assert_eq!(quoted("--yes"), "'--yes'");
+    fn user_text_is_escaped_for_urls_and_shells() {
+        assert_eq!(url_encode("%DLQ%a|b"), "%25DLQ%25a%7Cb");
+        assert_eq!(shell_quote("orders"), "orders");
+        assert_eq!(shell_quote("$(rm -r ~)'"), r"'$(rm -r ~)'\'''");
+        assert_eq!(shell_quote("--yes"), "'--yes'");
     }
 }

@@ -1,13 +1,14 @@
-//! Who is connected: joins what connections, registrations and members of groups say.
+//! Lists connected clients, by joining the brokers' connections, client registrations and group
+//! members.
 //!
-//! Each shard knows a part. The number of the connection joins the parts of one broker, and the
-//! client's id those of all brokers. Older clients have no id: connections with the same name from
-//! the same host count as one client.
+//! Each shard knows a part. The connection id joins the parts of one broker, and the client's id
+//! those of all brokers. Older clients have no id: connections with the same name from the same
+//! host count as one client.
 
 use super::Admin;
-use super::groups::{filter_text, member_name};
+use super::groups::{filter_text, format_member_id};
 use super::types::BrokerStatus;
-use crate::connection::{Answer, Request};
+use crate::connection::{RequestHeader, ResponseFrame};
 use crate::error::{Error, ErrorKind, Result};
 use crate::route::read_places;
 use crate::types::Queue;
@@ -20,40 +21,40 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const LIST: &str = "list clients";
-/// Name with which brokers connect to each other: they are no clients.
+/// Prefix of the name with which brokers connect to each other. They are not listed as clients.
 pub(super) const BROKER_NAME: &str = "ringmq-broker ";
-/// Name with which dashboards connect. They only look on, like the client that lists the others.
+/// Prefix of the name with which dashboards connect. They only observe, so they are not listed.
 const DASHBOARD_NAME: &str = "ringmq-dashboard/";
 
 /// A client that is connected to the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ConnectedClient {
-    /// The id that it chose; `None` for clients of 0.1.0.
+    /// The id that the client chose; `None` for clients of 0.1.0.
     pub id: Option<String>,
-    /// Name of its application, see [`ClientBuilder::name`](crate::ClientBuilder::name). For a
-    /// client of a gateway, its id.
+    /// Name of the client's application, see [`ClientBuilder::name`](crate::ClientBuilder::name).
+    /// For a client of a gateway, its id.
     pub name: String,
-    /// Its programming language or protocol.
+    /// The client's programming language or protocol.
     pub language: Option<String>,
-    /// Version of its library or protocol.
+    /// Version of the client's library or protocol.
     pub version: Option<String>,
-    /// The client whose connections it uses, such as a gateway.
+    /// The client whose connections this client uses, such as a gateway.
     pub through: Option<String>,
-    /// The user as whom it connects; `None` if it names none or a wrong password, and from
+    /// The user as whom the client connects; `None` if it names none or a wrong password, and from
     /// brokers of 0.1.0.
     pub user: Option<String>,
-    /// Where its connections come from.
+    /// Source addresses of the client's connections.
     pub addresses: BTreeSet<SocketAddr>,
-    /// Brokers to which it is connected.
+    /// Brokers to which the client is connected.
     pub brokers: BTreeSet<String>,
-    /// For how long it has been connected.
+    /// How long the client has been connected.
     pub connected: Duration,
-    /// Names of its producers.
+    /// The groups of the client's producers.
     pub producer_groups: BTreeSet<String>,
-    /// What it consumes.
+    /// The topics that the client consumes.
     pub subscriptions: BTreeSet<ClientSubscription>,
-    /// The groups that assign queues to it.
+    /// The consumer groups that assign queues to the client.
     pub memberships: Vec<Membership>,
 }
 
@@ -61,7 +62,7 @@ pub struct ConnectedClient {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub struct ClientSubscription {
-    /// The group; `None`: it reads without a group.
+    /// The consumer group; `None`: the client reads without one.
     pub group: Option<String>,
     /// The topic.
     pub topic: String,
@@ -69,47 +70,47 @@ pub struct ClientSubscription {
     pub filter: String,
 }
 
-/// A client as a member of a group.
+/// A client as a member of a consumer group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Membership {
-    /// The group.
+    /// The consumer group.
     pub group: String,
     /// Id of the member, as in [`GroupMember::id`](crate::GroupMember::id).
     pub member: String,
-    /// The queues that it owns, sorted.
+    /// The queues that the member owns, sorted.
     pub queues: Vec<Queue>,
 }
 
 impl ConnectedClient {
-    /// Whether it consumes this topic.
+    /// Whether the client consumes this topic.
     pub fn consumes(&self, topic: &str) -> bool {
         self.subscriptions.iter().any(|subscription| subscription.topic == topic)
     }
 
-    /// Whether it consumes or produces for this group.
+    /// Whether the client consumes or produces for this group.
     pub fn belongs_to(&self, group: &str) -> bool {
-        let is_it =
+        let is_in_group =
             |subscription: &ClientSubscription| subscription.group.as_deref() == Some(group);
-        self.producer_groups.contains(group) || self.subscriptions.iter().any(is_it)
+        self.producer_groups.contains(group) || self.subscriptions.iter().any(is_in_group)
     }
 }
 
-/// What tells clients apart.
+/// Identifies a client across connections and brokers.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Who {
+enum ClientKey {
     Id(String),
-    /// An older client: its name, and its host.
-    Older(String, Option<IpAddr>),
+    /// A client without an id: its name and host.
+    Legacy(String, Option<IpAddr>),
 }
 
-/// A connection to the broker that is being asked.
-struct Connection {
-    who: Who,
+/// A client connection, as a broker lists it.
+struct ListedConnection {
+    key: ClientKey,
     address: Option<SocketAddr>,
 }
 
-type Clients = BTreeMap<Who, ConnectedClient>;
+type ClientsByKey = BTreeMap<ClientKey, ConnectedClient>;
 
 impl Admin {
     /// Returns the clients that are connected to the cluster, sorted. Admin-only clients are
@@ -119,7 +120,7 @@ impl Admin {
     /// Without the right to list the cluster, the list has the clients of this client's user, and those
     /// in groups that the user may see.
     pub async fn clients(&self) -> Result<Vec<ConnectedClient>> {
-        self.clients_at(self.masters(LIST).await?).await
+        self.collect_clients(self.masters(LIST).await?).await
     }
 
     /// Like [`Admin::clients`], for the clients of one broker.
@@ -130,32 +131,32 @@ impl Admin {
             let text = "no broker with this name is connected to the name servers";
             return Err(Error::new(ErrorKind::NotFound, LIST, text).on(broker));
         }
-        self.clients_at(brokers).await
+        self.collect_clients(brokers).await
     }
 
-    async fn clients_at(&self, brokers: Vec<BrokerStatus>) -> Result<Vec<ConnectedClient>> {
-        let asking = brokers.iter().map(|broker| async {
+    async fn collect_clients(&self, brokers: Vec<BrokerStatus>) -> Result<Vec<ConnectedClient>> {
+        let requests = brokers.iter().map(|broker| async {
             let shards = (0..broker.shards).map(|shard| self.list_clients(&broker.broker, shard));
             futures_util::future::try_join_all(shards).await
         });
-        let mut clients = Clients::new();
-        let answers = futures_util::future::join_all(asking).await;
-        let mut older = None;
-        for (broker, answers) in brokers.iter().zip(answers) {
-            match answers {
+        let mut clients = ClientsByKey::new();
+        let responses = futures_util::future::join_all(requests).await;
+        let mut unsupported = None;
+        for (broker, responses) in brokers.iter().zip(responses) {
+            match responses {
                 Ok(shards) => {
-                    let pages: Vec<Answer> = shards.into_iter().flatten().collect();
-                    join(&broker.broker, &pages, &mut clients)?;
+                    let pages: Vec<ResponseFrame> = shards.into_iter().flatten().collect();
+                    merge_pages(&broker.broker, &pages, &mut clients)?;
                 }
-                Err(error) if error.kind() == ErrorKind::Unsupported => older = Some(error),
+                Err(error) if error.kind() == ErrorKind::Unsupported => unsupported = Some(error),
                 Err(error) => return Err(error),
             }
         }
-        if let Some(error) = older.filter(|_| clients.is_empty()) {
+        if let Some(error) = unsupported.filter(|_| clients.is_empty()) {
             return Err(error);
         }
-        // It is connected because of this question.
-        let own = Who::Id(self.asker().pool.registrations.id.to_string());
+        // Leave out this client if it is connected only for this query.
+        let own = ClientKey::Id(self.rpc().pool.registrations.id.to_string());
         if clients.get(&own).is_some_and(|client| client.language.is_none()) {
             clients.remove(&own);
         }
@@ -166,17 +167,21 @@ impl Admin {
         Ok(clients)
     }
 
-    /// All pages of a shard.
-    pub(super) async fn list_clients(&self, broker: &str, shard: u16) -> Result<Vec<Answer>> {
-        let mut pages: Vec<Answer> = Vec::new();
+    /// Fetches all pages of a shard's client list.
+    pub(super) async fn list_clients(
+        &self,
+        broker: &str,
+        shard: u16,
+    ) -> Result<Vec<ResponseFrame>> {
+        let mut pages: Vec<ResponseFrame> = Vec::new();
         loop {
             let last = pages.last().map(|page| page.read::<wire::ListClientsAnswer<'_>>(LIST));
             let after = last.transpose()?.and_then(|last| last.next());
             if !pages.is_empty() && after.is_none() {
                 return Ok(pages);
             }
-            let request = Request::new(Opcode::ListClients, LIST).shard(shard);
-            let answer = self.ask(broker, request, |fbb| {
+            let request = RequestHeader::new(Opcode::ListClients, LIST).shard(shard);
+            let response = self.call_broker(broker, request, |fbb| {
                 let after = after.map(|after| {
                     let args = wire::PlaceArgs {
                         connection: after.connection(),
@@ -192,20 +197,20 @@ impl Admin {
                     &wire::ListClientsArgs { after, ..wire::ListClientsArgs::default() },
                 )
             });
-            let answer = answer.await.map_err(|error| error.on(format!("{broker}/{shard}")))?;
-            pages.push(answer);
+            let response = response.await.map_err(|error| error.on(format!("{broker}/{shard}")))?;
+            pages.push(response);
         }
     }
 }
 
-/// Adds what the shards of a broker say.
-fn join(broker: &str, pages: &[Answer], clients: &mut Clients) -> Result<()> {
+/// Merges the client lists of a broker's shards into `clients`.
+fn merge_pages(broker: &str, pages: &[ResponseFrame], clients: &mut ClientsByKey) -> Result<()> {
     let mut tables = Vec::with_capacity(pages.len());
     for page in pages {
         tables.push(page.read::<wire::ListClientsAnswer<'_>>(LIST)?);
     }
     let entries = || tables.iter().flat_map(|table| table.connected().into_iter().flatten());
-    let mut connections: HashMap<u64, Connection> = HashMap::new();
+    let mut connections: HashMap<u64, ListedConnection> = HashMap::new();
     for entry in entries().filter(|entry| entry.registration().is_none()) {
         let name = entry.name().unwrap_or_default();
         let is_broker = name.starts_with(BROKER_NAME) && entry.client().is_none();
@@ -213,60 +218,62 @@ fn join(broker: &str, pages: &[Answer], clients: &mut Clients) -> Result<()> {
             continue;
         }
         let address: Option<SocketAddr> = entry.address().and_then(|text| text.parse().ok());
-        let who = match entry.client() {
-            Some(id) => Who::Id(id.to_owned()),
-            None => Who::Older(name.to_owned(), address.map(|address| address.ip())),
+        let key = match entry.client() {
+            Some(id) => ClientKey::Id(id.to_owned()),
+            None => ClientKey::Legacy(name.to_owned(), address.map(|address| address.ip())),
         };
-        let client = put(clients, &who, broker, address);
+        let client = upsert_client(clients, &key, broker, address);
         client.name = name.to_owned();
         client.user = entry.user().map(str::to_owned).or(client.user.take());
         client.connected = client.connected.max(Duration::from_millis(entry.connected_ms()));
         client
             .producer_groups
             .extend(entry.checked_groups().into_iter().flatten().map(str::to_owned));
-        connections.insert(entry.connection(), Connection { who, address });
+        connections.insert(entry.connection(), ListedConnection { key, address });
     }
     for entry in entries() {
         let Some(registration) = entry.registration() else { continue };
-        let who = Who::Id(registration.client().to_owned());
+        let key = ClientKey::Id(registration.client().to_owned());
         let connection = connections.get(&entry.connection());
-        let client = put(clients, &who, broker, connection.and_then(|found| found.address));
+        let client =
+            upsert_client(clients, &key, broker, connection.and_then(|found| found.address));
         let text = |text: Option<&str>| text.filter(|text| !text.is_empty()).map(str::to_owned);
         client.language = text(registration.language());
         client.version = text(registration.version());
         client.user = text(registration.user()).or(client.user.take());
-        // It has no connection of its own, or the reader may not see that.
-        if client.name.is_empty() && connection.is_none_or(|connection| connection.who != who) {
+        // The client has no connection of its own, or the caller may not see it.
+        if client.name.is_empty() && connection.is_none_or(|connection| connection.key != key) {
             registration.client().clone_into(&mut client.name);
         }
         client.connected = client.connected.max(Duration::from_millis(entry.connected_ms()));
         let groups = registration.producer_groups().into_iter().flatten();
         client.producer_groups.extend(groups.map(str::to_owned));
         let subscriptions = registration.subscriptions().into_iter().flatten();
-        client.subscriptions.extend(subscriptions.map(|one| subscription(one.group(), &one)));
-        if let Some(carrier) = connection.filter(|connection| connection.who != who) {
-            client.through = Some(match &carrier.who {
-                Who::Id(id) => id.clone(),
-                Who::Older(name, _) => name.clone(),
+        client.subscriptions.extend(subscriptions.map(|one| read_subscription(one.group(), &one)));
+        if let Some(carrier) = connection.filter(|connection| connection.key != key) {
+            client.through = Some(match &carrier.key {
+                ClientKey::Id(id) => id.clone(),
+                ClientKey::Legacy(name, _) => name.clone(),
             });
         }
     }
     for member in tables.iter().flat_map(|table| table.members().into_iter().flatten()) {
         // A member whose connection has closed may come back: until then it is not connected.
         let Some(connection) = connections.get(&member.connection()) else { continue };
-        let Some(client) = clients.get_mut(&connection.who) else { continue };
+        let Some(client) = clients.get_mut(&connection.key) else { continue };
         let group = member.group().unwrap_or_default();
         let retry_topic = names::retry_topic(group);
         let subscriptions = member.subscriptions().into_iter().flatten();
         let subscriptions = subscriptions.filter(|one| *one.topic() != *retry_topic);
-        client.subscriptions.extend(subscriptions.map(|one| subscription(Some(group), &one)));
-        let id = member_name((member.member_high(), member.member_low()));
+        client.subscriptions.extend(subscriptions.map(|one| read_subscription(Some(group), &one)));
+        let id = format_member_id((member.member_high(), member.member_low()));
         let queues = member.held().into_iter().flatten().flat_map(|held| {
             let topic: Arc<str> = held.topic().unwrap_or_default().into();
             let numbers = held.queues().into_iter().flatten();
-            let (places, host) = (read_places(held.places(), &topic).ok(), broker.into());
+            let places = read_places(held.places(), &topic).ok();
+            let host = broker.into();
             numbers.filter_map(move |number| {
-                Queue::at(places.as_ref()?, &topic, (&host, u32::MAX), number)
+                Queue::from_host_number(places.as_ref()?, &topic, (&host, u32::MAX), number)
             })
         });
         match client.memberships.iter_mut().find(|known| known.member == id) {
@@ -281,14 +288,14 @@ fn join(broker: &str, pages: &[Answer], clients: &mut Clients) -> Result<()> {
     Ok(())
 }
 
-fn put<'a>(
-    clients: &'a mut Clients,
-    who: &Who,
+fn upsert_client<'a>(
+    clients: &'a mut ClientsByKey,
+    key: &ClientKey,
     broker: &str,
     address: Option<SocketAddr>,
 ) -> &'a mut ConnectedClient {
-    let client = clients.entry(who.clone()).or_default();
-    if let Who::Id(id) = who {
+    let client = clients.entry(key.clone()).or_default();
+    if let ClientKey::Id(id) = key {
         client.id = Some(id.clone());
     }
     client.brokers.insert(broker.to_owned());
@@ -296,7 +303,7 @@ fn put<'a>(
     client
 }
 
-fn subscription(group: Option<&str>, subscribed: &wire::Subscribed<'_>) -> ClientSubscription {
+fn read_subscription(group: Option<&str>, subscribed: &wire::Subscribed<'_>) -> ClientSubscription {
     ClientSubscription {
         group: group.map(str::to_owned),
         topic: subscribed.topic().to_owned(),

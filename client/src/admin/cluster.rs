@@ -1,11 +1,11 @@
-//! Brokers and shards.
+//! Lists, inspects and drains brokers and their shards.
 
 use super::Admin;
 use super::types::{BrokerStatus, ShardStatus, SlaveStatus};
 use crate::boxed::BoxFuture;
-use crate::connection::Request;
+use crate::connection::RequestHeader;
 use crate::error::{Error, ErrorKind, Result};
-use crate::route::no_master;
+use crate::route::no_master_message;
 use ringmq_schema::admin as wire;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::route::{
@@ -17,8 +17,8 @@ use std::collections::BTreeSet;
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
-/// How often name servers that know no broker are asked again.
-const CLUSTER_STEP: Duration = Duration::from_millis(50);
+/// Poll interval while the name servers know no master.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A command sends many requests. For this long, they rely on one list of the brokers.
 const ONE_CLUSTER_TTL: Duration = Duration::from_secs(1);
 
@@ -59,36 +59,39 @@ impl Admin {
         Err(Error::invalid("select cluster", text))
     }
 
-    /// Brokers that are connected to at least one name server, and brokers that are away from all.
+    /// Returns the brokers that are connected to at least one name server, and those that are
+    /// offline for all.
     pub(super) fn query_cluster(
         &self,
     ) -> BoxFuture<'_, Result<(Vec<BrokerStatus>, Vec<BrokerStatus>)>> {
         Box::pin(async move {
-            let (mut connected, mut away) = (BTreeMap::new(), BTreeMap::new());
-            for answer in self.routes().find_brokers().await? {
-                let table = answer.read::<QueryClusterAnswer<'_>>("query cluster")?;
+            let mut connected = BTreeMap::new();
+            let mut offline = BTreeMap::new();
+            for response in self.routes().refresh_addresses().await? {
+                let table = response.read::<QueryClusterAnswer<'_>>("query cluster")?;
                 for broker in table.brokers().into_iter().flatten() {
-                    // The later start of a broker counts, and for one start the latest heartbeat.
+                    // Prefer a broker's later incarnation, and within one the latest heartbeat.
                     let order = |b: &BrokerStatus| (b.instance, std::cmp::Reverse(b.idle));
-                    keep(&mut connected, read_broker(&broker), order);
+                    keep_greatest(&mut connected, read_broker(&broker), order);
                 }
                 for broker in table.away().into_iter().flatten() {
-                    // A name server that has seen the broker knows more than one that only misses it.
+                    // A name server that has seen the broker knows more than one that has only a
+                    // placeholder for it.
                     let order = |b: &BrokerStatus| (b.shards > 0, std::cmp::Reverse(b.idle));
-                    keep(&mut away, read_broker(&broker), order);
+                    keep_greatest(&mut offline, read_broker(&broker), order);
                 }
             }
-            away.retain(|identity, _| !connected.contains_key(identity));
-            let is_one = cluster_names(connected.values().chain(away.values())).len() == 1;
+            offline.retain(|identity, _| !connected.contains_key(identity));
+            let is_one = cluster_names(connected.values().chain(offline.values())).len() == 1;
             *self.one_cluster_at.lock().unwrap_or_else(PoisonError::into_inner) =
                 is_one.then(Instant::now);
-            Ok((connected.into_values().collect(), away.into_values().collect()))
+            Ok((connected.into_values().collect(), offline.into_values().collect()))
         })
     }
 
-    /// Learns where a broker is, if this client has asked for none of its topics.
-    pub(crate) async fn meet(&self, broker: &str) -> Result<()> {
-        if !self.asker().pool.knows(broker) {
+    /// Looks up a broker's address, unless the connection pool already has it.
+    pub(crate) async fn discover_broker(&self, broker: &str) -> Result<()> {
+        if !self.rpc().pool.has_address(broker) {
             self.masters("find a broker").await?;
         }
         Ok(())
@@ -105,39 +108,41 @@ impl Admin {
         })
     }
 
-    /// [`Admin::query_cluster`], once a master is online.
+    /// Polls [`Admin::query_cluster`] until a master is online.
     pub(super) fn await_cluster(
         &self,
         operation: &'static str,
     ) -> BoxFuture<'_, Result<(Vec<BrokerStatus>, Vec<BrokerStatus>)>> {
         Box::pin(async move {
-            let deadline = tokio::time::Instant::now() + self.limit();
+            let deadline = tokio::time::Instant::now() + self.request_timeout();
             loop {
-                let (brokers, away) = self.query_cluster().await?;
+                let (brokers, offline) = self.query_cluster().await?;
                 if brokers.iter().any(is_master) {
-                    return Ok((brokers, away));
+                    return Ok((brokers, offline));
                 }
                 if tokio::time::Instant::now() >= deadline {
-                    let masters = away.into_iter().filter(|broker| broker.broker_id == 0);
+                    let masters = offline.into_iter().filter(|broker| broker.broker_id == 0);
                     let sets: Vec<String> = masters.map(|master| master.broker).collect();
-                    let mut text =
-                        format!("the name servers knew no broker within {:?}", self.limit());
+                    let mut text = format!(
+                        "the name servers knew no broker within {:?}",
+                        self.request_timeout()
+                    );
                     if !sets.is_empty() {
-                        text = format!("{text}: {}", no_master(&sets));
+                        text = format!("{text}: {}", no_master_message(&sets));
                     }
                     return Err(Error::new(ErrorKind::Unreachable, operation, text));
                 }
-                tokio::time::sleep(CLUSTER_STEP).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         })
     }
 
     /// Brokers without a feature, slaves and offline ones included. An older name
     /// server reports no features, so all its brokers count.
-    pub(super) async fn without_feature(&self, feature: u64) -> Result<BTreeSet<String>> {
+    pub(super) async fn brokers_without_feature(&self, feature: u64) -> Result<BTreeSet<String>> {
         let mut older = BTreeSet::new();
-        for answer in self.routes().find_brokers().await? {
-            let table = answer.read::<QueryClusterAnswer<'_>>("query cluster")?;
+        for response in self.routes().refresh_addresses().await? {
+            let table = response.read::<QueryClusterAnswer<'_>>("query cluster")?;
             let all = table.brokers().into_iter().chain(table.away()).flatten();
             // Nothing is known of a master without shards: it has never registered.
             let all = all.filter(|broker| broker.shards() > 0);
@@ -149,7 +154,7 @@ impl Admin {
 
     /// Fails if a broker lacks a feature.
     pub(super) async fn check_feature(&self, operation: &'static str, feature: u64) -> Result<()> {
-        let older = Vec::from_iter(self.without_feature(feature).await?).join(", ");
+        let older = Vec::from_iter(self.brokers_without_feature(feature).await?).join(", ");
         if older.is_empty() {
             return Ok(());
         }
@@ -175,12 +180,12 @@ impl Admin {
         };
         let mut shards = Vec::new();
         for shard in 0..found.shards {
-            let request = Request::new(Opcode::QueryShard, operation).shard(shard);
-            let answer = self.ask(&found.broker, request, |fbb| {
+            let request = RequestHeader::new(Opcode::QueryShard, operation).shard(shard);
+            let response = self.call_broker(&found.broker, request, |fbb| {
                 wire::QueryShard::create(fbb, &wire::QueryShardArgs {})
             });
-            let answer = answer.await.map_err(|error| error.on(format!("{broker}/{shard}")))?;
-            let table = answer.read::<wire::QueryShardAnswer<'_>>(operation)?;
+            let response = response.await.map_err(|error| error.on(format!("{broker}/{shard}")))?;
+            let table = response.read::<wire::QueryShardAnswer<'_>>(operation)?;
             shards.push(ShardStatus {
                 broker: broker.to_owned(),
                 shard,
@@ -221,8 +226,8 @@ impl Admin {
         Ok(shards)
     }
 
-    /// Takes a broker out of service. It takes no more messages and no new topics, and its messages
-    /// can still be consumed. It stays drained over restarts, until [`Admin::undrain`].
+    /// Takes a broker out of service. It accepts no more messages and no new topics, and its
+    /// messages can still be consumed. It stays drained over restarts, until [`Admin::undrain`].
     /// [`ShardStatus::behind`] says how many messages are left to consume.
     pub async fn drain(&self, broker: &str) -> Result<()> {
         self.set_drained("drain broker", broker, true).await
@@ -234,25 +239,28 @@ impl Admin {
     }
 
     pub(super) async fn forget_route(&self, broker: &str, broker_id: u32) -> Result<()> {
-        let request = Request::new(Opcode::ForgetBroker, "forget broker");
-        let (routes, acts_for) = (self.routes(), self.acts_for());
-        let told = routes.tell_each(acts_for.as_ref(), request, |fbb| {
+        let request = RequestHeader::new(Opcode::ForgetBroker, "forget broker");
+        let routes = self.routes();
+        let acts_for = self.acts_for();
+        let sent = routes.broadcast(acts_for.as_ref(), request, |fbb| {
             let broker = Some(fbb.create_string(broker));
             ForgetBroker::create(fbb, &ForgetBrokerArgs { broker, broker_id })
         });
-        told.await
+        sent.await
     }
 
-    /// Tells every name server to pass clients of RocketMQ on to this machine, at this port, as long as it
-    /// is connected to this client. Repeat it, because name servers may start anew. Only for gateways that
-    /// are servers of the cluster: see [`Client::acting_for`](crate::Client::acting_for).
+    /// Tells every name server to proxy RocketMQ clients to this machine, at this port, as long as
+    /// it is connected to this client. Repeat it, because name servers may restart. Only for
+    /// gateways that are servers of the cluster: see
+    /// [`Client::acting_for`](crate::Client::acting_for).
     pub async fn register_gateway(&self, port: u16) -> Result<()> {
-        let request = Request::new(Opcode::RegisterGateway, "register gateway");
-        let (routes, acts_for) = (self.routes(), self.acts_for());
-        let told = routes.tell_each(acts_for.as_ref(), request, |fbb| {
+        let request = RequestHeader::new(Opcode::RegisterGateway, "register gateway");
+        let routes = self.routes();
+        let acts_for = self.acts_for();
+        let sent = routes.broadcast(acts_for.as_ref(), request, |fbb| {
             RegisterGateway::create(fbb, &RegisterGatewayArgs { port })
         });
-        told.await
+        sent.await
     }
 
     async fn set_drained(
@@ -266,11 +274,11 @@ impl Admin {
             let text = "no broker with this name is connected to the name servers";
             return Err(Error::new(ErrorKind::NotFound, operation, text).on(broker));
         };
-        let request = Request::new(Opcode::DrainBroker, operation);
-        let answer = self.ask(&found.broker, request, |fbb| {
+        let request = RequestHeader::new(Opcode::DrainBroker, operation);
+        let response = self.call_broker(&found.broker, request, |fbb| {
             wire::DrainBroker::create(fbb, &wire::DrainBrokerArgs { drained, retired: false })
         });
-        answer.await.map_err(|error| error.on(broker))?;
+        response.await.map_err(|error| error.on(broker))?;
         Ok(())
     }
 }
@@ -317,8 +325,8 @@ fn read_slave(slave: &wire::Slave<'_>) -> SlaveStatus {
     }
 }
 
-/// Keeps the entry of each broker that is last in this order.
-fn keep<K: Ord>(
+/// Keeps, for each broker, the entry that is greatest by `order`.
+fn keep_greatest<K: Ord>(
     known: &mut BTreeMap<(String, u32), BrokerStatus>,
     broker: BrokerStatus,
     order: impl Fn(&BrokerStatus) -> K,

@@ -1,7 +1,7 @@
-//! The controller: name servers that elect the masters of broker sets.
+//! The controller: name servers that elect the masters of replica sets.
 
 use super::Admin;
-use crate::connection::{Request, Tables};
+use crate::connection::{RequestHeader, TableBuilder};
 use crate::error::{Error, ErrorKind, Result};
 use ringmq_schema::controller::{
     FailOver, FailOverArgs, ForgetReplica, ForgetReplicaArgs, QueryController,
@@ -12,9 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Longest wait for name servers that do not answer at once.
-const CONNECTING: Duration = Duration::from_secs(1);
-const STEP: Duration = Duration::from_millis(20);
+/// Longest wait for name servers that do not respond at once.
+const CONNECT_GRACE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The controller as its name servers see it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,9 +23,9 @@ pub struct ControllerStatus {
     /// Number of the name server that is the controller leader. `None`: no majority of them is
     /// connected, or they commit nothing, so no master can be elected.
     pub leader: Option<u64>,
-    /// Sorted by number.
+    /// The controller's name servers, sorted by number.
     pub servers: Vec<ControllerServer>,
-    /// Sorted by name.
+    /// The replica sets, sorted by name.
     pub sets: Vec<BrokerSetStatus>,
     /// Why the controller rejected brokers in the last seconds. Each text names the broker.
     pub rejected: Vec<String>,
@@ -35,23 +35,23 @@ pub struct ControllerStatus {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ControllerServer {
-    /// Its number.
+    /// The node id in the controller quorum.
     pub number: u64,
-    /// Address at which the others reach it; empty: it is not in their group.
+    /// Address at which its peers reach this name server; empty: it is not in their quorum.
     pub address: String,
-    /// Whether it responded.
+    /// Whether the name server responded.
     pub answers: bool,
-    /// Why it takes no part, or commits nothing.
+    /// Why the name server does not participate, or commits nothing.
     pub fault: Option<String>,
 }
 
-/// All brokers with the same name.
+/// A replica set: all brokers with the same name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BrokerSetStatus {
     /// Name of the replica set.
     pub name: String,
-    /// Number of the last election.
+    /// The epoch that the last election assigned.
     pub epoch: u32,
     /// The replica that is the master, or was before the election in progress.
     pub master: Option<u32>,
@@ -63,7 +63,7 @@ pub struct BrokerSetStatus {
     pub loss_accepted: bool,
     /// Replicas that both claim to be the master. Neither acts as master until one is chosen.
     pub rivals: Vec<u32>,
-    /// Sorted by number.
+    /// The replicas, sorted by number.
     pub replicas: Vec<ReplicaStatus>,
 }
 
@@ -71,15 +71,16 @@ pub struct BrokerSetStatus {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ReplicaStatus {
-    /// Its number in the replica set.
+    /// The replica's number in the replica set.
     pub number: u32,
-    /// Its address.
+    /// The replica's host:port.
     pub address: String,
-    /// It has every acknowledged message, and can be elected.
+    /// The replica has every acknowledged message, and can be elected.
     pub in_sync: bool,
-    /// Time since a name server heard of it. `None`: none has since it started.
+    /// Time since the replica's last heartbeat at any name server. `None`: no name server has had
+    /// one since it started.
     pub idle: Option<Duration>,
-    /// End of its log, all shards together.
+    /// The replica's log end, summed over all shards.
     pub log_end: u64,
 }
 
@@ -88,27 +89,31 @@ impl Admin {
     /// [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported) if the name servers have none.
     pub async fn controller(&self) -> Result<ControllerStatus> {
         let operation = "query controller";
-        let request = Request::new(Opcode::QueryController, operation);
-        let build = |fbb: &mut Tables| QueryController::create(fbb, &QueryControllerArgs {});
-        let (routes, acts_for) = (self.routes(), self.acts_for());
-        let begun = Instant::now();
+        let request = RequestHeader::new(Opcode::QueryController, operation);
+        let build = |fbb: &mut TableBuilder| QueryController::create(fbb, &QueryControllerArgs {});
+        let routes = self.routes();
+        let acts_for = self.acts_for();
+        let started = Instant::now();
         let answers = loop {
-            let answers = routes.ask_each(acts_for.as_ref(), request, build).await?;
-            // The connections to others may still be on their way.
-            if answers.len() >= routes.count() || begun.elapsed() > CONNECTING {
+            let answers = routes.call_each(acts_for.as_ref(), request, build).await?;
+            // Connections to the other name servers may still be opening.
+            if answers.len() >= routes.server_count() || started.elapsed() > CONNECT_GRACE {
                 break answers;
             }
-            sleep(STEP).await;
+            sleep(POLL_INTERVAL).await;
         };
-        let (mut leaders, mut rejected) = (BTreeMap::new(), BTreeSet::new());
+        let mut leaders = BTreeMap::new();
+        let mut rejected = BTreeSet::new();
         let mut servers: BTreeMap<u64, ControllerServer> = BTreeMap::new();
         let mut sets: BTreeMap<String, (u64, BrokerSetStatus)> = BTreeMap::new();
         let unknown = |number| {
-            let (address, answers, fault) = (String::new(), false, None);
+            let address = String::new();
+            let answers = false;
+            let fault = None;
             ControllerServer { number, address, answers, fault }
         };
-        for answer in &answers {
-            let table = answer.read::<QueryControllerAnswer<'_>>(operation)?;
+        for response in &answers {
+            let table = response.read::<QueryControllerAnswer<'_>>(operation)?;
             leaders.insert(table.node(), table.leader());
             rejected.extend(table.rejected().into_iter().flatten().map(str::to_owned));
             for voter in table.voters().into_iter().flatten() {
@@ -118,7 +123,7 @@ impl Admin {
             let own = servers.entry(table.node()).or_insert_with_key(|n| unknown(*n));
             (own.answers, own.fault) = (true, table.fault().map(str::to_owned));
             for entry in table.sets().into_iter().flatten() {
-                merge(&mut sets, &entry);
+                merge_set_entry(&mut sets, &entry);
             }
         }
         // A leader knows better than its followers whether it has a majority.
@@ -135,28 +140,38 @@ impl Admin {
     /// that may be missing acknowledged messages is chosen only with `accept_loss`, and only if no
     /// other can become the master.
     pub async fn fail_over(&self, set: &str, to: Option<u32>, accept_loss: bool) -> Result<()> {
-        let request = Request::new(Opcode::FailOver, "fail over");
-        let (routes, acts_for) = (self.routes(), self.acts_for());
-        // A name server passes it on to the one that leads. A second copy would be a second election.
-        let answer = routes.ask_one(acts_for.as_ref(), request, |fbb| {
-            let (set, to) = (Some(fbb.create_string(set)), to.map_or(-1, i64::from));
+        let request = RequestHeader::new(Opcode::FailOver, "fail over");
+        let routes = self.routes();
+        let acts_for = self.acts_for();
+        // A name server forwards the request to the leader. A duplicate would start a second
+        // election.
+        let response = routes.call_one(acts_for.as_ref(), request, |fbb| {
+            let set = Some(fbb.create_string(set));
+            let to = to.map_or(-1, i64::from);
             FailOver::create(fbb, &FailOverArgs { set, to, accept_loss })
         });
-        answer.await.map(drop).map_err(|error| error.on(set))
+        response.await.map(drop).map_err(|error| error.on(set))
     }
 
     /// Forgets a replica that is offline and will not return. If it does return, it joins the
     /// replica set as a new replica.
     pub async fn forget_replica(&self, set: &str, number: u32) -> Result<()> {
-        // Name servers list slaves above the master, which has 0.
-        self.forget(set, i64::from(number), number.saturating_add(1)).await
+        // In routes, a slave's broker id is its replica number + 1: the master has 0.
+        self.forget_everywhere(set, i64::from(number), number.saturating_add(1)).await
     }
 
-    /// Tells the controller and the name servers. One of them may not know it.
-    pub(super) async fn forget(&self, set: &str, replica: i64, broker_id: u32) -> Result<()> {
-        let request = Request::new(Opcode::ForgetReplica, "forget replica");
-        let (routes, acts_for) = (self.routes(), self.acts_for());
-        let by_controller = routes.ask_one(acts_for.as_ref(), request, |fbb| {
+    /// Removes a replica from the controller and from the routes. It is no error if only one of
+    /// them knows it.
+    pub(super) async fn forget_everywhere(
+        &self,
+        set: &str,
+        replica: i64,
+        broker_id: u32,
+    ) -> Result<()> {
+        let request = RequestHeader::new(Opcode::ForgetReplica, "forget replica");
+        let routes = self.routes();
+        let acts_for = self.acts_for();
+        let by_controller = routes.call_one(acts_for.as_ref(), request, |fbb| {
             let set = Some(fbb.create_string(set));
             ForgetReplica::create(fbb, &ForgetReplicaArgs { set, replica })
         });
@@ -170,13 +185,13 @@ impl Admin {
         }
         match self.forget_route(set, broker_id).await {
             Err(error) if by_controller.is_ok() && is_unknown(&error) => Ok(()),
-            told => told,
+            result => result,
         }
     }
 }
 
-/// Keeps the newest entry of each set, and the latest sign of life of each replica.
-fn merge(sets: &mut BTreeMap<String, (u64, BrokerSetStatus)>, entry: &SetEntry<'_>) {
+/// Keeps the newest entry of each replica set, and the latest heartbeat of each replica.
+fn merge_set_entry(sets: &mut BTreeMap<String, (u64, BrokerSetStatus)>, entry: &SetEntry<'_>) {
     let mut set = read_set(entry);
     if let Some((change, known)) = sets.get_mut(&set.name) {
         let (newer, older) =

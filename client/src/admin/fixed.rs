@@ -1,4 +1,4 @@
-//! Making topics fixed.
+//! Makes topics fixed: pins their queue layout, so that message groups and keys keep their queues.
 //!
 //! Invariants:
 //! - a topic gets the layout over which producers hash at that moment, so no message group moves;
@@ -6,15 +6,15 @@
 //!   could not read its master's log.
 
 use super::Admin;
-use super::together::Change;
+use super::fan_out::FanOutRequest;
 use super::types::TopicSpec;
 use crate::boxed::BoxFuture;
 use crate::error::{Error, ErrorKind, Result};
 use crate::retry::RetryDeadline;
-use crate::route::{TopicRoute, no_master};
+use crate::route::{TopicRoute, no_master_message};
 use ringmq_schema::admin as wire;
 use ringmq_schema::frame::FEATURE_FIXED_TOPICS;
-use ringmq_schema::layout::{Layout, PERMISSION_FIXED};
+use ringmq_schema::layout::{PERMISSION_FIXED, TopicLayout};
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
 use std::collections::BTreeSet;
@@ -32,11 +32,12 @@ impl Admin {
     /// accepts the topic's messages, and a new broker gets no queues of it. The topic's brokers must
     /// be online, and all servers must be of 0.3.0 or later.
     pub async fn fix_topic(&self, topic: &str) -> Result<()> {
-        self.fix_existing(topic, false).await
+        self.pin_existing_layout(topic, false).await
     }
 
-    /// `to_move`: also if the topic accepts no messages at the moment.
-    pub(super) fn fix_existing<'a>(
+    /// Pins the layout of an existing topic. With `to_move`, also if it accepts no messages at the
+    /// moment.
+    pub(super) fn pin_existing_layout<'a>(
         &'a self,
         topic: &'a str,
         to_move: bool,
@@ -46,12 +47,16 @@ impl Admin {
             else {
                 return Ok(());
             };
-            let unheard = self.routes().unheard(Instant::now() + self.asker().limit).await?;
-            if !unheard.is_empty() {
-                let text = format!("{}, and may have queues of the topic", no_master(&unheard));
+            let unregistered =
+                self.routes().unregistered_sets(Instant::now() + self.rpc().timeout).await?;
+            if !unregistered.is_empty() {
+                let text = format!(
+                    "{}, and may have queues of the topic",
+                    no_master_message(&unregistered)
+                );
                 return Err(Error::new(ErrorKind::Unreachable, FIX, text).on(topic));
             }
-            let layout = present_layout(&route, to_move)?;
+            let layout = current_layout(&route, to_move)?;
             self.check_feature(FIX, FEATURE_FIXED_TOPICS).await.map_err(|error| error.on(topic))?;
             let brokers: Vec<&str> = route.masters().map(|master| &*master.broker).collect();
             self.send_layout((Opcode::AlterTopic, FIX), topic, &layout, &brokers).await?;
@@ -62,7 +67,7 @@ impl Admin {
     /// The route of a topic without a layout. `None`: it is fixed on all online brokers. If only some have
     /// a layout, it may be that of a deleted incarnation, and only the brokers can tell.
     async fn unfixed_route(&self, topic: &str) -> Result<Option<TopicRoute>> {
-        let mut retry = RetryDeadline::new(self.asker().limit);
+        let mut retry = RetryDeadline::new(self.rpc().timeout);
         loop {
             let route = self.route(topic).await?;
             if route.layout.is_none() {
@@ -73,22 +78,25 @@ impl Admin {
             }
             let text =
                 "it is fixed on only some brokers: start those that are offline, and try again";
-            retry.after(Error::new(ErrorKind::Unreachable, FIX, text).on(topic)).await?;
+            retry.back_off(Error::new(ErrorKind::Unreachable, FIX, text).on(topic)).await?;
         }
     }
 
-    /// Fixes a topic that was just created on these brokers, if all servers
-    /// support that. Returns whether it is fixed.
+    /// Pins the layout of a topic that was just created on these brokers, if all servers support
+    /// that. Returns whether it is fixed.
     ///
     /// System topics stay as they are. Gateways put each on one broker, so its keys never move, and
     /// starting a gateway must not rule out a downgrade of that broker.
-    pub(super) async fn fix_new(&self, spec: &TopicSpec, brokers: &[&str]) -> Result<bool> {
-        let (name, queues) = (spec.name.as_str(), spec.write_queues);
-        if names::is_reserved(name) || !self.without_feature(FEATURE_FIXED_TOPICS).await?.is_empty()
+    pub(super) async fn pin_new_layout(&self, spec: &TopicSpec, brokers: &[&str]) -> Result<bool> {
+        let name = spec.name.as_str();
+        let queues = spec.write_queues;
+        if names::is_reserved(name)
+            || !self.brokers_without_feature(FEATURE_FIXED_TOPICS).await?.is_empty()
         {
             return Ok(false);
         }
-        let layout = Layout::new(brokers.iter().map(|&broker| (broker.into(), queues)).collect());
+        let layout =
+            TopicLayout::new(brokers.iter().map(|&broker| (broker.into(), queues)).collect());
         let layout = layout.map_err(|error| Error::invalid(CREATE, error).on(name))?;
         // Whoever may create the topic need not have the permission to alter it.
         match self.send_layout((Opcode::CreateTopic, CREATE), name, &layout, brokers).await {
@@ -99,10 +107,10 @@ impl Admin {
     }
 
     /// Replaces the brokers that a creation names by those to which their queues have moved.
-    pub(super) async fn follow_moves(&self, mut spec: TopicSpec) -> TopicSpec {
+    pub(super) async fn resolve_moved_brokers(&self, mut spec: TopicSpec) -> TopicSpec {
         if !spec.brokers.is_empty()
             && let Ok(Some(route)) =
-                self.routes().ask_route_once(self.acts_for().as_ref(), &spec.name).await
+                self.routes().query_route_once(self.acts_for().as_ref(), &spec.name).await
         {
             let follow = |named: String| match hosts_of(&route, Some(&named)) {
                 hosts if hosts.is_empty() => BTreeSet::from([named]),
@@ -117,11 +125,11 @@ impl Admin {
         &self,
         (opcode, operation): (Opcode, &'static str),
         name: &str,
-        layout: &Layout,
+        layout: &TopicLayout,
         brokers: &[&str],
     ) -> Result<()> {
-        let change = Change { opcode, operation, name, spreads: true };
-        let sent = self.ask_all(change, brokers, |fbb| {
+        let change = FanOutRequest { opcode, operation, name, propagates: true };
+        let sent = self.fan_out(change, brokers, |fbb| {
             let args = wire::TopicArgs {
                 name: Some(fbb.create_string(name)),
                 layout: Some(fbb.create_vector(&layout.to_bytes())),
@@ -137,9 +145,9 @@ impl Admin {
 }
 
 /// The layout over which producers hash while the topic is not fixed.
-fn present_layout(route: &TopicRoute, to_move: bool) -> Result<Layout> {
+fn current_layout(route: &TopicRoute, to_move: bool) -> Result<TopicLayout> {
     let topic = &*route.topic;
-    // What it has may have changed since the name servers heard of it.
+    // An offline broker's queues may have changed since it last reported them.
     if let Some(offline) = route.away.iter().find(|broker| broker.broker_id == 0) {
         let text = format!(
             "broker {} has the topic and is offline: start it, or remove it with `ringmq cluster \
@@ -148,7 +156,7 @@ fn present_layout(route: &TopicRoute, to_move: bool) -> Result<Layout> {
         );
         return Err(Error::new(ErrorKind::Unreachable, FIX, text).on(topic));
     }
-    let mut writable = route.writable();
+    let mut writable = route.write_queue_counts();
     if writable.is_empty() && to_move {
         writable.extend(route.masters().map(|on| (on.broker.clone(), on.write_queues)));
     }
@@ -156,7 +164,7 @@ fn present_layout(route: &TopicRoute, to_move: bool) -> Result<Layout> {
         let text = "no queue accepts messages: the topic is read-only, or its brokers are drained";
         return Err(Error::invalid(FIX, text).on(topic));
     }
-    Layout::new(writable).map_err(|error| Error::invalid(FIX, error).on(topic))
+    TopicLayout::new(writable).map_err(|error| Error::invalid(FIX, error).on(topic))
 }
 
 /// The brokers that have the queues of a layout: all of them, or those that were created on one broker.
@@ -168,7 +176,7 @@ pub(super) fn hosts_of(route: &TopicRoute, created_on: Option<&str>) -> BTreeSet
 }
 
 /// Removes the brokers on which creating an existing fixed topic would add queues.
-pub(super) fn keep_to_layout(
+pub(super) fn restrict_to_layout(
     route: &TopicRoute,
     spec: &TopicSpec,
     brokers: &mut Vec<&str>,

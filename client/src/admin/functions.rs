@@ -1,10 +1,10 @@
 //! Filter functions: WebAssembly modules that SQL92 filters call.
 
 use super::Admin;
-use super::together::{Change, is_silence, new_change, time_of_change};
+use super::fan_out::{FanOutRequest, is_no_response, new_change_id, time_of_change};
 use super::types::BrokerStatus;
 use crate::boxed::BoxFuture;
-use crate::connection::{Answer, Request, Tables};
+use crate::connection::{RequestHeader, ResponseFrame, TableBuilder};
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::types::Queue;
@@ -25,15 +25,15 @@ const LIST: &str = "list functions";
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Function {
-    /// The name by which filters call it.
+    /// The name by which filters call the function.
     pub name: String,
-    /// SHA-256 of its module, in hexadecimal.
+    /// SHA-256 of the WebAssembly module, in hexadecimal.
     pub sha256: String,
     /// Size of the module.
     pub bytes: u64,
     /// The user who deployed it, if access control was on.
     pub deployed_by: Option<String>,
-    /// When it was deployed.
+    /// When this version was deployed.
     pub deployed_at: SystemTime,
     /// All calls. A message can cause several.
     pub calls: u64,
@@ -56,9 +56,9 @@ pub struct Function {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct FunctionFault {
-    /// What went wrong.
+    /// The cause of the failure.
     pub reason: String,
-    /// How long ago.
+    /// Time since the call failed.
     pub ago: Duration,
     /// Queue and offset of the message, if the user may list its topic.
     pub message: Option<(Queue, u64)>,
@@ -68,9 +68,9 @@ impl Admin {
     /// Deploys a filter function, or replaces the one of this name. `wasm` is a WebAssembly module in
     /// binary format. Only for administrators.
     ///
-    /// When it returns, all brokers that are online filter with this version. One that is offline calls no
-    /// function until it has got this version from them. A module that one broker refuses is deployed on
-    /// none.
+    /// When it returns, all brokers that are online filter with this version. One that is offline
+    /// calls no function until it has got this version from them. A module that one broker rejects
+    /// is deployed on none.
     pub async fn deploy_function(&self, name: &str, wasm: &[u8]) -> Result<()> {
         let operation = "deploy function";
         if wasm.len() > FUNCTION_BYTES_MAX {
@@ -88,7 +88,7 @@ impl Admin {
     /// consumer calls the function. Such consumers wait until it is deployed again, and skip nothing.
     pub async fn delete_function(&self, name: &str, force: bool) -> Result<()> {
         let operation = "delete function";
-        if let Some(text) = self.function_mistake(vec![name.to_owned()], Vec::new()).await {
+        if let Some(text) = self.function_name_error(vec![name.to_owned()], Vec::new()).await {
             return Err(Error::new(ErrorKind::NotFound, operation, text).on(name));
         }
         let mut callers = BTreeSet::new();
@@ -109,14 +109,15 @@ impl Admin {
 
     /// Returns the filter functions, sorted by name.
     pub async fn functions(&self) -> Result<Vec<Function>> {
-        self.functions_at(self.masters(LIST).await?).await
+        self.collect_functions(self.masters(LIST).await?).await
     }
 
     /// Returns the module of a filter function. Only for administrators.
     pub async fn function_module(&self, name: &str) -> Result<Vec<u8>> {
         for master in self.masters(LIST).await? {
-            if let Some(answer) = self.ask_functions(&master.broker, HOME_SHARD, Some(name)).await?
-                && let Some(wasm) = answer.read::<wire::ListFunctionsAnswer<'_>>(LIST)?.wasm()
+            if let Some(response) =
+                self.query_functions(&master.broker, HOME_SHARD, Some(name)).await?
+                && let Some(wasm) = response.read::<wire::ListFunctionsAnswer<'_>>(LIST)?.wasm()
             {
                 return Ok(wasm.bytes().to_vec());
             }
@@ -136,13 +137,13 @@ impl Admin {
     pub(crate) async fn check_functions(&self, filters: Vec<&Filter>) -> Result<()> {
         let called = filters.iter().flat_map(|it| it.functions()).collect();
         let bare = filters.iter().flat_map(|it| it.bare_names.to_vec()).collect();
-        let mistake = self.function_mistake(called, bare).await;
+        let mistake = self.function_name_error(called, bare).await;
         mistake.map_or(Ok(()), |text| Err(Error::new(ErrorKind::BadFilter, "subscribe", text)))
     }
 
-    /// Says which of `names` no master has as a function, or which of `bare` one has. `None` also if that
-    /// cannot be found out.
-    fn function_mistake(
+    /// Returns an error text if no master has one of `names` as a function, or if one of `bare` is
+    /// a function. `None` also if that cannot be determined.
+    fn function_name_error(
         &self,
         mut names: Vec<String>,
         bare: Vec<String>,
@@ -150,14 +151,14 @@ impl Admin {
         Box::pin(async move {
             names.first().or(bare.first())?;
             let masters = self.masters(LIST).await.ok()?;
-            let mut asking = FuturesUnordered::new();
+            let mut pending = FuturesUnordered::new();
             for master in &masters {
-                asking.push(self.ask_functions(&master.broker, HOME_SHARD, None));
+                pending.push(self.query_functions(&master.broker, HOME_SHARD, None));
             }
             let mut known = BTreeSet::new();
-            while let Some(answer) = asking.next().await {
-                let Some(answer) = answer.ok()? else { continue };
-                let table = answer.read::<wire::ListFunctionsAnswer<'_>>(LIST).ok()?;
+            while let Some(response) = pending.next().await {
+                let Some(response) = response.ok()? else { continue };
+                let table = response.read::<wire::ListFunctionsAnswer<'_>>(LIST).ok()?;
                 known
                     .extend(table.functions().into_iter().flatten().map(|it| it.name().to_owned()));
                 if let Some(name) = bare.iter().find(|name| known.contains(*name)) {
@@ -189,26 +190,29 @@ impl Admin {
                 .map_err(|error| error.on(name))?;
             let masters = self.masters(operation).await?;
             let brokers: Vec<&str> = masters.iter().map(|master| &*master.broker).collect();
-            let asked = Change { opcode: Opcode::ChangeFunction, operation, name, spreads: true };
-            let (change, deletes) = (new_change(), wasm.is_none());
+            let request =
+                FanOutRequest { opcode: Opcode::ChangeFunction, operation, name, propagates: true };
+            let change = new_change_id();
+            let deletes = wasm.is_none();
             let build = |dry_run| {
-                move |fbb: &mut Tables| {
+                move |fbb: &mut TableBuilder| {
                     let name = Some(fbb.create_string(name));
                     let wasm = wasm.map(|wasm| fbb.create_vector(wasm));
                     let args = wire::ChangeFunctionArgs { name, wasm, deletes, change, dry_run };
                     wire::ChangeFunction::create(fbb, &args)
                 }
             };
-            // What one broker accepts spreads to all, so each gets the chance to refuse first.
+            // A module that one broker accepts propagates to all, so each can reject it in a dry
+            // run first.
             if !deletes
                 && brokers.len() > 1
-                && let Err(error) = self.ask_all(asked, &brokers, build(true)).await
-                && !is_silence(error.kind())
+                && let Err(error) = self.fan_out(request, &brokers, build(true)).await
+                && !is_no_response(error.kind())
             {
                 return Err(error);
             }
-            self.ask_all(asked, &brokers, build(false)).await?;
-            // A broker that has registered meanwhile may have asked the others too early.
+            self.fan_out(request, &brokers, build(false)).await?;
+            // A broker that has registered meanwhile may have synced with the others too early.
             let later = self.masters(operation).await?;
             let later = later.iter().filter(|it| {
                 !masters
@@ -216,59 +220,64 @@ impl Admin {
                     .any(|known| known.instance == it.instance && known.broker == it.broker)
             });
             let later: Vec<&str> = later.map(|master| &*master.broker).collect();
-            self.ask_all(asked, &later, build(false)).await.map(drop)
+            self.fan_out(request, &later, build(false)).await.map(drop)
         })
     }
 
-    /// `None`: the broker is of a release without functions.
-    async fn ask_functions(
+    /// Lists the functions of one shard. `None`: the broker's release has no functions.
+    async fn query_functions(
         &self,
         broker: &str,
         shard: u16,
         wasm_of: Option<&str>,
-    ) -> Result<Option<Answer>> {
-        let request = Request::new(Opcode::ListFunctions, LIST).shard(shard);
-        let asking = self.ask(broker, request, |fbb| {
+    ) -> Result<Option<ResponseFrame>> {
+        let request = RequestHeader::new(Opcode::ListFunctions, LIST).shard(shard);
+        let pending = self.call_broker(broker, request, |fbb| {
             let wasm_of = wasm_of.map(|name| fbb.create_string(name));
             wire::ListFunctions::create(fbb, &wire::ListFunctionsArgs { wasm_of })
         });
-        match asking.await {
+        match pending.await {
             Err(error) if error.kind() == ErrorKind::Unsupported => Ok(None),
-            answer => answer.map(Some).map_err(|error| error.on(broker)),
+            response => response.map(Some).map_err(|error| error.on(broker)),
         }
     }
 
-    fn functions_at(&self, masters: Vec<BrokerStatus>) -> BoxFuture<'_, Result<Vec<Function>>> {
+    fn collect_functions(
+        &self,
+        masters: Vec<BrokerStatus>,
+    ) -> BoxFuture<'_, Result<Vec<Function>>> {
         Box::pin(async move {
-            let (mut brokers, mut asking) = (Vec::new(), Vec::new());
+            let mut brokers = Vec::new();
+            let mut pending = Vec::new();
             for master in &masters {
                 for shard in 0..master.shards {
                     brokers.push(&*master.broker);
-                    asking.push(self.ask_functions(&master.broker, shard, None));
+                    pending.push(self.query_functions(&master.broker, shard, None));
                 }
             }
-            let answers = try_join_all(asking).await?;
+            let responses = try_join_all(pending).await?;
             let mut shards = Vec::new();
-            for (broker, answer) in brokers.into_iter().zip(&answers) {
+            for (broker, response) in brokers.into_iter().zip(&responses) {
                 let table =
-                    answer.as_ref().map(|it| it.read::<wire::ListFunctionsAnswer<'_>>(LIST));
+                    response.as_ref().map(|it| it.read::<wire::ListFunctionsAnswer<'_>>(LIST));
                 shards.push((broker, table.transpose()?));
             }
             let mut all: Vec<_> =
                 shards.iter().filter_map(|(_, table)| (*table)?.functions()).flatten().collect();
             all.sort_by_key(wire::Function::changed);
             let newest: BTreeMap<_, _> = all.into_iter().map(|it| (it.name(), it)).collect();
-            Ok(newest.into_values().map(|newest| sum(newest, &shards)).collect())
+            Ok(newest.into_values().map(|newest| aggregate_stats(newest, &shards)).collect())
         })
     }
 }
 
-/// Adds up what the shards say of one version. Those of a broker follow each other.
-fn sum(
+/// Sums the shards' statistics for one version of a function. The shards of a broker must be
+/// adjacent.
+fn aggregate_stats(
     newest: wire::Function<'_>,
     shards: &[(&str, Option<wire::ListFunctionsAnswer<'_>>)],
 ) -> Function {
-    let mut sum = Function {
+    let mut total = Function {
         name: newest.name().to_owned(),
         sha256: newest.sha256().iter().map(|byte| format!("{byte:02x}")).collect(),
         bytes: newest.bytes().into(),
@@ -287,15 +296,15 @@ fn sum(
             table.filter(|it| !it.disabled()).and_then(|it| it.functions()).into_iter().flatten();
         let here = all.find(|it| it.name() == newest.name());
         let Some(here) = here.filter(|it| it.sha256().bytes() == newest.sha256().bytes()) else {
-            sum.missing_on.push(broker.to_owned());
+            total.missing_on.push(broker.to_owned());
             continue;
         };
-        sum.calls += here.calls();
-        sum.matches += here.matches();
-        sum.faults += here.faults();
-        sum.fuel += here.fuel();
+        total.calls += here.calls();
+        total.matches += here.matches();
+        total.faults += here.faults();
+        total.fuel += here.fuel();
         if here.calls() > 0 && table.is_some_and(|it| it.saturated()) {
-            sum.throttled_on.push(broker.to_owned());
+            total.throttled_on.push(broker.to_owned());
         }
         let fault = here.fault().map(|reason| FunctionFault {
             reason: reason.to_owned(),
@@ -304,9 +313,9 @@ fn sum(
                 .fault_topic()
                 .map(|topic| (Queue::new(topic, broker, here.fault_queue()), here.fault_offset())),
         });
-        sum.last_fault = sum.last_fault.into_iter().chain(fault).min_by_key(|fault| fault.ago);
+        total.last_fault = total.last_fault.into_iter().chain(fault).min_by_key(|fault| fault.ago);
     }
-    sum.missing_on.dedup();
-    sum.throttled_on.dedup();
-    sum
+    total.missing_on.dedup();
+    total.throttled_on.dedup();
+    total
 }

@@ -1,12 +1,12 @@
-//! Settings of groups.
+//! Settings of consumer groups.
 
 use ringmq_schema::admin as wire;
+use ringmq_schema::field_ids::{FieldSet, group as field};
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::limits::{ATTEMPTS_MAX_DEFAULT, INVISIBLE_MS_MIN};
-use ringmq_schema::named::{FieldSet, group as field};
 use std::time::Duration;
 
-/// Settings of a group.
+/// Settings of a consumer group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupSettings {
@@ -18,12 +18,12 @@ pub struct GroupSettings {
     pub retry: RetryPauses,
     /// Application data stored with the group, at most 16 KiB. Brokers do not read it.
     pub note: String,
-    /// Shortest invisible time of simple consumers: 1 s at least. Default: 10 s. A shorter one lets
-    /// the group have the messages of a dead consumer sooner, and is for consumers that extend the
-    /// time while they work.
+    /// Minimum invisible time of simple consumers: 1 s at least. Default: 10 s. A shorter one
+    /// redelivers the messages of a dead consumer sooner, and is for consumers that extend the time
+    /// while they work.
     pub shortest_invisible: Duration,
-    /// Most messages a second that each broker delivers to the group. `None`: it has no limit, and a
-    /// change keeps the limit that the group has. `Some(0)` removes it.
+    /// Maximum messages per second that each broker delivers to the group. `None`: it has no limit,
+    /// and a change keeps the limit that the group has. `Some(0)` removes it.
     pub max_consume_rate: Option<u32>,
     /// Simple consumers get a message only when the one before it in its queue is acknowledged or a dead
     /// letter. It has no effect on FIFO topics, which every group gets in the order of each message group.
@@ -55,16 +55,16 @@ pub enum RetryPauses {
     List(Vec<Duration>),
     /// Exponential backoff.
     Growing {
-        /// Pause after the first failed attempt.
+        /// Delay after the first failed attempt.
         first: Duration,
-        /// Factor by which the pause grows, in percent: 200 doubles it.
+        /// Factor by which the delay grows, in percent: 200 doubles it.
         factor_percent: u32,
-        /// Longest pause.
+        /// Maximum delay.
         longest: Duration,
     },
 }
 
-/// A group to create or change. Settings whose method you call are *named*: see
+/// A consumer group to create or change. Settings whose method you call are *named*: see
 /// [`update_group`](super::Admin::update_group).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
@@ -90,25 +90,25 @@ impl GroupSpec {
 
     /// Switches consumption on or off.
     pub fn consume_enabled(mut self, enabled: bool) -> GroupSpec {
-        self.naming(field::CONSUME_ENABLED).consume_enabled = enabled;
+        self.mark_named(field::CONSUME_ENABLED).consume_enabled = enabled;
         self
     }
 
     /// Sets after how many failed attempts a message becomes a dead letter.
     pub fn max_attempts(mut self, attempts: u16) -> GroupSpec {
-        self.naming(field::MAX_ATTEMPTS).max_attempts = attempts;
+        self.mark_named(field::MAX_ATTEMPTS).max_attempts = attempts;
         self
     }
 
     /// Sets the backoff after failed attempts.
     pub fn retry(mut self, backoff: RetryPauses) -> GroupSpec {
-        self.naming(field::RETRY).retry = backoff;
+        self.mark_named(field::RETRY).retry = backoff;
         self
     }
 
     /// Sets the backoff delay after each failed attempt. The last one repeats.
-    pub fn retry_pauses(mut self, pauses: impl IntoIterator<Item = Duration>) -> GroupSpec {
-        self.naming(field::RETRY).retry = RetryPauses::List(pauses.into_iter().collect());
+    pub fn retry_pauses(mut self, delays: impl IntoIterator<Item = Duration>) -> GroupSpec {
+        self.mark_named(field::RETRY).retry = RetryPauses::List(delays.into_iter().collect());
         self
     }
 
@@ -120,63 +120,65 @@ impl GroupSpec {
         factor_percent: u32,
         longest: Duration,
     ) -> GroupSpec {
-        self.naming(field::RETRY).retry = RetryPauses::Growing { first, factor_percent, longest };
+        self.mark_named(field::RETRY).retry =
+            RetryPauses::Growing { first, factor_percent, longest };
         self
     }
 
     /// Sets application data that is stored with the group.
     pub fn note(mut self, note: impl Into<String>) -> GroupSpec {
-        self.naming(field::NOTE).note = note.into();
+        self.mark_named(field::NOTE).note = note.into();
         self
     }
 
     /// Sets the shortest invisible time of simple consumers.
     pub fn shortest_invisible(mut self, time: Duration) -> GroupSpec {
-        self.naming(field::SHORTEST_INVISIBLE).shortest_invisible = time;
+        self.mark_named(field::SHORTEST_INVISIBLE).shortest_invisible = time;
         self
     }
 
     /// Sets how many messages a second each broker delivers to the group at most; 0 removes the limit.
     pub fn max_consume_rate(mut self, messages: u32) -> GroupSpec {
-        self.naming(field::CONSUME_RATE).max_consume_rate = Some(messages);
+        self.mark_named(field::CONSUME_RATE).max_consume_rate = Some(messages);
         self
     }
 
     /// Sets whether simple consumers get each queue [in order](GroupSettings::orderly). It needs brokers
     /// of 0.4.0.
     pub fn orderly(mut self, orderly: bool) -> GroupSpec {
-        self.naming(field::ORDERLY).orderly = orderly;
+        self.mark_named(field::ORDERLY).orderly = orderly;
         self
     }
 
-    /// The named settings with the present values of the others, for brokers before 0.4.0, which replace all.
-    pub(super) fn completed(&self, present: GroupSettings) -> GroupSettings {
+    /// The named settings with the current values of the others, for brokers before 0.4.0, which
+    /// replace all.
+    pub(super) fn merged_with(&self, current: GroupSettings) -> GroupSettings {
         let given = self.settings.clone().unwrap_or_default();
         let named = self.named;
         GroupSettings {
             consume_enabled: named.choose(
                 field::CONSUME_ENABLED,
                 given.consume_enabled,
-                present.consume_enabled,
+                current.consume_enabled,
             ),
             max_attempts: named.choose(
                 field::MAX_ATTEMPTS,
                 given.max_attempts,
-                present.max_attempts,
+                current.max_attempts,
             ),
-            retry: named.choose(field::RETRY, given.retry, present.retry),
-            note: named.choose(field::NOTE, given.note, present.note),
+            retry: named.choose(field::RETRY, given.retry, current.retry),
+            note: named.choose(field::NOTE, given.note, current.note),
             shortest_invisible: named.choose(
                 field::SHORTEST_INVISIBLE,
                 given.shortest_invisible,
-                present.shortest_invisible,
+                current.shortest_invisible,
             ),
             max_consume_rate: given.max_consume_rate,
-            orderly: named.choose(field::ORDERLY, given.orderly, present.orderly),
+            orderly: named.choose(field::ORDERLY, given.orderly, current.orderly),
         }
     }
 
-    fn naming(&mut self, field: u8) -> &mut GroupSettings {
+    fn mark_named(&mut self, field: u8) -> &mut GroupSettings {
         self.named.add(field);
         self.settings.get_or_insert_default()
     }
@@ -191,17 +193,18 @@ impl<T: Into<String>> From<T> for GroupSpec {
 impl GroupSettings {
     pub(super) fn read(table: Option<wire::GroupSettings<'_>>) -> GroupSettings {
         let Some(table) = table else { return GroupSettings::default() };
-        let pauses = table.retry_delays_ms().unwrap_or_default();
-        let retry = match (table.retry_first_ms(), pauses.is_empty()) {
+        let delays = table.retry_delays_ms().unwrap_or_default();
+        let retry = match (table.retry_first_ms(), delays.is_empty()) {
             (0, true) => RetryPauses::Default,
-            (0, false) => RetryPauses::List(pauses.iter().map(Duration::from_millis).collect()),
+            (0, false) => RetryPauses::List(delays.iter().map(Duration::from_millis).collect()),
             (first_ms, _) => RetryPauses::Growing {
                 first: Duration::from_millis(first_ms),
                 factor_percent: table.retry_factor_percent(),
                 longest: Duration::from_millis(table.retry_longest_ms()),
             },
         };
-        let (consume_enabled, max_attempts) = (table.consume_enabled(), table.max_attempts());
+        let consume_enabled = table.consume_enabled();
+        let max_attempts = table.max_attempts();
         let note = table.note().unwrap_or_default().to_owned();
         let shortest_invisible = Duration::from_millis(table.shortest_invisible_ms().into());
         let max_consume_rate = table.max_consume_rate();
@@ -234,13 +237,13 @@ impl GroupSettings {
             ..Default::default()
         };
         args.note = (!self.note.is_empty()).then(|| fbb.create_string(&self.note));
-        // Brokers refuse a pause of 0 ms.
-        let ms = |pause: &Duration| u64::try_from(pause.as_millis()).unwrap_or(u64::MAX).max(1);
+        // Brokers reject a delay of 0 ms.
+        let ms = |delay: &Duration| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX).max(1);
         match &self.retry {
             RetryPauses::Default => {}
-            RetryPauses::List(pauses) => {
-                let pauses: Vec<u64> = pauses.iter().map(ms).collect();
-                args.retry_delays_ms = Some(fbb.create_vector(&pauses));
+            RetryPauses::List(delays) => {
+                let delays: Vec<u64> = delays.iter().map(ms).collect();
+                args.retry_delays_ms = Some(fbb.create_vector(&delays));
             }
             RetryPauses::Growing { first, factor_percent, longest } => {
                 args.retry_first_ms = ms(first);

@@ -1,16 +1,16 @@
-//! Groups and their members.
+//! Administration of consumer groups: settings, members and offset resets.
 
-use super::together::{Change, new_change};
+use super::fan_out::{FanOutRequest, new_change_id};
 use super::types::{
     BrokerStatus, Departure, GroupDescription, GroupMember, LeftMember, OwnedQueue, ResetTo,
     RunningMessage, Throttled,
 };
 use super::{Admin, GroupSettings, GroupSpec};
 use crate::boxed::BoxFuture;
-use crate::connection::Request;
+use crate::connection::RequestHeader;
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
-use crate::queues::{CLOSED_PAUSE, is_closed};
+use crate::queues::{MOVE_BACKOFF, may_be_moving};
 use crate::types::Queue;
 use ringmq_schema::admin as wire;
 use ringmq_schema::consume as offsets;
@@ -23,31 +23,30 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A group on one broker.
-pub(super) struct OnBroker {
+/// A consumer group as one broker describes it.
+pub(super) struct GroupOnBroker {
     pub(super) broker: BrokerStatus,
     pub(super) group_id: u32,
     settings: GroupSettings,
-    pub(super) members: Vec<Member>,
+    pub(super) members: Vec<MemberOnBroker>,
     last_left: Option<LeftMember>,
     throttled: Option<Throttled>,
 }
 
-/// A member as one broker knows it.
-pub(super) struct Member {
+/// A group member as one broker knows it.
+pub(super) struct MemberOnBroker {
     pub(super) id: (u64, u64),
     client: String,
     pub(super) subscriptions: Vec<(String, Filter)>,
     /// Topic id, queue, generation.
     queues: Vec<(u32, u32, u32)>,
     idle: Duration,
-    /// Topic, queue, offset and time.
+    /// The message that has been in processing longest: topic, queue, offset and duration.
     running: Option<(String, u32, u64, Duration)>,
     blocked_bytes: u64,
 }
 
-/// Names of brokers.
-fn names_of(found: &[OnBroker]) -> Vec<&str> {
+fn broker_names(found: &[GroupOnBroker]) -> Vec<&str> {
     found.iter().map(|on| &*on.broker.broker).collect()
 }
 
@@ -63,13 +62,13 @@ impl Admin {
         let operation = "list groups";
         let mut all = BTreeMap::new();
         for broker in self.masters(operation).await? {
-            let request = Request::new(Opcode::ListGroups, operation);
-            let answer = self.ask(&broker.broker, request, |fbb| {
+            let request = RequestHeader::new(Opcode::ListGroups, operation);
+            let response = self.call_broker(&broker.broker, request, |fbb| {
                 let prefix = Some(fbb.create_string(prefix));
                 wire::ListGroups::create(fbb, &wire::ListGroupsArgs { prefix })
             });
-            let answer = answer.await.map_err(|error| error.on(broker.broker))?;
-            let table = answer.read::<wire::ListGroupsAnswer<'_>>(operation)?;
+            let response = response.await.map_err(|error| error.on(broker.broker))?;
+            let table = response.read::<wire::ListGroupsAnswer<'_>>(operation)?;
             for group in table.groups().into_iter().flatten() {
                 let settings = || GroupSettings::read(group.settings());
                 all.entry(group.name().to_owned()).or_insert_with(settings);
@@ -81,7 +80,9 @@ impl Admin {
     /// Returns a group's settings and members.
     pub async fn describe_group(&self, group: &str) -> Result<GroupDescription> {
         let mut members: HashMap<(u64, u64), GroupMember> = HashMap::new();
-        let (mut settings, mut last_left, mut throttled) = (None, None, None);
+        let mut settings = None;
+        let mut last_left = None;
+        let mut throttled = None;
         for on in self.group_on_brokers("describe group", group).await? {
             settings.get_or_insert(on.settings);
             throttled = throttled.or(on.throttled);
@@ -90,10 +91,10 @@ impl Admin {
                 last_left = on.last_left;
             }
             for member in on.members {
-                let queues = self.owned(&on.broker, &member).await;
-                let Member { id, client, subscriptions, idle, running, .. } = member;
+                let queues = self.owned_queues(&on.broker, &member).await;
+                let MemberOnBroker { id, client, subscriptions, idle, running, .. } = member;
                 let known = members.entry(id).or_insert_with(|| GroupMember {
-                    id: member_name(id),
+                    id: format_member_id(id),
                     client,
                     subscriptions: subscriptions
                         .into_iter()
@@ -110,7 +111,7 @@ impl Admin {
                 if let Some((topic, queue, offset, lasts)) = running
                     && known.longest_running.as_ref().is_none_or(|known| known.lasts < lasts)
                 {
-                    let route = self.routes().known(&topic);
+                    let route = self.routes().cached(&topic);
                     let named = route.and_then(|route| route.queue_at(&on.broker.broker, queue));
                     let queue = named
                         .unwrap_or_else(|| Queue::new(topic, on.broker.broker.as_str(), queue));
@@ -126,7 +127,11 @@ impl Admin {
     }
 
     /// Queues that a member owns on a broker.
-    async fn owned(&self, broker: &BrokerStatus, member: &Member) -> Vec<OwnedQueue> {
+    async fn owned_queues(
+        &self,
+        broker: &BrokerStatus,
+        member: &MemberOnBroker,
+    ) -> Vec<OwnedQueue> {
         let mut topics = HashMap::new();
         for (topic, _) in &member.subscriptions {
             // Queues of a deleted topic are left out.
@@ -148,23 +153,25 @@ impl Admin {
         &'a self,
         operation: &'static str,
         group: &'a str,
-    ) -> BoxFuture<'a, Result<Vec<OnBroker>>> {
+    ) -> BoxFuture<'a, Result<Vec<GroupOnBroker>>> {
         Box::pin(async move {
             names::check_group(group)
                 .map_err(|error| Error::invalid(operation, error).on(group))?;
             let mut found = Vec::new();
             for broker in self.masters(operation).await? {
                 let shard = placement::shard_of_group(group, broker.shards);
-                let request = Request::new(Opcode::DescribeGroup, operation).shard(shard);
-                let answer = self.ask(&broker.broker, request, |fbb| {
+                let request = RequestHeader::new(Opcode::DescribeGroup, operation).shard(shard);
+                let response = self.call_broker(&broker.broker, request, |fbb| {
                     let name = Some(fbb.create_string(group));
                     wire::DescribeGroup::create(fbb, &wire::DescribeGroupArgs { name })
                 });
-                let answer = match answer.await {
+                let response = match response.await {
                     Err(error) if error.kind() == ErrorKind::NotFound => continue,
-                    answer => answer.map_err(|e| e.on(format!("{group} on {}", broker.broker)))?,
+                    response => {
+                        response.map_err(|e| e.on(format!("{group} on {}", broker.broker)))?
+                    }
                 };
-                let table = answer.read::<wire::DescribeGroupAnswer<'_>>(operation)?;
+                let table = response.read::<wire::DescribeGroupAnswer<'_>>(operation)?;
                 let Some(group) = table.group() else { continue };
                 let members =
                     table.members().into_iter().flatten().map(|m| read_member(&m)).collect();
@@ -179,7 +186,7 @@ impl Admin {
                     topic: table.throttled_topic().map(str::to_owned),
                     rate: table.throttled_rate(),
                 });
-                found.push(OnBroker {
+                found.push(GroupOnBroker {
                     broker,
                     group_id: group.id(),
                     settings,
@@ -189,8 +196,8 @@ impl Admin {
                 });
             }
             if found.is_empty() {
-                let mut error = Error::of_status(operation, Status::UnknownGroup).on(group);
-                error.say("no broker knows a group with this name");
+                let mut error = Error::from_status(operation, Status::UnknownGroup).on(group);
+                error.set_message("no broker knows a group with this name");
                 return Err(error);
             }
             Ok(found)
@@ -211,7 +218,8 @@ impl Admin {
     pub async fn create_group(&self, group: impl Into<GroupSpec>) -> Result<()> {
         let operation = "create group";
         let GroupSpec { name, settings, named } = group.into();
-        let (name, settings) = (name.as_str(), settings.as_ref());
+        let name = name.as_str();
+        let settings = settings.as_ref();
         names::check_group(name).map_err(|error| Error::invalid(operation, error).on(name))?;
         let has_limit = settings.is_some_and(|settings| settings.max_consume_rate > Some(0));
         self.check_flow_control(operation, name, has_limit).await?;
@@ -219,12 +227,16 @@ impl Admin {
         let masters = self.masters(operation).await?;
         let brokers: Vec<_> = masters.iter().map(|m| &*m.broker).collect();
         let opcode = Opcode::CreateGroup;
-        let stamp = new_change();
-        self.ask_all(Change { opcode, operation, name, spreads: true }, &brokers, |fbb| {
-            let name = Some(fbb.create_string(name));
-            let settings = settings.map(|settings| settings.write(fbb, named, stamp));
-            wire::CreateGroup::create(fbb, &wire::CreateGroupArgs { name, settings })
-        })
+        let stamp = new_change_id();
+        self.fan_out(
+            FanOutRequest { opcode, operation, name, propagates: true },
+            &brokers,
+            |fbb| {
+                let name = Some(fbb.create_string(name));
+                let settings = settings.map(|settings| settings.write(fbb, named, stamp));
+                wire::CreateGroup::create(fbb, &wire::CreateGroupArgs { name, settings })
+            },
+        )
         .await?;
         Ok(())
     }
@@ -243,16 +255,20 @@ impl Admin {
         let spec = group.into();
         let name = spec.name.as_str();
         let found = self.group_on_brokers(operation, name).await?;
-        let settings = spec.completed(found[0].settings.clone());
+        let settings = spec.merged_with(found[0].settings.clone());
         self.check_flow_control(operation, name, settings.max_consume_rate > Some(0)).await?;
         self.check_orderly(operation, name, spec.settings.as_ref()).await?;
         let opcode = Opcode::AlterGroup;
-        let stamp = new_change();
-        self.ask_all(Change { opcode, operation, name, spreads: true }, &names_of(&found), |fbb| {
-            let name = Some(fbb.create_string(name));
-            let settings = Some(settings.write(fbb, spec.named, stamp));
-            wire::AlterGroup::create(fbb, &wire::AlterGroupArgs { name, settings })
-        })
+        let stamp = new_change_id();
+        self.fan_out(
+            FanOutRequest { opcode, operation, name, propagates: true },
+            &broker_names(&found),
+            |fbb| {
+                let name = Some(fbb.create_string(name));
+                let settings = Some(settings.write(fbb, spec.named, stamp));
+                wire::AlterGroup::create(fbb, &wire::AlterGroupArgs { name, settings })
+            },
+        )
         .await?;
         Ok(())
     }
@@ -276,12 +292,17 @@ impl Admin {
     pub async fn delete_group(&self, group: &str) -> Result<()> {
         let operation = "delete group";
         let found = self.group_on_brokers(operation, group).await?;
-        let (opcode, name) = (Opcode::DeleteGroup, group);
-        let change = new_change();
-        self.ask_all(Change { opcode, operation, name, spreads: true }, &names_of(&found), |fbb| {
-            let name = Some(fbb.create_string(group));
-            wire::DeleteGroup::create(fbb, &wire::DeleteGroupArgs { name, change })
-        })
+        let opcode = Opcode::DeleteGroup;
+        let name = group;
+        let change = new_change_id();
+        self.fan_out(
+            FanOutRequest { opcode, operation, name, propagates: true },
+            &broker_names(&found),
+            |fbb| {
+                let name = Some(fbb.create_string(group));
+                wire::DeleteGroup::create(fbb, &wire::DeleteGroupArgs { name, change })
+            },
+        )
         .await?;
         Ok(())
     }
@@ -316,7 +337,7 @@ impl Admin {
         topic: &str,
         to: ResetTo,
     ) -> Result<Vec<(Queue, u64)>> {
-        self.reset_where(group, topic, to, |_, _| true).await
+        self.reset_matching_queues(group, topic, to, |_, _| true).await
     }
 
     /// Like [`Admin::reset_offsets`], for some queues of one topic.
@@ -338,7 +359,7 @@ impl Admin {
         let chosen = |broker: &str, id: u32| {
             queues.iter().any(|queue| &*queue.broker == broker && queue.id == id)
         };
-        let reset = self.reset_where(group, &topic, to, chosen).await?;
+        let reset = self.reset_matching_queues(group, &topic, to, chosen).await?;
         let missing = queues.iter().find(|queue| !reset.iter().any(|(done, _)| done == *queue));
         match missing {
             Some(queue) => {
@@ -349,40 +370,43 @@ impl Admin {
         }
     }
 
-    async fn reset_where(
+    async fn reset_matching_queues(
         &self,
         group: &str,
         topic: &str,
         to: ResetTo,
         chosen: impl Fn(&str, u32) -> bool,
     ) -> Result<Vec<(Queue, u64)>> {
-        let (mut reset, mut deadline) = (BTreeMap::new(), None);
+        let mut reset = BTreeMap::new();
+        let mut deadline = None;
         loop {
-            let result = self.reset_rest((group, topic), to, &chosen, &mut reset).await;
-            if !is_closed(&result)
+            let result = self.reset_remaining_queues((group, topic), to, &chosen, &mut reset).await;
+            if !may_be_moving(&result)
                 || Instant::now()
-                    >= *deadline.get_or_insert_with(|| Instant::now() + self.asker().limit)
+                    >= *deadline.get_or_insert_with(|| Instant::now() + self.rpc().timeout)
             {
                 return result.map(|()| reset.into_iter().collect());
             }
-            tokio::time::sleep(CLOSED_PAUSE).await;
+            tokio::time::sleep(MOVE_BACKOFF).await;
         }
     }
 
-    /// Returns the group's ID.
+    /// Creates a group on one broker, and returns its id there.
     async fn create_group_on(&self, broker: &str, group: &str) -> Result<u32> {
         let operation = "create group";
-        let response = self.ask(broker, Request::new(Opcode::CreateGroup, operation), |fbb| {
-            let name = Some(fbb.create_string(group));
-            wire::CreateGroup::create(fbb, &wire::CreateGroupArgs { name, settings: None })
-        });
+        let response =
+            self.call_broker(broker, RequestHeader::new(Opcode::CreateGroup, operation), |fbb| {
+                let name = Some(fbb.create_string(group));
+                wire::CreateGroup::create(fbb, &wire::CreateGroupArgs { name, settings: None })
+            });
         let response = response.await.map_err(|error| error.on(group))?;
         let id = response.read::<wire::GroupAnswer<'_>>(operation)?.group().map(|it| it.id());
         id.ok_or_else(|| Error::protocol(operation, "the response names no group"))
     }
 
-    /// Resets the chosen queues that are not in `reset`, and adds them. One that is switching brokers fails this.
-    async fn reset_rest(
+    /// Resets the chosen queues that are not in `reset`, and adds them. Fails if one of them is
+    /// switching brokers.
+    async fn reset_remaining_queues(
         &self,
         (group, topic): (&str, &str),
         to: ResetTo,
@@ -392,15 +416,15 @@ impl Admin {
         let operation = "reset offsets";
         let route = self.route_to_queues(operation, topic).await?;
         let on_brokers = self.group_on_brokers(operation, group).await?;
-        let asker = self.asker();
+        let rpc = self.rpc();
         let closed =
-            || Error::of_status(operation, Status::NotReady).on(format!("{group} on {topic}"));
+            || Error::from_status(operation, Status::NotReady).on(format!("{group} on {topic}"));
         let is_closed = |status| status == Status::NotReady.code();
         for master in route.masters() {
             let on = on_brokers.iter().find(|on| on.broker.broker == *master.broker);
             let mut by_shard: HashMap<u16, Vec<u32>> = HashMap::new();
-            let is_left = |it: &Queue| chosen(&it.broker, it.id) && !reset.contains_key(it);
-            for queue in route.queues_on(master).filter(is_left).map(|it| it.number()) {
+            let is_remaining = |it: &Queue| chosen(&it.broker, it.id) && !reset.contains_key(it);
+            for queue in route.queues_on(master).filter(is_remaining).map(|it| it.number()) {
                 by_shard.entry(master.shard_of(queue)).or_default().push(queue);
             }
             for (shard, queues) in by_shard {
@@ -409,15 +433,18 @@ impl Admin {
                     Some(on) => on.group_id,
                     None => self.create_group_on(&master.broker, group).await?,
                 };
-                let offsets: Vec<(u32, u64)> = match to.known() {
+                let offsets: Vec<(u32, u64)> = match to.offset_or_timestamp() {
                     Ok(offset) => {
-                        let of: Vec<_> = queues.iter().map(|queue| (topic_id, *queue)).collect();
-                        let known = asker.query(&master.broker, shard, group_id, &of).await?;
+                        let queue_ids: Vec<_> =
+                            queues.iter().map(|queue| (topic_id, *queue)).collect();
+                        let known =
+                            rpc.query_offsets(&master.broker, shard, group_id, &queue_ids).await?;
                         if known.iter().any(|it| is_closed(it.status())) {
                             return Err(closed());
                         }
                         let nearest = |known: &offsets::QueueOffsets| {
-                            let (min, max) = (known.min_offset(), known.max_offset());
+                            let min = known.min_offset();
+                            let max = known.max_offset();
                             (known.queue(), offset.clamp(min, max.max(min)))
                         };
                         known.iter().map(nearest).collect()
@@ -425,7 +452,7 @@ impl Admin {
                     Err(at_ms) => {
                         let at: Vec<_> =
                             queues.iter().map(|queue| (topic_id, *queue, at_ms)).collect();
-                        let found = asker.search(&master.broker, shard, &at).await?;
+                        let found = rpc.search_offsets(&master.broker, shard, &at).await?;
                         if found.iter().any(|it| is_closed(it.status())) {
                             return Err(closed());
                         }
@@ -438,7 +465,7 @@ impl Admin {
                         offsets::CommitEntry::new(master.topic_id, *queue, *to, 0, 0, 0)
                     })
                     .collect();
-                self.reset_on(&master.broker, shard, group_id, &entries)
+                self.reset_on_shard(&master.broker, shard, group_id, &entries)
                     .await
                     .map_err(|error| error.on(format!("{group} on {topic}/{}", master.broker)))?;
                 let named =
@@ -449,7 +476,7 @@ impl Admin {
         Ok(())
     }
 
-    async fn reset_on(
+    async fn reset_on_shard(
         &self,
         broker: &str,
         shard: u16,
@@ -457,23 +484,23 @@ impl Admin {
         entries: &[offsets::CommitEntry],
     ) -> Result<()> {
         let operation = "reset offsets";
-        let request = Request::new(Opcode::ResetOffsets, operation).shard(shard);
-        let answer = self.ask(broker, request, |fbb| {
+        let request = RequestHeader::new(Opcode::ResetOffsets, operation).shard(shard);
+        let response = self.call_broker(broker, request, |fbb| {
             let entries = Some(fbb.create_vector(entries));
             offsets::ResetOffsets::create(fbb, &offsets::ResetOffsetsArgs { group, entries })
         });
-        let answer = answer.await?;
-        let table = answer.read::<offsets::CommitOffsetsAnswer<'_>>(operation)?;
+        let response = response.await?;
+        let table = response.read::<offsets::CommitOffsetsAnswer<'_>>(operation)?;
         let mut statuses = table.entries().into_iter().flatten().map(|entry| entry.status());
         match statuses.find(|status| *status != 0) {
-            Some(status) => Err(Error::of_status(operation, Status::from_code(status))),
+            Some(status) => Err(Error::from_status(operation, Status::from_code(status))),
             None => Ok(()),
         }
     }
 }
 
 /// Id of a member as text.
-pub(super) fn member_name(id: (u64, u64)) -> String {
+pub(super) fn format_member_id(id: (u64, u64)) -> String {
     uuid::Uuid::from_u64_pair(id.0, id.1).hyphenated().to_string()
 }
 
@@ -485,18 +512,18 @@ fn read_filter(kind: u8, expression: Option<&str>) -> Filter {
     }
 }
 
-/// A filter for people.
+/// A filter expression for display.
 pub(super) fn filter_text(kind: u8, expression: Option<&str>) -> String {
     read_filter(kind, expression).expression()
 }
 
-fn read_member(member: &wire::GroupMember<'_>) -> Member {
+fn read_member(member: &wire::GroupMember<'_>) -> MemberOnBroker {
     let subscriptions = member.subscriptions().into_iter().flatten().map(|subscription| {
         let filter = read_filter(subscription.kind(), subscription.expression());
         (subscription.topic().unwrap_or_default().to_owned(), filter)
     });
     let queues = member.queues().into_iter().flatten();
-    Member {
+    MemberOnBroker {
         id: (member.member_high(), member.member_low()),
         client: member.client().unwrap_or_default().to_owned(),
         subscriptions: subscriptions.collect(),

@@ -3,14 +3,14 @@
 //! Invariant: the layout grows only when the route has a place for each new queue, so no producer
 //! sends to a queue that consumers cannot find.
 
+use super::fan_out::FanOutRequest;
 use super::fixed::hosts_of;
-use super::together::Change;
 use super::{Admin, MessageType};
 use crate::boxed::BoxFuture;
 use crate::error::{Error, ErrorKind, Result};
 use crate::route::TopicRoute;
 use ringmq_schema::frame::FEATURE_METADATA;
-use ringmq_schema::layout::Layout;
+use ringmq_schema::layout::TopicLayout;
 use ringmq_schema::moves::{GrowTopic, GrowTopicArgs};
 use ringmq_schema::opcode::Opcode;
 use std::collections::BTreeSet;
@@ -29,10 +29,10 @@ impl Admin {
     ///
     /// After an error, repeat the call only if [`TopicRoute::layout`] has not grown.
     pub async fn grow_topic(&self, topic: &str, factor: u32) -> Result<()> {
-        self.grow(topic, factor).await
+        self.multiply_queues(topic, factor).await
     }
 
-    fn grow<'a>(&'a self, topic: &'a str, factor: u32) -> BoxFuture<'a, Result<()>> {
+    fn multiply_queues<'a>(&'a self, topic: &'a str, factor: u32) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let invalid = |text: &str| Error::invalid(GROW, text).on(topic);
             if factor < 2 {
@@ -49,15 +49,15 @@ impl Admin {
                 return Err(Error::new(ErrorKind::Unreachable, GROW, text).on(topic));
             }
             self.check_feature(GROW, FEATURE_METADATA).await.map_err(|error| error.on(topic))?;
-            self.check_order(topic, &hosts).await?;
+            self.check_fifo_drained(topic, &hosts).await?;
             for opens in [false, true] {
-                let change = Change {
+                let change = FanOutRequest {
                     opcode: Opcode::GrowTopic,
                     operation: GROW,
                     name: topic,
-                    spreads: opens,
+                    propagates: opens,
                 };
-                let sent = self.ask_all(change, &hosts, |fbb| {
+                let sent = self.fan_out(change, &hosts, |fbb| {
                     let topic = Some(fbb.create_string(topic));
                     let layout = Some(fbb.create_vector(&before.to_bytes()));
                     GrowTopic::create(fbb, &GrowTopicArgs { topic, layout, factor, opens })
@@ -73,18 +73,18 @@ impl Admin {
     }
 
     /// Fails if a new message of a FIFO topic could overtake one that is not consumed yet.
-    async fn check_order(&self, topic: &str, hosts: &[&str]) -> Result<()> {
+    async fn check_fifo_drained(&self, topic: &str, hosts: &[&str]) -> Result<()> {
         let mut described = self.describe_topic(topic).await?;
         described.retain(|it| hosts.contains(&&*it.broker));
         if described.iter().all(|it| it.message_type != MessageType::Fifo) {
             return Ok(());
         }
-        let refusal = |need: &str| {
+        let reject = |need: &str| {
             let text = format!("the message groups of a FIFO topic change their queues, so {need}");
             Err(Error::invalid(GROW, text).on(topic))
         };
         if described.iter().any(|it| it.permission != super::Permission::Read) {
-            return refusal("make it read-only first: `ringmq topic alter --permission read`");
+            return reject("make it read-only first: `ringmq topic alter --permission read`");
         }
         let mut masters = self.masters(GROW).await?;
         masters.retain(|it| hosts.contains(&&*it.broker));
@@ -97,7 +97,7 @@ impl Admin {
             for master in &masters {
                 let queues = self.progress_in(master, group, topic).await?;
                 if queues.iter().any(|it| it.messages > 0) {
-                    return refusal(&format!("group {group} must consume all its messages first"));
+                    return reject(&format!("group {group} must consume all its messages first"));
                 }
             }
         }
@@ -106,8 +106,9 @@ impl Admin {
 }
 
 /// Whether every queue of a layout has been created.
-fn has_queues(route: &TopicRoute, layout: &Layout) -> bool {
+fn has_queues(route: &TopicRoute, layout: &TopicLayout) -> bool {
     layout.brokers().iter().all(|(name, count)| {
-        route.places.own(name).or(route.master(name).map(|on| on.read_queues)) >= Some(*count)
+        route.places.created_count(name).or(route.master(name).map(|on| on.read_queues))
+            >= Some(*count)
     })
 }

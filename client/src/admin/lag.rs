@@ -1,16 +1,16 @@
-//! Lag of groups.
+//! Computes the lag of consumer groups.
 
 use super::Admin;
-use super::count::{By, Counted, Counting};
-use super::groups::{OnBroker, member_name};
+use super::count::{CountFilter, CountQuery, MessageCount};
+use super::groups::{GroupOnBroker, format_member_id};
 use super::types::{LagBounds, QueueLag};
 use crate::boxed::BoxFuture;
 use crate::clock::ServerClock;
-use crate::connection::Request;
+use crate::connection::RequestHeader;
 use crate::error::Result;
 use crate::filter::Filter;
 use crate::route::read_places;
-use crate::types::{Queue, time_of};
+use crate::types::{Queue, from_unix_ms};
 use futures_util::stream::{self, StreamExt};
 use ringmq_schema::admin as wire;
 use ringmq_schema::consume as offsets;
@@ -23,44 +23,48 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 /// Queues that are counted at the same time.
-const LOOKS: usize = 8;
+const CONCURRENT_COUNTS: usize = 8;
 
-/// A queue that the group consumes, with the broker's answer.
-pub(super) struct Found {
+/// A consumer group's offsets in one queue, as the broker reports them.
+pub(super) struct GroupQueueOffsets {
     pub(super) queue: Queue,
-    pub(super) told: offsets::QueueLag,
-    /// Where the group starts if it committed nothing, as far as the broker recorded that.
+    pub(super) reported: offsets::QueueLag,
+    /// The group's start offset, if the broker recorded one. It applies until the first commit.
     start: Option<u64>,
-    /// Members subscribe to its topic, or the group has a start in it, committed or owned the queue.
-    pub(super) counts: bool,
+    /// Whether the group consumes this queue: members subscribe to its topic, or the group has a
+    /// start offset or a commit in it, or has owned it.
+    pub(super) is_consumed: bool,
     filter: Filter,
     shard: u16,
     group_id: u32,
 }
 
-impl Found {
+impl GroupQueueOffsets {
     /// The next offset that the group consumes.
     pub(super) fn next_offset(&self) -> u64 {
-        let (min, max) = (self.told.min_offset(), self.told.max_offset());
-        let committed = u64::try_from(self.told.committed()).ok();
+        let min = self.reported.min_offset();
+        let max = self.reported.max_offset();
+        let committed = u64::try_from(self.reported.committed()).ok();
         committed.or(self.start).unwrap_or(0).clamp(min, max.max(min))
     }
 
-    /// Messages after [`Found::next_offset`] that were popped and are done.
+    /// Number of messages after [`GroupQueueOffsets::next_offset`] that were popped and are fully
+    /// consumed.
     pub(super) fn consumed_ahead(&self) -> u64 {
-        if self.told.popped() < 0 {
+        if self.reported.popped() < 0 {
             return 0;
         }
-        let open = u64::from(self.told.in_flight()) + u64::from(self.told.back());
+        let open = u64::from(self.reported.in_flight()) + u64::from(self.reported.back());
         (self.delivered_offset() - self.next_offset()).saturating_sub(open)
     }
 
-    /// No message from this offset on was handed out.
+    /// No message from this offset on was delivered.
     pub(super) fn delivered_offset(&self) -> u64 {
-        let (popped, begin) = (self.told.popped(), self.next_offset());
-        let handed_out = if popped >= 0 { popped } else { self.told.fetched() };
+        let popped = self.reported.popped();
+        let begin = self.next_offset();
+        let handed_out = if popped >= 0 { popped } else { self.reported.fetched() };
         let handed_out = u64::try_from(handed_out).unwrap_or(0);
-        handed_out.clamp(begin, self.told.max_offset().max(begin))
+        handed_out.clamp(begin, self.reported.max_offset().max(begin))
     }
 }
 
@@ -75,22 +79,31 @@ impl Admin {
 
     /// Like [`Admin::lag`], with your own limits for counting with an SQL filter.
     pub async fn lag_within(&self, group: &str, bounds: LagBounds) -> Result<Vec<QueueLag>> {
-        let (mut all, mut topics, mut brokers) = (Vec::new(), BTreeSet::new(), Vec::new());
+        let mut all = Vec::new();
+        let mut topics = BTreeSet::new();
+        let mut brokers = Vec::new();
         let retry_topic = names::retry_topic(group);
         for on in self.group_on_brokers("query lag", group).await? {
-            let mut found = self.offsets_on(&on, &retry_topic, None).await?;
-            let counted = found.iter().filter(|found| found.counts);
+            let mut found = self.group_offsets_on(&on, &retry_topic, None).await?;
+            let counted = found.iter().filter(|found| found.is_consumed);
             topics.extend(counted.map(|found| Arc::clone(&found.queue.topic)));
-            found.retain(|found| found.counts || found.told.max_offset() > found.told.min_offset());
+            found.retain(|found| {
+                found.is_consumed || found.reported.max_offset() > found.reported.min_offset()
+            });
             brokers.push((on, found));
         }
         for (on, mut found) in brokers {
             // The group may not have read these topics here yet.
             found.retain(|found| topics.contains(&found.queue.topic));
-            let clock = self.asker().clock(&on.broker.broker.as_str().into()).await?;
-            let looks = found.into_iter().map(async |found| self.look(found, bounds, clock).await);
+            let clock = self.rpc().clock(&on.broker.broker.as_str().into()).await?;
+            let lags = found
+                .into_iter()
+                .map(async |found| self.measure_queue_lag(found, bounds, clock).await);
             all.extend(
-                stream::iter(looks).buffer_unordered(LOOKS).collect::<Vec<QueueLag>>().await,
+                stream::iter(lags)
+                    .buffer_unordered(CONCURRENT_COUNTS)
+                    .collect::<Vec<QueueLag>>()
+                    .await,
             );
         }
         all.sort_by(|a, b| a.queue.cmp(&b.queue));
@@ -102,31 +115,31 @@ impl Admin {
         let retry_topic = names::retry_topic(group);
         let mut topics = BTreeSet::new();
         for on in self.group_on_brokers("reset offsets", group).await? {
-            let mut found = self.offsets_on(&on, &retry_topic, None).await?;
-            found.retain(|found| found.counts);
+            let mut found = self.group_offsets_on(&on, &retry_topic, None).await?;
+            found.retain(|found| found.is_consumed);
             topics.extend(found.into_iter().map(|found| Arc::clone(&found.queue.topic)));
         }
         Ok(topics)
     }
 
-    /// The queues of one topic of a broker, or of all its topics, with what the group did there.
-    pub(super) fn offsets_on<'a>(
+    /// The group's offsets in a broker's queues of one topic, or of all topics.
+    pub(super) fn group_offsets_on<'a>(
         &'a self,
-        on: &'a OnBroker,
+        on: &'a GroupOnBroker,
         retry_topic: &'a str,
         topic: Option<&'a str>,
-    ) -> BoxFuture<'a, Result<Vec<Found>>> {
+    ) -> BoxFuture<'a, Result<Vec<GroupQueueOffsets>>> {
         Box::pin(async move {
             let operation = "query lag";
             let broker: Arc<str> = on.broker.broker.as_str().into();
-            let request = Request::new(Opcode::ListTopics, operation);
-            let answer = self
-                .ask(&broker, request, |fbb| {
+            let request = RequestHeader::new(Opcode::ListTopics, operation);
+            let response = self
+                .call_broker(&broker, request, |fbb| {
                     let prefix = Some(fbb.create_string(topic.unwrap_or_default()));
                     wire::ListTopics::create(fbb, &wire::ListTopicsArgs { prefix })
                 })
                 .await?;
-            let table = answer.read::<wire::ListTopicsAnswer<'_>>(operation)?;
+            let table = response.read::<wire::ListTopicsAnswer<'_>>(operation)?;
             let mut variants: Vec<_> = on.members.iter().map(|it| &it.subscriptions).collect();
             variants.dedup();
             let subscribed = |topic: &str| {
@@ -140,8 +153,9 @@ impl Admin {
             };
             let mut topics = HashMap::new();
             let mut by_shard: HashMap<u16, Vec<(u32, u32)>> = HashMap::new();
-            let is_asked = |name: &str| topic.is_none_or(|asked| asked == name);
-            for topic in table.topics().into_iter().flatten().filter(|topic| is_asked(topic.name()))
+            let is_requested = |name: &str| topic.is_none_or(|requested| requested == name);
+            for topic in
+                table.topics().into_iter().flatten().filter(|topic| is_requested(topic.name()))
             {
                 let places = read_places(topic.places(), topic.name())?;
                 topics.insert(
@@ -159,30 +173,37 @@ impl Admin {
                 while !queues.is_empty() {
                     let count = queues.len().min(QUEUES_PER_REQUEST_MAX);
                     let part: Vec<_> = queues.drain(..count).collect();
-                    for (told, start) in
-                        self.asker().lag(&broker, shard, on.group_id, &part).await?
+                    for (reported, start) in
+                        self.rpc().query_lag(&broker, shard, on.group_id, &part).await?
                     {
-                        // One request was not enough for all of them: ask for this one again.
-                        if told.status() == Status::Busy.code() {
-                            queues.push((told.topic(), told.queue()));
+                        // The broker could not handle all queues in one request: query this one
+                        // again.
+                        if reported.status() == Status::Busy.code() {
+                            queues.push((reported.topic(), reported.queue()));
                             continue;
                         }
-                        let Some((topic, subscribed, places)) = topics.get(&told.topic()) else {
+                        let Some((topic, subscribed, places)) = topics.get(&reported.topic())
+                        else {
                             continue;
                         };
-                        let counts = subscribed.is_some()
-                            || told.committed() >= 0
-                            || told.generation() > 0
+                        let is_consumed = subscribed.is_some()
+                            || reported.committed() >= 0
+                            || reported.generation() > 0
                             || start.is_some();
-                        let queue = Queue::at(places, topic, (&broker, u32::MAX), told.queue());
-                        if let Some(queue) = queue.filter(|_| told.status() == 0) {
+                        let queue = Queue::from_host_number(
+                            places,
+                            topic,
+                            (&broker, u32::MAX),
+                            reported.queue(),
+                        );
+                        if let Some(queue) = queue.filter(|_| reported.status() == 0) {
                             let filter = subscribed.clone().unwrap_or_else(Filter::all);
                             let group_id = on.group_id;
-                            found.push(Found {
+                            found.push(GroupQueueOffsets {
                                 queue,
-                                told,
+                                reported,
                                 start,
-                                counts,
+                                is_consumed,
                                 filter,
                                 shard,
                                 group_id,
@@ -196,66 +217,79 @@ impl Admin {
     }
 
     /// Counts the messages of a queue that the group has not consumed.
-    async fn look(&self, found: Found, bounds: LagBounds, clock: ServerClock) -> QueueLag {
-        let Found { told, .. } = &found;
-        let has_popped = told.popped() >= 0;
-        let counting = Counting {
+    async fn measure_queue_lag(
+        &self,
+        found: GroupQueueOffsets,
+        bounds: LagBounds,
+        clock: ServerClock,
+    ) -> QueueLag {
+        let GroupQueueOffsets { reported, .. } = &found;
+        let has_popped = reported.popped() >= 0;
+        let query = CountQuery {
             broker: found.queue.host(),
             shard: found.shard,
-            topic: told.topic(),
-            queue: told.queue(),
-            by: if has_popped { By::PoppedBy(found.group_id) } else { By::Filter(&found.filter) },
+            topic: reported.topic(),
+            queue: reported.queue(),
+            filter: if has_popped {
+                CountFilter::PoppedBy(found.group_id)
+            } else {
+                CountFilter::Filter(&found.filter)
+            },
         };
-        let max = told.max_offset();
-        let (begin, behind) = (found.next_offset(), found.delivered_offset());
-        let fresh = self.count(&counting, behind..max, bounds).await;
-        let mut lag = read_lag(found.queue.clone(), told);
-        let given = if has_popped {
+        let max = reported.max_offset();
+        let begin = found.next_offset();
+        let delivered_end = found.delivered_offset();
+        let undelivered = self.count_matching(&query, delivered_end..max, bounds).await;
+        let mut lag = read_lag(found.queue.clone(), reported);
+        let delivered = if has_popped {
             // Expired and purged messages stay in flight until the broker sweeps them.
-            let messages =
-                (u64::from(told.in_flight()) + u64::from(told.back())).min(behind - begin);
+            let messages = (u64::from(reported.in_flight()) + u64::from(reported.back()))
+                .min(delivered_end - begin);
             let all = Filter::all();
-            let first = Counting { by: By::Filter(&all), ..counting };
+            let first = CountQuery { filter: CountFilter::Filter(&all), ..query };
             // The first unconsumed message is in flight, or came back unacknowledged.
             let end = if messages > 0 { begin + 1 } else { begin };
-            Counted { messages, ..self.count(&first, begin..end, bounds).await }
+            MessageCount { messages, ..self.count_matching(&first, begin..end, bounds).await }
         } else {
-            self.count(&counting, begin..behind, bounds).await
+            self.count_matching(&query, begin..delivered_end, bounds).await
         };
-        lag.in_flight =
-            if has_popped { given.messages.min(told.in_flight().into()) } else { given.messages };
-        lag.messages = fresh.messages + given.messages;
+        lag.in_flight = if has_popped {
+            delivered.messages.min(reported.in_flight().into())
+        } else {
+            delivered.messages
+        };
+        lag.messages = undelivered.messages + delivered.messages;
         lag.ready = lag.messages - lag.in_flight;
-        lag.unreadable = fresh.unreadable + given.unreadable;
-        lag.at_least = fresh.at_least || given.at_least;
+        lag.unreadable = undelivered.unreadable + delivered.unreadable;
+        lag.at_least = undelivered.at_least || delivered.at_least;
         lag.filter = if has_popped {
-            fresh.filter
+            undelivered.filter
         } else {
             (!found.filter.is_all()).then(|| found.filter.expression())
         };
-        let firsts = [given.first_ms, fresh.first_ms];
+        let firsts = [delivered.first_ms, undelivered.first_ms];
         lag.age = firsts.into_iter().find(|ms| *ms > 0).map(|ms| clock.age(ms));
         lag
     }
 }
 
-fn read_lag(queue: Queue, told: &offsets::QueueLag) -> QueueLag {
-    let owner = (told.owner().high(), told.owner().low());
+fn read_lag(queue: Queue, reported: &offsets::QueueLag) -> QueueLag {
+    let owner = (reported.owner().high(), reported.owner().low());
     let id = u128::from(owner.0) << 64 | u128::from(owner.1);
     QueueLag {
         queue,
-        committed: u64::try_from(told.committed()).ok(),
-        min_offset: told.min_offset(),
-        max_offset: told.max_offset(),
+        committed: u64::try_from(reported.committed()).ok(),
+        min_offset: reported.min_offset(),
+        max_offset: reported.max_offset(),
         messages: 0,
         ready: 0,
         in_flight: 0,
-        delayed: told.delayed(),
+        delayed: reported.delayed(),
         unreadable: 0,
         at_least: false,
         filter: None,
         age: None,
-        committed_at: (told.committed_ms() > 0).then(|| time_of(told.committed_ms())),
-        owner: (id != 0 && id != placement::PAUSED_OWNER).then(|| member_name(owner)),
+        committed_at: (reported.committed_ms() > 0).then(|| from_unix_ms(reported.committed_ms())),
+        owner: (id != 0 && id != placement::PAUSED_OWNER).then(|| format_member_id(owner)),
     }
 }

@@ -1,11 +1,11 @@
 //! Looking up messages by key, unique id or stored id.
 
 use super::{Admin, BrokerStatus};
-use crate::connection::{Answer, Request};
+use crate::connection::{RequestHeader, ResponseFrame};
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::identity::MessageRef;
-use crate::queues::{Pull, Pulled, SeekTo};
+use crate::queues::{PullRequest, Pulled, SeekTo};
 use crate::record::Record;
 use crate::route::TopicRoute;
 use crate::types::{Queue, StoredMessageId, unix_ms};
@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 /// Default for the number of records of a query.
-const MOST: usize = 32;
+const DEFAULT_MAX_RECORDS: usize = 32;
 
 /// Query for messages with a key.
 ///
@@ -31,13 +31,13 @@ pub struct KeyQuery {
     key: String,
     from: Option<SystemTime>,
     until: Option<SystemTime>,
-    most: usize,
+    max_records: usize,
 }
 
 impl KeyQuery {
     /// The newest 32 messages with this key.
     pub fn new(key: impl Into<String>) -> KeyQuery {
-        KeyQuery { key: key.into(), from: None, until: None, most: MOST }
+        KeyQuery { key: key.into(), from: None, until: None, max_records: DEFAULT_MAX_RECORDS }
     }
 
     /// Only messages stored at or after this time.
@@ -54,7 +54,7 @@ impl KeyQuery {
 
     /// Returns at most this many messages, the newest ones. Default: 32.
     pub fn most(mut self, records: usize) -> KeyQuery {
-        self.most = records.max(1);
+        self.max_records = records.max(1);
         self
     }
 }
@@ -76,8 +76,8 @@ pub struct FoundMessages {
     pub unreadable: u64,
 }
 
-/// A shard that is asked.
-struct Shard {
+/// A shard that is searched for messages.
+struct LookupShard {
     broker: Arc<str>,
     shard: u16,
     /// 0: any topic.
@@ -86,10 +86,10 @@ struct Shard {
     route: Option<Arc<TopicRoute>>,
 }
 
-impl Shard {
-    fn of(broker: &BrokerStatus) -> impl Iterator<Item = Shard> {
+impl LookupShard {
+    fn for_broker(broker: &BrokerStatus) -> impl Iterator<Item = LookupShard> {
         let name: Arc<str> = broker.broker.as_str().into();
-        (0..broker.shards).map(move |shard| Shard {
+        (0..broker.shards).map(move |shard| LookupShard {
             broker: Arc::clone(&name),
             shard,
             topic_id: 0,
@@ -98,33 +98,36 @@ impl Shard {
     }
 
     /// Shards that have queues of a topic.
-    fn with(route: TopicRoute) -> Vec<Shard> {
-        let (route, mut all) = (Arc::new(route), Vec::new());
+    fn for_route(route: TopicRoute) -> Vec<LookupShard> {
+        let route = Arc::new(route);
+        let mut all = Vec::new();
         for on in route.masters() {
             let numbers = route.queues_on(on).map(|queue| queue.number()).chain(0..on.write_queues);
             for shard in numbers.map(|number| on.shard_of(number)).collect::<BTreeSet<_>>() {
-                let (broker, route) = (Arc::clone(&on.broker), Some(Arc::clone(&route)));
-                all.push(Shard { broker, shard, topic_id: on.topic_id, route });
+                let broker = Arc::clone(&on.broker);
+                let route = Some(Arc::clone(&route));
+                all.push(LookupShard { broker, shard, topic_id: on.topic_id, route });
             }
         }
         all
     }
 
-    fn at(&self, error: Error) -> Error {
+    fn annotate_error(&self, error: Error) -> Error {
         error.on(format!("{}/{}", self.broker, self.shard))
     }
 
-    /// The records of an answer, and the number of damaged ones.
-    fn records(
+    /// Decodes the records of a response, and counts the corrupt ones.
+    fn decode_records(
         &self,
         topic: &str,
         route: Option<&TopicRoute>,
-        answer: &Answer,
+        response: &ResponseFrame,
     ) -> Result<(Vec<Record>, u64)> {
-        let run = answer.run();
-        let (mut records, mut damaged) = (Vec::new(), 0);
+        let run = response.records();
+        let mut records = Vec::new();
+        let mut corrupt = 0;
         for found in record::records(&run) {
-            let found = found.map_err(|error| self.at(Error::protocol(FIND, error)))?;
+            let found = found.map_err(|error| self.annotate_error(Error::protocol(FIND, error)))?;
             let bytes = Bytes::copy_from_slice(found.bytes);
             let number = found.header.queue.get();
             let queue = match route.filter(|route| route.has_moves()) {
@@ -134,10 +137,10 @@ impl Shard {
             let Some(queue) = queue else { continue };
             match Record::verify(&Arc::new(queue), self.shard, bytes) {
                 Ok(record) => records.push(record),
-                Err(_) => damaged += 1,
+                Err(_) => corrupt += 1,
             }
         }
-        Ok((records, damaged))
+        Ok((records, corrupt))
     }
 }
 
@@ -164,50 +167,52 @@ impl Admin {
         let query = query.into();
         let route = self.route_to_queues(FIND, topic).await?;
         let mut found = FoundMessages { records: Vec::new(), unreadable: 0 };
-        for shard in Shard::with(route) {
-            let asked = self.find_on(&shard, topic, &query, &mut found).await;
-            asked.map_err(|error| shard.at(error))?;
+        for shard in LookupShard::for_route(route) {
+            let result = self.find_on_shard(&shard, topic, &query, &mut found).await;
+            result.map_err(|error| shard.annotate_error(error))?;
         }
         let order = |record: &Record| (record.stored_at(), record.stored_id());
         found.records.sort_by_cached_key(|record| std::cmp::Reverse(order(record)));
-        found.records.truncate(query.most);
+        found.records.truncate(query.max_records);
         Ok(found)
     }
 
     /// The newest messages of one shard that have the key.
-    async fn find_on(
+    async fn find_on_shard(
         &self,
-        shard: &Shard,
+        shard: &LookupShard,
         topic: &str,
         query: &KeyQuery,
         found: &mut FoundMessages,
     ) -> Result<()> {
-        let (mut left, mut before) = (query.most, 0);
+        let mut remaining = query.max_records;
+        let mut before = 0;
         loop {
-            let request = Request::new(Opcode::FindMessages, FIND).shard(shard.shard);
-            let answer = self.ask(&shard.broker, request, |fbb| {
+            let request = RequestHeader::new(Opcode::FindMessages, FIND).shard(shard.shard);
+            let response = self.call_broker(&shard.broker, request, |fbb| {
                 let key = Some(fbb.create_string(&query.key));
                 let args = wire::FindMessagesArgs {
                     topic: shard.topic_id,
                     key,
                     begin_ms: query.from.map_or(0, unix_ms),
                     end_ms: query.until.map_or(i64::MAX, unix_ms),
-                    max_records: left.min(FIND_RECORDS_MAX) as u32,
+                    max_records: remaining.min(FIND_RECORDS_MAX) as u32,
                     before,
                 };
                 wire::FindMessages::create(fbb, &args)
             });
-            let answer = answer.await?;
-            let table = answer.read::<wire::FindMessagesAnswer<'_>>(FIND)?;
-            let (records, damaged) = shard.records(topic, shard.route.as_deref(), &answer)?;
-            found.unreadable += u64::from(table.unreadable()) + damaged;
-            left = left.saturating_sub(records.len());
+            let response = response.await?;
+            let table = response.read::<wire::FindMessagesAnswer<'_>>(FIND)?;
+            let (records, corrupt) =
+                shard.decode_records(topic, shard.route.as_deref(), &response)?;
+            found.unreadable += u64::from(table.unreadable()) + corrupt;
+            remaining = remaining.saturating_sub(records.len());
             found.records.extend(records);
             let next = table.next();
-            if left == 0 || next == 0 {
+            if remaining == 0 || next == 0 {
                 return Ok(());
             }
-            before = below(before, next)?;
+            before = check_cursor_decreases(before, next)?;
         }
     }
 
@@ -224,23 +229,23 @@ impl Admin {
     ) -> Result<Record> {
         let message = message.into();
         let mut failed = None;
-        let mut shards = self.shards_with(topic).await?;
+        let mut shards = self.lookup_shards(topic).await?;
         let online: BTreeSet<String> = shards.iter().map(|it| it.broker.to_string()).collect();
         if let MessageRef::Stored(StoredMessageId { broker, shard, .. }) = &message {
             shards.retain(|known| known.broker == *broker && known.shard == *shard);
         }
         for shard in &shards {
-            match self.get_on(shard, &message).await {
+            match self.read_from_shard(shard, &message).await {
                 Ok(Some(record)) => return Ok(record),
                 Ok(None) => {}
                 // Another shard may have it.
-                Err(error) => drop(failed.get_or_insert(shard.at(error))),
+                Err(error) => drop(failed.get_or_insert(shard.annotate_error(error))),
             }
         }
         if let Some(error) = failed {
             return Err(error);
         }
-        let mut missed = self.sets_with(topic).await?;
+        let mut missed = self.replica_sets_of_topic(topic).await?;
         missed.retain(|set| !online.contains(set));
         if let MessageRef::Stored(stored) = &message {
             missed.retain(|set| **set == *stored.broker);
@@ -256,31 +261,37 @@ impl Admin {
         Err(Error::new(kind, GET, text).on(message.to_string()))
     }
 
-    /// Names of the replica sets with queues of a topic, or of all. Also of offline ones.
-    async fn sets_with(&self, topic: Option<&str>) -> Result<Vec<String>> {
+    /// Names of the replica sets, online or offline, that have queues of a topic; without a topic,
+    /// of all.
+    async fn replica_sets_of_topic(&self, topic: Option<&str>) -> Result<Vec<String>> {
         let names: BTreeSet<String> = if let Some(topic) = topic {
             let route = self.route(topic).await.map_err(|error| error.during(GET))?;
             route.queues().iter().map(|queue| queue.host().to_string()).collect()
         } else {
-            let (connected, away) = self.query_cluster().await?;
-            connected.into_iter().chain(away).map(|status| status.broker).collect()
+            let (connected, offline) = self.query_cluster().await?;
+            connected.into_iter().chain(offline).map(|status| status.broker).collect()
         };
         Ok(names.into_iter().collect())
     }
 
     /// Shards of the masters that have a topic, or of all.
-    async fn shards_with(&self, topic: Option<&str>) -> Result<Vec<Shard>> {
+    async fn lookup_shards(&self, topic: Option<&str>) -> Result<Vec<LookupShard>> {
         Ok(match topic {
             Some(topic) => {
                 let route = self.route(topic).await.map_err(|error| error.during(GET))?;
-                Shard::with(route)
+                LookupShard::for_route(route)
             }
-            None => self.masters(GET).await?.iter().flat_map(Shard::of).collect(),
+            None => self.masters(GET).await?.iter().flat_map(LookupShard::for_broker).collect(),
         })
     }
 
-    async fn get_on(&self, shard: &Shard, message: &MessageRef) -> Result<Option<Record>> {
-        let (mut before, mut unreadable) = (0, 0);
+    async fn read_from_shard(
+        &self,
+        shard: &LookupShard,
+        message: &MessageRef,
+    ) -> Result<Option<Record>> {
+        let mut before = 0;
+        let mut unreadable = 0;
         let (id, position) = match message {
             MessageRef::Stored(stored) => (None, stored.position),
             MessageRef::Unique(id) => {
@@ -289,13 +300,13 @@ impl Admin {
             }
         };
         loop {
-            let request = Request::new(Opcode::GetMessage, GET).shard(shard.shard);
+            let request = RequestHeader::new(Opcode::GetMessage, GET).shard(shard.shard);
             let topic = shard.topic_id;
-            let answer = self.ask(&shard.broker, request, |fbb| {
+            let response = self.call_broker(&shard.broker, request, |fbb| {
                 let args = wire::GetMessageArgs { id: id.as_ref(), position, topic, before };
                 wire::GetMessage::create(fbb, &args)
             });
-            let answer = match answer.await {
+            let response = match response.await {
                 Err(error) if error.status() == Some(Status::NotFound) && unreadable == 0 => {
                     return Ok(None);
                 }
@@ -303,27 +314,28 @@ impl Admin {
                     let text = format!("{unreadable} parts of the log could not be read");
                     return Err(Error::new(ErrorKind::Server, GET, text));
                 }
-                answer => answer?,
+                response => response?,
             };
-            let table = answer.read::<wire::GetMessageAnswer<'_>>(GET)?;
+            let table = response.read::<wire::GetMessageAnswer<'_>>(GET)?;
             unreadable += u64::from(table.unreadable());
-            let (name, mut route) = (table.topic().unwrap_or_default(), shard.route.clone());
-            if route.is_none() && !answer.run().is_empty() {
+            let name = table.topic().unwrap_or_default();
+            let mut route = shard.route.clone();
+            if route.is_none() && !response.records().is_empty() {
                 route = self.routes().get(name).await.ok();
             }
-            let (records, damaged) = shard.records(name, route.as_deref(), &answer)?;
+            let (records, corrupt) = shard.decode_records(name, route.as_deref(), &response)?;
             if let Some(record) = records.into_iter().next() {
                 return Ok(Some(record));
             }
-            if damaged > 0 {
+            if corrupt > 0 {
                 let text = "the message exists, but is corrupt";
                 return Err(Error::new(ErrorKind::Corrupt, GET, text));
             }
-            if !answer.run().is_empty() {
+            if !response.records().is_empty() {
                 // It is a copy in a queue that is moving.
                 return Ok(None);
             }
-            before = below(before, table.next())?;
+            before = check_cursor_decreases(before, table.next())?;
         }
     }
 }
@@ -343,24 +355,28 @@ impl Admin {
         wait: Duration,
     ) -> Result<Pulled> {
         let filter = Filter::all();
-        self.asker()
-            .pull(&self.routes(), Pull { wait, ..Pull::new(queue, &filter, offset, max) })
+        self.rpc()
+            .pull(
+                &self.routes(),
+                PullRequest { wait, ..PullRequest::new(queue, &filter, offset, max) },
+            )
             .await
     }
 
     /// Returns the offset of a position in a queue.
     pub async fn find_offset(&self, queue: &Queue, to: SeekTo) -> Result<u64> {
-        let (asker, routes) = (self.asker(), self.routes());
-        match to.known() {
-            Ok(offset) => asker.place_of(&routes, queue).await.map(|_| offset),
-            Err(at_ms) => asker.search_queue(&routes, queue, at_ms).await,
+        let rpc = self.rpc();
+        let routes = self.routes();
+        match to.offset_or_timestamp() {
+            Ok(offset) => rpc.locate_queue(&routes, queue).await.map(|_| offset),
+            Err(at_ms) => rpc.search_queue(&routes, queue, at_ms).await,
         }
     }
 }
 
-/// Checks where the next request continues. It must be further down, or a broker could keep this
-/// client busy for ever.
-fn below(before: u64, next: u64) -> Result<u64> {
+/// Checks the position at which the next request continues. It must decrease, or a broker could
+/// keep this client busy for ever.
+fn check_cursor_decreases(before: u64, next: u64) -> Result<u64> {
     if next > 0 && (before == 0 || next < before) {
         return Ok(next);
     }

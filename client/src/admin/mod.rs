@@ -4,14 +4,15 @@ mod clients;
 mod cluster;
 mod controller;
 mod count;
+mod dead_letters;
+mod existence;
+mod fan_out;
 mod fixed;
 mod functions;
-mod gone;
 mod group_spec;
 mod groups;
 mod growth;
 mod lag;
-mod letters;
 mod messages;
 mod moves;
 mod offset_deletion;
@@ -22,7 +23,6 @@ mod preview;
 mod roles;
 mod settings;
 mod timers;
-mod together;
 mod topic_updates;
 mod topics;
 mod trace;
@@ -34,10 +34,10 @@ mod users;
 
 pub use clients::{ClientSubscription, ConnectedClient, Membership};
 pub use controller::{BrokerSetStatus, ControllerServer, ControllerStatus, ReplicaStatus};
+pub use dead_letters::DeadLetters;
+pub use existence::Gone;
 pub use functions::{Function, FunctionFault};
-pub use gone::Gone;
 pub use group_spec::{GroupSettings, GroupSpec, RetryPauses};
-pub use letters::DeadLetters;
 pub use messages::{FoundMessages, KeyQuery};
 pub use moves::{MovePlan, MoveStage, Obstacle, PlannedMove, QueueMove};
 pub use overview::{QueueProgress, TopicFigures};
@@ -45,7 +45,7 @@ pub use positions::QueuePosition;
 pub use preview::QueueReset;
 pub use settings::{BrokerReport, BrokerSetting};
 pub use timers::{PendingMessage, PendingMessages};
-pub(crate) use topics::NewQueues;
+pub(crate) use topics::AutoCreateQueues;
 pub use trace::MessageTrace;
 pub use transactions::OpenTransaction;
 pub use trash::{Trash, TrashEntry};
@@ -57,10 +57,10 @@ pub use types::{
 pub use users::ChangedUsers;
 
 use crate::client::Client;
-use crate::connection::{Actor, Answer, Request, Tables};
+use crate::connection::{ImpersonatedUser, RequestHeader, ResponseFrame, TableBuilder};
 use crate::error::Result;
-use crate::route::Routes;
-use crate::rpc::Asker;
+use crate::route::RouteCache;
+use crate::rpc::BrokerRpc;
 use ringmq_schema::flatbuffers::WIPOffset;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -81,34 +81,34 @@ impl Client {
 }
 
 impl Admin {
-    fn routes(&self) -> Arc<Routes> {
+    fn routes(&self) -> Arc<RouteCache> {
         self.client.inner.routes()
     }
 
-    pub(crate) fn asker(&self) -> Asker {
-        Asker { pool: self.client.inner.pool(), limit: self.limit() }
+    pub(crate) fn rpc(&self) -> BrokerRpc {
+        BrokerRpc { pool: self.client.inner.pool(), timeout: self.request_timeout() }
     }
 
-    /// For whom this administers, if not for the client itself.
-    fn acts_for(&self) -> Option<Arc<Actor>> {
+    /// The user on whose behalf requests are sent, if not the client's own.
+    fn acts_for(&self) -> Option<Arc<ImpersonatedUser>> {
         self.client.inner.pool().acts_for().cloned()
     }
 
-    fn limit(&self) -> Duration {
+    fn request_timeout(&self) -> Duration {
         self.client.inner.request_timeout()
     }
 
-    /// Sends a request to a broker. Repeats it within the limit while the broker refuses it for a
-    /// temporary reason. No change is sent unless the cluster is unambiguous.
-    async fn ask<T>(
+    /// Sends a request to a broker. Retries transient errors until the request timeout. No change
+    /// is sent unless the cluster is unambiguous.
+    async fn call_broker<T>(
         &self,
         broker: &str,
-        request: Request,
-        build: impl Fn(&mut Tables) -> WIPOffset<T> + Sync,
-    ) -> Result<Answer> {
+        request: RequestHeader,
+        build: impl Fn(&mut TableBuilder) -> WIPOffset<T> + Sync,
+    ) -> Result<ResponseFrame> {
         if cluster::needs_one_cluster(request.opcode) {
             self.check_one_cluster().await.map_err(|error| error.during(request.operation))?;
         }
-        self.asker().ask(&broker.into(), request, build).await
+        self.rpc().call(&broker.into(), request, build).await
     }
 }

@@ -1,9 +1,10 @@
 //! Deletes a group's offsets in one topic.
 //!
-//! Invariant: brokers do not pass this on to each other, so every broker of the topic must be online.
+//! Invariant: brokers do not propagate this deletion to each other, so every broker of the topic
+//! must be online.
 
 use super::Admin;
-use super::together::Change;
+use super::fan_out::FanOutRequest;
 use crate::error::{Error, ErrorKind, Result};
 use crate::retry::RetryDeadline;
 use ringmq_schema::admin as wire;
@@ -26,25 +27,25 @@ impl Admin {
             return Err(Error::invalid(OPERATION, text).on(topic));
         }
         self.check_all_online(topic).await?;
-        let mut retry = RetryDeadline::new(self.asker().limit);
+        let mut retry = RetryDeadline::new(self.rpc().timeout);
         loop {
             self.check_unsubscribed(group, topic).await?;
             let found = self.group_on_brokers(OPERATION, group).await?;
             let brokers: Vec<&str> = found.iter().map(|on| &*on.broker.broker).collect();
-            let change = Change {
+            let change = FanOutRequest {
                 opcode: Opcode::DeleteOffsets,
                 operation: OPERATION,
                 name: group,
-                spreads: false,
+                propagates: false,
             };
-            let deleted = self.ask_all(change, &brokers, |fbb| {
+            let deleted = self.fan_out(change, &brokers, |fbb| {
                 let group = Some(fbb.create_string(group));
                 let topic = Some(fbb.create_string(topic));
                 wire::DeleteOffsets::create(fbb, &wire::DeleteOffsetsArgs { group, topic })
             });
             deleted.await.map_err(|mut error| {
                 if error.status() == Some(Status::UnknownOpcode) {
-                    error.say("this needs RingMQ 0.4.0 on the broker: upgrade it first");
+                    error.set_message("this needs RingMQ 0.4.0 on the broker: upgrade it first");
                 }
                 error
             })?;
@@ -52,9 +53,11 @@ impl Admin {
                 // A broker that has stopped meanwhile was left out.
                 return self.check_all_online(topic).await;
             }
-            let mut error = Error::of_status(OPERATION, Status::NotReady).on(group);
-            error.say(format!("a consumer still has queues of {topic}, which keep their offsets"));
-            retry.after(error).await?;
+            let mut error = Error::from_status(OPERATION, Status::NotReady).on(group);
+            error.set_message(format!(
+                "a consumer still has queues of {topic}, which keep their offsets"
+            ));
+            retry.back_off(error).await?;
         }
     }
 

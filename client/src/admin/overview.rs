@@ -1,25 +1,25 @@
-//! Figures of all groups and topics of a broker, with one request for each of its shards and a
+//! Statistics of all groups and topics of a broker, with one request for each of its shards and a
 //! further one for every few thousand queues.
 
 use super::Admin;
 use super::types::{BrokerStatus, MessageType};
-use crate::connection::Request;
+use crate::connection::RequestHeader;
 use crate::error::Result;
 use crate::route::read_places;
-use crate::types::{Queue, time_of};
+use crate::types::{Queue, from_unix_ms};
 use ringmq_schema::admin as wire;
 use ringmq_schema::opcode::Opcode;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-/// How a group stands in a queue.
+/// A consumer group's progress in one queue.
 ///
 /// [`Admin::lag`] counts with the group's filter. This does not, and costs the broker much less.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QueueProgress {
-    /// The group.
+    /// The consumer group.
     pub group: Arc<str>,
     /// The queue.
     pub queue: Queue,
@@ -29,10 +29,10 @@ pub struct QueueProgress {
     pub max_offset: u64,
     /// Messages that the group has not consumed, whatever its filter.
     pub messages: u64,
-    /// Messages among them that members have.
+    /// Those of `messages` that have been delivered to members.
     pub in_flight: u64,
-    /// Delayed messages that come to this queue when their time has come. In the group's retry
-    /// topic, these are the messages that wait for their next attempt.
+    /// Delayed messages that enter this queue when they are due. In the group's retry topic, these
+    /// are the messages that wait for their next attempt.
     pub delayed: u64,
     /// How often the queue got another owner in the group.
     pub moves: u32,
@@ -44,14 +44,14 @@ pub struct QueueProgress {
     /// The group's latest delivery attempts, of about half a minute. A shard counts them for a whole
     /// topic and reports them with its first queue, so use their sum.
     pub recent_attempts: u64,
-    /// Those of them that failed.
+    /// Those of `recent_attempts` that failed.
     pub recent_failures: u64,
     /// Simple consumers with filters get no new messages, because `max_pop_unwanted` others match none
     /// of them. Like the attempts, a shard reports this with the topic's first queue.
     pub is_blocked: bool,
 }
 
-/// What a topic holds on a broker.
+/// Storage statistics of a topic on one broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TopicFigures {
@@ -59,7 +59,7 @@ pub struct TopicFigures {
     pub topic: String,
     /// The broker.
     pub broker: String,
-    /// Type of the messages that the topic takes.
+    /// Type of the messages that the topic accepts.
     pub message_type: MessageType,
     /// Number of readable queues.
     pub queues: u32,
@@ -73,7 +73,7 @@ pub struct TopicFigures {
     pub stored: u64,
     /// When the last message was stored.
     pub last_stored_at: Option<SystemTime>,
-    /// The newest message of each key is kept for ever.
+    /// Whether the topic is compacted: the newest message of each key is kept for ever.
     pub latest_per_key: bool,
     /// Those of `messages` that are dead letters which were retried or discarded.
     pub handled: u64,
@@ -82,8 +82,8 @@ pub struct TopicFigures {
 }
 
 impl Admin {
-    /// Returns how all groups stand in the queues of a broker, or one group. Brokers of older
-    /// versions return an error of kind [`ErrorKind::Unsupported`](crate::ErrorKind).
+    /// Returns the progress of all consumer groups, or of one, in the queues of a broker. Brokers
+    /// of older versions return an error of kind [`ErrorKind::Unsupported`](crate::ErrorKind).
     pub async fn progress(
         &self,
         broker: &BrokerStatus,
@@ -92,9 +92,9 @@ impl Admin {
         self.list_progress(broker, group, None).await
     }
 
-    /// Returns how a group stands in the queues of one topic on a broker. Unlike
-    /// [`Admin::progress`], it includes them if the group has read the topic, or exists, only on other
-    /// brokers, unless this broker runs 0.2.0.
+    /// Returns a consumer group's progress in the queues of one topic on a broker. Unlike
+    /// [`Admin::progress`], it includes them if the group has read the topic, or exists, only on
+    /// other brokers, unless this broker runs 0.2.0.
     pub async fn progress_in(
         &self,
         broker: &BrokerStatus,
@@ -118,15 +118,16 @@ impl Admin {
         for shard in 0..broker.shards {
             let mut after = None;
             loop {
-                let request = Request::new(Opcode::ListProgress, operation).shard(shard);
-                let answer = self.ask(&name, request, |fbb| {
+                let request = RequestHeader::new(Opcode::ListProgress, operation).shard(shard);
+                let response = self.call_broker(&name, request, |fbb| {
                     let group = group.map(|group| fbb.create_string(group));
                     let topic = topic.map(|topic| fbb.create_string(topic));
                     let args = wire::ListProgressArgs { group, after: after.as_ref(), topic };
                     wire::ListProgress::create(fbb, &args)
                 });
-                let answer = answer.await.map_err(|error| error.on(format!("{name}/{shard}")))?;
-                let table = answer.read::<wire::ListProgressAnswer<'_>>(operation)?;
+                let response =
+                    response.await.map_err(|error| error.on(format!("{name}/{shard}")))?;
+                let table = response.read::<wire::ListProgressAnswer<'_>>(operation)?;
                 for part in table.groups().into_iter().flatten() {
                     let group: Arc<str> = part.group().unwrap_or_default().into();
                     let topic: Arc<str> = part.topic().unwrap_or_default().into();
@@ -134,7 +135,12 @@ impl Admin {
                     let places = read_places(part.places(), &topic)?;
                     let first = found.len();
                     found.extend(queues.filter_map(|queue| {
-                        let place = Queue::at(&places, &topic, (&name, u32::MAX), queue.queue())?;
+                        let place = Queue::from_host_number(
+                            &places,
+                            &topic,
+                            (&name, u32::MAX),
+                            queue.queue(),
+                        )?;
                         Some(read_progress(&group, place, queue))
                     }));
                     if let Some(first) = found.get_mut(first) {
@@ -152,8 +158,8 @@ impl Admin {
         Ok(found)
     }
 
-    /// Returns what all topics hold on a broker, sorted by name. Brokers of 0.1.0 return
-    /// an error of kind [`ErrorKind::Unsupported`](crate::ErrorKind).
+    /// Returns the storage statistics of all topics on a broker, sorted by name. Brokers of 0.1.0
+    /// return an error of kind [`ErrorKind::Unsupported`](crate::ErrorKind).
     pub async fn topic_figures(&self, broker: &BrokerStatus) -> Result<Vec<TopicFigures>> {
         let operation = "list stored messages";
         let name: Arc<str> = broker.broker.as_str().into();
@@ -161,24 +167,25 @@ impl Admin {
         for shard in 0..broker.shards {
             let mut after = 0;
             loop {
-                let request = Request::new(Opcode::ListStored, operation).shard(shard);
-                let answer = self.ask(&name, request, |fbb| {
+                let request = RequestHeader::new(Opcode::ListStored, operation).shard(shard);
+                let response = self.call_broker(&name, request, |fbb| {
                     wire::ListStored::create(fbb, &wire::ListStoredArgs { after })
                 });
-                let answer = answer.await.map_err(|error| error.on(format!("{name}/{shard}")))?;
-                let table = answer.read::<wire::ListStoredAnswer<'_>>(operation)?;
+                let response =
+                    response.await.map_err(|error| error.on(format!("{name}/{shard}")))?;
+                let table = response.read::<wire::ListStoredAnswer<'_>>(operation)?;
                 for topic in table.topics().into_iter().flatten() {
-                    let figures = read_figures(&name, &topic);
-                    match found.get_mut(&figures.topic) {
+                    let stats = read_topic_stats(&name, &topic);
+                    match found.get_mut(&stats.topic) {
                         Some(known) => {
-                            known.messages += figures.messages;
-                            known.handled += figures.handled;
-                            known.pending += figures.pending;
-                            known.bytes += figures.bytes;
-                            known.stored += figures.stored;
-                            known.last_stored_at = known.last_stored_at.max(figures.last_stored_at);
+                            known.messages += stats.messages;
+                            known.handled += stats.handled;
+                            known.pending += stats.pending;
+                            known.bytes += stats.bytes;
+                            known.stored += stats.stored;
+                            known.last_stored_at = known.last_stored_at.max(stats.last_stored_at);
                         }
-                        None => drop(found.insert(figures.topic.clone(), figures)),
+                        None => drop(found.insert(stats.topic.clone(), stats)),
                     }
                 }
                 after = table.next();
@@ -191,25 +198,25 @@ impl Admin {
     }
 }
 
-fn read_progress(group: &Arc<str>, queue: Queue, told: &wire::QueueProgress) -> QueueProgress {
+fn read_progress(group: &Arc<str>, queue: Queue, reported: &wire::QueueProgress) -> QueueProgress {
     QueueProgress {
         group: Arc::clone(group),
         queue,
-        committed: told.committed(),
-        max_offset: told.max_offset(),
-        messages: told.messages(),
-        in_flight: told.in_flight(),
-        delayed: told.delayed(),
-        moves: told.generation(),
-        age: (told.messages() > 0).then(|| Duration::from_millis(told.age_ms())),
-        committed_at: (told.committed_ms() > 0).then(|| time_of(told.committed_ms())),
+        committed: reported.committed(),
+        max_offset: reported.max_offset(),
+        messages: reported.messages(),
+        in_flight: reported.in_flight(),
+        delayed: reported.delayed(),
+        moves: reported.generation(),
+        age: (reported.messages() > 0).then(|| Duration::from_millis(reported.age_ms())),
+        committed_at: (reported.committed_ms() > 0).then(|| from_unix_ms(reported.committed_ms())),
         recent_attempts: 0,
         recent_failures: 0,
         is_blocked: false,
     }
 }
 
-fn read_figures(broker: &str, topic: &wire::StoredTopic<'_>) -> TopicFigures {
+fn read_topic_stats(broker: &str, topic: &wire::StoredTopic<'_>) -> TopicFigures {
     let last_ms = topic.last_store_ms();
     TopicFigures {
         topic: topic.name().unwrap_or_default().to_owned(),
@@ -220,7 +227,7 @@ fn read_figures(broker: &str, topic: &wire::StoredTopic<'_>) -> TopicFigures {
         messages: topic.messages(),
         bytes: topic.bytes(),
         stored: topic.stored(),
-        last_stored_at: (last_ms > 0).then(|| time_of(last_ms)),
+        last_stored_at: (last_ms > 0).then(|| from_unix_ms(last_ms)),
         latest_per_key: topic.latest_per_key(),
         handled: topic.handled(),
         pending: topic.pending(),

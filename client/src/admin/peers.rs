@@ -1,12 +1,12 @@
 //! Removes a broker from the cluster, so that the other brokers no longer wait for it.
 //!
-//! Invariant: a master forgets only a broker that is offline. One that is online says itself that it is
-//! retired, so each peer has read all its definitions when it drops the name.
+//! Invariant: a master forgets only a broker that is offline. One that is online announces its own
+//! retirement, so each peer has read all its definitions when it drops the name.
 
 use super::Admin;
-use super::settings::{BrokerReport, EXCHANGE_PER_BROKER};
+use super::settings::{BrokerReport, SYNC_TIME_PER_BROKER};
 use super::types::BrokerStatus;
-use crate::connection::Request;
+use crate::connection::RequestHeader;
 use crate::error::{Error, ErrorKind, Result};
 use futures_util::future::join_all;
 use ringmq_schema::admin as wire;
@@ -19,7 +19,7 @@ impl Admin {
     /// so that neither clients nor brokers wait for it. If it does return, it registers again with all its
     /// topics.
     pub async fn forget_broker(&self, broker: &str) -> Result<()> {
-        let mut result = self.forget(broker, -1, 0).await;
+        let mut result = self.forget_everywhere(broker, -1, 0).await;
         // Restarted name servers do not know it, while brokers still do.
         if result.as_ref().is_err_and(|error| error.kind() != ErrorKind::NotFound) {
             return result;
@@ -38,9 +38,9 @@ impl Admin {
 
     async fn forget_peer(&self, at: &BrokerStatus, peer: &str) -> Result<bool> {
         let operation = "forget broker";
-        let request = Request::new(Opcode::ForgetPeer, operation);
-        let connection = self.connect(at).await?;
-        let response = connection.call(request, self.limit(), |fbb| {
+        let request = RequestHeader::new(Opcode::ForgetPeer, operation);
+        let connection = self.connect_to_replica(at).await?;
+        let response = connection.call(request, self.request_timeout(), |fbb| {
             let broker = Some(fbb.create_string(peer));
             wire::PeerName::create(fbb, &wire::PeerNameArgs { broker })
         });
@@ -59,14 +59,14 @@ impl Admin {
             let text = "no broker with this name is connected to the name servers";
             return Err(Error::new(ErrorKind::Unreachable, operation, text).on(broker));
         }
-        // An older broker cannot say that it is retired. Its peers drop it when it unregisters.
-        if self.without_feature(FEATURE_METADATA).await?.contains(broker) {
+        // An older broker cannot announce its retirement. Its peers drop it when it unregisters.
+        if self.brokers_without_feature(FEATURE_METADATA).await?.contains(broker) {
             return Ok(());
         }
         let args = wire::DrainBrokerArgs { drained: true, retired: true };
-        let request = Request::new(Opcode::DrainBroker, operation);
-        self.ask(broker, request, |fbb| wire::DrainBroker::create(fbb, &args)).await?;
-        let deadline = Instant::now() + EXCHANGE_PER_BROKER * masters.len() as u32;
+        let request = RequestHeader::new(Opcode::DrainBroker, operation);
+        self.call_broker(broker, request, |fbb| wire::DrainBroker::create(fbb, &args)).await?;
+        let deadline = Instant::now() + SYNC_TIME_PER_BROKER * masters.len() as u32;
         for master in masters.iter().filter(|master| master.broker != broker) {
             let has_dropped = |it: &BrokerReport| it.peers.iter().all(|peer| peer != broker);
             if !self.await_report(master, deadline, has_dropped).await? {

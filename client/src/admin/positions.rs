@@ -1,14 +1,14 @@
-//! Where a group is in queues, also where it consumed nothing yet.
+//! A consumer group's positions in queues, including those where it has consumed nothing yet.
 
 use super::Admin;
 use crate::error::Result;
-use crate::types::{Queue, time_of};
+use crate::types::{Queue, from_unix_ms};
 use ringmq_schema::names;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-/// Where a group is in one queue.
+/// A consumer group's position in one queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QueuePosition {
@@ -16,7 +16,7 @@ pub struct QueuePosition {
     pub queue: Queue,
     /// Next offset that the group consumes. If it committed nothing, this is where it starts.
     pub next_offset: u64,
-    /// First offset that no member was given.
+    /// First offset that was not delivered to any member.
     pub delivered_offset: u64,
     /// First offset that is still stored.
     pub min_offset: u64,
@@ -40,22 +40,22 @@ impl Admin {
         let retry_topic = names::retry_topic(group);
         let mut all = Vec::new();
         for on in self.group_on_brokers("query positions", group).await? {
-            all.extend(self.offsets_on(&on, &retry_topic, topic).await?);
+            all.extend(self.group_offsets_on(&on, &retry_topic, topic).await?);
         }
         if topic.is_none() {
-            let consumed = all.iter().filter(|found| found.counts);
+            let consumed = all.iter().filter(|found| found.is_consumed);
             let consumed: BTreeSet<Arc<str>> =
                 consumed.map(|found| Arc::clone(&found.queue.topic)).collect();
             all.retain(|found| consumed.contains(&found.queue.topic));
         }
-        let position = |found: super::lag::Found| QueuePosition {
+        let position = |found: super::lag::GroupQueueOffsets| QueuePosition {
             next_offset: found.next_offset(),
             delivered_offset: found.delivered_offset(),
-            min_offset: found.told.min_offset(),
-            max_offset: found.told.max_offset(),
-            committed_at: (found.told.committed_ms() > 0)
-                .then(|| time_of(found.told.committed_ms())),
-            has_consumed: found.told.committed() >= 0,
+            min_offset: found.reported.min_offset(),
+            max_offset: found.reported.max_offset(),
+            committed_at: (found.reported.committed_ms() > 0)
+                .then(|| from_unix_ms(found.reported.committed_ms())),
+            has_consumed: found.reported.committed() >= 0,
             consumed_ahead: found.consumed_ahead(),
             queue: found.queue,
         };

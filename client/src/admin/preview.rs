@@ -7,8 +7,8 @@ use crate::types::Queue;
 use futures_util::stream::{self, StreamExt as _};
 use ringmq_schema::names;
 
-/// Queues that are asked about at a time.
-const AT_ONCE: usize = 32;
+/// Number of queues that are queried concurrently.
+const CONCURRENT_QUERIES: usize = 32;
 
 /// What a reset does to a group in one queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub struct QueueReset {
     pub queue: Queue,
     /// Next offset that the group consumes now.
     pub from_offset: u64,
-    /// Next offset that it consumes after the reset.
+    /// Next offset that the group consumes after the reset.
     pub to_offset: u64,
     /// Offset of the next message.
     pub max_offset: u64,
@@ -28,8 +28,8 @@ pub struct QueueReset {
 }
 
 impl QueueReset {
-    /// Messages that the group gets although it has consumed them. If it pops and the new offset is
-    /// among its messages in flight, this is an upper bound.
+    /// Number of consumed messages that are redelivered to the group. If it pops and the new offset
+    /// is among its messages in flight, this is an upper bound.
     pub fn again(&self) -> u64 {
         let later = self.delivered_offset.saturating_sub(self.to_offset);
         self.from_offset.saturating_sub(self.to_offset) + self.consumed_ahead.min(later)
@@ -59,7 +59,8 @@ impl Admin {
             positions.retain(|position| *position.queue.topic != *retry_topic);
         }
         let resets = positions.into_iter().map(async |position| {
-            let (min, max) = (position.min_offset, position.max_offset);
+            let min = position.min_offset;
+            let max = position.max_offset;
             let to_offset = match to {
                 ResetTo::First => min,
                 ResetTo::Last => max,
@@ -76,7 +77,8 @@ impl Admin {
                 queue: position.queue,
             })
         });
-        let found: Vec<Result<QueueReset>> = stream::iter(resets).buffered(AT_ONCE).collect().await;
+        let found: Vec<Result<QueueReset>> =
+            stream::iter(resets).buffered(CONCURRENT_QUERIES).collect().await;
         found.into_iter().collect()
     }
 }

@@ -1,8 +1,8 @@
-//! Sets of brokers with one name: one leads, the others copy its log.
+//! Manual role changes in a replica set: demoting the master, and promoting a slave.
 
 use super::Admin;
 use super::types::BrokerStatus;
-use crate::connection::{Connection, Identity, Request};
+use crate::connection::{BrokerIdentity, Connection, RequestHeader};
 use crate::error::{Error, ErrorKind, Result};
 use ringmq_schema::admin as wire;
 use ringmq_schema::opcode::Opcode;
@@ -12,25 +12,25 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// Longest time for a broker to take its new role.
-const PATIENCE: Duration = Duration::from_secs(30);
-const STEP: Duration = Duration::from_millis(20);
+const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Admin {
     /// Makes the master of a replica set a slave. It first finishes its work, and waits until its
-    /// slaves have everything. Then the replica set has no master until one of its brokers is
+    /// slaves have caught up. Then the replica set has no master until one of its brokers is
     /// promoted.
     pub async fn demote(&self, broker: &str) -> Result<()> {
         let operation = "demote broker";
-        let master = self.member(operation, broker, |found| found.broker_id == 0).await?;
+        let master = self.find_broker(operation, broker, |found| found.broker_id == 0).await?;
         self.change_role(operation, &master, wire::ChangeRoleArgs::default()).await?;
         let is_master = |found: &BrokerStatus| {
             found.broker == broker && found.broker_id == 0 && found.instance == master.instance
         };
-        self.until(operation, broker, |found| !found.iter().any(is_master)).await
+        self.await_role_change(operation, broker, |found| !found.iter().any(is_master)).await
     }
 
-    /// Makes a slave the master of its replica set: the one with this number, or else the one that
-    /// has most of the log. Fails if the name servers know another master, or if the slave may be
+    /// Makes a slave the master of its replica set: the one with this number, or else the one with
+    /// the longest log. Fails if the name servers know another master, or if the slave may be
     /// missing messages that another broker has. In the second case `force` promotes it anyway, and
     /// these are lost.
     pub async fn promote(&self, broker: &str, number: Option<u32>, force: bool) -> Result<()> {
@@ -39,16 +39,16 @@ impl Admin {
         let is_master = |found: &BrokerStatus| found.broker == broker && found.broker_id == 0;
         for slave in self.brokers().await? {
             if slave.broker == broker && slave.broker_id > 0 {
-                slaves.push((self.end_of(operation, &slave).await, slave));
+                slaves.push((self.slave_log_end(operation, &slave).await, slave));
             }
         }
         let longest = slaves.iter().map(|(end, _)| *end).max();
         // The name servers number slaves from 1 on, as 0 is the master.
-        let is_it = |(end, slave): &(_, BrokerStatus)| match number {
+        let is_match = |(end, slave): &(_, BrokerStatus)| match number {
             Some(number) => slave.broker_id == number + 1,
             None => Some(*end) == longest,
         };
-        let Some((end, slave)) = slaves.into_iter().find(is_it) else {
+        let Some((end, slave)) = slaves.into_iter().find(is_match) else {
             let text = "the name servers know no such slave";
             return Err(Error::new(ErrorKind::NotFound, operation, text).on(broker));
         };
@@ -56,7 +56,9 @@ impl Admin {
             let text = "another slave has more of the log: promote it, or messages are lost";
             return Err(Error::new(ErrorKind::Invalid, operation, text).on(broker));
         }
-        let (begun, leads, mut is_forced) = (Instant::now(), true, false);
+        let started = Instant::now();
+        let leads = true;
+        let mut is_forced = false;
         let args = |force| wire::ChangeRoleArgs { leads, force, ..Default::default() };
         while let Err(error) = self.change_role(operation, &slave, args(is_forced)).await {
             if force && !is_forced && error.kind() == ErrorKind::Invalid {
@@ -64,19 +66,19 @@ impl Admin {
                 continue;
             }
             let is_denied = error.kind() == ErrorKind::Denied;
-            // The slave hears a little later than this client that its master is gone.
+            // The slave learns a little later than this client that its master is gone.
             if !is_denied
-                || begun.elapsed() > PATIENCE
+                || started.elapsed() > ROLE_CHANGE_TIMEOUT
                 || self.brokers().await?.iter().any(is_master)
             {
                 return Err(error);
             }
-            sleep(STEP).await;
+            sleep(POLL_INTERVAL).await;
         }
-        let is_leading = |found: &BrokerStatus| {
+        let is_new_master = |found: &BrokerStatus| {
             found.broker == broker && found.broker_id == 0 && found.address == slave.address
         };
-        self.until(operation, broker, |found| found.iter().any(is_leading)).await
+        self.await_role_change(operation, broker, |found| found.iter().any(is_new_master)).await
     }
 
     /// Lets the master of a replica set continue without its slaves, although the controller has no
@@ -85,13 +87,13 @@ impl Admin {
     /// one.
     pub async fn go_on_alone(&self, broker: &str) -> Result<()> {
         let operation = "go on alone";
-        let master = self.member(operation, broker, |found| found.broker_id == 0).await?;
+        let master = self.find_broker(operation, broker, |found| found.broker_id == 0).await?;
         let args = wire::ChangeRoleArgs { leads: true, alone: true, ..Default::default() };
         self.change_role(operation, &master, args).await?;
         let has_begun = |found: &BrokerStatus| {
             found.broker == broker && found.broker_id == 0 && found.instance != master.instance
         };
-        self.until(operation, broker, |found| found.iter().any(has_begun)).await
+        self.await_role_change(operation, broker, |found| found.iter().any(has_begun)).await
     }
 
     /// Reads a range of the log of the broker at this `host:port`, as it is on its disk: whole blocks
@@ -104,82 +106,86 @@ impl Admin {
         bytes: u32,
     ) -> Result<Vec<u8>> {
         let operation = "read log";
-        let opening = self.asker().pool.opening(shard);
+        let opening = self.rpc().pool.connect_options(shard);
         let connection = Connection::open(address.into(), opening).await?;
-        let request = Request::new(Opcode::ReplicateRead, operation).shard(shard);
-        let answer = connection.call(request, self.limit(), |fbb| {
+        let request = RequestHeader::new(Opcode::ReplicateRead, operation).shard(shard);
+        let response = connection.call(request, self.request_timeout(), |fbb| {
             ReplicateRead::create(fbb, &ReplicateReadArgs { position, bytes })
         });
-        let run = answer.await.map_err(|error| error.on(address))?.run().to_vec();
+        let run = response.await.map_err(|error| error.on(address))?.records().to_vec();
         connection.close(Error::closed(operation));
         Ok(run)
     }
 
-    async fn member(
+    async fn find_broker(
         &self,
         operation: &'static str,
         broker: &str,
-        is_it: impl Fn(&BrokerStatus) -> bool,
+        is_match: impl Fn(&BrokerStatus) -> bool,
     ) -> Result<BrokerStatus> {
-        let found = self.brokers().await?.into_iter().find(|b| b.broker == broker && is_it(b));
+        let found = self.brokers().await?.into_iter().find(|b| b.broker == broker && is_match(b));
         found.ok_or_else(|| {
             let text = "the name servers know no master with this name";
             Error::new(ErrorKind::NotFound, operation, text).on(broker)
         })
     }
 
-    /// Waits until the name servers say so.
-    async fn until(
+    /// Polls the name servers until their list of brokers meets the condition.
+    async fn await_role_change(
         &self,
         operation: &'static str,
         broker: &str,
-        holds: impl Fn(&[BrokerStatus]) -> bool,
+        condition: impl Fn(&[BrokerStatus]) -> bool,
     ) -> Result<()> {
-        let begun = Instant::now();
-        while !holds(&self.brokers().await?) {
-            if begun.elapsed() > PATIENCE {
-                let text = format!("the broker has not taken its new role within {PATIENCE:?}");
+        let started = Instant::now();
+        while !condition(&self.brokers().await?) {
+            if started.elapsed() > ROLE_CHANGE_TIMEOUT {
+                let text =
+                    format!("the broker has not taken its new role within {ROLE_CHANGE_TIMEOUT:?}");
                 return Err(Error::new(ErrorKind::Unknown, operation, text).on(broker));
             }
-            sleep(STEP).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// Connects to one broker of a set, whatever its role.
-    pub(super) async fn connect(&self, to: &BrokerStatus) -> Result<Arc<Connection>> {
-        let mut opening = self.asker().pool.opening(ringmq_schema::frame::ANY_SHARD);
-        let (cluster, broker) = (to.cluster.as_str().into(), to.broker.as_str().into());
-        opening.expected = Some(Identity { cluster, broker, broker_id: to.broker_id });
+    /// Connects to one broker of a replica set, whatever its role.
+    pub(super) async fn connect_to_replica(&self, to: &BrokerStatus) -> Result<Arc<Connection>> {
+        let mut opening = self.rpc().pool.connect_options(ringmq_schema::frame::ANY_SHARD);
+        let cluster = to.cluster.as_str().into();
+        let broker = to.broker.as_str().into();
+        opening.expected_broker = Some(BrokerIdentity { cluster, broker, broker_id: to.broker_id });
         Connection::open(to.address.as_str().into(), opening).await
     }
 
     async fn change_role(
         &self,
         operation: &'static str,
-        of: &BrokerStatus,
+        replica: &BrokerStatus,
         args: wire::ChangeRoleArgs,
     ) -> Result<()> {
-        let connection = self.connect(of).await?;
-        let request = Request::new(Opcode::ChangeRole, operation);
-        let answer =
-            connection.call(request, self.limit(), |fbb| wire::ChangeRole::create(fbb, &args));
-        answer.await.map_err(|error| error.on(&*of.broker))?;
+        let connection = self.connect_to_replica(replica).await?;
+        let request = RequestHeader::new(Opcode::ChangeRole, operation);
+        let response = connection
+            .call(request, self.request_timeout(), |fbb| wire::ChangeRole::create(fbb, &args));
+        response.await.map_err(|error| error.on(&*replica.broker))?;
         connection.close(Error::closed(operation));
         Ok(())
     }
 
-    /// The last epoch of a slave's logs, and their ends together; zeros if it does not answer.
-    async fn end_of(&self, operation: &'static str, slave: &BrokerStatus) -> (u32, u64) {
-        let Ok(connection) = self.connect(slave).await else { return (0, 0) };
-        let (mut epoch, mut end) = (0, 0);
+    /// A slave's highest epoch, and the sum of its shards' flushed positions; zeros if it does not
+    /// respond.
+    async fn slave_log_end(&self, operation: &'static str, slave: &BrokerStatus) -> (u32, u64) {
+        let Ok(connection) = self.connect_to_replica(slave).await else { return (0, 0) };
+        let mut epoch = 0;
+        let mut end = 0;
         for shard in 0..slave.shards {
-            let request = Request::new(Opcode::QueryShard, operation).shard(shard);
-            let answer = connection.call(request, self.limit(), |fbb| {
+            let request = RequestHeader::new(Opcode::QueryShard, operation).shard(shard);
+            let response = connection.call(request, self.request_timeout(), |fbb| {
                 wire::QueryShard::create(fbb, &wire::QueryShardArgs {})
             });
-            let Ok(answer) = answer.await else { return (0, 0) };
-            let Ok(table) = answer.read::<wire::QueryShardAnswer<'_>>(operation) else {
+            let Ok(response) = response.await else { return (0, 0) };
+            let Ok(table) = response.read::<wire::QueryShardAnswer<'_>>(operation) else {
                 return (0, 0);
             };
             epoch = table.epoch().max(epoch);

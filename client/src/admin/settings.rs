@@ -1,30 +1,30 @@
-//! What a single broker is: its version, clock, settings and figures. Changes of its settings.
+//! Queries a single broker's version, clock, settings and metrics, and changes its settings.
 
 use super::Admin;
 use super::types::BrokerStatus;
-use crate::connection::Request;
+use crate::connection::RequestHeader;
 use crate::error::{Error, Result};
 use ringmq_schema::admin as wire;
 use ringmq_schema::opcode::Opcode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::{Instant, sleep};
 
-/// How often a broker is asked whether a change has reached it.
-pub(super) const POLL: Duration = Duration::from_millis(100);
-/// A master reads one peer each second, and learns of a new master within five. So it has read all within
-/// this time for each broker of the cluster.
-pub(super) const EXCHANGE_PER_BROKER: Duration = Duration::from_secs(5);
+/// How often a broker is polled to see whether a change has reached it.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Time allowed per broker for a master to sync all its peers' definitions: it reads one peer each
+/// second, and learns of a new master within five.
+pub(super) const SYNC_TIME_PER_BROKER: Duration = Duration::from_secs(5);
 
-/// What a broker says of itself.
+/// A broker's own report of its version, clock, settings and metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BrokerReport {
     /// Version of the broker.
     pub version: String,
-    /// What its executors run on: `io_uring` or `portable`.
+    /// The broker's I/O runtime: `io_uring` or `portable`.
     pub runtime: String,
-    /// How many milliseconds its clock is ahead of the clock here; negative: behind. The time of
-    /// the request makes it inexact.
+    /// How many milliseconds the broker's clock is ahead of the client's; negative: behind. The
+    /// request's latency makes it inexact.
     pub clock_ahead_ms: i64,
     /// Milliseconds that the request took. `clock_ahead_ms` is wrong by at most half of it.
     pub took_ms: u64,
@@ -32,14 +32,14 @@ pub struct BrokerReport {
     pub settings: Vec<BrokerSetting>,
     /// All metrics, in the Prometheus text format.
     pub metrics: String,
-    /// False until [`Admin::finalize_upgrade`] if an earlier release made its data directory. `None`: it
-    /// runs a release before 0.4.0.
+    /// False until [`Admin::finalize_upgrade`] if an earlier release created the broker's data
+    /// directory. `None`: it runs a release before 0.4.0.
     pub is_finalized: Option<bool>,
-    /// The brokers that it would wait for after a restart.
+    /// The peers that the broker would wait for after a restart.
     pub(super) peers: Vec<String>,
-    /// What it can still store. Older brokers do not say.
-    pub(super) room_bytes: Option<u64>,
-    /// Its name servers, with the features of those that it has reached.
+    /// Usable free space. Older brokers do not report it.
+    pub(super) free_bytes: Option<u64>,
+    /// The broker's name servers, with the features of those that it has reached.
     pub(super) name_servers: Vec<(String, Option<u64>)>,
 }
 
@@ -47,15 +47,15 @@ pub struct BrokerReport {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BrokerSetting {
-    /// Its name in a settings file.
+    /// The setting's name in a settings file.
     pub key: String,
-    /// The value in force, as a settings file has it.
+    /// The effective value, in the syntax of a settings file.
     pub value: String,
-    /// Where the value comes from, for people.
+    /// Where the value comes from, for display.
     pub source: String,
     /// Whether [`Admin::change_settings`] can change it.
     pub is_changeable: bool,
-    /// After a change: the value before.
+    /// After a change: the previous value.
     pub before: Option<String>,
 }
 
@@ -63,29 +63,29 @@ impl Admin {
     /// Asks a broker for its version, clock, settings and metrics. Slaves respond too.
     pub async fn broker_report(&self, broker: &BrokerStatus) -> Result<BrokerReport> {
         let operation = "query broker";
-        let request = Request::new(Opcode::QueryBroker, operation);
-        let connection = self.connect(broker).await?;
-        let begun_ms = now_ms();
-        let answer = connection.call(request, self.limit(), |fbb| {
+        let request = RequestHeader::new(Opcode::QueryBroker, operation);
+        let connection = self.connect_to_replica(broker).await?;
+        let started_ms = now_ms();
+        let response = connection.call(request, self.request_timeout(), |fbb| {
             let args = wire::QueryBrokerArgs { settings: true, metrics: true };
             wire::QueryBroker::create(fbb, &args)
         });
-        let answer = answer.await.map_err(|error| error.on(&*broker.broker));
+        let response = response.await.map_err(|error| error.on(&*broker.broker));
         let ended_ms = now_ms();
         connection.close(Error::closed(operation));
-        let answer = answer?;
-        let table = answer.read::<wire::QueryBrokerAnswer<'_>>(operation)?;
+        let response = response?;
+        let table = response.read::<wire::QueryBrokerAnswer<'_>>(operation)?;
         let name_servers = table.name_servers().into_iter().flatten();
         Ok(BrokerReport {
             version: table.version().to_owned(),
             runtime: table.runtime().unwrap_or_default().to_owned(),
-            clock_ahead_ms: table.server_ms().saturating_sub(begun_ms.midpoint(ended_ms)),
-            took_ms: u64::try_from(ended_ms - begun_ms).unwrap_or(0),
-            settings: table.settings().into_iter().flatten().map(|s| read(&s)).collect(),
+            clock_ahead_ms: table.server_ms().saturating_sub(started_ms.midpoint(ended_ms)),
+            took_ms: u64::try_from(ended_ms - started_ms).unwrap_or(0),
+            settings: table.settings().into_iter().flatten().map(|s| read_setting(&s)).collect(),
             metrics: table.metrics().unwrap_or_default().to_owned(),
             is_finalized: table.finalized(),
             peers: table.peers().into_iter().flatten().map(str::to_owned).collect(),
-            room_bytes: table.room_bytes(),
+            free_bytes: table.room_bytes(),
             name_servers: name_servers.map(|it| (it.name().to_owned(), it.features())).collect(),
         })
     }
@@ -101,15 +101,15 @@ impl Admin {
             if Instant::now() >= deadline {
                 return Ok(false);
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(true)
     }
 
-    /// Changes settings of a running broker: all of them, or none if one is refused. The broker
-    /// keeps them over restarts, and the value `default` takes a change back. With `dry_run`, only
-    /// says what would change. In a replica set, ask the master: its slaves take the change from it.
-    /// Brokers of 0.2.0 each have their own settings.
+    /// Changes settings of a running broker: all of them, or none if one is rejected. The broker
+    /// keeps them over restarts, and the value `default` reverts a change. With `dry_run`, only
+    /// reports what would change. In a replica set, send it to the master: its slaves replicate the
+    /// change. Brokers of 0.2.0 each have their own settings.
     pub async fn change_settings(
         &self,
         broker: &BrokerStatus,
@@ -117,26 +117,27 @@ impl Admin {
         dry_run: bool,
     ) -> Result<Vec<BrokerSetting>> {
         let operation = "change settings";
-        let request = Request::new(Opcode::ChangeConfig, operation);
-        let connection = self.connect(broker).await?;
-        let answer = connection.call(request, self.limit(), |fbb| {
+        let request = RequestHeader::new(Opcode::ChangeConfig, operation);
+        let connection = self.connect_to_replica(broker).await?;
+        let response = connection.call(request, self.request_timeout(), |fbb| {
             let settings = settings.iter().map(|(key, value)| {
-                let (key, value) = (Some(fbb.create_string(key)), Some(fbb.create_string(value)));
+                let key = Some(fbb.create_string(key));
+                let value = Some(fbb.create_string(value));
                 wire::Setting::create(fbb, &wire::SettingArgs { key, value, ..Default::default() })
             });
             let settings: Vec<_> = settings.collect();
             let settings = Some(fbb.create_vector(&settings));
             wire::ChangeConfig::create(fbb, &wire::ChangeConfigArgs { settings, dry_run })
         });
-        let answer = answer.await.map_err(|error| error.on(&*broker.broker));
+        let response = response.await.map_err(|error| error.on(&*broker.broker));
         connection.close(Error::closed(operation));
-        let answer = answer?;
-        let table = answer.read::<wire::ChangeConfigAnswer<'_>>(operation)?;
-        Ok(table.settings().into_iter().flatten().map(|s| read(&s)).collect())
+        let response = response?;
+        let table = response.read::<wire::ChangeConfigAnswer<'_>>(operation)?;
+        Ok(table.settings().into_iter().flatten().map(|s| read_setting(&s)).collect())
     }
 }
 
-fn read(setting: &wire::Setting<'_>) -> BrokerSetting {
+fn read_setting(setting: &wire::Setting<'_>) -> BrokerSetting {
     BrokerSetting {
         key: setting.key().to_owned(),
         value: setting.value().to_owned(),

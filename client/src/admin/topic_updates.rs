@@ -1,18 +1,18 @@
 //! Changes of a topic's settings.
 //!
-//! Invariant: brokers before 0.4.0 ignore which fields a request names, so they only get requests in which the
-//! other fields have their present values.
+//! Invariant: brokers before 0.4.0 ignore which fields a request names, so they only get requests
+//! in which the other fields have their current values.
 
 use super::Admin;
-use super::together::{Change, new_change};
-use super::topics::{check_queues, topic_table};
+use super::fan_out::{FanOutRequest, new_change_id};
+use super::topics::{check_queues, encode_topic};
 use super::types::{TopicDescription, TopicSpec};
 use crate::boxed::BoxFuture;
 use crate::error::{Error, ErrorKind, Result};
 use crate::route::TopicRoute;
 use ringmq_schema::admin as wire;
+use ringmq_schema::field_ids::topic as field;
 use ringmq_schema::frame::FEATURE_METADATA;
-use ringmq_schema::named::topic as field;
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
 
@@ -36,14 +36,14 @@ impl Admin {
     pub async fn update_topic(&self, spec: TopicSpec) -> Result<()> {
         let route = self.route_to_alter(&spec).await?;
         if let Some(missing) = spec.brokers.iter().find(|name| route.master(name).is_none()) {
-            let (kind, why) = match route.away.iter().any(|on| *on.broker == **missing) {
+            let (kind, reason) = match route.away.iter().any(|on| *on.broker == **missing) {
                 true => (ErrorKind::Unreachable, "is offline"),
                 false => (ErrorKind::NotFound, "does not have the topic"),
             };
-            let text = format!("broker {missing} {why}; nothing was changed");
+            let text = format!("broker {missing} {reason}; nothing was changed");
             return Err(Error::new(kind, ALTER, text).on(spec.name));
         }
-        let older = self.without_feature(FEATURE_METADATA).await?;
+        let older = self.brokers_without_feature(FEATURE_METADATA).await?;
         if route.masters().any(|master| older.contains(&*master.broker)) {
             return self.update_on_older_brokers(&spec, &route).await;
         }
@@ -66,20 +66,20 @@ impl Admin {
     }
 
     async fn update_on_older_brokers(&self, spec: &TopicSpec, route: &TopicRoute) -> Result<()> {
-        let mut present = self.describe_topic(&spec.name).await?;
-        present.retain(|on| spec.is_for(&on.broker));
-        let completed: Vec<_> = present.iter().map(|on| spec.completed(on, route)).collect();
+        let mut current = self.describe_topic(&spec.name).await?;
+        current.retain(|on| spec.applies_to(&on.broker));
+        let completed: Vec<_> = current.iter().map(|on| spec.merged_with(on, route)).collect();
         if let [first, others @ ..] = &completed[..]
             && others.iter().all(|other| other == first)
         {
             return self.send_settings(first.clone(), route).await;
         }
         // A change for all brokers would give them all the settings of one.
-        for (on, spec) in present.into_iter().zip(completed) {
+        for (on, spec) in current.into_iter().zip(completed) {
             self.send_settings(TopicSpec { brokers: vec![on.broker], ..spec }, route).await?;
         }
         let mut offline = route.away.iter().filter(|on| route.master(&on.broker).is_none());
-        let Some(missed) = offline.find(|on| spec.is_for(&on.broker)) else { return Ok(()) };
+        let Some(missed) = offline.find(|on| spec.applies_to(&on.broker)) else { return Ok(()) };
         let text = format!(
             "done on the online brokers; {} is offline and needs the same command again, because the \
              topic's settings differ between brokers and some are older than 0.4.0",
@@ -94,10 +94,11 @@ impl Admin {
         route: &'a TopicRoute,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let masters: Vec<_> = route.masters().filter(|on| spec.is_for(&on.broker)).collect();
+            let masters: Vec<_> =
+                route.masters().filter(|on| spec.applies_to(&on.broker)).collect();
             if spec.closes_from > 0 {
-                let present = masters.iter().map(|master| master.read_queues).max();
-                spec.read_queues = present.unwrap_or(0).max(spec.write_queues);
+                let current = masters.iter().map(|master| master.read_queues).max();
+                spec.read_queues = current.unwrap_or(0).max(spec.write_queues);
             }
             // The count was read from a broker outside the layout, or after a move. Brokers keep their own.
             let is_hosted = |on| route.queues_on(on).count() == spec.write_queues as usize;
@@ -110,11 +111,12 @@ impl Admin {
             check_queues(ALTER, &spec)?;
             self.check_flow_control(ALTER, name, spec.has_flow_control()).await?;
             let brokers: Vec<_> = masters.iter().map(|master| &*master.broker).collect();
-            let spreads = spec.brokers.is_empty();
-            let change = Change { opcode: Opcode::AlterTopic, operation: ALTER, name, spreads };
-            let stamp = new_change();
-            self.ask_all(change, &brokers, |fbb| {
-                let topic = Some(topic_table(fbb, &spec, stamp, false));
+            let propagates = spec.brokers.is_empty();
+            let change =
+                FanOutRequest { opcode: Opcode::AlterTopic, operation: ALTER, name, propagates };
+            let stamp = new_change_id();
+            self.fan_out(change, &brokers, |fbb| {
+                let topic = Some(encode_topic(fbb, &spec, stamp, false));
                 wire::AlterTopic::create(fbb, &wire::AlterTopicArgs { topic })
             })
             .await?;
@@ -124,12 +126,12 @@ impl Admin {
 }
 
 impl TopicSpec {
-    fn is_for(&self, broker: &str) -> bool {
+    fn applies_to(&self, broker: &str) -> bool {
         self.brokers.is_empty() || self.brokers.iter().any(|named| named == broker)
     }
 
     /// These settings, with a broker's values for those that are not named.
-    fn completed(&self, on: &TopicDescription, route: &TopicRoute) -> TopicSpec {
+    fn merged_with(&self, on: &TopicDescription, route: &TopicRoute) -> TopicSpec {
         let named = self.named;
         let resizes = named.has(field::RESIZE);
         // Brokers keep their queues of a fixed topic, so one request serves all, whatever each has.
@@ -162,7 +164,7 @@ impl TopicSpec {
     fn is_visible_in(&self, route: &TopicRoute) -> bool {
         let shows = |field, is_equal| is_equal || !self.named.has(field);
         let permission = self.permission.code();
-        route.masters().filter(|master| self.is_for(&master.broker)).all(|master| {
+        route.masters().filter(|master| self.applies_to(&master.broker)).all(|master| {
             let has_write_queues = master.write_queues == self.write_queues;
             let has_queues = match self.named.has(field::RESIZE) {
                 true => has_write_queues,

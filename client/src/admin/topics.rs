@@ -1,50 +1,50 @@
-//! Topics.
+//! Creates, deletes, lists and describes topics.
 
-use super::fixed::{hosts_of, keep_to_layout};
-use super::together::{Change, new_change};
+use super::fan_out::{FanOutRequest, new_change_id};
+use super::fixed::{hosts_of, restrict_to_layout};
 use super::types::{MessageType, Permission, QueueStats, TopicDescription, TopicSpec};
 use super::{Admin, BrokerStatus};
 use crate::boxed::BoxFuture;
-use crate::connection::{Request, Tables};
+use crate::connection::{RequestHeader, TableBuilder};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Flush;
 use crate::route::{TopicRoute, unknown_topic};
-use crate::types::time_of;
+use crate::types::from_unix_ms;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use ringmq_schema::admin as wire;
+use ringmq_schema::compacted::write_permission;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::WIPOffset;
-use ringmq_schema::latest::write_permission;
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::{fnv1a, mix};
-use ringmq_schema::places::Places;
+use ringmq_schema::places::QueuePlaces;
 use ringmq_schema::route::{QueryTopics, QueryTopicsAnswer, QueryTopicsArgs};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Longest wait until the name servers show a change.
-const VISIBLE_LIMIT: Duration = Duration::from_secs(10);
-/// How often the name servers are asked for it.
-const VISIBLE_STEP: Duration = Duration::from_millis(20);
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often the name servers are polled until they show a change.
+const VISIBILITY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 const DELETE: &str = "delete topic";
 
-/// The queues of a topic that a send creates.
+/// Number and placement of the queues of a topic that is created automatically by a send.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum NewQueues {
+pub(crate) enum AutoCreateQueues {
     OnEachBroker(u32),
-    /// The topic is fixed.
+    /// All queues are on one broker, and the topic is fixed.
     OnOneBroker(u32),
 }
 
 impl Admin {
     /// Creates a topic on the brokers that it names, by default on all, and waits until the name
-    /// servers show it. Succeeds if the topic already exists, unless a setting that `spec` names has
-    /// another value. A topic for all brokers also comes to brokers that are offline, when they
-    /// return, and to new ones.
+    /// servers show it. Succeeds if the topic already exists, unless a setting that `spec` names
+    /// has another value. A topic for all brokers also propagates to brokers that are offline, when
+    /// they return, and to new ones.
     ///
     /// A new FIFO or compacted topic is [fixed](Admin::fix_topic) if all servers support that. It
     /// has queues only on the brokers that are online and not drained.
@@ -52,8 +52,8 @@ impl Admin {
         self.create_everywhere(spec, None).await
     }
 
-    /// With an `owner`, the topic is fixed and only that broker has queues. The others learn of it, so that it
-    /// is not taken for missing while the owner is offline.
+    /// Creates a topic. With an `owner`, the topic is fixed and only that broker has queues. The
+    /// others learn of it, so that it is not taken for missing while the owner is offline.
     fn create_everywhere<'a>(
         &'a self,
         spec: TopicSpec,
@@ -61,33 +61,33 @@ impl Admin {
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let operation = "create topic";
-            let spec = self.follow_moves(spec).await;
+            let spec = self.resolve_moved_brokers(spec).await;
             let name = spec.name.as_str();
             names::check_new_topic(name)
                 .map_err(|error| Error::invalid(operation, error).on(name))?;
             check_queues(operation, &spec)?;
             self.check_flow_control(operation, name, spec.has_flow_control()).await?;
-            let brokers = self.brokers_of(operation, &spec).await?;
-            let mut places: Vec<_> = brokers.iter().map(|b| &*b.broker).collect();
-            places.retain(|place| owner.is_none_or(|owner| owner == *place));
-            let before = self.routes().ask_route_once(self.acts_for().as_ref(), name).await;
+            let brokers = self.target_masters(operation, &spec).await?;
+            let mut targets: Vec<_> = brokers.iter().map(|b| &*b.broker).collect();
+            targets.retain(|target| owner.is_none_or(|owner| owner == *target));
+            let before = self.routes().query_route_once(self.acts_for().as_ref(), name).await;
             // Creating needs no permission to see the route.
             let (is_new, route) = match before {
                 Ok(None) => (true, None),
                 Ok(Some(route)) => {
-                    keep_to_layout(&route, &spec, &mut places)?;
+                    restrict_to_layout(&route, &spec, &mut targets)?;
                     (false, Some(route))
                 }
                 Err(error) if error.kind() == ErrorKind::Denied => (false, None),
                 Err(error) => return Err(error.during(operation)),
             };
             if spec.latest_per_key {
-                self.check_compaction(operation, name, &places).await?;
+                self.check_compaction(operation, name, &targets).await?;
             }
-            let made = self.send_creation(&spec, &places, route.as_deref()).await?;
+            let created = self.send_creation(&spec, &targets, route.as_deref()).await?;
             let is_ordered =
                 spec.message_type == MessageType::Fifo || spec.latest_per_key || owner.is_some();
-            let is_fixed = is_new && is_ordered && self.fix_new(&spec, &made).await?;
+            let is_fixed = is_new && is_ordered && self.pin_new_layout(&spec, &created).await?;
             if is_new && owner.is_some() && !is_fixed {
                 tracing::warn!(
                     topic = name,
@@ -96,50 +96,51 @@ impl Admin {
                 );
             }
             self.wait_visible(operation, &spec.name, |route| {
-                made.iter().all(|broker| route.master(broker).is_some())
+                created.iter().all(|broker| route.master(broker).is_some())
                     && (route.layout.is_some() || !is_fixed)
             })
             .await
         })
     }
 
-    /// Returns the brokers that have the topic afterwards. Those that have it already judge the request first.
-    /// On the others it must not count as a second creation, whose safer defaults would apply everywhere.
+    /// Sends `CreateTopic`, and returns the brokers that have the topic afterwards. Those that have
+    /// it already validate the request first. On the others it must not count as a second creation,
+    /// whose safer defaults would apply everywhere.
     async fn send_creation<'a>(
         &self,
         spec: &TopicSpec,
         brokers: &[&'a str],
         route: Option<&TopicRoute>,
     ) -> Result<Vec<&'a str>> {
-        let spreads = spec.brokers.is_empty();
-        let change = Change {
+        let propagates = spec.brokers.is_empty();
+        let change = FanOutRequest {
             opcode: Opcode::CreateTopic,
             operation: "create topic",
             name: spec.name.as_str(),
-            spreads,
+            propagates,
         };
-        let stamp = new_change();
+        let stamp = new_change_id();
         let (having, lacking): (Vec<&str>, Vec<&str>) = brokers
             .iter()
             .copied()
-            .partition(|broker| spreads && route.is_some_and(|it| it.master(broker).is_some()));
-        let mut made = Vec::new();
+            .partition(|broker| propagates && route.is_some_and(|it| it.master(broker).is_some()));
+        let mut created = Vec::new();
         for brokers in [having, lacking] {
-            let provisional = !made.is_empty();
-            let sent = self.ask_all(change, &brokers, |fbb| {
-                let topic = Some(topic_table(fbb, spec, stamp, provisional));
+            let provisional = !created.is_empty();
+            let sent = self.fan_out(change, &brokers, |fbb| {
+                let topic = Some(encode_topic(fbb, spec, stamp, provisional));
                 wire::CreateTopic::create(fbb, &wire::CreateTopicArgs { topic })
             });
             match sent.await {
-                // They are all drained.
+                // The remaining brokers are all drained.
                 Err(error) if provisional && error.status() == Some(Status::NotWritable) => {}
-                done => made.extend(done?),
+                done => created.extend(done?),
             }
         }
-        Ok(made)
+        Ok(created)
     }
 
-    /// Fails if a change needs rate limits or priorities, and a broker does not know them.
+    /// Fails if a change needs rate limits or priorities, and a broker does not support them.
     pub(super) async fn check_flow_control(
         &self,
         operation: &'static str,
@@ -153,21 +154,23 @@ impl Admin {
         checked.await.map_err(|error| error.on(name))
     }
 
-    /// Fails if one of these brokers would refuse a compacted topic that the others create.
+    /// Fails if one of these brokers would reject a compacted topic that the others create.
     async fn check_compaction(
         &self,
         operation: &'static str,
         topic: &str,
         brokers: &[&str],
     ) -> Result<()> {
-        let asker = self.asker();
+        let rpc = self.rpc();
         let names: Vec<Arc<str>> = brokers.iter().map(|broker| Arc::from(*broker)).collect();
-        let mut asking = Vec::new();
+        let mut connecting = Vec::new();
         for name in &names {
-            asking.push(asker.control(name));
+            connecting.push(rpc.control_connection(name));
         }
         let mut old = Vec::new();
-        for (name, connection) in brokers.iter().zip(futures_util::future::join_all(asking).await) {
+        for (name, connection) in
+            brokers.iter().zip(futures_util::future::join_all(connecting).await)
+        {
             // The request itself reports a broker that is unreachable.
             if connection.is_ok_and(|connection| !connection.has_compacted_topics()) {
                 old.push(*name);
@@ -183,43 +186,51 @@ impl Admin {
         Err(Error::new(ErrorKind::Unsupported, operation, text).on(topic))
     }
 
-    /// Whether every broker wants producers to create topics by sending to them
+    /// Whether every broker allows producers to create topics by sending to them
     /// (`auto_create_topics`).
     pub async fn brokers_want_topics(&self) -> Result<bool> {
-        let asker = self.asker();
-        let ask = async |broker: BrokerStatus| asker.control(&broker.broker.into()).await;
+        let rpc = self.rpc();
+        let connect =
+            async |broker: BrokerStatus| rpc.control_connection(&broker.broker.into()).await;
         let brokers = self.masters("send").await?;
-        let mut asking: FuturesUnordered<_> = brokers.into_iter().map(ask).collect();
-        let mut silent = None;
-        while let Some(connection) = asking.next().await {
+        let mut connecting: FuturesUnordered<_> = brokers.into_iter().map(connect).collect();
+        let mut last_error = None;
+        while let Some(connection) = connecting.next().await {
             match connection {
-                Ok(connection) if connection.wants_topics() => {}
-                // Whatever the others want.
+                Ok(connection) if connection.auto_creates_topics() => {}
+                // One broker that disallows it decides.
                 Ok(_) => return Ok(false),
-                Err(error) => silent = Some(error),
+                Err(error) => last_error = Some(error),
             }
         }
-        silent.map_or(Ok(true), Err)
+        last_error.map_or(Ok(true), Err)
     }
 
-    /// Creates a topic to which a message is sent, unless a broker is away: it may have the topic.
-    pub(crate) async fn create_by_sending(&self, topic: &str, queues: NewQueues) -> Result<()> {
-        let mut away = self.brokers_away().await?;
-        away.retain(|broker| broker.broker_id == 0);
-        if !away.is_empty() {
-            let away: Vec<&str> = away.iter().map(|broker| &*broker.broker).collect();
+    /// Creates a topic to which a message is sent, unless a broker is offline: it may have the
+    /// topic.
+    pub(crate) async fn auto_create_topic(
+        &self,
+        topic: &str,
+        queues: AutoCreateQueues,
+    ) -> Result<()> {
+        let mut offline = self.brokers_away().await?;
+        offline.retain(|broker| broker.broker_id == 0);
+        if !offline.is_empty() {
+            let offline: Vec<&str> = offline.iter().map(|broker| &*broker.broker).collect();
             let text = format!(
                 "no connected broker has the topic, and it cannot be created while brokers that \
                  may have it are offline: {}. `ringmq cluster forget` removes a broker that will \
                  not return",
-                away.join(", ")
+                offline.join(", ")
             );
             return Err(Error::new(ErrorKind::Unreachable, "send", text).on(topic));
         }
         let spec = TopicSpec::new(topic).message_type(MessageType::Unspecified);
         let created = match queues {
-            NewQueues::OnEachBroker(count) => self.create_topic(spec.queues(count)).await,
-            NewQueues::OnOneBroker(count) => self.create_on_one(spec.queues(count)).await,
+            AutoCreateQueues::OnEachBroker(count) => self.create_topic(spec.queues(count)).await,
+            AutoCreateQueues::OnOneBroker(count) => {
+                self.create_on_one_broker(spec.queues(count)).await
+            }
         };
         match created {
             // Another client created it at the same moment, with its own settings.
@@ -228,11 +239,11 @@ impl Admin {
         }
     }
 
-    /// Creates a fixed topic on a broker that is not drained. Its name decides which: topics spread, and all
-    /// clients choose the same.
-    async fn create_on_one(&self, spec: TopicSpec) -> Result<()> {
+    /// Creates a fixed topic on a broker that is not drained. A hash of the topic's name selects
+    /// the broker: topics spread, and all clients choose the same.
+    async fn create_on_one_broker(&self, spec: TopicSpec) -> Result<()> {
         let mut brokers: Vec<String> =
-            self.masters("send").await?.into_iter().map(|of| of.broker).collect();
+            self.masters("send").await?.into_iter().map(|master| master.broker).collect();
         brokers.sort_by_key(|broker| mix(fnv1a(format!("{}/{broker}", spec.name).as_bytes())));
         loop {
             let owner = brokers.pop();
@@ -260,10 +271,12 @@ impl Admin {
     async fn send_deletion(&self, topic: &str, no_trash: bool) -> Result<()> {
         let operation = DELETE;
         let route = self.route(topic).await.map_err(|error| error.during(operation))?;
-        let places: Vec<_> = route.masters().map(|m| &*m.broker).collect();
-        let (opcode, name, spreads) = (Opcode::DeleteTopic, topic, true);
-        let change = new_change();
-        self.ask_all(Change { opcode, operation, name, spreads }, &places, |fbb| {
+        let targets: Vec<_> = route.masters().map(|m| &*m.broker).collect();
+        let opcode = Opcode::DeleteTopic;
+        let name = topic;
+        let propagates = true;
+        let change = new_change_id();
+        self.fan_out(FanOutRequest { opcode, operation, name, propagates }, &targets, |fbb| {
             let name = Some(fbb.create_string(topic));
             wire::DeleteTopic::create(fbb, &wire::DeleteTopicArgs { name, no_trash, change })
         })
@@ -273,23 +286,28 @@ impl Admin {
 
     /// Returns the names of all topics that start with `prefix`, sorted. Name servers learn topics
     /// from masters, so this waits until they know one, and otherwise fails with
-    /// [`ErrorKind::Unreachable`]. [`Admin::brokers_away`] shows whether they miss others.
+    /// [`ErrorKind::Unreachable`]. [`Admin::brokers_away`] shows whether other masters are missing.
     pub async fn topics(&self, prefix: &str) -> Result<Vec<String>> {
         let operation = "list topics";
-        let (connected, away) = self.query_cluster().await.map_err(|e| e.during(operation))?;
-        if !connected.iter().chain(&away).any(|broker| broker.broker_id == 0 && broker.shards > 0) {
+        let (connected, offline) = self.query_cluster().await.map_err(|e| e.during(operation))?;
+        if !connected
+            .iter()
+            .chain(&offline)
+            .any(|broker| broker.broker_id == 0 && broker.shards > 0)
+        {
             self.masters(operation).await?;
         }
-        let request = Request::new(Opcode::QueryTopics, operation);
-        let (routes, acts_for) = (self.routes(), self.acts_for());
+        let request = RequestHeader::new(Opcode::QueryTopics, operation);
+        let routes = self.routes();
+        let acts_for = self.acts_for();
         // One name server may have just started.
-        let answers = routes.ask_each(acts_for.as_ref(), request, |fbb| {
+        let responses = routes.call_each(acts_for.as_ref(), request, |fbb| {
             let prefix = Some(fbb.create_string(prefix));
             QueryTopics::create(fbb, &QueryTopicsArgs { prefix })
         });
         let mut topics = BTreeSet::new();
-        for answer in answers.await? {
-            let table = answer.read::<QueryTopicsAnswer<'_>>(operation)?;
+        for response in responses.await? {
+            let table = response.read::<QueryTopicsAnswer<'_>>(operation)?;
             topics.extend(table.topics().into_iter().flatten().map(str::to_owned));
         }
         Ok(Vec::from_iter(topics))
@@ -301,13 +319,14 @@ impl Admin {
         let route = self.route(topic).await.map_err(|error| error.during(operation))?;
         let mut descriptions = Vec::new();
         for master in route.masters() {
-            let request = Request::new(Opcode::DescribeTopic, operation);
-            let answer = self.ask(&master.broker, request, |fbb| {
+            let request = RequestHeader::new(Opcode::DescribeTopic, operation);
+            let response = self.call_broker(&master.broker, request, |fbb| {
                 let name = Some(fbb.create_string(topic));
                 wire::DescribeTopic::create(fbb, &wire::DescribeTopicArgs { name })
             });
-            let answer = answer.await.map_err(|error| at(error, topic, &master.broker))?;
-            let table = answer.read::<wire::TopicAnswer<'_>>(operation)?;
+            let response =
+                response.await.map_err(|error| annotate_error(error, topic, &master.broker))?;
+            let table = response.read::<wire::TopicAnswer<'_>>(operation)?;
             if let Some(topic) = table.topic() {
                 descriptions.push(read_topic(&topic, &master.broker));
             }
@@ -322,23 +341,23 @@ impl Admin {
             let text = "no broker with this name is connected to the name servers";
             return Err(Error::new(ErrorKind::NotFound, operation, text).on(broker));
         }
-        let request = Request::new(Opcode::ListTopics, operation);
-        let answer = self.ask(broker, request, |fbb| {
+        let request = RequestHeader::new(Opcode::ListTopics, operation);
+        let response = self.call_broker(broker, request, |fbb| {
             let prefix = Some(fbb.create_string(""));
             wire::ListTopics::create(fbb, &wire::ListTopicsArgs { prefix })
         });
-        let answer = answer.await.map_err(|error| error.on(broker))?;
-        let table = answer.read::<wire::ListTopicsAnswer<'_>>(operation)?;
+        let response = response.await.map_err(|error| error.on(broker))?;
+        let table = response.read::<wire::ListTopicsAnswer<'_>>(operation)?;
         let topics = table.topics().into_iter().flatten();
         let mut topics: Vec<_> = topics.map(|topic| read_topic(&topic, broker)).collect();
         topics.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(topics)
     }
 
-    /// Returns the places of a topic's queues, as the name servers know them at the moment.
+    /// Returns a topic's route, as the name servers know it at the moment.
     pub async fn route(&self, topic: &str) -> Result<TopicRoute> {
         names::check_topic(topic).map_err(|e| Error::invalid("query route", e).on(topic))?;
-        let found = self.routes().ask_connected(self.acts_for().as_ref(), topic).await?;
+        let found = self.routes().query_online_route(self.acts_for().as_ref(), topic).await?;
         found.ok_or_else(|| unknown_topic(topic))
     }
 
@@ -359,15 +378,16 @@ impl Admin {
         let route = self.route_to_queues(operation, topic).await?;
         let mut all = Vec::new();
         for master in route.masters() {
-            let clock = self.asker().clock(&master.broker).await?;
+            let clock = self.rpc().clock(&master.broker).await?;
             for shard in 0..master.shards {
-                let request = Request::new(Opcode::QueryQueues, operation).shard(shard);
-                let answer = self.ask(&master.broker, request, |fbb| {
+                let request = RequestHeader::new(Opcode::QueryQueues, operation).shard(shard);
+                let response = self.call_broker(&master.broker, request, |fbb| {
                     let args = wire::QueryQueuesArgs { topic: master.topic_id };
                     wire::QueryQueues::create(fbb, &args)
                 });
-                let answer = answer.await.map_err(|error| at(error, topic, &master.broker))?;
-                let table = answer.read::<wire::QueryQueuesAnswer<'_>>(operation)?;
+                let response =
+                    response.await.map_err(|error| annotate_error(error, topic, &master.broker))?;
+                let table = response.read::<wire::QueryQueuesAnswer<'_>>(operation)?;
                 all.extend(table.queues().into_iter().flatten().filter_map(|stat| {
                     Some(QueueStats {
                         queue: route.queue_at(&master.broker, stat.queue())?,
@@ -375,7 +395,7 @@ impl Admin {
                         min_offset: stat.min_offset(),
                         max_offset: stat.max_offset(),
                         last_stored_at: (stat.last_store_ms() > 0)
-                            .then(|| time_of(stat.last_store_ms())),
+                            .then(|| from_unix_ms(stat.last_store_ms())),
                         last_stored_age: (stat.last_store_ms() > 0)
                             .then(|| clock.age(stat.last_store_ms())),
                         bytes: stat.bytes(),
@@ -388,7 +408,7 @@ impl Admin {
     }
 
     /// The masters that the settings name, or all.
-    fn brokers_of<'a>(
+    fn target_masters<'a>(
         &'a self,
         operation: &'static str,
         spec: &'a TopicSpec,
@@ -398,7 +418,7 @@ impl Admin {
             for named in &spec.brokers {
                 if !masters.iter().any(|master| master.broker == *named) {
                     let acts_for = self.acts_for();
-                    let route = self.routes().ask_route_once(acts_for.as_ref(), &spec.name).await;
+                    let route = self.routes().query_route_once(acts_for.as_ref(), &spec.name).await;
                     if route
                         .ok()
                         .flatten()
@@ -430,16 +450,17 @@ impl Admin {
         topic: &str,
         visible: impl Fn(&TopicRoute) -> bool,
     ) -> Result<()> {
-        let deadline = tokio::time::Instant::now() + VISIBLE_LIMIT;
+        let deadline = tokio::time::Instant::now() + VISIBILITY_TIMEOUT;
         let is_deletion = operation == DELETE;
         let gone = TopicRoute::unknown(topic.into());
-        let (routes, acts_for) = (self.routes(), self.acts_for());
+        let routes = self.routes();
+        let acts_for = self.acts_for();
         loop {
             // A deletion does not wait for replica sets that might have the topic: they learn of it.
             let route = match is_deletion {
-                true => routes.ask_route_once(acts_for.as_ref(), topic).await,
+                true => routes.query_route_once(acts_for.as_ref(), topic).await,
                 false => {
-                    routes.ask_route(acts_for.as_ref(), topic).await.map(|it| it.map(Arc::new))
+                    routes.query_route(acts_for.as_ref(), topic).await.map(|it| it.map(Arc::new))
                 }
             };
             match route {
@@ -450,11 +471,11 @@ impl Admin {
             }
             if tokio::time::Instant::now() >= deadline {
                 let text = format!(
-                    "the brokers did it, but no name server showed it within {VISIBLE_LIMIT:?}"
+                    "the brokers did it, but no name server showed it within {VISIBILITY_TIMEOUT:?}"
                 );
                 return Err(Error::new(ErrorKind::Timeout, operation, text).on(topic));
             }
-            tokio::time::sleep(VISIBLE_STEP).await;
+            tokio::time::sleep(VISIBILITY_POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -464,19 +485,20 @@ pub(super) fn check_queues(operation: &'static str, spec: &TopicSpec) -> Result<
     let max = ringmq_schema::limits::QUEUES_PER_TOPIC_MAX;
     let allowed = 1..=max;
     if !allowed.contains(&spec.read_queues) || !allowed.contains(&spec.write_queues) {
-        let (read, write) = (spec.read_queues, spec.write_queues);
+        let read = spec.read_queues;
+        let write = spec.write_queues;
         let text = format!("{read} read and {write} write queues; 1 to {max} of each are allowed");
         return Err(Error::invalid(operation, text).on(spec.name.as_str()));
     }
     Ok(())
 }
 
-pub(super) fn at(error: Error, topic: &str, broker: &str) -> Error {
+pub(super) fn annotate_error(error: Error, topic: &str, broker: &str) -> Error {
     error.on(format!("{topic} on broker {broker}"))
 }
 
-pub(super) fn topic_table(
-    fbb: &mut Tables,
+pub(super) fn encode_topic(
+    fbb: &mut TableBuilder,
     spec: &TopicSpec,
     change: u64,
     provisional: bool,
@@ -507,8 +529,9 @@ pub(super) fn topic_table(
 
 fn read_topic(topic: &wire::Topic<'_>, broker: &str) -> TopicDescription {
     let retention_ms = topic.retention_ms();
-    let places = Places::read(topic.places()).ok().filter(|it| it.own(broker).is_some());
-    let hosted = places.map(|it| it.hosted(&broker.into(), 0).count() as u32);
+    let places =
+        QueuePlaces::read(topic.places()).ok().filter(|it| it.created_count(broker).is_some());
+    let hosted = places.map(|it| it.hosted_queues(&broker.into(), 0).count() as u32);
     TopicDescription {
         name: topic.name().to_owned(),
         broker: broker.to_owned(),

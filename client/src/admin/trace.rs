@@ -1,4 +1,4 @@
-//! Finding the reports about a message.
+//! Looks up the trace of a message.
 
 use super::{Admin, KeyQuery};
 use crate::error::{Error, ErrorKind, Result};
@@ -9,7 +9,7 @@ use crate::types::MessageId;
 use ringmq_schema::names::{RETRY_PREFIX, TRACE_TOPIC};
 use std::collections::HashSet;
 
-/// Most reports about one message that are returned, the newest ones.
+/// Maximum number of trace reports returned for one message, the newest ones.
 const REPORTS_MAX: usize = 1000;
 
 /// What happened to a message, as clients with a [trace](crate::ClientBuilder::trace) reported it.
@@ -41,14 +41,14 @@ impl Admin {
         let query = KeyQuery::new(id.to_string()).most(REPORTS_MAX);
         let (records, unreadable) = match self.find_messages(TRACE_TOPIC, query).await {
             Ok(found) => (found.records, found.unreadable),
-            // No client has a trace.
+            // The trace topic does not exist: no client has tracing on.
             Err(error) if error.kind() == ErrorKind::NotFound => (Vec::new(), 0),
             Err(error) => return Err(error.during(operation)),
         };
         // A report that was sent again may be stored twice.
         let mut seen = HashSet::new();
         let once = records.iter().filter(|record| seen.insert(record.message_id()));
-        let mut reports: Vec<TraceReport> = once.filter_map(TraceReport::read).collect();
+        let mut reports: Vec<TraceReport> = once.filter_map(TraceReport::from_record).collect();
         if reports.is_empty() {
             let text = if unreadable == 0 {
                 "no client reported this message; ClientBuilder::trace switches reports on"

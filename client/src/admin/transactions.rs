@@ -1,11 +1,11 @@
-//! Open transactions: listed, shown, and ended by hand.
+//! Lists and shows open transactions, and commits or rolls them back manually.
 
 use super::Admin;
-use crate::connection::{Answer, Request};
+use crate::connection::{RequestHeader, ResponseFrame};
 use crate::error::{Error, ErrorKind, Result};
 use crate::record::Record;
-use crate::transaction::{Ended, TransactionLocation};
-use crate::types::{MessageId, Queue, StoredMessageId, time_of};
+use crate::transaction::{ResolvedTransaction, TransactionLocation};
+use crate::types::{MessageId, Queue, StoredMessageId, from_unix_ms};
 use bytes::Bytes;
 use ringmq_schema::limits::LIST_TRANSACTIONS_MAX;
 use ringmq_schema::opcode::Opcode;
@@ -22,17 +22,17 @@ const SHOW: &str = "show a transaction";
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OpenTransaction {
-    /// Names the transaction.
+    /// Id of the transaction.
     pub id: StoredMessageId,
     /// The queue that gets the message after a commit.
     pub queue: Queue,
     /// Unique id of the message.
     pub message_id: MessageId,
-    /// Group of its producers: the broker asks them how the transaction ends.
+    /// The producer group that the broker sends check-backs to.
     pub producer_group: String,
     /// When the message was stored.
     pub begun_at: SystemTime,
-    /// How often the broker asked producers, since it was started.
+    /// Number of check-backs since the broker started.
     pub checks: u32,
     /// The broker no longer checks back. An operator must commit the transaction or roll it back.
     pub is_given_up: bool,
@@ -42,30 +42,31 @@ pub struct OpenTransaction {
 
 impl Admin {
     /// The open transactions, at most this many, the oldest first.
-    pub async fn open_transactions(&self, most: usize) -> Result<Vec<OpenTransaction>> {
+    pub async fn open_transactions(&self, limit: usize) -> Result<Vec<OpenTransaction>> {
         let mut found = Vec::new();
         for broker in self.masters(LIST).await? {
             let name: Arc<str> = broker.broker.as_str().into();
             for shard in 0..broker.shards {
-                let (before, mut after) = (found.len(), 0);
+                let before = found.len();
+                let mut after = 0;
                 loop {
-                    let left = most.saturating_sub(found.len() - before);
-                    let max = left.clamp(1, LIST_TRANSACTIONS_MAX) as u32;
+                    let remaining = limit.saturating_sub(found.len() - before);
+                    let max = remaining.clamp(1, LIST_TRANSACTIONS_MAX) as u32;
                     let args = wire::ListTransactionsArgs { after, max, only: 0 };
-                    let answer = self.list_transactions(&name, shard, args, LIST).await?;
-                    let table = answer.read::<wire::ListTransactionsAnswer<'_>>(LIST)?;
-                    for one in table.transactions().into_iter().flatten() {
-                        after = after.max(one.transaction());
-                        found.push(read(&name, broker.shards, &one));
+                    let response = self.list_transactions(&name, shard, args, LIST).await?;
+                    let table = response.read::<wire::ListTransactionsAnswer<'_>>(LIST)?;
+                    for transaction in table.transactions().into_iter().flatten() {
+                        after = after.max(transaction.transaction());
+                        found.push(read_transaction(&name, broker.shards, &transaction));
                     }
-                    if !table.more() || left <= max as usize {
+                    if !table.more() || remaining <= max as usize {
                         break;
                     }
                 }
             }
         }
-        found.sort_by_key(|one| (one.begun_at, one.id.clone()));
-        found.truncate(most);
+        found.sort_by_key(|transaction| (transaction.begun_at, transaction.id.clone()));
+        found.truncate(limit);
         Ok(found)
     }
 
@@ -74,55 +75,56 @@ impl Admin {
         &self,
         id: &StoredMessageId,
     ) -> Result<(OpenTransaction, Record)> {
-        let place = self.place_of(id).await?;
-        let args = wire::ListTransactionsArgs { only: place.number(), ..Default::default() };
-        let asked = self.list_transactions(&place.broker, place.at.shard, args, SHOW).await;
-        let answer = asked.map_err(|error| error.on(id.to_string()))?;
-        let table = answer.read::<wire::ListTransactionsAnswer<'_>>(SHOW)?;
-        let run = answer.run();
+        let location = self.locate_transaction(id).await?;
+        let args = wire::ListTransactionsArgs { only: location.number(), ..Default::default() };
+        let result = self.list_transactions(&location.broker, location.at.shard, args, SHOW).await;
+        let response = result.map_err(|error| error.on(id.to_string()))?;
+        let table = response.read::<wire::ListTransactionsAnswer<'_>>(SHOW)?;
+        let run = response.records();
         let half = record::records(&run).next();
-        let (Some(one), Some(half)) = (table.transactions().into_iter().flatten().next(), half)
+        let (Some(transaction), Some(half)) =
+            (table.transactions().into_iter().flatten().next(), half)
         else {
             return Err(Error::protocol(SHOW, "the response has no transaction"));
         };
         let half = half.map_err(|error| Error::protocol(SHOW, error))?;
-        let one = read(&place.broker, place.shards, &one);
-        let queue = Arc::new(one.queue.clone());
+        let transaction = read_transaction(&location.broker, location.shards, &transaction);
+        let queue = Arc::new(transaction.queue.clone());
         let record = Record::verify(&queue, id.shard, Bytes::copy_from_slice(half.bytes));
         let record = record.map_err(|error| Error::new(ErrorKind::Corrupt, SHOW, error))?;
-        Ok((one, record))
+        Ok((transaction, record))
     }
 
     /// Commits a transaction in place of its producer. Returns the queue and the offset at which
     /// the message was delivered. An error of kind [`ErrorKind::Exists`] means that the transaction
     /// was rolled back before.
     pub async fn commit_transaction(&self, id: &StoredMessageId) -> Result<(Queue, u64)> {
-        let place = self.place_of(id).await?;
-        let ended = place.end(&self.asker(), wire::Outcome::Committed).await?;
-        let Ended { topic, broker, queue, offset, .. } = ended;
-        Ok((Queue::new(topic, broker.unwrap_or(place.broker), queue), offset))
+        let location = self.locate_transaction(id).await?;
+        let ended = location.resolve(&self.rpc(), wire::Outcome::Committed).await?;
+        let ResolvedTransaction { topic, broker, queue, offset, .. } = ended;
+        Ok((Queue::new(topic, broker.unwrap_or(location.broker), queue), offset))
     }
 
     /// Rolls a transaction back in place of its producer. An error of kind [`ErrorKind::Exists`]
     /// means that the transaction was committed before.
     pub async fn rollback_transaction(&self, id: &StoredMessageId) -> Result<()> {
-        let place = self.place_of(id).await?;
-        place.end(&self.asker(), wire::Outcome::RolledBack).await.map(drop)
+        let location = self.locate_transaction(id).await?;
+        location.resolve(&self.rpc(), wire::Outcome::RolledBack).await.map(drop)
     }
 
-    /// See [`crate::gateway::end_transaction`].
-    pub(crate) async fn end_transaction(
+    /// See [`crate::gateway::resolve_transaction`].
+    pub(crate) async fn resolve_transaction(
         &self,
         id: &StoredMessageId,
         message_id: Option<MessageId>,
         commits: bool,
     ) -> Result<()> {
-        let place = TransactionLocation { message_id, ..self.place_of(id).await? };
+        let location = TransactionLocation { message_id, ..self.locate_transaction(id).await? };
         let outcome = if commits { wire::Outcome::Committed } else { wire::Outcome::RolledBack };
-        place.end(&self.asker(), outcome).await.map(drop)
+        location.resolve(&self.rpc(), outcome).await.map(drop)
     }
 
-    async fn place_of(&self, id: &StoredMessageId) -> Result<TransactionLocation> {
+    async fn locate_transaction(&self, id: &StoredMessageId) -> Result<TransactionLocation> {
         let brokers = self.masters("find a transaction").await?;
         let Some(broker) = brokers.iter().find(|broker| *broker.broker == *id.broker) else {
             let text = format!("the name servers know no broker {}", id.broker);
@@ -151,26 +153,30 @@ impl Admin {
         shard: u16,
         args: wire::ListTransactionsArgs,
         operation: &'static str,
-    ) -> Result<Answer> {
-        let request = Request::new(Opcode::ListTransactions, operation).shard(shard);
-        self.ask(broker, request, |fbb| wire::ListTransactions::create(fbb, &args)).await
+    ) -> Result<ResponseFrame> {
+        let request = RequestHeader::new(Opcode::ListTransactions, operation).shard(shard);
+        self.call_broker(broker, request, |fbb| wire::ListTransactions::create(fbb, &args)).await
     }
 }
 
-fn read(broker: &Arc<str>, shards: u16, one: &wire::OpenTransaction<'_>) -> OpenTransaction {
-    let id = u128::from(one.id_high()) << 64 | u128::from(one.id_low());
+fn read_transaction(
+    broker: &Arc<str>,
+    shards: u16,
+    transaction: &wire::OpenTransaction<'_>,
+) -> OpenTransaction {
+    let id = u128::from(transaction.id_high()) << 64 | u128::from(transaction.id_low());
     OpenTransaction {
-        id: TransactionLocation::numbered(broker, shards, one.transaction()).id(),
+        id: TransactionLocation::from_number(broker, shards, transaction.transaction()).id(),
         queue: Queue::new(
-            one.topic().unwrap_or_default(),
-            one.broker().unwrap_or(broker),
-            one.queue(),
+            transaction.topic().unwrap_or_default(),
+            transaction.broker().unwrap_or(broker),
+            transaction.queue(),
         ),
         message_id: MessageId(id.to_be_bytes()),
-        producer_group: one.group().unwrap_or_default().to_owned(),
-        begun_at: time_of(one.begun_ms()),
-        checks: one.checks(),
-        is_given_up: one.is_given_up(),
-        stored_bytes: one.bytes() as usize,
+        producer_group: transaction.group().unwrap_or_default().to_owned(),
+        begun_at: from_unix_ms(transaction.begun_ms()),
+        checks: transaction.checks(),
+        is_given_up: transaction.is_given_up(),
+        stored_bytes: transaction.bytes() as usize,
     }
 }

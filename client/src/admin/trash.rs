@@ -2,9 +2,9 @@
 
 use super::{Admin, BrokerStatus};
 use crate::boxed::BoxFuture;
-use crate::connection::Request;
+use crate::connection::RequestHeader;
 use crate::error::Result;
-use crate::types::time_of;
+use crate::types::from_unix_ms;
 use futures_util::future::try_join_all;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
@@ -31,7 +31,7 @@ pub struct Trash {
 pub struct TrashEntry {
     /// Name of the broker.
     pub broker: String,
-    /// Its shard.
+    /// The shard that holds the entry.
     pub shard: u16,
     /// Name of the topic or group.
     pub name: String,
@@ -43,18 +43,20 @@ pub struct TrashEntry {
     pub messages: u64,
     /// Number of committed offsets.
     pub offsets: u64,
-    /// When the first of them were removed.
+    /// When the first of these messages or offsets were removed.
     pub trashed_at: SystemTime,
-    /// When the first of them are freed, unless the disk fills up earlier; `None`: never.
+    /// When the first of these messages or offsets are freed, unless the disk fills up earlier;
+    /// `None`: never.
     pub expires_at: Option<SystemTime>,
-    /// False until an upgrade is finalized: it cannot be exported, and a restart frees it.
+    /// False until an upgrade is finalized: the entry cannot be exported, and a restart frees it.
     pub is_durable: bool,
 }
 
 impl Admin {
     /// Returns the trash of a master, or only its entries with one name.
     pub async fn trash(&self, broker: &BrokerStatus, name: Option<&str>) -> Result<Trash> {
-        let shards = (0..broker.shards).map(|shard| self.trash_of(&broker.broker, shard, name));
+        let shards =
+            (0..broker.shards).map(|shard| self.list_shard_trash(&broker.broker, shard, name));
         let mut all = Trash::default();
         for shard in try_join_all(shards).await.map_err(|error| error.on(&*broker.broker))? {
             all.entries.extend(shard.entries);
@@ -66,8 +68,8 @@ impl Admin {
     /// Frees all that the entry's shard has of its topic or group in the trash, whatever the
     /// reason. Returns the number of messages.
     pub async fn empty_trash(&self, entry: &TrashEntry) -> Result<u64> {
-        let request = Request::new(Opcode::EmptyTrash, EMPTY).shard(entry.shard);
-        let response = self.ask(&entry.broker, request, |fbb| {
+        let request = RequestHeader::new(Opcode::EmptyTrash, EMPTY).shard(entry.shard);
+        let response = self.call_broker(&entry.broker, request, |fbb| {
             let name = Some(fbb.create_string(&entry.name));
             wire::EmptyTrash::create(fbb, &wire::EmptyTrashArgs { name, is_group: entry.is_group })
         });
@@ -75,7 +77,7 @@ impl Admin {
         Ok(response.read::<wire::RemovedAnswer<'_>>(EMPTY)?.messages())
     }
 
-    fn trash_of<'a>(
+    fn list_shard_trash<'a>(
         &'a self,
         broker: &'a str,
         shard: u16,
@@ -85,8 +87,8 @@ impl Admin {
             let mut trash = Trash::default();
             loop {
                 let skip = trash.entries.len();
-                let request = Request::new(Opcode::ListTrash, LIST).shard(shard);
-                let response = self.ask(broker, request, |fbb| {
+                let request = RequestHeader::new(Opcode::ListTrash, LIST).shard(shard);
+                let response = self.call_broker(broker, request, |fbb| {
                     let name = name.map(|name| fbb.create_string(name));
                     wire::ListTrash::create(fbb, &wire::ListTrashArgs { name, skip: skip as u32 })
                 });
@@ -97,7 +99,7 @@ impl Admin {
                 };
                 let page = response.read::<wire::ListTrashAnswer<'_>>(LIST)?;
                 let entries = page.entries().into_iter().flatten();
-                trash.entries.extend(entries.map(|entry| read(broker, shard, &entry)));
+                trash.entries.extend(entries.map(|entry| read_entry(broker, shard, &entry)));
                 trash
                     .surviving_topics
                     .extend(page.survivors().into_iter().flatten().map(str::to_owned));
@@ -105,13 +107,13 @@ impl Admin {
                     break;
                 }
             }
-            merge(&mut trash.entries);
+            merge_entries(&mut trash.entries);
             Ok(trash)
         })
     }
 }
 
-fn read(broker: &str, shard: u16, entry: &wire::TrashEntry<'_>) -> TrashEntry {
+fn read_entry(broker: &str, shard: u16, entry: &wire::TrashEntry<'_>) -> TrashEntry {
     TrashEntry {
         broker: broker.to_owned(),
         shard,
@@ -120,14 +122,15 @@ fn read(broker: &str, shard: u16, entry: &wire::TrashEntry<'_>) -> TrashEntry {
         reason: entry.reason().to_owned(),
         messages: entry.messages(),
         offsets: entry.offsets(),
-        trashed_at: time_of(entry.trashed_ms()),
-        expires_at: Some(entry.expires_ms()).filter(|ms| *ms < i64::MAX).map(time_of),
+        trashed_at: from_unix_ms(entry.trashed_ms()),
+        expires_at: Some(entry.expires_ms()).filter(|ms| *ms < i64::MAX).map(from_unix_ms),
         is_durable: entry.is_logged(),
     }
 }
 
-/// A shard has an entry for each queue that has moved, and splits large ones.
-fn merge(entries: &mut Vec<TrashEntry>) {
+/// Merges entries with the same name and reason. A shard has an entry for each queue that has
+/// moved, and splits large ones.
+fn merge_entries(entries: &mut Vec<TrashEntry>) {
     let key = |entry: &TrashEntry| (entry.name.clone(), entry.is_group, entry.reason.clone());
     entries.sort_by_cached_key(|entry| (key(entry), entry.trashed_at));
     entries.dedup_by(|later, first| {

@@ -4,14 +4,14 @@ use super::GroupSettings;
 use crate::message::Flush;
 use crate::queues::SeekTo;
 use crate::types::Queue;
-use ringmq_schema::named::{FieldSet, topic as field};
+use ringmq_schema::field_ids::{FieldSet, topic as field};
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
 /// The position that offsets are reset to.
 pub type ResetTo = SeekTo;
 
-/// Type of the messages that a topic takes. The broker refuses others with an error of kind
+/// Type of the messages that a topic accepts. The broker rejects others with an error of kind
 /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
@@ -157,8 +157,8 @@ impl TopicSpec {
         }
     }
 
-    /// Reduces the topic to this many queues on each broker. The other queues take no more messages
-    /// from now on. They can be read until their messages have expired.
+    /// Reduces the topic to this many queues on each broker. The other queues accept no more
+    /// messages from now on. They can be read until their messages have expired.
     pub fn shrink_to(mut self, queues: u32) -> TopicSpec {
         self.write_queues = queues;
         self.closes_from = queues;
@@ -177,17 +177,18 @@ impl TopicSpec {
     /// Number of readable queues on each broker.
     pub fn read_queues(mut self, queues: u32) -> TopicSpec {
         self.read_queues = queues;
-        self.naming_count(field::READ_QUEUES)
+        self.mark_count_named(field::READ_QUEUES)
     }
 
-    /// Number of queues on each broker that take messages.
+    /// Number of queues on each broker that accept messages.
     pub fn write_queues(mut self, queues: u32) -> TopicSpec {
         self.write_queues = queues;
-        self.naming_count(field::QUEUES)
+        self.mark_count_named(field::QUEUES)
     }
 
-    /// After [`TopicSpec::queues`], a single count makes both counts exact.
-    fn naming_count(mut self, count: u8) -> TopicSpec {
+    /// Marks a queue count as named. After [`TopicSpec::queues`], a single count makes both counts
+    /// exact.
+    fn mark_count_named(mut self, count: u8) -> TopicSpec {
         if self.named.has(field::RESIZE) && self.closes_from == 0 {
             self.named = self.named.with(field::RESIZE, false);
             self.named.add(field::QUEUES);
@@ -204,29 +205,29 @@ impl TopicSpec {
         self
     }
 
-    /// Type of the messages that the topic takes.
+    /// Type of the messages that the topic accepts.
     pub fn message_type(mut self, message_type: MessageType) -> TopicSpec {
         self.message_type = message_type;
         self.named.add(field::MESSAGE_TYPE);
         self
     }
 
-    /// How long messages are kept. Default, or zero: as the broker is set.
+    /// How long messages are kept. Default, or zero: the broker's setting.
     pub fn retention(mut self, retention: Duration) -> TopicSpec {
         self.retention = Some(retention);
         self.named.add(field::RETENTION);
         self
     }
 
-    /// How many bytes of messages are kept. Default: as the broker is set.
+    /// How many bytes of messages are kept. Default: the broker's setting.
     pub fn retention_bytes(mut self, bytes: u64) -> TopicSpec {
         self.retention_bytes = bytes;
         self.named.add(field::RETENTION_BYTES);
         self
     }
 
-    /// When messages are acknowledged that have no [`flush`](crate::Message::flush) of their own.
-    /// Default: as the broker is set.
+    /// The flush mode of messages that have no [`flush`](crate::Message::flush) of their own.
+    /// Default: the broker's setting.
     pub fn flush(mut self, flush: Flush) -> TopicSpec {
         self.flush = flush;
         self.named.add(field::FLUSH);
@@ -235,7 +236,7 @@ impl TopicSpec {
 
     /// Makes this a compacted topic, which keeps the newest message of each key indefinitely: a
     /// consumer that reads it from the beginning gets the newest message of every key. A message's
-    /// key is its first [`key`](crate::Message::key), and a message without a key is refused. A
+    /// key is its first [`key`](crate::Message::key), and a message without a key is rejected. A
     /// message with an empty body is a tombstone, which deletes its key.
     ///
     /// All messages of a key are in one queue, unless the application names a queue or a
@@ -246,15 +247,15 @@ impl TopicSpec {
         self
     }
 
-    /// Most messages a second that each broker accepts for the topic; 0 removes the limit. Beyond it,
-    /// sends wait until their timeout. Default: an existing topic keeps its limit.
+    /// Maximum messages per second that each broker accepts for the topic; 0 removes the limit.
+    /// Beyond it, sends wait until their timeout. Default: an existing topic keeps its limit.
     pub fn max_send_rate(mut self, messages: u32) -> TopicSpec {
         self.max_send_rate = Some(messages);
         self
     }
 
-    /// Most messages a second that each broker delivers from the topic, to all consumers together; 0
-    /// removes the limit. Default: an existing topic keeps its limit.
+    /// Maximum messages per second that each broker delivers from the topic, to all consumers
+    /// together; 0 removes the limit. Default: an existing topic keeps its limit.
     pub fn max_consume_rate(mut self, messages: u32) -> TopicSpec {
         self.max_consume_rate = Some(messages);
         self
@@ -286,19 +287,19 @@ pub struct TopicDescription {
     pub version: u64,
     /// Number of readable queues.
     pub read_queues: u32,
-    /// Number of queues that take messages.
+    /// Number of queues that accept messages.
     pub write_queues: u32,
     /// Permissions of clients.
     pub permission: Permission,
-    /// Type of the messages that the topic takes.
+    /// Type of the messages that the topic accepts.
     pub message_type: MessageType,
     /// How long messages are kept; `None`: the broker's default.
     pub retention: Option<Duration>,
     /// How many bytes of messages are kept; 0: the broker's default.
     pub retention_bytes: u64,
-    /// When messages are acknowledged that have no [`flush`](crate::Message::flush) of their own.
+    /// The flush mode of messages that have no [`flush`](crate::Message::flush) of their own.
     pub flush: Flush,
-    /// The newest message of each key is kept for ever. See
+    /// Whether the topic is compacted: the newest message of each key is kept for ever. See
     /// [`TopicSpec::latest_per_key`].
     pub latest_per_key: bool,
     /// Message groups and keys keep their queues. See [`Admin::fix_topic`](super::Admin::fix_topic).
@@ -329,19 +330,19 @@ pub struct QueueStats {
     pub bytes: u64,
 }
 
-/// A group.
+/// A consumer group's settings and members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupDescription {
-    /// Its name.
+    /// The group's name.
     pub name: String,
-    /// Its settings, as the first broker that has the group reports them.
+    /// The group's settings, as the first broker that has the group reports them.
     pub settings: GroupSettings,
-    /// Its members, on all brokers.
+    /// The group's members, on all brokers.
     pub members: Vec<GroupMember>,
     /// The member that left last, since the brokers started.
     pub last_left: Option<LeftMember>,
-    /// A rate limit that has held back its messages in the last seconds.
+    /// A rate limit that has held back the group's messages in the last seconds.
     pub throttled: Option<Throttled>,
 }
 
@@ -349,7 +350,7 @@ pub struct GroupDescription {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Throttled {
-    /// A broker at which it does.
+    /// A broker on which the group is throttled.
     pub broker: String,
     /// The topic that has the limit. `None`: it is the group's.
     pub topic: Option<String>,
@@ -361,11 +362,11 @@ pub struct Throttled {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LeftMember {
-    /// Name of the client, for people.
+    /// Name of the client, for display.
     pub client: String,
-    /// How long ago it left.
+    /// How long ago the member left.
     pub ago: Duration,
-    /// How.
+    /// Why the member left.
     pub how: Departure,
 }
 
@@ -373,13 +374,13 @@ pub struct LeftMember {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Departure {
-    /// Its application closed it.
+    /// The application closed the consumer.
     Closed,
     /// Another member took over its work.
     Rebalanced,
-    /// It said that it failed.
+    /// The member reported that it failed.
     Failed,
-    /// It stopped responding.
+    /// The member stopped responding.
     Lost,
 }
 
@@ -405,22 +406,22 @@ impl fmt::Display for Departure {
     }
 }
 
-/// A member of a group.
+/// A member of a consumer group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupMember {
     /// Id of the member.
     pub id: String,
-    /// Name of the client, for people.
+    /// Name of the client, for display.
     pub client: String,
     /// Topics and filter expressions.
     pub subscriptions: Vec<(String, String)>,
-    /// Queues that it owns.
+    /// Queues that the member owns.
     pub queues: Vec<OwnedQueue>,
-    /// Time since its last heartbeat, at any broker.
+    /// Time since the member's last heartbeat, at any broker.
     pub idle: Duration,
-    /// The message that its listeners have worked on for longest, as its last heartbeats said;
-    /// `None` if none takes longer than a few seconds.
+    /// The message that the member's listeners have worked on for longest, as its last heartbeats
+    /// reported; `None` if none takes longer than a few seconds.
     pub longest_running: Option<RunningMessage>,
     /// Bytes that wait behind stuck message groups, in queues that have stopped at a memory limit of
     /// this orderly consumer.
@@ -431,11 +432,11 @@ pub struct GroupMember {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RunningMessage {
-    /// Its queue.
+    /// The message's queue.
     pub queue: Queue,
-    /// Its offset there.
+    /// The message's queue offset.
     pub offset: u64,
-    /// For how long the listener has worked on it.
+    /// How long the listener has been processing the message.
     pub lasts: Duration,
 }
 
@@ -445,7 +446,7 @@ pub struct RunningMessage {
 pub struct OwnedQueue {
     /// The queue.
     pub queue: Queue,
-    /// The generation.
+    /// The generation of the queue's ownership.
     pub generation: u32,
 }
 
@@ -466,16 +467,16 @@ pub struct QueueLag {
     /// up to `max_offset`. For a group that pops, they are those that are not acknowledged. The
     /// number is exact for the moment when `max_offset` was read, unless `at_least` is set.
     pub messages: u64,
-    /// Messages among them that no member has. They were not delivered yet, or were popped and not
-    /// acknowledged in time, or wait until an earlier message of their message group is
+    /// Those of `messages` that no member holds. They were not delivered yet, or were popped and
+    /// not acknowledged in time, or wait until an earlier message of their message group is
     /// acknowledged.
     pub ready: u64,
-    /// Messages among them that a member has. The owner of the queue received them and has not
+    /// Those of `messages` that a member holds. The owner of the queue received them and has not
     /// committed them, or they were popped and are invisible.
     pub in_flight: u64,
-    /// Delayed messages that come to this queue when their time has come. No other number includes
-    /// them, and they count whether the filter selects them or not. In the group's retry topic,
-    /// these are the messages that wait for their next attempt.
+    /// Delayed messages that enter this queue when they are due. No other number includes them, and
+    /// they count whether the filter selects them or not. In the group's retry topic, these are the
+    /// messages that wait for their next attempt.
     pub delayed: u64,
     /// Unconsumed messages that are corrupt or cannot be read. `messages` does not include them.
     pub unreadable: u64,
@@ -501,11 +502,11 @@ pub struct GroupLag {
     /// Messages that the group has not consumed, without those of its retry topic. See
     /// [`QueueLag::messages`].
     pub messages: u64,
-    /// Messages among them that no member has. See [`QueueLag::ready`].
+    /// Those of `messages` that no member holds. See [`QueueLag::ready`].
     pub ready: u64,
-    /// Messages among them that a member has. See [`QueueLag::in_flight`].
+    /// Those of `messages` that a member holds. See [`QueueLag::in_flight`].
     pub in_flight: u64,
-    /// Delayed messages of its topics that wait for their time. See [`QueueLag::delayed`].
+    /// Delayed messages of the group's topics that are not due yet. See [`QueueLag::delayed`].
     pub delayed: u64,
     /// Failed messages that the group has not consumed since. They are in its retry topic, or wait
     /// there for the next attempt. Popped messages are not included, because they stay in their
@@ -554,8 +555,8 @@ impl Default for LagBounds {
 }
 
 impl LagBounds {
-    /// Counts for at most this long. Default: 1 minute. Failed requests are repeated for at most
-    /// the same time.
+    /// Counts for at most this long. Default: 1 minute. Failed requests are retried for at most the
+    /// same time.
     pub fn time(mut self, time: Duration) -> LagBounds {
         self.time = time;
         self
@@ -573,9 +574,9 @@ impl LagBounds {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BrokerStatus {
-    /// Its cluster.
+    /// Name of the broker's cluster.
     pub cluster: String,
-    /// Its name.
+    /// The broker name, which a master shares with its slaves.
     pub broker: String,
     /// 0: master, above: slave.
     pub broker_id: u32,
@@ -583,13 +584,13 @@ pub struct BrokerStatus {
     pub address: String,
     /// A number that is new at every start of the broker.
     pub instance: u64,
-    /// Number of its shards.
+    /// Number of the broker's shards.
     pub shards: u16,
-    /// Number of its topics.
+    /// Number of the broker's topics.
     pub topics: u32,
-    /// Version of its topic metadata.
+    /// Version of the broker's topic metadata.
     pub version: u64,
-    /// Time since its last heartbeat.
+    /// Time since the broker's last heartbeat.
     pub idle: Duration,
     /// If not 0, the broker returned with another data directory than before, and is missing the
     /// messages of this many topics.
@@ -600,15 +601,15 @@ pub struct BrokerStatus {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ShardStatus {
-    /// Its broker.
+    /// Name of the shard's broker.
     pub broker: String,
-    /// Its number.
+    /// The shard's number on its broker.
     pub shard: u16,
-    /// Epoch of its log.
+    /// Epoch of the shard's log.
     pub epoch: u32,
     /// Log position after the last appended record.
     pub appended: u64,
-    /// Log position up to which the device has taken the data.
+    /// Log position up to which writes to the device have completed.
     pub written: u64,
     /// Log position up to which the data survives a power loss.
     pub flushed: u64,
@@ -620,27 +621,27 @@ pub struct ShardStatus {
     pub bytes_in: u64,
     /// Bytes sent to consumers since the start.
     pub bytes_out: u64,
-    /// Number of its queues.
+    /// Number of the shard's queues.
     pub queues: u32,
-    /// Number of its connections.
+    /// Number of the shard's connections.
     pub connections: u32,
     /// Time since the start.
     pub uptime: Duration,
     /// Why the shard stopped writing, if it did.
     pub failed: Option<String>,
-    /// Corrupt bytes that were found in its log at the start.
+    /// Corrupt bytes that were found in the shard's log at startup.
     pub damaged_bytes: u64,
     /// How often a client requested a corrupt message since the start.
     pub damaged_messages: u64,
     /// The broker is being drained.
     pub drained: bool,
     /// Sum over all groups of the messages that they have not consumed, in queues where they
-    /// committed or popped, and delayed messages that wait for their time. Updated once a second.
+    /// committed or popped, and delayed messages that are not due yet. Updated once a second.
     pub behind: u64,
-    /// Why the shard refuses messages at the moment, although it can write: a full disk, for
+    /// Why the shard rejects messages at the moment, although it can write: a full disk, for
     /// example.
     pub refuses: Option<String>,
-    /// Disk space that its log takes, in bytes; 0 from brokers of 0.1.0.
+    /// Disk space that the shard's log takes, in bytes; 0 from brokers of 0.1.0.
     pub log_bytes: u64,
     /// Number of queues from which consumers had read more messages than the shard had at its
     /// start. If not 0, its data directory is an older backup.
@@ -653,11 +654,11 @@ pub struct ShardStatus {
     pub disk_bytes: u64,
     /// Free space on this disk.
     pub disk_free_bytes: u64,
-    /// The shard refuses messages while less than this is free.
+    /// The shard rejects messages while less than this is free.
     pub disk_reserve_bytes: u64,
-    /// 99 of 100 messages were stored and acknowledged within this time since the start.
+    /// 99th percentile of the time to store and acknowledge a message, since the start.
     pub append_p99: Duration,
-    /// 99 of 100 durable writes ended within this time since the start.
+    /// 99th percentile of the latency of durable writes, since the start.
     pub flush_p99: Duration,
     /// CPU time of the thread that runs the shard, since the start. Shards that share a thread report
     /// the same; 0 from brokers of 0.1.0.
@@ -668,14 +669,14 @@ pub struct ShardStatus {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SlaveStatus {
-    /// Its number among the brokers with its name.
+    /// The slave's number in its replica set.
     pub number: u32,
     /// `host:port`.
     pub address: String,
-    /// It has everything that consumers can see, and the master waits for it.
+    /// The slave has everything that consumers can see, and the master waits for it.
     pub is_in_sync: bool,
     /// Replication lag in bytes.
     pub lacks: u64,
-    /// How long it has been behind.
+    /// How long the slave has been behind.
     pub behind: Duration,
 }

@@ -3,7 +3,7 @@
 //! Invariant: nothing is changed unless every replica that the name servers know is online and upgraded.
 
 use super::Admin;
-use crate::connection::Request;
+use crate::connection::RequestHeader;
 use crate::error::{Error, ErrorKind, Result};
 use ringmq_schema::admin::{FinalizeFormat, FinalizeFormatArgs};
 use ringmq_schema::frame::FEATURE_METADATA;
@@ -22,16 +22,16 @@ impl Admin {
         }
         self.check_feature(operation, FEATURE_METADATA).await?;
         for replica in &online {
-            // One that is listed may not respond.
+            // A replica that is listed as online may still not respond.
             self.broker_report(replica).await?;
         }
         for replica in &online {
-            let request = Request::new(Opcode::FinalizeFormat, operation);
-            let response = self.ask(&replica.broker, request, |fbb| {
+            let request = RequestHeader::new(Opcode::FinalizeFormat, operation);
+            let response = self.call_broker(&replica.broker, request, |fbb| {
                 FinalizeFormat::create(fbb, &FinalizeFormatArgs {})
             });
             response.await.map_err(|error| error.on(&*replica.broker))?;
-            let deadline = Instant::now() + self.limit();
+            let deadline = Instant::now() + self.request_timeout();
             if !self.await_report(replica, deadline, |it| it.is_finalized == Some(true)).await? {
                 let text =
                     format!("{} has not stored the new format: see its log", replica.address);

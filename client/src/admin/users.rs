@@ -1,74 +1,76 @@
-//! Users.
+//! Administration of users, their passwords and access keys.
 
 use super::Admin;
-use super::settings::{EXCHANGE_PER_BROKER, POLL};
-use super::together::{Change, new_change, time_of_change};
+use super::fan_out::{FanOutRequest, new_change_id, time_of_change};
+use super::settings::{POLL_INTERVAL, SYNC_TIME_PER_BROKER};
 use crate::access::{AccessKey, Rule, Signer, User, UserSpec};
-use crate::connection::{Request, Tables};
+use crate::connection::{RequestHeader, TableBuilder};
 use crate::error::{Error, ErrorKind, Result};
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use ringmq_access::UserEdit;
-use ringmq_access::exchange::Credentials;
-use ringmq_access::scram::Keys;
-use ringmq_access::signing::Sealer;
+use ringmq_access::handshake::Credentials;
+use ringmq_access::scram::ScramKeys;
+use ringmq_access::signing::SecretSealer;
 use ringmq_access::user::write_rule;
 use ringmq_schema::access as wire;
 use ringmq_schema::admin;
+use ringmq_schema::field_ids::user as field;
 use ringmq_schema::flatbuffers::WIPOffset;
 use ringmq_schema::frame::FEATURE_USER_LIMITS;
-use ringmq_schema::named::user as field;
 use ringmq_schema::opcode::Opcode;
 use std::time::{Duration, SystemTime};
 
-/// The next broker is asked for the users too after this time: revoking access must not wait for one
-/// that is frozen.
-const NEXT_BROKER: Duration = Duration::from_millis(500);
+/// After this delay, the query for users also goes to the next broker: revoking access must not
+/// wait for a frozen one.
+const HEDGE_DELAY: Duration = Duration::from_millis(500);
 
 /// What a request does with a [`UserSpec`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum UserRequest {
+enum UserChangeKind {
     Create,
     Replace,
     Update,
 }
 
-/// A page of changes.
+/// One page of a broker's changed users and deleted topics.
 #[derive(Debug)]
 pub struct ChangedUsers {
-    /// Names, each with the stamp of its change, and its user unless that was deleted.
+    /// For each changed user: its name, the id of the change, and the user unless it was deleted.
     pub users: Vec<(String, u64, Option<ringmq_access::User>)>,
     /// Deleted topics, each with the time of its deletion.
     pub deleted_topics: Vec<(String, SystemTime)>,
     /// The next page is after this version.
     pub version: u64,
-    /// The next page is there already.
+    /// Whether another page is available.
     pub has_more: bool,
 }
 
 impl Admin {
     /// Returns the users whose names start with `prefix`, sorted. Only for administrators.
     pub async fn users(&self, prefix: &str) -> Result<Vec<User>> {
-        Ok(self.list_users(prefix, false).await?.into_iter().map(User::read).collect())
+        Ok(self.list_users(prefix, false).await?.into_iter().map(User::from_stored).collect())
     }
 
-    /// Returns the user of this client, with its ACL rules and quotas. Every user may ask.
+    /// Returns the user of this client, with its ACL rules and quotas. Every user may call this.
     pub async fn own_user(&self) -> Result<User> {
         let operation = "describe own user";
         self.check_feature(operation, FEATURE_USER_LIMITS).await?;
-        let found = self.list_users("", true).await?.pop().map(User::read);
+        let found = self.list_users("", true).await?.pop().map(User::from_stored);
         found.ok_or_else(|| Error::protocol(operation, "the response has no user"))
     }
 
     /// Changes the password of this client's user. Every user may, unless an ACL rule denies it `alter`
     /// on the cluster.
     ///
-    /// Connections with the old password end within two seconds. This client goes on with the new one.
+    /// Connections with the old password are closed within two seconds. This client continues with
+    /// the new one.
     pub async fn change_password(&self, password: &str) -> Result<()> {
-        let (operation, user) = ("change password", self.own_user().await);
+        let operation = "change password";
+        let user = self.own_user().await;
         let user = user.map_err(|error| error.during(operation))?;
-        let keys = Keys::new(password);
-        self.asker().pool.expect_password(&user.name, password);
+        let keys = ScramKeys::new(password);
+        self.rpc().pool.expect_password(&user.name, password);
         self.change_access(operation, &user.name, |fbb| {
             let own_keys = Some(keys.write(fbb));
             wire::ChangeAccess::create(
@@ -81,37 +83,43 @@ impl Admin {
 
     async fn list_users(&self, prefix: &str, own: bool) -> Result<Vec<ringmq_access::User>> {
         let operation = "list users";
-        let (mut masters, mut asking) =
-            (self.masters(operation).await?.into_iter(), FuturesUnordered::new());
-        let ask = |broker: String| async move {
-            let answer = self.ask(&broker, Request::new(Opcode::ListUsers, operation), |fbb| {
-                let prefix = Some(fbb.create_string(prefix));
-                wire::ListUsers::create(fbb, &wire::ListUsersArgs { prefix, own })
-            });
-            answer.await.map_err(|error| error.on(broker.as_str()))
+        let mut masters = self.masters(operation).await?.into_iter();
+        let mut pending = FuturesUnordered::new();
+        let query = |broker: String| async move {
+            let response = self.call_broker(
+                &broker,
+                RequestHeader::new(Opcode::ListUsers, operation),
+                |fbb| {
+                    let prefix = Some(fbb.create_string(prefix));
+                    wire::ListUsers::create(fbb, &wire::ListUsersArgs { prefix, own })
+                },
+            );
+            response.await.map_err(|error| error.on(broker.as_str()))
         };
-        // All brokers have the same users. One that was offline asks the others before it registers.
-        let answer = loop {
-            asking.extend(masters.next().map(|master| ask(master.broker)));
-            match tokio::time::timeout(NEXT_BROKER, asking.next()).await {
+        // All brokers have the same users. One that was offline syncs with the others before it
+        // registers.
+        let response = loop {
+            pending.extend(masters.next().map(|master| query(master.broker)));
+            match tokio::time::timeout(HEDGE_DELAY, pending.next()).await {
                 Ok(Some(Err(error)))
-                    if error.is_retryable() && masters.len() + asking.len() > 0 => {}
-                Ok(answer) => break answer.unwrap_or_else(|| Err(Error::closed(operation)))?,
+                    if error.is_retryable() && masters.len() + pending.len() > 0 => {}
+                Ok(response) => break response.unwrap_or_else(|| Err(Error::closed(operation)))?,
                 Err(_) => {}
             }
         };
         let mut users = Vec::new();
         for user in
-            answer.read::<wire::ListUsersAnswer<'_>>(operation)?.users().into_iter().flatten()
+            response.read::<wire::ListUsersAnswer<'_>>(operation)?.users().into_iter().flatten()
         {
-            // Answers have no keys, and none are needed here.
-            let user = ringmq_access::User::read(&user, Some(&Keys::of_nobody(&[], "")));
+            // Responses contain no password keys, and none are needed here.
+            let user = ringmq_access::User::read(&user, Some(&ScramKeys::decoy(&[], "")));
             users.push(user.map_err(|error| Error::protocol(operation, error))?);
         }
         Ok(users)
     }
 
-    /// Whether this is the password of a user. A broker says so, with and without access control.
+    /// Whether this is the password of a user. A broker verifies it, with and without access
+    /// control.
     ///
     /// For servers whose own clients send passwords, such as gateways. Other applications connect
     /// with [`ClientBuilder::credentials`](crate::ClientBuilder::credentials).
@@ -122,34 +130,34 @@ impl Admin {
             return Ok(false);
         }
         let credentials = Credentials::new(user, password);
-        let mut failed = None;
+        let mut last_error = None;
         for broker in self.masters(operation).await? {
             let pool = self.client.inner.pool();
-            match pool.has_password(&broker.broker.into(), &credentials).await {
-                Err(error) if error.is_retryable() => failed = Some(error.during(operation)),
+            match pool.verify_credentials(&broker.broker.into(), &credentials).await {
+                Err(error) if error.is_retryable() => last_error = Some(error.during(operation)),
                 checked => return checked.map_err(|error| error.during(operation)),
             }
         }
-        Err(failed.unwrap_or_else(|| Error::closed(operation)))
+        Err(last_error.unwrap_or_else(|| Error::closed(operation)))
     }
 
     /// Whether some broker or name server serves only users that it knows: `access = "on"`.
     pub async fn has_access_control(&self) -> Result<bool> {
-        let is_refused = |error: &Error| error.kind() == ErrorKind::Denied;
+        let is_denied = |error: &Error| error.kind() == ErrorKind::Denied;
         let brokers = match self.brokers().await {
-            Err(error) if is_refused(&error) => return Ok(true),
+            Err(error) if is_denied(&error) => return Ok(true),
             brokers => brokers?,
         };
         let masters = brokers.into_iter().filter(|broker| broker.broker_id == 0);
-        let asker = self.asker();
-        let asking = masters.map(async |broker| {
-            // One that does not answer may ask or not: the others count.
-            match asker.control(&broker.broker.into()).await {
-                Ok(connection) => connection.asks_for_users(),
-                Err(error) => is_refused(&error),
+        let rpc = self.rpc();
+        let pending = masters.map(async |broker| {
+            // A broker that does not respond is ignored: the others decide.
+            match rpc.control_connection(&broker.broker.into()).await {
+                Ok(connection) => connection.requires_auth(),
+                Err(error) => is_denied(&error),
             }
         });
-        Ok(join_all(asking).await.contains(&true))
+        Ok(join_all(pending).await.contains(&true))
     }
 
     /// Creates a user. Brokers that are offline get it when they return.
@@ -162,24 +170,25 @@ impl Admin {
             let text = "a new user needs a password";
             return Err(Error::new(ErrorKind::Invalid, operation, text).on(spec.name));
         }
-        self.change_user(operation, &spec, UserRequest::Create).await
+        self.change_user(operation, &spec, UserChangeKind::Create).await
     }
 
-    /// Replaces everything that is known of a user, except its password if none is given.
+    /// Replaces all settings of a user, except its password if none is given.
     pub async fn alter_user(&self, spec: UserSpec) -> Result<()> {
-        self.change_user("alter user", &spec, UserRequest::Replace).await
+        self.change_user("alter user", &spec, UserChangeKind::Replace).await
     }
 
     /// Changes what `spec` names, and keeps everything else: it [adds](UserSpec::rule) and
     /// [removes](UserSpec::without_rule) single ACL rules. Concurrent changes of different settings or
     /// rules all apply.
     pub async fn update_user(&self, spec: UserSpec) -> Result<()> {
-        self.change_user("alter user", &spec, UserRequest::Update).await
+        self.change_user("alter user", &spec, UserChangeKind::Update).await
     }
 
     /// Deletes a user. Its connections end within a second.
     pub async fn delete_user(&self, name: &str) -> Result<()> {
-        let (operation, change) = ("delete user", new_change());
+        let operation = "delete user";
+        let change = new_change_id();
         self.change_access(operation, name, |fbb| {
             let deleted = Some(fbb.create_string(name));
             let args = wire::ChangeAccessArgs { deleted, change, ..Default::default() };
@@ -198,8 +207,8 @@ impl Admin {
             let text = "the name servers know no broker";
             return Err(Error::new(ErrorKind::Unreachable, operation, text).on(user));
         };
-        let request = Request::new(Opcode::SealSecret, operation);
-        let answer = self.ask(&broker.broker, request, |fbb| {
+        let request = RequestHeader::new(Opcode::SealSecret, operation);
+        let response = self.call_broker(&broker.broker, request, |fbb| {
             let args = wire::SealSecretArgs {
                 user: Some(fbb.create_string(user)),
                 access_key: Some(fbb.create_string(key.name())),
@@ -207,11 +216,12 @@ impl Admin {
             };
             wire::SealSecret::create(fbb, &args)
         });
-        let answer = answer.await.map_err(|error| error.on(user))?;
-        let sealed = answer.read::<wire::SealSecretAnswer<'_>>(operation)?.secret().bytes();
-        let change = new_change();
+        let response = response.await.map_err(|error| error.on(user))?;
+        let sealed = response.read::<wire::SealSecretAnswer<'_>>(operation)?.secret().bytes();
+        let change = new_change_id();
         self.change_access(operation, user, |fbb| {
-            let (name, secret) = (fbb.create_string(key.name()), fbb.create_vector(sealed));
+            let name = fbb.create_string(key.name());
+            let secret = fbb.create_vector(sealed);
             let key = wire::AccessKeyArgs { name: Some(name), secret: Some(secret) };
             let access_key = Some(wire::AccessKey::create(fbb, &key));
             let keyed = Some(fbb.create_string(user));
@@ -221,9 +231,10 @@ impl Admin {
         .await
     }
 
-    /// Takes an access key from a user. Gateways refuse it within two seconds.
+    /// Deletes a user's access key. Gateways reject it within two seconds.
     pub async fn delete_access_key(&self, user: &str, access_key: &str) -> Result<()> {
-        let (operation, change) = ("delete access key", new_change());
+        let operation = "delete access key";
+        let change = new_change_id();
         self.change_access(operation, user, |fbb| {
             let keyed = Some(fbb.create_string(user));
             let dropped_key = Some(fbb.create_string(access_key));
@@ -238,47 +249,47 @@ impl Admin {
     pub async fn signer(&self, access_key: &str) -> Result<Option<Signer>> {
         let operation = "find access key";
         let brokers = self.masters(operation).await?;
-        let mut failed = None;
+        let mut last_error = None;
         // All brokers have the same users.
         for broker in brokers {
-            let request = Request::new(Opcode::FindAccessKey, operation);
-            let answer = self.ask(&broker.broker, request, |fbb| {
+            let request = RequestHeader::new(Opcode::FindAccessKey, operation);
+            let response = self.call_broker(&broker.broker, request, |fbb| {
                 let access_key = Some(fbb.create_string(access_key));
                 wire::FindAccessKey::create(fbb, &wire::FindAccessKeyArgs { access_key })
             });
-            let answer = match answer.await {
-                Ok(answer) => answer,
+            let response = match response.await {
+                Ok(response) => response,
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
                 Err(error) => {
-                    failed = Some(error.on(broker.broker));
+                    last_error = Some(error.on(broker.broker));
                     continue;
                 }
             };
-            let table = answer.read::<wire::FindAccessKeyAnswer<'_>>(operation)?;
+            let table = response.read::<wire::FindAccessKeyAnswer<'_>>(operation)?;
             let user = ringmq_access::User::read(&table.user(), None);
             let user = user.map_err(|error| Error::protocol(operation, error))?;
-            let pool = self.asker().pool;
-            let sealer = pool.cluster_key().map(Sealer::new);
+            let pool = self.rpc().pool;
+            let sealer = pool.cluster_key().map(SecretSealer::new);
             let key = user.access_keys.iter().find(|key| key.name == access_key);
             let (Some(sealer), Some(key)) = (sealer, key) else { return Ok(None) };
             let opened = sealer.open(&user.name, key);
             let key = opened
                 .map_err(|error| Error::new(ErrorKind::Denied, operation, error.to_string()))?;
-            return Ok(Some(Signer::new(User::read(user), key)));
+            return Ok(Some(Signer::new(User::from_stored(user), key)));
         }
         let text = "the name servers know no broker";
-        Err(failed.unwrap_or_else(|| Error::new(ErrorKind::Unreachable, operation, text)))
+        Err(last_error.unwrap_or_else(|| Error::new(ErrorKind::Unreachable, operation, text)))
     }
 
     /// The users that have changed on a broker after a version of its definitions. Only for servers.
     pub(crate) async fn changed_users(&self, broker: &str, after: u64) -> Result<ChangedUsers> {
         let operation = "follow users";
-        let request = Request::new(Opcode::QueryDefinitions, operation);
-        let answer = self.ask(broker, request, |fbb| {
+        let request = RequestHeader::new(Opcode::QueryDefinitions, operation);
+        let response = self.call_broker(broker, request, |fbb| {
             admin::QueryDefinitions::create(fbb, &admin::QueryDefinitionsArgs { after })
         });
-        let answer = answer.await.map_err(|error| error.on(broker))?;
-        let page = answer.read::<admin::Definitions<'_>>(operation)?;
+        let response = response.await.map_err(|error| error.on(broker))?;
+        let page = response.read::<admin::Definitions<'_>>(operation)?;
         let mut users = Vec::new();
         let mut deleted_topics = Vec::new();
         for definition in page.definitions().into_iter().flatten() {
@@ -299,36 +310,38 @@ impl Admin {
         &self,
         operation: &'static str,
         spec: &UserSpec,
-        request: UserRequest,
+        request: UserChangeKind,
     ) -> Result<()> {
-        let keys = spec.password.as_deref().map(Keys::new);
+        let keys = spec.password.as_deref().map(ScramKeys::new);
         let inner = |rules: &[Rule]| Vec::from_iter(rules.iter().map(|rule| rule.inner().clone()));
         let mut user = ringmq_access::User {
             name: spec.name.clone(),
-            keys: keys.clone().unwrap_or_else(|| Keys::of_nobody(&[], "")),
+            keys: keys.clone().unwrap_or_else(|| ScramKeys::decoy(&[], "")),
             is_administrator: spec.is_administrator,
             rules: inner(&spec.rules),
             quotas: spec.quotas,
             limits: spec.limits,
-            // Brokers keep those that the user has.
+            // Brokers keep the user's existing access keys.
             access_keys: Vec::new(),
             created: 0,
         };
         let invalid = |error| Error::invalid(operation, error).on(&*spec.name);
         user.check().map_err(invalid)?;
         let (named, removed, added) = match request {
-            UserRequest::Update => (spec.named, inner(&spec.removed_rules), inner(&spec.rules)),
-            UserRequest::Create | UserRequest::Replace => (field::ALL, Vec::new(), Vec::new()),
+            UserChangeKind::Update => (spec.named, inner(&spec.removed_rules), inner(&spec.rules)),
+            UserChangeKind::Create | UserChangeKind::Replace => {
+                (field::ALL, Vec::new(), Vec::new())
+            }
         };
-        if request == UserRequest::Update {
-            // Brokers before 0.4.0 replace the whole user. Later ones take only what is named.
+        if request == UserChangeKind::Update {
+            // Brokers before 0.4.0 replace the whole user. Later ones apply only the named fields.
             let listed = self.list_users(&spec.name, false).await;
             let listed = listed.map_err(|error| error.during(operation))?;
-            let Some(present) = listed.iter().find(|user| user.name == spec.name) else {
+            let Some(current) = listed.iter().find(|user| user.name == spec.name) else {
                 let text = "there is no user with this name";
                 return Err(Error::new(ErrorKind::NotFound, operation, text).on(&*spec.name));
             };
-            user = UserEdit::new(present, &user, named, &removed, &added).map_err(invalid)?.user;
+            user = UserEdit::new(current, &user, named, &removed, &added).map_err(invalid)?.user;
             user.access_keys.clear();
         }
         if user.needs_0_3() {
@@ -337,10 +350,10 @@ impl Admin {
                 .map_err(|error| error.on(&*spec.name))?;
         }
         if let Some(password) = &spec.password {
-            // Brokers end the connections with the old one, perhaps before they answer.
-            self.asker().pool.expect_password(&spec.name, password);
+            // Brokers close connections that use the old password, perhaps before they respond.
+            self.rpc().pool.expect_password(&spec.name, password);
         }
-        let change = new_change();
+        let change = new_change_id();
         self.change_access(operation, &spec.name, |fbb| {
             let [removed_rules, added_rules] = [&removed, &added].map(|rules| {
                 let tables: Vec<_> = rules.iter().map(|rule| write_rule(fbb, rule, 0)).collect();
@@ -348,7 +361,7 @@ impl Admin {
             });
             let args = wire::ChangeAccessArgs {
                 user: Some(user.write(fbb, keys.is_some())),
-                creates: request == UserRequest::Create,
+                creates: request == UserChangeKind::Create,
                 change,
                 named: Some(named.0),
                 removed_rules,
@@ -364,36 +377,41 @@ impl Admin {
         &self,
         operation: &'static str,
         name: &str,
-        build: impl Fn(&mut Tables) -> WIPOffset<wire::ChangeAccess<'static>> + Sync,
+        build: impl Fn(&mut TableBuilder) -> WIPOffset<wire::ChangeAccess<'static>> + Sync,
     ) -> Result<()> {
         let brokers = self.masters(operation).await?;
-        let places: Vec<&str> = brokers.iter().map(|broker| &*broker.broker).collect();
-        // A certificate may say who this is, or access control is off.
-        let is_known = self.asker().pool.has_user()
+        let names: Vec<&str> = brokers.iter().map(|broker| &*broker.broker).collect();
+        // The client may be authenticated by its certificate, or access control may be off.
+        let is_known = self.rpc().pool.has_credentials()
             || self.users("").await.is_ok_and(|users| !users.is_empty());
-        // The first user goes to one broker. As soon as that has told the others, they ask who this is.
-        let (asked, others) = places.split_at(if is_known { places.len() } else { 1 });
-        let change = Change { opcode: Opcode::ChangeAccess, operation, name, spreads: true };
-        self.ask_all(change, asked, build).await?;
-        // Until then they would refuse the next command. The user exists whether or not this ends in time.
-        let spreading = join_all(others.iter().map(|broker| self.await_first_user(broker)));
-        let _ = tokio::time::timeout(EXCHANGE_PER_BROKER * places.len() as u32, spreading).await;
+        // The first user goes to one broker only: once it has propagated, the others require
+        // authentication.
+        let (targets, others) = names.split_at(if is_known { names.len() } else { 1 });
+        let change =
+            FanOutRequest { opcode: Opcode::ChangeAccess, operation, name, propagates: true };
+        self.fan_out(change, targets, build).await?;
+        // Until they have the user, the others would reject the next command. The user exists
+        // whether or not this ends in time.
+        let propagation = join_all(others.iter().map(|broker| self.await_first_user(broker)));
+        let _ = tokio::time::timeout(SYNC_TIME_PER_BROKER * names.len() as u32, propagation).await;
         Ok(())
     }
 
-    /// With access control, this ends with an error: a broker that has a user lists none to strangers.
+    /// Polls until the broker has a user. With access control, this ends with an error: such a
+    /// broker rejects unauthenticated clients.
     async fn await_first_user(&self, broker: &str) -> Result<()> {
         let operation = "list users";
         loop {
-            let response = self.ask(broker, Request::new(Opcode::ListUsers, operation), |fbb| {
-                wire::ListUsers::create(fbb, &wire::ListUsersArgs::default())
-            });
+            let response =
+                self.call_broker(broker, RequestHeader::new(Opcode::ListUsers, operation), |fbb| {
+                    wire::ListUsers::create(fbb, &wire::ListUsersArgs::default())
+                });
             let response = response.await?;
             let users = response.read::<wire::ListUsersAnswer<'_>>(operation)?.users();
             if users.is_some_and(|users| !users.is_empty()) {
                 return Ok(());
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }

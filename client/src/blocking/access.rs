@@ -1,7 +1,7 @@
-//! Blocking access to a group for programs that divide its queues themselves.
+//! Blocking access to a consumer group, for applications that assign its queues themselves.
 
 use super::macros::waiting;
-use super::runtime::Runtime;
+use super::runtime::BlockingRuntime;
 use crate::{BrokerStatus, Companions, Filter, Pulled, Queue, ReceiptHandle, Record, Sharers};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use std::time::Duration;
 #[derive(Clone)]
 pub struct GroupAccess {
     pub(super) inner: crate::GroupAccess,
-    pub(super) runtime: Arc<Runtime>,
+    pub(super) runtime: Arc<BlockingRuntime>,
 }
 
 waiting! { GroupAccess {

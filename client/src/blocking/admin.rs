@@ -1,7 +1,7 @@
 //! Blocking administration.
 
 use super::macros::waiting;
-use super::runtime::Runtime;
+use super::runtime::BlockingRuntime;
 use crate::access::{AccessKey, Signer, User, UserSpec};
 use crate::{
     BrokerReport, BrokerSetting, BrokerStatus, ConnectedClient, ControllerStatus, DeadLetters,
@@ -19,7 +19,7 @@ use std::sync::Arc;
 #[derive(Clone)]
 pub struct Admin {
     pub(super) inner: crate::Admin,
-    pub(super) runtime: Arc<Runtime>,
+    pub(super) runtime: Arc<BlockingRuntime>,
 }
 
 waiting! { Admin {
@@ -111,9 +111,9 @@ waiting! { Admin {
     fn discard_dead_letters(self: &Self, queue: &Queue, offsets: &[Range<u64>]) -> Result<u64>;
     fn purge(self: &Self, queue: &Queue, before: u64) -> Result<u64>;
     fn recall(self: &Self, handle: &RecallHandle) -> Result<()>;
-    fn pending_messages(self: &Self, topic: Option<&str>, most: usize) -> Result<PendingMessages>;
+    fn pending_messages(self: &Self, topic: Option<&str>, max: usize) -> Result<PendingMessages>;
 
-    fn open_transactions(self: &Self, most: usize) -> Result<Vec<OpenTransaction>>;
+    fn open_transactions(self: &Self, limit: usize) -> Result<Vec<OpenTransaction>>;
     fn open_transaction(self: &Self, id: &StoredMessageId) -> Result<(OpenTransaction, Record)>;
     fn commit_transaction(self: &Self, id: &StoredMessageId) -> Result<(Queue, u64)>;
     fn rollback_transaction(self: &Self, id: &StoredMessageId) -> Result<()>;

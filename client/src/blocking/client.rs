@@ -1,7 +1,7 @@
 //! The blocking client and its settings.
 
 use super::macros::{settings, waiting};
-use super::runtime::Runtime;
+use super::runtime::BlockingRuntime;
 use super::{
     Admin, GroupAccess, ProducerBuilder, PullConsumerBuilder, PushConsumerBuilder,
     SimpleConsumerBuilder,
@@ -25,7 +25,7 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub struct Client {
     inner: crate::Client,
-    runtime: Arc<Runtime>,
+    runtime: Arc<BlockingRuntime>,
 }
 
 /// Settings of a [`Client`].
@@ -57,7 +57,7 @@ impl Client {
         connecting: impl Future<Output = Result<crate::Client>> + Send + 'static,
         drop_timeout: Duration,
     ) -> Result<Client> {
-        let (inner, runtime) = Runtime::connect(connecting, drop_timeout)?;
+        let (inner, runtime) = BlockingRuntime::connect(connecting, drop_timeout)?;
         Ok(Client { inner, runtime })
     }
 
@@ -131,15 +131,15 @@ impl Client {
 }
 
 waiting! { Client {
-    fn shutdown(self: &Self, limit: Duration) -> Result<()>;
+    fn shutdown(self: &Self, timeout: Duration) -> Result<()>;
 } }
 
 settings! { ClientBuilder {
     fn name(name: impl Into<String>);
     fn cluster_name(name: impl Into<String>);
     fn credentials(user: impl Into<Arc<str>>, password: impl Into<Arc<str>>);
-    fn connect_timeout(limit: Duration);
-    fn request_timeout(limit: Duration);
+    fn connect_timeout(timeout: Duration);
+    fn request_timeout(timeout: Duration);
     fn ping_interval(interval: Duration);
     fn name_server_poll(every: Duration);
     fn trace(share: f64);
@@ -151,9 +151,9 @@ settings! { ClientBuilder {
 } }
 
 impl ClientBuilder {
-    /// Limit for sending the remaining messages when the client is dropped. Default: 5 s.
-    pub fn drop_timeout(mut self, limit: Duration) -> ClientBuilder {
-        self.drop_timeout = limit;
+    /// Timeout for sending the remaining messages when the client is dropped. Default: 5 s.
+    pub fn drop_timeout(mut self, timeout: Duration) -> ClientBuilder {
+        self.drop_timeout = timeout;
         self
     }
 

@@ -1,10 +1,10 @@
-//! The blocking consumers that are members with queues: push and pull.
+//! The blocking push and pull consumers, to which their group assigns queues.
 
 use super::macros::{immediate, settings, waiting};
-use super::runtime::{Runtime, run};
+use super::runtime::{BlockingRuntime, run_blocking};
 use crate::boxed::BoxFuture;
-use crate::closing::Closing;
-use crate::consumer::in_this_call;
+use crate::closing::Closeable;
+use crate::consumer::with_listener_context;
 use crate::error::Result;
 use crate::{ConsumeFrom, Filter, Missed, Pulled, Queue, Record, SeekTo};
 use std::fmt::Display;
@@ -17,21 +17,21 @@ use std::time::Duration;
 #[derive(Clone)]
 #[must_use = "a consumer stops when it is dropped"]
 pub struct PushConsumer {
-    /// Dropped before `inner`, which would close with a limit of its own.
+    /// Dropped before `inner`, which would close with a timeout of its own.
     _closing: Arc<CloseOnDrop>,
     inner: crate::PushConsumer,
-    runtime: Arc<Runtime>,
+    runtime: Arc<BlockingRuntime>,
 }
 
-/// Makes the drop of a consumer wait for its end.
+/// Closes a consumer on drop, and waits until it has closed.
 struct CloseOnDrop {
-    consumer: Arc<dyn Closing>,
-    runtime: Arc<Runtime>,
+    consumer: Arc<dyn Closeable>,
+    runtime: Arc<BlockingRuntime>,
 }
 
 impl Drop for CloseOnDrop {
     fn drop(&mut self) {
-        self.runtime.close_on_drop(|limit| Arc::clone(&self.consumer).close_within(limit));
+        self.runtime.close_on_drop(|timeout| Arc::clone(&self.consumer).close_within(timeout));
     }
 }
 
@@ -40,15 +40,15 @@ impl Drop for CloseOnDrop {
 #[must_use]
 pub struct PushConsumerBuilder {
     pub(super) inner: crate::PushConsumerBuilder,
-    pub(super) runtime: Arc<Runtime>,
+    pub(super) runtime: Arc<BlockingRuntime>,
 }
 
-/// A pull consumer. You ask it for records, and decide when it commits its position.
+/// A pull consumer. You poll it for records, and decide when it commits its position.
 pub struct PullConsumer {
     inner: crate::PullConsumer,
     /// Dropped after `inner`, which releases the records of the last poll.
     _closing: CloseOnDrop,
-    runtime: Arc<Runtime>,
+    runtime: Arc<BlockingRuntime>,
 }
 
 /// Settings of a [`PullConsumer`].
@@ -56,7 +56,7 @@ pub struct PullConsumer {
 #[must_use]
 pub struct PullConsumerBuilder {
     pub(super) inner: crate::PullConsumerBuilder,
-    pub(super) runtime: Arc<Runtime>,
+    pub(super) runtime: Arc<BlockingRuntime>,
 }
 
 settings! { PushConsumerBuilder {
@@ -68,9 +68,9 @@ settings! { PushConsumerBuilder {
     fn memory_budget(bytes: usize);
     fn max_batch(messages: usize);
     fn orderly_pause(pause: Duration);
-    fn listener_timeout(limit: Duration);
+    fn listener_timeout(timeout: Duration);
     fn commit_interval(interval: Duration);
-    fn session_timeout(limit: Duration);
+    fn session_timeout(timeout: Duration);
     fn broadcasting();
     fn instance(name: impl Into<String>);
     fn offsets_file(path: impl Into<PathBuf>);
@@ -89,7 +89,7 @@ impl PushConsumerBuilder {
         L: Fn(Record) -> Result<(), E> + Send + Sync + 'static,
         E: Display + Send + 'static,
     {
-        let inner = self.runtime.wait(self.inner.blocking().listen(on_threads(listener)))?;
+        let inner = self.runtime.wait(self.inner.blocking().listen(to_async_listener(listener)))?;
         Ok(PushConsumer::new(inner, self.runtime))
     }
 
@@ -101,7 +101,7 @@ impl PushConsumerBuilder {
         E: Display + Send + 'static,
     {
         let inner =
-            self.runtime.wait(self.inner.blocking().listen_orderly(on_threads(listener)))?;
+            self.runtime.wait(self.inner.blocking().listen_orderly(to_async_listener(listener)))?;
         Ok(PushConsumer::new(inner, self.runtime))
     }
 
@@ -112,7 +112,8 @@ impl PushConsumerBuilder {
         L: Fn(Vec<Record>) -> Result<(), E> + Send + Sync + 'static,
         E: Display + Send + 'static,
     {
-        let inner = self.runtime.wait(self.inner.blocking().listen_batch(on_threads(listener)))?;
+        let inner =
+            self.runtime.wait(self.inner.blocking().listen_batch(to_async_listener(listener)))?;
         Ok(PushConsumer::new(inner, self.runtime))
     }
 
@@ -123,25 +124,26 @@ impl PushConsumerBuilder {
         L: Fn(Vec<Record>) -> Result<(), E> + Send + Sync + 'static,
         E: Display + Send + 'static,
     {
-        let inner =
-            self.runtime.wait(self.inner.blocking().listen_orderly_batch(on_threads(listener)))?;
+        let inner = self
+            .runtime
+            .wait(self.inner.blocking().listen_orderly_batch(to_async_listener(listener)))?;
         Ok(PushConsumer::new(inner, self.runtime))
     }
 }
 
 /// Turns a blocking listener into an async one.
-fn on_threads<I: Send + 'static, T: Send + 'static>(
+fn to_async_listener<I: Send + 'static, T: Send + 'static>(
     listener: impl Fn(I) -> T + Send + Sync + 'static,
 ) -> impl Fn(I) -> BoxFuture<'static, T> {
     let listener = Arc::new(listener);
     move |input| {
         let listener = Arc::clone(&listener);
-        Box::pin(run(in_this_call(move || listener(input))))
+        Box::pin(run_blocking(with_listener_context(move || listener(input))))
     }
 }
 
 impl PushConsumer {
-    fn new(inner: crate::PushConsumer, runtime: Arc<Runtime>) -> PushConsumer {
+    fn new(inner: crate::PushConsumer, runtime: Arc<BlockingRuntime>) -> PushConsumer {
         let closing = CloseOnDrop { consumer: inner.closing(), runtime: Arc::clone(&runtime) };
         PushConsumer { _closing: Arc::new(closing), inner, runtime }
     }
@@ -154,7 +156,7 @@ immediate! { PushConsumer {
 
 waiting! { PushConsumer {
     fn commit(self: &Self) -> Result<()>;
-    fn close(self: &Self, limit: Duration) -> Result<()>;
+    fn close(self: &Self, timeout: Duration) -> Result<()>;
 } }
 
 settings! { PullConsumerBuilder {
@@ -188,7 +190,7 @@ waiting! { PullConsumer {
     fn pull(self: &Self, queue: &Queue, offset: u64, max: usize) -> Result<Pulled>;
     fn seek(self: &mut Self, queue: &Queue, to: SeekTo) -> Result<()>;
     fn commit(self: &mut Self) -> Result<()>;
-    fn close(self: Self, limit: Duration) -> Result<()>;
+    fn close(self: Self, timeout: Duration) -> Result<()>;
 } }
 
 immediate! { PullConsumer {

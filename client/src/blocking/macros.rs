@@ -1,7 +1,7 @@
-//! Macros for methods that only pass their arguments on. Each type here holds the async type of the
-//! same name in `inner`, and the client's threads in `runtime`.
+//! Macros for methods that only delegate. Each type here holds the async type of the same name in
+//! `inner`, and the client's threads in `runtime`.
 
-/// Settings of a builder.
+/// Generates builder setters that delegate to the async builder.
 macro_rules! settings {
     ($builder:ident { $(fn $method:ident($($argument:ident: $type:ty),*);)* }) => {
         impl $builder {$(
@@ -14,7 +14,7 @@ macro_rules! settings {
     };
 }
 
-/// Methods that wait for the async method.
+/// Generates methods that block on the async method of the same name.
 macro_rules! waiting {
     ($name:ident { $(
         fn $method:ident(self: $receiver:ty $(, $argument:ident: $type:ty)*) -> Result<$output:ty>;
@@ -30,8 +30,8 @@ macro_rules! waiting {
     };
 }
 
-/// Methods that do not wait, in the async type neither. Some begin a task: the runtime is there for
-/// it.
+/// Generates methods that delegate to non-async methods. They enter the runtime, because some spawn
+/// a task.
 macro_rules! immediate {
     ($name:ident { $(
         fn $method:ident(self: $receiver:ty $(, $argument:ident: $type:ty)*) -> $output:ty;

@@ -1,8 +1,7 @@
 //! The same client without async, for scripts and for bindings to other languages.
 //!
 //! Types and methods have the names, arguments and errors of the async ones in [`ringmq`](crate),
-//! and wait on the calling thread. Each [`Client`] has a thread of its own for everything that runs
-//! beside your application.
+//! and wait on the calling thread. Each [`Client`] has a thread of its own for background work.
 //!
 //! ```toml
 //! ringmq = { path = "../ringmq/client", features = ["blocking"] }

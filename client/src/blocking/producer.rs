@@ -1,7 +1,7 @@
 //! The blocking producer.
 
 use super::macros::{immediate, settings, waiting};
-use super::runtime::{Runtime, run};
+use super::runtime::{BlockingRuntime, run_blocking};
 use crate::error::Result;
 use crate::{
     Compression, Flush, Message, MessageId, Queue, RecallHandle, Record, Reply, Resolution,
@@ -13,14 +13,14 @@ use std::time::Duration;
 
 /// The handler of check-backs. The client's tasks hold it only during a call: it may own a handle of
 /// the client, and the application must drop the last one, to wait for the flush.
-type Check = Arc<dyn Fn(Record) -> Resolution + Send + Sync>;
+type CheckBackHandler = Arc<dyn Fn(Record) -> Resolution + Send + Sync>;
 
 /// Sends messages. Clones share one window.
 #[derive(Clone)]
 pub struct Producer {
     inner: crate::Producer,
-    _check: Option<Check>,
-    runtime: Arc<Runtime>,
+    _check: Option<CheckBackHandler>,
+    runtime: Arc<BlockingRuntime>,
 }
 
 /// Settings of a [`Producer`].
@@ -28,27 +28,28 @@ pub struct Producer {
 #[must_use]
 pub struct ProducerBuilder {
     pub(super) inner: crate::ProducerBuilder,
-    pub(super) check: Option<Check>,
-    pub(super) runtime: Arc<Runtime>,
+    pub(super) check: Option<CheckBackHandler>,
+    pub(super) runtime: Arc<BlockingRuntime>,
 }
 
 /// An enqueued message, see [`Producer::enqueue`].
 #[must_use = "wait for it: the message is safe only when it was acknowledged"]
 pub struct Delivery {
     inner: crate::Delivery,
-    runtime: Arc<Runtime>,
+    runtime: Arc<BlockingRuntime>,
 }
 
-/// A message that is stored and not delivered, see [`ringmq::Transaction`](crate::Transaction).
+/// A half message, which is stored but not delivered yet, see
+/// [`ringmq::Transaction`](crate::Transaction).
 #[must_use = "commit it or roll it back: until then the message is not delivered"]
 pub struct Transaction {
     inner: crate::Transaction,
-    runtime: Arc<Runtime>,
+    runtime: Arc<BlockingRuntime>,
 }
 
 settings! { ProducerBuilder {
     fn topic(topic: impl Into<String>);
-    fn timeout(limit: Duration);
+    fn timeout(timeout: Duration);
     fn retries(retries: u32);
     fn max_in_flight(messages: usize);
     fn max_in_flight_bytes(bytes: usize);
@@ -72,7 +73,7 @@ impl ProducerBuilder {
         let check = Arc::downgrade(self.check.insert(Arc::new(check)));
         self.inner = self.inner.transactional(move |record| {
             let check = check.clone();
-            run(move || check.upgrade().map_or(Resolution::Unknown, |check| check(record)))
+            run_blocking(move || check.upgrade().map_or(Resolution::Unknown, |check| check(record)))
         });
         self
     }
@@ -89,11 +90,11 @@ waiting! { Producer {
     fn send_batch(
         self: &Self, messages: impl IntoIterator<Item = Message>
     ) -> Result<Vec<SendReceipt>>;
-    fn request(self: &Self, message: Message, limit: Duration) -> Result<Reply>;
+    fn request(self: &Self, message: Message, timeout: Duration) -> Result<Reply>;
     fn recall(self: &Self, handle: &RecallHandle) -> Result<()>;
     fn queues(self: &Self, topic: &str) -> Result<Vec<Queue>>;
     fn prepare_topic(self: &Self, topic: &str, queues: u32) -> Result<()>;
-    fn close(self: &Self, limit: Duration) -> Result<()>;
+    fn close(self: &Self, timeout: Duration) -> Result<()>;
 } }
 
 immediate! { Producer {

@@ -1,9 +1,9 @@
 //! The threads of a blocking client. One runs the async client; listeners are called on others.
 //!
-//! They end when the last handle of the client is dropped, within the client's limit.
+//! They end when the last handle of the client is dropped, within the client's drop timeout.
 
 use crate::Client;
-use crate::background::cannot_start;
+use crate::background::thread_start_error;
 use crate::error::{Error, Result};
 use crate::pacing::is_in_async_code;
 use std::cell::Cell;
@@ -20,7 +20,7 @@ thread_local! {
     static CALLS_LISTENERS: Cell<bool> = const { Cell::new(false) };
 }
 
-pub(super) struct Runtime {
+pub(super) struct BlockingRuntime {
     handle: Handle,
     drop_timeout: Duration,
     /// Dropping it closes the client and ends the thread.
@@ -28,20 +28,20 @@ pub(super) struct Runtime {
     thread: Option<JoinHandle<()>>,
 }
 
-impl Runtime {
-    /// Connects a client on a thread of its own. `limit` is for closing it when the runtime is
-    /// dropped.
+impl BlockingRuntime {
+    /// Connects a client on a thread of its own. `drop_timeout` bounds closing it when the runtime
+    /// is dropped.
     pub(super) fn connect(
         connecting: impl Future<Output = Result<Client>> + Send + 'static,
-        limit: Duration,
-    ) -> Result<(Client, Arc<Runtime>)> {
-        check_thread()?;
+        drop_timeout: Duration,
+    ) -> Result<(Client, Arc<BlockingRuntime>)> {
+        check_may_block()?;
         let runtime = Builder::new_current_thread()
             .enable_all()
             .thread_name("ringmq-listener")
             .on_thread_start(|| CALLS_LISTENERS.set(true))
             .build()
-            .map_err(cannot_start)?;
+            .map_err(thread_start_error)?;
         let handle = runtime.handle().clone();
         let (connected, connection) = mpsc::sync_channel(1);
         let (stop, stopped) = oneshot::channel::<()>();
@@ -51,31 +51,31 @@ impl Runtime {
             // The thread that called `connect` waits for it.
             let _ = connected.send(client);
             let Some(client) = opened else { return Instant::now() };
-            // An error is how it learns that the last handle was dropped.
+            // The channel closes when the last handle is dropped.
             let _ = stopped.await;
-            let until = crate::deadline::after(limit);
-            if let Err(error) = client.shutdown(limit).await {
+            let deadline = crate::deadline::after(drop_timeout);
+            if let Err(error) = client.shutdown(drop_timeout).await {
                 tracing::warn!(%error, "a client was dropped before its work was done");
             }
-            until
+            deadline
         };
         let thread =
             std::thread::Builder::new().name("ringmq-client".to_owned()).spawn(move || {
-                let until = runtime.block_on(live);
-                runtime.shutdown_timeout(until.saturating_duration_since(Instant::now()));
+                let deadline = runtime.block_on(live);
+                runtime.shutdown_timeout(deadline.saturating_duration_since(Instant::now()));
             });
-        let thread = Some(thread.map_err(cannot_start)?);
-        let runtime = Arc::new(Runtime { handle, drop_timeout: limit, stop: Some(stop), thread });
+        let thread = Some(thread.map_err(thread_start_error)?);
+        let runtime = Arc::new(BlockingRuntime { handle, drop_timeout, stop: Some(stop), thread });
         let client = connection.recv().unwrap_or_else(|_| Err(Error::closed("connect")))?;
         Ok((client, runtime))
     }
 
     /// Waits for a future on this thread.
     pub(super) fn wait<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
-        check_thread()?;
+        check_may_block()?;
         // `Handle::block_on` would panic in a task that has opted out of Tokio's budget.
         let _entered = self.handle.enter();
-        let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
+        let waker = Waker::from(Arc::new(ThreadWaker(std::thread::current())));
         let mut future = std::pin::pin!(future);
         loop {
             match future.as_mut().poll(&mut Context::from_waker(&waker)) {
@@ -90,23 +90,23 @@ impl Runtime {
     where
         F: Future<Output = Result<()>>,
     {
-        if may_wait_for_end()
+        if may_block_on_drop()
             && let Err(error) = self.wait(close(self.drop_timeout))
         {
             tracing::warn!(%error, "a consumer was dropped before its work was done");
         }
     }
 
-    /// For what begins a task without waiting.
+    /// Enters the runtime's context, for calls that spawn a task without waiting.
     pub(super) fn enter(&self) -> EnterGuard<'_> {
         self.handle.enter()
     }
 }
 
-impl Drop for Runtime {
+impl Drop for BlockingRuntime {
     fn drop(&mut self) {
         drop(self.stop.take());
-        if may_wait_for_end()
+        if may_block_on_drop()
             && let Some(thread) = self.thread.take()
             && thread.thread().id() != std::thread::current().id()
         {
@@ -116,21 +116,24 @@ impl Drop for Runtime {
     }
 }
 
-struct Unpark(Thread);
+struct ThreadWaker(Thread);
 
-impl Wake for Unpark {
+impl Wake for ThreadWaker {
     fn wake(self: Arc<Self>) {
         self.0.unpark();
     }
 }
 
-/// Async code must not wait, and a listener would wait for itself.
-fn may_wait_for_end() -> bool {
+/// Whether a drop may block this thread. Async code must not wait, and a listener would wait for
+/// itself.
+fn may_block_on_drop() -> bool {
     !CALLS_LISTENERS.get() && !is_in_async_code()
 }
 
 /// Runs application code on a thread that it may block. Dropping the future does not stop it.
-pub(super) async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+pub(super) async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
     let called = tokio::task::spawn_blocking(work).await;
     match called.map_err(tokio::task::JoinError::try_into_panic) {
         Ok(result) => result,
@@ -140,8 +143,8 @@ pub(super) async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'st
     }
 }
 
-/// Refuses to wait where that would hold up the tasks of an async runtime.
-fn check_thread() -> Result<()> {
+/// Fails if blocking this thread would stall the tasks of an async runtime.
+fn check_may_block() -> Result<()> {
     if !is_in_async_code() {
         return Ok(());
     }

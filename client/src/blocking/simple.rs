@@ -2,7 +2,7 @@
 //! acknowledgement.
 
 use super::macros::{immediate, settings, waiting};
-use super::runtime::Runtime;
+use super::runtime::BlockingRuntime;
 use crate::error::Result;
 use crate::{ConsumeFrom, Filter, Missed, Record};
 use std::fmt;
@@ -15,7 +15,7 @@ use std::time::Duration;
 #[derive(Clone)]
 pub struct SimpleConsumer {
     inner: crate::SimpleConsumer,
-    runtime: Arc<Runtime>,
+    runtime: Arc<BlockingRuntime>,
 }
 
 /// Settings of a [`SimpleConsumer`].
@@ -23,21 +23,21 @@ pub struct SimpleConsumer {
 #[must_use]
 pub struct SimpleConsumerBuilder {
     pub(super) inner: crate::SimpleConsumerBuilder,
-    pub(super) runtime: Arc<Runtime>,
+    pub(super) runtime: Arc<BlockingRuntime>,
 }
 
 /// A message with the right to acknowledge it, see [`ringmq::Received`](crate::Received).
 #[must_use = "a message that is not acknowledged is redelivered"]
 pub struct Received {
     inner: crate::Received,
-    runtime: Arc<Runtime>,
+    runtime: Arc<BlockingRuntime>,
 }
 
 /// Iterator over messages: `next` waits for the next one. It ends when the consumer is closed.
 #[must_use = "it does nothing unless it is asked"]
 pub struct Messages {
     inner: crate::Messages,
-    runtime: Arc<Runtime>,
+    runtime: Arc<BlockingRuntime>,
 }
 
 settings! { SimpleConsumerBuilder {
@@ -86,11 +86,11 @@ impl SimpleConsumer {
     pub fn give_back(&self, messages: impl IntoIterator<Item = Received>) -> Vec<Result<()>> {
         let messages: Vec<_> = messages.into_iter().map(|message| message.inner).collect();
         let count = messages.len();
-        let given = self.runtime.wait(async { Ok(self.inner.give_back(messages).await) });
-        given.unwrap_or_else(|error| vec![Err(error); count])
+        let released = self.runtime.wait(async { Ok(self.inner.give_back(messages).await) });
+        released.unwrap_or_else(|error| vec![Err(error); count])
     }
 
-    /// Lets other members have the messages that this one received in advance. See
+    /// Releases prefetched messages to the other members. See
     /// [`ringmq::SimpleConsumer::rest`](crate::SimpleConsumer::rest).
     pub fn rest(&self) -> Result<()> {
         self.runtime.wait(async {
@@ -101,7 +101,7 @@ impl SimpleConsumer {
 }
 
 waiting! { SimpleConsumer {
-    fn close(self: Self, limit: Duration) -> Result<()>;
+    fn close(self: Self, timeout: Duration) -> Result<()>;
 } }
 
 waiting! { Received {

@@ -1,22 +1,22 @@
-//! The settings of a client, and connecting: puts its parts together and starts their tasks.
+//! The settings of a client, and connecting: assembles its components and starts their tasks.
 
 mod registering;
-mod reporter;
+mod trace_reporter;
 
-use crate::access::{configured, credentials};
+use crate::access::{credentials, credentials_from_env};
 use crate::boxed::BoxFuture;
 use crate::client::{Client, ClientInner};
 use crate::connection::PingInterval;
 use crate::deadline;
 use crate::error::Result;
-use crate::name_servers::{NameServers, Named, first_answer};
-use crate::pool::Pool;
-use crate::route::Routes;
+use crate::name_servers::{NameServerSource, NameServers, first_addresses};
+use crate::pool::ConnectionPool;
+use crate::route::RouteCache;
 #[cfg(feature = "tls")]
 use crate::tls::Tls;
-use crate::trace::Trace;
+use crate::trace::MessageTracer;
 use registering::keep_registered;
-use ringmq_access::exchange::Credentials;
+use ringmq_access::handshake::Credentials;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
@@ -42,8 +42,8 @@ impl Client {
     /// Connects to the cluster of these name servers, given as `host:port;host:port`.
     ///
     /// An HTTP URL that returns such a list works too, as in `http://config.example/namesrv`. The
-    /// client asks again every 2 minutes and follows the changes. It does not follow redirects, and
-    /// asks without TLS.
+    /// client polls it every 2 minutes and follows the changes. It does not follow redirects, and
+    /// does not use TLS.
     pub async fn connect(name_servers: impl Into<String>) -> Result<Client> {
         Client::builder(name_servers).connect().await
     }
@@ -108,20 +108,20 @@ impl ClientBuilder {
         self
     }
 
-    /// Limit for opening a connection, and for [`ClientBuilder::connect`]. Default: 3 s.
-    pub fn connect_timeout(mut self, limit: Duration) -> ClientBuilder {
-        self.connect_timeout = deadline::capped(limit);
+    /// Timeout for opening a connection, and for [`ClientBuilder::connect`]. Default: 3 s.
+    pub fn connect_timeout(mut self, timeout: Duration) -> ClientBuilder {
+        self.connect_timeout = deadline::capped(timeout);
         self
     }
 
-    /// Limit for one request. Sends and long polls have their own limits. Default: 5 s.
-    pub fn request_timeout(mut self, limit: Duration) -> ClientBuilder {
-        self.request_timeout = deadline::capped(limit);
+    /// Timeout for one request. Sends and long polls have their own timeouts. Default: 5 s.
+    pub fn request_timeout(mut self, timeout: Duration) -> ClientBuilder {
+        self.request_timeout = deadline::capped(timeout);
         self
     }
 
-    /// How often a connection is pinged while no response is due on it. If a firewall has forgotten
-    /// the connection, a new one is there after this time and 1.5 s, also if nothing was sent
+    /// How often a connection is pinged while no response is due on it. If a firewall has dropped
+    /// the connection, a new one is open after this time and 1.5 s, also if nothing was sent
     /// meanwhile. Default: 3 s. From 100 ms to 20 s.
     ///
     /// A connection without any request for 5 minutes is pinged every 20 s.
@@ -130,7 +130,7 @@ impl ClientBuilder {
         self
     }
 
-    /// How often a web server is asked for the name servers, if their URL was given. Brokers need
+    /// How often a web server is polled for the name servers, if their URL was given. Brokers need
     /// about the same interval (`namesrv_poll`). Default: `RINGMQ_NAMESRV_POLL` in the environment,
     /// or 2 minutes.
     pub fn name_server_poll(mut self, every: Duration) -> ClientBuilder {
@@ -144,7 +144,7 @@ impl ClientBuilder {
     /// messages. Default: 0, no trace.
     ///
     /// Reports are sent in the background, to the topic `RMQ_SYS_TRACE_TOPIC`, which the first one
-    /// creates. Reports that the brokers do not take are dropped
+    /// creates. Reports that the brokers do not accept are dropped
     /// ([`Client::dropped_trace_reports`]).
     pub fn trace(mut self, share: f64) -> ClientBuilder {
         self.trace = share;
@@ -158,7 +158,8 @@ impl ClientBuilder {
         self
     }
 
-    /// Connects to the name servers. Retries until one of them responds, or the limit is over.
+    /// Connects to the name servers. Retries until one of them responds, or the connect timeout
+    /// expires.
     pub async fn connect(self) -> Result<Client> {
         self.open().await
     }
@@ -170,28 +171,31 @@ impl ClientBuilder {
             let tls = self.tls.as_ref().map(Tls::connector).transpose()?;
             #[cfg(not(feature = "tls"))]
             let tls = None;
-            let mut limit = self.connect_timeout;
-            let named =
-                Named::read(&self.name_servers, self.connect_timeout, self.name_server_poll)?;
+            let mut timeout = self.connect_timeout;
+            let named = NameServerSource::parse(
+                &self.name_servers,
+                self.connect_timeout,
+                self.name_server_poll,
+            )?;
             let (servers, endpoint) = match named {
-                Named::Addresses(servers) => (servers, None),
-                Named::Endpoint(mut endpoint) => {
-                    let begun = Instant::now();
-                    let servers = first_answer(&mut endpoint, limit).await?;
-                    limit = limit.saturating_sub(begun.elapsed());
+                NameServerSource::Addresses(servers) => (servers, None),
+                NameServerSource::Endpoint(mut endpoint) => {
+                    let started = Instant::now();
+                    let servers = first_addresses(&mut endpoint, timeout).await?;
+                    timeout = timeout.saturating_sub(started.elapsed());
                     (servers, Some(endpoint))
                 }
             };
-            let trace = Trace::start(self.trace, &self.name, |waiting, counts| {
-                reporter::run(self.clone().trace(0.0), waiting, counts)
+            let trace = MessageTracer::start(self.trace, &self.name, |waiting, counts| {
+                trace_reporter::run(self.clone().trace(0.0), waiting, counts)
             })?;
             let credentials = match &self.credentials {
                 Some(credentials) => Some(credentials.clone()),
-                None => configured()?,
+                None => credentials_from_env()?,
             };
             let secured = (tls, credentials);
             let cluster = (!self.cluster_name.is_empty()).then(|| Arc::from(&*self.cluster_name));
-            let pool = Arc::new(Pool::new(
+            let pool = Arc::new(ConnectionPool::new(
                 self.name.clone(),
                 cluster,
                 self.connect_timeout,
@@ -199,12 +203,13 @@ impl ClientBuilder {
                 secured,
             ));
             pool.close_with_runtime();
-            let routes = Arc::new(Routes::new(servers, Arc::clone(&pool), self.request_timeout));
+            let routes =
+                Arc::new(RouteCache::new(servers, Arc::clone(&pool), self.request_timeout));
             let mut tasks = JoinSet::new();
             tasks.spawn(Arc::clone(&routes).follow_all(endpoint));
-            tasks.spawn(Arc::clone(&routes).find_lost_brokers());
+            tasks.spawn(Arc::clone(&routes).run_address_refresh());
             tasks.spawn(keep_registered(Arc::clone(&pool), self.request_timeout));
-            routes.connected(limit).await?;
+            routes.wait_connected(timeout).await?;
             let inner =
                 ClientInner::new(self.name, self.request_timeout, pool, routes, trace, tasks);
             Ok(Client { inner: Arc::new(inner) })

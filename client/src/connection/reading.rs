@@ -1,7 +1,7 @@
 //! The connection's reader task: it hands each frame to the request that waits for it.
 
-use super::buffers::Buffers;
-use super::{Answer, Socket, Waiter, broken_by};
+use super::buffers::ReceiveBuffers;
+use super::{PipelinedSocket, ResponseFrame, ResponseWaiter, read_error};
 use crate::error::{Error, ErrorKind, Result};
 use crate::wakeups::{IdleTimer, WakeFilter};
 use bytes::BytesMut;
@@ -20,56 +20,57 @@ use tokio::net::tcp::OwnedReadHalf;
 use tokio::sync::mpsc;
 
 /// After this time without anything to read, free buffers are returned to the system.
-const KEEP_BUFFERS: Duration = Duration::from_secs(1);
-/// A connection on which nothing arrives for this long is closed, also if the server answers nowhere
-/// else (see `silence`). Until then it is pinged several times. A server with a slow disk may read
-/// nothing for 60 s. `TCP_USER_TIMEOUT` is no substitute, because it also ends connections whose
-/// receive window is closed.
-const SILENCE_MAX: Duration = Duration::from_secs(80);
+const BUFFER_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A connection on which nothing arrives for this long is closed, even if the server does not
+/// respond on a new one either (see `liveness`). Until then it is pinged several times. A server
+/// with a slow disk may read nothing for 60 s. `TCP_USER_TIMEOUT` is no substitute, because it also
+/// ends connections whose receive window is closed.
+const READ_IDLE_TIMEOUT: Duration = Duration::from_secs(80);
 /// Longest frame that a server may send: a full fetch, or the routes of many topics.
 const FRAME_BYTES_MAX: usize = 64 << 20;
 
-impl Socket {
+impl PipelinedSocket {
     pub(super) async fn read_frames(
         self: Arc<Self>,
         mut incoming: OwnedReadHalf,
-        pushes: Option<mpsc::Sender<Answer>>,
+        pushes: Option<mpsc::Sender<ResponseFrame>>,
     ) {
         let mut closed = pin!(self.wait_closed());
         let mut closings = WakeFilter::default();
         let mut closed = poll_fn(|context| closings.poll(context, |it| closed.as_mut().poll(it)));
-        let mut silence = IdleTimer::new(SILENCE_MAX);
-        let mut buffers = Buffers::new();
+        let mut idle_timer = IdleTimer::new(READ_IDLE_TIMEOUT);
+        let mut buffers = ReceiveBuffers::new();
         let error = loop {
-            let limit = if buffers.has_earlier() { KEEP_BUFFERS } else { SILENCE_MAX };
-            silence.restart(limit);
-            let mut room = buffers.room();
+            let timeout =
+                if buffers.has_pooled() { BUFFER_IDLE_TIMEOUT } else { READ_IDLE_TIMEOUT };
+            idle_timer.restart(timeout);
+            let mut space = buffers.read_space();
             tokio::select! {
                 biased;
                 // After a short read, tokio knows that nothing is left, and saves a system call.
-                read = self.read(&mut incoming, &mut room) => match read {
+                read = self.read(&mut incoming, &mut space) => match read {
                     Ok(0) => {
                         let text = "the server closed the connection";
                         break Error::new(ErrorKind::Unknown, "read", text).on(&*self.address);
                     }
                     Ok(_) => {
-                        self.heard.fetch_add(1, Ordering::Relaxed);
+                        self.activity_count.fetch_add(1, Ordering::Relaxed);
                     }
-                    Err(error) => break broken_by(&self.address, error),
+                    Err(error) => break read_error(&self.address, error),
                 },
-                () = poll_fn(|context| silence.poll_expired(context)) => {
-                    if buffers.has_earlier() {
+                () = poll_fn(|context| idle_timer.poll_expired(context)) => {
+                    if buffers.has_pooled() {
                         buffers.release();
                         continue;
                     }
-                    let text = format!("nothing arrived for {SILENCE_MAX:?}");
+                    let text = format!("nothing arrived for {READ_IDLE_TIMEOUT:?}");
                     break Error::new(ErrorKind::Unknown, "read", text).on(&*self.address);
                 }
                 () = &mut closed => return,
             }
-            match self.hand_out(buffers.unread(), pushes.as_ref()) {
+            match self.dispatch_frames(buffers.unread(), pushes.as_ref()) {
                 Ok(None) => {}
-                Ok(Some(length)) => buffers.expect(length),
+                Ok(Some(length)) => buffers.expect_frame(length),
                 Err(error) => break error,
             }
         };
@@ -80,20 +81,20 @@ impl Socket {
     async fn read(
         &self,
         incoming: &mut OwnedReadHalf,
-        room: &mut Limit<&mut BytesMut>,
+        space: &mut Limit<&mut BytesMut>,
     ) -> io::Result<usize> {
-        match &self.secured {
-            Some(secured) => secured.read(incoming.as_ref(), room).await,
-            None => incoming.read_buf(room).await,
+        match &self.tls {
+            Some(tls) => tls.read(incoming.as_ref(), space).await,
+            None => incoming.read_buf(space).await,
         }
     }
 
-    /// Hands each complete frame in `bytes` to its waiter. Returns the length of the frame that has
-    /// begun, or otherwise of the last one.
-    fn hand_out(
+    /// Hands each complete frame in `bytes` to its waiter. Returns the length of the partly read
+    /// frame, or otherwise of the last one.
+    fn dispatch_frames(
         &self,
         bytes: &mut BytesMut,
-        pushes: Option<&mpsc::Sender<Answer>>,
+        pushes: Option<&mpsc::Sender<ResponseFrame>>,
     ) -> Result<Option<usize>> {
         let mut last = None;
         loop {
@@ -106,24 +107,30 @@ impl Socket {
             }
             last = Some(length);
             let table = HEADER_BYTES..HEADER_BYTES + header.table_bytes.get() as usize;
-            let answer = Answer { frame: bytes.split_to(length).freeze(), table };
-            if !header.is_answer() {
-                self.push(answer, pushes)?;
+            let response = ResponseFrame { frame: bytes.split_to(length).freeze(), table };
+            if !header.is_response() {
+                self.forward_push(response, pushes)?;
                 continue;
             }
             let waiter = self.lock().waiters.remove(&header.correlation.get());
-            let Some(Waiter { operation, done, .. }) = waiter else { continue };
+            let Some(ResponseWaiter { operation, callback, .. }) = waiter else { continue };
             match header.status() {
-                Status::Ok => done(Ok(answer)),
+                Status::Ok => callback(Ok(response)),
                 status => {
-                    let table = answer.table();
-                    done(Err(Error::refused(operation, status, table).on(&*self.address)));
+                    let table = response.table();
+                    callback(
+                        Err(Error::from_response(operation, status, table).on(&*self.address)),
+                    );
                 }
             }
         }
     }
 
-    fn push(&self, frame: Answer, pushes: Option<&mpsc::Sender<Answer>>) -> Result<()> {
+    fn forward_push(
+        &self,
+        frame: ResponseFrame,
+        pushes: Option<&mpsc::Sender<ResponseFrame>>,
+    ) -> Result<()> {
         match pushes.map(|pushes| pushes.try_send(frame)) {
             // Nobody expects such a frame here: it belongs to a later version.
             None | Some(Ok(())) => Ok(()),
@@ -135,5 +142,5 @@ impl Socket {
     }
 }
 
-/// A frame has room for the longest run and the longest table.
+/// A frame can hold the largest fetch and the largest table.
 const _: () = assert!(FRAME_BYTES_MAX >= limits::FETCH_BYTES_MAX + limits::TABLE_BYTES_MAX);

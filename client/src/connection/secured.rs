@@ -1,4 +1,4 @@
-//! The TLS session of a connection. Its reader and all who write share it.
+//! The TLS session of a connection. Its reader and all writers share it.
 //!
 //! Invariant: everything that the session wants to send is written with the session locked, so it
 //! leaves in the right order.
@@ -7,21 +7,21 @@ use crate::error::{Error, ErrorKind};
 use bytes::BufMut as _;
 use bytes::BytesMut;
 use bytes::buf::Limit;
-use ringmq_tls::{Session, explain};
+use ringmq_tls::{TlsSession, explain_error};
 use std::error::Error as _;
 use std::io::{self, IoSlice, Write};
 use std::sync::{Mutex, MutexGuard};
 use tokio::net::TcpStream;
 
-pub(crate) use ringmq_tls::Connector;
+pub(crate) use ringmq_tls::TlsConnector;
 
-/// See the module.
-pub(super) struct Secured(Mutex<Session>);
+/// A connection's TLS session, shared by its reader and writers.
+pub(super) struct SharedTlsSession(Mutex<TlsSession>);
 
-/// Writes what the socket takes at once.
-struct AtOnce<'a>(&'a TcpStream);
+/// Writes as much as the socket accepts without blocking.
+struct NonBlockingWriter<'a>(&'a TcpStream);
 
-impl Write for AtOnce<'_> {
+impl Write for NonBlockingWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.try_write(bytes)
     }
@@ -35,22 +35,22 @@ impl Write for AtOnce<'_> {
     }
 }
 
-impl Secured {
-    /// Exchanges keys and certificates. The server's certificate must be for the host of `known_as`.
-    pub(super) async fn begin(
+impl SharedTlsSession {
+    /// Performs the TLS handshake. The server's certificate must be for the host of `tls_name`.
+    pub(super) async fn handshake(
         socket: TcpStream,
-        connector: &Connector,
-        known_as: &str,
-    ) -> io::Result<(TcpStream, Option<Secured>)> {
-        let (socket, session) = connector.connect(known_as, socket).await?.into_parts();
-        Ok((socket, session.map(|session| Secured(Mutex::new(session)))))
+        connector: &TlsConnector,
+        tls_name: &str,
+    ) -> io::Result<(TcpStream, Option<SharedTlsSession>)> {
+        let (socket, session) = connector.connect(tls_name, socket).await?.into_parts();
+        Ok((socket, session.map(|session| SharedTlsSession(Mutex::new(session)))))
     }
 
-    fn session(&self) -> MutexGuard<'_, Session> {
+    fn session(&self) -> MutexGuard<'_, TlsSession> {
         self.0.lock().expect("nothing panics with it locked")
     }
 
-    /// Reads into the room that is there. Returns 0 at the end.
+    /// Reads into the spare capacity of `into`. Returns 0 at the end of the stream.
     pub(super) async fn read(
         &self,
         socket: &TcpStream,
@@ -58,11 +58,12 @@ impl Secured {
     ) -> io::Result<usize> {
         loop {
             {
-                let (mut session, room) = (self.session(), into.chunk_mut().len());
+                let mut session = self.session();
+                let space = into.chunk_mut().len();
                 let read =
-                    session.read(|into| socket.try_read(into), &mut (&mut *into).limit(room));
-                // What the socket does not take goes with the next request.
-                let _ = session.send(&mut AtOnce(socket));
+                    session.read(|into| socket.try_read(into), &mut (&mut *into).limit(space));
+                // TLS data that the socket does not accept now is sent with the next request.
+                let _ = session.send(&mut NonBlockingWriter(socket));
                 match read {
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                     read => return read,
@@ -72,16 +73,17 @@ impl Secured {
         }
     }
 
-    /// Writes until the socket takes no more. Returns how many of these bytes are on their way, and
+    /// Writes until the socket takes no more. Returns how many of these bytes were consumed, and
     /// whether the session has nothing left to write.
     pub(super) fn write(
         &self,
         socket: &TcpStream,
         mut bytes: &mut [IoSlice<'_>],
     ) -> io::Result<(usize, bool)> {
-        let (mut session, mut taken) = (self.session(), 0);
+        let mut session = self.session();
+        let mut taken = 0;
         loop {
-            if !session.send(&mut AtOnce(socket))? {
+            if !session.send(&mut NonBlockingWriter(socket))? {
                 return Ok((taken, false));
             }
             if bytes.iter().all(|part| part.is_empty()) {
@@ -96,22 +98,23 @@ impl Secured {
         }
     }
 
-    /// Whether something waits to be written.
+    /// Whether encrypted data waits to be written.
     pub(super) fn has_unwritten(&self) -> bool {
-        self.session().unsent() > 0
+        self.session().unsent_bytes() > 0
     }
 
-    /// Says that nothing follows.
+    /// Notifies the peer that the TLS session is closing.
     pub(super) fn close(&self, socket: &TcpStream) {
         let mut session = self.session();
         session.close();
-        let _ = session.send(&mut AtOnce(socket));
+        let _ = session.send(&mut NonBlockingWriter(socket));
     }
 }
 
-/// Replaces the failure to open a connection if only people can end it: it is not retried then.
-pub(super) fn explained(error: Error) -> Error {
+/// Turns a TLS failure that needs an operator into a `Denied` error with an explanation, so that it
+/// is not retried.
+pub(super) fn explain_tls_error(error: Error) -> Error {
     let cause = error.source().and_then(|cause| cause.downcast_ref::<io::Error>());
-    let Some(text) = cause.and_then(explain) else { return error };
-    Error::new(ErrorKind::Denied, "connect", text).on(error.target()).because(error)
+    let Some(text) = cause.and_then(explain_error) else { return error };
+    Error::new(ErrorKind::Denied, "connect", text).on(error.target()).caused_by(error)
 }

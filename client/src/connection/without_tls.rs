@@ -9,14 +9,14 @@ use tokio::net::TcpStream;
 
 pub(crate) type Connector = Infallible;
 
-pub(super) enum Secured {}
+pub(super) enum SharedTlsSession {}
 
-impl Secured {
-    pub(super) async fn begin(
+impl SharedTlsSession {
+    pub(super) async fn handshake(
         _: TcpStream,
         connector: &Connector,
         _: &str,
-    ) -> io::Result<(TcpStream, Option<Secured>)> {
+    ) -> io::Result<(TcpStream, Option<SharedTlsSession>)> {
         match *connector {}
     }
 
@@ -41,6 +41,6 @@ impl Secured {
     }
 }
 
-pub(super) fn explained(error: Error) -> Error {
+pub(super) fn explain_tls_error(error: Error) -> Error {
     error
 }

@@ -1,7 +1,7 @@
 //! Writing frames: at once if the socket takes them, otherwise by the connection's writer task.
 
-use super::secured::Secured;
-use super::{Socket, State, broken, broken_by};
+use super::secured::SharedTlsSession;
+use super::{PipelinedSocket, SocketState, io_error, read_error};
 use bytes::{Buf, Bytes};
 use std::io::{self, IoSlice};
 use std::sync::Arc;
@@ -12,10 +12,10 @@ use std::sync::atomic::Ordering;
 /// than this, so that writes show it.
 const UNSENT_BYTES_MAX: u32 = 256 << 10;
 
-impl Socket {
+impl PipelinedSocket {
     /// Applies [`UNSENT_BYTES_MAX`] before a frame with this many bytes of records.
-    pub(super) fn limit_unsent(&self, state: &mut State, run_bytes: usize) {
-        if run_bytes > UNSENT_BYTES_MAX as usize
+    pub(super) fn limit_unsent(&self, state: &mut SocketState, record_bytes: usize) {
+        if record_bytes > UNSENT_BYTES_MAX as usize
             && !std::mem::replace(&mut state.limits_unsent, true)
         {
             // Without the option, large messages only need a longer timeout on a slow link.
@@ -25,18 +25,19 @@ impl Socket {
         }
     }
 
-    /// Writes head and run until the socket takes no more. Returns how many bytes it took.
-    pub(super) fn write_now(&self, state: &mut State, run: &Bytes) -> usize {
-        if let Some(secured) = &self.secured {
-            let frame = &mut [IoSlice::new(&state.head), IoSlice::new(run)];
-            let written = secured.write(self.stream.as_ref(), frame);
-            return self.wrote(state, written);
+    /// Writes the frame's head and records until the socket would block. Returns the number of
+    /// bytes written.
+    pub(super) fn write_now(&self, state: &mut SocketState, records: &Bytes) -> usize {
+        if let Some(tls) = &self.tls {
+            let frame = &mut [IoSlice::new(&state.head), IoSlice::new(records)];
+            let written = tls.write(self.stream.as_ref(), frame);
+            return self.handle_tls_write(state, written);
         }
-        let whole = state.head.len() + run.len();
+        let total = state.head.len() + records.len();
         let mut written = 0;
-        while written < whole {
+        while written < total {
             let head = &state.head[written.min(state.head.len())..];
-            let rest = &run[written.saturating_sub(state.head.len())..];
+            let rest = &records[written.saturating_sub(state.head.len())..];
             let wrote = if head.is_empty() {
                 self.stream.try_write(rest)
             } else {
@@ -54,12 +55,17 @@ impl Socket {
         written
     }
 
-    /// Returns how many bytes an encrypted connection took. If it has more to write, the writer goes on.
-    fn wrote(&self, state: &mut State, written: io::Result<(usize, bool)>) -> usize {
+    /// Returns how many bytes a TLS write consumed. Wakes the writer task if the session has more
+    /// to write.
+    fn handle_tls_write(
+        &self,
+        state: &mut SocketState,
+        written: io::Result<(usize, bool)>,
+    ) -> usize {
         match written {
-            Ok((bytes, is_all)) => {
-                if !is_all {
-                    self.unwritten.notify_one();
+            Ok((bytes, is_flushed)) => {
+                if !is_flushed {
+                    self.wake_writer.notify_one();
                 }
                 bytes
             }
@@ -71,28 +77,29 @@ impl Socket {
     }
 
     fn has_unwritten(&self) -> bool {
-        !self.lock().out.is_empty() || self.secured.as_ref().is_some_and(Secured::has_unwritten)
+        !self.lock().out.is_empty()
+            || self.tls.as_ref().is_some_and(SharedTlsSession::has_unwritten)
     }
 
-    pub(super) fn write_queued(&self, state: &mut State) {
-        if let Some(secured) = &self.secured {
-            // Also what the session has left: then there may be nothing new.
+    pub(super) fn write_queued(&self, state: &mut SocketState) {
+        if let Some(tls) = &self.tls {
+            // Runs even with an empty queue, to flush what the TLS session has buffered.
             loop {
-                let mut slices = state.first_out();
-                let written = secured.write(self.stream.as_ref(), &mut slices);
-                match self.wrote(state, written) {
+                let mut slices = state.next_slices();
+                let written = tls.write(self.stream.as_ref(), &mut slices);
+                match self.handle_tls_write(state, written) {
                     0 => return,
                     bytes => state.advance(bytes),
                 }
             }
         }
         while !state.out.is_empty() {
-            let slices = state.first_out();
+            let slices = state.next_slices();
             let count = state.out.len().min(slices.len());
             match self.stream.try_write_vectored(&slices[..count]) {
                 Ok(bytes) => state.advance(bytes),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    self.unwritten.notify_one();
+                    self.wake_writer.notify_one();
                     return;
                 }
                 Err(error) => return self.fail_writing(state, error),
@@ -101,9 +108,9 @@ impl Socket {
     }
 
     /// Leaves closing to the writer: waiters must not be called with the state locked.
-    fn fail_writing(&self, state: &mut State, error: io::Error) {
-        state.broken = Some(broken("write", &self.address, error));
-        self.unwritten.notify_one();
+    fn fail_writing(&self, state: &mut SocketState, error: io::Error) {
+        state.write_error = Some(io_error("write", &self.address, error));
+        self.wake_writer.notify_one();
     }
 
     pub(super) async fn write_frames(self: Arc<Self>) {
@@ -111,11 +118,11 @@ impl Socket {
         loop {
             tokio::select! {
                 _ = closed.wait_for(|closed| *closed) => return,
-                () = self.unwritten.notified() => {}
+                () = self.wake_writer.notified() => {}
             }
             let mut was_full = false;
             loop {
-                let broken = self.lock().broken.clone();
+                let broken = self.lock().write_error.clone();
                 if let Some(error) = broken {
                     return self.close(error);
                 }
@@ -126,7 +133,7 @@ impl Socket {
                     _ = closed.wait_for(|closed| *closed) => return,
                     ready = self.stream.writable() => {
                         if let Err(error) = ready {
-                            return self.close(broken_by(&self.address, error));
+                            return self.close(read_error(&self.address, error));
                         }
                     }
                 }
@@ -135,7 +142,7 @@ impl Socket {
                 self.write_queued(&mut state);
                 // On a slow link a ping waits behind these bytes, and the connection is not dead.
                 if was_full && state.out_written > before {
-                    self.heard.fetch_add(1, Ordering::Relaxed);
+                    self.activity_count.fetch_add(1, Ordering::Relaxed);
                 }
                 was_full = true;
             }
@@ -143,21 +150,21 @@ impl Socket {
     }
 }
 
-impl State {
-    /// Queues the part of head and run that was not written.
-    pub(super) fn queue_rest(&mut self, written: usize, run: &Bytes) {
+impl SocketState {
+    /// Queues the part of the frame's head and records that was not written.
+    pub(super) fn queue_rest(&mut self, written: usize, records: &Bytes) {
         let head = self.head.len();
         if written < head {
             self.out.push_back(Bytes::copy_from_slice(&self.head[written..]));
         }
-        if written < head + run.len() && !run.is_empty() {
-            self.out.push_back(run.slice(written.saturating_sub(head)..));
+        if written < head + records.len() && !records.is_empty() {
+            self.out.push_back(records.slice(written.saturating_sub(head)..));
         }
-        self.out_bytes += head + run.len() - written;
+        self.out_bytes += head + records.len() - written;
     }
 
     /// The queued bytes that are to be written next.
-    fn first_out(&self) -> [IoSlice<'_>; 32] {
+    fn next_slices(&self) -> [IoSlice<'_>; 32] {
         let mut slices = [IoSlice::new(&[]); 32];
         for (slice, bytes) in slices.iter_mut().zip(&self.out) {
             *slice = IoSlice::new(bytes);

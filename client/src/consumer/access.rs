@@ -1,21 +1,21 @@
 //! Consuming for a group without being its member.
 //!
 //! Invariants:
-//! - a queue that a member owns is neither committed nor are its messages returned: brokers refuse
-//!   that (promise: one-owner);
-//! - a group's number on a broker is asked for again when the broker does not know it any more.
+//! - brokers reject commits and returned messages for a queue that a member owns
+//!   (promise: one-owner);
+//! - a group's id on a broker is looked up again when the broker no longer knows it.
 
-use super::retry::{Content, Returning, return_record};
-use super::simple::{ReceiptHandle, Receipts, Settle, check_time};
+use super::retry::{SendBackContent, SendBackRequest, return_record};
+use super::simple::{AckSender, ReceiptHandle, SettleAction, check_invisible_time};
 use crate::boxed::BoxFuture;
 use crate::client::Client;
-use crate::connection::Request;
+use crate::connection::RequestHeader;
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
-use crate::queues::{BrokerShard, Located, Pull, Pulled, is_closed};
+use crate::queues::{BrokerShard, PullRequest, Pulled, QueueLocation, may_be_moving};
 use crate::record::Record;
 use crate::route::{BrokerRoute, TopicRoute};
-use crate::rpc::Asker;
+use crate::rpc::BrokerRpc;
 use crate::types::Queue;
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;
@@ -28,29 +28,30 @@ use std::time::Duration;
 use uuid::Uuid;
 
 /// Reads, commits and returns messages for a group whose consumers share its queues among
-/// themselves, as clients behind a gateway do. [`Client::group_access`] makes it; clones share what
-/// they know.
+/// themselves, as clients behind a gateway do. [`Client::group_access`] creates it; clones share
+/// their caches.
 ///
-/// It is no member of the group. While the group has members that own a queue, commits there fail
-/// with [`ErrorKind::Fenced`](crate::ErrorKind::Fenced).
+/// It is not a member of the group. While the group has members that own a queue, commits there
+/// fail with [`ErrorKind::Fenced`](crate::ErrorKind::Fenced).
 #[derive(Clone)]
 pub struct GroupAccess {
     pub(super) client: Client,
     pub(super) group: Arc<str>,
-    /// Tells apart programs that stand for consumers of the group.
+    /// Distinguishes the applications that act for consumers of the group.
     pub(super) id: wire::MemberId,
-    /// Number of the group on each broker.
-    ids: Arc<Mutex<HashMap<Arc<str>, u32>>>,
-    receipts: Arc<Receipts>,
+    /// Cached id of the group on each broker.
+    group_ids: Arc<Mutex<HashMap<Arc<str>, u32>>>,
+    receipts: Arc<AckSender>,
 }
 
 impl GroupAccess {
     pub(crate) fn new(client: Client, group: Arc<str>) -> GroupAccess {
-        let (pool, limit) = (client.inner.pool(), client.inner.request_timeout());
-        let receipts = Arc::new(Receipts::new(pool, limit));
+        let pool = client.inner.pool();
+        let timeout = client.inner.request_timeout();
+        let receipts = Arc::new(AckSender::new(pool, timeout));
         let (high, low) = Uuid::new_v4().as_u64_pair();
         let id = wire::MemberId::new(high, low);
-        GroupAccess { client, group, id, ids: Arc::default(), receipts }
+        GroupAccess { client, group, id, group_ids: Arc::default(), receipts }
     }
 
     /// Returns at most `max` records of a queue from `offset` on. If there are none yet, it waits
@@ -63,7 +64,7 @@ impl GroupAccess {
         max: usize,
         wait: Duration,
     ) -> Result<Pulled> {
-        self.pull_as(Pull { wait, ..Pull::new(queue, filter, offset, max) }).await
+        self.pull_with(PullRequest { wait, ..PullRequest::new(queue, filter, offset, max) }).await
     }
 
     /// Like [`GroupAccess::pull`], but fails with [`ErrorKind::Fenced`](crate::ErrorKind::Fenced) while a
@@ -76,40 +77,48 @@ impl GroupAccess {
         max: usize,
         wait: Duration,
     ) -> Result<Pulled> {
-        self.pull_as(Pull { wait, unowned: true, ..Pull::new(queue, filter, offset, max) }).await
+        self.pull_with(PullRequest {
+            wait,
+            unowned: true,
+            ..PullRequest::new(queue, filter, offset, max)
+        })
+        .await
     }
 
-    pub(super) async fn pull_as(&self, pull: Pull<'_>) -> Result<Pulled> {
-        let asker = self.client.admin().asker();
-        self.at_queue(&asker, pull.queue, |at, group| asker.pull_at(at, Pull { group, ..pull }))
-            .await
+    pub(super) async fn pull_with(&self, pull: PullRequest<'_>) -> Result<Pulled> {
+        let rpc = self.client.admin().rpc();
+        self.call_queue(&rpc, pull.queue, |at, group| {
+            rpc.pull_at(at, PullRequest { group, ..pull })
+        })
+        .await
     }
 
-    /// Sends a request to the place of a queue, with the group's number on that broker.
-    pub(super) async fn at_queue<T, F: Future<Output = Result<T>>>(
+    /// Sends a request to the broker that hosts a queue, with the group's id on that broker.
+    pub(super) async fn call_queue<T, F: Future<Output = Result<T>>>(
         &self,
-        asker: &Asker,
+        rpc: &BrokerRpc,
         queue: &Queue,
-        request: impl Fn(Located, u32) -> F,
+        request: impl Fn(QueueLocation, u32) -> F,
     ) -> Result<T> {
-        let (routes, request) = (self.client.inner.routes(), &request);
-        let numbered = |at: Located| async move {
-            self.at_broker(asker, &at.place.broker, |group| request(at.clone(), group)).await
+        let routes = self.client.inner.routes();
+        let request = &request;
+        let with_group_id = |at: QueueLocation| async move {
+            self.call_broker(rpc, &at.place.broker, |group| request(at.clone(), group)).await
         };
-        asker.following(&routes, queue, numbered).await
+        rpc.call_following_moves(&routes, queue, with_group_id).await
     }
 
-    /// Sends a request with the group's number on a broker.
-    pub(super) async fn at_broker<T, F: Future<Output = Result<T>>>(
+    /// Sends a request with the group's id on a broker.
+    pub(super) async fn call_broker<T, F: Future<Output = Result<T>>>(
         &self,
-        asker: &Asker,
+        rpc: &BrokerRpc,
         broker: &Arc<str>,
         request: impl Fn(u32) -> F,
     ) -> Result<T> {
         loop {
-            let known = self.number(asker, broker).await?;
-            let result = request(known.id).await;
-            if !self.is_outdated(&result, &known) {
+            let resolved = self.resolve_group_id(rpc, broker).await?;
+            let result = request(resolved.id).await;
+            if !self.evict_if_stale(&result, &resolved) {
                 return result;
             }
         }
@@ -118,16 +127,16 @@ impl GroupAccess {
     /// Returns the group's committed offset in a queue: the next one that it consumes. Fails with
     /// [`ErrorKind::Fenced`](crate::ErrorKind::Fenced) while a member owns the queue.
     pub async fn committed(&self, queue: &Queue) -> Result<Option<u64>> {
-        let asker = &self.client.admin().asker();
-        let standing = self.at_queue(asker, queue, |at, group| async move {
-            asker.standing(&at.place, group, at.ids()).await
+        let rpc = &self.client.admin().rpc();
+        let offsets = self.call_queue(rpc, queue, |at, group| async move {
+            rpc.group_queue_offsets(&at.place, group, at.ids()).await
         });
-        let standing = standing.await.map_err(|error| error.on(queue.to_string()))?;
-        if standing.is_owned {
+        let offsets = offsets.await.map_err(|error| error.on(queue.to_string()))?;
+        if offsets.is_owned {
             let text = "a member of the group owns the queue";
             return Err(Error::new(ErrorKind::Fenced, "query offsets", text).on(queue.to_string()));
         }
-        Ok(standing.committed.map(|position| position.offset))
+        Ok(offsets.committed.map(|position| position.offset))
     }
 
     /// Commits an offset: the next one that the group consumes. As always, a commit below the
@@ -136,85 +145,97 @@ impl GroupAccess {
         self.commit_as(queue, offset, None).await
     }
 
-    /// Commits for nobody, or for a consumer of a gateway: its holder, and whether it may go back.
+    /// Commits anonymously, or for a gateway's consumer: `by` is its member id, and whether the
+    /// commit may rewind.
     pub(super) async fn commit_as(
         &self,
         queue: &Queue,
         offset: u64,
         by: Option<(wire::MemberId, bool)>,
     ) -> Result<()> {
-        let asker = &self.client.admin().asker();
-        let committed = self.at_queue(asker, queue, |at, group| async move {
+        let rpc = &self.client.admin().rpc();
+        let committed = self.call_queue(rpc, queue, |at, group| async move {
             let entry = wire::CommitEntry::new(at.topic_id, at.queue.number(), offset, 0, 0, 0);
-            commit(asker, &at.place, group, entry, by).await
+            commit(rpc, &at.place, group, entry, by).await
         });
         committed.await.map_err(|error| error.on(queue.to_string()))
     }
 
-    /// Returns a message that could not be processed. It is delivered again after `pause`, or after
-    /// the group's backoff, through the group's retry topic. After the group's highest number of
+    /// Returns a message that could not be processed. It is delivered again after `delay`, or after
+    /// the group's backoff, through the group's retry topic. After the group's maximum number of
     /// attempts, or with `dead_letter`, it becomes a dead letter. Returns whether it did.
     pub async fn return_message(
         &self,
         record: &Record,
-        pause: Option<Duration>,
+        delay: Option<Duration>,
         dead_letter: bool,
         error: &str,
     ) -> Result<bool> {
         let args = &RetryLaterArgs { dead_letter, ..RetryLaterArgs::default() };
-        self.send_back(Returning { content: Content::Record(record), pause, error, args }).await
+        self.send_back(SendBackRequest {
+            content: SendBackContent::Record(record),
+            delay,
+            error,
+            args,
+        })
+        .await
     }
 
-    pub(super) async fn send_back(&self, returning: Returning<'_>) -> Result<bool> {
-        let (asker, queue) = (&self.client.admin().asker(), returning.content.queue());
+    pub(super) async fn send_back(&self, request: SendBackRequest<'_>) -> Result<bool> {
+        let rpc = &self.client.admin().rpc();
+        let queue = request.content.queue();
         let returned =
-            self.at_queue(asker, queue, |at, group| return_record(asker, at, group, returning));
+            self.call_queue(rpc, queue, |at, group| return_record(rpc, at, group, request));
         returned.await.map_err(|error| error.on(queue.to_string()))
     }
 
     /// Acknowledges a message that a simple consumer of the group received, here or in another
     /// application. Fails with [`ErrorKind::BadReceipt`](crate::ErrorKind::BadReceipt) if the
-    /// message was handed out again.
+    /// message was redelivered.
     pub async fn ack(&self, handle: &ReceiptHandle) -> Result<()> {
-        self.settle(handle, Settle::Ack).await.map(drop)
+        self.settle(handle, SettleAction::Ack).await.map(drop)
     }
 
     /// Hides a received message from the group for this long, from the time of the call: up to 12
-    /// h. With 0 it is delivered again at once. Returns its new handle; the old one is void.
+    /// h. With 0 it is delivered again at once. Returns its new handle; the old one becomes
+    /// invalid.
     pub async fn hide(&self, handle: &ReceiptHandle, time: Duration) -> Result<ReceiptHandle> {
-        self.hide_as(handle, time, false).await
+        self.change_invisible_time(handle, time, false).await
     }
 
-    pub(super) async fn hide_as(
+    pub(super) async fn change_invisible_time(
         &self,
         handle: &ReceiptHandle,
         time: Duration,
         keeps_receipt: bool,
     ) -> Result<ReceiptHandle> {
-        let ms = check_time("hide", time, 0)?;
-        let how = if keeps_receipt { Settle::Renew(ms) } else { Settle::Hide("hide", ms) };
-        Ok(ReceiptHandle { receipt: self.settle(handle, how).await?, ..handle.clone() })
+        let ms = check_invisible_time("hide", time, 0)?;
+        let action =
+            if keeps_receipt { SettleAction::Renew(ms) } else { SettleAction::Hide("hide", ms) };
+        Ok(ReceiptHandle { receipt: self.settle(handle, action).await?, ..handle.clone() })
     }
 
     /// Releases a received message as if the group had never got it: it is delivered again at once,
-    /// and this delivery does not count as an attempt. The handle is void then. Brokers older than
-    /// this method count the attempt.
+    /// and this delivery does not count as an attempt. The handle becomes invalid. Brokers older
+    /// than this method count the attempt.
     pub async fn give_back(&self, handle: &ReceiptHandle) -> Result<()> {
-        self.settle(handle, Settle::GiveBack).await.map(drop)
+        self.settle(handle, SettleAction::Release).await.map(drop)
     }
 
-    /// Returns the receipt that the message has afterwards.
+    /// Acknowledges, hides or releases a popped message, following queue moves. Returns the receipt
+    /// that it has afterwards.
     pub(super) fn settle<'a>(
         &'a self,
         handle: &'a ReceiptHandle,
-        how: Settle,
+        action: SettleAction,
     ) -> BoxFuture<'a, Result<Receipt>> {
         Box::pin(async move {
-            let (asker, receipt) = (&self.client.admin().asker(), handle.receipt);
-            let named = |error: Error| error.on(handle.to_string());
+            let rpc = &self.client.admin().rpc();
+            let receipt = handle.receipt;
+            let with_target = |error: Error| error.on(handle.to_string());
             // A retired broker is not waited for.
             let retired = || {
-                asker.pool.any_ready(&handle.broker).is_none().then_some(())?;
+                rpc.pool.any_connected(&handle.broker).is_none().then_some(())?;
                 // Routes list it for a while after its stop. A new broker with its name has other topic ids.
                 let is_same = |on: &BrokerRoute| on.topic_id == receipt.topic();
                 self.moved_route(handle)
@@ -224,10 +245,10 @@ impl GroupAccess {
                 Some(topic) => topic,
                 None => {
                     let target = |group| (Arc::clone(&handle.broker), handle.shard, group);
-                    let sent = self.at_broker(asker, &handle.broker, |group| {
-                        self.receipts.settle(target(group), receipt, how)
+                    let sent = self.call_broker(rpc, &handle.broker, |group| {
+                        self.receipts.settle(target(group), receipt, action)
                     });
-                    let sent = sent.await.map_err(named);
+                    let sent = sent.await.map_err(with_target);
                     match self.moved_topic(handle, &sent).await {
                         Some(topic) => topic,
                         None => return sent,
@@ -235,10 +256,10 @@ impl GroupAccess {
                 }
             };
             let queue = Queue::new(topic, Arc::clone(&handle.broker), receipt.queue());
-            let sent = self.at_queue(asker, &queue, |at, group| {
-                self.receipts.settle_at(at, group, receipt, how)
+            let sent = self.call_queue(rpc, &queue, |at, group| {
+                self.receipts.settle_at(at, group, receipt, action)
             });
-            sent.await.map_err(named)
+            sent.await.map_err(with_target)
         })
     }
 
@@ -255,75 +276,84 @@ impl GroupAccess {
         sent: &Result<Receipt>,
     ) -> Option<Arc<str>> {
         sent.as_ref().err().filter(|error| error.is_retryable() || error.status().is_none())?;
-        let (broker, id) = (&handle.broker, handle.receipt.topic());
+        let broker = &handle.broker;
+        let id = handle.receipt.topic();
         match self.moved_route(handle) {
             Some(route) => Some(Arc::clone(&route.topic)),
-            None if is_closed(sent) => {
+            None if may_be_moving(sent) => {
                 let topics = self.client.admin().topic_ids(broker, "").await.ok()?;
-                topics.into_iter().find(|(_, of)| *of == id).map(|(name, _)| name.into())
+                topics
+                    .into_iter()
+                    .find(|(_, topic_id)| *topic_id == id)
+                    .map(|(name, _)| name.into())
             }
             None => None,
         }
     }
 
-    /// The number of the group on a broker.
-    async fn number(&self, asker: &Asker, broker: &Arc<str>) -> Result<Known> {
+    /// Returns the group's id on a broker, from the cache if possible.
+    async fn resolve_group_id(
+        &self,
+        rpc: &BrokerRpc,
+        broker: &Arc<str>,
+    ) -> Result<ResolvedGroupId> {
         let broker = Arc::clone(broker);
-        let known = self.lock().get(&broker).copied();
-        if let Some(id) = known {
-            return Ok(Known { broker, id, is_new: false });
+        let cached = self.lock().get(&broker).copied();
+        if let Some(id) = cached {
+            return Ok(ResolvedGroupId { broker, id, is_new: false });
         }
-        self.client.admin().meet(&broker).await?;
-        let id = asker.group_id_patiently(&broker, &self.group).await?;
+        self.client.admin().discover_broker(&broker).await?;
+        let id = rpc.group_id_with_retry(&broker, &self.group).await?;
         self.lock().insert(Arc::clone(&broker), id);
-        Ok(Known { broker, id, is_new: true })
+        Ok(ResolvedGroupId { broker, id, is_new: true })
     }
 
     /// Whether a request failed because the group was deleted, and perhaps created again, since its
-    /// number was asked for.
-    fn is_outdated<T>(&self, result: &Result<T>, known: &Known) -> bool {
+    /// id was looked up. If so, the cached id is evicted.
+    fn evict_if_stale<T>(&self, result: &Result<T>, resolved: &ResolvedGroupId) -> bool {
         let status = result.as_ref().err().and_then(Error::status);
-        let is_outdated = status == Some(Status::UnknownGroup) && !known.is_new;
+        let is_outdated = status == Some(Status::UnknownGroup) && !resolved.is_new;
         if is_outdated {
-            self.lock().remove(&known.broker);
+            self.lock().remove(&resolved.broker);
         }
         is_outdated
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Arc<str>, u32>> {
-        self.ids.lock().expect("nothing panics with it locked")
+        self.group_ids.lock().expect("nothing panics with it locked")
     }
 }
 
-/// The number of a group on a broker.
-struct Known {
+/// The id of a consumer group on a broker.
+struct ResolvedGroupId {
     broker: Arc<str>,
     id: u32,
-    /// It was asked for just now.
+    /// The id was just looked up, not taken from the cache.
     is_new: bool,
 }
 
 async fn commit(
-    asker: &Asker,
+    rpc: &BrokerRpc,
     at: &BrokerShard,
     group: u32,
     entry: wire::CommitEntry,
     by: Option<(wire::MemberId, bool)>,
 ) -> Result<()> {
     let operation = "commit";
-    let request = Request::new(Opcode::CommitOffsets, operation).shard(at.shard);
-    let answer = asker.ask(&at.broker, request, |fbb| {
+    let request = RequestHeader::new(Opcode::CommitOffsets, operation).shard(at.shard);
+    let response = rpc.call(&at.broker, request, |fbb| {
         let entries = Some(fbb.create_vector(&[entry]));
-        let ((member, rewinds), follows_resets) = (by.unwrap_or_default(), by.is_some());
+        let (member, rewinds) = by.unwrap_or_default();
+        let follows_resets = by.is_some();
         let member = Some(&member);
         let args = wire::CommitOffsetsArgs { group, member, entries, follows_resets, rewinds };
         wire::CommitOffsets::create(fbb, &args)
     });
-    let answer = answer.await?;
-    let table = answer.read::<wire::CommitOffsetsAnswer<'_>>(operation)?;
+    let response = response.await?;
+    let table = response.read::<wire::CommitOffsetsAnswer<'_>>(operation)?;
     match table.entries().into_iter().flatten().next().map(|entry| entry.status()) {
         Some(0) => Ok(()),
-        Some(status) => Err(Error::of_status(operation, Status::from_code(status))),
+        Some(status) => Err(Error::from_status(operation, Status::from_code(status))),
         None => Err(Error::protocol(operation, "the response names no queue")),
     }
 }

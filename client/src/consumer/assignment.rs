@@ -3,17 +3,17 @@
 //!
 //! Invariants:
 //! - a lease starts no later than the broker sent the response that grants it;
-//! - `held` of a heartbeat names every queue of this broker that was not given back yet;
-//! - one task for each session takes over queues and gives them back, so the two never overlap.
+//! - `held` of a heartbeat names every queue of this broker that was not released yet;
+//! - one task for each session acquires and releases queues, so the two never overlap.
 
-use super::feed::{HeldId, Holding};
-use super::lease::{Lease, RECONNECT_LIMIT};
-use super::reader::{Reader, Session};
+use super::feed::{AssignmentId, QueueAssignment};
+use super::lease::{QueueLease, RECONNECT_GRACE};
+use super::reader::{MemberSession, QueueConsumer};
 use crate::boxed::BoxFuture;
-use crate::connection::{Connection, Request};
+use crate::connection::{Connection, RequestHeader};
 use crate::error::{ErrorKind, Result};
 use crate::queues::BrokerShard;
-use crate::race::{HEAD_START, side_by_side};
+use crate::race::{HEAD_START, join_with_grace};
 use crate::route::BrokerRoute;
 use ringmq_schema::consume as wire;
 use ringmq_schema::opcode::Opcode;
@@ -24,24 +24,25 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
-/// Pause after a failed heartbeat, and between two whose answers say nothing new.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Backoff after a failed heartbeat, and between two whose responses contain no change.
+const HEARTBEAT_BACKOFF: Duration = Duration::from_millis(200);
 
-/// Answer of a broker: the group's id there, a version, and the queues that the member owns.
-struct Assigned {
+/// A broker's heartbeat response: the group's id there, a version, and the queues that the member
+/// owns.
+struct MemberAssignment {
     group_id: u32,
     version: u64,
     owned: HashMap<(u32, u32), u32>,
-    lease: Lease,
+    lease: QueueLease,
     connection: Arc<Connection>,
     /// A member with another filter may still skip messages.
     awaits_revocation: bool,
 }
 
-impl Reader {
+impl QueueConsumer {
     /// Joins the group at every broker that has a subscribed topic, and keeps the sessions from
-    /// then on. Fails if a topic is unknown, or a broker refuses the member permanently.
-    pub(super) fn join(self: &Arc<Self>) -> BoxFuture<'_, Result<()>> {
+    /// then on. Fails if a topic is unknown, or a broker rejects the member permanently.
+    pub(super) fn join_group(self: &Arc<Self>) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             for subscription in &self.settings.subscriptions {
                 match self.routes.get(&subscription.topic).await {
@@ -52,37 +53,40 @@ impl Reader {
                     route => drop(route.map_err(|error| error.during("subscribe"))?),
                 }
             }
-            self.begin().await?;
+            self.start_group().await?;
             let brokers = self.brokers();
             let mut joining = Vec::new();
             for broker in &brokers {
-                joining
-                    .push(async move { (broker, self.heartbeat(broker, 0, Duration::ZERO).await) });
+                joining.push(async move {
+                    (broker, self.send_heartbeat(broker, 0, Duration::ZERO).await)
+                });
             }
-            let mut refused = None;
+            let mut rejection = None;
             let mut awaits_revocation = false;
-            let joined = side_by_side(joining, HEAD_START, |(broker, assigned)| match assigned {
-                Ok(assigned) if assigned.awaits_revocation => {
-                    awaits_revocation = true;
-                    true
-                }
-                // The session asks again with version 0, and takes over the queues.
-                Ok(_) => {
-                    self.begin_session(broker.clone());
-                    true
-                }
-                // A refusal is also an answer: the group may not be created yet. The session asks again.
-                Err(error) if error.is_retryable() => {
-                    tracing::debug!(%error, "first heartbeat failed");
-                    error.status().is_some()
-                }
-                Err(error) => {
-                    refused.get_or_insert(error);
-                    true
-                }
-            });
+            let joined =
+                join_with_grace(joining, HEAD_START, |(broker, assigned)| match assigned {
+                    Ok(assigned) if assigned.awaits_revocation => {
+                        awaits_revocation = true;
+                        true
+                    }
+                    // The session sends another heartbeat with version 0, and acquires the queues.
+                    Ok(_) => {
+                        self.begin_session(broker.clone());
+                        true
+                    }
+                    // A rejection counts as a response: the group may not be created yet. The session
+                    // retries.
+                    Err(error) if error.is_retryable() => {
+                        tracing::debug!(%error, "first heartbeat failed");
+                        error.status().is_some()
+                    }
+                    Err(error) => {
+                        rejection.get_or_insert(error);
+                        true
+                    }
+                });
             joined.await;
-            if let Some(error) = refused {
+            if let Some(error) = rejection {
                 return Err(error.during("subscribe").on(self.settings.group.as_str()));
             }
             if awaits_revocation {
@@ -108,9 +112,12 @@ impl Reader {
     async fn await_revocation(self: &Arc<Self>, broker: &BrokerRoute) {
         let has_session = self.sessions().contains_key(&broker.broker);
         while !has_session
-            && self.heartbeat(broker, 0, Duration::ZERO).await.is_ok_and(|it| it.awaits_revocation)
+            && self
+                .send_heartbeat(broker, 0, Duration::ZERO)
+                .await
+                .is_ok_and(|it| it.awaits_revocation)
         {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(HEARTBEAT_BACKOFF).await;
         }
         self.begin_session(broker.clone());
     }
@@ -119,7 +126,7 @@ impl Reader {
     pub(super) fn brokers(&self) -> Vec<BrokerRoute> {
         let mut brokers: Vec<BrokerRoute> = Vec::new();
         for subscription in &self.settings.subscriptions {
-            let Some(route) = self.routes.known(&subscription.topic) else { continue };
+            let Some(route) = self.routes.cached(&subscription.topic) else { continue };
             for master in route.masters() {
                 if !brokers.iter().any(|known| known.broker == master.broker) {
                     brokers.push(master.clone());
@@ -135,48 +142,51 @@ impl Reader {
         if sessions.contains_key(&name) {
             return;
         }
-        let beat = Arc::new(Notify::new());
-        sessions.insert(Arc::clone(&name), Session { beat: Arc::clone(&beat), shards });
-        self.spawn(keep_session(Arc::clone(self), name, beat));
+        let heartbeat_now = Arc::new(Notify::new());
+        sessions.insert(
+            Arc::clone(&name),
+            MemberSession { heartbeat_now: Arc::clone(&heartbeat_now), shards },
+        );
+        self.spawn(run_session(Arc::clone(self), name, heartbeat_now));
     }
 
-    async fn heartbeat(
+    async fn send_heartbeat(
         &self,
         broker: &BrokerRoute,
         known_version: u64,
         wait: Duration,
-    ) -> Result<Assigned> {
+    ) -> Result<MemberAssignment> {
         let group = self.settings.group.as_str();
         let shard = placement::shard_of_group(group, broker.shards);
-        let request = Request::new(Opcode::GroupHeartbeat, "join group").shard(shard);
-        let model = match self.settings.local {
+        let request = RequestHeader::new(Opcode::GroupHeartbeat, "join group").shard(shard);
+        let model = match self.settings.local_offsets {
             Some(_) => wire::Model::Broadcasting,
             None => wire::Model::Clustering,
         };
-        let held = self.feed.held_of(&broker.broker);
-        let longest = self.running.longest(|id| held.iter().find(|(held, ..)| *held == id));
-        let longest = longest.map(|((_, held, _), offset, lasts)| {
-            let running_ms = lasts.as_millis() as u64;
+        let held = self.buffer.assignments_on(&broker.broker);
+        let longest = self.running_calls.longest(|id| held.iter().find(|(held, ..)| *held == id));
+        let longest = longest.map(|((_, held, _), offset, elapsed)| {
+            let running_ms = elapsed.as_millis() as u64;
             wire::RunningMessage::new(held.topic_id, held.queue.number(), offset, running_ms)
         });
-        let blocked_bytes = self.feed.blocked_bytes(&broker.broker);
-        // A broadcasting member reads all queues, and gives none back.
-        let given = if self.settings.local.is_some() { &[][..] } else { &held[..] };
-        let listed: Vec<wire::OwnedQueue> = given
+        let blocked_bytes = self.buffer.blocked_bytes(&broker.broker);
+        // A broadcasting member reads all queues, and releases none.
+        let reported = if self.settings.local_offsets.is_some() { &[][..] } else { &held[..] };
+        let listed: Vec<wire::OwnedQueue> = reported
             .iter()
             .map(|(_, h, _)| wire::OwnedQueue::new(h.topic_id, h.queue.number(), h.generation, 0))
             .collect();
-        let connection = self.background_asker.control(&broker.broker).await?;
-        // The answer may revoke queues, and then it is forgotten how far they were read. So
-        // messages that a broker with older data has lost are determined first.
-        self.meet(&broker.broker, &connection).await?;
+        let connection = self.background_rpc.control_connection(&broker.broker).await?;
+        // The response may revoke queues, which discards their read positions. So first determine
+        // which messages a broker that restarted with older data has lost.
+        self.sync_incarnation(&broker.broker, &connection).await?;
         let sent_at = Instant::now();
         let timeout = self.settings.session_timeout;
         let revoked = held.iter().filter(|(.., revoked)| *revoked).filter_map(|it| it.1.lease);
         let kept = revoked.filter(|lease| lease.is_valid(sent_at));
         let revoked_for = kept.map(|lease| sent_at - lease.confirmed_at).max();
-        let answer = connection
-            .call(request, wait + self.asker.limit, |fbb| {
+        let response = connection
+            .call(request, wait + self.rpc.timeout, |fbb| {
                 let subscriptions: Vec<_> = self
                     .settings
                     .subscriptions
@@ -206,17 +216,17 @@ impl Reader {
                 wire::GroupHeartbeat::create(fbb, &args)
             })
             .await?;
-        let table = answer.read::<wire::GroupHeartbeatAnswer<'_>>("join group")?;
-        self.learn_max_attempts(table.max_attempts());
+        let table = response.read::<wire::GroupHeartbeatAnswer<'_>>("join group")?;
+        self.set_max_attempts(table.max_attempts());
         let owned = table.queues().into_iter().flatten();
-        let owned = match self.settings.local {
+        let owned = match self.settings.local_offsets {
             Some(_) => self.all_queues(broker),
             None => owned.map(|o| ((o.topic(), o.queue()), o.generation())).collect(),
         };
         // A broker responds before the wait is over only with a new version.
         let waited = if table.version() == known_version { wait } else { Duration::ZERO };
         let lease = timeout.lease((sent_at + waited).min(Instant::now()));
-        Ok(Assigned {
+        Ok(MemberAssignment {
             group_id: table.group(),
             version: table.version(),
             owned,
@@ -230,7 +240,7 @@ impl Reader {
     /// them.
     fn all_queues(&self, broker: &BrokerRoute) -> HashMap<(u32, u32), u32> {
         let topics = self.settings.subscriptions.iter();
-        let routes = topics.filter_map(|subscription| self.routes.known(&subscription.topic));
+        let routes = topics.filter_map(|subscription| self.routes.cached(&subscription.topic));
         let mut all = HashMap::new();
         for route in routes {
             if let Some(master) = route.master(&broker.broker) {
@@ -242,93 +252,100 @@ impl Reader {
         all
     }
 
-    /// Takes over and gives back queues, as the broker's answer says. Returns whether the member
-    /// must ask again.
-    async fn agree(
+    /// Acquires and releases queues to match the broker's assignment. Returns whether the member
+    /// must request the assignment again.
+    async fn apply_assignment(
         self: &Arc<Self>,
         broker: &BrokerRoute,
-        assigned: &Assigned,
-        releases: &mut JoinSet<HeldId>,
+        assigned: &MemberAssignment,
+        releases: &mut JoinSet<AssignmentId>,
     ) -> bool {
-        let mut held: HashMap<(u32, u32), (HeldId, u32)> = HashMap::new();
-        for (id, holding, revoked) in self.feed.held_of(&broker.broker) {
-            let key = (holding.topic_id, holding.queue.number());
+        let mut held: HashMap<(u32, u32), (AssignmentId, u32)> = HashMap::new();
+        for (id, assignment, revoked) in self.buffer.assignments_on(&broker.broker) {
+            let key = (assignment.topic_id, assignment.queue.number());
             match assigned.owned.get(&key) {
                 // The group was deleted and created again: the earlier assignment no longer counts.
-                _ if holding.group_id != assigned.group_id && !revoked => self.feed.drop_held(id),
-                // The queue is being given back, and was assigned again. The release ends first.
+                _ if assignment.group_id != assigned.group_id && !revoked => {
+                    self.buffer.unassign(id)
+                }
+                // The queue is being released, and was assigned again. The release ends first.
                 _ if revoked => {
-                    held.insert(key, (id, holding.generation));
-                    self.keep_revoked(id, &holding, assigned.lease);
+                    held.insert(key, (id, assignment.generation));
+                    self.extend_revoked_lease(id, &assignment, assigned.lease);
                 }
-                Some(generation) if *generation == holding.generation => {
+                Some(generation) if *generation == assignment.generation => {
                     held.insert(key, (id, *generation));
-                    self.feed.update_lease(id, |_| assigned.lease);
+                    self.buffer.update_lease(id, |_| assigned.lease);
                 }
-                // Another member may have had the queue in between, so this holding no longer
-                // counts.
-                Some(_) => self.feed.drop_held(id),
-                // It is taken to its new place, with its position.
-                None if self.is_followed(&holding) => {}
+                // Another member may have had the queue in between, so this assignment is stale.
+                Some(_) => self.buffer.unassign(id),
+                // The queue has moved: the consumer follows it to its new broker, and keeps its
+                // position.
+                None if self.follows_move(&assignment) => {}
                 None => {
-                    held.insert(key, (id, holding.generation));
+                    held.insert(key, (id, assignment.generation));
                     let reader = Arc::clone(self);
-                    self.feed.revoke(id);
+                    self.buffer.revoke(id);
                     releases.spawn(async move {
-                        reader.release(id).await;
+                        reader.release_queue(id).await;
                         id
                     });
                 }
             }
         }
         let new = assigned.owned.iter().filter(|(key, _)| !held.contains_key(key));
-        let mut unknown = false;
+        let mut needs_retry = false;
         let mut openings = Vec::new();
         for ((topic_id, queue), generation) in new {
-            match self.holding(broker, *topic_id, *queue, assigned, *generation) {
+            match self.queue_assignment(broker, *topic_id, *queue, assigned, *generation) {
                 Some(new)
                     if new.generation == 0
                         && new.queue.has_moved()
                         && self
-                            .feed
+                            .buffer
                             .find(&new.queue)
-                            .is_some_and(|(_, old)| self.is_followed(&old)) => {}
-                Some(holding) => openings.push(self.take_over(holding)),
-                None => unknown = true,
+                            .is_some_and(|(_, old)| self.follows_move(&old)) => {}
+                Some(assignment) => openings.push(self.acquire_queue(assignment)),
+                None => needs_retry = true,
             }
         }
         for opened in futures_util::future::join_all(openings).await {
             if let Err(error) = opened {
                 tracing::warn!(%error, "cannot take over a queue yet");
-                unknown = true;
+                needs_retry = true;
             }
         }
-        unknown
+        needs_retry
     }
 
     /// Prolongs the lease of a draining queue. After it has expired, another member may be the
     /// owner.
-    fn keep_revoked(&self, id: HeldId, holding: &Holding, session: Lease) {
-        if holding.lease.is_none_or(|lease| lease.is_valid(Instant::now())) {
-            self.feed
+    fn extend_revoked_lease(
+        &self,
+        id: AssignmentId,
+        assignment: &QueueAssignment,
+        session: QueueLease,
+    ) {
+        if assignment.lease.is_none_or(|lease| lease.is_valid(Instant::now())) {
+            self.buffer
                 .update_lease(id, |lease| self.settings.session_timeout.prolong(lease, session));
         } else {
-            self.feed.stop_delivering(Some(id));
+            self.buffer.stop_delivering(Some(id));
         }
     }
 
-    fn holding(
+    fn queue_assignment(
         &self,
         broker: &BrokerRoute,
         topic_id: u32,
         queue: u32,
-        assigned: &Assigned,
+        assigned: &MemberAssignment,
         generation: u32,
-    ) -> Option<Holding> {
+    ) -> Option<QueueAssignment> {
         self.settings.subscriptions.iter().find_map(|subscription| {
-            let route = self.routes.known(&subscription.topic)?;
+            let route = self.routes.cached(&subscription.topic)?;
             let master = route.master(&broker.broker).filter(|m| m.topic_id == topic_id)?;
-            Some(Holding {
+            Some(QueueAssignment {
                 queue: Arc::new(route.queue_at(&broker.broker, queue)?),
                 place: BrokerShard {
                     broker: Arc::clone(&broker.broker),
@@ -336,7 +353,7 @@ impl Reader {
                 },
                 topic_id,
                 group_id: assigned.group_id,
-                lease: self.settings.local.is_none().then_some(assigned.lease),
+                lease: self.settings.local_offsets.is_none().then_some(assigned.lease),
                 generation,
                 filter: Arc::clone(&subscription.filter),
             })
@@ -345,7 +362,7 @@ impl Reader {
 }
 
 /// Keeps the member's session at a broker until the consumer's tasks end.
-async fn keep_session(reader: Arc<Reader>, name: Arc<str>, beat: Arc<Notify>) {
+async fn run_session(reader: Arc<QueueConsumer>, name: Arc<str>, heartbeat_now: Arc<Notify>) {
     let mut releases = JoinSet::new();
     // Requests to other servers, which must not delay heartbeats.
     let mut refreshing = JoinSet::new();
@@ -356,18 +373,22 @@ async fn keep_session(reader: Arc<Reader>, name: Arc<str>, beat: Arc<Notify>) {
     let mut is_renewal_due = false;
     let mut master_failed = |connection: &mut Option<Arc<Connection>>| {
         if connection.take_if(|connection| connection.is_closed()).is_some() {
-            let until = Instant::now() + RECONNECT_LIMIT;
-            reader.feed.held_of(&name).iter().for_each(|it| reader.feed.shorten_lease(it.0, until));
+            let until = Instant::now() + RECONNECT_GRACE;
+            reader
+                .buffer
+                .assignments_on(&name)
+                .iter()
+                .for_each(|it| reader.buffer.shorten_lease(it.0, until));
         }
-        if is_free(&mut renewing) {
-            renewing.spawn(Arc::clone(&reader).renew_at_slaves(Arc::clone(&name)));
+        if has_no_running_task(&mut renewing) {
+            renewing.spawn(Arc::clone(&reader).renew_leases_at_slaves(Arc::clone(&name)));
         }
     };
     loop {
         let Some(broker) = reader.brokers().into_iter().find(|broker| broker.broker == name) else {
             // The broker is not in the routes: it restarts, or its topics were deleted.
             master_failed(&mut connection);
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(HEARTBEAT_BACKOFF).await;
             version = 0;
             continue;
         };
@@ -379,13 +400,13 @@ async fn keep_session(reader: Arc<Reader>, name: Arc<str>, beat: Arc<Notify>) {
         let interval = reader.settings.session_timeout.heartbeat_interval();
         let wait = if version == 0 || is_renewal_due { Duration::ZERO } else { interval };
         let assigned = tokio::select! {
-            assigned = reader.heartbeat(&broker, version, wait) => assigned,
-            // A queue was fenced: ask again for the whole assignment.
-            () = beat.notified() => {
+            assigned = reader.send_heartbeat(&broker, version, wait) => assigned,
+            // A queue was fenced: request the full assignment again.
+            () = heartbeat_now.notified() => {
                 version = 0;
                 continue;
             }
-            // A queue was given back: report it at once.
+            // A queue was released: report it at once.
             Some(_) = releases.join_next(), if !releases.is_empty() => {
                 is_renewal_due = true;
                 continue;
@@ -393,21 +414,21 @@ async fn keep_session(reader: Arc<Reader>, name: Arc<str>, beat: Arc<Notify>) {
         };
         match assigned {
             Ok(assigned) => {
-                let unknown = reader.agree(&broker, &assigned, &mut releases).await;
+                let needs_retry = reader.apply_assignment(&broker, &assigned, &mut releases).await;
                 let same = assigned.version == version;
                 version = assigned.version;
                 // The response that revokes a queue does not renew its lease.
                 is_renewal_due = !same && !releases.is_empty();
                 connection = Some(assigned.connection);
-                if unknown {
-                    if is_free(&mut refreshing) {
+                if needs_retry {
+                    if has_no_running_task(&mut refreshing) {
                         refreshing
                             .spawn_on(Arc::clone(&reader).refresh_routes(), &reader.application);
                     }
                     version = 0;
                 }
-                if unknown || (same && version == 0) {
-                    tokio::time::sleep(PAUSE).await;
+                if needs_retry || (same && version == 0) {
+                    tokio::time::sleep(HEARTBEAT_BACKOFF).await;
                 }
             }
             Err(error) => {
@@ -418,18 +439,18 @@ async fn keep_session(reader: Arc<Reader>, name: Arc<str>, beat: Arc<Notify>) {
                 }
                 master_failed(&mut connection);
                 version = 0;
-                tokio::time::sleep(error.retry_after().unwrap_or(PAUSE)).await;
+                tokio::time::sleep(error.retry_after().unwrap_or(HEARTBEAT_BACKOFF)).await;
             }
         }
     }
 }
 
-fn is_free(tasks: &mut JoinSet<()>) -> bool {
+fn has_no_running_task(tasks: &mut JoinSet<()>) -> bool {
     tasks.try_join_next();
     tasks.is_empty()
 }
 
-impl Reader {
+impl QueueConsumer {
     fn is_poll_overdue(&self) -> bool {
         self.polls.is_overdue(self.settings.poll_interval_max)
     }
@@ -443,18 +464,18 @@ impl Reader {
             ?limit,
             "no poll within max_poll_interval: leaving until the next one"
         );
-        for (id, ..) in self.feed.held_of(&broker.broker) {
-            self.feed.revoke(id);
+        for (id, ..) in self.buffer.assignments_on(&broker.broker) {
+            self.buffer.revoke(id);
             self.commit_and_drop(id).await;
         }
-        self.leave(&broker.broker, broker.shards).await;
+        self.leave_group(&broker.broker, broker.shards).await;
         while self.is_poll_overdue() {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(HEARTBEAT_BACKOFF).await;
         }
     }
 
-    fn is_followed(&self, holding: &Holding) -> bool {
-        holding.generation == 0 && self.routes.moved_on(&holding.queue).is_some()
+    fn follows_move(&self, assignment: &QueueAssignment) -> bool {
+        assignment.generation == 0 && self.routes.moved_queue(&assignment.queue).is_some()
     }
 
     async fn refresh_routes(self: Arc<Self>) {

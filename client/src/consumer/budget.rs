@@ -1,4 +1,4 @@
-//! How much a consumer fetches ahead.
+//! Limits on how much a consumer prefetches.
 //!
 //! Invariants:
 //! - a record counts from its arrival until it is consumed, with its body decompressed;
@@ -9,7 +9,7 @@
 use ringmq_schema::limits::BODY_BYTES_MAX;
 use ringmq_schema::record::{FLAG_COMPRESSION_LZ4, FLAG_COMPRESSION_MASK, RecordRef};
 
-/// The default budget: room for 32 messages of the largest size.
+/// The default budget: space for 32 messages of the largest size.
 pub(super) const BUDGET_BYTES: usize = 128 << 20;
 
 /// Limits for the records that are fetched and not consumed.
@@ -26,7 +26,7 @@ pub(super) struct BufferLimits {
 pub(super) struct BufferUsage {
     pub(super) bytes: usize,
     pub(super) queue_count: usize,
-    /// No record can be delivered: all are in calls, paused or behind others.
+    /// No record can be delivered: all are in listener calls, paused or behind others.
     pub(super) is_starved: bool,
 }
 
@@ -45,13 +45,13 @@ impl BufferLimits {
 pub(super) fn decoded_bytes(record: &RecordRef<'_>) -> u32 {
     let body_bytes = match record.header.flags.get() & FLAG_COMPRESSION_MASK {
         0 => 0,
-        codec => stated_bytes(record, codec).unwrap_or(u64::MAX).min(BODY_BYTES_MAX as u64),
+        codec => declared_body_bytes(record, codec).unwrap_or(u64::MAX).min(BODY_BYTES_MAX as u64),
     };
     record.bytes.len() as u32 + body_bytes as u32
 }
 
 /// The length that a compressed body states. Decompressing never yields more.
-fn stated_bytes(record: &RecordRef<'_>, codec: u16) -> Option<u64> {
+fn declared_body_bytes(record: &RecordRef<'_>, codec: u16) -> Option<u64> {
     let body = record.only_body().or_else(|| Some(record.message().ok()?.body()?.bytes()))?;
     match codec {
         FLAG_COMPRESSION_LZ4 => Some(u32::from_le_bytes(*body.first_chunk()?).into()),

@@ -4,10 +4,10 @@
 //! records while a poll waits at the broker get a poll of their own. When that returns, they join
 //! the others.
 
-use super::feed::{HeldId, Plan};
-use super::reader::Reader;
-use super::slaves::Found;
-use crate::connection::{Answer, Connection, Request};
+use super::feed::{AssignmentId, FetchPlan};
+use super::reader::QueueConsumer;
+use super::slaves::FetchSource;
+use crate::connection::{Connection, RequestHeader, ResponseFrame};
 use crate::error::{ErrorKind, Result};
 use crate::filter::Filter;
 use crate::queues::BrokerShard;
@@ -18,50 +18,55 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// Pause after a denial. The right may return, and each denial is a line in the audit log.
-const DENIED_PAUSE: Duration = Duration::from_secs(1);
+/// Backoff after access was denied. The permission may return, and each denial is a line in the
+/// audit log.
+const DENIED_BACKOFF: Duration = Duration::from_secs(1);
 /// How long a poll waits at the broker.
-const POLL: Duration = Duration::from_secs(15);
+const LONG_POLL_WAIT: Duration = Duration::from_secs(15);
 /// With this many waiting polls at a shard, new ones are short, so that their queues soon share a
 /// poll again.
-const PARKED_MANY: usize = 4;
-/// Length of such a poll.
-const POLL_SHORT: Duration = Duration::from_secs(1);
-/// Most waiting polls at a shard.
-const PARKED_MAX: usize = 16;
-/// Bytes of an answer.
+const SHORT_POLL_THRESHOLD: usize = 4;
+/// Wait time of a poll once [`SHORT_POLL_THRESHOLD`] is reached.
+const SHORT_POLL_WAIT: Duration = Duration::from_secs(1);
+/// Maximum number of pending long polls at a shard.
+const PENDING_POLLS_MAX: usize = 16;
+/// Size limit of a fetch response.
 const FETCH_BYTES: u32 = 1 << 20;
-/// Most records of an answer.
+/// Maximum number of records in a fetch response.
 const FETCH_RECORDS_MAX: usize = 16_384;
-/// Pause after a fetch that failed.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Backoff after a fetch that failed.
+const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
 /// Fetches from the held queues of a shard until the consumer stops.
-pub(super) async fn keep_fetching(
-    reader: Arc<Reader>,
+pub(super) async fn run_fetch_loop(
+    reader: Arc<QueueConsumer>,
     broker: Arc<str>,
     shard: u16,
     wake: Arc<Notify>,
 ) {
     let mut polls = FuturesUnordered::new();
     loop {
-        let mut later = None;
-        if polls.len() < PARKED_MAX {
-            match reader.feed.plan(&broker, shard) {
+        let mut retry_at = None;
+        if polls.len() < PENDING_POLLS_MAX {
+            match reader.buffer.plan_fetch(&broker, shard) {
                 Ok(plan) => {
-                    let wait = if polls.len() < PARKED_MANY { POLL } else { POLL_SHORT };
-                    polls.push(poll(&reader, &broker, shard, plan, wait));
+                    let wait = if polls.len() < SHORT_POLL_THRESHOLD {
+                        LONG_POLL_WAIT
+                    } else {
+                        SHORT_POLL_WAIT
+                    };
+                    polls.push(long_poll(&reader, &broker, shard, plan, wait));
                     continue;
                 }
-                Err(at) => later = at,
+                Err(at) => retry_at = at,
             }
         }
         tokio::select! {
-            Some((plan, answer)) = polls.next(), if !polls.is_empty() => {
-                take(&reader, &broker, shard, &plan, answer);
+            Some((plan, response)) = polls.next(), if !polls.is_empty() => {
+                handle_fetch_result(&reader, &broker, shard, &plan, response);
             }
             () = wake.notified() => {}
-            () = sleep_until(later) => {}
+            () = sleep_until(retry_at) => {}
             () = reader.wait_stopping() => return,
         }
     }
@@ -74,19 +79,25 @@ async fn sleep_until(at: Option<Instant>) {
     }
 }
 
-fn take(reader: &Reader, broker: &Arc<str>, shard: u16, plan: &Plan, answer: Result<Answer>) {
-    let taken = answer.and_then(|answer| reader.feed.answered(plan, &answer));
-    match taken {
+fn handle_fetch_result(
+    reader: &QueueConsumer,
+    broker: &Arc<str>,
+    shard: u16,
+    plan: &FetchPlan,
+    response: Result<ResponseFrame>,
+) {
+    let applied = response.and_then(|response| reader.buffer.apply_response(plan, &response));
+    match applied {
         Ok(fenced) => {
             let place = BrokerShard { broker: Arc::clone(broker), shard };
-            fenced.into_iter().for_each(|id: HeldId| reader.fenced(id, &place));
+            fenced.into_iter().for_each(|id: AssignmentId| reader.handle_fenced(id, &place));
         }
         Err(error) => {
-            reader.feed.unask(plan);
+            reader.buffer.fail_fetch(plan);
             if matches!(error.kind(), ErrorKind::Invalid | ErrorKind::BadFilter | ErrorKind::Denied)
             {
                 tracing::error!(%error, %broker, shard, "the broker permanently refuses a fetch");
-                reader.feed.refuse(error);
+                reader.buffer.set_fetch_error(error);
             } else {
                 tracing::debug!(%error, %broker, shard, "fetch failed");
             }
@@ -94,64 +105,66 @@ fn take(reader: &Reader, broker: &Arc<str>, shard: u16, plan: &Plan, answer: Res
     }
 }
 
-async fn poll(
-    reader: &Arc<Reader>,
+async fn long_poll(
+    reader: &Arc<QueueConsumer>,
     broker: &Arc<str>,
     shard: u16,
-    plan: Plan,
+    plan: FetchPlan,
     wait: Duration,
-) -> (Plan, Result<Answer>) {
-    let answer = ask(reader, broker, shard, &plan, wait).await;
-    if let Err(error) = &answer {
-        let least = if error.kind() == ErrorKind::Denied { DENIED_PAUSE } else { PAUSE };
-        tokio::time::sleep(error.retry_after().unwrap_or(least).max(least)).await;
+) -> (FetchPlan, Result<ResponseFrame>) {
+    let response = fetch_from_replica(reader, broker, shard, &plan, wait).await;
+    if let Err(error) = &response {
+        let backoff_min =
+            if error.kind() == ErrorKind::Denied { DENIED_BACKOFF } else { RETRY_BACKOFF };
+        tokio::time::sleep(error.retry_after().unwrap_or(backoff_min).max(backoff_min)).await;
     }
-    (plan, answer)
+    (plan, response)
 }
 
-async fn ask(
-    reader: &Reader,
+async fn fetch_from_replica(
+    reader: &QueueConsumer,
     broker: &Arc<str>,
     shard: u16,
-    plan: &Plan,
+    plan: &FetchPlan,
     wait: Duration,
-) -> Result<Answer> {
-    let connection = match reader.find(broker, shard, plan).await? {
-        Found::Master(connection) => connection,
-        Found::Answer(answer) => return Ok(answer),
+) -> Result<ResponseFrame> {
+    let connection = match reader.choose_replica(broker, shard, plan).await? {
+        FetchSource::Master(connection) => connection,
+        FetchSource::SlaveResponse(response) => return Ok(response),
     };
-    let answer = send(reader, &connection, shard, plan, wait).await?;
-    reader.note_master(broker, shard, &answer);
-    Ok(answer)
+    let response = send_fetch(reader, &connection, shard, plan, wait).await?;
+    reader.record_master_hint(broker, shard, &response);
+    Ok(response)
 }
 
 /// Sends a fetch to the master or to a slave.
-pub(super) async fn send(
-    reader: &Reader,
+pub(super) async fn send_fetch(
+    reader: &QueueConsumer,
     connection: &Connection,
     shard: u16,
-    plan: &Plan,
+    plan: &FetchPlan,
     wait: Duration,
-) -> Result<Answer> {
+) -> Result<ResponseFrame> {
     let mut filters: Vec<&Filter> = Vec::new();
     let queues: Vec<wire::FetchQueue> = plan
-        .asks
+        .queues
         .iter()
-        .map(|ask| {
-            let filter = filter_number(&mut filters, &ask.filter);
-            let (topic, queue) = (ask.topic_id, ask.queue);
-            wire::FetchQueue::new(topic, queue, ask.offset, ask.generation, filter, 0)
+        .map(|entry| {
+            let filter = filter_number(&mut filters, &entry.filter);
+            let topic = entry.topic_id;
+            let queue = entry.queue;
+            wire::FetchQueue::new(topic, queue, entry.offset, entry.generation, filter, 0)
         })
         .collect();
-    let group = plan.asks.first().map_or(0, |ask| ask.group_id);
-    let request = Request::new(Opcode::Fetch, "fetch").shard(shard);
-    let limit = wait + reader.asker.limit;
+    let group = plan.queues.first().map_or(0, |entry| entry.group_id);
+    let request = RequestHeader::new(Opcode::Fetch, "fetch").shard(shard);
+    let timeout = wait + reader.rpc.timeout;
     connection
-        .call(request, limit, |fbb| {
+        .call(request, timeout, |fbb| {
             let tables: Vec<_> = filters
                 .iter()
                 .map(|filter| {
-                    let hashes = filter.hashes().map(|hashes| fbb.create_vector(&hashes));
+                    let hashes = filter.tag_hashes().map(|hashes| fbb.create_vector(&hashes));
                     let sql = filter.sql_text().map(|text| fbb.create_string(text));
                     wire::TagFilter::create(fbb, &wire::TagFilterArgs { hashes, sql })
                 })
@@ -165,7 +178,7 @@ pub(super) async fn send(
                 max_records: plan.max_records.clamp(1, FETCH_RECORDS_MAX) as u32,
                 queues: Some(fbb.create_vector(&queues)),
                 filters: Some(fbb.create_vector(&tables)),
-                checked: plan.checked,
+                checked: plan.verify_on_broker,
                 unowned: false,
                 ..Default::default()
             };
@@ -174,7 +187,7 @@ pub(super) async fn send(
         .await
 }
 
-/// Returns 0 for a filter that selects everything, or the filter's place in the list, counted from
+/// Returns 0 for a filter that selects everything, or the filter's index in the list, counted from
 /// 1.
 fn filter_number<'a>(filters: &mut Vec<&'a Filter>, filter: &'a Filter) -> u16 {
     if filter.is_all() {

@@ -1,27 +1,27 @@
 //! A consumer of another system, for which a gateway reads, commits and locks.
 //!
-//! It is no member of its group. Brokers hold its locks, and tell it of resets, so it can move between
-//! gateways. Brokers of 0.2.0 do neither: see [`Foreign::has_state_at`].
+//! It is not a member of its group. Brokers hold its locks, and notify it of resets, so it can move
+//! between gateways. Brokers of 0.2.0 do neither: see [`Foreign::has_state_at`].
 
 use super::ConsumeFrom;
 use super::access::GroupAccess;
-use super::begin::Beginnings;
-use super::retry::{Content, Returning};
-use super::simple::{ReceiptHandle, Settle};
+use super::group_start::GroupStartTracker;
+use super::retry::{SendBackContent, SendBackRequest};
+use super::simple::{ReceiptHandle, SettleAction};
 use crate::boxed::BoxFuture;
 use crate::client::Client;
-use crate::connection::{Request, Tables};
+use crate::connection::{RequestHeader, TableBuilder};
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::message::Message;
-use crate::queues::{Pull, Pulled};
+use crate::queues::{PullRequest, Pulled};
 use crate::record::Record;
 use crate::retry::RetryDeadline;
 use crate::types::Queue;
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::placement::{holder, shard_of_group};
+use ringmq_schema::placement::{lock_holder_id, shard_of_group};
 use ringmq_schema::retry::RetryLaterArgs;
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -31,18 +31,18 @@ use std::time::Duration;
 const LOCK: &str = "lock queues";
 
 /// A broker and its number of shards.
-type Host = (Arc<str>, u16);
+type HostBroker = (Arc<str>, u16);
 /// Queues by the id of their topic and their number on one broker.
-type Numbered = HashMap<(u32, u32), Queue>;
+type QueuesById = HashMap<(u32, u32), Queue>;
 
-/// Who holds locks. The default holds none.
+/// Identifies the owner of queue locks. The default value holds none.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Holder(wire::MemberId);
 
 impl Holder {
     /// The holder with this hash of what identifies a consumer.
     pub fn new(hash: u128) -> Holder {
-        let id = holder(hash);
+        let id = lock_holder_id(hash);
         Holder(wire::MemberId::new((id >> 64) as u64, id as u64))
     }
 }
@@ -52,22 +52,22 @@ impl Holder {
 pub enum Fetched {
     /// Messages, or none.
     Records(Pulled),
-    /// The group was reset. Commits do not count until the consumer pulls from this offset.
+    /// The group was reset. Commits are ignored until the consumer pulls from this offset.
     Reset(u64),
 }
 
-/// How a message is returned.
+/// Options for sending a failed message back to the broker.
 #[derive(Debug, Clone, Copy)]
 pub struct Return<'a> {
-    /// `None`: as the group's settings say.
+    /// Delay before redelivery; `None` uses the group's backoff.
     pub pause: Option<Duration>,
-    /// Whether it becomes a dead letter, if the consumer has a limit of its own.
+    /// Whether the message becomes a dead letter, if the consumer has its own attempt limit.
     pub is_dead: Option<bool>,
-    /// Its last error.
+    /// The error of the last attempt.
     pub error: &'a str,
 }
 
-/// A consumer in its group.
+/// A gateway's handle for one external consumer in a consumer group.
 #[derive(Clone)]
 pub struct Foreign {
     access: GroupAccess,
@@ -80,15 +80,16 @@ impl Foreign {
         Foreign { access, holder }
     }
 
-    /// Whether a broker holds locks and resets, and lets commits go back.
+    /// Whether a broker holds locks and resets, and lets commits rewind.
     pub fn has_state_at<'a>(&'a self, queue: &'a Queue) -> BoxFuture<'a, Result<bool>> {
         Box::pin(async move {
-            let (admin, broker) = (self.access.client.admin(), &queue.broker);
+            let admin = self.access.client.admin();
+            let broker = &queue.broker;
             if has_moves(&self.access.client, &queue.topic, broker).await {
                 return Ok(true);
             }
-            admin.meet(broker).await?;
-            Ok(admin.asker().control(broker).await?.has_gateway_state())
+            admin.discover_broker(broker).await?;
+            Ok(admin.rpc().control_connection(broker).await?.has_gateway_state())
         })
     }
 
@@ -96,26 +97,27 @@ impl Foreign {
     pub fn topic_id<'a>(&'a self, queue: &'a Queue) -> BoxFuture<'a, Option<u32>> {
         Box::pin(async move {
             let route = self.access.client.inner.routes().get(&queue.topic).await.ok()?;
-            route.life_of(queue)
+            route.topic_incarnation_of(queue)
         })
     }
 
-    /// Begins the group in a queue's topic, unless it has begun or committed there. Returns the queue's first
-    /// offset if all of its messages came later, as in a queue that was added since.
+    /// Starts the group in a queue's topic, unless it has started or committed there. Returns the
+    /// queue's first offset if all of its messages came later, as in a queue that was added since.
     pub fn begin<'a>(&'a self, queue: &'a Queue) -> BoxFuture<'a, Result<Option<u64>>> {
         Box::pin(async move {
             let access = &self.access;
-            let asker = &access.client.admin().asker();
-            let beginnings = &Beginnings::new(&access.group, ConsumeFrom::Last, asker.clone());
-            let first = access.at_queue(asker, queue, |at, group| async move {
+            let rpc = &access.client.admin().rpc();
+            let group_starts =
+                &GroupStartTracker::new(&access.group, ConsumeFrom::Last, rpc.clone());
+            let first = access.call_queue(rpc, queue, |at, group| async move {
                 let route = access.client.inner.routes().get(&queue.topic).await?;
                 let master = route.master(&at.place.broker).ok_or_else(|| {
                     Error::new(ErrorKind::Unreachable, "begin group", "the broker is offline")
                 })?;
-                let has_begun = beginnings.begin_at(master, &queue.topic, group).await?;
-                let standing = asker.standing(&at.place, group, at.ids()).await?;
-                let is_new = has_begun && standing.end_at_begin.unwrap_or(0) <= standing.min;
-                Ok(is_new.then_some(standing.min))
+                let has_begun = group_starts.start_on_broker(master, &queue.topic, group).await?;
+                let offsets = rpc.group_queue_offsets(&at.place, group, at.ids()).await?;
+                let is_new = has_begun && offsets.end_at_group_start.unwrap_or(0) <= offsets.min;
+                Ok(is_new.then_some(offsets.min))
             });
             first.await.map_err(|error| error.on(queue.to_string()))
         })
@@ -130,8 +132,10 @@ impl Foreign {
         wait: Duration,
     ) -> BoxFuture<'a, Result<Fetched>> {
         Box::pin(async move {
-            let (pull, holder) = (Pull::new(queue, filter, offset, max), Some(self.holder.0));
-            let pulled = self.access.pull_as(Pull { wait, unowned: true, holder, ..pull }).await?;
+            let pull = PullRequest::new(queue, filter, offset, max);
+            let holder = Some(self.holder.0);
+            let pulled =
+                self.access.pull_with(PullRequest { wait, unowned: true, holder, ..pull }).await?;
             Ok(if pulled.was_reset {
                 Fetched::Reset(pulled.next_offset)
             } else {
@@ -156,9 +160,9 @@ impl Foreign {
         })
     }
 
-    /// Locks queues of one broker with this many shards for the time of `lease`, or with `None`
-    /// releases them. Returns those that the consumer has. A queue that does not exist counts as
-    /// locked, since nobody can read it. `sequence` is the consumer's number of its request.
+    /// Locks queues for the duration of `lease`, or with `None` releases them. Returns those that
+    /// the consumer has. A queue that does not exist counts as locked, since nobody can read it.
+    /// `sequence` is the consumer's number of its request.
     pub fn lock<'a>(
         &'a self,
 
@@ -170,12 +174,13 @@ impl Foreign {
             let mut retry = RetryDeadline::new(self.access.client.inner.request_timeout());
             loop {
                 let (mut locked, by_host) = self.find_hosts(queues, lease.is_some()).await?;
-                let asking: Vec<_> = by_host
+                let request: Vec<_> = by_host
                     .iter()
-                    .map(|(host, named)| self.lock_at(host, named, lease, sequence))
+                    .map(|(host, by_id)| self.lock_at(host, by_id, lease, sequence))
                     .collect();
-                let (mut failed, mut granted) = (None, 0);
-                for result in futures_util::future::join_all(asking).await {
+                let mut failed = None;
+                let mut granted = 0;
+                for result in futures_util::future::join_all(request).await {
                     match result {
                         Ok(queues) => {
                             granted += 1;
@@ -186,7 +191,7 @@ impl Foreign {
                 }
                 match failed {
                     Some(error) if granted == 0 || error.kind() == ErrorKind::Busy => {
-                        retry.after(error).await?
+                        retry.back_off(error).await?
                     }
                     // The queues on an offline broker do not hold up those that have left it.
                     _ => return Ok(locked),
@@ -200,10 +205,11 @@ impl Foreign {
         &self,
         queues: &[Queue],
         locks: bool,
-    ) -> Result<(HashSet<Queue>, HashMap<Host, Numbered>)> {
-        let (client, mut locked, mut absent) =
-            (&self.access.client, HashSet::new(), HashSet::new());
-        let mut by_host: HashMap<Host, Numbered> = HashMap::new();
+    ) -> Result<(HashSet<Queue>, HashMap<HostBroker, QueuesById>)> {
+        let client = &self.access.client;
+        let mut locked = HashSet::new();
+        let mut absent = HashSet::new();
+        let mut by_host: HashMap<HostBroker, QueuesById> = HashMap::new();
         for queue in queues {
             if !absent.contains(&queue.topic) {
                 match client.inner.routes().get(&queue.topic).await {
@@ -231,17 +237,18 @@ impl Foreign {
 
     async fn lock_at(
         &self,
-        (broker, shards): &Host,
-        named: &Numbered,
+        (broker, shards): &HostBroker,
+        by_id: &QueuesById,
         lease: Option<Duration>,
         sequence: i32,
     ) -> Result<Vec<Queue>> {
-        let (access, asker) = (&self.access, &self.access.client.admin().asker());
+        let access = &self.access;
+        let rpc = &self.access.client.admin().rpc();
         let refs: Vec<_> =
-            named.keys().map(|(topic, id)| wire::QueueRef::new(*topic, *id)).collect();
-        let request =
-            Request::new(Opcode::LockQueues, LOCK).shard(shard_of_group(&access.group, *shards));
-        let build = |fbb: &mut Tables| {
+            by_id.keys().map(|(topic, id)| wire::QueueRef::new(*topic, *id)).collect();
+        let request = RequestHeader::new(Opcode::LockQueues, LOCK)
+            .shard(shard_of_group(&access.group, *shards));
+        let build = |fbb: &mut TableBuilder| {
             let args = wire::LockQueuesArgs {
                 group: Some(fbb.create_string(&access.group)),
                 holder: Some(&self.holder.0),
@@ -253,67 +260,74 @@ impl Foreign {
             wire::LockQueues::create(fbb, &args)
         };
         // This creates the group.
-        let answer = access.at_broker(asker, broker, |_| async {
-            asker.control(broker).await?.call(request, asker.limit, build).await
+        let response = access.call_broker(rpc, broker, |_| async {
+            rpc.control_connection(broker).await?.call(request, rpc.timeout, build).await
         });
-        let answer = answer.await.map_err(|error| error.on(&**broker))?;
+        let response = response.await.map_err(|error| error.on(&**broker))?;
         let granted =
-            answer.read::<wire::LockQueuesAnswer<'_>>(LOCK)?.locked().into_iter().flatten();
-        Ok(granted.filter_map(|it| named.get(&(it.topic(), it.queue())).cloned()).collect())
+            response.read::<wire::LockQueuesAnswer<'_>>(LOCK)?.locked().into_iter().flatten();
+        Ok(granted.filter_map(|it| by_id.get(&(it.topic(), it.queue())).cloned()).collect())
     }
 
     /// As [`GroupAccess::return_message`].
     pub fn return_message<'a>(
         &'a self,
         record: &'a Record,
-        how: Return<'a>,
+        options: Return<'a>,
     ) -> BoxFuture<'a, Result<bool>> {
-        self.send_back(Content::Record(record), how)
+        self.send_back(SendBackContent::Record(record), options)
     }
 
-    /// Returns a message of which the consumer has only the content, and the number of its deliveries.
-    /// `queue` is a queue of its topic, and `offset` its place there if that is known.
+    /// Returns a message of which the consumer has only the content, and the number of its
+    /// deliveries. `queue` is a queue of its topic, and `offset` its offset there if that is known.
     pub fn return_copy<'a>(
         &'a self,
         (message, attempts): (&'a Message, u32),
         (queue, offset): (&'a Queue, Option<u64>),
-        how: Return<'a>,
+        options: Return<'a>,
     ) -> BoxFuture<'a, Result<bool>> {
-        self.send_back(Content::Copy { message, attempts, queue, offset }, how)
+        self.send_back(SendBackContent::Copy { message, attempts, queue, offset }, options)
     }
 
-    /// Has a group that pops get this record again after a pause, with this many deliveries behind it.
+    /// Redelivers this record to a pop consumer group after a delay, with `attempts` deliveries
+    /// already counted.
     pub fn pop_again<'a>(
         &'a self,
         record: &'a Record,
         attempts: u32,
-        pause: Duration,
+        delay: Duration,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let (queue, offset) = (record.queue(), Some(record.offset()));
+            let queue = record.queue();
+            let offset = Some(record.offset());
             let message = &Message::new(Arc::clone(&queue.topic), "");
-            let content = Content::Copy { message, attempts, queue, offset };
+            let content = SendBackContent::Copy { message, attempts, queue, offset };
             let args = &RetryLaterArgs { in_place: true, ..RetryLaterArgs::default() };
-            let returning = Returning { content, pause: Some(pause), error: "", args };
+            let returning = SendBackRequest { content, delay: Some(delay), error: "", args };
             self.access.send_back(returning).await.map(drop)
         })
     }
 
     fn send_back<'a>(
         &'a self,
-        content: Content<'a>,
-        how: Return<'a>,
+        content: SendBackContent<'a>,
+        options: Return<'a>,
     ) -> BoxFuture<'a, Result<bool>> {
         Box::pin(async move {
             let args = &RetryLaterArgs {
                 member_high: self.holder.0.high(),
                 member_low: self.holder.0.low(),
-                dead_letter: how.is_dead == Some(true),
-                own_limit: how.is_dead.is_some(),
+                dead_letter: options.is_dead == Some(true),
+                own_limit: options.is_dead.is_some(),
                 ..RetryLaterArgs::default()
             };
             self.access
-                .send_back(Returning { content, pause: how.pause, error: how.error, args })
+                .send_back(SendBackRequest {
+                    content,
+                    delay: options.pause,
+                    error: options.error,
+                    args,
+                })
                 .await
         })
     }
@@ -325,17 +339,17 @@ impl Foreign {
         handle: &'a ReceiptHandle,
         time: Duration,
     ) -> BoxFuture<'a, Result<ReceiptHandle>> {
-        Box::pin(self.access.hide_as(handle, time, true))
+        Box::pin(self.access.change_invisible_time(handle, time, true))
     }
 }
 
-/// As [`GroupAccess::give_back`], but the attempt counts. Unlike after [`GroupAccess::hide`], later messages
-/// that are given back do not overtake this one.
+/// As [`GroupAccess::give_back`], but the attempt counts. Unlike after [`GroupAccess::hide`], later
+/// messages that are released do not overtake this one.
 pub async fn nack(access: &GroupAccess, handle: &ReceiptHandle) -> Result<()> {
-    access.settle(handle, Settle::Nack).await.map(drop)
+    access.settle(handle, SettleAction::Nack).await.map(drop)
 }
 
-/// What a group that pops has left in a queue.
+/// The backlog of a pop consumer group in a queue.
 #[derive(Debug)]
 pub struct PopBacklog {
     /// The next consecutive offsets that are not acknowledged. A broker before 0.4.0 names all.
@@ -344,7 +358,7 @@ pub struct PopBacklog {
     pub is_blocked: bool,
 }
 
-/// What a group has left in a queue, from this offset on.
+/// Returns a pop consumer group's backlog in a queue, from this offset on.
 pub fn pop_backlog<'a>(
     access: &'a GroupAccess,
     queue: &'a Queue,
@@ -352,26 +366,26 @@ pub fn pop_backlog<'a>(
 ) -> BoxFuture<'a, Result<PopBacklog>> {
     Box::pin(async move {
         let operation = "query lag";
-        let asker = &access.client.admin().asker();
-        let asking = access.at_queue(asker, queue, |at, group| async move {
+        let rpc = &access.client.admin().rpc();
+        let request = access.call_queue(rpc, queue, |at, group| async move {
             let (topic, number) = at.ids();
-            let request = Request::new(Opcode::QueryLag, operation).shard(at.place.shard);
-            let answer = asker.ask(&at.place.broker, request, |fbb| {
+            let request = RequestHeader::new(Opcode::QueryLag, operation).shard(at.place.shard);
+            let response = rpc.call(&at.place.broker, request, |fbb| {
                 let queues = Some(fbb.create_vector(&[wire::QueueRef::new(topic, number)]));
                 wire::QueryLag::create(
                     fbb,
                     &wire::QueryLagArgs { group, queues, unacked_from: Some(from) },
                 )
             });
-            let answer = answer.await?;
-            let table = answer.read::<wire::QueryLagAnswer<'_>>(operation)?;
+            let response = response.await?;
+            let table = response.read::<wire::QueryLagAnswer<'_>>(operation)?;
             if let Some(failed) = table.queues().into_iter().flatten().find(|it| it.status() != 0) {
-                return Err(Error::of_status(operation, Status::from_code(failed.status())));
+                return Err(Error::from_status(operation, Status::from_code(failed.status())));
             }
             let unacked = table.unacked_from().max(from)..table.unacked_to();
             Ok(PopBacklog { unacked, is_blocked: table.blocked() })
         });
-        asking.await
+        request.await
     })
 }
 
@@ -379,10 +393,10 @@ pub fn pop_backlog<'a>(
 pub fn has_moves<'a>(client: &'a Client, topic: &'a str, broker: &'a str) -> BoxFuture<'a, bool> {
     Box::pin(async move {
         let routes = client.inner.routes();
-        let route = match routes.known_or_empty(topic) {
+        let route = match routes.cached_or_empty(topic) {
             None => routes.get(topic).await.ok(),
             known => known,
         };
-        route.is_some_and(|route| route.places.own(broker).is_some())
+        route.is_some_and(|route| route.places.created_count(broker).is_some())
     })
 }

@@ -9,7 +9,7 @@
 //! - `stuck_count` is the number of records that wait in stuck lanes. These records have memory of
 //!   their own, so that they do not pin the responses that they came with.
 
-use super::held::Waiting;
+use super::queue_buffer::BufferedPayload;
 use bytes::Bytes;
 use ringmq_schema::placement::fnv1a;
 use ringmq_schema::record as wire;
@@ -18,63 +18,64 @@ use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
 /// Hash of a message group. Two groups with the same hash share a lane, which breaks no order.
-pub(super) type Lane = u64;
+pub(super) type LaneId = u64;
 
 /// The lane of messages without a group.
-const NO_GROUP: Lane = 0;
+const NO_GROUP: LaneId = 0;
 /// A message group is stuck if it consumes nothing between two checks that are this far apart.
 const STUCK_AFTER: Duration = Duration::from_secs(1);
 
 /// A fetched record that waits for its delivery.
-pub(super) struct Buffered {
+pub(super) struct BufferedRecord {
     pub(super) offset: u64,
-    /// What it takes of the consumer's budget.
+    /// Bytes charged to the consumer's memory budget.
     pub(super) bytes: u32,
     is_copied: bool,
-    pub(super) waiting: Waiting,
+    pub(super) payload: BufferedPayload,
 }
 
-/// See the module.
+/// The buffered records of one queue. For an orderly consumer, each message group is a lane with
+/// one call at a time.
 #[derive(Default)]
-pub(super) struct Lanes {
+pub(super) struct DeliveryLanes {
     orderly: bool,
     /// Records in the order of their arrival.
-    arrived: VecDeque<Buffered>,
+    arrived: VecDeque<BufferedRecord>,
     /// Records that may be delivered. Their lanes are reserved for them.
-    ready: VecDeque<(Lane, Buffered)>,
-    busy: HashMap<Lane, BusyLane>,
+    ready: VecDeque<(LaneId, BufferedRecord)>,
+    busy: HashMap<LaneId, BusyLane>,
     stuck_count: usize,
     checked_at: Option<Instant>,
 }
 
 #[derive(Default)]
 struct BusyLane {
-    /// Its records that are ready, in a call or in a backoff.
+    /// Number of the lane's records that are ready, in a call or in a backoff.
     active_count: usize,
-    /// Records that wait for those.
-    behind: VecDeque<Buffered>,
-    progress: Progress,
+    /// Records that wait for the lane's active ones.
+    blocked: VecDeque<BufferedRecord>,
+    progress: LaneProgress,
 }
 
 #[derive(Default, Clone, Copy, PartialEq, Eq)]
-enum Progress {
+enum LaneProgress {
     #[default]
     Recent,
     NoneSinceCheck,
     Stuck,
 }
 
-impl Buffered {
-    pub(super) fn new(offset: u64, bytes: u32, waiting: Waiting) -> Buffered {
-        Buffered { offset, bytes, is_copied: false, waiting }
+impl BufferedRecord {
+    pub(super) fn new(offset: u64, bytes: u32, payload: BufferedPayload) -> BufferedRecord {
+        BufferedRecord { offset, bytes, is_copied: false, payload }
     }
 
     pub(super) fn is_retry(&self) -> bool {
-        matches!(self.waiting, Waiting::Again(_))
+        matches!(self.payload, BufferedPayload::Retry(_))
     }
 
-    fn unpin(&mut self) {
-        if let Waiting::Raw(raw) = &mut self.waiting
+    fn copy_out_of_response(&mut self) {
+        if let BufferedPayload::Raw(raw) = &mut self.payload
             && !std::mem::replace(&mut self.is_copied, true)
         {
             *raw = Bytes::copy_from_slice(raw);
@@ -84,45 +85,45 @@ impl Buffered {
 
 impl BusyLane {
     fn stuck_count(&self) -> usize {
-        if self.progress == Progress::Stuck { self.behind.len() } else { 0 }
+        if self.progress == LaneProgress::Stuck { self.blocked.len() } else { 0 }
     }
 }
 
-impl Lanes {
-    pub(super) fn new(orderly: bool) -> Lanes {
-        Lanes { orderly, ..Lanes::default() }
+impl DeliveryLanes {
+    pub(super) fn new(orderly: bool) -> DeliveryLanes {
+        DeliveryLanes { orderly, ..DeliveryLanes::default() }
     }
 
-    pub(super) fn add(&mut self, record: Buffered) {
+    pub(super) fn add(&mut self, record: BufferedRecord) {
         self.arrived.push_back(record);
     }
 
     /// Whether there may be a record to deliver.
-    pub(super) fn may_give(&self) -> bool {
+    pub(super) fn may_deliver(&self) -> bool {
         !self.ready.is_empty() || !self.arrived.is_empty()
     }
 
-    /// Returns the first record of a call.
+    /// Returns the first record of a listener call.
     #[inline]
-    pub(super) fn take(&mut self) -> Option<(Lane, Buffered)> {
+    pub(super) fn take(&mut self) -> Option<(LaneId, BufferedRecord)> {
         self.ready.pop_front().or_else(|| self.take_arrived(&[]))
     }
 
     /// Returns a further record for a call that has these lanes, but no retry.
-    pub(super) fn take_more(&mut self, lanes: &[Lane]) -> Option<(Lane, Buffered)> {
+    pub(super) fn take_more(&mut self, lanes: &[LaneId]) -> Option<(LaneId, BufferedRecord)> {
         if let Some(lane) = lanes.last()
             && let Some(busy) = self.busy.get_mut(lane)
-            && let Some(next) = busy.behind.pop_front_if(|next| !next.is_retry())
+            && let Some(next) = busy.blocked.pop_front_if(|next| !next.is_retry())
         {
             busy.active_count += 1;
-            self.stuck_count -= usize::from(busy.progress == Progress::Stuck);
+            self.stuck_count -= usize::from(busy.progress == LaneProgress::Stuck);
             return Some((*lane, next));
         }
         self.ready.pop_front_if(|(_, next)| !next.is_retry()).or_else(|| self.take_arrived(lanes))
     }
 
     #[inline]
-    fn take_arrived(&mut self, own: &[Lane]) -> Option<(Lane, Buffered)> {
+    fn take_arrived(&mut self, own: &[LaneId]) -> Option<(LaneId, BufferedRecord)> {
         if self.orderly {
             return self.sort_arrived(own);
         }
@@ -130,33 +131,33 @@ impl Lanes {
     }
 
     /// Moves records to their lanes, until one is the next of a free lane or of an `own` one.
-    fn sort_arrived(&mut self, own: &[Lane]) -> Option<(Lane, Buffered)> {
+    fn sort_arrived(&mut self, own: &[LaneId]) -> Option<(LaneId, BufferedRecord)> {
         while let Some(mut record) = self.arrived.pop_front() {
-            let lane = lane_of(&record.waiting);
+            let lane = lane_of(&record.payload);
             let busy = self.busy.entry(lane).or_default();
-            if busy.active_count == 0 || (busy.behind.is_empty() && own.contains(&lane)) {
+            if busy.active_count == 0 || (busy.blocked.is_empty() && own.contains(&lane)) {
                 busy.active_count += 1;
                 return Some((lane, record));
             }
-            if busy.progress == Progress::Stuck {
-                record.unpin();
+            if busy.progress == LaneProgress::Stuck {
+                record.copy_out_of_response();
                 self.stuck_count += 1;
             }
-            busy.behind.push_back(record);
+            busy.blocked.push_back(record);
         }
         None
     }
 
-    /// Notes that a lane's record is consumed, so that the next one may follow.
+    /// Marks a lane's record as consumed, so that the next one may follow.
     #[inline]
-    pub(super) fn end(&mut self, lane: Lane) {
+    pub(super) fn finish(&mut self, lane: LaneId) {
         if self.orderly {
             self.advance(lane, None);
         }
     }
 
     /// Delivers a record again, before the later ones of its lane.
-    pub(super) fn again(&mut self, lane: Lane, record: Buffered) {
+    pub(super) fn requeue(&mut self, lane: LaneId, record: BufferedRecord) {
         if self.orderly {
             self.advance(lane, Some(record));
         } else {
@@ -164,20 +165,20 @@ impl Lanes {
         }
     }
 
-    fn advance(&mut self, lane: Lane, retry: Option<Buffered>) {
+    fn advance(&mut self, lane: LaneId, retry: Option<BufferedRecord>) {
         let Entry::Occupied(mut entry) = self.busy.entry(lane) else { return };
         let busy = entry.get_mut();
         self.stuck_count -= busy.stuck_count();
         match retry {
             Some(retry) => {
-                let index = busy.behind.partition_point(|other| other.offset < retry.offset);
-                busy.behind.insert(index, retry);
+                let index = busy.blocked.partition_point(|other| other.offset < retry.offset);
+                busy.blocked.insert(index, retry);
             }
-            None => busy.progress = Progress::Recent,
+            None => busy.progress = LaneProgress::Recent,
         }
         if busy.active_count > 1 {
             busy.active_count -= 1;
-        } else if let Some(next) = busy.behind.pop_front() {
+        } else if let Some(next) = busy.blocked.pop_front() {
             self.ready.push_back((lane, next));
         } else {
             entry.remove();
@@ -191,7 +192,7 @@ impl Lanes {
         self.arrived.retain(|record| record.offset < offset);
         self.ready.retain(|(_, record)| record.offset < offset);
         for busy in self.busy.values_mut() {
-            busy.behind.retain(|record| record.offset < offset);
+            busy.blocked.retain(|record| record.offset < offset);
         }
         self.stuck_count = self.busy.values().map(BusyLane::stuck_count).sum();
     }
@@ -202,33 +203,33 @@ impl Lanes {
 
     /// Finds the stuck message groups, if listeners have nothing else to do in this queue.
     pub(super) fn check_progress(&mut self, now: Instant) {
-        if self.may_give() || self.checked_at.is_some_and(|at| now < at + STUCK_AFTER) {
+        if self.may_deliver() || self.checked_at.is_some_and(|at| now < at + STUCK_AFTER) {
             return;
         }
         self.checked_at = Some(now);
         for (_, busy) in self.busy.iter_mut().filter(|(lane, _)| **lane != NO_GROUP) {
             match busy.progress {
-                Progress::Recent => busy.progress = Progress::NoneSinceCheck,
-                Progress::NoneSinceCheck => {
-                    busy.progress = Progress::Stuck;
-                    busy.behind.iter_mut().for_each(Buffered::unpin);
-                    self.stuck_count += busy.behind.len();
+                LaneProgress::Recent => busy.progress = LaneProgress::NoneSinceCheck,
+                LaneProgress::NoneSinceCheck => {
+                    busy.progress = LaneProgress::Stuck;
+                    busy.blocked.iter_mut().for_each(BufferedRecord::copy_out_of_response);
+                    self.stuck_count += busy.blocked.len();
                 }
-                Progress::Stuck => {}
+                LaneProgress::Stuck => {}
             }
         }
     }
 }
 
-fn lane_of(waiting: &Waiting) -> Lane {
-    let of = |group: Option<&str>| group.map_or(NO_GROUP, |group| fnv1a(group.as_bytes()));
-    match waiting {
-        Waiting::Again(record) => of(record.group()),
-        Waiting::Raw(raw) => {
-            let found = wire::read_one(raw, 0).ok().and_then(|(_, found)| found);
+fn lane_of(payload: &BufferedPayload) -> LaneId {
+    let hash_group = |group: Option<&str>| group.map_or(NO_GROUP, |group| fnv1a(group.as_bytes()));
+    match payload {
+        BufferedPayload::Retry(record) => hash_group(record.group()),
+        BufferedPayload::Raw(raw) => {
+            let found = wire::read_at(raw, 0).ok().and_then(|(_, found)| found);
             // A record that cannot be read has no group.
             let message = found.and_then(|found| found.message().ok());
-            of(message.and_then(|message| message.group()))
+            hash_group(message.and_then(|message| message.group()))
         }
     }
 }

@@ -16,13 +16,13 @@ const SESSION_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// The default of a broker's `max_session_timeout`.
 pub(super) const SESSION_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 /// What is left of a lease when its connection closes. A broker's `reconnect_time` is 2 s.
-pub(super) const RECONNECT_LIMIT: Duration = Duration::from_millis(1500);
+pub(super) const RECONNECT_GRACE: Duration = Duration::from_millis(1500);
 /// Longest time for which a broker holds a heartbeat if nothing changes.
 const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(3);
 
 /// A member's right to deliver from one queue.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Lease {
+pub(super) struct QueueLease {
     /// The broker had not revoked the queue at this time.
     pub(super) confirmed_at: Instant,
     pub(super) expires_at: Instant,
@@ -32,7 +32,7 @@ pub(super) struct Lease {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SessionTimeout(Duration);
 
-impl Lease {
+impl QueueLease {
     pub(super) fn is_valid(&self, now: Instant) -> bool {
         now < self.expires_at
     }
@@ -56,15 +56,15 @@ impl SessionTimeout {
     }
 
     /// The lease of a queue that a broker confirmed at this time or later.
-    pub(super) fn lease(self, confirmed_at: Instant) -> Lease {
+    pub(super) fn lease(self, confirmed_at: Instant) -> QueueLease {
         let length = self.0.min(SESSION_TIMEOUT_MAX) - self.margin();
-        Lease { confirmed_at, expires_at: confirmed_at + length }
+        QueueLease { confirmed_at, expires_at: confirmed_at + length }
     }
 
     /// The lease of a revoked queue, after a heartbeat that asked to keep it and granted `session`.
-    pub(super) fn prolong(self, revoked: Lease, session: Lease) -> Lease {
+    pub(super) fn prolong(self, revoked: QueueLease, session: QueueLease) -> QueueLease {
         let last = revoked.confirmed_at + SESSION_TIMEOUT_MAX - self.margin();
-        Lease { expires_at: session.expires_at.min(last), ..revoked }
+        QueueLease { expires_at: session.expires_at.min(last), ..revoked }
     }
 
     /// Time to cancel a call before the next owner starts.

@@ -7,15 +7,15 @@
 //! - an orderly call is cancelled when its lease expires, and loses no attempt by that;
 //! - a call that cannot be cancelled keeps its worker, and its message groups, until it returns.
 
-use super::feed::HeldId;
-use super::held::{Taken, Ticket, Unreadable, Waiting};
-use super::reader::Reader;
-use super::retry::Returned;
-use crate::pacing::{Pacer, spend_one_operation};
+use super::feed::AssignmentId;
+use super::queue_buffer::{BufferedPayload, DecodedRecord, DeliveryTicket, UnreadableRecord};
+use super::reader::QueueConsumer;
+use super::retry::FailedDelivery;
+use crate::pacing::{YieldPacer, spend_one_operation};
 use crate::record::Record;
 use crate::replies::REQUESTER_GONE;
 use crate::telemetry;
-use crate::trace::{self, Delivering, TraceResult};
+use crate::trace::{self, DeliveryTrace, TraceResult};
 use futures_util::FutureExt;
 use futures_util::future::{Either, select};
 use ringmq_schema::consume::MemberId;
@@ -29,22 +29,22 @@ use tokio::task::{JoinSet, coop};
 use tracing::Instrument;
 
 /// How often a running orderly call checks whether its lease was shortened.
-pub(super) const LEASE_CHECK: Duration = Duration::from_millis(100);
+pub(super) const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 tokio::task_local! {
-    static CALLER: Caller;
+    static CALLER: ListenerContext;
 }
 
-/// The listener call in which code runs.
+/// Task-local context of the current listener call.
 #[derive(Clone)]
-struct Caller {
+struct ListenerContext {
     member: MemberId,
     record_count: Cell<usize>,
 }
 
 /// How a listener is called.
 #[derive(Clone, Copy)]
-pub(super) struct CallSettings {
+pub(super) struct ListenerSettings {
     pub(super) records_max: usize,
     pub(super) timeout: Duration,
     pub(super) backoff: Duration,
@@ -52,61 +52,66 @@ pub(super) struct CallSettings {
     pub(super) is_blocking: bool,
 }
 
-/// A record in a call.
-pub(super) struct Delivery {
-    ticket: Ticket,
+/// A record in a listener call.
+pub(super) struct ListenerDelivery {
+    ticket: DeliveryTicket,
     pub(super) record: Record,
 }
 
 /// The tasks that own a consumer's listener.
 #[derive(Default)]
-pub(super) struct Workers {
+pub(super) struct ListenerWorkers {
     tasks: JoinSet<()>,
     is_blocking: bool,
 }
 
-struct Worker {
-    reader: Arc<Reader>,
-    settings: CallSettings,
+struct ListenerWorker {
+    reader: Arc<QueueConsumer>,
+    settings: ListenerSettings,
     index: usize,
 }
 
-/// Why a call did not get to its end.
+/// Why a listener call was interrupted.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Interrupt {
+enum InterruptReason {
     Timeout,
     LeaseExpired,
 }
 
-/// The number of records in the call of this consumer that the caller is part of, or 0.
-pub(super) fn records_of_caller(reader: &Reader) -> usize {
-    let count = |it: &Caller| if it.member == reader.member { it.record_count.get() } else { 0 };
+/// The number of records in the current listener call of this consumer, or 0 outside one.
+pub(super) fn current_call_records(reader: &QueueConsumer) -> usize {
+    let count =
+        |it: &ListenerContext| if it.member == reader.member { it.record_count.get() } else { 0 };
     CALLER.try_with(count).unwrap_or(0)
 }
 
 /// Makes `work` part of the present listener call, on whichever thread it runs.
 #[cfg(feature = "blocking")]
-pub(crate) fn in_this_call<T>(work: impl FnOnce() -> T) -> impl FnOnce() -> T {
-    let caller = CALLER.with(Caller::clone);
+pub(crate) fn with_listener_context<T>(work: impl FnOnce() -> T) -> impl FnOnce() -> T {
+    let caller = CALLER.with(ListenerContext::clone);
     move || CALLER.sync_scope(caller, work)
 }
 
-impl Workers {
-    pub(super) fn start<L, F, E>(reader: &Arc<Reader>, settings: CallSettings, listener: L) -> Self
+impl ListenerWorkers {
+    pub(super) fn start<L, F, E>(
+        reader: &Arc<QueueConsumer>,
+        settings: ListenerSettings,
+        listener: L,
+    ) -> Self
     where
-        L: Fn(&[Delivery]) -> F + Send + Sync + 'static,
+        L: Fn(&[ListenerDelivery]) -> F + Send + Sync + 'static,
         F: Future<Output = Result<(), E>> + Send + 'static,
         E: Display + Send + 'static,
     {
         let listener = Arc::new(listener);
         let mut tasks = JoinSet::new();
-        for index in 0..reader.settings.listeners {
-            let worker = Worker { reader: Arc::clone(reader), settings, index };
-            let caller = Caller { member: reader.member, record_count: Cell::new(1) };
+        for index in 0..reader.settings.concurrency {
+            let worker = ListenerWorker { reader: Arc::clone(reader), settings, index };
+            let caller = ListenerContext { member: reader.member, record_count: Cell::new(1) };
             tasks.spawn(CALLER.scope(caller, worker.run(Arc::clone(&listener))));
         }
-        reader.spawn(redeliver(Arc::clone(reader)));
-        Workers { tasks, is_blocking: settings.is_blocking }
+        reader.spawn(run_redelivery_loop(Arc::clone(reader)));
+        ListenerWorkers { tasks, is_blocking: settings.is_blocking }
     }
 
     /// Cancels the workers, unless they are needed to learn when blocking calls return.
@@ -121,14 +126,14 @@ impl Workers {
     }
 }
 
-impl Worker {
+impl ListenerWorker {
     async fn run<L, F, E>(self, listener: Arc<L>)
     where
-        L: Fn(&[Delivery]) -> F,
+        L: Fn(&[ListenerDelivery]) -> F,
         F: Future<Output = Result<(), E>>,
         E: Display,
     {
-        let mut pacer = Pacer::new();
+        let mut pacer = YieldPacer::new();
         // Between calls it holds the consumed records, which the feed has not finished yet.
         let mut batch = Vec::new();
         loop {
@@ -136,15 +141,15 @@ impl Worker {
             // Tokio's budget lets fetches run between fast calls, long before the pacer does.
             if pacer.is_due(now) || !coop::has_budget_remaining() {
                 self.finish(&mut batch);
-                pacer.pace().await;
+                pacer.yield_if_due().await;
                 coop::consume_budget().await;
                 continue;
             }
             spend_one_operation();
             if !self.refill(&mut batch, now) {
-                self.reader.feed.ready.notified().await;
-                pacer = Pacer::new();
-            } else if !batch.is_empty() && !self.call(&*listener, &batch, now).await {
+                self.reader.buffer.ready.notified().await;
+                pacer = YieldPacer::new();
+            } else if !batch.is_empty() && !self.call_listener(&*listener, &batch, now).await {
                 batch.clear();
             }
         }
@@ -152,64 +157,76 @@ impl Worker {
 
     /// Replaces the consumed records with those of the next call. Returns `false` if none can be
     /// delivered.
-    fn refill(&self, batch: &mut Vec<Delivery>, now: Instant) -> bool {
-        let feed = &self.reader.feed;
+    fn refill(&self, batch: &mut Vec<ListenerDelivery>, now: Instant) -> bool {
+        let feed = &self.reader.buffer;
         if self.settings.records_max == 1 {
             let consumed = batch.first().map(|delivery| delivery.ticket);
             batch.clear();
-            let Some(taken) = feed.take(consumed, now) else { return false };
-            self.admit(batch, taken);
+            let Some(taken) = feed.take_one(consumed, now) else { return false };
+            self.add_to_batch(batch, taken);
             return true;
         }
         self.finish(batch);
-        let bytes_max = feed.limits.budget_bytes / self.reader.settings.listeners;
+        let bytes_max = feed.limits.budget_bytes / self.reader.settings.concurrency;
         let taken = feed.take_batch(now, self.settings.records_max, bytes_max);
         let has_taken = taken.len() > 0;
-        taken.for_each(|taken| self.admit(batch, taken));
+        taken.for_each(|taken| self.add_to_batch(batch, taken));
         CALLER.with(|caller| caller.record_count.set(batch.len()));
         has_taken
     }
 
-    fn finish(&self, batch: &mut Vec<Delivery>) {
-        self.reader.feed.finish_all(batch.iter().map(|delivery| delivery.ticket));
+    fn finish(&self, batch: &mut Vec<ListenerDelivery>) {
+        self.reader.buffer.finish_all(batch.iter().map(|delivery| delivery.ticket));
         batch.clear();
     }
 
     #[inline]
-    fn admit(&self, batch: &mut Vec<Delivery>, taken: Taken) {
-        let Taken { ticket, record, wanted } = taken;
+    fn add_to_batch(&self, batch: &mut Vec<ListenerDelivery>, taken: DecodedRecord) {
+        let DecodedRecord { ticket, record, matches_filter } = taken;
         match record {
-            Ok(record) if wanted => {
-                batch.push(Delivery { ticket, record: record.received_by(&self.reader.asker) });
+            Ok(record) if matches_filter => {
+                batch.push(ListenerDelivery {
+                    ticket,
+                    record: record.with_reply_rpc(&self.reader.rpc),
+                });
             }
-            Ok(_) => self.reader.feed.finish(ticket),
-            Err(unreadable) => self.discard(ticket, unreadable),
+            Ok(_) => self.reader.buffer.finish(ticket),
+            Err(unreadable) => self.discard_unreadable(ticket, unreadable),
         }
     }
 
-    fn discard(&self, ticket: Ticket, unreadable: Unreadable) {
-        let Unreadable { why, raw } = unreadable;
+    fn discard_unreadable(&self, ticket: DeliveryTicket, unreadable: UnreadableRecord) {
+        let UnreadableRecord { reason, raw } = unreadable;
         let offset = ticket.offset;
-        tracing::error!(offset, error = why, "a message cannot be read, and becomes a dead letter");
-        if self.reader.settings.local.is_some() {
-            self.reader.feed.leave_out(&ticket);
-            return self.reader.feed.finish(ticket);
+        tracing::error!(
+            offset,
+            error = reason,
+            "a message cannot be read, and becomes a dead letter"
+        );
+        if self.reader.settings.local_offsets.is_some() {
+            self.reader.buffer.report_corrupt(&ticket);
+            return self.reader.buffer.finish(ticket);
         }
-        let error = format!("it cannot be read: {why}");
-        let waiting = Waiting::Raw(raw);
-        self.reader.send_back(Returned { ticket, waiting, dead_letter: true, error });
+        let error = format!("it cannot be read: {reason}");
+        let payload = BufferedPayload::Raw(raw);
+        self.reader.send_back(FailedDelivery { ticket, payload, dead_letter: true, error });
     }
 
     /// Returns whether the records are consumed. Otherwise their retries are scheduled.
-    async fn call<L, F, E>(&self, listener: &L, batch: &[Delivery], now: Instant) -> bool
+    async fn call_listener<L, F, E>(
+        &self,
+        listener: &L,
+        batch: &[ListenerDelivery],
+        now: Instant,
+    ) -> bool
     where
-        L: Fn(&[Delivery]) -> F,
+        L: Fn(&[ListenerDelivery]) -> F,
         F: Future<Output = Result<(), E>>,
         E: Display,
     {
-        let Delivery { ticket, record } = &batch[0];
+        let ListenerDelivery { ticket, record } = &batch[0];
         let span = tracing::debug_span!("process", queue = %record.queue(), offset = ticket.offset);
-        let _running = self.reader.running.begin(self.index, ticket);
+        let _running = self.reader.running_calls.begin(self.index, ticket);
         let traces = self.reader.trace.is_some().then(|| self.begin_traces(batch));
         let mut interrupt = None;
         // The call's future is dropped with this block, before its message groups can continue.
@@ -221,10 +238,12 @@ impl Worker {
                 // Pinned, because each wrapper would copy it with its timers.
                 let watched = pin!(async {
                     // The second future starts its timer only if the call waits.
-                    match select(calling.as_mut(), pin!(self.interrupted(ticket.id, now))).await {
+                    match select(calling.as_mut(), pin!(self.wait_for_interrupt(ticket.id, now)))
+                        .await
+                    {
                         Either::Left((Ok(result), _)) => result.map_err(|error| error.to_string()),
                         Either::Left((Err(_panic), _)) => Err("the listener panicked".to_owned()),
-                        Either::Right((why, _)) => Err(self.describe(*interrupt.insert(why))),
+                        Either::Right((reason, _)) => Err(self.describe(*interrupt.insert(reason))),
                     }
                 });
                 let group = &self.reader.settings.group;
@@ -237,7 +256,7 @@ impl Worker {
                 && interrupt.is_some()
                 && self.settings.is_blocking
             {
-                if !self.reader.feed.orderly {
+                if !self.reader.buffer.orderly {
                     self.retry_all(batch, error, interrupt);
                     drop(calling.await);
                     return false;
@@ -249,116 +268,128 @@ impl Worker {
         result.map_err(|error| self.retry_all(batch, &error, interrupt)).is_ok()
     }
 
-    async fn interrupted(&self, id: HeldId, started_at: Instant) -> Interrupt {
+    async fn wait_for_interrupt(&self, id: AssignmentId, started_at: Instant) -> InterruptReason {
         let timeout_at = started_at + self.settings.timeout;
-        let watches_lease = self.reader.feed.orderly && !self.settings.is_blocking;
+        let watches_lease = self.reader.buffer.orderly && !self.settings.is_blocking;
         let mut now = started_at;
         while watches_lease
             && now < timeout_at
-            && let Some(lease) = self.reader.feed.lease(id)
+            && let Some(lease) = self.reader.buffer.lease(id)
         {
             if !lease.is_valid(now) {
-                return Interrupt::LeaseExpired;
+                return InterruptReason::LeaseExpired;
             }
-            let check_at = (now + LEASE_CHECK).min(lease.expires_at).min(timeout_at);
+            let check_at = (now + LEASE_CHECK_INTERVAL).min(lease.expires_at).min(timeout_at);
             tokio::time::sleep_until(check_at.into()).await;
             now = Instant::now();
         }
         tokio::time::sleep_until(timeout_at.into()).await;
-        Interrupt::Timeout
+        InterruptReason::Timeout
     }
 
-    fn describe(&self, interrupt: Interrupt) -> String {
+    fn describe(&self, interrupt: InterruptReason) -> String {
         match interrupt {
-            Interrupt::Timeout => {
+            InterruptReason::Timeout => {
                 format!("the listener took longer than {:?}", self.settings.timeout)
             }
-            Interrupt::LeaseExpired => "the lease on the queue expired".to_owned(),
+            InterruptReason::LeaseExpired => "the lease on the queue expired".to_owned(),
         }
     }
 
-    fn retry_all(&self, batch: &[Delivery], error: &str, interrupt: Option<Interrupt>) {
-        let feed = &self.reader.feed;
+    fn retry_all(
+        &self,
+        batch: &[ListenerDelivery],
+        error: &str,
+        interrupt: Option<InterruptReason>,
+    ) {
+        let feed = &self.reader.buffer;
         let is_final = is_abandoned_request(batch, error);
-        for Delivery { ticket, record } in batch {
-            if interrupt == Some(Interrupt::LeaseExpired) {
+        for ListenerDelivery { ticket, record } in batch {
+            if interrupt == Some(InterruptReason::LeaseExpired) {
                 let queue = record.queue();
                 tracing::warn!(%queue, offset = ticket.offset, error, "a call is cancelled");
-                feed.again(*ticket, Waiting::Again(Box::new(record.clone())), Duration::ZERO);
+                feed.schedule_retry(
+                    *ticket,
+                    BufferedPayload::Retry(Box::new(record.clone())),
+                    Duration::ZERO,
+                );
             } else {
                 self.retry(*ticket, record.clone(), error.to_owned(), is_final);
             }
         }
     }
 
-    /// Handles a failed message. It goes back to the broker, or, in an orderly queue, is repeated
-    /// here until its attempts are used up. After a final failure it has no further attempt.
-    fn retry(&self, ticket: Ticket, record: Record, error: String, is_final: bool) {
-        let feed = &self.reader.feed;
+    /// Handles a failed message. It goes back to the broker, or, in an orderly queue, is retried
+    /// locally until its attempts are used up. After a final failure it has no further attempt.
+    fn retry(&self, ticket: DeliveryTicket, record: Record, error: String, is_final: bool) {
+        let feed = &self.reader.buffer;
         let attempt = record.delivery_attempt();
         let offset = ticket.offset;
         tracing::warn!(queue = %record.queue(), offset, attempt, error, "a listener failed");
-        let is_local = self.reader.settings.local.is_some();
-        let waiting = Waiting::Again(Box::new(record));
+        let is_local = self.reader.settings.local_offsets.is_some();
+        let payload = BufferedPayload::Retry(Box::new(record));
         if (feed.orderly || is_local) && !is_final && attempt < self.reader.max_attempts() {
-            return feed.again(ticket, waiting.once_more(), self.settings.backoff);
+            return feed.schedule_retry(ticket, payload.next_attempt(), self.settings.backoff);
         }
         if is_local {
             // It must not go to the retry topic: the other members already have it.
             tracing::error!(offset, attempt, "a message has failed too often and is left out");
             return feed.finish(ticket);
         }
-        self.reader.send_back(Returned {
+        self.reader.send_back(FailedDelivery {
             ticket,
-            waiting,
+            payload,
             dead_letter: feed.orderly || is_final,
             error,
         });
     }
 
-    fn begin_traces(&self, batch: &[Delivery]) -> Vec<Option<Delivering>> {
-        let Reader { trace, settings, .. } = &*self.reader;
-        batch.iter().map(|it| trace::begin(trace.as_ref(), &it.record, &settings.group)).collect()
+    fn begin_traces(&self, batch: &[ListenerDelivery]) -> Vec<Option<DeliveryTrace>> {
+        let QueueConsumer { trace, settings, .. } = &*self.reader;
+        batch
+            .iter()
+            .map(|it| trace::begin_delivery(trace.as_ref(), &it.record, &settings.group))
+            .collect()
     }
 
     fn end_traces(
         &self,
-        batch: &[Delivery],
-        traces: Vec<Option<Delivering>>,
+        batch: &[ListenerDelivery],
+        traces: Vec<Option<DeliveryTrace>>,
         result: &Result<(), String>,
-        interrupt: Option<Interrupt>,
+        interrupt: Option<InterruptReason>,
     ) {
-        let is_local = self.reader.settings.local.is_some();
+        let is_local = self.reader.settings.local_offsets.is_some();
         let last = if is_local { TraceResult::LeftOut } else { TraceResult::DeadLetter };
         for (delivery, trace) in batch.iter().zip(traces) {
             let Some(trace) = trace else { continue };
             let is_last = delivery.record.delivery_attempt() >= self.reader.max_attempts();
             let failure = match (interrupt, result) {
-                (Some(Interrupt::Timeout), _) => Some(TraceResult::TimedOut),
-                (Some(Interrupt::LeaseExpired), _) => Some(TraceResult::Dropped),
+                (Some(InterruptReason::Timeout), _) => Some(TraceResult::TimedOut),
+                (Some(InterruptReason::LeaseExpired), _) => Some(TraceResult::Dropped),
                 (_, Err(error)) if is_abandoned_request(batch, error) => Some(last),
                 _ => is_last.then_some(last),
             };
-            trace.listened(result, self.settings.timeout, failure);
+            trace.end_after_listener(result, self.settings.timeout, failure);
         }
     }
 }
 
 /// Whether a call failed because nobody waits for its reply, which no retry can change. Listeners
 /// wrap errors in types of their own, so only the text is known.
-fn is_abandoned_request(batch: &[Delivery], error: &str) -> bool {
+fn is_abandoned_request(batch: &[ListenerDelivery], error: &str) -> bool {
     matches!(batch, [only] if only.record.wants_reply()) && error.contains(REQUESTER_GONE)
 }
 
-/// Gives out failed records again when their pause is over.
-async fn redeliver(reader: Arc<Reader>) {
+/// Redelivers failed records when their backoff is over.
+async fn run_redelivery_loop(reader: Arc<QueueConsumer>) {
     loop {
-        match reader.feed.redeliver() {
+        match reader.buffer.redeliver_due() {
             Some(next) => tokio::select! {
                 () = tokio::time::sleep_until(next.into()) => {}
-                () = reader.feed.delayed.notified() => {}
+                () = reader.buffer.delayed.notified() => {}
             },
-            None => reader.feed.delayed.notified().await,
+            None => reader.buffer.delayed.notified().await,
         }
     }
 }

@@ -37,27 +37,27 @@ pub enum MissedCause {
 impl fmt::Display for Missed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Missed { queue, offsets: Range { start, end }, cause } = self;
-        let why = match cause {
+        let reason = match cause {
             MissedCause::Expired => "expired or were purged before they were read",
             MissedCause::Damaged => "are corrupt on the broker's disk",
             MissedCause::Lost => "are lost: the broker was started with older data",
         };
-        write!(f, "{queue}: offsets {start} to {} {why}", end.saturating_sub(1))
+        write!(f, "{queue}: offsets {start} to {} {reason}", end.saturating_sub(1))
     }
 }
 
-type Listener = dyn Fn(&Missed) + Send + Sync;
+type MissedCallback = dyn Fn(&Missed) + Send + Sync;
 
 /// The listener for missed messages. Without one, they are logged.
 #[derive(Clone, Default)]
-pub(super) struct OnMissed(Option<Arc<Listener>>);
+pub(super) struct MissedListener(Option<Arc<MissedCallback>>);
 
-impl OnMissed {
-    pub(super) fn call(listener: impl Fn(&Missed) + Send + Sync + 'static) -> OnMissed {
-        OnMissed(Some(Arc::new(listener)))
+impl MissedListener {
+    pub(super) fn new(listener: impl Fn(&Missed) + Send + Sync + 'static) -> MissedListener {
+        MissedListener(Some(Arc::new(listener)))
     }
 
-    pub(super) fn tell(&self, missed: impl IntoIterator<Item = Missed>) {
+    pub(super) fn notify(&self, missed: impl IntoIterator<Item = Missed>) {
         for missed in missed {
             match &self.0 {
                 // Fetching continues, also if the listener panics.

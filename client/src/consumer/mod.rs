@@ -2,44 +2,44 @@
 //!
 //! A consumer holds queues, which the brokers assign to a member of a group, or which the user
 //! names. It keeps a long poll at every shard that has one of these queues, and hands the records
-//! to a listener or to polls. A simple consumer holds no queues: it asks for messages one by one.
+//! to a listener or to polls. A simple consumer holds no queues: it pops individual messages.
 
 mod access;
-mod assigned;
 mod assignment;
-mod begin;
+mod broker_restarts;
 mod budget;
-mod ending;
+mod client_rebalance;
 mod feed;
 mod fetch;
 pub(crate) mod foreign;
-mod held;
+mod group_start;
 mod lanes;
 mod lease;
 mod listener;
-mod local;
+mod local_offsets;
+mod manual_assignment;
 mod missed;
 mod offsets;
 mod polls;
 mod pull;
 mod push;
+mod queue_buffer;
 mod reader;
 mod relocate;
 mod retry;
-mod running;
-mod runs;
-mod sharing;
+mod running_calls;
+mod shutdown;
 mod simple;
 mod slaves;
 mod start;
 
 pub use access::GroupAccess;
+pub use client_rebalance::{Companions, Sharers};
 #[cfg(feature = "blocking")]
-pub(crate) use listener::in_this_call;
+pub(crate) use listener::with_listener_context;
 pub use missed::{Missed, MissedCause};
 pub use pull::{PullConsumer, PullConsumerBuilder};
 pub use push::{PushConsumer, PushConsumerBuilder};
-pub use sharing::{Companions, Sharers};
 pub use simple::{Messages, ReceiptHandle, Received, SimpleConsumer, SimpleConsumerBuilder};
 
 use crate::client::Client;
@@ -64,7 +64,7 @@ impl ConsumeFrom {
     /// At the first message stored since this moment, by the clock of each broker: a minute before
     /// `Instant::now()` is a minute ago everywhere, even if the clocks differ.
     pub fn since(moment: Instant) -> ConsumeFrom {
-        ConsumeFrom::Time(clock::time_of_moment(moment))
+        ConsumeFrom::Time(clock::encode_instant_as_time(moment))
     }
 }
 
@@ -75,7 +75,7 @@ impl Client {
         PushConsumerBuilder::new(self.clone(), group.into())
     }
 
-    /// Returns the builder of a consumer that you ask for messages. It commits its position for
+    /// Returns the builder of a consumer that you poll for messages. It commits its position for
     /// this group. With an empty name it reads without a group: you assign topics or queues, it
     /// commits nothing, and it leaves nothing behind on the brokers.
     pub fn pull_consumer(&self, group: impl Into<String>) -> PullConsumerBuilder {

@@ -3,8 +3,8 @@
 //! Invariant: with auto-commit, the records of a poll count as consumed only when the application
 //! polls, commits or closes. A shutdown cannot know whether they were processed.
 
-use super::feed::{Feed, HeldId};
-use super::held::Ticket;
+use super::feed::{AssignmentId, FetchBuffer};
+use super::queue_buffer::DeliveryTicket;
 use crate::error::{Error, Result};
 use std::sync::{Mutex, MutexGuard};
 use std::thread::ThreadId;
@@ -12,33 +12,33 @@ use std::time::{Duration, Instant};
 
 /// The application's last poll, shared with the consumer's tasks.
 #[derive(Default)]
-pub(super) struct Polls(Mutex<LastPoll>);
+pub(super) struct PollTracker(Mutex<LastPoll>);
 
 #[derive(Default)]
 struct LastPoll {
-    /// Its records that are not consumed yet.
-    tickets: Vec<Ticket>,
-    poller: Option<Poller>,
-    /// Its task has shut the client down, so it can no longer be committed.
+    /// The poll's records that are not consumed yet.
+    tickets: Vec<DeliveryTicket>,
+    poller: Option<PollerId>,
+    /// The polling task has shut the client down, so the poll can no longer be committed.
     is_interrupted: bool,
     /// `None` during a poll, and in a push consumer.
     ended_at: Option<Instant>,
 }
 
 #[derive(PartialEq, Eq)]
-enum Poller {
+enum PollerId {
     Task(tokio::task::Id),
     Thread(ThreadId),
 }
 
-impl Poller {
-    fn current() -> Poller {
-        let thread = || Poller::Thread(std::thread::current().id());
-        tokio::task::try_id().map_or_else(thread, Poller::Task)
+impl PollerId {
+    fn current() -> PollerId {
+        let thread = || PollerId::Thread(std::thread::current().id());
+        tokio::task::try_id().map_or_else(thread, PollerId::Task)
     }
 }
 
-impl Polls {
+impl PollTracker {
     fn lock(&self) -> MutexGuard<'_, LastPoll> {
         self.0.lock().expect("nothing panics with it locked")
     }
@@ -55,22 +55,23 @@ impl Polls {
         self.lock().ended_at.is_some_and(|at| at.elapsed() > interval_max)
     }
 
-    /// Notes records that the application is about to process.
-    pub(super) fn deliver(&self, tickets: Vec<Ticket>) {
+    /// Tracks records that the application is about to process.
+    pub(super) fn deliver(&self, tickets: Vec<DeliveryTicket>) {
         let mut last = self.lock();
         last.tickets.extend(tickets);
-        last.poller = Some(Poller::current());
+        last.poller = Some(PollerId::current());
     }
 
     /// Counts the records of the last poll as consumed.
-    pub(super) fn finish(&self, feed: &Feed) {
+    pub(super) fn finish(&self, feed: &FetchBuffer) {
         feed.finish_all(self.lock().tickets.drain(..));
     }
 
-    /// Leaves the last poll unconsumed if it is the caller's, who would wait for itself.
-    pub(super) fn interrupt_own(&self, feed: &Feed) {
+    /// Leaves the last poll unconsumed if the current task made it, because that task would wait
+    /// for itself.
+    pub(super) fn interrupt_own(&self, feed: &FetchBuffer) {
         let mut last = self.lock();
-        if !last.tickets.is_empty() && last.poller == Some(Poller::current()) {
+        if !last.tickets.is_empty() && last.poller == Some(PollerId::current()) {
             last.is_interrupted = true;
             last.tickets.drain(..).for_each(|ticket| feed.abandon(ticket));
         }
@@ -86,8 +87,8 @@ impl Polls {
     }
 
     /// Leaves the records of one queue, or of all, unconsumed.
-    pub(super) fn abandon(&self, feed: &Feed, only: Option<HeldId>) {
-        let is_meant = |ticket: &mut Ticket| only.is_none_or(|id| id == ticket.id);
-        self.lock().tickets.extract_if(.., is_meant).for_each(|ticket| feed.abandon(ticket));
+    pub(super) fn abandon(&self, feed: &FetchBuffer, only: Option<AssignmentId>) {
+        let is_selected = |ticket: &mut DeliveryTicket| only.is_none_or(|id| id == ticket.id);
+        self.lock().tickets.extract_if(.., is_selected).for_each(|ticket| feed.abandon(ticket));
     }
 }

@@ -1,21 +1,21 @@
-//! The pull consumer, which returns records when it is asked.
+//! The pull consumer, which returns records when it is polled.
 
 use super::ConsumeFrom;
 use super::budget::{BUDGET_BYTES, BufferLimits};
-use super::feed::Feed;
+use super::feed::FetchBuffer;
 use super::lease::SessionTimeout;
-use super::listener::Workers;
-use super::missed::{Missed, OnMissed};
-use super::push::check;
-use super::reader::{Reader, ReaderSettings};
+use super::listener::ListenerWorkers;
+use super::missed::{Missed, MissedListener};
+use super::push::validate_subscriptions;
+use super::reader::{QueueConsumer, QueueConsumerSettings};
 use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::deadline;
 use crate::drop_guard::DropGuard;
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
-use crate::pacing::Pacer;
-use crate::queues::{Pull, Pulled, SeekTo};
+use crate::pacing::YieldPacer;
+use crate::queues::{PullRequest, Pulled, SeekTo};
 use crate::record::Record;
 use crate::trace::{self, TraceResult};
 use crate::types::Queue;
@@ -24,9 +24,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-/// A poll takes its records in parts of at most this many. What is noted of them then stays in the
+/// A poll takes its records in chunks of at most this many, so that their bookkeeping stays in the
 /// CPU's caches.
-const TAKEN_AT_ONCE: usize = 256;
+const POLL_CHUNK_RECORDS: usize = 256;
 const NO_GROUP: &str = "the consumer reads without a group; name a group to commit offsets";
 
 /// Settings of a [`PullConsumer`].
@@ -45,28 +45,28 @@ pub struct PullConsumerBuilder {
     poll_interval_max: Duration,
     release_committed: bool,
     requires_same_subscriptions: bool,
-    on_missed: OnMissed,
+    on_missed: MissedListener,
 }
 
-/// A pull consumer. You ask it for records, and decide when it commits its position. When it is
+/// A pull consumer. You poll it for records, and decide when it commits its position. When it is
 /// dropped, its queues go to other members, and the messages of the last poll are not committed.
 pub struct PullConsumer {
-    reader: Arc<Reader>,
+    reader: Arc<QueueConsumer>,
     filters: HashMap<Arc<str>, Arc<Filter>>,
     max_records: usize,
     /// Positions are committed at intervals. What a poll returned counts as consumed when the next
     /// one begins.
-    auto: bool,
+    auto_commits: bool,
     /// Until then, a seek waits for the first assignment.
     joining_until: Instant,
-    pacer: Pacer,
+    pacer: YieldPacer,
     committing: JoinSet<Result<()>>,
     _client: Client,
 }
 
 impl Drop for PullConsumer {
     fn drop(&mut self) {
-        self.reader.polls.abandon(&self.reader.feed, None);
+        self.reader.polls.abandon(&self.reader.buffer, None);
         self.reader.stop();
     }
 }
@@ -97,7 +97,7 @@ impl PullConsumerBuilder {
             poll_interval_max: Duration::MAX,
             release_committed: false,
             requires_same_subscriptions: false,
-            on_missed: OnMissed::default(),
+            on_missed: MissedListener::default(),
         }
     }
 
@@ -108,13 +108,13 @@ impl PullConsumerBuilder {
         self
     }
 
-    /// Reads this queue, also if others do. Cannot be combined with `subscribe`.
+    /// Reads this queue, even if others do. Cannot be combined with `subscribe`.
     pub fn assign(mut self, queue: Queue, filter: Filter) -> PullConsumerBuilder {
         self.assigned.push((queue, filter));
         self
     }
 
-    /// Reads all queues of a topic, also if others do. This includes queues that the topic gets
+    /// Reads all queues of a topic, even if others do. This includes queues that the topic gets
     /// later, and the topic itself if it is deleted and created again. Cannot be combined with
     /// `subscribe`.
     pub fn assign_topic(
@@ -133,26 +133,26 @@ impl PullConsumerBuilder {
         self
     }
 
-    /// Most records that one poll returns. Default: 1024.
+    /// Maximum number of records that one poll returns. Default: 1024.
     pub fn max_records(mut self, records: usize) -> PullConsumerBuilder {
         self.max_records = records.max(1);
         self
     }
 
-    /// Most messages of one queue that are fetched ahead of polls. Default: 4096.
+    /// Maximum number of messages of one queue that are fetched ahead of polls. Default: 4096.
     pub fn max_waiting(mut self, messages: usize) -> PullConsumerBuilder {
         self.limits.queue_records = messages.max(1);
         self
     }
 
-    /// Most bytes of one queue that are fetched ahead of polls. Default: 64 MiB.
+    /// Maximum bytes of one queue that are fetched ahead of polls. Default: 64 MiB.
     pub fn max_waiting_bytes(mut self, bytes: usize) -> PullConsumerBuilder {
         self.limits.queue_bytes = bytes.max(1);
         self
     }
 
-    /// Most bytes of all queues together that are fetched and not consumed, with bodies counted as
-    /// decompressed. One response for each queue can exceed it. A poll returns up to half of it.
+    /// Maximum bytes of all queues together that are fetched and not consumed, with bodies counted
+    /// as decompressed. One response for each queue can exceed it. A poll returns up to half of it.
     /// Default: 128 MiB.
     pub fn memory_budget(mut self, bytes: usize) -> PullConsumerBuilder {
         self.limits.budget_bytes = bytes.max(1);
@@ -202,7 +202,7 @@ impl PullConsumerBuilder {
         mut self,
         listener: impl Fn(&Missed) + Send + Sync + 'static,
     ) -> PullConsumerBuilder {
-        self.on_missed = OnMissed::call(listener);
+        self.on_missed = MissedListener::new(listener);
         self
     }
 
@@ -213,33 +213,36 @@ impl PullConsumerBuilder {
 
     fn start(self) -> BoxFuture<'static, Result<PullConsumer>> {
         Box::pin(async move {
-            let by_hand = !(self.assigned.is_empty() && self.assigned_topics.is_empty());
-            if by_hand && !self.subscriptions.is_empty() {
+            let is_manual = !(self.assigned.is_empty() && self.assigned_topics.is_empty());
+            if is_manual && !self.subscriptions.is_empty() {
                 let text = "subscribe to topics or assign queues, not both";
                 return Err(Error::invalid("subscribe", text).on(self.group));
             }
-            if by_hand && self.group.is_empty() && self.auto_commit.is_some() {
+            if is_manual && self.group.is_empty() && self.auto_commit.is_some() {
                 return Err(Error::invalid("subscribe", NO_GROUP));
             }
-            let subscriptions =
-                if by_hand { Vec::new() } else { check(&self.group, &self.subscriptions)? };
+            let subscriptions = if is_manual {
+                Vec::new()
+            } else {
+                validate_subscriptions(&self.group, &self.subscriptions)?
+            };
             self.client.admin().check_functions(self.filters()).await?;
-            let settings = ReaderSettings {
+            let settings = QueueConsumerSettings {
                 group: self.group,
                 subscriptions,
                 from: self.from,
                 commit_interval: self.auto_commit,
                 poll_interval_max: self.poll_interval_max,
-                release_committed: self.release_committed,
+                commit_before_release: self.release_committed,
                 requires_same_subscriptions: self.requires_same_subscriptions,
                 session_timeout: SessionTimeout::DEFAULT,
-                listeners: 0,
+                concurrency: 0,
                 retry_topic: None,
-                local: None,
+                local_offsets: None,
             };
-            let feed = Feed::new(self.limits, false, self.on_missed);
-            let reader = Reader::new(&self.client, settings, feed)?;
-            reader.supervise(Workers::default());
+            let feed = FetchBuffer::new(self.limits, false, self.on_missed);
+            let reader = QueueConsumer::new(&self.client, settings, feed)?;
+            reader.supervise(ListenerWorkers::default());
             let assigned = self
                 .assigned
                 .iter()
@@ -252,22 +255,22 @@ impl PullConsumerBuilder {
                 filters: assigned.chain(subscribed).collect(),
                 reader,
                 max_records: self.max_records,
-                auto: self.auto_commit.is_some(),
+                auto_commits: self.auto_commit.is_some(),
                 joining_until: Instant::now(),
-                pacer: Pacer::new(),
+                pacer: YieldPacer::new(),
                 committing: JoinSet::new(),
                 _client: self.client,
             };
-            if by_hand {
-                consumer
-                    .reader
-                    .show(consumer.filters.iter().map(|(topic, filter)| (&**topic, &**filter)));
+            if is_manual {
+                consumer.reader.register_role(
+                    consumer.filters.iter().map(|(topic, filter)| (&**topic, &**filter)),
+                );
                 consumer.reader.assign(&self.assigned).await?;
                 consumer.reader.assign_topics(self.assigned_topics).await?;
             } else {
-                consumer.reader.join().await?;
+                consumer.reader.join_group().await?;
                 consumer.reader.polls.end();
-                consumer.joining_until = deadline::after(consumer.reader.asker.limit);
+                consumer.joining_until = deadline::after(consumer.reader.rpc.timeout);
             }
             Ok(consumer)
         })
@@ -276,7 +279,7 @@ impl PullConsumerBuilder {
 
 impl PullConsumer {
     #[cfg(feature = "blocking")]
-    pub(crate) fn closing(&self) -> Arc<dyn crate::closing::Closing> {
+    pub(crate) fn closing(&self) -> Arc<dyn crate::closing::Closeable> {
         Arc::clone(&self.reader) as _
     }
 
@@ -309,85 +312,86 @@ impl PullConsumer {
     /// # Ok(()) }
     /// ```
     pub async fn poll(&mut self, timeout: Duration) -> Result<Vec<Record>> {
-        self.finish_returned();
-        self.earlier_error()?;
-        self.reader.asker.pool.check_open("poll")?;
+        self.finish_last_poll();
+        self.check_async_commits()?;
+        self.reader.rpc.pool.check_open("poll")?;
         let deadline = deadline::after(timeout).into();
         self.reader.polls.begin();
-        self.reader.feed.begin_poll();
+        self.reader.buffer.begin_poll();
         let _polling = DropGuard::new(|| self.reader.polls.end());
-        self.pacer.pace().await;
+        self.pacer.yield_if_due().await;
         loop {
-            if let Some(error) = self.reader.feed.take_lost_replay() {
+            if let Some(error) = self.reader.buffer.take_lost_replay() {
                 return Err(error);
             }
             // Nothing is awaited between taking and returning records, so a dropped future has
             // taken none.
-            let records = self.take();
+            let records = self.take_records();
             if !records.is_empty() {
                 return Ok(records);
             }
-            if let Some(refused) = self.reader.feed.take_refusal() {
-                return Err(refused);
+            if let Some(error) = self.reader.buffer.take_fetch_error() {
+                return Err(error);
             }
             if !self.reader.is_running() {
                 return Err(Error::closed("poll").on(self.reader.settings.group.as_str()));
             }
-            let ready = self.reader.feed.ready.notified();
+            let ready = self.reader.buffer.ready.notified();
             if tokio::time::timeout_at(deadline, ready).await.is_err() {
-                return Ok(self.take());
+                return Ok(self.take_records());
             }
         }
     }
 
-    fn take(&self) -> Vec<Record> {
-        let feed = &self.reader.feed;
+    fn take_records(&self) -> Vec<Record> {
+        let feed = &self.reader.buffer;
         let mut records = Vec::new();
         let mut bytes_left = feed.limits.budget_bytes.div_ceil(2);
         loop {
-            let records_max = (self.max_records - records.len()).min(TAKEN_AT_ONCE);
-            let some = feed.take_some(records_max, &mut bytes_left);
-            let came = some.len();
-            let mut delivered = Vec::with_capacity(came);
+            let records_max = (self.max_records - records.len()).min(POLL_CHUNK_RECORDS);
+            let chunk = feed.take_for_poll(records_max, &mut bytes_left);
+            let count = chunk.len();
+            let mut delivered = Vec::with_capacity(count);
             let mut skipped = Vec::new();
-            records.reserve(came);
-            for taken in some {
+            records.reserve(count);
+            for taken in chunk {
                 match taken.record {
-                    Ok(record) if taken.wanted => {
+                    Ok(record) if taken.matches_filter => {
                         let group = &self.reader.settings.group;
                         if let Some(traced) =
-                            trace::begin(self.reader.trace.as_ref(), &record, group)
+                            trace::begin_delivery(self.reader.trace.as_ref(), &record, group)
                         {
                             traced.end(TraceResult::HandedOut);
                         }
-                        records.push(record.received_by(&self.reader.asker));
+                        records.push(record.with_reply_rpc(&self.reader.rpc));
                         delivered.push(taken.ticket);
                         continue;
                     }
                     Ok(_) => {}
                     Err(unreadable) => {
-                        let (offset, error) = (taken.ticket.offset, unreadable.why);
+                        let offset = taken.ticket.offset;
+                        let error = unreadable.reason;
                         tracing::debug!(offset, error, "a record cannot be read and is left out");
-                        feed.leave_out(&taken.ticket);
+                        feed.report_corrupt(&taken.ticket);
                     }
                 }
                 bytes_left += taken.ticket.bytes as usize;
                 skipped.push(taken.ticket);
             }
-            if self.auto {
+            if self.auto_commits {
                 self.reader.polls.deliver(std::mem::take(&mut delivered));
             }
             delivered.append(&mut skipped);
             feed.finish_all(delivered);
-            if came == 0 || records.len() == self.max_records {
+            if count == 0 || records.len() == self.max_records {
                 return records;
             }
         }
     }
 
     /// Counts the records of the last poll as consumed.
-    fn finish_returned(&self) {
-        self.reader.polls.finish(&self.reader.feed);
+    fn finish_last_poll(&self) {
+        self.reader.polls.finish(&self.reader.buffer);
     }
 
     fn check_group(&self) -> Result<()> {
@@ -398,7 +402,7 @@ impl PullConsumer {
         }
     }
 
-    fn earlier_error(&mut self) -> Result<()> {
+    fn check_async_commits(&mut self) -> Result<()> {
         let mut earlier = Ok(());
         while let Some(ended) = self.committing.try_join_next() {
             earlier = earlier.and(ended.unwrap_or_else(|_| Err(Error::closed("commit"))));
@@ -426,17 +430,20 @@ impl PullConsumer {
     pub async fn pull(&self, queue: &Queue, offset: u64, max: usize) -> Result<Pulled> {
         let all = Filter::all();
         let filter = self.filters.get(&queue.topic).map_or(&all, |filter| filter);
-        self.reader.asker.pull(&self.reader.routes, Pull::new(queue, filter, offset, max)).await
+        self.reader
+            .rpc
+            .pull(&self.reader.routes, PullRequest::new(queue, filter, offset, max))
+            .await
     }
 
     /// Moves to another position of a queue, and drops its fetched messages. Commits never move a
-    /// group backwards, also not after a seek to an earlier position;
+    /// group backwards, not even after a seek to an earlier position;
     /// [`Admin::reset_offsets`](crate::Admin::reset_offsets) does.
     ///
     /// Other queues are not affected. To get the rest of a poll again, seek in each of its queues.
     /// A consumer that has just subscribed waits for the queue, for at most the request timeout.
     pub async fn seek(&mut self, queue: &Queue, to: SeekTo) -> Result<()> {
-        let feed = &self.reader.feed;
+        let feed = &self.reader.buffer;
         if self.filters.contains_key(&queue.topic) {
             feed.wait_until(self.joining_until, || feed.find(queue).is_some()).await;
         }
@@ -444,15 +451,15 @@ impl PullConsumer {
             let text = "the consumer does not hold this queue at the moment";
             Error::new(ErrorKind::NotFound, "seek", text).on(queue.to_string())
         };
-        let Some((id, holding)) = feed.find(queue) else { return Err(not_held()) };
-        let offset = match to.known() {
+        let Some((id, assignment)) = feed.find(queue) else { return Err(not_held()) };
+        let offset = match to.offset_or_timestamp() {
             Ok(offset) => offset,
             Err(at_ms) => {
-                self.reader.asker.search_queue(&self.reader.routes, &holding.queue, at_ms).await?
+                self.reader.rpc.search_queue(&self.reader.routes, &assignment.queue, at_ms).await?
             }
         };
         feed.seek(id, offset);
-        let is_held = feed.is_held(id);
+        let is_held = feed.is_assigned(id);
         self.reader.polls.abandon(feed, Some(id));
         if is_held { Ok(()) } else { Err(not_held()) }
     }
@@ -482,16 +489,16 @@ impl PullConsumer {
     /// ```
     pub async fn commit(&mut self) -> Result<()> {
         self.check_group()?;
-        self.finish_returned();
+        self.finish_last_poll();
         self.reader.polls.check_uninterrupted(&self.reader.settings.group)?;
-        let committed = self.reader.commit_patiently().await;
-        self.reader.feed.set_pending_commits(&[]);
+        let committed = self.reader.commit_with_retry().await;
+        self.reader.buffer.set_pending_commits(&[]);
         if committed.as_ref().is_err_and(|error| error.kind() != ErrorKind::Fenced) {
             return committed;
         }
         // This commit covers the earlier ones, so their failures no longer matter.
         self.committing = JoinSet::new();
-        self.reader.feed.take_lost().and(committed)
+        self.reader.buffer.take_lost().and(committed)
     }
 
     /// Like `commit`, but returns at once. If it fails, the next call of `commit_async`, `poll` or
@@ -499,11 +506,12 @@ impl PullConsumer {
     /// completes the last one, or fails.
     pub fn commit_async(&mut self) -> Result<()> {
         self.check_group()?;
-        self.finish_returned();
-        let earlier = self.earlier_error();
-        let (reader, commits) = (Arc::clone(&self.reader), self.reader.feed.to_commit(None));
-        reader.feed.set_pending_commits(&commits);
-        let committing = async move { reader.commit_these(commits).await };
+        self.finish_last_poll();
+        let earlier = self.check_async_commits();
+        let reader = Arc::clone(&self.reader);
+        let commits = self.reader.buffer.uncommitted(None);
+        reader.buffer.set_pending_commits(&commits);
+        let committing = async move { reader.commit_positions(commits).await };
         self.committing.spawn_on(committing, &self.reader.background);
         earlier
     }
@@ -511,7 +519,7 @@ impl PullConsumer {
     /// Whether a queue waits for a commit before it goes to another member. See
     /// [`PullConsumerBuilder::commit_before_release`].
     pub fn is_commit_due(&self) -> bool {
-        self.reader.settings.release_committed && self.reader.feed.has_uncommitted_revoked()
+        self.reader.settings.commit_before_release && self.reader.buffer.has_uncommitted_revoked()
     }
 
     /// Id of this member in its group, as in [`GroupMember::id`](crate::GroupMember::id) and
@@ -523,40 +531,40 @@ impl PullConsumer {
 
     /// The next offset that `poll` returns, of each queue that the consumer holds.
     pub fn positions(&self) -> Vec<(Queue, u64)> {
-        self.reader.feed.next_offsets()
+        self.reader.buffer.next_offsets()
     }
 
     /// Stops returning records of a queue, until `resume`. This also holds if the queue goes to
     /// another member and returns.
     pub fn pause(&mut self, queue: &Queue) {
-        self.reader.feed.pause(queue, true);
+        self.reader.buffer.set_paused(queue, true);
     }
 
     /// Returns records of a paused queue again.
     pub fn resume(&mut self, queue: &Queue) {
-        self.reader.feed.pause(queue, false);
+        self.reader.buffer.set_paused(queue, false);
     }
 
     /// Releases its queues and leaves the group. Commits only with
     /// [`auto_commit`](PullConsumerBuilder::auto_commit).
-    pub async fn close(mut self, limit: Duration) -> Result<()> {
-        self.finish_returned();
-        let mut earlier = self.earlier_error();
-        let deadline = deadline::after(limit).into();
+    pub async fn close(mut self, timeout: Duration) -> Result<()> {
+        self.finish_last_poll();
+        let mut earlier = self.check_async_commits();
+        let deadline = deadline::after(timeout).into();
         while let Ok(Some(ended)) =
             tokio::time::timeout_at(deadline, self.committing.join_next()).await
         {
             earlier = earlier.and(ended.unwrap_or_else(|_| Err(Error::closed("commit"))));
         }
         if !self.committing.is_empty() {
-            let text = format!("no response within {limit:?}");
+            let text = format!("no response within {timeout:?}");
             earlier = earlier.and(Err(Error::new(ErrorKind::Unknown, "commit", text)));
         }
-        // `earlier` has their results.
-        self.reader.feed.set_pending_commits(&[]);
+        // `earlier` has the results of the pending commits.
+        self.reader.buffer.set_pending_commits(&[]);
         let left = deadline.saturating_duration_since(tokio::time::Instant::now());
         let closed = self.reader.close(left).await;
         // With auto-commit, closing covers the earlier commits.
-        if self.auto { closed } else { earlier.and(closed) }
+        if self.auto_commits { closed } else { earlier.and(closed) }
     }
 }

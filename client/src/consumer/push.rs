@@ -2,12 +2,12 @@
 
 use super::ConsumeFrom;
 use super::budget::{BUDGET_BYTES, BufferLimits};
-use super::feed::Feed;
+use super::feed::FetchBuffer;
 use super::lease::SessionTimeout;
-use super::listener::{CallSettings, Delivery, Workers};
-use super::local::{self, LocalOffsets};
-use super::missed::{Missed, OnMissed};
-use super::reader::{Reader, ReaderSettings, Subscription};
+use super::listener::{ListenerDelivery, ListenerSettings, ListenerWorkers};
+use super::local_offsets::{self, LocalOffsetStore};
+use super::missed::{Missed, MissedListener};
+use super::reader::{QueueConsumer, QueueConsumerSettings, TopicSubscription};
 use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::deadline;
@@ -31,13 +31,13 @@ pub struct PushConsumerBuilder {
     from: ConsumeFrom,
     concurrency: usize,
     limits: BufferLimits,
-    calls: CallSettings,
+    calls: ListenerSettings,
     commit_interval: Duration,
     session_timeout: SessionTimeout,
     broadcasting: bool,
     instance: String,
     offsets_file: Option<PathBuf>,
-    on_missed: OnMissed,
+    on_missed: MissedListener,
 }
 
 /// A running push consumer. Clones share it. When the last clone is dropped, it stops, and its
@@ -45,16 +45,16 @@ pub struct PushConsumerBuilder {
 #[derive(Clone)]
 #[must_use = "a consumer stops when it is dropped"]
 pub struct PushConsumer {
-    inner: Arc<Handle>,
+    inner: Arc<PushConsumerInner>,
 }
 
-struct Handle {
-    reader: Arc<Reader>,
+struct PushConsumerInner {
+    reader: Arc<QueueConsumer>,
     /// Keeps the client's connections open as long as the consumer lives.
     _client: Client,
 }
 
-impl Drop for Handle {
+impl Drop for PushConsumerInner {
     fn drop(&mut self) {
         self.reader.stop_provisionally();
     }
@@ -73,7 +73,7 @@ impl PushConsumerBuilder {
                 queue_bytes: 100 << 20,
                 budget_bytes: BUDGET_BYTES,
             },
-            calls: CallSettings {
+            calls: ListenerSettings {
                 records_max: 32,
                 timeout: Duration::from_secs(15 * 60),
                 backoff: Duration::from_secs(1),
@@ -84,7 +84,7 @@ impl PushConsumerBuilder {
             broadcasting: false,
             instance: "default".to_owned(),
             offsets_file: None,
-            on_missed: OnMissed::default(),
+            on_missed: MissedListener::default(),
         }
     }
 
@@ -101,34 +101,34 @@ impl PushConsumerBuilder {
         self
     }
 
-    /// Most listener calls at the same time. Default: 20.
+    /// Maximum number of concurrent listener calls. Default: 20.
     pub fn concurrency(mut self, calls: usize) -> PushConsumerBuilder {
         self.concurrency = calls.max(1);
         self
     }
 
-    /// Most messages of one queue that wait in the client. Above that, it fetches no more. Those of
-    /// a stuck message group count only as bytes. Default: 1000.
+    /// Maximum number of messages of one queue that wait in the client. Above that, it fetches no
+    /// more. Those of a stuck message group count only as bytes. Default: 1000.
     pub fn max_waiting(mut self, messages: usize) -> PushConsumerBuilder {
         self.limits.queue_records = messages.max(1);
         self
     }
 
-    /// Most bytes of one queue that wait in the client. Default: 100 MiB.
+    /// Maximum bytes of one queue that wait in the client. Default: 100 MiB.
     pub fn max_waiting_bytes(mut self, bytes: usize) -> PushConsumerBuilder {
         self.limits.queue_bytes = bytes.max(1);
         self
     }
 
-    /// Most bytes of all queues together that are fetched and not consumed, with bodies counted as
-    /// decompressed. One response for each queue can exceed it. Concurrent batches share it.
+    /// Maximum bytes of all queues together that are fetched and not consumed, with bodies counted
+    /// as decompressed. One response for each queue can exceed it. Concurrent batches share it.
     /// Default: 128 MiB.
     pub fn memory_budget(mut self, bytes: usize) -> PushConsumerBuilder {
         self.limits.budget_bytes = bytes.max(1);
         self
     }
 
-    /// Most messages in one call of a batch listener. Default: 32.
+    /// Maximum number of messages in one call of a batch listener. Default: 32.
     pub fn max_batch(mut self, messages: usize) -> PushConsumerBuilder {
         self.calls.records_max = messages.max(1);
         self
@@ -144,14 +144,14 @@ impl PushConsumerBuilder {
     /// Backoff before an orderly listener gets a failed message again. Default: 1 s. For concurrent
     /// listeners, the backoff is a setting of the group
     /// ([`GroupSettings::retry`](crate::GroupSettings::retry)).
-    pub fn orderly_pause(mut self, pause: Duration) -> PushConsumerBuilder {
-        self.calls.backoff = pause;
+    pub fn orderly_pause(mut self, backoff: Duration) -> PushConsumerBuilder {
+        self.calls.backoff = backoff;
         self
     }
 
     /// Longest listener call. A longer one is dropped, and its message has failed. Default: 15 min.
-    pub fn listener_timeout(mut self, limit: Duration) -> PushConsumerBuilder {
-        self.calls.timeout = deadline::capped(limit);
+    pub fn listener_timeout(mut self, timeout: Duration) -> PushConsumerBuilder {
+        self.calls.timeout = deadline::capped(timeout);
         self
     }
 
@@ -161,18 +161,19 @@ impl PushConsumerBuilder {
         self
     }
 
-    /// If the brokers hear nothing from this member for this long, its queues go to other members.
-    /// Shortly before that it stops calling the listener, and cancels orderly calls. Default: 10 s.
-    pub fn session_timeout(mut self, limit: Duration) -> PushConsumerBuilder {
-        self.session_timeout = SessionTimeout::new(limit);
+    /// If the brokers get no heartbeat from this member for this long, its queues go to other
+    /// members. Shortly before that it stops calling the listener, and cancels orderly calls.
+    /// Default: 10 s.
+    pub fn session_timeout(mut self, timeout: Duration) -> PushConsumerBuilder {
+        self.session_timeout = SessionTimeout::new(timeout);
         self
     }
 
     /// Delivers every message to every member. Each member keeps its offsets in a local file, which
     /// it writes at commit intervals and on close. After a restart it continues from there; a new
     /// member starts where [`PushConsumerBuilder::from`] says. A failed message is delivered to
-    /// this member again after the [`orderly_pause`](PushConsumerBuilder::orderly_pause), and left
-    /// out after the group's most attempts.
+    /// this member again after the [`orderly_pause`](PushConsumerBuilder::orderly_pause), and
+    /// skipped after the group's maximum number of attempts.
     pub fn broadcasting(mut self) -> PushConsumerBuilder {
         self.broadcasting = true;
         self
@@ -201,7 +202,7 @@ impl PushConsumerBuilder {
         mut self,
         listener: impl Fn(&Missed) + Send + Sync + 'static,
     ) -> PushConsumerBuilder {
-        self.on_missed = OnMissed::call(listener);
+        self.on_missed = MissedListener::new(listener);
         self
     }
 
@@ -267,11 +268,11 @@ impl PushConsumerBuilder {
 
     async fn start<L, F, E>(self, listener: L, orderly: bool) -> Result<PushConsumer>
     where
-        L: Fn(&[Delivery]) -> F + Send + Sync + 'static,
+        L: Fn(&[ListenerDelivery]) -> F + Send + Sync + 'static,
         F: Future<Output = Result<(), E>> + Send + 'static,
         E: Display + Send + 'static,
     {
-        let mut subscriptions = check(&self.group, &self.subscriptions)?;
+        let mut subscriptions = validate_subscriptions(&self.group, &self.subscriptions)?;
         let filters = self.subscriptions.iter().map(|(_, filter)| filter).collect();
         self.client.admin().check_functions(filters).await?;
         let local = self.local_offsets().await?;
@@ -279,54 +280,58 @@ impl PushConsumerBuilder {
         if local.is_none()
             && !subscriptions.iter().any(|subscription| subscription.topic == retry_topic)
         {
-            let (topic, filter) = (Arc::clone(&retry_topic), Arc::new(Filter::all()));
-            subscriptions.push(Subscription { topic, filter });
+            let topic = Arc::clone(&retry_topic);
+            let filter = Arc::new(Filter::all());
+            subscriptions.push(TopicSubscription { topic, filter });
         }
-        let settings = ReaderSettings {
+        let settings = QueueConsumerSettings {
             group: self.group,
             subscriptions,
             from: self.from,
             commit_interval: Some(self.commit_interval),
             poll_interval_max: Duration::MAX,
-            release_committed: false,
+            commit_before_release: false,
             requires_same_subscriptions: false,
             session_timeout: self.session_timeout,
-            listeners: self.concurrency,
+            concurrency: self.concurrency,
             retry_topic: local.is_none().then_some(retry_topic),
-            local,
+            local_offsets: local,
         };
-        let feed = Feed::new(self.limits, orderly, self.on_missed);
-        let reader = Reader::new(&self.client, settings, feed)?;
-        reader.supervise(Workers::start(&reader, self.calls, listener));
-        let inner = Arc::new(Handle { reader, _client: self.client });
+        let feed = FetchBuffer::new(self.limits, orderly, self.on_missed);
+        let reader = QueueConsumer::new(&self.client, settings, feed)?;
+        reader.supervise(ListenerWorkers::start(&reader, self.calls, listener));
+        let inner = Arc::new(PushConsumerInner { reader, _client: self.client });
         let consumer = PushConsumer { inner };
-        if let Err(error) = consumer.inner.reader.join().await {
-            consumer.inner.reader.fail();
-            // The error says why it did not start. How closing it ends does not matter.
+        if let Err(error) = consumer.inner.reader.join_group().await {
+            consumer.inner.reader.mark_failed();
+            // The join error is the one to report, so the result of closing is ignored.
             let _ = consumer.close(Duration::from_secs(1)).await;
             return Err(error);
         }
         Ok(consumer)
     }
 
-    fn local_offsets(&self) -> BoxFuture<'_, Result<Option<Arc<LocalOffsets>>>> {
+    fn local_offsets(&self) -> BoxFuture<'_, Result<Option<Arc<LocalOffsetStore>>>> {
         Box::pin(async move {
             if !self.broadcasting {
                 return Ok(None);
             }
             let path = match &self.offsets_file {
                 Some(path) => path.clone(),
-                None => local::default_path(&self.group, &self.instance)?,
+                None => local_offsets::default_path(&self.group, &self.instance)?,
             };
-            LocalOffsets::open(path, &self.group).await.map(Some)
+            LocalOffsetStore::open(path, &self.group).await.map(Some)
         })
     }
 }
 
 /// Checks the group's name and the subscriptions before anything is sent.
-pub(super) fn check(group: &str, subscribed: &[(String, Filter)]) -> Result<Vec<Subscription>> {
+pub(super) fn validate_subscriptions(
+    group: &str,
+    subscribed: &[(String, Filter)],
+) -> Result<Vec<TopicSubscription>> {
     names::check_group(group).map_err(|error| Error::invalid("subscribe", error).on(group))?;
-    let mut subscriptions: Vec<Subscription> = Vec::with_capacity(subscribed.len());
+    let mut subscriptions: Vec<TopicSubscription> = Vec::with_capacity(subscribed.len());
     for (topic, filter) in subscribed {
         let topic = topic.as_str();
         names::check_topic(topic).map_err(|error| Error::invalid("subscribe", error).on(topic))?;
@@ -334,8 +339,9 @@ pub(super) fn check(group: &str, subscribed: &[(String, Filter)]) -> Result<Vec<
         if subscriptions.iter().any(|other| &*other.topic == topic) {
             return Err(Error::invalid("subscribe", "the topic is subscribed to twice").on(topic));
         }
-        let (topic, filter) = (topic.into(), Arc::new(filter.clone()));
-        subscriptions.push(Subscription { topic, filter });
+        let topic = topic.into();
+        let filter = Arc::new(filter.clone());
+        subscriptions.push(TopicSubscription { topic, filter });
     }
     if subscriptions.is_empty() {
         return Err(Error::invalid("subscribe", "no topic is given").on(group));
@@ -343,17 +349,17 @@ pub(super) fn check(group: &str, subscribed: &[(String, Filter)]) -> Result<Vec<
     Ok(subscriptions)
 }
 
-fn records_of(batch: &[Delivery]) -> Vec<Record> {
+fn records_of(batch: &[ListenerDelivery]) -> Vec<Record> {
     batch.iter().map(|delivery| delivery.record.clone()).collect()
 }
 
 impl PushConsumer {
     #[cfg(feature = "blocking")]
-    pub(crate) fn closing(&self) -> Arc<dyn crate::closing::Closing> {
+    pub(crate) fn closing(&self) -> Arc<dyn crate::closing::Closeable> {
         Arc::clone(&self.inner.reader) as _
     }
 
-    /// The queues of its topics that it owns at the moment.
+    /// The queues of the subscribed topics that this consumer currently owns.
     pub fn queues(&self) -> Vec<Queue> {
         self.positions().into_iter().map(|(queue, _)| queue).collect()
     }
@@ -362,7 +368,7 @@ impl PushConsumer {
     /// moment.
     pub fn positions(&self) -> Vec<(Queue, u64)> {
         let reader = &self.inner.reader;
-        let mut positions = reader.feed.positions();
+        let mut positions = reader.buffer.positions();
         positions.retain(|(queue, _)| !reader.is_retry_topic(&queue.topic));
         positions
     }
@@ -385,15 +391,15 @@ impl PushConsumer {
     /// # Ok(()) }
     /// ```
     pub async fn commit(&self) -> Result<()> {
-        self.inner.reader.commit_patiently().await
+        self.inner.reader.commit_with_retry().await
     }
 
-    /// Stops fetching, waits at most `limit` for running listener calls, commits, and leaves the
+    /// Stops fetching, waits at most `timeout` for running listener calls, commits, and leaves the
     /// group. An orderly listener is still called for message groups that are behind others. `Ok`
     /// means that all calls have ended and are committed.
     ///
     /// A listener may close its own consumer. Its message is committed when its call has ended.
-    pub async fn close(&self, limit: Duration) -> Result<()> {
-        self.inner.reader.close(limit).await
+    pub async fn close(&self, timeout: Duration) -> Result<()> {
+        self.inner.reader.close(timeout).await
     }
 }

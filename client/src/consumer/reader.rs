@@ -3,34 +3,34 @@
 //! Invariants:
 //! - nothing is committed for a queue after it was fenced;
 //! - a queue is released only after it was drained and committed. The wait for an orderly call has
-//!   no limit;
-//! - a member's heartbeats, commits and end wait for nothing on the application's runtime. Fetches
-//!   run there, so that records do not change threads.
+//!   no timeout;
+//! - a member's heartbeats, commits and shutdown wait for nothing on the application's runtime.
+//!   Fetches run there, so that records do not change threads.
 
 use super::ConsumeFrom;
-use super::begin::Beginnings;
-use super::ending::Phase;
-use super::feed::{Commit, Feed, HeldId, Holding, ShardKey};
+use super::feed::{AssignmentId, BrokerShardKey, FetchBuffer, OffsetCommit, QueueAssignment};
 use super::fetch;
-use super::held::Position;
+use super::group_start::GroupStartTracker;
 use super::lease::SessionTimeout;
-use super::local::LocalOffsets;
-use super::polls::Polls;
-use super::running::Running;
-use super::slaves::Slaves;
+use super::local_offsets::LocalOffsetStore;
+use super::polls::PollTracker;
+use super::queue_buffer::ConsumePosition;
+use super::running_calls::RunningCalls;
+use super::shutdown::ConsumerPhase;
+use super::slaves::SlaveReadHints;
 use crate::boxed::BoxFuture;
 use crate::client::Client;
-use crate::connection::Request;
+use crate::connection::RequestHeader;
 use crate::deadline;
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::queues::BrokerShard;
-use crate::registration::Role;
-use crate::registration::name_in_lists;
+use crate::registration::RoleRegistration;
+use crate::registration::display_name;
 use crate::retry::RetryDeadline;
-use crate::route::Routes;
-use crate::rpc::Asker;
-use crate::trace::Trace;
+use crate::route::RouteCache;
+use crate::rpc::BrokerRpc;
+use crate::trace::MessageTracer;
 use ringmq_schema::consume::{GroupLeave, GroupLeaveArgs, LeaveReason, MemberId};
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::ATTEMPTS_MAX_DEFAULT;
@@ -46,147 +46,152 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
 /// How long a revoked queue waits for concurrent calls, or for the user's next poll or commit.
-const RELEASE_LIMIT: Duration = Duration::from_secs(8);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a revoked orderly queue starts calls for message groups that are behind others. A
 /// failing message uses up its default attempts in half of this.
-const CATCH_UP_LIMIT: Duration = Duration::from_secs(30);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A topic that the consumer subscribes to.
-pub(super) struct Subscription {
+pub(super) struct TopicSubscription {
     pub(super) topic: Arc<str>,
     pub(super) filter: Arc<Filter>,
 }
 
 /// Settings of a running consumer.
-pub(super) struct ReaderSettings {
+pub(super) struct QueueConsumerSettings {
     pub(super) group: String,
-    pub(super) subscriptions: Vec<Subscription>,
+    pub(super) subscriptions: Vec<TopicSubscription>,
     pub(super) from: ConsumeFrom,
     /// How often offsets are committed, besides on release and close; `None`: only by the user.
     pub(super) commit_interval: Option<Duration>,
-    /// A queue is given back only after the user has committed its position, or after
-    /// [`RELEASE_LIMIT`].
-    pub(super) release_committed: bool,
+    /// A queue is released only after the user has committed its position, or after
+    /// [`RELEASE_TIMEOUT`].
+    pub(super) commit_before_release: bool,
     pub(super) requires_same_subscriptions: bool,
     pub(super) session_timeout: SessionTimeout,
     /// A member leaves its group while the user does not poll for this long.
     pub(super) poll_interval_max: Duration,
-    /// Most listener calls at the same time.
-    pub(super) listeners: usize,
+    /// Maximum number of concurrent listener calls; 0 for a pull consumer.
+    pub(super) concurrency: usize,
     /// Topic of the messages that members of the group sent back. It is one of the subscriptions.
     pub(super) retry_topic: Option<Arc<str>>,
     /// Offsets of a broadcasting consumer, which reads every queue; `None` for others.
-    pub(super) local: Option<Arc<LocalOffsets>>,
+    pub(super) local_offsets: Option<Arc<LocalOffsetStore>>,
 }
 
-/// See the module.
-pub(crate) struct Reader {
-    pub(super) settings: ReaderSettings,
-    pub(super) feed: Feed,
-    pub(super) routes: Arc<Routes>,
+/// The shared core of push and pull consumers: it acquires queues, fetches from them and commits
+/// offsets.
+pub(crate) struct QueueConsumer {
+    pub(super) settings: QueueConsumerSettings,
+    pub(super) buffer: FetchBuffer,
+    pub(super) routes: Arc<RouteCache>,
     /// The runtime on which the consumer was built, and the connections that it drives.
     pub(super) application: Handle,
-    pub(super) asker: Asker,
-    /// The same of the client's background thread, if the consumer is a member of a group.
+    pub(super) rpc: BrokerRpc,
+    /// The runtime and connections of the client's background thread, if the consumer is a member
+    /// of a group.
     pub(super) background: Handle,
-    pub(super) background_asker: Asker,
-    pub(super) beginnings: Beginnings,
+    pub(super) background_rpc: BrokerRpc,
+    pub(super) group_starts: GroupStartTracker,
     pub(super) client_name: String,
-    pub(super) trace: Option<Arc<Trace>>,
+    pub(super) trace: Option<Arc<MessageTracer>>,
     pub(super) member: MemberId,
-    pub(super) phase: watch::Sender<Phase>,
+    pub(super) phase: watch::Sender<ConsumerPhase>,
     /// The records of listener calls that are closing this consumer.
     pub(super) closing_records: AtomicUsize,
-    pub(super) polls: Polls,
-    /// When whole topics were assigned. A queue that is taken over later is read from this moment
-    /// on.
-    pub(super) began: OnceLock<Instant>,
-    pub(super) running: Running,
-    pub(super) slaves: Slaves,
-    /// Lets operators see the consumer.
-    role: Mutex<Option<Role>>,
-    /// It could not start, or its end took too long.
+    pub(super) polls: PollTracker,
+    /// When whole topics were assigned. A queue that is acquired later is read from this moment on.
+    pub(super) topics_assigned_at: OnceLock<Instant>,
+    pub(super) running_calls: RunningCalls,
+    pub(super) slaves: SlaveReadHints,
+    /// The registration that makes the consumer visible to operators.
+    role: Mutex<Option<RoleRegistration>>,
+    /// The consumer could not start, or its shutdown took too long.
     has_failed: AtomicBool,
-    /// The group's most attempts for a message, as a broker last said.
+    /// The group's maximum number of delivery attempts, as a broker last reported.
     max_attempts: AtomicU32,
     /// Sessions of the member, by broker.
-    sessions: Mutex<HashMap<Arc<str>, Session>>,
+    sessions: Mutex<HashMap<Arc<str>, MemberSession>>,
     /// Wake the fetch loops, by shard.
-    fetchers: Mutex<HashMap<ShardKey, Arc<Notify>>>,
+    fetchers: Mutex<HashMap<BrokerShardKey, Arc<Notify>>>,
     /// `None` when the consumer has ended.
     tasks: Mutex<Option<JoinSet<()>>>,
 }
 
-/// The member's session at a broker. `beat` makes it send a heartbeat at once.
+/// The member's session at a broker. `heartbeat_now` makes it send a heartbeat at once.
 #[derive(Clone)]
-pub(super) struct Session {
-    pub(super) beat: Arc<Notify>,
+pub(super) struct MemberSession {
+    pub(super) heartbeat_now: Arc<Notify>,
     pub(super) shards: u16,
 }
 
-impl Reader {
+impl QueueConsumer {
     pub(super) fn new(
         client: &Client,
-        settings: ReaderSettings,
-        feed: Feed,
-    ) -> Result<Arc<Reader>> {
+        settings: QueueConsumerSettings,
+        feed: FetchBuffer,
+    ) -> Result<Arc<QueueConsumer>> {
         let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
-        let asker = Asker { pool: client.inner.pool(), limit: client.inner.request_timeout() };
+        let rpc = BrokerRpc { pool: client.inner.pool(), timeout: client.inner.request_timeout() };
         let mut background = Handle::current();
-        let mut background_asker = asker.clone();
+        let mut background_rpc = rpc.clone();
         if !settings.subscriptions.is_empty() {
-            let thread = asker.pool.background()?;
+            let thread = rpc.pool.background()?;
             background = thread.runtime;
-            background_asker.pool = thread.pool;
+            background_rpc.pool = thread.pool;
         }
-        let reader = Arc::new(Reader {
-            beginnings: Beginnings::new(&settings.group, settings.from, background_asker.clone()),
-            running: Running::new(settings.listeners),
-            slaves: Slaves::default(),
+        let reader = Arc::new(QueueConsumer {
+            group_starts: GroupStartTracker::new(
+                &settings.group,
+                settings.from,
+                background_rpc.clone(),
+            ),
+            running_calls: RunningCalls::new(settings.concurrency),
+            slaves: SlaveReadHints::default(),
             role: Mutex::default(),
             has_failed: AtomicBool::new(false),
             settings,
-            feed,
+            buffer: feed,
             routes: client.inner.routes(),
             application: Handle::current(),
-            asker,
+            rpc,
             background,
-            background_asker,
+            background_rpc,
             trace: client.inner.trace().cloned(),
-            client_name: name_in_lists(client.inner.name()),
+            client_name: display_name(client.inner.name()),
             member: MemberId::new(high, low),
-            phase: watch::Sender::new(Phase::Running),
+            phase: watch::Sender::new(ConsumerPhase::Running),
             closing_records: AtomicUsize::new(0),
-            polls: Polls::default(),
-            began: OnceLock::new(),
+            polls: PollTracker::default(),
+            topics_assigned_at: OnceLock::new(),
             max_attempts: AtomicU32::new(u32::from(ATTEMPTS_MAX_DEFAULT)),
             sessions: Mutex::default(),
             fetchers: Mutex::default(),
             tasks: Mutex::new(Some(JoinSet::new())),
         });
-        client.inner.register(&reader);
+        client.inner.close_on_shutdown(&reader);
         let subscriptions = reader.settings.subscriptions.iter();
         let subscriptions = subscriptions.filter(|s| !reader.is_retry_topic(&s.topic));
-        reader.show(subscriptions.map(|s| (&*s.topic, &*s.filter)));
+        reader.register_role(subscriptions.map(|s| (&*s.topic, &*s.filter)));
         Ok(reader)
     }
 
-    /// Lets operators see what the consumer reads.
-    pub(super) fn show<'a>(&self, topics: impl Iterator<Item = (&'a str, &'a Filter)>) {
-        let role = self.asker.pool.registrations.consumes(&self.settings.group, topics);
+    /// Registers the consumer's topics and filters, so that operators can see them.
+    pub(super) fn register_role<'a>(&self, topics: impl Iterator<Item = (&'a str, &'a Filter)>) {
+        let role = self.rpc.pool.registrations.register_consumer(&self.settings.group, topics);
         *self.role.lock().expect("nothing panics with it locked") = Some(role);
     }
 
-    pub(super) fn hide(&self) {
+    pub(super) fn unregister_role(&self) {
         self.role.lock().expect("nothing panics with it locked").take();
     }
 
-    pub(super) fn sessions(&self) -> MutexGuard<'_, HashMap<Arc<str>, Session>> {
+    pub(super) fn sessions(&self) -> MutexGuard<'_, HashMap<Arc<str>, MemberSession>> {
         self.sessions.lock().expect("nothing panics with it locked")
     }
 
-    /// The consumer cannot start: its group is told so.
-    pub(super) fn fail(&self) {
+    /// Marks the consumer as failed, which it reports as its reason for leaving the group.
+    pub(super) fn mark_failed(&self) {
         self.has_failed.store(true, Ordering::Relaxed);
     }
 
@@ -195,7 +200,7 @@ impl Reader {
         self.max_attempts.load(Ordering::Relaxed)
     }
 
-    pub(super) fn learn_max_attempts(&self, attempts: u16) {
+    pub(super) fn set_max_attempts(&self, attempts: u16) {
         // Older brokers send 0.
         if attempts > 0 {
             self.max_attempts.store(u32::from(attempts), Ordering::Relaxed);
@@ -226,46 +231,57 @@ impl Reader {
         let _tasks = self.tasks.lock().expect("nothing panics with it locked").take();
     }
 
-    /// Starts holding a queue: finds the group's position or its start, and then fetches from
+    /// Acquires a queue: finds the group's committed offset or start offset, and fetches from
     /// there.
-    pub(super) fn take_over(self: &Arc<Self>, holding: Holding) -> BoxFuture<'_, Result<()>> {
+    pub(super) fn acquire_queue(
+        self: &Arc<Self>,
+        assignment: QueueAssignment,
+    ) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            let broker = Arc::clone(&holding.place.broker);
-            let connection = self.background_asker.control(&broker).await?;
-            self.meet(&broker, &connection).await?;
-            let run = connection.instance();
-            if let Some(local) = &self.settings.local {
-                let start = self.start_locally(local, &holding).await?;
-                return self.hold(holding, run, start, Some(start));
+            let broker = Arc::clone(&assignment.place.broker);
+            let connection = self.background_rpc.control_connection(&broker).await?;
+            self.sync_incarnation(&broker, &connection).await?;
+            let incarnation = connection.instance();
+            if let Some(local) = &self.settings.local_offsets {
+                let start = self.local_start_position(local, &assignment).await?;
+                return self.start_fetching(assignment, incarnation, start, Some(start));
             }
-            let (start, mut committed) = self.start_in(&holding).await?;
-            // Commits the start, so that it stays even if nothing is ever consumed. The user of a pull
-            // consumer decides about commits.
+            let (start, mut committed) = self.start_position(&assignment).await?;
+            // Commits the start offset, so that it stays even if nothing is ever consumed. The user
+            // of a pull consumer decides about commits.
             if committed.is_none() && self.settings.commit_interval.is_some() {
-                let commit = Commit { id: 0, run, holding: holding.clone(), at: start };
+                let commit = OffsetCommit {
+                    id: 0,
+                    incarnation,
+                    assignment: assignment.clone(),
+                    position: start,
+                };
                 let statuses =
-                    self.background_asker.commit(&connection, self.member, &[commit]).await?;
+                    self.background_rpc.commit(&connection, self.member, &[commit]).await?;
                 if let Some(status) = statuses.first().filter(|status| **status != Status::Ok) {
-                    return Err(Error::of_status("commit", *status).on(holding.queue.to_string()));
+                    return Err(
+                        Error::from_status("commit", *status).on(assignment.queue.to_string())
+                    );
                 }
                 committed = Some(start);
             }
-            self.hold(holding, run, start, committed)
+            self.start_fetching(assignment, incarnation, start, committed)
         })
     }
 
-    fn hold(
+    fn start_fetching(
         self: &Arc<Self>,
-        holding: Holding,
-        run: u64,
-        start: Position,
-        committed: Option<Position>,
+        assignment: QueueAssignment,
+        incarnation: u64,
+        start: ConsumePosition,
+        committed: Option<ConsumePosition>,
     ) -> Result<()> {
-        let (queue, generation) = (&holding.queue, holding.generation);
+        let queue = &assignment.queue;
+        let generation = assignment.generation;
         tracing::debug!(%queue, start = start.offset, generation, "holding");
-        let fetcher = self.fetcher(&holding.place);
-        let name = holding.queue.to_string();
-        if self.feed.hold(holding, run, start, committed, fetcher) {
+        let fetcher = self.fetch_waker(&assignment.place);
+        let name = assignment.queue.to_string();
+        if self.buffer.add_queue(assignment, incarnation, start, committed, fetcher) {
             return Ok(());
         }
         let text = "its broker has restarted";
@@ -273,14 +289,14 @@ impl Reader {
     }
 
     /// Returns what wakes the fetch loop of a shard. Starts the loop if necessary.
-    pub(super) fn fetcher(self: &Arc<Self>, place: &BrokerShard) -> Arc<Notify> {
+    pub(super) fn fetch_waker(self: &Arc<Self>, place: &BrokerShard) -> Arc<Notify> {
         let mut fetchers = self.fetchers.lock().expect("nothing panics with it locked");
         let key = (Arc::clone(&place.broker), place.shard);
         let begin = || {
             let wake = Arc::new(Notify::new());
             let reader = Arc::clone(self);
             let (broker, shard) = key.clone();
-            let fetching = fetch::keep_fetching(reader, broker, shard, Arc::clone(&wake));
+            let fetching = fetch::run_fetch_loop(reader, broker, shard, Arc::clone(&wake));
             self.spawn_on(&self.application, fetching);
             wake
         };
@@ -288,11 +304,11 @@ impl Reader {
     }
 
     /// Releases a revoked queue: drains it, commits, and forgets it.
-    pub(super) async fn release(&self, id: HeldId) {
-        let feed = &self.feed;
-        let mut until = deadline::after(RELEASE_LIMIT);
+    pub(super) async fn release_queue(&self, id: AssignmentId) {
+        let feed = &self.buffer;
+        let mut until = deadline::after(RELEASE_TIMEOUT);
         if feed.orderly {
-            let last_call = deadline::after(CATCH_UP_LIMIT);
+            let last_call = deadline::after(CATCH_UP_TIMEOUT);
             feed.wait_until(last_call, || feed.is_drained(Some(id), 0, last_call)).await;
             feed.stop_delivering(Some(id));
             until = deadline::after(Duration::MAX);
@@ -302,51 +318,50 @@ impl Reader {
         {
             feed.wait_until(until, || feed.uncommitted_poll(id) != Some(poll)).await;
         }
-        let is_committed = || !self.settings.release_committed || feed.is_committed(id);
+        let is_committed = || !self.settings.commit_before_release || feed.is_committed(id);
         feed.wait_until(until, || feed.is_idle(Some(id)) && is_committed()).await;
         self.commit_and_drop(id).await;
     }
 
-    pub(super) async fn commit_and_drop(&self, id: HeldId) {
+    pub(super) async fn commit_and_drop(&self, id: AssignmentId) {
         if self.settings.commit_interval.is_some()
             && let Err(error) = self.commit(Some(id)).await
         {
             tracing::warn!(%error, "cannot commit the offset of a revoked queue");
         }
-        self.feed.drop_held(id);
+        self.buffer.unassign(id);
     }
 
     /// Commits changed positions, of one queue or of all.
-    pub(super) async fn commit(&self, only: Option<HeldId>) -> Result<()> {
-        self.commit_these(self.feed.to_commit(only)).await
+    pub(super) async fn commit(&self, only: Option<AssignmentId>) -> Result<()> {
+        self.commit_positions(self.buffer.uncommitted(only)).await
     }
 
-    /// Like `commit` for all queues, and repeats the commit within the limit of a request while a
-    /// broker cannot take it.
-    pub(super) async fn commit_patiently(&self) -> Result<()> {
-        let mut retry = RetryDeadline::new(self.asker.limit);
+    /// Commits all queues, and retries within the request timeout while a broker cannot accept the
+    /// commit.
+    pub(super) async fn commit_with_retry(&self) -> Result<()> {
+        let mut retry = RetryDeadline::new(self.rpc.timeout);
         while let Err(error) = self.commit(None).await {
-            retry.after(error).await?;
+            retry.back_off(error).await?;
         }
         Ok(())
     }
 
-    /// Commits these positions.
-    pub(super) fn commit_these(&self, commits: Vec<Commit>) -> BoxFuture<'_, Result<()>> {
+    pub(super) fn commit_positions(&self, commits: Vec<OffsetCommit>) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            if let Some(local) = &self.settings.local {
+            if let Some(local) = &self.settings.local_offsets {
                 if !commits.is_empty() {
                     local.save(&commits).await?;
                 }
-                commits.iter().for_each(|commit| self.feed.committed(commit));
+                commits.iter().for_each(|commit| self.buffer.mark_committed(commit));
                 return Ok(());
             }
-            let mut by_shard: HashMap<ShardKey, Vec<Commit>> = HashMap::new();
+            let mut by_shard: HashMap<BrokerShardKey, Vec<OffsetCommit>> = HashMap::new();
             for commit in commits {
-                let BrokerShard { broker, shard, .. } = &commit.holding.place;
+                let BrokerShard { broker, shard, .. } = &commit.assignment.place;
                 by_shard.entry((Arc::clone(broker), *shard)).or_default().push(commit);
             }
-            let mut shards: Vec<Vec<Commit>> = by_shard.into_values().collect();
+            let mut shards: Vec<Vec<OffsetCommit>> = by_shard.into_values().collect();
             let committing = shards.iter_mut().map(|commits| self.commit_shard(commits));
             let results = futures_util::future::join_all(committing).await;
             let mut failed = Ok(());
@@ -354,14 +369,14 @@ impl Reader {
                 match result {
                     Ok(statuses) => {
                         for (commit, status) in commits.iter().zip(statuses) {
-                            if let Err(error) = self.take_commit_result(commit, status) {
+                            if let Err(error) = self.handle_commit_status(commit, status) {
                                 failed = Err(error);
                             }
                         }
                     }
                     Err(error) => {
                         let broker =
-                            commits.first().map_or("", |commit| &commit.holding.place.broker);
+                            commits.first().map_or("", |commit| &commit.assignment.place.broker);
                         failed = Err(error.on(format!("{} at {broker}", self.settings.group)));
                     }
                 }
@@ -371,46 +386,50 @@ impl Reader {
     }
 
     /// Commits positions in queues of one shard, and returns the status of each. Removes those that
-    /// no longer count.
-    async fn commit_shard(&self, commits: &mut Vec<Commit>) -> Result<Vec<Status>> {
+    /// a broker restart has invalidated.
+    async fn commit_shard(&self, commits: &mut Vec<OffsetCommit>) -> Result<Vec<Status>> {
         let Some(first) = commits.first() else { return Ok(Vec::new()) };
-        let broker = Arc::clone(&first.holding.place.broker);
-        let connection = self.background_asker.control(&broker).await?;
-        self.meet(&broker, &connection).await?;
-        let run = connection.instance();
+        let broker = Arc::clone(&first.assignment.place.broker);
+        let connection = self.background_rpc.control_connection(&broker).await?;
+        self.sync_incarnation(&broker, &connection).await?;
+        let incarnation = connection.instance();
         // If the broker has lost messages of a queue, the queue is held again, with another
         // position.
-        commits.retain(|commit| commit.run == run || self.feed.is_held(commit.id));
-        self.background_asker.commit(&connection, self.member, commits).await
+        commits.retain(|commit| {
+            commit.incarnation == incarnation || self.buffer.is_assigned(commit.id)
+        });
+        self.background_rpc.commit(&connection, self.member, commits).await
     }
 
-    fn take_commit_result(&self, commit: &Commit, status: Status) -> Result<()> {
-        let queue = &commit.holding.queue;
+    fn handle_commit_status(&self, commit: &OffsetCommit, status: Status) -> Result<()> {
+        let queue = &commit.assignment.queue;
         match status {
             Status::Ok => {
-                self.feed.committed(commit);
+                self.buffer.mark_committed(commit);
                 return Ok(());
             }
-            Status::Fenced | Status::UnknownMember => self.fenced(commit.id, &commit.holding.place),
+            Status::Fenced | Status::UnknownMember => {
+                self.handle_fenced(commit.id, &commit.assignment.place)
+            }
             _ => {}
         }
-        Err(Error::of_status("commit", status).on(queue.to_string()))
+        Err(Error::from_status("commit", status).on(queue.to_string()))
     }
 
     /// Drops a queue that belongs to another member now.
-    pub(super) fn fenced(&self, id: HeldId, place: &BrokerShard) {
+    pub(super) fn handle_fenced(&self, id: AssignmentId, place: &BrokerShard) {
         tracing::info!(broker = %place.broker, "a queue belongs to another member now");
-        self.feed.drop_fenced(id);
-        self.beat(&place.broker);
+        self.buffer.drop_fenced(id);
+        self.trigger_heartbeat(&place.broker);
     }
 
-    pub(super) fn beat(&self, broker: &str) {
+    pub(super) fn trigger_heartbeat(&self, broker: &str) {
         if let Some(session) = self.sessions().get(broker) {
-            session.beat.notify_one();
+            session.heartbeat_now.notify_one();
         }
     }
 
-    pub(super) async fn keep_committing(self: Arc<Self>, interval: Duration) {
+    pub(super) async fn run_auto_commit(self: Arc<Self>, interval: Duration) {
         loop {
             tokio::time::sleep(interval.max(Duration::from_millis(1))).await;
             if let Err(error) = self.commit(None).await {
@@ -419,14 +438,14 @@ impl Reader {
         }
     }
 
-    pub(super) async fn leave(&self, broker: &Arc<str>, shards: u16) {
+    pub(super) async fn leave_group(&self, broker: &Arc<str>, shards: u16) {
         let group = self.settings.group.as_str();
         let shard = placement::shard_of_group(group, shards);
-        let request = Request::new(Opcode::GroupLeave, "leave group").shard(shard);
+        let request = RequestHeader::new(Opcode::GroupLeave, "leave group").shard(shard);
         let left = async {
-            let connection = self.background_asker.control(broker).await?;
+            let connection = self.background_rpc.control_connection(broker).await?;
             connection
-                .call(request, self.asker.limit, |fbb| {
+                .call(request, self.rpc.timeout, |fbb| {
                     let group = Some(fbb.create_string(group));
                     let has_failed = self.has_failed.load(Ordering::Relaxed);
                     let reason = if has_failed { LeaveReason::Failed } else { LeaveReason::Closed };

@@ -2,20 +2,20 @@
 //! are the same everywhere. Commits go to the master only.
 //!
 //! A consumer reads from a slave in two cases:
-//! - its master suggested one, because these messages lie on its disk. As soon as the slave has nothing
-//!   more, or anything is wrong there, the master is asked again;
-//! - the master does not answer. Then any slave will do, until it answers again.
+//! - its master suggested one, because these messages are on its disk. As soon as the slave has
+//!   nothing more, or anything is wrong there, the consumer returns to the master;
+//! - the master does not respond. Then any slave will do, until the master responds again.
 //!
-//! A slave may follow the next master before the consumer knows it. Its new messages are left for that
-//! master: until the consumer has asked it where its queues began (see `runs`), they would look like
-//! messages that the new master has lost.
+//! A slave may follow the next master before the consumer knows it. Its new messages are left for
+//! that master: until the consumer has queried its end offsets at its start (see
+//! `broker_restarts`), they would look like messages that the new master has lost.
 
-use super::feed::{HeldId, Holding, Plan, ShardKey};
-use super::fetch::send;
-use super::reader::Reader;
-use crate::connection::{Answer, Connection, Request};
+use super::feed::{AssignmentId, BrokerShardKey, FetchPlan, QueueAssignment};
+use super::fetch::send_fetch;
+use super::reader::QueueConsumer;
+use crate::connection::{Connection, RequestHeader, ResponseFrame};
 use crate::error::{Error, Result};
-use crate::pool::{Key, Purpose};
+use crate::pool::{ConnectionKey, ConnectionPurpose};
 use ringmq_schema::consume::{self as wire, FetchAnswer};
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
@@ -23,55 +23,62 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-/// A master that does not answer is waited for this long before its slaves are asked.
-const HEAD_START: Duration = Duration::from_millis(300);
+/// How long to wait for an unresponsive master before fetching from its slaves.
+const MASTER_HEAD_START: Duration = Duration::from_millis(300);
 /// How long a fetch waits at a slave: then the master is tried again.
-const WAIT: Duration = Duration::from_secs(1);
+const SLAVE_POLL_WAIT: Duration = Duration::from_secs(1);
 
-/// What masters said in their last answers, by shard.
+/// The epoch and the suggested slave from each master's last fetch response, by shard.
 #[derive(Default)]
-pub(super) struct Slaves(Mutex<HashMap<ShardKey, Told>>);
+pub(super) struct SlaveReadHints(Mutex<HashMap<BrokerShardKey, SlaveReadHint>>);
 
 #[derive(Default)]
-struct Told {
-    /// The slave to ask next.
+struct SlaveReadHint {
+    /// The slave to fetch from next.
     suggested: Option<u32>,
     /// The epoch that the master writes.
     epoch: u32,
 }
 
-impl Slaves {
-    fn lock(&self) -> MutexGuard<'_, HashMap<ShardKey, Told>> {
+impl SlaveReadHints {
+    fn lock(&self) -> MutexGuard<'_, HashMap<BrokerShardKey, SlaveReadHint>> {
         self.0.lock().expect("nothing panics with it locked")
     }
 
-    /// Whether a slave's answer continues what the last known master said. Older slaves do not name
-    /// their epoch.
-    fn continues(&self, broker: &Arc<str>, shard: u16, epoch: u32) -> bool {
-        let known = self.lock().get(&(Arc::clone(broker), shard)).map_or(0, |told| told.epoch);
+    /// Whether a slave's response has the epoch of the last known master. Older slaves do not
+    /// report their epoch.
+    fn matches_epoch(&self, broker: &Arc<str>, shard: u16, epoch: u32) -> bool {
+        let known = self.lock().get(&(Arc::clone(broker), shard)).map_or(0, |hint| hint.epoch);
         epoch == 0 || epoch == known
     }
 }
 
-/// Where a fetch is answered.
-pub(super) enum Found {
+/// The result of choosing a replica for a fetch: a connection to the master, or a slave's response.
+pub(super) enum FetchSource {
     Master(Arc<Connection>),
-    /// A slave has answered it.
-    Answer(Answer),
+    /// A slave has already served the fetch.
+    SlaveResponse(ResponseFrame),
 }
 
-impl Reader {
-    /// Notes the master's epoch, and the slave that it suggests for the next fetch, if it does.
-    pub(super) fn note_master(&self, broker: &Arc<str>, shard: u16, answer: &Answer) {
-        let Ok(table) = answer.read::<FetchAnswer<'_>>("fetch") else { return };
-        let (slave, epoch, shard_key) = (table.slave(), table.epoch(), (Arc::clone(broker), shard));
+impl QueueConsumer {
+    /// Records the master's epoch, and the slave that it suggests for the next fetch, if it does.
+    pub(super) fn record_master_hint(
+        &self,
+        broker: &Arc<str>,
+        shard: u16,
+        response: &ResponseFrame,
+    ) {
+        let Ok(table) = response.read::<FetchAnswer<'_>>("fetch") else { return };
+        let slave = table.slave();
+        let epoch = table.epoch();
+        let shard_key = (Arc::clone(broker), shard);
         self.slaves.lock().entry(shard_key.clone()).or_default().epoch = epoch;
         if slave == 0 {
             return;
         }
-        if !self.asker.pool.slaves_of(broker).contains(&slave) {
-            // The next suggestion can be followed.
-            return self.asker.pool.not_found.notify_one();
+        if !self.rpc.pool.slaves_of(broker).contains(&slave) {
+            // Triggers a lookup of addresses, so that the next suggestion can be followed.
+            return self.rpc.pool.not_found.notify_one();
         }
         let before = self.slaves.lock().entry(shard_key).or_default().suggested.replace(slave);
         if before != Some(slave) {
@@ -80,132 +87,151 @@ impl Reader {
     }
 
     /// Finds out where to fetch: at the suggested slave, at the master, or at any slave.
-    pub(super) async fn find(&self, broker: &Arc<str>, shard: u16, plan: &Plan) -> Result<Found> {
+    pub(super) async fn choose_replica(
+        &self,
+        broker: &Arc<str>,
+        shard: u16,
+        plan: &FetchPlan,
+    ) -> Result<FetchSource> {
         let shard_key = (Arc::clone(broker), shard);
-        let suggested = self.slaves.lock().get(&shard_key).and_then(|told| told.suggested);
+        let suggested = self.slaves.lock().get(&shard_key).and_then(|hint| hint.suggested);
         if let Some(slave) = suggested {
-            let answer = self.ask_slave(broker, slave, shard, plan, Duration::ZERO).await;
-            if let Some(answer) = answer.filter(|answer| !answer.run().is_empty()) {
-                return Ok(Found::Answer(answer));
+            let response = self.fetch_from_slave(broker, slave, shard, plan, Duration::ZERO).await;
+            if let Some(response) = response.filter(|response| !response.records().is_empty()) {
+                return Ok(FetchSource::SlaveResponse(response));
             }
             self.slaves.lock().entry(shard_key).or_default().suggested = None;
         }
-        let key = Key::broker(broker, shard, Purpose::Fetch);
-        let is_there = self.asker.pool.ready(&key).is_some();
+        let key = ConnectionKey::broker(broker, shard, ConnectionPurpose::Fetch);
+        let is_connected = self.rpc.pool.connected(&key).is_some();
         let connecting = async {
-            let connection = self.asker.pool.get(&key).await?;
-            self.meet(broker, &connection).await?;
-            Ok(Found::Master(connection))
+            let connection = self.rpc.pool.get(&key).await?;
+            self.sync_incarnation(broker, &connection).await?;
+            Ok(FetchSource::Master(connection))
         };
-        if is_there {
+        if is_connected {
             return connecting.await;
         }
         tokio::pin!(connecting);
-        let asking = self.ask_any_slave(broker, shard, plan);
-        tokio::pin!(asking);
-        match tokio::time::timeout(HEAD_START, &mut connecting).await {
+        let pending = self.fetch_from_any_slave(broker, shard, plan);
+        tokio::pin!(pending);
+        match tokio::time::timeout(MASTER_HEAD_START, &mut connecting).await {
             Ok(Ok(found)) => return Ok(found),
-            Ok(Err(error)) => return asking.await.map(Found::Answer).ok_or(error),
+            Ok(Err(error)) => return pending.await.map(FetchSource::SlaveResponse).ok_or(error),
             Err(_) => {}
         }
         tokio::select! {
-            answer = &mut asking => match answer {
-                Some(answer) => Ok(Found::Answer(answer)),
+            response = &mut pending => match response {
+                Some(response) => Ok(FetchSource::SlaveResponse(response)),
                 None => connecting.await,
             },
             found = &mut connecting => match found {
                 Ok(found) => Ok(found),
-                Err(error) => asking.await.map(Found::Answer).ok_or(error),
+                Err(error) => pending.await.map(FetchSource::SlaveResponse).ok_or(error),
             },
         }
     }
 
     /// Renews the leases of the queues that a slave still has under this member's generation. A
     /// slave can be behind, so that is not enough for an orderly listener.
-    pub(super) async fn renew_at_slaves(self: Arc<Self>, broker: Arc<str>) {
-        let mut by_shard: HashMap<u16, Vec<(HeldId, Holding)>> = HashMap::new();
-        for (id, holding, revoked) in self.feed.held_of(&broker) {
-            if !revoked && holding.lease.is_some() && !self.feed.orderly {
-                by_shard.entry(holding.place.shard).or_default().push((id, holding));
+    pub(super) async fn renew_leases_at_slaves(self: Arc<Self>, broker: Arc<str>) {
+        let mut by_shard: HashMap<u16, Vec<(AssignmentId, QueueAssignment)>> = HashMap::new();
+        for (id, assignment, revoked) in self.buffer.assignments_on(&broker) {
+            if !revoked && assignment.lease.is_some() && !self.buffer.orderly {
+                by_shard.entry(assignment.place.shard).or_default().push((id, assignment));
             }
         }
-        let slaves = self.asker.pool.slaves_of(&broker);
+        let slaves = self.rpc.pool.slaves_of(&broker);
         if slaves.is_empty() && !by_shard.is_empty() {
-            self.asker.pool.not_found.notify_one();
+            self.rpc.pool.not_found.notify_one();
         }
         let mut renewals = Vec::new();
         for slave in slaves {
-            renewals.extend(by_shard.values().map(|queues| self.renew_at(slave, queues)));
+            renewals.extend(by_shard.values().map(|queues| self.renew_leases_at(slave, queues)));
         }
         let results = futures_util::future::join_all(renewals).await;
         for error in results.into_iter().filter_map(Result::err) {
             tracing::debug!(%error, %broker, "cannot renew leases at a slave");
         }
-        tokio::time::sleep(WAIT).await;
+        tokio::time::sleep(SLAVE_POLL_WAIT).await;
     }
 
-    async fn renew_at(&self, slave: u32, queues: &[(HeldId, Holding)]) -> Result<()> {
-        let Some((_, Holding { place, group_id, .. })) = queues.first() else { return Ok(()) };
+    async fn renew_leases_at(
+        &self,
+        slave: u32,
+        queues: &[(AssignmentId, QueueAssignment)],
+    ) -> Result<()> {
+        let Some((_, QueueAssignment { place, group_id, .. })) = queues.first() else {
+            return Ok(());
+        };
         let operation = "query offsets";
-        let key = Key::slave(&place.broker, slave, place.shard);
-        let connection = self.background_asker.pool.get(&key).await?;
-        let request = Request::new(Opcode::QueryOffsets, operation).shard(place.shard);
+        let key = ConnectionKey::slave(&place.broker, slave, place.shard);
+        let connection = self.background_rpc.pool.get(&key).await?;
+        let request = RequestHeader::new(Opcode::QueryOffsets, operation).shard(place.shard);
         let refs = queues.iter().map(|(_, it)| wire::QueueRef::new(it.topic_id, it.queue.number()));
         let refs: Vec<_> = refs.collect();
         let renewed = self.settings.session_timeout.lease(Instant::now());
-        let asking = connection.call(request, self.background_asker.limit, |fbb| {
+        let pending = connection.call(request, self.background_rpc.timeout, |fbb| {
             let queues = Some(fbb.create_vector(&refs));
             let args = wire::QueryOffsetsArgs { group: *group_id, queues, read_to: None };
             wire::QueryOffsets::create(fbb, &args)
         });
-        let answer = asking.await?;
-        let table = answer.read::<wire::QueryOffsetsAnswer<'_>>(operation)?;
-        for ((id, holding), found) in queues.iter().zip(table.queues().into_iter().flatten()) {
-            if found.generation() == holding.generation {
-                self.feed.update_lease(*id, |_| renewed);
+        let response = pending.await?;
+        let table = response.read::<wire::QueryOffsetsAnswer<'_>>(operation)?;
+        for ((id, assignment), found) in queues.iter().zip(table.queues().into_iter().flatten()) {
+            if found.generation() == assignment.generation {
+                self.buffer.update_lease(*id, |_| renewed);
             }
         }
         Ok(())
     }
 
-    /// Asks any slave, because the master does not answer.
-    async fn ask_any_slave(&self, broker: &Arc<str>, shard: u16, plan: &Plan) -> Option<Answer> {
-        let slaves = self.asker.pool.slaves_of(broker);
+    /// Fetches from any slave, because the master does not respond.
+    async fn fetch_from_any_slave(
+        &self,
+        broker: &Arc<str>,
+        shard: u16,
+        plan: &FetchPlan,
+    ) -> Option<ResponseFrame> {
+        let slaves = self.rpc.pool.slaves_of(broker);
         if slaves.is_empty() {
-            // The name servers may know some.
-            self.asker.pool.not_found.notify_one();
+            // The name servers may know slaves.
+            self.rpc.pool.not_found.notify_one();
         }
         for slave in slaves {
-            if let Some(answer) = self.ask_slave(broker, slave, shard, plan, WAIT).await {
+            if let Some(response) =
+                self.fetch_from_slave(broker, slave, shard, plan, SLAVE_POLL_WAIT).await
+            {
                 tracing::debug!(%broker, shard, slave, "reading from a slave: the master is \
                     offline");
-                return Some(answer);
+                return Some(response);
             }
         }
         None
     }
 
-    /// Returns the answer of a slave, unless something is wrong there: its master may do better.
-    async fn ask_slave(
+    /// Returns a slave's response, or `None` after an error or for another epoch: the master may do
+    /// better.
+    async fn fetch_from_slave(
         &self,
         broker: &Arc<str>,
         slave: u32,
         shard: u16,
-        plan: &Plan,
+        plan: &FetchPlan,
         wait: Duration,
-    ) -> Option<Answer> {
-        let asked = async {
-            let connection = self.asker.pool.get(&Key::slave(broker, slave, shard)).await?;
-            let answer = send(self, &connection, shard, plan, wait).await?;
-            let table = answer.read::<FetchAnswer<'_>>("fetch")?;
-            let is_sound = table.queues().into_iter().flatten().all(|queue| {
+    ) -> Option<ResponseFrame> {
+        let fetch = async {
+            let connection = self.rpc.pool.get(&ConnectionKey::slave(broker, slave, shard)).await?;
+            let response = send_fetch(self, &connection, shard, plan, wait).await?;
+            let table = response.read::<FetchAnswer<'_>>("fetch")?;
+            let is_usable = table.queues().into_iter().flatten().all(|queue| {
                 let status = Status::from_code(queue.status());
                 matches!(status, Status::Ok | Status::Fenced | Status::OffsetOutOfRange)
             });
-            let continues = self.slaves.continues(broker, shard, table.epoch());
-            Result::Ok((is_sound && continues).then_some(answer))
+            let same_epoch = self.slaves.matches_epoch(broker, shard, table.epoch());
+            Result::Ok((is_usable && same_epoch).then_some(response))
         };
-        asked.await.unwrap_or_else(|error: Error| {
+        fetch.await.unwrap_or_else(|error: Error| {
             tracing::debug!(%error, %broker, slave, "cannot read from a slave");
             None
         })

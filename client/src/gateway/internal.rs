@@ -4,7 +4,7 @@
 
 use crate::admin::ChangedUsers;
 use crate::boxed::BoxFuture;
-use crate::connection::{Request, Tables};
+use crate::connection::{RequestHeader, TableBuilder};
 use crate::fence::Fence;
 use crate::transaction::{Transaction, TransactionLocation};
 use crate::{
@@ -27,7 +27,7 @@ pub const ID_PROPERTY: &str = crate::types::ID_PROPERTY;
 
 /// Whether [`Message::id`] keeps the text of this id in [`ID_PROPERTY`].
 pub fn needs_id_property(id: MessageId, text: &str) -> bool {
-    !id.is_written_as(text)
+    !id.is_canonical_text(text)
 }
 
 /// Lets a message have as many keys and properties as RocketMQ's clients send.
@@ -37,7 +37,7 @@ pub fn lenient(message: Message) -> Message {
 
 /// About the size of a message's record before compression.
 pub fn estimated_bytes(message: &Message) -> usize {
-    crate::producer::estimate(message)
+    crate::producer::estimate_record_bytes(message)
 }
 
 /// Says whether the producer of a message would not learn of an error, so that no rate limit may reject it.
@@ -47,11 +47,12 @@ pub fn unattended(message: Message, unattended: bool) -> Message {
 
 /// As [`Client::shutdown`], but neither waits for unacknowledged messages, nor reports them or failed
 /// sends. A gateway has promised its clients nothing about either.
-pub fn shutdown(client: &Client, limit: std::time::Duration) -> BoxFuture<'_, Result<()>> {
-    Box::pin(client.close(limit, crate::closing::Mode::Detached))
+pub fn shutdown(client: &Client, timeout: std::time::Duration) -> BoxFuture<'_, Result<()>> {
+    Box::pin(client.close(timeout, crate::closing::CloseMode::Detached))
 }
 
-/// As [`Admin::pull`] for a subscriber, to whom the topic's rate limit applies. `None`: it holds the messages back.
+/// As [`Admin::pull`] for a subscriber, to whom the topic's rate limit applies. Returns `None`
+/// while the read is throttled.
 pub fn pull_limited<'a>(
     admin: &'a Admin,
     queue: &'a Queue,
@@ -59,12 +60,12 @@ pub fn pull_limited<'a>(
     max: usize,
 ) -> BoxFuture<'a, Result<Option<Pulled>>> {
     Box::pin(async move {
-        // Brokers limit the reads that wait.
+        // Brokers throttle only reads that wait.
         let pulled = admin.pull_within(queue, offset, max, Duration::from_millis(1)).await?;
         if pulled.next_offset != offset {
             return Ok(Some(pulled));
         }
-        // To such a read, a queue that is held back looks as if it ended here.
+        // To such a read, a throttled queue looks as if it ended here.
         let next = admin.pull(queue, offset, 1).await?;
         Ok(next.records.is_empty().then_some(next))
     })
@@ -77,7 +78,7 @@ pub fn any_type(producer: ProducerBuilder, any_type: bool) -> ProducerBuilder {
 
 /// The topics that this producer creates are fixed, and have this many queues on one broker.
 pub fn ordered_topics(producer: ProducerBuilder, queues: u32) -> ProducerBuilder {
-    producer.new_queues(crate::admin::NewQueues::OnOneBroker(queues))
+    producer.new_queues(crate::admin::AutoCreateQueues::OnOneBroker(queues))
 }
 
 /// Chooses the queue of a message by this text instead of its message group, except in FIFO and
@@ -99,7 +100,7 @@ pub async fn drain(consumer: &SimpleConsumer, max: usize) -> Result<Vec<Received
 
 /// After an empty [`drain`], the brokers that did not respond and may have messages, sorted.
 pub fn silent_brokers(consumer: &SimpleConsumer) -> Vec<Arc<str>> {
-    consumer.silent_brokers()
+    consumer.unresponsive_brokers()
 }
 
 /// The users that have changed on a broker after a version of its definitions, with their keys.
@@ -120,7 +121,7 @@ pub fn topic_ids<'a>(
     Box::pin(admin.topic_ids(broker, prefix))
 }
 
-/// The same for its consumer groups.
+/// The IDs of a broker's consumer groups with this prefix, by name.
 pub fn group_ids<'a>(
     admin: &'a Admin,
     broker: &'a str,
@@ -134,9 +135,9 @@ pub fn stored_record(queue: Queue, shard: u16, bytes: Vec<u8>) -> Result<Record,
     Record::verify(&Arc::new(queue), shard, bytes.into())
 }
 
-/// How often the broker has asked for the transaction of this half message, up to 255.
+/// The number of check-backs for this half message, up to 255.
 pub fn checks(half: &Record) -> u8 {
-    half.checks
+    half.check_backs
 }
 
 /// An idempotent producer stores this message of a message group only while its fence holds. The message is
@@ -147,36 +148,37 @@ pub fn fenced(message: Message, fence: &Arc<Fence>) -> Message {
     Message { fence: Some(Arc::clone(fence)), ..message }
 }
 
-/// Makes the queue of this message refuse lower epochs of the fence's sender. Unless the fence is revoked
-/// afterwards, a look-up finds all that they have stored there.
+/// Makes the queue of this message reject lower epochs of the fence's sender. Unless the fence is
+/// revoked afterwards, a look-up finds all that they have stored there.
 pub fn raise<'a>(
     producer: &'a Producer,
     fence: &'a Arc<Fence>,
     message: &'a Message,
 ) -> BoxFuture<'a, Result<()>> {
-    Box::pin(producer.raise(fence, message))
+    Box::pin(producer.raise_fence(fence, message))
 }
 
 /// The readable queues of a topic in the cached route, also those of offline brokers.
 pub fn known_queues(client: &Client, topic: &Arc<str>) -> BTreeSet<Queue> {
-    let Some(route) = client.inner.routes().known_or_empty(topic) else { return BTreeSet::new() };
+    let Some(route) = client.inner.routes().cached_or_empty(topic) else { return BTreeSet::new() };
     route.queues().into_iter().collect()
 }
 
-/// A route as if no queue had moved, for clients that take a queue's name for its place.
+/// A route as if no queue had moved, for clients that expect a queue on the broker in its name.
 pub fn by_name(route: &crate::TopicRoute) -> crate::TopicRoute {
-    route.by_name()
+    route.without_moves()
 }
 
-/// The number of a queue's topic at its broker, by the cached route. A topic that is created again has another.
+/// The id of a queue's topic at its broker, by the cached route. A topic that is created again has
+/// another.
 pub fn routed_topic_id(client: &Client, queue: &Queue) -> Option<u32> {
-    let route = client.inner.routes().known_or_empty(&queue.topic)?;
-    route.life_of(queue)
+    let route = client.inner.routes().cached_or_empty(&queue.topic)?;
+    route.topic_incarnation_of(queue)
 }
 
-/// The same number of the topic from which a record was read.
+/// The id of the topic from which a record was read, comparable with [`routed_topic_id`].
 pub fn topic_id(record: &Record) -> u32 {
-    record.queue().life(record.topic_id())
+    record.queue().topic_incarnation(record.topic_id())
 }
 
 /// Commits a transaction or rolls it back, unless its message has another id than this one.
@@ -186,14 +188,14 @@ pub fn end_transaction<'a>(
     message_id: Option<MessageId>,
     commits: bool,
 ) -> BoxFuture<'a, Result<()>> {
-    Box::pin(admin.end_transaction(id, message_id, commits))
+    Box::pin(admin.resolve_transaction(id, message_id, commits))
 }
 
 /// Lets [`Producer::begin`] take a message with a delivery time.
 pub fn delayed_half(message: Message) -> Message {
     match message.deliver_ms {
         0 => message,
-        due_ms => Message { deliver_ms: 0, relative: false, ..message }
+        due_ms => Message { deliver_ms: 0, is_relative_delay: false, ..message }
             .property(DUE_PROPERTY, due_ms.to_string()),
     }
 }
@@ -201,11 +203,11 @@ pub fn delayed_half(message: Message) -> Message {
 /// Commits transactions in batches. Each queue gets its messages in this order.
 pub fn commit_all<'a>(admin: &'a Admin, all: &'a [Transaction]) -> BoxFuture<'a, Result<()>> {
     let mut shards: HashMap<_, Vec<TransactionLocation>> = HashMap::new();
-    for Transaction { place, .. } in all {
+    for Transaction { location: place, .. } in all {
         shards.entry((Arc::clone(&place.broker), place.at.shard)).or_default().push(place.clone());
     }
     let commit = |of_shard: Vec<TransactionLocation>| async move {
-        TransactionLocation::commit_all(&admin.asker(), &of_shard).await
+        TransactionLocation::commit_all(&admin.rpc(), &of_shard).await
     };
     let committing = try_join_all(shards.into_values().map(commit));
     Box::pin(async move { committing.await.map(drop) })
@@ -213,25 +215,27 @@ pub fn commit_all<'a>(admin: &'a Admin, all: &'a [Transaction]) -> BoxFuture<'a,
 
 /// How far the clock of a broker is ahead of this host's, within 250 ms. 0 without a connection.
 pub fn clock_ahead_ms(client: &Client, broker: &str) -> i64 {
-    client.inner.pool().any_ready(broker).map_or(0, |connection| connection.clock().ahead_ms())
+    client.inner.pool().any_connected(broker).map_or(0, |connection| connection.clock().ahead_ms())
 }
 
 /// Returns when a master has responded. Needs no name server if the client knows its address.
-pub fn ping<'a>(admin: &'a Admin, broker: &'a str, limit: Duration) -> BoxFuture<'a, Result<()>> {
+pub fn ping<'a>(admin: &'a Admin, broker: &'a str, timeout: Duration) -> BoxFuture<'a, Result<()>> {
     Box::pin(async move {
-        let connection = admin.asker().control(&broker.into()).await?;
-        let build = |fbb: &mut Tables| Ping::create(fbb, &PingArgs { sent_ms: 0 });
-        connection.call(Request::new(Opcode::Ping, "ping"), limit, build).await.map(drop)
+        let connection = admin.rpc().control_connection(&broker.into()).await?;
+        let build = |fbb: &mut TableBuilder| Ping::create(fbb, &PingArgs { sent_ms: 0 });
+        connection.call(RequestHeader::new(Opcode::Ping, "ping"), timeout, build).await.map(drop)
     })
 }
 
-/// As [`Client::acting_for`](crate::Client::acting_for), for an MQTT client. Brokers store its messages if any
-/// ACL rule lets the user publish to an MQTT topic, so the caller must judge each one.
+/// As [`Client::acting_for`](crate::Client::acting_for), for an MQTT client. Brokers store its
+/// messages if any ACL rule lets the user publish to an MQTT topic, so the caller must authorize
+/// each one.
 pub fn acting_for_mqtt(
     client: &crate::Client,
     user: &str,
     address: std::net::IpAddr,
 ) -> crate::Client {
-    let (user, address) = (user.into(), address.to_canonical());
-    client.acting(crate::connection::Actor { user, address, is_mqtt: true })
+    let user = user.into();
+    let address = address.to_canonical();
+    client.with_actor(crate::connection::ImpersonatedUser { user, address, is_mqtt: true })
 }

@@ -6,8 +6,8 @@
 //! - during an outage the whole window is available, so one broker does not hold up the others;
 //! - a waiting call holds nothing that others wait for.
 
-use super::engine::Engine;
-use super::state::State;
+use super::engine::ProducerEngine;
+use super::state::ProducerState;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -19,11 +19,11 @@ pub(super) const BACKLOG_BYTES_MIN: usize = 512 << 10;
 /// than half of the default timeout, after which a batch is sent to another broker as well.
 const DRAIN_TIME: Duration = Duration::from_millis(500);
 /// A broker without progress for this long has an outage.
-const OUTAGE: Duration = Duration::from_secs(2);
+const OUTAGE_THRESHOLD: Duration = Duration::from_secs(2);
 
 /// The measured throughput that limits the backlog of a producer.
 #[derive(Default)]
-pub(super) struct Admission {
+pub(super) struct AdmissionControl {
     recent_bytes: usize,
     latency_min: Option<Duration>,
     has_outage: bool,
@@ -31,8 +31,8 @@ pub(super) struct Admission {
     waiting_behind: Option<u64>,
 }
 
-impl Admission {
-    pub(super) fn acknowledged(&mut self, bytes: u32, latency: Duration) {
+impl AdmissionControl {
+    pub(super) fn record_ack(&mut self, bytes: u32, latency: Duration) {
         self.latency_min = Some(self.latency_min.map_or(latency, |min| min.min(latency)));
         let mut bytes = bytes as usize;
         // Batches that were sent together are acknowledged together, which looks like a high rate.
@@ -61,7 +61,7 @@ impl Admission {
     }
 }
 
-impl Engine {
+impl ProducerEngine {
     #[inline]
     pub(super) fn is_congested(&self) -> bool {
         self.window.bytes_in_use() > self.backlog_bytes_max.load(Ordering::Relaxed)
@@ -80,7 +80,7 @@ impl Engine {
     }
 
     /// Publishes the limit, and wakes the waiting calls if they may proceed.
-    pub(super) fn admit(&self, state: &mut State) {
+    pub(super) fn admit(&self, state: &mut ProducerState) {
         self.backlog_bytes_max.store(state.admission.backlog_bytes_max(), Ordering::Relaxed);
         if let Some(sequence) = state.admission.waiting_behind
             && (!self.is_congested() || state.ledger.is_settled_up_to(sequence))
@@ -91,12 +91,17 @@ impl Engine {
     }
 
     /// Called at intervals while the producer is busy. An idle one keeps the rate that it measured.
-    pub(super) fn update_admission(&self, state: &mut State, interval: Duration, now: Instant) {
-        let is_silent = |since: Instant| now - since >= OUTAGE;
+    pub(super) fn update_admission(
+        &self,
+        state: &mut ProducerState,
+        interval: Duration,
+        now: Instant,
+    ) {
+        let is_silent = |since: Instant| now - since >= OUTAGE_THRESHOLD;
         let mut lanes = state.watched.iter().map(|lane| &state.lanes[*lane]);
         state.admission.has_outage = state.in_flight.values().any(|it| is_silent(it.waiting_since))
             || lanes
-                .any(|it| it.is_failing || !it.is_here() || it.connecting.is_some_and(is_silent));
+                .any(|it| it.is_failing || !it.is_online() || it.connecting.is_some_and(is_silent));
         state.admission.decay(interval);
         self.admit(state);
     }
@@ -108,12 +113,12 @@ mod tests {
 
     /// The backlog after some rounds, in each of which all of it is acknowledged at once.
     fn backlog_bytes(round_trip: Duration, bytes_per_second: f64) -> usize {
-        let mut admission = Admission::default();
+        let mut admission = AdmissionControl::default();
         for _ in 0..20 {
             let bytes = admission.backlog_bytes_max().min(64 << 20);
             let latency = round_trip + Duration::from_secs_f64(bytes as f64 / bytes_per_second);
             admission.decay(latency);
-            admission.acknowledged(bytes as u32, latency);
+            admission.record_ack(bytes as u32, latency);
         }
         admission.backlog_bytes_max()
     }
@@ -126,11 +131,11 @@ mod tests {
 
     #[test]
     fn the_limit_follows_the_rate_of_acknowledgements() {
-        let mut admission = Admission::default();
+        let mut admission = AdmissionControl::default();
         assert_eq!(admission.backlog_bytes_max(), BACKLOG_BYTES_MIN);
         for bytes_per_step in [10_000_000, 10_000] {
             for _ in 0..2000 {
-                admission.acknowledged(bytes_per_step, Duration::ZERO);
+                admission.record_ack(bytes_per_step, Duration::ZERO);
                 admission.decay(DRAIN_TIME / 100);
             }
             let steps =

@@ -1,8 +1,8 @@
 //! Settings of a producer.
 
-use super::checks::Check;
+use super::check_backs::CheckBackHandler;
 use super::{Producer, create};
-use crate::admin::NewQueues;
+use crate::admin::AutoCreateQueues;
 use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::compression::Compression;
@@ -20,13 +20,13 @@ use std::time::{Duration, Instant};
 #[must_use]
 pub struct ProducerBuilder {
     client: Client,
-    pub(super) settings: Settings,
+    pub(super) settings: ProducerSettings,
     topics: Vec<String>,
-    check: Option<Arc<Check>>,
+    check: Option<Arc<CheckBackHandler>>,
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct Settings {
+pub(super) struct ProducerSettings {
     pub(super) name: String,
     pub(super) timeout: Duration,
     pub(super) retries: u32,
@@ -41,7 +41,7 @@ pub(super) struct Settings {
     pub(super) idempotent: bool,
     pub(super) avoid_slow_brokers: bool,
     pub(super) any_type: bool,
-    pub(super) new_queues: NewQueues,
+    pub(super) new_queues: AutoCreateQueues,
 }
 
 impl Client {
@@ -54,7 +54,7 @@ impl Client {
 
 impl ProducerBuilder {
     pub(crate) fn new(client: Client, name: String) -> ProducerBuilder {
-        let settings = Settings {
+        let settings = ProducerSettings {
             name,
             timeout: Duration::from_secs(3),
             retries: 2,
@@ -69,7 +69,7 @@ impl ProducerBuilder {
             idempotent: false,
             avoid_slow_brokers: false,
             any_type: false,
-            new_queues: NewQueues::OnEachBroker(ringmq_schema::limits::QUEUES_DEFAULT),
+            new_queues: AutoCreateQueues::OnEachBroker(ringmq_schema::limits::QUEUES_DEFAULT),
         };
         ProducerBuilder { client, settings, topics: Vec::new(), check: None }
     }
@@ -81,19 +81,20 @@ impl ProducerBuilder {
         self
     }
 
-    /// Limit for a send with all its retries. It counts from the call of [`send`](Producer::send),
-    /// or from when [`enqueue`](Producer::enqueue) has taken the message. Default: 3 s.
+    /// Timeout for a send with all its retries. It counts from the call of
+    /// [`send`](Producer::send), or from when [`enqueue`](Producer::enqueue) has accepted the
+    /// message. Default: 3 s.
     ///
-    /// It starts again whenever a message moves up behind earlier ones that its broker is receiving
-    /// or acknowledging, so a slow link delays sends and does not fail them. It is also extended
-    /// while the application blocks the runtime.
-    pub fn timeout(mut self, limit: Duration) -> ProducerBuilder {
-        self.settings.timeout = crate::deadline::capped(limit);
+    /// The timeout restarts whenever a message moves up behind earlier ones that its broker is
+    /// receiving or acknowledging, so a slow link delays sends and does not fail them. It is also
+    /// extended while the application blocks the runtime.
+    pub fn timeout(mut self, timeout: Duration) -> ProducerBuilder {
+        self.settings.timeout = crate::deadline::capped(timeout);
         self
     }
 
-    /// How often a failed send is repeated, on another broker if there is one. Default: 2. A broker
-    /// that cannot be reached, or that refuses messages for a while because it is busy or its disk
+    /// How often a failed send is retried, on another broker if there is one. Default: 2. A broker
+    /// that cannot be reached, or that rejects messages for a while because it is busy or its disk
     /// is full, does not count as a retry: the producer tries again until the timeout. With 0
     /// retries, such an error is returned at once.
     pub fn retries(mut self, retries: u32) -> ProducerBuilder {
@@ -101,7 +102,7 @@ impl ProducerBuilder {
         self
     }
 
-    /// Size of the window in messages: at most this many are taken and not acknowledged yet.
+    /// Size of the window in messages: at most this many are accepted and not acknowledged yet.
     /// Default: 65 536. Messages with a message group or a chosen queue take at most half of it
     /// while the broker of their queue does not respond, so that others can be sent meanwhile.
     pub fn max_in_flight(mut self, messages: usize) -> ProducerBuilder {
@@ -157,8 +158,8 @@ impl ProducerBuilder {
         self
     }
 
-    /// Stores each message once, also when it must be sent again. Default off. Delayed messages
-    /// are always sent this way, because a second copy could not be recalled.
+    /// Stores each message once, even when it must be sent again. Default off. Delayed messages are
+    /// always sent this way, because a second copy could not be recalled.
     ///
     /// A broker recognises batches that arrive again, over restarts too. So a message whose outcome
     /// is unknown is sent again only to its own queue, until the timeout; then the error is of kind
@@ -184,11 +185,12 @@ impl ProducerBuilder {
     /// Lets the producer [begin](Producer::begin) transactions. Its name is the name of its producer
     /// group.
     ///
-    /// `check` looks up how the local transaction of a message ended. A broker asks for that when
+    /// `check` looks up how the local transaction of a message ended. A broker checks back when
     /// neither a commit nor a rollback came, for example because the producer crashed: first after
-    /// 6 s, then each 30 s, 15 times, unless it is set otherwise. It asks any producer of the group,
-    /// so `check` must also know the transactions of the others: look into the database that they
-    /// share. A check that takes longer than a minute is given up, and the broker asks again.
+    /// 6 s, then each 30 s, 15 times, unless it is set otherwise. It asks any producer of the
+    /// group, so `check` must also know the transactions of the others: look into the database that
+    /// they share. A check that takes longer than a minute is cancelled, and the broker checks back
+    /// again.
     ///
     /// Such a producer is also [idempotent](ProducerBuilder::idempotent).
     pub fn transactional<C, F>(mut self, check: C) -> ProducerBuilder
@@ -203,7 +205,7 @@ impl ProducerBuilder {
     }
 
     /// See [`ordered_topics`](crate::gateway::ordered_topics).
-    pub(crate) fn new_queues(mut self, queues: NewQueues) -> ProducerBuilder {
+    pub(crate) fn new_queues(mut self, queues: AutoCreateQueues) -> ProducerBuilder {
         self.settings.new_queues = queues;
         self
     }
@@ -223,7 +225,8 @@ impl ProducerBuilder {
         Box::pin(async move {
             for topic in &self.topics {
                 let deadline = Instant::now() + self.client.inner.request_timeout();
-                create::find(&self.client, topic, self.settings.new_queues, deadline).await?;
+                create::resolve_topic(&self.client, topic, self.settings.new_queues, deadline)
+                    .await?;
                 self.client.inner.routes().get(topic).await?;
             }
             self.settings.linger = self.settings.linger.min(self.settings.timeout / 2);

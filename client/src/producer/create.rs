@@ -1,11 +1,11 @@
 //! Topics that are created by sending to them.
 //!
 //! Invariants:
-//! - a topic is created only if every broker wants that (`auto_create_topics`), and none is away
-//!   that may have it;
-//! - a client never brings back a topic that was deleted while it ran.
+//! - a topic is created only if every broker allows that (`auto_create_topics`), and none is
+//!   offline that may have it;
+//! - a client never recreates a topic that was deleted while it ran.
 
-use crate::admin::NewQueues;
+use crate::admin::AutoCreateQueues;
 use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
@@ -14,25 +14,25 @@ use ringmq_schema::names;
 use std::pin::Pin;
 use std::time::Instant;
 
-/// Waits until it is known which brokers have a topic; they need not be there. Creates a topic that
-/// no broker has, with these queues, if the brokers want that.
-pub(super) fn find<'a>(
+/// Waits until it is known which brokers have a topic; they need not be online. Creates a topic
+/// that no broker has, with these queues, if the brokers allow that.
+pub(super) fn resolve_topic<'a>(
     client: &'a Client,
     topic: &'a str,
-    queues: NewQueues,
+    queues: AutoCreateQueues,
     deadline: Instant,
 ) -> BoxFuture<'a, Result<()>> {
     Box::pin(async move {
-        let mut unknown = match known(client, topic, deadline).await {
+        let mut unknown = match await_route(client, topic, deadline).await {
             Err(error) if error.kind() == ErrorKind::NotFound => error,
             found => return found,
         };
         if client.inner.routes().was_known(topic) {
-            unknown.say("the topic was deleted; create it again to send to it");
+            unknown.set_message("the topic was deleted; create it again to send to it");
             return Err(unknown);
         }
         // All other names belong to the system.
-        if names::check_own_topic(topic).is_err() {
+        if names::check_application_topic(topic).is_err() {
             return Err(unknown);
         }
         let mut retry = RetryDeadline::until(deadline);
@@ -44,49 +44,49 @@ pub(super) fn find<'a>(
                 Ok(Err(error)) => error,
                 Err(cause) => {
                     let text = "the topic is new, and was not created before the deadline";
-                    let late = || Error::new(ErrorKind::Timeout, "send", text).because(cause);
+                    let late = || Error::new(ErrorKind::Timeout, "send", text).caused_by(cause);
                     return Err(last.unwrap_or_else(late).on(topic));
                 }
             };
             last = Some(error.clone());
-            retry.after(error).await?;
+            retry.back_off(error).await?;
         }
     })
 }
 
-/// Like [`find`], and postpones the deadline by stalls.
-pub(super) fn find_for_send<'a>(
+/// Like [`resolve_topic`], and postpones the deadline by stalls.
+pub(super) fn resolve_for_send<'a>(
     client: &'a Client,
     topic: &'a str,
-    queues: NewQueues,
+    queues: AutoCreateQueues,
     deadline: &'a mut Instant,
 ) -> BoxFuture<'a, Result<()>> {
     Box::pin(async move {
         loop {
             let until = *deadline;
-            let mut finding = find(client, topic, queues, until);
+            let mut finding = resolve_topic(client, topic, queues, until);
             match crate::deadline::within(deadline, Pin::new(&mut finding)).await {
                 Ok(Err(error))
                     if error.is_retryable() && (until..*deadline).contains(&Instant::now()) => {}
                 Ok(found) => return found,
-                // It ends by itself, and knows the reason.
+                // The lookup times out by itself, with a more specific error.
                 Err(_) => return finding.await,
             }
         }
     })
 }
 
-async fn known(client: &Client, topic: &str, deadline: Instant) -> Result<()> {
+async fn await_route(client: &Client, topic: &str, deadline: Instant) -> Result<()> {
     let routes = client.inner.routes();
     let found = routes.get_until(topic, deadline, |route| !route.is_unknown()).await;
     found.map(drop).map_err(|error| error.during("send"))
 }
 
-/// Creates the topic. Returns `unknown` if a broker does not want that.
+/// Creates the topic. Returns `unknown` if a broker does not allow that.
 async fn create(
     client: &Client,
     topic: &str,
-    queues: NewQueues,
+    queues: AutoCreateQueues,
     deadline: Instant,
     unknown: &Error,
 ) -> Result<()> {
@@ -94,12 +94,12 @@ async fn create(
     if !admin.brokers_want_topics().await? {
         return Err(unknown.clone());
     }
-    // One task creates it for all that send to it at the same time.
-    let _one_at_a_time = client.inner.creating.lock().await;
-    match known(client, topic, deadline).await {
+    // One task creates the topic for all that send to it at the same time.
+    let _one_at_a_time = client.inner.auto_create_lock.lock().await;
+    match await_route(client, topic, deadline).await {
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         found => return found,
     }
-    admin.create_by_sending(topic, queues).await?;
-    known(client, topic, deadline).await
+    admin.auto_create_topic(topic, queues).await?;
+    await_route(client, topic, deadline).await
 }

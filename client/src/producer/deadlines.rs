@@ -6,37 +6,38 @@
 //!   for a dead broker fail within one timeout;
 //! - progress does not count for a batch that has failed before, or waits behind one that has.
 
-use super::engine::Engine;
-use super::lane::Batch;
-use super::state::{InFlight, IoPoll, State};
+use super::engine::ProducerEngine;
+use super::lane::ProducerBatch;
+use super::state::{InFlightBatch, IoPollState, ProducerState};
 use crate::deadline::{self, STALL_CHECKS};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-impl Engine {
+impl ProducerEngine {
     /// Discounts the time since the driver was due, if that was a stall.
-    pub(super) fn discount_stall(&self, state: &mut State, now: Instant) {
+    pub(super) fn discount_stall(&self, state: &mut ProducerState, now: Instant) {
         let due = state.driver_due;
         if deadline::stall(due, now).is_none() {
             return;
         }
         state.driver_due = now;
         let stalled_since = |since: Instant| now - since.max(due);
-        // A part counts, so that sends to a dead broker fail even if one stall follows another.
-        // Stalls without a poll of the sockets between them are one: no response could be read.
-        let is_new = state.io_poll == IoPoll::Done;
+        // Part of a stall counts against the timeout, so that sends to a dead broker fail even if
+        // one stall follows another. Stalls without a poll of the sockets between them are one: no
+        // response could be read.
+        let is_new = state.io_poll == IoPollState::Done;
         if is_new {
-            state.io_poll = IoPoll::Needed;
+            state.io_poll = IoPollState::Needed;
         }
         let counted = self.settings.timeout / STALL_CHECKS * u32::from(is_new);
-        let postpone = |batch: &mut Batch| {
-            batch.deadline += stalled_since(batch.opened).saturating_sub(counted);
+        let postpone = |batch: &mut ProducerBatch| {
+            batch.deadline += stalled_since(batch.opened_at).saturating_sub(counted);
         };
-        for flying in state.in_flight.values_mut() {
-            postpone(&mut flying.batch);
-            flying.sent += stalled_since(flying.sent);
-            flying.waiting_since += stalled_since(flying.waiting_since);
+        for request in state.in_flight.values_mut() {
+            postpone(&mut request.batch);
+            request.sent_at += stalled_since(request.sent_at);
+            request.waiting_since += stalled_since(request.waiting_since);
         }
         for lane in &state.watched {
             let lane = &mut state.lanes[*lane];
@@ -46,8 +47,8 @@ impl Engine {
     }
 
     /// Restarts the timeout of the batches that have moved up since the last call.
-    pub(super) fn note_progress(&self, state: &mut State, now: Instant) {
-        let restart = |batch: &mut Batch| {
+    pub(super) fn extend_on_progress(&self, state: &mut ProducerState, now: Instant) {
+        let restart = |batch: &mut ProducerBatch| {
             if batch.tries == 0 {
                 batch.deadline = now + self.settings.timeout;
             }
@@ -62,13 +63,14 @@ impl Engine {
                 progressing.push(*index);
             }
         }
-        for (id, flying) in &mut state.in_flight {
-            let first = first_acknowledged.get(flying.to.0.host());
-            let has_moved_up = flying.note_written() || first.is_some_and(|first| first < id);
-            if has_moved_up && !state.lanes[flying.lane].is_failing {
-                flying.waiting_since = now;
-                restart(&mut flying.batch);
-                progressing.push(flying.lane);
+        for (id, request) in &mut state.in_flight {
+            let first = first_acknowledged.get(request.to.0.host());
+            let has_moved_up =
+                request.check_write_progress() || first.is_some_and(|first| first < id);
+            if has_moved_up && !state.lanes[request.lane].is_failing {
+                request.waiting_since = now;
+                restart(&mut request.batch);
+                progressing.push(request.lane);
             }
         }
         progressing.sort_unstable();
@@ -81,10 +83,10 @@ impl Engine {
     }
 }
 
-impl InFlight {
+impl InFlightBatch {
     /// Whether the socket has taken more of the bytes that were queued at the first call. One large
     /// batch can take longer than the timeout.
-    fn note_written(&mut self) -> bool {
+    fn check_write_progress(&mut self) -> bool {
         let queued = self.connection.queued_range();
         let known = self.queued.get_or_insert(queued.clone());
         let has_advanced = !known.is_empty() && queued.start > known.start;

@@ -4,49 +4,49 @@
 //! It sleeps while none of this is needed. Messages that are sent one after the other do not wake
 //! it each time: it stays awake until nothing was sent between two checks of the deadlines.
 
-use super::engine::Engine;
-use super::settle::LATE;
-use super::state::{IoPoll, State};
+use super::completion::SLOW_THRESHOLD;
+use super::engine::ProducerEngine;
+use super::state::{IoPollState, ProducerState};
 use crate::client::Client;
 use crate::connection::Connection;
 use crate::error::Result;
 use crate::pacing::TIME_SLICE;
-use crate::pool::Key;
+use crate::pool::ConnectionKey;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 /// How often deadlines are checked while messages wait.
-const SWEEP: Duration = Duration::from_millis(25);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(25);
 
-/// Slow work that a turn leaves to other tasks.
+/// Slow work that one iteration of the driver leaves to other tasks, and when to run next.
 #[derive(Default)]
-struct Errands {
-    connect: Vec<(Key, usize)>,
+struct DriverActions {
+    connect: Vec<(ConnectionKey, usize)>,
     refresh: Vec<Arc<str>>,
     route: Vec<(Client, Arc<str>)>,
     await_io_poll: bool,
-    /// When the next turn is due.
+    /// When the next iteration is due.
     next: Option<Instant>,
     done: bool,
 }
 
-impl Engine {
-    /// Runs until the producer is closed and every message that it took has its result.
+impl ProducerEngine {
+    /// Runs until the producer is closed and every message that it accepted has its result.
     pub(super) async fn drive(self: Arc<Self>) {
         let mut jobs = JoinSet::new();
         let mut sweep_at = Instant::now();
         loop {
-            let errands = self.turn(&mut sweep_at);
-            for (key, lane) in errands.connect {
+            let actions = self.run_iteration(&mut sweep_at);
+            for (key, lane) in actions.connect {
                 let engine = Arc::clone(&self);
                 jobs.spawn(async move {
                     let connection = engine.pool.get(&key).await;
-                    engine.connected(lane, connection);
+                    engine.handle_connect_result(lane, connection);
                 });
             }
-            for topic in errands.refresh {
+            for topic in actions.refresh {
                 let engine = Arc::clone(&self);
                 jobs.spawn(async move {
                     if let Err(error) = engine.routes.refresh(&topic).await {
@@ -54,78 +54,79 @@ impl Engine {
                     }
                 });
             }
-            for (client, topic) in errands.route {
-                jobs.spawn(Arc::clone(&self).route(client, topic));
+            for (client, topic) in actions.route {
+                jobs.spawn(Arc::clone(&self).resolve_unrouted(client, topic));
             }
-            if errands.await_io_poll {
+            if actions.await_io_poll {
                 let engine = Arc::clone(&self);
                 jobs.spawn(async move {
                     tokio::task::yield_now().await;
-                    engine.lock().io_poll = IoPoll::Done;
+                    engine.lock().io_poll = IoPollState::Done;
                 });
             }
-            if errands.done {
+            if actions.done {
                 break;
             }
-            let next = errands.next.map(tokio::time::Instant::from_std);
+            let next = actions.next.map(tokio::time::Instant::from_std);
             tokio::select! {
                 // All tasks that are ready to send do so first, so that one frame takes all their
                 // messages.
-                () = self.work.notified() => others_first().await,
+                () = self.wake_driver.notified() => yield_to_ready_tasks().await,
                 () = sleep_until(next) => {}
                 _ = jobs.join_next(), if !jobs.is_empty() => {}
             }
         }
         jobs.shutdown().await;
-        self.driven.send_replace(true);
+        self.driver_done.send_replace(true);
     }
 
-    fn turn(self: &Arc<Self>, sweep_at: &mut Instant) -> Errands {
+    fn run_iteration(self: &Arc<Self>, sweep_at: &mut Instant) -> DriverActions {
         let now = Instant::now();
         let mut guard = self.lock();
         let state = &mut *guard;
-        state.rests = false;
+        state.driver_sleeps = false;
         state.yield_at = now + TIME_SLICE;
         self.discount_stall(state, now);
         let mut corked = Vec::new();
-        self.catch_up(state);
-        let next = self.flush_gathered(state, now, &mut corked);
-        let mut errands = Errands { next, ..Errands::default() };
-        let mut is_busy = state.batches != state.batches_swept;
+        self.apply_route_changes(state);
+        let next = self.flush_open_batches(state, now, &mut corked);
+        let mut actions = DriverActions { next, ..DriverActions::default() };
+        let mut is_busy = state.batches_sent != state.batches_swept;
         if now >= *sweep_at {
-            self.sweep(state, now);
-            self.update_admission(state, SWEEP, now);
-            *sweep_at = now + SWEEP;
+            self.sweep_deadlines(state, now);
+            self.update_admission(state, SWEEP_INTERVAL, now);
+            *sweep_at = now + SWEEP_INTERVAL;
             state.driver_due = *sweep_at;
-            is_busy = std::mem::replace(&mut state.batches_swept, state.batches) != state.batches;
+            is_busy = std::mem::replace(&mut state.batches_swept, state.batches_sent)
+                != state.batches_sent;
         }
-        self.unblock(state, now, &mut corked, &mut errands);
+        self.resume_after_backoff(state, now, &mut corked, &mut actions);
         for connection in corked {
             connection.uncork();
         }
-        errands.connect = std::mem::take(&mut state.to_connect);
-        errands.refresh = std::mem::take(&mut state.to_refresh);
-        errands.refresh.dedup();
-        errands.route = std::mem::take(&mut state.to_route);
-        if state.io_poll == IoPoll::Needed {
-            state.io_poll = IoPoll::Awaited;
-            errands.await_io_poll = true;
+        actions.connect = std::mem::take(&mut state.to_connect);
+        actions.refresh = std::mem::take(&mut state.to_refresh);
+        actions.refresh.dedup();
+        actions.route = std::mem::take(&mut state.to_route);
+        if state.io_poll == IoPollState::Needed {
+            state.io_poll = IoPollState::Awaited;
+            actions.await_io_poll = true;
         }
         let drained = state.is_drained();
         if !drained || is_busy {
-            errands.next = Some(errands.next.map_or(*sweep_at, |next| next.min(*sweep_at)));
+            actions.next = Some(actions.next.map_or(*sweep_at, |next| next.min(*sweep_at)));
         }
-        errands.done = drained && state.closed.is_some();
-        state.rests = errands.next.is_none();
-        self.leave(guard);
-        errands
+        actions.done = drained && state.closed.is_some();
+        state.driver_sleeps = actions.next.is_none();
+        self.unlock_and_deliver(guard);
+        actions
     }
 
     /// Has the open batches sent without waiting for more messages.
-    pub(super) fn end_linger(&self, state: &mut State) {
+    pub(super) fn end_linger(&self, state: &mut ProducerState) {
         if !self.settings.linger.is_zero() {
             state.linger_ended = Some(Instant::now());
-            self.work.notify_one();
+            self.wake_driver.notify_one();
         }
     }
 
@@ -136,19 +137,19 @@ impl Engine {
             return;
         }
         let mut corked = Vec::new();
-        if self.flush_gathered(&mut state, Instant::now(), &mut corked).is_some() {
-            self.work.notify_one();
+        if self.flush_open_batches(&mut state, Instant::now(), &mut corked).is_some() {
+            self.wake_driver.notify_one();
         }
-        self.leave(state);
+        self.unlock_and_deliver(state);
         for connection in corked {
             connection.uncork();
         }
     }
 
     /// Sends open batches that have lingered long enough. Returns when the next one has.
-    fn flush_gathered(
+    fn flush_open_batches(
         self: &Arc<Self>,
-        state: &mut State,
+        state: &mut ProducerState,
         now: Instant,
         corked: &mut Vec<Arc<Connection>>,
     ) -> Option<Instant> {
@@ -156,17 +157,17 @@ impl Engine {
         let listed = state.to_flush.len();
         for index in 0..listed {
             let lane = state.to_flush[index];
-            state.lanes[lane].listed = false;
-            let Some(since) = state.lanes[lane].gathers_since() else { continue };
+            state.lanes[lane].flush_scheduled = false;
+            let Some(since) = state.lanes[lane].open_since() else { continue };
             let due = since + self.settings.linger;
             if due > now && state.closed.is_none() && state.linger_ended < Some(since) {
                 next = Some(next.map_or(due, |next| next.min(due)));
-                state.list(lane);
+                state.schedule_flush(lane);
                 continue;
             }
-            // Without room, the batch keeps collecting messages. The next answer lists the lane
-            // again.
-            if state.lanes[lane].has_room(now) {
+            // While the lane cannot send, the batch keeps collecting messages. The next response
+            // schedules the lane again.
+            if state.lanes[lane].can_send(now) {
                 state.lanes[lane].seal();
                 self.dispatch(state, lane, now, (listed > 1).then_some(&mut *corked));
             }
@@ -175,19 +176,19 @@ impl Engine {
         next
     }
 
-    /// Sends the batches of lanes whose pause is over.
-    fn unblock(
+    /// Sends the batches of lanes whose backoff is over.
+    fn resume_after_backoff(
         self: &Arc<Self>,
-        state: &mut State,
+        state: &mut ProducerState,
         now: Instant,
         corked: &mut Vec<Arc<Connection>>,
-        errands: &mut Errands,
+        actions: &mut DriverActions,
     ) {
         for at in 0..state.watched.len() {
             let lane = state.watched[at];
             let Some(until) = state.lanes[lane].blocked_until else { continue };
             if until > now {
-                errands.next = Some(errands.next.map_or(until, |next| next.min(until)));
+                actions.next = Some(actions.next.map_or(until, |next| next.min(until)));
                 continue;
             }
             state.lanes[lane].blocked_until = None;
@@ -197,7 +198,7 @@ impl Engine {
     }
 
     /// Handles a lane's new connection, or its failure.
-    fn connected(self: &Arc<Self>, lane: usize, connection: Result<Arc<Connection>>) {
+    fn handle_connect_result(self: &Arc<Self>, lane: usize, connection: Result<Arc<Connection>>) {
         let now = Instant::now();
         let mut guard = self.lock();
         let state = &mut *guard;
@@ -205,33 +206,33 @@ impl Engine {
         let since = state.lanes[lane].connecting.take();
         let broker = Arc::clone(state.lanes[lane].queue.host());
         match connection {
-            // The lane takes it from the pool, unless its queue has moved meanwhile.
+            // The lane takes the connection from the pool, unless its queue has moved meanwhile.
             Ok(_) => {
-                if since.is_some_and(|since| now - since >= LATE) {
-                    state.faults.returned(&broker);
+                if since.is_some_and(|since| now - since >= SLOW_THRESHOLD) {
+                    state.faults.mark_recovered(&broker);
                 }
                 self.dispatch(state, lane, now, None);
             }
             Err(error) => {
-                state.faults.failed(&broker, now);
+                state.faults.mark_failed(&broker, now);
                 // In reverse order, because each batch goes to the front again.
                 let mut waiting = std::mem::take(&mut state.lanes[lane].sealed);
                 while let Some(batch) = waiting.pop_back() {
-                    self.failed(state, lane, batch, error.clone(), now);
+                    self.handle_failure(state, lane, batch, error.clone(), now);
                 }
                 // The broker may have another address by now.
                 let topic = Arc::clone(&state.lanes[lane].queue.topic);
                 state.to_refresh.push(topic);
             }
         }
-        self.work.notify_one();
-        self.leave(guard);
+        self.wake_driver.notify_one();
+        self.unlock_and_deliver(guard);
     }
 }
 
 /// Lets all ready tasks run. Unlike [`tokio::task::yield_now`], it does not poll the sockets
 /// before. That is a system call, and a single message would wait for it.
-async fn others_first() {
+async fn yield_to_ready_tasks() {
     let mut is_last = false;
     std::future::poll_fn(|context| {
         if std::mem::replace(&mut is_last, true) {

@@ -1,29 +1,29 @@
 //! Collects messages in batches, and sends the batches.
 //!
-//! A message is encoded once, into the buffer of its batch. If no other batch is on its way, the
+//! A message is encoded once, into the buffer of its batch. If no other batch is in flight, the
 //! sending task writes the batch to the socket at once. Otherwise the driver sends it, as soon as
 //! all tasks that are ready to send have done so.
 //!
 //! Invariants:
-//! - every message that was taken gets exactly one result, and then gives its room back;
+//! - every accepted message gets exactly one result, and then releases its window space;
 //! - results are delivered with the state unlocked.
 
 use super::admission::BACKLOG_BYTES_MIN;
-use super::builder::Settings;
-use super::lane::{Batch, Class, Slot};
-use super::receipt::{Delivery, Stored};
-use super::state::{InFlight, State};
-use super::window::{Taken, Window};
+use super::builder::ProducerSettings;
+use super::lane::{BatchSlot, LaneClass, ProducerBatch};
+use super::receipt::{BatchAck, Delivery};
+use super::state::{InFlightBatch, ProducerState};
+use super::window::{SendWindow, WindowPermit};
 use crate::client::ClientInner;
-use crate::connection::{Connection, Done, Request};
+use crate::connection::{Connection, RequestHeader, ResponseCallback};
 use crate::error::{Error, ErrorKind, Result};
-use crate::failures::Failures;
+use crate::failures::SendFailures;
 use crate::message::{Flush, Message};
 use crate::pacing::TIME_SLICE;
-use crate::pool::{Key, Pool, Purpose};
-use crate::route::Routes;
-use crate::telemetry::Sending;
-use crate::trace::Trace;
+use crate::pool::{ConnectionKey, ConnectionPool, ConnectionPurpose};
+use crate::route::RouteCache;
+use crate::telemetry::SendSpan;
+use crate::trace::MessageTracer;
 use crate::types::{MessageId, SendStatus, unix_ms};
 use ringmq_schema::flatbuffers::FlatBufferBuilder;
 use ringmq_schema::opcode::Opcode;
@@ -38,21 +38,22 @@ use tokio::sync::{Notify, watch};
 /// One-way messages are dropped while this many bytes wait to be written: nothing else limits them.
 const ONE_WAY_UNWRITTEN_MAX: usize = 16 << 20;
 /// Estimated size of a record without body, properties, keys and tag.
-const RECORD_EXTRA: usize = record::HEADER_BYTES + 64;
+const RECORD_OVERHEAD_BYTES: usize = record::HEADER_BYTES + 64;
 
 /// How the application learns the result of a message.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Mode {
-    /// From the call. If it cancels the call, it knows that the result is unknown.
+pub(super) enum SendMode {
+    /// The call returns the result. An application that cancels the call knows that the result is
+    /// unknown.
     Awaited,
-    /// From the `Delivery`, or else from `close`.
+    /// The `Delivery` returns the result, or else `close` reports a failure.
     Enqueued,
-    /// Not at all, except that `close` reports a message that it could not send.
+    /// No result is reported, except that `close` reports a message that it could not send.
     OneWay,
 }
 
 /// The result of offering a message to the engine.
-pub(super) enum Offer {
+pub(super) enum AcceptResult {
     Accepted(Delivery),
     /// The route of its topic must be queried first.
     NeedsRoute,
@@ -60,43 +61,43 @@ pub(super) enum Offer {
     NeedsYield,
 }
 
-/// See the module.
-pub(crate) struct Engine {
-    pub(super) pool: Arc<Pool>,
-    pub(super) routes: Arc<Routes>,
-    pub(super) settings: Settings,
-    pub(super) window: Window,
-    /// Half of the window: messages that can only go to a broker that does not answer take no more.
-    /// Otherwise they would hold up all others.
-    pub(super) stalled: Window,
-    /// Wakes the driver.
-    pub(super) work: Notify,
-    /// The driver has ended: every message that was taken has its result.
-    pub(super) driven: watch::Sender<bool>,
+/// The core of a producer: it collects messages in batches, sends and retries them, and delivers
+/// their results.
+pub(crate) struct ProducerEngine {
+    pub(super) pool: Arc<ConnectionPool>,
+    pub(super) routes: Arc<RouteCache>,
+    pub(super) settings: ProducerSettings,
+    pub(super) window: SendWindow,
+    /// Limits messages that can only go to an unresponsive broker to half of the window. Otherwise
+    /// they would hold up all others.
+    pub(super) stalled_window: SendWindow,
+    pub(super) wake_driver: Notify,
+    /// The driver has ended: every accepted message has its result.
+    pub(super) driver_done: watch::Sender<bool>,
     /// Wakes flushes when an entry of the ledger is settled.
     pub(super) settled: Notify,
     /// Wakes the calls that wait for admission.
     pub(super) admitted: Notify,
     /// The limit of admission, readable without the lock.
     pub(super) backlog_bytes_max: AtomicUsize,
-    pub(super) failures: Arc<Failures>,
-    trace: Option<Arc<Trace>>,
-    state: Mutex<State>,
+    pub(super) failures: Arc<SendFailures>,
+    trace: Option<Arc<MessageTracer>>,
+    state: Mutex<ProducerState>,
 }
 
-impl Engine {
-    pub(super) fn new(client: &ClientInner, settings: Settings) -> Engine {
-        let window = Window::new(settings.max_in_flight, settings.max_in_flight_bytes);
-        let stalled = Window::new(settings.max_in_flight / 2, settings.max_in_flight_bytes / 2);
-        let state = Mutex::new(State::new(settings.avoid_slow_brokers));
-        Engine {
+impl ProducerEngine {
+    pub(super) fn new(client: &ClientInner, settings: ProducerSettings) -> ProducerEngine {
+        let window = SendWindow::new(settings.max_in_flight, settings.max_in_flight_bytes);
+        let stalled = SendWindow::new(settings.max_in_flight / 2, settings.max_in_flight_bytes / 2);
+        let state = Mutex::new(ProducerState::new(settings.avoid_slow_brokers));
+        ProducerEngine {
             pool: client.pool(),
             routes: client.routes(),
             settings,
             window,
-            stalled,
-            work: Notify::new(),
-            driven: watch::Sender::new(false),
+            stalled_window: stalled,
+            wake_driver: Notify::new(),
+            driver_done: watch::Sender::new(false),
             settled: Notify::new(),
             admitted: Notify::new(),
             backlog_bytes_max: AtomicUsize::new(BACKLOG_BYTES_MIN),
@@ -106,144 +107,145 @@ impl Engine {
         }
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, ProducerState> {
         self.state.lock().expect("no panic happens with the state locked")
     }
 
-    /// Unlocks the state, and delivers the results that were found meanwhile.
+    /// Unlocks the state, and delivers the results of batches that completed meanwhile.
     #[inline]
-    pub(super) fn leave(&self, state: MutexGuard<'_, State>) {
-        if !state.ended.is_empty() {
+    pub(super) fn unlock_and_deliver(&self, state: MutexGuard<'_, ProducerState>) {
+        if !state.completed.is_empty() {
             self.deliver_results(state);
         }
     }
 
     #[inline(never)]
-    fn deliver_results(&self, mut state: MutexGuard<'_, State>) {
-        let mut ended = std::mem::take(&mut state.ended);
+    fn deliver_results(&self, mut state: MutexGuard<'_, ProducerState>) {
+        let mut completed = std::mem::take(&mut state.completed);
         let is_closing = state.closed.is_some();
         drop(state);
-        for (batch, result) in &ended {
-            self.window.give_back(batch.room);
-            self.stalled.give_back(batch.stalled_room);
+        for (batch, result) in &completed {
+            self.window.release(batch.space);
+            self.stalled_window.release(batch.stalled_space);
             if let Some(trace) = &self.trace {
-                self.report(trace, batch, result);
+                self.trace_batch(trace, batch, result);
             }
             self.count_failures(batch, result, is_closing);
             batch.outcome.resolve(result.clone());
         }
         let mut state = self.lock();
-        for (batch, _) in ended.drain(..) {
-            self.settle(&mut state.ledger, batch.sequence);
-            state.recycle(batch.run, self.settings.batch_bytes);
+        for (batch, _) in completed.drain(..) {
+            self.settle_entry(&mut state.ledger, batch.sequence);
+            state.recycle_buffer(batch.encoded, self.settings.batch_bytes);
         }
-        if state.ended.is_empty() {
+        if state.completed.is_empty() {
             // The next result then allocates nothing.
-            state.ended = ended;
+            state.completed = completed;
         }
         self.admit(&mut state);
         if state.closed.is_some() {
-            self.work.notify_one();
+            self.wake_driver.notify_one();
         }
     }
 
-    /// Counts the failed messages that `close` must report. See [`Mode`].
-    fn count_failures(&self, batch: &Batch, result: &Result<Stored>, is_closing: bool) {
+    /// Counts the failed messages that `close` must report. See [`SendMode`].
+    fn count_failures(&self, batch: &ProducerBatch, result: &Result<BatchAck>, is_closing: bool) {
         let (messages, error) = match result {
             Ok(stored) if stored.status == SendStatus::SendOk || self.settings.accept_weaker => {
                 return;
             }
-            Ok(stored) => (batch.enqueued, &stored.weaker_error()),
+            Ok(stored) => (batch.enqueued, &stored.durability_error()),
             Err(error) if is_closing => (batch.enqueued + batch.one_way, error),
             Err(error) => (batch.enqueued, error),
         };
         batch.outcome.count_failures(&self.failures, messages, error);
     }
 
-    /// Takes room for messages that can only go to a broker that does not answer. Without enough,
-    /// the error is of kind `WindowFull`.
+    /// Reserves space for messages that can only go to a broker that does not respond. Without
+    /// enough, the error is of kind `WindowFull`.
     #[inline]
-    fn take_stalled(
+    fn reserve_stalled(
         &self,
-        state: &State,
+        state: &ProducerState,
         lane: usize,
         messages: &[Message],
         now: Instant,
-    ) -> Result<Option<Taken<'_>>> {
+    ) -> Result<Option<WindowPermit<'_>>> {
         if !state.is_stalled(lane, now) {
             return Ok(None);
         }
-        let bytes = messages.iter().map(estimate).sum();
-        self.stalled.try_take(messages.len(), bytes).map(Some).map_err(|mut full| {
+        let bytes = messages.iter().map(estimate_record_bytes).sum();
+        self.stalled_window.try_acquire(messages.len(), bytes).map(Some).map_err(|mut full| {
             let queue = &state.lanes[lane].queue;
-            full.say(format!("half of the window waits for broker {}", queue.host()));
+            full.set_message(format!("half of the window waits for broker {}", queue.host()));
             full.on(queue.to_string())
         })
     }
 
-    /// Takes a message. Without a deadline, it has the whole time for a send.
+    /// Accepts a message. Without a deadline, it gets the full send timeout.
     pub(super) fn accept(
         self: &Arc<Self>,
         message: &Message,
-        taken: &mut Option<Taken<'_>>,
-        mode: Mode,
+        permit: &mut Option<WindowPermit<'_>>,
+        mode: SendMode,
         deadline: Option<Instant>,
         may_yield: bool,
-    ) -> Result<Offer> {
+    ) -> Result<AcceptResult> {
         let now = Instant::now();
         let mut state = self.lock();
         state.check_open(message.topic())?;
         if may_yield && now >= state.yield_at {
             state.yield_at = now + TIME_SLICE;
             if !state.ledger.is_empty() {
-                return Ok(Offer::NeedsYield);
+                return Ok(AcceptResult::NeedsYield);
             }
         }
-        let delivery = self.append(&mut state, message, taken, mode, deadline, now)?;
-        self.leave(state);
-        Ok(delivery.map_or(Offer::NeedsRoute, Offer::Accepted))
+        let delivery = self.append(&mut state, message, permit, mode, deadline, now)?;
+        self.unlock_and_deliver(state);
+        Ok(delivery.map_or(AcceptResult::NeedsRoute, AcceptResult::Accepted))
     }
 
     /// Adds a message to a batch. Returns `None`, and does nothing, if its route is not known.
     #[inline(always)] // Its other caller is cold.
     pub(super) fn append(
         self: &Arc<Self>,
-        state: &mut State,
+        state: &mut ProducerState,
         message: &Message,
-        taken: &mut Option<Taken<'_>>,
-        mode: Mode,
+        permit: &mut Option<WindowPermit<'_>>,
+        mode: SendMode,
         deadline: Option<Instant>,
         now: Instant,
     ) -> Result<Option<Delivery>> {
-        let one_way = mode == Mode::OneWay;
+        let one_way = mode == SendMode::OneWay;
         // Decided once: the message may become due between two readings of the clock.
         let slot = slot_of(message);
-        let Some(lane) = self.lane_with_room(state, message, slot, one_way, now)? else {
+        let Some(lane) = self.lane_with_space(state, message, slot, one_way, now)? else {
             return Ok(None);
         };
-        let stalled = self.take_stalled(state, lane, slice::from_ref(message), now)?;
-        let flush = self.flush_of(message);
-        let (message_id, born_ms) = state.identity_of(message, unix_ms(SystemTime::now()));
+        let stalled = self.reserve_stalled(state, lane, slice::from_ref(message), now)?;
+        let flush = self.flush_mode_of(message);
+        let (message_id, born_ms) = state.id_and_born_ms(message, unix_ms(SystemTime::now()));
         let target =
             state.lanes[lane].target.as_ref().expect("the route has lanes that are chosen");
-        let addressed = (target.topic_id, target.queue.number());
+        let destination = (target.topic_id, target.queue.number());
         let spare = &mut state.spare;
-        let open = state.lanes[lane].open(slot).get_or_insert_with(|| {
+        let open = state.lanes[lane].open_batch(slot).get_or_insert_with(|| {
             let deadline = now + self.settings.timeout;
-            Batch::new(spare.pop().unwrap_or_default(), flush, addressed, now, deadline)
+            ProducerBatch::new(spare.pop().unwrap_or_default(), flush, destination, now, deadline)
         });
-        let (topic_id, queue) = open.addressed;
-        (open.delayed, open.relative) = (message.deliver_ms != 0, message.relative);
+        let (topic_id, queue) = open.destination;
+        (open.delayed, open.relative) = (message.deliver_ms != 0, message.is_relative_delay);
         open.lenient |= message.lenient;
         open.unattended |= message.unattended;
         let at = open.building.len() as u64;
-        let (builder, building) = (&mut state.builder, &mut open.building);
+        let builder = &mut state.builder;
+        let building = &mut open.building;
         let built = message.with_spec(message_id, born_ms, flush, |spec| {
             builder.append(building, topic_id, queue, spec)
         });
         if let Err(error) = built {
             if open.records == 0 {
-                *state.lanes[lane].open(slot) = None;
+                *state.lanes[lane].open_batch(slot) = None;
             }
             return Err(Error::invalid("send", error).on(message.topic()));
         }
@@ -251,20 +253,20 @@ impl Engine {
             message_id: MessageId(message_id),
             outcome: Arc::clone(&open.outcome),
             index: open.records,
-            at,
+            byte_offset: at,
             due_ms: message.deliver_ms,
             accept_weaker: self.settings.accept_weaker,
-            errors_before: (mode == Mode::Enqueued).then(|| self.failures.errors_returned()),
-            sending: Sending::default(),
+            errors_before: (mode == SendMode::Enqueued).then(|| self.failures.errors_returned()),
+            sending: SendSpan::default(),
         };
         if open.records == 0 {
             open.sequence = state.ledger.add();
         }
-        if mode == Mode::Enqueued && open.enqueued == 0 {
+        if mode == SendMode::Enqueued && open.enqueued == 0 {
             open.outcome.failures.get_or_init(|| Arc::clone(&self.failures));
         }
         open.records += 1;
-        open.enqueued += u32::from(mode == Mode::Enqueued);
+        open.enqueued += u32::from(mode == SendMode::Enqueued);
         open.one_way += u32::from(one_way);
         if let Some(fence) = &message.fence {
             open.fences.push((Arc::clone(fence), at as usize..open.building.len()));
@@ -272,29 +274,29 @@ impl Engine {
         if let Some(deadline) = deadline {
             open.deadline = open.deadline.min(deadline);
         }
-        open.room.add(taken.take().expect("room is taken before a message is").keep());
-        open.stalled_room.add(stalled.map(Taken::keep).unwrap_or_default());
+        open.space.add(permit.take().expect("room is taken before a message is").detach());
+        open.stalled_space.add(stalled.map(WindowPermit::detach).unwrap_or_default());
         let full = open.is_full(self.settings.batch_bytes);
         // While other messages wait for a connection, new ones collect after them.
         let idle = self.settings.linger.is_zero()
             && state.in_flight.is_empty()
             && state.lanes[lane].sealed.is_empty()
             && !one_way;
-        if full || (idle && state.lanes[lane].has_room(now)) {
+        if full || (idle && state.lanes[lane].can_send(now)) {
             state.lanes[lane].seal();
             self.dispatch(state, lane, now, None);
-        } else if !state.lanes[lane].listed {
-            state.list(lane);
-            self.work.notify_one();
+        } else if !state.lanes[lane].flush_scheduled {
+            state.schedule_flush(lane);
+            self.wake_driver.notify_one();
         }
         Ok(Some(delivery))
     }
 
-    /// Takes messages as a batch of their own. They were already checked to fit together.
+    /// Accepts messages as a batch of their own. They were already checked to fit together.
     pub(super) fn accept_batch(
         self: &Arc<Self>,
         messages: &[Message],
-        taken: &mut Option<Taken<'_>>,
+        permit: &mut Option<WindowPermit<'_>>,
         deadline: Instant,
     ) -> Result<Option<Vec<Delivery>>> {
         let now = Instant::now();
@@ -302,81 +304,83 @@ impl Engine {
         let first = messages.first().expect("checked not to be empty");
         guard.check_open(first.topic())?;
         let slot = slot_of(first);
-        let Some(lane) = self.lane_with_room(&mut guard, first, slot, false, now)? else {
+        let Some(lane) = self.lane_with_space(&mut guard, first, slot, false, now)? else {
             return Ok(None);
         };
         let state = &mut *guard;
         state.check_priorities(messages)?;
-        let stalled = self.take_stalled(state, lane, messages, now)?;
+        let stalled = self.reserve_stalled(state, lane, messages, now)?;
         let target =
             state.lanes[lane].target.as_ref().expect("the route has lanes that are chosen");
-        let addressed = (target.topic_id, target.queue.number());
-        let flush = self.flush_of(first);
+        let destination = (target.topic_id, target.queue.number());
+        let flush = self.flush_mode_of(first);
         let mut buffer = state.spare.pop().unwrap_or_default();
         // Growing would copy the records that are already in it.
-        buffer.reserve(messages.iter().map(estimate).sum());
-        let mut batch = Batch::new(buffer, flush, addressed, now, deadline);
+        buffer.reserve(messages.iter().map(estimate_record_bytes).sum());
+        let mut batch = ProducerBatch::new(buffer, flush, destination, now, deadline);
         batch.delayed = first.deliver_ms != 0;
-        batch.relative = messages.iter().all(|message| message.relative);
+        batch.relative = messages.iter().all(|message| message.is_relative_delay);
         batch.unattended = messages.iter().any(|message| message.unattended);
         batch.lenient = messages.iter().any(|message| message.lenient);
         let now_ms = unix_ms(SystemTime::now());
         let mut deliveries = Vec::with_capacity(messages.len());
         for message in messages {
-            let (message_id, born_ms) = state.identity_of(message, now_ms);
+            let (message_id, born_ms) = state.id_and_born_ms(message, now_ms);
             let at = batch.building.len() as u64;
-            let (builder, building) = (&mut state.builder, &mut batch.building);
+            let builder = &mut state.builder;
+            let building = &mut batch.building;
             let built = message.with_spec(message_id, born_ms, flush, |spec| {
-                builder.append(building, addressed.0, addressed.1, spec)
+                builder.append(building, destination.0, destination.1, spec)
             });
             built.map_err(|error| Error::invalid("send", error).on(message.topic()))?;
             deliveries.push(Delivery {
                 message_id: MessageId(message_id),
                 outcome: Arc::clone(&batch.outcome),
                 index: batch.records,
-                at,
+                byte_offset: at,
                 due_ms: message.deliver_ms,
                 accept_weaker: self.settings.accept_weaker,
                 errors_before: None,
-                sending: Sending::default(),
+                sending: SendSpan::default(),
             });
             batch.records += 1;
         }
         if batch.building.len() > limits::BATCH_BYTES_MAX {
-            let (bytes, max) = (batch.building.len(), limits::BATCH_BYTES_MAX);
+            let bytes = batch.building.len();
+            let max = limits::BATCH_BYTES_MAX;
             let text = format!("the batch has {bytes} bytes; at most {max} are allowed");
             return Err(Error::invalid("send", text).on(first.topic()));
         }
         batch.sequence = state.ledger.add();
-        batch.room = taken.take().expect("room is taken before a message is").keep();
-        batch.stalled_room = stalled.map(Taken::keep).unwrap_or_default();
+        batch.space = permit.take().expect("room is taken before a message is").detach();
+        batch.stalled_space = stalled.map(WindowPermit::detach).unwrap_or_default();
         let lane_state = &mut state.lanes[lane];
-        // Messages that were taken earlier are sent earlier.
+        // Messages that were accepted earlier are sent earlier.
         lane_state.seal();
         lane_state.sealed.push_back(batch.seal());
         self.dispatch(state, lane, now, None);
-        self.leave(guard);
+        self.unlock_and_deliver(guard);
         Ok(Some(deliveries))
     }
 
-    /// Chooses the lane for a message. Its open batch, if there is one, has room for the message.
-    pub(super) fn lane_with_room(
+    /// Chooses the lane for a message. Its open batch, if there is one, has space for the message.
+    pub(super) fn lane_with_space(
         self: &Arc<Self>,
-        state: &mut State,
+        state: &mut ProducerState,
         message: &Message,
-        slot: Slot,
+        slot: BatchSlot,
         one_way: bool,
         now: Instant,
     ) -> Result<Option<usize>> {
         if !state.unrouted.is_empty() && !self.batch_unrouted(state, message.topic()) {
             return Ok(None);
         }
-        self.catch_up(state);
+        self.apply_route_changes(state);
         let mut lane = state.lane_for(message, one_way, now)?;
         if lane.is_none() {
-            let route = self.routes.known_or_empty(&message.topic);
+            let route = self.routes.cached_or_empty(&message.topic);
             let Some(route) = route.filter(|route| !route.is_unknown()) else { return Ok(None) };
-            state.take_route(&message.topic, route);
+            state.apply_route(&message.topic, route);
             lane = state.lane_for(message, one_way, now)?;
         }
         let Some(lane) = lane else {
@@ -386,12 +390,13 @@ impl Engine {
         };
         let is_delayed = message.deliver_ms != 0;
         // A message that is due must not overtake others that became due in their batch.
-        let overtakes =
-            is_delayed && slot == Slot::Now && state.lanes[lane].open(Slot::Later).is_some();
-        let fits = state.lanes[lane].open(slot).as_ref().is_none_or(|open| {
-            open.building.len() + estimate(message) <= self.settings.batch_bytes
-                && open.flush == self.flush_of(message)
-                && (open.delayed, open.relative) == (is_delayed, message.relative)
+        let overtakes = is_delayed
+            && slot == BatchSlot::Now
+            && state.lanes[lane].open_batch(BatchSlot::Later).is_some();
+        let fits = state.lanes[lane].open_batch(slot).as_ref().is_none_or(|open| {
+            open.building.len() + estimate_record_bytes(message) <= self.settings.batch_bytes
+                && open.flush == self.flush_mode_of(message)
+                && (open.delayed, open.relative) == (is_delayed, message.is_relative_delay)
         });
         if fits && !overtakes {
             return Ok(Some(lane));
@@ -402,7 +407,7 @@ impl Engine {
         state.lane_for(message, one_way, now)
     }
 
-    fn flush_of(&self, message: &Message) -> Flush {
+    fn flush_mode_of(&self, message: &Message) -> Flush {
         match message.flush {
             Flush::Default => self.settings.flush,
             flush => flush,
@@ -410,7 +415,7 @@ impl Engine {
     }
 
     /// Applies routes that changed.
-    pub(super) fn catch_up(&self, state: &mut State) {
+    pub(super) fn apply_route_changes(&self, state: &mut ProducerState) {
         let epoch = self.routes.epoch();
         if state.epoch == epoch {
             return;
@@ -421,22 +426,22 @@ impl Engine {
         }
         for route in self.routes.changed_since(before) {
             if state.topics.contains_key(&route.topic) {
-                state.take_route(&Arc::clone(&route.topic), route);
+                state.apply_route(&Arc::clone(&route.topic), route);
             }
         }
     }
 
     /// Sends the batches that may leave the lane. With `corked`, their bytes wait, and the
-    /// connection is noted there.
+    /// connection is added to that list.
     pub(super) fn dispatch(
         self: &Arc<Self>,
-        state: &mut State,
+        state: &mut ProducerState,
         lane: usize,
         now: Instant,
         mut corked: Option<&mut Vec<Arc<Connection>>>,
     ) {
         state.watch(lane);
-        while state.lanes[lane].has_room(now) && !state.lanes[lane].sealed.is_empty() {
+        while state.lanes[lane].can_send(now) && !state.lanes[lane].sealed.is_empty() {
             // Without a target, the driver moves the lane's batches. The topic may have been deleted
             // while a connection was opened.
             let Some(target) = state.lanes[lane].target.clone() else { return };
@@ -445,31 +450,31 @@ impl Engine {
             let Some(mut batch) = at.sealed.pop_front() else { return };
             if !batch.fences.is_empty() && !batch.drop_revoked() {
                 let text = "an earlier message has failed, or another connection has taken over";
-                state.ended.push((batch, Err(Error::new(ErrorKind::Unknown, "send", text))));
+                state.completed.push((batch, Err(Error::new(ErrorKind::Unknown, "send", text))));
                 continue;
             }
-            let one_way = at.class == Class::OneWay;
+            let one_way = at.class == LaneClass::OneWay;
             if one_way && connection.unwritten_bytes() > ONE_WAY_UNWRITTEN_MAX {
                 let error = Error::new(ErrorKind::Busy, "send", "the connection is congested");
-                state.ended.push((batch, Err(error)));
+                state.completed.push((batch, Err(error)));
                 continue;
             }
-            batch.address(target.topic_id, target.queue.number());
+            batch.set_destination(target.topic_id, target.queue.number());
             // The recall handle must have the delivery time of the copy that may be stored.
             if batch.relative && batch.may_move() {
-                batch.go_by(connection.clock().ahead_ms());
+                batch.set_clock_offset(connection.clock().ahead_ms());
             }
             // Nobody would get the handle to recall a second copy of a delayed message.
             let is_idempotent = self.settings.idempotent || (batch.delayed && !one_way);
-            if is_idempotent && batch.numbered != Some(lane) {
-                let (producer, number) = at.number();
-                batch.number(lane, producer, number);
+            if is_idempotent && batch.sequenced_by != Some(lane) {
+                let (producer, number) = at.next_sequence();
+                batch.set_sequence(lane, producer, number);
             }
             let to = (Arc::clone(&target.queue), target.shard);
-            state.batches += 1;
-            let id = state.batches;
+            state.batches_sent += 1;
+            let id = state.batches_sent;
             let started =
-                self.start(&connection, &batch, target.shard, id, one_way, corked.is_some());
+                self.send_produce(&connection, &batch, target.shard, id, one_way, corked.is_some());
             let correlation = match started {
                 Ok(correlation) => correlation,
                 Err(_closed) => {
@@ -487,33 +492,39 @@ impl Engine {
             if one_way {
                 let queue = Arc::clone(&target.queue);
                 let status = SendStatus::SendOk;
-                let stored =
-                    Stored { queue, base_offset: 0, position: 0, shard: None, ahead_ms: 0, status };
-                state.ended.push((batch, Ok(stored)));
+                let stored = BatchAck {
+                    queue,
+                    base_offset: 0,
+                    position: 0,
+                    shard: None,
+                    ahead_ms: 0,
+                    status,
+                };
+                state.completed.push((batch, Ok(stored)));
                 continue;
             }
             at.in_flight += 1;
-            if std::mem::take(&mut state.rests) {
-                self.work.notify_one();
+            if std::mem::take(&mut state.driver_sleeps) {
+                self.wake_driver.notify_one();
             }
-            let flying = InFlight {
+            let request = InFlightBatch {
                 to,
                 batch,
                 lane,
                 connection,
                 correlation,
-                sent: now,
+                sent_at: now,
                 waiting_since: now,
                 queued: None,
             };
-            state.in_flight.insert(id, flying);
+            state.in_flight.insert(id, request);
         }
     }
 
     /// Returns the lane's connection if it is open. Otherwise the driver opens it.
     fn connection_of(
         &self,
-        state: &mut State,
+        state: &mut ProducerState,
         lane: usize,
         now: Instant,
     ) -> Option<Arc<Connection>> {
@@ -522,26 +533,27 @@ impl Engine {
             return Some(Arc::clone(connection));
         }
         let target = at.target.as_ref()?;
-        let key = Key::broker(target.queue.host(), target.shard, Purpose::Produce);
-        at.connection = self.pool.ready(&key);
+        let key =
+            ConnectionKey::broker(target.queue.host(), target.shard, ConnectionPurpose::Produce);
+        at.connection = self.pool.connected(&key);
         if at.connection.is_none() && at.connecting.is_none() {
             at.connecting = Some(now);
             state.to_connect.push((key, lane));
-            self.work.notify_one();
+            self.wake_driver.notify_one();
         }
         state.lanes[lane].connection.clone()
     }
 
-    fn start(
+    fn send_produce(
         self: &Arc<Self>,
         connection: &Connection,
-        batch: &Batch,
+        batch: &ProducerBatch,
         shard: u16,
         id: u64,
         one_way: bool,
         corked: bool,
     ) -> Result<u64> {
-        let (topic, queue) = batch.addressed;
+        let (topic, queue) = batch.destination;
         let timeout = batch.deadline.saturating_duration_since(Instant::now());
         let table = ProduceArgs {
             topic,
@@ -559,28 +571,29 @@ impl Engine {
             let fences = (fences.len() > 0).then(|| fbb.create_vector_from_iter(fences));
             Produce::create(fbb, &ProduceArgs { fences, ..table })
         };
-        let mut request = Request::new(Opcode::Produce, "send").shard(shard);
+        let mut request = RequestHeader::new(Opcode::Produce, "send").shard(shard);
         request.one_way = one_way;
-        let done = (!one_way).then(|| {
+        let callback = (!one_way).then(|| {
             let engine = Arc::clone(self);
-            let done: Done = Box::new(move |answer| engine.finished(id, answer));
-            done
+            let callback: ResponseCallback =
+                Box::new(move |response| engine.handle_response(id, response));
+            callback
         });
-        connection.start(request, build, &batch.run, done, corked)
+        connection.send_request(request, build, &batch.encoded, callback, corked)
     }
 }
 
 /// Chooses the open batch that a message joins.
-fn slot_of(message: &Message) -> Slot {
+fn slot_of(message: &Message) -> BatchSlot {
     let is_later = message.deliver_ms != 0 && message.deliver_ms > unix_ms(SystemTime::now());
-    if is_later { Slot::Later } else { Slot::Now }
+    if is_later { BatchSlot::Later } else { BatchSlot::Now }
 }
 
 /// Estimates the size of a message's record.
-pub(crate) fn estimate(message: &Message) -> usize {
+pub(crate) fn estimate_record_bytes(message: &Message) -> usize {
     let properties: usize = message.properties.iter().map(|(k, v)| k.len() + v.len() + 32).sum();
     let keys: usize = message.keys.iter().map(|key| key.len() + 12).sum();
     let texts =
         [&message.tag, &message.group].into_iter().flatten().map(String::len).sum::<usize>();
-    RECORD_EXTRA + message.body.len() + properties + keys + texts
+    RECORD_OVERHEAD_BYTES + message.body.len() + properties + keys + texts
 }

@@ -1,10 +1,11 @@
-//! Raises fences. That is a batch without records, so it is routed and retried like the messages.
+//! Raises the epochs of fences on brokers. The request is a batch without records, so it is routed
+//! and retried like messages.
 
 use super::Producer;
-use super::engine::Engine;
-use super::lane::{Batch, Slot};
-use super::receipt::Outcome;
-use super::state::State;
+use super::engine::ProducerEngine;
+use super::lane::{BatchSlot, ProducerBatch};
+use super::receipt::BatchOutcome;
+use super::state::ProducerState;
 use crate::error::Result;
 use crate::fence::Fence;
 use crate::message::{Flush, Message};
@@ -15,14 +16,14 @@ use std::sync::Arc;
 use std::time::Instant;
 
 impl Producer {
-    /// See [`crate::gateway::raise`].
-    pub(crate) async fn raise(&self, fence: &Arc<Fence>, message: &Message) -> Result<()> {
+    /// See [`crate::gateway::raise_fence`].
+    pub(crate) async fn raise_fence(&self, fence: &Arc<Fence>, message: &Message) -> Result<()> {
         let engine = &self.inner.engine;
         let mut deadline = Instant::now() + engine.settings.timeout;
         let (outcome, index) = loop {
             match engine.accept_fence(fence, message, deadline)? {
                 Some(accepted) => break accepted,
-                None => self.find_topic(message.topic(), &mut deadline).await?,
+                None => self.resolve_topic(message.topic(), &mut deadline).await?,
             }
         };
         match poll_fn(|context| outcome.poll(index, context, |_| Ok(()))).await {
@@ -33,27 +34,30 @@ impl Producer {
     }
 }
 
-impl Engine {
+impl ProducerEngine {
     /// Returns the outcome of its batch and its index there, or `None` if the route is not known.
     fn accept_fence(
         self: &Arc<Self>,
         fence: &Arc<Fence>,
         message: &Message,
         deadline: Instant,
-    ) -> Result<Option<(Arc<Outcome>, u32)>> {
+    ) -> Result<Option<(Arc<BatchOutcome>, u32)>> {
         let now = Instant::now();
         let mut state = self.lock();
         state.check_open(message.topic())?;
-        let Some(lane) = self.lane_with_room(&mut state, message, Slot::Now, false, now)? else {
+        let Some(lane) = self.lane_with_space(&mut state, message, BatchSlot::Now, false, now)?
+        else {
             return Ok(None);
         };
-        let State { lanes, ledger, .. } = &mut *state;
+        let ProducerState { lanes, ledger, .. } = &mut *state;
         let sealed = &mut lanes[lane].sealed;
-        // A fleet that reconnects shares one write. A batch that was sent may have lost some indexes.
-        let has_room =
-            |it: &Batch| it.records == 0 && it.numbered.is_none() && it.fences.len() < FENCES_MAX;
-        let at = sealed.iter().rposition(|it| has_room(it)).unwrap_or_else(|| {
-            let mut batch = Batch::new(Vec::new(), Flush::Sync, (0, 0), now, deadline);
+        // Many clients that reconnect at once share one write. A batch that was sent may have lost
+        // some indexes.
+        let has_space = |it: &ProducerBatch| {
+            it.records == 0 && it.sequenced_by.is_none() && it.fences.len() < FENCES_MAX
+        };
+        let at = sealed.iter().rposition(|it| has_space(it)).unwrap_or_else(|| {
+            let mut batch = ProducerBatch::new(Vec::new(), Flush::Sync, (0, 0), now, deadline);
             batch.sequence = ledger.add();
             sealed.push_back(batch);
             sealed.len() - 1
@@ -62,7 +66,7 @@ impl Engine {
         let accepted = (Arc::clone(&batch.outcome), batch.fences.len() as u32);
         batch.fences.push((Arc::clone(fence), 0..0));
         self.dispatch(&mut state, lane, now, None);
-        self.leave(state);
+        self.unlock_and_deliver(state);
         Ok(Some(accepted))
     }
 }

@@ -3,13 +3,13 @@
 //! Invariant: forwarded records join the same lane as other messages for their queue, so they share
 //! their order, window, deadlines and retries.
 
-use super::engine::{Mode, estimate};
-use super::lane::{Batch, Slot};
+use super::engine::{SendMode, estimate_record_bytes};
+use super::lane::{BatchSlot, ProducerBatch};
 use super::{Delivery, Producer, check_batch};
 use crate::boxed::BoxFuture;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Flush, Message};
-use crate::telemetry::Sending;
+use crate::telemetry::SendSpan;
 use crate::types::{MessageId, SendReceipt};
 use ringmq_schema::build::{RecordBuilder, readdress};
 use ringmq_schema::limits::BATCH_BYTES_MAX;
@@ -19,21 +19,22 @@ use std::time::Instant;
 
 /// Lenient records without a delay, which are stored together or not at all.
 pub struct BuiltRecords<'a> {
-    /// From a `RecordBuilder`, for any topic and queue. It may be exchanged for an empty buffer.
+    /// The encoded records, from a `RecordBuilder`, for any topic and queue. The buffer may be
+    /// exchanged for an empty buffer.
     pub run: &'a mut Vec<u8>,
-    /// Their number.
+    /// Number of records.
     pub count: u32,
-    /// The same as in each of them.
+    /// The flush mode, which each of the records has too.
     pub flush: Flush,
-    /// Topic of their queue.
+    /// Topic of the destination queue.
     pub topic: &'a str,
-    /// Broker in the name of their queue.
+    /// Broker in the name of the destination queue.
     pub broker: &'a str,
-    /// Number of their queue.
+    /// Number of the destination queue.
     pub queue: u32,
 }
 
-/// Takes records if that needs no waiting. `None`: nothing was taken.
+/// Accepts prebuilt records if that needs no waiting. Otherwise returns `None`, and accepts none.
 ///
 /// The delivery is that of the first record, without its id, and wakes the task of `context`. Call
 /// [`flush_forwarded`] before that task next waits, and again when the delivery has its result.
@@ -43,21 +44,21 @@ pub fn forward(
     records: BuiltRecords<'_>,
     context: &mut Context<'_>,
 ) -> Option<Delivery> {
-    let BuiltRecords { run, count, flush, topic, broker, queue } = records;
+    let BuiltRecords { run: encoded, count, flush, topic, broker, queue } = records;
     let engine = &producer.inner.engine;
-    let taken = engine.window.try_take(count as usize, run.len()).ok()?;
+    let permit = engine.window.try_acquire(count as usize, encoded.len()).ok()?;
     let now = Instant::now();
     let mut guard = engine.lock();
     let state = &mut *guard;
-    engine.catch_up(state);
+    engine.apply_route_changes(state);
     let lane = state.lane_of_queue(topic, broker, queue)?;
     if state.closed.is_some() || !state.unrouted.is_empty() || state.is_stalled(lane, now) {
         return None;
     }
     let target = state.lanes[lane].target.as_ref()?;
-    let addressed = (target.topic_id, target.queue.number());
-    let fits = state.lanes[lane].open(Slot::Now).as_ref().is_none_or(|open| {
-        open.building.len() + run.len() <= engine.settings.batch_bytes
+    let destination = (target.topic_id, target.queue.number());
+    let fits = state.lanes[lane].open_batch(BatchSlot::Now).as_ref().is_none_or(|open| {
+        open.building.len() + encoded.len() <= engine.settings.batch_bytes
             && open.flush == flush
             && !open.delayed
             && !open.unattended
@@ -66,38 +67,38 @@ pub fn forward(
         state.lanes[lane].seal();
         engine.dispatch(state, lane, now, None);
     }
-    let open = state.lanes[lane].open(Slot::Now).get_or_insert_with(|| {
+    let open = state.lanes[lane].open_batch(BatchSlot::Now).get_or_insert_with(|| {
         let buffer = state.spare.pop().unwrap_or_default();
-        Batch::new(buffer, flush, addressed, now, now + engine.settings.timeout)
+        ProducerBatch::new(buffer, flush, destination, now, now + engine.settings.timeout)
     });
     let delivery = Delivery {
         message_id: MessageId([0; 16]),
         outcome: Arc::clone(&open.outcome),
         index: open.records,
-        at: open.building.len() as u64,
+        byte_offset: open.building.len() as u64,
         due_ms: 0,
         accept_weaker: engine.settings.accept_weaker,
         errors_before: None,
-        sending: Sending::default(),
+        sending: SendSpan::default(),
     };
     // An open batch has no result, so this only registers the task.
     let _ = open.outcome.poll(delivery.index, context, |_| Ok(()));
-    readdress(run, open.addressed.0, open.addressed.1);
+    readdress(encoded, open.destination.0, open.destination.1);
     if open.records == 0 {
-        std::mem::swap(&mut open.building, run);
+        std::mem::swap(&mut open.building, encoded);
         open.sequence = state.ledger.add();
     } else {
-        open.building.extend_from_slice(run);
+        open.building.extend_from_slice(encoded);
     }
     open.records += count;
     open.lenient = true;
     open.is_forwarded = true;
-    open.room.add(taken.keep());
-    state.list(lane);
-    if std::mem::take(&mut state.rests) {
-        engine.work.notify_one();
+    open.space.add(permit.detach());
+    state.schedule_flush(lane);
+    if std::mem::take(&mut state.driver_sleeps) {
+        engine.wake_driver.notify_one();
     }
-    engine.leave(guard);
+    engine.unlock_and_deliver(guard);
     Some(delivery)
 }
 
@@ -118,14 +119,14 @@ pub async fn send_in_turn(
     mut message: Message,
     accepted: impl FnOnce(),
 ) -> Result<SendReceipt> {
-    let delivery = producer.take(&mut message, Mode::Awaited).await?;
+    let delivery = producer.submit(&mut message, SendMode::Awaited).await?;
     drop(message);
     accepted();
     delivery.await
 }
 
-/// The same for [`Producer::send_batch`] to a chosen queue. With `may_split`, records that exceed one
-/// request are sent in parts, each when the one before is stored.
+/// Like [`send_in_turn`], for [`Producer::send_batch`] to a chosen queue. With `may_split`, records
+/// that exceed one request are sent in parts, each when the one before is stored.
 pub fn send_batch_in_turn<'a>(
     producer: &'a Producer,
     mut messages: Vec<Message>,
@@ -134,7 +135,7 @@ pub fn send_batch_in_turn<'a>(
 ) -> BoxFuture<'a, Result<Vec<SendReceipt>>> {
     Box::pin(async move {
         let settings = &producer.inner.engine.settings;
-        messages.iter_mut().for_each(|message| settings.compression.apply(message));
+        messages.iter_mut().for_each(|message| settings.compression.compress_body(message));
         // No record has twice its estimated size.
         let may_exceed = 2 * check_batch(&messages)? > BATCH_BYTES_MAX;
         let total = messages.len();
@@ -142,16 +143,16 @@ pub fn send_batch_in_turn<'a>(
         let mut receipts = Vec::with_capacity(total);
         for length in parts.into_iter().filter(|length| *length > 0) {
             let stored = receipts.len();
-            let failed = |error| partly_stored(error, stored, total);
+            let failed = |error| partial_store_error(error, stored, total);
             let part = &messages[..length];
-            let bytes = part.iter().map(estimate).sum();
+            let bytes = part.iter().map(estimate_record_bytes).sum();
             let deadline = Instant::now() + settings.timeout;
-            let deliveries = producer.take_batch(part, bytes, deadline).await.map_err(failed)?;
+            let deliveries = producer.submit_batch(part, bytes, deadline).await.map_err(failed)?;
             messages.drain(..length);
             if messages.is_empty() {
                 accepted();
             }
-            receipts.extend(Delivery::all(deliveries).await.map_err(failed)?);
+            receipts.extend(Delivery::await_batch(deliveries).await.map_err(failed)?);
         }
         Ok(receipts)
     })
@@ -181,11 +182,12 @@ fn part_lengths(messages: &[Message]) -> Result<Vec<usize>> {
     Ok(lengths)
 }
 
-/// Other kinds of errors would promise that nothing is stored.
-fn partly_stored(error: Error, stored: usize, total: usize) -> Error {
+/// The error for a partly stored batch is of kind `Unknown`: other kinds would promise that nothing
+/// is stored.
+fn partial_store_error(error: Error, stored: usize, total: usize) -> Error {
     if stored == 0 {
         return error;
     }
     let text = format!("the first {stored} of {total} messages are stored, and then: {error}");
-    Error::new(ErrorKind::Unknown, "send", text).on(error.target()).because(error)
+    Error::new(ErrorKind::Unknown, "send", text).on(error.target()).caused_by(error)
 }

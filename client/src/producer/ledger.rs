@@ -5,10 +5,10 @@
 //! - an entry is settled only after its results are delivered and its failures are counted;
 //! - flush waits for earlier entries only, and holds up no send.
 
-use super::engine::Engine;
-use super::settle::end;
+use super::completion::fail_batch;
+use super::engine::ProducerEngine;
 use crate::boxed::BoxFuture;
-use crate::closing::Closing;
+use crate::closing::Closeable;
 use crate::error::{CloseReason, Error, ErrorKind, Result};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,16 +16,17 @@ use std::time::{Duration, Instant};
 
 const CLOSE: &str = "close producer";
 
-/// Sequence numbers of the unsettled entries.
+/// Sequence numbers of a producer's unfinished batches and route queries, for which flush and close
+/// wait.
 #[derive(Default)]
-pub(super) struct Ledger {
+pub(super) struct PendingLedger {
     unsettled: BTreeSet<u64>,
     last: u64,
     /// A flush may be waiting for the entries up to this one.
     flushing: u64,
 }
 
-impl Ledger {
+impl PendingLedger {
     /// Adds an entry, and returns its sequence number.
     pub(super) fn add(&mut self) -> u64 {
         self.last += 1;
@@ -46,8 +47,8 @@ impl Ledger {
     }
 }
 
-impl Engine {
-    pub(super) fn settle(&self, ledger: &mut Ledger, sequence: u64) {
+impl ProducerEngine {
+    pub(super) fn settle_entry(&self, ledger: &mut PendingLedger, sequence: u64) {
         let was_unsettled = ledger.unsettled.remove(&sequence);
         debug_assert!(was_unsettled);
         if sequence <= ledger.flushing {
@@ -83,47 +84,47 @@ impl Engine {
     /// Accepts no more messages. The driver ends when the ledger is empty.
     pub(super) fn stop_accepting(&self) {
         self.lock().closed.get_or_insert(Error::closed);
-        self.work.notify_one();
+        self.wake_driver.notify_one();
     }
 
     /// Fails all messages that are left.
-    pub(super) fn abandon(&self, reason: CloseReason) {
+    pub(super) fn fail_all(&self, reason: CloseReason) {
         let mut guard = self.lock();
         let state = &mut *guard;
         state.closed = Some(reason);
         for unrouted in std::mem::take(&mut state.unrouted).into_values() {
             self.fail_unrouted(state, unrouted, &reason("send"));
         }
-        for mut flying in std::mem::take(&mut state.in_flight).into_values() {
-            flying.connection.forget(flying.correlation);
-            flying.batch.maybe_stored = true;
-            end(state, flying.lane, flying.batch, reason("send"));
+        for mut request in std::mem::take(&mut state.in_flight).into_values() {
+            request.connection.remove_waiter(request.correlation);
+            request.batch.maybe_stored = true;
+            fail_batch(state, request.lane, request.batch, reason("send"));
         }
         for lane in 0..state.lanes.len() {
             state.lanes[lane].in_flight = 0;
             state.lanes[lane].seal();
             for batch in std::mem::take(&mut state.lanes[lane].sealed) {
-                end(state, lane, batch, reason("send"));
+                fail_batch(state, lane, batch, reason("send"));
             }
         }
-        self.leave(guard);
-        self.work.notify_one();
+        self.unlock_and_deliver(guard);
+        self.wake_driver.notify_one();
     }
 }
 
-impl Closing for Engine {
+impl Closeable for ProducerEngine {
     fn flush(&self, until: Instant) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.stop_accepting();
-            let mut driven = self.driven.subscribe();
+            let mut done = self.driver_done.subscribe();
             // The last stage reports what is left.
-            let _ = tokio::time::timeout_at(until.into(), driven.wait_for(|driven| *driven)).await;
+            let _ = tokio::time::timeout_at(until.into(), done.wait_for(|done| *done)).await;
         })
     }
 
-    fn close_within(self: Arc<Self>, limit: Duration) -> BoxFuture<'static, Result<()>> {
+    fn close_within(self: Arc<Self>, timeout: Duration) -> BoxFuture<'static, Result<()>> {
         Box::pin(async move {
-            self.flush(crate::deadline::after(limit)).await;
+            self.flush(crate::deadline::after(timeout)).await;
             if self.lock().is_drained() {
                 return Ok(());
             }
@@ -131,16 +132,16 @@ impl Closing for Engine {
                 (0, _) => "messages were still being sent at the deadline".to_owned(),
                 (count, _) => format!("{count} messages were not acknowledged before the deadline"),
             };
-            self.abandon(Error::closed);
+            self.fail_all(Error::closed);
             let error = Error::new(ErrorKind::Unknown, CLOSE, text).on(self.settings.name.as_str());
             Err(match self.failures.report(CLOSE) {
                 Ok(()) => error,
-                Err(failures) => error.because(failures),
+                Err(failures) => error.caused_by(failures),
             })
         })
     }
 
-    fn report(&self) -> Result<()> {
+    fn report_failures(&self) -> Result<()> {
         self.failures.report(CLOSE)
     }
 }

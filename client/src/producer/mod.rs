@@ -2,7 +2,8 @@
 
 mod admission;
 mod builder;
-mod checks;
+mod check_backs;
+mod completion;
 mod create;
 mod deadlines;
 mod driver;
@@ -13,7 +14,6 @@ mod lane;
 mod ledger;
 mod receipt;
 mod select;
-mod settle;
 mod state;
 mod traced;
 mod transactions;
@@ -27,60 +27,65 @@ use crate::background::spawn_guarded;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::registration::Role;
-use crate::telemetry::Sending;
+use crate::registration::RoleRegistration;
+use crate::telemetry::SendSpan;
 use crate::types::{Queue, RecallHandle, SendReceipt};
 use crate::{closing, deadline, pacing};
-use checks::{Check, Checking};
-pub(crate) use engine::estimate;
-use engine::{Engine, Mode, Offer};
+use check_backs::{CheckBackHandler, CheckBackTask};
+pub(crate) use engine::estimate_record_bytes;
+use engine::{AcceptResult, ProducerEngine, SendMode};
 use ringmq_schema::limits;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::Instrument;
-use window::{Taken, Window};
+use window::{SendWindow, WindowPermit};
 
 /// Sends messages. Clones share one window. After the last clone is dropped, messages in flight are
 /// still sent.
 #[derive(Clone)]
 pub struct Producer {
-    inner: Arc<Handle>,
+    inner: Arc<ProducerInner>,
 }
 
-struct Handle {
-    engine: Arc<Engine>,
+struct ProducerInner {
+    engine: Arc<ProducerEngine>,
     /// Keeps the client's connections open while something may be sent.
     client: Client,
-    /// Answers brokers that ask for transactions.
-    checking: Option<Checking>,
-    /// Lets operators see the producer.
-    _role: Role,
+    /// Responds to the brokers' transaction check-backs.
+    check_backs: Option<CheckBackTask>,
+    /// The registration that makes the producer visible to operators.
+    _role: RoleRegistration,
 }
 
-impl Drop for Handle {
+impl Drop for ProducerInner {
     fn drop(&mut self) {
         self.engine.stop_accepting();
     }
 }
 
 impl Producer {
-    fn new(client: Client, settings: builder::Settings, check: Option<Arc<Check>>) -> Producer {
-        let engine = Arc::new(Engine::new(&client.inner, settings));
-        client.inner.register(&engine);
+    fn new(
+        client: Client,
+        settings: builder::ProducerSettings,
+        check: Option<Arc<CheckBackHandler>>,
+    ) -> Producer {
+        let engine = Arc::new(ProducerEngine::new(&client.inner, settings));
+        client.inner.close_on_shutdown(&engine);
         let span = tracing::info_span!("producer", name = engine.settings.name);
         let orphan = Arc::clone(&engine);
         spawn_guarded(Arc::clone(&engine).drive().instrument(span), move || {
-            orphan.abandon(Error::runtime_ended);
-            orphan.driven.send_replace(true);
+            orphan.fail_all(Error::runtime_ended);
+            orphan.driver_done.send_replace(true);
         });
         let group = &engine.settings.name;
-        let checking = check.map(|check| Checking::begin(client.admin(), group.clone(), check));
-        let _role = client.inner.pool().registrations.produces(group);
-        Producer { inner: Arc::new(Handle { engine, client, checking, _role }) }
+        let check_backs =
+            check.map(|check| CheckBackTask::spawn(client.admin(), group.clone(), check));
+        let _role = client.inner.pool().registrations.register_producer(group);
+        Producer { inner: Arc::new(ProducerInner { engine, client, check_backs, _role }) }
     }
 
-    /// Sends a message and waits for its acknowledgement. Failed attempts are repeated under the
+    /// Sends a message and waits for its acknowledgement. Failed attempts are retried under the
     /// same message id, until the [timeout](ProducerBuilder::timeout), which includes waiting for
     /// space in the window.
     ///
@@ -103,8 +108,8 @@ impl Producer {
     pub async fn send(&self, mut message: Message) -> Result<SendReceipt> {
         let span = tracing::debug_span!("send", topic = %message.topic);
         async {
-            let delivery = self.take(&mut message, Mode::Awaited).await?;
-            // Its batch has a copy.
+            let delivery = self.submit(&mut message, SendMode::Awaited).await?;
+            // The batch has its own copy of the message.
             drop(message);
             delivery.await
         }
@@ -143,108 +148,116 @@ impl Producer {
     /// # Ok(()) }
     /// ```
     pub async fn enqueue(&self, mut message: Message) -> Result<Delivery> {
-        self.take(&mut message, Mode::Enqueued).await
+        self.submit(&mut message, SendMode::Enqueued).await
     }
 
-    /// Borrows the message, because each `async fn` that owned it would copy it twice.
-    async fn take(&self, message: &mut Message, mode: Mode) -> Result<Delivery> {
-        let mut sending = Sending::begin(std::slice::from_mut(message));
-        let mut taken = self.accept(message, mode).await;
-        match &mut taken {
+    /// Submits a message to the engine, with telemetry. Borrows it, because each `async fn` that
+    /// owned it would copy it twice.
+    async fn submit(&self, message: &mut Message, mode: SendMode) -> Result<Delivery> {
+        let mut sending = SendSpan::begin(std::slice::from_mut(message));
+        let mut result = self.accept(message, mode).await;
+        match &mut result {
             Ok(delivery) => delivery.sending = sending,
-            Err(_) => sending.end(&taken),
+            Err(_) => sending.end(&result),
         }
-        taken
+        result
     }
 
-    async fn accept(&self, message: &mut Message, mode: Mode) -> Result<Delivery> {
+    async fn accept(&self, message: &mut Message, mode: SendMode) -> Result<Delivery> {
         // A loop that only enqueues must let the tasks of the connections run.
         tokio::task::coop::consume_budget().await;
         let engine = &self.inner.engine;
-        let mut may_yield = mode == Mode::Enqueued;
-        if mode == Mode::Enqueued && engine.is_congested() && !engine.settings.fail_fast {
+        let mut may_yield = mode == SendMode::Enqueued;
+        if mode == SendMode::Enqueued && engine.is_congested() && !engine.settings.fail_fast {
             engine.wait_for_admission().await;
         }
         let mut deadline =
-            (mode == Mode::Awaited).then(|| Instant::now() + engine.settings.timeout);
-        engine.settings.compression.apply(message);
-        let (size, topic) = ((1, estimate(message)), message.topic());
-        let mut taken = Some(self.room(&engine.window, size, deadline.as_mut(), topic).await?);
+            (mode == SendMode::Awaited).then(|| Instant::now() + engine.settings.timeout);
+        engine.settings.compression.compress_body(message);
+        let size = (1, estimate_record_bytes(message));
+        let topic = message.topic();
+        let mut permit =
+            Some(self.reserve_space(&engine.window, size, deadline.as_mut(), topic).await?);
         loop {
-            match engine.accept(message, &mut taken, mode, deadline, may_yield) {
-                Ok(Offer::Accepted(delivery)) => return Ok(delivery),
-                Ok(Offer::NeedsYield) => pacing::yield_to_io().await,
-                Ok(Offer::NeedsRoute) => {
+            match engine.accept(message, &mut permit, mode, deadline, may_yield) {
+                Ok(AcceptResult::Accepted(delivery)) => return Ok(delivery),
+                Ok(AcceptResult::NeedsYield) => pacing::yield_to_io().await,
+                Ok(AcceptResult::NeedsRoute) => {
                     let deadline =
                         deadline.get_or_insert_with(|| Instant::now() + engine.settings.timeout);
-                    self.find_topic(topic, deadline).await?;
+                    self.resolve_topic(topic, deadline).await?;
                 }
                 Err(error) => {
-                    drop(taken.take());
-                    // `enqueue` waits for space without a limit.
-                    deadline = deadline.filter(|_| mode == Mode::Awaited);
-                    taken = Some(self.room_later(error, size, deadline.as_mut(), topic).await?);
+                    drop(permit.take());
+                    // `enqueue` waits for space without a timeout.
+                    deadline = deadline.filter(|_| mode == SendMode::Awaited);
+                    permit = Some(
+                        self.reserve_after_stall(error, size, deadline.as_mut(), topic).await?,
+                    );
                 }
             }
             may_yield = false;
         }
     }
 
-    /// Takes room in a window. Waits for it until the deadline, unless the producer fails fast.
-    async fn room<'a>(
+    /// Reserves space in a window. Waits for it until the deadline, unless the producer fails fast.
+    async fn reserve_space<'a>(
         &self,
-        window: &'a Window,
+        window: &'a SendWindow,
         (messages, bytes): (usize, usize),
         deadline: Option<&mut Instant>,
         topic: &str,
-    ) -> Result<Taken<'a>> {
-        let full = match window.try_take(messages, bytes) {
-            Ok(taken) => return Ok(taken),
+    ) -> Result<WindowPermit<'a>> {
+        let full = match window.try_acquire(messages, bytes) {
+            Ok(permit) => return Ok(permit),
             Err(full) => full.on(topic),
         };
         if self.inner.engine.settings.fail_fast {
             return Err(full);
         }
-        let Some(deadline) = deadline else { return Ok(window.take(messages, bytes).await) };
-        let taking = pin!(window.take(messages, bytes));
+        let Some(deadline) = deadline else { return Ok(window.acquire(messages, bytes).await) };
+        let taking = pin!(window.acquire(messages, bytes));
         // Boxed, because every send would otherwise copy its size.
         match Box::pin(deadline::within(deadline, taking)).await {
-            Ok(taken) => Ok(taken),
+            Ok(permit) => Ok(permit),
             Err(_) => {
                 let text = "the send window had no space before the deadline";
-                Err(Error::new(ErrorKind::Timeout, "send", text).on(topic).because(full))
+                Err(Error::new(ErrorKind::Timeout, "send", text).on(topic).caused_by(full))
             }
         }
     }
 
-    /// Takes room in the window for messages that were not taken, because too many others wait for
-    /// the same broker. Waits until there are fewer. Returns any other error.
-    async fn room_later(
+    /// Reserves window space for messages that were rejected because too many others wait for the
+    /// same broker. Waits until there are fewer. Returns any other error.
+    async fn reserve_after_stall(
         &self,
         error: Error,
         size: (usize, usize),
         mut deadline: Option<&mut Instant>,
         topic: &str,
-    ) -> Result<Taken<'_>> {
+    ) -> Result<WindowPermit<'_>> {
         let engine = &self.inner.engine;
         if error.kind() != ErrorKind::WindowFull || engine.settings.fail_fast {
             return Err(error);
         }
-        drop(self.room(&engine.stalled, size, deadline.as_deref_mut(), topic).await?);
-        self.room(&engine.window, size, deadline, topic).await
+        drop(
+            self.reserve_space(&engine.stalled_window, size, deadline.as_deref_mut(), topic)
+                .await?,
+        );
+        self.reserve_space(&engine.window, size, deadline, topic).await
     }
 
     /// Sends a message without an acknowledgement. Fails if the window is full; later failures are
     /// reported only if they happen while the producer closes. It may be called on any thread.
     pub fn send_oneway(&self, mut message: Message) -> Result<()> {
         let engine = &self.inner.engine;
-        Sending::begin(std::slice::from_mut(&mut message));
-        engine.settings.compression.apply(&mut message);
-        let bytes = estimate(&message);
-        let mut taken = Some(engine.window.try_take(1, bytes)?);
-        engine.accept(&message, &mut taken, Mode::OneWay, None, false)?;
+        SendSpan::begin(std::slice::from_mut(&mut message));
+        engine.settings.compression.compress_body(&mut message);
+        let bytes = estimate_record_bytes(&message);
+        let mut permit = Some(engine.window.try_acquire(1, bytes)?);
+        engine.accept(&message, &mut permit, SendMode::OneWay, None, false)?;
         // A batch has not taken over the space if the route is unknown.
-        taken.map_or(Ok(()), |taken| engine.accept_unrouted(&self.inner.client, message, taken))
+        permit.map_or(Ok(()), |permit| engine.accept_unrouted(&self.inner.client, message, permit))
     }
 
     /// Sends messages of one topic to one queue as one batch of at most 4 MiB. Either all are
@@ -254,7 +267,7 @@ impl Producer {
         messages: impl IntoIterator<Item = Message>,
     ) -> Result<Vec<SendReceipt>> {
         let mut messages: Vec<Message> = messages.into_iter().collect();
-        let mut sending = Sending::begin(&mut messages);
+        let mut sending = SendSpan::begin(&mut messages);
         let sent = self.send_all(messages).await;
         sending.end(&sent);
         sent
@@ -262,43 +275,47 @@ impl Producer {
 
     async fn send_all(&self, mut messages: Vec<Message>) -> Result<Vec<SendReceipt>> {
         let engine = &self.inner.engine;
-        messages.iter_mut().for_each(|message| engine.settings.compression.apply(message));
+        messages.iter_mut().for_each(|message| engine.settings.compression.compress_body(message));
         let bytes = check_batch(&messages)?;
         if messages.is_empty() {
             return Ok(Vec::new());
         }
         let deadline = Instant::now() + engine.settings.timeout;
-        let deliveries = self.take_batch(&messages, bytes, deadline).await?;
+        let deliveries = self.submit_batch(&messages, bytes, deadline).await?;
         // The batch has a copy of the bodies. Their memory is still in the caches of the CPU, and the
         // next batch can use it.
         drop(messages);
-        Delivery::all(deliveries).await
+        Delivery::await_batch(deliveries).await
     }
 
-    /// Takes messages as a batch of their own.
-    async fn take_batch(
+    /// Submits messages as a batch of their own.
+    async fn submit_batch(
         &self,
         messages: &[Message],
         bytes: usize,
         mut deadline: Instant,
     ) -> Result<Vec<Delivery>> {
         let engine = &self.inner.engine;
-        let (size, topic) = ((messages.len(), bytes), messages[0].topic());
-        let mut taken = Some(self.room(&engine.window, size, Some(&mut deadline), topic).await?);
+        let size = (messages.len(), bytes);
+        let topic = messages[0].topic();
+        let mut permit =
+            Some(self.reserve_space(&engine.window, size, Some(&mut deadline), topic).await?);
         loop {
-            match engine.accept_batch(messages, &mut taken, deadline) {
+            match engine.accept_batch(messages, &mut permit, deadline) {
                 Ok(Some(deliveries)) => return Ok(deliveries),
-                Ok(None) => self.find_topic(topic, &mut deadline).await?,
+                Ok(None) => self.resolve_topic(topic, &mut deadline).await?,
                 Err(error) => {
-                    drop(taken.take());
-                    taken = Some(self.room_later(error, size, Some(&mut deadline), topic).await?);
+                    drop(permit.take());
+                    permit = Some(
+                        self.reserve_after_stall(error, size, Some(&mut deadline), topic).await?,
+                    );
                 }
             }
         }
     }
 
-    /// Takes a delayed message back. After `Ok` it will never be delivered. An error of kind
-    /// [`ErrorKind::NotFound`] means that it was already delivered or taken back.
+    /// Recalls a delayed message. After `Ok` it will never be delivered. An error of kind
+    /// [`ErrorKind::NotFound`] means that it was already delivered or recalled.
     ///
     /// ```no_run
     /// # use ringmq::{Message, Producer};
@@ -316,8 +333,8 @@ impl Producer {
     }
 
     /// Waits until the topic is known, as a send does, which may create it.
-    pub(crate) async fn find_topic(&self, topic: &str, deadline: &mut Instant) -> Result<()> {
-        create::find_for_send(
+    pub(crate) async fn resolve_topic(&self, topic: &str, deadline: &mut Instant) -> Result<()> {
+        create::resolve_for_send(
             &self.inner.client,
             topic,
             self.inner.engine.settings.new_queues,
@@ -330,16 +347,16 @@ impl Producer {
     /// (`auto_create_topics`), it gets this many queues on each broker instead of 8.
     pub async fn prepare_topic(&self, topic: &str, queues: u32) -> Result<()> {
         let engine = &self.inner.engine;
-        if engine.routes.known_or_empty(topic).is_some_and(|route| !route.is_unknown()) {
+        if engine.routes.cached_or_empty(topic).is_some_and(|route| !route.is_unknown()) {
             return Ok(());
         }
         ringmq_schema::names::check_topic(topic)
             .map_err(|error| Error::invalid("send", error).on(topic))?;
         let deadline = Instant::now() + engine.settings.timeout;
-        create::find(
+        create::resolve_topic(
             &self.inner.client,
             topic,
-            crate::admin::NewQueues::OnEachBroker(queues),
+            crate::admin::AutoCreateQueues::OnEachBroker(queues),
             deadline,
         )
         .await
@@ -359,34 +376,38 @@ impl Producer {
                 && route.master(queue.host()).is_some_and(|on| queue.number() >= on.write_queues)
         };
         let here =
-            select::targets(&route).into_iter().filter(|it| it.is_here || arrives(&it.queue));
+            select::targets(&route).into_iter().filter(|it| it.is_online || arrives(&it.queue));
         Ok(here.map(|target| (*target.queue).clone()).collect())
     }
 
-    /// Number and bytes of the messages that were taken and are not acknowledged yet.
+    /// Number and bytes of the messages that were accepted and are not acknowledged yet.
     pub fn in_flight(&self) -> (usize, usize) {
         self.inner.engine.window.in_use()
     }
 
-    /// Sends every message taken so far without [lingering](ProducerBuilder::linger), and waits until
-    /// each is acknowledged or has failed. Other tasks can send meanwhile. Failures are returned by
-    /// the [`Delivery`], or by [`close`](Producer::close).
+    /// Sends every message accepted so far without [lingering](ProducerBuilder::linger), and waits
+    /// until each is acknowledged or has failed. Other tasks can send meanwhile. Failures are
+    /// returned by the [`Delivery`], or by [`close`](Producer::close).
     pub async fn flush(&self) {
         self.inner.engine.flush_accepted().await;
     }
 
-    /// Takes no more messages, and waits at most `limit` for those in flight.
+    /// Accepts no more messages, and waits at most `timeout` for those in flight.
     ///
-    /// Fails if the limit ends first, or if a message from [`enqueue`](Producer::enqueue) has failed
-    /// at any time and its [`Delivery`] has not returned the error. Each failure is reported once.
-    /// An error from a `Delivery` also stands for the deliveries that you hold at that moment and
-    /// drop afterwards, as `delivery.await?` in a loop does.
-    pub async fn close(&self, limit: Duration) -> Result<()> {
-        if let Some(checking) = &self.inner.checking {
-            checking.stop();
+    /// Fails if the timeout expires first, or if a message from [`enqueue`](Producer::enqueue) has
+    /// failed at any time and its [`Delivery`] has not returned the error. Each failure is reported
+    /// once. An error from a `Delivery` also stands for the deliveries that you hold at that moment
+    /// and drop afterwards, as `delivery.await?` in a loop does.
+    pub async fn close(&self, timeout: Duration) -> Result<()> {
+        if let Some(check_backs) = &self.inner.check_backs {
+            check_backs.stop();
         }
-        closing::close(Arc::<Engine>::clone(&self.inner.engine), limit, closing::Mode::Graceful)
-            .await
+        closing::close(
+            Arc::<ProducerEngine>::clone(&self.inner.engine),
+            timeout,
+            closing::CloseMode::Graceful,
+        )
+        .await
     }
 }
 
@@ -411,5 +432,5 @@ fn check_batch(messages: &[Message]) -> Result<usize> {
         let text = format!("the batch has {} messages; at most {max} are allowed", messages.len());
         return Err(Error::invalid("send", text).on(first.topic()));
     }
-    Ok(messages.iter().map(estimate).sum())
+    Ok(messages.iter().map(estimate_record_bytes).sum())
 }

@@ -1,11 +1,11 @@
 //! Results of sends.
 //!
-//! The messages of a batch share one outcome. Its answer resolves all their deliveries, without a
+//! The messages of a batch share one outcome. The response resolves all their deliveries, without a
 //! channel for each message.
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::failures::Failures;
-use crate::telemetry::Sending;
+use crate::failures::SendFailures;
+use crate::telemetry::SendSpan;
 use crate::types::{MessageId, Queue, SendReceipt, SendStatus};
 use ringmq_schema::record::NO_OFFSET;
 use std::future::{Future, poll_fn};
@@ -14,23 +14,23 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Poll, Waker};
 
-/// Where a batch is stored.
+/// A broker's acknowledgement of a batch: where it is stored.
 #[derive(Debug, Clone)]
-pub(super) struct Stored {
+pub(super) struct BatchAck {
     pub(super) queue: Arc<Queue>,
     pub(super) base_offset: u64,
     /// Log position of the first record.
     pub(super) position: u64,
     /// The shard that has it, if the route still says so.
     pub(super) shard: Option<u16>,
-    /// See [`super::lane::Batch::ahead_ms`].
+    /// How far the clock for the batch's delivery times is ahead of ours, in ms.
     pub(super) ahead_ms: i64,
     pub(super) status: SendStatus,
 }
 
-impl Stored {
-    /// The error for a batch that is stored less safely than was asked for.
-    pub(super) fn weaker_error(&self) -> Error {
+impl BatchAck {
+    /// The error for a batch that is stored but under-replicated or not flushed.
+    pub(super) fn durability_error(&self) -> Error {
         let text = format!(
             "the message is stored, but is under-replicated or not flushed: {:?}",
             self.status
@@ -41,30 +41,30 @@ impl Stored {
 
 /// The result of a batch, once it is known.
 #[derive(Default)]
-pub(super) struct Outcome {
+pub(super) struct BatchOutcome {
     /// Whether `state` has the result.
     is_resolved: AtomicBool,
-    state: Mutex<Waiting>,
+    state: Mutex<BatchOutcomeState>,
     /// Where its enqueued messages are counted, if they fail.
-    pub(super) failures: OnceLock<Arc<Failures>>,
+    pub(super) failures: OnceLock<Arc<SendFailures>>,
 }
 
 #[derive(Default)]
-struct Waiting {
-    result: Option<Result<Stored>>,
-    /// Of the first message, so that a lone one allocates nothing.
+struct BatchOutcomeState {
+    result: Option<Result<BatchAck>>,
+    /// Waker of the first message, so that a lone one allocates nothing.
     first_waker: Option<Waker>,
-    /// Of the others, in their order.
+    /// Wakers of the other messages, in batch order.
     wakers: Vec<Option<Waker>>,
-    /// Its failed messages were added to [`Outcome::failures`].
+    /// Its failed messages were added to [`BatchOutcome::failures`].
     is_counted: bool,
     /// Number of its messages whose failure `close` need not report.
     waived: u32,
 }
 
-impl Outcome {
+impl BatchOutcome {
     /// Counts this many failed messages, less those that were waived.
-    pub(super) fn count_failures(&self, failures: &Failures, messages: u32, error: &Error) {
+    pub(super) fn count_failures(&self, failures: &SendFailures, messages: u32, error: &Error) {
         let mut state = self.state.lock().expect("nothing panics with it locked");
         state.is_counted = true;
         if messages > state.waived {
@@ -74,7 +74,7 @@ impl Outcome {
 
     /// Keeps `close` from reporting the failure of one message, whether it has failed yet or not.
     #[cold]
-    fn waive(&self, failures: &Failures) {
+    fn waive(&self, failures: &SendFailures) {
         let mut state = self.state.lock().expect("nothing panics with it locked");
         state.waived += 1;
         if state.is_counted {
@@ -83,7 +83,7 @@ impl Outcome {
     }
 
     /// Sets the result of the batch, and wakes all tasks that wait for it.
-    pub(super) fn resolve(&self, result: Result<Stored>) {
+    pub(super) fn resolve(&self, result: Result<BatchAck>) {
         let (first, others) = {
             let mut state = self.state.lock().expect("nothing panics with it locked");
             state.result = Some(result);
@@ -98,13 +98,13 @@ impl Outcome {
         self.is_resolved.load(Ordering::Acquire)
     }
 
-    /// Passes the result of the batch to `read` if it is known. Otherwise notes who waits for this
-    /// message of it.
+    /// Passes the result of the batch to `read` if it is known. Otherwise registers the waker for
+    /// the message at `index`.
     pub(super) fn poll<R>(
         &self,
         index: u32,
         context: &mut Context<'_>,
-        read: impl FnOnce(&Stored) -> Result<R>,
+        read: impl FnOnce(&BatchAck) -> Result<R>,
     ) -> Poll<Result<R>> {
         let mut state = self.state.lock().expect("nothing panics with it locked");
         match &state.result {
@@ -131,19 +131,19 @@ impl Outcome {
 #[must_use = "await it: only an acknowledged message is stored for sure"]
 pub struct Delivery {
     pub(super) message_id: MessageId,
-    pub(super) outcome: Arc<Outcome>,
+    pub(super) outcome: Arc<BatchOutcome>,
     /// Number of the message in its batch.
     pub(super) index: u32,
     /// Where its record starts in the batch.
-    pub(super) at: u64,
+    pub(super) byte_offset: u64,
     /// Delivery time in ms; 0: at once.
     pub(super) due_ms: i64,
     pub(super) accept_weaker: bool,
-    /// [`Failures::errors_returned`] at its `enqueue`. `None` for other sends, and once it has
+    /// [`SendFailures::errors_returned`] at its `enqueue`. `None` for other sends, and once it has
     /// returned its result.
     pub(super) errors_before: Option<u32>,
-    /// Ends with the future.
-    pub(super) sending: Sending,
+    /// Telemetry of the send, which ends with the future.
+    pub(super) sending: SendSpan,
 }
 
 impl Delivery {
@@ -153,9 +153,9 @@ impl Delivery {
     }
 
     /// Waits for all messages of one batch.
-    pub(super) async fn all(batch: Vec<Delivery>) -> Result<Vec<SendReceipt>> {
+    pub(super) async fn await_batch(batch: Vec<Delivery>) -> Result<Vec<SendReceipt>> {
         let Some(first) = batch.first() else { return Ok(Vec::new()) };
-        let receipts = |stored: &Stored| batch.iter().map(|sent| sent.receipt(stored)).collect();
+        let receipts = |stored: &BatchAck| batch.iter().map(|sent| sent.receipt(stored)).collect();
         poll_fn(|context| first.outcome.poll(first.index, context, receipts)).await
     }
 
@@ -166,22 +166,26 @@ impl Delivery {
         Some(stored.and_then(|stored| self.receipt(stored)))
     }
 
-    fn receipt(&self, stored: &Stored) -> Result<SendReceipt> {
-        let waits = stored.base_offset == NO_OFFSET;
-        let position = stored.position + self.at;
+    fn receipt(&self, stored: &BatchAck) -> Result<SendReceipt> {
+        let is_deferred = stored.base_offset == NO_OFFSET;
+        let position = stored.position + self.byte_offset;
         let receipt = SendReceipt {
             message_id: self.message_id,
             queue: Arc::clone(&stored.queue),
-            offset: if waits { NO_OFFSET } else { stored.base_offset + u64::from(self.index) },
+            offset: if is_deferred {
+                NO_OFFSET
+            } else {
+                stored.base_offset + u64::from(self.index)
+            },
             status: stored.status,
-            waits: waits.then_some((self.due_ms + stored.ahead_ms, position)),
+            timer: is_deferred.then_some((self.due_ms + stored.ahead_ms, position)),
             // The log has no message at position 0.
-            place: stored.shard.filter(|_| stored.position > 0).map(|shard| (shard, position)),
+            location: stored.shard.filter(|_| stored.position > 0).map(|shard| (shard, position)),
         };
         if receipt.status == SendStatus::SendOk || self.accept_weaker {
             return Ok(receipt);
         }
-        Err(stored.weaker_error().with_receipt(receipt))
+        Err(stored.durability_error().with_receipt(receipt))
     }
 }
 
@@ -196,7 +200,7 @@ impl Future for Delivery {
                 && result.is_err()
                 && let Some(failures) = self.outcome.failures.get()
             {
-                failures.note_error_returned();
+                failures.count_error_returned();
                 self.outcome.waive(failures);
             }
         }

@@ -2,155 +2,160 @@
 
 use crate::route::TopicRoute;
 use crate::types::Queue;
-use ringmq_schema::placement::interleaved;
+use ringmq_schema::placement::interleaved_queues;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A broker that has not answered for at least this many ms is avoided for this many seconds, and
-/// also after such an answer if the producer avoids slow brokers (`docs/internals/guarantees.md`, "queue
-/// choice").
-const AVOID: [(u64, u64); 5] = [(15_000, 30), (5000, 10), (3000, 6), (1800, 5), (550, 2)];
+/// A broker that has not responded for at least this many ms is avoided for this many seconds, and
+/// also after such a slow response if the producer avoids slow brokers
+/// (`docs/internals/guarantees.md`, "queue choice").
+const AVOIDANCE_BY_LATENCY: [(u64, u64); 5] =
+    [(15_000, 30), (5000, 10), (3000, 6), (1800, 5), (550, 2)];
 /// A broker that failed is avoided for this long.
-const AVOID_FAILED: Duration = Duration::from_secs(10);
+const FAILURE_AVOIDANCE: Duration = Duration::from_secs(10);
 
 /// A queue that takes messages, and where it is.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Target {
+pub(super) struct SendTarget {
     pub(super) queue: Arc<Queue>,
     pub(super) shard: u16,
     pub(super) topic_id: u32,
     /// Its broker is connected to a name server, and accepts messages for it.
-    pub(super) is_here: bool,
+    pub(super) is_online: bool,
 }
 
-/// Returns the queues of a topic that take messages, [`interleaved`].
+/// Returns the queues of a topic that take messages, [`interleaved_queues`].
 ///
-/// This includes brokers that are away, so that a message group keeps its queue while a broker
+/// This includes brokers that are offline, so that a message group keeps its queue while a broker
 /// restarts. A fixed topic has the queues of its layout, whatever is known of their brokers.
-pub(super) fn targets(route: &TopicRoute) -> Vec<Target> {
-    let writable = route.writable();
+pub(super) fn targets(route: &TopicRoute) -> Vec<SendTarget> {
+    let writable = route.write_queue_counts();
     let counts = match route.layout() {
         Some(layout) if !route.is_read_only() => layout,
         _ => &writable,
     };
     let target = |(at, id): (usize, u32)| {
         let queue = route.queue(&counts[at].0, id);
-        let (here, number) = (route.master(queue.host()), queue.number());
-        let away = || route.away.iter().find(|on| on.broker_id == 0 && on.broker == *queue.host());
-        let known = here.or_else(away);
-        Target {
+        let here = route.master(queue.host());
+        let number = queue.number();
+        let offline =
+            || route.away.iter().find(|on| on.broker_id == 0 && on.broker == *queue.host());
+        let known = here.or_else(offline);
+        SendTarget {
             shard: known.map_or(0, |on| on.shard_of(number)),
-            // No topic has the id 0: a broker that returns before its route refuses the batch.
+            // No topic has the id 0: a broker that returns before its route rejects the batch.
             topic_id: known.map_or(0, |on| on.topic_id),
-            is_here: here.is_some_and(|on| on.is_writable() && number < on.write_queues),
+            is_online: here.is_some_and(|on| on.is_writable() && number < on.write_queues),
             queue: Arc::new(queue),
         }
     };
-    interleaved(counts).map(target).collect()
+    interleaved_queues(counts).map(target).collect()
 }
 
-/// What is wrong with a broker, in ascending order.
+/// What is wrong with a broker, in ascending order of severity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Fault {
+pub(super) enum BrokerFault {
     None,
-    /// It answers late.
+    /// The broker responds slowly.
     Slow,
-    /// It failed, or does not answer at all.
+    /// The broker failed, or does not respond at all.
     Failed,
 }
 
 /// Brokers that are avoided for a while.
 #[derive(Debug)]
-pub(super) struct Faults {
-    /// Whether a broker is avoided after it answered late. Otherwise its answer ends that.
+pub(super) struct BrokerFaultTracker {
+    /// Whether a broker is still avoided after a slow response. Otherwise any response ends its
+    /// avoidance.
     avoids_slow: bool,
-    known: HashMap<Arc<str>, (Fault, Instant)>,
+    brokers: HashMap<Arc<str>, (BrokerFault, Instant)>,
     /// Shards whose disk is full or has failed, and until when they are avoided. Others may have another disk.
     shards: HashMap<(Arc<str>, u16), Instant>,
 }
 
-impl Faults {
-    pub(super) fn new(avoids_slow: bool) -> Faults {
-        Faults { avoids_slow, known: HashMap::new(), shards: HashMap::new() }
+impl BrokerFaultTracker {
+    pub(super) fn new(avoids_slow: bool) -> BrokerFaultTracker {
+        BrokerFaultTracker { avoids_slow, brokers: HashMap::new(), shards: HashMap::new() }
     }
 
-    /// Notes that an answer took this long.
-    pub(super) fn answered(&mut self, broker: &Arc<str>, latency: Duration, now: Instant) {
-        let is_late = self.avoids_slow && self.waited(broker, latency, now);
-        if !is_late && !self.known.is_empty() {
-            self.returned(broker);
+    /// Records the latency of a response.
+    pub(super) fn record_response(&mut self, broker: &Arc<str>, latency: Duration, now: Instant) {
+        let is_late = self.avoids_slow && self.record_wait(broker, latency, now);
+        if !is_late && !self.brokers.is_empty() {
+            self.mark_recovered(broker);
         }
     }
 
-    /// Notes that a request has waited this long for its answer. Returns whether that is late.
-    pub(super) fn waited(&mut self, broker: &Arc<str>, wait: Duration, now: Instant) -> bool {
+    /// Records how long a request has waited for its response. Returns whether that marks the
+    /// broker as slow.
+    pub(super) fn record_wait(&mut self, broker: &Arc<str>, wait: Duration, now: Instant) -> bool {
         let wait_ms = wait.as_millis() as u64;
-        let late = AVOID.iter().find(|(least, _)| wait_ms >= *least);
+        let late = AVOIDANCE_BY_LATENCY.iter().find(|(min_ms, _)| wait_ms >= *min_ms);
         if let Some((_, seconds)) = late {
             let until = now + Duration::from_secs(*seconds);
-            self.known.insert(Arc::clone(broker), (Fault::Slow, until));
+            self.brokers.insert(Arc::clone(broker), (BrokerFault::Slow, until));
         }
         late.is_some()
     }
 
-    /// Notes that a broker works again.
-    pub(super) fn returned(&mut self, broker: &Arc<str>) {
-        self.known.remove(broker);
+    pub(super) fn mark_recovered(&mut self, broker: &Arc<str>) {
+        self.brokers.remove(broker);
     }
 
-    /// Notes that a request failed because of the broker.
-    pub(super) fn failed(&mut self, broker: &Arc<str>, now: Instant) {
-        self.known.insert(Arc::clone(broker), (Fault::Failed, now + AVOID_FAILED));
+    /// Records that a request failed because of the broker.
+    pub(super) fn mark_failed(&mut self, broker: &Arc<str>, now: Instant) {
+        self.brokers.insert(Arc::clone(broker), (BrokerFault::Failed, now + FAILURE_AVOIDANCE));
     }
 
-    /// Notes that the shard of a target cannot write.
-    pub(super) fn shard_failed(&mut self, target: &Target, now: Instant) {
+    /// Records that the shard of a target cannot write.
+    pub(super) fn mark_shard_failed(&mut self, target: &SendTarget, now: Instant) {
         self.shards.retain(|_, until| *until > now);
-        self.shards.insert((Arc::clone(target.queue.host()), target.shard), now + AVOID_FAILED);
+        self.shards
+            .insert((Arc::clone(target.queue.host()), target.shard), now + FAILURE_AVOIDANCE);
     }
 
-    pub(super) fn avoids_shard(&self, target: &Target, now: Instant) -> bool {
+    pub(super) fn avoids_shard(&self, target: &SendTarget, now: Instant) -> bool {
         let until = || self.shards.get(&(Arc::clone(target.queue.host()), target.shard));
         !self.shards.is_empty() && until().is_some_and(|until| *until > now)
     }
 
     /// The fault for which a broker is avoided, and until when.
-    fn avoided(&self, broker: &str, now: Instant) -> Option<(Fault, Instant)> {
-        self.known.get(broker).filter(|(_, until)| *until > now).copied()
+    fn avoidance(&self, broker: &str, now: Instant) -> Option<(BrokerFault, Instant)> {
+        self.brokers.get(broker).filter(|(_, until)| *until > now).copied()
     }
 
-    pub(super) fn of(&self, broker: &str, now: Instant) -> Fault {
-        self.avoided(broker, now).map_or(Fault::None, |(fault, _)| fault)
+    pub(super) fn fault_of(&self, broker: &str, now: Instant) -> BrokerFault {
+        self.avoidance(broker, now).map_or(BrokerFault::None, |(fault, _)| fault)
     }
 
     pub(super) fn is_avoided(&self, broker: &str, now: Instant) -> bool {
-        self.avoided(broker, now).is_some()
+        self.avoidance(broker, now).is_some()
     }
 
-    /// Returns the next target from `cursor` on whose broker is connected, is not `besides`, and is
-    /// not avoided. If all are avoided, it returns one whose broker is avoided no longer than the
-    /// others. Moves `cursor` past the result.
-    pub(super) fn next(
+    /// Returns the next target from `cursor` on whose broker is connected, is not `excluded`, and
+    /// is not avoided. If all are avoided, it returns one whose broker is avoided no longer than
+    /// the others. Moves `cursor` past the result.
+    pub(super) fn next_target(
         &self,
-        targets: &[Target],
+        targets: &[SendTarget],
         cursor: &mut usize,
-        besides: Option<&str>,
+        excluded: Option<&str>,
         now: Instant,
     ) -> Option<usize> {
         let count = targets.len();
         let order = (0..count).map(|step| (*cursor + step) % count);
         let faults = |index: &usize| {
-            let target @ Target { queue, is_here, .. } = &targets[*index];
-            let avoided = self.avoided(queue.host(), now);
+            let target @ SendTarget { queue, is_online: is_here, .. } = &targets[*index];
+            let avoided = self.avoidance(queue.host(), now);
             // A message that already failed on another broker goes rather to a slow one than to one
             // that failed, too.
-            let fault = besides.and(avoided).map(|(fault, _)| fault);
+            let fault = excluded.and(avoided).map(|(fault, _)| fault);
             let until = avoided.map(|(_, until)| until);
             (
                 !is_here,
                 self.avoids_shard(target, now),
-                besides == Some(&**queue.host()),
+                excluded == Some(&**queue.host()),
                 fault,
                 until,
             )
@@ -167,17 +172,17 @@ impl Faults {
 /// Generates message ids: UUIDs v7 with a counter, so that the ids of one producer sort in the
 /// order of their creation.
 #[derive(Debug)]
-pub(super) struct Ids {
+pub(super) struct MessageIdGenerator {
     /// 42 random bits that identify this producer.
     node: u64,
     counter: u32,
 }
 
-impl Ids {
-    pub(super) fn new() -> Ids {
+impl MessageIdGenerator {
+    pub(super) fn new() -> MessageIdGenerator {
         let (random, _) = uuid::Uuid::new_v4().as_u64_pair();
         let (_, more) = uuid::Uuid::new_v4().as_u64_pair();
-        Ids { node: (random ^ more.rotate_left(23)) & ((1 << 42) - 1), counter: 0 }
+        MessageIdGenerator { node: (random ^ more.rotate_left(23)) & ((1 << 42) - 1), counter: 0 }
     }
 
     /// 48 bits time, version, 12 bits counter, variant, 20 bits counter, 42 bits producer.
@@ -197,8 +202,8 @@ impl Ids {
 mod tests {
     use super::*;
     use crate::route::BrokerRoute;
-    use ringmq_schema::layout::Layout;
-    use ringmq_schema::placement::{mix, of_message_group};
+    use ringmq_schema::layout::TopicLayout;
+    use ringmq_schema::placement::{mix, queue_of_message_group};
 
     fn broker(name: &str) -> BrokerRoute {
         BrokerRoute {
@@ -217,22 +222,24 @@ mod tests {
         }
     }
 
-    fn target(broker: &str, id: u32) -> Target {
+    fn target(broker: &str, id: u32) -> SendTarget {
         let queue = Arc::new(Queue::new("t", broker, id));
-        Target { queue, shard: 0, topic_id: 1, is_here: true }
+        SendTarget { queue, shard: 0, topic_id: 1, is_online: true }
     }
 
     #[test]
-    fn a_message_group_keeps_its_queue_while_a_broker_is_away() {
+    fn a_message_group_keeps_its_queue_while_a_broker_is_offline() {
         let mut route = TopicRoute::unknown("t".into());
         route.brokers = ["a", "b", "c"].map(broker).to_vec();
         let all = targets(&route);
         route.away = vec![route.brokers.remove(1)];
         let left = targets(&route);
         assert!(all.iter().map(|target| &target.queue).eq(left.iter().map(|t| &t.queue)));
-        let (now, mut cursor) = (Instant::now(), 0);
+        let now = Instant::now();
+        let mut cursor = 0;
         for _ in 0..9 {
-            let next = Faults::new(false).next(&left, &mut cursor, None, now).unwrap();
+            let next =
+                BrokerFaultTracker::new(false).next_target(&left, &mut cursor, None, now).unwrap();
             assert_ne!(&*left[next].queue.broker, "b", "other messages do not wait for it");
         }
     }
@@ -247,28 +254,29 @@ mod tests {
         let on = |at: usize| BrokerRoute { write_queues: counts[at], ..broker(names[at]) };
         let placement = |route: &TopicRoute| -> Vec<Arc<Queue>> {
             let targets = targets(route);
-            let of = |group: u32| of_message_group(&format!("group-{group}"), targets.len());
-            (0..24).map(|group| Arc::clone(&targets[of(group)].queue)).collect()
+            let index_of =
+                |group: u32| queue_of_message_group(&format!("group-{group}"), targets.len());
+            (0..24).map(|group| Arc::clone(&targets[index_of(group)].queue)).collect()
         };
         let mut route = TopicRoute::unknown("t".into());
         route.brokers = (0..2 + draw(3)).map(on).collect();
         let before = placement(&route);
-        route.layout = Layout::new(route.writable()).ok().filter(|_| is_fixed);
+        route.layout = TopicLayout::new(route.write_queue_counts()).ok().filter(|_| is_fixed);
         (0..40).any(|_| {
             let has_moved = placement(&route) != before;
             let at = 1 + draw(names.len() - 1);
             route.brokers.retain(|broker| *broker.broker != *names[at]);
             route.away.retain(|broker| *broker.broker != *names[at]);
             match draw(4) {
-                // It is new, or it returns.
+                // The broker is new, or it returns.
                 0 => route.brokers.push(on(at)),
-                // It is drained.
+                // The broker is drained.
                 1 => route.brokers.push(BrokerRoute { permission: 4, ..on(at) }),
                 2 => route.away.push(on(at)),
-                // It is forgotten, or the name servers restart without it.
+                // The broker is forgotten, or the name servers restart without it.
                 _ => {}
             }
-            for target in targets(&route).iter().filter(|target| target.is_here) {
+            for target in targets(&route).iter().filter(|target| target.is_online) {
                 assert!(route.master(&target.queue.broker).unwrap().is_writable(), "seed {seed}");
             }
             has_moved
@@ -285,7 +293,7 @@ mod tests {
 
     #[test]
     fn ids_are_version_7_unique_and_sorted() {
-        let mut ids = Ids::new();
+        let mut ids = MessageIdGenerator::new();
         ids.counter = 0xf_fff0;
         let all: Vec<[u8; 16]> = (0..64).map(|_| ids.next(1_700_000_000_000)).collect();
         assert!(all.windows(2).all(|pair| pair[0] < pair[1]));
@@ -297,15 +305,16 @@ mod tests {
     fn brokers_that_failed_or_were_slow_are_skipped() {
         let now = Instant::now();
         let targets = [target("a", 0), target("b", 0), target("a", 1), target("b", 1)];
-        let mut faults = Faults::new(true);
+        let mut faults = BrokerFaultTracker::new(true);
         let mut cursor = 0;
-        let mut next =
-            |faults: &Faults, now| faults.next(&targets, &mut cursor, None, now).unwrap();
+        let mut next = |faults: &BrokerFaultTracker, now| {
+            faults.next_target(&targets, &mut cursor, None, now).unwrap()
+        };
         assert_eq!((next(&faults, now), next(&faults, now)), (0, 1));
-        faults.failed(&"a".into(), now);
+        faults.mark_failed(&"a".into(), now);
         assert_eq!((next(&faults, now), next(&faults, now)), (3, 1));
-        assert_eq!(next(&faults, now + AVOID_FAILED), 2);
-        faults.answered(&"a".into(), Duration::from_millis(2), now);
+        assert_eq!(next(&faults, now + FAILURE_AVOIDANCE), 2);
+        faults.record_response(&"a".into(), Duration::from_millis(2), now);
         assert!(!faults.is_avoided("a", now));
         let table = [
             (50, 0),
@@ -319,7 +328,7 @@ mod tests {
             (60_000, 30),
         ];
         for (ms, seconds) in table {
-            faults.answered(&"b".into(), Duration::from_millis(ms), now);
+            faults.record_response(&"b".into(), Duration::from_millis(ms), now);
             let until = now + Duration::from_secs(seconds);
             assert!(!faults.is_avoided("b", until), "{ms} ms");
             let before = until - Duration::from_millis(1);
@@ -331,23 +340,28 @@ mod tests {
     fn if_all_brokers_are_avoided_the_one_that_is_free_soonest_is_taken() {
         let now = Instant::now();
         let targets = [target("a", 0), target("b", 0), target("c", 0)];
-        let mut faults = Faults::new(true);
-        faults.failed(&"a".into(), now);
-        faults.answered(&"b".into(), Duration::from_secs(15), now);
-        faults.answered(&"c".into(), Duration::from_secs(20), now + Duration::from_secs(1));
-        assert_eq!(faults.next(&targets, &mut 1, None, now), Some(0), "10 s, 30 s and 31 s");
-        assert_eq!(faults.next(&targets, &mut 0, Some("c"), now), Some(1), "slow, but it answers");
-        faults.answered(&"c".into(), Duration::from_millis(600), now);
-        assert_eq!(faults.next(&targets, &mut 0, None, now), Some(2), "2 s");
+        let mut faults = BrokerFaultTracker::new(true);
+        faults.mark_failed(&"a".into(), now);
+        faults.record_response(&"b".into(), Duration::from_secs(15), now);
+        faults.record_response(&"c".into(), Duration::from_secs(20), now + Duration::from_secs(1));
+        assert_eq!(faults.next_target(&targets, &mut 1, None, now), Some(0), "10 s, 30 s and 31 s");
+        assert_eq!(
+            faults.next_target(&targets, &mut 0, Some("c"), now),
+            Some(1),
+            "slow, but it answers"
+        );
+        faults.record_response(&"c".into(), Duration::from_millis(600), now);
+        assert_eq!(faults.next_target(&targets, &mut 0, None, now), Some(2), "2 s");
     }
 
     #[test]
-    fn by_default_a_late_answer_ends_the_avoidance_of_a_silent_broker() {
-        let (now, broker) = (Instant::now(), "a".into());
-        let mut faults = Faults::new(false);
-        assert!(faults.waited(&broker, Duration::from_secs(3), now));
+    fn by_default_a_slow_response_ends_the_avoidance_of_a_broker() {
+        let now = Instant::now();
+        let broker = "a".into();
+        let mut faults = BrokerFaultTracker::new(false);
+        assert!(faults.record_wait(&broker, Duration::from_secs(3), now));
         assert!(faults.is_avoided("a", now));
-        faults.answered(&broker, Duration::from_secs(4), now);
+        faults.record_response(&broker, Duration::from_secs(4), now);
         assert!(!faults.is_avoided("a", now));
     }
 }

@@ -1,151 +1,152 @@
-//! State of a producer: topics, lanes, and batches on their way. It has one lock, which is held
+//! State of a producer: topics, lanes, and batches in flight. It has one lock, which is held
 //! briefly: nothing here waits.
 
-use super::admission::Admission;
-use super::lane::{Batch, CLASSES, Class, Lane};
-use super::ledger::Ledger;
-use super::receipt::Stored;
-use super::select::{self, Fault, Faults, Ids, Target};
-use super::unrouted::Unrouted;
+use super::admission::AdmissionControl;
+use super::lane::{LANE_CLASSES, LaneClass, ProducerBatch, SendLane};
+use super::ledger::PendingLedger;
+use super::receipt::BatchAck;
+use super::select::{self, BrokerFault, BrokerFaultTracker, MessageIdGenerator, SendTarget};
+use super::unrouted::UnroutedMessages;
 use crate::client::Client;
 use crate::connection::Connection;
 use crate::counter_map::CounterMap;
 use crate::error::{CloseReason, Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::pool::Key;
+use crate::pool::ConnectionKey;
 use crate::route::TopicRoute;
 use crate::types::Queue;
 use bytes::Bytes;
 use ringmq_schema::admin::MessageType;
 use ringmq_schema::build::RecordBuilder;
-use ringmq_schema::placement::of_message_group;
+use ringmq_schema::placement::queue_of_message_group;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Most buffers of ended batches that are kept for new ones.
-const SPARE_MAX: usize = 32;
+/// Maximum number of buffers of completed batches that are kept for new ones.
+const SPARE_BUFFERS_MAX: usize = 32;
 
-/// A batch on its way.
-pub(super) struct InFlight {
-    /// Where it was sent. The lane may have another place when the answer comes.
+/// A batch that was sent and awaits its response.
+pub(super) struct InFlightBatch {
+    /// The queue and shard that it was sent to. The lane may have another target when the response
+    /// arrives.
     pub(super) to: (Arc<Queue>, u16),
-    pub(super) batch: Box<Batch>,
+    pub(super) batch: Box<ProducerBatch>,
     pub(super) lane: usize,
     pub(super) connection: Arc<Connection>,
     pub(super) correlation: u64,
-    pub(super) sent: Instant,
+    pub(super) sent_at: Instant,
     /// When it was sent, or last moved up behind earlier data.
     pub(super) waiting_since: Instant,
     /// The bytes that its connection must write before the batch has left.
     pub(super) queued: Option<Range<u64>>,
 }
 
-/// A topic that messages were sent to.
-pub(super) struct Topic {
+/// A producer's route, lanes and queue selection state for one topic.
+pub(super) struct ProducerTopic {
     route: Arc<TopicRoute>,
-    pub(super) targets: Vec<Target>,
+    pub(super) targets: Vec<SendTarget>,
     /// Lanes of each target.
-    lanes: Vec<[Option<usize>; CLASSES]>,
-    /// Lanes of all queues that it ever had.
+    lanes: Vec<[Option<usize>; LANE_CLASSES]>,
+    /// Lanes of all queues that the topic ever had.
     every_lane: Vec<usize>,
     /// The key of a message chooses its queue, as a message group does.
-    goes_by_key: bool,
-    /// It promises an order for each message group.
+    routes_by_key: bool,
+    /// The topic guarantees an order for each message group.
     is_fifo: bool,
     /// The priority of a message chooses its queue on a broker.
     has_priorities: bool,
     cursor: usize,
     /// Lane that plain messages, or one-way messages, stay on while its batch fills.
-    current: [Option<usize>; CLASSES],
+    current: [Option<usize>; LANE_CLASSES],
 }
 
-/// See the module.
-pub(super) struct State {
+/// The mutable state of a producer, behind the engine's lock.
+pub(super) struct ProducerState {
     /// Looked up for each message. There are few, and a tree finds them faster than a hash map.
-    pub(super) topics: BTreeMap<Arc<str>, Topic>,
-    pub(super) lanes: Vec<Lane>,
+    pub(super) topics: BTreeMap<Arc<str>, ProducerTopic>,
+    pub(super) lanes: Vec<SendLane>,
     /// At least all lanes that are not idle. The driver looks only at these: a gateway's producer has
     /// lanes for thousands of topics.
     pub(super) watched: Vec<usize>,
-    pub(super) in_flight: CounterMap<InFlight>,
-    pub(super) batches: u64,
-    pub(super) faults: Faults,
+    pub(super) in_flight: CounterMap<InFlightBatch>,
+    pub(super) batches_sent: u64,
+    pub(super) faults: BrokerFaultTracker,
     pub(super) builder: RecordBuilder,
-    pub(super) ids: Ids,
+    pub(super) ids: MessageIdGenerator,
     pub(super) spare: Vec<Vec<u8>>,
     /// Lanes with open batches that wait for the driver.
     pub(super) to_flush: Vec<usize>,
     /// Lanes that need a connection.
-    pub(super) to_connect: Vec<(Key, usize)>,
+    pub(super) to_connect: Vec<(ConnectionKey, usize)>,
     /// Topics whose route must be queried again.
     pub(super) to_refresh: Vec<Arc<str>>,
-    /// Ended batches. Their results are delivered when the lock is released.
-    pub(super) ended: Vec<(Box<Batch>, Result<Stored>)>,
+    /// Completed batches. Their results are delivered when the lock is released.
+    pub(super) completed: Vec<(Box<ProducerBatch>, Result<BatchAck>)>,
     /// Route epoch that `topics` reflect.
     pub(super) epoch: u64,
     pub(super) closed: Option<CloseReason>,
-    pub(super) ledger: Ledger,
-    pub(super) admission: Admission,
-    pub(super) unrouted: BTreeMap<Arc<str>, Unrouted>,
+    pub(super) ledger: PendingLedger,
+    pub(super) admission: AdmissionControl,
+    pub(super) unrouted: BTreeMap<Arc<str>, UnroutedMessages>,
     /// Topics of `unrouted` whose route the driver has yet to query.
     pub(super) to_route: Vec<(Client, Arc<str>)>,
     /// Batches that were opened until then do not linger.
     pub(super) linger_ended: Option<Instant>,
     /// The driver runs again by then, unless it is idle or stalled.
     pub(super) driver_due: Instant,
-    pub(super) io_poll: IoPoll,
+    pub(super) io_poll: IoPollState,
     /// From then on `enqueue` yields, because the driver has not run for a time slice.
     pub(super) yield_at: Instant,
     /// The driver sleeps until it is woken, so nothing checks the deadlines.
-    pub(super) rests: bool,
-    /// Value of `batches` when the driver last checked the deadlines.
+    pub(super) driver_sleeps: bool,
+    /// Value of `batches_sent` when the driver last checked the deadlines.
     pub(super) batches_swept: u64,
 }
 
 /// The runtime's first poll of its sockets after a stall.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum IoPoll {
+pub(super) enum IoPollState {
     Done,
     /// The driver has yet to start the task that notices it.
     Needed,
     Awaited,
 }
 
-impl State {
-    /// Returns id and birth time of a message: its own, if it has them.
-    pub(super) fn identity_of(&mut self, message: &Message, now_ms: i64) -> ([u8; 16], i64) {
+impl ProducerState {
+    /// Returns id and born timestamp of a message: its own, if it has them.
+    pub(super) fn id_and_born_ms(&mut self, message: &Message, now_ms: i64) -> ([u8; 16], i64) {
         let id = message.id.map_or_else(|| self.ids.next(now_ms), |id| id.0);
         (id, message.born_ms.unwrap_or(now_ms))
     }
 
-    pub(super) fn new(avoids_slow: bool) -> State {
-        State {
+    pub(super) fn new(avoids_slow: bool) -> ProducerState {
+        ProducerState {
             topics: BTreeMap::new(),
             lanes: Vec::new(),
             watched: Vec::new(),
             in_flight: CounterMap::default(),
-            batches: 0,
-            faults: Faults::new(avoids_slow),
+            batches_sent: 0,
+            faults: BrokerFaultTracker::new(avoids_slow),
             builder: RecordBuilder::new(),
-            ids: Ids::new(),
+            ids: MessageIdGenerator::new(),
             spare: Vec::new(),
             to_flush: Vec::new(),
             to_connect: Vec::new(),
             to_refresh: Vec::new(),
-            ended: Vec::new(),
+            completed: Vec::new(),
             epoch: 0,
             closed: None,
-            ledger: Ledger::default(),
-            admission: Admission::default(),
+            ledger: PendingLedger::default(),
+            admission: AdmissionControl::default(),
             unrouted: BTreeMap::new(),
             to_route: Vec::new(),
             linger_ended: None,
             driver_due: Instant::now(),
-            io_poll: IoPoll::Done,
+            io_poll: IoPollState::Done,
             yield_at: Instant::now(),
-            rests: false,
+            driver_sleeps: false,
             batches_swept: 0,
         }
     }
@@ -156,34 +157,34 @@ impl State {
     }
 
     /// Applies a topic's route. The lanes follow their queues.
-    pub(super) fn take_route(&mut self, topic: &Arc<str>, route: Arc<TopicRoute>) {
-        let State { topics, lanes, .. } = self;
-        let known = topics.entry(Arc::clone(topic)).or_insert_with(|| Topic {
+    pub(super) fn apply_route(&mut self, topic: &Arc<str>, route: Arc<TopicRoute>) {
+        let ProducerState { topics, lanes, .. } = self;
+        let known = topics.entry(Arc::clone(topic)).or_insert_with(|| ProducerTopic {
             route: Arc::clone(&route),
             targets: Vec::new(),
             lanes: Vec::new(),
             every_lane: Vec::new(),
-            goes_by_key: false,
+            routes_by_key: false,
             is_fifo: false,
             has_priorities: false,
             // Producers that start together should not all begin with the same queue.
-            cursor: of_message_group(topic, usize::MAX) ^ std::process::id() as usize,
-            current: [None; CLASSES],
+            cursor: queue_of_message_group(topic, usize::MAX) ^ std::process::id() as usize,
+            current: [None; LANE_CLASSES],
         });
         known.targets = select::targets(&route);
-        known.goes_by_key = route.brokers.iter().chain(&route.away).any(|on| on.latest_per_key);
+        known.routes_by_key = route.brokers.iter().chain(&route.away).any(|on| on.latest_per_key);
         let is_of = |kind: MessageType| {
             route.brokers.iter().chain(&route.away).any(|on| on.message_type == kind.0)
         };
         known.is_fifo = is_of(MessageType::Fifo);
-        known.has_priorities = is_of(MessageType::Priority) && !known.goes_by_key;
+        known.has_priorities = is_of(MessageType::Priority) && !known.routes_by_key;
         known.route = route;
-        known.current = [None; CLASSES];
-        known.lanes = vec![[None; CLASSES]; known.targets.len()];
+        known.current = [None; LANE_CLASSES];
+        known.lanes = vec![[None; LANE_CLASSES]; known.targets.len()];
         known.cursor %= known.targets.len().max(1);
         for lane in &known.every_lane {
             let at = known.targets.iter().position(|t| t.queue == lanes[*lane].queue);
-            lanes[*lane].moved(at.map(|at| known.targets[at].clone()));
+            lanes[*lane].set_target(at.map(|at| known.targets[at].clone()));
             if let Some(at) = at {
                 known.lanes[at][lanes[*lane].class as usize] = Some(*lane);
             }
@@ -197,7 +198,7 @@ impl State {
         one_way: bool,
         now: Instant,
     ) -> Result<Option<usize>> {
-        let State { topics, lanes, faults, .. } = self;
+        let ProducerState { topics, lanes, faults, .. } = self;
         let Some(topic) = topics.get_mut(&message.topic) else { return Ok(None) };
         if topic.targets.is_empty() {
             return Ok(None);
@@ -208,28 +209,28 @@ impl State {
                 topic.route.check_online("send")?;
                 return Err(no_such_queue(queue));
             };
-            return Ok(Some(topic.lane(lanes, at, Class::Ordered)));
+            return Ok(Some(topic.lane(lanes, at, LaneClass::Ordered)));
         }
-        // The messages of a key in a table topic are like those of a message group.
-        let key = message.keys.first().filter(|_| topic.goes_by_key);
+        // The messages of a key in a compacted topic are like those of a message group.
+        let key = message.keys.first().filter(|_| topic.routes_by_key);
         let placed_by =
-            message.placed_by.as_deref().filter(|_| !topic.is_fifo && !topic.goes_by_key);
+            message.placed_by.as_deref().filter(|_| !topic.is_fifo && !topic.routes_by_key);
         if let Some(group) = placed_by.or(message.group.as_ref().or(key).map(String::as_str)) {
-            let mut at = of_message_group(group, topic.targets.len());
+            let mut at = queue_of_message_group(group, topic.targets.len());
             if topic.has_priorities {
-                at = topic.with_priority(at, message.given_priority().unwrap_or(0));
+                at = topic.target_for_priority(at, message.given_priority().unwrap_or(0));
             }
-            return Ok(Some(topic.lane(lanes, at, Class::Ordered)));
+            return Ok(Some(topic.lane(lanes, at, LaneClass::Ordered)));
         }
-        let class = if one_way { Class::OneWay } else { Class::Plain };
+        let class = if one_way { LaneClass::OneWay } else { LaneClass::Plain };
         if topic.has_priorities {
             let priority = message.given_priority().unwrap_or(0);
             return Ok(topic.next_lane(lanes, faults, (class, priority), None, now));
         }
         // Messages stay on one queue while a batch fills.
         if let Some(current) = topic.current[class as usize]
-            && lanes[current].is_gathering()
-            && lanes[current].is_here()
+            && lanes[current].has_open_batch()
+            && lanes[current].is_online()
             && !faults.is_avoided(lanes[current].queue.host(), now)
         {
             return Ok(Some(current));
@@ -242,9 +243,10 @@ impl State {
     /// Returns the lane of the messages that name this queue, if a known route has it.
     pub(super) fn lane_of_queue(&mut self, topic: &str, broker: &str, id: u32) -> Option<usize> {
         let topic = self.topics.get_mut(topic)?;
-        let is_named = |target: &Target| target.queue.id == id && *target.queue.broker == *broker;
+        let is_named =
+            |target: &SendTarget| target.queue.id == id && *target.queue.broker == *broker;
         let at = topic.targets.iter().position(is_named)?;
-        Some(topic.lane(&mut self.lanes, at, Class::Ordered))
+        Some(topic.lane(&mut self.lanes, at, LaneClass::Ordered))
     }
 
     /// Checks that the messages of a batch belong into one queue, if their priorities decide that.
@@ -264,7 +266,7 @@ impl State {
 
     /// Returns a lane of the same class, on another broker if possible.
     pub(super) fn other_lane(&mut self, lane: usize, now: Instant) -> Option<usize> {
-        let State { topics, lanes, faults, .. } = self;
+        let ProducerState { topics, lanes, faults, .. } = self;
         let queue = Arc::clone(&lanes[lane].queue);
         let topic = topics.get_mut(&queue.topic)?;
         topic.next_lane(lanes, faults, (lanes[lane].class, queue.id), Some(queue.host()), now)
@@ -274,34 +276,35 @@ impl State {
     /// same broker, if only this lane's shard cannot write.
     pub(super) fn better_lane(&mut self, lane: usize, now: Instant) -> Option<usize> {
         let other = self.other_lane(lane, now)?;
-        let (broker, own) = (self.lanes[other].queue.host(), self.lanes[lane].queue.host());
-        let fault = self.faults.of(broker, now);
+        let broker = self.lanes[other].queue.host();
+        let own = self.lanes[lane].queue.host();
+        let fault = self.faults.fault_of(broker, now);
         let is_avoided = |lane: usize| {
             self.lanes[lane].target.as_ref().is_some_and(|it| self.faults.avoids_shard(it, now))
         };
         let is_better = match broker == own {
             true => is_avoided(lane) && !is_avoided(other),
-            false => fault == Fault::None || fault < self.faults.of(own, now),
+            false => fault == BrokerFault::None || fault < self.faults.fault_of(own, now),
         };
-        (is_better && self.lanes[other].is_here()).then_some(other)
+        (is_better && self.lanes[other].is_online()).then_some(other)
     }
 
-    /// Whether its messages can only go to a broker that is away, failed or does not answer.
+    /// Whether a lane's messages can only go to a broker that is offline, failed or unresponsive.
     pub(super) fn is_stalled(&self, lane: usize, now: Instant) -> bool {
         let lane = &self.lanes[lane];
-        lane.class == Class::Ordered
-            && (!lane.is_here() || self.faults.is_avoided(lane.queue.host(), now))
+        lane.class == LaneClass::Ordered
+            && (!lane.is_online() || self.faults.is_avoided(lane.queue.host(), now))
     }
 
     /// Puts the lane on the list of those with open batches to send.
-    pub(super) fn list(&mut self, lane: usize) {
-        if !std::mem::replace(&mut self.lanes[lane].listed, true) {
+    pub(super) fn schedule_flush(&mut self, lane: usize) {
+        if !std::mem::replace(&mut self.lanes[lane].flush_scheduled, true) {
             self.to_flush.push(lane);
             self.watch(lane);
         }
     }
 
-    /// Has the driver look at the lane until it is idle.
+    /// Has the driver check the lane until it is idle.
     pub(super) fn watch(&mut self, lane: usize) {
         if !std::mem::replace(&mut self.lanes[lane].watched, true) {
             self.watched.push(lane);
@@ -309,8 +312,8 @@ impl State {
     }
 
     /// Stops watching lanes that are idle.
-    pub(super) fn forget_idle(&mut self) {
-        let State { lanes, watched, .. } = self;
+    pub(super) fn unwatch_idle(&mut self) {
+        let ProducerState { lanes, watched, .. } = self;
         watched.retain(|lane| {
             lanes[*lane].watched = !lanes[*lane].is_idle();
             lanes[*lane].is_failing &= lanes[*lane].watched;
@@ -319,31 +322,31 @@ impl State {
         debug_assert!(lanes.iter().all(|lane| lane.watched || lane.is_idle()));
     }
 
-    /// Keeps the buffer of an ended batch for another.
-    pub(super) fn recycle(&mut self, run: Bytes, batch_bytes: usize) {
-        if self.spare.len() < SPARE_MAX
-            && let Ok(mut run) = run.try_into_mut()
+    /// Keeps the buffer of a completed batch for another.
+    pub(super) fn recycle_buffer(&mut self, encoded: Bytes, batch_bytes: usize) {
+        if self.spare.len() < SPARE_BUFFERS_MAX
+            && let Ok(mut encoded) = encoded.try_into_mut()
         {
-            // Otherwise, the conversion would move them.
-            run.clear();
-            let buffer = Vec::from(run);
+            // Cleared first, or the conversion to `Vec` would move the bytes.
+            encoded.clear();
+            let buffer = Vec::from(encoded);
             if buffer.capacity() <= batch_bytes * 2 {
                 self.spare.push(buffer);
             }
         }
     }
 
-    /// Whether no message waits for a route, waits in a batch, or is on its way.
+    /// Whether no message waits for a route, waits in a batch, or is in flight.
     pub(super) fn is_drained(&self) -> bool {
         self.ledger.is_empty()
-            && !(self.closed.is_some() && self.lanes.iter().any(Lane::is_writing_one_way))
+            && !(self.closed.is_some() && self.lanes.iter().any(SendLane::is_writing_one_way))
     }
 }
 
-impl Topic {
-    fn lane(&mut self, lanes: &mut Vec<Lane>, at: usize, class: Class) -> usize {
+impl ProducerTopic {
+    fn lane(&mut self, lanes: &mut Vec<SendLane>, at: usize, class: LaneClass) -> usize {
         *self.lanes[at][class as usize].get_or_insert_with(|| {
-            lanes.push(Lane::new(self.targets[at].clone(), class));
+            lanes.push(SendLane::new(self.targets[at].clone(), class));
             self.every_lane.push(lanes.len() - 1);
             lanes.len() - 1
         })
@@ -351,19 +354,19 @@ impl Topic {
 
     fn next_lane(
         &mut self,
-        lanes: &mut Vec<Lane>,
-        faults: &Faults,
-        (class, priority): (Class, u32),
-        besides: Option<&str>,
+        lanes: &mut Vec<SendLane>,
+        faults: &BrokerFaultTracker,
+        (class, priority): (LaneClass, u32),
+        excluded: Option<&str>,
         now: Instant,
     ) -> Option<usize> {
-        let at = faults.next(&self.targets, &mut self.cursor, besides, now)?;
-        let at = if self.has_priorities { self.with_priority(at, priority) } else { at };
+        let at = faults.next_target(&self.targets, &mut self.cursor, excluded, now)?;
+        let at = if self.has_priorities { self.target_for_priority(at, priority) } else { at };
         Some(self.lane(lanes, at, class))
     }
 
-    /// The target for a priority on the broker of the target at this place.
-    fn with_priority(&self, at: usize, priority: u32) -> usize {
+    /// The target for a priority on the broker of the target at this index.
+    fn target_for_priority(&self, at: usize, priority: u32) -> usize {
         let broker = &self.targets[at].queue.broker;
         let there = self.targets.iter().enumerate().filter(|(_, it)| it.queue.broker == *broker);
         let within = there.filter(|(_, it)| it.queue.id <= priority);

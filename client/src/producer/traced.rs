@@ -1,34 +1,39 @@
 //! Reports about sends, for the message trace.
 
-use super::engine::Engine;
-use super::lane::Batch;
-use super::receipt::Stored;
+use super::engine::ProducerEngine;
+use super::lane::ProducerBatch;
+use super::receipt::BatchAck;
 use crate::error::Result;
-use crate::trace::{Trace, TraceReport, TraceResult};
+use crate::trace::{MessageTracer, TraceReport, TraceResult};
 use crate::types::MessageId;
 use ringmq_schema::record::{self, NO_OFFSET};
 use std::time::SystemTime;
 
-impl Engine {
-    /// Reports the traced messages of a batch that has ended.
-    pub(super) fn report(&self, trace: &Trace, batch: &Batch, result: &Result<Stored>) {
-        for (at, record) in record::records(&batch.run).flatten().enumerate() {
+impl ProducerEngine {
+    /// Reports the traced messages of a batch that has completed.
+    pub(super) fn trace_batch(
+        &self,
+        trace: &MessageTracer,
+        batch: &ProducerBatch,
+        result: &Result<BatchAck>,
+    ) {
+        for (at, record) in record::records(&batch.encoded).flatten().enumerate() {
             let id = record.header.message_id;
-            if !trace.has(&id) {
+            if !trace.is_sampled(&id) {
                 continue;
             }
-            let took = batch.opened.elapsed();
+            let took = batch.opened_at.elapsed();
             let begun_at = SystemTime::now().checked_sub(took).unwrap_or(SystemTime::UNIX_EPOCH);
-            let begun = trace.begin(&self.settings.name, TraceResult::NotSent);
+            let begun = trace.new_report(&self.settings.name, TraceResult::NotSent);
             let begun = TraceReport { begun_at, took, ..begun };
             let report = match result {
                 // The log has no message at position 0: nothing was acknowledged.
-                Ok(Stored { queue, position: 0, .. }) => TraceReport {
+                Ok(BatchAck { queue, position: 0, .. }) => TraceReport {
                     queue: Some((**queue).clone()),
                     result: TraceResult::OneWay,
                     ..begun
                 },
-                Ok(Stored { queue, base_offset, .. }) => TraceReport {
+                Ok(BatchAck { queue, base_offset, .. }) => TraceReport {
                     queue: Some((**queue).clone()),
                     // A delayed message has no offset yet.
                     offset: (*base_offset != NO_OFFSET).then(|| base_offset + at as u64),

@@ -3,7 +3,7 @@
 use super::Producer;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::telemetry::Sending;
+use crate::telemetry::SendSpan;
 use crate::transaction::{Transaction, TransactionLocation};
 use crate::types::unix_ms;
 use ringmq_schema::placement::shard_of_queue;
@@ -40,7 +40,7 @@ impl Producer {
     pub async fn begin(&self, message: Message) -> Result<Transaction> {
         let engine = &self.inner.engine;
         let invalid = |text: &str| Error::invalid(BEGIN, text).on(message.topic());
-        if self.inner.checking.is_none() {
+        if self.inner.check_backs.is_none() {
             let text = "the producer has no handler for transaction check-backs: build it with \
                         `transactional`";
             return Err(invalid(text));
@@ -49,19 +49,19 @@ impl Producer {
             return Err(invalid("a message is either delayed or part of a transaction"));
         }
         let mut half = message;
-        let mut sending = Sending::begin(std::slice::from_mut(&mut half));
-        engine.settings.compression.apply(&mut half);
-        half.half_of = Some(engine.settings.name.as_str().into());
+        let mut sending = SendSpan::begin(std::slice::from_mut(&mut half));
+        engine.settings.compression.compress_body(&mut half);
+        half.transaction_group = Some(engine.settings.name.as_str().into());
         if let Some(after) = half.check_after {
             let born_ms = half.born_ms.unwrap_or_else(|| unix_ms(SystemTime::now()));
             let after_ms = i64::try_from(after.as_millis()).unwrap_or(i64::MAX).max(1);
             half.deliver_ms = born_ms.saturating_add(after_ms);
         }
         let deadline = Instant::now() + engine.settings.timeout;
-        let bytes = super::estimate(&half);
+        let bytes = super::estimate_record_bytes(&half);
         let half = [half];
         let topic = &half[0].topic;
-        let deliveries = self.take_batch(&half, bytes, deadline).await?;
+        let deliveries = self.submit_batch(&half, bytes, deadline).await?;
         let Some(delivery) = deliveries.into_iter().next() else {
             return Err(Error::protocol(BEGIN, "the message was not taken"));
         };
@@ -69,20 +69,21 @@ impl Producer {
         sending.end(&sent);
         let receipt = sent.map_err(|error| error.during(BEGIN))?;
         let route = engine.routes.get(topic).await?;
-        let (broker, queue) = (receipt.queue.host(), &receipt.queue);
-        // A broker that has just returned may answer before the route names it again.
+        let broker = receipt.queue.host();
+        let queue = &receipt.queue;
+        // A broker that has just returned may respond before the route lists it again.
         let mut known = route.brokers.iter().chain(&route.away);
         let Some(master) = known.find(|known| known.broker == *broker) else {
             let text = "the topic's route does not name the broker at the moment";
             return Err(Error::new(ErrorKind::Unreachable, BEGIN, text).on(&**broker));
         };
-        let Some((_, position)) = receipt.waits else {
+        let Some((_, position)) = receipt.timer else {
             return Err(Error::protocol(BEGIN, "the broker delivered the message at once"));
         };
         let shard = shard_of_queue(master.topic_id, queue.number(), master.shards);
         Ok(Transaction {
-            asker: self.inner.client.admin().asker(),
-            place: TransactionLocation {
+            rpc: self.inner.client.admin().rpc(),
+            location: TransactionLocation {
                 broker: Arc::clone(broker),
                 shards: master.shards,
                 at: StoredId { shard, position },

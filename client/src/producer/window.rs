@@ -1,123 +1,125 @@
-//! The window limits the messages that are taken and not acknowledged yet.
+//! The window limits the messages that are accepted and not acknowledged yet.
 //!
-//! Room is given in the order in which it was asked for.
+//! Space is granted in the order in which it was requested.
 
 use crate::error::{Error, ErrorKind, Result};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// Room in the window, in messages and bytes.
+/// An amount of space in the send window, in messages and bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Room {
+pub(super) struct WindowSpace {
     pub(super) messages: u32,
     pub(super) bytes: u32,
 }
 
-impl Room {
-    pub(super) fn add(&mut self, other: Room) {
+impl WindowSpace {
+    pub(super) fn add(&mut self, other: WindowSpace) {
         self.messages += other.messages;
         self.bytes += other.bytes;
     }
 }
 
-/// See the module.
-pub(super) struct Window {
+/// Limits the number and bytes of a producer's unacknowledged messages.
+pub(super) struct SendWindow {
     messages: Semaphore,
     bytes: Semaphore,
-    most: Room,
+    capacity: WindowSpace,
 }
 
-/// Room that was taken. It is given back on drop, unless [`Taken::keep`] was called.
-pub(super) struct Taken<'a> {
-    window: &'a Window,
-    room: Room,
+/// Reserved space in the send window. It is released on drop, unless [`WindowPermit::detach`] was
+/// called.
+pub(super) struct WindowPermit<'a> {
+    window: &'a SendWindow,
+    space: WindowSpace,
 }
 
-impl Taken<'_> {
-    /// Passes the room to a batch, which gives it back.
-    pub(super) fn keep(mut self) -> Room {
-        std::mem::take(&mut self.room)
+impl WindowPermit<'_> {
+    /// Passes the space to a batch, which must release it.
+    pub(super) fn detach(mut self) -> WindowSpace {
+        std::mem::take(&mut self.space)
     }
 }
 
-impl Drop for Taken<'_> {
+impl Drop for WindowPermit<'_> {
     fn drop(&mut self) {
-        self.window.give_back(self.room);
+        self.window.release(self.space);
     }
 }
 
-impl Window {
-    pub(super) fn new(messages: usize, bytes: usize) -> Window {
+impl SendWindow {
+    pub(super) fn new(messages: usize, bytes: usize) -> SendWindow {
         // A semaphore gives at most `u32::MAX` permits at a time, and has at most
         // `usize::MAX >> 3`.
-        let most = Room {
+        let capacity = WindowSpace {
             messages: messages.min(u32::MAX as usize >> 3) as u32,
             bytes: bytes.min(u32::MAX as usize >> 3) as u32,
         };
-        Window {
-            messages: Semaphore::new(most.messages as usize),
-            bytes: Semaphore::new(most.bytes as usize),
-            most,
+        SendWindow {
+            messages: Semaphore::new(capacity.messages as usize),
+            bytes: Semaphore::new(capacity.bytes as usize),
+            capacity,
         }
     }
 
-    /// Returns the room for this much. Something larger than the window takes the whole window, and
-    /// is sent alone.
-    fn fit(&self, messages: usize, bytes: usize) -> Room {
-        Room {
-            messages: messages.min(self.most.messages as usize) as u32,
-            bytes: bytes.min(self.most.bytes as usize) as u32,
+    /// Returns the space that these messages need. Something larger than the window takes the whole
+    /// window, and is sent alone.
+    fn space_for(&self, messages: usize, bytes: usize) -> WindowSpace {
+        WindowSpace {
+            messages: messages.min(self.capacity.messages as usize) as u32,
+            bytes: bytes.min(self.capacity.bytes as usize) as u32,
         }
     }
 
-    /// Takes room if there is enough.
-    pub(super) fn try_take(&self, messages: usize, bytes: usize) -> Result<Taken<'_>> {
-        let room = self.fit(messages, bytes);
-        let mut taken = Taken { window: self, room: Room::default() };
-        let first = self.messages.try_acquire_many(room.messages).map_err(|_| self.full())?;
+    /// Reserves space if there is enough.
+    pub(super) fn try_acquire(&self, messages: usize, bytes: usize) -> Result<WindowPermit<'_>> {
+        let space = self.space_for(messages, bytes);
+        let mut permit = WindowPermit { window: self, space: WindowSpace::default() };
+        let first =
+            self.messages.try_acquire_many(space.messages).map_err(|_| self.full_error())?;
         first.forget();
-        taken.room.messages = room.messages;
+        permit.space.messages = space.messages;
         self.bytes
-            .try_acquire_many(room.bytes)
+            .try_acquire_many(space.bytes)
             .map(SemaphorePermit::forget)
-            .map_err(|_| self.full())?;
-        taken.room.bytes = room.bytes;
-        Ok(taken)
+            .map_err(|_| self.full_error())?;
+        permit.space.bytes = space.bytes;
+        Ok(permit)
     }
 
-    /// Takes room as soon as there is enough.
-    pub(super) async fn take(&self, messages: usize, bytes: usize) -> Taken<'_> {
-        let room = self.fit(messages, bytes);
-        let mut taken = Taken { window: self, room: Room::default() };
-        self.messages.acquire_many(room.messages).await.expect("never closed").forget();
-        taken.room.messages = room.messages;
-        self.bytes.acquire_many(room.bytes).await.expect("never closed").forget();
-        taken.room.bytes = room.bytes;
-        taken
+    /// Reserves space as soon as there is enough.
+    pub(super) async fn acquire(&self, messages: usize, bytes: usize) -> WindowPermit<'_> {
+        let space = self.space_for(messages, bytes);
+        let mut permit = WindowPermit { window: self, space: WindowSpace::default() };
+        self.messages.acquire_many(space.messages).await.expect("never closed").forget();
+        permit.space.messages = space.messages;
+        self.bytes.acquire_many(space.bytes).await.expect("never closed").forget();
+        permit.space.bytes = space.bytes;
+        permit
     }
 
-    /// Takes over room that was kept. It is given back on drop.
-    pub(super) fn hold(&self, room: Room) -> Taken<'_> {
-        Taken { window: self, room }
+    /// Turns detached space back into a permit, which releases it on drop.
+    pub(super) fn reattach(&self, space: WindowSpace) -> WindowPermit<'_> {
+        WindowPermit { window: self, space }
     }
 
-    pub(super) fn give_back(&self, room: Room) {
-        self.messages.add_permits(room.messages as usize);
-        self.bytes.add_permits(room.bytes as usize);
+    pub(super) fn release(&self, space: WindowSpace) {
+        self.messages.add_permits(space.messages as usize);
+        self.bytes.add_permits(space.bytes as usize);
     }
 
     /// Returns the number and bytes of the messages in the window.
     pub(super) fn in_use(&self) -> (usize, usize) {
-        let messages = self.most.messages as usize - self.messages.available_permits();
+        let messages = self.capacity.messages as usize - self.messages.available_permits();
         (messages, self.bytes_in_use())
     }
 
     #[inline]
     pub(super) fn bytes_in_use(&self) -> usize {
-        self.most.bytes as usize - self.bytes.available_permits()
+        self.capacity.bytes as usize - self.bytes.available_permits()
     }
 
-    pub(super) fn full(&self) -> Error {
-        let Room { messages, bytes } = self.most;
+    pub(super) fn full_error(&self) -> Error {
+        let WindowSpace { messages, bytes } = self.capacity;
         let text = format!("the window of {messages} messages and {bytes} bytes is full");
         Error::new(ErrorKind::WindowFull, "send", text)
     }
@@ -128,15 +130,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn room_is_given_back_and_the_limits_hold() {
-        let window = Window::new(2, 100);
-        let first = window.try_take(1, 60).unwrap();
-        assert_eq!(window.try_take(1, 60).err().unwrap().kind(), ErrorKind::WindowFull);
+    async fn space_is_released_and_the_limits_hold() {
+        let window = SendWindow::new(2, 100);
+        let first = window.try_acquire(1, 60).unwrap();
+        assert_eq!(window.try_acquire(1, 60).err().unwrap().kind(), ErrorKind::WindowFull);
         assert_eq!(window.in_use(), (1, 60), "the refused one left nothing behind");
-        let room = first.keep();
+        let space = first.detach();
         assert_eq!(window.in_use(), (1, 60));
-        window.give_back(room);
-        let large = window.take(1, 1000).await;
+        window.release(space);
+        let large = window.acquire(1, 1000).await;
         assert_eq!(window.in_use(), (1, 100), "larger than the window: alone");
         drop(large);
         assert_eq!(window.in_use(), (0, 0));

@@ -4,8 +4,8 @@ mod following;
 mod offsets;
 mod pull;
 
-pub(crate) use following::{BrokerShard, CLOSED_PAUSE, Located, is_closed};
+pub(crate) use following::{BrokerShard, MOVE_BACKOFF, QueueLocation, may_be_moving};
 pub use offsets::SeekTo;
 pub(crate) use offsets::{AT_FIRST, AT_LAST};
-pub(crate) use pull::Pull;
+pub(crate) use pull::PullRequest;
 pub use pull::Pulled;

@@ -3,9 +3,9 @@
 use super::BrokerShard;
 use crate::boxed::BoxFuture;
 use crate::clock;
-use crate::connection::{Answer, Request};
+use crate::connection::{RequestHeader, ResponseFrame};
 use crate::error::{Error, Result};
-use crate::rpc::Asker;
+use crate::rpc::BrokerRpc;
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, Vector, WIPOffset};
@@ -16,11 +16,11 @@ use std::time::{Instant, SystemTime};
 /// `at_ms` of a search for the first readable offset. [`AT_LAST`] searches for the end of the
 /// queue.
 pub(crate) const AT_FIRST: i64 = -1;
-/// See [`AT_FIRST`].
+/// `at_ms` of a search for the end of the queue.
 pub(crate) const AT_LAST: i64 = -2;
 
 /// Vector of queues in a request under construction.
-type Refs<'a> = WIPOffset<Vector<'a, wire::QueueRef>>;
+type QueueRefVector<'a> = WIPOffset<Vector<'a, wire::QueueRef>>;
 
 /// A position in a queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,68 +39,69 @@ impl SeekTo {
     /// The first message stored since this moment, by the clock of each broker: a minute before
     /// `Instant::now()` is a minute ago everywhere, even if the clocks differ.
     pub fn since(moment: Instant) -> SeekTo {
-        SeekTo::Time(clock::time_of_moment(moment))
+        SeekTo::Time(clock::encode_instant_as_time(moment))
     }
 
     /// The offset, or the `at_ms` to search for it.
-    pub(crate) fn known(self) -> Result<u64, i64> {
+    pub(crate) fn offset_or_timestamp(self) -> Result<u64, i64> {
         match self {
             SeekTo::Offset(offset) => Ok(offset),
             SeekTo::First => Err(AT_FIRST),
             SeekTo::Last => Err(AT_LAST),
-            SeekTo::Time(at) => Err(clock::ms_or_moment(at)),
+            SeekTo::Time(at) => Err(clock::to_ms_or_encoded_instant(at)),
         }
     }
 }
 
-impl Asker {
+impl BrokerRpc {
     /// Sends a request that names queues by topic id and number.
-    async fn ask_of<T>(
+    async fn call_with_queues<T>(
         &self,
         broker: &Arc<str>,
-        request: Request,
+        request: RequestHeader,
         queues: &[(u32, u32)],
-        build: impl for<'a> Fn(&mut FlatBufferBuilder<'static>, Refs<'a>) -> WIPOffset<T> + Sync,
-    ) -> Result<Answer> {
+        build: impl for<'a> Fn(&mut FlatBufferBuilder<'static>, QueueRefVector<'a>) -> WIPOffset<T>
+        + Sync,
+    ) -> Result<ResponseFrame> {
         let refs: Vec<_> = queues.iter().map(|(t, q)| wire::QueueRef::new(*t, *q)).collect();
         let built = |fbb: &mut FlatBufferBuilder<'static>| {
             let queues = fbb.create_vector(&refs);
             build(fbb, queues)
         };
-        self.ask(broker, request, built).await
+        self.call(broker, request, built).await
     }
 
     /// Returns committed and readable offsets of queues of one shard.
-    pub(crate) async fn query(
+    pub(crate) async fn query_offsets(
         &self,
         broker: &Arc<str>,
         shard: u16,
         group: u32,
         queues: &[(u32, u32)],
     ) -> Result<Vec<wire::QueueOffsets>> {
-        let answer = self.ask_offsets(broker, shard, group, queues).await?;
-        let table = answer.read::<wire::QueryOffsetsAnswer<'_>>("query offsets")?;
+        let response = self.send_query_offsets(broker, shard, group, queues).await?;
+        let table = response.read::<wire::QueryOffsetsAnswer<'_>>("query offsets")?;
         Ok(table.queues().into_iter().flatten().copied().collect())
     }
 
-    pub(crate) async fn ask_offsets(
+    pub(crate) async fn send_query_offsets(
         &self,
         broker: &Arc<str>,
         shard: u16,
         group: u32,
         queues: &[(u32, u32)],
-    ) -> Result<Answer> {
-        let request = Request::new(Opcode::QueryOffsets, "query offsets").shard(shard);
-        let asking = self.ask_of(broker, request, queues, |fbb, queues| {
+    ) -> Result<ResponseFrame> {
+        let request = RequestHeader::new(Opcode::QueryOffsets, "query offsets").shard(shard);
+        let call = self.call_with_queues(broker, request, queues, |fbb, queues| {
             let args = wire::QueryOffsetsArgs { group, queues: Some(queues), read_to: None };
             wire::QueryOffsets::create(fbb, &args)
         });
-        asking.await
+        call.await
     }
 
     /// Returns the position of a group in queues of one shard, and where it starts if it committed
     /// nothing.
-    pub(crate) async fn lag(
+    pub(crate) async fn query_lag(
         &self,
         broker: &Arc<str>,
         shard: u16,
@@ -108,16 +109,16 @@ impl Asker {
         queues: &[(u32, u32)],
     ) -> Result<Vec<(wire::QueueLag, Option<u64>)>> {
         let operation = "query lag";
-        let request = Request::new(Opcode::QueryLag, operation).shard(shard);
-        let asking = self.ask_of(broker, request, queues, |fbb, queues| {
+        let request = RequestHeader::new(Opcode::QueryLag, operation).shard(shard);
+        let call = self.call_with_queues(broker, request, queues, |fbb, queues| {
             wire::QueryLag::create(
                 fbb,
                 &wire::QueryLagArgs { group, queues: Some(queues), unacked_from: None },
             )
         });
-        let answer = asking.await?;
-        let table = answer.read::<wire::QueryLagAnswer<'_>>(operation)?;
-        // Older brokers do not say where the group starts.
+        let response = call.await?;
+        let table = response.read::<wire::QueryLagAnswer<'_>>(operation)?;
+        // Older brokers do not report where the group starts.
         let starts = table.starts().into_iter().flatten().chain(std::iter::repeat(-1));
         let queues = table.queues().into_iter().flatten().copied();
         Ok(queues.zip(starts.map(|start| u64::try_from(start).ok())).collect())
@@ -125,43 +126,44 @@ impl Asker {
 
     /// Searches for offsets by time, in queues of one shard. Each is given as topic id, queue
     /// number and time: in ms, as a moment, or as an `AT_` constant.
-    pub(crate) fn search<'a>(
+    pub(crate) fn search_offsets<'a>(
         &'a self,
         broker: &'a Arc<str>,
         shard: u16,
         queues: &'a [(u32, u32, i64)],
     ) -> BoxFuture<'a, Result<Vec<wire::FoundOffset>>> {
         Box::pin(async move {
-            let request = Request::new(Opcode::SearchOffsets, "search offsets").shard(shard);
+            let request = RequestHeader::new(Opcode::SearchOffsets, "search offsets").shard(shard);
             let clock = self.clock(broker).await?;
             let at =
-                |(topic, queue, at): &_| wire::OffsetAt::new(*topic, *queue, clock.reckon(*at));
+                |(topic, queue, at): &_| wire::OffsetAt::new(*topic, *queue, clock.resolve_ms(*at));
             let at: Vec<_> = queues.iter().map(at).collect();
-            let asking = self.ask(broker, request, |fbb| {
+            let call = self.call(broker, request, |fbb| {
                 let queues = Some(fbb.create_vector(&at));
                 wire::SearchOffsets::create(fbb, &wire::SearchOffsetsArgs { queues })
             });
-            let answer = asking.await?;
-            let table = answer.read::<wire::SearchOffsetsAnswer<'_>>("search offsets")?;
+            let response = call.await?;
+            let table = response.read::<wire::SearchOffsetsAnswer<'_>>("search offsets")?;
             Ok(table.queues().into_iter().flatten().copied().collect())
         })
     }
 
     /// Searches for an offset of one queue by time.
-    pub(crate) async fn search_one(
+    pub(crate) async fn search_offset(
         &self,
         place: &BrokerShard,
         topic: u32,
         queue: u32,
         at_ms: i64,
     ) -> Result<u64> {
-        let found = self.search(&place.broker, place.shard, &[(topic, queue, at_ms)]).await?;
+        let found =
+            self.search_offsets(&place.broker, place.shard, &[(topic, queue, at_ms)]).await?;
         let Some(found) = found.first() else {
             return Err(Error::protocol("search offsets", "the response names no queue"));
         };
         match Status::from_code(found.status()) {
             Status::Ok => Ok(found.offset()),
-            status => Err(Error::of_status("search offsets", status)),
+            status => Err(Error::from_status("search offsets", status)),
         }
     }
 }

@@ -1,9 +1,9 @@
-//! One inbox: the requests that wait for its replies, and the task that takes them.
+//! One inbox: the requests that wait for its replies, and the task that polls for them.
 
 use super::{REQUEST, Reply};
-use crate::connection::{Answer, Request};
+use crate::connection::{RequestHeader, ResponseFrame};
 use crate::error::{Error, Result};
-use crate::pool::{Key, Pool, Purpose};
+use crate::pool::{ConnectionKey, ConnectionPool, ConnectionPurpose};
 use crate::record::Record;
 use crate::retry::BACKOFF;
 use crate::route::BrokerRoute;
@@ -18,159 +18,165 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::{oneshot, watch};
 
-/// How long the broker waits for a reply before it answers without one. An inbox that no request used for this long is
-/// given up.
-const WAIT: Duration = Duration::from_secs(20);
-/// Bytes of an answer, unless one reply has more.
-const BYTES: u32 = 1 << 20;
+/// How long the broker waits for a reply before it responds without one. An inbox that no request
+/// used for this long is closed.
+const LONG_POLL_WAIT: Duration = Duration::from_secs(20);
+/// Size limit of a response, unless one reply is larger.
+const RESPONSE_BYTES_MAX: u32 = 1 << 20;
 
 /// Whether the broker has the inbox.
 #[derive(Debug, Clone)]
-pub(super) enum Phase {
+pub(super) enum InboxPhase {
     Opening,
     Open,
-    /// The broker did not answer, and is asked again.
+    /// The last poll of the broker failed, and is retried.
     Failed(Error),
-    /// Nobody needs it any more.
+    /// The inbox is no longer needed.
     Ended,
 }
 
-/// See the module.
-pub(super) struct Inbox {
+/// A reply inbox on one broker, with the requests that wait for its replies.
+pub(super) struct ReplyInbox {
     broker: Arc<str>,
     shard: u16,
     name: String,
-    pub(super) phase: watch::Sender<Phase>,
-    waiting: Mutex<Waiting>,
+    pub(super) phase: watch::Sender<InboxPhase>,
+    waiting: Mutex<InboxWaiters>,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct InboxWaiters {
     requests: HashMap<String, oneshot::Sender<Reply>>,
     /// When the last request began or ended.
-    used: Option<Instant>,
+    last_used: Option<Instant>,
 }
 
-impl Inbox {
-    pub(super) fn new(broker: &BrokerRoute) -> Inbox {
+impl ReplyInbox {
+    pub(super) fn new(broker: &BrokerRoute) -> ReplyInbox {
         let name = uuid::Uuid::new_v4().simple().to_string();
-        Inbox {
+        ReplyInbox {
             broker: Arc::clone(&broker.broker),
-            // Any shard would do; this spreads them.
+            // Any shard would do; this spreads the inboxes.
             shard: shard_of_group(&name, broker.shards),
             name,
-            phase: watch::Sender::new(Phase::Opening),
+            phase: watch::Sender::new(InboxPhase::Opening),
             waiting: Mutex::default(),
         }
     }
 
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
+    fn lock_waiters(&self) -> MutexGuard<'_, InboxWaiters> {
         self.waiting.lock().expect("nothing panics with it locked")
     }
 
-    /// A place for the reply to one request; `None` when the inbox was given up.
-    pub(super) fn expect_reply(self: &Arc<Inbox>) -> Option<Awaited> {
-        let mut waiting = self.waiting();
-        if matches!(*self.phase.borrow(), Phase::Ended) {
+    /// Registers a request that expects a reply. Returns `None` if the inbox has ended.
+    pub(super) fn expect_reply(self: &Arc<ReplyInbox>) -> Option<AwaitedReply> {
+        let mut waiting = self.lock_waiters();
+        if matches!(*self.phase.borrow(), InboxPhase::Ended) {
             return None;
         }
-        waiting.used = Some(Instant::now());
+        waiting.last_used = Some(Instant::now());
         let (sender, reply) = oneshot::channel();
         // Random, so that the consumer of one request cannot reply to others.
         let correlation = uuid::Uuid::new_v4().simple().to_string();
         waiting.requests.insert(correlation.clone(), sender);
         drop(waiting);
-        Some(Awaited { inbox: Arc::clone(self), correlation, reply })
+        Some(AwaitedReply { inbox: Arc::clone(self), correlation, reply })
     }
 
-    /// Nobody gets a reply any more.
+    /// Ends the inbox, and fails all waiting requests.
     pub(super) fn close(&self) {
-        let mut waiting = self.waiting();
-        self.phase.send_replace(Phase::Ended);
+        let mut waiting = self.lock_waiters();
+        self.phase.send_replace(InboxPhase::Ended);
         waiting.requests.clear();
     }
 
     /// Whether a request waits, or one did a short time ago: then late replies may come, which are counted. If not, the
     /// inbox has ended.
     fn is_needed(&self) -> bool {
-        let waiting = self.waiting();
-        let was_used = waiting.used.is_some_and(|used| used.elapsed() < WAIT);
+        let waiting = self.lock_waiters();
+        let was_used = waiting.last_used.is_some_and(|used| used.elapsed() < LONG_POLL_WAIT);
         let is_needed = was_used || !waiting.requests.is_empty();
         if !is_needed {
-            self.phase.send_replace(Phase::Ended);
+            self.phase.send_replace(InboxPhase::Ended);
         }
         is_needed
     }
 
-    /// Takes replies for as long as requests need the inbox.
-    pub(super) async fn follow(
-        self: Arc<Inbox>,
-        pool: Arc<Pool>,
-        limit: Duration,
+    /// Polls for replies for as long as requests need the inbox.
+    pub(super) async fn run_poll_loop(
+        self: Arc<ReplyInbox>,
+        pool: Arc<ConnectionPool>,
+        timeout: Duration,
         dropped: Arc<AtomicU64>,
     ) {
-        let (mut received, mut unwanted, mut tries) = (0, 0, 0);
+        let mut received = 0;
+        let mut unclaimed = 0;
+        let mut tries = 0;
         while self.is_needed() {
-            // The first answer says that the inbox is there.
-            let is_open = matches!(*self.phase.borrow(), Phase::Open);
-            let wait = if is_open { WAIT } else { Duration::ZERO };
-            let taken = self.ask(&pool, limit, wait, (received, unwanted)).await;
-            match taken.and_then(|answer| self.hand_out(&answer)) {
+            // The first poll does not wait: its response confirms that the inbox exists.
+            let is_open = matches!(*self.phase.borrow(), InboxPhase::Open);
+            let wait = if is_open { LONG_POLL_WAIT } else { Duration::ZERO };
+            let taken = self.poll_replies(&pool, timeout, wait, (received, unclaimed)).await;
+            match taken.and_then(|response| self.dispatch_replies(&response)) {
                 Ok((last, late)) => {
-                    (received, unwanted, tries) = (last.max(received), late, 0);
+                    (received, unclaimed, tries) = (last.max(received), late, 0);
                     dropped.fetch_add(u64::from(late), Ordering::Relaxed);
                     if !is_open {
-                        self.phase.send_replace(Phase::Open);
+                        self.phase.send_replace(InboxPhase::Open);
                     }
                 }
                 Err(error) => {
                     tracing::debug!(%error, broker = %self.broker, "no replies can be taken");
-                    self.phase.send_replace(Phase::Failed(error));
+                    self.phase.send_replace(InboxPhase::Failed(error));
                     tries += 1;
-                    tokio::time::sleep(BACKOFF.after(tries)).await;
+                    tokio::time::sleep(BACKOFF.delay_after(tries)).await;
                 }
             }
         }
     }
 
-    async fn ask(
+    async fn poll_replies(
         &self,
-        pool: &Pool,
-        limit: Duration,
+        pool: &ConnectionPool,
+        timeout: Duration,
         wait: Duration,
-        (received, unwanted): (u64, u32),
-    ) -> Result<Answer> {
-        let connection = pool.get(&Key::broker(&self.broker, self.shard, Purpose::Fetch)).await?;
-        let request = Request::new(Opcode::AwaitReplies, REQUEST).shard(self.shard);
-        let asked = connection.call(request, wait + limit, |fbb| {
+        (received, unclaimed): (u64, u32),
+    ) -> Result<ResponseFrame> {
+        let connection = pool
+            .get(&ConnectionKey::broker(&self.broker, self.shard, ConnectionPurpose::Fetch))
+            .await?;
+        let request = RequestHeader::new(Opcode::AwaitReplies, REQUEST).shard(self.shard);
+        let call = connection.call(request, wait + timeout, |fbb| {
             let name = fbb.create_string(&self.name);
             let args = AwaitRepliesArgs {
                 inboxes: Some(fbb.create_vector(&[name])),
                 received,
                 wait_ms: wait.as_millis() as u32,
-                max_bytes: BYTES,
-                unwanted,
+                max_bytes: RESPONSE_BYTES_MAX,
+                unwanted: unclaimed,
             };
             AwaitReplies::create(fbb, &args)
         });
-        // Asking again is always safe.
-        asked.await.map_err(Error::unsent)
+        // Retrying a poll is always safe.
+        call.await.map_err(Error::unsent)
     }
 
     /// Gives replies to their requests. Returns the number of the last one, and for how many no request waits.
-    fn hand_out(&self, answer: &Answer) -> Result<(u64, u32)> {
-        let last = answer.read::<AwaitRepliesAnswer<'_>>(REQUEST)?.last();
+    fn dispatch_replies(&self, response: &ResponseFrame) -> Result<(u64, u32)> {
+        let last = response.read::<AwaitRepliesAnswer<'_>>(REQUEST)?.last();
         let queue = Arc::new(Queue::new("", Arc::clone(&self.broker), 0));
-        let (run, mut at, mut late) = (answer.run(), 0, 0);
-        while at < run.len() {
+        let records = response.records();
+        let mut at = 0;
+        let mut late = 0;
+        while at < records.len() {
             let (end, _) =
-                record::read_one(&run, at).map_err(|error| Error::protocol(REQUEST, error))?;
-            let reply = Record::verify(&queue, self.shard, run.slice(at..end));
+                record::read_at(&records, at).map_err(|error| Error::protocol(REQUEST, error))?;
+            let reply = Record::verify(&queue, self.shard, records.slice(at..end));
             at = end;
             let taken = reply.is_ok_and(|reply| {
                 let address = reply.reply_address();
                 let request =
-                    address.and_then(|to| self.waiting().requests.remove(&to.correlation));
+                    address.and_then(|to| self.lock_waiters().requests.remove(&to.correlation));
                 request.is_some_and(|request| request.send(Reply::new(reply)).is_ok())
             });
             late += u32::from(!taken);
@@ -180,25 +186,25 @@ impl Inbox {
 }
 
 /// A request that waits for its reply. Dropping it ends the waiting.
-pub(crate) struct Awaited {
-    inbox: Arc<Inbox>,
+pub(crate) struct AwaitedReply {
+    inbox: Arc<ReplyInbox>,
     correlation: String,
     reply: oneshot::Receiver<Reply>,
 }
 
-impl Awaited {
-    /// Waits until the broker has answered for the inbox, or did not.
-    pub(super) async fn opened(&self) -> Result<()> {
+impl AwaitedReply {
+    /// Waits until the broker has confirmed the inbox, or the attempt has failed.
+    pub(super) async fn wait_open(&self) -> Result<()> {
         let mut phase = self.inbox.phase.subscribe();
-        match phase.wait_for(|phase| !matches!(phase, Phase::Opening)).await.as_deref() {
-            Ok(Phase::Failed(error)) => Err(error.clone()),
-            Ok(Phase::Open | Phase::Opening) => Ok(()),
-            Ok(Phase::Ended) | Err(_) => Err(Error::closed(REQUEST)),
+        match phase.wait_for(|phase| !matches!(phase, InboxPhase::Opening)).await.as_deref() {
+            Ok(InboxPhase::Failed(error)) => Err(error.clone()),
+            Ok(InboxPhase::Open | InboxPhase::Opening) => Ok(()),
+            Ok(InboxPhase::Ended) | Err(_) => Err(Error::closed(REQUEST)),
         }
     }
 
     pub(crate) fn address(&self) -> ReplyAddress {
-        let Inbox { broker, shard, name, .. } = &*self.inbox;
+        let ReplyInbox { broker, shard, name, .. } = &*self.inbox;
         let inbox = format!("{broker}/{shard}/{name}").into();
         ReplyAddress { inbox, correlation: self.correlation.clone() }
     }
@@ -208,10 +214,10 @@ impl Awaited {
     }
 }
 
-impl Drop for Awaited {
+impl Drop for AwaitedReply {
     fn drop(&mut self) {
-        let mut waiting = self.inbox.waiting();
+        let mut waiting = self.inbox.lock_waiters();
         waiting.requests.remove(&self.correlation);
-        waiting.used = Some(Instant::now());
+        waiting.last_used = Some(Instant::now());
     }
 }

@@ -12,8 +12,8 @@ use crate::types::SendReceipt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How far a request has come.
-enum Stage {
+/// Progress of a request-reply call, which determines its timeout error.
+enum RequestReplyStage {
     Opening,
     Sending,
     Stored(Box<SendReceipt>),
@@ -22,13 +22,14 @@ enum Stage {
 impl Client {
     /// How many replies came to this client for which no request waited any more: too late, or a second one.
     pub fn dropped_replies(&self) -> u64 {
-        self.inner.inboxes().dropped()
+        self.inner.inboxes().dropped_replies()
     }
 }
 
 impl Producer {
-    /// Sends a message and waits for the reply of a consumer ([`Record::reply`](crate::Record::reply)), at most `limit` for
-    /// both. The first reply counts, if several groups consume the topic.
+    /// Sends a message and waits for the reply of a consumer
+    /// ([`Record::reply`](crate::Record::reply)), at most `timeout` for both. The first reply wins,
+    /// if several groups consume the topic.
     ///
     /// Without a reply in time the error is of kind [`ErrorKind::Unknown`]: a consumer may have done what was asked. If the
     /// message is known to be stored, [`Error::receipt`] says where.
@@ -42,27 +43,27 @@ impl Producer {
     /// println!("it costs {}", String::from_utf8_lossy(reply.body()));
     /// # Ok(()) }
     /// ```
-    pub async fn request(&self, message: Message, limit: Duration) -> Result<Reply> {
+    pub async fn request(&self, message: Message, timeout: Duration) -> Result<Reply> {
         let topic = Arc::clone(&message.topic);
-        let deadline = crate::deadline::after(limit);
-        let mut stage = Stage::Opening;
-        let answered = self.ask(message, deadline, &mut stage);
-        let answered = tokio::time::timeout_at(deadline.into(), answered).await;
-        let (kind, text) = match (answered, &stage) {
+        let deadline = crate::deadline::after(timeout);
+        let mut stage = RequestReplyStage::Opening;
+        let outcome = self.send_and_await_reply(message, deadline, &mut stage);
+        let outcome = tokio::time::timeout_at(deadline.into(), outcome).await;
+        let (kind, text) = match (outcome, &stage) {
             (Ok(result), _) => return result.map_err(|error| error.during(REQUEST).on(&*topic)),
-            (Err(_), Stage::Opening) => {
+            (Err(_), RequestReplyStage::Opening) => {
                 let text = format!(
-                    "no broker of the topic took an inbox for the reply within {limit:?}; the message was not sent"
+                    "no broker of the topic took an inbox for the reply within {timeout:?}; the message was not sent"
                 );
                 (ErrorKind::Timeout, text)
             }
-            (Err(_), Stage::Sending) => {
-                let text = format!("neither acknowledgement nor reply came within {limit:?}");
+            (Err(_), RequestReplyStage::Sending) => {
+                let text = format!("neither acknowledgement nor reply came within {timeout:?}");
                 (ErrorKind::Unknown, text)
             }
-            (Err(_), Stage::Stored(receipt)) => {
+            (Err(_), RequestReplyStage::Stored(receipt)) => {
                 let text = format!(
-                    "no consumer replied to message {} in {} within {limit:?}",
+                    "no consumer replied to message {} in {} within {timeout:?}",
                     receipt.message_id, receipt.queue
                 );
                 (ErrorKind::Unknown, text)
@@ -70,36 +71,36 @@ impl Producer {
         };
         let error = Error::new(kind, REQUEST, text).on(&*topic);
         Err(match stage {
-            Stage::Stored(receipt) => error.with_receipt(*receipt),
-            Stage::Opening | Stage::Sending => error,
+            RequestReplyStage::Stored(receipt) => error.with_receipt(*receipt),
+            RequestReplyStage::Opening | RequestReplyStage::Sending => error,
         })
     }
 
-    async fn ask(
+    async fn send_and_await_reply(
         &self,
         mut message: Message,
         mut deadline: Instant,
-        stage: &mut Stage,
+        stage: &mut RequestReplyStage,
     ) -> Result<Reply> {
-        self.find_topic(&message.topic, &mut deadline).await?;
-        let mut awaited =
+        self.resolve_topic(&message.topic, &mut deadline).await?;
+        let mut pending =
             self.client().inner.inboxes().open(&message.topic, None, deadline).await?;
-        message.reply = Some(Arc::new(awaited.address()));
-        *stage = Stage::Sending;
+        message.reply = Some(Arc::new(pending.address()));
+        *stage = RequestReplyStage::Sending;
         tokio::select! {
-            // Its acknowledgement may be late or lost.
-            reply = awaited.reply() => return reply,
+            // The reply may arrive first: the acknowledgement can be late or lost.
+            reply = pending.reply() => return reply,
             sent = self.send(message) => match sent {
-                Ok(receipt) => *stage = Stage::Stored(Box::new(receipt)),
-                // It is stored, and a reply says more than the disk.
+                Ok(receipt) => *stage = RequestReplyStage::Stored(Box::new(receipt)),
+                // The request is stored, and a reply matters more than its durability.
                 Err(error) if error.kind() == ErrorKind::StoredWeaker => {
                     if let Some(receipt) = error.receipt() {
-                        *stage = Stage::Stored(Box::new(receipt.clone()));
+                        *stage = RequestReplyStage::Stored(Box::new(receipt.clone()));
                     }
                 }
                 Err(error) => return Err(error),
             },
         }
-        awaited.reply().await
+        pending.reply().await
     }
 }

@@ -5,13 +5,13 @@ use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::replies::Reply;
-use crate::replies::{Awaited, REQUEST, parse, reply_to};
+use crate::replies::{AwaitedReply, REQUEST, parse_inbox, send_reply_to};
 use crate::types::{Queue, ReplyAddress};
 use std::fmt;
 use std::time::Duration;
 
-/// The place for one reply, in an inbox at a broker. Dropping it ends the waiting.
-pub struct ReplySlot(Awaited);
+/// A slot for one reply, in an inbox at a broker. Dropping it ends the waiting.
+pub struct ReplySlot(AwaitedReply);
 
 impl fmt::Debug for ReplySlot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -20,15 +20,16 @@ impl fmt::Debug for ReplySlot {
 }
 
 impl ReplySlot {
-    /// Opens it within `limit`, at the broker of the request's queue or else at another with its topic.
+    /// Opens a slot within `timeout`, at the broker of the request's queue or else at another with
+    /// its topic.
     pub fn open<'a>(
         client: &'a Client,
         queue: &'a Queue,
-        limit: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'a, Result<ReplySlot>> {
         Box::pin(async move {
             let topic = &*queue.topic;
-            let deadline = crate::deadline::after(limit);
+            let deadline = crate::deadline::after(timeout);
             let opening = client.inner.inboxes().open(topic, Some(queue.host()), deadline);
             let opened = tokio::time::timeout_at(deadline.into(), opening).await;
             let text = "no broker of the topic took an inbox for the reply in time";
@@ -57,11 +58,12 @@ pub fn send_reply<'a>(
 ) -> BoxFuture<'a, Result<()>> {
     Box::pin(async move {
         let (inbox, correlation) = address.rsplit_once('/').unwrap_or((address, ""));
-        let (admin, topic) = (client.admin(), message.topic().to_owned());
-        let asker = admin.asker();
-        if let Some((broker, ..)) = parse(inbox) {
-            admin.meet(broker).await?;
+        let admin = client.admin();
+        let topic = message.topic().to_owned();
+        let rpc = admin.rpc();
+        if let Some((broker, ..)) = parse_inbox(inbox) {
+            admin.discover_broker(broker).await?;
         }
-        reply_to(&asker, (&ReplyAddress::of(inbox, correlation), &topic), message).await
+        send_reply_to(&rpc, (&ReplyAddress::new(inbox, correlation), &topic), message).await
     })
 }

@@ -1,40 +1,41 @@
-//! The name servers of a client: those that it was given, or those that an endpoint names at the
-//! moment.
+//! The name servers of a client: those that it was given, or those that an HTTP endpoint currently
+//! lists.
 //!
 //! Invariants:
-//! - a new name server is asked at once. One that the endpoint no longer names stays until
-//!   [`MISSING`] answers in a row lack it, because brokers may learn of the change later;
-//! - the last one that answers stays until another does;
-//! - what a name server said ends with it: it keeps no broker connected.
+//! - a new name server is queried at once. One that the endpoint no longer lists stays until it is
+//!   missing from [`MISSES_BEFORE_REMOVAL`] responses in a row, because brokers may learn of the
+//!   change later;
+//! - the last one that responds stays until another does;
+//! - the reports of a removed name server are discarded: it keeps no broker connected.
 
-use super::cache::Routes;
-use super::server::NameServer;
+use super::cache::RouteCache;
+use super::server::NameServerLink;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use ringmq_addresses::{Listed, Poll};
+use ringmq_addresses::{DiscoveredAddresses, EndpointPoller};
 use std::sync::Arc;
 use std::time::Instant;
 
-/// A name server is left after it was missing from this many answers in a row. Brokers wait for
-/// more answers, so that they leave it after the clients.
-const MISSING: u32 = 3;
+/// A name server is removed after it was missing from this many endpoint responses in a row.
+/// Brokers wait for more, so that they leave it after the clients.
+const MISSES_BEFORE_REMOVAL: u32 = 3;
 
-impl Routes {
+impl RouteCache {
     /// Follows all name servers, and the changes of their list if an endpoint names them. Runs as
     /// long as it is polled.
-    pub(crate) async fn follow_all(self: Arc<Self>, mut endpoint: Option<Poll>) {
-        let follow = |server: Arc<NameServer>| {
+    pub(crate) async fn follow_all(self: Arc<Self>, mut endpoint: Option<EndpointPoller>) {
+        let follow = |server: Arc<NameServerLink>| {
             let routes = Arc::clone(&self);
             async move {
                 tokio::select! {
-                    () = routes.follow(&server) => {}
-                    () = server.until_left() => {}
+                    () = routes.follow_server(&server) => {}
+                    () = server.wait_removed() => {}
                 }
             }
         };
         let mut following: FuturesUnordered<_> = self.servers().into_iter().map(follow).collect();
-        let mut listed = Listed::default();
-        listed.take(&self.addresses(), true);
+        let mut listed = DiscoveredAddresses::default();
+        listed.record_lookup(&self.addresses(), true);
         loop {
             let next = async {
                 match &mut endpoint {
@@ -46,15 +47,15 @@ impl Routes {
                 found = next => found.into_iter().map(Arc::from).collect(),
                 Some(()) = following.next() => continue,
             };
-            for address in listed.take(&found, true) {
+            for address in listed.record_lookup(&found, true) {
                 tracing::info!("{address} is a name server now");
-                following.push(follow(self.join(address)));
+                following.push(follow(self.add_server(address)));
             }
-            let is_current = |server: &Arc<NameServer>| found.contains(&server.address);
-            if self.servers().iter().any(|server| is_current(server) && server.is_prompt()) {
-                for address in listed.drop_missing(MISSING) {
+            let is_current = |server: &Arc<NameServerLink>| found.contains(&server.address);
+            if self.servers().iter().any(|server| is_current(server) && server.is_responsive()) {
+                for address in listed.drop_missing(MISSES_BEFORE_REMOVAL) {
                     tracing::info!("{address} is no longer a name server");
-                    self.leave(&address);
+                    self.remove_server(&address);
                 }
             }
         }
@@ -64,25 +65,26 @@ impl Routes {
         self.servers.borrow().iter().map(|server| Arc::clone(&server.address)).collect()
     }
 
-    fn join(&self, address: Arc<str>) -> Arc<NameServer> {
+    fn add_server(&self, address: Arc<str>) -> Arc<NameServerLink> {
         let mut servers = self.servers();
         let is_free = |number: &usize| servers.iter().all(|server| server.number != *number);
         let number = (0..).find(is_free).unwrap_or_default();
-        let server = Arc::new(NameServer::new(address, number));
+        let server = Arc::new(NameServerLink::new(address, number));
         servers.push(Arc::clone(&server));
         self.servers.send_replace(servers);
         server
     }
 
-    fn leave(&self, address: &Arc<str>) {
+    fn remove_server(&self, address: &Arc<str>) {
         let (left, stay) = self.servers().into_iter().partition(|s| s.address == *address);
         self.servers.send_replace(stay);
-        let left: Vec<Arc<NameServer>> = left;
-        // Whoever applies an answer has the table locked, and looks whether its server has left.
+        let left: Vec<Arc<NameServerLink>> = left;
+        // A task that applies a response holds the table's lock, and checks whether its server was
+        // removed.
         let mut table = self.table();
         for server in left {
-            server.leave();
-            table.forget(server.number, Instant::now());
+            server.mark_removed();
+            table.forget_server(server.number, Instant::now());
         }
     }
 }
@@ -91,8 +93,8 @@ impl Routes {
 mod tests {
     use super::*;
     use crate::connection::PingInterval;
-    use crate::pool::Pool;
-    use crate::route::table::Said;
+    use crate::pool::ConnectionPool;
+    use crate::route::table::RouteReport;
     use crate::route::{BrokerRoute, TopicRoute};
     use std::time::Duration;
 
@@ -115,31 +117,34 @@ mod tests {
 
     #[test]
     fn a_name_server_that_left_keeps_no_broker_connected() {
-        let limit = Duration::from_secs(1);
+        let timeout = Duration::from_secs(1);
         let ping = PingInterval::new(PingInterval::DEFAULT).unwrap();
-        let pool = Arc::new(Pool::new("test".to_owned(), None, limit, ping, (None, None)));
-        let routes = Routes::new(vec!["first:1".into()], pool, limit);
+        let pool =
+            Arc::new(ConnectionPool::new("test".to_owned(), None, timeout, ping, (None, None)));
+        let routes = RouteCache::new(vec!["first:1".into()], pool, timeout);
         let first = Arc::clone(&routes.servers()[0]);
-        let second = routes.join("second:1".into());
+        let second = routes.add_server("second:1".into());
         assert_eq!((first.number, second.number), (0, 1));
-        let hear = |server: &NameServer, brokers: Vec<BrokerRoute>, away: Vec<BrokerRoute>| {
-            let route = TopicRoute {
-                places: Default::default(),
-                topic: "t".into(),
-                version: 1,
-                brokers,
-                away,
-                layout: None,
+        let merge =
+            |server: &NameServerLink, brokers: Vec<BrokerRoute>, offline: Vec<BrokerRoute>| {
+                let route = TopicRoute {
+                    places: Default::default(),
+                    topic: "t".into(),
+                    version: 1,
+                    brokers,
+                    away: offline,
+                    layout: None,
+                };
+                let report =
+                    RouteReport { server: server.number, route: &route, is_authoritative: false };
+                routes.table().merge_report(report, Instant::now());
+                routes.cached("t").is_some()
             };
-            let said = Said { by: server.number, route: &route, is_news: false };
-            routes.table().hear(said, Instant::now());
-            routes.known("t").is_some()
-        };
-        assert!(hear(&first, vec![broker()], vec![]));
-        assert!(hear(&second, vec![], vec![broker()]), "the first is connected to it");
-        routes.leave(&first.address);
-        assert!(first.has_left() && !second.has_left());
-        assert!(!hear(&second, vec![], vec![broker()]));
-        assert_eq!(routes.join("third:1".into()).number, 0);
+        assert!(merge(&first, vec![broker()], vec![]));
+        assert!(merge(&second, vec![], vec![broker()]), "the first is connected to it");
+        routes.remove_server(&first.address);
+        assert!(first.is_removed() && !second.is_removed());
+        assert!(!merge(&second, vec![], vec![broker()]));
+        assert_eq!(routes.add_server("third:1".into()).number, 0);
     }
 }

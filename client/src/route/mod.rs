@@ -5,16 +5,16 @@ mod members;
 mod places;
 mod server;
 mod table;
-mod unheard;
+mod unregistered_sets;
 
-pub(crate) use cache::{Routes, unknown_topic};
-pub(crate) use unheard::no_master;
+pub(crate) use cache::{RouteCache, unknown_topic};
+pub(crate) use unregistered_sets::no_master_message;
 
 use crate::error::{Error, ErrorKind, Result};
 use ringmq_schema::flatbuffers::Vector;
-use ringmq_schema::layout::Layout;
+use ringmq_schema::layout::TopicLayout;
 use ringmq_schema::placement;
-use ringmq_schema::places::Places;
+use ringmq_schema::places::QueuePlaces;
 use ringmq_schema::route as wire;
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -34,8 +34,8 @@ pub struct TopicRoute {
     /// Brokers that had the topic and are offline, sorted by name. Messages for their queues wait
     /// until they return.
     pub away: Vec<BrokerRoute>,
-    pub(crate) layout: Option<Layout>,
-    pub(crate) places: Places,
+    pub(crate) layout: Option<TopicLayout>,
+    pub(crate) places: QueuePlaces,
 }
 
 /// A topic on one broker.
@@ -46,7 +46,7 @@ pub struct BrokerRoute {
     pub cluster: String,
     /// The broker's name.
     pub broker: Arc<str>,
-    /// 0: master, above: slave.
+    /// 0 for the master, higher for slaves.
     pub broker_id: u32,
     /// `host:port`.
     pub address: Arc<str>,
@@ -64,26 +64,27 @@ pub struct BrokerRoute {
     pub permission: u8,
     /// Code of the topic's message type.
     pub message_type: u8,
-    /// The key of a message chooses its queue, if neither the application nor a message group does.
+    /// Whether the topic is compacted. Then the key of a message chooses its queue, if neither the
+    /// application nor a message group does.
     pub latest_per_key: bool,
 }
 
 impl TopicRoute {
     /// Reads a route from the name server at this address.
     pub(crate) fn read(route: &wire::TopicRoute<'_>, namesrv: &str) -> Result<TopicRoute> {
-        let layout = route.layout().map(|bytes| Layout::from_bytes(bytes.bytes())).transpose();
+        let layout = route.layout().map(|bytes| TopicLayout::from_bytes(bytes.bytes())).transpose();
         let malformed =
             |error| Error::protocol("query route", format!("{error}")).on(route.topic());
         let read = |broker| BrokerRoute::read(&broker, namesrv);
         let brokers = route.brokers().into_iter().flatten().map(read);
-        let away = route.away().into_iter().flatten().map(read);
-        // A broker without shards would have no place for a queue.
+        let offline = route.away().into_iter().flatten().map(read);
+        // A broker without shards could not host a queue.
         let has_shards = |broker: &BrokerRoute| broker.shards > 0;
         Ok(TopicRoute {
             topic: route.topic().into(),
             version: route.version(),
             brokers: brokers.filter(has_shards).collect(),
-            away: away.filter(has_shards).collect(),
+            away: offline.filter(has_shards).collect(),
             layout: layout.map_err(malformed)?,
             places: read_places(route.places(), route.topic())?,
         })
@@ -93,12 +94,12 @@ impl TopicRoute {
     /// its number of queues. It includes offline brokers that the name servers do not know. `None`
     /// if the topic is not fixed.
     pub fn layout(&self) -> Option<&[(Arc<str>, u32)]> {
-        self.layout.as_ref().map(Layout::brokers)
+        self.layout.as_ref().map(TopicLayout::brokers)
     }
 
     /// Number of queues that the layout gives a broker; 0 if the topic is not fixed.
     pub(crate) fn fixed_queues_of(&self, broker: &str) -> u32 {
-        self.layout.as_ref().map_or(0, |layout| layout.queues_of(broker))
+        self.layout.as_ref().map_or(0, |layout| layout.queue_count_on(broker))
     }
 
     /// The route of a topic that no broker has.
@@ -109,17 +110,17 @@ impl TopicRoute {
             brokers: Vec::new(),
             away: Vec::new(),
             layout: None,
-            places: Places::default(),
+            places: QueuePlaces::default(),
         }
     }
 
-    /// Whether no broker has the topic, connected or away.
+    /// Whether no broker has the topic, online or offline.
     pub(crate) fn is_unknown(&self) -> bool {
         self.brokers.is_empty() && self.away.is_empty()
     }
 
-    /// The error for a topic whose brokers are all away.
-    pub(crate) fn nobody_there(&self) -> Error {
+    /// The error for a topic whose brokers are all offline.
+    pub(crate) fn all_offline_error(&self) -> Error {
         let names: Vec<&str> = self.away.iter().map(|broker| &*broker.broker).collect();
         let text = format!("all brokers that have the topic are offline: {}", names.join(", "));
         Error::new(ErrorKind::Unreachable, "query route", text).on(&*self.topic)
@@ -145,7 +146,7 @@ impl TopicRoute {
 
     /// The masters on which the topic accepts messages, also offline ones, sorted by name. Each has
     /// its number of write queues.
-    pub(crate) fn writable(&self) -> Vec<(Arc<str>, u32)> {
+    pub(crate) fn write_queue_counts(&self) -> Vec<(Arc<str>, u32)> {
         let all = self.brokers.iter().chain(&self.away);
         let writable = all.filter(|on| on.broker_id == 0 && on.is_writable());
         let mut counts: Vec<_> =
@@ -176,7 +177,7 @@ impl TopicRoute {
 /// The address at which clients reach a broker that gave this address to the name server. A
 /// loopback address means the machine of the name server. If that is a container, the broker is
 /// reached by the container's name, or by a port that is published beside that of the name server.
-fn address_from<'a>(broker: &'a str, namesrv: &str) -> Cow<'a, str> {
+fn reachable_address<'a>(broker: &'a str, namesrv: &str) -> Cow<'a, str> {
     let is_loopback = |host: &str| {
         let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
         ip.map_or(host == "localhost", |ip| ip.is_loopback())
@@ -195,7 +196,7 @@ impl BrokerRoute {
             cluster: broker.cluster().unwrap_or_default().to_owned(),
             broker: broker.broker().into(),
             broker_id: broker.broker_id(),
-            address: address_from(broker.address(), namesrv).into(),
+            address: reachable_address(broker.address(), namesrv).into(),
             instance: broker.instance(),
             shards: broker.shards(),
             topic_id: broker.topic(),
@@ -224,8 +225,8 @@ impl BrokerRoute {
 }
 
 /// Reads the places of a topic's queues from a response.
-pub(crate) fn read_places(field: Option<Vector<'_, u8>>, topic: &str) -> Result<Places> {
-    Places::read(field).map_err(|error| Error::protocol("query route", error).on(topic))
+pub(crate) fn read_places(field: Option<Vector<'_, u8>>, topic: &str) -> Result<QueuePlaces> {
+    QueuePlaces::read(field).map_err(|error| Error::protocol("query route", error).on(topic))
 }
 
 #[cfg(test)]
@@ -242,7 +243,7 @@ mod tests {
             ("127.0.0.1:1", "localhost:2", "127.0.0.1:1"),
             ("broker-a:1", "ringmq:2", "broker-a:1"),
         ] {
-            assert_eq!(address_from(broker, namesrv), reached, "{broker} of {namesrv}");
+            assert_eq!(reachable_address(broker, namesrv), reached, "{broker} of {namesrv}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Translates between the names of queues, which applications see, and their places, which requests have.
+//! Translates between a queue's name, which applications see, and its place: the hosting broker and
+//! the queue's number there, which requests use.
 
 use super::{BrokerRoute, TopicRoute};
 use crate::types::Queue;
@@ -9,7 +10,7 @@ impl TopicRoute {
     /// All queues of the topic, sorted, also those of offline brokers. [`Queue::host`] says where each is.
     pub fn queues(&self) -> Vec<Queue> {
         let names = self
-            .created()
+            .created_counts()
             .into_iter()
             .flat_map(|(broker, count)| (0..count).map(move |id| (broker, id)));
         names.map(|(broker, id)| self.queue(broker, id)).collect()
@@ -17,7 +18,7 @@ impl TopicRoute {
 
     /// The queues that are on a broker of this route.
     pub fn queues_on<'a>(&'a self, on: &'a BrokerRoute) -> impl Iterator<Item = Queue> + 'a {
-        let hosted = self.places.hosted(&on.broker, on.read_queues);
+        let hosted = self.places.hosted_queues(&on.broker, on.read_queues);
         hosted.map(|(_, (broker, id))| self.queue(&broker, id))
     }
 
@@ -27,21 +28,21 @@ impl TopicRoute {
     }
 
     /// How many queues were created on each broker.
-    fn created(&self) -> BTreeMap<&Arc<str>, u32> {
+    fn created_counts(&self) -> BTreeMap<&Arc<str>, u32> {
         let routed = self.brokers.iter().chain(&self.away).map(|on| (&on.broker, on.read_queues));
         let laid_out = self.layout().into_iter().flatten().map(|(broker, count)| (broker, *count));
         let moved = self.places.moved().map(|((broker, id), _)| (broker, id + 1));
         let mut counts = BTreeMap::new();
         for (broker, count) in routed.chain(laid_out).chain(moved) {
             let known = counts.entry(broker).or_default();
-            *known = self.places.own(broker).unwrap_or(count).max(*known);
+            *known = self.places.created_count(broker).unwrap_or(count).max(*known);
         }
         counts
     }
 
     /// The queue with this name, at its present place.
     pub(crate) fn queue(&self, broker: &Arc<str>, id: u32) -> Queue {
-        Queue::placed(&self.places, &self.topic, (Arc::clone(broker), id))
+        Queue::from_name(&self.places, &self.topic, (Arc::clone(broker), id))
     }
 
     /// The queue with this number on a broker. `None`: it has left, or the route does not have it yet.
@@ -49,25 +50,27 @@ impl TopicRoute {
         let on = self.master(host)?;
         // Until a topic is fixed, new numbers can only be the broker's own queues.
         let count = if self.layout.is_some() { on.read_queues } else { u32::MAX };
-        Queue::at(&self.places, &self.topic, (&on.broker, count), number)
+        Queue::from_host_number(&self.places, &self.topic, (&on.broker, count), number)
     }
 
-    /// See [`Queue::life`].
-    pub(crate) fn life_of(&self, queue: &Queue) -> Option<u32> {
+    /// Identifies the incarnation of a queue's topic. See [`Queue::topic_incarnation`].
+    pub(crate) fn topic_incarnation_of(&self, queue: &Queue) -> Option<u32> {
         let queue = self.queue(&queue.broker, queue.id);
-        Some(queue.life(self.master(queue.host())?.topic_id))
+        Some(queue.topic_incarnation(self.master(queue.host())?.topic_id))
     }
 
     /// The route as if no queue had moved. A broker counts as connected while one of its queues is.
     /// One that does not have the topic any more has 0 shards.
-    pub(crate) fn by_name(&self) -> TopicRoute {
+    pub(crate) fn without_moves(&self) -> TopicRoute {
         let mut named = TopicRoute { places: Default::default(), ..self.clone() };
         let Some(any) = self.brokers.iter().chain(&self.away).next().filter(|_| self.has_moves())
         else {
             return named;
         };
-        for (name, count) in
-            self.created().into_iter().filter(|(name, _)| self.places.own(name).is_some())
+        for (name, count) in self
+            .created_counts()
+            .into_iter()
+            .filter(|(name, _)| self.places.created_count(name).is_some())
         {
             let hosts: BTreeSet<_> =
                 (0..count).map(|id| self.places.place(name, id).host).collect();

@@ -1,8 +1,8 @@
 //! A name server that the client follows. It pushes the changes of all queried topics on one
 //! connection, which is opened again whenever it ends.
 
-use super::cache::Sender;
-use crate::connection::{Answer, Build, Connection, Opening, Request};
+use super::cache::OnBehalfOf;
+use crate::connection::{BuildTableFn, ConnectOptions, Connection, RequestHeader, ResponseFrame};
 use crate::error::{Error, ErrorKind, Result};
 use crate::retry::BACKOFF;
 use std::io;
@@ -13,69 +13,71 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 /// How often the name of a connected name server is looked up again.
-const LOOK_UP: Duration = Duration::from_secs(5);
+const DNS_LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
 /// The name counts as moved after this many look-ups in a row without the connected address,
 /// because some name services return only a part of the addresses each time. Brokers wait for more
 /// look-ups, so that they leave a name server after the clients.
-const MISSING: u32 = 2;
+const MISSES_BEFORE_MOVE: u32 = 2;
 
-/// Limit for a connection to another address of the name, and for the answer there.
-const ELSEWHERE: Duration = Duration::from_millis(500);
+/// Timeout for a connection to another address of the name, and for the response there.
+const OTHER_ADDRESS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// See the module.
-pub(super) struct NameServer {
+/// The client's connection to one name server, and that server's health.
+pub(super) struct NameServerLink {
     pub(super) address: Arc<str>,
-    /// Its number in the table. Others may get it after this one has left.
+    /// The server's number in the route table. It may be reused after the server is removed.
     pub(super) number: usize,
     connection: watch::Sender<Option<Arc<Connection>>>,
     /// Why there is no connection.
     failure: Mutex<Option<Error>>,
-    /// Others answered long before it. Queries do not wait for it until it answers in time again.
-    is_late: AtomicBool,
-    /// It is no longer one of the client's name servers.
-    left: watch::Sender<bool>,
+    /// This server responded much later than the others. Queries do not wait for it until it
+    /// responds in time again.
+    is_slow: AtomicBool,
+    /// The server is no longer one of the client's name servers.
+    removed: watch::Sender<bool>,
 }
 
-impl NameServer {
-    pub(super) fn new(address: Arc<str>, number: usize) -> NameServer {
-        let (connection, failure) = (watch::Sender::new(None), Mutex::default());
-        let (is_late, left) = (AtomicBool::new(false), watch::Sender::new(false));
-        NameServer { address, number, connection, failure, is_late, left }
+impl NameServerLink {
+    pub(super) fn new(address: Arc<str>, number: usize) -> NameServerLink {
+        let connection = watch::Sender::new(None);
+        let failure = Mutex::default();
+        let is_slow = AtomicBool::new(false);
+        let removed = watch::Sender::new(false);
+        NameServerLink { address, number, connection, failure, is_slow, removed }
     }
 
-    /// It is asked nothing more.
-    pub(super) fn leave(&self) {
-        self.left.send_replace(true);
+    /// Marks the name server as removed: it gets no more requests.
+    pub(super) fn mark_removed(&self) {
+        self.removed.send_replace(true);
         // Wakes those who wait for a connection.
         self.connection.send_replace(None);
     }
 
-    pub(super) fn has_left(&self) -> bool {
-        *self.left.borrow()
+    pub(super) fn is_removed(&self) -> bool {
+        *self.removed.borrow()
     }
 
-    /// Returns when it has left.
-    pub(super) async fn until_left(&self) {
+    pub(super) async fn wait_removed(&self) {
         // The sender lives as long as `self`.
-        let _ = self.left.subscribe().wait_for(|left| *left).await;
+        let _ = self.removed.subscribe().wait_for(|left| *left).await;
     }
 
-    /// Whether it will probably answer soon.
-    pub(super) fn is_prompt(&self) -> bool {
+    /// Whether the name server will probably respond soon.
+    pub(super) fn is_responsive(&self) -> bool {
         let is_connected = self.connection.borrow().as_ref().is_some_and(|c| !c.is_closed());
-        is_connected && !self.is_late.load(Ordering::Relaxed)
+        is_connected && !self.is_slow.load(Ordering::Relaxed)
     }
 
-    /// Whether it is connected, and older than 0.3.0.
+    /// Whether the name server is connected, and older than 0.3.0.
     pub(super) fn is_older(&self) -> bool {
         self.connection.borrow().as_ref().is_some_and(|it| !it.reports_features())
     }
 
-    pub(super) fn was_late(&self, is_late: bool) {
-        self.is_late.store(is_late, Ordering::Relaxed);
+    pub(super) fn set_slow(&self, is_slow: bool) {
+        self.is_slow.store(is_slow, Ordering::Relaxed);
     }
 
-    pub(super) fn connected(&self, connection: Result<Arc<Connection>>) {
+    pub(super) fn set_connection(&self, connection: Result<Arc<Connection>>) {
         let (connection, failure) = match connection {
             Ok(connection) => (Some(connection), None),
             Err(error) => (None, Some(error)),
@@ -84,30 +86,32 @@ impl NameServer {
         self.connection.send_replace(connection);
     }
 
-    /// Returns when the name resolves to another address, and a name server answers there.
-    pub(super) async fn moved(&self, connection: &Connection, opening: &Opening) {
+    /// Returns when the name resolves to another address, and a name server responds there.
+    pub(super) async fn wait_dns_change(&self, connection: &Connection, options: &ConnectOptions) {
         if self.address.parse::<SocketAddr>().is_ok() {
             return std::future::pending().await;
         }
         let mut missing = 0;
         loop {
-            tokio::time::sleep(LOOK_UP).await;
+            tokio::time::sleep(DNS_LOOKUP_INTERVAL).await;
             let found = tokio::net::lookup_host(&*self.address).await;
-            missing = missing_after(missing, connection.peer(), found.map(Iterator::collect));
-            if missing >= MISSING && connection.try_anew(opening).await.is_ok() {
+            missing = count_misses(missing, connection.peer(), found.map(Iterator::collect));
+            if missing >= MISSES_BEFORE_MOVE
+                && connection.probe_new_connection(options).await.is_ok()
+            {
                 return;
             }
         }
     }
 
-    /// Sends a request to the other addresses that its name resolves to. Returns the answers that
-    /// come soon.
-    pub(super) async fn ask_elsewhere(
+    /// Sends a request to the other addresses that its name resolves to. Returns the responses that
+    /// arrive in time.
+    pub(super) async fn call_other_addresses(
         &self,
-        opening: &Opening,
-        request: Request,
-        build: Build<'_>,
-    ) -> Vec<Answer> {
+        options: &ConnectOptions,
+        request: RequestHeader,
+        build: BuildTableFn<'_>,
+    ) -> Vec<ResponseFrame> {
         if self.address.parse::<SocketAddr>().is_ok() {
             return Vec::new();
         }
@@ -115,12 +119,13 @@ impl NameServer {
         let found = tokio::net::lookup_host(&*self.address).await.map(Iterator::collect);
         let mut others: Vec<SocketAddr> = found.unwrap_or_default();
         others.retain(|at| Some(*at) != here);
-        let opening = Opening { known_as: Some(Arc::clone(&self.address)), ..opening.clone() };
-        let asking = others.into_iter().map(|at| ask_at(at, &opening, request, build));
-        futures_util::future::join_all(asking).await.into_iter().flatten().collect()
+        let options =
+            ConnectOptions { tls_name: Some(Arc::clone(&self.address)), ..options.clone() };
+        let calls = others.into_iter().map(|at| call_at(at, &options, request, build));
+        futures_util::future::join_all(calls).await.into_iter().flatten().collect()
     }
 
-    /// Why it does not answer.
+    /// The reason why the name server does not respond.
     pub(super) fn failure(&self) -> Error {
         let failure = self.failure.lock().expect("nothing panics with it locked").clone();
         failure.unwrap_or_else(|| {
@@ -128,11 +133,12 @@ impl NameServer {
         })
     }
 
-    /// Waits for a connection to it. Fails if it refuses one permanently, or has left.
+    /// Waits for a connection to the name server. Fails if that rejects connections permanently, or
+    /// was removed.
     pub(super) async fn connection(&self) -> Result<Arc<Connection>> {
         let mut connection = self.connection.subscribe();
         loop {
-            if self.has_left() {
+            if self.is_removed() {
                 let text = "it is no longer a name server";
                 return Err(Error::new(ErrorKind::Unreachable, "connect", text).on(&*self.address));
             }
@@ -148,42 +154,42 @@ impl NameServer {
         }
     }
 
-    /// Repeats a request until it answers, or refuses permanently.
-    pub(super) async fn ask(
+    /// Retries a request until the name server responds or rejects it permanently.
+    pub(super) async fn call_with_retry(
         &self,
-        acts_for: Sender<'_>,
-        request: Request,
-        limit: Duration,
-        build: Build<'_>,
-    ) -> Result<Answer> {
+        acts_for: OnBehalfOf<'_>,
+        request: RequestHeader,
+        timeout: Duration,
+        build: BuildTableFn<'_>,
+    ) -> Result<ResponseFrame> {
         let mut tries = 0;
         loop {
-            let connection = self.connection().await?.acting(acts_for);
-            match connection.call(request, limit, build).await {
+            let connection = self.connection().await?.on_behalf_of(acts_for);
+            match connection.call(request, timeout, build).await {
                 Err(error) if error.is_retryable() => tracing::debug!(%error, "asking again"),
                 ended => return ended,
             }
             tries += 1;
-            tokio::time::sleep(BACKOFF.after(tries)).await;
+            tokio::time::sleep(BACKOFF.delay_after(tries)).await;
         }
     }
 }
 
-async fn ask_at(
+async fn call_at(
     at: SocketAddr,
-    opening: &Opening,
-    request: Request,
-    build: Build<'_>,
-) -> Result<Answer> {
-    let opening = Opening { limit: ELSEWHERE, ..opening.clone() };
-    let connection = Connection::open(at.to_string().into(), opening).await?;
-    let answer = connection.call(request, ELSEWHERE, build).await;
+    options: &ConnectOptions,
+    request: RequestHeader,
+    build: BuildTableFn<'_>,
+) -> Result<ResponseFrame> {
+    let options = ConnectOptions { timeout: OTHER_ADDRESS_TIMEOUT, ..options.clone() };
+    let connection = Connection::open(at.to_string().into(), options).await?;
+    let response = connection.call(request, OTHER_ADDRESS_TIMEOUT, build).await;
     connection.close(Error::closed(request.operation));
-    answer
+    response
 }
 
 /// Counts the look-ups in a row without an address, including this one.
-fn missing_after(before: u32, at: SocketAddr, found: io::Result<Vec<SocketAddr>>) -> u32 {
+fn count_misses(before: u32, at: SocketAddr, found: io::Result<Vec<SocketAddr>>) -> u32 {
     match found {
         Ok(found) if found.contains(&at) => 0,
         Ok(found) if !found.is_empty() => before + 1,
@@ -199,8 +205,8 @@ mod tests {
     #[test]
     fn an_address_is_missing_when_its_name_repeatedly_resolves_to_others() {
         let [old, new] = [1, 2].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-        let missing = |answers: Vec<io::Result<Vec<SocketAddr>>>| {
-            answers.into_iter().fold(0, |before, found| missing_after(before, old, found))
+        let missing = |lookups: Vec<io::Result<Vec<SocketAddr>>>| {
+            lookups.into_iter().fold(0, |before, found| count_misses(before, old, found))
         };
         assert_eq!(missing(vec![Ok(vec![new]), Ok(vec![new, old]), Ok(vec![new])]), 1);
         let failed = Err(io::Error::other("no answer"));

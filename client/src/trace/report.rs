@@ -19,13 +19,13 @@ pub struct TraceReport {
     pub address: Option<String>,
     /// The queue that the message went to or came from, if it is known.
     pub queue: Option<Queue>,
-    /// Its offset there.
+    /// The message's offset in that queue.
     pub offset: Option<u64>,
     /// Number of the delivery; 1 for sends.
     pub attempt: u32,
-    /// How it ended.
+    /// How the send or delivery ended.
     pub result: TraceResult,
-    /// Why it failed.
+    /// Why the send or delivery failed.
     pub error: Option<String>,
     /// When the message was taken from the application, or given to it.
     pub begun_at: SystemTime,
@@ -49,17 +49,17 @@ pub enum TraceResult {
     RetriedLater,
     /// The message failed for the last time, and became a dead letter.
     DeadLetter,
-    /// The message failed for the last time with a broadcasting consumer, which leaves it out.
+    /// The message failed for the last time with a broadcasting consumer, which skips it.
     LeftOut,
     /// The listener took too long, or the acknowledgement came after the invisible time.
     TimedOut,
     /// A pull consumer returned the message. What the application did with it is not known.
     HandedOut,
-    /// The consumer ended the message in no way, so it is delivered again.
+    /// The consumer neither acknowledged nor rejected the message, so it is delivered again.
     Dropped,
 }
 
-const RESULTS: [(TraceResult, &str); 10] = [
+const RESULT_NAMES: [(TraceResult, &str); 10] = [
     (TraceResult::Stored, "stored"),
     (TraceResult::OneWay, "one-way"),
     (TraceResult::NotSent, "not-sent"),
@@ -75,7 +75,7 @@ const RESULTS: [(TraceResult, &str); 10] = [
 impl TraceResult {
     /// Its name in reports, as in `retried-later`.
     pub fn name(self) -> &'static str {
-        RESULTS.iter().find(|(result, _)| *result == self).map_or("", |(_, name)| name)
+        RESULT_NAMES.iter().find(|(result, _)| *result == self).map_or("", |(_, name)| name)
     }
 
     /// Whether it is about a send, and not about a delivery.
@@ -86,18 +86,18 @@ impl TraceResult {
 
 impl TraceReport {
     /// The message that carries this report about the message `id`.
-    pub(crate) fn message(&self, id: MessageId) -> Message {
+    pub(crate) fn to_message(&self, id: MessageId) -> Message {
         let micros = |time: Duration| time.as_micros().to_string();
         let begun = self.begun_at.duration_since(UNIX_EPOCH).unwrap_or_default();
         let texts = [
             ("client", Some(self.client.clone())),
             ("address", self.address.clone()),
-            (trace::QUEUE, self.queue.as_ref().map(Queue::to_string)),
+            (trace::QUEUE_PROPERTY, self.queue.as_ref().map(Queue::to_string)),
             ("offset", self.offset.map(|offset| offset.to_string())),
             ("attempt", Some(self.attempt.to_string())),
             ("begun_us", Some(micros(begun))),
             ("took_us", Some(micros(self.took))),
-            (trace::NAME, Some(self.name.clone())),
+            (trace::NAME_PROPERTY, Some(self.name.clone())),
         ];
         let error = self.error.clone().unwrap_or_default();
         let message = Message::new(TRACE_TOPIC, error).key(id.to_string()).tag(self.result.name());
@@ -107,15 +107,15 @@ impl TraceReport {
 
     /// Reads a report. `None` if the message is none that this client understands: anybody may
     /// write to the topic.
-    pub(crate) fn read(record: &Record) -> Option<TraceReport> {
+    pub(crate) fn from_record(record: &Record) -> Option<TraceReport> {
         let number = |key| record.property(key)?.parse::<u64>().ok();
-        let result = RESULTS.iter().find(|(_, name)| record.tag() == Some(name))?.0;
+        let result = RESULT_NAMES.iter().find(|(_, name)| record.tag() == Some(name))?.0;
         let error = String::from_utf8_lossy(record.body());
         Some(TraceReport {
-            name: record.property(trace::NAME)?.to_owned(),
+            name: record.property(trace::NAME_PROPERTY)?.to_owned(),
             client: record.property("client")?.to_owned(),
             address: record.property("address").map(str::to_owned),
-            queue: record.property(trace::QUEUE).and_then(read_queue),
+            queue: record.property(trace::QUEUE_PROPERTY).and_then(read_queue),
             offset: number("offset"),
             attempt: u32::try_from(number("attempt")?).ok()?,
             result,

@@ -1,11 +1,11 @@
 //! Transactions: messages that nobody sees before their producer commits them.
 
-mod end;
+mod resolve;
 
-pub(crate) use end::{Ended, TransactionLocation};
+pub(crate) use resolve::{ResolvedTransaction, TransactionLocation};
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::rpc::Asker;
+use crate::rpc::BrokerRpc;
 use crate::types::{MessageId, Queue, SendReceipt, SendStatus, StoredMessageId};
 use ringmq_schema::transaction::Outcome;
 use std::fmt;
@@ -17,20 +17,21 @@ use std::sync::Arc;
 pub enum Resolution {
     /// The local transaction succeeded: deliver the message.
     Commit,
-    /// It failed: drop the message.
+    /// The local transaction failed: drop the message.
     Rollback,
-    /// It is in progress, or this producer does not know it: check back later.
+    /// The local transaction is in progress, or this producer does not know it: check back later.
     Unknown,
 }
 
-/// A message that is stored and not delivered. [`Producer::begin`](crate::Producer::begin) returns
-/// it.
+/// An open transaction, whose half message is stored but not delivered.
+/// [`Producer::begin`](crate::Producer::begin) returns it.
 ///
-/// Dropping it ends nothing: after a while the broker asks a producer of the group.
+/// Dropping it neither commits nor rolls back: after a while the broker checks back with a producer
+/// of the group.
 #[must_use = "commit it or roll it back: until then the message is not delivered"]
 pub struct Transaction {
-    pub(crate) asker: Asker,
-    pub(crate) place: TransactionLocation,
+    pub(crate) rpc: BrokerRpc,
+    pub(crate) location: TransactionLocation,
     pub(crate) queue: Arc<Queue>,
     pub(crate) message_id: MessageId,
 }
@@ -41,10 +42,10 @@ impl Transaction {
         &self.queue
     }
 
-    /// Names the transaction. [`Admin::commit_transaction`](crate::Admin::commit_transaction) and
-    /// `ringmq tx commit` take this id.
+    /// Identifies the transaction. [`Admin::commit_transaction`](crate::Admin::commit_transaction)
+    /// and `ringmq tx commit` take this id.
     pub fn id(&self) -> StoredMessageId {
-        self.place.id()
+        self.location.id()
     }
 
     /// Unique id of the message.
@@ -55,8 +56,9 @@ impl Transaction {
     /// Delivers the message. When this returns `Ok`, the message is as durable as one that was
     /// sent.
     ///
-    /// The first end of a transaction decides, so it is safe to call this again after an error. An
-    /// error of kind [`ErrorKind::Exists`] means that the transaction was rolled back before.
+    /// The first commit or rollback of a transaction decides, so it is safe to call this again
+    /// after an error. An error of kind [`ErrorKind::Exists`] means that the transaction was rolled
+    /// back before.
     ///
     /// # Cancel safety
     ///
@@ -76,14 +78,14 @@ impl Transaction {
     /// # Ok(()) }
     /// ```
     pub async fn commit(&self) -> Result<SendReceipt> {
-        let ended = self.place.end(&self.asker, Outcome::Committed).await?;
+        let ended = self.location.resolve(&self.rpc, Outcome::Committed).await?;
         Ok(SendReceipt {
             message_id: self.message_id,
             queue: Arc::clone(&self.queue),
             offset: ended.offset,
             status: SendStatus::SendOk,
-            waits: None,
-            place: None,
+            timer: None,
+            location: None,
         })
     }
 
@@ -92,7 +94,7 @@ impl Transaction {
     /// It is safe to call this again after an error. An error of kind [`ErrorKind::Exists`] means
     /// that the transaction was committed before.
     pub async fn rollback(&self) -> Result<()> {
-        self.place.end(&self.asker, Outcome::RolledBack).await.map(drop)
+        self.location.resolve(&self.rpc, Outcome::RolledBack).await.map(drop)
     }
 }
 
@@ -106,8 +108,8 @@ impl fmt::Debug for Transaction {
     }
 }
 
-/// The transaction ended otherwise before.
-fn decided_otherwise(id: &StoredMessageId, decided: Outcome) -> Error {
+/// The error for a transaction that was already resolved the other way.
+fn conflicting_outcome_error(id: &StoredMessageId, decided: Outcome) -> Error {
     let text = match decided {
         Outcome::Committed => "the transaction was committed before",
         _ => "the transaction was rolled back before",

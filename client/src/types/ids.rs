@@ -25,8 +25,8 @@ impl MessageId {
         MessageId(id.into_bytes())
     }
 
-    /// Whether this is its usual form. Any other text is kept in [`ID_PROPERTY`].
-    pub(crate) fn is_written_as(self, text: &str) -> bool {
+    /// Whether `text` is the id's canonical form. Any other text is kept in [`ID_PROPERTY`].
+    pub(crate) fn is_canonical_text(self, text: &str) -> bool {
         text.len() == uuid::fmt::Hyphenated::LENGTH && self.to_string() == text
     }
 }
@@ -65,7 +65,7 @@ impl StoredMessageId {
     /// Shard and position as one number of at most 63 bits, on a broker with this many shards.
     /// RocketMQ's clients know messages by such numbers.
     pub fn number(&self, shards: u16) -> u64 {
-        StoredId { shard: self.shard, position: self.position }.number(shards)
+        StoredId { shard: self.shard, position: self.position }.to_number(shards)
     }
 
     /// The id for which [`StoredMessageId::number`] stands.

@@ -16,4 +16,4 @@ pub use queue::Queue;
 pub use recall_handle::RecallHandle;
 pub use receipt::{SendReceipt, SendStatus};
 pub(crate) use reply_address::ReplyAddress;
-pub(crate) use time::{time_of, unix_ms};
+pub(crate) use time::{from_unix_ms, unix_ms};

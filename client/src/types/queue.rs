@@ -1,6 +1,6 @@
 //! The name of a queue.
 
-use ringmq_schema::places::{Place, Places, QueueName};
+use ringmq_schema::places::{QueueName, QueuePlace, QueuePlaces};
 use std::cmp::Ordering;
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -17,8 +17,9 @@ pub struct Queue {
     pub broker: Arc<str>,
     /// Its number on that broker.
     pub id: u32,
-    /// Where it was when this value was made, and the id of its topic on `broker`. `None`: it had not moved.
-    moved: Option<Arc<(Place, u32)>>,
+    /// Where the queue was when this value was made, and the id of its topic on `broker`. `None`:
+    /// it had not moved.
+    moved: Option<Arc<(QueuePlace, u32)>>,
 }
 
 impl Queue {
@@ -33,13 +34,13 @@ impl Queue {
         self.moved.as_ref().map_or(&self.broker, |moved| &moved.0.host)
     }
 
-    /// Its number on that host.
+    /// The queue's number on the broker that hosts it.
     pub(crate) fn number(&self) -> u32 {
         self.moved.as_ref().map_or(self.id, |moved| moved.0.number)
     }
 
     /// A number that changes when the topic is created again, but not when the queue moves. `topic_id` is that of the host.
-    pub(crate) fn life(&self, topic_id: u32) -> u32 {
+    pub(crate) fn topic_incarnation(&self, topic_id: u32) -> u32 {
         self.moved.as_ref().map_or(topic_id, |moved| moved.1)
     }
 
@@ -48,27 +49,31 @@ impl Queue {
     }
 
     /// Whether this value has a later place than another of the same queue.
-    pub(crate) fn is_after(&self, other: &Queue) -> bool {
+    pub(crate) fn has_newer_place(&self, other: &Queue) -> bool {
         let generation = |it: &Queue| it.moved.as_ref().map(|moved| moved.0.generation);
         generation(self) > generation(other)
             && (self.host(), self.number()) != (other.host(), other.number())
     }
 
     /// The queue with this name, at its place.
-    pub(crate) fn placed(places: &Places, topic: &Arc<str>, (broker, id): QueueName) -> Queue {
+    pub(crate) fn from_name(
+        places: &QueuePlaces,
+        topic: &Arc<str>,
+        (broker, id): QueueName,
+    ) -> Queue {
         let moved = places.topic_id(&broker).map(|topic_id| (places.place(&broker, id), topic_id));
         let moved = moved.filter(|(place, _)| place.host != broker || place.number != id);
         Queue { topic: Arc::clone(topic), broker, id, moved: moved.map(Arc::new) }
     }
 
     /// The queue with this number on a broker that has `count` read queues.
-    pub(crate) fn at(
-        places: &Places,
+    pub(crate) fn from_host_number(
+        places: &QueuePlaces,
         topic: &Arc<str>,
         (host, count): (&Arc<str>, u32),
         number: u32,
     ) -> Option<Queue> {
-        Some(Queue::placed(places, topic, places.name(host, count, number)?))
+        Some(Queue::from_name(places, topic, places.queue_name(host, count, number)?))
     }
 
     fn name(&self) -> (&Arc<str>, &Arc<str>, u32) {

@@ -1,10 +1,10 @@
-//! Handles that take delayed messages back.
+//! Handles for recalling delayed messages.
 
-use super::{MessageId, Queue, time_of};
+use super::{MessageId, Queue, from_unix_ms};
 use std::fmt;
 use std::time::SystemTime;
 
-/// Names a delayed message that waits for its time; see
+/// Identifies a delayed message that waits for its time; see
 /// [`SendReceipt::recall_handle`](crate::SendReceipt::recall_handle). You can store its text and
 /// parse it later.
 ///
@@ -27,7 +27,7 @@ impl RecallHandle {
 
     /// When the message is due.
     pub fn deliver_at(&self) -> SystemTime {
-        time_of(self.due_ms)
+        from_unix_ms(self.due_ms)
     }
 
     /// Unique id of the message.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum SendStatus {
-    /// As safely as asked for.
+    /// Stored with the requested durability.
     SendOk,
     /// Stored, but the broker could not confirm in time that the message is durable.
     FlushDiskTimeout,
@@ -32,10 +32,10 @@ pub struct SendReceipt {
     pub offset: u64,
     /// How safely the message is stored.
     pub status: SendStatus,
-    /// Due time in ms and log position of a message that waits for its time.
-    pub(crate) waits: Option<(i64, u64)>,
-    /// Shard and position of the message, if they are known.
-    pub(crate) place: Option<(u16, u64)>,
+    /// Due time in ms and log position of a delayed message.
+    pub(crate) timer: Option<(i64, u64)>,
+    /// Shard and log position of the message, if they are known.
+    pub(crate) location: Option<(u16, u64)>,
 }
 
 impl SendReceipt {
@@ -49,16 +49,16 @@ impl SendReceipt {
         (self.offset != NO_OFFSET).then_some(self.offset)
     }
 
-    /// Stored id of the message; `None` if the broker did not say where the message is.
+    /// Stored id of the message; `None` if the broker did not report its location.
     pub fn stored_id(&self) -> Option<StoredMessageId> {
-        let (shard, position) = self.place?;
+        let (shard, position) = self.location?;
         Some(StoredMessageId::new(Arc::clone(self.queue.host()), shard, position))
     }
 
-    /// Handle that takes a delayed message back with [`Producer::recall`](crate::Producer::recall).
+    /// Handle that cancels a delayed message with [`Producer::recall`](crate::Producer::recall).
     /// `None` if the message had no delay, or was already due.
     pub fn recall_handle(&self) -> Option<RecallHandle> {
-        let (due_ms, position) = self.waits?;
+        let (due_ms, position) = self.timer?;
         Some(RecallHandle {
             queue: (*self.queue).clone(),
             position,

@@ -1,6 +1,6 @@
 //! The address to which a consumer sends its reply.
 
-use ringmq_schema::build::ReplyTo;
+use ringmq_schema::build::ReplyTarget;
 use std::sync::Arc;
 
 /// Where a reply goes: it is part of the request and of its reply.
@@ -12,11 +12,11 @@ pub(crate) struct ReplyAddress {
 }
 
 impl ReplyAddress {
-    pub(crate) fn of(inbox: &str, correlation: &str) -> ReplyAddress {
+    pub(crate) fn new(inbox: &str, correlation: &str) -> ReplyAddress {
         ReplyAddress { inbox: inbox.into(), correlation: correlation.to_owned() }
     }
 
-    pub(crate) fn spec(&self) -> ReplyTo<'_> {
-        ReplyTo { inbox: &self.inbox, correlation: &self.correlation }
+    pub(crate) fn as_reply_to(&self) -> ReplyTarget<'_> {
+        ReplyTarget { inbox: &self.inbox, correlation: &self.correlation }
     }
 }

@@ -1,4 +1,5 @@
-//! Times as the protocol has them: in ms since the Unix epoch. Earlier times count as the epoch.
+//! Conversions to and from wire timestamps: ms since the Unix epoch. Earlier times are clamped to
+//! the epoch.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -9,6 +10,6 @@ pub(crate) fn unix_ms(at: SystemTime) -> i64 {
     }
 }
 
-pub(crate) fn time_of(ms: i64) -> SystemTime {
+pub(crate) fn from_unix_ms(ms: i64) -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(u64::try_from(ms).unwrap_or(0))
 }

@@ -2,28 +2,29 @@
 
 use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 
-use crate::failure::{Exit, Failure};
+use crate::failure::{CommandError, CommandExit};
 
-/// A value below this part of the one before may be a mistake.
-pub const MUCH_LESS: u32 = 10;
+/// Reducing a value by more than this factor may be a mistake.
+pub const SUSPICIOUS_REDUCTION_FACTOR: u32 = 10;
 
 /// Succeeds with `--yes`, or when the user confirms `effect` at a terminal.
-pub fn destructive(effect: &str, yes: bool) -> Result<(), Failure> {
+pub fn destructive(effect: &str, yes: bool) -> Result<(), CommandError> {
     if !yes && !has_terminal() {
-        return Err(Failure::usage(
+        return Err(CommandError::usage(
             format!("this {effect}, and there is no terminal to confirm it"),
             "repeat the command with --yes",
         ));
     }
-    at_terminal(effect, yes)
+    if_interactive(effect, yes)
 }
 
 fn has_terminal() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
-/// Like [`destructive`], but a program needs no `--yes`: it never did for this command.
-pub fn at_terminal(effect: &str, yes: bool) -> Result<(), Failure> {
+/// Like [`destructive`], but succeeds without a terminal: scripts have never needed `--yes` for
+/// this command.
+pub fn if_interactive(effect: &str, yes: bool) -> Result<(), CommandError> {
     if yes || !has_terminal() {
         return Ok(());
     }
@@ -33,8 +34,8 @@ pub fn at_terminal(effect: &str, yes: bool) -> Result<(), Failure> {
     io::stdin().lock().read_line(&mut answer)?;
     match answer.trim() {
         "y" | "Y" | "yes" => Ok(()),
-        _ => Err(Failure {
-            exit: Exit::Failed,
+        _ => Err(CommandError {
+            exit: CommandExit::Failed,
             message: "nothing was changed".to_owned(),
             advice: String::new(),
         }),

@@ -9,7 +9,7 @@ use ringmq::{ErrorKind, Status};
 
 /// Exit codes of the program. Scripts rely on them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Exit {
+pub enum CommandExit {
     /// Nothing is wrong: the reader of our output closed it.
     Done = 0,
     /// The command failed.
@@ -20,73 +20,74 @@ pub enum Exit {
     NotFound = 3,
     /// The user may not do this.
     Denied = 4,
-    /// No server answers, or not in time.
+    /// No server responds, or not in time.
     Unreachable = 5,
 }
 
-impl From<Exit> for ExitCode {
-    fn from(exit: Exit) -> ExitCode {
+impl From<CommandExit> for ExitCode {
+    fn from(exit: CommandExit) -> ExitCode {
         ExitCode::from(exit as u8)
     }
 }
 
 /// Why a command did not succeed.
 #[derive(Debug)]
-pub struct Failure {
+pub struct CommandError {
     /// The exit code.
-    pub exit: Exit,
+    pub exit: CommandExit,
     /// What failed and why.
     pub message: String,
     /// What to try.
     pub advice: String,
 }
 
-impl Failure {
+impl CommandError {
     /// An ordinary failure.
-    pub fn new(message: impl Into<String>, advice: impl Into<String>) -> Failure {
-        Failure { exit: Exit::Failed, message: message.into(), advice: advice.into() }
+    pub fn new(message: impl Into<String>, advice: impl Into<String>) -> CommandError {
+        CommandError { exit: CommandExit::Failed, message: message.into(), advice: advice.into() }
     }
 
     /// A wrong command line.
-    pub fn usage(message: impl Into<String>, advice: impl Into<String>) -> Failure {
-        Failure { exit: Exit::Usage, ..Failure::new(message, advice) }
+    pub fn usage(message: impl Into<String>, advice: impl Into<String>) -> CommandError {
+        CommandError { exit: CommandExit::Usage, ..CommandError::new(message, advice) }
     }
 
     /// Something that does not exist.
-    pub fn not_found(message: impl Into<String>, advice: impl Into<String>) -> Failure {
-        Failure { exit: Exit::NotFound, ..Failure::new(message, advice) }
+    pub fn not_found(message: impl Into<String>, advice: impl Into<String>) -> CommandError {
+        CommandError { exit: CommandExit::NotFound, ..CommandError::new(message, advice) }
     }
 
     /// A failure of the servers that `dev` and `quickstart` start. Their errors name the remedy.
-    pub fn of_servers(error: &anyhow::Error) -> Failure {
-        Failure::new(format!("{error:#}"), String::new())
+    pub fn from_server_error(error: &anyhow::Error) -> CommandError {
+        CommandError::new(format!("{error:#}"), String::new())
     }
 
     /// Prints the message and the advice to stderr; `quiet` leaves the advice out.
-    pub fn show(&self, quiet: bool) {
-        if self.exit == Exit::Done {
+    pub fn print(&self, quiet: bool) {
+        if self.exit == CommandExit::Done {
             return;
         }
         eprintln!("error: {}", with_names_quoted(&self.message));
         if !quiet && !self.advice.is_empty() {
-            advise(&self.advice);
+            print_advice(&self.advice);
         }
     }
 }
 
 /// Prints what to try after an error.
-pub fn advise(advice: &str) {
-    eprintln!("try: {}", callable(&with_names_quoted(advice)));
+pub fn print_advice(advice: &str) {
+    eprintln!("try: {}", with_program_path(&with_names_quoted(advice)));
 }
 
-/// Prints how something is read that may be meant differently.
-pub fn note(text: &str) {
-    eprintln!("note: {}", callable(text));
+/// Prints a note on how ambiguous input is interpreted.
+pub fn print_note(text: &str) {
+    eprintln!("note: {}", with_program_path(text));
 }
 
-/// The program may not be on the PATH, as after `cargo run`.
-fn callable(text: &str) -> String {
-    text.replace("`ringmq ", &format!("`{} ", crate::program::here()))
+/// Replaces `ringmq` in commands with the program's path if it is not on the PATH, as after `cargo
+/// run`.
+fn with_program_path(text: &str) -> String {
+    text.replace("`ringmq ", &format!("`{} ", crate::program::relative_command()))
 }
 
 /// Quotes names with a `|` in the commands of a text, which may come from a server. No other character
@@ -101,23 +102,23 @@ fn with_names_quoted(text: &str) -> String {
     text.split('`').map(part).collect::<Vec<_>>().join("`")
 }
 
-impl From<ringmq::Error> for Failure {
-    fn from(error: ringmq::Error) -> Failure {
+impl From<ringmq::Error> for CommandError {
+    fn from(error: ringmq::Error) -> CommandError {
         let (exit, advice) = match error.kind() {
             // The message says what to do about TLS.
-            ErrorKind::Denied if error.operation() == "connect" => (Exit::Denied, ""),
+            ErrorKind::Denied if error.operation() == "connect" => (CommandExit::Denied, ""),
             ErrorKind::BadFilter if error.to_string().contains("there is no function") => {
-                (Exit::NotFound, "`ringmq function deploy NAME` deploys a function")
+                (CommandExit::NotFound, "`ringmq function deploy NAME` deploys a function")
             }
-            kind => of_kind(kind),
+            kind => exit_and_advice(kind),
         };
-        let advice = about_subject(&error).unwrap_or(advice);
-        Failure { exit, message: chain(&error), advice: advice.to_owned() }
+        let advice = specific_advice(&error).unwrap_or(advice);
+        CommandError { exit, message: error_chain(&error), advice: advice.to_owned() }
     }
 }
 
 /// Advice that depends on what is missing, exists or is wrong.
-fn about_subject(error: &ringmq::Error) -> Option<&'static str> {
+fn specific_advice(error: &ringmq::Error) -> Option<&'static str> {
     use ErrorKind as K;
     let is_about = |noun| error.operation().contains(noun);
     Some(match (error.status(), error.kind()) {
@@ -139,14 +140,14 @@ fn about_subject(error: &ringmq::Error) -> Option<&'static str> {
             "`ringmq topic describe TOPIC` shows its type: a fifo topic needs --group, a delay \
              topic --delay, and a normal topic takes neither"
         }
-        _ if chain(error).contains("has reached its limit of") => {
+        _ if error_chain(error).contains("has reached its limit of") => {
             "`ringmq user describe` shows your limits; `ringmq topic rm`, `group rm`, `topic purge` and \
              `timer recall` free space"
         }
         (Some(Status::TooMany | Status::MessageTooLarge), _) => {
             "`ringmq config show BROKER` shows the limits"
         }
-        _ if chain(error).contains("functions = \"off\"") => {
+        _ if error_chain(error).contains("functions = \"off\"") => {
             "`ringmq config set BROKER functions=on` enables them"
         }
         (_, K::Invalid) if is_about("deploy") => {
@@ -170,53 +171,59 @@ fn about_subject(error: &ringmq::Error) -> Option<&'static str> {
     })
 }
 
-fn of_kind(kind: ErrorKind) -> (Exit, &'static str) {
+fn exit_and_advice(kind: ErrorKind) -> (CommandExit, &'static str) {
     use ErrorKind as K;
     match kind {
-        K::NotFound => (Exit::NotFound, ""),
-        K::Denied => (Exit::Denied, "ask the administrator of the cluster for this permission"),
+        K::NotFound => (CommandExit::NotFound, ""),
+        K::Denied => {
+            (CommandExit::Denied, "ask the administrator of the cluster for this permission")
+        }
         // `connect` has other advice when there is no cluster at all.
         K::Unreachable => (
-            Exit::Unreachable,
+            CommandExit::Unreachable,
             "`ringmq cluster status` shows which brokers are reachable; repeat the command when \
              all are",
         ),
         K::Timeout | K::Unknown => (
-            Exit::Unreachable,
+            CommandExit::Unreachable,
             "repeat the command with a longer --timeout; `ringmq cluster status` shows which \
              brokers are reachable",
         ),
         K::Busy | K::WindowFull => (
-            Exit::Failed,
+            CommandExit::Failed,
             "repeat the command in a moment; if the error names no reason, see `ringmq cluster status`",
         ),
         // The message names the rule or the limit.
-        K::Invalid | K::Exists => (Exit::Failed, ""),
+        K::Invalid | K::Exists => (CommandExit::Failed, ""),
         K::SubscriptionMismatch => (
-            Exit::Failed,
+            CommandExit::Failed,
             "`ringmq group members GROUP` shows its subscriptions; use the same one, or another --group",
         ),
         K::BadFilter => (
-            Exit::Usage,
+            CommandExit::Usage,
             "put strings in single quotes, and do not quote property names: \"region = 'eu' AND \
              amount > 100\"",
         ),
         K::Fenced => (
-            Exit::Failed,
+            CommandExit::Failed,
             "stop the group's consumers first; `ringmq group members GROUP` shows them",
         ),
-        K::Unsupported => (Exit::Failed, "compare the versions of client and servers"),
-        _ => (Exit::Failed, "repeat the command with -v, or read the logs of the servers"),
+        K::Unsupported => (CommandExit::Failed, "compare the versions of client and servers"),
+        _ => (CommandExit::Failed, "repeat the command with -v, or read the logs of the servers"),
     }
 }
 
-impl From<io::Error> for Failure {
-    fn from(error: io::Error) -> Failure {
+impl From<io::Error> for CommandError {
+    fn from(error: io::Error) -> CommandError {
         if error.kind() == io::ErrorKind::BrokenPipe {
-            // The reader has enough, as in `ringmq ... | head`.
-            return Failure { exit: Exit::Done, message: String::new(), advice: String::new() };
+            // The reader closed the pipe, as in `ringmq ... | head`.
+            return CommandError {
+                exit: CommandExit::Done,
+                message: String::new(),
+                advice: String::new(),
+            };
         }
-        Failure::new(
+        CommandError::new(
             error.to_string(),
             "check the file or terminal that the command reads or writes",
         )
@@ -224,7 +231,7 @@ impl From<io::Error> for Failure {
 }
 
 /// An error and its causes in one line.
-pub fn chain(error: &ringmq::Error) -> String {
+pub fn error_chain(error: &ringmq::Error) -> String {
     format!("{error:?}")
 }
 
@@ -234,17 +241,17 @@ mod tests {
 
     #[test]
     fn exit_codes_are_the_contract() {
-        assert_eq!(of_kind(ErrorKind::NotFound).0 as u8, 3);
-        assert_eq!(of_kind(ErrorKind::Denied).0 as u8, 4);
-        assert_eq!(of_kind(ErrorKind::Unreachable).0 as u8, 5);
-        assert_eq!(of_kind(ErrorKind::Timeout).0 as u8, 5);
-        assert_eq!(of_kind(ErrorKind::Server).0 as u8, 1);
-        assert_eq!(Failure::usage("", "").exit as u8, 2);
+        assert_eq!(exit_and_advice(ErrorKind::NotFound).0 as u8, 3);
+        assert_eq!(exit_and_advice(ErrorKind::Denied).0 as u8, 4);
+        assert_eq!(exit_and_advice(ErrorKind::Unreachable).0 as u8, 5);
+        assert_eq!(exit_and_advice(ErrorKind::Timeout).0 as u8, 5);
+        assert_eq!(exit_and_advice(ErrorKind::Server).0 as u8, 1);
+        assert_eq!(CommandError::usage("", "").exit as u8, 2);
     }
 
     #[test]
-    fn a_reader_that_has_enough_is_no_failure() {
-        let failure = Failure::from(io::Error::from(io::ErrorKind::BrokenPipe));
-        assert_eq!(failure.exit, Exit::Done);
+    fn a_broken_pipe_is_not_a_failure() {
+        let failure = CommandError::from(io::Error::from(io::ErrorKind::BrokenPipe));
+        assert_eq!(failure.exit, CommandExit::Done);
     }
 }

@@ -5,20 +5,20 @@ use futures_util::stream::{BoxStream, SelectAll, StreamExt as _, poll_fn};
 #[cfg(unix)]
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
 /// Remembers interrupts from its creation on, also while nothing waits for one.
-pub struct Interrupt {
+pub struct InterruptListener {
     /// Commands check for an interrupt with every message. Polling a signal takes a lock, and this set
     /// polls only those that were raised.
     #[cfg(unix)]
     signals: SelectAll<BoxStream<'static, ()>>,
 }
 
-impl Interrupt {
+impl InterruptListener {
     /// Installs the signal handlers.
-    pub fn listen() -> Result<Interrupt, Failure> {
-        Ok(Interrupt {
+    pub fn listen() -> Result<InterruptListener, CommandError> {
+        Ok(InterruptListener {
             #[cfg(unix)]
             signals: [signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?]
                 .into_iter()

@@ -7,25 +7,25 @@ use clap::{Args, ValueEnum};
 
 /// When a message is acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Flush {
+pub enum FlushArg {
     /// When it survives power loss
     Sync,
     /// When it survives a crash of the broker, before the flush
     Async,
 }
 
-impl From<Flush> for ringmq::Flush {
-    fn from(flush: Flush) -> ringmq::Flush {
+impl From<FlushArg> for ringmq::Flush {
+    fn from(flush: FlushArg) -> ringmq::Flush {
         match flush {
-            Flush::Sync => ringmq::Flush::Sync,
-            Flush::Async => ringmq::Flush::Async,
+            FlushArg::Sync => ringmq::Flush::Sync,
+            FlushArg::Async => ringmq::Flush::Async,
         }
     }
 }
 
 /// What a broker's executors run on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Runtime {
+pub enum RuntimeArg {
     /// io_uring where the host allows it, portable elsewhere
     Auto,
     /// The fastest; most containers deny it
@@ -37,12 +37,12 @@ pub enum Runtime {
 
 /// `quickstart`.
 #[derive(Debug, Args)]
-pub struct Quickstart {
+pub struct QuickstartArgs {
     /// Number of messages
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub count: u64,
     /// Size of each message
-    #[arg(long, default_value = "1KiB", value_parser = ringmq_units::bytes, value_name = "BYTES")]
+    #[arg(long, default_value = "1KiB", value_parser = ringmq_units::parse_bytes, value_name = "BYTES")]
     pub size: u64,
     /// Number of queues
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=4096))]
@@ -51,11 +51,11 @@ pub struct Quickstart {
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub shards: Option<u16>,
     /// Runtime of the broker; auto takes io_uring if the host allows it, otherwise portable
-    #[arg(long, value_enum, default_value_t = Runtime::Auto, env = "RINGMQ_RUNTIME", hide_env_values = true)]
-    pub runtime: Runtime,
+    #[arg(long, value_enum, default_value_t = RuntimeArg::Auto, env = "RINGMQ_RUNTIME", hide_env_values = true)]
+    pub runtime: RuntimeArg,
     /// Acknowledge messages once they are durable (sync) or before they are flushed (async)
-    #[arg(long, value_enum, default_value_t = Flush::Sync)]
-    pub flush: Flush,
+    #[arg(long, value_enum, default_value_t = FlushArg::Sync)]
+    pub flush: FlushArg,
     /// Number of requests in flight
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub in_flight: u32,
@@ -71,14 +71,14 @@ pub struct Quickstart {
     pub dir: Option<PathBuf>,
 }
 
-/// Reads a duration, as in `72h` or `1h 30m`. If it may be meant in another way, a note says how it
-/// is read.
+/// Parses a duration, as in `72h` or `1h 30m`. If it is ambiguous, prints a note on how it is
+/// interpreted.
 pub fn duration(text: &str) -> Result<Duration, String> {
     if text.trim_start().starts_with('-') {
         return Err("a duration is not negative: write 5s, 10m or 72h".to_owned());
     }
-    let time = ringmq_units::duration(text)?;
-    if let Some(doubt) = ringmq_units::doubt(text) {
+    let time = ringmq_units::parse_duration(text)?;
+    if let Some(doubt) = ringmq_units::duration_ambiguity(text) {
         eprintln!("note: {doubt}");
     }
     Ok(time)

@@ -8,17 +8,17 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::ValueEnum;
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
-use ringmq_units::{Precision, format_age, format_bytes};
+use ringmq_units::{DisplayPrecision, format_age, format_bytes};
 use serde::Serialize;
 
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
 /// Version of the format of all JSON documents.
 pub const SCHEMA: u32 = 1;
 
 /// Format of the output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Default)]
-pub enum Form {
+pub enum OutputFormat {
     /// Columns that fit a terminal
     #[default]
     Table,
@@ -29,26 +29,26 @@ pub enum Form {
 }
 
 /// A column of a listing.
-pub struct Column<T> {
+pub struct ListColumn<T> {
     title: &'static str,
     wide_only: bool,
-    number: bool,
+    is_numeric: bool,
     cell: fn(&T) -> String,
 }
 
-impl<T> Column<T> {
+impl<T> ListColumn<T> {
     /// A column of text.
-    pub const fn text(title: &'static str, cell: fn(&T) -> String) -> Column<T> {
-        Column { title, wide_only: false, number: false, cell }
+    pub const fn text(title: &'static str, cell: fn(&T) -> String) -> ListColumn<T> {
+        ListColumn { title, wide_only: false, is_numeric: false, cell }
     }
 
     /// A column of numbers, aligned to the right.
-    pub const fn number(title: &'static str, cell: fn(&T) -> String) -> Column<T> {
-        Column { title, wide_only: false, number: true, cell }
+    pub const fn number(title: &'static str, cell: fn(&T) -> String) -> ListColumn<T> {
+        ListColumn { title, wide_only: false, is_numeric: true, cell }
     }
 
-    /// Shows the column only in the wide form.
-    pub const fn wide(mut self) -> Column<T> {
+    /// Shows the column only in the wide format.
+    pub const fn wide(mut self) -> ListColumn<T> {
         self.wide_only = true;
         self
     }
@@ -56,33 +56,33 @@ impl<T> Column<T> {
 
 /// Prints a listing. `key` is the name of the rows in JSON.
 pub fn list<T: Serialize>(
-    form: Form,
+    format: OutputFormat,
     key: &'static str,
     rows: &[T],
-    columns: &[Column<T>],
-) -> Result<(), Failure> {
-    match form {
-        Form::Json => json(key, &rows),
-        Form::Table | Form::Wide => print(&table(form, rows, columns)),
+    columns: &[ListColumn<T>],
+) -> Result<(), CommandError> {
+    match format {
+        OutputFormat::Json => json(key, &rows),
+        OutputFormat::Table | OutputFormat::Wide => print(&table(format, rows, columns)),
     }
 }
 
 /// Prints one JSON document with the schema's version, and `value` under `key`.
-pub fn json(key: &'static str, value: &impl Serialize) -> Result<(), Failure> {
+pub fn json(key: &'static str, value: &impl Serialize) -> Result<(), CommandError> {
     let document = serde_json::json!({ "schema": SCHEMA, key: value });
     print(&format!("{document:#}\n"))
 }
 
-/// Like [`json`], for a listing that lacks what brokers have that are away. `more` are further
-/// fields.
-pub fn json_beside(
+/// Like [`json`], for a listing that omits the data of offline brokers, which it names. `more` are
+/// additional fields.
+pub fn json_with_offline(
     key: &'static str,
     value: &impl Serialize,
-    brokers_away: &[String],
+    offline_brokers: &[String],
     more: impl IntoIterator<Item = (&'static str, serde_json::Value)>,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let mut document =
-        serde_json::json!({ "schema": SCHEMA, key: value, "brokers_away": brokers_away });
+        serde_json::json!({ "schema": SCHEMA, key: value, "brokers_away": offline_brokers });
     for (key, value) in more {
         document[key] = value;
     }
@@ -90,7 +90,7 @@ pub fn json_beside(
 }
 
 /// Prints text unchanged.
-pub fn print(text: &str) -> Result<(), Failure> {
+pub fn print(text: &str) -> Result<(), CommandError> {
     let mut out = io::stdout().lock();
     out.write_all(text.as_bytes())?;
     out.flush()?;
@@ -98,9 +98,9 @@ pub fn print(text: &str) -> Result<(), Failure> {
 }
 
 /// Formats a listing.
-pub fn table<T>(form: Form, rows: &[T], columns: &[Column<T>]) -> String {
-    let shown: Vec<&Column<T>> =
-        columns.iter().filter(|column| form == Form::Wide || !column.wide_only).collect();
+pub fn table<T>(format: OutputFormat, rows: &[T], columns: &[ListColumn<T>]) -> String {
+    let shown: Vec<&ListColumn<T>> =
+        columns.iter().filter(|column| format == OutputFormat::Wide || !column.wide_only).collect();
     let mut table = Table::new();
     // Lines are never wrapped, so that scripts find one row per line.
     table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
@@ -109,7 +109,7 @@ pub fn table<T>(form: Form, rows: &[T], columns: &[Column<T>]) -> String {
         table.add_row(shown.iter().map(|column| (column.cell)(row)));
     }
     for (at, column) in shown.iter().enumerate() {
-        if let (true, Some(cells)) = (column.number, table.column_mut(at)) {
+        if let (true, Some(cells)) = (column.is_numeric, table.column_mut(at)) {
             cells.set_cell_alignment(CellAlignment::Right);
         }
     }
@@ -124,17 +124,17 @@ pub fn table<T>(form: Form, rows: &[T], columns: &[Column<T>]) -> String {
 
 /// Formats a number of bytes, as in `1.5 MiB`.
 pub fn bytes(count: u64) -> String {
-    format_bytes(count, Precision::Fixed)
+    format_bytes(count, DisplayPrecision::Fixed)
 }
 
 /// Formats a number with its noun: `1 message`, `2 messages`.
-pub fn count(number: u64, what: &str) -> String {
-    format!("{number} {what}{}", if number == 1 { "" } else { "s" })
+pub fn count(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// Formats a duration with its two largest units, as in `3d 4h`, `5m 12s` or `830ms`.
 pub fn age(duration: Duration) -> String {
-    format_age(duration, Precision::Fixed)
+    format_age(duration, DisplayPrecision::Fixed)
 }
 
 /// Like [`age`], with `-` for `None`.
@@ -147,9 +147,9 @@ pub fn epoch_ms(at: SystemTime) -> u64 {
     at.duration_since(UNIX_EPOCH).map_or(0, milliseconds)
 }
 
-/// Prepares text for a terminal: one line without control characters, cut after this many
+/// Prepares text for a terminal: one line without control characters, truncated after this many
 /// characters.
-pub fn line(text: &str, characters: usize) -> String {
+pub fn sanitize_line(text: &str, characters: usize) -> String {
     let escaped = |character: char| {
         let (plain, escape) = if character.is_control() {
             (None, Some(character.escape_default()))
@@ -175,27 +175,28 @@ mod tests {
     use super::*;
 
     #[derive(Serialize)]
-    struct Row {
+    struct TestRow {
         name: &'static str,
         size_bytes: u64,
     }
 
-    const COLUMNS: &[Column<Row>] = &[
-        Column::text("NAME", |row: &Row| row.name.to_owned()),
-        Column::number("SIZE", |row: &Row| bytes(row.size_bytes)),
-        Column::number("BYTES", |row: &Row| row.size_bytes.to_string()).wide(),
+    const COLUMNS: &[ListColumn<TestRow>] = &[
+        ListColumn::text("NAME", |row: &TestRow| row.name.to_owned()),
+        ListColumn::number("SIZE", |row: &TestRow| bytes(row.size_bytes)),
+        ListColumn::number("BYTES", |row: &TestRow| row.size_bytes.to_string()).wide(),
     ];
 
     #[test]
-    fn wide_shows_more_than_table_and_neither_frames() {
-        let rows = [Row { name: "a", size_bytes: 5 }, Row { name: "long", size_bytes: 3 << 20 }];
-        let narrow = table(Form::Table, &rows, COLUMNS);
+    fn wide_shows_more_columns_and_tables_have_no_borders() {
+        let rows =
+            [TestRow { name: "a", size_bytes: 5 }, TestRow { name: "long", size_bytes: 3 << 20 }];
+        let narrow = table(OutputFormat::Table, &rows, COLUMNS);
         assert_eq!(narrow, "NAME     SIZE\na         5 B\nlong  3.0 MiB\n");
-        assert!(table(Form::Wide, &rows, COLUMNS).contains("3145728"));
+        assert!(table(OutputFormat::Wide, &rows, COLUMNS).contains("3145728"));
     }
 
     #[test]
-    fn figures_for_people() {
+    fn sizes_and_ages_are_formatted_for_humans() {
         assert_eq!(bytes(1023), "1023 B");
         assert_eq!(bytes(1536), "1.5 KiB");
         assert_eq!(age(Duration::from_millis(830)), "830ms");

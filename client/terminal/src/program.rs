@@ -6,32 +6,32 @@ const NAME: &str = "ringmq";
 
 /// The command that runs this program from any directory: its name if the shell finds it by name,
 /// otherwise its path.
-pub fn anywhere() -> String {
-    path().map_or_else(|| NAME.to_owned(), |path| quoted(&path))
+pub fn absolute_command() -> String {
+    explicit_path().map_or_else(|| NAME.to_owned(), |path| shell_quote(&path))
 }
 
 /// The command that runs this program from the current directory.
-pub fn here() -> String {
-    let Some(path) = path() else { return NAME.to_owned() };
+pub fn relative_command() -> String {
+    let Some(path) = explicit_path() else { return NAME.to_owned() };
     let directory = std::env::current_dir().ok();
     match directory.and_then(|directory| path.strip_prefix(directory).ok()) {
-        Some(relative) => quoted(&Path::new(".").join(relative)),
-        None => quoted(&path),
+        Some(relative) => shell_quote(&Path::new(".").join(relative)),
+        None => shell_quote(&path),
     }
 }
 
 /// The program's path, unless the shell finds this file by name.
-fn path() -> Option<PathBuf> {
+fn explicit_path() -> Option<PathBuf> {
     let this = std::env::current_exe().ok()?;
-    let folders = std::env::var_os("PATH").unwrap_or_default();
-    let found = std::env::split_paths(&folders).map(|folder| folder.join(NAME));
+    let directories = std::env::var_os("PATH").unwrap_or_default();
+    let found = std::env::split_paths(&directories).map(|directory| directory.join(NAME));
     let first = found.into_iter().find(|path| path.is_file());
     let is_this = |path: PathBuf| path.canonicalize().ok() == this.canonicalize().ok();
     (!first.is_some_and(is_this)).then_some(this)
 }
 
 /// Quotes a path for a shell, if it needs quotes.
-fn quoted(path: &Path) -> String {
+fn shell_quote(path: &Path) -> String {
     let text = path.to_string_lossy();
     let is_plain =
         |character: char| character.is_alphanumeric() || "/._-+:@%,=".contains(character);
@@ -47,8 +47,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_is_one_word_of_a_shell() {
-        assert_eq!(quoted(Path::new("/opt/ringmq-0.1/ringmq")), "/opt/ringmq-0.1/ringmq");
-        assert_eq!(quoted(Path::new("/my disk/it's/ringmq")), r"'/my disk/it'\''s/ringmq'");
+    fn a_path_is_quoted_as_one_shell_word() {
+        assert_eq!(shell_quote(Path::new("/opt/ringmq-0.1/ringmq")), "/opt/ringmq-0.1/ringmq");
+        assert_eq!(shell_quote(Path::new("/my disk/it's/ringmq")), r"'/my disk/it'\''s/ringmq'");
     }
 }

@@ -1,62 +1,63 @@
-//! What the servers in memory answer to administration.
+//! The fake brokers' handlers of admin requests.
 
-use super::serve::{Answer, Served};
+use super::serve::{FakeResponder, FakeServer};
 use ringmq_schema::admin::*;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::shard_of_queue;
 
-impl Served {
-    pub(super) fn administer(&self, shard: u16, table: &[u8], answer: Answer) {
-        match answer.opcode {
+impl FakeServer {
+    pub(super) fn handle_admin(&self, shard: u16, table: &[u8], responder: FakeResponder) {
+        match responder.opcode {
             Opcode::QueryQueues => {
                 let topic = read_table::<QueryQueues>(table).unwrap().topic();
-                self.query_queues(shard, topic, &answer);
+                self.query_queues(shard, topic, &responder);
             }
             Opcode::DescribeGroup => {
-                self.describe_group(read_table::<DescribeGroup>(table).unwrap().name(), &answer);
+                self.describe_group(read_table::<DescribeGroup>(table).unwrap().name(), &responder);
             }
             Opcode::DeleteGroup => {
                 let name = read_table::<DeleteGroup>(table).unwrap().name().to_owned();
-                self.broker(|broker| broker.groups.remove(&name));
-                answer.done();
+                self.with_broker(|broker| broker.groups.remove(&name));
+                responder.respond_empty();
             }
-            _ => answer.refuse(Status::Unsupported, "not in memory"),
+            _ => responder.reject(Status::Unsupported, "not in memory"),
         }
     }
 
-    fn query_queues(&self, shard: u16, topic: u32, answer: &Answer) {
-        let queues: Vec<QueueStat> = self.broker(|broker| {
+    fn query_queues(&self, shard: u16, topic: u32, responder: &FakeResponder) {
+        let queues: Vec<QueueStat> = self.with_broker(|broker| {
             let found = broker.topics.values().find(|(id, _)| *id == topic);
             let queues = 0..found.map_or(0, |(_, queues)| *queues);
             let queues = queues.filter(|queue| shard_of_queue(topic, *queue, 2) == shard);
             let end = |queue| broker.queues.get(&(topic, queue)).map_or(0, Vec::len) as u64;
-            let min = |queue| broker.mins.get(&(topic, queue)).copied().unwrap_or(0);
+            let min = |queue| broker.min_offsets.get(&(topic, queue)).copied().unwrap_or(0);
             queues.map(|queue| QueueStat::new(queue, 0, min(queue), end(queue), 0, 0)).collect()
         });
-        answer.table(&[], |fbb| {
+        responder.respond(&[], |fbb| {
             let queues = Some(fbb.create_vector(&queues));
             QueryQueuesAnswer::create(fbb, &QueryQueuesAnswerArgs { queues })
         });
     }
 
-    fn describe_group(&self, name: &str, answer: &Answer) {
-        // Id, and of each member: identity, topics, queues.
-        let found = self.broker(|broker| {
+    fn describe_group(&self, name: &str, responder: &FakeResponder) {
+        // The group's id, and each member's id, topics and queues.
+        let found = self.with_broker(|broker| {
             let group = broker.groups.get(name)?;
-            let members = group.members.iter().map(|(id, joined)| {
-                let queues = joined.told.iter();
-                let queues: Vec<MemberQueue> =
-                    queues.map(|(key, of)| MemberQueue::new(key.0, key.1, *of, 0)).collect();
-                (*id, joined.topics.clone(), queues)
+            let members = group.members.iter().map(|(id, member)| {
+                let queues = member.assignment.iter();
+                let queues: Vec<MemberQueue> = queues
+                    .map(|(key, generation)| MemberQueue::new(key.0, key.1, *generation, 0))
+                    .collect();
+                (*id, member.topics.clone(), queues)
             });
             Some((group.id, members.collect::<Vec<_>>()))
         });
         let Some((id, members)) = found else {
-            return answer.refuse(Status::UnknownGroup, "no such group");
+            return responder.reject(Status::UnknownGroup, "no such group");
         };
-        answer.table(&[], |fbb| {
+        responder.respond(&[], |fbb| {
             let mut tables = Vec::new();
             for ((high, low), topics, queues) in &members {
                 let mut subscriptions = Vec::new();

@@ -1,6 +1,8 @@
-//! A cluster in memory that speaks the schema: a name server and brokers, with faults on request.
+//! An in-memory cluster that speaks the wire protocol: a name server and brokers, with fault
+//! injection.
 //!
-//! It knows just enough to test the client: runs are stored as they come, one assignment rule, no flush.
+//! It knows just enough to test the client: batches are stored as they arrive, one assignment rule,
+//! no flush.
 
 #![allow(dead_code)] // Each test file uses its part.
 #![allow(clippy::unwrap_used, unreachable_pub)]
@@ -18,123 +20,127 @@ use tokio::net::TcpListener;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
-pub type Member = (u64, u64);
+pub type FakeMemberId = (u64, u64);
 /// Topic id and queue.
 pub type QueueKey = (u32, u32);
 
 /// A member of a group at one broker.
 #[derive(Default)]
-pub struct Joined {
+pub struct FakeGroupMember {
     pub topics: Vec<String>,
     pub held: HashSet<QueueKey>,
-    /// What it was told last, with the version.
-    pub told: BTreeMap<QueueKey, u32>,
+    /// The last assignment sent to the member: its queues with their generations.
+    pub assignment: BTreeMap<QueueKey, u32>,
     pub version: u64,
 }
 
 #[derive(Default)]
-pub struct Group {
+pub struct FakeGroup {
     pub id: u32,
-    pub members: BTreeMap<Member, Joined>,
-    pub owners: HashMap<QueueKey, (Member, u32)>,
+    pub members: BTreeMap<FakeMemberId, FakeGroupMember>,
+    pub owners: HashMap<QueueKey, (FakeMemberId, u32)>,
     pub committed: HashMap<QueueKey, u64>,
 }
 
-pub struct Broker {
+pub struct FakeBroker {
     pub name: String,
     pub address: String,
     pub shards: u16,
     pub alive: bool,
     pub topics: BTreeMap<String, (u32, u32)>,
     pub queues: HashMap<QueueKey, Vec<Vec<u8>>>,
-    pub groups: BTreeMap<String, Group>,
-    /// Statuses that the next produce requests are refused with.
-    pub refuse: VecDeque<Status>,
-    /// Statuses that the next messages that are sent back are refused with.
-    pub refuse_retries: VecDeque<Status>,
+    pub groups: BTreeMap<String, FakeGroup>,
+    /// Statuses that the next produce requests are rejected with.
+    pub produce_errors: VecDeque<Status>,
+    /// Statuses that the next send-back requests are rejected with.
+    pub send_back_errors: VecDeque<Status>,
     pub max_attempts: u16,
     /// Produce requests wait while this is set.
-    pub hold: bool,
-    /// Messages are acknowledged this long after they came.
+    pub stalls_produce: bool,
+    /// Messages are acknowledged this long after they arrived.
     pub latency: Duration,
-    /// How safely it says that it stored messages.
-    pub stored_as: SendStatus,
-    /// Records in each produce request that came.
+    /// The send status with which the broker acknowledges messages.
+    pub send_status: SendStatus,
+    /// Number of records in each produce request received.
     pub produced: Vec<u32>,
-    /// Requests that came by name.
+    /// Number of requests to leave a group.
     pub leaves: usize,
     pub fetch_filters: Vec<Vec<u32>>,
-    /// Fetches that came.
+    /// Number of fetch requests received.
     pub fetches: usize,
-    /// Those among them that did not want to wait.
-    pub looks: usize,
-    /// Connections that were made to it.
+    /// Number of fetch requests that did not long-poll.
+    pub short_polls: usize,
+    /// Number of connections accepted.
     pub connections: usize,
-    /// It answers nothing, as a process that was stopped.
+    /// The broker sends no responses, like a stopped process.
     pub is_frozen: bool,
-    /// First offsets that are still there, where not 0.
-    pub mins: HashMap<QueueKey, u64>,
-    /// Offsets of damaged messages.
-    pub damaged: HashMap<QueueKey, Range<u64>>,
-    /// Statuses that the next heartbeats are refused with.
-    pub refuse_heartbeats: VecDeque<Status>,
-    /// By how much its wall clock is ahead of the others'.
+    /// Minimum offset of each queue, if it is not 0.
+    pub min_offsets: HashMap<QueueKey, u64>,
+    /// Offsets of corrupt messages.
+    pub corrupt: HashMap<QueueKey, Range<u64>>,
+    /// Statuses that the next heartbeats are rejected with.
+    pub heartbeat_errors: VecDeque<Status>,
+    /// By how much the broker's wall clock is ahead of the others'.
     pub clock_ahead_ms: i64,
-    /// Times that offsets were asked for by.
+    /// The timestamps in the offset lookups received.
     pub searched_ms: Vec<i64>,
 }
 
-impl Broker {
-    /// What its wall clock shows.
+impl FakeBroker {
+    /// The broker's wall clock, in Unix milliseconds.
     pub fn clock_ms(&self) -> i64 {
         let now = std::time::UNIX_EPOCH.elapsed().unwrap();
         now.as_millis() as i64 + self.clock_ahead_ms
     }
 }
 
-pub struct World {
-    pub brokers: Vec<Broker>,
-    pub names_up: bool,
+pub struct FakeClusterState {
+    pub brokers: Vec<FakeBroker>,
+    pub is_namesrv_up: bool,
 }
 
-/// The cluster; ends with its last handle.
+/// An in-memory name server and brokers. They stop when the last handle is dropped.
 #[derive(Clone)]
-pub struct Fake {
-    pub world: Arc<Mutex<World>>,
+pub struct FakeCluster {
+    pub state: Arc<Mutex<FakeClusterState>>,
     pub changed: Arc<Notify>,
     pub name_server: String,
-    /// Closes every connection of a server whose generation is below.
+    /// Incrementing this closes all open connections.
     pub cut: Arc<watch::Sender<u64>>,
-    /// Forgets every connection, as a firewall does: it stays open and nothing comes through any more.
-    pub forget: Arc<watch::Sender<u64>>,
-    tasks: Arc<Tasks>,
+    /// Incrementing this blackholes all open connections, as a firewall does: they stay open, but
+    /// nothing gets through.
+    pub blackhole: Arc<watch::Sender<u64>>,
+    tasks: Arc<AcceptTasks>,
 }
 
-struct Tasks(Mutex<Vec<JoinHandle<()>>>);
+struct AcceptTasks(Mutex<Vec<JoinHandle<()>>>);
 
-impl Drop for Tasks {
+impl Drop for AcceptTasks {
     fn drop(&mut self) {
         self.0.lock().unwrap().iter().for_each(JoinHandle::abort);
     }
 }
 
-impl Fake {
+impl FakeCluster {
     /// Starts brokers of these names with two shards each.
-    pub async fn start(names: &[&str]) -> Fake {
+    pub async fn start(names: &[&str]) -> FakeCluster {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let fake = Fake {
-            world: Arc::new(Mutex::new(World { brokers: Vec::new(), names_up: true })),
+        let fake = FakeCluster {
+            state: Arc::new(Mutex::new(FakeClusterState {
+                brokers: Vec::new(),
+                is_namesrv_up: true,
+            })),
             changed: Arc::new(Notify::new()),
             name_server: listener.local_addr().unwrap().to_string(),
             cut: Arc::new(watch::Sender::new(0)),
-            forget: Arc::new(watch::Sender::new(0)),
-            tasks: Arc::new(Tasks(Mutex::default())),
+            blackhole: Arc::new(watch::Sender::new(0)),
+            tasks: Arc::new(AcceptTasks(Mutex::default())),
         };
         fake.listen(listener, None);
         for name in names {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap().to_string();
-            fake.lock().brokers.push(Broker {
+            fake.lock().brokers.push(FakeBroker {
                 name: (*name).to_owned(),
                 address,
                 shards: 2,
@@ -142,22 +148,22 @@ impl Fake {
                 topics: BTreeMap::new(),
                 queues: HashMap::new(),
                 groups: BTreeMap::new(),
-                refuse: VecDeque::new(),
-                refuse_retries: VecDeque::new(),
+                produce_errors: VecDeque::new(),
+                send_back_errors: VecDeque::new(),
                 max_attempts: 16,
-                hold: false,
+                stalls_produce: false,
                 latency: Duration::ZERO,
-                stored_as: SendStatus::SendOk,
+                send_status: SendStatus::SendOk,
                 produced: Vec::new(),
                 leaves: 0,
                 fetch_filters: Vec::new(),
                 fetches: 0,
-                looks: 0,
+                short_polls: 0,
                 connections: 0,
                 is_frozen: false,
-                mins: HashMap::new(),
-                damaged: HashMap::new(),
-                refuse_heartbeats: VecDeque::new(),
+                min_offsets: HashMap::new(),
+                corrupt: HashMap::new(),
+                heartbeat_errors: VecDeque::new(),
                 clock_ahead_ms: 0,
                 searched_ms: Vec::new(),
             });
@@ -169,33 +175,35 @@ impl Fake {
 
     fn listen(&self, listener: TcpListener, broker: Option<usize>) {
         // Weak: the accepting task must not keep the cluster alive.
-        let (world, changed) = (Arc::downgrade(&self.world), Arc::clone(&self.changed));
-        let (cut, forget) = (Arc::clone(&self.cut), Arc::clone(&self.forget));
+        let state = Arc::downgrade(&self.state);
+        let changed = Arc::clone(&self.changed);
+        let cut = Arc::clone(&self.cut);
+        let blackhole = Arc::clone(&self.blackhole);
         let task = tokio::spawn(async move {
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
-                let Some(world) = world.upgrade() else { return };
+                let Some(state) = state.upgrade() else { return };
                 if let Some(broker) = broker {
-                    world.lock().unwrap().brokers[broker].connections += 1;
+                    state.lock().unwrap().brokers[broker].connections += 1;
                 }
-                let served = serve::Served { world, changed: Arc::clone(&changed), broker };
-                tokio::spawn(serve::connection(
-                    served,
+                let server = serve::FakeServer { state, changed: Arc::clone(&changed), broker };
+                tokio::spawn(serve::serve_connection(
+                    server,
                     stream,
                     cut.subscribe(),
-                    forget.subscribe(),
+                    blackhole.subscribe(),
                 ));
             }
         });
         self.tasks.0.lock().unwrap().push(task);
     }
 
-    pub fn lock(&self) -> MutexGuard<'_, World> {
-        self.world.lock().unwrap()
+    pub fn lock(&self) -> MutexGuard<'_, FakeClusterState> {
+        self.state.lock().unwrap()
     }
 
-    /// Makes a topic on every broker.
-    pub fn topic(&self, name: &str, queues: u32) -> &Fake {
+    /// Creates a topic on every broker.
+    pub fn create_topic(&self, name: &str, queues: u32) -> &FakeCluster {
         for (index, broker) in self.lock().brokers.iter_mut().enumerate() {
             let id = broker.topics.len() as u32 + 1 + 100 * index as u32;
             broker.topics.insert(name.to_owned(), (id, queues));
@@ -208,46 +216,46 @@ impl Fake {
         ringmq::Client::connect(self.name_server.clone()).await.unwrap()
     }
 
-    /// Closes every connection there is.
-    pub fn cut_connections(&self) {
+    /// Closes all open connections.
+    pub fn close_connections(&self) {
         self.cut.send_modify(|generation| *generation += 1);
     }
 
-    /// Nothing passes on any connection there is, and nobody is told.
-    pub fn forget_connections(&self) {
-        self.forget.send_modify(|generation| *generation += 1);
+    /// Silently drops all traffic on the open connections.
+    pub fn blackhole_connections(&self) {
+        self.blackhole.send_modify(|generation| *generation += 1);
     }
 
-    /// Changes something of a broker.
-    pub fn with<R>(&self, broker: usize, change: impl FnOnce(&mut Broker) -> R) -> R {
+    /// Runs `change` on a broker's state, and wakes waiting requests.
+    pub fn with_broker<R>(&self, broker: usize, change: impl FnOnce(&mut FakeBroker) -> R) -> R {
         let result = change(&mut self.lock().brokers[broker]);
         self.changed.notify_waiters();
         result
     }
 
-    /// Waits until the world is as wanted.
-    pub async fn wait(&self, what: &str, wanted: impl Fn(&World) -> bool) {
-        eventually(what, || wanted(&self.lock())).await;
+    /// Waits until the cluster's state meets a condition.
+    pub async fn wait_until(&self, what: &str, condition: impl Fn(&FakeClusterState) -> bool) {
+        eventually(what, || condition(&self.lock())).await;
     }
 
-    /// Takes no more connections as a name server.
+    /// Makes the name server stop accepting connections.
     pub fn stop_name_server(&self) {
         self.tasks.0.lock().unwrap()[0].abort();
     }
 
-    /// Messages of every queue of a topic.
-    pub fn stored(&self, topic: &str) -> usize {
-        let world = self.lock();
-        let of = |broker: &Broker| {
+    /// Number of messages in all queues of a topic.
+    pub fn stored_count(&self, topic: &str) -> usize {
+        let state = self.lock();
+        let count_on = |broker: &FakeBroker| {
             let id = broker.topics[topic].0;
             let queues = broker.queues.iter().filter(|((topic, _), _)| *topic == id);
             queues.map(|(_, records)| records.len()).sum::<usize>()
         };
-        world.brokers.iter().map(of).sum()
+        state.brokers.iter().map(count_on).sum()
     }
 }
 
-/// Waits until something holds; fails with its name after 10 s.
+/// Waits until a condition holds; panics with `what` after 10 s.
 pub async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     let waiting = async {
         while !holds() {

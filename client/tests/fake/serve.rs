@@ -1,6 +1,6 @@
-//! Answers of the servers in memory.
+//! Request handlers of the fake name server and brokers.
 
-use super::{Broker, Group, Joined, QueueKey, World};
+use super::{FakeBroker, FakeClusterState, FakeGroup, FakeGroupMember, QueueKey};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::connection::*;
 use ringmq_schema::consume::*;
@@ -22,31 +22,31 @@ use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 
-/// Damaged messages that one answer names.
-const DAMAGED_AT_ONCE: u64 = 10;
+/// Maximum number of corrupt messages that one response reports.
+const CORRUPT_PER_RESPONSE: u64 = 10;
 
 type Fbb = FlatBufferBuilder<'static>;
-type Out = mpsc::UnboundedSender<Vec<u8>>;
+type FrameSender = mpsc::UnboundedSender<Vec<u8>>;
 
 #[derive(Clone)]
-pub struct Served {
-    pub world: Arc<Mutex<World>>,
+pub struct FakeServer {
+    pub state: Arc<Mutex<FakeClusterState>>,
     pub changed: Arc<Notify>,
-    /// `None`: the name server.
+    /// Index of the broker; `None` for the name server.
     pub broker: Option<usize>,
 }
 
 /// Serves a connection until either side closes it.
-pub async fn connection(
-    served: Served,
+pub async fn serve_connection(
+    server: FakeServer,
     stream: TcpStream,
     mut cut: watch::Receiver<u64>,
-    mut forget: watch::Receiver<u64>,
+    mut blackhole: watch::Receiver<u64>,
 ) {
     stream.set_nodelay(true).unwrap();
     let (mut reader, mut writer) = stream.into_split();
     let (out, mut frames) = mpsc::unbounded_channel::<Vec<u8>>();
-    let frozen = served.clone();
+    let frozen = server.clone();
     let writing = tokio::spawn(async move {
         while let Some(frame) = frames.recv().await {
             frozen.wait_until_thawed().await;
@@ -61,13 +61,14 @@ pub async fn connection(
         while let Some(frame) = frame::parse(&bytes, u32::MAX).unwrap() {
             let length = frame.header.length.get() as usize;
             let request = bytes.drain(..length).collect::<Vec<u8>>();
-            let (served, out) = (served.clone(), out.clone());
+            let server = server.clone();
+            let out = out.clone();
             let header = FrameHeader::read_from_prefix(&request).unwrap().0;
             if header.opcode() == Some(Opcode::Produce) {
-                // In the order of arrival.
-                served.serve(header, &request, &out).await;
+                // Produce requests are handled in the order of arrival.
+                server.handle_request(header, &request, &out).await;
             } else {
-                tasks.spawn(async move { served.serve(header, &request, &out).await });
+                tasks.spawn(async move { server.handle_request(header, &request, &out).await });
             }
         }
         tokio::select! {
@@ -75,7 +76,7 @@ pub async fn connection(
                 if !matches!(read, Ok(n) if n > 0) { break }
             }
             _ = cut.changed() => break,
-            _ = forget.changed() => {
+            _ = blackhole.changed() => {
                 tasks.shutdown().await;
                 // Both halves of the socket stay open.
                 return std::future::pending().await;
@@ -86,20 +87,22 @@ pub async fn connection(
     writing.abort();
 }
 
-impl Served {
-    async fn serve(&self, header: FrameHeader, request: &[u8], out: &Out) {
+impl FakeServer {
+    async fn handle_request(&self, header: FrameHeader, request: &[u8], out: &FrameSender) {
         let frame = frame::parse(request, u32::MAX).unwrap().unwrap();
-        let (table, run) = (frame.table, frame.run);
+        let table = frame.table;
+        let payload = frame.run;
         let opcode = header.opcode().unwrap();
-        let answer = Answer { opcode, correlation: header.correlation.get(), out: out.clone() };
+        let responder =
+            FakeResponder { opcode, correlation: header.correlation.get(), out: out.clone() };
         match opcode {
             Opcode::Hello => {
                 let shards = if self.broker.is_some() { 2 } else { 0 };
                 let (name, server_ms) = self.broker.map_or((String::new(), 0), |at| {
-                    let broker = &self.world.lock().unwrap().brokers[at];
+                    let broker = &self.state.lock().unwrap().brokers[at];
                     (broker.name.clone(), broker.clock_ms())
                 });
-                answer.table(&[], |fbb| {
+                responder.respond(&[], |fbb| {
                     let broker = Some(fbb.create_string(&name));
                     let args = HelloAnswerArgs {
                         version: 1,
@@ -112,41 +115,46 @@ impl Served {
                 });
             }
             Opcode::Ping => {
-                answer.table(&[], |fbb| PingAnswer::create(fbb, &PingAnswerArgs::default()));
+                responder.respond(&[], |fbb| PingAnswer::create(fbb, &PingAnswerArgs::default()));
             }
             Opcode::QueryRoute => {
-                self.query_route(read_table::<QueryRoute>(table).unwrap(), answer).await
+                self.handle_query_route(read_table::<QueryRoute>(table).unwrap(), responder).await
             }
-            Opcode::QueryCluster => self.query_cluster(answer),
+            Opcode::QueryCluster => self.handle_query_cluster(responder),
             Opcode::Produce => {
                 let one_way = header.is_one_way();
-                self.produce(
+                self.handle_produce(
                     read_table::<Produce>(table).unwrap(),
-                    run,
+                    payload,
                     one_way,
                     header.shard.get(),
-                    answer,
+                    responder,
                 )
                 .await;
             }
-            Opcode::Fetch => self.fetch(read_table::<Fetch>(table).unwrap(), answer).await,
+            Opcode::Fetch => {
+                self.handle_fetch(read_table::<Fetch>(table).unwrap(), responder).await
+            }
             Opcode::CommitOffsets => {
-                self.commit(read_table::<CommitOffsets>(table).unwrap(), answer)
+                self.handle_commit_offsets(read_table::<CommitOffsets>(table).unwrap(), responder)
             }
             Opcode::QueryOffsets => {
-                self.query_offsets(read_table::<QueryOffsets>(table).unwrap(), answer)
+                self.handle_query_offsets(read_table::<QueryOffsets>(table).unwrap(), responder)
             }
             Opcode::SearchOffsets => {
-                self.search(read_table::<SearchOffsets>(table).unwrap(), answer)
+                self.handle_search_offsets(read_table::<SearchOffsets>(table).unwrap(), responder)
             }
             Opcode::GroupHeartbeat => {
-                self.heartbeat(read_table::<GroupHeartbeat>(table).unwrap(), answer).await;
+                self.handle_heartbeat(read_table::<GroupHeartbeat>(table).unwrap(), responder)
+                    .await;
             }
-            Opcode::GroupLeave => self.leave(read_table::<GroupLeave>(table).unwrap(), answer),
+            Opcode::GroupLeave => {
+                self.handle_group_leave(read_table::<GroupLeave>(table).unwrap(), responder)
+            }
             Opcode::CreateGroup => {
                 let name = read_table::<admin::CreateGroup>(table).unwrap().name().to_owned();
-                let id = self.broker(|broker| group(broker, &name).id);
-                answer.table(&[], |fbb| {
+                let id = self.with_broker(|broker| ensure_group(broker, &name).id);
+                responder.respond(&[], |fbb| {
                     let name = Some(fbb.create_string(&name));
                     let group = Some(admin::Group::create(
                         fbb,
@@ -156,53 +164,57 @@ impl Served {
                 });
             }
             Opcode::RetryLater => {
-                self.retry(read_table::<RetryLater>(table).unwrap(), run, answer);
+                self.handle_retry_later(
+                    read_table::<RetryLater>(table).unwrap(),
+                    payload,
+                    responder,
+                );
             }
             Opcode::CreateTopic => {
                 let topic = read_table::<admin::CreateTopic>(table).unwrap().topic();
-                self.broker(|broker| {
+                self.with_broker(|broker| {
                     let id = broker.topics.len() as u32 + 1;
                     broker.topics.insert(topic.name().to_owned(), (id, topic.write_queues()));
                 });
                 self.changed.notify_waiters();
-                answer.table(&[], |fbb| admin::TopicAnswer::create(fbb, &Default::default()));
+                responder.respond(&[], |fbb| admin::TopicAnswer::create(fbb, &Default::default()));
             }
-            _ => self.administer(header.shard.get(), table, answer),
+            _ => self.handle_admin(header.shard.get(), table, responder),
         }
     }
 
     async fn wait_until_thawed(&self) {
         loop {
             let changed = self.changed.notified();
-            if self.broker.is_none() || !self.broker(|broker| broker.is_frozen) {
+            if self.broker.is_none() || !self.with_broker(|broker| broker.is_frozen) {
                 return;
             }
             changed.await;
         }
     }
 
-    pub(super) fn broker<R>(&self, work: impl FnOnce(&mut Broker) -> R) -> R {
-        work(&mut self.world.lock().unwrap().brokers[self.broker.unwrap()])
+    pub(super) fn with_broker<R>(&self, work: impl FnOnce(&mut FakeBroker) -> R) -> R {
+        work(&mut self.state.lock().unwrap().brokers[self.broker.unwrap()])
     }
 
-    async fn query_route(&self, query: QueryRoute<'_>, answer: Answer) {
+    async fn handle_query_route(&self, query: QueryRoute<'_>, responder: FakeResponder) {
         let topics: Vec<String> = query.topics().into_iter().flatten().map(str::to_owned).collect();
-        let mut last = routes(&self.world.lock().unwrap(), &topics);
-        answer.table(&[], |fbb| route_table(fbb, &last));
+        let mut last = routes(&self.state.lock().unwrap(), &topics);
+        responder.respond(&[], |fbb| route_table(fbb, &last));
         while query.subscribe() {
             self.changed.notified().await;
-            let now = routes(&self.world.lock().unwrap(), &topics);
+            let now = routes(&self.state.lock().unwrap(), &topics);
             if now != last {
                 last = now;
-                answer.push(Opcode::RouteChanged, |fbb| route_table(fbb, &last));
+                responder.push(Opcode::RouteChanged, |fbb| route_table(fbb, &last));
             }
         }
     }
 
-    fn query_cluster(&self, answer: Answer) {
-        let world = self.world.lock().unwrap();
-        answer.table(&[], |fbb| {
-            let entries: Vec<_> = world
+    fn handle_query_cluster(&self, responder: FakeResponder) {
+        let state = self.state.lock().unwrap();
+        responder.respond(&[], |fbb| {
+            let entries: Vec<_> = state
                 .brokers
                 .iter()
                 .filter(|broker| broker.alive)
@@ -221,39 +233,39 @@ impl Served {
         });
     }
 
-    async fn produce(
+    async fn handle_produce(
         &self,
         table: Produce<'_>,
-        run: &[u8],
+        payload: &[u8],
         one_way: bool,
         shard: u16,
-        answer: Answer,
+        responder: FakeResponder,
     ) {
-        let refused = self.broker(|broker| {
+        let rejection = self.with_broker(|broker| {
             broker.produced.push(table.records());
             assert_eq!(
                 shard,
                 placement::shard_of_queue(table.topic(), table.queue(), broker.shards)
             );
-            broker.refuse.pop_front()
+            broker.produce_errors.pop_front()
         });
-        if let Some(status) = refused {
-            return answer.refuse(status, "as the test wants");
+        if let Some(status) = rejection {
+            return responder.reject(status, "as the test wants");
         }
         loop {
             let changed = self.changed.notified();
-            if !self.broker(|broker| broker.hold) {
+            if !self.with_broker(|broker| broker.stalls_produce) {
                 break;
             }
             changed.await;
         }
-        let base = self.broker(|broker| {
+        let base = self.with_broker(|broker| {
             let stored = broker.queues.entry((table.topic(), table.queue())).or_default();
             let base = stored.len();
             let delayed: HashSet<bool> =
-                record::records(run).map(|r| r.unwrap().header.deliver_ms.get() != 0).collect();
+                record::records(payload).map(|r| r.unwrap().header.deliver_ms.get() != 0).collect();
             assert_eq!(delayed.len(), 1, "a batch is delayed as a whole or not at all");
-            for found in record::records(run) {
+            for found in record::records(payload) {
                 let found = found.unwrap();
                 found.check_payload().unwrap();
                 let mut header: RecordHeader = *found.header;
@@ -273,7 +285,7 @@ impl Served {
         });
         self.changed.notify_waiters();
         if !one_way {
-            let (latency, status) = self.broker(|broker| (broker.latency, broker.stored_as));
+            let (latency, status) = self.with_broker(|broker| (broker.latency, broker.send_status));
             tokio::time::sleep(latency).await;
             let args = ProduceAnswerArgs {
                 base_offset: base,
@@ -281,14 +293,15 @@ impl Served {
                 status,
                 ..Default::default()
             };
-            answer.table(&[], |fbb| ProduceAnswer::create(fbb, &args));
+            responder.respond(&[], |fbb| ProduceAnswer::create(fbb, &args));
         }
     }
 
-    /// Stores what is sent back at once, in the group's retry or dead-letter topic, if that is there.
-    fn retry(&self, table: RetryLater<'_>, run: &[u8], answer: Answer) {
-        let dead_lettered = self.broker(|broker| {
-            if let Some(status) = broker.refuse_retries.pop_front() {
+    /// Stores a sent-back message without delay in the group's retry or dead-letter topic, if that
+    /// exists.
+    fn handle_retry_later(&self, table: RetryLater<'_>, payload: &[u8], responder: FakeResponder) {
+        let dead_lettered = self.with_broker(|broker| {
+            if let Some(status) = broker.send_back_errors.pop_front() {
                 return Err(status);
             }
             let max_attempts = broker.max_attempts;
@@ -304,7 +317,7 @@ impl Served {
                 return Err(Status::NotReady);
             };
             let stored = broker.queues.entry((topic, 0)).or_default();
-            let found = record::records(run).next().unwrap().unwrap();
+            let found = record::records(payload).next().unwrap().unwrap();
             found.check_payload().unwrap();
             let mut header: RecordHeader = *found.header;
             assert_eq!((header.topic.get(), header.queue.get()), (table.topic(), table.queue()));
@@ -320,38 +333,38 @@ impl Served {
         });
         self.changed.notify_waiters();
         match dead_lettered {
-            Ok(dead_lettered) => answer.table(&[], |fbb| {
+            Ok(dead_lettered) => responder.respond(&[], |fbb| {
                 RetryLaterAnswer::create(
                     fbb,
                     &RetryLaterAnswerArgs { dead_lettered, deliver_ms: 0 },
                 )
             }),
-            Err(status) => answer.refuse(status, "as the test wants"),
+            Err(status) => responder.reject(status, "as the test wants"),
         }
     }
 
-    async fn fetch(&self, table: Fetch<'_>, answer: Answer) {
-        let until = Instant::now() + Duration::from_millis(u64::from(table.wait_ms()));
-        self.broker(|broker| {
+    async fn handle_fetch(&self, table: Fetch<'_>, responder: FakeResponder) {
+        let deadline = Instant::now() + Duration::from_millis(u64::from(table.wait_ms()));
+        self.with_broker(|broker| {
             broker.fetches += 1;
-            broker.looks += usize::from(table.wait_ms() == 0);
+            broker.short_polls += usize::from(table.wait_ms() == 0);
         });
         loop {
             let changed = self.changed.notified();
-            let (queues, run) = self.broker(|broker| read_queues(broker, &table));
-            if !queues.is_empty() || Instant::now() >= until {
-                return answer.table(&run, |fbb| {
+            let (queues, payload) = self.with_broker(|broker| read_queues(broker, &table));
+            if !queues.is_empty() || Instant::now() >= deadline {
+                return responder.respond(&payload, |fbb| {
                     let queues = Some(fbb.create_vector(&queues));
                     FetchAnswer::create(fbb, &FetchAnswerArgs { queues, ..Default::default() })
                 });
             }
-            let _ = tokio::time::timeout_at(until, changed).await;
+            let _ = tokio::time::timeout_at(deadline, changed).await;
         }
     }
 
-    fn commit(&self, table: CommitOffsets<'_>, answer: Answer) {
+    fn handle_commit_offsets(&self, table: CommitOffsets<'_>, responder: FakeResponder) {
         let member = table.member().map_or((0, 0), |m| (m.high(), m.low()));
-        let results: Vec<CommitResult> = self.broker(|broker| {
+        let results: Vec<CommitResult> = self.with_broker(|broker| {
             let group = group_by_id(broker, table.group());
             let entries = table.entries().into_iter().flatten();
             entries
@@ -368,15 +381,15 @@ impl Served {
                 })
                 .collect()
         });
-        answer.table(&[], |fbb| {
+        responder.respond(&[], |fbb| {
             let entries = Some(fbb.create_vector(&results));
             CommitOffsetsAnswer::create(fbb, &CommitOffsetsAnswerArgs { entries })
         });
     }
 
-    fn query_offsets(&self, table: QueryOffsets<'_>, answer: Answer) {
-        let queues: Vec<QueueOffsets> = self.broker(|broker| {
-            // 0: no group.
+    fn handle_query_offsets(&self, table: QueryOffsets<'_>, responder: FakeResponder) {
+        let queues: Vec<QueueOffsets> = self.with_broker(|broker| {
+            // Group id 0 means no group.
             let group = broker.groups.values().find(|group| group.id == table.group());
             let committed = group.map(|group| group.committed.clone()).unwrap_or_default();
             let refs = table.queues().into_iter().flatten();
@@ -384,67 +397,68 @@ impl Served {
                 let key = (queue.topic(), queue.queue());
                 let end = broker.queues.get(&key).map_or(0, Vec::len) as u64;
                 let at = committed.get(&key).map_or(-1, |at| *at as i64);
-                let min = broker.mins.get(&key).copied().unwrap_or(0);
+                let min = broker.min_offsets.get(&key).copied().unwrap_or(0);
                 QueueOffsets::new(key.0, key.1, at, min, end, 0, 0, 0, &MemberId::new(0, 0), 0)
             })
             .collect()
         });
-        answer.table(&[], |fbb| {
+        responder.respond(&[], |fbb| {
             let queues = Some(fbb.create_vector(&queues));
             let args = QueryOffsetsAnswerArgs { queues, starts: None, opened: None };
             QueryOffsetsAnswer::create(fbb, &args)
         });
     }
 
-    fn search(&self, table: SearchOffsets<'_>, answer: Answer) {
-        let found: Vec<FoundOffset> = self.broker(|broker| {
+    fn handle_search_offsets(&self, table: SearchOffsets<'_>, responder: FakeResponder) {
+        let found: Vec<FoundOffset> = self.with_broker(|broker| {
             let queues = table.queues().into_iter().flatten();
             broker.searched_ms.extend(queues.clone().map(|queue| queue.at_ms()));
             queues
                 .map(|queue| {
                     let key = (queue.topic(), queue.queue());
                     let end = broker.queues.get(&key).map_or(0, Vec::len) as u64;
-                    let min = broker.mins.get(&key).copied().unwrap_or(0);
+                    let min = broker.min_offsets.get(&key).copied().unwrap_or(0);
                     let offset = if queue.at_ms() == -2 { end } else { min };
                     FoundOffset::new(key.0, key.1, offset, 0, 0, 0)
                 })
                 .collect()
         });
-        answer.table(&[], |fbb| {
+        responder.respond(&[], |fbb| {
             let queues = Some(fbb.create_vector(&found));
             SearchOffsetsAnswer::create(fbb, &SearchOffsetsAnswerArgs { queues })
         });
     }
 
-    async fn heartbeat(&self, table: GroupHeartbeat<'_>, answer: Answer) {
-        if let Some(status) = self.broker(|broker| broker.refuse_heartbeats.pop_front()) {
-            return answer.refuse(status, "as the test wants");
+    async fn handle_heartbeat(&self, table: GroupHeartbeat<'_>, responder: FakeResponder) {
+        if let Some(status) = self.with_broker(|broker| broker.heartbeat_errors.pop_front()) {
+            return responder.reject(status, "as the test wants");
         }
         let member = table.member().map(|m| (m.high(), m.low())).unwrap();
-        let until = Instant::now() + Duration::from_millis(u64::from(table.wait_ms()));
+        let deadline = Instant::now() + Duration::from_millis(u64::from(table.wait_ms()));
         let held: HashSet<QueueKey> =
             table.held().into_iter().flatten().map(|held| (held.topic(), held.queue())).collect();
         let topics: Vec<String> =
             table.subscriptions().into_iter().flatten().map(|s| s.topic().to_owned()).collect();
-        self.broker(|broker| {
-            let joined = group(broker, table.group()).members.entry(member).or_default();
+        self.with_broker(|broker| {
+            let joined = ensure_group(broker, table.group()).members.entry(member).or_default();
             (joined.topics, joined.held) = (topics, held);
         });
         self.changed.notify_waiters();
         loop {
             let changed = self.changed.notified();
-            let (id, version, owned, members) = self.broker(|broker| {
-                assign(broker, table.group());
-                let group = group(broker, table.group());
-                let (id, members) = (group.id, group.members.len() as u32);
-                // It left while this heartbeat was parked.
+            let (id, version, owned, members) = self.with_broker(|broker| {
+                assign_queues(broker, table.group());
+                let group = ensure_group(broker, table.group());
+                let id = group.id;
+                let members = group.members.len() as u32;
+                // The member left while this heartbeat was parked.
                 let Some(joined) = group.members.get(&member) else {
                     return (id, u64::MAX, BTreeMap::new(), members);
                 };
-                (id, joined.version, joined.told.clone(), members)
+                (id, joined.version, joined.assignment.clone(), members)
             });
-            if version != table.known_version() || Instant::now() >= until {
-                return answer.table(&[], |fbb| {
+            if version != table.known_version() || Instant::now() >= deadline {
+                return responder.respond(&[], |fbb| {
                     let owned: Vec<OwnedQueue> = owned
                         .iter()
                         .map(|((topic, queue), generation)| {
@@ -452,7 +466,7 @@ impl Served {
                         })
                         .collect();
                     let queues = Some(fbb.create_vector(&owned));
-                    let max_attempts = self.broker(|broker| broker.max_attempts);
+                    let max_attempts = self.with_broker(|broker| broker.max_attempts);
                     let args = GroupHeartbeatAnswerArgs {
                         awaits_revocation: false,
                         group: id,
@@ -464,64 +478,66 @@ impl Served {
                     GroupHeartbeatAnswer::create(fbb, &args)
                 });
             }
-            let _ = tokio::time::timeout_at(until, changed).await;
+            let _ = tokio::time::timeout_at(deadline, changed).await;
         }
     }
 
-    fn leave(&self, table: GroupLeave<'_>, answer: Answer) {
+    fn handle_group_leave(&self, table: GroupLeave<'_>, responder: FakeResponder) {
         let member = table.member().map(|m| (m.high(), m.low())).unwrap();
-        self.broker(|broker| {
+        self.with_broker(|broker| {
             broker.leaves += 1;
-            let group = group(broker, table.group());
+            let group = ensure_group(broker, table.group());
             group.members.remove(&member);
             group.owners.retain(|_, (owner, _)| *owner != member);
         });
         self.changed.notify_waiters();
-        answer.done();
+        responder.respond_empty();
     }
 }
 
-fn group<'a>(broker: &'a mut Broker, name: &str) -> &'a mut Group {
+fn ensure_group<'a>(broker: &'a mut FakeBroker, name: &str) -> &'a mut FakeGroup {
     let id = broker.groups.len() as u32 + 1;
-    broker.groups.entry(name.to_owned()).or_insert_with(|| Group { id, ..Default::default() })
+    broker.groups.entry(name.to_owned()).or_insert_with(|| FakeGroup { id, ..Default::default() })
 }
 
-fn group_by_id(broker: &mut Broker, id: u32) -> &mut Group {
+fn group_by_id(broker: &mut FakeBroker, id: u32) -> &mut FakeGroup {
     broker.groups.values_mut().find(|group| group.id == id).unwrap()
 }
 
-/// Queues in turn to members in order; one that another still holds stays with it until given back.
-fn assign(broker: &mut Broker, name: &str) {
+/// Assigns queues to members round-robin. A queue stays with its old owner until that releases it.
+fn assign_queues(broker: &mut FakeBroker, name: &str) {
     let topics = broker.topics.clone();
-    let group = group(broker, name);
+    let group = ensure_group(broker, name);
     let members: Vec<_> = group.members.keys().copied().collect();
     let subscribed: HashSet<&String> = group.members.values().flat_map(|m| &m.topics).collect();
     let mut owned: BTreeMap<_, BTreeMap<QueueKey, u32>> = BTreeMap::new();
     let queues = topics.iter().filter(|(topic, _)| subscribed.contains(topic));
     let keys = queues.flat_map(|(_, (id, queues))| (0..*queues).map(|queue| (*id, queue)));
     for (at, key) in keys.enumerate() {
-        let Some(wanted) = members.get(at % members.len().max(1)).copied() else { continue };
-        let (owner, generation) = group.owners.get(&key).copied().unwrap_or((wanted, 0));
-        let holds = |joined: &Joined| joined.held.contains(&key) || joined.told.contains_key(&key);
-        let kept = owner != wanted && group.members.get(&owner).is_some_and(holds);
-        if !kept && (owner != wanted || generation == 0) {
-            group.owners.insert(key, (wanted, generation + 1));
+        let Some(target) = members.get(at % members.len().max(1)).copied() else { continue };
+        let (owner, generation) = group.owners.get(&key).copied().unwrap_or((target, 0));
+        let holds = |joined: &FakeGroupMember| {
+            joined.held.contains(&key) || joined.assignment.contains_key(&key)
+        };
+        let kept = owner != target && group.members.get(&owner).is_some_and(holds);
+        if !kept && (owner != target || generation == 0) {
+            group.owners.insert(key, (target, generation + 1));
         }
         if !kept {
             let generation = group.owners[&key].1;
-            owned.entry(wanted).or_default().insert(key, generation);
+            owned.entry(target).or_default().insert(key, generation);
         }
     }
     for (member, joined) in &mut group.members {
         let owned = owned.remove(member).unwrap_or_default();
-        if owned != joined.told || joined.version == 0 {
-            joined.told = owned;
+        if owned != joined.assignment || joined.version == 0 {
+            joined.assignment = owned;
             joined.version += 1;
         }
     }
 }
 
-fn read_queues(broker: &mut Broker, table: &Fetch<'_>) -> (Vec<FetchedQueue>, Vec<u8>) {
+fn read_queues(broker: &mut FakeBroker, table: &Fetch<'_>) -> (Vec<FetchedQueue>, Vec<u8>) {
     let member = table.member().map_or((0, 0), |m| (m.high(), m.low()));
     let filters: Vec<Vec<u32>> = table
         .filters()
@@ -530,67 +546,73 @@ fn read_queues(broker: &mut Broker, table: &Fetch<'_>) -> (Vec<FetchedQueue>, Ve
         .map(|filter| filter.hashes().into_iter().flatten().collect())
         .collect();
     broker.fetch_filters.extend(filters.iter().cloned());
-    let (mut fetched, mut run) = (Vec::new(), Vec::new());
-    for ask in table.queues().into_iter().flatten() {
-        let key = (ask.topic(), ask.queue());
+    let mut fetched = Vec::new();
+    let mut payload = Vec::new();
+    for requested in table.queues().into_iter().flatten() {
+        let key = (requested.topic(), requested.queue());
         let owner =
             broker.groups.values().find(|g| g.id == table.group()).and_then(|g| g.owners.get(&key));
-        if ask.generation() != 0 && owner != Some(&(member, ask.generation())) {
+        if requested.generation() != 0 && owner != Some(&(member, requested.generation())) {
             fetched.push(FetchedQueue::new(key.0, key.1, 0, 0, 0, 0, Status::Fenced.code(), 0));
             continue;
         }
         let stored = broker.queues.get(&key).map_or(&[][..], Vec::as_slice);
-        let (mut next, mut records) = (ask.offset(), 0);
-        let (min, end) = (broker.mins.get(&key).copied().unwrap_or(0), stored.len() as u64);
+        let mut next = requested.offset();
+        let mut records = 0;
+        let min = broker.min_offsets.get(&key).copied().unwrap_or(0);
+        let end = stored.len() as u64;
         if next < min {
             let status = Status::OffsetOutOfRange.code();
             fetched.push(FetchedQueue::new(key.0, key.1, next, end, min, 0, status, 0));
             continue;
         }
-        let damaged = broker.damaged.get(&key).cloned().unwrap_or_default();
-        if damaged.contains(&next) {
-            // As far as it was read.
-            let (to, status) = (damaged.end.min(next + DAMAGED_AT_ONCE), Status::Corrupt.code());
+        let corrupt = broker.corrupt.get(&key).cloned().unwrap_or_default();
+        if corrupt.contains(&next) {
+            // Report only the part of the corrupt range that this fetch has read.
+            let to = corrupt.end.min(next + CORRUPT_PER_RESPONSE);
+            let status = Status::Corrupt.code();
             fetched.push(FetchedQueue::new(key.0, key.1, to, end, min, 0, status, 0));
             continue;
         }
         for bytes in stored.iter().skip(next as usize).take(table.max_records() as usize) {
-            if damaged.contains(&next) || run.len() >= table.max_bytes() as usize {
+            if corrupt.contains(&next) || payload.len() >= table.max_bytes() as usize {
                 break;
             }
             let header = RecordHeader::read_from_prefix(bytes).unwrap().0;
-            let filter = (ask.filter() > 0).then(|| &filters[usize::from(ask.filter()) - 1]);
+            let filter =
+                (requested.filter() > 0).then(|| &filters[usize::from(requested.filter()) - 1]);
             if filter.is_none_or(|hashes| hashes.contains(&header.tag_hash.get())) {
-                run.extend_from_slice(bytes);
+                payload.extend_from_slice(bytes);
                 records += 1;
             }
             next += 1;
         }
-        if next > ask.offset() {
+        if next > requested.offset() {
             fetched.push(FetchedQueue::new(key.0, key.1, next, end, min, records, 0, 0));
         }
     }
-    (fetched, run)
+    (fetched, payload)
 }
 
-/// Topic; broker, address, topic id, queues, whether it is connected.
-type Routes = Vec<(String, Vec<(String, String, u32, u32, bool)>)>;
+/// For each topic its brokers: name, address, topic id, number of queues, and whether it is online.
+type FakeRoutes = Vec<(String, Vec<(String, String, u32, u32, bool)>)>;
 
-fn routes(world: &World, topics: &[String]) -> Routes {
-    let of = |topic: &String| {
-        let has = world.brokers.iter().filter_map(|broker| {
+fn routes(state: &FakeClusterState, topics: &[String]) -> FakeRoutes {
+    let route = |topic: &String| {
+        let hosts = state.brokers.iter().filter_map(|broker| {
             let (id, queues) = *broker.topics.get(topic)?;
             Some((broker.name.clone(), broker.address.clone(), id, queues, broker.alive))
         });
-        (topic.clone(), has.collect())
+        (topic.clone(), hosts.collect())
     };
-    topics.iter().map(of).collect()
+    topics.iter().map(route).collect()
 }
 
-fn route_table(fbb: &mut Fbb, routes: &Routes) -> WIPOffset<RouteAnswer<'static>> {
+fn route_table(fbb: &mut Fbb, routes: &FakeRoutes) -> WIPOffset<RouteAnswer<'static>> {
     let mut tables = Vec::new();
     for (topic, brokers) in routes {
-        let (mut entries, mut away) = (Vec::new(), Vec::new());
+        let mut entries = Vec::new();
+        let mut offline = Vec::new();
         for (broker, address, id, queues, is_alive) in brokers {
             let args = BrokerRouteArgs {
                 broker: Some(fbb.create_string(broker)),
@@ -603,38 +625,45 @@ fn route_table(fbb: &mut Fbb, routes: &Routes) -> WIPOffset<RouteAnswer<'static>
                 ..Default::default()
             };
             let entry = BrokerRoute::create(fbb, &args);
-            if *is_alive { entries.push(entry) } else { away.push(entry) }
+            if *is_alive { entries.push(entry) } else { offline.push(entry) }
         }
         let topic = Some(fbb.create_string(topic));
-        let away = Some(fbb.create_vector(&away));
+        let offline = Some(fbb.create_vector(&offline));
         let brokers = Some(fbb.create_vector(&entries));
         tables.push(TopicRoute::create(
             fbb,
-            &TopicRouteArgs { places: None, topic, version: 1, brokers, away, layout: None },
+            &TopicRouteArgs {
+                places: None,
+                topic,
+                version: 1,
+                brokers,
+                away: offline,
+                layout: None,
+            },
         ));
     }
     let topics = Some(fbb.create_vector(&tables));
     RouteAnswer::create(fbb, &RouteAnswerArgs { topics, starting: false })
 }
 
-/// Where an answer goes.
-pub(super) struct Answer {
+/// Sends the response to one request.
+pub(super) struct FakeResponder {
     pub(super) opcode: Opcode,
     correlation: u64,
-    out: Out,
+    out: FrameSender,
 }
 
-impl Answer {
-    pub(super) fn table<T>(&self, run: &[u8], build: impl FnOnce(&mut Fbb) -> WIPOffset<T>) {
+impl FakeResponder {
+    pub(super) fn respond<T>(&self, payload: &[u8], build: impl FnOnce(&mut Fbb) -> WIPOffset<T>) {
         let mut bytes = Vec::new();
-        FrameBuilder::new().answer(
+        FrameBuilder::new().response(
             &mut bytes,
             self.opcode.code(),
             self.correlation,
-            run.len(),
+            payload.len(),
             build,
         );
-        bytes.extend_from_slice(run);
+        bytes.extend_from_slice(payload);
         let _ = self.out.send(bytes);
     }
 
@@ -644,16 +673,16 @@ impl Answer {
         let _ = self.out.send(bytes);
     }
 
-    pub(super) fn done(&self) {
+    pub(super) fn respond_empty(&self) {
         let mut bytes = Vec::new();
-        FrameBuilder::new().done(&mut bytes, self.opcode.code(), self.correlation);
+        FrameBuilder::new().empty_response(&mut bytes, self.opcode.code(), self.correlation);
         let _ = self.out.send(bytes);
     }
 
-    pub(super) fn refuse(&self, status: Status, message: &str) {
+    pub(super) fn reject(&self, status: Status, message: &str) {
         let mut bytes = Vec::new();
         let code = self.opcode.code();
-        FrameBuilder::new().refuse(&mut bytes, code, self.correlation, status, message);
+        FrameBuilder::new().error_response(&mut bytes, code, self.correlation, status, message);
         let _ = self.out.send(bytes);
     }
 }

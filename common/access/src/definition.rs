@@ -3,20 +3,20 @@
 //! Invariants:
 //! - a creation or deletion replaces all older entries, and no other change revives a deleted user;
 //! - a removed ACL rule or access key keeps an entry with an empty value;
-//! - a merge never fails on a limit. Beyond [`RULES_MAX`], rules that allow are left out first, so the user
-//!   gains no right by it;
+//! - a merge never fails on a limit. Beyond [`RULES_MAX`], allow rules are dropped first, so the
+//!   user gains no right by it;
 //! - a user without entries counts as if its last change had created it.
 
 use crate::edit::UserEdit;
-use crate::rule::{Actions, Rule};
-use crate::scram::Keys;
+use crate::rule::{AclRule, ActionSet};
+use crate::scram::ScramKeys;
 use crate::signing::{ACCESS_KEYS_MAX, AccessKey};
-use crate::user::{RULES_MAX, User, read_subject};
+use crate::user::{RULES_MAX, User, read_resource_pattern};
 use ringmq_schema::access as wire;
-use ringmq_schema::entries::{Entries, Entry, ROOT, Scope};
+use ringmq_schema::entries::{EntryScope, FieldEntries, FieldEntry, ROOT_KEY};
+use ringmq_schema::field_ids::user as field;
 use ringmq_schema::flatbuffers::FlatBufferBuilder;
 use ringmq_schema::frame;
-use ringmq_schema::named::user as field;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -24,75 +24,79 @@ use std::sync::Arc;
 const CREATED: u8 = 0;
 const DELETED: u8 = 1;
 
-/// What a server knows of a user's name.
+/// The mergeable state of one user name: the user or its deletion, with per-field entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UserDefinition {
     /// Stamp of the last change. Gateways and older servers keep the user with the highest.
     pub changed: u64,
-    /// `None`: it was deleted.
+    /// `None`: the user was deleted.
     pub user: Option<Arc<User>>,
-    /// Empty: the other fields imply them.
-    pub entries: Entries,
+    /// The per-field entries. Empty: `user` and `changed` imply them.
+    pub entries: FieldEntries,
 }
 
 impl UserDefinition {
-    /// A user that is created or deleted.
-    pub fn whole(user: Option<Arc<User>>, changed: u64) -> UserDefinition {
-        UserDefinition { changed, user, entries: Entries::default() }
+    /// The definition of a user that is created or deleted as a whole.
+    pub fn without_entries(user: Option<Arc<User>>, changed: u64) -> UserDefinition {
+        UserDefinition { changed, user, entries: FieldEntries::default() }
     }
 
     /// A definition from another server. `None`: this release does not understand its entries.
-    pub fn checked(
+    pub fn from_peer(
         name: &str,
         user: Option<Arc<User>>,
         changed: u64,
-        entries: Entries,
+        entries: FieldEntries,
     ) -> Option<UserDefinition> {
         if entries.is_empty() {
-            return Some(UserDefinition::whole(user, changed));
+            return Some(UserDefinition::without_entries(user, changed));
         }
-        UserDefinition::derive(name, changed, entries)
+        UserDefinition::from_entries(name, changed, entries)
     }
 
     /// The stamp of the change that set the password.
     pub fn password_stamp(&self) -> u64 {
-        applied(&self.entries, &[field::PASSWORD]).map_or(self.changed, |entry| entry.stamp)
+        effective_entry(&self.entries, &[field::PASSWORD]).map_or(self.changed, |entry| entry.stamp)
     }
 
     /// The definition after a request with this stamp. `None`: there is no valid user to edit.
     pub fn edited(&self, edit: &UserEdit, stamp: u64) -> Option<UserDefinition> {
-        let present = self.user.as_deref()?;
+        let current = self.user.as_deref()?;
         let before = self.all_entries();
         let mut written = Vec::new();
-        for ((key, value), (_, old)) in scalars(&edit.user).zip(scalars(present)) {
+        for ((key, value), (_, old)) in scalar_fields(&edit.user).zip(scalar_fields(current)) {
             if value != old || edit.named.has(key) {
-                written.push(entry(vec![key], value, stamp));
+                written.push(strong_entry(vec![key], value, stamp));
             }
         }
         let named_rules: BTreeSet<_> = edit.rules.iter().map(rule_key).collect();
         let mut removed = named_rules.clone();
-        for (list, old) in lists(&edit.user).into_iter().zip(lists(present)) {
+        for (list, old) in list_fields(&edit.user).into_iter().zip(list_fields(current)) {
             removed.extend(old.into_iter().map(|(key, _)| key));
             // An item keeps its position while that keeps the list in order.
             let mut next_position = 0;
             for (key, content) in list {
                 removed.remove(&key);
-                let old = applied(&before, &key).and_then(|it| split_item(&it.value));
+                let old = effective_entry(&before, &key).and_then(|it| split_item(&it.value));
                 let kept =
                     old.filter(|(position, old)| *position >= next_position && **old == content);
                 let position = kept.map_or(next_position.max(stamp), |(position, _)| position);
                 next_position = position.saturating_add(1);
                 if kept.is_none() || edit.named.has(key[0]) || named_rules.contains(&key) {
-                    written.push(entry(key, item(position, &content), stamp));
+                    written.push(strong_entry(key, encode_item(position, &content), stamp));
                 }
             }
         }
-        written.extend(removed.into_iter().map(|key| entry(key, Vec::new(), stamp)));
+        written.extend(removed.into_iter().map(|key| strong_entry(key, Vec::new(), stamp)));
         let entries = before.merged(&written.into_iter().collect());
-        UserDefinition::derive(&present.name, stamp.max(self.changed.saturating_add(1)), entries)
+        UserDefinition::from_entries(
+            &current.name,
+            stamp.max(self.changed.saturating_add(1)),
+            entries,
+        )
     }
 
-    /// Merges what another server knows. `None`: the entries define no valid user.
+    /// Merges another server's definition. `None`: the entries define no valid user.
     pub fn merged(&self, name: &str, theirs: &UserDefinition) -> Option<UserDefinition> {
         if theirs == self {
             return Some(self.clone());
@@ -101,7 +105,8 @@ impl UserDefinition {
             if theirs.changed > self.changed {
                 return Some(theirs.clone());
             }
-            // An older server repeats what it has heard, as a whole. That must replace no entries.
+            // An older server echoes the whole user without entries. That must not replace any
+            // entries.
             let is_tie = self.entries.is_empty() && theirs.changed == self.changed;
             if theirs.user.is_some() && !is_tie {
                 return Some(self.clone());
@@ -112,42 +117,45 @@ impl UserDefinition {
         if entries == ours && theirs.changed <= self.changed {
             return Some(self.clone());
         }
-        UserDefinition::derive(name, self.changed.max(theirs.changed), entries)
+        UserDefinition::from_entries(name, self.changed.max(theirs.changed), entries)
     }
 
-    fn all_entries(&self) -> Entries {
+    fn all_entries(&self) -> FieldEntries {
         if !self.entries.is_empty() {
             return self.entries.clone();
         }
         let state = if self.user.is_some() { CREATED } else { DELETED };
-        let mut all = vec![entry(ROOT.to_vec(), vec![state], self.changed)];
+        let mut all = vec![strong_entry(ROOT_KEY.to_vec(), vec![state], self.changed)];
         if let Some(user) = &self.user {
-            all.extend(scalars(user).map(|(key, value)| entry(vec![key], value, self.changed)));
-            for (position, (key, content)) in (0..).zip(lists(user).into_iter().flatten()) {
-                all.push(entry(key, item(position, &content), self.changed));
+            all.extend(
+                scalar_fields(user)
+                    .map(|(key, value)| strong_entry(vec![key], value, self.changed)),
+            );
+            for (position, (key, content)) in (0..).zip(list_fields(user).into_iter().flatten()) {
+                all.push(strong_entry(key, encode_item(position, &content), self.changed));
             }
         }
         all.into_iter().collect()
     }
 
-    fn derive(name: &str, changed: u64, entries: Entries) -> Option<UserDefinition> {
-        let user = match applied(&entries, ROOT)?.value[..] {
+    fn from_entries(name: &str, changed: u64, entries: FieldEntries) -> Option<UserDefinition> {
+        let user = match effective_entry(&entries, ROOT_KEY)?.value[..] {
             [CREATED] => Some(Arc::new(derive_user(name, &entries)?)),
             [DELETED] => None,
             _ => return None,
         };
-        Some(UserDefinition { changed: changed.max(entries.newest()), user, entries })
+        Some(UserDefinition { changed: changed.max(entries.max_stamp()), user, entries })
     }
 }
 
-fn derive_user(name: &str, entries: &Entries) -> Option<User> {
-    let password = &applied(entries, &[field::PASSWORD])?.value;
-    let keys = Keys::read(&frame::read_table::<wire::Keys<'_>>(password).ok()?)?;
+fn derive_user(name: &str, entries: &FieldEntries) -> Option<User> {
+    let password = &effective_entry(entries, &[field::PASSWORD])?.value;
+    let keys = ScramKeys::read(&frame::read_table::<wire::Keys<'_>>(password).ok()?)?;
     let mut user = User::new(name, keys);
     let mut rules = Vec::new();
     let mut access_keys = Vec::new();
     for key in entries.iter().map(|entry| &entry.key[..]).collect::<BTreeSet<_>>() {
-        let value = &applied(entries, key)?.value[..];
+        let value = &effective_entry(entries, key)?.value[..];
         match key {
             [] | [field::PASSWORD] => {}
             [field::RULES | field::ACCESS_KEY, ..] if value.is_empty() => {}
@@ -157,7 +165,9 @@ fn derive_user(name: &str, entries: &Entries) -> Option<User> {
                 let name = str::from_utf8(name).ok()?.to_owned();
                 access_keys.push((position, AccessKey { name, sealed: sealed.to_vec() }));
             }
-            [field] => user.set_number(*field, u64::from_le_bytes(value.try_into().ok()?))?,
+            [field] => {
+                user.set_numeric_field(*field, u64::from_le_bytes(value.try_into().ok()?))?
+            }
             _ => return None,
         }
     }
@@ -170,27 +180,28 @@ fn derive_user(name: &str, entries: &Entries) -> Option<User> {
     user.check().is_ok().then_some(user)
 }
 
-fn entry(key: Vec<u8>, value: Vec<u8>, stamp: u64) -> Entry {
-    Entry { key, scope: Scope::Cluster, value, stamp, is_strong: true }
+fn strong_entry(key: Vec<u8>, value: Vec<u8>, stamp: u64) -> FieldEntry {
+    FieldEntry { key, scope: EntryScope::Cluster, value, stamp, is_strong: true }
 }
 
-fn applied<'a>(entries: &'a Entries, key: &[u8]) -> Option<&'a Entry> {
+fn effective_entry<'a>(entries: &'a FieldEntries, key: &[u8]) -> Option<&'a FieldEntry> {
     // All entries are strong, so several remain only with equal stamps.
     let is_demotion = |value: &[u8]| key == [field::ADMINISTRATOR] && value == 0_u64.to_le_bytes();
-    entries.applied(key, Scope::Cluster, is_demotion)
+    entries.effective_entry(key, EntryScope::Cluster, is_demotion)
 }
 
-/// The fields that are no lists, with their values.
-fn scalars(user: &User) -> impl Iterator<Item = (u8, Vec<u8>)> {
+/// The user's fields other than lists, with their encoded values.
+fn scalar_fields(user: &User) -> impl Iterator<Item = (u8, Vec<u8>)> {
     let mut fbb = FlatBufferBuilder::new();
     let keys = user.keys.write(&mut fbb);
     fbb.finish_minimal(keys);
-    let numbers = user.numbers().map(|(field, number)| (field, number.to_le_bytes().to_vec()));
+    let numbers =
+        user.numeric_fields().map(|(field, number)| (field, number.to_le_bytes().to_vec()));
     numbers.chain([(field::PASSWORD, fbb.finished_data().to_vec())])
 }
 
 /// The ACL rules and the access keys, each with the key of its entry and its content.
-fn lists(user: &User) -> [Vec<(Vec<u8>, Vec<u8>)>; 2] {
+fn list_fields(user: &User) -> [Vec<(Vec<u8>, Vec<u8>)>; 2] {
     let mut seen = BTreeSet::new();
     let rules = user.rules.iter().map(rule_key).filter(|key| seen.insert(key.clone()));
     let access_key = |key: &AccessKey| {
@@ -203,7 +214,7 @@ fn lists(user: &User) -> [Vec<(Vec<u8>, Vec<u8>)>; 2] {
 }
 
 /// The value of an item of a list: `u64 position`, then its content.
-fn item(position: u64, content: &[u8]) -> Vec<u8> {
+fn encode_item(position: u64, content: &[u8]) -> Vec<u8> {
     [&position.to_le_bytes(), content].concat()
 }
 
@@ -211,10 +222,10 @@ fn split_item(value: &[u8]) -> Option<(u64, &[u8])> {
     value.split_first_chunk().map(|(position, content)| (u64::from_le_bytes(*position), content))
 }
 
-/// After the field's number: `u8 denies, u8 resource, u8 prefix, u8 actions`, the networks with a comma after
-/// each, a space, and the name.
-fn rule_key(rule: &Rule) -> Vec<u8> {
-    let (resource, name, is_prefix) = rule.subject.parts();
+/// The entry key of an ACL rule. After the field's number: `u8 denies, u8 resource, u8 prefix, u8
+/// actions`, the networks with a comma after each, a space, and the name.
+fn rule_key(rule: &AclRule) -> Vec<u8> {
+    let (resource, name, is_prefix) = rule.subject.wire_parts();
     let mut key =
         vec![field::RULES, rule.denies.into(), resource.0, is_prefix.into(), rule.actions.0];
     for source in &rule.sources {
@@ -225,13 +236,13 @@ fn rule_key(rule: &Rule) -> Vec<u8> {
     key
 }
 
-fn parse_rule(bytes: &[u8]) -> Option<Rule> {
+fn parse_rule(bytes: &[u8]) -> Option<AclRule> {
     let (&[denies, resource, is_prefix, actions], text) = bytes.split_first_chunk()?;
     let (sources, name) = str::from_utf8(text).ok()?.split_once(' ')?;
-    Some(Rule {
+    Some(AclRule {
         denies: denies != 0,
-        subject: read_subject(wire::Resource(resource), name, is_prefix != 0).ok()?,
-        actions: Actions(actions),
+        subject: read_resource_pattern(wire::Resource(resource), name, is_prefix != 0).ok()?,
+        actions: ActionSet(actions),
         sources: sources.split_terminator(',').map(|it| it.parse().ok()).collect::<Option<_>>()?,
     })
 }

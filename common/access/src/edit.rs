@@ -1,45 +1,46 @@
-//! What a request changes of a user.
+//! The changes that a request makes to a user.
 //!
-//! Invariant: whatever the request does not name stays, even if the request's whole user, which is there for
-//! older brokers, lacks it.
+//! Invariant: fields that the request does not name keep their values, even if they are missing
+//! from the complete user that it carries for older brokers.
 
-use crate::rule::Rule;
-use crate::user::{BadUser, RULES_MAX, User, read_rule};
+use crate::rule::AclRule;
+use crate::user::{RULES_MAX, User, UserError, read_rule};
 use ringmq_schema::access as wire;
+use ringmq_schema::field_ids::{FieldSet, user as field};
 use ringmq_schema::flatbuffers::{ForwardsUOffset, Vector};
-use ringmq_schema::named::{FieldSet, user as field};
 
-/// A user after a request, and what the request names even if it does not change it here.
+/// A user after a request, and the fields that the request sets explicitly, even to their current
+/// values.
 #[derive(Debug, Clone)]
 pub struct UserEdit {
     /// The changed user.
     pub user: User,
-    /// Its named fields.
+    /// The fields that the request sets explicitly.
     pub named: FieldSet,
     /// ACL rules that are added or removed.
-    pub rules: Vec<Rule>,
+    pub rules: Vec<AclRule>,
 }
 
 impl UserEdit {
-    /// An edit that names only what differs.
-    pub fn to(user: User) -> UserEdit {
+    /// An edit that sets only the fields in which `user` differs.
+    pub fn from_user(user: User) -> UserEdit {
         UserEdit { user, named: FieldSet::default(), rules: Vec::new() }
     }
 
-    /// Takes the password and the named fields from `given`, then removes and adds ACL rules.
+    /// Takes the password and the named fields from `requested`, then removes and adds ACL rules.
     pub fn new(
-        present: &User,
-        given: &User,
+        current: &User,
+        requested: &User,
         named: FieldSet,
-        removed: &[Rule],
-        added: &[Rule],
-    ) -> Result<UserEdit, BadUser> {
-        let mut user = User { keys: given.keys.clone(), ..present.clone() };
-        for (field, number) in given.numbers().filter(|(field, _)| named.has(*field)) {
-            user.set_number(field, number);
+        removed: &[AclRule],
+        added: &[AclRule],
+    ) -> Result<UserEdit, UserError> {
+        let mut user = User { keys: requested.keys.clone(), ..current.clone() };
+        for (field, number) in requested.numeric_fields().filter(|(field, _)| named.has(*field)) {
+            user.set_numeric_field(field, number);
         }
         if named.has(field::RULES) {
-            user.rules.clone_from(&given.rules);
+            user.rules.clone_from(&requested.rules);
         }
         user.rules.retain(|rule| !removed.contains(rule));
         for rule in added {
@@ -52,26 +53,26 @@ impl UserEdit {
     }
 
     /// Reads a request that alters this user.
-    pub fn read(present: &User, request: &wire::ChangeAccess<'_>) -> Result<UserEdit, BadUser> {
-        let table = request.user().ok_or(BadUser::Table)?;
-        let mut given = User::read(&table, Some(&present.keys))?;
+    pub fn read(current: &User, request: &wire::ChangeAccess<'_>) -> Result<UserEdit, UserError> {
+        let table = request.user().ok_or(UserError::Malformed)?;
+        let mut requested = User::read(&table, Some(&current.keys))?;
         if let Some(named) = request.named().map(FieldSet) {
-            if !named.is_within(field::ALL) {
-                return Err(BadUser::Table);
+            if !named.is_subset(field::ALL) {
+                return Err(UserError::Malformed);
             }
-            let removed = read_rules(&given.name, request.removed_rules())?;
-            let added = read_rules(&given.name, request.added_rules())?;
-            return UserEdit::new(present, &given, named, &removed, &added);
+            let removed = read_rules(&requested.name, request.removed_rules())?;
+            let added = read_rules(&requested.name, request.added_rules())?;
+            return UserEdit::new(current, &requested, named, &removed, &added);
         }
         // An older client sends the whole user, without the parts that it does not know.
-        given.quotas = table.quotas().map_or(present.quotas, |_| given.quotas);
-        given.limits = table.limits().map_or(present.limits, |_| given.limits);
+        requested.quotas = table.quotas().map_or(current.quotas, |_| requested.quotas);
+        requested.limits = table.limits().map_or(current.limits, |_| requested.limits);
         if table.mqtt_rules().is_none() {
-            given.rules.extend(present.rules.iter().filter(|rule| rule.is_for_mqtt()).cloned());
+            requested.rules.extend(current.rules.iter().filter(|rule| rule.is_for_mqtt()).cloned());
         }
-        let edit = UserEdit::new(present, &given, field::ALL, &[], &[])?;
+        let edit = UserEdit::new(current, &requested, field::ALL, &[], &[])?;
         // It may be revoking a promotion that this broker has missed.
-        let named = FieldSet::default().with(field::ADMINISTRATOR, !given.is_administrator);
+        let named = FieldSet::default().with(field::ADMINISTRATOR, !requested.is_administrator);
         Ok(UserEdit { named, ..edit })
     }
 }
@@ -79,13 +80,13 @@ impl UserEdit {
 fn read_rules(
     user: &str,
     rules: Option<Vector<'_, ForwardsUOffset<wire::Rule<'_>>>>,
-) -> Result<Vec<Rule>, BadUser> {
+) -> Result<Vec<AclRule>, UserError> {
     let rules = rules.unwrap_or_default();
     if rules.len() > RULES_MAX {
-        return Err(BadUser::TooMany(user.to_owned(), rules.len()));
+        return Err(UserError::TooManyRules(user.to_owned(), rules.len()));
     }
     let read = |(number, rule)| {
-        read_rule(&rule).map_err(|why| BadUser::Rule(user.to_owned(), number, why))
+        read_rule(&rule).map_err(|reason| UserError::Rule(user.to_owned(), number, reason))
     };
     (1..).zip(rules).map(read).collect()
 }

@@ -6,7 +6,7 @@
 //! - the value of a variable is text within one level. With `/`, `+` or `#` in it, the rule allows
 //!   nothing and denies everything: clients choose their own ids.
 
-use crate::rule::{self, Action, Resource, Rule, Subject};
+use crate::rule::{self, AclResource, AclRule, Action, ResourcePattern};
 use crate::user::User;
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -16,50 +16,51 @@ pub const FILTER_BYTES_MAX: usize = 255;
 const USER_NAME: &str = "${username}";
 const CLIENT_ID: &str = "${clientid}";
 
-/// A client of a user.
+/// The identity of an MQTT client, against which ACL rules are evaluated.
 #[derive(Debug, Clone, Copy)]
-pub struct Device<'a> {
-    /// Its user.
+pub struct MqttPrincipal<'a> {
+    /// The authenticated user.
     pub user: &'a User,
-    /// Its client id.
+    /// The MQTT client id.
     pub client_id: &'a str,
-    /// Its address.
+    /// The client's IP address.
     pub address: IpAddr,
 }
 
-/// What the rules for MQTT topics say.
+/// The result of evaluating the ACL rules for MQTT topics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
-    /// One allows it, and none denies it.
+pub enum MqttAclDecision {
+    /// A rule allows the action, and none denies it.
     Allowed,
-    /// The rule at this place denies it.
+    /// The rule at this index denies the action.
     Denied(usize),
-    /// None is about it.
+    /// No rule matches.
     Unspecified,
 }
 
-impl Device<'_> {
-    /// Judges a message to this MQTT topic, or a subscription with this filter.
-    pub fn judge(&self, action: Action, filter: &str) -> Verdict {
+impl MqttPrincipal<'_> {
+    /// Authorizes a publish to this MQTT topic, or a subscription with this filter.
+    pub fn authorize(&self, action: Action, filter: &str) -> MqttAclDecision {
         if self.user.is_administrator {
-            return Verdict::Allowed;
+            return MqttAclDecision::Allowed;
         }
-        let mut verdict = Verdict::Unspecified;
+        let mut decision = MqttAclDecision::Unspecified;
         for (at, rule) in self.user.rules.iter().enumerate() {
-            let Some(pattern) = pattern_of(rule, action, self.address) else { continue };
-            let pattern = self.fill(pattern);
+            let Some(pattern) = applicable_pattern(rule, action, self.address) else { continue };
+            let pattern = self.expand_variables(pattern);
             if rule.denies && pattern.as_ref().is_none_or(|pattern| overlap(pattern, filter)) {
-                return Verdict::Denied(at);
+                return MqttAclDecision::Denied(at);
             }
             if !rule.denies && pattern.is_some_and(|pattern| covers(&pattern, filter)) {
-                verdict = Verdict::Allowed;
+                decision = MqttAclDecision::Allowed;
             }
         }
-        verdict
+        decision
     }
 
-    /// The pattern with the values of its variables. `None`: one is not text within a level.
-    fn fill<'p>(&self, pattern: &'p str) -> Option<Cow<'p, str>> {
+    /// The pattern with the values of its variables. `None`: the client id contains `/`, `+` or
+    /// `#`.
+    fn expand_variables<'p>(&self, pattern: &'p str) -> Option<Cow<'p, str>> {
         if !pattern.contains("${") {
             return Some(Cow::Borrowed(pattern));
         }
@@ -71,18 +72,19 @@ impl Device<'_> {
     }
 }
 
-fn pattern_of(rule: &Rule, action: Action, from: IpAddr) -> Option<&str> {
-    let Subject::MqttTopic(pattern) = &rule.subject else { return None };
-    (rule.actions.has(action) && rule.is_for(from)).then_some(pattern)
+fn applicable_pattern(rule: &AclRule, action: Action, from: IpAddr) -> Option<&str> {
+    let ResourcePattern::MqttTopic(pattern) = &rule.subject else { return None };
+    (rule.actions.has(action) && rule.matches_source(from)).then_some(pattern)
 }
 
-/// Whether a gateway may store a message in a topic for an MQTT client of this user, after it has judged the
-/// message's MQTT topic. Only gateways know which topic that maps to.
-pub(crate) fn may_store(user: &User, resource: Resource<'_>, from: IpAddr) -> bool {
-    let allows = |rule: &Rule| !rule.denies && pattern_of(rule, Action::Publish, from).is_some();
-    matches!(resource, Resource::Topic(_))
+/// Whether a gateway may store a message in a topic for an MQTT client of this user, after it has
+/// authorized the message's MQTT topic. Only gateways know which topic that maps to.
+pub(crate) fn may_store(user: &User, resource: AclResource<'_>, from: IpAddr) -> bool {
+    let allows =
+        |rule: &AclRule| !rule.denies && applicable_pattern(rule, Action::Publish, from).is_some();
+    matches!(resource, AclResource::Topic(_))
         && user.rules.iter().any(allows)
-        && rule::denial(&user.rules, Action::Publish, resource, from).is_none()
+        && rule::find_denial(&user.rules, Action::Publish, resource, from).is_none()
 }
 
 /// Checks the filter of a rule.
@@ -104,7 +106,7 @@ pub(crate) fn check_pattern(pattern: &str) -> Result<(), String> {
     check_wildcards(&plain)
 }
 
-/// Checks that the wildcards of a filter are where they may be.
+/// Checks that the wildcards of a filter are in valid positions.
 pub fn check_wildcards(filter: &str) -> Result<(), String> {
     let mut levels = filter.split('/').peekable();
     while let Some(level) = levels.next() {
@@ -122,7 +124,8 @@ pub fn check_wildcards(filter: &str) -> Result<(), String> {
 
 /// Whether `pattern` matches every MQTT topic that `filter` matches.
 pub fn covers(pattern: &str, filter: &str) -> bool {
-    let (mut outer, mut inner) = (pattern.split('/'), filter.split('/'));
+    let mut outer = pattern.split('/');
+    let mut inner = filter.split('/');
     loop {
         match (outer.next(), inner.next()) {
             (Some("#"), _) | (None, None) => return true,
@@ -133,9 +136,10 @@ pub fn covers(pattern: &str, filter: &str) -> bool {
     }
 }
 
-/// Whether some MQTT topic matches both.
+/// Whether some MQTT topic matches both filters.
 pub fn overlap(pattern: &str, filter: &str) -> bool {
-    let (mut first, mut second) = (pattern.split('/'), filter.split('/'));
+    let mut first = pattern.split('/');
+    let mut second = filter.split('/');
     loop {
         match (first.next(), second.next()) {
             (Some("#"), _) | (_, Some("#")) | (None, None) => return true,
@@ -148,10 +152,10 @@ pub fn overlap(pattern: &str, filter: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rule::Actions;
-    use crate::scram::Keys;
+    use crate::rule::ActionSet;
+    use crate::scram::ScramKeys;
 
-    /// All texts of up to `depth` of these levels.
+    /// All paths of up to `depth` of these levels.
     fn paths(levels: &[&str], depth: usize) -> Vec<String> {
         let mut all: Vec<String> = levels.iter().map(ToString::to_string).collect();
         if depth > 1 {
@@ -201,26 +205,26 @@ mod tests {
 
     #[test]
     fn a_client_id_is_text_within_one_level() {
-        let judge = |denies, client_id, filter| {
-            let subject = Subject::MqttTopic("${username}/${clientid}/#".to_owned());
-            let actions = Actions::default().with(Action::Subscribe);
-            let rules = vec![Rule { denies, subject, actions, sources: Vec::new() }];
-            let user = User { rules, ..User::new("fleet", Keys::of_nobody(&[], "")) };
+        let authorize = |denies, client_id, filter| {
+            let subject = ResourcePattern::MqttTopic("${username}/${clientid}/#".to_owned());
+            let actions = ActionSet::default().with(Action::Subscribe);
+            let rules = vec![AclRule { denies, subject, actions, sources: Vec::new() }];
+            let user = User { rules, ..User::new("fleet", ScramKeys::decoy(&[], "")) };
             let address = IpAddr::from([10, 0, 0, 1]);
-            Device { user: &user, client_id, address }.judge(Action::Subscribe, filter)
+            MqttPrincipal { user: &user, client_id, address }.authorize(Action::Subscribe, filter)
         };
-        assert_eq!(judge(false, "car-1", "fleet/car-1/+"), Verdict::Allowed);
-        assert_eq!(judge(false, "${username}", "fleet/fleet/a"), Verdict::Unspecified);
-        assert_eq!(judge(true, "car-1", "fleet/car-2/a"), Verdict::Unspecified);
-        assert_eq!(judge(true, "car-1", "+/+/a"), Verdict::Denied(0));
+        assert_eq!(authorize(false, "car-1", "fleet/car-1/+"), MqttAclDecision::Allowed);
+        assert_eq!(authorize(false, "${username}", "fleet/fleet/a"), MqttAclDecision::Unspecified);
+        assert_eq!(authorize(true, "car-1", "fleet/car-2/a"), MqttAclDecision::Unspecified);
+        assert_eq!(authorize(true, "car-1", "+/+/a"), MqttAclDecision::Denied(0));
         for id in ["car-2", "+", "#", "car-1/a"] {
-            assert_eq!(judge(false, id, "fleet/car-1/a"), Verdict::Unspecified, "{id}");
+            assert_eq!(authorize(false, id, "fleet/car-1/a"), MqttAclDecision::Unspecified, "{id}");
         }
-        assert_eq!(judge(true, "a/b", "other"), Verdict::Denied(0));
+        assert_eq!(authorize(true, "a/b", "other"), MqttAclDecision::Denied(0));
     }
 
     #[test]
-    fn a_filter_that_would_not_mean_what_it_says_is_refused() {
+    fn invalid_and_misleading_filters_are_rejected() {
         for wrong in
             ["", "a/%c", "%u/#", "${user}", "${clientid", "a/#/b", "a+", "$share/g/a", "a\n"]
         {

@@ -1,8 +1,8 @@
 //! SCRAM-SHA-256 (RFC 5802 and 7677) without channel binding: messages and proofs, for both sides.
 //!
 //! Invariants:
-//! - the password leaves the client in no form, and a server cannot compute it from what it keeps;
-//! - the client accepts a server only if that has the keys of the user too;
+//! - the password never leaves the client, and a server cannot compute it from what it stores;
+//! - the client accepts a server only if the server proves that it has the user's keys;
 //! - proofs are compared in constant time.
 
 use ring::{digest, hmac, pbkdf2, rand};
@@ -15,20 +15,21 @@ use subtle::ConstantTimeEq as _;
 
 /// Name of the mechanism.
 pub const MECHANISM: &str = "SCRAM-SHA-256";
-/// Rounds of hashing that a password goes through.
+/// PBKDF2 iterations with which a new password is hashed.
 pub const ITERATIONS: u32 = 20_000;
-/// A client refuses a server that asks for more: it would only cost it time.
+/// Maximum iterations. A client rejects a server that demands more, which would only waste its
+/// time.
 const ITERATIONS_MAX: u32 = 1_000_000;
-/// Fewest that RFC 7677 allows.
+/// Minimum iterations that RFC 7677 allows.
 const ITERATIONS_MIN: u32 = 4_096;
 const SALT_BYTES: usize = 16;
 const KEY_BYTES: usize = 32;
-/// Longest message that is read.
+/// Longest SCRAM message that is accepted.
 const MESSAGE_BYTES_MAX: usize = 1024;
 /// `n,,` in base64: no channel binding.
 const NO_BINDING: &str = "biws";
 
-/// A message that breaks the rules, or a proof that is wrong.
+/// A malformed SCRAM message, or a wrong proof.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ScramError {
     /// The message does not parse.
@@ -36,69 +37,77 @@ pub enum ScramError {
     Malformed,
     /// The client does not know the password, or there is no such user.
     #[error("wrong name or password")]
-    Wrong,
+    WrongCredentials,
     /// The server does not know the user's keys.
     #[error("the server does not know the password either: it is not of this cluster")]
-    Server,
+    WrongServerSignature,
 }
 
-/// What a server keeps of a password.
+/// What a server stores instead of a password: salt, iterations, and SCRAM's `StoredKey` and
+/// `ServerKey`.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Keys {
+pub struct ScramKeys {
     salt: Vec<u8>,
     iterations: u32,
     stored: [u8; KEY_BYTES],
     server: [u8; KEY_BYTES],
 }
 
-impl fmt::Debug for Keys {
+impl fmt::Debug for ScramKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Keys(..)")
     }
 }
 
-/// A password after all rounds of hashing.
+/// A password hashed with PBKDF2.
 #[derive(Clone)]
-pub struct Salted([u8; KEY_BYTES]);
+pub struct SaltedPassword([u8; KEY_BYTES]);
 
-impl Salted {
+impl SaltedPassword {
     /// Hashes a password. This takes some ms.
-    pub fn new(password: &str, salt: &[u8], iterations: u32) -> Salted {
+    pub fn new(password: &str, salt: &[u8], iterations: u32) -> SaltedPassword {
         let mut salted = [0; KEY_BYTES];
         let rounds = NonZeroU32::new(iterations).unwrap_or(NonZeroU32::MIN);
         pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, rounds, salt, password.as_bytes(), &mut salted);
-        Salted(salted)
+        SaltedPassword(salted)
     }
 }
 
-impl Keys {
-    /// Makes the keys of a new password.
-    pub fn new(password: &str) -> Keys {
-        Keys::with_salt(password, random::<SALT_BYTES>().to_vec())
+impl ScramKeys {
+    /// Derives the keys of a new password.
+    pub fn new(password: &str) -> ScramKeys {
+        ScramKeys::with_salt(password, random::<SALT_BYTES>().to_vec())
     }
 
-    /// Makes the keys of a password with a known salt.
-    pub fn with_salt(password: &str, salt: Vec<u8>) -> Keys {
-        let salted = Salted::new(password, &salt, ITERATIONS).0;
-        let stored = sha256(&sign(&salted, b"Client Key"));
-        Keys { salt, iterations: ITERATIONS, stored, server: sign(&salted, b"Server Key") }
+    /// Derives the keys of a password with a known salt.
+    pub fn with_salt(password: &str, salt: Vec<u8>) -> ScramKeys {
+        let salted = SaltedPassword::new(password, &salt, ITERATIONS).0;
+        let stored = sha256(&hmac_sha256(&salted, b"Client Key"));
+        ScramKeys {
+            salt,
+            iterations: ITERATIONS,
+            stored,
+            server: hmac_sha256(&salted, b"Server Key"),
+        }
     }
 
-    /// Whether these are the keys of a password. This takes some ms.
-    pub fn are_of(&self, password: &str) -> bool {
-        let salted = Salted::new(password, &self.salt, self.iterations).0;
-        // The time of the comparison tells of a hash, which a client cannot choose.
-        sha256(&sign(&salted, b"Client Key")) == self.stored
+    /// Whether these are the keys of this password. This takes some ms.
+    pub fn verify_password(&self, password: &str) -> bool {
+        let salted = SaltedPassword::new(password, &self.salt, self.iterations).0;
+        // The comparison need not be constant-time: it only leaks about a hash, which a client
+        // cannot choose.
+        sha256(&hmac_sha256(&salted, b"Client Key")) == self.stored
     }
 
-    /// Makes keys that no password has. They are always the same for a name, as those of a user.
-    pub fn of_nobody(secret: &[u8], name: &str) -> Keys {
-        let salt = sign(secret, name.as_bytes())[..SALT_BYTES].to_vec();
-        Keys { salt, iterations: ITERATIONS, stored: random(), server: random() }
+    /// Creates keys for an unknown user, which match no password. The salt is stable for a name,
+    /// like a real user's.
+    pub fn decoy(secret: &[u8], name: &str) -> ScramKeys {
+        let salt = hmac_sha256(secret, name.as_bytes())[..SALT_BYTES].to_vec();
+        ScramKeys { salt, iterations: ITERATIONS, stored: random(), server: random() }
     }
 
-    /// Makes a number from the salt, which is random.
-    pub fn noise(&self) -> u8 {
+    /// The first byte of the salt, as a random number.
+    pub fn salt_byte(&self) -> u8 {
         self.salt.first().copied().unwrap_or(0)
     }
 
@@ -107,7 +116,7 @@ impl Keys {
         self.iterations > 5 * ITERATIONS
     }
 
-    /// Writes the keys into a message.
+    /// Writes the keys as a FlatBuffers table.
     pub fn write(&self, fbb: &mut FlatBufferBuilder<'static>) -> WIPOffset<wire::Keys<'static>> {
         let args = wire::KeysArgs {
             salt: Some(fbb.create_vector(&self.salt)),
@@ -119,109 +128,113 @@ impl Keys {
     }
 
     /// Reads keys. `None`: a part is missing or out of bounds.
-    pub fn read(keys: &wire::Keys<'_>) -> Option<Keys> {
-        let (salt, iterations) = (keys.salt()?.bytes().to_vec(), keys.iterations());
-        let is_fine = (8..=64).contains(&salt.len())
+    pub fn read(keys: &wire::Keys<'_>) -> Option<ScramKeys> {
+        let salt = keys.salt()?.bytes().to_vec();
+        let iterations = keys.iterations();
+        let is_valid = (8..=64).contains(&salt.len())
             && (ITERATIONS_MIN..=ITERATIONS_MAX).contains(&iterations);
         let stored = keys.stored_key()?.bytes().try_into().ok()?;
         let server = keys.server_key()?.bytes().try_into().ok()?;
-        is_fine.then_some(Keys { salt, iterations, stored, server })
+        is_valid.then_some(ScramKeys { salt, iterations, stored, server })
     }
 }
 
-/// The server's side after the client's first message.
+/// The server's state while it waits for the client's proof.
 #[derive(Debug)]
-pub struct Asked {
-    keys: Keys,
+pub struct ScramServer {
+    keys: ScramKeys,
     nonce: String,
     /// The first two messages, which both sides sign.
-    said: String,
+    auth_message: String,
 }
 
-/// Returns the name in a client's first message.
-pub fn name_in(first: &[u8]) -> Result<&str, ScramError> {
-    Ok(read_first(first)?.0)
+/// Returns the user name in a client's first message.
+pub fn parse_user_name(first: &[u8]) -> Result<&str, ScramError> {
+    Ok(parse_client_first(first)?.0)
 }
 
 /// Reads `n,,n=NAME,r=NONCE`. Returns name, nonce, and the part that is signed.
-fn read_first(first: &[u8]) -> Result<(&str, &str, &str), ScramError> {
-    let bare = text(first)?.strip_prefix("n,,").ok_or(ScramError::Malformed)?;
+fn parse_client_first(first: &[u8]) -> Result<(&str, &str, &str), ScramError> {
+    let bare = message_text(first)?.strip_prefix("n,,").ok_or(ScramError::Malformed)?;
     let (name, nonce) = bare
         .strip_prefix("n=")
         .and_then(|rest| rest.split_once(",r="))
         .ok_or(ScramError::Malformed)?;
-    // Names have no comma and no `=`, so nothing in them is written otherwise.
+    // Names have no comma and no `=`, so they need no unescaping.
     if nonce.len() < 16 || nonce.contains(',') || name.contains(',') {
         return Err(ScramError::Malformed);
     }
     Ok((name, nonce, bare))
 }
 
-impl Asked {
-    /// Answers the client's first message. Returns the server's first message too.
-    pub fn begin(first: &[u8], keys: Keys) -> Result<(Asked, String), ScramError> {
-        let (_, nonce, bare) = read_first(first)?;
-        let nonce = format!("{nonce}{}", nonce_text());
-        let answer = format!("r={nonce},s={},i={}", base64(&keys.salt), keys.iterations);
-        let said = format!("{bare},{answer}");
-        Ok((Asked { keys, nonce, said }, answer))
+impl ScramServer {
+    /// Handles the client-first message. Also returns the server-first message.
+    pub fn begin(first: &[u8], keys: ScramKeys) -> Result<(ScramServer, String), ScramError> {
+        let (_, nonce, bare) = parse_client_first(first)?;
+        let nonce = format!("{nonce}{}", new_nonce());
+        let server_first = format!("r={nonce},s={},i={}", base64(&keys.salt), keys.iterations);
+        let auth_message = format!("{bare},{server_first}");
+        Ok((ScramServer { keys, nonce, auth_message }, server_first))
     }
 
     /// Checks the client's proof. Returns the server's last message.
     pub fn finish(self, last: &[u8]) -> Result<String, ScramError> {
-        let last = text(last)?;
+        let last = message_text(last)?;
         let (without_proof, proof) = last.rsplit_once(",p=").ok_or(ScramError::Malformed)?;
-        let proof: [u8; KEY_BYTES] =
-            unbase64(proof).and_then(|proof| proof.try_into().ok()).ok_or(ScramError::Malformed)?;
+        let proof: [u8; KEY_BYTES] = decode_base64(proof)
+            .and_then(|proof| proof.try_into().ok())
+            .ok_or(ScramError::Malformed)?;
         if without_proof != format!("c={NO_BINDING},r={}", self.nonce) {
             return Err(ScramError::Malformed);
         }
-        let said = format!("{},{without_proof}", self.said);
-        let client_key = xor(proof, sign(&self.keys.stored, said.as_bytes()));
+        let auth_message = format!("{},{without_proof}", self.auth_message);
+        let client_key = xor(proof, hmac_sha256(&self.keys.stored, auth_message.as_bytes()));
         if !bool::from(sha256(&client_key).ct_eq(&self.keys.stored)) {
-            return Err(ScramError::Wrong);
+            return Err(ScramError::WrongCredentials);
         }
-        Ok(format!("v={}", base64(&sign(&self.keys.server, said.as_bytes()))))
+        Ok(format!("v={}", base64(&hmac_sha256(&self.keys.server, auth_message.as_bytes()))))
     }
 }
 
-/// The client's side after its first message.
+/// The client's state while it waits for the server's challenge.
 #[derive(Debug)]
-pub struct Asking {
+pub struct ScramClient {
     nonce: String,
-    bare: String,
+    first_bare: String,
 }
 
 /// What the client's proof depends on, from the server's first message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Challenge {
+pub struct ScramChallenge {
     nonce: String,
-    /// For [`Salted::new`].
+    /// The salt, for [`SaltedPassword::new`].
     pub salt: Vec<u8>,
-    /// For [`Salted::new`].
+    /// The iteration count, for [`SaltedPassword::new`].
     pub iterations: u32,
-    said: String,
+    auth_message: String,
 }
 
 /// The signature that proves that the server has the user's keys.
 #[derive(Debug)]
-pub struct Expected([u8; KEY_BYTES]);
+pub struct ServerSignature([u8; KEY_BYTES]);
 
-impl Asking {
-    /// Begins. Returns the client's first message too.
-    pub fn begin(user: &str) -> (Asking, String) {
-        let nonce = nonce_text();
+impl ScramClient {
+    /// Starts an authentication. Also returns the client-first message.
+    pub fn begin(user: &str) -> (ScramClient, String) {
+        let nonce = new_nonce();
         let bare = format!("n={user},r={nonce}");
         let first = format!("n,,{bare}");
-        (Asking { nonce, bare }, first)
+        (ScramClient { nonce, first_bare: bare }, first)
     }
 
     /// Reads the server's first message.
-    pub fn challenged(self, first: &[u8]) -> Result<Challenge, ScramError> {
-        let first = text(first)?;
+    pub fn parse_challenge(self, first: &[u8]) -> Result<ScramChallenge, ScramError> {
+        let first = message_text(first)?;
         let mut parts = first.splitn(3, ',');
         let mut part = |key| parts.next().and_then(|part| part.strip_prefix(key));
-        let (nonce, salt, iterations) = (part("r="), part("s="), part("i="));
+        let nonce = part("r=");
+        let salt = part("s=");
+        let iterations = part("i=");
         let nonce = nonce.filter(|nonce| {
             nonce.len() > self.nonce.len() && nonce.starts_with(self.nonce.as_str())
         });
@@ -229,47 +242,47 @@ impl Asking {
             .and_then(|number| number.parse().ok())
             .filter(|number| (ITERATIONS_MIN..=ITERATIONS_MAX).contains(number));
         let (Some(nonce), Some(salt), Some(iterations)) =
-            (nonce, salt.and_then(unbase64), iterations)
+            (nonce, salt.and_then(decode_base64), iterations)
         else {
             return Err(ScramError::Malformed);
         };
-        let said = format!("{},{first}", self.bare);
-        Ok(Challenge { nonce: nonce.to_owned(), salt, iterations, said })
+        let auth_message = format!("{},{first}", self.first_bare);
+        Ok(ScramChallenge { nonce: nonce.to_owned(), salt, iterations, auth_message })
     }
 }
 
-impl Challenge {
-    /// Returns the client's last message, and what the server must answer.
-    pub fn prove(&self, password: &Salted) -> (String, Expected) {
-        let client_key = sign(&password.0, b"Client Key");
+impl ScramChallenge {
+    /// Returns the client's last message, and the signature that the server must respond with.
+    pub fn prove(&self, password: &SaltedPassword) -> (String, ServerSignature) {
+        let client_key = hmac_sha256(&password.0, b"Client Key");
         let without_proof = format!("c={NO_BINDING},r={}", self.nonce);
-        let said = format!("{},{without_proof}", self.said);
-        let proof = xor(client_key, sign(&sha256(&client_key), said.as_bytes()));
-        let server_key = sign(&password.0, b"Server Key");
+        let auth_message = format!("{},{without_proof}", self.auth_message);
+        let proof = xor(client_key, hmac_sha256(&sha256(&client_key), auth_message.as_bytes()));
+        let server_key = hmac_sha256(&password.0, b"Server Key");
         let last = format!("{without_proof},p={}", base64(&proof));
-        (last, Expected(sign(&server_key, said.as_bytes())))
+        (last, ServerSignature(hmac_sha256(&server_key, auth_message.as_bytes())))
     }
 }
 
-impl Expected {
+impl ServerSignature {
     /// Checks the server's last message.
     pub fn check(&self, last: &[u8]) -> Result<(), ScramError> {
-        let signature = text(last)?.strip_prefix("v=").and_then(unbase64);
+        let signature = message_text(last)?.strip_prefix("v=").and_then(decode_base64);
         let signature = signature.ok_or(ScramError::Malformed)?;
         if bool::from(signature.as_slice().ct_eq(&self.0)) {
             Ok(())
         } else {
-            Err(ScramError::Server)
+            Err(ScramError::WrongServerSignature)
         }
     }
 }
 
-fn text(message: &[u8]) -> Result<&str, ScramError> {
+fn message_text(message: &[u8]) -> Result<&str, ScramError> {
     let text = std::str::from_utf8(message).map_err(|_| ScramError::Malformed)?;
     if text.len() > MESSAGE_BYTES_MAX { Err(ScramError::Malformed) } else { Ok(text) }
 }
 
-pub(crate) fn sign(key: &[u8], message: &[u8]) -> [u8; KEY_BYTES] {
+pub(crate) fn hmac_sha256(key: &[u8], message: &[u8]) -> [u8; KEY_BYTES] {
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), message);
     let mut signature = [0; KEY_BYTES];
     signature.copy_from_slice(tag.as_ref());
@@ -297,12 +310,12 @@ pub fn random<const BYTES: usize>() -> [u8; BYTES] {
     bytes
 }
 
-/// The secret from which the salts of unknown names follow.
-pub(crate) fn secret_of(key: &str) -> [u8; 32] {
-    sign(key.as_bytes(), b"names that nobody has")
+/// Derives from the cluster key the secret for the salts of unknown users.
+pub(crate) fn decoy_secret(key: &str) -> [u8; 32] {
+    hmac_sha256(key.as_bytes(), b"names that nobody has")
 }
 
-fn nonce_text() -> String {
+fn new_nonce() -> String {
     random::<SALT_BYTES>().iter().fold(String::new(), |mut text, byte| {
         let _ = write!(text, "{byte:02x}");
         text
@@ -314,7 +327,7 @@ fn base64(bytes: &[u8]) -> String {
     base64::engine::general_purpose::STANDARD.encode(bytes)
 }
 
-fn unbase64(text: &str) -> Option<Vec<u8>> {
+fn decode_base64(text: &str) -> Option<Vec<u8>> {
     use base64::Engine as _;
     base64::engine::general_purpose::STANDARD.decode(text).ok()
 }
@@ -325,14 +338,14 @@ mod tests {
 
     /// The example of RFC 7677.
     #[test]
-    fn the_example_of_the_standard_holds() {
-        let client = Asking {
+    fn the_example_of_rfc_7677_passes() {
+        let client = ScramClient {
             nonce: "rOprNGfwEbeRWgbNEkqO".to_owned(),
-            bare: "n=user,r=rOprNGfwEbeRWgbNEkqO".to_owned(),
+            first_bare: "n=user,r=rOprNGfwEbeRWgbNEkqO".to_owned(),
         };
         let first = "r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0,s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096";
-        let challenge = client.challenged(first.as_bytes()).expect("it parses");
-        let salted = Salted::new("pencil", &challenge.salt, challenge.iterations);
+        let challenge = client.parse_challenge(first.as_bytes()).expect("it parses");
+        let salted = SaltedPassword::new("pencil", &challenge.salt, challenge.iterations);
         let (last, expected) = challenge.prove(&salted);
         assert_eq!(
             last,

@@ -1,75 +1,76 @@
-//! What servers know of a user, and how it is stored and sent.
+//! The user record, its validation and its encoding.
 //!
 //! Invariants:
 //! - a user has at most [`RULES_MAX`] rules, and each rule at most [`SOURCES_MAX`] networks;
 //! - no output shows keys: [`std::fmt::Debug`] leaves them out.
 
-use crate::rule::{self, Action, Actions, Network, Resource, Rule, Subject};
-use crate::scram::Keys;
-use crate::signing::{ACCESS_KEYS_MAX, AccessKey, BadKey, check_access_key};
+use crate::rule::{self, AclResource, AclRule, Action, ActionSet, IpNetwork, ResourcePattern};
+use crate::scram::ScramKeys;
+use crate::signing::{ACCESS_KEYS_MAX, AccessKey, AccessKeyError, check_access_key};
 use ringmq_schema::access as wire;
+use ringmq_schema::field_ids::user as field;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
-use ringmq_schema::named::user as field;
 use ringmq_schema::{frame, names};
 use std::net::IpAddr;
 
-/// Most rules of a user.
+/// Maximum number of ACL rules of a user.
 pub const RULES_MAX: usize = 200;
-/// Most networks of a rule.
+/// Maximum number of source networks of an ACL rule.
 pub const SOURCES_MAX: usize = 32;
 /// Longest name of a user, in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
 
-/// How much of each broker a user may take. 0: without limit.
+/// A user's connection and bandwidth quotas on each broker. 0: unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Quotas {
-    /// Connections.
+pub struct UserQuotas {
+    /// Maximum number of connections.
     pub connections: u32,
-    /// Bytes of requests with messages, a second.
+    /// Bytes per second of requests that carry messages.
     pub bytes_in: u64,
-    /// Bytes of answers with messages, a second.
+    /// Bytes per second of responses that carry messages.
     pub bytes_out: u64,
 }
 
-/// How much a user may hold on each broker. 0: without limit. Nothing records who created a topic, so
-/// whatever the user's rules cover counts.
+/// A user's limits on topics, groups and storage on each broker. 0: unlimited. Nothing records who
+/// created a topic, so whatever the user's ACL rules cover counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Limits {
-    /// Topics that it may create.
+pub struct UserLimits {
+    /// Topics that the user may create.
     pub topics: u32,
-    /// Groups that it may create or consume as.
+    /// Groups that the user may create or consume as.
     pub groups: u32,
-    /// Bytes in the topics that it may publish to.
+    /// Bytes in the topics that the user may publish to.
     pub stored_bytes: u64,
-    /// Delayed messages that wait for these topics.
+    /// Pending delayed messages in the topics that the user may publish to.
     pub delayed: u64,
 }
 
 /// A user with its password, ACL rules and quotas.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct User {
-    /// Its name.
+    /// The user name.
     pub name: String,
-    /// What is kept of its password.
-    pub keys: Keys,
+    /// The SCRAM keys derived from the password.
+    pub keys: ScramKeys,
     /// May do everything except act as a server.
     pub is_administrator: bool,
-    /// What it may do otherwise.
-    pub rules: Vec<Rule>,
-    /// How much it may take.
-    pub quotas: Quotas,
-    /// How much it may hold.
-    pub limits: Limits,
-    /// With which its clients of RocketMQ sign requests.
+    /// ACL rules. They apply unless the user is an administrator.
+    pub rules: Vec<AclRule>,
+    /// Connection and bandwidth quotas.
+    pub quotas: UserQuotas,
+    /// Limits on topics, groups and storage.
+    pub limits: UserLimits,
+    /// Keys with which the user's RocketMQ clients sign requests.
     pub access_keys: Vec<AccessKey>,
-    /// The stamp of its creation, which tells it from earlier users of its name. 0: unknown.
+    /// The stamp of the user's creation, which distinguishes it from earlier users of the same
+    /// name. 0: unknown.
     pub created: u64,
 }
 
-/// A user that cannot be.
+/// Why a user record is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BadUser {
-    /// The name is empty, too long, or has other characters.
+pub enum UserError {
+    /// The name is empty, too long, or has forbidden characters.
     #[error(
         "the user name {0:?} is not allowed: 1 to {NAME_BYTES_MAX} letters, digits and - _ . @ are"
     )]
@@ -77,37 +78,37 @@ pub enum BadUser {
     /// Keys are missing or have the wrong length.
     #[error("the keys of user {0} are missing or have the wrong length")]
     Keys(String),
-    /// Too many rules.
+    /// Too many ACL rules.
     #[error("user {0} would have {1} ACL rules; at most {RULES_MAX} are allowed")]
-    TooMany(String, usize),
+    TooManyRules(String, usize),
     /// Too many access keys.
     #[error(
         "user {0} would have more than {ACCESS_KEYS_MAX} access keys: delete one with `ringmq user key rm`"
     )]
     TooManyKeys(String),
-    /// An access key that cannot be.
+    /// An access key is invalid.
     #[error("{0}")]
-    AccessKey(#[from] BadKey),
-    /// A rule that cannot be.
+    AccessKey(#[from] AccessKeyError),
+    /// An ACL rule is invalid.
     #[error("ACL rule {1} of user {0} is invalid: {2}")]
     Rule(String, usize, String),
-    /// The table does not verify.
+    /// The encoded record is malformed.
     #[error("malformed user record")]
-    Table,
+    Malformed,
 }
 
 /// Checks the name of a user.
-pub fn check_name(name: &str) -> Result<(), BadUser> {
-    let is_fine = |c: char| c.is_ascii_alphanumeric() || "-_.@".contains(c);
-    if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.chars().all(is_fine) {
-        return Err(BadUser::Name(name.chars().take(NAME_BYTES_MAX).collect()));
+pub fn check_name(name: &str) -> Result<(), UserError> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.@".contains(c);
+    if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.chars().all(is_allowed) {
+        return Err(UserError::Name(name.chars().take(NAME_BYTES_MAX).collect()));
     }
     Ok(())
 }
 
 impl User {
-    /// A user who may do nothing.
-    pub fn new(name: impl Into<String>, keys: Keys) -> User {
+    /// Creates a user without permissions.
+    pub fn new(name: impl Into<String>, keys: ScramKeys) -> User {
         let (rules, quotas, limits, access_keys) = Default::default();
         User {
             name: name.into(),
@@ -121,18 +122,18 @@ impl User {
         }
     }
 
-    /// Whether it has limits or rules for MQTT topics, which 0.2.0 does not know.
+    /// Whether the user has limits or rules for MQTT topics, which 0.2.0 does not know.
     pub fn needs_0_3(&self) -> bool {
-        self.limits != Limits::default() || self.rules.iter().any(Rule::is_for_mqtt)
+        self.limits != UserLimits::default() || self.rules.iter().any(AclRule::is_for_mqtt)
     }
 
-    /// Whether the user may do this from this address.
-    pub fn may(&self, action: Action, resource: Resource<'_>, from: IpAddr) -> bool {
+    /// Whether the user may perform this action on this resource from this address.
+    pub fn may(&self, action: Action, resource: AclResource<'_>, from: IpAddr) -> bool {
         self.is_administrator || rule::allows(&self.rules, action, resource, from)
     }
 
     /// Whether the user may be denied something that it was allowed as `earlier`.
-    pub fn has_less_than(&self, earlier: &User) -> bool {
+    pub fn may_have_lost_rights(&self, earlier: &User) -> bool {
         let mut added = self.rules.iter().filter(|rule| !earlier.rules.contains(rule));
         let mut removed = earlier.rules.iter().filter(|rule| !self.rules.contains(rule));
         !self.is_administrator
@@ -141,8 +142,8 @@ impl User {
                 || removed.any(|rule| !rule.denies))
     }
 
-    /// The fields that are numbers, with their values.
-    pub(crate) fn numbers(&self) -> impl Iterator<Item = (u8, u64)> {
+    /// The numeric fields, as field number and value.
+    pub(crate) fn numeric_fields(&self) -> impl Iterator<Item = (u8, u64)> {
         [
             (field::ADMINISTRATOR, self.is_administrator.into()),
             (field::CONNECTIONS, self.quotas.connections.into()),
@@ -157,8 +158,8 @@ impl User {
         .chain((self.created > 0).then_some((field::CREATED, self.created)))
     }
 
-    /// Sets one of these fields. `None`: it is unknown, or the number does not fit.
-    pub(crate) fn set_number(&mut self, field: u8, number: u64) -> Option<()> {
+    /// Sets a numeric field. `None`: the field is unknown, or the value does not fit.
+    pub(crate) fn set_numeric_field(&mut self, field: u8, number: u64) -> Option<()> {
         match field {
             field::ADMINISTRATOR if number <= 1 => self.is_administrator = number == 1,
             field::CONNECTIONS => self.quotas.connections = number.try_into().ok()?,
@@ -175,58 +176,61 @@ impl User {
     }
 
     /// Checks names and limits.
-    pub fn check(&self) -> Result<(), BadUser> {
+    pub fn check(&self) -> Result<(), UserError> {
         check_name(&self.name)?;
         if self.rules.len() > RULES_MAX {
-            return Err(BadUser::TooMany(self.name.clone(), self.rules.len()));
+            return Err(UserError::TooManyRules(self.name.clone(), self.rules.len()));
         }
         if self.access_keys.len() > ACCESS_KEYS_MAX {
-            return Err(BadUser::TooManyKeys(self.name.clone()));
+            return Err(UserError::TooManyKeys(self.name.clone()));
         }
         for key in &self.access_keys {
             check_access_key(&key.name)?;
         }
         for (number, rule) in (1..).zip(&self.rules) {
-            let wrong = |why: String| Err(BadUser::Rule(self.name.clone(), number, why));
-            if rule.actions.0 == 0 || rule.actions.0 & !Actions::ALL.0 != 0 {
-                return wrong("it names no action, or one that is unknown".to_owned());
+            let invalid = |reason: String| Err(UserError::Rule(self.name.clone(), number, reason));
+            if rule.actions.0 == 0 || rule.actions.0 & !ActionSet::ALL.0 != 0 {
+                return invalid("it names no action, or one that is unknown".to_owned());
             }
             if rule.sources.len() > SOURCES_MAX {
-                return wrong(format!("it has more than {SOURCES_MAX} networks"));
+                return invalid(format!("it has more than {SOURCES_MAX} networks"));
             }
             let checked = match &rule.subject {
-                Subject::Topic(name, true) | Subject::Group(name, true) if name.is_empty() => {
+                ResourcePattern::Topic(name, true) | ResourcePattern::Group(name, true)
+                    if name.is_empty() =>
+                {
                     Ok(())
                 }
-                Subject::Topic(name, _) => names::check_topic(name),
-                Subject::Group(name, _) => names::check_group(name),
-                Subject::Cluster => Ok(()),
-                Subject::MqttTopic(filter) => {
+                ResourcePattern::Topic(name, _) => names::check_topic(name),
+                ResourcePattern::Group(name, _) => names::check_group(name),
+                ResourcePattern::Cluster => Ok(()),
+                ResourcePattern::MqttTopic(filter) => {
                     let is_other = |it| !matches!(it, Action::Publish | Action::Subscribe);
                     if rule.actions.iter().any(is_other) {
-                        return wrong("MQTT topics have only publish and subscribe".to_owned());
+                        return invalid("MQTT topics have only publish and subscribe".to_owned());
                     }
-                    crate::mqtt::check_pattern(filter).or_else(wrong)?;
+                    crate::mqtt::check_pattern(filter).or_else(invalid)?;
                     Ok(())
                 }
             };
             if let Err(error) = checked {
-                return wrong(error.to_string());
+                return invalid(error.to_string());
             }
         }
         Ok(())
     }
 
-    /// Writes the user into a message, with its keys or without.
+    /// Writes the user as a FlatBuffers table, with its keys or without.
     pub fn write(
         &self,
         fbb: &mut FlatBufferBuilder<'static>,
         with_keys: bool,
     ) -> WIPOffset<wire::User<'static>> {
-        let (mut rules, mut mqtt_rules) = (Vec::with_capacity(self.rules.len()), Vec::new());
-        for (place, rule) in (0..).zip(&self.rules) {
+        let mut rules = Vec::with_capacity(self.rules.len());
+        let mut mqtt_rules = Vec::new();
+        for (index, rule) in (0..).zip(&self.rules) {
             let list = if rule.is_for_mqtt() { &mut mqtt_rules } else { &mut rules };
-            list.push(write_rule(fbb, rule, place));
+            list.push(write_rule(fbb, rule, index));
         }
         let mut access_keys = Vec::with_capacity(self.access_keys.len());
         for key in &self.access_keys {
@@ -236,9 +240,9 @@ impl User {
         }
         let access_keys = (!access_keys.is_empty()).then(|| fbb.create_vector(&access_keys));
         let keys = with_keys.then(|| self.keys.write(fbb));
-        let Quotas { connections, bytes_in, bytes_out } = self.quotas;
+        let UserQuotas { connections, bytes_in, bytes_out } = self.quotas;
         let quotas = wire::QuotasArgs { connections, bytes_in, bytes_out };
-        let Limits { topics, groups, stored_bytes, delayed } = self.limits;
+        let UserLimits { topics, groups, stored_bytes, delayed } = self.limits;
         let limits = wire::LimitsArgs { topics, groups, stored_bytes, delayed };
         let args = wire::UserArgs {
             mqtt_rules: Some(fbb.create_vector(&mqtt_rules)),
@@ -254,32 +258,32 @@ impl User {
         wire::User::create(fbb, &args)
     }
 
-    /// Reads a user. `keys` stand in where the message has none.
-    pub fn read(user: &wire::User<'_>, keys: Option<&Keys>) -> Result<User, BadUser> {
+    /// Reads a user from its FlatBuffers table. `keys` are used if the table has none.
+    pub fn read(user: &wire::User<'_>, keys: Option<&ScramKeys>) -> Result<User, UserError> {
         let name = user.name();
         check_name(name)?;
         let keys = match user.keys() {
-            Some(table) => Keys::read(&table),
+            Some(table) => ScramKeys::read(&table),
             None => keys.cloned(),
         };
-        let keys = keys.ok_or_else(|| BadUser::Keys(name.to_owned()))?;
+        let keys = keys.ok_or_else(|| UserError::Keys(name.to_owned()))?;
         let mut rules: Vec<_> = user.rules().into_iter().flatten().take(RULES_MAX + 1).collect();
         for rule in user.mqtt_rules().into_iter().flatten().take(RULES_MAX + 1) {
             rules.insert(usize::from(rule.place()).min(rules.len()), rule);
         }
         let rules = (1..).zip(rules).map(|(number, rule)| {
-            read_rule(&rule).map_err(|why| BadUser::Rule(name.to_owned(), number, why))
+            read_rule(&rule).map_err(|reason| UserError::Rule(name.to_owned(), number, reason))
         });
         let rules = rules.collect::<Result<_, _>>()?;
         let access_keys = user.access_keys().into_iter().flatten().take(ACCESS_KEYS_MAX + 1);
         let access_keys = access_keys.map(|key| read_access_key(&key)).collect();
         let is_administrator = user.administrator();
-        let quotas = user.quotas().map_or_else(Quotas::default, |quotas| Quotas {
+        let quotas = user.quotas().map_or_else(UserQuotas::default, |quotas| UserQuotas {
             connections: quotas.connections(),
             bytes_in: quotas.bytes_in(),
             bytes_out: quotas.bytes_out(),
         });
-        let limits = user.limits().map_or_else(Limits::default, |limits| Limits {
+        let limits = user.limits().map_or_else(UserLimits::default, |limits| UserLimits {
             topics: limits.topics(),
             groups: limits.groups(),
             stored_bytes: limits.stored_bytes(),
@@ -293,7 +297,7 @@ impl User {
         Ok(user)
     }
 
-    /// The user as bytes, for logs and for other brokers.
+    /// Encodes the user, for logs and for other brokers.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut fbb = FlatBufferBuilder::new();
         let user = self.write(&mut fbb, true);
@@ -302,27 +306,28 @@ impl User {
     }
 
     /// Reads what [`User::to_bytes`] wrote.
-    pub fn from_bytes(bytes: &[u8]) -> Result<User, BadUser> {
+    pub fn from_bytes(bytes: &[u8]) -> Result<User, UserError> {
         // The verifier needs aligned memory.
         let aligned = bytes.to_vec();
-        let table = frame::read_table::<wire::User<'_>>(&aligned).map_err(|_| BadUser::Table)?;
+        let table =
+            frame::read_table::<wire::User<'_>>(&aligned).map_err(|_| UserError::Malformed)?;
         User::read(&table, None)
     }
 }
 
-/// Reads an access key. It has no secret in answers to clients.
+/// Reads an access key. It has no secret in responses to clients.
 pub fn read_access_key(key: &wire::AccessKey<'_>) -> AccessKey {
     let sealed = key.secret().map(|secret| secret.bytes().to_vec()).unwrap_or_default();
     AccessKey { name: key.name().to_owned(), sealed }
 }
 
-/// Writes an ACL rule that has this place among the rules of its user.
+/// Writes an ACL rule that has this index among the rules of its user.
 pub fn write_rule(
     fbb: &mut FlatBufferBuilder<'static>,
-    rule: &Rule,
-    place: u16,
+    rule: &AclRule,
+    index: u16,
 ) -> WIPOffset<wire::Rule<'static>> {
-    let (resource, name, prefix) = rule.subject.parts();
+    let (resource, name, prefix) = rule.subject.wire_parts();
     let sources: Vec<_> =
         rule.sources.iter().map(|source| fbb.create_string(&source.to_string())).collect();
     let args = wire::RuleArgs {
@@ -331,30 +336,31 @@ pub fn write_rule(
         name: Some(fbb.create_string(name)),
         prefix,
         actions: rule.actions.0,
-        place: if rule.is_for_mqtt() { place } else { 0 },
+        place: if rule.is_for_mqtt() { index } else { 0 },
         sources: (!sources.is_empty()).then(|| fbb.create_vector(&sources)),
     };
     wire::Rule::create(fbb, &args)
 }
 
-pub(crate) fn read_subject(
+pub(crate) fn read_resource_pattern(
     resource: wire::Resource,
     name: &str,
     is_prefix: bool,
-) -> Result<Subject, String> {
+) -> Result<ResourcePattern, String> {
     Ok(match resource {
-        wire::Resource::Cluster => Subject::Cluster,
-        wire::Resource::Topic => Subject::Topic(name.to_owned(), is_prefix),
-        wire::Resource::Group => Subject::Group(name.to_owned(), is_prefix),
-        wire::Resource::MqttTopic => Subject::MqttTopic(name.to_owned()),
+        wire::Resource::Cluster => ResourcePattern::Cluster,
+        wire::Resource::Topic => ResourcePattern::Topic(name.to_owned(), is_prefix),
+        wire::Resource::Group => ResourcePattern::Group(name.to_owned(), is_prefix),
+        wire::Resource::MqttTopic => ResourcePattern::MqttTopic(name.to_owned()),
         other => return Err(format!("there is no kind of resource {}", other.0)),
     })
 }
 
-pub(crate) fn read_rule(rule: &wire::Rule<'_>) -> Result<Rule, String> {
-    let subject = read_subject(rule.resource(), rule.name().unwrap_or_default(), rule.prefix())?;
+pub(crate) fn read_rule(rule: &wire::Rule<'_>) -> Result<AclRule, String> {
+    let subject =
+        read_resource_pattern(rule.resource(), rule.name().unwrap_or_default(), rule.prefix())?;
     let sources = rule.sources().into_iter().flatten().take(SOURCES_MAX + 1);
-    let sources: Result<Vec<Network>, _> = sources.map(str::parse).collect();
+    let sources: Result<Vec<IpNetwork>, _> = sources.map(str::parse).collect();
     let sources = sources.map_err(|error| error.to_string())?;
-    Ok(Rule { denies: rule.deny(), subject, actions: Actions(rule.actions()), sources })
+    Ok(AclRule { denies: rule.deny(), subject, actions: ActionSet(rule.actions()), sources })
 }

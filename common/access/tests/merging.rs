@@ -1,21 +1,21 @@
-//! Changes of a user that different servers got.
+//! Merging changes to a user that were made on different servers.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::random::Random;
-use ringmq_access::scram::Keys;
+use ringmq_access::scram::ScramKeys;
 use ringmq_access::user::RULES_MAX;
-use ringmq_access::{Actions, Rule, Subject, User, UserDefinition, UserEdit};
-use ringmq_schema::named::{FieldSet, user as field};
+use ringmq_access::{AclRule, ActionSet, ResourcePattern, User, UserDefinition, UserEdit};
+use ringmq_schema::field_ids::{FieldSet, user as field};
 use std::sync::Arc;
 
 fn new_user() -> User {
-    User::new("shop", Keys::of_nobody(b"", "shop"))
+    User::new("shop", ScramKeys::decoy(b"", "shop"))
 }
 
-fn rule(number: usize, denies: bool) -> Rule {
-    let subject = Subject::Topic(format!("t{number}"), number == 1);
+fn rule(number: usize, denies: bool) -> AclRule {
+    let subject = ResourcePattern::Topic(format!("t{number}"), number == 1);
     let sources = ["10.0.0.0/8", "::1"].iter().take(number % 3).map(|it| it.parse().unwrap());
-    Rule { denies, subject, actions: Actions::ALL, sources: sources.collect() }
+    AclRule { denies, subject, actions: ActionSet::ALL, sources: sources.collect() }
 }
 
 fn sorted(mut user: User) -> User {
@@ -28,26 +28,29 @@ fn users_end_as_if_one_server_had_got_all_commands() {
     for seed in 0..200 {
         let mut random = Random::new(seed);
         let mut expected = Some(new_user());
-        let mut servers = vec![UserDefinition::whole(expected.clone().map(Arc::new), 100); 3];
+        let mut servers =
+            vec![UserDefinition::without_entries(expected.clone().map(Arc::new), 100); 3];
         for stamp in (2..25).map(|step| step * 100) {
             let at = random.below(3);
             servers[at] = match (random.below(12), servers[at].user.clone()) {
                 (0..4, _) => servers[at].merged("shop", &servers[random.below(3)]).unwrap(),
-                (4, present) | (_, present @ None) => {
-                    expected = present.is_none().then(new_user);
-                    UserDefinition::whole(expected.clone().map(Arc::new), stamp)
+                (4, current) | (_, current @ None) => {
+                    expected = current.is_none().then(new_user);
+                    UserDefinition::without_entries(expected.clone().map(Arc::new), stamp)
                 }
-                (_, Some(present)) => {
-                    let mut given = User { is_administrator: random.below(2) == 0, ..new_user() };
-                    given.limits.topics = random.below(3) as u32;
+                (_, Some(current)) => {
+                    let mut requested =
+                        User { is_administrator: random.below(2) == 0, ..new_user() };
+                    requested.limits.topics = random.below(3) as u32;
                     let named = FieldSet::default()
                         .with(field::ADMINISTRATOR, random.below(3) == 0)
                         .with(field::TOPICS, random.below(3) == 0);
                     let [removed, added] = [(); 2].map(|()| [rule(random.below(6), true)]);
-                    let edit =
-                        |user: &User| UserEdit::new(user, &given, named, &removed, &added).unwrap();
+                    let edit = |user: &User| {
+                        UserEdit::new(user, &requested, named, &removed, &added).unwrap()
+                    };
                     expected = expected.map(|user| edit(&user).user);
-                    servers[at].edited(&edit(&present), stamp).unwrap()
+                    servers[at].edited(&edit(&current), stamp).unwrap()
                 }
             };
         }
@@ -63,10 +66,10 @@ fn users_end_as_if_one_server_had_got_all_commands() {
 
 #[test]
 fn a_merge_beyond_the_limit_keeps_the_rules_that_deny() {
-    let created = UserDefinition::whole(Some(Arc::new(new_user())), 100);
+    let created = UserDefinition::without_entries(Some(Arc::new(new_user())), 100);
     let [a, b] = [(RULES_MAX, false, 1_000), (10, true, 2_000)].map(|(count, denies, stamp)| {
         let rules = (0..count).map(|number| rule(number, denies)).collect();
-        created.edited(&UserEdit::to(User { rules, ..new_user() }), stamp).unwrap()
+        created.edited(&UserEdit::from_user(User { rules, ..new_user() }), stamp).unwrap()
     });
     let user = a.merged("shop", &b).unwrap().user.unwrap();
     assert_eq!(user.rules.len(), RULES_MAX);
@@ -77,7 +80,10 @@ fn a_merge_beyond_the_limit_keeps_the_rules_that_deny() {
 fn whole_users_with_one_stamp_agree_without_a_promotion() {
     let user = new_user();
     let [a, b] = [true, false].map(|is_administrator| {
-        UserDefinition::whole(Some(Arc::new(User { is_administrator, ..user.clone() })), 100)
+        UserDefinition::without_entries(
+            Some(Arc::new(User { is_administrator, ..user.clone() })),
+            100,
+        )
     });
     assert_eq!(a.merged("shop", &b), b.merged("shop", &a));
     assert_eq!(a.merged("shop", &b).unwrap().user, b.user);

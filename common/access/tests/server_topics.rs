@@ -1,10 +1,10 @@
-//! Topics of gateways are for servers of the cluster, whatever rules allow.
+//! Topics of gateways are only for servers of the cluster, whatever ACL rules allow.
 
 #![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
-use ringmq_access::gate::{self, Names, Refused};
-use ringmq_access::scram::Keys;
-use ringmq_access::{Actions, Decisions, Quotas, Rule, Subject, User};
+use ringmq_access::authorization::{self, AccessError, ResourceNames};
+use ringmq_access::scram::ScramKeys;
+use ringmq_access::{AclRule, ActionSet, PermissionCache, ResourcePattern, User, UserQuotas};
 use ringmq_schema::admin::{DeleteTopic, DeleteTopicArgs, DescribeTopic, DescribeTopicArgs};
 use ringmq_schema::consume::{GetMessage, GetMessageArgs};
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
@@ -12,10 +12,10 @@ use ringmq_schema::names::{SERVER_TOPICS, TRACE_TOPIC};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::{Produce, ProduceArgs};
 
-/// Topic 1 has this name.
-struct Named(&'static str);
+/// Resolves topic id 1 to this name.
+struct SingleTopicNames(&'static str);
 
-impl Names for Named {
+impl ResourceNames for SingleTopicNames {
     fn topic(&self, id: u32) -> Option<&str> {
         (id == 1).then_some(self.0)
     }
@@ -29,7 +29,7 @@ impl Names for Named {
     }
 }
 
-fn table<T>(write: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>) -> Vec<u8> {
+fn encode_table<T>(write: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>) -> Vec<u8> {
     let mut fbb = FlatBufferBuilder::new();
     let root = write(&mut fbb);
     fbb.finish_minimal(root);
@@ -39,58 +39,58 @@ fn table<T>(write: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>)
 #[test]
 fn no_rule_allows_users_to_read_or_write_topics_of_gateways() {
     let everything =
-        |subject| Rule { denies: false, subject, actions: Actions::ALL, sources: Vec::new() };
+        |subject| AclRule { denies: false, subject, actions: ActionSet::ALL, sources: Vec::new() };
     let user = |is_administrator| User {
         name: "ann".to_owned(),
-        keys: Keys::of_nobody(b"", "ann"),
+        keys: ScramKeys::decoy(b"", "ann"),
         is_administrator,
         rules: vec![
-            everything(Subject::Topic(String::new(), true)),
-            everything(Subject::Topic("RMQ_SYS_GATEWAY".to_owned(), false)),
-            everything(Subject::Group(String::new(), true)),
+            everything(ResourcePattern::Topic(String::new(), true)),
+            everything(ResourcePattern::Topic("RMQ_SYS_GATEWAY".to_owned(), false)),
+            everything(ResourcePattern::Group(String::new(), true)),
         ],
-        quotas: Quotas::default(),
+        quotas: UserQuotas::default(),
         access_keys: Vec::new(),
         created: 0,
         limits: Default::default(),
     };
-    let send = table(|fbb| {
+    let send = encode_table(|fbb| {
         let args = ProduceArgs { topic: 1, records: 1, ..ProduceArgs::default() };
         Produce::create(fbb, &args)
     });
-    let read = table(|fbb| {
+    let read = encode_table(|fbb| {
         let args = GetMessageArgs { topic: 1, ..GetMessageArgs::default() };
         GetMessage::create(fbb, &args)
     });
     for name in SERVER_TOPICS.into_iter().chain([TRACE_TOPIC]) {
         let is_open = name == TRACE_TOPIC;
-        let delete = table(|fbb| {
+        let delete = encode_table(|fbb| {
             let name = Some(fbb.create_string(name));
             DeleteTopic::create(fbb, &DeleteTopicArgs { name, no_trash: false, change: 0 })
         });
-        let describe = table(|fbb| {
+        let describe = encode_table(|fbb| {
             let name = Some(fbb.create_string(name));
             DescribeTopic::create(fbb, &DescribeTopicArgs { name })
         });
         for is_administrator in [false, true] {
             let user = user(is_administrator);
-            let known = Decisions::new(&user.rules);
+            let cache = PermissionCache::new(&user.rules);
             let check = |opcode, table: &[u8]| {
                 let from = "10.0.0.1".parse().unwrap();
-                gate::check(
-                    (&user, &known),
-                    &gate::Caller::new("ann".into(), from),
+                authorization::authorize(
+                    (&user, &cache),
+                    &authorization::Caller::new("ann".into(), from),
                     opcode,
                     table,
-                    &Named(name),
+                    &SingleTopicNames(name),
                 )
             };
-            // The second time there is a decision that could be remembered.
+            // The second round would hit a cached decision.
             for _ in 0..2 {
                 for (opcode, table) in [(Opcode::Produce, &send), (Opcode::GetMessage, &read)] {
                     match check(opcode, table) {
                         Ok(()) => assert!(is_open, "{name}: {opcode:?}"),
-                        Err(Refused::OfServers { .. }) => assert!(!is_open),
+                        Err(AccessError::ServerTopic { .. }) => assert!(!is_open),
                         Err(other) => panic!("{name}: {other}"),
                     }
                 }

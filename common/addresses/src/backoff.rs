@@ -1,30 +1,32 @@
-//! Exponential backoff with jitter, so that the clients of a server that restarts do not return together.
+//! Exponential backoff with jitter, so that the clients of a server that restarts do not all
+//! reconnect at once.
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
-/// Pauses that double from `first` to `max`. Each is shortened by a random part, at most a quarter.
+/// Retry delays that double from `first` to `max`. Each is shortened by a random part, at most a
+/// quarter.
 #[derive(Debug, Clone, Copy)]
 pub struct Backoff {
-    /// The pause after the first failure.
+    /// The delay after the first failure.
     pub first: Duration,
-    /// The longest pause.
+    /// The longest delay.
     pub max: Duration,
 }
 
 impl Backoff {
-    /// For finding name servers and connecting to them.
+    /// The backoff for finding name servers and connecting to them.
     pub const NAME_SERVERS: Backoff =
         Backoff { first: Duration::from_millis(100), max: Duration::from_secs(2) };
 
-    /// The pause after this many failures in a row.
-    pub fn after(self, failures: u32) -> Duration {
-        let pause = self.without_jitter(failures);
+    /// The delay after this many failures in a row.
+    pub fn delay_after(self, failures: u32) -> Duration {
+        let delay = self.without_jitter(failures);
         let random = RandomState::new().hash_one(failures) as u8;
-        pause - pause / 1024 * u32::from(random)
+        delay - delay / 1024 * u32::from(random)
     }
 
-    /// The longest result of [`Backoff::after`].
+    /// The longest result of [`Backoff::delay_after`].
     pub fn without_jitter(self, failures: u32) -> Duration {
         self.first.saturating_mul(2u32.saturating_pow(failures.saturating_sub(1))).min(self.max)
     }
@@ -36,11 +38,11 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn pauses_double_up_to_the_limit_and_differ() {
+    fn delays_double_up_to_the_limit_and_have_jitter() {
         for (failures, ms) in [(0, 100), (1, 100), (2, 200), (5, 1600), (u32::MAX, 2000)] {
-            let pauses: BTreeSet<_> =
-                (0..100).map(|_| Backoff::NAME_SERVERS.after(failures).as_millis()).collect();
-            assert!(pauses.len() > 1 && pauses.iter().all(|it| (ms * 3 / 4..=ms).contains(it)));
+            let delays: BTreeSet<_> =
+                (0..100).map(|_| Backoff::NAME_SERVERS.delay_after(failures).as_millis()).collect();
+            assert!(delays.len() > 1 && delays.iter().all(|it| (ms * 3 / 4..=ms).contains(it)));
         }
     }
 }

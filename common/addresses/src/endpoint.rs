@@ -1,9 +1,8 @@
-//! A web server that answers with the addresses of the name servers.
+//! An HTTP endpoint that serves the addresses of the name servers.
 //!
 //! Invariants:
-//! - an answer counts only as a whole: one wrong address, and nothing of it is used;
-//! - its size, its number of addresses and the time for it are limited, and a refusal names the
-//!   limit.
+//! - a response is used completely or not at all: one invalid address rejects it;
+//! - its size, its number of addresses and its duration are limited, and an error names the limit.
 
 use crate::{is_address, is_url, split};
 use hyper::body::{Body, Incoming};
@@ -11,63 +10,64 @@ use hyper::client::conn::http1;
 use hyper::header::{ACCEPT, CONNECTION, HOST, LOCATION, USER_AGENT};
 use hyper::{Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
-use ringmq_text::Text;
+use ringmq_text::DecodedText;
 use std::fmt;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::time::Duration;
 use tokio::net::TcpStream;
 
-/// Most addresses in an answer. Clients note for each broker which name servers know it, and have
-/// room for the name servers of two answers.
+/// Maximum number of addresses in a response. Clients track for each broker which name servers know
+/// it, and have capacity for the name servers of two responses.
 pub const ADDRESSES_MAX: usize = 32;
-/// Longest answer, in bytes: enough for the longest names.
-pub const ANSWER_BYTES_MAX: usize = 16 << 10;
-/// Characters of a wrong answer that an error shows.
-const SHOWN: usize = 60;
+/// Longest response, in bytes: enough for the longest names.
+pub const RESPONSE_BYTES_MAX: usize = 16 << 10;
+/// Characters of an invalid response that an error shows.
+const EXCERPT_CHARS: usize = 60;
 
-/// See the module.
+/// An HTTP URL from which the addresses of the name servers are fetched.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Endpoint {
+pub struct DiscoveryEndpoint {
     url: Uri,
-    limit: Duration,
+    timeout: Duration,
 }
 
-impl Endpoint {
-    /// Reads a URL. `limit` is the longest time for an answer.
-    pub fn new(url: &str, limit: Duration) -> Result<Endpoint, String> {
-        let wrong = |why: &str| Err(format!("{url:?} {why}"));
+impl DiscoveryEndpoint {
+    /// Parses a URL. `timeout` limits each request.
+    pub fn new(url: &str, timeout: Duration) -> Result<DiscoveryEndpoint, String> {
+        let invalid = |reason: &str| Err(format!("{url:?} {reason}"));
         if !is_url(url) {
-            return wrong("is not a URL, such as http://config.example/namesrv");
+            return invalid("is not a URL, such as http://config.example/namesrv");
         }
-        let Ok(uri) = url.trim().parse::<Uri>() else { return wrong("is not a valid URL") };
+        let Ok(uri) = url.trim().parse::<Uri>() else { return invalid("is not a valid URL") };
         match uri.scheme_str() {
             Some("http") => {}
-            Some("https") => return wrong("needs TLS, which is not supported: use http://"),
-            _ => return wrong("does not begin with http://"),
+            Some("https") => return invalid("needs TLS, which is not supported: use http://"),
+            _ => return invalid("does not begin with http://"),
         }
         if uri.authority().is_some_and(|authority| authority.as_str().contains('@')) {
-            return wrong("has a user name, which is not supported");
+            return invalid("has a user name, which is not supported");
         }
-        Ok(Endpoint { url: uri, limit })
+        Ok(DiscoveryEndpoint { url: uri, timeout })
     }
 
-    /// Asks for the addresses. The error says why there are none.
-    pub async fn ask(&self) -> Result<Vec<String>, String> {
-        let answer = tokio::time::timeout(self.limit, self.get()).await;
-        let answer =
-            answer.map_err(|_| format!("no complete response within {:?}", self.limit))??;
+    /// Fetches the addresses of the name servers. The error says why there are none.
+    pub async fn fetch_addresses(&self) -> Result<Vec<String>, String> {
+        let response = tokio::time::timeout(self.timeout, self.http_get()).await;
+        let response =
+            response.map_err(|_| format!("no complete response within {:?}", self.timeout))??;
         // The response is often a file that somebody edits.
-        let text = Text::decode(&answer).map_err(|error| format!("in the response, {error}"))?;
-        read_answer(&text.lossy())
+        let text =
+            DecodedText::decode(&response).map_err(|error| format!("in the response, {error}"))?;
+        parse_addresses(&text.lossy())
     }
 
-    async fn get(&self) -> Result<Vec<u8>, String> {
+    async fn http_get(&self) -> Result<Vec<u8>, String> {
         let host = self.url.host().unwrap_or_default();
         let port = self.url.port_u16().unwrap_or(80);
         let found = tokio::net::lookup_host(format!("{host}:{port}")).await;
         let found = found.map_err(|error| format!("cannot look up {host}: {error}"))?;
-        let stream = connect(&found.collect::<Vec<_>>(), self.limit).await?;
+        let stream = connect(&found.collect::<Vec<_>>(), self.timeout).await?;
         let failed = |error: hyper::Error| format!("no HTTP response: {error}");
         let (mut sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(failed)?;
@@ -79,50 +79,50 @@ impl Endpoint {
             .header(CONNECTION, "close")
             .body(String::new())
             .map_err(|error| format!("the request failed: {error}"))?;
-        let answering = async {
+        let exchange = async {
             let response = sender.send_request(request).await.map_err(failed)?;
-            refuse_other_status(&response)?;
+            check_status(&response)?;
             read_body(response.into_body()).await
         };
-        let driving = async {
-            // The request reports an error, too.
+        let driver = async {
+            // A connection error is also reported by the request.
             let _ = connection.await;
             std::future::pending().await
         };
         tokio::select! {
-            answer = answering => answer,
-            never = driving => never,
+            answer = exchange => answer,
+            never = driver => never,
         }
     }
 }
 
-impl fmt::Display for Endpoint {
+impl fmt::Display for DiscoveryEndpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.url.fmt(f)
     }
 }
 
-/// Connects to the first address that answers. Each has a part of the limit, so that a silent one
-/// leaves time for the others.
-async fn connect(found: &[SocketAddr], limit: Duration) -> Result<TcpStream, String> {
-    let part = limit / u32::try_from(found.len() + 1).unwrap_or(u32::MAX);
-    let mut why = "the name has no address".to_owned();
-    for at in found {
-        why = match tokio::time::timeout(part, TcpStream::connect(at)).await {
+/// Connects to the first address that accepts. Each gets a share of the timeout, so that an
+/// unresponsive one leaves time for the others.
+async fn connect(addresses: &[SocketAddr], timeout: Duration) -> Result<TcpStream, String> {
+    let part = timeout / u32::try_from(addresses.len() + 1).unwrap_or(u32::MAX);
+    let mut reason = "the name has no address".to_owned();
+    for address in addresses {
+        reason = match tokio::time::timeout(part, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => return Ok(stream),
-            Ok(Err(error)) => format!("{at}: {error}"),
-            Err(_) => format!("{at} did not respond within {part:?}"),
+            Ok(Err(error)) => format!("{address}: {error}"),
+            Err(_) => format!("{address} did not respond within {part:?}"),
         };
     }
-    Err(format!("cannot connect: {why}"))
+    Err(format!("cannot connect: {reason}"))
 }
 
-fn refuse_other_status(response: &Response<Incoming>) -> Result<(), String> {
+fn check_status(response: &Response<Incoming>) -> Result<(), String> {
     let status = response.status();
     if status.is_redirection() {
         let target = response.headers().get(LOCATION);
         let target = target.map(|to| String::from_utf8_lossy(to.as_bytes()).into_owned());
-        let target = target.map_or_else(String::new, |to| format!(" to {}", shown(&to)));
+        let target = target.map_or_else(String::new, |to| format!(" to {}", quoted_excerpt(&to)));
         return Err(format!(
             "it returned {status} and redirects{target}; redirects are not followed, so set the \
              URL that has the addresses"
@@ -141,19 +141,19 @@ async fn read_body(mut body: Incoming) -> Result<Vec<u8>, String> {
     {
         let frame = frame.map_err(|error| format!("the response is truncated: {error}"))?;
         let Some(data) = frame.data_ref() else { continue };
-        if bytes.len() + data.len() > ANSWER_BYTES_MAX {
-            return Err(format!("the response is longer than {ANSWER_BYTES_MAX} bytes"));
+        if bytes.len() + data.len() > RESPONSE_BYTES_MAX {
+            return Err(format!("the response is longer than {RESPONSE_BYTES_MAX} bytes"));
         }
         bytes.extend_from_slice(data);
     }
     Ok(bytes)
 }
 
-fn read_answer(text: &str) -> Result<Vec<String>, String> {
+fn parse_addresses(text: &str) -> Result<Vec<String>, String> {
     let mut addresses: Vec<String> = Vec::new();
     for address in split(text) {
         if !is_address(address) {
-            let address = shown(address);
+            let address = quoted_excerpt(address);
             return Err(format!("the response has {address} where host:port is expected"));
         }
         if !addresses.iter().any(|known| known == address) {
@@ -169,9 +169,9 @@ fn read_answer(text: &str) -> Result<Vec<String>, String> {
     }
 }
 
-/// The beginning of a text from outside, quoted.
-fn shown(text: &str) -> String {
-    match text.char_indices().nth(SHOWN) {
+/// The beginning of an untrusted text, quoted.
+fn quoted_excerpt(text: &str) -> String {
+    match text.char_indices().nth(EXCERPT_CHARS) {
         Some((end, _)) => format!("{:?}...", &text[..end]),
         None => format!("{text:?}"),
     }
@@ -183,10 +183,10 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
-    const LIMIT: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
-    /// What is made of this answer of a web server.
-    async fn asked(answer: &str) -> Result<Vec<String>, String> {
+    /// Fetches addresses from a local server that sends this raw HTTP response.
+    async fn fetch_from(response: &str) -> Result<Vec<String>, String> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/ns?a=b", listener.local_addr().unwrap());
         let serving = async {
@@ -197,63 +197,73 @@ mod tests {
             }
             assert!(request.starts_with(b"GET /ns?a=b HTTP/1.1\r\n"));
             // The client may close the connection before it has read all.
-            let _ = stream.write_all(answer.as_bytes()).await;
+            let _ = stream.write_all(response.as_bytes()).await;
         };
-        let endpoint = Endpoint::new(&url, LIMIT).unwrap();
-        tokio::join!(endpoint.ask(), serving).0
+        let endpoint = DiscoveryEndpoint::new(&url, TIMEOUT).unwrap();
+        tokio::join!(endpoint.fetch_addresses(), serving).0
     }
 
-    fn page(status: &str, body: &str) -> String {
+    fn http_response(status: &str, body: &str) -> String {
         format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len())
     }
 
     #[tokio::test]
-    async fn an_answer_is_a_list_of_addresses_and_all_else_is_refused_with_the_reason() {
-        let found = asked(&page("200 OK", "a:1; [::1]:2;a:1\r\n")).await;
+    async fn any_response_but_an_address_list_is_rejected_with_the_reason() {
+        let found = fetch_from(&http_response("200 OK", "a:1; [::1]:2;a:1\r\n")).await;
         assert_eq!(found.unwrap(), ["a:1", "[::1]:2"]);
         let chunked =
             "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\na:\r\n1\r\n1\r\n0\r\n\r\n";
-        assert_eq!(asked(chunked).await.unwrap(), ["a:1"]);
+        assert_eq!(fetch_from(chunked).await.unwrap(), ["a:1"]);
         let unframed = "HTTP/1.0 200 OK\r\n\r\na:1";
-        assert_eq!(asked(unframed).await.unwrap(), ["a:1"]);
+        assert_eq!(fetch_from(unframed).await.unwrap(), ["a:1"]);
         let many = |count: usize| (0..count).map(|n| format!("a:{n};")).collect::<String>();
-        assert_eq!(asked(&page("200 OK", &many(ADDRESSES_MAX))).await.unwrap().len(), 32);
+        assert_eq!(
+            fetch_from(&http_response("200 OK", &many(ADDRESSES_MAX))).await.unwrap().len(),
+            32
+        );
         let moved = "HTTP/1.1 302 Found\r\nLocation: http://b/\r\nContent-Length: 0\r\n\r\n";
-        for (answer, reason) in [
-            (page("200 OK", " \n"), "the response is empty"),
-            (page("204 No Content", ""), "204 No Content"),
-            (page("503 Service Unavailable", "a:1"), "503 Service Unavailable"),
-            (page("200 OK", "<html>\n<p>Sorry</p>"), "\"<html>\" where host:port is expected"),
-            (page("200 OK", &many(33)), "33 addresses; at most 32"),
-            (page("200 OK", &"a:1;".repeat(5000)), "longer than 16384 bytes"),
+        for (response, reason) in [
+            (http_response("200 OK", " \n"), "the response is empty"),
+            (http_response("204 No Content", ""), "204 No Content"),
+            (http_response("503 Service Unavailable", "a:1"), "503 Service Unavailable"),
+            (
+                http_response("200 OK", "<html>\n<p>Sorry</p>"),
+                "\"<html>\" where host:port is expected",
+            ),
+            (http_response("200 OK", &many(33)), "33 addresses; at most 32"),
+            (http_response("200 OK", &"a:1;".repeat(5000)), "longer than 16384 bytes"),
             (moved.to_owned(), "redirects to \"http://b/\"; redirects are not followed"),
             ("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\na:1".to_owned(), "is truncated"),
             ("hello".to_owned(), "no HTTP response"),
             (String::new(), "no HTTP response"),
         ] {
-            let error = asked(&answer).await.unwrap_err();
+            let error = fetch_from(&response).await.unwrap_err();
             assert!(error.contains(reason), "{error}");
         }
     }
 
     #[tokio::test]
-    async fn a_silent_web_server_is_left_in_time() {
+    async fn an_unresponsive_web_server_times_out() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let error = Endpoint::new(&url, Duration::from_millis(20)).unwrap().ask().await;
+        let error = DiscoveryEndpoint::new(&url, Duration::from_millis(20))
+            .unwrap()
+            .fetch_addresses()
+            .await;
         assert_eq!(error.unwrap_err(), "no complete response within 20ms");
         let closed = listener.local_addr().unwrap();
         drop(listener);
-        let error = Endpoint::new(&url, LIMIT).unwrap().ask().await.unwrap_err();
+        let error =
+            DiscoveryEndpoint::new(&url, TIMEOUT).unwrap().fetch_addresses().await.unwrap_err();
         assert!(error.contains("cannot connect"), "{error}");
         let other = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let open = other.local_addr().unwrap();
-        let stream = connect(&[closed, open], LIMIT).await.unwrap();
+        let stream = connect(&[closed, open], TIMEOUT).await.unwrap();
         assert_eq!(stream.peer_addr().unwrap(), open);
     }
 
     #[test]
-    fn urls_that_cannot_work_are_refused() {
+    fn unusable_urls_are_rejected() {
         for (url, reason) in [
             ("https://a/b", "TLS"),
             ("ftp://a/b", "http://"),
@@ -261,10 +271,10 @@ mod tests {
             ("http://", "not a valid URL"),
             ("http://me:secret@a/", "user name"),
         ] {
-            let error = Endpoint::new(url, LIMIT).unwrap_err();
+            let error = DiscoveryEndpoint::new(url, TIMEOUT).unwrap_err();
             assert!(error.contains(reason), "{error}");
         }
-        let endpoint = Endpoint::new(" http://[::1]:8/x", LIMIT).unwrap();
+        let endpoint = DiscoveryEndpoint::new(" http://[::1]:8/x", TIMEOUT).unwrap();
         assert_eq!(endpoint.to_string(), "http://[::1]:8/x");
     }
 }

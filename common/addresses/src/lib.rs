@@ -1,23 +1,23 @@
-//! Where the name servers are: addresses as people write them, an [`Endpoint`] that answers with
-//! them, and [`Listed`], which notices the addresses that a list no longer has.
+//! Name server discovery: parsing of address lists, an HTTP [`DiscoveryEndpoint`] that serves them, and
+//! [`DiscoveredAddresses`], which tracks the addresses that disappear from a list.
 //!
 //! The Rust API of this crate is internal to RingMQ and may change in any release.
 //!
 //! Clients and brokers both use this, so they read the same text alike, and retry with one [`Backoff`].
 
 mod backoff;
+mod discovered;
 mod endpoint;
-mod listed;
 mod poll;
 
 pub use backoff::Backoff;
-pub use endpoint::{ADDRESSES_MAX, ANSWER_BYTES_MAX, Endpoint};
-pub use listed::Listed;
-pub use poll::Poll;
+pub use discovered::DiscoveredAddresses;
+pub use endpoint::{ADDRESSES_MAX, DiscoveryEndpoint, RESPONSE_BYTES_MAX};
+pub use poll::EndpointPoller;
 
 use std::net::Ipv6Addr;
 
-/// Whether this text is the URL of an [`Endpoint`] and not a list of addresses.
+/// Whether this text is the URL of an [`DiscoveryEndpoint`] and not a list of addresses.
 pub fn is_url(text: &str) -> bool {
     let scheme = text.trim_start().split_once("://").map(|(scheme, _)| scheme);
     scheme.is_some_and(|scheme| scheme.chars().all(|c| c.is_ascii_alphanumeric()))
@@ -33,10 +33,10 @@ pub fn split(text: &str) -> impl Iterator<Item = &str> {
 pub fn is_address(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
     let is_port = port.parse::<u16>().is_ok();
-    is_port && (is_name(host) || is_ipv6(host))
+    is_port && (is_host_name(host) || is_ipv6(host))
 }
 
-fn is_name(host: &str) -> bool {
+fn is_host_name(host: &str) -> bool {
     !host.is_empty() && host.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c))
 }
 
@@ -51,12 +51,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_told_from_other_text() {
-        for fine in ["127.0.0.1:9876", "names.test:1", "[::1]:9876", "::1:9876", "[fe80::1%2]:1"] {
-            assert!(is_address(fine), "{fine}");
+    fn addresses_are_distinguished_from_other_text() {
+        for valid in ["127.0.0.1:9876", "names.test:1", "[::1]:9876", "::1:9876", "[fe80::1%2]:1"] {
+            assert!(is_address(valid), "{valid}");
         }
-        for wrong in ["", "names", "127.0.0.1", "::1", "[::1]", ":1", "a:b", "a:70000", "<b>:1"] {
-            assert!(!is_address(wrong), "{wrong}");
+        for invalid in ["", "names", "127.0.0.1", "::1", "[::1]", ":1", "a:b", "a:70000", "<b>:1"] {
+            assert!(!is_address(invalid), "{invalid}");
         }
         assert!(split(" a:1; b:2,\nc:3\r\n;").eq(["a:1", "b:2", "c:3"]));
         assert!(is_url("http://a:1/x") && is_url("ftp://a") && !is_url("a:1;http://b"));

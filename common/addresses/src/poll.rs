@@ -1,46 +1,46 @@
-//! Asks an endpoint again and again.
+//! Polls the HTTP endpoint for the addresses of the name servers.
 //!
-//! Invariant: an answer without addresses changes nothing. It is logged once, until the endpoint
-//! answers again.
+//! Invariant: a response without addresses changes nothing. It is logged once, until the endpoint
+//! returns addresses again.
 
 use crate::Backoff;
-use crate::Endpoint;
+use crate::DiscoveryEndpoint;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// See the module.
+/// Periodically fetches the addresses of the name servers, with backoff until the first success.
 #[derive(Debug)]
-pub struct Poll {
-    endpoint: Endpoint,
-    every: Duration,
+pub struct EndpointPoller {
+    endpoint: DiscoveryEndpoint,
+    interval: Duration,
     due: Instant,
-    /// Number of the next attempt, while no answer is known yet.
+    /// Number of the next attempt, until the first success.
     attempt: Option<u32>,
     failure: Option<String>,
 }
 
-impl Poll {
-    /// The default time between two questions.
-    pub const EVERY: Duration = Duration::from_secs(120);
+impl EndpointPoller {
+    /// The default poll interval.
+    pub const DEFAULT_INTERVAL: Duration = Duration::from_secs(120);
 
-    /// Asks at once, and then after each `every`.
-    pub fn new(endpoint: Endpoint, every: Duration) -> Poll {
-        Poll { endpoint, every, due: Instant::now(), attempt: Some(1), failure: None }
+    /// Creates a poller that fetches immediately, and then once per `interval`.
+    pub fn new(endpoint: DiscoveryEndpoint, interval: Duration) -> EndpointPoller {
+        EndpointPoller { endpoint, interval, due: Instant::now(), attempt: Some(1), failure: None }
     }
 
-    /// Returns the addresses in the next answer that has some. Nothing is lost if this is
-    /// cancelled.
+    /// Returns the addresses of the next successful poll. Cancel safe.
     pub async fn next(&mut self) -> Vec<String> {
         loop {
             tokio::time::sleep_until(self.due).await;
-            let answer = self.endpoint.ask().await;
-            let wait = self.attempt.map_or(self.every, |it| Backoff::NAME_SERVERS.after(it));
-            match answer {
+            let response = self.endpoint.fetch_addresses().await;
+            let wait =
+                self.attempt.map_or(self.interval, |it| Backoff::NAME_SERVERS.delay_after(it));
+            match response {
                 Ok(addresses) => {
                     if self.failure.take().is_some() {
                         tracing::info!("{} returns the name servers again", self.endpoint);
                     }
-                    (self.due, self.attempt) = (Instant::now() + self.every, None);
+                    (self.due, self.attempt) = (Instant::now() + self.interval, None);
                     return addresses;
                 }
                 Err(reason) => {
@@ -62,13 +62,13 @@ impl Poll {
         }
     }
 
-    /// Why the last question had no answer with addresses.
-    pub fn failure(&self) -> Option<&str> {
+    /// Why the last poll returned no addresses.
+    pub fn last_failure(&self) -> Option<&str> {
         self.failure.as_deref()
     }
 
-    /// The endpoint.
-    pub fn endpoint(&self) -> &Endpoint {
+    /// The endpoint that is polled.
+    pub fn endpoint(&self) -> &DiscoveryEndpoint {
         &self.endpoint
     }
 }

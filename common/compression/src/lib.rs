@@ -13,15 +13,15 @@ use ringmq_schema::record::{FLAG_COMPRESSION_LZ4, FLAG_COMPRESSION_MASK, FLAG_CO
 /// Why the body of a record was not decompressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// It is longer than the limit.
+    /// The decompressed body would exceed the limit.
     #[error("its body has {bytes} bytes; at most {max} are allowed")]
     TooLong {
-        /// Its length.
+        /// The decompressed length.
         bytes: u64,
-        /// The limit.
+        /// The maximum length.
         max: usize,
     },
-    /// It is corrupt, or exceeds the limit without stating its length.
+    /// The body is corrupt, or exceeds the limit without stating its length.
     #[error("its compressed body is corrupt")]
     Corrupt,
     /// The record's flags name an unknown codec.
@@ -32,16 +32,16 @@ pub enum Error {
 /// Decompresses the body of a record with these flags to at most `max` bytes; `None` if it is not
 /// compressed.
 #[inline]
-pub fn unpack(flags: u16, stored: &[u8], max: usize) -> Result<Option<Vec<u8>>, Error> {
+pub fn decompress(flags: u16, stored: &[u8], max: usize) -> Result<Option<Vec<u8>>, Error> {
     match flags & FLAG_COMPRESSION_MASK {
         0 => Ok(None),
-        FLAG_COMPRESSION_LZ4 => unpack_lz4(stored, max).map(Some),
-        FLAG_COMPRESSION_ZSTD => unpack_zstd(stored, max).map(Some),
+        FLAG_COMPRESSION_LZ4 => decompress_lz4(stored, max).map(Some),
+        FLAG_COMPRESSION_ZSTD => decompress_zstd(stored, max).map(Some),
         other => Err(Error::UnknownCodec(other)),
     }
 }
 
-fn unpack_lz4(stored: &[u8], max: usize) -> Result<Vec<u8>, Error> {
+fn decompress_lz4(stored: &[u8], max: usize) -> Result<Vec<u8>, Error> {
     let (length, rest) = stored.split_first_chunk().ok_or(Error::Corrupt)?;
     let bytes = u32::from_le_bytes(*length) as usize;
     check_length(bytes as u64, max)?;
@@ -52,7 +52,7 @@ fn unpack_lz4(stored: &[u8], max: usize) -> Result<Vec<u8>, Error> {
     }
 }
 
-fn unpack_zstd(stored: &[u8], max: usize) -> Result<Vec<u8>, Error> {
+fn decompress_zstd(stored: &[u8], max: usize) -> Result<Vec<u8>, Error> {
     // A compressor that streams does not know the length in advance.
     check_length(zstd::decompressed_size(stored).unwrap_or_default(), max)?;
     let mut body = zstd::bulk::decompress(stored, max).map_err(|_| Error::Corrupt)?;

@@ -8,25 +8,25 @@
 //! Invariant: the canonical text parses to the same tree.
 
 use crate::token::{Keyword, begins_name, continues_name};
-use crate::tree::{Calculation, Node, Part, Test, Value};
+use crate::tree::{ArithmeticExpr, ConditionNode, Predicate, SubstringPosition, ValueExpr};
 use std::fmt;
 
-impl fmt::Display for Node {
+impl fmt::Display for ConditionNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Node::Constant(value) => f.write_str(truth(*value)),
-            Node::Test(test) => write!(f, "{test}"),
-            Node::All(nodes) => {
+            ConditionNode::Constant(value) => f.write_str(bool_keyword(*value)),
+            ConditionNode::Predicate(test) => write!(f, "{test}"),
+            ConditionNode::And(nodes) => {
                 for (at, node) in nodes.iter().enumerate() {
                     f.write_str(if at > 0 { " AND " } else { "" })?;
                     match node {
-                        Node::Any(_) => write!(f, "({node})")?,
+                        ConditionNode::Or(_) => write!(f, "({node})")?,
                         _ => write!(f, "{node}")?,
                     }
                 }
                 Ok(())
             }
-            Node::Any(nodes) => {
+            ConditionNode::Or(nodes) => {
                 for (at, node) in nodes.iter().enumerate() {
                     f.write_str(if at > 0 { " OR " } else { "" })?;
                     write!(f, "{node}")?;
@@ -37,102 +37,106 @@ impl fmt::Display for Node {
     }
 }
 
-impl fmt::Display for Test {
+impl fmt::Display for Predicate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let not = |negated: &bool| if *negated { "NOT " } else { "" };
         match self {
-            Test::Compare { left, by, right } => write!(f, "{left} {} {right}", by.symbol()),
-            Test::Between { value, low, high, negated } => {
+            Predicate::Compare { left, op: by, right } => {
+                write!(f, "{left} {} {right}", by.symbol())
+            }
+            Predicate::Between { value, low, high, negated } => {
                 write!(f, "{value} {}BETWEEN {low} AND {high}", not(negated))
             }
-            Test::In { name, texts, negated } => {
-                write!(f, "{} {}IN (", Name(name), not(negated))?;
+            Predicate::In { name, texts, negated } => {
+                write!(f, "{} {}IN (", PropertyName(name), not(negated))?;
                 for (at, text) in texts.iter().enumerate() {
                     f.write_str(if at > 0 { ", " } else { "" })?;
                     quote(text, '\'', f)?;
                 }
                 f.write_str(")")
             }
-            Test::Part { name, part, text, negated } => {
+            Predicate::Substring { name, part, text, negated } => {
                 let keyword = match part {
-                    Part::Any => Keyword::Contains,
-                    Part::Start => Keyword::StartsWith,
-                    Part::End => Keyword::EndsWith,
+                    SubstringPosition::Anywhere => Keyword::Contains,
+                    SubstringPosition::Start => Keyword::StartsWith,
+                    SubstringPosition::End => Keyword::EndsWith,
                 };
-                write!(f, "{} {}{} ", Name(name), not(negated), keyword.text())?;
+                write!(f, "{} {}{} ", PropertyName(name), not(negated), keyword.text())?;
                 quote(text, '\'', f)
             }
-            Test::Like { name, pattern, negated } => {
-                let (text, escape) = pattern.written();
-                write!(f, "{} {}LIKE ", Name(name), not(negated))?;
+            Predicate::Like { name, pattern, negated } => {
+                let (text, escape) = pattern.canonical_text();
+                write!(f, "{} {}LIKE ", PropertyName(name), not(negated))?;
                 quote(&text, '\'', f)?;
                 match escape {
                     Some(escape) => write!(f, " ESCAPE '{escape}'"),
                     None => Ok(()),
                 }
             }
-            Test::Call { name, arguments, negated } => {
-                let arguments: Vec<String> = arguments.iter().map(Value::to_string).collect();
+            Predicate::Call { name, arguments, negated } => {
+                let arguments: Vec<String> = arguments.iter().map(ValueExpr::to_string).collect();
                 write!(f, "{}{name}({})", not(negated), arguments.join(", "))
             }
-            Test::IsNull { name, negated } => write!(f, "{} IS {}NULL", Name(name), not(negated)),
+            Predicate::IsNull { name, negated } => {
+                write!(f, "{} IS {}NULL", PropertyName(name), not(negated))
+            }
         }
     }
 }
 
-impl fmt::Display for Value {
+impl fmt::Display for ValueExpr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Value::Name(name) => write!(f, "{}", Name(name)),
-            Value::Number(number) => write!(f, "{number}"),
-            Value::Text(text) => quote(text, '\'', f),
-            Value::Truth(value) => f.write_str(truth(*value)),
-            Value::Calculated(calculation) => match &**calculation {
-                Calculation::Signed { is_negative, value } => {
+            ValueExpr::Property(name) => write!(f, "{}", PropertyName(name)),
+            ValueExpr::Number(number) => write!(f, "{number}"),
+            ValueExpr::Text(text) => quote(text, '\'', f),
+            ValueExpr::Bool(value) => f.write_str(bool_keyword(*value)),
+            ValueExpr::Calculated(calculation) => match &**calculation {
+                ArithmeticExpr::Unary { is_negative, value } => {
                     f.write_str(if *is_negative { "-" } else { "+" })?;
-                    put_operand(value, Binding::Single, f)
+                    write_operand(value, Precedence::Atom, f)
                 }
-                Calculation::Both { left, by, right } => {
-                    let (of_left, of_right) = if by.is_product() {
-                        (Binding::Product, Binding::Signed)
+                ArithmeticExpr::Binary { left, op: by, right } => {
+                    let (left_min, right_min) = if by.is_multiplicative() {
+                        (Precedence::Product, Precedence::Signed)
                     } else {
-                        (Binding::Sum, Binding::Product)
+                        (Precedence::Sum, Precedence::Product)
                     };
-                    put_operand(left, of_left, f)?;
+                    write_operand(left, left_min, f)?;
                     write!(f, " {} ", by.symbol())?;
-                    put_operand(right, of_right, f)
+                    write_operand(right, right_min, f)
                 }
             },
         }
     }
 }
 
-/// How closely the parts of a value belong together.
+/// Operator precedence of a value, from loosest to tightest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Binding {
+enum Precedence {
     Sum,
     Product,
     Signed,
-    Single,
+    Atom,
 }
 
-/// Writes a part of a calculation, in parentheses if it binds less closely than `least`.
-fn put_operand(value: &Value, least: Binding, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-    let binding = match value {
-        Value::Calculated(calculation) => match &**calculation {
-            Calculation::Signed { .. } => Binding::Signed,
-            Calculation::Both { by, .. } if by.is_product() => Binding::Product,
-            Calculation::Both { .. } => Binding::Sum,
+/// Writes an arithmetic operand, in parentheses if its precedence is below `min`.
+fn write_operand(value: &ValueExpr, min: Precedence, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    let precedence = match value {
+        ValueExpr::Calculated(calculation) => match &**calculation {
+            ArithmeticExpr::Unary { .. } => Precedence::Signed,
+            ArithmeticExpr::Binary { op: by, .. } if by.is_multiplicative() => Precedence::Product,
+            ArithmeticExpr::Binary { .. } => Precedence::Sum,
         },
-        _ => Binding::Single,
+        _ => Precedence::Atom,
     };
-    if binding < least { write!(f, "({value})") } else { write!(f, "{value}") }
+    if precedence < min { write!(f, "({value})") } else { write!(f, "{value}") }
 }
 
-/// A name, in quotes only if it needs them.
-struct Name<'a>(&'a str);
+/// Displays a property name, in quotes only if it needs them.
+struct PropertyName<'a>(&'a str);
 
-impl fmt::Display for Name<'_> {
+impl fmt::Display for PropertyName<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let is_plain = self.0.starts_with(begins_name) && self.0.chars().all(continues_name);
         if is_plain && Keyword::find(self.0).is_none() {
@@ -142,7 +146,7 @@ impl fmt::Display for Name<'_> {
     }
 }
 
-fn truth(value: bool) -> &'static str {
+fn bool_keyword(value: bool) -> &'static str {
     if value { Keyword::True.text() } else { Keyword::False.text() }
 }
 

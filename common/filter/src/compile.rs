@@ -1,52 +1,53 @@
 //! A checked expression: its canonical text, and the flat program that runs for each message.
 //!
-//! The program is postfix with jumps. A term leaves its value, `Save` puts the value aside, and
-//! `And` and `Or` combine it with the next one. A jump skips the rest of an AND that is already
+//! The program is postfix with jumps. A term leaves its value, `Save` pushes the value on a stack,
+//! and `And` and `Or` combine it with the next one. A jump skips the rest of an AND that is already
 //! FALSE, or of an OR that is already TRUE.
 //!
 //! Invariants:
-//! - jumps lead forwards, so each step runs at most once;
-//! - at most [`STACK`] values are aside at any time;
+//! - jumps only go forwards, so each instruction runs at most once;
+//! - at most [`STACK_DEPTH_MAX`] values are on the stack at any time;
 //! - every index of a name, text or number is within its list.
 
-use crate::call::Call;
+use crate::call::FunctionCall;
 use crate::error::{Error, ErrorKind};
-use crate::like::Like;
-use crate::number::{Number, Operator};
-use crate::token::Comparison;
-use crate::tree::{Calculation, Node, Part, Test, Value};
-use crate::{DEPTH_MAX, EXPRESSION_BYTES_MAX, SEARCHED_MAX};
+use crate::like::LikeMatcher;
+use crate::number::{ArithmeticOp, Number};
+use crate::token::CompareOp;
+use crate::tree::{ArithmeticExpr, ConditionNode, Predicate, SubstringPosition, ValueExpr};
+use crate::{DEPTH_MAX, EXPRESSION_BYTES_MAX, LIKE_SEARCH_CHARS_MAX};
 use std::fmt;
 
-/// Highest number of values aside: an AND and an OR for each pair of parentheses, and one more of
+/// Maximum depth of the value stack: an AND and an OR for each pair of parentheses, and one more of
 /// each outside.
-pub(crate) const STACK: usize = 2 * (DEPTH_MAX + 1);
+pub(crate) const STACK_DEPTH_MAX: usize = 2 * (DEPTH_MAX + 1);
 
 /// A checked SQL92 filter, ready to be evaluated.
 #[derive(Debug, Clone)]
-pub struct Expression {
+pub struct FilterExpression {
     text: Box<str>,
-    pub(crate) steps: Vec<Step>,
+    pub(crate) program: Vec<Instruction>,
     pub(crate) names: Vec<Box<str>>,
     pub(crate) texts: Vec<Box<str>>,
     pub(crate) numbers: Vec<Number>,
-    pub(crate) patterns: Vec<Like>,
-    pub(crate) calculations: Vec<Calculated>,
+    pub(crate) patterns: Vec<LikeMatcher>,
+    pub(crate) calculations: Vec<CompiledArithmetic>,
     tags: Option<Vec<Box<str>>>,
-    calls: Vec<Call>,
+    calls: Vec<FunctionCall>,
     bare_names: Vec<String>,
 }
 
-/// One step. The numbers are indexes of the lists, or of steps.
+/// One instruction of a compiled filter. The numbers index the expression's lists, or are jump
+/// targets.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) enum Step {
+pub(crate) enum Instruction {
     Constant(bool),
-    Numbers { left: Operand, by: Comparison, right: Operand },
-    Texts { left: Operand, right: Operand, negated: bool },
-    Truth { name: u16, wanted: bool },
+    CompareNumbers { left: Operand, op: CompareOp, right: Operand },
+    CompareStrings { left: Operand, right: Operand, negated: bool },
+    CompareBool { name: u16, expected: bool },
     Between { value: Operand, low: Operand, high: Operand, negated: bool },
     In { name: u16, first: u16, count: u16, negated: bool },
-    Part { name: u16, part: Part, text: u16, negated: bool },
+    Substring { name: u16, part: SubstringPosition, text: u16, negated: bool },
     Like { name: u16, pattern: u16, negated: bool },
     IsNull { name: u16, negated: bool },
     Call { call: u16, negated: bool },
@@ -57,34 +58,35 @@ pub(crate) enum Step {
     Or,
 }
 
-/// A property, a constant of the kind that the step compares, or the result of a calculation.
+/// A property, a constant of the kind that the instruction compares, or the result of a
+/// calculation.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Operand {
-    Name(u16),
+    Property(u16),
     Constant(u16),
     Calculated(u16),
 }
 
-/// How a number is calculated.
+/// A compiled arithmetic operation.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) enum Calculated {
-    Signed { is_negative: bool, value: Operand },
-    Both { left: Operand, by: Operator, right: Operand },
+pub(crate) enum CompiledArithmetic {
+    Unary { is_negative: bool, value: Operand },
+    Binary { left: Operand, op: ArithmeticOp, right: Operand },
 }
 
-impl Expression {
+impl FilterExpression {
     /// Checks an expression and prepares it for evaluation.
-    pub fn parse(text: &str) -> Result<Expression, Error> {
+    pub fn parse(text: &str) -> Result<FilterExpression, Error> {
         let (node, bare_names) = crate::parse::parse(text)?;
         let canonical = node.to_string();
         if canonical.len() > EXPRESSION_BYTES_MAX {
-            let kind = ErrorKind::TooLongWritten { bytes: canonical.len() };
+            let kind = ErrorKind::CanonicalTooLong { bytes: canonical.len() };
             return Err(Error::new(kind, text.len(), text));
         }
-        let tags = node.tags().map(|tags| tags.into_iter().map(Into::into).collect());
-        let mut made = Expression {
+        let tags = node.required_tags().map(|tags| tags.into_iter().map(Into::into).collect());
+        let mut expression = FilterExpression {
             text: canonical.into(),
-            steps: Vec::new(),
+            program: Vec::new(),
             names: Vec::new(),
             texts: Vec::new(),
             numbers: Vec::new(),
@@ -94,13 +96,13 @@ impl Expression {
             calls: Vec::new(),
             bare_names,
         };
-        made.node(&node, 0);
-        let searched = made.patterns.iter().map(Like::searched).sum();
-        if searched > SEARCHED_MAX {
+        expression.compile_node(&node, 0);
+        let searched = expression.patterns.iter().map(LikeMatcher::search_chars).sum();
+        if searched > LIKE_SEARCH_CHARS_MAX {
             let kind = ErrorKind::LongPatterns { characters: searched };
             return Err(Error::new(kind, 0, text));
         }
-        Ok(made)
+        Ok(expression)
     }
 
     /// Returns the canonical text, which parses to the same expression.
@@ -109,7 +111,7 @@ impl Expression {
     }
 
     /// Returns the names of the properties in the expression, each once.
-    pub fn names(&self) -> impl Iterator<Item = &str> {
+    pub fn property_names(&self) -> impl Iterator<Item = &str> {
         self.names.iter().map(AsRef::as_ref)
     }
 
@@ -120,7 +122,7 @@ impl Expression {
     }
 
     /// Returns the function calls, in the order of the text.
-    pub fn calls(&self) -> &[Call] {
+    pub fn calls(&self) -> &[FunctionCall] {
         &self.calls
     }
 
@@ -130,135 +132,147 @@ impl Expression {
         self.tags.as_ref().map(|tags| tags.iter().map(AsRef::as_ref))
     }
 
-    fn node(&mut self, node: &Node, depth: usize) {
-        assert!(depth <= STACK, "the parser bounds the depth");
-        let (nodes, jump, join): (_, fn(u16) -> Step, _) = match node {
-            Node::Constant(value) => return self.steps.push(Step::Constant(*value)),
-            Node::Test(test) => return self.test(test),
-            Node::All(nodes) => (nodes, Step::JumpIfFalse, Step::And),
-            Node::Any(nodes) => (nodes, Step::JumpIfTrue, Step::Or),
+    fn compile_node(&mut self, node: &ConditionNode, depth: usize) {
+        assert!(depth <= STACK_DEPTH_MAX, "the parser bounds the depth");
+        let (nodes, jump, join): (_, fn(u16) -> Instruction, _) = match node {
+            ConditionNode::Constant(value) => {
+                return self.program.push(Instruction::Constant(*value));
+            }
+            ConditionNode::Predicate(predicate) => return self.compile_predicate(predicate),
+            ConditionNode::And(nodes) => (nodes, Instruction::JumpIfFalse, Instruction::And),
+            ConditionNode::Or(nodes) => (nodes, Instruction::JumpIfTrue, Instruction::Or),
         };
         let mut jumps = Vec::with_capacity(nodes.len());
         for (at, node) in nodes.iter().enumerate() {
             if at > 0 {
-                jumps.push(self.steps.len());
-                self.steps.extend([jump(0), Step::Save]);
+                jumps.push(self.program.len());
+                self.program.extend([jump(0), Instruction::Save]);
             }
-            self.node(node, depth + 1);
+            self.compile_node(node, depth + 1);
             if at > 0 {
-                self.steps.push(join);
+                self.program.push(join);
             }
         }
-        let end = number(self.steps.len());
+        let end = to_index(self.program.len());
         for at in jumps {
-            self.steps[at] = jump(end);
+            self.program[at] = jump(end);
         }
     }
 
-    fn test(&mut self, test: &Test) {
-        let step = match test {
-            Test::Compare { left, by, right } => self.comparison(left, *by, right),
-            Test::Between { value, low, high, negated } => Step::Between {
-                value: self.operand(value),
-                low: self.operand(low),
-                high: self.operand(high),
+    fn compile_predicate(&mut self, predicate: &Predicate) {
+        let step = match predicate {
+            Predicate::Compare { left, op, right } => self.compile_comparison(left, *op, right),
+            Predicate::Between { value, low, high, negated } => Instruction::Between {
+                value: self.compile_operand(value),
+                low: self.compile_operand(low),
+                high: self.compile_operand(high),
                 negated: *negated,
             },
-            Test::In { name, texts, negated } => {
-                let (first, count) = (number(self.texts.len()), number(texts.len()));
+            Predicate::In { name, texts, negated } => {
+                let first = to_index(self.texts.len());
+                let count = to_index(texts.len());
                 self.texts.extend(texts.iter().map(|text| text.as_str().into()));
-                Step::In { name: self.name(name), first, count, negated: *negated }
+                Instruction::In { name: self.intern_name(name), first, count, negated: *negated }
             }
-            Test::Part { name, part, text, negated } => {
-                let (name, text) = (self.name(name), self.text(text));
-                Step::Part { name, part: *part, text, negated: *negated }
+            Predicate::Substring { name, part, text, negated } => {
+                let name = self.intern_name(name);
+                let text = self.add_text(text);
+                Instruction::Substring { name, part: *part, text, negated: *negated }
             }
-            Test::Like { name, pattern, negated } => {
-                self.patterns.push(pattern.compiled());
-                let pattern = number(self.patterns.len() - 1);
-                Step::Like { name: self.name(name), pattern, negated: *negated }
+            Predicate::Like { name, pattern, negated } => {
+                self.patterns.push(pattern.compile());
+                let pattern = to_index(self.patterns.len() - 1);
+                Instruction::Like { name: self.intern_name(name), pattern, negated: *negated }
             }
-            Test::Call { name, arguments, negated } => {
-                self.calls.push(Call::new(name, arguments));
-                Step::Call { call: number(self.calls.len() - 1), negated: *negated }
+            Predicate::Call { name, arguments, negated } => {
+                self.calls.push(FunctionCall::new(name, arguments));
+                Instruction::Call { call: to_index(self.calls.len() - 1), negated: *negated }
             }
-            Test::IsNull { name, negated } => {
-                Step::IsNull { name: self.name(name), negated: *negated }
+            Predicate::IsNull { name, negated } => {
+                Instruction::IsNull { name: self.intern_name(name), negated: *negated }
             }
         };
-        self.steps.push(step);
+        self.program.push(step);
     }
 
-    fn comparison(&mut self, left: &Value, by: Comparison, right: &Value) -> Step {
-        let is_number = |value| matches!(value, &Value::Number(_) | &Value::Calculated(_));
+    fn compile_comparison(
+        &mut self,
+        left: &ValueExpr,
+        op: CompareOp,
+        right: &ValueExpr,
+    ) -> Instruction {
+        let is_number = |value| matches!(value, &ValueExpr::Number(_) | &ValueExpr::Calculated(_));
         let has_number = is_number(left) || is_number(right);
-        if let (Value::Name(name), Value::Truth(value)) = (left, right) {
-            let wanted = *value == (by == Comparison::Equal);
-            return Step::Truth { name: self.name(name), wanted };
+        if let (ValueExpr::Property(name), ValueExpr::Bool(value)) = (left, right) {
+            let expected = *value == (op == CompareOp::Equal);
+            return Instruction::CompareBool { name: self.intern_name(name), expected };
         }
-        let (left, right) = (self.operand(left), self.operand(right));
-        if has_number || by.is_order() {
-            Step::Numbers { left, by, right }
+        let left = self.compile_operand(left);
+        let right = self.compile_operand(right);
+        if has_number || op.is_ordering() {
+            Instruction::CompareNumbers { left, op, right }
         } else {
-            Step::Texts { left, right, negated: by == Comparison::NotEqual }
+            Instruction::CompareStrings { left, right, negated: op == CompareOp::NotEqual }
         }
     }
 
-    fn operand(&mut self, value: &Value) -> Operand {
+    fn compile_operand(&mut self, value: &ValueExpr) -> Operand {
         match value {
-            Value::Name(name) => Operand::Name(self.name(name)),
-            Value::Text(text) => Operand::Constant(self.text(text)),
-            Value::Number(constant) => {
+            ValueExpr::Property(name) => Operand::Property(self.intern_name(name)),
+            ValueExpr::Text(text) => Operand::Constant(self.add_text(text)),
+            ValueExpr::Number(constant) => {
                 self.numbers.push(*constant);
-                Operand::Constant(number(self.numbers.len() - 1))
+                Operand::Constant(to_index(self.numbers.len() - 1))
             }
-            Value::Truth(_) => unreachable!("the parser leaves them only beside a name"),
-            Value::Calculated(calculation) => {
+            ValueExpr::Bool(_) => unreachable!("the parser leaves them only beside a name"),
+            ValueExpr::Calculated(calculation) => {
                 let calculated = match &**calculation {
-                    Calculation::Signed { is_negative, value } => {
-                        Calculated::Signed { is_negative: *is_negative, value: self.operand(value) }
-                    }
-                    Calculation::Both { left, by, right } => {
-                        let (left, right) = (self.operand(left), self.operand(right));
-                        Calculated::Both { left, by: *by, right }
+                    ArithmeticExpr::Unary { is_negative, value } => CompiledArithmetic::Unary {
+                        is_negative: *is_negative,
+                        value: self.compile_operand(value),
+                    },
+                    ArithmeticExpr::Binary { left, op, right } => {
+                        let left = self.compile_operand(left);
+                        let right = self.compile_operand(right);
+                        CompiledArithmetic::Binary { left, op: *op, right }
                     }
                 };
                 self.calculations.push(calculated);
-                Operand::Calculated(number(self.calculations.len() - 1))
+                Operand::Calculated(to_index(self.calculations.len() - 1))
             }
         }
     }
 
-    fn name(&mut self, name: &str) -> u16 {
+    fn intern_name(&mut self, name: &str) -> u16 {
         let at = self.names.iter().position(|known| **known == *name).unwrap_or_else(|| {
             self.names.push(name.into());
             self.names.len() - 1
         });
-        number(at)
+        to_index(at)
     }
 
-    fn text(&mut self, text: &str) -> u16 {
+    fn add_text(&mut self, text: &str) -> u16 {
         self.texts.push(text.into());
-        number(self.texts.len() - 1)
+        to_index(self.texts.len() - 1)
     }
 }
 
-fn number(at: usize) -> u16 {
+fn to_index(at: usize) -> u16 {
     u16::try_from(at).expect("TERMS_MAX bounds every list")
 }
 
-impl fmt::Display for Expression {
+impl fmt::Display for FilterExpression {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)
     }
 }
 
-impl PartialEq for Expression {
-    fn eq(&self, other: &Expression) -> bool {
+impl PartialEq for FilterExpression {
+    fn eq(&self, other: &FilterExpression) -> bool {
         self.text == other.text
     }
 }
 
-impl Eq for Expression {}
+impl Eq for FilterExpression {}
 
 const _: () = assert!(4 * crate::TERMS_MAX + 4 < u16::MAX as usize, "indexes have two bytes");

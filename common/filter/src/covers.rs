@@ -6,53 +6,60 @@
 //! - each term of one expression is compared with each of the other at most once.
 
 use crate::parse::parse;
-use crate::token::Comparison::{AtLeast, AtMost, Equal, Greater, Less};
-use crate::tree::{Node, Test, Value};
+use crate::token::CompareOp::{AtLeast, AtMost, Equal, Greater, Less};
+use crate::tree::{ConditionNode, Predicate, ValueExpr};
 use std::slice::from_ref;
 
 /// Whether `wide` selects every message that `narrow` selects. An invalid expression gives `false`.
 pub fn covers(wide: &str, narrow: &str) -> bool {
     let Ok((wide, _)) = parse(wide) else { return false };
     let Ok((narrow, _)) = parse(narrow) else { return false };
-    let wide = alternatives(wide);
-    alternatives(narrow).iter().all(|narrow| {
-        let is_implied = |wide: &Node| conditions(narrow).iter().any(|it| implies(it, wide));
-        wide.iter().any(|wide| conditions(wide).iter().all(is_implied))
+    let wide = disjuncts(wide);
+    disjuncts(narrow).iter().all(|narrow| {
+        let is_implied =
+            |wide: &ConditionNode| conjuncts(narrow).iter().any(|it| implies(it, wide));
+        wide.iter().any(|wide| conjuncts(wide).iter().all(is_implied))
     })
 }
 
 /// The operands of the outermost OR. An IN gives one for each string.
-fn alternatives(node: Node) -> Vec<Node> {
+fn disjuncts(node: ConditionNode) -> Vec<ConditionNode> {
     match node {
-        Node::Any(nodes) => nodes.into_iter().flat_map(alternatives).collect(),
-        Node::Test(Test::In { name, texts, negated: false }) => {
-            let single = |text| Test::In { name: name.clone(), texts: vec![text], negated: false };
-            texts.into_iter().map(single).map(Node::Test).collect()
+        ConditionNode::Or(nodes) => nodes.into_iter().flat_map(disjuncts).collect(),
+        ConditionNode::Predicate(Predicate::In { name, texts, negated: false }) => {
+            let single =
+                |text| Predicate::In { name: name.clone(), texts: vec![text], negated: false };
+            texts.into_iter().map(single).map(ConditionNode::Predicate).collect()
         }
         other => vec![other],
     }
 }
 
-fn conditions(node: &Node) -> &[Node] {
+fn conjuncts(node: &ConditionNode) -> &[ConditionNode] {
     match node {
-        Node::All(nodes) => nodes,
+        ConditionNode::And(nodes) => nodes,
         other => from_ref(other),
     }
 }
 
-fn implies(narrow: &Node, wide: &Node) -> bool {
+fn implies(narrow: &ConditionNode, wide: &ConditionNode) -> bool {
     if let Some((name, texts)) = allowed_texts(narrow)
         && let Some((wide_name, wide_texts)) = allowed_texts(wide)
     {
         return name == wide_name && texts.iter().all(|text| wide_texts.contains(text));
     }
-    if let Node::Test(Test::Compare { left, by, right: Value::Number(bound) }) = narrow
-        && let Node::Test(Test::Compare { left: wide_left, by: wide_by, right }) = wide
-        && let Value::Number(wide_bound) = right
+    if let ConditionNode::Predicate(Predicate::Compare {
+        left,
+        op,
+        right: ValueExpr::Number(bound),
+    }) = narrow
+        && let ConditionNode::Predicate(Predicate::Compare { left: wide_left, op: wide_op, right }) =
+            wide
+        && let ValueExpr::Number(wide_bound) = right
         && left == wide_left
     {
         let order = bound.compare(*wide_bound);
-        match (by, wide_by) {
+        match (op, wide_op) {
             (Greater, Greater) | (Greater | AtLeast, AtLeast) => return order.is_ge(),
             (AtLeast, Greater) => return order.is_gt(),
             (Less, Less) | (Less | AtMost, AtMost) => return order.is_le(),
@@ -60,17 +67,19 @@ fn implies(narrow: &Node, wide: &Node) -> bool {
             _ => {}
         }
     }
-    narrow == wide || *wide == Node::Constant(true)
+    narrow == wide || *wide == ConditionNode::Constant(true)
 }
 
 /// The property of an IN or of an equality with a string, and the values that it may have.
-fn allowed_texts(node: &Node) -> Option<(&str, &[String])> {
+fn allowed_texts(node: &ConditionNode) -> Option<(&str, &[String])> {
     match node {
-        Node::Test(Test::In { name, texts, negated: false }) => Some((name, texts)),
-        Node::Test(Test::Compare {
-            left: Value::Name(name),
-            by: Equal,
-            right: Value::Text(text),
+        ConditionNode::Predicate(Predicate::In { name, texts, negated: false }) => {
+            Some((name, texts))
+        }
+        ConditionNode::Predicate(Predicate::Compare {
+            left: ValueExpr::Property(name),
+            op: Equal,
+            right: ValueExpr::Text(text),
         }) => Some((name, from_ref(text))),
         _ => None,
     }
@@ -79,7 +88,7 @@ fn allowed_texts(node: &Node) -> Option<(&str, &[String])> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Expression, evaluate};
+    use crate::{FilterExpression, evaluate};
 
     const WIDER: [(&str, &str); 9] = [
         ("a IN ('x', 'y')", "a = 'x'"),
@@ -104,7 +113,7 @@ mod tests {
             assert!(covers(&format!("({other}) OR ({one})"), one), "{other}, {one}");
             for message in messages.iter().flatten().filter(|_| covers(one, other)) {
                 let selects =
-                    |text| evaluate(&Expression::parse(text).unwrap(), message) == Some(true);
+                    |text| evaluate(&FilterExpression::parse(text).unwrap(), message) == Some(true);
                 assert!(selects(one) || !selects(other), "{one}, {other}, {message:?}");
             }
         }

@@ -5,10 +5,10 @@
 //! - an error keeps at most [`EXPRESSION_BYTES_MAX`] bytes of the expression.
 
 use crate::call::{ARGUMENTS_MAX, CALLS_MAX, NAME_BYTES_MAX};
-use crate::{DEPTH_MAX, EXPRESSION_BYTES_MAX, SEARCHED_MAX, TERMS_MAX};
+use crate::{DEPTH_MAX, EXPRESSION_BYTES_MAX, LIKE_SEARCH_CHARS_MAX, TERMS_MAX};
 
-/// Number of characters that are shown on either side of the fault.
-const SHOWN_MAX: usize = 60;
+/// Number of characters that are shown on either side of the error.
+const CONTEXT_CHARS_MAX: usize = 60;
 
 /// Why an expression cannot be used. `Display` says what is wrong, and [`Error::caret`] shows
 /// where.
@@ -33,7 +33,7 @@ pub enum ErrorKind {
         max = EXPRESSION_BYTES_MAX
     )]
     TooLong {
-        /// Its length.
+        /// Length of the expression.
         bytes: usize,
     },
     /// The canonical text is longer than [`EXPRESSION_BYTES_MAX`].
@@ -41,8 +41,8 @@ pub enum ErrorKind {
         "with blanks between its words, the expression has {bytes} bytes; at most {max} are allowed",
         max = EXPRESSION_BYTES_MAX
     )]
-    TooLongWritten {
-        /// Its length.
+    CanonicalTooLong {
+        /// Length of the canonical text.
         bytes: usize,
     },
     /// Parentheses are nested deeper than [`DEPTH_MAX`].
@@ -54,7 +54,7 @@ pub enum ErrorKind {
         max = TERMS_MAX
     )]
     TooManyTerms,
-    /// A character that cannot stand here.
+    /// A character that is not allowed here.
     #[error("{found:?} is not allowed here{hint}")]
     UnknownCharacter {
         /// The character.
@@ -62,12 +62,12 @@ pub enum ErrorKind {
         /// What the user may have meant, or nothing.
         hint: &'static str,
     },
-    /// A string without an end.
+    /// A string without a closing quote.
     #[error("the string that begins here does not end: a single quote is missing")]
-    OpenText,
-    /// A quoted name without an end.
+    UnterminatedString,
+    /// A quoted name without a closing quote.
     #[error("the name that begins here does not end: a double quote is missing")]
-    OpenName,
+    UnterminatedName,
     /// An empty quoted name.
     #[error("the name is empty")]
     EmptyName,
@@ -77,26 +77,26 @@ pub enum ErrorKind {
     /// A number that fits neither 64 bits nor a double.
     #[error("the number is out of range: whole numbers have 64 bits, all others are doubles")]
     NumberRange,
-    /// Another word is expected here.
+    /// Another token is expected here.
     #[error("expected {expected}, found {found}")]
     Expected {
-        /// What could stand here.
+        /// The tokens that are allowed here.
         expected: &'static str,
-        /// What stands here.
+        /// The token that was found.
         found: String,
     },
-    /// Strings and truth values have no order.
+    /// Strings and booleans have no order.
     #[error("{what} are compared with = and <> only: they have no order")]
     NoOrder {
         /// The kind of the constants.
         what: &'static str,
     },
-    /// Two constants of different kinds.
+    /// Two constants of different types are compared.
     #[error("a {left} cannot be compared with a {right}")]
-    Kinds {
-        /// The left one.
+    TypeMismatch {
+        /// The type of the left constant.
         left: &'static str,
-        /// The right one.
+        /// The type of the right constant.
         right: &'static str,
     },
     /// `NULL` in the place of a value.
@@ -107,7 +107,7 @@ pub enum ErrorKind {
     NotAProperty {
         /// The operator.
         operator: &'static str,
-        /// What stands there.
+        /// The type of the constant that was found.
         found: &'static str,
     },
     /// A single constant that is neither TRUE nor FALSE.
@@ -119,9 +119,9 @@ pub enum ErrorKind {
     /// A condition in the place of a value.
     #[error("a condition cannot be compared: expected a property or a constant")]
     NotAValue,
-    /// A string or a truth value in a calculation.
+    /// A string or a boolean in a calculation.
     #[error("a {found} cannot be calculated with: expected a number or a property")]
-    NotCalculable {
+    NotNumeric {
         /// The kind of the constant.
         found: &'static str,
     },
@@ -134,19 +134,19 @@ pub enum ErrorKind {
         /// The escape character.
         escape: char,
     },
-    /// Parts of patterns that are slow to search are longer than [`SEARCHED_MAX`].
+    /// Parts of patterns that are slow to search are longer than [`LIKE_SEARCH_CHARS_MAX`].
     #[error(
         "the longest parts with _ between two % of each LIKE have {characters} characters together; \
          at most {max} are allowed",
-        max = SEARCHED_MAX
+        max = LIKE_SEARCH_CHARS_MAX
     )]
     LongPatterns {
-        /// Their length.
+        /// Total length of those parts.
         characters: usize,
     },
     /// The lower bound of a `BETWEEN` is above the upper one.
     #[error("the lower bound of BETWEEN is above the upper one: nothing lies between")]
-    Bounds,
+    ReversedBounds,
     /// No function can have this name.
     #[error(
         "a function name has at most {max} of a-z, 0-9 and _, begins with a letter, and is not an \
@@ -174,22 +174,22 @@ impl Error {
         &self.kind
     }
 
-    /// Returns the byte of the expression at which the fault begins.
+    /// Returns the byte of the expression at which the error begins.
     pub fn position(&self) -> usize {
         self.at
     }
 
-    /// Returns the expression on one line, with a `^` below the fault. Shortens a long expression
+    /// Returns the expression on one line, with a `^` below the error. Shortens a long expression
     /// with `…`.
     pub fn caret(&self) -> String {
-        let (before, behind) = self.text.split_at(self.at);
-        let shown = |c: char| if c.is_control() { ' ' } else { c };
-        let hidden = before.chars().count().saturating_sub(SHOWN_MAX);
+        let (before, after) = self.text.split_at(self.at);
+        let printable = |c: char| if c.is_control() { ' ' } else { c };
+        let hidden = before.chars().count().saturating_sub(CONTEXT_CHARS_MAX);
         let mut line: String = if hidden > 0 { "…".to_owned() } else { String::new() };
-        line.extend(before.chars().skip(hidden).map(shown));
+        line.extend(before.chars().skip(hidden).map(printable));
         let blanks = " ".repeat(line.chars().count());
-        line.extend(behind.chars().take(SHOWN_MAX).map(shown));
-        line.push_str(if behind.chars().nth(SHOWN_MAX).is_some() { "…" } else { "" });
+        line.extend(after.chars().take(CONTEXT_CHARS_MAX).map(printable));
+        line.push_str(if after.chars().nth(CONTEXT_CHARS_MAX).is_some() { "…" } else { "" });
         format!("{line}\n{blanks}^")
     }
 }

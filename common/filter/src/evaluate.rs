@@ -1,38 +1,43 @@
-//! Runs the program of an expression. It allocates nothing and runs each step at most once. Numbers
-//! are calculated by recursion, which is as deep as `TERMS_MAX` at most.
+//! Runs the program of an expression. It allocates nothing and runs each instruction at most once.
+//! Numbers are calculated by recursion, which is as deep as `TERMS_MAX` at most.
 
-use crate::Properties;
-use crate::compile::{Calculated, Expression, Operand, STACK, Step};
+use crate::MessageProperties;
+use crate::compile::{CompiledArithmetic, FilterExpression, Instruction, Operand, STACK_DEPTH_MAX};
 use crate::number::Number;
-use crate::token::Comparison;
-use crate::tree::Part;
+use crate::token::CompareOp;
+use crate::tree::SubstringPosition;
 use std::cmp::Ordering;
 
 /// Evaluates an expression for a message. `None` means unknown. Only `Some(true)` selects the
 /// message.
-pub fn evaluate(expression: &Expression, properties: &(impl Properties + ?Sized)) -> Option<bool> {
-    let run = Run { expression, properties };
-    let mut aside = [None; STACK];
-    let (mut top, mut value, mut at) = (0, None, 0);
-    while let Some(step) = expression.steps.get(at) {
+pub fn evaluate(
+    expression: &FilterExpression,
+    properties: &(impl MessageProperties + ?Sized),
+) -> Option<bool> {
+    let evaluator = Evaluator { expression, properties };
+    let mut stack = [None; STACK_DEPTH_MAX];
+    let mut top = 0;
+    let mut value = None;
+    let mut at = 0;
+    while let Some(step) = expression.program.get(at) {
         at += 1;
         match *step {
-            Step::JumpIfFalse(to) if value == Some(false) => at = usize::from(to),
-            Step::JumpIfTrue(to) if value == Some(true) => at = usize::from(to),
-            Step::JumpIfFalse(_) | Step::JumpIfTrue(_) => {}
-            Step::Save => {
-                aside[top] = value;
+            Instruction::JumpIfFalse(to) if value == Some(false) => at = usize::from(to),
+            Instruction::JumpIfTrue(to) if value == Some(true) => at = usize::from(to),
+            Instruction::JumpIfFalse(_) | Instruction::JumpIfTrue(_) => {}
+            Instruction::Save => {
+                stack[top] = value;
                 top += 1;
             }
-            Step::And => {
+            Instruction::And => {
                 top -= 1;
-                value = and(aside[top], value);
+                value = and(stack[top], value);
             }
-            Step::Or => {
+            Instruction::Or => {
                 top -= 1;
-                value = or(aside[top], value);
+                value = or(stack[top], value);
             }
-            term => value = run.term(term),
+            term => value = evaluator.evaluate_term(term),
         }
     }
     value
@@ -54,57 +59,66 @@ fn or(a: Option<bool>, b: Option<bool>) -> Option<bool> {
     }
 }
 
-struct Run<'a, P: ?Sized> {
-    expression: &'a Expression,
+struct Evaluator<'a, P: ?Sized> {
+    expression: &'a FilterExpression,
     properties: &'a P,
 }
 
-impl<'a, P: Properties + ?Sized> Run<'a, P> {
-    fn term(&self, step: Step) -> Option<bool> {
+impl<'a, P: MessageProperties + ?Sized> Evaluator<'a, P> {
+    fn evaluate_term(&self, step: Instruction) -> Option<bool> {
         match step {
-            Step::Constant(value) => Some(value),
-            Step::Numbers { left, by, right } => {
-                Some(holds(by, self.number(left)?.compare(self.number(right)?)))
+            Instruction::Constant(value) => Some(value),
+            Instruction::CompareNumbers { left, op, right } => Some(comparison_holds(
+                op,
+                self.number_operand(left)?.compare(self.number_operand(right)?),
+            )),
+            Instruction::CompareStrings { left, right, negated } => {
+                Some((self.text_operand(left)? == self.text_operand(right)?) != negated)
             }
-            Step::Texts { left, right, negated } => {
-                Some((self.text(left)? == self.text(right)?) != negated)
+            Instruction::CompareBool { name, expected } => {
+                parse_bool(self.property(name)?).map(|result| result == expected)
             }
-            Step::Truth { name, wanted } => truth(self.property(name)?).map(|is| is == wanted),
-            Step::Between { value, low, high, negated } => {
-                let value = self.number(value);
-                let compare = |bound| Some(value?.compare(self.number(bound)?));
+            Instruction::Between { value, low, high, negated } => {
+                let value = self.number_operand(value);
+                let compare = |bound| Some(value?.compare(self.number_operand(bound)?));
                 let above = compare(low).map(Ordering::is_ge);
                 let below = compare(high).map(Ordering::is_le);
-                and(above, below).map(|is| is != negated)
+                and(above, below).map(|result| result != negated)
             }
-            Step::In { name, first, count, negated } => {
+            Instruction::In { name, first, count, negated } => {
                 let value = self.property(name)?;
                 let texts = &self.expression.texts[usize::from(first)..][..usize::from(count)];
                 let found = texts.binary_search_by(|text| (**text).cmp(value));
                 Some(found.is_ok() != negated)
             }
-            Step::Part { name, part, text, negated } => {
-                let (value, text) = (self.property(name)?, self.constant(text));
-                let is = match part {
-                    Part::Any => value.contains(text),
-                    Part::Start => value.starts_with(text),
-                    Part::End => value.ends_with(text),
+            Instruction::Substring { name, part, text, negated } => {
+                let value = self.property(name)?;
+                let text = self.constant(text);
+                let result = match part {
+                    SubstringPosition::Anywhere => value.contains(text),
+                    SubstringPosition::Start => value.starts_with(text),
+                    SubstringPosition::End => value.ends_with(text),
                 };
-                Some(is != negated)
+                Some(result != negated)
             }
-            Step::Like { name, pattern, negated } => {
+            Instruction::Like { name, pattern, negated } => {
                 let value = self.property(name)?;
                 let mut steps = 0;
-                let is = self.expression.patterns[usize::from(pattern)].matches(value, &mut steps);
-                self.properties.compared(steps);
-                Some(is != negated)
+                let result =
+                    self.expression.patterns[usize::from(pattern)].matches(value, &mut steps);
+                self.properties.record_comparisons(steps);
+                Some(result != negated)
             }
-            Step::Call { call, negated } => {
-                let result = self.properties.call(call.into()).map(|is| is != negated);
+            Instruction::Call { call, negated } => {
+                let result = self.properties.call(call.into()).map(|result| result != negated);
                 if self.properties.has_call_failed() { Some(true) } else { result }
             }
-            Step::IsNull { name, negated } => Some(self.property(name).is_none() != negated),
-            Step::JumpIfFalse(_) | Step::JumpIfTrue(_) | Step::Save | Step::And | Step::Or => {
+            Instruction::IsNull { name, negated } => Some(self.property(name).is_none() != negated),
+            Instruction::JumpIfFalse(_)
+            | Instruction::JumpIfTrue(_)
+            | Instruction::Save
+            | Instruction::And
+            | Instruction::Or => {
                 unreachable!("no terms")
             }
         }
@@ -118,43 +132,43 @@ impl<'a, P: Properties + ?Sized> Run<'a, P> {
         &self.expression.texts[usize::from(text)]
     }
 
-    fn text(&self, operand: Operand) -> Option<&'a str> {
+    fn text_operand(&self, operand: Operand) -> Option<&'a str> {
         match operand {
-            Operand::Name(name) => self.property(name),
+            Operand::Property(name) => self.property(name),
             Operand::Constant(text) => Some(self.constant(text)),
             Operand::Calculated(_) => unreachable!("numbers are not compared as texts"),
         }
     }
 
-    fn number(&self, operand: Operand) -> Option<Number> {
+    fn number_operand(&self, operand: Operand) -> Option<Number> {
         match operand {
-            Operand::Name(name) => Number::read(self.property(name)?),
+            Operand::Property(name) => Number::parse_property(self.property(name)?),
             Operand::Constant(number) => Some(self.expression.numbers[usize::from(number)]),
             Operand::Calculated(at) => match self.expression.calculations[usize::from(at)] {
-                Calculated::Signed { is_negative, value } => {
-                    let value = self.number(value)?;
+                CompiledArithmetic::Unary { is_negative, value } => {
+                    let value = self.number_operand(value)?;
                     Some(if is_negative { value.negated() } else { value })
                 }
-                Calculated::Both { left, by, right } => {
-                    self.number(left)?.calculate(by, self.number(right)?)
+                CompiledArithmetic::Binary { left, op, right } => {
+                    self.number_operand(left)?.calculate(op, self.number_operand(right)?)
                 }
             },
         }
     }
 }
 
-fn holds(by: Comparison, ordering: Ordering) -> bool {
-    match by {
-        Comparison::Equal => ordering.is_eq(),
-        Comparison::NotEqual => ordering.is_ne(),
-        Comparison::Less => ordering.is_lt(),
-        Comparison::AtMost => ordering.is_le(),
-        Comparison::Greater => ordering.is_gt(),
-        Comparison::AtLeast => ordering.is_ge(),
+fn comparison_holds(op: CompareOp, ordering: Ordering) -> bool {
+    match op {
+        CompareOp::Equal => ordering.is_eq(),
+        CompareOp::NotEqual => ordering.is_ne(),
+        CompareOp::Less => ordering.is_lt(),
+        CompareOp::AtMost => ordering.is_le(),
+        CompareOp::Greater => ordering.is_gt(),
+        CompareOp::AtLeast => ordering.is_ge(),
     }
 }
 
-fn truth(text: &str) -> Option<bool> {
+fn parse_bool(text: &str) -> Option<bool> {
     match text {
         _ if text.eq_ignore_ascii_case("true") => Some(true),
         _ if text.eq_ignore_ascii_case("false") => Some(false),

@@ -2,8 +2,8 @@
 //!
 //! The Rust API of this crate is internal to RingMQ and may change in any release.
 //!
-//! [`Expression::parse`] checks an expression and turns it into a flat program. [`evaluate`] runs
-//! the program on the [`Properties`] of a message. `Display` of an [`Expression`] is its canonical
+//! [`FilterExpression::parse`] checks an expression and turns it into a flat program. [`evaluate`] runs
+//! the program on the [`MessageProperties`] of a message. `Display` of an [`FilterExpression`] is its canonical
 //! text, which is the same for all spellings of an expression.
 //!
 //! ```
@@ -89,14 +89,14 @@
 //!
 //! # Brokers of 0.1.0
 //!
-//! Brokers from before `LIKE` and calculations refuse an expression that needs them, with the position
-//! of the first word that they do not know. They take simple patterns, because `a LIKE 'x%'` is sent as
-//! `a STARTSWITH 'x'`, and numbers in an `IN`, which are sent as comparisons.
+//! Brokers from before `LIKE` and calculations reject an expression that needs them, with the
+//! position of the first word that they do not know. They accept simple patterns, because `a LIKE
+//! 'x%'` is sent as `a STARTSWITH 'x'`, and numbers in an `IN`, which are sent as comparisons.
 //!
 //! # Limits
 //!
 //! The limits are constants: [`EXPRESSION_BYTES_MAX`], [`DEPTH_MAX`], [`TERMS_MAX`],
-//! [`SEARCHED_MAX`] and [`NUMBER_BYTES_MAX`]. Evaluation visits each term at most once, and a term
+//! [`LIKE_SEARCH_CHARS_MAX`] and [`NUMBER_BYTES_MAX`]. Evaluation visits each term at most once, and a term
 //! reads at most three properties, each once. So it costs at most [`TERMS_MAX`] times as much as
 //! reading the properties of the message. Only parts with `_` between two `%` cost more: their length
 //! times that of the property. It allocates nothing.
@@ -115,8 +115,8 @@ mod parse;
 mod token;
 mod tree;
 
-pub use call::{ARGUMENTS_MAX, CALLS_MAX, Call, check_function_name};
-pub use compile::Expression;
+pub use call::{ARGUMENTS_MAX, CALLS_MAX, FunctionCall, check_function_name};
+pub use compile::FilterExpression;
 pub use covers::covers;
 pub use error::{Error, ErrorKind};
 pub use evaluate::evaluate;
@@ -128,9 +128,9 @@ pub const DEPTH_MAX: usize = 32;
 /// Highest number of terms. Each comparison, each value of an `IN`, and each sign and operator of a
 /// calculation is a term.
 pub const TERMS_MAX: usize = 256;
-/// Most characters of pattern parts that have `_` and stand between two `%`, such as `a_b` in
-/// `'%a_b%'`. Of each `LIKE`, the longest one counts.
-pub const SEARCHED_MAX: usize = 64;
+/// Maximum total characters of pattern parts that have `_` and stand between two `%`, such as `a_b`
+/// in `'%a_b%'`. Of each `LIKE`, the longest one counts.
+pub const LIKE_SEARCH_CHARS_MAX: usize = 64;
 /// Longest number in a property, in bytes. A longer text is not a number.
 pub const NUMBER_BYTES_MAX: usize = 512;
 /// The name of the message's tag in expressions.
@@ -141,17 +141,18 @@ pub const KEYS: &str = "RMQ_SYS_KEYS";
 pub const MESSAGE_GROUP: &str = "RMQ_SYS_MESSAGE_GROUP";
 
 /// The properties and the tag of a message.
-pub trait Properties {
+pub trait MessageProperties {
     /// Returns the value of a property, or the tag for the name [`TAGS`].
     fn get(&self, name: &str) -> Option<&str>;
 
-    /// Learns how many characters a `LIKE` has compared beyond reading the property once.
-    fn compared(&self, characters: usize) {
+    /// Reports how many characters a `LIKE` has compared beyond reading the property once.
+    fn record_comparisons(&self, characters: usize) {
         let _ = characters;
     }
 
-    /// Calls a function for the message. `index` is its place in [`Expression::calls`]. Code that
-    /// cannot run functions must refuse expressions with calls, because unknown selects nothing.
+    /// Calls a function for the message. `index` is its position in [`FilterExpression::calls`]. Code
+    /// that cannot run functions must reject expressions with calls, because unknown selects
+    /// nothing.
     fn call(&self, index: usize) -> Option<bool> {
         let _ = index;
         None
@@ -164,13 +165,13 @@ pub trait Properties {
 }
 
 /// Pairs of name and value, for tests and small tools.
-impl<const N: usize> Properties for [(&str, &str); N] {
+impl<const N: usize> MessageProperties for [(&str, &str); N] {
     fn get(&self, name: &str) -> Option<&str> {
-        Properties::get(self.as_slice(), name)
+        MessageProperties::get(self.as_slice(), name)
     }
 }
 
-impl Properties for [(&str, &str)] {
+impl MessageProperties for [(&str, &str)] {
     fn get(&self, name: &str) -> Option<&str> {
         self.iter().find(|(key, _)| *key == name).map(|(_, value)| *value)
     }

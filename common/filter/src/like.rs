@@ -1,88 +1,98 @@
 //! Patterns of LIKE: `%` stands for any text, `_` for one character.
 //!
-//! The parts between two `%` are searched from left to right, and the first place of each is final: a
-//! later one would leave less for the parts that follow. So nothing is tried twice, and a pattern
+//! The parts between two `%` are searched from left to right, and the first match of each is final:
+//! a later one would leave less for the parts that follow. So nothing is tried twice, and a pattern
 //! costs no more than its longest part with `_` times the length of the text.
 //!
 //! Invariants:
-//! - in a row of wildcards, all `_` stand before one `%`;
-//! - two texts never follow each other.
+//! - in a sequence of wildcards, all `_` come before one `%`;
+//! - two literals never follow each other.
 
-use crate::tree::Part;
+use crate::tree::SubstringPosition;
 
-/// The character that escapes in canonical texts.
+/// The escape character in canonical texts.
 const ESCAPE: char = '\\';
 
-/// A pattern as it is written.
+/// A parsed LIKE pattern.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Pattern(Vec<Piece>);
+pub(crate) struct LikePattern(Vec<PatternToken>);
 
 #[derive(Debug, Clone, PartialEq)]
-enum Piece {
-    /// `%`
-    Any,
-    /// `_`
-    One,
-    Text(String),
+enum PatternToken {
+    /// The wildcard `%`.
+    AnyText,
+    /// The wildcard `_`.
+    AnyChar,
+    Literal(String),
 }
 
-impl Pattern {
-    /// Reads a pattern. `None`: the escape character stands before a character that needs none.
-    pub(crate) fn read(text: &str, escape: Option<char>) -> Option<Pattern> {
-        let mut pattern = Pattern(Vec::new());
+impl LikePattern {
+    /// Parses a pattern. `None`: the escape character stands before a character that needs none.
+    pub(crate) fn parse(text: &str, escape: Option<char>) -> Option<LikePattern> {
+        let mut pattern = LikePattern(Vec::new());
         let mut characters = text.chars();
         while let Some(c) = characters.next() {
             match c {
                 _ if Some(c) == escape => {
                     let next = characters.next();
-                    pattern.push(next.filter(|c| matches!(c, '%' | '_') || Some(*c) == escape)?);
+                    pattern.push_literal(
+                        next.filter(|c| matches!(c, '%' | '_') || Some(*c) == escape)?,
+                    );
                 }
-                '%' if pattern.0.last() == Some(&Piece::Any) => {}
-                '%' => pattern.0.push(Piece::Any),
+                '%' if pattern.0.last() == Some(&PatternToken::AnyText) => {}
+                '%' => pattern.0.push(PatternToken::AnyText),
                 '_' => {
-                    let is_after_any = pattern.0.last() == Some(&Piece::Any);
-                    pattern.0.insert(pattern.0.len() - usize::from(is_after_any), Piece::One);
+                    let is_after_any = pattern.0.last() == Some(&PatternToken::AnyText);
+                    pattern
+                        .0
+                        .insert(pattern.0.len() - usize::from(is_after_any), PatternToken::AnyChar);
                 }
-                c => pattern.push(c),
+                c => pattern.push_literal(c),
             }
         }
         Some(pattern)
     }
 
-    fn push(&mut self, c: char) {
+    fn push_literal(&mut self, c: char) {
         match self.0.last_mut() {
-            Some(Piece::Text(text)) => text.push(c),
-            _ => self.0.push(Piece::Text(c.into())),
+            Some(PatternToken::Literal(text)) => text.push(c),
+            _ => self.0.push(PatternToken::Literal(c.into())),
         }
     }
 
-    /// The text that a value must have, and where: `None` is the whole value. Older brokers know
-    /// these tests, too.
-    pub(crate) fn simple(&self) -> Option<(Option<Part>, &str)> {
+    /// If the pattern is a plain substring test: its position (`None`: equality) and its literal.
+    /// Older brokers support these tests, too.
+    pub(crate) fn as_substring_test(&self) -> Option<(Option<SubstringPosition>, &str)> {
         match self.0.as_slice() {
             [] => Some((None, "")),
-            [Piece::Text(text)] => Some((None, text)),
-            [Piece::Any] => Some((Some(Part::Any), "")),
-            [Piece::Any, Piece::Text(text), Piece::Any] => Some((Some(Part::Any), text)),
-            [Piece::Text(text), Piece::Any] => Some((Some(Part::Start), text)),
-            [Piece::Any, Piece::Text(text)] => Some((Some(Part::End), text)),
+            [PatternToken::Literal(text)] => Some((None, text)),
+            [PatternToken::AnyText] => Some((Some(SubstringPosition::Anywhere), "")),
+            [PatternToken::AnyText, PatternToken::Literal(text), PatternToken::AnyText] => {
+                Some((Some(SubstringPosition::Anywhere), text))
+            }
+            [PatternToken::Literal(text), PatternToken::AnyText] => {
+                Some((Some(SubstringPosition::Start), text))
+            }
+            [PatternToken::AnyText, PatternToken::Literal(text)] => {
+                Some((Some(SubstringPosition::End), text))
+            }
             _ => None,
         }
     }
 
-    /// Its canonical text, and the escape character if the text has one.
-    pub(crate) fn written(&self) -> (String, Option<char>) {
-        let has_wildcard = |piece: &Piece| match piece {
-            Piece::Text(text) => text.contains(['%', '_']),
-            Piece::Any | Piece::One => false,
+    /// The pattern's canonical text, and the escape character if the text has one.
+    pub(crate) fn canonical_text(&self) -> (String, Option<char>) {
+        let has_wildcard = |piece: &PatternToken| match piece {
+            PatternToken::Literal(text) => text.contains(['%', '_']),
+            PatternToken::AnyText | PatternToken::AnyChar => false,
         };
         let escape = self.0.iter().any(has_wildcard).then_some(ESCAPE);
         let mut written = String::new();
         for piece in &self.0 {
             match piece {
-                Piece::Any => written.push('%'),
-                Piece::One => written.push('_'),
-                Piece::Text(text) => text.chars().for_each(|c| {
+                PatternToken::AnyText => written.push('%'),
+                PatternToken::AnyChar => written.push('_'),
+                PatternToken::Literal(text) => text.chars().for_each(|c| {
                     let is_escaped = escape.is_some() && matches!(c, '%' | '_' | ESCAPE);
                     written.extend(is_escaped.then_some(ESCAPE));
                     written.push(c);
@@ -92,41 +102,46 @@ impl Pattern {
         (written, escape)
     }
 
-    /// The pattern, ready to be matched.
-    pub(crate) fn compiled(&self) -> Like {
-        let parts = self.0.split(|piece| *piece == Piece::Any);
-        let parts = parts.filter(|pieces| !pieces.is_empty()).map(Section::of).collect();
-        let is_any = |piece: Option<&Piece>| piece == Some(&Piece::Any);
-        Like { parts, has_start: !is_any(self.0.first()), has_end: !is_any(self.0.last()) }
+    /// Compiles the pattern for matching.
+    pub(crate) fn compile(&self) -> LikeMatcher {
+        let parts = self.0.split(|piece| *piece == PatternToken::AnyText);
+        let parts =
+            parts.filter(|pieces| !pieces.is_empty()).map(PatternSection::from_tokens).collect();
+        let is_any = |piece: Option<&PatternToken>| piece == Some(&PatternToken::AnyText);
+        LikeMatcher {
+            parts,
+            anchored_start: !is_any(self.0.first()),
+            anchored_end: !is_any(self.0.last()),
+        }
     }
 }
 
-/// A pattern that is ready to be matched.
+/// A compiled LIKE pattern.
 #[derive(Debug, Clone)]
-pub(crate) struct Like {
-    /// What stands between two `%`.
-    parts: Vec<Section>,
-    /// The first part stands at the start of the value.
-    has_start: bool,
-    /// The last part stands at the end of the value.
-    has_end: bool,
+pub(crate) struct LikeMatcher {
+    /// The sections that `%` wildcards separate.
+    parts: Vec<PatternSection>,
+    /// The first part must match at the start of the value.
+    anchored_start: bool,
+    /// The last part must match at the end of the value.
+    anchored_end: bool,
 }
 
 #[derive(Debug, Clone)]
-enum Section {
-    Text(Box<str>),
+enum PatternSection {
+    Literal(Box<str>),
     /// `None` is any character.
-    Mixed(Box<[Option<char>]>),
+    WithWildcards(Box<[Option<char>]>),
 }
 
-impl Like {
+impl LikeMatcher {
     /// The longest part with `_` that has to be searched, in characters.
-    pub(crate) fn searched(&self) -> usize {
-        let end = self.parts.len() - usize::from(self.has_end && !self.parts.is_empty());
-        let searched = self.parts.iter().take(end).skip(usize::from(self.has_start));
+    pub(crate) fn search_chars(&self) -> usize {
+        let end = self.parts.len() - usize::from(self.anchored_end && !self.parts.is_empty());
+        let searched = self.parts.iter().take(end).skip(usize::from(self.anchored_start));
         let longest = searched.map(|part| match part {
-            Section::Text(_) => 0,
-            Section::Mixed(characters) => characters.len(),
+            PatternSection::Literal(_) => 0,
+            PatternSection::WithWildcards(characters) => characters.len(),
         });
         longest.max().unwrap_or(0)
     }
@@ -134,27 +149,27 @@ impl Like {
     /// Whether a value matches. Adds the number of characters to `steps` that were compared in
     /// searches for parts with `_`.
     pub(crate) fn matches(&self, value: &str, steps: &mut usize) -> bool {
-        self.rest(value, steps).is_some()
+        self.match_sections(value, steps).is_some()
     }
 
-    fn rest<'a>(&self, mut value: &'a str, steps: &mut usize) -> Option<&'a str> {
+    fn match_sections<'a>(&self, mut value: &'a str, steps: &mut usize) -> Option<&'a str> {
         let mut parts = self.parts.as_slice();
         if parts.is_empty() {
-            return (!self.has_start || value.is_empty()).then_some(value);
+            return (!self.anchored_start || value.is_empty()).then_some(value);
         }
-        if self.has_start
+        if self.anchored_start
             && let Some((first, others)) = parts.split_first()
         {
-            value = first.at_start(value)?;
-            if others.is_empty() && self.has_end {
+            value = first.match_prefix(value)?;
+            if others.is_empty() && self.anchored_end {
                 return value.is_empty().then_some(value);
             }
             parts = others;
         }
-        if self.has_end
+        if self.anchored_end
             && let Some((last, others)) = parts.split_last()
         {
-            value = last.at_end(value)?;
+            value = last.match_suffix(value)?;
             parts = others;
         }
         for part in parts {
@@ -164,60 +179,62 @@ impl Like {
     }
 }
 
-impl Section {
-    fn of(pieces: &[Piece]) -> Section {
-        if let [Piece::Text(text)] = pieces {
-            return Section::Text(text.as_str().into());
+impl PatternSection {
+    fn from_tokens(pieces: &[PatternToken]) -> PatternSection {
+        if let [PatternToken::Literal(text)] = pieces {
+            return PatternSection::Literal(text.as_str().into());
         }
         let mut characters = Vec::new();
         for piece in pieces {
             match piece {
-                Piece::Text(text) => characters.extend(text.chars().map(Some)),
-                Piece::Any | Piece::One => characters.push(None),
+                PatternToken::Literal(text) => characters.extend(text.chars().map(Some)),
+                PatternToken::AnyText | PatternToken::AnyChar => characters.push(None),
             }
         }
-        Section::Mixed(characters.into())
+        PatternSection::WithWildcards(characters.into())
     }
 
     /// Returns what follows this part at the start of a value.
-    fn at_start<'a>(&self, value: &'a str) -> Option<&'a str> {
+    fn match_prefix<'a>(&self, value: &'a str) -> Option<&'a str> {
         match self {
-            Section::Text(text) => value.strip_prefix(&**text),
-            Section::Mixed(wanted) => {
+            PatternSection::Literal(text) => value.strip_prefix(&**text),
+            PatternSection::WithWildcards(expected) => {
                 let mut found = value.chars();
-                let fits = |wanted: &Option<char>| is_one(*wanted, found.next());
-                wanted.iter().all(fits).then_some(found.as_str())
+                let fits = |expected: &Option<char>| char_matches(*expected, found.next());
+                expected.iter().all(fits).then_some(found.as_str())
             }
         }
     }
 
-    /// Returns what stands before this part at the end of a value.
-    fn at_end<'a>(&self, value: &'a str) -> Option<&'a str> {
+    /// Returns what precedes this part at the end of a value.
+    fn match_suffix<'a>(&self, value: &'a str) -> Option<&'a str> {
         match self {
-            Section::Text(text) => value.strip_suffix(&**text),
-            Section::Mixed(wanted) => {
+            PatternSection::Literal(text) => value.strip_suffix(&**text),
+            PatternSection::WithWildcards(expected) => {
                 let mut found = value.chars();
-                let fits = |wanted: &Option<char>| is_one(*wanted, found.next_back());
-                wanted.iter().rev().all(fits).then_some(found.as_str())
+                let fits = |expected: &Option<char>| char_matches(*expected, found.next_back());
+                expected.iter().rev().all(fits).then_some(found.as_str())
             }
         }
     }
 
-    /// Returns what follows the first place of this part.
+    /// Returns what follows the first occurrence of this part.
     fn find<'a>(&self, value: &'a str, steps: &mut usize) -> Option<&'a str> {
         match self {
-            Section::Text(text) => value.find(&**text).map(|at| &value[at + text.len()..]),
-            Section::Mixed(wanted) => value.char_indices().find_map(|(at, c)| {
-                let begins = is_one(wanted.first().copied().flatten(), Some(c));
-                *steps += if begins { wanted.len() } else { 1 };
-                if begins { self.at_start(&value[at..]) } else { None }
+            PatternSection::Literal(text) => {
+                value.find(&**text).map(|at| &value[at + text.len()..])
+            }
+            PatternSection::WithWildcards(expected) => value.char_indices().find_map(|(at, c)| {
+                let begins = char_matches(expected.first().copied().flatten(), Some(c));
+                *steps += if begins { expected.len() } else { 1 };
+                if begins { self.match_prefix(&value[at..]) } else { None }
             }),
         }
     }
 }
 
-fn is_one(wanted: Option<char>, found: Option<char>) -> bool {
-    found.is_some_and(|found| wanted.is_none_or(|wanted| wanted == found))
+fn char_matches(expected: Option<char>, found: Option<char>) -> bool {
+    found.is_some_and(|found| expected.is_none_or(|expected| expected == found))
 }
 
 #[cfg(test)]
@@ -226,8 +243,8 @@ mod tests {
     use std::fmt::Write;
 
     fn like(value: &str, pattern: &str) -> bool {
-        let pattern = Pattern::read(pattern, Some('!')).expect("a pattern");
-        pattern.compiled().matches(value, &mut 0)
+        let pattern = LikePattern::parse(pattern, Some('!')).expect("a pattern");
+        pattern.compile().matches(value, &mut 0)
     }
 
     #[test]
@@ -258,8 +275,8 @@ mod tests {
         ] {
             assert!(!like(value, pattern), "{value} LIKE {pattern}");
         }
-        assert_eq!(Pattern::read("a!b", Some('!')), None);
-        assert_eq!(Pattern::read("a!", Some('!')), None);
+        assert_eq!(LikePattern::parse("a!b", Some('!')), None);
+        assert_eq!(LikePattern::parse("a!", Some('!')), None);
     }
 
     /// promise: isolation
@@ -271,9 +288,9 @@ mod tests {
             write!(pattern, "{}_b%", "a".repeat(30)).expect("it fits into memory");
         }
         let mut steps = 0;
-        let like = Pattern::read(&pattern, None).expect("a pattern").compiled();
+        let like = LikePattern::parse(&pattern, None).expect("a pattern").compile();
         assert!(!like.matches(&value, &mut steps));
-        assert_eq!(like.searched(), 32);
+        assert_eq!(like.search_chars(), 32);
         assert!(steps <= 32 * value.len(), "{steps}");
     }
 }

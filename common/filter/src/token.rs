@@ -1,31 +1,31 @@
-//! Splits an expression into words.
+//! The lexer: splits an expression into tokens.
 //!
-//! Invariant: words do not overlap, and only the last one, the end, is empty.
+//! Invariant: tokens do not overlap, and only the last one, the end, is empty.
 
 use crate::error::ErrorKind;
 use std::borrow::Cow;
 use std::fmt;
 
-/// A word and its position.
+/// A token of a filter expression, with its position.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Token<'a> {
-    pub(crate) word: Word<'a>,
-    /// Its first byte.
+    pub(crate) kind: TokenKind<'a>,
+    /// Offset of the token's first byte.
     pub(crate) at: usize,
 }
 
-/// The kind and content of a word.
+/// The kind and content of a token.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Word<'a> {
+pub(crate) enum TokenKind<'a> {
     Keyword(Keyword),
     /// The name of a property.
     Name(Cow<'a, str>),
     Text(Cow<'a, str>),
     /// Digits, fraction and exponent, not checked yet.
     Number(&'a str),
-    Compare(Comparison),
-    Open,
-    Close,
+    Compare(CompareOp),
+    LeftParen,
+    RightParen,
     Comma,
     Plus,
     Minus,
@@ -34,9 +34,9 @@ pub(crate) enum Word<'a> {
     End,
 }
 
-/// How two values are compared.
+/// A comparison operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Comparison {
+pub(crate) enum CompareOp {
     Equal,
     NotEqual,
     Less,
@@ -45,48 +45,48 @@ pub(crate) enum Comparison {
     AtLeast,
 }
 
-impl Comparison {
-    pub(crate) fn negated(self) -> Comparison {
+impl CompareOp {
+    pub(crate) fn negated(self) -> CompareOp {
         match self {
-            Comparison::Equal => Comparison::NotEqual,
-            Comparison::NotEqual => Comparison::Equal,
-            Comparison::Less => Comparison::AtLeast,
-            Comparison::AtLeast => Comparison::Less,
-            Comparison::Greater => Comparison::AtMost,
-            Comparison::AtMost => Comparison::Greater,
+            CompareOp::Equal => CompareOp::NotEqual,
+            CompareOp::NotEqual => CompareOp::Equal,
+            CompareOp::Less => CompareOp::AtLeast,
+            CompareOp::AtLeast => CompareOp::Less,
+            CompareOp::Greater => CompareOp::AtMost,
+            CompareOp::AtMost => CompareOp::Greater,
         }
     }
 
     /// The comparison with left and right exchanged.
-    pub(crate) fn mirrored(self) -> Comparison {
+    pub(crate) fn mirrored(self) -> CompareOp {
         match self {
-            Comparison::Less => Comparison::Greater,
-            Comparison::Greater => Comparison::Less,
-            Comparison::AtMost => Comparison::AtLeast,
-            Comparison::AtLeast => Comparison::AtMost,
+            CompareOp::Less => CompareOp::Greater,
+            CompareOp::Greater => CompareOp::Less,
+            CompareOp::AtMost => CompareOp::AtLeast,
+            CompareOp::AtLeast => CompareOp::AtMost,
             same => same,
         }
     }
 
-    pub(crate) fn is_order(self) -> bool {
-        !matches!(self, Comparison::Equal | Comparison::NotEqual)
+    pub(crate) fn is_ordering(self) -> bool {
+        !matches!(self, CompareOp::Equal | CompareOp::NotEqual)
     }
 
     pub(crate) fn symbol(self) -> &'static str {
         match self {
-            Comparison::Equal => "=",
-            Comparison::NotEqual => "<>",
-            Comparison::Less => "<",
-            Comparison::AtMost => "<=",
-            Comparison::Greater => ">",
-            Comparison::AtLeast => ">=",
+            CompareOp::Equal => "=",
+            CompareOp::NotEqual => "<>",
+            CompareOp::Less => "<",
+            CompareOp::AtMost => "<=",
+            CompareOp::Greater => ">",
+            CompareOp::AtLeast => ">=",
         }
     }
 }
 
 macro_rules! keywords {
     ($($name:ident = $text:literal),* $(,)?) => {
-        /// Words that are names only in quotes.
+        /// Reserved words. A property with such a name must be quoted.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub(crate) enum Keyword { $($name,)* }
 
@@ -108,22 +108,22 @@ keywords! {
     Contains = "CONTAINS", StartsWith = "STARTSWITH", EndsWith = "ENDSWITH", True = "TRUE", False = "FALSE",
 }
 
-impl fmt::Display for Word<'_> {
+impl fmt::Display for TokenKind<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Word::Keyword(keyword) => f.write_str(keyword.text()),
-            Word::Name(name) => write!(f, "the name {name}"),
-            Word::Text(_) => f.write_str("a string"),
-            Word::Number(text) => write!(f, "the number {text}"),
-            Word::Compare(comparison) => write!(f, "{}", comparison.symbol()),
-            Word::Open => f.write_str("("),
-            Word::Close => f.write_str(")"),
-            Word::Comma => f.write_str("a comma"),
-            Word::Plus => f.write_str("+"),
-            Word::Minus => f.write_str("-"),
-            Word::Star => f.write_str("*"),
-            Word::Slash => f.write_str("/"),
-            Word::End => f.write_str("the end"),
+            TokenKind::Keyword(keyword) => f.write_str(keyword.text()),
+            TokenKind::Name(name) => write!(f, "the name {name}"),
+            TokenKind::Text(_) => f.write_str("a string"),
+            TokenKind::Number(text) => write!(f, "the number {text}"),
+            TokenKind::Compare(comparison) => write!(f, "{}", comparison.symbol()),
+            TokenKind::LeftParen => f.write_str("("),
+            TokenKind::RightParen => f.write_str(")"),
+            TokenKind::Comma => f.write_str("a comma"),
+            TokenKind::Plus => f.write_str("+"),
+            TokenKind::Minus => f.write_str("-"),
+            TokenKind::Star => f.write_str("*"),
+            TokenKind::Slash => f.write_str("/"),
+            TokenKind::End => f.write_str("the end"),
         }
     }
 }
@@ -136,42 +136,44 @@ pub(crate) fn continues_name(c: char) -> bool {
     begins_name(c) || c.is_ascii_digit() || c == '.'
 }
 
-/// Returns the next word from byte `from` on, and its end; or the fault, and its position.
+/// Returns the next token from byte `from` on, and its end; or the error, and its position.
 pub(crate) fn next(text: &str, from: usize) -> Result<(Token<'_>, usize), (ErrorKind, usize)> {
     let rest = text[from..].trim_start_matches(|c: char| c.is_ascii_whitespace());
     let at = text.len() - rest.len();
     let Some(first) = rest.chars().next() else {
-        return Ok((Token { word: Word::End, at }, at));
+        return Ok((Token { kind: TokenKind::End, at }, at));
     };
     let (word, bytes) = match first {
-        '(' => (Word::Open, 1),
-        ')' => (Word::Close, 1),
-        ',' => (Word::Comma, 1),
-        '+' => (Word::Plus, 1),
+        '(' => (TokenKind::LeftParen, 1),
+        ')' => (TokenKind::RightParen, 1),
+        ',' => (TokenKind::Comma, 1),
+        '+' => (TokenKind::Plus, 1),
         '-' if rest.starts_with("--") => {
             let hint = ": in SQL, -- begins a comment; put a blank between two signs";
             return Err((ErrorKind::UnknownCharacter { found: '-', hint }, at + 1));
         }
-        '-' => (Word::Minus, 1),
-        '*' => (Word::Star, 1),
-        '/' => (Word::Slash, 1),
-        '=' | '<' | '>' => comparison(rest).map_err(|kind| (kind, at))?,
+        '-' => (TokenKind::Minus, 1),
+        '*' => (TokenKind::Star, 1),
+        '/' => (TokenKind::Slash, 1),
+        '=' | '<' | '>' => lex_comparison(rest).map_err(|kind| (kind, at))?,
         '\'' => {
-            let (content, bytes) = quoted(rest, '\'').ok_or((ErrorKind::OpenText, at))?;
-            (Word::Text(content), bytes)
+            let (content, bytes) =
+                lex_quoted(rest, '\'').ok_or((ErrorKind::UnterminatedString, at))?;
+            (TokenKind::Text(content), bytes)
         }
         '"' => {
-            let (content, bytes) = quoted(rest, '"').ok_or((ErrorKind::OpenName, at))?;
+            let (content, bytes) =
+                lex_quoted(rest, '"').ok_or((ErrorKind::UnterminatedName, at))?;
             if content.is_empty() {
                 return Err((ErrorKind::EmptyName, at));
             }
-            (Word::Name(content), bytes)
+            (TokenKind::Name(content), bytes)
         }
-        '.' | '0'..='9' => number(rest),
+        '.' | '0'..='9' => lex_number(rest),
         c if begins_name(c) => {
             let end = rest.find(|c| !continues_name(c)).unwrap_or(rest.len());
             let name = &rest[..end];
-            (Keyword::find(name).map_or(Word::Name(name.into()), Word::Keyword), end)
+            (Keyword::find(name).map_or(TokenKind::Name(name.into()), TokenKind::Keyword), end)
         }
         found => {
             let hint = match found {
@@ -185,28 +187,28 @@ pub(crate) fn next(text: &str, from: usize) -> Result<(Token<'_>, usize), (Error
             return Err((ErrorKind::UnknownCharacter { found, hint }, at));
         }
     };
-    Ok((Token { word, at }, at + bytes))
+    Ok((Token { kind: word, at }, at + bytes))
 }
 
-fn comparison(rest: &str) -> Result<(Word<'_>, usize), ErrorKind> {
-    let two = [
-        ("<>", Comparison::NotEqual),
-        ("<=", Comparison::AtMost),
-        (">=", Comparison::AtLeast),
-        ("<", Comparison::Less),
-        (">", Comparison::Greater),
-        ("=", Comparison::Equal),
+fn lex_comparison(rest: &str) -> Result<(TokenKind<'_>, usize), ErrorKind> {
+    let operators = [
+        ("<>", CompareOp::NotEqual),
+        ("<=", CompareOp::AtMost),
+        (">=", CompareOp::AtLeast),
+        ("<", CompareOp::Less),
+        (">", CompareOp::Greater),
+        ("=", CompareOp::Equal),
     ];
     if rest.starts_with("==") {
         return Err(ErrorKind::UnknownCharacter { found: '=', hint: ": equal is a single =" });
     }
-    let found = two.iter().find(|(symbol, _)| rest.starts_with(symbol));
+    let found = operators.iter().find(|(symbol, _)| rest.starts_with(symbol));
     let (symbol, comparison) = found.expect("each first character stands alone in the list");
-    Ok((Word::Compare(*comparison), symbol.len()))
+    Ok((TokenKind::Compare(*comparison), symbol.len()))
 }
 
 /// Returns the text between quotes, and its length including them.
-fn quoted(rest: &str, quote: char) -> Option<(Cow<'_, str>, usize)> {
+fn lex_quoted(rest: &str, quote: char) -> Option<(Cow<'_, str>, usize)> {
     let mut from = 1;
     let mut has_quotes = false;
     loop {
@@ -227,16 +229,16 @@ fn quoted(rest: &str, quote: char) -> Option<(Cow<'_, str>, usize)> {
 }
 
 /// Returns everything that may belong to a number. The parser checks whether it is one.
-fn number(rest: &str) -> (Word<'_>, usize) {
+fn lex_number(rest: &str) -> (TokenKind<'_>, usize) {
     let mut before = ' ';
-    let is_more = |c: char| {
+    let ends_number = |c: char| {
         let is_sign = (c == '+' || c == '-') && (before == 'e' || before == 'E');
         before = c;
         !(is_sign || continues_name(c))
     };
-    let end = rest.find(is_more).unwrap_or(rest.len());
+    let end = rest.find(ends_number).unwrap_or(rest.len());
     // A `long` of Java ends with an L.
     let digits = rest[..end].strip_suffix(['l', 'L']);
     let digits = digits.filter(|digits| digits.bytes().all(|b| b.is_ascii_digit()));
-    (Word::Number(digits.unwrap_or(&rest[..end])), end)
+    (TokenKind::Number(digits.unwrap_or(&rest[..end])), end)
 }

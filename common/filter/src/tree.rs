@@ -4,35 +4,35 @@
 //! an opposite that is unknown in the same cases.
 //!
 //! Invariants:
-//! - `All` and `Any` have at least two parts, and no part of their own kind;
+//! - `And` and `Or` have at least two operands, and none of their own kind;
 //! - so at most `2 * (DEPTH_MAX + 1)` of them are nested.
 
 use crate::TAGS;
-use crate::like::Pattern;
-use crate::number::{Number, Operator};
-use crate::token::Comparison;
+use crate::like::LikePattern;
+use crate::number::{ArithmeticOp, Number};
+use crate::token::CompareOp;
 use std::collections::BTreeSet;
 
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Node {
+pub(crate) enum ConditionNode {
     Constant(bool),
-    Test(Test),
-    All(Vec<Node>),
-    Any(Vec<Node>),
+    Predicate(Predicate),
+    And(Vec<ConditionNode>),
+    Or(Vec<ConditionNode>),
 }
 
-/// A term.
+/// A single term of a filter, such as a comparison or an IN.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Test {
+pub(crate) enum Predicate {
     Compare {
-        left: Value,
-        by: Comparison,
-        right: Value,
+        left: ValueExpr,
+        op: CompareOp,
+        right: ValueExpr,
     },
     Between {
-        value: Value,
-        low: Value,
-        high: Value,
+        value: ValueExpr,
+        low: ValueExpr,
+        high: ValueExpr,
         negated: bool,
     },
     /// The strings are sorted, each once.
@@ -41,21 +41,21 @@ pub(crate) enum Test {
         texts: Vec<String>,
         negated: bool,
     },
-    Part {
+    Substring {
         name: String,
-        part: Part,
+        part: SubstringPosition,
         text: String,
         negated: bool,
     },
     Like {
         name: String,
-        pattern: Pattern,
+        pattern: LikePattern,
         negated: bool,
     },
     /// The arguments are constants.
     Call {
         name: String,
-        arguments: Vec<Value>,
+        arguments: Vec<ValueExpr>,
         negated: bool,
     },
     IsNull {
@@ -66,126 +66,131 @@ pub(crate) enum Test {
 
 /// One side of a comparison.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Value {
-    Name(String),
+pub(crate) enum ValueExpr {
+    Property(String),
     Number(Number),
     Text(String),
-    Truth(bool),
-    Calculated(Box<Calculation>),
+    Bool(bool),
+    Calculated(Box<ArithmeticExpr>),
 }
 
-/// How a number is calculated. At most `TERMS_MAX` of them are nested.
+/// An arithmetic expression. At most `TERMS_MAX` of them are nested.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Calculation {
+pub(crate) enum ArithmeticExpr {
     /// A sign before a property or a calculation. A plus only reads a property as a number.
-    Signed {
+    Unary {
         is_negative: bool,
-        value: Value,
+        value: ValueExpr,
     },
-    Both {
-        left: Value,
-        by: Operator,
-        right: Value,
+    Binary {
+        left: ValueExpr,
+        op: ArithmeticOp,
+        right: ValueExpr,
     },
 }
 
-/// The part of a property's value that a term examines.
+/// Where a substring must occur: CONTAINS, STARTSWITH or ENDSWITH.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Part {
-    Any,
+pub(crate) enum SubstringPosition {
+    Anywhere,
     Start,
     End,
 }
 
-impl Node {
+impl ConditionNode {
     /// A node that is TRUE if all parts are. A single part stays as it is.
-    pub(crate) fn all(nodes: Vec<Node>) -> Node {
+    pub(crate) fn all(nodes: Vec<ConditionNode>) -> ConditionNode {
         let mut flat = Vec::with_capacity(nodes.len());
         for node in nodes {
             match node {
-                Node::All(inner) => flat.extend(inner),
+                ConditionNode::And(inner) => flat.extend(inner),
                 other => flat.push(other),
             }
         }
-        Node::only(flat).unwrap_or_else(Node::All)
+        ConditionNode::try_single(flat).unwrap_or_else(ConditionNode::And)
     }
 
     /// A node that is TRUE if any part is. A single part stays as it is.
-    pub(crate) fn any(nodes: Vec<Node>) -> Node {
+    pub(crate) fn any(nodes: Vec<ConditionNode>) -> ConditionNode {
         let mut flat = Vec::with_capacity(nodes.len());
         for node in nodes {
             match node {
-                Node::Any(inner) => flat.extend(inner),
+                ConditionNode::Or(inner) => flat.extend(inner),
                 other => flat.push(other),
             }
         }
-        Node::only(flat).unwrap_or_else(Node::Any)
+        ConditionNode::try_single(flat).unwrap_or_else(ConditionNode::Or)
     }
 
-    fn only(mut nodes: Vec<Node>) -> Result<Node, Vec<Node>> {
+    fn try_single(mut nodes: Vec<ConditionNode>) -> Result<ConditionNode, Vec<ConditionNode>> {
         match nodes.len() {
             1 => nodes.pop().ok_or(nodes),
             _ => Err(nodes),
         }
     }
 
-    pub(crate) fn negated(self) -> Node {
-        let all = |nodes: Vec<Node>| nodes.into_iter().map(Node::negated).collect();
+    pub(crate) fn negated(self) -> ConditionNode {
+        let all =
+            |nodes: Vec<ConditionNode>| nodes.into_iter().map(ConditionNode::negated).collect();
         match self {
-            Node::Constant(value) => Node::Constant(!value),
-            Node::Test(test) => Node::Test(test.negated()),
-            Node::All(nodes) => Node::any(all(nodes)),
-            Node::Any(nodes) => Node::all(all(nodes)),
+            ConditionNode::Constant(value) => ConditionNode::Constant(!value),
+            ConditionNode::Predicate(predicate) => ConditionNode::Predicate(predicate.negated()),
+            ConditionNode::And(nodes) => ConditionNode::any(all(nodes)),
+            ConditionNode::Or(nodes) => ConditionNode::all(all(nodes)),
         }
     }
 
     /// The tags of which a message has one if the expression is TRUE. `None` if every tag is
     /// possible.
-    pub(crate) fn tags(&self) -> Option<BTreeSet<String>> {
+    pub(crate) fn required_tags(&self) -> Option<BTreeSet<String>> {
         match self {
-            Node::Constant(value) => (!value).then(BTreeSet::new),
-            Node::Test(test) => test.tags(),
-            Node::All(nodes) => {
-                let of = nodes.iter().filter_map(Node::tags);
-                of.reduce(|all, some| all.intersection(&some).cloned().collect())
+            ConditionNode::Constant(value) => (!value).then(BTreeSet::new),
+            ConditionNode::Predicate(predicate) => predicate.required_tags(),
+            ConditionNode::And(nodes) => {
+                let tag_sets = nodes.iter().filter_map(ConditionNode::required_tags);
+                tag_sets.reduce(|all, some| all.intersection(&some).cloned().collect())
             }
-            Node::Any(nodes) => nodes.iter().try_fold(BTreeSet::new(), |mut all, node| {
-                all.extend(node.tags()?);
+            ConditionNode::Or(nodes) => nodes.iter().try_fold(BTreeSet::new(), |mut all, node| {
+                all.extend(node.required_tags()?);
                 Some(all)
             }),
         }
     }
 }
 
-impl Test {
-    fn negated(self) -> Test {
+impl Predicate {
+    fn negated(self) -> Predicate {
         match self {
-            Test::Compare { left, by, right } => Test::Compare { left, by: by.negated(), right },
-            Test::Between { value, low, high, negated } => {
-                Test::Between { value, low, high, negated: !negated }
+            Predicate::Compare { left, op, right } => {
+                Predicate::Compare { left, op: op.negated(), right }
             }
-            Test::In { name, texts, negated } => Test::In { name, texts, negated: !negated },
-            Test::Part { name, part, text, negated } => {
-                Test::Part { name, part, text, negated: !negated }
+            Predicate::Between { value, low, high, negated } => {
+                Predicate::Between { value, low, high, negated: !negated }
             }
-            Test::Like { name, pattern, negated } => {
-                Test::Like { name, pattern, negated: !negated }
+            Predicate::In { name, texts, negated } => {
+                Predicate::In { name, texts, negated: !negated }
             }
-            Test::Call { name, arguments, negated } => {
-                Test::Call { name, arguments, negated: !negated }
+            Predicate::Substring { name, part, text, negated } => {
+                Predicate::Substring { name, part, text, negated: !negated }
             }
-            Test::IsNull { name, negated } => Test::IsNull { name, negated: !negated },
+            Predicate::Like { name, pattern, negated } => {
+                Predicate::Like { name, pattern, negated: !negated }
+            }
+            Predicate::Call { name, arguments, negated } => {
+                Predicate::Call { name, arguments, negated: !negated }
+            }
+            Predicate::IsNull { name, negated } => Predicate::IsNull { name, negated: !negated },
         }
     }
 
-    fn tags(&self) -> Option<BTreeSet<String>> {
+    fn required_tags(&self) -> Option<BTreeSet<String>> {
         match self {
-            Test::Compare {
-                left: Value::Name(name),
-                by: Comparison::Equal,
-                right: Value::Text(text),
+            Predicate::Compare {
+                left: ValueExpr::Property(name),
+                op: CompareOp::Equal,
+                right: ValueExpr::Text(text),
             } if name == TAGS => Some(BTreeSet::from([text.clone()])),
-            Test::In { name, texts, negated: false } if name == TAGS => {
+            Predicate::In { name, texts, negated: false } if name == TAGS => {
                 Some(texts.iter().cloned().collect())
             }
             _ => None,

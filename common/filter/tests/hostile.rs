@@ -1,10 +1,10 @@
-//! promise: no-trust. Every text is either an expression or refused with a position in it.
+//! promise: no-trust. Every text is either an expression or rejected with a position in it.
 
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::model;
 use crate::model::Random;
-use ringmq_filter::{Expression, evaluate};
+use ringmq_filter::{FilterExpression, evaluate};
 
 const WORDS: [&str; 46] = [
     "AND",
@@ -55,11 +55,15 @@ const WORDS: [&str; 46] = [
     "€",
 ];
 
-fn check(text: &str) -> bool {
-    match Expression::parse(text) {
+fn parse_and_check(text: &str) -> bool {
+    match FilterExpression::parse(text) {
         Ok(expression) => {
             evaluate(&expression, &[("a", "1"), ("TAGS", "x"), ("b c", "")]);
-            assert_eq!(Expression::parse(expression.as_str()).unwrap(), expression, "{text:?}");
+            assert_eq!(
+                FilterExpression::parse(expression.as_str()).unwrap(),
+                expression,
+                "{text:?}"
+            );
             true
         }
         Err(error) => {
@@ -72,7 +76,7 @@ fn check(text: &str) -> bool {
 }
 
 #[test]
-fn random_bytes_and_random_words() {
+fn random_bytes_and_tokens_never_panic() {
     let mut accepted = 0;
     for seed in 0..100_000 {
         let random = &mut Random::new(seed);
@@ -87,18 +91,18 @@ fn random_bytes_and_random_words() {
                 words.join(random.pick(&["", " "]))
             }
         };
-        accepted += u32::from(check(&text));
+        accepted += u32::from(parse_and_check(&text));
     }
     assert!(accepted > 100, "{accepted} are expressions");
 }
 
 /// Changes a valid expression in one place.
 #[test]
-fn expressions_with_one_fault() {
+fn mutated_expressions_never_panic() {
     for seed in 0..20_000 {
         let random = &mut Random::new(seed);
-        let tree = model::tree(random, 3);
-        let mut text: Vec<char> = model::write(&tree, random).chars().collect();
+        let tree = model::random_expr(random, 3);
+        let mut text: Vec<char> = model::random_spelling(&tree, random).chars().collect();
         let at = random.below(text.len());
         match random.below(3) {
             0 => drop(text.remove(at)),
@@ -106,13 +110,13 @@ fn expressions_with_one_fault() {
                 .insert(at, random.pick(&['(', ')', '\'', '"', ' ', 'N', '0', '-', '=', '\u{7f}'])),
             _ => text.truncate(at),
         }
-        check(&text.into_iter().collect::<String>());
+        parse_and_check(&text.into_iter().collect::<String>());
     }
 }
 
 /// The longest expressions of each kind are parsed and evaluated quickly.
 #[test]
-fn the_worst_of_each_kind() {
+fn pathological_expressions_are_handled() {
     for part in [
         "(",
         "NOT ",
@@ -134,8 +138,8 @@ fn the_worst_of_each_kind() {
         "€",
         "\0",
     ] {
-        check(&part.repeat(5000 / part.len()));
-        check(&part.repeat(4096 / part.len()));
-        check(&part.repeat(1_000_000));
+        parse_and_check(&part.repeat(5000 / part.len()));
+        parse_and_check(&part.repeat(4096 / part.len()));
+        parse_and_check(&part.repeat(1_000_000));
     }
 }

@@ -2,6 +2,6 @@
 
 mod against_model;
 mod hostile;
-mod meaning;
 mod model;
-mod refused;
+mod parse_errors;
+mod semantics;

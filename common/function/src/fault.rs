@@ -1,59 +1,59 @@
-//! Why a call has no result.
+//! Failures of filter function calls.
 
-/// The class of a [`Fault`], for metrics.
+/// The class of a [`FunctionFault`], for metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FaultKind {
+pub enum FunctionFaultKind {
     /// The function trapped, as after a panic or a stack overflow.
     Trap,
-    /// It ran out of fuel.
+    /// The function ran out of fuel.
     Fuel,
-    /// It ran out of memory.
+    /// The function ran out of memory.
     Memory,
-    /// It returned a buffer outside its memory, or an undefined result.
+    /// The function returned a buffer outside its memory, or an undefined result.
     Interface,
-    /// The message could not be given to it.
+    /// The message could not be passed to the function.
     Message,
     /// The engine rejected the module, or panicked.
     Engine,
 }
 
-impl FaultKind {
+impl FunctionFaultKind {
     /// All kinds, in the order of their discriminants.
-    pub const ALL: [FaultKind; 6] = [
-        FaultKind::Trap,
-        FaultKind::Fuel,
-        FaultKind::Memory,
-        FaultKind::Interface,
-        FaultKind::Message,
-        FaultKind::Engine,
+    pub const ALL: [FunctionFaultKind; 6] = [
+        FunctionFaultKind::Trap,
+        FunctionFaultKind::Fuel,
+        FunctionFaultKind::Memory,
+        FunctionFaultKind::Interface,
+        FunctionFaultKind::Message,
+        FunctionFaultKind::Engine,
     ];
 
     /// The value of the label in metrics.
     pub fn name(self) -> &'static str {
         match self {
-            FaultKind::Trap => "trap",
-            FaultKind::Fuel => "fuel",
-            FaultKind::Memory => "memory",
-            FaultKind::Interface => "interface",
-            FaultKind::Message => "message",
-            FaultKind::Engine => "engine",
+            FunctionFaultKind::Trap => "trap",
+            FunctionFaultKind::Fuel => "fuel",
+            FunctionFaultKind::Memory => "memory",
+            FunctionFaultKind::Interface => "interface",
+            FunctionFaultKind::Message => "message",
+            FunctionFaultKind::Engine => "engine",
         }
     }
 }
 
-/// A call that failed.
+/// Why a call of a filter function failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
-pub struct Fault {
-    /// Its class.
-    pub kind: FaultKind,
+pub struct FunctionFault {
+    /// The class of the failure.
+    pub kind: FunctionFaultKind,
     /// What happened, with the limit if one was exceeded.
     pub reason: String,
 }
 
-impl Fault {
+impl FunctionFault {
     /// A fault of this kind.
-    pub fn new(kind: FaultKind, reason: impl Into<String>) -> Fault {
-        Fault { kind, reason: reason.into() }
+    pub fn new(kind: FunctionFaultKind, reason: impl Into<String>) -> FunctionFault {
+        FunctionFault { kind, reason: reason.into() }
     }
 }

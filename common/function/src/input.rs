@@ -8,62 +8,67 @@
 //!
 //! Invariant: deployed modules keep working, so fields and lists are added only at the ends.
 
-use crate::fault::{Fault, FaultKind};
+use crate::fault::{FunctionFault, FunctionFaultKind};
 
 const FIXED_BYTES: u32 = 32;
 /// The body is longer than the limit, so its list is empty.
 const FLAG_BODY_TOO_LONG: u32 = 1;
-/// No valid message has more beside its body. A record can, by naming one string many times.
+/// Limit of the input without the body. No valid message exceeds it, but a crafted record can, by
+/// referencing one string many times.
 const TEXT_BYTES_MAX: usize = 128 << 10;
 
 /// What a function sees of a body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Body<'a> {
+pub enum InputBody<'a> {
     /// The function does not read bodies.
     Unread,
-    /// All of it.
-    Whole(&'a [u8]),
-    /// Only its length.
+    /// The complete body.
+    Complete(&'a [u8]),
+    /// The body exceeds the limit, so the function sees only its length.
     TooLong(u64),
 }
 
-impl<'a> Body<'a> {
-    /// A decompressed body under this limit.
-    pub fn within(body: &'a [u8], max: usize) -> Body<'a> {
-        if body.len() > max { Body::TooLong(body.len() as u64) } else { Body::Whole(body) }
+impl<'a> InputBody<'a> {
+    /// Wraps a decompressed body, or only its length if it exceeds `max`.
+    pub fn with_limit(body: &'a [u8], max: usize) -> InputBody<'a> {
+        if body.len() > max {
+            InputBody::TooLong(body.len() as u64)
+        } else {
+            InputBody::Complete(body)
+        }
     }
 }
 
-/// A message, with iterators over its keys and properties.
+/// A message to encode for a filter function, with iterators over its keys and properties.
 #[derive(Debug, Clone)]
-pub struct Message<'a, K, P> {
+pub struct InputMessage<'a, K, P> {
     /// Born timestamp, ms since the epoch.
     pub born_ms: i64,
     /// Store timestamp, ms since the epoch.
     pub store_ms: i64,
     /// Failed delivery attempts before this record was stored.
     pub attempts: u32,
-    /// Its tag.
+    /// The message's tag.
     pub tag: Option<&'a str>,
-    /// Its keys.
+    /// The message's keys.
     pub keys: K,
-    /// Its message group.
+    /// The message group.
     pub group: Option<&'a str>,
-    /// Names and values.
+    /// The properties, as names and values.
     pub properties: P,
-    /// Its body.
-    pub body: Body<'a>,
+    /// What the function sees of the body.
+    pub body: InputBody<'a>,
 }
 
-/// The input of a call. Its buffer is reused.
+/// The encoded message and arguments of a filter function call. Its buffer is reused.
 #[derive(Debug, Clone, Default)]
-pub struct Input(Vec<u8>);
+pub struct FunctionInput(Vec<u8>);
 
-impl Input {
-    /// A message that has nothing, without arguments.
-    pub(crate) fn empty() -> Input {
-        let mut input = Input::default();
-        let message = Message {
+impl FunctionInput {
+    /// The input for an empty message, without arguments.
+    pub(crate) fn empty() -> FunctionInput {
+        let mut input = FunctionInput::default();
+        let message = InputMessage {
             born_ms: 0,
             store_ms: 0,
             attempts: 0,
@@ -71,41 +76,41 @@ impl Input {
             keys: [],
             group: None,
             properties: [],
-            body: Body::Whole(&[]),
+            body: InputBody::Complete(&[]),
         };
-        input.write(&[], message).expect("it is within every limit");
+        input.encode(&[], message).expect("it is within every limit");
         input
     }
 
-    /// Replaces the content.
-    pub fn write<'a>(
+    /// Encodes the arguments and a message, replacing the previous content.
+    pub fn encode<'a>(
         &mut self,
         arguments: &[String],
-        message: Message<
+        message: InputMessage<
             'a,
             impl IntoIterator<Item = &'a str>,
             impl IntoIterator<Item = (&'a str, &'a str)>,
         >,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), FunctionFault> {
         let (flags, body_bytes, body) = match message.body {
-            Body::Unread => (0, 0, None),
-            Body::Whole(body) => (0, body.len() as u64, Some(body)),
-            Body::TooLong(bytes) => (FLAG_BODY_TOO_LONG, bytes, None),
+            InputBody::Unread => (0, 0, None),
+            InputBody::Complete(body) => (0, body.len() as u64, Some(body)),
+            InputBody::TooLong(bytes) => (FLAG_BODY_TOO_LONG, bytes, None),
         };
         self.0.clear();
-        self.number(FIXED_BYTES);
-        self.number(flags);
+        self.put_u32(FIXED_BYTES);
+        self.put_u32(flags);
         self.0.extend_from_slice(&message.born_ms.to_le_bytes());
         self.0.extend_from_slice(&message.store_ms.to_le_bytes());
-        self.number(message.attempts);
-        self.number(u32::try_from(body_bytes).unwrap_or(u32::MAX));
-        self.list(arguments.iter().map(String::as_str))?;
-        self.list(message.tag.filter(|tag| !tag.is_empty()))?;
-        self.list(message.keys)?;
-        self.list(message.group)?;
-        self.list(message.properties.into_iter().flat_map(|(name, value)| [name, value]))?;
-        self.number(u32::from(body.is_some()));
-        body.into_iter().for_each(|body| self.item(body));
+        self.put_u32(message.attempts);
+        self.put_u32(u32::try_from(body_bytes).unwrap_or(u32::MAX));
+        self.put_list(arguments.iter().map(String::as_str))?;
+        self.put_list(message.tag.filter(|tag| !tag.is_empty()))?;
+        self.put_list(message.keys)?;
+        self.put_list(message.group)?;
+        self.put_list(message.properties.into_iter().flat_map(|(name, value)| [name, value]))?;
+        self.put_u32(u32::from(body.is_some()));
+        body.into_iter().for_each(|body| self.put_item(body));
         Ok(())
     }
 
@@ -115,25 +120,29 @@ impl Input {
     }
 
     #[inline]
-    fn number(&mut self, number: u32) {
+    fn put_u32(&mut self, number: u32) {
         self.0.extend_from_slice(&number.to_le_bytes());
     }
 
     #[inline]
-    fn item(&mut self, bytes: &[u8]) {
-        self.number(bytes.len() as u32);
+    fn put_item(&mut self, bytes: &[u8]) {
+        self.put_u32(bytes.len() as u32);
         self.0.extend_from_slice(bytes);
     }
 
-    fn list<'a>(&mut self, texts: impl IntoIterator<Item = &'a str>) -> Result<(), Fault> {
-        let (at, mut count) = (self.0.len(), 0u32);
-        self.number(0);
+    fn put_list<'a>(
+        &mut self,
+        texts: impl IntoIterator<Item = &'a str>,
+    ) -> Result<(), FunctionFault> {
+        let at = self.0.len();
+        let mut count = 0u32;
+        self.put_u32(0);
         for text in texts {
             if self.0.len() + text.len() > TEXT_BYTES_MAX {
                 let reason = format!("keys and properties have more than {TEXT_BYTES_MAX} bytes");
-                return Err(Fault::new(FaultKind::Message, reason));
+                return Err(FunctionFault::new(FunctionFaultKind::Message, reason));
             }
-            self.item(text.as_bytes());
+            self.put_item(text.as_bytes());
             count += 1;
         }
         self.0[at..at + 4].copy_from_slice(&count.to_le_bytes());

@@ -1,58 +1,71 @@
 //! An instance of a module: its memory, and one call in it.
 
-use crate::Limits;
-use crate::fault::{Fault, FaultKind};
-use crate::input::Input;
+use crate::FunctionLimits;
+use crate::fault::{FunctionFault, FunctionFaultKind};
+use crate::input::FunctionInput;
 use wasmi::{Memory, Module, Store, StoreLimits, StoreLimitsBuilder, TrapCode, TypedFunc};
 
-pub(crate) const MEMORY: &str = "memory";
-pub(crate) const BUFFER: &str = "ringmq_buffer_v1";
-pub(crate) const FILTER: &str = "ringmq_filter_v1";
-/// The engine allows no more functions in a module.
+pub(crate) const MEMORY_EXPORT: &str = "memory";
+pub(crate) const BUFFER_EXPORT: &str = "ringmq_buffer_v1";
+pub(crate) const FILTER_EXPORT: &str = "ringmq_filter_v1";
+/// Maximum size of a WebAssembly table: the engine's limit on functions per module.
 const TABLE_ELEMENTS_MAX: usize = 10_000;
 const TABLES_MAX: usize = 4;
 const PAGE_BYTES: u64 = 64 << 10;
 
 /// A store with its limits, and the exports that a call needs.
 #[derive(Debug)]
-pub(crate) struct Instance {
+pub(crate) struct WasmInstance {
     store: Store<StoreLimits>,
     memory: Memory,
     buffer: TypedFunc<u32, u32>,
     filter: TypedFunc<(u32, u32), i32>,
 }
 
-impl Instance {
-    pub(crate) fn new(module: &Module, limits: &Limits) -> Result<Instance, Fault> {
-        let pages = module.get_export(MEMORY).and_then(|it| Some(it.memory()?.minimum()));
-        let (bytes, max) = (pages.unwrap_or(0).saturating_mul(PAGE_BYTES), limits.memory_bytes);
+impl WasmInstance {
+    pub(crate) fn new(
+        module: &Module,
+        limits: &FunctionLimits,
+    ) -> Result<WasmInstance, FunctionFault> {
+        let pages = module.get_export(MEMORY_EXPORT).and_then(|it| Some(it.memory()?.minimum()));
+        let bytes = pages.unwrap_or(0).saturating_mul(PAGE_BYTES);
+        let max = limits.memory_bytes;
         if bytes > max as u64 {
             let reason = format!(
                 "it begins with {bytes} bytes of memory; at most {max} are allowed (function_memory)"
             );
-            return Err(Fault::new(FaultKind::Memory, reason));
+            return Err(FunctionFault::new(FunctionFaultKind::Memory, reason));
         }
         // A function that saw `memory.grow` fail could go on, and reject a message for lack of memory.
         let limiter = StoreLimitsBuilder::new().trap_on_grow_failure(true).memory_size(max);
         let limiter = limiter.tables(TABLES_MAX).table_elements(TABLE_ELEMENTS_MAX);
         let mut store = Store::new(module.engine(), limiter.build());
         store.limiter(|limiter| limiter);
-        // For its start function. AssemblyScript sets up its heap there.
+        // Fuel for the module's start function. AssemblyScript sets up its heap there.
         let fuelled = store.set_fuel(limits.fuel);
         let instance = fuelled.and_then(|()| wasmi::Instance::new(&mut store, module, &[]));
         let instance = instance.map_err(|error| {
-            Fault::new(FaultKind::Interface, format!("it cannot be instantiated: {error}"))
+            FunctionFault::new(
+                FunctionFaultKind::Interface,
+                format!("it cannot be instantiated: {error}"),
+            )
         })?;
-        let lacks = |name: &str, kind: &str| {
-            Fault::new(FaultKind::Interface, format!("it must export `{name}`, {kind}"))
+        let missing_export = |name: &str, kind: &str| {
+            FunctionFault::new(
+                FunctionFaultKind::Interface,
+                format!("it must export `{name}`, {kind}"),
+            )
         };
-        let memory =
-            instance.get_memory(&store, MEMORY).ok_or_else(|| lacks(MEMORY, "a memory"))?;
-        let buffer = instance.get_typed_func(&store, BUFFER);
-        let buffer = buffer.map_err(|_| lacks(BUFFER, "a function (i32) -> i32"))?;
-        let filter = instance.get_typed_func(&store, FILTER);
-        let filter = filter.map_err(|_| lacks(FILTER, "a function (i32, i32) -> i32"))?;
-        Ok(Instance { store, memory, buffer, filter })
+        let memory = instance
+            .get_memory(&store, MEMORY_EXPORT)
+            .ok_or_else(|| missing_export(MEMORY_EXPORT, "a memory"))?;
+        let buffer = instance.get_typed_func(&store, BUFFER_EXPORT);
+        let buffer =
+            buffer.map_err(|_| missing_export(BUFFER_EXPORT, "a function (i32) -> i32"))?;
+        let filter = instance.get_typed_func(&store, FILTER_EXPORT);
+        let filter =
+            filter.map_err(|_| missing_export(FILTER_EXPORT, "a function (i32, i32) -> i32"))?;
+        Ok(WasmInstance { store, memory, buffer, filter })
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
@@ -64,35 +77,45 @@ impl Instance {
         self.store.get_fuel().unwrap_or(0)
     }
 
-    pub(crate) fn call(&mut self, input: &Input, limits: &Limits) -> Result<Option<bool>, Fault> {
-        let (fuel, bytes) = (limits.fuel_for(input), input.bytes().len() as u32);
+    pub(crate) fn call(
+        &mut self,
+        input: &FunctionInput,
+        limits: &FunctionLimits,
+    ) -> Result<Option<bool>, FunctionFault> {
+        let fuel = limits.fuel_for(input);
+        let bytes = input.bytes().len() as u32;
         let failed = |error: wasmi::Error| match error.as_trap_code() {
             Some(TrapCode::OutOfFuel) => {
                 let reason = format!("it ran out of fuel, which was {fuel} (function_fuel)");
-                Fault::new(FaultKind::Fuel, reason)
+                FunctionFault::new(FunctionFaultKind::Fuel, reason)
             }
             Some(TrapCode::GrowthOperationLimited) => {
                 let max = limits.memory_bytes;
                 let reason = format!("it needs more than {max} bytes of memory (function_memory)");
-                Fault::new(FaultKind::Memory, reason)
+                FunctionFault::new(FunctionFaultKind::Memory, reason)
             }
-            Some(TrapCode::UnreachableCodeReached) => {
-                Fault::new(FaultKind::Trap, "it panicked or aborted (trap: unreachable)")
-            }
-            _ => Fault::new(FaultKind::Trap, format!("it trapped: {error}")),
+            Some(TrapCode::UnreachableCodeReached) => FunctionFault::new(
+                FunctionFaultKind::Trap,
+                "it panicked or aborted (trap: unreachable)",
+            ),
+            _ => FunctionFault::new(FunctionFaultKind::Trap, format!("it trapped: {error}")),
         };
         self.store.set_fuel(fuel).map_err(failed)?;
         let at = self.buffer.call(&mut self.store, bytes).map_err(failed)?;
         self.memory.write(&mut self.store, at as usize, input.bytes()).map_err(|_| {
-            let reason = format!("`{BUFFER}` returned a place where {bytes} bytes do not fit");
-            Fault::new(FaultKind::Interface, reason)
+            let reason =
+                format!("`{BUFFER_EXPORT}` returned a place where {bytes} bytes do not fit");
+            FunctionFault::new(FunctionFaultKind::Interface, reason)
         })?;
         match self.filter.call(&mut self.store, (at, bytes)).map_err(failed)? {
             0 => Ok(Some(false)),
             1 => Ok(Some(true)),
             2 => Ok(None),
             // The value may be a part of the message, and every user sees the reasons of faults.
-            _ => Err(Fault::new(FaultKind::Interface, format!("`{FILTER}` must return 0, 1 or 2"))),
+            _ => Err(FunctionFault::new(
+                FunctionFaultKind::Interface,
+                format!("`{FILTER_EXPORT}` must return 0, 1 or 2"),
+            )),
         }
     }
 }

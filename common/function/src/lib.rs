@@ -7,7 +7,7 @@
 //! - a module imports nothing, so it has no I/O, clock or random numbers;
 //! - a call ends within its fuel, and an instance stays within its memory;
 //! - the same calls give the same results and use the same fuel;
-//! - whatever goes wrong in a call, a panic of the engine included, is a [`Fault`], and the next call
+//! - whatever goes wrong in a call, a panic of the engine included, is a [`FunctionFault`], and the next call
 //!   gets a new instance.
 
 #![forbid(unsafe_code)]
@@ -17,13 +17,13 @@ mod input;
 mod instance;
 mod module;
 
-pub use fault::{Fault, FaultKind};
-pub use input::{Body, Input, Message};
-pub use module::{Function, Invalid, Outcome};
+pub use fault::{FunctionFault, FunctionFaultKind};
+pub use input::{FunctionInput, InputBody, InputMessage};
+pub use module::{CallOutcome, InvalidModule, WasmFunction};
 
 /// Limits of one function.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
+pub struct FunctionLimits {
     /// Linear memory of an instance.
     pub memory_bytes: usize,
     /// Longest body that a function sees, after decompression.
@@ -34,15 +34,20 @@ pub struct Limits {
     pub fuel_per_byte: u64,
 }
 
-impl Default for Limits {
-    fn default() -> Limits {
-        Limits { memory_bytes: 4 << 20, body_bytes: 64 << 10, fuel: 100_000, fuel_per_byte: 64 }
+impl Default for FunctionLimits {
+    fn default() -> FunctionLimits {
+        FunctionLimits {
+            memory_bytes: 4 << 20,
+            body_bytes: 64 << 10,
+            fuel: 100_000,
+            fuel_per_byte: 64,
+        }
     }
 }
 
-impl Limits {
+impl FunctionLimits {
     /// The fuel of a call with this input.
-    pub fn fuel_for(&self, input: &Input) -> u64 {
+    pub fn fuel_for(&self, input: &FunctionInput) -> u64 {
         self.fuel.saturating_add(self.fuel_per_byte.saturating_mul(input.bytes().len() as u64))
     }
 }

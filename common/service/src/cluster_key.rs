@@ -1,4 +1,4 @@
-//! The cluster key: a secret by which the servers of a cluster know each other.
+//! The cluster key: a secret by which the servers of a cluster authenticate each other.
 //!
 //! Invariant: a UTF-8 byte order mark is a part of the key, as in release 0.2.0. Without it, an
 //! upgraded server would have another key than its cluster, and could not decrypt access keys.
@@ -22,17 +22,18 @@ pub fn read(path: &Path) -> Result<String, String> {
         #[cfg(unix)]
         {
             use std::os::unix::fs::MetadataExt as _;
-            let found = file.metadata()?;
-            // Only by its group can root give a key to a server, as Kubernetes does with `fsGroup`.
-            let forbidden = if found.uid() == 0 && found.gid() != 0 { 0o037 } else { 0o077 };
-            if found.mode() & forbidden != 0 {
-                let why = format!("others may read it: `chmod 600 {shown}`");
-                return Err(io::Error::other(why));
+            let metadata = file.metadata()?;
+            // A file that root owns may be group-readable: only so can root share it with a server,
+            // as Kubernetes does with `fsGroup`.
+            let forbidden = if metadata.uid() == 0 && metadata.gid() != 0 { 0o037 } else { 0o077 };
+            if metadata.mode() & forbidden != 0 {
+                let reason = format!("others may read it: `chmod 600 {shown}`");
+                return Err(io::Error::other(reason));
             }
         }
-        // With a line end, and in UTF-16 with a byte order mark.
+        // Enough for the longest key with a line ending, in UTF-16 with a byte order mark.
         file.take(2 * (BYTES_MAX as u64 + 3)).read_to_end(&mut bytes)?;
-        Ok(secret::exact(&bytes)?.trim().to_owned())
+        Ok(secret::decode_exact(&bytes)?.trim().to_owned())
     };
     let key = read().map_err(|error: io::Error| format!("cannot use {shown}: {error}"))?;
     if !(BYTES_MIN..=BYTES_MAX).contains(&key.len()) {

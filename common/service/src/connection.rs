@@ -1,12 +1,12 @@
 //! A connection on which one server sends requests to another, on tokio.
 //!
-//! The caller connects the socket, and chooses the time limits and the longest frame.
+//! The caller connects the socket, and chooses the timeouts and the maximum frame size.
 
 use bytes::{Buf as _, BytesMut};
-use ringmq_access::exchange::{ClientHello, Credentials, Handshake, ServerHello, reason};
+use ringmq_access::handshake::{ClientHello, Credentials, Handshake, ServerHello, error_message};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::{self, Frame};
-use ringmq_tls::Stream;
+use ringmq_tls::MaybeTlsStream;
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -14,54 +14,59 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 /// Free space in the buffer before each read.
 const READ_BYTES: usize = 16 << 10;
 
-/// A connection whose handshake is done.
+/// A connection to another server, after the handshake.
 #[derive(Debug)]
-pub struct Connection {
-    stream: Stream,
+pub struct PeerConnection {
+    stream: MaybeTlsStream,
     input: BytesMut,
     frame_bytes_max: u32,
     correlation: u64,
     server: ServerHello,
 }
 
-/// What the other server sent for a request.
+/// Another server's response to a request.
 #[derive(Debug)]
-pub struct Response {
-    /// That of the request. An error that is for no request says why the connection ends.
+pub struct PeerResponse {
+    /// Correlation id of the request. An error that matches no request says why the connection
+    /// closes.
     pub correlation: u64,
     /// The table, or the error with its status and reason.
     pub table: io::Result<Vec<u8>>,
 }
 
-impl Connection {
-    /// Does the handshake. Each of its responses may take `response_time_max`.
+impl PeerConnection {
+    /// Performs the handshake, and waits at most `response_timeout` for each response.
     pub async fn open(
-        stream: Stream,
+        stream: MaybeTlsStream,
         hello: ClientHello<'_>,
         credentials: Option<&Credentials>,
         frame_bytes_max: u32,
-        response_time_max: Duration,
-    ) -> io::Result<Connection> {
-        let (input, server, mut out) = (BytesMut::new(), ServerHello::default(), Vec::new());
-        let mut connection = Connection { stream, input, frame_bytes_max, correlation: 0, server };
+        response_timeout: Duration,
+    ) -> io::Result<PeerConnection> {
+        let input = BytesMut::new();
+        let server = ServerHello::default();
+        let mut out = Vec::new();
+        let mut connection =
+            PeerConnection { stream, input, frame_bytes_max, correlation: 0, server };
         let mut handshake = Handshake::begin(hello, credentials, &mut out);
         while !handshake.is_done() {
             let step = async {
                 connection.write(&std::mem::take(&mut out)).await?;
                 loop {
-                    let taken = connection.take(|frame| handshake.take(frame, &mut out).cloned());
+                    let taken = connection
+                        .consume_frame(|frame| handshake.handle_response(frame, &mut out).cloned());
                     match taken? {
                         Some(server) => return server.map_err(io::Error::other),
                         None => connection.read().await?,
                     }
                 }
             };
-            connection.server = within(response_time_max, step).await?;
+            connection.server = with_timeout(response_timeout, step).await?;
         }
         Ok(connection)
     }
 
-    /// Returns who the other side is.
+    /// Returns the peer's response to `Hello`.
     pub fn server(&self) -> &ServerHello {
         &self.server
     }
@@ -73,9 +78,10 @@ impl Connection {
     }
 
     /// Sends the request that `encode` appends with the given correlation, and returns the table of
-    /// its response. Responses to requests that were given up are skipped.
+    /// its response. Responses to abandoned requests are skipped.
     pub async fn call(&mut self, encode: impl FnOnce(&mut Vec<u8>, u64)) -> io::Result<Vec<u8>> {
-        let (mut out, correlation) = (Vec::new(), self.next_correlation());
+        let mut out = Vec::new();
+        let correlation = self.next_correlation();
         encode(&mut out, correlation);
         self.write(&out).await?;
         loop {
@@ -87,7 +93,8 @@ impl Connection {
         }
     }
 
-    /// Sends a frame and returns the next one, whole. If this is cancelled, the connection must be dropped.
+    /// Sends a frame and returns the next complete frame. If this is cancelled, the connection must
+    /// be dropped.
     pub async fn exchange(&mut self, request: &[u8]) -> io::Result<Vec<u8>> {
         self.write(request).await?;
         loop {
@@ -102,7 +109,7 @@ impl Connection {
         }
     }
 
-    /// Sends whole frames. If this is cancelled, the connection must be dropped.
+    /// Sends complete frames. If this is cancelled, the connection must be dropped.
     pub async fn write(&mut self, frames: &[u8]) -> io::Result<()> {
         self.stream.write_all(frames).await?;
         self.stream.flush().await
@@ -118,43 +125,48 @@ impl Connection {
     }
 
     /// Takes the next response, if all of it was read.
-    pub fn take_response(&mut self) -> io::Result<Option<Response>> {
+    pub fn take_response(&mut self) -> io::Result<Option<PeerResponse>> {
         loop {
-            match self.take(|frame| frame.header.is_answer().then(|| Response::of(frame)))? {
+            match self.consume_frame(|frame| {
+                frame.header.is_response().then(|| PeerResponse::from_frame(frame))
+            })? {
                 Some(None) => {}
                 response => return Ok(response.flatten()),
             }
         }
     }
 
-    fn take<T>(&mut self, with: impl FnOnce(&Frame<'_>) -> T) -> io::Result<Option<T>> {
+    fn consume_frame<T>(&mut self, handle: impl FnOnce(&Frame<'_>) -> T) -> io::Result<Option<T>> {
         let parsed = frame::parse(&self.input, self.frame_bytes_max).map_err(io::Error::other)?;
         let Some(frame) = parsed else { return Ok(None) };
-        let (taken, length) = (with(&frame), frame.header.length.get());
+        let result = handle(&frame);
+        let length = frame.header.length.get();
         self.input.advance(length as usize);
-        Ok(Some(taken))
+        Ok(Some(result))
     }
 }
 
-impl Response {
-    fn of(frame: &Frame<'_>) -> Response {
+impl PeerResponse {
+    fn from_frame(frame: &Frame<'_>) -> PeerResponse {
         let table = match frame.header.status() {
             Status::Ok => Ok(frame.table.to_vec()),
-            status => Err(io::Error::other(format!("refused with {status}: {}", reason(frame)))),
+            status => {
+                Err(io::Error::other(format!("refused with {status}: {}", error_message(frame))))
+            }
         };
-        Response { correlation: frame.header.correlation.get(), table }
+        PeerResponse { correlation: frame.header.correlation.get(), table }
     }
 }
 
 /// The error of a server that has not responded in time.
-pub fn timed_out(limit: Duration) -> io::Error {
-    io::Error::new(io::ErrorKind::TimedOut, format!("no response within {limit:?}"))
+pub fn timed_out(timeout: Duration) -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, format!("no response within {timeout:?}"))
 }
 
-/// Gives up `work` after `limit`.
-pub async fn within<T>(
-    limit: Duration,
+/// Runs `work`, and fails with a timeout error after `timeout`.
+pub async fn with_timeout<T>(
+    timeout: Duration,
     work: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {
-    tokio::time::timeout(limit, work).await.unwrap_or_else(|_| Err(timed_out(limit)))
+    tokio::time::timeout(timeout, work).await.unwrap_or_else(|_| Err(timed_out(timeout)))
 }

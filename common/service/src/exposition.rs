@@ -6,22 +6,22 @@ use axum::http::header::{ACCEPT, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-const PLAIN: &str = "text/plain; version=0.0.4; charset=utf-8";
+const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Answers with metrics in the format that the request accepts. `open_metrics` is their text as
+/// Responds with metrics in the format that the request accepts. `open_metrics` is their text as
 /// OpenMetrics.
 pub(crate) fn respond(request: &HeaderMap, open_metrics: String) -> Response {
     let mut accepted = request.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
     if accepted.any(|value| value.contains("application/openmetrics-text")) {
         ([(CONTENT_TYPE, OPEN_METRICS)], open_metrics).into_response()
     } else {
-        ([(CONTENT_TYPE, PLAIN)], plain(&open_metrics)).into_response()
+        ([(CONTENT_TYPE, PROMETHEUS_TEXT)], to_prometheus_text(&open_metrics)).into_response()
     }
 }
 
-/// Converts to the older format: there a metric has the name of its samples, and nothing marks the
-/// end.
-pub fn plain(open_metrics: &str) -> String {
+/// Converts OpenMetrics to the older Prometheus text format: there a metric has the name of its
+/// samples, and nothing marks the end.
+pub fn to_prometheus_text(open_metrics: &str) -> String {
     let mut out = String::with_capacity(open_metrics.len());
     let mut help = None;
     for line in open_metrics.lines() {
@@ -57,7 +57,7 @@ mod tests {
         # HELP a_build Version.\n# TYPE a_build info\na_build_info{version=\"1\"} 1\n# EOF\n";
 
     #[test]
-    fn whoever_does_not_ask_for_openmetrics_gets_the_older_format() {
+    fn the_prometheus_text_format_is_the_default() {
         let kind = |accept: Option<&'static str>| {
             let mut headers = HeaderMap::new();
             if let Some(accept) = accept {
@@ -66,8 +66,8 @@ mod tests {
             let response = respond(&headers, TEXT.to_owned());
             response.headers()[CONTENT_TYPE].to_str().expect("text").to_owned()
         };
-        assert_eq!(kind(None), PLAIN);
-        assert_eq!(kind(Some("text/plain;version=0.0.4")), PLAIN);
+        assert_eq!(kind(None), PROMETHEUS_TEXT);
+        assert_eq!(kind(Some("text/plain;version=0.0.4")), PROMETHEUS_TEXT);
         assert_eq!(
             kind(Some("application/openmetrics-text;version=1.0.0;q=0.5,*/*;q=0.1")),
             OPEN_METRICS
@@ -75,6 +75,6 @@ mod tests {
         let expected = "# HELP a_in_total Messages in.\n# TYPE a_in_total counter\n\
             a_in_total{shard=\"0\"} 7\n# HELP a_free Bytes free.\n# TYPE a_free gauge\na_free 1.0\n\
             # HELP a_build_info Version.\n# TYPE a_build_info gauge\na_build_info{version=\"1\"} 1\n";
-        assert_eq!(plain(TEXT), expected);
+        assert_eq!(to_prometheus_text(TEXT), expected);
     }
 }

@@ -4,35 +4,35 @@ use std::net::{IpAddr, SocketAddr};
 
 /// What protects a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Guards {
-    /// Its connections are encrypted.
+pub struct PortProtection {
+    /// Connections are encrypted.
     pub tls: bool,
-    /// It asks who somebody is, and knows what each may do.
+    /// Clients are authenticated and authorized.
     pub access_control: bool,
 }
 
 /// Whether other machines reach an address, and `insecure` does not say that they are trusted.
-pub fn needs_guards(listen: IpAddr, insecure: bool) -> bool {
+pub fn needs_protection(listen: IpAddr, insecure: bool) -> bool {
     !insecure && !listen.is_loopback()
 }
 
-/// Refuses to listen beyond loopback unless both guards are there, or `insecure` says that it is meant.
-/// The error says what is missing.
-pub fn check(listen: IpAddr, insecure: bool, guards: Guards) -> Result<(), String> {
-    let lacks = match guards {
-        _ if !needs_guards(listen, insecure) => return Ok(()),
-        Guards { tls: true, access_control: true } => return Ok(()),
-        Guards { access_control: true, .. } => {
+/// Rejects listening beyond loopback unless TLS and access control are both on, or `insecure` is
+/// set. The error says what is missing.
+pub fn check(listen: IpAddr, insecure: bool, protection: PortProtection) -> Result<(), String> {
+    let risk = match protection {
+        _ if !needs_protection(listen, insecure) => return Ok(()),
+        PortProtection { tls: true, access_control: true } => return Ok(()),
+        PortProtection { access_control: true, .. } => {
             "passwords and messages are sent unencrypted, because there is no TLS: set tls_cert \
              and tls_key"
         }
-        Guards { tls: true, .. } => {
+        PortProtection { tls: true, .. } => {
             "anyone there can use it, because TLS alone does not authenticate clients"
         }
         _ => "anyone there can use it, because there is no authentication and no TLS",
     };
     Err(format!(
-        "{listen} can be reached from other machines, and {lacks}. Listen on 127.0.0.1, or add --insecure if the \
+        "{listen} can be reached from other machines, and {risk}. Listen on 127.0.0.1, or add --insecure if the \
          network is trusted"
     ))
 }
@@ -41,15 +41,15 @@ pub fn check(listen: IpAddr, insecure: bool, guards: Guards) -> Result<(), Strin
 pub fn metrics_warning(
     http_listen: Option<SocketAddr>,
     insecure: bool,
-    guards: Guards,
+    protection: PortProtection,
 ) -> Option<String> {
-    let at = http_listen.filter(|at| needs_guards(at.ip(), insecure))?;
-    let risk = match guards {
-        Guards { tls: true, access_control: true } => return None,
-        Guards { access_control: true, .. } => {
+    let at = http_listen.filter(|at| needs_protection(at.ip(), insecure))?;
+    let risk = match protection {
+        PortProtection { tls: true, access_control: true } => return None,
+        PortProtection { access_control: true, .. } => {
             format!("the token of metrics_token_file is sent unencrypted to {at}: enable TLS")
         }
-        Guards { tls: true, .. } => {
+        PortProtection { tls: true, .. } => {
             format!("anyone who can reach {at} can read the metrics: set metrics_token_file")
         }
         _ => format!(
@@ -67,7 +67,7 @@ pub fn is_own_host(host: &str, allowed: &[String]) -> bool {
         _ => host,
     };
     let name = name.trim_start_matches('[').trim_end_matches(']');
-    // A name can be made to point here, an address cannot.
+    // DNS rebinding needs a host name, so IP addresses are safe.
     name.eq_ignore_ascii_case("localhost")
         || name.parse::<IpAddr>().is_ok()
         || allowed.iter().any(|allowed| allowed.eq_ignore_ascii_case(name))
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_from_elsewhere_are_refused() {
+    fn foreign_host_headers_are_rejected() {
         let allowed = ["mq.example.com".to_owned()];
         for host in ["localhost:8082", "127.0.0.1:8082", "[::1]:8082", "[::1]", "mq.example.com"] {
             assert!(is_own_host(host, &allowed), "{host}");
@@ -89,15 +89,19 @@ mod tests {
     }
 
     #[test]
-    fn beyond_loopback_both_guards_are_needed() {
-        let (everywhere, here) = ("0.0.0.0".parse().unwrap(), "127.0.0.1".parse().unwrap());
+    fn beyond_loopback_tls_and_access_control_are_needed() {
+        let everywhere = "0.0.0.0".parse().unwrap();
+        let loopback = "127.0.0.1".parse().unwrap();
         for (tls, access_control) in [(false, false), (false, true), (true, false), (true, true)] {
-            let guards = Guards { tls, access_control };
-            assert!(check(here, false, guards).is_ok() && check(everywhere, true, guards).is_ok());
-            match check(everywhere, false, guards) {
+            let protection = PortProtection { tls, access_control };
+            assert!(
+                check(loopback, false, protection).is_ok()
+                    && check(everywhere, true, protection).is_ok()
+            );
+            match check(everywhere, false, protection) {
                 Ok(()) => assert!(tls && access_control),
-                Err(why) => {
-                    assert!(!(tls && access_control) && why.contains("--insecure"), "{why}")
+                Err(reason) => {
+                    assert!(!(tls && access_control) && reason.contains("--insecure"), "{reason}")
                 }
             }
         }

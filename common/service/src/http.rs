@@ -3,10 +3,10 @@
 //! Invariant: with a [token](MetricsToken), only the two health checks are served without it. They
 //! name no topic, group or client.
 
-use crate::bounded::Bounded;
+use crate::bounded_listener::BoundedListener;
 use crate::exposition::respond;
 use crate::metrics_token::MetricsToken;
-use crate::tls::Tls;
+use crate::tls::ServerTls;
 use axum::Router;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse as _;
@@ -16,19 +16,19 @@ use std::sync::Arc;
 use tokio::net::TcpListener;
 
 /// What a server reports on its HTTP port.
-pub trait Report: Send + Sync + 'static {
-    /// Returns its metrics as OpenMetrics.
+pub trait StatusReporter: Send + Sync + 'static {
+    /// Returns the server's metrics as OpenMetrics.
     fn metrics(&self) -> Result<String, fmt::Error>;
-    /// Returns one line: that it is ready, perhaps with a warning, or why it is not.
+    /// Returns one line: that the server is ready, perhaps with a warning, or why it is not.
     fn readiness(&self) -> Result<String, String>;
 }
 
 /// Serves until the future is dropped. With a certificate, the port only speaks TLS.
 pub async fn serve(
     listener: TcpListener,
-    tls: Option<Arc<Tls>>,
+    tls: Option<Arc<ServerTls>>,
     token: Option<MetricsToken>,
-    report: Arc<dyn Report>,
+    report: Arc<dyn StatusReporter>,
 ) {
     let scraped = Arc::clone(&report);
     let metrics = async move |headers: HeaderMap| {
@@ -45,13 +45,13 @@ pub async fn serve(
     };
     let ready = async move || match report.readiness() {
         Ok(text) => (StatusCode::OK, text + "\n"),
-        Err(why) => (StatusCode::SERVICE_UNAVAILABLE, why + "\n"),
+        Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, reason + "\n"),
     };
     let router = Router::new()
         .route("/metrics", get(metrics))
         .route("/healthz", get(async || "ok\n"))
         .route("/readyz", get(ready));
-    if let Err(error) = axum::serve(Bounded::new(listener, tls), router).await {
+    if let Err(error) = axum::serve(BoundedListener::new(listener, tls), router).await {
         tracing::error!(%error, "metrics and health are no longer served");
     }
 }

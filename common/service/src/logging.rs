@@ -9,10 +9,10 @@ use tracing_subscriber::EnvFilter;
 pub fn start_logging(default_filter: &str) {
     let filter =
         EnvFilter::try_from_env("RINGMQ_LOG").unwrap_or_else(|_| EnvFilter::new(default_filter));
-    // Colours are for people, not for files.
+    // Colours only on a terminal.
     let ansi = std::io::stderr().is_terminal();
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(ansi);
-    // It would report a failed write with std's `eprintln!`, which panics.
+    // The subscriber would report a failed write with std's `eprintln!`, which panics.
     log.log_internal_errors(false).with_writer(std::io::stderr).init();
 }
 

@@ -14,7 +14,7 @@ use std::fmt;
 use std::path::Path;
 use subtle::ConstantTimeEq as _;
 
-/// Longest token.
+/// Maximum length of a token.
 const BYTES_MAX: usize = 1024;
 
 /// The token of `metrics_token_file`.
@@ -31,26 +31,26 @@ impl MetricsToken {
     /// Reads the first line of the file, if the settings name one.
     pub fn read(path: Option<&Path>) -> Result<Option<MetricsToken>, ConfigError> {
         let Some(path) = path else { return Ok(None) };
-        let refused = |why: String| ConfigError::Refused {
+        let invalid = |reason: String| ConfigError::Rejected {
             key: "metrics_token_file",
-            reason: format!("cannot use {}: {why}", path.display()),
+            reason: format!("cannot use {}: {reason}", path.display()),
         };
-        let line = secret::password_in(path).map_err(|error| refused(error.to_string()))?;
+        let line = secret::read_password_file(path).map_err(|error| invalid(error.to_string()))?;
         let token = line.trim_start_matches(BOM).trim();
         if token.is_empty() {
-            let why = "its first line is empty; `openssl rand -hex 32` prints a token";
-            return Err(refused(why.to_owned()));
+            let reason = "its first line is empty; `openssl rand -hex 32` prints a token";
+            return Err(invalid(reason.to_owned()));
         }
         if token.len() > BYTES_MAX || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-            let why = format!("a token has at most {BYTES_MAX} ASCII characters, and no spaces");
-            return Err(refused(why));
+            let reason = format!("a token has at most {BYTES_MAX} ASCII characters, and no spaces");
+            return Err(invalid(reason));
         }
         Ok(Some(MetricsToken(digest(&SHA256, token.as_bytes()))))
     }
 
     /// Returns the response to a request that does not have the token.
     pub(crate) fn rejection(&self, request: &HeaderMap) -> Option<Response> {
-        let challenge = match bearer(request) {
+        let challenge = match bearer_token(request) {
             Some(sent) if self.matches(sent) => return None,
             Some(_) => r#"Bearer realm="ringmq", error="invalid_token""#,
             None => r#"Bearer realm="ringmq""#,
@@ -64,7 +64,7 @@ impl MetricsToken {
     }
 }
 
-fn bearer(request: &HeaderMap) -> Option<&str> {
+fn bearer_token(request: &HeaderMap) -> Option<&str> {
     let (scheme, token) = request.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
 }
@@ -89,8 +89,8 @@ mod tests {
     }
 
     #[test]
-    fn a_file_without_a_usable_token_is_refused_and_not_shown() {
-        for (saved, why) in [
+    fn a_file_without_a_usable_token_is_rejected_and_not_shown() {
+        for (saved, reason) in [
             (&b""[..], "empty"),
             (b"\xef\xbb\xbf \r\nhidden", "empty"),
             (b"hidden words", "no spaces"),
@@ -99,7 +99,7 @@ mod tests {
             (&[b'a'; BYTES_MAX + 1], "at most 1024"),
         ] {
             let error = read(saved).unwrap_err().to_string();
-            assert!(error.contains(why) && !error.contains("hidden"), "{error}");
+            assert!(error.contains(reason) && !error.contains("hidden"), "{error}");
         }
     }
 

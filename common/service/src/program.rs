@@ -1,14 +1,14 @@
-//! From the arguments of a server's process to its exit code: settings, logging, signals and systemd.
+//! The shared `main` of server processes: settings, logging, signals and systemd.
 //!
 //! Invariants:
 //! - stdout gets one line, when the server is ready. Everything else goes to stderr;
-//! - SIGTERM and SIGINT stop the server in order, even while it is still starting.
+//! - SIGTERM and SIGINT stop the server gracefully, even while it is still starting.
 //!
-//! The broker has a start of its own, because it restarts in other roles and has no tokio on its main
-//! thread. It shares the [flags](actions).
+//! The broker has its own startup code, because it restarts in other roles and has no tokio on its
+//! main thread. It shares the [flags](action_flags).
 
-use crate::settings::{Config, Layers, arguments};
-use crate::{Supervisor, start_logging};
+use crate::settings::{ServerSettings, SettingLayers, arguments};
+use crate::{SystemdNotifier, start_logging};
 use anyhow::Context as _;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use std::ffi::OsString;
@@ -23,38 +23,38 @@ use tokio::signal::unix::{SignalKind, signal};
 pub const PRINT_CONFIG: &str = "print-config";
 /// Id of `--check-config`.
 pub const CHECK_CONFIG: &str = "check-config";
-/// Pause between two checks that the server runs.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// Interval between checks that the server is still running.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A running server, and how to get one.
-pub trait Server: Sized {
-    /// Its settings.
-    type Config: Config;
-    /// Name of its binary.
+/// A server that [`main`] can configure, start and stop.
+pub trait ServerProgram: Sized {
+    /// The server's settings.
+    type Config: ServerSettings;
+    /// Name of the server's binary.
     const NAME: &'static str;
-    /// First line of its help.
+    /// First line of `--help`.
     const ABOUT: &'static str;
     /// What is logged without `RINGMQ_LOG`.
     const LOG_FILTER: &'static str = "info";
 
     /// Reads the files that the settings name, as a start does.
     fn check_files(config: &Self::Config) -> anyhow::Result<()>;
-    /// Returns the kind of runtime on which it is started.
+    /// Returns the builder of the tokio runtime on which the server runs.
     fn runtime() -> Builder;
-    /// Starts it. The future may be dropped.
+    /// Starts the server. The future may be dropped.
     fn start(config: Self::Config) -> impl Future<Output = anyhow::Result<Self>>;
-    /// Returns the line that announces it and its addresses.
+    /// Returns the line that announces the server and its addresses.
     fn ready_line(&self) -> String;
-    /// Whether it serves. If not, it is stopped.
+    /// Whether the server is still serving. If not, it is stopped.
     fn is_running(&self) -> bool {
         true
     }
-    /// Stops it in order.
+    /// Stops the server gracefully.
     fn stop(self) -> impl Future<Output = anyhow::Result<()>>;
 }
 
 /// Runs a server until it is told to stop. `arguments` begin with the name of the program.
-pub fn main<S: Server>(arguments: Vec<OsString>) -> ExitCode {
+pub fn main<S: ServerProgram>(arguments: Vec<OsString>) -> ExitCode {
     match run::<S>(&command::<S>().get_matches_from(arguments)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -64,8 +64,8 @@ pub fn main<S: Server>(arguments: Vec<OsString>) -> ExitCode {
     }
 }
 
-/// Returns its command line.
-pub fn command<S: Server>() -> Command {
+/// Returns the definition of the server's command line.
+pub fn command<S: ServerProgram>() -> Command {
     Command::new(S::NAME)
         .about(S::ABOUT)
         .version(env!("CARGO_PKG_VERSION"))
@@ -73,7 +73,7 @@ pub fn command<S: Server>() -> Command {
             "Every setting is also read from the environment ({}LISTEN, ...) and from the file \
              given with --config; flags override the environment, and the environment overrides \
              the file. RINGMQ_LOG sets the log level (default: info).",
-            S::Config::PREFIX
+            S::Config::ENV_PREFIX
         ))
         .arg(
             Arg::new("config")
@@ -82,12 +82,13 @@ pub fn command<S: Server>() -> Command {
                 .value_parser(clap::value_parser!(PathBuf))
                 .help("TOML file with settings"),
         )
-        .args(actions())
+        .args(action_flags())
         .args(arguments::<S::Config>())
 }
 
-/// Returns the flags with which a server does something else than start.
-pub fn actions() -> [Arg; 2] {
+/// Returns the flags `--print-config` and `--check-config`, with which a server exits instead of
+/// starting.
+pub fn action_flags() -> [Arg; 2] {
     [
         (PRINT_CONFIG, "Print every setting with its value and its source, then exit"),
         (CHECK_CONFIG, "Validate the settings and the certificate and key files, then exit"),
@@ -95,7 +96,7 @@ pub fn actions() -> [Arg; 2] {
     .map(|(name, help)| Arg::new(name).long(name).action(ArgAction::SetTrue).help(help))
 }
 
-/// Ends a `--check-config` that found no error.
+/// Prints the result of a `--check-config` that found no error.
 pub fn report_valid(program: &str, warnings: &[String]) {
     for warning in warnings {
         crate::eprintln!("{program}: {warning}");
@@ -103,10 +104,10 @@ pub fn report_valid(program: &str, warnings: &[String]) {
     println!("the settings are valid");
 }
 
-fn run<S: Server>(matches: &ArgMatches) -> anyhow::Result<()> {
-    let layers = Layers::<S::Config>::of_process(matches)?;
+fn run<S: ServerProgram>(matches: &ArgMatches) -> anyhow::Result<()> {
+    let layers = SettingLayers::<S::Config>::from_process(matches)?;
     if matches.get_flag(PRINT_CONFIG) {
-        print!("{}", layers.printed()?);
+        print!("{}", layers.to_toml()?);
         return Ok(());
     }
     let config = layers.resolve()?;
@@ -123,7 +124,7 @@ fn run<S: Server>(matches: &ArgMatches) -> anyhow::Result<()> {
     runtime.block_on(serve::<S>(config))
 }
 
-async fn serve<S: Server>(config: S::Config) -> anyhow::Result<()> {
+async fn serve<S: ServerProgram>(config: S::Config) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("waiting for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("waiting for SIGINT")?;
     let mut signalled = async || {
@@ -134,25 +135,25 @@ async fn serve<S: Server>(config: S::Config) -> anyhow::Result<()> {
     };
     let server = tokio::select! {
         started = S::start(config) => started?,
-        // A start may wait for other servers without end.
+        // Startup may wait for other servers indefinitely.
         () = signalled() => return Ok(()),
     };
-    announce(&server.ready_line());
-    let mut supervisor = Supervisor::ready();
+    announce_ready(&server.ready_line());
+    let mut supervisor = SystemdNotifier::notify_ready();
     while server.is_running() {
-        supervisor.look(|| true);
-        if tokio::time::timeout(CHECK_EVERY, signalled()).await.is_ok() {
+        supervisor.heartbeat_if_due(|| true);
+        if tokio::time::timeout(CHECK_INTERVAL, signalled()).await.is_ok() {
             break;
         }
     }
     tracing::info!("stopping");
-    supervisor.stopping();
+    supervisor.notify_stopping();
     server.stop().await
 }
 
 /// Prints the line that says that a server is ready.
-pub fn announce(line: &str) {
+pub fn announce_ready(line: &str) {
     let mut out = std::io::stdout().lock();
-    // The program that started it may not read this. A closed pipe is no reason to stop.
+    // The parent process may not read this. A closed pipe is no reason to stop.
     let _ = writeln!(out, "{line}").and_then(|()| out.flush());
 }

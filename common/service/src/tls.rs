@@ -1,17 +1,18 @@
-//! A server's certificate: for those who connect to it, and for its own connections to other servers.
+//! A server's TLS configuration: for incoming connections, and for its own connections to other
+//! servers.
 //!
 //! Invariants:
-//! - files that cannot be used are refused at the start. Later they change nothing, and are reported;
-//! - changed files are read once they have rested for `LOOK`, because certificate and key are written
-//!   one after the other.
+//! - unusable files are an error at startup. On reload they are logged, and change nothing;
+//! - changed files are reloaded once they have been stable for `RELOAD_POLL_INTERVAL`, because
+//!   certificate and key are written one after the other.
 
 use crate::settings::ConfigError;
-use ringmq_access::exchange::Credentials;
-use ringmq_tls::files::{self, BadFile, Identity};
+use ringmq_access::handshake::Credentials;
+use ringmq_tls::files::{self, TlsFileError, TlsIdentity};
 use ringmq_tls::rustls::pki_types::CertificateDer;
 use ringmq_tls::rustls::server::WebPkiClientVerifier;
 use ringmq_tls::rustls::{self, ServerConfig};
-use ringmq_tls::{Connector, IS_A_CA, Stream, VERSIONS, provider};
+use ringmq_tls::{IS_A_CA, MaybeTlsStream, TlsConnector, VERSIONS, crypto_provider};
 use std::io;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
@@ -21,131 +22,143 @@ use tokio::net::TcpStream;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-/// How often the files are looked at.
-const LOOK: Duration = Duration::from_secs(1);
-/// A certificate that expires sooner is reported when it is read.
-const SOON_S: i64 = 14 * 24 * 3600;
+/// How often the files are checked for changes.
+const RELOAD_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Loading a certificate that expires within this time logs a warning.
+const EXPIRY_WARNING_S: i64 = 14 * 24 * 3600;
 
-/// The files in a server's settings.
+/// The certificate, key and CA files in a server's settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// `tls_cert`: the server's certificate, then those that vouch for it.
+    /// `tls_cert`: the server's certificate, then its issuers.
     pub cert: Option<PathBuf>,
     /// `tls_key`: its private key.
     pub key: Option<PathBuf>,
-    /// `tls_client_ca`: authorities whose certificates clients must show.
+    /// `tls_client_ca`: the CAs that client certificates must be signed by.
     pub client_ca: Option<PathBuf>,
-    /// `tls_client_optional`: clients may also come without one.
+    /// `tls_client_optional`: clients may also connect without a certificate.
     pub client_optional: bool,
-    /// `tls_ca`: authorities that this server trusts when it connects to others.
+    /// `tls_ca`: CAs that this server trusts when it connects to others.
     pub ca: Option<PathBuf>,
 }
 
-/// The same, when there is a certificate.
+/// The paths of [`TlsFiles`], once certificate and key are known to be set.
 #[derive(Debug)]
-struct Paths {
+struct TlsPaths {
     cert: PathBuf,
     key: PathBuf,
     client_ca: Option<PathBuf>,
     client_optional: bool,
     ca: Option<PathBuf>,
-    audience: Audience,
+    audience: TlsAudience,
 }
 
-/// Who connects to a server.
+/// The kind of clients that connect, which decides TLS versions and certificate checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Audience {
+enum TlsAudience {
     RingMq,
-    /// Their users can accept certificates that RingMQ's clients refuse.
+    /// Browser users can accept certificates that RingMQ's clients reject.
     Browsers,
     /// Clients of other protocols. Some know only TLS 1.2, and some accept any certificate.
-    Foreign,
+    OtherProtocols,
 }
 
-/// See the module.
+/// A server's TLS configuration, which is reloaded when its files change.
 #[derive(Debug)]
-pub struct Tls {
-    paths: Paths,
-    loaded: RwLock<Loaded>,
+pub struct ServerTls {
+    paths: TlsPaths,
+    loaded: RwLock<LoadedTlsConfig>,
 }
 
-/// What the files say.
+/// The TLS configurations built from one version of the files.
 #[derive(Debug, Clone)]
-struct Loaded {
+struct LoadedTlsConfig {
     server: Arc<ServerConfig>,
-    /// Without a certificate of the client.
+    /// For the HTTP port: requires no client certificate.
     http: Arc<ServerConfig>,
-    connector: Connector,
-    /// In seconds since 1970.
+    connector: TlsConnector,
+    /// Expiry of the certificate, in seconds since 1970.
     expiry: i64,
-    stamps: Stamps,
+    stamps: FileStamps,
 }
 
-/// Tells files from their earlier versions: inode, length, and time of the last change.
-type Stamps = Vec<Option<(u64, u64, i64, i64)>>;
+/// Detects changed files: inode, length and modification time of each.
+type FileStamps = Vec<Option<(u64, u64, i64, i64)>>;
 
-fn refused(key: &'static str, reason: impl ToString) -> ConfigError {
-    ConfigError::Refused { key, reason: reason.to_string() }
+fn setting_error(key: &'static str, reason: impl ToString) -> ConfigError {
+    ConfigError::Rejected { key, reason: reason.to_string() }
 }
 
-fn at(key: &'static str) -> impl Fn(BadFile) -> ConfigError {
-    move |bad| refused(key, bad)
+fn file_error_for(key: &'static str) -> impl Fn(TlsFileError) -> ConfigError {
+    move |bad| setting_error(key, bad)
 }
 
-impl Tls {
+impl ServerTls {
     /// Reads the files. Returns `None` if the settings name no certificate.
-    pub fn load(files: TlsFiles) -> Result<Option<Arc<Tls>>, ConfigError> {
-        Tls::load_for(files, Audience::RingMq)
+    pub fn load(files: TlsFiles) -> Result<Option<Arc<ServerTls>>, ConfigError> {
+        ServerTls::load_for(files, TlsAudience::RingMq)
     }
 
-    /// The same for a web server, whose certificate may be that of a CA, or name no host.
-    pub fn load_for_browsers(files: TlsFiles) -> Result<Option<Arc<Tls>>, ConfigError> {
-        Tls::load_for(files, Audience::Browsers)
+    /// Like [`ServerTls::load`], for a web server, whose certificate may be that of a CA, or name no
+    /// host.
+    pub fn load_for_browsers(files: TlsFiles) -> Result<Option<Arc<ServerTls>>, ConfigError> {
+        ServerTls::load_for(files, TlsAudience::Browsers)
     }
 
-    /// The same for a gateway, whose certificate may also have expired.
-    pub fn load_for_gateway(files: TlsFiles) -> Result<Option<Arc<Tls>>, ConfigError> {
-        Tls::load_for(files, Audience::Foreign)
+    /// Like [`ServerTls::load_for_browsers`], for a gateway, whose certificate may also have expired.
+    pub fn load_for_gateway(files: TlsFiles) -> Result<Option<Arc<ServerTls>>, ConfigError> {
+        ServerTls::load_for(files, TlsAudience::OtherProtocols)
     }
 
-    fn load_for(files: TlsFiles, audience: Audience) -> Result<Option<Arc<Tls>>, ConfigError> {
+    fn load_for(
+        files: TlsFiles,
+        audience: TlsAudience,
+    ) -> Result<Option<Arc<ServerTls>>, ConfigError> {
         let (cert, key) = match (files.cert, files.key) {
             (Some(cert), Some(key)) => (cert, key),
-            (Some(_), None) => return Err(refused("tls_key", "it belongs to tls_cert: set both")),
-            (None, Some(_)) => return Err(refused("tls_cert", "it belongs to tls_key: set both")),
+            (Some(_), None) => {
+                return Err(setting_error("tls_key", "it belongs to tls_cert: set both"));
+            }
+            (None, Some(_)) => {
+                return Err(setting_error("tls_cert", "it belongs to tls_key: set both"));
+            }
             (None, None) if files.client_ca.is_some() => {
-                return Err(refused(
+                return Err(setting_error(
                     "tls_client_ca",
                     "it has no effect without tls_cert and tls_key",
                 ));
             }
             (None, None) if files.ca.is_some() => {
-                return Err(refused("tls_ca", "it has no effect without tls_cert and tls_key"));
+                return Err(setting_error(
+                    "tls_ca",
+                    "it has no effect without tls_cert and tls_key",
+                ));
             }
             (None, None) => return Ok(None),
         };
         let TlsFiles { client_ca, client_optional, ca, .. } = files;
-        let paths = Paths { cert, key, client_ca, client_optional, ca, audience };
-        let loaded = RwLock::new(paths.read(true)?);
-        Ok(Some(Arc::new(Tls { paths, loaded })))
+        let paths = TlsPaths { cert, key, client_ca, client_optional, ca, audience };
+        let loaded = RwLock::new(paths.load(true)?);
+        Ok(Some(Arc::new(ServerTls { paths, loaded })))
     }
 
-    fn loaded(&self) -> Loaded {
+    fn loaded(&self) -> LoadedTlsConfig {
         self.loaded.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Returns the settings for connections of clients and other servers.
-    pub fn server(&self) -> Arc<ServerConfig> {
+    pub fn server_config(&self) -> Arc<ServerConfig> {
         self.loaded().server
     }
 
     /// Returns the settings for metrics and health, which are served to clients without a certificate.
-    pub fn http(&self) -> Arc<ServerConfig> {
+    pub fn http_config(&self) -> Arc<ServerConfig> {
         self.loaded().http
     }
 
-    /// Returns what this server connects to others with. It shows them its own certificate.
-    pub fn connector(&self) -> Connector {
+    /// Returns the connector for connections to other servers. It presents this server's
+    /// certificate.
+    pub fn connector(&self) -> TlsConnector {
         self.loaded().connector
     }
 
@@ -154,23 +167,23 @@ impl Tls {
         self.loaded().expiry
     }
 
-    /// Reads the files again whenever they have changed. Runs as long as it is polled.
-    pub async fn follow(&self) {
+    /// Reloads the files whenever they have changed. Runs as long as it is polled.
+    pub async fn watch_files(&self) {
         let mut seen = self.loaded().stamps;
         let mut tried = seen.clone();
         loop {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(RELOAD_POLL_INTERVAL).await;
             let now = self.paths.stamps();
-            let rests = std::mem::replace(&mut seen, now) == seen;
-            if rests && seen != tried {
+            let is_stable = std::mem::replace(&mut seen, now) == seen;
+            if is_stable && seen != tried {
                 tried.clone_from(&seen);
-                self.read_again();
+                self.reload();
             }
         }
     }
 
-    fn read_again(&self) {
-        match self.paths.read(false) {
+    fn reload(&self) {
+        match self.paths.load(false) {
             Ok(loaded) => {
                 tracing::info!(expires = loaded.expiry, "the certificate was read again");
                 *self.loaded.write().unwrap_or_else(PoisonError::into_inner) = loaded;
@@ -185,87 +198,94 @@ impl Tls {
     }
 }
 
-impl Paths {
-    fn stamps(&self) -> Stamps {
+impl TlsPaths {
+    fn stamps(&self) -> FileStamps {
         let stamp = |path: &PathBuf| {
-            let found = std::fs::metadata(path).ok()?;
-            Some((found.ino(), found.len(), found.mtime(), found.mtime_nsec()))
+            let metadata = std::fs::metadata(path).ok()?;
+            Some((metadata.ino(), metadata.len(), metadata.mtime(), metadata.mtime_nsec()))
         };
         let all = [Some(&self.cert), Some(&self.key), self.client_ca.as_ref(), self.ca.as_ref()];
         all.into_iter().flatten().map(stamp).collect()
     }
 
-    fn read(&self, is_first: bool) -> Result<Loaded, ConfigError> {
-        // Before the files are read: a change in between is then found later.
+    fn load(&self, is_startup: bool) -> Result<LoadedTlsConfig, ConfigError> {
+        // Taken before the files are read, so that a concurrent change is detected later.
         let stamps = self.stamps();
-        let identity = Identity::read(&self.cert, &self.key).map_err(|bad| {
-            refused(if bad.path == self.cert { "tls_cert" } else { "tls_key" }, bad)
+        let identity = TlsIdentity::read(&self.cert, &self.key).map_err(|bad| {
+            setting_error(if bad.path == self.cert { "tls_cert" } else { "tls_key" }, bad)
         })?;
         let (_, own) = X509Certificate::from_der(&identity.certificates[0]).map_err(|error| {
-            refused("tls_cert", format!("{}: no certificate: {error}", self.cert.display()))
+            setting_error("tls_cert", format!("{}: no certificate: {error}", self.cert.display()))
         })?;
         let expiry = own.validity().not_after.timestamp();
-        match check_times(&self.cert, &own) {
-            Err(expired) if self.audience == Audience::Foreign && is_first => {
+        match check_validity_period(&self.cert, &own) {
+            Err(expired) if self.audience == TlsAudience::OtherProtocols && is_startup => {
                 tracing::warn!("{expired}");
             }
             checked => checked?,
         }
-        if self.audience == Audience::RingMq {
+        if self.audience == TlsAudience::RingMq {
             check_purpose(&self.cert, &own)?;
         }
-        warn_of_readers(&self.key);
+        warn_if_world_readable(&self.key);
         let clients = match &self.client_ca {
             None => None,
             Some(path) => {
-                let roots = Arc::new(files::authorities(path).map_err(at("tls_client_ca"))?);
-                let mut verifier = WebPkiClientVerifier::builder_with_provider(roots, provider());
+                let roots = Arc::new(
+                    files::read_trusted_cas(path).map_err(file_error_for("tls_client_ca"))?,
+                );
+                let mut verifier =
+                    WebPkiClientVerifier::builder_with_provider(roots, crypto_provider());
                 if self.client_optional {
                     verifier = verifier.allow_unauthenticated();
                 }
-                Some(verifier.build().map_err(|error| refused("tls_client_ca", error))?)
+                Some(verifier.build().map_err(|error| setting_error("tls_client_ca", error))?)
             }
         };
-        let authorities = match &self.ca {
-            Some(path) => files::authorities(path).map_err(at("tls_ca"))?,
-            // The last certificate is that of the authority, or vouches for itself.
+        let trusted_cas = match &self.ca {
+            Some(path) => files::read_trusted_cas(path).map_err(file_error_for("tls_ca"))?,
+            // The last certificate is the CA's, or is self-signed.
             None => {
                 let last = identity.certificates.last().cloned();
-                files::trust(&self.cert, last).map_err(at("tls_cert"))?
+                files::build_root_store(&self.cert, last).map_err(file_error_for("tls_cert"))?
             }
         };
-        let versions =
-            if self.audience == Audience::Foreign { rustls::ALL_VERSIONS } else { VERSIONS };
+        let versions = if self.audience == TlsAudience::OtherProtocols {
+            rustls::ALL_VERSIONS
+        } else {
+            VERSIONS
+        };
         let server = server_config(&identity, versions, clients)?;
         let http = server_config(&identity, VERSIONS, None)?;
-        let connector = Connector::new(authorities, Some(identity));
-        let connector = connector.map_err(|error| refused("tls_cert", error))?;
-        Ok(Loaded { server, http, connector, expiry, stamps })
+        let connector = TlsConnector::new(trusted_cas, Some(identity));
+        let connector = connector.map_err(|error| setting_error("tls_cert", error))?;
+        Ok(LoadedTlsConfig { server, http, connector, expiry, stamps })
     }
 }
 
 fn server_config(
-    identity: &Identity,
+    identity: &TlsIdentity,
     versions: &[&'static rustls::SupportedProtocolVersion],
     clients: Option<Arc<dyn rustls::server::danger::ClientCertVerifier>>,
 ) -> Result<Arc<ServerConfig>, ConfigError> {
-    let Identity { certificates, key } = identity.clone();
-    let builder = ServerConfig::builder_with_provider(provider()).with_protocol_versions(versions);
-    let builder = builder.map_err(|error| refused("tls_cert", error))?;
+    let TlsIdentity { certificates, key } = identity.clone();
+    let builder =
+        ServerConfig::builder_with_provider(crypto_provider()).with_protocol_versions(versions);
+    let builder = builder.map_err(|error| setting_error("tls_cert", error))?;
     let builder = match clients {
         Some(verifier) => builder.with_client_cert_verifier(verifier),
         None => builder.with_no_client_auth(),
     };
     let config = builder.with_single_cert(certificates, key);
-    let mut config = config.map_err(|error| refused("tls_cert", error))?;
-    // Connections live long: nothing is kept of those that ended.
+    let mut config = config.map_err(|error| setting_error("tls_cert", error))?;
+    // Connections are long-lived, so session resumption is not needed.
     config.send_tls13_tickets = 0;
     Ok(Arc::new(config))
 }
 
-/// Refuses a certificate that no client would accept from a server.
+/// Rejects a certificate that no client would accept from a server.
 fn check_purpose(path: &Path, certificate: &X509Certificate<'_>) -> Result<(), ConfigError> {
-    let fault = if certificate.is_ca() {
+    let problem = if certificate.is_ca() {
         IS_A_CA
     } else if matches!(certificate.subject_alternative_name(), Ok(None)) {
         "has no subject alternative name, and clients ignore the common name: issue it again with \
@@ -273,19 +293,19 @@ fn check_purpose(path: &Path, certificate: &X509Certificate<'_>) -> Result<(), C
     } else {
         return Ok(());
     };
-    Err(refused("tls_cert", format!("{}: the certificate {fault}", path.display())))
+    Err(setting_error("tls_cert", format!("{}: the certificate {problem}", path.display())))
 }
 
-/// Refuses an expired certificate, which every client would refuse.
-fn check_times(path: &Path, parsed: &X509Certificate<'_>) -> Result<(), ConfigError> {
+/// Rejects an expired certificate, as every client would.
+fn check_validity_period(path: &Path, parsed: &X509Certificate<'_>) -> Result<(), ConfigError> {
     let shown = path.display();
-    let (begins, expiry) =
-        (parsed.validity().not_before.timestamp(), parsed.validity().not_after.timestamp());
+    let begins = parsed.validity().not_before.timestamp();
+    let expiry = parsed.validity().not_after.timestamp();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() as i64;
     let until = &parsed.validity().not_after;
     if expiry <= now {
         let text = format!("{shown}: the certificate expired on {until}: renew it");
-        return Err(refused("tls_cert", text));
+        return Err(setting_error("tls_cert", text));
     }
     if begins > now {
         let from = &parsed.validity().not_before;
@@ -293,17 +313,17 @@ fn check_times(path: &Path, parsed: &X509Certificate<'_>) -> Result<(), ConfigEr
             "{shown}: clients refuse the certificate before {from}: is this host's clock right?"
         );
     }
-    if expiry - now < SOON_S {
+    if expiry - now < EXPIRY_WARNING_S {
         tracing::warn!("{shown}: the certificate expires on {until}: renew it soon");
     }
     Ok(())
 }
 
-/// A key that others can read is used nevertheless: secrets that are mounted into containers often
-/// have such rights.
-fn warn_of_readers(key: &Path) {
-    if let Ok(found) = std::fs::metadata(key)
-        && found.permissions().mode() & 0o004 != 0
+/// Warns if the private key is world-readable. It is still used: secrets mounted into containers
+/// often have such permissions.
+fn warn_if_world_readable(key: &Path) {
+    if let Ok(metadata) = std::fs::metadata(key)
+        && metadata.permissions().mode() & 0o004 != 0
     {
         let key = key.display();
         tracing::warn!("{key}: every user of this host can read the private key: chmod 600 {key}");
@@ -311,7 +331,7 @@ fn warn_of_readers(key: &Path) {
 }
 
 /// Returns the name in a certificate: its common name, or else the first host or URI that it is for.
-pub fn name_in(certificate: &CertificateDer<'_>) -> Option<String> {
+pub fn certificate_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
     let common = parsed.subject().iter_common_name().find_map(|name| name.as_str().ok());
     if let Some(name) = common.filter(|name| !name.is_empty()) {
@@ -327,18 +347,18 @@ pub fn name_in(certificate: &CertificateDer<'_>) -> Option<String> {
 /// How a server connects to others: with TLS if it has a certificate, and as a server of the cluster if
 /// it has the cluster key.
 #[derive(Debug, Clone, Default)]
-pub struct Dial(Option<Arc<Tls>>, Option<Credentials>);
+pub struct PeerDialer(Option<Arc<ServerTls>>, Option<Credentials>);
 
-impl Dial {
-    /// Without a certificate, nothing is encrypted.
-    pub fn new(tls: Option<Arc<Tls>>) -> Dial {
-        Dial(tls, None)
+impl PeerDialer {
+    /// Creates a dialer without credentials. Without `tls`, connections are not encrypted.
+    pub fn new(tls: Option<Arc<ServerTls>>) -> PeerDialer {
+        PeerDialer(tls, None)
     }
 
-    /// The same with the cluster key.
+    /// Returns this dialer with the credentials of the cluster key.
     #[must_use]
-    pub fn with(self, credentials: Option<Credentials>) -> Dial {
-        Dial(self.0, credentials)
+    pub fn with_credentials(self, credentials: Option<Credentials>) -> PeerDialer {
+        PeerDialer(self.0, credentials)
     }
 
     /// Returns the name and password of servers, if there is a cluster key.
@@ -346,35 +366,37 @@ impl Dial {
         self.1.as_ref()
     }
 
-    /// Returns the certificate.
-    pub fn tls(&self) -> Option<&Arc<Tls>> {
+    /// Returns the server's TLS configuration, if TLS is on.
+    pub fn tls(&self) -> Option<&Arc<ServerTls>> {
         self.0.as_ref()
     }
 
-    /// See [`Tls::follow`].
-    pub async fn follow(&self) {
+    /// Reloads the TLS files when they change, if TLS is on. See [`ServerTls::watch_files`].
+    pub async fn watch_tls_files(&self) {
         if let Some(tls) = &self.0 {
-            tls.follow().await;
+            tls.watch_files().await;
         }
     }
 
-    /// Returns what begins sessions, if connections are encrypted.
-    pub fn connector(&self) -> Option<Connector> {
+    /// Returns the TLS connector, if connections are encrypted.
+    pub fn connector(&self) -> Option<TlsConnector> {
         self.0.as_ref().map(|tls| tls.connector())
     }
 
-    /// Exchanges keys on a connection to a server whose certificate must be for the host of `address`,
-    /// which is host:port. A failure that only people can end says how.
-    pub async fn secure(&self, address: &str, socket: TcpStream) -> io::Result<Stream> {
-        let Some(connector) = self.connector() else { return Ok(Stream::new(socket, None)) };
+    /// Performs the TLS handshake, if TLS is on. The peer's certificate must be for the host of
+    /// `address` (host:port). Errors that need an operator say how to fix them.
+    pub async fn secure(&self, address: &str, socket: TcpStream) -> io::Result<MaybeTlsStream> {
+        let Some(connector) = self.connector() else {
+            return Ok(MaybeTlsStream::new(socket, None));
+        };
         let connected = connector.connect(address, socket).await;
-        connected.map_err(explained)
+        connected.map_err(with_tls_explanation)
     }
 }
 
-/// Replaces a failure of TLS by what it means.
-pub fn explained(error: io::Error) -> io::Error {
-    match ringmq_tls::explain(&error) {
+/// Replaces the message of a TLS configuration error by an explanation.
+pub fn with_tls_explanation(error: io::Error) -> io::Error {
+    match ringmq_tls::explain_error(&error) {
         Some(text) => io::Error::new(error.kind(), text),
         None => error,
     }
@@ -385,37 +407,43 @@ mod tests {
     use super::*;
     use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, date_time_ymd};
 
-    /// Writes a certificate that vouches for itself, and its key.
-    fn write(folder: &Path, change: impl FnOnce(&mut CertificateParams)) -> TlsFiles {
+    /// Writes a self-signed certificate and its key.
+    fn write_self_signed(
+        directory: &Path,
+        change: impl FnOnce(&mut CertificateParams),
+    ) -> TlsFiles {
         let mut params = CertificateParams::new(["here".to_owned()]).unwrap();
         change(&mut params);
         let key = KeyPair::generate().unwrap();
-        let (cert, key_path) = (folder.join("cert.pem"), folder.join("key.pem"));
+        let cert = directory.join("cert.pem");
+        let key_path = directory.join("key.pem");
         std::fs::write(&cert, params.self_signed(&key).unwrap().pem()).unwrap();
         std::fs::write(&key_path, key.serialize_pem()).unwrap();
         TlsFiles { cert: Some(cert), key: Some(key_path), ..TlsFiles::default() }
     }
 
     #[test]
-    fn files_that_cannot_be_used_are_refused_with_the_reason() {
-        let folder = tempfile::tempdir().unwrap();
-        let good = write(folder.path(), |_| {});
-        assert!(Tls::load(good.clone()).unwrap().unwrap().expiry() > 0);
-        assert!(Tls::load(TlsFiles::default()).unwrap().is_none());
-        let refused = |files: TlsFiles| Tls::load(files).unwrap_err().to_string();
-        let alone = refused(TlsFiles { key: None, ..good.clone() });
+    fn unusable_files_are_rejected_with_the_reason() {
+        let directory = tempfile::tempdir().unwrap();
+        let good = write_self_signed(directory.path(), |_| {});
+        assert!(ServerTls::load(good.clone()).unwrap().unwrap().expiry() > 0);
+        assert!(ServerTls::load(TlsFiles::default()).unwrap().is_none());
+        let load_error = |files: TlsFiles| ServerTls::load(files).unwrap_err().to_string();
+        let alone = load_error(TlsFiles { key: None, ..good.clone() });
         assert!(alone.contains("tls_key: it belongs to tls_cert"), "{alone}");
-        let useless = refused(TlsFiles { client_ca: good.cert.clone(), ..TlsFiles::default() });
+        let useless = load_error(TlsFiles { client_ca: good.cert.clone(), ..TlsFiles::default() });
         assert!(useless.contains("tls_client_ca: it has no effect"), "{useless}");
-        let swapped = refused(TlsFiles { cert: good.key.clone(), ..good.clone() });
+        let swapped = load_error(TlsFiles { cert: good.key.clone(), ..good.clone() });
         assert!(
             swapped.contains("tls_cert") && swapped.contains("has no certificate"),
             "{swapped}"
         );
-        let missing = refused(TlsFiles { ca: Some("nowhere.pem".into()), ..good.clone() });
+        let missing = load_error(TlsFiles { ca: Some("nowhere.pem".into()), ..good.clone() });
         assert!(missing.contains("tls_ca: nowhere.pem: cannot read it"), "{missing}");
-        let old = write(folder.path(), |params| params.not_after = date_time_ymd(2020, 1, 1));
-        let expired = refused(old);
+        let old = write_self_signed(directory.path(), |params| {
+            params.not_after = date_time_ymd(2020, 1, 1)
+        });
+        let expired = load_error(old);
         assert!(expired.contains("expired on") && expired.contains("2020"), "{expired}");
     }
 
@@ -425,13 +453,13 @@ mod tests {
             let mut params = CertificateParams::new(["here".to_owned()]).unwrap();
             params.distinguished_name = DistinguishedName::new();
             change(&mut params);
-            let made = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
-            name_in(made.der())
+            let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+            certificate_name(certificate.der())
         };
         let common = name(|params| params.distinguished_name.push(DnType::CommonName, "billing"));
         assert_eq!(common.as_deref(), Some("billing"));
         assert_eq!(name(|_| {}).as_deref(), Some("here"));
         assert_eq!(name(|params| params.subject_alt_names.clear()), None);
-        assert_eq!(name_in(&CertificateDer::from(vec![1, 2, 3])), None);
+        assert_eq!(certificate_name(&CertificateDer::from(vec![1, 2, 3])), None);
     }
 }

@@ -2,12 +2,12 @@
 //!
 //! The Rust API of this crate is internal to RingMQ and may change in any release.
 //!
-//! A file is UTF-8, or UTF-16 with a byte order mark (BOM). [`Text`] has no BOM, and its lines end
+//! A file is UTF-8, or UTF-16 with a byte order mark (BOM). [`DecodedText`] has no BOM, and its lines end
 //! with `\n`. [`secret`] reads passwords and keys, in which every character counts.
 //!
 //! Invariants:
 //! - no encoding is guessed. Bytes of another one, such as GBK or Latin-1, are accepted only where
-//!   they cannot change a value, and are otherwise refused with their line;
+//!   they cannot change a value, and are otherwise rejected with their line number;
 //! - no error shows a part of the file, which may be secret. Callers add the name of the file.
 
 #![forbid(unsafe_code)]
@@ -15,7 +15,7 @@
 mod decode;
 pub mod secret;
 
-use decode::{Decoded, decode};
+use decode::{DecodedChars, decode};
 use std::path::Path;
 use std::{fmt, fs, io};
 
@@ -29,7 +29,7 @@ const PROBE: &str = "\u{fffc}";
 /// Why bytes are not accepted as text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum NotText {
+pub enum TextDecodeError {
     /// This line, counted from 1, has bytes of an unknown encoding.
     Encoding(usize),
     /// This line has a NUL character.
@@ -38,104 +38,107 @@ pub enum NotText {
     Utf32,
 }
 
-impl fmt::Display for NotText {
+impl fmt::Display for TextDecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            NotText::Encoding(line) => write!(
+            TextDecodeError::Encoding(line) => write!(
                 f,
                 "line {line} is not valid UTF-8 or UTF-16: save the file as UTF-8, or convert it, \
                  as in `iconv -f GBK -t UTF-8`"
             ),
-            NotText::Nul(line) => write!(
+            TextDecodeError::Nul(line) => write!(
                 f,
                 "line {line} has a NUL byte, so the file is binary, or UTF-16 without a byte order \
                  mark: save it as UTF-8"
             ),
-            NotText::Utf32 => f.write_str("the file is UTF-32: save it as UTF-8"),
+            TextDecodeError::Utf32 => f.write_str("the file is UTF-32: save it as UTF-8"),
         }
     }
 }
 
-impl std::error::Error for NotText {}
+impl std::error::Error for TextDecodeError {}
 
-impl From<NotText> for io::Error {
-    fn from(error: NotText) -> io::Error {
+impl From<TextDecodeError> for io::Error {
+    fn from(error: TextDecodeError) -> io::Error {
         io::Error::new(io::ErrorKind::InvalidData, error)
     }
 }
 
-/// The content of a text file.
+/// The decoded content of a text file.
 #[derive(Debug, Clone)]
-pub struct Text {
-    /// With U+FFFD for bytes that cannot be decoded.
+pub struct DecodedText {
+    /// The text, with U+FFFD for bytes that cannot be decoded.
     text: String,
-    /// The positions of those in `text`, ascending.
+    /// The positions of the undecodable bytes in `text`, ascending.
     undecodable: Vec<usize>,
 }
 
-impl Text {
+impl DecodedText {
     /// Reads a file.
-    pub fn read(path: &Path) -> io::Result<Text> {
-        Ok(Text::decode(&fs::read(path)?)?)
+    pub fn read(path: &Path) -> io::Result<DecodedText> {
+        Ok(DecodedText::decode(&fs::read(path)?)?)
     }
 
     /// Decodes the bytes of a file.
-    pub fn decode(bytes: &[u8]) -> Result<Text, NotText> {
-        let Decoded { characters, .. } = decode(bytes)?;
-        let mut read = Text { text: String::with_capacity(bytes.len()), undecodable: Vec::new() };
+    pub fn decode(bytes: &[u8]) -> Result<DecodedText, TextDecodeError> {
+        let DecodedChars { characters, .. } = decode(bytes)?;
+        let mut decoded =
+            DecodedText { text: String::with_capacity(bytes.len()), undecodable: Vec::new() };
         let mut previous = None;
         for character in characters {
             match character {
-                Some('\0') => return Err(NotText::Nul(read.line_at(read.text.len()))),
-                // Files that were concatenated each bring their own.
-                Some(BOM) if read.text.is_empty() || read.text.ends_with('\n') => {}
+                Some('\0') => {
+                    return Err(TextDecodeError::Nul(decoded.line_at(decoded.text.len())));
+                }
+                // Concatenated files may each start with a BOM.
+                Some(BOM) if decoded.text.is_empty() || decoded.text.ends_with('\n') => {}
                 Some('\n') if previous == Some('\r') => {}
-                Some('\r') => read.text.push('\n'),
-                Some(other) => read.text.push(other),
+                Some('\r') => decoded.text.push('\n'),
+                Some(other) => decoded.text.push(other),
                 None => {
-                    read.undecodable.push(read.text.len());
-                    read.text.push(char::REPLACEMENT_CHARACTER);
+                    decoded.undecodable.push(decoded.text.len());
+                    decoded.text.push(char::REPLACEMENT_CHARACTER);
                 }
             }
             previous = character;
         }
-        Ok(read)
+        Ok(decoded)
     }
 
     /// Returns the text, if all of it could be decoded.
-    pub fn strict(self) -> Result<String, NotText> {
+    pub fn strict(self) -> Result<String, TextDecodeError> {
         match self.undecodable.first() {
-            Some(at) => Err(NotText::Encoding(self.line_at(*at))),
+            Some(at) => Err(TextDecodeError::Encoding(self.line_at(*at))),
             None => Ok(self.text),
         }
     }
 
-    /// Returns the text, if what could not be decoded has no effect on `values`, which parses it.
-    /// So comments may have any encoding, whatever their syntax is.
-    pub fn unless_it_affects<T: PartialEq>(
+    /// Returns the text, if the undecodable bytes do not affect the result of `parse`. So comments
+    /// may have any encoding, whatever their syntax is.
+    pub fn lossy_if_harmless<T: PartialEq>(
         self,
-        values: impl Fn(&str) -> T,
-    ) -> Result<String, NotText> {
+        parse: impl Fn(&str) -> T,
+    ) -> Result<String, TextDecodeError> {
         if self.undecodable.is_empty() {
             return Ok(self.text);
         }
-        let parsed = values(&self.text);
+        let parsed = parse(&self.text);
         // True up to the first position that matters, and false from there on.
         let is_harmless_up_to = |last: &usize| {
             let mut probed = self.text.clone();
             for at in self.undecodable.iter().take_while(|at| *at <= last) {
                 probed.replace_range(*at..at + PROBE.len(), PROBE);
             }
-            values(&probed) == parsed
+            parse(&probed) == parsed
         };
         match self.undecodable.get(self.undecodable.partition_point(is_harmless_up_to)) {
-            Some(at) => Err(NotText::Encoding(self.line_at(*at))),
+            Some(at) => Err(TextDecodeError::Encoding(self.line_at(*at))),
             None => Ok(self.text),
         }
     }
 
     /// Returns the text with U+FFFD for what could not be decoded. For formats whose values are
-    /// ASCII, and whose parsers refuse anything else.
+    /// ASCII, and whose parsers reject anything else.
     pub fn lossy(self) -> String {
         self.text
     }

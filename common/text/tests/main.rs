@@ -1,18 +1,18 @@
 //! Files as editors and shells save them.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq_text::{NotText, Text, secret};
+use ringmq_text::{DecodedText, TextDecodeError, secret};
 
 fn utf16(text: &str, unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
     format!("\u{feff}{text}").encode_utf16().flat_map(unit).collect()
 }
 
-fn strict(bytes: &[u8]) -> Result<String, NotText> {
-    Text::decode(bytes)?.strict()
+fn strict(bytes: &[u8]) -> Result<String, TextDecodeError> {
+    DecodedText::decode(bytes)?.strict()
 }
 
-/// splitmix64.
-fn next(seed: &mut u64) -> usize {
+/// Returns the next pseudo-random number (splitmix64).
+fn next_random(seed: &mut u64) -> usize {
     *seed = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mixed = (*seed ^ (*seed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -21,11 +21,12 @@ fn next(seed: &mut u64) -> usize {
 
 #[test]
 fn every_encoding_and_line_end_gives_the_same_text() {
-    // In UTF-16, the fifth and the sixth have the bytes of a line feed and a carriage return.
+    // In UTF-16, the fifth and sixth characters contain the bytes of a line feed and a carriage
+    // return.
     let alphabet = ['a', ' ', '\n', 'ä', '\u{4e0a}', '\u{d0a}', '😀', '\u{fffd}'];
     for mut seed in 0..500 {
-        let length = next(&mut seed) % 20;
-        let text: String = (0..length).map(|_| alphabet[next(&mut seed) % 8]).collect();
+        let length = next_random(&mut seed) % 20;
+        let text: String = (0..length).map(|_| alphabet[next_random(&mut seed) % 8]).collect();
         for end in ["\n", "\r\n", "\r"] {
             let saved = text.replace('\n', end);
             let marked = format!("\u{feff}{saved}").into_bytes();
@@ -36,50 +37,53 @@ fn every_encoding_and_line_end_gives_the_same_text() {
             for bytes in [saved.as_bytes(), &wide[0], &wide[1]].into_iter().filter(|_| end != "\r")
             {
                 let first = text.lines().next().unwrap_or_default();
-                assert_eq!(secret::password_from(bytes).unwrap(), first, "{bytes:?}");
+                assert_eq!(secret::read_password(bytes).unwrap(), first, "{bytes:?}");
             }
         }
     }
 }
 
 #[test]
-fn any_bytes_are_decoded_or_refused() {
+fn any_bytes_are_decoded_or_rejected() {
     let alphabet = [0, b'a', b'#', b'\n', b'\r', 0xff, 0xfe, 0xef, 0xbb, 0xbf, 0xd8, 0xc3];
     for mut seed in 0..5000 {
-        let length = next(&mut seed) % 12;
-        let bytes: Vec<u8> = (0..length).map(|_| alphabet[next(&mut seed) % 12]).collect();
+        let length = next_random(&mut seed) % 12;
+        let bytes: Vec<u8> = (0..length).map(|_| alphabet[next_random(&mut seed) % 12]).collect();
         if let Ok(utf8) = str::from_utf8(&bytes) {
-            assert_eq!(secret::exact(&bytes).as_deref(), Ok(utf8));
+            assert_eq!(secret::decode_exact(&bytes).as_deref(), Ok(utf8));
         }
-        let Ok(text) = Text::decode(&bytes) else { continue };
-        assert_eq!(text.clone().unless_it_affects(str::to_owned), text.clone().strict());
+        let Ok(text) = DecodedText::decode(&bytes) else { continue };
+        assert_eq!(text.clone().lossy_if_harmless(str::to_owned), text.clone().strict());
         assert!(!text.lossy().contains(['\r', '\0']), "{bytes:?}");
     }
 }
 
 #[test]
-fn another_encoding_is_refused_only_where_it_changes_a_value() {
+fn another_encoding_is_rejected_only_where_it_changes_a_value() {
     let values = |text: &str| -> Vec<String> {
         text.lines().map(|line| line.split('#').next().unwrap().to_owned()).collect()
     };
-    let read = |bytes: &[u8]| Text::decode(bytes).unwrap().unless_it_affects(values);
+    let read = |bytes: &[u8]| DecodedText::decode(bytes).unwrap().lossy_if_harmless(values);
     assert_eq!(read(b"# \xe4\r\na=1 # \xe4\r\n").unwrap(), "# \u{fffd}\na=1 # \u{fffd}\n");
-    assert_eq!(read(b"# \xe4\r\na=1 # \xe4\r\nb=\xe4\nc=\xe4 # \xe4"), Err(NotText::Encoding(3)));
+    assert_eq!(
+        read(b"# \xe4\r\na=1 # \xe4\r\nb=\xe4\nc=\xe4 # \xe4"),
+        Err(TextDecodeError::Encoding(3))
+    );
 }
 
 #[test]
-fn what_is_no_text_is_refused_with_its_line() {
-    assert_eq!(strict(b"a\0=\0"), Err(NotText::Nul(1)));
-    assert_eq!(strict(b"a\rb\r\n\xff"), Err(NotText::Encoding(3)));
-    assert_eq!(strict(b"\xff\xfe\0\0a\0\0\0"), Err(NotText::Utf32));
-    assert_eq!(strict(b"\xff\xfea\0\n\0b"), Err(NotText::Encoding(2)));
+fn invalid_text_is_rejected_with_its_line_number() {
+    assert_eq!(strict(b"a\0=\0"), Err(TextDecodeError::Nul(1)));
+    assert_eq!(strict(b"a\rb\r\n\xff"), Err(TextDecodeError::Encoding(3)));
+    assert_eq!(strict(b"\xff\xfe\0\0a\0\0\0"), Err(TextDecodeError::Utf32));
+    assert_eq!(strict(b"\xff\xfea\0\n\0b"), Err(TextDecodeError::Encoding(2)));
     assert_eq!(strict("\u{feff}a\n\u{feff}b".as_bytes()).unwrap(), "a\nb");
 }
 
 #[test]
 fn a_password_is_one_line_of_limited_length() {
     let mut source = &b"\xef\xbb\xbfa\rb \r\nnext\xff"[..];
-    assert_eq!(secret::password_from(&mut source).unwrap(), "\u{feff}a\rb ");
+    assert_eq!(secret::read_password(&mut source).unwrap(), "\u{feff}a\rb ");
     assert_eq!(source, b"next\xff");
-    assert_eq!(secret::password_from(&[b'a'; 5000][..]).unwrap().len(), 4096);
+    assert_eq!(secret::read_password(&[b'a'; 5000][..]).unwrap().len(), 4096);
 }

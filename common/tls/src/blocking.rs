@@ -1,25 +1,25 @@
-//! A socket whose reads and writes wait, with or without TLS.
+//! A blocking socket, with or without TLS.
 
-use crate::Session;
+use crate::TlsSession;
 use std::io::{self, IoSlice, Read, Write};
 use std::net::TcpStream;
 
-/// See the module. What was written needs a flush.
+/// A blocking TCP stream, with or without TLS. Writes must be flushed.
 #[derive(Debug)]
 pub struct BlockingStream {
     socket: TcpStream,
-    session: Option<Session>,
+    session: Option<TlsSession>,
 }
 
 impl BlockingStream {
-    /// Exchanges keys and certificates. Without a session, nothing is encrypted.
-    pub fn new(mut socket: TcpStream, session: Option<Session>) -> io::Result<BlockingStream> {
+    /// Performs the TLS handshake. Without a session, nothing is encrypted.
+    pub fn new(mut socket: TcpStream, session: Option<TlsSession>) -> io::Result<BlockingStream> {
         let session = match session {
             Some(mut session) => {
                 while session.is_handshaking() {
                     session.send(&mut socket)?;
-                    let mut nowhere: &mut [u8] = &mut [];
-                    let received = session.receive(&mut |into| socket.read(into), &mut nowhere);
+                    let mut no_output: &mut [u8] = &mut [];
+                    let received = session.receive(&mut |into| socket.read(into), &mut no_output);
                     if received?.is_none() {
                         return Err(io::ErrorKind::UnexpectedEof.into());
                     }
@@ -36,8 +36,8 @@ impl Read for BlockingStream {
     fn read(&mut self, mut into: &mut [u8]) -> io::Result<usize> {
         match &mut self.session {
             Some(session) => loop {
-                match session.step(&mut |into| self.socket.read(into), &mut into)? {
-                    // Only a part of something has arrived.
+                match session.read_once(&mut |into| self.socket.read(into), &mut into)? {
+                    // No plaintext is available yet.
                     Some(0) => {}
                     count => return Ok(count.unwrap_or(0)),
                 }

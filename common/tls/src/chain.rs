@@ -8,29 +8,29 @@ use rustls::pki_types::CertificateDer;
 use webpki::{EndEntityCert, anchor_from_trusted_cert};
 
 /// Why the certificate of the key cannot come first.
-pub(crate) enum NoChain {
-    /// It issued another one of the file.
+pub(crate) enum ChainOrderError {
+    /// The key's certificate issued another certificate of the file.
     IsIssuer,
-    /// Some of the others are not its issuers.
+    /// Some of the other certificates are not in its issuer chain.
     Unrelated,
 }
 
 /// Returns the chain of the certificate at `own`, which must use all certificates.
-pub(crate) fn ordered(
+pub(crate) fn order_chain(
     mut rest: Vec<CertificateDer<'static>>,
     own: usize,
-) -> Result<Vec<CertificateDer<'static>>, NoChain> {
+) -> Result<Vec<CertificateDer<'static>>, ChainOrderError> {
     if own == 0 {
         return Ok(rest);
     }
     let mut last = rest.remove(own);
-    if rest.iter().any(|other| issued(&last, other)) {
-        return Err(NoChain::IsIssuer);
+    if rest.iter().any(|other| is_issuer_of(&last, other)) {
+        return Err(ChainOrderError::IsIssuer);
     }
     let mut chain = Vec::new();
     while !rest.is_empty() {
-        let issuer = rest.iter().position(|other| issued(other, &last));
-        let issuer = rest.remove(issuer.ok_or(NoChain::Unrelated)?);
+        let issuer = rest.iter().position(|other| is_issuer_of(other, &last));
+        let issuer = rest.remove(issuer.ok_or(ChainOrderError::Unrelated)?);
         chain.push(std::mem::replace(&mut last, issuer));
     }
     chain.push(last);
@@ -38,7 +38,7 @@ pub(crate) fn ordered(
 }
 
 /// Compares only names: the peer verifies the signatures.
-fn issued(issuer: &CertificateDer<'_>, certificate: &CertificateDer<'_>) -> bool {
+fn is_issuer_of(issuer: &CertificateDer<'_>, certificate: &CertificateDer<'_>) -> bool {
     match (anchor_from_trusted_cert(issuer), EndEntityCert::try_from(certificate)) {
         (Ok(issuer), Ok(certificate)) => *issuer.subject == *certificate.issuer(),
         _ => false,

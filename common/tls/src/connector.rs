@@ -1,7 +1,7 @@
-//! Begins connections to servers.
+//! The client side of TLS connections.
 
-use crate::files::Identity;
-use crate::{Session, Stream, VERSIONS, provider};
+use crate::files::TlsIdentity;
+use crate::{MaybeTlsStream, TlsSession, VERSIONS, crypto_provider};
 use rustls::client::Resumption;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
@@ -9,52 +9,54 @@ use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use tokio::net::TcpStream;
 
-/// See the module. Clones share everything.
+/// Starts TLS sessions with servers. Clones share the configuration.
 #[derive(Debug, Clone)]
-pub struct Connector {
+pub struct TlsConnector {
     config: Arc<ClientConfig>,
-    /// For whom certificates must be, if not for the host that is dialled.
-    name: Option<ServerName<'static>>,
+    /// The name that server certificates must have, if not the host that is dialled.
+    server_name: Option<ServerName<'static>>,
 }
 
-impl Connector {
-    /// Trusts these authorities. Shows the certificate to servers that ask for one.
+impl TlsConnector {
+    /// Creates a connector that trusts these CAs, and presents `identity` to servers that request a
+    /// client certificate.
     pub fn new(
-        authorities: RootCertStore,
-        identity: Option<Identity>,
-    ) -> Result<Connector, rustls::Error> {
-        let builder = ClientConfig::builder_with_provider(provider());
-        let builder = builder.with_protocol_versions(VERSIONS)?.with_root_certificates(authorities);
+        trusted_cas: RootCertStore,
+        identity: Option<TlsIdentity>,
+    ) -> Result<TlsConnector, rustls::Error> {
+        let builder = ClientConfig::builder_with_provider(crypto_provider());
+        let builder = builder.with_protocol_versions(VERSIONS)?.with_root_certificates(trusted_cas);
         let mut config = match identity {
-            Some(Identity { certificates, key }) => {
+            Some(TlsIdentity { certificates, key }) => {
                 builder.with_client_auth_cert(certificates, key)?
             }
             None => builder.with_no_client_auth(),
         };
-        // Connections live long, and servers keep nothing of those that ended.
+        // Connections are long-lived, and servers do not resume sessions.
         config.resumption = Resumption::disabled();
-        Ok(Connector { config: Arc::new(config), name: None })
+        Ok(TlsConnector { config: Arc::new(config), server_name: None })
     }
 
     /// Expects certificates for this host, whichever address is dialled.
-    pub fn named(self, host: &str) -> io::Result<Connector> {
-        Ok(Connector { name: Some(server_name(host)?), ..self })
+    pub fn with_server_name(self, host: &str) -> io::Result<TlsConnector> {
+        Ok(TlsConnector { server_name: Some(server_name(host)?), ..self })
     }
 
-    /// Begins a session on a connection to `address`, which is host:port. It still has to shake hands.
-    pub fn session(&self, address: &str) -> io::Result<Session> {
-        let name = match &self.name {
+    /// Begins a session on a connection to `address`, which is host:port. The handshake is not done
+    /// yet.
+    pub fn new_session(&self, address: &str) -> io::Result<TlsSession> {
+        let name = match &self.server_name {
             Some(name) => name.clone(),
             None => server_name(host_of(address))?,
         };
         let connection = ClientConnection::new(Arc::clone(&self.config), name);
-        Ok(Session::new(connection.map_err(io::Error::other)?.into()))
+        Ok(TlsSession::new(connection.map_err(io::Error::other)?.into()))
     }
 
-    /// Exchanges keys and certificates on a connection to `address`, which is host:port.
-    pub async fn connect(&self, address: &str, socket: TcpStream) -> io::Result<Stream> {
-        let mut stream = Stream::new(socket, Some(self.session(address)?));
-        stream.shake_hands().await?;
+    /// Performs the TLS handshake on a connection to `address`, which is host:port.
+    pub async fn connect(&self, address: &str, socket: TcpStream) -> io::Result<MaybeTlsStream> {
+        let mut stream = MaybeTlsStream::new(socket, Some(self.new_session(address)?));
+        stream.handshake().await?;
         Ok(stream)
     }
 }
@@ -65,17 +67,17 @@ pub fn host_of(address: &str) -> &str {
     host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
 }
 
-/// No certificate can be for this host.
+/// Error: the host is neither a DNS name nor an IP address, so no certificate can match it.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct BadName(String);
+pub(crate) struct InvalidServerName(String);
 
 fn server_name(host: &str) -> io::Result<ServerName<'static>> {
     ServerName::try_from(host.to_owned()).map_err(|_| {
         let text = format!(
             "{host:?} is neither a host name nor an IP address, so no certificate can match it"
         );
-        io::Error::new(ErrorKind::InvalidInput, BadName(text))
+        io::Error::new(ErrorKind::InvalidInput, InvalidServerName(text))
     })
 }
 

@@ -2,9 +2,10 @@
 //!
 //! The Rust API of this crate is internal to RingMQ and may change in any release.
 //!
-//! [`files`] reads certificates and keys. A [`Connector`] begins connections to servers. A [`Session`]
-//! encrypts one connection, whatever its socket is. A [`Stream`] is a socket of tokio with or without
-//! one, and a [`BlockingStream`] one of the standard library. [`explain`] says what a failure means.
+//! [`files`] reads certificates and keys. A [`TlsConnector`] opens connections to servers. A
+//! [`TlsSession`] encrypts one connection, whatever its socket is. A [`MaybeTlsStream`] is a socket of tokio
+//! with or without one, and a [`BlockingStream`] one of the standard library. [`explain_error`] says what
+//! a failure means.
 //!
 //! Invariant: a server's certificate is always checked against the host that was dialled. Nothing
 //! switches this off.
@@ -19,28 +20,28 @@
 mod blocking;
 mod chain;
 mod connector;
-mod fault;
+mod diagnosis;
 pub mod files;
 mod pem;
 mod session;
 mod stream;
 
 pub use blocking::BlockingStream;
-pub use connector::{Connector, host_of};
-pub use fault::{IS_A_CA, TLS_ONLY, explain};
+pub use connector::{TlsConnector, host_of};
+pub use diagnosis::{IS_A_CA, TLS_ONLY, explain_error};
 pub use rustls;
-pub use session::Session;
-pub use stream::Stream;
+pub use session::TlsSession;
+pub use stream::MaybeTlsStream;
 
 use rustls::crypto::CryptoProvider;
 use std::sync::Arc;
 
-/// The versions that are spoken.
+/// The supported TLS versions.
 pub const VERSIONS: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
 
-/// Returns the code that encrypts.
-pub fn provider() -> Arc<CryptoProvider> {
-    // The other provider has key exchange that withstands quantum computers, and needs cmake.
+/// Returns the crypto provider for rustls.
+pub fn crypto_provider() -> Arc<CryptoProvider> {
+    // The other provider has post-quantum key exchange, but needs cmake.
     #[allow(deprecated)]
     Arc::new(rustls::crypto::ring::default_provider())
 }

@@ -1,12 +1,12 @@
-//! The encryption of one connection, whatever its socket is.
+//! The TLS session of one connection, independent of the socket type.
 //!
-//! A server takes each first byte as it comes. If a client begins without TLS, its bytes pass as they
-//! are, and so do those for it: the server can then tell it what is wrong ([`Session::is_plain`]).
+//! A server detects TLS by the first byte. If a client starts without TLS, bytes pass through
+//! unchanged in both directions, so that the server can send it an error ([`TlsSession::is_plaintext`]).
 //!
 //! Invariants:
-//! - bytes come out in the order in which they went in, on both ways;
+//! - the order of bytes is preserved in both directions;
 //! - at most [`UNSENT_BYTES_MAX`] wait to be sent;
-//! - after a failure nothing comes out any more, and nothing is sent but the reason.
+//! - after a failure nothing more is decrypted, and only the TLS alert is sent.
 
 use bytes::{Buf, BufMut, BytesMut};
 use rustls::pki_types::CertificateDer;
@@ -17,20 +17,21 @@ use std::sync::Arc;
 
 /// Bytes that are encrypted at once: a system call sends them together.
 const UNSENT_BYTES_MAX: usize = 128 << 10;
-/// Bytes that are received at once.
+/// Maximum bytes received at once.
 const RECEIVED_BYTES_MAX: usize = 64 << 10;
-/// The first byte of a client that speaks TLS: the type of the record with its greeting.
-const HANDSHAKE: u8 = 0x16;
+/// The first byte of a client that speaks TLS: the type of the record with its ClientHello.
+const HANDSHAKE_RECORD_TYPE: u8 = 0x16;
 
 thread_local! {
-    /// Received bytes until they are decrypted. Connections only keep what has no room yet.
+    /// Per-thread buffer for received ciphertext. A connection keeps only what it has no output
+    /// space for yet.
     static RECEIVED: RefCell<Vec<u8>> = RefCell::new(vec![0; RECEIVED_BYTES_MAX]);
 }
 
-/// How far a session is.
+/// Whether a session is undecided, encrypted, plaintext or failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
-    /// Of a server that has received nothing.
+enum TlsPhase {
+    /// A server session that has received nothing yet.
     New,
     Tls,
     /// The client began without TLS.
@@ -38,82 +39,90 @@ enum Stage {
     Failed,
 }
 
-/// See the module.
+/// Encrypts and decrypts the bytes of one connection. The caller provides the socket.
 #[derive(Debug)]
-pub struct Session {
+pub struct TlsSession {
     inner: Connection,
-    stage: Stage,
-    /// Received bytes for which there was no room.
-    rest: BytesMut,
-    /// Bytes for a client without TLS.
-    plain: Vec<u8>,
+    phase: TlsPhase,
+    /// Received bytes that wait for space in the caller's buffer.
+    unprocessed: BytesMut,
+    /// Unsent bytes for a client without TLS.
+    unsent_plaintext: Vec<u8>,
     /// Number of bytes that were encrypted since everything was sent.
     encrypted: usize,
-    has_ended: bool,
+    peer_has_closed: bool,
 }
 
-impl Session {
-    /// Of a client.
-    pub(crate) fn new(inner: Connection) -> Session {
-        Session::at(inner, Stage::Tls)
+impl TlsSession {
+    /// Creates a client session.
+    pub(crate) fn new(inner: Connection) -> TlsSession {
+        TlsSession::with_phase(inner, TlsPhase::Tls)
     }
 
     /// Begins a session on a connection that a server accepted.
-    pub fn accept(config: Arc<ServerConfig>) -> Result<Session, rustls::Error> {
-        Ok(Session::at(ServerConnection::new(config)?.into(), Stage::New))
+    pub fn accept(config: Arc<ServerConfig>) -> Result<TlsSession, rustls::Error> {
+        Ok(TlsSession::with_phase(ServerConnection::new(config)?.into(), TlsPhase::New))
     }
 
-    fn at(mut inner: Connection, stage: Stage) -> Session {
+    fn with_phase(mut inner: Connection, phase: TlsPhase) -> TlsSession {
         inner.set_buffer_limit(Some(UNSENT_BYTES_MAX));
-        let (rest, plain) = (BytesMut::new(), Vec::new());
-        Session { inner, stage, rest, plain, encrypted: 0, has_ended: false }
+        let rest = BytesMut::new();
+        let plain = Vec::new();
+        TlsSession {
+            inner,
+            phase,
+            unprocessed: rest,
+            unsent_plaintext: plain,
+            encrypted: 0,
+            peer_has_closed: false,
+        }
     }
 
-    /// Whether keys and certificates are still being exchanged.
+    /// Whether the handshake is still in progress.
     pub fn is_handshaking(&self) -> bool {
-        matches!(self.stage, Stage::New | Stage::Tls) && self.inner.is_handshaking()
+        matches!(self.phase, TlsPhase::New | TlsPhase::Tls) && self.inner.is_handshaking()
     }
 
-    /// Whether the client began without TLS, where only TLS is spoken.
-    pub fn is_plain(&self) -> bool {
-        self.stage == Stage::Plain
+    /// Whether the client started without TLS on a TLS-only port.
+    pub fn is_plaintext(&self) -> bool {
+        self.phase == TlsPhase::Plain
     }
 
-    /// Returns the certificate that the other side showed, which was verified.
+    /// Returns the peer's verified certificate.
     pub fn peer_certificate(&self) -> Option<&CertificateDer<'static>> {
         self.inner.peer_certificates()?.first()
     }
 
-    /// Reads as from a socket that does not wait, which is what `receive` must do: 0 means that the
-    /// connection has ended, and `WouldBlock` that nothing has come out yet. It receives at most once, so
-    /// that nobody can keep a server busy with bytes that say nothing. There may be something to
-    /// [send](Session::send) after each call, also after one that failed.
+    /// Reads like a non-blocking socket, as `receive` must too: 0 means end of stream, and
+    /// `WouldBlock` that there is no plaintext yet. Calls `receive` at most once, so that a peer
+    /// cannot keep a server busy with bytes that yield no plaintext. There may be something to
+    /// [send](TlsSession::send) after each call, even a failed one.
     pub fn read(
         &mut self,
         mut receive: impl FnMut(&mut [u8]) -> io::Result<usize>,
         into: &mut impl BufMut,
     ) -> io::Result<usize> {
-        match self.step(&mut receive, into)? {
+        match self.read_once(&mut receive, into)? {
             Some(0) => Err(ErrorKind::WouldBlock.into()),
             count => Ok(count.unwrap_or(0)),
         }
     }
 
-    /// Hands out what was left, or else receives once. Returns `None` if the connection has ended.
-    pub(crate) fn step(
+    /// Delivers buffered bytes, or else receives once. Returns `None` if the connection has ended.
+    pub(crate) fn read_once(
         &mut self,
         receive: &mut impl FnMut(&mut [u8]) -> io::Result<usize>,
         into: &mut impl BufMut,
     ) -> io::Result<Option<usize>> {
         match self.decrypt(&[], into)? {
-            0 if self.has_ended || !into.has_remaining_mut() => Ok(None),
+            0 if self.peer_has_closed || !into.has_remaining_mut() => Ok(None),
             0 => self.receive(receive, into),
             count => Ok(Some(count)),
         }
     }
 
-    /// Receives once, and decrypts what there is room for. Returns how many bytes came out, or `None` if
-    /// the connection has ended.
+    /// Receives once, and decrypts as much as fits. Returns the number of plaintext bytes, or
+    /// `None` if the connection has ended.
     pub(crate) fn receive(
         &mut self,
         receive: &mut impl FnMut(&mut [u8]) -> io::Result<usize>,
@@ -125,67 +134,69 @@ impl Session {
         })
     }
 
-    /// Decrypts these bytes, after those that were left. Stops when `into` is full.
+    /// Decrypts these bytes, after the buffered ones. Stops when `into` is full.
     fn decrypt(&mut self, mut received: &[u8], into: &mut impl BufMut) -> io::Result<usize> {
-        if self.rest.is_empty() {
+        if self.unprocessed.is_empty() {
             let count = self.process(&mut received, into)?;
-            self.rest.extend_from_slice(received);
+            self.unprocessed.extend_from_slice(received);
             return Ok(count);
         }
-        let mut all = std::mem::take(&mut self.rest);
+        let mut all = std::mem::take(&mut self.unprocessed);
         all.extend_from_slice(received);
         let mut left = &all[..];
         let count = self.process(&mut left, into)?;
-        // What is left stays where it is: short reads would copy it again for each.
+        // Advance in place: otherwise each short read would copy the remainder again.
         if !left.is_empty() {
             let taken = all.len() - left.len();
             all.advance(taken);
-            self.rest = all;
+            self.unprocessed = all;
         }
         Ok(count)
     }
 
-    /// Leaves in `received` what has to wait for space in `into`.
+    /// Decrypts `received`, and leaves in it what has to wait for space in `into`.
     fn process(&mut self, received: &mut &[u8], into: &mut impl BufMut) -> io::Result<usize> {
-        if let (Stage::New, Some(first)) = (self.stage, received.first()) {
-            self.stage = if *first == HANDSHAKE { Stage::Tls } else { Stage::Plain };
+        if let (TlsPhase::New, Some(first)) = (self.phase, received.first()) {
+            self.phase =
+                if *first == HANDSHAKE_RECORD_TYPE { TlsPhase::Tls } else { TlsPhase::Plain };
         }
-        match self.stage {
-            Stage::New | Stage::Tls => {}
-            Stage::Plain => {
+        match self.phase {
+            TlsPhase::New | TlsPhase::Tls => {}
+            TlsPhase::Plain => {
                 let (now, later) = received.split_at(received.len().min(into.remaining_mut()));
                 into.put_slice(now);
                 *received = later;
                 return Ok(now.len());
             }
-            Stage::Failed => {
+            TlsPhase::Failed => {
                 *received = &[];
                 return Ok(0);
             }
         }
-        let mut count = self.hand_out(into);
+        let mut count = self.drain_plaintext(into);
         while !received.is_empty() && (into.has_remaining_mut() || self.inner.is_handshaking()) {
             if self.inner.read_tls(received)? == 0 {
-                // The other side has said that nothing follows.
+                // The peer has sent `close_notify`.
                 *received = &[];
                 return Ok(count);
             }
             match self.inner.process_new_packets() {
-                Ok(state) => self.has_ended = state.peer_has_closed(),
+                Ok(state) => self.peer_has_closed = state.peer_has_closed(),
                 Err(error) => {
-                    self.stage = Stage::Failed;
+                    self.phase = TlsPhase::Failed;
                     return Err(io::Error::new(ErrorKind::InvalidData, error));
                 }
             }
-            count += self.hand_out(into);
+            count += self.drain_plaintext(into);
         }
         Ok(count)
     }
 
-    fn hand_out(&mut self, into: &mut impl BufMut) -> usize {
-        let (mut reader, mut count) = (self.inner.reader(), 0);
+    fn drain_plaintext(&mut self, into: &mut impl BufMut) -> usize {
+        let mut reader = self.inner.reader();
+        let mut count = 0;
         while into.has_remaining_mut() {
-            // An error says that there is nothing.
+            // An error means that no plaintext is buffered.
             let chunk = reader.fill_buf().unwrap_or_default();
             let length = chunk.len().min(into.remaining_mut());
             if length == 0 {
@@ -198,12 +209,12 @@ impl Session {
         count
     }
 
-    /// Encrypts bytes, as many as may wait to be sent. Returns their number.
+    /// Encrypts as many bytes as fit into the send buffer, and returns their number.
     pub fn encrypt(&mut self, bytes: &[IoSlice<'_>]) -> io::Result<usize> {
-        match self.stage {
-            Stage::New | Stage::Tls => {}
-            Stage::Plain => return self.plain.write_vectored(bytes),
-            Stage::Failed => return Err(ErrorKind::BrokenPipe.into()),
+        match self.phase {
+            TlsPhase::New | TlsPhase::Tls => {}
+            TlsPhase::Plain => return self.unsent_plaintext.write_vectored(bytes),
+            TlsPhase::Failed => return Err(ErrorKind::BrokenPipe.into()),
         }
         let taken = match bytes {
             [one] => self.inner.writer().write(one)?,
@@ -213,14 +224,14 @@ impl Session {
         Ok(taken)
     }
 
-    /// Writes what waits until the socket takes no more. Returns whether everything was written.
+    /// Writes buffered output until the socket would block. Returns whether everything was written.
     pub fn send(&mut self, socket: &mut impl Write) -> io::Result<bool> {
         loop {
-            let sent = match self.stage {
-                Stage::Plain if self.plain.is_empty() => return Ok(true),
-                Stage::Plain => {
-                    socket.write(&self.plain).inspect(|sent| drop(self.plain.drain(..*sent)))
-                }
+            let sent = match self.phase {
+                TlsPhase::Plain if self.unsent_plaintext.is_empty() => return Ok(true),
+                TlsPhase::Plain => socket
+                    .write(&self.unsent_plaintext)
+                    .inspect(|sent| drop(self.unsent_plaintext.drain(..*sent))),
                 _ if !self.inner.wants_write() => {
                     self.encrypted = 0;
                     return Ok(true);
@@ -237,18 +248,18 @@ impl Session {
         }
     }
 
-    /// Returns how many bytes may wait for [`Session::send`]; 0: none.
-    pub fn unsent(&self) -> usize {
-        match self.stage {
-            Stage::Plain => self.plain.len(),
+    /// Returns an estimate of the bytes that wait for [`TlsSession::send`]; 0: none.
+    pub fn unsent_bytes(&self) -> usize {
+        match self.phase {
+            TlsPhase::Plain => self.unsent_plaintext.len(),
             _ if self.inner.wants_write() => self.encrypted.max(1),
             _ => 0,
         }
     }
 
-    /// Says that nothing follows. [`Session::send`] sends it.
+    /// Queues `close_notify`. [`TlsSession::send`] sends it.
     pub fn close(&mut self) {
-        if matches!(self.stage, Stage::New | Stage::Tls) {
+        if matches!(self.phase, TlsPhase::New | TlsPhase::Tls) {
             self.inner.send_close_notify();
         }
     }
@@ -257,35 +268,37 @@ impl Session {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::files::trust;
-    use crate::{Connector, VERSIONS, provider};
+    use crate::files::build_root_store;
+    use crate::{TlsConnector, VERSIONS, crypto_provider};
     use std::path::Path;
 
-    /// A client and a server that know each other.
-    fn pair() -> (Session, Session) {
-        let made = rcgen::generate_simple_self_signed(["here".to_owned()]).unwrap();
-        let certificates = vec![made.cert.der().clone()];
-        let key = made.signing_key.serialize_der().try_into().unwrap();
-        let builder = ServerConfig::builder_with_provider(provider());
+    /// A client session and a server session whose certificate the client trusts.
+    fn session_pair() -> (TlsSession, TlsSession) {
+        let generated = rcgen::generate_simple_self_signed(["here".to_owned()]).unwrap();
+        let certificates = vec![generated.cert.der().clone()];
+        let key = generated.signing_key.serialize_der().try_into().unwrap();
+        let builder = ServerConfig::builder_with_provider(crypto_provider());
         let builder = builder.with_protocol_versions(VERSIONS).unwrap().with_no_client_auth();
         let config = builder.with_single_cert(certificates.clone(), key).unwrap();
-        let connector = Connector::new(trust(Path::new("here"), certificates).unwrap(), None);
-        let client = connector.unwrap().session("here:1").unwrap();
-        (client, Session::accept(Arc::new(config)).unwrap())
+        let connector =
+            TlsConnector::new(build_root_store(Path::new("here"), certificates).unwrap(), None);
+        let client = connector.unwrap().new_session("here:1").unwrap();
+        (client, TlsSession::accept(Arc::new(config)).unwrap())
     }
 
-    /// Carries what one side has to send to the other, in parts of this length.
-    fn carry(from: &mut Session, to: &mut Session, step: usize) -> Vec<u8> {
-        let (mut wire, mut plain) = (Vec::new(), Vec::new());
+    /// Transfers what one side has to send to the other, in chunks of this length.
+    fn transfer(from: &mut TlsSession, to: &mut TlsSession, chunk_bytes: usize) -> Vec<u8> {
+        let mut wire = Vec::new();
+        let mut plain = Vec::new();
         assert!(from.send(&mut wire).unwrap());
-        let mut parts = wire.chunks(step);
+        let mut parts = wire.chunks(chunk_bytes);
         loop {
             let receive = |into: &mut [u8]| {
                 let part = parts.next().ok_or(ErrorKind::WouldBlock)?;
                 into[..part.len()].copy_from_slice(part);
                 Ok(part.len())
             };
-            // There is room for little, so that some of it is left each time.
+            // A small output buffer, so that some input stays buffered each time.
             match to.read(receive, &mut (&mut plain).limit(1000)) {
                 Ok(0) => return plain,
                 Ok(_) => {}
@@ -300,36 +313,37 @@ mod tests {
     }
 
     #[test]
-    fn bytes_come_out_as_they_went_in_however_they_are_cut() {
+    fn bytes_round_trip_with_any_chunk_size() {
         for step in [1, 100, 5000, RECEIVED_BYTES_MAX] {
-            let (mut client, mut server) = pair();
-            // It waits until the hands are shaken.
+            let (mut client, mut server) = session_pair();
+            // Data is buffered until the handshake is done.
             assert_eq!(client.encrypt(&[IoSlice::new(b"early")]).unwrap(), 5);
             let mut first = Vec::new();
             for _ in 0..2 {
-                first.extend(carry(&mut client, &mut server, step));
-                carry(&mut server, &mut client, step);
+                first.extend(transfer(&mut client, &mut server, step));
+                transfer(&mut server, &mut client, step);
             }
             assert!(first == b"early" && !client.is_handshaking() && !server.is_handshaking());
             let sent: Vec<u8> = (0..300_000u32).map(|i| (i / 7) as u8).collect();
-            let (mut at, mut got) = (0, Vec::new());
+            let mut at = 0;
+            let mut got = Vec::new();
             while at < sent.len() {
                 let (a, b) = sent[at..].split_at((sent.len() - at) / 2);
                 at += server.encrypt(&[IoSlice::new(a), IoSlice::new(b)]).unwrap();
-                assert!(server.unsent() > 0 && server.unsent() <= UNSENT_BYTES_MAX);
-                got.extend(carry(&mut server, &mut client, step));
-                assert_eq!(server.unsent(), 0);
+                assert!(server.unsent_bytes() > 0 && server.unsent_bytes() <= UNSENT_BYTES_MAX);
+                got.extend(transfer(&mut server, &mut client, step));
+                assert_eq!(server.unsent_bytes(), 0);
             }
             assert!(got == sent, "step {step}");
             server.close();
-            carry(&mut server, &mut client, step);
-            assert!(client.has_ended);
+            transfer(&mut server, &mut client, step);
+            assert!(client.peer_has_closed);
         }
     }
 
     #[test]
-    fn a_client_without_tls_is_understood_and_answered() {
-        let (_, mut server) = pair();
+    fn plaintext_passes_through_in_both_directions() {
+        let (_, mut server) = session_pair();
         let mut plain = Vec::new();
         let mut parts = [&b"RMQ1"[..], b"more"].into_iter();
         let mut receive = |into: &mut [u8]| {
@@ -338,17 +352,17 @@ mod tests {
             Ok(part.len())
         };
         while server.read(&mut receive, &mut (&mut plain).limit(3)).is_ok() {}
-        assert!(server.is_plain() && plain == b"RMQ1more");
+        assert!(server.is_plaintext() && plain == b"RMQ1more");
         server.encrypt(&[IoSlice::new(b"no")]).unwrap();
         let mut wire = Vec::new();
-        assert!(server.unsent() == 2 && server.send(&mut wire).unwrap() && wire == b"no");
+        assert!(server.unsent_bytes() == 2 && server.send(&mut wire).unwrap() && wire == b"no");
     }
 
     #[test]
-    fn a_failure_is_reported_once_with_its_reason_for_the_other_side() {
-        let (_, mut server) = pair();
+    fn a_failure_is_reported_once_and_the_peer_gets_an_alert() {
+        let (_, mut server) = session_pair();
         let mut receive = |into: &mut [u8]| {
-            into[..100].copy_from_slice(&[HANDSHAKE; 100]);
+            into[..100].copy_from_slice(&[HANDSHAKE_RECORD_TYPE; 100]);
             Ok(100)
         };
         let mut plain = Vec::new();

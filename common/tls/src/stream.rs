@@ -1,6 +1,6 @@
-//! A socket of tokio, with or without TLS.
+//! A tokio socket, with or without TLS.
 
-use crate::Session;
+use crate::TlsSession;
 use rustls::ServerConfig;
 use std::future::poll_fn;
 use std::io::{self, ErrorKind, IoSlice, Write};
@@ -10,17 +10,17 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// See the module. What was written needs a flush.
+/// A tokio TCP stream, with or without TLS. Writes must be flushed.
 #[derive(Debug)]
-pub struct Stream {
+pub struct MaybeTlsStream {
     socket: TcpStream,
-    session: Option<Box<Session>>,
+    session: Option<Box<TlsSession>>,
 }
 
-/// Writes what the socket takes at once.
-struct AtOnce<'a>(&'a TcpStream);
+/// Adapts a tokio socket to a non-blocking `Write`.
+struct NonBlockingWriter<'a>(&'a TcpStream);
 
-impl Write for AtOnce<'_> {
+impl Write for NonBlockingWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.try_write(bytes)
     }
@@ -34,16 +34,19 @@ impl Write for AtOnce<'_> {
     }
 }
 
-impl Stream {
-    /// Without a session, nothing is encrypted.
-    pub fn new(socket: TcpStream, session: Option<Session>) -> Stream {
-        Stream { socket, session: session.map(Box::new) }
+impl MaybeTlsStream {
+    /// Wraps a socket. Without a session, nothing is encrypted.
+    pub fn new(socket: TcpStream, session: Option<TlsSession>) -> MaybeTlsStream {
+        MaybeTlsStream { socket, session: session.map(Box::new) }
     }
 
-    /// Of a server that accepted the connection. Keys are exchanged while it is read.
-    pub fn accept(socket: TcpStream, config: Option<Arc<ServerConfig>>) -> io::Result<Stream> {
-        let session = config.map(Session::accept).transpose();
-        Ok(Stream::new(socket, session.map_err(io::Error::other)?))
+    /// Wraps a connection that a server accepted. The handshake happens during reads.
+    pub fn accept(
+        socket: TcpStream,
+        config: Option<Arc<ServerConfig>>,
+    ) -> io::Result<MaybeTlsStream> {
+        let session = config.map(TlsSession::accept).transpose();
+        Ok(MaybeTlsStream::new(socket, session.map_err(io::Error::other)?))
     }
 
     /// Returns the socket, for its options and addresses.
@@ -52,29 +55,31 @@ impl Stream {
     }
 
     /// Returns the session, if there is one.
-    pub fn session(&self) -> Option<&Session> {
+    pub fn session(&self) -> Option<&TlsSession> {
         self.session.as_deref()
     }
 
     /// Returns the socket and the session.
-    pub fn into_parts(self) -> (TcpStream, Option<Session>) {
+    pub fn into_parts(self) -> (TcpStream, Option<TlsSession>) {
         (self.socket, self.session.map(|session| *session))
     }
 
-    /// Exchanges keys and certificates. Reading and writing do so, too.
-    pub async fn shake_hands(&mut self) -> io::Result<()> {
-        poll_fn(|context| self.poll_hands(context)).await
+    /// Completes the TLS handshake. Reads and writes also drive it.
+    pub async fn handshake(&mut self) -> io::Result<()> {
+        poll_fn(|context| self.poll_handshake(context)).await
     }
 
-    fn poll_hands(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Stream { socket, session: Some(session) } = self else { return Poll::Ready(Ok(())) };
+    fn poll_handshake(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let MaybeTlsStream { socket, session: Some(session) } = self else {
+            return Poll::Ready(Ok(()));
+        };
         while session.is_handshaking() {
-            if !session.send(&mut AtOnce(socket))? {
+            if !session.send(&mut NonBlockingWriter(socket))? {
                 ready!(socket.poll_write_ready(context))?;
                 continue;
             }
-            let mut nowhere: &mut [u8] = &mut [];
-            match session.receive(&mut |into| socket.try_read(into), &mut nowhere) {
+            let mut no_output: &mut [u8] = &mut [];
+            match session.receive(&mut |into| socket.try_read(into), &mut no_output) {
                 Ok(Some(_)) => {}
                 Ok(None) => {
                     let text = "the connection was closed before it was encrypted: does the server speak TLS there?";
@@ -84,8 +89,8 @@ impl Stream {
                     ready!(socket.poll_read_ready(context))?;
                 }
                 Err(error) => {
-                    // The other side learns why, if it can.
-                    let _ = session.send(&mut AtOnce(socket));
+                    // Try to send the TLS alert to the peer.
+                    let _ = session.send(&mut NonBlockingWriter(socket));
                     return Poll::Ready(Err(error));
                 }
             }
@@ -95,7 +100,7 @@ impl Stream {
 
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if let Some(session) = &mut self.session {
-            while !session.send(&mut AtOnce(&self.socket))? {
+            while !session.send(&mut NonBlockingWriter(&self.socket))? {
                 ready!(self.socket.poll_write_ready(context))?;
             }
         }
@@ -103,18 +108,18 @@ impl Stream {
     }
 }
 
-impl AsyncRead for Stream {
+impl AsyncRead for MaybeTlsStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Stream { socket, session } = &mut *self;
+        let MaybeTlsStream { socket, session } = &mut *self;
         let Some(session) = session else { return Pin::new(socket).poll_read(context, buffer) };
         loop {
             let read = session.read(|into| socket.try_read(into), &mut *buffer);
-            // What the socket does not take goes with the next bytes that are written.
-            let _ = session.send(&mut AtOnce(socket));
+            // Output that the socket does not accept now is sent with the next write.
+            let _ = session.send(&mut NonBlockingWriter(socket));
             match read {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     ready!(socket.poll_read_ready(context))?;
@@ -125,7 +130,7 @@ impl AsyncRead for Stream {
     }
 }
 
-impl AsyncWrite for Stream {
+impl AsyncWrite for MaybeTlsStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -134,7 +139,7 @@ impl AsyncWrite for Stream {
         if self.session.is_none() {
             return Pin::new(&mut self.socket).poll_write(context, bytes);
         }
-        ready!(self.poll_hands(context))?;
+        ready!(self.poll_handshake(context))?;
         ready!(self.poll_send(context))?;
         let Some(session) = &mut self.session else { return Poll::Ready(Ok(0)) };
         Poll::Ready(session.encrypt(&[IoSlice::new(bytes)]))

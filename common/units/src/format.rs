@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// How many digits a size or an age shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Precision {
+pub enum DisplayPrecision {
     /// Whole seconds, and sizes with one decimal, so that columns line up: `2s`, `512.0 MiB`.
     Fixed,
     /// A decimal only for small numbers: `2.1s`, `1.5 MiB`, `512 MiB`.
@@ -12,13 +12,16 @@ pub enum Precision {
 }
 
 /// Formats a duration with its two largest units, as in `3d 4h`, `4m 12s` or `830ms`.
-pub fn format_age(duration: Duration, precision: Precision) -> String {
-    let (seconds, ms) = (duration.as_secs(), duration.as_millis());
-    let (days, hours, minutes) = (seconds / 86_400, seconds / 3_600 % 24, seconds / 60 % 60);
+pub fn format_age(duration: Duration, precision: DisplayPrecision) -> String {
+    let seconds = duration.as_secs();
+    let ms = duration.as_millis();
+    let days = seconds / 86_400;
+    let hours = seconds / 3_600 % 24;
+    let minutes = seconds / 60 % 60;
     match (seconds, precision) {
-        (0, Precision::Significant) if ms == 0 => "0".to_owned(),
+        (0, DisplayPrecision::Significant) if ms == 0 => "0".to_owned(),
         (0, _) => format!("{ms}ms"),
-        (1..10, Precision::Significant) => format!("{:.1}s", ms as f64 / 1000.0),
+        (1..10, DisplayPrecision::Significant) => format!("{:.1}s", ms as f64 / 1000.0),
         (1..60, _) => format!("{seconds}s"),
         (60..3_600, _) => format!("{minutes}m {}s", seconds % 60),
         (3_600..86_400, _) => format!("{hours}h {minutes}m"),
@@ -27,20 +30,21 @@ pub fn format_age(duration: Duration, precision: Precision) -> String {
 }
 
 /// Formats a number of bytes, as in `1.5 MiB`.
-pub fn format_bytes(count: u64, precision: Precision) -> String {
+pub fn format_bytes(count: u64, precision: DisplayPrecision) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let (mut value, mut unit) = (count as f64, 0);
+    let mut value = count as f64;
+    let mut unit = 0;
     while value >= 1024.0 && unit + 1 < UNITS.len() {
         value /= 1024.0;
         unit += 1;
     }
-    let is_whole = unit == 0 || (precision == Precision::Significant && value >= 100.0);
+    let is_whole = unit == 0 || (precision == DisplayPrecision::Significant && value >= 100.0);
     format!("{value:.decimals$} {}", UNITS[unit], decimals = usize::from(!is_whole))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Precision::{Fixed, Significant};
+    use super::DisplayPrecision::{Fixed, Significant};
     use super::*;
 
     #[test]

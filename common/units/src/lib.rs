@@ -9,16 +9,16 @@
 //!   `k`, `M`, `G` and `T` are short for `kB` to `TB`, and `K` for `KiB`. A number without a unit
 //!   is bytes.
 //! - A duration is one or more numbers, each with a unit from `ms` to `d` or its full name. A
-//!   single number without a unit is seconds, see [`doubt`].
+//!   single number without a unit is seconds, see [`duration_ambiguity`].
 //! - Upper and lower case only matter between units that differ in nothing else.
 
 mod format;
 
 use std::time::Duration;
 
-pub use format::{Precision, format_age, format_bytes};
+pub use format::{DisplayPrecision, format_age, format_bytes};
 
-const SIZES: &[(&str, u128)] = &[
+const SIZE_UNITS: &[(&str, u128)] = &[
     ("B", 1),
     ("kB", 1_000),
     ("MB", 1_000_000),
@@ -35,15 +35,15 @@ const SIZES: &[(&str, u128)] = &[
     ("T", 1_000_000_000_000),
 ];
 
-/// In nanoseconds.
+/// Time units are in nanoseconds.
 const MILLISECOND: u128 = 1_000_000;
 const SECOND: u128 = 1_000 * MILLISECOND;
 const MINUTE: u128 = 60 * SECOND;
 const HOUR: u128 = 60 * MINUTE;
 const DAY: u128 = 24 * HOUR;
 
-/// The longer names may also end with an `s`.
-const TIMES: &[(&str, u128)] = &[
+/// Units of time. The longer names may also end with an `s`.
+const TIME_UNITS: &[(&str, u128)] = &[
     ("ms", MILLISECOND),
     ("s", SECOND),
     ("m", MINUTE),
@@ -60,30 +60,33 @@ const TIMES: &[(&str, u128)] = &[
     ("day", DAY),
 ];
 
-/// Reads a number of bytes, as in `256 MiB`. Rounds down to a whole byte.
-pub fn bytes(text: &str) -> Result<u64, String> {
+/// Parses a number of bytes, as in `256 MiB`. Rounds down to a whole byte.
+pub fn parse_bytes(text: &str) -> Result<u64, String> {
     const EXPECTED: &str = "a number and a unit, as in 256MiB";
-    let (number, unit, rest) = part(text.trim()).ok_or_else(|| wrong(text, EXPECTED))?;
+    let (number, unit, rest) =
+        split_quantity(text.trim()).ok_or_else(|| syntax_error(text, EXPECTED))?;
     let factor = match unit {
         "" => 1,
-        _ => find(SIZES, unit).ok_or_else(|| {
+        _ => unit_factor(SIZE_UNITS, unit).ok_or_else(|| {
             format!("\"{unit}\" is not a unit of size: use B, KiB, MiB, GiB or TiB")
         })?,
     };
     if !rest.is_empty() {
-        return Err(wrong(text, EXPECTED));
+        return Err(syntax_error(text, EXPECTED));
     }
-    let bytes = number.times(factor).and_then(|bytes| u64::try_from(bytes).ok());
+    let bytes = number.scaled_by(factor).and_then(|bytes| u64::try_from(bytes).ok());
     bytes.ok_or_else(|| format!("{text} is too large"))
 }
 
-/// Reads a duration, as in `72h`, `1h30m` or `1d 12h`.
-pub fn duration(text: &str) -> Result<Duration, String> {
+/// Parses a duration, as in `72h`, `1h30m` or `1d 12h`.
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
     const EXPECTED: &str = "a number and a unit, as in 10s or 72h";
-    let (mut sum, mut rest) = (0u128, text.trim());
+    let mut sum = 0u128;
+    let mut rest = text.trim();
     let mut is_first = true;
     loop {
-        let (number, unit, after) = part(rest).ok_or_else(|| wrong(text, EXPECTED))?;
+        let (number, unit, after) =
+            split_quantity(rest).ok_or_else(|| syntax_error(text, EXPECTED))?;
         let factor = match unit {
             "" if is_first && after.is_empty() => SECOND,
             "" => return Err(format!("\"{text}\" has no unit: use ms, s, m, h or d, as in 72h")),
@@ -92,23 +95,24 @@ pub fn duration(text: &str) -> Result<Duration, String> {
             })?,
         };
         let too_long = || format!("{text} is too long");
-        sum = number.times(factor).and_then(|part| sum.checked_add(part)).ok_or_else(too_long)?;
+        sum =
+            number.scaled_by(factor).and_then(|part| sum.checked_add(part)).ok_or_else(too_long)?;
         (is_first, rest) = (false, after);
         if rest.is_empty() {
             // Other parts of RingMQ count milliseconds in 64 bits.
             let ms = u64::try_from(sum / MILLISECOND).map_err(|_| too_long())?;
-            let below = (sum % MILLISECOND) as u64;
-            return Ok(Duration::from_millis(ms) + Duration::from_nanos(below));
+            let extra_ns = (sum % MILLISECOND) as u64;
+            return Ok(Duration::from_millis(ms) + Duration::from_nanos(extra_ns));
         }
     }
 }
 
-/// Returns a warning for a duration that may be meant differently from how it is read.
-pub fn doubt(text: &str) -> Option<String> {
-    let (number, unit, _) = part(text.trim())?;
+/// Returns a warning for an ambiguous duration: one without a unit, or with `M`.
+pub fn duration_ambiguity(text: &str) -> Option<String> {
+    let (number, unit, _) = split_quantity(text.trim())?;
     let digits = number.text;
     match unit {
-        "" if number.times(SECOND) != Some(0) => Some(format!(
+        "" if number.scaled_by(SECOND) != Some(0) => Some(format!(
             "{digits} is read as {digits} seconds: write {digits}s, or another unit, as in {digits}ms or {digits}h"
         )),
         "M" => Some(format!("{digits}M is read as {digits} minutes: write {digits}m")),
@@ -116,27 +120,27 @@ pub fn doubt(text: &str) -> Option<String> {
     }
 }
 
-fn wrong(text: &str, expected: &str) -> String {
+fn syntax_error(text: &str, expected: &str) -> String {
     format!("\"{text}\" is not {expected}")
 }
 
 /// A number in the text, perhaps with a fraction.
-struct Number<'a> {
+struct DecimalNumber<'a> {
     text: &'a str,
     whole: u128,
-    /// The digits after the point, and ten to the power of their number.
+    /// The fractional part, as numerator and denominator.
     fraction: (u128, u128),
 }
 
-impl Number<'_> {
-    fn times(&self, factor: u128) -> Option<u128> {
-        let (fraction, of) = self.fraction;
-        self.whole.checked_mul(factor)?.checked_add(fraction.checked_mul(factor)? / of)
+impl DecimalNumber<'_> {
+    fn scaled_by(&self, factor: u128) -> Option<u128> {
+        let (fraction, denominator) = self.fraction;
+        self.whole.checked_mul(factor)?.checked_add(fraction.checked_mul(factor)? / denominator)
     }
 }
 
 /// Splits the text into a number, its unit, and the rest.
-fn part(text: &str) -> Option<(Number<'_>, &str, &str)> {
+fn split_quantity(text: &str) -> Option<(DecimalNumber<'_>, &str, &str)> {
     let end = |text: &str, belongs: fn(char) -> bool| {
         text.find(|character| !belongs(character)).unwrap_or(text.len())
     };
@@ -147,14 +151,18 @@ fn part(text: &str) -> Option<(Number<'_>, &str, &str)> {
         return None;
     }
     let read = |digits: &str| if digits.is_empty() { Some(0) } else { digits.parse().ok() };
-    let of = 10u128.checked_pow(u32::try_from(fraction.len()).ok()?)?;
-    let number = Number { text: digits, whole: read(whole)?, fraction: (read(fraction)?, of) };
+    let denominator = 10u128.checked_pow(u32::try_from(fraction.len()).ok()?)?;
+    let number = DecimalNumber {
+        text: digits,
+        whole: read(whole)?,
+        fraction: (read(fraction)?, denominator),
+    };
     let rest = rest.trim_start();
     let (unit, rest) = rest.split_at(end(rest, char::is_alphabetic));
     Some((number, unit, rest.trim_start()))
 }
 
-fn find(units: &[(&str, u128)], unit: &str) -> Option<u128> {
+fn unit_factor(units: &[(&str, u128)], unit: &str) -> Option<u128> {
     let exact = units.iter().find(|(name, _)| *name == unit);
     let found = exact.or_else(|| units.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit)));
     found.map(|(_, factor)| *factor)
@@ -162,7 +170,7 @@ fn find(units: &[(&str, u128)], unit: &str) -> Option<u128> {
 
 fn time_unit(unit: &str) -> Option<u128> {
     let singular = || unit.strip_suffix(['s', 'S']).filter(|singular| singular.len() > 1);
-    find(TIMES, unit).or_else(|| find(TIMES, singular()?))
+    unit_factor(TIME_UNITS, unit).or_else(|| unit_factor(TIME_UNITS, singular()?))
 }
 
 #[cfg(test)]
@@ -185,10 +193,10 @@ mod tests {
             ("1_000 B", 1_000),
             ("0.0001k", 0),
         ] {
-            assert_eq!(bytes(text), Ok(expected), "{text}");
+            assert_eq!(parse_bytes(text), Ok(expected), "{text}");
         }
         for text in ["", "MiB", ".", "1 XB", "-1", "1.2.3", "1GiB 5MiB", "99999999999 TiB"] {
-            assert!(bytes(text).is_err(), "{text}");
+            assert!(parse_bytes(text).is_err(), "{text}");
         }
     }
 
@@ -211,22 +219,22 @@ mod tests {
             ("7days", 168 * hour),
             ("1 Day 2 hours", 26 * hour),
         ] {
-            assert_eq!(duration(text), Ok(Duration::from_millis(ms)), "{text}");
+            assert_eq!(parse_duration(text), Ok(Duration::from_millis(ms)), "{text}");
         }
         for text in ["", "h", "1 2", "3d 4", "1h-5m", "5 parsecs", "1 ds", "99999999999999999d"] {
-            assert!(duration(text).is_err(), "{text}");
+            assert!(parse_duration(text).is_err(), "{text}");
         }
-        let fault = duration("5 parsecs").unwrap_err();
-        assert!(fault.contains("\"parsecs\" is not a unit of time"), "{fault}");
+        let error = parse_duration("5 parsecs").unwrap_err();
+        assert!(error.contains("\"parsecs\" is not a unit of time"), "{error}");
     }
 
     #[test]
-    fn what_may_be_meant_otherwise_is_doubted() {
-        let doubt = |text| doubt(text).unwrap_or_default();
-        assert!(doubt("72").contains("72 seconds") && doubt("72").contains("72h"));
-        assert!(doubt("5M").contains("5 minutes"));
+    fn ambiguous_durations_get_a_warning() {
+        let warning = |text| duration_ambiguity(text).unwrap_or_default();
+        assert!(warning("72").contains("72 seconds") && warning("72").contains("72h"));
+        assert!(warning("5M").contains("5 minutes"));
         for text in ["0", "72h", "5m", "1d 12h", "off"] {
-            assert_eq!(doubt(text), "", "{text}");
+            assert_eq!(warning(text), "", "{text}");
         }
     }
 }

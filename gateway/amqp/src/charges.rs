@@ -1,18 +1,20 @@
-//! What users with a limit on stored bytes have sent to temporary destinations. Each run of a gateway has a
-//! ledger for each user, and copies it to a table that all gateways read.
+//! Storage quota accounting for messages sent to temporary destinations. Each gateway incarnation
+//! keeps a ledger for each user with a limit on stored bytes, and publishes it to a compacted topic
+//! that all gateways read.
 //!
 //! Invariants:
 //! - bytes count until retention or a purge has removed them from the topic, or their user is deleted;
-//! - no message waits for a write to the table, so other gateways count it up to [`SHARE_INTERVAL`] later;
-//! - a ledger has about [`PARTS`] entries, however many messages it sends.
+//! - no message waits for a write to the compacted topic, so other gateways count it up to
+//!   [`PUBLISH_INTERVAL`] later;
+//! - a ledger has about [`LEDGER_PARTS`] entries, however many messages it sends.
 
-use super::Amqp;
-use super::refusal::{Condition, Refusal};
-use super::temporary::TOPIC;
+use super::AmqpState;
+use super::error::{AmqpCondition, AmqpError};
+use super::temporary::TEMPORARY_TOPIC;
 use futures_util::future::try_join_all;
 use ringmq::{Message, Record};
-use ringmq_gateway_base::compacted::{Found, Table, Value};
-use ringmq_gateway_base::owners::{OverLimit, Owner};
+use ringmq_gateway_base::compacted::{CompactedTable, TableRow, TableValue};
+use ringmq_gateway_base::owners::{StorageOwner, UserLimitError};
 use ringmq_gateway_base::time::{now_ms, unix_ms};
 use ringmq_schema::names::GATEWAY_TOPIC;
 use serde::{Deserialize, Serialize};
@@ -25,46 +27,46 @@ use tokio::sync::OnceCell;
 use tokio::time::sleep;
 
 /// A user's bytes are freed in this many parts of its limit.
-const PARTS: u64 = 64;
-/// A message is taken to be stored this long after it was charged or due.
-const STORING_MS: u64 = 2_000;
-/// Begins the keys of ledgers, which continue with `USER/GATEWAY`.
-const PREFIX: &str = "temporary/";
+const LEDGER_PARTS: u64 = 64;
+/// A message is assumed to be stored this long after it was charged or due.
+const STORE_LATENCY_MS: u64 = 2_000;
+/// Prefix of ledger keys, which continue with `USER/GATEWAY`.
+const KEY_PREFIX: &str = "temporary/";
 /// How often changed ledgers are written.
-const SHARE_INTERVAL: Duration = Duration::from_secs(1);
+const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the write of a ledger may take. The next round repeats one that failed.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often ledgers that count nothing are deleted.
+/// How often empty ledgers are deleted.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
-/// Ledgers that are checked in one step of that.
-const SWEEP_STEP: usize = 128;
+/// Ledgers that a sweep checks per page.
+const SWEEP_PAGE_SIZE: usize = 128;
 
-/// Who pays for a message to a temporary destination.
-pub(super) struct Charge {
+/// The user whose quota is charged for a message to a temporary destination.
+pub(super) struct QuotaCharge {
     pub(super) user: Arc<str>,
-    /// 0: the message is not delayed.
+    /// Due time of the message; 0 if it is not delayed.
     pub(super) due_ms: u64,
 }
 
-/// Consecutive messages of a user.
+/// The total size of consecutive messages of a user.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct LedgerEntry {
     bytes: u64,
-    /// None of them was stored later.
+    /// Upper bound on the store time of these messages.
     last_ms: u64,
 }
 
 /// What one user has sent through one gateway.
 #[derive(Clone, PartialEq)]
-struct Ledger {
-    owner: Owner,
+struct QuotaLedger {
+    owner: StorageOwner,
     entries: Vec<LedgerEntry>,
 }
 
-impl Ledger {
-    /// The bytes that still count.
-    fn bytes(&self, amqp: &Amqp) -> u64 {
-        if amqp.accounts.has_ended(&self.owner) {
+impl QuotaLedger {
+    /// The bytes that still count against the quota.
+    fn stored_bytes(&self, amqp: &AmqpState) -> u64 {
+        if amqp.accounts.is_owner_deleted(&self.owner) {
             return 0;
         }
         let oldest_ms = amqp.ledgers.oldest_ms.load(Relaxed);
@@ -73,71 +75,82 @@ impl Ledger {
     }
 }
 
-/// A record of the table. `None`: it is no ledger.
+/// A record of the compacted topic; `None` if it is not a ledger.
 #[derive(Clone)]
-struct StoredLedger(Option<Arc<Ledger>>);
+struct StoredLedger(Option<Arc<QuotaLedger>>);
 
-impl Value for StoredLedger {
-    fn read(record: &Record) -> StoredLedger {
-        StoredLedger(Owner::of(record).and_then(|owner| {
-            Some(Arc::new(Ledger { owner, entries: serde_json::from_slice(record.body()).ok()? }))
+impl TableValue for StoredLedger {
+    fn from_record(record: &Record) -> StoredLedger {
+        StoredLedger(StorageOwner::from_record(record).and_then(|owner| {
+            Some(Arc::new(QuotaLedger {
+                owner,
+                entries: serde_json::from_slice(record.body()).ok()?,
+            }))
         }))
     }
 }
 
 #[derive(Default)]
-pub(super) struct Ledgers {
-    /// Those of this gateway, by key.
-    own: Mutex<HashMap<String, Ledger>>,
-    /// Opened by the first message that counts.
-    table: OnceCell<Arc<Table<StoredLedger>>>,
-    /// Messages that were stored earlier are known to be gone.
+pub(super) struct QuotaLedgers {
+    /// This gateway's ledgers, by key.
+    local: Mutex<HashMap<String, QuotaLedger>>,
+    /// The ledgers of all gateways. Opened by the first message that counts against a limit.
+    table: OnceCell<Arc<CompactedTable<StoredLedger>>>,
+    /// Messages that were stored before this time are known to be gone.
     oldest_ms: AtomicU64,
 }
 
-impl Ledgers {
-    fn own(&self) -> MutexGuard<'_, HashMap<String, Ledger>> {
-        self.own.lock().expect("nothing panics with it locked")
+impl QuotaLedgers {
+    fn lock_local(&self) -> MutexGuard<'_, HashMap<String, QuotaLedger>> {
+        self.local.lock().expect("nothing panics with it locked")
     }
 }
 
-impl Charge {
+impl QuotaCharge {
     /// Waits for the user's quota, and fails at its limit.
-    pub(super) async fn apply(self, amqp: &Amqp, message: Message) -> Result<Message, Refusal> {
-        let refused = |error: OverLimit| Refusal::new(Condition::ResourceLimit, error.to_string());
+    pub(super) async fn apply(
+        self,
+        amqp: &AmqpState,
+        message: Message,
+    ) -> Result<Message, AmqpError> {
+        let to_error =
+            |error: UserLimitError| AmqpError::new(AmqpCondition::ResourceLimit, error.to_string());
         let limit = amqp.accounts.user(&self.user).map_or(0, |user| user.limits.stored_bytes);
         let Some(owner) = amqp.accounts.owner(&self.user).filter(|_| limit > 0) else {
-            return amqp.accounts.charge(&self.user, 0, message).await.map_err(refused);
+            return amqp.accounts.charge(&self.user, 0, message).await.map_err(to_error);
         };
         let ledgers = &amqp.ledgers;
-        let open = || Box::pin(Table::open(&amqp.client, GATEWAY_TOPIC, WRITE_TIMEOUT));
+        let open = || Box::pin(CompactedTable::open(&amqp.client, GATEWAY_TOPIC, WRITE_TIMEOUT));
         let table = ledgers.table.get_or_try_init(open).await?;
-        let prefix = format!("{PREFIX}{}/", self.user);
+        let prefix = format!("{KEY_PREFIX}{}/", self.user);
         let key = format!("{prefix}{}", amqp.client.id());
-        let total = |own: Option<&Ledger>| {
+        let total = |own: Option<&QuotaLedger>| {
             let (others, _) = table.page(&prefix, None, usize::MAX, |other| other != key);
             let all = others.iter().filter_map(|found| found.value.0.as_deref()).chain(own);
-            all.map(|ledger| ledger.bytes(amqp)).fold(0, u64::saturating_add)
+            all.map(|ledger| ledger.stored_bytes(amqp)).fold(0, u64::saturating_add)
         };
-        let mut stored_bytes = total(ledgers.own().get(&key));
+        let mut stored_bytes = total(ledgers.lock_local().get(&key));
         if stored_bytes >= limit {
-            find_oldest(amqp).await?;
-            stored_bytes = total(ledgers.own().get(&key));
+            refresh_oldest_time(amqp).await?;
+            stored_bytes = total(ledgers.lock_local().get(&key));
         }
         let message =
-            amqp.accounts.charge(&self.user, stored_bytes, message).await.map_err(refused)?;
+            amqp.accounts.charge(&self.user, stored_bytes, message).await.map_err(to_error)?;
         // Other messages may have been charged during the wait.
-        let mut own = ledgers.own();
-        amqp.accounts.check_stored(&self.user, total(own.get(&key)), TOPIC).map_err(refused)?;
-        if own.get(&key).is_some_and(|ledger| amqp.accounts.has_ended(&ledger.owner)) {
+        let mut own = ledgers.lock_local();
+        amqp.accounts
+            .check_stored(&self.user, total(own.get(&key)), TEMPORARY_TOPIC)
+            .map_err(to_error)?;
+        if own.get(&key).is_some_and(|ledger| amqp.accounts.is_owner_deleted(&ledger.owner)) {
             own.remove(&key);
         }
-        let entries = &mut own.entry(key).or_insert(Ledger { owner, entries: Vec::new() }).entries;
+        let entries =
+            &mut own.entry(key).or_insert(QuotaLedger { owner, entries: Vec::new() }).entries;
         let oldest_ms = ledgers.oldest_ms.load(Relaxed);
         entries.retain(|entry| entry.last_ms >= oldest_ms);
         let bytes = ringmq::gateway::estimated_bytes(&message) as u64;
-        let last_ms = self.due_ms.max(now_ms()).saturating_add(STORING_MS);
-        match entries.last_mut().filter(|last| last.bytes < limit / PARTS) {
+        let last_ms = self.due_ms.max(now_ms()).saturating_add(STORE_LATENCY_MS);
+        match entries.last_mut().filter(|last| last.bytes < limit / LEDGER_PARTS) {
             Some(last) => {
                 *last =
                     LedgerEntry { bytes: last.bytes + bytes, last_ms: last.last_ms.max(last_ms) }
@@ -148,30 +161,31 @@ impl Charge {
     }
 }
 
-/// Keeps the table current for as long as it is polled.
-pub(super) async fn maintain(amqp: Arc<Amqp>) {
-    let sharing = async {
+/// Periodically publishes and sweeps ledgers, for as long as it is polled.
+pub(super) async fn maintain_ledgers(amqp: Arc<AmqpState>) {
+    let publishing = async {
         loop {
-            sleep(SHARE_INTERVAL).await;
-            share(&amqp).await;
+            sleep(PUBLISH_INTERVAL).await;
+            publish_ledgers(&amqp).await;
         }
     };
     let sweeping = async {
         loop {
             sleep(SWEEP_INTERVAL).await;
-            if let Err(error) = sweep(&amqp).await {
+            if let Err(error) = delete_empty_ledgers(&amqp).await {
                 tracing::debug!(%error, "old counts of temporary messages are deleted later");
             }
         }
     };
-    tokio::join!(sharing, sweeping);
+    tokio::join!(publishing, sweeping);
 }
 
-/// Writes this gateway's ledgers where the table differs, which also undoes a sweep that raced with a message.
-pub(super) async fn share(amqp: &Amqp) {
+/// Writes this gateway's ledgers where the compacted topic differs, which also undoes a sweep that
+/// raced with a message.
+pub(super) async fn publish_ledgers(amqp: &AmqpState) {
     let Some(table) = amqp.ledgers.table.get() else { return };
-    amqp.ledgers.own().retain(|_, ledger| ledger.bytes(amqp) > 0);
-    let own = amqp.ledgers.own().clone();
+    amqp.ledgers.lock_local().retain(|_, ledger| ledger.stored_bytes(amqp) > 0);
+    let own = amqp.ledgers.lock_local().clone();
     let mut writes = Vec::new();
     for (key, ledger) in &own {
         if table.get(key).and_then(|stored| stored.0).as_deref() != Some(ledger) {
@@ -185,14 +199,14 @@ pub(super) async fn share(amqp: &Amqp) {
     }
 }
 
-/// Deletes the ledgers of all gateways that count nothing.
-async fn sweep(amqp: &Amqp) -> ringmq::Result<()> {
+/// Deletes the empty ledgers of all gateways.
+async fn delete_empty_ledgers(amqp: &AmqpState) -> ringmq::Result<()> {
     let Some(table) = amqp.ledgers.table.get() else { return Ok(()) };
-    find_oldest(amqp).await?;
-    let mut pages = table.pages(PREFIX, SWEEP_STEP);
+    refresh_oldest_time(amqp).await?;
+    let mut pages = table.pages(KEY_PREFIX, SWEEP_PAGE_SIZE);
     while let Some(page) = pages.next_page().await {
-        for Found { key, value, .. } in page {
-            if value.0.is_some_and(|ledger| ledger.bytes(amqp) == 0) {
+        for TableRow { key, value, .. } in page {
+            if value.0.is_some_and(|ledger| ledger.stored_bytes(amqp) == 0) {
                 table.delete(&key).await?;
             }
         }
@@ -200,10 +214,10 @@ async fn sweep(amqp: &Amqp) -> ringmq::Result<()> {
     Ok(())
 }
 
-/// Notes when the oldest message of the topic was stored; the present if it has none.
-async fn find_oldest(amqp: &Amqp) -> ringmq::Result<()> {
+/// Records the store time of the topic's oldest message, or the current time if the topic is empty.
+async fn refresh_oldest_time(amqp: &AmqpState) -> ringmq::Result<()> {
     let mut oldest_ms = now_ms();
-    for stats in amqp.admin.topic_stats(TOPIC).await? {
+    for stats in amqp.admin.topic_stats(TEMPORARY_TOPIC).await? {
         for record in amqp.admin.pull(&stats.queue, stats.min_offset, 1).await?.records {
             oldest_ms = oldest_ms.min(u64::try_from(unix_ms(record.stored_at())).unwrap_or(0));
         }

@@ -1,27 +1,27 @@
-//! The I/O of one client: its bytes, and what its connection asks of the cluster.
+//! The I/O of one AMQP connection: its socket, and its requests to the cluster.
 
-use super::Amqp;
-use super::coordinator::Request;
-use super::feeder::Fed;
+use super::AmqpState;
+use super::attach::{self, ConnectionOwner, LinkResource, SendDestination};
+use super::coordinator::CoordinatorRequest;
+use super::error::{AmqpCondition, AmqpError};
+use super::feeder::FeederEvent;
 use super::link::LinkId;
-use super::links::{self, Owner, Place, Resource};
-use super::outcome::State;
-use super::peer::{Asked, Limits, Peer, Terminals};
-use super::refusal::{Condition, Refusal};
-use super::session::{Answer, Incoming};
-use super::state::Claim;
-use super::transactions::{self, Transactions};
+use super::outcome::DispositionState;
+use super::peer::{ClusterRequest, ConnectionLimits, ConnectionMachine, LinkTermini};
+use super::session::{IncomingDelivery, TransferResult};
+use super::state::ClientIdGuard;
+use super::transactions::{self, AmqpTransactions};
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, FutureExt, OptionFuture};
 use futures_util::stream::FuturesUnordered;
 use ringmq::{Delivery, Transaction};
-use ringmq_gateway_base::listing::Listed;
-use ringmq_gateway_base::login::Login;
-use ringmq_gateway_base::passwords::Rejected;
-use ringmq_gateway_base::socket::{self, SMALL_BYTES, Visitor, read, write};
+use ringmq_gateway_base::listing::ListedClient;
+use ringmq_gateway_base::login::UserLogin;
+use ringmq_gateway_base::passwords::LoginError;
+use ringmq_gateway_base::socket::{self, PeerIdentity, READ_BYTES_MIN, read, write};
 use ringmq_gateway_base::tls;
-use ringmq_gateway_base::users::Identity;
+use ringmq_gateway_base::users::AuthenticatedClient;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::sync::Arc;
@@ -31,308 +31,345 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 
-/// Messages for a client between those who receive them and its connection.
-const FED_MAX: usize = 64;
+/// Capacity of the channel from a connection's feeders to the connection.
+const FEEDER_CHANNEL_CAPACITY: usize = 64;
 
-/// Serves a connection until it ends. `needs_tls`: its port takes no others.
-pub(crate) async fn serve(amqp: Arc<Amqp>, stream: TcpStream, needs_tls: bool) -> io::Result<()> {
-    let limit = amqp.config.amqp_connect_timeout;
-    let opened = socket::open((&amqp.tls, tls::ANY), (stream, needs_tls), limit).await?;
-    let Some((stream, visitor)) = opened else { return Ok(()) };
-    run(amqp, visitor, stream).await
+/// Serves a connection until it ends. `needs_tls`: the listener accepts only TLS.
+pub(crate) async fn serve(
+    amqp: Arc<AmqpState>,
+    stream: TcpStream,
+    needs_tls: bool,
+) -> io::Result<()> {
+    let timeout = amqp.config.amqp_connect_timeout;
+    let opened = socket::open((&amqp.tls, tls::ALPN_DEFAULT), (stream, needs_tls), timeout).await?;
+    let Some((stream, peer_identity)) = opened else { return Ok(()) };
+    run_connection(amqp, peer_identity, stream).await
 }
 
-/// An answer of the cluster.
-enum Answered {
-    Admitted(Result<(Identity, Option<Box<Login>>), Refusal>),
-    Attached(LinkId, Result<(Terminals, Resource), Refusal>),
-    Detached(LinkId, Result<(), Refusal>),
-    Stored(LinkId, Incoming, Result<State, Refusal>),
-    /// A message that belongs to a transaction, with its number there.
-    Begun(LinkId, Incoming, u64, Result<Transaction, Refusal>),
-    /// A transaction has ended as the client wanted, or not.
-    Ended(LinkId, Incoming, Result<(), Refusal>),
+/// The result of a request that the connection made to the cluster.
+enum ClusterResponse {
+    Authenticated(Result<(AuthenticatedClient, Option<Box<UserLogin>>), AmqpError>),
+    Attached(LinkId, Result<(LinkTermini, LinkResource), AmqpError>),
+    Detached(LinkId, Result<(), AmqpError>),
+    Stored(LinkId, IncomingDelivery, Result<DispositionState, AmqpError>),
+    /// The result of storing a half message, with its sequence number in the transaction.
+    HalfStored(LinkId, IncomingDelivery, u64, Result<Transaction, AmqpError>),
+    /// The result of a commit or rollback.
+    Discharged(LinkId, IncomingDelivery, Result<(), AmqpError>),
 }
 
 /// What happened on a connection.
-enum Event {
+enum ConnectionEvent {
     Read(io::Result<usize>),
     /// Bytes were written, or `true`: all were flushed.
     Written(io::Result<bool>),
-    Answered(Answered),
-    /// A message is on its way to the cluster.
-    Taken(LinkId, Incoming, Result<Delivery, Refusal>),
-    Fed(Fed),
+    Response(ClusterResponse),
+    /// The result of handing a message to the producer.
+    Enqueued(LinkId, IncomingDelivery, Result<Delivery, AmqpError>),
+    Feeder(FeederEvent),
     Stopping,
     UserChanged,
-    Beat,
-    Late,
+    HeartbeatDue,
+    TimedOut,
 }
 
-type Taking = BoxFuture<'static, (LinkId, Incoming, Result<Delivery, Refusal>)>;
+type EnqueueFuture = BoxFuture<'static, (LinkId, IncomingDelivery, Result<Delivery, AmqpError>)>;
 
-/// What a message of the client leads to.
-enum Destination {
-    Place(Place),
+/// Where an incoming message goes: to a topic, or to the transaction coordinator.
+enum TransferTarget {
+    Destination(SendDestination),
     Coordinator,
 }
 
-/// See the module.
-struct Client {
-    amqp: Arc<Amqp>,
-    visitor: Visitor,
-    /// With access control.
-    login: Option<Box<Login>>,
-    peer: Peer,
-    identity: Option<Identity>,
-    owner: Option<Owner>,
-    claim: Option<Claim>,
-    listed: Option<Box<Listed>>,
-    answers: FuturesUnordered<BoxFuture<'static, Answered>>,
-    links: BTreeMap<LinkId, Resource>,
-    /// Links that are being tidied up.
-    leaving: BTreeSet<LinkId>,
-    /// Sessions that end when their links have left; `None` is the whole connection.
-    ends: Vec<Option<u16>>,
-    /// Messages that are stored in this order. A transaction ends after those that were sent in it.
-    to_store: VecDeque<(LinkId, Option<Destination>, Incoming)>,
-    taking: Option<Taking>,
-    transactions: Transactions,
-    out: mpsc::Sender<Fed>,
-    fed: mpsc::Receiver<Fed>,
+/// Drives one connection's protocol state machine, and executes its requests against the cluster.
+struct AmqpConnection {
+    amqp: Arc<AmqpState>,
+    peer_identity: PeerIdentity,
+    /// The user's login; set only if access control is on.
+    login: Option<Box<UserLogin>>,
+    peer: ConnectionMachine,
+    identity: Option<AuthenticatedClient>,
+    owner: Option<ConnectionOwner>,
+    claim: Option<ClientIdGuard>,
+    listing: Option<Box<ListedClient>>,
+    responses: FuturesUnordered<BoxFuture<'static, ClusterResponse>>,
+    links: BTreeMap<LinkId, LinkResource>,
+    /// Links whose resources are being released.
+    detaching: BTreeSet<LinkId>,
+    /// Sessions that end when their links have detached; `None` is the whole connection.
+    pending_ends: Vec<Option<u16>>,
+    /// Messages to store, in order. A transaction is discharged only after the messages sent in it.
+    to_store: VecDeque<(LinkId, Option<TransferTarget>, IncomingDelivery)>,
+    enqueuing: Option<EnqueueFuture>,
+    transactions: AmqpTransactions,
+    feeder_tx: mpsc::Sender<FeederEvent>,
+    feeder_rx: mpsc::Receiver<FeederEvent>,
     stopping: watch::Receiver<bool>,
 }
 
-async fn run(amqp: Arc<Amqp>, visitor: Visitor, stream: socket::Stream) -> io::Result<()> {
+async fn run_connection(
+    amqp: Arc<AmqpState>,
+    peer_identity: PeerIdentity,
+    stream: socket::ClientStream,
+) -> io::Result<()> {
     let (mut reader, mut writer) = tokio::io::split(stream);
-    let (out, fed) = mpsc::channel(FED_MAX);
-    let mut client = Client {
-        peer: Peer::new(Limits::of(&amqp.config)).certified(visitor.certified.is_some()),
-        stopping: amqp.stopping(),
+    let (feeder_tx, feeder_rx) = mpsc::channel(FEEDER_CHANNEL_CAPACITY);
+    let mut client = AmqpConnection {
+        peer: ConnectionMachine::new(ConnectionLimits::from_config(&amqp.config))
+            .with_certificate(peer_identity.certificate_user.is_some()),
+        stopping: amqp.shutdown_signal(),
         amqp,
-        visitor,
+        peer_identity,
         login: None,
         identity: None,
         owner: None,
         claim: None,
-        listed: None,
-        answers: FuturesUnordered::new(),
+        listing: None,
+        responses: FuturesUnordered::new(),
         links: BTreeMap::new(),
-        leaving: BTreeSet::new(),
-        ends: Vec::new(),
+        detaching: BTreeSet::new(),
+        pending_ends: Vec::new(),
         to_store: VecDeque::new(),
-        taking: None,
-        transactions: Transactions::default(),
-        out,
-        fed,
+        enqueuing: None,
+        transactions: AmqpTransactions::default(),
+        feeder_tx,
+        feeder_rx,
     };
-    let served = client.exchange(&mut reader, &mut writer).await;
-    let refusal = client.peer.refusal().cloned();
-    client.peer.count_unsettled();
-    client.leave().await;
-    match refusal {
-        Some(refusal) => Err(io::Error::other(refusal.to_string())),
+    let served = client.run_io_loop(&mut reader, &mut writer).await;
+    let error = client.peer.close_error().cloned();
+    client.peer.fail_unsettled();
+    client.shut_down().await;
+    match error {
+        Some(error) => Err(io::Error::other(error.to_string())),
         None => served,
     }
 }
 
-impl Client {
+impl AmqpConnection {
     /// Reads and writes until the connection ends.
-    async fn exchange(
+    async fn run_io_loop(
         &mut self,
         reader: &mut (impl AsyncRead + Unpin),
         writer: &mut (impl AsyncWrite + Unpin),
     ) -> io::Result<()> {
-        let (mut input, mut room) = (BytesMut::new(), SMALL_BYTES);
+        let mut input = BytesMut::new();
+        let mut read_bytes = READ_BYTES_MIN;
         let mut is_flushed = true;
-        let (mut heard, mut taken, mut said) = (Instant::now(), Instant::now(), Instant::now());
+        let mut last_read = Instant::now();
+        let mut taken = Instant::now();
+        let mut last_write = Instant::now();
         loop {
-            self.go_on(&mut input);
-            let Client { amqp, peer, answers, taking, fed, stopping, login, .. } = self;
-            let (config, is_over) = (&amqp.config, peer.is_over());
+            self.process_ready(&mut input);
+            let AmqpConnection {
+                amqp,
+                peer,
+                responses,
+                enqueuing,
+                feeder_rx: fed,
+                stopping,
+                login,
+                ..
+            } = self;
+            let config = &amqp.config;
+            let is_closed = peer.is_closed();
             let has_output = !peer.output().is_empty() || !is_flushed;
-            if is_over && !has_output {
+            if is_closed && !has_output {
                 return Ok(());
             }
             // A frame may be longer than what is usually read at a time.
-            let reads = peer.listens() && !is_over;
-            let patience = match (has_output, peer.is_open()) {
+            let can_read = peer.can_read() && !is_closed;
+            let deadline = match (has_output, peer.is_open()) {
                 (true, _) => Some(taken + config.write_timeout),
-                (false, _) if !reads => None,
-                (false, true) => Some(heard + config.amqp_idle_timeout),
-                (false, false) => Some(heard + config.amqp_connect_timeout),
+                (false, _) if !can_read => None,
+                (false, true) => Some(last_read + config.amqp_idle_timeout),
+                (false, false) => Some(last_read + config.amqp_connect_timeout),
             };
             let sleep = |until: Instant| tokio::time::sleep_until(until.into());
-            let late: OptionFuture<_> = patience.map(sleep).into();
-            let beat: OptionFuture<_> = peer.beat().map(|every| sleep(said + every)).into();
+            let timeout: OptionFuture<_> = deadline.map(sleep).into();
+            let heartbeat: OptionFuture<_> =
+                peer.heartbeat_interval().map(|interval| sleep(last_write + interval)).into();
             let changed: OptionFuture<_> = login.as_mut().map(|login| login.changed()).into();
-            let takes = peer.has_room() && !is_over;
+            let can_deliver = peer.can_deliver() && !is_closed;
             let event = tokio::select! {
-                read = read(reader, &mut input, room), if reads => Event::Read(read),
-                written = write(writer, peer.output()), if has_output => Event::Written(written),
-                Some(answered) = answers.next() => Event::Answered(answered),
-                Some((id, incoming, taken)) = OptionFuture::from(taking.as_mut()) => {
-                    Event::Taken(id, incoming, taken)
+                read = read(reader, &mut input, read_bytes), if can_read => ConnectionEvent::Read(read),
+                written = write(writer, peer.output()), if has_output => ConnectionEvent::Written(written),
+                Some(response) = responses.next() => ConnectionEvent::Response(response),
+                Some((id, incoming, taken)) = OptionFuture::from(enqueuing.as_mut()) => {
+                    ConnectionEvent::Enqueued(id, incoming, taken)
                 }
-                Some(fed) = fed.recv(), if takes => Event::Fed(fed),
-                true = stops(stopping), if !is_over => Event::Stopping,
-                Some(()) = changed, if !is_over => Event::UserChanged,
-                Some(()) = beat => Event::Beat,
-                Some(()) = late => Event::Late,
+                Some(fed) = fed.recv(), if can_deliver => ConnectionEvent::Feeder(fed),
+                true = wait_for_shutdown(stopping), if !is_closed => ConnectionEvent::Stopping,
+                Some(()) = changed, if !is_closed => ConnectionEvent::UserChanged,
+                Some(()) = heartbeat => ConnectionEvent::HeartbeatDue,
+                Some(()) = timeout => ConnectionEvent::TimedOut,
             };
             if !has_output {
                 taken = Instant::now();
             }
-            if !reads {
-                heard = Instant::now();
+            if !can_read {
+                last_read = Instant::now();
             }
             match event {
-                Event::Read(read) => {
-                    // A connection that broke has ended, too.
+                ConnectionEvent::Read(read) => {
+                    // A broken connection is treated as closed.
                     let bytes = read.unwrap_or(0);
                     if bytes == 0 {
                         return Ok(());
                     }
-                    room = socket::room(bytes, room);
-                    heard = Instant::now();
+                    read_bytes = socket::next_read_size(bytes, read_bytes);
+                    last_read = Instant::now();
                 }
-                Event::Written(written) => {
-                    // What a client sent counts only once it is settled, so nothing more is read.
+                ConnectionEvent::Written(written) => {
+                    // A client's message counts only once it is settled, so nothing more is read
+                    // after a write error.
                     is_flushed = written?;
-                    (taken, said) = (Instant::now(), Instant::now());
+                    (taken, last_write) = (Instant::now(), Instant::now());
                 }
-                Event::Answered(answered) => self.answered(answered),
-                Event::Taken(id, incoming, taken) => self.taken(id, incoming, taken),
-                Event::Fed(fed) => self.feed(fed),
-                Event::Stopping => {
+                ConnectionEvent::Response(response) => self.handle_response(response),
+                ConnectionEvent::Enqueued(id, incoming, taken) => {
+                    self.handle_enqueued(id, incoming, taken)
+                }
+                ConnectionEvent::Feeder(fed) => self.handle_feeder_event(fed),
+                ConnectionEvent::Stopping => {
                     let text = "the gateway is shutting down";
-                    self.peer.end(Refusal::new(Condition::Forced, text));
+                    self.peer.close_with_error(AmqpError::new(AmqpCondition::Forced, text));
                 }
-                Event::UserChanged => self.recheck(),
-                Event::Beat => {
-                    said = Instant::now();
-                    self.peer.say_alive();
+                ConnectionEvent::UserChanged => self.reauthorize(),
+                ConnectionEvent::HeartbeatDue => {
+                    last_write = Instant::now();
+                    self.peer.send_heartbeat();
                 }
-                Event::Late if has_output => {
+                ConnectionEvent::TimedOut if has_output => {
                     let text = "the client is not reading its responses";
                     return Err(io::Error::new(io::ErrorKind::TimedOut, text));
                 }
-                Event::Late => {
+                ConnectionEvent::TimedOut => {
                     let text = "the client exceeded the idle timeout";
-                    self.peer.end(Refusal::new(Condition::ResourceLimit, text));
+                    self.peer.close_with_error(AmqpError::new(AmqpCondition::ResourceLimit, text));
                 }
             }
         }
     }
 
-    /// Ends the connection if its user may not have it, or one of its consumers, any more.
-    fn recheck(&mut self) {
+    /// Closes the connection if its user is no longer authorized for it, or for one of its
+    /// consumers.
+    fn reauthorize(&mut self) {
         let Some(login) = &self.login else { return };
         let checked = login.user().map_err(str::to_owned).and_then(|user| {
-            self.links.values().try_for_each(|link| link.check(&user, self.visitor.address))
+            self.links
+                .values()
+                .try_for_each(|link| link.authorize(&user, self.peer_identity.address))
         });
-        if let Err(why) = checked {
-            self.peer.end(Refusal::new(Condition::Unauthorized, why));
+        if let Err(reason) = checked {
+            self.peer.close_with_error(AmqpError::new(AmqpCondition::Unauthorized, reason));
         }
     }
 
     /// Does everything that needs no waiting.
-    fn go_on(&mut self, input: &mut BytesMut) {
-        while let Some(asked) = self.peer.take(input) {
-            self.ask(asked);
+    fn process_ready(&mut self, input: &mut BytesMut) {
+        while let Some(request) = self.peer.next_request(input) {
+            self.handle_request(request);
         }
-        // Others may wait in the same channel, and have room now.
-        while self.peer.has_room()
-            && let Ok(fed) = self.fed.try_recv()
+        // Drains further feeder events while the output buffer has space.
+        while self.peer.can_deliver()
+            && let Ok(fed) = self.feeder_rx.try_recv()
         {
-            self.feed(fed);
+            self.handle_feeder_event(fed);
         }
-        self.peer.pump();
-        self.amqp.figures.amqp_out.fetch_add(self.peer.take_sent(), Relaxed);
+        self.peer.send_queued();
+        self.amqp.metrics.amqp_out.fetch_add(self.peer.take_sent_count(), Relaxed);
         self.store_next();
-        self.end_next();
+        self.finish_pending_ends();
     }
 
-    fn ask(&mut self, asked: Asked) {
+    fn handle_request(&mut self, request: ClusterRequest) {
         let amqp = Arc::clone(&self.amqp);
-        match asked {
-            Asked::Admit(credentials) => {
-                let admitting = admit(amqp, self.visitor.clone(), credentials);
-                self.answers.push(admitting.map(Answered::Admitted).boxed());
+        match request {
+            ClusterRequest::Authenticate(credentials) => {
+                let admitting = authenticate(amqp, self.peer_identity.clone(), credentials);
+                self.responses.push(admitting.map(ClusterResponse::Authenticated).boxed());
             }
-            Asked::Open(open) => {
+            ClusterRequest::Open(open) => {
                 let Some(identity) = self.identity.clone() else { return };
                 let claimed = match open.is_sole {
-                    true => amqp.claim(&identity.user, &open.container).map(Some),
+                    true => amqp.reserve_client_id(&identity.user, &open.container).map(Some),
                     false => Ok(None),
                 };
                 if claimed.is_ok() {
                     let protocol = ("amqp", "1.0");
-                    self.listed = amqp.listing.add(&open.container, &identity, protocol);
+                    self.listing = amqp.listing.add(&open.container, &identity, protocol);
                 }
-                let (container, temporaries) = (open.container.into(), Arc::default());
-                let sender = format!("{}/{}", identity.user, self.visitor.address).into();
-                self.owner = Some(Owner { identity, container, sender, temporaries });
-                self.peer.opened(claimed.map(|claim| self.claim = claim));
+                let container = open.container.into();
+                let temporaries = Arc::default();
+                let sender = format!("{}/{}", identity.user, self.peer_identity.address).into();
+                self.owner = Some(ConnectionOwner { identity, container, sender, temporaries });
+                self.peer.complete_open(claimed.map(|claim| self.claim = claim));
             }
-            Asked::Attach(id, attach) => {
+            ClusterRequest::Attach(id, attach) => {
                 let Some(owner) = self.owner.clone() else { return };
-                let attaching = links::attach(amqp, owner, id, *attach, self.out.clone());
-                let attaching = attaching.map(move |attached| Answered::Attached(id, attached));
-                self.answers.push(attaching.boxed());
+                let attaching =
+                    attach::attach_link(amqp, owner, id, *attach, self.feeder_tx.clone());
+                let attaching =
+                    attaching.map(move |attached| ClusterResponse::Attached(id, attached));
+                self.responses.push(attaching.boxed());
             }
-            Asked::Demand(id, demand) => {
+            ClusterRequest::Demand(id, demand) => {
                 if let Some(resource) = self.links.get(&id) {
-                    resource.demand(demand);
+                    resource.update_demand(demand);
                 }
             }
-            Asked::Store(id, incoming) => {
+            ClusterRequest::Store(id, incoming) => {
                 // The link may end before the message is stored.
                 let place = match self.links.get(&id) {
-                    Some(Resource::Inlet(place)) => place.clone().map(Destination::Place),
-                    Some(Resource::Coordinator) => Some(Destination::Coordinator),
+                    Some(LinkResource::Producer(place)) => {
+                        place.clone().map(TransferTarget::Destination)
+                    }
+                    Some(LinkResource::Coordinator) => Some(TransferTarget::Coordinator),
                     _ => None,
                 };
                 self.to_store.push_back((id, place, incoming));
             }
-            Asked::Spoil(id, refusal) => self.transactions.spoil(&id, refusal),
-            Asked::Promise(id, ending, done) => self.transactions.promise(&id, ending, done),
-            Asked::Detach(id, is_closed) => {
-                let resource = self.links.remove(&id);
-                self.end_link(id, resource, is_closed);
+            ClusterRequest::FailTransaction(id, error) => self.transactions.mark_failed(&id, error),
+            ClusterRequest::EnlistSettlement(id, settlement, done) => {
+                self.transactions.enlist_settlement(&id, settlement, done)
             }
-            Asked::End(channel) => self.ends.push(Some(channel)),
-            Asked::Close => self.ends.push(None),
+            ClusterRequest::Detach(id, is_closed) => {
+                let resource = self.links.remove(&id);
+                self.detach_link(id, resource, is_closed);
+            }
+            ClusterRequest::End(channel) => self.pending_ends.push(Some(channel)),
+            ClusterRequest::Close => self.pending_ends.push(None),
         }
     }
 
-    fn end_link(&mut self, id: LinkId, resource: Option<Resource>, is_closed: bool) {
-        self.leaving.insert(id);
-        self.list();
+    fn detach_link(&mut self, id: LinkId, resource: Option<LinkResource>, is_closed: bool) {
+        self.detaching.insert(id);
+        self.update_listing();
         let ending = async move {
-            let ended = OptionFuture::from(resource.map(|resource| resource.end(is_closed))).await;
-            Answered::Detached(id, ended.unwrap_or(Ok(())))
+            let ended =
+                OptionFuture::from(resource.map(|resource| resource.release(is_closed))).await;
+            ClusterResponse::Detached(id, ended.unwrap_or(Ok(())))
         };
-        self.answers.push(ending.boxed());
+        self.responses.push(ending.boxed());
     }
 
-    /// Shows operators what the client consumes.
-    fn list(&mut self) {
-        if let Some(listed) = &mut self.listed {
-            listed.show(|info| self.links.values().fold(info, |info, link| link.describe(info)));
+    /// Updates the client's subscriptions in the client list that operators see.
+    fn update_listing(&mut self) {
+        if let Some(listed) = &mut self.listing {
+            listed.update(|info| self.links.values().fold(info, |info, link| link.describe(info)));
         }
     }
 
-    /// Ends sessions whose links have left.
-    fn end_next(&mut self) {
-        let Client { peer, leaving, ends, .. } = self;
+    /// Ends sessions whose links have detached.
+    fn finish_pending_ends(&mut self) {
+        let AmqpConnection { peer, detaching, pending_ends: ends, .. } = self;
         ends.retain(|end| match end {
-            Some(channel) if leaving.iter().all(|id| id.channel != *channel) => {
-                peer.ended(*channel);
+            Some(channel) if detaching.iter().all(|id| id.channel != *channel) => {
+                peer.complete_end(*channel);
                 false
             }
-            None if leaving.is_empty() => {
-                peer.closed();
+            None if detaching.is_empty() => {
+                peer.complete_close();
                 false
             }
             _ => true,
@@ -341,83 +378,107 @@ impl Client {
 
     /// Gives the next message to the producer. The order of these calls is that of the messages.
     fn store_next(&mut self) {
-        while self.taking.is_none()
+        while self.enqueuing.is_none()
             && let Some((id, destination, incoming)) = self.to_store.pop_front()
         {
             let place = match destination {
-                Some(Destination::Coordinator) => {
-                    self.coordinate(id, incoming);
+                Some(TransferTarget::Coordinator) => {
+                    self.handle_coordinator_request(id, incoming);
                     continue;
                 }
-                Some(Destination::Place(place)) => Some(place),
+                Some(TransferTarget::Destination(place)) => Some(place),
                 None => None,
             };
             let Some(owner) = &self.owner else { return };
-            let (mut message, charge) = match links::message(owner, id, place, &incoming) {
+            let (mut message, charge) = match attach::build_message(owner, id, place, &incoming) {
                 Ok(message) => message,
-                Err(refusal) => {
-                    self.stored(id, incoming, Err(refusal));
+                Err(error) => {
+                    self.handle_stored(id, incoming, Err(error));
                     continue;
                 }
             };
-            let agent = if charge.is_some() { &self.amqp.own } else { &owner.identity.agent };
-            let agent = Arc::clone(agent);
+            let user_client =
+                if charge.is_some() { &self.amqp.own_client } else { &owner.identity.user_client };
+            let user_client = Arc::clone(user_client);
             if let Some(transaction) = incoming.transaction.clone() {
-                match self.transactions.begin(&transaction) {
+                match self.transactions.begin_send(&transaction) {
                     Ok(number) => {
                         let amqp = Arc::clone(&self.amqp);
-                        let storing =
-                            transactions::store(amqp, agent, transaction, message, charge);
-                        let begun =
-                            storing.map(move |it| Answered::Begun(id, incoming, number, it));
-                        self.answers.push(begun.boxed());
+                        let storing = transactions::store_half_message(
+                            amqp,
+                            user_client,
+                            transaction,
+                            message,
+                            charge,
+                        );
+                        let begun = storing
+                            .map(move |it| ClusterResponse::HalfStored(id, incoming, number, it));
+                        self.responses.push(begun.boxed());
                     }
-                    Err(refusal) => self.stored(id, incoming, Err(refusal)),
+                    Err(error) => self.handle_stored(id, incoming, Err(error)),
                 }
                 continue;
             }
             let amqp = Arc::clone(&self.amqp);
-            let taking = async move {
+            let enqueuing = async move {
                 if let Some(charge) = charge {
                     message = match charge.apply(&amqp, message).boxed().await {
                         Ok(message) => message,
-                        Err(refusal) => return (id, incoming, Err(refusal)),
+                        Err(error) => return (id, incoming, Err(error)),
                     };
                 }
-                let taken = async { agent.patient(&amqp.config).await?.enqueue(message).await };
-                let taken = taken.await.map_err(Refusal::from);
-                (id, incoming, taken)
+                let enqueued = async {
+                    user_client.idempotent_producer(&amqp.config).await?.enqueue(message).await
+                };
+                let enqueued = enqueued.await.map_err(AmqpError::from);
+                (id, incoming, enqueued)
             };
-            self.taking = Some(taking.boxed());
+            self.enqueuing = Some(enqueuing.boxed());
         }
     }
 
-    fn taken(&mut self, id: LinkId, incoming: Incoming, taken: Result<Delivery, Refusal>) {
-        self.taking = None;
+    fn handle_enqueued(
+        &mut self,
+        id: LinkId,
+        incoming: IncomingDelivery,
+        taken: Result<Delivery, AmqpError>,
+    ) {
+        self.enqueuing = None;
         match taken {
             Ok(delivery) => {
                 let stored = delivery.map(move |stored| {
-                    let stored = stored.map(|_| State::Accepted).map_err(Refusal::from);
-                    Answered::Stored(id, incoming, stored)
+                    let stored =
+                        stored.map(|_| DispositionState::Accepted).map_err(AmqpError::from);
+                    ClusterResponse::Stored(id, incoming, stored)
                 });
-                self.answers.push(stored.boxed());
+                self.responses.push(stored.boxed());
             }
-            Err(refusal) => self.stored(id, incoming, Err(refusal)),
+            Err(error) => self.handle_stored(id, incoming, Err(error)),
         }
     }
 
-    /// Answers a request to begin or end a transaction.
-    fn coordinate(&mut self, id: LinkId, incoming: Incoming) {
-        let most = self.amqp.config.amqp_sessions_max;
-        let answer = Request::read(incoming.payload.clone()).map_err(Refusal::from);
-        let answer = answer.and_then(|request| match request {
-            Request::Declare => Ok(Err(self.transactions.declare(most)?)),
-            Request::Discharge(of, fails) => Ok(Ok((self.transactions.discharge(&of)?, of, fails))),
+    /// Handles a request to declare or discharge a transaction.
+    fn handle_coordinator_request(&mut self, id: LinkId, incoming: IncomingDelivery) {
+        let max_open = self.amqp.config.amqp_sessions_max;
+        let result = CoordinatorRequest::decode(incoming.payload.clone()).map_err(AmqpError::from);
+        let result = result.and_then(|request| match request {
+            CoordinatorRequest::Declare => Ok(Err(self.transactions.declare(max_open)?)),
+            CoordinatorRequest::Discharge(txn_id, fails) => {
+                Ok(Ok((self.transactions.discharge(&txn_id)?, txn_id, fails)))
+            }
         });
-        let (ended, of, fails) = match answer {
+        let (ended, txn_id, fails) = match result {
             Ok(Ok(discharge)) => discharge,
-            Ok(Err(declared)) => return self.answer(id, &incoming, State::Declared(declared)),
-            Err(refusal) => return self.answer(id, &incoming, State::Rejected(Some(refusal))),
+            Ok(Err(declared)) => {
+                return self.settle_transfer(id, &incoming, DispositionState::Declared(declared));
+            }
+            Err(error) => {
+                return self.settle_transfer(
+                    id,
+                    &incoming,
+                    DispositionState::Rejected(Some(error)),
+                );
+            }
         };
         let amqp = Arc::clone(&self.amqp);
         let ending = async move {
@@ -426,141 +487,161 @@ impl Client {
                     work.roll_back().await;
                     Ok(())
                 }
-                Ok(work) => work.commit(&amqp, &of).await,
-                Err(_) => Err(Refusal::new(Condition::Rollback, "the transaction has ended")),
+                Ok(work) => work.commit(&amqp, &txn_id).await,
+                Err(_) => Err(AmqpError::new(AmqpCondition::Rollback, "the transaction has ended")),
             };
-            Answered::Ended(id, incoming, ended)
+            ClusterResponse::Discharged(id, incoming, ended)
         };
-        self.answers.push(ending.boxed());
+        self.responses.push(ending.boxed());
     }
 
-    fn answer(&mut self, id: LinkId, incoming: &Incoming, state: State) {
-        let &Incoming { delivery, is_settled, .. } = incoming;
-        let bytes = incoming.payload.len();
-        self.peer.stored(id, Answer { delivery, is_settled, bytes, state });
-    }
-
-    fn stored(&mut self, id: LinkId, incoming: Incoming, stored: Result<State, Refusal>) {
-        let figures = &self.amqp.figures;
-        let state = match stored {
-            Ok(state) => {
-                figures.amqp_in.fetch_add(1, Relaxed);
-                state
-            }
-            Err(refusal) => {
-                let refusal =
-                    links::not_stored(&self.amqp, self.owner.as_ref(), refusal, &incoming);
-                tracing::info!(address = %self.visitor.address, %refusal, "a message of an AMQP client is refused");
-                figures.amqp_refused.fetch_add(1, Relaxed);
-                if let Some(transaction) = &incoming.transaction {
-                    self.transactions.spoil(transaction, refusal.clone());
-                }
-                State::Rejected(Some(refusal))
-            }
-        };
-        self.answer(id, &incoming, state);
-    }
-
-    /// A message of a transaction is stored, and nobody sees it yet.
-    fn begun(
+    fn settle_transfer(
         &mut self,
         id: LinkId,
-        incoming: Incoming,
-        number: u64,
-        begun: Result<Transaction, Refusal>,
+        incoming: &IncomingDelivery,
+        state: DispositionState,
+    ) {
+        let &IncomingDelivery { delivery, is_settled, .. } = incoming;
+        let bytes = incoming.payload.len();
+        self.peer.complete_store(id, TransferResult { delivery, is_settled, bytes, state });
+    }
+
+    fn handle_stored(
+        &mut self,
+        id: LinkId,
+        incoming: IncomingDelivery,
+        stored: Result<DispositionState, AmqpError>,
+    ) {
+        let metrics = &self.amqp.metrics;
+        let state = match stored {
+            Ok(state) => {
+                metrics.amqp_in.fetch_add(1, Relaxed);
+                state
+            }
+            Err(error) => {
+                let error =
+                    attach::explain_send_error(&self.amqp, self.owner.as_ref(), error, &incoming);
+                tracing::info!(address = %self.peer_identity.address, refusal = %error, "a message of an AMQP client is refused");
+                metrics.amqp_rejected.fetch_add(1, Relaxed);
+                if let Some(transaction) = &incoming.transaction {
+                    self.transactions.mark_failed(transaction, error.clone());
+                }
+                DispositionState::Rejected(Some(error))
+            }
+        };
+        self.settle_transfer(id, &incoming, state);
+    }
+
+    /// Handles the result of storing a transaction's half message, which consumers do not see yet.
+    fn handle_half_stored(
+        &mut self,
+        id: LinkId,
+        incoming: IncomingDelivery,
+        sequence: u64,
+        begun: Result<Transaction, AmqpError>,
     ) {
         let transaction = incoming.transaction.clone().unwrap_or_default();
-        let stored = self.transactions.stored(&transaction, number, begun);
-        let state = || State::Transactional(transaction, Box::new(State::Accepted));
-        self.stored(id, incoming, stored.map(|()| state()));
+        let stored = self.transactions.complete_send(&transaction, sequence, begun);
+        let state =
+            || DispositionState::Transactional(transaction, Box::new(DispositionState::Accepted));
+        self.handle_stored(id, incoming, stored.map(|()| state()));
     }
 
-    fn answered(&mut self, answered: Answered) {
-        match answered {
-            Answered::Admitted(admitted) => {
+    fn handle_response(&mut self, response: ClusterResponse) {
+        match response {
+            ClusterResponse::Authenticated(admitted) => {
                 let admitted = admitted
                     .map(|(identity, login)| (self.identity, self.login) = (Some(identity), login));
-                self.peer.admitted(admitted);
+                self.peer.complete_authentication(admitted);
             }
-            Answered::Attached(id, Ok((terminals, resource))) => {
-                // First, because the client may want messages already.
+            ClusterResponse::Attached(id, Ok((terminals, resource))) => {
+                // Inserted first, because the client may already have granted credit.
                 self.links.insert(id, resource);
-                self.list();
-                if !self.peer.attached(id, Ok(terminals)) {
+                self.update_listing();
+                if !self.peer.complete_attach(id, Ok(terminals)) {
                     let resource = self.links.remove(&id);
-                    self.end_link(id, resource, false);
+                    self.detach_link(id, resource, false);
                 }
             }
-            Answered::Attached(id, Err(refusal)) => {
-                tracing::info!(address = %self.visitor.address, %refusal, "a link of an AMQP client is refused");
-                self.peer.attached(id, Err(refusal));
+            ClusterResponse::Attached(id, Err(error)) => {
+                tracing::info!(address = %self.peer_identity.address, refusal = %error, "a link of an AMQP client is refused");
+                self.peer.complete_attach(id, Err(error));
             }
-            Answered::Detached(id, done) => {
-                self.leaving.remove(&id);
-                self.peer.detached(id, done);
+            ClusterResponse::Detached(id, done) => {
+                self.detaching.remove(&id);
+                self.peer.complete_detach(id, done);
             }
-            Answered::Stored(id, incoming, stored) => self.stored(id, incoming, stored),
-            Answered::Begun(id, incoming, number, it) => self.begun(id, incoming, number, it),
-            Answered::Ended(id, incoming, ended) => {
-                let rejected = |refusal| State::Rejected(Some(refusal));
-                self.answer(id, &incoming, ended.map_or_else(rejected, |()| State::Accepted));
+            ClusterResponse::Stored(id, incoming, stored) => {
+                self.handle_stored(id, incoming, stored)
+            }
+            ClusterResponse::HalfStored(id, incoming, number, it) => {
+                self.handle_half_stored(id, incoming, number, it)
+            }
+            ClusterResponse::Discharged(id, incoming, ended) => {
+                let rejected = |error| DispositionState::Rejected(Some(error));
+                self.settle_transfer(
+                    id,
+                    &incoming,
+                    ended.map_or_else(rejected, |()| DispositionState::Accepted),
+                );
             }
         }
     }
 
-    fn feed(&mut self, fed: Fed) {
-        match fed {
-            Fed::Message(id, outgoing) => self.peer.deliver(id, outgoing),
-            Fed::Dry(id, limit) => self.peer.dry(id, limit),
+    fn handle_feeder_event(&mut self, event: FeederEvent) {
+        match event {
+            FeederEvent::Message(id, outgoing) => self.peer.deliver(id, outgoing),
+            FeederEvent::Drained(id, limit) => self.peer.mark_drained(id, limit),
         }
     }
 
-    /// Stores what the client sent before it left, and lets others have what it did not settle.
-    async fn leave(mut self) {
+    /// Stores what the client sent before it disconnected, and releases its unsettled messages.
+    async fn shut_down(mut self) {
         self.login = None;
         let links = std::mem::take(&mut self.links);
-        links.into_values().for_each(|resource| drop(tokio::spawn(resource.end(false))));
+        links.into_values().for_each(|resource| drop(tokio::spawn(resource.release(false))));
         loop {
             self.store_next();
-            let Client { taking, answers, .. } = &mut self;
+            let AmqpConnection { enqueuing, responses, .. } = &mut self;
             tokio::select! {
-                Some((id, incoming, taken)) = OptionFuture::from(taking.as_mut()) => {
-                    self.taken(id, incoming, taken);
+                Some((id, incoming, taken)) = OptionFuture::from(enqueuing.as_mut()) => {
+                    self.handle_enqueued(id, incoming, taken);
                 }
-                Some(answered) = answers.next() => match answered {
-                    Answered::Stored(id, incoming, stored) => self.stored(id, incoming, stored),
-                    Answered::Begun(id, incoming, number, it) => {
-                        self.begun(id, incoming, number, it);
+                Some(response) = responses.next() => match response {
+                    ClusterResponse::Stored(id, incoming, stored) => self.handle_stored(id, incoming, stored),
+                    ClusterResponse::HalfStored(id, incoming, number, it) => {
+                        self.handle_half_stored(id, incoming, number, it);
                     }
-                    Answered::Attached(_, Ok((_, resource))) => drop(tokio::spawn(resource.end(false))),
+                    ClusterResponse::Attached(_, Ok((_, resource))) => drop(tokio::spawn(resource.release(false))),
                     _ => {}
                 },
                 else => break,
             }
         }
-        // Nobody can commit them any more.
-        self.transactions.roll_back().await;
+        // Open transactions can no longer be committed.
+        self.transactions.roll_back_all().await;
     }
 }
 
 /// Waits until the gateway stops.
-async fn stops(stopping: &mut watch::Receiver<bool>) -> bool {
+async fn wait_for_shutdown(stopping: &mut watch::Receiver<bool>) -> bool {
     stopping.wait_for(|stops| *stops).await.is_ok()
 }
 
-async fn admit(
-    amqp: Arc<Amqp>,
-    visitor: Visitor,
+async fn authenticate(
+    amqp: Arc<AmqpState>,
+    peer_identity: PeerIdentity,
     credentials: Option<(String, Bytes)>,
-) -> Result<(Identity, Option<Box<Login>>), Refusal> {
+) -> Result<(AuthenticatedClient, Option<Box<UserLogin>>), AmqpError> {
     let (user, password) = match &credentials {
         Some((user, password)) => (Some(&**user), Some(&**password)),
         None => (None, None),
     };
     let admitted = async {
-        let (user, login) = amqp.passwords.admit(&amqp, &visitor, user, password).await?;
-        Ok((Identity::of(&amqp, &user, visitor.address).await?, login))
+        let (user, login) =
+            amqp.passwords.authenticate(&amqp, &peer_identity, user, password).await?;
+        Ok((AuthenticatedClient::for_user(&amqp, &user, peer_identity.address).await?, login))
     };
-    let admitted: Result<_, Rejected> = admitted.await;
+    let admitted: Result<_, LoginError> = admitted.await;
     Ok(admitted?)
 }

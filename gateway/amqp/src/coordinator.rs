@@ -1,27 +1,30 @@
-//! What clients ask the coordinator of transactions.
+//! Requests of clients to the transaction coordinator.
 
-use super::codec::{self, Malformed};
-use super::sections::{Body, Sections};
+use super::codec::{self, AmqpDecodeError};
+use super::sections::{MessageBody, MessageSections};
 use bytes::Bytes;
 use fe2o3_amqp_types::messaging::AmqpValue;
 use fe2o3_amqp_types::transaction::{Declare, Discharge};
 
 #[derive(Debug, PartialEq)]
-pub(super) enum Request {
+pub(super) enum CoordinatorRequest {
     Declare,
-    /// Ends a transaction; with `true`, it is rolled back.
+    /// Commits the transaction with this id, or rolls it back if `true`.
     Discharge(Bytes, bool),
 }
 
-impl Request {
-    /// Reads the message of a request.
-    pub(super) fn read(payload: Bytes) -> Result<Request, Malformed> {
-        let unknown = Malformed::new("the coordinator does not know this request");
-        let Body::Other(body) = Sections::read(payload)?.body else { return Err(unknown) };
-        if let Ok(AmqpValue(Discharge { txn_id, fail })) = codec::read(&body) {
-            return Ok(Request::Discharge(txn_id.into_vec().into(), fail == Some(true)));
+impl CoordinatorRequest {
+    /// Decodes a request from the message that carries it.
+    pub(super) fn decode(payload: Bytes) -> Result<CoordinatorRequest, AmqpDecodeError> {
+        let unknown = AmqpDecodeError::new("the coordinator does not know this request");
+        let MessageBody::Other(body) = MessageSections::decode(payload)?.body else {
+            return Err(unknown);
+        };
+        if let Ok(AmqpValue(Discharge { txn_id, fail })) = codec::decode(&body) {
+            return Ok(CoordinatorRequest::Discharge(txn_id.into_vec().into(), fail == Some(true)));
         }
-        let declare = codec::read::<AmqpValue<Declare>>(&body).map(|_| Request::Declare);
+        let declare =
+            codec::decode::<AmqpValue<Declare>>(&body).map(|_| CoordinatorRequest::Declare);
         declare.map_err(|_| unknown)
     }
 }
@@ -29,19 +32,19 @@ impl Request {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::value::{Value, ValueExt, described};
+    use crate::value::{AmqpValueExt, Value, described};
 
     #[test]
     fn requests_are_read_as_clients_write_them() {
         let read = |code, fields| {
             let request = Value::composite(code, fields);
             let section = Value::from(described(0x77, request));
-            Request::read(section.bytes())
+            CoordinatorRequest::decode(section.encode())
         };
         let id = Bytes::from_static(b"1");
-        assert_eq!(read(0x31, Vec::new()), Ok(Request::Declare));
+        assert_eq!(read(0x31, Vec::new()), Ok(CoordinatorRequest::Declare));
         let fields = vec![Value::Binary(id.to_vec().into()), Value::Bool(true)];
-        assert_eq!(read(0x32, fields), Ok(Request::Discharge(id, true)));
+        assert_eq!(read(0x32, fields), Ok(CoordinatorRequest::Discharge(id, true)));
         assert!(read(0x32, Vec::new()).is_err() && read(0x33, Vec::new()).is_err());
     }
 }

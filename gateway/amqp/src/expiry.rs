@@ -3,25 +3,26 @@
 //!
 //! Invariant: a gateway has one sweeper for each queue that has consumers with selectors there.
 
-use super::Amqp;
+use super::AmqpState;
 use super::messages::{EXPIRES, expires_ms};
 use futures_util::future::join_all;
 use ringmq::gateway::{known_queues, pop_backlog};
 use ringmq::{ConsumeFrom, Filter, Record, Result};
 use ringmq_gateway_base::drops::{DropReason, Protocol};
-use ringmq_gateway_base::invisible::INVISIBLE;
+use ringmq_gateway_base::invisible::INVISIBLE_TIME;
 use ringmq_gateway_base::time::now_ms;
 use ringmq_schema::limits::POP_RECORDS_MAX;
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-/// How often a sweeper asks whether its queue is blocked.
-const PAUSE: Duration = Duration::from_secs(1);
-/// A sweep reads all messages that block the queue, so the pause doubles up to this while none has expired.
-const PAUSE_MAX: Duration = Duration::from_secs(16);
+/// How often a sweeper checks whether its queue is blocked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A sweep reads all messages that block the queue, so the interval doubles up to this while none
+/// has expired.
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(16);
 /// A sweep ends when it gets no message for this long.
-const WAIT: Duration = Duration::from_secs(2);
+const SWEEP_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A JMS queue, which is swept for as long as a consumer holds this.
 #[derive(PartialEq, Eq, Hash)]
@@ -48,7 +49,7 @@ impl SweptQueues {
 
 impl SweptQueue {
     /// Starts the sweeper of a queue, unless it runs.
-    pub(super) fn hold(amqp: &Arc<Amqp>, topic: &str, group: &str) -> Arc<SweptQueue> {
+    pub(super) fn acquire(amqp: &Arc<AmqpState>, topic: &str, group: &str) -> Arc<SweptQueue> {
         let queue = Arc::new(SweptQueue { topic: topic.into(), group: group.to_owned() });
         let mut all = amqp.swept.lock();
         if let Some(known) = all.get(&queue) {
@@ -59,44 +60,48 @@ impl SweptQueue {
         queue
     }
 
-    async fn run(self: Arc<Self>, amqp: Arc<Amqp>) {
-        let mut pause = PAUSE;
+    async fn run(self: Arc<Self>, amqp: Arc<AmqpState>) {
+        let mut interval = CHECK_INTERVAL;
         while !amqp.swept.remove_unused(&self) {
             let is_blocked = self.is_blocked(&amqp).await;
             let swept = if is_blocked { self.sweep(&amqp).await } else { Ok(true) };
             if let Err(error) = &swept {
                 tracing::warn!(%error, group = self.group, "expired messages cannot be removed");
             }
-            pause = if swept.unwrap_or(false) { PAUSE } else { PAUSE_MAX.min(pause * 2) };
-            tokio::time::sleep(pause).await;
+            interval = if swept.unwrap_or(false) {
+                CHECK_INTERVAL
+            } else {
+                CHECK_INTERVAL_MAX.min(interval * 2)
+            };
+            tokio::time::sleep(interval).await;
         }
     }
 
-    async fn is_blocked(&self, amqp: &Amqp) -> bool {
-        let access = amqp.group(&amqp.own, &self.group);
+    async fn is_blocked(&self, amqp: &AmqpState) -> bool {
+        let access = amqp.group_access(&amqp.own_client, &self.group);
         let queues = known_queues(&amqp.client, &self.topic);
-        let asking: Vec<_> =
+        let requests: Vec<_> =
             queues.iter().map(|queue| pop_backlog(&access, queue, u64::MAX)).collect();
         // The consumers get nothing from a broker that does not respond either.
-        join_all(asking).await.into_iter().flatten().any(|backlog| backlog.is_blocked)
+        join_all(requests).await.into_iter().flatten().any(|backlog| backlog.is_blocked)
     }
 
     /// Consumes the expired messages. Returns whether there were any.
-    async fn sweep(&self, amqp: &Amqp) -> Result<bool> {
+    async fn sweep(&self, amqp: &AmqpState) -> Result<bool> {
         let expired = Filter::sql(format!("{EXPIRES} BETWEEN 0 AND {}", now_ms()));
         let consumer = amqp.client.simple_consumer(&*self.group).subscribe(&*self.topic, expired);
-        let consumer = consumer.keep_unwanted(true).invisible_for(INVISIBLE);
+        let consumer = consumer.keep_unwanted(true).invisible_for(INVISIBLE_TIME);
         let consumer = consumer.from(ConsumeFrom::First).build().await?;
         let mut has_dropped = false;
         loop {
-            let received = consumer.receive(POP_RECORDS_MAX, WAIT).await?;
-            // Brokers also deliver what a filter cannot judge.
+            let received = consumer.receive(POP_RECORDS_MAX, SWEEP_IDLE_TIMEOUT).await?;
+            // Brokers also deliver messages that the filter cannot evaluate.
             let (expired, others): (Vec<_>, Vec<_>) =
                 received.into_iter().partition(|it| is_expired(it.record()));
             drop(consumer.give_back(others).await);
             let dropped = consumer.ack_batch(expired).await.into_iter().flatten().count();
             if dropped == 0 {
-                return consumer.close(WAIT).await.map(|()| has_dropped);
+                return consumer.close(SWEEP_IDLE_TIMEOUT).await.map(|()| has_dropped);
             }
             count_expired(amqp, &self.topic, dropped as u64);
             has_dropped = true;
@@ -108,6 +113,6 @@ pub(super) fn is_expired(record: &Record) -> bool {
     expires_ms(record).is_some_and(|at| at <= now_ms())
 }
 
-pub(super) fn count_expired(amqp: &Amqp, topic: &str, count: u64) {
-    amqp.figures.drops.record(Protocol::Amqp, DropReason::Expired, count, &topic);
+pub(super) fn count_expired(amqp: &AmqpState, topic: &str, count: u64) {
+    amqp.metrics.drops.record(Protocol::Amqp, DropReason::Expired, count, &topic);
 }

@@ -1,4 +1,4 @@
-//! Brings messages to one link, as many as its client wants.
+//! Receives messages for one outgoing link, up to the client's link credit.
 //!
 //! Invariants:
 //! - a client that is slow to settle does not take a queue from the others: it gets a few messages at a time;
@@ -7,172 +7,187 @@
 //! - a released message comes before those that the client asks for afterwards;
 //! - when the link ends, nothing that was received for it stays hidden from others.
 
-use super::Amqp;
+use super::AmqpState;
 use super::expiry::count_expired;
 use super::link::LinkId;
 use super::messages;
-use super::outgoing::Outgoing;
-use super::peer::Demand;
-use super::sources::Tap;
-use super::unsettled::{Held, Taken};
+use super::outgoing::OutgoingDelivery;
+use super::peer::LinkDemand;
+use super::sources::MessageSource;
+use super::unsettled::{FetchedMessage, UnsettledMessages};
 use ringmq_gateway_base::time::now_ms;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
-/// Most messages that are received at a time.
-const BATCH: usize = 32;
+/// Maximum number of messages per receive call.
+const RECEIVE_BATCH: usize = 32;
 /// Longest wait for messages.
-const POLL: Duration = Duration::from_secs(30);
-/// How long a message may be on its way from the broker to a subscriber without a group.
-const ON_THE_WAY: Duration = Duration::from_millis(30);
-/// A client that takes no message for this long is busy.
-const BUSY: Duration = Duration::from_millis(100);
-/// Pause after a failure.
-const PAUSE: Duration = Duration::from_secs(1);
-/// With [`BATCH`] messages that it has not settled, a client gets further ones only after this time: others
+const POLL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a message may be in flight from the broker to a subscriber without a group.
+const IN_FLIGHT_GRACE: Duration = Duration::from_millis(30);
+/// If a client accepts no message for this long, its prefetched messages are released.
+const PREFETCH_RELEASE_DELAY: Duration = Duration::from_millis(100);
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
+/// With [`RECEIVE_BATCH`] messages that it has not settled, a client gets further ones only after this time: others
 /// may be quicker.
-const HESITATION: Duration = Duration::from_millis(20);
+const SLOW_CONSUMER_DELAY: Duration = Duration::from_millis(20);
 /// Longest wait for released messages. Their broker may be offline, while others have messages.
-const RETURNING: Duration = Duration::from_secs(5);
-/// Longest time for which a message with many attempts is the last that was sent.
-const ALONE: Duration = Duration::from_secs(1);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest wait for the client to settle a suspected poison message before the next one is sent.
+const POISON_ISOLATION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What comes for a link.
-pub(super) enum Fed {
-    Message(LinkId, Outgoing),
-    /// There are no more messages, of those that the client allowed up to this number.
-    Dry(LinkId, u64),
+/// What a feeder sends to its connection.
+pub(super) enum FeederEvent {
+    Message(LinkId, OutgoingDelivery),
+    /// No more messages are available for the credit up to this limit.
+    Drained(LinkId, u64),
 }
 
-/// See the module.
-pub(super) struct Feeder {
-    pub(super) amqp: Arc<Amqp>,
+/// The task that receives messages for one outgoing link and passes them to the connection.
+pub(super) struct LinkFeeder {
+    pub(super) amqp: Arc<AmqpState>,
     pub(super) id: LinkId,
-    pub(super) tap: Tap,
-    pub(super) held: Arc<Held>,
-    pub(super) demand: watch::Receiver<Demand>,
-    pub(super) out: mpsc::Sender<Fed>,
-    /// It waited for messages before.
+    pub(super) source: MessageSource,
+    pub(super) unsettled: Arc<UnsettledMessages>,
+    pub(super) demand: watch::Receiver<LinkDemand>,
+    pub(super) out: mpsc::Sender<FeederEvent>,
+    /// Whether the previous receive call was a long poll.
     pub(super) has_polled: bool,
-    /// For this demand, there were no messages.
-    pub(super) dry: Option<Demand>,
-    /// Attempts from which a message is sent alone, once a message had any.
-    pub(super) suspect_from: Option<u32>,
+    /// The demand for which the link was last reported as drained.
+    pub(super) drained: Option<LinkDemand>,
+    /// Number of attempts from which a message is sent in isolation. Looked up at the first
+    /// redelivery.
+    pub(super) poison_threshold: Option<u32>,
 }
 
-/// The link has ended.
-struct Ended;
+struct LinkEnded;
 
-impl Feeder {
-    /// Brings messages until the link ends. Then others can have what its client did not settle.
+impl LinkFeeder {
+    /// Delivers messages until the link ends, then waits until its unsettled messages are released.
     pub(super) async fn run(mut self) {
-        let mut given = 0;
-        while let Ok(()) = self.turn(&mut given).await {}
-        self.held.returned().await;
-        self.tap.close().await;
+        let mut delivered = 0;
+        while let Ok(()) = self.deliver_batch(&mut delivered).await {}
+        self.unsettled.wait_until_empty().await;
+        self.source.close().await;
     }
 
-    /// Brings some messages. `given`: all so far.
-    async fn turn(&mut self, given: &mut u64) -> std::result::Result<(), Ended> {
+    /// Receives and delivers one batch. `delivered` is the running total.
+    async fn deliver_batch(&mut self, delivered: &mut u64) -> std::result::Result<(), LinkEnded> {
         let demand = *self.demand.borrow_and_update();
-        let Demand { limit, drain, .. } = demand;
-        if limit <= *given || self.dry == Some(demand) {
-            let changed = resting(&self.tap, self.demand.changed()).await;
-            return changed.map_err(|_| Ended);
+        let LinkDemand { limit, drain, .. } = demand;
+        if limit <= *delivered || self.drained == Some(demand) {
+            let changed = wait_releasing_prefetch(&self.source, self.demand.changed()).await;
+            return changed.map_err(|_| LinkEnded);
         }
-        if drain && self.held.is_full() {
-            self.dry = Some(demand);
-            return self.send(Fed::Dry(self.id, limit)).await;
+        if drain && self.unsettled.is_full() {
+            self.drained = Some(demand);
+            return self.send(FeederEvent::Drained(self.id, limit)).await;
         }
-        if self.held.count() >= BATCH {
-            let quicker = async { tokio::time::timeout(HESITATION, self.held.settled()).await };
-            drop(quicker.await);
+        if self.unsettled.count() >= RECEIVE_BATCH {
+            let delay = async {
+                tokio::time::timeout(SLOW_CONSUMER_DELAY, self.unsettled.wait_for_settlement())
+                    .await
+            };
+            drop(delay.await);
         }
-        if self.demand.has_changed().map_err(|_| Ended)? {
+        if self.demand.has_changed().map_err(|_| LinkEnded)? {
             return Ok(());
         }
-        let room = resting(&self.tap, self.held.room());
-        let Some(room) = until_changed(&mut self.demand, room).await? else { return Ok(()) };
-        let released = tokio::time::timeout(RETURNING, self.held.released());
-        if until_changed(&mut self.demand, released).await?.is_none() {
+        let capacity = wait_releasing_prefetch(&self.source, self.unsettled.wait_for_capacity());
+        let Some(capacity) = unless_drained(&mut self.demand, capacity).await? else {
+            return Ok(());
+        };
+        let released = tokio::time::timeout(RELEASE_TIMEOUT, self.unsettled.wait_for_releases());
+        if unless_drained(&mut self.demand, released).await?.is_none() {
             return Ok(());
         }
-        let wanted = usize::try_from(limit - *given).unwrap_or(BATCH).min(BATCH).min(room);
+        let batch_size = usize::try_from(limit - *delivered)
+            .unwrap_or(RECEIVE_BATCH)
+            .min(RECEIVE_BATCH)
+            .min(capacity);
         // An earlier poll may have got a message that is not here yet.
         let wait = match (drain, std::mem::replace(&mut self.has_polled, !drain)) {
-            (false, _) => POLL,
-            (true, true) => ON_THE_WAY,
+            (false, _) => POLL_TIMEOUT,
+            (true, true) => IN_FLIGHT_GRACE,
             (true, false) => Duration::ZERO,
         };
-        let receiving = self.tap.receive(wanted, wait, drain);
-        let Some(received) = until_changed(&mut self.demand, receiving).await? else {
+        let receiving = self.source.receive(batch_size, wait, drain);
+        let Some(received) = unless_drained(&mut self.demand, receiving).await? else {
             return Ok(());
         };
-        let mut received: Vec<Taken> = match received {
+        let mut received: Vec<FetchedMessage> = match received {
             Ok(received) => received,
             Err(error) => {
                 tracing::debug!(%error, "messages for a JMS client cannot be received");
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_BACKOFF).await;
                 return Ok(());
             }
         };
         if received.is_empty() && drain {
-            self.dry = Some(demand);
-            return self.send(Fed::Dry(self.id, limit)).await;
+            self.drained = Some(demand);
+            return self.send(FeederEvent::Drained(self.id, limit)).await;
         }
-        for consumed in self.held.take_consumed(&mut received) {
-            leave_out(consumed).await;
+        for consumed in self.unsettled.take_consumed(&mut received) {
+            discard_message(consumed).await;
         }
-        self.held.pass_on_declined(&mut received).await;
-        // Before the first waits for the client: then nothing is lost when the link ends.
+        self.unsettled.skip_declined(&mut received).await;
+        // All messages are tracked before the first waits for the client, so none is lost if the
+        // link ends.
         let mut outgoing = Vec::with_capacity(received.len());
         for message in received {
-            let Some(payload) = messages::delivered(message.record(), message.attempts(), now_ms())
+            let Some(payload) = messages::to_amqp(message.record(), message.attempts(), now_ms())
             else {
-                if !self.tap.is_browser() {
+                if !self.source.is_browser() {
                     count_expired(&self.amqp, message.record().topic(), 1);
                 }
-                leave_out(message).await;
+                discard_message(message).await;
                 continue;
             };
             let attempts = message.attempts();
-            let (done, keeping) = self.held.keep(message).await;
-            outgoing.push((Outgoing { payload, done: Some(done) }, attempts, keeping));
+            let (done, tracking) = self.unsettled.track(message).await;
+            outgoing.push((OutgoingDelivery { payload, settler: Some(done) }, attempts, tracking));
         }
-        for (one, attempts, keeping) in outgoing {
-            if attempts > 0 && self.suspect_from.is_none() {
-                self.suspect_from = Some(self.held.suspect_from().await);
+        for (one, attempts, tracking) in outgoing {
+            if attempts > 0 && self.poison_threshold.is_none() {
+                self.poison_threshold = Some(self.unsettled.poison_threshold().await);
             }
-            *given += 1;
-            self.send(Fed::Message(self.id, one)).await?;
-            if self.suspect_from.is_some_and(|from| attempts >= from) {
-                until_changed(&mut self.demand, tokio::time::timeout(ALONE, keeping)).await?;
+            *delivered += 1;
+            self.send(FeederEvent::Message(self.id, one)).await?;
+            if self.poison_threshold.is_some_and(|from| attempts >= from) {
+                unless_drained(
+                    &mut self.demand,
+                    tokio::time::timeout(POISON_ISOLATION_TIMEOUT, tracking),
+                )
+                .await?;
             }
         }
         Ok(())
     }
 
-    /// Hands something to the connection, unless the link ends first.
-    async fn send(&mut self, fed: Fed) -> std::result::Result<(), Ended> {
+    /// Hands an event to the connection, unless the link ends first.
+    async fn send(&mut self, event: FeederEvent) -> std::result::Result<(), LinkEnded> {
         let out = self.out.clone();
-        let sending = out.send(fed);
+        let sending = out.send(event);
         tokio::pin!(sending);
         loop {
             tokio::select! {
-                sent = &mut sending => return sent.map_err(|_| Ended),
-                changed = self.demand.changed() => changed.map_err(|_| Ended)?,
+                sent = &mut sending => return sent.map_err(|_| LinkEnded),
+                changed = self.demand.changed() => changed.map_err(|_| LinkEnded)?,
             }
         }
     }
 }
 
-/// Waits for the client. If that takes long, others get the messages that were received in advance.
-fn resting<T, F: Future<Output = T>>(tap: &Tap, waiting: F) -> impl Future<Output = T> + use<T, F> {
-    let consumer = tap.consumer();
+/// Waits for the client. If that takes long, releases the prefetched messages to other consumers.
+fn wait_releasing_prefetch<T, F: Future<Output = T>>(
+    source: &MessageSource,
+    waiting: F,
+) -> impl Future<Output = T> + use<T, F> {
+    let consumer = source.consumer();
     async move {
         tokio::pin!(waiting);
-        if let Ok(done) = tokio::time::timeout(BUSY, &mut waiting).await {
+        if let Ok(done) = tokio::time::timeout(PREFETCH_RELEASE_DELAY, &mut waiting).await {
             return done;
         }
         if let Some(consumer) = consumer {
@@ -182,18 +197,18 @@ fn resting<T, F: Future<Output = T>>(tap: &Tap, waiting: F) -> impl Future<Outpu
     }
 }
 
-/// Waits for something while the link exists. `None`: the client does not want to wait any longer.
-async fn until_changed<T>(
-    demand: &mut watch::Receiver<Demand>,
+/// Awaits `waiting` while the link exists. Returns `None` if the client requests a drain first.
+async fn unless_drained<T>(
+    demand: &mut watch::Receiver<LinkDemand>,
     waiting: impl Future<Output = T>,
-) -> std::result::Result<Option<T>, Ended> {
+) -> std::result::Result<Option<T>, LinkEnded> {
     tokio::pin!(waiting);
     loop {
         tokio::select! {
             biased;
             done = &mut waiting => return Ok(Some(done)),
             changed = demand.changed() => {
-                changed.map_err(|_| Ended)?;
+                changed.map_err(|_| LinkEnded)?;
                 if demand.borrow().drain {
                     return Ok(None);
                 }
@@ -202,9 +217,9 @@ async fn until_changed<T>(
     }
 }
 
-/// Nobody wants the message any more.
-async fn leave_out(message: Taken) {
-    if let Taken::Popped(received) = message
+/// Acknowledges an expired or already consumed message without delivering it.
+async fn discard_message(message: FetchedMessage) {
+    if let FetchedMessage::Popped(received) = message
         && let Err(error) = received.ack().await
     {
         tracing::debug!(%error, "an expired or consumed message will be checked again");

@@ -1,50 +1,50 @@
-//! Frames. A frame has its length, the place of its first value, a kind and a channel.
+//! AMQP framing. A frame header has the size, the data offset, the frame type and the channel.
 
 use super::codec;
-use super::refusal::{Condition, Refusal};
+use super::error::{AmqpCondition, AmqpError};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::Serialize;
 
-/// Bytes before the first value.
+/// Size of the fixed frame header.
 pub(super) const HEADER_BYTES: usize = 8;
-/// Every peer takes frames of this length.
+/// Every peer must accept frames of this length.
 pub(super) const FRAME_BYTES_MIN: usize = 512;
 
-/// What a connection begins with, before SASL and before everything else.
-pub(super) const SASL: [u8; 8] = *b"AMQP\x03\x01\0\0";
-pub(super) const PLAIN: [u8; 8] = *b"AMQP\0\x01\0\0";
+/// Protocol headers: this one precedes SASL, the next one precedes all other frames.
+pub(super) const SASL_HEADER: [u8; 8] = *b"AMQP\x03\x01\0\0";
+pub(super) const AMQP_HEADER: [u8; 8] = *b"AMQP\0\x01\0\0";
 
-/// A frame of a peer.
+/// A frame received from a client.
 #[derive(Debug)]
-pub(super) struct Frame {
+pub(super) struct AmqpFrame {
     pub(super) channel: u16,
-    /// Empty: the peer is only still there.
+    /// Empty for a heartbeat.
     pub(super) body: Bytes,
 }
 
-/// Takes the next frame, once it is complete.
-pub(super) fn take(input: &mut BytesMut, max: usize) -> Result<Option<Frame>, Refusal> {
+/// Removes the next frame from `input`, once it is complete.
+pub(super) fn decode(input: &mut BytesMut, max: usize) -> Result<Option<AmqpFrame>, AmqpError> {
     let Some(header) = input.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
     let [a, b, c, d, start, _, high, low] = *header;
     let length = u32::from_be_bytes([a, b, c, d]) as usize;
     let start = usize::from(start) * 4;
     if start < HEADER_BYTES || length < start {
-        return Err(Refusal::new(Condition::Framing, "a frame is shorter than its header"));
+        return Err(AmqpError::new(AmqpCondition::Framing, "a frame is shorter than its header"));
     }
     if length > max {
         let text = format!("a frame has {length} bytes, and at most {max} are allowed");
-        return Err(Refusal::new(Condition::Framing, text));
+        return Err(AmqpError::new(AmqpCondition::Framing, text));
     }
     if input.len() < length {
         return Ok(None);
     }
     let mut body = input.split_to(length).freeze();
     body.advance(start);
-    Ok(Some(Frame { channel: u16::from_be_bytes([high, low]), body }))
+    Ok(Some(AmqpFrame { channel: u16::from_be_bytes([high, low]), body }))
 }
 
 /// Appends a frame. `kind` is 0, or 1 for SASL.
-pub(super) fn put(
+pub(super) fn encode(
     out: &mut BytesMut,
     kind: u8,
     channel: u16,
@@ -54,14 +54,14 @@ pub(super) fn put(
     let at = out.len();
     out.put_slice(&[0, 0, 0, 0, 2, kind]);
     out.put_u16(channel);
-    codec::put(out, body);
+    codec::encode(out, body);
     out.put_slice(payload);
     let length = (out.len() - at) as u32;
     out[at..at + 4].copy_from_slice(&length.to_be_bytes());
 }
 
-/// Appends a frame that only says that the gateway is still there.
-pub(super) fn put_empty(out: &mut BytesMut) {
+/// Appends an empty frame, which serves as a heartbeat.
+pub(super) fn encode_heartbeat(out: &mut BytesMut) {
     out.put_slice(&[0, 0, 0, 8, 2, 0, 0, 0]);
 }
 
@@ -70,27 +70,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_are_taken_as_they_were_put_and_not_before_they_are_complete() {
+    fn frames_round_trip_and_are_decoded_only_when_complete() {
         let mut out = BytesMut::new();
-        put(&mut out, 0, 7, &1_u32, b"payload");
-        put_empty(&mut out);
+        encode(&mut out, 0, 7, &1_u32, b"payload");
+        encode_heartbeat(&mut out);
         let mut first = BytesMut::from(&out[..10]);
-        assert!(take(&mut first, 512).unwrap().is_none());
-        let mut frame = take(&mut out, 512).unwrap().unwrap();
-        assert_eq!((frame.channel, codec::take(&mut frame.body)), (7, Ok(1_u32)));
+        assert!(decode(&mut first, 512).unwrap().is_none());
+        let mut frame = decode(&mut out, 512).unwrap().unwrap();
+        assert_eq!((frame.channel, codec::decode_next(&mut frame.body)), (7, Ok(1_u32)));
         assert_eq!(&frame.body[..], b"payload");
-        assert!(take(&mut out, 512).unwrap().unwrap().body.is_empty() && out.is_empty());
+        assert!(decode(&mut out, 512).unwrap().unwrap().body.is_empty() && out.is_empty());
     }
 
     #[test]
-    fn frames_that_are_too_long_or_too_short_are_refused() {
-        for (header, why) in [
+    fn frames_that_are_too_long_or_too_short_are_rejected() {
+        for (header, reason) in [
             ([0, 1, 0, 0, 2, 0, 0, 0], "at most 512"),
             ([0, 0, 0, 7, 2, 0, 0, 0], "shorter"),
             ([0, 0, 0, 9, 1, 0, 0, 0], "shorter"),
         ] {
-            let refusal = take(&mut BytesMut::from(&header[..]), 512).unwrap_err();
-            assert!(refusal.text.contains(why), "{refusal}");
+            let error = decode(&mut BytesMut::from(&header[..]), 512).unwrap_err();
+            assert!(error.text.contains(reason), "{error}");
         }
     }
 }

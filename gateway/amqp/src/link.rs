@@ -1,14 +1,14 @@
-//! One link: messages in one direction, and how many the receiver wants.
+//! The state of one AMQP link: transfers in one direction, and the receiver's credit.
 
-use super::outgoing::Outgoing;
-use super::peer::Demand;
-use super::performative::Attach;
-use super::refusal::Refusal;
+use super::error::AmqpError;
+use super::outgoing::OutgoingDelivery;
+use super::peer::LinkDemand;
+use super::performative::AttachRequest;
 use bytes::{Bytes, BytesMut};
 use fe2o3_amqp_types::performatives::Flow;
 use std::collections::VecDeque;
 
-/// Names a link. Its number is never used again on the connection, but its handle is.
+/// Identifies a link. Its number is never used again on the connection, but its handle is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct LinkId {
     pub(crate) channel: u16,
@@ -17,123 +17,126 @@ pub(crate) struct LinkId {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Stage {
-    /// It is looked at what the client wants.
+pub(super) enum LinkState {
+    /// The client's attach request is being processed.
     Attaching,
     Open,
-    /// The client ends it, and what belongs to it is tidied up. With `true` it closes it.
+    /// The client sent a detach, and the link's resources are being released. `true`: it closes the
+    /// link.
     Detaching(bool),
-    /// The gateway ended it, and the client has not answered yet.
-    Expelled,
+    /// The gateway detached the link, and the client has not responded yet.
+    DetachSent,
 }
 
-pub(super) struct Link {
+pub(super) struct AmqpLink {
     pub(super) id: LinkId,
     pub(super) name: String,
-    pub(super) stage: Stage,
-    pub(super) way: Way,
-    /// Everything is tidied up, and the client hears it once its last messages are stored.
-    pub(super) tidied: Option<Result<(), Refusal>>,
+    pub(super) state: LinkState,
+    pub(super) direction: LinkDirection,
+    /// The result of releasing the link's resources. The client gets it once its last messages are
+    /// stored.
+    pub(super) detach_result: Option<Result<(), AmqpError>>,
 }
 
-pub(super) enum Way {
-    In(Inlet),
-    Out(Outlet),
+pub(super) enum LinkDirection {
+    In(InboundLink),
+    Out(OutboundLink),
 }
 
-/// Messages that a client sends.
+/// The state of a link on which the client sends.
 #[derive(Default)]
-pub(super) struct Inlet {
-    /// Messages that it may still send, and all that it began to send.
+pub(super) struct InboundLink {
+    /// Remaining link credit. `delivery_count` counts the deliveries that the client has begun.
     pub(super) credit: u32,
-    pub(super) count: u32,
+    pub(super) delivery_count: u32,
     /// Messages that are being stored.
     pub(super) storing: u32,
-    /// A message of which the end has not come yet.
-    pub(super) partial: Option<Partial>,
+    /// A multi-frame delivery whose last transfer has not arrived yet.
+    pub(super) partial: Option<PartialDelivery>,
 }
 
-pub(super) struct Partial {
+pub(super) struct PartialDelivery {
     pub(super) delivery: u32,
     pub(super) is_settled: bool,
     pub(super) transaction: Option<Bytes>,
-    pub(super) payload: Payload,
+    pub(super) payload: PayloadParts,
 }
 
 /// Parts of a message. Most messages have only one, which is not copied.
 #[derive(Default)]
-pub(super) enum Payload {
+pub(super) enum PayloadParts {
     #[default]
     Empty,
     One(Bytes),
     Many(BytesMut),
 }
 
-impl Payload {
+impl PayloadParts {
     pub(super) fn push(&mut self, part: Bytes) {
         *self = match std::mem::take(self) {
-            Payload::Empty => Payload::One(part),
-            Payload::One(first) => {
+            PayloadParts::Empty => PayloadParts::One(part),
+            PayloadParts::One(first) => {
                 let mut all = BytesMut::from(&first[..]);
                 all.extend_from_slice(&part);
-                Payload::Many(all)
+                PayloadParts::Many(all)
             }
-            Payload::Many(mut all) => {
+            PayloadParts::Many(mut all) => {
                 all.extend_from_slice(&part);
-                Payload::Many(all)
+                PayloadParts::Many(all)
             }
         }
     }
 
     pub(super) fn len(&self) -> usize {
         match self {
-            Payload::Empty => 0,
-            Payload::One(part) => part.len(),
-            Payload::Many(all) => all.len(),
+            PayloadParts::Empty => 0,
+            PayloadParts::One(part) => part.len(),
+            PayloadParts::Many(all) => all.len(),
         }
     }
 
-    pub(super) fn whole(self) -> Bytes {
+    pub(super) fn into_bytes(self) -> Bytes {
         match self {
-            Payload::Empty => Bytes::new(),
-            Payload::One(part) => part,
-            Payload::Many(all) => all.freeze(),
+            PayloadParts::Empty => Bytes::new(),
+            PayloadParts::One(part) => part,
+            PayloadParts::Many(all) => all.freeze(),
         }
     }
 }
 
-/// Messages for a client.
-pub(super) struct Outlet {
-    /// All that were sent or given up, and how many of them the client allowed.
+/// The state of a link on which the client receives.
+pub(super) struct OutboundLink {
+    /// The delivery count, including drained credit. `limit` is the count up to which the client
+    /// has granted credit.
     pub(super) sent: u64,
     pub(super) limit: u64,
-    /// Those that were given up, because there were none when the client wanted them.
+    /// Credit that drains used up because there were no messages.
     pub(super) skipped: u64,
-    /// How often the client said what it wants.
+    /// Number of flow frames received for this link.
     pub(super) flows: u64,
-    /// The client wants to know when there are no more.
+    /// The client's drain flag: it wants to know when there are no more messages.
     pub(super) drain: bool,
-    /// Up to this number, there are no more.
-    pub(super) dry: u64,
+    /// The credit limit up to which the feeder found no more messages.
+    pub(super) drained_limit: u64,
     /// Messages count as consumed when they are sent.
     pub(super) is_settled: bool,
-    pub(super) waiting: VecDeque<Outgoing>,
-    /// The delivery whose first message is on its way, and its bytes that were sent.
-    pub(super) begun: Option<(u32, usize)>,
+    pub(super) waiting: VecDeque<OutgoingDelivery>,
+    /// Delivery id of the first waiting message if it is partly sent, and the bytes sent so far.
+    pub(super) partly_sent: Option<(u32, usize)>,
 }
 
-impl Outlet {
+impl OutboundLink {
     pub(super) fn credit(&self) -> u32 {
         u32::try_from(self.limit.saturating_sub(self.sent)).unwrap_or(u32::MAX)
     }
 
-    pub(super) fn demand(&self) -> Demand {
+    pub(super) fn demand(&self) -> LinkDemand {
         let limit = self.limit - self.skipped.min(self.limit);
-        Demand { number: self.flows, limit, drain: self.drain }
+        LinkDemand { sequence: self.flows, limit, drain: self.drain }
     }
 
-    /// Takes over how many messages the client wants.
-    pub(super) fn allow(&mut self, flow: &Flow) {
+    /// Applies the link credit and drain flag of a flow frame.
+    pub(super) fn apply_flow(&mut self, flow: &Flow) {
         if let Some(credit) = flow.link_credit {
             // The client may not know yet what was sent meanwhile.
             let known = flow.delivery_count.unwrap_or(0);
@@ -145,21 +148,32 @@ impl Outlet {
     }
 }
 
-impl Link {
-    pub(super) fn new(id: LinkId, attach: &Attach) -> Link {
-        let outlet = || Outlet {
+impl AmqpLink {
+    pub(super) fn new(id: LinkId, attach: &AttachRequest) -> AmqpLink {
+        let outlet = || OutboundLink {
             sent: 0,
             limit: 0,
             skipped: 0,
             flows: 0,
             drain: false,
-            dry: 0,
+            drained_limit: 0,
             is_settled: attach.is_settled,
             waiting: VecDeque::new(),
-            begun: None,
+            partly_sent: None,
         };
-        let inlet = || Inlet { count: attach.initial_count, ..Inlet::default() };
-        let way = if attach.is_receiver { Way::Out(outlet()) } else { Way::In(inlet()) };
-        Link { id, name: attach.name.clone(), stage: Stage::Attaching, way, tidied: None }
+        let inlet =
+            || InboundLink { delivery_count: attach.initial_count, ..InboundLink::default() };
+        let direction = if attach.is_receiver {
+            LinkDirection::Out(outlet())
+        } else {
+            LinkDirection::In(inlet())
+        };
+        AmqpLink {
+            id,
+            name: attach.name.clone(),
+            state: LinkState::Attaching,
+            direction,
+            detach_result: None,
+        }
     }
 }

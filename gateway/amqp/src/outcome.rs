@@ -1,19 +1,19 @@
-//! States of deliveries: what became of a message.
+//! AMQP delivery states and outcomes.
 
-use super::refusal::Refusal;
+use super::error::AmqpError;
 use bytes::Bytes;
 use fe2o3_amqp_types::messaging::{Accepted, DeliveryState, Modified, Outcome, Rejected, Released};
 use fe2o3_amqp_types::transaction::{Declared, TransactionalState};
 
-/// What became of a message, as one peer tells the other.
+/// The delivery state that a transfer or disposition frame carries.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum State {
-    /// Nothing yet.
-    Open,
+pub(crate) enum DispositionState {
+    /// No outcome yet.
+    Pending,
     Accepted,
-    /// The message is bad. The reason is only for clients: the gateway does not read theirs.
-    Rejected(Option<Refusal>),
-    /// The peer did not look at the message.
+    /// The message is invalid. The error is only sent to clients: the gateway ignores theirs.
+    Rejected(Option<AmqpError>),
+    /// The peer did not process the message.
     Released,
     Modified {
         failed: bool,
@@ -21,33 +21,33 @@ pub(crate) enum State {
     },
     /// A transaction has begun, and this is its id.
     Declared(Bytes),
-    /// This becomes true with a transaction.
-    Transactional(Bytes, Box<State>),
+    /// An outcome that takes effect when this transaction commits.
+    Transactional(Bytes, Box<DispositionState>),
 }
 
-impl State {
-    /// What a frame says.
-    pub(super) fn of(state: Option<DeliveryState>) -> State {
+impl DispositionState {
+    pub(super) fn from_wire(state: Option<DeliveryState>) -> DispositionState {
         match state {
-            None | Some(DeliveryState::Received(_)) => State::Open,
-            Some(DeliveryState::Accepted(_)) => State::Accepted,
-            Some(DeliveryState::Rejected(_)) => State::Rejected(None),
-            Some(DeliveryState::Released(_)) => State::Released,
-            Some(DeliveryState::Modified(modified)) => State::Modified {
+            None | Some(DeliveryState::Received(_)) => DispositionState::Pending,
+            Some(DeliveryState::Accepted(_)) => DispositionState::Accepted,
+            Some(DeliveryState::Rejected(_)) => DispositionState::Rejected(None),
+            Some(DeliveryState::Released(_)) => DispositionState::Released,
+            Some(DeliveryState::Modified(modified)) => DispositionState::Modified {
                 failed: modified.delivery_failed == Some(true),
                 undeliverable: modified.undeliverable_here == Some(true),
             },
-            Some(DeliveryState::Declared(it)) => State::Declared(it.txn_id.into_vec().into()),
+            Some(DeliveryState::Declared(it)) => {
+                DispositionState::Declared(it.txn_id.into_vec().into())
+            }
             Some(DeliveryState::TransactionalState(it)) => {
-                let inside = State::of(it.outcome.map(DeliveryState::from));
-                State::Transactional(it.txn_id.into_vec().into(), Box::new(inside))
+                let inside = DispositionState::from_wire(it.outcome.map(DeliveryState::from));
+                DispositionState::Transactional(it.txn_id.into_vec().into(), Box::new(inside))
             }
         }
     }
 
-    /// The state for a frame.
-    pub(super) fn written(&self) -> Option<DeliveryState> {
-        let State::Transactional(id, state) = self else {
+    pub(super) fn to_wire(&self) -> Option<DeliveryState> {
+        let DispositionState::Transactional(id, state) = self else {
             return self.outcome().map(DeliveryState::from);
         };
         let state = TransactionalState { txn_id: id.to_vec().into(), outcome: state.outcome() };
@@ -56,25 +56,27 @@ impl State {
 
     fn outcome(&self) -> Option<Outcome> {
         Some(match self {
-            State::Open | State::Transactional(..) => return None,
-            State::Accepted => Outcome::Accepted(Accepted {}),
-            State::Rejected(refusal) => {
-                Outcome::Rejected(Rejected { error: refusal.as_ref().map(Refusal::error) })
+            DispositionState::Pending | DispositionState::Transactional(..) => return None,
+            DispositionState::Accepted => Outcome::Accepted(Accepted {}),
+            DispositionState::Rejected(error) => {
+                Outcome::Rejected(Rejected { error: error.as_ref().map(AmqpError::to_wire) })
             }
-            State::Released => Outcome::Released(Released {}),
-            State::Modified { failed, undeliverable } => Outcome::Modified(Modified {
+            DispositionState::Released => Outcome::Released(Released {}),
+            DispositionState::Modified { failed, undeliverable } => Outcome::Modified(Modified {
                 delivery_failed: Some(*failed),
                 undeliverable_here: Some(*undeliverable),
                 message_annotations: None,
             }),
-            State::Declared(id) => Outcome::Declared(Declared { txn_id: id.to_vec().into() }),
+            DispositionState::Declared(id) => {
+                Outcome::Declared(Declared { txn_id: id.to_vec().into() })
+            }
         })
     }
 
-    /// The transaction to which it belongs, and what it is afterwards.
-    pub(super) fn split(self) -> (Option<Bytes>, State) {
+    /// Returns the transaction id, if any, and the outcome without it.
+    pub(super) fn split_transaction(self) -> (Option<Bytes>, DispositionState) {
         match self {
-            State::Transactional(id, state) => (Some(id), *state),
+            DispositionState::Transactional(id, state) => (Some(id), *state),
             state => (None, state),
         }
     }
@@ -84,21 +86,27 @@ impl State {
 mod tests {
     use super::*;
     use crate::codec;
-    use crate::value::{Value, ValueExt};
+    use crate::value::{AmqpValueExt, Value};
 
     #[test]
     fn states_are_read_as_they_are_written() {
-        let modified = State::Modified { failed: true, undeliverable: false };
+        let modified = DispositionState::Modified { failed: true, undeliverable: false };
         let id = Bytes::from_static(b"tx");
-        let transactional = State::Transactional(id, Box::new(State::Accepted));
-        for state in [State::Open, State::Rejected(None), State::Released, modified, transactional]
-        {
+        let transactional =
+            DispositionState::Transactional(id, Box::new(DispositionState::Accepted));
+        for state in [
+            DispositionState::Pending,
+            DispositionState::Rejected(None),
+            DispositionState::Released,
+            modified,
+            transactional,
+        ] {
             let mut bytes = bytes::BytesMut::new();
-            codec::put(&mut bytes, &state.written());
-            assert_eq!(codec::read(&bytes).map(State::of), Ok(state));
+            codec::encode(&mut bytes, &state.to_wire());
+            assert_eq!(codec::decode(&bytes).map(DispositionState::from_wire), Ok(state));
         }
         let within = |state| Value::composite(0x34, vec![Value::Binary(vec![1].into()), state]);
-        assert!(within(Value::Null).typed::<DeliveryState>().is_ok());
-        assert!(within(within(Value::Null)).typed::<DeliveryState>().is_err());
+        assert!(within(Value::Null).to_typed::<DeliveryState>().is_ok());
+        assert!(within(within(Value::Null)).to_typed::<DeliveryState>().is_err());
     }
 }

@@ -1,91 +1,100 @@
-//! Messages on their way to a client, and what becomes of them.
+//! Messages in flight to a client, and their settlement.
 
-use super::outcome::State;
+use super::outcome::DispositionState;
 use bytes::Bytes;
 use ringmq::ReceiptHandle;
 use std::sync::Arc;
 use tokio::sync::{oneshot, watch};
 
-/// What a client says about a message that it got.
+/// How a client settled a delivered message.
 #[derive(Debug)]
-pub(crate) enum Ending {
-    /// It is consumed.
+pub(crate) enum Settlement {
+    /// The message is consumed.
     Accepted,
-    /// Nobody looked at it: others get it, and this was no attempt.
+    /// The message was not processed. It is redelivered without counting an attempt.
     Released,
-    /// It could not be processed, and is delivered again.
+    /// Processing failed, and the message is redelivered.
     Failed,
-    /// This consumer does not want it again. Others may.
-    Elsewhere,
-    /// Nobody can process it.
-    Buried,
-    /// Its transaction was rolled back. Like `Failed`, and tells when others can have it.
-    Undone(oneshot::Sender<()>),
-    /// It is consumed if a transaction is committed, which from now on looks after the message.
-    Promised(oneshot::Sender<Option<Receipt>>),
+    /// The message must not be redelivered to this consumer, but may be to others.
+    UndeliverableHere,
+    /// No consumer can process the message.
+    Rejected,
+    /// The message's transaction was rolled back. Like `Failed`, and signals once the message is
+    /// released.
+    RolledBack(oneshot::Sender<()>),
+    /// The message is consumed if a transaction commits. That transaction takes over its receipt.
+    Enlisted(oneshot::Sender<Option<GroupReceipt>>),
 }
 
-/// A message of a group, hidden from others until its transaction has ended.
+/// The receipt of a popped message, which stays invisible until its transaction is resolved.
 #[derive(Debug)]
-pub(crate) struct Receipt {
+pub(crate) struct GroupReceipt {
     pub(crate) group: Arc<str>,
     pub(crate) handle: ReceiptHandle,
 }
 
-impl Ending {
-    pub(super) fn of(state: &State) -> Ending {
+impl Settlement {
+    pub(super) fn from_state(state: &DispositionState) -> Settlement {
         match state {
-            State::Accepted => Ending::Accepted,
-            State::Rejected(_) => Ending::Buried,
-            // Qpid JMS says this when its redelivery policy gives a message up.
-            State::Modified { failed: true, undeliverable: true } => Ending::Buried,
-            State::Modified { undeliverable: true, .. } => Ending::Elsewhere,
-            State::Modified { failed: true, .. } => Ending::Failed,
-            _ => Ending::Released,
+            DispositionState::Accepted => Settlement::Accepted,
+            DispositionState::Rejected(_) => Settlement::Rejected,
+            // Qpid JMS sends this when its redelivery policy gives up on a message.
+            DispositionState::Modified { failed: true, undeliverable: true } => {
+                Settlement::Rejected
+            }
+            DispositionState::Modified { undeliverable: true, .. } => Settlement::UndeliverableHere,
+            DispositionState::Modified { failed: true, .. } => Settlement::Failed,
+            _ => Settlement::Released,
         }
     }
 }
 
-/// Tells the group what became of a message. If it is dropped, the message is released.
+/// Reports the settlement of a delivered message. Dropping it releases the message.
 #[derive(Debug)]
-pub(crate) struct Done {
-    pub(super) ending: oneshot::Sender<Settled>,
-    /// Has a receiver for each message of the link that is on its way back.
-    pub(super) returns: watch::Sender<()>,
+pub(crate) struct SettlementSender {
+    pub(super) settlement: oneshot::Sender<GuardedSettlement>,
+    /// Has a receiver for each message of the link that is being released.
+    pub(super) releases: watch::Sender<()>,
 }
 
-/// An ending, and for a message that goes back, what holds up the link's later ones until it is dropped.
-pub(super) type Settled = (Ending, Option<watch::Receiver<()>>);
+/// A settlement and, for a message being released, a guard that blocks the link's later messages
+/// until it is dropped.
+pub(super) type GuardedSettlement = (Settlement, Option<watch::Receiver<()>>);
 
-impl Done {
-    /// Fails if nobody waits any more. A return is noted here, not in the task of its message: the
-    /// client's next frame may ask for more before that task runs.
-    pub(super) fn send(self, ending: Ending) -> Result<(), ()> {
-        let goes_back = matches!(ending, Ending::Released | Ending::Failed | Ending::Undone(_));
-        self.ending.send((ending, goes_back.then(|| self.returns.subscribe()))).map_err(drop)
+impl SettlementSender {
+    /// Fails if the receiver is gone. A release is registered here, not in the message's task: the
+    /// client's next frame may grant more credit before that task runs.
+    pub(super) fn send(self, settlement: Settlement) -> Result<(), ()> {
+        let is_released = matches!(
+            settlement,
+            Settlement::Released | Settlement::Failed | Settlement::RolledBack(_)
+        );
+        self.settlement
+            .send((settlement, is_released.then(|| self.releases.subscribe())))
+            .map_err(drop)
     }
 }
 
 /// A message for a client.
 #[derive(Debug)]
-pub(crate) struct Outgoing {
+pub(crate) struct OutgoingDelivery {
     pub(crate) payload: Bytes,
-    /// `None`: nobody waits for what becomes of it.
-    pub(crate) done: Option<Done>,
+    /// `None` if nothing waits for the settlement.
+    pub(crate) settler: Option<SettlementSender>,
 }
 
-impl Outgoing {
+impl OutgoingDelivery {
     pub(super) fn len(&self) -> usize {
         self.payload.len()
     }
 
-    /// What stays when the client has the message.
-    pub(super) fn without_payload(self) -> Outgoing {
-        Outgoing { payload: Bytes::new(), ..self }
+    /// Drops the payload, which is not needed once it is sent.
+    pub(super) fn without_payload(self) -> OutgoingDelivery {
+        OutgoingDelivery { payload: Bytes::new(), ..self }
     }
 
-    pub(super) fn end(self, ending: Ending) {
-        // Whoever waits may have given up.
-        let _ = self.done.map(|done| done.send(ending));
+    pub(super) fn settle(self, settlement: Settlement) {
+        // The receiver may be gone.
+        let _ = self.settler.map(|done| done.send(settlement));
     }
 }

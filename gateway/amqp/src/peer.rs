@@ -1,17 +1,17 @@
-//! One client's connection as a state machine without I/O: bytes in, bytes and [`Asked`] out.
+//! One client's connection as a state machine without I/O: bytes in, bytes and [`ClusterRequest`] out.
 //!
 //! Invariants:
-//! - the client is served after it was let in, and not before;
+//! - the client is served only after it is authenticated;
 //! - nothing is read while more of its messages are being stored than its limits allow.
 
 use super::codec;
-use super::frame::{self, FRAME_BYTES_MIN, PLAIN, SASL};
+use super::error::{AmqpCondition, AmqpError};
+use super::frame::{self, AMQP_HEADER, FRAME_BYTES_MIN, SASL_HEADER};
 use super::link::LinkId;
-use super::outgoing::{Done, Ending, Outgoing};
-use super::performative::{Attach, Open};
-use super::refusal::{Condition, Refusal};
-use super::session::{Answer, Incoming, Session};
-use super::value::{Value, ValueExt};
+use super::outgoing::{OutgoingDelivery, Settlement, SettlementSender};
+use super::performative::{AttachRequest, OpenRequest};
+use super::session::{AmqpSession, IncomingDelivery, TransferResult};
+use super::value::{AmqpValueExt, Value};
 use bytes::{Buf, Bytes, BytesMut};
 use fe2o3_amqp_types::definitions::Fields;
 use fe2o3_amqp_types::messaging::{Source, TargetArchetype};
@@ -23,33 +23,31 @@ use serde::Serialize;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-/// Bytes that wait to be written before no more messages are sent.
-const OUTPUT_BYTES: usize = 64 << 10;
-/// Longest frame before the client is let in.
+/// No more messages are sent while this many bytes wait to be written.
+const OUTPUT_BYTES_MAX: usize = 64 << 10;
+/// Longest frame before the client is authenticated.
 const SASL_BYTES_MAX: usize = 4 << 10;
-/// What the gateway can do.
-const OFFERED: [&str; 3] = ["ANONYMOUS-RELAY", "DELAYED_DELIVERY", "SHARED-SUBS"];
+const OFFERED_CAPABILITIES: [&str; 3] = ["ANONYMOUS-RELAY", "DELAYED_DELIVERY", "SHARED-SUBS"];
 
-/// Limits of a connection.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Limits {
+pub(crate) struct ConnectionLimits {
     pub(crate) frame_bytes: usize,
     pub(crate) message_bytes: usize,
     pub(crate) sessions_max: usize,
     pub(crate) links_max: usize,
-    /// Messages that a client sends on a link before the first is stored.
+    /// Link credit: messages that a client may send on a link before the first is stored.
     pub(crate) credit: u32,
-    /// Bytes of them, and of messages that are not complete yet.
+    /// Limit on the bytes of messages that are being stored, and on those of incomplete messages.
     pub(crate) receive_bytes: usize,
-    /// Bytes of messages that wait for the client.
+    /// Limit on the bytes of messages queued for the client.
     pub(crate) waiting_bytes: usize,
-    /// A client that says nothing for this long is gone.
-    pub(crate) idle: Duration,
+    /// A client that sends nothing for this long is disconnected.
+    pub(crate) idle_timeout: Duration,
 }
 
-impl Limits {
-    pub(crate) fn of(config: &Config) -> Limits {
-        Limits {
+impl ConnectionLimits {
+    pub(crate) fn from_config(config: &Config) -> ConnectionLimits {
+        ConnectionLimits {
             frame_bytes: config.amqp_frame_bytes_max.max(FRAME_BYTES_MIN),
             message_bytes: config.amqp_message_bytes_max,
             sessions_max: config.amqp_sessions_max.clamp(1, usize::from(u16::MAX)),
@@ -57,66 +55,68 @@ impl Limits {
             credit: u32::from(config.amqp_receive_max.max(1)),
             receive_bytes: config.request_bytes_max,
             waiting_bytes: config.amqp_waiting_bytes_max,
-            idle: config.amqp_idle_timeout,
+            idle_timeout: config.amqp_idle_timeout,
         }
     }
 }
 
-/// What a connection needs others for.
+/// Work that the connection's state machine hands to its I/O driver.
 #[derive(Debug)]
-pub(crate) enum Asked {
-    /// Find out who the client is, then call [`Peer::admitted`]. Without a name, it does not say.
-    Admit(Option<(String, Bytes)>),
-    /// Reserve its id, then call [`Peer::opened`].
-    Open(Open),
-    /// Find what a link leads to, then call [`Peer::attached`].
-    Attach(LinkId, Box<Attach>),
-    /// The client takes more messages, or fewer.
-    Demand(LinkId, Demand),
-    /// Store a message, then call [`Peer::stored`].
-    Store(LinkId, Incoming),
+pub(crate) enum ClusterRequest {
+    /// Authenticate the client by user name and password, if it sent any, then call
+    /// [`ConnectionMachine::complete_authentication`].
+    Authenticate(Option<(String, Bytes)>),
+    /// Reserve the container id, then call [`ConnectionMachine::complete_open`].
+    Open(OpenRequest),
+    /// Resolve the link's source or target, then call [`ConnectionMachine::complete_attach`].
+    Attach(LinkId, Box<AttachRequest>),
+    /// The client changed a link's credit.
+    Demand(LinkId, LinkDemand),
+    /// Store a message, then call [`ConnectionMachine::complete_store`].
+    Store(LinkId, IncomingDelivery),
     /// A message that the client sent in this transaction is lost, so the transaction must fail.
-    Spoil(Bytes, Refusal),
-    /// A message ends like this if the transaction is committed.
-    Promise(Bytes, Ending, Option<Done>),
-    /// Tidy up what belongs to a link, then call [`Peer::detached`]. `true`: the client does not come
-    /// back to it.
+    FailTransaction(Bytes, AmqpError),
+    /// Apply this settlement if the transaction commits.
+    EnlistSettlement(Bytes, Settlement, Option<SettlementSender>),
+    /// Release a link's resources, then call [`ConnectionMachine::complete_detach`]. `true`: the link is closed, not
+    /// only detached.
     Detach(LinkId, bool),
-    /// Once its links are tidied up, call [`Peer::ended`].
+    /// Once the session's links are released, call [`ConnectionMachine::ended`].
     End(u16),
-    /// Once all is tidied up, call [`Peer::closed`].
+    /// Once all links are released, call [`ConnectionMachine::complete_close`].
     Close,
 }
 
-/// How many messages a client takes, counted from the first one that it got on the link.
+/// A client's link credit, as a limit on the total number of messages delivered on the link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Demand {
-    /// No two demands of a client are the same.
-    pub(crate) number: u64,
+pub(crate) struct LinkDemand {
+    /// Distinguishes successive flow frames with the same values.
+    pub(crate) sequence: u64,
     pub(crate) limit: u64,
-    /// Call [`Peer::dry`] if there are none at the moment.
+    /// Call [`ConnectionMachine::mark_drained`] if there are no messages at the moment.
     pub(crate) drain: bool,
 }
 
-/// What a link leads to, as the client hears it.
+/// The source, target and capabilities for the response to an attach.
 #[derive(Debug, Default)]
-pub(crate) struct Terminals {
+pub(crate) struct LinkTermini {
     pub(crate) source: Option<Box<Source>>,
     pub(crate) target: Option<Box<TargetArchetype>>,
     pub(crate) offered: Vec<&'static str>,
 }
 
-/// Names for a frame. `None` if there are none, because the crate writes an empty array wrongly.
+/// A symbol array for a frame. `None` if there are none, because `serde_amqp` writes an empty array
+/// wrongly.
 pub(super) fn symbols(names: &[&str]) -> Option<Array<Symbol>> {
     (!names.is_empty()).then(|| names.iter().copied().map(Symbol::from).collect())
 }
 
 /// What the sessions of a connection share.
-pub(super) struct Common {
+pub(super) struct ConnectionShared {
     pub(super) output: BytesMut,
-    pub(super) asked: VecDeque<Asked>,
-    pub(super) limits: Limits,
-    /// Longest frame that the client takes.
+    pub(super) requests: VecDeque<ClusterRequest>,
+    pub(super) limits: ConnectionLimits,
+    /// Longest frame that the client accepts.
     pub(super) frame_bytes: usize,
     pub(super) links: usize,
     pub(super) next_link: u64,
@@ -127,52 +127,52 @@ pub(super) struct Common {
     pub(super) sent: u64,
 }
 
-impl Common {
-    pub(super) fn put(&mut self, channel: u16, said: &impl Serialize) {
-        frame::put(&mut self.output, 0, channel, said, &[]);
+impl ConnectionShared {
+    pub(super) fn write_frame(&mut self, channel: u16, performative: &impl Serialize) {
+        frame::encode(&mut self.output, 0, channel, performative, &[]);
     }
 
-    pub(super) fn has_output_room(&self) -> bool {
-        self.output.len() < OUTPUT_BYTES
+    pub(super) fn has_output_space(&self) -> bool {
+        self.output.len() < OUTPUT_BYTES_MAX
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
-    /// The client may prove who it is first.
+enum ConnectionState {
+    /// Waiting for the first protocol header, which may start SASL.
     Start,
-    /// It chooses how to do so.
+    /// Waiting for the client's SASL init frame.
     Sasl,
-    /// It is looked at who it is. With `true`, it hears so in the way of SASL.
-    Admitting(bool),
-    Admitted,
-    /// It has to introduce itself.
+    /// The credentials are being checked. `true`: the result is sent as a SASL outcome.
+    Authenticating(bool),
+    Authenticated,
+    /// Waiting for the client's open frame.
     Opening,
-    /// Its id is being reserved.
-    Claiming,
+    /// The container id is being reserved.
+    ReservingId,
     Open,
-    /// The client ends the connection, and hears so once everything is tidied up.
+    /// The client sent a close frame, and gets the response once all resources are released.
     Closing,
-    Over,
+    Closed,
 }
 
-/// See the module.
-pub(crate) struct Peer {
-    stage: Stage,
-    /// The certificate of the client stands for a user.
+/// The AMQP protocol state machine of one connection, without I/O.
+pub(crate) struct ConnectionMachine {
+    state: ConnectionState,
+    /// Whether the client's TLS certificate identifies a user.
     is_certified: bool,
-    common: Common,
-    sessions: BTreeMap<u16, Session>,
-    /// The client must hear something in this time.
-    beat: Option<Duration>,
-    ended: Option<Refusal>,
+    shared: ConnectionShared,
+    sessions: BTreeMap<u16, AmqpSession>,
+    /// A frame must be sent at least this often.
+    heartbeat_interval: Option<Duration>,
+    close_error: Option<AmqpError>,
 }
 
-impl Peer {
-    pub(crate) fn new(limits: Limits) -> Peer {
-        let common = Common {
+impl ConnectionMachine {
+    pub(crate) fn new(limits: ConnectionLimits) -> ConnectionMachine {
+        let shared = ConnectionShared {
             output: BytesMut::new(),
-            asked: VecDeque::new(),
+            requests: VecDeque::new(),
             limits,
             frame_bytes: FRAME_BYTES_MIN,
             links: 0,
@@ -182,375 +182,394 @@ impl Peer {
             waiting_bytes: 0,
             sent: 0,
         };
-        Peer {
-            stage: Stage::Start,
+        ConnectionMachine {
+            state: ConnectionState::Start,
             is_certified: false,
-            common,
+            shared,
             sessions: BTreeMap::new(),
-            beat: None,
-            ended: None,
+            heartbeat_interval: None,
+            close_error: None,
         }
     }
 
-    /// The same for a client whose certificate stands for a user, or does not.
-    pub(crate) fn certified(self, is_certified: bool) -> Peer {
-        Peer { is_certified, ..self }
+    /// Sets whether the client's TLS certificate identifies a user.
+    pub(crate) fn with_certificate(self, is_certified: bool) -> ConnectionMachine {
+        ConnectionMachine { is_certified, ..self }
     }
 
     /// Bytes for the client.
     pub(crate) fn output(&mut self) -> &mut BytesMut {
-        &mut self.common.output
+        &mut self.shared.output
     }
 
-    /// The connection ends when the client has the last bytes.
-    pub(crate) fn is_over(&self) -> bool {
-        self.stage == Stage::Over
+    /// Whether the connection is closed, apart from writing the remaining output.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.state == ConnectionState::Closed
     }
 
     /// Why the gateway ended the connection, if it did.
-    pub(crate) fn refusal(&self) -> Option<&Refusal> {
-        self.ended.as_ref()
+    pub(crate) fn close_error(&self) -> Option<&AmqpError> {
+        self.close_error.as_ref()
     }
 
     pub(crate) fn is_open(&self) -> bool {
-        self.stage == Stage::Open
+        self.state == ConnectionState::Open
     }
 
-    /// How often the client must hear something.
-    pub(crate) fn beat(&self) -> Option<Duration> {
-        self.beat.filter(|_| self.is_open())
+    /// How often the client must get a frame.
+    pub(crate) fn heartbeat_interval(&self) -> Option<Duration> {
+        self.heartbeat_interval.filter(|_| self.is_open())
     }
 
-    /// Messages that were sent to the client since this was asked.
-    pub(crate) fn take_sent(&mut self) -> u64 {
-        std::mem::take(&mut self.common.sent)
+    /// Returns and resets the number of messages sent to the client.
+    pub(crate) fn take_sent_count(&mut self) -> u64 {
+        std::mem::take(&mut self.shared.sent)
     }
 
     /// Whether a next frame can be read.
-    pub(crate) fn listens(&self) -> bool {
-        !matches!(self.stage, Stage::Admitting(_) | Stage::Claiming | Stage::Closing | Stage::Over)
-            && self.common.storing_bytes <= self.common.limits.receive_bytes
+    pub(crate) fn can_read(&self) -> bool {
+        !matches!(
+            self.state,
+            ConnectionState::Authenticating(_)
+                | ConnectionState::ReservingId
+                | ConnectionState::Closing
+                | ConnectionState::Closed
+        ) && self.shared.storing_bytes <= self.shared.limits.receive_bytes
     }
 
-    /// Whether another message for the client has room.
-    pub(crate) fn has_room(&self) -> bool {
-        self.common.waiting_bytes < self.common.limits.waiting_bytes
+    /// Whether another message can be queued for the client.
+    pub(crate) fn can_deliver(&self) -> bool {
+        self.shared.waiting_bytes < self.shared.limits.waiting_bytes
     }
 
-    /// Takes bytes from the client, until something is asked for or they are used up.
-    pub(crate) fn take(&mut self, input: &mut BytesMut) -> Option<Asked> {
+    /// Processes the client's bytes until they yield a request or are used up.
+    pub(crate) fn next_request(&mut self, input: &mut BytesMut) -> Option<ClusterRequest> {
         loop {
-            if let Some(asked) = self.common.asked.pop_front() {
-                return Some(asked);
+            if let Some(request) = self.shared.requests.pop_front() {
+                return Some(request);
             }
-            if !self.listens() {
+            if !self.can_read() {
                 return None;
             }
-            match self.step(input) {
+            match self.read_frame(input) {
                 Ok(true) => {}
                 Ok(false) => return None,
-                Err(refusal) => self.end(refusal),
+                Err(error) => self.close_with_error(error),
             }
         }
     }
 
-    /// Reads one frame, or what stands before all frames. Returns whether there was one.
-    fn step(&mut self, input: &mut BytesMut) -> Result<bool, Refusal> {
-        if matches!(self.stage, Stage::Start | Stage::Admitted) {
-            return Ok(self.begin(input));
+    /// Reads one frame, or a protocol header. Returns whether there was one.
+    fn read_frame(&mut self, input: &mut BytesMut) -> Result<bool, AmqpError> {
+        if matches!(self.state, ConnectionState::Start | ConnectionState::Authenticated) {
+            return Ok(self.read_protocol_header(input));
         }
-        let is_sasl = self.stage == Stage::Sasl;
-        let max = if is_sasl { SASL_BYTES_MAX } else { self.common.limits.frame_bytes };
-        let Some(frame::Frame { channel, mut body }) = frame::take(input, max)? else {
+        let is_sasl = self.state == ConnectionState::Sasl;
+        let max = if is_sasl { SASL_BYTES_MAX } else { self.shared.limits.frame_bytes };
+        let Some(frame::AmqpFrame { channel, mut body }) = frame::decode(input, max)? else {
             return Ok(false);
         };
         if is_sasl {
-            self.choose(codec::read(&body)?)?;
+            self.handle_sasl_init(codec::decode(&body)?)?;
         } else if !body.is_empty() {
-            let said = codec::take(&mut body)?;
-            self.hear(channel, said, body)?;
+            let performative = codec::decode_next(&mut body)?;
+            self.handle_frame(channel, performative, body)?;
         }
         Ok(true)
     }
 
-    /// Reads which protocol the client speaks.
-    fn begin(&mut self, input: &mut BytesMut) -> bool {
+    /// Reads and responds to a protocol header. Returns whether it was complete.
+    fn read_protocol_header(&mut self, input: &mut BytesMut) -> bool {
         let Some(header) = input.first_chunk::<8>().copied() else { return false };
         input.advance(header.len());
-        match (header, self.stage) {
-            (SASL, Stage::Start) => {
-                self.common.output.extend_from_slice(&SASL);
+        match (header, self.state) {
+            (SASL_HEADER, ConnectionState::Start) => {
+                self.shared.output.extend_from_slice(&SASL_HEADER);
                 let external = self.is_certified.then_some("EXTERNAL");
                 let known = external.into_iter().chain(["PLAIN", "ANONYMOUS"]);
                 let known = known.map(Symbol::from).collect();
                 let mechanisms = SaslMechanisms { sasl_server_mechanisms: known };
-                frame::put(&mut self.common.output, 1, 0, &mechanisms, &[]);
-                self.stage = Stage::Sasl;
+                frame::encode(&mut self.shared.output, 1, 0, &mechanisms, &[]);
+                self.state = ConnectionState::Sasl;
             }
-            (PLAIN, Stage::Start) => {
-                self.common.output.extend_from_slice(&PLAIN);
-                self.stage = Stage::Admitting(false);
-                self.common.asked.push_back(Asked::Admit(None));
+            (AMQP_HEADER, ConnectionState::Start) => {
+                self.shared.output.extend_from_slice(&AMQP_HEADER);
+                self.state = ConnectionState::Authenticating(false);
+                self.shared.requests.push_back(ClusterRequest::Authenticate(None));
             }
-            (PLAIN, _) => {
-                self.common.output.extend_from_slice(&PLAIN);
-                self.stage = Stage::Opening;
+            (AMQP_HEADER, _) => {
+                self.shared.output.extend_from_slice(&AMQP_HEADER);
+                self.state = ConnectionState::Opening;
             }
             _ => {
-                // The standard wants to hear which protocol is spoken here.
-                self.common.output.extend_from_slice(&SASL);
+                // The standard requires a response with a supported protocol header.
+                self.shared.output.extend_from_slice(&SASL_HEADER);
                 let text = "the client does not speak AMQP 1.0";
-                self.ended = Some(Refusal::new(Condition::Framing, text));
-                self.stage = Stage::Over;
+                self.close_error = Some(AmqpError::new(AmqpCondition::Framing, text));
+                self.state = ConnectionState::Closed;
             }
         }
         true
     }
 
-    /// Reads how the client says who it is.
-    fn choose(&mut self, init: SaslInit) -> Result<(), Refusal> {
+    /// Extracts the credentials for the SASL mechanism that the client chose.
+    fn handle_sasl_init(&mut self, init: SaslInit) -> Result<(), AmqpError> {
         let response = init.initial_response.unwrap_or_default();
         let credentials = match init.mechanism.as_str() {
             "ANONYMOUS" => None,
             "EXTERNAL" if self.is_certified => None,
             "PLAIN" => {
-                // A name to act for, which is not supported, then name and password.
+                // The authorization identity, which is not supported, then name and password.
                 let mut parts = response.splitn(3, |byte| *byte == 0).skip(1);
                 let name = parts.next().and_then(|name| std::str::from_utf8(name).ok());
                 let (Some(name), Some(password)) = (name, parts.next()) else {
                     let text = "name and password of the client cannot be read";
-                    return Err(Refusal::new(Condition::Decode, text));
+                    return Err(AmqpError::new(AmqpCondition::Decode, text));
                 };
                 Some((name.to_owned(), Bytes::copy_from_slice(password)))
             }
             mechanism => {
                 let text = format!("{mechanism} is not supported: PLAIN and ANONYMOUS are");
-                return Err(Refusal::new(Condition::NotImplemented, text));
+                return Err(AmqpError::new(AmqpCondition::NotImplemented, text));
             }
         };
-        self.stage = Stage::Admitting(true);
-        self.common.asked.push_back(Asked::Admit(credentials));
+        self.state = ConnectionState::Authenticating(true);
+        self.shared.requests.push_back(ClusterRequest::Authenticate(credentials));
         Ok(())
     }
 
-    /// The client is let in, or not.
-    pub(crate) fn admitted(&mut self, admitted: Result<(), Refusal>) {
-        let Stage::Admitting(is_sasl) = self.stage else { return };
+    /// Accepts or rejects the client, by the result of its authentication.
+    pub(crate) fn complete_authentication(&mut self, admitted: Result<(), AmqpError>) {
+        let ConnectionState::Authenticating(is_sasl) = self.state else { return };
         let code = match &admitted {
             Ok(()) => SaslCode::Ok,
-            Err(refusal) if refusal.condition == Condition::Unauthorized => SaslCode::Auth,
+            Err(error) if error.condition == AmqpCondition::Unauthorized => SaslCode::Auth,
             // After any other code, clients do not connect again.
             Err(_) => SaslCode::SysTemp,
         };
         if is_sasl {
             let outcome = SaslOutcome { code, additional_data: None };
-            frame::put(&mut self.common.output, 1, 0, &outcome, &[]);
+            frame::encode(&mut self.shared.output, 1, 0, &outcome, &[]);
         }
         match admitted {
-            Ok(()) => self.stage = if is_sasl { Stage::Admitted } else { Stage::Opening },
-            Err(refusal) if is_sasl => {
-                self.ended = Some(refusal);
-                self.stage = Stage::Over;
+            Ok(()) => {
+                self.state =
+                    if is_sasl { ConnectionState::Authenticated } else { ConnectionState::Opening }
             }
-            Err(refusal) => {
-                self.stage = Stage::Opening;
-                self.end(refusal);
+            Err(error) if is_sasl => {
+                self.close_error = Some(error);
+                self.state = ConnectionState::Closed;
+            }
+            Err(error) => {
+                self.state = ConnectionState::Opening;
+                self.close_with_error(error);
             }
         }
     }
 
-    /// Acts on a frame. `payload` follows its first value.
-    fn hear(&mut self, channel: u16, said: Performative, payload: Bytes) -> Result<(), Refusal> {
-        if self.stage == Stage::Opening {
-            let Performative::Open(open) = said else {
+    /// Handles a frame. `payload` follows its performative.
+    fn handle_frame(
+        &mut self,
+        channel: u16,
+        performative: Performative,
+        payload: Bytes,
+    ) -> Result<(), AmqpError> {
+        if self.state == ConnectionState::Opening {
+            let Performative::Open(open) = performative else {
                 let text = "the first frame of a connection opens it";
-                return Err(Refusal::new(Condition::NotAllowed, text));
+                return Err(AmqpError::new(AmqpCondition::NotAllowed, text));
             };
-            let open = Open::from(open);
-            let most = self.common.limits.frame_bytes;
-            self.common.frame_bytes = (open.frame_bytes as usize).clamp(FRAME_BYTES_MIN, most);
-            // A frame that is late must not end the connection.
-            self.beat = open.idle.map(|idle| idle / 2);
-            self.stage = Stage::Claiming;
-            self.common.asked.push_back(Asked::Open(open));
+            let open = OpenRequest::from(open);
+            let max = self.shared.limits.frame_bytes;
+            self.shared.frame_bytes = (open.frame_bytes as usize).clamp(FRAME_BYTES_MIN, max);
+            // Half the client's timeout, so that a delayed frame does not end the connection.
+            self.heartbeat_interval = open.idle_timeout.map(|idle| idle / 2);
+            self.state = ConnectionState::ReservingId;
+            self.shared.requests.push_back(ClusterRequest::Open(open));
             return Ok(());
         }
-        if let Performative::Begin(_) = said {
-            // A client may use a channel again before it hears that its session has ended.
-            self.ended(channel);
+        if let Performative::Begin(_) = performative {
+            // A client may reuse a channel before it gets the end frame of the previous session.
+            self.complete_end(channel);
         }
-        let common = &mut self.common;
-        if let Performative::Begin(begin) = &said {
-            let most = common.limits.sessions_max;
-            if usize::from(channel) >= most || self.sessions.contains_key(&channel) {
-                let text = format!("a connection has at most {most} sessions, each with a channel");
-                return Err(Refusal::new(Condition::ResourceLimit, text));
+        let shared = &mut self.shared;
+        if let Performative::Begin(begin) = &performative {
+            let max = shared.limits.sessions_max;
+            if usize::from(channel) >= max || self.sessions.contains_key(&channel) {
+                let text = format!("a connection has at most {max} sessions, each with a channel");
+                return Err(AmqpError::new(AmqpCondition::ResourceLimit, text));
             }
-            self.sessions.insert(channel, Session::new(channel, begin, common));
+            self.sessions.insert(channel, AmqpSession::new(channel, begin, shared));
             return Ok(());
         }
-        if let Performative::Close(_) = said {
-            self.stage = Stage::Closing;
+        if let Performative::Close(_) = performative {
+            self.state = ConnectionState::Closing;
             for session in self.sessions.values_mut() {
-                session.end(common);
+                session.end(shared);
             }
-            common.asked.push_back(Asked::Close);
+            shared.requests.push_back(ClusterRequest::Close);
             return Ok(());
         }
         let Some(session) = self.sessions.get_mut(&channel).filter(|session| !session.is_ending)
         else {
             let text = format!("there is no session on channel {channel}");
-            return Err(Refusal::new(Condition::NotAllowed, text));
+            return Err(AmqpError::new(AmqpCondition::NotAllowed, text));
         };
-        match said {
-            Performative::Attach(attach) => session.attach(attach.into(), common),
-            Performative::Flow(flow) => session.flow(&flow, common),
-            Performative::Transfer(transfer) => session.transfer(transfer, payload, common),
+        match performative {
+            Performative::Attach(attach) => session.handle_attach(attach.into(), shared),
+            Performative::Flow(flow) => session.handle_flow(&flow, shared),
+            Performative::Transfer(transfer) => session.handle_transfer(transfer, payload, shared),
             Performative::Disposition(disposition) => {
-                session.settle(disposition, common);
+                session.handle_disposition(disposition, shared);
                 Ok(())
             }
-            Performative::Detach(detach) => session.detach(&detach, common),
+            Performative::Detach(detach) => session.handle_detach(&detach, shared),
             Performative::End(_) => {
-                session.end(common);
-                common.asked.push_back(Asked::End(channel));
+                session.end(shared);
+                shared.requests.push_back(ClusterRequest::End(channel));
                 Ok(())
             }
             Performative::Open(_) | Performative::Begin(_) | Performative::Close(_) => {
-                Err(Refusal::new(Condition::NotAllowed, "the connection is open already"))
+                Err(AmqpError::new(AmqpCondition::NotAllowed, "the connection is open already"))
             }
         }
     }
 
-    /// The client has its id, or hears why not.
-    pub(crate) fn opened(&mut self, opened: Result<(), Refusal>) {
-        if self.stage != Stage::Claiming {
+    /// Responds to the open frame, and closes the connection if the container id could not be
+    /// reserved.
+    pub(crate) fn complete_open(&mut self, opened: Result<(), AmqpError>) {
+        if self.state != ConnectionState::ReservingId {
             return;
         }
-        self.put_open(opened.is_err());
-        self.stage = Stage::Open;
-        if let Err(refusal) = opened {
-            self.end(refusal);
+        self.write_open(opened.is_err());
+        self.state = ConnectionState::Open;
+        if let Err(error) = opened {
+            self.close_with_error(error);
         }
     }
 
-    fn put_open(&mut self, is_refused: bool) {
-        let limits = self.common.limits;
+    fn write_open(&mut self, is_rejected: bool) {
+        let limits = self.shared.limits;
         let mut properties = Fields::new();
         properties.insert("product".into(), Value::string("RingMQ"));
         properties.insert("version".into(), Value::string(env!("CARGO_PKG_VERSION")));
-        if is_refused {
-            // The client need not wait for an error: it comes.
+        if is_rejected {
+            // Announces that a close frame with the error follows.
             properties.insert("amqp:connection-establishment-failed".into(), Value::Bool(true));
         }
-        let idle = u32::try_from(limits.idle.as_millis()).unwrap_or(u32::MAX);
+        let idle = u32::try_from(limits.idle_timeout.as_millis()).unwrap_or(u32::MAX);
         let open = performatives::Open {
             container_id: "ringmq-gateway".to_owned(),
             hostname: None,
             max_frame_size: (limits.frame_bytes as u32).into(),
             channel_max: ((limits.sessions_max - 1) as u16).into(),
-            // The client sends something twice in this time.
+            // Half the real timeout, so that the client sends at least twice within it.
             idle_time_out: Some(idle / 2),
             outgoing_locales: None,
             incoming_locales: None,
-            offered_capabilities: symbols(&OFFERED),
+            offered_capabilities: symbols(&OFFERED_CAPABILITIES),
             desired_capabilities: None,
             properties: Some(properties),
         };
-        self.common.put(0, &open);
+        self.shared.write_frame(0, &open);
     }
 
-    fn session(&mut self, id: LinkId) -> Option<(&mut Session, &mut Common)> {
-        let Peer { sessions, common, .. } = self;
-        sessions.get_mut(&id.channel).map(|session| (session, common))
+    fn session(&mut self, id: LinkId) -> Option<(&mut AmqpSession, &mut ConnectionShared)> {
+        let ConnectionMachine { sessions, shared, .. } = self;
+        sessions.get_mut(&id.channel).map(|session| (session, shared))
     }
 
-    /// A client gets a link, or hears why not. Returns whether it still wants the link.
-    pub(crate) fn attached(&mut self, id: LinkId, attached: Result<Terminals, Refusal>) -> bool {
+    /// Responds to an attach with the termini or an error. Returns whether the client still wants
+    /// the link.
+    pub(crate) fn complete_attach(
+        &mut self,
+        id: LinkId,
+        attached: Result<LinkTermini, AmqpError>,
+    ) -> bool {
         let found = self.session(id);
-        found.is_some_and(|(session, common)| session.attached(id, attached, common))
+        found.is_some_and(|(session, shared)| session.complete_attach(id, attached, shared))
     }
 
-    /// Something became of a message of the client.
-    pub(crate) fn stored(&mut self, id: LinkId, answer: Answer) {
-        self.common.storing_bytes -= answer.bytes;
-        if let Some((session, common)) = self.session(id) {
-            session.stored(id, answer, common);
+    /// Handles the result of storing a client's message.
+    pub(crate) fn complete_store(&mut self, id: LinkId, result: TransferResult) {
+        self.shared.storing_bytes -= result.bytes;
+        if let Some((session, shared)) = self.session(id) {
+            session.complete_store(id, result, shared);
         }
     }
 
-    /// A message for the client.
-    pub(crate) fn deliver(&mut self, id: LinkId, outgoing: Outgoing) {
-        if let Some((session, common)) = self.session(id) {
-            session.deliver(id, outgoing, common);
+    /// Queues a message for the client.
+    pub(crate) fn deliver(&mut self, id: LinkId, outgoing: OutgoingDelivery) {
+        if let Some((session, shared)) = self.session(id) {
+            session.deliver(id, outgoing, shared);
         }
     }
 
-    /// There are no more messages than were delivered, of those that the client allowed up to here.
-    pub(crate) fn dry(&mut self, id: LinkId, limit: u64) {
+    /// Records that no more messages are available for the link's credit up to `limit`.
+    pub(crate) fn mark_drained(&mut self, id: LinkId, limit: u64) {
         if let Some((session, _)) = self.session(id) {
-            session.dry(id, limit);
+            session.mark_drained(id, limit);
         }
     }
 
-    /// What belonged to a link is tidied up.
-    pub(crate) fn detached(&mut self, id: LinkId, done: Result<(), Refusal>) {
-        if let Some((session, common)) = self.session(id) {
-            session.detached(id, done, common);
+    /// Called once a link's resources are released.
+    pub(crate) fn complete_detach(&mut self, id: LinkId, result: Result<(), AmqpError>) {
+        if let Some((session, shared)) = self.session(id) {
+            session.complete_detach(id, result, shared);
         }
     }
 
-    /// What belonged to a session is tidied up.
-    pub(crate) fn ended(&mut self, channel: u16) {
+    /// Removes an ending session and responds to its end frame, once its resources are released.
+    pub(crate) fn complete_end(&mut self, channel: u16) {
         if self.sessions.get(&channel).is_some_and(|session| session.is_ending) {
             self.sessions.remove(&channel);
-            if !self.is_over() {
-                self.common.put(channel, &End { error: None });
+            if !self.is_closed() {
+                self.shared.write_frame(channel, &End { error: None });
             }
         }
     }
 
-    /// Everything is tidied up, and the client may go.
-    pub(crate) fn closed(&mut self) {
-        if self.stage == Stage::Closing {
-            self.common.put(0, &Close { error: None });
-            self.stage = Stage::Over;
+    /// Responds to the client's close frame, once all resources are released.
+    pub(crate) fn complete_close(&mut self) {
+        if self.state == ConnectionState::Closing {
+            self.shared.write_frame(0, &Close { error: None });
+            self.state = ConnectionState::Closed;
         }
     }
 
-    /// Sends messages, as far as the client takes them.
-    pub(crate) fn pump(&mut self) {
-        if self.stage == Stage::Open {
-            self.sessions.values_mut().for_each(|session| session.pump(&mut self.common));
+    /// Sends queued messages, as far as flow control allows.
+    pub(crate) fn send_queued(&mut self) {
+        if self.state == ConnectionState::Open {
+            self.sessions.values_mut().for_each(|session| session.send_queued(&mut self.shared));
         }
     }
 
-    /// Ends the connection from this side.
-    pub(crate) fn end(&mut self, refusal: Refusal) {
-        if self.is_over() {
+    /// Closes the connection from the gateway's side.
+    pub(crate) fn close_with_error(&mut self, error: AmqpError) {
+        if self.is_closed() {
             return;
         }
-        if matches!(self.stage, Stage::Opening | Stage::Claiming) {
-            self.put_open(true);
-            self.stage = Stage::Open;
+        if matches!(self.state, ConnectionState::Opening | ConnectionState::ReservingId) {
+            self.write_open(true);
+            self.state = ConnectionState::Open;
         }
-        if matches!(self.stage, Stage::Open | Stage::Closing) {
-            self.common.put(0, &Close { error: Some(refusal.error()) });
+        if matches!(self.state, ConnectionState::Open | ConnectionState::Closing) {
+            self.shared.write_frame(0, &Close { error: Some(error.to_wire()) });
         }
-        self.stage = Stage::Over;
-        self.ended = Some(refusal);
+        self.state = ConnectionState::Closed;
+        self.close_error = Some(error);
     }
 
-    /// The connection has ended. If nobody closed it in good order, what the client had not settled counts
-    /// as an attempt: one of these messages may have killed it.
-    pub(crate) fn count_unsettled(&mut self) {
-        if self.ended.as_ref().is_none_or(|refusal| refusal.condition != Condition::Forced) {
-            self.sessions.values_mut().for_each(Session::fail_sent);
+    /// Called when the connection has ended. Unless it was closed cleanly, each unsettled delivery
+    /// counts as a failed attempt: one of these messages may have killed the client.
+    pub(crate) fn fail_unsettled(&mut self) {
+        if self.close_error.as_ref().is_none_or(|error| error.condition != AmqpCondition::Forced) {
+            self.sessions.values_mut().for_each(AmqpSession::fail_unsettled);
         }
     }
 
-    /// Says that the gateway is still there.
-    pub(crate) fn say_alive(&mut self) {
-        frame::put_empty(&mut self.common.output);
+    /// Sends an empty frame.
+    pub(crate) fn send_heartbeat(&mut self) {
+        frame::encode_heartbeat(&mut self.shared.output);
     }
 }

@@ -1,14 +1,14 @@
-//! Typed properties of AMQP as the texts that RingMQ keeps, and back.
+//! Converts typed AMQP properties to the strings that RingMQ stores, and back.
 
 use super::codec;
-use super::value::{Value, ValueExt};
+use super::value::{AmqpValueExt, Value};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use fe2o3_amqp_types::messaging::MessageId;
 use std::borrow::Cow;
 
-/// Text of a value, and the letter of its type; `None` for texts.
-pub(super) fn written(value: &Value) -> (String, Option<char>) {
+/// A value as a string, and the letter of its type; `None` for strings.
+pub(super) fn format_value(value: &Value) -> (String, Option<char>) {
     match value {
         Value::Null => (String::new(), Some('n')),
         Value::Bool(value) => (value.to_string(), Some('z')),
@@ -20,20 +20,20 @@ pub(super) fn written(value: &Value) -> (String, Option<char>) {
         Value::Binary(bytes) => (URL_SAFE_NO_PAD.encode(bytes), Some('x')),
         Value::Long(value) => (value.to_string(), Some('l')),
         Value::String(text) => (text.clone(), None),
-        // JMS has none of the others.
+        // JMS has none of the following types.
         Value::Ubyte(value) => (value.to_string(), Some('B')),
         Value::Ushort(value) => (value.to_string(), Some('H')),
         Value::Uint(value) => (value.to_string(), Some('I')),
         Value::Ulong(value) => (value.to_string(), Some('L')),
         Value::Timestamp(at) => (at.milliseconds().to_string(), Some('t')),
-        Value::Uuid(bytes) => (uuid(bytes.as_inner()), Some('u')),
+        Value::Uuid(bytes) => (format_uuid(bytes.as_inner()), Some('u')),
         Value::Symbol(text) => (text.as_str().to_owned(), Some('s')),
-        value => (URL_SAFE_NO_PAD.encode(value.bytes()), Some('e')),
+        value => (URL_SAFE_NO_PAD.encode(value.encode()), Some('e')),
     }
 }
 
-/// The value of a text. A text that does not fit its type stays one.
-pub(super) fn read(text: &str, kind: Option<char>) -> Value {
+/// Parses a stored value. A string that does not parse as its type stays a string.
+pub(super) fn parse_value(text: &str, kind: Option<char>) -> Value {
     let value = match kind {
         Some('n') if text.is_empty() => Some(Value::Null),
         Some('z') => text.parse().ok().map(Value::Bool),
@@ -49,56 +49,56 @@ pub(super) fn read(text: &str, kind: Option<char>) -> Value {
         Some('I') => text.parse().ok().map(Value::Uint),
         Some('L') => text.parse().ok().map(Value::Ulong),
         Some('t') => text.parse::<i64>().ok().map(|ms| Value::Timestamp(ms.into())),
-        Some('u') => read_uuid(text).map(|bytes| Value::Uuid(bytes.into())),
+        Some('u') => parse_uuid(text).map(|bytes| Value::Uuid(bytes.into())),
         Some('s') => Some(Value::symbol(text)),
-        Some('e') => URL_SAFE_NO_PAD.decode(text).ok().and_then(|bytes| codec::read(&bytes).ok()),
+        Some('e') => URL_SAFE_NO_PAD.decode(text).ok().and_then(|bytes| codec::decode(&bytes).ok()),
         _ => None,
     };
     value.unwrap_or_else(|| Value::string(text))
 }
 
 /// Types of properties, as in `amount:d count:i`.
-pub(super) fn write_types<'a>(types: impl Iterator<Item = (&'a str, char)>) -> String {
-    types.map(|(name, kind)| format!("{}:{kind}", escaped(name))).collect::<Vec<_>>().join(" ")
+pub(super) fn format_types<'a>(types: impl Iterator<Item = (&'a str, char)>) -> String {
+    types.map(|(name, kind)| format!("{}:{kind}", escape_name(name))).collect::<Vec<_>>().join(" ")
 }
 
-/// The type of a property.
+/// Looks up a property's type letter in a list from [`format_types`].
 pub(super) fn type_of(types: &str, name: &str) -> Option<char> {
-    let name = escaped(name);
+    let name = escape_name(name);
     types.split(' ').find_map(|one| one.strip_prefix(&*name)?.strip_prefix(':')?.parse().ok())
 }
 
-/// Spaces separate the types.
-fn escaped(name: &str) -> Cow<'_, str> {
+/// Escapes spaces, which separate the entries of a type list.
+fn escape_name(name: &str) -> Cow<'_, str> {
     if name.contains(' ') { name.replace(' ', "%20").into() } else { name.into() }
 }
 
-/// Text of an id, and its type unless it is a text.
-pub(super) fn written_id(id: MessageId) -> (String, Option<&'static str>) {
+/// An id as a string, and its type unless that is string.
+pub(super) fn format_id(id: MessageId) -> (String, Option<&'static str>) {
     match id {
         MessageId::Binary(bytes) => (URL_SAFE_NO_PAD.encode(bytes), Some("binary")),
-        MessageId::Uuid(bytes) => (uuid(bytes.as_inner()), Some("uuid")),
+        MessageId::Uuid(bytes) => (format_uuid(bytes.as_inner()), Some("uuid")),
         MessageId::Ulong(number) => (number.to_string(), Some("ulong")),
         MessageId::String(text) => (text, None),
     }
 }
 
-pub(super) fn read_id(text: &str, kind: Option<&str>) -> MessageId {
+pub(super) fn parse_id(text: &str, kind: Option<&str>) -> MessageId {
     let id = match kind {
         Some("binary") => URL_SAFE_NO_PAD.decode(text).ok().map(|it| MessageId::Binary(it.into())),
-        Some("uuid") => read_uuid(text).map(|bytes| MessageId::Uuid(bytes.into())),
+        Some("uuid") => parse_uuid(text).map(|bytes| MessageId::Uuid(bytes.into())),
         Some("ulong") => text.parse().ok().map(MessageId::Ulong),
         _ => None,
     };
     id.unwrap_or_else(|| MessageId::String(text.to_owned()))
 }
 
-/// The ID for which JMS clients write a text such as `ID:AMQP_ULONG:7`. `None`: it is no such text.
-pub(super) fn jms_id(text: &str) -> Option<MessageId> {
+/// Parses the JMS notation of a typed ID, such as `ID:AMQP_ULONG:7`. `None` for other strings.
+pub(super) fn parse_jms_id(text: &str) -> Option<MessageId> {
     let (kind, text) = text.strip_prefix("ID:AMQP_")?.split_once(':')?;
     let byte = |at: usize| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
     Some(match kind {
-        "UUID" => MessageId::Uuid(read_uuid(text)?.into()),
+        "UUID" => MessageId::Uuid(parse_uuid(text)?.into()),
         "ULONG" => MessageId::Ulong(text.parse().ok()?),
         "BINARY" => {
             let bytes: Option<Vec<u8>> = (0..text.len()).step_by(2).map(byte).collect();
@@ -109,11 +109,11 @@ pub(super) fn jms_id(text: &str) -> Option<MessageId> {
     })
 }
 
-fn uuid(bytes: &[u8; 16]) -> String {
+fn format_uuid(bytes: &[u8; 16]) -> String {
     ringmq::MessageId(*bytes).to_string()
 }
 
-fn read_uuid(text: &str) -> Option<[u8; 16]> {
+fn parse_uuid(text: &str) -> Option<[u8; 16]> {
     let digits: String = text.chars().filter(|letter| *letter != '-').collect();
     let number = Some(digits).filter(|digits| digits.len() == 32);
     u128::from_str_radix(&number?, 16).ok().map(u128::to_be_bytes)
@@ -147,25 +147,25 @@ mod tests {
             Value::Decimal32([1, 2, 3, 4].into()),
         ];
         for value in values {
-            let (text, kind) = written(&value);
-            assert_eq!(read(&text, kind), value);
+            let (text, kind) = format_value(&value);
+            assert_eq!(parse_value(&text, kind), value);
         }
-        let types = write_types([("a", 'i'), ("ab", 'd')].into_iter());
+        let types = format_types([("a", 'i'), ("ab", 'd')].into_iter());
         assert_eq!(types, "a:i ab:d");
         let found = ["a", "ab", "b", ""].map(|name| type_of(&types, name));
         assert_eq!(found, [Some('i'), Some('d'), None, None]);
-        let types = write_types([("a b", 'i'), ("c:d", 'l')].into_iter());
+        let types = format_types([("a b", 'i'), ("c:d", 'l')].into_iter());
         assert_eq!(["a b", "b", "c"].map(|name| type_of(&types, name)), [Some('i'), None, None]);
-        assert_eq!(read("many", Some('i')), Value::string("many"));
+        assert_eq!(parse_value("many", Some('i')), Value::string("many"));
     }
 
     #[test]
     fn ids_keep_their_types() {
-        let (binary, uuid) =
-            (MessageId::Binary(vec![1, 2].into()), MessageId::Uuid([9; 16].into()));
+        let binary = MessageId::Binary(vec![1, 2].into());
+        let uuid = MessageId::Uuid([9; 16].into());
         for id in [binary, uuid, MessageId::Ulong(7), MessageId::String("ID:1".to_owned())] {
-            let (text, kind) = written_id(id.clone());
-            assert_eq!(read_id(&text, kind), id);
+            let (text, kind) = format_id(id.clone());
+            assert_eq!(parse_id(&text, kind), id);
         }
     }
 }

@@ -1,38 +1,37 @@
-//! The parts of a message as AMQP orders them.
+//! The sections of an AMQP message.
 //!
-//! The crate's own type for messages would decode and copy the body. Here the body stays a slice of
-//! the bytes that arrived.
+//! The message type of `fe2o3-amqp-types` would decode and copy the body. Here the body stays a
+//! slice of the bytes that arrived.
 
-use super::codec::{self, Foreign, Malformed};
+use super::codec::{self, AmqpDecodeError, UntrustedValue};
 use super::guard;
 use super::value::{Value, described};
 use bytes::{Bytes, BytesMut};
 use fe2o3_amqp_types::messaging::{Header, Properties};
 use serde_amqp::primitives::{BinaryRef, OrderedMap};
 
-/// Names and values of a map.
-pub(super) type Pairs = OrderedMap<Value, Value>;
+pub(super) type ValueMap = OrderedMap<Value, Value>;
 
-/// A message in its parts.
+/// An AMQP message, split into its sections.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct Sections {
+pub(super) struct MessageSections {
     pub(super) header: Header,
-    pub(super) annotations: Pairs,
+    pub(super) annotations: ValueMap,
     pub(super) properties: Properties,
-    pub(super) application: Pairs,
-    pub(super) body: Body,
-    pub(super) footer: Pairs,
+    pub(super) application: ValueMap,
+    pub(super) body: MessageBody,
+    pub(super) footer: ValueMap,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) enum Body {
+pub(super) enum MessageBody {
     #[default]
     None,
-    /// One text.
+    /// A single string value.
     Text(Bytes),
-    /// Plain bytes.
+    /// A single data section.
     Data(Bytes),
-    /// Everything else, as it is written.
+    /// Any other body sections, still encoded.
     Other(Bytes),
 }
 
@@ -44,8 +43,8 @@ const DATA: u64 = 0x75;
 const SEQUENCE: u64 = 0x76;
 const VALUE: u64 = 0x77;
 const FOOTER: u64 = 0x78;
-/// Names of all sections, in the order of their numbers.
-const NAMES: [&str; 9] = [
+/// Names of all sections, in the order of their descriptor codes.
+const SECTION_NAMES: [&str; 9] = [
     "amqp:header:list",
     "amqp:delivery-annotations:map",
     "amqp:message-annotations:map",
@@ -57,89 +56,101 @@ const NAMES: [&str; 9] = [
     "amqp:footer:map",
 ];
 
-impl Sections {
-    pub(super) fn read(payload: Bytes) -> Result<Sections, Malformed> {
-        let mut found = Sections::default();
-        let (mut rest, mut body_start) = (&payload[..], None);
-        let map = |bytes| codec::read::<Option<Pairs>>(bytes).map(Option::unwrap_or_default);
+impl MessageSections {
+    pub(super) fn decode(payload: Bytes) -> Result<MessageSections, AmqpDecodeError> {
+        let mut sections = MessageSections::default();
+        let mut rest = &payload[..];
+        let mut body_start = None;
+        let map = |bytes| codec::decode::<Option<ValueMap>>(bytes).map(Option::unwrap_or_default);
         while !rest.is_empty() {
             let section = rest;
-            let code = take_code(&mut rest)?;
+            let code = read_section_code(&mut rest)?;
             let inside = rest;
             guard::skip(&mut rest)?;
             match code {
-                HEADER => found.header = codec::read(section)?,
-                ANNOTATIONS => found.annotations = map(inside)?,
-                PROPERTIES => found.properties = codec::read(section)?,
-                APPLICATION => found.application = map(inside)?,
-                FOOTER => found.footer = map(inside)?,
+                HEADER => sections.header = codec::decode(section)?,
+                ANNOTATIONS => sections.annotations = map(inside)?,
+                PROPERTIES => sections.properties = codec::decode(section)?,
+                APPLICATION => sections.application = map(inside)?,
+                FOOTER => sections.footer = map(inside)?,
                 DATA | SEQUENCE | VALUE => {
-                    let one =
-                        if body_start.is_none() { plain(&payload, code, inside)? } else { None };
-                    // What belongs to the body stands together.
+                    let one = if body_start.is_none() {
+                        plain_body(&payload, code, inside)?
+                    } else {
+                        None
+                    };
+                    // Body sections are contiguous.
                     let start = *body_start.get_or_insert(payload.len() - section.len());
-                    let all = || Body::Other(payload.slice(start..payload.len() - rest.len()));
-                    found.body = one.unwrap_or_else(all);
+                    let all =
+                        || MessageBody::Other(payload.slice(start..payload.len() - rest.len()));
+                    sections.body = one.unwrap_or_else(all);
                 }
                 _ => {}
             }
         }
-        Ok(found)
+        Ok(sections)
     }
 
-    pub(super) fn bytes(self) -> Bytes {
+    pub(super) fn encode(self) -> Bytes {
         let mut out = BytesMut::new();
-        codec::put(&mut out, &self.header);
-        put_map(&mut out, ANNOTATIONS, self.annotations);
-        codec::put(&mut out, &self.properties);
-        put_map(&mut out, APPLICATION, self.application);
+        codec::encode(&mut out, &self.header);
+        encode_map_section(&mut out, ANNOTATIONS, self.annotations);
+        codec::encode(&mut out, &self.properties);
+        encode_map_section(&mut out, APPLICATION, self.application);
         match &self.body {
-            Body::None => codec::put(&mut out, &described(VALUE, ())),
-            Body::Text(bytes) => match std::str::from_utf8(bytes) {
-                Ok(text) => codec::put(&mut out, &described(VALUE, text)),
-                Err(_) => codec::put(&mut out, &described(DATA, BinaryRef(bytes))),
+            MessageBody::None => codec::encode(&mut out, &described(VALUE, ())),
+            MessageBody::Text(bytes) => match std::str::from_utf8(bytes) {
+                Ok(text) => codec::encode(&mut out, &described(VALUE, text)),
+                Err(_) => codec::encode(&mut out, &described(DATA, BinaryRef(bytes))),
             },
-            Body::Data(bytes) => codec::put(&mut out, &described(DATA, BinaryRef(bytes))),
-            Body::Other(bytes) => out.extend_from_slice(bytes),
+            MessageBody::Data(bytes) => codec::encode(&mut out, &described(DATA, BinaryRef(bytes))),
+            MessageBody::Other(bytes) => out.extend_from_slice(bytes),
         }
-        put_map(&mut out, FOOTER, self.footer);
+        encode_map_section(&mut out, FOOTER, self.footer);
         out.freeze()
     }
 }
 
-fn put_map(out: &mut BytesMut, code: u64, pairs: Pairs) {
+fn encode_map_section(out: &mut BytesMut, code: u64, pairs: ValueMap) {
     if !pairs.is_empty() {
-        codec::put(out, &described(code, Foreign(&Value::Map(pairs))));
+        codec::encode(out, &described(code, UntrustedValue(&Value::Map(pairs))));
     }
 }
 
-/// Takes the descriptor of a section, which is a number or a name.
-fn take_code(input: &mut &[u8]) -> Result<u64, Malformed> {
-    let wrong = Malformed::new("a message has something between its sections");
+/// Reads the descriptor of a section, which is a number or a name.
+fn read_section_code(input: &mut &[u8]) -> Result<u64, AmqpDecodeError> {
+    let wrong = AmqpDecodeError::new("a message has something between its sections");
     if input.split_off_first() != Some(&0) {
         return Err(wrong);
     }
-    let descriptor = codec::read(input)?;
+    let descriptor = codec::decode(input)?;
     guard::skip(input)?;
     match descriptor {
         Value::Ulong(code) => Ok(code),
         Value::Symbol(name) => {
-            let at = NAMES.iter().position(|known| *known == name.as_str());
+            let at = SECTION_NAMES.iter().position(|known| *known == name.as_str());
             at.map(|at| HEADER + at as u64).ok_or(wrong)
         }
         _ => Err(wrong),
     }
 }
 
-/// A body of one text or one piece of bytes is what other clients understand.
-fn plain(payload: &Bytes, code: u64, inside: &[u8]) -> Result<Option<Body>, Malformed> {
+/// Extracts a body that is null, one string or one binary value, which clients of other protocols
+/// can read.
+fn plain_body(
+    payload: &Bytes,
+    code: u64,
+    inside: &[u8],
+) -> Result<Option<MessageBody>, AmqpDecodeError> {
     Ok(match (code, inside.first()) {
-        (VALUE, Some(0x40)) => Some(Body::None),
+        (VALUE, Some(0x40)) => Some(MessageBody::None),
         (VALUE, Some(0xa1 | 0xb1)) => {
-            let text: &str = codec::borrow(inside)?;
-            Some(Body::Text(payload.slice_ref(text.as_bytes())))
+            let text: &str = codec::decode_borrowed(inside)?;
+            Some(MessageBody::Text(payload.slice_ref(text.as_bytes())))
         }
-        (DATA, Some(0xa0 | 0xb0)) => Some(Body::Data(payload.slice_ref(codec::borrow(inside)?))),
+        (DATA, Some(0xa0 | 0xb0)) => {
+            Some(MessageBody::Data(payload.slice_ref(codec::decode_borrowed(inside)?)))
+        }
         _ => None,
     })
 }
@@ -147,20 +158,20 @@ fn plain(payload: &Bytes, code: u64, inside: &[u8]) -> Result<Option<Body>, Malf
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::value::ValueExt;
+    use crate::value::AmqpValueExt;
 
     #[test]
     fn messages_are_read_as_they_are_written() {
         let sequence = Value::composite(SEQUENCE, vec![Value::Int(1)]);
-        let two = sequence.bytes().repeat(2);
+        let two = sequence.encode().repeat(2);
         let bodies = [
-            Body::Text("ü".into()),
-            Body::Data(Bytes::from_static(b"\xff")),
-            Body::Other(sequence.bytes()),
-            Body::Other(two.into()),
+            MessageBody::Text("ü".into()),
+            MessageBody::Data(Bytes::from_static(b"\xff")),
+            MessageBody::Other(sequence.encode()),
+            MessageBody::Other(two.into()),
         ];
         for body in bodies {
-            let sections = Sections {
+            let sections = MessageSections {
                 header: Header { durable: true, ..Header::default() },
                 annotations: [(Value::symbol("a"), Value::Byte(1))].into_iter().collect(),
                 properties: Properties { subject: Some("s".to_owned()), ..Properties::default() },
@@ -168,10 +179,10 @@ mod tests {
                 body,
                 footer: [(Value::symbol("f"), Value::Uint(1))].into_iter().collect(),
             };
-            assert_eq!(Sections::read(sections.clone().bytes()), Ok(sections));
+            assert_eq!(MessageSections::decode(sections.clone().encode()), Ok(sections));
         }
-        assert!(Sections::read(Bytes::from_static(b"text")).is_err());
-        assert_eq!(Sections::read(Bytes::new()), Ok(Sections::default()));
+        assert!(MessageSections::decode(Bytes::from_static(b"text")).is_err());
+        assert_eq!(MessageSections::decode(Bytes::new()), Ok(MessageSections::default()));
     }
 
     #[test]
@@ -179,11 +190,11 @@ mod tests {
         let long = "x".repeat(2 * guard::BYTES_MAX);
         let deep = (0..100).fold(Value::string(&long), |inside, _| Value::List(vec![inside]));
         let named = [&b"\0\xa3\x10amqp:data:binary"[..], b"\xa0\x01x"].concat().into();
-        let section = |code, value: Value| Value::from(described(code, value)).bytes();
+        let section = |code, value: Value| Value::from(described(code, value)).encode();
         let data = section(DATA, Value::Binary(long.clone().into_bytes().into()));
         for payload in [section(VALUE, long.into()), section(VALUE, deep), data, named] {
-            let (Body::Text(body) | Body::Data(body) | Body::Other(body)) =
-                Sections::read(payload.clone()).unwrap().body
+            let (MessageBody::Text(body) | MessageBody::Data(body) | MessageBody::Other(body)) =
+                MessageSections::decode(payload.clone()).unwrap().body
             else {
                 panic!("the message has no body");
             };

@@ -1,281 +1,313 @@
-//! One session of a connection: its links, and how many frames with messages each side takes.
+//! One AMQP session: its links, and the transfer windows of both sides.
 //!
 //! Invariants:
-//! - a message of a client is answered when it is stored, and not before;
+//! - a client's message is settled only after it is stored;
 //! - no message is sent to a client beyond what its link and its session allow.
 
+use super::error::{AmqpCondition, AmqpError};
 use super::frame;
-use super::link::{Inlet, Link, LinkId, Partial, Payload, Stage, Way};
-use super::outcome::State;
-use super::outgoing::{Ending, Outgoing};
-use super::peer::{Asked, Common, Terminals, symbols};
-use super::performative::Attach;
-use super::refusal::{Condition, Refusal};
+use super::link::{
+    AmqpLink, InboundLink, LinkDirection, LinkId, LinkState, PartialDelivery, PayloadParts,
+};
+use super::outcome::DispositionState;
+use super::outgoing::{OutgoingDelivery, Settlement};
+use super::peer::{ClusterRequest, ConnectionShared, LinkTermini, symbols};
+use super::performative::AttachRequest;
 use bytes::Bytes;
 use fe2o3_amqp_types::definitions::{Handle, ReceiverSettleMode, Role, SenderSettleMode};
 use fe2o3_amqp_types::performatives::{self, Begin, Detach, Disposition, Flow, Transfer};
 use std::collections::BTreeMap;
 
-/// Frames with messages that a client may send before the gateway says that it takes more.
-const WINDOW: u32 = 2_048;
-/// Bytes of a frame that are no part of its message.
+/// Transfer frames that a client may send before the gateway renews the session window.
+const INCOMING_WINDOW: u32 = 2_048;
+/// Bytes of a transfer frame that are reserved for its header and performative.
 const OVERHEAD_BYTES: usize = 64;
 
-/// A message that a client has, and has not settled.
-struct Sent {
+/// A message that was sent to the client and is not settled yet.
+struct UnsettledDelivery {
     link: LinkId,
-    outgoing: Outgoing,
+    outgoing: OutgoingDelivery,
 }
 
-/// See the module.
-pub(super) struct Session {
+/// The links, transfer windows and unsettled deliveries of one session.
+pub(super) struct AmqpSession {
     channel: u16,
     next_incoming: u32,
     incoming_window: u32,
     next_outgoing: u32,
-    /// Frames with messages that the client takes.
+    /// Transfer frames that the client still accepts.
     outgoing_window: u32,
     next_delivery: u32,
-    /// By handle. Both sides use the same ones.
-    links: BTreeMap<u32, Link>,
-    /// By number of the delivery.
-    sent: BTreeMap<u32, Sent>,
-    /// The link that sent something last.
-    turn: u32,
+    /// Links by handle. Both sides use the same handles.
+    links: BTreeMap<u32, AmqpLink>,
+    /// Unsettled deliveries by delivery id.
+    unsettled: BTreeMap<u32, UnsettledDelivery>,
+    /// Handle of the link that sent last, for round-robin scheduling.
+    last_sender: u32,
     pub(super) is_ending: bool,
 }
 
-impl Session {
-    pub(super) fn new(channel: u16, begin: &Begin, common: &mut Common) -> Session {
-        let session = Session {
+impl AmqpSession {
+    pub(super) fn new(channel: u16, begin: &Begin, shared: &mut ConnectionShared) -> AmqpSession {
+        let session = AmqpSession {
             channel,
             next_incoming: begin.next_outgoing_id,
-            incoming_window: WINDOW,
+            incoming_window: INCOMING_WINDOW,
             next_outgoing: 0,
             outgoing_window: begin.incoming_window,
             next_delivery: 0,
             links: BTreeMap::new(),
-            sent: BTreeMap::new(),
-            turn: 0,
+            unsettled: BTreeMap::new(),
+            last_sender: 0,
             is_ending: false,
         };
-        let handles = common.limits.links_max.saturating_sub(1) as u32;
-        let answer = Begin {
+        let handles = shared.limits.links_max.saturating_sub(1) as u32;
+        let response = Begin {
             remote_channel: Some(channel),
             next_outgoing_id: 0,
-            incoming_window: WINDOW,
+            incoming_window: INCOMING_WINDOW,
             outgoing_window: u32::MAX,
             handle_max: Handle(handles),
             offered_capabilities: None,
             desired_capabilities: None,
             properties: None,
         };
-        common.put(channel, &answer);
+        shared.write_frame(channel, &response);
         session
     }
 
-    fn link(&mut self, id: LinkId) -> Option<&mut Link> {
+    fn link(&mut self, id: LinkId) -> Option<&mut AmqpLink> {
         self.links.get_mut(&id.handle).filter(|link| link.id == id)
     }
 
-    pub(super) fn attach(&mut self, attach: Attach, common: &mut Common) -> Result<(), Refusal> {
+    pub(super) fn handle_attach(
+        &mut self,
+        attach: AttachRequest,
+        shared: &mut ConnectionShared,
+    ) -> Result<(), AmqpError> {
         let handle = attach.handle;
-        // A client may use a handle again before it hears that its link has ended.
-        if let Some(link @ Link { stage: Stage::Detaching(_), .. }) = self.links.get_mut(&handle) {
-            link.tidied.get_or_insert(Ok(()));
-            if let Way::In(inlet) = &mut link.way {
-                inlet.storing = 0;
+        // A client may reuse a handle before it gets the detach frame of the previous link.
+        if let Some(link @ AmqpLink { state: LinkState::Detaching(_), .. }) =
+            self.links.get_mut(&handle)
+        {
+            link.detach_result.get_or_insert(Ok(()));
+            if let LinkDirection::In(inbound) = &mut link.direction {
+                inbound.storing = 0;
             }
             let id = link.id;
-            self.say_detached(id, common);
+            self.write_detach_if_ready(id, shared);
         }
         if self.links.contains_key(&handle) {
             let text = format!("handle {handle} belongs to another link");
-            return Err(Refusal::new(Condition::HandleInUse, text));
+            return Err(AmqpError::new(AmqpCondition::HandleInUse, text));
         }
-        if common.links >= common.limits.links_max {
-            let text = format!("a connection has at most {} links", common.limits.links_max);
-            return Err(Refusal::new(Condition::ResourceLimit, text));
+        if shared.links >= shared.limits.links_max {
+            let text = format!("a connection has at most {} links", shared.limits.links_max);
+            return Err(AmqpError::new(AmqpCondition::ResourceLimit, text));
         }
-        common.links += 1;
-        common.next_link += 1;
-        let id = LinkId { channel: self.channel, handle, number: common.next_link };
-        self.links.insert(handle, Link::new(id, &attach));
-        common.asked.push_back(Asked::Attach(id, Box::new(attach)));
+        shared.links += 1;
+        shared.next_link += 1;
+        let id = LinkId { channel: self.channel, handle, number: shared.next_link };
+        self.links.insert(handle, AmqpLink::new(id, &attach));
+        shared.requests.push_back(ClusterRequest::Attach(id, Box::new(attach)));
         Ok(())
     }
 
-    /// The client gets the link, or hears why not. Returns whether it still wants it.
-    pub(super) fn attached(
+    /// Responds to an attach with the termini or an error. Returns whether the link is now open.
+    pub(super) fn complete_attach(
         &mut self,
         id: LinkId,
-        attached: Result<Terminals, Refusal>,
-        common: &mut Common,
+        attached: Result<LinkTermini, AmqpError>,
+        shared: &mut ConnectionShared,
     ) -> bool {
-        let Some(link) = self.link(id).filter(|link| link.stage == Stage::Attaching) else {
+        let Some(link) = self.link(id).filter(|link| link.state == LinkState::Attaching) else {
             return false;
         };
-        let is_sender = matches!(link.way, Way::Out(_));
-        let (terminals, refusal) = match attached {
-            Ok(terminals) => (terminals, None),
-            Err(refusal) => (Terminals::default(), Some(refusal)),
+        let is_sender = matches!(link.direction, LinkDirection::Out(_));
+        let (termini, error) = match attached {
+            Ok(termini) => (termini, None),
+            Err(error) => (LinkTermini::default(), Some(error)),
         };
-        let mode = match &link.way {
-            Way::Out(outlet) if outlet.is_settled => SenderSettleMode::Settled,
+        let mode = match &link.direction {
+            LinkDirection::Out(outbound) if outbound.is_settled => SenderSettleMode::Settled,
             _ => SenderSettleMode::Unsettled,
         };
-        let answer = performatives::Attach {
+        let response = performatives::Attach {
             name: link.name.clone(),
             handle: Handle(id.handle),
             role: if is_sender { Role::Sender } else { Role::Receiver },
             snd_settle_mode: mode,
             rcv_settle_mode: ReceiverSettleMode::First,
-            source: terminals.source,
-            target: terminals.target,
+            source: termini.source,
+            target: termini.target,
             unsettled: None,
             incomplete_unsettled: false,
             initial_delivery_count: is_sender.then_some(0),
-            max_message_size: Some(common.limits.message_bytes as u64),
-            offered_capabilities: symbols(&terminals.offered),
+            max_message_size: Some(shared.limits.message_bytes as u64),
+            offered_capabilities: symbols(&termini.offered),
             desired_capabilities: None,
             properties: None,
         };
-        link.stage = Stage::Open;
-        common.put(self.channel, &answer);
-        if let Some(refusal) = refusal {
-            self.expel(id, &refusal, common);
+        link.state = LinkState::Open;
+        shared.write_frame(self.channel, &response);
+        if let Some(error) = error {
+            self.detach_with_error(id, &error, shared);
             return false;
         }
-        match self.links.get_mut(&id.handle).map(|link| &mut link.way) {
-            Some(Way::In(_)) => self.replenish(id, common),
-            Some(Way::Out(outlet)) if outlet.limit > 0 || outlet.drain => {
-                let demand = outlet.demand();
-                common.asked.push_back(Asked::Demand(id, demand));
+        match self.links.get_mut(&id.handle).map(|link| &mut link.direction) {
+            Some(LinkDirection::In(_)) => self.replenish_credit(id, shared),
+            Some(LinkDirection::Out(outbound)) if outbound.limit > 0 || outbound.drain => {
+                let demand = outbound.demand();
+                shared.requests.push_back(ClusterRequest::Demand(id, demand));
             }
             _ => {}
         }
         true
     }
 
-    /// Ends a link from this side.
-    fn expel(&mut self, id: LinkId, refusal: &Refusal, common: &mut Common) {
+    /// Detaches a link from the gateway's side.
+    fn detach_with_error(&mut self, id: LinkId, error: &AmqpError, shared: &mut ConnectionShared) {
         let Some(link) = self.link(id) else { return };
-        if link.stage != Stage::Open {
+        if link.state != LinkState::Open {
             return;
         }
-        link.stage = Stage::Expelled;
-        let error = Some(refusal.error());
-        common.put(self.channel, &Detach { handle: Handle(id.handle), closed: true, error });
-        self.forget(id, common);
-        common.asked.push_back(Asked::Detach(id, false));
+        link.state = LinkState::DetachSent;
+        let error = Some(error.to_wire());
+        shared
+            .write_frame(self.channel, &Detach { handle: Handle(id.handle), closed: true, error });
+        self.release_deliveries(id, shared);
+        shared.requests.push_back(ClusterRequest::Detach(id, false));
     }
 
-    /// Lets others have what waits for a link, and what its client has not settled.
-    fn forget(&mut self, id: LinkId, common: &mut Common) {
-        self.sent.retain(|_, sent| sent.link != id);
-        match self.link(id).map(|link| &mut link.way) {
-            Some(Way::Out(outlet)) => {
-                let waiting = outlet.waiting.iter().map(Outgoing::len).sum::<usize>();
-                common.waiting_bytes -= waiting;
-                outlet.waiting.clear();
-                outlet.begun = None;
+    /// Releases a link's queued and unsettled deliveries, and drops its incomplete message.
+    fn release_deliveries(&mut self, id: LinkId, shared: &mut ConnectionShared) {
+        self.unsettled.retain(|_, sent| sent.link != id);
+        match self.link(id).map(|link| &mut link.direction) {
+            Some(LinkDirection::Out(outbound)) => {
+                let waiting = outbound.waiting.iter().map(OutgoingDelivery::len).sum::<usize>();
+                shared.waiting_bytes -= waiting;
+                outbound.waiting.clear();
+                outbound.partly_sent = None;
             }
-            Some(Way::In(inlet)) => {
-                let partial = inlet.partial.take();
-                common.partial_bytes -= partial.map_or(0, |partial| partial.payload.len());
+            Some(LinkDirection::In(inbound)) => {
+                let partial = inbound.partial.take();
+                shared.partial_bytes -= partial.map_or(0, |partial| partial.payload.len());
             }
             None => {}
         }
     }
 
-    pub(super) fn detach(&mut self, detach: &Detach, common: &mut Common) -> Result<(), Refusal> {
-        let Some(link) = self.links.get_mut(&detach.handle.0) else { return Err(unattached()) };
-        let (id, stage) = (link.id, link.stage);
-        if stage == Stage::Expelled {
+    pub(super) fn handle_detach(
+        &mut self,
+        detach: &Detach,
+        shared: &mut ConnectionShared,
+    ) -> Result<(), AmqpError> {
+        let Some(link) = self.links.get_mut(&detach.handle.0) else {
+            return Err(unattached_handle_error());
+        };
+        let id = link.id;
+        let state = link.state;
+        if state == LinkState::DetachSent {
             self.links.remove(&detach.handle.0);
-            common.links -= 1;
+            shared.links -= 1;
             return Ok(());
         }
-        link.stage = Stage::Detaching(detach.closed);
-        self.forget(id, common);
-        common.asked.push_back(Asked::Detach(id, detach.closed));
+        link.state = LinkState::Detaching(detach.closed);
+        self.release_deliveries(id, shared);
+        shared.requests.push_back(ClusterRequest::Detach(id, detach.closed));
         Ok(())
     }
 
-    /// What belonged to a link is tidied up.
-    pub(super) fn detached(&mut self, id: LinkId, done: Result<(), Refusal>, common: &mut Common) {
+    /// Called once a link's resources are released.
+    pub(super) fn complete_detach(
+        &mut self,
+        id: LinkId,
+        result: Result<(), AmqpError>,
+        shared: &mut ConnectionShared,
+    ) {
         if let Some(link) = self.link(id) {
-            link.tidied = Some(done);
-            self.say_detached(id, common);
+            link.detach_result = Some(result);
+            self.write_detach_if_ready(id, shared);
         }
     }
 
-    fn say_detached(&mut self, id: LinkId, common: &mut Common) {
-        let Some(Link { stage: Stage::Detaching(is_closed), way, tidied: Some(done), .. }) =
-            self.link(id)
+    fn write_detach_if_ready(&mut self, id: LinkId, shared: &mut ConnectionShared) {
+        let Some(AmqpLink {
+            state: LinkState::Detaching(is_closed),
+            direction,
+            detach_result: Some(result),
+            ..
+        }) = self.link(id)
         else {
             return;
         };
-        if matches!(way, Way::In(inlet) if inlet.storing > 0) {
+        if matches!(direction, LinkDirection::In(inbound) if inbound.storing > 0) {
             return;
         }
-        let error = done.as_ref().err().map(Refusal::error);
-        let answer = Detach { handle: Handle(id.handle), closed: *is_closed, error };
+        let error = result.as_ref().err().map(AmqpError::to_wire);
+        let response = Detach { handle: Handle(id.handle), closed: *is_closed, error };
         self.links.remove(&id.handle);
-        common.links -= 1;
-        common.put(self.channel, &answer);
+        shared.links -= 1;
+        shared.write_frame(self.channel, &response);
     }
 
-    /// Everything that the client has not settled could not be processed.
-    pub(super) fn fail_sent(&mut self) {
-        let sent = std::mem::take(&mut self.sent);
-        sent.into_values().for_each(|sent| sent.outgoing.end(Ending::Failed));
+    /// Settles all unsettled deliveries as failed.
+    pub(super) fn fail_unsettled(&mut self) {
+        let sent = std::mem::take(&mut self.unsettled);
+        sent.into_values().for_each(|sent| sent.outgoing.settle(Settlement::Failed));
     }
 
     /// Ends all links at once.
-    pub(super) fn end(&mut self, common: &mut Common) {
+    pub(super) fn end(&mut self, shared: &mut ConnectionShared) {
         self.is_ending = true;
         let ids: Vec<LinkId> = self.links.values().map(|link| link.id).collect();
         for id in ids {
-            self.forget(id, common);
-            common.asked.push_back(Asked::Detach(id, false));
+            self.release_deliveries(id, shared);
+            shared.requests.push_back(ClusterRequest::Detach(id, false));
         }
-        common.links -= self.links.len();
+        shared.links -= self.links.len();
         self.links.clear();
     }
 
-    pub(super) fn flow(&mut self, flow: &Flow, common: &mut Common) -> Result<(), Refusal> {
+    pub(super) fn handle_flow(
+        &mut self,
+        flow: &Flow,
+        shared: &mut ConnectionShared,
+    ) -> Result<(), AmqpError> {
         // The client may not have seen the newest frames.
         let seen = flow.next_incoming_id.unwrap_or(0);
-        let on_the_way = self.next_outgoing.wrapping_sub(seen);
-        self.outgoing_window = flow.incoming_window.saturating_sub(on_the_way);
+        let in_flight = self.next_outgoing.wrapping_sub(seen);
+        self.outgoing_window = flow.incoming_window.saturating_sub(in_flight);
         let Some(Handle(handle)) = flow.handle else {
             if flow.echo {
-                self.put_flow(None, common);
+                self.write_flow(None, shared);
             }
             return Ok(());
         };
-        let Some(link) = self.links.get_mut(&handle) else { return Err(unattached()) };
-        let (id, stage) = (link.id, link.stage);
-        if let Way::Out(outlet) = &mut link.way {
-            outlet.allow(flow);
-            if stage == Stage::Open {
-                let demand = outlet.demand();
-                common.asked.push_back(Asked::Demand(id, demand));
+        let Some(link) = self.links.get_mut(&handle) else { return Err(unattached_handle_error()) };
+        let id = link.id;
+        let state = link.state;
+        if let LinkDirection::Out(outbound) = &mut link.direction {
+            outbound.apply_flow(flow);
+            if state == LinkState::Open {
+                let demand = outbound.demand();
+                shared.requests.push_back(ClusterRequest::Demand(id, demand));
             }
         }
         if flow.echo {
-            self.put_flow(Some(handle), common);
+            self.write_flow(Some(handle), shared);
         }
         Ok(())
     }
 
-    /// Says how many frames and messages are expected, or were sent.
-    fn put_flow(&self, handle: Option<u32>, common: &mut Common) {
+    /// Writes a flow frame with the session's windows and, given a handle, that link's counts.
+    fn write_flow(&self, handle: Option<u32>, shared: &mut ConnectionShared) {
         let link = handle.and_then(|handle| self.links.get(&handle));
-        let counts = link.map(|link| match &link.way {
-            Way::In(inlet) => (inlet.count, inlet.credit, 0),
-            Way::Out(outlet) => (outlet.sent as u32, outlet.credit(), outlet.waiting.len() as u32),
+        let counts = link.map(|link| match &link.direction {
+            LinkDirection::In(inbound) => (inbound.delivery_count, inbound.credit, 0),
+            LinkDirection::Out(outbound) => {
+                (outbound.sent as u32, outbound.credit(), outbound.waiting.len() as u32)
+            }
         });
         let flow = Flow {
             next_incoming_id: Some(self.next_incoming),
@@ -286,202 +318,247 @@ impl Session {
             delivery_count: counts.map(|(count, ..)| count),
             link_credit: counts.map(|(_, credit, _)| credit),
             available: counts.map(|(.., available)| available),
-            drain: matches!(link, Some(Link { way: Way::Out(outlet), .. }) if outlet.drain),
+            drain: matches!(link, Some(AmqpLink { direction: LinkDirection::Out(outbound), .. }) if outbound.drain),
             echo: false,
             properties: None,
         };
-        common.put(self.channel, &flow);
+        shared.write_frame(self.channel, &flow);
     }
 
-    /// Lets the client send more messages, if it may send few.
-    fn replenish(&mut self, id: LinkId, common: &mut Common) {
-        let most = common.limits.credit;
-        let Some(Link { way: Way::In(inlet), stage: Stage::Open, .. }) = self.link(id) else {
+    /// Grants the client more link credit once half of it is used.
+    fn replenish_credit(&mut self, id: LinkId, shared: &mut ConnectionShared) {
+        let max = shared.limits.credit;
+        let Some(AmqpLink {
+            direction: LinkDirection::In(inbound), state: LinkState::Open, ..
+        }) = self.link(id)
+        else {
             return;
         };
-        let room = most.saturating_sub(inlet.storing);
-        if inlet.credit <= most / 2 && room > inlet.credit {
-            inlet.credit = room;
-            self.put_flow(Some(id.handle), common);
+        let capacity = max.saturating_sub(inbound.storing);
+        if inbound.credit <= max / 2 && capacity > inbound.credit {
+            inbound.credit = capacity;
+            self.write_flow(Some(id.handle), shared);
         }
     }
 
-    pub(super) fn transfer(
+    pub(super) fn handle_transfer(
         &mut self,
         transfer: Transfer,
         payload: Bytes,
-        common: &mut Common,
-    ) -> Result<(), Refusal> {
+        shared: &mut ConnectionShared,
+    ) -> Result<(), AmqpError> {
         if self.incoming_window == 0 {
             let text = "the client sends more frames than the session takes";
-            return Err(Refusal::new(Condition::WindowViolation, text));
+            return Err(AmqpError::new(AmqpCondition::WindowViolation, text));
         }
         self.next_incoming = self.next_incoming.wrapping_add(1);
         self.incoming_window -= 1;
-        if self.incoming_window <= WINDOW / 2 {
-            self.incoming_window = WINDOW;
-            self.put_flow(None, common);
+        if self.incoming_window <= INCOMING_WINDOW / 2 {
+            self.incoming_window = INCOMING_WINDOW;
+            self.write_flow(None, shared);
         }
-        let Some(link) = self.links.get_mut(&transfer.handle.0) else { return Err(unattached()) };
-        let (id, stage) = (link.id, link.stage);
-        let Way::In(inlet) = &mut link.way else {
+        let Some(link) = self.links.get_mut(&transfer.handle.0) else {
+            return Err(unattached_handle_error());
+        };
+        let id = link.id;
+        let state = link.state;
+        let LinkDirection::In(inbound) = &mut link.direction else {
             let text = "the client sends messages on a link that is for its own ones";
-            return Err(Refusal::new(Condition::NotAllowed, text));
+            return Err(AmqpError::new(AmqpCondition::NotAllowed, text));
         };
-        let transaction = match &inlet.partial {
+        let transaction = match &inbound.partial {
             Some(partial) => partial.transaction.clone(),
-            None => State::of(transfer.state.clone()).split().0,
+            None => DispositionState::from_wire(transfer.state.clone()).split_transaction().0,
         };
-        if stage != Stage::Open {
-            // It may not know yet that the link has ended.
-            spoil(
+        if state != LinkState::Open {
+            // The client may not know yet that the link has ended.
+            fail_transaction(
                 transaction,
-                Refusal::new(Condition::NotAllowed, "its producer has ended"),
-                common,
+                AmqpError::new(AmqpCondition::NotAllowed, "its producer has ended"),
+                shared,
             );
             return Ok(());
         }
-        match receive(inlet, transfer, payload, common) {
+        match append_transfer(inbound, transfer, payload, shared) {
             Ok(Some(partial)) => {
-                let Partial { delivery, is_settled, transaction, payload } = partial;
-                let payload = payload.whole();
-                inlet.storing += 1;
-                common.storing_bytes += payload.len();
-                let incoming = Incoming { delivery, is_settled, transaction, payload };
-                common.asked.push_back(Asked::Store(id, incoming));
+                let PartialDelivery { delivery, is_settled, transaction, payload } = partial;
+                let payload = payload.into_bytes();
+                inbound.storing += 1;
+                shared.storing_bytes += payload.len();
+                let incoming = IncomingDelivery { delivery, is_settled, transaction, payload };
+                shared.requests.push_back(ClusterRequest::Store(id, incoming));
             }
-            // It was aborted, and has used a credit.
-            Ok(None) if inlet.partial.is_none() => self.replenish(id, common),
+            // The delivery was aborted, and has used a credit.
+            Ok(None) if inbound.partial.is_none() => self.replenish_credit(id, shared),
             Ok(None) => {}
-            Err(refusal) => {
-                self.expel(id, &refusal, common);
-                spoil(transaction, refusal, common);
+            Err(error) => {
+                self.detach_with_error(id, &error, shared);
+                fail_transaction(transaction, error, shared);
             }
         }
         Ok(())
     }
 
-    /// A message of a client is stored, or something else became of it.
-    pub(super) fn stored(&mut self, id: LinkId, answer: Answer, common: &mut Common) {
+    /// Settles a client's message with the result of storing it.
+    pub(super) fn complete_store(
+        &mut self,
+        id: LinkId,
+        result: TransferResult,
+        shared: &mut ConnectionShared,
+    ) {
         let Some(link) = self.link(id) else { return };
-        if let Way::In(inlet) = &mut link.way {
-            inlet.storing = inlet.storing.saturating_sub(1);
+        if let LinkDirection::In(inbound) = &mut link.direction {
+            inbound.storing = inbound.storing.saturating_sub(1);
         }
-        if !answer.is_settled {
-            let number = answer.delivery;
-            common.put(self.channel, &settled(Role::Receiver, number, number, &answer.state));
+        if !result.is_settled {
+            let delivery_id = result.delivery;
+            shared.write_frame(
+                self.channel,
+                &settled_disposition(Role::Receiver, delivery_id, delivery_id, &result.state),
+            );
         }
-        self.replenish(id, common);
-        self.say_detached(id, common);
+        self.replenish_credit(id, shared);
+        self.write_detach_if_ready(id, shared);
     }
 
-    /// The client says what became of messages that it got.
-    pub(super) fn settle(&mut self, disposition: Disposition, common: &mut Common) {
+    /// Applies the client's outcome to a range of deliveries.
+    pub(super) fn handle_disposition(
+        &mut self,
+        disposition: Disposition,
+        shared: &mut ConnectionShared,
+    ) {
         let Disposition { role, first, last, settled: is_settled, state, .. } = disposition;
-        let (last, state) = (last.unwrap_or(first), State::of(state));
+        let last = last.unwrap_or(first);
+        let state = DispositionState::from_wire(state);
         if role != Role::Receiver {
             return;
         }
-        // Numbers begin anew after the highest one.
-        let (end, again) = if first <= last { (last, None) } else { (u32::MAX, Some(0..=last)) };
-        let ranges = std::iter::once(first..=end).chain(again);
+        // Delivery ids wrap around.
+        let (end, wrapped) = if first <= last { (last, None) } else { (u32::MAX, Some(0..=last)) };
+        let ranges = std::iter::once(first..=end).chain(wrapped);
         let found: Vec<u32> =
-            ranges.flat_map(|range| self.sent.range(range).map(|(id, _)| *id)).collect();
-        let (transaction, state) = state.split();
-        if state == State::Open && !is_settled {
+            ranges.flat_map(|range| self.unsettled.range(range).map(|(id, _)| *id)).collect();
+        let (transaction, state) = state.split_transaction();
+        if state == DispositionState::Pending && !is_settled {
             return;
         }
         for number in &found {
-            let Some(Sent { outgoing, .. }) = self.sent.remove(number) else { continue };
-            let ending = Ending::of(&state);
+            let Some(UnsettledDelivery { outgoing, .. }) = self.unsettled.remove(number) else {
+                continue;
+            };
+            let settlement = Settlement::from_state(&state);
             match &transaction {
                 Some(id) => {
-                    common.asked.push_back(Asked::Promise(id.clone(), ending, outgoing.done));
+                    shared.requests.push_back(ClusterRequest::EnlistSettlement(
+                        id.clone(),
+                        settlement,
+                        outgoing.settler,
+                    ));
                 }
-                None => outgoing.end(ending),
+                None => outgoing.settle(settlement),
             }
         }
         if !is_settled && !found.is_empty() {
             let state = match transaction {
-                Some(id) => State::Transactional(id, Box::new(state)),
+                Some(id) => DispositionState::Transactional(id, Box::new(state)),
                 None => state,
             };
-            common.put(self.channel, &settled(Role::Sender, first, last, &state));
+            shared
+                .write_frame(self.channel, &settled_disposition(Role::Sender, first, last, &state));
         }
     }
 
-    /// A message for the client. It is dropped if the link has ended, and others get it.
-    pub(super) fn deliver(&mut self, id: LinkId, outgoing: Outgoing, common: &mut Common) {
-        if let Some(Link { way: Way::Out(outlet), stage: Stage::Open, .. }) = self.link(id) {
-            common.waiting_bytes += outgoing.len();
-            outlet.waiting.push_back(outgoing);
+    /// Queues a message for the client. If the link has ended, it is dropped, which releases it.
+    pub(super) fn deliver(
+        &mut self,
+        id: LinkId,
+        outgoing: OutgoingDelivery,
+        shared: &mut ConnectionShared,
+    ) {
+        if let Some(AmqpLink {
+            direction: LinkDirection::Out(outbound),
+            state: LinkState::Open,
+            ..
+        }) = self.link(id)
+        {
+            shared.waiting_bytes += outgoing.len();
+            outbound.waiting.push_back(outgoing);
         }
     }
 
-    /// There are no more messages for a client that wants to know it.
-    pub(super) fn dry(&mut self, id: LinkId, limit: u64) {
-        if let Some(Link { way: Way::Out(outlet), .. }) = self.link(id) {
-            outlet.dry = outlet.dry.max(limit + outlet.skipped);
+    /// Records that no more messages are available for the link's credit up to `limit`.
+    pub(super) fn mark_drained(&mut self, id: LinkId, limit: u64) {
+        if let Some(AmqpLink { direction: LinkDirection::Out(outbound), .. }) = self.link(id) {
+            outbound.drained_limit = outbound.drained_limit.max(limit + outbound.skipped);
         }
     }
 
-    /// Sends what waits, as far as the client allows it.
-    pub(super) fn pump(&mut self, common: &mut Common) {
-        let after = self.links.range(self.turn.saturating_add(1)..).map(|(handle, _)| *handle);
-        let before = self.links.range(..=self.turn).map(|(handle, _)| *handle);
-        let turns: Vec<u32> = after.chain(before).collect();
-        for handle in turns {
-            while common.has_output_room() && self.send_frame(handle, common) {
-                self.turn = handle;
+    /// Sends queued messages, as far as flow control allows.
+    pub(super) fn send_queued(&mut self, shared: &mut ConnectionShared) {
+        let after =
+            self.links.range(self.last_sender.saturating_add(1)..).map(|(handle, _)| *handle);
+        let before = self.links.range(..=self.last_sender).map(|(handle, _)| *handle);
+        let handles: Vec<u32> = after.chain(before).collect();
+        for handle in handles {
+            while shared.has_output_space() && self.send_frame(handle, shared) {
+                self.last_sender = handle;
             }
-            self.say_dry(handle, common);
+            self.complete_drain(handle, shared);
         }
     }
 
-    /// Tells a client that there are no more messages, once it has all.
-    fn say_dry(&mut self, handle: u32, common: &mut Common) {
-        let Some(Link { way: Way::Out(outlet), stage: Stage::Open, .. }) =
-            self.links.get_mut(&handle)
+    /// Completes a drain once all available messages are sent: uses up the credit, and writes a
+    /// flow frame.
+    fn complete_drain(&mut self, handle: u32, shared: &mut ConnectionShared) {
+        let Some(AmqpLink {
+            direction: LinkDirection::Out(outbound), state: LinkState::Open, ..
+        }) = self.links.get_mut(&handle)
         else {
             return;
         };
-        let is_done = outlet.drain && outlet.waiting.is_empty();
-        if is_done && (outlet.dry >= outlet.limit || outlet.credit() == 0) {
-            outlet.skipped += u64::from(outlet.credit());
-            outlet.sent = outlet.sent.max(outlet.limit);
-            self.put_flow(Some(handle), common);
-            if let Some(Link { way: Way::Out(outlet), .. }) = self.links.get_mut(&handle) {
-                outlet.drain = false;
+        let is_done = outbound.drain && outbound.waiting.is_empty();
+        if is_done && (outbound.drained_limit >= outbound.limit || outbound.credit() == 0) {
+            outbound.skipped += u64::from(outbound.credit());
+            outbound.sent = outbound.sent.max(outbound.limit);
+            self.write_flow(Some(handle), shared);
+            if let Some(AmqpLink { direction: LinkDirection::Out(outbound), .. }) =
+                self.links.get_mut(&handle)
+            {
+                outbound.drain = false;
             }
         }
     }
 
     /// Sends one frame of the first message that waits for a link. Returns whether it could.
-    fn send_frame(&mut self, handle: u32, common: &mut Common) -> bool {
-        let Some(Link { id, way: Way::Out(outlet), stage: Stage::Open, .. }) =
-            self.links.get_mut(&handle)
+    fn send_frame(&mut self, handle: u32, shared: &mut ConnectionShared) -> bool {
+        let Some(AmqpLink {
+            id,
+            direction: LinkDirection::Out(outbound),
+            state: LinkState::Open,
+            ..
+        }) = self.links.get_mut(&handle)
         else {
             return false;
         };
-        if self.outgoing_window == 0 || outlet.begun.is_none() && outlet.credit() == 0 {
+        if self.outgoing_window == 0 || outbound.partly_sent.is_none() && outbound.credit() == 0 {
             return false;
         }
-        let Some(outgoing) = outlet.waiting.front() else { return false };
-        let is_first = outlet.begun.is_none();
-        let (delivery, begin) = outlet.begun.unwrap_or((self.next_delivery, 0));
-        let room = common.frame_bytes - OVERHEAD_BYTES;
-        let end = outgoing.len().min(begin + room);
+        let Some(outgoing) = outbound.waiting.front() else { return false };
+        let is_first = outbound.partly_sent.is_none();
+        let (delivery, begin) = outbound.partly_sent.unwrap_or((self.next_delivery, 0));
+        let capacity = shared.frame_bytes - OVERHEAD_BYTES;
+        let end = outgoing.len().min(begin + capacity);
         let more = end < outgoing.len();
         if is_first {
             self.next_delivery = self.next_delivery.wrapping_add(1);
-            outlet.sent += 1;
+            outbound.sent += 1;
         }
         let performative = Transfer {
             handle: Handle(handle),
             delivery_id: is_first.then_some(delivery),
             delivery_tag: is_first.then(|| delivery.to_be_bytes().to_vec().into()),
             message_format: is_first.then_some(0),
-            settled: Some(outlet.is_settled),
+            settled: Some(outbound.is_settled),
             more,
             rcv_settle_mode: None,
             state: None,
@@ -490,22 +567,22 @@ impl Session {
             batchable: false,
         };
         let payload = &outgoing.payload[begin..end];
-        frame::put(&mut common.output, 0, self.channel, &performative, payload);
+        frame::encode(&mut shared.output, 0, self.channel, &performative, payload);
         self.next_outgoing = self.next_outgoing.wrapping_add(1);
         self.outgoing_window -= 1;
         if more {
-            outlet.begun = Some((delivery, end));
+            outbound.partly_sent = Some((delivery, end));
             return true;
         }
-        outlet.begun = None;
-        if let Some(outgoing) = outlet.waiting.pop_front() {
-            common.waiting_bytes -= outgoing.len();
-            common.sent += 1;
-            if outlet.is_settled {
-                outgoing.end(Ending::Accepted);
+        outbound.partly_sent = None;
+        if let Some(outgoing) = outbound.waiting.pop_front() {
+            shared.waiting_bytes -= outgoing.len();
+            shared.sent += 1;
+            if outbound.is_settled {
+                outgoing.settle(Settlement::Accepted);
             } else {
-                let sent = Sent { link: *id, outgoing: outgoing.without_payload() };
-                self.sent.insert(delivery, sent);
+                let sent = UnsettledDelivery { link: *id, outgoing: outgoing.without_payload() };
+                self.unsettled.insert(delivery, sent);
             }
         }
         true
@@ -513,84 +590,95 @@ impl Session {
 }
 
 /// The frame that settles these deliveries.
-fn settled(role: Role, first: u32, last: u32, state: &State) -> Disposition {
-    let (last, state) = (Some(last), state.written());
+fn settled_disposition(role: Role, first: u32, last: u32, state: &DispositionState) -> Disposition {
+    let last = Some(last);
+    let state = state.to_wire();
     Disposition { role, first, last, settled: true, state, batchable: false }
 }
 
-/// A message is lost. Clients do not wait for answers in a transaction, so its commit has to fail.
-fn spoil(transaction: Option<Bytes>, refusal: Refusal, common: &mut Common) {
-    common.asked.extend(transaction.map(|id| Asked::Spoil(id, refusal)));
+/// Reports a lost message. Clients do not wait for dispositions in a transaction, so its commit has
+/// to fail.
+fn fail_transaction(transaction: Option<Bytes>, error: AmqpError, shared: &mut ConnectionShared) {
+    shared.requests.extend(transaction.map(|id| ClusterRequest::FailTransaction(id, error)));
 }
 
-fn unattached() -> Refusal {
-    Refusal::new(Condition::UnattachedHandle, "a frame names a link that does not exist")
+fn unattached_handle_error() -> AmqpError {
+    AmqpError::new(AmqpCondition::UnattachedHandle, "a frame names a link that does not exist")
 }
 
-/// Adds a frame to its message. Returns the message if this was its last one.
-fn receive(
-    inlet: &mut Inlet,
+/// Adds a transfer frame to its delivery. Returns the delivery if it is now complete.
+fn append_transfer(
+    inbound: &mut InboundLink,
     transfer: Transfer,
     payload: Bytes,
-    common: &mut Common,
-) -> Result<Option<Partial>, Refusal> {
-    let mut partial = match inlet.partial.take() {
+    shared: &mut ConnectionShared,
+) -> Result<Option<PartialDelivery>, AmqpError> {
+    let mut partial = match inbound.partial.take() {
         Some(partial) => {
-            common.partial_bytes -= partial.payload.len();
+            shared.partial_bytes -= partial.payload.len();
             partial
         }
         None => {
-            if inlet.credit == 0 {
+            if inbound.credit == 0 {
                 let text = "the client sends more messages than the link takes";
-                return Err(Refusal::new(Condition::TransferLimit, text));
+                return Err(AmqpError::new(AmqpCondition::TransferLimit, text));
             }
-            inlet.credit -= 1;
-            inlet.count = inlet.count.wrapping_add(1);
+            inbound.credit -= 1;
+            inbound.delivery_count = inbound.delivery_count.wrapping_add(1);
             let delivery = transfer.delivery_id.ok_or_else(|| {
-                Refusal::new(Condition::InvalidField, "the first frame of a message has no number")
+                AmqpError::new(
+                    AmqpCondition::InvalidField,
+                    "the first frame of a message has no number",
+                )
             })?;
-            let (transaction, _) = State::of(transfer.state).split();
-            Partial { delivery, is_settled: false, transaction, payload: Payload::Empty }
+            let (transaction, _) = DispositionState::from_wire(transfer.state).split_transaction();
+            PartialDelivery {
+                delivery,
+                is_settled: false,
+                transaction,
+                payload: PayloadParts::Empty,
+            }
         }
     };
     if transfer.aborted {
         return Ok(None);
     }
     partial.is_settled |= transfer.settled == Some(true);
-    let (bytes, most) = (partial.payload.len() + payload.len(), common.limits.message_bytes);
-    if bytes > most {
-        let text = format!("a message has more than {most} bytes, which is the limit");
-        return Err(Refusal::new(Condition::MessageSize, text));
+    let bytes = partial.payload.len() + payload.len();
+    let max = shared.limits.message_bytes;
+    if bytes > max {
+        let text = format!("a message has more than {max} bytes, which is the limit");
+        return Err(AmqpError::new(AmqpCondition::MessageSize, text));
     }
     partial.payload.push(payload);
     if !transfer.more {
         return Ok(Some(partial));
     }
-    if common.partial_bytes + bytes > common.limits.receive_bytes {
+    if shared.partial_bytes + bytes > shared.limits.receive_bytes {
         let text = "the client begins more messages than the gateway keeps until they are complete";
-        return Err(Refusal::new(Condition::ResourceLimit, text));
+        return Err(AmqpError::new(AmqpCondition::ResourceLimit, text));
     }
-    common.partial_bytes += bytes;
-    inlet.partial = Some(partial);
+    shared.partial_bytes += bytes;
+    inbound.partial = Some(partial);
     Ok(None)
 }
 
-/// A complete message of a client.
+/// A complete message received from a client.
 #[derive(Debug, PartialEq)]
-pub(crate) struct Incoming {
+pub(crate) struct IncomingDelivery {
     pub(crate) delivery: u32,
-    /// The client wants no answer.
+    /// Pre-settled: the client expects no disposition.
     pub(crate) is_settled: bool,
     pub(crate) transaction: Option<Bytes>,
     pub(crate) payload: Bytes,
 }
 
-/// What became of a message of a client.
+/// The outcome of storing a client's message.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct TransferResult {
     pub(crate) delivery: u32,
     pub(crate) is_settled: bool,
     /// Length of the message.
     pub(crate) bytes: usize,
-    pub(crate) state: State,
+    pub(crate) state: DispositionState,
 }

@@ -1,118 +1,135 @@
 //! Where the messages for a consumer come from.
 
-use super::Amqp;
-use super::temporary::Temporary;
-use super::terminus::Kind;
-use super::unsettled::Taken;
+use super::AmqpState;
+use super::temporary::TemporaryDestination;
+use super::terminus::DestinationKind;
+use super::unsettled::FetchedMessage;
 use ringmq::gateway::pop_backlog;
 use ringmq::{
     ConsumeFrom, ErrorKind, Filter, GroupAccess, PullConsumer, Queue, Record, Result, SeekTo,
     SimpleConsumer, SimpleConsumerBuilder,
 };
 use ringmq_gateway_base::drops::Protocol;
-use ringmq_gateway_base::users::Agent;
+use ringmq_gateway_base::users::UserClient;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// How long a consumer may take to give back what its client did not get.
-const CLOSE_LIMIT: Duration = Duration::from_secs(5);
-/// How often it is looked whether a temporary queue is read to its end.
-const CATCHING_UP: Duration = Duration::from_millis(10);
-/// How often it is looked whether a topic exists.
-const AWAITING: Duration = Duration::from_secs(1);
+/// How long a consumer may take to release what its client did not get.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often to check whether a temporary queue is read to its end.
+const CATCH_UP_INTERVAL: Duration = Duration::from_millis(10);
+/// How often to check whether a topic exists.
+const TOPIC_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Messages that are fetched ahead of a client.
-const WAITING_MAX: usize = 256;
-/// Their bytes, for each queue.
-const WAITING_BYTES: usize = 1 << 20;
+const PREFETCH_MAX: usize = 256;
+/// Limit on prefetched bytes for each queue.
+const PREFETCH_BYTES_MAX: usize = 1 << 20;
 
-/// Messages for one consumer.
-pub(super) enum Tap {
-    /// Those of a group, which are shared with its other members.
+/// Where one consumer link gets its messages.
+pub(super) enum MessageSource {
+    /// Pops for a consumer group, whose members share the messages.
     Pop(SimpleConsumer),
-    /// The same, once the topic exists.
-    Awaited(Box<SimpleConsumerBuilder>),
-    /// All of a topic from now on, without a group.
-    Read(Box<Reading>),
-    /// A look at those that a group has not consumed.
-    Browse(Box<Browsing>),
+    /// Becomes `Pop` once the topic exists.
+    AwaitingTopic(Box<SimpleConsumerBuilder>),
+    /// Reads all new messages of a topic, without a group.
+    Read(Box<TopicReader>),
+    /// Browses the messages that a group has not consumed.
+    Browse(Box<QueueBrowser>),
 }
 
-/// All messages of a topic, and those that the client gave back.
-pub(super) struct Reading {
+/// Reads a topic without a group, and redelivers the messages that the client released.
+pub(super) struct TopicReader {
     consumer: PullConsumer,
-    ready: VecDeque<Taken>,
-    returned: mpsc::UnboundedReceiver<(Record, u32)>,
-    /// The topic is shared, and these are the messages of one temporary queue.
-    temporary: Option<Arc<Temporary>>,
-    /// The client only looks at its messages.
-    is_copy: bool,
-    /// Where the topic ended when the client came. It hears of no end of the queue before.
-    ends: Vec<(Queue, u64)>,
+    ready: VecDeque<FetchedMessage>,
+    released: mpsc::UnboundedReceiver<(Record, u32)>,
+    /// Set if the reader serves a temporary destination within the shared topic.
+    temporary: Option<Arc<TemporaryDestination>>,
+    /// The client browses, and does not consume.
+    is_browser: bool,
+    /// End offsets when the client attached. The queue is not reported as empty before they are
+    /// reached.
+    end_offsets: Vec<(Queue, u64)>,
 }
 
-/// What is left to show of each queue: the next offset, and the end when the client came.
-pub(super) struct Browsing {
-    amqp: Arc<Amqp>,
+/// Reads the messages that a group has not consumed, without consuming them.
+pub(super) struct QueueBrowser {
+    amqp: Arc<AmqpState>,
     access: GroupAccess,
     filter: Filter,
-    /// `None` before the first look.
+    /// Each remaining queue with its next offset, and its end when browsing began. `None` before
+    /// the first receive.
     queues: Option<VecDeque<(Queue, u64, u64)>>,
     group: String,
     topic: String,
 }
 
-impl Tap {
-    /// Reads a topic from its end. Messages that the client gives back come by `returned`.
-    pub(super) async fn read(
-        agent: &Agent,
+impl MessageSource {
+    /// Reads a topic from its end. Messages that the client releases arrive on `released`.
+    pub(super) async fn read_topic(
+        user_client: &UserClient,
         topic: &str,
         filter: Filter,
-        returned: mpsc::UnboundedReceiver<(Record, u32)>,
-    ) -> Result<Tap> {
-        let consumer = agent.client.pull_consumer("").assign_topic(topic, filter);
-        let consumer = consumer.max_waiting(WAITING_MAX).max_waiting_bytes(WAITING_BYTES);
+        released: mpsc::UnboundedReceiver<(Record, u32)>,
+    ) -> Result<MessageSource> {
+        let consumer = user_client.client.pull_consumer("").assign_topic(topic, filter);
+        let consumer = consumer.max_waiting(PREFETCH_MAX).max_waiting_bytes(PREFETCH_BYTES_MAX);
         let consumer = consumer.max_records(32).from(ConsumeFrom::Last).build().await?;
-        let (ready, temporary, is_copy, ends) = Default::default();
-        Ok(Tap::Read(Box::new(Reading { consumer, ready, returned, temporary, is_copy, ends })))
+        let (ready, temporary, is_browser, ends) = Default::default();
+        Ok(MessageSource::Read(Box::new(TopicReader {
+            consumer,
+            ready,
+            released,
+            temporary,
+            is_browser,
+            end_offsets: ends,
+        })))
     }
 
-    /// Reads a temporary queue or topic. A queue has its messages since it was made.
+    /// Reads a temporary queue or topic. A queue is read from the point of its creation.
     pub(super) async fn read_temporary(
-        amqp: &Amqp,
-        temporary: Arc<Temporary>,
-        is_copy: bool,
+        amqp: &AmqpState,
+        temporary: Arc<TemporaryDestination>,
+        is_browser: bool,
         filter: Filter,
-        returned: mpsc::UnboundedReceiver<(Record, u32)>,
-    ) -> Result<Tap> {
+        released: mpsc::UnboundedReceiver<(Record, u32)>,
+    ) -> Result<MessageSource> {
         let mut consumer = amqp.client.pull_consumer("").from(ConsumeFrom::Last);
-        for (queue, _) in &temporary.begin {
+        for (queue, _) in &temporary.start_offsets {
             consumer = consumer.assign(queue.clone(), filter.clone());
         }
-        let mut consumer = consumer.max_waiting(WAITING_MAX).max_records(32).build().await?;
+        let mut consumer = consumer.max_waiting(PREFETCH_MAX).max_records(32).build().await?;
         let mut ends = Vec::new();
-        if temporary.kind == Kind::TemporaryQueue {
+        if temporary.kind == DestinationKind::TemporaryQueue {
             ends = consumer.positions();
-            for (queue, begin) in &temporary.begin {
+            for (queue, begin) in &temporary.start_offsets {
                 consumer.seek(queue, SeekTo::Offset(*begin)).await?;
             }
         }
-        let (ready, temporary) = (VecDeque::new(), Some(temporary));
-        Ok(Tap::Read(Box::new(Reading { consumer, ready, returned, temporary, is_copy, ends })))
+        let ready = VecDeque::new();
+        let temporary = Some(temporary);
+        Ok(MessageSource::Read(Box::new(TopicReader {
+            consumer,
+            ready,
+            released,
+            temporary,
+            is_browser,
+            end_offsets: ends,
+        })))
     }
 
-    /// Shows what a group has not consumed yet.
+    /// Browses what a group has not consumed yet.
     pub(super) fn browse(
-        amqp: &Arc<Amqp>,
-        agent: &Agent,
+        amqp: &Arc<AmqpState>,
+        user_client: &UserClient,
         topic: &str,
         group: &str,
         filter: Filter,
-    ) -> Tap {
-        Tap::Browse(Box::new(Browsing {
+    ) -> MessageSource {
+        MessageSource::Browse(Box::new(QueueBrowser {
             amqp: Arc::clone(amqp),
-            access: amqp.group(agent, group),
+            access: amqp.group_access(user_client, group),
             filter,
             queues: None,
             group: group.to_owned(),
@@ -120,63 +137,67 @@ impl Tap {
         }))
     }
 
-    /// Returns the next messages, at most `max`, or none after `wait`. With `drain`, the client is told
-    /// of an empty result, so a group's brokers are heard first. Dropping the future loses nothing.
+    /// Returns the next messages, at most `max`, or none after `wait`. With `drain`, the client is
+    /// told of an empty result, so this first waits for the responses of a group's brokers.
+    /// Dropping the future loses nothing.
     pub(super) async fn receive(
         &mut self,
         max: usize,
         wait: Duration,
         drain: bool,
-    ) -> Result<Vec<Taken>> {
+    ) -> Result<Vec<FetchedMessage>> {
         match self {
-            Tap::Awaited(builder) => {
+            MessageSource::AwaitingTopic(builder) => {
                 match builder.clone().build().await {
                     Err(error) if error.kind() == ErrorKind::NotFound => {
-                        tokio::time::sleep(wait.min(AWAITING)).await;
+                        tokio::time::sleep(wait.min(TOPIC_CHECK_INTERVAL)).await;
                     }
                     built => {
-                        *self = Tap::Pop(built?);
+                        *self = MessageSource::Pop(built?);
                         return Box::pin(self.receive(max, wait, drain)).await;
                     }
                 }
                 Ok(Vec::new())
             }
-            Tap::Pop(consumer) => {
+            MessageSource::Pop(consumer) => {
                 let mut received = match drain {
                     true => ringmq::gateway::drain(consumer, max).await?,
                     false => consumer.receive(max, wait).await?,
                 };
-                // Messages that others gave back come in the order in which they did so.
+                // Released messages arrive in the order of their release, so sort them by offset.
                 received.sort_by(|a, b| (a.queue(), a.offset()).cmp(&(b.queue(), b.offset())));
-                Ok(received.into_iter().map(|one| Taken::Popped(Box::new(one))).collect())
+                Ok(received.into_iter().map(|one| FetchedMessage::Popped(Box::new(one))).collect())
             }
-            Tap::Read(reading) => reading.receive(max, wait).await,
-            Tap::Browse(browsing) => browsing.receive(max, wait).await,
+            MessageSource::Read(reader) => reader.receive(max, wait).await,
+            MessageSource::Browse(browser) => browser.receive(max, wait).await,
         }
     }
 
-    /// Whether its messages stay in their queue.
+    /// Whether the source browses, and leaves the messages in their queue.
     pub(super) fn is_browser(&self) -> bool {
-        matches!(self, Tap::Browse(_)) || matches!(self, Tap::Read(reading) if reading.is_copy)
+        matches!(self, MessageSource::Browse(_))
+            || matches!(self, MessageSource::Read(reader) if reader.is_browser)
     }
 
-    /// The member of the group, if there is one.
+    /// The pop consumer, if the source has one.
     pub(super) fn consumer(&self) -> Option<SimpleConsumer> {
         match self {
-            Tap::Pop(consumer) => Some(consumer.clone()),
-            Tap::Awaited(_) | Tap::Read(_) | Tap::Browse(_) => None,
+            MessageSource::Pop(consumer) => Some(consumer.clone()),
+            MessageSource::AwaitingTopic(_) | MessageSource::Read(_) | MessageSource::Browse(_) => {
+                None
+            }
         }
     }
 
-    /// Lets others have what the client did not get.
+    /// Closes the source, and releases the messages that the client did not get.
     pub(super) async fn close(self) {
         let closed = match self {
-            Tap::Pop(consumer) => consumer.close(CLOSE_LIMIT).await,
-            Tap::Read(mut reading) => {
-                reading.give_back();
-                reading.consumer.close(CLOSE_LIMIT).await
+            MessageSource::Pop(consumer) => consumer.close(CLOSE_TIMEOUT).await,
+            MessageSource::Read(mut reader) => {
+                reader.release_undelivered();
+                reader.consumer.close(CLOSE_TIMEOUT).await
             }
-            Tap::Awaited(_) | Tap::Browse(_) => Ok(()),
+            MessageSource::AwaitingTopic(_) | MessageSource::Browse(_) => Ok(()),
         };
         if let Err(error) = closed {
             tracing::debug!(%error, "messages will be redelivered after their invisible time");
@@ -184,42 +205,42 @@ impl Tap {
     }
 }
 
-impl Reading {
-    /// Lets other consumers of a temporary queue have what the client did not get.
-    fn give_back(&mut self) {
-        let Some(temporary) = self.temporary.as_ref().filter(|_| !self.is_copy) else { return };
-        let give_back = |record: &Record| temporary.give_back(record.queue(), record.offset());
-        self.ready.drain(..).for_each(|taken| give_back(taken.record()));
-        while let Ok((record, _)) = self.returned.try_recv() {
-            give_back(&record);
+impl TopicReader {
+    /// Releases the messages that the client did not get to other consumers of a temporary queue.
+    fn release_undelivered(&mut self) {
+        let Some(temporary) = self.temporary.as_ref().filter(|_| !self.is_browser) else { return };
+        let release = |record: &Record| temporary.release(record.queue(), record.offset());
+        self.ready.drain(..).for_each(|taken| release(taken.record()));
+        while let Ok((record, _)) = self.released.try_recv() {
+            release(&record);
         }
     }
 
-    async fn receive(&mut self, max: usize, wait: Duration) -> Result<Vec<Taken>> {
-        let mut returned = Vec::from_iter(std::iter::from_fn(|| self.returned.try_recv().ok()));
-        returned.sort_by_key(|(record, _)| record.offset());
-        for (record, attempts) in returned.into_iter().rev() {
-            self.ready.push_front(Taken::Read(record, attempts));
+    async fn receive(&mut self, max: usize, wait: Duration) -> Result<Vec<FetchedMessage>> {
+        let mut released = Vec::from_iter(std::iter::from_fn(|| self.released.try_recv().ok()));
+        released.sort_by_key(|(record, _)| record.offset());
+        for (record, attempts) in released.into_iter().rev() {
+            self.ready.push_front(FetchedMessage::Read(record, attempts));
         }
         while self.ready.is_empty() {
             let positions = self.consumer.positions();
-            self.ends
+            self.end_offsets
                 .retain(|(queue, end)| positions.iter().any(|at| at.0 == *queue && at.1 < *end));
-            let wait = if self.ends.is_empty() { wait } else { CATCHING_UP };
+            let wait = if self.end_offsets.is_empty() { wait } else { CATCH_UP_INTERVAL };
             tokio::select! {
                 polled = self.consumer.poll(wait) => {
-                    let (temporary, is_copy) = (self.temporary.as_deref(), self.is_copy);
+                    let (temporary, is_browser) = (self.temporary.as_deref(), self.is_browser);
                     let is_free = |record: &Record| {
-                        temporary.is_none_or(|it| it.take(record.queue(), record.offset(), is_copy))
+                        temporary.is_none_or(|it| it.try_acquire(record.queue(), record.offset(), is_browser))
                     };
                     let free = polled?.into_iter().filter(is_free);
-                    self.ready.extend(free.map(|record| Taken::Read(record, 0)));
+                    self.ready.extend(free.map(|record| FetchedMessage::Read(record, 0)));
                 }
-                Some((record, attempts)) = self.returned.recv() => {
-                    self.ready.push_back(Taken::Read(record, attempts));
+                Some((record, attempts)) = self.released.recv() => {
+                    self.ready.push_back(FetchedMessage::Read(record, attempts));
                 }
             }
-            if self.ends.is_empty() {
+            if self.end_offsets.is_empty() {
                 break;
             }
         }
@@ -228,8 +249,8 @@ impl Reading {
     }
 }
 
-impl Browsing {
-    async fn receive(&mut self, max: usize, wait: Duration) -> Result<Vec<Taken>> {
+impl QueueBrowser {
+    async fn receive(&mut self, max: usize, wait: Duration) -> Result<Vec<FetchedMessage>> {
         if self.queues.is_none() {
             let positions = self.amqp.admin.positions(&self.group, Some(&self.topic)).await?;
             let left = positions.into_iter().map(|at| {
@@ -253,19 +274,20 @@ impl Browsing {
                 Ok(pulled) => (pulled.records, pulled.next_offset),
                 Err(error) => (
                     Vec::new(),
-                    self.amqp.figures.drops.skip_corrupt(Protocol::Amqp, queue, error)?,
+                    self.amqp.metrics.drops.skip_corrupt(Protocol::Amqp, queue, error)?,
                 ),
             };
             // A selector may have matched messages beyond the range, which could be acknowledged.
             let beyond = records.iter().map(Record::offset).find(|offset| *offset >= until);
             *next = beyond.unwrap_or(next_offset).max(from + 1);
             let records = records.into_iter().filter(|record| record.offset() < until);
-            let records: Vec<Taken> = records.map(|record| Taken::Read(record, 0)).collect();
+            let records: Vec<FetchedMessage> =
+                records.map(|record| FetchedMessage::Read(record, 0)).collect();
             if !records.is_empty() {
                 return Ok(records);
             }
         }
-        // Everything was shown. A client that wants to know it asks without waiting.
+        // Everything was browsed. A client that needs to know this drains, and so does not wait.
         tokio::time::sleep(wait).await;
         Ok(Vec::new())
     }

@@ -1,100 +1,107 @@
-//! What the connections of AMQP clients share: which ids are taken, who consumes which subscription, and that
-//! the gateway stops.
+//! State shared by all AMQP connections: reserved client ids, the consumers of subscriptions, and
+//! the shutdown signal.
 
-use super::charges::{self, Ledgers};
-use super::decisions::Decisions;
+use super::charges::{self, QuotaLedgers};
+use super::decisions::DecisionStore;
+use super::error::{AmqpCondition, AmqpError};
 use super::expiry::SweptQueues;
-use super::refusal::{Condition, Refusal};
-use super::subscriptions::Consumers;
-use ringmq_gateway_base::Base;
+use super::subscriptions::SubscriberCounts;
+use ringmq_gateway_base::GatewayBase;
 use std::collections::HashSet;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// How often it is looked whether all clients have left.
-const CLOSING_STEP: Duration = Duration::from_millis(10);
+/// How often shutdown checks whether all connections have ended.
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A user and the id of its client: users cannot take each other's ids.
-type Client = (Arc<str>, Arc<str>);
+type ClientKey = (Arc<str>, Arc<str>);
 
-/// See the module.
-pub struct Amqp {
-    base: Arc<Base>,
-    clients: Arc<Mutex<HashSet<Client>>>,
-    /// Consumers of subscriptions that have a name.
-    pub(super) consumers: Arc<Consumers>,
-    pub(crate) decisions: Decisions,
+/// The state shared by all AMQP connections of a gateway.
+pub struct AmqpState {
+    base: Arc<GatewayBase>,
+    clients: Arc<Mutex<HashSet<ClientKey>>>,
+    /// Consumer counts of named subscriptions.
+    pub(super) consumers: Arc<SubscriberCounts>,
+    pub(crate) decisions: DecisionStore,
     pub(super) swept: SweptQueues,
-    pub(super) ledgers: Ledgers,
+    pub(super) ledgers: QuotaLedgers,
     /// Each connection has a receiver, so it shows when all have ended.
     closing: watch::Sender<bool>,
 }
 
-/// The id of a client, until this is dropped.
-pub(super) struct Claim {
-    clients: Arc<Mutex<HashSet<Client>>>,
-    client: Client,
+/// Reserves a client id until it is dropped.
+pub(super) struct ClientIdGuard {
+    clients: Arc<Mutex<HashSet<ClientKey>>>,
+    client: ClientKey,
 }
 
-impl Drop for Claim {
+impl Drop for ClientIdGuard {
     fn drop(&mut self) {
         lock(&self.clients).remove(&self.client);
     }
 }
 
-fn lock(clients: &Mutex<HashSet<Client>>) -> MutexGuard<'_, HashSet<Client>> {
+fn lock(clients: &Mutex<HashSet<ClientKey>>) -> MutexGuard<'_, HashSet<ClientKey>> {
     clients.lock().expect("nothing panics with it locked")
 }
 
-impl Deref for Amqp {
-    type Target = Base;
+impl Deref for AmqpState {
+    type Target = GatewayBase;
 
-    fn deref(&self) -> &Base {
+    fn deref(&self) -> &GatewayBase {
         &self.base
     }
 }
 
-impl Amqp {
+impl AmqpState {
     /// The state of a gateway without connections.
-    pub fn new(base: Arc<Base>) -> Amqp {
+    pub fn new(base: Arc<GatewayBase>) -> AmqpState {
         let (clients, consumers, decisions) = Default::default();
-        Amqp {
+        AmqpState {
             base,
             clients,
             consumers,
             decisions,
             swept: SweptQueues::default(),
-            ledgers: Ledgers::default(),
+            ledgers: QuotaLedgers::default(),
             closing: watch::Sender::new(false),
         }
     }
 
-    /// Takes an id for a client, which must be the only one that has it.
-    pub(super) fn claim(&self, user: &Arc<str>, id: &str) -> Result<Claim, Refusal> {
+    /// Reserves a client id. Fails if another connection of the user has it.
+    pub(super) fn reserve_client_id(
+        &self,
+        user: &Arc<str>,
+        id: &str,
+    ) -> Result<ClientIdGuard, AmqpError> {
         let client = (Arc::clone(user), Arc::from(id));
         if !lock(&self.clients).insert(client.clone()) {
             let text = format!("another connection has the client id {id}");
-            let refusal = Refusal::new(Condition::InvalidField, text);
-            return Err(Refusal { field: Some("container-id"), ..refusal });
+            let error = AmqpError::new(AmqpCondition::InvalidField, text);
+            return Err(AmqpError { field: Some("container-id"), ..error });
         }
-        Ok(Claim { clients: Arc::clone(&self.clients), client })
+        Ok(ClientIdGuard { clients: Arc::clone(&self.clients), client })
     }
 
     /// Changes when the gateway stops.
-    pub(super) fn stopping(&self) -> watch::Receiver<bool> {
+    pub(super) fn shutdown_signal(&self) -> watch::Receiver<bool> {
         self.closing.subscribe()
     }
 
-    /// Ends all connections, and waits until the clients know.
-    pub(crate) async fn close(&self, limit: Duration) {
+    /// Closes all connections, waits for them to end, and publishes the quota ledgers.
+    pub(crate) async fn close(&self, timeout: Duration) {
         self.closing.send_replace(true);
-        let begun = Instant::now();
-        while self.closing.receiver_count() > 0 && begun.elapsed() < limit {
-            tokio::time::sleep(CLOSING_STEP).await;
+        let started_at = Instant::now();
+        while self.closing.receiver_count() > 0 && started_at.elapsed() < timeout {
+            tokio::time::sleep(CLOSE_POLL_INTERVAL).await;
         }
-        let _ =
-            tokio::time::timeout(limit.saturating_sub(begun.elapsed()), charges::share(self)).await;
+        let _ = tokio::time::timeout(
+            timeout.saturating_sub(started_at.elapsed()),
+            charges::publish_ledgers(self),
+        )
+        .await;
     }
 }

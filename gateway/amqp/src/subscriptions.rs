@@ -1,36 +1,38 @@
-//! Subscriptions that have a name. Each is a group, which keeps its messages while no consumer is there.
+//! Named JMS subscriptions. Each is a consumer group, which keeps its messages while no consumer is
+//! attached.
 //!
-//! The group's note says what the subscription is about, so that every gateway knows it. A group with any other note
-//! was prepared or altered by an operator, and is adopted. No group is deleted under a consumer at any gateway.
+//! The group's note records the subscription's topic and selector, so that every gateway knows
+//! them. A group with any other note was prepared or altered by an operator, and is adopted. No
+//! group is deleted while it has a consumer at any gateway.
 
-use super::Amqp;
-use super::links::Owner;
-use super::refusal::{Condition, Refusal};
+use super::AmqpState;
+use super::attach::ConnectionOwner;
+use super::error::{AmqpCondition, AmqpError};
 use super::terminus::{Terminus, group_of};
-use super::value::{Value, ValueExt};
+use super::value::{AmqpValueExt, Value};
 use ringmq::{ConnectedClient, ErrorKind, GroupSettings, GroupSpec};
-use ringmq_access::{Action, Resource};
+use ringmq_access::{AclResource, Action};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 /// Brokers list a consumer for a moment after it has closed, so one counts only if this many checks find it.
 const IN_USE_CHECKS: u32 = 5;
-const IN_USE_PAUSE: Duration = Duration::from_millis(200);
+const IN_USE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The consumers of each subscription, as far as they are at this gateway.
+/// The number of consumers of each subscription at this gateway.
 #[derive(Default)]
-pub(super) struct Consumers(Mutex<HashMap<String, usize>>);
+pub(super) struct SubscriberCounts(Mutex<HashMap<String, usize>>);
 
-/// A consumer of a subscription, until it is dropped.
-pub(super) struct Subscribed {
-    consumers: Arc<Consumers>,
+/// Counts as a consumer of a subscription until it is dropped.
+pub(super) struct SubscriberGuard {
+    consumers: Arc<SubscriberCounts>,
     pub(super) group: String,
     /// The subscription ends with its last consumer.
     pub(super) is_volatile: bool,
 }
 
-impl Consumers {
+impl SubscriberCounts {
     fn lock(&self) -> MutexGuard<'_, HashMap<String, usize>> {
         self.0.lock().expect("nothing panics with it locked")
     }
@@ -40,13 +42,13 @@ impl Consumers {
     }
 }
 
-impl Subscribed {
+impl SubscriberGuard {
     pub(super) fn is_last(&self) -> bool {
         self.consumers.count(&self.group) == 1
     }
 }
 
-impl Drop for Subscribed {
+impl Drop for SubscriberGuard {
     fn drop(&mut self) {
         let mut all = self.consumers.lock();
         if let Some(count) = all.get_mut(&self.group) {
@@ -58,29 +60,30 @@ impl Drop for Subscribed {
     }
 }
 
-/// The group of a subscription, and whether it ends with its last consumer. Clients name their links after
-/// the subscription, with more after a bar if it is shared.
-fn named(owner: &Owner, link: &str) -> Result<(String, bool), Refusal> {
-    let (name, more) = link.split_once('|').unwrap_or((link, ""));
-    let (client, is_volatile) = (client_of(owner, link), more.contains("volatile"));
-    let ending = if is_volatile { "|volatile" } else { "" };
-    Ok((group(client, name, ending)?, is_volatile))
+/// The group of a subscription, and whether it ends with its last consumer. Clients name their
+/// links after the subscription, with a suffix after `|` if it is shared.
+fn group_of_link(owner: &ConnectionOwner, link: &str) -> Result<(String, bool), AmqpError> {
+    let (name, flags) = link.split_once('|').unwrap_or((link, ""));
+    let client = client_of(owner, link);
+    let is_volatile = flags.contains("volatile");
+    let suffix = if is_volatile { "|volatile" } else { "" };
+    Ok((group_name(client, name, suffix)?, is_volatile))
 }
 
-/// No two subscriptions have the same group: the first dash after the client id ends that.
-fn group(client: &str, name: &str, ending: &str) -> Result<String, Refusal> {
+/// Dashes in the client id are escaped, so group names cannot collide.
+fn group_name(client: &str, name: &str, suffix: &str) -> Result<String, AmqpError> {
     let [client, name] = [client, name].map(|text| text.replace('%', "%25"));
-    group_of(&format!("JMS-{}-{name}{ending}", client.replace('-', "%2D")))
+    group_of(&format!("JMS-{}-{name}{suffix}", client.replace('-', "%2D")))
 }
 
-/// The id of the client that has a subscription. It is empty if all clients have it together.
-fn client_of<'a>(owner: &'a Owner, link: &str) -> &'a str {
+/// The id of the client that owns a subscription; empty for a global one.
+fn client_of<'a>(owner: &'a ConnectionOwner, link: &str) -> &'a str {
     let is_global = link.split_once('|').is_some_and(|(_, more)| more.starts_with("global"));
     if is_global { "" } else { &owner.container }
 }
 
-/// What a subscription is about, for its group's note.
-fn note(owner: &Owner, link: &str, source: &Terminus) -> String {
+/// The definition of a subscription as JSON, for its group's note.
+fn subscription_note(owner: &ConnectionOwner, link: &str, source: &Terminus) -> String {
     let name = link.split_once('|').map_or(link, |(name, _)| name);
     let address = source.address.as_deref().unwrap_or_default();
     let note = serde_json::json!({
@@ -94,20 +97,21 @@ fn note(owner: &Owner, link: &str, source: &Terminus) -> String {
 }
 
 /// The topic in a note that a gateway wrote.
-fn topic_in(note: &str) -> Option<String> {
+fn topic_in_note(note: &str) -> Option<String> {
     let note: serde_json::Value = serde_json::from_str(note).ok()?;
     note.get("subscription").and(note["topic"].as_str()).map(str::to_owned)
 }
 
-/// Begins to consume a subscription. Creates it if it is new, or about something else than before.
+/// Adds a consumer to a subscription. Creates the subscription if it is new, or if its topic or
+/// selector changed.
 pub(super) async fn subscribe(
-    amqp: &Amqp,
-    owner: &Owner,
+    amqp: &AmqpState,
+    owner: &ConnectionOwner,
     link: &str,
     source: &Terminus,
-) -> Result<Subscribed, Refusal> {
-    let (group, is_volatile) = named(owner, link)?;
-    owner.require(amqp, Action::Subscribe, Resource::Group(&group)).await?;
+) -> Result<SubscriberGuard, AmqpError> {
+    let (group, is_volatile) = group_of_link(owner, link)?;
+    owner.authorize(amqp, Action::Subscribe, AclResource::Group(&group)).await?;
     let consumers = Arc::clone(&amqp.consumers);
     let others = {
         let mut all = consumers.lock();
@@ -115,53 +119,55 @@ pub(super) async fn subscribe(
         *count += 1;
         *count - 1
     };
-    let subscribed = Subscribed { consumers, group, is_volatile };
+    let guard = SubscriberGuard { consumers, group, is_volatile };
     if others > 0 && !source.is_shared {
         let text = "the subscription has a consumer already";
-        return Err(Refusal::new(Condition::NotAllowed, text));
+        return Err(AmqpError::new(AmqpCondition::NotAllowed, text));
     }
-    let (group, note) = (&subscribed.group, note(owner, link, source));
+    let group = &guard.group;
+    let note = subscription_note(owner, link, source);
     match stored_note(amqp, group).await? {
-        Some(stored) if stored == note => return Ok(subscribed),
-        Some(stored) if topic_in(&stored).is_none() => {}
+        Some(stored) if stored == note => return Ok(guard),
+        Some(stored) if topic_in_note(&stored).is_none() => {}
         Some(_) if others > 0 || stays_in_use_elsewhere(amqp, group).await? => {
             let text = "the subscription has consumers, with another topic or selector";
-            return Err(Refusal::new(Condition::NotAllowed, text));
+            return Err(AmqpError::new(AmqpCondition::NotAllowed, text));
         }
         Some(_) => {
             let user = &*owner.identity.user;
             tracing::info!(group, user, "a changed subscription discards its backlog");
-            end(amqp, group).await?;
+            delete(amqp, group).await?;
         }
         None => {}
     }
-    // The user creates it, so that brokers apply its limit on groups. It needs no right to alter it.
-    owner.identity.agent.admin.create_group(GroupSpec::new(&**group)).await?;
+    // The user creates the group, so that brokers apply its limit on groups. It needs no permission
+    // to alter it.
+    owner.identity.user_client.admin.create_group(GroupSpec::new(&**group)).await?;
     amqp.admin.update_group(GroupSpec::new(&**group).note(note)).await?;
-    Ok(subscribed)
+    Ok(guard)
 }
 
-async fn stored_note(amqp: &Amqp, group: &str) -> Result<Option<String>, Refusal> {
+async fn stored_note(amqp: &AmqpState, group: &str) -> Result<Option<String>, AmqpError> {
     let mut found = amqp.admin.group_settings(group).await?;
     Ok(found.remove(group).map(|settings| settings.note))
 }
 
-/// Finds a subscription that a client wants to end. Returns its group, and its source.
-pub(super) async fn find(
-    amqp: &Amqp,
-    owner: &Owner,
+/// Finds a subscription that a client wants to delete. Returns its group, and its source.
+pub(super) async fn find_for_unsubscribe(
+    amqp: &AmqpState,
+    owner: &ConnectionOwner,
     link: &str,
-) -> Result<(String, Option<Box<fe2o3_amqp_types::messaging::Source>>), Refusal> {
-    let (group, _) = named(owner, link)?;
-    owner.require(amqp, Action::Subscribe, Resource::Group(&group)).await?;
+) -> Result<(String, Option<Box<fe2o3_amqp_types::messaging::Source>>), AmqpError> {
+    let (group, _) = group_of_link(owner, link)?;
+    owner.authorize(amqp, Action::Subscribe, AclResource::Group(&group)).await?;
     if amqp.consumers.count(&group) > 0 || stays_in_use_elsewhere(amqp, &group).await? {
         let text = "the subscription has a consumer: close it first";
-        return Err(Refusal::new(Condition::NotAllowed, text));
+        return Err(AmqpError::new(AmqpCondition::NotAllowed, text));
     }
     let note = stored_note(amqp, &group).await?.ok_or_else(|| {
-        Refusal::new(Condition::NotFound, format!("there is no subscription {link}"))
+        AmqpError::new(AmqpCondition::NotFound, format!("there is no subscription {link}"))
     })?;
-    let topic = topic_in(&note).unwrap_or_default();
+    let topic = topic_in_note(&note).unwrap_or_default();
     let source = vec![
         Value::string(topic.as_str()),
         Value::Uint(2),
@@ -171,26 +177,27 @@ pub(super) async fn find(
         Value::Null,
         Value::symbol("copy"),
     ];
-    Ok((group, Value::composite(0x28, source).typed()?))
+    Ok((group, Value::composite(0x28, source).to_typed()?))
 }
 
-/// Ends a subscription without a consumer here, unless it has some at other gateways.
-pub(super) async fn end_volatile(amqp: &Amqp, group: &str) -> Result<(), Refusal> {
-    if is_in_use_elsewhere(amqp, group).await? { Ok(()) } else { end(amqp, group).await }
+/// Deletes a volatile subscription whose last local consumer left, unless it has consumers at other
+/// gateways.
+pub(super) async fn delete_volatile(amqp: &AmqpState, group: &str) -> Result<(), AmqpError> {
+    if is_in_use_elsewhere(amqp, group).await? { Ok(()) } else { delete(amqp, group).await }
 }
 
-async fn stays_in_use_elsewhere(amqp: &Amqp, group: &str) -> Result<bool, Refusal> {
+async fn stays_in_use_elsewhere(amqp: &AmqpState, group: &str) -> Result<bool, AmqpError> {
     for _ in 1..IN_USE_CHECKS {
         if !is_in_use_elsewhere(amqp, group).await? {
             return Ok(false);
         }
-        tokio::time::sleep(IN_USE_PAUSE).await;
+        tokio::time::sleep(IN_USE_CHECK_INTERVAL).await;
     }
     is_in_use_elsewhere(amqp, group).await
 }
 
 /// Whether the group has a consumer that is not at this gateway.
-async fn is_in_use_elsewhere(amqp: &Amqp, group: &str) -> Result<bool, Refusal> {
+async fn is_in_use_elsewhere(amqp: &AmqpState, group: &str) -> Result<bool, AmqpError> {
     let clients = amqp.admin.clients().await?;
     let is_elsewhere = |client: &ConnectedClient| {
         let own = Some(amqp.client.id());
@@ -199,11 +206,11 @@ async fn is_in_use_elsewhere(amqp: &Amqp, group: &str) -> Result<bool, Refusal> 
     Ok(clients.iter().any(is_elsewhere))
 }
 
-/// Ends a subscription. An operator's restrictions outlive it, in an empty group.
-pub(super) async fn end(amqp: &Amqp, group: &str) -> Result<(), Refusal> {
+/// Deletes a subscription. An operator's restrictions outlive it, in an empty group.
+pub(super) async fn delete(amqp: &AmqpState, group: &str) -> Result<(), AmqpError> {
     let settings = amqp.admin.group_settings(group).await?.remove(group);
     match amqp.admin.delete_group(group).await {
-        // Another consumer ended it.
+        // Another consumer deleted it.
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         ended => ended?,
     }
@@ -226,10 +233,12 @@ mod tests {
     #[test]
     fn each_subscription_has_a_group_of_its_own() {
         let long = "ü".repeat(100);
-        let (one, other) = (format!("{long}1"), format!("{long}2"));
+        let one = format!("{long}1");
+        let other = format!("{long}2");
         let all = [("a-b", "c"), ("a", "b-c"), ("a%2Db", "c"), ("a", "b.c"), ("a", "b%2Ec")];
         let all = all.into_iter().chain([("a", &*one), ("a", &*other)]);
-        let groups: Vec<_> = all.map(|(client, name)| group(client, name, "").unwrap()).collect();
+        let groups: Vec<_> =
+            all.map(|(client, name)| group_name(client, name, "").unwrap()).collect();
         assert_eq!(groups[..2], ["JMS-a%2Db-c", "JMS-a-b-c"]);
         assert_eq!(groups.iter().collect::<std::collections::HashSet<_>>().len(), 7, "{groups:?}");
     }

@@ -1,93 +1,107 @@
-//! Temporary queues and topics, mostly for answers.
+//! Temporary queues and topics, mostly for replies.
 //!
-//! Programs often make one for each request, so they have no topic of their own: each is a tag in a topic that
-//! all gateways share. A queue remembers where it begins, and what its consumers took.
+//! Applications often create one for each request, so they have no topic of their own: each is a
+//! tag in a topic that all gateways share. A queue remembers its start offsets, and which messages
+//! its consumers acquired.
 
-use super::Amqp;
-use super::refusal::{Condition, Refusal};
-use super::terminus::Kind;
+use super::AmqpState;
+use super::error::{AmqpCondition, AmqpError};
+use super::terminus::DestinationKind;
 use ring::rand::{SecureRandom, SystemRandom};
 use ringmq::{ErrorKind, MessageType, Queue, TopicSpec};
 use ringmq_schema::names::AMQP_REPLY_TOPIC;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// Where their messages are.
-pub(super) const TOPIC: &str = AMQP_REPLY_TOPIC;
+/// The topic that holds the messages of all temporary destinations.
+pub(super) const TEMPORARY_TOPIC: &str = AMQP_REPLY_TOPIC;
 
 /// The tag of a temporary destination; `None`: the address names something else.
-pub(super) fn tag(address: &str) -> Option<&str> {
-    address.strip_prefix(TOPIC)?.strip_prefix('/')
+pub(super) fn tag_of(address: &str) -> Option<&str> {
+    address.strip_prefix(TEMPORARY_TOPIC)?.strip_prefix('/')
 }
 
 /// A temporary queue or topic of a connection.
-pub(super) struct Temporary {
+pub(super) struct TemporaryDestination {
     pub(super) address: String,
-    pub(super) kind: Kind,
-    /// Its messages come after these offsets.
-    pub(super) begin: Vec<(Queue, u64)>,
-    /// Messages that a consumer of the queue has, or had.
-    taken: Mutex<HashSet<(Queue, u64)>>,
+    pub(super) kind: DestinationKind,
+    /// End offsets of the shared topic when the destination was created.
+    pub(super) start_offsets: Vec<(Queue, u64)>,
+    /// Messages that a consumer of the queue holds or has consumed.
+    acquired: Mutex<HashSet<(Queue, u64)>>,
 }
 
-impl Temporary {
-    /// Makes one.
-    pub(super) async fn new(amqp: &Amqp, kind: Kind) -> Result<Arc<Temporary>, Refusal> {
+impl TemporaryDestination {
+    /// Creates a destination with a random address.
+    pub(super) async fn new(
+        amqp: &AmqpState,
+        kind: DestinationKind,
+    ) -> Result<Arc<TemporaryDestination>, AmqpError> {
         let mut random = [0; 16];
         let filled = SystemRandom::new().fill(&mut random);
-        let no_random = |_| Refusal::new(Condition::Internal, "the host has no random numbers");
+        let no_random =
+            |_| AmqpError::new(AmqpCondition::Internal, "the host has no random numbers");
         filled.map_err(no_random)?;
-        let address = format!("{TOPIC}/{:032x}", u128::from_be_bytes(random));
-        let begin = ends(amqp).await?;
-        Ok(Arc::new(Temporary { address, kind, begin, taken: Mutex::default() }))
+        let address = format!("{TEMPORARY_TOPIC}/{:032x}", u128::from_be_bytes(random));
+        let start_offsets = end_offsets(amqp).await?;
+        Ok(Arc::new(TemporaryDestination {
+            address,
+            kind,
+            start_offsets,
+            acquired: Mutex::default(),
+        }))
     }
 
-    fn taken(&self) -> MutexGuard<'_, HashSet<(Queue, u64)>> {
-        self.taken.lock().expect("nothing panics with it locked")
+    fn lock_acquired(&self) -> MutexGuard<'_, HashSet<(Queue, u64)>> {
+        self.acquired.lock().expect("nothing panics with it locked")
     }
 
-    /// Takes a message for a consumer, unless that only looks. Returns whether no other one has it.
-    pub(super) fn take(&self, queue: &Queue, offset: u64, only_looks: bool) -> bool {
-        let place = (queue.clone(), offset);
+    /// Acquires a message for a consumer, unless it only browses. Returns whether the message was
+    /// free.
+    pub(super) fn try_acquire(&self, queue: &Queue, offset: u64, is_browser: bool) -> bool {
+        let location = (queue.clone(), offset);
         match self.kind {
-            Kind::TemporaryQueue if only_looks => !self.taken().contains(&place),
-            Kind::TemporaryQueue => self.taken().insert(place),
+            DestinationKind::TemporaryQueue if is_browser => {
+                !self.lock_acquired().contains(&location)
+            }
+            DestinationKind::TemporaryQueue => self.lock_acquired().insert(location),
             _ => true,
         }
     }
 
-    /// Others may have a message again.
-    pub(super) fn give_back(&self, queue: &Queue, offset: u64) {
-        self.taken().remove(&(queue.clone(), offset));
+    /// Makes a message available to other consumers again.
+    pub(super) fn release(&self, queue: &Queue, offset: u64) {
+        self.lock_acquired().remove(&(queue.clone(), offset));
     }
 }
 
-/// Where the queues of the topic end. Creates the topic if it is missing.
-async fn ends(amqp: &Amqp) -> Result<Vec<(Queue, u64)>, Refusal> {
-    let stats = match amqp.admin.topic_stats(TOPIC).await {
+/// The end offsets of the shared topic's queues. Creates the topic if it is missing.
+async fn end_offsets(amqp: &AmqpState) -> Result<Vec<(Queue, u64)>, AmqpError> {
+    let stats = match amqp.admin.topic_stats(TEMPORARY_TOPIC).await {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            // Answers may be delayed, or belong to a transaction.
-            let spec = TopicSpec::new(TOPIC).queues(1).message_type(MessageType::Unspecified);
+            // Replies may be delayed, or belong to a transaction.
+            let spec =
+                TopicSpec::new(TEMPORARY_TOPIC).queues(1).message_type(MessageType::Unspecified);
             match amqp.admin.create_topic(spec).await {
                 Err(error) if error.kind() != ErrorKind::Exists => return Err(error.into()),
-                _ => amqp.admin.topic_stats(TOPIC).await?,
+                _ => amqp.admin.topic_stats(TEMPORARY_TOPIC).await?,
             }
         }
         stats => stats?,
     };
-    Ok(stats.into_iter().map(|of| (of.queue, of.max_offset)).collect())
+    Ok(stats.into_iter().map(|queue_stats| (queue_stats.queue, queue_stats.max_offset)).collect())
 }
 
 /// The temporary destinations of a connection, by address.
 #[derive(Default)]
-pub(super) struct Temporaries(Mutex<HashMap<String, Arc<Temporary>>>);
+pub(super) struct TemporaryDestinations(Mutex<HashMap<String, Arc<TemporaryDestination>>>);
 
-impl Temporaries {
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, Arc<Temporary>>> {
+impl TemporaryDestinations {
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, Arc<TemporaryDestination>>> {
         self.0.lock().expect("nothing panics with it locked")
     }
 
-    pub(super) fn add(&self, temporary: &Arc<Temporary>) {
+    pub(super) fn add(&self, temporary: &Arc<TemporaryDestination>) {
         self.lock().insert(temporary.address.clone(), Arc::clone(temporary));
     }
 
@@ -95,11 +109,11 @@ impl Temporaries {
         self.lock().remove(address);
     }
 
-    /// Only the connection that made a temporary destination may consume it.
-    pub(super) fn find(&self, address: &str) -> Result<Arc<Temporary>, Refusal> {
+    /// Only the connection that created a temporary destination may consume it.
+    pub(super) fn find(&self, address: &str) -> Result<Arc<TemporaryDestination>, AmqpError> {
         self.lock().get(address).cloned().ok_or_else(|| {
             let text = format!("{address} is no temporary destination of this connection");
-            Refusal::new(Condition::NotFound, text)
+            AmqpError::new(AmqpCondition::NotFound, text)
         })
     }
 }

@@ -1,7 +1,7 @@
-//! What a link leads to, as clients write it: names of queues and topics, and what a consumer wants of them.
+//! Parses the sources and targets of links: names of queues and topics, filters and capabilities.
 
-use super::refusal::{Condition, Refusal};
-use super::value::{Value, ValueExt};
+use super::error::{AmqpCondition, AmqpError};
+use super::value::{AmqpValueExt, Value};
 use fe2o3_amqp_types::messaging::{
     DistributionMode, Source, TargetArchetype, TerminusExpiryPolicy,
 };
@@ -12,7 +12,7 @@ use ringmq_schema::names::{self, NameError};
 use serde_amqp::descriptor::Descriptor;
 
 /// Separates the name of a queue's topic from that of a group.
-const GROUP: &str = "::";
+const GROUP_SEPARATOR: &str = "::";
 /// Keys of filters for Qpid JMS. Other clients choose any key, and the descriptor says what it is.
 const SELECTOR: &str = "jms-selector";
 const NO_LOCAL: &str = "no-local";
@@ -21,7 +21,7 @@ const SHARED: &str = "shared";
 const GLOBAL: &str = "global";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) enum Kind {
+pub(super) enum DestinationKind {
     #[default]
     Queue,
     Topic,
@@ -29,151 +29,159 @@ pub(super) enum Kind {
     TemporaryTopic,
 }
 
-impl Kind {
-    pub(super) fn temporary(self) -> Kind {
+impl DestinationKind {
+    pub(super) fn to_temporary(self) -> DestinationKind {
         match self {
-            Kind::Queue | Kind::TemporaryQueue => Kind::TemporaryQueue,
-            Kind::Topic | Kind::TemporaryTopic => Kind::TemporaryTopic,
+            DestinationKind::Queue | DestinationKind::TemporaryQueue => {
+                DestinationKind::TemporaryQueue
+            }
+            DestinationKind::Topic | DestinationKind::TemporaryTopic => {
+                DestinationKind::TemporaryTopic
+            }
         }
     }
 
-    pub(super) fn named(name: &str) -> Option<Kind> {
+    pub(super) fn from_capability(name: &str) -> Option<DestinationKind> {
         Some(match name {
-            "queue" => Kind::Queue,
-            "topic" => Kind::Topic,
-            "temporary-queue" => Kind::TemporaryQueue,
-            "temporary-topic" => Kind::TemporaryTopic,
+            "queue" => DestinationKind::Queue,
+            "topic" => DestinationKind::Topic,
+            "temporary-queue" => DestinationKind::TemporaryQueue,
+            "temporary-topic" => DestinationKind::TemporaryTopic,
             _ => return None,
         })
     }
 }
 
-/// One end of a link.
+/// The parsed source or target of a link.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Terminus {
     pub(super) address: Option<String>,
-    pub(super) kind: Kind,
-    /// The client wants a new place, and hears its name.
+    pub(super) kind: DestinationKind,
+    /// The client requests a new temporary destination, and gets its address in the response.
     pub(super) is_dynamic: bool,
-    /// It stays when the client leaves.
-    pub(super) is_lasting: bool,
-    /// Messages stay where they are when the client has read them.
+    /// The terminus outlives the client's link.
+    pub(super) is_durable: bool,
+    /// Distribution mode `copy`: reading does not consume the messages.
     pub(super) is_copy: bool,
-    /// Several consumers get the messages in turn.
+    /// A shared subscription: several consumers divide its messages.
     pub(super) is_shared: bool,
-    /// They may belong to several clients.
+    /// The consumers of the shared subscription may have different client ids.
     pub(super) is_global: bool,
     pub(super) selector: Option<String>,
     /// The client does not want what its own connection sends.
     pub(super) no_local: bool,
 }
 
-/// The other side of a link.
+/// The target of a link on which the client sends.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Target {
-    Place(Terminus),
-    /// It begins and ends transactions.
+pub(super) enum LinkTarget {
+    Destination(Terminus),
+    /// The transaction coordinator.
     Coordinator,
 }
 
 impl Terminus {
-    /// What a source says.
-    pub(super) fn source(source: &Source) -> Terminus {
+    pub(super) fn from_source(source: &Source) -> Terminus {
         let filter = |kind| {
             let mut all = source.filter.iter().flatten();
-            all.find(|(key, it)| FilterKind::of(key, it) == Some(kind)).map(|(_, it)| it)
+            all.find(|(key, it)| SourceFilterKind::applicable(key, it) == Some(kind))
+                .map(|(_, it)| it)
         };
         Terminus {
             address: source.address.clone(),
             is_dynamic: source.dynamic,
-            is_lasting: source.expiry_policy == TerminusExpiryPolicy::Never,
+            is_durable: source.expiry_policy == TerminusExpiryPolicy::Never,
             is_copy: source.distribution_mode == Some(DistributionMode::Copy),
-            selector: filter(FilterKind::Selector)
-                .and_then(|it| bare(it).text())
+            selector: filter(SourceFilterKind::Selector)
+                .and_then(|it| without_descriptor(it).text())
                 .map(str::to_owned),
-            no_local: filter(FilterKind::NoLocal).is_some(),
-            ..Terminus::capable(source.capabilities.as_ref())
+            no_local: filter(SourceFilterKind::NoLocal).is_some(),
+            ..Terminus::from_capabilities(source.capabilities.as_ref())
         }
     }
 
-    fn capable(capabilities: Option<&Array<Symbol>>) -> Terminus {
+    fn from_capabilities(capabilities: Option<&Array<Symbol>>) -> Terminus {
         let mut found = Terminus::default();
         for capability in capabilities.into_iter().flatten() {
             match capability.as_str() {
                 SHARED => found.is_shared = true,
                 GLOBAL => found.is_global = true,
-                name => found.kind = Kind::named(name).unwrap_or(found.kind),
+                name => found.kind = DestinationKind::from_capability(name).unwrap_or(found.kind),
             }
         }
         found
     }
 
     /// The name of the topic, and of the group that consumes it as a queue.
-    pub(super) fn queue(&self) -> Result<(String, String), Refusal> {
+    pub(super) fn topic_and_group(&self) -> Result<(String, String), AmqpError> {
         let address = self.address.as_deref().unwrap_or_default();
         // Groups cannot have the names of dead-letter topics.
-        let own = address.replacen("%DLQ%", "DLQ-", usize::from(address.starts_with("%DLQ%")));
-        let (topic, group) = address.split_once(GROUP).unwrap_or((address, &own));
+        let default_group =
+            address.replacen("%DLQ%", "DLQ-", usize::from(address.starts_with("%DLQ%")));
+        let (topic, group) =
+            address.split_once(GROUP_SEPARATOR).unwrap_or((address, &default_group));
         Ok((topic_of(topic)?, group_of(group)?))
     }
 
-    /// Whether a part of the address stands for any name, as in other brokers.
+    /// Whether a part of the address is a wildcard, as in other brokers.
     pub(super) fn has_wildcards(&self) -> bool {
         let mut parts = self.address.iter().flat_map(|address| address.split('.'));
         parts.any(|part| matches!(part, "*" | "#" | ">"))
     }
 
     /// The name of the topic alone.
-    pub(super) fn topic(&self) -> Result<String, Refusal> {
+    pub(super) fn topic(&self) -> Result<String, AmqpError> {
         let address = self.address.as_deref().unwrap_or_default();
-        topic_of(address.split_once(GROUP).map_or(address, |(topic, _)| topic))
+        topic_of(address.split_once(GROUP_SEPARATOR).map_or(address, |(topic, _)| topic))
     }
 }
 
-/// Adds to an error how an address became the topic that the error names: its user never wrote that name.
-pub(super) fn explained(mut refusal: Refusal, address: Option<&str>) -> Refusal {
-    let name = address.and_then(|address| address.split(GROUP).next()).unwrap_or_default();
+/// Adds to an error how the address maps to the topic that the error names, because the user never
+/// wrote that name.
+pub(super) fn explain_topic_name(mut error: AmqpError, address: Option<&str>) -> AmqpError {
+    let name =
+        address.and_then(|address| address.split(GROUP_SEPARATOR).next()).unwrap_or_default();
     if let Ok(topic) = topic_of(name)
         && topic != name
-        && refusal.text.contains(&topic)
+        && error.text.contains(&topic)
     {
-        refusal.text += &format!(
+        error.text += &format!(
             "; \"{name:.128}\" is the RingMQ topic {topic}: use that name in `ringmq` commands"
         );
     }
-    refusal
+    error
 }
 
-fn wrong(error: NameError) -> Refusal {
-    Refusal::new(Condition::InvalidField, error.to_string())
+fn invalid_name_error(error: NameError) -> AmqpError {
+    AmqpError::new(AmqpCondition::InvalidField, error.to_string())
 }
 
-fn topic_of(name: &str) -> Result<String, Refusal> {
-    let topic = shortened(escaped(name), TOPIC_NAME_BYTES_MAX);
-    names::check_topic(&topic).map_err(wrong)?;
+fn topic_of(name: &str) -> Result<String, AmqpError> {
+    let topic = shorten_name(escape_name(name), TOPIC_NAME_BYTES_MAX);
+    names::check_topic(&topic).map_err(invalid_name_error)?;
     Ok(topic)
 }
 
-/// The name of a group for a name of JMS.
-pub(super) fn group_of(name: &str) -> Result<String, Refusal> {
-    let group = shortened(escaped(name), GROUP_NAME_BYTES_MAX);
-    names::check_group(&group).map_err(wrong)?;
+/// The consumer group name for a JMS name.
+pub(super) fn group_of(name: &str) -> Result<String, AmqpError> {
+    let group = shorten_name(escape_name(name), GROUP_NAME_BYTES_MAX);
+    names::check_group(&group).map_err(invalid_name_error)?;
     Ok(group)
 }
 
 /// Replaces the end of a name that is too long by its hash.
-fn shortened(name: String, most: usize) -> String {
-    if name.len() <= most {
+fn shorten_name(name: String, max_bytes: usize) -> String {
+    if name.len() <= max_bytes {
         return name;
     }
     let hash = digest(&SHA256, name.as_bytes());
     let hash: String = hash.as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("{}-{hash}", &name[..most - hash.len() - 1])
+    format!("{}-{hash}", &name[..max_bytes - hash.len() - 1])
 }
 
-/// Names of JMS often have dots, and those of RingMQ have none: `a.b` becomes `a%2Eb`, as in addresses of
-/// the web.
-fn escaped(name: &str) -> String {
+/// Percent-encodes characters that RingMQ names cannot have. JMS names often have dots: `a.b`
+/// becomes `a%2Eb`.
+fn escape_name(name: &str) -> String {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"%|-_".contains(&byte);
     let escape = |byte: u8| match is_allowed(byte) {
         true => char::from(byte).to_string(),
@@ -182,35 +190,35 @@ fn escaped(name: &str) -> String {
     name.bytes().map(escape).collect()
 }
 
-impl Target {
-    /// What a target says.
-    pub(super) fn of(target: &TargetArchetype) -> Target {
-        let TargetArchetype::Target(target) = target else { return Target::Coordinator };
-        Target::Place(Terminus {
+impl LinkTarget {
+    pub(super) fn from_wire(target: &TargetArchetype) -> LinkTarget {
+        let TargetArchetype::Target(target) = target else { return LinkTarget::Coordinator };
+        LinkTarget::Destination(Terminus {
             address: target.address.clone(),
             is_dynamic: target.dynamic,
-            is_lasting: target.expiry_policy == TerminusExpiryPolicy::Never,
-            ..Terminus::capable(target.capabilities.as_ref())
+            is_durable: target.expiry_policy == TerminusExpiryPolicy::Never,
+            ..Terminus::from_capabilities(target.capabilities.as_ref())
         })
     }
 }
 
 /// The filters that the gateway applies.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum FilterKind {
+enum SourceFilterKind {
     Selector,
     NoLocal,
 }
 
-impl FilterKind {
+impl SourceFilterKind {
     /// The kind of a filter that can be applied.
-    fn of(key: &Symbol, filter: &Value) -> Option<FilterKind> {
-        let kind = FilterKind::named(key, filter)?;
-        (kind != FilterKind::Selector || bare(filter).text().is_some()).then_some(kind)
+    fn applicable(key: &Symbol, filter: &Value) -> Option<SourceFilterKind> {
+        let kind = SourceFilterKind::declared(key, filter)?;
+        (kind != SourceFilterKind::Selector || without_descriptor(filter).text().is_some())
+            .then_some(kind)
     }
 
-    /// The kind that its descriptor or key names, whatever its value is.
-    fn named(key: &Symbol, filter: &Value) -> Option<FilterKind> {
+    /// The kind that a filter's descriptor or key names, whatever its value is.
+    fn declared(key: &Symbol, filter: &Value) -> Option<SourceFilterKind> {
         let name = match filter {
             Value::Described(described) => match &described.descriptor {
                 Descriptor::Code(0x468c_0000_0004) => SELECTOR,
@@ -225,25 +233,32 @@ impl FilterKind {
             _ => key.as_str(),
         };
         match name {
-            SELECTOR => Some(FilterKind::Selector),
-            NO_LOCAL => Some(FilterKind::NoLocal),
+            SELECTOR => Some(SourceFilterKind::Selector),
+            NO_LOCAL => Some(SourceFilterKind::NoLocal),
             _ => None,
         }
     }
 }
 
-/// Fails unless every filter of a source can be applied: its consumer would take the messages of others.
-pub(super) fn check_filters(source: &Source) -> Result<(), Refusal> {
+/// Fails unless every filter of a source can be applied: otherwise its consumer would take the
+/// messages of others.
+pub(super) fn check_filters(source: &Source) -> Result<(), AmqpError> {
     let mut selectors = 0;
     for (key, filter) in source.filter.iter().flatten() {
-        let kind = FilterKind::of(key, filter);
-        selectors += usize::from(kind == Some(FilterKind::Selector));
+        let kind = SourceFilterKind::applicable(key, filter);
+        selectors += usize::from(kind == Some(SourceFilterKind::Selector));
         // The standard reads null as no filter.
         let is_unusable = kind.is_none() && *filter != Value::Null;
-        if is_unusable && FilterKind::named(key, filter) == Some(FilterKind::Selector) {
-            let found = if matches!(bare(filter), Value::Binary(_)) { ", not binary" } else { "" };
+        if is_unusable
+            && SourceFilterKind::declared(key, filter) == Some(SourceFilterKind::Selector)
+        {
+            let found = if matches!(without_descriptor(filter), Value::Binary(_)) {
+                ", not binary"
+            } else {
+                ""
+            };
             let text = format!("invalid selector: it must be an AMQP string{found}");
-            return Err(Refusal::new(Condition::InvalidField, text));
+            return Err(AmqpError::new(AmqpCondition::InvalidField, text));
         }
         if is_unusable || selectors > 1 {
             let text = format!(
@@ -251,24 +266,25 @@ pub(super) fn check_filters(source: &Source) -> Result<(), Refusal> {
                  and no-local are",
                 key.as_str()
             );
-            return Err(Refusal::new(Condition::NotImplemented, text));
+            return Err(AmqpError::new(AmqpCondition::NotImplemented, text));
         }
     }
     Ok(())
 }
 
 /// A filter without its descriptor.
-fn bare(filter: &Value) -> &Value {
+fn without_descriptor(filter: &Value) -> &Value {
     if let Value::Described(described) = filter { &described.value } else { filter }
 }
 
-/// Keeps of a source what the gateway knows. The answer repeats the source, and must neither claim
-/// a filter that is not applied nor give the encoder a list or map that a client has filled.
-pub(super) fn known_source(source: Source) -> Source {
+/// Removes from a source what the gateway does not support. The response echoes the source, and
+/// must neither claim a filter that is not applied nor give the encoder a list or map that a client
+/// has filled.
+pub(super) fn sanitize_source(source: Source) -> Source {
     let known = |(name, mut filter): (Symbol, Value)| {
-        FilterKind::of(&name, &filter)?;
+        SourceFilterKind::applicable(&name, &filter)?;
         // The value of no-local has no meaning.
-        if bare(&filter).text().is_none() {
+        if without_descriptor(&filter).text().is_none() {
             match &mut filter {
                 Value::Described(described) => described.value = Value::Null,
                 other => *other = Value::Null,
@@ -286,19 +302,22 @@ pub(super) fn known_source(source: Source) -> Source {
     }
 }
 
-/// Keeps of a target what the gateway knows, as [`known_source`] does.
-pub(super) fn known_target(mut target: TargetArchetype) -> TargetArchetype {
-    if let TargetArchetype::Target(place) = &mut target {
-        place.capabilities = known_capabilities(place.capabilities.take());
-        place.dynamic_node_properties = None;
+/// Removes from a target what the gateway does not support, as [`sanitize_source`] does.
+pub(super) fn sanitize_target(mut target: TargetArchetype) -> TargetArchetype {
+    if let TargetArchetype::Target(node) = &mut target {
+        node.capabilities = known_capabilities(node.capabilities.take());
+        node.dynamic_node_properties = None;
     }
     target
 }
 
 fn known_capabilities(all: Option<Array<Symbol>>) -> Option<Array<Symbol>> {
     let mut all = all?;
-    all.retain(|it| matches!(it.as_str(), SHARED | GLOBAL) || Kind::named(it.as_str()).is_some());
-    // The crate writes an empty array wrongly.
+    all.retain(|it| {
+        matches!(it.as_str(), SHARED | GLOBAL)
+            || DestinationKind::from_capability(it.as_str()).is_some()
+    });
+    // `serde_amqp` writes an empty array wrongly.
     (!all.is_empty()).then_some(all)
 }
 
@@ -307,8 +326,8 @@ pub(super) fn with_address(
     mut target: Option<Box<TargetArchetype>>,
     address: &str,
 ) -> Option<Box<TargetArchetype>> {
-    if let Some(TargetArchetype::Target(place)) = target.as_deref_mut() {
-        place.address = Some(address.to_owned());
+    if let Some(TargetArchetype::Target(node)) = target.as_deref_mut() {
+        node.address = Some(address.to_owned());
     }
     target
 }
@@ -319,9 +338,10 @@ mod tests {
     use crate::value::described;
 
     #[test]
-    fn filters_are_known_by_their_descriptors_and_others_are_refused() {
+    fn filters_are_recognized_by_descriptor_and_others_are_rejected() {
         let named = |name: &str| {
-            let (descriptor, value) = (Descriptor::Name(name.into()), Value::string("a > 1"));
+            let descriptor = Descriptor::Name(name.into());
+            let value = Value::string("a > 1");
             Value::from(serde_amqp::described::Described { descriptor, value })
         };
         let source = |filters: &[Value]| {
@@ -337,7 +357,7 @@ mod tests {
             let no_local = described(0x468c_0000_0003, Value::List(Vec::new())).into();
             let source = source(&[selector.clone(), no_local, Value::Null]);
             assert_eq!(check_filters(&source), Ok(()));
-            let read = Terminus::source(&known_source(source));
+            let read = Terminus::from_source(&sanitize_source(source));
             assert_eq!((read.selector.as_deref(), read.no_local), (Some("a > 1"), true));
         }
         let number = described(0x468c_0000_0004, Value::Int(1)).into();
@@ -347,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_says_what_its_consumer_wants() {
+    fn sources_and_targets_are_parsed() {
         let selector = Value::from(described(0x468c_0000_0004, "a > 1"));
         let filters =
             [(Value::symbol("jms-selector"), selector), (Value::symbol("x"), Value::Null)];
@@ -367,30 +387,30 @@ mod tests {
                 Value::Array(["topic", "other", "shared"].into_iter().map(Value::symbol).collect()),
             ],
         );
-        let source = known_source(source.typed().unwrap());
+        let source = sanitize_source(source.to_typed().unwrap());
         assert_eq!(source.filter.as_ref().unwrap().len(), 1);
         assert_eq!(source.capabilities.as_ref().unwrap().len(), 2);
-        let read = Terminus::source(&source);
+        let read = Terminus::from_source(&source);
         let expected = Terminus {
             address: Some("news::mine".to_owned()),
-            kind: Kind::Topic,
-            is_lasting: true,
+            kind: DestinationKind::Topic,
+            is_durable: true,
             is_copy: true,
             is_shared: true,
             selector: Some("a > 1".to_owned()),
             ..Terminus::default()
         };
         assert_eq!(read, expected);
-        assert_eq!(read.queue(), Ok(("news".to_owned(), "mine".to_owned())));
+        assert_eq!(read.topic_and_group(), Ok(("news".to_owned(), "mine".to_owned())));
         assert_eq!(read.topic().as_deref(), Ok("news"));
         let dotted = Terminus { address: Some("a.b/ü".to_owned()), ..Terminus::default() };
         assert_eq!(dotted.topic().as_deref(), Ok("a%2Eb%2F%C3%BC"));
-        assert!(Terminus::default().queue().unwrap_err().text.contains("empty"));
-        let target = |code| Value::composite(code, Vec::new()).typed::<TargetArchetype>();
+        assert!(Terminus::default().topic_and_group().unwrap_err().text.contains("empty"));
+        let target = |code| Value::composite(code, Vec::new()).to_typed::<TargetArchetype>();
         assert!(target(0x28).is_err());
-        assert_eq!(Target::of(&target(0x30).unwrap()), Target::Coordinator);
+        assert_eq!(LinkTarget::from_wire(&target(0x30).unwrap()), LinkTarget::Coordinator);
         let named = with_address(target(0x29).ok().map(Box::new), "news").unwrap();
         let expected = Terminus { address: Some("news".to_owned()), ..Terminus::default() };
-        assert_eq!(Target::of(&named), Target::Place(expected));
+        assert_eq!(LinkTarget::from_wire(&named), LinkTarget::Destination(expected));
     }
 }

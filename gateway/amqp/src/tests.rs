@@ -1,68 +1,71 @@
-//! One client's connection, frame by frame. The tests put fields by their place in the standard, so
-//! they check the types of the crate too.
+//! One client's connection, frame by frame. The tests set fields by their position in the standard,
+//! so they check the types of `fe2o3-amqp-types` too.
 
 use super::codec;
-use super::conversation::{answer, converse};
-use super::frame::{self, PLAIN, SASL};
-use super::peer::{Asked, Limits, Peer};
-use super::session::Incoming;
-use super::value::{Value, ValueExt, described};
+use super::frame::{self, AMQP_HEADER, SASL_HEADER};
+use super::peer::{ClusterRequest, ConnectionLimits, ConnectionMachine};
+use super::session::IncomingDelivery;
+use super::stub_cluster::{respond, serve_with_rejections};
+use super::value::{AmqpValueExt, Value, described};
 use bytes::{Buf, BytesMut};
 use ringmq_gateway_base::Config;
 use serde_amqp::descriptor::Descriptor;
 
-/// A client, and what the gateway says to it.
-struct Client {
-    peer: Peer,
+/// A test client that exchanges frames with a connection's state machine.
+struct AmqpTestClient {
+    peer: ConnectionMachine,
     input: BytesMut,
-    stored: Vec<Incoming>,
-    /// Nothing is stored yet: the gateway waits for the cluster.
+    stored: Vec<IncomingDelivery>,
+    /// Leaves store requests pending, as a slow cluster would.
     is_slow: bool,
 }
 
 const NULL: Value = Value::Null;
 
-impl Client {
-    fn new(config: &Config) -> Client {
-        let peer = Peer::new(Limits::of(config));
-        Client { peer, input: BytesMut::new(), stored: Vec::new(), is_slow: false }
+impl AmqpTestClient {
+    fn new(config: &Config) -> AmqpTestClient {
+        let peer = ConnectionMachine::new(ConnectionLimits::from_config(config));
+        AmqpTestClient { peer, input: BytesMut::new(), stored: Vec::new(), is_slow: false }
     }
 
     /// A connection with a session on channel 0.
-    fn open(config: &Config) -> Client {
-        let mut client = Client::new(config);
-        client.input.extend_from_slice(&PLAIN);
-        client.say(0x10, vec![Value::string("client")]);
-        client.say(0x11, vec![NULL, Value::Uint(0), Value::Uint(100), Value::Uint(100)]);
-        client.peer.output().advance(PLAIN.len());
-        assert_eq!(client.heard().iter().map(|(code, _)| *code).collect::<Vec<_>>(), [0x10, 0x11]);
+    fn open(config: &Config) -> AmqpTestClient {
+        let mut client = AmqpTestClient::new(config);
+        client.input.extend_from_slice(&AMQP_HEADER);
+        client.send_frame(0x10, vec![Value::string("client")]);
+        client.send_frame(0x11, vec![NULL, Value::Uint(0), Value::Uint(100), Value::Uint(100)]);
+        client.peer.output().advance(AMQP_HEADER.len());
+        assert_eq!(
+            client.receive_frames().iter().map(|(code, _)| *code).collect::<Vec<_>>(),
+            [0x10, 0x11]
+        );
         client
     }
 
-    fn say(&mut self, code: u64, fields: Vec<Value>) {
-        self.say_with(code, fields, b"");
+    fn send_frame(&mut self, code: u64, fields: Vec<Value>) {
+        self.send_frame_with_payload(code, fields, b"");
     }
 
-    fn say_with(&mut self, code: u64, fields: Vec<Value>, payload: &[u8]) {
-        frame::put(&mut self.input, 0, 0, &Value::composite(code, fields), payload);
-        self.go_on();
+    fn send_frame_with_payload(&mut self, code: u64, fields: Vec<Value>, payload: &[u8]) {
+        frame::encode(&mut self.input, 0, 0, &Value::composite(code, fields), payload);
+        self.process_input();
     }
 
-    fn go_on(&mut self) {
-        while let Some(asked) = self.peer.take(&mut self.input) {
-            match asked {
-                Asked::Store(_, incoming) if self.is_slow => self.stored.push(incoming),
-                asked => drop(answer(&mut self.peer, asked, false)),
+    fn process_input(&mut self) {
+        while let Some(request) = self.peer.next_request(&mut self.input) {
+            match request {
+                ClusterRequest::Store(_, incoming) if self.is_slow => self.stored.push(incoming),
+                request => drop(respond(&mut self.peer, request, false)),
             }
         }
-        self.peer.pump();
+        self.peer.send_queued();
     }
 
-    /// Frames since the last time, with their fields.
-    fn heard(&mut self) -> Vec<(u64, Vec<Value>)> {
+    /// Frames received since the last call, with their fields.
+    fn receive_frames(&mut self) -> Vec<(u64, Vec<Value>)> {
         let mut frames = Vec::new();
-        while let Some(mut frame) = frame::take(self.peer.output(), 1 << 20).unwrap() {
-            let (code, mut fields) = fields_of(codec::take(&mut frame.body).unwrap());
+        while let Some(mut frame) = frame::decode(self.peer.output(), 1 << 20).unwrap() {
+            let (code, mut fields) = fields_of(codec::decode_next(&mut frame.body).unwrap());
             fields.resize(12, NULL);
             fields.push(Value::Binary(frame.body.to_vec().into()));
             frames.push((code, fields));
@@ -72,48 +75,48 @@ impl Client {
 
     /// Attaches a link with handle 0.
     fn attach(&mut self, is_receiver: bool) {
-        let place = |code| Value::composite(code, vec![Value::string("orders")]);
+        let terminus = |code| Value::composite(code, vec![Value::string("orders")]);
         let names = [Value::string("link"), Value::Uint(0), Value::Bool(is_receiver)];
-        let rest = [NULL, NULL, place(0x28), place(0x29)];
-        self.say(0x12, [&names[..], &rest].concat());
+        let rest = [NULL, NULL, terminus(0x28), terminus(0x29)];
+        self.send_frame(0x12, [&names[..], &rest].concat());
     }
 
     /// Sends a part of a message.
-    fn send(&mut self, delivery: u32, more: bool, payload: &[u8]) {
+    fn send_transfer(&mut self, delivery: u32, more: bool, payload: &[u8]) {
         let tag = Value::Binary(vec![1].into());
         let fields = [Value::Uint(0), Value::Uint(delivery), tag, NULL, NULL, Value::Bool(more)];
-        self.say_with(0x14, fields.to_vec(), payload);
+        self.send_frame_with_payload(0x14, fields.to_vec(), payload);
     }
 
-    /// Says how many messages it takes.
-    fn flow(&mut self, count: u32, credit: u32, drain: bool) {
+    /// Grants link credit.
+    fn send_flow(&mut self, count: u32, credit: u32, drain: bool) {
         let window = [Value::Uint(0), Value::Uint(100), Value::Uint(0), Value::Uint(100)];
         let link = [Value::Uint(0), Value::Uint(count), Value::Uint(credit), NULL];
-        self.say(0x13, [&window[..], &link, &[Value::Bool(drain)]].concat());
+        self.send_frame(0x13, [&window[..], &link, &[Value::Bool(drain)]].concat());
     }
 
     /// The text of the error with which the connection ended.
-    fn ended(&mut self) -> String {
-        assert!(self.peer.is_over(), "the connection goes on");
-        self.peer.refusal().unwrap().to_string()
+    fn close_reason(&mut self) -> String {
+        assert!(self.peer.is_closed(), "the connection goes on");
+        self.peer.close_error().unwrap().to_string()
     }
 }
 
 #[test]
 fn aborted_transfers_return_their_credit() {
-    let mut client = Client::open(&Config { amqp_receive_max: 2, ..Config::default() });
+    let mut client = AmqpTestClient::open(&Config { amqp_receive_max: 2, ..Config::default() });
     client.attach(false);
     for delivery in 0..10 {
-        client.send(delivery, true, b"half");
+        client.send_transfer(delivery, true, b"half");
         let mut aborted = vec![NULL; 10];
         (aborted[0], aborted[9]) = (Value::Uint(0), Value::Bool(true));
-        client.say(0x14, aborted);
+        client.send_frame(0x14, aborted);
     }
-    let heard = client.heard();
-    assert!(heard.iter().all(|(code, _)| matches!(code, 0x12 | 0x13)), "{heard:?}");
+    let received = client.receive_frames();
+    assert!(received.iter().all(|(code, _)| matches!(code, 0x12 | 0x13)), "{received:?}");
 }
 
-/// Numbers that are the same in every run.
+/// A deterministic xorshift generator.
 pub(super) struct Random(u64);
 
 impl Random {
@@ -129,7 +132,7 @@ impl Random {
     }
 
     /// These bytes with one to four changes.
-    pub(super) fn changed(&mut self, bytes: &[u8]) -> Vec<u8> {
+    pub(super) fn mutate(&mut self, bytes: &[u8]) -> Vec<u8> {
         let mut changed = bytes.to_vec();
         for _ in 0..=self.below(4).min(bytes.len() - 1) {
             let at = self.below(changed.len());
@@ -143,7 +146,7 @@ impl Random {
     }
 }
 
-/// The kind and the fields of a described list.
+/// The descriptor code and the fields of a described list.
 fn fields_of(value: Value) -> (u64, Vec<Value>) {
     let Value::Described(list) = value else { panic!("{value:?} has no kind") };
     match (list.descriptor, list.value) {
@@ -153,82 +156,84 @@ fn fields_of(value: Value) -> (u64, Vec<Value>) {
 }
 
 /// The text of an error in a frame.
-fn error(value: &Value) -> String {
+fn error_text(value: &Value) -> String {
     fields_of(value.clone()).1[1].text().unwrap().to_owned()
 }
 
-fn text(text: &str) -> Vec<u8> {
+fn text_section(text: &str) -> Vec<u8> {
     let value = Value::from(described(0x77, text));
-    value.bytes().to_vec()
+    value.encode().to_vec()
 }
 
 #[test]
-fn a_client_says_who_it_is_before_it_is_served() {
-    let mut client = Client::new(&Config::default());
-    client.input.extend_from_slice(&SASL);
-    client.go_on();
-    assert_eq!(client.peer.output()[..8], SASL);
+fn a_client_authenticates_before_it_is_served() {
+    let mut client = AmqpTestClient::new(&Config::default());
+    client.input.extend_from_slice(&SASL_HEADER);
+    client.process_input();
+    assert_eq!(client.peer.output()[..8], SASL_HEADER);
     client.peer.output().advance(8);
-    let (code, mechanisms) = client.heard().remove(0);
+    let (code, mechanisms) = client.receive_frames().remove(0);
     let expected = Value::Array(["PLAIN", "ANONYMOUS"].map(Value::symbol).to_vec().into());
     assert_eq!((code, &mechanisms[0]), (0x40, &expected));
     let init = |mechanism: &str| {
         let response = Value::Binary(b"\0ann\0secret".to_vec().into());
         Value::composite(0x41, vec![Value::symbol(mechanism), response])
     };
-    frame::put(&mut client.input, 1, 0, &init("PLAIN"), b"");
-    let Some(Asked::Admit(Some((user, password)))) = client.peer.take(&mut client.input) else {
+    frame::encode(&mut client.input, 1, 0, &init("PLAIN"), b"");
+    let Some(ClusterRequest::Authenticate(Some((user, password)))) =
+        client.peer.next_request(&mut client.input)
+    else {
         panic!("the gateway looks at nobody");
     };
     assert_eq!((&*user, &password[..]), ("ann", &b"secret"[..]));
-    client.peer.admitted(Ok(()));
-    assert_eq!(client.heard()[0].1[0], Value::Ubyte(0));
-    let mut other = Client::new(&Config::default());
-    other.input.extend_from_slice(&SASL);
-    frame::put(&mut other.input, 1, 0, &init("GSSAPI"), b"");
-    other.go_on();
-    assert!(other.ended().contains("GSSAPI is not supported"));
-    let mut stranger = Client::new(&Config::default());
+    client.peer.complete_authentication(Ok(()));
+    assert_eq!(client.receive_frames()[0].1[0], Value::Ubyte(0));
+    let mut other = AmqpTestClient::new(&Config::default());
+    other.input.extend_from_slice(&SASL_HEADER);
+    frame::encode(&mut other.input, 1, 0, &init("GSSAPI"), b"");
+    other.process_input();
+    assert!(other.close_reason().contains("GSSAPI is not supported"));
+    let mut stranger = AmqpTestClient::new(&Config::default());
     stranger.input.extend_from_slice(b"AMQP\0\0\x09\x01");
-    stranger.go_on();
-    assert_eq!(stranger.peer.output()[..], SASL);
-    assert!(stranger.ended().contains("does not speak AMQP 1.0"));
+    stranger.process_input();
+    assert_eq!(stranger.peer.output()[..], SASL_HEADER);
+    assert!(stranger.close_reason().contains("does not speak AMQP 1.0"));
 }
 
 #[test]
-fn messages_are_joined_and_answered_when_they_are_stored() {
-    let mut client = Client::open(&Config::default());
+fn messages_are_reassembled_and_settled_when_they_are_stored() {
+    let mut client = AmqpTestClient::open(&Config::default());
     client.attach(false);
-    let heard = client.heard();
-    assert_eq!(heard.iter().map(|(code, _)| *code).collect::<Vec<_>>(), [0x12, 0x13]);
-    assert_eq!(heard[1].1[6], Value::Uint(100), "credit");
+    let received = client.receive_frames();
+    assert_eq!(received.iter().map(|(code, _)| *code).collect::<Vec<_>>(), [0x12, 0x13]);
+    assert_eq!(received[1].1[6], Value::Uint(100), "credit");
     client.is_slow = true;
-    let whole = text("joined");
-    client.send(7, true, &whole[..3]);
+    let whole = text_section("joined");
+    client.send_transfer(7, true, &whole[..3]);
     assert!(client.stored.is_empty());
-    client.send(7, false, &whole[3..]);
-    assert_eq!(client.heard().len(), 0);
+    client.send_transfer(7, false, &whole[3..]);
+    assert_eq!(client.receive_frames().len(), 0);
     assert_eq!(client.stored[0].payload[..], whole);
     client.is_slow = false;
-    client.send(8, false, &text("next"));
-    let (code, disposition) = client.heard().remove(0);
+    client.send_transfer(8, false, &text_section("next"));
+    let (code, disposition) = client.receive_frames().remove(0);
     assert_eq!((code, &disposition[1]), (0x15, &Value::Uint(8)));
     assert_eq!(disposition[4], Value::composite(0x24, Vec::new()), "accepted");
 }
 
 #[test]
 fn messages_are_split_and_sent_as_far_as_the_client_allows() {
-    let mut client = Client::new(&Config::default());
-    client.input.extend_from_slice(&PLAIN);
-    // Frames of 512 bytes, and two of them.
-    client.say(0x10, vec![Value::string("client"), NULL, Value::Uint(512)]);
-    client.say(0x11, vec![NULL, Value::Uint(0), Value::Uint(2), Value::Uint(100)]);
-    client.peer.output().advance(PLAIN.len());
+    let mut client = AmqpTestClient::new(&Config::default());
+    client.input.extend_from_slice(&AMQP_HEADER);
+    // Frames of 512 bytes, and a session window of two.
+    client.send_frame(0x10, vec![Value::string("client"), NULL, Value::Uint(512)]);
+    client.send_frame(0x11, vec![NULL, Value::Uint(0), Value::Uint(2), Value::Uint(100)]);
+    client.peer.output().advance(AMQP_HEADER.len());
     client.attach(true);
-    client.heard();
-    client.flow(0, 1, false);
+    client.receive_frames();
+    client.send_flow(0, 1, false);
     // The window of the flow allows more.
-    let frames = client.heard();
+    let frames = client.receive_frames();
     let more: Vec<_> = frames.iter().map(|(_, fields)| fields[5].clone()).collect();
     assert_eq!(more, [Value::Bool(true), Value::Bool(true), NULL]);
     let bytes = frames.iter().map(|(_, fields)| match &fields[12] {
@@ -239,33 +244,36 @@ fn messages_are_split_and_sent_as_far_as_the_client_allows() {
 }
 
 #[test]
-fn a_client_hears_that_there_are_no_more_messages() {
-    let mut client = Client::open(&Config::default());
+fn a_drain_uses_up_the_remaining_credit() {
+    let mut client = AmqpTestClient::open(&Config::default());
     client.attach(true);
-    client.heard();
-    client.flow(0, 20, true);
-    let heard = client.heard();
-    let codes: Vec<_> = heard.iter().map(|(code, _)| *code).collect();
+    client.receive_frames();
+    client.send_flow(0, 20, true);
+    let received = client.receive_frames();
+    let codes: Vec<_> = received.iter().map(|(code, _)| *code).collect();
     assert_eq!(codes, [vec![0x14; 10], vec![0x13]].concat());
-    let (count, credit) = (&heard[10].1[5], &heard[10].1[6]);
+    let count = &received[10].1[5];
+    let credit = &received[10].1[6];
     assert_eq!((count, credit), (&Value::Uint(20), &Value::Uint(0)));
 }
 
 #[test]
-fn a_client_may_use_a_handle_or_channel_again_before_it_hears_of_their_end() {
-    let mut client = Client::open(&Config::default());
-    let kinds = |client: &mut Client| client.heard().iter().map(|it| it.0).collect::<Vec<_>>();
-    // The gateway is slow to tidy up.
-    let unanswered = |client: &mut Client, code, fields| {
-        frame::put(&mut client.input, 0, 0, &Value::composite(code, fields), b"");
-        while client.peer.take(&mut client.input).is_some() {}
+fn a_client_may_reuse_a_handle_or_channel_before_its_end_is_confirmed() {
+    let mut client = AmqpTestClient::open(&Config::default());
+    let kinds = |client: &mut AmqpTestClient| {
+        client.receive_frames().iter().map(|it| it.0).collect::<Vec<_>>()
+    };
+    // The gateway is slow to release resources.
+    let unanswered = |client: &mut AmqpTestClient, code, fields| {
+        frame::encode(&mut client.input, 0, 0, &Value::composite(code, fields), b"");
+        while client.peer.next_request(&mut client.input).is_some() {}
     };
     client.attach(true);
     unanswered(&mut client, 0x16, vec![Value::Uint(0), Value::Bool(true)]);
     client.attach(true);
     assert_eq!(kinds(&mut client), [0x12, 0x16, 0x12]);
     unanswered(&mut client, 0x17, Vec::new());
-    client.say(0x11, vec![NULL, Value::Uint(0), Value::Uint(100), Value::Uint(100)]);
+    client.send_frame(0x11, vec![NULL, Value::Uint(0), Value::Uint(100), Value::Uint(100)]);
     client.attach(true);
     assert_eq!(kinds(&mut client), [0x17, 0x11, 0x12]);
 }
@@ -281,68 +289,68 @@ fn each_limit_holds() {
         ..Config::default()
     };
     let begin = || vec![NULL, Value::Uint(0), Value::Uint(9), Value::Uint(9)];
-    let mut client = Client::open(&config);
+    let mut client = AmqpTestClient::open(&config);
     client.input.extend_from_slice(&[0, 0, 16, 0, 2, 0, 0, 0]);
-    client.go_on();
-    assert!(client.ended().contains("at most 1024"));
+    client.process_input();
+    assert!(client.close_reason().contains("at most 1024"));
 
-    let mut client = Client::open(&config);
+    let mut client = AmqpTestClient::open(&config);
     let body = Value::composite(0x11, begin());
-    frame::put(&mut client.input, 0, 2, &body, b"");
-    client.go_on();
-    assert!(client.ended().contains("at most 2 sessions"));
+    frame::encode(&mut client.input, 0, 2, &body, b"");
+    client.process_input();
+    assert!(client.close_reason().contains("at most 2 sessions"));
 
-    let mut client = Client::open(&config);
+    let mut client = AmqpTestClient::open(&config);
     client.attach(false);
-    client.heard();
-    client.send(0, true, &[0; 900]);
-    client.send(0, true, &[0; 900]);
-    client.send(0, false, &[0; 900]);
-    let (code, detach) = client.heard().remove(0);
-    assert_eq!((code, error(&detach[2]).contains("more than 2000 bytes")), (0x16, true));
+    client.receive_frames();
+    client.send_transfer(0, true, &[0; 900]);
+    client.send_transfer(0, true, &[0; 900]);
+    client.send_transfer(0, false, &[0; 900]);
+    let (code, detach) = client.receive_frames().remove(0);
+    assert_eq!((code, error_text(&detach[2]).contains("more than 2000 bytes")), (0x16, true));
 
-    let mut client = Client::open(&config);
+    let mut client = AmqpTestClient::open(&config);
     client.attach(false);
     client.is_slow = true;
-    client.heard();
-    (0..3).for_each(|delivery| client.send(delivery, false, b""));
-    let (code, detach) = client.heard().remove(0);
-    assert_eq!((code, error(&detach[2]).contains("more messages")), (0x16, true));
+    client.receive_frames();
+    (0..3).for_each(|delivery| client.send_transfer(delivery, false, b""));
+    let (code, detach) = client.receive_frames().remove(0);
+    assert_eq!((code, error_text(&detach[2]).contains("more messages")), (0x16, true));
 
-    let mut client = Client::open(&config);
+    let mut client = AmqpTestClient::open(&config);
     client.attach(false);
     let names = [Value::string("second"), Value::Uint(1), Value::Bool(false)];
-    client.say(0x12, names.to_vec());
-    assert!(client.ended().contains("at most 1 links"));
+    client.send_frame(0x12, names.to_vec());
+    assert!(client.close_reason().contains("at most 1 links"));
 }
 
 #[test]
-fn changed_frames_never_panic() {
-    let mut client = Client::open(&Config::default());
+fn mutated_frames_never_panic() {
+    let mut client = AmqpTestClient::open(&Config::default());
     let mut bytes = BytesMut::new();
-    let mut say = |code, fields, payload: &[u8]| {
-        frame::put(&mut bytes, 0, 0, &Value::composite(code, fields), payload);
+    let mut encode = |code, fields, payload: &[u8]| {
+        frame::encode(&mut bytes, 0, 0, &Value::composite(code, fields), payload);
     };
-    let place = |code| Value::composite(code, vec![Value::string("orders")]);
-    say(0x10, vec![Value::string("client")], b"");
-    say(0x11, vec![NULL, Value::Uint(0), Value::Uint(9), Value::Uint(9)], b"");
+    let terminus = |code| Value::composite(code, vec![Value::string("orders")]);
+    encode(0x10, vec![Value::string("client")], b"");
+    encode(0x11, vec![NULL, Value::Uint(0), Value::Uint(9), Value::Uint(9)], b"");
     for (handle, is_receiver) in [(0, true), (1, false)] {
         let names = [Value::string("link"), Value::Uint(handle), Value::Bool(is_receiver)];
-        say(0x12, [&names[..], &[NULL, NULL, place(0x28), place(0x29)]].concat(), b"");
+        encode(0x12, [&names[..], &[NULL, NULL, terminus(0x28), terminus(0x29)]].concat(), b"");
     }
     let flow = [0, 100, 0, 100, 0, 0, 20].map(Value::Uint).to_vec();
-    say(0x13, [flow, vec![NULL, Value::Bool(true)]].concat(), b"");
+    encode(0x13, [flow, vec![NULL, Value::Bool(true)]].concat(), b"");
     let tag = Value::Binary(vec![1].into());
-    say(0x14, vec![Value::Uint(1), Value::Uint(0), tag], &text("body"));
+    encode(0x14, vec![Value::Uint(1), Value::Uint(0), tag], &text_section("body"));
     let accepted = Value::composite(0x24, Vec::new());
     let range = [Value::Bool(true), Value::Uint(0), Value::Uint(9), Value::Bool(true), accepted];
-    say(0x15, range.to_vec(), b"");
-    say(0x16, vec![Value::Uint(0), Value::Bool(true)], b"");
-    say(0x17, Vec::new(), b"");
-    say(0x18, Vec::new(), b"");
-    client.go_on();
+    encode(0x15, range.to_vec(), b"");
+    encode(0x16, vec![Value::Uint(0), Value::Bool(true)], b"");
+    encode(0x17, Vec::new(), b"");
+    encode(0x18, Vec::new(), b"");
+    client.process_input();
     let mut random = Random::new();
     for _ in 0..50_000 {
-        converse(&PLAIN, &random.changed(&bytes));
+        serve_with_rejections(&AMQP_HEADER, &random.mutate(&bytes));
     }
 }

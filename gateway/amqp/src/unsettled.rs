@@ -1,161 +1,164 @@
-//! Messages that are with a client. They stay hidden from others for as long as it is connected, because JMS
-//! knows no time in which a message must be processed.
+//! Delivered messages that are not settled yet. They stay invisible to other consumers for as long
+//! as the client is connected, because JMS has no processing deadline.
 //!
-//! Invariant: a message is not hidden again once its client has said what became of it.
+//! Invariant: a message's invisible time is not renewed once its client has settled it.
 
-use super::Amqp;
+use super::AmqpState;
 use super::expiry::{count_expired, is_expired};
-use super::outgoing::{Done, Ending, Receipt, Settled};
+use super::outgoing::{GroupReceipt, GuardedSettlement, Settlement, SettlementSender};
 use ringmq::gateway::nack;
 use ringmq::{GroupAccess, Queue, ReceiptHandle, Received, Record, Result};
-use ringmq_gateway_base::invisible::until_settled;
+use ringmq_gateway_base::invisible::renew_until_settled;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
-/// A message that belongs to a transaction stays hidden for this long while that is committed. If the gateway
-/// dies meanwhile, another one has this time to finish.
-const COMMITTING: Duration = Duration::from_secs(60);
-/// A client gives messages back together, and each has a task of its own: all of them are there after this time.
-const TOGETHER: Duration = Duration::from_millis(2);
-/// Pause before a message is offered again that reached a client which has declined it.
-const DECLINED: Duration = Duration::from_millis(200);
-/// What the last error of a dead letter says.
-const ERROR: &str = "a JMS client gave it up";
+/// Invisible time of a consumed message while its transaction commits. If the gateway dies
+/// meanwhile, another one has this long to finish.
+const COMMIT_INVISIBLE_TIME: Duration = Duration::from_secs(60);
+/// How long releases are collected. A client releases messages together, but each has its own task.
+const RELEASE_LINGER: Duration = Duration::from_millis(2);
+/// Backoff before redelivery, when a message comes back to a client that has declined it.
+const DECLINED_BACKOFF: Duration = Duration::from_millis(200);
+/// The last error that is recorded in a dead letter.
+const DEAD_LETTER_REASON: &str = "a JMS client gave it up";
 
-/// A message for a client.
-pub(super) enum Taken {
-    /// It belongs to a group.
+/// A message received from the cluster for a client.
+pub(super) enum FetchedMessage {
+    /// Popped for a consumer group.
     Popped(Box<Received>),
-    /// It belongs to nobody. With earlier attempts of the same client.
+    /// Read without a group, with the number of earlier attempts by the same client.
     Read(Record, u32),
 }
 
-impl Taken {
+impl FetchedMessage {
     pub(super) fn record(&self) -> &Record {
         match self {
-            Taken::Popped(received) => received.record(),
-            Taken::Read(record, _) => record,
+            FetchedMessage::Popped(received) => received.record(),
+            FetchedMessage::Read(record, _) => record,
         }
     }
 
     /// How often it was delivered before.
     pub(super) fn attempts(&self) -> u32 {
         match self {
-            Taken::Popped(received) => received.record().delivery_attempt().saturating_sub(1),
-            Taken::Read(_, attempts) => *attempts,
+            FetchedMessage::Popped(received) => {
+                received.record().delivery_attempt().saturating_sub(1)
+            }
+            FetchedMessage::Read(_, attempts) => *attempts,
         }
     }
 }
 
-/// To whom messages go back.
-pub(super) enum Owner {
+/// Where released messages go.
+pub(super) enum ReleaseTarget {
     /// To a group that consumes this topic.
-    Group { amqp: Arc<Amqp>, group: GroupAccess, name: Arc<str>, topic: Arc<str> },
+    Group { amqp: Arc<AmqpState>, group: GroupAccess, name: Arc<str>, topic: Arc<str> },
     /// To the same client, which reads without a group.
     Client(mpsc::UnboundedSender<(Record, u32)>),
 }
 
-/// Messages to give back, by queue and offset, and whether they count as an attempt.
-type Unwanted = BTreeMap<Place, (ReceiptHandle, bool)>;
+/// Messages to release, by queue and offset, and whether they count as an attempt.
+type PendingReleases = BTreeMap<MessageLocation, (ReceiptHandle, bool)>;
 /// The broker, queue and offset of a message.
-type Place = (Arc<str>, u32, u64);
+type MessageLocation = (Arc<str>, u32, u64);
 
-fn place_of(handle: &ReceiptHandle) -> Place {
+fn location_of(handle: &ReceiptHandle) -> MessageLocation {
     let (queue, offset) = handle.place();
     (Arc::clone(handle.broker()), queue, offset)
 }
 
 /// Messages of one link that its client has not settled.
-pub(super) struct Held {
-    owner: Owner,
-    most: u32,
-    places: Arc<Semaphore>,
-    /// The client has settled one.
+pub(super) struct UnsettledMessages {
+    target: ReleaseTarget,
+    max_count: u32,
+    permits: Arc<Semaphore>,
+    /// Notified when the client settles a message.
     settled: Notify,
-    /// Those to give back, by queue and offset.
-    unwanted: Mutex<Unwanted>,
-    /// Locked while one is given back.
-    returning: tokio::sync::Mutex<()>,
-    /// As in [`Done`].
-    returns: watch::Sender<()>,
-    /// Those that the client does not want again.
-    declined: Mutex<BTreeSet<Place>>,
+    pending_releases: Mutex<PendingReleases>,
+    /// Held while a message is released, so that releases stay in order.
+    release_lock: tokio::sync::Mutex<()>,
+    /// Has a receiver for each message that is being released.
+    releases: watch::Sender<()>,
+    /// Messages that the client marked as undeliverable here.
+    declined: Mutex<BTreeSet<MessageLocation>>,
 }
 
-impl Held {
-    pub(super) fn new(owner: Owner, most: usize) -> Arc<Held> {
-        let most = most.clamp(1, u32::MAX as usize / 8);
-        let places = Arc::new(Semaphore::new(most));
-        let (settled, unwanted, returning, returns, declined) = Default::default();
-        Arc::new(Held {
-            owner,
-            most: most as u32,
-            places,
+impl UnsettledMessages {
+    pub(super) fn new(target: ReleaseTarget, max_count: usize) -> Arc<UnsettledMessages> {
+        let max_count = max_count.clamp(1, u32::MAX as usize / 8);
+        let permits = Arc::new(Semaphore::new(max_count));
+        let (settled, pending_releases, release_lock, releases, declined) = Default::default();
+        Arc::new(UnsettledMessages {
+            target,
+            max_count: max_count as u32,
+            permits,
             settled,
-            unwanted,
-            returning,
-            returns,
+            pending_releases,
+            release_lock,
+            releases,
             declined,
         })
     }
 
-    /// From how many earlier attempts on a message is near to becoming a dead letter.
-    pub(super) async fn suspect_from(&self) -> u32 {
-        let Owner::Group { amqp, name, .. } = &self.owner else { return u32::MAX };
+    /// The number of attempts from which a message is a suspected poison message: half the group's
+    /// maximum.
+    pub(super) async fn poison_threshold(&self) -> u32 {
+        let ReleaseTarget::Group { amqp, name, .. } = &self.target else { return u32::MAX };
         let group = amqp.admin.describe_group(name).await;
         group.map_or(1, |group| u32::from(group.settings.max_attempts / 2).max(1))
     }
 
     pub(super) fn count(&self) -> usize {
-        self.most as usize - self.places.available_permits()
+        self.max_count as usize - self.permits.available_permits()
     }
 
-    /// Messages that the client may still get. Waits for at least one.
-    pub(super) async fn room(&self) -> usize {
+    /// Waits until the client may get a message. Returns how many it may get.
+    pub(super) async fn wait_for_capacity(&self) -> usize {
         // The semaphore is never closed.
-        drop(self.places.acquire().await);
-        self.places.available_permits()
+        drop(self.permits.acquire().await);
+        self.permits.available_permits()
     }
 
     /// Whether the client may get no more.
     pub(super) fn is_full(&self) -> bool {
-        self.places.available_permits() == 0
+        self.permits.available_permits() == 0
     }
 
     /// Takes out the messages that a committed transaction has consumed.
-    pub(super) fn take_consumed(&self, messages: &mut Vec<Taken>) -> Vec<Taken> {
-        let Owner::Group { amqp, name, .. } = &self.owner else { return Vec::new() };
-        let handle = |message: &Taken| match message {
-            Taken::Popped(received) if message.attempts() > 0 => Some(received.handle()),
+    pub(super) fn take_consumed(&self, messages: &mut Vec<FetchedMessage>) -> Vec<FetchedMessage> {
+        let ReleaseTarget::Group { amqp, name, .. } = &self.target else { return Vec::new() };
+        let handle = |message: &FetchedMessage| match message {
+            FetchedMessage::Popped(received) if message.attempts() > 0 => Some(received.handle()),
             _ => None,
         };
-        let again: Vec<_> = messages.iter().filter_map(handle).collect();
-        let consumed = amqp.decisions.consumed(name, &again);
-        let is_consumed = |one: &mut Taken| handle(one).is_some_and(|it| consumed.contains(&it));
+        let redelivered: Vec<_> = messages.iter().filter_map(handle).collect();
+        let consumed = amqp.decisions.already_consumed(name, &redelivered);
+        let is_consumed =
+            |one: &mut FetchedMessage| handle(one).is_some_and(|it| consumed.contains(&it));
         messages.extract_if(.., is_consumed).collect()
     }
 
-    /// Notes that the client does not want a message again, unless it has declined too many.
+    /// Records that the client does not want a message again, unless it has declined too many.
     fn decline(&self, handle: &ReceiptHandle) -> bool {
         let mut declined = self.declined.lock().expect("nothing panics with it locked");
-        declined.len() < self.most as usize && declined.insert(place_of(handle))
+        declined.len() < self.max_count as usize && declined.insert(location_of(handle))
     }
 
-    /// Leaves the messages to others that the client has declined. Each time counts as an attempt, so one
-    /// that nobody takes becomes a dead letter.
-    pub(super) async fn pass_on_declined(&self, messages: &mut Vec<Taken>) {
-        let Owner::Group { group, .. } = &self.owner else { return };
-        let passed: Vec<Taken> = {
+    /// Removes the messages that the client has declined, and leaves them to other consumers. Each
+    /// time counts as an attempt, so one that nobody takes becomes a dead letter.
+    pub(super) async fn skip_declined(&self, messages: &mut Vec<FetchedMessage>) {
+        let ReleaseTarget::Group { group, .. } = &self.target else { return };
+        let skipped: Vec<FetchedMessage> = {
             let declined = self.declined.lock().expect("nothing panics with it locked");
-            let is_declined = |one: &mut Taken| matches!(one, Taken::Popped(it) if !declined.is_empty() && declined.contains(&place_of(&it.handle())));
+            let is_declined = |one: &mut FetchedMessage| matches!(one, FetchedMessage::Popped(it) if !declined.is_empty() && declined.contains(&location_of(&it.handle())));
             messages.extract_if(.., is_declined).collect()
         };
-        for message in passed {
-            if let Taken::Popped(received) = message
-                && let Err(error) = group.hide(&received.handle(), DECLINED).await
+        for message in skipped {
+            if let FetchedMessage::Popped(received) = message
+                && let Err(error) = group.hide(&received.handle(), DECLINED_BACKOFF).await
             {
                 tracing::debug!(%error, "a declined message is redelivered after its invisible time");
             }
@@ -163,77 +166,83 @@ impl Held {
     }
 
     /// Waits until the client settles a message.
-    pub(super) async fn settled(&self) {
+    pub(super) async fn wait_for_settlement(&self) {
         self.settled.notified().await;
     }
 
     /// Waits until the messages that the client has released can be received again.
-    pub(super) async fn released(&self) {
-        self.returns.closed().await;
+    pub(super) async fn wait_for_releases(&self) {
+        self.releases.closed().await;
     }
 
-    /// Waits until others can have every message that the client has not settled.
-    pub(super) async fn returned(&self) {
-        drop(self.places.acquire_many(self.most).await);
+    /// Waits until every tracked message is settled or released.
+    pub(super) async fn wait_until_empty(&self) {
+        drop(self.permits.acquire_many(self.max_count).await);
     }
 
-    /// Keeps a message for the client until it says what became of it.
-    /// The second result ends when that is done.
-    pub(super) async fn keep(self: &Arc<Held>, message: Taken) -> (Done, JoinHandle<()>) {
-        let place = Arc::clone(&self.places).acquire_owned().await;
-        let (done, ended) = oneshot::channel();
-        let held = Arc::clone(self);
-        let keeping = match message {
-            Taken::Popped(received) => {
-                // The message itself would keep many others in memory.
+    /// Tracks a message until the client settles it. The returned task ends once the settlement is
+    /// applied.
+    pub(super) async fn track(
+        self: &Arc<UnsettledMessages>,
+        message: FetchedMessage,
+    ) -> (SettlementSender, JoinHandle<()>) {
+        let permit = Arc::clone(&self.permits).acquire_owned().await;
+        let (settlement_tx, settlement_rx) = oneshot::channel();
+        let unsettled = Arc::clone(self);
+        let task = match message {
+            FetchedMessage::Popped(received) => {
+                // Keep only the handle: the message itself would keep many others in memory.
                 let handle = received.handle();
                 tokio::spawn(async move {
-                    if let Err(error) = held.wait(handle, ended).await {
+                    if let Err(error) = unsettled.hold_until_settled(handle, settlement_rx).await {
                         tracing::debug!(%error, "a message will be redelivered after its invisible \
                             time");
                     }
-                    drop(place);
+                    drop(permit);
                 })
             }
-            Taken::Read(record, attempts) => tokio::spawn(async move {
-                let (ending, _returning) = ended.await.unwrap_or((Ending::Released, None));
-                held.settled.notify_one();
-                held.give_back(record, attempts, ending);
-                drop(place);
+            FetchedMessage::Read(record, attempts) => tokio::spawn(async move {
+                let (settlement, _release_guard) =
+                    settlement_rx.await.unwrap_or((Settlement::Released, None));
+                unsettled.settled.notify_one();
+                unsettled.settle_without_group(record, attempts, settlement);
+                drop(permit);
             }),
         };
-        (Done { ending: done, returns: self.returns.clone() }, keeping)
+        (SettlementSender { settlement: settlement_tx, releases: self.releases.clone() }, task)
     }
 
-    /// Gives a message that belongs to nobody back to the client, if it wants that.
-    fn give_back(&self, record: Record, attempts: u32, ending: Ending) {
-        let attempts = match ending {
-            Ending::Accepted | Ending::Buried | Ending::Elsewhere => return,
-            // A gateway that dies takes the client with it, and all that only the client has.
-            Ending::Promised(promise) => return drop(promise.send(None)),
-            Ending::Released => attempts,
-            Ending::Failed | Ending::Undone(_) => attempts + 1,
+    /// Settles a message that was read without a group. A released or failed one goes to the same
+    /// client again.
+    fn settle_without_group(&self, record: Record, attempts: u32, settlement: Settlement) {
+        let attempts = match settlement {
+            Settlement::Accepted | Settlement::Rejected | Settlement::UndeliverableHere => return,
+            // No receipt is needed: if the gateway dies, the client's connection and this
+            // subscription end with it.
+            Settlement::Enlisted(receipt_tx) => return drop(receipt_tx.send(None)),
+            Settlement::Released => attempts,
+            Settlement::Failed | Settlement::RolledBack(_) => attempts + 1,
         };
-        if let Owner::Client(client) = &self.owner {
+        if let ReleaseTarget::Client(client) = &self.target {
             // The client may have left.
             let _ = client.send((record, attempts));
         }
     }
 
-    /// Lets the group have a message again. A waiting consumer gets each at once, so they are given back in the
-    /// order of their queue.
-    async fn return_to(
+    /// Releases a message to its group. A waiting consumer gets each at once, so they are released
+    /// in the order of their queue.
+    async fn release_to_group(
         &self,
         group: &GroupAccess,
         handle: &ReceiptHandle,
         is_attempt: bool,
     ) -> Result<()> {
-        let place = place_of(handle);
-        self.unwanted().insert(place.clone(), (handle.clone(), is_attempt));
-        tokio::time::sleep(TOGETHER).await;
-        let _turn = self.returning.lock().await;
-        while self.unwanted().contains_key(&place) {
-            let first = self.unwanted().pop_first();
+        let location = location_of(handle);
+        self.lock_releases().insert(location.clone(), (handle.clone(), is_attempt));
+        tokio::time::sleep(RELEASE_LINGER).await;
+        let _guard = self.release_lock.lock().await;
+        while self.lock_releases().contains_key(&location) {
+            let first = self.lock_releases().pop_first();
             match first {
                 Some((_, (first, true))) => nack(group, &first).await?,
                 Some((_, (first, false))) => group.give_back(&first).await?,
@@ -243,47 +252,50 @@ impl Held {
         Ok(())
     }
 
-    fn unwanted(&self) -> MutexGuard<'_, Unwanted> {
-        self.unwanted.lock().expect("nothing panics with it locked")
+    fn lock_releases(&self) -> MutexGuard<'_, PendingReleases> {
+        self.pending_releases.lock().expect("nothing panics with it locked")
     }
 
-    async fn wait(
+    async fn hold_until_settled(
         &self,
         mut handle: ReceiptHandle,
-        ended: oneshot::Receiver<Settled>,
+        settlement_rx: oneshot::Receiver<GuardedSettlement>,
     ) -> Result<()> {
-        let Owner::Group { amqp, group, name, topic } = &self.owner else { return Ok(()) };
-        let ending = until_settled(&mut (group, &mut handle), ended).await;
-        let (ending, _returning) = ending.unwrap_or((Ending::Released, None));
+        let ReleaseTarget::Group { amqp, group, name, topic } = &self.target else { return Ok(()) };
+        let settlement = renew_until_settled(&mut (group, &mut handle), settlement_rx).await;
+        let (settlement, _release_guard) = settlement.unwrap_or((Settlement::Released, None));
         self.settled.notify_one();
-        match ending {
-            Ending::Accepted => group.ack(&handle).await,
-            Ending::Released => self.return_to(group, &handle, false).await,
-            Ending::Failed => self.return_to(group, &handle, true).await,
-            Ending::Undone(done) => {
-                let returned = self.return_to(group, &handle, true).await;
+        match settlement {
+            Settlement::Accepted => group.ack(&handle).await,
+            Settlement::Released => self.release_to_group(group, &handle, false).await,
+            Settlement::Failed => self.release_to_group(group, &handle, true).await,
+            Settlement::RolledBack(done) => {
+                let returned = self.release_to_group(group, &handle, true).await;
                 // The connection may have ended.
                 let _ = done.send(());
                 returned
             }
-            Ending::Elsewhere if self.decline(&handle) => {
-                self.return_to(group, &handle, true).await
+            Settlement::UndeliverableHere if self.decline(&handle) => {
+                self.release_to_group(group, &handle, true).await
             }
-            Ending::Buried | Ending::Elsewhere => bury(amqp, group, topic, &handle).await,
-            Ending::Promised(promise) => {
-                let handle = group.hide(&handle, COMMITTING).await?;
-                let receipt = Receipt { group: Arc::clone(name), handle };
-                // Whoever commits waits for all of them.
-                let _ = promise.send(Some(receipt));
+            Settlement::Rejected | Settlement::UndeliverableHere => {
+                dead_letter(amqp, group, topic, &handle).await
+            }
+            Settlement::Enlisted(receipt_tx) => {
+                let handle = group.hide(&handle, COMMIT_INVISIBLE_TIME).await?;
+                let receipt = GroupReceipt { group: Arc::clone(name), handle };
+                // The commit waits for the receipts of all its messages.
+                let _ = receipt_tx.send(Some(receipt));
                 Ok(())
             }
         }
     }
 }
 
-/// Makes a dead letter of a message. A gateway that is killed in between leaves a copy with the group.
-async fn bury(
-    amqp: &Amqp,
+/// Dead-letters a message, then acknowledges it. A gateway that is killed in between leaves a copy
+/// with the group.
+async fn dead_letter(
+    amqp: &AmqpState,
     group: &GroupAccess,
     topic: &Arc<str>,
     handle: &ReceiptHandle,
@@ -292,10 +304,10 @@ async fn bury(
     let queue = Queue::new(&**topic, Arc::clone(handle.broker()), queue);
     let found = amqp.admin.pull(&queue, offset, 1).await?;
     let record = found.records.first().filter(|record| record.offset() == offset);
-    // What nobody wants any more is no dead letter.
+    // Expired messages are not dead-lettered.
     match record {
         Some(record) if is_expired(record) => count_expired(amqp, topic, 1),
-        Some(record) => _ = group.return_message(record, None, true, ERROR).await?,
+        Some(record) => _ = group.return_message(record, None, true, DEAD_LETTER_REASON).await?,
         None => {}
     }
     group.ack(handle).await

@@ -1,14 +1,15 @@
-//! Short ways to make a [`Value`] of `serde_amqp`, and to look at one whose type a client chooses.
+//! Shorthands to construct a [`Value`] of `serde_amqp`, and to inspect one whose type a client
+//! chooses.
 
-use super::codec::{self, Foreign, Malformed};
+use super::codec::{self, AmqpDecodeError, UntrustedValue};
 use bytes::{Bytes, BytesMut};
 use serde::de::DeserializeOwned;
 pub(super) use serde_amqp::Value;
 use serde_amqp::described::Described;
 use serde_amqp::descriptor::Descriptor;
 
-/// See the module.
-pub(super) trait ValueExt {
+/// Constructors and accessors for AMQP values.
+pub(super) trait AmqpValueExt {
     fn symbol(text: &str) -> Value {
         Value::Symbol(text.into())
     }
@@ -25,19 +26,19 @@ pub(super) trait ValueExt {
     /// Text of a string or symbol.
     fn text(&self) -> Option<&str>;
 
-    /// A whole number of any width, or a time.
+    /// An integer of any width, or a timestamp in ms.
     fn integer(&self) -> Option<i64>;
 
-    /// Its bytes.
-    fn bytes(&self) -> Bytes;
+    /// The AMQP encoding of the value.
+    fn encode(&self) -> Bytes;
 
-    /// The same value as a type of the standard.
-    fn typed<T: DeserializeOwned>(&self) -> Result<T, Malformed> {
-        codec::read(&self.bytes())
+    /// Converts the value to a standard AMQP type, by encoding and decoding it.
+    fn to_typed<T: DeserializeOwned>(&self) -> Result<T, AmqpDecodeError> {
+        codec::decode(&self.encode())
     }
 }
 
-impl ValueExt for Value {
+impl AmqpValueExt for Value {
     fn text(&self) -> Option<&str> {
         match self {
             Value::String(text) => Some(text),
@@ -61,9 +62,9 @@ impl ValueExt for Value {
         }
     }
 
-    fn bytes(&self) -> Bytes {
+    fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
-        codec::put(&mut out, &Foreign(self));
+        codec::encode(&mut out, &UntrustedValue(self));
         out.freeze()
     }
 }

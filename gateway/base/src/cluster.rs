@@ -1,85 +1,94 @@
 //! What all protocols share: the client of the cluster, and the signal to stop.
 
-use super::accounts::Accounts;
-use super::listing::Listing;
-use super::metrics::Figures;
-use super::passwords::Passwords;
-use super::receivers::Receivers;
-use super::tls::Acceptor;
-use super::users::{Agent, Agents};
+use super::accounts::AccountCache;
+use super::listing::ClientListing;
+use super::metrics::GatewayMetrics;
+use super::passwords::PasswordVerifier;
+use super::receivers::ConsumerPool;
+use super::tls::GatewayTlsAcceptor;
+use super::users::{UserClient, UserClientPool};
 use crate::config::Config;
 use anyhow::Context;
 use ringmq::{Admin, Client, GroupAccess, NameServers, Result, Tls};
 use ringmq_service::MetricsToken;
-use ringmq_tls::Connector;
+use ringmq_tls::TlsConnector;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Pause before name servers are tried again.
-const CONNECT_PAUSE: Duration = Duration::from_millis(500);
+/// Backoff before name servers are tried again.
+const CONNECT_BACKOFF: Duration = Duration::from_millis(500);
 /// The user as which servers of a cluster connect, with the cluster key.
-const SERVER: &str = "$server";
+const SERVER_USER: &str = "$server";
 /// Name under which the gateway produces.
-pub const NAME: &str = "ringmq-gateway";
+pub const GATEWAY_NAME: &str = "ringmq-gateway";
 
-/// What the files in the settings contain.
-pub struct Secrets {
-    tls: Acceptor,
+/// The certificates, keys and tokens from the files that the settings name.
+pub struct GatewaySecrets {
+    tls: GatewayTlsAcceptor,
     cluster_tls: Option<Tls>,
-    connector: Option<Connector>,
+    connector: Option<TlsConnector>,
     key: Option<String>,
     metrics_token: Option<MetricsToken>,
 }
 
-impl Secrets {
-    pub fn read(config: &Config) -> anyhow::Result<Secrets> {
-        let (tls, cluster_tls) = (Acceptor::new(config)?, config.cluster_tls()?);
+impl GatewaySecrets {
+    pub fn read(config: &Config) -> anyhow::Result<GatewaySecrets> {
+        let tls = GatewayTlsAcceptor::new(config)?;
+        let cluster_tls = config.cluster_tls()?;
         let connector = cluster_tls.as_ref().map(Tls::connector).transpose()?;
         let metrics_token = MetricsToken::read(config.metrics_token_file.as_deref())?;
-        Ok(Secrets { tls, cluster_tls, connector, key: config.cluster_key()?, metrics_token })
+        Ok(GatewaySecrets {
+            tls,
+            cluster_tls,
+            connector,
+            key: config.cluster_key()?,
+            metrics_token,
+        })
     }
 }
 
-/// The state that belongs to no protocol.
-pub struct Base {
+/// The gateway state that all protocols share.
+pub struct GatewayBase {
     pub config: Config,
     pub client: Client,
     pub admin: Admin,
-    /// For what the gateway itself does, and for all clients without access control.
-    pub own: Arc<Agent>,
-    pub agents: Agents,
-    pub receivers: Receivers,
-    pub passwords: Passwords,
-    pub accounts: Accounts,
-    pub tls: Acceptor,
-    pub listing: Listing,
-    pub figures: Arc<Figures>,
-    /// The gateway takes no new clients.
+    /// Used for the gateway's own requests, and for all clients if access control is off.
+    pub own_client: Arc<UserClient>,
+    pub user_clients: UserClientPool,
+    pub receivers: ConsumerPool,
+    pub passwords: PasswordVerifier,
+    pub accounts: AccountCache,
+    pub tls: GatewayTlsAcceptor,
+    pub listing: ClientListing,
+    pub metrics: Arc<GatewayMetrics>,
+    /// Set at shutdown: the gateway accepts no new clients.
     pub stopping: watch::Sender<bool>,
-    /// If connections to the cluster are encrypted.
-    pub connector: Option<Connector>,
+    /// Set if connections to the cluster are encrypted.
+    pub connector: Option<TlsConnector>,
     pub(crate) metrics_token: Option<MetricsToken>,
 }
 
-impl Base {
+impl GatewayBase {
     /// Connects to the cluster.
-    pub async fn connect(config: Config) -> anyhow::Result<Arc<Base>> {
-        let Secrets { tls, cluster_tls, connector, key, metrics_token } = Secrets::read(&config)?;
+    pub async fn connect(config: Config) -> anyhow::Result<Arc<GatewayBase>> {
+        let GatewaySecrets { tls, cluster_tls, connector, key, metrics_token } =
+            GatewaySecrets::read(&config)?;
         let client = connect(&config.namesrv, cluster_tls, key.as_deref());
         let client = client.await.context("connecting to the cluster")?;
-        let own = Agent::new("", client.clone(), &config).await.context("making the producer")?;
-        Ok(Arc::new(Base {
+        let own_client =
+            UserClient::new("", client.clone(), &config).await.context("making the producer")?;
+        Ok(Arc::new(GatewayBase {
             admin: client.admin(),
-            own,
-            agents: Agents::default(),
-            receivers: Receivers::default(),
-            passwords: Passwords::new()?,
-            accounts: Accounts::new(key.as_deref()),
+            own_client,
+            user_clients: UserClientPool::default(),
+            receivers: ConsumerPool::default(),
+            passwords: PasswordVerifier::new()?,
+            accounts: AccountCache::new(key.as_deref()),
             tls,
-            listing: Listing::new(client.clone(), config.listed_max),
-            figures: Arc::default(),
+            listing: ClientListing::new(client.clone(), config.listed_max),
+            metrics: Arc::default(),
             stopping: watch::Sender::new(false),
             connector,
             metrics_token,
@@ -102,46 +111,46 @@ impl Base {
         false
     }
 
-    /// Reads and commits for a group, with the rights of this agent.
-    pub fn group(&self, agent: &Agent, name: &str) -> GroupAccess {
-        agent.group(name, self.config.groups_max)
+    /// A handle to read and commit for a group, with the permissions of this client's user.
+    pub fn group_access(&self, user_client: &UserClient, name: &str) -> GroupAccess {
+        user_client.group_access(name, self.config.groups_max)
     }
 
-    /// Whether the gateway takes no new clients.
+    /// Whether the gateway is shutting down, and accepts no new clients.
     pub fn is_stopping(&self) -> bool {
         *self.stopping.borrow()
     }
 
-    /// Waits until the gateway takes no new clients.
-    pub async fn stops(&self) {
-        // The sender is here.
+    /// Waits until the gateway begins to shut down.
+    pub async fn wait_for_shutdown(&self) {
+        // Cannot fail: `self` owns the sender.
         let _ = self.stopping.subscribe().wait_for(|stops| *stops).await;
     }
 
-    /// Finishes what clients sent.
-    pub async fn close(&self, limit: Duration) -> Result<()> {
-        ringmq::gateway::shutdown(&self.client, limit).await
+    /// Completes pending sends, and closes the cluster client.
+    pub async fn close(&self, timeout: Duration) -> Result<()> {
+        ringmq::gateway::shutdown(&self.client, timeout).await
     }
 }
 
-/// Connects to the name servers, or to those that this host names for all clients. Waits for them:
+/// Connects to the name servers, or to those in this host's client configuration. Waits for them:
 /// they may start at the same time.
 async fn connect(namesrv: &str, tls: Option<Tls>, key: Option<&str>) -> Result<Client> {
     let namesrv = match namesrv {
         "" => NameServers::configured()?.map(|found| found.addresses),
         given => Some(given.to_owned()),
     };
-    // Without any, the error says where they can be named.
+    // With no name servers configured, this returns the error that explains how to set them.
     let Some(namesrv) = namesrv else { return Client::from_env().await };
     loop {
-        let mut client = Client::builder(&namesrv).name(NAME).tls(tls.clone());
+        let mut client = Client::builder(&namesrv).name(GATEWAY_NAME).tls(tls.clone());
         if let Some(key) = key {
-            client = client.credentials(SERVER, key);
+            client = client.credentials(SERVER_USER, key);
         }
         match client.connect().await {
             Err(error) if error.is_retryable() => {
                 tracing::warn!(%error, "waiting for the name servers");
-                tokio::time::sleep(CONNECT_PAUSE).await;
+                tokio::time::sleep(CONNECT_BACKOFF).await;
             }
             connected => return connected,
         }

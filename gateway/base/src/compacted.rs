@@ -1,19 +1,19 @@
-//! Tables: topics of which only the newest record of each key counts. Gateways keep in them what must outlive
-//! a gateway, and each has them in memory.
+//! In-memory tables of compacted topics, in which only the newest record of each key counts.
+//! Gateways use them for state that must outlive a gateway.
 //!
 //! Invariants:
 //! - all records of a key are in one queue, and their order there decides. A table can have a rule by
-//!   which a late record is ignored (`Table::open_fenced`);
+//!   which a late record is ignored (`CompactedTable::open_fenced`);
 //! - a change returns when it is durable and this gateway has read it. So the gateway then knows everything
 //!   that others wrote to the key before.
 //!
-//! A table is on one broker, so that its keys stay in their queues when other brokers come and go. While that
-//! broker is away, the keys stay as they were, and changes wait. If it loses the topic or is given up
-//! (`homes.rs`), the table continues in a new topic, empty.
+//! A table is on one broker, so that its keys stay in their queues when other brokers come and go.
+//! While that broker is offline, the keys stay as they were, and changes wait. If it loses the
+//! topic or is abandoned by an operator (`table_locations.rs`), the table continues in a new topic, empty.
 
-use super::homes::{self, Home};
-use super::owners::Owner;
-use super::seek::{Seek, seek};
+use super::owners::StorageOwner;
+use super::seek::{SeekDecision, seek};
+use super::table_locations::{self, TopicLocation};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use ringmq::{
@@ -27,130 +27,130 @@ use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::{broadcast, watch};
 use tokio::task::AbortHandle;
 
-/// Name under which tables are written.
-const PRODUCER: &str = "ringmq-gateway";
-/// Longest wait for records. Afterwards it is only asked again.
-const POLL: Duration = Duration::from_secs(5);
-/// The same while a table is opened: a queue may end before anything came from it.
-const OPENING_POLL: Duration = Duration::from_millis(20);
-/// Pause before records are asked for again after a failure.
-const PAUSE: Duration = Duration::from_secs(1);
-/// Changes that wait for whoever follows them.
-const CHANGES: usize = 4_096;
+/// The producer group that writes the tables.
+const PRODUCER_GROUP: &str = "ringmq-gateway";
+/// Timeout of one long poll for records.
+const POLL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Poll timeout while a table is loaded. It is short, because a queue may end without yielding a
+/// record.
+const LOAD_POLL_TIMEOUT: Duration = Duration::from_millis(20);
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
+/// Changes that are buffered for a slow subscriber.
+const CHANGE_CHANNEL_CAPACITY: usize = 4_096;
 /// A table that keeps tombstones has at least this many of the newest, and at most twice as many.
-const TOMBSTONES: usize = 16_384;
+const TOMBSTONES_PER_GENERATION: usize = 16_384;
 
-/// Where a record is.
+/// The queue and offset of a record in a compacted topic.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Position {
-    /// Its queue.
+pub struct RecordPosition {
+    /// The record's queue.
     pub queue: Queue,
-    /// Its place in the queue.
+    /// The record's offset in the queue.
     pub offset: u64,
 }
 
-/// Ends when a change is durable.
-pub type Writing = BoxFuture<'static, Result<Reading>>;
-/// Ends when this gateway has read a change that is durable.
-pub type Reading = BoxFuture<'static, Position>;
+/// Completes when a change is durable.
+pub type WriteFuture = BoxFuture<'static, Result<ReadBackFuture>>;
+/// Completes when this gateway has read a durable change back.
+pub type ReadBackFuture = BoxFuture<'static, RecordPosition>;
 
-/// What a gateway keeps of a record.
-pub trait Value: Clone + Send + 'static {
+/// The in-memory form of a compacted topic's record.
+pub trait TableValue: Clone + Send + 'static {
     /// Whether the fence and the observer get recent tombstones as values.
     const KEEPS_TOMBSTONES: bool = false;
 
-    /// Reads a record. Its body is empty only with `KEEPS_TOMBSTONES`.
-    fn read(record: &Record) -> Self;
+    /// Decodes a record. Its body is empty only with `KEEPS_TOMBSTONES`.
+    fn from_record(record: &Record) -> Self;
 }
 
-impl Value for Bytes {
-    fn read(record: &Record) -> Bytes {
-        // A slice would keep the whole answer of the broker in memory.
+impl TableValue for Bytes {
+    fn from_record(record: &Record) -> Bytes {
+        // A slice would keep the whole response of the broker in memory.
         Bytes::copy_from_slice(record.body())
     }
 }
 
 /// A new value of a key, by this gateway or another one.
 #[derive(Debug, Clone)]
-pub struct Change<T = Bytes> {
+pub struct TableChange<T = Bytes> {
     /// The key.
     pub key: Arc<str>,
     /// Where its record is.
-    pub position: Position,
+    pub position: RecordPosition,
     /// `None`: the key was deleted.
     pub value: Option<T>,
 }
 
 /// A key with its value.
 #[derive(Debug, Clone)]
-pub struct Found<T = Bytes> {
+pub struct TableRow<T = Bytes> {
     /// The key.
     pub key: Arc<str>,
     /// Where its record is.
-    pub position: Position,
+    pub position: RecordPosition,
     /// Its value.
     pub value: T,
 }
 
-/// What the values of one user take.
+/// The number and total size of one user's values in a table.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TableUsage {
     pub keys: usize,
     pub bytes: u64,
 }
 
-struct Entry<T> {
+struct TableEntry<T> {
     value: T,
     /// The name of its owner, or empty.
     user: Arc<str>,
     bytes: u64,
-    /// Its place in [`State::queues`].
+    /// Index of the record's queue in [`TableState::queues`].
     queue: usize,
     offset: u64,
     stored_at: SystemTime,
 }
 
-struct State<T> {
-    entries: BTreeMap<Arc<str>, Entry<T>>,
-    /// Of keys without an entry, in two generations, the newer one first.
+struct TableState<T> {
+    entries: BTreeMap<Arc<str>, TableEntry<T>>,
+    /// Tombstones of keys without an entry, in two generations, the newer one first.
     tombstones: [HashMap<Arc<str>, T>; 2],
-    /// The sums of `entries`, by user.
+    /// The totals of `entries`, by user.
     usages: HashMap<Arc<str>, TableUsage>,
     /// The topic's queues, and the next offset of each. Also those of a broker that is offline: without
     /// them, keys would seem to be missing.
     queues: Vec<(Queue, u64)>,
 }
 
-/// Is called with a key, the offset of its record, its value so far, and its new value.
-type Observer<T> = Box<dyn Fn(&str, u64, Option<&T>, Option<&T>) + Send + Sync>;
+/// Called with a key, the offset of its record, its old value, and its new value.
+type TableObserver<T> = Box<dyn Fn(&str, u64, Option<&T>, Option<&T>) + Send + Sync>;
 
-/// Whether a new value, the second, replaces the one that a key has.
-type Replaces<T> = fn(&T, &T) -> bool;
+/// Decides whether a new value (second argument) replaces a key's current one (first argument).
+type FencingRule<T> = fn(&T, &T) -> bool;
 
-/// See the module.
-pub struct Table<T = Bytes> {
+/// An in-memory key-value view of a compacted topic. Writes go through the topic.
+pub struct CompactedTable<T = Bytes> {
     topic: Arc<str>,
     admin: Admin,
     producer: Producer,
-    replaces: Replaces<T>,
-    state: Mutex<State<T>>,
-    /// Tells that more was read.
-    read: watch::Sender<()>,
-    changes: broadcast::Sender<Change<T>>,
-    renewed: watch::Sender<()>,
-    observer: OnceLock<Observer<T>>,
+    replaces: FencingRule<T>,
+    state: Mutex<TableState<T>>,
+    /// Signals that more records were applied.
+    progress: watch::Sender<()>,
+    changes: broadcast::Sender<TableChange<T>>,
+    replaced: watch::Sender<()>,
+    observer: OnceLock<TableObserver<T>>,
     follower: OnceLock<AbortHandle>,
-    /// When the last refresh began that has ended.
+    /// Start time of the last completed refresh.
     refreshed: tokio::sync::Mutex<Option<Instant>>,
 }
 
-impl<T> std::fmt::Debug for Table<T> {
+impl<T> std::fmt::Debug for CompactedTable<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Table").field("topic", &self.topic).finish_non_exhaustive()
     }
 }
 
-impl<T> Drop for Table<T> {
+impl<T> Drop for CompactedTable<T> {
     fn drop(&mut self) {
         if let Some(follower) = self.follower.get() {
             follower.abort();
@@ -158,11 +158,15 @@ impl<T> Drop for Table<T> {
     }
 }
 
-impl<T: Value> Table<T> {
-    /// Creates the topic if it does not exist, reads it to its end, and follows it from then on. Each change
-    /// has this much time to become durable.
-    pub async fn open(client: &Client, topic: &str, limit: Duration) -> Result<Arc<Table<T>>> {
-        Table::open_fenced(client, topic, limit, |_, _| true).await
+impl<T: TableValue> CompactedTable<T> {
+    /// Creates the topic if it does not exist, reads it to its end, and follows it from then on.
+    /// Each change has `timeout` to become durable.
+    pub async fn open(
+        client: &Client,
+        topic: &str,
+        timeout: Duration,
+    ) -> Result<Arc<CompactedTable<T>>> {
+        CompactedTable::open_fenced(client, topic, timeout, |_, _| true).await
     }
 
     /// Like `open`, but a key keeps its value unless `replaces` allows the new one. Receivers of changes
@@ -170,51 +174,55 @@ impl<T: Value> Table<T> {
     pub async fn open_fenced(
         client: &Client,
         topic: &str,
-        limit: Duration,
-        replaces: Replaces<T>,
-    ) -> Result<Arc<Table<T>>> {
-        let home = homes::find_or_create(&client.admin(), topic).await?;
-        let producer = client.producer(PRODUCER).timeout(limit).idempotent(true);
-        let table = Arc::new(Table {
+        timeout: Duration,
+        replaces: FencingRule<T>,
+    ) -> Result<Arc<CompactedTable<T>>> {
+        let location = table_locations::find_or_create(&client.admin(), topic).await?;
+        let producer = client.producer(PRODUCER_GROUP).timeout(timeout).idempotent(true);
+        let table = Arc::new(CompactedTable {
             topic: topic.into(),
             admin: client.admin(),
             producer: producer.build().await?,
             replaces,
-            state: Mutex::new(State::new(Vec::new())),
-            read: watch::Sender::new(()),
-            changes: broadcast::Sender::new(CHANGES),
-            renewed: watch::Sender::new(()),
+            state: Mutex::new(TableState::new(Vec::new())),
+            progress: watch::Sender::new(()),
+            changes: broadcast::Sender::new(CHANGE_CHANNEL_CAPACITY),
+            replaced: watch::Sender::new(()),
             observer: OnceLock::new(),
             follower: OnceLock::new(),
             refreshed: tokio::sync::Mutex::default(),
         });
-        let loaded = table.load(client, home).await?;
-        let task = tokio::spawn(follow(Arc::downgrade(&table), client.clone(), loaded));
+        let loaded = table.load(client, location).await?;
+        let task = tokio::spawn(follow_topic(Arc::downgrade(&table), client.clone(), loaded));
         let _ = table.follower.set(task.abort_handle());
         Ok(table)
     }
 
-    /// Forgets all keys, and reads the topic at this home to its end.
-    async fn load(&self, client: &Client, home: Home) -> Result<(Home, PullConsumer)> {
-        *self.state() = State::new(home.queues(&self.topic));
-        let ends = self.ends().await?;
+    /// Forgets all keys, and reads the topic at this location to its end.
+    async fn load(
+        &self,
+        client: &Client,
+        location: TopicLocation,
+    ) -> Result<(TopicLocation, PullConsumer)> {
+        *self.state() = TableState::new(location.queues(&self.topic));
+        let ends = self.end_offsets().await?;
         let consumer = client.pull_consumer("").assign_topic(&*self.topic, Filter::all());
         let mut consumer = consumer.from(ConsumeFrom::First).build().await?;
-        while ends.iter().any(|(queue, end)| self.state().next(queue) < *end) {
-            let records = consumer.poll(OPENING_POLL).await?;
-            self.take(&records, consumer.positions());
+        while ends.iter().any(|(queue, end)| self.state().next_offset(queue) < *end) {
+            let records = consumer.poll(LOAD_POLL_TIMEOUT).await?;
+            self.apply_records(&records, consumer.positions());
         }
-        Ok((home, consumer))
+        Ok((location, consumer))
     }
 
     /// Changes when the topic was replaced by another. Offsets of the two cannot be compared, and
     /// whoever still needs a key has to write it again.
-    pub fn renewals(&self) -> watch::Receiver<()> {
-        self.renewed.subscribe()
+    pub fn watch_replacements(&self) -> watch::Receiver<()> {
+        self.replaced.subscribe()
     }
 
-    /// Where the queues end. Fails while their broker is away.
-    async fn ends(&self) -> Result<Vec<(Queue, u64)>> {
+    /// The end offset of each queue. Fails while their broker is offline.
+    async fn end_offsets(&self) -> Result<Vec<(Queue, u64)>> {
         let end = async |queue: Queue| {
             let end = self.admin.find_offset(&queue, SeekTo::Last).await?;
             Ok((queue, end))
@@ -223,7 +231,7 @@ impl<T: Value> Table<T> {
         try_join_all(queues.into_iter().map(end)).await
     }
 
-    fn state(&self) -> MutexGuard<'_, State<T>> {
+    fn state(&self) -> MutexGuard<'_, TableState<T>> {
         self.state.lock().expect("nothing panics with it locked")
     }
 
@@ -233,9 +241,9 @@ impl<T: Value> Table<T> {
     }
 
     /// The value of a key, and where its record is.
-    pub fn find(&self, key: &str) -> Option<Found<T>> {
+    pub fn find(&self, key: &str) -> Option<TableRow<T>> {
         let state = self.state();
-        state.entries.get_key_value(key).map(|(key, entry)| state.found(key, entry))
+        state.entries.get_key_value(key).map(|(key, entry)| state.row(key, entry))
     }
 
     /// Number of keys.
@@ -243,155 +251,169 @@ impl<T: Value> Table<T> {
         self.state().entries.len()
     }
 
-    /// What the values take that were charged to a user, at any gateway. Empty: those without an owner.
+    /// The usage charged to a user, by any gateway. The empty name selects values without an owner.
     pub fn usage(&self, user: &str) -> TableUsage {
         self.state().usages.get(user).copied().unwrap_or_default()
     }
 
     /// The bytes that a user is charged for the value of a key.
-    pub fn charged(&self, key: &str, user: &str) -> u64 {
+    pub fn charged_bytes(&self, key: &str, user: &str) -> u64 {
         self.state().entries.get(key).filter(|it| *it.user == *user).map_or(0, |it| it.bytes)
     }
 
-    /// Keys that begin with `prefix`, in alphabetical order, from the one after `after` on. `most` of them are
-    /// looked at, and those that `wanted` refuses are left out. If there are more, the last one that was looked
-    /// at comes back, too.
+    /// Scans up to `max_keys` keys that begin with `prefix`, in order, starting after `after`, and
+    /// returns those that `filter` accepts. If more keys remain, also returns the last scanned key.
     pub fn page(
         &self,
         prefix: &str,
         after: Option<&str>,
-        most: usize,
-        wanted: impl Fn(&str) -> bool,
-    ) -> (Vec<Found<T>>, Option<Arc<str>>) {
-        self.search((prefix, after), most, |key| match key.starts_with(prefix) {
-            true if wanted(key) => Seek::Take,
-            true => Seek::Next,
-            false => Seek::End,
+        max_keys: usize,
+        filter: impl Fn(&str) -> bool,
+    ) -> (Vec<TableRow<T>>, Option<Arc<str>>) {
+        self.search((prefix, after), max_keys, |key| match key.starts_with(prefix) {
+            true if filter(key) => SeekDecision::Take,
+            true => SeekDecision::Next,
+            false => SeekDecision::End,
         })
     }
 
     /// All keys that begin with `prefix`, in pages of up to `size`.
-    pub fn pages<'a>(&'a self, prefix: &'a str, size: usize) -> Pages<'a, T> {
-        Pages { table: self, prefix, size, after: None, has_ended: false }
+    pub fn pages<'a>(&'a self, prefix: &'a str, size: usize) -> TableScan<'a, T> {
+        TableScan { table: self, prefix, size, after: None, has_ended: false }
     }
 
-    /// Like `page`, from `first` on, for a `judge` that can rule out ranges of keys.
+    /// Like `page`, from `first` on, with a function `decide` that can rule out ranges of keys.
     pub fn search(
         &self,
         (first, after): (&str, Option<&str>),
-        most: usize,
-        judge: impl Fn(&str) -> Seek,
-    ) -> (Vec<Found<T>>, Option<Arc<str>>) {
-        let (state, mut found) = (self.state(), Vec::new());
+        max_keys: usize,
+        decide: impl Fn(&str) -> SeekDecision,
+    ) -> (Vec<TableRow<T>>, Option<Arc<str>>) {
+        let state = self.state();
+        let mut found = Vec::new();
         let begin = after.map_or(Bound::Included(first), Bound::Excluded);
-        let take = |key, entry| found.push(state.found(key, entry));
-        let last = seek(&state.entries, (begin, most), judge, take);
+        let take = |key, entry| found.push(state.row(key, entry));
+        let last = seek(&state.entries, (begin, max_keys), decide, take);
         (found, last)
     }
 
-    /// Forgets values that count no more. Their records stay.
-    pub fn forget(&self, is_over: impl Fn(&T) -> bool) {
-        let State { entries, usages, .. } = &mut *self.state();
-        entries.extract_if(.., |_, it| is_over(&it.value)).for_each(|(_, it)| it.refund(usages));
+    /// Removes obsolete values from memory. Their records stay in the topic.
+    pub fn evict(&self, is_obsolete: impl Fn(&T) -> bool) {
+        let TableState { entries, usages, .. } = &mut *self.state();
+        entries
+            .extract_if(.., |_, it| is_obsolete(&it.value))
+            .for_each(|(_, it)| it.subtract_usage(usages));
     }
 
     /// Sets the value of a key. An empty one deletes the key.
-    pub async fn put(self: &Arc<Self>, key: &str, value: impl Into<Bytes>) -> Result<Position> {
+    pub async fn put(
+        self: &Arc<Self>,
+        key: &str,
+        value: impl Into<Bytes>,
+    ) -> Result<RecordPosition> {
         self.write(key, Message::new(Arc::clone(&self.topic), value)).await
     }
 
-    /// Like `put`, for a key that is always written into the queue of another one.
-    pub async fn put_beside(
+    /// Like `put`, for a key that is always written into the queue of the key `other`.
+    pub async fn put_colocated(
         self: &Arc<Self>,
         other: &str,
         key: &str,
         value: impl Into<Bytes>,
-    ) -> Result<Position> {
+    ) -> Result<RecordPosition> {
         let message = Message::new(Arc::clone(&self.topic), value);
         Ok(self.enqueue(message.key(key).group(other)).await?.await?.await)
     }
 
     /// Deletes a key.
-    pub async fn delete(self: &Arc<Self>, key: &str) -> Result<Position> {
+    pub async fn delete(self: &Arc<Self>, key: &str) -> Result<RecordPosition> {
         self.put(key, Bytes::new()).await
     }
 
     /// Sets the value of a key to a message of the table's topic, which may have properties.
-    pub async fn write(self: &Arc<Self>, key: &str, message: Message) -> Result<Position> {
+    pub async fn write(self: &Arc<Self>, key: &str, message: Message) -> Result<RecordPosition> {
         Ok(self.begin_write(key, message).await?.await?.await)
     }
 
-    /// Like `write`, but returns once the change has its place in the order of its key.
-    pub async fn begin_write(self: &Arc<Self>, key: &str, message: Message) -> Result<Writing> {
+    /// Like `write`, but returns once the change is enqueued, which fixes its order among the key's
+    /// changes.
+    pub async fn begin_write(self: &Arc<Self>, key: &str, message: Message) -> Result<WriteFuture> {
         self.enqueue(message.key(key).group(key)).await
     }
 
-    async fn enqueue(self: &Arc<Self>, message: Message) -> Result<Writing> {
+    async fn enqueue(self: &Arc<Self>, message: Message) -> Result<WriteFuture> {
         let delivery = self.producer.enqueue(message.flush(Flush::Sync)).await?;
-        let (table, mut renewed) = (Arc::clone(self), self.renewals());
+        let table = Arc::clone(self);
+        let mut replaced = self.watch_replacements();
         Ok(Box::pin(async move {
             let receipt = delivery.await?;
-            let position = Position { queue: (*receipt.queue).clone(), offset: receipt.offset };
+            let position =
+                RecordPosition { queue: (*receipt.queue).clone(), offset: receipt.offset };
             Ok(Box::pin(async move {
-                table.read_up_to(&position.queue, position.offset + 1, &mut renewed).await;
+                table.read_up_to(&position.queue, position.offset + 1, &mut replaced).await;
                 position
-            }) as Reading)
+            }) as ReadBackFuture)
         }))
     }
 
     /// Waits until everything is read that was durable when this was called, at whichever gateway.
     pub async fn refresh(&self) -> Result<()> {
-        let asked = Instant::now();
+        let called_at = Instant::now();
         let mut refreshed = self.refreshed.lock().await;
-        // One that began after this call did it for this one, too.
-        if refreshed.is_none_or(|begun| begun < asked) {
-            let (begun, mut renewed) = (Instant::now(), self.renewals());
-            for (queue, end) in self.ends().await? {
-                self.read_up_to(&queue, end, &mut renewed).await;
+        // A refresh that began after this call covers it too.
+        if refreshed.is_none_or(|begun| begun < called_at) {
+            let begun = Instant::now();
+            let mut replaced = self.watch_replacements();
+            for (queue, end) in self.end_offsets().await? {
+                self.read_up_to(&queue, end, &mut replaced).await;
             }
             *refreshed = Some(begun);
         }
         Ok(())
     }
 
-    /// Waits until everything before this offset is read, or until the topic that replaces the offset's is.
-    async fn read_up_to(&self, queue: &Queue, end: u64, renewed: &mut watch::Receiver<()>) {
-        let mut read = self.read.subscribe();
-        while self.state().next(queue) < end {
-            // The senders are here.
+    /// Waits until everything before this offset is read, or until the topic was replaced and
+    /// reloaded.
+    async fn read_up_to(&self, queue: &Queue, end: u64, replaced: &mut watch::Receiver<()>) {
+        let mut read = self.progress.subscribe();
+        while self.state().next_offset(queue) < end {
+            // Cannot fail: `self` owns the senders.
             tokio::select! {
                 _ = read.changed() => {}
-                _ = renewed.changed() => return renewed.mark_changed(),
+                _ = replaced.changed() => return replaced.mark_changed(),
             }
         }
     }
 
-    /// All changes from now on, in the order of their queues. A receiver that is told that it lags has to look
-    /// at the table again.
-    pub fn changes(&self) -> broadcast::Receiver<Change<T>> {
+    /// All changes from now on, in the order of their queues. A receiver that lags has to scan the
+    /// table again.
+    pub fn changes(&self) -> broadcast::Receiver<TableChange<T>> {
         self.changes.subscribe()
     }
 
     /// Calls a function with each record from now on, before anybody else learns of it. The function must not
     /// use the table. A table has one observer.
-    pub fn observe(
+    pub fn set_observer(
         &self,
         observer: impl Fn(&str, u64, Option<&T>, Option<&T>) + Send + Sync + 'static,
     ) {
         let _ = self.observer.set(Box::new(observer));
     }
 
-    /// Takes what came. `next`: the offsets after that, since the last records of a queue may be gone.
-    fn take(&self, records: &[Record], next: Vec<(Queue, u64)>) {
+    /// Applies polled records. `next`: the consumer's offsets afterwards, since the last records of
+    /// a queue may be gone.
+    fn apply_records(&self, records: &[Record], next: Vec<(Queue, u64)>) {
         let mut state = self.state();
         for record in records {
-            let (queue, offset) = (state.queue(record.queue()), record.offset());
+            let queue = state.queue_index(record.queue());
+            let offset = record.offset();
             let Some(key) = record.keys().first().map(|key| Arc::<str>::from(*key)) else {
                 continue;
             };
-            let value = Some(record).filter(|record| !record.body().is_empty()).map(T::read);
-            let tombstone = (T::KEEPS_TOMBSTONES && value.is_none()).then(|| T::read(record));
-            let old = state.last(&key);
+            let value = Some(record).filter(|record| !record.body().is_empty()).map(T::from_record);
+            let tombstone =
+                (T::KEEPS_TOMBSTONES && value.is_none()).then(|| T::from_record(record));
+            let old = state.value_or_tombstone(&key);
             let new = value.as_ref().or(tombstone.as_ref());
             if let Some(observer) = self.observer.get() {
                 observer(&key, offset, old, new);
@@ -400,43 +422,44 @@ impl<T: Value> Table<T> {
             if T::KEEPS_TOMBSTONES && !is_fenced {
                 state.set_tombstone(&key, tombstone);
             }
-            let entry = |value| Entry {
+            let entry = |value| TableEntry {
                 value,
-                user: Owner::of(record).map(|owner| owner.user).unwrap_or_default(),
+                user: StorageOwner::from_record(record).map(|owner| owner.user).unwrap_or_default(),
                 bytes: record.stored_bytes().max(record.body().len()) as u64,
                 queue,
                 offset,
                 stored_at: record.stored_at(),
             };
-            let is_followed = self.changes.receiver_count() > 0;
-            let told = value.clone().filter(|_| is_followed);
-            let is_news = is_fenced || state.set(&key, queue, record.stored_at(), value.map(entry));
-            if is_news && is_followed {
-                let position = Position { queue: record.queue().clone(), offset };
-                // Whoever followed may be gone by now.
-                let _ = self.changes.send(Change { key, position, value: told });
+            let has_subscribers = self.changes.receiver_count() > 0;
+            let notified_value = value.clone().filter(|_| has_subscribers);
+            let should_notify =
+                is_fenced || state.set(&key, queue, record.stored_at(), value.map(entry));
+            if should_notify && has_subscribers {
+                let position = RecordPosition { queue: record.queue().clone(), offset };
+                // The subscribers may be gone by now.
+                let _ = self.changes.send(TableChange { key, position, value: notified_value });
             }
         }
         for (queue, next) in next {
-            let queue = state.queue(&queue);
+            let queue = state.queue_index(&queue);
             state.queues[queue].1 = next;
         }
         drop(state);
-        self.read.send_replace(());
+        self.progress.send_replace(());
     }
 }
 
 /// A scan of a table that lets other tasks run between its pages.
-pub struct Pages<'a, T> {
-    table: &'a Table<T>,
+pub struct TableScan<'a, T> {
+    table: &'a CompactedTable<T>,
     prefix: &'a str,
     size: usize,
     after: Option<Arc<str>>,
     has_ended: bool,
 }
 
-impl<T: Value> Pages<'_, T> {
-    pub async fn next_page(&mut self) -> Option<Vec<Found<T>>> {
+impl<T: TableValue> TableScan<'_, T> {
+    pub async fn next_page(&mut self) -> Option<Vec<TableRow<T>>> {
         if self.has_ended {
             return None;
         }
@@ -448,8 +471,8 @@ impl<T: Value> Pages<'_, T> {
     }
 }
 
-impl<T> Entry<T> {
-    fn refund(self, usages: &mut HashMap<Arc<str>, TableUsage>) {
+impl<T> TableEntry<T> {
+    fn subtract_usage(self, usages: &mut HashMap<Arc<str>, TableUsage>) {
         match usages.get_mut(&self.user) {
             Some(usage) if usage.keys > 1 => {
                 usage.keys -= 1;
@@ -460,10 +483,10 @@ impl<T> Entry<T> {
     }
 }
 
-impl<T: Clone> State<T> {
-    fn new(queues: Vec<Queue>) -> State<T> {
+impl<T: Clone> TableState<T> {
+    fn new(queues: Vec<Queue>) -> TableState<T> {
         let queues = queues.into_iter().map(|queue| (queue, 0)).collect();
-        State {
+        TableState {
             entries: BTreeMap::new(),
             tombstones: Default::default(),
             usages: HashMap::new(),
@@ -472,7 +495,7 @@ impl<T: Clone> State<T> {
     }
 
     /// The value of a key, or its tombstone.
-    fn last(&self, key: &str) -> Option<&T> {
+    fn value_or_tombstone(&self, key: &str) -> Option<&T> {
         let value = self.entries.get(key).map(|entry| &entry.value);
         value.or_else(|| self.tombstones.iter().find_map(|generation| generation.get(key)))
     }
@@ -482,13 +505,13 @@ impl<T: Clone> State<T> {
         older.remove(key);
         newer.remove(key);
         newer.extend(tombstone.map(|tombstone| (Arc::clone(key), tombstone)));
-        if newer.len() >= TOMBSTONES {
+        if newer.len() >= TOMBSTONES_PER_GENERATION {
             *older = std::mem::take(newer);
         }
     }
 
-    /// The number of a queue here.
-    fn queue(&mut self, queue: &Queue) -> usize {
+    /// The index of a queue in `queues`. Adds the queue if it is new.
+    fn queue_index(&mut self, queue: &Queue) -> usize {
         let known = self.queues.iter().position(|(known, _)| known == queue);
         known.unwrap_or_else(|| {
             self.queues.push((queue.clone(), 0));
@@ -496,24 +519,24 @@ impl<T: Clone> State<T> {
         })
     }
 
-    /// The next offset of a queue.
-    fn next(&self, queue: &Queue) -> u64 {
+    fn next_offset(&self, queue: &Queue) -> u64 {
         self.queues.iter().find(|(known, _)| known == queue).map_or(0, |(_, next)| *next)
     }
 
-    fn found(&self, key: &Arc<str>, entry: &Entry<T>) -> Found<T> {
-        let position = Position { queue: self.queues[entry.queue].0.clone(), offset: entry.offset };
-        Found { key: Arc::clone(key), position, value: entry.value.clone() }
+    fn row(&self, key: &Arc<str>, entry: &TableEntry<T>) -> TableRow<T> {
+        let position =
+            RecordPosition { queue: self.queues[entry.queue].0.clone(), offset: entry.offset };
+        TableRow { key: Arc::clone(key), position, value: entry.value.clone() }
     }
 
-    /// Returns whether the record counts. It is older than what is known only if its key has moved to another
-    /// queue, because a broker was given up.
+    /// Sets or deletes a key, and returns whether the record was applied. A record can be stale
+    /// only if its key has moved to another queue, because a broker was abandoned.
     fn set(
         &mut self,
         key: &Arc<str>,
         queue: usize,
         at: SystemTime,
-        entry: Option<Entry<T>>,
+        entry: Option<TableEntry<T>>,
     ) -> bool {
         let known = self.entries.get(key);
         if known.is_some_and(|known| known.queue != queue && known.stored_at > at) {
@@ -529,55 +552,61 @@ impl<T: Clone> State<T> {
             None => self.entries.remove(key),
         };
         if let Some(replaced) = replaced {
-            replaced.refund(&mut self.usages);
+            replaced.subtract_usage(&mut self.usages);
         }
         true
     }
 }
 
-/// Reads what comes, and reads the topic anew whenever it is elsewhere, for as long as the table exists.
-async fn follow<T: Value>(table: Weak<Table<T>>, client: Client, opened: (Home, PullConsumer)) {
-    let (mut home, mut consumer) = opened;
+/// Applies new records, and reloads the topic whenever its location changes, for as long as the
+/// table exists.
+async fn follow_topic<T: TableValue>(
+    table: Weak<CompactedTable<T>>,
+    client: Client,
+    opened: (TopicLocation, PullConsumer),
+) {
+    let (mut location, mut consumer) = opened;
     let Some(topic) = table.upgrade().map(|table| Arc::clone(&table.topic)) else { return };
     let admin = client.admin();
     loop {
         tokio::select! {
-            () = read(&table, &mut consumer) => return,
-            () = homes::left(&admin, &topic, &home) => {}
+            () = poll_records(&table, &mut consumer) => return,
+            () = table_locations::wait_for_relocation(&admin, &topic, &location) => {}
         }
-        let was = home.brokers().collect::<Vec<_>>().join(", ");
-        (home, consumer) = loop {
+        let was = location.brokers().collect::<Vec<_>>().join(", ");
+        (location, consumer) = loop {
             let Some(table) = table.upgrade() else { return };
-            let loading =
-                async { table.load(&client, homes::find_or_create(&admin, &topic).await?).await };
+            let loading = async {
+                table.load(&client, table_locations::find_or_create(&admin, &topic).await?).await
+            };
             match loading.await {
                 Ok(loaded) => {
-                    table.renewed.send_replace(());
+                    table.replaced.send_replace(());
                     break loaded;
                 }
                 Err(error) => tracing::warn!(%error, %topic, "a compacted topic cannot be opened"),
             }
             drop(table);
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_BACKOFF).await;
         };
-        let is = home.brokers().collect::<Vec<_>>().join(", ");
+        let is = location.brokers().collect::<Vec<_>>().join(", ");
         tracing::warn!(%topic, was, is, "a compacted topic was replaced: what it lacks is lost");
     }
 }
 
-/// Returns when the table does not exist any more.
-async fn read<T: Value>(table: &Weak<Table<T>>, consumer: &mut PullConsumer) {
+/// Polls and applies records until the table is dropped or the client is closed.
+async fn poll_records<T: TableValue>(table: &Weak<CompactedTable<T>>, consumer: &mut PullConsumer) {
     loop {
-        let polled = consumer.poll(POLL).await;
+        let polled = consumer.poll(POLL_TIMEOUT).await;
         let Some(table) = table.upgrade() else { return };
         match polled {
-            Ok(records) => table.take(&records, consumer.positions()),
+            Ok(records) => table.apply_records(&records, consumer.positions()),
             // The gateway is stopping.
             Err(error) if error.kind() == ErrorKind::Closed => return,
             Err(error) => {
                 tracing::warn!(%error, topic = %table.topic, "a compacted topic cannot be read");
                 drop(table);
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_BACKOFF).await;
             }
         }
     }
@@ -589,19 +618,21 @@ mod tests {
 
     #[test]
     fn only_the_newest_tombstones_are_kept() {
-        let mut state = State::new(Vec::new());
-        (0..2 * TOMBSTONES).for_each(|at| state.set_tombstone(&at.to_string().into(), Some(at)));
-        let kept = [TOMBSTONES - 1, TOMBSTONES].map(|at| state.last(&at.to_string()));
-        assert_eq!(kept, [None, Some(&TOMBSTONES)]);
+        let mut state = TableState::new(Vec::new());
+        (0..2 * TOMBSTONES_PER_GENERATION)
+            .for_each(|at| state.set_tombstone(&at.to_string().into(), Some(at)));
+        let kept = [TOMBSTONES_PER_GENERATION - 1, TOMBSTONES_PER_GENERATION]
+            .map(|at| state.value_or_tombstone(&at.to_string()));
+        assert_eq!(kept, [None, Some(&TOMBSTONES_PER_GENERATION)]);
     }
 
     #[test]
-    fn of_two_queues_the_later_record_counts() {
-        let mut state = State::new(Vec::new());
+    fn across_queues_the_later_record_wins() {
+        let mut state = TableState::new(Vec::new());
         let key = "k".into();
         let mut set = |queue, seconds, value: Option<u32>| {
             let stored_at = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
-            let entry = value.map(|value| Entry {
+            let entry = value.map(|value| TableEntry {
                 value,
                 user: "ann".into(),
                 bytes: value.into(),
@@ -609,14 +640,14 @@ mod tests {
                 offset: 0,
                 stored_at,
             });
-            let counts = state.set(&key, queue, stored_at, entry);
+            let is_applied = state.set(&key, queue, stored_at, entry);
             let value = state.entries.get(&key).map(|entry| entry.value);
             let usage = value.map(|value| TableUsage { keys: 1, bytes: value.into() });
             assert_eq!(state.usages.get("ann").copied(), usage);
-            (counts, value)
+            (is_applied, value)
         };
         assert_eq!(set(0, 5, Some(1)), (true, Some(1)));
-        // Clocks may step back, and the order in a queue counts.
+        // Clocks may step back, and within a queue the offset order wins.
         assert_eq!(set(0, 4, Some(2)), (true, Some(2)));
         assert_eq!(set(1, 3, None), (false, Some(2)));
         assert_eq!(set(1, 6, None), (true, None));

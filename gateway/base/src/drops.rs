@@ -23,29 +23,29 @@ pub enum Protocol {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum DropReason {
-    /// Its own time to live has passed.
+    /// The message's time to live has passed.
     Expired,
-    /// Retention or a purge deleted it before the client read it.
+    /// Retention or a purge deleted the message before the client read it.
     Deleted,
-    /// It is corrupt on the broker's disk.
+    /// The message is corrupt on the broker's disk.
     Corrupt,
-    /// It exceeds the client's maximum size.
+    /// The message exceeds the client's maximum size.
     TooLarge,
-    /// The client's protocol cannot express it.
+    /// The client's protocol cannot represent the message.
     Unrepresentable,
-    /// It has QoS 0, and the client is too far behind.
+    /// The message has QoS 0, and the client is too far behind.
     SlowClient,
-    /// It has QoS 0, and its shared subscription had no member.
+    /// The message has QoS 0, and its shared subscription had no member.
     NoMember,
-    /// It was rejected, and its producer cannot be told.
+    /// The message was rejected, and its producer cannot be told.
     Rejected,
 }
 
 /// The dropped messages of a gateway, by protocol and reason.
 #[derive(Debug, Default)]
-pub struct Drops([[AtomicU64; DropReason::VARIANTS.len()]; Protocol::VARIANTS.len()]);
+pub struct DropCounters([[AtomicU64; DropReason::VARIANTS.len()]; Protocol::VARIANTS.len()]);
 
-impl Drops {
+impl DropCounters {
     /// Records dropped messages. `subject` names their topic or client for the log, which gets a line
     /// each time the total doubles, so that no client can flood it.
     pub fn record(
@@ -92,7 +92,7 @@ impl Drops {
         Ok(offsets.end)
     }
 
-    /// The messages that subscribers with a protocol did not get.
+    /// The number of messages that subscribers of a protocol did not get.
     pub fn undelivered(&self, protocol: Protocol) -> u64 {
         let reasons = DropReason::VARIANTS.iter().filter(|reason| **reason != DropReason::Rejected);
         reasons
@@ -120,7 +120,7 @@ mod tests {
 
     #[test]
     fn drops_are_counted_by_protocol_and_reason() {
-        let drops = Drops::default();
+        let drops = DropCounters::default();
         drops.record(Protocol::Mqtt, DropReason::NoMember, 2, &"a");
         drops.record(Protocol::Mqtt, DropReason::Rejected, 1, &"a");
         drops.record(Protocol::Amqp, DropReason::Expired, 4, &"b");

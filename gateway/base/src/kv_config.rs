@@ -1,35 +1,36 @@
-//! Pairs of keys and values. RocketMQ's tools set order settings of topics, how groups consume, and
-//! whatever users keep there; gateways keep the ports of brokers and the brokers of their topics. Each key
+//! KV configs. RocketMQ's tools set order settings of topics, how groups consume, and whatever
+//! users keep there; gateways keep the ports of brokers and the brokers of their topics. Each key
 //! belongs to a namespace.
 //!
-//! RocketMQ has them in files of its name servers and brokers. Here, each pair is the note of a group
-//! without members. So brokers store it and spread it, the newest change counts, and all gateways see
-//! the same.
+//! RocketMQ has them in files of its name servers and brokers. Here, each entry is the note of a
+//! group without members. So brokers store it and propagate it, the newest change wins, and all
+//! gateways see the same.
 //!
-//! Invariant: clients never wait for pairs. What routes and assignments need is read in the background.
+//! Invariant: clients never wait for KV configs. What routes and assignments need is read in the
+//! background.
 
 use ring::digest;
 use ringmq::{Admin, ErrorKind, GroupSpec, Result};
-use ringmq_schema::names::PAIR_PREFIX;
+use ringmq_schema::names::KV_CONFIG_PREFIX;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// Bytes of a digest that tell pairs apart.
+/// Bytes of the digest in the name of an entry's group.
 const DIGEST_BYTES: usize = 16;
 
 /// Values by key, by namespace.
-pub type Table = BTreeMap<String, BTreeMap<String, String>>;
+pub type KvConfigMap = BTreeMap<String, BTreeMap<String, String>>;
 
-/// A pair, as the note has it.
+/// A KV config entry, as stored in a group's note.
 #[derive(Debug, Serialize, Deserialize)]
-struct Pair {
+struct KvConfigEntry {
     namespace: String,
     key: String,
     value: String,
 }
 
-/// The group that keeps a pair.
+/// The name of the group that stores an entry.
 fn group_of(namespace: &str, key: &str) -> String {
     let mut digest = digest::Context::new(&digest::SHA256);
     // The length tells where the key begins.
@@ -38,25 +39,26 @@ fn group_of(namespace: &str, key: &str) -> String {
     digest.update(key.as_bytes());
     let digest = digest.finish();
     let digits = digest.as_ref()[..DIGEST_BYTES].iter().map(|byte| format!("{byte:02x}"));
-    PAIR_PREFIX.to_owned() + &digits.collect::<String>()
+    KV_CONFIG_PREFIX.to_owned() + &digits.collect::<String>()
 }
 
-/// The group with a pair as its note.
-fn spec_of([namespace, key, value]: [&str; 3]) -> GroupSpec {
+/// The group with an entry as its note.
+fn group_spec([namespace, key, value]: [&str; 3]) -> GroupSpec {
     let [namespace, key, value] = [namespace, key, value].map(str::to_owned);
     let group = group_of(&namespace, &key);
-    let note = serde_json::to_string(&Pair { namespace, key, value }).expect("it is text only");
+    let note =
+        serde_json::to_string(&KvConfigEntry { namespace, key, value }).expect("it is text only");
     GroupSpec::new(group).note(note)
 }
 
-/// Stores a pair. Fails with [`ErrorKind::Exists`] if its key has a value.
-pub async fn create(admin: &Admin, pair: [&str; 3]) -> Result<()> {
-    admin.create_group(spec_of(pair)).await
+/// Stores an entry. Fails with [`ErrorKind::Exists`] if its key has a value.
+pub async fn create(admin: &Admin, entry: [&str; 3]) -> Result<()> {
+    admin.create_group(group_spec(entry)).await
 }
 
 /// Sets the value of a key.
-pub async fn put(admin: &Admin, pair: [&str; 3]) -> Result<()> {
-    let spec = spec_of(pair);
+pub async fn put(admin: &Admin, entry: [&str; 3]) -> Result<()> {
+    let spec = group_spec(entry);
     match admin.update_group(spec.clone()).await {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             match admin.create_group(spec.clone()).await {
@@ -80,56 +82,58 @@ pub async fn delete(admin: &Admin, [namespace, key]: [&str; 2]) -> Result<()> {
 /// The value of a key.
 pub async fn get(admin: &Admin, [namespace, key]: [&str; 2]) -> Result<Option<String>> {
     let mut groups = admin.group_settings(&group_of(namespace, key)).await?.into_values();
-    Ok(groups.find_map(|it| serde_json::from_str::<Pair>(&it.note).ok()).map(|pair| pair.value))
+    Ok(groups
+        .find_map(|it| serde_json::from_str::<KvConfigEntry>(&it.note).ok())
+        .map(|entry| entry.value))
 }
 
-/// Reads all pairs that the user of `admin` may see.
-pub async fn read(admin: &Admin) -> Result<Table> {
-    let mut table = Table::new();
-    for settings in admin.group_settings(PAIR_PREFIX).await?.into_values() {
+/// Reads all entries that the user of `admin` may see.
+pub async fn read_all(admin: &Admin) -> Result<KvConfigMap> {
+    let mut table = KvConfigMap::new();
+    for settings in admin.group_settings(KV_CONFIG_PREFIX).await?.into_values() {
         // A consumer may have taken the name of such a group, which then has no note.
-        if let Ok(Pair { namespace, key, value }) = serde_json::from_str(&settings.note) {
+        if let Ok(KvConfigEntry { namespace, key, value }) = serde_json::from_str(&settings.note) {
             table.entry(namespace).or_default().insert(key, value);
         }
     }
     Ok(table)
 }
 
-/// See the module.
+/// The gateway's cache of all KV configs.
 #[derive(Default)]
-pub struct Pairs(Mutex<Arc<Table>>);
+pub struct KvConfigCache(Mutex<Arc<KvConfigMap>>);
 
-impl Pairs {
-    fn known(&self) -> MutexGuard<'_, Arc<Table>> {
+impl KvConfigCache {
+    fn lock(&self) -> MutexGuard<'_, Arc<KvConfigMap>> {
         self.0.lock().expect("nothing panics with it locked")
     }
 
-    /// The value of a key, as far as it was read.
+    /// The cached value of a key.
     pub fn get(&self, namespace: &str, key: &str) -> Option<String> {
-        self.known().get(namespace)?.get(key).cloned()
+        self.lock().get(namespace)?.get(key).cloned()
     }
 
-    /// Reads all pairs again. After an error, the old ones stay.
-    pub async fn refresh(&self, own: &Admin) -> Result<()> {
-        let table = Arc::new(read(own).await?);
-        *self.known() = table;
+    /// Reads all entries again. After an error, the old ones stay.
+    pub async fn refresh(&self, own_admin: &Admin) -> Result<()> {
+        let table = Arc::new(read_all(own_admin).await?);
+        *self.lock() = table;
         Ok(())
     }
 
-    /// Sets a value with the rights of the user of `admin`.
-    pub async fn put(&self, (own, admin): (&Admin, &Admin), pair: [&str; 3]) -> Result<()> {
-        put(admin, pair).await?;
-        self.refresh(own).await
+    /// Sets a value with the permissions of the user of `admin`.
+    pub async fn put(&self, (own_admin, admin): (&Admin, &Admin), entry: [&str; 3]) -> Result<()> {
+        put(admin, entry).await?;
+        self.refresh(own_admin).await
     }
 
     /// Deletes a key, if it is there.
     pub async fn delete(
         &self,
-        (own, admin): (&Admin, &Admin),
+        (own_admin, admin): (&Admin, &Admin),
         [namespace, key]: [&str; 2],
     ) -> Result<()> {
         delete(admin, [namespace, key]).await?;
-        self.refresh(own).await
+        self.refresh(own_admin).await
     }
 }
 
@@ -139,7 +143,7 @@ mod tests {
     use ringmq_schema::names::check_group;
 
     #[test]
-    fn each_pair_has_a_group_with_a_valid_name() {
+    fn each_entry_has_a_group_with_a_valid_name() {
         let groups = [("a", "bc"), ("ab", "c"), ("", "abc"), ("name space", "schl\u{fc}ssel")];
         let groups = groups.map(|(namespace, key)| group_of(namespace, key));
         for (at, group) in groups.iter().enumerate() {

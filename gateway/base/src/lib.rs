@@ -6,15 +6,15 @@
 //! |---|---|
 //! | `config/` | the settings of all protocols |
 //! | `cluster.rs` | the client of the cluster, and the signal to stop |
-//! | `users.rs`, `passwords.rs` | who a client is, and how its requests get to brokers with the rights of that user |
+//! | `users.rs`, `passwords.rs` | authentication, and how a client's requests reach brokers with its user's permissions |
 //! | `accounts.rs`, `login.rs` | the users of the cluster; a connection that ends with its user, and its quotas |
-//! | `owners.rs` | charges users for what a gateway stores for them, and says when that ends |
+//! | `owners.rs` | charges users for what a gateway stores for them, and detects deleted owners |
 //! | `socket.rs`, `tls.rs` | how connections are read and written; the certificate that clients see |
-//! | `compacted.rs`, `homes.rs` | what must outlive a gateway, as compacted topics that all gateways read; their brokers |
+//! | `compacted.rs`, `table_locations.rs` | what must outlive a gateway, as compacted topics that all gateways read; their brokers |
 //! | `kv_config.rs` | a few values that all brokers have |
 //! | `receivers.rs` | consumers of the cluster, for clients that ask for messages and not for queues |
-//! | `invisible.rs`, `drops.rs` | messages that are with a client; the one place where a message is dropped |
-//! | `stalls.rs` | large work beside the runtime, and how long tasks hold its threads |
+//! | `invisible.rs`, `drops.rs` | renewal of invisible time; the one place where a message is dropped |
+//! | `stalls.rs` | large jobs off the async runtime, and how long tasks hold its threads |
 //! | `expressions.rs` | names in the SQL expressions of other systems |
 //! | `time.rs` | times in milliseconds since 1970 |
 //! | `listing.rs`, `metrics.rs`, `readiness.rs` | what operators see: clients, metrics and health |
@@ -27,7 +27,6 @@ pub mod compacted;
 mod config;
 pub mod drops;
 pub mod expressions;
-pub mod homes;
 pub mod invisible;
 pub mod kv_config;
 pub mod listing;
@@ -40,9 +39,10 @@ pub mod receivers;
 pub mod seek;
 pub mod socket;
 pub mod stalls;
+pub mod table_locations;
 pub mod time;
 pub mod tls;
 pub mod users;
 
-pub use cluster::{Base, NAME, Secrets};
+pub use cluster::{GATEWAY_NAME, GatewayBase, GatewaySecrets};
 pub use config::{Config, DelayLevels, MqttOrder};

@@ -3,56 +3,59 @@
 //! Invariant: at most `listed_max` clients are shown. Every gateway reads the list of all others, so
 //! it must not grow with the number of devices.
 
-use super::users::Identity;
+use super::users::AuthenticatedClient;
 use ringmq::{Client, ClientInfo, RegisteredClient};
 use ringmq_schema::limits::CLIENT_ID_BYTES_MAX;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// See the module.
-pub struct Listing {
+/// Registers a limited number of MQTT and AMQP clients in the cluster's client list.
+pub struct ClientListing {
     client: Client,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 /// A client that is shown until this is dropped.
-pub struct Listed {
+pub struct ListedClient {
     client: Client,
     info: ClientInfo,
     registered: Option<RegisteredClient>,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
-impl Listing {
-    pub fn new(client: Client, most: usize) -> Listing {
-        Listing { client, places: Arc::new(Semaphore::new(most.min(Semaphore::MAX_PERMITS))) }
+impl ClientListing {
+    pub fn new(client: Client, max_clients: usize) -> ClientListing {
+        ClientListing {
+            client,
+            permits: Arc::new(Semaphore::new(max_clients.min(Semaphore::MAX_PERMITS))),
+        }
     }
 
-    /// Shows a client, if there is room.
+    /// Lists a client, unless the limit is reached.
     pub fn add(
         &self,
         id: &str,
-        Identity { user, address, .. }: &Identity,
+        AuthenticatedClient { user, address, .. }: &AuthenticatedClient,
         (protocol, version): (&str, &str),
-    ) -> Option<Box<Listed>> {
-        let place = Arc::clone(&self.places).try_acquire_owned().ok()?;
+    ) -> Option<Box<ListedClient>> {
+        let permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
         // Brokers know only the address of the gateway.
-        let ending = format!("@{address}");
-        let id = &id[..id.floor_char_boundary(CLIENT_ID_BYTES_MAX - ending.len())];
-        let info = ClientInfo::new(format!("{id}{ending}"))
+        let suffix = format!("@{address}");
+        let id = &id[..id.floor_char_boundary(CLIENT_ID_BYTES_MAX - suffix.len())];
+        let info = ClientInfo::new(format!("{id}{suffix}"))
             .language(protocol)
             .version(version)
             .user(&**user);
         let client = self.client.clone();
-        let mut listed = Box::new(Listed { client, info, registered: None, _place: place });
-        listed.show(|info| info);
+        let mut listed = Box::new(ListedClient { client, info, registered: None, _permit: permit });
+        listed.update(|info| info);
         Some(listed)
     }
 }
 
-impl Listed {
-    /// Shows the client with what it consumes.
-    pub fn show(&mut self, with: impl FnOnce(ClientInfo) -> ClientInfo) {
+impl ListedClient {
+    /// Registers the client again, with the subscriptions that `with` adds.
+    pub fn update(&mut self, with: impl FnOnce(ClientInfo) -> ClientInfo) {
         self.registered = self.client.register(with(self.info.clone())).ok();
     }
 }

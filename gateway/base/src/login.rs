@@ -1,56 +1,65 @@
 //! A connection that has logged in as a user, and counts against its quotas.
 //!
 //! Invariants:
-//! - it is revoked when the user is deleted, or gets another password than it came with;
-//! - messages that no broker has judged for the user wait while the gateway may have missed a change.
+//! - a login is revoked when the user is deleted, or the password that it used is changed;
+//! - messages that no broker has authorized for the user wait while the gateway may have missed a
+//!   change.
 
-use super::accounts::{Accounts, Changes};
+use super::accounts::{AccountCache, UserWatch};
 use ringmq_access::User;
-use ringmq_access::quotas::{Seat, Usage};
-use ringmq_access::scram::Keys;
+use ringmq_access::quotas::{UserConnectionPermit, UserUsage};
+use ringmq_access::scram::ScramKeys;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 /// Access ends this long after a change at the latest.
-const REVOCATION: Duration = Duration::from_secs(2);
-/// Messages that wait for current users are looked at again after this time.
-const STALE_PAUSE: Duration = Duration::from_millis(100);
+const REVOCATION_DELAY_MAX: Duration = Duration::from_secs(2);
+/// How long messages wait before the next check while the cached users are stale.
+const STALE_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The user of an open connection.
-pub struct Login {
-    changes: Changes,
-    current_at: watch::Receiver<Option<Instant>>,
-    /// Of the password that it came with, if it did.
-    keys: Option<Keys>,
-    usage: Arc<Usage>,
-    _seat: Seat,
+pub struct UserLogin {
+    changes: UserWatch,
+    synced_at: watch::Receiver<Option<Instant>>,
+    /// The keys derived from the password, if the client logged in with one.
+    keys: Option<ScramKeys>,
+    usage: Arc<UserUsage>,
+    _connection_slot: UserConnectionPermit,
 }
 
-impl Login {
-    /// The error says that the user has too many connections.
-    pub fn new(accounts: &Accounts, user: &User, has_password: bool) -> Result<Login, String> {
-        let seat = accounts.usages.seat(&user.name.as_str().into(), user.quotas, "gateway")?;
-        let mut changes = accounts.changes(&user.name);
+impl UserLogin {
+    /// Fails if the user has too many connections.
+    pub fn new(
+        accounts: &AccountCache,
+        user: &User,
+        has_password: bool,
+    ) -> Result<UserLogin, String> {
+        let seat = accounts.usages.acquire_connection(
+            &user.name.as_str().into(),
+            user.quotas,
+            "gateway",
+        )?;
+        let mut changes = accounts.watch_user(&user.name);
         // The user may have changed since it was looked up.
         changes.mark_changed();
         let keys = has_password.then(|| user.keys.clone());
-        Ok(Login {
+        Ok(UserLogin {
             changes,
-            current_at: accounts.current_at(),
+            synced_at: accounts.watch_synced_at(),
             keys,
             usage: seat.usage(),
-            _seat: seat,
+            _connection_slot: seat,
         })
     }
 
     /// Waits until the user has changed. Returns at once after its deletion.
     pub async fn changed(&mut self) {
-        // An error means that it is deleted.
+        // An error means that the user is deleted.
         let _ = self.changes.changed().await;
     }
 
-    /// The user as it is, or why the connection has to end.
+    /// The current user, or why the connection has to end.
     pub fn user(&self) -> Result<Arc<User>, &'static str> {
         let user = self.changes.borrow().clone().ok_or("the user was deleted")?;
         match &self.keys {
@@ -62,19 +71,20 @@ impl Login {
     /// Counts bytes that the gateway has read for the client, and no broker has counted for its user.
     pub fn charge(&self, bytes: usize) {
         if self.usage.received.limit().is_some() {
-            self.usage.received.take(bytes, now_us());
+            self.usage.received.consume(bytes, now_us());
         }
     }
 
     /// How long further messages have to wait, if the user may have changed or is over its quota.
-    pub fn pause(&self) -> Option<Duration> {
+    pub fn delivery_delay(&self) -> Option<Duration> {
         // In this order, because the time is set after the changes.
-        let is_current = self.current_at.borrow().is_some_and(|at| at.elapsed() < REVOCATION);
+        let is_current =
+            self.synced_at.borrow().is_some_and(|at| at.elapsed() < REVOCATION_DELAY_MAX);
         if !is_current || self.changes.has_changed().unwrap_or(true) {
-            return Some(STALE_PAUSE);
+            return Some(STALE_BACKOFF);
         }
         self.usage.received.limit()?;
-        self.usage.received.pause_ms(now_us()).map(|ms| Duration::from_millis(ms.into()))
+        self.usage.received.backoff_ms(now_us()).map(|ms| Duration::from_millis(ms.into()))
     }
 }
 

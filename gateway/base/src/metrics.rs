@@ -1,9 +1,9 @@
-//! Figures of a gateway, and the listener for metrics and health checks.
+//! Metrics of a gateway, and the listener for metrics and health checks.
 
-use super::Base;
-use super::drops::{Drops, Protocol};
+use super::GatewayBase;
+use super::drops::{DropCounters, Protocol};
 use super::readiness::Readiness;
-use super::stalls::Stalls;
+use super::stalls::StallMonitor;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, MetricEncoder};
@@ -11,7 +11,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
-use ringmq_service::http::{self, Report};
+use ringmq_service::http::{self, StatusReporter};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -20,9 +20,9 @@ use std::time::Instant;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-/// What is counted since the gateway started.
+/// The counters and gauges of a gateway, since it started.
 #[derive(Debug, Default)]
-pub struct Figures {
+pub struct GatewayMetrics {
     /// Open connections, of each protocol.
     pub remoting: AtomicU64,
     pub grpc: AtomicU64,
@@ -31,74 +31,77 @@ pub struct Figures {
     pub http: AtomicU64,
     /// Messages of MQTT clients that were stored.
     pub mqtt_in: AtomicU64,
-    /// And those that were not.
-    pub mqtt_refused: AtomicU64,
+    /// Messages of MQTT clients that were rejected or could not be stored.
+    pub mqtt_rejected: AtomicU64,
     /// Messages sent to MQTT clients.
     pub mqtt_out: AtomicU64,
     /// Messages that were read from the log for clients that resumed a session or lagged.
     pub mqtt_reread: AtomicU64,
-    /// Messages that have no name for MQTT clients.
+    /// Messages that map to no MQTT topic, and so are not visible to MQTT clients.
     pub mqtt_unnamed: AtomicU64,
     /// Sessions of MQTT clients that continued on a new connection.
     pub mqtt_resumed: AtomicU64,
     /// Messages of AMQP clients that were stored.
     pub amqp_in: AtomicU64,
-    /// And those that were not.
-    pub amqp_refused: AtomicU64,
+    /// Messages of AMQP clients that were rejected or could not be stored.
+    pub amqp_rejected: AtomicU64,
     /// Messages sent to AMQP clients.
     pub amqp_out: AtomicU64,
     /// When the certificate expires, in seconds since 1970.
     certificate_expiry: AtomicU64,
-    pub drops: Drops,
-    pub stalls: Stalls,
+    pub drops: DropCounters,
+    pub stalls: StallMonitor,
 }
 
 /// Counts a connection for as long as it exists.
-pub struct Counted(Arc<Figures>, fn(&Figures) -> &AtomicU64);
+pub struct ConnectionGaugeGuard(Arc<GatewayMetrics>, fn(&GatewayMetrics) -> &AtomicU64);
 
-impl Drop for Counted {
+impl Drop for ConnectionGaugeGuard {
     fn drop(&mut self) {
         (self.1)(&self.0).fetch_sub(1, Relaxed);
     }
 }
 
-impl Figures {
+impl GatewayMetrics {
     /// Counts a connection in one of the gauges.
-    pub fn count(self: &Arc<Self>, of: fn(&Figures) -> &AtomicU64) -> Counted {
-        of(self).fetch_add(1, Relaxed);
-        Counted(Arc::clone(self), of)
+    pub fn count_connection(
+        self: &Arc<Self>,
+        gauge: fn(&GatewayMetrics) -> &AtomicU64,
+    ) -> ConnectionGaugeGuard {
+        gauge(self).fetch_add(1, Relaxed);
+        ConnectionGaugeGuard(Arc::clone(self), gauge)
     }
 }
 
-/// Numbers with their labels.
-type Values = Vec<(Vec<(&'static str, &'static str)>, u64)>;
+/// The samples of a metric, each with its labels.
+type MetricSamples = Vec<(Vec<(&'static str, &'static str)>, u64)>;
 
-/// A metric of gateways.
-pub struct Metric {
-    /// Its name, without the ending of counters.
+/// Describes one Prometheus metric of gateways.
+pub struct MetricDescriptor {
+    /// The name, without the `_total` suffix of counters.
     pub name: &'static str,
-    /// What it is.
+    /// The help text.
     pub help: &'static str,
-    /// Whether it only grows.
+    /// Whether the metric is a counter, and not a gauge.
     pub is_counter: bool,
-    /// Its value, or one for each set of labels.
-    values: fn(&Figures) -> Values,
+    /// Reads the value, or one for each set of labels.
+    values: fn(&GatewayMetrics) -> MetricSamples,
 }
 
-impl fmt::Debug for Metric {
+impl fmt::Debug for MetricDescriptor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name)
     }
 }
 
 /// All metrics of gateways.
-pub const METRICS: &[Metric] = &[
-    Metric {
+pub const METRICS: &[MetricDescriptor] = &[
+    MetricDescriptor {
         name: "ringmq_gateway_connections",
         help: "Open client connections; the protocol label is remoting, grpc, mqtt, amqp or http.",
         is_counter: false,
-        values: |figures| {
-            let Figures { remoting, grpc, mqtt, amqp, http, .. } = figures;
+        values: |metrics| {
+            let GatewayMetrics { remoting, grpc, mqtt, amqp, http, .. } = metrics;
             let all = [
                 ("remoting", remoting),
                 ("grpc", grpc),
@@ -110,101 +113,101 @@ pub const METRICS: &[Metric] = &[
                 .to_vec()
         },
     },
-    Metric {
+    MetricDescriptor {
         name: "ringmq_certificate_expiry_seconds",
         help: "Expiry time of tls_certificate as a Unix timestamp; 0 if there is none.",
         is_counter: false,
-        values: |figures| vec![(vec![], figures.certificate_expiry.load(Relaxed))],
+        values: |metrics| vec![(vec![], metrics.certificate_expiry.load(Relaxed))],
     },
-    Metric {
+    MetricDescriptor {
         name: "ringmq_gateway_longest_stall_microseconds",
         help: "Longest time for which a connection or a request held a thread of the runtime, in the \
                last one to two minutes. Other clients wait meanwhile.",
         is_counter: false,
-        values: |figures| vec![(vec![], figures.stalls.longest(Instant::now()).as_micros() as u64)],
+        values: |metrics| vec![(vec![], metrics.stalls.longest(Instant::now()).as_micros() as u64)],
     },
-    Metric {
+    MetricDescriptor {
         name: "ringmq_gateway_messages_dropped",
         help: "Messages that the gateway dropped, by protocol and reason: expired, deleted (before the \
                client read them), corrupt, too_large or unrepresentable (for the client), slow_client \
                or no_member (MQTT with QoS 0), or rejected (and the producer cannot be told).",
         is_counter: true,
-        values: |figures| {
+        values: |metrics| {
             let labelled = |(protocol, reason, count)| {
                 (vec![("protocol", protocol), ("reason", reason)], count)
             };
-            figures.drops.counts().map(labelled).collect()
+            metrics.drops.counts().map(labelled).collect()
         },
     },
-    Metric {
+    MetricDescriptor {
         name: "ringmq_gateway_mqtt_messages_in",
         help: "Messages from MQTT clients that were stored.",
         is_counter: true,
-        values: |figures| vec![(vec![], figures.mqtt_in.load(Relaxed))],
+        values: |metrics| vec![(vec![], metrics.mqtt_in.load(Relaxed))],
     },
-    Metric {
+    MetricDescriptor {
         name: "ringmq_gateway_mqtt_messages_refused",
         help: "Messages from MQTT clients that were rejected or could not be stored.",
         is_counter: true,
-        values: |figures| vec![(vec![], figures.mqtt_refused.load(Relaxed))],
+        values: |metrics| vec![(vec![], metrics.mqtt_rejected.load(Relaxed))],
     },
-    Metric {
+    MetricDescriptor {
         name: "ringmq_gateway_mqtt_messages_out",
         help: "Messages sent to MQTT clients.",
         is_counter: true,
-        values: |figures| vec![(vec![], figures.mqtt_out.load(Relaxed))],
+        values: |metrics| vec![(vec![], metrics.mqtt_out.load(Relaxed))],
     },
-    Metric {
+    MetricDescriptor {
         name: "ringmq_gateway_mqtt_messages_dropped",
         help: "Messages not delivered to an MQTT client; ringmq_gateway_messages_dropped_total has the \
                reasons.",
         is_counter: true,
-        values: |figures| vec![(vec![], figures.drops.undelivered(Protocol::Mqtt))],
+        values: |metrics| vec![(vec![], metrics.drops.undelivered(Protocol::Mqtt))],
     },
-    Metric {
+    MetricDescriptor {
         name: "ringmq_gateway_mqtt_messages_reread",
         help: "Messages read from the log for MQTT clients that resumed a session or were lagging.",
         is_counter: true,
-        values: |figures| vec![(vec![], figures.mqtt_reread.load(Relaxed))],
+        values: |metrics| vec![(vec![], metrics.mqtt_reread.load(Relaxed))],
     },
-    Metric {
+    MetricDescriptor {
         name: "ringmq_gateway_mqtt_messages_unnamed",
         help: "Messages not visible to MQTT clients because their tag does not match mqtt_topics.",
         is_counter: true,
-        values: |figures| vec![(vec![], figures.mqtt_unnamed.load(Relaxed))],
+        values: |metrics| vec![(vec![], metrics.mqtt_unnamed.load(Relaxed))],
     },
-    Metric {
+    MetricDescriptor {
         name: "ringmq_gateway_mqtt_sessions_resumed",
         help: "MQTT sessions resumed on a new connection.",
         is_counter: true,
-        values: |figures| vec![(vec![], figures.mqtt_resumed.load(Relaxed))],
+        values: |metrics| vec![(vec![], metrics.mqtt_resumed.load(Relaxed))],
     },
-    Metric {
+    MetricDescriptor {
         name: "ringmq_gateway_amqp_messages_in",
         help: "Messages from AMQP clients that were stored.",
         is_counter: true,
-        values: |figures| vec![(vec![], figures.amqp_in.load(Relaxed))],
+        values: |metrics| vec![(vec![], metrics.amqp_in.load(Relaxed))],
     },
-    Metric {
+    MetricDescriptor {
         name: "ringmq_gateway_amqp_messages_refused",
         help: "Messages from AMQP clients that were rejected or could not be stored.",
         is_counter: true,
-        values: |figures| vec![(vec![], figures.amqp_refused.load(Relaxed))],
+        values: |metrics| vec![(vec![], metrics.amqp_rejected.load(Relaxed))],
     },
-    Metric {
+    MetricDescriptor {
         name: "ringmq_gateway_amqp_messages_out",
         help: "Messages sent to AMQP clients.",
         is_counter: true,
-        values: |figures| vec![(vec![], figures.amqp_out.load(Relaxed))],
+        values: |metrics| vec![(vec![], metrics.amqp_out.load(Relaxed))],
     },
 ];
 
 #[derive(Debug)]
-struct All(Arc<Figures>);
+struct GatewayCollector(Arc<GatewayMetrics>);
 
-impl Collector for All {
+impl Collector for GatewayCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        for Metric { name, help, is_counter, values } in METRICS {
+        for MetricDescriptor { name, help, is_counter, values } in METRICS {
             let kind = if *is_counter { MetricType::Counter } else { MetricType::Gauge };
             let mut metric = encoder.encode_descriptor(name, help, None, kind)?;
             let write = |value: u64, metric: MetricEncoder<'_>| match is_counter {
@@ -224,17 +227,18 @@ impl Collector for All {
 }
 
 struct GatewayReport {
-    base: Arc<Base>,
+    base: Arc<GatewayBase>,
     readiness: watch::Receiver<Readiness>,
 }
 
-impl Report for GatewayReport {
+impl StatusReporter for GatewayReport {
     fn metrics(&self) -> Result<String, fmt::Error> {
-        let figures = Arc::clone(&self.base.figures);
-        let expiry = self.base.tls.given().map_or(0, |tls| tls.expiry());
-        figures.certificate_expiry.store(expiry.unsigned_abs(), Relaxed);
-        let (mut registry, mut text) = (Registry::default(), String::new());
-        registry.register_collector(Box::new(All(figures)));
+        let metrics = Arc::clone(&self.base.metrics);
+        let expiry = self.base.tls.configured_certificate().map_or(0, |tls| tls.expiry());
+        metrics.certificate_expiry.store(expiry.unsigned_abs(), Relaxed);
+        let mut registry = Registry::default();
+        let mut text = String::new();
+        registry.register_collector(Box::new(GatewayCollector(metrics)));
         encode(&mut text, &registry).map(|()| text)
     }
 
@@ -247,8 +251,12 @@ impl Report for GatewayReport {
 }
 
 /// Serves `/metrics`, `/healthz` and `/readyz` until the task is ended.
-pub async fn serve(listener: TcpListener, base: Arc<Base>, readiness: watch::Receiver<Readiness>) {
-    let tls = base.tls.given().filter(|_| base.config.tls_required).cloned();
+pub async fn serve(
+    listener: TcpListener,
+    base: Arc<GatewayBase>,
+    readiness: watch::Receiver<Readiness>,
+) {
+    let tls = base.tls.configured_certificate().filter(|_| base.config.tls_required).cloned();
     let token = base.metrics_token;
     http::serve(listener, tls, token, Arc::new(GatewayReport { base, readiness })).await;
 }

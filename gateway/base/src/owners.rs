@@ -1,75 +1,75 @@
-//! What a gateway stores for a user in its own topics. Users have no rights there, so brokers see only the
-//! gateway, which has to apply the user's quota and limit itself.
+//! What a gateway stores for a user in its own topics. Users have no permissions there, so brokers
+//! see only the gateway, which has to apply the user's quota and limit itself.
 //!
 //! Invariants:
-//! - such a message passes [`Accounts::charge`] or [`Accounts::check_stored`], and names its owner;
-//! - it ends only by a deletion that a broker has reported ([`Accounts::has_ended`],
-//!   [`Accounts::was_deleted`]). An unknown user or topic is not a deleted one.
+//! - such a message passes [`AccountCache::charge`] or [`AccountCache::check_stored`], and names its owner;
+//! - it is discarded only after a deletion that a broker has reported ([`AccountCache::is_owner_deleted`],
+//!   [`AccountCache::was_topic_deleted`]). An unknown user or topic is not a deleted one.
 
-use super::accounts::Accounts;
+use super::accounts::AccountCache;
 use super::login::now_us;
 use ringmq::{Message, Record};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The property that names the owner of a message, as `USER/STAMP`.
-pub const OWNER: &str = "RMQ_SYS_OWNER";
+pub const OWNER_PROPERTY: &str = "RMQ_SYS_OWNER";
 /// Longest wait for a user's quota.
 const QUOTA_WAIT: Duration = Duration::from_secs(30);
 
 /// A user, as distinct from later users of the same name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Owner {
+pub struct StorageOwner {
     pub user: Arc<str>,
     /// The stamp of some change of the user, so two owners with different stamps may be the same user.
     pub stamp: u64,
 }
 
-impl Owner {
+impl StorageOwner {
     /// Makes a message count towards this owner's stored bytes.
     pub fn mark(&self, message: Message) -> Message {
-        message.property(OWNER, format!("{}/{}", self.user, self.stamp))
+        message.property(OWNER_PROPERTY, format!("{}/{}", self.user, self.stamp))
     }
 
     /// The owner that was charged for a record.
-    pub fn of(record: &Record) -> Option<Owner> {
-        let (user, stamp) = record.property(OWNER)?.split_once('/')?;
-        Some(Owner { user: user.into(), stamp: stamp.parse().ok()? })
+    pub fn from_record(record: &Record) -> Option<StorageOwner> {
+        let (user, stamp) = record.property(OWNER_PROPERTY)?.split_once('/')?;
+        Some(StorageOwner { user: user.into(), stamp: stamp.parse().ok()? })
     }
 }
 
-/// A user may store no more.
+/// A user has reached its limit on stored bytes, or its rate quota.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "user {user} has reached its limit of {limit} in topic {topic}. An administrator can raise it: \
      `ringmq user alter {user} {option} SIZE`"
 )]
-pub struct OverLimit {
+pub struct UserLimitError {
     user: String,
     limit: String,
     topic: String,
     option: &'static str,
 }
 
-impl OverLimit {
-    fn new(user: &str, limit: String, topic: &str, option: &'static str) -> OverLimit {
-        OverLimit { user: user.to_owned(), limit, topic: topic.to_owned(), option }
+impl UserLimitError {
+    fn new(user: &str, limit: String, topic: &str, option: &'static str) -> UserLimitError {
+        UserLimitError { user: user.to_owned(), limit, topic: topic.to_owned(), option }
     }
 }
 
-impl Accounts {
+impl AccountCache {
     /// Fails if a user who has `stored_bytes` in a topic may store no more.
     pub fn check_stored(
         &self,
         user: &str,
         stored_bytes: u64,
         topic: &str,
-    ) -> Result<(), OverLimit> {
-        let most = self.user(user).map_or(0, |user| user.limits.stored_bytes);
-        if most > 0 && stored_bytes >= most {
-            return Err(OverLimit::new(
+    ) -> Result<(), UserLimitError> {
+        let max_bytes = self.user(user).map_or(0, |user| user.limits.stored_bytes);
+        if max_bytes > 0 && stored_bytes >= max_bytes {
+            return Err(UserLimitError::new(
                 user,
-                format!("{most} stored bytes"),
+                format!("{max_bytes} stored bytes"),
                 topic,
                 "--max-stored-bytes",
             ));
@@ -84,20 +84,20 @@ impl Accounts {
         user: &str,
         stored_bytes: u64,
         message: Message,
-    ) -> Result<Message, OverLimit> {
+    ) -> Result<Message, UserLimitError> {
         let Some(owner) = self.owner(user) else { return Ok(message) };
-        let begun = Instant::now();
+        let started_at = Instant::now();
         // The user's limits may change during the wait.
         while let Some(current) = self.user(user) {
             self.check_stored(user, stored_bytes, message.topic())?;
-            let usage = self.usages.of(&owner.user, current.quotas);
-            let Some(pause_ms) = usage.sent.pause_ms(now_us()) else {
-                usage.sent.take(ringmq::gateway::estimated_bytes(&message), now_us());
+            let usage = self.usages.for_user(&owner.user, current.quotas);
+            let Some(pause_ms) = usage.sent.backoff_ms(now_us()) else {
+                usage.sent.consume(ringmq::gateway::estimated_bytes(&message), now_us());
                 break;
             };
-            if begun.elapsed() >= QUOTA_WAIT {
+            if started_at.elapsed() >= QUOTA_WAIT {
                 let limit = format!("{} bytes a second", current.quotas.bytes_in);
-                return Err(OverLimit::new(user, limit, message.topic(), "--max-bytes-in"));
+                return Err(UserLimitError::new(user, limit, message.topic(), "--max-bytes-in"));
             }
             tokio::time::sleep(Duration::from_millis(pause_ms.into())).await;
         }
@@ -110,20 +110,20 @@ mod tests {
     use super::*;
     use futures_util::FutureExt;
     use ringmq_access::User;
-    use ringmq_access::scram::Keys;
+    use ringmq_access::scram::ScramKeys;
 
     fn ann(created: u64) -> User {
-        User { created, ..User::new("ann", Keys::of_nobody(b"", "ann")) }
+        User { created, ..User::new("ann", ScramKeys::decoy(b"", "ann")) }
     }
 
     #[test]
     fn an_owner_ends_only_with_the_deletion_of_its_user() {
         let has_ended = |stamp, user: Option<User>| {
-            let accounts = Accounts::new(None);
-            let owner = Owner { user: "ann".into(), stamp: 20 };
-            assert!(!accounts.has_ended(&owner), "unknown is not deleted");
-            accounts.put("ann".to_owned(), stamp, user.map(Arc::new));
-            accounts.has_ended(&owner)
+            let accounts = AccountCache::new(None);
+            let owner = StorageOwner { user: "ann".into(), stamp: 20 };
+            assert!(!accounts.is_owner_deleted(&owner), "unknown is not deleted");
+            accounts.apply_user_change("ann".to_owned(), stamp, user.map(Arc::new));
+            accounts.is_owner_deleted(&owner)
         };
         assert!(has_ended(30, None) && has_ended(40, Some(ann(40))));
         assert!(!has_ended(30, Some(ann(20))), "it was altered");
@@ -133,17 +133,17 @@ mod tests {
 
     #[tokio::test]
     async fn a_user_is_held_to_its_limit_and_its_quota() {
-        let accounts = Accounts::new(None);
+        let accounts = AccountCache::new(None);
         let mut user = ann(1);
         user.limits.stored_bytes = 100;
         user.quotas.bytes_in = 1;
-        accounts.put("ann".to_owned(), 1, Some(Arc::new(user)));
+        accounts.apply_user_change("ann".to_owned(), 1, Some(Arc::new(user)));
         let charge = |user, stored| {
             accounts.charge(user, stored, Message::new("t", vec![0; 1_000])).now_or_never()
         };
         assert!(charge("ann", 100).unwrap().unwrap_err().to_string().contains("100 stored bytes"));
         let record = Record::from_message(charge("ann", 99).unwrap().unwrap()).unwrap();
-        assert_eq!(Owner::of(&record), accounts.owner("ann"));
+        assert_eq!(StorageOwner::from_record(&record), accounts.owner("ann"));
         assert!(charge("ann", 0).is_none(), "it waits for its quota");
         assert!(charge("", u64::MAX).unwrap().is_ok());
     }

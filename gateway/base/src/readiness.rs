@@ -11,10 +11,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-/// Pause between two checks.
-const PAUSE: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a master may take to respond.
-const PING_LIMIT: Duration = Duration::from_secs(3);
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The error says why the gateway is not ready.
 pub(crate) type Readiness = Result<(), String>;
@@ -25,7 +24,7 @@ pub fn without_master() -> Readiness {
 }
 
 /// Keeps `readiness` up to date, as long as it is polled.
-pub async fn keep(admin: Admin, readiness: watch::Sender<Readiness>) {
+pub async fn monitor(admin: Admin, readiness: watch::Sender<Readiness>) {
     let (found, mut known) = watch::channel(Vec::<String>::new());
     let finding = async {
         loop {
@@ -34,29 +33,29 @@ pub async fn keep(admin: Admin, readiness: watch::Sender<Readiness>) {
                 let names: Vec<String> = masters.map(|master| master.broker).collect();
                 found.send_if_modified(|old| std::mem::replace(old, names) != *old);
             }
-            sleep(PAUSE).await;
+            sleep(CHECK_INTERVAL).await;
         }
     };
     let checking = async {
         loop {
             let masters = known.borrow_and_update().clone();
-            let checked = check(&admin, &masters).await;
+            let checked = ping_masters(&admin, &masters).await;
             readiness.send_modify(|last| *last = checked);
-            // Either the pause is over, or there are other masters.
-            let _ = timeout(PAUSE, known.changed()).await;
+            // Wakes after the interval, or when the list of masters changes.
+            let _ = timeout(CHECK_INTERVAL, known.changed()).await;
         }
     };
     tokio::join!(finding, checking);
 }
 
-async fn check(admin: &Admin, masters: &[String]) -> Readiness {
+async fn ping_masters(admin: &Admin, masters: &[String]) -> Readiness {
     if masters.is_empty() {
         return without_master();
     }
-    let pings = masters.iter().map(|master| ringmq::gateway::ping(admin, master, PING_LIMIT));
-    match timeout(PING_LIMIT, select_ok(pings)).await {
+    let pings = masters.iter().map(|master| ringmq::gateway::ping(admin, master, PING_TIMEOUT));
+    match timeout(PING_TIMEOUT, select_ok(pings)).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => Err(format!("no master broker responds: {error}")),
-        Err(_) => Err(format!("no master broker responded within {PING_LIMIT:?}")),
+        Err(_) => Err(format!("no master broker responded within {PING_TIMEOUT:?}")),
     }
 }

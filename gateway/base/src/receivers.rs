@@ -1,11 +1,11 @@
-//! The consumers that receive for clients: one for each user, group, topic and filter, which all its
-//! clients share. They know nothing that a restart would lose.
+//! The consumers that receive for clients: one for each user, group, topic and filter, which all
+//! its clients share. They hold no state that a restart would lose.
 //!
-//! Invariant: a consumer that no client asks keeps no message. Its client may have gone on to another
-//! gateway, filter or invisible time.
+//! Invariant: a consumer that no client polls holds no message. Its client may have moved to
+//! another gateway, filter or invisible time.
 
-use crate::Base;
-use crate::users::Agent;
+use crate::GatewayBase;
+use crate::users::UserClient;
 use ringmq::{
     ConsumeFrom, Error, ErrorKind, Filter, Queue, Received, Result, SeekTo, SimpleConsumer,
 };
@@ -14,15 +14,15 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::{OnceCell, watch};
 
-/// How long a consumer may take to give back what nobody received from it.
-const CLOSE_LIMIT: Duration = Duration::from_secs(5);
+/// How long a consumer may take to release its prefetched messages when it closes.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A consumer that is not asked for this long releases its prefetched messages.
-const IDLE: Duration = Duration::from_millis(500);
+/// A consumer that is not polled for this long releases its prefetched messages.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What a client wants.
+/// The group, topic, filter and options with which a client receives.
 #[derive(Debug, Clone)]
-pub struct Subscription {
+pub struct ReceiveSubscription {
     pub group: String,
     pub topic: String,
     pub filter: Filter,
@@ -34,7 +34,7 @@ pub struct Subscription {
 
 /// Why a client cannot receive.
 #[derive(Debug, thiserror::Error)]
-pub enum NoReceiver {
+pub enum ReceiverError {
     #[error(
         "clients use {0} combinations of user, group, topic, filter and invisible time, which is the \
          limit (receivers_max); unused ones expire after client_expiry"
@@ -46,15 +46,15 @@ pub enum NoReceiver {
 
 /// Requests with the same key share a consumer.
 #[derive(Clone, PartialEq, Eq, Hash)]
-struct Key {
-    agent: Arc<str>,
+struct ConsumerKey {
+    user: Arc<str>,
     group: String,
     topic: String,
     expression: String,
-    /// A tag can look like SQL.
+    /// Part of the key, because a tag expression can look like SQL.
     is_tags: bool,
     invisible: Duration,
-    /// It applies again after the group was deleted.
+    /// Part of the key, because the start position applies again after the group is deleted.
     is_from_last: bool,
 }
 
@@ -62,14 +62,14 @@ struct Key {
 #[derive(Clone)]
 pub struct SharedConsumer {
     consumer: SimpleConsumer,
-    /// How many requests wait for it.
+    /// The number of receive calls in flight.
     calls: watch::Sender<usize>,
 }
 
-/// Counts a request, also one that is dropped.
-struct Counted<'a>(&'a watch::Sender<usize>);
+/// Counts a receive call until it completes or is cancelled.
+struct ReceiveCallGuard<'a>(&'a watch::Sender<usize>);
 
-impl Drop for Counted<'_> {
+impl Drop for ReceiveCallGuard<'_> {
     fn drop(&mut self) {
         self.0.send_modify(|calls| *calls -= 1);
     }
@@ -77,27 +77,28 @@ impl Drop for Counted<'_> {
 
 impl SharedConsumer {
     /// Returns the next messages, or none after `wait`.
-    pub async fn receive(&self, most: usize, wait: Duration) -> Result<Vec<Received>> {
+    pub async fn receive(&self, max_messages: usize, wait: Duration) -> Result<Vec<Received>> {
         self.calls.send_modify(|calls| *calls += 1);
-        let _counted = Counted(&self.calls);
-        match self.consumer.receive(most, wait).await {
-            // The last client of the group has left. Another one asks again, and begins anew.
+        let _guard = ReceiveCallGuard(&self.calls);
+        match self.consumer.receive(max_messages, wait).await {
+            // The last client of the group has left. The next request creates a new consumer.
             Err(error) if error.kind() == ErrorKind::Closed => Ok(Vec::new()),
             received => received,
         }
     }
 
     /// Releases messages. Those for which that fails are redelivered after their invisible time.
-    pub async fn give_back(&self, messages: Vec<Received>) {
+    pub async fn release(&self, messages: Vec<Received>) {
         drop(self.consumer.give_back(messages).await);
     }
 }
 
-/// Lets a consumer rest whenever it is idle. Ends when nobody can ask it any more.
-async fn rest_when_idle(consumer: SimpleConsumer, mut calls: watch::Receiver<usize>) {
+/// Releases a consumer's prefetched messages whenever it is idle. Ends when all its handles are
+/// dropped.
+async fn release_when_idle(consumer: SimpleConsumer, mut calls: watch::Receiver<usize>) {
     while calls.changed().await.is_ok() {
-        // A busy consumer wakes this once in that time, and not for each request.
-        tokio::time::sleep(IDLE).await;
+        // A busy consumer wakes this task once per idle timeout, and not for each request.
+        tokio::time::sleep(IDLE_TIMEOUT).await;
         if calls.has_changed().unwrap_or(true) || *calls.borrow() > 0 {
             continue;
         }
@@ -108,34 +109,35 @@ async fn rest_when_idle(consumer: SimpleConsumer, mut calls: watch::Receiver<usi
     }
 }
 
-struct Receiver {
+struct PooledConsumer {
     consumer: Arc<OnceCell<SharedConsumer>>,
-    used: Instant,
+    last_used: Instant,
 }
 
-/// See the module.
+/// The consumers that clients share: one for each user and subscription.
 #[derive(Default)]
-pub struct Receivers {
-    all: Mutex<HashMap<Key, Receiver>>,
+pub struct ConsumerPool {
+    all: Mutex<HashMap<ConsumerKey, PooledConsumer>>,
 }
 
-impl Receivers {
-    fn lock(&self) -> MutexGuard<'_, HashMap<Key, Receiver>> {
+impl ConsumerPool {
+    fn lock(&self) -> MutexGuard<'_, HashMap<ConsumerKey, PooledConsumer>> {
         self.all.lock().expect("nothing panics with it locked")
     }
 
-    /// Returns the consumer for this. The first one of a group begins the group.
-    pub async fn get(
+    /// Returns the shared consumer for a subscription, creating it if needed. A group's first
+    /// consumer sets its start offsets.
+    pub async fn consumer_for(
         &self,
-        base: &Base,
-        agent: &Agent,
-        subscription: &Subscription,
-    ) -> std::result::Result<SharedConsumer, NoReceiver> {
-        let Subscription { group, topic, filter, invisible, from } = subscription;
+        base: &GatewayBase,
+        user_client: &UserClient,
+        subscription: &ReceiveSubscription,
+    ) -> std::result::Result<SharedConsumer, ReceiverError> {
+        let ReceiveSubscription { group, topic, filter, invisible, from } = subscription;
         filter.check()?;
         let expression = filter.expression();
-        let key = Key {
-            agent: Arc::clone(&agent.name),
+        let key = ConsumerKey {
+            user: Arc::clone(&user_client.name),
             group: group.clone(),
             topic: topic.clone(),
             is_tags: *filter == Filter::tags(&expression),
@@ -144,22 +146,25 @@ impl Receivers {
             is_from_last: *from == Some(ConsumeFrom::Last),
         };
         let cell = {
-            let (mut all, max) = (self.lock(), base.config.receivers_max);
+            let mut all = self.lock();
+            let max = base.config.receivers_max;
             if all.len() >= max && !all.contains_key(&key) {
-                return Err(NoReceiver::Full(max));
+                return Err(ReceiverError::Full(max));
             }
-            let new = || Receiver { consumer: Arc::default(), used: Instant::now() };
+            let new = || PooledConsumer { consumer: Arc::default(), last_used: Instant::now() };
             let receiver = all.entry(key.clone()).or_insert_with(new);
-            receiver.used = Instant::now();
+            receiver.last_used = Instant::now();
             Arc::clone(&receiver.consumer)
         };
-        let built = cell.get_or_try_init(|| build(base, agent, subscription)).await.cloned();
+        let built =
+            cell.get_or_try_init(|| build_consumer(base, user_client, subscription)).await.cloned();
         if built.is_err() {
             // Otherwise requests for unknown or denied topics would use up `receivers_max`.
             drop(cell);
             let mut all = self.lock();
-            let is_unused =
-                |it: &Receiver| Arc::strong_count(&it.consumer) == 1 && !it.consumer.initialized();
+            let is_unused = |it: &PooledConsumer| {
+                Arc::strong_count(&it.consumer) == 1 && !it.consumer.initialized()
+            };
             if all.get(&key).is_some_and(is_unused) {
                 all.remove(&key);
             }
@@ -169,21 +174,21 @@ impl Receivers {
 
     /// Closes consumers from which nobody has received for this long.
     pub fn expire(&self, after: Duration) {
-        self.close(|_, receiver| receiver.used.elapsed() > after);
+        self.close_matching(|_, receiver| receiver.last_used.elapsed() > after);
     }
 
     /// Closes the consumers of a group that has no clients any more.
     pub fn close_group(&self, group: &str) {
-        self.close(|key, _| key.group == group);
+        self.close_matching(|key, _| key.group == group);
     }
 
-    fn close(&self, ends: impl Fn(&Key, &Receiver) -> bool) {
-        for (_, receiver) in self.lock().extract_if(|key, receiver| ends(key, receiver)) {
+    fn close_matching(&self, should_close: impl Fn(&ConsumerKey, &PooledConsumer) -> bool) {
+        for (_, receiver) in self.lock().extract_if(|key, receiver| should_close(key, receiver)) {
             let Some(SharedConsumer { consumer, .. }) = receiver.consumer.get().cloned() else {
                 continue;
             };
             tokio::spawn(async move {
-                if let Err(error) = consumer.close(CLOSE_LIMIT).await {
+                if let Err(error) = consumer.close(CLOSE_TIMEOUT).await {
                     tracing::debug!(%error, "messages will be redelivered after their invisible \
                                              time");
                 }
@@ -192,26 +197,30 @@ impl Receivers {
     }
 }
 
-async fn build(base: &Base, agent: &Agent, subscription: &Subscription) -> Result<SharedConsumer> {
-    let Subscription { group, topic, filter, invisible, from } = subscription;
+async fn build_consumer(
+    base: &GatewayBase,
+    user_client: &UserClient,
+    subscription: &ReceiveSubscription,
+) -> Result<SharedConsumer> {
+    let ReceiveSubscription { group, topic, filter, invisible, from } = subscription;
     let from = match from {
         Some(from) => *from,
-        None if is_young(base, topic).await? => ConsumeFrom::First,
+        None if is_young_topic(base, topic).await? => ConsumeFrom::First,
         None => ConsumeFrom::Last,
     };
-    let consumer = agent.client.simple_consumer(group).subscribe(topic, filter.clone());
+    let consumer = user_client.client.simple_consumer(group).subscribe(topic, filter.clone());
     let consumer = consumer.invisible_for(*invisible).from(from).build().await?;
     let (calls, watched) = watch::channel(0);
-    tokio::spawn(rest_when_idle(consumer.clone(), watched));
+    tokio::spawn(release_when_idle(consumer.clone(), watched));
     Ok(SharedConsumer { consumer, calls })
 }
 
 /// Whether a new group gets all messages of a topic.
-async fn is_young(base: &Base, topic: &str) -> Result<bool> {
+async fn is_young_topic(base: &GatewayBase, topic: &str) -> Result<bool> {
     for broker in ringmq::gateway::by_name(&base.admin.route(topic).await?).brokers {
-        let own = |id| Queue::new(topic, Arc::clone(&broker.broker), id);
-        for queue in (0..broker.read_queues).map(own) {
-            if !base.is_young(&queue).await? {
+        let queue_of = |id| Queue::new(topic, Arc::clone(&broker.broker), id);
+        for queue in (0..broker.read_queues).map(queue_of) {
+            if !base.is_young_queue(&queue).await? {
                 return Ok(false);
             }
         }
@@ -219,10 +228,10 @@ async fn is_young(base: &Base, topic: &str) -> Result<bool> {
     Ok(true)
 }
 
-impl Base {
-    /// Whether a new group reads a queue from its first message, as with RocketMQ: the queue has it,
-    /// and not many others.
-    pub async fn is_young(&self, queue: &Queue) -> Result<bool> {
+impl GatewayBase {
+    /// Whether a new group reads a queue from its first message, as with RocketMQ: the queue still
+    /// has offset 0, and at most `young_queue_messages` messages.
+    pub async fn is_young_queue(&self, queue: &Queue) -> Result<bool> {
         Ok(self.admin.find_offset(queue, SeekTo::First).await? == 0
             && self.admin.find_offset(queue, SeekTo::Last).await?
                 <= self.config.young_queue_messages)

@@ -1,43 +1,44 @@
-//! Finds keys in a sorted map, and jumps over the ranges in which none can be.
+//! Searches a sorted map, and skips key ranges that cannot match.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// What a key says about a search.
+/// How a search continues after it has examined a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Seek {
-    /// It is wanted.
+pub enum SeekDecision {
+    /// The key matches.
     Take,
-    /// The next one may be.
+    /// The key does not match, but the next one may.
     Next,
-    /// No key before this greater one is.
-    From(String),
-    /// No later key is.
+    /// No key before this greater one matches.
+    SkipTo(String),
+    /// No later key matches.
     End,
 }
 
-/// Calls `take` for the wanted keys from `begin` on. At most `most` keys are judged; if there are more, the last
-/// one that was is returned.
+/// Calls `on_match` for the matching keys from `begin` on. Examines at most `max_keys` keys; if
+/// there are more, returns the last one examined.
 pub fn seek<'a, T>(
     map: &'a BTreeMap<Arc<str>, T>,
-    (begin, most): (Bound<&str>, usize),
-    judge: impl Fn(&str) -> Seek,
-    mut take: impl FnMut(&'a Arc<str>, &'a T),
+    (begin, max_keys): (Bound<&str>, usize),
+    decide: impl Fn(&str) -> SeekDecision,
+    mut on_match: impl FnMut(&'a Arc<str>, &'a T),
 ) -> Option<Arc<str>> {
     let mut entries = map.range::<str, _>((begin, Bound::Unbounded));
     let mut last = None;
-    for _ in 0..most {
+    for _ in 0..max_keys {
         let (key, value) = entries.next()?;
-        match judge(key) {
-            Seek::Take => take(key, value),
-            Seek::Next => {}
-            Seek::From(from) => {
+        match decide(key) {
+            SeekDecision::Take => on_match(key, value),
+            SeekDecision::Next => {}
+            SeekDecision::SkipTo(from) => {
                 entries = map.range::<str, _>((Bound::Included(&*from), Bound::Unbounded));
             }
-            Seek::End => return None,
+            SeekDecision::End => return None,
         }
         last = Some(key);
     }
-    last.filter(|_| entries.next().is_some_and(|(key, _)| judge(key) != Seek::End)).cloned()
+    last.filter(|_| entries.next().is_some_and(|(key, _)| decide(key) != SeekDecision::End))
+        .cloned()
 }

@@ -1,6 +1,6 @@
-//! Reading and writing on connections of clients that are silent most of the time.
+//! Reading and writing on connections of clients that are idle most of the time.
 
-use super::tls::{Acceptor, Protocols};
+use super::tls::{AlpnProtocols, GatewayTlsAcceptor};
 use crate::config::Config;
 use bytes::BytesMut;
 use socket2::{SockRef, TcpKeepalive};
@@ -11,35 +11,39 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
 
-/// Bytes that are read before what is in them is looked at.
-pub const INPUT_BYTES: usize = 64 << 10;
-/// Bytes for which there is room while a client is silent.
-pub const SMALL_BYTES: usize = 512;
-/// The system asks a silent client after this time whether it is there. Clients may want no other way.
+/// Maximum read size: bytes that are read before they are parsed.
+pub const READ_BYTES_MAX: usize = 64 << 10;
+/// Size of the read buffer of an idle client.
+pub const READ_BYTES_MIN: usize = 512;
+/// The kernel probes an idle client after this time. Clients may have turned off their protocol's
+/// heartbeats.
 const TCP_KEEP_ALIVE: Duration = Duration::from_secs(60);
 /// Connections that wait to be accepted: a fleet reconnects at once. The kernel caps it at `somaxconn`.
 const BACKLOG: u32 = 4_096;
 
 /// A connection with or without TLS. With one type for both, each protocol is compiled once, and a plain
 /// connection has no space for TLS.
-pub type Stream = Box<dyn Duplex>;
+pub type ClientStream = Box<dyn DuplexIo>;
 
-pub trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
+pub trait DuplexIo: AsyncRead + AsyncWrite + Unpin + Send {}
 
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> DuplexIo for T {}
 
-/// What is known of a client before it says anything.
+/// What is known about a client before it sends credentials.
 #[derive(Debug, Clone)]
-pub struct Visitor {
+pub struct PeerIdentity {
     pub address: IpAddr,
-    /// The user for whom its certificate stands.
-    pub certified: Option<Box<str>>,
+    /// The user that the client's TLS certificate identifies.
+    pub certificate_user: Option<Box<str>>,
 }
 
-impl Visitor {
-    /// Its user if it sends no credentials.
-    pub fn user<'a>(&'a self, config: &'a Config) -> Option<&'a str> {
-        self.certified.as_deref().or(Some(&*config.anonymous_user)).filter(|user| !user.is_empty())
+impl PeerIdentity {
+    /// The client's user if it sends no credentials.
+    pub fn implicit_user<'a>(&'a self, config: &'a Config) -> Option<&'a str> {
+        self.certificate_user
+            .as_deref()
+            .or(Some(&*config.anonymous_user))
+            .filter(|user| !user.is_empty())
     }
 }
 
@@ -51,12 +55,12 @@ pub fn listen(at: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// What a client does, which must not take longer than this.
-pub async fn within<T>(
-    limit: Duration,
-    done: impl Future<Output = io::Result<T>>,
+/// Awaits client I/O, and fails with [`idle_error`] after `max_wait`.
+pub async fn with_timeout<T>(
+    max_wait: Duration,
+    operation: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {
-    timeout(limit, done).await.unwrap_or_else(|_| Err(idle_error()))
+    timeout(max_wait, operation).await.unwrap_or_else(|_| Err(idle_error()))
 }
 
 /// The error that closes the connection of a silent client.
@@ -64,39 +68,41 @@ pub fn idle_error() -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, "the client exceeded the idle timeout")
 }
 
-/// Waits for the first byte of a client, and does the TLS handshake if that begins one. `needs_tls`: the
-/// port takes nothing else. `None`: the client has left.
+/// Waits for the first byte of a client, and does the TLS handshake if that begins one.
+/// `needs_tls`: the port accepts only TLS. `None`: the client has left.
 pub async fn open(
-    (acceptor, protocols): (&Acceptor, Protocols),
+    (acceptor, protocols): (&GatewayTlsAcceptor, AlpnProtocols),
     (stream, needs_tls): (TcpStream, bool),
-    limit: Duration,
-) -> io::Result<Option<(Stream, Visitor)>> {
+    max_wait: Duration,
+) -> io::Result<Option<(ClientStream, PeerIdentity)>> {
     let address = stream.peer_addr()?.ip();
     stream.set_nodelay(true)?;
     let keep_alive = TcpKeepalive::new().with_time(TCP_KEEP_ALIVE);
     SockRef::from(&stream).set_tcp_keepalive(&keep_alive)?;
     let mut first = [0];
-    if within(limit, stream.peek(&mut first)).await? == 0 {
+    if with_timeout(max_wait, stream.peek(&mut first)).await? == 0 {
         return Ok(None);
     }
     if !acceptor.is_encrypted(first[0], needs_tls)? {
-        return Ok(Some((Box::new(stream), Visitor { address, certified: None })));
+        return Ok(Some((Box::new(stream), PeerIdentity { address, certificate_user: None })));
     }
-    // Boxed, so that open connections have no room for it.
-    let (stream, certified) = within(limit, Box::pin(acceptor.accept(stream, protocols))).await?;
-    Ok(Some((Box::new(stream), Visitor { address, certified })))
+    // Boxed, so that the handshake takes no space in the futures of open connections.
+    let (stream, certified) =
+        with_timeout(max_wait, Box::pin(acceptor.accept(stream, protocols))).await?;
+    Ok(Some((Box::new(stream), PeerIdentity { address, certificate_user: certified })))
 }
 
-/// Reads some bytes. A buffer that became large does not stay so: most clients are silent most of the time.
+/// Reads some bytes. A buffer that became large does not stay so: most clients are idle most of the
+/// time.
 pub async fn read(
     reader: &mut (impl AsyncRead + Unpin),
     input: &mut BytesMut,
-    room: usize,
+    read_bytes: usize,
 ) -> io::Result<usize> {
-    if input.is_empty() && input.capacity() > room {
+    if input.is_empty() && input.capacity() > read_bytes {
         *input = BytesMut::new();
     }
-    input.reserve(room);
+    input.reserve(read_bytes);
     reader.read_buf(input).await
 }
 
@@ -106,7 +112,7 @@ pub async fn write(
     output: &mut BytesMut,
 ) -> io::Result<bool> {
     if output.is_empty() {
-        // Encrypted bytes may wait for others.
+        // The TLS layer may still buffer bytes.
         *output = BytesMut::new();
         return writer.flush().await.map(|()| true);
     }
@@ -116,11 +122,11 @@ pub async fn write(
     }
 }
 
-/// Room for the next bytes, after this many came.
-pub fn room(bytes: usize, before: usize) -> usize {
+/// The next read size, after a read of size `previous` returned `bytes`.
+pub fn next_read_size(bytes: usize, previous: usize) -> usize {
     match bytes {
-        all if all >= before => (4 * before).min(INPUT_BYTES),
-        few if few < before / 8 => (before / 2).max(SMALL_BYTES),
-        _ => before,
+        all if all >= previous => (4 * previous).min(READ_BYTES_MAX),
+        few if few < previous / 8 => (previous / 2).max(READ_BYTES_MIN),
+        _ => previous,
     }
 }

@@ -8,26 +8,27 @@ use std::time::{Duration, Instant};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
 
-/// Packing, unpacking or parsing more than this takes too long for a thread of the runtime.
+/// Compressing, decompressing or parsing more than this takes too long for a thread of the runtime.
 pub const LARGE_BYTES: usize = 64 << 10;
 /// A stall is reported for one or two such periods.
 const PERIOD: Duration = Duration::from_secs(60);
 /// The low bits of an entry are µs, and the others the number of its period.
 const MICROS_BITS: u32 = 36;
 
-/// The longest times for which a task held its thread, and the turns of large work.
+/// Records the longest times for which a task blocked a runtime thread, and limits concurrent large
+/// jobs.
 #[derive(Debug)]
-pub struct Stalls {
-    begun: Instant,
-    /// Of even and odd periods.
+pub struct StallMonitor {
+    started_at: Instant,
+    /// The longest stall of the latest even period, and of the latest odd one.
     longest: [AtomicU64; 2],
-    turns: Semaphore,
+    permits: Semaphore,
 }
 
-impl Default for Stalls {
-    fn default() -> Stalls {
-        let turns = Semaphore::new(std::thread::available_parallelism().map_or(1, NonZero::get));
-        Stalls { begun: Instant::now(), longest: Default::default(), turns }
+impl Default for StallMonitor {
+    fn default() -> StallMonitor {
+        let permits = Semaphore::new(std::thread::available_parallelism().map_or(1, NonZero::get));
+        StallMonitor { started_at: Instant::now(), longest: Default::default(), permits }
     }
 }
 
@@ -36,45 +37,47 @@ thread_local! {
     static IS_ASIDE: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
 }
 
-impl Stalls {
-    /// Runs a task, and notes how long it holds its thread at a time.
-    pub async fn watch<T>(&self, task: impl Future<Output = T> + Unpin) -> T {
+impl StallMonitor {
+    /// Runs a task, and records how long each poll holds its thread.
+    pub async fn measure<T>(&self, task: impl Future<Output = T> + Unpin) -> T {
         let mut task = pin!(task);
         poll_fn(|context| {
-            let begun = Instant::now();
+            let started_at = Instant::now();
             let polled = task.as_mut().poll(context);
             if !IS_ASIDE.take() {
-                self.note(begun, begun.elapsed());
+                self.record_stall(started_at, started_at.elapsed());
             }
             polled
         })
         .await
     }
 
-    /// Does large work on a thread that the runtime does not miss, as many at a time as there are CPUs.
-    /// The turn ends when the work first waits.
-    pub async fn aside<T>(&self, is_large: bool, work: impl Future<Output = T> + Unpin) -> T {
+    /// Runs large work with `block_in_place`, as many jobs at a time as there are CPUs. The permit
+    /// is released after the first poll.
+    pub async fn offload_if<T>(&self, is_large: bool, work: impl Future<Output = T> + Unpin) -> T {
         if !is_large || Handle::current().runtime_flavor() != RuntimeFlavor::MultiThread {
             return work.await;
         }
-        let (mut turn, mut work) = (self.turns.acquire().await.ok(), pin!(work));
+        let mut permit = self.permits.acquire().await.ok();
+        let mut work = pin!(work);
         poll_fn(|context| {
             IS_ASIDE.set(true);
             let polled = tokio::task::block_in_place(|| work.as_mut().poll(context));
-            drop(turn.take());
+            drop(permit.take());
             polled
         })
         .await
     }
 
     fn period(&self, at: Instant) -> u64 {
-        at.saturating_duration_since(self.begun).as_secs() / PERIOD.as_secs()
+        at.saturating_duration_since(self.started_at).as_secs() / PERIOD.as_secs()
     }
 
-    fn note(&self, at: Instant, took: Duration) {
+    fn record_stall(&self, at: Instant, elapsed: Duration) {
         let period = self.period(at);
-        let micros = (took.as_micros() as u64).min((1 << MICROS_BITS) - 1);
-        let (longest, entry) = (&self.longest[period as usize % 2], period << MICROS_BITS | micros);
+        let micros = (elapsed.as_micros() as u64).min((1 << MICROS_BITS) - 1);
+        let longest = &self.longest[period as usize % 2];
+        let entry = period << MICROS_BITS | micros;
         // Most polls write nothing, so threads share the cache line.
         if longest.load(Relaxed) < entry {
             longest.fetch_max(entry, Relaxed);
@@ -95,13 +98,14 @@ mod tests {
 
     #[test]
     fn a_stall_is_reported_until_the_next_period_is_over() {
-        let stalls = Stalls::default();
-        let (at, ms) = (|periods| stalls.begun + PERIOD * periods, Duration::from_millis);
-        stalls.note(at(0), ms(30));
-        stalls.note(at(0), ms(5));
-        stalls.note(at(1), ms(7));
+        let stalls = StallMonitor::default();
+        let at = |periods| stalls.started_at + PERIOD * periods;
+        let ms = Duration::from_millis;
+        stalls.record_stall(at(0), ms(30));
+        stalls.record_stall(at(0), ms(5));
+        stalls.record_stall(at(1), ms(7));
         assert_eq!([1, 2, 3].map(|now| stalls.longest(at(now))), [ms(30), ms(7), ms(0)]);
-        stalls.note(at(2), ms(1));
+        stalls.record_stall(at(2), ms(1));
         assert_eq!(stalls.longest(at(2)), ms(7));
     }
 
@@ -115,7 +119,7 @@ mod tests {
                 tokio::spawn(async move { done.send(()).unwrap() });
                 is_done.recv_timeout(Duration::from_secs(60))
             };
-            Stalls::default().aside(true, pin!(work)).await
+            StallMonitor::default().offload_if(true, pin!(work)).await
         });
         assert_eq!(runtime.block_on(large).unwrap(), Ok(()));
     }

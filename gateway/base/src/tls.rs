@@ -1,11 +1,11 @@
-//! The gateway's certificate, and what the certificates of clients say. Without `tls_required`, most ports
-//! take connections with and without TLS. RocketMQ's clients check no certificate unless they are told to,
-//! so a gateway without one makes its own.
+//! The gateway's certificate, and the users in client certificates. Without `tls_required`, most
+//! ports accept connections with and without TLS. RocketMQ's clients check no certificate unless
+//! they are told to, so a gateway without one generates a self-signed one.
 
 use crate::config::Config;
 use anyhow::Context;
 use ringmq_access::user::check_name;
-use ringmq_service::tls::{Tls, TlsFiles, name_in};
+use ringmq_service::tls::{ServerTls, TlsFiles, certificate_name};
 use rustls::ServerConfig;
 use rustls::pki_types::PrivateKeyDer;
 use std::io;
@@ -16,30 +16,30 @@ use tokio_rustls::server::TlsStream;
 use tokio_rustls::{TlsAcceptor, rustls};
 
 /// First byte of a connection with TLS.
-const FIRST: u8 = 22;
+const HANDSHAKE_BYTE: u8 = 22;
 
 /// What a port offers with ALPN.
-pub type Protocols = &'static [&'static str];
-pub const ANY: Protocols = &["h2", "mqtt"];
-pub const HTTP: Protocols = &["http/1.1", "http/1.0"];
-/// Browsers cannot upgrade a connection of HTTP/2.
-pub const MQTT: Protocols = &["mqtt", "http/1.1"];
+pub type AlpnProtocols = &'static [&'static str];
+pub const ALPN_DEFAULT: AlpnProtocols = &["h2", "mqtt"];
+pub const ALPN_HTTP: AlpnProtocols = &["http/1.1", "http/1.0"];
+/// Without `h2`, because browsers cannot upgrade an HTTP/2 connection to WebSocket.
+pub const ALPN_MQTT: AlpnProtocols = &["mqtt", "http/1.1"];
 
-enum Certificate {
-    /// It is read again when its files change.
-    Given(Arc<Tls>),
+enum GatewayCertificate {
+    /// From the settings; reloaded when its files change.
+    Configured(Arc<ServerTls>),
     SelfSigned(Arc<ServerConfig>),
 }
 
 /// Accepts connections with TLS.
-pub struct Acceptor {
-    certificate: Certificate,
+pub struct GatewayTlsAcceptor {
+    certificate: GatewayCertificate,
     is_required: bool,
-    has_users: bool,
+    certificate_users: bool,
 }
 
-impl Acceptor {
-    pub fn new(config: &Config) -> anyhow::Result<Acceptor> {
+impl GatewayTlsAcceptor {
+    pub fn new(config: &Config) -> anyhow::Result<GatewayTlsAcceptor> {
         let file = |path: &str| (!path.is_empty()).then(|| PathBuf::from(path));
         let files = TlsFiles {
             cert: file(&config.tls_certificate),
@@ -48,59 +48,63 @@ impl Acceptor {
             client_optional: config.tls_client_optional,
             ca: None,
         };
-        let certificate = match Tls::load_for_gateway(files)? {
-            Some(tls) => Certificate::Given(tls),
-            None => Certificate::SelfSigned(self_signed().context("making a certificate")?),
+        let certificate = match ServerTls::load_for_gateway(files)? {
+            Some(tls) => GatewayCertificate::Configured(tls),
+            None => GatewayCertificate::SelfSigned(self_signed().context("making a certificate")?),
         };
-        Ok(Acceptor {
+        Ok(GatewayTlsAcceptor {
             certificate,
             is_required: config.tls_required,
-            has_users: config.certificate_users,
+            certificate_users: config.certificate_users,
         })
     }
 
     /// The certificate from the settings.
-    pub fn given(&self) -> Option<&Arc<Tls>> {
+    pub fn configured_certificate(&self) -> Option<&Arc<ServerTls>> {
         match &self.certificate {
-            Certificate::Given(tls) => Some(tls),
-            Certificate::SelfSigned(_) => None,
+            GatewayCertificate::Configured(tls) => Some(tls),
+            GatewayCertificate::SelfSigned(_) => None,
         }
     }
 
-    /// Whether a connection that begins with this byte is encrypted. Fails if it would have to be.
+    /// Whether a connection that begins with this byte is encrypted. Fails if it is not, but TLS is
+    /// required.
     pub fn is_encrypted(&self, first: u8, port_needs_tls: bool) -> io::Result<bool> {
-        if first != FIRST && (self.is_required || port_needs_tls) {
+        if first != HANDSHAKE_BYTE && (self.is_required || port_needs_tls) {
             let text = "the client does not use TLS, and this port accepts only TLS";
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
-        Ok(first == FIRST)
+        Ok(first == HANDSHAKE_BYTE)
     }
 
-    /// Does the handshake. Also returns the user for whom the client's certificate stands.
+    /// Does the handshake. Also returns the user that the client's certificate identifies.
     pub async fn accept<T: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: T,
-        protocols: Protocols,
+        protocols: AlpnProtocols,
     ) -> io::Result<(TlsStream<T>, Option<Box<str>>)> {
         let mut server = match &self.certificate {
-            Certificate::Given(tls) => ServerConfig::clone(&tls.server()),
-            Certificate::SelfSigned(server) => ServerConfig::clone(server),
+            GatewayCertificate::Configured(tls) => ServerConfig::clone(&tls.server_config()),
+            GatewayCertificate::SelfSigned(server) => ServerConfig::clone(server),
         };
         server.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
         let stream = TlsAcceptor::from(Arc::new(server)).accept(stream).await?;
-        let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        // `check_name` refuses the name of servers.
-        let name = shown.filter(|_| self.has_users).and_then(name_in);
+        let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        // `check_name` rejects the servers' own user name.
+        let name = presented.filter(|_| self.certificate_users).and_then(certificate_name);
         Ok((stream, name.filter(|name| check_name(name).is_ok()).map(String::into_boxed_str)))
     }
 }
 
 fn self_signed() -> anyhow::Result<Arc<ServerConfig>> {
-    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
-    let key = PrivateKeyDer::try_from(made.signing_key.serialize_der());
-    let server = ServerConfig::builder_with_provider(ringmq_tls::provider());
+    let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
+    let key = PrivateKeyDer::try_from(generated.signing_key.serialize_der());
+    let server = ServerConfig::builder_with_provider(ringmq_tls::crypto_provider());
     let server = server.with_safe_default_protocol_versions()?.with_no_client_auth();
     Ok(Arc::new(
-        server.with_single_cert(vec![made.cert.der().clone()], key.map_err(anyhow::Error::msg)?)?,
+        server.with_single_cert(
+            vec![generated.cert.der().clone()],
+            key.map_err(anyhow::Error::msg)?,
+        )?,
     ))
 }

@@ -1,10 +1,10 @@
-//! Clients of the cluster, each of which acts for one user: brokers give its requests the rights of
-//! that user, and of no one else.
+//! Clients of the cluster, each of which acts for one user: brokers give its requests the
+//! permissions of that user, and of no one else.
 //!
-//! Invariant: what a client asks goes out through the agent of its user. The gateway's own agent does
-//! only what the gateway itself needs.
+//! Invariant: a connection's requests go through the [`UserClient`] of its user. The gateway's own
+//! one does only what the gateway itself needs.
 
-use super::{Base, NAME};
+use super::{GATEWAY_NAME, GatewayBase};
 use crate::config::Config;
 use ringmq::gateway::{acting_for_mqtt, any_type};
 use ringmq::{Admin, Client, GroupAccess, Producer, ProducerBuilder, Result};
@@ -14,72 +14,79 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::OnceCell;
 
-/// See the module.
-pub struct Agent {
+/// A cluster client with its producers, acting with the permissions of one user.
+pub struct UserClient {
     /// The user and its address; empty for the gateway itself.
     pub name: Arc<str>,
     pub client: Client,
     pub admin: Admin,
     pub producer: Producer,
     /// For remoting clients, whose messages may be of any type.
-    pub untyped: Producer,
-    /// Waits for longer, and stores each message once.
-    patient: OnceCell<Producer>,
-    /// The same for each mapping in `mqtt_topics`.
+    pub any_type_producer: Producer,
+    /// An idempotent producer with a longer timeout.
+    idempotent: OnceCell<Producer>,
+    /// An idempotent producer for each mapping in `mqtt_topics`.
     by_mapping: OnceLock<Box<[OnceCell<Producer>]>>,
     /// Begins transactions of AMQP clients.
     pub transactional: OnceCell<Producer>,
     groups: Mutex<HashMap<Arc<str>, GroupAccess>>,
 }
 
-impl Agent {
-    pub async fn new(name: &str, client: Client, config: &Config) -> Result<Arc<Agent>> {
-        let producer = client.producer(NAME).timeout(config.send_timeout).accept_weaker(true);
-        let untyped = any_type(producer.clone(), true).build().await?;
-        let (producer, admin) = (producer.build().await?, client.admin());
-        let (patient, transactional, groups) = Default::default();
+impl UserClient {
+    pub async fn new(name: &str, client: Client, config: &Config) -> Result<Arc<UserClient>> {
+        let producer =
+            client.producer(GATEWAY_NAME).timeout(config.send_timeout).accept_weaker(true);
+        let any_type_producer = any_type(producer.clone(), true).build().await?;
+        let producer = producer.build().await?;
+        let admin = client.admin();
+        let (idempotent, transactional, groups) = Default::default();
         let name = name.into();
-        Ok(Arc::new(Agent {
+        Ok(Arc::new(UserClient {
             name,
             client,
             admin,
             producer,
-            untyped,
-            patient,
+            any_type_producer,
+            idempotent,
             by_mapping: OnceLock::new(),
             transactional,
             groups,
         }))
     }
 
-    /// The producer for clients that do not send again by themselves.
-    pub async fn patient(&self, config: &Config) -> Result<&Producer> {
-        self.patient.get_or_try_init(|| Box::pin(self.build_patient(config))).await
+    /// The producer for clients that do not retry sends themselves.
+    pub async fn idempotent_producer(&self, config: &Config) -> Result<&Producer> {
+        self.idempotent.get_or_try_init(|| Box::pin(self.build_idempotent(config))).await
     }
 
-    /// Such a producer for one of `count` mappings of MQTT topics. A topic that is throttled or offline fills
-    /// only the buffer of its own.
-    pub async fn for_mapping(
+    /// The idempotent producer for one of `count` mappings of MQTT topics. A topic that is
+    /// throttled or offline fills only its own producer's buffer.
+    pub async fn producer_for_mapping(
         &self,
         index: usize,
         count: usize,
         config: &Config,
     ) -> Result<&Producer> {
         let all = self.by_mapping.get_or_init(|| (0..count).map(|_| OnceCell::new()).collect());
-        all[index].get_or_try_init(|| Box::pin(self.build_patient(config))).await
+        all[index].get_or_try_init(|| Box::pin(self.build_idempotent(config))).await
     }
 
-    async fn build_patient(&self, config: &Config) -> Result<Producer> {
-        self.ordered(NAME, config).timeout(config.mqtt_send_timeout).idempotent(true).build().await
+    async fn build_idempotent(&self, config: &Config) -> Result<Producer> {
+        self.ordered_producer(GATEWAY_NAME, config)
+            .timeout(config.mqtt_send_timeout)
+            .idempotent(true)
+            .build()
+            .await
     }
 
-    /// Begins a producer for MQTT or AMQP, whose clients expect an order across a topic.
-    pub fn ordered(&self, name: &str, config: &Config) -> ProducerBuilder {
+    /// A producer builder for MQTT or AMQP, whose clients expect an order across a topic.
+    pub fn ordered_producer(&self, name: &str, config: &Config) -> ProducerBuilder {
         ringmq::gateway::ordered_topics(self.client.producer(name), config.created_queues)
     }
 
-    /// Reads and commits for a group. Names come from clients: if there are `max`, one is forgotten.
-    pub(super) fn group(&self, name: &str, max: usize) -> GroupAccess {
+    /// The cached handle to read and commit for a group. Names come from clients, so one is evicted
+    /// at `max` entries.
+    pub(super) fn group_access(&self, name: &str, max: usize) -> GroupAccess {
         let mut groups = self.groups();
         if let Some(known) = groups.get(name) {
             return known.clone();
@@ -99,71 +106,87 @@ impl Agent {
     }
 }
 
-/// The agents of users, by name, address and whether they serve MQTT, and when each was last used.
+/// The cluster clients of users, by name, address and whether they serve MQTT, and when each was
+/// last used.
 #[derive(Default)]
-pub struct Agents(tokio::sync::Mutex<ByUser>);
+pub struct UserClientPool(tokio::sync::Mutex<ClientsByUser>);
 
-type ByUser = HashMap<(Arc<str>, IpAddr, bool), (Arc<Agent>, Instant)>;
+type ClientsByUser = HashMap<(Arc<str>, IpAddr, bool), (Arc<UserClient>, Instant)>;
 
-impl Agents {
-    /// The agent of a user whose client is at this address.
-    pub async fn get(
+impl UserClientPool {
+    /// The cluster client for a user who connects from this address. Creates it if needed.
+    pub async fn client_for(
         &self,
-        own: &Client,
+        own_client: &Client,
         (user, address): (&str, IpAddr),
         is_mqtt: bool,
         config: &Config,
-    ) -> Result<Arc<Agent>> {
+    ) -> Result<Arc<UserClient>> {
         let mut all = self.0.lock().await;
         let key = (Arc::from(user), address, is_mqtt);
-        if let Some((agent, used)) = all.get_mut(&key) {
-            *used = Instant::now();
-            return Ok(Arc::clone(agent));
+        if let Some((user_client, last_used)) = all.get_mut(&key) {
+            *last_used = Instant::now();
+            return Ok(Arc::clone(user_client));
         }
         let name = format!("{user}@{address}");
         let client = if is_mqtt {
-            acting_for_mqtt(own, user, address)
+            acting_for_mqtt(own_client, user, address)
         } else {
-            own.acting_for(user, address)
+            own_client.acting_for(user, address)
         };
-        let agent = Agent::new(&name, client, config).await?;
-        all.insert(key, (Arc::clone(&agent), Instant::now()));
-        Ok(agent)
+        let user_client = UserClient::new(&name, client, config).await?;
+        all.insert(key, (Arc::clone(&user_client), Instant::now()));
+        Ok(user_client)
     }
 
-    /// Forgets those that nobody has used for this long.
+    /// Evicts the clients that nobody has used for this long.
     pub async fn expire(&self, after: Duration) {
-        let is_used = |agent: &Arc<Agent>| Arc::strong_count(agent) > 1;
-        self.0.lock().await.retain(|_, (agent, used)| is_used(agent) || used.elapsed() < after);
+        let is_used = |user_client: &Arc<UserClient>| Arc::strong_count(user_client) > 1;
+        self.0.lock().await.retain(|_, (user_client, last_used)| {
+            is_used(user_client) || last_used.elapsed() < after
+        });
     }
 }
 
-/// A client that was let in.
+/// An authenticated client, with the cluster client that acts for its user.
 #[derive(Clone)]
-pub struct Identity {
-    pub agent: Arc<Agent>,
-    /// Empty: the gateway asks nobody who he is.
+pub struct AuthenticatedClient {
+    pub user_client: Arc<UserClient>,
+    /// Empty if access control is off.
     pub user: Arc<str>,
     pub address: IpAddr,
 }
 
-impl Identity {
+impl AuthenticatedClient {
     /// Returns the identity of an authenticated user. An empty name stands for the gateway itself.
-    pub async fn of(base: &Base, user: &str, address: IpAddr) -> Result<Identity> {
-        let agent = match user {
-            "" => Arc::clone(&base.own),
-            user => base.agents.get(&base.client, (user, address), false, &base.config).await?,
+    pub async fn for_user(
+        base: &GatewayBase,
+        user: &str,
+        address: IpAddr,
+    ) -> Result<AuthenticatedClient> {
+        let user_client = match user {
+            "" => Arc::clone(&base.own_client),
+            user => {
+                base.user_clients
+                    .client_for(&base.client, (user, address), false, &base.config)
+                    .await?
+            }
         };
-        Ok(Identity { agent, user: user.into(), address })
+        Ok(AuthenticatedClient { user_client, user: user.into(), address })
     }
 
-    /// The same for an MQTT client. Brokers trust that each of its messages has passed
+    /// Returns the identity of an MQTT client. Brokers trust that each of its messages has passed
     /// `mqtt::permissions::check_name`.
-    pub async fn for_mqtt(base: &Base, user: &str, address: IpAddr) -> Result<Identity> {
+    pub async fn for_mqtt(
+        base: &GatewayBase,
+        user: &str,
+        address: IpAddr,
+    ) -> Result<AuthenticatedClient> {
         if user.is_empty() {
-            return Identity::of(base, user, address).await;
+            return AuthenticatedClient::for_user(base, user, address).await;
         }
-        let agent = base.agents.get(&base.client, (user, address), true, &base.config).await?;
-        Ok(Identity { agent, user: user.into(), address })
+        let user_client =
+            base.user_clients.client_for(&base.client, (user, address), true, &base.config).await?;
+        Ok(AuthenticatedClient { user_client, user: user.into(), address })
     }
 }

@@ -1,69 +1,71 @@
-//! Who sends a request.
+//! Authenticates HTTP requests.
 //!
 //! Invariants:
-//! - each request is judged by its own credentials, because a proxy shares connections between users;
+//! - each request is authenticated by its own credentials, because a proxy shares connections
+//!   between users;
 //! - a connection counts against the quota of the user of its last request;
 //! - no web page is served, with or without access control: browsers add passwords and certificates
 //!   by themselves.
 
-use crate::problem::{Problem, Result};
+use crate::problem::{HttpProblem, Result};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use hyper::header::{AUTHORIZATION, HOST, HeaderValue, ORIGIN};
 use hyper::{HeaderMap, StatusCode};
 use ring::digest::{Digest, SHA256, digest};
-use ringmq_gateway_base::login::Login;
-use ringmq_gateway_base::socket::Visitor;
-use ringmq_gateway_base::users::{Agent, Identity};
-use ringmq_gateway_base::{Base, Config};
+use ringmq_gateway_base::login::UserLogin;
+use ringmq_gateway_base::socket::PeerIdentity;
+use ringmq_gateway_base::users::{AuthenticatedClient, UserClient};
+use ringmq_gateway_base::{Config, GatewayBase};
 use ringmq_service::exposure::is_own_host;
 use std::sync::Arc;
 
 /// The authenticated sender of a request.
-pub(crate) struct Caller {
-    pub(crate) agent: Arc<Agent>,
+pub(crate) struct HttpCaller {
+    pub(crate) user_client: Arc<UserClient>,
     /// `None` without access control.
-    login: Option<Box<Login>>,
+    login: Option<Box<UserLogin>>,
     /// A hash, so that the time of a comparison says nothing about the password.
     credentials: Option<Digest>,
 }
 
-impl Caller {
-    /// `last`: the caller of the connection's previous request.
+impl HttpCaller {
+    /// Authenticates a request. `last`: the caller of the connection's previous request.
     pub(crate) async fn authenticate(
-        base: &Base,
-        visitor: &Visitor,
+        base: &GatewayBase,
+        peer: &PeerIdentity,
         headers: &HeaderMap,
-        last: Option<Caller>,
-    ) -> Result<Caller> {
+        last: Option<HttpCaller>,
+    ) -> Result<HttpCaller> {
         let header =
             headers.get(AUTHORIZATION).filter(|_| base.config.access).map(HeaderValue::as_bytes);
         let credentials = header.map(|header| digest(&SHA256, header));
         if let Some(last) = last.filter(|last| last.is_valid_for(credentials.as_ref())) {
             return Ok(last);
         }
-        let (name, password) = header.map(read_basic).transpose()?.unzip();
+        let (name, password) = header.map(parse_basic_auth).transpose()?.unzip();
         let password = password.as_deref().map(str::as_bytes);
         let (user, login) =
-            Box::pin(base.passwords.admit(base, visitor, name.as_deref(), password)).await?;
-        let agent = Box::pin(Identity::of(base, &user, visitor.address)).await?.agent;
-        Ok(Caller { agent, login, credentials })
+            Box::pin(base.passwords.authenticate(base, peer, name.as_deref(), password)).await?;
+        let user_client =
+            Box::pin(AuthenticatedClient::for_user(base, &user, peer.address)).await?.user_client;
+        Ok(HttpCaller { user_client, login, credentials })
     }
 
     fn is_valid_for(&self, credentials: Option<&Digest>) -> bool {
         self.credentials.as_ref().map(Digest::as_ref) == credentials.map(Digest::as_ref)
-            && self.check().is_ok()
+            && self.check_not_revoked().is_ok()
     }
 
     /// Fails if the user was deleted, or has another password.
-    pub(crate) fn check(&self) -> Result<()> {
+    pub(crate) fn check_not_revoked(&self) -> Result<()> {
         let Some(login) = &self.login else { return Ok(()) };
-        login.user().map(drop).map_err(|why| Problem::new(StatusCode::UNAUTHORIZED, why))
+        login.user().map(drop).map_err(|reason| HttpProblem::new(StatusCode::UNAUTHORIZED, reason))
     }
 
-    /// Waits until [`Caller::check`] fails.
-    pub(crate) async fn revoked(&mut self) -> Problem {
+    /// Waits until [`HttpCaller::check_not_revoked`] fails.
+    pub(crate) async fn revoked(&mut self) -> HttpProblem {
         loop {
-            match (self.check(), &mut self.login) {
+            match (self.check_not_revoked(), &mut self.login) {
                 (Err(problem), _) => return problem,
                 (Ok(()), Some(login)) => login.changed().await,
                 (Ok(()), None) => std::future::pending().await,
@@ -73,7 +75,7 @@ impl Caller {
 }
 
 /// Reads name and password from an `Authorization` header.
-pub(crate) fn read_basic(header: &[u8]) -> Result<(String, String)> {
+pub(crate) fn parse_basic_auth(header: &[u8]) -> Result<(String, String)> {
     let read = || {
         let (_, encoded) = header
             .split_at_checked(6)
@@ -82,16 +84,16 @@ pub(crate) fn read_basic(header: &[u8]) -> Result<(String, String)> {
         text.split_once(':').map(|(name, password)| (name.to_owned(), password.to_owned()))
     };
     read().ok_or_else(|| {
-        Problem::new(
+        HttpProblem::new(
             StatusCode::UNAUTHORIZED,
             "send the name and password of a user with Basic authentication",
         )
     })
 }
 
-/// Refuses the requests of web pages. They have `Origin` even after DNS rebinding; `Host` is a second
-/// guard where only loopback protects the cluster.
-pub(crate) fn refuse_web_pages(config: &Config, headers: &HeaderMap) -> Result<()> {
+/// Rejects the requests of web pages. They have `Origin` even after DNS rebinding; `Host` is a
+/// second guard where only loopback protects the cluster.
+pub(crate) fn reject_web_pages(config: &Config, headers: &HeaderMap) -> Result<()> {
     let is_foreign = |host: &HeaderValue| !host.to_str().is_ok_and(|host| is_own_host(host, &[]));
     let detail = if headers.contains_key(ORIGIN) {
         "the request has an Origin header, and web pages may not use this API: call it from a server"
@@ -100,5 +102,5 @@ pub(crate) fn refuse_web_pages(config: &Config, headers: &HeaderMap) -> Result<(
     } else {
         return Ok(());
     };
-    Err(Problem::new(StatusCode::FORBIDDEN, detail))
+    Err(HttpProblem::new(StatusCode::FORBIDDEN, detail))
 }

@@ -1,13 +1,13 @@
 //! HTTP/1.1 connections, with or without TLS.
 //!
 //! Invariants:
-//! - a body is read only after its sender, URL and declared length have passed;
+//! - a body is read only after its sender, URL and declared length are validated;
 //! - a gateway that stops responds to the requests that it has begun.
 
-use crate::access::{Caller, refuse_web_pages};
-use crate::operation::{OPENAPI_PATH, Operation};
-use crate::problem::{Problem, Result};
-use crate::timeouts::{Phase, TimedStream};
+use crate::access::{HttpCaller, reject_web_pages};
+use crate::operation::{ApiOperation, OPENAPI_PATH};
+use crate::problem::{HttpProblem, Result};
+use crate::timeouts::{RequestPhase, TimedStream};
 use crate::{receive, send};
 use futures_util::future::BoxFuture;
 use http_body_util::BodyExt as _;
@@ -18,9 +18,9 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use ringmq_gateway_base::socket::{self, Stream, Visitor};
+use ringmq_gateway_base::socket::{self, ClientStream, PeerIdentity};
 use ringmq_gateway_base::stalls::LARGE_BYTES;
-use ringmq_gateway_base::{Base, Config, tls};
+use ringmq_gateway_base::{Config, GatewayBase, tls};
 use std::convert::Infallible;
 use std::error::Error as _;
 use std::io;
@@ -32,7 +32,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 const OPENAPI: &str = include_str!("../openapi.json");
-/// Of the request line and the headers.
+/// Maximum size of the request line and the headers.
 const HEAD_BYTES_MAX: usize = 64 << 10;
 /// For this many bytes of a body, a client gets one second beyond `http_api_read_timeout`.
 const BODY_BYTES_PER_SECOND_MIN: usize = 16 << 10;
@@ -40,21 +40,21 @@ const BODY_BYTES_PER_SECOND_MIN: usize = 16 << 10;
 /// The HTTP API of a gateway.
 #[derive(Clone)]
 pub struct HttpApi {
-    base: Arc<Base>,
+    base: Arc<GatewayBase>,
     /// Has a receiver for each connection that may owe a response.
     serving: watch::Sender<()>,
 }
 
-struct Connection {
-    base: Arc<Base>,
-    visitor: Visitor,
-    phase: Mutex<Phase>,
-    caller: tokio::sync::Mutex<Option<Caller>>,
+struct HttpConnection {
+    base: Arc<GatewayBase>,
+    peer: PeerIdentity,
+    phase: Mutex<RequestPhase>,
+    caller: tokio::sync::Mutex<Option<HttpCaller>>,
 }
 
 impl HttpApi {
-    /// Makes one without connections.
-    pub fn new(base: Arc<Base>) -> HttpApi {
+    /// Creates the API, without connections.
+    pub fn new(base: Arc<GatewayBase>) -> HttpApi {
         HttpApi { base, serving: watch::Sender::new(()) }
     }
 
@@ -62,14 +62,15 @@ impl HttpApi {
     pub fn serve(self, stream: TcpStream) -> BoxFuture<'static, io::Result<()>> {
         Box::pin(async move {
             let HttpApi { base, serving } = self;
-            let limit = base.config.http_api_read_timeout;
-            let opened = socket::open((&base.tls, tls::HTTP), (stream, false), limit).await?;
-            let Some((mut stream, visitor)) = opened else { return Ok(()) };
+            let max_wait = base.config.http_api_read_timeout;
+            let opened =
+                socket::open((&base.tls, tls::ALPN_HTTP), (stream, false), max_wait).await?;
+            let Some((mut stream, peer)) = opened else { return Ok(()) };
             let serving = serving.subscribe();
-            let connection = Connection {
+            let connection = HttpConnection {
                 base,
-                visitor,
-                phase: Mutex::new(Phase::Idle),
+                peer,
+                phase: Mutex::new(RequestPhase::Idle),
                 caller: Default::default(),
             };
             let served = connection.serve(&mut stream).await;
@@ -82,21 +83,21 @@ impl HttpApi {
                 },
             )?;
             drop(serving);
-            // Closing with unread input resets the connection, and a client that is still sending its
-            // body would never see why it was refused.
-            let _ = timeout(limit, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await;
+            // Closing with unread input resets the connection, and a client that is still sending
+            // its body would never see why it was rejected.
+            let _ = timeout(max_wait, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await;
             Ok(())
         })
     }
 
-    /// Waits at most `limit` for the last responses of a gateway that stops.
-    pub async fn close(&self, limit: Duration) {
-        let _ = timeout(limit, self.serving.closed()).await;
+    /// Waits at most `max_wait` for the last responses of a gateway that stops.
+    pub async fn close(&self, max_wait: Duration) {
+        let _ = timeout(max_wait, self.serving.closed()).await;
     }
 }
 
-impl Connection {
-    async fn serve(self, stream: &mut Stream) -> hyper::Result<()> {
+impl HttpConnection {
+    async fn serve(self, stream: &mut ClientStream) -> hyper::Result<()> {
         let config = &self.base.config;
         let stream = TokioIo::new(TimedStream::new(stream, config, &self.phase));
         let served = http1::Builder::new()
@@ -107,13 +108,13 @@ impl Connection {
         let mut served = pin!(served);
         tokio::select! {
             ended = &mut served => return ended,
-            () = self.base.stops() => {}
+            () = self.base.wait_for_shutdown() => {}
         }
         served.as_mut().graceful_shutdown();
         served.await
     }
 
-    fn enter(&self, phase: Phase) {
+    fn set_phase(&self, phase: RequestPhase) {
         *self.phase.lock().expect("nothing panics with it locked") = phase;
     }
 
@@ -121,18 +122,19 @@ impl Connection {
         &self,
         request: Request<Incoming>,
     ) -> BoxFuture<'_, std::result::Result<Response<String>, Infallible>> {
-        self.enter(Phase::Serving);
+        self.set_phase(RequestPhase::Serving);
         Box::pin(async move {
             let (head, mut body) = request.into_parts();
             let response = self.handle(&head, &mut body).await.unwrap_or_else(|problem| {
                 let mut response = problem.into_response();
                 if !body.is_end_stream() {
-                    // hyper would close it without notice, and the client's next request would fail.
+                    // hyper would close the connection without notice, and the client's next
+                    // request would fail.
                     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
                 }
                 response
             });
-            self.enter(Phase::Idle);
+            self.set_phase(RequestPhase::Idle);
             Ok(response)
         })
     }
@@ -140,38 +142,47 @@ impl Connection {
     async fn handle(&self, head: &Parts, body: &mut Incoming) -> Result<Response<String>> {
         let base = &*self.base;
         if head.method == Method::GET && head.uri.path() == OPENAPI_PATH {
-            return Ok(ok(OPENAPI.to_owned()));
+            return Ok(json_response(OPENAPI.to_owned()));
         }
-        refuse_web_pages(&base.config, &head.headers)?;
+        reject_web_pages(&base.config, &head.headers)?;
         let mut last = self.caller.lock().await;
-        let caller = Caller::authenticate(base, &self.visitor, &head.headers, last.take()).await?;
+        let caller = HttpCaller::authenticate(base, &self.peer, &head.headers, last.take()).await?;
         let caller = last.insert(caller);
-        let operation = Operation::parse(&head.method, &head.uri)?;
+        let operation = ApiOperation::parse(&head.method, &head.uri)?;
         let body = read_body(body, &operation, &base.config).await?;
-        // An upload can take minutes.
-        caller.check()?;
+        // Checked again, because an upload can take minutes.
+        caller.check_not_revoked()?;
         let is_large = body.len() > LARGE_BYTES;
-        base.figures.stalls.aside(is_large, pin!(run(base, caller, operation, body))).await
+        base.metrics
+            .stalls
+            .offload_if(is_large, pin!(execute_operation(base, caller, operation, body)))
+            .await
     }
 }
 
-async fn run(
-    base: &Base,
-    caller: &mut Caller,
-    operation: Operation,
+async fn execute_operation(
+    base: &GatewayBase,
+    caller: &mut HttpCaller,
+    operation: ApiOperation,
     body: Vec<u8>,
 ) -> Result<Response<String>> {
-    let producer = &caller.agent.producer;
+    let producer = &caller.user_client.producer;
     match operation {
-        Operation::Send(options) => send::one(producer, options.message(body)).await.map(ok),
-        Operation::SendBatch(options) => {
-            send::batch(producer, options.batch(&body)?, base.config.send_timeout).await.map(ok)
+        ApiOperation::Send(options) => {
+            send::send_one(producer, options.build_message(body)).await.map(json_response)
+        }
+        ApiOperation::SendBatch(options) => {
+            send::send_batch(producer, options.parse_batch(&body)?, base.config.send_timeout)
+                .await
+                .map(json_response)
         }
         // Boxed, because every send would otherwise copy its size.
-        Operation::Receive(receive) => Box::pin(receive.run(base, caller)).await.map(ok),
-        Operation::Settle { group, settlement } => {
+        ApiOperation::Receive(receive) => {
+            Box::pin(receive.run(base, caller)).await.map(json_response)
+        }
+        ApiOperation::Settle { group, settlement } => {
             let handles = receive::read_handles(&body)?;
-            settlement.run(&base.group(&caller.agent, &group), &handles).await?;
+            settlement.run(&base.group_access(&caller.user_client, &group), &handles).await?;
             let mut response = Response::default();
             *response.status_mut() = StatusCode::NO_CONTENT;
             Ok(response)
@@ -179,31 +190,35 @@ async fn run(
     }
 }
 
-fn ok(json: String) -> Response<String> {
+fn json_response(json: String) -> Response<String> {
     let mut response = Response::new(json);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
 
-async fn read_body(body: &mut Incoming, operation: &Operation, config: &Config) -> Result<Vec<u8>> {
+async fn read_body(
+    body: &mut Incoming,
+    operation: &ApiOperation,
+    config: &Config,
+) -> Result<Vec<u8>> {
     let (bytes_max, advice) = operation.body_limit(config);
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let mut bytes = Vec::new();
     loop {
         if body.size_hint().lower().saturating_add(bytes.len() as u64) > bytes_max as u64 {
             let detail = format!("the body has more than {bytes_max} bytes: {advice}");
-            return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
+            return Err(HttpProblem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
         }
         if body.is_end_stream() {
             return Ok(bytes);
         }
-        let limit = config.http_api_read_timeout;
+        let max_wait = config.http_api_read_timeout;
         let earned = Duration::from_secs((bytes.len() / BODY_BYTES_PER_SECOND_MIN) as u64);
-        let frame = timeout_at(Instant::now().min(begun + earned) + limit, body.frame()).await.map_err(|_| {
-            let detail = format!("the body paused for {limit:?} (http_api_read_timeout), or is slower than {BODY_BYTES_PER_SECOND_MIN} bytes per second");
-            Problem::new(StatusCode::REQUEST_TIMEOUT, detail)
+        let frame = timeout_at(Instant::now().min(started_at + earned) + max_wait, body.frame()).await.map_err(|_| {
+            let detail = format!("the body paused for {max_wait:?} (http_api_read_timeout), or is slower than {BODY_BYTES_PER_SECOND_MIN} bytes per second");
+            HttpProblem::new(StatusCode::REQUEST_TIMEOUT, detail)
         })?;
-        let Some(frame) = frame.transpose().map_err(Problem::bad_request)? else {
+        let Some(frame) = frame.transpose().map_err(HttpProblem::bad_request)? else {
             return Ok(bytes);
         };
         if let Some(data) = frame.data_ref() {

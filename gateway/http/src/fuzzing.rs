@@ -1,7 +1,7 @@
 //! The entry of the fuzz target `http`. hyper, which parses HTTP itself, has its own.
 
-use crate::operation::Operation;
-use crate::problem::Problem;
+use crate::operation::ApiOperation;
+use crate::problem::HttpProblem;
 use crate::{access, receive};
 use hyper::{Method, Uri};
 
@@ -9,18 +9,18 @@ use hyper::{Method, Uri};
 pub fn read_request(bytes: &[u8]) -> bool {
     let mut parts = bytes.splitn(3, |byte| *byte == b'\n');
     let [url, credentials, body] = [(); 3].map(|()| parts.next().unwrap_or_default());
-    drop(access::read_basic(credentials));
+    drop(access::parse_basic_auth(credentials));
     let Ok(uri) = Uri::try_from(url) else { return false };
-    let read = Operation::parse(&Method::POST, &uri).and_then(|operation| match operation {
-        Operation::Send(options) => {
-            drop(options.message(body.to_vec()));
+    let read = ApiOperation::parse(&Method::POST, &uri).and_then(|operation| match operation {
+        ApiOperation::Send(options) => {
+            drop(options.build_message(body.to_vec()));
             Ok(())
         }
-        Operation::SendBatch(options) => options.batch(body).map(drop),
-        Operation::Receive(_) => Ok(()),
-        Operation::Settle { .. } => receive::read_handles(body).map(drop),
+        ApiOperation::SendBatch(options) => options.parse_batch(body).map(drop),
+        ApiOperation::Receive(_) => Ok(()),
+        ApiOperation::Settle { .. } => receive::read_handles(body).map(drop),
     });
-    read.map_err(Problem::into_response).is_ok()
+    read.map_err(HttpProblem::into_response).is_ok()
 }
 
 #[cfg(test)]

@@ -6,8 +6,8 @@
 //!
 //! | | |
 //! |---|---|
-//! | `connection.rs`, `timeouts.rs` | HTTP/1.1 connections, and the end of slow ones |
-//! | `access.rs` | who sends a request; keeps web pages out |
+//! | `connection.rs`, `timeouts.rs` | HTTP/1.1 connections, and timeouts for slow ones |
+//! | `access.rs` | authentication; keeps web pages out |
 //! | `operation.rs`, `query.rs` | what a method and a URL ask for, without I/O |
 //! | `send.rs`, `receive.rs` | the operations |
 //! | `problem.rs` | errors |
@@ -32,7 +32,7 @@ fn to_json(value: &impl serde::Serialize) -> String {
 fn json_text(body: &[u8]) -> problem::Result<&[u8]> {
     match body {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
-            Err(problem::Problem::bad_request("the body is UTF-16: send JSON as UTF-8"))
+            Err(problem::HttpProblem::bad_request("the body is UTF-16: send JSON as UTF-8"))
         }
         [0xef, 0xbb, 0xbf, text @ ..] | text => Ok(text),
     }

@@ -1,10 +1,10 @@
-//! What a method and a URL ask for.
+//! Parses a method and a URL into an API operation.
 //!
 //! Invariant: whatever reaches the cluster is a POST, with which every browser sends `Origin`.
 
-use crate::problem::{Problem, Result};
-use crate::query::{Query, decode};
-use crate::receive::{Receive, Settlement};
+use crate::problem::{HttpProblem, Result};
+use crate::query::{QueryParams, percent_decode};
+use crate::receive::{ReceiveRequest, SettleAction};
 use crate::send::SendOptions;
 use hyper::{Method, StatusCode, Uri};
 use ringmq::Message;
@@ -12,75 +12,83 @@ use ringmq_gateway_base::Config;
 use ringmq_schema::names::{NameError, check_group, check_topic};
 
 pub(crate) const OPENAPI_PATH: &str = "/v1/openapi.json";
-/// Enough for the most receipt handles of a request, each of the greatest length.
+/// Enough for the maximum number of receipt handles in a request, each of the greatest length.
 const HANDLES_BYTES_MAX: usize = 512 << 10;
 
 /// A request to the cluster, without its body.
-pub(crate) enum Operation {
+pub(crate) enum ApiOperation {
     Send(SendOptions),
     SendBatch(SendOptions),
-    Receive(Receive),
-    Settle { group: String, settlement: Settlement },
+    Receive(ReceiveRequest),
+    Settle { group: String, settlement: SettleAction },
 }
 
-impl Operation {
-    pub(crate) fn parse(method: &Method, uri: &Uri) -> Result<Operation> {
+impl ApiOperation {
+    pub(crate) fn parse(method: &Method, uri: &Uri) -> Result<ApiOperation> {
         let query = |names: &[&'static str]| match *method {
-            Method::POST => Query::parse(uri.query().unwrap_or_default(), names),
-            _ => Err(Problem::wrong_method("POST")),
+            Method::POST => QueryParams::parse(uri.query().unwrap_or_default(), names),
+            _ => Err(HttpProblem::wrong_method("POST")),
         };
-        let settle = |group: &str, settlement| -> Result<Operation> {
-            Ok(Operation::Settle { group: name(group, check_group)?, settlement })
+        let settle = |group: &str, settlement| -> Result<ApiOperation> {
+            Ok(ApiOperation::Settle { group: parse_name(group, check_group)?, settlement })
         };
         let segments: Vec<&str> = uri.path().splitn(5, '/').collect();
         match segments[..] {
             ["", "v1", "topics", topic, "messages"] => {
                 let query =
                     query(&["tag", "key", "group", "property", "delay", "priority", "message_id"])?;
-                SendOptions::new(name(topic, check_topic)?, &query).map(Operation::Send)
+                SendOptions::new(parse_name(topic, check_topic)?, &query).map(ApiOperation::Send)
             }
             ["", "v1", "topics", topic, "batch"] => {
                 let query = query(&["delay", "priority"])?;
-                SendOptions::new(name(topic, check_topic)?, &query).map(Operation::SendBatch)
+                SendOptions::new(parse_name(topic, check_topic)?, &query)
+                    .map(ApiOperation::SendBatch)
             }
             ["", "v1", "groups", group, "receive"] => {
                 let query = query(&["topic", "max", "wait", "invisible", "tags", "sql", "from"])?;
-                Receive::new(name(group, check_group)?, &query).map(Operation::Receive)
+                ReceiveRequest::new(parse_name(group, check_group)?, &query)
+                    .map(ApiOperation::Receive)
             }
             ["", "v1", "groups", group, "ack"] => {
                 query(&[])?;
-                settle(group, Settlement::Ack)
+                settle(group, SettleAction::Ack)
             }
             ["", "v1", "groups", group, "release"] => {
                 let delay = query(&["delay"])?.duration("delay")?;
-                settle(group, Settlement::Release(delay.unwrap_or_default()))
+                settle(group, SettleAction::Release(delay.unwrap_or_default()))
             }
-            ["", "v1", "groups", group, "extend"] => {
-                settle(group, Settlement::Extend(Receive::invisible(&query(&["invisible"])?)?))
-            }
-            _ if uri.path() == OPENAPI_PATH => Err(Problem::wrong_method("GET")),
-            _ => Err(Problem::new(
+            ["", "v1", "groups", group, "extend"] => settle(
+                group,
+                SettleAction::Extend(ReceiveRequest::parse_invisible_time(&query(&[
+                    "invisible",
+                ])?)?),
+            ),
+            _ if uri.path() == OPENAPI_PATH => Err(HttpProblem::wrong_method("GET")),
+            _ => Err(HttpProblem::new(
                 StatusCode::NOT_FOUND,
                 format!("there is no such path; {OPENAPI_PATH} lists all"),
             )),
         }
     }
 
-    /// The size limit of its body, and what to do about it.
+    /// The size limit of the request body, and advice for a client that exceeds it.
     pub(crate) fn body_limit(&self, config: &Config) -> (usize, &'static str) {
         match self {
-            Operation::Send(_) => (Message::BODY_BYTES_MAX, "no message can be larger"),
-            Operation::SendBatch(_) => {
+            ApiOperation::Send(_) => (Message::BODY_BYTES_MAX, "no message can be larger"),
+            ApiOperation::SendBatch(_) => {
                 (config.frame_bytes_max, "split the batch, or raise the gateway's frame_bytes_max")
             }
-            Operation::Receive(_) => (0, "a receive has its parameters in the URL"),
-            Operation::Settle { .. } => (HANDLES_BYTES_MAX, "send fewer receipt handles"),
+            ApiOperation::Receive(_) => (0, "a receive has its parameters in the URL"),
+            ApiOperation::Settle { .. } => (HANDLES_BYTES_MAX, "send fewer receipt handles"),
         }
     }
 }
 
-fn name(segment: &str, check: fn(&str) -> std::result::Result<(), NameError>) -> Result<String> {
-    let name = decode(segment)?;
-    check(&name).map_err(Problem::bad_request)?;
+fn parse_name(
+    segment: &str,
+    check: fn(&str) -> std::result::Result<(), NameError>,
+) -> Result<String> {
+    let name = percent_decode(segment)?;
+    check(&name).map_err(HttpProblem::bad_request)?;
     Ok(name)
 }

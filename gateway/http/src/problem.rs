@@ -6,19 +6,19 @@ use crate::to_json;
 use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use hyper::{Response, StatusCode};
 use ringmq::{Error, ErrorKind};
-use ringmq_gateway_base::passwords::Rejected;
-use ringmq_gateway_base::receivers::NoReceiver;
+use ringmq_gateway_base::passwords::LoginError;
+use ringmq_gateway_base::receivers::ReceiverError;
 use ringmq_schema::error::Status;
 use serde_json::{Value, json};
 
 /// A detail can quote the request, and is cut after this length.
 const DETAIL_BYTES_MAX: usize = 1_024;
 
-pub(crate) type Result<T> = std::result::Result<T, Problem>;
+pub(crate) type Result<T> = std::result::Result<T, HttpProblem>;
 
 /// Why a request, or a part of it, has failed.
 #[derive(Debug)]
-pub(crate) struct Problem {
+pub(crate) struct HttpProblem {
     status: StatusCode,
     detail: String,
     maybe_stored: bool,
@@ -29,11 +29,11 @@ pub(crate) struct Problem {
     failed: Vec<Value>,
 }
 
-impl Problem {
-    pub(crate) fn new(status: StatusCode, detail: impl ToString) -> Problem {
+impl HttpProblem {
+    pub(crate) fn new(status: StatusCode, detail: impl ToString) -> HttpProblem {
         let mut detail = detail.to_string();
         detail.truncate(detail.floor_char_boundary(DETAIL_BYTES_MAX));
-        Problem {
+        HttpProblem {
             status,
             detail,
             maybe_stored: false,
@@ -43,25 +43,28 @@ impl Problem {
         }
     }
 
-    pub(crate) fn bad_request(detail: impl ToString) -> Problem {
-        Problem::new(StatusCode::BAD_REQUEST, detail)
+    pub(crate) fn bad_request(detail: impl ToString) -> HttpProblem {
+        HttpProblem::new(StatusCode::BAD_REQUEST, detail)
     }
 
-    pub(crate) fn wrong_method(allowed: &'static str) -> Problem {
+    pub(crate) fn wrong_method(allowed: &'static str) -> HttpProblem {
         let detail = format!("this path takes only {allowed}");
-        Problem { allow: Some(allowed), ..Problem::new(StatusCode::METHOD_NOT_ALLOWED, detail) }
+        HttpProblem {
+            allow: Some(allowed),
+            ..HttpProblem::new(StatusCode::METHOD_NOT_ALLOWED, detail)
+        }
     }
 
-    pub(crate) fn of_send(error: Error) -> Problem {
-        let problem = Problem::from(error);
+    pub(crate) fn from_send_error(error: Error) -> HttpProblem {
+        let problem = HttpProblem::from(error);
         // These are the errors whose effect is unknown.
         let is_unknown =
             [StatusCode::BAD_GATEWAY, StatusCode::GATEWAY_TIMEOUT].contains(&problem.status);
-        problem.stored_if(is_unknown)
+        problem.maybe_stored_if(is_unknown)
     }
 
-    pub(crate) fn stored_if(self, maybe_stored: bool) -> Problem {
-        Problem { maybe_stored: self.maybe_stored || maybe_stored, ..self }
+    pub(crate) fn maybe_stored_if(self, maybe_stored: bool) -> HttpProblem {
+        HttpProblem { maybe_stored: self.maybe_stored || maybe_stored, ..self }
     }
 
     /// Returns all values, or the first problem with a list of all.
@@ -116,8 +119,8 @@ impl Problem {
     }
 }
 
-impl From<Error> for Problem {
-    fn from(error: Error) -> Problem {
+impl From<Error> for HttpProblem {
+    fn from(error: Error) -> HttpProblem {
         use ErrorKind as Kind;
         let status = match (error.kind(), error.status()) {
             (Kind::Invalid, Some(Status::MessageTooLarge)) => StatusCode::PAYLOAD_TOO_LARGE,
@@ -135,34 +138,36 @@ impl From<Error> for Problem {
             _ => StatusCode::BAD_GATEWAY,
         };
         if error.kind() == Kind::BadReceipt {
-            let why = "its message was acknowledged, released or redelivered, or belongs to another group";
-            return Problem::new(
+            let reason = "its message was acknowledged, released or redelivered, or belongs to another group";
+            return HttpProblem::new(
                 status,
-                format!("the receipt handle {} is outdated: {why}", error.target()),
+                format!("the receipt handle {} is outdated: {reason}", error.target()),
             );
         }
         let retry_after_s =
-            error.retry_after().map_or(1, |pause| pause.as_secs_f64().ceil() as u64);
-        Problem { retry_after_s, ..Problem::new(status, error) }
+            error.retry_after().map_or(1, |backoff| backoff.as_secs_f64().ceil() as u64);
+        HttpProblem { retry_after_s, ..HttpProblem::new(status, error) }
     }
 }
 
-impl From<Rejected> for Problem {
-    fn from(rejected: Rejected) -> Problem {
+impl From<LoginError> for HttpProblem {
+    fn from(rejected: LoginError) -> HttpProblem {
         let status = match rejected {
-            Rejected::Anonymous | Rejected::Wrong | Rejected::NoUser(_) => StatusCode::UNAUTHORIZED,
-            Rejected::Throttled | Rejected::OverQuota(_) => StatusCode::TOO_MANY_REQUESTS,
-            Rejected::Unavailable(_) | Rejected::Cluster(_) => StatusCode::SERVICE_UNAVAILABLE,
+            LoginError::Anonymous | LoginError::BadCredentials | LoginError::NoUser(_) => {
+                StatusCode::UNAUTHORIZED
+            }
+            LoginError::Throttled | LoginError::OverQuota(_) => StatusCode::TOO_MANY_REQUESTS,
+            LoginError::Unavailable(_) | LoginError::Cluster(_) => StatusCode::SERVICE_UNAVAILABLE,
         };
-        Problem::new(status, rejected)
+        HttpProblem::new(status, rejected)
     }
 }
 
-impl From<NoReceiver> for Problem {
-    fn from(error: NoReceiver) -> Problem {
+impl From<ReceiverError> for HttpProblem {
+    fn from(error: ReceiverError) -> HttpProblem {
         match error {
-            NoReceiver::Full(_) => Problem::new(StatusCode::TOO_MANY_REQUESTS, error),
-            NoReceiver::Cluster(error) => error.into(),
+            ReceiverError::Full(_) => HttpProblem::new(StatusCode::TOO_MANY_REQUESTS, error),
+            ReceiverError::Cluster(error) => error.into(),
         }
     }
 }

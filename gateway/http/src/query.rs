@@ -1,30 +1,30 @@
 //! The parameters of a URL.
 //!
-//! Invariant: none is ignored or repaired. One that is unknown, repeated or not UTF-8 is refused.
+//! Invariant: none is ignored or repaired. One that is unknown, repeated or not UTF-8 is rejected.
 
-use crate::problem::{Problem, Result};
+use crate::problem::{HttpProblem, Result};
 use percent_encoding::percent_decode_str;
 use std::borrow::Cow;
 use std::fmt::Display;
 use std::time::Duration;
 
 /// Names and values, in the order of the URL.
-pub(crate) struct Query(Vec<(&'static str, String)>);
+pub(crate) struct QueryParams(Vec<(&'static str, String)>);
 
-impl Query {
-    pub(crate) fn parse(text: &str, names: &[&'static str]) -> Result<Query> {
+impl QueryParams {
+    pub(crate) fn parse(text: &str, names: &[&'static str]) -> Result<QueryParams> {
         let mut parameters = Vec::new();
         for pair in text.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let known = names.iter().find(|known| **known == name).ok_or_else(|| {
                 let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-                Problem::bad_request(format!(
+                HttpProblem::bad_request(format!(
                     "the parameter '{name}' is unknown; this path takes {names}"
                 ))
             })?;
-            parameters.push((*known, decode(&value.replace('+', " "))?));
+            parameters.push((*known, percent_decode(&value.replace('+', " "))?));
         }
-        Ok(Query(parameters))
+        Ok(QueryParams(parameters))
     }
 
     /// The values of a parameter that can be repeated.
@@ -38,25 +38,26 @@ impl Query {
         parse: impl FnOnce(&str) -> std::result::Result<T, E>,
     ) -> Result<Option<T>> {
         let parsed = self.text(name)?.map(parse).transpose();
-        parsed.map_err(|why| Problem::bad_request(format!("the parameter '{name}': {why}")))
+        parsed
+            .map_err(|reason| HttpProblem::bad_request(format!("the parameter '{name}': {reason}")))
     }
 
     pub(crate) fn text(&self, name: &'static str) -> Result<Option<&str>> {
         let mut values = self.all(name);
         match (values.next(), values.next()) {
             (value, None) => Ok(value),
-            _ => {
-                Err(Problem::bad_request(format!("the parameter '{name}' is given more than once")))
-            }
+            _ => Err(HttpProblem::bad_request(format!(
+                "the parameter '{name}' is given more than once"
+            ))),
         }
     }
 
     pub(crate) fn duration(&self, name: &'static str) -> Result<Option<Duration>> {
-        self.get(name, ringmq_units::duration)
+        self.get(name, ringmq_units::parse_duration)
     }
 }
 
-pub(crate) fn decode(text: &str) -> Result<String> {
+pub(crate) fn percent_decode(text: &str) -> Result<String> {
     let decoded = percent_decode_str(text).decode_utf8().map(Cow::into_owned);
-    decoded.map_err(|_| Problem::bad_request(format!("'{text}' is not percent-encoded UTF-8")))
+    decoded.map_err(|_| HttpProblem::bad_request(format!("'{text}' is not percent-encoded UTF-8")))
 }

@@ -1,13 +1,14 @@
 //! Sends messages.
 //!
 //! Invariants:
-//! - only a message that is as durable as its topic says gets a receipt (promise: ack-is-durable);
+//! - only a message that is as durable as its topic requires gets a receipt
+//!   (promise: ack-is-durable);
 //! - nothing of a batch is sent unless all its lines can be read;
 //! - a line is sent only after the earlier ones of its message group have their receipts, so a retry of
 //!   the failed lines keeps their order (promise: fifo).
 
-use crate::problem::{Problem, Result};
-use crate::query::Query;
+use crate::problem::{HttpProblem, Result};
+use crate::query::QueryParams;
 use crate::{json_text, to_json};
 use hyper::StatusCode;
 use ringmq::{Message, Producer, SendReceipt, SendStatus};
@@ -19,7 +20,7 @@ use std::time::Duration;
 
 const BATCH_MESSAGES_MAX: usize = 10_000;
 
-/// What a URL says about its messages.
+/// The topic and message attributes from the URL of a send request.
 pub(crate) struct SendOptions {
     topic: Arc<str>,
     tag: Option<String>,
@@ -32,7 +33,7 @@ pub(crate) struct SendOptions {
 }
 
 #[derive(Serialize)]
-struct Receipt {
+struct SendReceiptJson {
     message_id: String,
     broker: String,
     queue: u32,
@@ -41,11 +42,12 @@ struct Receipt {
 }
 
 impl SendOptions {
-    pub(crate) fn new(topic: String, query: &Query) -> Result<SendOptions> {
+    pub(crate) fn new(topic: String, query: &QueryParams) -> Result<SendOptions> {
         let mut properties = BTreeMap::new();
         for property in query.all("property") {
-            let wrong =
-                |why: &str| Problem::bad_request(format!("the property '{property}' {why}"));
+            let wrong = |reason: &str| {
+                HttpProblem::bad_request(format!("the property '{property}' {reason}"))
+            };
             let (name, value) =
                 property.split_once('=').ok_or_else(|| wrong("is not NAME=VALUE"))?;
             if properties.insert(name.to_owned(), value.to_owned()).is_some() {
@@ -64,19 +66,19 @@ impl SendOptions {
         })
     }
 
-    pub(crate) fn message(&self, body: Vec<u8>) -> Message {
+    pub(crate) fn build_message(&self, body: Vec<u8>) -> Message {
         self.apply(Message::new(Arc::clone(&self.topic), body))
     }
 
     /// Reads JSON Lines.
-    pub(crate) fn batch(&self, body: &[u8]) -> Result<Vec<MessageLine>> {
+    pub(crate) fn parse_batch(&self, body: &[u8]) -> Result<Vec<MessageLine>> {
         let mut messages = Vec::new();
         let lines = json_text(body)?.split(|byte| *byte == b'\n').enumerate();
         for (index, line) in lines.filter(|(_, line)| !line.trim_ascii().is_empty()) {
             if messages.len() == BATCH_MESSAGES_MAX {
                 let detail =
                     format!("the batch has more than {BATCH_MESSAGES_MAX} messages: split it");
-                return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
+                return Err(HttpProblem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
             }
             let read = read_json(Arc::clone(&self.topic), line, &[]);
             let MessageLine { message, ordered_by } = read.map_err(|error| {
@@ -84,7 +86,7 @@ impl SendOptions {
                     line.len() == body.len() && line.windows(2).any(|pair| pair == b"}{");
                 let advice =
                     if is_joined { "; curl keeps line breaks only with --data-binary" } else { "" };
-                Problem::bad_request(format!("line {}: {error}{advice}", index + 1))
+                HttpProblem::bad_request(format!("line {}: {error}{advice}", index + 1))
             })?;
             if message.body().len() > Message::BODY_BYTES_MAX {
                 let detail = format!(
@@ -92,7 +94,7 @@ impl SendOptions {
                     index + 1,
                     Message::BODY_BYTES_MAX
                 );
-                return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
+                return Err(HttpProblem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
             }
             messages.push(MessageLine { message: self.apply(message), ordered_by });
         }
@@ -122,17 +124,17 @@ impl SendOptions {
     }
 }
 
-/// An unset shell variable would give all messages the same value.
+/// Rejects an empty value: an unset shell variable would give all messages the same value.
 fn not_empty(text: &str) -> std::result::Result<String, &'static str> {
     if text.is_empty() { Err("it is empty") } else { Ok(text.to_owned()) }
 }
 
-pub(crate) async fn one(producer: &Producer, message: Message) -> Result<String> {
-    Ok(to_json(&receipt(producer.send(message).await)?))
+pub(crate) async fn send_one(producer: &Producer, message: Message) -> Result<String> {
+    Ok(to_json(&durable_receipt(producer.send(message).await)?))
 }
 
 /// Sends each message to its own queue: an export has many message groups, keys and priorities.
-pub(crate) async fn batch(
+pub(crate) async fn send_batch(
     producer: &Producer,
     lines: Vec<MessageLine>,
     send_timeout: Duration,
@@ -148,7 +150,7 @@ pub(crate) async fn batch(
         {
             round.push(line.message);
         }
-        let sent = send_together(producer, round, send_timeout).await;
+        let sent = send_pipelined(producer, round, send_timeout).await;
         let has_failed = sent.iter().any(Result::is_err);
         results.extend(sent);
         if has_failed {
@@ -156,31 +158,33 @@ pub(crate) async fn batch(
         }
     }
     results.resize_with(count, || {
-        Err(Problem::new(
+        Err(HttpProblem::new(
             StatusCode::FAILED_DEPENDENCY,
             "not sent, because an earlier message failed",
         ))
     });
     let has_stored = results.iter().any(Result::is_ok);
-    let receipts = Problem::collect(results).map_err(|problem| problem.stored_if(has_stored))?;
+    let receipts =
+        HttpProblem::collect(results).map_err(|problem| problem.maybe_stored_if(has_stored))?;
     Ok(to_json(&BTreeMap::from([("receipts", receipts)])))
 }
 
-/// Returns a result for each message, up to the first that the producer does not take.
-async fn send_together(
+/// Returns a result for each message, up to the first that the producer does not accept.
+async fn send_pipelined(
     producer: &Producer,
     messages: Vec<Message>,
     send_timeout: Duration,
-) -> Vec<Result<Receipt>> {
+) -> Vec<Result<SendReceiptJson>> {
     let mut deliveries = Vec::new();
     let mut rejection = None;
     for message in messages {
-        // It waits for space without a limit. Its other waits end first, with a better error.
+        // `enqueue` waits for buffer space without a timeout. Its other waits time out earlier,
+        // with a better error.
         match tokio::time::timeout(2 * send_timeout, producer.enqueue(message)).await {
             Ok(Ok(delivery)) => deliveries.push(delivery),
-            Ok(Err(error)) => rejection = Some(Problem::from(error)),
+            Ok(Err(error)) => rejection = Some(HttpProblem::from(error)),
             Err(_) => {
-                rejection = Some(Problem::new(
+                rejection = Some(HttpProblem::new(
                     StatusCode::SERVICE_UNAVAILABLE,
                     "the gateway's send buffer is full",
                 ))
@@ -192,14 +196,14 @@ async fn send_together(
     }
     let mut results = Vec::new();
     for delivery in deliveries {
-        results.push(receipt(delivery.await));
+        results.push(durable_receipt(delivery.await));
     }
     results.extend(rejection.map(Err));
     results
 }
 
-fn receipt(sent: ringmq::Result<SendReceipt>) -> Result<Receipt> {
-    let sent = sent.map_err(Problem::of_send)?;
+fn durable_receipt(sent: ringmq::Result<SendReceipt>) -> Result<SendReceiptJson> {
+    let sent = sent.map_err(HttpProblem::from_send_error)?;
     if sent.status != SendStatus::SendOk {
         let missing =
             if sent.status == SendStatus::FlushDiskTimeout { "flushed" } else { "replicated" };
@@ -207,9 +211,9 @@ fn receipt(sent: ringmq::Result<SendReceipt>) -> Result<Receipt> {
             "the message is stored in {}, but not {missing}, so it can be lost",
             sent.queue
         );
-        return Err(Problem::new(StatusCode::GATEWAY_TIMEOUT, detail).stored_if(true));
+        return Err(HttpProblem::new(StatusCode::GATEWAY_TIMEOUT, detail).maybe_stored_if(true));
     }
-    Ok(Receipt {
+    Ok(SendReceiptJson {
         message_id: sent.message_id.to_string(),
         broker: sent.queue.broker.to_string(),
         queue: sent.queue.id,

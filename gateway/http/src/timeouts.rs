@@ -4,7 +4,7 @@
 //! because load balancers keep idle connections.
 
 use ringmq_gateway_base::Config;
-use ringmq_gateway_base::socket::Stream;
+use ringmq_gateway_base::socket::ClientStream;
 use std::io;
 use std::pin::Pin;
 use std::sync::Mutex;
@@ -14,33 +14,37 @@ use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
 /// How far a connection is with its request.
 #[derive(Clone, Copy)]
-pub(crate) enum Phase {
+pub(crate) enum RequestPhase {
     Idle,
     /// A head has begun, and must be complete by this time.
     Head(Instant),
     Serving,
 }
 
-/// A connection with these timeouts.
+/// A connection with timeouts for request heads and for writes.
 pub(crate) struct TimedStream<'a> {
-    stream: &'a mut Stream,
+    stream: &'a mut ClientStream,
     config: &'a Config,
-    phase: &'a Mutex<Phase>,
+    phase: &'a Mutex<RequestPhase>,
     read_timer: Option<Pin<Box<Sleep>>>,
     write_timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl<'a> TimedStream<'a> {
-    pub(crate) fn new(stream: &'a mut Stream, config: &'a Config, phase: &'a Mutex<Phase>) -> Self {
+    pub(crate) fn new(
+        stream: &'a mut ClientStream,
+        config: &'a Config,
+        phase: &'a Mutex<RequestPhase>,
+    ) -> Self {
         TimedStream { stream, config, phase, read_timer: None, write_timer: None }
     }
 
-    fn write<T>(
+    fn poll_timed_write<T>(
         &mut self,
         context: &mut Context<'_>,
-        write: impl FnOnce(Pin<&mut Stream>, &mut Context<'_>) -> Poll<io::Result<T>>,
+        operation: impl FnOnce(Pin<&mut ClientStream>, &mut Context<'_>) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        let written = write(Pin::new(&mut *self.stream), context);
+        let written = operation(Pin::new(&mut *self.stream), context);
         if written.is_ready() {
             self.write_timer = None;
             return written;
@@ -48,11 +52,11 @@ impl<'a> TimedStream<'a> {
         let timer =
             self.write_timer.get_or_insert_with(|| Box::pin(sleep(self.config.write_timeout)));
         ready!(timer.as_mut().poll(context));
-        Poll::Ready(Err(exceeded("write_timeout")))
+        Poll::Ready(Err(timeout_error("write_timeout")))
     }
 }
 
-fn exceeded(setting: &str) -> io::Error {
+fn timeout_error(setting: &str) -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, format!("the client exceeded {setting}"))
 }
 
@@ -66,14 +70,14 @@ impl AsyncRead for TimedStream<'_> {
         let read = Pin::new(&mut *this.stream).poll_read(context, buffer);
         let mut phase = this.phase.lock().expect("nothing panics with it locked");
         match *phase {
-            Phase::Idle if read.is_ready() => {
-                *phase = Phase::Head(Instant::now() + this.config.http_api_read_timeout)
+            RequestPhase::Idle if read.is_ready() => {
+                *phase = RequestPhase::Head(Instant::now() + this.config.http_api_read_timeout)
             }
-            Phase::Head(deadline) if read.is_pending() => {
+            RequestPhase::Head(deadline) if read.is_pending() => {
                 ready!(
                     this.read_timer.insert(Box::pin(sleep_until(deadline))).as_mut().poll(context)
                 );
-                return Poll::Ready(Err(exceeded("http_api_read_timeout")));
+                return Poll::Ready(Err(timeout_error("http_api_read_timeout")));
             }
             _ => {}
         }
@@ -87,7 +91,8 @@ impl AsyncWrite for TimedStream<'_> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.get_mut().write(context, |stream, context| stream.poll_write(context, bytes))
+        self.get_mut()
+            .poll_timed_write(context, |stream, context| stream.poll_write(context, bytes))
     }
 
     fn poll_write_vectored(
@@ -95,7 +100,9 @@ impl AsyncWrite for TimedStream<'_> {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.get_mut().write(context, |stream, context| stream.poll_write_vectored(context, slices))
+        self.get_mut().poll_timed_write(context, |stream, context| {
+            stream.poll_write_vectored(context, slices)
+        })
     }
 
     /// Otherwise hyper copies each response into a buffer that never shrinks.
@@ -104,10 +111,10 @@ impl AsyncWrite for TimedStream<'_> {
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.get_mut().write(context, |stream, context| stream.poll_flush(context))
+        self.get_mut().poll_timed_write(context, |stream, context| stream.poll_flush(context))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.get_mut().write(context, |stream, context| stream.poll_shutdown(context))
+        self.get_mut().poll_timed_write(context, |stream, context| stream.poll_shutdown(context))
     }
 }

@@ -1,51 +1,54 @@
 //! What the tasks of a mirror, and a check, share. They all run on one thread.
 
-use super::Mirror;
-use super::cluster::{Broker, Cluster};
-use super::errors::{Logged, Outage};
-use super::ledger::{Assignment, Key, Ledger, Outcome};
-use super::source::{Link, Servers};
-use super::targets::Targets;
+use super::MirrorOptions;
+use super::cluster::{SourceBroker, SourceCluster};
+use super::errors::{ErrorLogTimes, OutageTracker};
+use super::ledger::{CopyOutcome, LedgerKey, MirrorLedger, QueueMapping};
+use super::source::{SourceConnection, SourceConnections};
+use super::targets::CopyTargets;
 use anyhow::{Context as _, anyhow};
 use ringmq::{Admin, Client, ErrorKind, Queue, TopicRoute};
 use std::cell::RefCell;
 use std::rc::Rc;
 
-/// See the module.
-pub(super) struct Context {
-    pub(super) options: Mirror,
+/// The connections to both clusters, the ledger, and the latest snapshot of the source.
+pub(super) struct MirrorContext {
+    pub(super) options: MirrorOptions,
     pub(super) client: Client,
     pub(super) admin: Admin,
-    pub(super) servers: Servers,
-    pub(super) ledger: Ledger,
-    pub(super) targets: Targets,
-    cluster: RefCell<Rc<Cluster>>,
-    logged: Logged,
+    pub(super) servers: SourceConnections,
+    pub(super) ledger: MirrorLedger,
+    pub(super) targets: CopyTargets,
+    cluster: RefCell<Rc<SourceCluster>>,
+    logged: ErrorLogTimes,
 }
 
-impl Context {
+impl MirrorContext {
     /// Fails before it creates anything if the source cannot be reached, or lacks a topic that is named.
-    pub(super) async fn open(options: &Mirror, client: &Client) -> anyhow::Result<Context> {
-        let servers = Servers::new(&options.source);
-        let cluster = Cluster::default().discover(&servers).await?;
-        let topics = cluster.topics(&options.topics);
+    pub(super) async fn open(
+        options: &MirrorOptions,
+        client: &Client,
+    ) -> anyhow::Result<MirrorContext> {
+        let servers = SourceConnections::new(&options.source);
+        let cluster = SourceCluster::default().discover(&servers).await?;
+        let topics = cluster.chosen_topics(&options.topics);
         let missing = options.topics.iter().find(|name| !topics.contains(name.as_str()));
         let missing = missing.filter(|_| cluster.brokers.values().all(|on| on.master.is_ok()));
         let unknown = |topic| anyhow!("the source has no topic {topic}");
         if let Some(missing) = missing
-            && !Ledger::exists(client).await?
+            && !MirrorLedger::exists(client).await?
         {
             return Err(unknown(missing));
         }
-        let logged = Logged::default();
-        let mut outage = Outage::new(options.max_outage, &logged);
-        let cx = Context {
+        let logged = ErrorLogTimes::default();
+        let mut outage = OutageTracker::new(options.max_outage, &logged);
+        let cx = MirrorContext {
             options: options.clone(),
             client: client.clone(),
             admin: client.admin(),
-            ledger: outage.outlast(async || Ledger::open(client).await).await?,
+            ledger: outage.retry(async || MirrorLedger::open(client).await).await?,
             cluster: RefCell::new(Rc::new(cluster)),
-            targets: Targets::new(client.admin()),
+            targets: CopyTargets::new(client.admin()),
             servers,
             logged,
         };
@@ -55,32 +58,34 @@ impl Context {
             .map_or(Ok(cx), |missing| Err(unknown(missing)))
     }
 
-    pub(super) fn outage(&self) -> Outage {
-        Outage::new(self.options.max_outage, &self.logged)
+    pub(super) fn outage_tracker(&self) -> OutageTracker {
+        OutageTracker::new(self.options.max_outage, &self.logged)
     }
 
     /// The source as it was seen last.
-    pub(super) fn cluster(&self) -> Rc<Cluster> {
+    pub(super) fn cluster(&self) -> Rc<SourceCluster> {
         Rc::clone(&self.cluster.borrow())
     }
 
-    pub(super) async fn discover(&self) -> anyhow::Result<()> {
+    pub(super) async fn refresh_source(&self) -> anyhow::Result<()> {
         let cluster = self.cluster().discover(&self.servers).await?;
         self.cluster.replace(Rc::new(cluster));
         Ok(())
     }
 
     /// The brokers of the source, without those that are gone for good.
-    pub(super) fn brokers(&self) -> Vec<Broker> {
+    pub(super) fn brokers(&self) -> Vec<SourceBroker> {
         let cluster = self.cluster();
-        let is_gone =
-            |on: &Broker| on.master.is_err() && self.options.removed_brokers.contains(&on.name);
+        let is_gone = |on: &SourceBroker| {
+            on.master.is_err() && self.options.removed_brokers.contains(&on.name)
+        };
         cluster.brokers.values().filter(|on| !is_gone(on)).cloned().collect()
     }
 
-    /// Brokers that a mirror has seen, and of which the source's name servers say nothing.
+    /// Brokers that a mirror has seen, and that the source's name servers no longer list.
     pub(super) fn vanished_brokers(&self) -> Vec<String> {
-        let (cluster, mut seen) = (self.cluster(), self.ledger.brokers());
+        let cluster = self.cluster();
+        let mut seen = self.ledger.brokers();
         seen.retain(|name| {
             !cluster.brokers.contains_key(name) && !self.options.removed_brokers.contains(name)
         });
@@ -88,21 +93,24 @@ impl Context {
     }
 
     /// The connection to the master of a broker of the source.
-    pub(super) async fn link(&self, broker: &str) -> anyhow::Result<Rc<Link>> {
+    pub(super) async fn source_connection(
+        &self,
+        broker: &str,
+    ) -> anyhow::Result<Rc<SourceConnection>> {
         let cluster = self.cluster();
         let known = cluster
             .brokers
             .get(broker)
             .with_context(|| format!("the source has no broker {broker}"))?;
-        known.link(&self.servers).await
+        known.connection(&self.servers).await
     }
 
     /// Whether a retry or dead letter was copied or skipped. `None`: neither, or its copy was deleted.
-    pub(super) async fn is_copied(&self, key: Key<'_>) -> anyhow::Result<Option<bool>> {
+    pub(super) async fn is_copied(&self, key: LedgerKey<'_>) -> anyhow::Result<Option<bool>> {
         let targets = match self.ledger.get(key)? {
             None => return Ok(None),
-            Some(Outcome::Final(is_copied)) => return Ok(Some(is_copied)),
-            Some(Outcome::CopiedTo(targets)) => targets,
+            Some(CopyOutcome::Final(is_copied)) => return Ok(Some(is_copied)),
+            Some(CopyOutcome::CopiedTo(targets)) => targets,
         };
         for it in targets {
             if self.targets.id(&it.broker, it.kind, &it.name).await? != Some(it.id) {
@@ -112,8 +120,8 @@ impl Context {
         Ok(Some(true))
     }
 
-    /// The route of a topic here, if it exists.
-    pub(super) async fn route(&self, topic: &str) -> anyhow::Result<Option<TopicRoute>> {
+    /// The route of a topic in the target, if it exists.
+    pub(super) async fn target_route(&self, topic: &str) -> anyhow::Result<Option<TopicRoute>> {
         match self.admin.route(topic).await {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             route => Ok(Some(route?)),
@@ -125,11 +133,11 @@ impl Context {
         &self,
         from: &Queue,
         route: &TopicRoute,
-    ) -> anyhow::Result<Option<Assignment>> {
+    ) -> anyhow::Result<Option<QueueMapping>> {
         let mut masters = route.brokers.iter().chain(&route.away).filter(|on| on.broker_id == 0);
-        let known = self.ledger.get::<Assignment>(Key::Queue(from))?;
-        // A broker that the route lacks may be offline.
-        let is_current = |to: &Assignment| {
+        let known = self.ledger.get::<QueueMapping>(LedgerKey::Queue(from))?;
+        // A broker that is missing from the route may be offline.
+        let is_current = |to: &QueueMapping| {
             masters.find(|on| *on.broker == to.broker).is_none_or(|on| on.topic_id == to.topic_id)
         };
         Ok(known.filter(is_current))

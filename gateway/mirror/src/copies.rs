@@ -1,63 +1,69 @@
 //! Finds the copies in a queue of this cluster. Each names its original in a property, so no index is kept.
 
-use super::ledger::Assignment;
+use super::ledger::QueueMapping;
 use ringmq::{Admin, Queue, Record};
 use ringmq_gateway_rocketmq::codec::stored::MIRRORED;
 use std::collections::HashMap;
 use std::ops::Range;
 
 /// Messages that are read in one step.
-pub(super) const PAGE: u64 = 256;
-/// The mark of a delayed message that was copied while it waited.
-pub(super) const STANDBY: &str = "timer";
+pub(super) const PAGE_MESSAGES: u64 = 256;
+/// The mark of a delayed message that was copied before it was due.
+pub(super) const STANDBY_MARK: &str = "timer";
 
-/// What a copy says of its original.
+/// The source queue and offset that a copy records in its `MIRRORED` property.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Mark<'a> {
-    /// The [`name`] of its queue.
+pub(super) struct OriginMark<'a> {
+    /// The [`queue_name`] of the source queue.
     pub(super) queue: &'a str,
     pub(super) offset: u64,
-    /// How often the offsets of this queue's copies did not follow each other so far. Between two copies
+    /// The number of gaps in the source offsets of this queue's copies so far. Between two copies
     /// with the same number, no original is missing.
     pub(super) gaps: u64,
 }
 
-/// A source queue within its topic.
-pub(super) fn name(queue: &Queue) -> String {
+/// Names a source queue within its topic, as `broker/id`.
+pub(super) fn queue_name(queue: &Queue) -> String {
     format!("{}/{}", queue.broker, queue.id)
 }
 
-impl Mark<'_> {
-    pub(super) fn of(record: &Record) -> Option<Mark<'_>> {
-        Mark::read(record.property(MIRRORED)?)
+impl OriginMark<'_> {
+    pub(super) fn from_record(record: &Record) -> Option<OriginMark<'_>> {
+        OriginMark::parse(record.property(MIRRORED)?)
     }
 
-    fn read(text: &str) -> Option<Mark<'_>> {
-        let (queue, place) = text.rsplit_once('/')?;
-        let (offset, gaps) = place.split_once('+').unwrap_or((place, "0"));
-        Some(Mark { queue, offset: offset.parse().ok()?, gaps: gaps.parse().ok()? })
+    fn parse(text: &str) -> Option<OriginMark<'_>> {
+        let (queue, position) = text.rsplit_once('/')?;
+        let (offset, gaps) = position.split_once('+').unwrap_or((position, "0"));
+        Some(OriginMark { queue, offset: offset.parse().ok()?, gaps: gaps.parse().ok()? })
     }
 
-    pub(super) fn text(self) -> String {
+    pub(super) fn encode(self) -> String {
         match self {
-            Mark { queue, offset, gaps: 0 } => format!("{queue}/{offset}"),
-            Mark { queue, offset, gaps } => format!("{queue}/{offset}+{gaps}"),
+            OriginMark { queue, offset, gaps: 0 } => format!("{queue}/{offset}"),
+            OriginMark { queue, offset, gaps } => format!("{queue}/{offset}+{gaps}"),
         }
     }
 }
 
 /// The mark of a record if it is a copy from the queue with this name, and no orphan.
-pub(super) fn own<'a>(record: &'a Record, from: &str, to: &Assignment) -> Option<Mark<'a>> {
-    Mark::of(record).filter(|mark| mark.queue == from && !to.is_orphan(record.offset()))
+pub(super) fn mark_if_copy_of<'a>(
+    record: &'a Record,
+    from: &str,
+    to: &QueueMapping,
+) -> Option<OriginMark<'a>> {
+    OriginMark::from_record(record)
+        .filter(|mark| mark.queue == from && !to.is_orphan(record.offset()))
 }
 
 /// Reads the messages that a queue has at these offsets.
-pub(super) async fn read(
+pub(super) async fn read_range(
     admin: &Admin,
     queue: &Queue,
     offsets: Range<u64>,
 ) -> ringmq::Result<Vec<Record>> {
-    let (Range { start: mut at, end }, mut records) = (offsets, Vec::new());
+    let Range { start: mut at, end } = offsets;
+    let mut records = Vec::new();
     while at < end {
         let pulled = admin.pull(queue, at, (end - at) as usize).await?;
         records.extend(pulled.records.into_iter().filter(|record| record.offset() < end));
@@ -69,25 +75,27 @@ pub(super) async fn read(
 /// The source offset of the first copy of `from` at these offsets.
 pub(super) async fn first_original(
     admin: &Admin,
-    (from, to): (&Queue, &Assignment),
+    (from, to): (&Queue, &QueueMapping),
     offsets: Range<u64>,
 ) -> ringmq::Result<Option<u64>> {
-    let (queue, name) = (to.queue(from), name(from));
+    let queue = to.target_queue(from);
+    let name = queue_name(from);
     // Usually the first message is the one that is looked for.
-    let (mut at, mut step) = (offsets.start.max(to.floor), 1);
+    let mut at = offsets.start.max(to.floor);
+    let mut step = 1;
     while at < offsets.end {
         let pulled = admin.pull(&queue, at, step.min(offsets.end - at) as usize).await?;
-        let first = pulled.records.iter().find_map(|record| own(record, &name, to));
+        let first = pulled.records.iter().find_map(|record| mark_if_copy_of(record, &name, to));
         if first.is_some() || pulled.next_offset <= at {
             return Ok(first.map(|mark| mark.offset));
         }
-        (at, step) = (pulled.next_offset, PAGE);
+        (at, step) = (pulled.next_offset, PAGE_MESSAGES);
     }
     Ok(None)
 }
 
 /// Reads a queue backwards.
-pub(super) struct Backwards<'a> {
+pub(super) struct ReverseReader<'a> {
     admin: &'a Admin,
     queue: &'a Queue,
     /// The first offset that the queue has, and its end.
@@ -98,16 +106,17 @@ pub(super) struct Backwards<'a> {
     page: Vec<Record>,
 }
 
-impl<'a> Backwards<'a> {
-    /// From the end of the queue down to `floor`.
+impl<'a> ReverseReader<'a> {
+    /// Reads from the end of the queue down to `floor`.
     pub(super) async fn new(
         admin: &'a Admin,
         queue: &'a Queue,
         floor: u64,
-    ) -> ringmq::Result<Backwards<'a>> {
+    ) -> ringmq::Result<ReverseReader<'a>> {
         let ends = admin.pull(queue, u64::MAX, 1).await?;
-        let (min, end) = (ends.min_offset, ends.max_offset);
-        Ok(Backwards {
+        let min = ends.min_offset;
+        let end = ends.max_offset;
+        Ok(ReverseReader {
             admin,
             queue,
             min,
@@ -128,65 +137,71 @@ impl<'a> Backwards<'a> {
             let end = self.unread.end;
             let at = end.saturating_sub(self.step).max(self.unread.start);
             // Usually the last message is the one that is looked for.
-            (self.unread.end, self.step) = (at, (self.step * 4).min(PAGE));
-            self.page = read(self.admin, self.queue, at..end).await?;
+            (self.unread.end, self.step) = (at, (self.step * 4).min(PAGE_MESSAGES));
+            self.page = read_range(self.admin, self.queue, at..end).await?;
         }
         Ok(self.page.pop())
     }
 }
 
-/// By the [`name`] of a source queue: a group's offset there, and where the copies are.
-pub(super) type Consumed<'a> = HashMap<String, (u64, &'a Assignment)>;
+/// By the [`queue_name`] of a source queue: a group's offset there, and where the copies are.
+pub(super) type ConsumedOffsets<'a> = HashMap<String, (u64, &'a QueueMapping)>;
 
 /// Returns the offset in `queue` at which a group continues that has consumed each source queue up to
 /// `consumed`. It is never beyond a message that the source would still deliver to the group. The search begins
 /// at `start`.
-pub(super) async fn translate(
+pub(super) async fn translate_offset(
     admin: &Admin,
     queue: &Queue,
     start: u64,
-    consumed: &Consumed<'_>,
+    consumed: &ConsumedOffsets<'_>,
 ) -> ringmq::Result<u64> {
-    let left =
-        |mark: &Mark<'_>| consumed.get(mark.queue)?.0.checked_sub(mark.offset)?.checked_sub(1);
-    let is_orphan = |mark: &Mark<'_>, offset| {
+    let consumed_after = |mark: &OriginMark<'_>| {
+        consumed.get(mark.queue)?.0.checked_sub(mark.offset)?.checked_sub(1)
+    };
+    let is_orphan = |mark: &OriginMark<'_>, offset| {
         consumed.get(mark.queue).is_some_and(|(_, to)| to.is_orphan(offset))
     };
-    let (mut at, mut done, mut step) = (start, start, 1);
+    let mut at = start;
+    let mut done = start;
+    let mut step = 1;
     loop {
         let pulled = admin.pull(queue, at, step).await?;
         done = done.max(pulled.min_offset);
         for record in &pulled.records {
-            match Mark::of(record) {
-                Some(mark) if left(&mark).is_some() => done = record.offset() + 1,
-                // The group is past it once it has had a message that took its place.
+            match OriginMark::from_record(record) {
+                Some(mark) if consumed_after(&mark).is_some() => done = record.offset() + 1,
+                // The group is past an orphan once it has consumed a message that replaced it.
                 Some(mark) if is_orphan(&mark, record.offset()) => {}
                 // The source delivers this message too, and that one has a copy of its own.
-                None if record.property(MIRRORED) == Some(STANDBY) => {}
+                None if record.property(MIRRORED) == Some(STANDBY_MARK) => {}
                 _ => return Ok(done),
             }
         }
         if pulled.next_offset <= at {
             return Ok(done);
         }
-        (at, step) = (pulled.next_offset, PAGE as usize);
-        let last = pulled.records.last().and_then(|last| Some((last.offset(), Mark::of(last)?)));
+        (at, step) = (pulled.next_offset, PAGE_MESSAGES as usize);
+        let last = pulled
+            .records
+            .last()
+            .and_then(|last| Some((last.offset(), OriginMark::from_record(last)?)));
         let Some((offset, mark)) = last.filter(|(offset, mark)| !is_orphan(mark, *offset)) else {
             continue;
         };
         // If a later copy is as far from this one as its original is, only copies lie between them.
         let mut distance =
-            left(&mark).unwrap_or(0).min(pulled.max_offset.saturating_sub(offset + 1));
+            consumed_after(&mark).unwrap_or(0).min(pulled.max_offset.saturating_sub(offset + 1));
         while distance > 0 {
             let probe = admin.pull(queue, offset + distance, 1).await?.records.pop();
             let probe = probe.filter(|probe| probe.offset() == offset + distance);
-            if probe.as_ref().and_then(Mark::of)
-                == Some(Mark { offset: mark.offset + distance, ..mark })
+            if probe.as_ref().and_then(OriginMark::from_record)
+                == Some(OriginMark { offset: mark.offset + distance, ..mark })
             {
                 (at, done, step) = (offset + distance + 1, offset + distance + 1, 1);
                 break;
             }
-            distance = if distance > PAGE { distance / 2 } else { 0 };
+            distance = if distance > PAGE_MESSAGES { distance / 2 } else { 0 };
         }
     }
 }
@@ -197,13 +212,13 @@ mod tests {
 
     #[test]
     fn a_copy_names_its_original() {
-        let queue = name(&Queue::new("t", "a/b", 7));
+        let queue = queue_name(&Queue::new("t", "a/b", 7));
         for (gaps, text) in [(0, "a/b/7/12"), (3, "a/b/7/12+3")] {
-            let mark = Mark { queue: &queue, offset: 12, gaps };
-            assert_eq!((&*mark.text(), Mark::read(text)), (text, Some(mark)));
+            let mark = OriginMark { queue: &queue, offset: 12, gaps };
+            assert_eq!((&*mark.encode(), OriginMark::parse(text)), (text, Some(mark)));
         }
-        for wrong in ["", "a", "a/1/x", "a/1/2+", STANDBY] {
-            assert_eq!(Mark::read(wrong), None, "{wrong}");
+        for wrong in ["", "a", "a/1/x", "a/1/2+", STANDBY_MARK] {
+            assert_eq!(OriginMark::parse(wrong), None, "{wrong}");
         }
     }
 }

@@ -1,24 +1,24 @@
 //! Copies the messages of one queue.
 //!
-//! Invariant: after a start, an error or a change of master, copying continues behind the last copy whose
-//! original the source still has. A master that was elected without the latest messages gives their offsets
-//! to others, and those are copied too.
+//! Invariant: after a start, an error or a change of master, copying continues after the last copy
+//! whose original the source still has. A master that was elected without the latest messages gives
+//! their offsets to new messages, and those are copied too.
 
-use super::context::Context;
-use super::copies::{self, Backwards, Mark};
-use super::delayed::Standbys;
-use super::errors::{Outage, Permanent, code_of};
-use super::gather::gather;
-use super::ledger::{Assignment, Key};
-use super::progress::{Board, Position};
-use super::records::Original;
-use super::requests::Pulled;
-use super::source::Link;
+use super::context::MirrorContext;
+use super::copies::{self, OriginMark, ReverseReader};
+use super::delayed::StandbyTimers;
+use super::errors::{OutageTracker, PermanentError, response_code};
+use super::gather::pull_batch;
+use super::ledger::{LedgerKey, QueueMapping};
+use super::progress::{MirrorProgress, QueueProgress};
+use super::records::SourceMessage;
+use super::requests::SourcePullResult;
+use super::source::SourceConnection;
 use anyhow::Context as _;
 use futures_util::future::join;
 use ringmq::{ErrorKind, Message, Producer, Queue};
 use ringmq_gateway_base::time::{now_ms, unix_ms};
-use ringmq_gateway_rocketmq::codec::codes::answer;
+use ringmq_gateway_rocketmq::codec::codes::response;
 use ringmq_gateway_rocketmq::codec::stored::MIRRORED;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -26,113 +26,130 @@ use tokio::sync::Semaphore;
 /// A batch has at most 4 MiB with its headers.
 const BATCH_BYTES: usize = 2 << 20;
 /// Queues that read a backlog at the same time. Each holds two batches.
-pub(super) const BACKLOGS: usize = 32;
+pub(super) const BACKLOG_CONCURRENCY: usize = 32;
 /// Batches of a backlog that a queue copies before the next one has its turn.
-const BATCHES_A_TURN: usize = 16;
+const BATCHES_PER_PERMIT: usize = 16;
 /// How often a source queue is compared that has fewer messages than were copied.
-const SHORTER_PAUSE: Duration = Duration::from_secs(1);
+const TRUNCATED_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What all queues are copied with.
-pub(super) struct Copying<'a> {
-    pub(super) cx: &'a Context,
+/// What the copiers of all queues share.
+pub(super) struct CopyContext<'a> {
+    pub(super) cx: &'a MirrorContext,
     pub(super) producer: &'a Producer,
-    pub(super) board: &'a Board,
-    pub(super) standbys: &'a Standbys,
+    pub(super) board: &'a MirrorProgress,
+    pub(super) standbys: &'a StandbyTimers,
     pub(super) backlogs: Semaphore,
 }
 
 /// Copies one queue.
-struct Copier<'a> {
-    with: &'a Copying<'a>,
+struct QueueCopier<'a> {
+    shared: &'a CopyContext<'a>,
     from: &'a Queue,
     name: String,
-    to: Assignment,
+    to: QueueMapping,
     queue: Queue,
-    /// The source offset behind the last copy, if there is one, and the `gaps` of its mark.
+    /// The source offset after the last copy, if there is one, and the `gaps` of its mark.
     after_last: Option<u64>,
     gaps: u64,
-    /// The end of the queue here after the last batch.
-    end_here: u64,
+    /// The end of the target queue after the last batch.
+    target_end: u64,
 }
 
-impl Copying<'_> {
+impl CopyContext<'_> {
     /// Copies a queue until the source no longer has it; with `until_end`, up to its present end.
-    pub(super) async fn copy(&self, from: &Queue, to: Assignment) -> anyhow::Result<()> {
-        let (name, queue) = (copies::name(from), to.queue(from));
-        let mut copier =
-            Copier { with: self, from, name, to, queue, after_last: None, gaps: 0, end_here: 0 };
-        let (mut outage, mut end) = (self.cx.outage(), None);
+    pub(super) async fn copy_queue(&self, from: &Queue, to: QueueMapping) -> anyhow::Result<()> {
+        let name = copies::queue_name(from);
+        let queue = to.target_queue(from);
+        let mut copier = QueueCopier {
+            shared: self,
+            from,
+            name,
+            to,
+            queue,
+            after_last: None,
+            gaps: 0,
+            target_end: 0,
+        };
+        let mut outage = self.cx.outage_tracker();
+        let mut end = None;
         loop {
             let is_listed =
                 self.cx.brokers().iter().any(|on| on.queues(&from.topic).contains(from));
             let followed = match is_listed {
-                true => copier.follow(&mut outage, &mut end).await,
+                true => copier.resume_and_copy(&mut outage, &mut end).await,
                 false => break,
             };
             match followed {
                 Ok(true) => return Ok(()),
                 Ok(false) => {}
-                Err(error) if code_of(&error) == Some(answer::TOPIC_NOT_EXIST) => break,
+                Err(error) if response_code(&error) == Some(response::TOPIC_NOT_EXIST) => break,
                 Err(error) => {
                     let known = self.board.position(from).unwrap_or_default();
-                    self.board.set(from, Some(Position { is_known: false, ..known }));
-                    outage.after(error.context(format!("copying {from}"))).await?;
+                    self.board.set_position(from, Some(QueueProgress { is_known: false, ..known }));
+                    outage.back_off(error.context(format!("copying {from}"))).await?;
                 }
             }
         }
         tracing::warn!("the source no longer has {from}, or lets nobody read it; its copies stay");
-        self.board.set(from, None);
+        self.board.set_position(from, None);
         Ok(())
     }
 }
 
-impl Copier<'_> {
+impl QueueCopier<'_> {
     /// Copies over one connection. Returns whether it is done; otherwise it must begin again.
-    async fn follow(&mut self, outage: &mut Outage, end: &mut Option<u64>) -> anyhow::Result<bool> {
-        let (with, from) = (self.with, self.from);
-        let (link, until_end) = (with.cx.link(&from.broker).await?, with.cx.options.until_end);
-        let bounds = link.bounds(from).await?;
+    async fn resume_and_copy(
+        &mut self,
+        outage: &mut OutageTracker,
+        end: &mut Option<u64>,
+    ) -> anyhow::Result<bool> {
+        let shared = self.shared;
+        let from = self.from;
+        let link = shared.cx.source_connection(&from.broker).await?;
+        let until_end = shared.cx.options.until_end;
+        let bounds = link.offset_range(from).await?;
         let end = *end.get_or_insert(bounds.end);
-        let mut at = self.resume(&link, bounds.clone()).await?;
-        self.report(at, bounds.end, None);
+        let mut at = self.find_resume_offset(&link, bounds.clone()).await?;
+        self.report_progress(at, bounds.end, None);
         if at > bounds.end && !until_end {
-            outage.end();
-            tokio::time::sleep(SHORTER_PAUSE).await;
+            outage.reset();
+            tokio::time::sleep(TRUNCATED_RECHECK_INTERVAL).await;
             return Ok(false);
         }
         let mut is_behind = at < bounds.end;
         while !until_end || at < end.min(bounds.end) {
-            let cluster = with.cx.cluster();
+            let cluster = shared.cx.cluster();
             let master = cluster.brokers.get(&*from.broker).and_then(|on| on.master.as_ref().ok());
             if master.is_some_and(|master| *master != link.address) {
                 return Ok(false);
             }
-            let _turn = if is_behind { Some(with.backlogs.acquire().await?) } else { None };
-            let mut pulled = gather(&link, from, at, !is_behind).await?;
-            // A turn lasts for some batches, so that the next one is read while one is stored.
-            for left in (0..BATCHES_A_TURN).rev() {
+            let _permit = if is_behind { Some(shared.backlogs.acquire().await?) } else { None };
+            let mut pulled = pull_batch(&link, from, at, !is_behind).await?;
+            // A permit is held for some batches, so that the next one is read while one is stored.
+            for left in (0..BATCHES_PER_PERMIT).rev() {
                 if pulled.next < at {
                     return Ok(false);
                 }
-                let reads_on =
+                let should_prefetch =
                     is_behind && left > 0 && pulled.next > at && pulled.next < pulled.max;
                 let reading = async {
-                    if reads_on {
-                        Some(gather(&link, from, pulled.next, false).await)
+                    if should_prefetch {
+                        Some(pull_batch(&link, from, pulled.next, false).await)
                     } else {
                         None
                     }
                 };
-                // Both end before an error counts: a batch in flight must not be sent again.
+                // Both finish before an error is returned: a batch in flight must not be sent
+                // again.
                 let (stored, read) = join(self.store(at, &pulled), reading).await;
                 stored?;
-                outage.end();
+                outage.reset();
                 anyhow::ensure!(
                     pulled.next > at || at >= pulled.max || !is_behind,
                     "the source cannot read offset {at}"
                 );
                 at = pulled.next;
-                self.report(at, pulled.max, pulled.originals.last());
+                self.report_progress(at, pulled.max, pulled.originals.last());
                 let Some(read) = read else { break };
                 pulled = read?;
             }
@@ -141,46 +158,58 @@ impl Copier<'_> {
         Ok(true)
     }
 
-    fn report(&self, next: u64, max: u64, last: Option<&Original>) {
+    fn report_progress(&self, next: u64, max: u64, last: Option<&SourceMessage>) {
         let behind = max.saturating_sub(next);
         let age_ms =
             last.filter(|_| behind > 0).map_or(0, |last| now_ms().saturating_sub(last.stored_ms));
         let position =
-            Position { next, behind, lag: Duration::from_millis(age_ms), is_known: true };
-        self.with.board.set(self.from, Some(position));
+            QueueProgress { next, behind, lag: Duration::from_millis(age_ms), is_known: true };
+        self.shared.board.set_position(self.from, Some(position));
     }
 
     /// Returns the source offset at which copying continues. It is beyond `bounds` if the source has lost its
     /// last messages and has got no others yet.
-    async fn resume(&mut self, link: &Link, bounds: std::ops::Range<u64>) -> anyhow::Result<u64> {
-        let (cx, queue) = (self.with.cx, self.queue.clone());
-        let mut records = Backwards::new(&cx.admin, &queue, self.to.floor).await?;
-        let (mut newest, mut agreed, mut first_orphan) = (None, None, records.end);
-        self.end_here = records.end;
+    async fn find_resume_offset(
+        &mut self,
+        link: &SourceConnection,
+        bounds: std::ops::Range<u64>,
+    ) -> anyhow::Result<u64> {
+        let cx = self.shared.cx;
+        let queue = self.queue.clone();
+        let mut records = ReverseReader::new(&cx.admin, &queue, self.to.floor).await?;
+        let mut newest = None;
+        let mut last_match_end = None;
+        let mut first_orphan = records.end;
+        self.target_end = records.end;
         while let Some(record) = records.next().await? {
-            let Some(mark) = Mark::of(&record).filter(|mark| mark.queue == self.name) else {
+            let Some(mark) =
+                OriginMark::from_record(&record).filter(|mark| mark.queue == self.name)
+            else {
                 continue;
             };
             // An orphan counts too: no later copy may look like its neighbour.
             newest.get_or_insert((mark.offset + 1, mark.gaps));
-            if copies::own(&record, &self.name, &self.to).is_none() {
+            if copies::mark_if_copy_of(&record, &self.name, &self.to).is_none() {
                 continue;
             }
-            let is_there = mark.offset < bounds.start
+            let is_in_source = mark.offset < bounds.start
                 || mark.offset < bounds.end
-                    && link.message(self.from, mark.offset).await?.is_none_or(|it| it.is(&record));
-            if is_there {
-                agreed = Some(mark.offset + 1);
+                    && link
+                        .message_at(self.from, mark.offset)
+                        .await?
+                        .is_none_or(|it| it.matches_record(&record));
+            if is_in_source {
+                last_match_end = Some(mark.offset + 1);
                 break;
             }
             first_orphan = record.offset();
         }
         (self.after_last, self.gaps) =
             (newest.map(|(after, _)| after), newest.map_or(0, |(_, gaps)| gaps));
-        let next = match agreed {
+        let next = match last_match_end {
             Some(next) => next,
             None if newest.is_none() && records.min > self.to.floor => {
-                self.after_expired(link).await?.max(bounds.start)
+                self.start_after_expired(link).await?.max(bounds.start)
             }
             None => bounds.start,
         };
@@ -194,14 +223,15 @@ impl Copier<'_> {
                 self.from
             );
             self.to.orphans.push(first_orphan..records.end);
-            cx.ledger.put(Key::Queue(self.from), &self.to).await?;
+            cx.ledger.put(LedgerKey::Queue(self.from), &self.to).await?;
         }
         Ok(next)
     }
 
-    /// Where a queue begins whose copies may all have expired: what is older than the rest counts as expired too.
-    async fn after_expired(&self, link: &Link) -> anyhow::Result<u64> {
-        let admin = &self.with.cx.admin;
+    /// The source offset to start from if all copies may have expired. Messages older than the
+    /// oldest one in the target count as expired too.
+    async fn start_after_expired(&self, link: &SourceConnection) -> anyhow::Result<u64> {
+        let admin = &self.shared.cx.admin;
         let oldest = match admin.pull(&self.queue, 0, 1).await?.records.first() {
             Some(first) => Some(first.stored_at()),
             None => {
@@ -219,18 +249,23 @@ impl Copier<'_> {
     }
 
     /// Stores what was pulled from `at` on.
-    async fn store(&mut self, mut at: u64, pulled: &Pulled) -> anyhow::Result<()> {
-        let (mut first, mut bytes) = (0, 0);
+    async fn store(&mut self, mut at: u64, pulled: &SourcePullResult) -> anyhow::Result<()> {
+        let mut first = 0;
+        let mut bytes = 0;
         let mut copies = Vec::with_capacity(pulled.originals.len());
         for (number, original) in pulled.originals.iter().enumerate() {
-            self.note_deleted(at..original.offset).await?;
+            self.record_deleted(at..original.offset).await?;
             at = original.offset + 1;
-            if original.was_held() {
-                self.with.standbys.recall(&self.with.cx.admin, &self.from.topic, original).await?;
+            if original.was_deferred() {
+                self.shared
+                    .standbys
+                    .recall(&self.shared.cx.admin, &self.from.topic, original)
+                    .await?;
             }
-            let copy = original.copy(&self.queue, &[]);
+            let copy = original.to_message(&self.queue, &[]);
             // The copy of a compressed body is larger.
-            let size = original.bytes() + copy.as_ref().map_or(0, |copy| copy.body().len());
+            let size =
+                original.estimated_bytes() + copy.as_ref().map_or(0, |copy| copy.body().len());
             if bytes + size > BATCH_BYTES {
                 self.send(&pulled.originals[first..number], std::mem::take(&mut copies)).await?;
                 (first, bytes) = (number, 0);
@@ -239,37 +274,39 @@ impl Copier<'_> {
             copies.push(copy);
         }
         self.send(&pulled.originals[first..], copies).await?;
-        self.note_deleted(at..pulled.next).await
+        self.record_deleted(at..pulled.next).await
     }
 
     /// Stores the copies of these originals.
     async fn send(
         &mut self,
-        originals: &[Original],
+        originals: &[SourceMessage],
         copies: Vec<Result<Message, String>>,
     ) -> anyhow::Result<()> {
-        let (mut all, mut rest) = (copies.into_iter(), originals);
+        let mut all = copies.into_iter();
+        let mut rest = originals;
         while !rest.is_empty() {
             let valid = all.as_slice().iter().take_while(|copy| copy.is_ok()).count();
             let (batch, after) = rest.split_at(valid);
             let copies: Vec<Message> = all.by_ref().take(valid).flatten().collect();
             if let Err(error) = self.send_batch(batch, copies).await {
-                // Nothing of it was stored. Single sends find the message that is invalid.
+                // Nothing of the batch was stored. Single sends find the message that is invalid.
                 anyhow::ensure!(is_invalid(&error), error);
                 for original in batch {
-                    let copy = original.copy(&self.queue, &[]).into_iter().collect();
+                    let copy = original.to_message(&self.queue, &[]).into_iter().collect();
                     match self.send_batch(std::slice::from_ref(original), copy).await {
                         Err(error) if is_invalid(&error) => {
-                            self.skip(original, &format!("{error:#}")).await?
+                            self.skip_invalid(original, &format!("{error:#}")).await?
                         }
                         sent => sent?,
                     }
                 }
             }
-            let (Some((invalid, after)), Some(Err(why))) = (after.split_first(), all.next()) else {
+            let (Some((invalid, after)), Some(Err(reason))) = (after.split_first(), all.next())
+            else {
                 break;
             };
-            self.skip(invalid, &why).await?;
+            self.skip_invalid(invalid, &reason).await?;
             rest = after;
         }
         Ok(())
@@ -277,83 +314,92 @@ impl Copier<'_> {
 
     async fn send_batch(
         &mut self,
-        originals: &[Original],
+        originals: &[SourceMessage],
         copies: Vec<Message>,
     ) -> anyhow::Result<()> {
-        let (mut after_last, mut gaps) = (self.after_last, self.gaps);
+        let mut after_last = self.after_last;
+        let mut gaps = self.gaps;
         let marked = originals.iter().zip(copies).map(|(original, copy)| {
             let offset = original.offset;
             gaps += u64::from(
                 after_last.replace(offset + 1).is_some_and(|expected| expected != offset),
             );
-            copy.property(MIRRORED, Mark { queue: &self.name, offset, gaps }.text())
+            copy.property(MIRRORED, OriginMark { queue: &self.name, offset, gaps }.encode())
         });
-        let receipts = match self.with.producer.send_batch(marked.collect::<Vec<_>>()).await {
-            // It may still be stored, so only a new run can find out where to continue.
+        let receipts = match self.shared.producer.send_batch(marked.collect::<Vec<_>>()).await {
+            // The batch may still be stored, so only a new run can find out where to continue.
             Err(error) if error.kind() == ErrorKind::Unknown => {
-                return Err(Permanent(error.to_string()).into());
+                return Err(PermanentError(error.to_string()).into());
             }
             sent => sent?,
         };
         (self.after_last, self.gaps) = (after_last, gaps);
-        self.with.board.count(&self.from.topic, |of| of.copied += receipts.len() as u64);
+        self.shared
+            .board
+            .update_topic(&self.from.topic, |counts| counts.copied += receipts.len() as u64);
         let Some(offset) = receipts.first().and_then(ringmq::SendReceipt::offset) else {
             return Ok(());
         };
-        let expected = std::mem::replace(&mut self.end_here, offset + receipts.len() as u64);
+        let expected = std::mem::replace(&mut self.target_end, offset + receipts.len() as u64);
         if offset > expected {
-            self.check_alone(expected..offset).await?;
+            self.check_no_other_mirror(expected..offset).await?;
         }
         Ok(())
     }
 
     /// Others have sent to the queue. Fails if the last of their messages is a copy from the same source queue.
-    async fn check_alone(&self, others: std::ops::Range<u64>) -> anyhow::Result<()> {
-        let last = self.with.cx.admin.pull(&self.queue, others.end - 1, 1).await?.records.pop();
-        if last.is_some_and(|last| Mark::of(&last).is_some_and(|mark| mark.queue == self.name)) {
+    async fn check_no_other_mirror(&self, others: std::ops::Range<u64>) -> anyhow::Result<()> {
+        let last = self.shared.cx.admin.pull(&self.queue, others.end - 1, 1).await?.records.pop();
+        if last.is_some_and(|last| {
+            OriginMark::from_record(&last).is_some_and(|mark| mark.queue == self.name)
+        }) {
             let text = format!("another mirror copies topic {} too: run only one", self.from.topic);
-            return Err(Permanent(text).into());
+            return Err(PermanentError(text).into());
         }
         Ok(())
     }
 
-    /// A message cannot be stored here.
-    async fn skip(&mut self, original: &Original, why: &str) -> anyhow::Result<()> {
-        let text = format!("message {} of {} cannot be copied: {why}", original.offset, self.from);
+    /// Skips a message that the target cannot store, or fails without `--skip-invalid`.
+    async fn skip_invalid(&mut self, original: &SourceMessage, reason: &str) -> anyhow::Result<()> {
+        let text =
+            format!("message {} of {} cannot be copied: {reason}", original.offset, self.from);
         if self.to.skipped.contains(&original.offset) {
             return Ok(());
         }
-        if !self.with.cx.options.skip_invalid {
-            return Err(Permanent(format!("{text}. --skip-invalid skips such messages")).into());
+        if !self.shared.cx.options.skip_invalid {
+            return Err(
+                PermanentError(format!("{text}. --skip-invalid skips such messages")).into()
+            );
         }
         tracing::warn!("{text}");
         self.to.skipped.insert(original.offset);
-        self.note_missed(1).await
+        self.record_missed(1).await
     }
 
-    async fn note_deleted(&mut self, offsets: std::ops::Range<u64>) -> anyhow::Result<()> {
+    async fn record_deleted(&mut self, offsets: std::ops::Range<u64>) -> anyhow::Result<()> {
         if offsets.is_empty()
             || self.to.deleted.iter().any(|known| known.contains(&(offsets.end - 1)))
         {
             return Ok(());
         }
-        let (first, last) = (offsets.start, offsets.end - 1);
+        let first = offsets.start;
+        let last = offsets.end - 1;
         tracing::warn!(
             "{} is missing messages {first} to {last}: RocketMQ has deleted them",
             self.from
         );
-        // After a restart, the same messages are found missing again, with more behind them.
+        // After a restart, the same messages are found missing again, with more after them.
         self.to.deleted.retain(|known| known.start != first);
         self.to.deleted.push(offsets);
-        self.note_missed(last - first + 1).await
+        self.record_missed(last - first + 1).await
     }
 
-    async fn note_missed(&self, messages: u64) -> anyhow::Result<()> {
-        self.with.board.count(&self.from.topic, |of| of.missed += messages);
-        self.with
+    async fn record_missed(&self, messages: u64) -> anyhow::Result<()> {
+        self.shared.board.update_topic(&self.from.topic, |counts| counts.missed += messages);
+        self.shared
             .cx
             .ledger
-            .put(Key::Queue(self.from), &self.to)
+            .put(LedgerKey::Queue(self.from), &self.to)
             .await
             .context("noting a missed message")
     }

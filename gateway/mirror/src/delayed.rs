@@ -1,19 +1,19 @@
 //! Copies delayed messages that still wait in the source.
 //!
-//! Such a copy is a standby, due [`GRACE`] after its original. If the source delivers the original while the
+//! Such a copy is a standby, due [`GRACE_MS`] after its original. If the source delivers the original while the
 //! mirror runs, the standby is recalled and the message is copied like any other, so that offsets can be
 //! translated. Otherwise the standby is delivered.
 //!
 //! Invariant: the mirror may stop at any time. No message is early, and none that was copied is lost.
 
-use super::context::Context;
-use super::copies::STANDBY;
-use super::errors::Permanent;
-use super::ledger::{Assignment, Key};
-use super::progress::Board;
-use super::records::{Original, REAL_QUEUE, REAL_TOPIC};
-use super::source::Link;
-use super::waiting::{Due, Held, Waiting};
+use super::context::MirrorContext;
+use super::copies::STANDBY_MARK;
+use super::errors::PermanentError;
+use super::ledger::{LedgerKey, QueueMapping};
+use super::pending::{DelayedEntry, DelayedKey, PendingMessages};
+use super::progress::MirrorProgress;
+use super::records::{REAL_QUEUE, REAL_TOPIC, SourceMessage};
+use super::source::SourceConnection;
 use futures_util::{StreamExt, stream};
 use ringmq::{Admin, ErrorKind, MessageId, Producer, Queue, RecallHandle};
 use ringmq_gateway_base::time::{now_ms, unix_ms};
@@ -24,35 +24,36 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 /// Time for the source to deliver a message, and for the mirror to see it, ms.
-const GRACE: u64 = 5_000;
+const GRACE_MS: u64 = 5_000;
 /// A queue with a longer backlog gets no standbys: they would be due before their originals are reached.
-const BEHIND_MAX: u64 = 10_000;
+const BACKLOG_MAX: u64 = 10_000;
 /// Messages that are copied at the same time.
-const AT_ONCE: usize = 64;
+const COPY_CONCURRENCY: usize = 64;
 
 type TopicAndId = (Arc<str>, MessageId);
 
-/// The delayed messages that wait here.
+/// Recall handles of the delayed messages that are pending in the target.
 #[derive(Debug, Default)]
-pub(super) struct Standbys(RefCell<HashMap<TopicAndId, Vec<RecallHandle>>>);
+pub(super) struct StandbyTimers(RefCell<HashMap<TopicAndId, Vec<RecallHandle>>>);
 
 /// When the original of a standby is due.
-fn due_ms(handle: &RecallHandle) -> u64 {
-    unix_ms(handle.deliver_at()).unsigned_abs().saturating_sub(GRACE)
+fn original_due_ms(handle: &RecallHandle) -> u64 {
+    unix_ms(handle.deliver_at()).unsigned_abs().saturating_sub(GRACE_MS)
 }
 
-impl Standbys {
-    /// Reads those of a topic. Fails while a broker is offline that has the topic, or one of these copies.
+impl StandbyTimers {
+    /// Loads the standbys of a topic. Fails while a broker is offline that has the topic, or one of
+    /// these copies.
     pub(super) async fn load(
         &self,
         admin: &Admin,
         topic: &str,
-        assigned: &[(Queue, Assignment)],
+        assigned: &[(Queue, QueueMapping)],
     ) -> anyhow::Result<()> {
         let check = async || {
             let route = admin.route(topic).await?;
-            let away = route.away.iter().filter(|on| on.broker_id == 0).map(|on| &*on.broker);
-            let mut needed = away.chain(assigned.iter().map(|(_, to)| &*to.broker));
+            let offline = route.away.iter().filter(|on| on.broker_id == 0).map(|on| &*on.broker);
+            let mut needed = offline.chain(assigned.iter().map(|(_, to)| &*to.broker));
             match needed.find(|name| {
                 !route.brokers.iter().any(|on| on.broker_id == 0 && *on.broker == **name)
             }) {
@@ -84,13 +85,13 @@ impl Standbys {
         let known = (!all.is_empty()).then(|| all.get(&(topic.into(), MessageId::of(id))))??;
         known
             .iter()
-            .filter(|handle| fits(due_ms(handle)))
-            .max_by_key(|handle| due_ms(handle))
+            .filter(|handle| fits(original_due_ms(handle)))
+            .max_by_key(|handle| original_due_ms(handle))
             .cloned()
     }
 
     /// The standby of a message that waits in the source.
-    pub(super) fn of(&self, due: &Due) -> Option<RecallHandle> {
+    pub(super) fn standby_for(&self, due: &DelayedKey) -> Option<RecallHandle> {
         self.find(&due.topic, &due.id, |ms| ms == due.at_ms)
     }
 
@@ -99,7 +100,7 @@ impl Standbys {
         &self,
         admin: &Admin,
         topic: &str,
-        delivered: &Original,
+        delivered: &SourceMessage,
     ) -> ringmq::Result<()> {
         // An application may have sent the same message again, for a later time.
         match self.find(topic, &delivered.id(), |ms| ms <= delivered.stored_ms) {
@@ -110,12 +111,12 @@ impl Standbys {
 
     async fn remove(&self, admin: &Admin, handle: RecallHandle) -> ringmq::Result<()> {
         match admin.recall(&handle).await {
-            // It has been delivered, which is no reason to wait.
+            // The standby was already delivered, so there is nothing to retry.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             recalled => recalled?,
         }
-        let (mut all, key) =
-            (self.0.borrow_mut(), (Arc::clone(&handle.queue().topic), handle.message_id()));
+        let mut all = self.0.borrow_mut();
+        let key = (Arc::clone(&handle.queue().topic), handle.message_id());
         let mut known = all.remove(&key).unwrap_or_default();
         known.retain(|other| *other != handle);
         if !known.is_empty() {
@@ -125,77 +126,89 @@ impl Standbys {
     }
 }
 
-/// What standbys are made with.
-pub(super) struct Delayed<'a> {
-    pub(super) cx: &'a Context,
+/// Copies the source's pending delayed messages as standbys.
+pub(super) struct DelayedCopier<'a> {
+    pub(super) cx: &'a MirrorContext,
     pub(super) producer: &'a Producer,
-    pub(super) board: &'a Board,
-    pub(super) standbys: &'a Standbys,
+    pub(super) board: &'a MirrorProgress,
+    pub(super) standbys: &'a StandbyTimers,
 }
 
-impl Delayed<'_> {
+impl DelayedCopier<'_> {
     /// Gives the messages that wait on a broker their standbys, and recalls those of recalled messages.
     pub(super) async fn copy(
         &self,
-        link: &Link,
-        waiting: &mut Waiting,
+        link: &SourceConnection,
+        pending: &mut PendingMessages,
         topics: &BTreeSet<&str>,
     ) -> anyhow::Result<()> {
-        for handle in waiting.recalled.iter().filter_map(|due| self.standbys.of(due)) {
+        for handle in pending.recalled.iter().filter_map(|due| self.standbys.standby_for(due)) {
             self.standbys.remove(&self.cx.admin, handle).await?;
         }
-        let new = waiting
-            .held
+        let new = pending
+            .delayed
             .iter_mut()
             .filter(|(due, held)| !held.is_done && topics.contains(&*due.topic));
         let copying = stream::iter(new).map(async |(due, held)| {
             held.is_done =
-                self.standbys.of(due).is_some() || self.copy_one(link, due, held).await?;
+                self.standbys.standby_for(due).is_some() || self.copy_one(link, due, held).await?;
             Ok(())
         });
-        // All end before an error counts: a standby that nobody knows of would be made again.
-        copying.buffer_unordered(AT_ONCE).collect::<Vec<_>>().await.into_iter().collect()
+        // All finish before an error is returned: an unrecorded standby would be created again.
+        copying.buffer_unordered(COPY_CONCURRENCY).collect::<Vec<_>>().await.into_iter().collect()
     }
 
-    /// Returns `false` if this is not the time for it.
-    async fn copy_one(&self, link: &Link, due: &Due, held: &Held) -> anyhow::Result<bool> {
-        let from = Queue::new(&*due.topic, Arc::clone(&held.place.broker), held.queue);
+    /// Creates the standby of one message. Returns `false` if that is to be tried again later.
+    async fn copy_one(
+        &self,
+        link: &SourceConnection,
+        due: &DelayedKey,
+        held: &DelayedEntry,
+    ) -> anyhow::Result<bool> {
+        let from = Queue::new(&*due.topic, Arc::clone(&held.internal_queue.broker), held.queue);
         let is_near =
-            self.board.position(&from).is_some_and(|it| it.is_known && it.behind <= BEHIND_MAX);
+            self.board.position(&from).is_some_and(|it| it.is_known && it.behind <= BACKLOG_MAX);
         // A running mirror will soon see the message in its queue.
-        let is_soon = !self.cx.options.until_end && due.at_ms < now_ms() + GRACE;
-        let to =
-            self.cx.ledger.get::<Assignment>(Key::Queue(&from))?.filter(|_| is_near && !is_soon);
+        let is_soon = !self.cx.options.until_end && due.at_ms < now_ms() + GRACE_MS;
+        let to = self
+            .cx
+            .ledger
+            .get::<QueueMapping>(LedgerKey::Queue(&from))?
+            .filter(|_| is_near && !is_soon);
         let Some(to) = to else { return Ok(false) };
-        let Some(original) = link.message(&held.place, held.offset).await? else { return Ok(true) };
-        let at = UNIX_EPOCH + Duration::from_millis(due.at_ms.saturating_add(GRACE));
-        let sent = match original.copy(&to.queue(&from), &[REAL_TOPIC, REAL_QUEUE]) {
+        let Some(original) = link.message_at(&held.internal_queue, held.offset).await? else {
+            return Ok(true);
+        };
+        let at = UNIX_EPOCH + Duration::from_millis(due.at_ms.saturating_add(GRACE_MS));
+        let sent = match original.to_message(&to.target_queue(&from), &[REAL_TOPIC, REAL_QUEUE]) {
             Ok(copy) => {
-                match self.producer.send(copy.deliver_at(at).property(MIRRORED, STANDBY)).await {
+                match self.producer.send(copy.deliver_at(at).property(MIRRORED, STANDBY_MARK)).await
+                {
                     Err(error) if error.kind() == ErrorKind::Invalid => Err(error.to_string()),
                     sent => Ok(sent?),
                 }
             }
-            Err(why) => Err(why),
+            Err(reason) => Err(reason),
         };
         match sent {
             Ok(receipt) => {
                 receipt.recall_handle().into_iter().for_each(|handle| self.standbys.add(handle));
-                self.board.count(&from.topic, |of| of.delayed += 1);
+                self.board.update_topic(&from.topic, |counts| counts.delayed += 1);
             }
-            Err(why) => {
+            Err(reason) => {
                 let text = format!(
-                    "the delayed message {} of topic {} cannot be copied: {why}",
+                    "the delayed message {} of topic {} cannot be copied: {reason}",
                     due.id, due.topic
                 );
                 if !self.cx.options.skip_invalid {
-                    return Err(
-                        Permanent(format!("{text}. --skip-invalid skips such messages")).into()
-                    );
+                    return Err(PermanentError(format!(
+                        "{text}. --skip-invalid skips such messages"
+                    ))
+                    .into());
                 }
                 tracing::warn!("{text}");
-                self.cx.ledger.put(Key::SkippedDelayed(due), &true).await?;
-                self.board.count(&from.topic, |of| of.missed += 1);
+                self.cx.ledger.put(LedgerKey::SkippedDelayed(due), &true).await?;
+                self.board.update_topic(&from.topic, |counts| counts.missed += 1);
             }
         }
         Ok(true)

@@ -1,34 +1,34 @@
-//! Tells errors that pass by themselves from those that end the mirror.
+//! Tells transient errors from permanent ones, which end the mirror.
 
 use ringmq::ErrorKind;
-use ringmq_gateway_rocketmq::codec::codes::answer;
+use ringmq_gateway_rocketmq::codec::codes::response;
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// Pause after an error that may pass.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Backoff after a transient error.
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// How often an outage is logged while it lasts.
-const REMINDERS: Duration = Duration::from_secs(30);
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
-/// An error that no further attempt changes.
+/// An error that retries cannot fix.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct Permanent(pub(super) String);
+pub(super) struct PermanentError(pub(super) String);
 
 /// An error response of RocketMQ.
 #[derive(Debug, thiserror::Error)]
 #[error("RocketMQ at {address} responded with code {code}: {remark}")]
-pub(super) struct Rejected {
+pub(super) struct RemotingError {
     pub(super) address: String,
     pub(super) code: i32,
     pub(super) remark: String,
 }
 
 /// The code of RocketMQ's response, if that is the error.
-pub(super) fn code_of(error: &anyhow::Error) -> Option<i32> {
-    error.downcast_ref::<Rejected>().map(|rejected| rejected.code)
+pub(super) fn response_code(error: &anyhow::Error) -> Option<i32> {
+    error.downcast_ref::<RemotingError>().map(|rejected| rejected.code)
 }
 
 pub(super) fn is_permanent(error: &anyhow::Error) -> bool {
@@ -36,63 +36,65 @@ pub(super) fn is_permanent(error: &anyhow::Error) -> bool {
         matches!(error.kind(), ErrorKind::Denied | ErrorKind::Invalid | ErrorKind::Unsupported)
             && !error.is_retryable()
     };
-    error.is::<Permanent>()
+    error.is::<PermanentError>()
         || error.downcast_ref().is_some_and(is_final)
-        || code_of(error) == Some(answer::REQUEST_CODE_NOT_SUPPORTED)
+        || response_code(error) == Some(response::REQUEST_CODE_NOT_SUPPORTED)
 }
 
 /// When each cause was logged last. Thousands of queues can fail for the same one.
-pub(super) type Logged = Rc<RefCell<HashMap<String, Instant>>>;
+pub(super) type ErrorLogTimes = Rc<RefCell<HashMap<String, Instant>>>;
 
-/// The errors of one task since it last succeeded.
+/// Tracks how long a task has been failing, and decides whether it retries.
 #[derive(Debug)]
-pub(super) struct Outage {
+pub(super) struct OutageTracker {
     /// After this time, an error ends the mirror.
-    limit: Option<Duration>,
-    begun: Option<Instant>,
-    logged: Logged,
+    max_outage: Option<Duration>,
+    started_at: Option<Instant>,
+    logged: ErrorLogTimes,
 }
 
-impl Outage {
-    pub(super) fn new(limit: Option<Duration>, logged: &Logged) -> Outage {
-        Outage { limit, begun: None, logged: Rc::clone(logged) }
+impl OutageTracker {
+    pub(super) fn new(max_outage: Option<Duration>, logged: &ErrorLogTimes) -> OutageTracker {
+        OutageTracker { max_outage, started_at: None, logged: Rc::clone(logged) }
     }
 
-    pub(super) fn end(&mut self) {
-        self.begun = None;
+    pub(super) fn reset(&mut self) {
+        self.started_at = None;
     }
 
     /// Pauses before the next attempt, or returns the error if there is to be none.
-    pub(super) async fn after(&mut self, error: anyhow::Error) -> anyhow::Result<()> {
+    pub(super) async fn back_off(&mut self, error: anyhow::Error) -> anyhow::Result<()> {
         if is_permanent(&error) {
             return Err(error);
         }
-        let begun = self.begun.get_or_insert_with(Instant::now);
-        if let Some(limit) = self.limit.filter(|limit| begun.elapsed() >= *limit) {
-            let text = format!("still failing after {} s (--max-outage)", limit.as_secs());
+        let started_at = self.started_at.get_or_insert_with(Instant::now);
+        if let Some(max_outage) =
+            self.max_outage.filter(|max_outage| started_at.elapsed() >= *max_outage)
+        {
+            let text = format!("still failing after {} s (--max-outage)", max_outage.as_secs());
             return Err(error.context(text));
         }
-        self.logged.borrow_mut().retain(|_, at| at.elapsed() < REMINDERS);
+        self.logged.borrow_mut().retain(|_, at| at.elapsed() < LOG_INTERVAL);
         self.logged.borrow_mut().entry(error.root_cause().to_string()).or_insert_with(|| {
             tracing::warn!("{error:#}; trying again");
             Instant::now()
         });
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_BACKOFF).await;
         Ok(())
     }
 
     /// Makes attempts until one succeeds.
-    pub(super) async fn outlast<T>(
+    pub(super) async fn retry<T>(
         &mut self,
         mut attempt: impl AsyncFnMut() -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
         loop {
             match attempt().await {
                 Ok(done) => {
-                    self.end();
+                    self.reset();
                     return Ok(done);
                 }
-                Err(error) => self.after(error).await?,
+                Err(error) => self.back_off(error).await?,
             }
         }
     }
@@ -100,10 +102,10 @@ impl Outage {
 
 /// Keeps one of the errors of steps that do not depend on each other: a permanent one if there is any.
 #[derive(Debug, Default)]
-pub(super) struct Errors(Option<anyhow::Error>);
+pub(super) struct ErrorCollector(Option<anyhow::Error>);
 
-impl Errors {
-    pub(super) fn note<T>(&mut self, result: anyhow::Result<T>) -> Option<T> {
+impl ErrorCollector {
+    pub(super) fn record<T>(&mut self, result: anyhow::Result<T>) -> Option<T> {
         let error = match result {
             Ok(done) => return Some(done),
             Err(error) => error,
@@ -114,7 +116,7 @@ impl Errors {
         None
     }
 
-    pub(super) fn result(self) -> anyhow::Result<()> {
+    pub(super) fn into_result(self) -> anyhow::Result<()> {
         self.0.map_or(Ok(()), Err)
     }
 }

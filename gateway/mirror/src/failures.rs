@@ -1,75 +1,81 @@
 //! Finds the retries and dead letters of a group in the source, for copying and for checking.
 
-use super::cluster::{Broker, Cluster};
-use super::records::Original;
-use super::source::Link;
-use super::waiting::{Popped, Waiting};
+use super::cluster::{SourceBroker, SourceCluster};
+use super::pending::{PendingMessages, PoppedMessage};
+use super::records::SourceMessage;
+use super::source::SourceConnection;
 use ringmq::Queue;
 use ringmq_gateway_rocketmq::codec::properties as names;
 use ringmq_schema::names::{dead_letter_topic, retry_topic};
 use std::collections::{BTreeSet, HashMap};
 
-/// A message that a group has not finished.
+/// A retry, an unacknowledged popped message or a dead letter of a group in the source.
 #[derive(Debug)]
-pub(super) struct Failure {
-    pub(super) original: Original,
-    /// Where it is in the source.
-    pub(super) place: Queue,
+pub(super) struct FailedMessage {
+    pub(super) original: SourceMessage,
+    /// The source queue that holds the message.
+    pub(super) source_queue: Queue,
     /// The topic that it was sent to, if that is known.
     pub(super) topic: Option<String>,
-    /// Its deliveries so far.
+    /// The number of deliveries so far.
     pub(super) attempts: u32,
-    pub(super) kind: Kind,
+    pub(super) kind: FailureKind,
 }
 
-impl Failure {
-    /// Names its message in every stage. The ID alone does not: see [`Original::property`].
-    pub(super) fn name(&self) -> String {
+impl FailedMessage {
+    /// Identifies the message in every stage. The ID alone does not: see [`SourceMessage::property`].
+    pub(super) fn identity(&self) -> String {
         let topic = self.topic.as_deref().unwrap_or_default();
         format!("{topic}/{:08X}/{}", self.original.checksum(), self.original.id())
     }
 }
 
-/// What happens to it next.
+/// What happens next to a failed message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
-    /// It is delivered through the group's retry topic at this time.
+pub(super) enum FailureKind {
+    /// Redelivered through the group's retry topic at this time.
     Retry(u64),
-    /// It can be popped again at this time.
+    /// Can be popped again at this time.
     Pop(u64),
     DeadLetter,
 }
 
-/// Deals with a failure. `false`: it is to be visited again.
-pub(super) trait Visit: AsyncFnMut(Failure) -> anyhow::Result<bool> {}
-impl<F: AsyncFnMut(Failure) -> anyhow::Result<bool>> Visit for F {}
+/// A callback for each failed message. It returns `false` to visit the message again later.
+pub(super) trait FailureVisitor: AsyncFnMut(FailedMessage) -> anyhow::Result<bool> {}
+impl<F: AsyncFnMut(FailedMessage) -> anyhow::Result<bool>> FailureVisitor for F {}
 
-/// Remembers which failures on one broker need no further visit.
+/// Scans one source broker for failed messages, and remembers those that need no further visit.
 #[derive(Debug, Default)]
-pub(super) struct Failures {
+pub(super) struct FailureScanner {
     /// The offsets up to which queues were visited.
-    read: HashMap<Queue, u64>,
-    popped: BTreeSet<Popped>,
+    visited_offsets: HashMap<Queue, u64>,
+    popped: BTreeSet<PoppedMessage>,
 }
 
 /// A group on a broker of the source.
 #[derive(Clone, Copy)]
-pub(super) struct Group<'a> {
+pub(super) struct SourceGroup<'a> {
     pub(super) name: &'a str,
-    pub(super) cluster: &'a Cluster,
-    pub(super) broker: &'a Broker,
-    pub(super) link: &'a Link,
+    pub(super) cluster: &'a SourceCluster,
+    pub(super) broker: &'a SourceBroker,
+    pub(super) link: &'a SourceConnection,
 }
 
-impl Group<'_> {
+impl SourceGroup<'_> {
     /// The topic whose popped messages are retried in this one.
     fn popped_from<'a>(&self, topic: &'a str) -> Option<&'a str> {
         topic.strip_prefix(&retry_topic(self.name))?.strip_prefix(['_', '+'])
     }
 
-    fn failure(&self, place: &Queue, original: Original, attempts: u32, kind: Kind) -> Failure {
+    fn failed_message(
+        &self,
+        source_queue: &Queue,
+        original: SourceMessage,
+        attempts: u32,
+        kind: FailureKind,
+    ) -> FailedMessage {
         let named = match kind {
-            Kind::Pop(_) => Some(&*place.topic),
+            FailureKind::Pop(_) => Some(&*source_queue.topic),
             _ => original.property(names::RETRY_TOPIC),
         };
         let named = named.map(|topic| self.popped_from(topic).unwrap_or(topic));
@@ -79,56 +85,71 @@ impl Group<'_> {
         let candidates =
             named.into_iter().flat_map(|topic| [format!("{namespace}{topic}"), topic.to_owned()]);
         let topic =
-            candidates.into_iter().find(|topic| self.cluster.configs(topic).next().is_some());
-        Failure { original, place: place.clone(), topic, attempts, kind }
+            candidates.into_iter().find(|topic| self.cluster.topic_configs(topic).next().is_some());
+        FailedMessage { original, source_queue: source_queue.clone(), topic, attempts, kind }
     }
 }
 
-impl Failures {
+impl FailureScanner {
     /// Visits the messages that the source would deliver to a group again. One that moves from a stage to the next
     /// meanwhile is visited twice, with the same ID and attempts.
-    pub(super) async fn retries(
+    pub(super) async fn visit_retries(
         &mut self,
-        group: Group<'_>,
-        waiting: &mut Waiting,
-        mut visit: impl Visit,
+        group: SourceGroup<'_>,
+        pending: &mut PendingMessages,
+        mut visit: impl FailureVisitor,
     ) -> anyhow::Result<()> {
-        let (own, link) = (retry_topic(group.name), group.link);
-        for (due, held) in
-            waiting.held.iter_mut().filter(|(due, held)| !held.is_done && *due.topic == own)
+        let group_retry_topic = retry_topic(group.name);
+        let link = group.link;
+        for (due, held) in pending
+            .delayed
+            .iter_mut()
+            .filter(|(due, held)| !held.is_done && *due.topic == group_retry_topic)
         {
-            let Some(original) = link.message(&held.place, held.offset).await? else { continue };
+            let Some(original) = link.message_at(&held.internal_queue, held.offset).await? else {
+                continue;
+            };
             let attempts = original.attempts;
-            held.is_done =
-                visit(group.failure(&held.place, original, attempts, Kind::Retry(due.at_ms)))
-                    .await?;
+            held.is_done = visit(group.failed_message(
+                &held.internal_queue,
+                original,
+                attempts,
+                FailureKind::Retry(due.at_ms),
+            ))
+            .await?;
         }
-        self.popped.retain(|popped| waiting.popped.contains_key(popped));
-        for (popped, (again_ms, _)) in
-            waiting.popped.iter().filter(|(popped, _)| popped.group == group.name)
+        self.popped.retain(|popped| pending.popped.contains_key(popped));
+        for (popped, (visible_ms, _)) in
+            pending.popped.iter().filter(|(popped, _)| popped.group == group.name)
         {
             if self.popped.contains(popped) {
                 continue;
             }
-            let place = Queue::new(&*popped.topic, &*group.broker.name, popped.queue);
-            let Some(original) = link.message(&place, popped.offset).await? else { continue };
-            let kind =
-                if popped.topic == own { Kind::Retry(*again_ms) } else { Kind::Pop(*again_ms) };
+            let source_queue = Queue::new(&*popped.topic, &*group.broker.name, popped.queue);
+            let Some(original) = link.message_at(&source_queue, popped.offset).await? else {
+                continue;
+            };
+            let kind = if popped.topic == group_retry_topic {
+                FailureKind::Retry(*visible_ms)
+            } else {
+                FailureKind::Pop(*visible_ms)
+            };
             let attempts = original.attempts + 1;
-            if visit(group.failure(&place, original, attempts, kind)).await? {
+            if visit(group.failed_message(&source_queue, original, attempts, kind)).await? {
                 self.popped.insert(popped.clone());
             }
         }
-        // The name of a retry topic for POP can also be that of another group's; its offset tells.
-        let popped = waiting
-            .offsets
-            .all()
-            .filter(|(of, topic, _)| *of == group.name && group.popped_from(topic).is_some());
-        for (topic, kind) in
-            popped.map(|(_, topic, _)| (topic, Kind::Pop(0))).chain([(&*own, Kind::Retry(0))])
+        // The name of a retry topic for POP can also be that of another group's; a committed offset
+        // shows whose it is.
+        let popped = pending.offsets.sums().filter(|(offset_group, topic, _)| {
+            *offset_group == group.name && group.popped_from(topic).is_some()
+        });
+        for (topic, kind) in popped
+            .map(|(_, topic, _)| (topic, FailureKind::Pop(0)))
+            .chain([(&*group_retry_topic, FailureKind::Retry(0))])
         {
             for queue in group.broker.queues(topic) {
-                let committed = waiting.offsets.get(group.name, &queue).unwrap_or(0);
+                let committed = pending.offsets.get(group.name, &queue).unwrap_or(0);
                 self.scan(group, (queue, committed), kind, &mut visit).await?;
             }
         }
@@ -136,34 +157,36 @@ impl Failures {
     }
 
     /// Visits the dead letters of a group.
-    pub(super) async fn letters(
+    pub(super) async fn visit_dead_letters(
         &mut self,
-        group: Group<'_>,
-        mut visit: impl Visit,
+        group: SourceGroup<'_>,
+        mut visit: impl FailureVisitor,
     ) -> anyhow::Result<()> {
         for queue in group.broker.queues(&dead_letter_topic(group.name)) {
-            self.scan(group, (queue, 0), Kind::DeadLetter, &mut visit).await?;
+            self.scan(group, (queue, 0), FailureKind::DeadLetter, &mut visit).await?;
         }
         Ok(())
     }
 
     async fn scan(
         &mut self,
-        group: Group<'_>,
+        group: SourceGroup<'_>,
         (queue, from): (Queue, u64),
-        kind: Kind,
-        visit: &mut impl Visit,
+        kind: FailureKind,
+        visit: &mut impl FailureVisitor,
     ) -> anyhow::Result<()> {
-        let (from, mut again) = (self.read.get(&queue).map_or(from, |read| from.max(*read)), None);
+        let from = self.visited_offsets.get(&queue).map_or(from, |read| from.max(*read));
+        let mut revisit_from = None;
         let visiting = group.link.scan(&queue, from, async |original| {
-            let (offset, attempts) = (original.offset, original.attempts);
-            if !visit(group.failure(&queue, original, attempts, kind)).await? {
-                again.get_or_insert(offset);
+            let offset = original.offset;
+            let attempts = original.attempts;
+            if !visit(group.failed_message(&queue, original, attempts, kind)).await? {
+                revisit_from.get_or_insert(offset);
             }
             Ok(())
         });
         let end = visiting.await?;
-        self.read.insert(queue, again.unwrap_or(end));
+        self.visited_offsets.insert(queue, revisit_from.unwrap_or(end));
         Ok(())
     }
 }

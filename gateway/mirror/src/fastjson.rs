@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_in_keys_are_refused() {
+    fn keys_in_keys_are_rejected() {
         let text = format!(r#"{}"a":1{}}}"#, "{".repeat(101), "}:1".repeat(100));
         assert!(parse::<Value>(text.as_bytes()).is_err());
     }

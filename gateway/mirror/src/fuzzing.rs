@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 /// Reads all stored messages.
 pub fn read_messages(bytes: &[u8]) -> Result<(), String> {
-    records::messages(Bytes::copy_from_slice(bytes)).map(drop)
+    records::decode_messages(Bytes::copy_from_slice(bytes)).map(drop)
 }
 
 /// Reads a response with JSON.

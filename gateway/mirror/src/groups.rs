@@ -1,16 +1,17 @@
 //! Copies the consumer groups of the source, and keeps their offsets current.
 //!
 //! Invariants:
-//! - an offset here changes only after the group's offset in the source has changed, so a reset here holds;
-//! - it goes back only if the source's did, and no consumer is connected here.
+//! - a target offset changes only after the group's offset in the source has changed, so a reset in
+//!   the target is kept;
+//! - it goes back only if the source's did, and no consumer is connected to the target.
 
-use super::cluster::Cluster;
-use super::context::Context;
-use super::copies::{self, translate};
-use super::errors::Errors;
-use super::ledger::{Assignment, Key};
-use super::progress::Board;
-use super::requests::Offsets;
+use super::cluster::SourceCluster;
+use super::context::MirrorContext;
+use super::copies::{self, translate_offset};
+use super::errors::ErrorCollector;
+use super::ledger::{LedgerKey, QueueMapping};
+use super::progress::MirrorProgress;
+use super::requests::CommittedOffsets;
 use super::targets::TargetKind;
 use futures_util::{StreamExt, stream};
 use ringmq::{ErrorKind, GroupSettings, GroupSpec, Queue, SeekTo};
@@ -18,29 +19,31 @@ use ringmq_schema::names::check_group;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 /// Offsets that are translated at the same time.
-const AT_ONCE: usize = 16;
+const TRANSLATE_CONCURRENCY: usize = 16;
 
 /// The offsets on each broker of the source that has responded.
-pub(super) type AllOffsets<'a> = BTreeMap<&'a str, &'a Offsets>;
+pub(super) type OffsetsByBroker<'a> = BTreeMap<&'a str, &'a CommittedOffsets>;
 
 /// The chosen topics that each group of the source consumes. Unless topics are named, all groups are listed.
-pub(super) fn consumed<'a>(
-    cx: &Context,
-    cluster: &'a Cluster,
-    offsets: &AllOffsets<'_>,
+pub(super) fn topics_by_group<'a>(
+    cx: &MirrorContext,
+    cluster: &'a SourceCluster,
+    offsets: &OffsetsByBroker<'_>,
 ) -> BTreeMap<&'a str, BTreeSet<&'a str>> {
-    let topics = cluster.topics(&cx.options.topics);
+    let topics = cluster.chosen_topics(&cx.options.topics);
     let groups = cluster.groups(&cx.options.source.group).into_iter();
     let mut all: BTreeMap<_, _> = groups.map(|group| (group, BTreeSet::new())).collect();
-    for (group, topic, _) in offsets.values().flat_map(|offsets| offsets.all()) {
-        all.get_mut(group).into_iter().for_each(|of| of.extend(topics.get(topic)));
+    for (group, topic, _) in offsets.values().flat_map(|offsets| offsets.sums()) {
+        all.get_mut(group)
+            .into_iter()
+            .for_each(|group_topics| group_topics.extend(topics.get(topic)));
     }
     all.retain(|_, topics| cx.options.topics.is_empty() || !topics.is_empty());
     all
 }
 
 /// The groups that have consumers in this cluster.
-pub(super) async fn connected(cx: &Context) -> anyhow::Result<HashSet<String>> {
+pub(super) async fn connected_groups(cx: &MirrorContext) -> anyhow::Result<HashSet<String>> {
     let mut groups = HashSet::new();
     for client in cx.admin.clients().await? {
         groups.extend(client.subscriptions.into_iter().filter_map(|it| it.group));
@@ -49,9 +52,9 @@ pub(super) async fn connected(cx: &Context) -> anyhow::Result<HashSet<String>> {
     Ok(groups)
 }
 
-/// A group's committed offset here. `None`: it has none, or the group does not exist.
-pub(super) async fn committed(
-    cx: &Context,
+/// A group's committed offset in the target. `None`: it has none, or the group does not exist.
+pub(super) async fn committed_offset(
+    cx: &MirrorContext,
     group: &str,
     queue: &Queue,
 ) -> anyhow::Result<Option<u64>> {
@@ -66,22 +69,24 @@ pub(super) async fn committed(
 }
 
 /// A source queue, its assignment, and an offset in it.
-type Consumed = (Queue, Assignment, u64);
+type SourceOffset = (Queue, QueueMapping, u64);
 
-/// See the module.
+/// Copies the settings of consumer groups and translates their offsets. Remembers what this run has
+/// copied.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Groups {
+pub(super) struct GroupCopier {
     /// The settings in the source, as they were copied in this run.
     settings: HashMap<String, GroupSettings>,
-    /// By group and source queue: the offset there as it was translated in this run, and the ranges of orphans then.
+    /// By group and source queue: the source offset that this run last translated, and the number
+    /// of orphan ranges at that time.
     translated: HashMap<(String, Queue), (u64, usize)>,
     /// The invalid names that this run has logged.
     skipped: HashSet<String>,
 }
 
-impl Groups {
+impl GroupCopier {
     /// Whether the offset of a group in this source queue has been translated.
-    pub(super) fn is_current(&self, group: &str, from: &Queue, offsets: &Offsets) -> bool {
+    pub(super) fn is_current(&self, group: &str, from: &Queue, offsets: &CommittedOffsets) -> bool {
         let translated = self.translated.get(&(group.to_owned(), from.clone()));
         translated
             .is_some_and(|(translated, _)| *translated >= offsets.get(group, from).unwrap_or(0))
@@ -89,12 +94,14 @@ impl Groups {
 
     pub(super) async fn copy(
         &mut self,
-        cx: &Context,
-        board: &Board,
-        offsets: &AllOffsets<'_>,
+        cx: &MirrorContext,
+        board: &MirrorProgress,
+        offsets: &OffsetsByBroker<'_>,
     ) -> anyhow::Result<()> {
-        let (cluster, mut errors, mut changed) = (cx.cluster(), Errors::default(), Vec::new());
-        for group in cluster.brokers.values().flat_map(|broker| broker.has.groups.keys()) {
+        let cluster = cx.cluster();
+        let mut errors = ErrorCollector::default();
+        let mut changed = Vec::new();
+        for group in cluster.brokers.values().flat_map(|broker| broker.metadata.groups.keys()) {
             if let Err(error) = check_group(group)
                 && self.skipped.insert(group.clone())
             {
@@ -103,118 +110,133 @@ impl Groups {
                 );
             }
         }
-        for (group, topics) in consumed(cx, &cluster, offsets) {
+        for (group, topics) in topics_by_group(cx, &cluster, offsets) {
             if errors
-                .note(self.copy_settings(cx, group, cluster.group_settings(group)).await)
+                .record(self.copy_settings(cx, group, cluster.group_settings(group)).await)
                 .is_none()
             {
                 continue;
             }
-            let mut by_target: BTreeMap<Queue, Vec<Consumed>> = BTreeMap::new();
+            let mut by_target: BTreeMap<Queue, Vec<SourceOffset>> = BTreeMap::new();
             for from in topics.iter().flat_map(|topic| cluster.queues(topic)) {
                 // The ledger is current for a queue that is being copied.
                 let Some(position) = board.position(&from) else { continue };
-                let Some(to) = cx.ledger.get::<Assignment>(Key::Queue(&from))? else { continue };
+                let Some(to) = cx.ledger.get::<QueueMapping>(LedgerKey::Queue(&from))? else {
+                    continue;
+                };
                 let offset = match offsets.get(&*from.broker).filter(|_| position.is_known) {
                     Some(offsets) => {
                         Some(offsets.get(group, &from).unwrap_or(0).min(position.next))
                     }
-                    None => cx.ledger.get(Key::Offset(group, &from, to.topic_id))?,
+                    None => cx.ledger.get(LedgerKey::Offset(group, &from, to.topic_id))?,
                 };
                 by_target
-                    .entry(to.queue(&from))
+                    .entry(to.target_queue(&from))
                     .or_default()
                     .extend(offset.map(|offset| (from, to, offset)));
             }
-            let is_new = |(from, to, offset): &Consumed| {
+            let is_new = |(from, to, offset): &SourceOffset| {
                 self.translated.get(&(group.to_owned(), from.clone()))
                     != Some(&(*offset, to.orphans.len()))
             };
             changed.extend(
                 by_target
                     .into_iter()
-                    .filter(|(_, of)| of.iter().any(is_new))
-                    .map(|(to, of)| (group, to, of)),
+                    .filter(|(_, sources)| sources.iter().any(is_new))
+                    .map(|(to, sources)| (group, to, sources)),
             );
         }
-        let copying = stream::iter(changed).map(async |(group, to, of)| {
-            copy_offset(cx, group, &to, &of).await.map(|()| (group, of))
+        let copying = stream::iter(changed).map(async |(group, to, sources)| {
+            copy_offset(cx, group, &to, &sources).await.map(|()| (group, sources))
         });
-        for copied in copying.buffer_unordered(AT_ONCE).collect::<Vec<_>>().await {
-            let Some((group, of)) = errors.note(copied) else { continue };
+        for copied in copying.buffer_unordered(TRANSLATE_CONCURRENCY).collect::<Vec<_>>().await {
+            let Some((group, sources)) = errors.record(copied) else { continue };
             self.translated.extend(
-                of.into_iter().map(|(from, to, offset)| {
+                sources.into_iter().map(|(from, to, offset)| {
                     ((group.to_owned(), from), (offset, to.orphans.len()))
                 }),
             );
         }
-        errors.result()
+        errors.into_result()
     }
 
-    /// Creates a group, or applies what has changed in the source. Settings that somebody chose here stay.
+    /// Creates a group, or applies what has changed in the source. Settings that somebody chose in
+    /// the target stay.
     async fn copy_settings(
         &mut self,
-        cx: &Context,
+        cx: &MirrorContext,
         name: &str,
-        wanted: GroupSettings,
+        source_settings: GroupSettings,
     ) -> anyhow::Result<()> {
-        if self.settings.get(name) == Some(&wanted) {
+        if self.settings.get(name) == Some(&source_settings) {
             return Ok(());
         }
         // Operators disable a group in the source to stop its old consumers, so that is copied only once.
-        let retries = format!("{} {:?}", wanted.max_attempts, wanted.retry);
-        let known = cx.ledger.get::<String>(Key::Group(name))?;
-        let was_orderly = cx.ledger.get(Key::Orderly(name))?.unwrap_or(false);
+        let retries = format!("{} {:?}", source_settings.max_attempts, source_settings.retry);
+        let known = cx.ledger.get::<String>(LedgerKey::Group(name))?;
+        let was_orderly = cx.ledger.get(LedgerKey::Orderly(name))?.unwrap_or(false);
         match cx.admin.describe_group(name).await {
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                cx.admin.create_group(GroupSpec::new(name).settings(wanted.clone())).await?;
+                cx.admin
+                    .create_group(GroupSpec::new(name).settings(source_settings.clone()))
+                    .await?;
             }
             described => {
                 let settings = described?.settings;
                 let GroupSettings { max_attempts, retry, .. } = GroupSettings::default();
                 let has_defaults = settings.max_attempts == max_attempts && settings.retry == retry;
                 if known.as_ref().map_or(has_defaults, |known| *known != retries) {
-                    let spec = GroupSpec::new(name).max_attempts(wanted.max_attempts);
-                    cx.admin.update_group(spec.retry(wanted.retry.clone())).await?;
+                    let spec = GroupSpec::new(name).max_attempts(source_settings.max_attempts);
+                    cx.admin.update_group(spec.retry(source_settings.retry.clone())).await?;
                 }
-                if was_orderly != wanted.orderly {
-                    cx.admin.update_group(GroupSpec::new(name).orderly(wanted.orderly)).await?;
+                if was_orderly != source_settings.orderly {
+                    cx.admin
+                        .update_group(GroupSpec::new(name).orderly(source_settings.orderly))
+                        .await?;
                 }
             }
         }
         if known.as_ref() != Some(&retries) {
-            cx.ledger.put(Key::Group(name), &retries).await?;
+            cx.ledger.put(LedgerKey::Group(name), &retries).await?;
         }
-        if was_orderly != wanted.orderly {
-            cx.ledger.put(Key::Orderly(name), &wanted.orderly).await?;
+        if was_orderly != source_settings.orderly {
+            cx.ledger.put(LedgerKey::Orderly(name), &source_settings.orderly).await?;
         }
-        self.settings.insert(name.to_owned(), wanted);
+        self.settings.insert(name.to_owned(), source_settings);
         Ok(())
     }
 }
 
-/// Moves a group in the queue `to`, which has the copies of these source queues.
-async fn copy_offset(cx: &Context, group: &str, to: &Queue, of: &[Consumed]) -> anyhow::Result<()> {
-    let key =
-        |(from, to, _): &'_ Consumed| cx.ledger.get::<u64>(Key::Offset(group, from, to.topic_id));
-    let known = of.iter().map(key).collect::<anyhow::Result<Vec<_>>>()?;
-    let pairs = || of.iter().map(|(_, _, offset)| Some(*offset)).zip(known.iter().copied());
-    cx.targets.note(&to.broker, TargetKind::Group, group).await?;
-    let committed = committed(cx, group, to).await?;
+/// Sets a group's offset in the target queue `to`, which has the copies of these source queues.
+async fn copy_offset(
+    cx: &MirrorContext,
+    group: &str,
+    to: &Queue,
+    sources: &[SourceOffset],
+) -> anyhow::Result<()> {
+    let key = |(from, to, _): &'_ SourceOffset| {
+        cx.ledger.get::<u64>(LedgerKey::Offset(group, from, to.topic_id))
+    };
+    let known = sources.iter().map(key).collect::<anyhow::Result<Vec<_>>>()?;
+    let pairs = || sources.iter().map(|(_, _, offset)| Some(*offset)).zip(known.iter().copied());
+    cx.targets.track(&to.broker, TargetKind::Group, group).await?;
+    let committed = committed_offset(cx, group, to).await?;
     // With orphans, the same offset may mean a later message.
-    let has_orphans = of.iter().any(|(_, to, _)| !to.orphans.is_empty());
+    let has_orphans = sources.iter().any(|(_, to, _)| !to.orphans.is_empty());
     if committed.is_some() && !has_orphans && pairs().all(|(offset, known)| offset == known) {
         return Ok(());
     }
-    let rewinds =
-        pairs().any(|(offset, known)| offset < known) && !connected(cx).await?.contains(group);
+    let rewinds = pairs().any(|(offset, known)| offset < known)
+        && !connected_groups(cx).await?.contains(group);
     let start = match committed.filter(|_| !rewinds) {
         Some(committed) => committed,
         None => cx.admin.find_offset(to, SeekTo::First).await?,
     };
-    let consumed =
-        of.iter().map(|(from, to, offset)| (copies::name(from), (*offset, to))).collect();
-    let offset = translate(&cx.admin, to, start, &consumed).await?;
+    let consumed = sources
+        .iter()
+        .map(|(from, to, offset)| (copies::queue_name(from), (*offset, to)))
+        .collect();
+    let offset = translate_offset(&cx.admin, to, start, &consumed).await?;
     if committed != Some(offset) {
         let access = cx.client.group_access(group);
         let moved = match rewinds {
@@ -231,9 +253,9 @@ async fn copy_offset(cx: &Context, group: &str, to: &Queue, of: &[Consumed]) -> 
             moved => moved?,
         }
     }
-    for ((from, to, offset), known) in of.iter().zip(known) {
+    for ((from, to, offset), known) in sources.iter().zip(known) {
         if known != Some(*offset) {
-            cx.ledger.put(Key::Offset(group, from, to.topic_id), offset).await?;
+            cx.ledger.put(LedgerKey::Offset(group, from, to.topic_id), offset).await?;
         }
     }
     Ok(())

@@ -3,18 +3,18 @@
 //! Invariant: retries are copied only after the group's offsets. A popped message is redelivered from its copy,
 //! and a later offset would skip that.
 
-use super::cluster::Broker;
-use super::context::Context;
-use super::copies::{self, PAGE};
-use super::errors::Permanent;
-use super::failures::{Failure, Failures, Group, Kind};
-use super::groups::{self, Groups};
-use super::ledger::{Assignment, Key, Outcome};
-use super::progress::Board;
+use super::cluster::SourceBroker;
+use super::context::MirrorContext;
+use super::copies::{self, PAGE_MESSAGES};
+use super::errors::PermanentError;
+use super::failures::{FailedMessage, FailureKind, FailureScanner, SourceGroup};
+use super::groups::{self, GroupCopier};
+use super::ledger::{CopyOutcome, LedgerKey, QueueMapping};
+use super::pending::PendingMessages;
+use super::progress::MirrorProgress;
 use super::records::{REAL_QUEUE, REAL_TOPIC};
-use super::source::Link;
-use super::targets::{Target, TargetKind};
-use super::waiting::Waiting;
+use super::source::SourceConnection;
+use super::targets::{CopyTarget, TargetKind};
 use anyhow::Context as _;
 use ringmq::gateway::{Foreign, Holder, Return};
 use ringmq::{ConsumeFrom, ErrorKind, Filter, MessageId, Queue, Record};
@@ -26,11 +26,11 @@ use std::time::{Duration, Instant};
 
 /// A group whose consumers are connected here has left the source after this time without a commit there.
 /// Consumers behind a proxy are connected to no broker, so only their commits show them.
-const SETTLED: Duration = Duration::from_secs(3);
-/// What the last error of a copied message says.
-const ERROR: &str = "it failed in RocketMQ";
+const QUIET_PERIOD: Duration = Duration::from_secs(3);
+/// The last error that is recorded in a copied retry or dead letter.
+const LAST_ERROR: &str = "it failed in RocketMQ";
 /// Properties that describe a delivery, and not the message.
-const OF_DELIVERY: [&str; 6] = [
+const DELIVERY_PROPERTIES: [&str; 6] = [
     names::DELAY,
     names::RETRY_TOPIC,
     names::ORIGIN_MESSAGE_ID,
@@ -38,75 +38,89 @@ const OF_DELIVERY: [&str; 6] = [
     REAL_QUEUE,
     "1ST_POP_TIME",
 ];
-const CLOSE_LIMIT: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The key under which the ledger notes that a failure has been copied.
-pub(super) fn key<'a>(group: &'a str, name: &'a str, failure: &'a Failure) -> Key<'a> {
+/// The key under which the ledger records that a failed message has been copied.
+pub(super) fn ledger_key<'a>(
+    group: &'a str,
+    name: &'a str,
+    failure: &'a FailedMessage,
+) -> LedgerKey<'a> {
     match failure.kind {
-        Kind::DeadLetter => {
-            Key::Letter(&failure.place, failure.original.offset, failure.original.stored_ms)
+        FailureKind::DeadLetter => LedgerKey::DeadLetter(
+            &failure.source_queue,
+            failure.original.offset,
+            failure.original.stored_ms,
+        ),
+        FailureKind::Retry(_) | FailureKind::Pop(_) => {
+            LedgerKey::Retry(group, name, failure.attempts)
         }
-        Kind::Retry(_) | Kind::Pop(_) => Key::Retry(group, name, failure.attempts),
     }
 }
 
-/// The state of one broker of the source.
+/// Copies the retries and dead letters of one source broker.
 #[derive(Debug, Default)]
-pub(super) struct Handover {
-    failures: Failures,
+pub(super) struct RetryHandover {
+    failures: FailureScanner,
     /// By group: the sum of its offsets, and when it was last seen active.
     active: HashMap<String, (i64, Instant)>,
-    /// Groups and topics whose pops this run has begun.
+    /// Groups and topics that this run has switched to pop consumption.
     popping: HashSet<(String, String)>,
     /// Groups of which this run has copied a dead letter.
-    buried: HashSet<String>,
+    dead_lettered: HashSet<String>,
 }
 
-impl Handover {
+impl RetryHandover {
     pub(super) async fn copy(
         &mut self,
-        (cx, board, translated): (&Context, &Board, &Groups),
-        (broker, link): (&Broker, &Link),
-        waiting: &mut Waiting,
+        (cx, board, translated): (&MirrorContext, &MirrorProgress, &GroupCopier),
+        (broker, link): (&SourceBroker, &SourceConnection),
+        pending: &mut PendingMessages,
     ) -> anyhow::Result<()> {
         let cluster = cx.cluster();
-        let topics = cluster.topics(&cx.options.topics);
+        let topics = cluster.chosen_topics(&cx.options.topics);
         let mut sums = HashMap::<String, i64>::new();
-        for (group, _, sum) in waiting.offsets.all() {
+        for (group, _, sum) in pending.offsets.sums() {
             let all = sums.entry(group.to_owned()).or_default();
             *all = all.wrapping_add(sum);
         }
-        let offsets = [(&*broker.name, &waiting.offsets)].into();
-        let (consumed, mut connected) = (groups::consumed(cx, &cluster, &offsets), None);
+        let offsets = [(&*broker.name, &pending.offsets)].into();
+        let consumed = groups::topics_by_group(cx, &cluster, &offsets);
+        let mut connected = None;
         for (name, consumed) in consumed {
-            let group = Group { name, cluster: &cluster, broker, link };
+            let group = SourceGroup { name, cluster: &cluster, broker, link };
             let mut queues = consumed.iter().flat_map(|topic| broker.queues(topic));
             let is_current =
-                queues.all(|from| translated.is_current(name, &from, &waiting.offsets));
+                queues.all(|from| translated.is_current(name, &from, &pending.offsets));
             let has_left =
-                self.has_left(cx, group, sums.get(name).copied(), &mut connected).await?;
-            let Handover { failures, popping, buried, .. } = self;
-            let mut copy = async |failure: Failure| {
-                let mut copier =
-                    Copier { cx, board, group: name, popping: &mut *popping, buried: &mut *buried };
+                self.has_left_source(cx, group, sums.get(name).copied(), &mut connected).await?;
+            let RetryHandover { failures, popping, dead_lettered, .. } = self;
+            let mut copy = async |failure: FailedMessage| {
+                let mut copier = FailureCopier {
+                    cx,
+                    board,
+                    group: name,
+                    popping: &mut *popping,
+                    dead_lettered: &mut *dead_lettered,
+                };
                 copier
                     .copy(&failure, &topics)
                     .await
                     .with_context(|| format!("copying a failed message of group {name}"))
             };
-            failures.letters(group, &mut copy).await?;
+            failures.visit_dead_letters(group, &mut copy).await?;
             if has_left && is_current {
-                failures.retries(group, waiting, &mut copy).await?;
+                failures.visit_retries(group, pending, &mut copy).await?;
             }
         }
         Ok(())
     }
 
-    /// Whether a group no longer consumes from this broker. `sum`: of its offsets there.
-    async fn has_left(
+    /// Whether a group no longer consumes from this broker. `sum` is the sum of its offsets there.
+    async fn has_left_source(
         &mut self,
-        cx: &Context,
-        group: Group<'_>,
+        cx: &MirrorContext,
+        group: SourceGroup<'_>,
         sum: Option<i64>,
         connected: &mut Option<HashSet<String>>,
     ) -> anyhow::Result<bool> {
@@ -121,29 +135,34 @@ impl Handover {
         if cx.options.until_end || since.elapsed() >= cx.options.idle_group {
             return Ok(true);
         }
-        if connected.is_none() && since.elapsed() >= SETTLED {
-            *connected = Some(groups::connected(cx).await?);
+        if connected.is_none() && since.elapsed() >= QUIET_PERIOD {
+            *connected = Some(groups::connected_groups(cx).await?);
         }
-        Ok(since.elapsed() >= SETTLED
+        Ok(since.elapsed() >= QUIET_PERIOD
             && connected.as_ref().is_some_and(|all| all.contains(group.name)))
     }
 }
 
-/// Copies the failures of one group.
-struct Copier<'a> {
-    cx: &'a Context,
-    board: &'a Board,
+/// Copies the retries and dead letters of one group.
+struct FailureCopier<'a> {
+    cx: &'a MirrorContext,
+    board: &'a MirrorProgress,
     group: &'a str,
     popping: &'a mut HashSet<(String, String)>,
-    buried: &'a mut HashSet<String>,
+    dead_lettered: &'a mut HashSet<String>,
 }
 
-impl Copier<'_> {
-    /// Returns `false` if its topic is not here yet.
-    async fn copy(&mut self, failure: &Failure, topics: &BTreeSet<&str>) -> anyhow::Result<bool> {
-        let (cx, id) = (self.cx, failure.original.id());
-        let name = failure.name();
-        let key = key(self.group, &name, failure);
+impl FailureCopier<'_> {
+    /// Copies one failed message. Returns `false` if its topic is not copied far enough yet.
+    async fn copy(
+        &mut self,
+        failure: &FailedMessage,
+        topics: &BTreeSet<&str>,
+    ) -> anyhow::Result<bool> {
+        let cx = self.cx;
+        let id = failure.original.id();
+        let name = failure.identity();
+        let key = ledger_key(self.group, &name, failure);
         let Some(topic) = failure.topic.as_deref().filter(|topic| topics.contains(topic)) else {
             return Ok(true);
         };
@@ -155,69 +174,79 @@ impl Copier<'_> {
         let Some(from) = queues.iter().find(|from| position(from).is_some()) else {
             return Ok(false);
         };
-        let original = find(cx, topic, failure).await?;
+        let original = find_copy(cx, topic, failure).await?;
         // A dead letter can be retried from its original, so it waits for a backlog.
         let is_behind = |from: &Queue| position(from).is_none_or(|it| it.behind > 0);
         if original.is_none()
-            && queues.iter().filter(|from| from.broker == failure.place.broker).any(is_behind)
+            && queues
+                .iter()
+                .filter(|from| from.broker == failure.source_queue.broker)
+                .any(is_behind)
         {
             return Ok(false);
         }
-        let to =
-            cx.ledger.get::<Assignment>(Key::Queue(from))?.context("a queue has no assignment")?;
-        let queue = original.as_ref().map_or_else(|| to.queue(from), |it| it.queue().clone());
-        match self.deliver(failure, &queue, original.as_ref()).await {
-            Err(error) if error.downcast_ref::<Invalid>().is_some() => {
+        let to = cx
+            .ledger
+            .get::<QueueMapping>(LedgerKey::Queue(from))?
+            .context("a queue has no assignment")?;
+        let queue =
+            original.as_ref().map_or_else(|| to.target_queue(from), |it| it.queue().clone());
+        match self.store_and_track(failure, &queue, original.as_ref()).await {
+            Err(error) if error.downcast_ref::<InvalidMessage>().is_some() => {
                 let text = format!("message {id} cannot be copied: {error:#}");
                 if !cx.options.skip_invalid {
-                    return Err(
-                        Permanent(format!("{text}. --skip-invalid skips such messages")).into()
-                    );
+                    return Err(PermanentError(format!(
+                        "{text}. --skip-invalid skips such messages"
+                    ))
+                    .into());
                 }
                 tracing::warn!("{text}");
-                self.board.count(&queue.topic, |of| of.missed += 1);
-                cx.ledger.put(key, &Outcome::Final(false)).await?;
+                self.board.update_topic(&queue.topic, |counts| counts.missed += 1);
+                cx.ledger.put(key, &CopyOutcome::Final(false)).await?;
             }
             delivered => {
                 let targets = delivered?;
-                let is_dead = failure.kind == Kind::DeadLetter;
-                self.board.count(&queue.topic, |of| {
-                    *(if is_dead { &mut of.dead_letters } else { &mut of.retries }) += 1
+                let is_dead = failure.kind == FailureKind::DeadLetter;
+                self.board.update_topic(&queue.topic, |counts| {
+                    *(if is_dead { &mut counts.dead_letters } else { &mut counts.retries }) += 1
                 });
-                cx.ledger.put(key, &Outcome::CopiedTo(targets)).await?;
+                cx.ledger.put(key, &CopyOutcome::CopiedTo(targets)).await?;
             }
         }
         Ok(true)
     }
 
-    /// Returns what holds the copy.
-    async fn deliver(
+    /// Stores the copy, and returns the topic and group that hold it.
+    async fn store_and_track(
         &mut self,
-        failure: &Failure,
+        failure: &FailedMessage,
         queue: &Queue,
         original: Option<&Record>,
-    ) -> anyhow::Result<Vec<Target>> {
-        let (targets, broker) = (&self.cx.targets, &*queue.broker);
-        if failure.kind == Kind::DeadLetter {
+    ) -> anyhow::Result<Vec<CopyTarget>> {
+        let targets = &self.cx.targets;
+        let broker = &*queue.broker;
+        if failure.kind == FailureKind::DeadLetter {
             self.store(failure, queue, original).await?;
-            // The first letter creates the topic. After an error, the next attempt looks for the letter.
+            // The first dead letter creates the topic. After an error, the next attempt looks for
+            // the dead letter.
             let letters =
-                targets.note(broker, TargetKind::Topic, &dead_letter_topic(self.group)).await;
-            return Ok(vec![letters.inspect_err(|_| _ = self.buried.remove(self.group))?]);
+                targets.track(broker, TargetKind::Topic, &dead_letter_topic(self.group)).await;
+            return Ok(vec![letters.inspect_err(|_| _ = self.dead_lettered.remove(self.group))?]);
         }
-        let group = targets.note(broker, TargetKind::Group, self.group).await?;
-        let topic = targets.note(broker, TargetKind::Topic, &queue.topic).await?;
+        let group = targets.track(broker, TargetKind::Group, self.group).await?;
+        let topic = targets.track(broker, TargetKind::Topic, &queue.topic).await?;
         self.store(failure, queue, original).await?;
         Ok(vec![group, topic])
     }
 
     async fn store(
         &mut self,
-        failure: &Failure,
+        failure: &FailedMessage,
         queue: &Queue,
         original: Option<&Record>,
     ) -> anyhow::Result<()> {
-        let (cx, group) = (self.cx, self.group);
+        let cx = self.cx;
+        let group = self.group;
         let foreign = Foreign::new(cx.client.group_access(group), Holder::default());
         anyhow::ensure!(
             foreign.has_state_at(queue).await?,
@@ -225,51 +254,53 @@ impl Copier<'_> {
             queue.broker
         );
         let until = |due_ms: u64| Duration::from_millis(due_ms.saturating_sub(now_ms()).max(1));
-        let pause = match (failure.kind, original) {
-            (Kind::Pop(due_ms), Some(original)) => {
-                self.begin_pops(&queue.topic).await?;
+        let delay = match (failure.kind, original) {
+            (FailureKind::Pop(due_ms), Some(original)) => {
+                self.switch_to_pop(&queue.topic).await?;
                 let again = foreign.pop_again(original, failure.attempts, until(due_ms)).await;
-                // A broker that was offline has not begun.
+                // A broker that was offline has not switched the group to pop consumption yet.
                 return Ok(again.inspect_err(|_| self.popping.clear())?);
             }
-            (Kind::Pop(_), None) => {
+            (FailureKind::Pop(_), None) => {
                 let id = failure.original.id();
                 tracing::warn!(
                     "the retry of message {id} becomes a dead letter of group {group}: its original has expired"
                 );
                 None
             }
-            (Kind::Retry(due_ms), _) => Some(until(due_ms)),
-            (Kind::DeadLetter, _) => {
-                // The last run may have ended between this letter and its entry in the ledger.
-                let is_first = self.buried.insert(group.to_owned());
-                if is_first && find(cx, &dead_letter_topic(group), failure).await?.is_some() {
+            (FailureKind::Retry(due_ms), _) => Some(until(due_ms)),
+            (FailureKind::DeadLetter, _) => {
+                // The last run may have ended between this dead letter and its entry in the ledger.
+                let is_first = self.dead_lettered.insert(group.to_owned());
+                if is_first && find_copy(cx, &dead_letter_topic(group), failure).await?.is_some() {
                     return Ok(());
                 }
                 None
             }
         };
-        let copy = failure.original.copy(queue, &OF_DELIVERY).map_err(Invalid)?;
-        let how = Return { pause, is_dead: Some(pause.is_none()), error: ERROR };
+        let copy =
+            failure.original.to_message(queue, &DELIVERY_PROPERTIES).map_err(InvalidMessage)?;
+        let how = Return { pause: delay, is_dead: Some(delay.is_none()), error: LAST_ERROR };
         match foreign
             .return_copy((&copy, failure.attempts), (queue, original.map(Record::offset)), how)
             .await
         {
             Err(error) if error.kind() == ErrorKind::Invalid => {
-                Err(Invalid(error.to_string()).into())
+                Err(InvalidMessage(error.to_string()).into())
             }
             returned => Ok(returned.map(drop)?),
         }
     }
 
-    /// A consumer that receives nothing makes the group one that pops, from its committed offsets on.
-    async fn begin_pops(&mut self, topic: &str) -> anyhow::Result<()> {
+    /// Switches the group to pop consumption from its committed offsets, by opening and closing a
+    /// simple consumer.
+    async fn switch_to_pop(&mut self, topic: &str) -> anyhow::Result<()> {
         let key = (self.group.to_owned(), topic.to_owned());
         if self.popping.contains(&key) {
             return Ok(());
         }
         let consumer = self.cx.client.simple_consumer(self.group).subscribe(topic, Filter::all());
-        consumer.from(ConsumeFrom::First).build().await?.close(CLOSE_LIMIT).await?;
+        consumer.from(ConsumeFrom::First).build().await?.close(CLOSE_TIMEOUT).await?;
         self.popping.insert(key);
         Ok(())
     }
@@ -278,32 +309,38 @@ impl Copier<'_> {
 /// A message that exceeds the limits of this cluster.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Invalid(String);
+struct InvalidMessage(String);
 
-/// The message in a topic here with the ID and the body of a failure.
-async fn find(cx: &Context, topic: &str, failure: &Failure) -> anyhow::Result<Option<Record>> {
+/// The message in a target topic with the ID and the body of a failed message.
+async fn find_copy(
+    cx: &MirrorContext,
+    topic: &str,
+    failure: &FailedMessage,
+) -> anyhow::Result<Option<Record>> {
     let found = match cx.admin.message(Some(topic), MessageId::of(&failure.original.id())).await {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         found => found?,
     };
-    if failure.original.is(&found) {
+    if failure.original.matches_record(&found) {
         return Ok(Some(found));
     }
     // The other messages of a batch are next to it, unless a page of others lies between them.
     for is_forward in [true, false] {
         let mut at = found.offset();
         loop {
-            let from = if is_forward { at + 1 } else { at.saturating_sub(PAGE) };
-            let mut page = copies::read(
+            let from = if is_forward { at + 1 } else { at.saturating_sub(PAGE_MESSAGES) };
+            let mut page = copies::read_range(
                 &cx.admin,
                 found.queue(),
-                from..if is_forward { from + PAGE } else { at },
+                from..if is_forward { from + PAGE_MESSAGES } else { at },
             )
             .await?;
             page.retain(|record| record.id() == found.id());
             let next = if is_forward { page.last() } else { page.first() };
             let Some(next) = next.map(Record::offset) else { break };
-            if let Some(same) = page.into_iter().find(|record| failure.original.is(record)) {
+            if let Some(same) =
+                page.into_iter().find(|record| failure.original.matches_record(record))
+            {
                 return Ok(Some(same));
             }
             at = next;

@@ -1,5 +1,5 @@
-//! Moves a RocketMQ cluster to this one while both are in use: topics, messages, groups with their offsets,
-//! delayed messages, retries and dead letters.
+//! Migrates a RocketMQ cluster to this one while both are in use: topics, messages, groups with
+//! their offsets, delayed messages, retries and dead letters.
 //!
 //! The Rust API of this crate is internal to RingMQ and may change in any release.
 //!
@@ -7,11 +7,11 @@
 //! - the copies of a source queue are in one queue, in their order;
 //! - each copy names its original, so the copies themselves say where the next run continues: none is
 //!   missing and none is there twice, however a run ended;
-//! - a broker of the source that cannot be asked holds up no other, and counts as unknown, never as empty.
+//! - an unreachable source broker blocks no other, and counts as unknown, never as empty.
 //!
 //! | | |
 //! |---|---|
-//! | `source`, `requests`, `fastjson`, `gather`, `records`, `system`, `cluster`, `waiting`, `failures` | read the source |
+//! | `source`, `requests`, `fastjson`, `gather`, `records`, `system`, `cluster`, `pending`, `failures` | read the source |
 //! | `ledger`, `copies`, `targets` | read what has been copied |
 //! | `topics`, `copying`, `groups`, `delayed`, `handover` | copy; `tasks` runs them |
 //! | `check` | compares both clusters; `check/places` lists where the source can hold anything |
@@ -30,6 +30,7 @@ mod gather;
 mod groups;
 mod handover;
 mod ledger;
+mod pending;
 mod progress;
 mod records;
 mod requests;
@@ -38,13 +39,13 @@ mod system;
 mod targets;
 mod tasks;
 mod topics;
-mod waiting;
 
 pub use check::{
-    Comparison, Finding, GroupComparison, SourcePlace, Step, TopicComparison, Verdict,
+    ClusterComparison, GroupComparison, MigrationFinding, MigrationStep, PlaceVerdict, SourcePlace,
+    TopicComparison,
 };
-pub use progress::{Board, Progress};
-pub use source::Source;
+pub use progress::{MirrorProgress, TopicProgress};
+pub use source::SourceConfig;
 
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
@@ -53,31 +54,31 @@ use std::time::Duration;
 
 /// What is copied, and how.
 #[derive(Debug, Clone)]
-pub struct Mirror {
+pub struct MirrorOptions {
     /// The RocketMQ cluster.
-    pub source: Source,
-    /// Which topics; empty: all but those that RocketMQ keeps for itself.
+    pub source: SourceConfig,
+    /// The topics to copy; empty: all but RocketMQ's system topics.
     pub topics: Vec<String>,
     /// Brokers that were removed from the source for good.
     pub removed_brokers: Vec<String>,
     /// Ends when everything is copied that was there at the start.
     pub until_end: bool,
-    /// Skips messages that are beyond the limits of this cluster, instead of ending at them.
+    /// Skips messages that are beyond the limits of this cluster, instead of failing on them.
     pub skip_invalid: bool,
-    /// Ends when an error that may pass has lasted this long.
+    /// Ends when a transient error has lasted this long.
     pub max_outage: Option<Duration>,
     /// The retries of a group are copied after it has had no consumer in the source for this long, even if it
     /// has none here.
     pub idle_group: Duration,
 }
 
-impl Mirror {
-    /// Copies to the cluster of `client`. Without `until_end` this returns only if something is wrong that does
-    /// not pass by itself.
+impl MirrorOptions {
+    /// Copies to the cluster of `client`. Without `until_end` this returns only on a permanent
+    /// error.
     pub fn run<'a>(
         &'a self,
         client: &'a Client,
-        board: &'a Board,
+        board: &'a MirrorProgress,
     ) -> LocalBoxFuture<'a, anyhow::Result<()>> {
         tasks::run(self, client, board).boxed_local()
     }
@@ -87,10 +88,10 @@ impl Mirror {
     pub fn check<'a>(
         &'a self,
         client: &'a Client,
-        step: Step,
+        step: MigrationStep,
         wait: Option<Duration>,
         accepted: &'a [SourcePlace],
-    ) -> LocalBoxFuture<'a, anyhow::Result<Comparison>> {
-        check::run(self, client, step, wait, accepted).boxed_local()
+    ) -> LocalBoxFuture<'a, anyhow::Result<ClusterComparison>> {
+        check::run_check(self, client, step, wait, accepted).boxed_local()
     }
 }

@@ -1,12 +1,12 @@
 //! Messages as RocketMQ stores them, read back: the reverse of `codec/stored.rs`.
 //!
-//! Invariant: whatever arrives, it is read within its bounds, or refused.
+//! Invariant: whatever arrives, it is read within its bounds, or rejected.
 
 use bytes::{Buf, Bytes};
 use ringmq::gateway::lenient;
 use ringmq::{Flush, Message, Queue, Record};
-use ringmq_gateway_rocketmq::codec::batch::next_of_batch;
-use ringmq_gateway_rocketmq::codec::compressed::unpack;
+use ringmq_gateway_rocketmq::codec::batch::split_next_entry;
+use ringmq_gateway_rocketmq::codec::compressed::decompress;
 use ringmq_gateway_rocketmq::codec::properties as names;
 use ringmq_gateway_rocketmq::codec::stored::MIRRORED;
 use ringmq_schema::names::check_topic;
@@ -14,7 +14,7 @@ use std::borrow::Cow;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, UNIX_EPOCH};
 
-/// Begins a record, by the size of the topic's length.
+/// The magic number of a record. It tells whether the topic's length has one byte or two.
 const MAGIC: u32 = 0xDAA3_20A7;
 const MAGIC_LONG_TOPIC: u32 = 0xDAA3_20AB;
 /// The host of the producer, or of the broker, is an IPv6 address.
@@ -28,9 +28,9 @@ pub(super) const REAL_TOPIC: &str = "REAL_TOPIC";
 pub(super) const REAL_QUEUE: &str = "REAL_QID";
 pub(super) const TIMER_OUT_MS: &str = "TIMER_OUT_MS";
 
-/// A message as it is in the source.
+/// A message as it is stored in the source cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Original {
+pub(crate) struct SourceMessage {
     pub(super) queue: u32,
     pub(super) offset: u64,
     flag: i32,
@@ -46,9 +46,9 @@ pub(crate) struct Original {
 }
 
 /// Reads all records, as the messages that a consumer gets.
-pub(super) fn messages(mut input: Bytes) -> Result<Vec<Original>, String> {
+pub(super) fn decode_messages(mut input: Bytes) -> Result<Vec<SourceMessage>, String> {
     let mut all = Vec::new();
-    while let Some(record) = take(&mut input)? {
+    while let Some(record) = next_record(&mut input)? {
         match record.inner_messages() {
             Some(inner) => all.extend(inner),
             None => all.push(record),
@@ -57,23 +57,23 @@ pub(super) fn messages(mut input: Bytes) -> Result<Vec<Original>, String> {
     Ok(all)
 }
 
-/// Takes the next record. `None`: there is none.
-fn take(input: &mut Bytes) -> Result<Option<Original>, String> {
+/// Decodes the next record. `None` at the end of the input.
+fn next_record(input: &mut Bytes) -> Result<Option<SourceMessage>, String> {
     if input.is_empty() {
         return Ok(None);
     }
-    let cut = || "a record is cut off".to_owned();
-    let size = (&input[..]).try_get_u32().map_err(|_| cut())? as usize;
+    let truncated = || "a record is cut off".to_owned();
+    let size = (&input[..]).try_get_u32().map_err(|_| truncated())? as usize;
     if size < 8 || size > input.len() {
         return Err(format!("a record of {size} bytes, where {} are left", input.len()));
     }
     let mut record = input.split_to(size);
     record.advance(4);
-    read(&mut record).ok_or_else(cut)?.map(Some)
+    decode_record(&mut record).ok_or_else(truncated)?.map(Some)
 }
 
-/// `None`: it is shorter than it says.
-fn read(record: &mut Bytes) -> Option<Result<Original, String>> {
+/// Decodes a record's fields after its size. `None` if the record is truncated.
+fn decode_record(record: &mut Bytes) -> Option<Result<SourceMessage, String>> {
     let magic = record.try_get_u32().ok()?;
     if ![MAGIC, MAGIC_LONG_TOPIC].contains(&magic) {
         return Some(Err(format!("a record begins with {magic:08X}, which is unknown")));
@@ -85,26 +85,27 @@ fn read(record: &mut Bytes) -> Option<Result<Original, String>> {
     let _position = record.try_get_u64().ok()?;
     let flags = record.try_get_i32().ok()?;
     let born_ms = record.try_get_i64().ok()?;
-    let born_host = host(record, flags & BORN_IPV6 != 0)?;
+    let born_host = read_host(record, flags & BORN_IPV6 != 0)?;
     let stored_ms = record.try_get_i64().ok()?.max(0).unsigned_abs();
-    host(record, flags & STORE_IPV6 != 0)?;
-    let (attempts, _prepared) = (record.try_get_u32().ok()?, record.try_get_u64().ok()?);
+    read_host(record, flags & STORE_IPV6 != 0)?;
+    let attempts = record.try_get_u32().ok()?;
+    let _prepared = record.try_get_u64().ok()?;
     let length = record.try_get_u32().ok()?;
-    let body = part(record, length as usize)?;
+    let body = read_bytes(record, length as usize)?;
     let length = match magic {
         MAGIC => record.try_get_u8().ok()?.into(),
         _ => record.try_get_u16().ok()?,
     };
-    let topic = part(record, length.into())?;
+    let topic = read_bytes(record, length.into())?;
     let length = record.try_get_u16().ok()?;
-    let properties = part(record, length.into())?;
+    let properties = read_bytes(record, length.into())?;
     let text = |bytes: Bytes| String::from_utf8(bytes.into());
     let (Ok(topic), Ok(properties)) = (text(topic), text(properties)) else {
         return Some(Err(format!(
             "message {offset} of queue {queue} has text that is not valid UTF-8"
         )));
     };
-    Some(Ok(Original {
+    Some(Ok(SourceMessage {
         queue,
         offset,
         flag,
@@ -119,11 +120,11 @@ fn read(record: &mut Bytes) -> Option<Result<Original, String>> {
     }))
 }
 
-fn part(record: &mut Bytes, length: usize) -> Option<Bytes> {
+fn read_bytes(record: &mut Bytes, length: usize) -> Option<Bytes> {
     (length <= record.len()).then(|| record.split_to(length))
 }
 
-fn host(record: &mut Bytes, is_ipv6: bool) -> Option<SocketAddr> {
+fn read_host(record: &mut Bytes, is_ipv6: bool) -> Option<SocketAddr> {
     let ip: IpAddr = if is_ipv6 {
         Ipv6Addr::from(record.try_get_u128().ok()?).into()
     } else {
@@ -132,13 +133,13 @@ fn host(record: &mut Bytes, is_ipv6: bool) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip, record.try_get_u32().ok()? as u16))
 }
 
-impl Original {
+impl SourceMessage {
     fn is_batch(&self) -> bool {
         self.flags & INNER_BATCH == INNER_BATCH
     }
 
-    /// `None`: it is no valid batch with an offset for each message.
-    fn inner_messages(&self) -> Option<Vec<Original>> {
+    /// Unpacks a stored batch. `None` if this is not a valid batch with an offset for each message.
+    fn inner_messages(&self) -> Option<Vec<SourceMessage>> {
         // If one message of a batch fails, RocketMQ stores the whole batch again, at one offset.
         if !self.is_batch() || self.attempts > 0 || check_topic(&self.topic).is_err() {
             return None;
@@ -146,8 +147,8 @@ impl Original {
         let mut rest = self.body.clone();
         let mut inner = Vec::new();
         while !rest.is_empty() {
-            let (body, flag, properties) = next_of_batch(&mut rest)?;
-            inner.push(Original {
+            let (body, flag, properties) = split_next_entry(&mut rest)?;
+            inner.push(SourceMessage {
                 offset: self.offset.checked_add(inner.len() as u64)?,
                 flag,
                 flags: 0,
@@ -160,15 +161,18 @@ impl Original {
         Some(inner)
     }
 
-    /// About as much as it takes in a batch.
-    pub(super) fn bytes(&self) -> usize {
+    /// The approximate size of the message in a batch.
+    pub(super) fn estimated_bytes(&self) -> usize {
         self.body.len() + self.properties.len() + 256
     }
 
-    /// RocketMQ appends the properties of a batch to those of each message, and its consumers take the last
-    /// value. So all messages of a batch can have one ID.
+    /// The last value of a property. RocketMQ appends the properties of a batch to those of each
+    /// message, and its consumers take the last value. So all messages of a batch can have one ID.
     pub(super) fn property(&self, name: &str) -> Option<&str> {
-        names::read(&self.properties).filter(|(key, _)| *key == name).last().map(|(_, value)| value)
+        names::parse(&self.properties)
+            .filter(|(key, _)| *key == name)
+            .last()
+            .map(|(_, value)| value)
     }
 
     /// Tells apart messages with one ID, and stays the same when RocketMQ moves the message.
@@ -176,29 +180,31 @@ impl Original {
         crc32fast::hash(&self.body)
     }
 
-    /// Its ID. If its producer set none, one that stays the same when RocketMQ moves the message.
+    /// The message ID. If its producer set none, one that stays the same when RocketMQ moves the
+    /// message.
     pub(super) fn id(&self) -> Cow<'_, str> {
-        let made = || format!("{:016X}{:08X}", self.born_ms, self.checksum()).into();
-        self.property(names::UNIQ_KEY).map_or_else(made, Cow::from)
+        let derived = || format!("{:016X}{:08X}", self.born_ms, self.checksum()).into();
+        self.property(names::UNIQ_KEY).map_or_else(derived, Cow::from)
     }
 
-    /// Whether RocketMQ has held it back before it got into its queue: it was delayed or transactional.
-    pub(super) fn was_held(&self) -> bool {
+    /// Whether RocketMQ held the message back before it got into its queue: it was delayed or
+    /// transactional.
+    pub(super) fn was_deferred(&self) -> bool {
         self.properties.contains(REAL_TOPIC) || self.properties.contains(TIMER_OUT_MS)
     }
 
-    /// Whether a record has its ID and its body.
-    pub(super) fn is(&self, record: &Record) -> bool {
+    /// Whether a record has the ID and the body of this message.
+    pub(super) fn matches_record(&self, record: &Record) -> bool {
         self.property(names::UNIQ_KEY).is_none_or(|id| record.id() == id)
-            && unpack(self.flags, self.body.clone()).is_ok_and(|body| body == record.body())
+            && decompress(self.flags, self.body.clone()).is_ok_and(|body| body == record.body())
     }
 
     /// The same message for a queue of this cluster, without a delay and without these properties.
-    pub(super) fn copy(&self, to: &Queue, without: &[&str]) -> Result<Message, String> {
+    pub(super) fn to_message(&self, to: &Queue, without: &[&str]) -> Result<Message, String> {
         if self.is_batch() {
             return Err("it is a batch that cannot be unpacked".to_owned());
         }
-        let body = unpack(self.flags, self.body.clone())?;
+        let body = decompress(self.flags, self.body.clone())?;
         let born = UNIX_EPOCH + Duration::from_millis(self.born_ms.max(0) as u64);
         let mut message = lenient(Message::new(to.topic.clone(), body))
             .queue(to.clone())
@@ -210,7 +216,7 @@ impl Original {
         }
         // With `WAIT`, a copy could be acknowledged before it is durable.
         let is_kept = |key: &str| key != names::WAIT && key != MIRRORED && !without.contains(&key);
-        for (key, value) in names::read(&self.properties).filter(|(key, _)| is_kept(key)) {
+        for (key, value) in names::parse(&self.properties).filter(|(key, _)| is_kept(key)) {
             message = names::add(message, key, value);
         }
         Ok(message.flush(Flush::Sync))

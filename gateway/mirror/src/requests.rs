@@ -1,34 +1,35 @@
-//! What the mirror asks a broker of RocketMQ. None of it changes a message or an offset there.
+//! The mirror's requests to a RocketMQ broker. None of them changes a message or an offset there.
 
-use super::errors::code_of;
+use super::errors::response_code;
 use super::fastjson;
-use super::records::{self, Original};
-use super::source::Link;
+use super::records::{self, SourceMessage};
+use super::source::SourceConnection;
 use super::system::CLIENT_PRODUCER_GROUP;
 use anyhow::{Context, anyhow};
 use ringmq::Queue;
-use ringmq_gateway_rocketmq::codec::codes::{answer, request};
-use ringmq_gateway_rocketmq::codec::fields::Fields;
-use ringmq_gateway_rocketmq::codec::frame::Frame;
+use ringmq_gateway_rocketmq::codec::codes::{request, response};
+use ringmq_gateway_rocketmq::codec::fields::HeaderFields;
+use ringmq_gateway_rocketmq::codec::frame::RemotingFrame;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Flags of a pull: it may wait for messages, and says which ones it wants.
+/// Flags of a pull: it may long-poll, and it carries a filter.
 const MAY_WAIT: u32 = 2;
 const HAS_FILTER: u32 = 4;
 /// Longest wait for new messages.
-const WAIT_MS: u64 = 15_000;
+const LONG_POLL_MS: u64 = 15_000;
 /// Messages of one pull. RocketMQ returns at most 32 unless it is set otherwise.
-pub(super) const MOST: u32 = 1024;
-/// The number of 4.9.4. Earlier releases may never respond to a request that they do not know.
+pub(super) const PULL_MESSAGES_MAX: u32 = 1024;
+/// The version code of RocketMQ 4.9.4. Earlier releases may never respond to a request that they do
+/// not know.
 const VERSION_4_9_4: i32 = 401;
 
 /// The response to a pull.
 #[derive(Debug)]
-pub(super) struct Pulled {
-    pub(super) originals: Vec<Original>,
+pub(super) struct SourcePullResult {
+    pub(super) originals: Vec<SourceMessage>,
     pub(super) next: u64,
     pub(super) max: u64,
 }
@@ -36,13 +37,13 @@ pub(super) struct Pulled {
 /// The committed offsets on one broker: by `topic@group`, by queue.
 #[derive(Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Offsets {
+pub(super) struct CommittedOffsets {
     offset_table: BTreeMap<String, BTreeMap<u32, i64>>,
 }
 
-impl Offsets {
+impl CommittedOffsets {
     /// Reads a gateway's statistics of all groups.
-    fn of_gateway(body: &[u8]) -> serde_json::Result<Offsets> {
+    fn from_gateway_stats(body: &[u8]) -> serde_json::Result<CommittedOffsets> {
         #[derive(Deserialize)]
         #[serde(rename_all = "camelCase")]
         struct BrokerStats {
@@ -65,7 +66,7 @@ impl Offsets {
             consumer_offset: i64,
         }
         let stats: BrokerStats = fastjson::parse(body)?;
-        let mut offsets = Offsets::default();
+        let mut offsets = CommittedOffsets::default();
         for (group, topics) in stats.consume_stats_list.into_iter().flatten() {
             for (key, queue) in topics.into_iter().flat_map(|topic| topic.offset_table) {
                 let QueueKey { topic, queue_id } = serde_json::from_str(&key)?;
@@ -82,7 +83,7 @@ impl Offsets {
     }
 
     /// Each group with a topic that it consumes, and the sum of its offsets there.
-    pub(super) fn all(&self) -> impl Iterator<Item = (&str, &str, i64)> {
+    pub(super) fn sums(&self) -> impl Iterator<Item = (&str, &str, i64)> {
         self.offset_table.iter().filter_map(|(key, queues)| {
             let (topic, group) = key.split_once('@')?;
             Some((group, topic, queues.values().fold(0_i64, |sum, it| sum.wrapping_add(*it))))
@@ -90,22 +91,28 @@ impl Offsets {
     }
 }
 
-impl Link {
-    /// Asks for a body of JSON.
-    pub(super) async fn json<T: DeserializeOwned>(&self, code: i32) -> anyhow::Result<T> {
-        self.json_with(code, Fields::default()).await
+impl SourceConnection {
+    /// Sends a request without fields, and parses the JSON body of the response.
+    pub(super) async fn call_json<T: DeserializeOwned>(&self, code: i32) -> anyhow::Result<T> {
+        self.call_json_with(code, HeaderFields::default()).await
     }
 
-    async fn json_with<T: DeserializeOwned>(&self, code: i32, fields: Fields) -> anyhow::Result<T> {
-        let read = fastjson::parse(&self.ask(code, fields, &[]).await?.body);
+    async fn call_json_with<T: DeserializeOwned>(
+        &self,
+        code: i32,
+        fields: HeaderFields,
+    ) -> anyhow::Result<T> {
+        let read = fastjson::parse(&self.call(code, fields, &[]).await?.body);
         read.with_context(|| format!("the response of {} to request {code}", self.address))
     }
 
-    /// `None`: the server does not know the request.
+    /// Like `call_json`, but returns `None` if the server does not know the request.
     async fn json_if_supported<T: DeserializeOwned>(&self, code: i32) -> anyhow::Result<Option<T>> {
-        match self.json(code).await {
-            Err(error) if code_of(&error) == Some(answer::REQUEST_CODE_NOT_SUPPORTED) => Ok(None),
-            found => found.map(Some),
+        match self.call_json(code).await {
+            Err(error) if response_code(&error) == Some(response::REQUEST_CODE_NOT_SUPPORTED) => {
+                Ok(None)
+            }
+            response => response.map(Some),
         }
     }
 
@@ -113,16 +120,18 @@ impl Link {
         self.version.get().is_some_and(|version| (1..VERSION_4_9_4).contains(&version))
     }
 
-    pub(super) async fn offsets(&self) -> anyhow::Result<Offsets> {
+    pub(super) async fn committed_offsets(&self) -> anyhow::Result<CommittedOffsets> {
         if !self.is_gateway.get()
             && let Some(offsets) = self.json_if_supported(request::GET_ALL_CONSUMER_OFFSET).await?
         {
             return Ok(offsets);
         }
-        // Every release of RocketMQ knows that request.
+        // Every release of RocketMQ knows that request, so this server is a gateway.
         self.is_gateway.set(true);
-        let found = self.ask(request::GET_BROKER_CONSUME_STATS, Fields::default(), &[]).await?;
-        Offsets::of_gateway(&found.body).with_context(|| format!("the offsets of {}", self.address))
+        let response =
+            self.call(request::GET_BROKER_CONSUME_STATS, HeaderFields::default(), &[]).await?;
+        CommittedOffsets::from_gateway_stats(&response.body)
+            .with_context(|| format!("the offsets of {}", self.address))
     }
 
     /// By delay level, from 1 on: the offset up to which its messages are delivered.
@@ -135,8 +144,9 @@ impl Link {
         if self.is_gateway.get() {
             return Ok(BTreeMap::new());
         }
-        let found = self.json_if_supported::<DelayOffsets>(request::GET_ALL_DELAY_OFFSET).await?;
-        Ok(found.map(|it| it.offset_table).unwrap_or_default())
+        let response =
+            self.json_if_supported::<DelayOffsets>(request::GET_ALL_DELAY_OFFSET).await?;
+        Ok(response.map(|it| it.offset_table).unwrap_or_default())
     }
 
     /// The timers in the wheel, and those that are about to enter it.
@@ -145,7 +155,7 @@ impl Link {
         struct RuntimeStats {
             table: BTreeMap<String, String>,
         }
-        let table = self.json::<RuntimeStats>(request::GET_BROKER_RUNTIME_INFO).await?.table;
+        let table = self.call_json::<RuntimeStats>(request::GET_BROKER_RUNTIME_INFO).await?.table;
         let count = |key: &str| {
             let number = table.get(key).and_then(|text| text.parse::<i64>().ok());
             number
@@ -165,7 +175,7 @@ impl Link {
         struct TimerMetric {
             count: i64,
         }
-        let topics = self.json::<TimerMetrics>(request::GET_TIMER_METRICS).await?.timing_count;
+        let topics = self.call_json::<TimerMetrics>(request::GET_TIMER_METRICS).await?.timing_count;
         Ok(topics.into_iter().map(|(topic, it)| (topic, it.count.max(0).unsigned_abs())).collect())
     }
 
@@ -200,24 +210,26 @@ impl Link {
         if self.is_before_4_9_4() {
             return 0;
         }
-        self.json::<Vec<IgnoredAny>>(request::LIST_USERS).await.map_or(0, |all| all.len() as u64)
+        self.call_json::<Vec<IgnoredAny>>(request::LIST_USERS)
+            .await
+            .map_or(0, |all| all.len() as u64)
     }
 
     /// The settings of the broker.
     pub(super) async fn settings(&self) -> anyhow::Result<BTreeMap<String, String>> {
-        let found = self.ask(request::GET_BROKER_CONFIG, Fields::default(), &[]).await?;
-        let text = String::from_utf8_lossy(&found.body);
+        let response = self.call(request::GET_BROKER_CONFIG, HeaderFields::default(), &[]).await?;
+        let text = String::from_utf8_lossy(&response.body);
         let pairs = text.lines().filter_map(|line| line.split_once('='));
         Ok(pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect())
     }
 
     /// Whether consumers of a group are connected.
     pub(super) async fn has_consumers(&self, group: &str) -> anyhow::Result<bool> {
-        let (fields, offline) =
-            (Fields::default().with("consumerGroup", group), answer::CONSUMER_NOT_ONLINE);
-        let found = self.ask(request::GET_CONSUMER_CONNECTIONS, fields, &[offline]).await?;
+        let fields = HeaderFields::default().with("consumerGroup", group);
+        let offline = response::CONSUMER_NOT_ONLINE;
+        let response = self.call(request::GET_CONSUMER_CONNECTIONS, fields, &[offline]).await?;
         // A group can outlast its last connection.
-        Ok(String::from_utf8_lossy(&found.body).contains("\"clientId\""))
+        Ok(String::from_utf8_lossy(&response.body).contains("\"clientId\""))
     }
 
     /// Whether any queue of a topic has ever had a message.
@@ -232,63 +244,73 @@ impl Link {
         struct QueueStats {
             max_offset: i64,
         }
-        let fields = Fields::default().with("topic", topic);
-        let stats: TopicStats = self.json_with(request::GET_TOPIC_STATS, fields).await?;
+        let fields = HeaderFields::default().with("topic", topic);
+        let stats: TopicStats = self.call_json_with(request::GET_TOPIC_STATS, fields).await?;
         Ok(stats.offset_table.values().any(|queue| queue.max_offset > 0))
     }
 
     /// The offset of the next message of a queue.
-    pub(super) async fn end(&self, queue: &Queue) -> anyhow::Result<u64> {
-        self.offset(request::GET_MAX_OFFSET, of(queue)).await
+    pub(super) async fn max_offset(&self, queue: &Queue) -> anyhow::Result<u64> {
+        self.query_offset(request::GET_MAX_OFFSET, queue_fields(queue)).await
     }
 
     /// The offsets that a queue has.
-    pub(super) async fn bounds(&self, queue: &Queue) -> anyhow::Result<Range<u64>> {
-        Ok(self.offset(request::GET_MIN_OFFSET, of(queue)).await?..self.end(queue).await?)
+    pub(super) async fn offset_range(&self, queue: &Queue) -> anyhow::Result<Range<u64>> {
+        Ok(self.query_offset(request::GET_MIN_OFFSET, queue_fields(queue)).await?
+            ..self.max_offset(queue).await?)
     }
 
     /// The first offset that was stored at this time or later.
     pub(super) async fn offset_at(&self, queue: &Queue, ms: i64) -> anyhow::Result<u64> {
-        self.offset(request::SEARCH_OFFSET_BY_TIMESTAMP, of(queue).with("timestamp", ms)).await
+        self.query_offset(
+            request::SEARCH_OFFSET_BY_TIMESTAMP,
+            queue_fields(queue).with("timestamp", ms),
+        )
+        .await
     }
 
-    async fn offset(&self, code: i32, fields: Fields) -> anyhow::Result<u64> {
-        number(&self.ask(code, fields, &[]).await?, "offset")
+    async fn query_offset(&self, code: i32, fields: HeaderFields) -> anyhow::Result<u64> {
+        offset_field(&self.call(code, fields, &[]).await?, "offset")
     }
 
     pub(super) async fn pull(
         &self,
         queue: &Queue,
         offset: u64,
-        most: u32,
-        waits: bool,
-    ) -> anyhow::Result<Pulled> {
-        let fields = of(queue)
+        max_messages: u32,
+        long_poll: bool,
+    ) -> anyhow::Result<SourcePullResult> {
+        let fields = queue_fields(queue)
             .with("consumerGroup", &*self.source.group)
             .with("queueOffset", offset)
-            .with("maxMsgNums", most)
-            .with("sysFlag", HAS_FILTER | if waits { MAY_WAIT } else { 0 })
+            .with("maxMsgNums", max_messages)
+            .with("sysFlag", HAS_FILTER | if long_poll { MAY_WAIT } else { 0 })
             .with("commitOffset", 0)
-            .with("suspendTimeoutMillis", WAIT_MS)
+            .with("suspendTimeoutMillis", LONG_POLL_MS)
             .with("subscription", "*")
             .with("expressionType", "TAG")
             .with("subVersion", 0);
-        let also =
-            [answer::PULL_NOT_FOUND, answer::PULL_RETRY_IMMEDIATELY, answer::PULL_OFFSET_MOVED];
-        let found = self.ask(request::PULL_MESSAGE, fields, &also).await?;
-        let (next, max) = (number(&found, "nextBeginOffset")?, number(&found, "maxOffset")?);
-        let mut originals = records::messages(found.body).map_err(|error| anyhow!(error))?;
+        let accepted_codes = [
+            response::PULL_NOT_FOUND,
+            response::PULL_RETRY_IMMEDIATELY,
+            response::PULL_OFFSET_MOVED,
+        ];
+        let response = self.call(request::PULL_MESSAGE, fields, &accepted_codes).await?;
+        let next = offset_field(&response, "nextBeginOffset")?;
+        let max = offset_field(&response, "maxOffset")?;
+        let mut originals =
+            records::decode_messages(response.body).map_err(|error| anyhow!(error))?;
         // RocketMQ may begin with a batch that was read in part.
         originals.retain(|original| original.offset >= offset);
-        Ok(Pulled { originals, next, max })
+        Ok(SourcePullResult { originals, next, max })
     }
 
     /// The message at an offset, unless it was deleted.
-    pub(super) async fn message(
+    pub(super) async fn message_at(
         &self,
         queue: &Queue,
         offset: u64,
-    ) -> anyhow::Result<Option<Original>> {
+    ) -> anyhow::Result<Option<SourceMessage>> {
         let pulled = self.pull(queue, offset, 1, false).await?;
         Ok(pulled.originals.into_iter().find(|original| original.offset == offset))
     }
@@ -299,11 +321,12 @@ impl Link {
         &self,
         queue: &Queue,
         from: u64,
-        mut visit: impl AsyncFnMut(Original) -> anyhow::Result<()>,
+        mut visit: impl AsyncFnMut(SourceMessage) -> anyhow::Result<()>,
     ) -> anyhow::Result<u64> {
-        let (mut at, end) = (from, self.end(queue).await?);
+        let mut at = from;
+        let end = self.max_offset(queue).await?;
         while at < end {
-            let pulled = self.pull(queue, at, MOST, false).await?;
+            let pulled = self.pull(queue, at, PULL_MESSAGES_MAX, false).await?;
             anyhow::ensure!(
                 pulled.next > at,
                 "{queue} of the source cannot be read at offset {at}"
@@ -317,13 +340,13 @@ impl Link {
     }
 }
 
-fn of(queue: &Queue) -> Fields {
-    Fields::default().with("topic", &*queue.topic).with("queueId", queue.id)
+fn queue_fields(queue: &Queue) -> HeaderFields {
+    HeaderFields::default().with("topic", &*queue.topic).with("queueId", queue.id)
 }
 
 /// An offset in a response. RocketMQ says -1 for a queue that never had a message.
-fn number(found: &Frame, name: &str) -> anyhow::Result<u64> {
-    let number = found.header.fields.number::<i64>(name);
+fn offset_field(response: &RemotingFrame, name: &str) -> anyhow::Result<u64> {
+    let number = response.header.fields.number::<i64>(name);
     let number =
         number.map_err(|error| anyhow!("invalid response of RocketMQ: {}", error.remark))?;
     Ok(number.max(0).unsigned_abs())
@@ -338,8 +361,8 @@ mod tests {
     #[test]
     fn a_negative_offset_is_none() {
         let text = br#"{"dataVersion":{},"offsetTable":{"t@g":{0:5,1:-1}}}"#;
-        let offsets: Offsets = fastjson::parse(text).unwrap();
-        let of = |id| offsets.get("g", &Queue::new("t", "b", id));
-        assert_eq!([of(0), of(1), of(2)], [Some(5), None, None]);
+        let offsets: CommittedOffsets = fastjson::parse(text).unwrap();
+        let offset_of = |id| offsets.get("g", &Queue::new("t", "b", id));
+        assert_eq!([offset_of(0), offset_of(1), offset_of(2)], [Some(5), None, None]);
     }
 }

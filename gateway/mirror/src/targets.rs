@@ -1,7 +1,8 @@
 //! The topics and groups of this cluster that hold copies. One that is deleted takes its copies with it, and
 //! has another ID if it is created again.
 //!
-//! Invariant: only its own broker says that one is deleted. An offline broker says nothing.
+//! Invariant: a topic or group counts as deleted only if its own broker reports that, and never
+//! because the broker is offline.
 
 use anyhow::Context as _;
 use ringmq::Admin;
@@ -16,30 +17,34 @@ pub(super) enum TargetKind {
     Group,
 }
 
-/// A topic or group on one broker.
+/// A topic or group that holds copies, on one broker of the target cluster.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Target {
+pub(super) struct CopyTarget {
     pub(super) kind: TargetKind,
     pub(super) name: String,
     pub(super) broker: String,
     pub(super) id: u32,
 }
 
-/// IDs by name.
-type Ids = HashMap<String, u32>;
+type IdsByName = HashMap<String, u32>;
 
 /// The targets that this run has used, as it first saw them.
-pub(super) struct Targets {
+pub(super) struct CopyTargets {
     admin: Admin,
-    seen: RefCell<BTreeMap<(String, TargetKind), Ids>>,
+    seen: RefCell<BTreeMap<(String, TargetKind), IdsByName>>,
 }
 
-impl Targets {
-    pub(super) fn new(admin: Admin) -> Targets {
-        Targets { admin, seen: RefCell::default() }
+impl CopyTargets {
+    pub(super) fn new(admin: Admin) -> CopyTargets {
+        CopyTargets { admin, seen: RefCell::default() }
     }
 
-    async fn list(&self, broker: &str, kind: TargetKind, prefix: &str) -> ringmq::Result<Ids> {
+    async fn list(
+        &self,
+        broker: &str,
+        kind: TargetKind,
+        prefix: &str,
+    ) -> ringmq::Result<IdsByName> {
         match kind {
             TargetKind::Topic => ringmq::gateway::topic_ids(&self.admin, broker, prefix).await,
             TargetKind::Group => ringmq::gateway::group_ids(&self.admin, broker, prefix).await,
@@ -64,21 +69,22 @@ impl Targets {
         Ok(found.map(|id| *seen.entry(key).or_default().entry(name.to_owned()).or_insert(id)))
     }
 
-    /// Notes a target that must exist.
-    pub(super) async fn note(
+    /// Starts tracking a topic or group. Fails if it does not exist.
+    pub(super) async fn track(
         &self,
         broker: &str,
         kind: TargetKind,
         name: &str,
-    ) -> anyhow::Result<Target> {
+    ) -> anyhow::Result<CopyTarget> {
         let id = self.id(broker, kind, name).await?;
         let id = id.with_context(|| format!("{name} does not exist on broker {broker} here"))?;
-        Ok(Target { kind, name: name.to_owned(), broker: broker.to_owned(), id })
+        Ok(CopyTarget { kind, name: name.to_owned(), broker: broker.to_owned(), id })
     }
 
     /// The targets that were deleted since this run first saw them.
     pub(super) async fn deleted(&self) -> Vec<(TargetKind, String)> {
-        // A copy, because a list need not have what is first seen while it is in flight.
+        // Cloned, because a listing may miss a target that is first seen while the request is in
+        // flight.
         let seen = self.seen.borrow().clone();
         let comparing = seen.into_iter().map(async |((broker, kind), ids)| {
             let Ok(present) = self.list(&broker, kind, "").await else { return Vec::new() };

@@ -1,166 +1,192 @@
 //! Runs the parts of a mirror side by side, or with `until_end` one after the other.
 
-use super::Mirror;
-use super::context::Context;
-use super::copying::{BACKLOGS, Copying};
-use super::delayed::{Delayed, Standbys};
-use super::errors::{Errors, Outage, Permanent};
-use super::groups::Groups;
-use super::handover::Handover;
-use super::ledger::{Assignment, Key};
-use super::progress::{Board, Position};
+use super::MirrorOptions;
+use super::context::MirrorContext;
+use super::copying::{BACKLOG_CONCURRENCY, CopyContext};
+use super::delayed::{DelayedCopier, StandbyTimers};
+use super::errors::{ErrorCollector, OutageTracker, PermanentError};
+use super::groups::GroupCopier;
+use super::handover::RetryHandover;
+use super::ledger::{LedgerKey, QueueMapping};
+use super::pending::PendingMessages;
+use super::progress::{MirrorProgress, QueueProgress};
 use super::targets::TargetKind;
 use super::topics;
-use super::waiting::Waiting;
 use anyhow::Context as _;
 use futures_util::StreamExt;
 use futures_util::future::{FutureExt, LocalBoxFuture, join_all, try_join_all};
 use futures_util::stream::FuturesUnordered;
 use ringmq::{Client, Queue};
-use ringmq_schema::names::group_of;
+use ringmq_schema::names::owning_group;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, mpsc};
 
-/// Shortest pauses between two looks at the source's topics, at its offsets, and at what it holds back.
-const DISCOVERY: Duration = Duration::from_secs(2);
-const OFFSETS: Duration = Duration::from_millis(500);
-const HELD: Duration = Duration::from_secs(1);
-/// A copy waits this long for a broker here. One that timed out could still be stored, and must not be sent again.
-const SEND_LIMIT: Duration = Duration::from_secs(24 * 3_600);
+/// Minimum intervals between two reads of the source's topics, of its offsets, and of its pending
+/// messages.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(2);
+const OFFSETS_INTERVAL: Duration = Duration::from_millis(500);
+const PENDING_INTERVAL: Duration = Duration::from_secs(1);
+/// A copy waits this long for a target broker. One that timed out could still be stored, and must
+/// not be sent again.
+const SEND_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
 /// What is known of each broker of the source.
-type Brokers = BTreeMap<String, (Waiting, Handover)>;
+type BrokerStates = BTreeMap<String, (PendingMessages, RetryHandover)>;
 
-struct Tasks<'a> {
-    copying: Copying<'a>,
-    groups: RefCell<Groups>,
+struct MirrorTasks<'a> {
+    copying: CopyContext<'a>,
+    groups: RefCell<GroupCopier>,
     /// Topics whose standbys are known.
     loaded: RefCell<HashSet<String>>,
 }
 
-pub(super) async fn run(options: &Mirror, client: &Client, board: &Board) -> anyhow::Result<()> {
-    let cx = &Context::open(options, client).await?;
-    // What is sent again is stored once. A topic of any type takes the copies.
+pub(super) async fn run(
+    options: &MirrorOptions,
+    client: &Client,
+    board: &MirrorProgress,
+) -> anyhow::Result<()> {
+    let cx = &MirrorContext::open(options, client).await?;
+    // Retried sends are stored once. A topic of any type accepts the copies.
     let producer = client
         .producer("ringmq-mirror")
         .idempotent(true)
-        .timeout(options.max_outage.unwrap_or(SEND_LIMIT));
+        .timeout(options.max_outage.unwrap_or(SEND_TIMEOUT));
     let producer = &ringmq::gateway::any_type(producer, true).accept_weaker(true).build().await?;
-    let standbys = &Standbys::default();
-    let copying = Copying { cx, producer, board, standbys, backlogs: Semaphore::new(BACKLOGS) };
-    let tasks = Tasks { copying, groups: RefCell::default(), loaded: RefCell::default() };
-    if options.until_end { tasks.once().await } else { tasks.follow().await }
+    let standbys = &StandbyTimers::default();
+    let copying = CopyContext {
+        cx,
+        producer,
+        board,
+        standbys,
+        backlogs: Semaphore::new(BACKLOG_CONCURRENCY),
+    };
+    let tasks = MirrorTasks { copying, groups: RefCell::default(), loaded: RefCell::default() };
+    if options.until_end { tasks.run_until_end().await } else { tasks.run_continuously().await }
 }
 
-impl Tasks<'_> {
-    async fn follow(&self) -> anyhow::Result<()> {
+impl MirrorTasks<'_> {
+    async fn run_continuously(&self) -> anyhow::Result<()> {
         let (sender, mut new) = mpsc::unbounded_channel();
-        let (mut brokers, mut running) = (Brokers::new(), FuturesUnordered::new());
+        let mut brokers = BrokerStates::new();
+        let mut running = FuturesUnordered::new();
+        running.push(self.repeat_every(DISCOVERY_INTERVAL, async || {
+            self.discover_queues(&|found| _ = sender.send(found)).await
+        }));
+        running.push(self.repeat_every(DISCOVERY_INTERVAL, async || self.check_targets().await));
+        running.push(self.repeat_every(OFFSETS_INTERVAL, async || self.copy_offsets().await));
         running.push(
-            self.every(DISCOVERY, async || self.discover(&|found| _ = sender.send(found)).await),
+            self.repeat_every(PENDING_INTERVAL, async move || {
+                self.copy_pending(&mut brokers).await
+            }),
         );
-        running.push(self.every(DISCOVERY, async || self.check_targets().await));
-        running.push(self.every(OFFSETS, async || self.copy_offsets().await));
-        running.push(self.every(HELD, async move || self.copy_held(&mut brokers).await));
         loop {
             tokio::select! {
-                Some((from, to)) = new.recv() => running.push(async move { self.copying.copy(&from, to).await }.boxed_local()),
+                Some((from, to)) = new.recv() => running.push(async move { self.copying.copy_queue(&from, to).await }.boxed_local()),
                 Some(ended) = running.next() => ended?,
             }
         }
     }
 
     /// Repeats a step for ever.
-    fn every<'a>(
+    fn repeat_every<'a>(
         &'a self,
-        pause: Duration,
+        interval: Duration,
         mut step: impl AsyncFnMut() -> anyhow::Result<()> + 'a,
     ) -> LocalBoxFuture<'a, anyhow::Result<()>> {
         Box::pin(async move {
             loop {
-                self.outage().outlast(&mut step).await?;
-                tokio::time::sleep(pause).await;
+                self.outage_tracker().retry(&mut step).await?;
+                tokio::time::sleep(interval).await;
             }
         })
     }
 
-    fn outage(&self) -> Outage {
-        self.copying.cx.outage()
+    fn outage_tracker(&self) -> OutageTracker {
+        self.copying.cx.outage_tracker()
     }
 
-    async fn once(&self) -> anyhow::Result<()> {
-        let (cx, found) = (self.copying.cx, RefCell::new(Vec::new()));
-        self.outage()
-            .outlast(async || self.discover(&|(from, _)| found.borrow_mut().push(from)).await)
+    async fn run_until_end(&self) -> anyhow::Result<()> {
+        let cx = self.copying.cx;
+        let found = RefCell::new(Vec::new());
+        self.outage_tracker()
+            .retry(async || self.discover_queues(&|(from, _)| found.borrow_mut().push(from)).await)
             .await?;
-        let (queues, mut brokers) = (found.into_inner(), Brokers::new());
+        let queues = found.into_inner();
+        let mut brokers = BrokerStates::new();
         let copy_all = async || {
             let copying = queues.iter().map(async |from: &Queue| {
-                let to = cx.ledger.get(Key::Queue(from))?.context("a queue has no assignment")?;
-                self.copying.copy(from, to).await
+                let to =
+                    cx.ledger.get(LedgerKey::Queue(from))?.context("a queue has no assignment")?;
+                self.copying.copy_queue(from, to).await
             });
             try_join_all(copying).await
         };
         // Offsets come before standbys, which they would skip. What the source delivered meanwhile has no standby.
         copy_all().await?;
-        self.outage().outlast(async || self.copy_offsets().await).await?;
-        self.outage().outlast(async || self.copy_held(&mut brokers).await).await?;
+        self.outage_tracker().retry(async || self.copy_offsets().await).await?;
+        self.outage_tracker().retry(async || self.copy_pending(&mut brokers).await).await?;
         copy_all().await.map(drop)
     }
 
-    /// Looks at the source, and reports each queue that is not being copied yet.
-    async fn discover(&self, found: &dyn Fn((Queue, Assignment))) -> anyhow::Result<()> {
-        let (Copying { cx, board, standbys, .. }, begun) = (&self.copying, Instant::now());
-        let mut errors = Errors::default();
-        errors.note(cx.discover().await);
-        let (cluster, mut offline, took) = (cx.cluster(), cx.vanished_brokers(), begun.elapsed());
+    /// Refreshes the source's metadata, and reports each queue that is not being copied yet.
+    async fn discover_queues(
+        &self,
+        on_new_queue: &dyn Fn((Queue, QueueMapping)),
+    ) -> anyhow::Result<()> {
+        let CopyContext { cx, board, standbys, .. } = &self.copying;
+        let started_at = Instant::now();
+        let mut errors = ErrorCollector::default();
+        errors.record(cx.refresh_source().await);
+        let cluster = cx.cluster();
+        let mut offline = cx.vanished_brokers();
+        let took = started_at.elapsed();
         if let Some(name) = offline.first() {
             let text = format!(
                 "broker {name} of the source is offline. If it will not return, add --removed-broker {name}"
             );
-            errors.note::<()>(Err(anyhow::anyhow!(text)));
+            errors.record::<()>(Err(anyhow::anyhow!(text)));
         }
         for broker in cx.brokers() {
-            if !cx.ledger.has(Key::Broker(&broker.name)) {
-                cx.ledger.put(Key::Broker(&broker.name), &true).await?;
+            if !cx.ledger.has(LedgerKey::Broker(&broker.name)) {
+                cx.ledger.put(LedgerKey::Broker(&broker.name), &true).await?;
             }
-            if errors.note(broker.link(&cx.servers).await).is_none() {
+            if errors.record(broker.connection(&cx.servers).await).is_none() {
                 offline.push(broker.name);
             }
         }
         board.set_offline(offline);
-        for topic in cluster.topics(&cx.options.topics) {
+        for topic in cluster.chosen_topics(&cx.options.topics) {
             if let Some((broker, _)) =
-                cluster.configs(topic).find(|(_, config)| !config.is_readable())
+                cluster.topic_configs(topic).find(|(_, config)| !config.is_readable())
             {
                 let text = format!(
                     "topic {topic} is not readable on broker {} of the source",
                     broker.name
                 );
-                errors.note::<()>(Err(anyhow::anyhow!(text)));
+                errors.record::<()>(Err(anyhow::anyhow!(text)));
             }
             if cluster.queues(topic).iter().all(|from| board.position(from).is_some()) {
                 continue;
             }
             let assigning = async {
-                let assigned = topics::assign(cx, &cluster, topic).await?;
+                let assigned = topics::map_queues(cx, &cluster, topic).await?;
                 if !self.loaded.borrow().contains(topic) {
                     standbys.load(&cx.admin, topic, &assigned).await?;
                     self.loaded.borrow_mut().insert(topic.to_owned());
                 }
                 anyhow::Ok(assigned)
             };
-            let assigned = errors.note(assigning.await.with_context(|| format!("topic {topic}")));
+            let assigned = errors.record(assigning.await.with_context(|| format!("topic {topic}")));
             for (from, to) in
                 assigned.into_iter().flatten().filter(|(from, _)| board.position(from).is_none())
             {
-                board.set(&from, Some(Position::default()));
-                found((from, to));
+                board.set_position(&from, Some(QueueProgress::default()));
+                on_new_queue((from, to));
             }
         }
-        errors.result()?;
+        errors.into_result()?;
         if !cx.options.until_end {
             // A source with many topics spends at most a fifth of its time on listing them.
             tokio::time::sleep(took * 4).await;
@@ -168,65 +194,74 @@ impl Tasks<'_> {
         Ok(())
     }
 
-    /// Ends the mirror if copies were deleted here whose originals the source still has.
+    /// Ends the mirror if copies were deleted in the target whose originals the source still has.
     async fn check_targets(&self) -> anyhow::Result<()> {
         let cx = self.copying.cx;
-        let (deleted, cluster) = (cx.targets.deleted().await, cx.cluster());
+        let deleted = cx.targets.deleted().await;
+        let cluster = cx.cluster();
         let has_group = |name: &str| cluster.groups(&cx.options.source.group).contains(name);
         for (kind, name) in deleted {
-            let (kind, is_in_source) = match (kind, group_of(&name)) {
+            let (kind, is_in_source) = match (kind, owning_group(&name)) {
                 (TargetKind::Group, _) => ("group", has_group(&name)),
                 (TargetKind::Topic, Some(group)) => ("topic", has_group(group)),
-                (TargetKind::Topic, None) => ("topic", cluster.configs(&name).next().is_some()),
+                (TargetKind::Topic, None) => {
+                    ("topic", cluster.topic_configs(&name).next().is_some())
+                }
             };
             if is_in_source {
                 let text = format!(
                     "{kind} {name} was deleted here, with its copies. Start the mirror again to copy it \
                      from the beginning, or choose the other topics with --topic"
                 );
-                return Err(Permanent(text).into());
+                return Err(PermanentError(text).into());
             }
         }
         Ok(())
     }
 
     async fn copy_offsets(&self) -> anyhow::Result<()> {
-        let (Copying { cx, board, .. }, mut errors) = (&self.copying, Errors::default());
+        let CopyContext { cx, board, .. } = &self.copying;
+        let mut errors = ErrorCollector::default();
         let brokers = cx.brokers();
         let online = brokers.iter().filter(|broker| broker.master.is_ok());
-        let asking = online.map(async |broker| {
-            anyhow::Ok((&*broker.name, broker.link(&cx.servers).await?.offsets().await?))
+        let requests = online.map(async |broker| {
+            anyhow::Ok((
+                &*broker.name,
+                broker.connection(&cx.servers).await?.committed_offsets().await?,
+            ))
         });
         let read: Vec<_> =
-            join_all(asking).await.into_iter().filter_map(|read| errors.note(read)).collect();
+            join_all(requests).await.into_iter().filter_map(|read| errors.record(read)).collect();
         let offsets = read.iter().map(|(broker, offsets)| (*broker, offsets)).collect();
         // The other task reads the state of the last round meanwhile.
         let mut groups = self.groups.borrow().clone();
-        errors.note(groups.copy(cx, board, &offsets).await.context("copying consumer groups"));
+        errors.record(groups.copy(cx, board, &offsets).await.context("copying consumer groups"));
         self.groups.replace(groups);
-        errors.result()
+        errors.into_result()
     }
 
-    async fn copy_held(&self, known: &mut Brokers) -> anyhow::Result<()> {
-        let Copying { cx, producer, board, standbys, .. } = self.copying;
-        let (cluster, brokers, mut errors) = (cx.cluster(), cx.brokers(), Errors::default());
-        let mut topics = cluster.topics(&cx.options.topics);
+    async fn copy_pending(&self, known: &mut BrokerStates) -> anyhow::Result<()> {
+        let CopyContext { cx, producer, board, standbys, .. } = self.copying;
+        let cluster = cx.cluster();
+        let brokers = cx.brokers();
+        let mut errors = ErrorCollector::default();
+        let mut topics = cluster.chosen_topics(&cx.options.topics);
         topics.retain(|topic| self.loaded.borrow().contains(*topic));
         brokers.iter().for_each(|broker| _ = known.entry(broker.name.clone()).or_default());
         let online = known.iter_mut().filter_map(|(name, state)| {
             Some((cluster.brokers.get(name).filter(|on| on.master.is_ok())?, state))
         });
-        let copying = online.map(async |(broker, (waiting, handover))| {
-            let link = broker.link(&cx.servers).await?;
-            if !waiting.is_of(&link) {
-                *handover = Handover::default();
+        let copying = online.map(async |(broker, (pending, handover))| {
+            let link = broker.connection(&cx.servers).await?;
+            if !pending.was_read_over(&link) {
+                *handover = RetryHandover::default();
             }
-            waiting.update(&link, broker).await?;
-            Delayed { cx, producer, board, standbys }.copy(&link, waiting, &topics).await?;
+            pending.update(&link, broker).await?;
+            DelayedCopier { cx, producer, board, standbys }.copy(&link, pending, &topics).await?;
             let groups = self.groups.borrow().clone();
-            handover.copy((cx, board, &groups), (broker, &link), waiting).await
+            handover.copy((cx, board, &groups), (broker, &link), pending).await
         });
-        join_all(copying).await.into_iter().for_each(|copied| _ = errors.note(copied));
-        errors.result()
+        join_all(copying).await.into_iter().for_each(|copied| _ = errors.record(copied));
+        errors.into_result()
     }
 }

@@ -1,15 +1,16 @@
-//! Creates the topics of the source here, and gives each source queue a queue for its copies.
+//! Creates the topics of the source in the target, and gives each source queue a queue for its
+//! copies.
 //!
 //! Invariants:
-//! - a new topic has as many queues as in the source, assigned in order. So a producer that chooses the queue
-//!   by a key continues behind the copies of that key;
+//! - a new topic has as many queues as in the source, assigned in order. So a producer that chooses
+//!   the queue by a key continues after the copies of that key;
 //! - source queues share a queue only if the topic cannot grow.
 
-use super::cluster::Cluster;
-use super::context::Context;
-use super::copies::{self, Backwards, Mark};
-use super::errors::Permanent;
-use super::ledger::{Assignment, Key};
+use super::cluster::SourceCluster;
+use super::context::MirrorContext;
+use super::copies::{self, OriginMark, ReverseReader};
+use super::errors::PermanentError;
+use super::ledger::{LedgerKey, QueueMapping};
 use super::targets::TargetKind;
 use anyhow::Context as _;
 use futures_util::future::try_join_all;
@@ -18,41 +19,51 @@ use ringmq_gateway_rocketmq::codec::configs::{MESSAGE_TYPE, message_type};
 use std::collections::{BTreeMap, HashMap};
 
 /// The type of a topic in the source. Without one, its producers may send any message.
-pub(super) fn kind(cluster: &Cluster, topic: &str) -> Result<MessageType, Permanent> {
-    let named = cluster.configs(topic).find_map(|(_, config)| config.attributes.get(MESSAGE_TYPE));
+pub(super) fn source_message_type(
+    cluster: &SourceCluster,
+    topic: &str,
+) -> Result<MessageType, PermanentError> {
+    let named =
+        cluster.topic_configs(topic).find_map(|(_, config)| config.attributes.get(MESSAGE_TYPE));
     let kind = named.map_or(Ok(MessageType::Unspecified), |named| message_type(named));
-    kind.map_err(|why| {
-        Permanent(format!("topic {topic} cannot be copied: {why}. Choose the others with --topic"))
+    kind.map_err(|reason| {
+        PermanentError(format!(
+            "topic {topic} cannot be copied: {reason}. Choose the others with --topic"
+        ))
     })
 }
 
 /// The writable queues of a route with their topic IDs, in the order over which RocketMQ's producers choose.
-pub(super) fn writable(route: &TopicRoute) -> BTreeMap<Queue, u32> {
+pub(super) fn writable_queues(route: &TopicRoute) -> BTreeMap<Queue, u32> {
     let route = &ringmq::gateway::by_name(route);
     let masters = route.brokers.iter().chain(&route.away).filter(|on| on.broker_id == 0);
-    let of = |on: &ringmq::BrokerRoute| {
-        let (topic, broker, topic_id) = (route.topic.clone(), on.broker.clone(), on.topic_id);
+    let queues_of = |on: &ringmq::BrokerRoute| {
+        let topic = route.topic.clone();
+        let broker = on.broker.clone();
+        let topic_id = on.topic_id;
         (0..on.write_queues)
             .map(move |id| (Queue::new(topic.clone(), broker.clone(), id), topic_id))
     };
-    masters.flat_map(of).collect()
+    masters.flat_map(queues_of).collect()
 }
 
-/// Returns the assignments of all readable queues of a source topic, after it has made those that are missing.
-pub(super) async fn assign(
-    cx: &Context,
-    cluster: &Cluster,
+/// Returns the assignments of all readable queues of a source topic, and creates those that are
+/// missing.
+pub(super) async fn map_queues(
+    cx: &MirrorContext,
+    cluster: &SourceCluster,
     topic: &str,
-) -> anyhow::Result<Vec<(Queue, Assignment)>> {
+) -> anyhow::Result<Vec<(Queue, QueueMapping)>> {
     let sources = cluster.queues(topic);
-    let route = match cx.route(topic).await? {
+    let route = match cx.target_route(topic).await? {
         Some(route) => route,
-        None => create(cx, cluster, topic, sources.len()).await?,
+        None => create_topic(cx, cluster, topic, sources.len()).await?,
     };
-    let (mut assigned, mut new) = (Vec::new(), Vec::new());
+    let mut assigned = Vec::new();
+    let mut new = Vec::new();
     let id_on = async |broker: &str| cx.targets.id(broker, TargetKind::Topic, topic).await;
     for from in sources {
-        match cx.ledger.get::<Assignment>(Key::Queue(&from))? {
+        match cx.ledger.get::<QueueMapping>(LedgerKey::Queue(&from))? {
             Some(to) if id_on(&to.broker).await? == Some(to.topic_id) => assigned.push((from, to)),
             _ => new.push(from),
         }
@@ -64,61 +75,66 @@ pub(super) async fn assign(
         .brokers
         .iter()
         .any(|on| on.message_type == ringmq_schema::admin::MessageType::Priority.0);
-    let targets = writable(&grow(cx, route, assigned.len() + new.len()).await?);
+    let targets = writable_queues(&add_queues(cx, route, assigned.len() + new.len()).await?);
     let mut used: BTreeMap<&Queue, usize> = targets.keys().map(|queue| (queue, 0)).collect();
     let mut copied = unlisted_copies(cx, &new, &targets, &assigned).await?;
-    for to in assigned.iter().map(|(from, to)| to.queue(from)).chain(copied.values().cloned()) {
+    for to in
+        assigned.iter().map(|(from, to)| to.target_queue(from)).chain(copied.values().cloned())
+    {
         used.get_mut(&to).into_iter().for_each(|count| *count += 1);
     }
-    let mut made = Vec::new();
+    let mut created = Vec::new();
     for from in new {
-        let was_found = copied.contains_key(&copies::name(&from));
-        if was_found && cx.ledger.has(Key::Queue(&from)) {
+        let was_found = copied.contains_key(&copies::queue_name(&from));
+        if was_found && cx.ledger.has(LedgerKey::Queue(&from)) {
             let text = format!(
                 "topic {topic} was created again here while a mirror ran, and has only the later \
                  messages. Delete it once more, and then start the mirror"
             );
-            return Err(Permanent(text).into());
+            return Err(PermanentError(text).into());
         }
-        let (to, floor) = match copied.remove(&copies::name(&from)) {
+        let (to, floor) = match copied.remove(&copies::queue_name(&from)) {
             Some(to) => (to, 0),
             None => {
                 // The number of a queue is its priority, on every broker.
                 let distance = |to: &Queue| if is_priority { to.id.abs_diff(from.id) } else { 0 };
-                let least = used.iter_mut().min_by_key(|(to, count)| (distance(to), **count));
-                let (to, count) =
-                    least.with_context(|| format!("topic {topic} accepts no messages here"))?;
+                let least_used = used.iter_mut().min_by_key(|(to, count)| (distance(to), **count));
+                let (to, count) = least_used
+                    .with_context(|| format!("topic {topic} accepts no messages here"))?;
                 *count += 1;
                 ((*to).clone(), cx.admin.find_offset(to, SeekTo::Last).await?)
             }
         };
-        let (broker, id, topic_id) = (to.broker.to_string(), to.id, targets[&to]);
+        let broker = to.broker.to_string();
+        let id = to.id;
+        let topic_id = targets[&to];
         anyhow::ensure!(id_on(&broker).await? == Some(topic_id), "its route is outdated");
-        made.push((
+        created.push((
             from,
-            Assignment { broker, id, topic_id, floor, was_found, ..Assignment::default() },
+            QueueMapping { broker, id, topic_id, floor, was_found, ..QueueMapping::default() },
         ));
     }
     // In order, so that a crash leaves the same choices for the rest.
-    for (from, to) in &made {
-        cx.ledger.put(Key::Queue(from), to).await?;
+    for (from, to) in &created {
+        cx.ledger.put(LedgerKey::Queue(from), to).await?;
     }
-    assigned.extend(made);
+    assigned.extend(created);
     Ok(assigned)
 }
 
-async fn create(
-    cx: &Context,
-    cluster: &Cluster,
+async fn create_topic(
+    cx: &MirrorContext,
+    cluster: &SourceCluster,
     topic: &str,
     queues: usize,
 ) -> anyhow::Result<TopicRoute> {
-    let kind = kind(cluster, topic)?;
+    let kind = source_message_type(cluster, topic)?;
     let mut masters = cx.admin.brokers().await?;
     masters.retain(|broker| broker.broker_id == 0);
     masters.sort_by(|a, b| a.broker.cmp(&b.broker));
     // Each broker of a priority topic has a queue for each priority.
-    let levels = cluster.configs(topic).map(|(_, config)| config.read_queue_nums as usize).max();
+    let levels =
+        cluster.topic_configs(topic).map(|(_, config)| config.read_queue_nums as usize).max();
     let levels = levels.filter(|_| kind == MessageType::Priority);
     let brokers =
         (1..=masters.len()).rev().find(|brokers| queues.is_multiple_of(*brokers)).unwrap_or(1);
@@ -135,8 +151,12 @@ async fn create(
 }
 
 /// Adds queues until the topic has this many, unless their number has a meaning.
-async fn grow(cx: &Context, route: TopicRoute, queues: usize) -> anyhow::Result<TopicRoute> {
-    if writable(&route).len() >= queues {
+async fn add_queues(
+    cx: &MirrorContext,
+    route: TopicRoute,
+    queues: usize,
+) -> anyhow::Result<TopicRoute> {
+    if writable_queues(&route).len() >= queues {
         return Ok(route);
     }
     let present = cx.admin.describe_topic(&route.topic).await?;
@@ -155,29 +175,29 @@ async fn grow(cx: &Context, route: TopicRoute, queues: usize) -> anyhow::Result<
     Ok(cx.admin.route(&route.topic).await?)
 }
 
-/// The queues with copies of these source queues, by [`copies::name`]. The ledger lacks them if it was deleted,
+/// The queues with copies of these source queues, by [`copies::queue_name`]. The ledger lacks them if it was deleted,
 /// or if a mirror of 0.2.0 made the copies. Messages that came after the first assignment are not read.
 async fn unlisted_copies(
-    cx: &Context,
+    cx: &MirrorContext,
     sources: &[Queue],
     targets: &BTreeMap<Queue, u32>,
-    assigned: &[(Queue, Assignment)],
+    assigned: &[(Queue, QueueMapping)],
 ) -> anyhow::Result<HashMap<String, Queue>> {
     let mut floors = HashMap::new();
     for (from, to) in assigned {
         // A queue whose copies were found by this search may have more.
-        floors.insert(to.queue(from), if to.was_found { u64::MAX } else { to.floor });
+        floors.insert(to.target_queue(from), if to.was_found { u64::MAX } else { to.floor });
     }
-    let wanted: Vec<String> = sources.iter().map(copies::name).collect();
+    let source_names: Vec<String> = sources.iter().map(copies::queue_name).collect();
     let found = std::cell::RefCell::new(HashMap::new());
     let searching = targets.keys().map(async |queue| {
-        let mut records = Backwards::new(&cx.admin, queue, 0).await?;
+        let mut records = ReverseReader::new(&cx.admin, queue, 0).await?;
         records.skip_to(floors.get(queue).copied().unwrap_or(u64::MAX));
-        while found.borrow().len() < wanted.len()
+        while found.borrow().len() < source_names.len()
             && let Some(record) = records.next().await?
         {
-            if let Some(mark) =
-                Mark::of(&record).filter(|mark| wanted.iter().any(|it| it == mark.queue))
+            if let Some(mark) = OriginMark::from_record(&record)
+                .filter(|mark| source_names.iter().any(|it| it == mark.queue))
             {
                 found.borrow_mut().entry(mark.queue.to_owned()).or_insert_with(|| queue.clone());
             }

@@ -1,32 +1,36 @@
-//! The I/O of one client: its bytes, and what its session asks of the cluster.
+//! The I/O of one MQTT connection: its socket, and its session's requests to the cluster.
 
-use super::Mqtt;
-use super::admission::{Admitted, admit};
-use super::client_ids::Presence;
-use super::keeper::Keeper;
-use super::mailbox::{Mailbox, Waiting};
-use super::names;
-use super::packet::{Permanence, Properties, Reason, Refusal, Wanted};
+use super::MqttGateway;
+use super::admission::{AdmittedClient, admit};
+use super::client_ids::ClientIdClaim;
+use super::mailbox::{ClientMailbox, QueuedDelivery};
+use super::packet::{
+    MqttRejection, MqttSubscription, PublishProperties, ReasonCode, RejectionPermanence,
+};
 use super::permissions;
-use super::publishing::{self, Storing, Turn};
+use super::publishing::{self, PublishBarrier, StoreFuture};
 use super::retained;
-use super::session::{Asked, Limits, Session, Step};
-use super::sessions;
+use super::session::{ClusterRequest, MqttSession, Qos2Step, SessionLimits};
+use super::session_store;
+use super::session_writer::SessionWriter;
 use super::shared;
+use super::topic_names;
 use super::websocket;
-use super::wire::{Outgoing, TooLarge};
+use super::wire::{OutboundPublish, PacketTooLarge};
 use bytes::BytesMut;
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, FutureExt, Join, OptionFuture, Ready, join, ready};
 use futures_util::stream::{FuturesOrdered, FuturesUnordered};
 use ringmq::ErrorKind;
 use ringmq_gateway_base::drops::{DropReason, Protocol};
-use ringmq_gateway_base::listing::Listed;
-use ringmq_gateway_base::login::Login;
-use ringmq_gateway_base::socket::{self, INPUT_BYTES, SMALL_BYTES, Visitor, read, write};
+use ringmq_gateway_base::listing::ListedClient;
+use ringmq_gateway_base::login::UserLogin;
+use ringmq_gateway_base::socket::{
+    self, PeerIdentity, READ_BYTES_MAX, READ_BYTES_MIN, read, write,
+};
 use ringmq_gateway_base::time::now_ms;
 use ringmq_gateway_base::tls;
-use ringmq_gateway_base::users::Identity;
+use ringmq_gateway_base::users::AuthenticatedClient;
 use std::cell::Cell;
 use std::io;
 use std::sync::Arc;
@@ -36,166 +40,176 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout_at;
 
-/// How long a connection is read that another one has replaced.
-const LAST_WORDS: Duration = Duration::from_millis(20);
+/// How long a connection is still read after another one has taken over its client id.
+const TAKEOVER_READ_TIME: Duration = Duration::from_millis(20);
 /// How long a connection that the gateway has ended waits for its client to close it.
 const LINGER: Duration = Duration::from_millis(500);
 /// How long a PINGREQ waits for the packets before it: half of the shortest keep-alive.
 const PING_WAIT: Duration = Duration::from_millis(500);
-/// Pause before the log is read again after a failure.
-const PAUSE: Duration = Duration::from_secs(1);
-/// The same for a broker that the name servers do not know. It may never return.
-const LONG_PAUSE: Duration = Duration::from_secs(10);
+/// Backoff before the log is read again after a failure.
+const CATCH_UP_BACKOFF: Duration = Duration::from_secs(1);
+/// Backoff for a broker that the name servers do not know. It may never return.
+const UNKNOWN_BROKER_BACKOFF: Duration = Duration::from_secs(10);
 
-/// Serves a connection until it ends. `needs_tls`: its port takes no others.
-pub(crate) async fn serve(mqtt: Arc<Mqtt>, stream: TcpStream, needs_tls: bool) -> io::Result<()> {
-    let limit = mqtt.config.mqtt_connect_timeout;
-    let opened = socket::open((&mqtt.tls, tls::MQTT), (stream, needs_tls), limit).await?;
-    let Some((mut stream, visitor)) = opened else { return Ok(()) };
+/// Serves a connection until it ends. `needs_tls`: the listener accepts only TLS.
+pub(crate) async fn serve(
+    mqtt: Arc<MqttGateway>,
+    stream: TcpStream,
+    needs_tls: bool,
+) -> io::Result<()> {
+    let timeout = mqtt.config.mqtt_connect_timeout;
+    let opened = socket::open((&mqtt.tls, tls::ALPN_MQTT), (stream, needs_tls), timeout).await?;
+    let Some((mut stream, peer)) = opened else { return Ok(()) };
     let mut input = BytesMut::new();
-    let first = socket::within(limit, stream.read_u8()).await?;
+    let first = socket::with_timeout(timeout, stream.read_u8()).await?;
     match first {
-        // Boxed, so that other connections have no room for it.
-        websocket::FIRST => {
-            stream = socket::within(limit, websocket::accept(&mqtt.config, stream).boxed()).await?
+        // Boxed, so that the upgrade takes no space in the futures of other connections.
+        websocket::FIRST_BYTE => {
+            stream = socket::with_timeout(timeout, websocket::accept(&mqtt.config, stream).boxed())
+                .await?
         }
         first => input.extend([first]),
     }
-    run(mqtt, visitor, (stream, input), first == websocket::FIRST).await
+    run_connection(mqtt, peer, (stream, input), first == websocket::FIRST_BYTE).await
 }
 
-/// What became of a record of the session, and the step that waits for it.
-type Noted = (Option<Step>, Result<(), Refusal>);
+/// The result of saving the session, and the QoS 2 step that waits for it.
+type SessionSaveResult = (Option<Qos2Step>, Result<(), MqttRejection>);
 
-/// An answer of the cluster.
-enum Answered {
-    Admitted(Result<Box<Admitted>, Refusal>),
-    /// The message with this number is on its way.
-    Taken(u64, Result<(Storing, Turn), Refusal>),
-    Subscribed(Vec<Result<u8, Refusal>>),
+/// The result of a request that the session made to the cluster.
+enum ClusterResponse {
+    Admitted(Result<Box<AdmittedClient>, MqttRejection>),
+    /// The result of handing the message with this sequence number to the producer.
+    Enqueued(u64, Result<(StoreFuture, PublishBarrier), MqttRejection>),
+    Subscribed(Vec<Result<u8, MqttRejection>>),
     /// Suspended subscriptions were added again.
-    Reinstated(Vec<Result<u8, Refusal>>),
-    Unsubscribed(Vec<bool>, Result<(), Refusal>),
+    Reinstated(Vec<Result<u8, MqttRejection>>),
+    Unsubscribed(Vec<bool>, Result<(), MqttRejection>),
 }
 
 /// What happened on a connection.
-enum Event {
+enum ConnectionEvent {
     Read(io::Result<usize>),
     /// Bytes were written, or `true`: all were flushed.
     Written(io::Result<bool>),
-    Answered(Answered),
-    Stored(u64, Result<(), Refusal>),
-    Noted(Option<Step>, Result<(), Refusal>),
-    /// Messages for the client, or the end of its connection.
-    Came,
+    Response(ClusterResponse),
+    Stored(u64, Result<(), MqttRejection>),
+    SessionSaved(Option<Qos2Step>, Result<(), MqttRejection>),
+    /// The mailbox has messages or ends the connection, or a delivery delay is over.
+    Wakeup,
     CaughtUp,
     UserChanged,
-    Late,
+    TimedOut,
 }
 
-/// See the module.
-struct Client {
-    mqtt: Arc<Mqtt>,
-    visitor: Visitor,
-    /// With access control.
-    login: Option<Box<Login>>,
-    /// Suspended subscriptions are allowed again, and wait until nothing else is being decided.
+/// Drives one connection's protocol state machine, and executes its requests against the cluster.
+struct MqttConnection {
+    mqtt: Arc<MqttGateway>,
+    peer: PeerIdentity,
+    /// The user's login; set only if access control is on.
+    login: Option<Box<UserLogin>>,
+    /// Suspended subscriptions are allowed again, and wait until no other request is in flight.
     must_reinstate: bool,
-    session: Session,
-    /// What is decided at the moment. The next packet is read afterwards.
-    asking: Option<BoxFuture<'static, Answered>>,
-    storing: FuturesUnordered<Join<Ready<u64>, Storing>>,
-    turn: Turn,
-    /// Records of the session that are on their way, and the step that waits for each.
-    noting: FuturesOrdered<BoxFuture<'static, Noted>>,
+    session: MqttSession,
+    /// The cluster request in flight. The next packet is processed after it completes.
+    pending_request: Option<BoxFuture<'static, ClusterResponse>>,
+    storing: FuturesUnordered<Join<Ready<u64>, StoreFuture>>,
+    turn: PublishBarrier,
+    /// Saves of the session that are in flight, each with the QoS 2 step that waits for it.
+    saving_session: FuturesOrdered<BoxFuture<'static, SessionSaveResult>>,
     catching_up: Option<BoxFuture<'static, ()>>,
-    joined: Option<(Identity, Arc<Mailbox>)>,
-    /// If the session outlives the connection.
-    keeper: Option<Arc<Keeper>>,
-    presence: Option<Arc<Presence>>,
-    listed: Option<Box<Listed>>,
+    admitted: Option<(AuthenticatedClient, Arc<ClientMailbox>)>,
+    /// Set for a persistent session.
+    session_writer: Option<Arc<SessionWriter>>,
+    presence: Option<Arc<ClientIdClaim>>,
+    listing: Option<Box<ListedClient>>,
 }
 
-async fn run(
-    mqtt: Arc<Mqtt>,
-    visitor: Visitor,
-    (stream, input): (socket::Stream, BytesMut),
+async fn run_connection(
+    mqtt: Arc<MqttGateway>,
+    peer: PeerIdentity,
+    (stream, input): (socket::ClientStream, BytesMut),
     is_websocket: bool,
 ) -> io::Result<()> {
     let (mut reader, mut writer) = tokio::io::split(stream);
-    let limits = Limits::of(&mqtt.config);
-    let mut client = Client {
+    let limits = SessionLimits::from_config(&mqtt.config);
+    let mut client = MqttConnection {
         mqtt,
-        visitor,
+        peer,
         login: None,
         must_reinstate: false,
-        session: Session::new(limits),
-        asking: None,
+        session: MqttSession::new(limits),
+        pending_request: None,
         storing: FuturesUnordered::new(),
-        turn: Turn::default(),
-        noting: FuturesOrdered::new(),
+        turn: PublishBarrier::default(),
+        saving_session: FuturesOrdered::new(),
         catching_up: None,
-        joined: None,
-        keeper: None,
+        admitted: None,
+        session_writer: None,
         presence: None,
-        listed: None,
+        listing: None,
     };
-    let served = client.exchange(&mut reader, &mut writer, input).await;
-    let ended = client.session.ended().cloned();
-    let id = client.joined.as_ref().map(|(_, mailbox)| format!("{:?}: ", mailbox.client()));
-    // Boxed, so that open connections have no room for it.
-    client.leave().boxed().await;
+    let served = client.run_io_loop(&mut reader, &mut writer, input).await;
+    let ended = client.session.disconnect_reason().cloned();
+    let id = client.admitted.as_ref().map(|(_, mailbox)| format!("{:?}: ", mailbox.client_id()));
+    // Boxed, so that the cleanup takes no space in the futures of open connections.
+    client.shut_down().boxed().await;
     // A WebSocket that ends without a Close frame counts as broken.
     if (ended.is_some() || is_websocket) && served.is_ok() {
         linger(reader.unsplit(writer)).boxed().await;
     }
     match ended {
-        Some(refusal) => Err(io::Error::other(format!("{}{refusal}", id.unwrap_or_default()))),
+        Some(error) => Err(io::Error::other(format!("{}{error}", id.unwrap_or_default()))),
         None => served,
     }
 }
 
 /// Lets the client read why its connection ends. Closing a socket with unread bytes resets the connection, and
 /// the client's system then discards the DISCONNECT.
-async fn linger(mut stream: socket::Stream) {
+async fn linger(mut stream: socket::ClientStream) {
     let closing = async {
         stream.shutdown().await?;
         tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
     };
     // The connection ends either way.
-    let _ = socket::within(LINGER, closing).await;
+    let _ = socket::with_timeout(LINGER, closing).await;
 }
 
-impl Client {
+impl MqttConnection {
     /// Reads and writes until the connection ends.
-    async fn exchange(
+    async fn run_io_loop(
         &mut self,
         reader: &mut (impl AsyncRead + Unpin),
         writer: &mut (impl AsyncWrite + Unpin),
         mut input: BytesMut,
     ) -> io::Result<()> {
-        let mut room = SMALL_BYTES;
-        // The client sends nothing more, reads nothing more, and has all that was written.
-        let (mut has_ended, mut is_deaf, mut is_flushed) = (false, false, true);
-        let (mut heard, mut taken) = (Instant::now(), Instant::now());
+        let mut read_bytes = READ_BYTES_MIN;
+        // Whether the client has stopped sending, has stopped reading, and has got all that was
+        // written.
+        let mut is_eof = false;
+        let mut write_failed = false;
+        let mut is_flushed = true;
+        let mut last_read = Instant::now();
+        let mut last_write = Instant::now();
         let mut pings_due: Option<Instant> = None;
         loop {
-            self.hear(&mut input);
-            let ended = self.joined.as_ref().and_then(|(_, mailbox)| mailbox.ended());
-            if !self.session.is_over()
-                && ended.as_ref().is_some_and(|why| why.reason == Reason::TakenOver)
+            self.process_input(&mut input);
+            let ended = self.admitted.as_ref().and_then(|(_, mailbox)| mailbox.disconnect_reason());
+            if !self.session.is_closed()
+                && ended.as_ref().is_some_and(|error| error.reason == ReasonCode::TakenOver)
             {
-                // What the client sent before it connected elsewhere counts.
-                let last = tokio::time::Instant::now() + LAST_WORDS;
-                while let Ok(Ok(1..)) = timeout_at(last, read(reader, &mut input, room)).await {
-                    self.hear(&mut input);
+                // What the client sent before it connected elsewhere is still processed.
+                let last = tokio::time::Instant::now() + TAKEOVER_READ_TIME;
+                while let Ok(Ok(1..)) = timeout_at(last, read(reader, &mut input, read_bytes)).await
+                {
+                    self.process_input(&mut input);
                 }
             }
-            if let Some(refusal) = ended {
-                self.session.end(refusal);
+            if let Some(error) = ended {
+                self.session.disconnect(error);
             }
             // A client without its PINGRESP reconnects, which adds to the look-ups that it waits for.
-            if input.is_empty() || self.joined.is_none() {
+            if input.is_empty() || self.admitted.is_none() {
                 pings_due = None;
             } else if pings_due.is_none_or(|due| due <= Instant::now()) {
                 if pings_due.is_some() {
@@ -203,153 +217,174 @@ impl Client {
                 }
                 pings_due = Some(Instant::now() + PING_WAIT);
             }
-            let pause = self.go_on();
-            if is_deaf {
+            let pause = self.drive_delivery();
+            if write_failed {
                 self.session.output().clear();
             }
-            let Client {
-                mqtt, session, asking, storing, noting, catching_up, joined, login, ..
+            let MqttConnection {
+                mqtt,
+                session,
+                pending_request,
+                storing,
+                saving_session,
+                catching_up,
+                admitted,
+                login,
+                ..
             } = self;
-            let (config, is_over) = (&mqtt.config, session.is_over());
-            let has_output = !is_deaf && (!session.output().is_empty() || !is_flushed);
-            // What the client sent before it left counts. One that gave up waiting is not let in any more: it
-            // may have a newer connection by then.
-            let is_done = has_ended && (asking.is_none() || joined.is_none()) && input.is_empty();
+            let config = &mqtt.config;
+            let is_over = session.is_closed();
+            let has_output = !write_failed && (!session.output().is_empty() || !is_flushed);
+            // What the client sent before it left is still processed. One that gave up waiting is
+            // not admitted any more: it may have a newer connection by then.
+            let is_done =
+                is_eof && (pending_request.is_none() || admitted.is_none()) && input.is_empty();
             if is_done || is_over && !has_output {
                 return Ok(());
             }
-            let reads = !has_ended && !is_over && input.len() < INPUT_BYTES;
-            let patience = match (has_output, joined.is_some()) {
-                (true, _) => Some(taken + config.write_timeout),
-                (false, _) if !reads => None,
-                // It waits for the gateway.
-                (false, false) if asking.is_some() => None,
-                (false, true) => session.keep_alive().map(|time| heard + time),
-                (false, false) => Some(heard + config.mqtt_connect_timeout),
+            let can_read = !is_eof && !is_over && input.len() < READ_BYTES_MAX;
+            let deadline = match (has_output, admitted.is_some()) {
+                (true, _) => Some(last_write + config.write_timeout),
+                (false, _) if !can_read => None,
+                // The client is waiting for the gateway, so it cannot time out.
+                (false, false) if pending_request.is_some() => None,
+                (false, true) => session.keep_alive().map(|time| last_read + time),
+                (false, false) => Some(last_read + config.mqtt_connect_timeout),
             };
             // One timer serves all, which keeps idle connections small.
-            let resumes = pause.map(|pause| Instant::now() + pause);
-            let until = patience.into_iter().chain(resumes).chain(pings_due).min();
-            let late: OptionFuture<_> =
+            let resume_at = pause.map(|pause| Instant::now() + pause);
+            let until = deadline.into_iter().chain(resume_at).chain(pings_due).min();
+            let timer: OptionFuture<_> =
                 until.map(|until| tokio::time::sleep_until(until.into())).into();
             let changed: OptionFuture<_> = login.as_mut().map(|login| login.changed()).into();
-            let came: OptionFuture<_> =
-                joined.as_ref().map(|(_, mailbox)| mailbox.came.notified()).into();
+            let notified: OptionFuture<_> =
+                admitted.as_ref().map(|(_, mailbox)| mailbox.wakeup.notified()).into();
             let event = tokio::select! {
-                read = read(reader, &mut input, room), if reads => Event::Read(read),
-                written = write(writer, session.output()), if has_output => Event::Written(written),
-                Some(answered) = OptionFuture::from(asking.as_mut()) => Event::Answered(answered),
-                Some((number, stored)) = storing.next() => Event::Stored(number, stored),
-                Some((step, noted)) = noting.next() => Event::Noted(step, noted),
-                Some(()) = OptionFuture::from(catching_up.as_mut()) => Event::CaughtUp,
-                Some(()) = came => Event::Came,
-                Some(()) = changed, if !is_over => Event::UserChanged,
-                Some(()) = late => if until == patience { Event::Late } else { Event::Came },
+                read = read(reader, &mut input, read_bytes), if can_read => ConnectionEvent::Read(read),
+                written = write(writer, session.output()), if has_output => ConnectionEvent::Written(written),
+                Some(response) = OptionFuture::from(pending_request.as_mut()) => ConnectionEvent::Response(response),
+                Some((sequence, stored)) = storing.next() => ConnectionEvent::Stored(sequence, stored),
+                Some((step, saved)) = saving_session.next() => ConnectionEvent::SessionSaved(step, saved),
+                Some(()) = OptionFuture::from(catching_up.as_mut()) => ConnectionEvent::CaughtUp,
+                Some(()) = notified => ConnectionEvent::Wakeup,
+                Some(()) = changed, if !is_over => ConnectionEvent::UserChanged,
+                Some(()) = timer => if until == deadline { ConnectionEvent::TimedOut } else { ConnectionEvent::Wakeup },
                 else => return Ok(()),
             };
             if !has_output {
-                taken = Instant::now();
+                last_write = Instant::now();
             }
-            if !reads {
-                heard = Instant::now();
+            if !can_read {
+                last_read = Instant::now();
             }
             match event {
-                Event::Read(read) => {
-                    // A connection that broke has ended, too.
+                ConnectionEvent::Read(read) => {
+                    // A broken connection is treated as closed.
                     let bytes = read.unwrap_or(0);
-                    has_ended = bytes == 0;
-                    room = socket::room(bytes, room);
-                    heard = Instant::now();
+                    is_eof = bytes == 0;
+                    read_bytes = socket::next_read_size(bytes, read_bytes);
+                    last_read = Instant::now();
                 }
-                Event::Written(Ok(was_flushed)) => {
+                ConnectionEvent::Written(Ok(was_flushed)) => {
                     is_flushed = was_flushed;
-                    taken = Instant::now();
+                    last_write = Instant::now();
                 }
-                // A device may publish and close at once: what it sent still counts.
-                Event::Written(Err(_)) => is_deaf = true,
-                Event::Answered(answered) => {
-                    self.asking = None;
-                    self.answered(answered);
+                // A device may publish and close at once: what it sent is still processed.
+                ConnectionEvent::Written(Err(_)) => write_failed = true,
+                ConnectionEvent::Response(response) => {
+                    self.pending_request = None;
+                    self.handle_response(response);
                 }
-                Event::Stored(number, stored) => {
-                    self.stored(number, stored);
+                ConnectionEvent::Stored(sequence, stored) => {
+                    self.handle_stored(sequence, stored);
                     // Messages are stored in batches.
-                    while let Some(Some((number, stored))) = self.storing.next().now_or_never() {
-                        self.stored(number, stored);
+                    while let Some(Some((sequence, stored))) = self.storing.next().now_or_never() {
+                        self.handle_stored(sequence, stored);
                     }
                 }
-                Event::Noted(_, Err(refusal)) => self.session.end(refusal),
-                Event::Noted(step, Ok(())) => {
+                ConnectionEvent::SessionSaved(_, Err(error)) => self.session.disconnect(error),
+                ConnectionEvent::SessionSaved(step, Ok(())) => {
                     if let Some(step) = step {
-                        self.session.noted(step);
+                        self.session.finish_qos2_step(step);
                     }
                 }
-                Event::CaughtUp => self.catching_up = None,
-                Event::Came => {}
-                Event::UserChanged => self.recheck(),
-                Event::Late if has_output => {
+                ConnectionEvent::CaughtUp => self.catching_up = None,
+                ConnectionEvent::Wakeup => {}
+                ConnectionEvent::UserChanged => self.reauthorize(),
+                ConnectionEvent::TimedOut if has_output => {
                     let text = "the client is not reading its responses";
                     return Err(io::Error::new(io::ErrorKind::TimedOut, text));
                 }
-                Event::Late => self.session.silent(),
+                ConnectionEvent::TimedOut => self.session.handle_idle_timeout(),
             }
         }
     }
 
-    /// Takes what the client sent, as far as that can be decided now.
-    fn hear(&mut self, input: &mut BytesMut) {
-        if self.must_reinstate && self.asking.is_none() {
-            self.recheck();
+    /// Processes the client's packets until one has to wait for the cluster.
+    fn process_input(&mut self, input: &mut BytesMut) {
+        if self.must_reinstate && self.pending_request.is_none() {
+            self.reauthorize();
         }
-        while self.asking.is_none()
-            && let Some(asked) = self.session.take(input)
+        while self.pending_request.is_none()
+            && let Some(request) = self.session.handle_input(input)
         {
-            self.ask(asked);
-            // Most answers are there at once. They need no round of the loop that waits.
-            if let Some(answered) = self.asking.as_mut().and_then(FutureExt::now_or_never) {
-                self.asking = None;
-                self.answered(answered);
+            self.handle_request(request);
+            // Most responses are ready at once, and need no iteration of the event loop.
+            if let Some(response) = self.pending_request.as_mut().and_then(FutureExt::now_or_never)
+            {
+                self.pending_request = None;
+                self.handle_response(response);
             }
         }
     }
 
-    /// Ends the connection if its user may not have it any more, and reinstates what it may have again.
-    fn recheck(&mut self) {
-        let (Some(login), Some((identity, mailbox))) = (&self.login, &self.joined) else { return };
+    /// Closes the connection if its user is no longer authorized, and reinstates suspended
+    /// subscriptions that are allowed again.
+    fn reauthorize(&mut self) {
+        let (Some(login), Some((identity, mailbox))) = (&self.login, &self.admitted) else {
+            return;
+        };
         let allowed = match permissions::recheck(&self.mqtt, login, mailbox) {
             Ok(allowed) => allowed,
-            Err(refusal) => return self.session.end(refusal),
+            Err(error) => return self.session.disconnect(error),
         };
         self.must_reinstate = !allowed.is_empty();
-        if self.must_reinstate && self.asking.is_none() && !self.session.is_over() {
-            let filters =
-                allowed.into_iter().map(|it| Ok(Wanted { is_suspended: false, ..it })).collect();
+        if self.must_reinstate && self.pending_request.is_none() && !self.session.is_closed() {
+            let filters = allowed
+                .into_iter()
+                .map(|it| Ok(MqttSubscription { is_suspended: false, ..it }))
+                .collect();
             let mqtt = Arc::clone(&self.mqtt);
             let subscribing = subscribe(
                 mqtt,
                 identity.clone(),
                 Arc::clone(mailbox),
-                self.keeper.clone(),
+                self.session_writer.clone(),
                 filters,
             );
-            self.asking = Some(subscribing.map(Answered::Reinstated).boxed());
+            self.pending_request = Some(subscribing.map(ClusterResponse::Reinstated).boxed());
         }
     }
 
-    /// Does everything else that needs no waiting. Returns how long messages wait for the user's quota.
-    fn go_on(&mut self) -> Option<Duration> {
+    /// Sends queued messages, and starts catching up from the log if needed. Returns how long
+    /// messages wait for the user's quota.
+    fn drive_delivery(&mut self) -> Option<Duration> {
         self.record_drops();
-        let pause = self.send();
-        let (_, mailbox) = self.joined.as_ref()?;
+        let pause = self.send_queued();
+        let (_, mailbox) = self.admitted.as_ref()?;
         if self.catching_up.is_none()
-            && let Some((queue, offset)) = mailbox.behind()
+            && let Some((queue, offset)) = mailbox.next_backlog()
         {
-            let (mqtt, mailbox) = (Arc::clone(&self.mqtt), Arc::clone(mailbox));
+            let mqtt = Arc::clone(&self.mqtt);
+            let mailbox = Arc::clone(mailbox);
             let reading = async move {
-                if let Err(error) = Mqtt::catch_up(&mqtt, &mailbox, &queue, offset).await {
+                if let Err(error) = MqttGateway::catch_up(&mqtt, &mailbox, &queue, offset).await {
                     tracing::debug!(%error, "the log cannot be read for an MQTT client");
                     let is_unknown = error.kind() == ErrorKind::NotFound;
-                    mailbox.pause(&queue.broker, if is_unknown { LONG_PAUSE } else { PAUSE });
+                    mailbox.pause_broker(
+                        &queue.broker,
+                        if is_unknown { UNKNOWN_BROKER_BACKOFF } else { CATCH_UP_BACKOFF },
+                    );
                 }
             };
             self.catching_up = Some(reading.boxed());
@@ -357,267 +392,318 @@ impl Client {
         pause
     }
 
-    /// Sends messages that wait, as far as the client takes them and its user's quota allows.
-    fn send(&mut self) -> Option<Duration> {
-        let Client { mqtt, session, joined, keeper, login, .. } = self;
-        let (_, mailbox) = joined.as_ref()?;
+    /// Sends queued messages, as far as flow control and the user's quota allow.
+    fn send_queued(&mut self) -> Option<Duration> {
+        let MqttConnection { mqtt, session, admitted, session_writer, login, .. } = self;
+        let (_, mailbox) = admitted.as_ref()?;
         let pause = Cell::new(None);
-        let figures = &mqtt.figures;
-        let (must_save, mut is_noted) = (Cell::new(false), false);
-        while session.has_room() {
-            let is_free = |waiting: &Waiting| {
-                pause.set(login.as_ref().and_then(|login| login.pause()));
+        let metrics = &mqtt.metrics;
+        let must_save = Cell::new(false);
+        let mut has_recorded_step = false;
+        while session.can_send() {
+            let is_free = |waiting: &QueuedDelivery| {
+                pause.set(login.as_ref().and_then(|login| login.delivery_delay()));
                 if pause.get().is_some() {
                     return false;
                 }
                 let Some(id) = waiting.packet_id() else { return true };
-                must_save.set(keeper.as_ref().is_some_and(|keeper| keeper.is_taken(id)));
-                !must_save.get() && !session.uses(id)
+                must_save.set(
+                    session_writer
+                        .as_ref()
+                        .is_some_and(|session_writer| session_writer.is_packet_id_reserved(id)),
+                );
+                !must_save.get() && !session.is_in_flight(id)
             };
-            let Some(mut waiting) = mailbox.next(is_free) else { break };
-            let (id, delivery) = (waiting.packet_id(), &waiting.delivery);
+            let Some(mut waiting) = mailbox.pop_next(is_free) else { break };
+            let id = waiting.packet_id();
+            let delivery = &waiting.delivery;
             let mut properties = delivery.properties_at(now_ms());
-            if let (None, true, Some(id), Some(keeper)) =
-                (&properties, waiting.is_repeat, id, &*keeper)
+            if let (None, true, Some(id), Some(session_writer)) =
+                (&properties, waiting.is_duplicate, id, &*session_writer)
             {
-                // It has expired, but the client may hold its packet id (MQTT 5, 4.3.3).
+                // The message has expired, but the client may hold its packet id (MQTT 5, 4.3.3).
                 if mailbox.was_sent(delivery) {
                     properties =
-                        Some(Properties { expiry: Some(0), ..delivery.properties.clone() });
+                        Some(PublishProperties { expiry: Some(0), ..delivery.properties.clone() });
                 } else {
-                    is_noted |= keeper.note(Step::Received(id), waiting.done.take());
+                    has_recorded_step |=
+                        session_writer.record_qos2_step(Qos2Step::PubRec(id), waiting.done.take());
                     session.release_unsent(id);
                 }
             }
-            // It counts as consumed, so that it does not come again for ever.
+            // A discarded message counts as consumed, so that it is not redelivered for ever.
             let discard = |reason, done| {
-                figures.drops.record(Protocol::Mqtt, reason, 1, &delivery.name);
-                shared::finish(done);
+                metrics.drops.record(Protocol::Mqtt, reason, 1, &delivery.name);
+                shared::confirm_delivery(done);
             };
             let Some(properties) = properties else {
                 discard(DropReason::Expired, waiting.done);
                 continue;
             };
-            // Clients end the connection at such a name.
-            if !names::is_text(&delivery.name) {
+            // Clients disconnect if they get such a topic name.
+            if !topic_names::is_valid_text(&delivery.name) {
                 discard(DropReason::Unrepresentable, waiting.done);
                 continue;
             }
-            let outgoing = Outgoing {
+            let outgoing = OutboundPublish {
                 name: &delivery.name,
                 body: &delivery.body,
                 qos: waiting.qos,
                 id,
-                is_repeat: waiting.is_repeat,
+                is_duplicate: waiting.is_duplicate,
                 properties: &properties,
-                numbers: &waiting.numbers,
+                subscription_ids: &waiting.subscription_ids,
                 retain: waiting.retain,
             };
             login.iter().for_each(|login| login.charge(delivery.name.len() + delivery.body.len()));
             match session.send(&outgoing, &mut waiting.done) {
-                Ok(()) => drop(figures.mqtt_out.fetch_add(1, Relaxed)),
-                Err(TooLarge) => discard(DropReason::TooLarge, waiting.done),
+                Ok(()) => drop(metrics.mqtt_out.fetch_add(1, Relaxed)),
+                Err(PacketTooLarge) => discard(DropReason::TooLarge, waiting.done),
             }
         }
-        if mailbox.take_changed() || is_noted || must_save.get() && self.noting.is_empty() {
-            self.save(None);
+        if mailbox.take_changed()
+            || has_recorded_step
+            || must_save.get() && self.saving_session.is_empty()
+        {
+            self.save_session(None);
         }
         pause.get()
     }
 
-    /// Makes the session durable. Then the client hears of this step.
-    fn save(&mut self, step: Option<Step>) {
-        let Some(keeper) = self.keeper.clone() else { return };
+    /// Makes the session durable. The packet for `step` is sent afterwards.
+    fn save_session(&mut self, step: Option<Qos2Step>) {
+        let Some(session_writer) = self.session_writer.clone() else { return };
         let mqtt = Arc::clone(&self.mqtt);
-        let saving = async move { (step, keeper.save(&mqtt).await) };
-        self.noting.push_back(saving.boxed());
+        let saving = async move { (step, session_writer.save(&mqtt).await) };
+        self.saving_session.push_back(saving.boxed());
     }
 
-    fn ask(&mut self, asked: Asked) {
+    fn handle_request(&mut self, request: ClusterRequest) {
         let mqtt = Arc::clone(&self.mqtt);
-        match asked {
-            Asked::Admit(connect) => {
-                let admitting = admit(mqtt, self.visitor.clone(), connect);
+        match request {
+            ClusterRequest::Admit(connect) => {
+                let admitting = admit(mqtt, self.peer.clone(), connect);
                 let admitting =
-                    admitting.map(|admitted| Answered::Admitted(admitted.map(Box::new)));
-                self.asking = Some(admitting.boxed());
+                    admitting.map(|admitted| ClusterResponse::Admitted(admitted.map(Box::new)));
+                self.pending_request = Some(admitting.boxed());
             }
-            Asked::Store(number, publish) => {
-                let Some((identity, mailbox)) = &self.joined else { return };
-                let (mailbox, keeper) = (Arc::clone(mailbox), self.keeper.clone());
-                let (identity, turn) = (identity.clone(), self.turn.clone());
-                let taking = async move {
-                    let client = mailbox.client();
-                    let taken = publishing::take(&mqtt, &identity, client, (keeper, turn), publish);
-                    Answered::Taken(number, taken.await)
+            ClusterRequest::Store(sequence, publish) => {
+                let Some((identity, mailbox)) = &self.admitted else { return };
+                let mailbox = Arc::clone(mailbox);
+                let session_writer = self.session_writer.clone();
+                let identity = identity.clone();
+                let turn = self.turn.clone();
+                let enqueuing = async move {
+                    let client = mailbox.client_id();
+                    let enqueued = publishing::submit_publish(
+                        &mqtt,
+                        &identity,
+                        client,
+                        (session_writer, turn),
+                        publish,
+                    );
+                    ClusterResponse::Enqueued(sequence, enqueued.await)
                 };
-                self.asking = Some(taking.boxed());
+                self.pending_request = Some(enqueuing.boxed());
             }
-            Asked::Subscribe(filters) => {
-                let Some((identity, mailbox)) = self.joined.clone() else { return };
-                let keeper = self.keeper.clone();
-                // It gets what the client has retained before.
+            ClusterRequest::Subscribe(filters) => {
+                let Some((identity, mailbox)) = self.admitted.clone() else { return };
+                let session_writer = self.session_writer.clone();
+                // Ordered after the client's earlier publishes, so that the subscription gets what
+                // they retained.
                 let subscribing = self
                     .turn
                     .clone()
-                    .come()
-                    .then(|()| subscribe(mqtt, identity, mailbox, keeper, filters));
-                self.asking = Some(subscribing.map(Answered::Subscribed).boxed());
+                    .wait()
+                    .then(|()| subscribe(mqtt, identity, mailbox, session_writer, filters));
+                self.pending_request = Some(subscribing.map(ClusterResponse::Subscribed).boxed());
             }
-            Asked::Unsubscribe(filters) => {
-                let Some((_, mailbox)) = &self.joined else { return };
-                let had = mqtt.unsubscribe(mailbox, &filters);
-                self.list();
-                let Some(keeper) = self.keeper.clone() else {
-                    return self.session.unsubscribed(&had);
+            ClusterRequest::Unsubscribe(filters) => {
+                let Some((_, mailbox)) = &self.admitted else { return };
+                let was_subscribed = mqtt.unsubscribe(mailbox, &filters);
+                self.update_listing();
+                let Some(session_writer) = self.session_writer.clone() else {
+                    return self.session.finish_unsubscribe(&was_subscribed);
                 };
-                let saving = async move { Answered::Unsubscribed(had, keeper.save(&mqtt).await) };
-                self.asking = Some(saving.boxed());
+                let saving = async move {
+                    ClusterResponse::Unsubscribed(was_subscribed, session_writer.save(&mqtt).await)
+                };
+                self.pending_request = Some(saving.boxed());
             }
-            Asked::Note(step) => {
-                let done = self.session.take_done(step);
-                let Some(keeper) = &self.keeper else {
-                    shared::finish(done);
-                    return self.session.noted(step);
+            ClusterRequest::PersistStep(step) => {
+                let done = self.session.take_ack_handle(step);
+                let Some(session_writer) = &self.session_writer else {
+                    shared::confirm_delivery(done);
+                    return self.session.finish_qos2_step(step);
                 };
-                if keeper.note(step, done) {
-                    self.save(Some(step));
+                if session_writer.record_qos2_step(step, done) {
+                    self.save_session(Some(step));
                 } else {
-                    self.session.noted(step);
+                    self.session.finish_qos2_step(step);
                 }
             }
         }
     }
 
-    fn answered(&mut self, answered: Answered) {
-        match answered {
-            Answered::Admitted(Ok(admitted)) => {
-                let Admitted { identity, login, mailbox, presence, listed, opened, welcome } =
-                    *admitted;
-                (self.joined, self.login) = (Some((identity, mailbox)), login);
-                (self.keeper, self.presence, self.listed) = (opened.keeper, Some(presence), listed);
-                self.list();
-                self.session.admitted(Ok((&welcome, opened.numbers)));
+    fn handle_response(&mut self, response: ClusterResponse) {
+        match response {
+            ClusterResponse::Admitted(Ok(admitted)) => {
+                let AdmittedClient {
+                    identity,
+                    login,
+                    mailbox,
+                    presence,
+                    listing: listed,
+                    session: opened,
+                    conn_ack,
+                } = *admitted;
+                (self.admitted, self.login) = (Some((identity, mailbox)), login);
+                (self.session_writer, self.presence, self.listing) =
+                    (opened.writer, Some(presence), listed);
+                self.update_listing();
+                self.session.finish_connect(Ok((&conn_ack, opened.packet_ids)));
             }
-            Answered::Admitted(Err(refusal)) => self.session.admitted(Err(refusal)),
-            Answered::Taken(number, Ok((storing, turn))) => {
+            ClusterResponse::Admitted(Err(error)) => self.session.finish_connect(Err(error)),
+            ClusterResponse::Enqueued(sequence, Ok((storing, turn))) => {
                 self.turn = turn;
-                self.storing.push(join(ready(number), storing));
+                self.storing.push(join(ready(sequence), storing));
             }
-            Answered::Taken(number, Err(refusal)) => self.stored(number, Err(refusal)),
-            Answered::Subscribed(results) => {
-                self.list();
-                self.session.subscribed(&results);
+            ClusterResponse::Enqueued(sequence, Err(error)) => {
+                self.handle_stored(sequence, Err(error))
+            }
+            ClusterResponse::Subscribed(results) => {
+                self.update_listing();
+                self.session.finish_subscribe(&results);
                 // The user may have changed after the filters were checked.
-                self.recheck();
+                self.reauthorize();
             }
-            Answered::Reinstated(results) => {
-                self.list();
+            ClusterResponse::Reinstated(results) => {
+                self.update_listing();
                 // The client cannot be told, and its next connection tries again.
-                if let Some(refusal) = results.into_iter().find_map(Result::err) {
-                    self.session.end(refusal);
+                if let Some(error) = results.into_iter().find_map(Result::err) {
+                    self.session.disconnect(error);
                 }
-                self.recheck();
+                self.reauthorize();
             }
-            Answered::Unsubscribed(had, Ok(())) => self.session.unsubscribed(&had),
-            Answered::Unsubscribed(_, Err(refusal)) => self.session.end(refusal),
+            ClusterResponse::Unsubscribed(was_subscribed, Ok(())) => {
+                self.session.finish_unsubscribe(&was_subscribed)
+            }
+            ClusterResponse::Unsubscribed(_, Err(error)) => self.session.disconnect(error),
         }
     }
 
-    /// Shows operators what the client subscribes to.
-    fn list(&mut self) {
-        if let (Some(listed), Some((_, mailbox))) = (&mut self.listed, &self.joined) {
-            listed.show(|info| self.mqtt.describe(mailbox, info));
+    /// Updates the client's subscriptions in the client list that operators see.
+    fn update_listing(&mut self) {
+        if let (Some(listed), Some((_, mailbox))) = (&mut self.listing, &self.admitted) {
+            listed.update(|info| self.mqtt.describe(mailbox, info));
         }
     }
 
-    fn stored(&mut self, number: u64, stored: Result<(), Refusal>) {
-        let figures = &self.mqtt.figures;
+    fn handle_stored(&mut self, sequence: u64, stored: Result<(), MqttRejection>) {
+        let metrics = &self.mqtt.metrics;
         match &stored {
-            Ok(()) => figures.mqtt_in.fetch_add(1, Relaxed),
-            Err(refusal) => {
-                tracing::info!(address = %self.visitor.address, %refusal, "a message of an MQTT client is refused");
-                figures.mqtt_refused.fetch_add(1, Relaxed)
+            Ok(()) => metrics.mqtt_in.fetch_add(1, Relaxed),
+            Err(error) => {
+                tracing::info!(address = %self.peer.address, refusal = %error, "a message of an MQTT client is refused");
+                metrics.mqtt_rejected.fetch_add(1, Relaxed)
             }
         };
-        if let (Err(refusal), Some(keeper)) = (&stored, &self.keeper)
-            && refusal.permanence == Permanence::Temporary
-            && self.session.is_awaited(number)
-            && (self.session.is_ended_by(refusal) || self.joined.is_none())
+        if let (Err(error), Some(session_writer)) = (&stored, &self.session_writer)
+            && error.permanence == RejectionPermanence::Temporary
+            && self.session.is_awaited(sequence)
+            && (self.session.must_disconnect_for(error) || self.admitted.is_none())
         {
-            // It may be stored when it is sent again, so later ones must not be stored first.
-            keeper.fence().revoke();
+            // The message may be stored when it is sent again, so later ones must not be stored
+            // first.
+            session_writer.fence().revoke();
         }
-        self.session.stored(number, stored);
+        self.session.finish_publish(sequence, stored);
     }
 
     fn record_drops(&mut self) {
         if let count @ 1.. = self.session.take_dropped() {
-            let drops = &self.mqtt.figures.drops;
-            drops.record(Protocol::Mqtt, DropReason::Rejected, count, &self.visitor.address);
+            let drops = &self.mqtt.metrics.drops;
+            drops.record(Protocol::Mqtt, DropReason::Rejected, count, &self.peer.address);
         }
     }
 
     /// Forgets the client or hands its session over, and publishes its will.
-    async fn leave(mut self) {
-        // Nobody would finish them, and they hold locks of the session.
-        (self.asking, self.catching_up, self.noting) = Default::default();
+    async fn shut_down(mut self) {
+        // Nothing would poll these futures any more, and they hold locks of the session.
+        (self.pending_request, self.catching_up, self.saving_session) = Default::default();
         self.login = None;
-        let Some((identity, mailbox)) = self.joined.take() else { return };
-        let (mqtt, keeper) = (Arc::clone(&self.mqtt), self.keeper.clone());
-        if let Some(keeper) = &keeper {
-            let longest = sessions::longest(&mqtt.config);
-            keeper.stop(&mqtt, self.session.expiry().map(|expiry| expiry.min(longest)));
+        let Some((identity, mailbox)) = self.admitted.take() else { return };
+        let mqtt = Arc::clone(&self.mqtt);
+        let session_writer = self.session_writer.clone();
+        if let Some(session_writer) = &session_writer {
+            let longest = session_store::max_expiry_secs(&mqtt.config);
+            session_writer.freeze(&mqtt, self.session.expiry().map(|expiry| expiry.min(longest)));
         }
-        mqtt.leave(&identity.user, &mailbox);
-        // Clients with quality of service 0 do not wait until their messages are stored.
-        while let Some((number, stored)) = self.storing.next().await {
-            self.stored(number, stored);
+        mqtt.unregister_client(&identity.user, &mailbox);
+        // Clients with QoS 0 do not wait until their messages are stored.
+        while let Some((sequence, stored)) = self.storing.next().await {
+            self.handle_stored(sequence, stored);
         }
         self.record_drops();
-        let delay = |delay| keeper.as_ref().map_or(0, |keeper| keeper.will_delay(delay));
+        let delay = |delay| {
+            session_writer.as_ref().map_or(0, |session_writer| session_writer.will_delay(delay))
+        };
         if let Some(presence) = self.presence {
-            // A will may wait for days, and holds no place of a connection meanwhile.
+            // A will may wait for days, and must not count against the connection limit meanwhile.
             let delay = self.session.will_delay().map(delay);
-            let is_shutdown =
-                self.session.ended().is_some_and(|it| it.reason == Reason::ShuttingDown);
+            let is_shutdown = self
+                .session
+                .disconnect_reason()
+                .is_some_and(|it| it.reason == ReasonCode::ShuttingDown);
             match delay {
                 Some(delay) if is_shutdown => {
                     tokio::spawn(presence.hand_over(Arc::clone(&mqtt), delay))
                 }
-                _ => tokio::spawn(presence.leave(Arc::clone(&mqtt), delay)),
+                _ => tokio::spawn(presence.release(Arc::clone(&mqtt), delay)),
             };
         }
-        if let Some(keeper) = &keeper {
-            mqtt.sessions.leave(&mqtt, keeper).await;
+        if let Some(session_writer) = &session_writer {
+            mqtt.sessions.hand_over(&mqtt, session_writer).await;
         }
     }
 }
 
 async fn subscribe(
-    mqtt: Arc<Mqtt>,
-    identity: Identity,
-    mailbox: Arc<Mailbox>,
-    keeper: Option<Arc<Keeper>>,
-    filters: Vec<Result<Wanted, Refusal>>,
-) -> Vec<Result<u8, Refusal>> {
-    let mut results: Vec<Result<u8, Refusal>> = Vec::new();
-    let asked = Instant::now();
-    for wanted in filters {
+    mqtt: Arc<MqttGateway>,
+    identity: AuthenticatedClient,
+    mailbox: Arc<ClientMailbox>,
+    session_writer: Option<Arc<SessionWriter>>,
+    filters: Vec<Result<MqttSubscription, MqttRejection>>,
+) -> Vec<Result<u8, MqttRejection>> {
+    let mut results: Vec<Result<u8, MqttRejection>> = Vec::new();
+    let requested_at = Instant::now();
+    for subscription in filters {
         let subscribed = async {
-            let mut wanted = wanted?;
-            let is_new = mailbox.check_limit(&wanted.filter)?;
-            if let Some(keeper) = keeper.as_ref().filter(|_| is_new) {
-                sessions::check_limit(&mqtt, &keeper.table, &identity.user)?;
+            let mut subscription = subscription?;
+            let is_new = mailbox.check_limit(&subscription.filter)?;
+            if let Some(session_writer) = session_writer.as_ref().filter(|_| is_new) {
+                session_store::check_limit(&mqtt, &session_writer.table, &identity.user)?;
             }
-            permissions::check_filter(&mqtt, (&identity, mailbox.client()), &wanted.filter).await?;
-            let (start, _reading) = Mqtt::start(&mqtt, &mailbox, &wanted.filter, asked).await?;
-            wanted.start = start;
-            let kept = retained::Subscribing::begin(&mailbox, &wanted);
-            let qos = Mqtt::subscribe(&mqtt, &identity, &mailbox, wanted.clone()).await?;
-            mailbox.remove_suspended(&wanted.filter);
-            if let Some(kept) = kept {
-                kept.finish(&mqtt, Wanted { qos, ..wanted }).await;
+            permissions::check_subscribe(
+                &mqtt,
+                (&identity, mailbox.client_id()),
+                &subscription.filter,
+            )
+            .await?;
+            let (start, _reading) = MqttGateway::subscription_start(
+                &mqtt,
+                &mailbox,
+                &subscription.filter,
+                requested_at,
+            )
+            .await?;
+            subscription.start = start;
+            let retained_delivery = retained::RetainedReplay::begin(&mailbox, &subscription);
+            let qos =
+                MqttGateway::subscribe(&mqtt, &identity, &mailbox, subscription.clone()).await?;
+            mailbox.remove_suspended(&subscription.filter);
+            if let Some(retained_delivery) = retained_delivery {
+                retained_delivery.run(&mqtt, MqttSubscription { qos, ..subscription }).await;
             }
             Ok(qos)
         };
@@ -626,14 +712,14 @@ async fn subscribe(
     }
     if let Some(first) = results.iter().find_map(|result| result.as_ref().err()) {
         let count = results.iter().filter(|result| result.is_err()).count();
-        tracing::info!(client = mailbox.client(), count, %first, "MQTT subscriptions are refused");
+        tracing::info!(client = mailbox.client_id(), count, %first, "MQTT subscriptions are refused");
     }
-    if let Some(keeper) = keeper
-        && let Err(refusal) = keeper.save(&mqtt).await
+    if let Some(session_writer) = session_writer
+        && let Err(error) = session_writer.save(&mqtt).await
     {
-        // A connection with less than the client was told must not go on.
-        mailbox.end(refusal.clone());
-        results.iter_mut().for_each(|result| *result = Err(refusal.clone()));
+        // The connection must not continue with subscriptions that the saved session lacks.
+        mailbox.disconnect(error.clone());
+        results.iter_mut().for_each(|result| *result = Err(error.clone()));
     }
     results
 }

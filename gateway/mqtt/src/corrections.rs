@@ -12,15 +12,15 @@ use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// The property of a record with its [`Correction`], as JSON.
-pub(crate) const CORRECTION: &str = "mqtt.correction";
+/// The property of a record with its [`RetainedCorrection`], as JSON.
+pub(crate) const CORRECTION_PROPERTY: &str = "mqtt.correction";
 
 /// Where the value of a publish can be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ValueSource {
     /// The offset of the publish.
     origin: u64,
-    /// That of the publish or of a copy.
+    /// The offset at which the value is stored: that of the publish or of a copy.
     pub(crate) offset: u64,
 }
 
@@ -37,33 +37,35 @@ impl RejectedRange {
     }
 }
 
+/// A gateway's record that restores an earlier retained value, or deletes the value.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Correction {
+pub(crate) struct RetainedCorrection {
     /// The offset of the newest publish that its writer had read.
     head: u64,
-    /// What it copies. `None`: it is a tombstone.
+    /// The value that the correction restores. `None`: it is a tombstone.
     pub(crate) source: Option<ValueSource>,
-    /// When that was first stored, in ms since 1970, so that a copy ends with the same topic.
+    /// When the restored value was first stored, in ms since 1970, so that the same topic deletion
+    /// removes the copy too.
     pub(crate) stored_ms: u64,
     rejected: Vec<RejectedRange>,
 }
 
 /// A record of an MQTT topic, without its message.
 #[derive(Debug, Clone)]
-pub(crate) struct Revision {
+pub(crate) struct RetainedRevision {
     pub(crate) offset: u64,
-    pub(crate) correction: Option<Arc<Correction>>,
+    pub(crate) correction: Option<Arc<RetainedCorrection>>,
 }
 
-impl Revision {
-    pub(crate) fn replaces(&self, old: &Revision) -> bool {
+impl RetainedRevision {
+    pub(crate) fn replaces(&self, old: &RetainedRevision) -> bool {
         self.correction.is_none() || self.head() >= old.head()
     }
 
-    /// Deletes this value, and no newer one.
-    pub(crate) fn deletion(&self) -> Correction {
-        Correction { head: self.head(), ..Correction::default() }
+    /// A correction that deletes this value, and no newer one.
+    pub(crate) fn deletion(&self) -> RetainedCorrection {
+        RetainedCorrection { head: self.head(), ..RetainedCorrection::default() }
     }
 
     fn head(&self) -> u64 {
@@ -82,50 +84,50 @@ impl Revision {
 /// The records of an MQTT topic since the oldest write of this gateway that is in flight.
 #[derive(Default)]
 pub(crate) struct WriteHistory {
-    /// Each with the value before it.
-    records: VecDeque<(Revision, Option<ValueSource>)>,
+    /// Each record with the value before it.
+    records: VecDeque<(RetainedRevision, Option<ValueSource>)>,
     /// The last record that was not ignored.
-    current: Option<Revision>,
+    current: Option<RetainedRevision>,
     read_count: usize,
     /// The `read_count` at which each write began, in order.
     writers: VecDeque<usize>,
 }
 
 impl WriteHistory {
-    /// Adds a writer. Returns the argument for `leave`.
-    pub(crate) fn join(&mut self) -> usize {
+    /// Adds a writer. Returns the argument for `remove_writer`.
+    pub(crate) fn add_writer(&mut self) -> usize {
         self.writers.push_back(self.read_count);
         self.read_count
     }
 
     /// Removes a writer. Returns whether it was the last.
-    pub(crate) fn leave(&mut self, joined: usize) -> bool {
+    pub(crate) fn remove_writer(&mut self, joined: usize) -> bool {
         self.writers.remove(self.writers.partition_point(|other| *other < joined));
         let needed = self.writers.front().map_or(0, |oldest| self.read_count - oldest);
         self.records.drain(..self.records.len().saturating_sub(needed));
         self.writers.is_empty()
     }
 
-    /// Takes the next record. `old`: what the table has so far.
-    pub(crate) fn read(&mut self, old: Option<&Revision>, new: &Revision) {
+    /// Applies the next record. `old`: what the table has so far.
+    pub(crate) fn apply_record(&mut self, old: Option<&RetainedRevision>, new: &RetainedRevision) {
         if self.current.take_if(|current| current.offset >= new.offset).is_some() {
             // The compacted topic was replaced.
             self.records.clear();
         }
         let old = self.current.take().or_else(|| old.cloned());
-        self.records.push_back((new.clone(), old.as_ref().and_then(Revision::source)));
+        self.records.push_back((new.clone(), old.as_ref().and_then(RetainedRevision::source)));
         self.read_count += 1;
         self.current = old.filter(|old| !new.replaces(old)).or_else(|| Some(new.clone()));
     }
 
     /// The correction for the rejected publish at this offset.
-    pub(crate) fn reject(&self, offset: u64) -> Option<Correction> {
+    pub(crate) fn reject(&self, offset: u64) -> Option<RetainedCorrection> {
         let (_, before) = self.records.iter().find(|(record, _)| record.offset == offset)?;
         self.correction(vec![RejectedRange { fallback: self.resolve(*before, &[]), last: offset }])
     }
 
     /// What remains to be written after the correction at this offset, which has been read back.
-    pub(crate) fn follow_up(&self, offset: u64) -> Option<Correction> {
+    pub(crate) fn follow_up(&self, offset: u64) -> Option<RetainedCorrection> {
         let index = self.records.iter().position(|(record, _)| record.offset == offset)?;
         let written = self.records[index].0.correction.as_ref()?;
         let mut rejected = written.rejected.clone();
@@ -149,10 +151,10 @@ impl WriteHistory {
         (!is_done).then_some(next)
     }
 
-    fn correction(&self, rejected: Vec<RejectedRange>) -> Option<Correction> {
+    fn correction(&self, rejected: Vec<RejectedRange>) -> Option<RetainedCorrection> {
         let current = self.current.as_ref()?;
         let source = self.resolve(current.source(), &rejected);
-        Some(Correction { head: current.head(), source, stored_ms: 0, rejected })
+        Some(RetainedCorrection { head: current.head(), source, stored_ms: 0, rejected })
     }
 
     /// The newest value up to `source` that neither a record nor `more` rejects.
@@ -177,14 +179,14 @@ mod tests {
     #[derive(Default)]
     struct ModelGateway {
         next: usize,
-        table: Option<Revision>,
+        table: Option<RetainedRevision>,
         history: Option<WriteHistory>,
     }
 
     impl ModelGateway {
-        fn read(&mut self, log: &[Revision]) {
+        fn read(&mut self, log: &[RetainedRevision]) {
             for record in log.iter().skip(self.next) {
-                self.history.iter_mut().for_each(|it| it.read(self.table.as_ref(), record));
+                self.history.iter_mut().for_each(|it| it.apply_record(self.table.as_ref(), record));
                 if self.table.as_ref().is_none_or(|old| record.replaces(old)) {
                     self.table = Some(record.clone());
                 }
@@ -196,11 +198,11 @@ mod tests {
     /// The next step of a publish.
     enum WriteStep {
         Join,
-        Append(Option<Correction>),
+        Append(Option<RetainedCorrection>),
         ReadBack(usize),
     }
 
-    fn origin(record: Option<&Revision>) -> Option<u64> {
+    fn origin(record: Option<&RetainedRevision>) -> Option<u64> {
         Some(record?.source()?.origin)
     }
 
@@ -219,13 +221,13 @@ mod tests {
             let gateway = &mut gateways[*gateway];
             match step {
                 WriteStep::Join => {
-                    *joined = gateway.history.get_or_insert_default().join();
+                    *joined = gateway.history.get_or_insert_default().add_writer();
                     *step = WriteStep::Append(None);
                 }
                 WriteStep::Append(correction) => {
                     let correction = correction.take().map(Arc::new);
                     *step = WriteStep::ReadBack(log.len());
-                    log.push(Revision { offset: log.len() as u64, correction });
+                    log.push(RetainedRevision { offset: log.len() as u64, correction });
                 }
                 WriteStep::ReadBack(at) => {
                     gateway.read(&log[..=*at]);
@@ -241,7 +243,7 @@ mod tests {
                     if next.is_some() {
                         *step = WriteStep::Append(next);
                     } else {
-                        gateway.history.take_if(|history| history.leave(*joined));
+                        gateway.history.take_if(|history| history.remove_writer(*joined));
                         writers.remove(index);
                     }
                 }

@@ -3,16 +3,16 @@
 //!
 //! Invariant: a malformed packet is passed on, so that the decoder alone decides what is valid.
 
-use super::packet::{Reason, Refusal};
+use super::packet::{MqttRejection, ReasonCode};
 use bytes::{Buf, BytesMut};
 use ringmq_schema::limits::PROPERTIES_MAX;
 
-/// Most properties in one list that are decoded.
+/// Maximum number of properties in one list that reaches the decoder.
 const DECODED_PROPERTIES_MAX: usize = 4_096;
-/// Most filters in one SUBSCRIBE or UNSUBSCRIBE.
+/// Maximum number of filters in one SUBSCRIBE or UNSUBSCRIBE.
 const FILTERS_MAX: usize = 32_768;
-/// A shorter packet cannot exceed either.
-const HARMLESS_BYTES: usize = 2 * DECODED_PROPERTIES_MAX;
+/// A packet shorter than this can exceed neither the property limit nor the filter limit.
+const SCREENING_MIN_BYTES: usize = 2 * DECODED_PROPERTIES_MAX;
 
 const CONNECT: u8 = 1;
 const PUBLISH: u8 = 3;
@@ -21,18 +21,18 @@ const SUBSCRIBE: u8 = 8;
 const UNSUBSCRIBE: u8 = 10;
 /// The whole packet.
 const PINGREQ: &[u8] = b"\xc0\0";
-/// In the first byte of a packet.
+/// The DUP bit in the first byte of a packet.
 const DUP_FLAG: u8 = 0x08;
 const QOS_FLAGS: u8 = 0x06;
-/// In the flags of a CONNECT.
+/// The will bit in the flags of a CONNECT.
 const WILL_FLAG: u8 = 0x04;
-/// In its protocol level. This is mosquitto's extension.
+/// Marks a bridge in the protocol level of a CONNECT. This is mosquitto's extension.
 const BRIDGE_FLAG: u8 = 0x80;
 const TOPIC_ALIAS: u8 = 0x23;
 
-/// The packets of one connection.
+/// Splits the bytes of one connection into packets.
 #[derive(Default)]
-pub(crate) struct Framer {
+pub(crate) struct PacketFramer {
     packet_bytes_max: usize,
     /// The beginning of a packet whose rest has not arrived.
     partial: Vec<u8>,
@@ -40,9 +40,9 @@ pub(crate) struct Framer {
     level: u8,
 }
 
-impl Framer {
-    pub(crate) fn new(packet_bytes_max: usize) -> Framer {
-        Framer { packet_bytes_max, ..Framer::default() }
+impl PacketFramer {
+    pub(crate) fn new(packet_bytes_max: usize) -> PacketFramer {
+        PacketFramer { packet_bytes_max, ..PacketFramer::default() }
     }
 
     pub(crate) fn is_3_1(&self) -> bool {
@@ -55,11 +55,11 @@ impl Framer {
     }
 
     /// Passes the next packet to `decode`. `None`: the input is used up.
-    pub(crate) fn next<T>(
+    pub(crate) fn next_packet<T>(
         &mut self,
         input: &mut BytesMut,
         decode: impl FnOnce(&[u8]) -> T,
-    ) -> Result<Option<T>, Refusal> {
+    ) -> Result<Option<T>, MqttRejection> {
         if self.partial.is_empty()
             && let Some(packet) = input.get(..self.needed_bytes(input))
         {
@@ -98,26 +98,27 @@ impl Framer {
         pings
     }
 
-    /// The length of the packet that begins so, or a lower bound. If the decoder will reject its header, it is
-    /// the length of that.
-    fn needed_bytes(&self, beginning: &[u8]) -> usize {
-        let Some((length, rest)) = beginning.get(1..).and_then(split_varint) else {
-            return (beginning.len() + 1).min(5);
+    /// The length of the packet with this prefix, or a lower bound. If the decoder will reject the
+    /// header, it is the length of the header.
+    fn needed_bytes(&self, prefix: &[u8]) -> usize {
+        let Some((length, rest)) = prefix.get(1..).and_then(split_varint) else {
+            return (prefix.len() + 1).min(5);
         };
-        let header = beginning.len() - rest.len();
+        let header = prefix.len() - rest.len();
         if header + length > self.packet_bytes_max { header } else { header + length }
     }
 
-    /// Returns the packet that is decoded instead, if there is one.
+    /// Returns a rewritten packet if the decoder must get that instead of the original.
     #[inline]
-    fn prepare(&mut self, packet: &[u8]) -> Result<Option<Vec<u8>>, Refusal> {
-        if matches!(self.level, 4 | 5) && packet.len() < HARMLESS_BYTES {
+    fn prepare(&mut self, packet: &[u8]) -> Result<Option<Vec<u8>>, MqttRejection> {
+        if matches!(self.level, 4 | 5) && packet.len() < SCREENING_MIN_BYTES {
             return Ok(None);
         }
         self.screen(packet)
     }
 
-    fn screen(&mut self, packet: &[u8]) -> Result<Option<Vec<u8>>, Refusal> {
+    /// Applies the property and filter limits, and rewrites MQTT 3.1 and bridge packets as 3.1.1.
+    fn screen(&mut self, packet: &[u8]) -> Result<Option<Vec<u8>>, MqttRejection> {
         let Some((body, _)) = packet.get(1..).and_then(split_sized) else { return Ok(None) };
         let first = packet[0];
         let kind = first >> 4;
@@ -126,7 +127,7 @@ impl Framer {
                 (CONNECT, Some((b"MQIsdp", [level @ (3 | 0x83), rest @ ..])))
                 | (CONNECT, Some((b"MQTT", [level @ 0x84, rest @ ..]))) => {
                     self.level = *level;
-                    return Ok(Some(assemble(first, &[b"\0\x04MQTT\x04", rest])));
+                    return Ok(Some(assemble_packet(first, &[b"\0\x04MQTT\x04", rest])));
                 }
                 (CONNECT, Some((_, [level @ (4 | 5), ..]))) => self.level = *level,
                 _ => return Ok(None),
@@ -136,7 +137,7 @@ impl Framer {
         if self.level == 5 {
             let Some((list, payload)) = split_sized(rest) else { return Ok(None) };
             match check_properties(list) {
-                Err(_) if kind == PUBLISH => return Ok(Some(shorten(first, head, list))),
+                Err(_) if kind == PUBLISH => return Ok(Some(truncate_publish(first, head, list))),
                 checked => checked?,
             }
             if kind == CONNECT
@@ -153,29 +154,29 @@ impl Framer {
         }
         // Only MQTT 3.1 marks these packets when it repeats them.
         let may_have_dup = self.is_3_1() && matches!(kind, PUBREL | SUBSCRIBE | UNSUBSCRIBE);
-        Ok(may_have_dup.then(|| assemble(first & !DUP_FLAG, &[body])))
+        Ok(may_have_dup.then(|| assemble_packet(first & !DUP_FLAG, &[body])))
     }
 }
 
 /// A PUBLISH with just enough user properties to be rejected by a reason code. Later packets may use its topic alias.
-fn shorten(first: u8, head: &[u8], list: &[u8]) -> Vec<u8> {
+fn truncate_publish(first: u8, head: &[u8], list: &[u8]) -> Vec<u8> {
     let alias = properties(list).find(|property| property[0] == TOPIC_ALIAS).unwrap_or_default();
     let empty = b"\x26\0\0\0\0".repeat(PROPERTIES_MAX + 1);
-    assemble(first, &[head, &with_length(&[alias, &empty].concat())])
+    assemble_packet(first, &[head, &with_length(&[alias, &empty].concat())])
 }
 
-fn too_many(what: &str, most: usize) -> Refusal {
-    Refusal::new(Reason::TooLarge, format!("a packet has more than {most} {what}"))
+fn too_many(what: &str, max: usize) -> MqttRejection {
+    MqttRejection::new(ReasonCode::TooLarge, format!("a packet has more than {max} {what}"))
 }
 
-fn check_properties(list: &[u8]) -> Result<(), Refusal> {
+fn check_properties(list: &[u8]) -> Result<(), MqttRejection> {
     match properties(list).nth(DECODED_PROPERTIES_MAX) {
         Some(_) => Err(too_many("properties", DECODED_PROPERTIES_MAX)),
         None => Ok(()),
     }
 }
 
-fn check_filters(filters: &[u8], option_bytes: usize) -> Result<(), Refusal> {
+fn check_filters(filters: &[u8], option_bytes: usize) -> Result<(), MqttRejection> {
     match (0..=FILTERS_MAX).try_fold(filters, |rest, _| split_string(rest)?.1.get(option_bytes..)) {
         Some(_) => Err(too_many("filters", FILTERS_MAX)),
         None => Ok(()),
@@ -249,7 +250,7 @@ fn with_length(bytes: &[u8]) -> Vec<u8> {
     all
 }
 
-fn assemble(first: u8, parts: &[&[u8]]) -> Vec<u8> {
+fn assemble_packet(first: u8, parts: &[&[u8]]) -> Vec<u8> {
     [vec![first], with_length(&parts.concat())].concat()
 }
 
@@ -266,31 +267,31 @@ mod tests {
         let publish: &[u8] = b"\x30\x05\0\x01a\xc0\0";
         for cut in 1..publish.len() {
             let (head, tail) = publish.split_at(cut);
-            let mut framer = Framer::new(100);
+            let mut framer = PacketFramer::new(100);
             let mut input = BytesMut::from(&[PINGREQ, publish, PINGREQ, head].concat()[..]);
             assert_eq!(framer.extract_pings(&mut input).to_vec(), PINGREQ.repeat(2));
             assert_eq!(input.to_vec(), [publish, head].concat());
-            while let Ok(Some(())) = framer.next(&mut input, |_| ()) {}
+            while let Ok(Some(())) = framer.next_packet(&mut input, |_| ()) {}
             input.extend_from_slice(tail);
             assert!(framer.extract_pings(&mut input).is_empty());
             assert_eq!(&input[..], tail);
         }
     }
 
-    fn connect(list: &[u8], of_will: &[u8]) -> Vec<u8> {
+    fn connect(list: &[u8], will_properties: &[u8]) -> Vec<u8> {
         let head = b"\0\x04MQTT\x05\x06\0\0";
-        assemble(
+        assemble_packet(
             0x10,
-            &[head, &with_length(list), b"\0\x01c", &with_length(of_will), b"\0\x01t\0\0"],
+            &[head, &with_length(list), b"\0\x01c", &with_length(will_properties), b"\0\x01t\0\0"],
         )
     }
 
-    /// What the decoder gets.
-    fn framed(bytes: &[u8], piece_bytes: usize) -> Result<Vec<Vec<u8>>, Refusal> {
-        let mut framer = Framer::new(1 << 20);
+    /// The packets that the decoder gets if the bytes arrive in pieces of this size.
+    fn split_packets(bytes: &[u8], piece_bytes: usize) -> Result<Vec<Vec<u8>>, MqttRejection> {
+        let mut framer = PacketFramer::new(1 << 20);
         let mut packets = Vec::new();
         for mut input in bytes.chunks(piece_bytes).map(BytesMut::from) {
-            while let Some(packet) = framer.next(&mut input, <[u8]>::to_vec)? {
+            while let Some(packet) = framer.next_packet(&mut input, <[u8]>::to_vec)? {
                 packets.push(packet);
             }
         }
@@ -306,20 +307,24 @@ mod tests {
             for bytes in [
                 connect(&list, &[]),
                 connect(&[], &list),
-                after_connect(assemble(0x40, &[b"\0\x01\0", &with_length(&list)])),
-                after_connect(assemble(0xe0, &[b"\0", &with_length(&list)])),
-                after_connect(assemble(0x82, &[b"\0\x01", &with_length(&list), b"\0\x01a\0"])),
-                after_connect(assemble(0x82, &[b"\0\x01\0", &filters(b"\0\x01a\0")])),
-                after_connect(assemble(0xa2, &[b"\0\x01\0", &filters(b"\0\x01a")])),
+                after_connect(assemble_packet(0x40, &[b"\0\x01\0", &with_length(&list)])),
+                after_connect(assemble_packet(0xe0, &[b"\0", &with_length(&list)])),
+                after_connect(assemble_packet(
+                    0x82,
+                    &[b"\0\x01", &with_length(&list), b"\0\x01a\0"],
+                )),
+                after_connect(assemble_packet(0x82, &[b"\0\x01\0", &filters(b"\0\x01a\0")])),
+                after_connect(assemble_packet(0xa2, &[b"\0\x01\0", &filters(b"\0\x01a")])),
             ] {
-                assert_eq!(framed(&bytes, 1_000).is_err(), excess > 0, "{:?}", &bytes[..32]);
+                assert_eq!(split_packets(&bytes, 1_000).is_err(), excess > 0, "{:?}", &bytes[..32]);
             }
         }
         let alias = [TOPIC_ALIAS, 0, 7];
         let list = [USER_PROPERTY.repeat(100_000), alias.to_vec()].concat();
-        let bytes = after_connect(assemble(0x32, &[b"\0\x01t\0\x01", &with_length(&list), b"x"]));
-        let publish = framed(&bytes, 1_000).unwrap().remove(1);
-        assert!(publish.len() < HARMLESS_BYTES && publish.windows(3).any(|it| it == alias));
+        let bytes =
+            after_connect(assemble_packet(0x32, &[b"\0\x01t\0\x01", &with_length(&list), b"x"]));
+        let publish = split_packets(&bytes, 1_000).unwrap().remove(1);
+        assert!(publish.len() < SCREENING_MIN_BYTES && publish.windows(3).any(|it| it == alias));
         assert!(read_mqtt(&bytes, 1_000).unwrap_err().contains("user properties"));
     }
 
@@ -327,18 +332,24 @@ mod tests {
     fn any_bytes_give_the_same_packets_in_any_pieces() {
         let connects = [
             connect(USER_PROPERTY, USER_PROPERTY),
-            assemble(0x10, &[b"\0\x06MQIsdp\x83\x02\0\0\0\x01c"]),
+            assemble_packet(0x10, &[b"\0\x06MQIsdp\x83\x02\0\0\0\x01c"]),
         ];
-        let rest =
-            [assemble(0x8a, &[b"\0\x01\0\x01a\0"]), assemble(0x30, &[b"\0\x01a", &[0; 130]])]
-                .concat();
+        let rest = [
+            assemble_packet(0x8a, &[b"\0\x01\0\x01a\0"]),
+            assemble_packet(0x30, &[b"\0\x01a", &[0; 130]]),
+        ]
+        .concat();
         for seed in 1..3_000 {
             let mut random = Random(seed);
             let mut bytes = [&connects[random.below(2)][..], &rest].concat();
             for _ in 0..random.below(6) {
                 bytes[random.below(56)] = random.below(256) as u8;
             }
-            assert_eq!(framed(&bytes, 1 + random.below(9)), framed(&bytes, bytes.len()), "{seed}");
+            assert_eq!(
+                split_packets(&bytes, 1 + random.below(9)),
+                split_packets(&bytes, bytes.len()),
+                "{seed}"
+            );
         }
     }
 }

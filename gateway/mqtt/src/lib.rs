@@ -7,21 +7,22 @@
 //! | `service.rs` | what the gateway's server calls |
 //! | `framing.rs`, `wire.rs`, `packet.rs` | bytes, and the packets in them |
 //! | `session.rs` | one client as a state machine, without I/O |
-//! | `connection.rs`, `websocket.rs` | its sockets, and what it asks of the cluster |
-//! | `names.rs`, `rules.rs` | names of topics and filters, and which RingMQ topic they belong to |
+//! | `connection.rs`, `websocket.rs` | its sockets, and its requests to the cluster |
+//! | `topic_names.rs`, `topic_mapping.rs` | names of topics and filters, and which RingMQ topic they belong to |
 //! | `admission.rs`, `permissions.rs` | which session a client has, and what it may do |
-//! | `sessions.rs`, `keeper.rs`, `record.rs` | sessions that outlive the connection, and the gateway |
+//! | `session_store.rs`, `session_writer.rs`, `session_record.rs` | sessions that outlive the connection, and the gateway |
 //! | `client_ids/` | which connection has a client id, among all gateways, and wills |
-//! | `qos2.rs` | quality of service 2 over several connections |
+//! | `qos2.rs` | QoS 2 across reconnects |
 //! | `messages.rs`, `publishing.rs` | messages in both directions, and how they are stored |
 //! | `state.rs`, `mailbox.rs`, `readers.rs` | who gets which message, and what waits for whom |
 //! | `subscriptions.rs`, `start.rs` | a client's subscriptions, and where each begins |
 //! | `index.rs` | where the messages are that a session has missed |
 //! | `shared.rs` | subscriptions that several clients share |
-//! | `retained.rs`, `retaining.rs`, `corrections.rs` | how retained messages are served, and how they change |
-//! | `conversation.rs` | a cluster that answers at once, for the fuzz target and tests |
+//! | `retained.rs`, `retained_writes.rs`, `corrections.rs` | how retained messages are served, and how they change |
+//! | `stub_cluster.rs` | a cluster that responds at once, for the fuzz target and tests |
 //!
-//! What has to outlive a gateway is in tables that all gateways read. `docs/clients/mqtt.md` says what works.
+//! What has to outlive a gateway is in compacted topics that all gateways read.
+//! `docs/clients/mqtt.md` says what works.
 //!
 //! Rules map an MQTT topic to a RingMQ topic and a tag, and back. One reader for each topic hands
 //! messages to all clients, and a client that is too slow for it reads the log by itself.
@@ -32,35 +33,35 @@
 mod admission;
 mod client_ids;
 mod connection;
-mod conversation;
 mod corrections;
 mod framing;
 pub mod fuzzing;
 mod index;
-mod keeper;
 mod mailbox;
 mod messages;
-mod names;
 mod packet;
 mod permissions;
 mod publishing;
 mod qos2;
 mod readers;
-mod record;
 mod retained;
-mod retaining;
-mod rules;
+mod retained_writes;
 mod service;
 mod session;
-mod sessions;
+mod session_record;
+mod session_store;
+mod session_writer;
 mod shared;
 mod start;
 mod state;
+mod stub_cluster;
 mod subscriptions;
 #[cfg(test)]
 mod tests;
+mod topic_mapping;
+mod topic_names;
 mod websocket;
 mod wire;
 
 pub use service::{close, serve, spawn};
-pub use state::Mqtt;
+pub use state::MqttGateway;

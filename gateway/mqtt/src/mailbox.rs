@@ -3,19 +3,20 @@
 //! Invariants:
 //! - a client that reads slowly delays nobody else: what does not fit here is left in the log, whatever
 //!   its QoS;
-//! - a client gets each message of a queue once and in order. From the first one that was left in the log,
-//!   it gets the queue's messages from there, until it has caught up with the reader that all share;
-//! - a session that outlives the connection owes its client each message that this has not acknowledged, and
-//!   everything from the first one on that was not sent. So another connection can continue it;
+//! - a client gets each message of a queue once and in order. From the first one that was left in
+//!   the log, it gets the queue's messages from there, until it has caught up with the shared
+//!   reader;
+//! - a persistent session owes its client each unacknowledged message, and everything from the
+//!   first unsent one on, so another connection can resume it;
 //! - a message that was sent with QoS 2 is owed even without a subscription. Until it is released, the client
 //!   would take the next message with its packet id for a duplicate.
 
-use super::messages::Delivery;
-use super::names;
-use super::packet::{Reason, Refusal, Wanted};
-use super::record::{self, Place, Places};
-use super::shared::{self, Done, Feeder};
-use super::subscriptions::Subscriptions;
+use super::messages::MqttDelivery;
+use super::packet::{MqttRejection, MqttSubscription, ReasonCode};
+use super::session_record::{self, QueueCursor, QueueCursors};
+use super::shared::{self, AckHandle, FeederTask};
+use super::subscriptions::SubscriptionSet;
+use super::topic_names;
 use ringmq::Queue;
 use ringmq_gateway_base::time::now_ms;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
@@ -25,168 +26,178 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// A message for a client, as its subscriptions want it.
+/// A message that waits to be sent to a client, with the options of the matching subscriptions.
 #[derive(Debug)]
-pub(crate) struct Waiting {
-    pub(crate) delivery: Arc<Delivery>,
+pub(crate) struct QueuedDelivery {
+    pub(crate) delivery: Arc<MqttDelivery>,
     pub(crate) qos: u8,
-    /// Numbers of the subscriptions that match.
-    pub(crate) numbers: Vec<u32>,
+    /// Identifiers of the matching subscriptions.
+    pub(crate) subscription_ids: Vec<u32>,
     /// The client gets it with the retain flag.
     pub(crate) retain: bool,
-    /// The client may have it already.
-    pub(crate) is_repeat: bool,
-    /// Who waits until the client has it.
-    pub(crate) done: Option<Done>,
+    /// The DUP flag: the client may have the message already.
+    pub(crate) is_duplicate: bool,
+    /// Confirmed when the client has the message.
+    pub(crate) done: Option<AckHandle>,
 }
 
-impl Waiting {
-    /// Its packet id, if that is not for the connection to choose.
+impl QueuedDelivery {
+    /// The fixed packet id of a QoS 2 message. For others, the connection chooses one.
     pub(crate) fn packet_id(&self) -> Option<u16> {
         (self.qos > 1).then(|| self.delivery.packet_id())
     }
 }
 
-/// Where a client is in a queue, if that is not where the shared reader is.
+/// A client's position in a queue, if it differs from that of the shared reader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum At {
-    /// It reads the log from this offset.
+enum ReadPosition {
+    /// The client reads the log from this offset.
     Behind(u64),
-    /// It has everything before this offset.
+    /// The client has everything before this offset.
     Ahead(u64),
 }
 
-/// How a session continues in a queue.
+/// The state of one queue in a resumed session.
 #[derive(Debug, Clone, Copy)]
-struct Resumed {
-    /// The client had everything before this offset but what it is owed.
+struct ResumedQueue {
+    /// The client had everything before this offset, except unacknowledged messages.
     next: u64,
-    /// It was away when the messages before this offset came. It does not get those with quality of
-    /// service 0.
-    until: u64,
-    /// It has caught up, and fallen behind again because it gets more than it reads.
+    /// The client was offline when the messages before this offset arrived, so it does not get
+    /// those with QoS 0.
+    offline_until: u64,
+    /// The client has caught up, and fallen behind again because it gets more than it reads.
     is_lagging: bool,
 }
 
-/// What came of an offer.
+/// The result of offering a message to a mailbox.
 #[derive(Debug, PartialEq, Eq)]
-enum Offered {
-    Taken,
+enum EnqueueOutcome {
+    Queued,
     /// No subscription matches.
-    Unwanted,
+    NoMatch,
     Full,
-    /// It has QoS 0, and has waited too long for the client.
+    /// The message has QoS 0, and has waited too long for the client.
     Stale,
 }
 
 #[derive(Debug, Default)]
-struct Inner {
-    subscriptions: Subscriptions,
+struct MailboxState {
+    subscriptions: SubscriptionSet,
     /// By filter, the subscriptions that the user's ACLs deny.
-    suspended: BTreeMap<String, Wanted>,
+    suspended: BTreeMap<String, MqttSubscription>,
     /// When the client last fell behind the shared reader, in ms since 1970.
     lagging_since_ms: Option<u64>,
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<QueuedDelivery>,
     bytes: usize,
-    at: BTreeMap<Queue, At>,
+    positions: BTreeMap<Queue, ReadPosition>,
     /// The last queue from which the log was read.
-    caught_up: Option<Queue>,
+    last_read_queue: Option<Queue>,
     /// Brokers whose logs could not be read a moment ago.
-    paused: HashSet<Arc<str>>,
+    paused_brokers: HashSet<Arc<str>>,
     /// The session outlives the connection.
-    is_lasting: bool,
-    /// What the client has not acknowledged, in sessions that last: offsets, and the QoS of each.
-    owed: BTreeMap<Queue, BTreeMap<u64, u8>>,
-    resumed: BTreeMap<Queue, Resumed>,
-    /// The topics in which its offsets count. Without an entry, it is that of the shared reader.
+    is_persistent: bool,
+    /// In a persistent session, the offset and QoS of each unacknowledged message.
+    unacked: BTreeMap<Queue, BTreeMap<u64, u8>>,
+    resumed: BTreeMap<Queue, ResumedQueue>,
+    /// The topic id that the offsets of each queue refer to. Without an entry, it is that of the
+    /// shared reader.
     topic_ids: BTreeMap<Queue, u32>,
     /// Topics that the session read on its earlier connection.
     resumed_topics: Vec<Arc<str>>,
-    /// Its earlier gateway did not hand it over.
-    is_unsure: bool,
-    /// By filter, what takes messages for shared subscriptions.
-    feeders: HashMap<String, Feeder>,
-    /// Subscriptions for which kept messages are on their way.
-    kept: usize,
-    /// Meanwhile, names of messages that replace a kept one, and came first.
-    newer: HashSet<String>,
+    /// The previous gateway did not hand the session over, so it may have sent messages beyond the
+    /// cursors.
+    may_duplicate: bool,
+    /// By filter, the tasks that supply shared or retained messages.
+    feeders: HashMap<String, FeederTask>,
+    /// The number of subscriptions whose retained messages are being sent.
+    retained_replays: usize,
+    /// MQTT topics for which a newer retained message arrived live during those replays.
+    superseded_topics: HashSet<String>,
     /// A subscription has changed, and its client did not ask for that.
     is_changed: bool,
-    ended: Option<Refusal>,
+    disconnect_reason: Option<MqttRejection>,
 }
 
-/// Most messages and bytes that wait, and most subscriptions.
+/// Limits on a client's queued messages, queued bytes and subscriptions.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Room {
+pub(crate) struct MailboxLimits {
     pub(crate) messages: usize,
     pub(crate) bytes: usize,
     pub(crate) subscriptions: usize,
-    /// Messages that the client takes before it acknowledges the first.
+    /// Maximum number of unacknowledged messages in flight to the client.
     pub(crate) unacknowledged: usize,
     /// How long a QoS 0 message waits in the log for the client.
     pub(crate) lag_ms: u64,
 }
 
-/// See the module.
+/// One client's outgoing message queue, subscriptions and read positions.
 #[derive(Debug)]
-pub(crate) struct Mailbox {
-    /// Tells it apart from all others of the gateway.
+pub(crate) struct ClientMailbox {
+    /// Unique among the mailboxes of this gateway.
     pub(crate) number: u64,
     client: String,
-    /// Where the client is.
+    /// The client's IP address.
     pub(crate) address: IpAddr,
-    pub(crate) room: Room,
-    inner: Mutex<Inner>,
-    /// Something waits, or the connection has to end.
-    pub(crate) came: Notify,
+    pub(crate) limits: MailboxLimits,
+    inner: Mutex<MailboxState>,
+    /// Notified when there is something to send, or the connection has to end.
+    pub(crate) wakeup: Notify,
 }
 
-impl Mailbox {
-    pub(crate) fn new(number: u64, client: &str, address: IpAddr, room: Room) -> Mailbox {
-        let (inner, came) = Default::default();
-        Mailbox { number, client: client.to_owned(), address, room, inner, came }
+impl ClientMailbox {
+    pub(crate) fn new(
+        number: u64,
+        client: &str,
+        address: IpAddr,
+        limits: MailboxLimits,
+    ) -> ClientMailbox {
+        let (inner, wakeup) = Default::default();
+        ClientMailbox { number, client: client.to_owned(), address, limits, inner, wakeup }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, MailboxState> {
         self.inner.lock().expect("nothing panics with it locked")
     }
 
-    /// The id of the client.
-    pub(crate) fn client(&self) -> &str {
+    pub(crate) fn client_id(&self) -> &str {
         &self.client
     }
 
-    /// Adds a subscription, or replaces the one with the same filter, whose beginning stays. Returns the
-    /// replaced one.
-    pub(crate) fn subscribe(&self, wanted: Wanted) -> Result<Option<Wanted>, Refusal> {
+    /// Adds a subscription, or replaces the one with the same filter, whose start position stays.
+    /// Returns the replaced one.
+    pub(crate) fn subscribe(
+        &self,
+        subscription: MqttSubscription,
+    ) -> Result<Option<MqttSubscription>, MqttRejection> {
         let mut inner = self.lock();
-        inner.check_limit(&wanted.filter, self.room)?;
-        if let Some(same) = inner.subscriptions.find(&wanted.filter) {
-            let wanted = Wanted { start: same.start.clone(), ..wanted };
-            return Ok(Some(std::mem::replace(same, wanted)));
+        inner.check_limit(&subscription.filter, self.limits)?;
+        if let Some(same) = inner.subscriptions.find(&subscription.filter) {
+            let subscription = MqttSubscription { start: same.start.clone(), ..subscription };
+            return Ok(Some(std::mem::replace(same, subscription)));
         }
-        inner.subscriptions.add(wanted);
+        inner.subscriptions.add(subscription);
         Ok(None)
     }
 
     /// Fails if a subscription with this filter would be one too many. Returns whether it is new.
-    pub(crate) fn check_limit(&self, filter: &str) -> Result<bool, Refusal> {
-        self.lock().check_limit(filter, self.room)
+    pub(crate) fn check_limit(&self, filter: &str) -> Result<bool, MqttRejection> {
+        self.lock().check_limit(filter, self.limits)
     }
 
     /// Whether an active subscription has this filter.
-    pub(crate) fn has(&self, filter: &str) -> bool {
+    pub(crate) fn has_subscription(&self, filter: &str) -> bool {
         self.lock().subscriptions.find(filter).is_some()
     }
 
     /// Keeps a subscription in the session, without any messages for it.
-    pub(crate) fn suspend(&self, wanted: Wanted) {
-        self.lock()
-            .suspended
-            .insert(wanted.filter.clone(), Wanted { is_suspended: true, ..wanted });
+    pub(crate) fn suspend(&self, subscription: MqttSubscription) {
+        self.lock().suspended.insert(
+            subscription.filter.clone(),
+            MqttSubscription { is_suspended: true, ..subscription },
+        );
     }
 
-    pub(crate) fn suspended(&self) -> Vec<Wanted> {
+    pub(crate) fn suspended(&self) -> Vec<MqttSubscription> {
         self.lock().suspended.values().cloned().collect()
     }
 
@@ -195,8 +206,8 @@ impl Mailbox {
         self.lock().suspended.remove(filter).is_some()
     }
 
-    /// Undoes [`Mailbox::subscribe`]. The subscription that it replaced goes on, unless it has ended meanwhile.
-    pub(crate) fn undo_subscribe(&self, filter: &str, replaced: Option<Wanted>) {
+    /// Undoes [`ClientMailbox::subscribe`]. The subscription that it replaced goes on, unless it has ended meanwhile.
+    pub(crate) fn undo_subscribe(&self, filter: &str, replaced: Option<MqttSubscription>) {
         let Some(replaced) = replaced else {
             self.unsubscribe(filter);
             return;
@@ -212,45 +223,46 @@ impl Mailbox {
         let mut inner = self.lock();
         let had = inner.subscriptions.remove(filter);
         inner.feeders.remove(filter);
-        if inner.is_lasting {
+        if inner.is_persistent {
             inner.drop_unsent(filter);
         }
         if inner.subscriptions.count() == 0 {
-            let mut at = std::mem::take(&mut inner.at);
-            at.retain(|queue, _| inner.last_unfinished(queue).is_some());
-            inner.at = at;
+            let mut at = std::mem::take(&mut inner.positions);
+            at.retain(|queue, _| inner.last_unacked_qos2(queue).is_some());
+            inner.positions = at;
         }
         had
     }
 
-    /// A shared subscription gets its messages from here. It may have ended meanwhile.
-    pub(crate) fn feed(&self, filter: &str, feeder: Feeder) {
+    /// Attaches the task that supplies a subscription with messages, unless the subscription has
+    /// ended meanwhile.
+    pub(crate) fn attach_feeder(&self, filter: &str, feeder: FeederTask) {
         let mut inner = self.lock();
         if inner.subscriptions.find(filter).is_some() {
             inner.feeders.insert(filter.to_owned(), feeder);
         }
     }
 
-    /// Takes a message of a shared subscription, which has its own limit.
-    pub(crate) fn push(&self, waiting: Waiting) {
+    /// Queues a message of a shared subscription, which has its own limit.
+    pub(crate) fn push(&self, waiting: QueuedDelivery) {
         self.lock().push(waiting);
-        self.came.notify_one();
+        self.wakeup.notify_one();
     }
 
-    /// Kept messages will come for a subscription.
-    pub(crate) fn begin_kept(&self) {
-        self.lock().kept += 1;
+    /// Called before the retained messages for a subscription are sent.
+    pub(crate) fn begin_retained_replay(&self) {
+        self.lock().retained_replays += 1;
     }
 
-    /// Notes whether the client of a subscription has to acknowledge kept messages. `is_late`: the session was
-    /// saved since the subscription began.
-    pub(crate) fn owe_kept(&self, filter: &str, is_owed: bool, is_late: bool) {
+    /// Records whether a subscription has unacknowledged retained messages. `needs_save`: the
+    /// session was saved since the subscription began.
+    pub(crate) fn set_retained_pending(&self, filter: &str, is_pending: bool, needs_save: bool) {
         let mut inner = self.lock();
-        inner.is_changed |= is_late;
-        if let Some(wanted) = inner.subscriptions.find(filter) {
-            wanted.is_owed_kept = is_owed;
+        inner.is_changed |= needs_save;
+        if let Some(subscription) = inner.subscriptions.find(filter) {
+            subscription.is_owed_kept = is_pending;
         }
-        self.came.notify_one();
+        self.wakeup.notify_one();
     }
 
     /// Whether the session has to be saved.
@@ -258,32 +270,46 @@ impl Mailbox {
         std::mem::take(&mut self.lock().is_changed)
     }
 
-    /// All of them came.
-    pub(crate) fn end_kept(&self) {
+    /// Called when no more retained messages follow for a subscription.
+    pub(crate) fn end_retained_replay(&self) {
         let mut inner = self.lock();
-        inner.kept -= 1;
-        if inner.kept == 0 {
-            inner.newer = HashSet::new();
+        inner.retained_replays -= 1;
+        if inner.retained_replays == 0 {
+            inner.superseded_topics = HashSet::new();
         }
     }
 
-    /// Takes a kept message, unless the client got a newer one. `done` is told when the client has it.
-    pub(crate) fn push_kept(&self, wanted: &Wanted, delivery: Arc<Delivery>, done: Done) {
+    /// Queues a retained message, unless the client got a newer one. `done` is confirmed when the
+    /// client has it.
+    pub(crate) fn push_retained(
+        &self,
+        subscription: &MqttSubscription,
+        delivery: Arc<MqttDelivery>,
+        done: AckHandle,
+    ) {
         let is_own = delivery.publisher.as_deref() == Some(&*self.client);
         let mut inner = self.lock();
-        if is_own && wanted.no_local || inner.newer.contains(&delivery.name) {
+        if is_own && subscription.no_local || inner.superseded_topics.contains(&delivery.name) {
             drop(inner);
-            return shared::finish(Some(done));
+            return shared::confirm_delivery(Some(done));
         }
-        // A session that continues gets all of them again, if it has not acknowledged all.
-        let qos = wanted.qos.min(delivery.qos).min(if inner.is_lasting { 1 } else { 2 });
-        let (numbers, done) = (wanted.number.into_iter().collect(), Some(done));
-        inner.push(Waiting { delivery, qos, numbers, retain: true, is_repeat: false, done });
-        self.came.notify_one();
+        // A resumed session gets all retained messages again, unless it has acknowledged all.
+        let qos = subscription.qos.min(delivery.qos).min(if inner.is_persistent { 1 } else { 2 });
+        let subscription_ids = subscription.number.into_iter().collect();
+        let done = Some(done);
+        inner.push(QueuedDelivery {
+            delivery,
+            qos,
+            subscription_ids,
+            retain: true,
+            is_duplicate: false,
+            done,
+        });
+        self.wakeup.notify_one();
     }
 
     /// All subscriptions, also the suspended ones.
-    pub(crate) fn subscriptions(&self) -> Vec<Wanted> {
+    pub(crate) fn subscriptions(&self) -> Vec<MqttSubscription> {
         let inner = self.lock();
         inner.subscriptions.iter().chain(inner.suspended.values()).cloned().collect()
     }
@@ -294,103 +320,112 @@ impl Mailbox {
     }
 
     /// Takes a message from the shared reader.
-    pub(crate) fn offer(&self, delivery: &Arc<Delivery>) {
+    pub(crate) fn offer(&self, delivery: &Arc<MqttDelivery>) {
         let mut inner = self.lock();
-        match inner.at.get(&delivery.queue) {
-            Some(At::Behind(_)) => return,
-            Some(At::Ahead(next)) if delivery.offset < *next => return,
-            Some(At::Ahead(_)) => drop(inner.at.remove(&delivery.queue)),
+        match inner.positions.get(&delivery.queue) {
+            Some(ReadPosition::Behind(_)) => return,
+            Some(ReadPosition::Ahead(next)) if delivery.offset < *next => return,
+            Some(ReadPosition::Ahead(_)) => drop(inner.positions.remove(&delivery.queue)),
             None => {}
         }
-        match inner.take(delivery, &self.client, self.room, 0) {
-            Offered::Taken => self.came.notify_one(),
-            Offered::Unwanted | Offered::Stale => {}
-            Offered::Full => {
-                if !inner.at.values().any(|at| matches!(at, At::Behind(_))) {
+        match inner.enqueue(delivery, &self.client, self.limits, 0) {
+            EnqueueOutcome::Queued => self.wakeup.notify_one(),
+            EnqueueOutcome::NoMatch | EnqueueOutcome::Stale => {}
+            EnqueueOutcome::Full => {
+                if !inner.positions.values().any(|at| matches!(at, ReadPosition::Behind(_))) {
                     inner.lagging_since_ms = None;
                 }
                 inner.lagging_since_ms.get_or_insert_with(now_ms);
-                inner.at.insert(delivery.queue.clone(), At::Behind(delivery.offset));
+                inner
+                    .positions
+                    .insert(delivery.queue.clone(), ReadPosition::Behind(delivery.offset));
                 if let Some(resumed) = inner.resumed.get_mut(&delivery.queue) {
                     resumed.is_lagging = true;
                 }
-                self.came.notify_one();
+                self.wakeup.notify_one();
             }
         }
     }
 
-    /// The session outlives the connection, and continues here. `is_unsure`: messages after these places may
-    /// have been sent, too.
-    pub(crate) fn resume(&self, places: &Places, is_unsure: bool) {
+    /// Makes the session persistent, and resumes it at these cursors. `may_duplicate`: later
+    /// messages may have been sent, too.
+    pub(crate) fn resume(&self, cursors: &QueueCursors, may_duplicate: bool) {
         let mut inner = self.lock();
-        (inner.is_lasting, inner.is_unsure) = (true, is_unsure);
-        for (name, place) in places {
-            let Some(queue) = record::queue(name) else { continue };
-            inner.topic_ids.extend(place.topic_id.map(|id| (queue.clone(), id)));
-            let next = place.next;
-            let first = place.owed.first().map_or(next, |first| next.min(*first));
-            inner.at.insert(queue.clone(), At::Behind(first));
-            let sent = |offset: &u64| (*offset, 1 + u8::from(place.qos_2.contains(offset)));
-            inner.owed.insert(queue.clone(), place.owed.iter().map(sent).collect());
-            inner.resumed.insert(queue, Resumed { next, until: u64::MAX, is_lagging: false });
+        (inner.is_persistent, inner.may_duplicate) = (true, may_duplicate);
+        for (name, cursor) in cursors {
+            let Some(queue) = session_record::parse_queue(name) else { continue };
+            inner.topic_ids.extend(cursor.topic_id.map(|id| (queue.clone(), id)));
+            let next = cursor.next;
+            let first = cursor.owed.first().map_or(next, |first| next.min(*first));
+            inner.positions.insert(queue.clone(), ReadPosition::Behind(first));
+            let sent = |offset: &u64| (*offset, 1 + u8::from(cursor.qos_2.contains(offset)));
+            inner.unacked.insert(queue.clone(), cursor.owed.iter().map(sent).collect());
+            inner
+                .resumed
+                .insert(queue, ResumedQueue { next, offline_until: u64::MAX, is_lagging: false });
         }
     }
 
-    /// The session has subscriptions to this topic. `next`: where the shared reader is, and must stay meanwhile.
+    /// Records that the resumed session subscribes to this topic. `next`: the shared reader's
+    /// offsets, locked by the caller.
     pub(crate) fn resume_topic(&self, topic: &Arc<str>, next: &HashMap<Queue, u64>) {
         self.lock().resumed_topics.push(Arc::clone(topic));
-        next.iter().for_each(|(queue, shared)| self.discover(queue, *shared));
+        next.iter().for_each(|(queue, shared)| self.add_queue(queue, *shared));
     }
 
-    /// The shared reader brings a queue from this offset on. A session without a place there may be older than
-    /// the reader, and catches up from the start of its subscriptions.
-    pub(crate) fn discover(&self, queue: &Queue, shared: u64) {
+    /// Called when the shared reader starts a queue at this offset. A session without a cursor
+    /// there may be older than the reader, and catches up from the start of its subscriptions.
+    pub(crate) fn add_queue(&self, queue: &Queue, shared: u64) {
         let mut inner = self.lock();
         if let Some(resumed) = inner.resumed.get_mut(queue) {
-            resumed.until = resumed.until.min(shared);
+            resumed.offline_until = resumed.offline_until.min(shared);
         } else if inner.resumed_topics.contains(&queue.topic) {
-            let resumed = Resumed { next: 0, until: shared, is_lagging: false };
+            let resumed = ResumedQueue { next: 0, offline_until: shared, is_lagging: false };
             inner.resumed.insert(queue.clone(), resumed);
-            inner.at.insert(queue.clone(), At::Behind(0));
-            self.came.notify_one();
+            inner.positions.insert(queue.clone(), ReadPosition::Behind(0));
+            self.wakeup.notify_one();
         }
     }
 
-    /// Whether the session had got nothing of a queue when it was resumed.
-    pub(crate) fn is_unplaced(&self, queue: &Queue) -> bool {
+    /// Whether the session had received nothing from a queue when it was resumed.
+    pub(crate) fn has_no_cursor(&self, queue: &Queue) -> bool {
         self.lock().resumed.get(queue).is_some_and(|resumed| resumed.next == 0)
     }
 
     /// The last message of a queue that was sent with QoS 2, and not acknowledged.
-    pub(crate) fn last_unfinished(&self, queue: &Queue) -> Option<u64> {
-        self.lock().last_unfinished(queue)
+    pub(crate) fn last_unacked_qos2(&self, queue: &Queue) -> Option<u64> {
+        self.lock().last_unacked_qos2(queue)
     }
 
-    /// Places for such messages, which count even in topics without a subscription.
-    pub(crate) fn unfinished(&self) -> Places {
+    /// Cursors of the queues with unacknowledged QoS 2 messages. These are kept even in topics
+    /// without a subscription.
+    pub(crate) fn unacked_qos2_cursors(&self) -> QueueCursors {
         let inner = self.lock();
-        let place = |queue: &Queue| {
-            inner.last_unfinished(queue)?;
-            let (last, _) = inner.owed.get(queue)?.last_key_value()?;
-            Some((queue.to_string(), inner.place(queue, last + 1)))
+        let cursor = |queue: &Queue| {
+            inner.last_unacked_qos2(queue)?;
+            let (last, _) = inner.unacked.get(queue)?.last_key_value()?;
+            Some((queue.to_string(), inner.cursor(queue, last + 1)))
         };
-        inner.owed.keys().filter_map(place).collect()
+        inner.unacked.keys().filter_map(cursor).collect()
     }
 
-    /// The shared reader hands messages to the client, too. `next`: where it is, and must stay meanwhile.
-    pub(crate) fn join(&self, next: &HashMap<Queue, u64>) {
+    /// Attaches the client to the shared reader. `next`: the reader's offsets, locked by the
+    /// caller.
+    pub(crate) fn join_reader(&self, next: &HashMap<Queue, u64>) {
         let mut inner = self.lock();
-        let Inner { at, owed, resumed, .. } = &mut *inner;
+        let MailboxState { positions, unacked, resumed, .. } = &mut *inner;
         for (queue, shared) in next {
             if let Some(resumed) = resumed.get_mut(queue) {
-                resumed.until = resumed.until.min(*shared);
+                resumed.offline_until = resumed.offline_until.min(*shared);
             }
-            let is_owed = owed.get(queue).is_some_and(|owed| !owed.is_empty());
-            match at.get(queue) {
-                Some(At::Behind(offset)) if offset == shared && !is_owed => drop(at.remove(queue)),
-                Some(At::Behind(offset)) if offset > shared && !is_owed => {
+            let has_unacked = unacked.get(queue).is_some_and(|unacked| !unacked.is_empty());
+            match positions.get(queue) {
+                Some(ReadPosition::Behind(offset)) if offset == shared && !has_unacked => {
+                    positions.remove(queue);
+                }
+                Some(ReadPosition::Behind(offset)) if offset > shared && !has_unacked => {
                     let offset = *offset;
-                    at.insert(queue.clone(), At::Ahead(offset));
+                    positions.insert(queue.clone(), ReadPosition::Ahead(offset));
                 }
                 _ => {}
             }
@@ -398,116 +433,126 @@ impl Mailbox {
     }
 
     /// Whether an earlier connection is known to have sent this message.
-    pub(crate) fn was_sent(&self, delivery: &Delivery) -> bool {
+    pub(crate) fn was_sent(&self, delivery: &MqttDelivery) -> bool {
         self.lock().resumed.get(&delivery.queue).is_some_and(|it| delivery.offset < it.next)
     }
 
-    /// The client has acknowledged a message.
-    pub(crate) fn acknowledged(&self, queue: &Queue, offset: u64) {
-        if let Some(owed) = self.lock().owed.get_mut(queue) {
+    /// Records the client's acknowledgement of a message.
+    pub(crate) fn mark_acked(&self, queue: &Queue, offset: u64) {
+        if let Some(owed) = self.lock().unacked.get_mut(queue) {
             owed.remove(&offset);
         }
     }
 
-    /// Where the client is in the queues of a topic. `next`: where the shared reader is, and must stay
-    /// meanwhile.
-    pub(crate) fn places(&self, topic: &str, next: &HashMap<Queue, u64>) -> Places {
+    /// The client's cursors in the queues of a topic. `next`: the shared reader's offsets, locked
+    /// by the caller.
+    pub(crate) fn cursors(&self, topic: &str, next: &HashMap<Queue, u64>) -> QueueCursors {
         let inner = self.lock();
         let mut unsent: HashMap<&Queue, u64> = HashMap::new();
         for waiting in inner.waiting.iter().filter(|waiting| waiting.done.is_none()) {
-            let (queue, offset) = (&waiting.delivery.queue, waiting.delivery.offset);
-            if !inner.owes(queue, offset) {
+            let queue = &waiting.delivery.queue;
+            let offset = waiting.delivery.offset;
+            if !inner.is_unacked(queue, offset) {
                 unsent.entry(queue).or_insert(offset);
             }
         }
-        let known = next.keys().chain(inner.at.keys()).filter(|queue| *queue.topic == *topic);
-        let place = |queue: &Queue| {
-            let read = match inner.at.get(queue) {
-                Some(At::Behind(offset) | At::Ahead(offset)) => *offset,
+        let known =
+            next.keys().chain(inner.positions.keys()).filter(|queue| *queue.topic == *topic);
+        let cursor = |queue: &Queue| {
+            let read = match inner.positions.get(queue) {
+                Some(ReadPosition::Behind(offset) | ReadPosition::Ahead(offset)) => *offset,
                 None => next.get(queue).copied().unwrap_or(0),
             };
-            let had = inner.resumed.get(queue).map_or(0, |resumed| resumed.next);
-            let next = unsent.get(queue).map_or(read, |first| read.min(*first)).max(had);
-            inner.place(queue, next)
+            let resumed_at = inner.resumed.get(queue).map_or(0, |resumed| resumed.next);
+            let next = unsent.get(queue).map_or(read, |first| read.min(*first)).max(resumed_at);
+            inner.cursor(queue, next)
         };
-        known.map(|queue| (queue.to_string(), place(queue))).collect()
+        known.map(|queue| (queue.to_string(), cursor(queue))).collect()
     }
 
-    /// A queue from which the client must read the log, and from where, once half of the room is free.
-    pub(crate) fn behind(&self) -> Option<(Queue, u64)> {
+    /// The next queue and offset at which the client must catch up from the log, once half of the
+    /// mailbox is free.
+    pub(crate) fn next_backlog(&self) -> Option<(Queue, u64)> {
         let mut inner = self.lock();
-        if inner.waiting.len() > self.room.messages / 2 || inner.bytes > self.room.bytes / 2 {
+        if inner.waiting.len() > self.limits.messages / 2 || inner.bytes > self.limits.bytes / 2 {
             return None;
         }
-        let behind = |(queue, at): (&Queue, &At)| match at {
-            At::Behind(offset) if !inner.paused.contains(&queue.broker) => {
+        let behind = |(queue, at): (&Queue, &ReadPosition)| match at {
+            ReadPosition::Behind(offset) if !inner.paused_brokers.contains(&queue.broker) => {
                 Some((queue.clone(), *offset))
             }
             _ => None,
         };
-        // One after the other: a long backlog holds up no other queue.
-        let after = inner.caught_up.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
-        let later = inner.at.range((after, Bound::Unbounded)).find_map(behind);
-        let next = later.or_else(|| inner.at.iter().find_map(behind))?;
-        inner.caught_up = Some(next.0.clone());
+        // Round robin: a long backlog holds up no other queue.
+        let after = inner.last_read_queue.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
+        let later = inner.positions.range((after, Bound::Unbounded)).find_map(behind);
+        let next = later.or_else(|| inner.positions.iter().find_map(behind))?;
+        inner.last_read_queue = Some(next.0.clone());
         Some(next)
     }
 
-    /// Leaves the queues of a broker out of [`Mailbox::behind`] for a time. Those of others go on.
-    pub(crate) fn pause(self: &Arc<Self>, broker: &Arc<str>, time: Duration) {
-        self.lock().paused.insert(Arc::clone(broker));
-        let (mailbox, broker) = (Arc::downgrade(self), Arc::clone(broker));
+    /// Leaves the queues of one broker out of [`ClientMailbox::next_backlog`] for a time.
+    pub(crate) fn pause_broker(self: &Arc<Self>, broker: &Arc<str>, time: Duration) {
+        self.lock().paused_brokers.insert(Arc::clone(broker));
+        let mailbox = Arc::downgrade(self);
+        let broker = Arc::clone(broker);
         tokio::spawn(async move {
             tokio::time::sleep(time).await;
             let Some(mailbox) = mailbox.upgrade() else { return };
-            mailbox.lock().paused.remove(&broker);
-            mailbox.came.notify_one();
+            mailbox.lock().paused_brokers.remove(&broker);
+            mailbox.wakeup.notify_one();
         });
     }
 
-    /// The filters by which a session that continues finds what it has missed in a queue. `None`: it does not.
+    /// The filters with which a resumed session looks up what it has missed in a queue. `None`: it
+    /// is not resuming there.
     pub(crate) fn missed_filters(&self, queue: &Queue) -> Option<Vec<String>> {
         let is_resuming = self.lock().resumed.get(queue).is_some_and(|it| !it.is_lagging);
         is_resuming.then(|| self.filters())
     }
 
-    /// No subscription matches the messages at these offsets, or the log no longer has them.
-    pub(crate) fn pass(&self, queue: &Queue, offsets: Range<u64>) {
-        if let Some(owed) = self.lock().owed.get_mut(queue) {
+    /// Stops expecting acknowledgements for offsets that no subscription matches, or that the log
+    /// no longer has.
+    pub(crate) fn skip_offsets(&self, queue: &Queue, offsets: Range<u64>) {
+        if let Some(owed) = self.lock().unacked.get_mut(queue) {
             owed.retain(|offset, _| !offsets.contains(offset));
         }
     }
 
-    /// A queue exists no more: its messages are lost for everybody.
-    pub(crate) fn give_up(&self, queue: &Queue) {
+    /// Forgets the client's position in a queue that no longer exists, or that it no longer reads.
+    pub(crate) fn remove_queue(&self, queue: &Queue) {
         let mut inner = self.lock();
-        inner.at.remove(queue);
-        inner.owed.remove(queue);
+        inner.positions.remove(queue);
+        inner.unacked.remove(queue);
         inner.resumed.remove(queue);
     }
 
-    /// The topic in which the session's offsets of a queue count, if it need not be that of the shared reader.
+    /// The topic id that the session's offsets in a queue refer to, if it may differ from that of
+    /// the shared reader.
     pub(crate) fn topic_id(&self, queue: &Queue) -> Option<u32> {
         self.lock().topic_ids.get(queue).copied()
     }
 
-    /// A queue's topic was created again, so the session has had nothing of it. `shared`: the next offset of the
-    /// shared reader, which must not read meanwhile.
-    pub(crate) fn renew(&self, queue: &Queue, topic_id: u32, shared: u64) {
+    /// Restarts the session at offset 0 of a queue whose topic was recreated. `shared`: the next
+    /// offset of the shared reader, which must not read meanwhile.
+    pub(crate) fn reset_queue(&self, queue: &Queue, topic_id: u32, shared: u64) {
         let mut inner = self.lock();
         if inner.topic_ids.insert(queue.clone(), topic_id) == Some(topic_id) {
             return;
         }
-        inner.owed.remove(queue);
-        inner.subscriptions.iter_mut().for_each(|wanted| wanted.start.forget(queue));
+        inner.unacked.remove(queue);
+        inner
+            .subscriptions
+            .iter_mut()
+            .for_each(|subscription| subscription.start.clear_offset(queue));
         if let Some(resumed) = inner.resumed.get_mut(queue) {
-            *resumed = Resumed { next: 0, until: shared, is_lagging: false };
+            *resumed = ResumedQueue { next: 0, offline_until: shared, is_lagging: false };
         }
-        if let Some(at) = inner.at.get_mut(queue) {
-            *at = At::Behind(0);
+        if let Some(at) = inner.positions.get_mut(queue) {
+            *at = ReadPosition::Behind(0);
         }
-        inner.is_changed |= inner.is_lasting;
-        self.came.notify_one();
+        inner.is_changed |= inner.is_persistent;
+        self.wakeup.notify_one();
     }
 
     /// Takes messages that were read from the log. `next`: the offset after them. `shared`: the next offset
@@ -515,174 +560,200 @@ impl Mailbox {
     pub(crate) fn catch_up(
         &self,
         queue: &Queue,
-        read: impl IntoIterator<Item = Arc<Delivery>>,
+        read: impl IntoIterator<Item = Arc<MqttDelivery>>,
         next: u64,
         shared: u64,
     ) -> u64 {
         let mut inner = self.lock();
         // The client may have ended its subscriptions.
-        if !matches!(inner.at.get(queue), Some(At::Behind(_))) {
+        if !matches!(inner.positions.get(queue), Some(ReadPosition::Behind(_))) {
             return 0;
         }
-        let limit_ms = now_ms().saturating_sub(self.room.lag_ms);
+        let limit_ms = now_ms().saturating_sub(self.limits.lag_ms);
         // A burst of old messages, as after an outage, does not make a client slow.
         let is_slow = *inner.lagging_since_ms.get_or_insert_with(now_ms) <= limit_ms;
         let stale_ms = if is_slow { limit_ms } else { 0 };
         let mut dropped = 0;
         let full = read.into_iter().find(|delivery| {
-            let offered = inner.take(delivery, &self.client, self.room, stale_ms);
-            dropped += u64::from(offered == Offered::Stale);
-            offered == Offered::Full
+            let offered = inner.enqueue(delivery, &self.client, self.limits, stale_ms);
+            dropped += u64::from(offered == EnqueueOutcome::Stale);
+            offered == EnqueueOutcome::Full
         });
-        let next = full.as_ref().map_or_else(|| inner.wanted_from(queue, next), |one| one.offset);
+        let next =
+            full.as_ref().map_or_else(|| inner.next_needed_offset(queue, next), |one| one.offset);
         if full.is_some() || next < shared {
-            inner.at.insert(queue.clone(), At::Behind(next));
+            inner.positions.insert(queue.clone(), ReadPosition::Behind(next));
         } else if next > shared {
-            inner.at.insert(queue.clone(), At::Ahead(next));
+            inner.positions.insert(queue.clone(), ReadPosition::Ahead(next));
         } else {
-            inner.at.remove(queue);
+            inner.positions.remove(queue);
         }
-        self.came.notify_one();
+        self.wakeup.notify_one();
         dropped
     }
 
     /// The next message for the client, if it can be sent now.
-    pub(crate) fn next(self: &Arc<Self>, is_fine: impl Fn(&Waiting) -> bool) -> Option<Waiting> {
+    pub(crate) fn pop_next(
+        self: &Arc<Self>,
+        can_send: impl Fn(&QueuedDelivery) -> bool,
+    ) -> Option<QueuedDelivery> {
         let mut inner = self.lock();
-        if !inner.waiting.front().is_some_and(is_fine) {
+        if !inner.waiting.front().is_some_and(can_send) {
             return None;
         }
         let mut next = inner.waiting.pop_front()?;
         inner.bytes -= next.delivery.bytes();
-        if inner.is_lasting && next.done.is_none() && next.qos > 0 {
-            let Delivery { queue, offset, .. } = &*next.delivery;
-            inner.owed.entry(queue.clone()).or_default().insert(*offset, next.qos);
-            next.done = Some(Done::Owed(Arc::clone(self), Arc::clone(&next.delivery)));
+        if inner.is_persistent && next.done.is_none() && next.qos > 0 {
+            let MqttDelivery { queue, offset, .. } = &*next.delivery;
+            inner.unacked.entry(queue.clone()).or_default().insert(*offset, next.qos);
+            next.done = Some(AckHandle::Session(Arc::clone(self), Arc::clone(&next.delivery)));
         }
         Some(next)
     }
 
     /// Ends the client's connection.
-    pub(crate) fn end(&self, refusal: Refusal) {
-        self.lock().ended.get_or_insert(refusal);
-        self.came.notify_one();
+    pub(crate) fn disconnect(&self, rejection: MqttRejection) {
+        self.lock().disconnect_reason.get_or_insert(rejection);
+        self.wakeup.notify_one();
     }
 
     /// Why the connection has to end.
-    pub(crate) fn ended(&self) -> Option<Refusal> {
-        self.lock().ended.clone()
+    pub(crate) fn disconnect_reason(&self) -> Option<MqttRejection> {
+        self.lock().disconnect_reason.clone()
     }
 }
 
-impl Inner {
-    fn check_limit(&mut self, filter: &str, room: Room) -> Result<bool, Refusal> {
-        let most = room.subscriptions;
+impl MailboxState {
+    fn check_limit(&mut self, filter: &str, limits: MailboxLimits) -> Result<bool, MqttRejection> {
+        let max = limits.subscriptions;
         let is_new =
             self.subscriptions.find(filter).is_none() && !self.suspended.contains_key(filter);
-        if !is_new || self.subscriptions.count() + self.suspended.len() < most {
+        if !is_new || self.subscriptions.count() + self.suspended.len() < max {
             return Ok(is_new);
         }
-        let text = format!("the client has {most} subscriptions: see mqtt_subscriptions_max");
-        Err(Refusal::new(Reason::QuotaExceeded, text))
+        let text = format!("the client has {max} subscriptions: see mqtt_subscriptions_max");
+        Err(MqttRejection::new(ReasonCode::QuotaExceeded, text))
     }
 
-    fn push(&mut self, waiting: Waiting) {
+    fn push(&mut self, waiting: QueuedDelivery) {
         self.bytes += waiting.delivery.bytes();
         self.waiting.push_back(waiting);
     }
 
-    /// Drops the QoS 2 messages that only a subscription wanted which has ended. If this gateway sent them and
-    /// died, the next one would not release their packet ids.
+    /// Drops the QoS 2 messages that matched only a removed subscription. If this gateway sent them
+    /// and died, the next one would not release their packet ids.
     fn drop_unsent(&mut self, filter: &str) {
-        let Inner { waiting, subscriptions, bytes, .. } = self;
-        waiting.retain(|Waiting { delivery, qos, is_repeat, .. }| {
+        let MailboxState { waiting, subscriptions, bytes, .. } = self;
+        waiting.retain(|QueuedDelivery { delivery, qos, is_duplicate, .. }| {
             let stays = *qos < 2
-                || *is_repeat
-                || !names::matches(filter, &delivery.name)
+                || *is_duplicate
+                || !topic_names::matches(filter, &delivery.name)
                 || subscriptions.matching(&delivery.name).next().is_some();
             *bytes -= if stays { 0 } else { delivery.bytes() };
             stays
         });
     }
 
-    fn owes(&self, queue: &Queue, offset: u64) -> bool {
-        self.owed.get(queue).is_some_and(|owed| owed.contains_key(&offset))
+    fn is_unacked(&self, queue: &Queue, offset: u64) -> bool {
+        self.unacked.get(queue).is_some_and(|owed| owed.contains_key(&offset))
     }
 
-    fn last_unfinished(&self, queue: &Queue) -> Option<u64> {
-        self.owed.get(queue)?.iter().rfind(|(_, qos)| **qos > 1).map(|(offset, _)| *offset)
+    fn last_unacked_qos2(&self, queue: &Queue) -> Option<u64> {
+        self.unacked.get(queue)?.iter().rfind(|(_, qos)| **qos > 1).map(|(offset, _)| *offset)
     }
 
-    fn place(&self, queue: &Queue, next: u64) -> Place {
-        let owed = self.owed.get(queue).into_iter().flatten();
-        let sent = |least| owed.clone().filter(|it| *it.1 >= least).map(|it| *it.0).collect();
-        Place { next, owed: sent(1), qos_2: sent(2), topic_id: self.topic_ids.get(queue).copied() }
+    fn cursor(&self, queue: &Queue, next: u64) -> QueueCursor {
+        let owed = self.unacked.get(queue).into_iter().flatten();
+        let sent = |min_qos| owed.clone().filter(|it| *it.1 >= min_qos).map(|it| *it.0).collect();
+        QueueCursor {
+            next,
+            owed: sent(1),
+            qos_2: sent(2),
+            topic_id: self.topic_ids.get(queue).copied(),
+        }
     }
 
-    /// The first offset from this one on that a session which continues may want.
-    fn wanted_from(&self, queue: &Queue, next: u64) -> u64 {
+    /// The first offset at or after `next` that a resumed session may need.
+    fn next_needed_offset(&self, queue: &Queue, next: u64) -> u64 {
         let Some(resumed) = self.resumed.get(queue).filter(|resumed| next < resumed.next) else {
             return next;
         };
-        let owed = self.owed.get(queue).and_then(|owed| owed.range(next..resumed.next).next());
+        let owed = self.unacked.get(queue).and_then(|owed| owed.range(next..resumed.next).next());
         owed.map_or(resumed.next, |(offset, _)| *offset)
     }
 
-    /// Whether the client may have had a message of this quality of service on an earlier connection. `None`:
-    /// it does not get it now.
-    fn is_repeat(&self, delivery: &Delivery, qos: u8) -> Option<bool> {
+    /// Whether the client may have had a message with this QoS on an earlier connection. `None`:
+    /// the message is not sent.
+    fn dup_flag(&self, delivery: &MqttDelivery, qos: u8) -> Option<bool> {
         let Some(resumed) = self.resumed.get(&delivery.queue) else { return Some(false) };
-        let is_owed = self.owes(&delivery.queue, delivery.offset);
+        let is_unacked = self.is_unacked(&delivery.queue, delivery.offset);
         if delivery.offset < resumed.next {
-            return is_owed.then_some(true);
+            return is_unacked.then_some(true);
         }
-        let was_away = delivery.offset < resumed.until;
-        (qos > 0 || !was_away).then_some(was_away && self.is_unsure)
+        let was_offline = delivery.offset < resumed.offline_until;
+        (qos > 0 || !was_offline).then_some(was_offline && self.may_duplicate)
     }
 
-    /// Puts a message into the queue if a subscription wants it. With QoS 0, it must not be older than `stale_ms`.
-    fn take(
+    /// Puts a message into the queue if a subscription matches. With QoS 0, it must not be older
+    /// than `stale_ms`.
+    fn enqueue(
         &mut self,
-        delivery: &Arc<Delivery>,
+        delivery: &Arc<MqttDelivery>,
         client: &str,
-        room: Room,
+        limits: MailboxLimits,
         stale_ms: u64,
-    ) -> Offered {
+    ) -> EnqueueOutcome {
         let is_own = delivery.publisher.as_deref() == Some(client);
-        let wants = |wanted: &&Wanted| {
+        let wants = |subscription: &&MqttSubscription| {
             let is_older =
-                wanted.start.is_after(&delivery.queue, delivery.offset, delivery.stored_ms);
-            !(is_older || is_own && wanted.no_local)
+                subscription.start.is_after(&delivery.queue, delivery.offset, delivery.stored_ms);
+            !(is_older || is_own && subscription.no_local)
         };
-        let wanted = self.subscriptions.matching(&delivery.name).filter(wants);
-        let sent = self.owed.get(&delivery.queue).and_then(|it| it.get(&delivery.offset).copied());
+        let subscription = self.subscriptions.matching(&delivery.name).filter(wants);
+        let sent =
+            self.unacked.get(&delivery.queue).and_then(|it| it.get(&delivery.offset).copied());
         let unfinished = sent.filter(|qos| *qos > 1);
-        let Some(qos) = wanted.clone().map(|wanted| wanted.qos).max().or(unfinished) else {
-            // The subscription may have ended while the message was on its way.
-            self.owed.get_mut(&delivery.queue).map(|owed| owed.remove(&delivery.offset));
-            return Offered::Unwanted;
+        let Some(qos) =
+            subscription.clone().map(|subscription| subscription.qos).max().or(unfinished)
+        else {
+            // The subscription may have ended while the message was in flight.
+            self.unacked.get_mut(&delivery.queue).map(|owed| owed.remove(&delivery.offset));
+            return EnqueueOutcome::NoMatch;
         };
-        // A message that was on its way needs its acknowledgement, whatever the subscription says by now.
+        // A message that was in flight needs its acknowledgement, whatever the subscription says by
+        // now.
         let qos = qos.min(delivery.qos).max(sent.unwrap_or(0));
-        let Some(is_repeat) = self.is_repeat(delivery, qos) else {
-            return Offered::Unwanted;
+        let Some(is_duplicate) = self.dup_flag(delivery, qos) else {
+            return EnqueueOutcome::NoMatch;
         };
         if qos == 0 && delivery.stored_ms < stale_ms {
-            return Offered::Stale;
+            return EnqueueOutcome::Stale;
         }
         let bytes = self.bytes + delivery.bytes();
-        // A message that is larger than all room waits alone.
-        if !self.waiting.is_empty() && (self.waiting.len() >= room.messages || bytes > room.bytes) {
-            return Offered::Full;
+        // A message that is larger than the whole mailbox waits alone.
+        if !self.waiting.is_empty()
+            && (self.waiting.len() >= limits.messages || bytes > limits.bytes)
+        {
+            return EnqueueOutcome::Full;
         }
-        let retain = delivery.retain && wanted.clone().any(|wanted| wanted.as_published);
-        let numbers = wanted.filter_map(|wanted| wanted.number).collect();
-        if self.kept > 0 && delivery.retain {
-            self.newer.insert(delivery.name.clone());
+        let retain =
+            delivery.retain && subscription.clone().any(|subscription| subscription.as_published);
+        let subscription_ids =
+            subscription.filter_map(|subscription| subscription.number).collect();
+        if self.retained_replays > 0 && delivery.retain {
+            self.superseded_topics.insert(delivery.name.clone());
         }
-        let (delivery, done) = (Arc::clone(delivery), None);
-        self.waiting.push_back(Waiting { delivery, qos, numbers, retain, is_repeat, done });
+        let delivery = Arc::clone(delivery);
+        let done = None;
+        self.waiting.push_back(QueuedDelivery {
+            delivery,
+            qos,
+            subscription_ids,
+            retain,
+            is_duplicate,
+            done,
+        });
         self.bytes = bytes;
-        Offered::Taken
+        EnqueueOutcome::Queued
     }
 }

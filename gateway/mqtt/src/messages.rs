@@ -1,11 +1,11 @@
-//! Messages in both directions, without I/O.
+//! Converts messages between MQTT and RingMQ, without I/O.
 //!
-//! What only MQTT knows of a message becomes a property whose name begins with `mqtt.`. The others are the
-//! user properties of version 5.
+//! Each MQTT-specific attribute becomes a property whose name begins with `mqtt.`. The others are
+//! the user properties of version 5.
 
-use super::names::{is_exact, is_text};
-use super::packet::{Properties, Publish, Reason, Refusal};
-use super::rules::{NAME, Place};
+use super::packet::{MqttRejection, PublishPacket, PublishProperties, ReasonCode};
+use super::topic_mapping::{MappedTopic, TOPIC_PROPERTY};
+use super::topic_names::{is_exact, is_valid_text};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ringmq::{Flush, Message, Queue, Record};
@@ -13,40 +13,41 @@ use ringmq_schema::limits::PROPERTIES_MAX;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-/// Begins the names of properties that only gateways write.
-const OWN: &str = "mqtt.";
-/// Begins the names of properties that belong to the cluster.
-const SYSTEM: &str = "RMQ_SYS_";
-/// Quality of service, if it is not 1.
+/// Prefix of properties that only gateways write.
+const MQTT_PREFIX: &str = "mqtt.";
+/// Prefix of properties that belong to the cluster.
+const SYSTEM_PREFIX: &str = "RMQ_SYS_";
+/// The QoS, if it is not 1.
 const QOS: &str = "mqtt.qos";
-/// The publisher wants that the message is kept for later subscribers.
+/// The retain flag of the PUBLISH.
 pub(crate) const RETAIN: &str = "mqtt.retain";
 /// Id of the client that published the message.
 const CLIENT: &str = "mqtt.client";
-/// When nobody wants the message any more, in ms since 1970.
+/// When the message expires, in ms since 1970.
 const EXPIRES: &str = "mqtt.expires";
-/// Numbers of the user properties whose own names look like those of repeated ones, as in `0 3`.
-const LITERAL: &str = "mqtt.literal";
+/// Indexes of the user properties whose real names look like renamed duplicates (`k#2`), as in `0
+/// 3`.
+const LITERAL_KEYS: &str = "mqtt.literal";
 const TEXT: &str = "mqtt.utf8";
 const CONTENT_TYPE: &str = "mqtt.content-type";
 const RESPONSE_TOPIC: &str = "mqtt.response-topic";
-/// In base64 for addresses, without padding.
+/// Correlation data, in URL-safe base64 without padding.
 const CORRELATION: &str = "mqtt.correlation";
 
 /// The message to store for what a client published.
-pub(crate) fn stored(
-    publish: Publish,
-    place: &Place<'_>,
+pub(crate) fn to_message(
+    publish: PublishPacket,
+    target: &MappedTopic<'_>,
     client: &str,
     now_ms: u64,
-) -> Result<Message, Refusal> {
-    let Publish { name, qos, retain, body, properties, .. } = publish;
-    let mut message = Message::new(Arc::clone(place.topic), body);
-    if let Some(tag) = place.tag {
+) -> Result<Message, MqttRejection> {
+    let PublishPacket { name, qos, retain, body, properties, .. } = publish;
+    let mut message = Message::new(Arc::clone(target.topic), body);
+    if let Some(tag) = target.tag {
         message = message.tag(tag);
     }
-    if place.is_ambiguous {
-        message = message.property(NAME, &*name);
+    if target.is_ambiguous {
+        message = message.property(TOPIC_PROPERTY, &*name);
     }
     if qos != 1 {
         message = message.property(QOS, qos.to_string());
@@ -58,38 +59,44 @@ pub(crate) fn stored(
         message = message.property(RETAIN, "1");
     }
     message = message.property(CLIENT, client);
-    if properties != Properties::default() {
-        for (key, value) in written(properties, now_ms)? {
+    if properties != PublishProperties::default() {
+        for (key, value) in encode_properties(properties, now_ms)? {
             message = message.property(key, value);
         }
     }
-    // Messages of a group stay in order.
+    // Messages of a message group stay in order.
     Ok(message.group(name))
 }
 
-/// Refuses properties before any work is done for them.
-pub(crate) fn check(properties: &Properties) -> Result<(), Refusal> {
-    let Properties { content_type, response_topic, user, .. } = properties;
-    let refused = |text: String| Err(Refusal::new(Reason::BadFormat, text));
+/// Validates properties before any work is done for them.
+pub(crate) fn check_properties(properties: &PublishProperties) -> Result<(), MqttRejection> {
+    let PublishProperties { content_type, response_topic, user, .. } = properties;
+    let reject = |text: String| Err(MqttRejection::new(ReasonCode::BadFormat, text));
     if user.len() > PROPERTIES_MAX {
-        return refused(format!("at most {PROPERTIES_MAX} user properties are allowed"));
+        return reject(format!("at most {PROPERTIES_MAX} user properties are allowed"));
     }
     let pairs = user.iter().flat_map(|(key, value)| [key, value]);
-    if !pairs.chain(content_type).chain(response_topic).all(|text| is_text(text)) {
-        return refused("a property has a control character".to_owned());
+    if !pairs.chain(content_type).chain(response_topic).all(|text| is_valid_text(text)) {
+        return reject("a property has a control character".to_owned());
     }
-    match user.iter().find(|(key, _)| key.starts_with(OWN) || key.starts_with(SYSTEM)) {
-        Some((key, _)) => {
-            refused(format!("user property {key}: names do not begin with {OWN} or {SYSTEM}"))
-        }
+    match user
+        .iter()
+        .find(|(key, _)| key.starts_with(MQTT_PREFIX) || key.starts_with(SYSTEM_PREFIX))
+    {
+        Some((key, _)) => reject(format!(
+            "user property {key}: names do not begin with {MQTT_PREFIX} or {SYSTEM_PREFIX}"
+        )),
         None => Ok(()),
     }
 }
 
-/// Properties as the cluster keeps them.
-fn written(properties: Properties, now_ms: u64) -> Result<Vec<(String, String)>, Refusal> {
-    check(&properties)?;
-    let Properties { expiry, is_text, content_type, response_topic, correlation, user } =
+/// Converts MQTT properties to RingMQ message properties.
+fn encode_properties(
+    properties: PublishProperties,
+    now_ms: u64,
+) -> Result<Vec<(String, String)>, MqttRejection> {
+    check_properties(&properties)?;
+    let PublishProperties { expiry, is_text, content_type, response_topic, correlation, user } =
         properties;
     let expires = expiry.map(|seconds| (now_ms + u64::from(seconds) * 1_000).to_string());
     let own = [
@@ -101,7 +108,9 @@ fn written(properties: Properties, now_ms: u64) -> Result<Vec<(String, String)>,
     ];
     let own = own.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)));
     let mut all: Vec<(String, String)> = own.collect();
-    let (mut names, mut counts, mut literal) = (HashSet::new(), HashMap::new(), Vec::new());
+    let mut names = HashSet::new();
+    let mut counts = HashMap::new();
+    let mut literal = Vec::new();
     for (number, (key, value)) in user.into_iter().enumerate() {
         // Names may repeat in MQTT, and not in RingMQ.
         let mut unused = key.clone();
@@ -110,56 +119,56 @@ fn written(properties: Properties, now_ms: u64) -> Result<Vec<(String, String)>,
             *count += 1;
             unused = format!("{key}#{count}");
         }
-        if *count == 1 && repeated(&key).is_some() {
+        if *count == 1 && strip_duplicate_suffix(&key).is_some() {
             literal.push(number.to_string());
         }
         all.push((unused, value));
     }
     if !literal.is_empty() {
-        all.push((LITERAL.to_owned(), literal.join(" ")));
+        all.push((LITERAL_KEYS.to_owned(), literal.join(" ")));
     }
     Ok(all)
 }
 
-/// A message of the cluster, as clients of MQTT get it.
+/// A stored message, converted for MQTT subscribers.
 #[derive(Debug)]
-pub(crate) struct Delivery {
+pub(crate) struct MqttDelivery {
     pub(crate) queue: Queue,
     pub(crate) offset: u64,
     /// When it was stored, by the gateway's clock. Only for messages that are read for subscriptions.
     pub(crate) stored_ms: u64,
     pub(crate) name: String,
     pub(crate) body: Arc<[u8]>,
-    /// Quality of service of its publisher.
+    /// The QoS with which the message was published.
     pub(crate) qos: u8,
-    /// Its publisher wants that it is kept for later subscribers.
+    /// The message was published with the retain flag.
     pub(crate) retain: bool,
-    pub(crate) properties: Properties,
+    pub(crate) properties: PublishProperties,
     /// Id of the client that published it, if one did.
     pub(crate) publisher: Option<String>,
     expires_ms: Option<u64>,
 }
 
-impl Delivery {
-    /// `name`: what the rules call the record.
-    pub(crate) fn read(record: &Record, name: String) -> Delivery {
+impl MqttDelivery {
+    /// `name`: the MQTT topic that the record maps to.
+    pub(crate) fn from_record(record: &Record, name: String) -> MqttDelivery {
         let queue = record.queue().clone();
-        let mut delivery = Delivery::plain(queue, record.offset(), name, record.body(), None);
+        let mut delivery = MqttDelivery::plain(queue, record.offset(), name, record.body(), None);
         delivery.read_properties(&record.properties());
         if delivery.publisher.is_none() {
-            // Services leave the quality of service to the subscriber.
+            // For messages from other protocols, the subscriber chooses the QoS.
             delivery.qos = 2;
         }
         delivery
     }
 
-    /// Its packet id with quality of service 2: the same on each connection, so that a client which got the
-    /// message from one gateway knows it when another one sends it. The connection chooses smaller ids for
-    /// other messages.
+    /// The message's packet id with QoS 2: the same on each connection, so that a client which got
+    /// the message from one gateway recognizes it when another one sends it. The connection chooses
+    /// smaller ids for other messages.
     pub(crate) fn packet_id(&self) -> u16 {
         const FIRST: u16 = 1 << 15;
-        let place = u64::from(crc32fast::hash(self.queue.to_string().as_bytes())) + self.offset;
-        FIRST | (place % u64::from(FIRST)) as u16
+        let slot = u64::from(crc32fast::hash(self.queue.to_string().as_bytes())) + self.offset;
+        FIRST | (slot % u64::from(FIRST)) as u16
     }
 
     /// A message without properties.
@@ -169,10 +178,13 @@ impl Delivery {
         name: String,
         body: &[u8],
         publisher: Option<String>,
-    ) -> Delivery {
-        let (body, properties, expires_ms) = (body.into(), Properties::default(), None);
-        let (qos, retain) = (1, false);
-        Delivery {
+    ) -> MqttDelivery {
+        let body = body.into();
+        let properties = PublishProperties::default();
+        let expires_ms = None;
+        let qos = 1;
+        let retain = false;
+        MqttDelivery {
             queue,
             offset,
             stored_ms: 0,
@@ -189,7 +201,7 @@ impl Delivery {
     fn read_properties(&mut self, all: &[(&str, &str)]) {
         let known = &mut self.properties;
         let literal =
-            all.iter().find(|(key, _)| *key == LITERAL).map_or("", |(_, numbers)| numbers);
+            all.iter().find(|(key, _)| *key == LITERAL_KEYS).map_or("", |(_, numbers)| numbers);
         let is_literal = |number| literal.split(' ').any(|one| one.parse() == Ok(number));
         for (key, value) in all {
             let text = || Some((*value).to_owned());
@@ -200,22 +212,22 @@ impl Delivery {
                 EXPIRES => self.expires_ms = value.parse().ok(),
                 TEXT => known.is_text = true,
                 // Other protocols allow what would end a subscriber's connection.
-                _ if !is_text(key) || !is_text(value) => {}
+                _ if !is_valid_text(key) || !is_valid_text(value) => {}
                 RESPONSE_TOPIC if !is_exact(value) => {}
                 CONTENT_TYPE => known.content_type = text(),
                 RESPONSE_TOPIC => known.response_topic = text(),
                 CORRELATION => known.correlation = URL_SAFE_NO_PAD.decode(value).ok(),
-                key if key.starts_with(OWN) || key.starts_with(SYSTEM) => {}
+                key if key.starts_with(MQTT_PREFIX) || key.starts_with(SYSTEM_PREFIX) => {}
                 key if is_literal(known.user.len()) => {
                     known.user.push((key.to_owned(), (*value).to_owned()));
                 }
-                key => known.user.push((unrepeated(key, all).to_owned(), (*value).to_owned())),
+                key => known.user.push((original_key(key, all).to_owned(), (*value).to_owned())),
             }
         }
     }
 
-    /// Its properties, with the time that is left. `None`: nobody wants it any more.
-    pub(crate) fn properties_at(&self, now_ms: u64) -> Option<Properties> {
+    /// The properties, with the remaining expiry interval. `None`: the message has expired.
+    pub(crate) fn properties_at(&self, now_ms: u64) -> Option<PublishProperties> {
         let mut properties = self.properties.clone();
         if let Some(expires_ms) = self.expires_ms {
             let left_ms = expires_ms.checked_sub(now_ms).filter(|left| *left > 0)?;
@@ -224,24 +236,23 @@ impl Delivery {
         Some(properties)
     }
 
-    /// Whether nobody wants it any more.
     pub(crate) fn is_expired(&self, now_ms: u64) -> bool {
         self.expires_ms.is_some_and(|expires_ms| expires_ms <= now_ms)
     }
 
-    /// Its size in memory, about.
+    /// Approximate size in memory.
     pub(crate) fn bytes(&self) -> usize {
-        self.body.len() + self.name.len() + size_of::<Delivery>()
+        self.body.len() + self.name.len() + size_of::<MqttDelivery>()
     }
 }
 
-/// The name that was repeated: `k#2` follows a `k`.
-fn unrepeated<'a>(key: &'a str, all: &[(&str, &str)]) -> &'a str {
-    repeated(key).filter(|name| all.iter().any(|(key, _)| key == name)).unwrap_or(key)
+/// The original name of a duplicate user property: `k` for `k#2`, if there is a `k`.
+fn original_key<'a>(key: &'a str, all: &[(&str, &str)]) -> &'a str {
+    strip_duplicate_suffix(key).filter(|name| all.iter().any(|(key, _)| key == name)).unwrap_or(key)
 }
 
 /// `k`, for a name like `k#2`.
-fn repeated(key: &str) -> Option<&str> {
+fn strip_duplicate_suffix(key: &str) -> Option<&str> {
     let (name, count) = key.rsplit_once('#')?;
     count.parse::<u16>().is_ok_and(|count| count > 1).then_some(name)
 }
@@ -256,7 +267,7 @@ mod tests {
 
     #[test]
     fn properties_come_back_as_they_were() {
-        let sent = Properties {
+        let sent = PublishProperties {
             expiry: Some(7),
             is_text: true,
             content_type: Some("text/plain".to_owned()),
@@ -272,17 +283,17 @@ mod tests {
                 pair("k", "6"),
             ],
         };
-        let mut written = written(sent.clone(), 5_000).unwrap();
+        let mut written = encode_properties(sent.clone(), 5_000).unwrap();
         written.extend([pair(QOS, "0"), pair(CLIENT, "c"), pair("RMQ_SYS_ID", "x")]);
         assert!(written.contains(&pair("k#2", "2")), "{written:?}");
         let borrowed: Vec<_> = written.iter().map(|(k, v)| (&**k, &**v)).collect();
         let queue = Queue::new("mqtt", "a", 0);
-        let mut delivery = Delivery::plain(queue, 0, "a".to_owned(), b"", None);
+        let mut delivery = MqttDelivery::plain(queue, 0, "a".to_owned(), b"", None);
         delivery.read_properties(&borrowed);
         assert_eq!((delivery.qos, delivery.publisher.as_deref()), (0, Some("c")));
         assert_eq!(delivery.properties_at(5_000), Some(sent.clone()));
         // A second later, one second less is left.
-        let later = Properties { expiry: Some(6), ..sent };
+        let later = PublishProperties { expiry: Some(6), ..sent };
         assert_eq!(delivery.properties_at(6_000), Some(later));
         assert_eq!(delivery.properties_at(12_000), None);
     }
@@ -291,7 +302,7 @@ mod tests {
     fn a_message_has_the_same_packet_id_at_each_gateway() {
         let id = |number, offset| {
             let queue = Queue::new("mqtt", "a", number);
-            Delivery::plain(queue, offset, "a".to_owned(), b"", None).packet_id()
+            MqttDelivery::plain(queue, offset, "a".to_owned(), b"", None).packet_id()
         };
         // Gateways of several versions work side by side.
         assert_eq!((id(0, 0), id(1, 70_000)), (44_794, 45_020));
@@ -299,11 +310,15 @@ mod tests {
     }
 
     #[test]
-    fn names_that_only_gateways_write_are_refused() {
+    fn reserved_property_names_are_rejected() {
         for key in ["mqtt.qos", "RMQ_SYS_ID"] {
-            let properties = Properties { user: vec![pair(key, "1")], ..Properties::default() };
-            let refusal = written(properties, 0).unwrap_err();
-            assert!(refusal.reason == Reason::BadFormat && refusal.text.contains(key), "{refusal}");
+            let properties =
+                PublishProperties { user: vec![pair(key, "1")], ..PublishProperties::default() };
+            let rejection = encode_properties(properties, 0).unwrap_err();
+            assert!(
+                rejection.reason == ReasonCode::BadFormat && rejection.text.contains(key),
+                "{rejection}"
+            );
         }
     }
 }

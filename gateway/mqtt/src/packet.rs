@@ -1,16 +1,16 @@
 //! Packets as the gateway sees them: the same for versions 3.1.1 and 5.
 
-use super::start::Start;
+use super::start::SubscriptionStart;
 use bytes::Bytes;
-use ringmq_gateway_base::owners::OverLimit;
-use ringmq_gateway_base::passwords::Rejected;
+use ringmq_gateway_base::owners::UserLimitError;
+use ringmq_gateway_base::passwords::LoginError;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Why something is refused, as version 5 numbers it.
+/// The MQTT 5 reason code of a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Reason {
+pub(crate) enum ReasonCode {
     Unspecified = 0x80,
     Malformed = 0x81,
     BadClientId = 0x85,
@@ -28,187 +28,189 @@ pub(crate) enum Reason {
     BadFormat = 0x99,
 }
 
-/// A refusal, with a text for people.
+/// An error for an MQTT client: a reason code and a reason string.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Refusal {
-    pub(crate) reason: Reason,
+pub(crate) struct MqttRejection {
+    pub(crate) reason: ReasonCode,
     pub(crate) text: String,
-    pub(crate) permanence: Permanence,
+    pub(crate) permanence: RejectionPermanence,
 }
 
-/// Whether the same request would be refused again.
+/// Whether the same request would be rejected again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Permanence {
-    /// It may succeed later.
+pub(crate) enum RejectionPermanence {
+    /// The request may succeed later.
     Temporary,
-    /// The gateway itself rejects it, until its settings or the ACLs change.
+    /// The gateway itself rejects the request, until its settings or the ACLs change.
     Permanent,
     Unspecified,
 }
 
-impl From<Rejected> for Refusal {
-    fn from(rejected: Rejected) -> Refusal {
+impl From<LoginError> for MqttRejection {
+    fn from(rejected: LoginError) -> MqttRejection {
         let reason = match rejected {
-            Rejected::Anonymous | Rejected::NoUser(_) => Reason::NotAuthorized,
-            Rejected::OverQuota(_) => Reason::QuotaExceeded,
-            Rejected::Wrong => Reason::BadPassword,
-            Rejected::Throttled => Reason::Busy,
-            Rejected::Cluster(_) | Rejected::Unavailable(_) => Reason::Unavailable,
+            LoginError::Anonymous | LoginError::NoUser(_) => ReasonCode::NotAuthorized,
+            LoginError::OverQuota(_) => ReasonCode::QuotaExceeded,
+            LoginError::BadCredentials => ReasonCode::BadPassword,
+            LoginError::Throttled => ReasonCode::Busy,
+            LoginError::Cluster(_) | LoginError::Unavailable(_) => ReasonCode::Unavailable,
         };
-        Refusal::new(reason, rejected.to_string())
+        MqttRejection::new(reason, rejected.to_string())
     }
 }
 
-impl From<OverLimit> for Refusal {
-    fn from(limit: OverLimit) -> Refusal {
-        Refusal::new(Reason::QuotaExceeded, limit.to_string())
+impl From<UserLimitError> for MqttRejection {
+    fn from(limit: UserLimitError) -> MqttRejection {
+        MqttRejection::new(ReasonCode::QuotaExceeded, limit.to_string())
     }
 }
 
-impl Refusal {
-    pub(crate) fn new(reason: Reason, text: impl Into<String>) -> Refusal {
+impl MqttRejection {
+    pub(crate) fn new(reason: ReasonCode, text: impl Into<String>) -> MqttRejection {
         let permanence = match reason {
-            Reason::Busy | Reason::Unavailable => Permanence::Temporary,
-            _ => Permanence::Unspecified,
+            ReasonCode::Busy | ReasonCode::Unavailable => RejectionPermanence::Temporary,
+            _ => RejectionPermanence::Unspecified,
         };
-        Refusal { reason, text: text.into(), permanence }
+        MqttRejection { reason, text: text.into(), permanence }
     }
 
-    pub(crate) fn permanent(reason: Reason, text: impl Into<String>) -> Refusal {
-        Refusal { reason, text: text.into(), permanence: Permanence::Permanent }
+    pub(crate) fn permanent(reason: ReasonCode, text: impl Into<String>) -> MqttRejection {
+        MqttRejection { reason, text: text.into(), permanence: RejectionPermanence::Permanent }
     }
 
-    /// For an error of the cluster.
-    pub(crate) fn of(reason: Reason, error: &ringmq::Error) -> Refusal {
-        let permanence =
-            if error.is_retryable() { Permanence::Temporary } else { Permanence::Unspecified };
-        Refusal { reason, text: error.to_string(), permanence }
+    /// Wraps an error of the cluster. It is temporary if the error is retryable.
+    pub(crate) fn from_error(reason: ReasonCode, error: &ringmq::Error) -> MqttRejection {
+        let permanence = if error.is_retryable() {
+            RejectionPermanence::Temporary
+        } else {
+            RejectionPermanence::Unspecified
+        };
+        MqttRejection { reason, text: error.to_string(), permanence }
     }
 
     /// The cluster takes no more messages at the moment.
-    pub(crate) fn quota() -> Refusal {
-        Refusal::new(Reason::QuotaExceeded, "the cluster is busy")
+    pub(crate) fn cluster_busy() -> MqttRejection {
+        MqttRejection::new(ReasonCode::QuotaExceeded, "the cluster is busy")
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for MqttRejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} ({:#04x})", self.text, self.reason as u8)
     }
 }
 
-/// What a client sends.
+/// A decoded packet from a client.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Packet {
-    Connect(Box<Connect>),
-    Publish(Publish),
-    /// The client has the message with this packet id.
-    Acknowledged(u16),
-    /// The same with quality of service 2: the client waits for the release of the packet id, unless it
-    /// refused the message.
-    Received {
+pub(crate) enum InboundPacket {
+    Connect(Box<ConnectPacket>),
+    Publish(PublishPacket),
+    /// PUBACK, with its packet id.
+    PubAck(u16),
+    /// PUBREC. The client waits for PUBREL, unless it rejected the message.
+    PubRec {
         id: u16,
-        is_refused: bool,
+        is_rejected: bool,
     },
-    /// The client has forgotten the packet id of a message that it received.
-    Completed(u16),
-    /// The client knows that its own message with this packet id has arrived.
-    Released(u16),
+    /// PUBCOMP, with its packet id.
+    PubComp(u16),
+    /// PUBREL, with its packet id.
+    PubRel(u16),
     Subscribe {
         id: u16,
-        filters: Vec<Wanted>,
+        filters: Vec<MqttSubscription>,
     },
     Unsubscribe {
         id: u16,
         filters: Vec<String>,
     },
-    /// The client leaves. Without `is_quiet`, its will is published.
+    /// DISCONNECT. The will is published unless `discards_will` is set.
     Disconnect {
-        is_quiet: bool,
-        /// For how many seconds its session lasts, if that has changed.
+        discards_will: bool,
+        /// The new session expiry interval in seconds, if the client changes it.
         expiry: Option<u32>,
     },
 }
 
 /// The first packet of a connection.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct Connect {
-    /// Empty: the gateway chooses it.
+pub(crate) struct ConnectPacket {
+    /// The client id. If it is empty, the gateway assigns one.
     pub(crate) client: String,
-    /// The client wants no earlier session.
+    /// The Clean Start flag: any earlier session is discarded.
     pub(crate) is_clean: bool,
-    /// For how many seconds its session outlives the connection.
+    /// The session expiry interval, in seconds.
     pub(crate) expiry: u32,
-    /// It can be told what became of its wishes.
-    pub(crate) is_told: bool,
-    /// Its version of MQTT, as operators see it.
+    /// The client uses MQTT 5, so the CONNACK can tell it what was assigned or granted.
+    pub(crate) is_v5: bool,
+    /// The MQTT version, as operators see it.
     pub(crate) version: &'static str,
-    /// Messages that it takes before it acknowledges the first, if it says so.
+    /// The client's Receive Maximum: how many unacknowledged messages it accepts.
     pub(crate) receive_max: Option<u16>,
     pub(crate) user: Option<String>,
     pub(crate) password: Option<Bytes>,
-    /// It wants to prove who it is in another way.
-    pub(crate) method: Option<String>,
-    /// Published when the connection ends without a goodbye.
-    pub(crate) will: Option<Publish>,
-    /// But not before this many seconds are over.
+    /// The method of enhanced authentication, if the client requests one.
+    pub(crate) auth_method: Option<String>,
+    /// Published when the connection ends without a normal DISCONNECT.
+    pub(crate) will: Option<PublishPacket>,
+    /// The will delay interval, in seconds.
     pub(crate) will_delay: u32,
 }
 
-/// A message.
+/// A PUBLISH from a client, or its will.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct Publish {
-    /// Only with a quality of service above 0.
+pub(crate) struct PublishPacket {
+    /// The packet id. QoS 0 has none.
     pub(crate) id: Option<u16>,
-    /// The client may have sent it before.
-    pub(crate) is_repeat: bool,
+    /// The DUP flag: the client may have sent the message before.
+    pub(crate) is_duplicate: bool,
     pub(crate) name: String,
     pub(crate) qos: u8,
     pub(crate) retain: bool,
     pub(crate) body: Bytes,
-    pub(crate) properties: Properties,
+    pub(crate) properties: PublishProperties,
 }
 
-/// What version 5 knows of a message beside its body.
+/// The MQTT 5 properties of a message.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Properties {
-    /// For how many seconds somebody may want it.
+pub(crate) struct PublishProperties {
+    /// The message expiry interval, in seconds.
     pub(crate) expiry: Option<u32>,
     pub(crate) is_text: bool,
     pub(crate) content_type: Option<String>,
     pub(crate) response_topic: Option<String>,
     pub(crate) correlation: Option<Vec<u8>>,
-    /// In the sender's order. Names may repeat.
+    /// User properties, in the sender's order. Names may repeat.
     pub(crate) user: Vec<(String, String)>,
 }
 
-/// A filter to subscribe to.
+/// A topic filter with its subscription options.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Wanted {
+pub(crate) struct MqttSubscription {
     pub(crate) filter: String,
     pub(crate) qos: u8,
     /// The client does not want its own messages.
     pub(crate) no_local: bool,
-    /// Comes back with each message that the filter matches.
+    /// The subscription identifier, which is sent with each matching message.
     pub(crate) number: Option<u32>,
-    /// When it gets the messages that were kept.
-    pub(crate) retained: Retained,
+    /// When the subscription gets retained messages.
+    pub(crate) retained: RetainedReplayPolicy,
     /// New messages have the retain flag that their publisher gave them.
     pub(crate) as_published: bool,
-    /// The client has not acknowledged all kept messages: a session that continues gets them again.
+    /// The client has not acknowledged all retained messages, so a resumed session gets them again.
     pub(crate) is_owed_kept: bool,
-    /// The user's ACLs deny it, and it continues when they allow it again.
+    /// The user's ACLs deny the subscription, and it continues when they allow it again.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_suspended: bool,
     #[serde(flatten)]
-    pub(crate) start: Start,
+    pub(crate) start: SubscriptionStart,
 }
 
-/// When a subscription gets the messages that were kept.
+/// When a subscription gets retained messages.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Retained {
+pub(crate) enum RetainedReplayPolicy {
     #[default]
     Always,
     /// Unless the client has the subscription already.

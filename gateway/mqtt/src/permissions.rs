@@ -1,51 +1,57 @@
 //! What a user may subscribe to and publish.
 //!
 //! Invariants:
-//! - a rule for the MQTT topic or one for the topic that it maps to allows it, and either can deny it;
-//! - brokers do not know MQTT topics, so every message and every subscription is judged here.
+//! - an ACL rule for the MQTT topic or one for the topic that it maps to allows it, and either can
+//!   deny it;
+//! - brokers do not know MQTT topics, so every message and every subscription is authorized here.
 
-use super::Mqtt;
-use super::mailbox::Mailbox;
-use super::names;
-use super::packet::{Reason, Refusal, Wanted};
+use super::MqttGateway;
+use super::mailbox::ClientMailbox;
+use super::packet::{MqttRejection, MqttSubscription, ReasonCode};
 use super::shared;
-use ringmq_access::mqtt::{Device, Verdict};
-use ringmq_access::{Action, Refused, Resource, Subject, gate, rule};
-use ringmq_gateway_base::login::Login;
-use ringmq_gateway_base::users::Identity;
+use super::topic_names;
+use ringmq_access::mqtt::{MqttAclDecision, MqttPrincipal};
+use ringmq_access::{AccessError, AclResource, Action, ResourcePattern, authorization, rule};
+use ringmq_gateway_base::login::UserLogin;
+use ringmq_gateway_base::users::AuthenticatedClient;
 use std::sync::Arc;
 
-fn refusal(refused: Refused) -> Refusal {
-    Refusal::permanent(Reason::NotAuthorized, refused.to_string())
+fn not_authorized(denial: AccessError) -> MqttRejection {
+    MqttRejection::permanent(ReasonCode::NotAuthorized, denial.to_string())
 }
 
-/// Judges an MQTT topic or a filter, whose messages are in these topics.
-fn require(
-    device: Device<'_>,
+/// Authorizes an action on an MQTT topic or filter that maps to `topics`.
+fn authorize(
+    device: MqttPrincipal<'_>,
     action: Action,
     filter: &str,
     topics: &[Arc<str>],
-) -> Result<(), Refusal> {
-    let Device { user, address, .. } = device;
+) -> Result<(), MqttRejection> {
+    let MqttPrincipal { user, address, .. } = device;
     let denied = |advice: String| {
-        let (user, resource) = (user.name.as_str().into(), format!("MQTT topic {filter}").into());
-        let (action, advice) = (action.name(), advice.into());
-        refusal(Refused::Denied { user, action, resource, advice, address })
+        let user = user.name.as_str().into();
+        let resource = format!("MQTT topic {filter}").into();
+        let action = action.name();
+        let advice = advice.into();
+        not_authorized(AccessError::Denied { user, action, resource, advice, address })
     };
-    let is_allowed = match device.judge(action, filter) {
-        Verdict::Denied(at) => return Err(denied(gate::advice_on_denial(user, at))),
-        verdict => verdict == Verdict::Allowed,
+    let is_allowed = match device.authorize(action, filter) {
+        MqttAclDecision::Denied(at) => {
+            return Err(denied(authorization::advice_on_denial(user, at)));
+        }
+        verdict => verdict == MqttAclDecision::Allowed,
     };
-    for topic in topics.iter().map(|topic| Resource::of_topic(topic)) {
-        let is_denied = || rule::denial(&user.rules, action, topic, address).is_some();
+    for topic in topics.iter().map(|topic| AclResource::for_topic(topic)) {
+        let is_denied = || rule::find_denial(&user.rules, action, topic, address).is_some();
         if is_allowed && !is_denied() || user.may(action, topic, address) {
             continue;
         }
         if is_denied() {
-            return gate::require(user, action, topic, address).map_err(refusal);
+            return authorization::require(user, action, topic, address).map_err(not_authorized);
         }
-        let (name, right, subject) =
-            (&user.name, action.name(), Subject::MqttTopic(filter.to_owned()));
+        let name = &user.name;
+        let right = action.name();
+        let subject = ResourcePattern::MqttTopic(filter.to_owned());
         let note = match device.client_id.contains(['/', '+', '#']) {
             true => "ACLs with ${clientid} do not apply to a client id with /, + or #. ",
             false => "",
@@ -58,60 +64,66 @@ fn require(
     Ok(())
 }
 
-fn may_subscribe(mqtt: &Mqtt, device: Device<'_>, filter: &str) -> Result<(), Refusal> {
-    if let Some((name, plain)) = shared::parts(filter) {
-        let group = Resource::Group(&shared::group(name, plain));
-        gate::require(device.user, Action::Subscribe, group, device.address).map_err(refusal)?;
+fn authorize_subscription(
+    mqtt: &MqttGateway,
+    device: MqttPrincipal<'_>,
+    filter: &str,
+) -> Result<(), MqttRejection> {
+    if let Some((name, plain)) = shared::split_filter(filter) {
+        let group = AclResource::Group(&shared::group_name(name, plain));
+        authorization::require(device.user, Action::Subscribe, group, device.address)
+            .map_err(not_authorized)?;
     }
-    let filter = shared::plain(filter);
-    require(device, Action::Subscribe, filter, &mqtt.rules.topics(filter))
+    let filter = shared::plain_filter(filter);
+    authorize(device, Action::Subscribe, filter, &mqtt.mappings.topics(filter))
 }
 
-/// Judges a client. Only the newest rules refuse it: a session suspends what it may not subscribe to.
-async fn check(
-    mqtt: &Mqtt,
-    (identity, client_id): (&Identity, &str),
-    judge: impl Fn(Device<'_>) -> Result<(), Refusal>,
-) -> Result<(), Refusal> {
-    let judged = || {
+/// Runs an ACL check, and refreshes the ACLs before it rejects, because a session suspends what it
+/// may not subscribe to.
+async fn check_with_refresh(
+    mqtt: &MqttGateway,
+    (identity, client_id): (&AuthenticatedClient, &str),
+    check: impl Fn(MqttPrincipal<'_>) -> Result<(), MqttRejection>,
+) -> Result<(), MqttRejection> {
+    let run_check = || {
         let user = mqtt.accounts.user(&identity.user);
-        let user =
-            user.ok_or_else(|| Refusal::new(Reason::NotAuthorized, "the user was deleted"))?;
-        judge(Device { user: &user, client_id, address: identity.address })
+        let user = user
+            .ok_or_else(|| MqttRejection::new(ReasonCode::NotAuthorized, "the user was deleted"))?;
+        check(MqttPrincipal { user: &user, client_id, address: identity.address })
     };
-    if identity.user.is_empty() || judged().is_ok() {
+    if identity.user.is_empty() || run_check().is_ok() {
         return Ok(());
     }
     let refreshed = Box::pin(mqtt.accounts.refresh()).await;
-    refreshed.map_err(|error| Refusal::new(Reason::Unspecified, error.to_string()))?;
-    judged()
+    refreshed.map_err(|error| MqttRejection::new(ReasonCode::Unspecified, error.to_string()))?;
+    run_check()
 }
 
 /// Checks that a client may subscribe with a filter.
-pub(crate) async fn check_filter(
-    mqtt: &Mqtt,
-    client: (&Identity, &str),
+pub(crate) async fn check_subscribe(
+    mqtt: &MqttGateway,
+    client: (&AuthenticatedClient, &str),
     filter: &str,
-) -> Result<(), Refusal> {
-    let plain = shared::plain(filter);
-    if names::is_reserved(plain) && !names::is_bridge_state(plain) {
+) -> Result<(), MqttRejection> {
+    let plain = shared::plain_filter(filter);
+    if topic_names::is_reserved(plain) && !topic_names::is_bridge_state(plain) {
         let text =
             format!("{filter} would get nothing: of $ topics, only $SYS/broker/connection/# exist");
-        return Err(Refusal::new(Reason::NotAuthorized, text));
+        return Err(MqttRejection::new(ReasonCode::NotAuthorized, text));
     }
-    check(mqtt, client, |device| may_subscribe(mqtt, device, filter)).await
+    check_with_refresh(mqtt, client, |device| authorize_subscription(mqtt, device, filter)).await
 }
 
 /// Checks that a client may publish to this MQTT topic.
-pub(crate) async fn check_name(
-    mqtt: &Mqtt,
-    client: (&Identity, &str),
+pub(crate) async fn check_publish(
+    mqtt: &MqttGateway,
+    client: (&AuthenticatedClient, &str),
     name: &str,
-) -> Result<(), Refusal> {
-    check(mqtt, client, |device| {
-        // Without a mapping, the message is refused for that.
-        let Some(place) = mqtt.rules.place(name) else { return Ok(()) };
-        require(device, Action::Publish, name, std::slice::from_ref(place.topic))
+) -> Result<(), MqttRejection> {
+    check_with_refresh(mqtt, client, |device| {
+        // Without a mapping, the message is rejected later for that reason.
+        let Some(target) = mqtt.mappings.resolve(name) else { return Ok(()) };
+        authorize(device, Action::Publish, name, std::slice::from_ref(target.topic))
     })
     .await
 }
@@ -119,13 +131,17 @@ pub(crate) async fn check_name(
 /// Checks that a client may stay connected, with what it has subscribed to. Returns its suspended
 /// subscriptions that are allowed again.
 pub(crate) fn recheck(
-    mqtt: &Mqtt,
-    login: &Login,
-    mailbox: &Mailbox,
-) -> Result<Vec<Wanted>, Refusal> {
-    let user = login.user().map_err(|why| Refusal::new(Reason::NotAuthorized, why))?;
-    let device = Device { user: &user, client_id: mailbox.client(), address: mailbox.address };
-    mailbox.filters().iter().try_for_each(|filter| may_subscribe(mqtt, device, filter))?;
+    mqtt: &MqttGateway,
+    login: &UserLogin,
+    mailbox: &ClientMailbox,
+) -> Result<Vec<MqttSubscription>, MqttRejection> {
+    let user =
+        login.user().map_err(|reason| MqttRejection::new(ReasonCode::NotAuthorized, reason))?;
+    let device =
+        MqttPrincipal { user: &user, client_id: mailbox.client_id(), address: mailbox.address };
+    mailbox.filters().iter().try_for_each(|filter| authorize_subscription(mqtt, device, filter))?;
     let suspended = mailbox.suspended().into_iter();
-    Ok(suspended.filter(|wanted| may_subscribe(mqtt, device, &wanted.filter).is_ok()).collect())
+    Ok(suspended
+        .filter(|subscription| authorize_subscription(mqtt, device, &subscription.filter).is_ok())
+        .collect())
 }

@@ -1,13 +1,13 @@
-//! Messages with quality of service 2 that are not finished, as each record of their session says.
+//! Unfinished QoS 2 handshakes, as stored in each session record.
 //!
-//! Each message of a client gets an id that follows from its packet id, so that it is found again whichever
-//! gateway looks for it. A packet id is used for other messages later, so the number of a record of the session
-//! is part of the id, too: of the newest one that was begun when the message came.
+//! The message id of a client's message derives from its packet id, so that any gateway can find it
+//! again. Packet ids are reused, so the id also includes the number of the newest session record
+//! that was begun when the message arrived.
 //!
 //! Invariants, with a crash at any point:
 //! - a message that came before record N was begun, and is not finished, is in record N;
 //! - one that came later has N or a higher number. A packet id whose message is finished in record N had a
-//!   lower one. So nothing else has the ids that [`Once::candidates`] returns;
+//!   lower one. So nothing else has the ids that [`Qos2State::candidates`] returns;
 //! - a client sends again what is not finished, before it finishes a new message: Paho sends new ones first. Until
 //!   then, what came on several earlier connections may be missing in the records;
 //! - earlier connections are fenced before a look-up, so what it does not find is never stored. Later
@@ -20,26 +20,29 @@ use ringmq::gateway::Fence;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Records that may have been begun after the newest one that is found: each connection ends when one fails.
-const BEGUN_MAX: u64 = 3;
+/// Maximum number of records that may have been begun after the newest stored one: a connection
+/// ends when a write fails.
+const LOST_RECORDS_MAX: u64 = 3;
 
-/// See the module.
+/// The unfinished QoS 2 handshakes of a session, in both directions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Once {
+pub(crate) struct Qos2State {
     /// Number of the newest record that was begun.
     record: u64,
-    /// Number of the record that this connection found.
+    /// Number of the record that this connection resumed from.
     found: u64,
-    /// While the client may send messages of earlier connections again: the lowest number that they have.
+    /// While the client may retransmit messages of earlier connections: the lowest record number in
+    /// their ids.
     since: Option<u64>,
-    /// By packet id, a higher lower bound: a message was finished since then, or look-ups found none.
+    /// By packet id, a lower bound above `since`: a message was finished since then, or lookups
+    /// found none.
     settled: BTreeMap<u16, u64>,
-    /// By packet id, messages of the client: the number in their ids.
+    /// By packet id, the record number in the id of each unfinished message from the client.
     incoming: BTreeMap<u16, u64>,
-    /// Packet ids of messages that the client has, and may not have forgotten.
+    /// Packet ids for which the client has sent PUBREC, and whose PUBCOMP is not durable.
     releasing: BTreeSet<u16>,
-    /// Those that it has forgotten since the last record.
+    /// Packet ids for which the client has sent PUBCOMP since the last record.
     #[serde(skip)]
     completed: BTreeSet<u16>,
     /// Packet ids of the new messages of this connection, while the client may send others again.
@@ -47,26 +50,26 @@ pub(crate) struct Once {
     fresh: BTreeSet<u16>,
 }
 
-impl Once {
-    /// Continues after the connection that wrote this.
-    pub(crate) fn resume(mut self) -> Once {
+impl Qos2State {
+    /// Resumes the state that an earlier connection wrote.
+    pub(crate) fn resume(mut self) -> Qos2State {
         self.since.get_or_insert(self.record);
         self.fresh.clear();
         self.found = self.record;
-        self.record += BEGUN_MAX + 1;
+        self.record += LOST_RECORDS_MAX + 1;
         self
     }
 
-    /// Begins a record. It is made of what is returned.
-    pub(crate) fn begin(&mut self) -> Once {
+    /// Advances the record number, and returns the snapshot to write.
+    pub(crate) fn begin_record(&mut self) -> Qos2State {
         self.record += 1;
-        let mut written = self.clone();
-        written.releasing.retain(|id| !self.completed.contains(id));
-        written
+        let mut snapshot = self.clone();
+        snapshot.releasing.retain(|id| !self.completed.contains(id));
+        snapshot
     }
 
-    /// A record that was made of this is durable.
-    pub(crate) fn written(&mut self, written: &Once) {
+    /// Frees the completed packet ids once the record with this snapshot is durable.
+    pub(crate) fn mark_durable(&mut self, written: &Qos2State) {
         let gone = self.completed.iter().filter(|id| !written.releasing.contains(id));
         for id in gone.copied().collect::<Vec<_>>() {
             self.completed.remove(&id);
@@ -74,39 +77,39 @@ impl Once {
         }
     }
 
-    /// A message has come, for the first time or again. Returns the number for its id.
-    pub(crate) fn take(&mut self, id: u16, is_repeat: bool) -> u64 {
-        if !is_repeat {
+    /// Registers a new or retransmitted PUBLISH. Returns the record number for its message id.
+    pub(crate) fn handle_publish(&mut self, id: u16, is_duplicate: bool) -> u64 {
+        if !is_duplicate {
             self.fresh.extend(self.since.map(|_| id));
             self.incoming.insert(id, self.record);
         }
         *self.incoming.entry(id).or_insert(self.record)
     }
 
-    /// The numbers that the id of a message may have which the client sends again.
+    /// The record numbers that the id of a retransmitted message may have.
     pub(crate) fn candidates(&self, id: u16) -> Vec<u64> {
         let since = self.settled.get(&id).copied().or(self.since);
-        // The recorded message may have been refused, and its packet id used again.
+        // The recorded message may have been rejected, and its packet id used again.
         let recorded = self.incoming.get(&id).copied();
-        let later = since.unwrap_or(self.found)..=self.found + BEGUN_MAX;
+        let later = since.unwrap_or(self.found)..=self.found + LOST_RECORDS_MAX;
         recorded.into_iter().chain(later.filter(|number| Some(*number) != recorded)).collect()
     }
 
     /// A message that came on an earlier connection was found with this number.
-    pub(crate) fn found(&mut self, id: u16, number: u64) {
+    pub(crate) fn record_lookup_hit(&mut self, id: u16, number: u64) {
         self.incoming.insert(id, number);
     }
 
-    /// No message has this one of the candidates, nor one that comes before it.
-    pub(crate) fn missed(&mut self, id: u16, number: u64) {
+    /// Records that no message is stored under this candidate number, or one before it.
+    pub(crate) fn record_lookup_miss(&mut self, id: u16, number: u64) {
         // The recorded number comes first, and says nothing about lower ones.
         if self.since.is_some() && self.incoming.get(&id) != Some(&number) {
             self.settled.insert(id, number + 1);
         }
     }
 
-    /// A message of the client is finished.
-    pub(crate) fn finish(&mut self, id: u16) {
+    /// Finishes the handshake of a message from the client.
+    pub(crate) fn handle_pubrel(&mut self, id: u16) {
         self.incoming.remove(&id);
         if self.fresh.contains(&id) {
             (self.since, self.settled, self.fresh) = Default::default();
@@ -115,24 +118,25 @@ impl Once {
         }
     }
 
-    /// The client has a message.
-    pub(crate) fn receive(&mut self, id: u16) {
+    /// Reserves the packet id of a message that the client has received.
+    pub(crate) fn handle_pubrec(&mut self, id: u16) {
         self.releasing.insert(id);
         self.completed.remove(&id);
     }
 
-    /// The client has forgotten its packet id.
-    pub(crate) fn complete(&mut self, id: u16) {
+    /// Marks a packet id to be freed by the next durable record.
+    pub(crate) fn handle_pubcomp(&mut self, id: u16) {
         self.completed.insert(id);
     }
 
-    /// Whether a packet id must not be used for the next message: the client would be told to forget it.
-    pub(crate) fn is_taken(&self, id: u16) -> bool {
+    /// Whether a packet id must not be used for the next message: a resumed session would send
+    /// PUBREL for it.
+    pub(crate) fn is_reserved(&self, id: u16) -> bool {
         self.releasing.contains(&id)
     }
 
-    /// Packet ids of messages of the client, and of those that it has.
-    pub(crate) fn ids(&self) -> (Vec<u16>, Vec<u16>) {
+    /// The packet ids that wait for the client's PUBREL, and those that wait for its PUBCOMP.
+    pub(crate) fn packet_ids(&self) -> (Vec<u16>, Vec<u16>) {
         (self.incoming.keys().copied().collect(), self.releasing.iter().copied().collect())
     }
 }
@@ -158,20 +162,21 @@ mod tests {
     use std::collections::BTreeMap;
 
     /// A client, its gateways and the log, of which any may stop at each step. Numbers are drawn from a seed.
-    struct World {
+    struct Qos2Model {
         random: u64,
-        durable: Once,
-        live: Once,
+        durable: Qos2State,
+        live: Qos2State,
         /// Ids in the log, with the message of the client.
         log: BTreeMap<(u16, u64), u64>,
         copies: BTreeMap<u64, u32>,
-        /// By packet id, the message that the client sends, and whether the gateway has said that it has it.
+        /// By packet id, the message that the client sends, and whether the gateway has sent
+        /// PUBREC.
         sending: BTreeMap<u16, (u64, bool)>,
         next: u64,
     }
 
-    impl World {
-        fn below(&mut self, end: u64) -> u64 {
+    impl Qos2Model {
+        fn random_below(&mut self, end: u64) -> u64 {
             self.random ^= self.random << 13;
             self.random ^= self.random >> 7;
             self.random ^= self.random << 17;
@@ -185,26 +190,26 @@ mod tests {
 
         /// The gateway gets a message, and may stop before or after it is stored. `false`: the client has
         /// not waited for the look-ups.
-        fn publish(&mut self, id: u16, is_repeat: bool) -> bool {
+        fn publish(&mut self, id: u16, is_duplicate: bool) -> bool {
             let message = self.sending[&id].0;
-            if is_repeat {
+            if is_duplicate {
                 for number in self.live.candidates(id) {
                     if let Some(found) = self.log.get(&(id, number)) {
                         assert_eq!(*found, message, "another message has the id");
-                        self.live.found(id, number);
+                        self.live.record_lookup_hit(id, number);
                         self.sending.insert(id, (message, true));
                         return true;
                     }
-                    self.live.missed(id, number);
-                    if self.below(60) == 0 {
+                    self.live.record_lookup_miss(id, number);
+                    if self.random_below(60) == 0 {
                         return false;
                     }
                 }
             }
-            let number = self.live.take(id, is_repeat);
-            if self.below(8) > 0 {
+            let number = self.live.handle_publish(id, is_duplicate);
+            if self.random_below(8) > 0 {
                 self.store(id, number, message);
-                if self.below(8) > 0 {
+                if self.random_below(8) > 0 {
                     self.sending.insert(id, (message, true));
                 }
             }
@@ -213,23 +218,24 @@ mod tests {
 
         /// Writes a record. Returns whether the gateway knows that it is durable.
         fn write(&mut self) -> bool {
-            let written = self.live.begin();
-            let (is_durable, is_known) = (self.below(8) > 0, self.below(8) > 0);
+            let written = self.live.begin_record();
+            let is_durable = self.random_below(8) > 0;
+            let is_known = self.random_below(8) > 0;
             if is_durable {
                 self.durable = written.clone();
-                self.live.written(&written);
+                self.live.mark_durable(&written);
             }
             is_durable && is_known
         }
 
         fn restart(&mut self) {
             self.live = self.durable.clone().resume();
-            // The new gateway says that it has the session, and may stop before the client sends anything.
-            while !self.write() || self.below(4) == 0 {
+            // The new gateway claims the session, and may stop before the client sends anything.
+            while !self.write() || self.random_below(4) == 0 {
                 self.live = self.durable.clone().resume();
             }
-            let (unfinished, new) =
-                (Vec::from_iter(self.sending.keys().copied()), self.below(6) as u16);
+            let unfinished = Vec::from_iter(self.sending.keys().copied());
+            let new = self.random_below(6) as u16;
             if new < 3 && !unfinished.contains(&new) {
                 self.next += 1;
                 self.sending.insert(new, (self.next, false));
@@ -247,74 +253,74 @@ mod tests {
     #[test]
     fn each_message_is_stored_once_whenever_gateways_stop() {
         for seed in 1..2_000 {
-            let once = Once::default();
-            let mut world = World {
+            let state = Qos2State::default();
+            let mut model = Qos2Model {
                 random: seed,
-                durable: once.clone(),
-                live: once,
+                durable: state.clone(),
+                live: state,
                 log: BTreeMap::new(),
                 copies: BTreeMap::new(),
                 sending: BTreeMap::new(),
                 next: 0,
             };
             for _ in 0..200 {
-                let id = world.below(3) as u16;
-                match world.sending.get(&id).copied() {
-                    // It is refused, so its packet id is free at once.
-                    None if world.below(6) == 0 => _ = world.live.take(id, false),
+                let id = model.random_below(3) as u16;
+                match model.sending.get(&id).copied() {
+                    // The message is rejected, so its packet id is free at once.
+                    None if model.random_below(6) == 0 => _ = model.live.handle_publish(id, false),
                     None => {
-                        world.next += 1;
-                        world.sending.insert(id, (world.next, false));
-                        world.publish(id, false);
+                        model.next += 1;
+                        model.sending.insert(id, (model.next, false));
+                        model.publish(id, false);
                     }
                     // Something went wrong: the client comes back.
-                    Some((_, false)) => world.restart(),
+                    Some((_, false)) => model.restart(),
                     Some((message, true)) => {
-                        world.live.finish(id);
-                        if world.write() {
-                            world.sending.remove(&id);
+                        model.live.handle_pubrel(id);
+                        if model.write() {
+                            model.sending.remove(&id);
                         } else {
                             // The client releases the id again.
-                            world.restart();
-                            world.sending.insert(id, (message, true));
+                            model.restart();
+                            model.sending.insert(id, (message, true));
                         }
                     }
                 }
-                if world.below(10) == 0 {
-                    world.restart();
+                if model.random_below(10) == 0 {
+                    model.restart();
                 }
             }
-            assert!(world.copies.values().all(|copies| *copies == 1), "seed {seed}");
+            assert!(model.copies.values().all(|copies| *copies == 1), "seed {seed}");
         }
     }
 
     #[test]
     fn a_client_that_reconnects_during_look_ups_gets_to_their_end() {
-        let mut once = Once::default();
+        let mut state = Qos2State::default();
         // During an outage, nothing can be looked up.
         for _ in 0..100 {
-            once = once.resume().begin();
+            state = state.resume().begin_record();
         }
         let is_done = (0..100).any(|_| {
-            once = once.clone().resume().begin();
-            let candidates = once.candidates(7);
-            candidates.iter().take(20).for_each(|number| once.missed(7, *number));
-            once = once.begin();
+            state = state.clone().resume().begin_record();
+            let candidates = state.candidates(7);
+            candidates.iter().take(20).for_each(|number| state.record_lookup_miss(7, *number));
+            state = state.begin_record();
             candidates.len() <= 20
         });
-        assert!(is_done, "{} look-ups are left", once.candidates(7).len());
+        assert!(is_done, "{} look-ups are left", state.candidates(7).len());
     }
 
     #[test]
-    fn a_packet_id_is_free_when_a_record_says_that_the_client_has_forgotten_it() {
-        let mut once = Once::default();
-        once.receive(7);
-        let earlier = once.begin();
-        once.complete(7);
-        once.written(&earlier);
-        assert!(once.is_taken(7), "the record tells the client to forget it");
-        let later = once.begin();
-        once.written(&later);
-        assert!(!once.is_taken(7) && later.ids().1.is_empty());
+    fn a_packet_id_is_free_once_its_pubcomp_is_durable() {
+        let mut state = Qos2State::default();
+        state.handle_pubrec(7);
+        let earlier = state.begin_record();
+        state.handle_pubcomp(7);
+        state.mark_durable(&earlier);
+        assert!(state.is_reserved(7), "the record tells the client to forget it");
+        let later = state.begin_record();
+        state.mark_durable(&later);
+        assert!(!state.is_reserved(7) && later.packet_ids().1.is_empty());
     }
 }

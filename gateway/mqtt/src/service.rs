@@ -1,7 +1,7 @@
 //! What the gateway's server calls. The futures are boxed, so that the protocol is compiled in this
 //! crate, and a connection takes only the memory that its own protocol needs.
 
-use crate::{Mqtt, client_ids, connection, retaining, sessions};
+use crate::{MqttGateway, client_ids, connection, retained_writes, session_store};
 use futures_util::future::BoxFuture;
 use std::io;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 
 /// Serves one connection until it ends.
 pub fn serve(
-    mqtt: Arc<Mqtt>,
+    mqtt: Arc<MqttGateway>,
     stream: TcpStream,
     needs_tls: bool,
 ) -> BoxFuture<'static, io::Result<()>> {
@@ -19,13 +19,13 @@ pub fn serve(
 }
 
 /// Starts the tasks that watch other gateways and deletions, and checkpoint sessions.
-pub fn spawn(mqtt: &Arc<Mqtt>, tasks: &mut JoinSet<()>) {
+pub fn spawn(mqtt: &Arc<MqttGateway>, tasks: &mut JoinSet<()>) {
     tasks.spawn(client_ids::watch_gateways(Arc::clone(mqtt)));
-    tasks.spawn(retaining::follow_deletions(Arc::clone(mqtt)));
-    tasks.spawn(sessions::look_after(Arc::clone(mqtt)));
+    tasks.spawn(retained_writes::run_orphan_sweeper(Arc::clone(mqtt)));
+    tasks.spawn(session_store::run_maintenance(Arc::clone(mqtt)));
 }
 
-/// Disconnects the clients over `mqtt_drain_time`, and waits up to `limit` for their sessions.
-pub fn close(mqtt: &Mqtt, limit: Duration) -> BoxFuture<'_, ()> {
-    Box::pin(mqtt.close(mqtt.config.mqtt_drain_time, limit))
+/// Disconnects the clients over `mqtt_drain_time`, and waits up to `timeout` for their sessions.
+pub fn close(mqtt: &MqttGateway, timeout: Duration) -> BoxFuture<'_, ()> {
+    Box::pin(mqtt.close(mqtt.config.mqtt_drain_time, timeout))
 }

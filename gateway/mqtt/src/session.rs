@@ -1,51 +1,55 @@
-//! One client's connection as a state machine without I/O: packets in, packets and [`Asked`] out.
+//! One client's connection as a state machine without I/O: packets in, packets and [`ClusterRequest`] out.
 //!
 //! Invariants:
 //! - a packet is read only when everything before it was decided: a client may send without waiting for
-//!   answers, and the order of its packets counts. Only a PINGREQ may overtake ([`Session::take_pings`]);
+//!   answers, and the order of its packets counts. Only a PINGREQ may overtake ([`MqttSession::take_pings`]);
 //! - messages are acknowledged in the order in which they came, each after it is stored;
-//! - with quality of service 2, both sides forget a packet id step by step, and each step is noted where
-//!   other gateways find it ([`Step`]) before the client hears of it;
-//! - a rejected message of which its client is not told is counted ([`Session::take_dropped`]).
+//! - each step of a QoS 2 handshake ([`Qos2Step`]) is persisted for other gateways before the
+//!   client gets the response;
+//! - a rejected message of which its client is not told is counted ([`MqttSession::take_dropped`]).
 
 use super::messages;
-use super::names::{self, NameLimits};
-use super::packet::{Connect, Packet, Permanence, Publish, Reason, Refusal, Wanted};
-use super::shared::{self, Done};
-use super::wire::{Outgoing, TooLarge, Welcome, Wire};
+use super::packet::{
+    ConnectPacket, InboundPacket, MqttRejection, MqttSubscription, PublishPacket, ReasonCode,
+    RejectionPermanence,
+};
+use super::shared::{self, AckHandle};
+use super::topic_names::{self, TopicNameLimits};
+use super::wire::{ConnAck, MqttCodec, OutboundPublish, PacketTooLarge};
 use bytes::BytesMut;
 use ringmq_gateway_base::Config;
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
-/// Bytes that wait to be written before no more messages are sent.
+/// No more messages are sent while the output buffer has this many bytes.
 const OUTPUT_BYTES: usize = 64 << 10;
 
 /// Limits of a connection.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Limits {
-    pub(crate) names: NameLimits,
+pub(crate) struct SessionLimits {
+    pub(crate) names: TopicNameLimits,
     pub(crate) packet_bytes: usize,
-    /// Messages that a client sends before the first is acknowledged.
+    /// Maximum number of unacknowledged messages from a client.
     pub(crate) receive_max: u16,
-    /// Bytes of them.
+    /// Maximum bytes of unacknowledged messages from a client.
     pub(crate) receive_bytes: usize,
-    /// Messages that a client gets before it acknowledges the first.
+    /// Maximum number of unacknowledged messages to a client.
     pub(crate) unacknowledged_max: usize,
-    /// Bytes of them.
+    /// Maximum bytes of unacknowledged messages to a client.
     pub(crate) unacknowledged_bytes: usize,
     pub(crate) client_id_bytes: usize,
-    /// Messages with the retain flag are delivered, and not kept.
+    /// Messages with the retain flag are delivered, but not retained.
     pub(crate) forgets_retained: bool,
     /// A client without reason codes gets an acknowledgement for a message that is rejected permanently.
     pub(crate) drops_rejected: bool,
 }
 
-impl Limits {
-    pub(crate) fn of(config: &Config) -> Limits {
-        let (bytes, levels) = (config.mqtt_topic_bytes_max, config.mqtt_topic_levels_max);
-        Limits {
-            names: NameLimits { bytes, levels },
+impl SessionLimits {
+    pub(crate) fn from_config(config: &Config) -> SessionLimits {
+        let bytes = config.mqtt_topic_bytes_max;
+        let levels = config.mqtt_topic_levels_max;
+        SessionLimits {
+            names: TopicNameLimits { bytes, levels },
             packet_bytes: config.mqtt_packet_bytes_max,
             receive_max: config.mqtt_receive_max,
             receive_bytes: config.request_bytes_max,
@@ -58,112 +62,115 @@ impl Limits {
     }
 }
 
-/// Packet ids of messages with quality of service 2 that are in use since an earlier connection.
+/// Packet ids of QoS 2 handshakes that an earlier connection left unfinished.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Numbers {
-    /// Of messages of the client, which may be stored.
+pub(crate) struct ResumedPacketIds {
+    /// Ids of messages from the client, which may already be stored.
     pub(crate) incoming: Vec<u16>,
-    /// Of messages that the client has, and must forget.
+    /// Ids of messages that the client has received, and for which it needs a PUBREL.
     pub(crate) releasing: Vec<u16>,
 }
 
-/// What a session needs others for.
+/// I/O that a session asks its connection to perform.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Asked {
-    /// Find out who the client is, then call [`Session::admitted`].
-    Admit(Box<Connect>),
-    /// Store a message, then call [`Session::stored`] with this number.
-    Store(u64, Publish),
-    /// Subscribe to those that are not refused, then call [`Session::subscribed`].
-    Subscribe(Vec<Result<Wanted, Refusal>>),
-    /// End these subscriptions, then call [`Session::unsubscribed`].
+pub(crate) enum ClusterRequest {
+    /// Authenticate the client, then call [`MqttSession::finish_connect`].
+    Admit(Box<ConnectPacket>),
+    /// Store a message, then call [`MqttSession::finish_publish`] with this number.
+    Store(u64, PublishPacket),
+    /// Subscribe to the valid filters, then call [`MqttSession::finish_subscribe`].
+    Subscribe(Vec<Result<MqttSubscription, MqttRejection>>),
+    /// End these subscriptions, then call [`MqttSession::finish_unsubscribe`].
     Unsubscribe(Vec<String>),
-    /// Note this durably, then call [`Session::noted`], in the same order.
-    Note(Step),
+    /// Persist this step, then call [`MqttSession::finish_qos2_step`], in the same order.
+    PersistStep(Qos2Step),
 }
 
-/// What happened to a message with quality of service 2, by its packet id.
+/// A client's step in a QoS 2 handshake, with the packet id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Step {
-    /// The client has a message.
-    Received(u16),
-    /// It will take another message with this id.
-    Completed(u16),
+#[allow(clippy::enum_variant_names)] // They are the names of the packets.
+pub(crate) enum Qos2Step {
+    /// The client has received a message.
+    PubRec(u16),
+    /// The client accepts a new message with this id.
+    PubComp(u16),
     /// The client knows that its message has arrived.
-    Released(u16),
+    PubRel(u16),
 }
 
-/// A message of the client with quality of service 2.
+/// The state of a QoS 2 message from the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Incoming {
+enum InboundQos2 {
     Storing,
     Stored,
-    /// It came on an earlier connection, and may be stored.
-    Unsure,
+    /// The message came on an earlier connection, and may be stored.
+    InDoubt,
     Released,
-    /// It is released, and no record names it: it came after the last one, or was finished before.
+    /// The message is released, and no session record has it: it came after the last one, or was
+    /// finished before.
     Unknown,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
-    /// The first packet has not come.
+enum SessionPhase {
+    /// The CONNECT has not arrived.
     New,
-    /// An answer is due before the next packet is read. With the packet id of a request.
-    Deciding(u16),
+    /// The request with this packet id needs its response before the next packet is read.
+    Processing(u16),
     Open,
 }
 
 /// A message that is being stored.
-struct Storing {
+struct PendingPublish {
     id: Option<u16>,
     qos: u8,
     bytes: usize,
-    ended: Option<Result<(), Refusal>>,
+    result: Option<Result<(), MqttRejection>>,
 }
 
-/// See the module.
-pub(crate) struct Session {
-    wire: Wire,
-    limits: Limits,
-    stage: Stage,
-    /// By packet id, the messages with quality of service 2 that the client has not released.
-    incoming: HashMap<u16, Incoming>,
-    /// Packet ids of an earlier connection that the client must forget.
+/// The protocol state machine of one MQTT connection.
+pub(crate) struct MqttSession {
+    wire: MqttCodec,
+    limits: SessionLimits,
+    phase: SessionPhase,
+    /// By packet id, the messages with QoS 2 that the client has not released.
+    incoming: HashMap<u16, InboundQos2>,
+    /// Packet ids of an earlier connection for which PUBREL has yet to be sent.
     releasing: Vec<u16>,
-    storing: VecDeque<Storing>,
+    storing: VecDeque<PendingPublish>,
     storing_bytes: usize,
     /// Number of the first message that is being stored.
-    first: u64,
+    first_pending: u64,
     dropped: u64,
-    /// By packet id, the messages that the client has not acknowledged: their bytes, and who waits for it.
-    unacknowledged: HashMap<u16, (usize, Option<Done>)>,
+    /// By packet id, the messages that the client has not acknowledged: their bytes, and their
+    /// acknowledgement handle.
+    unacknowledged: HashMap<u16, (usize, Option<AckHandle>)>,
     unacknowledged_bytes: usize,
-    /// The client has a will, which waits for this many seconds.
-    will: Option<u32>,
-    /// For how many seconds its session lasts, if the client changed that when it left.
+    /// The will delay in seconds, if the client has a will.
+    will_delay: Option<u32>,
+    /// The session expiry interval in seconds, if the DISCONNECT changed it.
     expiry: Option<u32>,
     /// Why the gateway ended the connection.
-    ended: Option<Refusal>,
+    disconnect_reason: Option<MqttRejection>,
 }
 
-impl Session {
-    pub(crate) fn new(limits: Limits) -> Session {
-        Session {
-            wire: Wire::new(limits.packet_bytes, limits.receive_max),
+impl MqttSession {
+    pub(crate) fn new(limits: SessionLimits) -> MqttSession {
+        MqttSession {
+            wire: MqttCodec::new(limits.packet_bytes, limits.receive_max),
             limits,
-            stage: Stage::New,
+            phase: SessionPhase::New,
             incoming: HashMap::new(),
             releasing: Vec::new(),
             storing: VecDeque::new(),
             storing_bytes: 0,
-            first: 0,
+            first_pending: 0,
             dropped: 0,
             unacknowledged: HashMap::new(),
             unacknowledged_bytes: 0,
-            will: None,
+            will_delay: None,
             expiry: None,
-            ended: None,
+            disconnect_reason: None,
         }
     }
 
@@ -172,14 +179,14 @@ impl Session {
         self.wire.output()
     }
 
-    /// The connection ends when the client has the last bytes.
-    pub(crate) fn is_over(&self) -> bool {
+    /// Whether the connection ends once the output is written.
+    pub(crate) fn is_closed(&self) -> bool {
         self.wire.is_closed()
     }
 
     /// Why the gateway ended the connection, if it did.
-    pub(crate) fn ended(&self) -> Option<&Refusal> {
-        self.ended.as_ref()
+    pub(crate) fn disconnect_reason(&self) -> Option<&MqttRejection> {
+        self.disconnect_reason.as_ref()
     }
 
     /// How long the client may be silent.
@@ -188,37 +195,37 @@ impl Session {
     }
 
     /// Whether a next packet can be read.
-    pub(crate) fn listens(&self) -> bool {
+    pub(crate) fn can_read(&self) -> bool {
         // Clients of version 3.1.1 do not know how many messages they may send: they wait.
-        let most = usize::from(self.limits.receive_max);
-        !self.is_over()
-            && !matches!(self.stage, Stage::Deciding(_))
-            && self.storing.len() < most
+        let max = usize::from(self.limits.receive_max);
+        !self.is_closed()
+            && !matches!(self.phase, SessionPhase::Processing(_))
+            && self.storing.len() < max
             && self.storing_bytes <= self.limits.receive_bytes
     }
 
-    /// Takes bytes from the client, until something is asked for or they are used up.
-    pub(crate) fn take(&mut self, input: &mut BytesMut) -> Option<Asked> {
-        while self.listens() {
-            match self.wire.take(input) {
+    /// Processes bytes from the client until they yield a request or are used up.
+    pub(crate) fn handle_input(&mut self, input: &mut BytesMut) -> Option<ClusterRequest> {
+        while self.can_read() {
+            match self.wire.decode(input) {
                 Ok(None) => return None,
                 Ok(Some(packet)) => {
-                    if let Some(asked) = self.decide(packet) {
-                        return Some(asked);
+                    if let Some(request) = self.handle_packet(packet) {
+                        return Some(request);
                     }
                 }
-                Err(refusal) => self.ended = Some(refusal),
+                Err(rejection) => self.disconnect_reason = Some(rejection),
             }
         }
         // Messages may wait for a broker for longer than the client waits for a PINGRESP.
-        while self.stage == Stage::Open
-            && !self.is_over()
-            && let Some(mut small) = take_small(input)
+        while self.phase == SessionPhase::Open
+            && !self.is_closed()
+            && let Some(mut small) = take_ack_or_ping(input)
         {
-            match self.wire.take(&mut small).map(|packet| self.decide(packet?)) {
+            match self.wire.decode(&mut small).map(|packet| self.handle_packet(packet?)) {
                 Ok(None) => {}
-                Ok(asked) => return asked,
-                Err(refusal) => self.ended = Some(refusal),
+                Ok(request) => return request,
+                Err(rejection) => self.disconnect_reason = Some(rejection),
             }
         }
         None
@@ -226,202 +233,219 @@ impl Session {
 
     /// Responds to the PINGREQs of an admitted client ahead of the packets before them.
     pub(crate) fn take_pings(&mut self, input: &mut BytesMut) {
-        if let Err(refusal) = self.wire.take_pings(input) {
-            self.ended = Some(refusal);
+        if let Err(rejection) = self.wire.take_pings(input) {
+            self.disconnect_reason = Some(rejection);
         }
     }
 
-    fn decide(&mut self, packet: Packet) -> Option<Asked> {
+    fn handle_packet(&mut self, packet: InboundPacket) -> Option<ClusterRequest> {
         match packet {
-            Packet::Connect(connect) => return self.connect(connect),
-            Packet::Publish(publish) => return self.publish(publish),
-            Packet::Acknowledged(id) => {
+            InboundPacket::Connect(connect) => return self.handle_connect(connect),
+            InboundPacket::Publish(publish) => return self.handle_publish(publish),
+            InboundPacket::PubAck(id) => {
                 if let Some((bytes, done)) = self.unacknowledged.remove(&id) {
                     self.unacknowledged_bytes -= bytes;
-                    shared::finish(done);
+                    shared::confirm_delivery(done);
                 }
             }
-            Packet::Subscribe { id, filters } => {
-                self.stage = Stage::Deciding(id);
-                let checked = filters.into_iter().map(|wanted| self.check_filter(wanted));
-                return Some(Asked::Subscribe(checked.collect()));
+            InboundPacket::Subscribe { id, filters } => {
+                self.phase = SessionPhase::Processing(id);
+                let checked =
+                    filters.into_iter().map(|subscription| self.check_filter(subscription));
+                return Some(ClusterRequest::Subscribe(checked.collect()));
             }
-            Packet::Unsubscribe { id, filters } => {
-                self.stage = Stage::Deciding(id);
-                return Some(Asked::Unsubscribe(filters));
+            InboundPacket::Unsubscribe { id, filters } => {
+                self.phase = SessionPhase::Processing(id);
+                return Some(ClusterRequest::Unsubscribe(filters));
             }
-            Packet::Received { id, is_refused } => {
+            InboundPacket::PubRec { id, is_rejected } => {
                 if let Some((bytes, _)) = self.unacknowledged.get_mut(&id) {
                     self.unacknowledged_bytes -= std::mem::take(bytes);
                 }
-                if !is_refused {
-                    return Some(Asked::Note(Step::Received(id)));
+                if !is_rejected {
+                    return Some(ClusterRequest::PersistStep(Qos2Step::PubRec(id)));
                 }
-                shared::finish(self.unacknowledged.remove(&id).and_then(|(_, done)| done));
+                shared::confirm_delivery(
+                    self.unacknowledged.remove(&id).and_then(|(_, done)| done),
+                );
             }
-            Packet::Completed(id) => {
+            InboundPacket::PubComp(id) => {
                 self.unacknowledged.remove(&id);
-                return Some(Asked::Note(Step::Completed(id)));
+                return Some(ClusterRequest::PersistStep(Qos2Step::PubComp(id)));
             }
-            Packet::Released(id) => match self.incoming.get_mut(&id) {
-                // The answer is on its way.
-                Some(Incoming::Released | Incoming::Unknown) => {}
+            InboundPacket::PubRel(id) => match self.incoming.get_mut(&id) {
+                // The PUBCOMP is already pending.
+                Some(InboundQos2::Released | InboundQos2::Unknown) => {}
                 Some(state) => {
-                    *state = Incoming::Released;
-                    return Some(Asked::Note(Step::Released(id)));
+                    *state = InboundQos2::Released;
+                    return Some(ClusterRequest::PersistStep(Qos2Step::PubRel(id)));
                 }
-                // Without a note, the next message with this id would be taken for the stored one.
+                // Unless the step is persisted, the next message with this id would be taken for
+                // the stored one.
                 None => {
-                    self.incoming.insert(id, Incoming::Unknown);
-                    return Some(Asked::Note(Step::Released(id)));
+                    self.incoming.insert(id, InboundQos2::Unknown);
+                    return Some(ClusterRequest::PersistStep(Qos2Step::PubRel(id)));
                 }
             },
-            Packet::Disconnect { is_quiet, expiry } => {
-                if is_quiet {
-                    self.will = None;
+            InboundPacket::Disconnect { discards_will, expiry } => {
+                if discards_will {
+                    self.will_delay = None;
                 }
                 self.expiry = expiry;
-                self.wire.leave();
+                self.wire.close();
             }
         }
         None
     }
 
-    fn connect(&mut self, connect: Box<Connect>) -> Option<Asked> {
-        if let Err(refusal) = self.check_connect(&connect) {
-            self.refuse(refusal);
+    fn handle_connect(&mut self, connect: Box<ConnectPacket>) -> Option<ClusterRequest> {
+        if let Err(rejection) = self.check_connect(&connect) {
+            self.reject_connect(rejection);
             return None;
         }
-        self.will = connect.will.as_ref().map(|_| connect.will_delay);
-        self.stage = Stage::Deciding(0);
-        Some(Asked::Admit(connect))
+        self.will_delay = connect.will.as_ref().map(|_| connect.will_delay);
+        self.phase = SessionPhase::Processing(0);
+        Some(ClusterRequest::Admit(connect))
     }
 
-    fn check_connect(&self, connect: &Connect) -> Result<(), Refusal> {
-        let (length, most) = (connect.client.len(), self.limits.client_id_bytes);
-        if length > most {
-            let text = format!("the client id has {length} bytes, and at most {most} are allowed");
-            return Err(Refusal::new(Reason::BadClientId, text));
+    fn check_connect(&self, connect: &ConnectPacket) -> Result<(), MqttRejection> {
+        let length = connect.client.len();
+        let max = self.limits.client_id_bytes;
+        if length > max {
+            let text = format!("the client id has {length} bytes, and at most {max} are allowed");
+            return Err(MqttRejection::new(ReasonCode::BadClientId, text));
         }
-        if connect.client.is_empty() && !connect.is_clean && !connect.is_told {
+        if connect.client.is_empty() && !connect.is_clean && !connect.is_v5 {
             let text = "a client without an id needs a clean session";
-            return Err(Refusal::new(Reason::BadClientId, text));
+            return Err(MqttRejection::new(ReasonCode::BadClientId, text));
         }
-        if connect.method.is_some() {
+        if connect.auth_method.is_some() {
             let text = "clients must authenticate with a user name and password";
-            return Err(Refusal::new(Reason::BadMethod, text));
+            return Err(MqttRejection::new(ReasonCode::BadMethod, text));
         }
         let Some(will) = &connect.will else { return Ok(()) };
-        // Its client is gone when it is published, and would not hear of a refusal.
-        self.check_name(&will.name).and_then(|()| messages::check(&will.properties))
+        // The will is checked now, because its client is gone when it is published.
+        self.check_name(&will.name).and_then(|()| messages::check_properties(&will.properties))
     }
 
-    fn check_name(&self, name: &str) -> Result<(), Refusal> {
+    fn check_name(&self, name: &str) -> Result<(), MqttRejection> {
         // A name that is not merely too long violates the protocol.
-        let is_valid = || !name.is_empty() && names::is_text(name) && names::is_exact(name);
+        let is_valid =
+            || !name.is_empty() && topic_names::is_valid_text(name) && topic_names::is_exact(name);
         let bad = |text| match is_valid() {
-            true => Refusal::permanent(Reason::BadName, text),
-            false => Refusal::new(Reason::BadName, text),
+            true => MqttRejection::permanent(ReasonCode::BadName, text),
+            false => MqttRejection::new(ReasonCode::BadName, text),
         };
         self.limits.names.check_name(name).map_err(bad)?;
-        if names::is_reserved(name) && !names::is_bridge_state(name) {
+        if topic_names::is_reserved(name) && !topic_names::is_bridge_state(name) {
             let text = "topics that begin with $ belong to the server";
-            return Err(Refusal::permanent(Reason::NotAuthorized, text));
+            return Err(MqttRejection::permanent(ReasonCode::NotAuthorized, text));
         }
         Ok(())
     }
 
-    fn check_filter(&self, wanted: Wanted) -> Result<Wanted, Refusal> {
-        let bad = |text| Refusal::new(Reason::BadFilter, text);
-        if let Some((name, _)) = shared::parts(&wanted.filter)
-            && (name.is_empty() || !names::is_exact(name))
+    fn check_filter(
+        &self,
+        subscription: MqttSubscription,
+    ) -> Result<MqttSubscription, MqttRejection> {
+        let bad = |text| MqttRejection::new(ReasonCode::BadFilter, text);
+        if let Some((name, _)) = shared::split_filter(&subscription.filter)
+            && (name.is_empty() || !topic_names::is_exact(name))
         {
             let text = "a shared subscription has a name: $share/NAME/FILTER";
             return Err(bad(text.to_owned()));
         }
-        self.limits.names.check_filter(shared::plain(&wanted.filter)).map_err(bad)?;
-        Ok(wanted)
+        self.limits.names.check_filter(shared::plain_filter(&subscription.filter)).map_err(bad)?;
+        Ok(subscription)
     }
 
-    fn publish(&mut self, mut publish: Publish) -> Option<Asked> {
+    fn handle_publish(&mut self, mut publish: PublishPacket) -> Option<ClusterRequest> {
         if publish.id == Some(0) {
-            self.end(Refusal::new(Reason::Malformed, "a packet id is above 0"));
+            self.disconnect(MqttRejection::new(ReasonCode::Malformed, "a packet id is above 0"));
             return None;
         }
-        let number = self.first + self.storing.len() as u64;
-        let (bytes, qos) = (publish.body.len(), publish.qos);
+        let number = self.first_pending + self.storing.len() as u64;
+        let bytes = publish.body.len();
+        let qos = publish.qos;
         if let Some(id) = publish.id.filter(|_| qos > 1) {
             // Until its PUBREL, a packet id names the same message, whatever the DUP flag says.
-            publish.is_repeat |= self.incoming.get(&id) == Some(&Incoming::Unsure);
+            publish.is_duplicate |= self.incoming.get(&id) == Some(&InboundQos2::InDoubt);
             match self.incoming.get(&id) {
-                None | Some(Incoming::Unsure) => drop(self.incoming.insert(id, Incoming::Storing)),
-                Some(Incoming::Stored) => {
-                    self.wire.received(id, Ok(()));
+                None | Some(InboundQos2::InDoubt) => {
+                    self.incoming.insert(id, InboundQos2::Storing);
+                }
+                Some(InboundQos2::Stored) => {
+                    self.wire.send_pubrec(id, Ok(()));
                     return None;
                 }
-                // Its answer is on its way.
-                Some(Incoming::Storing | Incoming::Released | Incoming::Unknown) => return None,
+                // The response is already pending.
+                Some(InboundQos2::Storing | InboundQos2::Released | InboundQos2::Unknown) => {
+                    return None;
+                }
             }
         }
         self.storing_bytes += bytes;
-        self.storing.push_back(Storing { id: publish.id, qos, bytes, ended: None });
-        if let Err(refusal) = self.check_name(&publish.name) {
-            self.stored(number, Err(refusal));
+        self.storing.push_back(PendingPublish { id: publish.id, qos, bytes, result: None });
+        if let Err(rejection) = self.check_name(&publish.name) {
+            self.finish_publish(number, Err(rejection));
             return None;
         }
-        Some(Asked::Store(number, publish))
+        Some(ClusterRequest::Store(number, publish))
     }
 
-    /// The client is let in, or not. `numbers`: packet ids that are in use since an earlier connection.
-    pub(crate) fn admitted(&mut self, admitted: Result<(&Welcome, Numbers), Refusal>) {
+    /// Sends the CONNACK. On success, also resumes the QoS 2 handshakes of an earlier connection.
+    pub(crate) fn finish_connect(
+        &mut self,
+        admitted: Result<(&ConnAck, ResumedPacketIds), MqttRejection>,
+    ) {
         match admitted {
-            Ok((welcome, numbers)) => {
-                self.stage = Stage::Open;
-                self.wire.accept(welcome, !self.limits.forgets_retained);
+            Ok((connack, packet_ids)) => {
+                self.phase = SessionPhase::Open;
+                self.wire.send_connack(connack, !self.limits.forgets_retained);
                 self.incoming =
-                    numbers.incoming.into_iter().map(|id| (id, Incoming::Unsure)).collect();
-                self.releasing = last_first(numbers.releasing);
-                self.release_earlier();
+                    packet_ids.incoming.into_iter().map(|id| (id, InboundQos2::InDoubt)).collect();
+                self.releasing = sort_newest_first(packet_ids.releasing);
+                self.resend_pubrels();
             }
-            Err(refusal) => self.refuse(refusal),
+            Err(rejection) => self.reject_connect(rejection),
         }
     }
 
-    /// Tells the client to forget the packet id of a message that it may have, and does not get again.
+    /// Sends PUBREL for a message that the client may have, and does not get again.
     pub(crate) fn release_unsent(&mut self, id: u16) {
         self.releasing.push(id);
-        self.release_earlier();
+        self.resend_pubrels();
     }
 
-    /// Tells the client to forget packet ids of an earlier connection, as far as it takes that now.
-    fn release_earlier(&mut self) {
-        while !self.is_over()
+    /// Sends PUBREL for packet ids of an earlier connection, as many as the client accepts now.
+    fn resend_pubrels(&mut self) {
+        while !self.is_closed()
             && let Some(id) = self.releasing.pop()
         {
-            if !self.wire.release_earlier(id) {
+            if !self.wire.resend_pubrel(id) {
                 self.releasing.push(id);
                 return;
             }
         }
     }
 
-    fn refuse(&mut self, refusal: Refusal) {
-        self.will = None;
-        self.wire.refuse(&refusal);
-        self.ended = Some(refusal);
+    fn reject_connect(&mut self, rejection: MqttRejection) {
+        self.will_delay = None;
+        self.wire.reject_connect(&rejection);
+        self.disconnect_reason = Some(rejection);
     }
 
     /// Whether the client cannot be told that a message has failed, and will send it again.
-    pub(crate) fn is_ended_by(&self, refusal: &Refusal) -> bool {
-        refusal.reason == Reason::Busy || !self.wire.is_5()
+    pub(crate) fn must_disconnect_for(&self, rejection: &MqttRejection) -> bool {
+        rejection.reason == ReasonCode::Busy || !self.wire.is_v5()
     }
 
     /// A client that was disconnected for this would resend the message for ever, and never get to its later
     /// ones. MQTT 3.1.1 allows an acknowledgement instead (3.3.5-2).
-    fn acknowledges_despite(&self, refusal: &Refusal) -> bool {
-        refusal.permanence == Permanence::Permanent
+    fn acknowledges_despite(&self, rejection: &MqttRejection) -> bool {
+        rejection.permanence == RejectionPermanence::Permanent
             && self.limits.drops_rejected
-            && !self.wire.is_5()
+            && !self.wire.is_v5()
     }
 
     /// How many messages were rejected since the last call, without the client being told.
@@ -431,161 +455,166 @@ impl Session {
 
     /// Whether the client waits for a response to the message with this number.
     pub(crate) fn is_awaited(&self, number: u64) -> bool {
-        let at = number.checked_sub(self.first);
+        let at = number.checked_sub(self.first_pending);
         at.and_then(|at| self.storing.get(at as usize)).is_some_and(|it| it.id.is_some())
     }
 
-    /// A message is stored, or was refused.
-    pub(crate) fn stored(&mut self, number: u64, stored: Result<(), Refusal>) {
-        let at = number.checked_sub(self.first).map(|at| at as usize);
+    /// Records the result of storing a message, and sends the acknowledgements that are now due, in
+    /// order.
+    pub(crate) fn finish_publish(&mut self, number: u64, stored: Result<(), MqttRejection>) {
+        let at = number.checked_sub(self.first_pending).map(|at| at as usize);
         if let Some(storing) = at.and_then(|at| self.storing.get_mut(at)) {
-            storing.ended = Some(stored);
+            storing.result = Some(stored);
         }
-        while let Some(Storing { ended: Some(_), .. }) = self.storing.front() {
-            let Some(Storing { id, qos, bytes, ended }) = self.storing.pop_front() else { break };
-            self.first += 1;
+        while let Some(PendingPublish { result: Some(_), .. }) = self.storing.front() {
+            let Some(PendingPublish { id, qos, bytes, result }) = self.storing.pop_front() else {
+                break;
+            };
+            self.first_pending += 1;
             self.storing_bytes -= bytes;
-            let Some(mut ended) = ended else { continue };
-            if let Err(refusal) = &ended {
-                if id.is_none() || self.acknowledges_despite(refusal) {
+            let Some(mut result) = result else { continue };
+            if let Err(rejection) = &result {
+                if id.is_none() || self.acknowledges_despite(rejection) {
                     self.dropped += 1;
-                    ended = Ok(());
-                } else if self.is_ended_by(refusal) {
-                    self.end(refusal.clone());
+                    result = Ok(());
+                } else if self.must_disconnect_for(rejection) {
+                    self.disconnect(rejection.clone());
                 }
             }
             let Some(id) = id else { continue };
             if qos > 1 {
-                match &ended {
-                    Ok(()) => self.incoming.insert(id, Incoming::Stored),
+                match &result {
+                    Ok(()) => self.incoming.insert(id, InboundQos2::Stored),
                     Err(_) => self.incoming.remove(&id),
                 };
             }
-            if !self.is_over() {
+            if !self.is_closed() {
                 match qos {
-                    2 => self.wire.received(id, ended.as_ref().copied()),
-                    _ => self.wire.acknowledge(id, ended.as_ref().copied()),
+                    2 => self.wire.send_pubrec(id, result.as_ref().copied()),
+                    _ => self.wire.send_puback(id, result.as_ref().copied()),
                 }
             }
         }
     }
 
     /// Takes the handle that reports the delivery of the message of this step.
-    pub(crate) fn take_done(&mut self, step: Step) -> Option<Done> {
-        let Step::Received(id) = step else { return None };
+    pub(crate) fn take_ack_handle(&mut self, step: Qos2Step) -> Option<AckHandle> {
+        let Qos2Step::PubRec(id) = step else { return None };
         self.unacknowledged.get_mut(&id)?.1.take()
     }
 
-    /// A step is noted durably.
-    pub(crate) fn noted(&mut self, step: Step) {
-        if self.is_over() {
+    /// Continues a QoS 2 handshake after its step is durable.
+    pub(crate) fn finish_qos2_step(&mut self, step: Qos2Step) {
+        if self.is_closed() {
             return;
         }
         match step {
-            Step::Received(id) => self.wire.release(id),
-            Step::Completed(_) => self.release_earlier(),
-            Step::Released(id) => {
-                let is_known = self.incoming.remove(&id) != Some(Incoming::Unknown);
-                self.wire.complete(id, is_known);
+            Qos2Step::PubRec(id) => self.wire.send_pubrel(id),
+            Qos2Step::PubComp(_) => self.resend_pubrels(),
+            Qos2Step::PubRel(id) => {
+                let is_known = self.incoming.remove(&id) != Some(InboundQos2::Unknown);
+                self.wire.send_pubcomp(id, is_known);
             }
         }
     }
 
-    /// The answer to a request that was decided.
-    fn decided(&mut self) -> u16 {
-        match std::mem::replace(&mut self.stage, Stage::Open) {
-            Stage::Deciding(id) => id,
-            Stage::New | Stage::Open => 0,
+    /// Resumes reading after a request, and returns the packet id for its response.
+    fn finish_request(&mut self) -> u16 {
+        match std::mem::replace(&mut self.phase, SessionPhase::Open) {
+            SessionPhase::Processing(id) => id,
+            SessionPhase::New | SessionPhase::Open => 0,
         }
     }
 
-    /// What became of each filter, with the quality of service that was granted.
-    pub(crate) fn subscribed(&mut self, results: &[Result<u8, Refusal>]) {
-        let id = self.decided();
-        if !self.is_over() {
-            self.wire.subscribed(id, results);
+    /// Sends the SUBACK, with the granted QoS or the error for each filter.
+    pub(crate) fn finish_subscribe(&mut self, results: &[Result<u8, MqttRejection>]) {
+        let id = self.finish_request();
+        if !self.is_closed() {
+            self.wire.send_suback(id, results);
         }
     }
 
-    /// Whether the client had each filter.
-    pub(crate) fn unsubscribed(&mut self, had: &[bool]) {
-        let id = self.decided();
-        if !self.is_over() {
-            self.wire.unsubscribed(id, had);
+    /// Sends the UNSUBACK. `existed`: whether the client was subscribed to each filter.
+    pub(crate) fn finish_unsubscribe(&mut self, existed: &[bool]) {
+        let id = self.finish_request();
+        if !self.is_closed() {
+            self.wire.send_unsuback(id, existed);
         }
     }
 
-    /// Whether the client takes another message now.
-    pub(crate) fn has_room(&mut self) -> bool {
-        // Clients expect the answer to a subscription before its messages.
-        self.stage == Stage::Open
+    /// Whether the client accepts another message now.
+    pub(crate) fn can_send(&mut self) -> bool {
+        // Clients expect the SUBACK of a subscription before its messages.
+        self.phase == SessionPhase::Open
             && self.releasing.is_empty()
-            && !self.is_over()
+            && !self.is_closed()
             && self.wire.output().len() < OUTPUT_BYTES
             && self.unacknowledged.len() < self.limits.unacknowledged_max
             && self.unacknowledged_bytes <= self.limits.unacknowledged_bytes
-            && self.wire.vacancy() > 0
+            && self.wire.send_quota() > 0
     }
 
-    /// Whether a message with this packet id is on its way to the client.
-    pub(crate) fn uses(&self, id: u16) -> bool {
+    /// Whether a message with this packet id is in flight to the client.
+    pub(crate) fn is_in_flight(&self, id: u16) -> bool {
         self.unacknowledged.contains_key(&id)
     }
 
-    /// Sends a message to the client. `done` is told when the client has it.
+    /// Sends a message to the client. `done` is confirmed when the client has it.
     pub(crate) fn send(
         &mut self,
-        message: &Outgoing<'_>,
-        done: &mut Option<Done>,
-    ) -> Result<(), TooLarge> {
-        if let Some(id) = self.wire.publish(message)? {
+        message: &OutboundPublish<'_>,
+        done: &mut Option<AckHandle>,
+    ) -> Result<(), PacketTooLarge> {
+        if let Some(id) = self.wire.send_publish(message)? {
             self.unacknowledged.insert(id, (message.body.len(), done.take()));
             self.unacknowledged_bytes += message.body.len();
         } else {
-            shared::finish(done.take());
+            shared::confirm_delivery(done.take());
         }
         Ok(())
     }
 
     /// Ends the connection from this side.
-    pub(crate) fn end(&mut self, refusal: Refusal) {
-        if self.is_over() {
+    pub(crate) fn disconnect(&mut self, rejection: MqttRejection) {
+        if self.is_closed() {
             return;
         }
-        self.wire.disconnect(&refusal);
-        self.ended = Some(refusal);
+        self.wire.disconnect(&rejection);
+        self.disconnect_reason = Some(rejection);
     }
 
-    /// The client was silent for longer than it said.
-    pub(crate) fn silent(&mut self) {
-        if !self.is_over() {
-            self.wire.silent();
-            self.ended =
-                Some(Refusal::new(Reason::Unspecified, "the client exceeded the idle timeout"));
+    /// Disconnects a client that has exceeded its keep-alive interval.
+    pub(crate) fn handle_idle_timeout(&mut self) {
+        if !self.is_closed() {
+            self.wire.handle_idle_timeout();
+            self.disconnect_reason = Some(MqttRejection::new(
+                ReasonCode::Unspecified,
+                "the client exceeded the idle timeout",
+            ));
         }
     }
 
-    /// For how many seconds its session lasts, if the client changed that when it left.
+    /// The session expiry interval in seconds, if the DISCONNECT changed it.
     pub(crate) fn expiry(&self) -> Option<u32> {
         self.expiry
     }
 
     /// After how many seconds the will is published, if the connection ends now. `None`: it is not.
     pub(crate) fn will_delay(&self) -> Option<u32> {
-        self.will
+        self.will_delay
     }
 }
 
-/// Takes the next packet if it is a PINGREQ or an acknowledgement, and is there as a whole.
-fn take_small(input: &mut BytesMut) -> Option<BytesMut> {
+/// Takes the next packet if it is a PINGREQ or an acknowledgement, and is complete.
+fn take_ack_or_ping(input: &mut BytesMut) -> Option<BytesMut> {
     let &[first, length @ ..0x80, ..] = &input[..] else { return None };
     let bytes = 2 + usize::from(length);
     (matches!(first >> 4, 4..=7 | 12) && bytes <= input.len()).then(|| input.split_to(bytes))
 }
 
-/// Sorts packet ids so that the oldest is the last: some clients hand a message to their program when
-/// it is released. The ids of a queue rise, and begin anew after the highest one.
-fn last_first(mut ids: Vec<u16>) -> Vec<u16> {
+/// Sorts packet ids so that the oldest is the last: some clients hand a message to their
+/// application when it is released. The ids of a queue rise, and wrap around after the highest one.
+fn sort_newest_first(mut ids: Vec<u16>) -> Vec<u16> {
     ids.sort_unstable();
     let before = |at: usize| ids[(at + ids.len() - 1) % ids.len()];
     let gap = |at: &usize| ids[*at].wrapping_sub(before(*at)) & (u16::MAX >> 1);
@@ -599,8 +628,14 @@ fn last_first(mut ids: Vec<u16>) -> Vec<u16> {
 mod tests {
     #[test]
     fn packet_ids_are_released_in_the_order_of_their_messages() {
-        assert_eq!(super::last_first(vec![40_001, 40_000, 40_005]), [40_005, 40_001, 40_000]);
-        assert_eq!(super::last_first(vec![32_768, 65_534, 65_535]), [32_768, 65_535, 65_534]);
-        assert!(super::last_first(Vec::new()).is_empty());
+        assert_eq!(
+            super::sort_newest_first(vec![40_001, 40_000, 40_005]),
+            [40_005, 40_001, 40_000]
+        );
+        assert_eq!(
+            super::sort_newest_first(vec![32_768, 65_534, 65_535]),
+            [32_768, 65_535, 65_534]
+        );
+        assert!(super::sort_newest_first(Vec::new()).is_empty());
     }
 }

@@ -1,29 +1,28 @@
-//! Shared subscriptions, `$share/NAME/FILTER`: each message goes to one of the clients. Each of them is a
-//! group that pops, so the clients may be at different gateways.
+//! Shared subscriptions, `$share/NAME/FILTER`: each message goes to one of the clients. Each
+//! subscription is a POP consumer group, so the clients may be at different gateways.
 //!
 //! Invariants:
-//! - a message is consumed when its client has acknowledged it, or when it was sent with quality of
-//!   service 0;
-//! - it stays with its client for as long as that is connected. Then others get it;
-//! - it never becomes a dead letter: that its client left says nothing about the message;
+//! - a message is consumed when its client has acknowledged it, or when it was sent with QoS 0;
+//! - a message stays with its client for as long as that is connected. Then others get it;
+//! - a message never becomes a dead letter: that its client left says nothing about the message;
 //! - a group with QoS 0 skips only what was published before a moment without any member.
 
-use super::Mqtt;
-use super::mailbox::{Mailbox, Waiting};
-use super::messages::Delivery;
-use super::names;
-use super::packet::{Reason, Refusal, Wanted};
-use super::rules::Rules;
+use super::MqttGateway;
+use super::mailbox::{ClientMailbox, QueuedDelivery};
+use super::messages::MqttDelivery;
+use super::packet::{MqttRejection, MqttSubscription, ReasonCode};
+use super::topic_mapping::TopicMappings;
+use super::topic_names;
 use futures_util::future::join_all;
 use ring::digest::{SHA256, digest};
 use ringmq::{
     ConnectedClient, ConsumeFrom, Error, ErrorKind, Filter, GroupSpec, Queue, Received,
     SimpleConsumer,
 };
-use ringmq_gateway_base::NAME;
+use ringmq_gateway_base::GATEWAY_NAME;
 use ringmq_gateway_base::drops::{DropReason, Protocol};
-use ringmq_gateway_base::invisible::{INVISIBLE, until_settled};
-use ringmq_gateway_base::users::Identity;
+use ringmq_gateway_base::invisible::{INVISIBLE_TIME, renew_until_settled};
+use ringmq_gateway_base::users::AuthenticatedClient;
 use ringmq_schema::error::Status;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -32,75 +31,75 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::AbortHandle;
 
-/// Begins the filters of shared subscriptions.
+/// Prefix of the filters of shared subscriptions.
 const PREFIX: &str = "$share/";
 /// Longest wait for messages.
-const POLL: Duration = Duration::from_secs(30);
-/// Pause after a failure.
-const PAUSE: Duration = Duration::from_secs(1);
-/// How long a session waits for a subscription to continue, and the pause between attempts.
-const RESUMING: Duration = Duration::from_secs(3);
-/// How long a consumer may take to give back what no client got.
-const CLOSE_LIMIT: Duration = Duration::from_secs(5);
-/// A client that takes no message for this long leaves those to others that were received in advance.
-const BUSY: Duration = Duration::from_millis(100);
-/// Most messages of a subscription that are with one client.
-const HELD_MAX: usize = 32;
+const POLL_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
+/// How long a session waits for a subscription to resume, and the backoff between attempts.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a consumer may take to release what no client got.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// If a client accepts no message for this long, its prefetched messages are released to others.
+const PREFETCH_RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
+/// Maximum number of a subscription's messages in flight to one client.
+const IN_FLIGHT_MAX: usize = 32;
 /// The note of a group that keeps nothing for its next member.
-const NO_BACKLOG: &str = "MQTT shared subscription with QoS 0: new members skip its backlog";
+const NO_BACKLOG_NOTE: &str = "MQTT shared subscription with QoS 0: new members skip its backlog";
 
 /// The first offset of each queue that a member gets.
-type Begin = HashMap<Queue, u64>;
+type MemberStartOffsets = HashMap<Queue, u64>;
 
-/// Who waits until a client has a message. If this is dropped, somebody gets the message again.
+/// Reports that a client has received a message. If it is dropped instead, the message is
+/// redelivered.
 #[derive(Debug)]
-pub(crate) enum Done {
-    /// The group of a shared subscription.
-    Shared(oneshot::Sender<()>),
+pub(crate) enum AckHandle {
+    /// Notifies the task that supplies shared or retained messages.
+    Feeder(oneshot::Sender<()>),
     /// The client's own session, which may outlive the connection.
-    Owed(Arc<Mailbox>, Arc<Delivery>),
+    Session(Arc<ClientMailbox>, Arc<MqttDelivery>),
 }
 
 /// The name and the filter of a shared subscription. `None`: it is not shared.
-pub(crate) fn parts(filter: &str) -> Option<(&str, &str)> {
+pub(crate) fn split_filter(filter: &str) -> Option<(&str, &str)> {
     filter.strip_prefix(PREFIX).map(|rest| rest.split_once('/').unwrap_or((rest, "")))
 }
 
 /// The filter without the name of a shared subscription.
-pub(crate) fn plain(filter: &str) -> &str {
-    parts(filter).map_or(filter, |(_, plain)| plain)
+pub(crate) fn plain_filter(filter: &str) -> &str {
+    split_filter(filter).map_or(filter, |(_, plain)| plain)
 }
 
 /// The group of a shared subscription.
-pub(crate) fn group(name: &str, filter: &str) -> String {
+pub(crate) fn group_name(name: &str, filter: &str) -> String {
     let hash = |text: &str| {
         let digest = digest(&SHA256, text.as_bytes());
         digest.as_ref().iter().take(8).map(|byte| format!("{byte:02x}")).collect::<String>()
     };
-    let whole = format!("MQTT-{name}-{}", hash(filter));
-    // Groups allow fewer characters, and fewer of them.
-    match ringmq_schema::names::check_group(&whole) {
-        Ok(()) => whole,
+    let readable = format!("MQTT-{name}-{}", hash(filter));
+    // Group names have a smaller character set and a length limit.
+    match ringmq_schema::names::check_group(&readable) {
+        Ok(()) => readable,
         Err(_) => format!("MQTT-{}-{}", hash(name), hash(filter)),
     }
 }
 
-/// What brokers select for the group: they know only whole tags.
-pub(crate) fn selected(rules: &Rules, filter: &str) -> Filter {
-    let place = rules.place(filter).filter(|_| names::is_exact(filter));
-    place.and_then(|place| place.tag).map_or_else(Filter::all, Filter::tag)
+/// The broker-side filter for the group. Brokers match only complete tags.
+pub(crate) fn broker_filter(mappings: &TopicMappings, filter: &str) -> Filter {
+    let target = mappings.resolve(filter).filter(|_| topic_names::is_exact(filter));
+    target.and_then(|target| target.tag).map_or_else(Filter::all, Filter::tag)
 }
 
 /// The groups that have members at this gateway. Brokers list a member for a moment after it has left.
 #[derive(Default)]
-pub(crate) struct Members(Mutex<HashMap<String, Weak<()>>>);
+pub(crate) struct LocalGroupMembers(Mutex<HashMap<String, Weak<()>>>);
 
-impl Members {
+impl LocalGroupMembers {
     fn lock(&self) -> MutexGuard<'_, HashMap<String, Weak<()>>> {
         self.0.lock().expect("nothing panics with it locked")
     }
 
-    fn has(&self, group: &str) -> bool {
+    fn has_members(&self, group: &str) -> bool {
         self.lock().get(group).is_some_and(|members| members.strong_count() > 0)
     }
 
@@ -114,142 +113,165 @@ impl Members {
     }
 }
 
-/// Takes messages from the group for as long as it exists.
+/// The task that supplies a subscription with shared or retained messages. Dropping this aborts it.
 #[derive(Debug)]
-pub(crate) struct Feeder {
+pub(crate) struct FeederTask {
     task: AbortHandle,
     _membership: Option<Arc<()>>,
 }
 
-impl Feeder {
-    pub(crate) fn new(task: AbortHandle) -> Feeder {
-        Feeder { task, _membership: None }
+impl FeederTask {
+    pub(crate) fn new(task: AbortHandle) -> FeederTask {
+        FeederTask { task, _membership: None }
     }
 }
 
-impl Drop for Feeder {
+impl Drop for FeederTask {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
 /// Closes a consumer when its client has left: messages that nobody got go to others at once.
-struct Closing(SimpleConsumer);
+struct ConsumerCloseGuard(SimpleConsumer);
 
-impl Drop for Closing {
+impl Drop for ConsumerCloseGuard {
     fn drop(&mut self) {
         // Without a runtime, the process ends.
         let Ok(runtime) = Handle::try_current() else { return };
         let consumer = self.0.clone();
         runtime.spawn(async move {
-            if let Err(error) = consumer.close(CLOSE_LIMIT).await {
+            if let Err(error) = consumer.close(CLOSE_TIMEOUT).await {
                 tracing::debug!(%error, "messages will be redelivered after their invisible time");
             }
         });
     }
 }
 
-/// Begins to take messages for a client.
+/// Joins the group of a shared subscription, and starts to pop messages for the client.
 pub(crate) async fn subscribe(
-    mqtt: &Arc<Mqtt>,
-    identity: &Identity,
-    mailbox: &Arc<Mailbox>,
-    wanted: &Wanted,
-) -> Result<Feeder, Refusal> {
-    let refused = |error: Error| Refusal::new(Reason::Unspecified, error.to_string());
-    let (name, filter) = parts(&wanted.filter).unwrap_or_default();
-    let group = group(name, filter);
-    let rules = &mqtt.rules;
-    create(mqtt, identity, &group, wanted.qos).await?;
-    let begin = join(mqtt, &group, &rules.topics(filter), wanted.qos).await.map_err(refused)?;
-    let selected = selected(rules, filter);
-    let mut consumer = mqtt.client.simple_consumer(&*group).invisible_for(INVISIBLE);
-    for topic in rules.topics(filter) {
-        // Creates the topic if the brokers want that.
-        match mqtt.own.ordered(NAME, &mqtt.config).topic(&*topic).build().await {
+    mqtt: &Arc<MqttGateway>,
+    identity: &AuthenticatedClient,
+    mailbox: &Arc<ClientMailbox>,
+    subscription: &MqttSubscription,
+) -> Result<FeederTask, MqttRejection> {
+    let reject = |error: Error| MqttRejection::new(ReasonCode::Unspecified, error.to_string());
+    let (name, filter) = split_filter(&subscription.filter).unwrap_or_default();
+    let group = group_name(name, filter);
+    let mappings = &mqtt.mappings;
+    create_group(mqtt, identity, &group, subscription.qos).await?;
+    let start_offsets = join_group(mqtt, &group, &mappings.topics(filter), subscription.qos)
+        .await
+        .map_err(reject)?;
+    let selected = broker_filter(mappings, filter);
+    let mut consumer = mqtt.client.simple_consumer(&*group).invisible_for(INVISIBLE_TIME);
+    for topic in mappings.topics(filter) {
+        // Auto-creates the topic if the brokers allow it.
+        match mqtt
+            .own_client
+            .ordered_producer(GATEWAY_NAME, &mqtt.config)
+            .topic(&*topic)
+            .build()
+            .await
+        {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
-            Err(error) => return Err(refused(error)),
+            Err(error) => return Err(reject(error)),
             Ok(_) => consumer = consumer.subscribe(&*topic, selected.clone()),
         }
     }
-    let consumer = Closing(consumer.from(ConsumeFrom::Last).build().await.map_err(refused)?);
+    let consumer =
+        ConsumerCloseGuard(consumer.from(ConsumeFrom::Last).build().await.map_err(reject)?);
     let _membership = Some(mqtt.members.add(group));
-    let (mqtt, mailbox) = (Arc::downgrade(mqtt), Arc::downgrade(mailbox));
-    let task = tokio::spawn(feed(mqtt, mailbox, consumer, wanted.clone(), begin)).abort_handle();
-    Ok(Feeder { task, _membership })
+    let mqtt = Arc::downgrade(mqtt);
+    let mailbox = Arc::downgrade(mailbox);
+    let task =
+        tokio::spawn(feed_mailbox(mqtt, mailbox, consumer, subscription.clone(), start_offsets))
+            .abort_handle();
+    Ok(FeederTask { task, _membership })
 }
 
-/// Continues the subscription of a session. The session goes on without it while its brokers are offline, or
-/// its user may have no further group.
+/// Resumes a shared subscription of a session. The session goes on without it while its brokers are
+/// offline, or its user may have no further group.
 pub(crate) async fn resume(
-    mqtt: &Arc<Mqtt>,
-    identity: Identity,
-    mailbox: &Arc<Mailbox>,
-    wanted: Wanted,
-) -> Feeder {
-    let (mqtt, mailbox, (tell, told)) =
-        (Arc::clone(mqtt), Arc::clone(mailbox), oneshot::channel::<()>());
+    mqtt: &Arc<MqttGateway>,
+    identity: AuthenticatedClient,
+    mailbox: &Arc<ClientMailbox>,
+    subscription: MqttSubscription,
+) -> FeederTask {
+    let mqtt = Arc::clone(mqtt);
+    let mailbox = Arc::clone(mailbox);
+    let (ready_sender, ready) = oneshot::channel::<()>();
     let task = tokio::spawn(async move {
         let _feeder = loop {
-            match subscribe(&mqtt, &identity, &mailbox, &wanted).await {
+            match subscribe(&mqtt, &identity, &mailbox, &subscription).await {
                 Ok(feeder) => break feeder,
-                Err(refusal) => {
-                    tracing::info!(client = mailbox.client(), %refusal, "a shared subscription waits");
+                Err(rejection) => {
+                    tracing::info!(client = mailbox.client_id(), refusal = %rejection, "a shared subscription waits");
                 }
             }
-            tokio::time::sleep(RESUMING).await;
+            tokio::time::sleep(RESUME_TIMEOUT).await;
         };
-        drop((mqtt, identity, mailbox, tell));
+        drop((mqtt, identity, mailbox, ready_sender));
         std::future::pending::<()>().await;
     });
-    let feeder = Feeder::new(task.abort_handle());
-    let _ = tokio::time::timeout(RESUMING, told).await;
+    let feeder = FeederTask::new(task.abort_handle());
+    let _ = tokio::time::timeout(RESUME_TIMEOUT, ready).await;
     feeder
 }
 
 /// The group for a member with this QoS.
-fn spec(group: &str, qos: u8) -> GroupSpec {
+fn group_spec(group: &str, qos: u8) -> GroupSpec {
     let spec = GroupSpec::new(group).max_attempts(u16::MAX);
-    if qos == 0 { spec.note(NO_BACKLOG) } else { spec }
+    if qos == 0 { spec.note(NO_BACKLOG_NOTE) } else { spec }
 }
 
 /// Creates the group if it is new. The user does that, so that brokers apply its limit on groups.
-async fn create(mqtt: &Mqtt, identity: &Identity, group: &str, qos: u8) -> Result<(), Refusal> {
-    let mut created = identity.agent.admin.create_group(spec(group, qos)).await;
+async fn create_group(
+    mqtt: &MqttGateway,
+    identity: &AuthenticatedClient,
+    group: &str,
+    qos: u8,
+) -> Result<(), MqttRejection> {
+    let mut created = identity.user_client.admin.create_group(group_spec(group, qos)).await;
     // Brokers of 0.2.0 deny it. They have no limits, and the gateway has checked the ACLs.
     if created.as_ref().is_err_and(|error| error.status() == Some(Status::Denied)) {
-        created = mqtt.admin.create_group(spec(group, qos)).await;
+        created = mqtt.admin.create_group(group_spec(group, qos)).await;
     }
     match created {
         Err(error) if error.status() == Some(Status::TooMany) => {
-            Err(Refusal::new(Reason::QuotaExceeded, error.to_string()))
+            Err(MqttRejection::new(ReasonCode::QuotaExceeded, error.to_string()))
         }
         Err(error) if error.kind() != ErrorKind::Exists => {
-            Err(Refusal::new(Reason::Unspecified, error.to_string()))
+            Err(MqttRejection::new(ReasonCode::Unspecified, error.to_string()))
         }
         _ => Ok(()),
     }
 }
 
 /// Returns the offsets before which a new member gets nothing.
-async fn join(mqtt: &Mqtt, group: &str, topics: &[Arc<str>], qos: u8) -> ringmq::Result<Begin> {
+async fn join_group(
+    mqtt: &MqttGateway,
+    group: &str,
+    topics: &[Arc<str>],
+    qos: u8,
+) -> ringmq::Result<MemberStartOffsets> {
     // Before the note and the members are read: a member that joins afterwards is owed only later messages.
     let ends = join_all(topics.iter().map(|topic| mqtt.admin.topic_stats(topic))).await;
     let settings = mqtt.admin.group_settings(group).await?;
-    if settings.get(group).is_none_or(|settings| settings.note != NO_BACKLOG) {
-        return Ok(Begin::new());
+    if settings.get(group).is_none_or(|settings| settings.note != NO_BACKLOG_NOTE) {
+        return Ok(MemberStartOffsets::new());
     }
     if qos > 0 {
         mqtt.admin.update_group(GroupSpec::new(group).note("")).await?;
     }
     if may_have_members(mqtt, group).await {
-        return Ok(Begin::new());
+        return Ok(MemberStartOffsets::new());
     }
-    Ok(ends.into_iter().flatten().flatten().map(|of| (of.queue, of.max_offset)).collect())
+    Ok(ends.into_iter().flatten().flatten().map(|stats| (stats.queue, stats.max_offset)).collect())
 }
 
-async fn may_have_members(mqtt: &Mqtt, group: &str) -> bool {
-    if mqtt.members.has(group) {
+async fn may_have_members(mqtt: &MqttGateway, group: &str) -> bool {
+    if mqtt.members.has_members(group) {
         return true;
     }
     let Ok(clients) = mqtt.admin.clients().await else { return true };
@@ -258,79 +280,97 @@ async fn may_have_members(mqtt: &Mqtt, group: &str) -> bool {
     clients.iter().filter(is_other).any(|client| client.belongs_to(group))
 }
 
-async fn feed(
-    mqtt: Weak<Mqtt>,
-    mailbox: Weak<Mailbox>,
-    consumer: Closing,
-    wanted: Wanted,
-    begin: Begin,
+async fn feed_mailbox(
+    mqtt: Weak<MqttGateway>,
+    mailbox: Weak<ClientMailbox>,
+    consumer: ConsumerCloseGuard,
+    subscription: MqttSubscription,
+    start_offsets: MemberStartOffsets,
 ) {
-    let takes = mailbox.upgrade().map_or(1, |mailbox| mailbox.room.unacknowledged);
-    let room = Arc::new(Semaphore::new(takes.clamp(1, HELD_MAX)));
+    let receive_max = mailbox.upgrade().map_or(1, |mailbox| mailbox.limits.unacknowledged);
+    let permits = Arc::new(Semaphore::new(receive_max.clamp(1, IN_FLIGHT_MAX)));
     loop {
-        if tokio::time::timeout(BUSY, room.acquire()).await.is_err() {
+        if tokio::time::timeout(PREFETCH_RELEASE_TIMEOUT, permits.acquire()).await.is_err() {
             consumer.0.rest().await;
             // The semaphore is never closed.
-            drop(room.acquire().await);
+            drop(permits.acquire().await);
         }
-        let received = match consumer.0.receive(room.available_permits(), POLL).await {
+        let received = match consumer.0.receive(permits.available_permits(), POLL_TIMEOUT).await {
             Ok(received) => received,
             Err(error) => {
                 tracing::debug!(%error, "messages of a shared subscription cannot be received");
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_BACKOFF).await;
                 continue;
             }
         };
         let (Some(mqtt), Some(mailbox)) = (mqtt.upgrade(), mailbox.upgrade()) else { return };
-        let mut unwanted = Vec::new();
+        let mut skipped = Vec::new();
         for one in received {
-            let name = mqtt.name(one.record());
-            let Some(name) = name.filter(|name| names::matches(plain(&wanted.filter), name)) else {
-                unwanted.push(one.ack());
+            let name = mqtt.mqtt_topic(one.record());
+            let Some(name) =
+                name.filter(|name| topic_names::matches(plain_filter(&subscription.filter), name))
+            else {
+                skipped.push(one.ack());
                 continue;
             };
-            if begin.get(one.queue()).is_some_and(|begin| one.offset() < *begin) {
-                mqtt.figures.drops.record(Protocol::Mqtt, DropReason::NoMember, 1, &wanted.filter);
-                unwanted.push(one.ack());
+            if start_offsets
+                .get(one.queue())
+                .is_some_and(|start_offsets| one.offset() < *start_offsets)
+            {
+                mqtt.metrics.drops.record(
+                    Protocol::Mqtt,
+                    DropReason::NoMember,
+                    1,
+                    &subscription.filter,
+                );
+                skipped.push(one.ack());
                 continue;
             }
-            let delivery = Arc::new(Delivery::read(one.record(), name));
+            let delivery = Arc::new(MqttDelivery::from_record(one.record(), name));
             let (done, consumed) = oneshot::channel();
-            let place = Arc::clone(&room).try_acquire_owned();
+            let permit = Arc::clone(&permits).try_acquire_owned();
             tokio::spawn(async move {
-                keep(one, consumed).await;
-                drop(place);
+                hold_until_acked(one, consumed).await;
+                drop(permit);
             });
-            let qos = wanted.qos.min(delivery.qos).min(1);
-            let numbers = wanted.number.into_iter().collect();
-            let done = Some(Done::Shared(done));
-            mailbox.push(Waiting { delivery, qos, numbers, retain: false, is_repeat: false, done });
+            let qos = subscription.qos.min(delivery.qos).min(1);
+            let numbers = subscription.number.into_iter().collect();
+            let done = Some(AckHandle::Feeder(done));
+            mailbox.push(QueuedDelivery {
+                delivery,
+                qos,
+                subscription_ids: numbers,
+                retain: false,
+                is_duplicate: false,
+                done,
+            });
         }
         // What the filter leaves out counts as consumed: all clients of the group have the same filter.
-        for error in join_all(unwanted).await.into_iter().filter_map(Result::err) {
+        for error in join_all(skipped).await.into_iter().filter_map(Result::err) {
             tracing::debug!(%error, "a message that matches no filter will be redelivered");
         }
     }
 }
 
-/// Keeps a message with its client, until that has it or leaves.
-async fn keep(mut message: Received, consumed: oneshot::Receiver<()>) {
-    let done = match until_settled(&mut message, consumed).await {
+/// Keeps a message invisible until its client acknowledges it or leaves, then acknowledges or
+/// releases it.
+async fn hold_until_acked(mut message: Received, consumed: oneshot::Receiver<()>) {
+    let result = match renew_until_settled(&mut message, consumed).await {
         Some(()) => message.ack().await,
         None => message.give_back().await,
     };
-    if let Err(error) = done {
+    if let Err(error) = result {
         tracing::debug!(%error, "a message of a shared subscription will be redelivered");
     }
 }
 
-/// A client has a message.
-pub(crate) fn finish(done: Option<Done>) {
+/// Reports that the client has received a message.
+pub(crate) fn confirm_delivery(done: Option<AckHandle>) {
     match done {
-        // Whoever waits may have given up.
-        Some(Done::Shared(done)) => drop(done.send(())),
-        Some(Done::Owed(mailbox, delivery)) => {
-            mailbox.acknowledged(&delivery.queue, delivery.offset);
+        // The receiver may have been dropped.
+        Some(AckHandle::Feeder(done)) => drop(done.send(())),
+        Some(AckHandle::Session(mailbox, delivery)) => {
+            mailbox.mark_acked(&delivery.queue, delivery.offset);
         }
         None => {}
     }
@@ -341,13 +381,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_has_a_name_that_groups_allow() {
-        assert_eq!(parts("$share/billing/a/+"), Some(("billing", "a/+")));
-        assert_eq!((parts("a/b"), plain("a/b"), plain("$share/x/a")), (None, "a/b", "a"));
-        let (billing, other) = (group("billing", "a"), group("billing", "b"));
+    fn shared_subscriptions_get_valid_group_names() {
+        assert_eq!(split_filter("$share/billing/a/+"), Some(("billing", "a/+")));
+        assert_eq!(
+            (split_filter("a/b"), plain_filter("a/b"), plain_filter("$share/x/a")),
+            (None, "a/b", "a")
+        );
+        let (billing, other) = (group_name("billing", "a"), group_name("billing", "b"));
         assert!(billing.starts_with("MQTT-billing-") && billing != other, "{billing} {other}");
         for name in ["übung", "a b", &"x".repeat(200)] {
-            let group = group(name, "a");
+            let group = group_name(name, "a");
             ringmq_schema::names::check_group(&group).unwrap();
         }
     }

@@ -1,6 +1,7 @@
-//! Where a subscription begins: at the ends of its queues, or at its time where a broker did not say them.
+//! Where a subscription starts: at the end offsets of its queues, or at its creation time where a
+//! broker did not report them.
 //!
-//! Invariant: that time is at least [`MARGIN`] before the SUBACK, so the error in comparing clocks costs no
+//! Invariant: that time is at least [`CLOCK_MARGIN`] before the SUBACK, so the error in comparing clocks costs no
 //! message that was published afterwards.
 
 use ringmq::Queue;
@@ -9,59 +10,59 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Four times the error with which the client measures a broker's clock.
-pub(crate) const MARGIN: Duration = Duration::from_secs(1);
+pub(crate) const CLOCK_MARGIN: Duration = Duration::from_secs(1);
 
 /// The start of one subscription, as its session's record holds it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Start {
-    /// By queue, the offset at which it began, unless its client was there already.
+pub(crate) struct SubscriptionStart {
+    /// By queue, the offset at which the subscription began, unless its client was there already.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) since: BTreeMap<String, u64>,
-    /// The brokers that said where a topic ends, as `TOPIC/BROKER`.
+    /// The brokers that reported their end offsets, as `TOPIC/BROKER`.
     asked: BTreeSet<String>,
-    /// For all others, in ms since 1970. Gateways of 0.2.0 write none.
+    /// The start time for all other brokers, in ms since 1970. Gateways of 0.2.0 write none.
     pub(crate) since_ms: u64,
 }
 
-/// The start in one queue.
+/// The start of a subscription in one queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Since {
+pub(crate) enum QueueStart {
     Offset(u64),
-    Ms(u64),
+    TimeMs(u64),
 }
 
-fn broker_of(queue: &Queue) -> String {
+fn broker_key(queue: &Queue) -> String {
     format!("{}/{}", queue.topic, queue.broker)
 }
 
-impl Start {
-    /// Offsets decide in this queue, and in the others of its topic and broker.
-    pub(crate) fn know(&mut self, queue: &Queue) {
-        self.asked.insert(broker_of(queue));
+impl SubscriptionStart {
+    /// Makes the start offset-based in this queue, and in the others of its topic and broker.
+    pub(crate) fn mark_offsets_known(&mut self, queue: &Queue) {
+        self.asked.insert(broker_key(queue));
     }
 
-    /// Time decides in this queue, whose topic was created again.
-    pub(crate) fn forget(&mut self, queue: &Queue) {
+    /// Makes the start time-based in this queue, whose topic was recreated.
+    pub(crate) fn clear_offset(&mut self, queue: &Queue) {
         self.since.remove(&queue.to_string());
-        self.asked.remove(&broker_of(queue));
+        self.asked.remove(&broker_key(queue));
     }
 
-    pub(crate) fn of(&self, queue: &Queue) -> Since {
+    pub(crate) fn in_queue(&self, queue: &Queue) -> QueueStart {
         match self.since.get(&queue.to_string()) {
-            Some(offset) => Since::Offset(*offset),
-            None if self.asked.contains(&broker_of(queue)) => Since::Offset(0),
-            None => Since::Ms(self.since_ms),
+            Some(offset) => QueueStart::Offset(*offset),
+            None if self.asked.contains(&broker_key(queue)) => QueueStart::Offset(0),
+            None => QueueStart::TimeMs(self.since_ms),
         }
     }
 
     /// Whether a message is older than the subscription.
     pub(crate) fn is_after(&self, queue: &Queue, offset: u64, stored_ms: u64) -> bool {
-        // The numbers nearly always decide, without the name of the queue.
+        // These comparisons nearly always decide, which avoids formatting the queue's name.
         (stored_ms < self.since_ms || self.since.values().any(|since| offset < *since))
-            && match self.of(queue) {
-                Since::Offset(since) => offset < since,
-                Since::Ms(since_ms) => stored_ms < since_ms,
+            && match self.in_queue(queue) {
+                QueueStart::Offset(since) => offset < since,
+                QueueStart::TimeMs(since_ms) => stored_ms < since_ms,
             }
     }
 }
@@ -75,8 +76,8 @@ mod tests {
         let [lagging, current, offline] =
             [("a", 0), ("a", 1), ("b", 0)].map(|(broker, id)| Queue::new("t", broker, id));
         let since = [(lagging.to_string(), 5)].into();
-        let mut start = Start { since, since_ms: 100, ..Start::default() };
-        start.know(&lagging);
+        let mut start = SubscriptionStart { since, since_ms: 100, ..SubscriptionStart::default() };
+        start.mark_offsets_known(&lagging);
         assert!(start.is_after(&lagging, 4, 200) && !start.is_after(&lagging, 5, 0));
         assert!(!start.is_after(&current, 0, 0));
         assert!(start.is_after(&offline, 9, 99) && !start.is_after(&offline, 0, 100));

@@ -1,12 +1,12 @@
-//! Sessions are fed packets, made with the client's half of the same crate.
+//! Tests of sessions and mailboxes. Packets are built with the client side of the codec crate.
 
-use super::mailbox::{Mailbox, Room};
-use super::messages::Delivery;
-use super::packet::{Properties, Reason, Refusal, Wanted};
-use super::record::{Place, Places};
-use super::session::{Asked, Limits, Numbers, Session, Step};
-use super::shared::Done;
-use super::wire::{Outgoing, TooLarge, Welcome};
+use super::mailbox::{ClientMailbox, MailboxLimits};
+use super::messages::MqttDelivery;
+use super::packet::{MqttRejection, MqttSubscription, PublishProperties, ReasonCode};
+use super::session::{ClusterRequest, MqttSession, Qos2Step, ResumedPacketIds, SessionLimits};
+use super::session_record::{QueueCursor, QueueCursors};
+use super::shared::AckHandle;
+use super::wire::{ConnAck, OutboundPublish, PacketTooLarge};
 use crate::fuzzing::converse;
 use bytes::BytesMut;
 use mqtt_protocol_core::mqtt::common::Cursor;
@@ -26,38 +26,41 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// A client and its session.
-struct Pair {
+struct SessionFixture {
     client: Connection<role::Client>,
-    session: Session,
+    session: MqttSession,
     input: BytesMut,
 }
 
-impl Pair {
-    fn new(version: Version, config: &Config) -> Pair {
-        let session = Session::new(Limits::of(config));
-        Pair { client: Connection::new(version), session, input: BytesMut::new() }
+impl SessionFixture {
+    fn new(version: Version, config: &Config) -> SessionFixture {
+        let session = MqttSession::new(SessionLimits::from_config(config));
+        SessionFixture { client: Connection::new(version), session, input: BytesMut::new() }
     }
 
-    /// A client that was let in.
-    fn connected(version: Version, config: &Config) -> Pair {
-        let mut pair = Pair::new(version, config);
-        let asked = match version {
+    /// A client that has received its CONNACK.
+    fn connected(version: Version, config: &Config) -> SessionFixture {
+        let mut pair = SessionFixture::new(version, config);
+        let request = match version {
             Version::V5_0 => pair.send(v5_0::Connect::builder().client_id("c").unwrap().build()),
             _ => pair.send(v3_1_1::Connect::builder().client_id("c").unwrap().build()),
         };
-        assert!(matches!(asked, Some(Asked::Admit(_))), "{asked:?}");
+        assert!(matches!(request, Some(ClusterRequest::Admit(_))), "{request:?}");
         pair.admit();
         pair.read();
         pair
     }
 
-    /// Lets the client in.
+    /// Accepts the client's CONNECT.
     fn admit(&mut self) {
-        self.session.admitted(Ok((&Welcome::default(), Numbers::default())));
+        self.session.finish_connect(Ok((&ConnAck::default(), ResumedPacketIds::default())));
     }
 
     /// Sends a packet. Returns what the session asks for.
-    fn send<P: Into<Packet>, E: std::fmt::Debug>(&mut self, packet: Result<P, E>) -> Option<Asked> {
+    fn send<P: Into<Packet>, E: std::fmt::Debug>(
+        &mut self,
+        packet: Result<P, E>,
+    ) -> Option<ClusterRequest> {
         for event in self.client.send(packet.unwrap().into()) {
             match event {
                 Event::RequestSendPacket { packet, .. } => {
@@ -67,13 +70,14 @@ impl Pair {
                 _ => {}
             }
         }
-        self.session.take(&mut self.input)
+        self.session.handle_input(&mut self.input)
     }
 
-    /// What the client gets.
+    /// Decodes the packets that the session has sent to the client.
     fn read(&mut self) -> Vec<Packet> {
         let bytes = self.session.output().split();
-        let (mut packets, mut cursor) = (Vec::new(), Cursor::new(&bytes[..]));
+        let mut packets = Vec::new();
+        let mut cursor = Cursor::new(&bytes[..]);
         while (cursor.position() as usize) < bytes.len() {
             for event in self.client.recv(&mut cursor) {
                 match event {
@@ -86,7 +90,7 @@ impl Pair {
         packets
     }
 
-    fn publish(&mut self, name: &str, qos: Qos, retain: bool) -> Option<Asked> {
+    fn publish(&mut self, name: &str, qos: Qos, retain: bool) -> Option<ClusterRequest> {
         let id = (qos != Qos::AtMostOnce).then(|| self.client.acquire_packet_id().unwrap());
         if self.client.get_protocol_version() == Version::V5_0 {
             let publish = v5_0::Publish::builder().topic_name(name).unwrap().qos(qos);
@@ -97,26 +101,43 @@ impl Pair {
     }
 }
 
-fn outgoing<'a>(body: &'a Arc<[u8]>, qos: u8, properties: &'a Properties) -> Outgoing<'a> {
-    let (id, is_repeat, numbers, retain) = (None, false, &[7][..], false);
-    Outgoing { name: "a", body, qos, id, is_repeat, properties, numbers, retain }
+fn outgoing<'a>(
+    body: &'a Arc<[u8]>,
+    qos: u8,
+    properties: &'a PublishProperties,
+) -> OutboundPublish<'a> {
+    let id = None;
+    let is_repeat = false;
+    let numbers = &[7][..];
+    let retain = false;
+    OutboundPublish {
+        name: "a",
+        body,
+        qos,
+        id,
+        is_duplicate: is_repeat,
+        properties,
+        subscription_ids: numbers,
+        retain,
+    }
 }
 
-fn busy() -> Result<(), Refusal> {
-    Err(Refusal::quota())
+fn busy() -> Result<(), MqttRejection> {
+    Err(MqttRejection::cluster_busy())
 }
 
 #[test]
-fn clients_of_version_5_are_told_what_there_is_not() {
-    let mut pair = Pair::new(Version::V5_0, &Config::default());
-    let Some(Asked::Admit(connect)) = pair.send(v5_0::Connect::builder().keep_alive(10).build())
+fn an_mqtt_5_connack_has_the_capabilities_and_limits() {
+    let mut pair = SessionFixture::new(Version::V5_0, &Config::default());
+    let Some(ClusterRequest::Admit(connect)) =
+        pair.send(v5_0::Connect::builder().keep_alive(10).build())
     else {
         panic!("the session asks who it is");
     };
     assert!(connect.client.is_empty() && connect.user.is_none());
     let assigned = Some("chosen".to_owned());
-    let welcome = Welcome { assigned, is_present: true, expiry: 7 };
-    pair.session.admitted(Ok((&welcome, Numbers::default())));
+    let welcome = ConnAck { assigned_client_id: assigned, is_present: true, expiry: 7 };
+    pair.session.finish_connect(Ok((&welcome, ResumedPacketIds::default())));
     let [Packet::V5_0Connack(connack)] = &pair.read()[..] else { panic!("a CONNACK") };
     assert_eq!(connack.reason_code(), ConnectReasonCode::Success);
     assert!(connack.session_present());
@@ -135,7 +156,7 @@ fn clients_of_version_5_are_told_what_there_is_not() {
     }
     assert_eq!(seen, 6);
     assert_eq!(pair.session.keep_alive(), Some(Duration::from_secs(15)));
-    pair.session.silent();
+    pair.session.handle_idle_timeout();
     let [Packet::V5_0Disconnect(disconnect)] = &pair.read()[..] else { panic!("a DISCONNECT") };
     assert_eq!(disconnect.reason_code(), Some(DisconnectReasonCode::KeepAliveTimeout));
 }
@@ -143,16 +164,18 @@ fn clients_of_version_5_are_told_what_there_is_not() {
 #[test]
 fn messages_are_acknowledged_in_order_each_after_it_is_stored() {
     for version in [Version::V3_1_1, Version::V5_0] {
-        let mut pair = Pair::connected(version, &Config::default());
+        let mut pair = SessionFixture::connected(version, &Config::default());
         for number in 0..3 {
-            let asked = pair.publish("a/b", Qos::AtLeastOnce, false);
-            let Some(Asked::Store(stored, publish)) = asked else { panic!("{asked:?}") };
+            let request = pair.publish("a/b", Qos::AtLeastOnce, false);
+            let Some(ClusterRequest::Store(stored, publish)) = request else {
+                panic!("{request:?}")
+            };
             assert_eq!((stored, &*publish.name, &*publish.body), (number, "a/b", &b"x"[..]));
         }
-        pair.session.stored(2, Ok(()));
-        pair.session.stored(1, Ok(()));
+        pair.session.finish_publish(2, Ok(()));
+        pair.session.finish_publish(1, Ok(()));
         assert!(pair.read().is_empty(), "the first is not stored");
-        pair.session.stored(0, Ok(()));
+        pair.session.finish_publish(0, Ok(()));
         let ids = pair.read().into_iter().map(|packet| match packet {
             Packet::V3_1_1Puback(ack) => ack.packet_id(),
             Packet::V5_0Puback(ack) => ack.packet_id(),
@@ -163,12 +186,12 @@ fn messages_are_acknowledged_in_order_each_after_it_is_stored() {
 }
 
 #[test]
-fn clients_hear_that_a_message_is_refused() {
-    let mut pair = Pair::connected(Version::V5_0, &Config::default());
+fn clients_learn_that_a_message_is_rejected() {
+    let mut pair = SessionFixture::connected(Version::V5_0, &Config::default());
     pair.publish("a", Qos::AtLeastOnce, false);
     assert_eq!(pair.publish("$SYS/a", Qos::AtLeastOnce, false), None);
     assert_eq!(pair.publish(&"a/".repeat(40), Qos::AtLeastOnce, false), None);
-    pair.session.stored(0, busy());
+    pair.session.finish_publish(0, busy());
     let expected = [
         PubackReasonCode::QuotaExceeded,
         PubackReasonCode::NotAuthorized,
@@ -179,12 +202,12 @@ fn clients_hear_that_a_message_is_refused() {
         assert_eq!(ack.reason_code(), Some(reason));
         assert!(ack.props().as_ref().is_some_and(|props| props.len() == 1), "no text: {ack}");
     }
-    assert!(!pair.session.is_over());
-    // Version 3.1.1 has no such answer: the client sends the message again on its next connection.
-    let mut pair = Pair::connected(Version::V3_1_1, &Config::default());
+    assert!(!pair.session.is_closed());
+    // Version 3.1.1 has no reason codes: the client sends the message again on its next connection.
+    let mut pair = SessionFixture::connected(Version::V3_1_1, &Config::default());
     pair.publish("a", Qos::AtLeastOnce, false);
-    pair.session.stored(0, busy());
-    assert!(pair.read().is_empty() && pair.session.is_over());
+    pair.session.finish_publish(0, busy());
+    assert!(pair.read().is_empty() && pair.session.is_closed());
 }
 
 #[test]
@@ -192,82 +215,91 @@ fn a_client_without_reason_codes_gets_past_a_permanently_rejected_message() {
     for mqtt_drop_rejected in [true, false] {
         for (name, qos) in [("$aws/x", Qos::AtLeastOnce), (&*"a/".repeat(40), Qos::ExactlyOnce)] {
             let config = Config { mqtt_drop_rejected, ..Config::default() };
-            let mut pair = Pair::connected(Version::V3_1_1, &config);
+            let mut pair = SessionFixture::connected(Version::V3_1_1, &config);
             assert_eq!(pair.publish(name, qos, false), None);
             assert_eq!(pair.read().len(), usize::from(mqtt_drop_rejected));
             assert_eq!(pair.session.take_dropped(), u64::from(mqtt_drop_rejected));
-            assert_eq!(pair.session.is_over(), !mqtt_drop_rejected);
+            assert_eq!(pair.session.is_closed(), !mqtt_drop_rejected);
         }
     }
 }
 
 #[test]
-fn each_step_of_quality_of_service_2_waits_until_it_is_noted() {
+fn each_qos_2_step_waits_until_it_is_durable() {
     for version in [Version::V3_1_1, Version::V5_0] {
-        let mut pair = Pair::connected(version, &Config::default());
+        let mut pair = SessionFixture::connected(version, &Config::default());
         let is = |packet: &Packet, kind: PacketType| packet.packet_type() == kind;
         // A message of the client.
-        assert!(matches!(pair.publish("a", Qos::ExactlyOnce, false), Some(Asked::Store(0, _))));
-        pair.session.stored(0, Ok(()));
+        assert!(matches!(
+            pair.publish("a", Qos::ExactlyOnce, false),
+            Some(ClusterRequest::Store(0, _))
+        ));
+        pair.session.finish_publish(0, Ok(()));
         let packets = pair.read();
         assert!(matches!(&packets[..], [one] if is(one, PacketType::Pubrec)), "{packets:?}");
         let release = || v3_1_1::Pubrel::builder().packet_id(1).build();
-        let asked = match version {
+        let request = match version {
             Version::V5_0 => pair.send(v5_0::Pubrel::builder().packet_id(1).build()),
             _ => pair.send(release()),
         };
-        assert_eq!(asked, Some(Asked::Note(Step::Released(1))));
+        assert_eq!(request, Some(ClusterRequest::PersistStep(Qos2Step::PubRel(1))));
         assert!(pair.read().is_empty());
-        pair.session.noted(Step::Released(1));
+        pair.session.finish_qos2_step(Qos2Step::PubRel(1));
         let packets = pair.read();
         assert!(matches!(&packets[..], [one] if is(one, PacketType::Pubcomp)), "{packets:?}");
         // A message for the client, with a packet id that it has on each connection.
-        let (body, properties) = (Arc::from(&b"x"[..]), Default::default());
+        let body = Arc::from(&b"x"[..]);
+        let properties = Default::default();
         let message = outgoing(&body, 2, &properties);
-        let message = Outgoing { id: Some(40_000), ..message };
+        let message = OutboundPublish { id: Some(40_000), ..message };
         pair.session.send(&message, &mut None).unwrap();
-        assert!(pair.session.uses(40_000));
+        assert!(pair.session.is_in_flight(40_000));
         let packets = pair.read();
         assert!(matches!(&packets[..], [one] if is(one, PacketType::Publish)), "{packets:?}");
-        let asked = match version {
+        let request = match version {
             Version::V5_0 => pair.send(v5_0::Pubrec::builder().packet_id(40_000).build()),
             _ => pair.send(v3_1_1::Pubrec::builder().packet_id(40_000).build()),
         };
-        assert_eq!(asked, Some(Asked::Note(Step::Received(40_000))));
+        assert_eq!(request, Some(ClusterRequest::PersistStep(Qos2Step::PubRec(40_000))));
         assert!(pair.read().is_empty());
-        pair.session.noted(Step::Received(40_000));
+        pair.session.finish_qos2_step(Qos2Step::PubRec(40_000));
         let packets = pair.read();
         assert!(matches!(&packets[..], [one] if is(one, PacketType::Pubrel)), "{packets:?}");
-        let asked = match version {
+        let request = match version {
             Version::V5_0 => pair.send(v5_0::Pubcomp::builder().packet_id(40_000).build()),
             _ => pair.send(v3_1_1::Pubcomp::builder().packet_id(40_000).build()),
         };
-        assert_eq!(asked, Some(Asked::Note(Step::Completed(40_000))));
-        assert!(!pair.session.uses(40_000));
+        assert_eq!(request, Some(ClusterRequest::PersistStep(Qos2Step::PubComp(40_000))));
+        assert!(!pair.session.is_in_flight(40_000));
     }
 }
 
 #[test]
-fn both_sides_forget_packet_ids_of_an_earlier_connection() {
+fn qos_2_handshakes_of_an_earlier_connection_are_completed() {
     for version in [Version::V3_1_1, Version::V5_0] {
-        let mut session = Session::new(Limits::of(&Config::default()));
+        let mut session = MqttSession::new(SessionLimits::from_config(&Config::default()));
         let is_5 = version == Version::V5_0;
         let connect: &[u8] = match is_5 {
-            // It takes one message at a time.
+            // Receive Maximum is 1.
             true => b"\x10\x11\0\x04MQTT\x05\0\0\0\x03\x21\0\x01\0\x01c",
             false => b"\x10\x0d\0\x04MQTT\x04\0\0\0\0\x01c",
         };
-        let take = |session: &mut Session, bytes: &[u8]| session.take(&mut BytesMut::from(bytes));
-        assert!(matches!(take(&mut session, connect), Some(Asked::Admit(_))));
-        let numbers = Numbers { incoming: vec![7], releasing: vec![40_000, 40_001] };
-        session.admitted(Ok((&Welcome::default(), numbers)));
+        let take = |session: &mut MqttSession, bytes: &[u8]| {
+            session.handle_input(&mut BytesMut::from(bytes))
+        };
+        assert!(matches!(take(&mut session, connect), Some(ClusterRequest::Admit(_))));
+        let numbers = ResumedPacketIds { incoming: vec![7], releasing: vec![40_000, 40_001] };
+        session.finish_connect(Ok((&ConnAck::default(), numbers)));
         let output = session.output().split();
         let release = |id: u16| [&[0x62, 2][..], &id.to_be_bytes()].concat();
         assert!(output.ends_with(&release(if is_5 { 40_000 } else { 40_001 })), "{output:?}");
-        assert_eq!(session.has_room(), !is_5);
+        assert_eq!(session.can_send(), !is_5);
         let completed = [&[0x70, 2][..], &40_000_u16.to_be_bytes()].concat();
-        assert_eq!(take(&mut session, &completed), Some(Asked::Note(Step::Completed(40_000))));
-        session.noted(Step::Completed(40_000));
+        assert_eq!(
+            take(&mut session, &completed),
+            Some(ClusterRequest::PersistStep(Qos2Step::PubComp(40_000)))
+        );
+        session.finish_qos2_step(Qos2Step::PubComp(40_000));
         assert_eq!(session.output().split()[..], if is_5 { release(40_001) } else { vec![] });
         // The message may be stored.
         let repeated = |id: u8| {
@@ -278,27 +310,33 @@ fn both_sides_forget_packet_ids_of_an_earlier_connection() {
             packet[0] &= if is_5 { 0xff } else { !0x08 };
             packet
         };
-        let asked = take(&mut session, &repeated(7));
-        assert!(matches!(&asked, Some(Asked::Store(0, one)) if one.is_repeat), "{asked:?}");
+        let request = take(&mut session, &repeated(7));
+        assert!(
+            matches!(&request, Some(ClusterRequest::Store(0, one)) if one.is_duplicate),
+            "{request:?}"
+        );
         assert_eq!(take(&mut session, &repeated(7)), None, "it is being stored");
-        session.stored(0, Ok(()));
+        session.finish_publish(0, Ok(()));
         assert_eq!(session.output().split()[..], [0x50, 2, 0, 7]);
-        // It is stored, and the client did not hear of it.
+        // The message is stored, but the client missed the PUBREC.
         assert_eq!(take(&mut session, &repeated(7)), None);
         assert_eq!(session.output().split()[..], [0x50, 2, 0, 7]);
         assert!(matches!(
             take(&mut session, b"\x62\x02\0\x07"),
-            Some(Asked::Note(Step::Released(7)))
+            Some(ClusterRequest::PersistStep(Qos2Step::PubRel(7)))
         ));
-        // The client may ask twice, and hears of it once it is noted.
+        // The client may repeat its PUBREL, and gets the PUBCOMP once the step is durable.
         assert_eq!(take(&mut session, b"\x62\x02\0\x07"), None);
         assert!(session.output().is_empty());
-        session.noted(Step::Released(7));
+        session.finish_qos2_step(Qos2Step::PubRel(7));
         assert_eq!(session.output().split()[..], [0x70, 2, 0, 7]);
-        // Nobody knows this one any more, or it was noted before.
-        assert_eq!(take(&mut session, b"\x62\x02\0\x08"), Some(Asked::Note(Step::Released(8))));
+        // A PUBREL for a packet id that is unknown, or was already released.
+        assert_eq!(
+            take(&mut session, b"\x62\x02\0\x08"),
+            Some(ClusterRequest::PersistStep(Qos2Step::PubRel(8)))
+        );
         assert!(session.output().is_empty());
-        session.noted(Step::Released(8));
+        session.finish_qos2_step(Qos2Step::PubRel(8));
         let expected: &[u8] = if is_5 { &[0x70, 3, 0, 8, 0x92] } else { &[0x70, 2, 0, 8] };
         assert_eq!(session.output().split()[..], *expected);
     }
@@ -306,28 +344,28 @@ fn both_sides_forget_packet_ids_of_an_earlier_connection() {
 
 #[test]
 fn a_shared_subscription_needs_a_name_and_a_filter() {
-    // The crate checks the names of version 5.
-    let mut pair = Pair::connected(Version::V3_1_1, &Config::default());
+    // The codec crate itself checks share names in MQTT 5.
+    let mut pair = SessionFixture::connected(Version::V3_1_1, &Config::default());
     let id = pair.client.acquire_packet_id().unwrap();
     let filters = ["$share/group/a/#", "$share/group", "$share//a", "$share/+/a"];
     let entries = filters.map(|filter| SubEntry::new(filter, SubOpts::new()).unwrap()).to_vec();
-    let asked = pair.send(v3_1_1::Subscribe::builder().packet_id(id).entries(entries).build());
-    let Some(Asked::Subscribe(filters)) = asked else { panic!("{asked:?}") };
+    let request = pair.send(v3_1_1::Subscribe::builder().packet_id(id).entries(entries).build());
+    let Some(ClusterRequest::Subscribe(filters)) = request else { panic!("{request:?}") };
     let results: Vec<_> = filters.into_iter().map(|wanted| Ok(wanted?.qos)).collect();
-    pair.session.subscribed(&results);
+    pair.session.finish_subscribe(&results);
     let [Packet::V3_1_1Suback(suback)] = &pair.read()[..] else { panic!("a SUBACK") };
     let bad = SubackReturnCode::Failure;
     assert_eq!(suback.return_codes(), [SubackReturnCode::SuccessMaximumQos0, bad, bad, bad]);
 }
 
 #[test]
-fn a_will_is_published_unless_the_client_takes_leave() {
+fn a_will_is_published_unless_the_client_sends_disconnect() {
     let connect = || {
         let connect = v3_1_1::Connect::builder().client_id("c").unwrap();
         connect.will_message("gone", b"c", Qos::AtLeastOnce, false).unwrap().build()
     };
     let connected = || {
-        let mut pair = Pair::new(Version::V3_1_1, &Config::default());
+        let mut pair = SessionFixture::new(Version::V3_1_1, &Config::default());
         pair.send(connect());
         pair.admit();
         pair.read();
@@ -336,24 +374,24 @@ fn a_will_is_published_unless_the_client_takes_leave() {
     assert_eq!(connected().session.will_delay(), Some(0));
     let mut pair = connected();
     pair.send(v3_1_1::Disconnect::builder().build());
-    assert!(pair.session.is_over() && pair.session.will_delay().is_none());
+    assert!(pair.session.is_closed() && pair.session.will_delay().is_none());
     // The client may never connect again.
     let mut pair = connected();
-    pair.session.end(Refusal::new(Reason::ShuttingDown, "the gateway stops"));
+    pair.session.disconnect(MqttRejection::new(ReasonCode::ShuttingDown, "the gateway stops"));
     assert_eq!(pair.session.will_delay(), Some(0));
-    // Nobody was let in.
-    let mut pair = Pair::new(Version::V3_1_1, &Config::default());
+    // A rejected CONNECT leaves no will.
+    let mut pair = SessionFixture::new(Version::V3_1_1, &Config::default());
     pair.send(connect());
-    pair.session.admitted(Err(Refusal::new(Reason::BadPassword, "wrong")));
+    pair.session.finish_connect(Err(MqttRejection::new(ReasonCode::BadPassword, "wrong")));
     let [Packet::V3_1_1Connack(connack)] = &pair.read()[..] else { panic!("a CONNACK") };
     assert_eq!(connack.return_code(), ConnectReturnCode::BadUserNameOrPassword);
     assert!(pair.session.will_delay().is_none());
 }
 
 #[test]
-fn a_will_that_could_not_be_published_is_refused_with_its_connect() {
+fn a_connect_with_an_invalid_will_is_rejected() {
     for (key, value) in [("note", "two\nlines"), ("mqtt.qos", "2")] {
-        let mut pair = Pair::new(Version::V5_0, &Config::default());
+        let mut pair = SessionFixture::new(Version::V5_0, &Config::default());
         let property = mqtt_protocol_core::mqtt::packet::UserProperty::new(key, value).unwrap();
         let connect = v5_0::Connect::builder().client_id("c").unwrap();
         let connect = connect.will_message("gone", b"c", Qos::AtLeastOnce, false).unwrap();
@@ -370,69 +408,77 @@ fn devices_with_version_3_1_and_bridges_are_served() {
         (b"\x10\x0f\0\x06MQIsdp\x83\0\0\x3c\0\x01c", "3.1", true),
         (b"\x10\x0d\0\x04MQTT\x84\0\0\x3c\0\x01c", "3.1.1", true),
     ] {
-        let mut session = Session::new(Limits::of(&Config::default()));
-        let asked = session.take(&mut BytesMut::from(connect));
-        assert!(matches!(&asked, Some(Asked::Admit(it)) if it.version == version), "{asked:?}");
-        let welcome = Welcome { is_present: true, ..Welcome::default() };
-        session.admitted(Ok((&welcome, Numbers::default())));
+        let mut session = MqttSession::new(SessionLimits::from_config(&Config::default()));
+        let request = session.handle_input(&mut BytesMut::from(connect));
+        assert!(
+            matches!(&request, Some(ClusterRequest::Admit(it)) if it.version == version),
+            "{request:?}"
+        );
+        let welcome = ConnAck { is_present: true, ..ConnAck::default() };
+        session.finish_connect(Ok((&welcome, ResumedPacketIds::default())));
         assert_eq!(session.output()[..], [0x20, 2, u8::from(version != "3.1"), 0]);
         let first = if version == "3.1" { 0x8a } else { 0x82 };
-        let asked = session.take(&mut BytesMut::from(&[first, 6, 0, 1, 0, 1, b'a', 1][..]));
-        let Some(Asked::Subscribe(mut filters)) = asked else { panic!("{asked:?}") };
+        let request =
+            session.handle_input(&mut BytesMut::from(&[first, 6, 0, 1, 0, 1, b'a', 1][..]));
+        let Some(ClusterRequest::Subscribe(mut filters)) = request else { panic!("{request:?}") };
         let wanted = filters.remove(0).unwrap();
         assert_eq!([wanted.no_local, wanted.as_published], [is_bridge; 2]);
     }
 }
 
 #[test]
-fn an_unknown_version_is_refused_with_its_own_code() {
-    let mut session = Session::new(Limits::of(&Config::default()));
+fn an_unknown_version_is_rejected_with_its_own_code() {
+    let mut session = MqttSession::new(SessionLimits::from_config(&Config::default()));
     let mut bytes = BytesMut::from(&b"\x10\x0f\0\x06MQIsdp\x02\x02\0\x3c\0\x01c"[..]);
-    assert_eq!(session.take(&mut bytes), None);
+    assert_eq!(session.handle_input(&mut bytes), None);
     assert_eq!(session.output()[..], [0x20, 2, 0, 1]);
-    assert!(session.is_over());
+    assert!(session.is_closed());
 }
 
 #[test]
 fn each_limit_holds() {
     let config = Config { mqtt_client_id_bytes_max: 3, ..Config::default() };
-    let mut pair = Pair::new(Version::V3_1_1, &config);
+    let mut pair = SessionFixture::new(Version::V3_1_1, &config);
     assert_eq!(pair.send(v3_1_1::Connect::builder().client_id("long").unwrap().build()), None);
     let [Packet::V3_1_1Connack(connack)] = &pair.read()[..] else { panic!("a CONNACK") };
     assert_eq!(connack.return_code(), ConnectReturnCode::IdentifierRejected);
 
     let config = Config { mqtt_packet_bytes_max: 64, ..Config::default() };
-    let mut pair = Pair::connected(Version::V3_1_1, &config);
+    let mut pair = SessionFixture::connected(Version::V3_1_1, &config);
     assert_eq!(pair.publish(&"a".repeat(70), Qos::AtMostOnce, false), None);
-    assert!(pair.session.is_over());
+    assert!(pair.session.is_closed());
 
     // A client that does not know how many messages it may send waits.
     let config = Config { mqtt_receive_max: 2, ..Config::default() };
-    let mut pair = Pair::connected(Version::V3_1_1, &config);
-    let asked: Vec<_> = (0..3).map(|_| pair.publish("a", Qos::AtLeastOnce, false)).collect();
-    assert!(asked[1].is_some() && asked[2].is_none() && !pair.session.is_over());
-    pair.session.stored(0, Ok(()));
-    assert!(matches!(pair.session.take(&mut pair.input), Some(Asked::Store(2, _))));
+    let mut pair = SessionFixture::connected(Version::V3_1_1, &config);
+    let request: Vec<_> = (0..3).map(|_| pair.publish("a", Qos::AtLeastOnce, false)).collect();
+    assert!(request[1].is_some() && request[2].is_none() && !pair.session.is_closed());
+    pair.session.finish_publish(0, Ok(()));
+    assert!(matches!(
+        pair.session.handle_input(&mut pair.input),
+        Some(ClusterRequest::Store(2, _))
+    ));
 
     let config = Config { mqtt_unacknowledged_max: 2, ..Config::default() };
-    let mut pair = Pair::connected(Version::V3_1_1, &config);
-    let (body, properties) = (Arc::from(&b"x"[..]), Default::default());
+    let mut pair = SessionFixture::connected(Version::V3_1_1, &config);
+    let body = Arc::from(&b"x"[..]);
+    let properties = Default::default();
     let message = outgoing(&body, 1, &properties);
-    for has_room in [true, true, false] {
-        assert_eq!(pair.session.has_room(), has_room);
+    for can_send in [true, true, false] {
+        assert_eq!(pair.session.can_send(), can_send);
         pair.session.send(&message, &mut None).unwrap();
     }
     pair.read();
     for id in 1..3 {
         pair.send(v3_1_1::Puback::builder().packet_id(id).build());
     }
-    assert!(pair.session.has_room());
+    assert!(pair.session.can_send());
 }
 
 #[test]
 fn a_client_whose_messages_wait_for_a_broker_gets_its_pingresp() {
     let config = Config { mqtt_receive_max: 2, ..Config::default() };
-    let mut pair = Pair::connected(Version::V5_0, &config);
+    let mut pair = SessionFixture::connected(Version::V5_0, &config);
     (0..2).for_each(|_| drop(pair.publish("a", Qos::AtLeastOnce, false)));
     assert_eq!(pair.send(v5_0::Pingreq::builder().build()), None);
     assert!(matches!(pair.read()[..], [Packet::V5_0Pingresp(_)]));
@@ -440,17 +486,17 @@ fn a_client_whose_messages_wait_for_a_broker_gets_its_pingresp() {
 
 #[test]
 fn a_client_gets_no_larger_packets_and_no_more_messages_than_it_wants() {
-    let mut pair = Pair::new(Version::V5_0, &Config::default());
+    let mut pair = SessionFixture::new(Version::V5_0, &Config::default());
     let props = vec![
         mqtt_protocol_core::mqtt::packet::MaximumPacketSize::new(20).unwrap().into(),
         mqtt_protocol_core::mqtt::packet::ReceiveMaximum::new(1).unwrap().into(),
     ];
     pair.send(v5_0::Connect::builder().client_id("c").unwrap().props(props).build());
-    // The CONNACK is longer than that.
+    // The CONNACK exceeds the client's maximum packet size.
     pair.admit();
-    assert!(pair.session.is_over());
+    assert!(pair.session.is_closed());
 
-    let mut pair = Pair::new(Version::V5_0, &Config::default());
+    let mut pair = SessionFixture::new(Version::V5_0, &Config::default());
     let props = vec![
         mqtt_protocol_core::mqtt::packet::MaximumPacketSize::new(60).unwrap().into(),
         mqtt_protocol_core::mqtt::packet::ReceiveMaximum::new(1).unwrap().into(),
@@ -458,13 +504,14 @@ fn a_client_gets_no_larger_packets_and_no_more_messages_than_it_wants() {
     pair.send(v5_0::Connect::builder().client_id("c").unwrap().props(props).build());
     pair.admit();
     let properties = Default::default();
-    let (small, large) = (Arc::from(&b"x"[..]), Arc::from([0; 60]));
+    let small = Arc::from(&b"x"[..]);
+    let large = Arc::from([0; 60]);
     let message = |body| outgoing(body, 1, &properties);
-    assert_eq!(pair.session.send(&message(&large), &mut None), Err(TooLarge));
-    assert!(pair.session.has_room());
+    assert_eq!(pair.session.send(&message(&large), &mut None), Err(PacketTooLarge));
+    assert!(pair.session.can_send());
     let (done, mut consumed) = tokio::sync::oneshot::channel();
-    pair.session.send(&message(&small), &mut Some(Done::Shared(done))).unwrap();
-    assert!(!pair.session.has_room(), "the client takes one at a time");
+    pair.session.send(&message(&small), &mut Some(AckHandle::Feeder(done))).unwrap();
+    assert!(!pair.session.can_send(), "the client takes one at a time");
     pair.read();
     consumed.try_recv().unwrap_err();
     pair.send(v5_0::Puback::builder().packet_id(1).build());
@@ -483,14 +530,14 @@ impl Random {
     }
 }
 
-/// What a busy client sends.
-fn conversation(version: Version) -> Vec<u8> {
-    let mut pair = Pair::new(version, &Config::default());
+/// The bytes of a client that connects, publishes, subscribes and disconnects.
+fn sample_traffic(version: Version) -> Vec<u8> {
+    let mut pair = SessionFixture::new(version, &Config::default());
     let mut sent = Vec::new();
-    let mut note = |pair: &mut Pair| sent.extend_from_slice(&pair.input.split());
+    let mut capture = |pair: &mut SessionFixture| sent.extend_from_slice(&pair.input.split());
     let is_5 = version == Version::V5_0;
     // The session takes nothing, so that everything is left in the input.
-    pair.session.end(Refusal::quota());
+    pair.session.disconnect(MqttRejection::cluster_busy());
     if is_5 {
         pair.send(v5_0::Connect::builder().client_id("c").unwrap().user_name("u").unwrap().build());
     } else {
@@ -498,7 +545,7 @@ fn conversation(version: Version) -> Vec<u8> {
         let will = connect.will_message("w", b"gone", Qos::AtLeastOnce, false);
         pair.send(will.unwrap().build());
     }
-    note(&mut pair);
+    capture(&mut pair);
     let connack: &[u8] = if is_5 { &[0x20, 3, 0, 0, 0] } else { &[0x20, 2, 0, 0] };
     pair.client.recv(&mut Cursor::new(connack));
     for qos in [Qos::AtMostOnce, Qos::AtLeastOnce, Qos::AtLeastOnce] {
@@ -520,18 +567,19 @@ fn conversation(version: Version) -> Vec<u8> {
         pair.send(v3_1_1::Pingreq::builder().build());
         pair.send(v3_1_1::Disconnect::builder().build());
     }
-    note(&mut pair);
+    capture(&mut pair);
     sent
 }
 
 #[test]
-fn changed_packets_never_panic() {
+fn mutated_packets_never_panic() {
     for version in [Version::V3_1_1, Version::V5_0] {
-        let whole = conversation(version);
-        assert!(whole.len() > 60, "{whole:?}");
-        converse(&whole);
+        let intact = sample_traffic(version);
+        assert!(intact.len() > 60, "{intact:?}");
+        converse(&intact);
         for seed in 1..20_000 {
-            let (mut random, mut bytes) = (Random(seed), whole.clone());
+            let mut random = Random(seed);
+            let mut bytes = intact.clone();
             for _ in 0..=random.below(4) {
                 let at = random.below(bytes.len());
                 match random.below(4) {
@@ -546,42 +594,52 @@ fn changed_packets_never_panic() {
     }
 }
 
-fn delivery(offset: u64, publisher: Option<&str>) -> Arc<Delivery> {
+fn delivery(offset: u64, publisher: Option<&str>) -> Arc<MqttDelivery> {
     let name = "a/b".to_owned();
     let publisher = publisher.map(str::to_owned);
-    Arc::new(Delivery::plain(Queue::new("mqtt", "a", 0), offset, name, b"x", publisher))
+    Arc::new(MqttDelivery::plain(Queue::new("mqtt", "a", 0), offset, name, b"x", publisher))
 }
 
-fn mailbox(messages: usize) -> Arc<Mailbox> {
-    let room =
-        Room { messages, bytes: 1 << 20, subscriptions: 2, unacknowledged: 1, lag_ms: 60_000 };
-    Arc::new(Mailbox::new(0, "c", Ipv4Addr::LOCALHOST.into(), room))
+fn mailbox(messages: usize) -> Arc<ClientMailbox> {
+    let limits = MailboxLimits {
+        messages,
+        bytes: 1 << 20,
+        subscriptions: 2,
+        unacknowledged: 1,
+        lag_ms: 60_000,
+    };
+    Arc::new(ClientMailbox::new(0, "c", Ipv4Addr::LOCALHOST.into(), limits))
 }
 
-fn wanted(filter: &str, qos: u8, number: u32) -> Wanted {
-    Wanted { filter: filter.to_owned(), qos, number: Some(number), ..Wanted::default() }
+fn subscription(filter: &str, qos: u8, number: u32) -> MqttSubscription {
+    MqttSubscription {
+        filter: filter.to_owned(),
+        qos,
+        number: Some(number),
+        ..MqttSubscription::default()
+    }
 }
 
 #[test]
 fn a_slow_client_gets_the_rest_from_the_log_once_and_in_order() {
     let mailbox = mailbox(4);
-    mailbox.subscribe(wanted("a/b", 1, 1)).unwrap();
+    mailbox.subscribe(subscription("a/b", 1, 1)).unwrap();
     (0..10).for_each(|offset| mailbox.offer(&delivery(offset, None)));
     let taken = |count: usize| {
-        let next = || mailbox.next(|_| true).map(|waiting| waiting.delivery.offset);
+        let next = || mailbox.pop_next(|_| true).map(|waiting| waiting.delivery.offset);
         std::iter::from_fn(next).take(count).collect::<Vec<_>>()
     };
-    assert_eq!(mailbox.behind(), None, "half of the room must be free");
+    assert_eq!(mailbox.next_backlog(), None, "half of the room must be free");
     assert_eq!(taken(4), [0, 1, 2, 3]);
     let queue = Queue::new("mqtt", "a", 0);
-    assert_eq!(mailbox.behind(), Some((queue.clone(), 4)));
-    // There is not room for all that was read.
+    assert_eq!(mailbox.next_backlog(), Some((queue.clone(), 4)));
+    // Not all that was read fits into the mailbox.
     mailbox.catch_up(&queue, (4..10).map(|offset| delivery(offset, None)), 10, 10);
     assert_eq!(taken(4), [4, 5, 6, 7]);
-    assert_eq!(mailbox.behind(), Some((queue.clone(), 8)));
+    assert_eq!(mailbox.next_backlog(), Some((queue.clone(), 8)));
     // The log has more than the shared reader has handed out.
     mailbox.catch_up(&queue, (8..12).map(|offset| delivery(offset, None)), 12, 10);
-    assert_eq!((taken(4), mailbox.behind()), (vec![8, 9, 10, 11], None));
+    assert_eq!((taken(4), mailbox.next_backlog()), (vec![8, 9, 10, 11], None));
     (10..14).for_each(|offset| mailbox.offer(&delivery(offset, None)));
     assert_eq!(taken(4), [12, 13]);
 }
@@ -589,124 +647,129 @@ fn a_slow_client_gets_the_rest_from_the_log_once_and_in_order() {
 #[test]
 fn a_client_that_lags_too_long_loses_only_its_qos_0_messages() {
     for (qos, dropped) in [(0, 2), (1, 0)] {
-        let room = Room { lag_ms: 0, ..mailbox(1).room };
-        let mailbox = Arc::new(Mailbox::new(0, "c", Ipv4Addr::LOCALHOST.into(), room));
-        mailbox.subscribe(wanted("a/b", qos, 1)).unwrap();
+        let limits = MailboxLimits { lag_ms: 0, ..mailbox(1).limits };
+        let mailbox = Arc::new(ClientMailbox::new(0, "c", Ipv4Addr::LOCALHOST.into(), limits));
+        mailbox.subscribe(subscription("a/b", qos, 1)).unwrap();
         (0..3).for_each(|offset| mailbox.offer(&delivery(offset, None)));
-        mailbox.next(|_| true).unwrap();
-        let (queue, first) = mailbox.behind().unwrap();
+        mailbox.pop_next(|_| true).unwrap();
+        let (queue, first) = mailbox.next_backlog().unwrap();
         let read = (first..3).map(|offset| delivery(offset, None));
         assert_eq!(mailbox.catch_up(&queue, read, 3, 3), dropped);
-        assert_eq!(mailbox.next(|_| true).is_some(), qos > 0);
+        assert_eq!(mailbox.pop_next(|_| true).is_some(), qos > 0);
     }
 }
 
 #[test]
-fn overlapping_subscriptions_give_one_copy_with_the_highest_quality() {
+fn overlapping_subscriptions_give_one_copy_with_the_highest_qos() {
     let mailbox = mailbox(1);
-    mailbox.subscribe(wanted("a/+", 0, 1)).unwrap();
-    mailbox.subscribe(wanted("a/#", 1, 2)).unwrap();
-    let refusal = mailbox.subscribe(wanted("c", 1, 3)).unwrap_err();
-    assert!(refusal.reason == Reason::QuotaExceeded && refusal.text.contains('2'), "{refusal}");
+    mailbox.subscribe(subscription("a/+", 0, 1)).unwrap();
+    mailbox.subscribe(subscription("a/#", 1, 2)).unwrap();
+    let rejection = mailbox.subscribe(subscription("c", 1, 3)).unwrap_err();
+    assert!(
+        rejection.reason == ReasonCode::QuotaExceeded && rejection.text.contains('2'),
+        "{rejection}"
+    );
     mailbox.offer(&delivery(0, None));
-    let waiting = mailbox.next(|_| true).unwrap();
-    assert_eq!((waiting.qos, waiting.numbers), (1, vec![1, 2]));
-    assert!(mailbox.next(|_| true).is_none());
+    let waiting = mailbox.pop_next(|_| true).unwrap();
+    assert_eq!((waiting.qos, waiting.subscription_ids), (1, vec![1, 2]));
+    assert!(mailbox.pop_next(|_| true).is_none());
     // QoS 0 messages are left in the log, too.
     assert!(mailbox.unsubscribe("a/#") && !mailbox.unsubscribe("a/#"));
     (1..4).for_each(|offset| mailbox.offer(&delivery(offset, None)));
-    mailbox.next(|_| true).unwrap();
-    let (queue, offset) = mailbox.behind().unwrap();
+    mailbox.pop_next(|_| true).unwrap();
+    let (queue, offset) = mailbox.next_backlog().unwrap();
     assert_eq!(mailbox.catch_up(&queue, [delivery(offset, None)], 4, 4), 0);
-    assert_eq!(mailbox.next(|_| true).unwrap().delivery.offset, 2);
+    assert_eq!(mailbox.pop_next(|_| true).unwrap().delivery.offset, 2);
     // A client may leave out its own messages.
-    mailbox.subscribe(Wanted { no_local: true, ..wanted("a/+", 1, 1) }).unwrap();
+    mailbox.subscribe(MqttSubscription { no_local: true, ..subscription("a/+", 1, 1) }).unwrap();
     mailbox.offer(&delivery(4, Some("c")));
-    assert!(mailbox.next(|_| true).is_none());
+    assert!(mailbox.pop_next(|_| true).is_none());
     mailbox.offer(&delivery(5, Some("d")));
-    assert!(mailbox.next(|_| true).is_some());
+    assert!(mailbox.pop_next(|_| true).is_some());
 }
 
 #[test]
-fn a_session_continues_with_what_it_owes() {
+fn a_resumed_session_redelivers_unacknowledged_messages() {
     let queue = Queue::new("mqtt", "a", 0);
     let shared = |next| HashMap::from([(queue.clone(), next)]);
-    let place = |next, owed: &[u64]| {
-        let place = Place { next, owed: owed.iter().copied().collect(), ..Place::default() };
-        Places::from([(queue.to_string(), place)])
+    let cursor = |next, owed: &[u64]| {
+        let cursor =
+            QueueCursor { next, owed: owed.iter().copied().collect(), ..QueueCursor::default() };
+        QueueCursors::from([(queue.to_string(), cursor)])
     };
     let first = mailbox(9);
-    first.resume(&Places::new(), false);
-    first.subscribe(wanted("a/b", 1, 1)).unwrap();
+    first.resume(&QueueCursors::new(), false);
+    first.subscribe(subscription("a/b", 1, 1)).unwrap();
     (10..16).for_each(|offset| first.offer(&delivery(offset, None)));
-    let mut sent: Vec<_> = (0..4).map(|_| first.next(|_| true).unwrap()).collect();
-    // It acknowledges the first and the third of four. Two more wait.
-    super::shared::finish(sent.remove(2).done);
-    super::shared::finish(sent.remove(0).done);
-    let left = first.places("mqtt", &shared(16));
-    assert_eq!(left, place(14, &[11, 13]));
+    let mut sent: Vec<_> = (0..4).map(|_| first.pop_next(|_| true).unwrap()).collect();
+    // The client acknowledges the first and the third of four. Two more wait.
+    super::shared::confirm_delivery(sent.remove(2).done);
+    super::shared::confirm_delivery(sent.remove(0).done);
+    let left = first.cursors("mqtt", &shared(16));
+    assert_eq!(left, cursor(14, &[11, 13]));
     // The next connection reads them from the log, and then what came meanwhile.
     let second = mailbox(40);
     second.resume(&left, false);
-    second.subscribe(wanted("a/b", 1, 1)).unwrap();
-    second.join(&shared(20));
+    second.subscribe(subscription("a/b", 1, 1)).unwrap();
+    second.join_reader(&shared(20));
     // Nothing is lost if it ends at once.
-    assert_eq!(second.places("mqtt", &shared(20)), left);
+    assert_eq!(second.cursors("mqtt", &shared(20)), left);
     second.offer(&delivery(20, None));
-    assert_eq!(second.behind(), Some((queue.clone(), 11)));
+    assert_eq!(second.next_backlog(), Some((queue.clone(), 11)));
     let mut read: Vec<_> = (11..20).map(|offset| delivery(offset, None)).collect();
-    // Nobody promised messages with quality of service 0 to a client that is away.
+    // QoS 0 messages are not kept for an offline client.
     read[7] = {
         let mut message = Arc::into_inner(delivery(18, None)).unwrap();
         message.qos = 0;
         Arc::new(message)
     };
     second.catch_up(&queue, read, 20, 21);
-    assert_eq!(second.behind(), Some((queue.clone(), 20)));
+    assert_eq!(second.next_backlog(), Some((queue.clone(), 20)));
     second.catch_up(&queue, [delivery(20, None)], 21, 21);
-    let next = || second.next(|_| true).map(|one| (one.delivery.offset, one.is_repeat));
-    let came: Vec<_> = std::iter::from_fn(next).collect();
+    let next = || second.pop_next(|_| true).map(|one| (one.delivery.offset, one.is_duplicate));
+    let received: Vec<_> = std::iter::from_fn(next).collect();
     let expected = [11, 13, 14, 15, 16, 17, 19, 20].map(|offset| (offset, offset < 14));
-    assert_eq!(came, expected);
-    assert_eq!(second.places("mqtt", &shared(21)), place(21, &[11, 13, 14, 15, 16, 17, 19, 20]));
+    assert_eq!(received, expected);
+    assert_eq!(second.cursors("mqtt", &shared(21)), cursor(21, &[11, 13, 14, 15, 16, 17, 19, 20]));
     // A gateway died, and what it sent is not known.
     let third = mailbox(9);
-    third.resume(&place(20, &[]), true);
-    third.subscribe(wanted("a/b", 1, 1)).unwrap();
-    third.join(&shared(21));
+    third.resume(&cursor(20, &[]), true);
+    third.subscribe(subscription("a/b", 1, 1)).unwrap();
+    third.join_reader(&shared(21));
     third.catch_up(&queue, [delivery(20, None)], 21, 21);
     third.offer(&delivery(21, None));
-    let came = [third.next(|_| true).unwrap(), third.next(|_| true).unwrap()];
-    assert_eq!(came.map(|one| one.is_repeat), [true, false]);
+    let received = [third.pop_next(|_| true).unwrap(), third.pop_next(|_| true).unwrap()];
+    assert_eq!(received.map(|one| one.is_duplicate), [true, false]);
 }
 
 #[test]
-fn a_client_gets_no_kept_message_after_a_newer_one() {
+fn a_client_gets_no_retained_message_after_a_newer_one() {
     let mailbox = mailbox(9);
-    let kept = |offset| {
+    let retained = |offset| {
         let mut delivery = Arc::into_inner(delivery(offset, None)).unwrap();
         delivery.retain = true;
         Arc::new(delivery)
     };
-    let wanted = wanted("a/b", 1, 1);
+    let wanted = subscription("a/b", 1, 1);
     mailbox.subscribe(wanted.clone()).unwrap();
-    let done = || Done::Shared(tokio::sync::oneshot::channel().0);
-    let push = |offset| mailbox.push_kept(&wanted, kept(offset), done());
-    let taken = || mailbox.next(|_| true).map(|waiting| (waiting.delivery.offset, waiting.retain));
-    mailbox.begin_kept();
+    let done = || AckHandle::Feeder(tokio::sync::oneshot::channel().0);
+    let push = |offset| mailbox.push_retained(&wanted, retained(offset), done());
+    let taken =
+        || mailbox.pop_next(|_| true).map(|waiting| (waiting.delivery.offset, waiting.retain));
+    mailbox.begin_retained_replay();
     push(0);
-    // A message that was not kept replaces none.
+    // A message without the retain flag does not supersede the retained one.
     mailbox.offer(&delivery(1, None));
     push(0);
-    mailbox.offer(&kept(2));
+    mailbox.offer(&retained(2));
     push(0);
     let expected = [(0, true), (1, false), (0, true), (2, false)].map(Some);
     assert_eq!([taken(), taken(), taken(), taken()], expected);
     assert_eq!(taken(), None);
-    // The next subscription gets it again, and may want the flag of new messages.
-    mailbox.end_kept();
-    mailbox.subscribe(Wanted { as_published: true, ..wanted.clone() }).unwrap();
+    // The next subscription gets the retained message again, and may set Retain As Published.
+    mailbox.end_retained_replay();
+    mailbox.subscribe(MqttSubscription { as_published: true, ..wanted.clone() }).unwrap();
     push(2);
-    mailbox.offer(&kept(3));
+    mailbox.offer(&retained(3));
     assert_eq!([taken(), taken()], [(2, true), (3, true)].map(Some));
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures_util::{SinkExt as _, StreamExt as _};
 use ringmq_gateway_base::Config;
-use ringmq_gateway_base::socket::{INPUT_BYTES, SMALL_BYTES, Stream};
+use ringmq_gateway_base::socket::{ClientStream, READ_BYTES_MAX, READ_BYTES_MIN};
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -21,16 +21,17 @@ use tokio_tungstenite::tungstenite::http::{HeaderValue, StatusCode, Uri};
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
 
-/// Begins `GET`, and no CONNECT.
-pub(crate) const FIRST: u8 = b'G';
+/// The first byte of an HTTP `GET`. No MQTT CONNECT begins with it.
+pub(crate) const FIRST_BYTE: u8 = b'G';
 const SUBPROTOCOL: &str = "mqtt";
 /// Longest request for an upgrade, with its cookies.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
 
-/// Does the handshake on a connection from which [`FIRST`] has been read.
-pub(crate) async fn accept(config: &Config, mut stream: Stream) -> io::Result<Stream> {
+/// Does the handshake on a connection from which [`FIRST_BYTE`] has been read.
+pub(crate) async fn accept(config: &Config, mut stream: ClientStream) -> io::Result<ClientStream> {
     let request = read_request(&mut stream).await.map_err(bad_request);
-    let (response, refusal) = match request.and_then(|request| respond(config, &request)) {
+    let (response, rejection) = match request.and_then(|request| upgrade_response(config, &request))
+    {
         Ok(response) => (response, None),
         Err((status, text)) => {
             let mut response = Response::default();
@@ -41,36 +42,36 @@ pub(crate) async fn accept(config: &Config, mut stream: Stream) -> io::Result<St
     };
     let mut bytes = Vec::new();
     write_response(&mut bytes, &response).map_err(io::Error::other)?;
-    bytes.extend(refusal.as_deref().unwrap_or_default().as_bytes());
+    bytes.extend(rejection.as_deref().unwrap_or_default().as_bytes());
     stream.write_all(&bytes).await?;
     stream.flush().await?;
-    if let Some(text) = refusal {
+    if let Some(text) = rejection {
         return Err(io::Error::other(text));
     }
     // A message may hold the largest packet and some small ones.
-    let most = Some(config.mqtt_packet_bytes_max.saturating_add(INPUT_BYTES));
-    let limits = WebSocketConfig::default().read_buffer_size(SMALL_BYTES).write_buffer_size(0);
-    let limits = limits.max_message_size(most).max_frame_size(most);
+    let max_bytes = Some(config.mqtt_packet_bytes_max.saturating_add(READ_BYTES_MAX));
+    let limits = WebSocketConfig::default().read_buffer_size(READ_BYTES_MIN).write_buffer_size(0);
+    let limits = limits.max_message_size(max_bytes).max_frame_size(max_bytes);
     let socket = WebSocketStream::from_raw_socket(stream, Role::Server, Some(limits)).await;
-    Ok(Box::new(Binary { socket, unread: Bytes::new() }))
+    Ok(Box::new(WebSocketByteStream { socket, unread: Bytes::new() }))
 }
 
 /// Reads the request for an upgrade. The crate's handshake would parse it from its beginning after each
 /// read, which is quadratic.
-async fn read_request(stream: &mut Stream) -> io::Result<Request> {
-    let mut bytes = vec![FIRST];
+async fn read_request(stream: &mut ClientStream) -> io::Result<Request> {
+    let mut bytes = vec![FIRST_BYTE];
     loop {
         let known = bytes.len();
         if known == REQUEST_BYTES_MAX {
             let text = format!("a WebSocket request has more than {REQUEST_BYTES_MAX} bytes");
             return Err(io::Error::other(text));
         }
-        bytes.reserve(SMALL_BYTES);
+        bytes.reserve(READ_BYTES_MIN);
         if stream.take((REQUEST_BYTES_MAX - known) as u64).read_buf(&mut bytes).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         let is_blank_line = |end: &[u8]| matches!(end, b"\n\r\n" | [_, b'\n', b'\n']);
-        // The first bytes are parsed too, so that another protocol is refused at once.
+        // The first bytes are parsed too, so that another protocol is rejected at once.
         if known > 1 && !bytes[known - 2..].windows(3).any(is_blank_line) {
             continue;
         }
@@ -86,14 +87,14 @@ fn bad_request(reason: impl ToString) -> (StatusCode, String) {
     (StatusCode::BAD_REQUEST, reason.to_string())
 }
 
-/// Decides on the request for an upgrade.
-fn respond(config: &Config, request: &Request) -> Result<Response, (StatusCode, String)> {
+/// Checks the origin and subprotocol of an upgrade request, and builds the response.
+fn upgrade_response(config: &Config, request: &Request) -> Result<Response, (StatusCode, String)> {
     let mut response = create_response(request).map_err(bad_request)?;
     let headers = request.headers();
-    // Any page that a browser shows could use what needs no password.
+    // Without a password, any web page could connect through its visitor's browser.
     let needs_password = config.access && config.anonymous_user.is_empty();
     if let Some(origin) = headers.get(ORIGIN).filter(|_| !needs_password)
-        && !origin.to_str().is_ok_and(|origin| is_allowed(origin, &config.mqtt_origins))
+        && !origin.to_str().is_ok_and(|origin| is_origin_allowed(origin, &config.mqtt_origins))
     {
         tracing::warn!(?origin, "a browser is refused: add its origin to mqtt_origins");
         return Err((
@@ -110,7 +111,7 @@ fn respond(config: &Config, request: &Request) -> Result<Response, (StatusCode, 
 }
 
 /// Whether a list has this origin, its host, or `*`.
-fn is_allowed(origin: &str, list: &str) -> bool {
+fn is_origin_allowed(origin: &str, list: &str) -> bool {
     // Sandboxed pages of any site send `null`, which has no scheme.
     let uri = origin.parse::<Uri>().ok().filter(|uri| uri.scheme().is_some());
     let names = [Some("*"), uri.as_ref().map(|_| origin), uri.as_ref().and_then(Uri::host)];
@@ -118,13 +119,13 @@ fn is_allowed(origin: &str, list: &str) -> bool {
         .any(|entry| names.iter().flatten().any(|name| entry.trim().eq_ignore_ascii_case(name)))
 }
 
-/// Packets need not begin or end with a message.
-struct Binary {
-    socket: WebSocketStream<Stream>,
+/// Binary WebSocket messages as a byte stream. MQTT packets need not align with messages.
+struct WebSocketByteStream {
+    socket: WebSocketStream<ClientStream>,
     unread: Bytes,
 }
 
-impl AsyncRead for Binary {
+impl AsyncRead for WebSocketByteStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -140,7 +141,7 @@ impl AsyncRead for Binary {
                 Some(Message::Text(_)) => {
                     return Poll::Ready(Err(io::Error::other("MQTT needs binary messages")));
                 }
-                // The next read answers a ping or a close.
+                // The next read responds to a ping or a close.
                 Some(_) => {}
             }
         }
@@ -150,14 +151,14 @@ impl AsyncRead for Binary {
     }
 }
 
-impl AsyncWrite for Binary {
+impl AsyncWrite for WebSocketByteStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         ready!(self.socket.poll_ready_unpin(context)).map_err(io::Error::other)?;
-        let part = Bytes::copy_from_slice(&bytes[..bytes.len().min(INPUT_BYTES)]);
+        let part = Bytes::copy_from_slice(&bytes[..bytes.len().min(READ_BYTES_MAX)]);
         let written = part.len();
         Poll::Ready(
             self.socket
@@ -186,20 +187,20 @@ mod tests {
     use tokio_tungstenite::tungstenite::Error;
     use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
 
-    type Client = WebSocketStream<tokio::io::DuplexStream>;
+    type WebSocketClient = WebSocketStream<tokio::io::DuplexStream>;
 
-    /// Both ends, or the status of the refusal.
+    /// Both ends of a connection, or the HTTP status of the rejection.
     async fn connect(
         config: &Config,
         origin: Option<&str>,
         protocols: &str,
-    ) -> Result<(Client, Stream), u16> {
+    ) -> Result<(WebSocketClient, ClientStream), u16> {
         let (near, mut far) = tokio::io::duplex(1 << 20);
         let mut request = "ws://gateway/mqtt".into_client_request().unwrap();
         request.headers_mut().insert(SEC_WEBSOCKET_PROTOCOL, protocols.parse().unwrap());
         request.headers_mut().extend(origin.map(|origin| (ORIGIN, origin.parse().unwrap())));
         let accepting = async {
-            assert_eq!(far.read_u8().await.unwrap(), FIRST);
+            assert_eq!(far.read_u8().await.unwrap(), FIRST_BYTE);
             accept(config, Box::new(far)).await
         };
         match tokio::join!(tokio_tungstenite::client_async(request, near), accepting) {
@@ -248,26 +249,25 @@ mod tests {
         };
         let read = |request: Vec<u8>, piece_bytes| {
             let close = b"\x88\x80\0\0\0\0";
-            crate::conversation::converse_over_websocket(
-                &[&request[..], close].concat(),
-                piece_bytes,
-            )
+            crate::stub_cluster::serve_over_websocket(&[&request[..], close].concat(), piece_bytes)
         };
-        for piece_bytes in [1, 2, 3, INPUT_BYTES] {
+        for piece_bytes in [1, 2, 3, READ_BYTES_MAX] {
             assert_eq!(read(request(1, "\r\n"), piece_bytes), Ok(()));
         }
         assert_eq!(read(request(1, "\n"), 1), Ok(()));
-        let most = REQUEST_BYTES_MAX - request(0, "\r\n").len();
-        assert_eq!(read(request(most, "\r\n"), INPUT_BYTES), Ok(()));
-        assert!(read(request(most + 1, "\r\n"), INPUT_BYTES).unwrap_err().contains("more than"));
-        assert!(read(request(1, "\n"), INPUT_BYTES).unwrap_err().contains("bytes follow"));
-        assert!(read(b"G\0".to_vec(), INPUT_BYTES).unwrap_err().contains("token"));
+        let max_bytes = REQUEST_BYTES_MAX - request(0, "\r\n").len();
+        assert_eq!(read(request(max_bytes, "\r\n"), READ_BYTES_MAX), Ok(()));
+        assert!(
+            read(request(max_bytes + 1, "\r\n"), READ_BYTES_MAX).unwrap_err().contains("more than")
+        );
+        assert!(read(request(1, "\n"), READ_BYTES_MAX).unwrap_err().contains("bytes follow"));
+        assert!(read(b"G\0".to_vec(), READ_BYTES_MAX).unwrap_err().contains("token"));
     }
 
     #[tokio::test]
     async fn only_binary_messages_within_the_limit_are_read() {
         let config = Config { mqtt_packet_bytes_max: 100, ..Config::default() };
-        for bad in [Message::text("x"), Message::binary(vec![0; 101 + INPUT_BYTES])] {
+        for bad in [Message::text("x"), Message::binary(vec![0; 101 + READ_BYTES_MAX])] {
             let (mut client, mut server) = connect(&config, None, "mqtt").await.unwrap();
             for message in [
                 Message::binary("ab"),

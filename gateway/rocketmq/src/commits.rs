@@ -1,8 +1,8 @@
-//! Where groups of RocketMQ's clients stand in their queues: commits, and where a new group begins.
+//! Consumer offsets of RocketMQ's clients: commits, and the start offset of a new group.
 
-use super::RocketMq;
+use super::RocketMqGateway;
 use crate::clients::PULL_CONSUMER;
-use crate::remoting::resets::Commits;
+use crate::remoting::resets::QueueCommitState;
 use ringmq::gateway::Foreign;
 use ringmq::{ErrorKind, GroupAccess, Queue, Result};
 use std::collections::HashSet;
@@ -10,44 +10,52 @@ use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// Offsets that come with pulls are committed after this time, so that several need one write.
-const COMMIT_PAUSE: Duration = Duration::from_millis(500);
+const COMMIT_DELAY: Duration = Duration::from_millis(500);
 
 /// A client in one of its groups, with the rights of its user.
 #[derive(Clone)]
-pub(crate) struct Consumer {
+pub(crate) struct GroupConsumer {
     pub(crate) group: String,
     pub(crate) access: GroupAccess,
     pub(crate) foreign: Foreign,
 }
 
-impl RocketMq {
-    fn fenced(&self) -> MutexGuard<'_, HashSet<(String, Queue)>> {
+impl RocketMqGateway {
+    fn fenced_queues(&self) -> MutexGuard<'_, HashSet<(String, Queue)>> {
         self.fenced.lock().expect("nothing panics with it locked")
     }
 
-    /// Commits what a client asked for at this time, also backwards.
+    /// Commits the offset of an explicit request that came at `arrived`. It may move the group
+    /// backwards.
     pub(crate) async fn commit(
         &self,
-        consumer: &Consumer,
+        consumer: &GroupConsumer,
         queue: &Queue,
         offset: u64,
         arrived: Instant,
     ) -> Result<()> {
-        let Some(commits) = self.resets.commits(&consumer.group, queue) else { return Ok(()) };
-        commits.replace_waiting(None);
+        let Some(commits) = self.resets.commit_state(&consumer.group, queue) else { return Ok(()) };
+        commits.replace_pending(None);
         self.send_commit(&commits, consumer, queue, (offset, Some(arrived))).await
     }
 
     /// Commits an offset that came with a pull. Those of a short time are committed together.
-    pub(crate) fn commit_soon(self: &Arc<Self>, consumer: &Consumer, queue: &Queue, offset: u64) {
-        let Some(commits) = self.resets.commits(&consumer.group, queue) else { return };
-        if commits.replace_waiting(Some(offset)).is_some() {
+    pub(crate) fn schedule_commit(
+        self: &Arc<Self>,
+        consumer: &GroupConsumer,
+        queue: &Queue,
+        offset: u64,
+    ) {
+        let Some(commits) = self.resets.commit_state(&consumer.group, queue) else { return };
+        if commits.replace_pending(Some(offset)).is_some() {
             return;
         }
-        let (rocketmq, consumer, queue) = (Arc::clone(self), consumer.clone(), queue.clone());
+        let rocketmq = Arc::clone(self);
+        let consumer = consumer.clone();
+        let queue = queue.clone();
         tokio::spawn(async move {
-            tokio::time::sleep(COMMIT_PAUSE).await;
-            let Some(offset) = commits.replace_waiting(None) else { return };
+            tokio::time::sleep(COMMIT_DELAY).await;
+            let Some(offset) = commits.replace_pending(None) else { return };
             if let Err(error) =
                 rocketmq.send_commit(&commits, &consumer, &queue, (offset, None)).await
             {
@@ -57,120 +65,132 @@ impl RocketMq {
     }
 
     /// Commits the offset that came with a pull, if one still waits.
-    pub(crate) async fn commit_waiting(&self, consumer: &Consumer, queue: &Queue) -> Result<()> {
-        let Some(commits) = self.resets.commits(&consumer.group, queue) else { return Ok(()) };
-        let Some(waiting) = commits.replace_waiting(None) else { return Ok(()) };
+    pub(crate) async fn flush_pending_commit(
+        &self,
+        consumer: &GroupConsumer,
+        queue: &Queue,
+    ) -> Result<()> {
+        let Some(commits) = self.resets.commit_state(&consumer.group, queue) else { return Ok(()) };
+        let Some(waiting) = commits.replace_pending(None) else { return Ok(()) };
         self.send_commit(&commits, consumer, queue, (waiting, None)).await
     }
 
-    /// Notes whether a member owns the queue. Only a commit with the time of its arrival goes back.
+    /// Sends a commit to the broker, and records if it was fenced. Only a commit with an arrival
+    /// time can move the offset backwards.
     async fn send_commit(
         &self,
-        commits: &Commits,
-        consumer: &Consumer,
+        commits: &QueueCommitState,
+        consumer: &GroupConsumer,
         queue: &Queue,
         (offset, arrived): (u64, Option<Instant>),
     ) -> Result<()> {
-        let (Consumer { group, access, foreign }, mut last) = (consumer, commits.last.lock().await);
+        let GroupConsumer { group, access, foreign } = consumer;
+        let mut last = commits.last.lock().await;
         // The task of a later request was faster.
         if arrived.is_some() && arrived < last.arrived {
             return Ok(());
         }
         last.arrived = last.arrived.max(arrived);
-        let left = last.left;
+        let expected = last.offset;
         let committing = async {
             let has_state = foreign.has_state_at(queue).await?;
-            let stands = if has_state { None } else { access.committed(queue).await? };
+            let current = if has_state { None } else { access.committed(queue).await? };
             if commits.is_void() {
                 return Ok(None);
             }
-            if let Some(moved) = stands.filter(|stands| left.is_some_and(|left| left != *stands))
+            if let Some(moved) =
+                current.filter(|current| expected.is_some_and(|expected| expected != *current))
                 && self.clients.has_group(group)
             {
-                self.resets.put(group, &[(queue.clone(), moved)]);
+                self.resets.record_reset(group, &[(queue.clone(), moved)]);
                 return Ok(None);
             }
-            if stands != Some(offset) {
+            if current != Some(offset) {
                 foreign.commit(queue, offset, arrived.is_some()).await?;
             }
             // At a broker of 0.2.0, a commit moves no group backwards.
-            Ok(stands.max(Some(offset)))
+            Ok(current.max(Some(offset)))
         };
         let committed: Result<Option<u64>> = committing.await;
-        last.left = committed.as_ref().ok().copied().flatten();
+        last.offset = committed.as_ref().ok().copied().flatten();
         if committed.as_ref().is_err_and(|error| error.kind() == ErrorKind::Fenced) {
-            self.fence(group, queue);
+            self.mark_fenced(group, queue);
         }
         committed.map(drop)
     }
 
-    /// Where a group stands, for a consumer that is about to continue there.
-    pub(crate) async fn committed(
+    /// The group's committed offset, for a consumer that is about to continue there.
+    pub(crate) async fn result(
         &self,
-        consumer: &Consumer,
+        consumer: &GroupConsumer,
         queue: &Queue,
     ) -> Result<Option<u64>> {
-        match self.commit_waiting(consumer, queue).await {
-            // It is of a consumer that has lost the queue.
+        match self.flush_pending_commit(consumer, queue).await {
+            // The pending commit is from a consumer that has lost the queue.
             Err(error) if error.kind() == ErrorKind::Fenced => {}
             committed => committed?,
         }
-        let Some(commits) = self.resets.commits(&consumer.group, queue) else {
+        let Some(commits) = self.resets.commit_state(&consumer.group, queue) else {
             return consumer.access.committed(queue).await;
         };
         let mut last = commits.last.lock().await;
-        last.left = consumer.access.committed(queue).await?;
-        Ok(last.left)
+        last.offset = consumer.access.committed(queue).await?;
+        Ok(last.offset)
     }
 
-    /// A member owns the queue.
-    pub(crate) fn fence(&self, group: &str, queue: &Queue) {
-        self.fenced().insert((group.to_owned(), queue.clone()));
+    /// Records that another group member owns the queue.
+    pub(crate) fn mark_fenced(&self, group: &str, queue: &Queue) {
+        self.fenced_queues().insert((group.to_owned(), queue.clone()));
     }
 
-    fn beginning(&self) -> MutexGuard<'_, HashSet<(String, Queue)>> {
-        self.beginning.lock().expect("nothing panics with it locked")
+    fn starting_queues(&self) -> MutexGuard<'_, HashSet<(String, Queue)>> {
+        self.starting.lock().expect("nothing panics with it locked")
     }
 
-    /// A consumer is about to choose where the group begins in a queue.
-    pub(crate) fn begins(&self, group: &str, queue: &Queue) {
+    /// Records that a consumer is about to choose the group's start offset in a queue.
+    pub(crate) fn expect_start_offset(&self, group: &str, queue: &Queue) {
         // Pull consumers read wherever they like.
-        if self.clients.way(group).is_some_and(|way| way.consume_type != PULL_CONSUMER) {
-            self.beginning().insert((group.to_owned(), queue.clone()));
+        if self.clients.consume_mode(group).is_some_and(|way| way.consume_type != PULL_CONSUMER) {
+            self.starting_queues().insert((group.to_owned(), queue.clone()));
         }
     }
 
-    /// Commits where the group begins in a queue, if that is not known yet: the next consumer
+    /// Commits the group's start offset in a queue, if that is not known yet: the next consumer
     /// continues there, even if this consumer ends before it commits.
-    pub(crate) async fn begin(&self, consumer: &Consumer, queue: &Queue, offset: u64) {
+    pub(crate) async fn commit_start_offset(
+        &self,
+        consumer: &GroupConsumer,
+        queue: &Queue,
+        offset: u64,
+    ) {
         let group = consumer.group.as_str();
-        let is_beginning = {
-            let mut beginning = self.beginning();
-            !beginning.is_empty() && beginning.remove(&(group.to_owned(), queue.clone()))
+        let is_starting = {
+            let mut starting = self.starting_queues();
+            !starting.is_empty() && starting.remove(&(group.to_owned(), queue.clone()))
         };
-        if is_beginning
-            && let Some(commits) = self.resets.commits(group, queue)
+        if is_starting
+            && let Some(commits) = self.resets.commit_state(group, queue)
             && let Err(error) = self.send_commit(&commits, consumer, queue, (offset, None)).await
         {
             tracing::debug!(%error, "the beginning of a group was not committed");
         }
     }
 
-    /// Whether a member owned the queue when the group last committed.
+    /// Whether another member owned the queue when the group last committed.
     pub(crate) fn is_fenced(&self, group: &str, queue: &Queue) -> bool {
-        let fenced = self.fenced();
+        let fenced = self.fenced_queues();
         !fenced.is_empty() && fenced.contains(&(group.to_owned(), queue.clone()))
     }
 
-    /// No member owns the queue any more.
-    pub(crate) fn unfence(&self, group: &str, queue: &Queue) {
-        self.fenced().remove(&(group.to_owned(), queue.clone()));
+    /// Records that no other member owns the queue any more.
+    pub(crate) fn clear_fenced(&self, group: &str, queue: &Queue) {
+        self.fenced_queues().remove(&(group.to_owned(), queue.clone()));
     }
 
     /// Forgets queues that nobody here consumes any more.
-    pub(crate) fn forget_queues(&self) {
+    pub(crate) fn prune_unused_queues(&self) {
         self.resets.retain(|group| self.clients.has_group(group));
-        self.fenced().retain(|(group, _)| self.clients.has_group(group));
-        self.beginning().retain(|(group, _)| self.clients.has_group(group));
+        self.fenced_queues().retain(|(group, _)| self.clients.has_group(group));
+        self.starting_queues().retain(|(group, _)| self.clients.has_group(group));
     }
 }

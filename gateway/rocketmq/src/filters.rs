@@ -2,16 +2,21 @@
 
 use crate::codec::properties::{KEYS, SHARDING_KEY, UNIQ_KEY};
 use ringmq::Filter;
-use ringmq_gateway_base::expressions::{ID, renamed};
+use ringmq_gateway_base::expressions::{ID_PROPERTY, rename_identifiers};
 
 /// Properties of RocketMQ that are other parts of a message in RingMQ.
-const NAMES: [(&str, &str); 3] =
-    [(KEYS, ringmq_filter::KEYS), (UNIQ_KEY, ID), (SHARDING_KEY, ringmq_filter::MESSAGE_GROUP)];
+const RENAMED_PROPERTIES: [(&str, &str); 3] = [
+    (KEYS, ringmq_filter::KEYS),
+    (UNIQ_KEY, ID_PROPERTY),
+    (SHARDING_KEY, ringmq_filter::MESSAGE_GROUP),
+];
 
 /// The filter that an expression of this type stands for.
-pub(crate) fn filter(kind: Option<&str>, expression: &str) -> Filter {
+pub(crate) fn from_expression(kind: Option<&str>, expression: &str) -> Filter {
     match kind {
-        Some("SQL92") => Filter::sql(renamed(&without_comments(expression), &NAMES)),
+        Some("SQL92") => {
+            Filter::sql(rename_identifiers(&without_comments(expression), &RENAMED_PROPERTIES))
+        }
         _ => Filter::tags(expression),
     }
 }
@@ -33,7 +38,7 @@ fn without_comments(mut rest: &str) -> String {
                 continue;
             }
         };
-        // The parser judges what has no end.
+        // An unterminated comment is left to the parser.
         let Some((_, after)) = comment else { break };
         out.push(' ');
         rest = after;

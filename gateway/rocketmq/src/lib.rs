@@ -6,19 +6,21 @@
 //! |---|---|
 //! | `service.rs` | what the gateway's server calls |
 //! | `codec/` | the remoting protocol as bytes and texts, without I/O |
-//! | `remoting/`, `grpc/` | connections of each protocol, and what their clients ask |
+//! | `remoting/`, `grpc/` | connections of each protocol, and their request handlers |
 //! | `state.rs` | what all connections share |
 //! | `register.rs`, `ports.rs`, `layout.rs` | how clients find the gateway, a port for each broker, and the brokers that a route lists |
-//! | `signatures.rs`, `clients.rs` | who signed a request, and who is connected |
-//! | `sharing.rs`, `commits.rs` | groups that assign queues: who gets which, and where they stand |
-//! | `filters.rs`, `recall.rs`, `transactions.rs` | filters, delayed messages that are taken back, and check-backs |
+//! | `authentication.rs`, `clients.rs` | who signed a request, and who is connected |
+//! | `group_sync.rs`, `commits.rs` | groups that assign queues: their rebalancing and committed offsets |
+//! | `filters.rs`, `recall.rs`, `transactions.rs` | filters, recall of delayed messages, and check-backs |
 
+mod authentication;
 mod clients;
 #[allow(missing_docs)] // It is public only for the mirror, and has the names of RocketMQ.
 pub mod codec;
 mod commits;
 mod filters;
 pub mod fuzzing;
+mod group_sync;
 mod grpc;
 mod layout;
 mod ports;
@@ -26,12 +28,10 @@ mod recall;
 mod register;
 mod remoting;
 mod service;
-mod sharing;
-mod signatures;
 mod state;
 mod transactions;
 
-pub use ports::Listening;
+pub use ports::BrokerListener;
 pub use service::{expire, keep_registered, open, serve_grpc, serve_remoting};
-pub use state::RocketMq;
+pub use state::RocketMqGateway;
 use state::queue;

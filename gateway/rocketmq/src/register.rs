@@ -1,13 +1,14 @@
-//! Registers the gateway at the name servers: they pass RocketMQ's clients on to it.
+//! Registers the gateway at the name servers: they forward RocketMQ's clients to it.
 //!
-//! A gateway with the cluster key does so as a server of the cluster, on the connections of its client.
-//! Others, which name servers only take without access control, open a connection for it.
+//! A gateway with the cluster key does so as a server of the cluster, on the connections of its
+//! client. Others, which name servers only accept without access control, open a connection for it.
 //!
-//! The gateway counts as alive while its connection is open. The name server answers the first line
-//! with one of its own, and says nothing more. The gateway then sends an empty line as its heartbeat.
+//! The gateway counts as alive while its connection is open. The name server responds to the first
+//! line with one of its own, and sends nothing more. The gateway then sends an empty line as its
+//! heartbeat.
 
-use ringmq_gateway_base::Base;
-use ringmq_tls::{Connector, Stream};
+use ringmq_gateway_base::GatewayBase;
+use ringmq_tls::{MaybeTlsStream, TlsConnector};
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -18,23 +19,23 @@ use tokio::net::{TcpSocket, TcpStream, UdpSocket, lookup_host};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 
-/// Pause before a name server is asked again.
-const PAUSE: Duration = Duration::from_secs(2);
-/// How long connecting and the answer may take.
-const LIMIT: Duration = Duration::from_secs(3);
-/// The answer of a name server that registered the gateway.
-const ANSWER: &[u8] = b"OK\n";
+/// Interval between heartbeats, and between attempts to register.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+/// Timeout for connecting, and for the response.
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(3);
+/// The response of a name server that registered the gateway.
+const OK_RESPONSE: &[u8] = b"OK\n";
 
 /// Keeps the gateway registered at all name servers, which may change.
-pub(crate) async fn keep(base: Arc<Base>, address: SocketAddr) {
+pub(crate) async fn keep_registered(base: Arc<GatewayBase>, address: SocketAddr) {
     if !base.config.cluster_key_file.is_empty() {
-        return keep_as_server(&base, address).await;
+        return keep_registered_as_server(&base, address).await;
     }
     let mut tasks = JoinSet::new();
-    let mut kept: HashMap<Arc<str>, AbortHandle> = HashMap::new();
+    let mut registrations: HashMap<Arc<str>, AbortHandle> = HashMap::new();
     loop {
         let servers = base.client.name_servers();
-        kept.retain(|server, task| {
+        registrations.retain(|server, task| {
             let stays = servers.contains(server);
             if !stays {
                 task.abort();
@@ -42,21 +43,21 @@ pub(crate) async fn keep(base: Arc<Base>, address: SocketAddr) {
             stays
         });
         for server in servers {
-            kept.entry(Arc::clone(&server)).or_insert_with(|| {
+            registrations.entry(Arc::clone(&server)).or_insert_with(|| {
                 let connector = base.connector.clone();
-                tasks.spawn(keep_at(server, address, connector))
+                tasks.spawn(keep_registered_at(server, address, connector))
             });
         }
         while tasks.try_join_next().is_some() {}
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
     }
 }
 
-async fn keep_as_server(base: &Base, address: SocketAddr) {
+async fn keep_registered_as_server(base: &GatewayBase, address: SocketAddr) {
     let mut failed = false;
     loop {
         let registering = async {
-            check_source(&base.client.name_servers(), address.ip()).await?;
+            check_source_ip(&base.client.name_servers(), address.ip()).await?;
             base.admin.register_gateway(address.port()).await.map_err(io::Error::other)
         };
         match registering.await {
@@ -67,13 +68,13 @@ async fn keep_as_server(base: &Base, address: SocketAddr) {
             }
             Err(_) => {}
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
     }
 }
 
 /// Fails if connections to a name server leave from another IP than the gateway listens on: the name server
 /// would pass clients on to that one.
-async fn check_source(servers: &[Arc<str>], own: IpAddr) -> io::Result<()> {
+async fn check_source_ip(servers: &[Arc<str>], own: IpAddr) -> io::Result<()> {
     for server in servers.iter().filter(|_| !own.is_unspecified()) {
         let any = if own.is_ipv4() { IpAddr::from([0u8; 4]) } else { IpAddr::from([0u8; 16]) };
         // Connecting only chooses a route: nothing is sent.
@@ -108,17 +109,21 @@ async fn connect_from(own: IpAddr, server: &str) -> io::Result<TcpStream> {
     connected
 }
 
-async fn keep_at(server: Arc<str>, address: SocketAddr, connector: Option<Connector>) {
-    let mut told = false;
+async fn keep_registered_at(
+    server: Arc<str>,
+    address: SocketAddr,
+    connector: Option<TlsConnector>,
+) {
+    let mut has_warned = false;
     loop {
         if let Err(error) = register(&server, address, connector.as_ref()).await
-            && !told
+            && !has_warned
         {
             // An older name server does not know gateways.
             tracing::warn!(%error, %server, "the name server does not pass clients on to the gateway");
-            told = true;
+            has_warned = true;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
     }
 }
 
@@ -126,32 +131,32 @@ async fn keep_at(server: Arc<str>, address: SocketAddr, connector: Option<Connec
 async fn register(
     server: &str,
     address: SocketAddr,
-    connector: Option<&Connector>,
+    connector: Option<&TlsConnector>,
 ) -> io::Result<()> {
     let connecting = async {
         let socket = connect_from(address.ip(), server).await?;
         match connector {
             Some(connector) => connector.connect(server, socket).await,
-            None => Ok(Stream::new(socket, None)),
+            None => Ok(MaybeTlsStream::new(socket, None)),
         }
     };
-    let connecting = timeout(LIMIT, connecting).await;
+    let connecting = timeout(REGISTER_TIMEOUT, connecting).await;
     let mut stream = connecting.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
     stream.write_all(format!("GATEWAY {}\n", address.port()).as_bytes()).await?;
     stream.flush().await?;
-    let mut answer = [0; ANSWER.len()];
-    timeout(LIMIT, stream.read_exact(&mut answer))
+    let mut response = [0; OK_RESPONSE.len()];
+    timeout(REGISTER_TIMEOUT, stream.read_exact(&mut response))
         .await
         .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
-    if answer != ANSWER {
+    if response != OK_RESPONSE {
         return Err(io::Error::new(io::ErrorKind::Unsupported, "it knows no gateways"));
     }
     tracing::info!(server, "the name server passes RocketMQ's clients on to the gateway");
     loop {
         stream.write_all(b"\n").await?;
         stream.flush().await?;
-        // It ends when either side does.
-        if let Ok(ended) = timeout(PAUSE, stream.read(&mut answer)).await {
+        // The name server sends nothing more, so a read returns only when the connection ends.
+        if let Ok(ended) = timeout(HEARTBEAT_INTERVAL, stream.read(&mut response)).await {
             return ended.map(drop);
         }
     }

@@ -1,17 +1,17 @@
 //! What the connections of RocketMQ's clients share, whichever protocol they use.
 
-use super::clients::Clients;
-use super::grpc::Held;
-use super::ports::{Listening, Ports};
-use super::remoting::locks::Locks;
-use super::remoting::resets::Resets;
-use super::remoting::samples::Samples;
-use super::sharing::{self, Sharing};
-use super::transactions::Transactions;
+use super::clients::ClientRegistry;
+use super::group_sync::{self, GroupMembershipViews};
+use super::grpc::PushConsumerLeases;
+use super::ports::{BrokerListener, BrokerPorts};
+use super::remoting::locks::QueueLockTable;
+use super::remoting::resets::OffsetResets;
+use super::remoting::samples::CounterSamples;
+use super::transactions::TransactionProducers;
 use anyhow::Context;
 use ringmq::Queue;
-use ringmq_gateway_base::Base;
-use ringmq_gateway_base::kv_config::Pairs;
+use ringmq_gateway_base::GatewayBase;
+use ringmq_gateway_base::kv_config::KvConfigCache;
 use std::collections::HashSet;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex};
@@ -19,89 +19,91 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 /// The caches of a gateway for RocketMQ's clients.
-pub struct RocketMq {
-    base: Arc<Base>,
-    pub(super) clients: Clients,
-    pub(super) sharing: Sharing,
-    pub(super) locks: Locks,
-    pub(super) resets: Resets,
-    pub(super) pairs: Pairs,
-    pub(super) samples: Samples,
-    pub(super) transactions: Transactions,
-    pub(super) held: Held,
-    pub(super) ports: Ports,
-    /// Queues that a member of the group owns which is a client of RingMQ's own, as far as commits
-    /// met one.
+pub struct RocketMqGateway {
+    base: Arc<GatewayBase>,
+    pub(super) clients: ClientRegistry,
+    pub(super) membership: GroupMembershipViews,
+    pub(super) locks: QueueLockTable,
+    pub(super) resets: OffsetResets,
+    pub(super) kv_config: KvConfigCache,
+    pub(super) samples: CounterSamples,
+    pub(super) transactions: TransactionProducers,
+    pub(super) leases: PushConsumerLeases,
+    pub(super) ports: BrokerPorts,
+    /// Queues in which a commit or pull was fenced, because another group member owns them.
     pub(super) fenced: Mutex<HashSet<(String, Queue)>>,
     /// Queues in which a group has no position, and a consumer is about to choose one.
-    pub(super) beginning: Mutex<HashSet<(String, Queue)>>,
-    pub(super) listeners: mpsc::UnboundedSender<Listening>,
+    pub(super) starting: Mutex<HashSet<(String, Queue)>>,
+    pub(super) listeners: mpsc::UnboundedSender<BrokerListener>,
 }
 
-impl Deref for RocketMq {
-    type Target = Base;
+impl Deref for RocketMqGateway {
+    type Target = GatewayBase;
 
-    fn deref(&self) -> &Base {
+    fn deref(&self) -> &GatewayBase {
         &self.base
     }
 }
 
-impl RocketMq {
+impl RocketMqGateway {
     /// Opens a port for each broker. Their listeners are sent to `listeners`, also later ones.
     pub(crate) async fn open(
-        base: Arc<Base>,
-        listeners: mpsc::UnboundedSender<Listening>,
-    ) -> anyhow::Result<Arc<RocketMq>> {
+        base: Arc<GatewayBase>,
+        listeners: mpsc::UnboundedSender<BrokerListener>,
+    ) -> anyhow::Result<Arc<RocketMqGateway>> {
         let config = &base.config;
-        let rocketmq = Arc::new(RocketMq {
-            clients: Clients::new(base.client.clone(), config.client_expiry, config.clients_max),
-            sharing: Sharing::default(),
-            locks: Locks::new(config.lock_time, config.locks_max),
-            resets: Resets::default(),
-            pairs: Pairs::default(),
-            samples: Samples::default(),
-            transactions: Transactions::default(),
-            held: Held::default(),
-            ports: Ports::default(),
+        let rocketmq = Arc::new(RocketMqGateway {
+            clients: ClientRegistry::new(
+                base.client.clone(),
+                config.client_expiry,
+                config.clients_max,
+            ),
+            membership: GroupMembershipViews::default(),
+            locks: QueueLockTable::new(config.lock_time, config.locks_max),
+            resets: OffsetResets::default(),
+            kv_config: KvConfigCache::default(),
+            samples: CounterSamples::default(),
+            transactions: TransactionProducers::default(),
+            leases: PushConsumerLeases::default(),
+            ports: BrokerPorts::default(),
             fenced: Mutex::default(),
-            beginning: Mutex::default(),
+            starting: Mutex::default(),
             listeners,
             base,
         });
-        rocketmq.find_brokers().await.context("asking for the brokers")?;
+        rocketmq.discover_brokers().await.context("asking for the brokers")?;
         if let Err(error) = Box::pin(rocketmq.listen_for_retired()).await {
             tracing::warn!("retired brokers get their ports with the next route: {error:#}");
         }
-        if let Err(error) = rocketmq.pairs.refresh(&rocketmq.admin).await {
+        if let Err(error) = rocketmq.kv_config.refresh(&rocketmq.admin).await {
             tracing::warn!(%error, "the KV config of RocketMQ's tools will be read later");
         }
         Ok(rocketmq)
     }
 
-    /// Starts what runs beside the connections.
+    /// Starts the background tasks.
     pub fn spawn(self: &Arc<Self>, tasks: &mut JoinSet<()>) {
-        tasks.spawn(Arc::clone(self).keep_ports());
-        tasks.spawn(sharing::keep(Arc::clone(self)));
-        let holding = Arc::clone(self);
-        tasks.spawn(async move { holding.held.look_after(&holding).await });
+        tasks.spawn(Arc::clone(self).run_broker_discovery());
+        tasks.spawn(group_sync::maintain_sessions(Arc::clone(self)));
+        let gateway = Arc::clone(self);
+        tasks.spawn(async move { gateway.leases.run_renewals(&gateway).await });
     }
 
     /// Forgets what has expired, and looks for transactions without a gateway.
-    pub(crate) async fn look_after(self: &Arc<Self>) {
+    pub(crate) async fn expire_and_refresh(self: &Arc<Self>) {
         self.clients.expire().await;
         self.locks.expire();
         self.samples.expire();
-        self.forget_queues();
-        if let Err(error) = self.pairs.refresh(&self.admin).await {
+        self.prune_unused_queues();
+        if let Err(error) = self.kv_config.refresh(&self.admin).await {
             tracing::debug!(%error, "the KV config of RocketMQ's tools could not be refreshed");
         }
-        if let Err(refusal) = self.transactions.take_over(self).await {
+        if let Err(refusal) = self.transactions.adopt_open_transactions(self).await {
             tracing::debug!(error = refusal.remark, "cannot poll for transaction check-backs");
         }
     }
 }
 
-/// A queue by its names.
 pub(crate) fn queue(topic: &str, broker: &Arc<str>, id: u32) -> Queue {
     Queue::new(topic, Arc::clone(broker), id)
 }

@@ -1,31 +1,33 @@
-//! Who may win an election, who should, and why it has to wait. No I/O; each call gets the time.
+//! Decides which replicas may win an election, which is best, and why an election must wait. No
+//! I/O; each call gets the time.
 //!
-//! A member that has run without a restart since it had the whole log is *confirmed*: it has every
-//! acknowledged message. A replica that restarted may run on an old copy of its disk, and cannot tell.
+//! A member of the in-sync set that has run without a restart since it had the complete log is
+//! *confirmed*: it has every acknowledged message. A replica that restarted may run on an old copy
+//! of its disk, and cannot tell.
 //!
 //! Invariants, unless an operator accepts a loss:
 //! - without a confirmed member, nobody wins before all members have promised or are known to have
 //!   lost their disks;
-//! - a member that is not confirmed wins only with all that a confirmed one has. Without a confirmed
-//!   one, a log that has all of every other wins, whatever else speaks against its replica;
+//! - an unconfirmed member wins only if its log covers that of a confirmed one. Without a confirmed
+//!   one, a log that covers all others wins, whatever else counts against its replica;
 //! - a log that ends below a high watermark which any member knows never wins;
 //! - a replica whose clock is far ahead does not win while another member exists: it would deliver
 //!   delayed messages early, and delete others.
 
-use crate::liveness::Presence;
-use crate::set::{BrokerSet, Election, Number, Promise};
+use crate::liveness::LivenessTracker;
+use crate::replica_set::{ElectionPromise, MasterElection, ReplicaNumber, ReplicaSetState};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-/// A clock that differs by less is as good as any other: heartbeats may be this late.
+/// Clock skew below this is ignored, because heartbeats can be delayed this much.
 const CLOCK_NOISE_MS: u64 = 2_000;
 
 /// Settings of elections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Policy {
+pub struct ElectionPolicy {
     /// A replica counts as offline after this time without a heartbeat.
     pub silence_ms: u64,
-    /// How long an election waits for offline members, where it may go on without them.
+    /// How long an election waits for offline members, where it may proceed without them.
     pub return_wait_ms: u64,
     /// A replica whose clock is further ahead is not elected while another member exists.
     pub clock_skew_ms_max: u64,
@@ -33,187 +35,214 @@ pub struct Policy {
     pub by_majority: bool,
 }
 
-impl Default for Policy {
-    fn default() -> Policy {
-        let (silence_ms, return_wait_ms, clock_skew_ms_max) = (600, 10_000, 60_000);
-        Policy { silence_ms, return_wait_ms, clock_skew_ms_max, by_majority: false }
+impl Default for ElectionPolicy {
+    fn default() -> ElectionPolicy {
+        let silence_ms = 600;
+        let return_wait_ms = 10_000;
+        let clock_skew_ms_max = 60_000;
+        ElectionPolicy { silence_ms, return_wait_ms, clock_skew_ms_max, by_majority: false }
     }
 }
 
 /// Whether one log is at least as new as the other in every shard.
-fn covers(one: &Promise, other: &Promise) -> bool {
+fn covers(one: &ElectionPromise, other: &ElectionPromise) -> bool {
     let mut shards = one.shards.iter().zip(&other.shards);
-    shards.all(|(own, its)| (own.epoch, own.end) >= (its.epoch, its.end))
+    shards.all(|(own, theirs)| (own.epoch, own.end) >= (theirs.epoch, theirs.end))
 }
 
-/// An election at one moment.
+/// Evaluates the candidates of one election at a given time.
 #[derive(Debug)]
-pub struct Candidates<'a> {
+pub struct ElectionCandidates<'a> {
     name: &'a str,
-    set: &'a BrokerSet,
-    election: &'a Election,
-    presence: &'a Presence,
-    policy: Policy,
+    set: &'a ReplicaSetState,
+    election: &'a MasterElection,
+    presence: &'a LivenessTracker,
+    policy: ElectionPolicy,
     now_ms: u64,
 }
 
-impl<'a> Candidates<'a> {
+impl<'a> ElectionCandidates<'a> {
     /// Returns `None` if the replica set has no election.
-    pub fn of(
-        (name, set): (&'a str, &'a BrokerSet),
-        presence: &'a Presence,
-        policy: Policy,
+    pub fn new(
+        (name, set): (&'a str, &'a ReplicaSetState),
+        presence: &'a LivenessTracker,
+        policy: ElectionPolicy,
         now_ms: u64,
-    ) -> Option<Candidates<'a>> {
-        Some(Candidates { name, set, election: set.election.as_ref()?, presence, policy, now_ms })
+    ) -> Option<ElectionCandidates<'a>> {
+        Some(ElectionCandidates {
+            name,
+            set,
+            election: set.election.as_ref()?,
+            presence,
+            policy,
+            now_ms,
+        })
     }
 
     /// The promises of replicas that are connected.
-    pub(crate) fn promised(&self) -> impl Iterator<Item = (Number, &'a Promise)> {
-        let all = self.election.promises.iter().map(|(number, promise)| (*number, promise));
-        all.filter(|(n, promise)| self.presence.is_here(self.name, *n, promise.id, self.now_ms))
+    pub(crate) fn connected_promises(
+        &self,
+    ) -> impl Iterator<Item = (ReplicaNumber, &'a ElectionPromise)> {
+        let all = self.election.promises.iter().map(|(replica, promise)| (*replica, promise));
+        all.filter(|(n, promise)| self.presence.is_online(self.name, *n, promise.id, self.now_ms))
     }
 
-    /// The promises of members, connected or not.
-    fn of_members(&self) -> impl Iterator<Item = (Number, &'a Promise)> {
-        let all = self.election.promises.iter().map(|(number, promise)| (*number, promise));
+    /// The promises of in-sync members, connected or not.
+    fn member_promises(&self) -> impl Iterator<Item = (ReplicaNumber, &'a ElectionPromise)> {
+        let all = self.election.promises.iter().map(|(replica, promise)| (*replica, promise));
         all.filter(|(n, promise)| self.set.in_sync.get(n).is_some_and(|m| m.id == promise.id))
     }
 
-    /// Connected members that are not known to lack anything.
-    pub(crate) fn counted(&self) -> impl Iterator<Item = (Number, &'a Promise)> {
-        self.promised().filter(|(n, promise)| self.set.counts(*n, promise) && !self.lacks(promise))
+    /// Connected in-sync members that are not known to be missing messages.
+    pub(crate) fn eligible(&self) -> impl Iterator<Item = (ReplicaNumber, &'a ElectionPromise)> {
+        self.connected_promises().filter(|(n, promise)| {
+            self.set.is_valid_promise(*n, promise) && !self.is_below_watermark(promise)
+        })
     }
 
     /// Whether a log ends below a high watermark that a member knows, this one included.
-    fn lacks(&self, promise: &Promise) -> bool {
-        let shards = |(_, other): (Number, &'a Promise)| promise.shards.iter().zip(&other.shards);
-        self.of_members().flat_map(shards).any(|(own, other)| {
-            // A recovery also asks replicas that were offline when a loss was accepted.
+    fn is_below_watermark(&self, promise: &ElectionPromise) -> bool {
+        let shards = |(_, other): (ReplicaNumber, &'a ElectionPromise)| {
+            promise.shards.iter().zip(&other.shards)
+        };
+        self.member_promises().flat_map(shards).any(|(own, other)| {
+            // A recovery also includes replicas that were offline when a loss was accepted.
             let is_waived = self.election.is_recovery && other.epoch < own.epoch;
             own.end < other.watermark && !is_waived
         })
     }
 
-    /// Whether every other member has more of some shard. If one disk is bad, it is such a one.
-    fn is_shortest(&self, number: Number, promise: &Promise) -> bool {
-        let others = || self.of_members().filter(|(other, _)| *other != number);
+    /// Whether this replica is behind every other member in some shard. If one disk is bad, it
+    /// belongs to such a replica.
+    fn is_shortest(&self, replica: ReplicaNumber, promise: &ElectionPromise) -> bool {
+        let others = || self.member_promises().filter(|(other, _)| *other != replica);
         let is_behind = |shard: usize| {
-            let end = |of: &Promise| of.shards.get(shard).map(|log| (log.epoch, log.end));
+            let end = |candidate: &ElectionPromise| {
+                candidate.shards.get(shard).map(|log| (log.epoch, log.end))
+            };
             others().all(|(_, other)| end(promise) < end(other))
         };
         others().next().is_some() && (0..promise.shards.len()).any(is_behind)
     }
 
-    fn is_confirmed(&self, promise: &Promise) -> bool {
+    fn is_confirmed(&self, promise: &ElectionPromise) -> bool {
         !promise.restarted && !self.election.is_recovery
     }
 
     pub(crate) fn has_confirmed(&self) -> bool {
-        self.counted().any(|(_, promise)| self.is_confirmed(promise))
+        self.eligible().any(|(_, promise)| self.is_confirmed(promise))
     }
 
-    /// Whether another member may have acknowledged messages that this one lacks, and is the safer choice.
-    pub(crate) fn is_surpassed(&self, promise: &Promise) -> bool {
+    /// Whether another member may have acknowledged messages that this one is missing, and is the
+    /// safer choice.
+    pub(crate) fn is_surpassed(&self, promise: &ElectionPromise) -> bool {
         if self.has_confirmed() {
             let is_matched = |(_, other)| self.is_confirmed(other) && covers(promise, other);
-            return !self.is_confirmed(promise) && !self.counted().any(is_matched);
+            return !self.is_confirmed(promise) && !self.eligible().any(is_matched);
         }
-        let has_all = |own: &Promise| self.counted().all(|(_, other)| covers(own, other));
-        !has_all(promise) && self.counted().any(|(_, other)| has_all(other))
+        let has_all = |own: &ElectionPromise| self.eligible().all(|(_, other)| covers(own, other));
+        !has_all(promise) && self.eligible().any(|(_, other)| has_all(other))
     }
 
-    /// Members whose disks may still exist.
-    fn members(&self) -> impl Iterator<Item = Number> {
-        let has_disk = |number: &Number| !self.set.has_lost_disk(*number);
+    /// In-sync members whose disks may still exist.
+    fn members(&self) -> impl Iterator<Item = ReplicaNumber> {
+        let has_disk = |replica: &ReplicaNumber| !self.set.has_lost_disk(*replica);
         self.set.in_sync.keys().copied().filter(has_disk)
     }
 
     /// Members that have not promised, or have gone offline since.
-    pub(crate) fn awaited(&self) -> Vec<Number> {
-        self.members().filter(|n| !self.promised().any(|(promised, _)| promised == *n)).collect()
+    pub(crate) fn awaited_members(&self) -> Vec<ReplicaNumber> {
+        self.members()
+            .filter(|n| !self.connected_promises().any(|(promised, _)| promised == *n))
+            .collect()
     }
 
-    /// Whether no offline member can have acknowledged messages that the best candidate lacks.
+    /// Whether no offline member can have acknowledged messages that the best candidate is missing.
     pub(crate) fn is_certain(&self) -> bool {
-        self.has_confirmed() || self.awaited().is_empty()
+        self.has_confirmed() || self.awaited_members().is_empty()
     }
 
-    /// Whether the operator lets these members decide without the others.
+    /// Whether the policy allows a majority to decide, and the eligible members form one.
     pub(crate) fn has_majority(&self) -> bool {
-        self.policy.by_majority && self.counted().count() * 2 > self.set.in_sync.len()
+        self.policy.by_majority && self.eligible().count() * 2 > self.set.in_sync.len()
     }
 
-    fn skew_ms(&self, number: Number) -> i64 {
-        self.presence.clock_skew_ms(self.name, self.set, number)
+    fn skew_ms(&self, replica: ReplicaNumber) -> i64 {
+        self.presence.clock_skew_ms(self.name, self.set, replica)
     }
 
-    fn is_held_back(&self, number: Number) -> bool {
-        let skew_ms = u64::try_from(self.skew_ms(number)).unwrap_or(0);
-        let is_asked_for = self.election.accept_loss || self.election.wanted == Some(number);
-        let has_others = self.members().any(|other| other != number);
-        skew_ms > self.policy.clock_skew_ms_max && has_others && !is_asked_for
+    fn is_barred_by_skew(&self, replica: ReplicaNumber) -> bool {
+        let skew_ms = u64::try_from(self.skew_ms(replica)).unwrap_or(0);
+        let is_requested = self.election.accept_loss || self.election.wanted == Some(replica);
+        let has_others = self.members().any(|other| other != replica);
+        skew_ms > self.policy.clock_skew_ms_max && has_others && !is_requested
     }
 
-    /// Whether a replica that is held back may have acknowledged messages that this one lacks.
-    fn stands_in(&self, number: Number, promise: &Promise) -> bool {
-        let log = |of: &Promise| (of.log_epoch, of.length);
-        let is_better =
-            |(other, its): (Number, &Promise)| self.is_held_back(other) && log(its) > log(promise);
+    /// Whether a replica that is barred for clock skew may have acknowledged messages that this one
+    /// is missing.
+    fn trails_skewed_replica(&self, replica: ReplicaNumber, promise: &ElectionPromise) -> bool {
+        let log = |candidate: &ElectionPromise| (candidate.log_epoch, candidate.length);
+        let is_better = |(other, theirs): (ReplicaNumber, &ElectionPromise)| {
+            self.is_barred_by_skew(other) && log(theirs) > log(promise)
+        };
         // In a recovery, a log of middle length may be of a replica that was not in sync.
-        let is_doubtful = self.election.is_recovery || self.is_shortest(number, promise);
-        is_doubtful && !self.has_confirmed() && self.counted().any(is_better)
+        let is_doubtful = self.election.is_recovery || self.is_shortest(replica, promise);
+        is_doubtful && !self.has_confirmed() && self.eligible().any(is_better)
     }
 
     /// The replica that should win if the election ended at this moment.
-    pub(crate) fn best(&self) -> Option<Number> {
-        let Election { wanted, accept_loss, .. } = *self.election;
-        let (barred, has_confirmed) = (self.set.barred(), self.has_confirmed());
-        let can_lead = |&(n, promise): &(Number, &Promise)| {
-            let is_unsafe =
-                !accept_loss && self.is_surpassed(promise) || self.stands_in(n, promise);
-            barred != Some(n) && !self.is_held_back(n) && !is_unsafe
+    pub(crate) fn best_candidate(&self) -> Option<ReplicaNumber> {
+        let MasterElection { wanted, accept_loss, .. } = *self.election;
+        let barred = self.set.barred_replica();
+        let has_confirmed = self.has_confirmed();
+        let can_lead = |&(n, promise): &(ReplicaNumber, &ElectionPromise)| {
+            let is_unsafe = !accept_loss && self.is_surpassed(promise)
+                || self.trails_skewed_replica(n, promise);
+            barred != Some(n) && !self.is_barred_by_skew(n) && !is_unsafe
         };
-        let named = self.promised().find(|(number, _)| accept_loss && wanted == Some(*number));
-        let rank = |(number, promise): &(Number, &Promise)| {
-            let last = self.presence.last(self.name, *number, self.now_ms);
-            let is_doubtful = !self.is_confirmed(promise) && self.is_shortest(*number, promise);
-            let is_wanted = wanted == Some(*number) && (has_confirmed || !is_doubtful);
-            // Not all who are asked in a recovery were in sync, so only their logs count there.
+        let named =
+            self.connected_promises().find(|(replica, _)| accept_loss && wanted == Some(*replica));
+        let rank = |(replica, promise): &(ReplicaNumber, &ElectionPromise)| {
+            let last = self.presence.last_heartbeat(self.name, *replica, self.now_ms);
+            let is_doubtful = !self.is_confirmed(promise) && self.is_shortest(*replica, promise);
+            let is_wanted = wanted == Some(*replica) && (has_confirmed || !is_doubtful);
+            // Not all candidates of a recovery were in sync, so only their logs are compared.
             let faults = (!self.election.is_recovery).then(|| {
-                let is_skewed = self.skew_ms(*number).unsigned_abs() > CLOCK_NOISE_MS;
-                (last.is_some_and(|(_, beat)| beat.is_full), promise.damaged, is_skewed)
+                let is_skewed = self.skew_ms(*replica).unsigned_abs() > CLOCK_NOISE_MS;
+                (last.is_some_and(|(_, heartbeat)| heartbeat.is_full), promise.damaged, is_skewed)
             });
             let log = Reverse((promise.log_epoch, promise.length));
-            (self.is_surpassed(promise), !is_wanted, is_doubtful, faults, log, *number)
+            (self.is_surpassed(promise), !is_wanted, is_doubtful, faults, log, *replica)
         };
-        let any = || self.promised().filter(can_lead).min_by_key(rank).filter(|_| accept_loss);
-        let best = named.or_else(|| self.counted().filter(can_lead).min_by_key(rank)).or_else(any);
-        best.map(|(number, _)| number)
+        let any =
+            || self.connected_promises().filter(can_lead).min_by_key(rank).filter(|_| accept_loss);
+        let best = named.or_else(|| self.eligible().filter(can_lead).min_by_key(rank)).or_else(any);
+        best.map(|(replica, _)| replica)
     }
 
     /// The replicas that stay in sync if `winner` wins.
-    pub(crate) fn present(&self, winner: Number) -> BTreeSet<Number> {
-        let cut_off = self.set.barred().filter(|_| self.election.is_cut_off);
-        let stays = |number: &Number| !self.election.is_recovery && cut_off != Some(*number);
-        self.counted().map(|(number, _)| number).filter(stays).chain([winner]).collect()
+    pub(crate) fn next_in_sync(&self, winner: ReplicaNumber) -> BTreeSet<ReplicaNumber> {
+        let cut_off = self.set.barred_replica().filter(|_| self.election.is_cut_off);
+        let stays =
+            |replica: &ReplicaNumber| !self.election.is_recovery && cut_off != Some(*replica);
+        self.eligible().map(|(replica, _)| replica).filter(stays).chain([winner]).collect()
     }
 
     /// Why no master can be elected at this moment, and what an operator can do. `None`: one can, or
     /// no member has promised yet.
-    pub fn obstacle(&self) -> Option<String> {
+    pub fn blocking_reason(&self) -> Option<String> {
         let name = self.name;
-        self.promised().next()?;
-        let awaited = self.awaited();
-        let listed = awaited.iter().map(Number::to_string).collect::<Vec<_>>().join(" and ");
-        if self.best().is_some() && !self.is_certain() && self.has_majority() {
+        self.connected_promises().next()?;
+        let awaited = self.awaited_members();
+        let listed = awaited.iter().map(ReplicaNumber::to_string).collect::<Vec<_>>().join(" and ");
+        if self.best_candidate().is_some() && !self.is_certain() && self.has_majority() {
             return Some(format!(
                 "waiting for replica {listed}, for {} s (`return_wait`): a master is elected \
                  without it after that",
                 self.policy.return_wait_ms / 1000
             ));
         }
-        if self.best().is_some() {
+        if self.best_candidate().is_some() {
             return (!self.is_certain() && !self.election.accept_loss).then(|| {
                 format!(
                     "waiting for replica {listed}, which may have messages that the restarted \
@@ -222,23 +251,26 @@ impl<'a> Candidates<'a> {
                 )
             });
         }
-        if let Some((number, _)) = self.counted().find(|(number, _)| self.is_held_back(*number)) {
+        if let Some((replica, _)) =
+            self.eligible().find(|(replica, _)| self.is_barred_by_skew(*replica))
+        {
             return Some(format!(
-                "the clock of replica {number} is {} s ahead, and `max_clock_skew` is {} s: correct \
-                 it, or run `ringmq cluster failover {name} --to {number}`",
-                self.skew_ms(number) / 1000,
+                "the clock of replica {replica} is {} s ahead, and `max_clock_skew` is {} s: correct \
+                 it, or run `ringmq cluster failover {name} --to {replica}`",
+                self.skew_ms(replica) / 1000,
                 self.policy.clock_skew_ms_max / 1000
             ));
         }
-        let counts = |number: Number| self.counted().any(|(counted, _)| counted == number);
-        let (number, _) = self.promised().find(|(number, _)| !counts(*number))?;
+        let is_eligible =
+            |replica: ReplicaNumber| self.eligible().any(|(eligible, _)| eligible == replica);
+        let (replica, _) = self.connected_promises().find(|(replica, _)| !is_eligible(*replica))?;
         let start = if awaited.is_empty() {
             "start all other replicas, then ".to_owned()
         } else {
             format!("start replica {listed}, or ")
         };
         Some(format!(
-            "replica {number} lacks acknowledged messages, as after a restore: {start}run `ringmq \
+            "replica {replica} lacks acknowledged messages, as after a restore: {start}run `ringmq \
              cluster failover {name} --accept-loss`"
         ))
     }

@@ -2,20 +2,20 @@
 //! without it and it cannot without them.
 //!
 //! A master cannot tell slaves that died from slaves that it cannot reach. The name servers can, so
-//! they weigh each request to remove a slave. Either outcome keeps every acknowledged message.
+//! they review each request to remove a slave. Either outcome keeps every acknowledged message.
 
-use crate::liveness::Presence;
-use crate::set::{BrokerSet, Command, Number};
+use crate::liveness::LivenessTracker;
+use crate::replica_set::{ControllerCommand, ReplicaNumber, ReplicaSetState};
 
 /// Returns what to do instead of a request to change the in-sync set: the request itself, an
 /// election, or `None` if it is too early to tell. `min_in_sync` is 0 for an `async_master`.
-pub fn weigh(
-    (name, set): (&str, &BrokerSet),
-    presence: &mut Presence,
-    (command, min_in_sync): (Command, u32),
+pub fn review_in_sync_change(
+    (name, set): (&str, &ReplicaSetState),
+    liveness: &mut LivenessTracker,
+    (command, min_in_sync): (ControllerCommand, u32),
     now_ms: u64,
-) -> Option<Command> {
-    let Command::Change { epoch, version, number, add: false, .. } = command else {
+) -> Option<ControllerCommand> {
+    let ControllerCommand::Change { epoch, version, number, add: false, .. } = command else {
         return Some(command);
     };
     let Some(master) = set.master.map(|master| master.number) else { return Some(command) };
@@ -28,22 +28,25 @@ pub fn weigh(
     if min < 2 || others.clone().count() < min {
         return Some(command);
     }
-    let here = others.filter(|(n, replica)| presence.is_here(name, **n, replica.id, now_ms));
-    let here: Vec<Number> = here.map(|(number, _)| *number).collect();
-    // A follower's table can lag, and the leader carries out what it passes on without weighing it.
+    let online = others.filter(|(n, replica)| liveness.is_online(name, **n, replica.id, now_ms));
+    let online: Vec<ReplicaNumber> = online.map(|(number, _)| *number).collect();
+    // A follower's table can lag, and the leader applies forwarded commands without reviewing them.
     if epoch == set.epoch && version > set.version {
         return None;
     }
     if !is_current || !was_reached {
         return Some(command);
     }
-    let lacks_master =
-        |n: &&Number| presence.last(name, **n, now_ms).is_some_and(|(_, beat)| beat.lacks_master);
-    let cut_off: Vec<Number> = here.iter().filter(lacks_master).copied().collect();
-    let with_master = 1 + here.len() - cut_off.len();
-    let can_lead = cut_off.contains(&number) && !set.has_lost_disk(number);
-    if cut_off.len() >= min && with_master < min && can_lead {
-        return Some(Command::Call {
+    let lacks_master = |n: &&ReplicaNumber| {
+        liveness
+            .last_heartbeat(name, **n, now_ms)
+            .is_some_and(|(_, heartbeat)| heartbeat.master_unreachable)
+    };
+    let cut_off: Vec<ReplicaNumber> = online.iter().filter(lacks_master).copied().collect();
+    let with_master = 1 + online.len() - cut_off.len();
+    let is_eligible = cut_off.contains(&number) && !set.has_lost_disk(number);
+    if cut_off.len() >= min && with_master < min && is_eligible {
+        return Some(ControllerCommand::Call {
             epoch,
             version,
             leaving: Some(master),
@@ -51,9 +54,9 @@ pub fn weigh(
             forbids_loss: false,
         });
     }
-    // By then dead slaves count as offline, and live ones have said whether they hear the master.
-    // One that is silent gets this time too: it may only have stalled, and once it is removed, nobody
-    // can take over.
+    // After the wait, dead slaves count as offline, and live ones have reported whether they reach
+    // the master. A silent slave gets this time too: it may only have stalled, and once it is
+    // removed, no replica can take over.
     let is_needed = set.in_sync.len() <= min;
-    (!is_needed || presence.has_waited(name, version, now_ms)).then_some(command)
+    (!is_needed || liveness.removal_wait_elapsed(name, version, now_ms)).then_some(command)
 }

@@ -2,19 +2,19 @@
 
 mod value;
 
-pub use value::Peers;
+pub use value::QuorumPeers;
 
 use anyhow::{anyhow, ensure};
-use ringmq_access::Certificates;
-use ringmq_access::exchange::Credentials;
+use ringmq_access::CertificateMapping;
+use ringmq_access::handshake::Credentials;
 use ringmq_schema::limits;
 use ringmq_service::cluster_key;
-use ringmq_service::exposure::{self, Guards};
-use ringmq_service::settings::{Config, ConfigError, Key, Switch};
+use ringmq_service::exposure::{self, PortProtection};
+use ringmq_service::settings::{ConfigError, OnOffFormat, ServerSettings, SettingKey};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
-use value::{FrameBytes, Name, Timeout};
+use value::{FrameSizeFormat, NameFormat, TimeoutFormat};
 
 /// Port of name servers (RocketMQ's).
 pub const PORT_DEFAULT: u16 = 9876;
@@ -26,7 +26,7 @@ ringmq_service::settings! {
     pub struct NamesrvConfig;
 
     /// Name of this name server, as shown to clients
-    name: String as Name = "namesrv".to_owned();
+    name: String as NameFormat = "namesrv".to_owned();
     /// Address to listen on; port 0 picks a free port
     listen: SocketAddr = SocketAddr::from((Ipv4Addr::LOCALHOST, PORT_DEFAULT));
     /// Listen address for /metrics, /healthz and /readyz; "off" disables the endpoints
@@ -49,19 +49,19 @@ ringmq_service::settings! {
     /// set, the last certificate in tls_cert
     tls_ca: Option<PathBuf> = None;
     /// Access control. "on": clients must authenticate, and requests are authorized by ACLs
-    access: bool as Switch = false;
+    access: bool as OnOffFormat = false;
     /// File with the shared secret that the cluster's servers use to authenticate each other
     cluster_key_file: Option<PathBuf> = None;
     /// "on": with access control, authenticate a client as the user named in its certificate,
     /// without a password
-    certificate_users: bool as Switch = false;
+    certificate_users: bool as OnOffFormat = false;
     /// Certificate names of the cluster's servers, separated by ";". A server that presents one of
     /// them is authenticated without the cluster key
     certificate_servers: Vec<String> = Vec::new();
     /// Maximum number of connections
     connections_max: usize = 10_000;
     /// Maximum size of a request frame
-    frame_bytes_max: u32 as FrameBytes = (limits::TABLE_BYTES_MAX + (64 << 10)) as u32;
+    frame_bytes_max: u32 as FrameSizeFormat = (limits::TABLE_BYTES_MAX + (64 << 10)) as u32;
     /// Maximum number of topics whose routes one connection may subscribe to
     subscriptions_max: usize = 100_000;
     /// Maximum number of topics per route query
@@ -71,45 +71,45 @@ ringmq_service::settings! {
     /// Maximum number of topics per broker
     topics_per_broker_max: usize = 200_000;
     /// Time without a heartbeat after which a broker is considered offline
-    expiry: Duration as Timeout = Duration::from_secs(10);
+    expiry: Duration as TimeoutFormat = Duration::from_secs(10);
     /// How long an offline broker and its topics are remembered
-    remember_brokers: Duration as Timeout = Duration::from_secs(24 * 3_600);
+    remember_brokers: Duration as TimeoutFormat = Duration::from_secs(24 * 3_600);
     /// Time within which a new connection must send its Hello request
-    handshake_timeout: Duration as Timeout = Duration::from_secs(5);
+    handshake_timeout: Duration as TimeoutFormat = Duration::from_secs(5);
     /// Timeout for receiving the rest of a partially received frame
-    frame_timeout: Duration as Timeout = Duration::from_secs(5);
+    frame_timeout: Duration as TimeoutFormat = Duration::from_secs(5);
     /// Time after which an idle connection is closed
-    idle_timeout: Duration as Timeout = Duration::from_secs(120);
+    idle_timeout: Duration as TimeoutFormat = Duration::from_secs(120);
     /// Time after which a connection is closed if the peer does not read any of the data sent to it
-    write_timeout: Duration as Timeout = Duration::from_secs(10);
+    write_timeout: Duration as TimeoutFormat = Duration::from_secs(10);
     /// Node ID of this name server in the controller quorum, which elects masters; 0 disables the
     /// controller
     controller: u64 = 0;
     /// All name servers in the controller quorum, such as 1=a:9876,2=b:9876,3=c:9876
-    peers: Peers = Peers::default();
+    peers: QuorumPeers = QuorumPeers::default();
     /// Directory in which the controller's Raft log is stored
     data_dir: PathBuf = PathBuf::from("ringmq-namesrv-data");
     /// Time without a heartbeat from the controller leader after which a new leader is elected;
     /// increase it for slow disks
-    election_timeout: Duration as Timeout = Duration::from_millis(600);
+    election_timeout: Duration as TimeoutFormat = Duration::from_millis(600);
     /// Time without a heartbeat from a master after which the controller starts a failover
-    replica_silence: Duration as Timeout = Duration::from_millis(600);
+    replica_silence: Duration as TimeoutFormat = Duration::from_millis(600);
     /// Time that an election waits for offline replicas before a master that stepped down
     /// continues, or before elect_by_majority applies
-    return_wait: Duration as Timeout = Duration::from_secs(10);
+    return_wait: Duration as TimeoutFormat = Duration::from_secs(10);
     /// After all in-sync replicas restarted, elect a master when a majority of them is back instead
     /// of all; messages can be lost if two of them run on restored disks
-    elect_by_majority: bool as Switch = false;
+    elect_by_majority: bool as OnOffFormat = false;
     /// A replica whose clock is further ahead of the others is not elected while another replica is
     /// in sync
-    max_clock_skew: Duration as Timeout = Duration::from_secs(60);
+    max_clock_skew: Duration as TimeoutFormat = Duration::from_secs(60);
 }
 
-impl Config for NamesrvConfig {
-    const KEYS: &'static [Key<NamesrvConfig>] = KEYS;
-    const PREFIX: &'static str = "RINGMQ_NAMESRV_";
-    /// Brokers and clients read these: they say where name servers are.
-    const RESERVED: &'static [&'static str] = &[
+impl ServerSettings for NamesrvConfig {
+    const KEYS: &'static [SettingKey<NamesrvConfig>] = KEYS;
+    const ENV_PREFIX: &'static str = "RINGMQ_NAMESRV_";
+    /// Variables that brokers and clients read to locate name servers.
+    const ENV_RESERVED: &'static [&'static str] = &[
         "RINGMQ_NAMESRV_URL",
         "RINGMQ_NAMESRV_POLL",
         "RINGMQ_NAMESRV_URL_TIMEOUT",
@@ -117,29 +117,34 @@ impl Config for NamesrvConfig {
     ];
 
     fn check(&self) -> Result<(), ConfigError> {
-        let guards = Guards { tls: self.tls_cert.is_some(), access_control: self.access };
+        let guards = PortProtection { tls: self.tls_cert.is_some(), access_control: self.access };
         exposure::check(self.listen.ip(), self.insecure, guards)
-            .map_err(|reason| ConfigError::Refused { key: "listen", reason })?;
+            .map_err(|reason| ConfigError::Rejected { key: "listen", reason })?;
         // With TLS and access control, metrics without a token are only worth the warning.
         match self.warning().filter(|_| !(guards.tls && guards.access_control)) {
-            Some(reason) => Err(ConfigError::Refused { key: "http_listen", reason }),
+            Some(reason) => Err(ConfigError::Rejected { key: "http_listen", reason }),
             None => Ok(()),
         }
     }
 
     fn warning(&self) -> Option<String> {
-        let (tls, access_control) = (self.tls_cert.is_some(), self.metrics_token_file.is_some());
-        exposure::metrics_warning(self.http_listen, self.insecure, Guards { tls, access_control })
+        let tls = self.tls_cert.is_some();
+        let access_control = self.metrics_token_file.is_some();
+        exposure::metrics_warning(
+            self.http_listen,
+            self.insecure,
+            PortProtection { tls, access_control },
+        )
     }
 }
 
 impl NamesrvConfig {
-    /// Returns the name and password of servers, if there is a cluster key.
+    /// Returns the credentials with which servers authenticate, if there is a cluster key.
     pub(crate) fn credentials(&self) -> anyhow::Result<Option<Credentials>> {
         let key = self.cluster_key_file.as_ref().map(|path| cluster_key::read(path)).transpose();
-        let key = key.map_err(|why| anyhow!("cluster_key_file: {why}"))?;
+        let key = key.map_err(|reason| anyhow!("cluster_key_file: {reason}"))?;
         ensure!(
-            !self.certificates().count() || self.tls_client_ca.is_some(),
+            !self.certificates().is_enabled() || self.tls_client_ca.is_some(),
             "tls_client_ca: required to request client certificates when certificate_users or \
              certificate_servers is set"
         );
@@ -149,45 +154,45 @@ impl NamesrvConfig {
              `ringmq generate cluster-key FILE`, and set cluster_key_file. With TLS, \
              certificate_servers can be used instead"
         );
-        Ok(key.as_deref().map(Credentials::of_server))
+        Ok(key.as_deref().map(Credentials::for_server))
     }
 
-    /// Returns whom certificates of clients stand for.
-    pub(crate) fn certificates(&self) -> Certificates {
+    /// Returns how client certificates map to users and servers.
+    pub(crate) fn certificates(&self) -> CertificateMapping {
         let servers = self.certificate_servers.clone();
-        Certificates { are_users: self.certificate_users, servers }
+        CertificateMapping { are_users: self.certificate_users, servers }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ringmq_service::settings::{Layers, Source};
+    use ringmq_service::settings::{SettingLayers, SettingSource};
 
-    fn file(text: &str) -> Result<Layers<NamesrvConfig>, ConfigError> {
-        let mut layers = Layers::default();
-        layers.text("a.toml".as_ref(), text).map(|()| layers)
+    fn load_toml(text: &str) -> Result<SettingLayers<NamesrvConfig>, ConfigError> {
+        let mut layers = SettingLayers::default();
+        layers.load_toml("a.toml".as_ref(), text).map(|()| layers)
     }
 
     #[test]
-    fn the_order_of_sources() {
+    fn flags_override_the_environment_and_the_file() {
         let text = "listen = \"127.0.0.1:1\"\nexpiry = \"2 s\"\nbrokers_max = 5\ninsecure = true";
-        let mut layers = file(text).unwrap();
+        let mut layers = load_toml(text).unwrap();
         let variables = [
             ("RINGMQ_NAMESRV_LISTEN", "127.0.0.1:2"),
             ("RINGMQ_NAMESRV", "x:1"),
             ("RINGMQ_NAMESRV_SERVICE_HOST", "10.0.0.7"),
         ];
         let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        layers.environment(variables.into_iter()).unwrap();
+        layers.load_environment(variables.into_iter()).unwrap();
         assert_eq!(layers.unknown_variables(), ["RINGMQ_NAMESRV_SERVICE_HOST"]);
-        layers.put("listen", "127.0.0.1:3".into(), Source::Flag("--listen".into())).unwrap();
+        layers.put("listen", "127.0.0.1:3".into(), SettingSource::Flag("--listen".into())).unwrap();
         let config = layers.resolve().unwrap();
         assert_eq!(config.listen.port(), 3);
         assert_eq!(config.expiry, Duration::from_secs(2));
         assert_eq!(config.brokers_max, 5);
         assert!(config.insecure);
-        let text = layers.printed().unwrap();
+        let text = layers.to_toml().unwrap();
         assert!(text.contains("# flag: Address to listen on"), "{text}");
         assert!(text.contains("# a.toml: Time without a heartbeat after which a broker"), "{text}");
     }
@@ -195,42 +200,44 @@ mod tests {
     #[test]
     fn what_is_printed_reads_back_the_same() {
         let text = "http_listen = \"127.0.0.1:80\"\nexpiry = \"1.5s\"\npeers = \"1=a:1, 2=b:2\"";
-        let layers = file(text).unwrap();
-        let again = file(&layers.printed().unwrap()).unwrap();
+        let layers = load_toml(text).unwrap();
+        let again = load_toml(&layers.to_toml().unwrap()).unwrap();
         assert_eq!(again.resolve().unwrap(), layers.resolve().unwrap());
     }
 
     #[test]
-    fn a_time_without_a_unit_is_doubted_until_another_source_says_it() {
-        let mut layers = file("expiry = 15\nbrokers_max = 5").unwrap();
+    fn a_duration_without_a_unit_warns_until_it_is_overridden() {
+        let mut layers = load_toml("expiry = 15\nbrokers_max = 5").unwrap();
         assert_eq!(layers.resolve().unwrap().expiry, Duration::from_secs(15));
-        let doubts: Vec<_> = layers.doubts().collect();
+        let doubts: Vec<_> = layers.ambiguity_warnings().collect();
         assert!(doubts.len() == 1 && doubts[0].contains("15 seconds"), "{doubts:?}");
-        layers.text("b.toml".as_ref(), "expiry = \"15s\"").unwrap();
-        assert_eq!(layers.doubts().count(), 0);
+        layers.load_toml("b.toml".as_ref(), "expiry = \"15s\"").unwrap();
+        assert_eq!(layers.ambiguity_warnings().count(), 0);
     }
 
     #[test]
-    fn faults_say_where_and_what() {
-        let fault =
-            |text: &str| file(text).and_then(|layers| layers.resolve()).unwrap_err().to_string();
+    fn errors_name_the_source_and_the_cause() {
+        let error_for = |text: &str| {
+            load_toml(text).and_then(|layers| layers.resolve()).unwrap_err().to_string()
+        };
         assert_eq!(
-            fault("conections_max = 3"),
+            error_for("conections_max = 3"),
             "a.toml: there is no setting \"conections_max\": did you mean \"connections_max\"?"
         );
-        assert_eq!(fault("zzz = 3"), "a.toml: there is no setting \"zzz\"");
+        assert_eq!(error_for("zzz = 3"), "a.toml: there is no setting \"zzz\"");
         assert!(
-            fault("expiry = \"3 parsecs\"").contains("not a unit of time: use ms, s, m, h or d")
+            error_for("expiry = \"3 parsecs\"")
+                .contains("not a unit of time: use ms, s, m, h or d")
         );
-        assert!(fault("expiry = \"0 s\"").contains("more than 0"));
-        assert!(fault("frame_bytes_max = \"9999999 MiB\"").contains("4095 MiB"));
-        let portless = fault("listen = \"127.0.0.1\"");
+        assert!(error_for("expiry = \"0 s\"").contains("more than 0"));
+        assert!(error_for("frame_bytes_max = \"9999999 MiB\"").contains("4095 MiB"));
+        let portless = error_for("listen = \"127.0.0.1\"");
         assert!(portless.contains("listen: \"127.0.0.1\" "), "{portless}");
         assert!(portless.contains("as in 127.0.0.1:9876"), "{portless}");
-        assert!(fault("listen = [1]").contains("array"));
-        assert!(fault("peers = \"a:1\"").contains("as in 1=10.0.0.1:9876"));
-        assert!(fault("peers = \"1=a\"").contains("host:port"));
-        assert!(fault("peers = \"1=a:1,1=b:1\"").contains("twice"));
-        assert!(fault("listen").contains("not valid TOML"));
+        assert!(error_for("listen = [1]").contains("array"));
+        assert!(error_for("peers = \"a:1\"").contains("as in 1=10.0.0.1:9876"));
+        assert!(error_for("peers = \"1=a\"").contains("host:port"));
+        assert!(error_for("peers = \"1=a:1,1=b:1\"").contains("twice"));
+        assert!(error_for("listen").contains("not valid TOML"));
     }
 }

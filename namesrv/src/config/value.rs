@@ -1,17 +1,17 @@
 //! Values of settings that only the name server has.
 
 use crate::wire::check_address;
-use ringmq_service::settings::{Bytes, Format, Seconds, Value};
+use ringmq_service::settings::{ByteSize, SecondsFormat, SettingFormat, SettingValue};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The name servers of a controller: number and host:port of each, as in `1=a:9876,2=b:9876`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Peers(pub BTreeMap<u64, String>);
+pub struct QuorumPeers(pub BTreeMap<u64, String>);
 
-impl Value for Peers {
-    fn parse(text: &str) -> Result<Peers, String> {
-        let mut peers = Peers::default();
+impl SettingValue for QuorumPeers {
+    fn parse(text: &str) -> Result<QuorumPeers, String> {
+        let mut peers = QuorumPeers::default();
         for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
             let (number, address) = part.split_once('=').unwrap_or(("", part));
             let number = number.trim().parse().ok().filter(|number: &u64| *number > 0);
@@ -33,9 +33,9 @@ impl Value for Peers {
 }
 
 /// Text that is not empty, and fits into a response.
-pub(super) struct Name;
+pub(super) struct NameFormat;
 
-impl Format<String> for Name {
+impl SettingFormat<String> for NameFormat {
     fn parse(text: &str) -> Result<String, String> {
         if text.is_empty() || text.len() > 255 {
             return Err("1 to 255 characters are needed".to_owned());
@@ -48,33 +48,34 @@ impl Format<String> for Name {
     }
 }
 
-/// A size that the length of a frame can have.
-pub(super) struct FrameBytes;
+/// A size that fits into a frame's length field.
+pub(super) struct FrameSizeFormat;
 
-impl Format<u32> for FrameBytes {
+impl SettingFormat<u32> for FrameSizeFormat {
     fn parse(text: &str) -> Result<u32, String> {
-        u32::try_from(Bytes::parse(text)?.0).map_err(|_| "at most 4095 MiB are possible".to_owned())
+        u32::try_from(ByteSize::parse(text)?.0)
+            .map_err(|_| "at most 4095 MiB are possible".to_owned())
     }
 
     fn show(bytes: &u32) -> String {
-        Bytes(u64::from(*bytes)).show()
+        ByteSize(u64::from(*bytes)).show()
     }
 }
 
-/// Whole milliseconds, and more than 0.
-pub(super) struct Timeout;
+/// A duration above 0, in whole milliseconds.
+pub(super) struct TimeoutFormat;
 
-impl Format<Duration> for Timeout {
+impl SettingFormat<Duration> for TimeoutFormat {
     fn parse(text: &str) -> Result<Duration, String> {
         let time = Some(Duration::parse(text)?).filter(|time| !time.is_zero());
         time.ok_or_else(|| "more than 0 is needed".to_owned())
     }
 
     fn show(time: &Duration) -> String {
-        Seconds::show(time)
+        SecondsFormat::show(time)
     }
 
-    fn doubt(text: &str) -> Option<String> {
-        Seconds::doubt(text)
+    fn ambiguity(text: &str) -> Option<String> {
+        SecondsFormat::ambiguity(text)
     }
 }

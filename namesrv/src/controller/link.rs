@@ -1,21 +1,22 @@
 //! The connection to each other name server, which all requests to it share.
 //!
 //! Invariants:
-//! - a task of its own connects, exchanges keys and authenticates. That takes five round trips, more
-//!   than the Raft library waits for a response, so a caller that gives up interrupts none of it;
+//! - a task of its own connects, does the TLS handshake and authenticates. That takes five round
+//!   trips, more than the Raft library waits for a response, so a caller that gives up interrupts
+//!   none of it;
 //! - every request ends, with its response or with an error;
 //! - no more requests are in flight than the other side accepts, and forwarded ones never take the
-//!   places of votes and heartbeats.
+//!   slots of votes and heartbeats.
 
-use crate::wire::ASKED_MAX;
-use ringmq_access::exchange::ClientHello;
+use crate::wire::CONTROLLER_REQUESTS_MAX;
+use ringmq_access::handshake::ClientHello;
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::controller::{PeerMessage, PeerMessageArgs};
 use ringmq_schema::frame::{self, ANY_SHARD};
 use ringmq_schema::limits::FETCH_BYTES_MAX;
 use ringmq_schema::opcode::Opcode;
-use ringmq_service::connection::{Connection, Response, timed_out, within};
-use ringmq_service::tls::Dial;
+use ringmq_service::connection::{PeerConnection, PeerResponse, timed_out, with_timeout};
+use ringmq_service::tls::PeerDialer;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -25,87 +26,102 @@ use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 
-/// Requests in flight that are reserved for [`Link::send`].
-const RESERVED: usize = 16;
-/// The handshake, and one write, may take this many times as long as a connection may be silent.
-const HANDSHAKE_SILENCES: u32 = 4;
-/// So may a response, while others arrive.
-const RESPONSE_SILENCES: u32 = 30;
+/// Requests in flight that are reserved for [`PeerLink::send`].
+const RESERVED_SLOTS: usize = 16;
+/// Timeout for the handshake and for one write, as a multiple of the read timeout.
+const HANDSHAKE_TIMEOUT_FACTOR: u32 = 4;
+/// Timeout for one response while others arrive, as a multiple of the read timeout.
+const RESPONSE_TIMEOUT_FACTOR: u32 = 30;
 
 /// The body of a response that is still to come. Waiting for it may be cancelled and resumed.
 #[derive(Debug)]
-pub(super) struct Reply(oneshot::Receiver<io::Result<Vec<u8>>>);
+pub(super) struct PendingPeerResponse(oneshot::Receiver<io::Result<Vec<u8>>>);
 
-impl Reply {
+impl PendingPeerResponse {
     /// Waits for the response. It must not be called again once it has returned.
     pub(super) async fn wait(&mut self) -> io::Result<Vec<u8>> {
         (&mut self.0).await.unwrap_or_else(|_| Err(io::Error::other("the controller has stopped")))
     }
 }
 
-struct Request {
+struct QueuedPeerRequest {
     body: Vec<u8>,
-    reply: oneshot::Sender<io::Result<Vec<u8>>>,
-    _place: OwnedSemaphorePermit,
+    responder: oneshot::Sender<io::Result<Vec<u8>>>,
+    _permit: OwnedSemaphorePermit,
 }
 
-impl Request {
-    fn end(self, result: io::Result<Vec<u8>>) {
+impl QueuedPeerRequest {
+    fn complete(self, result: io::Result<Vec<u8>>) {
         // The caller may have given up.
-        let _ = self.reply.send(result);
+        let _ = self.responder.send(result);
     }
 }
 
-/// The way to one name server. It connects when it is used, and its task ends with the last clone.
+/// A handle to the connection to one name server. It connects when it is used, and its task ends
+/// with the last clone.
 #[derive(Debug, Clone)]
-pub(super) struct Link {
-    /// The semaphores bound it.
-    requests: mpsc::UnboundedSender<Request>,
+pub(super) struct PeerLink {
+    /// Bounded by the semaphores.
+    requests: mpsc::UnboundedSender<QueuedPeerRequest>,
     reserved: Arc<Semaphore>,
-    others: Arc<Semaphore>,
+    unreserved: Arc<Semaphore>,
 }
 
-impl Link {
-    /// A connection that owes a response and is silent for `silence` is replaced.
-    pub(super) fn new(runtime: &Handle, dial: &Dial, address: &str, silence: Duration) -> Link {
+impl PeerLink {
+    /// Creates the link. It replaces a connection that receives nothing for `read_timeout` while a
+    /// request is in flight.
+    pub(super) fn new(
+        runtime: &Handle,
+        dial: &PeerDialer,
+        address: &str,
+        read_timeout: Duration,
+    ) -> PeerLink {
         let (requests, queue) = mpsc::unbounded_channel();
-        let (dial, address) = (dial.clone(), address.to_owned());
-        runtime.spawn(Task { dial, address, silence, queue, in_flight: BTreeMap::new() }.run());
-        let places = |count| Arc::new(Semaphore::new(count));
-        Link { requests, reserved: places(RESERVED), others: places(ASKED_MAX - RESERVED) }
+        let dial = dial.clone();
+        let address = address.to_owned();
+        runtime.spawn(
+            PeerLinkTask { dial, address, read_timeout, queue, in_flight: BTreeMap::new() }.run(),
+        );
+        let permits = |count| Arc::new(Semaphore::new(count));
+        PeerLink {
+            requests,
+            reserved: permits(RESERVED_SLOTS),
+            unreserved: permits(CONTROLLER_REQUESTS_MAX - RESERVED_SLOTS),
+        }
     }
 
     /// Sends a request that the quorum itself depends on.
-    pub(super) fn send(&self, body: Vec<u8>) -> io::Result<Reply> {
-        let place = self.reserved.clone().try_acquire_owned();
-        let busy = |_| io::Error::other(format!("it has not responded to {RESERVED} requests"));
-        Ok(self.enqueue(body, place.map_err(busy)?))
+    pub(super) fn send(&self, body: Vec<u8>) -> io::Result<PendingPeerResponse> {
+        let permit = self.reserved.clone().try_acquire_owned();
+        let busy =
+            |_| io::Error::other(format!("it has not responded to {RESERVED_SLOTS} requests"));
+        Ok(self.enqueue(body, permit.map_err(busy)?))
     }
 
-    /// Sends any other request, as soon as there is a place for it.
-    pub(super) async fn send_in_turn(&self, body: Vec<u8>) -> io::Result<Reply> {
-        let place = self.others.clone().acquire_owned().await;
-        Ok(self.enqueue(body, place.map_err(io::Error::other)?))
+    /// Sends any other request, as soon as an unreserved slot is free.
+    pub(super) async fn send_unreserved(&self, body: Vec<u8>) -> io::Result<PendingPeerResponse> {
+        let permit = self.unreserved.clone().acquire_owned().await;
+        Ok(self.enqueue(body, permit.map_err(io::Error::other)?))
     }
 
-    fn enqueue(&self, body: Vec<u8>, place: OwnedSemaphorePermit) -> Reply {
-        let (reply, receiver) = oneshot::channel();
-        // If the task has ended, the receiver says so.
-        let _ = self.requests.send(Request { body, reply, _place: place });
-        Reply(receiver)
+    fn enqueue(&self, body: Vec<u8>, permit: OwnedSemaphorePermit) -> PendingPeerResponse {
+        let (responder, receiver) = oneshot::channel();
+        // If the task has ended, the receiver reports an error.
+        let _ = self.requests.send(QueuedPeerRequest { body, responder, _permit: permit });
+        PendingPeerResponse(receiver)
     }
 }
 
-struct Task {
-    dial: Dial,
+struct PeerLinkTask {
+    dial: PeerDialer,
     address: String,
-    silence: Duration,
-    queue: mpsc::UnboundedReceiver<Request>,
-    /// By correlation, so the oldest is the first, with the time of sending.
-    in_flight: BTreeMap<u64, (Instant, Request)>,
+    read_timeout: Duration,
+    queue: mpsc::UnboundedReceiver<QueuedPeerRequest>,
+    /// Requests with their send time, by correlation id, so the oldest is first.
+    in_flight: BTreeMap<u64, (Instant, QueuedPeerRequest)>,
 }
 
-impl Task {
+impl PeerLinkTask {
     async fn run(mut self) {
         while let Some(first) = self.queue.recv().await {
             let (error, mut failed) = match self.connect().await {
@@ -119,53 +135,65 @@ impl Task {
             failed.extend(in_flight.into_values().map(|(_, request)| request));
             failed.extend(std::iter::from_fn(|| self.queue.try_recv().ok()));
             for request in failed {
-                request.end(Err(io::Error::new(error.kind(), error.to_string())));
+                request.complete(Err(io::Error::new(error.kind(), error.to_string())));
             }
         }
     }
 
-    async fn connect(&self) -> io::Result<Connection> {
+    async fn connect(&self) -> io::Result<PeerConnection> {
         let mut socket = Err(io::Error::other("its name has no address"));
         for at in lookup_host(&self.address).await? {
-            socket = within(self.silence, TcpStream::connect(at)).await;
+            socket = with_timeout(self.read_timeout, TcpStream::connect(at)).await;
             if socket.is_ok() {
                 break;
             }
         }
         let socket = socket?;
         socket.set_nodelay(true)?;
-        let limit = self.silence * HANDSHAKE_SILENCES;
+        let handshake_timeout = self.read_timeout * HANDSHAKE_TIMEOUT_FACTOR;
         let handshake = async {
             let stream = self.dial.secure(&self.address, socket).await?;
-            let (hello, key) = (ClientHello::new("ringmq-namesrv"), self.dial.credentials());
-            Connection::open(stream, hello, key, FETCH_BYTES_MAX as u32, limit).await
+            let hello = ClientHello::new("ringmq-namesrv");
+            let key = self.dial.credentials();
+            PeerConnection::open(stream, hello, key, FETCH_BYTES_MAX as u32, handshake_timeout)
+                .await
         };
-        within(limit, handshake).await
+        with_timeout(handshake_timeout, handshake).await
     }
 
-    /// Returns `Ok` when nobody has the link any more.
-    async fn serve(&mut self, mut connection: Connection, first: Request) -> io::Result<()> {
-        let (mut next, mut heard) = (Some(first), Instant::now());
+    /// Sends requests and reads responses. Returns `Ok` when the last handle of the link is
+    /// dropped.
+    async fn serve(
+        &mut self,
+        mut connection: PeerConnection,
+        first: QueuedPeerRequest,
+    ) -> io::Result<()> {
+        let mut next = Some(first);
+        let mut last_read = Instant::now();
         loop {
-            if let Some(mut request) = next.take().filter(|request| !request.reply.is_closed()) {
+            if let Some(mut request) = next.take().filter(|request| !request.responder.is_closed())
+            {
                 let correlation = connection.next_correlation();
-                let out = encode(correlation, &std::mem::take(&mut request.body));
+                let out = encode_request(correlation, &std::mem::take(&mut request.body));
                 self.in_flight.insert(correlation, (Instant::now(), request));
-                within(self.silence * HANDSHAKE_SILENCES, connection.write(&out)).await?;
+                with_timeout(self.read_timeout * HANDSHAKE_TIMEOUT_FACTOR, connection.write(&out))
+                    .await?;
             }
             let due = self.in_flight.first_key_value().map(|(_, (sent, _))| {
-                (heard.max(*sent) + self.silence).min(*sent + self.silence * RESPONSE_SILENCES)
+                (last_read.max(*sent) + self.read_timeout)
+                    .min(*sent + self.read_timeout * RESPONSE_TIMEOUT_FACTOR)
             });
             tokio::select! {
-                // After this thread waited for its disk, responses are there and must count first.
+                // After this thread blocked on its disk, buffered responses must be read before the
+                // timeout fires.
                 biased;
                 read = connection.read() => {
                     read?;
-                    heard = Instant::now();
-                    self.hand_out(&mut connection)?;
+                    last_read = Instant::now();
+                    self.dispatch_responses(&mut connection)?;
                 }
-                () = sleep_until(due.unwrap_or(heard)), if due.is_some() => {
-                    return Err(timed_out(self.silence));
+                () = sleep_until(due.unwrap_or(last_read)), if due.is_some() => {
+                    return Err(timed_out(self.read_timeout));
                 }
                 request = self.queue.recv() => {
                     let Some(request) = request else { return Ok(()) };
@@ -175,10 +203,12 @@ impl Task {
         }
     }
 
-    fn hand_out(&mut self, connection: &mut Connection) -> io::Result<()> {
-        while let Some(Response { correlation, table }) = connection.take_response()? {
+    fn dispatch_responses(&mut self, connection: &mut PeerConnection) -> io::Result<()> {
+        while let Some(PeerResponse { correlation, table }) = connection.take_response()? {
             match self.in_flight.remove(&correlation) {
-                Some((_, request)) => request.end(table.and_then(|table| decode(&table))),
+                Some((_, request)) => {
+                    request.complete(table.and_then(|table| decode_response(&table)))
+                }
                 // An error that is for no request says why the connection ends.
                 None => drop(table?),
             }
@@ -187,7 +217,7 @@ impl Task {
     }
 }
 
-fn encode(correlation: u64, body: &[u8]) -> Vec<u8> {
+fn encode_request(correlation: u64, body: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     FrameBuilder::new().request(&mut out, Opcode::Controller, ANY_SHARD, correlation, &[], |fbb| {
         let body = Some(fbb.create_vector(body));
@@ -196,7 +226,7 @@ fn encode(correlation: u64, body: &[u8]) -> Vec<u8> {
     out
 }
 
-fn decode(table: &[u8]) -> io::Result<Vec<u8>> {
+fn decode_response(table: &[u8]) -> io::Result<Vec<u8>> {
     let message = frame::read_table::<PeerMessage<'_>>(table).map_err(io::Error::other)?;
     Ok(message.body().bytes().to_vec())
 }

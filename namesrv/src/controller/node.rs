@@ -1,26 +1,26 @@
-//! One name server of the controller: the Raft library around the table of sets, and the thread on
-//! which it runs.
+//! One name server of the controller: the Raft library around the table of replica sets, and the
+//! thread on which it runs.
 //!
 //! The thread is not that of the name server's connections: its writes wait for the disk, and
 //! routes are served meanwhile.
 
-use super::admission::Rejections;
-use super::health::Health;
-use super::peers::{Ask, Call, Copied, Heard, Peers, Who};
-use super::restore::open_machine;
+use super::admission::RejectedRegistrations;
+use super::health::ControllerHealth;
+use super::peers::{MasterLiveness, NodeStatus, PeerCall, PeerNetwork, PeerRequest, SnapshotCopy};
+use super::restore::open_state_machine;
 use super::store::log::LogStore;
-use super::store::machine::{self, Machine};
-use super::store::{self, Directory, Identity};
-use super::types::{Node, NodeId, Raft};
+use super::store::machine::{self, ControllerStateMachine};
+use super::store::{self, LockedDataDir, NodeIdentity};
+use super::types::{NodeId, Raft, RaftNode};
 use crate::config::NamesrvConfig;
 use anyhow::{Context, ensure};
 use openraft::{Config, SnapshotPolicy};
-use ringmq_rules::candidates::Policy;
-use ringmq_rules::duties::{Duties, Duty};
-use ringmq_rules::liveness::{Beat, Opinion, Presence};
-use ringmq_rules::set::{Command, Master, Refused};
-use ringmq_rules::table::{Entry, Order, Table, unknown};
-use ringmq_service::tls::Dial;
+use ringmq_rules::candidates::ElectionPolicy;
+use ringmq_rules::liveness::{LivenessTracker, LivenessVerdict, ReplicaHeartbeat};
+use ringmq_rules::replica_set::{CommandRejection, ControllerCommand, ElectedMaster};
+use ringmq_rules::scheduler::{ElectionScheduler, LeaderAction};
+use ringmq_rules::table::{CommandProposal, ControllerTable, ReplicaSetEntry, unknown_replica_set};
+use ringmq_service::tls::PeerDialer;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io;
@@ -30,67 +30,67 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout, timeout_at};
 
-/// The leader of the Raft group sends this many signs of life in one `election_timeout`.
-const HEARTBEATS: u64 = 6;
+/// The leader of the Raft group sends this many heartbeats in one `election_timeout`.
+const HEARTBEATS_PER_TIMEOUT: u64 = 6;
 /// Entries between two snapshots, and how many are kept for name servers that are a bit behind.
 const SNAPSHOT_EVERY: u64 = 1_000;
 const ENTRIES_KEPT: u64 = 100;
-/// Most bytes of a snapshot in one frame; as JSON they are four times as long.
-const SNAPSHOT_CHUNK: u64 = 32 << 10;
-/// A connection that owes a response is replaced after this many times `election_timeout`. The same
-/// time is allowed for a chunk of a snapshot.
-const SILENT_TIMEOUTS: u32 = 2;
-/// Most entries in one frame.
+/// Maximum bytes of a snapshot in one frame; as JSON they are four times as long.
+const SNAPSHOT_CHUNK_BYTES: u64 = 32 << 10;
+/// A silent connection with a request in flight is replaced after this many times
+/// `election_timeout`. The same time is allowed for a chunk of a snapshot.
+const READ_TIMEOUT_FACTOR: u32 = 2;
+/// Maximum number of log entries in one frame.
 const ENTRIES_PER_FRAME: u64 = 64;
-/// How often the leader looks for something to do.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// Longest wait for a command to be carried out.
-const GIVE_WAIT: Duration = Duration::from_secs(2);
-/// Longest wait for the opinion of another name server, unless a vote may take longer.
-const OPINION_WAIT: Duration = Duration::from_millis(300);
+/// How often the leader checks for due actions.
+const TICK_INTERVAL: Duration = Duration::from_millis(50);
+/// Timeout for a proposed command to be applied.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for another name server's liveness verdict, unless a vote may take longer.
+const VERDICT_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Why a request was not carried out, or may not have been.
+/// Why a command was not applied, or may not have been.
 #[derive(Debug, thiserror::Error)]
-pub enum Fault {
-    /// The rules refuse it.
+pub enum ProposalError {
+    /// The state machine rejected the command.
     #[error(transparent)]
-    Refused(#[from] Refused),
-    /// No majority of the name servers answered in time. The request may still be carried out.
+    Rejected(#[from] CommandRejection),
+    /// No majority of the name servers responded in time. The request may still be applied.
     #[error("{0}")]
     NoMajority(String),
 }
 
-/// See the module.
+/// This name server's node in the Raft group that elects masters.
 pub struct Controller {
     raft: Raft,
-    machine: Machine,
-    identity: Identity,
-    peers: Peers,
-    presence: Mutex<Presence>,
+    machine: ControllerStateMachine,
+    identity: NodeIdentity,
+    peers: PeerNetwork,
+    liveness: Mutex<LivenessTracker>,
     started: Instant,
-    pub(super) policy: Policy,
-    health: Mutex<Health>,
-    rejections: Mutex<Rejections>,
-    /// Held during a change of the name servers, which has several steps.
-    pub(super) changing: tokio::sync::Mutex<()>,
+    pub(super) policy: ElectionPolicy,
+    health: Mutex<ControllerHealth>,
+    rejections: Mutex<RejectedRegistrations>,
+    /// Held during a membership change, which has several steps.
+    pub(super) membership_lock: tokio::sync::Mutex<()>,
     election_timeout: Duration,
 }
 
-/// A controller that runs. Dropping it stops it.
-pub struct Running {
+/// Owns the controller's thread, and stops it on drop.
+pub struct ControllerHandle {
     controller: Arc<Controller>,
     stop: Option<oneshot::Sender<()>>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
-impl Running {
+impl ControllerHandle {
     /// Returns the controller.
     pub fn controller(&self) -> &Arc<Controller> {
         &self.controller
     }
 }
 
-impl Drop for Running {
+impl Drop for ControllerHandle {
     fn drop(&mut self) {
         // An error means that the thread has ended.
         let _ = self.stop.take().map(|stop| stop.send(()));
@@ -102,8 +102,12 @@ impl Drop for Running {
 
 /// Opens the data directory, and starts the controller on a thread of its own. `address` is where
 /// the name server listens.
-pub fn start(config: &NamesrvConfig, address: &str, dial: Dial) -> anyhow::Result<Running> {
-    let opened = Opened::new(config, address, dial)?;
+pub fn start(
+    config: &NamesrvConfig,
+    address: &str,
+    dial: PeerDialer,
+) -> anyhow::Result<ControllerHandle> {
+    let opened = ControllerSetup::new(config, address, dial)?;
     let (stop, stopped) = oneshot::channel();
     let (ready, started) = mpsc::channel();
     let thread = std::thread::Builder::new()
@@ -119,20 +123,24 @@ pub fn start(config: &NamesrvConfig, address: &str, dial: Dial) -> anyhow::Resul
         })
         .context("starting the controller's thread")?;
     let controller = started.recv().context("the controller's thread ended at once")??;
-    Ok(Running { controller, stop: Some(stop), thread: Some(thread) })
+    Ok(ControllerHandle { controller, stop: Some(stop), thread: Some(thread) })
 }
 
-/// Everything that the library needs, which runs on the controller's thread.
-struct Opened {
-    directory: Directory,
+/// The opened storage and the settings with which the controller's thread starts Raft.
+struct ControllerSetup {
+    directory: LockedDataDir,
     log: LogStore,
     peers: BTreeMap<NodeId, String>,
     config: NamesrvConfig,
-    dial: Dial,
+    dial: PeerDialer,
 }
 
-impl Opened {
-    fn new(config: &NamesrvConfig, address: &str, dial: Dial) -> anyhow::Result<Opened> {
+impl ControllerSetup {
+    fn new(
+        config: &NamesrvConfig,
+        address: &str,
+        dial: PeerDialer,
+    ) -> anyhow::Result<ControllerSetup> {
         let node = config.controller;
         let mut peers = config.peers.0.clone();
         if peers.is_empty() {
@@ -146,7 +154,7 @@ impl Opened {
         let directory = store::open(&config.data_dir, node, disk)?;
         let log = LogStore::open(&config.data_dir)?;
         log.resign(node);
-        Ok(Opened { directory, log, peers, config: config.clone(), dial })
+        Ok(ControllerSetup { directory, log, peers, config: config.clone(), dial })
     }
 
     async fn run(
@@ -154,41 +162,42 @@ impl Opened {
         stopped: oneshot::Receiver<()>,
         ready: &mpsc::Sender<anyhow::Result<Arc<Controller>>>,
     ) -> anyhow::Result<()> {
-        let Opened { directory, log, peers, config, dial } = self;
+        let ControllerSetup { directory, log, peers, config, dial } = self;
         let millis = |time: Duration| time.as_millis() as u64;
         let silence_ms = millis(config.replica_silence);
         let election_timeout = config.election_timeout;
         let raft_config = Arc::new(raft_config(millis(election_timeout))?);
-        let peers = Peers::new(peers, dial, election_timeout * SILENT_TIMEOUTS);
-        let machine = open_machine(&config.data_dir, directory.identity, &log, &peers).await?;
-        let log = log.behind(machine.stored());
+        let peers = PeerNetwork::new(peers, dial, election_timeout * READ_TIMEOUT_FACTOR);
+        let machine =
+            open_state_machine(&config.data_dir, directory.identity, &log, &peers).await?;
+        let log = log.purging_after_snapshot(machine.watch_durable_snapshot());
         let raft = Raft::new(config.controller, raft_config, peers.clone(), log, machine.clone());
         let controller = Arc::new(Controller {
             raft: raft.await.context("starting the Raft library")?,
             machine,
             identity: directory.identity,
             peers,
-            presence: Mutex::new(Presence::new(silence_ms, 0)),
+            liveness: Mutex::new(LivenessTracker::new(silence_ms, 0)),
             started: Instant::now(),
-            policy: Policy {
+            policy: ElectionPolicy {
                 silence_ms,
                 return_wait_ms: millis(config.return_wait),
                 clock_skew_ms_max: millis(config.max_clock_skew),
                 by_majority: config.elect_by_majority,
             },
-            health: Mutex::new(Health::new(election_timeout)),
+            health: Mutex::new(ControllerHealth::new(election_timeout)),
             rejections: Mutex::default(),
-            changing: tokio::sync::Mutex::new(()),
+            membership_lock: tokio::sync::Mutex::new(()),
             election_timeout,
         });
         // The receiver waits for this message.
         let _ = ready.send(Ok(controller.clone()));
-        let duties = Duties::new(controller.policy);
+        let scheduler = ElectionScheduler::new(controller.policy);
         tokio::select! {
             _ = stopped => {}
-            () = controller.clone().keep_group() => {}
+            () = controller.clone().maintain_membership() => {}
             () = controller.clone().watch_health() => {}
-            () = controller.clone().look_after(duties) => {}
+            () = controller.clone().run_leader_loop(scheduler) => {}
         }
         controller.raft.shutdown().await.context("stopping the Raft library")
     }
@@ -197,14 +206,14 @@ impl Opened {
 fn raft_config(election_timeout_ms: u64) -> anyhow::Result<Config> {
     let config = Config {
         cluster_name: "ringmq".to_owned(),
-        heartbeat_interval: election_timeout_ms / HEARTBEATS,
+        heartbeat_interval: election_timeout_ms / HEARTBEATS_PER_TIMEOUT,
         // Each name server waits for a random time between these two.
         election_timeout_min: election_timeout_ms / 2,
         election_timeout_max: election_timeout_ms,
-        install_snapshot_timeout: election_timeout_ms * u64::from(SILENT_TIMEOUTS),
+        install_snapshot_timeout: election_timeout_ms * u64::from(READ_TIMEOUT_FACTOR),
         max_payload_entries: ENTRIES_PER_FRAME,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_EVERY),
-        snapshot_max_chunk_size: SNAPSHOT_CHUNK,
+        snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES,
         max_in_snapshot_log_to_keep: ENTRIES_KEPT,
         ..Config::default()
     };
@@ -212,119 +221,143 @@ fn raft_config(election_timeout_ms: u64) -> anyhow::Result<Config> {
 }
 
 impl Controller {
-    /// Gives a command to the leader, wherever it is, and waits until it is carried out.
-    pub async fn give(&self, order: Order) -> Result<Entry, Fault> {
-        let mut why = "no majority of the name servers is reachable".to_owned();
-        let deadline = tokio::time::Instant::now() + GIVE_WAIT;
+    /// Proposes a command to the leader, local or remote, and waits until it is applied.
+    pub async fn propose(
+        &self,
+        proposal: CommandProposal,
+    ) -> Result<ReplicaSetEntry, ProposalError> {
+        let mut reason = "no majority of the name servers is reachable".to_owned();
+        let deadline = tokio::time::Instant::now() + PROPOSE_TIMEOUT;
         loop {
-            // Commands name what they change, so a second copy does no harm.
-            match timeout_at(deadline, self.pass_on(&order)).await {
+            // Commands name the state that they change, so a retry is safe.
+            match timeout_at(deadline, self.send_to_leader(&proposal)).await {
                 Ok(Ok(result)) => return Ok(result?),
-                Ok(Err(error)) => why = error.to_string(),
+                Ok(Err(error)) => reason = error.to_string(),
                 Err(_) => {
-                    self.note_failure();
-                    let why = self.fault().unwrap_or(why);
-                    return Err(Fault::NoMajority(format!("{why}; try again, or read the entry")));
+                    self.record_commit_failure();
+                    let reason = self.fault().unwrap_or(reason);
+                    return Err(ProposalError::NoMajority(format!(
+                        "{reason}; try again, or read the entry"
+                    )));
                 }
             }
-            if timeout_at(deadline, sleep(LOOK_EVERY)).await.is_err() {
-                self.note_failure();
-                let why = self.fault().unwrap_or(why);
-                return Err(Fault::NoMajority(why));
+            if timeout_at(deadline, sleep(TICK_INTERVAL)).await.is_err() {
+                self.record_commit_failure();
+                let reason = self.fault().unwrap_or(reason);
+                return Err(ProposalError::NoMajority(reason));
             }
         }
     }
 
-    async fn pass_on(&self, order: &Order) -> io::Result<Result<Entry, Refused>> {
+    async fn send_to_leader(
+        &self,
+        proposal: &CommandProposal,
+    ) -> io::Result<Result<ReplicaSetEntry, CommandRejection>> {
         let Some((leader, node)) = self.leader() else {
             return Err(io::Error::other("the name servers have no leader at the moment"));
         };
         if leader == self.identity.node {
-            return self.carry_out(order.clone()).await;
+            return self.commit_as_leader(proposal.clone()).await;
         }
-        let call = Call { to: Some((leader, node.disk)), ask: Ask::Give(order.clone()) };
+        let call =
+            PeerCall { to: Some((leader, node.disk)), ask: PeerRequest::Give(proposal.clone()) };
         self.peers.call(&node.address, &call).await
     }
 
-    /// Carries out a command as the leader.
-    async fn carry_out(&self, order: Order) -> io::Result<Result<Entry, Refused>> {
-        // What changes nothing is not written: brokers repeat their requests.
-        let decided = self.machine.table(|table| {
-            let changes = table.decide(&order)?.is_some();
-            Ok(table.sets.get(&order.set).filter(|_| !changes).cloned())
+    /// Commits and applies a command as the leader.
+    async fn commit_as_leader(
+        &self,
+        proposal: CommandProposal,
+    ) -> io::Result<Result<ReplicaSetEntry, CommandRejection>> {
+        // A command that changes nothing is not written: brokers repeat their requests.
+        let decided = self.machine.with_table(|table| {
+            let changes = table.dry_run(&proposal)?.is_some();
+            Ok(table.sets.get(&proposal.set).filter(|_| !changes).cloned())
         });
         let unchanged = match decided {
             Err(refused) => return Ok(Err(refused)),
             Ok(unchanged) => unchanged,
         };
-        self.touch(&order);
-        if matches!(order.command, Command::FailOver { accept_loss: true, .. }) {
-            self.presence().accept_loss(&order.set, self.now_ms());
+        self.mark_sender_alive(&proposal);
+        if matches!(proposal.command, ControllerCommand::FailOver { accept_loss: true, .. }) {
+            self.liveness().accept_loss(&proposal.set, self.now_ms());
         }
         if let Some(entry) = unchanged {
             return Ok(Ok(entry));
         }
-        let written = self.raft.client_write(order.clone()).await.map_err(io::Error::other)?;
-        self.touch(&order);
+        let written = self.raft.client_write(proposal.clone()).await.map_err(io::Error::other)?;
+        self.mark_sender_alive(&proposal);
         written.data.ok_or_else(|| io::Error::other("the entry was no command"))
     }
 
-    /// Counts a request as a heartbeat, if it is of the start of a broker that the table has.
-    /// Otherwise a broker that has moved would keep its own old address alive, and be refused for it.
-    fn touch(&self, order: &Order) {
-        let (number, id) = match &order.command {
-            Command::Register(new) if self.knows(&order.set, new.number, (new.id, new.run)) => {
+    /// Counts a request as a heartbeat if it comes from a registered incarnation. Otherwise a
+    /// broker that has moved would keep its own old address alive, and be rejected because of it.
+    fn mark_sender_alive(&self, proposal: &CommandProposal) {
+        let (number, id) = match &proposal.command {
+            ControllerCommand::Register(new)
+                if self.is_registered(&proposal.set, new.number, (new.id, new.run)) =>
+            {
                 (new.number, new.id)
             }
-            Command::Promise { number, promise, .. } => (*number, promise.id),
+            ControllerCommand::Promise { number, promise, .. } => (*number, promise.id),
             _ => return,
         };
-        self.presence().touch(&order.set, number, id, self.now_ms());
+        self.liveness().touch(&proposal.set, number, id, self.now_ms());
     }
 
-    /// Whether the replica has registered with this id and run.
-    fn knows(&self, set: &str, number: u32, start: (u64, u64)) -> bool {
-        self.table(|table| {
+    /// Whether the replica has registered with this id and incarnation.
+    fn is_registered(&self, set: &str, number: u32, identity: (u64, u64)) -> bool {
+        self.with_table(|table| {
             let replica = table.sets.get(set).and_then(|entry| entry.set.replicas.get(&number));
-            replica.is_some_and(|replica| (replica.id, replica.run) == start)
+            replica.is_some_and(|replica| (replica.id, replica.run) == identity)
         })
     }
 
-    /// Returns the entry of a set as soon as it has changed after `after`, or after `wait`.
-    pub async fn watch(&self, set: &str, after: u64, wait: Duration) -> Result<Entry, Refused> {
+    /// Returns the entry of a replica set as soon as it has changed after `after`, or after `wait`.
+    pub async fn watch(
+        &self,
+        set: &str,
+        after: u64,
+        wait: Duration,
+    ) -> Result<ReplicaSetEntry, CommandRejection> {
         let mut changes = self.machine.changes();
         let deadline = tokio::time::Instant::now() + wait;
         loop {
-            let entry = self.machine.table(|table| table.sets.get(set).cloned());
+            let entry = self.machine.with_table(|table| table.sets.get(set).cloned());
             if let Some(entry) = entry.filter(|entry| entry.change > after) {
                 return Ok(entry);
             }
             let changed = timeout_at(deadline, changes.changed()).await;
             if !matches!(changed, Ok(Ok(()))) {
-                let entry = self.machine.table(|table| table.sets.get(set).cloned());
-                return entry.ok_or_else(|| unknown(set));
+                let entry = self.machine.with_table(|table| table.sets.get(set).cloned());
+                return entry.ok_or_else(|| unknown_replica_set(set));
             }
         }
     }
 
-    /// Takes a sign of life. Fails if the replica has to register first.
-    pub fn beat(&self, set: &str, number: u32, beat: Beat) -> Result<(), Refused> {
-        if !self.knows(set, number, (beat.id, beat.run)) {
+    /// Records a replica's heartbeat. Fails if the replica has to register first.
+    pub fn handle_heartbeat(
+        &self,
+        set: &str,
+        number: u32,
+        heartbeat: ReplicaHeartbeat,
+    ) -> Result<(), CommandRejection> {
+        if !self.is_registered(set, number, (heartbeat.id, heartbeat.incarnation)) {
             let text = format!("replica {number} of {set:?} has not registered since it started");
-            return Err(Refused::Unknown(text));
+            return Err(CommandRejection::Unknown(text));
         }
-        self.presence().beat(set, number, beat, self.now_ms());
+        self.liveness().record_heartbeat(set, number, heartbeat, self.now_ms());
         Ok(())
     }
 
-    /// Looks at the table. This takes a lock, so `look` must be short.
-    pub fn table<T>(&self, look: impl FnOnce(&Table) -> T) -> T {
-        self.machine.table(look)
+    /// Calls `read` with the table. This takes a lock, so `read` must be short.
+    pub fn with_table<T>(&self, read: impl FnOnce(&ControllerTable) -> T) -> T {
+        self.machine.with_table(read)
     }
 
-    /// Whether the broker at this address is the master of a set.
-    pub fn has_elected(&self, set: &str, address: &str) -> bool {
-        self.table(|table| {
+    /// Whether the broker at this address is the master of a replica set.
+    pub fn is_elected_master(&self, set: &str, address: &str) -> bool {
+        self.with_table(|table| {
             let set = table.sets.get(set).map(|entry| &entry.set);
             let set = set.filter(|set| set.election.is_none());
             let master = set.and_then(|set| set.replicas.get(&set.master?.number));
@@ -332,46 +365,49 @@ impl Controller {
         })
     }
 
-    /// Returns when which replica was heard of here.
-    pub fn presence(&self) -> MutexGuard<'_, Presence> {
-        self.presence.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Locks the heartbeats that this name server has received from replicas.
+    pub fn liveness(&self) -> MutexGuard<'_, LivenessTracker> {
+        self.liveness.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the time for [`Controller::presence`].
+    /// Milliseconds since the controller started: the clock for [`Controller::liveness`].
     pub fn now_ms(&self) -> u64 {
         self.started.elapsed().as_millis() as u64
     }
 
-    /// Returns the number of this name server.
-    pub fn node(&self) -> NodeId {
+    /// Returns the Raft node id of this name server.
+    pub fn node_id(&self) -> NodeId {
         self.identity.node
     }
 
-    /// Returns the name servers that vote, also if a change is not agreed on yet.
-    pub fn voters(&self) -> BTreeMap<NodeId, Node> {
-        self.locate(machine::voters(self.raft.metrics().borrow().membership_config.membership()))
+    /// Returns the voters, including a membership change that is not committed yet.
+    pub fn voters(&self) -> BTreeMap<NodeId, RaftNode> {
+        self.resolve_addresses(machine::voters(
+            self.raft.metrics().borrow().membership_config.membership(),
+        ))
     }
 
-    /// Returns the name servers that vote. Any minority of them may fail.
-    pub fn settled_voters(&self) -> BTreeMap<NodeId, Node> {
-        self.locate(self.machine.voters())
+    /// Returns the committed voters. Any minority of them may fail.
+    pub fn committed_voters(&self) -> BTreeMap<NodeId, RaftNode> {
+        self.resolve_addresses(self.machine.voters())
     }
 
-    fn locate(&self, voters: BTreeMap<NodeId, Node>) -> BTreeMap<NodeId, Node> {
-        voters.iter().map(|(id, node)| (*id, self.peers.locate(*id, node))).collect()
+    fn resolve_addresses(&self, voters: BTreeMap<NodeId, RaftNode>) -> BTreeMap<NodeId, RaftNode> {
+        voters.iter().map(|(id, node)| (*id, self.peers.resolve_address(*id, node))).collect()
     }
 
     /// Returns the leader that this name server follows, or itself.
-    pub fn leader(&self) -> Option<(NodeId, Node)> {
+    pub fn leader(&self) -> Option<(NodeId, RaftNode)> {
         let (leader, silent_ms) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow();
             (metrics.current_leader?, metrics.millis_since_quorum_ack)
         };
         let mut voters = self.voters();
-        // The library lets a leader go on without a majority.
+        // The library lets a leader stay in office without a majority.
         let is_long = |ms| Duration::from_millis(ms) > 2 * self.election_timeout;
-        let is_cut_off = leader == self.node() && voters.len() > 1 && silent_ms.is_none_or(is_long);
+        let is_cut_off =
+            leader == self.node_id() && voters.len() > 1 && silent_ms.is_none_or(is_long);
         Some((leader, voters.remove(&leader)?)).filter(|_| !is_cut_off)
     }
 
@@ -380,76 +416,82 @@ impl Controller {
         self.leader().map(|(leader, _)| leader).filter(|_| self.fault().is_none())
     }
 
-    /// Why this name server takes no part, or commits nothing.
+    /// Why this name server does not participate, or commits nothing.
     pub fn fault(&self) -> Option<String> {
         self.health().fault()
     }
 
-    /// Answers another name server of the group.
-    pub async fn answer(&self, body: &[u8]) -> Vec<u8> {
-        let told = match serde_json::from_slice::<Call>(body) {
+    /// Handles an RPC from another name server, and returns the response as JSON.
+    pub async fn handle_peer_call(&self, body: &[u8]) -> Vec<u8> {
+        let response = match serde_json::from_slice::<PeerCall>(body) {
             Err(error) => Err(format!("the request cannot be read: {error}")),
-            Ok(Call { to: Some(to), .. }) if to.0 != self.identity.node => {
+            Ok(PeerCall { to: Some(to), .. }) if to.0 != self.identity.node => {
                 Err(format!("it is name server {}, not {}", self.identity.node, to.0))
             }
-            Ok(Call { to: Some((_, disk)), .. }) if disk != self.identity.disk => {
+            Ok(PeerCall { to: Some((_, disk)), .. }) if disk != self.identity.disk => {
                 Err(format!("it has lost its disk {disk:016x}"))
             }
-            Ok(Call { ask, .. }) => self.tell(ask).await,
+            Ok(PeerCall { ask, .. }) => self.dispatch_peer_request(ask).await,
         };
         // Strings can always be written as JSON.
-        let told = told.unwrap_or_else(|error| serde_json::json!({ "Err": error }).to_string());
-        told.into_bytes()
+        let response =
+            response.unwrap_or_else(|error| serde_json::json!({ "Err": error }).to_string());
+        response.into_bytes()
     }
 
-    async fn tell(&self, ask: Ask) -> Result<String, String> {
-        fn ok(answer: &impl Serialize) -> Result<String, String> {
-            let text = serde_json::to_string(answer).map_err(|error| error.to_string())?;
+    async fn dispatch_peer_request(&self, request: PeerRequest) -> Result<String, String> {
+        fn ok(response: &impl Serialize) -> Result<String, String> {
+            let text = serde_json::to_string(response).map_err(|error| error.to_string())?;
             Ok(format!("{{\"Ok\":{text}}}"))
         }
-        match ask {
-            Ask::Append(request) => ok(&self.raft.append_entries(request).await),
-            Ask::Vote(request) => ok(&self.raft.vote(request).await),
-            Ask::Snapshot(request) => ok(&self.raft.install_snapshot(request).await),
-            Ask::Give(order) => {
-                let given = timeout(GIVE_WAIT, self.carry_out(order)).await;
-                let given = given.map_err(|_| "no majority responded in time".to_owned())?;
-                ok(&given.map_err(|error| error.to_string())?)
+        match request {
+            PeerRequest::Append(request) => ok(&self.raft.append_entries(request).await),
+            PeerRequest::Vote(request) => ok(&self.raft.vote(request).await),
+            PeerRequest::Snapshot(request) => ok(&self.raft.install_snapshot(request).await),
+            PeerRequest::Give(proposal) => {
+                let result = timeout(PROPOSE_TIMEOUT, self.commit_as_leader(proposal)).await;
+                let result = result.map_err(|_| "no majority responded in time".to_owned())?;
+                ok(&result.map_err(|error| error.to_string())?)
             }
-            Ask::Heard { set, master } => ok(&self.heard(&set, master)),
-            Ask::Who => ok(&self.who()),
-            Ask::Join { node, at, members } => {
-                self.take_in(node, at, members).await.map_err(|error| format!("{error:#}"))?;
+            PeerRequest::Heard { set, master } => ok(&self.master_liveness(&set, master)),
+            PeerRequest::Who => ok(&self.node_status()),
+            PeerRequest::Join { node, at, members } => {
+                self.handle_join(node, at, members).await.map_err(|error| format!("{error:#}"))?;
                 ok(&())
             }
-            Ask::CopySnapshot { node, disk } => ok(&self.copy_snapshot(node, disk)?),
+            PeerRequest::CopySnapshot { node, disk } => ok(&self.copy_snapshot(node, disk)?),
         }
     }
 
-    fn copy_snapshot(&self, node: NodeId, disk: u64) -> Result<Copied, String> {
+    fn copy_snapshot(&self, node: NodeId, disk: u64) -> Result<SnapshotCopy, String> {
         let members = self.raft.metrics().borrow().membership_config.clone();
         if members.membership().get_node(&node).is_none_or(|known| known.disk != disk) {
             return Err(format!("name server {node} on disk {disk:016x} is not in its quorum"));
         }
         let (meta, table) = self.machine.snapshot().ok_or("it has no snapshot")?;
-        Ok(Copied { meta, table: String::from_utf8(table).map_err(|error| error.to_string())? })
+        Ok(SnapshotCopy {
+            meta,
+            table: String::from_utf8(table).map_err(|error| error.to_string())?,
+        })
     }
 
-    fn heard(&self, set: &str, master: Master) -> Heard {
-        let (presence, now_ms) = (self.presence(), self.now_ms());
-        let opinion = presence.opinion(set, master.number, master.run, now_ms);
-        let last = presence.last(set, master.number, now_ms);
-        let alone = last.filter(|(_, beat)| beat.alone && beat.run == master.run);
-        Heard { opinion, alone: alone.map(|(_, beat)| beat.leads) }
+    fn master_liveness(&self, set: &str, master: ElectedMaster) -> MasterLiveness {
+        let liveness = self.liveness();
+        let now_ms = self.now_ms();
+        let opinion = liveness.verdict(set, master.number, master.run, now_ms);
+        let last = liveness.last_heartbeat(set, master.number, now_ms);
+        let alone =
+            last.filter(|(_, heartbeat)| heartbeat.alone && heartbeat.incarnation == master.run);
+        MasterLiveness { opinion, alone: alone.map(|(_, heartbeat)| heartbeat.master_epoch) }
     }
 
-    pub(super) fn who(&self) -> Who {
+    pub(super) fn node_status(&self) -> NodeStatus {
         let peers = self.peers.configured().clone();
-        Who { disk: self.identity.disk, peers, members: self.voters() }
+        NodeStatus { disk: self.identity.disk, peers, members: self.voters() }
     }
 
-    /// How other name servers are reached.
-    pub(super) fn peers(&self) -> &Peers {
+    /// The RPC client for the other name servers.
+    pub(super) fn peers(&self) -> &PeerNetwork {
         &self.peers
     }
 
@@ -461,19 +503,19 @@ impl Controller {
         &self.raft
     }
 
-    pub(super) fn health(&self) -> MutexGuard<'_, Health> {
+    pub(super) fn health(&self) -> MutexGuard<'_, ControllerHealth> {
         self.health.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn rejections(&self) -> MutexGuard<'_, Rejections> {
+    pub(super) fn rejections(&self) -> MutexGuard<'_, RejectedRegistrations> {
         self.rejections.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Does the leader's duties, while this name server leads.
-    async fn look_after(self: Arc<Controller>, mut duties: Duties) {
+    /// Runs the scheduler's due actions whenever this name server is the leader.
+    async fn run_leader_loop(self: Arc<Controller>, mut scheduler: ElectionScheduler) {
         let mut known = None;
         loop {
-            sleep(LOOK_EVERY).await;
+            sleep(TICK_INTERVAL).await;
             let ended = self.raft.metrics().borrow().running_state.clone();
             if let Err(error) = ended {
                 let fault = format!("the controller of this name server has stopped: {error}");
@@ -491,35 +533,39 @@ impl Controller {
                 known = leader;
             }
             if leader != Some(self.identity.node) {
-                duties.rest();
+                scheduler.reset();
                 continue;
             }
             let now_ms = self.now_ms();
-            let due = self.machine.table(|table| duties.due(table, &self.presence(), now_ms));
+            let due = self
+                .machine
+                .with_table(|table| scheduler.due_actions(table, &self.liveness(), now_ms));
             // A whole machine with many brokers may fail at once.
-            let mut done = JoinSet::new();
-            for duty in due {
-                done.spawn(self.clone().fulfil(duty));
+            let mut tasks = JoinSet::new();
+            for action in due {
+                tasks.spawn(self.clone().execute_action(action));
             }
-            while done.join_next().await.is_some() {}
+            while tasks.join_next().await.is_some() {}
         }
     }
 
-    async fn fulfil(self: Arc<Controller>, duty: Duty) {
-        let order = match duty {
-            Duty::Give(order) => order,
-            Duty::Doubt(master, order) => {
-                let Some(command) = self.ask_others(master, &order).await else { return };
-                Order { command, ..order }
+    async fn execute_action(self: Arc<Controller>, action: LeaderAction) {
+        let proposal = match action {
+            LeaderAction::Propose(proposal) => proposal,
+            LeaderAction::SuspectMaster(master, proposal) => {
+                let Some(command) = self.confirm_master_failure(master, &proposal).await else {
+                    return;
+                };
+                CommandProposal { command, ..proposal }
             }
         };
-        let text = format!("{order:?}");
-        let is_routine =
-            matches!(&order.command, Command::Reached { numbers, .. } if numbers.is_empty());
-        match timeout(GIVE_WAIT, self.carry_out(order)).await {
+        let text = format!("{proposal:?}");
+        let is_routine = matches!(&proposal.command, ControllerCommand::Reached { numbers, .. } if numbers.is_empty());
+        match timeout(PROPOSE_TIMEOUT, self.commit_as_leader(proposal)).await {
             Ok(Ok(Ok(_))) if is_routine => {}
             Ok(Ok(Ok(entry))) => {
-                let (epoch, master) = (entry.set.epoch, entry.set.master);
+                let epoch = entry.set.epoch;
+                let master = entry.set.master;
                 tracing::info!(command = text, epoch, ?master, "a replica set changed");
             }
             Ok(Ok(Err(refused))) => tracing::debug!(command = text, %refused, "not done"),
@@ -528,31 +574,38 @@ impl Controller {
         }
     }
 
-    /// Returns the command if a majority of the name servers has not heard of the master either. If
-    /// one of them heard that it went on alone, that comes first.
-    async fn ask_others(&self, master: Master, order: &Order) -> Option<Command> {
+    /// Returns the command if a majority of the name servers gets no heartbeats from the master. If
+    /// one reports that the master began an epoch without the controller, returns `ControllerCommand::Alone`
+    /// instead.
+    async fn confirm_master_failure(
+        &self,
+        master: ElectedMaster,
+        proposal: &CommandProposal,
+    ) -> Option<ControllerCommand> {
         let voters = self.voters();
         let majority = voters.len() / 2 + 1;
-        let mut asked = JoinSet::new();
+        let mut queries = JoinSet::new();
         for (id, node) in voters.into_iter().filter(|(id, _)| *id != self.identity.node) {
-            let ask = Ask::Heard { set: order.set.clone(), master };
-            let call = Call { to: Some((id, node.disk)), ask };
-            let (peers, wait) = (self.peers.clone(), OPINION_WAIT.max(self.election_timeout / 2));
-            asked.spawn(
-                async move { timeout(wait, peers.call::<Heard>(&node.address, &call)).await },
-            );
+            let ask = PeerRequest::Heard { set: proposal.set.clone(), master };
+            let call = PeerCall { to: Some((id, node.disk)), ask };
+            let peers = self.peers.clone();
+            let wait = VERDICT_TIMEOUT.max(self.election_timeout / 2);
+            queries.spawn(async move {
+                timeout(wait, peers.call::<MasterLiveness>(&node.address, &call)).await
+            });
         }
         let mut silent = 1;
-        while let Some(told) = asked.join_next().await {
-            let Ok(Ok(Ok(Heard { opinion, alone }))) = told else { continue };
-            let known = self.table(|table| table.sets.get(&order.set).map(|e| e.set.clone()))?;
-            let Master { number, run } = master;
+        while let Some(response) = queries.join_next().await {
+            let Ok(Ok(Ok(MasterLiveness { opinion, alone }))) = response else { continue };
+            let known =
+                self.with_table(|table| table.sets.get(&proposal.set).map(|e| e.set.clone()))?;
+            let ElectedMaster { number, run } = master;
             if let Some(led) = alone.filter(|led| *led > known.epoch) {
                 let id = known.in_sync.get(&number)?.id;
-                return Some(Command::Alone { epoch: known.epoch, led, number, id, run });
+                return Some(ControllerCommand::Alone { epoch: known.epoch, led, number, id, run });
             }
-            silent += usize::from(opinion == Opinion::Silent);
+            silent += usize::from(opinion == LivenessVerdict::Silent);
         }
-        (silent >= majority).then(|| order.command.clone())
+        (silent >= majority).then(|| proposal.command.clone())
     }
 }

@@ -1,22 +1,22 @@
-//! Requests between the name servers of a controller, and where each of them is.
+//! RPCs between the name servers of a controller, and their addresses.
 //!
-//! They are frames with opcode `Controller`, and JSON inside. The address in `peers` counts before
-//! the one in the Raft log, so name servers can move. A wrong address does no harm: requests name the
-//! number and the disk that they are for.
+//! They are frames with opcode `Controller`, and JSON inside. The address in `peers` overrides the
+//! one in the Raft log, so name servers can move. A wrong address does no harm: requests name the
+//! node id and the disk that they are for.
 
-use super::link::{Link, Reply};
-use super::store::machine::Meta;
-use super::types::{LogId, Node, NodeId, Types, Vote};
+use super::link::{PeerLink, PendingPeerResponse};
+use super::store::machine::RaftSnapshotMeta;
+use super::types::{LogId, NodeId, RaftNode, Types, Vote};
 use openraft::error::{InstallSnapshotError, RPCError, RaftError, RemoteError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
     VoteRequest, VoteResponse,
 };
-use ringmq_rules::liveness::Opinion;
-use ringmq_rules::set::Master;
-use ringmq_rules::table::Order;
-use ringmq_service::tls::Dial;
+use ringmq_rules::liveness::LivenessVerdict;
+use ringmq_rules::replica_set::ElectedMaster;
+use ringmq_rules::table::CommandProposal;
+use ringmq_service::tls::PeerDialer;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,234 +26,248 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 /// How long the leader waits before it tries an unreachable name server again.
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-/// What one name server asks another.
+/// A request from one name server to another.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Ask {
+pub(super) enum PeerRequest {
     Append(AppendEntriesRequest<Types>),
     Vote(VoteRequest<NodeId>),
     Snapshot(InstallSnapshotRequest<Types>),
-    /// Give this command, if you lead.
-    Give(Order),
-    /// What do you think of the master of this set?
+    /// Forwards a proposed command to the leader.
+    Give(CommandProposal),
+    /// Queries whether the peer gets heartbeats from the master of this replica set.
     Heard {
         set: String,
-        master: Master,
+        master: ElectedMaster,
     },
-    /// Who are you, and which group do you know?
+    /// Queries the peer's disk id and its view of the quorum.
     Who,
-    /// Take this name server into the group, which then has these members.
+    /// Requests admission of this name server to the quorum, which then has these members.
     Join {
         node: NodeId,
-        at: Node,
+        at: RaftNode,
         members: BTreeSet<NodeId>,
     },
-    /// Give your snapshot to this member of your group.
+    /// Requests the peer's snapshot for this member of its quorum.
     CopySnapshot {
         node: NodeId,
         disk: u64,
     },
 }
 
-/// A request, and for whom it is: number and disk. A name server on another disk refuses it.
+/// A request with the node id and disk id of its recipient. A name server on another disk rejects
+/// it.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Call {
+pub(super) struct PeerCall {
     pub(super) to: Option<(NodeId, u64)>,
-    pub(super) ask: Ask,
+    pub(super) ask: PeerRequest,
 }
 
-/// Answer to [`Ask::Heard`].
+/// Response to [`PeerRequest::Heard`].
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Heard {
-    pub(super) opinion: Opinion,
-    /// The master went on alone in this epoch.
+pub(super) struct MasterLiveness {
+    pub(super) opinion: LivenessVerdict,
+    /// The epoch that the master began without the controller.
     pub(super) alone: Option<u32>,
 }
 
-/// Answer to [`Ask::Who`].
+/// Response to [`PeerRequest::Who`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Who {
+pub(super) struct NodeStatus {
     pub(super) disk: u64,
-    /// The group that it was started with.
+    /// The quorum in the node's `peers` setting.
     pub(super) peers: BTreeMap<NodeId, String>,
-    /// The group that it belongs to; empty: none yet.
-    pub(super) members: BTreeMap<NodeId, Node>,
+    /// The voters in the node's Raft log; empty: it has not joined yet.
+    pub(super) members: BTreeMap<NodeId, RaftNode>,
 }
 
-/// Answer to [`Ask::CopySnapshot`].
+/// Response to [`PeerRequest::CopySnapshot`].
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Copied {
-    pub(super) meta: Meta,
+pub(super) struct SnapshotCopy {
+    pub(super) meta: RaftSnapshotMeta,
     pub(super) table: String,
 }
 
-/// The other name servers. Clones share one connection to each.
+/// RPC client for the other name servers. Clones share one connection to each.
 #[derive(Debug, Clone)]
-pub(super) struct Peers {
+pub(super) struct PeerNetwork {
     configured: Arc<BTreeMap<NodeId, String>>,
-    links: Arc<Mutex<BTreeMap<String, Link>>>,
-    dial: Dial,
-    silence: Duration,
+    links: Arc<Mutex<BTreeMap<String, PeerLink>>>,
+    dial: PeerDialer,
+    read_timeout: Duration,
     runtime: Handle,
 }
 
-impl Peers {
-    /// Connections run on the caller's runtime, and are replaced after `silence` without a response.
+impl PeerNetwork {
+    /// Connections run on the caller's runtime, and are replaced after `read_timeout` without a
+    /// response.
     pub(super) fn new(
         configured: BTreeMap<NodeId, String>,
-        dial: Dial,
-        silence: Duration,
-    ) -> Peers {
-        let (configured, links) = (Arc::new(configured), Arc::default());
-        Peers { configured, links, dial, silence, runtime: Handle::current() }
+        dial: PeerDialer,
+        read_timeout: Duration,
+    ) -> PeerNetwork {
+        let configured = Arc::new(configured);
+        let links = Arc::default();
+        PeerNetwork { configured, links, dial, read_timeout, runtime: Handle::current() }
     }
 
-    /// The group as it was configured.
+    /// The configured addresses, by node id.
     pub(super) fn configured(&self) -> &BTreeMap<NodeId, String> {
         &self.configured
     }
 
-    /// Returns a member of the Raft log with the address that it has today.
-    pub(super) fn locate(&self, id: NodeId, node: &Node) -> Node {
-        Node { address: self.configured.get(&id).unwrap_or(&node.address).clone(), disk: node.disk }
+    /// Returns a member from the Raft log with its currently configured address.
+    pub(super) fn resolve_address(&self, id: NodeId, node: &RaftNode) -> RaftNode {
+        RaftNode {
+            address: self.configured.get(&id).unwrap_or(&node.address).clone(),
+            disk: node.disk,
+        }
     }
 
-    /// Asks, and waits for the answer. It may be cancelled at any time.
+    /// Sends a request and waits for the response. It may be cancelled at any time.
     pub(super) async fn call<T: DeserializeOwned>(
         &self,
         address: &str,
-        call: &Call,
+        call: &PeerCall,
     ) -> io::Result<T> {
-        let (link, body) = (self.link(address), serde_json::to_vec(call)?);
-        let mut reply = match call.ask {
-            Ask::Who => link.send(body)?,
-            _ => link.send_in_turn(body).await?,
+        let link = self.link(address);
+        let body = serde_json::to_vec(call)?;
+        let mut pending = match call.ask {
+            PeerRequest::Who => link.send(body)?,
+            _ => link.send_unreserved(body).await?,
         };
-        decode(&reply.wait().await?)
+        decode_response(&pending.wait().await?)
     }
 
     /// Closes the connections to all other addresses, once they are no longer used.
-    pub(super) fn keep(&self, addresses: BTreeSet<&str>) {
+    pub(super) fn retain_links(&self, addresses: BTreeSet<&str>) {
         self.links().retain(|address, _| addresses.contains(address.as_str()));
     }
 
-    fn link(&self, address: &str) -> Link {
-        let new = || Link::new(&self.runtime, &self.dial, address, self.silence);
+    fn link(&self, address: &str) -> PeerLink {
+        let new = || PeerLink::new(&self.runtime, &self.dial, address, self.read_timeout);
         self.links().entry(address.to_owned()).or_insert_with(new).clone()
     }
 
-    fn links(&self) -> MutexGuard<'_, BTreeMap<String, Link>> {
+    fn links(&self) -> MutexGuard<'_, BTreeMap<String, PeerLink>> {
         self.links.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn decode<T: DeserializeOwned>(answer: &[u8]) -> io::Result<T> {
-    let answer: Result<T, String> = serde_json::from_slice(answer)?;
-    answer.map_err(io::Error::other)
+fn decode_response<T: DeserializeOwned>(response: &[u8]) -> io::Result<T> {
+    let response: Result<T, String> = serde_json::from_slice(response)?;
+    response.map_err(io::Error::other)
 }
 
-impl RaftNetworkFactory<Types> for Peers {
-    type Network = Peer;
+impl RaftNetworkFactory<Types> for PeerNetwork {
+    type Network = RaftPeer;
 
-    async fn new_client(&mut self, target: NodeId, node: &Node) -> Peer {
-        let link = self.link(&self.locate(target, node).address);
-        Peer { target, disk: node.disk, link, entries: None, heartbeat: None }
+    async fn new_client(&mut self, target: NodeId, node: &RaftNode) -> RaftPeer {
+        let link = self.link(&self.resolve_address(target, node).address);
+        RaftPeer { target, disk: node.disk, link, entries: None, heartbeat: None }
     }
 }
 
 /// One name server, as the Raft library sees it.
 ///
-/// The library waits for the response to an append for one heartbeat interval only, and then sends
-/// the same again. So an append that it gave up stays in flight here, and its response answers the
-/// repetition. To Raft, that is a response which the network delayed.
+/// The library waits for the response to an append for one heartbeat interval only, and then
+/// retries. So an append that it gave up stays in flight here, and its response is used for the
+/// retry. To Raft, that is a response which the network delayed.
 #[derive(Debug)]
-pub(super) struct Peer {
+pub(super) struct RaftPeer {
     target: NodeId,
     disk: u64,
-    link: Link,
-    /// The library sends heartbeats between the repetitions, so each kind has a place of its own.
-    entries: Option<Append>,
-    heartbeat: Option<Append>,
+    link: PeerLink,
+    /// The library sends heartbeats between retries, so each kind has a slot of its own.
+    entries: Option<InFlightAppend>,
+    heartbeat: Option<InFlightAppend>,
 }
 
-/// An append in flight.
+/// An `AppendEntries` request that awaits its response.
 #[derive(Debug)]
-struct Append {
+struct InFlightAppend {
     key: AppendKey,
     /// The entry up to which the logs match if it succeeds.
     last: Option<LogId>,
-    reply: Reply,
+    pending: PendingPeerResponse,
 }
 
-/// What a repetition has in common with the first attempt. It may have more entries.
+/// What a retry has in common with the first attempt. It may have more entries.
 #[derive(Debug, PartialEq, Eq)]
 struct AppendKey {
     vote: Vote,
     previous: Option<LogId>,
-    /// Of a heartbeat, which is how followers learn of a commit without delay.
+    /// The leader's commit index. Set only for heartbeats, which tell followers of a commit without
+    /// delay.
     committed: Option<LogId>,
 }
 
-type Failed<E> = RPCError<NodeId, Node, RaftError<NodeId, E>>;
+type RaftRpcError<E> = RPCError<NodeId, RaftNode, RaftError<NodeId, E>>;
 
-fn unreachable<E: std::error::Error>(error: &io::Error) -> RPCError<NodeId, Node, E> {
+fn unreachable<E: std::error::Error>(error: &io::Error) -> RPCError<NodeId, RaftNode, E> {
     RPCError::Unreachable(Unreachable::new(error))
 }
 
-impl Peer {
-    fn send(&self, ask: Ask) -> io::Result<Reply> {
-        self.link.send(serde_json::to_vec(&Call { to: Some((self.target, self.disk)), ask })?)
+impl RaftPeer {
+    fn send(&self, request: PeerRequest) -> io::Result<PendingPeerResponse> {
+        self.link.send(serde_json::to_vec(&PeerCall {
+            to: Some((self.target, self.disk)),
+            ask: request,
+        })?)
     }
 
-    fn in_flight(&mut self, is_heartbeat: bool) -> &mut Option<Append> {
+    fn in_flight(&mut self, is_heartbeat: bool) -> &mut Option<InFlightAppend> {
         if is_heartbeat { &mut self.heartbeat } else { &mut self.entries }
     }
 
-    async fn ask<T, E>(&self, ask: Ask) -> Result<T, RPCError<NodeId, Node, E>>
+    async fn call<T, E>(&self, request: PeerRequest) -> Result<T, RPCError<NodeId, RaftNode, E>>
     where
         T: DeserializeOwned,
         E: DeserializeOwned + std::error::Error,
     {
-        let body = async { self.send(ask)?.wait().await }.await;
-        self.read(body)
+        let body = async { self.send(request)?.wait().await }.await;
+        self.parse_response(body)
     }
 
     #[allow(clippy::result_large_err)] // The library's error.
-    fn read<T, E>(&self, body: io::Result<Vec<u8>>) -> Result<T, RPCError<NodeId, Node, E>>
+    fn parse_response<T, E>(
+        &self,
+        body: io::Result<Vec<u8>>,
+    ) -> Result<T, RPCError<NodeId, RaftNode, E>>
     where
         T: DeserializeOwned,
         E: DeserializeOwned + std::error::Error,
     {
-        match body.and_then(|body| decode::<Result<T, E>>(&body)) {
-            Ok(Ok(answer)) => Ok(answer),
+        match body.and_then(|body| decode_response::<Result<T, E>>(&body)) {
+            Ok(Ok(response)) => Ok(response),
             Ok(Err(error)) => Err(RPCError::RemoteError(RemoteError::new(self.target, error))),
             Err(error) => Err(unreachable(&error)),
         }
     }
 }
 
-impl RaftNetwork<Types> for Peer {
+impl RaftNetwork<Types> for RaftPeer {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<NodeId>, RPCError<NodeId, Node, RaftError<NodeId>>> {
+    ) -> Result<AppendEntriesResponse<NodeId>, RPCError<NodeId, RaftNode, RaftError<NodeId>>> {
         let is_heartbeat = request.entries.is_empty();
         let committed = request.leader_commit.filter(|_| is_heartbeat);
         let key = AppendKey { vote: request.vote, previous: request.prev_log_id, committed };
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         let append = match self.in_flight(is_heartbeat).take().filter(|sent| sent.key == key) {
             Some(sent) => sent,
-            None => match self.send(Ask::Append(request)) {
-                Ok(reply) => Append { key, last, reply },
+            None => match self.send(PeerRequest::Append(request)) {
+                Ok(pending) => InFlightAppend { key, last, pending },
                 Err(error) => return Err(unreachable(&error)),
             },
         };
         let sent_last = append.last;
-        let body = self.in_flight(is_heartbeat).insert(append).reply.wait().await;
+        let body = self.in_flight(is_heartbeat).insert(append).pending.wait().await;
         *self.in_flight(is_heartbeat) = None;
-        Ok(match self.read::<_, RaftError<NodeId>>(body)? {
+        Ok(match self.parse_response::<_, RaftError<NodeId>>(body)? {
             AppendEntriesResponse::Success if sent_last < last => {
                 AppendEntriesResponse::PartialSuccess(sent_last)
             }
@@ -265,19 +279,19 @@ impl RaftNetwork<Types> for Peer {
         &mut self,
         request: InstallSnapshotRequest<Types>,
         _: RPCOption,
-    ) -> Result<InstallSnapshotResponse<NodeId>, Failed<InstallSnapshotError>> {
-        self.ask(Ask::Snapshot(request)).await
+    ) -> Result<InstallSnapshotResponse<NodeId>, RaftRpcError<InstallSnapshotError>> {
+        self.call(PeerRequest::Snapshot(request)).await
     }
 
     async fn vote(
         &mut self,
         request: VoteRequest<NodeId>,
         _: RPCOption,
-    ) -> Result<VoteResponse<NodeId>, RPCError<NodeId, Node, RaftError<NodeId>>> {
-        self.ask(Ask::Vote(request)).await
+    ) -> Result<VoteResponse<NodeId>, RPCError<NodeId, RaftNode, RaftError<NodeId>>> {
+        self.call(PeerRequest::Vote(request)).await
     }
 
     fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(RETRY))
+        Backoff::new(std::iter::repeat(RETRY_BACKOFF))
     }
 }

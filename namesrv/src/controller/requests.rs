@@ -1,19 +1,23 @@
-//! Requests of brokers and operators to the controller: tables of the wire in, frames out.
+//! Handles requests from brokers and operators to the controller: FlatBuffers tables in, response
+//! frames out.
 //!
 //! Many of them wait, for a majority or for a change, so each is a future. Input is checked before
 //! the future is made.
 
-use super::admission::{HOLDS_NUMBER_MS, check_cluster, check_number};
-use super::node::{Controller, Fault};
+use super::admission::{NUMBER_HOLD_MS, check_cluster, check_replica_number};
+use super::node::{Controller, ProposalError};
 use crate::clock::wall_ms;
 use crate::config::NamesrvConfig;
 use crate::wire::{check_address, check_label};
-use ringmq_rules::candidates::{Candidates, Policy};
-use ringmq_rules::decide::REPLICAS_MAX;
+use ringmq_rules::candidates::{ElectionCandidates, ElectionPolicy};
 use ringmq_rules::handover;
-use ringmq_rules::liveness::{Beat, Presence};
-use ringmq_rules::set::{BrokerSet, Command, Number, Promise, Refused, Registration, ShardEnd};
-use ringmq_rules::table::{Entry, Order, unknown};
+use ringmq_rules::liveness::{LivenessTracker, ReplicaHeartbeat};
+use ringmq_rules::replica_set::{
+    CommandRejection, ControllerCommand, ElectionPromise, ReplicaNumber, ReplicaRegistration,
+    ReplicaSetState, ShardEnd,
+};
+use ringmq_rules::table::{CommandProposal, ReplicaSetEntry, unknown_replica_set};
+use ringmq_rules::transitions::REPLICAS_MAX;
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::controller::{
     ChangeInSync, FailOver, ForgetReplica, PeerMessage, PeerMessageArgs, PromiseEpoch,
@@ -30,51 +34,55 @@ use std::pin::Pin;
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
-/// Most shards of a broker.
+/// Maximum number of shards of a broker.
 const SHARDS_MAX: usize = 1_024;
 
-/// An answer to come: a whole frame.
-pub(crate) type Answer = Pin<Box<dyn Future<Output = Vec<u8>> + Send>>;
+/// A future that yields a complete response frame.
+pub(crate) type ResponseFuture = Pin<Box<dyn Future<Output = Vec<u8>> + Send>>;
 
-/// What is asked.
-enum Asked {
-    Give(Order),
-    Report { set: String, number: Number, beat: Beat },
+/// A decoded and validated request to the controller.
+enum ControllerRequest {
+    Propose(CommandProposal),
+    Heartbeat { set: String, number: ReplicaNumber, heartbeat: ReplicaHeartbeat },
     Watch { set: String, after: u64, wait: Duration },
     Query,
     Peer(Vec<u8>),
 }
 
-struct Refusal(Status, String);
+struct ControllerRequestError(Status, String);
 
-impl From<Fault> for Refusal {
-    fn from(fault: Fault) -> Refusal {
+impl From<ProposalError> for ControllerRequestError {
+    fn from(fault: ProposalError) -> ControllerRequestError {
         let status = match &fault {
-            Fault::Refused(refused) => return Refusal::from(refused.clone()),
-            Fault::NoMajority(_) => Status::NotReady,
+            ProposalError::Rejected(rejection) => {
+                return ControllerRequestError::from(rejection.clone());
+            }
+            ProposalError::NoMajority(_) => Status::NotReady,
         };
-        Refusal(status, fault.to_string())
+        ControllerRequestError(status, fault.to_string())
     }
 }
 
-impl From<Refused> for Refusal {
-    fn from(refused: Refused) -> Refusal {
-        let status = match refused {
-            Refused::Outdated { .. } | Refused::Electing(_) => Status::EpochMismatch,
-            Refused::Disputed(_) => Status::BadRequest,
-            Refused::Unknown(_) => Status::NotFound,
-            Refused::Impossible(_) => Status::BadRequest,
+impl From<CommandRejection> for ControllerRequestError {
+    fn from(rejection: CommandRejection) -> ControllerRequestError {
+        let status = match rejection {
+            CommandRejection::Outdated { .. } | CommandRejection::Electing(_) => {
+                Status::EpochMismatch
+            }
+            CommandRejection::Disputed(_) => Status::BadRequest,
+            CommandRejection::Unknown(_) => Status::NotFound,
+            CommandRejection::Impossible(_) => Status::BadRequest,
         };
-        Refusal(status, refused.to_string())
+        ControllerRequestError(status, rejection.to_string())
     }
 }
 
-fn bad(text: String) -> Refusal {
-    Refusal(Status::BadRequest, text)
+fn bad_request(text: String) -> ControllerRequestError {
+    ControllerRequestError(Status::BadRequest, text)
 }
 
-/// Whether the controller answers these requests.
-pub(crate) fn are_for_controller(opcode: Opcode) -> bool {
+/// Whether the controller handles requests with this opcode.
+pub(crate) fn is_controller_opcode(opcode: Opcode) -> bool {
     matches!(
         opcode,
         Opcode::Controller
@@ -90,206 +98,256 @@ pub(crate) fn are_for_controller(opcode: Opcode) -> bool {
     )
 }
 
-/// Answers a request that is for the controller.
-pub(crate) fn serve(
+/// Validates a controller request, and returns the future of its response.
+pub(crate) fn handle_request(
     controller: &Arc<Controller>,
     config: &NamesrvConfig,
     opcode: Opcode,
     frame: &Frame<'_>,
-) -> Answer {
+) -> ResponseFuture {
     let correlation = frame.header.correlation.get();
-    let asked = read(controller, config, opcode, frame);
+    let request = decode_request(controller, config, opcode, frame);
     let controller = controller.clone();
     Box::pin(async move {
-        let (mut out, mut builder) = (Vec::new(), FrameBuilder::new());
-        let answered = match asked {
-            Ok(asked) => {
-                answer(&controller, asked, opcode, correlation, (&mut builder, &mut out)).await
+        let mut out = Vec::new();
+        let mut builder = FrameBuilder::new();
+        let result = match request {
+            Ok(request) => {
+                execute_request(&controller, request, opcode, correlation, (&mut builder, &mut out))
+                    .await
             }
-            Err(refusal) => Err(refusal),
+            Err(error) => Err(error),
         };
-        if let Err(Refusal(status, message)) = answered {
+        if let Err(ControllerRequestError(status, message)) = result {
             tracing::debug!(opcode = opcode.name(), %status, message, "refused");
-            builder.refuse(&mut out, opcode.code(), correlation, status, &message);
+            builder.error_response(&mut out, opcode.code(), correlation, status, &message);
         }
         out
     })
 }
 
-async fn answer(
+async fn execute_request(
     controller: &Controller,
-    asked: Asked,
+    request: ControllerRequest,
     opcode: Opcode,
     correlation: u64,
     (builder, out): (&mut FrameBuilder, &mut Vec<u8>),
-) -> Result<(), Refusal> {
+) -> Result<(), ControllerRequestError> {
     let code = opcode.code();
-    let (set, entry) = match asked {
-        Asked::Give(order) => {
-            let set = order.set.clone();
-            (set, controller.give(order).await?)
+    let (set, entry) = match request {
+        ControllerRequest::Propose(proposal) => {
+            let set = proposal.set.clone();
+            (set, controller.propose(proposal).await?)
         }
-        Asked::Watch { set, after, wait } => {
+        ControllerRequest::Watch { set, after, wait } => {
             let entry = controller.watch(&set, after, wait).await?;
             (set, entry)
         }
-        Asked::Report { set, number, beat } => {
-            controller.beat(&set, number, beat)?;
-            builder.done(out, code, correlation);
+        ControllerRequest::Heartbeat { set, number, heartbeat } => {
+            controller.handle_heartbeat(&set, number, heartbeat)?;
+            builder.empty_response(out, code, correlation);
             return Ok(());
         }
-        Asked::Query => {
-            builder.answer(out, code, correlation, 0, |fbb| status(fbb, controller));
+        ControllerRequest::Query => {
+            builder.response(out, code, correlation, 0, |fbb| encode_status(fbb, controller));
             return Ok(());
         }
-        Asked::Peer(body) => {
-            let body = controller.answer(&body).await;
-            builder.answer(out, code, correlation, 0, |fbb| {
+        ControllerRequest::Peer(body) => {
+            let body = controller.handle_peer_call(&body).await;
+            builder.response(out, code, correlation, 0, |fbb| {
                 let body = Some(fbb.create_vector(&body));
                 PeerMessage::create(fbb, &PeerMessageArgs { body })
             });
             return Ok(());
         }
     };
-    let view = View::new(controller);
-    builder.answer(out, code, correlation, 0, |fbb| view.write_entry(fbb, &set, &entry));
+    let encoder = SetEntryEncoder::new(controller);
+    builder.response(out, code, correlation, 0, |fbb| encoder.write_entry(fbb, &set, &entry));
     Ok(())
 }
 
-fn table<'a, T>(frame: &Frame<'a>) -> Result<T::Inner, Refusal>
+fn decode_table<'a, T>(frame: &Frame<'a>) -> Result<T::Inner, ControllerRequestError>
 where
     T: Follow<'a> + Verifiable + 'a,
 {
     let read = frame::read_table::<T>(frame.table);
-    read.map_err(|error| bad(format!("malformed request: {error}")))
+    read.map_err(|error| bad_request(format!("malformed request: {error}")))
 }
 
-fn read(
+fn decode_request(
     controller: &Controller,
     config: &NamesrvConfig,
     opcode: Opcode,
     frame: &Frame<'_>,
-) -> Result<Asked, Refusal> {
+) -> Result<ControllerRequest, ControllerRequestError> {
     if !frame.run.is_empty() {
-        return Err(bad(format!(
+        return Err(bad_request(format!(
             "{} has no records, but bytes follow its metadata",
             opcode.name()
         )));
     }
     let (set, command) = match opcode {
         Opcode::RegisterReplica => {
-            let table = table::<RegisterReplica<'_>>(frame)?;
-            let broker = registration(&table)?;
-            admit(controller, config, table.set(), &broker)?;
-            (table.set(), Command::Register(broker))
+            let table = decode_table::<RegisterReplica<'_>>(frame)?;
+            let broker = decode_registration(&table)?;
+            admit_replica(controller, config, table.set(), &broker)?;
+            (table.set(), ControllerCommand::Register(broker))
         }
         Opcode::ReportReplica => {
-            let table = table::<ReportReplica<'_>>(frame)?;
-            let (set, beat) = (table.set().to_owned(), beat(&table)?);
-            return Ok(Asked::Report { set, number: table.replica(), beat });
+            let table = decode_table::<ReportReplica<'_>>(frame)?;
+            let set = table.set().to_owned();
+            let heartbeat = decode_heartbeat(&table)?;
+            return Ok(ControllerRequest::Heartbeat { set, number: table.replica(), heartbeat });
         }
         Opcode::ChangeInSync => {
-            let table = table::<ChangeInSync<'_>>(frame)?;
-            (table.set(), change(controller, &table)?)
+            let table = decode_table::<ChangeInSync<'_>>(frame)?;
+            (table.set(), in_sync_command(controller, &table)?)
         }
         Opcode::StepDown => {
-            let table = table::<StepDown<'_>>(frame)?;
-            let (epoch, version, leaving) = (table.epoch(), table.version(), Some(table.replica()));
+            let table = decode_table::<StepDown<'_>>(frame)?;
+            let epoch = table.epoch();
+            let version = table.version();
+            let leaving = Some(table.replica());
             (
                 table.set(),
-                Command::Call { epoch, version, leaving, is_cut_off: false, forbids_loss: false },
+                ControllerCommand::Call {
+                    epoch,
+                    version,
+                    leaving,
+                    is_cut_off: false,
+                    forbids_loss: false,
+                },
             )
         }
         Opcode::PromiseEpoch => {
-            let table = table::<PromiseEpoch<'_>>(frame)?;
-            let promise = promise(controller, &table)?;
+            let table = decode_table::<PromiseEpoch<'_>>(frame)?;
+            let promise = decode_promise(controller, &table)?;
             (
                 table.set(),
-                Command::Promise { epoch: table.epoch(), number: table.replica(), promise },
+                ControllerCommand::Promise {
+                    epoch: table.epoch(),
+                    number: table.replica(),
+                    promise,
+                },
             )
         }
         Opcode::FailOver => {
-            let table = table::<FailOver<'_>>(frame)?;
-            let to = Some(table.to()).filter(|to| *to != -1).map(Number::try_from).transpose();
+            let table = decode_table::<FailOver<'_>>(frame)?;
             let to =
-                to.map_err(|_| bad(format!("{} is not a valid replica number", table.to())))?;
-            let known = set_of(controller, table.set()).ok_or_else(|| unknown(table.set()))?;
+                Some(table.to()).filter(|to| *to != -1).map(ReplicaNumber::try_from).transpose();
+            let to = to.map_err(|_| {
+                bad_request(format!("{} is not a valid replica number", table.to()))
+            })?;
+            let known = find_replica_set(controller, table.set())
+                .ok_or_else(|| unknown_replica_set(table.set()))?;
             if let Some(to) = to.filter(|_| !known.rivals.is_empty() && !table.accept_loss()) {
                 check_rival(controller, table.set(), to, &known)?;
             }
-            let BrokerSet { epoch, version, .. } = known;
+            let ReplicaSetState { epoch, version, .. } = known;
             (
                 table.set(),
-                Command::FailOver { epoch, version, to, accept_loss: table.accept_loss() },
+                ControllerCommand::FailOver {
+                    epoch,
+                    version,
+                    to,
+                    accept_loss: table.accept_loss(),
+                },
             )
         }
         Opcode::ForgetReplica => {
-            let table = table::<ForgetReplica<'_>>(frame)?;
-            let (set, number) = (table.set(), table.replica());
-            let number = Some(number).filter(|n| *n != -1).map(Number::try_from).transpose();
-            let number = number
-                .map_err(|_| bad(format!("{} is not a valid replica number", table.replica())))?;
-            let known = set_of(controller, set).ok_or_else(|| unknown(set))?;
-            let (presence, now_ms) = (controller.presence(), controller.now_ms());
-            let runs = |replica: &&Number| {
-                let last = presence.last(set, **replica, now_ms);
-                last.is_some_and(|(idle_ms, _)| idle_ms < HOLDS_NUMBER_MS)
+            let table = decode_table::<ForgetReplica<'_>>(frame)?;
+            let set = table.set();
+            let number = table.replica();
+            let number = Some(number).filter(|n| *n != -1).map(ReplicaNumber::try_from).transpose();
+            let number = number.map_err(|_| {
+                bad_request(format!("{} is not a valid replica number", table.replica()))
+            })?;
+            let known =
+                find_replica_set(controller, set).ok_or_else(|| unknown_replica_set(set))?;
+            let liveness = controller.liveness();
+            let now_ms = controller.now_ms();
+            let is_running = |replica: &&ReplicaNumber| {
+                let last = liveness.last_heartbeat(set, **replica, now_ms);
+                last.is_some_and(|(idle_ms, _)| idle_ms < NUMBER_HOLD_MS)
             };
             let mut named =
                 known.replicas.keys().filter(|n| number.is_none_or(|number| number == **n));
-            if let Some(running) = named.find(runs) {
-                return Err(bad(format!(
+            if let Some(running) = named.find(is_running) {
+                return Err(bad_request(format!(
                     "replica {running} of {set} is running: only an offline replica can be \
                      forgotten"
                 )));
             }
-            (set, Command::Forget { number })
+            (set, ControllerCommand::Forget { number })
         }
         Opcode::WatchSet => {
-            let table = table::<WatchSet<'_>>(frame)?;
+            let table = decode_table::<WatchSet<'_>>(frame)?;
             let wait = Duration::from_millis(u64::from(table.wait_ms().min(LONG_POLL_MS_MAX)));
-            return Ok(Asked::Watch { set: table.set().to_owned(), after: table.after(), wait });
+            return Ok(ControllerRequest::Watch {
+                set: table.set().to_owned(),
+                after: table.after(),
+                wait,
+            });
         }
         Opcode::QueryController => {
-            table::<QueryController<'_>>(frame)?;
-            return Ok(Asked::Query);
+            decode_table::<QueryController<'_>>(frame)?;
+            return Ok(ControllerRequest::Query);
         }
-        _ => return Ok(Asked::Peer(table::<PeerMessage<'_>>(frame)?.body().bytes().to_vec())),
+        _ => {
+            return Ok(ControllerRequest::Peer(
+                decode_table::<PeerMessage<'_>>(frame)?.body().bytes().to_vec(),
+            ));
+        }
     };
-    Ok(Asked::Give(Order { set: set.to_owned(), command }))
+    Ok(ControllerRequest::Propose(CommandProposal { set: set.to_owned(), command }))
 }
 
 /// Returns the change of the in-sync set, or the election that takes its place.
-fn change(controller: &Controller, table: &ChangeInSync<'_>) -> Result<Command, Refusal> {
-    let (epoch, version, number) = (table.epoch(), table.version(), table.replica());
-    let change = Command::Change { epoch, version, number, id: table.id(), add: table.add() };
-    let known = set_of(controller, table.set()).ok_or_else(|| unknown(table.set()))?;
-    let (asked, now_ms) = ((change, table.min_in_sync()), controller.now_ms());
-    let weighed = handover::weigh((table.set(), &known), &mut controller.presence(), asked, now_ms);
-    weighed.ok_or_else(|| {
+fn in_sync_command(
+    controller: &Controller,
+    table: &ChangeInSync<'_>,
+) -> Result<ControllerCommand, ControllerRequestError> {
+    let epoch = table.epoch();
+    let version = table.version();
+    let number = table.replica();
+    let change =
+        ControllerCommand::Change { epoch, version, number, id: table.id(), add: table.add() };
+    let known = find_replica_set(controller, table.set())
+        .ok_or_else(|| unknown_replica_set(table.set()))?;
+    let request = (change, table.min_in_sync());
+    let now_ms = controller.now_ms();
+    let reviewed = handover::review_in_sync_change(
+        (table.set(), &known),
+        &mut controller.liveness(),
+        request,
+        now_ms,
+    );
+    reviewed.ok_or_else(|| {
         let text = format!("replica {number} may be running and able to take over: try again");
-        Refusal(Status::NotReady, text)
+        ControllerRequestError(Status::NotReady, text)
     })
 }
 
-/// Refuses to choose a rival while another broker has more: the others would cut their logs.
+/// Rejects choosing a rival master while another replica has a longer log, which would be
+/// truncated.
 fn check_rival(
     controller: &Controller,
     set: &str,
-    to: Number,
-    known: &BrokerSet,
-) -> Result<(), Refusal> {
-    let (presence, now_ms) = (controller.presence(), controller.now_ms());
-    let length = |number: Number| {
-        let last = presence.last(set, number, now_ms);
-        last.map_or(0, |(_, beat)| {
-            beat.ends.iter().fold(0, |all: u64, end| all.saturating_add(*end))
+    to: ReplicaNumber,
+    known: &ReplicaSetState,
+) -> Result<(), ControllerRequestError> {
+    let liveness = controller.liveness();
+    let now_ms = controller.now_ms();
+    let length = |number: ReplicaNumber| {
+        let last = liveness.last_heartbeat(set, number, now_ms);
+        last.map_or(0, |(_, heartbeat)| {
+            heartbeat.ends.iter().fold(0, |all: u64, end| all.saturating_add(*end))
         })
     };
     let longest = known.replicas.keys().copied().max_by_key(|number| length(*number));
     match longest.filter(|longest| length(*longest) > length(to)) {
         None => Ok(()),
-        Some(longest) => Err(bad(format!(
+        Some(longest) => Err(bad_request(format!(
             "replica {longest} has {} bytes more than replica {to}, which would be lost: choose it, or add \
              --accept-loss",
             length(longest) - length(to)
@@ -297,38 +355,46 @@ fn check_rival(
     }
 }
 
-fn set_of(controller: &Controller, name: &str) -> Option<BrokerSet> {
-    controller.table(|table| table.sets.get(name).map(|entry| entry.set.clone()))
+fn find_replica_set(controller: &Controller, name: &str) -> Option<ReplicaSetState> {
+    controller.with_table(|table| table.sets.get(name).map(|entry| entry.set.clone()))
 }
 
-fn check_shards(count: usize) -> Result<(), Refusal> {
+fn check_shards(count: usize) -> Result<(), ControllerRequestError> {
     if (1..=SHARDS_MAX).contains(&count) {
         return Ok(());
     }
-    Err(bad(format!("the request names {count} shards: 1 to {SHARDS_MAX} are possible")))
+    Err(bad_request(format!("the request names {count} shards: 1 to {SHARDS_MAX} are possible")))
 }
 
 /// Returns the lowest of the shards' last epochs, the highest, and the end of each log.
-fn shards(list: Option<Vector<'_, ShardLog>>) -> Result<(u32, u32, Vec<u64>), Refusal> {
+fn decode_shard_logs(
+    list: Option<Vector<'_, ShardLog>>,
+) -> Result<(u32, u32, Vec<u64>), ControllerRequestError> {
     let shards: Vec<_> = list.into_iter().flatten().copied().collect();
     check_shards(shards.len())?;
     let epochs = || shards.iter().map(ShardLog::epoch);
-    let (lowest, highest) = (epochs().min().unwrap_or(0), epochs().max().unwrap_or(0));
+    let lowest = epochs().min().unwrap_or(0);
+    let highest = epochs().max().unwrap_or(0);
     Ok((lowest, highest, shards.iter().map(ShardLog::end).collect()))
 }
 
-fn registration(table: &RegisterReplica<'_>) -> Result<Registration, Refusal> {
-    check_label("set", table.set()).map_err(bad)?;
-    check_address(table.address()).map_err(bad)?;
-    table.cluster().map_or(Ok(()), |cluster| check_label("cluster", cluster)).map_err(bad)?;
+fn decode_registration(
+    table: &RegisterReplica<'_>,
+) -> Result<ReplicaRegistration, ControllerRequestError> {
+    check_label("set", table.set()).map_err(bad_request)?;
+    check_address(table.address()).map_err(bad_request)?;
+    table
+        .cluster()
+        .map_or(Ok(()), |cluster| check_label("cluster", cluster))
+        .map_err(bad_request)?;
     if table.id() == 0 || table.run() == 0 {
-        return Err(bad("id and run must not be 0: both are random numbers".to_owned()));
+        return Err(bad_request("id and run must not be 0: both are random numbers".to_owned()));
     }
-    let (log_epoch, highest, _) = shards(table.shards())?;
+    let (log_epoch, highest, _) = decode_shard_logs(table.shards())?;
     if table.roster().is_some_and(|roster| roster.len() > REPLICAS_MAX) {
-        return Err(bad(format!("the roster names more than {REPLICAS_MAX} replicas")));
+        return Err(bad_request(format!("the roster names more than {REPLICAS_MAX} replicas")));
     }
-    Ok(Registration {
+    Ok(ReplicaRegistration {
         number: table.replica(),
         id: table.id(),
         run: table.run(),
@@ -344,82 +410,91 @@ fn registration(table: &RegisterReplica<'_>) -> Result<Registration, Refusal> {
     })
 }
 
-/// Checks a registration, and notes a rejection for operators.
-fn admit(
+/// Checks a registration, and records a rejection for operators.
+fn admit_replica(
     controller: &Controller,
     config: &NamesrvConfig,
     set: &str,
-    broker: &Registration,
-) -> Result<(), Refusal> {
-    let checked = check_room(controller, config, set, broker);
+    broker: &ReplicaRegistration,
+) -> Result<(), ControllerRequestError> {
+    let checked = check_registration(controller, config, set, broker);
     match &checked {
         Ok(()) => controller.rejections().remove(&broker.address),
-        Err(Refusal(_, why)) => {
-            controller.rejections().add(&broker.address, why, controller.now_ms())
+        Err(ControllerRequestError(_, reason)) => {
+            controller.rejections().add(&broker.address, reason, controller.now_ms())
         }
     }
     checked
 }
 
-/// Refuses a set too many, and a broker that does not belong into its set.
-fn check_room(
+/// Rejects a replica set above the limit, and a broker that does not belong in its replica set.
+fn check_registration(
     controller: &Controller,
     config: &NamesrvConfig,
     set: &str,
-    broker: &Registration,
-) -> Result<(), Refusal> {
-    let Some(known) = set_of(controller, set) else {
+    broker: &ReplicaRegistration,
+) -> Result<(), ControllerRequestError> {
+    let Some(known) = find_replica_set(controller, set) else {
         let limit = config.brokers_max;
-        if controller.table(|table| table.sets.len()) < limit {
+        if controller.with_table(|table| table.sets.len()) < limit {
             return Ok(());
         }
         let text = format!(
             "replica set {set} would be one too many: at most {limit} are allowed here (see \
              `brokers_max`)"
         );
-        return Err(Refusal(Status::TooMany, text));
+        return Err(ControllerRequestError(Status::TooMany, text));
     };
-    let denied = |text| Refusal(Status::Denied, text);
+    let denied = |text| ControllerRequestError(Status::Denied, text);
     check_cluster((set, &known), broker).map_err(denied)?;
-    let (presence, now_ms) = (controller.presence(), controller.now_ms());
-    check_number((set, &known), broker, (&presence, now_ms)).map_err(denied)
+    let liveness = controller.liveness();
+    let now_ms = controller.now_ms();
+    check_replica_number((set, &known), broker, (&liveness, now_ms)).map_err(denied)
 }
 
-fn beat(table: &ReportReplica<'_>) -> Result<Beat, Refusal> {
-    let (_, _, ends) = shards(table.shards())?;
+fn decode_heartbeat(table: &ReportReplica<'_>) -> Result<ReplicaHeartbeat, ControllerRequestError> {
+    let (_, _, ends) = decode_shard_logs(table.shards())?;
     let watermarks: Vec<u64> = table.watermarks().into_iter().flatten().collect();
-    let reached: Vec<Number> = table.reached().into_iter().flatten().collect();
+    let reached: Vec<ReplicaNumber> = table.reached().into_iter().flatten().collect();
     if watermarks.len() > ends.len() || reached.len() > REPLICAS_MAX {
-        return Err(bad(
-            "the report has more watermarks than shards, or too many replicas".to_owned()
+        return Err(bad_request(
+            "the report has more watermarks than shards, or too many replicas".to_owned(),
         ));
     }
-    let (id, run, leads, alone) = (table.id(), table.run(), table.leads(), table.alone());
+    let id = table.id();
+    let incarnation = table.run();
+    let master_epoch = table.leads();
+    let alone = table.alone();
     let clock_ms = Some(table.wall_ms()).filter(|ms| *ms != 0);
     let clock_ahead_ms = clock_ms.map(|ms| ms.saturating_sub(wall_ms()));
-    let (is_full, lacks_master) = (table.full(), table.lacks_master());
-    Ok(Beat {
+    let is_full = table.full();
+    let master_unreachable = table.lacks_master();
+    Ok(ReplicaHeartbeat {
         id,
-        run,
+        incarnation,
         ends,
-        leads,
+        master_epoch,
         alone,
         watermarks,
         reached,
         clock_ahead_ms,
         is_full,
-        lacks_master,
+        master_unreachable,
     })
 }
 
-fn promise(controller: &Controller, table: &PromiseEpoch<'_>) -> Result<Promise, Refusal> {
-    let (log_epoch, _, ends) = shards(table.shards())?;
-    let known = set_of(controller, table.set()).ok_or_else(|| unknown(table.set()))?;
+fn decode_promise(
+    controller: &Controller,
+    table: &PromiseEpoch<'_>,
+) -> Result<ElectionPromise, ControllerRequestError> {
+    let (log_epoch, _, ends) = decode_shard_logs(table.shards())?;
+    let known = find_replica_set(controller, table.set())
+        .ok_or_else(|| unknown_replica_set(table.set()))?;
     let watermarks = table.watermarks().into_iter().flatten().chain(std::iter::repeat(0));
     let shards = table.shards().into_iter().flatten().zip(watermarks);
     let shards =
         shards.map(|(log, watermark)| ShardEnd { epoch: log.epoch(), end: log.end(), watermark });
-    Ok(Promise {
+    Ok(ElectionPromise {
         id: table.id(),
         log_epoch,
         length: ends.iter().fold(0, |all, end| all.saturating_add(*end)),
@@ -427,21 +502,21 @@ fn promise(controller: &Controller, table: &PromiseEpoch<'_>) -> Result<Promise,
         crashed: table.crashed(),
         restarted: table.restarted(),
         shards: shards.collect(),
-        outdated: controller.presence().is_outdated(table.set(), &known, &ends),
+        outdated: controller.liveness().is_outdated(table.set(), &known, &ends),
     })
 }
 
-fn status<'a>(
+fn encode_status<'a>(
     fbb: &mut FlatBufferBuilder<'a>,
     controller: &Controller,
 ) -> WIPOffset<QueryControllerAnswer<'a>> {
-    let sets = controller.table(|table| table.sets.clone());
-    let view = View::new(controller);
+    let sets = controller.with_table(|table| table.sets.clone());
+    let encoder = SetEntryEncoder::new(controller);
     let sets: Vec<_> =
-        sets.iter().map(|(name, entry)| view.write_entry(fbb, name, entry)).collect();
-    drop(view);
+        sets.iter().map(|(name, entry)| encoder.write_entry(fbb, name, entry)).collect();
+    drop(encoder);
     let voters: Vec<_> = controller
-        .settled_voters()
+        .committed_voters()
         .iter()
         .map(|(node, at)| {
             let address = Some(fbb.create_string(&at.address));
@@ -449,9 +524,9 @@ fn status<'a>(
         })
         .collect();
     let rejected = controller.rejections().recent(controller.now_ms());
-    let rejected: Vec<_> = rejected.iter().map(|why| fbb.create_string(why)).collect();
+    let rejected: Vec<_> = rejected.iter().map(|reason| fbb.create_string(reason)).collect();
     let args = QueryControllerAnswerArgs {
-        node: controller.node(),
+        node: controller.node_id(),
         leader: controller.working_leader().unwrap_or(0),
         voters: Some(fbb.create_vector(&voters)),
         sets: Some(fbb.create_vector(&sets)),
@@ -461,25 +536,31 @@ fn status<'a>(
     QueryControllerAnswer::create(fbb, &args)
 }
 
-/// What this name server adds to an entry.
-struct View<'c> {
+/// Encodes replica set entries, adding this name server's view of liveness.
+struct SetEntryEncoder<'c> {
     group: u64,
-    presence: MutexGuard<'c, Presence>,
-    policy: Policy,
+    liveness: MutexGuard<'c, LivenessTracker>,
+    policy: ElectionPolicy,
     now_ms: u64,
 }
 
-impl View<'_> {
-    fn new(controller: &Controller) -> View<'_> {
-        let (group, now_ms) = (controller.table(|table| table.group), controller.now_ms());
-        View { group, presence: controller.presence(), policy: controller.policy, now_ms }
+impl SetEntryEncoder<'_> {
+    fn new(controller: &Controller) -> SetEntryEncoder<'_> {
+        let group = controller.with_table(|table| table.group);
+        let now_ms = controller.now_ms();
+        SetEntryEncoder {
+            group,
+            liveness: controller.liveness(),
+            policy: controller.policy,
+            now_ms,
+        }
     }
 
     fn write_entry<'a>(
         &self,
         fbb: &mut FlatBufferBuilder<'a>,
         name: &str,
-        Entry { set, change }: &Entry,
+        ReplicaSetEntry { set, change }: &ReplicaSetEntry,
     ) -> WIPOffset<SetEntry<'a>> {
         let election = set.election.as_ref();
         let replicas: Vec<_> = set
@@ -487,8 +568,8 @@ impl View<'_> {
             .iter()
             .map(|(number, replica)| {
                 let member = set.in_sync.get(number);
-                let last = self.presence.last(name, *number, self.now_ms);
-                let last = last.filter(|(_, beat)| beat.id == replica.id);
+                let last = self.liveness.last_heartbeat(name, *number, self.now_ms);
+                let last = last.filter(|(_, heartbeat)| heartbeat.id == replica.id);
                 let args = ReplicaEntryArgs {
                     replica: *number,
                     id: replica.id,
@@ -498,8 +579,8 @@ impl View<'_> {
                     votes: replica.votes,
                     promised: election
                         .is_some_and(|election| election.promises.contains_key(number)),
-                    end: last.map_or(0, |(_, beat)| {
-                        beat.ends.iter().fold(0, |a, e| a.saturating_add(*e))
+                    end: last.map_or(0, |(_, heartbeat)| {
+                        heartbeat.ends.iter().fold(0, |a, e| a.saturating_add(*e))
                     }),
                     idle_ms: last.map_or(u32::MAX, |(idle_ms, _)| {
                         idle_ms.min(u64::from(u32::MAX - 1)) as u32
@@ -509,8 +590,9 @@ impl View<'_> {
             })
             .collect();
         let rivals: Vec<u32> = set.rivals.iter().copied().collect();
-        let candidates = Candidates::of((name, set), &self.presence, self.policy, self.now_ms);
-        let obstacle = candidates.and_then(|candidates| candidates.obstacle());
+        let candidates =
+            ElectionCandidates::new((name, set), &self.liveness, self.policy, self.now_ms);
+        let obstacle = candidates.and_then(|candidates| candidates.blocking_reason());
         let args = SetEntryArgs {
             loss_epoch: set.loss_epoch,
             obstacle: obstacle.map(|text| fbb.create_string(&text)),

@@ -2,24 +2,24 @@
 
 use super::*;
 
-const LIMITS: TableLimits = TableLimits { brokers: 3, topics_per_broker: 4 };
+const LIMITS: RouteTableLimits = RouteTableLimits { brokers: 3, topics_per_broker: 4 };
 
-fn broker(name: &str, instance: u64) -> Broker {
+fn broker(name: &str, instance: u64) -> RegisteredBroker {
     let address = format!("{name}:10911");
-    Broker {
+    RegisteredBroker {
         cluster: "c".into(),
         name: name.into(),
         id: 0,
         address,
         instance,
         shards: 2,
-        data: 7,
+        data_dir_id: 7,
         features: 0,
     }
 }
 
-fn topic(id: u32, version: u64) -> Topic {
-    Topic {
+fn topic(id: u32, version: u64) -> BrokerTopic {
+    BrokerTopic {
         places: Default::default(),
         id,
         version,
@@ -32,19 +32,19 @@ fn topic(id: u32, version: u64) -> Topic {
     }
 }
 
-fn hash(topics: &[(&str, Topic)]) -> u64 {
+fn hash(topics: &[(&str, BrokerTopic)]) -> u64 {
     topics.iter().fold(0, |hash, (name, topic)| hash.wrapping_add(topic.hash(name)))
 }
 
-fn entries(topics: &[(&str, Topic)]) -> Vec<TopicEntry> {
+fn entries(topics: &[(&str, BrokerTopic)]) -> Vec<TopicEntry> {
     topics.iter().map(|(name, topic)| ((*name).into(), Some(topic.clone()))).collect()
 }
 
 fn register(
     table: &mut RouteTable,
-    session: Session,
-    broker: Broker,
-    topics: &[(&str, Topic)],
+    session: SessionId,
+    broker: RegisteredBroker,
+    topics: &[(&str, BrokerTopic)],
 ) -> Vec<String> {
     let outcome =
         table.register(session, broker, (1, hash(topics)), entries(topics)).expect("within limits");
@@ -63,7 +63,7 @@ fn brokers_of(table: &RouteTable, topic: &str) -> Vec<(String, u32)> {
     snapshot.brokers.iter().map(|(broker, topic)| (broker.name.clone(), topic.id)).collect()
 }
 
-fn at(name: &str, id: u32) -> (String, u32) {
+fn hosted_on(name: &str, id: u32) -> (String, u32) {
     (name.to_owned(), id)
 }
 
@@ -75,21 +75,22 @@ fn brokers_of_a_topic_are_sorted_and_versions_grow() {
     let first = table.route("t");
     assert_eq!(register(&mut table, 2, broker("a", 1), &[("t", topic(7, 1))]), ["t"]);
     let second = table.route("t");
-    assert_eq!(brokers_of(&table, "t"), [at("a", 7), at("b", 5)]);
+    assert_eq!(brokers_of(&table, "t"), [hosted_on("a", 7), hosted_on("b", 5)]);
     assert!(first.version > 100 && second.version > first.version);
     assert_eq!(first.brokers.len(), 1, "a snapshot does not change");
     assert_eq!(sorted(&table.remove(2, 0)), ["t"]);
     assert_eq!(sorted(&table.remove(1, 0)), ["t"]);
     assert!(table.route("t").version > second.version);
     assert_eq!((table.topic_count(), table.brokers().count()), (1, 0));
-    assert_eq!(sorted(&table.forget_away(0)), ["t", "t"]);
-    assert_eq!((table.topic_count(), table.away().count()), (0, 0));
+    assert_eq!(sorted(&table.expire_offline(0)), ["t", "t"]);
+    assert_eq!((table.topic_count(), table.offline_brokers().count()), (0, 0));
 }
 
 #[test]
-fn a_registration_again_changes_only_what_differs() {
+fn a_repeated_registration_changes_only_what_differs() {
     let mut table = RouteTable::new(0, LIMITS);
-    let (one, two) = (topic(1, 1), topic(2, 1));
+    let one = topic(1, 1);
+    let two = topic(2, 1);
     register(&mut table, 1, broker("a", 1), &[("x", one), ("y", two)]);
     let again = register(&mut table, 1, broker("a", 1), &[("y", topic(2, 3)), ("z", topic(3, 1))]);
     assert_eq!(again, ["x", "y", "z"]);
@@ -97,7 +98,7 @@ fn a_registration_again_changes_only_what_differs() {
     let same = register(&mut table, 1, broker("a", 1), &[("y", topic(2, 3)), ("z", topic(3, 1))]);
     assert!(same.is_empty());
     // With another address, every route of the broker changes.
-    let moved = Broker { address: "elsewhere:1".into(), ..broker("a", 1) };
+    let moved = RegisteredBroker { address: "elsewhere:1".into(), ..broker("a", 1) };
     let moved = register(&mut table, 1, moved, &[("y", topic(2, 3)), ("z", topic(3, 1))]);
     assert_eq!(moved, ["y", "z"]);
     assert_eq!(table.route("y").brokers[0].0.address, "elsewhere:1");
@@ -108,11 +109,12 @@ fn a_registration_of_many_frames_shows_when_it_is_complete() {
     let mut table = RouteTable::new(0, LIMITS);
     register(&mut table, 1, broker("a", 1), &[("x", topic(1, 1)), ("y", topic(2, 1))]);
     let new = [("x", topic(1, 1)), ("z", topic(3, 2))];
-    let (first, second) = (entries(&new[..1]), entries(&new[1..]));
+    let first = entries(&new[..1]);
+    let second = entries(&new[1..]);
     let outcome = table.register(1, broker("a", 1), (2, hash(&new)), first).unwrap();
-    assert_eq!(outcome, Outcome::default());
-    assert_eq!(brokers_of(&table, "y"), [at("a", 2)], "the old table stands until then");
-    let outcome = table.change(1, 2, (2, hash(&new)), second).unwrap();
+    assert_eq!(outcome, RouteUpdateResult::default());
+    assert_eq!(brokers_of(&table, "y"), [hosted_on("a", 2)], "the old table stands until then");
+    let outcome = table.apply_changes(1, 2, (2, hash(&new)), second).unwrap();
     assert_eq!(sorted(&outcome.changed), ["y", "z"]);
     assert!(!table.heartbeat(1, 2, hash(&new)).unwrap());
 }
@@ -120,25 +122,26 @@ fn a_registration_of_many_frames_shows_when_it_is_complete() {
 #[test]
 fn changes_apply_only_to_the_version_they_are_for() {
     let mut table = RouteTable::new(0, LIMITS);
-    let (x, y) = (|| ("x", topic(1, 1)), || ("y", topic(2, 2)));
+    let x = || ("x", topic(1, 1));
+    let y = || ("y", topic(2, 2));
     register(&mut table, 1, broker("a", 1), &[x()]);
-    let outcome = table.change(1, 1, (2, hash(&[x(), y()])), entries(&[y()])).unwrap();
+    let outcome = table.apply_changes(1, 1, (2, hash(&[x(), y()])), entries(&[y()])).unwrap();
     assert_eq!((sorted(&outcome.changed), outcome.need_full), (vec!["y".to_owned()], false));
     assert!(!table.heartbeat(1, 2, hash(&[x(), y()])).unwrap());
     assert!(table.heartbeat(1, 3, hash(&[x(), y()])).unwrap());
     assert!(table.heartbeat(1, 2, hash(&[x()])).unwrap());
     let gone = vec![("x".into(), None)];
-    assert!(table.change(1, 1, (3, hash(&[y()])), gone.clone()).unwrap().need_full);
-    assert_eq!(brokers_of(&table, "x"), [at("a", 1)]);
-    let outcome = table.change(1, 2, (3, hash(&[y()])), gone).unwrap();
+    assert!(table.apply_changes(1, 1, (3, hash(&[y()])), gone.clone()).unwrap().need_full);
+    assert_eq!(brokers_of(&table, "x"), [hosted_on("a", 1)]);
+    let outcome = table.apply_changes(1, 2, (3, hash(&[y()])), gone).unwrap();
     assert_eq!((sorted(&outcome.changed), outcome.need_full), (vec!["x".to_owned()], false));
-    assert!(table.change(1, 3, (4, 12345), vec![]).unwrap().need_full, "the hash differs");
-    assert!(table.change(9, 0, (1, 0), vec![]).unwrap().need_full, "never registered");
+    assert!(table.apply_changes(1, 3, (4, 12345), vec![]).unwrap().need_full, "the hash differs");
+    assert!(table.apply_changes(9, 0, (1, 0), vec![]).unwrap().need_full, "never registered");
     assert!(table.heartbeat(9, 0, 0).unwrap());
 }
 
 #[test]
-fn an_older_connections_end_does_not_undo_a_newer_one() {
+fn closing_an_older_connection_does_not_undo_a_newer_registration() {
     let mut table = RouteTable::new(0, LIMITS);
     register(&mut table, 1, broker("a", 1), &[("x", topic(1, 1))]);
     let changed = register(&mut table, 2, broker("a", 2), &[("x", topic(1, 1))]);
@@ -147,33 +150,39 @@ fn an_older_connections_end_does_not_undo_a_newer_one() {
     assert!(error.to_string().contains("another connection"), "{error}");
     assert!(table.register(1, broker("a", 1), (1, 0), vec![]).is_err());
     assert!(table.remove(1, 0).is_empty());
-    assert_eq!(brokers_of(&table, "x"), [at("a", 1)]);
+    assert_eq!(brokers_of(&table, "x"), [hosted_on("a", 1)]);
     assert_eq!(table.route("x").brokers[0].0.instance, 2);
     assert_eq!(sorted(&table.remove(2, 0)), ["x"]);
 }
 
 #[test]
-fn a_broker_that_left_is_remembered_until_it_returns_or_its_time_is_over() {
+fn an_offline_broker_is_remembered_until_it_returns_or_expires() {
     let mut table = RouteTable::new(0, LIMITS);
-    let (x, y) = (|| ("x", topic(1, 1)), || ("y", topic(2, 1)));
+    let x = || ("x", topic(1, 1));
+    let y = || ("y", topic(2, 1));
     register(&mut table, 1, broker("a", 1), &[x(), y()]);
     register(&mut table, 2, broker("b", 1), &[x()]);
     table.remove(1, 50);
     let route = table.route("x");
-    assert_eq!(brokers_of(&table, "x"), [at("b", 1)]);
-    assert_eq!(route.away[0].0.name, "a");
-    assert_eq!((table.route("y").brokers.len(), table.route("y").away.len()), (0, 1));
+    assert_eq!(brokers_of(&table, "x"), [hosted_on("b", 1)]);
+    assert_eq!(route.offline[0].0.name, "a");
+    assert_eq!((table.route("y").brokers.len(), table.route("y").offline.len()), (0, 1));
     assert!(table.topics("").map(|name| &**name).eq(["x", "y"]));
-    assert!(table.away().map(|(a, since)| (&*a.broker.name, since, a.topics)).eq([("a", 50, 2)]));
-    // It returns without one of its topics, and nothing of it is away any more.
+    assert!(
+        table
+            .offline_brokers()
+            .map(|(a, since)| (&*a.broker.name, since, a.topics))
+            .eq([("a", 50, 2)])
+    );
+    // The broker returns without one of its topics, and no route lists it as offline any more.
     assert_eq!(register(&mut table, 3, broker("a", 2), &[x()]), ["x", "y"]);
-    assert_eq!(table.away().count(), 0);
-    assert_eq!(brokers_of(&table, "x"), [at("a", 1), at("b", 1)]);
-    assert!(table.route("x").away.is_empty() && table.route("y").away.is_empty());
+    assert_eq!(table.offline_brokers().count(), 0);
+    assert_eq!(brokers_of(&table, "x"), [hosted_on("a", 1), hosted_on("b", 1)]);
+    assert!(table.route("x").offline.is_empty() && table.route("y").offline.is_empty());
     table.remove(3, 100);
-    assert!(table.forget_away(99).is_empty());
-    assert_eq!(sorted(&table.forget_away(100)), ["x"]);
-    assert!(table.route("x").away.is_empty());
+    assert!(table.expire_offline(99).is_empty());
+    assert_eq!(sorted(&table.expire_offline(100)), ["x"]);
+    assert!(table.route("x").offline.is_empty());
 }
 
 #[test]
@@ -186,10 +195,10 @@ fn a_broker_with_another_data_directory_has_lost_its_topics() {
     register(&mut table, 2, broker("a", 2), &topics);
     assert_eq!(lost(&table), [0]);
     table.remove(2, 0);
-    let empty = |instance| Broker { data: 8, ..broker("a", instance) };
+    let empty = |instance| RegisteredBroker { data_dir_id: 8, ..broker("a", instance) };
     register(&mut table, 3, empty(3), &[]);
     assert_eq!(lost(&table), [1]);
-    // This holds until it starts again, whatever happens to its connection.
+    // The count stays until the broker restarts, whatever happens to its connection.
     register(&mut table, 4, empty(3), &[]);
     assert_eq!(lost(&table), [1]);
     register(&mut table, 5, empty(4), &[]);
@@ -197,7 +206,7 @@ fn a_broker_with_another_data_directory_has_lost_its_topics() {
 }
 
 #[test]
-fn a_topic_that_was_deleted_is_not_said_to_be_away() {
+fn a_deleted_topic_is_not_reported_as_offline() {
     let mut table = RouteTable::new(0, LIMITS);
     let x = || ("x", topic(1, 1));
     for (session, name) in [(1, "a"), (2, "b"), (3, "c")] {
@@ -205,9 +214,9 @@ fn a_topic_that_was_deleted_is_not_said_to_be_away() {
     }
     table.remove(3, 0);
     let gone = || vec![("x".into(), None)];
-    table.change(1, 1, (2, 0), gone()).unwrap();
-    assert_eq!(table.route("x").away.len(), 1, "b still has it");
-    table.change(2, 1, (2, 0), gone()).unwrap();
+    table.apply_changes(1, 1, (2, 0), gone()).unwrap();
+    assert_eq!(table.route("x").offline.len(), 1, "b still has it");
+    table.apply_changes(2, 1, (2, 0), gone()).unwrap();
     assert_eq!(table.topic_count(), 0);
 }
 
@@ -219,14 +228,16 @@ fn no_more_brokers_are_remembered_than_may_be_connected() {
         register(&mut table, session, broker(&name, 1), &[("x", topic(1, 1))]);
         table.remove(session, session);
     }
-    assert!(table.away().map(|(away, _)| &*away.broker.name).eq(["b2", "b3", "b4"]));
-    assert_eq!(table.route("x").away.len(), 3);
+    assert!(
+        table.offline_brokers().map(|(offline, _)| &*offline.broker.name).eq(["b2", "b3", "b4"])
+    );
+    assert_eq!(table.route("x").offline.len(), 3);
 }
 
 #[test]
 fn master_and_slave_are_two_entries() {
     let mut table = RouteTable::new(0, LIMITS);
-    let slave = Broker { id: 1, ..broker("a", 1) };
+    let slave = RegisteredBroker { id: 1, ..broker("a", 1) };
     register(&mut table, 1, slave, &[("x", topic(1, 1))]);
     register(&mut table, 2, broker("a", 1), &[("x", topic(1, 1))]);
     let ids: Vec<_> = table.route("x").brokers.iter().map(|(broker, _)| broker.id).collect();
@@ -241,11 +252,11 @@ fn limits_are_errors_with_the_setting_in_them() {
     let many: Vec<_> = (0..5).map(|n| (format!("t{n}").into(), Some(topic(n, 1)))).collect();
     let error = table.register(1, broker("a", 1), (1, 0), many.clone()).unwrap_err();
     assert!(error.to_string().contains("topics_per_broker_max"), "{error}");
-    assert!(table.change(1, 1, (1, 0), vec![]).unwrap().need_full, "nothing of it is kept");
+    assert!(table.apply_changes(1, 1, (1, 0), vec![]).unwrap().need_full, "nothing of it is kept");
     for session in 1..=3 {
         register(&mut table, session, broker(&format!("b{session}"), 1), &[]);
     }
-    assert!(table.change(1, 1, (2, 0), many).is_err());
+    assert!(table.apply_changes(1, 1, (2, 0), many).is_err());
     let error = table.register(4, broker("d", 1), (1, 0), vec![]).unwrap_err();
     assert!(error.to_string().contains("brokers_max"), "{error}");
     let error = table.register(1, broker("other", 1), (1, 0), vec![]).unwrap_err();
@@ -265,22 +276,24 @@ fn topics_by_prefix_are_sorted() {
 
 #[test]
 fn the_layout_of_a_route_is_the_greatest_that_a_connected_broker_has() {
-    let layout = |names: &[&str]| Layout::new(names.iter().map(|&n| (n.into(), 8)).collect()).ok();
-    let with = |layout| [("x", Topic { layout, ..topic(1, 1) })];
-    let of = |table: &RouteTable| table.route("x").layout().cloned();
-    let (small, large) = (layout(&["c"]), layout(&["a", "b", "unknown"]));
+    let layout =
+        |names: &[&str]| TopicLayout::new(names.iter().map(|&n| (n.into(), 8)).collect()).ok();
+    let with = |layout| [("x", BrokerTopic { layout, ..topic(1, 1) })];
+    let route_layout = |table: &RouteTable| table.route("x").layout().cloned();
+    let small = layout(&["c"]);
+    let large = layout(&["a", "b", "unknown"]);
     let mut table = RouteTable::new(0, LIMITS);
     register(&mut table, 1, broker("a", 1), &with(None));
-    assert_eq!(of(&table), None);
+    assert_eq!(route_layout(&table), None);
     register(&mut table, 2, broker("b", 1), &with(large.clone()));
-    assert_eq!(of(&table), large, "a has not heard of it yet");
+    assert_eq!(route_layout(&table), large, "a has not heard of it yet");
     register(&mut table, 3, broker("c", 1), &with(small.clone()));
-    assert_eq!(of(&table), large);
+    assert_eq!(route_layout(&table), large);
     table.remove(2, 0);
-    assert_eq!(of(&table), small, "b may have a topic that was deleted since");
+    assert_eq!(route_layout(&table), small, "b may have a topic that was deleted since");
     table.remove(3, 0);
-    assert_eq!(of(&table), large, "only offline brokers have one");
+    assert_eq!(route_layout(&table), large, "only offline brokers have one");
     register(&mut table, 1, broker("a", 1), &with(large.clone()));
-    table.forget_away(0);
-    assert_eq!(of(&table), large, "it outlives the brokers that it names");
+    table.expire_offline(0);
+    assert_eq!(route_layout(&table), large, "it outlives the brokers that it names");
 }

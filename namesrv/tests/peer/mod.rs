@@ -15,7 +15,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-pub const PATIENCE: Duration = Duration::from_secs(10);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub fn config() -> NamesrvConfig {
     NamesrvConfig { listen: "127.0.0.1:0".parse().unwrap(), ..NamesrvConfig::default() }
@@ -25,9 +25,9 @@ pub fn start(config: NamesrvConfig) -> NameServerHandle {
     NameServer::start(config).unwrap()
 }
 
-/// A frame that arrived.
+/// A response or push from the name server.
 #[derive(Debug)]
-pub struct Came {
+pub struct ReceivedFrame {
     pub opcode: u16,
     pub flags: u8,
     pub status: Status,
@@ -35,40 +35,40 @@ pub struct Came {
     pub table: Vec<u8>,
 }
 
-impl Came {
-    pub fn refusal(&self) -> String {
+impl ReceivedFrame {
+    pub fn error_message(&self) -> String {
         assert_ne!(self.status, Status::Ok);
         frame::read_table::<Refusal>(&self.table).unwrap().message().unwrap().to_owned()
     }
 
     /// Returns each topic with its brokers and their ids of the topic.
     pub fn routes(&self) -> Vec<(String, Vec<(String, u32)>)> {
-        self.places(|topic| topic.brokers())
+        self.decode_routes(|topic| topic.brokers())
     }
 
-    /// Returns each topic with the brokers that are away and their ids of the topic.
-    pub fn away(&self) -> Vec<(String, Vec<(String, u32)>)> {
-        self.places(|topic| topic.away())
+    /// Returns each topic with its offline brokers and their ids of the topic.
+    pub fn offline_routes(&self) -> Vec<(String, Vec<(String, u32)>)> {
+        self.decode_routes(|topic| topic.away())
     }
 
-    fn places(
+    fn decode_routes(
         &self,
-        list: impl for<'a> Fn(&TopicRoute<'a>) -> Option<Places<'a>>,
+        list: impl for<'a> Fn(&TopicRoute<'a>) -> Option<BrokerRouteVector<'a>>,
     ) -> Vec<(String, Vec<(String, u32)>)> {
         assert_eq!(self.status, Status::Ok);
-        let answer = frame::read_large_table::<RouteAnswer>(&self.table).unwrap();
-        let place = |b: BrokerRoute<'_>| (b.broker().to_owned(), b.topic());
-        let places = |topic| list(&topic).into_iter().flatten().map(place).collect();
-        answer.topics().unwrap().iter().map(|t| (t.topic().to_owned(), places(t))).collect()
+        let response = frame::read_large_table::<RouteAnswer>(&self.table).unwrap();
+        let host = |b: BrokerRoute<'_>| (b.broker().to_owned(), b.topic());
+        let hosts = |topic| list(&topic).into_iter().flatten().map(host).collect();
+        response.topics().unwrap().iter().map(|t| (t.topic().to_owned(), hosts(t))).collect()
     }
 
     pub fn need_full(&self) -> bool {
-        assert_eq!(self.status, Status::Ok, "{}", self.refusal());
+        assert_eq!(self.status, Status::Ok, "{}", self.error_message());
         frame::read_table::<BrokerAnswer>(&self.table).unwrap().need_full()
     }
 }
 
-pub struct Peer {
+pub struct NamesrvTestClient {
     pub stream: TcpStream,
     /// The address that its broker registers.
     pub address: String,
@@ -76,29 +76,29 @@ pub struct Peer {
     correlation: u64,
 }
 
-type Places<'a> = ringmq_schema::flatbuffers::Vector<
+type BrokerRouteVector<'a> = ringmq_schema::flatbuffers::Vector<
     'a,
     ringmq_schema::flatbuffers::ForwardsUOffset<BrokerRoute<'a>>,
 >;
 
 pub type Fbb = FlatBufferBuilder<'static>;
 
-impl Peer {
-    /// Connects without a greeting.
-    pub fn silent(server: &NameServerHandle) -> Peer {
+impl NamesrvTestClient {
+    /// Connects without sending `Hello`.
+    pub fn without_hello(server: &NameServerHandle) -> NamesrvTestClient {
         let stream = TcpStream::connect(server.address()).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
         stream.set_nodelay(true).unwrap();
         let address = "127.0.0.1:10911".to_owned();
-        Peer { stream, address, builder: FrameBuilder::new(), correlation: 0 }
+        NamesrvTestClient { stream, address, builder: FrameBuilder::new(), correlation: 0 }
     }
 
-    pub fn new(server: &NameServerHandle) -> Peer {
-        let mut peer = Peer::silent(server);
-        let answer = peer.call(Opcode::Hello, |fbb| {
+    pub fn new(server: &NameServerHandle) -> NamesrvTestClient {
+        let mut peer = NamesrvTestClient::without_hello(server);
+        let response = peer.call(Opcode::Hello, |fbb| {
             Hello::create(fbb, &HelloArgs { version: 1, ..HelloArgs::default() })
         });
-        assert_eq!(answer.status, Status::Ok);
+        assert_eq!(response.status, Status::Ok);
         peer
     }
 
@@ -110,27 +110,31 @@ impl Peer {
         self.correlation
     }
 
-    /// Sends a request and waits for the answer. No push may arrive in between.
+    /// Sends a request and waits for the response. No push may arrive in between.
     pub fn call<T>(
         &mut self,
         opcode: Opcode,
         build: impl FnOnce(&mut Fbb) -> WIPOffset<T>,
-    ) -> Came {
+    ) -> ReceivedFrame {
         let correlation = self.send(opcode, build);
-        let came = self.read();
-        assert_eq!((came.opcode, came.correlation), (opcode.code(), correlation), "{came:?}");
-        assert_eq!(came.flags, frame::FLAG_ANSWER);
-        came
+        let received = self.read();
+        assert_eq!(
+            (received.opcode, received.correlation),
+            (opcode.code(), correlation),
+            "{received:?}"
+        );
+        assert_eq!(received.flags, frame::FLAG_RESPONSE);
+        received
     }
 
-    pub fn read(&mut self) -> Came {
+    pub fn read(&mut self) -> ReceivedFrame {
         let mut bytes = vec![0; frame::HEADER_BYTES];
         self.stream.read_exact(&mut bytes).unwrap();
         let header = *frame::parse_header(&bytes, u32::MAX).unwrap().unwrap();
         bytes.resize(header.length.get() as usize, 0);
         self.stream.read_exact(&mut bytes[frame::HEADER_BYTES..]).unwrap();
         let parsed = frame::parse(&bytes, u32::MAX).unwrap().unwrap();
-        Came {
+        ReceivedFrame {
             opcode: header.opcode.get(),
             flags: header.flags,
             status: header.status(),
@@ -141,7 +145,7 @@ impl Peer {
 
     /// Reads until the server has closed the connection. Panics if it sends anything, or does not
     /// close.
-    pub fn closed(&mut self) {
+    pub fn assert_closed(&mut self) {
         let mut byte = [0];
         match self.stream.read(&mut byte) {
             Ok(0) => {}
@@ -150,7 +154,7 @@ impl Peer {
         }
     }
 
-    pub fn register(&mut self, broker: &str, instance: u64, topics: &[Topic]) -> Came {
+    pub fn register(&mut self, broker: &str, instance: u64, topics: &[TestTopic]) -> ReceivedFrame {
         let hash = hash(topics);
         self.register_part(broker, instance, (1, hash), topics)
     }
@@ -160,15 +164,16 @@ impl Peer {
         broker: &str,
         instance: u64,
         (version, hash): (u64, u64),
-        topics: &[Topic],
-    ) -> Came {
+        topics: &[TestTopic],
+    ) -> ReceivedFrame {
         let address = self.address.clone();
         self.call(Opcode::RegisterBroker, |fbb| {
             let cluster = Some(fbb.create_string("test"));
             let broker = Some(fbb.create_string(broker));
             let address = Some(fbb.create_string(&address));
-            let topics = Some(registrations(fbb, topics));
-            let (broker_id, shards) = (0, 2);
+            let topics = Some(encode_topics(fbb, topics));
+            let broker_id = 0;
+            let shards = 2;
             let args = RegisterBrokerArgs {
                 cluster,
                 broker,
@@ -185,22 +190,27 @@ impl Peer {
         })
     }
 
-    pub fn changes(&mut self, from_version: u64, state: (u64, u64), topics: &[Topic]) -> Came {
+    pub fn send_changes(
+        &mut self,
+        from_version: u64,
+        state: (u64, u64),
+        topics: &[TestTopic],
+    ) -> ReceivedFrame {
         let (version, hash) = state;
         self.call(Opcode::BrokerChanges, |fbb| {
-            let topics = Some(registrations(fbb, topics));
+            let topics = Some(encode_topics(fbb, topics));
             let args = BrokerChangesArgs { from_version, version, hash, topics };
             BrokerChanges::create(fbb, &args)
         })
     }
 
-    pub fn heartbeat(&mut self, version: u64, hash: u64) -> Came {
+    pub fn heartbeat(&mut self, version: u64, hash: u64) -> ReceivedFrame {
         self.call(Opcode::BrokerHeartbeat, |fbb| {
             BrokerHeartbeat::create(fbb, &BrokerHeartbeatArgs { version, hash })
         })
     }
 
-    pub fn query(&mut self, topics: &[&str], subscribe: bool) -> Came {
+    pub fn query_routes(&mut self, topics: &[&str], subscribe: bool) -> ReceivedFrame {
         self.call(Opcode::QueryRoute, |fbb| {
             let names: Vec<_> = topics.iter().map(|name| fbb.create_string(name)).collect();
             let topics = Some(fbb.create_vector(&names));
@@ -208,38 +218,41 @@ impl Peer {
         })
     }
 
-    /// Returns the next push.
-    pub fn pushed(&mut self) -> Vec<(String, Vec<(String, u32)>)> {
-        let came = self.read();
-        assert_eq!(came.opcode, Opcode::RouteChanged.code());
-        assert_eq!(came.flags, frame::FLAG_ONE_WAY);
-        came.routes()
+    /// Waits for the next `RouteChanged` push, and returns its routes.
+    pub fn next_push(&mut self) -> Vec<(String, Vec<(String, u32)>)> {
+        let received = self.read();
+        assert_eq!(received.opcode, Opcode::RouteChanged.code());
+        assert_eq!(received.flags, frame::FLAG_ONE_WAY);
+        received.routes()
     }
 }
 
 #[derive(Debug, Clone)]
-pub struct Topic {
+pub struct TestTopic {
     pub name: String,
     pub id: u32,
     pub deleted: bool,
 }
 
-pub fn topic(name: &str, id: u32) -> Topic {
-    Topic { name: name.to_owned(), id, deleted: false }
+pub fn topic(name: &str, id: u32) -> TestTopic {
+    TestTopic { name: name.to_owned(), id, deleted: false }
 }
 
-pub fn hash(topics: &[Topic]) -> u64 {
+pub fn hash(topics: &[TestTopic]) -> u64 {
     topics
         .iter()
         .fold(0, |hash, topic| hash.wrapping_add(route_hash(&topic.name, topic.id, 1, 8, 8, 6, 0)))
 }
 
-type Registrations<'a> = ringmq_schema::flatbuffers::Vector<
+type TopicRegistrationVector<'a> = ringmq_schema::flatbuffers::Vector<
     'a,
     ringmq_schema::flatbuffers::ForwardsUOffset<TopicRegistration<'a>>,
 >;
 
-fn registrations(fbb: &mut Fbb, topics: &[Topic]) -> WIPOffset<Registrations<'static>> {
+fn encode_topics(
+    fbb: &mut Fbb,
+    topics: &[TestTopic],
+) -> WIPOffset<TopicRegistrationVector<'static>> {
     let list: Vec<_> = topics
         .iter()
         .map(|topic| {
@@ -262,6 +275,6 @@ fn registrations(fbb: &mut Fbb, topics: &[Topic]) -> WIPOffset<Registrations<'st
     fbb.create_vector(&list)
 }
 
-pub fn at(topic: &str, brokers: &[(&str, u32)]) -> (String, Vec<(String, u32)>) {
+pub fn expected_route(topic: &str, brokers: &[(&str, u32)]) -> (String, Vec<(String, u32)>) {
     (topic.to_owned(), brokers.iter().map(|(name, id)| ((*name).to_owned(), *id)).collect())
 }

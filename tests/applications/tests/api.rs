@@ -4,19 +4,20 @@
 
 use ringmq::blocking;
 
+/// A handle of either the async or the blocking client API.
 #[derive(Clone)]
 pub(crate) enum Either<A, B> {
     Async(A),
     Blocking(B),
 }
 
-pub(crate) type Client = Either<ringmq::Client, blocking::Client>;
-pub(crate) type Producer = Either<ringmq::Producer, blocking::Producer>;
-pub(crate) type Delivery = Either<ringmq::Delivery, blocking::Delivery>;
-pub(crate) type PushConsumer = Either<ringmq::PushConsumer, blocking::PushConsumer>;
-pub(crate) type PullConsumer = Either<ringmq::PullConsumer, blocking::PullConsumer>;
-pub(crate) type SimpleConsumer = Either<ringmq::SimpleConsumer, blocking::SimpleConsumer>;
-pub(crate) type Received = Either<ringmq::Received, blocking::Received>;
+pub(crate) type EitherClient = Either<ringmq::Client, blocking::Client>;
+pub(crate) type EitherProducer = Either<ringmq::Producer, blocking::Producer>;
+pub(crate) type EitherDelivery = Either<ringmq::Delivery, blocking::Delivery>;
+pub(crate) type EitherPushConsumer = Either<ringmq::PushConsumer, blocking::PushConsumer>;
+pub(crate) type EitherPullConsumer = Either<ringmq::PullConsumer, blocking::PullConsumer>;
+pub(crate) type EitherSimpleConsumer = Either<ringmq::SimpleConsumer, blocking::SimpleConsumer>;
+pub(crate) type EitherReceived = Either<ringmq::Received, blocking::Received>;
 
 /// Calls a method that waits in neither API.
 macro_rules! immediate {

@@ -1,74 +1,82 @@
 //! How an instance feeds its handler with each kind of consumer, as the manual advises.
 
-use crate::api::{Client, Either, Producer, PullConsumer, PushConsumer, Received, SimpleConsumer};
+use crate::api::{
+    Either, EitherClient, EitherProducer, EitherPullConsumer, EitherPushConsumer, EitherReceived,
+    EitherSimpleConsumer,
+};
 use crate::api::{immediate, open, wait};
-use crate::instance::{Instance, Stage, cancelling, number_of};
-use crate::journal::Event;
-use crate::plan::{Ending, INVISIBLE_MS, Kind, LISTENER_TIMEOUT_MS, Mishap};
+use crate::instance::{AppInstance, InstanceStage, cancel_after_polls, message_number};
+use crate::journal::AppEvent;
+use crate::plan::{AppKind, ExitMode, HandlerFault, INVISIBLE_MS, LISTENER_TIMEOUT_MS};
 use futures_util::FutureExt;
 use ringmq::{ConsumeFrom, Record, Result, SeekTo};
 use std::time::Duration;
 
 const COMMIT_INTERVAL: Duration = Duration::from_millis(500);
-const POLL: Duration = Duration::from_millis(500);
-/// After a seek. An automatic commit and a query of the offsets both fit into it.
-const BACKOFF: Duration = Duration::from_secs(3);
+const POLL_TIMEOUT: Duration = Duration::from_millis(500);
+/// The wait after a seek. An automatic commit and a query of the offsets both fit into it.
+const SEEK_BACKOFF: Duration = Duration::from_secs(3);
 /// The records of one poll take about this long at most, which a rebalance waits for.
-const BATCH_MS: u64 = 2500;
+const MAX_POLL_WORK_MS: u64 = 2500;
 
-pub(crate) enum Consumer {
+pub(crate) enum AppConsumer {
     None,
-    Push(PushConsumer),
-    Pull(PullConsumer),
-    Simple(SimpleConsumer),
+    Push(EitherPushConsumer),
+    Pull(EitherPullConsumer),
+    Simple(EitherSimpleConsumer),
 }
 
-impl Consumer {
-    pub(crate) async fn close(self, limit: Duration) -> Result<()> {
+impl AppConsumer {
+    pub(crate) async fn close(self, timeout: Duration) -> Result<()> {
         match self {
-            Consumer::None => Ok(()),
-            Consumer::Push(consumer) => wait!(consumer, |it| it.close(limit)),
-            Consumer::Pull(consumer) => wait!(consumer, |it| it.close(limit)),
-            Consumer::Simple(consumer) => wait!(consumer, |it| it.close(limit)),
+            AppConsumer::None => Ok(()),
+            AppConsumer::Push(consumer) => wait!(consumer, |it| it.close(timeout)),
+            AppConsumer::Pull(consumer) => wait!(consumer, |it| it.close(timeout)),
+            AppConsumer::Simple(consumer) => wait!(consumer, |it| it.close(timeout)),
         }
     }
 }
 
 /// Starts the consumer, and runs its loop if it needs one. Fails only if it cannot start.
 pub(crate) async fn run(
-    app: &'static Instance,
-    client: &Client,
-    producer: &Producer,
-) -> Result<Consumer> {
+    app: &'static AppInstance,
+    client: &EitherClient,
+    producer: &EitherProducer,
+) -> Result<AppConsumer> {
     Ok(match app.plan.kind {
-        Kind::Sender => {
+        AppKind::Sender => {
             for number in 0..app.plan.messages {
                 // The journal has the error, and the loop goes on.
                 let _ = app.handle(producer, &[number]).await;
-                app.reach(Stage::Working).await;
+                app.wait_for_stage(InstanceStage::Working).await;
             }
-            Consumer::None
+            AppConsumer::None
         }
-        Kind::Concurrent | Kind::Orderly => {
-            let consumer = push(app, client, producer.clone()).await?;
-            app.note(Event::Subscribed);
-            Consumer::Push(consumer)
+        AppKind::Concurrent | AppKind::Orderly => {
+            let consumer = start_push_consumer(app, client, producer.clone()).await?;
+            app.record(AppEvent::Subscribed);
+            AppConsumer::Push(consumer)
         }
-        Kind::PullCommit | Kind::PullAutoCommit => {
-            Consumer::Pull(pull(app, client, producer).await?)
+        AppKind::PullCommit | AppKind::PullAutoCommit => {
+            AppConsumer::Pull(run_pull_consumer(app, client, producer).await?)
         }
-        Kind::SimpleReceive | Kind::SimpleStream => {
-            Consumer::Simple(simple(app, client, producer).await?)
+        AppKind::SimpleReceive | AppKind::SimpleStream => {
+            AppConsumer::Simple(run_simple_consumer(app, client, producer).await?)
         }
     })
 }
 
-async fn push(app: &'static Instance, client: &Client, producer: Producer) -> Result<PushConsumer> {
+async fn start_push_consumer(
+    app: &'static AppInstance,
+    client: &EitherClient,
+    producer: EitherProducer,
+) -> Result<EitherPushConsumer> {
     let plan = &app.plan;
-    let timeout_ms = if plan.mishap == Mishap::TimesOut { LISTENER_TIMEOUT_MS } else { 900_000 };
+    let timeout_ms =
+        if plan.mishap == HandlerFault::TimesOut { LISTENER_TIMEOUT_MS } else { 900_000 };
     let handle = move |records: Vec<Record>| {
         let producer = producer.clone();
-        let numbers: Vec<u64> = records.iter().map(number_of).collect();
+        let numbers: Vec<u64> = records.iter().map(message_number).collect();
         async move { app.handle(&producer, &numbers).await }
     };
     macro_rules! listen {
@@ -84,8 +92,8 @@ async fn push(app: &'static Instance, client: &Client, producer: Producer) -> Re
                 .session_timeout(Duration::from_millis(plan.session_ms))
                 .listener_timeout(Duration::from_millis(timeout_ms));
             match (plan.kind, plan.batch) {
-                (Kind::Orderly, 1) => builder.listen_orderly(move |it| $handle(vec![it]))$(.$wait)?,
-                (Kind::Orderly, _) => builder.listen_orderly_batch($handle)$(.$wait)?,
+                (AppKind::Orderly, 1) => builder.listen_orderly(move |it| $handle(vec![it]))$(.$wait)?,
+                (AppKind::Orderly, _) => builder.listen_orderly_batch($handle)$(.$wait)?,
                 (_, 1) => builder.listen(move |it| $handle(vec![it]))$(.$wait)?,
                 (_, _) => builder.listen_batch($handle)$(.$wait)?,
             }
@@ -100,123 +108,127 @@ async fn push(app: &'static Instance, client: &Client, producer: Producer) -> Re
     }
 }
 
-async fn pull(app: &Instance, client: &Client, producer: &Producer) -> Result<PullConsumer> {
+async fn run_pull_consumer(
+    app: &AppInstance,
+    client: &EitherClient,
+    producer: &EitherProducer,
+) -> Result<EitherPullConsumer> {
     let plan = &app.plan;
     let mut consumer = open!(client, |it| {
         let builder = it.pull_consumer(&app.name);
         let builder = app.subscribe(builder, |it, topic, filter| it.subscribe(topic, filter));
         // A send may add a round trip to the work.
-        let records = BATCH_MS / (plan.work_ms + 100);
+        let records = MAX_POLL_WORK_MS / (plan.work_ms + 100);
         let builder = builder.from(ConsumeFrom::First).max_records(records as usize);
         let builder = builder.memory_budget(plan.budget_bytes);
         match plan.kind {
-            Kind::PullAutoCommit => builder.auto_commit(COMMIT_INTERVAL).build(),
+            AppKind::PullAutoCommit => builder.auto_commit(COMMIT_INTERVAL).build(),
             _ => builder.commit_before_release().build(),
         }
     })?;
-    app.note(Event::Subscribed);
+    app.record(AppEvent::Subscribed);
     // The rest of the application starts, so the first poll finds records of several queues.
-    app.sleep(POLL).await;
+    app.sleep(POLL_TIMEOUT).await;
     let mut paused = None;
-    for round in (0..).take_while(|_| !app.has_reached(Stage::Stopping)) {
-        let polling = async { wait!(&mut consumer, |it| it.poll(POLL)) };
-        let polled = cancelling(plan.cancel_at.filter(|_| round % 2 == 0), polling).await;
-        let Some(records) = polled.and_then(|polled| app.check(polled)) else { continue };
+    for round in (0..).take_while(|_| !app.has_reached(InstanceStage::Stopping)) {
+        let polling = async { wait!(&mut consumer, |it| it.poll(POLL_TIMEOUT)) };
+        let polled = cancel_after_polls(plan.cancel_at.filter(|_| round % 2 == 0), polling).await;
+        let Some(records) = polled.and_then(|polled| app.ok_or_record(polled)) else { continue };
         if !records.is_empty() {
-            app.note(Event::Polled(records.iter().map(number_of).collect()));
+            app.record(AppEvent::Polled(records.iter().map(message_number).collect()));
         }
         if let Some(queue) = paused.take() {
-            app.note(Event::Resumed);
+            app.record(AppEvent::Resumed);
             immediate!(&mut consumer, |it| it.resume(&queue));
         } else if let Some(record) = records.last().filter(|_| plan.pauses) {
             immediate!(&mut consumer, |it| it.pause(record.queue()));
-            app.note(Event::Paused(number_of(record)));
+            app.record(AppEvent::Paused(message_number(record)));
             paused = Some(record.queue().clone());
         }
         let Some(processed) = process_poll(app, &mut consumer, producer, &records).await else {
-            app.note(Event::Interrupted);
+            app.record(AppEvent::Interrupted);
             return Ok(consumer);
         };
-        if plan.kind == Kind::PullCommit
-            && app.check(wait!(&mut consumer, |it| it.commit())).is_some()
+        if plan.kind == AppKind::PullCommit
+            && app.ok_or_record(wait!(&mut consumer, |it| it.commit())).is_some()
         {
-            app.note(Event::Committed(processed));
+            app.record(AppEvent::Committed(processed));
         }
     }
-    if plan.kind == Kind::PullAutoCommit && plan.ending == Ending::Shutdown {
+    if plan.kind == AppKind::PullAutoCommit && plan.ending == ExitMode::Shutdown {
         // A shutdown cannot know that the last poll is processed.
-        app.check(wait!(&mut consumer, |it| it.commit()));
+        app.ok_or_record(wait!(&mut consumer, |it| it.commit()));
     }
     Ok(consumer)
 }
 
-/// After a failure it seeks back to the record, and goes on with the records of other queues.
-/// Returns `None` if it is interrupted, as by a `select!` on a signal.
+/// Processes the records of one poll. After a failure it seeks back to the record, and goes on with
+/// the records of other queues. Returns `None` if it is interrupted, as by a `select!` on a signal.
 async fn process_poll(
-    app: &Instance,
-    consumer: &mut PullConsumer,
-    producer: &Producer,
+    app: &AppInstance,
+    consumer: &mut EitherPullConsumer,
+    producer: &EitherProducer,
     records: &[Record],
 ) -> Option<Vec<u64>> {
     let mut processed = Vec::new();
     let mut rewound = Vec::new();
     for record in records {
         // Closing the consumer would declare the whole poll processed.
-        if app.has_reached(Stage::Stopping) && app.plan.ending != Ending::Close {
+        if app.has_reached(InstanceStage::Stopping) && app.plan.ending != ExitMode::Close {
             return None;
         }
         if rewound.contains(&record.queue()) {
             continue;
         }
-        if app.handle(producer, &[number_of(record)]).await.is_ok() {
-            processed.push(number_of(record));
+        if app.handle(producer, &[message_number(record)]).await.is_ok() {
+            processed.push(message_number(record));
             continue;
         }
         let to = SeekTo::Offset(record.offset());
-        app.check(wait!(&mut *consumer, |it| it.seek(record.queue(), to)));
+        app.ok_or_record(wait!(&mut *consumer, |it| it.seek(record.queue(), to)));
         rewound.push(record.queue());
-        app.sleep(BACKOFF).await;
+        app.sleep(SEEK_BACKOFF).await;
     }
     Some(processed)
 }
 
-async fn simple(
-    app: &'static Instance,
-    client: &Client,
-    producer: &Producer,
-) -> Result<SimpleConsumer> {
+async fn run_simple_consumer(
+    app: &'static AppInstance,
+    client: &EitherClient,
+    producer: &EitherProducer,
+) -> Result<EitherSimpleConsumer> {
     let consumer = open!(client, |it| {
         let builder = it.simple_consumer(&app.name);
         let builder = app.subscribe(builder, |it, topic, filter| it.subscribe(topic, filter));
         builder.from(ConsumeFrom::First).invisible_for(Duration::from_millis(INVISIBLE_MS)).build()
     })?;
-    app.note(Event::Subscribed);
-    let rounds = (0..).take_while(|_| !app.has_reached(Stage::Stopping));
-    let process = async |received: Result<Option<Received>>| {
-        let Some(message) = app.check(received).flatten() else { return };
-        let number = immediate!(&message, |it| number_of(it));
+    app.record(AppEvent::Subscribed);
+    let rounds = (0..).take_while(|_| !app.has_reached(InstanceStage::Stopping));
+    let process = async |received: Result<Option<EitherReceived>>| {
+        let Some(message) = app.ok_or_record(received).flatten() else { return };
+        let number = immediate!(&message, |it| message_number(it));
         if app.handle(producer, &[number]).await.is_err() {
-            app.check(wait!(message, |it| it.retry_after(Duration::from_secs(1))));
-        } else if app.check(wait!(message, |it| it.ack())).is_some() {
-            app.note(Event::Acked(number));
+            app.ok_or_record(wait!(message, |it| it.retry_after(Duration::from_secs(1))));
+        } else if app.ok_or_record(wait!(message, |it| it.ack())).is_some() {
+            app.record(AppEvent::Acked(number));
         }
     };
     match (&consumer, app.plan.kind) {
-        (Either::Async(consumer), Kind::SimpleStream) => {
+        (Either::Async(consumer), AppKind::SimpleStream) => {
             let mut messages = consumer.messages();
             for _ in rounds {
-                if let Ok(next) = tokio::time::timeout(POLL, messages.try_next()).await {
+                if let Ok(next) = tokio::time::timeout(POLL_TIMEOUT, messages.try_next()).await {
                     process(next.map(|it| it.map(Either::Async))).await;
                 }
             }
         }
-        (Either::Blocking(consumer), Kind::SimpleStream) => {
+        (Either::Blocking(consumer), AppKind::SimpleStream) => {
             // Only closing the consumer ends the iterator.
             let clone = consumer.clone();
             let closing = std::thread::spawn(move || {
-                app.reach(Stage::Stopping).now_or_never().unwrap();
-                app.note(Event::Closing);
-                app.check(clone.close(app.limit()));
+                app.wait_for_stage(InstanceStage::Stopping).now_or_never().unwrap();
+                app.record(AppEvent::Closing);
+                app.ok_or_record(clone.close(app.close_timeout()));
             });
             for next in consumer.messages() {
                 process(next.map(|it| Some(Either::Blocking(it)))).await;
@@ -226,14 +238,16 @@ async fn simple(
         (Either::Async(consumer), _) => {
             for round in rounds {
                 let polls = app.plan.cancel_at.filter(|_| round % 2 == 0);
-                if let Some(received) = cancelling(polls, consumer.receive(1, POLL)).await {
+                if let Some(received) =
+                    cancel_after_polls(polls, consumer.receive(1, POLL_TIMEOUT)).await
+                {
                     process(received.map(|mut it| it.pop().map(Either::Async))).await;
                 }
             }
         }
         (Either::Blocking(consumer), _) => {
             for _ in rounds {
-                let received = consumer.receive(1, POLL);
+                let received = consumer.receive(1, POLL_TIMEOUT);
                 process(received.map(|mut it| it.pop().map(Either::Blocking))).await;
             }
         }

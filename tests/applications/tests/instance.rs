@@ -1,13 +1,16 @@
-//! One process of an application: its `main`, its handler and its ending.
+//! One process of an application: its `main`, its handler and its shutdown.
 //!
-//! It uses only the public API, judges nothing, and writes what it sees to standard error, which is
+//! It uses only the public API, checks nothing, and writes what it sees to standard error, which is
 //! the journal. The test advances it by lines on standard input.
 
-use crate::api::{Client, Delivery, Either, Producer, open, wait};
-use crate::cluster::STALL;
-use crate::consumers::{self, Consumer};
-use crate::journal::{Event, FIRST, Outcome, SECOND, describe};
-use crate::plan::{Api, Ending, Kind, LISTENER_TIMEOUT_MS, Mishap, Output, Plan, Rollout};
+use crate::api::{Either, EitherClient, EitherDelivery, EitherProducer, open, wait};
+use crate::cluster::STALL_THRESHOLD;
+use crate::consumers::{self, AppConsumer};
+use crate::journal::{AppEvent, FIRST, HandlerOutcome, SECOND, describe_error};
+use crate::plan::{
+    AppKind, AppPlan, ClientRuntime, ExitMode, HandlerFault, HandlerOutput, LISTENER_TIMEOUT_MS,
+    SubscriptionRollout,
+};
 use futures_util::FutureExt;
 use ringmq::{Compression, Filter, Message, Result, blocking};
 use serde::{Deserialize, Serialize};
@@ -17,57 +20,58 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 use tokio::runtime::Builder;
 
-/// Makes the test program an instance. Its value is an [`Instance`] as JSON.
-pub(crate) const VARIABLE: &str = "RINGMQ_APP_INSTANCE";
-pub(crate) const DELAY: Duration = Duration::from_secs(5);
+/// The environment variable that makes the test program an instance. Its value is an [`AppInstance`]
+/// as JSON.
+pub(crate) const INSTANCE_ENV_VAR: &str = "RINGMQ_APP_INSTANCE";
+pub(crate) const DELIVERY_DELAY: Duration = Duration::from_secs(5);
 const TICK: Duration = Duration::from_millis(100);
-/// The call that has the mishap, counted from 0.
-const MISHAP_CALL: u64 = 1;
+/// The handler call that has the plan's `mishap`, counted from 0.
+const FAULTY_CALL: u64 = 1;
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Instance {
-    pub(crate) plan: Plan,
-    /// Of the application, its consumer group and its input topic.
+pub(crate) struct AppInstance {
+    pub(crate) plan: AppPlan,
+    /// The name of the application, its consumer group and its input topic.
     pub(crate) name: String,
     pub(crate) index: usize,
     pub(crate) namesrv: String,
     #[serde(skip)]
-    pub(crate) state: State,
+    pub(crate) state: InstanceState,
 }
 
 #[derive(Default)]
-pub(crate) struct State {
+pub(crate) struct InstanceState {
     stage: AtomicU64,
     calls: AtomicU64,
-    deliveries: Mutex<Vec<(u64, Delivery)>>,
+    deliveries: Mutex<Vec<(u64, EitherDelivery)>>,
 }
 
 #[derive(Clone, Copy)]
-pub(crate) enum Stage {
+pub(crate) enum InstanceStage {
     /// The fault, if any, has begun.
     Working = 1,
     Stopping = 2,
 }
 
 /// Journals the end of a call, also if its future is dropped.
-struct Call<'a> {
-    instance: &'a Instance,
+struct HandlerCallGuard<'a> {
+    instance: &'a AppInstance,
     numbers: &'a [u64],
-    outcome: Outcome,
+    outcome: HandlerOutcome,
 }
 
-impl Drop for Call<'_> {
+impl Drop for HandlerCallGuard<'_> {
     fn drop(&mut self) {
-        self.instance.note(Event::Ended(self.numbers.to_vec(), self.outcome));
+        self.instance.record(AppEvent::Ended(self.numbers.to_vec(), self.outcome));
     }
 }
 
 pub(crate) fn main(json: &str) -> ! {
-    let instance: &Instance = Box::leak(serde_json::from_str(json).unwrap());
+    let instance: &AppInstance = Box::leak(serde_json::from_str(json).unwrap());
     // A frozen process would not notice the end of its input.
     #[cfg(target_os = "linux")]
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL)).unwrap();
-    std::panic::set_hook(Box::new(|panic| instance.note(Event::Panicked(panic.to_string()))));
+    std::panic::set_hook(Box::new(|panic| instance.record(AppEvent::Panicked(panic.to_string()))));
     if let Ok(filter) = std::env::var("RINGMQ_APP_LOG") {
         let log = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false);
         log.with_writer(std::io::stderr).init();
@@ -79,11 +83,12 @@ pub(crate) fn main(json: &str) -> ! {
         std::process::exit(1);
     });
     std::thread::spawn(|| instance.report_stalls());
-    let on = |builder: &mut Builder| builder.enable_all().build().unwrap().block_on(instance.run());
-    instance.check(match instance.plan.api {
-        Api::TwoThreads => on(Builder::new_multi_thread().worker_threads(2)),
-        Api::CurrentThread => on(&mut Builder::new_current_thread()),
-        Api::Blocking => instance.run().now_or_never().unwrap(),
+    let run_on =
+        |builder: &mut Builder| builder.enable_all().build().unwrap().block_on(instance.run());
+    instance.ok_or_record(match instance.plan.api {
+        ClientRuntime::TwoThreads => run_on(Builder::new_multi_thread().worker_threads(2)),
+        ClientRuntime::CurrentThread => run_on(&mut Builder::new_current_thread()),
+        ClientRuntime::Blocking => instance.run().now_or_never().unwrap(),
     });
     std::process::exit(0)
 }
@@ -98,7 +103,12 @@ pub(crate) fn second_topic(application: &str) -> String {
 }
 
 /// A message whose body begins with `number`.
-pub(crate) fn numbered(topic: &str, number: u64, bytes: usize, group: Option<u64>) -> Message {
+pub(crate) fn numbered_message(
+    topic: &str,
+    number: u64,
+    bytes: usize,
+    group: Option<u64>,
+) -> Message {
     let mut body = vec![0; bytes];
     body[..8].copy_from_slice(&number.to_le_bytes());
     let message = Message::new(topic, body);
@@ -108,12 +118,12 @@ pub(crate) fn numbered(topic: &str, number: u64, bytes: usize, group: Option<u64
     }
 }
 
-pub(crate) fn number_of(record: &ringmq::Record) -> u64 {
+pub(crate) fn message_number(record: &ringmq::Record) -> u64 {
     u64::from_le_bytes(*record.body().first_chunk().unwrap())
 }
 
-/// Drops `future` if it is still pending after so many polls.
-pub(crate) async fn cancelling<T>(
+/// Drops `future` if it is still pending after `polls` polls.
+pub(crate) async fn cancel_after_polls<T>(
     polls: Option<u64>,
     future: impl Future<Output = T>,
 ) -> Option<T> {
@@ -129,7 +139,7 @@ pub(crate) async fn cancelling<T>(
     .await
 }
 
-impl Instance {
+impl AppInstance {
     pub(crate) fn client_name(&self) -> String {
         format!("{}-{}", self.name, self.index)
     }
@@ -137,36 +147,45 @@ impl Instance {
     /// Adds the subscriptions of this version to a consumer's builder.
     pub(crate) fn subscribe<B>(&self, mut builder: B, add: impl Fn(B, &str, Filter) -> B) -> B {
         let tags = match (self.plan.rollout, self.index) {
-            (Rollout::AddTopic, SECOND) | (Rollout::DropTopic, FIRST) => {
+            (SubscriptionRollout::AddTopic, SECOND) | (SubscriptionRollout::DropTopic, FIRST) => {
                 builder = add(builder, &second_topic(&self.name), Filter::all());
                 "*"
             }
-            (Rollout::None | Rollout::AddTopic | Rollout::DropTopic, _) => "*",
-            (Rollout::AddTag | Rollout::ReplaceTag, SECOND) => "both || new",
-            (Rollout::DropTag | Rollout::ReplaceTag, FIRST) => "both || old",
+            (
+                SubscriptionRollout::None
+                | SubscriptionRollout::AddTopic
+                | SubscriptionRollout::DropTopic,
+                _,
+            ) => "*",
+            (SubscriptionRollout::AddTag | SubscriptionRollout::ReplaceTag, SECOND) => {
+                "both || new"
+            }
+            (SubscriptionRollout::DropTag | SubscriptionRollout::ReplaceTag, FIRST) => {
+                "both || old"
+            }
             _ => "both",
         };
         add(builder, &self.name, Filter::tags(tags))
     }
 
-    pub(crate) fn limit(&self) -> Duration {
+    pub(crate) fn close_timeout(&self) -> Duration {
         Duration::from_millis(self.plan.limit_ms)
     }
 
-    pub(crate) fn note(&self, event: Event) {
+    pub(crate) fn record(&self, event: AppEvent) {
         event.append(self.index, std::io::stderr());
     }
 
-    /// Journals an error.
-    pub(crate) fn check<T>(&self, result: Result<T>) -> Option<T> {
-        result.map_err(|error| self.note(Event::Failed(describe(&error)))).ok()
+    /// Returns the value, or journals the error.
+    pub(crate) fn ok_or_record<T>(&self, result: Result<T>) -> Option<T> {
+        result.map_err(|error| self.record(AppEvent::Failed(describe_error(&error)))).ok()
     }
 
-    pub(crate) fn has_reached(&self, stage: Stage) -> bool {
+    pub(crate) fn has_reached(&self, stage: InstanceStage) -> bool {
         self.state.stage.load(Ordering::Relaxed) >= stage as u64
     }
 
-    pub(crate) async fn reach(&self, stage: Stage) {
+    pub(crate) async fn wait_for_stage(&self, stage: InstanceStage) {
         while !self.has_reached(stage) {
             self.sleep(TICK).await;
         }
@@ -174,7 +193,7 @@ impl Instance {
 
     pub(crate) async fn sleep(&self, time: Duration) {
         match self.plan.api {
-            Api::Blocking => std::thread::sleep(time),
+            ClientRuntime::Blocking => std::thread::sleep(time),
             _ => tokio::time::sleep(time).await,
         }
     }
@@ -182,17 +201,17 @@ impl Instance {
     fn report_stalls(&self) {
         let mut last = Instant::now();
         loop {
-            std::thread::sleep(STALL / 2);
-            if std::mem::replace(&mut last, Instant::now()).elapsed() > STALL {
-                self.note(Event::Stalled);
+            std::thread::sleep(STALL_THRESHOLD / 2);
+            if std::mem::replace(&mut last, Instant::now()).elapsed() > STALL_THRESHOLD {
+                self.record(AppEvent::Stalled);
             }
         }
     }
 
     async fn run(&'static self) -> Result<()> {
         let builder = match self.plan.api {
-            Api::Blocking => Either::Blocking(
-                blocking::Client::builder(&self.namesrv).drop_timeout(self.limit()),
+            ClientRuntime::Blocking => Either::Blocking(
+                blocking::Client::builder(&self.namesrv).drop_timeout(self.close_timeout()),
             ),
             _ => Either::Async(ringmq::Client::builder(&self.namesrv)),
         };
@@ -201,52 +220,62 @@ impl Instance {
             open!(&client, |it| it.producer(&self.name).compression(Compression::None).build())?;
         let consumer = loop {
             // An instance that starts during a fault tries again, as its supervisor would.
-            match self.check(consumers::run(self, &client, &producer).await) {
+            match self.ok_or_record(consumers::run(self, &client, &producer).await) {
                 Some(consumer) => break consumer,
                 None => self.sleep(5 * TICK).await,
             }
         };
-        self.reach(Stage::Stopping).await;
-        self.note(Event::Closing);
+        self.wait_for_stage(InstanceStage::Stopping).await;
+        self.record(AppEvent::Closing);
         let closed = match self.plan.ending {
-            Ending::Close => self.close(consumer, &producer, &client).await,
-            Ending::Shutdown => wait!(&client, |it| it.shutdown(self.limit())),
-            Ending::Drop | Ending::Kill => return Ok(()),
+            ExitMode::Close => self.close(consumer, &producer, &client).await,
+            ExitMode::Shutdown => wait!(&client, |it| it.shutdown(self.close_timeout())),
+            ExitMode::Drop | ExitMode::Kill => return Ok(()),
         };
-        self.note(Event::Closed(closed.map_err(|error| describe(&error))));
+        self.record(AppEvent::Closed(closed.map_err(|error| describe_error(&error))));
         let deliveries = std::mem::take(&mut *self.state.deliveries.lock().unwrap());
         for (id, delivery) in deliveries {
             let sent = match delivery {
                 Either::Async(it) => it.await,
                 Either::Blocking(it) => it.wait(),
             };
-            self.note(
-                sent.map_or_else(|error| Event::send_failed(id, &error), |_| Event::Sent(id)),
+            self.record(
+                sent.map_or_else(|error| AppEvent::send_failed(id, &error), |_| AppEvent::Sent(id)),
             );
         }
         Ok(())
     }
 
-    async fn close(&self, consumer: Consumer, producer: &Producer, client: &Client) -> Result<()> {
+    async fn close(
+        &self,
+        consumer: AppConsumer,
+        producer: &EitherProducer,
+        client: &EitherClient,
+    ) -> Result<()> {
         let mut closed = Ok(());
         let closing = async {
-            closed = consumer.close(self.limit()).await;
-            let flushed = wait!(producer, |it| it.close(self.limit()));
+            closed = consumer.close(self.close_timeout()).await;
+            let flushed = wait!(producer, |it| it.close(self.close_timeout()));
             closed = closed.clone().and(flushed);
         };
-        cancelling(self.plan.cancel_at, closing).await;
-        closed.and(wait!(client, |it| it.shutdown(self.limit())))
+        cancel_after_polls(self.plan.cancel_at, closing).await;
+        closed.and(wait!(client, |it| it.shutdown(self.close_timeout())))
     }
 
     /// The application's work for one message or batch.
-    pub(crate) async fn handle(&self, producer: &Producer, numbers: &[u64]) -> Result<(), String> {
-        self.note(Event::Began(numbers.to_vec()));
-        let mut call = Call { instance: self, numbers, outcome: Outcome::Cancelled };
+    pub(crate) async fn handle(
+        &self,
+        producer: &EitherProducer,
+        numbers: &[u64],
+    ) -> Result<(), String> {
+        self.record(AppEvent::Began(numbers.to_vec()));
+        let mut call =
+            HandlerCallGuard { instance: self, numbers, outcome: HandlerOutcome::Cancelled };
         let count = self.state.calls.fetch_add(1, Ordering::Relaxed);
-        let mishap = if count == MISHAP_CALL { self.plan.mishap } else { Mishap::None };
+        let mishap = if count == FAULTY_CALL { self.plan.mishap } else { HandlerFault::None };
         let time = Duration::from_millis(match mishap {
-            Mishap::Lingers => self.plan.session_ms + 4000,
-            Mishap::TimesOut => 2 * LISTENER_TIMEOUT_MS,
+            HandlerFault::Lingers => self.plan.session_ms + 4000,
+            HandlerFault::TimesOut => 2 * LISTENER_TIMEOUT_MS,
             _ => self.plan.work_ms,
         });
         if self.plan.blocks || time.is_zero() {
@@ -256,44 +285,45 @@ impl Instance {
         }
         let id = self.index as u64 * 1_000_000 + count;
         let result = match mishap {
-            Mishap::Fails | Mishap::Panics => Err("as planned".to_owned()),
-            _ => self.send(producer, id).await.map_err(|error| {
-                self.note(Event::send_failed(id, &error));
+            HandlerFault::Fails | HandlerFault::Panics => Err("as planned".to_owned()),
+            _ => self.send_output(producer, id).await.map_err(|error| {
+                self.record(AppEvent::send_failed(id, &error));
                 error.to_string()
             }),
         };
-        call.outcome = if result.is_ok() { Outcome::Processed } else { Outcome::Failed };
-        if mishap == Mishap::Panics {
+        call.outcome =
+            if result.is_ok() { HandlerOutcome::Processed } else { HandlerOutcome::Failed };
+        if mishap == HandlerFault::Panics {
             // This bypasses the hook, which reports the panics that are not planned.
             std::panic::resume_unwind(Box::new("as planned"));
         }
         result
     }
 
-    async fn send(&self, producer: &Producer, id: u64) -> Result<()> {
+    async fn send_output(&self, producer: &EitherProducer, id: u64) -> Result<()> {
         let plan = &self.plan;
-        let is_ordered = plan.kind == Kind::Sender && plan.output != Output::Recall;
+        let is_ordered = plan.kind == AppKind::Sender && plan.output != HandlerOutput::Recall;
         let group = plan.message_group(id).filter(|_| is_ordered);
-        let message = numbered(&output_topic(&self.name), id, plan.output_bytes, group);
+        let message = numbered_message(&output_topic(&self.name), id, plan.output_bytes, group);
         match plan.output {
-            Output::None => {}
-            Output::Send => {
+            HandlerOutput::None => {}
+            HandlerOutput::Send => {
                 let _receipt = wait!(producer, |it| it.send(message))?;
-                self.note(Event::Sent(id));
+                self.record(AppEvent::Sent(id));
             }
-            Output::Enqueue | Output::Forget => {
+            HandlerOutput::Enqueue | HandlerOutput::Forget => {
                 let delivery = open!(producer, |it| it.enqueue(message))?;
-                self.note(Event::Enqueued(id));
-                if plan.output == Output::Enqueue {
+                self.record(AppEvent::Enqueued(id));
+                if plan.output == HandlerOutput::Enqueue {
                     self.state.deliveries.lock().unwrap().push((id, delivery));
                 }
             }
-            Output::Recall => {
-                let receipt = wait!(producer, |it| it.send(message.deliver_after(DELAY)))?;
+            HandlerOutput::Recall => {
+                let receipt = wait!(producer, |it| it.send(message.deliver_after(DELIVERY_DELAY)))?;
                 if let Some(handle) = receipt.recall_handle()
-                    && self.check(wait!(producer, |it| it.recall(&handle))).is_some()
+                    && self.ok_or_record(wait!(producer, |it| it.recall(&handle))).is_some()
                 {
-                    self.note(Event::Recalled(id));
+                    self.record(AppEvent::Recalled(id));
                 }
             }
         }

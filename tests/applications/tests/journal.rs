@@ -10,22 +10,23 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-/// The instance that has the plan's mishap, fault and ending.
+/// The instance that has the plan's `mishap`, `fault` and `ending`.
 pub(crate) const FIRST: usize = 0;
 /// The instance that joins it or succeeds it.
 pub(crate) const SECOND: usize = 1;
 
 /// An instance and what happened to it.
-pub(crate) type Entry = (usize, Event);
+pub(crate) type JournalEntry = (usize, AppEvent);
 
-/// Input messages are named by their number, and output messages by an id for each send.
+/// Something that happened to an instance. Input messages are named by their number, and output
+/// messages by an id for each send.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Event {
+pub(crate) enum AppEvent {
     /// `listen` or `build` has returned.
     Subscribed,
     /// A call of the handler, with one message or a batch.
     Began(Vec<u64>),
-    Ended(Vec<u64>, Outcome),
+    Ended(Vec<u64>, HandlerOutcome),
     Polled(Vec<u64>),
     /// The queue of this message is paused.
     Paused(u64),
@@ -51,7 +52,7 @@ pub(crate) enum Event {
     /// A thread that only sleeps woke up late.
     Stalled,
 
-    // The test writes the rest.
+    // The test writes the remaining events.
     FaultBegan,
     FaultEnding,
     Killing,
@@ -66,29 +67,29 @@ pub(crate) enum Event {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Outcome {
+pub(crate) enum HandlerOutcome {
     Processed,
     Failed,
     Cancelled,
 }
 
-/// The test's end of the file.
-pub(crate) struct Journal {
+/// The test's handle of the journal file, with the entries read so far.
+pub(crate) struct AppJournal {
     pub(crate) file: File,
-    pub(crate) entries: Vec<Entry>,
+    pub(crate) entries: Vec<JournalEntry>,
     reader: BufReader<File>,
     line: String,
 }
 
 /// An error as the journal has it: its kind, then its text.
-pub(crate) fn describe(error: &ringmq::Error) -> String {
+pub(crate) fn describe_error(error: &ringmq::Error) -> String {
     format!("{:?}: {error}", error.kind())
 }
 
-impl Event {
-    pub(crate) fn send_failed(id: u64, error: &ringmq::Error) -> Event {
+impl AppEvent {
+    pub(crate) fn send_failed(id: u64, error: &ringmq::Error) -> AppEvent {
         let maybe_stored = matches!(error.kind(), ErrorKind::Unknown | ErrorKind::StoredWeaker);
-        Event::SendFailed { id, maybe_stored, error: describe(error) }
+        AppEvent::SendFailed { id, maybe_stored, error: describe_error(error) }
     }
 
     pub(crate) fn append(&self, instance: usize, mut file: impl Write) {
@@ -99,14 +100,14 @@ impl Event {
     }
 }
 
-impl Journal {
-    pub(crate) fn create(path: &Path) -> Journal {
+impl AppJournal {
+    pub(crate) fn create(path: &Path) -> AppJournal {
         let file = File::options().append(true).create_new(true).open(path).unwrap();
         let reader = BufReader::new(File::open(path).unwrap());
-        Journal { file, entries: Vec::new(), reader, line: String::new() }
+        AppJournal { file, entries: Vec::new(), reader, line: String::new() }
     }
 
-    pub(crate) fn note(&mut self, instance: usize, event: Event) {
+    pub(crate) fn record(&mut self, instance: usize, event: AppEvent) {
         event.append(instance, &self.file);
         self.refresh();
     }
@@ -117,12 +118,12 @@ impl Journal {
             // SIGKILL can cut a write at a page boundary. The next entry then ends that line.
             let mut starts = self.line.match_indices("[\"");
             let entry = starts.find_map(|(at, _)| serde_json::from_str(&self.line[at..]).ok());
-            self.entries.extend(entry.map(|it: (String, usize, Event)| (it.1, it.2)));
+            self.entries.extend(entry.map(|it: (String, usize, AppEvent)| (it.1, it.2)));
             self.line.clear();
         }
     }
 
-    pub(crate) fn events(&self) -> impl Iterator<Item = &Event> {
+    pub(crate) fn events(&self) -> impl Iterator<Item = &AppEvent> {
         self.entries.iter().map(|(_, event)| event)
     }
 }

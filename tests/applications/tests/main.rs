@@ -1,7 +1,7 @@
 //! Ordinary, imperfect applications of the Rust client, generated from seeds.
 //!
-//! A seed gives a `plan`. A `scenario` runs it as one or two processes, each an `instance`, against a
-//! `cluster`. The `oracle` judges their `journal`, and `search` shrinks a plan that fails.
+//! A seed gives a `plan`. A `scenario` runs it as one or two processes, each an `instance`, against
+//! a `cluster`. The `oracle` checks their `journal`, and `search` shrinks a plan that fails.
 //!
 //! | variable | |
 //! |---|---|
@@ -10,7 +10,7 @@
 //! | `RINGMQ_APP_PLAN` | only this plan, as a failure prints it |
 //! | `RINGMQ_APP_SHRINK` | how many failures are shrunk; default: 1 |
 //! | `RINGMQ_APP_LOG` | adds the client's log to the journal, at a level such as `debug` |
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 mod api;
 mod cluster;
@@ -23,43 +23,45 @@ mod plan;
 mod scenario;
 mod search;
 
-use plan::{Plan, Rollout};
-use ringmq_tests::{rounds, say};
+use plan::{AppPlan, SubscriptionRollout};
+use ringmq_tests::{print_uncaptured, rounds};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use scenario::Verdict;
-use search::Finding;
+use scenario::ScenarioResult;
+use search::PlanVerdict;
 use std::path::Path;
 
-const TEST: &str = "generated_applications_are_clean";
+const TEST_NAME: &str = "generated_applications_are_clean";
 /// Bounds the topics and the disk space of a cluster.
 const PLANS_PER_CLUSTER: usize = 500;
-/// Seeds beyond those of the short form that have found bugs. To keep their plans, add new choices
-/// at the end of `Plan::draw`.
-const REGRESSIONS: [u64; 20] = [
+/// Seeds beyond those of the short run that have found bugs. To keep their plans, add new choices
+/// at the end of `AppPlan::from_seed`.
+const REGRESSION_SEEDS: [u64; 20] = [
     1765, 1440, 1347, 905, 836, 602, 291, 288, 274, 255, 222, 193, 189, 165, 128, 125, 123, 112,
     100, 92,
 ];
 
 #[test]
 fn generated_applications_are_clean() {
-    if let Ok(json) = std::env::var(instance::VARIABLE) {
+    if let Ok(json) = std::env::var(instance::INSTANCE_ENV_VAR) {
         instance::main(&json);
     }
     // The proxies have two sockets for each connection of each application.
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
-    let cases = cases();
+    let cases = selected_plans();
     let mut failures = Vec::new();
     let mut clean = 0;
     for cases in cases.chunks(PLANS_PER_CLUSTER) {
-        let plans: Vec<Plan> = cases.iter().map(|(_, plan)| *plan).collect();
+        let plans: Vec<AppPlan> = cases.iter().map(|(_, plan)| *plan).collect();
         search::run_all(&plans, |index, finding| {
             let (name, plan) = &cases[index];
             match finding {
-                Finding::Clean => clean += 1,
-                Finding::Inconclusive => say(format!("{name} is inconclusive: the machine stalls")),
-                Finding::Failed(verdict) => {
-                    report(name, plan, &verdict);
+                PlanVerdict::Clean => clean += 1,
+                PlanVerdict::Inconclusive => {
+                    print_uncaptured(format!("{name} is inconclusive: the machine stalls"))
+                }
+                PlanVerdict::Failed(verdict) => {
+                    report_failure(name, plan, &verdict);
                     failures.push((name, *plan, verdict.violations[0].rule));
                 }
             }
@@ -67,49 +69,56 @@ fn generated_applications_are_clean() {
     }
     let failed = failures.len();
     let inconclusive = cases.len() - clean - failed;
-    say(format!("applications: {clean} clean, {inconclusive} inconclusive, {failed} failed"));
+    print_uncaptured(format!(
+        "applications: {clean} clean, {inconclusive} inconclusive, {failed} failed"
+    ));
     for (name, plan, rule) in failures.into_iter().take(rounds("RINGMQ_APP_SHRINK", 1, 1) as usize)
     {
-        let shrunk = search::shrink(plan, |plans| search::breaking(rule, plans));
-        say(format!("{name}, shrunk for {rule:?}: {}", replay(&shrunk)));
+        let shrunk = search::shrink(plan, |plans| search::plans_breaking(rule, plans));
+        print_uncaptured(format!("{name}, shrunk for {rule:?}: {}", replay_command(&shrunk)));
     }
     assert_eq!(failed, 0, "applications have failed");
     assert!(clean > inconclusive, "the machine is too busy to judge the applications");
 }
 
 /// The plans that the environment asks for, each with a name.
-fn cases() -> Vec<(String, Plan)> {
+fn selected_plans() -> Vec<(String, AppPlan)> {
     if let Ok(json) = std::env::var("RINGMQ_APP_PLAN") {
-        let plan: Plan = serde_json::from_str(&json).expect("RINGMQ_APP_PLAN is a plan");
+        let plan: AppPlan = serde_json::from_str(&json).expect("RINGMQ_APP_PLAN is a plan");
         return vec![("plan".to_owned(), plan.normalized())];
     }
     let first = rounds("RINGMQ_APP_FIRST", 1, 1);
     let seeds: Vec<u64> = match std::env::var("RINGMQ_APP_SEED") {
         Ok(list) => list.split(',').map(|it| it.parse().expect("a seed is a number")).collect(),
         Err(_) => match rounds("RINGMQ_APP_SEEDS", 0, 2000) {
-            0 => REGRESSIONS.into_iter().chain(first..first + 80).collect(),
+            0 => REGRESSION_SEEDS.into_iter().chain(first..first + 80).collect(),
             count => (first..first + count).collect(),
         },
     };
-    let plan = |seed| match Plan::draw(seed) {
-        plan if REGRESSIONS.contains(&seed) => Plan { rollout: Rollout::None, ..plan },
+    let plan = |seed| match AppPlan::from_seed(seed) {
+        plan if REGRESSION_SEEDS.contains(&seed) => {
+            AppPlan { rollout: SubscriptionRollout::None, ..plan }
+        }
         plan => plan,
     };
     seeds.into_iter().map(|seed| (format!("seed {seed}"), plan(seed))).collect()
 }
 
-/// A replay may take another course, so the journal is kept.
-fn report(name: &str, plan: &Plan, verdict: &Verdict) {
-    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("applications");
-    let path = folder.join(name.replace(' ', "-"));
-    std::fs::create_dir_all(folder).unwrap();
+/// Prints a failure and saves its journal, because a replay may take another course.
+fn report_failure(name: &str, plan: &AppPlan, verdict: &ScenarioResult) {
+    let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("applications");
+    let path = directory.join(name.replace(' ', "-"));
+    std::fs::create_dir_all(directory).unwrap();
     std::fs::write(&path, &verdict.journal).unwrap();
     let violations = verdict.violations.iter().map(|it| format!("{:?}: {}", it.rule, it.detail));
-    say(format!("applications: {name}: {}", violations.collect::<Vec<_>>().join(" | ")));
-    say(format!("  journal: {}\n  replay: {}", path.display(), replay(plan)));
+    print_uncaptured(format!(
+        "applications: {name}: {}",
+        violations.collect::<Vec<_>>().join(" | ")
+    ));
+    print_uncaptured(format!("  journal: {}\n  replay: {}", path.display(), replay_command(plan)));
 }
 
-fn replay(plan: &Plan) -> String {
+fn replay_command(plan: &AppPlan) -> String {
     let json = serde_json::to_string(plan).unwrap();
-    format!("RINGMQ_APP_PLAN='{json}' cargo test --workspace --test applications {TEST}")
+    format!("RINGMQ_APP_PLAN='{json}' cargo test --workspace --test applications {TEST_NAME}")
 }

@@ -5,29 +5,30 @@
 //! - durations lie well on either side of the client's timeouts: 3 s for a send, 5 s for a request,
 //!   the session timeout and the invisible time.
 
-use ringmq_tests::random::Random;
+use ringmq_tests::random::SeededRng;
 use serde::{Deserialize, Serialize};
 
-/// A limit for closing in which all work of any plan fits.
-pub(crate) const AMPLE_LIMIT_MS: u64 = 40_000;
+/// A close timeout in which all work of any plan fits.
+pub(crate) const AMPLE_CLOSE_TIMEOUT_MS: u64 = 40_000;
 pub(crate) const INVISIBLE_MS: u64 = 5000;
 pub(crate) const LISTENER_TIMEOUT_MS: u64 = 2500;
 const AMPLE_BUDGET_BYTES: usize = 128 << 20;
-const WORK_MS_MAX: u64 = 500;
+const MAX_WORK_MS: u64 = 500;
 
+/// A generated test case: an application, its network, and its faults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Plan {
-    pub(crate) api: Api,
-    pub(crate) kind: Kind,
+pub(crate) struct AppPlan {
+    pub(crate) api: ClientRuntime,
+    pub(crate) kind: AppKind,
     pub(crate) brokers: usize,
-    /// On each broker.
+    /// Number of queues on each broker.
     pub(crate) queues: u32,
     pub(crate) messages: u64,
     /// 0: messages have no message group.
     pub(crate) message_groups: u64,
     pub(crate) concurrency: u64,
-    /// Most messages in a call; above 1, the listener is a batch listener.
+    /// Maximum number of messages in a call; above 1, the listener is a batch listener.
     pub(crate) batch: usize,
     pub(crate) budget_bytes: usize,
     pub(crate) session_ms: u64,
@@ -35,28 +36,28 @@ pub(crate) struct Plan {
     pub(crate) work_ms: u64,
     /// The handler works without awaiting.
     pub(crate) blocks: bool,
-    pub(crate) mishap: Mishap,
-    pub(crate) output: Output,
+    pub(crate) mishap: HandlerFault,
+    pub(crate) output: HandlerOutput,
     pub(crate) output_bytes: usize,
     /// A pull consumer pauses and resumes its queues.
     pub(crate) pauses: bool,
     /// The futures of `close`, and of every other `poll` or `receive`, are dropped after this many
     /// polls.
     pub(crate) cancel_at: Option<u64>,
-    pub(crate) network: Network,
+    pub(crate) network: NetworkProfile,
     /// A second instance starts while the first one works.
     pub(crate) joins: bool,
-    pub(crate) rollout: Rollout,
-    pub(crate) fault: Fault,
+    pub(crate) rollout: SubscriptionRollout,
+    pub(crate) fault: InstanceFault,
     pub(crate) fault_ms: u64,
-    pub(crate) ending: Ending,
+    pub(crate) ending: ExitMode,
     /// The first instance ends when this share of the messages is processed.
     pub(crate) ends_at_percent: u64,
     pub(crate) limit_ms: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Api {
+pub(crate) enum ClientRuntime {
     TwoThreads,
     CurrentThread,
     Blocking,
@@ -64,7 +65,7 @@ pub(crate) enum Api {
 
 /// Where the handler's messages come from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Kind {
+pub(crate) enum AppKind {
     /// A loop, without a consumer.
     Sender,
     Concurrent,
@@ -75,24 +76,24 @@ pub(crate) enum Kind {
     SimpleStream,
 }
 
-/// What happens in one call of the handler.
+/// What goes wrong in one call of the handler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Mishap {
+pub(crate) enum HandlerFault {
     None,
     Fails,
     Panics,
-    /// It outlasts the session timeout.
+    /// The call outlasts the session timeout.
     Lingers,
-    /// It outlasts the listener timeout.
+    /// The call outlasts the listener timeout.
     TimesOut,
 }
 
 /// What the handler sends for each message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Output {
+pub(crate) enum HandlerOutput {
     None,
     Send,
-    /// Looks at the deliveries only after closing.
+    /// Enqueues, and checks the deliveries only after closing.
     Enqueue,
     /// Enqueues, and drops the delivery.
     Forget,
@@ -101,7 +102,7 @@ pub(crate) enum Output {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Network {
+pub(crate) enum NetworkProfile {
     Fast,
     /// 10 Mbit/s.
     Slow,
@@ -111,7 +112,7 @@ pub(crate) enum Network {
 
 /// How the subscription of the instance that joins differs from that of the first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Rollout {
+pub(crate) enum SubscriptionRollout {
     None,
     AddTopic,
     DropTopic,
@@ -123,7 +124,7 @@ pub(crate) enum Rollout {
 
 /// What happens to the first instance once it works.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Fault {
+pub(crate) enum InstanceFault {
     None,
     /// Its packets are dropped.
     Partition,
@@ -136,7 +137,7 @@ pub(crate) enum Fault {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Ending {
+pub(crate) enum ExitMode {
     /// Closes the consumer, the producer and the client in turn.
     Close,
     /// Only `Client::shutdown`.
@@ -148,21 +149,21 @@ pub(crate) enum Ending {
 }
 
 /// The steps of shrinking. Each moves towards the plainest application, so shrinking ends.
-pub(crate) const SIMPLIFICATIONS: [fn(&mut Plan); 20] = [
-    |plan| plan.fault = Fault::None,
-    |plan| plan.rollout = Rollout::None,
+pub(crate) const SIMPLIFICATIONS: [fn(&mut AppPlan); 20] = [
+    |plan| plan.fault = InstanceFault::None,
+    |plan| plan.rollout = SubscriptionRollout::None,
     |plan| plan.joins = false,
-    |plan| plan.network = Network::Fast,
-    |plan| plan.mishap = Mishap::None,
-    |plan| plan.output = Output::None,
+    |plan| plan.network = NetworkProfile::Fast,
+    |plan| plan.mishap = HandlerFault::None,
+    |plan| plan.output = HandlerOutput::None,
     |plan| plan.cancel_at = None,
     |plan| plan.batch = 1,
     |plan| plan.budget_bytes = AMPLE_BUDGET_BYTES,
     |plan| plan.pauses = false,
-    |plan| plan.api = Api::TwoThreads,
+    |plan| plan.api = ClientRuntime::TwoThreads,
     |plan| plan.blocks = false,
-    |plan| plan.ending = Ending::Close,
-    |plan| plan.limit_ms = AMPLE_LIMIT_MS,
+    |plan| plan.ending = ExitMode::Close,
+    |plan| plan.limit_ms = AMPLE_CLOSE_TIMEOUT_MS,
     |plan| plan.brokers = 1,
     |plan| plan.queues = 1,
     |plan| plan.message_groups = 0,
@@ -171,31 +172,35 @@ pub(crate) const SIMPLIFICATIONS: [fn(&mut Plan); 20] = [
     |plan| plan.messages = plan.messages.div_ceil(2),
 ];
 
-impl Kind {
+impl AppKind {
     pub(crate) fn is_push(self) -> bool {
-        matches!(self, Kind::Concurrent | Kind::Orderly)
+        matches!(self, AppKind::Concurrent | AppKind::Orderly)
     }
 
     pub(crate) fn is_pull(self) -> bool {
-        matches!(self, Kind::PullCommit | Kind::PullAutoCommit)
+        matches!(self, AppKind::PullCommit | AppKind::PullAutoCommit)
     }
 }
 
-impl Plan {
-    pub(crate) fn draw(seed: u64) -> Plan {
-        let random = &mut Random::new(seed);
-        let mut plan = Plan {
-            api: *random.pick(&[Api::TwoThreads, Api::CurrentThread, Api::Blocking]),
-            kind: weighted(
+impl AppPlan {
+    pub(crate) fn from_seed(seed: u64) -> AppPlan {
+        let random = &mut SeededRng::new(seed);
+        let mut plan = AppPlan {
+            api: *random.pick(&[
+                ClientRuntime::TwoThreads,
+                ClientRuntime::CurrentThread,
+                ClientRuntime::Blocking,
+            ]),
+            kind: pick_weighted(
                 random,
                 &[
-                    (4, Kind::Sender),
-                    (4, Kind::Concurrent),
-                    (5, Kind::Orderly),
-                    (2, Kind::PullCommit),
-                    (3, Kind::PullAutoCommit),
-                    (1, Kind::SimpleReceive),
-                    (2, Kind::SimpleStream),
+                    (4, AppKind::Sender),
+                    (4, AppKind::Concurrent),
+                    (5, AppKind::Orderly),
+                    (2, AppKind::PullCommit),
+                    (3, AppKind::PullAutoCommit),
+                    (1, AppKind::SimpleReceive),
+                    (2, AppKind::SimpleStream),
                 ],
             ),
             brokers: *random.pick(&[1, 1, 2]),
@@ -208,53 +213,67 @@ impl Plan {
             budget_bytes: AMPLE_BUDGET_BYTES,
             work_ms: 0,
             blocks: random.percent(50),
-            mishap: weighted(
+            mishap: pick_weighted(
                 random,
                 &[
-                    (3, Mishap::None),
-                    (1, Mishap::Fails),
-                    (1, Mishap::Panics),
-                    (2, Mishap::Lingers),
-                    (1, Mishap::TimesOut),
+                    (3, HandlerFault::None),
+                    (1, HandlerFault::Fails),
+                    (1, HandlerFault::Panics),
+                    (2, HandlerFault::Lingers),
+                    (1, HandlerFault::TimesOut),
                 ],
             ),
-            output: weighted(
+            output: pick_weighted(
                 random,
-                &[(3, Output::None), (3, Output::Send), (2, Output::Enqueue), (2, Output::Forget)],
+                &[
+                    (3, HandlerOutput::None),
+                    (3, HandlerOutput::Send),
+                    (2, HandlerOutput::Enqueue),
+                    (2, HandlerOutput::Forget),
+                ],
             ),
             output_bytes: 8,
             pauses: random.percent(40),
             cancel_at: random.percent(25).then(|| random.between(1, 3)),
-            network: *random.pick(&[Network::Fast, Network::Slow, Network::Distant]),
+            network: *random.pick(&[
+                NetworkProfile::Fast,
+                NetworkProfile::Slow,
+                NetworkProfile::Distant,
+            ]),
             joins: random.percent(50),
-            rollout: Rollout::None,
-            fault: weighted(
+            rollout: SubscriptionRollout::None,
+            fault: pick_weighted(
                 random,
                 &[
-                    (12, Fault::None),
-                    (4, Fault::Partition),
-                    (2, Fault::Disconnect),
-                    (2, Fault::Freeze),
-                    (1, Fault::Restart),
+                    (12, InstanceFault::None),
+                    (4, InstanceFault::Partition),
+                    (2, InstanceFault::Disconnect),
+                    (2, InstanceFault::Freeze),
+                    (1, InstanceFault::Restart),
                 ],
             ),
             fault_ms: *random.pick(&[1000, 7000, 14_000]),
-            ending: weighted(
+            ending: pick_weighted(
                 random,
-                &[(2, Ending::Close), (3, Ending::Shutdown), (2, Ending::Drop), (1, Ending::Kill)],
+                &[
+                    (2, ExitMode::Close),
+                    (3, ExitMode::Shutdown),
+                    (2, ExitMode::Drop),
+                    (1, ExitMode::Kill),
+                ],
             ),
             ends_at_percent: *random.pick(&[30, 100]),
-            limit_ms: weighted(random, &[(5, AMPLE_LIMIT_MS), (1, 500)]),
+            limit_ms: pick_weighted(random, &[(5, AMPLE_CLOSE_TIMEOUT_MS), (1, 500)]),
         }
         .normalized();
         let busy_ms = *random.pick(&[0, 2000, 8000, 16_000]);
-        plan.work_ms = (busy_ms * plan.parallel_calls() / plan.messages).min(WORK_MS_MAX);
-        if plan.kind == Kind::Sender {
-            if plan.output == Output::Send && random.percent(50) {
-                plan.output = Output::Recall;
-            } else if plan.network == Network::Slow && random.percent(60) {
+        plan.work_ms = (busy_ms * plan.parallel_calls() / plan.messages).min(MAX_WORK_MS);
+        if plan.kind == AppKind::Sender {
+            if plan.output == HandlerOutput::Send && random.percent(50) {
+                plan.output = HandlerOutput::Recall;
+            } else if plan.network == NetworkProfile::Slow && random.percent(60) {
                 // A burst that occupies the link for twice the timeout of a send.
-                plan = Plan { messages: 120, output_bytes: 64 << 10, work_ms: 0, ..plan };
+                plan = AppPlan { messages: 120, output_bytes: 64 << 10, work_ms: 0, ..plan };
             }
         }
         if (plan.kind.is_push() || plan.kind.is_pull()) && random.percent(15) {
@@ -264,23 +283,23 @@ impl Plan {
         if plan.kind.is_push() && random.percent(25) {
             plan.batch = 3;
         }
-        plan.rollout = weighted(
+        plan.rollout = pick_weighted(
             random,
             &[
-                (8, Rollout::None),
-                (2, Rollout::AddTopic),
-                (1, Rollout::DropTopic),
-                (2, Rollout::AddTag),
-                (1, Rollout::DropTag),
-                (2, Rollout::ReplaceTag),
+                (8, SubscriptionRollout::None),
+                (2, SubscriptionRollout::AddTopic),
+                (1, SubscriptionRollout::DropTopic),
+                (2, SubscriptionRollout::AddTag),
+                (1, SubscriptionRollout::DropTag),
+                (2, SubscriptionRollout::ReplaceTag),
             ],
         );
         plan.normalized()
     }
 
     /// Resets what does not apply, so that equal applications have equal plans.
-    pub(crate) fn normalized(mut self) -> Plan {
-        if self.api == Api::Blocking {
+    pub(crate) fn normalized(mut self) -> AppPlan {
+        if self.api == ClientRuntime::Blocking {
             self.blocks = true;
             self.cancel_at = None;
         }
@@ -289,69 +308,72 @@ impl Plan {
             self.batch = 1;
             self.session_ms = 10_000;
             self.mishap = match self.mishap {
-                Mishap::None | Mishap::Lingers => Mishap::None,
-                _ => Mishap::Fails,
+                HandlerFault::None | HandlerFault::Lingers => HandlerFault::None,
+                _ => HandlerFault::Fails,
             };
         }
-        if self.kind == Kind::Sender {
+        if self.kind == AppKind::Sender {
             self.joins = false;
-            self.mishap = Mishap::None;
+            self.mishap = HandlerFault::None;
             self.ends_at_percent = 100;
-            if self.output == Output::None {
-                self.output = Output::Enqueue;
+            if self.output == HandlerOutput::None {
+                self.output = HandlerOutput::Enqueue;
             }
-        } else if self.kind != Kind::Orderly {
+        } else if self.kind != AppKind::Orderly {
             self.message_groups = 0;
         }
         // A delivery of the blocking API is a handle that keeps the client open.
-        if self.ending == Ending::Drop && self.output == Output::Enqueue {
-            self.output = Output::Forget;
+        if self.ending == ExitMode::Drop && self.output == HandlerOutput::Enqueue {
+            self.output = HandlerOutput::Forget;
         }
-        if self.fault == Fault::None {
+        if self.fault == InstanceFault::None {
             self.fault_ms = 0;
         }
         // An offline broker cannot know of the new subscription.
-        if !self.joins || self.fault == Fault::Restart {
-            self.rollout = Rollout::None;
+        if !self.joins || self.fault == InstanceFault::Restart {
+            self.rollout = SubscriptionRollout::None;
         }
         self.pauses &= self.kind.is_pull();
         self
     }
 
-    /// The second instance is the same application, with better luck.
-    pub(crate) fn of_second_instance(self) -> Plan {
-        Plan {
+    /// The plan of the second instance: the same application without handler faults, on a fast
+    /// network, and with a graceful close.
+    pub(crate) fn for_second_instance(self) -> AppPlan {
+        AppPlan {
             work_ms: if self.joins { self.work_ms.min(100) } else { 0 },
-            mishap: Mishap::None,
-            network: Network::Fast,
-            ending: Ending::Close,
-            limit_ms: AMPLE_LIMIT_MS,
+            mishap: HandlerFault::None,
+            network: NetworkProfile::Fast,
+            ending: ExitMode::Close,
+            limit_ms: AMPLE_CLOSE_TIMEOUT_MS,
             ..self
         }
     }
 
-    /// Only the second instance wants the messages from this number on. They are sent when it has
-    /// subscribed.
+    /// Only the second instance subscribes to the messages from this number on. They are sent when
+    /// it has subscribed.
     pub(crate) fn first_new_message(&self) -> u64 {
         match self.rollout {
-            Rollout::None | Rollout::DropTopic | Rollout::DropTag => self.messages,
+            SubscriptionRollout::None
+            | SubscriptionRollout::DropTopic
+            | SubscriptionRollout::DropTag => self.messages,
             _ => self.messages - self.messages / 3,
         }
     }
 
-    /// Most calls that the client may run at once.
-    pub(crate) fn calls_max(&self) -> u64 {
+    /// Maximum number of handler calls that the client may run at once.
+    pub(crate) fn max_concurrent_calls(&self) -> u64 {
         self.concurrency.min(match (self.kind, self.message_groups) {
-            (Kind::Orderly, 0) => self.brokers as u64 * u64::from(self.queues),
-            (Kind::Orderly, groups) => groups,
+            (AppKind::Orderly, 0) => self.brokers as u64 * u64::from(self.queues),
+            (AppKind::Orderly, groups) => groups,
             _ => u64::MAX,
         })
     }
 
     fn parallel_calls(&self) -> u64 {
-        self.calls_max().min(match self.api {
-            Api::TwoThreads if self.blocks => 2,
-            Api::CurrentThread if self.blocks => 1,
+        self.max_concurrent_calls().min(match self.api {
+            ClientRuntime::TwoThreads if self.blocks => 2,
+            ClientRuntime::CurrentThread if self.blocks => 1,
             _ => u64::MAX,
         })
     }
@@ -362,7 +384,7 @@ impl Plan {
     }
 }
 
-fn weighted<T: Copy>(random: &mut Random, choices: &[(usize, T)]) -> T {
+fn pick_weighted<T: Copy>(random: &mut SeededRng, choices: &[(usize, T)]) -> T {
     let lots = choices.iter().flat_map(|&(weight, choice)| std::iter::repeat_n(choice, weight));
     *random.pick(&lots.collect::<Vec<T>>())
 }

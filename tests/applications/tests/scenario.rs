@@ -1,13 +1,15 @@
 //! Runs one plan: starts its instances, injects its fault, ends them, and journals what the brokers
 //! hold. It stops at the first violation, and no process outlives it.
 
-use crate::cluster::{Cluster, Input};
-use crate::instance::{self, DELAY, Instance, Stage, State};
-use crate::journal::{Event, FIRST, Journal, Outcome, SECOND};
-use crate::oracle::{self, Violation};
-use crate::plan::{Ending, Fault, Kind, Network, Output, Plan, Rollout};
-use ringmq_tests::proxy::{Link, LinkState};
-use ringmq_tests::wait::{PATIENCE, freeze};
+use crate::cluster::{InputTopics, ProxiedCluster};
+use crate::instance::{self, AppInstance, DELIVERY_DELAY, InstanceStage, InstanceState};
+use crate::journal::{AppEvent, AppJournal, FIRST, HandlerOutcome, SECOND};
+use crate::oracle::{self, AppViolation};
+use crate::plan::{
+    AppKind, AppPlan, ExitMode, HandlerOutput, InstanceFault, NetworkProfile, SubscriptionRollout,
+};
+use ringmq_tests::proxy::{SimulatedLink, SimulatedLinkState};
+use ringmq_tests::wait::{WAIT_TIMEOUT, freeze};
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -20,173 +22,177 @@ use std::time::{Duration, Instant};
 const TICK: Duration = Duration::from_millis(100);
 const QUERY_INTERVAL: Duration = Duration::from_secs(2);
 
-pub(crate) struct Verdict {
-    pub(crate) violations: Vec<Violation>,
+pub(crate) struct ScenarioResult {
+    pub(crate) violations: Vec<AppViolation>,
     /// Whether the machine stalled during the run.
     pub(crate) has_stalled: bool,
     pub(crate) journal: String,
 }
 
-struct Scenario<'a> {
-    plan: Plan,
+struct AppScenario<'a> {
+    plan: AppPlan,
     name: String,
-    cluster: &'a Cluster,
-    input: Input,
-    journal: Journal,
-    /// By instance.
-    processes: Vec<Process>,
+    cluster: &'a ProxiedCluster,
+    input: InputTopics,
+    journal: AppJournal,
+    /// The process of each instance.
+    processes: Vec<InstanceProcess>,
     fault_until: Option<Instant>,
     queried_at: Instant,
 }
 
-struct Process {
+struct InstanceProcess {
     child: Child,
-    link: Arc<Link>,
+    link: Arc<SimulatedLink>,
 }
 
-impl Drop for Process {
+impl Drop for InstanceProcess {
     fn drop(&mut self) {
         // Both succeed for a process that has exited.
         let _ = self.child.kill().and_then(|()| self.child.wait());
-        self.link.set(LinkState::Down);
+        self.link.set_state(SimulatedLinkState::Down);
     }
 }
 
-pub(crate) fn run(shared: &Cluster, plan: Plan) -> Verdict {
+pub(crate) fn run(shared: &ProxiedCluster, plan: AppPlan) -> ScenarioResult {
     static RUNS: AtomicU64 = AtomicU64::new(0);
     let name = format!("app-{}", RUNS.fetch_add(1, Ordering::Relaxed));
-    let own = (plan.fault == Fault::Restart).then(|| Cluster::start(plan.brokers));
+    let own = (plan.fault == InstanceFault::Restart).then(|| ProxiedCluster::start(plan.brokers));
     let cluster = own.as_ref().unwrap_or(shared);
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("journal");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("journal");
     let input = cluster.create_input(&name, &plan);
     let output = cluster.create_output(&name, &plan);
-    let begun = Instant::now();
-    let mut scenario = Scenario {
+    let started = Instant::now();
+    let mut scenario = AppScenario {
         plan,
         name,
         cluster,
         input,
-        journal: Journal::create(&path),
+        journal: AppJournal::create(&path),
         processes: Vec::new(),
         fault_until: None,
-        queried_at: begun,
+        queried_at: started,
     };
-    if scenario.play().is_continue() && plan.output == Output::Recall {
+    if scenario.run_steps().is_continue() && plan.output == HandlerOutput::Recall {
         // Too short a wait could only hide a violation.
-        std::thread::sleep(DELAY + Duration::from_secs(1));
+        std::thread::sleep(DELIVERY_DELAY + Duration::from_secs(1));
     }
     scenario.end_fault();
     scenario.processes.clear();
-    scenario.journal.note(FIRST, Event::Stored(cluster.stored(&output)));
-    let stalls = scenario.journal.events().filter(|event| **event == Event::Stalled).count();
-    Verdict {
+    scenario.journal.record(FIRST, AppEvent::Stored(cluster.stored_numbers(&output)));
+    let stalls = scenario.journal.events().filter(|event| **event == AppEvent::Stalled).count();
+    ScenarioResult {
         violations: scenario.violations(),
-        has_stalled: stalls > usize::from(plan.fault == Fault::Freeze)
-            || shared.has_stalled_since(begun),
+        has_stalled: stalls > usize::from(plan.fault == InstanceFault::Freeze)
+            || shared.has_stalled_since(started),
         journal: std::fs::read_to_string(path).unwrap(),
     }
 }
 
-impl Scenario<'_> {
-    fn play(&mut self) -> ControlFlow<()> {
+impl AppScenario<'_> {
+    fn run_steps(&mut self) -> ControlFlow<()> {
         let plan = self.plan;
-        self.start(plan);
-        self.wait("the first call", |it| {
-            it.journal.events().any(|it| matches!(it, Event::Began(_)))
+        self.start_instance(plan);
+        self.wait_until("the first call", |it| {
+            it.journal.events().any(|it| matches!(it, AppEvent::Began(_)))
         })?;
         self.begin_fault();
-        self.advance(FIRST, Stage::Working);
+        self.advance_stage(FIRST, InstanceStage::Working);
         if plan.joins {
-            self.start(plan.of_second_instance());
+            self.start_instance(plan.for_second_instance());
         }
-        if plan.rollout != Rollout::None {
-            self.wait("the new version", |it| {
-                it.journal.entries.contains(&(SECOND, Event::Subscribed))
+        if plan.rollout != SubscriptionRollout::None {
+            self.wait_until("the new version", |it| {
+                it.journal.entries.contains(&(SECOND, AppEvent::Subscribed))
             })?;
-            self.cluster.send_rest(&mut self.input);
+            self.cluster.send_remaining_input(&mut self.input);
         }
-        if plan.rollout == Rollout::ReplaceTag {
+        if plan.rollout == SubscriptionRollout::ReplaceTag {
             // The topic may be paused. Too short a wait could only hide a violation.
             let until = Instant::now() + QUERY_INTERVAL;
-            self.wait("the end of the rollout", |_| until <= Instant::now())?;
+            self.wait_until("the end of the rollout", |_| until <= Instant::now())?;
         } else {
-            self.wait("progress", |it| {
-                it.finished() * 100 >= plan.messages * plan.ends_at_percent
+            self.wait_until("progress", |it| {
+                it.finished_messages() * 100 >= plan.messages * plan.ends_at_percent
             })?;
         }
-        self.stop(FIRST, plan.ending)?;
-        if !plan.joins && self.finished() < plan.messages {
-            self.start(plan.of_second_instance());
+        self.stop_instance(FIRST, plan.ending)?;
+        if !plan.joins && self.finished_messages() < plan.messages {
+            self.start_instance(plan.for_second_instance());
         }
         if self.processes.len() > SECOND {
-            self.wait("the remaining messages", |it| it.finished() == plan.messages)?;
-            self.stop(SECOND, Ending::Close)?;
+            self.wait_until("the remaining messages", |it| {
+                it.finished_messages() == plan.messages
+            })?;
+            self.stop_instance(SECOND, ExitMode::Close)?;
         }
         ControlFlow::Continue(())
     }
 
-    fn start(&mut self, plan: Plan) {
+    fn start_instance(&mut self, plan: AppPlan) {
         let link = match plan.network {
-            Network::Fast => Link::new(Duration::ZERO, None),
-            Network::Slow => Link::new(Duration::ZERO, Some(10_000_000)),
-            Network::Distant => Link::new(Duration::from_millis(100), None),
+            NetworkProfile::Fast => SimulatedLink::new(Duration::ZERO, None),
+            NetworkProfile::Slow => SimulatedLink::new(Duration::ZERO, Some(10_000_000)),
+            NetworkProfile::Distant => SimulatedLink::new(Duration::from_millis(100), None),
         };
-        let mut instance = Instance {
+        let mut instance = AppInstance {
             plan,
             name: self.name.clone(),
             index: self.processes.len(),
             namesrv: String::new(),
-            state: State::default(),
+            state: InstanceState::default(),
         };
-        instance.namesrv = self.cluster.attach(&instance.client_name(), &link);
+        instance.namesrv = self.cluster.attach_link(&instance.client_name(), &link);
         let child = Command::new(std::env::current_exe().unwrap())
-            .args([crate::TEST, "--exact", "--nocapture"])
-            .env(instance::VARIABLE, serde_json::to_string(&instance).unwrap())
+            .args([crate::TEST_NAME, "--exact", "--nocapture"])
+            .env(instance::INSTANCE_ENV_VAR, serde_json::to_string(&instance).unwrap())
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(self.journal.file.try_clone().unwrap())
             .spawn();
-        self.processes.push(Process { child: child.unwrap(), link });
+        self.processes.push(InstanceProcess { child: child.unwrap(), link });
     }
 
-    fn advance(&mut self, instance: usize, stage: Stage) {
+    fn advance_stage(&mut self, instance: usize, stage: InstanceStage) {
         // An instance that has exited early has said why in the journal.
         let _ = writeln!(self.processes[instance].child.stdin.as_ref().unwrap(), "{}", stage as u8);
     }
 
-    fn stop(&mut self, instance: usize, ending: Ending) -> ControlFlow<()> {
-        if self.plan.fault == Fault::Freeze {
+    fn stop_instance(&mut self, instance: usize, ending: ExitMode) -> ControlFlow<()> {
+        if self.plan.fault == InstanceFault::Freeze {
             // What an instance does when it wakes up is the point of freezing it.
-            self.wait("the end of the fault", |it| it.fault_until.is_none())?;
+            self.wait_until("the end of the fault", |it| it.fault_until.is_none())?;
         }
-        if ending == Ending::Kill {
-            self.journal.note(instance, Event::Killing);
+        if ending == ExitMode::Kill {
+            self.journal.record(instance, AppEvent::Killing);
             self.processes[instance].child.kill().unwrap();
         } else {
-            self.advance(instance, Stage::Stopping);
+            self.advance_stage(instance, InstanceStage::Stopping);
         }
-        self.wait("the exit", |it| it.processes[instance].child.try_wait().unwrap().is_some())?;
+        self.wait_until("the exit", |it| {
+            it.processes[instance].child.try_wait().unwrap().is_some()
+        })?;
         let status = self.processes[instance].child.wait().unwrap();
-        if ending != Ending::Kill && !status.success() {
-            self.journal.note(instance, Event::Panicked(status.to_string()));
+        if ending != ExitMode::Kill && !status.success() {
+            self.journal.record(instance, AppEvent::Panicked(status.to_string()));
         }
-        self.journal.note(instance, Event::Exited);
+        self.journal.record(instance, AppEvent::Exited);
         self.end_fault();
         self.query_offsets();
         ControlFlow::Continue(())
     }
 
     fn begin_fault(&mut self) {
-        let Process { child, link } = &self.processes[FIRST];
+        let InstanceProcess { child, link } = &self.processes[FIRST];
         match self.plan.fault {
-            Fault::None => return,
-            Fault::Partition => link.set(LinkState::Partitioned),
-            Fault::Disconnect => link.set(LinkState::Down),
-            Fault::Freeze => freeze(child),
-            Fault::Restart => self.cluster.kill_broker(),
+            InstanceFault::None => return,
+            InstanceFault::Partition => link.set_state(SimulatedLinkState::Partitioned),
+            InstanceFault::Disconnect => link.set_state(SimulatedLinkState::Down),
+            InstanceFault::Freeze => freeze(child),
+            InstanceFault::Restart => self.cluster.kill_broker(),
         }
-        self.journal.note(FIRST, Event::FaultBegan);
+        self.journal.record(FIRST, AppEvent::FaultBegan);
         self.fault_until = Some(Instant::now() + Duration::from_millis(self.plan.fault_ms));
     }
 
@@ -194,18 +200,18 @@ impl Scenario<'_> {
         if self.fault_until.take().is_none() {
             return;
         }
-        self.journal.note(FIRST, Event::FaultEnding);
-        let Process { child, link } = &self.processes[FIRST];
+        self.journal.record(FIRST, AppEvent::FaultEnding);
+        let InstanceProcess { child, link } = &self.processes[FIRST];
         match self.plan.fault {
-            Fault::Freeze => kill_process(Pid::from_child(child), Signal::CONT).unwrap(),
-            Fault::Restart => self.cluster.restart_broker(),
-            _ => link.set(LinkState::Up),
+            InstanceFault::Freeze => kill_process(Pid::from_child(child), Signal::CONT).unwrap(),
+            InstanceFault::Restart => self.cluster.restart_broker(),
+            _ => link.set_state(SimulatedLinkState::Up),
         }
     }
 
-    /// Keeps the scenario going until `condition` holds. Only a standstill is too slow.
-    fn wait(&mut self, what: &str, condition: impl Fn(&mut Self) -> bool) -> ControlFlow<()> {
-        let mut finished = self.finished();
+    /// Keeps the scenario going until `condition` holds. Only a lack of progress times out.
+    fn wait_until(&mut self, what: &str, condition: impl Fn(&mut Self) -> bool) -> ControlFlow<()> {
+        let mut finished = self.finished_messages();
         let mut progress_at = Instant::now();
         while !condition(self) {
             std::thread::sleep(TICK);
@@ -217,11 +223,11 @@ impl Scenario<'_> {
                 continue;
             }
             self.query_offsets();
-            if self.fault_until.is_some() || self.finished() > finished {
-                finished = self.finished();
+            if self.fault_until.is_some() || self.finished_messages() > finished {
+                finished = self.finished_messages();
                 progress_at = Instant::now();
-            } else if progress_at.elapsed() > PATIENCE {
-                self.journal.note(FIRST, Event::GaveUp(what.to_owned()));
+            } else if progress_at.elapsed() > WAIT_TIMEOUT {
+                self.journal.record(FIRST, AppEvent::GaveUp(what.to_owned()));
             }
             if !self.violations().is_empty() {
                 return ControlFlow::Break(());
@@ -231,26 +237,26 @@ impl Scenario<'_> {
     }
 
     fn query_offsets(&mut self) {
-        let is_offline = self.plan.fault == Fault::Restart && self.fault_until.is_some();
+        let is_offline = self.plan.fault == InstanceFault::Restart && self.fault_until.is_some();
         if !is_offline && (self.plan.kind.is_push() || self.plan.kind.is_pull()) {
-            self.journal.note(FIRST, Event::Querying);
-            let offsets = self.cluster.offsets(&self.name, &self.input.queues);
-            self.journal.note(FIRST, Event::Offsets(offsets));
+            self.journal.record(FIRST, AppEvent::Querying);
+            let offsets = self.cluster.committed_offsets(&self.name, &self.input.queues);
+            self.journal.record(FIRST, AppEvent::Offsets(offsets));
         }
         self.queried_at = Instant::now();
     }
 
     /// How many messages need no further call.
-    fn finished(&self) -> u64 {
+    fn finished_messages(&self) -> u64 {
         let numbers = self.journal.events().filter_map(|event| match event {
-            Event::Ended(numbers, Outcome::Processed) => Some(numbers),
-            Event::Ended(numbers, _) if self.plan.kind == Kind::Sender => Some(numbers),
+            AppEvent::Ended(numbers, HandlerOutcome::Processed) => Some(numbers),
+            AppEvent::Ended(numbers, _) if self.plan.kind == AppKind::Sender => Some(numbers),
             _ => None,
         });
         numbers.flatten().collect::<BTreeSet<_>>().len() as u64
     }
 
-    fn violations(&self) -> Vec<Violation> {
-        oracle::judge(&self.plan, &self.input.positions, &self.journal.entries)
+    fn violations(&self) -> Vec<AppViolation> {
+        oracle::check_journal(&self.plan, &self.input.positions, &self.journal.entries)
     }
 }

@@ -2,74 +2,74 @@
 //!
 //! A stall of the machine excuses only the rules that assume none, and the plan then runs again.
 
-use crate::cluster::Cluster;
-use crate::oracle::Rule;
-use crate::plan::{Plan, SIMPLIFICATIONS};
-use crate::scenario::{self, Verdict};
+use crate::cluster::ProxiedCluster;
+use crate::oracle::AppRule;
+use crate::plan::{AppPlan, SIMPLIFICATIONS};
+use crate::scenario::{self, ScenarioResult};
 use std::sync::Mutex;
 use std::time::Duration;
 
-/// Applications mostly wait.
-const AT_ONCE: usize = 100;
+/// Many plans can run at once, because applications mostly wait.
+const MAX_PARALLEL_PLANS: usize = 100;
 /// Starts are this many of the cluster's latencies apart, so that the test does not stall a busy
 /// machine by itself. At a fixed rate, half a core left a tenth of the seeds inconclusive.
 const START_LATENCIES: u32 = 4;
-const START_INTERVAL_MIN: Duration = Duration::from_millis(150);
-const START_INTERVAL_MAX: Duration = Duration::from_secs(2);
-const ATTEMPTS_MAX: usize = 3;
-const SHRINK_ROUNDS_MAX: usize = 2;
+const MIN_START_INTERVAL: Duration = Duration::from_millis(150);
+const MAX_START_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_ATTEMPTS: usize = 3;
+const MAX_SHRINK_ROUNDS: usize = 2;
 
-pub(crate) enum Finding {
+pub(crate) enum PlanVerdict {
     Clean,
     /// The machine stalled in every attempt.
     Inconclusive,
-    Failed(Verdict),
+    Failed(ScenarioResult),
 }
 
-/// Runs the plans on a new cluster, and passes each one's index and finding to `found`.
-pub(crate) fn run_all(plans: &[Plan], found: impl FnMut(usize, Finding) + Send) {
-    let cluster = Cluster::shared();
+/// Runs the plans on a new cluster, and passes each one's index and verdict to `on_verdict`.
+pub(crate) fn run_all(plans: &[AppPlan], on_verdict: impl FnMut(usize, PlanVerdict) + Send) {
+    let cluster = ProxiedCluster::start_shared();
     let waiting = Mutex::new(plans.iter().enumerate());
-    let found = Mutex::new(found);
+    let on_verdict = Mutex::new(on_verdict);
     let next = || waiting.lock().unwrap().next();
     let starts = Mutex::new(());
     let run = |plan| {
-        let turn = starts.lock().unwrap();
+        let start_lock = starts.lock().unwrap();
         let interval = START_LATENCIES * cluster.latency();
-        std::thread::sleep(interval.clamp(START_INTERVAL_MIN, START_INTERVAL_MAX));
-        drop(turn);
+        std::thread::sleep(interval.clamp(MIN_START_INTERVAL, MAX_START_INTERVAL));
+        drop(start_lock);
         scenario::run(&cluster, plan)
     };
     std::thread::scope(|scope| {
-        for _ in 0..AT_ONCE.min(plans.len()) {
+        for _ in 0..MAX_PARALLEL_PLANS.min(plans.len()) {
             scope.spawn(|| {
                 while let Some((index, plan)) = next() {
-                    let finding = conclude(|| run(*plan));
-                    found.lock().unwrap()(index, finding);
+                    let finding = run_until_conclusive(|| run(*plan));
+                    on_verdict.lock().unwrap()(index, finding);
                 }
             });
         }
     });
 }
 
-fn conclude(mut run: impl FnMut() -> Verdict) -> Finding {
-    for _ in 0..ATTEMPTS_MAX {
+fn run_until_conclusive(mut run: impl FnMut() -> ScenarioResult) -> PlanVerdict {
+    for _ in 0..MAX_ATTEMPTS {
         let verdict = run();
         if verdict.violations.is_empty() {
-            return Finding::Clean;
+            return PlanVerdict::Clean;
         }
         if !verdict.has_stalled || verdict.violations.iter().any(|it| !it.rule.assumes_no_stall()) {
-            return Finding::Failed(verdict);
+            return PlanVerdict::Failed(verdict);
         }
     }
-    Finding::Inconclusive
+    PlanVerdict::Inconclusive
 }
 
 /// Which of the plans break `rule`.
-pub(crate) fn breaking(rule: Rule, plans: &[Plan]) -> Vec<bool> {
+pub(crate) fn plans_breaking(rule: AppRule, plans: &[AppPlan]) -> Vec<bool> {
     let mut broken = vec![false; plans.len()];
     run_all(plans, |index, finding| {
-        if let Finding::Failed(verdict) = finding {
+        if let PlanVerdict::Failed(verdict) = finding {
             broken[index] = verdict.violations.iter().any(|it| it.rule == rule);
         }
     });
@@ -78,16 +78,16 @@ pub(crate) fn breaking(rule: Rule, plans: &[Plan]) -> Vec<bool> {
 
 /// Returns a simpler plan that was seen to fail. A run takes seconds, so each round tries all steps
 /// side by side, and then ever longer combinations of those that kept the failure.
-pub(crate) fn shrink(mut plan: Plan, failing: impl Fn(&[Plan]) -> Vec<bool>) -> Plan {
-    let apply = |mut plan: Plan, step: &fn(&mut Plan)| {
+pub(crate) fn shrink(mut plan: AppPlan, failing: impl Fn(&[AppPlan]) -> Vec<bool>) -> AppPlan {
+    let apply = |mut plan: AppPlan, step: &fn(&mut AppPlan)| {
         step(&mut plan);
         plan.normalized()
     };
-    for _ in 0..SHRINK_ROUNDS_MAX {
+    for _ in 0..MAX_SHRINK_ROUNDS {
         let steps: Vec<_> =
             SIMPLIFICATIONS.iter().filter(|step| apply(plan, step) != plan).collect();
-        let singles: Vec<Plan> = steps.iter().map(|step| apply(plan, step)).collect();
-        let mut combined: Vec<Plan> = Vec::new();
+        let singles: Vec<AppPlan> = steps.iter().map(|step| apply(plan, step)).collect();
+        let mut combined: Vec<AppPlan> = Vec::new();
         for (step, _) in steps.iter().zip(failing(&singles)).filter(|(_, fails)| *fails) {
             combined.push(apply(*combined.last().unwrap_or(&plan), step));
         }
@@ -100,17 +100,17 @@ pub(crate) fn shrink(mut plan: Plan, failing: impl Fn(&[Plan]) -> Vec<bool>) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::oracle::Violation;
-    use crate::plan::{Fault, Network};
+    use crate::oracle::AppViolation;
+    use crate::plan::{InstanceFault, NetworkProfile};
 
     #[test]
     fn shrinking_keeps_only_what_the_failure_needs() {
-        let fails = |plan: &Plan| plan.joins && (plan.brokers == 2 || plan.queues == 2);
-        for plan in (0..100).map(Plan::draw).filter(fails) {
+        let fails = |plan: &AppPlan| plan.joins && (plan.brokers == 2 || plan.queues == 2);
+        for plan in (0..100).map(AppPlan::from_seed).filter(fails) {
             let shrunk = shrink(plan, |plans| plans.iter().map(fails).collect());
             assert!(fails(&shrunk) && shrunk.messages < plan.messages, "{shrunk:?}");
             assert_eq!(shrunk.brokers * shrunk.queues as usize, 2);
-            assert_eq!((shrunk.fault, shrunk.network), (Fault::None, Network::Fast));
+            assert_eq!((shrunk.fault, shrunk.network), (InstanceFault::None, NetworkProfile::Fast));
         }
     }
 
@@ -118,14 +118,18 @@ mod tests {
     fn a_stall_excuses_no_loss_and_makes_no_run_clean() {
         let finding = |rule, stalls: usize| {
             let mut attempts = 0;
-            conclude(|| {
+            run_until_conclusive(|| {
                 attempts += 1;
-                let violations = vec![Violation { rule, detail: String::new() }];
-                Verdict { violations, has_stalled: attempts <= stalls, journal: String::new() }
+                let violations = vec![AppViolation { rule, detail: String::new() }];
+                ScenarioResult {
+                    violations,
+                    has_stalled: attempts <= stalls,
+                    journal: String::new(),
+                }
             })
         };
-        assert!(matches!(finding(Rule::Lost, ATTEMPTS_MAX), Finding::Failed(_)));
-        assert!(matches!(finding(Rule::Repeated, ATTEMPTS_MAX - 1), Finding::Failed(_)));
-        assert!(matches!(finding(Rule::Repeated, ATTEMPTS_MAX), Finding::Inconclusive));
+        assert!(matches!(finding(AppRule::Lost, MAX_ATTEMPTS), PlanVerdict::Failed(_)));
+        assert!(matches!(finding(AppRule::Repeated, MAX_ATTEMPTS - 1), PlanVerdict::Failed(_)));
+        assert!(matches!(finding(AppRule::Repeated, MAX_ATTEMPTS), PlanVerdict::Inconclusive));
     }
 }

@@ -1,33 +1,33 @@
 //! The interface between a history and the cluster that it runs on, real or simulated.
 //!
-//! A driver judges nothing. It performs steps, and reports what a user would see.
+//! A driver checks nothing. It performs steps, and reports what a user would see.
 
-use crate::step::{Broker, Field, MessageNumber, Object, Step};
+use crate::step::{HistoryBroker, HistoryStep, MessageNumber, MetadataObject, ObjectField};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The most brokers in a history.
-pub const BROKERS_MAX: usize = 4;
+/// The maximum number of brokers in a history.
+pub const MAX_BROKERS: usize = 4;
 
 /// A cluster that begins with its name servers, and without a broker.
 ///
 /// Its brokers have no `clock_hold`, and segments that grow from 64 KiB to at most 1 MiB. Their
 /// default retention and their `deletion_grace` outlast the history.
-pub trait Driver {
+pub trait ClusterDriver {
     /// Performs a step.
-    fn apply(&mut self, step: &Step) -> Outcome;
+    fn apply(&mut self, step: &HistoryStep) -> StepOutcome;
 
     /// Reads the whole cluster, and changes nothing. All brokers are online. After an error, it is
     /// called again later.
-    fn observe(&mut self) -> Result<Observation, String>;
+    fn observe(&mut self) -> Result<ClusterObservation, String>;
 }
 
-/// What stays the same throughout a history.
+/// The cluster's configuration, which stays the same throughout a history.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Setup {
+pub struct ClusterSetup {
     /// The number of shards of each broker.
-    pub shards: [u16; BROKERS_MAX],
+    pub shards: [u16; MAX_BROKERS],
     /// This broker is a `sync_master` with one slave. They stop and start together.
-    pub replica_set: Option<Broker>,
+    pub replica_set: Option<HistoryBroker>,
     /// The name server runs the controller.
     pub controller: bool,
     /// Clients must authenticate.
@@ -45,7 +45,7 @@ pub struct Setup {
 
 /// How a step ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Status {
+pub enum StepStatus {
     /// Exit code 0, or `Ok`.
     Done,
     /// An error. The step may have applied, in whole or in part.
@@ -58,16 +58,16 @@ pub enum Status {
 
 /// The result of a step.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Outcome {
-    /// How it ended.
-    pub status: Status,
+pub struct StepOutcome {
+    /// How the step ended.
+    pub status: StepStatus,
     /// The messages that the step reports. A send adds the broker that stored each, if it is known.
-    pub messages: Vec<(MessageNumber, Option<Broker>)>,
+    pub messages: Vec<(MessageNumber, Option<HistoryBroker>)>,
 }
 
-/// What a cluster holds.
+/// The messages, definitions and moves that a driver finds in a cluster.
 #[derive(Debug, Clone, Default)]
-pub struct Observation {
+pub struct ClusterObservation {
     /// Messages that a consumer can read in their topic.
     pub readable: BTreeSet<MessageNumber>,
     /// Delayed messages that are not due, and those of open transactions.
@@ -77,13 +77,13 @@ pub struct Observation {
     /// Messages that can be exported from a broker's trash.
     pub trash: BTreeSet<MessageNumber>,
     /// Each broker's definitions. A field that is left out counts as 0.
-    pub definitions: BTreeMap<(Object, Broker), BTreeMap<Field, u64>>,
+    pub definitions: BTreeMap<(MetadataObject, HistoryBroker), BTreeMap<ObjectField, u64>>,
     /// A description of each move that has not ended.
     pub moves: Vec<String>,
 }
 
-impl From<Status> for Outcome {
-    fn from(status: Status) -> Outcome {
-        Outcome { status, messages: Vec::new() }
+impl From<StepStatus> for StepOutcome {
+    fn from(status: StepStatus) -> StepOutcome {
+        StepOutcome { status, messages: Vec::new() }
     }
 }

@@ -1,9 +1,9 @@
 //! Random histories of operators' commands, and an oracle that knows only the commands and their
 //! results.
 //!
-//! A seed gives a [`History`]. [`run`] performs it through a [`Driver`], heals the cluster and judges
-//! it, and [`shrink`] drops the steps that a failure does not need. Nothing here has I/O or a clock,
-//! so real processes and the simulation share it.
+//! A seed gives a [`OperatorHistory`]. [`run_history`] performs it through a [`ClusterDriver`], heals the cluster and
+//! checks it, and [`shrink`] drops the steps that a failure does not need. Nothing here has I/O or
+//! a clock, so real processes and the simulation share it.
 
 mod driver;
 mod generator;
@@ -16,10 +16,13 @@ mod script;
 mod step;
 mod topology;
 
-pub use driver::{BROKERS_MAX, Driver, Observation, Outcome, Setup, Status};
-pub use history::{History, shrink};
-pub use oracle::{Rule, Violation};
-pub use runner::{Verdict, run};
+pub use driver::{
+    ClusterDriver, ClusterObservation, ClusterSetup, MAX_BROKERS, StepOutcome, StepStatus,
+};
+pub use history::{OperatorHistory, shrink};
+pub use oracle::{HistoryRule, HistoryViolation};
+pub use runner::{HistoryVerdict, run_history};
 pub use step::{
-    Batch, Broker, Field, Fields, Group, MessageNumber, Object, SHORT_RETENTION_S, Step, Topic,
+    FieldValues, HistoryBatch, HistoryBroker, HistoryGroup, HistoryStep, HistoryTopic,
+    MessageNumber, MetadataObject, ObjectField, SHORT_RETENTION_S,
 };

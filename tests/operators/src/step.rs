@@ -10,7 +10,7 @@ pub const SHORT_RETENTION_S: u64 = 1;
 
 /// A single broker or a replica set: `a`, `b` and so on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Broker(pub u8);
+pub struct HistoryBroker(pub u8);
 
 /// Identifies a message within a history. Drivers put it into the body.
 pub type MessageNumber = u32;
@@ -18,7 +18,7 @@ pub type MessageNumber = u32;
 /// A topic, named after its type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(missing_docs)]
-pub enum Topic {
+pub enum HistoryTopic {
     Normal,
     Fifo,
     Compacted,
@@ -30,7 +30,7 @@ pub enum Topic {
 
 /// A consumer group, named after how it consumes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Group {
+pub enum HistoryGroup {
     /// Pulls and commits, and starts at the first message.
     Earliest,
     /// Pulls and commits, and starts after the last message.
@@ -39,38 +39,39 @@ pub enum Group {
     Pop,
 }
 
-/// What has settings. A history has one user and one function.
+/// A topic, group, user or function: anything that has settings. A history has one user and one
+/// function.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(missing_docs)]
-pub enum Object {
-    Topic(Topic),
-    Group(Group),
+pub enum MetadataObject {
+    Topic(HistoryTopic),
+    Group(HistoryGroup),
     User,
     Function,
 }
 
-/// A setting. Its values are numbers, and 0 is the default, which no command names unless stated.
+/// A setting. Its values are numbers, and 0 is the default, which no command sets unless stated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Field {
-    /// Of a topic: writable queues on each broker.
+pub enum ObjectField {
+    /// A topic's number of writable queues on each broker.
     Queues,
-    /// Of a topic, in seconds.
+    /// A topic's retention, in seconds.
     Retention,
-    /// Of a topic.
+    /// A topic's size limit.
     RetentionBytes,
-    /// Of a topic: 1 is async, 2 is sync.
+    /// A topic's flush mode: 1 is async, 2 is sync.
     Flush,
-    /// Of a topic.
+    /// A topic's maximum send rate.
     SendRate,
-    /// Of a topic or a group.
+    /// The maximum consume rate of a topic or a group.
     ConsumeRate,
-    /// Of a group.
+    /// A group's maximum number of delivery attempts.
     MaxAttempts,
-    /// Of a group: 1 turns it on, 0 off.
+    /// A group's orderly consumption: 1 turns it on, 0 off.
     Orderly,
-    /// Of the user.
+    /// The user's quota of connections.
     MaxConnections,
-    /// Of the user.
+    /// The user's quota of topics.
     MaxTopics,
     /// A deny ACL of the user: 1 creates it, 0 removes it.
     Acl(u8),
@@ -80,81 +81,81 @@ pub enum Field {
     Module,
 }
 
-/// The fields that a command names, with their values.
-pub type Fields = Vec<(Field, u64)>;
+/// The fields that a command sets, with their values.
+pub type FieldValues = Vec<(ObjectField, u64)>;
 
 /// The messages of one send.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Batch {
-    /// Where they go.
-    pub topic: Topic,
-    /// No two batches share a number.
+pub struct HistoryBatch {
+    /// The topic to which the messages are sent.
+    pub topic: HistoryTopic,
+    /// The messages' numbers. No two batches share one.
     pub numbers: Range<MessageNumber>,
     /// The size of each body, which must not be compressed.
     pub body_bytes: u32,
     /// A message's key or message group is its number modulo this. With 1, all go to one queue.
     pub keys: u32,
-    /// They are due long after the history has ended, or their transactions stay open.
+    /// The messages are due long after the history has ended, or their transactions stay open.
     pub pending: bool,
 }
 
-/// One thing that happens. A step is over before the next begins.
+/// One action of an operator, an application or a host. A step is over before the next begins.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub enum Step {
+pub enum HistoryStep {
     /// Starts a new or stopped broker, and waits until it is registered.
-    Start { broker: Broker, released: bool },
+    Start { broker: HistoryBroker, released: bool },
     /// SIGTERM or SIGKILL; waits until the name servers have noticed.
-    Stop { broker: Broker, kill: bool },
+    Stop { broker: HistoryBroker, kill: bool },
     /// Stops a broker that has just been retired, and destroys its disk.
-    Decommission(Broker),
+    Decommission(HistoryBroker),
     /// Replaces the broker's only backup. The broker may be running.
-    Backup(Broker),
+    Backup(HistoryBroker),
     /// Replaces the directory of a stopped broker with its backup, which is used up.
-    Restore(Broker),
+    Restore(HistoryBroker),
     /// Moves a shard of a stopped broker to another disk.
-    MoveShard(Broker),
+    MoveShard(HistoryBroker),
     /// Destroys one of a stopped broker's two shards, and salvages the other. Reports the messages
     /// whose bodies were in the destroyed files.
-    Salvage { broker: Broker, lost_shard: u16 },
+    Salvage { broker: HistoryBroker, lost_shard: u16 },
     /// Restarts all name servers, and waits until the online brokers are registered.
     RestartNameServers,
     /// Lets retention, moves and the exchange of metadata run.
     Wait { ms: u64 },
 
     /// Creates an object, or deploys the function.
-    Create { object: Object, fields: Fields },
+    Create { object: MetadataObject, fields: FieldValues },
     /// Changes the named fields. Several ACLs are changed by parallel commands.
-    Alter { object: Object, fields: Fields, only_on: Option<Broker> },
+    Alter { object: MetadataObject, fields: FieldValues, only_on: Option<HistoryBroker> },
     /// Deletes an object.
-    Delete { object: Object, no_trash: bool },
+    Delete { object: MetadataObject, no_trash: bool },
     /// `topic purge`.
-    Purge(Topic),
+    Purge(HistoryTopic),
     /// `topic alter --fixed`.
-    Fix(Topic),
+    Fix(HistoryTopic),
     /// `topic grow`.
-    Grow(Topic),
+    Grow(HistoryTopic),
     /// The user changes its own password.
     ChangePassword,
     /// `config set`: the rate of the broker's moves, in bytes per second.
-    SetMoveRate { broker: Broker, bytes: u64 },
+    SetMoveRate { broker: HistoryBroker, bytes: u64 },
 
-    /// Reports the acknowledged messages, each with its host.
-    Send(Batch),
+    /// Sends a batch. Reports the acknowledged messages, each with its host.
+    Send(HistoryBatch),
     /// Consumes and commits up to `max` messages of the online brokers, and reports them. It is done
     /// if the group has begun on all of them. With `reject`, the messages become dead letters.
-    Consume { group: Group, topic: Topic, max: u32, reject: bool },
+    Consume { group: HistoryGroup, topic: HistoryTopic, max: u32, reject: bool },
     /// `group reset`, to the first or the last offset.
-    Reset { group: Group, topic: Topic, to_last: bool },
+    Reset { group: HistoryGroup, topic: HistoryTopic, to_last: bool },
     /// `group offset-delete`.
-    DeleteOffsets { group: Group, topic: Topic },
+    DeleteOffsets { group: HistoryGroup, topic: HistoryTopic },
     /// Sends one stored message of the topic again, and reports it.
-    Resend(Topic),
+    Resend(HistoryTopic),
     /// Recalls or rolls back some pending messages, and reports them even if it fails.
-    Discard(Topic),
+    Discard(HistoryTopic),
     /// Commits all open transactions, and reports their messages even if it fails.
     Commit,
-    /// `dlq retry --all`, for [`Group::Pop`].
+    /// `dlq retry --all`, for [`HistoryGroup::Pop`].
     RetryDeadLetters,
     /// `dlq resend --all`.
     ResendDeadLetters,
@@ -162,99 +163,100 @@ pub enum Step {
     DiscardDeadLetters,
 
     /// `cluster rebalance --topic`.
-    Rebalance { topic: Topic, wait: bool },
+    Rebalance { topic: HistoryTopic, wait: bool },
     /// `cluster retire`.
-    Retire { broker: Broker, to: Option<Broker>, wait: bool },
+    Retire { broker: HistoryBroker, to: Option<HistoryBroker>, wait: bool },
     /// `cluster moves --cancel`.
     CancelMoves,
     /// `cluster drain`.
-    Drain(Broker),
+    Drain(HistoryBroker),
     /// `cluster undrain`.
-    Undrain(Broker),
+    Undrain(HistoryBroker),
     /// `cluster forget`, of a broker that is decommissioned or will return after all.
-    Forget(Broker),
+    Forget(HistoryBroker),
     /// `cluster finalize`.
     Finalize,
     /// `trash rm`.
-    EmptyTrash(Topic),
+    EmptyTrash(HistoryTopic),
 
     /// Makes the slave of a replica set its master, with or without the controller.
-    Failover(Broker),
+    Failover(HistoryBroker),
     /// `cluster isr --alone` while the controller and the slave are offline. Then both return.
-    ContinueAlone(Broker),
+    ContinueAlone(HistoryBroker),
     /// Stops the slave of a replica set, repairs its log from the master, and starts it.
-    RepairSlave(Broker),
+    RepairSlave(HistoryBroker),
 }
 
-impl Step {
-    /// The objects that it names.
-    pub fn objects(&self) -> Vec<Object> {
+impl HistoryStep {
+    /// The objects that the step refers to.
+    pub fn objects(&self) -> Vec<MetadataObject> {
         match *self {
-            Step::Create { object, .. }
-            | Step::Alter { object, .. }
-            | Step::Delete { object, .. } => vec![object],
-            Step::Purge(topic)
-            | Step::Fix(topic)
-            | Step::Grow(topic)
-            | Step::Resend(topic)
-            | Step::Discard(topic)
-            | Step::Rebalance { topic, .. }
-            | Step::Send(Batch { topic, .. }) => vec![Object::Topic(topic)],
-            Step::Consume { group, topic, .. }
-            | Step::Reset { group, topic, .. }
-            | Step::DeleteOffsets { group, topic } => {
-                vec![Object::Group(group), Object::Topic(topic)]
+            HistoryStep::Create { object, .. }
+            | HistoryStep::Alter { object, .. }
+            | HistoryStep::Delete { object, .. } => vec![object],
+            HistoryStep::Purge(topic)
+            | HistoryStep::Fix(topic)
+            | HistoryStep::Grow(topic)
+            | HistoryStep::Resend(topic)
+            | HistoryStep::Discard(topic)
+            | HistoryStep::Rebalance { topic, .. }
+            | HistoryStep::Send(HistoryBatch { topic, .. }) => vec![MetadataObject::Topic(topic)],
+            HistoryStep::Consume { group, topic, .. }
+            | HistoryStep::Reset { group, topic, .. }
+            | HistoryStep::DeleteOffsets { group, topic } => {
+                vec![MetadataObject::Group(group), MetadataObject::Topic(topic)]
             }
-            Step::Commit => vec![Object::Topic(Topic::Transaction)],
-            Step::ChangePassword => vec![Object::User],
+            HistoryStep::Commit => vec![MetadataObject::Topic(HistoryTopic::Transaction)],
+            HistoryStep::ChangePassword => vec![MetadataObject::User],
             _ => Vec::new(),
         }
     }
 }
 
-impl Topic {
-    /// Every type.
-    pub const ALL: [Topic; 7] = [
-        Topic::Normal,
-        Topic::Fifo,
-        Topic::Compacted,
-        Topic::Delay,
-        Topic::Transaction,
-        Topic::Priority,
-        Topic::Unspecified,
+impl HistoryTopic {
+    /// One topic of every type.
+    pub const ALL: [HistoryTopic; 7] = [
+        HistoryTopic::Normal,
+        HistoryTopic::Fifo,
+        HistoryTopic::Compacted,
+        HistoryTopic::Delay,
+        HistoryTopic::Transaction,
+        HistoryTopic::Priority,
+        HistoryTopic::Unspecified,
     ];
 }
 
-impl Group {
+impl HistoryGroup {
     /// Every group.
-    pub const ALL: [Group; 3] = [Group::Earliest, Group::Latest, Group::Pop];
+    pub const ALL: [HistoryGroup; 3] =
+        [HistoryGroup::Earliest, HistoryGroup::Latest, HistoryGroup::Pop];
 }
 
-impl fmt::Display for Broker {
+impl fmt::Display for HistoryBroker {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{}", char::from(b'a' + self.0))
     }
 }
 
-impl fmt::Display for Topic {
+impl fmt::Display for HistoryTopic {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str(&format!("{self:?}").to_lowercase())
     }
 }
 
-impl fmt::Display for Group {
+impl fmt::Display for HistoryGroup {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str(&format!("{self:?}").to_lowercase())
     }
 }
 
-impl fmt::Display for Object {
+impl fmt::Display for MetadataObject {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Object::Topic(topic) => topic.fmt(out),
-            Object::Group(group) => group.fmt(out),
-            Object::User => out.write_str("shop"),
-            Object::Function => out.write_str("wanted"),
+            MetadataObject::Topic(topic) => topic.fmt(out),
+            MetadataObject::Group(group) => group.fmt(out),
+            MetadataObject::User => out.write_str("shop"),
+            MetadataObject::Function => out.write_str("wanted"),
         }
     }
 }

@@ -1,13 +1,14 @@
-//! Runs the program `ringmq` in a cluster's folder, as an administrator.
+//! Runs the program `ringmq` in a cluster's directory, as an administrator.
 
-use crate::servers::{Fallible, Servers, pause_after, program};
+use crate::servers::{DriverResult, HistoryServers, poll_interval, program_path};
 use std::fs::File;
 use std::io::Seek;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Then the operator interrupts a command, as one that watches a move whose target is offline.
-const COMMAND_LIMIT: Duration = Duration::from_secs(25);
+/// After this time the operator interrupts a command, such as one that watches a move whose target
+/// is offline.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// A command that has been started.
 pub(crate) struct RunningCommand {
@@ -17,10 +18,10 @@ pub(crate) struct RunningCommand {
 }
 
 impl RunningCommand {
-    pub(crate) fn start(servers: &Servers, line: &str, released: bool) -> RunningCommand {
+    pub(crate) fn start(servers: &HistoryServers, line: &str, released: bool) -> RunningCommand {
         let stdout = tempfile::tempfile().unwrap();
         let stderr = tempfile::tempfile().unwrap();
-        let mut command = Command::new(program("ringmq", released));
+        let mut command = Command::new(program_path("ringmq", released));
         command.env_clear().env("HOME", servers.path("")).current_dir(servers.path(""));
         command.arg(format!("--namesrv={}", servers.address)).arg("--yes");
         if servers.setup.access_control {
@@ -32,10 +33,10 @@ impl RunningCommand {
     }
 
     /// Returns the output of a command that exits with 0.
-    pub(crate) fn finish(mut self) -> Fallible<String> {
-        let begun = Instant::now();
-        while self.child.try_wait()?.is_none() && begun.elapsed() < COMMAND_LIMIT {
-            std::thread::sleep(pause_after(begun));
+    pub(crate) fn finish(mut self) -> DriverResult<String> {
+        let started = Instant::now();
+        while self.child.try_wait()?.is_none() && started.elapsed() < COMMAND_TIMEOUT {
+            std::thread::sleep(poll_interval(started));
         }
         self.child.kill()?;
         let status = self.child.wait()?;

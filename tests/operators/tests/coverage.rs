@@ -2,32 +2,33 @@
 //!
 //! The command reference is generated from the grammar, so a new command appears in it.
 
-use ringmq_operators::History;
+use ringmq_operators::OperatorHistory;
 use std::collections::BTreeSet;
 
 const REFERENCE: &str = include_str!("../../../docs/reference/cli.md");
 
 /// The commands that no history runs, by reason. A name covers its subcommands.
 const NOT_GENERATED: [&str; 4] = [
-    // They only read.
+    // Read-only commands.
     "doctor, top, bundle, config show, cluster status, cluster brokers, cluster clients, \
      cluster controller, topic ls, topic describe, topic route, topic stats, group ls, \
      group settings, group describe, group members, message get, message trace, message find, \
      message print, dlq ls, dlq show, dlq export, timer ls, tx ls, tx show, function ls, \
      function describe, user ls, user describe, user key ls, acl ls, trash ls, log inspect, \
      log verify, log diff, log dump, log truncated, log trash",
-    // They work on the operator's own host.
+    // Commands that work on the operator's own host.
     "config import, function new, function test, context, tune, generate",
-    // They run servers.
+    // Commands that run servers.
     "dev, quickstart, namesrv, broker, gateway, dashboard",
-    // They are applications. A history uses the client itself, which reports each message.
+    // Commands that act as applications. A history uses the client itself, which reports each
+    // message.
     "topic produce, topic consume, topic request, group pop, bench, mirror",
 ];
 
-/// The command lines of the seeds of a whole run.
-fn generated() -> BTreeSet<String> {
+/// The command lines of the seeds of a full run.
+fn generated_commands() -> BTreeSet<String> {
     let mut lines = BTreeSet::new();
-    for history in (1..=crate::WHOLE_SEEDS).map(History::draw) {
+    for history in (1..=crate::FULL_RUN_SEEDS).map(OperatorHistory::from_seed) {
         lines.extend(history.steps.iter().flat_map(|step| step.commands(&history.setup)));
     }
     lines
@@ -38,7 +39,7 @@ fn begins_with(line: &str, command: &str) -> bool {
 }
 
 /// The commands that have no subcommands.
-fn commands() -> Vec<&'static str> {
+fn leaf_commands() -> Vec<&'static str> {
     let names: Vec<&str> =
         REFERENCE.lines().filter_map(|it| Some(it.split_once("## ringmq ")?.1)).collect();
     let is_leaf =
@@ -47,8 +48,8 @@ fn commands() -> Vec<&'static str> {
 }
 
 /// The commands that change a cluster, and that none of these lines runs.
-pub(crate) fn missing_from(lines: &BTreeSet<String>) -> Vec<&'static str> {
-    let mut missing = commands();
+pub(crate) fn uncovered_commands(lines: &BTreeSet<String>) -> Vec<&'static str> {
+    let mut missing = leaf_commands();
     assert!(missing.contains(&"topic rm"), "the reference has another form");
     missing.retain(|command| !lines.iter().any(|line| begins_with(line, command)));
     for name in NOT_GENERATED.iter().flat_map(|names| names.split(", ")) {
@@ -59,13 +60,13 @@ pub(crate) fn missing_from(lines: &BTreeSet<String>) -> Vec<&'static str> {
 
 #[test]
 fn every_command_that_changes_a_cluster_is_generated() {
-    let missing = missing_from(&generated());
+    let missing = uncovered_commands(&generated_commands());
     assert!(missing.is_empty(), "add {missing:?} to `Step` and the generator, or to NOT_GENERATED");
 }
 
 #[test]
 fn every_type_of_topic_is_generated() {
-    let lines = generated();
+    let lines = generated_commands();
     let row = REFERENCE.lines().find(|line| line.starts_with("| `--type TYPE`")).unwrap();
     let types = row.split_once("[values: ").unwrap().1.split('`').skip(1).step_by(2);
     let flags = types.map(|name| format!("--type {name}"));

@@ -7,81 +7,94 @@
 //! | `RINGMQ_OPS_STEPS` | only these steps of each seed, as a shrunk failure prints them |
 //! | `RINGMQ_OPS_SHRINK` | how many failures are shrunk; default: none, since one takes minutes |
 //! | `RINGMQ_OPS_AT_ONCE` | how many clusters run side by side |
-//! | `TEST_RELEASED_PROGRAMS` | a folder with the last release's programs, which every tenth seed mixes in |
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! | `TEST_RELEASED_PROGRAMS` | a directory with the last release's programs, which every tenth seed mixes in |
+#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 mod command_line;
 mod coverage;
 mod driver;
-mod judgements;
 mod observer;
+mod oracle_tests;
 mod servers;
 mod traffic;
 
 use driver::ProcessDriver;
-use ringmq_operators::{History, Rule, Status, Verdict, run, shrink};
-use ringmq_tests::{rounds, say};
+use ringmq_operators::{
+    HistoryRule, HistoryVerdict, OperatorHistory, StepStatus, run_history, shrink,
+};
+use ringmq_tests::{print_uncaptured, rounds};
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Mutex;
 
-const TEST: &str = "generated_histories_are_clean";
-const WHOLE_SEEDS: u64 = 500;
+const TEST_NAME: &str = "generated_histories_are_clean";
+const FULL_RUN_SEEDS: u64 = 500;
 /// A cluster mostly waits. With too many, idle brokers take most of the CPU.
 const CLUSTERS_PER_CPU: u64 = 5;
 /// The seed does not fix the scheduling, so a history can pass by chance.
 const SHRINK_ATTEMPTS: usize = 3;
-/// The short form: seeds that have found bugs. A change of the generator needs new ones.
-const REGRESSIONS: [u64; 11] = [
+/// The seeds of the short run: those that have found bugs. A change of the generator needs new
+/// ones.
+const REGRESSION_SEEDS: [u64; 11] = [
     1,   // An alter on a stale broker reverts a size limit.
     5,   // A repeated create of a priority topic compares the default number of queues.
     6,   // Parallel commands overwrite each other's ACLs.
-    58,  // A missed deletion takes newer messages of a topic that has moved.
+    58,  // A missed deletion removes newer messages of a topic that has moved.
     271, // A retirement loses the position of a group in an empty topic.
     298, // A topic cannot be created again once its first broker is retired.
     444, // After an alter on one broker, a later one misses an offline broker.
     467, // A restored broker deletes a queue that has moved since the backup.
-    586, // A missed deletion takes newer messages.
+    586, // A missed deletion removes newer messages.
     722, // A restored broker deletes a topic that was deleted since the backup.
-    776, // A skewed topic is cut below its size limit.
+    776, // A skewed topic is trimmed below its size limit.
 ];
 
 #[test]
 fn generated_histories_are_clean() {
-    let seeds = seeds();
-    let histories: Vec<History> = seeds.iter().map(|seed| history(*seed)).collect();
+    let seeds = selected_seeds();
+    let histories: Vec<OperatorHistory> =
+        seeds.iter().map(|seed| history_for_seed(*seed)).collect();
     let mut failures = Vec::new();
     let mut succeeded = BTreeSet::new();
     run_all(&histories, |index, verdict, logs| {
-        let done = verdict.journal.iter().filter(|(_, outcome)| outcome.status == Status::Done);
+        let done = verdict.journal.iter().filter(|(_, outcome)| outcome.status == StepStatus::Done);
         succeeded.extend(done.flat_map(|(step, _)| step.commands(&histories[index].setup)));
-        report(seeds[index], verdict, logs);
+        report_verdict(seeds[index], verdict, logs);
         failures.extend(verdict.violations.first().map(|violation| (index, violation.rule)));
     });
     let failed = failures.len();
     let mixed = seeds.iter().filter(|seed| is_mixed(**seed)).count();
-    say(format!("histories: {} clean, {failed} failed, {mixed} mixed", seeds.len() - failed));
+    print_uncaptured(format!(
+        "histories: {} clean, {failed} failed, {mixed} mixed",
+        seeds.len() - failed
+    ));
     for (index, rule) in failures.into_iter().take(rounds("RINGMQ_OPS_SHRINK", 0, 0) as usize) {
         report_shrunk(seeds[index], &histories[index], rule);
     }
     assert_eq!(failed, 0, "histories have failed");
     // The oracle expects little of a command that fails, so a misspelt one would test nothing.
-    if (1..=WHOLE_SEEDS).all(|seed| seeds.contains(&seed)) {
-        assert_eq!(coverage::missing_from(&succeeded), [""; 0], "commands that never succeeded");
+    if (1..=FULL_RUN_SEEDS).all(|seed| seeds.contains(&seed)) {
+        assert_eq!(
+            coverage::uncovered_commands(&succeeded),
+            [""; 0],
+            "commands that never succeeded"
+        );
     }
 }
 
-fn list<T: std::str::FromStr>(variable: &str) -> Option<Vec<T>> {
+fn env_list<T: std::str::FromStr>(variable: &str) -> Option<Vec<T>> {
     let parse =
         |item: &str| item.parse().unwrap_or_else(|_| panic!("{variable}: {item} is no number"));
     Some(std::env::var(variable).ok()?.split(',').map(parse).collect())
 }
 
-fn seeds() -> Vec<u64> {
+fn selected_seeds() -> Vec<u64> {
     let first = rounds("RINGMQ_OPS_FIRST", 1, 1);
-    list("RINGMQ_OPS_SEED").unwrap_or_else(|| match rounds("RINGMQ_OPS_SEEDS", 0, WHOLE_SEEDS) {
-        0 => REGRESSIONS.to_vec(),
-        count => (first..first + count).collect(),
+    env_list("RINGMQ_OPS_SEED").unwrap_or_else(|| {
+        match rounds("RINGMQ_OPS_SEEDS", 0, FULL_RUN_SEEDS) {
+            0 => REGRESSION_SEEDS.to_vec(),
+            count => (first..first + count).collect(),
+        }
     })
 }
 
@@ -89,30 +102,38 @@ fn is_mixed(seed: u64) -> bool {
     seed.is_multiple_of(10) && servers::released_programs().is_some()
 }
 
-fn history(seed: u64) -> History {
-    let history = if is_mixed(seed) { History::draw_mixed(seed) } else { History::draw(seed) };
-    list("RINGMQ_OPS_STEPS").map(|steps| history.only(&steps)).unwrap_or(history)
+fn history_for_seed(seed: u64) -> OperatorHistory {
+    let history = if is_mixed(seed) {
+        OperatorHistory::mixed_from_seed(seed)
+    } else {
+        OperatorHistory::from_seed(seed)
+    };
+    env_list("RINGMQ_OPS_STEPS").map(|steps| history.subsequence(&steps)).unwrap_or(history)
 }
 
-/// Passes each history's index, its verdict and the logs of its servers to `found`.
-fn run_all(histories: &[History], found: impl FnMut(usize, &Verdict, &str) + Send) {
+/// Runs histories in parallel. Passes each history's index, its verdict and the logs of its servers
+/// to `on_verdict`.
+fn run_all(
+    histories: &[OperatorHistory],
+    on_verdict: impl FnMut(usize, &HistoryVerdict, &str) + Send,
+) {
     // No cluster should wait for a build.
     for name in ["ringmq", "ringmq-broker", "ringmq-namesrv"] {
-        servers::program(name, false);
+        servers::program_path(name, false);
     }
-    let usual =
+    let default =
         CLUSTERS_PER_CPU * std::thread::available_parallelism().unwrap().get().min(8) as u64;
     let waiting = Mutex::new(histories.iter().enumerate());
     let next = || waiting.lock().unwrap().next();
-    let found = Mutex::new(found);
+    let on_verdict = Mutex::new(on_verdict);
     std::thread::scope(|scope| {
-        for _ in 0..rounds("RINGMQ_OPS_AT_ONCE", usual, usual) {
+        for _ in 0..rounds("RINGMQ_OPS_AT_ONCE", default, default) {
             scope.spawn(|| {
                 while let Some((index, history)) = next() {
                     let mut driver = ProcessDriver::new(&history.setup);
-                    let verdict = run(history, &mut driver);
+                    let verdict = run_history(history, &mut driver);
                     let logs = driver.servers.into_logs();
-                    found.lock().unwrap()(index, &verdict, &logs);
+                    on_verdict.lock().unwrap()(index, &verdict, &logs);
                 }
             });
         }
@@ -121,45 +142,55 @@ fn run_all(histories: &[History], found: impl FnMut(usize, &Verdict, &str) + Sen
 
 /// A replay may take another course, so the script and the logs of a failure are kept. With
 /// `TEST_LOG`, all are.
-fn report(seed: u64, verdict: &Verdict, logs: &str) {
+fn report_verdict(seed: u64, verdict: &HistoryVerdict, logs: &str) {
     let violations = verdict.violations.iter().map(|it| format!("{:?}: {}", it.rule, it.detail));
     let violations = violations.collect::<Vec<_>>().join(" | ").replace('\n', " ");
-    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("operators");
-    let path = folder.join(format!("seed-{seed}"));
+    let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("operators");
+    let path = directory.join(format!("seed-{seed}"));
     if !violations.is_empty() || std::env::var_os("TEST_LOG").is_some() {
-        std::fs::create_dir_all(folder).unwrap();
+        std::fs::create_dir_all(directory).unwrap();
         std::fs::write(&path, format!("{}# {violations}\n{logs}", verdict.script())).unwrap();
     }
     if !violations.is_empty() {
-        say(format!("histories: seed {seed}: {violations}\n  script: {}", path.display()));
-        say(format!("  replay and shrink: RINGMQ_OPS_SHRINK=1 {}", replay(seed)));
+        print_uncaptured(format!(
+            "histories: seed {seed}: {violations}\n  script: {}",
+            path.display()
+        ));
+        print_uncaptured(format!(
+            "  replay and shrink: RINGMQ_OPS_SHRINK=1 {}",
+            replay_command(seed)
+        ));
     }
 }
 
-fn report_shrunk(seed: u64, history: &History, rule: Rule) {
+fn report_shrunk(seed: u64, history: &OperatorHistory, rule: HistoryRule) {
     let mut scripts = Vec::new();
     let kept = shrink(history, |histories| {
         let mut fails = vec![false; histories.len()];
         for _ in 0..SHRINK_ATTEMPTS {
             let open: Vec<usize> = (0..fails.len()).filter(|index| !fails[*index]).collect();
-            let again: Vec<History> = open.iter().map(|index| histories[*index].clone()).collect();
-            run_all(&again, |index, verdict, _| {
+            let reruns: Vec<OperatorHistory> =
+                open.iter().map(|index| histories[*index].clone()).collect();
+            run_all(&reruns, |index, verdict, _| {
                 if verdict.breaks(rule) {
                     fails[open[index]] = true;
-                    scripts.push((again[index].clone(), verdict.script()));
+                    scripts.push((reruns[index].clone(), verdict.script()));
                 }
             });
         }
         fails
     });
-    let script = scripts.into_iter().find(|it| it.0 == history.only(&kept)).map(|it| it.1);
-    let chosen: Option<Vec<usize>> = list("RINGMQ_OPS_STEPS");
+    let script = scripts.into_iter().find(|it| it.0 == history.subsequence(&kept)).map(|it| it.1);
+    let chosen: Option<Vec<usize>> = env_list("RINGMQ_OPS_STEPS");
     let steps = kept.iter().map(|at| chosen.as_ref().map_or(*at, |it| it[*at]).to_string());
     let steps = steps.collect::<Vec<_>>().join(",");
-    say(format!("seed {seed}, shrunk for {rule:?}: RINGMQ_OPS_STEPS={steps} {}", replay(seed)));
-    say(script.unwrap_or_default());
+    print_uncaptured(format!(
+        "seed {seed}, shrunk for {rule:?}: RINGMQ_OPS_STEPS={steps} {}",
+        replay_command(seed)
+    ));
+    print_uncaptured(script.unwrap_or_default());
 }
 
-fn replay(seed: u64) -> String {
-    format!("RINGMQ_OPS_SEED={seed} cargo test --workspace --test operators {TEST}")
+fn replay_command(seed: u64) -> String {
+    format!("RINGMQ_OPS_SEED={seed} cargo test --workspace --test operators {TEST_NAME}")
 }

@@ -2,65 +2,74 @@
 //!
 //! Definitions come from each broker's own lists, because `Admin` would hide that brokers differ.
 
-use crate::servers::{CLUSTER_KEY, Fallible, masters};
-use crate::traffic::{broker_named, number_of};
+use crate::servers::{CLUSTER_KEY, DriverResult, list_masters};
+use crate::traffic::{message_number, parse_broker};
 use ringmq::{Admin, Client, Flush, QueueStats, Record};
-use ringmq_operators::{Field, Group, Object, Observation, Topic};
+use ringmq_operators::{
+    ClusterObservation, HistoryGroup, HistoryTopic, MetadataObject, ObjectField,
+};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::{access, admin, function};
-use ringmq_tests::modules::module;
-use ringmq_tests::wire::{Answer, Wire};
+use ringmq_tests::modules::filter_wasm;
+use ringmq_tests::wire::{WireClient, WireResponse};
 use std::collections::{BTreeMap, BTreeSet};
 
 const DEFAULT_ATTEMPTS: u16 = 16;
 
-type Definitions = Vec<(Object, BTreeMap<Field, u64>)>;
+type ObservedDefinitions = Vec<(MetadataObject, BTreeMap<ObjectField, u64>)>;
 
-/// Everything but pending messages and the trash.
-pub(crate) async fn observe(client: &Client, authenticates: bool) -> Fallible<Observation> {
+/// Observes everything but pending messages and the trash.
+pub(crate) async fn observe(
+    client: &Client,
+    authenticates: bool,
+) -> DriverResult<ClusterObservation> {
     let admin = client.admin();
-    let mut seen = Observation::default();
-    for master in masters(client).await? {
-        let mut wire = Wire::connect(master.address.parse()?, 0)?;
-        let mut definitions = topics(&admin, &master.broker).await?;
+    let mut observation = ClusterObservation::default();
+    for master in list_masters(client).await? {
+        let mut connection = WireClient::connect(master.address.parse()?, 0)?;
+        let mut definitions = list_topics(&admin, &master.broker).await?;
         if authenticates {
-            wire.authenticate(ringmq_access::SERVER, CLUSTER_KEY)?;
-            definitions.extend(users(&mut wire)?);
+            connection.authenticate(ringmq_access::SERVER, CLUSTER_KEY)?;
+            definitions.extend(list_users(&mut connection)?);
         }
-        definitions.extend(groups(&mut wire)?);
-        definitions.extend(functions(&mut wire)?);
+        definitions.extend(list_groups(&mut connection)?);
+        definitions.extend(list_functions(&mut connection)?);
         for (object, fields) in definitions {
-            seen.definitions.insert((object, broker_named(&master.broker)), fields);
+            observation.definitions.insert((object, parse_broker(&master.broker)), fields);
         }
     }
-    // A move that its target refuses waits for the operator.
+    // A move that its target rejects waits for the operator.
     let mut moves = admin.moves().await?;
     moves.retain(|it| !it.waits_for.as_ref().is_some_and(|reason| reason.contains("--force")));
     let moves = moves
         .iter()
         .map(|it| format!("{} to {} is {:?}: {:?}", it.queue, it.to, it.stage, it.waits_for));
-    seen.moves = moves.collect();
-    for object in seen.definitions.keys().map(|(object, _)| *object).collect::<BTreeSet<_>>() {
-        if let Object::Topic(topic) = object {
+    observation.moves = moves.collect();
+    for object in observation.definitions.keys().map(|(object, _)| *object).collect::<BTreeSet<_>>()
+    {
+        if let MetadataObject::Topic(topic) = object {
             for stats in admin.topic_stats(&topic.to_string()).await? {
-                seen.readable
-                    .extend(read(&admin, &stats).await?.iter().map(|it| number_of(it.body())));
+                observation.readable.extend(
+                    read_queue(&admin, &stats).await?.iter().map(|it| message_number(it.body())),
+                );
             }
         }
     }
     if !admin.topics("%DLQ%").await?.is_empty() {
-        for letters in admin.dead_letters(&Group::Pop.to_string()).await? {
-            let mut records = read(&admin, &letters.stats).await?;
-            records.retain(|record| letters.is_unhandled(record.offset()));
-            seen.dead_letters.extend(records.iter().map(|record| number_of(record.body())));
+        for dead_letters in admin.dead_letters(&HistoryGroup::Pop.to_string()).await? {
+            let mut records = read_queue(&admin, &dead_letters.stats).await?;
+            records.retain(|record| dead_letters.is_unhandled(record.offset()));
+            observation
+                .dead_letters
+                .extend(records.iter().map(|record| message_number(record.body())));
         }
     }
-    Ok(seen)
+    Ok(observation)
 }
 
-async fn read(admin: &Admin, stats: &QueueStats) -> Fallible<Vec<Record>> {
+async fn read_queue(admin: &Admin, stats: &QueueStats) -> DriverResult<Vec<Record>> {
     let mut records = Vec::new();
     let mut offset = stats.min_offset;
     while offset < stats.max_offset {
@@ -74,81 +83,89 @@ async fn read(admin: &Admin, stats: &QueueStats) -> Fallible<Vec<Record>> {
     Ok(records)
 }
 
-async fn topics(admin: &Admin, broker: &str) -> Fallible<Definitions> {
+async fn list_topics(admin: &Admin, broker: &str) -> DriverResult<ObservedDefinitions> {
     let definitions = admin.topics_of(broker).await?.into_iter().filter_map(|it| {
-        let topic = Topic::ALL.into_iter().find(|topic| topic.to_string() == it.name)?;
+        let topic = HistoryTopic::ALL.into_iter().find(|topic| topic.to_string() == it.name)?;
         let flush = match it.flush {
             Flush::Async => 1,
             Flush::Sync => 2,
             _ => 0,
         };
         let fields = [
-            (Field::Queues, it.write_queues.into()),
-            (Field::Retention, it.retention.map_or(0, |time| time.as_secs())),
-            (Field::RetentionBytes, it.retention_bytes),
-            (Field::Flush, flush),
-            (Field::SendRate, it.max_send_rate.unwrap_or(0).into()),
-            (Field::ConsumeRate, it.max_consume_rate.unwrap_or(0).into()),
+            (ObjectField::Queues, it.write_queues.into()),
+            (ObjectField::Retention, it.retention.map_or(0, |time| time.as_secs())),
+            (ObjectField::RetentionBytes, it.retention_bytes),
+            (ObjectField::Flush, flush),
+            (ObjectField::SendRate, it.max_send_rate.unwrap_or(0).into()),
+            (ObjectField::ConsumeRate, it.max_consume_rate.unwrap_or(0).into()),
         ];
-        Some((Object::Topic(topic), fields.into()))
+        Some((MetadataObject::Topic(topic), fields.into()))
     });
     Ok(definitions.collect())
 }
 
-fn table(answer: Answer) -> Fallible<Vec<u8>> {
-    if answer.status == Status::Ok { Ok(answer.table) } else { Err(answer.refusal().into()) }
+fn response_table(response: WireResponse) -> DriverResult<Vec<u8>> {
+    if response.status == Status::Ok {
+        Ok(response.table)
+    } else {
+        Err(response.error_message().into())
+    }
 }
 
-fn groups(wire: &mut Wire) -> Fallible<Definitions> {
-    let table = table(wire.call(Opcode::ListGroups, 0, &[], |fbb| {
+fn list_groups(connection: &mut WireClient) -> DriverResult<ObservedDefinitions> {
+    let table = response_table(connection.call(Opcode::ListGroups, 0, &[], |fbb| {
         admin::ListGroups::create(fbb, &Default::default())
     })?)?;
     let groups = read_table::<admin::ListGroupsAnswer<'_>>(&table)?.groups();
     let definitions = groups.into_iter().flatten().filter_map(|it| {
-        let group = Group::ALL.into_iter().find(|group| group.to_string() == it.name())?;
+        let group = HistoryGroup::ALL.into_iter().find(|group| group.to_string() == it.name())?;
         let settings = it.settings()?;
         let attempts = Some(settings.max_attempts()).filter(|it| *it != DEFAULT_ATTEMPTS);
         let fields = [
-            (Field::Orderly, settings.orderly().unwrap_or(false).into()),
-            (Field::MaxAttempts, attempts.unwrap_or(0).into()),
-            (Field::ConsumeRate, settings.max_consume_rate().unwrap_or(0).into()),
+            (ObjectField::Orderly, settings.orderly().unwrap_or(false).into()),
+            (ObjectField::MaxAttempts, attempts.unwrap_or(0).into()),
+            (ObjectField::ConsumeRate, settings.max_consume_rate().unwrap_or(0).into()),
         ];
-        Some((Object::Group(group), fields.into()))
+        Some((MetadataObject::Group(group), fields.into()))
     });
     Ok(definitions.collect())
 }
 
-fn users(wire: &mut Wire) -> Fallible<Definitions> {
-    let table = table(wire.call(Opcode::ListUsers, 0, &[], |fbb| {
+fn list_users(connection: &mut WireClient) -> DriverResult<ObservedDefinitions> {
+    let table = response_table(connection.call(Opcode::ListUsers, 0, &[], |fbb| {
         access::ListUsers::create(fbb, &Default::default())
     })?)?;
     let users = read_table::<access::ListUsersAnswer<'_>>(&table)?.users().into_iter().flatten();
     let number = |name: &str| name.rsplit('-').next().unwrap().parse().unwrap();
-    let definitions = users.filter(|user| user.name() == Object::User.to_string()).map(|user| {
-        let mut fields = BTreeMap::from([
-            (Field::MaxConnections, user.quotas().map_or(0, |it| it.connections().into())),
-            (Field::MaxTopics, user.limits().map_or(0, |it| it.topics().into())),
-        ]);
-        for rule in user.rules().into_iter().flatten() {
-            fields.insert(Field::Acl(number(rule.name().unwrap())), 1);
-        }
-        for key in user.access_keys().into_iter().flatten() {
-            fields.insert(Field::AccessKey(number(key.name())), 1);
-        }
-        (Object::User, fields)
-    });
+    let definitions =
+        users.filter(|user| user.name() == MetadataObject::User.to_string()).map(|user| {
+            let mut fields = BTreeMap::from([
+                (
+                    ObjectField::MaxConnections,
+                    user.quotas().map_or(0, |it| it.connections().into()),
+                ),
+                (ObjectField::MaxTopics, user.limits().map_or(0, |it| it.topics().into())),
+            ]);
+            for rule in user.rules().into_iter().flatten() {
+                fields.insert(ObjectField::Acl(number(rule.name().unwrap())), 1);
+            }
+            for key in user.access_keys().into_iter().flatten() {
+                fields.insert(ObjectField::AccessKey(number(key.name())), 1);
+            }
+            (MetadataObject::User, fields)
+        });
     Ok(definitions.collect())
 }
 
-/// The version of a module is the length of its padding.
-fn functions(wire: &mut Wire) -> Fallible<Definitions> {
-    let table = table(wire.call(Opcode::ListFunctions, 0, &[], |fbb| {
+/// Lists a broker's functions. The version of a module is the length of its padding.
+fn list_functions(connection: &mut WireClient) -> DriverResult<ObservedDefinitions> {
+    let table = response_table(connection.call(Opcode::ListFunctions, 0, &[], |fbb| {
         function::ListFunctions::create(fbb, &Default::default())
     })?)?;
     let functions = read_table::<function::ListFunctionsAnswer<'_>>(&table)?.functions();
     let definitions = functions.into_iter().flatten().map(|it| {
-        let version = u64::from(it.bytes()) - module(false, 0).len() as u64;
-        (Object::Function, [(Field::Module, version)].into())
+        let version = u64::from(it.bytes()) - filter_wasm(false, 0).len() as u64;
+        (MetadataObject::Function, [(ObjectField::Module, version)].into())
     });
     Ok(definitions.collect())
 }

@@ -4,9 +4,9 @@
 //! of a stopped one. A start or a stop ends when the name server lists exactly the running brokers.
 
 use ringmq::{BrokerStatus, Client};
-use ringmq_operators::{Broker, Setup};
+use ringmq_operators::{ClusterSetup, HistoryBroker};
 use ringmq_tests::elections::free_address;
-use ringmq_tests::server::{PATIENCE, Process, binary};
+use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT, binary};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -23,72 +23,73 @@ const BROKER_FLAGS: &str = "--port=0 --http-listen=off --cores=1 --busy-poll-us=
     --disk-free-bytes=64MiB --scrub-rate=0 --transfer-threads=0 --transaction-timeout=1h \
     --replica-silence=5s --replica-lag=10s --replica-timeout=10s";
 
-pub(crate) type Fallible<T = ()> = Result<T, Box<dyn std::error::Error>>;
+pub(crate) type DriverResult<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
 /// A broker's name and `broker_id`.
-pub(crate) type Replica = (Broker, u32);
+pub(crate) type ReplicaKey = (HistoryBroker, u32);
 
-pub(crate) struct Servers {
-    pub(crate) setup: Setup,
+pub(crate) struct HistoryServers {
+    pub(crate) setup: ClusterSetup,
     pub(crate) address: SocketAddr,
-    pub(crate) stopped: BTreeSet<Broker>,
-    /// Those that last started with the last release.
-    released: BTreeSet<Broker>,
-    running: BTreeMap<Replica, Process>,
-    name_server: Option<Process>,
-    folder: tempfile::TempDir,
+    pub(crate) stopped: BTreeSet<HistoryBroker>,
+    /// The brokers that last started with the last release.
+    released: BTreeSet<HistoryBroker>,
+    running: BTreeMap<ReplicaKey, ServerProcess>,
+    name_server: Option<ServerProcess>,
+    root: tempfile::TempDir,
 }
 
-/// The folder with the programs of the last release, if the environment names one.
+/// The directory with the programs of the last release, if the environment names one.
 pub(crate) fn released_programs() -> Option<PathBuf> {
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     Some(workspace.join(std::env::var_os("TEST_RELEASED_PROGRAMS")?))
 }
 
-pub(crate) fn program(name: &str, released: bool) -> PathBuf {
+pub(crate) fn program_path(name: &str, released: bool) -> PathBuf {
     if released { released_programs().expect("a mixed history").join(name) } else { binary(name) }
 }
 
-pub(crate) fn directory(replica: Replica) -> String {
+pub(crate) fn data_dir_name(replica: ReplicaKey) -> String {
     match replica {
         (broker, 0) => broker.to_string(),
         (broker, id) => format!("{broker}{id}"),
     }
 }
 
-impl Servers {
-    pub(crate) fn new(setup: &Setup) -> Servers {
+impl HistoryServers {
+    pub(crate) fn new(setup: &ClusterSetup) -> HistoryServers {
         static HOSTS: AtomicU32 = AtomicU32::new(0);
-        let mut servers = Servers {
+        let mut servers = HistoryServers {
             setup: setup.clone(),
             address: free_address((2 + HOSTS.fetch_add(1, Ordering::Relaxed) % 250) as u8),
             stopped: BTreeSet::new(),
             released: BTreeSet::new(),
             running: BTreeMap::new(),
             name_server: None,
-            folder: tempfile::tempdir().unwrap(),
+            root: tempfile::tempdir().unwrap(),
         };
-        servers.write("key", CLUSTER_KEY.as_bytes());
+        servers.write_private_file("key", CLUSTER_KEY.as_bytes());
         servers.start_name_server(setup.controller).unwrap();
         servers
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.root.path().join(name)
     }
 
     /// Writes a file that only its owner can read, as secrets must be.
-    pub(crate) fn write(&self, name: &str, bytes: &[u8]) {
-        let file = tempfile::NamedTempFile::new_in(&self.folder).unwrap();
+    pub(crate) fn write_private_file(&self, name: &str, bytes: &[u8]) {
+        let file = tempfile::NamedTempFile::new_in(&self.root).unwrap();
         std::fs::write(&file, bytes).unwrap();
         file.persist(self.path(name)).unwrap();
     }
 
-    /// A server that appends its log to a file: the logs of all histories would be unreadable.
-    fn server(&self, name: &str, log: &str, released: bool) -> Command {
+    /// The command of a server that appends its log to a file: the logs of all histories together
+    /// would be unreadable.
+    fn server_command(&self, name: &str, log: &str, released: bool) -> Command {
         let mut command = Command::new("sh");
         command.arg("-c").arg(format!("exec \"$0\" \"$@\" 2>>{log}.log"));
-        command.arg(program(name, released)).current_dir(&self.folder);
+        command.arg(program_path(name, released)).current_dir(&self.root);
         command.env("RINGMQ_LOG", std::env::var_os("TEST_LOG").unwrap_or_else(|| "info".into()));
         if self.setup.access_control {
             command.args(["--access=on", "--cluster-key-file=key"]);
@@ -97,25 +98,25 @@ impl Servers {
     }
 
     /// Starts or restarts the name server, with or without the controller.
-    pub(crate) fn start_name_server(&mut self, controls: bool) -> Fallible {
+    pub(crate) fn start_name_server(&mut self, has_controller: bool) -> DriverResult {
         self.name_server = None;
         let released = self.setup.released_name_server;
-        let mut command = self.server("ringmq-namesrv", "names", released);
+        let mut command = self.server_command("ringmq-namesrv", "names", released);
         command.arg(format!("--listen={}", self.address));
-        if controls {
+        if has_controller {
             command.arg(format!("--peers=1={}", self.address));
             command.args(["--controller=1", "--data-dir=names", "--replica-silence=5s"]);
         }
-        self.name_server = Some(Process::try_run("names", command)?);
+        self.name_server = Some(ServerProcess::try_run("names", command)?);
         Ok(())
     }
 
-    fn replicas(&self, broker: Broker) -> Vec<Replica> {
+    fn replicas(&self, broker: HistoryBroker) -> Vec<ReplicaKey> {
         let count = if self.setup.replica_set == Some(broker) { 2 } else { 1 };
         (0..count).map(|id| (broker, id)).collect()
     }
 
-    pub(crate) fn start(&mut self, broker: Broker, released: bool) -> Fallible {
+    pub(crate) fn start(&mut self, broker: HistoryBroker, released: bool) -> DriverResult {
         self.stopped.remove(&broker);
         self.released.remove(&broker);
         self.released.extend(released.then_some(broker));
@@ -125,10 +126,11 @@ impl Servers {
         self.await_registrations()
     }
 
-    pub(crate) fn start_replica(&mut self, replica: Replica) -> Fallible {
+    pub(crate) fn start_replica(&mut self, replica: ReplicaKey) -> DriverResult {
         let (broker, id) = replica;
-        let name = directory(replica);
-        let mut command = self.server("ringmq-broker", &name, self.released.contains(&broker));
+        let name = data_dir_name(replica);
+        let mut command =
+            self.server_command("ringmq-broker", &name, self.released.contains(&broker));
         command.args(BROKER_FLAGS.split_whitespace()).args([
             format!("--broker={broker}"),
             format!("--broker-id={id}"),
@@ -140,11 +142,11 @@ impl Servers {
         if self.setup.replica_set == Some(broker) {
             command.arg(if id == 0 { "--role=sync_master" } else { "--role=slave" });
         }
-        self.running.insert(replica, Process::spawn(&name, command)?);
+        self.running.insert(replica, ServerProcess::spawn(&name, command)?);
         Ok(())
     }
 
-    pub(crate) fn stop(&mut self, broker: Broker, kill: bool) -> Fallible {
+    pub(crate) fn stop(&mut self, broker: HistoryBroker, kill: bool) -> DriverResult {
         self.stopped.insert(broker);
         for replica in self.replicas(broker).into_iter().rev() {
             self.stop_replica(replica, kill)?;
@@ -152,34 +154,34 @@ impl Servers {
         self.await_registrations()
     }
 
-    pub(crate) fn stop_replica(&mut self, replica: Replica, kill: bool) -> Fallible {
+    pub(crate) fn stop_replica(&mut self, replica: ReplicaKey, kill: bool) -> DriverResult {
         let process = self.running.remove(&replica).expect("it runs");
         if kill {
             process.kill();
         } else if let code @ (None | Some(1..)) = process.terminate() {
-            return Err(format!("{} stops with {code:?}", directory(replica)).into());
+            return Err(format!("{} stops with {code:?}", data_dir_name(replica)).into());
         }
         Ok(())
     }
 
-    pub(crate) fn restore(&self, broker: Broker) -> Fallible {
+    pub(crate) fn restore(&self, broker: HistoryBroker) -> DriverResult {
         let directory = self.path(&broker.to_string());
         std::fs::remove_dir_all(&directory)?;
         Ok(std::fs::rename(self.path(&format!("{broker}-backup")), directory)?)
     }
 
-    pub(crate) fn online(&self) -> BTreeSet<Broker> {
+    pub(crate) fn online(&self) -> BTreeSet<HistoryBroker> {
         self.running.keys().map(|(broker, _)| *broker).collect()
     }
 
-    /// Fails if a server has ended by itself.
-    pub(crate) fn check_running(&mut self) -> Fallible {
-        let brokers = self.running.iter_mut().map(|(replica, it)| (directory(*replica), it));
+    /// Fails if a server has exited by itself.
+    pub(crate) fn check_running(&mut self) -> DriverResult {
+        let brokers = self.running.iter_mut().map(|(replica, it)| (data_dir_name(*replica), it));
         for (name, process) in
             brokers.chain(self.name_server.iter_mut().map(|it| ("names".into(), it)))
         {
-            if process.has_left() {
-                let log = std::fs::read_to_string(self.folder.path().join(format!("{name}.log")))?;
+            if process.has_exited() {
+                let log = std::fs::read_to_string(self.root.path().join(format!("{name}.log")))?;
                 let lines: Vec<&str> = log.lines().collect();
                 let last = lines[lines.len().saturating_sub(4)..].join(" ");
                 return Err(format!("{name} has ended: {last}").into());
@@ -189,13 +191,13 @@ impl Servers {
     }
 
     /// Waits until exactly the running brokers are registered, and a slave is in sync.
-    pub(crate) fn await_registrations(&mut self) -> Fallible {
-        let begun = Instant::now();
+    pub(crate) fn await_registrations(&mut self) -> DriverResult {
+        let started = Instant::now();
         let online = self.online();
         let replica_set = self.setup.replica_set.filter(|it| online.contains(it));
-        let is_ready = async |client: &Client| -> Fallible<bool> {
-            let names = masters(client).await?.into_iter().map(|master| master.broker);
-            let mut is_ready = names.eq(online.iter().map(Broker::to_string));
+        let is_ready = async |client: &Client| -> DriverResult<bool> {
+            let names = list_masters(client).await?.into_iter().map(|master| master.broker);
+            let mut is_ready = names.eq(online.iter().map(HistoryBroker::to_string));
             if let Some(broker) = replica_set.filter(|_| is_ready) {
                 let shards = client.admin().shards(&broker.to_string()).await?;
                 is_ready = shards.iter().all(|it| it.slaves.iter().any(|slave| slave.is_in_sync));
@@ -206,29 +208,29 @@ impl Servers {
             loop {
                 match is_ready(client).await {
                     Ok(true) => return Ok(()),
-                    last if begun.elapsed() > PATIENCE => {
+                    last if started.elapsed() > WAIT_TIMEOUT => {
                         return Err(format!("the brokers do not register: {last:?}").into());
                     }
                     _ => self.check_running()?,
                 }
-                tokio::time::sleep(pause_after(begun)).await;
+                tokio::time::sleep(poll_interval(started)).await;
             }
         })
     }
 
-    /// Does some work with a new client, whose routes are therefore current.
+    /// Runs `work` with a new client, whose routes are therefore current.
     pub(crate) fn with_client<T>(
         &self,
-        work: impl AsyncFnOnce(&Client) -> Fallible<T>,
-    ) -> Fallible<T> {
+        work: impl AsyncFnOnce(&Client) -> DriverResult<T>,
+    ) -> DriverResult<T> {
         with_client(self.address, self.setup.access_control, work)
     }
 
-    /// Ends the servers, and returns their logs.
+    /// Kills the servers, and returns their logs.
     pub(crate) fn into_logs(mut self) -> String {
         self.running.clear();
         self.name_server = None;
-        let paths = std::fs::read_dir(&self.folder).unwrap().map(|entry| entry.unwrap().path());
+        let paths = std::fs::read_dir(&self.root).unwrap().map(|entry| entry.unwrap().path());
         let logs: BTreeSet<PathBuf> =
             paths.filter(|it| it.extension() == Some("log".as_ref())).collect();
         let read = |path: &PathBuf| {
@@ -238,12 +240,12 @@ impl Servers {
     }
 }
 
-/// What takes longer is checked less often.
-pub(crate) fn pause_after(begun: Instant) -> Duration {
-    (begun.elapsed() / 4).clamp(Duration::from_millis(25), Duration::from_millis(500))
+/// The time until the next check, which grows with the time already waited.
+pub(crate) fn poll_interval(started: Instant) -> Duration {
+    (started.elapsed() / 4).clamp(Duration::from_millis(25), Duration::from_millis(500))
 }
 
-pub(crate) async fn masters(client: &Client) -> Fallible<Vec<BrokerStatus>> {
+pub(crate) async fn list_masters(client: &Client) -> DriverResult<Vec<BrokerStatus>> {
     let mut brokers = client.admin().brokers().await?;
     brokers.retain(|broker| broker.broker_id == 0 && broker.shards > 0);
     Ok(brokers)
@@ -252,11 +254,11 @@ pub(crate) async fn masters(client: &Client) -> Fallible<Vec<BrokerStatus>> {
 fn with_client<T>(
     address: SocketAddr,
     authenticates: bool,
-    work: impl AsyncFnOnce(&Client) -> Fallible<T>,
-) -> Fallible<T> {
+    work: impl AsyncFnOnce(&Client) -> DriverResult<T>,
+) -> DriverResult<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        let mut builder = Client::builder(address.to_string()).connect_timeout(PATIENCE / 4);
+        let mut builder = Client::builder(address.to_string()).connect_timeout(WAIT_TIMEOUT / 4);
         if authenticates {
             builder = builder.credentials(ringmq_access::SERVER, CLUSTER_KEY);
         }

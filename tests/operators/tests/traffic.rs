@@ -2,79 +2,79 @@
 //!
 //! A body begins with its message's number, and the message ID is that number too.
 
-use crate::servers::Fallible;
+use crate::servers::DriverResult;
 use ringmq::{
     Client, Compression, ConsumeFrom, Filter, Message, Producer, Queue, Resolution, SendStatus,
 };
-use ringmq_operators::{Batch, Broker, Group, MessageNumber, Topic};
+use ringmq_operators::{HistoryBatch, HistoryBroker, HistoryGroup, HistoryTopic, MessageNumber};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-const POLL: Duration = Duration::from_millis(200);
-const CLOSING: Duration = Duration::from_secs(5);
+const POLL_TIMEOUT: Duration = Duration::from_millis(200);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const NUMBER_DIGITS: usize = 8;
 
 /// One run of an application.
-pub(crate) struct Application {
-    /// When it gives up.
-    pub(crate) limit: Duration,
-    /// What it has sent or received, even if it fails.
-    pub(crate) messages: Vec<(MessageNumber, Option<Broker>)>,
+pub(crate) struct ApplicationRun {
+    /// How long the application tries before it gives up.
+    pub(crate) timeout: Duration,
+    /// The messages that it has sent or received, even if it fails.
+    pub(crate) messages: Vec<(MessageNumber, Option<HistoryBroker>)>,
 }
 
-pub(crate) fn number_of(body: &[u8]) -> MessageNumber {
+pub(crate) fn message_number(body: &[u8]) -> MessageNumber {
     std::str::from_utf8(&body[..NUMBER_DIGITS]).unwrap().parse().unwrap()
 }
 
-/// The numbers of the bodies in a file.
-pub(crate) fn numbers_in(file: &[u8]) -> impl Iterator<Item = MessageNumber> {
+/// The numbers of the messages whose bodies occur in a file.
+pub(crate) fn scan_message_numbers(file: &[u8]) -> impl Iterator<Item = MessageNumber> {
     let heads = file.windows(NUMBER_DIGITS + 4).filter(|it| it[0] == b'0' && it.ends_with(b"...."));
-    heads.filter(|it| it[..NUMBER_DIGITS].iter().all(u8::is_ascii_digit)).map(number_of)
+    heads.filter(|it| it[..NUMBER_DIGITS].iter().all(u8::is_ascii_digit)).map(message_number)
 }
 
-pub(crate) fn broker_named(name: &str) -> Broker {
-    Broker(name.as_bytes()[0] - b'a')
+pub(crate) fn parse_broker(name: &str) -> HistoryBroker {
+    HistoryBroker(name.as_bytes()[0] - b'a')
 }
 
-fn message(batch: &Batch, number: MessageNumber) -> Message {
+fn build_message(batch: &HistoryBatch, number: MessageNumber) -> Message {
     let padding = ".".repeat(batch.body_bytes as usize - NUMBER_DIGITS);
     let body = format!("{number:0NUMBER_DIGITS$}{padding}");
     let key = format!("key-{}", number % batch.keys);
     let message = Message::new(batch.topic.to_string(), body).id(number.to_string()).key(&key);
     match batch.topic {
-        Topic::Delay if batch.pending => message.deliver_after(Duration::from_secs(3600)),
-        Topic::Delay => message.deliver_after(Duration::from_millis(100)),
-        Topic::Priority => message.priority(number % batch.keys % 2),
-        Topic::Fifo => message.group(key),
-        Topic::Normal | Topic::Unspecified if batch.keys == 1 => message.group(key),
+        HistoryTopic::Delay if batch.pending => message.deliver_after(Duration::from_secs(3600)),
+        HistoryTopic::Delay => message.deliver_after(Duration::from_millis(100)),
+        HistoryTopic::Priority => message.priority(number % batch.keys % 2),
+        HistoryTopic::Fifo => message.group(key),
+        HistoryTopic::Normal | HistoryTopic::Unspecified if batch.keys == 1 => message.group(key),
         _ => message,
     }
 }
 
-/// Returns the queue of a message that is as durable as its broker can make it.
+/// Sends one message. Returns its queue, or `None` if it is under-replicated or not flushed.
 async fn send_one(
     producer: Producer,
-    batch: Batch,
+    batch: HistoryBatch,
     number: MessageNumber,
 ) -> ringmq::Result<Option<Queue>> {
-    let receipt = if batch.topic == Topic::Transaction {
-        let transaction = producer.begin(message(&batch, number)).await?;
+    let receipt = if batch.topic == HistoryTopic::Transaction {
+        let transaction = producer.begin(build_message(&batch, number)).await?;
         if batch.pending {
             return Ok(Some(transaction.queue().clone()));
         }
         transaction.commit().await?
     } else {
-        producer.send(message(&batch, number)).await?
+        producer.send(build_message(&batch, number)).await?
     };
     Ok((receipt.status == SendStatus::SendOk).then(|| Queue::clone(&receipt.queue)))
 }
 
-impl Application {
-    pub(crate) async fn send(&mut self, client: &Client, batch: &Batch) -> Fallible {
+impl ApplicationRun {
+    pub(crate) async fn send(&mut self, client: &Client, batch: &HistoryBatch) -> DriverResult {
         let mut builder =
-            client.producer("shop").topic(batch.topic.to_string()).timeout(self.limit);
-        if batch.topic == Topic::Transaction {
+            client.producer("shop").topic(batch.topic.to_string()).timeout(self.timeout);
+        if batch.topic == HistoryTopic::Transaction {
             builder = builder.transactional(|_| async { Resolution::Unknown });
         }
         // Small batches spread over the queues, and fit into small segments.
@@ -88,7 +88,7 @@ impl Application {
         let mut result = Ok(());
         for (number, sent) in sends.join_all().await {
             match sent {
-                Ok(Some(queue)) => self.messages.push((number, Some(broker_named(queue.host())))),
+                Ok(Some(queue)) => self.messages.push((number, Some(parse_broker(queue.host())))),
                 Ok(None) => result = Err("a message is under-replicated".into()),
                 Err(error) => result = Err(error.into()),
             }
@@ -99,31 +99,32 @@ impl Application {
     pub(crate) async fn pull(
         &mut self,
         client: &Client,
-        group: Group,
-        topic: Topic,
+        group: HistoryGroup,
+        topic: HistoryTopic,
         max: usize,
-    ) -> Fallible {
-        let begun = Instant::now();
+    ) -> DriverResult {
+        let started = Instant::now();
         let queues = client.admin().topic_stats(&topic.to_string()).await?;
         let mut builder = client.pull_consumer(group.to_string()).max_records(max.min(100));
-        if group == Group::Earliest {
+        if group == HistoryGroup::Earliest {
             builder = builder.from(ConsumeFrom::First);
         }
         let mut consumer = builder.subscribe(topic.to_string(), Filter::all()).build().await?;
         let is_done = loop {
-            let records = consumer.poll(POLL).await?;
-            self.messages.extend(records.iter().map(|record| (number_of(record.body()), None)));
+            let records = consumer.poll(POLL_TIMEOUT).await?;
+            self.messages
+                .extend(records.iter().map(|record| (message_number(record.body()), None)));
             let positions: BTreeMap<Queue, u64> = consumer.positions().into_iter().collect();
             let has_enough = self.messages.len() >= max;
             let is_done = queues.iter().all(|stats| {
                 positions.get(&stats.queue).is_some_and(|at| has_enough || *at >= stats.max_offset)
             });
-            if is_done || begun.elapsed() > self.limit {
+            if is_done || started.elapsed() > self.timeout {
                 break is_done;
             }
         };
         consumer.commit().await?;
-        consumer.close(CLOSING).await?;
+        consumer.close(CLOSE_TIMEOUT).await?;
         if is_done {
             Ok(())
         } else {
@@ -134,17 +135,18 @@ impl Application {
     pub(crate) async fn pop(
         &mut self,
         client: &Client,
-        topic: Topic,
+        topic: HistoryTopic,
         max: usize,
         reject: bool,
-    ) -> Fallible {
-        let begun = Instant::now();
-        let group = Group::Pop.to_string();
+    ) -> DriverResult {
+        let started = Instant::now();
+        let group = HistoryGroup::Pop.to_string();
         let builder = client.simple_consumer(&group).invisible_for(Duration::from_secs(10));
         let consumer = builder.subscribe(topic.to_string(), Filter::all()).build().await?;
-        while self.messages.len() < max && begun.elapsed() < self.limit {
-            let received = consumer.receive(max.min(32), POLL).await?;
-            self.messages.extend(received.iter().map(|it| (number_of(it.record().body()), None)));
+        while self.messages.len() < max && started.elapsed() < self.timeout {
+            let received = consumer.receive(max.min(32), POLL_TIMEOUT).await?;
+            self.messages
+                .extend(received.iter().map(|it| (message_number(it.record().body()), None)));
             if received.is_empty()
                 && client
                     .admin()
@@ -163,6 +165,6 @@ impl Application {
             }
             consumer.ack_batch(received).await.into_iter().collect::<ringmq::Result<()>>()?;
         }
-        Ok(consumer.close(CLOSING).await?)
+        Ok(consumer.close(CLOSE_TIMEOUT).await?)
     }
 }

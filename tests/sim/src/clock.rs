@@ -1,45 +1,45 @@
-//! The clocks that shards see: one that only goes on, and a wall clock that jumps.
+//! The clocks that shards see: a monotonic clock, and a wall clock that jumps.
 
-use ringmq_core::seam::Now;
+use ringmq_core::interface::Now;
 
-/// See the module.
+/// A simulated monotonic clock, and a wall clock at an adjustable offset from it.
 #[derive(Debug, Clone)]
-pub struct Clock {
+pub struct SimClock {
     mono_us: u64,
     wall_offset_ms: i64,
 }
 
-impl Clock {
-    /// Some day in 2026.
-    pub fn new() -> Clock {
-        Clock { mono_us: 1_000_000, wall_offset_ms: 1_790_000_000_000 }
+impl SimClock {
+    /// Creates a clock that starts on a day in 2026.
+    pub fn new() -> SimClock {
+        SimClock { mono_us: 1_000_000, wall_offset_ms: 1_790_000_000_000 }
     }
 
-    /// Microseconds of the clock that only goes on.
+    /// Monotonic time, µs.
     pub fn mono_us(&self) -> u64 {
         self.mono_us
     }
 
-    /// Both clocks.
+    /// The current monotonic and wall time.
     pub fn now(&self) -> Now {
         let wall_ms = self.wall_offset_ms + (self.mono_us / 1000) as i64;
         Now { mono_us: self.mono_us, wall_ms }
     }
 
-    /// Goes on to `mono_us`, which is not in the past.
+    /// Advances to `mono_us`, which must not be in the past.
     pub fn advance(&mut self, mono_us: u64) {
         assert!(mono_us >= self.mono_us, "events are taken in the order of their times");
         self.mono_us = mono_us;
     }
 
-    /// The wall clock is set.
+    /// Shifts the wall clock by `ms`.
     pub fn jump(&mut self, ms: i64) {
         self.wall_offset_ms += ms;
     }
 }
 
-impl Default for Clock {
-    fn default() -> Clock {
-        Clock::new()
+impl Default for SimClock {
+    fn default() -> SimClock {
+        SimClock::new()
     }
 }

@@ -1,39 +1,39 @@
-//! One shard's disk: a medium, a volatile cache above it, and operations under way.
+//! One shard's disk: a medium, a volatile cache above it, and operations in flight.
 //!
-//! What always holds:
-//! - a read sees every write that ended (`view`); power loss leaves what is on the `medium`, and of the rest
-//!   whatever sectors chance lets land;
-//! - a plain write that ended is in the cache until a sync that began after its end has ended;
-//! - a durable write is on the medium when it ends; without FUA it takes along what had ended when it began,
-//!   with FUA it covers only itself;
-//! - what was not told to have ended may land whole, in part or not at all;
-//! - the log is only appended to: a write over bytes that this life of the shard wrote already is a violation,
-//!   as is one outside a segment that is ready;
-//! - what lies beside the log, and goes with it, is in `beside`; the replica page is in `page`, the
-//!   staging ring in `ring`.
+//! Invariants:
+//! - a read sees every completed write (`view`); a power loss leaves the `medium` and random
+//!   sectors of the cache;
+//! - a completed plain write stays in the cache until a sync that started after it has completed;
+//! - a durable write is on the medium when it completes; without FUA it also flushes the writes
+//!   that had completed when it started, with FUA only itself;
+//! - an operation whose completion was not reported may take effect fully, partly or not at all;
+//! - the log is append-only: overwriting bytes that this incarnation of the shard wrote is a
+//!   violation, as is a write outside a ready segment;
+//! - indexes, retirement, holes and transfers are in `maintenance`; the replica page is in `page`,
+//!   the staging ring in `ring`.
 
-mod beside;
+mod free_space;
+mod maintenance;
 mod page;
 mod ring;
-mod room;
 mod units;
 
 use crate::memory::SimBlock;
-use crate::random::Random;
-use crate::{Verdict, violation};
-use beside::Beside;
-pub use beside::IndexFault;
-pub use ring::Staging;
-use ringmq_core::index::SegmentRows;
-use ringmq_core::seam::{BLOCK_BYTES, Block, DiskError, SegmentFile};
+use crate::random::SeededRng;
+use crate::{CheckResult, violation};
+use maintenance::DiskMaintenanceState;
+pub use maintenance::IndexFault;
+pub use ring::StagingOutcome;
+use ringmq_core::index::SegmentIndexRows;
+use ringmq_core::interface::{BLOCK_BYTES, Block, DiskError, SegmentFile};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
-pub use units::Unit;
+pub use units::StoredUnit;
 
 /// What a new segment holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fill {
+pub enum SegmentFill {
     /// As `fallocate` leaves it.
     Zeros,
     /// Whatever the disk held.
@@ -42,81 +42,82 @@ pub enum Fill {
     Recycled,
 }
 
-/// What ends a life of the broker.
+/// How an incarnation of the broker ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CrashKind {
-    /// The process is killed: what the device took stays.
+    /// The process is killed: writes that the device accepted survive.
     Kill,
-    /// The power fails: what was not made durable is lost, or not.
+    /// The power fails: writes that are not durable may be lost.
     PowerLoss,
 }
 
-/// What is fixed about a device.
+/// The fixed properties of a simulated device.
 #[derive(Debug, Clone, Copy)]
-pub struct Device {
-    /// Whether a durable write leaves the cache alone.
+pub struct DeviceProfile {
+    /// Force Unit Access: a durable write does not flush the rest of the cache.
     pub fua: bool,
-    /// What lands whole or not at all: 512 or 4096 bytes.
+    /// The atomic write size: 512 or 4096 bytes.
     pub sector: usize,
-    /// See [`Fill`].
-    pub fill: Fill,
-    /// Bytes that it holds; `None`: any number.
+    /// The initial content of new segments.
+    pub fill: SegmentFill,
+    /// Capacity in bytes; `None`: unlimited.
     pub capacity: Option<u64>,
-    /// With fewer bytes free the broker is told that there is no room.
+    /// With less free space, the broker is told that the disk is full.
     pub watermark: u64,
 }
 
-/// Copies of a disk share the bytes until one of them writes.
+/// A segment file as reads see it and as it is on the medium. Clones share the bytes until one
+/// writes.
 #[derive(Debug, Clone)]
-struct Segment {
+struct SimSegment {
     view: Rc<Vec<u8>>,
     medium: Rc<Vec<u8>>,
 }
 
-/// Part of a write that ended but is not durable.
+/// Part of a completed write that is not yet durable.
 #[derive(Debug, Clone)]
-struct Cached {
+struct CachedWrite {
     position: u64,
     bytes: Rc<SimBlock>,
     from: usize,
     to: usize,
-    /// Count of ended writes when it ended.
+    /// The write's position in completion order.
     order: u64,
-    /// A sync of it failed: this process will not see it made durable.
-    forsaken: bool,
+    /// A sync covering this write failed, so no later sync of this process makes it durable.
+    sync_failed: bool,
 }
 
-/// An operation under way.
+/// A disk operation in flight.
 #[derive(Debug, Clone)]
-pub enum Op {
-    /// See `Action::Write`. `covers`: writes that had ended when it began.
+pub enum DiskOp {
+    /// See `Action::Write`. `covers`: the number of writes that had completed when it started.
     #[allow(missing_docs)]
     Write { write: u64, position: u64, block: Rc<SimBlock>, durable: bool, covers: u64 },
     /// See `Action::Sync`.
     #[allow(missing_docs)]
     Sync { sync: u64, from: u64, to: u64, covers: u64 },
-    /// See `Action::MakeSegment`.
+    /// Creates a segment file.
     #[allow(missing_docs)]
     Make { base: u64, bytes: u64 },
-    /// See `Action::Read`. `early`: what it brings if the device reads before it does anything else.
+    /// See `Action::Read`. `early`: the result, if the device reads when the operation starts.
     #[allow(missing_docs)]
     Read { read: u64, position: u64, bytes: u32, early: Option<Vec<u8>> },
-    /// See `Action::Mend`.
+    /// Overwrites a corrupt range with repaired units.
     #[allow(missing_docs)]
     Mend { position: u64, block: Rc<SimBlock> },
     /// See `Action::WriteIndex`.
     #[allow(missing_docs)]
-    WriteIndex { rows: Arc<SegmentRows> },
+    WriteIndex { rows: Arc<SegmentIndexRows> },
     /// See `Action::ReadIndex`.
     #[allow(missing_docs)]
     ReadIndex { read: u64, base: u64, at: u64, bytes: u32 },
-    /// See `Action::Retire`.
+    /// See `Action::RetireSegment`.
     #[allow(missing_docs)]
     Retire { base: u64 },
-    /// See `Action::Punch`.
+    /// See `Action::PunchHole`.
     #[allow(missing_docs)]
     Punch { position: u64, bytes: u64 },
-    /// See `Action::Transfer`. Its end brings the run.
+    /// See `Action::Transfer`. Its completion returns the records.
     #[allow(missing_docs)]
     Transfer { connection: u64, head: Vec<u8>, position: u64, bytes: u32 },
     /// See `Action::WritePage`.
@@ -124,73 +125,75 @@ pub enum Op {
     WritePage { block: u64, bytes: Vec<u8> },
 }
 
-/// See the module.
+/// A simulated disk with a volatile write cache. It checks each operation, and tears writes in a
+/// crash.
 #[derive(Debug, Clone)]
-pub struct Disk {
-    device: Device,
-    segments: BTreeMap<u64, Segment>,
-    cached: Vec<Cached>,
-    ended_writes: u64,
-    in_flight: BTreeMap<u64, Op>,
+pub struct SimDisk {
+    device: DeviceProfile,
+    segments: BTreeMap<u64, SimSegment>,
+    cached: Vec<CachedWrite>,
+    completed_writes: u64,
+    in_flight: BTreeMap<u64, DiskOp>,
     next_op: u64,
-    /// What this life wrote: start to end, without overlaps.
+    /// Disjoint ranges that this incarnation wrote, from start to end.
     written: BTreeMap<u64, u64>,
-    /// Highest write that ended, in any life.
+    /// Position and length of the highest completed write, in any incarnation.
     last_written: Option<(u64, u64)>,
-    beside: Beside,
+    maintenance: DiskMaintenanceState,
     /// Blocks of the replica page; empty: there is none.
     page: Vec<u8>,
-    ring: ring::Ring,
+    ring: ring::SimStagingRing,
     reuses_removed: bool,
-    random: Random,
+    random: SeededRng,
 }
 
-impl Disk {
-    /// An empty one.
-    pub fn new(device: Device, random: Random) -> Disk {
-        Disk {
+impl SimDisk {
+    /// Creates an empty disk.
+    pub fn new(device: DeviceProfile, random: SeededRng) -> SimDisk {
+        SimDisk {
             device,
             segments: BTreeMap::new(),
             cached: Vec::new(),
-            ended_writes: 0,
+            completed_writes: 0,
             in_flight: BTreeMap::new(),
             next_op: 0,
             written: BTreeMap::new(),
             last_written: None,
-            beside: Beside::default(),
+            maintenance: DiskMaintenanceState::default(),
             page: Vec::new(),
-            ring: ring::Ring::default(),
+            ring: ring::SimStagingRing::default(),
             reuses_removed: false,
             random,
         }
     }
 
-    /// Whether segments that are removed become later ones (only planted bugs do that).
+    /// Sets whether the files of removed segments are recycled (only planted bugs do that).
     pub fn reuse_removed(&mut self, reuses: bool) {
         self.reuses_removed = reuses;
     }
 
     /// Segments by rising base.
     pub fn segments(&self) -> Vec<SegmentFile> {
-        let file = |(base, segment): (&u64, &Segment)| SegmentFile {
+        let file = |(base, segment): (&u64, &SimSegment)| SegmentFile {
             base: *base,
             bytes: segment.view.len() as u64,
         };
         self.segments.iter().map(file).collect()
     }
 
-    /// The last write of this life by position, and its length.
+    /// Position and length of the highest completed write.
     pub fn last_written(&self) -> Option<(u64, u64)> {
         self.last_written
     }
 
-    /// Whether anything is under way.
+    /// Whether no operation is in flight.
     pub fn is_idle(&self) -> bool {
         self.in_flight.is_empty()
     }
 
-    /// Whether the record of message `id` lies at `position`: on the medium, or else after a kill.
-    pub fn holds(&self, position: u64, id: &[u8; 16], durable: bool) -> bool {
+    /// Whether the record of message `id` is at `position`: on the medium if `durable`, otherwise
+    /// anywhere that survives a kill.
+    pub fn has_message(&self, position: u64, id: &[u8; 16], durable: bool) -> bool {
         let Some((base, segment)) = self.segments.range(..=position).next_back() else {
             return false;
         };
@@ -198,63 +201,64 @@ impl Disk {
         let at = (position - base) as usize;
         // Where the record's header has its message id: see schema's record.rs.
         bytes.get(at + 64..at + 80).is_some_and(|found| found == id)
-            || !durable && self.ring.holds(position + 64, id)
+            || !durable && self.ring.contains(position + 64, id)
     }
 
-    /// Begins an operation; it is answered by [`Disk::finish`] with the number returned.
-    pub fn start(&mut self, mut op: Op) -> Verdict<u64> {
+    /// Checks and starts an operation. Returns the id to pass to [`SimDisk::finish`].
+    pub fn start(&mut self, mut op: DiskOp) -> CheckResult<u64> {
         match &mut op {
-            Op::Write { position, block, covers, .. } => {
-                *covers = self.ended_writes;
-                let (from, bytes) = (*position, block.bytes().len() as u64);
+            DiskOp::Write { position, block, covers, .. } => {
+                *covers = self.completed_writes;
+                let from = *position;
+                let bytes = block.bytes().len() as u64;
                 self.check_range("write", from, bytes)?;
-                self.claim(from, from + bytes)?;
+                self.claim_write_range(from, from + bytes)?;
             }
-            Op::Sync { from, to, covers, .. } => {
-                *covers = self.ended_writes;
+            DiskOp::Sync { from, to, covers, .. } => {
+                *covers = self.completed_writes;
                 if from > to {
                     return violation(format!("sync from {from} to {to}"));
                 }
             }
-            Op::Make { base, bytes } => self.check_make(*base, *bytes)?,
-            Op::Read { position, bytes, early, .. } => {
+            DiskOp::Make { base, bytes } => self.check_new_segment(*base, *bytes)?,
+            DiskOp::Read { position, bytes, early, .. } => {
                 self.check_range("read", *position, u64::from(*bytes))?;
                 // A device may read at any moment until the end of the operation.
                 if self.next_op.is_multiple_of(2) {
                     *early = self.bytes(*position, u64::from(*bytes)).map(<[u8]>::to_vec);
                 }
             }
-            Op::Mend { position, block } => {
+            DiskOp::Mend { position, block } => {
                 self.check_range("repair", *position, block.bytes().len() as u64)?;
             }
-            beside => self.check_beside(beside)?,
+            other => self.check_maintenance_op(other)?,
         }
         self.next_op += 1;
         self.in_flight.insert(self.next_op, op);
         Ok(self.next_op)
     }
 
-    fn check_range(&self, what: &str, position: u64, bytes: u64) -> Verdict {
+    fn check_range(&self, operation: &str, position: u64, bytes: u64) -> CheckResult {
         let unit = BLOCK_BYTES as u64;
         if bytes == 0 || !position.is_multiple_of(unit) || !bytes.is_multiple_of(unit) {
-            return violation(format!("{what} of {bytes} bytes at {position} is not aligned"));
+            return violation(format!("{operation} of {bytes} bytes at {position} is not aligned"));
         }
         let segment = self.segments.range(..=position).next_back();
         if let Some((base, _)) = segment
             && self.is_retired(*base)
         {
-            return violation(format!("{what} at {position} in a segment that was retired"));
+            return violation(format!("{operation} at {position} in a segment that was retired"));
         }
         let end = segment.map_or(0, |(base, segment)| base + segment.view.len() as u64);
         if position + bytes > end {
             return violation(format!(
-                "{what} of {bytes} bytes at {position} is in no segment that is ready"
+                "{operation} of {bytes} bytes at {position} is in no segment that is ready"
             ));
         }
         Ok(())
     }
 
-    fn claim(&mut self, from: u64, to: u64) -> Verdict {
+    fn claim_write_range(&mut self, from: u64, to: u64) -> CheckResult {
         let before = self.written.range(..to).next_back();
         if let Some((other, end)) = before.filter(|(_, end)| **end > from) {
             return violation(format!(
@@ -265,13 +269,13 @@ impl Disk {
         Ok(())
     }
 
-    fn check_make(&self, base: u64, bytes: u64) -> Verdict {
-        let making = self.in_flight.values().filter_map(|op| match op {
-            Op::Make { base, bytes } => Some(base + bytes),
+    fn check_new_segment(&self, base: u64, bytes: u64) -> CheckResult {
+        let creating = self.in_flight.values().filter_map(|op| match op {
+            DiskOp::Make { base, bytes } => Some(base + bytes),
             _ => None,
         });
         let last = self.segments.iter().next_back().map(|(base, s)| base + s.view.len() as u64);
-        let end = making.chain(last).max();
+        let end = creating.chain(last).max();
         if bytes == 0 || !bytes.is_multiple_of(BLOCK_BYTES as u64) {
             return violation(format!("a segment of {bytes} bytes"));
         }
@@ -281,73 +285,73 @@ impl Disk {
         Ok(())
     }
 
-    /// Ends an operation as it should and hands it back, with the bytes of a read.
-    pub fn finish(&mut self, number: u64) -> (Op, Option<Vec<u8>>) {
-        let mut op = self.in_flight.remove(&number).expect("the world finishes what it started");
-        let mut read = if let Op::Read { early, .. } = &mut op { early.take() } else { None };
+    /// Completes an operation successfully. Returns it, with the bytes if it is a read.
+    pub fn finish(&mut self, op_id: u64) -> (DiskOp, Option<Vec<u8>>) {
+        let mut op = self.in_flight.remove(&op_id).expect("the world finishes what it started");
+        let mut read = if let DiskOp::Read { early, .. } = &mut op { early.take() } else { None };
         match &op {
-            Op::Write { position, block, durable, covers, .. } => {
+            DiskOp::Write { position, block, durable, covers, .. } => {
                 let bytes = block.bytes().len();
                 self.last_written = self.last_written.max(Some((*position, bytes as u64)));
-                self.put_in_view(*position, block.bytes());
+                self.write_view(*position, block.bytes());
                 if *durable {
-                    self.forget_cached(*position, *position + bytes as u64);
+                    self.discard_cached(*position, *position + bytes as u64);
                     if !self.device.fua {
                         self.flush(0, u64::MAX, *covers);
                     }
-                    self.put_on_medium(*position, block.bytes());
+                    self.write_medium(*position, block.bytes());
                 } else {
                     self.cache(*position, block, 0, bytes);
                 }
             }
-            Op::Sync { from, to, covers, .. } => {
+            DiskOp::Sync { from, to, covers, .. } => {
                 self.flush(*from, *to, *covers);
-                self.keep_holes(*from, *to);
+                self.persist_holes(*from, *to);
             }
-            Op::Make { base, bytes } => self.make(*base, *bytes),
-            Op::Read { position, bytes, .. } => {
-                let late = || self.bytes(*position, u64::from(*bytes)).map(<[u8]>::to_vec);
-                read = read.or_else(late);
+            DiskOp::Make { base, bytes } => self.create_segment(*base, *bytes),
+            DiskOp::Read { position, bytes, .. } => {
+                let read_now = || self.bytes(*position, u64::from(*bytes)).map(<[u8]>::to_vec);
+                read = read.or_else(read_now);
             }
-            Op::Mend { position, block } => self.mend(*position, block.bytes()),
-            beside => read = self.finish_beside(beside),
+            DiskOp::Mend { position, block } => self.repair(*position, block.bytes()),
+            other => read = self.finish_maintenance_op(other),
         }
         (op, read)
     }
 
-    /// Ends everything that is under way, as before a shard is closed in order.
+    /// Completes all operations in flight, as in a clean shutdown.
     pub fn finish_all(&mut self) {
-        while let Some(number) = self.in_flight.keys().next().copied() {
-            self.finish(number);
+        while let Some(op_id) = self.in_flight.keys().next().copied() {
+            self.finish(op_id);
         }
     }
 
-    /// Ends an operation that never happened (only planted bugs do).
-    pub fn skip(&mut self, number: u64) -> Op {
-        self.in_flight.remove(&number).expect("the world finishes what it started")
+    /// Completes an operation without executing it (only planted bugs do).
+    pub fn skip(&mut self, op_id: u64) -> DiskOp {
+        self.in_flight.remove(&op_id).expect("the world finishes what it started")
     }
 
-    /// Looks at an operation under way.
-    pub fn op(&mut self, number: u64) -> &mut Op {
-        self.in_flight.get_mut(&number).expect("the world finishes what it started")
+    /// The in-flight operation with this id.
+    pub fn op(&mut self, op_id: u64) -> &mut DiskOp {
+        self.in_flight.get_mut(&op_id).expect("the world finishes what it started")
     }
 
-    /// Ends an operation in failure. Some of a write's sectors have landed; what a sync should have covered
-    /// stays in the cache, and no later sync of this life reaches it.
-    pub fn fail(&mut self, number: u64) -> (Op, DiskError) {
-        let op = self.in_flight.remove(&number).expect("the world finishes what it started");
+    /// Fails an operation. Some of a write's sectors have landed; what a sync should have covered
+    /// stays in the cache, and no later sync of this incarnation reaches it.
+    pub fn fail(&mut self, op_id: u64) -> (DiskOp, DiskError) {
+        let op = self.in_flight.remove(&op_id).expect("the world finishes what it started");
         let reason = match &op {
-            Op::Make { .. } => "No space left on device (os error 28)",
+            DiskOp::Make { .. } => "No space left on device (os error 28)",
             _ => "Input/output error (os error 5)",
         };
         match &op {
-            Op::Write { position, block, .. } => self.land_in_part(*position, block),
-            Op::Sync { from, to, covers, .. } => {
+            DiskOp::Write { position, block, .. } => self.apply_torn_write(*position, block),
+            DiskOp::Sync { from, to, covers, .. } => {
                 for cached in &mut self.cached {
                     let end = cached.position + cached.to as u64;
                     let begin = cached.position + cached.from as u64;
                     if cached.order <= *covers && begin < *to && end > *from {
-                        cached.forsaken = true;
+                        cached.sync_failed = true;
                     }
                 }
             }
@@ -357,40 +361,41 @@ impl Disk {
         (op, DiskError { operation, reason: reason.to_owned() })
     }
 
-    /// The end of a life: operations under way land or not, and with the power goes the cache.
+    /// Ends an incarnation: operations in flight may or may not take effect, and a power loss drops
+    /// the cache.
     pub fn crash(&mut self, kind: CrashKind) {
         let in_flight = std::mem::take(&mut self.in_flight);
-        self.crash_beside(kind, in_flight.values());
+        self.crash_maintenance_ops(kind, in_flight.values());
         for (_, op) in in_flight {
             match op {
-                Op::Write { position, block, .. } | Op::Mend { position, block } => {
-                    self.land_in_part(position, &block);
+                DiskOp::Write { position, block, .. } | DiskOp::Mend { position, block } => {
+                    self.apply_torn_write(position, &block);
                 }
-                Op::Make { base, bytes } => {
-                    // Segments are made in order: one that landed without the one before it would be a
-                    // fault of the runtime.
+                DiskOp::Make { base, bytes } => {
+                    // Segments are created in order: one that landed without the one before it
+                    // would be a bug in the runtime.
                     let end = self.segments().last().map(|s| s.base + s.bytes);
-                    let fits = self.device.capacity.is_none_or(|c| self.used() + bytes <= c);
+                    let fits = self.device.capacity.is_none_or(|c| self.used_bytes() + bytes <= c);
                     if fits && end.is_none_or(|end| end == base) && self.random.percent(50) {
-                        self.make(base, bytes);
+                        self.create_segment(base, bytes);
                     }
                 }
-                Op::WritePage { block, bytes } => self.write_page_in_part(block, &bytes),
+                DiskOp::WritePage { block, bytes } => self.write_page_torn(block, &bytes),
                 _ => {}
             }
         }
         self.crash_ring(kind);
         self.written.clear();
         for cached in &mut self.cached {
-            cached.forsaken = false;
+            cached.sync_failed = false;
         }
         if kind == CrashKind::PowerLoss {
-            self.lose_holes();
+            self.lose_unsynced_holes();
             self.lose_cache();
         }
     }
 
-    /// What recovery reads.
+    /// Reads synchronously, as recovery does.
     pub fn read(&self, position: u64, out: &mut [u8]) {
         out.copy_from_slice(self.bytes(position, out.len() as u64).expect("ranges were checked"));
     }
@@ -402,23 +407,23 @@ impl Disk {
     }
 
     /// Whether a range lies in one segment.
-    pub fn has(&self, position: u64, bytes: u64) -> bool {
+    pub fn contains_range(&self, position: u64, bytes: u64) -> bool {
         self.bytes(position, bytes).is_some()
     }
 
-    /// Recovery's zeros, durable when this returns.
+    /// Zeroes a range durably, for recovery.
     pub fn wipe(&mut self, position: u64, bytes: u64) {
         self.replace(position, &vec![0; bytes as usize]);
     }
 
     fn replace(&mut self, position: u64, bytes: &[u8]) {
-        self.forget_cached(position, position + bytes.len() as u64);
-        self.put_in_view(position, bytes);
-        self.put_on_medium(position, bytes);
+        self.discard_cached(position, position + bytes.len() as u64);
+        self.write_view(position, bytes);
+        self.write_medium(position, bytes);
     }
 
-    /// Recovery's zeros when the power fails meanwhile: some sectors.
-    pub fn wipe_in_part(&mut self, position: u64, bytes: u64) {
+    /// Zeroes random sectors of a range, as when the power fails during recovery's wipe.
+    pub fn wipe_partially(&mut self, position: u64, bytes: u64) {
         let sector = self.device.sector as u64;
         for at in (position..position + bytes).step_by(sector as usize) {
             if self.random.percent(50) {
@@ -427,20 +432,20 @@ impl Disk {
         }
     }
 
-    /// Everything that ended becomes durable.
+    /// Makes all completed writes and holes durable.
     pub fn sync_all(&mut self) {
         self.flush(0, u64::MAX, u64::MAX);
-        self.keep_holes(0, u64::MAX);
+        self.persist_holes(0, u64::MAX);
     }
 
-    fn make(&mut self, base: u64, bytes: u64) {
+    fn create_segment(&mut self, base: u64, bytes: u64) {
         let mut content = vec![0; bytes as usize];
         let device = self.device;
         match device.fill {
-            Fill::Zeros => {}
-            Fill::Garbage => self.random.fill(&mut content),
-            Fill::Recycled if self.take_spare(&mut content) => {}
-            Fill::Recycled => {
+            SegmentFill::Zeros => {}
+            SegmentFill::Garbage => self.random.fill(&mut content),
+            SegmentFill::Recycled if self.take_spare(&mut content) => {}
+            SegmentFill::Recycled => {
                 let older: Vec<u64> = self.segments.keys().copied().collect();
                 if !older.is_empty() {
                     let from = &self.segments[self.random.pick(&older)].view;
@@ -450,86 +455,88 @@ impl Disk {
             }
         }
         let view = Rc::new(content);
-        self.segments.insert(base, Segment { medium: Rc::clone(&view), view });
+        self.segments.insert(base, SimSegment { medium: Rc::clone(&view), view });
     }
 
-    fn segment_at(&self, position: u64) -> (u64, &Segment) {
+    fn segment_at(&self, position: u64) -> (u64, &SimSegment) {
         let (base, segment) =
             self.segments.range(..=position).next_back().expect("ranges were checked");
         (*base, segment)
     }
 
-    fn segment_at_mut(&mut self, position: u64) -> (u64, &mut Segment) {
+    fn segment_at_mut(&mut self, position: u64) -> (u64, &mut SimSegment) {
         let (base, segment) =
             self.segments.range_mut(..=position).next_back().expect("ranges were checked");
         (*base, segment)
     }
 
-    fn put_in_view(&mut self, position: u64, bytes: &[u8]) {
+    fn write_view(&mut self, position: u64, bytes: &[u8]) {
         let (base, segment) = self.segment_at_mut(position);
         let at = (position - base) as usize;
         Rc::make_mut(&mut segment.view)[at..at + bytes.len()].copy_from_slice(bytes);
     }
 
-    fn put_on_medium(&mut self, position: u64, bytes: &[u8]) {
+    fn write_medium(&mut self, position: u64, bytes: &[u8]) {
         let (base, segment) = self.segment_at_mut(position);
         let at = (position - base) as usize;
         Rc::make_mut(&mut segment.medium)[at..at + bytes.len()].copy_from_slice(bytes);
     }
 
     fn cache(&mut self, position: u64, block: &Rc<SimBlock>, from: usize, to: usize) {
-        self.ended_writes += 1;
-        let order = self.ended_writes;
+        self.completed_writes += 1;
+        let order = self.completed_writes;
         let bytes = Rc::clone(block);
-        self.cached.push(Cached { position, bytes, from, to, order, forsaken: false });
+        self.cached.push(CachedWrite { position, bytes, from, to, order, sync_failed: false });
     }
 
-    /// Parts of the cache between the positions come out; what lies beside them stays.
+    /// Removes and returns the parts of matching cached writes within `from..to`. Parts outside it
+    /// stay cached.
     fn split_cached(
         &mut self,
         from: u64,
         to: u64,
-        wanted: impl Fn(&Cached) -> bool,
-    ) -> Vec<Cached> {
+        predicate: impl Fn(&CachedWrite) -> bool,
+    ) -> Vec<CachedWrite> {
         let mut out = Vec::new();
         let mut kept = Vec::with_capacity(self.cached.len());
         for cached in self.cached.drain(..) {
             let begin = from.saturating_sub(cached.position).min(cached.to as u64) as usize;
             let end = to.saturating_sub(cached.position).min(cached.to as u64) as usize;
             let begin = begin.max(cached.from);
-            if !wanted(&cached) || begin >= end {
+            if !predicate(&cached) || begin >= end {
                 kept.push(cached);
                 continue;
             }
             for (part_from, part_to) in [(cached.from, begin), (end, cached.to)] {
                 if part_from < part_to {
                     let bytes = Rc::clone(&cached.bytes);
-                    kept.push(Cached { bytes, from: part_from, to: part_to, ..cached });
+                    kept.push(CachedWrite { bytes, from: part_from, to: part_to, ..cached });
                 }
             }
-            out.push(Cached { from: begin, to: end, ..cached });
+            out.push(CachedWrite { from: begin, to: end, ..cached });
         }
         self.cached = kept;
         out
     }
 
-    fn forget_cached(&mut self, from: u64, to: u64) {
+    fn discard_cached(&mut self, from: u64, to: u64) {
         self.split_cached(from, to, |_| true);
     }
 
     fn flush(&mut self, from: u64, to: u64, covers: u64) {
-        for part in self.split_cached(from, to, |c| c.order <= covers && !c.forsaken) {
+        for part in self.split_cached(from, to, |c| c.order <= covers && !c.sync_failed) {
             let bytes = &part.bytes.bytes()[part.from..part.to];
-            self.put_on_medium(part.position + part.from as u64, bytes);
+            self.write_medium(part.position + part.from as u64, bytes);
         }
     }
 
-    /// A write whose end nobody was told: whole, by sectors, a beginning, or nothing.
-    fn land_in_part(&mut self, position: u64, block: &Rc<SimBlock>) {
+    /// Applies an unacknowledged write: completely, random sectors, a prefix, or not at all.
+    fn apply_torn_write(&mut self, position: u64, block: &Rc<SimBlock>) {
         let bytes = block.bytes().len();
         let sector = self.device.sector;
         let sectors = bytes / sector;
-        let (style, cut) = (self.random.below(4), self.random.index(sectors + 1));
+        let style = self.random.below(4);
+        let cut = self.random.index(sectors + 1);
         for index in 0..sectors {
             let lands = match style {
                 0 => false,
@@ -538,8 +545,9 @@ impl Disk {
                 _ => self.random.percent(50),
             };
             if lands {
-                let (from, to) = (index * sector, (index + 1) * sector);
-                self.put_in_view(position + from as u64, &block.bytes()[from..to]);
+                let from = index * sector;
+                let to = (index + 1) * sector;
+                self.write_view(position + from as u64, &block.bytes()[from..to]);
                 self.cache(position, block, from, to);
             }
         }
@@ -553,7 +561,7 @@ impl Disk {
                 let to = (from + sector).min(cached.to);
                 if self.random.percent(percent) {
                     let bytes = &cached.bytes.bytes()[from..to];
-                    self.put_on_medium(cached.position + from as u64, bytes);
+                    self.write_medium(cached.position + from as u64, bytes);
                 }
             }
         }

@@ -1,21 +1,23 @@
-//! A simulated world around the shard core: one seed fixes everything that happens in it.
+//! Deterministic simulation of the shard core: one seed fixes everything that happens.
 //!
-//! - [`plan`]: what the seed decides beforehand;
-//! - [`world`]: time, shards, network; carries out what shards ask for and brings them what happens;
-//! - [`disk`], [`memory`], [`clock`], [`random`]: what a shard stands on;
-//! - [`client`]: producers, consumers, admins, vandals and the auditor, and what they say ([`talk`]);
-//! - [`oracle`]: the journal of everything sent, acknowledged and seen, and the judge;
-//! - [`planted`]: faults of the seam, planted to see the judge at work;
-//! - [`replicas`]: another world, of a master and its slaves, with a judge of its own;
+//! - [`plan`]: the parameters that the seed decides up front;
+//! - [`world`]: time, shards and network; executes the shards' actions and delivers their inputs;
+//! - [`disk`], [`memory`], [`clock`], [`random`]: a shard's simulated environment;
+//! - [`client`]: producers, consumers, admins, faulty clients and the auditor; [`protocol`] encodes
+//!   their requests;
+//! - [`oracle`]: the journal of everything sent, acknowledged and seen, and the checks against it;
+//! - [`planted`]: bugs injected at the shard's interface, to prove that the oracle finds them;
+//! - [`replicas`]: a second simulation, of a master and its slaves, with its own oracle;
 //! - [`cluster`]: a third, of brokers that are drained, added and killed under ordered traffic;
 //!   [`cluster::functions`] deploys filter functions on such brokers, and [`cluster::moves`] moves
 //!   queues between replica sets. [`cluster::operators`] runs generated histories of operators' commands.
 //!
-//! What a run is about follows from the last digit of its seed: see [`plan::Scene`].
+//! The last digit of the seed selects the scenario: see [`plan::Scenario`].
 //!
-//! A run is several lives of one broker. Each ends with a crash; after each restart the auditor reads every
-//! queue from the beginning, and the oracle compares. In the last life nothing fails any more, and everything
-//! must get through. In all lives requests have their answers in time, and what is ready is delivered: see [`oracle::ready`].
+//! A run consists of several incarnations of one broker. Each ends with a crash; after each restart
+//! the auditor reads every queue from the beginning, and the oracle compares. The last incarnation
+//! has no faults, and everything must complete. In every incarnation requests get their responses
+//! in time, and deliverable messages are delivered: see [`oracle::liveness`].
 
 pub mod client;
 pub mod clock;
@@ -26,95 +28,95 @@ pub mod modules;
 pub mod oracle;
 pub mod plan;
 pub mod planted;
+pub mod protocol;
 pub mod random;
 pub mod replicas;
-pub mod talk;
 pub mod world;
 
-use crate::planted::Bug;
+use crate::planted::RuntimeBug;
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// What the judge found.
+/// A broken guarantee that an oracle detected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Violation(pub String);
 
-/// Nothing found, or what was.
-pub type Verdict<T = ()> = Result<T, Violation>;
+/// The result of an oracle check.
+pub type CheckResult<T = ()> = Result<T, Violation>;
 
-/// A promise is broken.
-pub fn violation<T>(what: impl Into<String>) -> Verdict<T> {
-    Err(Violation(what.into()))
+/// Returns a failed check with this description.
+pub fn violation<T>(description: impl Into<String>) -> CheckResult<T> {
+    Err(Violation(description.into()))
 }
 
-/// What a clean run did.
+/// Counters of a run that found no violation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Summary {
-    /// Lives that ended in a crash.
+pub struct RunSummary {
+    /// Incarnations that ended in a crash.
     pub crashes: u64,
-    /// Those of them that lost what was not durable.
+    /// Crashes that lost data that was not yet durable.
     pub power_losses: u64,
     /// Messages acknowledged, all compared byte for byte at least once.
     pub acknowledged: u64,
     /// Records that consumers and auditors received and compared.
     pub seen: u64,
-    /// Acknowledged ASYNC and gone with the power, as allowed.
+    /// Acknowledged ASYNC messages lost in a power failure, which is allowed.
     pub lost: u64,
     /// Commits of group members that were accepted.
     pub commits: u64,
-    /// Messages popped, and acknowledged.
+    /// Messages popped.
     pub popped: u64,
-    /// See `popped`.
+    /// Popped messages that were acknowledged.
     pub acked: u64,
-    /// Disk operations that failed, as the plan had it.
+    /// Disk operations that failed by fault injection.
     pub failed_operations: u64,
     /// Units copied to a staging ring.
     pub staged: u64,
-    /// Segments made.
+    /// Segments created.
     pub segments: u64,
-    /// Indexes written while shards served, those spoiled between lives, and units of the log spoiled there.
+    /// Indexes written while shards were serving.
     pub indexes: u64,
-    /// See `indexes`.
+    /// Indexes corrupted between incarnations.
     pub spoiled: u64,
-    /// See `indexes`.
+    /// Write units of the log corrupted between incarnations.
     pub rotten: u64,
-    /// Answers that something expired.
+    /// Responses that reported expired messages.
     pub expired: u64,
-    /// Transfers from file to socket, segments retired, holes punched.
+    /// Transfers from file to socket.
     pub transfers: u64,
-    /// See `transfers`.
+    /// Segments retired.
     pub retired: u64,
-    /// See `transfers`.
+    /// Holes punched.
     pub holes: u64,
-    /// Offsets that filters left out, and messages handed out behind others of their message group.
+    /// Offsets that filters skipped.
     pub left_out: u64,
-    /// See `left_out`.
+    /// Messages delivered after others of their message group.
     pub ordered: u64,
-    /// Messages that members sent back.
+    /// Messages that group members sent back for retry.
     pub retries: u64,
-    /// Delayed messages taken back.
+    /// Delayed messages recalled.
     pub recalled: u64,
-    /// Half messages that were acknowledged, answers that say how one ended, and questions to producers.
+    /// Half messages acknowledged.
     pub transactions: u64,
-    /// See `transactions`.
+    /// Responses that reported a transaction's outcome.
     pub ended: u64,
-    /// See `transactions`.
+    /// Check-backs sent to producers.
     pub checks: u64,
     /// Batches of idempotent producers that were acknowledged again.
     pub repeated: u64,
-    /// Leaps of the wall clock by days, and times at which a disk was found full.
+    /// Wall clock jumps of days.
     pub leaps: u64,
-    /// See `leaps`.
+    /// Times that a disk was found full.
     pub full: u64,
-    /// Queues of tables that were read and compared.
+    /// Queues of compacted topics that were read and compared.
     pub tables: u64,
-    /// Things that happened.
+    /// Simulation events processed.
     pub events: u64,
 }
 
-impl std::ops::AddAssign for Summary {
-    fn add_assign(&mut self, other: Summary) {
+impl std::ops::AddAssign for RunSummary {
+    fn add_assign(&mut self, other: RunSummary) {
         self.crashes += other.crashes;
         self.power_losses += other.power_losses;
         self.acknowledged += other.acknowledged;
@@ -148,9 +150,9 @@ impl std::ops::AddAssign for Summary {
     }
 }
 
-/// One run. A panic anywhere in it is a violation as well.
-pub fn run(seed: u64, bug: Option<Bug>, trace: bool) -> Verdict<Summary> {
-    let run = || world::World::new(seed, bug, trace).run();
+/// Runs the simulation for one seed. A panic also counts as a violation.
+pub fn run(seed: u64, bug: Option<RuntimeBug>, trace: bool) -> CheckResult<RunSummary> {
+    let run = || world::ShardSimulation::new(seed, bug, trace).run();
     catch_unwind(AssertUnwindSafe(run))
         .unwrap_or_else(|panic| violation(format!("panic: {}", panic_text(panic.as_ref()))))
 }
@@ -163,8 +165,8 @@ fn panic_text(panic: &(dyn Any + Send)) -> &str {
     }
 }
 
-/// Says something even when the test passes: the test harness keeps back only what the print macros write.
-pub fn say(text: impl std::fmt::Display) {
+/// Prints to stderr even if the test passes: the test harness captures only the print macros.
+pub fn print_uncaptured(text: impl std::fmt::Display) {
     use std::io::Write;
     let _ = writeln!(std::io::stderr(), "{text}");
 }

@@ -1,12 +1,12 @@
 //! Blocks of the simulated world: plain vectors, handed out with stale content.
 
-use ringmq_core::seam::{Block, Memory};
+use ringmq_core::interface::{Block, Memory};
 use std::rc::Rc;
 
-/// What fresh blocks hold: whoever relies on zeros is found out.
-const STALE: u8 = 0xa7;
+/// Fills fresh blocks, to expose code that relies on zeroed memory.
+const POISON_BYTE: u8 = 0xa7;
 
-/// See the module.
+/// A memory block backed by a plain vector.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SimBlock {
     bytes: Vec<u8>,
@@ -14,14 +14,14 @@ pub struct SimBlock {
 
 impl SimBlock {
     /// A block that holds `bytes`.
-    pub fn holding(bytes: Vec<u8>) -> SimBlock {
+    pub fn from_bytes(bytes: Vec<u8>) -> SimBlock {
         SimBlock { bytes }
     }
 
-    /// One block of the units of `Action::WriteUnits`.
-    pub fn joined(blocks: &[Rc<SimBlock>]) -> Rc<SimBlock> {
+    /// Concatenates the units of `Action::WriteUnits` into one block.
+    pub fn concat(blocks: &[Rc<SimBlock>]) -> Rc<SimBlock> {
         let units: Vec<&[u8]> = blocks.iter().map(|block| block.bytes()).collect();
-        Rc::new(SimBlock::holding(units.concat()))
+        Rc::new(SimBlock::from_bytes(units.concat()))
     }
 }
 
@@ -47,6 +47,6 @@ impl Memory for SimMemory {
     type Block = SimBlock;
 
     fn allocate(&mut self, bytes: usize) -> SimBlock {
-        SimBlock { bytes: vec![STALE; bytes] }
+        SimBlock { bytes: vec![POISON_BYTE; bytes] }
     }
 }

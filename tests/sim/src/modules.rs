@@ -1,11 +1,13 @@
 //! A filter function for tests. `f('a')` compares the last byte of the body with that of its argument,
 //! and some bytes make it fail.
 
-/// Last bytes on which it traps, loops, runs out of memory, and returns an undefined result.
-pub const FAULTS: [u8; 4] = *b"!@#$";
+/// Last bytes on which the function traps, loops, runs out of memory, and returns an undefined
+/// result.
+pub const FAULT_BYTES: [u8; 4] = *b"!@#$";
 
-/// The function as text. Its inverse version matches if the bytes differ. For `?`, both return unknown.
-pub fn text(is_inverse: bool) -> String {
+/// The function in WebAssembly text format. Its inverse version matches if the bytes differ. For
+/// `?`, both return unknown.
+pub fn filter_wat(is_inverse: bool) -> String {
     let compare = if is_inverse { "ne" } else { "eq" };
     format!(
         r#"(module
@@ -24,7 +26,7 @@ pub fn text(is_inverse: bool) -> String {
 }
 
 /// The function in binary format, with a custom section of this length.
-pub fn module(is_inverse: bool, padding_bytes: usize) -> Vec<u8> {
+pub fn filter_wasm(is_inverse: bool, padding_bytes: usize) -> Vec<u8> {
     let padded = format!(r#"(module (@custom "padding" "{}")"#, "x".repeat(padding_bytes));
-    wat::parse_str(text(is_inverse).replace("(module", &padded)).expect("the text is valid")
+    wat::parse_str(filter_wat(is_inverse).replace("(module", &padded)).expect("the text is valid")
 }

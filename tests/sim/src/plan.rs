@@ -1,103 +1,105 @@
-//! What a seed decides before a run begins: the broker, its disks, its clients and what befalls it.
+//! What a seed decides before a run begins: the broker, its disks, its clients and its faults.
 
 use crate::client::producer::TAGS;
-use crate::disk::{CrashKind, Device, Fill};
-use crate::random::Random;
-use crate::talk::{Keep, Wish};
-use ringmq_core::Format;
+use crate::disk::{CrashKind, DeviceProfile, SegmentFill};
+use crate::protocol::{RetentionLimits, SimFilter};
+use crate::random::SeededRng;
+use ringmq_core::DataFormat;
 use ringmq_core::config::{FlushMode, ShardConfig};
 
 /// An index without rows, and the units of a segment that do not become holes, take about this much.
-const LEFT_BYTES: u64 = 48 << 10;
+const SEGMENT_RESIDUE_BYTES: u64 = 48 << 10;
 
 const DAY_MS: u64 = 86_400_000;
 
-/// What a run is about.
+/// The kind of workload that a run tests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Scene {
-    /// Everything at once: many clients, many faults, short lives. Some have transactions as well.
+pub enum Scenario {
+    /// Everything at once: many clients, many faults, frequent crashes. Some runs have transactions
+    /// as well.
     Storm,
     /// Far more messages than all caches hold, and consumers that come to them later.
     Backlog,
     /// A disk that fills up, and messages that are kept for a short time only.
     NarrowDisk,
-    /// Crowds of delayed messages that are due in the same millisecond.
+    /// Bursts of delayed messages that are due in the same millisecond.
     Crowds,
-    /// Little happens, and now and then nobody asks for anything: time alone has to bring things about.
+    /// Little traffic, with idle periods in which only timers drive the broker.
     Pauses,
 }
 
-/// One life of the broker, from its start to what ends it.
+/// The plan for one incarnation of the broker, from its start to its crash.
 #[derive(Debug, Clone)]
-pub struct Life {
-    /// Time between two steps of a client, µs, on average. Dense lives try the disk, sparse ones the timers.
+pub struct IncarnationPlan {
+    /// Average time between two steps of a client, µs. A fast pace stresses the disk, a slow one
+    /// the timers.
     pub pace_us: u64,
-    /// Steps of time until the end: it comes after `pace_us * steps`.
+    /// The incarnation lasts `pace_us * steps`.
     pub steps: u64,
-    /// Ends earlier, in the middle of carrying out an outbox, at this many actions.
+    /// Crashes earlier, after this many actions, in the middle of executing an outbox.
     pub crash_at_action: Option<u64>,
-    /// How it ends.
+    /// The kind of crash that ends the incarnation.
     pub end: CrashKind,
-    /// Before it ends nothing new is asked, until every request has its answer.
+    /// Before the crash, clients stop sending until every request has its response.
     pub rests: bool,
-    /// Recovery of the next life is cut off after so many calls to the disk.
+    /// The next recovery crashes after this many disk calls.
     pub recovery_calls: Option<u64>,
-    /// What befell the disks before it.
-    pub between: Between,
-    /// What befalls the disks in this life.
-    pub faults: Faults,
+    /// Corruption applied to the disks before this incarnation.
+    pub between: OfflineCorruption,
+    /// Faults injected during this incarnation.
+    pub faults: FaultRates,
 }
 
-/// What is spoiled on the disks before a life begins.
+/// Corruption applied to the disks while the broker is down.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Between {
-    /// Chance of each index to be deleted, truncated or wrong in a bit.
+pub struct OfflineCorruption {
+    /// Chance that an index is deleted, is truncated or has a bit flipped.
     pub indexes_percent: u64,
-    /// Chance of each shard that a bit of its log is wrong.
+    /// Chance that a bit flips in a shard's log.
     pub rot_percent: u64,
 }
 
-/// Chances of one in n for each operation; 0: never.
+/// Fault probabilities, each as one in n operations; 0: never.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Faults {
+pub struct FaultRates {
     /// A write fails.
     pub write: u64,
     /// A sync fails.
     pub sync: u64,
-    /// A segment cannot be made.
+    /// A segment cannot be created.
     pub make: u64,
     /// A read or transfer fails.
     pub read: u64,
-    /// A bit of what is read from an index is wrong.
+    /// A bit flips in an index read.
     pub index_flip: u64,
-    /// An index cannot be written, a hole not punched.
+    /// Writing an index or punching a hole fails.
     pub beside: u64,
     /// An operation takes a hundred times as long.
     pub slow: u64,
-    /// The wall clock is set, the disk reported full and empty again: at a client's step.
+    /// The wall clock jumps, at a client's step.
     pub clock: u64,
-    /// See `clock`.
+    /// The disk is reported as full or as free again, at a client's step.
     pub full: u64,
-    /// The wall clock leaps ahead by days, and comes back after some seconds: at a client's step.
+    /// The wall clock jumps ahead by days, and comes back after some seconds: at a client's step.
     pub leap: u64,
 }
 
-/// See the module.
+/// All parameters of a single-broker run, drawn from its seed.
 #[derive(Debug, Clone)]
-pub struct Plan {
-    /// What it is about.
-    pub scene: Scene,
+pub struct SimulationPlan {
+    /// The run's scenario.
+    pub scene: Scenario,
     /// Producers send only ASYNC messages. A SYNC one drains the staging ring.
     pub is_async: bool,
     /// Shards of the broker.
     pub shards: u16,
-    /// The kind of disk all have.
-    pub device: Device,
+    /// The device properties of all disks.
+    pub device: DeviceProfile,
     /// Settings of every shard; number and log id are set for each.
     pub config: ShardConfig,
-    /// The outbox is carried out when a turn ends, not after each input.
+    /// The outbox is executed at the end of an event loop iteration, not after each input.
     pub batched: bool,
-    /// A congested shard is left alone, as the seam asks; otherwise it is to defend itself.
+    /// A congested shard gets no requests, as its interface asks; otherwise it must protect itself.
     pub heeds_congestion: bool,
     /// Base time of a device operation, µs.
     pub device_us: u64,
@@ -105,89 +107,94 @@ pub struct Plan {
     pub network_us: u64,
     /// Another broker of the cluster has the topics as well.
     pub other_broker: bool,
-    /// Producers, readers without a group, members of groups.
+    /// Number of producers.
     pub producers: usize,
-    /// See `producers`.
+    /// Number of readers without a group.
     pub readers: usize,
-    /// See `producers`.
+    /// Number of consumer group members.
     pub members: usize,
-    /// Those who take messages one by one.
+    /// Number of pop consumers.
     pub poppers: usize,
-    /// What the two groups of members want, and the second group of poppers; `None`: everything.
-    pub wishes: [Option<Wish>; 2],
-    /// See `wishes`.
-    pub pop_wish: Option<Wish>,
-    /// So often a message is handed out to poppers.
+    /// The filters of the two queue-based groups; `None`: no filter.
+    pub wishes: [Option<SimFilter>; 2],
+    /// The filter of the second pop group.
+    pub pop_wish: Option<SimFilter>,
+    /// Maximum delivery attempts in pop groups.
     pub pop_attempts: u16,
-    /// Those who send half messages and end their transactions.
+    /// Number of transactional producers.
     pub transactors: usize,
-    /// Idempotent producers.
+    /// Number of idempotent producers.
     pub repeaters: usize,
-    /// Those who keep the newest message of each key, and how long and how much of others.
+    /// Number of clients of compacted topics.
     pub keepers: usize,
-    /// See `keepers`.
-    pub table_keep: Keep,
-    /// Connections that send garbage.
+    /// Retention of the compacted topics.
+    pub table_keep: RetentionLimits,
+    /// Number of clients that send invalid requests.
     pub vandals: usize,
-    /// Topics made at the beginning.
+    /// Number of topics created at the start.
     pub topics: usize,
-    /// Messages that are sent at most.
+    /// Maximum messages to send.
     pub messages: u32,
-    /// None are sent when a shard's log is so long.
+    /// Producers stop when a shard's log reaches this length.
     pub log_bytes: u64,
-    /// Those among them that are kept, on a narrow disk.
+    /// Maximum non-expiring messages in the `NarrowDisk` scenario.
     pub kept: u32,
     /// Session timeout of members, ms.
     pub session_ms: u32,
-    /// Lives before the last one.
-    pub lives: Vec<Life>,
-    /// The last life ends by `Stop`, and after it nothing at all may be missing.
+    /// The incarnations before the last one.
+    pub lives: Vec<IncarnationPlan>,
+    /// The last incarnation ends by `Stop`, and after it nothing at all may be missing.
     pub stops: bool,
 }
 
-impl Plan {
-    /// Drawn from `random`; the last digit of the seed says what it is about.
-    pub fn draw(seed: u64, random: &mut Random) -> Plan {
-        let mut plan = Plan::storm(random);
+impl SimulationPlan {
+    /// Generates a plan from `random`. The last digit of the seed selects the scenario.
+    pub fn generate(seed: u64, random: &mut SeededRng) -> SimulationPlan {
+        let mut plan = SimulationPlan::storm(random);
         match seed % 10 {
-            0 | 1 if seed % 20 < 10 => plan.staging(random),
-            2 => plan.tables(random),
-            3 => plan.repeats(random),
-            4 | 5 => plan.transactions(random),
-            6 => plan.backlog(random),
-            7 => plan.narrow_disk(random),
-            8 => plan.crowds(random),
-            9 => plan.pauses(random),
+            0 | 1 if seed % 20 < 10 => plan.configure_staging(random),
+            2 => plan.configure_compacted_topics(random),
+            3 => plan.configure_idempotence(random),
+            4 | 5 => plan.configure_transactions(random),
+            6 => plan.configure_backlog(random),
+            7 => plan.configure_small_disk(random),
+            8 => plan.configure_timer_bursts(random),
+            9 => plan.configure_idle_periods(random),
             _ => {}
         }
         plan
     }
 
-    /// Whether the second group of poppers leaves to others what it does not want.
-    pub fn pops_keep(&self) -> bool {
+    /// Whether the second pop group keeps unmatched messages for its other consumers.
+    pub fn pops_keep_unmatched(&self) -> bool {
         self.pop_attempts > 3
     }
 
-    fn storm(random: &mut Random) -> Plan {
+    fn storm(random: &mut SeededRng) -> SimulationPlan {
         let shards = *random.pick(&[1, 1, 2, 2, 3, 4]);
-        let device = Device {
+        let device = DeviceProfile {
             fua: random.percent(60),
             sector: *random.pick(&[512, 4096, 4096]),
-            fill: *random.pick(&[Fill::Zeros, Fill::Zeros, Fill::Garbage, Fill::Recycled]),
+            fill: *random.pick(&[
+                SegmentFill::Zeros,
+                SegmentFill::Zeros,
+                SegmentFill::Garbage,
+                SegmentFill::Recycled,
+            ]),
             capacity: None,
             watermark: 0,
         };
         let count = random.between(1, 3);
         let hostile = random.percent(40);
-        Plan {
-            scene: Scene::Storm,
+        SimulationPlan {
+            scene: Scenario::Storm,
             is_async: false,
             messages: u32::MAX,
             log_bytes: u64::MAX,
             kept: 0,
             shards,
             device,
-            config: config(shards, random),
+            config: random_shard_config(shards, random),
             batched: random.percent(50),
             heeds_congestion: random.percent(70),
             device_us: *random.pick(&[10, 50, 100, 400]),
@@ -197,23 +204,23 @@ impl Plan {
             readers: random.between(0, 2) as usize,
             members: random.between(0, 4) as usize,
             poppers: random.between(0, 4) as usize,
-            wishes: [wish(random), wish(random)],
-            pop_wish: wish(random),
+            wishes: [random_filter(random), random_filter(random)],
+            pop_wish: random_filter(random),
             pop_attempts: *random.pick(&[3, 16]),
             transactors: 0,
             repeaters: 0,
             keepers: 0,
-            table_keep: Keep::default(),
+            table_keep: RetentionLimits::default(),
             vandals: usize::from(random.percent(40)),
             topics: random.between(1, 3) as usize,
             session_ms: *random.pick(&[1000, 1500, 3000]),
-            lives: (0..count).map(|_| life(hostile, random)).collect(),
+            lives: (0..count).map(|_| random_incarnation(hostile, random)).collect(),
             stops: random.percent(50),
         }
     }
 
-    /// A storm that fills the staging ring, often faster than the disk drains it.
-    fn staging(&mut self, random: &mut Random) {
+    /// Makes the `Storm` scenario fill the staging ring, often faster than the disk drains it.
+    fn configure_staging(&mut self, random: &mut SeededRng) {
         self.is_async = true;
         self.shards = 1;
         self.config.shards = 1;
@@ -221,79 +228,81 @@ impl Plan {
         self.config.async_flush_ms = *random.pick(&[20, 20, 100]);
         self.device_us = *random.pick(&[50, 400, 400]);
         if random.once_in(8) {
-            self.config.format_max = Format::METADATA;
+            self.config.format_max = DataFormat::METADATA;
         }
         if random.percent(50) {
             self.members = 0;
             self.poppers = 0;
         }
-        for life in &mut self.lives {
-            life.pace_us = *random.pick(&[500, 2_000, 5_000]);
-            life.steps += 60;
-            life.crash_at_action = life.crash_at_action.map(|action| action + 300);
-            life.faults.slow = *random.pick(&[0, 50]);
+        for incarnation in &mut self.lives {
+            incarnation.pace_us = *random.pick(&[500, 2_000, 5_000]);
+            incarnation.steps += 60;
+            incarnation.crash_at_action = incarnation.crash_at_action.map(|action| action + 300);
+            incarnation.faults.slow = *random.pick(&[0, 50]);
         }
     }
 
-    /// Transactions in a storm. Producers are asked so soon that several lives end meanwhile.
-    fn transactions(&mut self, random: &mut Random) {
+    /// Adds transactions to the `Storm` scenario, with check-back delays that may span several
+    /// crashes.
+    fn configure_transactions(&mut self, random: &mut SeededRng) {
         self.transactors = random.between(1, 3) as usize;
         let config = &mut self.config;
         config.transaction_check_ms = *random.pick(&[5, 100, 1000]);
-        config.transaction_check_pause_ms = *random.pick(&[20, 500]);
+        config.transaction_check_interval_ms = *random.pick(&[20, 500]);
         config.transaction_checks = *random.pick(&[2, 1000, 1000]);
         config.transactions = *random.pick(&[4, 100_000]);
-        config.transactions_ended = *random.pick(&[4, 100_000, 100_000]);
-        // The wall clock leaps by days.
+        config.transactions_resolved = *random.pick(&[4, 100_000, 100_000]);
+        // Outcomes must be remembered across wall clock jumps of days.
         config.transaction_memory_ms = u64::from(u32::MAX) * 1000;
-        for life in &mut self.lives {
-            // Long enough that transactions begin and end in most of them.
-            life.pace_us = *random.pick(&[500, 500, 5_000, 5_000, 50_000]);
-            life.steps += 20;
-            life.crash_at_action = life.crash_at_action.map(|action| action + 300);
-            // A spoiled record may be the end of a transaction.
-            life.between.rot_percent = 0;
+        for incarnation in &mut self.lives {
+            // Long enough that transactions begin and are resolved in most incarnations.
+            incarnation.pace_us = *random.pick(&[500, 500, 5_000, 5_000, 50_000]);
+            incarnation.steps += 20;
+            incarnation.crash_at_action = incarnation.crash_at_action.map(|action| action + 300);
+            // No bit rot: it could destroy the record of a commit or rollback.
+            incarnation.between.rot_percent = 0;
         }
     }
 
-    /// Idempotent producers in a storm.
-    fn repeats(&mut self, random: &mut Random) {
+    /// Adds idempotent producers to the `Storm` scenario.
+    fn configure_idempotence(&mut self, random: &mut SeededRng) {
         self.repeaters = random.between(1, 3) as usize;
-        // The wall clock may be set back by some hours, and then right.
+        // The wall clock may be set back by some hours, and then corrected.
         self.config.idempotence_memory_ms = DAY_MS;
-        for life in &mut self.lives {
-            life.pace_us = *random.pick(&[100, 500, 5_000]);
-            life.steps += 40;
-            life.crash_at_action = life.crash_at_action.map(|action| action + 200);
-            // A batch that was spoiled is stored anew, behind.
-            life.between.rot_percent = 0;
+        for incarnation in &mut self.lives {
+            incarnation.pace_us = *random.pick(&[100, 500, 5_000]);
+            incarnation.steps += 40;
+            incarnation.crash_at_action = incarnation.crash_at_action.map(|action| action + 200);
+            // No bit rot: a corrupted batch would be stored again at a later offset.
+            incarnation.between.rot_percent = 0;
         }
     }
 
-    /// Tables in a storm, or with the log for themselves, and then for so long that segments go.
-    fn tables(&mut self, random: &mut Random) {
+    /// Adds compacted topics to the `Storm` scenario, or runs them alone for long enough that
+    /// segments are deleted.
+    fn configure_compacted_topics(&mut self, random: &mut SeededRng) {
         self.keepers = random.between(1, 2) as usize;
-        self.table_keep = Keep {
+        self.table_keep = RetentionLimits {
             ms: *random.pick(&[100, 1_000, 5_000]),
             bytes: *random.pick(&[0, 1, 100 << 10]),
         };
         self.config.deleted_keys_ms = *random.pick(&[0, 1_000, DAY_MS]);
-        for life in &mut self.lives {
-            life.pace_us = *random.pick(&[100, 500, 5_000]);
-            life.steps += 200;
-            life.crash_at_action = life.crash_at_action.map(|action| action + 500);
-            // A spoiled record may be the newest of its key.
-            life.between.rot_percent = 0;
+        for incarnation in &mut self.lives {
+            incarnation.pace_us = *random.pick(&[100, 500, 5_000]);
+            incarnation.steps += 200;
+            incarnation.crash_at_action = incarnation.crash_at_action.map(|action| action + 500);
+            // No bit rot: it could destroy the latest value of a key.
+            incarnation.between.rot_percent = 0;
         }
         if random.percent(50) {
             (self.producers, self.readers, self.members, self.poppers) = (0, 0, 0, 0);
             self.topics = 0;
-            self.lives.push(quiet_life(20_000, 5_000));
+            self.lives.push(fault_free_incarnation(20_000, 5_000));
         }
     }
 
     /// One shard, few clients, nothing that fails.
-    fn calm(&mut self, random: &mut Random) {
+    fn configure_minimal(&mut self, random: &mut SeededRng) {
         self.shards = 1;
         self.config.shards = 1;
         self.config.backlog_bytes = 256 << 10;
@@ -307,9 +316,9 @@ impl Plan {
         self.topics = 1;
     }
 
-    fn backlog(&mut self, random: &mut Random) {
-        self.scene = Scene::Backlog;
-        self.calm(random);
+    fn configure_backlog(&mut self, random: &mut SeededRng) {
+        self.scene = Scenario::Backlog;
+        self.configure_minimal(random);
         self.members = random.index(2);
         self.wishes = [None; 2];
         let config = &mut self.config;
@@ -320,16 +329,16 @@ impl Plan {
         config.transfer_bytes_min = *random.pick(&[1, 4 << 10, 32 << 10]);
         config.read_cache_bytes = *random.pick(&[0, 128 << 10]);
         // The newest segment is in memory, and a part of the one before.
-        let behind = random.below(config.tail_cache_bytes as u64);
-        self.log_bytes = config.segment_bytes + behind;
-        self.lives = vec![quiet_life(1000, random.between(1500, 2500))];
+        let extra_bytes = random.below(config.tail_cache_bytes as u64);
+        self.log_bytes = config.segment_bytes + extra_bytes;
+        self.lives = vec![fault_free_incarnation(1000, random.between(1500, 2500))];
     }
 
     /// Segments are large enough that an index and the units that stay beside holes are a small part of them, as on a
     /// real disk.
-    fn narrow_disk(&mut self, random: &mut Random) {
-        self.scene = Scene::NarrowDisk;
-        self.calm(random);
+    fn configure_small_disk(&mut self, random: &mut SeededRng) {
+        self.scene = Scenario::NarrowDisk;
+        self.configure_minimal(random);
         (self.members, self.poppers) = (random.index(2), random.index(2));
         self.kept = *random.pick(&[0, 1, 4]);
         // Messages that consumers send back are kept as well.
@@ -337,8 +346,9 @@ impl Plan {
         let segment = if keeps { 512 << 10 } else { 256 << 10 };
         let capacity = segment * random.between(8, 12);
         if keeps {
-            // What stays of the segments behind a kept message fills at most a quarter of the disk.
-            self.log_bytes = capacity / 4 / LEFT_BYTES * segment;
+            // What stays of the segments after a retained message fills at most a quarter of the
+            // disk.
+            self.log_bytes = capacity / 4 / SEGMENT_RESIDUE_BYTES * segment;
         }
         self.messages = 6_000;
         self.config.segment_bytes = segment;
@@ -347,51 +357,54 @@ impl Plan {
         self.device.capacity = Some(capacity);
         self.device.watermark = segment;
         let lives = random.between(1, 2);
-        self.lives = (0..lives).map(|_| quiet_life(5_000, random.between(2000, 4000))).collect();
+        self.lives =
+            (0..lives).map(|_| fault_free_incarnation(5_000, random.between(2000, 4000))).collect();
     }
 
-    fn crowds(&mut self, random: &mut Random) {
-        self.scene = Scene::Crowds;
-        self.calm(random);
+    fn configure_timer_bursts(&mut self, random: &mut SeededRng) {
+        self.scene = Scenario::Crowds;
+        self.configure_minimal(random);
         self.config.segment_bytes = *random.pick(&[256 << 10, 512 << 10]);
         self.config.unit_bytes = 32 << 10;
         self.messages = random.between(1000, 4000) as u32;
         let lives = random.between(1, 3);
-        self.lives = (0..lives).map(|_| quiet_life(1_000, random.between(500, 3000))).collect();
+        self.lives =
+            (0..lives).map(|_| fault_free_incarnation(1_000, random.between(500, 3000))).collect();
     }
 
-    fn pauses(&mut self, random: &mut Random) {
-        self.scene = Scene::Pauses;
-        self.calm(random);
+    fn configure_idle_periods(&mut self, random: &mut SeededRng) {
+        self.scene = Scenario::Pauses;
+        self.configure_minimal(random);
         (self.members, self.poppers) = (random.index(2), 2);
         self.pop_attempts = 3;
         self.config.pop_in_flight = 10_000;
         self.messages = random.between(20, 300) as u32;
         let lives = random.between(1, 2);
-        self.lives = (0..lives).map(|_| quiet_life(50_000, random.between(500, 2000))).collect();
+        self.lives =
+            (0..lives).map(|_| fault_free_incarnation(50_000, random.between(500, 2000))).collect();
     }
 }
 
-/// Nothing fails in it.
-fn quiet_life(pace_us: u64, steps: u64) -> Life {
-    Life {
+/// An incarnation without injected faults, ended by a kill.
+fn fault_free_incarnation(pace_us: u64, steps: u64) -> IncarnationPlan {
+    IncarnationPlan {
         pace_us,
         steps,
         crash_at_action: None,
         end: CrashKind::Kill,
         rests: false,
         recovery_calls: None,
-        between: Between::default(),
-        faults: Faults::default(),
+        between: OfflineCorruption::default(),
+        faults: FaultRates::default(),
     }
 }
 
-fn wish(random: &mut Random) -> Option<Wish> {
-    random.percent(50).then(|| Wish::draw(random, &TAGS[1..]))
+fn random_filter(random: &mut SeededRng) -> Option<SimFilter> {
+    random.percent(50).then(|| SimFilter::generate(random, &TAGS[1..]))
 }
 
 /// Settings of a shard, most of them so small that limits are reached.
-pub(crate) fn config(shards: u16, random: &mut Random) -> ShardConfig {
+pub(crate) fn random_shard_config(shards: u16, random: &mut SeededRng) -> ShardConfig {
     let mut config = ShardConfig::new(0, shards, 0);
     config.flush = *random.pick(&[FlushMode::Sync, FlushMode::Sync, FlushMode::Async]);
     config.small_unit_bytes = *random.pick(&[4 << 10, 8 << 10, 16 << 10]);
@@ -401,24 +414,24 @@ pub(crate) fn config(shards: u16, random: &mut Random) -> ShardConfig {
     config.segment_bytes = *random.pick(&[64 << 10, 128 << 10, 256 << 10]);
     config.backlog_bytes = *random.pick(&[64 << 10, 256 << 10]);
     config.snapshot_bytes = *random.pick(&[64 << 10, 256 << 10, 1 << 20]);
-    config.snapshot_pause_ms = *random.pick(&[0, 100, 1000, 10_000]);
+    config.snapshot_interval_ms = *random.pick(&[0, 100, 1000, 10_000]);
     config.index_cache_bytes = *random.pick(&[64 << 10, 128 << 10, 1 << 20]);
     config.transfer_bytes_min = *random.pick(&[0, 1, 4 << 10, 32 << 10]);
     config.read_cache_bytes = *random.pick(&[0, 128 << 10, 1 << 20]);
     config.hole_bytes_min = *random.pick(&[4 << 10, 16 << 10]);
     config.tail_cache_bytes = *random.pick(&[16 << 10, 64 << 10, 512 << 10]);
     config.async_flush_ms = *random.pick(&[20, 100, 500]);
-    // These follow from others: one more draw would change every seed.
+    // Derived from other settings: one more random draw would change every seed's run.
     config.async_flush_bytes = 200 * config.async_flush_ms as usize;
     config.staging_bytes = [0, 32 << 10, 64 << 10, 256 << 10][config.units_in_flight % 4];
-    // Reads beside all others would change every seed.
+    // The scrubber's extra reads would change every seed's run.
     config.scrub_rate = 0;
     config.idle_mark_ms = *random.pick(&[20, 100, 500]);
-    // What is late is judged by the wall clock, which jumps.
+    // Lateness is measured by the wall clock, which jumps.
     config.delay_hold_ms = 0;
     config.fetch_bytes = *random.pick(&[32 << 10, 256 << 10]);
     config.pop_in_flight = *random.pick(&[20, 10_000]);
-    config.pop_unwanted = config.pop_in_flight;
+    config.pop_unmatched = config.pop_in_flight;
     config.waiting_fetches = *random.pick(&[4, 1024]);
     config.waiting_produces = *random.pick(&[8, 4096]);
     config.unindexed_segments = *random.pick(&[1, 8]);
@@ -430,11 +443,11 @@ pub(crate) fn config(shards: u16, random: &mut Random) -> ShardConfig {
     config
 }
 
-fn life(hostile: bool, random: &mut Random) -> Life {
+fn random_incarnation(has_disk_faults: bool, random: &mut SeededRng) -> IncarnationPlan {
     let pace_us = *random.pick(&[20, 100, 500, 5_000, 50_000]);
-    let one_in = |random: &mut Random, percent, n| if random.percent(percent) { n } else { 0 };
-    let mut faults = Faults::default();
-    if hostile {
+    let one_in = |random: &mut SeededRng, percent, n| if random.percent(percent) { n } else { 0 };
+    let mut faults = FaultRates::default();
+    if has_disk_faults {
         faults.write = one_in(random, 15, 100);
         faults.sync = one_in(random, 15, 20);
         faults.make = one_in(random, 20, 4);
@@ -446,14 +459,14 @@ fn life(hostile: bool, random: &mut Random) -> Life {
     }
     faults.clock = one_in(random, 40, 50);
     faults.leap = one_in(random, 10, 50);
-    Life {
+    IncarnationPlan {
         pace_us,
         steps: random.between(5, 80),
         crash_at_action: random.percent(40).then(|| random.between(1, 400)),
         end: if random.percent(50) { CrashKind::Kill } else { CrashKind::PowerLoss },
         rests: random.percent(30),
         recovery_calls: random.percent(15).then(|| random.between(1, 60)),
-        between: Between {
+        between: OfflineCorruption {
             indexes_percent: *random.pick(&[0, 0, 10, 50, 100]),
             rot_percent: *random.pick(&[0, 0, 0, 0, 0, 0, 20, 50]),
         },

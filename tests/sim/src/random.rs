@@ -1,14 +1,14 @@
 //! All randomness of a run comes from its seed through this generator (xoshiro256**, seeded by splitmix64).
 
-/// A stream of numbers that its seed fixes.
+/// A deterministic pseudo-random number generator.
 #[derive(Debug, Clone)]
-pub struct Random {
+pub struct SeededRng {
     state: [u64; 4],
 }
 
-impl Random {
-    /// The stream of `seed`.
-    pub fn new(seed: u64) -> Random {
+impl SeededRng {
+    /// Creates a generator from `seed`.
+    pub fn new(seed: u64) -> SeededRng {
         let mut at = seed;
         let state = [0; 4].map(|_: u64| {
             at = at.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -16,16 +16,16 @@ impl Random {
             let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
             mixed ^ (mixed >> 31)
         });
-        Random { state }
+        SeededRng { state }
     }
 
-    /// A stream of its own: what one part draws does not shift what another part gets.
-    pub fn fork(&mut self) -> Random {
-        Random::new(self.number())
+    /// Splits off an independent generator, so that one component's draws do not shift another's.
+    pub fn fork(&mut self) -> SeededRng {
+        SeededRng::new(self.next_u64())
     }
 
-    /// Any number.
-    pub fn number(&mut self) -> u64 {
+    /// A uniformly random `u64`.
+    pub fn next_u64(&mut self) -> u64 {
         let s = &mut self.state;
         let result = s[1].wrapping_mul(5).rotate_left(7).wrapping_mul(9);
         let t = s[1] << 17;
@@ -38,12 +38,12 @@ impl Random {
         result
     }
 
-    /// Below `end`; 0 when `end` is 0.
+    /// A random number below `end`; 0 when `end` is 0.
     pub fn below(&mut self, end: u64) -> u64 {
-        ((u128::from(self.number()) * u128::from(end)) >> 64) as u64
+        ((u128::from(self.next_u64()) * u128::from(end)) >> 64) as u64
     }
 
-    /// From `low` to `high`, both included.
+    /// A random number from `low` to `high`, both included.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
@@ -63,12 +63,12 @@ impl Random {
         self.below(n) == 0
     }
 
-    /// One of them.
+    /// A random element of the slice.
     pub fn pick<'a, T>(&mut self, from: &'a [T]) -> &'a T {
         &from[self.index(from.len())]
     }
 
-    /// Mostly small, now and then up to `high`.
+    /// A random number from `low` to `high`, usually near `low`.
     pub fn skewed(&mut self, low: u64, high: u64) -> u64 {
         let top = match self.below(8) {
             0 => high,
@@ -78,10 +78,10 @@ impl Random {
         self.between(low, top)
     }
 
-    /// Any bytes.
+    /// Fills `out` with random bytes.
     pub fn fill(&mut self, out: &mut [u8]) {
         for chunk in out.chunks_mut(8) {
-            let bytes = self.number().to_le_bytes();
+            let bytes = self.next_u64().to_le_bytes();
             chunk.copy_from_slice(&bytes[..chunk.len()]);
         }
     }
@@ -93,9 +93,11 @@ mod tests {
 
     #[test]
     fn a_seed_fixes_the_stream_and_bounds_hold() {
-        let (mut a, mut b) = (Random::new(7), Random::new(7));
+        let mut a = SeededRng::new(7);
+        let mut b = SeededRng::new(7);
         for _ in 0..1000 {
-            let (low, high) = (a.below(50), 50 + a.below(50));
+            let low = a.below(50);
+            let high = 50 + a.below(50);
             assert_eq!((b.below(50), 50 + b.below(50)), (low, high));
             let value = a.between(low, high);
             assert!((low..=high).contains(&value));

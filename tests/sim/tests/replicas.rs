@@ -4,12 +4,12 @@
 //! `RINGMQ_SIM_SEED=42 cargo test -p ringmq-sim replicas::sets`, and with a planted bug if
 //! `RINGMQ_SIM_BUG` names it.
 
-use crate::seeds::{each, number, seeds};
-use ringmq_sim::replicas::{Bug, Summary, run};
+use crate::seeds::{env_number, for_each_parallel, seed_range};
+use ringmq_sim::replicas::{ReplicaRunSummary, ReplicationBug, run};
 use std::sync::Mutex;
 
-/// Seeds that once found a fault.
-const FAULTS: &[(u64, &str)] = &[
+/// Seeds that once found a bug.
+const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (7704, "a copy that ended with a hole left out what came after it in the same segment"),
     (7652, "a master lost its power, and forgot an epoch that its slave had copied"),
     (255, "a slave that had lost its last segments forgot the epochs of the one before"),
@@ -44,65 +44,73 @@ const FAULTS: &[(u64, &str)] = &[
 /// A planted bug must be found within so many seeds.
 const SEEDS_PER_BUG: u64 = 480;
 /// Bugs that few seeds catch, with a seed to try first. An outdated one only costs time.
-const HINTS: [(Bug, u64); 8] = [
-    (Bug::BelievesMaster, 68),
-    (Bug::CutIsReused, 301),
-    (Bug::EmptyIsPromoted, 52),
-    (Bug::EpochIdsIgnored, 13),
-    (Bug::LeadsUnrepaired, 13),
-    (Bug::PromiseIsForgotten, 159),
-    (Bug::RestartIsUnnoticed, 165),
-    (Bug::RingOutlivesCut, 34),
+const SEED_HINTS: [(ReplicationBug, u64); 8] = [
+    (ReplicationBug::BelievesMaster, 68),
+    (ReplicationBug::CutIsReused, 301),
+    (ReplicationBug::EmptyIsPromoted, 52),
+    (ReplicationBug::EpochIdsIgnored, 13),
+    (ReplicationBug::LeadsUnrepaired, 13),
+    (ReplicationBug::PromiseIsForgotten, 159),
+    (ReplicationBug::RestartIsUnnoticed, 165),
+    (ReplicationBug::RingOutlivesCut, 34),
 ];
 
 #[test]
-fn faults_that_were_found_stay_away() {
-    for (seed, fault) in FAULTS {
-        if let Err(found) = run(*seed, None, false) {
-            panic!("replicas: seed {seed}: {found}. Before, {fault}");
+fn regression_seeds_stay_clean() {
+    for (seed, fault) in REGRESSION_SEEDS {
+        if let Err(violation) = run(*seed, None, false) {
+            panic!("replicas: seed {seed}: {violation}. Before, {fault}");
         }
     }
 }
 
 #[test]
 fn sets_of_replicas_lose_nothing() {
-    if let Some(seed) = number("RINGMQ_SIM_SEED") {
+    if let Some(seed) = env_number("RINGMQ_SIM_SEED") {
         let name = std::env::var("RINGMQ_SIM_BUG").ok();
-        let bug = Bug::ALL.iter().find(|bug| name.as_ref() == Some(&format!("{bug:?}"))).copied();
+        let bug = ReplicationBug::ALL
+            .iter()
+            .find(|bug| name.as_ref() == Some(&format!("{bug:?}")))
+            .copied();
         match run(seed, bug, true) {
             Ok(summary) => println!("replicas: seed {seed} is clean: {summary:?}"),
-            Err(found) => panic!("replicas: seed {seed}: {found}"),
+            Err(violation) => panic!("replicas: seed {seed}: {violation}"),
         }
         return;
     }
-    let seeds = Vec::from_iter(seeds(80, 400));
+    let seeds = Vec::from_iter(seed_range(80, 400));
     let count = seeds.len();
-    let (total, failures) = (Mutex::new(Summary::default()), Mutex::new(Vec::new()));
-    each(&seeds, |&seed| match run(seed, None, false) {
+    let total = Mutex::new(ReplicaRunSummary::default());
+    let failures = Mutex::new(Vec::new());
+    for_each_parallel(&seeds, |&seed| match run(seed, None, false) {
         Ok(summary) => *total.lock().unwrap() += summary,
-        Err(found) => failures.lock().unwrap().push((seed, found)),
+        Err(violation) => failures.lock().unwrap().push((seed, violation)),
     });
-    let (total, mut failures) = (total.into_inner().unwrap(), failures.into_inner().unwrap());
+    let total = total.into_inner().unwrap();
+    let mut failures = failures.into_inner().unwrap();
     failures.sort_by_key(|(seed, _)| *seed);
-    for (seed, found) in &failures {
-        println!("replicas: seed {seed}: {found}");
+    for (seed, violation) in &failures {
+        println!("replicas: seed {seed}: {violation}");
     }
-    ringmq_sim::say(format_args!("replicas: {count} seeds, {} failed, {total:?}", failures.len()));
+    ringmq_sim::print_uncaptured(format_args!(
+        "replicas: {count} seeds, {} failed, {total:?}",
+        failures.len()
+    ));
     assert!(failures.is_empty(), "{} of {count} seeds broke a promise", failures.len());
     assert!(count < 80 || !total.overtaken.contains(&0), "no slave was ahead of its master");
     assert!(count < 80 || total.staged > 0, "no master used its staging ring");
 }
 
-/// A judge that never condemned anything proves nothing.
+/// Proves that the oracle can detect each planted bug.
 #[test]
 fn planted_bugs_of_replicas_are_caught() {
     let missed = Mutex::new(Vec::new());
-    each(Bug::ALL, |&bug| {
+    for_each_parallel(ReplicationBug::ALL, |&bug| {
         let catches = |seed: u64| Some((seed, run(seed, Some(bug), false).err()?));
-        let hint = HINTS.iter().filter(|it| it.0 == bug).map(|it| it.1);
+        let hint = SEED_HINTS.iter().filter(|it| it.0 == bug).map(|it| it.1);
         match hint.chain(1..=SEEDS_PER_BUG).find_map(catches) {
-            Some((seed, found)) => {
-                let text: String = found.0.chars().take(150).collect();
+            Some((seed, violation)) => {
+                let text: String = violation.0.chars().take(150).collect();
                 println!("planted {bug:?}: caught by seed {seed}: {text}");
             }
             None => missed.lock().unwrap().push(bug),

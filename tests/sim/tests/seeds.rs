@@ -3,31 +3,31 @@
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-pub(crate) fn number(variable: &str) -> Option<u64> {
+pub(crate) fn env_number(variable: &str) -> Option<u64> {
     let text = std::env::var(variable).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{variable}={text} is no number")))
 }
 
-/// `RINGMQ_SIM_SEED` alone, or `RINGMQ_SIM_SEEDS` seeds from `RINGMQ_SIM_FIRST` on. By default there
-/// are `short` of them, and `whole` with `TEST_ROUNDS=all`.
-pub(crate) fn seeds(short: u64, whole: u64) -> Range<u64> {
-    if let Some(seed) = number("RINGMQ_SIM_SEED") {
+/// `RINGMQ_SIM_SEED` alone, or `RINGMQ_SIM_SEEDS` seeds from `RINGMQ_SIM_FIRST` on. By default
+/// there are `short` of them, and `full` with `TEST_ROUNDS=all`.
+pub(crate) fn seed_range(short: u64, full: u64) -> Range<u64> {
+    if let Some(seed) = env_number("RINGMQ_SIM_SEED") {
         return seed..seed + 1;
     }
-    let is_whole = std::env::var("TEST_ROUNDS").is_ok_and(|rounds| rounds == "all");
-    let first = number("RINGMQ_SIM_FIRST").unwrap_or(1);
-    first..first + number("RINGMQ_SIM_SEEDS").unwrap_or(if is_whole { whole } else { short })
+    let is_full = std::env::var("TEST_ROUNDS").is_ok_and(|rounds| rounds == "all");
+    let first = env_number("RINGMQ_SIM_FIRST").unwrap_or(1);
+    first..first + env_number("RINGMQ_SIM_SEEDS").unwrap_or(if is_full { full } else { short })
 }
 
-/// Does something with each of these, on all CPUs.
-pub(crate) fn each<T: Sync>(all: &[T], act: impl Fn(&T) + Sync) {
+/// Calls `action` for each item, on all CPUs.
+pub(crate) fn for_each_parallel<T: Sync>(items: &[T], action: impl Fn(&T) + Sync) {
     let next = AtomicUsize::new(0);
     let threads = std::thread::available_parallelism().map_or(2, |n| n.get());
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
-                while let Some(one) = all.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    act(one);
+                while let Some(item) = items.get(next.fetch_add(1, Ordering::Relaxed)) {
+                    action(item);
                 }
             });
         }

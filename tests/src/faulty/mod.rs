@@ -1,21 +1,24 @@
-//! A folder on a disk that fails on command: a pass-through file system of our own (FUSE).
+//! A directory on a disk that fails on command: a pass-through file system of our own (FUSE).
 //!
-//! What a test asks for with [`FaultyDisk::fail`] or [`FaultyDisk::hold`] happens until the [`Trouble`] that it
-//! gets is dropped. Everything else goes through to a folder of the real file system.
+//! A fault injected with [`FaultyDisk::fail`] or [`FaultyDisk::hang`] lasts until its
+//! [`DiskFaultGuard`] is dropped. Everything else passes through to a directory of the real file
+//! system.
 //!
 //! Invariants:
-//! - an operation fails whole, or not at all: io_uring's retry of short writes over FUSE corrupts them;
+//! - an operation fails entirely or not at all: io_uring's retry of short writes over FUSE corrupts
+//!   them;
 //! - a failed write or sync may have reached the disk or not, as the test says: a real one may do either;
-//! - what is held is carried out when it is let go, so that no process stays in the kernel for ever;
+//! - a hanging operation is executed when the fault is lifted, so that no process stays in the
+//!   kernel for ever;
 //! - nothing stays mounted when the disk is dropped, whatever happened to the test.
 //!
-//! Writes are synced as the writer asks (O_DSYNC), so that a failed sync is one of that very write. The page
-//! cache of the kernel is passed by for O_DIRECT only, as on a real file system.
+//! Writes are synced as the writer asks (O_DSYNC), so that a failed sync is one of that very write.
+//! The page cache of the kernel is bypassed for O_DIRECT only, as on a real file system.
 
-mod files;
+mod passthrough;
 
-use files::Files;
 use fuser::{BackgroundSession, Config, MountOption, Session, SessionACL};
+use passthrough::PassthroughFs;
 use rustix::io::Errno;
 use std::fmt;
 use std::ops::Range;
@@ -25,87 +28,93 @@ use std::sync::{Arc, Mutex};
 
 use crate::server::eventually;
 
-/// What may be in trouble.
+/// A kind of file operation into which a fault can be injected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Operation {
+pub enum DiskOperation {
     /// Writing bytes, durably or not.
     Write,
-    /// fsync, fdatasync, and writes that are to be durable. Those of a folder's names count as `folder.names`.
+    /// fsync, fdatasync, and writes that are to be durable. A sync of the directory `DIR` has the
+    /// path `DIR.names`.
     Sync,
     /// Reading bytes, also by sendfile.
     Read,
     /// Giving a file its length (fallocate).
-    Make,
+    Allocate,
 }
 
-/// Which operations are in trouble.
+/// Selects the operations that a fault affects.
 #[derive(Debug, Clone)]
-pub struct Which {
-    operation: Operation,
-    part: String,
+pub struct OperationFilter {
+    operation: DiskOperation,
+    path_part: String,
     range: Range<u64>,
 }
 
-impl Which {
-    /// Those on files whose path in the folder contains `part`.
-    pub fn new(operation: Operation, part: &str) -> Which {
-        Which { operation, part: part.to_owned(), range: 0..u64::MAX }
+impl OperationFilter {
+    /// Selects operations on files whose relative path contains `path_part`.
+    pub fn new(operation: DiskOperation, path_part: &str) -> OperationFilter {
+        OperationFilter { operation, path_part: path_part.to_owned(), range: 0..u64::MAX }
     }
 
-    /// Only those that touch these bytes of the file.
-    pub fn within(self, range: Range<u64>) -> Which {
-        Which { range, ..self }
+    /// Selects only operations that touch these bytes of the file.
+    pub fn within(self, range: Range<u64>) -> OperationFilter {
+        OperationFilter { range, ..self }
     }
 
-    fn covers(&self, operation: Operation, path: &Path, touched: &Range<u64>) -> bool {
+    fn matches(&self, operation: DiskOperation, path: &Path, touched: &Range<u64>) -> bool {
         let touches = self.range.start < touched.end && touched.start < self.range.end;
-        operation == self.operation && touches && path.to_string_lossy().contains(&self.part)
+        operation == self.operation && touches && path.to_string_lossy().contains(&self.path_part)
     }
 }
 
-/// What happens to them.
-enum Fate {
-    /// Nothing but an error.
-    Refused(Errno),
-    /// They are carried out, and an error is said nevertheless.
-    Disowned(Errno),
-    /// They wait here.
-    Held(Mutex<Vec<Box<dyn FnOnce() + Send>>>),
+/// What a fault does to the operations that it affects.
+enum FaultEffect {
+    /// The operation fails without any effect.
+    Fail(Errno),
+    /// The operation is executed, but reports an error.
+    ExecuteAndFail(Errno),
+    /// The operation waits in this list until the fault is lifted.
+    Hang(Mutex<Vec<Box<dyn FnOnce() + Send>>>),
 }
 
-struct Fault {
-    which: Which,
-    fate: Fate,
+struct InjectedFault {
+    filter: OperationFilter,
+    effect: FaultEffect,
     hits: AtomicU64,
 }
 
-/// Faults in force.
 #[derive(Default)]
-struct Faults(Mutex<Vec<Arc<Fault>>>);
+struct ActiveFaults(Mutex<Vec<Arc<InjectedFault>>>);
 
-impl Faults {
-    fn of(&self, operation: Operation, path: &Path, touched: &Range<u64>) -> Option<Arc<Fault>> {
+impl ActiveFaults {
+    fn find_matching(
+        &self,
+        operation: DiskOperation,
+        path: &Path,
+        touched: &Range<u64>,
+    ) -> Option<Arc<InjectedFault>> {
         let faults = self.0.lock().expect("not poisoned");
-        let fault = faults.iter().find(|fault| fault.which.covers(operation, path, touched))?;
+        let fault = faults.iter().find(|fault| fault.filter.matches(operation, path, touched))?;
         Some(Arc::clone(fault))
     }
 
-    /// Carries out an operation as the faults in force say. `work` does it and answers, with this error if
-    /// there is one.
-    fn carry_out(
+    /// Runs an operation subject to the active faults. `work` executes it and responds, with the
+    /// injected error if there is one.
+    fn intercept(
         &self,
-        operations: &[Operation],
+        operations: &[DiskOperation],
         path: &Path,
         touched: &Range<u64>,
-        work: impl FnOnce(Work) + Send + 'static,
+        work: impl FnOnce(FaultDecision) + Send + 'static,
     ) {
-        let fault = operations.iter().find_map(|operation| self.of(*operation, path, touched));
-        let Some(fault) = fault else { return work(Work::Do) };
-        match &fault.fate {
-            Fate::Refused(error) => work(Work::Refuse(*error)),
-            Fate::Disowned(error) => work(Work::DoAndRefuse(*error)),
-            Fate::Held(held) => {
-                held.lock().expect("not poisoned").push(Box::new(|| work(Work::Do)));
+        let fault =
+            operations.iter().find_map(|operation| self.find_matching(*operation, path, touched));
+        let Some(fault) = fault else { return work(FaultDecision::Execute) };
+        match &fault.effect {
+            FaultEffect::Fail(error) => work(FaultDecision::Fail(*error)),
+            FaultEffect::ExecuteAndFail(error) => work(FaultDecision::ExecuteAndFail(*error)),
+            FaultEffect::Hang(held) => {
+                held.lock().expect("not poisoned").push(Box::new(|| work(FaultDecision::Execute)));
             }
         }
         // Counted when it has happened: a test that sees the count may lift the fault.
@@ -115,68 +124,68 @@ impl Faults {
 
 /// What to do with one operation.
 #[derive(Debug, Clone, Copy)]
-enum Work {
-    Do,
-    Refuse(Errno),
-    DoAndRefuse(Errno),
+enum FaultDecision {
+    Execute,
+    Fail(Errno),
+    ExecuteAndFail(Errno),
 }
 
-impl Work {
-    /// Does it and says how it went, as it shall be.
-    fn with<T>(self, work: impl FnOnce() -> std::io::Result<T>) -> std::io::Result<T> {
+impl FaultDecision {
+    /// Runs or skips `work`, and returns its result or the injected error.
+    fn apply<T>(self, work: impl FnOnce() -> std::io::Result<T>) -> std::io::Result<T> {
         match self {
-            Work::Do => work(),
-            Work::Refuse(error) => Err(error.into()),
-            Work::DoAndRefuse(error) => work().and(Err(error.into())),
+            FaultDecision::Execute => work(),
+            FaultDecision::Fail(error) => Err(error.into()),
+            FaultDecision::ExecuteAndFail(error) => work().and(Err(error.into())),
         }
     }
 }
 
-/// Trouble that lasts until this is dropped.
+/// Keeps an injected disk fault active until it is dropped.
 #[must_use]
-pub struct Trouble {
-    faults: Arc<Faults>,
-    fault: Arc<Fault>,
+pub struct DiskFaultGuard {
+    faults: Arc<ActiveFaults>,
+    fault: Arc<InjectedFault>,
 }
 
-impl Trouble {
-    /// How many operations it has hit.
+impl DiskFaultGuard {
+    /// How many operations the fault has hit.
     pub fn hits(&self) -> u64 {
         self.fault.hits.load(Ordering::SeqCst)
     }
 
-    /// Waits until it has hit one.
-    pub fn wait(&self) {
+    /// Waits until the fault has hit an operation.
+    pub fn wait_for_hit(&self) {
         eventually("the disk's fault is met", || self.hits() > 0);
     }
 
-    /// The disk is well again.
+    /// Ends the fault.
     pub fn lift(self) {}
 }
 
-impl fmt::Debug for Trouble {
+impl fmt::Debug for DiskFaultGuard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Trouble").field(&self.fault.which).finish()
+        f.debug_tuple("Trouble").field(&self.fault.filter).finish()
     }
 }
 
-impl Drop for Trouble {
+impl Drop for DiskFaultGuard {
     fn drop(&mut self) {
         // Not `expect`: this runs while a failed test unwinds.
         if let Ok(mut faults) = self.faults.0.lock() {
             faults.retain(|fault| !Arc::ptr_eq(fault, &self.fault));
         }
-        if let Fate::Held(held) = &self.fault.fate {
+        if let FaultEffect::Hang(held) = &self.fault.effect {
             let held = held.lock().map(|mut held| std::mem::take(&mut *held)).unwrap_or_default();
             held.into_iter().for_each(|work| work());
         }
     }
 }
 
-/// A folder whose disk fails on command, unmounted when dropped.
+/// A directory whose disk fails on command, unmounted when dropped.
 pub struct FaultyDisk {
     mount: PathBuf,
-    faults: Arc<Faults>,
+    faults: Arc<ActiveFaults>,
     session: Option<BackgroundSession>,
 }
 
@@ -187,22 +196,24 @@ impl fmt::Debug for FaultyDisk {
 }
 
 impl FaultyDisk {
-    /// Makes one in an empty folder: `folder/real` is seen through `folder/faulty`.
-    pub fn new(folder: &Path) -> FaultyDisk {
-        FaultyDisk::mount(folder, false)
+    /// Mounts a disk in an empty directory: `directory/real` is seen through `directory/faulty`.
+    pub fn new(directory: &Path) -> FaultyDisk {
+        FaultyDisk::mount(directory, false)
     }
 
-    /// The same with a page cache: what is not written past it reaches the disk later, and fails then.
-    pub fn with_page_cache(folder: &Path) -> FaultyDisk {
-        FaultyDisk::mount(folder, true)
+    /// Mounts a disk with a write-back page cache: buffered writes reach the disk later, and fail
+    /// then.
+    pub fn with_page_cache(directory: &Path) -> FaultyDisk {
+        FaultyDisk::mount(directory, true)
     }
 
-    fn mount(folder: &Path, has_page_cache: bool) -> FaultyDisk {
-        let (real, mount) = (folder.join("real"), folder.join("faulty"));
+    fn mount(directory: &Path, has_page_cache: bool) -> FaultyDisk {
+        let real = directory.join("real");
+        let mount = directory.join("faulty");
         std::fs::create_dir(&real).expect("the folder is empty");
         std::fs::create_dir(&mount).expect("the folder is empty");
-        let faults = Arc::new(Faults::default());
-        let files = Files::new(real, Arc::clone(&faults), has_page_cache);
+        let faults = Arc::new(ActiveFaults::default());
+        let files = PassthroughFs::new(real, Arc::clone(&faults), has_page_cache);
         let mut config = Config::default();
         config.mount_options = vec![MountOption::FSName("ringmq-faulty".to_owned())];
         config.acl = SessionACL::Owner;
@@ -213,41 +224,43 @@ impl FaultyDisk {
         FaultyDisk { mount, faults, session: Some(session) }
     }
 
-    /// Where it is mounted.
+    /// The mount point.
     pub fn path(&self) -> &Path {
         &self.mount
     }
 
-    /// These operations fail and leave nothing behind.
-    pub fn fail(&self, which: Which, error: Errno) -> Trouble {
-        self.trouble(which, Fate::Refused(error))
+    /// Makes the matching operations fail without any effect.
+    pub fn fail(&self, filter: OperationFilter, error: Errno) -> DiskFaultGuard {
+        self.inject(filter, FaultEffect::Fail(error))
     }
 
-    /// These operations are carried out, and say that they failed.
-    pub fn disown(&self, which: Which, error: Errno) -> Trouble {
-        self.trouble(which, Fate::Disowned(error))
+    /// Makes the matching operations report an error although they are executed.
+    pub fn execute_and_fail(&self, filter: OperationFilter, error: Errno) -> DiskFaultGuard {
+        self.inject(filter, FaultEffect::ExecuteAndFail(error))
     }
 
-    /// These operations hang until the trouble is over; then they are carried out.
-    pub fn hold(&self, which: Which) -> Trouble {
-        self.trouble(which, Fate::Held(Mutex::default()))
+    /// Makes the matching operations hang until the fault is lifted; then they are executed.
+    pub fn hang(&self, filter: OperationFilter) -> DiskFaultGuard {
+        self.inject(filter, FaultEffect::Hang(Mutex::default()))
     }
 
-    fn trouble(&self, which: Which, fate: Fate) -> Trouble {
-        let fault = Arc::new(Fault { which, fate, hits: AtomicU64::new(0) });
+    fn inject(&self, filter: OperationFilter, effect: FaultEffect) -> DiskFaultGuard {
+        let fault = Arc::new(InjectedFault { filter, effect, hits: AtomicU64::new(0) });
         self.faults.0.lock().expect("not poisoned").push(Arc::clone(&fault));
-        Trouble { faults: Arc::clone(&self.faults), fault }
+        DiskFaultGuard { faults: Arc::clone(&self.faults), fault }
     }
 }
 
 impl Drop for FaultyDisk {
     fn drop(&mut self) {
-        // Busy for a moment after a kill: the name goes at once, the rest when the last file is closed.
+        // The mount is busy for a moment after a kill. Detach it now; it is released when the last
+        // file is closed.
         let flags = rustix::mount::UnmountFlags::DETACH;
         if let Err(error) = rustix::mount::unmount(&self.mount, flags) {
             eprintln!("{} stays mounted: {error}", self.mount.display());
         }
-        // Its thread ends with the last file; it shall not unmount what may be somebody else's by then.
+        // The session's thread ends with the last file. It must not unmount the path, which may
+        // belong to another mount by then.
         std::mem::forget(self.session.take());
     }
 }

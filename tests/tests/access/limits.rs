@@ -1,15 +1,16 @@
 //! Limits of a user on topics, groups, stored bytes and delayed messages.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
-use super::teams::{connect, start};
+use super::teams::{connect_as, start_team_cluster};
 use ringmq::{Client, ErrorKind, Filter, GroupSpec, Message, Queue, TopicSpec};
-use ringmq_tests::server::PATIENCE;
-use ringmq_tests::site::wait_for_topic;
+use ringmq_tests::server::WAIT_TIMEOUT;
+use ringmq_tests::test_cluster::wait_for_topic;
 use ringmq_tests::wait::{eventually, until, until_ok};
 use std::time::Duration;
 
-/// Sends to a queue of `TEAM-orders`. `false`: a limit that this option sets has refused it.
-async fn is_taken(client: &Client, message: Message, queue: u32, option: &str) -> bool {
+/// Sends to a queue of `TEAM-orders`. `false`: a limit that this option sets has rejected the
+/// message.
+async fn is_accepted(client: &Client, message: Message, queue: u32, option: &str) -> bool {
     let queue = Queue::new(message.topic(), "a", queue);
     let producer = client.producer("p").timeout(Duration::from_millis(500)).build().await.unwrap();
     until_ok("the broker responds in time", async || {
@@ -25,13 +26,14 @@ async fn is_taken(client: &Client, message: Message, queue: u32, option: &str) -
 /// promise: bounded
 #[test]
 fn topics_and_groups_are_limited_however_they_are_created() {
-    let (_brokers, cluster) = start(&["a", "b"]);
-    cluster.ok(&["user", "alter", "alpha", "--max-topics=2", "--max-groups=1"]);
+    let (_brokers, cluster) = start_team_cluster(&["a", "b"]);
+    cluster.run_ok(&["user", "alter", "alpha", "--max-topics=2", "--max-groups=1"]);
     // Another change keeps the limits.
-    cluster.ok(&["acl", "create", "alpha", "--allow", "get", "--cluster"]);
-    assert!(cluster.ok(&["user", "describe", "alpha"]).contains("TOPICS MAX"));
-    cluster.site.runtime().block_on(async {
-        let (alpha, omega) = (connect(&cluster, "alpha").await, connect(&cluster, "omega").await);
+    cluster.run_ok(&["acl", "create", "alpha", "--allow", "get", "--cluster"]);
+    assert!(cluster.run_ok(&["user", "describe", "alpha"]).contains("TOPICS MAX"));
+    cluster.servers.runtime().block_on(async {
+        let alpha = connect_as(&cluster, "alpha").await;
+        let omega = connect_as(&cluster, "omega").await;
         let create = async |client: &Client, name: &str| {
             client.admin().create_topic(TopicSpec::new(name)).await
         };
@@ -45,9 +47,9 @@ fn topics_and_groups_are_limited_however_they_are_created() {
         alpha.admin().delete_topic("alpha-2").await.unwrap();
         create(&alpha, "alpha-3").await.unwrap();
 
-        cluster.ok(&["user", "alter", "alpha", "--max-topics=3"]);
+        cluster.run_ok(&["user", "alter", "alpha", "--max-topics=3"]);
         alpha.admin().create_topic(TopicSpec::new("alpha-b").on_broker("b")).await.unwrap();
-        // Broker b may have taken the topic over before it is asked.
+        // Broker b may have synced the topic from broker a before the request reaches it.
         if let Err(error) = create(&alpha, "alpha-4").await {
             assert!(error.to_string().contains("the topic is created on a"), "{error}");
         }
@@ -63,7 +65,10 @@ fn topics_and_groups_are_limited_however_they_are_created() {
             alpha.admin().create_group(GroupSpec::new("alpha-2")).await.map(drop).unwrap_err(),
             until_ok("the consumer fails", async || pull("alpha-3").await.err().ok_or("it runs"))
                 .await,
-            async { simple.build().await?.receive(1, PATIENCE).await }.await.map(drop).unwrap_err(),
+            async { simple.build().await?.receive(1, WAIT_TIMEOUT).await }
+                .await
+                .map(drop)
+                .unwrap_err(),
         ] {
             assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
             assert!(error.to_string().contains("--max-groups"), "{error}");
@@ -75,84 +80,87 @@ fn topics_and_groups_are_limited_however_they_are_created() {
 /// promise: bounded
 #[test]
 fn stored_bytes_are_limited_across_shards_and_restarts() {
-    let (mut brokers, cluster) = start(&["a"]);
-    cluster.ok(&["user", "alter", "alpha", "--max-stored-bytes=100KiB"]);
-    let runtime = cluster.site.runtime();
+    let (mut brokers, cluster) = start_team_cluster(&["a"]);
+    cluster.run_ok(&["user", "alter", "alpha", "--max-stored-bytes=100KiB"]);
+    let runtime = cluster.servers.runtime();
     let sends = |team: &str, queue| {
-        // It cannot be compressed.
+        // A random body cannot be compressed.
         let mut body = vec![0; 60_000];
-        ringmq_tests::random::Random::new(1).fill(&mut body);
+        ringmq_tests::random::SeededRng::new(1).fill(&mut body);
         let message = Message::new(format!("{team}-orders"), body);
         runtime.block_on(async {
-            is_taken(&connect(&cluster, team).await, message, queue, "--max-stored-bytes").await
+            is_accepted(&connect_as(&cluster, team).await, message, queue, "--max-stored-bytes")
+                .await
         })
     };
     assert_eq!([0, 0, 0].map(|queue| sends("alpha", queue)), [true, true, false]);
-    let is_small_taken = || {
+    let is_small_accepted = || {
         let message = Message::new("alpha-orders", "x");
         runtime.block_on(async {
-            is_taken(&connect(&cluster, "alpha").await, message, 1, "--max-stored-bytes").await
+            is_accepted(&connect_as(&cluster, "alpha").await, message, 1, "--max-stored-bytes")
+                .await
         })
     };
-    eventually("the other shard refuses too", || !is_small_taken());
+    eventually("the other shard refuses too", || !is_small_accepted());
     assert_eq!([0, 0, 0].map(|queue| sends("omega", queue)), [true; 3]);
     brokers.pop().unwrap().kill();
-    let _broker = cluster.broker("a").start();
+    let _broker = cluster.broker_options("a").start();
     assert!(!sends("alpha", 0));
-    cluster.ok(&["topic", "purge", "alpha-orders"]);
+    cluster.run_ok(&["topic", "purge", "alpha-orders"]);
     eventually("purged messages do not count", || sends("alpha", 0));
 }
 
 /// promise: bounded
 #[test]
 fn pending_delayed_messages_are_limited_and_others_are_not() {
-    let (_brokers, cluster) = start(&["a"]);
-    cluster.ok(&["user", "alter", "alpha", "--max-delayed=2"]);
-    cluster.site.runtime().block_on(async {
-        let alpha = connect(&cluster, "alpha").await;
+    let (_brokers, cluster) = start_team_cluster(&["a"]);
+    cluster.run_ok(&["user", "alter", "alpha", "--max-delayed=2"]);
+    cluster.servers.runtime().block_on(async {
+        let alpha = connect_as(&cluster, "alpha").await;
         let plain = Message::new("alpha-orders", "x");
         let delayed = plain.clone().deliver_after(Duration::from_secs(3600));
-        let takes =
-            async |message: &Message| is_taken(&alpha, message.clone(), 0, "--max-delayed").await;
-        let taken = [
-            takes(&delayed).await,
-            takes(&delayed).await,
-            takes(&delayed).await,
-            takes(&plain).await,
+        let accepts = async |message: &Message| {
+            is_accepted(&alpha, message.clone(), 0, "--max-delayed").await
+        };
+        let accepted = [
+            accepts(&delayed).await,
+            accepts(&delayed).await,
+            accepts(&delayed).await,
+            accepts(&plain).await,
         ];
-        assert_eq!(taken, [true, true, false, true]);
+        assert_eq!(accepted, [true, true, false, true]);
         let pending = alpha.admin().pending_messages(None, 1).await.unwrap();
         alpha.admin().recall(&pending.messages[0].handle).await.unwrap();
-        until("a recalled one does not count", async || takes(&delayed).await).await;
+        until("a recalled one does not count", async || accepts(&delayed).await).await;
     });
 }
 
 #[test]
-fn a_move_that_would_take_a_user_to_its_limit_is_refused() {
-    let (_brokers, cluster) = start(&["a", "b"]);
-    cluster.ok(&["user", "alter", "alpha", "--max-stored-bytes=30KiB"]);
-    cluster.site.runtime().block_on(async {
-        let root = connect(&cluster, "root").await;
+fn a_move_that_would_take_a_user_to_its_limit_is_rejected() {
+    let (_brokers, cluster) = start_team_cluster(&["a", "b"]);
+    cluster.run_ok(&["user", "alter", "alpha", "--max-stored-bytes=30KiB"]);
+    cluster.servers.runtime().block_on(async {
+        let root = connect_as(&cluster, "root").await;
         let producer = root.producer("p").build().await.unwrap();
         for broker in ["a", "b"] {
             let queue = Queue::new("alpha-orders", broker, 0);
             let message = Message::new("alpha-orders", vec![7; 1000]).queue(queue);
-            ringmq_tests::site::send_all(&producer, vec![message; 20]).await;
+            ringmq_tests::test_cluster::send_all(&producer, vec![message; 20]).await;
         }
         let obstacles = root.admin().plan_retirement("a", &[]).await.unwrap().obstacles;
         let reason = "user alpha: raise its --max-stored-bytes";
         assert!(matches!(&obstacles[..], [one] if one.reason.contains(reason)), "{obstacles:?}");
     });
-    cluster.ok(&["user", "alter", "alpha", "--max-stored-bytes=60KiB"]);
-    cluster.ok(&["cluster", "retire", "a"]);
+    cluster.run_ok(&["user", "alter", "alpha", "--max-stored-bytes=60KiB"]);
+    cluster.run_ok(&["cluster", "retire", "a"]);
 }
 
 #[test]
 fn only_an_administrator_grows_a_topic() {
-    let (_brokers, cluster) = start(&["a"]);
-    cluster.ok(&["topic", "alter", "alpha-orders", "--fixed"]);
+    let (_brokers, cluster) = start_team_cluster(&["a"]);
+    cluster.run_ok(&["topic", "alter", "alpha-orders", "--fixed"]);
     let grow = ["topic", "grow", "alpha-orders"];
-    let (code, _, error) = cluster.run("alpha", &grow);
+    let (code, _, error) = cluster.run_as("alpha", &grow);
     assert!(code != Some(0) && error.contains("administrator"), "{error}");
-    cluster.ok(&grow);
+    cluster.run_ok(&grow);
 }

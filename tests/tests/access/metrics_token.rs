@@ -1,10 +1,10 @@
 //! `metrics_token_file` of broker, name server and gateway.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
-use ringmq_tests::certificates::Certificates;
+use ringmq_tests::certificates::TestCertificates;
 use ringmq_tests::cli::ringmq;
-use ringmq_tests::remoting::gateway;
-use ringmq_tests::server::{BrokerOptions, Process, binary};
+use ringmq_tests::remoting::start_gateway;
+use ringmq_tests::server::{BrokerOptions, ServerProcess, binary};
 use ringmq_tests::wait::eventually;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -14,17 +14,17 @@ use std::process::Command;
 const SERVERS: [&str; 3] = ["ringmq-broker", "ringmq-namesrv", "ringmq-gateway"];
 const TOKEN: &str = "0123456789abcdef";
 
-/// Writes the file, and returns the flag that names it.
-fn token_flag(folder: &Path, content: &str) -> String {
-    let path = folder.join("token");
+/// Writes the token file, and returns the flag that names it.
+fn token_flag(directory: &Path, content: &str) -> String {
+    let path = directory.join("token");
     std::fs::write(&path, content).unwrap();
     format!("--metrics-token-file={}", path.display())
 }
 
-/// Returns the whole response, with its head.
-fn scrape(server: &Process, token: Option<&str>) -> String {
+/// Requests `/metrics`, and returns the response with its status line and headers.
+fn scrape(server: &ServerProcess, token: Option<&str>) -> String {
     let header = token.map_or_else(String::new, |it| format!("Authorization: Bearer {it}\r\n"));
-    let mut stream = TcpStream::connect(server.value("http")).unwrap();
+    let mut stream = TcpStream::connect(server.ready_value("http")).unwrap();
     let request = format!("GET /metrics HTTP/1.1\r\nHost: t\r\n{header}Connection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).unwrap();
     let mut response = String::new();
@@ -40,15 +40,16 @@ fn check_config(server: &str, flags: &[String]) -> (bool, String) {
 
 #[test]
 fn metrics_need_the_token_and_health_checks_do_not() {
-    let folder = tempfile::tempdir().unwrap();
-    let flag = token_flag(folder.path(), &format!("\u{feff}{TOKEN}\r\n"));
+    let directory = tempfile::tempdir().unwrap();
+    let flag = token_flag(directory.path(), &format!("\u{feff}{TOKEN}\r\n"));
     let flags = ["--listen=127.0.0.1:0", "--http-listen=127.0.0.1:0", &flag];
-    let names = Process::start("names", "ringmq-namesrv", &flags.map(str::to_owned));
-    let mut options = BrokerOptions::new("a", &folder.path().join("a"));
-    (options.namesrv, options.more) = (vec![names.address()], vec![flag.clone()]);
-    let (broker, namesrv) = (options.start(), names.address().to_string());
-    let gateway = gateway(&namesrv, &flags);
-    for server in [&names, &broker, &gateway] {
+    let name_server = ServerProcess::start("names", "ringmq-namesrv", &flags.map(str::to_owned));
+    let mut options = BrokerOptions::new("a", &directory.path().join("a"));
+    (options.namesrv, options.flags) = (vec![name_server.address()], vec![flag.clone()]);
+    let broker = options.start();
+    let namesrv = name_server.address().to_string();
+    let gateway = start_gateway(&namesrv, &flags);
+    for server in [&name_server, &broker, &gateway] {
         for wrong in [None, Some(&TOKEN[1..])] {
             let response = scrape(server, wrong);
             assert!(response.starts_with("HTTP/1.1 401"), "{response}");
@@ -57,34 +58,34 @@ fn metrics_need_the_token_and_health_checks_do_not() {
         }
         let response = scrape(server, Some(TOKEN));
         assert!(response.starts_with("HTTP/1.1 200") && response.contains("# TYPE ringmq_"));
-        assert_eq!(server.http("/healthz").0, 200);
-        eventually("it is ready", || server.http("/readyz").0 == 200);
+        assert_eq!(server.http_get("/healthz").0, 200);
+        eventually("it is ready", || server.http_get("/readyz").0 == 200);
         assert!(!server.log().contains(TOKEN));
     }
     // Our own tools get metrics through the broker's protocol.
-    let bundle = format!("bundle --file {}", folder.path().join("bundle.tar.gz").display());
+    let bundle = format!("bundle --file {}", directory.path().join("bundle.tar.gz").display());
     for command in ["cluster status", &bundle] {
         eventually(command, || ringmq(&namesrv, command).code == Some(0));
     }
 }
 
 #[test]
-fn an_empty_or_missing_token_file_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let missing = format!("--metrics-token-file={}", folder.path().join("missing").display());
-    let broker = BrokerOptions::new("a", &folder.path().join("a")).args();
-    let names = vec!["--listen=127.0.0.1:0".to_owned()];
-    let cluster = ringmq_tests::server::namesrv("names");
-    let gateway = [&names[..], &[format!("--namesrv={}", cluster.address())]].concat();
-    for (server, usual) in SERVERS.into_iter().zip([broker, names, gateway]) {
-        for (flag, why) in
-            [(token_flag(folder.path(), "\n"), "empty"), (missing.clone(), "missing")]
+fn an_empty_or_missing_token_file_is_rejected() {
+    let directory = tempfile::tempdir().unwrap();
+    let missing = format!("--metrics-token-file={}", directory.path().join("missing").display());
+    let broker = BrokerOptions::new("a", &directory.path().join("a")).args();
+    let name_server = vec!["--listen=127.0.0.1:0".to_owned()];
+    let cluster = ringmq_tests::server::start_namesrv("names");
+    let gateway = [&name_server[..], &[format!("--namesrv={}", cluster.address())]].concat();
+    for (server, usual) in SERVERS.into_iter().zip([broker, name_server, gateway]) {
+        for (flag, reason) in
+            [(token_flag(directory.path(), "\n"), "empty"), (missing.clone(), "missing")]
         {
             let flags = [&usual[..], &[flag]].concat();
             let (is_valid, checked) = check_config(server, &flags);
             assert!(!is_valid, "{server}");
-            for error in [checked, Process::try_start(server, server, &flags).unwrap_err()] {
-                assert!(error.contains("metrics_token_file") && error.contains(why), "{error}");
+            for error in [checked, ServerProcess::try_start(server, server, &flags).unwrap_err()] {
+                assert!(error.contains("metrics_token_file") && error.contains(reason), "{error}");
             }
         }
     }
@@ -92,23 +93,23 @@ fn an_empty_or_missing_token_file_is_refused() {
 
 #[test]
 fn with_tls_and_the_token_metrics_beyond_loopback_need_no_insecure() {
-    let folder = tempfile::tempdir().unwrap();
-    let made = Certificates::new(&folder.path().join("tls"), &[]);
-    let token = [token_flag(folder.path(), TOKEN)];
+    let directory = tempfile::tempdir().unwrap();
+    let certificates = TestCertificates::new(&directory.path().join("tls"), &[]);
+    let token = [token_flag(directory.path(), TOKEN)];
     for server in SERVERS {
-        let mut tls = made.flags(false);
+        let mut tls = certificates.server_flags(false);
         tls.extend((server == "ringmq-gateway").then(|| "--tls-required".to_owned()));
         let check = |tls: &[String], more: &[String]| {
             check_config(server, &[&["--http-listen=0.0.0.0:5557".to_owned()], tls, more].concat())
         };
-        for (is_valid, said) in [check(&tls, &token), check(&[], &["--insecure".to_owned()])] {
-            assert!(is_valid && !said.contains("--insecure"), "{server}: {said}");
+        for (is_valid, stderr) in [check(&tls, &token), check(&[], &["--insecure".to_owned()])] {
+            assert!(is_valid && !stderr.contains("--insecure"), "{server}: {stderr}");
         }
-        for ((is_valid, said), advice) in
+        for ((is_valid, stderr), advice) in
             [(check(&tls, &[]), "set metrics_token_file"), (check(&[], &token), "enable TLS")]
         {
-            assert!(said.contains(advice), "{server}: {said}");
-            assert_eq!(is_valid, server != "ringmq-namesrv", "{server}: {said}");
+            assert!(stderr.contains(advice), "{server}: {stderr}");
+            assert_eq!(is_valid, server != "ringmq-namesrv", "{server}: {stderr}");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Authentication, ACLs, quotas and TLS.
 
 mod audit;
-mod certified;
+mod certificate_auth;
 mod limits;
 mod metrics_token;
 mod quotas;

@@ -1,22 +1,23 @@
-//! Two teams on one cluster: each sees what is its own, and learns no name of the other.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! Two teams on one cluster: each sees its own resources, and learns no name of the other.
+#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
-use super::users::{Guarded, known, password};
+use super::users::{SecuredCluster, log_in_when_ready, password};
 use crate::operate::dashboard_access as dashboard;
 use ringmq::access::{Action, Rule, UserSpec};
 use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, Message, MessageType, Resolution, TopicSpec};
 use ringmq_schema::error::Status;
 use ringmq_schema::names::TRACE_TOPIC;
-use ringmq_tests::server::{PATIENCE, Process};
-use ringmq_tests::site::{wait_for_brokers, wait_for_topic};
+use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT};
+use ringmq_tests::test_cluster::{wait_for_brokers, wait_for_topic};
 use ringmq_tests::wait::{eventually, until, until_ok};
 use std::time::Duration;
 
 pub(crate) const TEAMS: [&str; 2] = ["alpha", "omega"];
 
 /// A user who may do everything within the prefix of its name.
-pub(crate) fn team(name: &str) -> UserSpec {
-    let (all, prefix) = (Rule::allow(Action::ALL), format!("{name}-*"));
+pub(crate) fn team_user(name: &str) -> UserSpec {
+    let all = Rule::allow(Action::ALL);
+    let prefix = format!("{name}-*");
     UserSpec::new(name)
         .password(password(name))
         .rule(all.clone().topics(&prefix))
@@ -24,19 +25,20 @@ pub(crate) fn team(name: &str) -> UserSpec {
         .rule(Rule::allow([Action::Publish]).topics(TRACE_TOPIC))
 }
 
-/// Brokers with these names, the teams, and the topic `TEAM-orders` of each.
-pub(crate) fn start(brokers: &[&str]) -> (Vec<Process>, Guarded) {
-    let cluster = Guarded::start();
-    let brokers: Vec<_> = brokers.iter().map(|name| cluster.broker(name).start()).collect();
-    cluster.first_user();
-    let knows =
-        |broker: &Process| known(broker.address(), "root", &password("root")).1 == Status::Ok;
+/// Starts brokers with these names, and creates each team's user and its topic `TEAM-orders`.
+pub(crate) fn start_team_cluster(brokers: &[&str]) -> (Vec<ServerProcess>, SecuredCluster) {
+    let cluster = SecuredCluster::start();
+    let brokers: Vec<_> = brokers.iter().map(|name| cluster.broker_options(name).start()).collect();
+    cluster.create_first_user();
+    let knows = |broker: &ServerProcess| {
+        log_in_when_ready(broker.address(), "root", &password("root")).1 == Status::Ok
+    };
     eventually("all brokers know the first user", || brokers.iter().all(knows));
-    cluster.site.runtime().block_on(async {
-        let root = connect(&cluster, "root").await;
+    cluster.servers.runtime().block_on(async {
+        let root = connect_as(&cluster, "root").await;
         wait_for_brokers(&root, brokers.len()).await;
         for name in TEAMS {
-            root.admin().create_user(team(name)).await.unwrap();
+            root.admin().create_user(team_user(name)).await.unwrap();
             let topic = format!("{name}-orders");
             let spec = TopicSpec::new(&*topic).queues(2).message_type(MessageType::Unspecified);
             root.admin().create_topic(spec).await.unwrap();
@@ -46,7 +48,7 @@ pub(crate) fn start(brokers: &[&str]) -> (Vec<Process>, Guarded) {
     (brokers, cluster)
 }
 
-pub(crate) async fn connect(cluster: &Guarded, user: &str) -> Client {
+pub(crate) async fn connect_as(cluster: &SecuredCluster, user: &str) -> Client {
     until_ok("the servers know the user", async || {
         let client = cluster.client(user).await?;
         client.admin().topics("").await.map(|_| client)
@@ -57,14 +59,15 @@ pub(crate) async fn connect(cluster: &Guarded, user: &str) -> Client {
 /// promise: teams
 #[test]
 fn a_team_sees_its_own_messages_timers_transactions_clients_and_traces() {
-    let (_brokers, cluster) = start(&["a", "b"]);
-    let web = dashboard::start(&cluster, &[]);
-    let teams = cluster.site.runtime().block_on(async {
+    let (_brokers, cluster) = start_team_cluster(&["a", "b"]);
+    let web = dashboard::start_secured_dashboard(&cluster, &[]);
+    let teams = cluster.servers.runtime().block_on(async {
         let mut teams = Vec::new();
         for name in TEAMS {
-            drop(connect(&cluster, name).await);
-            let client = cluster.builder(name).name(format!("{name}-app")).trace(1.0);
-            let (client, topic) = (client.connect().await.unwrap(), format!("{name}-orders"));
+            drop(connect_as(&cluster, name).await);
+            let client = cluster.client_builder(name).name(format!("{name}-app")).trace(1.0);
+            let client = client.connect().await.unwrap();
+            let topic = format!("{name}-orders");
             let message = || Message::new(&*topic, name);
             let producer = client.producer(format!("{name}-shop"));
             let producer = producer.transactional(|_| async { Resolution::Unknown });
@@ -76,20 +79,20 @@ fn a_team_sees_its_own_messages_timers_transactions_clients_and_traces() {
             let consumer = client.simple_consumer(format!("{name}-billing"));
             let consumer = consumer.subscribe(&*topic, Filter::all()).from(ConsumeFrom::First);
             let consumer = consumer.build().await.unwrap();
-            consumer.receive(1, PATIENCE).await.unwrap().remove(0).ack().await.unwrap();
+            consumer.receive(1, WAIT_TIMEOUT).await.unwrap().remove(0).ack().await.unwrap();
             teams.push((name, client, receipt.message_id, (producer, half, consumer)));
         }
-        let root = connect(&cluster, "root").await.admin();
+        let root = connect_as(&cluster, "root").await.admin();
         for (_, _, id, _) in &teams {
-            let is_whole =
+            let is_complete =
                 async || root.message_trace(*id).await.is_ok_and(|it| it.reports.len() == 2);
-            until("a client with only `publish` has stored its reports", is_whole).await;
+            until("a client with only `publish` has stored its reports", is_complete).await;
         }
         let open = root.open_transactions(10).await.unwrap();
         for [(name, client, own, _), (other, _, foreign, _)] in
             [[0, 1], [1, 0]].map(|at| at.map(|at| &teams[at]))
         {
-            let admin = connect(&cluster, name).await.admin();
+            let admin = connect_as(&cluster, name).await.admin();
             let record = admin.message(None, *own).await.unwrap();
             assert_eq!(
                 admin.message(None, record.stored_id()).await.unwrap().body(),
@@ -131,32 +134,32 @@ fn a_team_sees_its_own_messages_timers_transactions_clients_and_traces() {
     for (path, own) in
         [("/delayed", "alpha-orders"), ("/transactions", "alpha-shop"), ("/clients", "alpha-app")]
     {
-        eventually(path, || dashboard::get(&web, path, &cookie).2.contains(own));
-        assert!(!dashboard::get(&web, path, &cookie).2.contains("omega"), "{path}");
+        eventually(path, || dashboard::get_with_cookie(&web, path, &cookie).2.contains(own));
+        assert!(!dashboard::get_with_cookie(&web, path, &cookie).2.contains("omega"), "{path}");
     }
-    cluster.site.runtime().block_on(async { drop(teams) });
+    cluster.servers.runtime().block_on(async { drop(teams) });
 }
 
 /// Ids are consecutive, so a client could try them all.
 #[test]
 fn a_denied_request_by_id_does_not_name_the_topic() {
-    let (brokers, cluster) = start(&["a"]);
-    let route = cluster.site.runtime().block_on(async {
-        connect(&cluster, "root").await.admin().route("omega-orders").await.unwrap()
+    let (brokers, cluster) = start_team_cluster(&["a"]);
+    let route = cluster.servers.runtime().block_on(async {
+        connect_as(&cluster, "root").await.admin().route("omega-orders").await.unwrap()
     });
-    let (mut wire, _) = known(brokers[0].address(), "alpha", &password("alpha"));
+    let (mut connection, _) = log_in_when_ready(brokers[0].address(), "alpha", &password("alpha"));
     let id = route.brokers[0].topic_id;
-    let run = ringmq_tests::wire::run(id, 0, &[b"x".to_vec()]);
-    wire.produce((id, 0, 0), &run, 1, ringmq_schema::produce::Flush::Sync).unwrap();
-    let answer = wire.receive().unwrap();
-    assert_eq!(answer.status, Status::Denied);
-    let text = answer.refusal();
+    let records = ringmq_tests::wire::encode_records(id, 0, &[b"x".to_vec()]);
+    connection.produce((id, 0, 0), &records, 1, ringmq_schema::produce::Flush::Sync).unwrap();
+    let response = connection.receive().unwrap();
+    assert_eq!(response.status, Status::Denied);
+    let text = response.error_message();
     assert!(text.contains(&format!("topic with id {id}")) && !text.contains("omega"), "{text}");
 }
 
 #[test]
-fn a_user_reads_its_own_rules_and_changes_its_own_password() {
-    let (brokers, cluster) = start(&["a", "b"]);
+fn a_user_reads_its_own_acl_rules_and_changes_its_own_password() {
+    let (brokers, cluster) = start_team_cluster(&["a", "b"]);
     let lists = [
         &["acl", "ls"][..],
         &["acl", "ls", "alpha"],
@@ -164,46 +167,52 @@ fn a_user_reads_its_own_rules_and_changes_its_own_password() {
         &["user", "describe", "alpha"],
     ];
     for command in lists {
-        eventually("it sees its rules", || cluster.run("alpha", command).1.contains("alpha-*"));
-        assert!(!cluster.run("alpha", command).1.contains("omega"));
+        eventually("it sees its rules", || cluster.run_as("alpha", command).1.contains("alpha-*"));
+        assert!(!cluster.run_as("alpha", command).1.contains("omega"));
     }
     for command in [&["user", "ls"][..], &["user", "describe", "omega"], &["acl", "ls", "nobody"]] {
-        assert_eq!(cluster.run("alpha", command).0, Some(4), "{command:?}");
+        assert_eq!(cluster.run_as("alpha", command).0, Some(4), "{command:?}");
     }
-    let new = cluster.file("new");
+    let new = cluster.password_file("new");
     let change = ["user", "password", "--new-password-file", new.to_str().unwrap()];
-    let (code, _, error) = cluster.run("alpha", &change);
+    let (code, _, error) = cluster.run_as("alpha", &change);
     assert_eq!(code, Some(0), "{error}");
     for broker in &brokers {
-        assert_eq!(known(broker.address(), "alpha", &password("new")).1, Status::Ok);
-        assert_eq!(known(broker.address(), "alpha", &password("alpha")).1, Status::Unauthenticated);
+        assert_eq!(log_in_when_ready(broker.address(), "alpha", &password("new")).1, Status::Ok);
+        assert_eq!(
+            log_in_when_ready(broker.address(), "alpha", &password("alpha")).1,
+            Status::Unauthenticated
+        );
     }
-    assert!(cluster.ok(&["acl", "ls", "alpha"]).contains("alpha-*"), "its rules stay");
-    cluster.ok(&["acl", "create", "omega", "--deny", "alter", "--cluster"]);
-    let (code, _, error) = cluster.run("omega", &change);
+    assert!(cluster.run_ok(&["acl", "ls", "alpha"]).contains("alpha-*"), "its rules stay");
+    cluster.run_ok(&["acl", "create", "omega", "--deny", "alter", "--cluster"]);
+    let (code, _, error) = cluster.run_as("omega", &change);
     assert!(code == Some(4) && error.contains("may not alter its password"), "{error}");
 }
 
 #[test]
 fn a_new_password_on_a_broker_that_missed_a_deletion_does_not_bring_the_user_back() {
-    let (mut brokers, cluster) = start(&["a", "b"]);
+    let (mut brokers, cluster) = start_team_cluster(&["a", "b"]);
     brokers.pop().unwrap().kill();
     eventually("the user is deleted on one broker", || {
-        cluster.run("root", &["user", "rm", "alpha"]);
-        cluster.run("root", &["user", "describe", "alpha"]).0 == Some(3)
+        cluster.run_as("root", &["user", "rm", "alpha"]);
+        cluster.run_as("root", &["user", "describe", "alpha"]).0 == Some(3)
     });
     brokers.pop().unwrap().kill();
-    // With name servers of its own, the broker hears nothing of the deletion.
-    let apart = Guarded::with_key_of(&cluster);
-    let mut options = cluster.broker("b");
-    options.namesrv.clone_from(&apart.site.addresses);
+    // With name servers of its own, the broker does not learn of the deletion.
+    let isolated = SecuredCluster::with_key_of(&cluster);
+    let mut options = cluster.broker_options("b");
+    options.namesrv.clone_from(&isolated.servers.namesrv_addresses);
     let stale = options.start();
-    let new = apart.file("new");
+    let new = isolated.password_file("new");
     let change = ["user", "password", "--new-password-file", new.to_str().unwrap()];
-    eventually("it takes the password", || apart.run("alpha", &change).0 == Some(0));
+    eventually("it takes the password", || isolated.run_as("alpha", &change).0 == Some(0));
     assert_eq!(stale.terminate(), Some(0));
-    let (a, b) = (cluster.broker("a").start(), cluster.broker("b").start());
-    let logs_in = |at: &Process| known(at.address(), "alpha", &password("new")).1 == Status::Ok;
+    let a = cluster.broker_options("a").start();
+    let b = cluster.broker_options("b").start();
+    let logs_in = |at: &ServerProcess| {
+        log_in_when_ready(at.address(), "alpha", &password("new")).1 == Status::Ok
+    };
     eventually("the deletion counts", || !logs_in(&b));
     assert!(!logs_in(&a));
 }
@@ -211,19 +220,23 @@ fn a_new_password_on_a_broker_that_missed_a_deletion_does_not_bring_the_user_bac
 /// promise: teams
 #[test]
 fn a_broker_that_returns_alone_gets_the_changes_of_its_users_from_a_name_server() {
-    let (mut brokers, cluster) = start(&["a", "b"]);
+    let (mut brokers, cluster) = start_team_cluster(&["a", "b"]);
     brokers.pop().unwrap().kill();
-    let new = cluster.file("new");
-    let logs_in = |at, user: &str, secret: &str| known(at, user, &password(secret)).1 == Status::Ok;
-    let names = cluster.site.namesrv().parse().unwrap();
+    let new = cluster.password_file("new");
+    let logs_in = |at, user: &str, secret: &str| {
+        log_in_when_ready(at, user, &password(secret)).1 == Status::Ok
+    };
+    let names = cluster.servers.namesrv().parse().unwrap();
     eventually("the name server has both changes", || {
-        cluster.run("root", &["user", "rm", "alpha"]);
-        cluster
-            .run("root", &["user", "alter", "omega", "--new-password-file", new.to_str().unwrap()]);
+        cluster.run_as("root", &["user", "rm", "alpha"]);
+        cluster.run_as(
+            "root",
+            &["user", "alter", "omega", "--new-password-file", new.to_str().unwrap()],
+        );
         logs_in(names, "omega", "new") && !logs_in(names, "alpha", "alpha")
     });
     brokers.pop().unwrap().kill();
-    let alone = cluster.broker("b").start();
+    let alone = cluster.broker_options("b").start();
     let tried = [("omega", "new"), ("alpha", "alpha"), ("omega", "omega")];
     assert_eq!(
         tried.map(|(user, secret)| logs_in(alone.address(), user, secret)),

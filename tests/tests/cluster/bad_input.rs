@@ -1,5 +1,5 @@
-//! promise: no-trust. Whatever comes in, the broker says what was wrong and goes on.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! promise: no-trust. The broker responds to any bad input with a clear error, and keeps serving.
+#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq_schema::admin::{CreateTopic, CreateTopicArgs, Topic, TopicArgs};
 use ringmq_schema::build::{FrameBuilder, MessageSpec, RecordBuilder};
@@ -15,141 +15,157 @@ use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::produce::Flush;
 use ringmq_schema::zerocopy::IntoBytes;
-use ringmq_tests::server::{BrokerOptions, Process};
+use ringmq_tests::server::{BrokerOptions, ServerProcess};
 use ringmq_tests::wait::eventually;
-use ringmq_tests::wire::{Answer, Wire, run};
+use ringmq_tests::wire::{WireClient, WireResponse, encode_records};
 use std::io::{ErrorKind, Read, Write};
 use std::time::Duration;
 
-struct Broker {
-    process: Process,
-    _folder: tempfile::TempDir,
+struct StandaloneBroker {
+    process: ServerProcess,
+    data_dir: tempfile::TempDir,
 }
 
-fn broker(more: &[(&str, &str)]) -> Broker {
-    let folder = tempfile::tempdir().unwrap();
-    let mut options = BrokerOptions::new("broker-a", folder.path());
-    for (flag, value) in more {
-        options = options.with(flag, value);
+fn start_broker(flags: &[(&str, &str)]) -> StandaloneBroker {
+    let directory = tempfile::tempdir().unwrap();
+    let mut options = BrokerOptions::new("broker-a", directory.path());
+    for (flag, value) in flags {
+        options = options.with_flag(flag, value);
     }
-    Broker { process: options.start(), _folder: folder }
+    StandaloneBroker { process: options.start(), data_dir: directory }
 }
 
-impl Broker {
-    fn wire(&self) -> Wire {
-        Wire::connect(self.process.address(), ANY_SHARD).unwrap()
+impl StandaloneBroker {
+    fn connect(&self) -> WireClient {
+        WireClient::connect(self.process.address(), ANY_SHARD).unwrap()
     }
 
-    /// The broker still does its work.
-    fn goes_on(&self) {
-        let mut wire = self.wire();
-        let topic = wire.create_topic("goes-on", 2).unwrap();
-        let place = (topic, 1, shard_of_queue(topic, 1, wire.shards));
-        let records = run(topic, 1, &[b"still here".to_vec()]);
-        let id = wire.produce(place, &records, 1, Flush::Sync).unwrap();
-        let answer = wire.receive().unwrap();
-        assert_eq!((answer.correlation, answer.status), (id, Status::Ok), "{}", answer.refusal());
+    /// Checks that the broker still creates a topic and stores a message.
+    fn assert_serving(&self) {
+        let mut connection = self.connect();
+        let topic = connection.create_topic("goes-on", 2).unwrap();
+        let target = (topic, 1, shard_of_queue(topic, 1, connection.shards));
+        let records = encode_records(topic, 1, &[b"still here".to_vec()]);
+        let id = connection.produce(target, &records, 1, Flush::Sync).unwrap();
+        let response = connection.receive().unwrap();
+        assert_eq!(
+            (response.correlation, response.status),
+            (id, Status::Ok),
+            "{}",
+            response.error_message()
+        );
     }
 }
 
-/// What the broker answers to raw bytes before it closes the connection.
-fn raw(broker: &Broker, greeted: bool, bytes: &[u8]) -> Answer {
-    let mut wire =
-        if greeted { broker.wire() } else { Wire::silent(broker.process.address()).unwrap() };
-    wire.stream.write_all(bytes).unwrap();
-    let answer = wire.receive().expect("an answer before the connection closes");
-    assert!(closed(&mut wire), "nothing more can be understood on this connection");
-    answer
+/// Sends raw bytes, and returns the broker's response. The broker must then close the connection.
+fn send_raw(broker: &StandaloneBroker, after_hello: bool, bytes: &[u8]) -> WireResponse {
+    let mut connection = if after_hello {
+        broker.connect()
+    } else {
+        WireClient::connect_without_hello(broker.process.address()).unwrap()
+    };
+    connection.stream.write_all(bytes).unwrap();
+    let response = connection.receive().expect("an answer before the connection closes");
+    assert!(is_closed(&mut connection), "nothing more can be understood on this connection");
+    response
 }
 
-fn closed(wire: &mut Wire) -> bool {
-    match wire.stream.read(&mut [0; 1024]) {
+fn is_closed(connection: &mut WireClient) -> bool {
+    match connection.stream.read(&mut [0; 1024]) {
         Ok(count) => count == 0,
         Err(error) => error.kind() == ErrorKind::ConnectionReset,
     }
 }
 
-fn refused(answer: &Answer, status: Status, words: &[&str]) {
-    let text = answer.refusal();
-    assert_eq!(answer.status, status, "{text}");
+fn assert_rejected(response: &WireResponse, status: Status, words: &[&str]) {
+    let text = response.error_message();
+    assert_eq!(response.status, status, "{text}");
     for word in words {
         assert!(text.contains(word), "{text:?} does not say {word:?}");
     }
 }
 
 #[test]
-fn frames_that_are_none() {
-    let broker = broker(&[]);
-    refused(&raw(&broker, false, b"GET / HTTP/1.1\r\n\r\n"), Status::BadFrame, &["RMQ1"]);
-    refused(&raw(&broker, true, &[0xff; 64]), Status::BadFrame, &["not a RingMQ frame"]);
+fn malformed_frames_are_rejected() {
+    let broker = start_broker(&[]);
+    assert_rejected(
+        &send_raw(&broker, false, b"GET / HTTP/1.1\r\n\r\n"),
+        Status::BadFrame,
+        &["RMQ1"],
+    );
+    assert_rejected(
+        &send_raw(&broker, true, &[0xff; 64]),
+        Status::BadFrame,
+        &["not a RingMQ frame"],
+    );
     let good = FrameHeader::new(Opcode::Ping.code(), 0, ANY_SHARD, Status::Ok, 1, 0, 0);
-    let mut damaged = good;
-    damaged.correlation = 2.into();
-    refused(&raw(&broker, true, damaged.as_bytes()), Status::BadFrame, &["checksum"]);
+    let mut corrupt = good;
+    corrupt.correlation = 2.into();
+    assert_rejected(&send_raw(&broker, true, corrupt.as_bytes()), Status::BadFrame, &["checksum"]);
     let mut other = good.as_bytes().to_vec();
     other[8] = 9;
-    let sum = crc32fast::hash(&other[..28]);
-    other[28..32].copy_from_slice(&sum.to_le_bytes());
-    refused(&raw(&broker, true, &other), Status::VersionMismatch, &["version 9"]);
-    broker.goes_on();
+    let checksum = crc32fast::hash(&other[..28]);
+    other[28..32].copy_from_slice(&checksum.to_le_bytes());
+    assert_rejected(&send_raw(&broker, true, &other), Status::VersionMismatch, &["version 9"]);
+    broker.assert_serving();
 }
 
 #[test]
-fn a_frame_beyond_the_limit_is_refused_before_a_byte_of_it() {
-    let broker = broker(&[("--max-frame-bytes", "1 MiB")]);
+fn an_oversized_frame_is_rejected_by_its_header() {
+    let broker = start_broker(&[("--max-frame-bytes", "1 MiB")]);
     // The header alone: the broker must not wait for the rest.
     let header = FrameHeader::new(Opcode::Produce.code(), 0, ANY_SHARD, Status::Ok, 7, 8, 3 << 20);
-    let answer = raw(&broker, true, header.as_bytes());
-    refused(&answer, Status::FrameTooLarge, &["1048576"]);
-    broker.goes_on();
+    let response = send_raw(&broker, true, header.as_bytes());
+    assert_rejected(&response, Status::FrameTooLarge, &["1048576"]);
+    broker.assert_serving();
 }
 
 #[test]
-fn half_a_frame_and_silence() {
-    let broker = broker(&[
+fn incomplete_frames_and_idle_connections_time_out() {
+    let broker = start_broker(&[
         ("--handshake-timeout", "300ms"),
         ("--frame-timeout", "300ms"),
         ("--idle-timeout", "600ms"),
     ]);
-    let mut silent = Wire::silent(broker.process.address()).unwrap();
-    let mut half = broker.wire();
+    let mut silent = WireClient::connect_without_hello(broker.process.address()).unwrap();
+    let mut half = broker.connect();
     half.stream
         .write_all(&FrameHeader::new(10, 0, 0, Status::Ok, 1, 8, 80).as_bytes()[..20])
         .unwrap();
-    let mut body = broker.wire();
+    let mut body = broker.connect();
     body.stream.write_all(FrameHeader::new(10, 0, 0, Status::Ok, 1, 8, 80).as_bytes()).unwrap();
-    let mut idle = broker.wire();
-    for wire in [&mut silent, &mut half, &mut body, &mut idle] {
-        // An answer may say why; the end must come.
-        while wire.receive().is_ok() {}
+    let mut idle = broker.connect();
+    for connection in [&mut silent, &mut half, &mut body, &mut idle] {
+        // An error response may come first, but the connection must be closed.
+        while connection.receive().is_ok() {}
     }
-    broker.goes_on();
+    broker.assert_serving();
 }
 
 #[test]
-fn a_request_before_hello_or_of_no_known_kind() {
-    let broker = broker(&[]);
-    let mut wire = Wire::silent(broker.process.address()).unwrap();
-    let answer = wire
+fn requests_before_hello_and_unknown_opcodes_are_rejected() {
+    let broker = start_broker(&[]);
+    let mut connection = WireClient::connect_without_hello(broker.process.address()).unwrap();
+    let response = connection
         .call(Opcode::Ping, ANY_SHARD, &[], |fbb| Ping::create(fbb, &PingArgs::default()))
         .unwrap();
-    refused(&answer, Status::HelloRequired, &["Hello"]);
-    let mut wire = broker.wire();
+    assert_rejected(&response, Status::HelloRequired, &["Hello"]);
+    let mut connection = broker.connect();
     let header = FrameHeader::new(999, 0, ANY_SHARD, Status::Ok, 5, 0, 0);
-    wire.stream.write_all(header.as_bytes()).unwrap();
-    refused(&wire.receive().unwrap(), Status::UnknownOpcode, &["999"]);
+    connection.stream.write_all(header.as_bytes()).unwrap();
+    assert_rejected(&connection.receive().unwrap(), Status::UnknownOpcode, &["999"]);
     for opcode in Opcode::ALL.iter().filter(|o| !o.is_served()) {
         let header = FrameHeader::new(opcode.code(), 0, ANY_SHARD, Status::Ok, 5, 0, 0);
-        wire.stream.write_all(header.as_bytes()).unwrap();
-        refused(&wire.receive().unwrap(), Status::Unsupported, &[opcode.name()]);
+        connection.stream.write_all(header.as_bytes()).unwrap();
+        assert_rejected(&connection.receive().unwrap(), Status::Unsupported, &[opcode.name()]);
     }
-    broker.goes_on();
+    broker.assert_serving();
 }
 
 #[test]
-fn tables_of_garbage() {
-    let broker = broker(&[]);
-    let mut wire = broker.wire();
+fn random_request_tables_are_rejected() {
+    let broker = start_broker(&[]);
+    let mut connection = broker.connect();
     let mut seed = 1u64;
     for opcode in Opcode::ALL.iter().filter(|o| o.is_served() && **o != Opcode::Hello) {
         for length in [0usize, 4, 8, 60, 404, 4000] {
@@ -159,87 +175,93 @@ fn tables_of_garbage() {
                 *byte = (seed >> 33) as u8;
             }
             let header = FrameHeader::new(opcode.code(), 0, ANY_SHARD, Status::Ok, 6, length, 0);
-            wire.stream.write_all(header.as_bytes()).unwrap();
-            table.resize(frame::padded(length), 0);
-            wire.stream.write_all(&table).unwrap();
-            let answer = wire.receive().unwrap();
-            // Requests that have nothing to say do not look at their table.
-            let free = matches!(opcode, Opcode::QueryShard | Opcode::Ping);
-            assert!(free || answer.status != Status::Ok, "{} took garbage", opcode.name());
+            connection.stream.write_all(header.as_bytes()).unwrap();
+            table.resize(frame::padded_len(length), 0);
+            connection.stream.write_all(&table).unwrap();
+            let response = connection.receive().unwrap();
+            // Requests without parameters ignore their table.
+            let ignores_table = matches!(opcode, Opcode::QueryShard | Opcode::Ping);
+            assert!(
+                ignores_table || response.status != Status::Ok,
+                "{} took garbage",
+                opcode.name()
+            );
         }
     }
-    broker.goes_on();
+    broker.assert_serving();
 }
 
 #[test]
-fn unknown_topics_queues_and_groups() {
-    let broker = broker(&[]);
-    let mut wire = broker.wire();
-    let topic = wire.create_topic("orders", 2).unwrap();
-    let shards = wire.shards;
+fn unknown_topics_queues_and_groups_are_rejected() {
+    let broker = start_broker(&[]);
+    let mut connection = broker.connect();
+    let topic = connection.create_topic("orders", 2).unwrap();
+    let shards = connection.shards;
     let mut produce = |topic: u32, queue: u32| {
         let shard = shard_of_queue(topic, queue, shards);
-        let records = run(topic, queue, &[vec![1]]);
-        wire.produce((topic, queue, shard), &records, 1, Flush::Sync).unwrap();
-        wire.receive().unwrap()
+        let records = encode_records(topic, queue, &[vec![1]]);
+        connection.produce((topic, queue, shard), &records, 1, Flush::Sync).unwrap();
+        connection.receive().unwrap()
     };
-    refused(&produce(topic + 50, 0), Status::UnknownTopic, &["name server"]);
-    refused(&produce(topic, 2), Status::UnknownQueue, &["2 write queues", "no queue 2"]);
+    assert_rejected(&produce(topic + 50, 0), Status::UnknownTopic, &["name server"]);
+    assert_rejected(&produce(topic, 2), Status::UnknownQueue, &["2 write queues", "no queue 2"]);
     let shard = shard_of_queue(topic, 0, shards);
     let wrong = 1 - shard;
-    let records = run(topic, 0, &[vec![1]]);
-    wire.produce((topic, 0, wrong), &records, 1, Flush::Sync).unwrap();
-    refused(&wire.receive().unwrap(), Status::WrongShard, &["is on shard"]);
+    let records = encode_records(topic, 0, &[vec![1]]);
+    connection.produce((topic, 0, wrong), &records, 1, Flush::Sync).unwrap();
+    assert_rejected(&connection.receive().unwrap(), Status::WrongShard, &["is on shard"]);
 
-    let answer = wire
+    let response = connection
         .call(Opcode::CommitOffsets, shard, &[], |fbb| {
             let entries = Some(fbb.create_vector(&[CommitEntry::new(topic, 0, 0, 0, 0, 0)]));
             let args = CommitOffsetsArgs { group: 77, entries, ..CommitOffsetsArgs::default() };
             CommitOffsets::create(fbb, &args)
         })
         .unwrap();
-    refused(&answer, Status::UnknownGroup, &["77"]);
+    assert_rejected(&response, Status::UnknownGroup, &["77"]);
 
     let mut out_of_range = |offset: u64, queue: u32| {
         let shard = shard_of_queue(topic, queue, shards);
-        let answer = wire.call(Opcode::Fetch, shard, &[], |fbb| {
+        let response = connection.call(Opcode::Fetch, shard, &[], |fbb| {
             let queues = Some(fbb.create_vector(&[FetchQueue::new(topic, queue, offset, 0, 0, 0)]));
             Fetch::create(fbb, &FetchArgs { queues, ..FetchArgs::default() })
         });
-        let answer = answer.unwrap();
-        assert_eq!(answer.status, Status::Ok, "{}", answer.refusal());
-        let table = frame::read_table::<FetchAnswer<'_>>(&answer.table).unwrap();
+        let response = response.unwrap();
+        assert_eq!(response.status, Status::Ok, "{}", response.error_message());
+        let table = frame::read_table::<FetchAnswer<'_>>(&response.table).unwrap();
         Status::from_code(table.queues().unwrap().get(0).status())
     };
     assert_eq!(out_of_range(1, 0), Status::OffsetOutOfRange);
     assert_eq!(out_of_range(u64::MAX, 1), Status::OffsetOutOfRange);
     assert_eq!(out_of_range(0, 9), Status::UnknownQueue);
-    broker.goes_on();
+    broker.assert_serving();
 }
 
 #[test]
-fn names_and_messages_outside_the_rules() {
-    let broker = broker(&[]);
-    let mut wire = broker.wire();
+fn invalid_names_and_messages_are_rejected() {
+    let broker = start_broker(&[]);
+    let mut connection = broker.connect();
     for (name, word) in [("a b", "' '"), ("", "empty"), ("%DLQ%x", "reserved"), ("a/../b", "'/'")] {
-        let error = wire.create_topic(name, 1).unwrap_err().to_string();
+        let error = connection.create_topic(name, 1).unwrap_err().to_string();
         assert!(error.contains("BadName") && error.contains(word), "{error}");
     }
     let long = "x".repeat(limits::TOPIC_NAME_BYTES_MAX + 1);
-    assert!(wire.create_topic(&long, 1).unwrap_err().to_string().contains("127"));
-    assert!(wire.create_topic("none", 0).unwrap_err().to_string().contains("BadRequest"));
-    let answer = wire
+    assert!(connection.create_topic(&long, 1).unwrap_err().to_string().contains("127"));
+    assert!(connection.create_topic("none", 0).unwrap_err().to_string().contains("BadRequest"));
+    let response = connection
         .call(Opcode::CreateTopic, ANY_SHARD, &[], |fbb| {
             let name = Some(fbb.create_string("perm"));
-            let (read_queues, write_queues, permission) = (1, 1, 77);
+            let read_queues = 1;
+            let write_queues = 1;
+            let permission = 77;
             let args =
                 TopicArgs { name, read_queues, write_queues, permission, ..TopicArgs::default() };
             let topic = Some(Topic::create(fbb, &args));
             CreateTopic::create(fbb, &CreateTopicArgs { topic })
         })
         .unwrap();
-    refused(&answer, Status::BadRequest, &["permission"]);
-    let answer = wire
+    assert_rejected(&response, Status::BadRequest, &["permission"]);
+    let response = connection
         .call(Opcode::GroupHeartbeat, ANY_SHARD, &[], |fbb| {
             let group = Some(fbb.create_string("no such/name"));
             let member = MemberId::new(1, 2);
@@ -251,44 +273,49 @@ fn names_and_messages_outside_the_rules() {
             GroupHeartbeat::create(fbb, &args)
         })
         .unwrap();
-    refused(&answer, Status::BadName, &["' '"]);
+    assert_rejected(&response, Status::BadName, &["' '"]);
 
-    let topic = wire.create_topic("orders", 1).unwrap();
-    let shard = shard_of_queue(topic, 0, wire.shards);
+    let topic = connection.create_topic("orders", 1).unwrap();
+    let shard = shard_of_queue(topic, 0, connection.shards);
     let mut send = |records: &[u8], count: u32| {
-        wire.produce((topic, 0, shard), records, count, Flush::Sync).unwrap();
-        wire.receive().unwrap()
+        connection.produce((topic, 0, shard), records, count, Flush::Sync).unwrap();
+        connection.receive().unwrap()
     };
-    let good = run(topic, 0, &[vec![7; 100]]);
-    let mut damaged = good.clone();
-    damaged[200] ^= 1;
-    refused(&send(&damaged, 1), Status::BadChecksum, &["checksum"]);
-    refused(&send(&good, 2), Status::BadRecord, &["1 records where the request says 2"]);
-    refused(&send(&[], 0), Status::BadRecord, &["0 records"]);
-    refused(&send(&good[..good.len() - 8], 1), Status::BadRecord, &["ends within"]);
-    refused(&send(&run(topic, 5, &[vec![1]]), 1), Status::BadRecord, &["another topic or queue"]);
+    let good = encode_records(topic, 0, &[vec![7; 100]]);
+    let mut corrupt = good.clone();
+    corrupt[200] ^= 1;
+    assert_rejected(&send(&corrupt, 1), Status::BadChecksum, &["checksum"]);
+    assert_rejected(&send(&good, 2), Status::BadRecord, &["1 records where the request says 2"]);
+    assert_rejected(&send(&[], 0), Status::BadRecord, &["0 records"]);
+    assert_rejected(&send(&good[..good.len() - 8], 1), Status::BadRecord, &["ends within"]);
+    assert_rejected(
+        &send(&encode_records(topic, 5, &[vec![1]]), 1),
+        Status::BadRecord,
+        &["another topic or queue"],
+    );
     let mut delayed = Vec::new();
     let spec = MessageSpec { body: b"x", deliver_ms: i64::MAX, ..MessageSpec::default() };
     RecordBuilder::new().append(&mut delayed, topic, 0, &spec).unwrap();
-    refused(&send(&delayed, 1), Status::BadRecord, &["40 days"]);
+    assert_rejected(&send(&delayed, 1), Status::BadRecord, &["40 days"]);
     let mixed = [&good[..], &delayed[..]].concat();
-    refused(&send(&mixed, 2), Status::BadRecord, &["delayed messages and others"]);
-    broker.goes_on();
+    assert_rejected(&send(&mixed, 2), Status::BadRecord, &["delayed messages and others"]);
+    broker.assert_serving();
 }
 
 #[test]
-fn a_body_above_four_mebibytes() {
-    let broker = broker(&[]);
-    let mut wire = broker.wire();
-    let topic = wire.create_topic("orders", 1).unwrap();
-    let shard = shard_of_queue(topic, 0, wire.shards);
-    // The builder refuses it; a record made by hand is refused by the broker.
+fn a_body_above_four_mebibytes_is_rejected() {
+    let broker = start_broker(&[]);
+    let mut connection = broker.connect();
+    let topic = connection.create_topic("orders", 1).unwrap();
+    let shard = shard_of_queue(topic, 0, connection.shards);
+    // The builder rejects a larger body than this, so the oversized record below is encoded by
+    // hand.
     let largest = vec![1; limits::BODY_BYTES_MAX];
-    let records = run(topic, 0, std::slice::from_ref(&largest));
-    wire.produce((topic, 0, shard), &records, 1, Flush::Sync).unwrap();
-    let answer = wire.receive().unwrap();
-    assert_eq!(answer.status, Status::Ok, "{}", answer.refusal());
-    let fetched = wire.fetch((topic, 0, shard), 0, 1000).unwrap();
+    let records = encode_records(topic, 0, std::slice::from_ref(&largest));
+    connection.produce((topic, 0, shard), &records, 1, Flush::Sync).unwrap();
+    let response = connection.receive().unwrap();
+    assert_eq!(response.status, Status::Ok, "{}", response.error_message());
+    let fetched = connection.fetch((topic, 0, shard), 0, 1000).unwrap();
     assert_eq!(fetched.bodies[0].1, largest);
     let body = vec![1u8; limits::BODY_BYTES_MAX + 100_000];
     let mut frame = Vec::new();
@@ -301,7 +328,7 @@ fn a_body_above_four_mebibytes() {
         fbb.finished_data().to_vec()
     };
     let mut header = ringmq_schema::record::RecordHeader::new(
-        ringmq_schema::record::Kind::Message,
+        ringmq_schema::record::RecordKind::Message,
         payload.len(),
     );
     header.topic = topic.into();
@@ -313,62 +340,62 @@ fn a_body_above_four_mebibytes() {
         use ringmq_schema::produce::{Produce, ProduceArgs};
         Produce::create(fbb, &ProduceArgs { topic, records: 1, ..ProduceArgs::default() })
     });
-    wire.stream.write_all(&frame).unwrap();
-    let answer = wire.receive().unwrap();
-    refused(&answer, Status::MessageTooLarge, &["at most"]);
-    broker.goes_on();
+    connection.stream.write_all(&frame).unwrap();
+    let response = connection.receive().unwrap();
+    assert_rejected(&response, Status::MessageTooLarge, &["at most"]);
+    broker.assert_serving();
 }
 
 #[test]
-fn a_connection_too_many() {
-    let broker = broker(&[("--max-connections", "3")]);
+fn a_connection_beyond_the_limit_is_rejected() {
+    let broker = start_broker(&[("--max-connections", "3")]);
     let mut held = Vec::new();
-    let refusal = loop {
-        match Wire::connect(broker.process.address(), ANY_SHARD) {
-            Ok(wire) => held.push(wire),
+    let rejection = loop {
+        match WireClient::connect(broker.process.address(), ANY_SHARD) {
+            Ok(connection) => held.push(connection),
             Err(error) => break error.to_string(),
         }
         assert!(held.len() <= 3);
     };
-    assert!(refusal.contains("TooManyConnections"), "{refusal}");
+    assert!(rejection.contains("TooManyConnections"), "{rejection}");
     held.clear();
     eventually("a place is free again", || {
-        Wire::connect(broker.process.address(), ANY_SHARD).is_ok()
+        WireClient::connect(broker.process.address(), ANY_SHARD).is_ok()
     });
 }
 
 #[test]
-fn a_second_broker_a_taken_port_a_directory_that_cannot_be() {
-    let first = broker(&[]);
-    let options = BrokerOptions::new("broker-b", first._folder.path());
-    let error = Process::try_start("second", "ringmq-broker", &options.args()).unwrap_err();
+fn a_broker_does_not_start_with_a_bad_directory_port_or_flag() {
+    let first = start_broker(&[]);
+    let options = BrokerOptions::new("broker-b", first.data_dir.path());
+    let error = ServerProcess::try_start("second", "ringmq-broker", &options.args()).unwrap_err();
     assert!(error.contains("another broker"), "{error}");
-    let folder = tempfile::tempdir().unwrap();
-    let mut options = BrokerOptions::new("broker-b", folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let mut options = BrokerOptions::new("broker-b", directory.path());
     options.port = first.process.address().port();
-    let error = Process::try_start("taken", "ringmq-broker", &options.args()).unwrap_err();
+    let error = ServerProcess::try_start("taken", "ringmq-broker", &options.args()).unwrap_err();
     assert!(error.contains("in use"), "{error}");
     let options = BrokerOptions::new("broker-b", std::path::Path::new("/proc/nowhere"));
-    let error = Process::try_start("nowhere", "ringmq-broker", &options.args()).unwrap_err();
+    let error = ServerProcess::try_start("nowhere", "ringmq-broker", &options.args()).unwrap_err();
     assert!(error.contains("/proc/nowhere"), "{error}");
-    let options = BrokerOptions::new("b", folder.path()).with("--segmnt-bytes", "1 MiB");
-    let error = Process::try_start("typo", "ringmq-broker", &options.args()).unwrap_err();
+    let options = BrokerOptions::new("b", directory.path()).with_flag("--segmnt-bytes", "1 MiB");
+    let error = ServerProcess::try_start("typo", "ringmq-broker", &options.args()).unwrap_err();
     assert!(error.contains("segment-bytes"), "{error}");
-    let options = BrokerOptions::new("b", folder.path()).with("--listen", "0.0.0.0");
-    let error = Process::try_start("open", "ringmq-broker", &options.args()).unwrap_err();
+    let options = BrokerOptions::new("b", directory.path()).with_flag("--listen", "0.0.0.0");
+    let error = ServerProcess::try_start("open", "ringmq-broker", &options.args()).unwrap_err();
     assert!(error.contains("insecure"), "{error}");
-    first.goes_on();
+    first.assert_serving();
 }
 
 #[test]
-fn random_bytes_on_many_connections() {
-    let broker = broker(&[("--frame-timeout", "500ms"), ("--handshake-timeout", "500ms")]);
+fn a_broker_survives_random_bytes_on_many_connections() {
+    let broker = start_broker(&[("--frame-timeout", "500ms"), ("--handshake-timeout", "500ms")]);
     let mut seed = 7u64;
     for round in 0..100usize {
-        let mut wire = if round % 2 == 0 {
-            Wire::silent(broker.process.address()).unwrap()
+        let mut connection = if round % 2 == 0 {
+            WireClient::connect_without_hello(broker.process.address()).unwrap()
         } else {
-            broker.wire()
+            broker.connect()
         };
         let bytes: Vec<u8> = (0..round * 37)
             .map(|_| {
@@ -376,34 +403,34 @@ fn random_bytes_on_many_connections() {
                 (seed >> 40) as u8
             })
             .collect();
-        wire.stream.set_write_timeout(Some(Duration::from_secs(5))).unwrap();
-        // The broker may have closed meanwhile: that is its answer.
-        let _ = wire.stream.write_all(&bytes);
+        connection.stream.set_write_timeout(Some(Duration::from_secs(5))).unwrap();
+        // The broker may have closed the connection meanwhile, which is a valid reaction.
+        let _ = connection.stream.write_all(&bytes);
     }
-    broker.goes_on();
+    broker.assert_serving();
 }
 
 /// promise: bounded.
 #[test]
-fn topics_queues_members_and_fetches_beyond_their_limits() {
-    let broker = broker(&[
+fn topics_queues_members_and_fetches_beyond_their_limits_are_rejected() {
+    let broker = start_broker(&[
         ("--max-topics", "3"),
         ("--max-queues", "10"),
         ("--max-members", "1"),
         ("--max-waiting-fetches", "2"),
     ]);
-    let mut wire = broker.wire();
-    let topic = wire.create_topic("one", 4).unwrap();
-    wire.create_topic("two", 4).unwrap();
-    let error = wire.create_topic("wide", 4).unwrap_err().to_string();
+    let mut connection = broker.connect();
+    let topic = connection.create_topic("one", 4).unwrap();
+    connection.create_topic("two", 4).unwrap();
+    let error = connection.create_topic("wide", 4).unwrap_err().to_string();
     assert!(error.contains("TooMany") && error.contains("at most 10"), "{error}");
-    wire.create_topic("three", 1).unwrap();
-    let error = wire.create_topic("four", 1).unwrap_err().to_string();
+    connection.create_topic("three", 1).unwrap();
+    let error = connection.create_topic("four", 1).unwrap_err().to_string();
     assert!(error.contains("TooMany") && error.contains("3 topics"), "{error}");
 
-    let group_shard = ringmq_schema::placement::shard_of_group("g", wire.shards);
+    let group_shard = ringmq_schema::placement::shard_of_group("g", connection.shards);
     let mut join = |member: u64| {
-        let answer = wire.call(Opcode::GroupHeartbeat, group_shard, &[], |fbb| {
+        let response = connection.call(Opcode::GroupHeartbeat, group_shard, &[], |fbb| {
             let group = Some(fbb.create_string("g"));
             let member = MemberId::new(1, member);
             let args = GroupHeartbeatArgs {
@@ -413,21 +440,24 @@ fn topics_queues_members_and_fetches_beyond_their_limits() {
             };
             GroupHeartbeat::create(fbb, &args)
         });
-        answer.unwrap()
+        response.unwrap()
     };
     assert_eq!(join(1).status, Status::Ok);
-    refused(&join(2), Status::TooMany, &["1 members"]);
+    assert_rejected(&join(2), Status::TooMany, &["1 members"]);
 
-    let shard = shard_of_queue(topic, 0, wire.shards);
+    let shard = shard_of_queue(topic, 0, connection.shards);
     let mut wait = || {
-        wire.send(Opcode::Fetch, shard, &[], |fbb| {
-            let queues = Some(fbb.create_vector(&[FetchQueue::new(topic, 0, 0, 0, 0, 0)]));
-            Fetch::create(fbb, &FetchArgs { queues, wait_ms: 60_000, ..FetchArgs::default() })
-        })
-        .unwrap()
+        connection
+            .send(Opcode::Fetch, shard, &[], |fbb| {
+                let queues = Some(fbb.create_vector(&[FetchQueue::new(topic, 0, 0, 0, 0, 0)]));
+                Fetch::create(fbb, &FetchArgs { queues, wait_ms: 60_000, ..FetchArgs::default() })
+            })
+            .unwrap()
     };
-    let (_first, _second, third) = (wait(), wait(), wait());
-    let answer = wire.receive().unwrap();
-    assert_eq!(answer.correlation, third);
-    refused(&answer, Status::Busy, &["2 fetches wait"]);
+    let _first = wait();
+    let _second = wait();
+    let third = wait();
+    let response = connection.receive().unwrap();
+    assert_eq!(response.correlation, third);
+    assert_rejected(&response, Status::Busy, &["2 fetches wait"]);
 }

@@ -1,13 +1,13 @@
 //! Brokers that come back at another address, or with other data: no message and no commit reaches the wrong broker
 //! or the wrong topic, and consumers continue.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq::{
     Client, ConsumeFrom, Filter, Message, MissedCause, Producer, PullConsumer, Queue, TopicSpec,
 };
 use ringmq_tests::durability::restart;
-use ringmq_tests::server::{BrokerOptions, PATIENCE, binary, namesrv, namesrv_at};
-use ringmq_tests::site::{bounds, send_all, wait_for_brokers, wait_for_topic};
+use ringmq_tests::server::{BrokerOptions, WAIT_TIMEOUT, binary, start_namesrv, start_namesrv_at};
+use ringmq_tests::test_cluster::{queue_bounds, send_all, wait_for_brokers, wait_for_topic};
 use ringmq_tests::wait::{eventually, until_ok};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,61 +16,67 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
-const SOON: Duration = Duration::from_millis(300);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
-fn broker(name: &str, folder: &Path, namesrv: SocketAddr) -> BrokerOptions {
-    let mut options = BrokerOptions::new(name, &folder.join(name));
+fn broker_options(name: &str, directory: &Path, namesrv: SocketAddr) -> BrokerOptions {
+    let mut options = BrokerOptions::new(name, &directory.join(name));
     (options.namesrv, options.shards) = (vec![namesrv], 1);
     options
 }
 
-async fn reader(client: &Client, group: &str, topic: &str) -> PullConsumer {
+async fn start_consumer(client: &Client, group: &str, topic: &str) -> PullConsumer {
     let consumer = client.pull_consumer(group).from(ConsumeFrom::First);
     consumer.subscribe(topic, Filter::all()).build().await.unwrap()
 }
 
-/// Polls until this many messages came.
-async fn read(consumer: &mut PullConsumer, count: usize) -> Vec<String> {
-    let (begun, mut bodies) = (Instant::now(), Vec::new());
+/// Polls until `count` messages have arrived, and returns their bodies.
+async fn poll_bodies(consumer: &mut PullConsumer, count: usize) -> Vec<String> {
+    let started = Instant::now();
+    let mut bodies = Vec::new();
     while bodies.len() < count {
-        assert!(begun.elapsed() < PATIENCE, "{} of {count} messages came", bodies.len());
-        let records = consumer.poll(SOON).await.unwrap();
+        assert!(started.elapsed() < WAIT_TIMEOUT, "{} of {count} messages came", bodies.len());
+        let records = consumer.poll(SHORT_TIMEOUT).await.unwrap();
         bodies.extend(records.iter().map(|r| String::from_utf8(r.body().to_vec()).unwrap()));
     }
     bodies
 }
 
-/// Tries until it succeeds: what a program does with an error that passes.
-async fn retried<T>(what: &str, mut attempt: impl AsyncFnMut() -> ringmq::Result<T>) -> T {
+/// Retries until the call succeeds, as an application would. Every error must be retryable.
+async fn retry_transient<T>(what: &str, mut attempt: impl AsyncFnMut() -> ringmq::Result<T>) -> T {
     until_ok(what, async || {
         attempt().await.inspect_err(|error| assert!(error.is_retryable(), "{what}: {error}"))
     })
     .await
 }
 
-/// What a group has committed on each broker of a topic.
-async fn committed(client: &Client, group: &str, topic: &str) -> BTreeMap<String, Option<u64>> {
+/// The offset that a group has committed on each broker of a topic.
+async fn committed_offsets(
+    client: &Client,
+    group: &str,
+    topic: &str,
+) -> BTreeMap<String, Option<u64>> {
     let lag = client.admin().lag(group).await.unwrap();
-    let of = lag.into_iter().filter(|lag| *lag.queue.topic == *topic);
-    of.map(|lag| (lag.queue.broker.to_string(), lag.committed)).collect()
+    let in_topic = lag.into_iter().filter(|lag| *lag.queue.topic == *topic);
+    in_topic.map(|lag| (lag.queue.broker.to_string(), lag.committed)).collect()
 }
 
-fn to(topic: &str, broker: &str, count: u64) -> impl Iterator<Item = Message> {
+fn messages_for(topic: &str, broker: &str, count: u64) -> impl Iterator<Item = Message> {
     let queue = Queue::new(topic, broker, 0);
     (0..count).map(move |n| Message::new(&*queue.topic, format!("{n}")).queue(queue.clone()))
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn brokers_that_swap_addresses_get_nothing_that_is_the_others() {
-    let folder = tempfile::tempdir().unwrap();
-    let names = namesrv("names");
-    let at = names.address();
-    let mut a = broker("broker-a", folder.path(), at);
-    let mut b = broker("broker-b", folder.path(), at);
-    let (on_a, on_b) = (a.start(), b.start());
+async fn brokers_that_swap_addresses_get_none_of_each_others_requests() {
+    let directory = tempfile::tempdir().unwrap();
+    let name_server = start_namesrv("names");
+    let at = name_server.address();
+    let mut a = broker_options("broker-a", directory.path(), at);
+    let mut b = broker_options("broker-b", directory.path(), at);
+    let running_a = a.start();
+    let running_b = b.start();
     let client = Client::connect(at.to_string()).await.unwrap();
     wait_for_brokers(&client, 2).await;
-    // Their topics have each other's numbers.
+    // Create the topics in opposite orders, so that their ids are swapped between the brokers.
     for (broker, topic) in [
         ("broker-a", "orders"),
         ("broker-a", "invoices"),
@@ -80,39 +86,44 @@ async fn brokers_that_swap_addresses_get_nothing_that_is_the_others() {
         let spec = TopicSpec::new(topic).queues(1).on_broker(broker);
         client.admin().create_topic(spec).await.unwrap();
     }
-    let producer = client.producer("shop").timeout(SOON).build().await.unwrap();
-    send_all(&producer, to("orders", "broker-a", 50).chain(to("orders", "broker-b", 5))).await;
-    let mut consumer = reader(&client, "billing", "orders").await;
-    read(&mut consumer, 55).await;
+    let producer = client.producer("shop").timeout(SHORT_TIMEOUT).build().await.unwrap();
+    send_all(
+        &producer,
+        messages_for("orders", "broker-a", 50).chain(messages_for("orders", "broker-b", 5)),
+    )
+    .await;
+    let mut consumer = start_consumer(&client, "billing", "orders").await;
+    poll_bodies(&mut consumer, 55).await;
 
-    // The name server is away: nobody tells the client of what changes.
-    names.kill();
-    (a.port, b.port) = (on_b.address().port(), on_a.address().port());
-    assert_eq!((on_a.terminate(), on_b.terminate()), (Some(0), Some(0)));
-    let _on = (restart(&a), restart(&b));
-    let lost = consumer.commit().await.unwrap_err();
-    assert!(lost.is_retryable(), "{lost}");
+    // The name server is offline, so the client does not learn of the new addresses.
+    name_server.kill();
+    (a.port, b.port) = (running_b.address().port(), running_a.address().port());
+    assert_eq!((running_a.terminate(), running_b.terminate()), (Some(0), Some(0)));
+    let _running = (restart(&a), restart(&b));
+    let error = consumer.commit().await.unwrap_err();
+    assert!(error.is_retryable(), "{error}");
     let mut sent = 55;
     sent += try_to_send(&producer).await;
 
-    let _names = namesrv_at("names", at);
-    retried("commit", async || consumer.commit().await).await;
-    let _more = retried("send", async || producer.send(Message::new("orders", "more")).await).await;
+    let _names = start_namesrv_at("names", at);
+    retry_transient("commit", async || consumer.commit().await).await;
+    let _more =
+        retry_transient("send", async || producer.send(Message::new("orders", "more")).await).await;
     wait_for_brokers(&client, 2).await;
     let expected =
         BTreeMap::from([("broker-a".to_owned(), Some(50)), ("broker-b".to_owned(), Some(5))]);
-    assert_eq!(committed(&client, "billing", "orders").await, expected);
+    assert_eq!(committed_offsets(&client, "billing", "orders").await, expected);
     let end = async |topic: &str| -> u64 {
-        bounds(&client, topic).await.values().map(|(_, end)| end).sum()
+        queue_bounds(&client, topic).await.values().map(|(_, end)| end).sum()
     };
     assert_eq!(end("invoices").await, 0, "messages for another topic");
     assert!(end("orders").await > sent, "each acknowledged message is there");
-    read(&mut consumer, 1).await;
-    consumer.close(SOON).await.unwrap();
+    poll_bodies(&mut consumer, 1).await;
+    consumer.close(SHORT_TIMEOUT).await.unwrap();
     client.shutdown(Duration::from_secs(5)).await.unwrap();
 }
 
-/// Sends to whom it may reach; returns how many messages were acknowledged.
+/// Tries four sends; returns how many messages were acknowledged.
 async fn try_to_send(producer: &Producer) -> u64 {
     let mut acknowledged = 0;
     for _ in 0..4 {
@@ -125,85 +136,86 @@ async fn try_to_send(producer: &Producer) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_with_older_data_gives_every_new_message_and_no_number_twice() {
-    let folder = tempfile::tempdir().unwrap();
-    let names = namesrv("names");
-    let mut a = broker("broker-a", folder.path(), names.address());
-    let copy = folder.path().join("copy");
-    let on = a.start();
-    a.port = on.address().port();
-    let client = Client::connect(names.address().to_string()).await.unwrap();
+async fn a_restored_broker_delivers_every_new_message_and_reuses_no_topic_id() {
+    let directory = tempfile::tempdir().unwrap();
+    let name_server = start_namesrv("names");
+    let mut a = broker_options("broker-a", directory.path(), name_server.address());
+    let backup = directory.path().join("copy");
+    let running = a.start();
+    a.port = running.address().port();
+    let client = Client::connect(name_server.address().to_string()).await.unwrap();
     wait_for_brokers(&client, 1).await;
     client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
     let producer = client.producer("shop").timeout(Duration::from_secs(30)).build().await.unwrap();
-    send_all(&producer, to("orders", "broker-a", 10)).await;
+    send_all(&producer, messages_for("orders", "broker-a", 10)).await;
     let missed = Arc::new(Mutex::new(Vec::new()));
     let into = Arc::clone(&missed);
     let consumer = client.pull_consumer("billing").from(ConsumeFrom::First);
     let consumer = consumer.on_missed(move |missed| into.lock().unwrap().push(missed.clone()));
     let mut consumer = consumer.subscribe("orders", Filter::all()).build().await.unwrap();
-    read(&mut consumer, 10).await;
+    poll_bodies(&mut consumer, 10).await;
     consumer.commit().await.unwrap();
 
-    assert_eq!(on.terminate(), Some(0));
-    copy_folder(&a.data_dir, &copy);
-    let on = restart(&a);
+    assert_eq!(running.terminate(), Some(0));
+    copy_directory(&a.data_dir, &backup);
+    let running = restart(&a);
     let started = SystemTime::now();
     wait_for_topic(&client, "orders").await;
     client.admin().create_topic(TopicSpec::new("invoices").queues(1)).await.unwrap();
     let before = client.admin().route("invoices").await.unwrap();
-    send_all(&producer, to("orders", "broker-a", 30)).await;
-    read(&mut consumer, 30).await;
+    send_all(&producer, messages_for("orders", "broker-a", 30)).await;
+    poll_bodies(&mut consumer, 30).await;
     consumer.commit().await.unwrap();
 
-    on.kill();
+    running.kill();
     std::fs::remove_dir_all(&a.data_dir).unwrap();
-    std::fs::rename(&copy, &a.data_dir).unwrap();
-    // Numbers go by the seconds at which a broker is started: more of them pass than topics were made.
+    std::fs::rename(&backup, &a.data_dir).unwrap();
+    // Topic ids derive from the broker's start time in seconds, so let more seconds pass than
+    // topics were created.
     tokio::time::sleep(Duration::from_secs(5).saturating_sub(started.elapsed().unwrap())).await;
-    let on = restart(&a);
+    let running = restart(&a);
     wait_for_topic(&client, "orders").await;
     let new = (0..25).map(|n| Message::new("orders", format!("new {n}")));
     send_all(&producer, new).await;
-    let got = read(&mut consumer, 25).await;
+    let received = poll_bodies(&mut consumer, 25).await;
     let expected: Vec<String> = (0..25).map(|n| format!("new {n}")).collect();
-    assert_eq!(got, expected, "those at offsets that were read before");
-    retried("commit", async || consumer.commit().await).await;
+    assert_eq!(received, expected, "those at offsets that were read before");
+    retry_transient("commit", async || consumer.commit().await).await;
     assert_eq!(
-        committed(&client, "billing", "orders").await,
+        committed_offsets(&client, "billing", "orders").await,
         BTreeMap::from([("broker-a".to_owned(), Some(35))])
     );
-    let told = missed.lock().unwrap().clone();
-    assert_eq!(told.len(), 1, "{told:?}");
-    assert_eq!((told[0].offsets.clone(), told[0].cause), (10..40, MissedCause::Lost));
-    let reported = || on.metric("ringmq_queues_set_back_total") >= 1.0;
+    let reports = missed.lock().unwrap().clone();
+    assert_eq!(reports.len(), 1, "{reports:?}");
+    assert_eq!((reports[0].offsets.clone(), reports[0].cause), (10..40, MissedCause::Lost));
+    let reported = || running.metric("ringmq_queues_set_back_total") >= 1.0;
     eventually("the broker reports it", reported);
     client.admin().create_topic(TopicSpec::new("refunds").queues(1)).await.unwrap();
     let after = client.admin().route("refunds").await.unwrap();
     assert_ne!(after.brokers[0].topic_id, before.brokers[0].topic_id);
-    consumer.close(SOON).await.unwrap();
+    consumer.close(SHORT_TIMEOUT).await.unwrap();
     client.shutdown(Duration::from_secs(5)).await.unwrap();
 }
 
 /// Waits until a consumer reads every queue.
-async fn until_it_has_all(consumer: &mut PullConsumer) {
-    let begun = Instant::now();
+async fn wait_for_all_queues(consumer: &mut PullConsumer) {
+    let started = Instant::now();
     while consumer.positions().len() < 8 {
-        assert!(begun.elapsed() < PATIENCE, "{:?}", consumer.positions());
+        assert!(started.elapsed() < WAIT_TIMEOUT, "{:?}", consumer.positions());
         consumer.poll(Duration::from_millis(10)).await.unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_queue_of_an_older_copy_is_reported_at_its_first_start() {
-    let folder = tempfile::tempdir().unwrap();
-    let names = namesrv("names");
-    let mut a = broker("broker-a", folder.path(), names.address());
+async fn every_queue_of_a_restored_backup_is_reported_at_its_first_start() {
+    let directory = tempfile::tempdir().unwrap();
+    let name_server = start_namesrv("names");
+    let mut a = broker_options("broker-a", directory.path(), name_server.address());
     a.shards = 2;
-    let copy = folder.path().join("copy");
-    let on = a.start();
-    a.port = on.address().port();
-    let client = Client::connect(names.address().to_string()).await.unwrap();
+    let backup = directory.path().join("copy");
+    let running = a.start();
+    a.port = running.address().port();
+    let client = Client::connect(name_server.address().to_string()).await.unwrap();
     wait_for_brokers(&client, 1).await;
     client.admin().create_topic(TopicSpec::new("orders").queues(8)).await.unwrap();
     let producer = client.producer("shop").timeout(Duration::from_secs(30)).build().await.unwrap();
@@ -213,43 +225,44 @@ async fn every_queue_of_an_older_copy_is_reported_at_its_first_start() {
     };
     let mut consumers = Vec::new();
     for group in ["billing", "shipping"] {
-        let mut consumer = reader(&client, group, "orders").await;
-        until_it_has_all(&mut consumer).await;
+        let mut consumer = start_consumer(&client, group, "orders").await;
+        wait_for_all_queues(&mut consumer).await;
         consumers.push(consumer);
     }
-    assert_eq!(on.terminate(), Some(0));
-    copy_folder(&a.data_dir, &copy);
+    assert_eq!(running.terminate(), Some(0));
+    copy_directory(&a.data_dir, &backup);
 
-    let on = restart(&a);
+    let running = restart(&a);
     wait_for_topic(&client, "orders").await;
-    // The queues go to another member and come back: the copy knows nothing of that.
-    let mut other = reader(&client, "billing", "orders").await;
-    let begun = Instant::now();
+    // The queues go to another member and come back: the backup knows nothing of that.
+    let mut other = start_consumer(&client, "billing", "orders").await;
+    let started = Instant::now();
     while other.positions().is_empty() {
-        assert!(begun.elapsed() < PATIENCE, "nothing goes to the other member");
+        assert!(started.elapsed() < WAIT_TIMEOUT, "nothing goes to the other member");
         consumers[0].poll(Duration::from_millis(10)).await.unwrap();
         other.poll(Duration::from_millis(10)).await.unwrap();
     }
-    other.close(SOON).await.unwrap();
-    until_it_has_all(&mut consumers[0]).await;
+    other.close(SHORT_TIMEOUT).await.unwrap();
+    wait_for_all_queues(&mut consumers[0]).await;
     send_all(&producer, to_each()).await;
     for consumer in &mut consumers {
-        read(consumer, 8).await;
+        poll_bodies(consumer, 8).await;
         consumer.commit().await.unwrap();
-        // It asks for no messages, and so only its membership leads it to the broker.
+        // A paused consumer fetches nothing, so only its group membership makes it contact the
+        // broker.
         for (queue, _) in consumer.positions() {
             consumer.pause(&queue);
         }
     }
-    assert_eq!(on.terminate(), Some(0));
+    assert_eq!(running.terminate(), Some(0));
     std::fs::remove_dir_all(&a.data_dir).unwrap();
-    std::fs::rename(&copy, &a.data_dir).unwrap();
+    std::fs::rename(&backup, &a.data_dir).unwrap();
 
-    let on = restart(&a);
-    let reported = || on.metric("ringmq_queues_set_back_total") >= 8.0;
+    let running = restart(&a);
+    let reported = || running.metric("ringmq_queues_set_back_total") >= 8.0;
     eventually("each queue is reported", reported);
     let mut status = Command::new(binary("ringmq"));
-    status.args(["cluster", "status", "--namesrv", &names.address().to_string()]);
+    status.args(["cluster", "status", "--namesrv", &name_server.address().to_string()]);
     let status = String::from_utf8(status.output().unwrap().stdout).unwrap();
     assert!(status.contains("lost the newest messages of 8 queues"), "{status}");
     for consumer in consumers {
@@ -258,13 +271,14 @@ async fn every_queue_of_an_older_copy_is_reported_at_its_first_start() {
     client.shutdown(Duration::from_secs(5)).await.unwrap();
 }
 
-fn copy_folder(from: &Path, to: &Path) {
+fn copy_directory(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();
-        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        let from = entry.path();
+        let to = to.join(entry.file_name());
         match entry.file_type().unwrap().is_dir() {
-            true => copy_folder(&from, &to),
+            true => copy_directory(&from, &to),
             false => drop(std::fs::copy(&from, &to).unwrap()),
         }
     }

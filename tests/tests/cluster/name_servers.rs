@@ -1,10 +1,10 @@
 //! Where clients and brokers find their name servers, and how they follow the changes.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq::{Client, ErrorKind, Message, TopicSpec};
-use ringmq_tests::runtime::Runtime;
-use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, binary, namesrv};
-use ringmq_tests::site::{read_topic, wait_for_brokers};
+use ringmq_tests::runtime::TestRuntime;
+use ringmq_tests::server::{BrokerOptions, ServerProcess, WAIT_TIMEOUT, binary, start_namesrv};
+use ringmq_tests::test_cluster::{read_topic, wait_for_brokers};
 use ringmq_tests::wait::eventually;
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -15,93 +15,95 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// How often the web server is asked.
-const POLL: Duration = Duration::from_millis(50);
+/// How often the web server is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A web server that gives everybody the same answer.
-struct Web {
+/// A web server for name server discovery that gives the same response to every request.
+struct DiscoveryServer {
     address: SocketAddr,
-    answer: Arc<Mutex<String>>,
-    asked: Arc<AtomicU64>,
+    response: Arc<Mutex<String>>,
+    requests: Arc<AtomicU64>,
 }
 
-impl Web {
-    fn start(answer: &str) -> Web {
+impl DiscoveryServer {
+    fn start(response: &str) -> DiscoveryServer {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let (answer, asked) = (Arc::new(Mutex::new(answer.to_owned())), Arc::default());
-        let web = Web { address, answer, asked };
-        let (answer, asked) = (web.answer.clone(), web.asked.clone());
+        let response = Arc::new(Mutex::new(response.to_owned()));
+        let requests = Arc::default();
+        let web = DiscoveryServer { address, response, requests };
+        let response = web.response.clone();
+        let requests = web.requests.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
-                // Whoever asks may be killed meanwhile.
-                let _ = serve(stream, &answer.lock().unwrap().clone());
-                asked.fetch_add(1, Ordering::Relaxed);
+                // The client may have been killed meanwhile.
+                let _ = serve(stream, &response.lock().unwrap().clone());
+                requests.fetch_add(1, Ordering::Relaxed);
             }
         });
         web
     }
 
-    fn naming(servers: &[&Process]) -> Web {
-        Web::start(&page("200 OK", &list(servers)))
+    fn listing(servers: &[&ServerProcess]) -> DiscoveryServer {
+        DiscoveryServer::start(&http_response("200 OK", &address_list(servers)))
     }
 
-    fn answer(&self, answer: &str) {
-        answer.clone_into(&mut self.answer.lock().unwrap());
+    fn set_response(&self, response: &str) {
+        response.clone_into(&mut self.response.lock().unwrap());
     }
 
     fn url(&self) -> String {
         format!("http://{}/namesrv", self.address)
     }
 
-    /// Waits until it was asked this many times more.
-    fn wait_asked(&self, times: u64) {
-        let goal = self.asked.load(Ordering::Relaxed) + times;
-        eventually("the web server is asked", || self.asked.load(Ordering::Relaxed) >= goal);
+    /// Waits for `times` more requests.
+    fn wait_for_requests(&self, times: u64) {
+        let goal = self.requests.load(Ordering::Relaxed) + times;
+        eventually("the web server is asked", || self.requests.load(Ordering::Relaxed) >= goal);
     }
 
-    /// A broker that asks it.
-    fn broker(&self, folder: &Path) -> BrokerOptions {
-        BrokerOptions::new("broker-a", folder)
-            .with("--namesrv-url", &self.url())
-            .with("--namesrv-poll", "50ms")
+    /// Options for a broker that gets its name servers from this web server.
+    fn broker_options(&self, directory: &Path) -> BrokerOptions {
+        BrokerOptions::new("broker-a", directory)
+            .with_flag("--namesrv-url", &self.url())
+            .with_flag("--namesrv-poll", "50ms")
     }
 
-    /// A client that asks it.
+    /// A client that gets its name servers from this web server.
     async fn client(&self) -> Client {
-        let client = Client::builder(self.url()).name_server_poll(POLL);
-        client.connect_timeout(PATIENCE).request_timeout(PATIENCE).connect().await.unwrap()
+        let client = Client::builder(self.url()).name_server_poll(POLL_INTERVAL);
+        client.connect_timeout(WAIT_TIMEOUT).request_timeout(WAIT_TIMEOUT).connect().await.unwrap()
     }
 }
 
-fn serve(mut stream: TcpStream, answer: &str) -> std::io::Result<()> {
+fn serve(mut stream: TcpStream, response: &str) -> std::io::Result<()> {
     for line in BufReader::new(&stream).lines() {
         if line?.is_empty() {
             break;
         }
     }
-    stream.write_all(answer.as_bytes())
+    stream.write_all(response.as_bytes())
 }
 
-fn page(status: &str, body: &str) -> String {
+fn http_response(status: &str, body: &str) -> String {
     format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len())
 }
 
-fn list(servers: &[&Process]) -> String {
+fn address_list(servers: &[&ServerProcess]) -> String {
     let addresses: Vec<String> = servers.iter().map(|s| s.address().to_string()).collect();
     addresses.join(";")
 }
 
-/// A name server that shows its metrics.
-fn open_namesrv(name: &str) -> Process {
+/// Starts a name server that serves its metrics.
+fn namesrv_with_metrics(name: &str) -> ServerProcess {
     let args = ["--listen=127.0.0.1:0", "--http-listen=127.0.0.1:0", "--name", name];
-    Process::start(name, "ringmq-namesrv", &args.map(str::to_owned))
+    ServerProcess::start(name, "ringmq-namesrv", &args.map(str::to_owned))
 }
 
-/// A command that runs until it is killed.
-struct Following(Child);
+/// A `topic consume --follow` process, which is killed when it is dropped.
+struct FollowCommand(Child);
 
-impl Drop for Following {
+impl Drop for FollowCommand {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -111,18 +113,18 @@ impl Drop for Following {
 /// promise: ack-is-durable.
 #[test]
 fn clients_and_brokers_follow_a_web_server_to_other_name_servers_and_lose_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let [first, second] = ["first", "second"].map(open_namesrv);
-    let web = Web::naming(&[&first]);
-    let broker = web.broker(folder.path()).start();
-    let runtime = Runtime::new();
+    let directory = tempfile::tempdir().unwrap();
+    let [first, second] = ["first", "second"].map(namesrv_with_metrics);
+    let web = DiscoveryServer::listing(&[&first]);
+    let broker = web.broker_options(directory.path()).start();
+    let runtime = TestRuntime::new();
     let client = runtime.block_on(async {
         let client = web.client().await;
         wait_for_brokers(&client, 1).await;
         client.admin().create_topic(TopicSpec::new("t").queues(2)).await.unwrap();
         client
     });
-    let producer = runtime.block_on(client.producer("p").timeout(PATIENCE).build()).unwrap();
+    let producer = runtime.block_on(client.producer("p").timeout(WAIT_TIMEOUT).build()).unwrap();
     let stop = Arc::new(AtomicBool::new(false));
     let has_to_stop = stop.clone();
     let sending = runtime.spawn(async move {
@@ -134,15 +136,15 @@ fn clients_and_brokers_follow_a_web_server_to_other_name_servers_and_lose_nothin
         }
         sent
     });
-    web.answer(&page("200 OK", &list(&[&second])));
-    let connections = |server: &Process| server.metric("ringmq_namesrv_connections");
+    web.set_response(&http_response("200 OK", &address_list(&[&second])));
+    let connections = |server: &ServerProcess| server.metric("ringmq_namesrv_connections");
     eventually("everybody has left the first", || connections(&first) == 0.0);
     assert_eq!(broker.metric("ringmq_namesrv_links"), 1.0);
     first.kill();
     runtime.block_on(async {
         // Only a name server can say where a new topic is.
         client.admin().create_topic(TopicSpec::new("new").queues(1)).await.unwrap();
-        let producer = client.producer("new").timeout(PATIENCE).build().await.unwrap();
+        let producer = client.producer("new").timeout(WAIT_TIMEOUT).build().await.unwrap();
         let _ = producer.send(Message::new("new", "x")).await.unwrap();
         stop.store(true, Ordering::Relaxed);
         let sent = sending.await.unwrap();
@@ -150,18 +152,18 @@ fn clients_and_brokers_follow_a_web_server_to_other_name_servers_and_lose_nothin
         let bodies =
             read.values().flatten().map(|r| String::from_utf8_lossy(r.body()).into_owned());
         assert_eq!(bodies.collect::<BTreeSet<_>>(), sent);
-        client.shutdown(PATIENCE).await.unwrap();
+        client.shutdown(WAIT_TIMEOUT).await.unwrap();
     });
     assert_eq!(broker.terminate(), Some(0));
 }
 
 #[test]
-fn a_web_server_without_a_usable_answer_changes_nothing_and_is_logged_once() {
-    let folder = tempfile::tempdir().unwrap();
-    let names = namesrv("names");
-    let web = Web::naming(&[&names]);
-    let broker = web.broker(folder.path()).start();
-    let runtime = Runtime::new();
+fn a_web_server_without_a_usable_response_changes_nothing_and_is_logged_once() {
+    let directory = tempfile::tempdir().unwrap();
+    let name_server = start_namesrv("names");
+    let web = DiscoveryServer::listing(&[&name_server]);
+    let broker = web.broker_options(directory.path()).start();
+    let runtime = TestRuntime::new();
     let client = runtime.block_on(async {
         let client = web.client().await;
         wait_for_brokers(&client, 1).await;
@@ -173,34 +175,34 @@ fn a_web_server_without_a_usable_answer_changes_nothing_and_is_logged_once() {
     let follower = Command::new(binary("ringmq"))
         .args(["-v", "topic", "consume", "t", "--follow", "--from", "first"])
         .env_remove("NAMESRV_ADDR")
-        .env("XDG_CONFIG_HOME", folder.path())
+        .env("XDG_CONFIG_HOME", directory.path())
         .env("RINGMQ_NAMESRV_URL", web.url())
         .env("RINGMQ_NAMESRV_POLL", "50ms")
         .env_remove("RINGMQ_LOG")
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn();
-    let mut follower = Following(follower.unwrap());
+    let mut follower = FollowCommand(follower.unwrap());
     let mut line = String::new();
     let mut messages = BufReader::new(follower.0.stdout.take().unwrap());
     assert!(messages.read_line(&mut line).unwrap() > 0, "it ended before it had a message");
     let mut log = BufReader::new(follower.0.stderr.take().unwrap());
     let useless = [
-        page("503 Service Unavailable", "<html>Sorry</html>"),
-        page("200 OK", "<html>Welcome</html>"),
-        page("200 OK", ""),
+        http_response("503 Service Unavailable", "<html>Sorry</html>"),
+        http_response("200 OK", "<html>Welcome</html>"),
+        http_response("200 OK", ""),
         String::new(),
     ];
-    for (number, answer) in useless.iter().enumerate() {
-        web.answer(answer);
-        // The log says it of the follower, too.
+    for (number, response) in useless.iter().enumerate() {
+        web.set_response(response);
+        // Wait until the `--follow` command has logged the first failure.
         if number == 0 {
             while !line.contains("the known name servers stay in use: it returned 503") {
                 line.clear();
                 assert!(log.read_line(&mut line).unwrap() > 0, "it ended");
             }
         }
-        web.wait_asked(20);
+        web.wait_for_requests(20);
         runtime.block_on(async {
             let topic = format!("t{number}");
             client.admin().create_topic(TopicSpec::new(&topic).queues(1)).await.unwrap();
@@ -216,29 +218,29 @@ fn a_web_server_without_a_usable_answer_changes_nothing_and_is_logged_once() {
 }
 
 #[test]
-fn a_web_server_that_is_not_ready_is_waited_for_within_the_limit() {
-    let folder = tempfile::tempdir().unwrap();
-    let names = namesrv("names");
-    let web = Web::start(&page("503 Service Unavailable", ""));
-    let broker = web.broker(folder.path()).start();
-    let runtime = Runtime::new();
-    let hasty = Client::builder(web.url()).connect_timeout(Duration::from_millis(500));
-    let error = runtime.block_on(hasty.connect()).err().unwrap();
+fn a_web_server_that_is_not_ready_is_waited_for_within_the_timeout() {
+    let directory = tempfile::tempdir().unwrap();
+    let name_server = start_namesrv("names");
+    let web = DiscoveryServer::start(&http_response("503 Service Unavailable", ""));
+    let broker = web.broker_options(directory.path()).start();
+    let runtime = TestRuntime::new();
+    let short_timeout = Client::builder(web.url()).connect_timeout(Duration::from_millis(500));
+    let error = runtime.block_on(short_timeout.connect()).err().unwrap();
     assert_eq!(error.kind(), ErrorKind::Unreachable);
     let text = error.to_string();
     assert!(text.contains(&web.url()) && text.contains("503"), "{text}");
     runtime.block_on(async {
         let connecting = web.client();
         let waiting = tokio::task::spawn_blocking({
-            let asked = web.asked.clone();
+            let requests = web.requests.clone();
             move || {
-                let goal = asked.load(Ordering::Relaxed) + 5;
-                eventually("it is asked again", || asked.load(Ordering::Relaxed) >= goal);
+                let goal = requests.load(Ordering::Relaxed) + 5;
+                eventually("it is asked again", || requests.load(Ordering::Relaxed) >= goal);
             }
         });
         let ready = async {
             waiting.await.unwrap();
-            web.answer(&page("200 OK", &list(&[&names])));
+            web.set_response(&http_response("200 OK", &address_list(&[&name_server])));
         };
         let (client, ()) = tokio::join!(connecting, ready);
         wait_for_brokers(&client, 1).await;
@@ -246,15 +248,15 @@ fn a_web_server_that_is_not_ready_is_waited_for_within_the_limit() {
     assert_eq!(broker.terminate(), Some(0));
 }
 
-/// Runs a command with four places for name servers, as far as they are given: flag, `NAMESRV_ADDR`,
-/// file, `RINGMQ_NAMESRV_URL`.
-fn run_with(mut command: Command, folder: &Path, places: [Option<&str>; 3]) -> Output {
-    let [variable, file, url] = places;
+/// Runs a command with these optional sources of name servers: `NAMESRV_ADDR`, the client's file,
+/// and `RINGMQ_NAMESRV_URL`. The command may have the flag too.
+fn run_with_sources(mut command: Command, directory: &Path, sources: [Option<&str>; 3]) -> Output {
+    let [variable, file, url] = sources;
     command.env_remove("NAMESRV_ADDR").env_remove("RINGMQ_NAMESRV_URL");
-    command.env("XDG_CONFIG_HOME", folder);
+    command.env("XDG_CONFIG_HOME", directory);
     command.envs(variable.map(|value| ("NAMESRV_ADDR", value)));
     command.envs(url.map(|value| ("RINGMQ_NAMESRV_URL", value)));
-    let path = folder.join("ringmq/client.toml");
+    let path = directory.join("ringmq/client.toml");
     std::fs::create_dir_all(path.parent().unwrap()).unwrap();
     std::fs::write(path, file.map_or_else(String::new, |at| format!("namesrv = {at:?}"))).unwrap();
     command.output().unwrap()
@@ -262,62 +264,63 @@ fn run_with(mut command: Command, folder: &Path, places: [Option<&str>; 3]) -> O
 
 #[test]
 fn the_command_line_takes_the_flag_then_the_environment_then_the_file_then_the_url() {
-    let folder = tempfile::tempdir().unwrap();
-    // Each knows a broker of its own, which says who was asked.
+    let directory = tempfile::tempdir().unwrap();
+    // Each name server has its own broker, whose name shows which source was used.
     let start = |name: &str| {
-        let names = namesrv(name);
-        let mut options = BrokerOptions::new(name, &folder.path().join(name));
+        let names = start_namesrv(name);
+        let mut options = BrokerOptions::new(name, &directory.path().join(name));
         (options.shards, options.namesrv) = (1, vec![names.address()]);
         (names, options.start())
     };
     let servers = ["flag", "variable", "file", "url"].map(start);
-    let [flag, variable, file, url] = servers.each_ref().map(|(names, _)| list(&[names]));
-    let web = Web::start(&page("200 OK", &url));
-    let places = [Some(variable.as_str()), Some(&file), Some(&web.url())];
-    let asked = |flag: Option<&str>, places| {
+    let [flag, variable, file, url] = servers.each_ref().map(|(names, _)| address_list(&[names]));
+    let web = DiscoveryServer::start(&http_response("200 OK", &url));
+    let sources = [Some(variable.as_str()), Some(&file), Some(&web.url())];
+    let source_used = |flag: Option<&str>, sources| {
         let mut command = Command::new(binary("ringmq"));
         command.args(flag.map(|flag| format!("--namesrv={flag}")));
         command.args(["--timeout=60s", "cluster", "brokers"]);
-        let output = run_with(command, folder.path(), places);
+        let output = run_with_sources(command, directory.path(), sources);
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let text = String::from_utf8(output.stdout).unwrap();
         let mut names = ["flag", "variable", "file", "url"].into_iter();
         names.find(|name| text.contains(&format!(" {name} "))).unwrap_or_else(|| panic!("{text}"))
     };
-    let [_, file, url] = places;
-    assert_eq!(asked(Some(&flag), places), "flag");
-    assert_eq!(asked(None, places), "variable");
-    assert_eq!(asked(None, [None, file, url]), "file");
-    assert_eq!(asked(None, [None, None, url]), "url");
-    // A URL may stand in each place.
-    assert_eq!(asked(Some(&web.url()), places), "url");
-    assert_eq!(asked(None, [url, file, None]), "url");
+    let [_, file, url] = sources;
+    assert_eq!(source_used(Some(&flag), sources), "flag");
+    assert_eq!(source_used(None, sources), "variable");
+    assert_eq!(source_used(None, [None, file, url]), "file");
+    assert_eq!(source_used(None, [None, None, url]), "url");
+    // Every source may hold a URL.
+    assert_eq!(source_used(Some(&web.url()), sources), "url");
+    assert_eq!(source_used(None, [url, file, None]), "url");
 }
 
-/// Set for this test when it runs itself as a program.
-const CHILD: &str = "TEST_CONNECTS_FROM_ENVIRONMENT";
+/// The environment variable that is set when the next test runs itself as a child process.
+const CHILD_ENV_VAR: &str = "TEST_CONNECTS_FROM_ENVIRONMENT";
 
 #[test]
 fn a_program_finds_its_name_servers_where_the_command_line_does() {
-    if std::env::var_os(CHILD).is_some() {
-        match Runtime::new().block_on(Client::from_env()) {
+    if std::env::var_os(CHILD_ENV_VAR).is_some() {
+        match TestRuntime::new().block_on(Client::from_env()) {
             Ok(_) => println!("connected"),
             Err(error) => println!("{error}"),
         }
         return;
     }
-    let folder = tempfile::tempdir().unwrap();
-    let names = namesrv("names");
-    let (here, web) = (list(&[&names]), Web::naming(&[&names]));
-    let says = |places| {
+    let directory = tempfile::tempdir().unwrap();
+    let name_server = start_namesrv("names");
+    let here = address_list(&[&name_server]);
+    let web = DiscoveryServer::listing(&[&name_server]);
+    let output_with = |sources| {
         let mut command = Command::new(std::env::current_exe().unwrap());
         let test =
             "cluster::name_servers::a_program_finds_its_name_servers_where_the_command_line_does";
-        command.args([test, "--exact", "--nocapture"]).env(CHILD, "1");
-        String::from_utf8(run_with(command, folder.path(), places).stdout).unwrap()
+        command.args([test, "--exact", "--nocapture"]).env(CHILD_ENV_VAR, "1");
+        String::from_utf8(run_with_sources(command, directory.path(), sources).stdout).unwrap()
     };
     let wrong = Some("nowhere");
-    for (places, expected) in [
+    for (sources, expected) in [
         ([Some(here.as_str()), wrong, wrong], "connected"),
         ([None, Some(&here), wrong], "connected"),
         ([Some(""), None, Some(&web.url())], "connected"),
@@ -325,15 +328,15 @@ fn a_program_finds_its_name_servers_where_the_command_line_does() {
         ([None, None, wrong], "RINGMQ_NAMESRV_URL"),
         ([None, None, None], "NAMESRV_ADDR is not set"),
     ] {
-        let text = says(places);
-        assert!(text.contains(expected), "{places:?}: {text}");
+        let text = output_with(sources);
+        assert!(text.contains(expected), "{sources:?}: {text}");
     }
 }
 
 #[test]
 fn a_broker_takes_the_flag_then_the_environment_then_the_file_then_the_url() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("broker.toml");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("broker.toml");
     std::fs::write(&file, "namesrv = \"file:1\"\nnamesrv_url = \"http://url:1/\"").unwrap();
     let shows = |args: &[&str], variables: &[(&str, &str)]| {
         let mut command = Command::new(binary("ringmq-broker"));
@@ -348,41 +351,44 @@ fn a_broker_takes_the_flag_then_the_environment_then_the_file_then_the_url() {
         let line = text.lines().find(|line| line.starts_with("namesrv = ")).unwrap_or_default();
         line.split_whitespace().collect::<Vec<_>>().join(" ")
     };
-    let (own, both) = (("RINGMQ_NAMESRV", "own:1"), ("NAMESRV_ADDR", "both:1"));
+    let own = ("RINGMQ_NAMESRV", "own:1");
+    let both = ("NAMESRV_ADDR", "both:1");
     assert_eq!(shows(&["--namesrv=flag:1"], &[own, both]), "namesrv = \"flag:1\" # flag --namesrv");
     assert_eq!(shows(&[], &[own, both]), "namesrv = \"own:1\" # environment RINGMQ_NAMESRV");
     assert_eq!(shows(&[], &[both]), "namesrv = \"both:1\" # environment NAMESRV_ADDR");
     let from_file = format!("namesrv = \"file:1\" # {}", file.display());
     assert_eq!(shows(&[], &[]), from_file);
 
-    // What is set beats the URL.
-    let (names, unasked) = (namesrv("names"), Web::start(""));
-    let mut options = unasked.broker(&folder.path().join("data"));
-    options.namesrv = vec![names.address()];
+    // Explicit name servers take precedence over the URL.
+    let name_server = start_namesrv("names");
+    let unused = DiscoveryServer::start("");
+    let mut options = unused.broker_options(&directory.path().join("data"));
+    options.namesrv = vec![name_server.address()];
     let broker = options.start();
     eventually("it is registered", || broker.metric("ringmq_namesrv_links") == 1.0);
-    assert_eq!(unasked.asked.load(Ordering::Relaxed), 0);
+    assert_eq!(unused.requests.load(Ordering::Relaxed), 0);
     assert_eq!(broker.terminate(), Some(0));
 }
 
 #[test]
 fn name_servers_have_ipv6_addresses_and_names_with_several_addresses() {
     if TcpListener::bind("[::1]:0").is_err() {
-        return ringmq_tests::say("not tested: this host has no IPv6");
+        return ringmq_tests::print_uncaptured("not tested: this host has no IPv6");
     }
-    let folder = tempfile::tempdir().unwrap();
-    let sixth = ringmq_tests::server::namesrv_at("sixth", "[::1]:0".parse().unwrap());
-    let fourth = namesrv("fourth");
-    let mut options = BrokerOptions::new("broker-a", folder.path());
-    options.namesrv = vec![sixth.address(), fourth.address()];
+    let directory = tempfile::tempdir().unwrap();
+    let ipv6 = ringmq_tests::server::start_namesrv_at("sixth", "[::1]:0".parse().unwrap());
+    let ipv4 = start_namesrv("fourth");
+    let mut options = BrokerOptions::new("broker-a", directory.path());
+    options.namesrv = vec![ipv6.address(), ipv4.address()];
     let broker = options.start();
     eventually("it is registered at both", || broker.metric("ringmq_namesrv_links") == 2.0);
-    // On most hosts `localhost` has an address of each kind, and one of them does not answer here.
-    let named = format!("localhost:{}", fourth.address().port());
-    for address in [sixth.address().to_string(), named] {
-        Runtime::new().block_on(async {
+    // On most hosts `localhost` has an IPv4 and an IPv6 address, and one of them does not respond
+    // here.
+    let named = format!("localhost:{}", ipv4.address().port());
+    for address in [ipv6.address().to_string(), named] {
+        TestRuntime::new().block_on(async {
             let client =
-                Client::builder(address).connect_timeout(PATIENCE).connect().await.unwrap();
+                Client::builder(address).connect_timeout(WAIT_TIMEOUT).connect().await.unwrap();
             assert_eq!(client.admin().brokers().await.unwrap().len(), 1);
         });
     }

@@ -1,79 +1,90 @@
-//! What is away, against what a program asks for meanwhile: every call ends within its limit, and succeeds when the
-//! outage ends before.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! Each kind of outage against each kind of client call: every call returns within its timeout, and
+//! succeeds if the outage ends earlier.
+#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq::{
     Client, ConsumeFrom, Error, Filter, Message, Producer, PullConsumer, Received, SimpleConsumer,
     TopicSpec,
 };
-use ringmq_tests::runtime::Runtime;
-use ringmq_tests::server::namesrv_at;
-use ringmq_tests::site::{Site, wait_for_brokers};
+use ringmq_tests::runtime::TestRuntime;
+use ringmq_tests::server::start_namesrv_at;
+use ringmq_tests::test_cluster::{TestCluster, wait_for_brokers};
 use std::time::{Duration, Instant};
 
-/// Limit of calls during an outage that does not end in time.
-const SHORT: Duration = Duration::from_millis(700);
-/// Limit of calls during an outage that does.
-const LONG: Duration = Duration::from_secs(40);
-/// How late a call may end on a machine that has much to do. Without limits they took 39 s and more.
-const NOISE: Duration = Duration::from_secs(8);
+/// Timeout of calls during an outage that does not end in time.
+const SHORT_TIMEOUT: Duration = Duration::from_millis(700);
+/// Timeout of calls that outlast the outage.
+const LONG_TIMEOUT: Duration = Duration::from_secs(40);
+/// By how much a call may exceed its timeout on a busy machine. Without timeouts, calls took 39 s
+/// and more.
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(8);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Outage {
+enum OutageKind {
     BrokerRestarts,
     BrokerKilled,
     BrokerFrozen,
     BrokerMoves,
-    NamesKilled,
-    NamesFrozen,
-    FirstOfTwoNamesFrozen,
+    NameServerKilled,
+    NameServerFrozen,
+    FirstNameServerFrozen,
 }
 
-const OUTAGES: [Outage; 7] = [
-    Outage::BrokerRestarts,
-    Outage::BrokerKilled,
-    Outage::BrokerFrozen,
-    Outage::BrokerMoves,
-    Outage::NamesKilled,
-    Outage::NamesFrozen,
-    Outage::FirstOfTwoNamesFrozen,
+const OUTAGES: [OutageKind; 7] = [
+    OutageKind::BrokerRestarts,
+    OutageKind::BrokerKilled,
+    OutageKind::BrokerFrozen,
+    OutageKind::BrokerMoves,
+    OutageKind::NameServerKilled,
+    OutageKind::NameServerFrozen,
+    OutageKind::FirstNameServerFrozen,
 ];
 
-fn cluster(name_servers: usize) -> Site {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::empty(folder.path(), &vec!["names"; name_servers]).owning(folder);
-    site.with_brokers(&["broker-a"], &["--shards=1"]).keeping_ports()
+fn start_cluster(name_servers: usize) -> TestCluster {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::without_brokers(directory.path(), &vec!["names"; name_servers])
+        .with_temp_dir(directory);
+    cluster.with_brokers(&["broker-a"], &["--shards=1"]).with_fixed_ports()
 }
 
-fn connect(site: &Site, limit: Duration) -> impl Future<Output = Result<Client, Error>> + use<> {
-    Client::builder(site.namesrv()).connect_timeout(limit).request_timeout(limit).connect()
+fn connect(
+    cluster: &TestCluster,
+    timeout: Duration,
+) -> impl Future<Output = Result<Client, Error>> + use<> {
+    Client::builder(cluster.namesrv()).connect_timeout(timeout).request_timeout(timeout).connect()
 }
 
-fn begin(site: &mut Site, outage: Outage) {
+fn begin_outage(cluster: &mut TestCluster, outage: OutageKind) {
     match outage {
-        Outage::BrokerRestarts => drop(site.take(0).terminate()),
-        Outage::BrokerKilled | Outage::BrokerMoves => site.kill(0),
-        Outage::BrokerFrozen => site.broker().freeze(),
-        Outage::NamesKilled => site.name_servers.remove(0).kill(),
-        Outage::NamesFrozen | Outage::FirstOfTwoNamesFrozen => site.name_servers[0].freeze(),
-    }
-}
-
-fn end(site: &mut Site, outage: Outage) {
-    match outage {
-        Outage::BrokerRestarts | Outage::BrokerKilled => site.restart(0),
-        Outage::BrokerMoves => {
-            site.options[0].port = 0;
-            site.restart(0);
+        OutageKind::BrokerRestarts => drop(cluster.take_broker(0).terminate()),
+        OutageKind::BrokerKilled | OutageKind::BrokerMoves => cluster.kill(0),
+        OutageKind::BrokerFrozen => cluster.broker().freeze(),
+        OutageKind::NameServerKilled => cluster.name_servers.remove(0).kill(),
+        OutageKind::NameServerFrozen | OutageKind::FirstNameServerFrozen => {
+            cluster.name_servers[0].freeze()
         }
-        Outage::BrokerFrozen => site.broker().thaw(),
-        Outage::NamesKilled => site.name_servers.push(namesrv_at("names", site.addresses[0])),
-        Outage::NamesFrozen | Outage::FirstOfTwoNamesFrozen => site.name_servers[0].thaw(),
     }
 }
 
-/// A program with a producer, consumers and things to acknowledge.
-struct Program {
+fn end_outage(cluster: &mut TestCluster, outage: OutageKind) {
+    match outage {
+        OutageKind::BrokerRestarts | OutageKind::BrokerKilled => cluster.restart(0),
+        OutageKind::BrokerMoves => {
+            cluster.options[0].port = 0;
+            cluster.restart(0);
+        }
+        OutageKind::BrokerFrozen => cluster.broker().thaw(),
+        OutageKind::NameServerKilled => {
+            cluster.name_servers.push(start_namesrv_at("names", cluster.namesrv_addresses[0]))
+        }
+        OutageKind::NameServerFrozen | OutageKind::FirstNameServerFrozen => {
+            cluster.name_servers[0].thaw()
+        }
+    }
+}
+
+/// An application with a producer, consumers and a message to acknowledge.
+struct OutageApplication {
     client: Client,
     producer: Producer,
     poller: PullConsumer,
@@ -82,18 +93,19 @@ struct Program {
     popped: Received,
 }
 
-type Ended = (&'static str, Duration, Result<(), Error>);
+type TimedCallResult = (&'static str, Duration, Result<(), Error>);
 
-impl Program {
-    async fn new(client: Client, name: &str, limit: Duration) -> Program {
-        let producer = client.producer(name).timeout(limit).build().await.unwrap();
+impl OutageApplication {
+    async fn new(client: Client, name: &str, timeout: Duration) -> OutageApplication {
+        let producer = client.producer(name).timeout(timeout).build().await.unwrap();
         let pull = async |group: &str| {
             let consumer = client.pull_consumer(format!("{name}-{group}")).from(ConsumeFrom::First);
             let mut consumer = consumer.subscribe("t", Filter::all()).build().await.unwrap();
             while consumer.poll(Duration::from_secs(1)).await.unwrap().is_empty() {}
             consumer
         };
-        let (poller, committer) = (pull("poll").await, pull("commit").await);
+        let poller = pull("poll").await;
+        let committer = pull("commit").await;
         let popper = client.simple_consumer(format!("{name}-pop")).from(ConsumeFrom::First);
         let popper = popper.invisible_for(Duration::from_secs(300)).subscribe("t", Filter::all());
         let popper = popper.build().await.unwrap();
@@ -103,75 +115,87 @@ impl Program {
                 break popped;
             }
         };
-        Program { client, producer, poller, committer, popper, popped }
+        OutageApplication { client, producer, poller, committer, popper, popped }
     }
 
-    /// One call of each kind, side by side.
-    async fn call(mut self, limit: Duration) -> Vec<Ended> {
-        async fn timed(what: &'static str, call: impl Future<Output = Result<(), Error>>) -> Ended {
-            let begun = Instant::now();
-            let ended = call.await;
-            (what, begun.elapsed(), ended)
+    /// Makes one call of each kind, concurrently.
+    async fn call_all(mut self, timeout: Duration) -> Vec<TimedCallResult> {
+        async fn timed(
+            what: &'static str,
+            call: impl Future<Output = Result<(), Error>>,
+        ) -> TimedCallResult {
+            let started = Instant::now();
+            let result = call.await;
+            (what, started.elapsed(), result)
         }
         let admin = self.client.admin();
-        let ended = tokio::join!(
+        let result = tokio::join!(
             timed("send", async { self.producer.send(Message::new("t", "x")).await.map(drop) }),
             timed("send in a group", async {
                 self.producer.send(Message::new("t", "x").group("g")).await.map(drop)
             }),
-            timed("poll", async { self.poller.poll(limit).await.map(drop) }),
+            timed("poll", async { self.poller.poll(timeout).await.map(drop) }),
             timed("commit", self.committer.commit()),
-            timed("receive", async { self.popper.receive(1, limit).await.map(drop) }),
+            timed("receive", async { self.popper.receive(1, timeout).await.map(drop) }),
             timed("ack", self.popped.ack()),
             timed("topic_stats", async { admin.topic_stats("t").await.map(drop) }),
         );
-        let (a, b, c, d, e, f, g) = ended;
+        let (a, b, c, d, e, f, g) = result;
         vec![a, b, c, d, e, f, g]
     }
 }
 
-async fn outage_against_calls(outage: Outage) {
-    let name_servers = if outage == Outage::FirstOfTwoNamesFrozen { 2 } else { 1 };
-    let mut site = tokio::task::spawn_blocking(move || cluster(name_servers)).await.unwrap();
-    let client = connect(&site, LONG).await.unwrap();
+async fn check_calls_during(outage: OutageKind) {
+    let name_servers = if outage == OutageKind::FirstNameServerFrozen { 2 } else { 1 };
+    let mut cluster =
+        tokio::task::spawn_blocking(move || start_cluster(name_servers)).await.unwrap();
+    let client = connect(&cluster, LONG_TIMEOUT).await.unwrap();
     wait_for_brokers(&client, 1).await;
     client.admin().create_topic(TopicSpec::new("t").queues(1)).await.unwrap();
-    let producer = client.producer("first").timeout(LONG).build().await.unwrap();
+    let producer = client.producer("first").timeout(LONG_TIMEOUT).build().await.unwrap();
     for _ in 0..3 {
         let _ = producer.send(Message::new("t", "first")).await.unwrap();
     }
-    let hasty = Program::new(connect(&site, SHORT).await.unwrap(), "hasty", SHORT).await;
-    let patient = Program::new(client, "patient", LONG).await;
+    let hasty = OutageApplication::new(
+        connect(&cluster, SHORT_TIMEOUT).await.unwrap(),
+        "hasty",
+        SHORT_TIMEOUT,
+    )
+    .await;
+    let patient = OutageApplication::new(client, "patient", LONG_TIMEOUT).await;
 
-    begin(&mut site, outage);
-    for (what, took, ended) in hasty.call(SHORT).await {
-        assert!(took < SHORT + NOISE, "{outage:?}: {what} took {took:?}: {ended:?}");
+    begin_outage(&mut cluster, outage);
+    for (what, took, result) in hasty.call_all(SHORT_TIMEOUT).await {
+        assert!(
+            took < SHORT_TIMEOUT + TIMEOUT_MARGIN,
+            "{outage:?}: {what} took {took:?}: {result:?}"
+        );
     }
     let newcomer = {
-        let connecting = connect(&site, LONG);
+        let connecting = connect(&cluster, LONG_TIMEOUT);
         tokio::spawn(async move {
             let client = connecting.await?;
-            let producer = client.producer("newcomer").timeout(LONG).build().await?;
+            let producer = client.producer("newcomer").timeout(LONG_TIMEOUT).build().await?;
             producer.send(Message::new("t", "x")).await.map(drop)
         })
     };
-    let calls = tokio::spawn(patient.call(LONG));
-    // They find what is away.
+    let calls = tokio::spawn(patient.call_all(LONG_TIMEOUT));
+    // Give the calls time to run into the outage.
     tokio::time::sleep(Duration::from_millis(200)).await;
     let ending = tokio::task::spawn_blocking(move || {
-        end(&mut site, outage);
-        site
+        end_outage(&mut cluster, outage);
+        cluster
     });
     let _site = ending.await.unwrap();
-    for (what, took, ended) in calls.await.unwrap() {
-        assert!(ended.is_ok(), "{outage:?}: {what} after {took:?}: {ended:?}");
+    for (what, took, result) in calls.await.unwrap() {
+        assert!(result.is_ok(), "{outage:?}: {what} after {took:?}: {result:?}");
     }
     newcomer.await.unwrap().unwrap_or_else(|error| panic!("{outage:?}: a newcomer: {error}"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_call_ends_within_its_limit_and_outlasts_a_shorter_outage() {
-    let cases = OUTAGES.map(|outage| (outage, tokio::spawn(outage_against_calls(outage))));
+async fn every_call_ends_within_its_timeout_and_outlasts_a_shorter_outage() {
+    let cases = OUTAGES.map(|outage| (outage, tokio::spawn(check_calls_during(outage))));
     let mut failures = Vec::new();
     for (outage, case) in cases {
         if let Err(error) = case.await {
@@ -182,27 +206,27 @@ async fn every_call_ends_within_its_limit_and_outlasts_a_shorter_outage() {
 }
 
 #[test]
-fn what_is_asked_of_a_cluster_that_still_starts_is_done_when_it_has_a_broker() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::empty(folder.path(), &["names"]);
-    let options = site.broker_options("broker-a", &[]);
-    let connect = async |limit| {
-        let client = Client::builder(site.namesrv()).request_timeout(limit);
+fn requests_to_a_starting_cluster_succeed_once_it_has_a_broker() {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::without_brokers(directory.path(), &["names"]);
+    let options = cluster.broker_options("broker-a", &[]);
+    let connect = async |timeout| {
+        let client = Client::builder(cluster.namesrv()).request_timeout(timeout);
         client.connect().await.unwrap()
     };
-    Runtime::new().block_on(async {
-        // Nobody is there who could say that there is no such group, or make one.
-        let admin = connect(SHORT).await.admin();
-        let refused = [
+    TestRuntime::new().block_on(async {
+        // No broker is there to create a group, or to report that it does not exist.
+        let admin = connect(SHORT_TIMEOUT).await.admin();
+        let rejected = [
             admin.create_topic(TopicSpec::new("orders")).await,
             admin.create_group("billing").await,
             admin.describe_group("billing").await.map(drop),
         ];
-        for refused in refused {
-            assert_eq!(refused.unwrap_err().kind(), ringmq::ErrorKind::Unreachable);
+        for rejected in rejected {
+            assert_eq!(rejected.unwrap_err().kind(), ringmq::ErrorKind::Unreachable);
         }
 
-        let admin = connect(LONG).await.admin();
+        let admin = connect(LONG_TIMEOUT).await.admin();
         let start = tokio::task::spawn_blocking(move || options.start());
         let (topic, group, broker) = tokio::join!(
             admin.create_topic(TopicSpec::new("orders")),

@@ -1,30 +1,31 @@
-//! Whom a broker waits for and synchronizes with, and the end of an upgrade.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! Which peers a broker waits for and synchronizes with, and the finalization of an upgrade.
+#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq::access::UserSpec;
 use ringmq::{Message, Queue};
 use ringmq_tests::cli::ringmq;
-use ringmq_tests::modules::module;
-use ringmq_tests::remoting::{Remoting, gateway};
-use ringmq_tests::site::{Site, bounds, send_all};
+use ringmq_tests::modules::filter_wasm;
+use ringmq_tests::remoting::{RemotingTestClient, start_gateway};
+use ringmq_tests::test_cluster::{TestCluster, queue_bounds, send_all};
 use ringmq_tests::wait::{eventually, eventually_ok, until};
 use std::fs;
 
-const SMALL: [&str; 4] =
+const SMALL_BROKER_FLAGS: [&str; 4] =
     ["--shards=1", "--segment-bytes=1MiB", "--unit-bytes=256KiB", "--clock-hold=0s"];
-const PEER_WAIT: &str = "ringmq_peer_wait_seconds";
+const PEER_WAIT_METRIC: &str = "ringmq_peer_wait_seconds";
 
-fn start(brokers: &[&str]) -> Site {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::of(folder.path(), brokers, &SMALL).owning(folder);
-    wait_for_brokers(&site);
-    site
+fn start_cluster(brokers: &[&str]) -> TestCluster {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::from_brokers(directory.path(), brokers, &SMALL_BROKER_FLAGS)
+        .with_temp_dir(directory);
+    wait_for_brokers(&cluster);
+    cluster
 }
 
-fn wait_for_brokers(site: &Site) {
-    let running = site.brokers.iter().flatten().count();
-    site.runtime().block_on(async {
-        let admin = site.connect().await.admin();
+fn wait_for_brokers(cluster: &TestCluster) {
+    let running = cluster.brokers.iter().flatten().count();
+    cluster.runtime().block_on(async {
+        let admin = cluster.connect().await.admin();
         until("they are listed", async || {
             admin.brokers().await.is_ok_and(|it| it.len() == running)
         })
@@ -32,25 +33,25 @@ fn wait_for_brokers(site: &Site) {
     });
 }
 
-fn ok(site: &Site, line: &str) -> String {
-    let ran = ringmq(&site.namesrv(), line);
-    assert_eq!(ran.code, Some(0), "{line}: {ran:?}");
-    ran.out
+fn run_ok(cluster: &TestCluster, line: &str) -> String {
+    let output = ringmq(&cluster.namesrv(), line);
+    assert_eq!(output.code, Some(0), "{line}: {output:?}");
+    output.stdout
 }
 
-fn doctor_says(site: &Site, text: &str, is_expected: bool) {
+fn wait_for_finding(cluster: &TestCluster, text: &str, is_expected: bool) {
     eventually_ok(text, || {
-        let found = ringmq(&site.namesrv(), "doctor -o json").out;
+        let found = ringmq(&cluster.namesrv(), "doctor -o json").stdout;
         if found.contains(text) == is_expected { Ok(()) } else { Err(found) }
     });
 }
 
-fn file(site: &Site, broker: usize, name: &str) -> String {
-    fs::read_to_string(site.options[broker].data_dir.join(name)).unwrap_or_default()
+fn read_broker_file(cluster: &TestCluster, broker: usize, name: &str) -> String {
+    fs::read_to_string(cluster.options[broker].data_dir.join(name)).unwrap_or_default()
 }
 
-fn wait_for_function(site: &Site, is_called: bool) {
-    site.run(async |client| {
+fn wait_for_function(cluster: &TestCluster, is_called: bool) {
+    cluster.run(async |client| {
         until("the function", async || {
             let functions = client.admin().functions().await;
             functions.is_ok_and(|all| all[0].missing_on.is_empty() == is_called)
@@ -61,27 +62,30 @@ fn wait_for_function(site: &Site, is_called: bool) {
 
 #[test]
 fn a_broker_that_missed_a_longer_retention_expires_nothing() {
-    let mut site = start(&["a", "b"]);
-    ok(&site, "topic create long --queues 1 --retention 1s");
-    ok(&site, "topic create short --queues 1 --retention 1s");
-    site.kill(0);
-    wait_for_brokers(&site);
-    ok(&site, "topic alter long --retention 30d");
-    site.kill(1);
-    site.restart_name_servers();
-    site.restart(0);
-    site.run(async |client| {
+    let mut cluster = start_cluster(&["a", "b"]);
+    run_ok(&cluster, "topic create long --queues 1 --retention 1s");
+    run_ok(&cluster, "topic create short --queues 1 --retention 1s");
+    cluster.kill(0);
+    wait_for_brokers(&cluster);
+    run_ok(&cluster, "topic alter long --retention 30d");
+    cluster.kill(1);
+    cluster.restart_name_servers();
+    cluster.restart(0);
+    cluster.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         for topic in ["long", "short"] {
             let message = || Message::new(topic, vec![7; 2_000]).queue(Queue::new(topic, "a", 0));
             send_all(&producer, (0..1_200).map(|_| message())).await;
         }
     });
-    let sent = site.broker().metric(PEER_WAIT);
-    eventually("the retention is over", || site.broker().metric(PEER_WAIT) > sent + 3.0);
-    site.restart(1);
-    site.run(async |client| {
-        let earliest = async |topic| bounds(&client, topic).await[&Queue::new(topic, "a", 0)].0;
+    let waited_before = cluster.broker().metric(PEER_WAIT_METRIC);
+    eventually("the retention is over", || {
+        cluster.broker().metric(PEER_WAIT_METRIC) > waited_before + 3.0
+    });
+    cluster.restart(1);
+    cluster.run(async |client| {
+        let earliest =
+            async |topic| queue_bounds(&client, topic).await[&Queue::new(topic, "a", 0)].0;
         until("retention resumes", async || earliest("short").await > 0).await;
         assert_eq!(earliest("long").await, 0);
     });
@@ -89,114 +93,124 @@ fn a_broker_that_missed_a_longer_retention_expires_nothing() {
 
 #[test]
 fn doctor_names_a_peer_that_the_name_servers_do_not_know_and_forget_ends_the_wait() {
-    let mut site = start(&["a", "b"]);
-    site.run(async |client| client.admin().deploy_function("f", &module(false, 0)).await.map(drop))
+    let mut cluster = start_cluster(&["a", "b"]);
+    cluster
+        .run(async |client| {
+            client.admin().deploy_function("f", &filter_wasm(false, 0)).await.map(drop)
+        })
         .unwrap();
-    site.stop(1);
-    site.restart_name_servers();
-    wait_for_function(&site, false);
-    doctor_says(&site, "`ringmq cluster forget b`", true);
-    assert_eq!(ringmq(&site.namesrv(), "doctor").code, Some(1));
-    ok(&site, "cluster forget b");
-    assert_eq!(file(&site, 0, "peers"), "");
-    wait_for_function(&site, true);
-    doctor_says(&site, "not_caught_up", false);
-    assert_ne!(ringmq(&site.namesrv(), "cluster forget b").code, Some(0));
+    cluster.stop(1);
+    cluster.restart_name_servers();
+    wait_for_function(&cluster, false);
+    wait_for_finding(&cluster, "`ringmq cluster forget b`", true);
+    assert_eq!(ringmq(&cluster.namesrv(), "doctor").code, Some(1));
+    run_ok(&cluster, "cluster forget b");
+    assert_eq!(read_broker_file(&cluster, 0, "peers"), "");
+    wait_for_function(&cluster, true);
+    wait_for_finding(&cluster, "not_caught_up", false);
+    assert_ne!(ringmq(&cluster.namesrv(), "cluster forget b").code, Some(0));
 }
 
 #[test]
 fn nobody_waits_for_a_retired_broker() {
-    let mut site = start(&["a", "b"]);
-    site.run(async |client| client.admin().deploy_function("f", &module(false, 0)).await.map(drop))
+    let mut cluster = start_cluster(&["a", "b"]);
+    cluster
+        .run(async |client| {
+            client.admin().deploy_function("f", &filter_wasm(false, 0)).await.map(drop)
+        })
         .unwrap();
-    ok(&site, "cluster retire b --yes");
-    ok(&site, "cluster undrain b");
-    eventually("it is a peer again", || file(&site, 0, "peers") == "b\n");
-    ok(&site, "cluster retire b --yes");
-    site.kill(0);
-    site.kill(1);
-    site.restart_name_servers();
-    site.restart(0);
-    wait_for_function(&site, true);
+    run_ok(&cluster, "cluster retire b --yes");
+    run_ok(&cluster, "cluster undrain b");
+    eventually("it is a peer again", || read_broker_file(&cluster, 0, "peers") == "b\n");
+    run_ok(&cluster, "cluster retire b --yes");
+    cluster.kill(0);
+    cluster.kill(1);
+    cluster.restart_name_servers();
+    cluster.restart(0);
+    wait_for_function(&cluster, true);
 }
 
 #[test]
 fn a_broker_that_was_offline_learns_of_a_retirement() {
-    let mut site = start(&["a", "b", "c"]);
-    eventually("it knows both", || file(&site, 2, "peers") == "a\nb\n");
-    site.kill(2);
-    site.restart_name_servers();
-    wait_for_brokers(&site);
-    ok(&site, "cluster retire b --yes");
-    site.kill(1);
-    site.kill(0);
-    site.restart_name_servers();
-    site.restart(0);
-    site.restart(2);
-    eventually("it waits only for a", || file(&site, 2, "peers") == "a\n");
+    let mut cluster = start_cluster(&["a", "b", "c"]);
+    eventually("it knows both", || read_broker_file(&cluster, 2, "peers") == "a\nb\n");
+    cluster.kill(2);
+    cluster.restart_name_servers();
+    wait_for_brokers(&cluster);
+    run_ok(&cluster, "cluster retire b --yes");
+    cluster.kill(1);
+    cluster.kill(0);
+    cluster.restart_name_servers();
+    cluster.restart(0);
+    cluster.restart(2);
+    eventually("it waits only for a", || read_broker_file(&cluster, 2, "peers") == "a\n");
 }
 
 #[test]
 fn an_upgraded_replica_set_keeps_its_format_until_it_is_finalized() {
-    let mut site = start(&["a"]);
-    site.stop(0);
-    fs::remove_file(site.options[0].data_dir.join("format-max")).unwrap();
-    site.restart(0);
-    let mut slave = site.options[0].clone().with("--role", "slave").with("--broker-id", "1");
-    slave.data_dir = site.folder().join("slave");
-    site.add_broker(slave);
-    wait_for_brokers(&site);
+    let mut cluster = start_cluster(&["a"]);
+    cluster.stop(0);
+    fs::remove_file(cluster.options[0].data_dir.join("format-max")).unwrap();
+    cluster.restart(0);
+    let mut slave =
+        cluster.options[0].clone().with_flag("--role", "slave").with_flag("--broker-id", "1");
+    slave.data_dir = cluster.directory().join("slave");
+    cluster.add_broker(slave);
+    wait_for_brokers(&cluster);
     for line in
         ["topic create t", "topic alter t --retention 9d", "group create g", "topic rm t --yes"]
     {
-        ok(&site, line);
+        run_ok(&cluster, line);
     }
-    doctor_says(&site, "ringmq cluster finalize", true);
-    assert_eq!(file(&site, 1, "format-max"), "7\n", "a failover must not finalize");
-    site.kill(1);
-    wait_for_brokers(&site);
-    let refused = ringmq(&site.namesrv(), "cluster finalize --yes");
-    assert!(refused.code != Some(0) && refused.err.contains("offline"), "{refused:?}");
-    assert!(file(&site, 0, "ringmq.toml").starts_with("format = 1\n"));
-    site.restart(1);
-    wait_for_brokers(&site);
+    wait_for_finding(&cluster, "ringmq cluster finalize", true);
+    assert_eq!(read_broker_file(&cluster, 1, "format-max"), "7\n", "a failover must not finalize");
+    cluster.kill(1);
+    wait_for_brokers(&cluster);
+    let rejected = ringmq(&cluster.namesrv(), "cluster finalize --yes");
+    assert!(rejected.code != Some(0) && rejected.stderr.contains("offline"), "{rejected:?}");
+    assert!(read_broker_file(&cluster, 0, "ringmq.toml").starts_with("format = 1\n"));
+    cluster.restart(1);
+    wait_for_brokers(&cluster);
     for replica in [1, 0] {
-        ok(&site, "cluster finalize --yes");
-        let identity = file(&site, replica, "ringmq.toml");
+        run_ok(&cluster, "cluster finalize --yes");
+        let identity = read_broker_file(&cluster, replica, "ringmq.toml");
         assert!(identity.starts_with("format = 9\noldest_release = \"0.4.0\""), "{identity}");
     }
-    doctor_says(&site, "not_finalized", false);
+    wait_for_finding(&cluster, "not_finalized", false);
 }
 
 #[test]
 fn nothing_is_created_or_deleted_in_another_cluster() {
     const UPDATE_AND_CREATE_TOPIC: i64 = 17;
     const DELETE_TOPIC_IN_BROKER: i64 = 215;
-    let mut site = start(&["a"]);
-    ok(&site, "topic create orders");
-    site.add_broker(site.broker_options("b", &["--shards=1", "--cluster=green"]));
-    wait_for_brokers(&site);
-    let gateway = gateway(&site.namesrv(), &[]);
-    let mut broker = Remoting::connect(gateway.address()).of_topic("orders");
+    let mut cluster = start_cluster(&["a"]);
+    run_ok(&cluster, "topic create orders");
+    cluster.add_broker(cluster.broker_options("b", &["--shards=1", "--cluster=green"]));
+    wait_for_brokers(&cluster);
+    let gateway = start_gateway(&cluster.namesrv(), &[]);
+    let mut broker = RemotingTestClient::connect(gateway.address()).connect_to_broker("orders");
     for (code, topic) in [(DELETE_TOPIC_IN_BROKER, "orders"), (UPDATE_AND_CREATE_TOPIC, "other")] {
         let fields = [("topic", topic), ("readQueueNums", "1"), ("writeQueueNums", "1")];
         let response = broker.call(code, &fields, b"");
         assert!(response.code != 0 && response.remark.contains("green"), "{}", response.remark);
     }
-    site.run(async |client| {
+    cluster.run(async |client| {
         for (broker, expected) in [("a", &["orders"][..]), ("b", &[])] {
             let topics = client.admin().topics_of(broker).await.unwrap();
             let names = topics.iter().map(|it| it.name.as_str()).filter(|it| it.starts_with('o'));
             assert_eq!(Vec::from_iter(names), expected);
         }
     });
-    assert_eq!(file(&site, 0, "peers") + &file(&site, 1, "peers"), "");
-    doctor_says(&site, "several_clusters", true);
+    assert_eq!(
+        read_broker_file(&cluster, 0, "peers") + &read_broker_file(&cluster, 1, "peers"),
+        ""
+    );
+    wait_for_finding(&cluster, "several_clusters", true);
 }
 
 #[test]
 fn a_second_user_can_be_created_right_after_the_first() {
-    start(&["a", "b", "c"]).run(async |client| {
+    start_cluster(&["a", "b", "c"]).run(async |client| {
         let user = |name: &str| UserSpec::new(name).password("a long enough password");
         client.admin().create_user(user("root").administrator(true)).await.unwrap();
         client.admin().create_user(user("shop")).await.unwrap();
@@ -205,13 +219,13 @@ fn a_second_user_can_be_created_right_after_the_first() {
 
 #[test]
 fn commands_change_only_the_selected_cluster() {
-    let mut site = start(&["a"]);
-    ok(&site, "topic create orders --type fifo --queues 1");
-    ok(&site, "group create billing");
-    site.add_broker(site.broker_options("b", &["--shards=1", "--cluster=green"]));
-    wait_for_brokers(&site);
-    assert!(!ok(&site, "--cluster-name green topic ls").contains("orders"));
-    let sent = site.run(async |client| {
+    let mut cluster = start_cluster(&["a"]);
+    run_ok(&cluster, "topic create orders --type fifo --queues 1");
+    run_ok(&cluster, "group create billing");
+    cluster.add_broker(cluster.broker_options("b", &["--shards=1", "--cluster=green"]));
+    wait_for_brokers(&cluster);
+    assert!(!run_ok(&cluster, "--cluster-name green topic ls").contains("orders"));
+    let sent = cluster.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         send_all(&producer, [Message::new("orders", "kept").group("g")]).await;
         let admin = client.admin();
@@ -220,7 +234,7 @@ fn commands_change_only_the_selected_cluster() {
         for error in [reset.unwrap_err(), admin.purge(&queues[0], 1).await.unwrap_err()] {
             assert!(error.to_string().contains("--cluster-name"), "{error}");
         }
-        bounds(&client, "orders").await
+        queue_bounds(&client, "orders").await
     });
     for line in [
         "topic create orders --type fifo --queues 1",
@@ -232,27 +246,30 @@ fn commands_change_only_the_selected_cluster() {
         "group rm billing --yes",
         "topic rm orders --yes",
     ] {
-        let refused = ringmq(&site.namesrv(), line);
-        assert!(refused.code != Some(0) && refused.err.contains("--cluster-name"), "{refused:?}");
-        ok(&site, &format!("--cluster-name green {line}"));
+        let rejected = ringmq(&cluster.namesrv(), line);
+        assert!(
+            rejected.code != Some(0) && rejected.stderr.contains("--cluster-name"),
+            "{rejected:?}"
+        );
+        run_ok(&cluster, &format!("--cluster-name green {line}"));
     }
-    assert!(!ok(&site, "topic describe orders").contains("9d"));
-    assert!(ok(&site, "--cluster-name default group ls").contains("billing"));
-    assert_eq!(site.run(async |client| bounds(&client, "orders").await), sent);
+    assert!(!run_ok(&cluster, "topic describe orders").contains("9d"));
+    assert!(run_ok(&cluster, "--cluster-name default group ls").contains("billing"));
+    assert_eq!(cluster.run(async |client| queue_bounds(&client, "orders").await), sent);
 }
 
 #[test]
 fn a_repeated_create_right_after_an_undrain_changes_no_setting() {
-    let site = start(&["a", "b"]);
-    ok(&site, "cluster drain b");
+    let cluster = start_cluster(&["a", "b"]);
+    run_ok(&cluster, "cluster drain b");
     for _ in 0..2 {
-        ok(&site, "topic create orders --queues 1 --retention 1h");
+        run_ok(&cluster, "topic create orders --queues 1 --retention 1h");
     }
-    ok(&site, "cluster undrain b");
-    let refused = ringmq(&site.namesrv(), "topic create orders --retention 9d");
-    assert!(refused.err.contains("exists"), "{refused:?}");
-    ok(&site, "topic create orders");
-    site.run(async |client| {
+    run_ok(&cluster, "cluster undrain b");
+    let rejected = ringmq(&cluster.namesrv(), "topic create orders --retention 9d");
+    assert!(rejected.stderr.contains("exists"), "{rejected:?}");
+    run_ok(&cluster, "topic create orders");
+    cluster.run(async |client| {
         until("both have the first settings", async || {
             let found = client.admin().describe_topic("orders").await.unwrap();
             let found =

@@ -1,25 +1,27 @@
-//! promise: live, at-least-once, fifo. Groups far behind the end of a topic get everything that they want.
+//! promise: live, at-least-once, fifo. Groups far behind the end of a topic get all messages that
+//! match their filters.
 //!
-//! Messages of 1 KiB go through one topic. Four groups begin at random moments, one of them when all is sent, one with a
-//! tag filter and one with an SQL filter. The broker restarts twice, so that most of the backlog is on the disk
-//! only. Each group must get each message that it wants, and each queue in order.
+//! Messages of 1 KiB go through one topic. Four groups begin at random moments, one of them when
+//! all is sent, one with a tag filter and one with an SQL filter. The broker restarts twice, so
+//! that most of the backlog is on the disk only. Each group must get each message that matches its
+//! filter, and each queue in order.
 //!
-//! The usual form has 60 000 messages, small segments and small caches. The whole form has as many messages as the
-//! environment says, and is run with segments of 16 MiB and of 256 MiB; it needs about 1.2 KiB of disk for each
-//! message, in `TMPDIR`:
+//! The default run has 60 000 messages, small segments and small caches. The full run has as many
+//! messages as the environment says, and is run with segments of 16 MiB and of 256 MiB; it needs
+//! about 1.2 KiB of disk for each message, in `TMPDIR`:
 //!
 //! ```text
 //! RINGMQ_BACKLOG_MESSAGES=10000000 cargo test --release -p ringmq-tests --test live backlog::
 //! ```
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq::{
     Client, ConsumeFrom, Filter, Message, Producer, PullConsumer, SendReceipt, TopicSpec,
 };
-use ringmq_tests::runtime::Runtime;
-use ringmq_tests::server::PATIENCE;
-use ringmq_tests::site::{Site, wait_for_topic};
-use ringmq_tests::wait::Deadline;
+use ringmq_tests::runtime::TestRuntime;
+use ringmq_tests::server::WAIT_TIMEOUT;
+use ringmq_tests::test_cluster::{TestCluster, wait_for_topic};
+use ringmq_tests::wait::WaitDeadline;
 use std::collections::VecDeque;
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
@@ -28,21 +30,25 @@ use tokio::sync::watch;
 
 const QUEUES: usize = 4;
 const BODY_BYTES: usize = 1024;
-const CLOSE: Duration = Duration::from_secs(10);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Which messages a group wants, by number.
+/// A consumer group, its filter, and the message numbers that the filter must match.
 #[derive(Debug, Clone, Copy)]
-struct Group {
+struct FilteredGroup {
     name: &'static str,
     filter: fn() -> Filter,
-    wants: fn(u64) -> bool,
+    matches: fn(u64) -> bool,
 }
 
-const GROUPS: [Group; 4] = [
-    Group { name: "all", filter: Filter::all, wants: |_| true },
-    Group { name: "by-tag", filter: || Filter::tags("rare"), wants: |n| n.is_multiple_of(7) },
-    Group { name: "by-sql", filter: || Filter::sql("n < 3"), wants: |n| n % 10 < 3 },
-    Group { name: "late", filter: Filter::all, wants: |_| true },
+const GROUPS: [FilteredGroup; 4] = [
+    FilteredGroup { name: "all", filter: Filter::all, matches: |_| true },
+    FilteredGroup {
+        name: "by-tag",
+        filter: || Filter::tags("rare"),
+        matches: |n| n.is_multiple_of(7),
+    },
+    FilteredGroup { name: "by-sql", filter: || Filter::sql("n < 3"), matches: |n| n % 10 < 3 },
+    FilteredGroup { name: "late", filter: Filter::all, matches: |_| true },
 ];
 
 fn message(n: u64) -> Message {
@@ -53,10 +59,10 @@ fn message(n: u64) -> Message {
 }
 
 /// The number of the message at each offset of each queue.
-type Places = [Vec<u64>; QUEUES];
+type NumbersByOffset = [Vec<u64>; QUEUES];
 
-fn note(places: &mut Places, n: u64, receipt: &SendReceipt) {
-    let queue = &mut places[receipt.queue.id as usize];
+fn record_receipt(by_offset: &mut NumbersByOffset, n: u64, receipt: &SendReceipt) {
+    let queue = &mut by_offset[receipt.queue.id as usize];
     let at = receipt.offset as usize;
     queue.resize(queue.len().max(at + 1), u64::MAX);
     queue[at] = n;
@@ -65,122 +71,131 @@ fn note(places: &mut Places, n: u64, receipt: &SendReceipt) {
 async fn send(
     producer: &Producer,
     numbers: std::ops::Range<u64>,
-    places: &mut Places,
+    by_offset: &mut NumbersByOffset,
     sent: &watch::Sender<u64>,
 ) {
-    let mut open = VecDeque::new();
+    let mut in_flight = VecDeque::new();
     for n in numbers {
-        open.push_back((n, producer.enqueue(message(n)).await.unwrap()));
-        if open.len() >= 4096 {
-            let (n, delivery) = open.pop_front().unwrap();
-            note(places, n, &delivery.await.unwrap());
+        in_flight.push_back((n, producer.enqueue(message(n)).await.unwrap()));
+        if in_flight.len() >= 4096 {
+            let (n, delivery) = in_flight.pop_front().unwrap();
+            record_receipt(by_offset, n, &delivery.await.unwrap());
             sent.send_replace(n);
         }
     }
-    for (n, delivery) in open {
-        note(places, n, &delivery.await.unwrap());
+    for (n, delivery) in in_flight {
+        record_receipt(by_offset, n, &delivery.await.unwrap());
         sent.send_replace(n + 1);
     }
 }
 
-/// A member joins; while the broker restarts nobody can.
-async fn join(client: &Client, group: Group) -> PullConsumer {
+/// Joins the group, and retries while the broker restarts.
+async fn join(client: &Client, group: FilteredGroup) -> PullConsumer {
     let builder = client.pull_consumer(group.name).from(ConsumeFrom::First);
     let builder = builder.auto_commit(Duration::from_secs(1));
     let builder = builder.subscribe("orders", (group.filter)());
-    let deadline = Deadline::after(PATIENCE, group.name);
+    let deadline = WaitDeadline::after(WAIT_TIMEOUT, group.name);
     loop {
         match builder.clone().build().await {
             Ok(consumer) => return consumer,
-            Err(error) => deadline.pause(&error).await,
+            Err(error) => deadline.back_off(&error).await,
         }
     }
 }
 
-/// Reads from the first message on until it has as many as there are; returns the offsets that came, by queue. What came
-/// again after a restart is left out.
+/// Consumes from the first message on until all expected messages are received. Returns their
+/// offsets by queue, without redeliveries after a restart.
 async fn consume(
     client: Client,
-    group: Group,
-    begin: u64,
+    group: FilteredGroup,
+    start_after: u64,
     mut sent: watch::Receiver<u64>,
     mut total: watch::Receiver<Option<[u64; GROUPS.len()]>>,
 ) -> [Vec<u32>; QUEUES] {
-    sent.wait_for(|sent| *sent >= begin).await.unwrap();
+    sent.wait_for(|sent| *sent >= start_after).await.unwrap();
     let mut consumer = join(&client, group).await;
     let mut seen = <[Vec<u32>; QUEUES]>::default();
     let at = GROUPS.iter().position(|other| other.name == group.name).unwrap();
-    let (mut count, mut moved) = (0, Instant::now());
+    let mut count = 0;
+    let mut progress_at = Instant::now();
     while total.borrow_and_update().is_none_or(|total| count < total[at]) {
         for record in consumer.poll(Duration::from_millis(100)).await.unwrap() {
             let n = u64::from_le_bytes(*record.body().first_chunk().unwrap());
-            assert!((group.wants)(n), "{}: {n} is not wanted", group.name);
-            let (queue, offset) = (&mut seen[record.queue().id as usize], record.offset() as u32);
+            assert!((group.matches)(n), "{}: {n} is not wanted", group.name);
+            let queue = &mut seen[record.queue().id as usize];
+            let offset = record.offset() as u32;
             if queue.last().is_none_or(|last| *last < offset) {
                 queue.push(offset);
-                (count, moved) = (count + 1, Instant::now());
+                (count, progress_at) = (count + 1, Instant::now());
             }
         }
         if total.borrow().is_none() {
-            // There may be nothing for it yet.
-            moved = Instant::now();
+            // While messages are still being sent, the group may have nothing to consume.
+            progress_at = Instant::now();
         }
-        let stands =
+        let stall_report =
             || format!("{} stands still after {count}: {:?}", group.name, consumer.positions());
-        assert!(moved.elapsed() < PATIENCE, "{}", stands());
+        assert!(progress_at.elapsed() < WAIT_TIMEOUT, "{}", stall_report());
     }
-    consumer.close(CLOSE).await.unwrap();
+    consumer.close(CLOSE_TIMEOUT).await.unwrap();
     seen
 }
 
-fn backlog(messages: u64, flags: &[&str]) {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::empty(folder.path(), &["backlog-names"]);
-    let mut site = site.with_brokers(&["backlog"], flags).keeping_ports();
-    let runtime = Runtime::new();
+fn run_backlog_test(messages: u64, flags: &[&str]) {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::without_brokers(directory.path(), &["backlog-names"]);
+    let mut cluster = cluster.with_brokers(&["backlog"], flags).with_fixed_ports();
+    let runtime = TestRuntime::new();
     let (sent, sent_so_far) = watch::channel(0);
     let (total, total_known) = watch::channel(None);
     let client = runtime.block_on(async {
-        let client = site.client().await;
+        let client = cluster.client().await;
         client.admin().create_topic(TopicSpec::new("orders").queues(QUEUES as u32)).await.unwrap();
         client
     });
-    // When each begins: the last when all is sent.
+    // After how many sent messages each group starts. The last starts when all are sent.
     let begins = [0, 1, 2].map(|n| RandomState::new().hash_one(n) % messages);
     let begins = [begins[0], begins[1], begins[2], messages];
-    ringmq_tests::say(format!("{messages} messages, {flags:?}; the groups begin at {begins:?}"));
+    ringmq_tests::print_uncaptured(format!(
+        "{messages} messages, {flags:?}; the groups begin at {begins:?}"
+    ));
     let readers = GROUPS.into_iter().zip(begins).map(|(group, begin)| {
-        let (sent, total) = (sent_so_far.clone(), total_known.clone());
+        let sent = sent_so_far.clone();
+        let total = total_known.clone();
         runtime.spawn(consume(client.clone(), group, begin, sent, total))
     });
     let readers: Vec<_> = readers.collect();
-    let mut places = Places::default();
+    let mut by_offset = NumbersByOffset::default();
     let parts = [0, messages / 3, messages / 3 * 2, messages];
     for part in parts.windows(2) {
         runtime.block_on(async {
             wait_for_topic(&client, "orders").await;
             let timeout = Duration::from_secs(30);
             let producer = client.producer("backlog").timeout(timeout).build().await.unwrap();
-            send(&producer, part[0]..part[1], &mut places, &sent).await;
-            producer.close(CLOSE).await.unwrap();
+            send(&producer, part[0]..part[1], &mut by_offset, &sent).await;
+            producer.close(CLOSE_TIMEOUT).await.unwrap();
         });
         if part[1] < messages {
-            site = site.stop_and_restart();
+            cluster = cluster.stop_and_restart();
         }
     }
-    let wanted = |group: Group| places.iter().flatten().filter(|n| (group.wants)(**n)).count();
-    total.send_replace(Some(GROUPS.map(|group| wanted(group) as u64)));
+    let matching =
+        |group: FilteredGroup| by_offset.iter().flatten().filter(|n| (group.matches)(**n)).count();
+    total.send_replace(Some(GROUPS.map(|group| matching(group) as u64)));
     for (group, reader) in GROUPS.into_iter().zip(readers) {
         let seen = runtime.block_on(reader).unwrap();
-        for (queue, (seen, places)) in seen.iter().zip(&places).enumerate() {
-            let wanted = places.iter().enumerate().filter(|(_, n)| (group.wants)(**n));
-            let wanted = wanted.map(|(offset, _)| offset as u32);
-            assert!(wanted.eq(seen.iter().copied()), "{}: queue {queue}", group.name);
+        for (queue, (seen, by_offset)) in seen.iter().zip(&by_offset).enumerate() {
+            let matching = by_offset.iter().enumerate().filter(|(_, n)| (group.matches)(**n));
+            let matching = matching.map(|(offset, _)| offset as u32);
+            assert!(matching.eq(seen.iter().copied()), "{}: queue {queue}", group.name);
         }
     }
-    assert!(site.broker().metric("ringmq_stalled_fetches_total") == 0.0, "a fetch was not woken");
-    runtime.block_on(client.shutdown(CLOSE)).unwrap();
-    site.end();
+    assert!(
+        cluster.broker().metric("ringmq_stalled_fetches_total") == 0.0,
+        "a fetch was not woken"
+    );
+    runtime.block_on(client.shutdown(CLOSE_TIMEOUT)).unwrap();
+    cluster.shut_down();
 }
 
 #[test]
@@ -188,13 +203,13 @@ fn groups_far_behind_get_everything_in_order() {
     match std::env::var("RINGMQ_BACKLOG_MESSAGES") {
         Ok(messages) => {
             for segment in ["--segment-bytes=16 MiB", "--segment-bytes=256 MiB"] {
-                backlog(messages.parse().expect("a number of messages"), &[segment]);
+                run_backlog_test(messages.parse().expect("a number of messages"), &[segment]);
             }
         }
         Err(_) => {
             let segment = ["--segment-bytes=2 MiB", "--unit-bytes=256 KiB"];
             let caches = ["--tail-cache-bytes=3 MiB", "--read-cache-bytes=1 MiB"];
-            backlog(60_000, &[segment, caches].concat());
+            run_backlog_test(60_000, &[segment, caches].concat());
         }
     }
 }

@@ -1,18 +1,19 @@
 //! `docs/internals/guarantees.md`, "concurrent result": exponential backoff.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq::{ConsumeFrom, ErrorKind, Filter, GroupSpec, Message, RetryPauses, TopicSpec};
-use ringmq_tests::site::Site;
-use ringmq_tests::wait::PATIENCE;
+use ringmq_tests::test_cluster::TestCluster;
+use ringmq_tests::wait::WAIT_TIMEOUT;
 use std::time::{Duration, Instant};
 
 #[test]
 fn exponential_backoff_grows_by_its_factor_up_to_its_maximum() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    site.run(async |client| {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(directory.path(), &[]);
+    cluster.run(async |client| {
         let admin = client.admin();
-        let (first, longest) = (Duration::from_millis(10), Duration::from_millis(300));
+        let first = Duration::from_millis(10);
+        let longest = Duration::from_millis(300);
         let group = |percent| GroupSpec::new("billing").retry_growing(first, percent, longest);
         assert_eq!(admin.create_group(group(99)).await.unwrap_err().kind(), ErrorKind::Invalid);
         admin.create_group(group(1000)).await.unwrap();
@@ -30,7 +31,7 @@ fn exponential_backoff_grows_by_its_factor_up_to_its_maximum() {
         });
         let consumer = consumer.await.unwrap();
         let mut next_call =
-            async || tokio::time::timeout(PATIENCE, calls.recv()).await.unwrap().unwrap();
+            async || tokio::time::timeout(WAIT_TIMEOUT, calls.recv()).await.unwrap().unwrap();
         let mut failed_at = next_call().await;
         // Without the maximum, the last delay would be 100 s: longer than the test waits.
         for delay_ms in [10, 100, 300, 300, 300] {
@@ -40,7 +41,7 @@ fn exponential_backoff_grows_by_its_factor_up_to_its_maximum() {
             assert!(waited.as_millis() + 1 >= delay_ms, "{waited:?} instead of {delay_ms} ms");
             failed_at = called_at;
         }
-        consumer.close(PATIENCE).await.unwrap();
+        consumer.close(WAIT_TIMEOUT).await.unwrap();
     });
-    site.end();
+    cluster.shut_down();
 }

@@ -1,15 +1,15 @@
 //! `docs/internals/guarantees.md`, "cancellation": what happens when the future of a call is dropped.
 //!
 //! A call that needs a response is dropped while the broker is frozen, so it cannot have completed.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use futures_util::FutureExt;
 use ringmq::{
     Client, ConsumeFrom, Filter, GroupSpec, Message, MessageType, Producer, PullConsumer,
     PullConsumerBuilder, Received, Resolution, SimpleConsumer, TopicSpec,
 };
-use ringmq_tests::site::{Site, read_topic};
-use ringmq_tests::wait::{PATIENCE, until};
+use ringmq_tests::test_cluster::{TestCluster, read_topic};
+use ringmq_tests::wait::{WAIT_TIMEOUT, until};
 use std::convert::Infallible;
 use std::pin::pin;
 use std::time::Duration;
@@ -21,20 +21,21 @@ const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// Runs a test with a topic of one queue, and a producer whose window holds one message.
-fn with_topic(test: impl AsyncFnOnce(&Site, &Client, &Producer)) {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    site.run(async |client| {
+fn with_topic(test: impl AsyncFnOnce(&TestCluster, &Client, &Producer)) {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(directory.path(), &[]);
+    cluster.run(async |client| {
         client.admin().create_topic(TopicSpec::new(TOPIC).queues(1)).await.unwrap();
         client
             .admin()
             .create_group(GroupSpec::new(GROUP).shortest_invisible(SECOND))
             .await
             .unwrap();
-        let producer = client.producer("sender").topic(TOPIC).max_in_flight(1).timeout(PATIENCE);
-        test(&site, &client, &producer.build().await.unwrap()).await;
+        let producer =
+            client.producer("sender").topic(TOPIC).max_in_flight(1).timeout(WAIT_TIMEOUT);
+        test(&cluster, &client, &producer.build().await.unwrap()).await;
     });
-    site.end();
+    cluster.shut_down();
 }
 
 /// Runs a call until it has to wait, and drops it.
@@ -45,10 +46,10 @@ fn cancel(call: impl Future) {
 }
 
 #[track_caller]
-fn cancel_unanswered(site: &Site, call: impl Future) {
-    site.broker().freeze();
+fn cancel_before_response(cluster: &TestCluster, call: impl Future) {
+    cluster.broker().freeze();
     cancel(call);
-    site.broker().thaw();
+    cluster.broker().thaw();
 }
 
 fn message(body: &'static str) -> Message {
@@ -59,7 +60,7 @@ async fn send(producer: &Producer, body: &'static str) {
     let _ = producer.send(message(body)).await.unwrap();
 }
 
-async fn stored(client: &Client, topic: &str) -> Vec<String> {
+async fn stored_bodies(client: &Client, topic: &str) -> Vec<String> {
     let records = read_topic(client, topic).await.into_values().flatten();
     records.map(|record| String::from_utf8(record.body().to_vec()).unwrap()).collect()
 }
@@ -70,10 +71,10 @@ fn pull_consumer(client: &Client) -> PullConsumerBuilder {
 }
 
 async fn poll_offset(consumer: &mut PullConsumer) -> u64 {
-    consumer.poll(PATIENCE).await.unwrap()[0].offset()
+    consumer.poll(WAIT_TIMEOUT).await.unwrap()[0].offset()
 }
 
-async fn committed(client: &Client) -> u64 {
+async fn committed_offset(client: &Client) -> u64 {
     client.admin().lag(GROUP).await.unwrap().iter().filter_map(|queue| queue.committed).sum()
 }
 
@@ -83,11 +84,11 @@ async fn simple_consumer(client: &Client, invisible: Duration) -> SimpleConsumer
 }
 
 async fn receive(consumer: &SimpleConsumer) -> Received {
-    consumer.receive(1, PATIENCE).await.unwrap().remove(0)
+    consumer.receive(1, WAIT_TIMEOUT).await.unwrap().remove(0)
 }
 
 /// Waits until the group has popped this many messages and not acknowledged them.
-async fn until_in_flight(client: &Client, count: u64) {
+async fn wait_for_in_flight(client: &Client, count: u64) {
     until("the messages are in flight", async || {
         let lag = client.admin().lag(GROUP).await.unwrap();
         lag.iter().map(|queue| queue.in_flight).sum::<u64>() == count
@@ -97,33 +98,33 @@ async fn until_in_flight(client: &Client, count: u64) {
 
 #[test]
 fn a_dropped_send_is_stored_only_if_it_was_enqueued() {
-    with_topic(async |site, client, producer| {
-        site.broker().freeze();
+    with_topic(async |cluster, client, producer| {
+        cluster.broker().freeze();
         cancel(producer.send(message("enqueued")));
         cancel(producer.send(message("waits for space")));
-        site.broker().thaw();
+        cluster.broker().thaw();
         producer.flush().await;
-        assert_eq!(stored(client, TOPIC).await, ["enqueued"]);
+        assert_eq!(stored_bodies(client, TOPIC).await, ["enqueued"]);
         send(producer, "later").await;
-        assert_eq!(stored(client, TOPIC).await, ["enqueued", "later"]);
+        assert_eq!(stored_bodies(client, TOPIC).await, ["enqueued", "later"]);
         assert_eq!(producer.in_flight(), (0, 0));
     });
 }
 
 #[test]
 fn a_dropped_enqueue_sends_nothing_and_a_dropped_delivery_is_stored() {
-    with_topic(async |site, client, producer| {
-        site.name_servers[0].freeze();
+    with_topic(async |cluster, client, producer| {
+        cluster.name_servers[0].freeze();
         cancel(producer.enqueue(Message::new("unknown", "waits for a route")));
-        site.name_servers[0].thaw();
+        cluster.name_servers[0].thaw();
         assert_eq!(producer.in_flight(), (0, 0));
 
-        site.broker().freeze();
+        cluster.broker().freeze();
         drop(producer.enqueue(message("enqueued")).await.unwrap());
         cancel(producer.enqueue(message("waits for space")));
-        site.broker().thaw();
+        cluster.broker().thaw();
         send(producer, "later").await;
-        assert_eq!(stored(client, TOPIC).await, ["enqueued", "later"]);
+        assert_eq!(stored_bodies(client, TOPIC).await, ["enqueued", "later"]);
         assert_eq!(producer.in_flight(), (0, 0));
     });
 }
@@ -138,7 +139,7 @@ fn a_dropped_poll_takes_no_record() {
             send(producer, "arrives during the poll").await;
         }
         consumer.commit().await.unwrap();
-        assert_eq!(committed(client).await, 0);
+        assert_eq!(committed_offset(client).await, 0);
         assert_eq!(poll_offset(&mut consumer).await, 0);
     });
 }
@@ -150,62 +151,62 @@ fn a_dropped_poll_lets_auto_commit_cover_the_poll_before() {
         let mut consumer = pull_consumer(client).auto_commit(SECOND / 50).build().await.unwrap();
         assert_eq!(poll_offset(&mut consumer).await, 0);
         cancel(consumer.poll(HOUR));
-        until("it is committed", async || committed(client).await == 1).await;
+        until("it is committed", async || committed_offset(client).await == 1).await;
     });
 }
 
 #[test]
 fn a_dropped_commit_can_be_repeated_and_skips_nothing() {
-    with_topic(async |site, client, producer| {
+    with_topic(async |cluster, client, producer| {
         send(producer, "first").await;
         send(producer, "second").await;
         let mut pull = pull_consumer(client).build().await.unwrap();
         assert_eq!(poll_offset(&mut pull).await, 0);
         // The second commit waits, too: the first does not count as done.
-        cancel_unanswered(site, pull.commit());
-        cancel_unanswered(site, pull.commit());
+        cancel_before_response(cluster, pull.commit());
+        cancel_before_response(cluster, pull.commit());
         pull.commit().await.unwrap();
-        assert_eq!(committed(client).await, 1);
+        assert_eq!(committed_offset(client).await, 1);
         assert_eq!(poll_offset(&mut pull).await, 1);
     });
 }
 
 #[test]
 fn a_dropped_commit_of_a_push_consumer_can_be_repeated() {
-    with_topic(async |site, client, producer| {
+    with_topic(async |cluster, client, producer| {
         let push = client.push_consumer(GROUP).subscribe(TOPIC, Filter::all());
         let push = push.from(ConsumeFrom::First).commit_interval(HOUR);
         let push = push.listen(|_| async { Ok::<(), Infallible>(()) }).await.unwrap();
         send(producer, "first").await;
         until("it is consumed", async || push.positions().iter().any(|(_, at)| *at == 1)).await;
-        cancel_unanswered(site, push.commit());
+        cancel_before_response(cluster, push.commit());
         push.commit().await.unwrap();
-        assert_eq!(committed(client).await, 1);
+        assert_eq!(committed_offset(client).await, 1);
     });
 }
 
 #[test]
 fn a_dropped_commit_of_a_transaction_can_be_repeated() {
-    with_topic(async |site, client, _| {
+    with_topic(async |cluster, client, _| {
         let topic = TopicSpec::new("paid").queues(1).message_type(MessageType::Transaction);
         client.admin().create_topic(topic).await.unwrap();
         let producer = client.producer("bank").transactional(|_| async { Resolution::Unknown });
-        let producer = producer.timeout(PATIENCE).build().await.unwrap();
+        let producer = producer.timeout(WAIT_TIMEOUT).build().await.unwrap();
         let transaction = producer.begin(Message::new("paid", "once")).await.unwrap();
-        cancel_unanswered(site, transaction.commit());
+        cancel_before_response(cluster, transaction.commit());
         assert_eq!(transaction.commit().await.unwrap().offset, 0);
-        assert_eq!(stored(client, "paid").await, ["once"]);
+        assert_eq!(stored_bodies(client, "paid").await, ["once"]);
     });
 }
 
 #[test]
 fn a_dropped_receive_keeps_its_messages_for_the_next_call() {
-    with_topic(async |site, client, producer| {
+    with_topic(async |cluster, client, producer| {
         let consumer = simple_consumer(client, HOUR).await;
         send(producer, "first").await;
         send(producer, "second").await;
-        cancel_unanswered(site, consumer.receive(1, HOUR));
-        until_in_flight(client, 1).await;
+        cancel_before_response(cluster, consumer.receive(1, HOUR));
+        wait_for_in_flight(client, 1).await;
         for offset in 0..2 {
             let received = receive(&consumer).await;
             assert_eq!((received.offset(), received.delivery_attempt()), (offset, 1));
@@ -215,14 +216,14 @@ fn a_dropped_receive_keeps_its_messages_for_the_next_call() {
 
 #[test]
 fn rest_and_close_release_the_messages_of_a_dropped_receive() {
-    with_topic(async |site, client, producer| {
+    with_topic(async |cluster, client, producer| {
         for closes in [false, true] {
             let consumer = simple_consumer(client, HOUR).await;
             send(producer, "unseen").await;
-            cancel_unanswered(site, consumer.receive(1, HOUR));
-            until_in_flight(client, 1).await;
+            cancel_before_response(cluster, consumer.receive(1, HOUR));
+            wait_for_in_flight(client, 1).await;
             if closes {
-                consumer.close(PATIENCE).await.unwrap();
+                consumer.close(WAIT_TIMEOUT).await.unwrap();
             } else {
                 consumer.rest().await;
             }
@@ -230,19 +231,19 @@ fn rest_and_close_release_the_messages_of_a_dropped_receive() {
             let received = receive(&other).await;
             assert_eq!(received.delivery_attempt(), 1);
             received.ack().await.unwrap();
-            other.close(PATIENCE).await.unwrap();
+            other.close(WAIT_TIMEOUT).await.unwrap();
         }
     });
 }
 
 #[test]
 fn the_messages_of_a_dropped_receive_are_redelivered_if_no_call_follows() {
-    with_topic(async |site, client, producer| {
+    with_topic(async |cluster, client, producer| {
         let idle = simple_consumer(client, SECOND).await;
         send(producer, "unseen").await;
-        cancel_unanswered(site, idle.receive(1, HOUR));
+        cancel_before_response(cluster, idle.receive(1, HOUR));
         // A counter, because a slow test could miss the second for which the message is in flight.
-        until("it is popped", async || site.broker().metric("ringmq_popped_total") > 0.0).await;
+        until("it is popped", async || cluster.broker().metric("ringmq_popped_total") > 0.0).await;
         let other = simple_consumer(client, HOUR).await;
         assert_eq!(receive(&other).await.delivery_attempt(), 2);
     });
@@ -250,7 +251,7 @@ fn the_messages_of_a_dropped_receive_are_redelivered_if_no_call_follows() {
 
 #[test]
 fn a_dropped_ack_is_sent_only_if_it_was_polled() {
-    with_topic(async |site, client, producer| {
+    with_topic(async |cluster, client, producer| {
         let consumer = simple_consumer(client, HOUR).await;
         send(producer, "first").await;
         let mut first = receive(&consumer).await;
@@ -258,8 +259,8 @@ fn a_dropped_ack_is_sent_only_if_it_was_polled() {
         drop(first.ack());
         let again = receive(&consumer).await;
         assert_eq!(again.delivery_attempt(), 2);
-        until_in_flight(client, 1).await;
-        cancel_unanswered(site, again.ack());
+        wait_for_in_flight(client, 1).await;
+        cancel_before_response(cluster, again.ack());
         let is_consumed = async || client.admin().lag(GROUP).await.unwrap()[0].messages == 0;
         until("it is acknowledged", is_consumed).await;
     });

@@ -1,18 +1,19 @@
 //! promise: at-least-once, one-owner, fifo. Members come and go every second, and a broker dies.
 //!
-//! 3 brokers, two groups of 8 members each, one of them orderly and one concurrent, every member a process. For 20 seconds,
-//! or two minutes in a whole run (`RINGMQ_CHAOS_SECONDS`), a member of each group leaves each second, every third of them by
-//! kill -9, and another joins; meanwhile a broker is killed and returns on its data. Afterwards each group has received every
-//! acknowledged message; no two members worked on one queue at the same time; and a message that was delivered twice went to
-//! two members, at a hand-over.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! 3 brokers, two groups of 8 members each, one of them orderly and one concurrent, every member a
+//! process. For 20 seconds, or two minutes in a full run (`RINGMQ_CHAOS_SECONDS`), a member of each
+//! group leaves each second, every third of them by kill -9, and another joins; meanwhile a broker
+//! is killed and returns on its data. Afterwards each group has received every acknowledged
+//! message; no two members worked on one queue at the same time; and a message that was delivered
+//! twice went to two members, at a hand-over.
+#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq::{Client, Message, TopicSpec};
-use ringmq_tests::hand_over::{History, Order, Outage, judge};
-use ringmq_tests::member::{Member, Place};
-use ringmq_tests::runtime::Runtime;
-use ringmq_tests::server::Process;
-use ringmq_tests::site::Site;
+use ringmq_tests::hand_over::{BrokerOutage, DeliveryOrder, MemberHistory, check_handovers};
+use ringmq_tests::member::{BrokerQueueOffset, ConsumerProcess};
+use ringmq_tests::runtime::TestRuntime;
+use ringmq_tests::server::ServerProcess;
+use ringmq_tests::test_cluster::TestCluster;
 use ringmq_tests::wait::{eventually, eventually_ok};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,77 +23,77 @@ use std::time::{Duration, Instant};
 const BROKERS: [&str; 3] = ["broker-a", "broker-b", "broker-c"];
 const QUEUES: u32 = 8;
 const MEMBERS: usize = 8;
-/// A listener takes so long, so that members are at work most of the time.
-const PAUSE_US: &str = "3000";
-/// Messages a second: less than the queues of a group take, one at a time each.
-const RATE: u64 = 800;
+/// How long each listener call takes, so that members are busy most of the time.
+const LISTENER_DELAY_US: &str = "3000";
+/// Messages per second: less than a group can consume with one message at a time in each queue.
+const SEND_RATE: u64 = 800;
 
-struct Group {
+struct ChurningGroup {
     name: &'static str,
     order: &'static str,
-    /// Those that left are kept for what they have seen.
-    members: Vec<Member>,
+    /// All members so far. Those that have left are kept for their deliveries.
+    members: Vec<ConsumerProcess>,
     present: Vec<usize>,
     killed: BTreeSet<usize>,
 }
 
-impl Group {
-    fn new(name: &'static str, order: &'static str) -> Group {
+impl ChurningGroup {
+    fn new(name: &'static str, order: &'static str) -> ChurningGroup {
         let (members, present, killed) = Default::default();
-        Group { name, order, members, present, killed }
+        ChurningGroup { name, order, members, present, killed }
     }
 
     fn join(&mut self, namesrv: &str) {
-        let args = [namesrv, self.name, "orders", self.order, PAUSE_US];
+        let args = [namesrv, self.name, "orders", self.order, LISTENER_DELAY_US];
         self.present.push(self.members.len());
-        self.members.push(Member::start(&args));
+        self.members.push(ConsumerProcess::start(&args));
     }
 
-    /// The oldest one, as each has had its time by then.
-    fn leave(&mut self, by_kill: bool) {
+    /// Removes the oldest member, which has had time to consume by then.
+    fn remove_oldest(&mut self, by_kill: bool) {
         let first = self.present.remove(0);
         if by_kill {
             self.members[first].kill();
             self.killed.insert(first);
         } else {
-            self.members[first].ask_to_leave();
+            self.members[first].request_leave();
         }
     }
 
-    fn received(&self) -> BTreeSet<Place> {
-        let all = self.members.iter().flat_map(Member::seen);
-        all.map(|delivery| delivery.place).collect()
+    fn received(&self) -> BTreeSet<BrokerQueueOffset> {
+        let all = self.members.iter().flat_map(ConsumerProcess::deliveries);
+        all.map(|delivery| delivery.location).collect()
     }
 }
 
-/// What was acknowledged, and the bytes.
-type Acknowledged = Arc<Mutex<BTreeMap<Place, String>>>;
+/// The body of each acknowledged message, in hexadecimal, by location.
+type AckedBodies = Arc<Mutex<BTreeMap<BrokerQueueOffset, String>>>;
 
-async fn produce(client: Client, sent: Acknowledged, stop: Arc<AtomicBool>) {
+async fn produce(client: Client, sent: AckedBodies, stop: Arc<AtomicBool>) {
     let producer = client.producer("chaos").timeout(Duration::from_secs(30)).build().await.unwrap();
     let mut ticks = tokio::time::interval(Duration::from_millis(50));
-    let mut flying = Vec::new();
+    let mut in_flight = Vec::new();
     let mut number = 0u64;
     while !stop.load(Ordering::Relaxed) {
         ticks.tick().await;
-        for _ in 0..RATE / 20 {
+        for _ in 0..SEND_RATE / 20 {
             let body = format!("message {number}");
             number += 1;
             if let Ok(delivery) = producer.enqueue(Message::new("orders", body.clone())).await {
                 let sent = Arc::clone(&sent);
-                flying.push(tokio::spawn(async move {
-                    // An error is an unknown outcome: it may be there, and need not.
+                in_flight.push(tokio::spawn(async move {
+                    // After an error the outcome is unknown: the message may or may not be stored.
                     let Ok(receipt) = delivery.await else { return };
-                    let place =
+                    let location =
                         (receipt.queue.broker.to_string(), receipt.queue.id, receipt.offset);
                     let hex = body.bytes().map(|byte| format!("{byte:02x}")).collect();
-                    let before = sent.lock().unwrap().insert(place, hex);
+                    let before = sent.lock().unwrap().insert(location, hex);
                     assert_eq!(before, None, "an offset was given twice");
                 }));
             }
         }
     }
-    for one in flying {
+    for one in in_flight {
         one.await.unwrap();
     }
     producer.close(Duration::from_secs(30)).await.unwrap();
@@ -101,57 +102,68 @@ async fn produce(client: Client, sent: Acknowledged, stop: Arc<AtomicBool>) {
 #[test]
 fn members_come_and_go_and_a_broker_dies_and_nothing_is_lost_or_owned_twice() {
     let seconds = ringmq_tests::rounds("RINGMQ_CHAOS_SECONDS", 20, 120);
-    let folder = tempfile::tempdir().unwrap();
-    let mut site = Site::empty(folder.path(), &["namesrv"])
+    let directory = tempfile::tempdir().unwrap();
+    let mut cluster = TestCluster::without_brokers(directory.path(), &["namesrv"])
         .with_brokers(&BROKERS[..1], &[])
         // A cluster may have both runtimes.
         .with_brokers(&BROKERS[1..2], &["--runtime=portable"])
         .with_brokers(&BROKERS[2..], &[])
-        .keeping_ports();
-    let address = site.namesrv();
-    let runtime = Runtime::new();
-    let client = runtime.block_on(client(&site));
-    let (sent, stop) = (Acknowledged::default(), Arc::<AtomicBool>::default());
+        .with_fixed_ports();
+    let address = cluster.namesrv();
+    let runtime = TestRuntime::new();
+    let client = runtime.block_on(connect_and_create_topic(&cluster));
+    let sent = AckedBodies::default();
+    let stop = Arc::<AtomicBool>::default();
     let producing = runtime.spawn(produce(client.clone(), Arc::clone(&sent), Arc::clone(&stop)));
 
-    let mut groups = [Group::new("billing", "orderly"), Group::new("audit", "concurrent")];
+    let mut groups =
+        [ChurningGroup::new("billing", "orderly"), ChurningGroup::new("audit", "concurrent")];
     for group in &mut groups {
         (0..MEMBERS).for_each(|_| group.join(&address));
     }
-    let outage = stir(&mut groups, &address, seconds, &mut |broker| restart(broker, &mut site));
+    let outage = churn_members(&mut groups, &address, seconds, &mut |broker| {
+        apply_broker_action(broker, &mut cluster)
+    });
     stop.store(true, Ordering::Relaxed);
     runtime.block_on(producing).unwrap();
     let sent = sent.lock().unwrap().clone();
     for group in &mut groups {
         eventually_ok("every acknowledged message reaches every group", || {
             let received = group.received();
-            let missing: Vec<&Place> =
-                sent.keys().filter(|place| !received.contains(place)).collect();
+            let missing: Vec<&BrokerQueueOffset> =
+                sent.keys().filter(|location| !received.contains(location)).collect();
             let some = &missing[..missing.len().min(5)];
             match missing.len() {
                 0 => Ok(()),
                 count => Err(format!("{}: {count} missing: {some:?}", group.name)),
             }
         });
-        group.members.iter_mut().filter(|member| member.is_alive()).for_each(Member::close);
-        let order = if group.order == "orderly" { Order::OneByOne } else { Order::Any };
-        let histories: Vec<History> = group
+        group
+            .members
+            .iter_mut()
+            .filter(|member| member.is_alive())
+            .for_each(ConsumerProcess::close);
+        let order = if group.order == "orderly" {
+            DeliveryOrder::Orderly
+        } else {
+            DeliveryOrder::Concurrent
+        };
+        let histories: Vec<MemberHistory> = group
             .members
             .iter()
             .enumerate()
-            .map(|(member, it)| History {
-                seen: it.seen(),
+            .map(|(member, it)| MemberHistory {
+                deliveries: it.deliveries(),
                 was_killed: group.killed.contains(&member),
             })
             .collect();
-        let judged = judge(&histories, order, &outage).unwrap();
-        let wrong = histories
-            .iter()
-            .flat_map(|history| &history.seen)
-            .find(|delivery| sent.get(&delivery.place).is_some_and(|body| *body != delivery.body));
+        let redeliveries = check_handovers(&histories, order, &outage).unwrap();
+        let wrong = histories.iter().flat_map(|history| &history.deliveries).find(|delivery| {
+            sent.get(&delivery.location).is_some_and(|body| *body != delivery.body)
+        });
         assert_eq!(wrong, None, "not what was acknowledged at its offset");
-        ringmq_tests::say(format_args!(
-            "chaos: {}: {} messages, {} members, {} of them killed; given again: {judged:?}",
+        ringmq_tests::print_uncaptured(format_args!(
+            "chaos: {}: {} messages, {} members, {} of them killed; given again: {redeliveries:?}",
             group.name,
             sent.len(),
             group.members.len(),
@@ -159,60 +171,62 @@ fn members_come_and_go_and_a_broker_dies_and_nothing_is_lost_or_owned_twice() {
         ));
     }
     runtime.block_on(client.shutdown(Duration::from_secs(10))).unwrap();
-    for broker in site.brokers.into_iter().flatten() {
+    for broker in cluster.brokers.into_iter().flatten() {
         assert_eq!(broker.terminate(), Some(0));
     }
-    assert_eq!(site.name_servers.remove(0).terminate(), Some(0));
+    assert_eq!(cluster.name_servers.remove(0).terminate(), Some(0));
 }
 
 /// A client, once all brokers are registered and have the topic.
-async fn client(site: &Site) -> Client {
-    let client = site.client().await;
+async fn connect_and_create_topic(cluster: &TestCluster) -> Client {
+    let client = cluster.client().await;
     client.admin().create_topic(TopicSpec::new("orders").queues(QUEUES)).await.unwrap();
     client
 }
 
-/// Two minutes of it. The broker goes in the middle and is back 3 seconds later.
-fn stir(
-    groups: &mut [Group],
+/// Replaces a member of each group every second. A broker is killed halfway, and restarted 3
+/// seconds later.
+fn churn_members(
+    groups: &mut [ChurningGroup],
     address: &str,
     seconds: u64,
-    restart: &mut dyn FnMut(Broker),
-) -> Outage {
-    let begun = Instant::now();
-    let mut outage = Outage { broker: BROKERS[1].to_owned(), begun_ns: u64::MAX };
+    on_broker: &mut dyn FnMut(BrokerAction),
+) -> BrokerOutage {
+    let started = Instant::now();
+    let mut outage = BrokerOutage { broker: BROKERS[1].to_owned(), started_ns: u64::MAX };
     for second in 1..=seconds {
-        // The clock is what is tested here: once a second.
-        let due = begun + Duration::from_secs(second);
+        // This sleep sets the pace of the test: one change per second.
+        let due = started + Duration::from_secs(second);
         std::thread::sleep(due.saturating_duration_since(Instant::now()));
         for group in &mut *groups {
-            group.leave(second % 3 == 0);
+            group.remove_oldest(second % 3 == 0);
             group.join(address);
         }
         if second == seconds / 2 {
-            outage.begun_ns = ringmq_tests::member::now_ns();
-            restart(Broker::Kill);
+            outage.started_ns = ringmq_tests::member::now_ns();
+            on_broker(BrokerAction::Kill);
         }
         if second == seconds / 2 + 3 {
-            restart(Broker::Start);
+            on_broker(BrokerAction::Start);
         }
     }
     outage
 }
 
-enum Broker {
+enum BrokerAction {
     Kill,
     Start,
 }
 
-fn restart(what: Broker, site: &mut Site) {
-    match what {
-        Broker::Kill => site.kill(1),
-        Broker::Start => {
-            let args = site.options[1].args();
+fn apply_broker_action(action: BrokerAction, cluster: &mut TestCluster) {
+    match action {
+        BrokerAction::Kill => cluster.kill(1),
+        BrokerAction::Start => {
+            let args = cluster.options[1].args();
             eventually("the broker starts again", || {
-                site.brokers[1] = Process::try_start(BROKERS[1], "ringmq-broker", &args).ok();
-                site.brokers[1].is_some()
+                cluster.brokers[1] =
+                    ServerProcess::try_start(BROKERS[1], "ringmq-broker", &args).ok();
+                cluster.brokers[1].is_some()
             });
         }
     }

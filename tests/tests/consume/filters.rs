@@ -1,6 +1,6 @@
 //! `docs/internals/guarantees.md`, "tags" and "SQL92": through the public client against real processes, from
 //! memory and from disk.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, Message, PullConsumer, Queue, Record, TopicSpec,
@@ -9,11 +9,11 @@ use ringmq_schema::consume::{Fetch, FetchArgs, FetchQueue, TagFilter, TagFilterA
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::shard_of_queue;
-use ringmq_tests::runtime::Runtime;
-use ringmq_tests::server::{PATIENCE, Process, binary};
-use ringmq_tests::site::{Site, wait_for_topic};
+use ringmq_tests::runtime::TestRuntime;
+use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT, binary};
+use ringmq_tests::test_cluster::{TestCluster, wait_for_topic};
 use ringmq_tests::wait::{eventually, until};
-use ringmq_tests::wire::Wire;
+use ringmq_tests::wire::WireClient;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -22,9 +22,9 @@ const MESSAGES: u64 = 6_000;
 const REGIONS: [&str; 3] = ["eu", "us", "asia"];
 /// `plumless` and `buckeroo` have the same CRC-32.
 const TAGS: [&str; 4] = ["paid", "plumless", "buckeroo", "refunded"];
-const CLOSE: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-type Wanted = fn(u64) -> bool;
+type NumberPredicate = fn(u64) -> bool;
 
 fn tag(n: u64) -> Option<&'static str> {
     TAGS.get((n % 5) as usize).copied()
@@ -49,17 +49,17 @@ fn message(n: u64) -> Message {
     }
 }
 
-fn number(record: &Record) -> u64 {
+fn message_number(record: &Record) -> u64 {
     std::str::from_utf8(&record.body()[..8]).unwrap().parse().unwrap()
 }
 
-const BY_TAGS: [(&str, Wanted); 3] = [
+const TAG_CASES: [(&str, NumberPredicate); 3] = [
     ("plumless", |n| tag(n) == Some("plumless")),
     ("paid || buckeroo", |n| matches!(tag(n), Some("paid" | "buckeroo"))),
     ("nobody", |_| false),
 ];
 
-const BY_SQL: [(&str, Wanted); 8] = [
+const SQL_CASES: [(&str, NumberPredicate); 8] = [
     ("region = 'eu' AND amount > 50", |n| n % 3 == 0 && n % 7 != 0 && n % 100 >= 50),
     ("amount NOT BETWEEN 10 AND 89.5", |n| n % 7 != 0 && (n % 100 < 10 || n % 100 >= 90)),
     ("amount IS NULL OR n = 1", |n| n % 7 == 0 || n == 1),
@@ -72,7 +72,7 @@ const BY_SQL: [(&str, Wanted); 8] = [
     ("colour = 'red' AND colour <> 'red'", |_| false),
 ];
 
-async fn fill(client: &Client) {
+async fn fill_topic(client: &Client) {
     client.admin().create_topic(TopicSpec::new("orders").queues(4)).await.unwrap();
     let producer = client.producer("filters").build().await.unwrap();
     for first in (0..MESSAGES).step_by(500) {
@@ -86,7 +86,7 @@ async fn fill(client: &Client) {
     }
 }
 
-async fn reader(client: &Client, filter: &Filter) -> PullConsumer {
+async fn assigned_consumer(client: &Client, filter: &Filter) -> PullConsumer {
     let mut builder = client.pull_consumer("filters").from(ConsumeFrom::First);
     for stat in client.admin().topic_stats("orders").await.unwrap() {
         builder = builder.assign(stat.queue, filter.clone());
@@ -94,14 +94,15 @@ async fn reader(client: &Client, filter: &Filter) -> PullConsumer {
     builder.build().await.unwrap()
 }
 
-/// What a filter selects is what it should, each once and in the order of its queue.
-async fn check(client: &Client, filter: Filter, wanted: Wanted) {
-    let expected: BTreeSet<u64> = (0..MESSAGES).filter(|n| wanted(*n)).collect();
-    let mut consumer = reader(client, &filter).await;
-    let (mut seen, mut last) = (BTreeSet::new(), BTreeMap::<Queue, u64>::new());
-    let mut take = |records: Vec<Record>| {
+/// Checks that a pull consumer gets exactly the matching messages, each once and in queue order.
+async fn check_pull(client: &Client, filter: Filter, matches: NumberPredicate) {
+    let expected: BTreeSet<u64> = (0..MESSAGES).filter(|n| matches(*n)).collect();
+    let mut consumer = assigned_consumer(client, &filter).await;
+    let mut seen = BTreeSet::new();
+    let mut last = BTreeMap::<Queue, u64>::new();
+    let mut collect = |records: Vec<Record>| {
         for record in records {
-            let n = number(&record);
+            let n = message_number(&record);
             assert!(expected.contains(&n), "{filter}: {n} is not wanted");
             assert!(seen.insert(n), "{filter}: {n} came twice");
             let before = last.insert(record.queue().clone(), record.offset());
@@ -109,76 +110,82 @@ async fn check(client: &Client, filter: Filter, wanted: Wanted) {
         }
         seen.len()
     };
-    let begun = Instant::now();
-    while take(consumer.poll(Duration::from_millis(50)).await.unwrap()) < expected.len() {
-        assert!(begun.elapsed() < PATIENCE, "{filter}: not all came");
+    let started = Instant::now();
+    while collect(consumer.poll(Duration::from_millis(50)).await.unwrap()) < expected.len() {
+        assert!(started.elapsed() < WAIT_TIMEOUT, "{filter}: not all came");
     }
-    // Nothing more comes.
-    take(consumer.poll(Duration::from_millis(50)).await.unwrap());
-    consumer.close(CLOSE).await.unwrap();
+    // One more poll must return nothing.
+    collect(consumer.poll(Duration::from_millis(50)).await.unwrap());
+    consumer.close(CLOSE_TIMEOUT).await.unwrap();
     assert_eq!(seen, expected, "{filter}");
 }
 
-/// A broker that was filled and has everything in memory; then the same after a restart, with nothing in memory.
-fn with_memory_and_disk(filters: &[(Filter, Wanted)], push: usize, after: impl Fn(&Process)) {
-    let folder = tempfile::tempdir().unwrap();
-    let runtime = Runtime::new();
+/// Checks the filters on a broker that has all messages in memory, and again after a restart, from
+/// disk. The first `push` filters are also checked with a push consumer.
+fn check_from_memory_and_disk(
+    filters: &[(Filter, NumberPredicate)],
+    push: usize,
+    after: impl Fn(&ServerProcess),
+) {
+    let directory = tempfile::tempdir().unwrap();
+    let runtime = TestRuntime::new();
     let small = ["--segment-bytes", "1 MiB", "--unit-bytes", "256 KiB"];
-    let mut site =
-        Site::empty(folder.path(), &["filters-names"]).with_brokers(&["filters"], &small);
+    let mut cluster = TestCluster::without_brokers(directory.path(), &["filters-names"])
+        .with_brokers(&["filters"], &small);
     for from_disk in [false, true] {
         if from_disk {
-            site.restart(0);
+            cluster.restart(0);
         }
-        let broker = site.broker();
+        let broker = cluster.broker();
         runtime.block_on(async {
-            let client = site.connect().await;
+            let client = cluster.connect().await;
             until("the broker registers", async || {
                 !client.admin().brokers().await.unwrap().is_empty()
             })
             .await;
             if !from_disk {
-                fill(&client).await;
+                fill_topic(&client).await;
             }
-            for (filter, wanted) in filters {
-                check(&client, filter.clone(), *wanted).await;
+            for (filter, matches) in filters {
+                check_pull(&client, filter.clone(), *matches).await;
             }
-            for (at, (filter, wanted)) in filters.iter().take(push).enumerate() {
+            for (at, (filter, matches)) in filters.iter().take(push).enumerate() {
                 let group = format!("push-{from_disk}-{at}");
-                check_push(&client, &group, filter.clone(), *wanted).await;
+                check_push(&client, &group, filter.clone(), *matches).await;
             }
-            client.shutdown(CLOSE).await.unwrap();
+            client.shutdown(CLOSE_TIMEOUT).await.unwrap();
         });
-        // Figures are published once a second.
+        // Metrics are published once a second.
         after(broker);
         if from_disk {
             eventually("it was read", || broker.metric("ringmq_read_bytes_total") > 0.0);
         } else {
             assert!(broker.metric("ringmq_read_bytes_total") == 0.0, "all was in memory");
         }
-        site.stop(0);
+        cluster.stop(0);
     }
 }
 
-/// The same by a group: everything that is wanted comes to its listener, and nothing else.
-async fn check_push(client: &Client, group: &str, filter: Filter, wanted: Wanted) {
+/// Checks that the listener of a push consumer gets exactly the matching messages.
+async fn check_push(client: &Client, group: &str, filter: Filter, matches: NumberPredicate) {
     let seen = Arc::new(Mutex::new(BTreeSet::new()));
-    let came = Arc::new(tokio::sync::Notify::new());
-    let expected: BTreeSet<u64> = (0..MESSAGES).filter(|n| wanted(*n)).collect();
-    let (sink, wake) = (Arc::clone(&seen), Arc::clone(&came));
+    let arrived = Arc::new(tokio::sync::Notify::new());
+    let expected: BTreeSet<u64> = (0..MESSAGES).filter(|n| matches(*n)).collect();
+    let sink = Arc::clone(&seen);
+    let wake = Arc::clone(&arrived);
     let builder = client.push_consumer(group).from(ConsumeFrom::First).subscribe("orders", filter);
     let consumer = builder
         .listen(move |record| {
-            sink.lock().unwrap().insert(number(&record));
+            sink.lock().unwrap().insert(message_number(&record));
             wake.notify_one();
             async { Ok::<_, String>(()) }
         })
         .await
         .unwrap();
     while seen.lock().unwrap().len() < expected.len() {
-        tokio::time::timeout(PATIENCE, came.notified()).await.expect("all come");
+        tokio::time::timeout(WAIT_TIMEOUT, arrived.notified()).await.expect("all come");
     }
-    consumer.close(CLOSE).await.unwrap();
+    consumer.close(CLOSE_TIMEOUT).await.unwrap();
     assert_eq!(*seen.lock().unwrap(), expected, "{group}");
 }
 
@@ -190,17 +197,17 @@ fn tags_are_exact() {
         ringmq_schema::record::tag_hash("buckeroo"),
         "the broker cannot tell them apart"
     );
-    let filters: Vec<(Filter, Wanted)> =
-        BY_TAGS.into_iter().map(|(tags, wanted)| (Filter::tags(tags), wanted)).collect();
-    with_memory_and_disk(&filters, 1, |_| {});
+    let filters: Vec<(Filter, NumberPredicate)> =
+        TAG_CASES.into_iter().map(|(tags, matches)| (Filter::tags(tags), matches)).collect();
+    check_from_memory_and_disk(&filters, 1, |_| {});
 }
 
 /// `docs/internals/guarantees.md`, "SQL92".
 #[test]
 fn sql_selects_exactly() {
-    let filters: Vec<(Filter, Wanted)> =
-        BY_SQL.into_iter().map(|(sql, wanted)| (Filter::sql(sql), wanted)).collect();
-    with_memory_and_disk(&filters, 2, |broker| {
+    let filters: Vec<(Filter, NumberPredicate)> =
+        SQL_CASES.into_iter().map(|(sql, matches)| (Filter::sql(sql), matches)).collect();
+    check_from_memory_and_disk(&filters, 2, |broker| {
         let counted = || broker.metric("ringmq_sql_left_out_records_total");
         eventually("they are counted", || counted() > MESSAGES as f64);
     });
@@ -208,18 +215,21 @@ fn sql_selects_exactly() {
 
 /// `docs/internals/guarantees.md`, "SQL92".
 #[test]
-fn a_bad_expression_is_refused_with_its_position() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::empty(folder.path(), &["filters-names"]).with_brokers(&["filters"], &[]);
-    let (address, broker) = (site.namesrv(), site.broker());
-    let mut wire = Wire::connect(broker.address(), 0).unwrap();
-    let topic = wire.create_topic("orders", 1).unwrap();
-    let (bad, caret) = ("region = 'eu' AND amount > 'x'", format!("\n{}^", " ".repeat(27)));
+fn a_bad_expression_is_rejected_with_its_position() {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::without_brokers(directory.path(), &["filters-names"])
+        .with_brokers(&["filters"], &[]);
+    let address = cluster.namesrv();
+    let broker = cluster.broker();
+    let mut connection = WireClient::connect(broker.address(), 0).unwrap();
+    let topic = connection.create_topic("orders", 1).unwrap();
+    let bad = "region = 'eu' AND amount > 'x'";
+    let caret = format!("\n{}^", " ".repeat(27));
 
-    // By the client, before anything leaves it.
-    let runtime = Runtime::new();
+    // The client rejects the expression before it sends a request.
+    let runtime = TestRuntime::new();
     runtime.block_on(async {
-        let client = site.connect().await;
+        let client = cluster.connect().await;
         until("the topic is known", async || {
             client.admin().topic_stats("orders").await.is_ok_and(|stats| !stats.is_empty())
         })
@@ -236,23 +246,27 @@ fn a_bad_expression_is_refused_with_its_position() {
             let text = error.to_string();
             assert!(text.contains("byte 27") && text.ends_with(&format!("{bad}{caret}")), "{text}");
         }
-        client.shutdown(CLOSE).await.unwrap();
+        client.shutdown(CLOSE_TIMEOUT).await.unwrap();
     });
 
-    // By the broker, whoever asks.
-    let shard = shard_of_queue(topic, 0, wire.shards);
-    let answer = wire.call(Opcode::Fetch, shard, &[], |fbb| {
+    // The broker rejects it too, for clients that do not check.
+    let shard = shard_of_queue(topic, 0, connection.shards);
+    let response = connection.call(Opcode::Fetch, shard, &[], |fbb| {
         let sql = Some(fbb.create_string(bad));
         let filter = TagFilter::create(fbb, &TagFilterArgs { hashes: None, sql });
         let filters = Some(fbb.create_vector(&[filter]));
         let queues = Some(fbb.create_vector(&[FetchQueue::new(topic, 0, 0, 0, 1, 0)]));
         Fetch::create(fbb, &FetchArgs { queues, filters, ..FetchArgs::default() })
     });
-    let answer = answer.unwrap();
-    assert_eq!(answer.status, Status::BadFilter);
-    assert!(answer.refusal().ends_with(&format!("{bad}{caret}")), "{}", answer.refusal());
+    let response = response.unwrap();
+    assert_eq!(response.status, Status::BadFilter);
+    assert!(
+        response.error_message().ends_with(&format!("{bad}{caret}")),
+        "{}",
+        response.error_message()
+    );
 
-    // By the command line.
+    // The command line rejects it as a usage error.
     let args = ["--namesrv", &address, "topic", "consume", "orders", "--sql", bad];
     let output = std::process::Command::new(binary("ringmq")).args(args).output().unwrap();
     let errors = String::from_utf8(output.stderr).unwrap();
@@ -260,13 +274,13 @@ fn a_bad_expression_is_refused_with_its_position() {
     assert!(errors.contains(&caret), "{errors}");
 }
 
-/// The limit is the broker's, and is named wherever a filter is given.
+/// The broker enforces `max_filter_tags`, and the error names it wherever a filter is given.
 #[test]
-fn too_many_tags_are_refused_on_every_path() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &["--max-filter-tags=3"]);
+fn too_many_tags_are_rejected_on_every_path() {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(directory.path(), &["--max-filter-tags=3"]);
     let (tags, words) = ("a || b || c || d", "4 tags, at most 3 are allowed (max_filter_tags)");
-    site.run(async |client| {
+    cluster.run(async |client| {
         client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
         wait_for_topic(&client, "orders").await;
         // The command line reads an empty topic without a request.
@@ -281,15 +295,15 @@ fn too_many_tags_are_refused_on_every_path() {
         let simple = simple.build().await.err().unwrap();
         let assigned = client.pull_consumer("assigned").assign(queue.clone(), Filter::tags(tags));
         let mut assigned = assigned.build().await.unwrap();
-        let polled = assigned.poll(PATIENCE).await.err().unwrap();
+        let polled = assigned.poll(WAIT_TIMEOUT).await.err().unwrap();
         let pulled = assigned.pull(&queue, 0, 1).await.err().unwrap();
-        assigned.close(CLOSE).await.unwrap();
+        assigned.close(CLOSE_TIMEOUT).await.unwrap();
         for error in [push, pull, simple, polled, pulled] {
             assert_eq!(error.kind(), ErrorKind::Invalid);
             assert!(error.to_string().contains(words), "{error}");
         }
     });
-    let namesrv = site.namesrv();
+    let namesrv = cluster.namesrv();
     for command in
         [&["topic", "consume", "orders"][..], &["group", "pop", "g", "--topic", "orders"]]
     {
@@ -299,21 +313,23 @@ fn too_many_tags_are_refused_on_every_path() {
         let errors = String::from_utf8(output.stderr).unwrap();
         assert!(!output.status.success() && errors.contains(words), "{command:?}: {errors}");
     }
-    site.end();
+    cluster.shut_down();
 }
 
-/// What `topic consume --sql` prints is what is wanted, also behind many messages that are not.
+/// `topic consume --sql` prints the matching messages, even after many that do not match.
 #[test]
 fn the_command_line_filters_by_sql() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::empty(folder.path(), &["filters-names"]).with_brokers(&["filters"], &[]);
-    let (address, broker) = (site.namesrv(), site.broker());
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::without_brokers(directory.path(), &["filters-names"])
+        .with_brokers(&["filters"], &[]);
+    let address = cluster.namesrv();
+    let broker = cluster.broker();
     let ringmq = |args: &[&str]| {
         let all = ["--namesrv", &address, "topic"].into_iter().chain(args.iter().copied());
         std::process::Command::new(binary("ringmq")).args(all).output().unwrap()
     };
-    let mut wire = Wire::connect(broker.address(), 0).unwrap();
-    wire.create_topic("orders", 1).unwrap();
+    let mut connection = WireClient::connect(broker.address(), 0).unwrap();
+    connection.create_topic("orders", 1).unwrap();
     let route = || ringmq(&["produce", "orders", "--count", "20000", "-p", "kind=plain"]);
     eventually("the topic is known", || route().status.success());
     assert!(ringmq(&["produce", "orders", "--count", "3", "-p", "kind=rare"]).status.success());

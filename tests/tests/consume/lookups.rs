@@ -1,36 +1,36 @@
 //! `docs/internals/guarantees.md`, "id": messages are found by unique id, stored id, key and time, also after
 //! `kill -9`.
 //!
-//! 2 brokers with 2 shards each and small segments, so that most of what is looked up lies in sealed ones.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! 2 brokers with 2 shards each and small segments, so that most lookups hit sealed segments.
+#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, KeyQuery, Message, MessageId, PullConsumer, Queue,
     Record, SeekTo, TopicSpec,
 };
-use ringmq_tests::runtime::Runtime;
-use ringmq_tests::site::Site;
+use ringmq_tests::runtime::TestRuntime;
+use ringmq_tests::test_cluster::TestCluster;
 use ringmq_tests::wait::eventually;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 const MESSAGES: u64 = 8_000;
-/// Messages that share a key.
-const SHARED: u64 = 400;
+/// The number of distinct keys that several messages share.
+const SHARED_KEYS: u64 = 400;
 
-struct World {
+struct LookupFixture {
     client: Client,
     /// All messages, as a consumer got them.
     records: Vec<Record>,
 }
 
-fn number(record: &Record) -> u64 {
+fn message_number(record: &Record) -> u64 {
     let text = std::str::from_utf8(&record.body()[..8]).unwrap();
     text.parse().unwrap()
 }
 
-async fn consumer(client: &Client, queues: &[Queue]) -> PullConsumer {
+async fn assigned_consumer(client: &Client, queues: &[Queue]) -> PullConsumer {
     let mut builder = client.pull_consumer("lookups").from(ConsumeFrom::First);
     for queue in queues {
         builder = builder.assign(queue.clone(), Filter::all());
@@ -38,8 +38,8 @@ async fn consumer(client: &Client, queues: &[Queue]) -> PullConsumer {
     builder.build().await.unwrap()
 }
 
-impl World {
-    async fn fill(client: Client) -> World {
+impl LookupFixture {
+    async fn fill(client: Client) -> LookupFixture {
         client.admin().create_topic(TopicSpec::new("orders").queues(4)).await.unwrap();
         client.admin().create_topic(TopicSpec::new("other").queues(4)).await.unwrap();
         let producer = client.producer("lookups").build().await.unwrap();
@@ -49,23 +49,23 @@ impl World {
                 let body = format!("{n:08}{}", ".".repeat(2_000));
                 let topic = if n % 10 == 9 { "other" } else { "orders" };
                 let message = Message::new(topic, body).key(format!("n-{n}"));
-                let message = message.key(format!("shared-{}", n % SHARED));
+                let message = message.key(format!("shared-{}", n % SHARED_KEYS));
                 deliveries.push(producer.enqueue(message).await.unwrap());
             }
             for delivery in deliveries {
                 let _receipt = delivery.await.unwrap();
             }
         }
-        let queues = World::queues(&client).await;
-        let mut consumer = consumer(&client, &queues).await;
+        let queues = LookupFixture::queues(&client).await;
+        let mut consumer = assigned_consumer(&client, &queues).await;
         let mut records: Vec<Record> = Vec::new();
-        let begun = Instant::now();
+        let started = Instant::now();
         while records.len() < MESSAGES as usize {
             records.extend(consumer.poll(Duration::from_millis(200)).await.unwrap());
-            assert!(begun.elapsed() < Duration::from_secs(60), "{} came", records.len());
+            assert!(started.elapsed() < Duration::from_secs(60), "{} came", records.len());
         }
         consumer.close(Duration::from_secs(5)).await.unwrap();
-        World { client, records }
+        LookupFixture { client, records }
     }
 
     async fn queues(client: &Client) -> Vec<Queue> {
@@ -77,35 +77,36 @@ impl World {
         queues
     }
 
-    /// Numbers of the messages that have a key, by falling store time as far as that tells.
-    async fn check_key(&self, topic: &str, key: &str, query: KeyQuery, most: usize) {
+    /// Checks that a query by key returns the newest `max` messages with that key, by descending
+    /// store time.
+    async fn check_key(&self, topic: &str, key: &str, query: KeyQuery, max: usize) {
         let found = self.client.admin().find_messages(topic, query).await.unwrap();
         assert_eq!(found.unreadable, 0);
         let times: Vec<SystemTime> = found.records.iter().map(Record::stored_at).collect();
         assert!(times.is_sorted_by(|a, b| a >= b), "the newest first");
-        let mut numbers: Vec<u64> = found.records.iter().map(number).collect();
+        let mut numbers: Vec<u64> = found.records.iter().map(message_number).collect();
         numbers.sort_unstable();
         let has = |r: &&Record| r.topic() == topic && r.keys().contains(&key);
         let mut expected: Vec<&Record> = self.records.iter().filter(has).collect();
         assert!(!expected.is_empty() || key == "nothing");
-        if expected.len() > most {
-            assert_eq!(numbers.len(), most);
+        if expected.len() > max {
+            assert_eq!(numbers.len(), max);
             expected.sort_unstable_by_key(|record| std::cmp::Reverse(record.stored_at()));
-            let last = expected[most - 1].stored_at();
+            let last = expected[max - 1].stored_at();
             assert!(times.iter().all(|time| *time >= last), "the newest of all shards");
         } else {
-            let mut expected: Vec<u64> = expected.into_iter().map(number).collect();
+            let mut expected: Vec<u64> = expected.into_iter().map(message_number).collect();
             expected.sort_unstable();
             assert_eq!(numbers, expected, "{topic} {key}");
         }
     }
 
-    async fn check(&self) {
+    async fn check_lookups(&self) {
         for n in (0..MESSAGES).step_by(411) {
             let topic = if n % 10 == 9 { "other" } else { "orders" };
             let key = format!("n-{n}");
             self.check_key(topic, &key, KeyQuery::new(&key), 32).await;
-            let key = format!("shared-{}", n % SHARED);
+            let key = format!("shared-{}", n % SHARED_KEYS);
             self.check_key(topic, &key, KeyQuery::new(&key), 32).await;
             self.check_key(topic, &key, KeyQuery::new(&key).most(3), 3).await;
         }
@@ -114,8 +115,8 @@ impl World {
         for record in self.records.iter().step_by(173) {
             for topic in [None, Some(record.topic())] {
                 let by_id = admin.message(topic, record.message_id()).await.unwrap();
-                let by_place = admin.message(topic, record.stored_id()).await.unwrap();
-                for found in [by_id, by_place] {
+                let by_stored_id = admin.message(topic, record.stored_id()).await.unwrap();
+                for found in [by_id, by_stored_id] {
                     assert_eq!(found.body(), record.body());
                     assert_eq!(found.queue(), record.queue());
                     assert_eq!(found.stored_id(), record.stored_id());
@@ -127,12 +128,12 @@ impl World {
         }
         let missing = admin.message(None, MessageId([7; 16])).await.unwrap_err();
         assert_eq!(missing.kind(), ErrorKind::NotFound);
-        self.check_times().await;
+        self.check_seek_by_time().await;
     }
 
-    async fn check_times(&self) {
-        let queues = World::queues(&self.client).await;
-        let mut consumer = consumer(&self.client, &queues).await;
+    async fn check_seek_by_time(&self) {
+        let queues = LookupFixture::queues(&self.client).await;
+        let mut consumer = assigned_consumer(&self.client, &queues).await;
         for record in self.records.iter().step_by(997) {
             let time = record.stored_at();
             for queue in &queues {
@@ -151,14 +152,14 @@ impl World {
     }
 }
 
-fn indexes(folder: &Path) -> Vec<PathBuf> {
+fn index_files(directory: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    let mut folders = vec![folder.to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(folder).unwrap() {
+    let mut directories = vec![directory.to_owned()];
+    while let Some(directory) = directories.pop() {
+        for entry in std::fs::read_dir(directory).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
-                folders.push(path);
+                directories.push(path);
             } else if path.extension().is_some_and(|extension| extension == "index") {
                 found.push(path);
             }
@@ -170,27 +171,27 @@ fn indexes(folder: &Path) -> Vec<PathBuf> {
 
 #[test]
 fn messages_are_found_by_key_id_and_time_also_after_a_kill() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let small = ["--segment-bytes=1 MiB", "--unit-bytes=256 KiB", "--tail-cache-bytes=1 MiB"];
-    let mut site =
-        Site::empty(folder.path(), &["namesrv-a"]).with_brokers(&["broker-a", "broker-b"], &small);
-    let runtime = Runtime::new();
-    let mut world = runtime.block_on(async { World::fill(site.client().await).await });
+    let mut cluster = TestCluster::without_brokers(directory.path(), &["namesrv-a"])
+        .with_brokers(&["broker-a", "broker-b"], &small);
+    let runtime = TestRuntime::new();
+    let mut fixture = runtime.block_on(async { LookupFixture::fill(cluster.client().await).await });
     // Indexes are written in the background.
-    eventually("most lies in sealed segments", || indexes(folder.path()).len() >= 8);
-    let sealed = indexes(folder.path());
-    runtime.block_on(world.check());
-    // Derived files may go.
-    (0..2).for_each(|number| site.kill(number));
+    eventually("most lies in sealed segments", || index_files(directory.path()).len() >= 8);
+    let sealed = index_files(directory.path());
+    runtime.block_on(fixture.check_lookups());
+    // Index files are derived from the log, so a deleted one is rebuilt.
+    (0..2).for_each(|number| cluster.kill(number));
     std::fs::remove_file(&sealed[0]).unwrap();
-    (0..2).for_each(|number| site.restart(number));
-    world.client = runtime.block_on(site.client());
-    runtime.block_on(world.check());
-    assert!(indexes(folder.path()).contains(&sealed[0]), "it was made again");
-    // A clean stop leaves the same behind.
-    (0..2).for_each(|number| site.stop(number));
-    (0..2).for_each(|number| site.start(number));
-    world.client = runtime.block_on(site.client());
-    runtime.block_on(world.check());
-    site.end();
+    (0..2).for_each(|number| cluster.restart(number));
+    fixture.client = runtime.block_on(cluster.client());
+    runtime.block_on(fixture.check_lookups());
+    assert!(index_files(directory.path()).contains(&sealed[0]), "it was made again");
+    // Lookups work after a clean stop too.
+    (0..2).for_each(|number| cluster.stop(number));
+    (0..2).for_each(|number| cluster.start(number));
+    fixture.client = runtime.block_on(cluster.client());
+    runtime.block_on(fixture.check_lookups());
+    cluster.shut_down();
 }

@@ -1,15 +1,15 @@
 //! Listeners that reply to requests.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq::{ConsumeFrom, Filter, GroupSpec, Message, Record, TopicSpec};
-use ringmq_tests::site::Site;
-use ringmq_tests::wait::{PATIENCE, until, until_ok};
+use ringmq_tests::test_cluster::TestCluster;
+use ringmq_tests::wait::{WAIT_TIMEOUT, until, until_ok};
 use std::time::Duration;
 
 #[test]
 fn a_request_whose_requester_has_gone_becomes_a_dead_letter_without_a_retry() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &["--inbox-expiry=100ms", "--shards=1"]);
+    let dir = tempfile::tempdir().unwrap();
+    let site = TestCluster::new(dir.path(), &["--inbox-expiry=100ms", "--shards=1"]);
     site.run(async |client| {
         let admin = client.admin();
         admin.create_topic(TopicSpec::new("prices").queues(1)).await.unwrap();
@@ -19,10 +19,10 @@ fn a_request_whose_requester_has_gone_becomes_a_dead_letter_without_a_retry() {
         let requester = site.client().await;
         let producer = requester.producer("customer").build().await.unwrap();
         let request = tokio::select! {
-            reply = producer.request(Message::new("prices", "?"), PATIENCE) => panic!("{reply:?}"),
-            records = reader.poll(PATIENCE) => records.unwrap().remove(0),
+            reply = producer.request(Message::new("prices", "?"), WAIT_TIMEOUT) => panic!("{reply:?}"),
+            records = reader.poll(WAIT_TIMEOUT) => records.unwrap().remove(0),
         };
-        requester.shutdown(PATIENCE).await.unwrap();
+        requester.shutdown(WAIT_TIMEOUT).await.unwrap();
         until("the inbox expires", async || {
             request.reply("").await.is_err_and(|error| error.kind() == ringmq::ErrorKind::NotFound)
         })
@@ -38,5 +38,5 @@ fn a_request_whose_requester_has_gone_becomes_a_dead_letter_without_a_retry() {
         let queues = until_ok("a dead letter", async || admin.topic_stats("%DLQ%shop").await).await;
         assert_eq!(queues.iter().map(|queue| queue.max_offset).sum::<u64>(), 1);
     });
-    site.end();
+    site.shut_down();
 }

@@ -2,8 +2,8 @@
 //! fail or hang, and every result of a message trace. Its scenario creates its topics and groups.
 
 use ringmq::{Client, ClientInfo, ConsumeFrom, Filter, Message, MessageId, Record, Resolution};
-use ringmq_tests::runtime::Runtime;
-use ringmq_tests::wait::{PATIENCE, until};
+use ringmq_tests::runtime::TestRuntime;
+use ringmq_tests::wait::{WAIT_TIMEOUT, until};
 use std::any::Any;
 use std::future::pending;
 use std::path::Path;
@@ -11,25 +11,25 @@ use std::time::Duration;
 
 const TRACED: &str = "traced";
 const NOT_UTF8: &[u8] = b"\xff";
-const MOMENT: Duration = Duration::from_millis(50);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(50);
 
-pub(super) struct Application {
+pub(super) struct ScenarioClient {
     _handles: Box<dyn Any>,
-    _runtime: Runtime,
+    _runtime: TestRuntime,
 }
 
-impl Application {
-    pub(super) fn start(namesrv: &str, folder: &Path) -> Application {
-        let runtime = Runtime::new();
+impl ScenarioClient {
+    pub(super) fn start(namesrv: &str, dir: &Path) -> ScenarioClient {
+        let runtime = TestRuntime::new();
         let handles = runtime.block_on(async {
             let builder = Client::builder(namesrv).trace(1.0);
-            let builder = builder.connect_timeout(PATIENCE).request_timeout(PATIENCE);
+            let builder = builder.connect_timeout(WAIT_TIMEOUT).request_timeout(WAIT_TIMEOUT);
             let client = builder.connect().await.unwrap();
             let device = ClientInfo::new("device").language("mqtt").version("5").user("ann");
             let device = client.register(device).unwrap();
-            (produce(&client).await, consume(&client, folder).await, device, client)
+            (produce(&client).await, consume(&client, dir).await, device, client)
         });
-        Application { _handles: Box::new(handles), _runtime: runtime }
+        ScenarioClient { _handles: Box::new(handles), _runtime: runtime }
     }
 
     pub(super) fn traced_id() -> MessageId {
@@ -37,26 +37,26 @@ impl Application {
     }
 }
 
-fn with_all_fields(topic: &str) -> Message {
+fn message_with_all_fields(topic: &str) -> Message {
     Message::new(topic, "text").tag("paid").key("k").property("region", "eu").flag(1)
 }
 
 async fn produce(client: &Client) -> Box<dyn Any> {
-    let builder = client.producer("shop").timeout(PATIENCE);
+    let builder = client.producer("shop").timeout(WAIT_TIMEOUT);
     let producer = builder.transactional(async |_| Resolution::Unknown).build().await.unwrap();
     let mut open = Vec::new();
-    for message in [with_all_fields("payments"), Message::new("payments", NOT_UTF8)] {
+    for message in [message_with_all_fields("payments"), Message::new("payments", NOT_UTF8)] {
         open.push(producer.begin(message).await.unwrap());
     }
-    let sender = client.producer("sender").timeout(PATIENCE).build().await.unwrap();
-    let _ = sender.send(with_all_fields("events").id(TRACED)).await.unwrap();
+    let sender = client.producer("sender").timeout(WAIT_TIMEOUT).build().await.unwrap();
+    let _ = sender.send(message_with_all_fields("events").id(TRACED)).await.unwrap();
     sender.send_oneway(Message::new("events", "one-way").id(TRACED)).unwrap();
     // The topic accepts only messages with a message group.
     sender.send(Message::new("ordered", "rejected").id(TRACED)).await.unwrap_err();
     Box::new((open, producer, sender))
 }
 
-async fn consume(client: &Client, folder: &Path) -> Box<dyn Any> {
+async fn consume(client: &Client, dir: &Path) -> Box<dyn Any> {
     let push = |group: &str, topic: &str| {
         client.push_consumer(group).from(ConsumeFrom::First).subscribe(topic, Filter::all())
     };
@@ -65,7 +65,7 @@ async fn consume(client: &Client, folder: &Path) -> Box<dyn Any> {
     let reply = |request: Record| async move {
         match request.body() {
             b"binary" => request.reply(NOT_UTF8).await,
-            _ => request.reply_with(with_all_fields("")).await,
+            _ => request.reply_with(message_with_all_fields("")).await,
         }
     };
     let consumers = [
@@ -73,10 +73,10 @@ async fn consume(client: &Client, folder: &Path) -> Box<dyn Any> {
         push("retrying", "events").listen(fail).await,
         push("broadcast", "events")
             .broadcasting()
-            .offsets_file(folder.join("offsets"))
+            .offsets_file(dir.join("offsets"))
             .listen(fail)
             .await,
-        push("slow", "events").listener_timeout(MOMENT).listen(hang).await,
+        push("slow", "events").listener_timeout(SHORT_TIMEOUT).listen(hang).await,
         push("stuck", "events").listen(hang).await,
         push("failing", "orders").listen(fail).await,
         push("replying", "requests").listen(reply).await,
@@ -84,7 +84,7 @@ async fn consume(client: &Client, folder: &Path) -> Box<dyn Any> {
     let simple = client.simple_consumer("dropping").from(ConsumeFrom::First);
     let simple = simple.subscribe("events", Filter::all()).build().await.unwrap();
     until("a message is received and dropped", async || {
-        simple.receive(1, MOMENT).await.is_ok_and(|received| !received.is_empty())
+        simple.receive(1, SHORT_TIMEOUT).await.is_ok_and(|received| !received.is_empty())
     })
     .await;
     Box::new((consumers.map(Result::unwrap), simple))

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! `DIR` has the programs of that release, whose version names the file.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 mod application;
 mod fixture;
@@ -17,7 +17,7 @@ mod pinned;
 mod rocketmq;
 mod scenario;
 
-use pinned::Contract;
+use pinned::CliContract;
 use ringmq_tests::server::binary;
 use std::fs::{self, File};
 use std::io::Write;
@@ -26,7 +26,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread;
 
-/// Why commands print no JSON. Scenarios may still run them for their exit codes.
+/// The commands that print no JSON, grouped by reason. Scenarios may still run them for their exit
+/// codes.
 const WITHOUT_JSON: [(&str, &str); 5] = [
     ("prints prose in 0.3.0", "dev, quickstart"),
     ("is a server, and prints a ready line", "namesrv, broker, gateway, dashboard"),
@@ -47,9 +48,9 @@ const WITHOUT_JSON: [(&str, &str); 5] = [
 
 #[test]
 fn every_command_keeps_its_released_json_and_exit_codes() {
-    let commands = commands_below("");
-    let mut observed = Contract::of_commands(&commands);
-    let scenarios = files("tests/contract/scenarios", "");
+    let commands = runnable_commands("");
+    let mut observed = CliContract::with_commands(&commands);
+    let scenarios = list_text_files("tests/contract/scenarios", "");
     thread::scope(|scope| {
         let running = scenarios.iter().map(|file| scope.spawn(|| scenario::run(file, &commands)));
         for scenario in running.collect::<Vec<_>>() {
@@ -62,10 +63,11 @@ fn every_command_keeps_its_released_json_and_exit_codes() {
     assert!(uncovered.is_empty(), "add these to a scenario, or to WITHOUT_JSON: {uncovered:?}");
 
     if std::env::var_os("TEST_RECORD_CONTRACT").is_some() {
-        record(&observed);
+        record_contract(&observed);
     }
-    for file in files("samples", "cli-") {
-        let broken = Contract::parse(&fs::read_to_string(&file).unwrap()).broken_by(&observed);
+    for file in list_text_files("samples", "cli-") {
+        let broken =
+            CliContract::parse(&fs::read_to_string(&file).unwrap()).breaking_changes(&observed);
         assert!(broken.is_empty(), "incompatible with {}:\n{}", file.display(), broken.join("\n"));
     }
 }
@@ -74,8 +76,9 @@ fn is_without_json(command: &str) -> bool {
     WITHOUT_JSON.iter().flat_map(|(_, names)| names.split(", ")).any(|name| name == command)
 }
 
-/// The commands that run by themselves, according to `--help`. `mirror` also has a subcommand.
-fn commands_below(command: &str) -> Vec<String> {
+/// The runnable commands at or below `command`, according to `--help`. `mirror` also has a
+/// subcommand.
+fn runnable_commands(command: &str) -> Vec<String> {
     if command == "bench" {
         return vec![command.to_owned()];
     }
@@ -85,7 +88,7 @@ fn commands_below(command: &str) -> Vec<String> {
     let section = help.lines().skip_while(|line| *line != "Commands:").skip(1);
     for line in section.map_while(|line| line.strip_prefix("  ")) {
         if let Some(name) = line.split(' ').next().filter(|name| !["", "help"].contains(name)) {
-            commands.extend(commands_below(format!("{command} {name}").trim()));
+            commands.extend(runnable_commands(format!("{command} {name}").trim()));
         }
     }
     assert!(!commands.is_empty(), "no subcommands were found in: {help}");
@@ -99,11 +102,11 @@ fn stdout_of(arguments: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-fn record(observed: &Contract) {
+fn record_contract(observed: &CliContract) {
     assert!(std::env::var_os("TEST_PROGRAMS").is_some(), "set TEST_PROGRAMS to a release");
     let version = stdout_of("--version");
     let version = version.split_whitespace().nth(1).unwrap();
-    let path = in_package(&format!("samples/cli-{version}.txt"));
+    let path = package_path(&format!("samples/cli-{version}.txt"));
     let mut file = File::create_new(&path)
         .unwrap_or_else(|error| panic!("{} is recorded only once: {error}", path.display()));
     writeln!(file, "# Exit codes and `-o json` of ringmq {version}. Never edit this file.")
@@ -111,23 +114,23 @@ fn record(observed: &Contract) {
     write!(file, "# See tests/tests/contract/mod.rs.\n{observed}").unwrap();
 }
 
-fn in_package(path: &str) -> PathBuf {
+fn package_path(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(path)
 }
 
-fn files(folder: &str, prefix: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir(in_package(folder)).unwrap();
+fn list_text_files(dir: &str, prefix: &str) -> Vec<PathBuf> {
+    let entries = fs::read_dir(package_path(dir)).unwrap();
     let mut files: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
     files.retain(|file| {
         let name = file.file_name().unwrap().to_string_lossy();
         name.starts_with(prefix) && name.ends_with(".txt")
     });
-    assert!(!files.is_empty(), "{folder} has no {prefix}*.txt");
+    assert!(!files.is_empty(), "{dir} has no {prefix}*.txt");
     files
 }
 
 /// Splits at spaces outside double quotes, and keeps the quotes.
-fn words(line: &str) -> Vec<&str> {
+fn split_words(line: &str) -> Vec<&str> {
     let mut is_quoted = false;
     let words = line.split(|character| {
         is_quoted ^= character == '"';

@@ -4,7 +4,7 @@
 //! and enumerated values: `json.topic[] flush:"default"|"sync"|string`. `string` alone is free
 //! text. A value that ends with `*` is a prefix, which free text follows.
 
-use super::words;
+use super::split_words;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,7 +15,7 @@ const COLUMNS_MAX: usize = 120;
 
 /// The types and values of each path of each command.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Contract(BTreeMap<String, BTreeMap<String, BTreeSet<String>>>);
+pub(super) struct CliContract(BTreeMap<String, BTreeMap<String, BTreeSet<String>>>);
 
 /// Every value below the root of a document, with its path.
 pub(super) fn flatten(document: &Value) -> Vec<(String, &Value)> {
@@ -35,13 +35,13 @@ pub(super) fn flatten(document: &Value) -> Vec<(String, &Value)> {
     found.split_off(1)
 }
 
-impl Contract {
-    pub(super) fn of_commands(commands: &[String]) -> Contract {
-        Contract(commands.iter().map(|command| (command.clone(), BTreeMap::new())).collect())
+impl CliContract {
+    pub(super) fn with_commands(commands: &[String]) -> CliContract {
+        CliContract(commands.iter().map(|command| (command.clone(), BTreeMap::new())).collect())
     }
 
-    pub(super) fn parse(text: &str) -> Contract {
-        let mut contract = Contract::default();
+    pub(super) fn parse(text: &str) -> CliContract {
+        let mut contract = CliContract::default();
         let mut command = "";
         for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
             if let Some(name) = line.strip_prefix("ringmq ") {
@@ -49,7 +49,7 @@ impl Contract {
                 contract.0.entry(name.to_owned()).or_default();
                 continue;
             }
-            let words = words(line);
+            let words = split_words(line);
             for (key, facts) in words[1..].iter().map(|word| word.split_once(':').unwrap()) {
                 let path = format!("{}.{key}", words[0]);
                 facts.split('|').for_each(|fact| contract.add(command, &path, fact));
@@ -74,7 +74,7 @@ impl Contract {
                 Value::Number(_) => "int",
                 Value::String(_) => "string",
                 Value::Array(_) => "array",
-                // The paths of its keys say so.
+                // The paths of its keys already show that the element is an object.
                 Value::Object(_) if path.ends_with("[]") => continue,
                 Value::Object(_) => "object",
             };
@@ -82,7 +82,7 @@ impl Contract {
         }
     }
 
-    pub(super) fn merge(&mut self, other: Contract) {
+    pub(super) fn merge(&mut self, other: CliContract) {
         for (command, paths) in other.0 {
             for (path, facts) in paths {
                 facts.iter().for_each(|fact| self.add(&command, &path, fact));
@@ -96,7 +96,7 @@ impl Contract {
 
     /// A line for each path that has lost a type or value, or has gained a second type. An
     /// additional `null` passes, because it can depend on timing.
-    pub(super) fn broken_by(&self, observed: &Contract) -> Vec<String> {
+    pub(super) fn breaking_changes(&self, observed: &CliContract) -> Vec<String> {
         let is_type = |fact: &String| TYPES.contains(&fact.as_str());
         let mut broken = Vec::new();
         for (command, paths) in &self.0 {
@@ -108,8 +108,8 @@ impl Contract {
                 let found = observed.get(path).cloned().unwrap_or_default();
                 let has_new_type = found.difference(released).any(is_type);
                 if !released.is_subset(&found) || has_new_type && released.iter().any(is_type) {
-                    let found = if found.is_empty() { "missing" } else { &joined(&found) };
-                    let released = joined(released);
+                    let found = if found.is_empty() { "missing" } else { &join_facts(&found) };
+                    let released = join_facts(released);
                     broken.push(format!("ringmq {command}: {path} was {released}, and is {found}"));
                 }
             }
@@ -118,14 +118,14 @@ impl Contract {
     }
 }
 
-impl fmt::Display for Contract {
+impl fmt::Display for CliContract {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (command, paths) in &self.0 {
             writeln!(f, "\nringmq {command}")?;
             let mut objects: BTreeMap<&str, Vec<String>> = BTreeMap::new();
             for (path, facts) in paths {
                 let (object, key) = path.rsplit_once('.').expect("documents are objects");
-                let entry = format!(" {key}:{}", joined(facts));
+                let entry = format!(" {key}:{}", join_facts(facts));
                 let lines = objects.entry(object).or_default();
                 match lines.last_mut() {
                     Some(line) if line.len() + entry.len() <= COLUMNS_MAX => line.push_str(&entry),
@@ -138,20 +138,21 @@ impl fmt::Display for Contract {
     }
 }
 
-fn joined(facts: &BTreeSet<String>) -> String {
+fn join_facts(facts: &BTreeSet<String>) -> String {
     Vec::from_iter(facts.iter().map(String::as_str)).join("|")
 }
 
 #[test]
 fn only_additions_keep_a_contract() {
-    let mut released = Contract::default();
+    let mut released = CliContract::default();
     released.add_types("ls", &json!({ "rows": [{ "bytes": 1, "state": "" }, { "bytes": null }] }));
     released.add("ls", "json.rows[].state", "\"in sync\"");
     released.add("ls", EXIT_CODE, "3");
     let text = released.to_string();
-    assert_eq!(Contract::parse(&text), released);
+    assert_eq!(CliContract::parse(&text), released);
 
-    let broken = |from, to| released.broken_by(&Contract::parse(&text.replace(from, to))).concat();
+    let broken =
+        |from, to| released.breaking_changes(&CliContract::parse(&text.replace(from, to))).concat();
     assert_eq!(broken("bytes:", "added:bool bytes:"), "");
     assert_eq!(broken("state:", "state:\"added\"|"), "");
     assert_eq!(broken("ringmq ls", "ringmq added\nringmq ls"), "");

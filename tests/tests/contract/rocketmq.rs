@@ -2,7 +2,7 @@
 //!
 //! The body of a response is the file that is named after the code of the request.
 
-use ringmq_tests::runtime::Runtime;
+use ringmq_tests::runtime::TestRuntime;
 use serde_json::{Value, json};
 use std::io;
 use std::net::SocketAddr;
@@ -13,18 +13,18 @@ use tokio::net::{TcpListener, TcpStream};
 const RESPONSE_FLAG: u32 = 1;
 
 /// Serves as name server and broker until the runtime ends.
-pub(super) fn start(runtime: &Runtime, bodies: PathBuf) -> SocketAddr {
+pub(super) fn start(runtime: &TestRuntime, bodies_dir: PathBuf) -> SocketAddr {
     let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
     let address = listener.local_addr().unwrap();
     runtime.spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(serve(stream, bodies.clone()));
+            tokio::spawn(serve(stream, bodies_dir.clone()));
         }
     });
     address
 }
 
-async fn serve(mut stream: TcpStream, bodies: PathBuf) -> io::Result<()> {
+async fn serve(mut stream: TcpStream, bodies_dir: PathBuf) -> io::Result<()> {
     loop {
         let mut frame = vec![0; stream.read_u32().await? as usize];
         stream.read_exact(&mut frame).await?;
@@ -37,7 +37,7 @@ async fn serve(mut stream: TcpStream, bodies: PathBuf) -> io::Result<()> {
             "extFields": { "offset": "0", "nextBeginOffset": "0", "maxOffset": "0" },
         });
         let header = header.to_string().into_bytes();
-        let body = std::fs::read(bodies.join(request["code"].to_string())).unwrap_or_default();
+        let body = std::fs::read(bodies_dir.join(request["code"].to_string())).unwrap_or_default();
         let lengths = [4 + header.len() + body.len(), header.len()];
         let lengths = lengths.map(|bytes| (bytes as u32).to_be_bytes()).concat();
         stream.write_all(&[lengths, header, body].concat()).await?;

@@ -1,6 +1,6 @@
 //! Runs a file of `scenarios`. Each line is a step, and an indented line continues it.
 //!
-//! A step that begins with `!` changes the [`Fixture`]. Any other is a command of `ringmq`,
+//! A step that begins with `!` changes the [`ScenarioFixture`]. Any other is a command of `ringmq`,
 //! optionally followed by `=>` and conditions. `[a,b]` makes a step for each alternative.
 //!
 //! | condition | meaning |
@@ -16,39 +16,40 @@
 //! is observed. All its keys and types are pinned, so a step needs a condition for everything that
 //! can appear late.
 
-use super::fixture::Fixture;
-use super::pinned::{Contract, EXIT_CODE, flatten};
-use super::{is_without_json, words};
+use super::fixture::ScenarioFixture;
+use super::pinned::{CliContract, EXIT_CODE, flatten};
+use super::{is_without_json, split_words};
 use ringmq_tests::wait::eventually_ok;
 use serde_json::{Deserializer, Value};
 use std::path::Path;
 use std::process::Output;
 use std::time::Instant;
 
-pub(super) fn run(file: &Path, commands: &[String]) -> Contract {
+pub(super) fn run(file: &Path, commands: &[String]) -> CliContract {
     let name = file.file_name().unwrap().display();
     let text = std::fs::read_to_string(file).unwrap().replace("\n ", " ");
     let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let mut fixture = Fixture::new();
-    let mut observed = Contract::default();
-    for step in lines.flat_map(alternatives) {
-        let step = fixture.substitute(&step);
+    let mut fixture = ScenarioFixture::new();
+    let mut observed = CliContract::default();
+    for step in lines.flat_map(expand_alternatives) {
+        let step = fixture.expand_variables(&step);
         if let Some(action) = step.strip_prefix('!') {
-            fixture.act(action);
+            fixture.run_action(action);
             continue;
         }
         let (line, conditions) = step.split_once(" => ").unwrap_or((&step, ""));
-        let matching = commands.iter().filter(|command| words(line).starts_with(&words(command)));
+        let matching =
+            commands.iter().filter(|command| split_words(line).starts_with(&split_words(command)));
         let command = matching.max().unwrap_or_else(|| panic!("{name}: no command `{line}`"));
-        let begun = Instant::now();
+        let started = Instant::now();
         // A repeated change can fail for another reason than its first attempt.
         let mut first_error = None;
         observed.merge(eventually_ok(&format!("{name}: `ringmq {line}`"), || {
             // Each attempt starts a process, so back off more than other waits do.
-            std::thread::sleep(begun.elapsed() / 8);
+            std::thread::sleep(started.elapsed() / 8);
             let output = fixture.ringmq(line).output().unwrap();
-            observe(command, &output, conditions, &mut fixture).map_err(|why| {
-                let error = format!("{why}\n{}", String::from_utf8_lossy(&output.stderr));
+            observe(command, &output, conditions, &mut fixture).map_err(|reason| {
+                let error = format!("{reason}\n{}", String::from_utf8_lossy(&output.stderr));
                 format!("\nfirst: {}last: {error}", first_error.get_or_insert(error.clone()))
             })
         }));
@@ -56,14 +57,15 @@ pub(super) fn run(file: &Path, commands: &[String]) -> Contract {
     observed
 }
 
-fn alternatives(step: &str) -> Vec<String> {
+fn expand_alternatives(step: &str) -> Vec<String> {
     // The `[]` of a path follows a key, and shell commands have brackets of their own.
     let padded = format!(" {step}");
     let Some((before, rest)) = padded.split_once(" [").filter(|_| !step.starts_with("!sh ")) else {
         return vec![step.to_owned()];
     };
     let (choices, after) = rest.split_once(']').unwrap();
-    let expand = |choice: &str| alternatives(format!("{before} {}{after}", choice.trim()).trim());
+    let expand =
+        |choice: &str| expand_alternatives(format!("{before} {}{after}", choice.trim()).trim());
     choices.split(',').flat_map(expand).collect()
 }
 
@@ -72,10 +74,10 @@ fn observe(
     command: &str,
     output: &Output,
     conditions: &str,
-    fixture: &mut Fixture,
-) -> Result<Contract, String> {
-    let mut observed = Contract::default();
-    let conditions = words(conditions);
+    fixture: &mut ScenarioFixture,
+) -> Result<CliContract, String> {
+    let mut observed = CliContract::default();
+    let conditions = split_words(conditions);
     let (code, conditions) = match conditions.split_first() {
         Some((&code, rest)) if code == "any" || code.parse::<u8>().is_ok() => (code, rest),
         _ => ("0", &conditions[..]),
@@ -95,16 +97,16 @@ fn observe(
     documents.iter().for_each(|document| observed.add_types(command, document));
     let values: Vec<_> = documents.iter().flat_map(flatten).collect();
     for condition in conditions.iter().map(|condition| condition.replace('"', "")) {
-        let (end, rest) =
+        let (suffix, rest) =
             condition.split_at(condition.find(['=', '~', '>']).unwrap_or(condition.len()));
         let (operator, operand) = rest.split_at(rest.len().min(1));
-        let end = format!(".{end}");
-        let found: Vec<_> = values.iter().filter(|(path, _)| path.ends_with(&end)).collect();
+        let suffix = format!(".{suffix}");
+        let found: Vec<_> = values.iter().filter(|(path, _)| path.ends_with(&suffix)).collect();
         if matches!(operator, "" | ">") {
             let first = found.iter().find(|(_, value)| !value.is_null());
-            let (_, value) = first.ok_or_else(|| format!("{end} is missing or null"))?;
+            let (_, value) = first.ok_or_else(|| format!("{suffix} is missing or null"))?;
             if operator == ">" {
-                fixture.define(operand, plain(value));
+                fixture.set_variable(operand, unquoted_text(value));
             }
             continue;
         }
@@ -115,7 +117,10 @@ fn observe(
                     found.iter().map(|(path, it)| format!("{path}={it}")).collect();
                 found.sort();
                 found.dedup();
-                return Err(format!("expected {end}={expected}, and found [{}]", found.join(", ")));
+                return Err(format!(
+                    "expected {suffix}={expected}, and found [{}]",
+                    found.join(", ")
+                ));
             };
             if operator == "=" {
                 let quote = if value.is_string() { "\"" } else { "" };
@@ -127,10 +132,10 @@ fn observe(
 }
 
 fn is_match(value: &Value, pattern: &str) -> bool {
-    let value = plain(value);
+    let value = unquoted_text(value);
     pattern.strip_suffix('*').map_or(value == pattern, |prefix| value.starts_with(prefix))
 }
 
-fn plain(value: &Value) -> String {
+fn unquoted_text(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }

@@ -1,17 +1,19 @@
-//! promise: ack-is-durable, prefix, isolation. Disks that fail under a broker, by a file system of our own.
+//! promise: ack-is-durable, prefix, isolation. Disks that fail under a broker, simulated by our
+//! FUSE file system.
 //!
-//! Whatever fails: what was acknowledged is there after a restart, under its offset and no other; what was
-//! refused for want of room is not; other shards, queues and ranges go on.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! Whatever fails, each acknowledged message survives a restart at its offset and no other.
+//! Messages rejected for lack of space are not stored. Other shards, queues and ranges keep
+//! working.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq_schema::error::{Retry, Status};
 use ringmq_schema::produce::Flush;
 use ringmq_tests::consume::consume;
-use ringmq_tests::durability::{End, Load, restart};
-use ringmq_tests::faulty::{FaultyDisk, Operation, Trouble, Which};
-use ringmq_tests::server::{BrokerOptions, Process, namesrv};
+use ringmq_tests::durability::{JournaledLoad, ProducerExit, restart};
+use ringmq_tests::faulty::{DiskFaultGuard, DiskOperation, FaultyDisk, OperationFilter};
+use ringmq_tests::server::{BrokerOptions, ServerProcess, start_namesrv};
 use ringmq_tests::wait::eventually;
-use ringmq_tests::wire::{Answer, Fetched, Wire, run};
+use ringmq_tests::wire::{QueueFetchResult, WireClient, WireResponse, encode_records};
 use rustix::io::Errno;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -20,94 +22,98 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The shard whose disk fails.
-const BAD: u16 = 1;
-const BAD_FOLDER: &str = "shard-0001/";
+const BAD_SHARD: u16 = 1;
+const BAD_SHARD_DIR: &str = "shard-0001/";
 const QUEUES: u32 = 4;
 
-/// A broker of two shards on a disk that fails on command. The broker is dropped first.
-struct Host {
+/// The options of a two-shard broker, and its disk, which fails on command. Drop the broker first.
+struct FaultyDiskHost {
     options: BrokerOptions,
     disk: FaultyDisk,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
-impl Host {
-    fn new() -> Host {
-        Host::on(FaultyDisk::new)
+impl FaultyDiskHost {
+    fn new() -> FaultyDiskHost {
+        FaultyDiskHost::on_disk(FaultyDisk::new)
     }
 
-    fn on(disk: impl FnOnce(&Path) -> FaultyDisk) -> Host {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = disk(folder.path());
+    fn on_disk(disk: impl FnOnce(&Path) -> FaultyDisk) -> FaultyDiskHost {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = disk(dir.path());
         let options = BrokerOptions::new("broker-a", &disk.path().join("data"));
-        Host { options, disk, _folder: folder }
+        FaultyDiskHost { options, disk, _dir: dir }
     }
 
-    fn of_small_segments() -> Host {
-        Host::new().with_small_segments()
+    fn new_with_small_segments() -> FaultyDiskHost {
+        FaultyDiskHost::new().with_small_segments()
     }
 
-    fn with_small_segments(self) -> Host {
-        self.with("--segment-bytes", "1 MiB").with("--unit-bytes", "256 KiB")
+    fn with_small_segments(self) -> FaultyDiskHost {
+        self.with_flag("--segment-bytes", "1 MiB").with_flag("--unit-bytes", "256 KiB")
     }
 
-    fn with(mut self, flag: &str, value: &str) -> Host {
-        self.options.more.push(format!("{flag}={value}"));
+    fn with_flag(mut self, flag: &str, value: &str) -> FaultyDiskHost {
+        self.options.flags.push(format!("{flag}={value}"));
         self
     }
 }
 
-/// Sends one message and waits for the answer.
-fn send(broker: &Process, load: &Load, queue: u32) -> Answer {
+/// Sends one message and waits for the response.
+fn send(broker: &ServerProcess, load: &JournaledLoad, queue: u32) -> WireResponse {
     let target = load.target(queue);
-    let mut wire = Wire::connect(broker.address(), target.2).unwrap();
-    let records = run(target.0, queue, &[load.next_body()]);
+    let mut wire = WireClient::connect(broker.address(), target.2).unwrap();
+    let records = encode_records(target.0, queue, &[load.next_body()]);
     wire.produce(target, &records, 1, Flush::Sync).unwrap();
     wire.receive().unwrap()
 }
 
-/// The shard stops writing at the first failure, and all that was acknowledged is there.
-fn stops_the_shard(trouble: impl FnOnce(&FaultyDisk) -> Trouble, says: &str) {
-    let host = Host::new();
+/// Asserts that the shard stops writing at the first failure, and loses no acknowledged message.
+fn assert_fault_stops_shard(
+    fault: impl FnOnce(&FaultyDisk) -> DiskFaultGuard,
+    expected_error: &str,
+) {
+    let host = FaultyDiskHost::new();
     let broker = host.options.start();
-    let load = Load::new(&broker, QUEUES, false);
-    let (bad, good) = (load.queues_on(BAD), load.queues_on(0));
+    let load = JournaledLoad::new(&broker, QUEUES, false);
+    let bad = load.queues_on(BAD_SHARD);
+    let good = load.queues_on(0);
     let producers = load.start(broker.address());
     load.wait_for_queues(&[0, 1, 2, 3], 50);
-    assert_eq!(broker.http("/readyz"), (200, "ready\n".to_owned()));
-    let trouble = trouble(&host.disk);
+    assert_eq!(broker.http_get("/readyz"), (200, "ready\n".to_owned()));
+    let fault = fault(&host.disk);
     eventually("producers are refused", || bad.iter().all(|queue| producers.has_ended(*queue)));
-    assert!(trouble.hits() > 0);
-    let why = |(status, text): (u16, String)| {
-        status == 503 && text.contains("shard 1 stopped writing") && text.contains(says)
+    assert!(fault.hits() > 0);
+    let reports_failure = |(status, text): (u16, String)| {
+        status == 503 && text.contains("shard 1 stopped writing") && text.contains(expected_error)
     };
-    eventually("/readyz says why", || why(broker.http("/readyz")));
+    eventually("/readyz says why", || reports_failure(broker.http_get("/readyz")));
     load.wait_for_queues(&good, 50);
-    // What is durable stays readable: each acknowledged message.
+    // Every acknowledged message is durable, and stays readable.
     load.verify(broker.address());
-    trouble.lift();
-    // Nothing is tried again as if it had worked.
-    let answer = send(&broker, &load, bad[0]);
-    assert_eq!(answer.status, Status::ShardFailed, "{}", answer.refusal());
-    assert_eq!(answer.status.retry(), Retry::Elsewhere);
+    fault.lift();
+    // The shard stays failed after the fault is gone: it does not retry the write.
+    let response = send(&broker, &load, bad[0]);
+    assert_eq!(response.status, Status::ShardFailed, "{}", response.error_message());
+    assert_eq!(response.status.retry(), Retry::Elsewhere);
     load.wait_for_queues(&good, 50);
     assert_eq!(broker.terminate(), Some(0));
     for (queue, end) in producers.join().into_iter().enumerate() {
         if bad.contains(&(queue as u32)) {
-            let End::Refused(Status::ShardFailed, text) = end else { panic!("{end:?}") };
-            assert!(text.contains(says), "{text}");
+            let ProducerExit::Rejected(Status::ShardFailed, text) = end else { panic!("{end:?}") };
+            assert!(text.contains(expected_error), "{text}");
         }
     }
-    goes_on(&host, &load);
+    assert_recovers(&host, &load);
 }
 
-/// After a restart everything acknowledged is there, and every queue takes more.
-fn goes_on(host: &Host, load: &Load) {
+/// Asserts that after a restart all acknowledged messages are there, and every queue accepts more.
+fn assert_recovers(host: &FaultyDiskHost, load: &JournaledLoad) {
     let broker = restart(&host.options);
     load.verify(broker.address());
     let producers = load.start(broker.address());
     load.wait_for_queues(&[0, 1, 2, 3], 50);
-    assert_eq!(broker.http("/readyz").0, 200);
+    assert_eq!(broker.http_get("/readyz").0, 200);
     assert_eq!(broker.terminate(), Some(0));
     producers.join();
     let broker = restart(&host.options);
@@ -117,61 +123,68 @@ fn goes_on(host: &Host, load: &Load) {
 
 #[test]
 fn a_write_that_fails_stops_its_shard_only() {
-    let which = Which::new(Operation::Write, BAD_FOLDER);
-    stops_the_shard(|disk| disk.fail(which, Errno::IO), "Input/output error");
+    let matcher = OperationFilter::new(DiskOperation::Write, BAD_SHARD_DIR);
+    assert_fault_stops_shard(|disk| disk.fail(matcher, Errno::IO), "Input/output error");
 }
 
 #[test]
-fn a_write_that_fails_and_was_done_is_in_doubt_and_never_acknowledged() {
-    let which = Which::new(Operation::Write, BAD_FOLDER);
-    stops_the_shard(|disk| disk.disown(which, Errno::IO), "Input/output error");
+fn a_write_that_is_applied_but_reports_an_error_is_never_acknowledged() {
+    let matcher = OperationFilter::new(DiskOperation::Write, BAD_SHARD_DIR);
+    assert_fault_stops_shard(
+        |disk| disk.execute_and_fail(matcher, Errno::IO),
+        "Input/output error",
+    );
 }
 
 #[test]
 fn a_durable_write_that_fails_stops_its_shard_only() {
-    let which = Which::new(Operation::Sync, BAD_FOLDER);
-    stops_the_shard(|disk| disk.fail(which, Errno::IO), "Input/output error");
+    let matcher = OperationFilter::new(DiskOperation::Sync, BAD_SHARD_DIR);
+    assert_fault_stops_shard(|disk| disk.fail(matcher, Errno::IO), "Input/output error");
 }
 
 #[test]
-fn no_room_for_a_write_stops_its_shard_only() {
-    let which = Which::new(Operation::Write, BAD_FOLDER);
-    stops_the_shard(|disk| disk.fail(which, Errno::NOSPC), "No space left");
+fn enospc_on_a_write_stops_its_shard_only() {
+    let matcher = OperationFilter::new(DiskOperation::Write, BAD_SHARD_DIR);
+    assert_fault_stops_shard(|disk| disk.fail(matcher, Errno::NOSPC), "No space left");
 }
 
-/// The name under which a segment is made.
-const NEW: &str = "shard-0001/00000000000";
+/// The path prefix of the segment files that the bad shard creates.
+const NEW_SEGMENT_PREFIX: &str = "shard-0001/00000000000";
 
 #[test]
-fn no_room_for_a_segment_is_refused_and_tried_again() {
-    let host = Host::of_small_segments();
+fn enospc_on_segment_creation_rejects_sends_and_is_retried() {
+    let host = FaultyDiskHost::new_with_small_segments();
     let broker = host.options.start();
-    let load = Load::new(&broker, QUEUES, false);
-    let (bad, good) = (load.queues_on(BAD), load.queues_on(0));
+    let load = JournaledLoad::new(&broker, QUEUES, false);
+    let bad = load.queues_on(BAD_SHARD);
+    let good = load.queues_on(0);
     let producers = load.start(broker.address());
     load.wait_for_queues(&[0, 1, 2, 3], 50);
-    let trouble = host.disk.fail(Which::new(Operation::Make, NEW), Errno::NOSPC);
-    eventually("producers are refused", || load.refusals() > 0);
-    trouble.wait();
-    let answer = send(&broker, &load, bad[0]);
-    assert_eq!(answer.status, Status::DiskFull, "{}", answer.refusal());
-    assert_eq!(answer.status.retry(), Retry::Elsewhere);
-    assert!(answer.refusal().contains("No space left"), "{}", answer.refusal());
+    let fault = host
+        .disk
+        .fail(OperationFilter::new(DiskOperation::Allocate, NEW_SEGMENT_PREFIX), Errno::NOSPC);
+    eventually("producers are refused", || load.disk_full_rejections() > 0);
+    fault.wait_for_hit();
+    let response = send(&broker, &load, bad[0]);
+    assert_eq!(response.status, Status::DiskFull, "{}", response.error_message());
+    assert_eq!(response.status.retry(), Retry::Elsewhere);
+    assert!(response.error_message().contains("No space left"), "{}", response.error_message());
     load.wait_for_queues(&good, 50);
     load.verify(broker.address());
     assert!(!bad.iter().any(|queue| producers.has_ended(*queue)), "it may be tried again here");
-    trouble.lift();
+    fault.lift();
     load.wait_for_queues(&bad, 500);
-    eventually("it is ready", || broker.http("/readyz").0 == 200);
+    eventually("it is ready", || broker.http_get("/readyz").0 == 200);
     assert_eq!(broker.terminate(), Some(0));
     producers.join();
-    goes_on(&host, &load);
+    assert_recovers(&host, &load);
 }
 
-/// A broker whose shards have several sealed segments with indexes, and nothing of them in memory.
-fn with_a_past(host: &Host) -> (Process, Load) {
+/// Starts a broker whose shards have several sealed segments with indexes, and nothing of them in
+/// memory.
+fn start_with_cold_segments(host: &FaultyDiskHost) -> (ServerProcess, JournaledLoad) {
     let broker = host.options.start();
-    let load = Load::new(&broker, QUEUES, false);
+    let load = JournaledLoad::new(&broker, QUEUES, false);
     let producers = load.start(broker.address());
     load.wait_for_queues(&[0, 1, 2, 3], 1200);
     eventually("indexes are there", || broker.metric("ringmq_segments_indexed_total") >= 6.0);
@@ -180,142 +193,151 @@ fn with_a_past(host: &Host) -> (Process, Load) {
     (restart(&host.options), load)
 }
 
-/// The page cache takes the bytes, and the disk refuses them later.
+/// The page cache accepts the write, and the writeback to disk fails later.
 #[test]
-fn an_index_that_did_not_reach_the_disk_does_not_count() {
-    let host = Host::on(FaultyDisk::with_page_cache).with_small_segments();
+fn an_index_that_did_not_reach_the_disk_is_not_kept() {
+    let host = FaultyDiskHost::on_disk(FaultyDisk::with_page_cache).with_small_segments();
     let broker = host.options.start();
-    let load = Load::new(&broker, QUEUES, false);
-    let trouble = host.disk.fail(Which::new(Operation::Write, ".index"), Errno::IO);
+    let load = JournaledLoad::new(&broker, QUEUES, false);
+    let fault = host.disk.fail(OperationFilter::new(DiskOperation::Write, ".index"), Errno::IO);
     let producers = load.start(broker.address());
     load.wait_for_queues(&[0, 1, 2, 3], 1200);
-    trouble.wait();
-    // It tries to write those that it owes.
+    fault.wait_for_hit();
+    // At shutdown, the broker tries to write the pending indexes.
     assert_eq!(broker.terminate(), Some(0));
     producers.join();
-    for folder in ["shard-0000", BAD_FOLDER] {
-        for file in std::fs::read_dir(host.options.data_dir.join(folder)).unwrap() {
+    for dir in ["shard-0000", BAD_SHARD_DIR] {
+        for file in std::fs::read_dir(host.options.data_dir.join(dir)).unwrap() {
             let name = file.unwrap().file_name().into_string().unwrap();
-            assert!(!name.ends_with(".index"), "{folder}/{name} is there");
+            assert!(!name.ends_with(".index"), "{dir}/{name} is there");
         }
     }
-    trouble.lift();
-    goes_on(&host, &load);
+    fault.lift();
+    assert_recovers(&host, &load);
 }
 
-/// A power loss would take everything with the name.
+/// If the directory entry were not synced, a power loss could drop all the data with it.
 #[test]
-fn a_data_directory_is_used_when_its_name_is_durable() {
-    let mut host = Host::new();
+fn a_data_directory_is_used_only_after_its_entry_is_synced() {
+    let mut host = FaultyDiskHost::new();
     host.options.data_dir = host.disk.path().join("made/now/data");
-    let start = || Process::try_start("broker", "ringmq-broker", &host.options.args());
-    for folder in ["made.names", "now.names"] {
-        let trouble = host.disk.fail(Which::new(Operation::Sync, folder), Errno::IO);
+    let start = || ServerProcess::try_start("broker", "ringmq-broker", &host.options.args());
+    for dir in ["made.names", "now.names"] {
+        let fault = host.disk.fail(OperationFilter::new(DiskOperation::Sync, dir), Errno::IO);
         let error = start().unwrap_err();
         assert!(error.contains("cannot sync the directory"), "{error}");
-        trouble.lift();
+        fault.lift();
     }
     assert_eq!(start().unwrap().terminate(), Some(0));
 }
 
-const SEGMENT: u64 = 1 << 20;
+const SEGMENT_BYTES: u64 = 1 << 20;
 
-/// Reads go through the core, and it keeps little in memory.
-fn host_of_cold_reads() -> Host {
-    let host = Host::of_small_segments().with("--transfer-bytes-min", "0");
-    host.with("--index-cache-bytes", "64 KiB").with("--tail-cache-bytes", "64 KiB")
+/// A host whose broker has small caches, and reads through the core instead of from file to socket.
+fn cold_read_host() -> FaultyDiskHost {
+    let host = FaultyDiskHost::new_with_small_segments().with_flag("--transfer-bytes-min", "0");
+    host.with_flag("--index-cache-bytes", "64 KiB").with_flag("--tail-cache-bytes", "64 KiB")
 }
 
 #[test]
-fn a_range_that_cannot_be_read_costs_only_what_lies_in_it() {
-    let host = host_of_cold_reads();
-    let (broker, load) = with_a_past(&host);
+fn an_unreadable_range_affects_only_the_messages_in_it() {
+    let host = cold_read_host();
+    let (broker, load) = start_with_cold_segments(&host);
     let address = broker.address();
-    // In the second segment of the shard.
-    let bad_range = SEGMENT + (300 << 10)..SEGMENT + (400 << 10);
-    let in_file = bad_range.start - SEGMENT..bad_range.end - SEGMENT;
-    let which = Which::new(Operation::Read, "shard-0001/00000000000001048576.log").within(in_file);
-    let trouble = host.disk.fail(which, Errno::IO);
-    let read = |queue| load.read_around(address, queue, Status::ReadFailed);
+    // The range is in the shard's second segment.
+    let bad_range = SEGMENT_BYTES + (300 << 10)..SEGMENT_BYTES + (400 << 10);
+    let in_file = bad_range.start - SEGMENT_BYTES..bad_range.end - SEGMENT_BYTES;
+    let matcher = OperationFilter::new(DiskOperation::Read, "shard-0001/00000000000001048576.log")
+        .within(in_file);
+    let read_fault = host.disk.fail(matcher, Errno::IO);
+    let read = |queue| load.read_skipping_errors(address, queue, Status::ReadFailed);
     let mut missing = Vec::new();
     for queue in 0..QUEUES {
         let found = read(queue);
-        match load.queues_on(BAD).contains(&queue) {
+        match load.queues_on(BAD_SHARD).contains(&queue) {
             true => missing.push((queue, found.missing)),
             false => assert_eq!(found.missing.len(), 0, "queue {queue} of another shard"),
         }
     }
-    assert!(trouble.hits() > 0);
+    assert!(read_fault.hits() > 0);
     assert!(missing.iter().any(|(_, offsets)| !offsets.is_empty()), "{missing:?}");
-    // Asked for both as consumers do: the queue at the range is told, the other is served.
+    // Fetch both queues together, as consumers do: the one at the bad range gets an error, and the
+    // other is served.
     missing.sort_by_key(|(_, offsets)| offsets.is_empty());
-    let [(hit, offsets), (other, passed)] = &missing[..] else { panic!("two queues a shard") };
+    let [(hit, offsets), (other, other_missing)] = &missing[..] else {
+        panic!("two queues a shard")
+    };
     let (topic, _, shard) = load.target(*hit);
-    let mut wire = Wire::connect(address, shard).unwrap();
-    let begin = passed.last().map_or(0, |last| last + 1);
-    let (mut is_told, mut served) = (false, begin);
+    let mut wire = WireClient::connect(address, shard).unwrap();
+    let begin = other_missing.last().map_or(0, |last| last + 1);
+    let mut got_error = false;
+    let mut served = begin;
     eventually("both are answered", || {
-        let mut asked = vec![(*other, served)];
-        // A consumer leaves a queue that it was told of alone for a moment.
-        asked.extend(offsets.first().filter(|_| !is_told).map(|offset| (*hit, *offset)));
-        let answers = wire.fetch_queues(topic, shard, &asked, 0).unwrap();
-        is_told |= answers.get(hit).is_some_and(|found| found.status == Status::ReadFailed);
-        served = answers.get(other).map_or(served, |found| found.next);
-        is_told && served > begin
+        let mut requested = vec![(*other, served)];
+        // After an error, a consumer briefly stops fetching that queue.
+        requested.extend(offsets.first().filter(|_| !got_error).map(|offset| (*hit, *offset)));
+        let responses = wire.fetch_queues(topic, shard, &requested, 0).unwrap();
+        got_error |= responses.get(hit).is_some_and(|found| found.status == Status::ReadFailed);
+        served = responses.get(other).map_or(served, |found| found.next_offset);
+        got_error && served > begin
     });
-    // A client that goes on asking for both, whatever it is told, gets all of the other too.
+    // A client that keeps fetching both queues despite errors also gets all of the other queue.
     let Some(bad) = offsets.first().copied() else { panic!("{offsets:?}") };
-    let end = load.snapshot()[*other as usize];
-    let (mut at, mut told, mut left_out) = (0, 0, BTreeSet::new());
+    let end = load.acknowledged_ends()[*other as usize];
+    let mut at = 0;
+    let mut errors = 0;
+    let mut skipped = BTreeSet::new();
     eventually("the other queue is read to its end", || {
-        let mut answers = wire.fetch_queues(topic, shard, &[(*hit, bad), (*other, at)], 0).unwrap();
-        let fault = answers.remove(hit).map(|found| found.status);
+        let mut responses =
+            wire.fetch_queues(topic, shard, &[(*hit, bad), (*other, at)], 0).unwrap();
+        let fault = responses.remove(hit).map(|found| found.status);
         assert!(matches!(fault, None | Some(Status::ReadFailed)), "{fault:?}");
-        told += u64::from(fault.is_some());
-        let found = answers.remove(other).unwrap_or_else(|| Fetched::nothing(at));
+        errors += u64::from(fault.is_some());
+        let found = responses.remove(other).unwrap_or_else(|| QueueFetchResult::empty(at));
         at = match found.status {
-            Status::Ok => found.next,
+            Status::Ok => found.next_offset,
             Status::ReadFailed => {
-                left_out.insert(at);
+                skipped.insert(at);
                 at + 1
             }
             status => panic!("{status}"),
         };
         at >= end
     });
-    assert!(told > 0, "and of the one that cannot be read it is told so");
-    assert_eq!(&left_out, passed, "nothing else is left out");
-    assert!(broker.http("/readyz").0 == 200 && send(&broker, &load, *hit).status == Status::Ok);
+    assert!(errors > 0, "and of the one that cannot be read it is told so");
+    assert_eq!(&skipped, other_missing, "nothing else is left out");
+    assert!(broker.http_get("/readyz").0 == 200 && send(&broker, &load, *hit).status == Status::Ok);
     eventually("it is counted", || broker.metric("ringmq_failed_reads_total") > 0.0);
-    trouble.lift();
-    // It heals, and nothing was missing but what touches the range.
+    read_fault.lift();
+    // Reads recover, and only records that overlap the range were missing.
     for (queue, offsets) in missing {
-        let whole = read(queue);
-        assert_eq!(whole.missing.len(), 0, "queue {queue} is whole again");
+        let reread = read(queue);
+        assert_eq!(reread.missing.len(), 0, "queue {queue} is whole again");
         for offset in offsets {
-            let place = &whole.places[&offset];
-            let blocks = place.start / 4096 * 4096..place.end.next_multiple_of(4096);
+            let range = &reread.log_ranges[&offset];
+            let blocks = range.start / 4096 * 4096..range.end.next_multiple_of(4096);
             let touches = blocks.start < bad_range.end && bad_range.start < blocks.end;
-            assert!(touches, "queue {queue}, offset {offset} at {place:?} was readable");
+            assert!(touches, "queue {queue}, offset {offset} at {range:?} was readable");
         }
     }
     assert_eq!(broker.terminate(), Some(0));
 }
 
 #[test]
-fn an_index_that_cannot_be_read_costs_only_its_segment() {
-    let host = host_of_cold_reads();
-    let (broker, load) = with_a_past(&host);
+fn an_unreadable_index_affects_only_its_segment() {
+    let host = cold_read_host();
+    let (broker, load) = start_with_cold_segments(&host);
     let address = broker.address();
-    let which = Which::new(Operation::Read, "shard-0001/00000000000001048576.index");
-    let trouble = host.disk.fail(which, Errno::IO);
-    let read = |queue| load.read_around(address, queue, Status::ReadFailed);
+    let matcher =
+        OperationFilter::new(DiskOperation::Read, "shard-0001/00000000000001048576.index");
+    let fault = host.disk.fail(matcher, Errno::IO);
+    let read = |queue| load.read_skipping_errors(address, queue, Status::ReadFailed);
     let mut hit = 0;
-    for queue in load.queues_on(BAD) {
+    for queue in load.queues_on(BAD_SHARD) {
         let missing = read(queue).missing;
-        trouble.wait();
+        fault.wait_for_hit();
         hit += missing.len();
-        // Offsets of one segment: one stretch.
+        // The missing offsets belong to one segment, so they are contiguous.
         if let (Some(first), Some(last)) = (missing.first(), missing.last()) {
             assert_eq!(last - first + 1, missing.len() as u64, "queue {queue}");
         }
@@ -324,41 +346,42 @@ fn an_index_that_cannot_be_read_costs_only_its_segment() {
     for queue in load.queues_on(0) {
         assert_eq!(read(queue).missing.len(), 0, "queue {queue} of another shard");
     }
-    assert_eq!(broker.http("/readyz").0, 200);
-    trouble.lift();
+    assert_eq!(broker.http_get("/readyz").0, 200);
+    fault.lift();
     for queue in 0..QUEUES {
         assert_eq!(read(queue).missing.len(), 0, "queue {queue} is whole again");
     }
     assert_eq!(broker.terminate(), Some(0));
 }
 
-/// Runs a program of the system.
-fn system(program: &str, args: &[&str]) {
+/// Runs a system command, and asserts that it succeeds.
+fn run_command(program: &str, args: &[&str]) {
     let output = Command::new(program).args(args).output().unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{program} {args:?}: {errors}");
 }
 
-/// A block device in a file on the failing disk, as the home of one shard. io_uring over FUSE submits reads and
-/// writes in line, so a held one would hold the core; over a block device they hang as on a real disk.
-struct ShardDevice(PathBuf);
+/// A loop device for one shard, backed by a file on the faulty disk. io_uring submits FUSE reads
+/// and writes inline, so a hung one would block the executor; on a block device they hang as on a
+/// real disk.
+struct ShardLoopDevice(PathBuf);
 
-impl ShardDevice {
-    /// Moves the bad shard of a stopped broker there.
-    fn new(host: &Host, folder: &Path) -> ShardDevice {
-        let (image, shard) =
-            (host.disk.path().join("image"), host.options.data_dir.join("shard-0001"));
+impl ShardLoopDevice {
+    /// Moves the bad shard of a stopped broker to a new device.
+    fn new(host: &FaultyDiskHost, dir: &Path) -> ShardLoopDevice {
+        let image = host.disk.path().join("image");
+        let shard = host.options.data_dir.join("shard-0001");
         std::fs::File::create(&image).unwrap().set_len(256 << 20).unwrap();
-        let moved = folder.join("moved");
+        let moved = dir.join("moved");
         std::fs::rename(&shard, &moved).unwrap();
-        system("mkfs.ext4", &["-q", "-d", moved.to_str().unwrap(), image.to_str().unwrap()]);
+        run_command("mkfs.ext4", &["-q", "-d", moved.to_str().unwrap(), image.to_str().unwrap()]);
         std::fs::create_dir(&shard).unwrap();
-        system("mount", &["-o", "loop", image.to_str().unwrap(), shard.to_str().unwrap()]);
-        ShardDevice(shard)
+        run_command("mount", &["-o", "loop", image.to_str().unwrap(), shard.to_str().unwrap()]);
+        ShardLoopDevice(shard)
     }
 
-    /// What is read next comes from the failing disk, not from the page cache.
-    fn forget(&self, host: &Host) {
+    /// Evicts the page cache, so that the next reads reach the faulty disk.
+    fn drop_page_cache(&self, host: &FaultyDiskHost) {
         let advice = rustix::fs::Advice::DontNeed;
         for path in [host.disk.path().join("image"), self.0.clone()] {
             let file = std::fs::File::open(path).unwrap();
@@ -372,219 +395,236 @@ impl ShardDevice {
     }
 }
 
-impl Drop for ShardDevice {
+impl Drop for ShardLoopDevice {
     fn drop(&mut self) {
         let _ = Command::new("umount").arg("-l").arg(&self.0).output();
     }
 }
 
-/// A disk that does not answer has failed; the broker neither waits for it nor is kept from stopping by it.
+/// An unresponsive disk counts as failed: the broker does not wait for it, and can still shut down.
 #[test]
 fn a_write_that_hangs_counts_as_failed_and_the_broker_can_be_stopped() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut host = Host::new().with("--disk-timeout", "1s").with("--stop-timeout", "2s");
-    host.options.data_dir = folder.path().join("data");
+    let dir = tempfile::tempdir().unwrap();
+    let mut host =
+        FaultyDiskHost::new().with_flag("--disk-timeout", "1s").with_flag("--stop-timeout", "2s");
+    host.options.data_dir = dir.path().join("data");
     assert_eq!(host.options.start().terminate(), Some(0));
-    let device = ShardDevice::new(&host, folder.path());
+    let device = ShardLoopDevice::new(&host, dir.path());
     let mut broker = host.options.start();
-    let load = Load::new(&broker, QUEUES, false);
-    let (bad, good) = (load.queues_on(BAD), load.queues_on(0));
+    let load = JournaledLoad::new(&broker, QUEUES, false);
+    let bad = load.queues_on(BAD_SHARD);
+    let good = load.queues_on(0);
     let producers = load.start(broker.address());
     load.wait_for_queues(&[0, 1, 2, 3], 50);
-    let trouble = host.disk.hold(Which::new(Operation::Sync, "image"));
+    let fault = host.disk.hang(OperationFilter::new(DiskOperation::Sync, "image"));
     eventually("producers are refused", || bad.iter().all(|queue| producers.has_ended(*queue)));
-    trouble.wait();
-    let says = |text: &str| broker.http("/readyz").1.contains(text);
-    eventually("/readyz says why", || says("did not respond within 1000 ms"));
+    fault.wait_for_hit();
+    let readyz_contains = |text: &str| broker.http_get("/readyz").1.contains(text);
+    eventually("/readyz says why", || readyz_contains("did not respond within 1000 ms"));
     load.wait_for_queues(&good, 50);
     load.verify(broker.address());
-    let begun = Instant::now();
-    broker.ask_to_stop();
-    eventually("the process ends", || broker.has_left());
-    assert!(begun.elapsed() < Duration::from_secs(15), "it took {:?}", begun.elapsed());
-    // What the disk takes this late is in doubt, as after a power loss.
-    trouble.lift();
+    let started = Instant::now();
+    broker.send_sigterm();
+    eventually("the process ends", || broker.has_exited());
+    assert!(started.elapsed() < Duration::from_secs(15), "it took {:?}", started.elapsed());
+    // Writes that complete this late may or may not survive, as after a power loss.
+    fault.lift();
     broker.kill();
     producers.join();
-    goes_on(&host, &load);
+    assert_recovers(&host, &load);
     drop(device);
 }
 
 #[test]
-fn a_broker_that_is_paused_during_a_write_keeps_its_disk() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut host = Host::new().with("--disk-timeout", "6s");
-    host.options.data_dir = folder.path().join("data");
+fn a_broker_that_is_paused_during_a_write_does_not_fail_its_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut host = FaultyDiskHost::new().with_flag("--disk-timeout", "6s");
+    host.options.data_dir = dir.path().join("data");
     assert_eq!(host.options.start().terminate(), Some(0));
-    let device = ShardDevice::new(&host, folder.path());
+    let device = ShardLoopDevice::new(&host, dir.path());
     let broker = host.options.start();
-    let load = Load::new(&broker, QUEUES, false);
+    let load = JournaledLoad::new(&broker, QUEUES, false);
     let producers = load.start(broker.address());
     load.wait_for_queues(&[0, 1, 2, 3], 50);
-    let trouble = host.disk.hold(Which::new(Operation::Sync, "image"));
-    trouble.wait();
+    let fault = host.disk.hang(OperationFilter::new(DiskOperation::Sync, "image"));
+    fault.wait_for_hit();
     broker.freeze();
-    // The length of the pause is the fault.
+    // The pause must be longer than the disk timeout.
     std::thread::sleep(Duration::from_secs(7));
     broker.thaw();
     // The broker checks its deadlines while the write is still in flight.
     load.wait_for_queues(&load.queues_on(0), 50);
-    trouble.lift();
-    load.wait_for_queues(&load.queues_on(BAD), 50);
-    assert_eq!(broker.http("/readyz").0, 200);
+    fault.lift();
+    load.wait_for_queues(&load.queues_on(BAD_SHARD), 50);
+    assert_eq!(broker.http_get("/readyz").0, 200);
     broker.kill();
     producers.join();
-    goes_on(&host, &load);
+    assert_recovers(&host, &load);
     drop(device);
 }
 
-/// The two ways in which what is on disk reaches a consumer.
-const THROUGH_THE_CORE: (&str, &str) = ("--transfer-bytes-min", "0");
-const FROM_THE_FILE: (&str, &str) = ("--transfer-bytes-min", "4 KiB");
+/// Flags that select one of the two read paths from disk to a consumer.
+const READ_VIA_CORE: (&str, &str) = ("--transfer-bytes-min", "0");
+const FILE_TO_SOCKET: (&str, &str) = ("--transfer-bytes-min", "4 KiB");
 
-/// What [`fill_densely`] sends to each queue.
+/// The number of messages that [`fill_densely`] sends to each queue.
 const DENSE_MESSAGES: u64 = 2000;
 
-/// Segments in which records lie close enough together to be sent from the file.
-fn fill_densely(broker: &Process, load: &Load) {
+/// Fills segments with records that are contiguous enough to be sent from file to socket.
+fn fill_densely(broker: &ServerProcess, load: &JournaledLoad) {
     for queue in 0..QUEUES {
         let target = load.target(queue);
-        let mut wire = Wire::connect(broker.address(), target.2).unwrap();
+        let mut wire = WireClient::connect(broker.address(), target.2).unwrap();
         for _ in 0..DENSE_MESSAGES / 50 {
             let bodies: Vec<_> = (0..50).map(|_| load.next_body()).collect();
-            wire.produce(target, &run(target.0, queue, &bodies), 50, Flush::Sync).unwrap();
+            wire.produce(target, &encode_records(target.0, queue, &bodies), 50, Flush::Sync)
+                .unwrap();
             assert_eq!(wire.receive().unwrap().status, Status::Ok);
         }
     }
 }
 
-/// Reads all queues of a shard together, and nobody looks at the records before they are sent.
-fn read_as_it_lies(broker: &Process, load: &Load, shard: u16) {
-    let mut wire = Wire::connect(broker.address(), shard).unwrap();
-    let mut asked: Vec<_> = load.queues_on(shard).iter().map(|queue| (*queue, 0)).collect();
+/// Fetches all queues of a shard together and unfiltered, so that the broker need not inspect the
+/// records.
+fn read_shard_unfiltered(broker: &ServerProcess, load: &JournaledLoad, shard: u16) {
+    let mut wire = WireClient::connect(broker.address(), shard).unwrap();
+    let mut requested: Vec<_> = load.queues_on(shard).iter().map(|queue| (*queue, 0)).collect();
     eventually("the shard is read to its end", || {
-        let found = wire.fetch_queues(load.target(0).0, shard, &asked, 0).unwrap();
-        asked.iter_mut().for_each(|(queue, at)| *at = found.get(queue).map_or(*at, |f| f.next));
-        found.values().all(|found| found.status == Status::Ok && found.next >= found.high)
+        let found = wire.fetch_queues(load.target(0).0, shard, &requested, 0).unwrap();
+        requested
+            .iter_mut()
+            .for_each(|(queue, at)| *at = found.get(queue).map_or(*at, |f| f.next_offset));
+        found
+            .values()
+            .all(|found| found.status == Status::Ok && found.next_offset >= found.high_watermark)
     });
 }
 
-/// Consumers of what the disk does not give are told so, or cut off; everything else goes on, and it heals.
-fn a_hung_read_holds_nobody_else((flag, value): (&str, &str)) {
-    let folder = tempfile::tempdir().unwrap();
-    let mut host = Host::of_small_segments().with(flag, value).with("--send-timeout", "1s");
-    host = host.with("--disk-timeout", "1s").with("--stop-timeout", "2s");
-    host = host.with("--read-cache-bytes", "64 KiB").with("--tail-cache-bytes", "64 KiB");
-    host.options.data_dir = folder.path().join("data");
+/// Consumers whose reads hang get an error or are disconnected. Everything else keeps working, and
+/// reads recover.
+fn assert_hung_read_is_isolated((flag, value): (&str, &str)) {
+    let dir = tempfile::tempdir().unwrap();
+    let mut host = FaultyDiskHost::new_with_small_segments()
+        .with_flag(flag, value)
+        .with_flag("--send-timeout", "1s");
+    host = host.with_flag("--disk-timeout", "1s").with_flag("--stop-timeout", "2s");
+    host = host.with_flag("--read-cache-bytes", "64 KiB").with_flag("--tail-cache-bytes", "64 KiB");
+    host.options.data_dir = dir.path().join("data");
     assert_eq!(host.options.start().terminate(), Some(0));
-    let device = ShardDevice::new(&host, folder.path());
-    let (broker, load) = with_a_past(&host);
+    let device = ShardLoopDevice::new(&host, dir.path());
+    let (broker, load) = start_with_cold_segments(&host);
     fill_densely(&broker, &load);
     assert_eq!(broker.terminate(), Some(0));
     let mut broker = restart(&host.options);
-    let (bad, good) = (load.queues_on(BAD), load.queues_on(0));
-    // From now on the indexes are in memory: it is records that cannot be had.
-    read_as_it_lies(&broker, &load, BAD);
-    if (flag, value) == FROM_THE_FILE {
+    let bad = load.queues_on(BAD_SHARD);
+    let good = load.queues_on(0);
+    // Loads the indexes into memory, so that only reads of records hang.
+    read_shard_unfiltered(&broker, &load, BAD_SHARD);
+    if (flag, value) == FILE_TO_SOCKET {
         eventually("transfers were made", || broker.metric("ringmq_transfers_total") > 0.0);
     }
-    device.forget(&host);
-    let trouble = host.disk.hold(Which::new(Operation::Read, "image"));
+    device.drop_page_cache(&host);
+    let fault = host.disk.hang(OperationFilter::new(DiskOperation::Read, "image"));
     let (topic, _, shard) = load.target(bad[0]);
-    // As many as the shard reads at once, and more.
+    // More fetches than the shard has concurrent reads.
     let waiting = [(); 24].map(|()| {
-        let mut wire = Wire::connect(broker.address(), shard).unwrap();
-        let asked = [(bad[0], 0), (bad[1], 0)];
-        std::thread::spawn(move || match wire.fetch_queues(topic, shard, &asked, 0) {
-            Ok(answers) => {
-                answers.values().map(|found| found.status).find(|status| *status != Status::Ok)
+        let mut wire = WireClient::connect(broker.address(), shard).unwrap();
+        let requested = [(bad[0], 0), (bad[1], 0)];
+        std::thread::spawn(move || match wire.fetch_queues(topic, shard, &requested, 0) {
+            Ok(responses) => {
+                responses.values().map(|found| found.status).find(|status| *status != Status::Ok)
             }
             Err(_) => None,
         })
     });
-    trouble.wait();
-    // Of another shard: looked at by the core, and as it lies in the file.
+    fault.wait_for_hit();
+    // The other shard stays readable, both through the core and unfiltered.
     for queue in &good {
-        let read = load.read_around(broker.address(), *queue, Status::ReadFailed);
+        let read = load.read_skipping_errors(broker.address(), *queue, Status::ReadFailed);
         assert!(read.missing.is_empty(), "queue {queue} of another shard");
     }
-    read_as_it_lies(&broker, &load, 0);
-    for waits in waiting {
-        let told = waits.join().unwrap();
-        assert!(matches!(told, None | Some(Status::ReadFailed)), "{told:?}");
+    read_shard_unfiltered(&broker, &load, 0);
+    for fetcher in waiting {
+        let error_status = fetcher.join().unwrap();
+        assert!(matches!(error_status, None | Some(Status::ReadFailed)), "{error_status:?}");
     }
     assert_eq!(send(&broker, &load, good[0]).status, Status::Ok);
-    // This device has writes wait behind reads, so the shard may have stopped writing.
-    trouble.lift();
+    // This device queues writes behind reads, so the shard may have stopped writing.
+    fault.lift();
     eventually("it is read again", || {
-        load.read_around(broker.address(), bad[0], Status::ReadFailed).missing.is_empty()
+        load.read_skipping_errors(broker.address(), bad[0], Status::ReadFailed).missing.is_empty()
     });
-    broker.ask_to_stop();
-    eventually("the process ends", || broker.has_left());
+    broker.send_sigterm();
+    eventually("the process ends", || broker.has_exited());
     drop(broker);
-    goes_on(&host, &load);
+    assert_recovers(&host, &load);
     drop(device);
 }
 
 #[test]
-fn a_read_that_hangs_is_answered_as_failed_and_holds_nobody_else() {
-    a_hung_read_holds_nobody_else(THROUGH_THE_CORE);
+fn a_hung_read_is_reported_as_failed_and_blocks_nobody_else() {
+    assert_hung_read_is_isolated(READ_VIA_CORE);
 }
 
 #[test]
-fn a_transfer_that_hangs_holds_no_consumer_of_another_disk() {
-    a_hung_read_holds_nobody_else(FROM_THE_FILE);
+fn a_hung_transfer_blocks_no_consumer_of_another_disk() {
+    assert_hung_read_is_isolated(FILE_TO_SOCKET);
 }
 
 #[test]
-fn a_segment_whose_making_hangs_stops_its_shard_only() {
-    let host = Host::of_small_segments().with("--disk-timeout", "1s").with("--stop-timeout", "2s");
+fn a_hung_segment_creation_stops_its_shard_only() {
+    let host = FaultyDiskHost::new_with_small_segments()
+        .with_flag("--disk-timeout", "1s")
+        .with_flag("--stop-timeout", "2s");
     let mut broker = host.options.start();
-    let load = Load::new(&broker, QUEUES, false);
-    let (bad, good) = (load.queues_on(BAD), load.queues_on(0));
+    let load = JournaledLoad::new(&broker, QUEUES, false);
+    let bad = load.queues_on(BAD_SHARD);
+    let good = load.queues_on(0);
     let producers = load.start(broker.address());
     load.wait_for_queues(&[0, 1, 2, 3], 50);
-    let trouble = host.disk.hold(Which::new(Operation::Make, NEW));
+    let fault = host.disk.hang(OperationFilter::new(DiskOperation::Allocate, NEW_SEGMENT_PREFIX));
     eventually("producers are refused", || bad.iter().all(|queue| producers.has_ended(*queue)));
-    let says = |text: &str| broker.http("/readyz").1.contains(text);
-    eventually("/readyz says why", || says("did not respond within 1000 ms"));
+    let readyz_contains = |text: &str| broker.http_get("/readyz").1.contains(text);
+    eventually("/readyz says why", || readyz_contains("did not respond within 1000 ms"));
     load.wait_for_queues(&good, 50);
     load.verify(broker.address());
-    broker.ask_to_stop();
-    eventually("the process ends", || broker.has_left());
-    trouble.lift();
+    broker.send_sigterm();
+    eventually("the process ends", || broker.has_exited());
+    fault.lift();
     broker.kill();
     producers.join();
-    goes_on(&host, &load);
+    assert_recovers(&host, &load);
 }
 
-/// Runs of records go from file to socket, and the answer breaks off where the disk gives no more: consumers get
-/// everything else nevertheless, and that too when it can be read again.
+/// Contiguous records go from file to socket, and the response is cut off where the read fails.
+/// Consumers still get everything else, and the rest once it is readable again.
 #[test]
-fn consumers_get_past_an_unreadable_range_of_a_run_sent_from_the_file() {
-    let namesrv = namesrv("names");
-    let mut host = Host::of_small_segments();
+fn consumers_get_past_an_unreadable_range_in_a_file_to_socket_transfer() {
+    let namesrv = start_namesrv("names");
+    let mut host = FaultyDiskHost::new_with_small_segments();
     host.options.namesrv = vec![namesrv.address()];
     let broker = host.options.start();
-    let load = Load::new(&broker, QUEUES, false);
+    let load = JournaledLoad::new(&broker, QUEUES, false);
     fill_densely(&broker, &load);
     assert_eq!(broker.terminate(), Some(0));
     let broker = restart(&host.options);
     let in_file = 300 << 10..400 << 10;
-    let which = Which::new(Operation::Read, "shard-0001/00000000000001048576.log").within(in_file);
-    let trouble = Arc::new(host.disk.fail(which, Errno::IO));
-    let places = |queue| (0..DENSE_MESSAGES).map(move |offset| (queue, offset));
-    let good: Vec<_> = load.queues_on(0).into_iter().flat_map(places).collect();
-    let met = Arc::clone(&trouble);
+    let matcher = OperationFilter::new(DiskOperation::Read, "shard-0001/00000000000001048576.log")
+        .within(in_file);
+    let fault = Arc::new(host.disk.fail(matcher, Errno::IO));
+    let positions = |queue| (0..DENSE_MESSAGES).map(move |offset| (queue, offset));
+    let good: Vec<_> = load.queues_on(0).into_iter().flat_map(positions).collect();
+    let shared_fault = Arc::clone(&fault);
     let first = consume(namesrv.address(), "readers", "orders", move |got| {
-        met.hits() > 0 && good.iter().all(|place| got.contains_key(place))
+        shared_fault.hits() > 0 && good.iter().all(|position| got.contains_key(position))
     });
     eventually("transfers were made", || broker.metric("ringmq_transfers_total") > 0.0);
-    drop(trouble);
-    // The group goes on where it stood: nothing was left out.
-    let rest: Vec<_> = (0..QUEUES).flat_map(places).filter(|it| !first.contains_key(it)).collect();
+    drop(fault);
+    // The group resumes where it stopped, and skips nothing.
+    let rest: Vec<_> =
+        (0..QUEUES).flat_map(positions).filter(|it| !first.contains_key(it)).collect();
     consume(namesrv.address(), "readers", "orders", move |got| {
-        rest.iter().all(|place| got.contains_key(place))
+        rest.iter().all(|position| got.contains_key(position))
     });
     assert_eq!(broker.terminate(), Some(0));
 }

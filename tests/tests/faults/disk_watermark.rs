@@ -1,117 +1,123 @@
-//! `docs/internals/guarantees.md`, "full disk": below the watermark sends are refused with a retryable
-//! status, and stored messages stay readable. Sends are taken again when retention or a deletion
-//! has made room.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! `docs/internals/guarantees.md`, "full disk": below the minimum free space, sends are rejected
+//! with a retryable status, and stored messages stay readable. Sends resume when retention or a
+//! deletion has freed space.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq::{Message, TopicSpec};
 use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
 use ringmq_tests::consume::consume;
-use ringmq_tests::durability::{Load, Producers, restart};
-use ringmq_tests::runtime::Runtime;
+use ringmq_tests::durability::{JournaledLoad, ProducerThreads, restart};
+use ringmq_tests::runtime::TestRuntime;
 use ringmq_tests::server::BrokerOptions;
-use ringmq_tests::site::Site;
-use ringmq_tests::wait::{Deadline, eventually, until_ok};
-use ringmq_tests::wire::{Wire, run};
+use ringmq_tests::test_cluster::TestCluster;
+use ringmq_tests::wait::{WaitDeadline, eventually, until_ok};
+use ringmq_tests::wire::{WireClient, encode_records};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 const QUEUES: u32 = 4;
 
-/// A small file system of its own.
-pub(crate) struct Mount(pub(crate) PathBuf);
+/// A small file system on a loop device, unmounted on drop.
+pub(crate) struct LoopMount(pub(crate) PathBuf);
 
-impl Drop for Mount {
+impl Drop for LoopMount {
     fn drop(&mut self) {
         let _ = Command::new("umount").arg("-l").arg(&self.0).output();
     }
 }
 
-/// A broker whose disk is filled up to the watermark by producers that go on trying.
-struct Full {
-    load: Load,
-    producers: Producers,
-    site: Site,
-    _mount: Mount,
-    _folder: tempfile::TempDir,
+/// A broker whose disk is down to its minimum free space, with producers that keep retrying.
+struct FullDiskFixture {
+    load: JournaledLoad,
+    producers: ProducerThreads,
+    site: TestCluster,
+    _mount: LoopMount,
+    _dir: tempfile::TempDir,
 }
 
-impl Mount {
-    /// 96 MiB on ext4.
-    pub(crate) fn new(folder: &Path) -> Mount {
-        Mount::of(folder, 96)
+impl LoopMount {
+    /// Mounts an ext4 file system of 96 MiB.
+    pub(crate) fn new(dir: &Path) -> LoopMount {
+        LoopMount::with_size(dir, 96)
     }
 
-    /// This many MiB on ext4.
-    pub(crate) fn of(folder: &Path, mib: u64) -> Mount {
-        let (image, mount) = (folder.join("image"), folder.join("mount"));
+    /// Mounts an ext4 file system of `mib` MiB.
+    pub(crate) fn with_size(dir: &Path, mib: u64) -> LoopMount {
+        let image = dir.join("image");
+        let mount = dir.join("mount");
         std::fs::File::create(&image).unwrap().set_len(mib << 20).unwrap();
         std::fs::create_dir(&mount).unwrap();
-        let made = Command::new("mkfs.ext4").arg("-q").arg(&image).status().unwrap();
+        let formatted = Command::new("mkfs.ext4").arg("-q").arg(&image).status().unwrap();
         let mounted = Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&mount).status();
-        assert!(made.success() && mounted.unwrap().success());
-        Mount(mount)
+        assert!(formatted.success() && mounted.unwrap().success());
+        LoopMount(mount)
     }
 }
 
-impl Full {
-    fn new() -> Full {
-        let folder = tempfile::tempdir().unwrap();
-        let mount = Mount::new(folder.path());
-        let site = Site::new(&mount.0, &["--disk-free-bytes=40 MiB", "--disk-free-percent=99"]);
+impl FullDiskFixture {
+    fn new() -> FullDiskFixture {
+        let dir = tempfile::tempdir().unwrap();
+        let mount = LoopMount::new(dir.path());
+        let site =
+            TestCluster::new(&mount.0, &["--disk-free-bytes=40 MiB", "--disk-free-percent=99"]);
         let broker = site.broker();
-        let load = Load::new(broker, QUEUES, false);
+        let load = JournaledLoad::new(broker, QUEUES, false);
         let producers = load.start(broker.address());
         load.wait_for_queues(&[0, 1, 2, 3], 50);
-        // The group stands near the beginning of what will go.
-        consume(site.addresses[0], "readers", "orders", |got| got.len() >= 40);
-        eventually("messages are refused", || load.refusals() > 100);
-        Full { load, producers, site, _mount: mount, _folder: folder }
+        // Leaves the group's offsets near the start of the data that will be deleted.
+        consume(site.namesrv_addresses[0], "readers", "orders", |got| got.len() >= 40);
+        eventually("messages are refused", || load.disk_full_rejections() > 100);
+        FullDiskFixture { load, producers, site, _mount: mount, _dir: dir }
     }
 
-    /// What is stored stays readable, and the broker is no failed one.
-    fn reads_go_on(&self) {
+    /// Asserts that stored messages are readable, and that the broker is still ready.
+    fn assert_readable(&self) {
         self.load.verify(self.site.broker().address());
         assert_eq!(self.site.broker().metric("ringmq_ready"), 1.0);
     }
 
-    fn end(self) {
-        self.site.end();
+    fn shutdown(self) {
+        self.site.shut_down();
         self.producers.join();
     }
 }
 
 #[test]
-fn retention_makes_room_and_a_consumer_that_is_late_goes_on_at_the_earliest() {
-    let full = Full::new();
-    full.reads_go_on();
+fn retention_frees_space_and_a_lagging_consumer_resumes_at_the_earliest_offset() {
+    let full = FullDiskFixture::new();
+    full.assert_readable();
     full.site.run(async |client| {
         let spec = TopicSpec::new("orders").queues(QUEUES).retention(Duration::from_secs(1));
         client.admin().alter_topic(spec).await.unwrap();
     });
     full.load.wait_for_queues(&[0, 1, 2, 3], 500);
-    // Told where to go on, by the wire and by the client.
+    // Both a raw fetch and the client learn at which offset to resume.
     let (topic, queue, shard) = full.load.target(0);
-    let mut wire = Wire::connect(full.site.broker().address(), shard).unwrap();
+    let mut wire = WireClient::connect(full.site.broker().address(), shard).unwrap();
     let mut earliest = 0;
     eventually("the earliest offset moves", || {
-        let answers = wire.fetch_queues(topic, shard, &[(queue, 0)], 0).unwrap();
-        let told = answers.get(&queue).filter(|told| told.status == Status::OffsetOutOfRange);
-        earliest = told.map_or(0, |told| told.min);
+        let responses = wire.fetch_queues(topic, shard, &[(queue, 0)], 0).unwrap();
+        let out_of_range = responses
+            .get(&queue)
+            .filter(|out_of_range| out_of_range.status == Status::OffsetOutOfRange);
+        earliest = out_of_range.map_or(0, |out_of_range| out_of_range.min_offset);
         earliest > 0
     });
-    let address = full.site.addresses[0];
-    consume(address, "readers", "orders", move |got| got.keys().any(|place| place.1 >= earliest));
+    let address = full.site.namesrv_addresses[0];
+    consume(address, "readers", "orders", move |got| {
+        got.keys().any(|position| position.1 >= earliest)
+    });
     eventually("it is counted", || full.site.broker().metric("ringmq_out_of_range_total") > 0.0);
     assert!(full.site.broker().metric("ringmq_segments_retired_total") > 0.0);
-    full.end();
+    full.shutdown();
 }
 
 #[test]
-fn a_deletion_makes_room() {
-    let full = Full::new();
-    full.reads_go_on();
+fn deleting_a_topic_frees_space() {
+    let full = FullDiskFixture::new();
+    full.assert_readable();
     full.site.run(async |client| {
         let admin = client.admin();
         admin.create_topic(TopicSpec::new("payments").queues(2)).await.unwrap();
@@ -123,52 +129,55 @@ fn a_deletion_makes_room() {
         })
         .await;
     });
-    full.end();
+    full.shutdown();
 }
 
-/// Without a watermark the disk runs full where a segment is made: that is refused and tried again, nothing else.
+/// Without a minimum free space, the disk fills up when a segment is created. Sends are rejected
+/// and the creation is retried; nothing else fails.
 #[test]
-fn a_disk_without_room_for_a_segment_refuses_and_goes_on_when_there_is_some() {
-    let folder = tempfile::tempdir().unwrap();
-    let mount = Mount::new(folder.path());
+fn sends_are_rejected_until_there_is_space_for_a_new_segment() {
+    let dir = tempfile::tempdir().unwrap();
+    let mount = LoopMount::new(dir.path());
     let ballast = |name: &str, mib: u64| -> PathBuf {
         let path = mount.0.join(name);
         let file = std::fs::File::create(&path).unwrap();
         rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, mib << 20).unwrap();
         path
     };
-    let (first, second) = (ballast("first", 24), ballast("second", 20));
+    let first = ballast("first", 24);
+    let second = ballast("second", 20);
     let mut options = BrokerOptions::new("broker-a", &mount.0.join("data"));
-    options.more = ["--segment-bytes=4 MiB", "--unit-bytes=256 KiB", "--disk-free-bytes=0"]
+    options.flags = ["--segment-bytes=4 MiB", "--unit-bytes=256 KiB", "--disk-free-bytes=0"]
         .into_iter()
         .chain(["--disk-free-percent=0"])
         .map(str::to_owned)
         .collect();
     let broker = options.start();
-    let load = Load::new(&broker, QUEUES, false);
+    let load = JournaledLoad::new(&broker, QUEUES, false);
     let producers = load.start(broker.address());
-    eventually("messages are refused", || load.refusals() > 100);
+    eventually("messages are refused", || load.disk_full_rejections() > 100);
     let target = load.target(0);
-    let mut wire = Wire::connect(broker.address(), target.2).unwrap();
+    let mut wire = WireClient::connect(broker.address(), target.2).unwrap();
     eventually("the refusal says why", || {
-        let records = run(target.0, 0, &[load.next_body()]);
+        let records = encode_records(target.0, 0, &[load.next_body()]);
         wire.produce(target, &records, 1, Flush::Sync).unwrap();
-        let answer = wire.receive().unwrap();
-        assert!(matches!(answer.status, Status::DiskFull | Status::Ok), "{}", answer.status);
-        let text = answer.refusal();
-        let says_why =
-            ["No space left", "minimum free space is"].iter().any(|why| text.contains(why));
-        text.contains("next log segment") && says_why
+        let response = wire.receive().unwrap();
+        assert!(matches!(response.status, Status::DiskFull | Status::Ok), "{}", response.status);
+        let text = response.error_message();
+        let has_reason =
+            ["No space left", "minimum free space is"].iter().any(|reason| text.contains(reason));
+        text.contains("next log segment") && has_reason
     });
     load.verify(broker.address());
     assert_eq!(broker.metric("ringmq_ready"), 1.0);
     assert!((0..QUEUES).all(|queue| !producers.has_ended(queue)), "it may be tried again here");
     std::fs::remove_file(&first).unwrap();
-    // One shard may be quick enough to take all of the room.
-    load.wait_for(800);
-    // Full again, and killed: what was acknowledged is there. An epoch needs room to begin.
-    let before = load.refusals();
-    eventually("messages are refused again", || load.refusals() > before + 100);
+    // One shard may be quick enough to take all of the freed space.
+    load.wait_for_acks(800);
+    // Acknowledged messages survive a kill on a full disk. The restart needs space to begin an
+    // epoch.
+    let before = load.disk_full_rejections();
+    eventually("messages are refused again", || load.disk_full_rejections() > before + 100);
     broker.kill();
     producers.join();
     std::fs::remove_file(&second).unwrap();
@@ -177,13 +186,13 @@ fn a_disk_without_room_for_a_segment_refuses_and_goes_on_when_there_is_some() {
     assert_eq!(broker.terminate(), Some(0));
 }
 
-/// As a newcomer with a small volume: nothing is set.
+/// A new user's setup: a small volume, and default settings.
 #[test]
-fn deletions_make_room_on_a_small_disk_with_usual_settings() {
-    let folder = tempfile::tempdir().unwrap();
-    let mount = Mount::of(folder.path(), 160);
-    let site = Site::of(&mount.0, &["broker-a"], &[]);
-    Runtime::new().block_on(async {
+fn deletions_free_space_on_a_small_disk_with_default_settings() {
+    let dir = tempfile::tempdir().unwrap();
+    let mount = LoopMount::with_size(dir.path(), 160);
+    let site = TestCluster::from_brokers(&mount.0, &["broker-a"], &[]);
+    TestRuntime::new().block_on(async {
         let client = site.connect().await;
         let producer = client.producer("sender").build().await.unwrap();
         let batch =
@@ -191,12 +200,14 @@ fn deletions_make_room_on_a_small_disk_with_usual_settings() {
         for round in 0..3 {
             let topic = format!("topic-{round}");
             client.admin().create_topic(TopicSpec::new(&*topic)).await.unwrap();
-            let deadline = Deadline::after(Duration::from_secs(30), "there is space");
-            // The room of the topic before comes back, but not to all shards at the same moment.
-            for taken in 0..42 {
+            let deadline = WaitDeadline::after(Duration::from_secs(30), "there is space");
+            // The previous topic's space is freed, but not on all shards at the same moment.
+            for accepted in 0..42 {
                 while let Err(error) = producer.send_batch(batch(&topic)).await {
                     assert!(error.is_retryable(), "{error}");
-                    deadline.pause(&format!("{taken} batches in round {round}: {error}")).await;
+                    deadline
+                        .back_off(&format!("{accepted} batches in round {round}: {error}"))
+                        .await;
                 }
             }
             while producer.send_batch(batch(&topic)).await.is_ok() {}
@@ -204,5 +215,5 @@ fn deletions_make_room_on_a_small_disk_with_usual_settings() {
         }
         client.shutdown(Duration::from_secs(10)).await.unwrap();
     });
-    site.end();
+    site.shut_down();
 }

@@ -1,4 +1,4 @@
-//! Disks and networks that break for real: `cargo xtask faults`.
+//! Fault injection on real disks and networks: `cargo xtask faults`.
 #![cfg(target_os = "linux")]
 
 mod alerts;

@@ -1,11 +1,12 @@
-//! Runs the commands of `docs/operating/operations.md`, in a network of their own, where the usual ports are free.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! Runs the commands of `docs/operating/operations.md`, in their own network namespace, where the
+//! default ports are free.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq_tests::server::all_binaries;
 use std::process::Command;
 
-/// The shell blocks of a page, one after the other.
-fn commands(page: &str) -> String {
+/// Concatenates the `sh` code blocks of a page.
+fn shell_blocks(page: &str) -> String {
     let blocks = page.split("```sh\n").skip(1);
     blocks.map(|block| block.split("```").next().unwrap()).collect()
 }
@@ -13,10 +14,10 @@ fn commands(page: &str) -> String {
 #[test]
 fn every_command_of_the_operations_page_works() {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operating/operations.md");
-    let commands = commands(&std::fs::read_to_string(page).unwrap());
+    let commands = shell_blocks(&std::fs::read_to_string(page).unwrap());
     assert!(commands.lines().count() > 20, "{commands}");
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    // `doctor` exits with 1 if it finds something, and the host of a test may have something.
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    // `doctor` exits with 1 if it has findings, which the test host may cause.
     let script = format!(
         "set -e\n\
          trap 'kill $NAMES $A $B 2>/dev/null; wait' EXIT\n\
@@ -29,13 +30,13 @@ fn every_command_of_the_operations_page_works() {
     let path = format!("{programs}:{}", std::env::var("PATH").unwrap());
     let output = Command::new("unshare")
         .args(["--net", "timeout", "-k", "5", "120", "bash", "-c", &script])
-        .current_dir(&folder)
+        .current_dir(&dir)
         .env("PATH", path)
-        // The contexts of whoever runs the test must not apply.
-        .env("XDG_CONFIG_HOME", folder.path())
+        // The CLI contexts of whoever runs the test must not apply.
+        .env("XDG_CONFIG_HOME", dir.path())
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
     let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(said.ends_with("the end\n"), "{said}\n{errors}");
+    assert!(stdout.ends_with("the end\n"), "{stdout}\n{errors}");
 }

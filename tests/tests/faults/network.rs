@@ -1,50 +1,51 @@
-//! Hosts with addresses beyond loopback, on a switch that leads nowhere else.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! Virtual hosts with non-loopback addresses, on an isolated bridge.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use std::net::IpAddr;
 use std::os::fd::AsFd as _;
 use std::process::Command;
 
-pub(crate) fn ip(args: &str) {
+pub(crate) fn run_ip(args: &str) {
     let output = Command::new("ip").args(args.split(' ')).output().unwrap();
     assert!(output.status.success(), "ip {args}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// Three hosts, and a hub with the test, in network namespaces.
-pub(crate) struct Network {
+/// Network namespaces for three hosts, and for a hub in which the test runs.
+pub(crate) struct VirtualNetwork {
     pub(crate) hub: String,
     pub(crate) hosts: Vec<String>,
 }
 
-pub(crate) fn address(host: usize) -> IpAddr {
+pub(crate) fn host_address(host: usize) -> IpAddr {
     format!("10.77.0.{}", 10 + host).parse().unwrap()
 }
 
-pub(crate) const HUB: &str = "10.77.0.1";
+pub(crate) const HUB_IP: &str = "10.77.0.1";
 
-impl Network {
-    /// Makes it, and moves this thread to the hub: threads and processes that it starts are there too.
-    pub(crate) fn new(test: &str) -> Network {
+impl VirtualNetwork {
+    /// Creates the network, and moves this thread to the hub's namespace. Threads and processes
+    /// that it starts inherit that.
+    pub(crate) fn new(test: &str) -> VirtualNetwork {
         let hub = format!("ringmq-{}-{test}", std::process::id());
-        ip(&format!("netns add {hub}"));
-        let mut network = Network { hub, hosts: Vec::new() };
+        run_ip(&format!("netns add {hub}"));
+        let mut network = VirtualNetwork { hub, hosts: Vec::new() };
         let hub = &network.hub;
-        ip(&format!("-n {hub} link set dev lo up"));
-        ip(&format!("-n {hub} link add name switch type bridge"));
-        ip(&format!("-n {hub} address add {HUB}/24 dev switch"));
-        ip(&format!("-n {hub} link set dev switch up"));
+        run_ip(&format!("-n {hub} link set dev lo up"));
+        run_ip(&format!("-n {hub} link add name switch type bridge"));
+        run_ip(&format!("-n {hub} address add {HUB_IP}/24 dev switch"));
+        run_ip(&format!("-n {hub} link set dev switch up"));
         for host in 0..3 {
             let namespace = format!("{}-{host}", network.hub);
-            ip(&format!("netns add {namespace}"));
+            run_ip(&format!("netns add {namespace}"));
             network.hosts.push(namespace.clone());
             let hub = &network.hub;
-            ip(&format!(
+            run_ip(&format!(
                 "-n {hub} link add name to{host} type veth peer name net0 netns {namespace}"
             ));
-            ip(&format!("-n {hub} link set dev to{host} master switch up"));
-            ip(&format!("-n {namespace} address add {}/24 dev net0", address(host)));
-            ip(&format!("-n {namespace} link set dev lo up"));
-            ip(&format!("-n {namespace} link set dev net0 up"));
+            run_ip(&format!("-n {hub} link set dev to{host} master switch up"));
+            run_ip(&format!("-n {namespace} address add {}/24 dev net0", host_address(host)));
+            run_ip(&format!("-n {namespace} link set dev lo up"));
+            run_ip(&format!("-n {namespace} link set dev net0 up"));
         }
         let file = std::fs::File::open(format!("/run/netns/{}", network.hub)).unwrap();
         let network_only = rustix::thread::LinkNameSpaceType::Network;
@@ -53,7 +54,7 @@ impl Network {
     }
 }
 
-impl Drop for Network {
+impl Drop for VirtualNetwork {
     fn drop(&mut self) {
         for namespace in self.hosts.iter().chain([&self.hub]) {
             let _ = Command::new("ip").args(["netns", "delete", namespace]).output();

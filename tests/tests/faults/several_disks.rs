@@ -1,12 +1,12 @@
-//! A broker on two real disks, and moves between them that are killed.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! A broker on two real disks, and shard moves between them that are killed midway.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::disk_watermark::Mount;
+use super::disk_watermark::LoopMount;
 use ringmq::TopicSpec;
 use ringmq_tests::cli::ringmq;
-use ringmq_tests::durability::Load;
+use ringmq_tests::durability::JournaledLoad;
 use ringmq_tests::server::binary;
-use ringmq_tests::site::Site;
+use ringmq_tests::test_cluster::TestCluster;
 use ringmq_tests::wait::eventually;
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,14 +19,18 @@ const QUEUES: [u32; 4] = [0, 1, 2, 3];
 
 #[test]
 fn a_full_disk_stops_only_its_shards_and_is_the_one_that_tools_report() {
-    let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let small = Mount::new(other.path());
+    let dir = tempfile::tempdir().unwrap();
+    let other = tempfile::tempdir().unwrap();
+    let small = LoopMount::new(other.path());
     let extra = format!("--extra-data-dirs={}", small.0.display());
-    let site =
-        Site::new(folder.path(), &[&extra, "--disk-free-bytes=70 MiB", "--disk-free-percent=99"]);
-    let (broker, load) = (site.broker(), Load::new(site.broker(), 4, false));
+    let site = TestCluster::new(
+        dir.path(),
+        &[&extra, "--disk-free-bytes=70 MiB", "--disk-free-percent=99"],
+    );
+    let broker = site.broker();
+    let load = JournaledLoad::new(site.broker(), 4, false);
     let producers = load.start(broker.address());
-    eventually("messages are refused", || load.refusals() > 100);
+    eventually("messages are refused", || load.disk_full_rejections() > 100);
     load.wait_for_queues(&load.queues_on(0), 500);
     load.verify(broker.address());
     assert!(broker.metric("ringmq_disk_free_bytes") < f64::from(96 << 20));
@@ -39,7 +43,7 @@ fn a_full_disk_stops_only_its_shards_and_is_the_one_that_tools_report() {
     });
     let doctor = ringmq(&site.namesrv(), "doctor");
     assert!(
-        doctor.code == Some(1) && doctor.out.contains("rejects messages on shard 1"),
+        doctor.code == Some(1) && doctor.stdout.contains("rejects messages on shard 1"),
         "{doctor:?}"
     );
     site.run(async |client| {
@@ -47,12 +51,12 @@ fn a_full_disk_stops_only_its_shards_and_is_the_one_that_tools_report() {
         client.admin().alter_topic(spec).await.unwrap();
     });
     load.wait_for_queues(&load.queues_on(1), 500);
-    site.end();
+    site.shut_down();
     producers.join();
 }
 
 /// Name, owner and content of each file of a shard.
-fn files(shard: &Path) -> BTreeMap<std::ffi::OsString, (u32, Vec<u8>)> {
+fn shard_files(shard: &Path) -> BTreeMap<std::ffi::OsString, (u32, Vec<u8>)> {
     let entries = fs::read_dir(shard).unwrap().map(Result::unwrap);
     entries
         .map(|it| (it.file_name(), (it.metadata().unwrap().uid(), fs::read(it.path()).unwrap())))
@@ -61,35 +65,38 @@ fn files(shard: &Path) -> BTreeMap<std::ffi::OsString, (u32, Vec<u8>)> {
 
 /// promise: ack-is-durable
 #[test]
-fn a_move_that_is_killed_at_any_step_leaves_the_shard_whole_in_one_place() {
-    let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let disk = Mount::new(other.path());
-    let mut site = Site::new(folder.path(), &[]);
-    let load = Load::new(site.broker(), 4, false);
+fn a_move_that_is_killed_at_any_step_leaves_the_shard_intact_in_one_location() {
+    let dir = tempfile::tempdir().unwrap();
+    let other = tempfile::tempdir().unwrap();
+    let disk = LoopMount::new(other.path());
+    let mut site = TestCluster::new(dir.path(), &[]);
+    let load = JournaledLoad::new(site.broker(), 4, false);
     let producers = load.start(site.broker().address());
     load.wait_for_queues(&QUEUES, 20);
     site.stop(0);
     producers.join();
     let data = site.options[0].data_dir.canonicalize().unwrap();
     assert!(Command::new("chown").args(["-R", "65534"]).arg(&data).status().unwrap().success());
-    let (entry, places) =
-        (data.join("shard-0001"), [disk.0.join("a"), disk.0.join("b"), data.clone()]);
-    let (original, mut kills) = (files(&entry), 0);
+    let entry = data.join("shard-0001");
+    let targets = [disk.0.join("a"), disk.0.join("b"), data.clone()];
+    let original = shard_files(&entry);
+    let mut kills = 0;
     let mv = |command: &mut Command, to: &Path| {
         command.args(["-q", "log", "move", "--shard=1", "--to"]).args([to, &data]).output().unwrap()
     };
-    // Between two calls that change a name there is a sync, or the link is made.
+    // These system calls cover every step: between two changes of a directory entry there is a
+    // sync, or the link is created.
     for call in ["renameat2", "fsync", "unlinkat"] {
         for number in 1.. {
             let before = kills;
-            for to in &places {
+            for to in &targets {
                 let mut strace = Command::new("strace");
                 let inject = format!("--inject={call}:signal=KILL:when={number}");
                 strace.args(["-f", "-o", "/dev/null", &format!("--trace={call}"), &inject]);
                 kills += usize::from(mv(strace.arg(binary("ringmq")), to).status.code().is_none());
-                assert!(files(&entry) == original, "killed at {call} {number}");
-                // As the broker's warning and the command's error advise.
-                let unused = places.iter().map(|place| place.join("shard-0001"));
+                assert!(shard_files(&entry) == original, "killed at {call} {number}");
+                // Remove the leftovers, as the broker's warning and the command's error advise.
+                let unused = targets.iter().map(|target| target.join("shard-0001"));
                 for unused in
                     unused.filter(|it| *it != entry && *it != entry.canonicalize().unwrap())
                 {
@@ -98,7 +105,10 @@ fn a_move_that_is_killed_at_any_step_leaves_the_shard_whole_in_one_place() {
                 }
                 let again = mv(&mut Command::new(binary("ringmq")), to);
                 assert!(again.status.success(), "after {call} {number}: {again:?}");
-                assert!(files(&to.join("shard-0001")) == original && files(&entry) == original);
+                assert!(
+                    shard_files(&to.join("shard-0001")) == original
+                        && shard_files(&entry) == original
+                );
             }
             if kills == before {
                 break;
@@ -108,5 +118,5 @@ fn a_move_that_is_killed_at_any_step_leaves_the_shard_whole_in_one_place() {
     assert!(kills > 30, "{kills}");
     site.start(0);
     load.verify_all(site.broker().address());
-    site.end();
+    site.shut_down();
 }

@@ -1,52 +1,62 @@
 //! promise: live. A log on a small disk at full load, for 12 seconds or an hour (`RINGMQ_SMALL_DISK_SECONDS`).
 //!
-//! One topic is written as fast as the broker takes it and kept for 3 seconds; another keeps its few messages; delayed
-//! messages wait meanwhile. What expires must give its room back, so that nobody is refused for much longer than retention
-//! takes. Afterwards every kept message is there, and each delayed one was delivered once.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! One topic is written as fast as the broker accepts and kept for 3 seconds; another keeps its few
+//! messages; delayed messages wait meanwhile. Expired messages must free their space, so that no
+//! producer is rejected for much longer than retention takes. Afterwards every kept message is
+//! there, and each delayed one was delivered once.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use crate::disk_watermark::Mount;
+use crate::disk_watermark::LoopMount;
 use ringmq::{Message, MessageType, Producer, TopicSpec};
-use ringmq_tests::site::{Site, read_topic, wait_for_topic};
+use ringmq_tests::test_cluster::{TestCluster, read_topic, wait_for_topic};
 use std::time::{Duration, Instant};
 
 const RETENTION: Duration = Duration::from_secs(3);
-/// Retention goes by whole segments and looks once a second; snapshots, indexes and holes take their time on a busy machine.
-const REFUSED_MAX: Duration = Duration::from_secs(30);
-const TOGETHER: usize = 50;
-/// A longer run does not wait as long again for the last delayed messages.
+/// The longest time for which sends may be rejected. Retention works on whole segments and runs
+/// once a second; snapshots, indexes and holes are slow on a busy machine.
+const STALL_MAX: Duration = Duration::from_secs(30);
+const BATCH_SIZE: usize = 50;
+/// Caps the delivery delay, so that waiting for the last delayed messages does not double a long
+/// run.
 const DELAY_MAX: Duration = Duration::from_secs(600);
 
-/// Sends until `end`; returns how many messages were taken, and the longest time in which none was.
+/// Sends until `end`; returns how many messages were accepted, and the longest time in which none
+/// was.
 async fn flood(producer: &Producer, end: Instant) -> (u64, Duration) {
-    let (mut taken, mut last, mut longest) = (0, Instant::now(), Duration::ZERO);
+    let mut accepted = 0;
+    let mut last = Instant::now();
+    let mut longest = Duration::ZERO;
     while Instant::now() < end {
-        let messages = (0..TOGETHER).map(|_| Message::new("brief", vec![7; 4000]));
+        let messages = (0..BATCH_SIZE).map(|_| Message::new("brief", vec![7; 4000]));
         match producer.send_batch(messages).await {
             Ok(_) => {
-                taken += TOGETHER as u64;
+                accepted += BATCH_SIZE as u64;
                 last = Instant::now();
             }
             Err(error) => assert!(error.is_retryable(), "{error}"),
         }
         longest = longest.max(last.elapsed());
-        assert!(longest < REFUSED_MAX, "nothing was taken for {longest:?}");
+        assert!(longest < STALL_MAX, "nothing was taken for {longest:?}");
     }
-    (taken, longest)
+    (accepted, longest)
 }
 
 #[test]
-fn a_small_disk_takes_messages_for_ever() {
+fn a_small_disk_accepts_messages_indefinitely() {
     let seconds = ringmq_tests::rounds("RINGMQ_SMALL_DISK_SECONDS", 12, 3600);
-    let folder = tempfile::tempdir().unwrap();
-    // A kept message keeps the write unit that it lies in, and each segment behind it some KB: in an hour that comes to
-    // hundreds of MiB, unless kept messages are rare.
-    let (disk_mib, segment, pause) = match seconds {
+    let dir = tempfile::tempdir().unwrap();
+    // A retained message pins its write unit, and a few KB of each later segment: in an hour that
+    // comes to hundreds of MiB, unless retained messages are rare.
+    let (disk_mib, segment, interval) = match seconds {
         ..=120 => (96, "2 MiB", Duration::from_millis(500)),
         _ => (768, "16 MiB", Duration::from_secs(5)),
     };
-    let mount = Mount::of(folder.path(), disk_mib);
-    let site = Site::of(&mount.0, &["broker-a"], &[&format!("--segment-bytes={segment}")]);
+    let mount = LoopMount::with_size(dir.path(), disk_mib);
+    let site = TestCluster::from_brokers(
+        &mount.0,
+        &["broker-a"],
+        &[&format!("--segment-bytes={segment}")],
+    );
     site.runtime().block_on(async {
         let client = site.connect().await;
         let admin = client.admin();
@@ -59,32 +69,32 @@ fn a_small_disk_takes_messages_for_ever() {
         }
         let end = Instant::now() + Duration::from_secs(seconds);
         let delay = Duration::from_secs(seconds).min(DELAY_MAX);
-        // A few at a time, all along: they lie in most segments.
-        let patient = client.producer("patient").timeout(REFUSED_MAX).build().await.unwrap();
-        let few = async {
+        // Send long-lived messages slowly throughout the run, so that most segments have some.
+        let slow_producer = client.producer("patient").timeout(STALL_MAX).build().await.unwrap();
+        let retained = async {
             let mut sent = 0u64;
             while Instant::now() < end {
                 let lasting = Message::new("lasting", sent.to_string());
                 let later = Message::new("later", sent.to_string()).deliver_after(delay);
                 let _receipts = (
-                    patient.send(lasting).await.unwrap(),
-                    patient.send(later).await.unwrap(),
+                    slow_producer.send(lasting).await.unwrap(),
+                    slow_producer.send(later).await.unwrap(),
                 );
                 sent += 1;
-                tokio::time::sleep(pause).await;
+                tokio::time::sleep(interval).await;
             }
             sent
         };
-        let hasty = client.producer("hasty").build().await.unwrap();
-        let ((taken, longest), few) = tokio::join!(flood(&hasty, end), few);
+        let fast_producer = client.producer("hasty").build().await.unwrap();
+        let ((accepted, longest), retained) = tokio::join!(flood(&fast_producer, end), retained);
         let bodies = async |topic: &str| -> Vec<u64> {
             let found = read_topic(&client, topic).await;
             let bodies = found.values().flatten().map(|record| record.body().to_vec());
             bodies.map(|body| String::from_utf8(body).unwrap().parse().unwrap()).collect()
         };
-        let all: Vec<u64> = (0..few).collect();
+        let all: Vec<u64> = (0..retained).collect();
         assert_eq!(bodies("lasting").await, all);
-        let due = Instant::now() + delay + REFUSED_MAX;
+        let due = Instant::now() + delay + STALL_MAX;
         while bodies("later").await.len() < all.len() {
             assert!(Instant::now() < due, "delayed messages do not come");
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -93,9 +103,9 @@ fn a_small_disk_takes_messages_for_ever() {
         later.sort_unstable();
         assert_eq!(later, all);
         client.shutdown(Duration::from_secs(10)).await.unwrap();
-        ringmq_tests::say(format_args!(
-            "small disk: {taken} messages in {seconds} s, {few} kept, none taken for at most {longest:?}"
+        ringmq_tests::print_uncaptured(format_args!(
+            "small disk: {accepted} messages in {seconds} s, {retained} kept, none taken for at most {longest:?}"
         ));
     });
-    site.end();
+    site.shut_down();
 }

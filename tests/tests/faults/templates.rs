@@ -1,22 +1,22 @@
 //! The templates of `ringmq function new`, with their real compilers and the commands of the manual.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq_tests::server::all_binaries;
-use ringmq_tests::site::Site;
+use ringmq_tests::test_cluster::TestCluster;
 use serde_json::json;
 use std::process::Command;
 
 const PAGE: &str = include_str!("../../../docs/clients/functions.md");
 
-/// The first block in this language.
-fn block(language: &str) -> &'static str {
+/// The page's first code block in `language`.
+fn code_block(language: &str) -> &'static str {
     PAGE.split(&format!("```{language}\n")).nth(1).unwrap().split("```").next().unwrap()
 }
 
-fn shell(site: &Site, script: &str) -> String {
+fn run_script(site: &TestCluster, script: &str) -> String {
     let path = format!("{}:{}", all_binaries().display(), std::env::var("PATH").unwrap());
     let mut bash = Command::new("bash");
-    bash.args(["-ec", script]).current_dir(site.folder()).env_remove("CARGO_TARGET_DIR");
+    bash.args(["-ec", script]).current_dir(site.directory()).env_remove("CARGO_TARGET_DIR");
     let output = bash.env("PATH", path).env("NAMESRV_ADDR", site.namesrv()).output().unwrap();
     let [out, err] = [output.stdout, output.stderr].map(|it| String::from_utf8(it).unwrap());
     assert!(output.status.success(), "{script}\n{out}{err}");
@@ -24,7 +24,7 @@ fn shell(site: &Site, script: &str) -> String {
 }
 
 /// Bodies that a careless search for a field gets wrong, or needs too much fuel for.
-fn hard_samples() -> String {
+fn edge_case_samples() -> String {
     let items = vec![json!({"amount": 1}); 4000];
     let long = format!(r#"{{"items": {}, "amount": 100}}"#, json!(items));
     let dense = |item| format!(r#"{{"v":[{}],"amount":100}}"#, vec![item; 10_000].join(","));
@@ -52,22 +52,23 @@ fn hard_samples() -> String {
     all.map(line).concat()
 }
 
-/// Follows the page. Then `source` gets the page's example in `block_language` as its filter.
-fn follow(language: &str, lint: &str, (source, block_language): (&str, &str)) {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
+/// Runs the page's commands. Then replaces the filter in `source` with the page's example in
+/// `block_language`, and tests that.
+fn check_template(language: &str, lint: &str, (source, block_language): (&str, &str)) {
+    let dir = tempfile::tempdir().unwrap();
+    let site = TestCluster::new(dir.path(), &[]);
     site.run(async |_| ());
     let commands =
-        block("sh").replace("new big_order", &format!("new big_order --language {language}"));
-    let printed = shell(&site, &commands);
+        code_block("sh").replace("new big_order", &format!("new big_order --language {language}"));
+    let printed = run_script(&site, &commands);
     let messages: Vec<&str> = printed.lines().filter(|line| line.starts_with('{')).collect();
     assert_eq!(messages, [r#"{"item": "bicycle", "amount": 700}"#], "{printed}");
-    let project = folder.path().join("big_order");
-    std::fs::write(project.join("samples.jsonl"), hard_samples()).unwrap();
-    shell(&site, &format!("cd big_order; ringmq function test big_order; {lint}"));
+    let project = dir.path().join("big_order");
+    std::fs::write(project.join("samples.jsonl"), edge_case_samples()).unwrap();
+    run_script(&site, &format!("cd big_order; ringmq function test big_order; {lint}"));
 
-    let (text, example) =
-        (std::fs::read_to_string(project.join(source)).unwrap(), block(block_language));
+    let text = std::fs::read_to_string(project.join(source)).unwrap();
+    let example = code_block(block_language);
     let (head, _) = text.split_once(example.lines().next().unwrap()).unwrap();
     std::fs::write(project.join(source), head.to_owned() + example).unwrap();
     let line = |(region, expect)| {
@@ -80,12 +81,12 @@ fn follow(language: &str, lint: &str, (source, block_language): (&str, &str)) {
         [("eu", true), ("us", false)].map(line).join("\n"),
     )
     .unwrap();
-    shell(&site, "ringmq function test big_order");
+    run_script(&site, "ringmq function test big_order");
 }
 
 #[test]
 fn the_rust_template_works_as_the_page_says() {
-    follow(
+    check_template(
         "rust",
         "cargo clippy --target wasm32-unknown-unknown -- -D warnings",
         ("src/lib.rs", "rust"),
@@ -94,10 +95,10 @@ fn the_rust_template_works_as_the_page_says() {
 
 #[test]
 fn the_c_template_works_as_the_page_says() {
-    follow("c", "make --always-make CLANG='clang -Werror -Wpedantic'", ("function.c", "c"));
+    check_template("c", "make --always-make CLANG='clang -Werror -Wpedantic'", ("function.c", "c"));
 }
 
 #[test]
 fn the_assemblyscript_template_works_as_the_page_says() {
-    follow("assemblyscript", "npm run build -- --pedantic --noEmit", ("function.ts", "ts"));
+    check_template("assemblyscript", "npm run build -- --pedantic --noEmit", ("function.ts", "ts"));
 }

@@ -1,44 +1,46 @@
 //! JMS queues: order after a rollback, browsers, expired messages, and transactions on any topic.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::amqp::{all, connect, is, selector};
-use super::gateway_site;
+use super::amqp::{connect, drain_queue, has_descriptor, selector_filter};
+use super::gateway_cluster;
 use ringmq::{Message, MessageType, TopicSpec};
-use ringmq_tests::amqp::{ACCEPTED, Amqp, RELEASED, Received, Value, list, symbol, text};
+use ringmq_tests::amqp::{
+    ACCEPTED, AmqpDelivery, AmqpValue, RELEASED, RawAmqpClient, described_list, symbol, text,
+};
 use ringmq_tests::cli::ringmq;
-use ringmq_tests::site::{Site, send_all};
+use ringmq_tests::test_cluster::{TestCluster, send_all};
 use ringmq_tests::wait::eventually;
 use std::time::UNIX_EPOCH;
 
-fn texts(numbers: impl IntoIterator<Item = i64>) -> Vec<Value> {
+fn text_values(numbers: impl IntoIterator<Item = i64>) -> Vec<AmqpValue> {
     numbers.into_iter().map(|number| text(&number.to_string())).collect()
 }
 
-fn bodies(received: &[Received]) -> Vec<Value> {
+fn bodies(received: &[AmqpDelivery]) -> Vec<AmqpValue> {
     received.iter().map(|message| message.body.clone()).collect()
 }
 
-/// What a link has after it got `count` messages.
-fn drain(client: &mut Amqp, link: u32, count: u32) -> Vec<Received> {
-    client.flow(link, count, 100, true);
+/// Drains a link that has received `delivery_count` messages so far.
+fn drain(client: &mut RawAmqpClient, link: u32, delivery_count: u32) -> Vec<AmqpDelivery> {
+    client.flow(link, delivery_count, 100, true);
     std::iter::from_fn(|| client.receive()).collect()
 }
 
 /// Sends ten messages to the queue `work`, with their number in the property `n`.
-fn fill(client: &mut Amqp) {
-    let queue = client.producer("work");
+fn fill_work_queue(client: &mut RawAmqpClient) {
+    let queue = client.attach_sender("work");
     for number in 0..10 {
-        client.send(queue, &number.to_string(), &[("n", Value::Long(number))], None).unwrap();
+        client.send(queue, &number.to_string(), &[("n", AmqpValue::Long(number))], None).unwrap();
     }
 }
 
 #[test]
 fn a_rolled_back_message_comes_before_those_that_were_prefetched() {
-    let site = gateway_site(&[]);
+    let site = gateway_cluster(&[]);
     let mut client = connect(&site, "a");
-    fill(&mut client);
-    let coordinator = client.coordinator();
-    let link = client.consumer("work", 0);
+    fill_work_queue(&mut client);
+    let coordinator = client.attach_coordinator();
+    let link = client.attach_receiver("work", 0);
     let prefetched = drain(&mut client, link, 0);
     let id = client.declare(coordinator);
     client.settle(prefetched[0].delivery, ACCEPTED, Some(&id));
@@ -46,39 +48,41 @@ fn a_rolled_back_message_comes_before_those_that_were_prefetched() {
     prefetched[1..].iter().for_each(|one| client.settle(one.delivery, RELEASED, None));
     client.flow(link, 100, 2, false);
     let again = [(); 2].map(|()| client.receive().unwrap());
-    assert_eq!(bodies(&again), texts(0..2));
+    assert_eq!(bodies(&again), text_values(0..2));
     assert_eq!(again.map(|message| message.attempts), [1, 0]);
-    site.end();
+    site.shut_down();
 }
 
 #[test]
 fn a_browser_leaves_out_acknowledged_messages() {
-    let site = gateway_site(&[]);
+    let site = gateway_cluster(&[]);
     let mut client = connect(&site, "a");
-    fill(&mut client);
-    let link = client.filtered("work", 0, selector(text("n NOT IN (0, 4, 5, 8)"))).unwrap();
+    fill_work_queue(&mut client);
+    let link = client
+        .attach_filtered_receiver("work", 0, selector_filter(text("n NOT IN (0, 4, 5, 8)")))
+        .unwrap();
     for message in drain(&mut client, link, 0) {
         client.settle(message.delivery, ACCEPTED, None);
     }
     client.close();
     let mut client = connect(&site, "a");
-    let queue = client.producer("work");
-    client.send(queue, "10", &[("n", Value::Long(10))], None).unwrap();
-    let browser = client.browser("work", Value::Null);
-    assert_eq!(bodies(&drain(&mut client, browser, 0)), texts([0, 4, 5, 8, 10]));
-    let browser = client.browser("work", selector(text("n > 0 AND n <> 4")));
-    assert_eq!(bodies(&drain(&mut client, browser, 0)), texts([5, 8, 10]));
-    site.end();
+    let queue = client.attach_sender("work");
+    client.send(queue, "10", &[("n", AmqpValue::Long(10))], None).unwrap();
+    let browser = client.attach_browser("work", AmqpValue::Null);
+    assert_eq!(bodies(&drain(&mut client, browser, 0)), text_values([0, 4, 5, 8, 10]));
+    let browser = client.attach_browser("work", selector_filter(text("n > 0 AND n <> 4")));
+    assert_eq!(bodies(&drain(&mut client, browser, 0)), text_values([5, 8, 10]));
+    site.shut_down();
 }
 
 #[test]
 fn expired_messages_block_no_queue_and_others_that_do_are_reported() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &["--shards=1", "--max-pop-unwanted=50"]);
-    site.run(async |service| {
-        let producer = service.producer("service").build().await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let site = TestCluster::new(dir.path(), &["--shards=1", "--max-pop-unwanted=50"]);
+    site.run(async |native| {
+        let producer = native.producer("service").build().await.unwrap();
         for (topic, expires) in [("replies", "1"), ("stuck", "9000000000000")] {
-            service.admin().create_topic(TopicSpec::new(topic).queues(1)).await.unwrap();
+            native.admin().create_topic(TopicSpec::new(topic).queues(1)).await.unwrap();
             let mut messages =
                 vec![Message::new(topic, "old").property("amqp.expires", expires); 120];
             messages.insert(0, Message::new(topic, "kept"));
@@ -89,57 +93,60 @@ fn expired_messages_block_no_queue_and_others_that_do_are_reported() {
     let site = site.with_gateway(&["--http-listen=127.0.0.1:0"]);
     let mut client = connect(&site, "a");
     for queue in ["replies", "stuck"] {
-        client.filtered(queue, 1, selector(text("JMSCorrelationID = 'new'"))).unwrap();
+        client
+            .attach_filtered_receiver(queue, 1, selector_filter(text("JMSCorrelationID = 'new'")))
+            .unwrap();
     }
     assert_eq!(client.receive().unwrap().body, text("new"));
     eventually("the drops are counted", || {
         site.gateway().metric("ringmq_gateway_messages_dropped_total") == 120.0
     });
-    assert_eq!(all(&site, "replies"), [text("kept")]);
+    assert_eq!(drain_queue(&site, "replies"), [text("kept")]);
     for line in ["doctor", "group describe stuck"] {
         eventually(line, || {
             format!("{:?}", ringmq(&site.namesrv(), line)).contains("max_pop_unwanted")
         });
     }
-    site.end();
+    site.shut_down();
 }
 
 #[test]
 fn a_transaction_sends_to_any_queue_with_priorities_and_delays() {
-    let site = gateway_site(&[]);
-    site.run(async |service| {
+    let site = gateway_cluster(&[]);
+    site.run(async |native| {
         let urgent = TopicSpec::new("urgent").queues(10).message_type(MessageType::Priority);
         for spec in [urgent, TopicSpec::new("plain").message_type(MessageType::Normal)] {
-            service.admin().create_topic(spec).await.unwrap();
+            native.admin().create_topic(spec).await.unwrap();
         }
     });
     let mut client = connect(&site, "a");
-    let [plain, urgent, later] = ["plain", "urgent", "later"].map(|queue| client.producer(queue));
-    let coordinator = client.coordinator();
+    let [plain, urgent, later] =
+        ["plain", "urgent", "later"].map(|queue| client.attach_sender(queue));
+    let coordinator = client.attach_coordinator();
     let now_ms = || UNIX_EPOCH.elapsed().unwrap().as_millis() as i64;
     let mut due_ms = 0;
     for (body, fails) in [("rolled back", true), ("committed", false)] {
         let id = client.declare(coordinator);
-        let mut send = |link, body: &str, sections: &[Value]| {
+        let mut send = |link, body: &str, sections: &[AmqpValue]| {
             let state = client.send_with(link, body, sections, Some(&id)).unwrap();
-            assert!(is(state.field(1), ACCEPTED), "{state:?}");
+            assert!(has_descriptor(state.field(1), ACCEPTED), "{state:?}");
         };
         (0..20).for_each(|number| send(plain, &number.to_string(), &[]));
         for priority in [1, 9, 5] {
-            let header = list(0x70, &[Value::Bool(true), Value::Ubyte(priority)]);
+            let header = described_list(0x70, &[AmqpValue::Bool(true), AmqpValue::Ubyte(priority)]);
             send(urgent, &priority.to_string(), &[header]);
         }
         due_ms = now_ms() + 1_500;
-        let due = Value::Map(vec![symbol("x-opt-delivery-time"), Value::Long(due_ms)]);
-        send(later, body, &[Value::Of(0x72, Box::new(due))]);
+        let due = AmqpValue::Map(vec![symbol("x-opt-delivery-time"), AmqpValue::Long(due_ms)]);
+        send(later, body, &[AmqpValue::Of(0x72, Box::new(due))]);
         assert_eq!(client.discharge(coordinator, &id, fails), Some(true));
     }
-    client.consumer("later", 1);
+    client.attach_receiver("later", 1);
     let delayed = client.receive().unwrap();
     assert!(now_ms() >= due_ms, "it came early");
     assert_eq!(delayed.body, text("committed"));
-    assert_eq!(delayed.properties, Value::Map(Vec::new()));
-    assert_eq!(all(&site, "plain"), texts(0..20));
-    assert_eq!(all(&site, "urgent"), texts([9, 5, 1]));
-    site.end();
+    assert_eq!(delayed.properties, AmqpValue::Map(Vec::new()));
+    assert_eq!(drain_queue(&site, "plain"), text_values(0..20));
+    assert_eq!(drain_queue(&site, "urgent"), text_values([9, 5, 1]));
+    site.shut_down();
 }

@@ -1,41 +1,41 @@
 //! A durable subscription of JMS keeps its backlog, unless its own client changes or deletes it.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::gateway_site;
+use super::gateway_cluster;
 use ringmq::{GroupSpec, Message, TopicSpec};
-use ringmq_tests::amqp::{ACCEPTED, Amqp, text};
+use ringmq_tests::amqp::{ACCEPTED, RawAmqpClient, text};
 use ringmq_tests::cli::ringmq;
-use ringmq_tests::site::{Site, send_all};
+use ringmq_tests::test_cluster::{TestCluster, send_all};
 
 const GROUP: &str = "JMS-shop-link-0";
 const SELECTOR: &str = "region = 'eu'";
 
-fn start() -> Site {
-    let site = gateway_site(&[]).with_gateway(&[]);
+fn start_cluster() -> TestCluster {
+    let site = gateway_cluster(&[]).with_gateway(&[]);
     site.run(async |client| {
         client.admin().create_topic(TopicSpec::new("news").queues(1)).await.unwrap();
     });
     site
 }
 
-fn connect(site: &Site, gateway: usize) -> Amqp {
-    Amqp::connect(site.gateways[gateway].value("amqp").parse().unwrap(), "shop")
+fn connect(site: &TestCluster, gateway: usize) -> RawAmqpClient {
+    RawAmqpClient::connect(site.gateways[gateway].ready_value("amqp").parse().unwrap(), "shop")
 }
 
-fn subscribe(site: &Site, gateway: usize, selector: &str) -> Amqp {
+fn subscribe(site: &TestCluster, gateway: usize, selector: &str) -> RawAmqpClient {
     let mut client = connect(site, gateway);
     client.subscribe("news", selector).unwrap();
     client
 }
 
-fn publish(site: &Site, body: &'static str) {
+fn publish(site: &TestCluster, body: &'static str) {
     site.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         send_all(&producer, [Message::new("news", body).property("region", "eu")]).await;
     });
 }
 
-fn expect_and_close(mut client: Amqp, body: &str) {
+fn expect_and_close(mut client: RawAmqpClient, body: &str) {
     client.flow(0, 0, 1, false);
     let message = client.receive().unwrap();
     assert_eq!(message.body, text(body));
@@ -45,7 +45,7 @@ fn expect_and_close(mut client: Amqp, body: &str) {
 
 #[test]
 fn a_subscription_is_not_deleted_under_a_consumer_at_another_gateway() {
-    let site = start();
+    let site = start_cluster();
     let first = subscribe(&site, 0, SELECTOR);
     publish(&site, "kept");
     publish(&site, "given up");
@@ -57,12 +57,12 @@ fn a_subscription_is_not_deleted_under_a_consumer_at_another_gateway() {
     let second = subscribe(&site, 1, "region <> 'us'");
     publish(&site, "new");
     expect_and_close(second, "new");
-    site.end();
+    site.shut_down();
 }
 
 #[test]
 fn a_group_that_an_operator_prepared_or_altered_is_adopted() {
-    let site = start();
+    let site = start_cluster();
     publish(&site, "first");
     for line in ["group create GROUP", "group reset GROUP --topic news --to first -y"] {
         assert_eq!(ringmq(&site.namesrv(), &line.replace("GROUP", GROUP)).code, Some(0), "{line}");
@@ -74,5 +74,5 @@ fn a_group_that_an_operator_prepared_or_altered_is_adopted() {
     expect_and_close(subscribe(&site, 1, SELECTOR), "second");
     let group = site.run(async |client| client.admin().describe_group(GROUP).await.unwrap());
     assert_eq!(group.settings.max_attempts, 5);
-    site.end();
+    site.shut_down();
 }

@@ -1,38 +1,40 @@
-//! The limits and ACLs of a team hold for its JMS clients.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! The limits and ACLs of a team apply to its JMS clients.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::amqp::{TO, is, says, send_fields};
-use super::signatures::guarded_gateway;
-use crate::access::users::{Guarded, password};
-use ringmq_tests::amqp::{ACCEPTED, Amqp, Value, text};
-use ringmq_tests::mqtt::{Mqtt, Version};
-use ringmq_tests::server::Process;
+use super::amqp::{TO, assert_error_contains, has_descriptor, send_fields};
+use super::signatures::secured_gateway;
+use crate::access::users::{SecuredCluster, password};
+use ringmq_tests::amqp::{ACCEPTED, AmqpValue, RawAmqpClient, text};
+use ringmq_tests::mqtt::{MqttTestClient, Version};
+use ringmq_tests::server::ServerProcess;
 use ringmq_tests::wait::{eventually, eventually_ok};
 
-/// A gateway and a broker, with the user `shop` who has these limits and no ACL.
-fn start(limits: &[&str]) -> (Process, Process, Guarded) {
-    let cluster = Guarded::start();
-    let broker = cluster.broker("a").start();
-    cluster.first_user();
-    eventually("a topic", || cluster.run("root", &["topic", "create", "shop-news"]).0 == Some(0));
+/// Starts a gateway and a broker, with the user `shop` who has these limits and no ACL.
+fn start_cluster(limits: &[&str]) -> (ServerProcess, ServerProcess, SecuredCluster) {
+    let cluster = SecuredCluster::start();
+    let broker = cluster.broker_options("a").start();
+    cluster.create_first_user();
+    eventually("a topic", || {
+        cluster.run_as("root", &["topic", "create", "shop-news"]).0 == Some(0)
+    });
     assert_eq!(cluster.create_user("root", "shop", limits).0, Some(0));
-    (guarded_gateway(&cluster, &[]), broker, cluster)
+    (secured_gateway(&cluster, &[]), broker, cluster)
 }
 
 /// Gives `shop` the ACLs that the manual recommends.
-fn follow_recipe(cluster: &Guarded) {
+fn grant_recommended_acls(cluster: &SecuredCluster) {
     for line in include_str!("../../../docs/operating/teams.md").lines() {
         if line.starts_with("ringmq acl create shop") {
             let words = line.split_whitespace().skip(1).take_while(|word| *word != "#");
-            cluster.ok(&Vec::from_iter(words.map(|word| word.trim_matches('\''))));
+            cluster.run_ok(&Vec::from_iter(words.map(|word| word.trim_matches('\''))));
         }
     }
 }
 
-fn login(gateway: &Process) -> Amqp {
-    let address = gateway.value("amqp").parse().unwrap();
+fn login(gateway: &ServerProcess) -> RawAmqpClient {
+    let address = gateway.ready_value("amqp").parse().unwrap();
     eventually_ok("a login", || {
-        Amqp::login(address, "shop", &password("shop")).ok_or("denied".to_owned())
+        RawAmqpClient::login(address, "shop", &password("shop")).ok_or("denied".to_owned())
     })
 }
 
@@ -40,70 +42,76 @@ fn login(gateway: &Process) -> Amqp {
 #[test]
 fn temporary_queues_count_towards_the_stored_bytes_of_their_sender() {
     let limit = ["--max-stored-bytes=50KiB"];
-    let (gateway, _broker, cluster) = start(&limit);
+    let (gateway, _broker, cluster) = start_cluster(&limit);
     let body = "x".repeat(20_000);
     let fill = || {
         let mut client = login(&gateway);
-        let address = client.dynamic(0);
-        let link = client.producer(&address);
-        (0..3).for_each(|_| assert!(is(&client.send(link, &body, &[], None).unwrap(), ACCEPTED)));
-        let coordinator = client.coordinator();
+        let address = client.attach_dynamic_receiver(0);
+        let link = client.attach_sender(&address);
+        (0..3).for_each(|_| {
+            assert!(has_descriptor(&client.send(link, &body, &[], None).unwrap(), ACCEPTED))
+        });
+        let coordinator = client.attach_coordinator();
         let id = client.declare(coordinator);
         for transaction in [None, Some(&*id)] {
-            let refused = client.send(link, &body, &[], transaction).unwrap();
-            says(refused.field(0).field(1), "--max-stored-bytes");
+            let rejected = client.send(link, &body, &[], transaction).unwrap();
+            assert_error_contains(rejected.field(0).field(1), "--max-stored-bytes");
         }
         (client, link)
     };
     let (mut client, _) = fill();
-    cluster.ok(&["user", "rm", "shop"]);
-    assert!(!client.gets_message());
+    cluster.run_ok(&["user", "rm", "shop"]);
+    assert!(!client.wait_for_message());
     assert_eq!(cluster.create_user("root", "shop", &limit).0, Some(0));
     let (mut client, link) = fill();
-    cluster.ok(&["topic", "purge", "RMQ_SYS_AMQP_REPLY"]);
-    eventually("a purge frees them", || is(&client.send(link, "x", &[], None).unwrap(), ACCEPTED));
+    cluster.run_ok(&["topic", "purge", "RMQ_SYS_AMQP_REPLY"]);
+    eventually("a purge frees them", || {
+        has_descriptor(&client.send(link, "x", &[], None).unwrap(), ACCEPTED)
+    });
 }
 
 /// promise: bounded
 #[test]
 fn temporary_queues_count_over_all_gateways_and_their_restarts() {
-    let (stopped, _broker, cluster) = start(&["--max-stored-bytes=1MiB"]);
+    let (stopped, _broker, cluster) = start_cluster(&["--max-stored-bytes=1MiB"]);
     let body = "x".repeat(20_000);
-    let fill = |gateway: &Process| {
+    let fill = |gateway: &ServerProcess| {
         let mut client = login(gateway);
-        let address = client.dynamic(0);
-        let link = client.producer(&address);
-        (0..30).take_while(|_| is(&client.send(link, &body, &[], None).unwrap(), ACCEPTED)).count()
+        let address = client.attach_dynamic_receiver(0);
+        let link = client.attach_sender(&address);
+        (0..30)
+            .take_while(|_| has_descriptor(&client.send(link, &body, &[], None).unwrap(), ACCEPTED))
+            .count()
     };
     assert_eq!(fill(&stopped), 30);
     assert_eq!(stopped.terminate(), Some(0));
-    let running = guarded_gateway(&cluster, &[]);
+    let running = secured_gateway(&cluster, &[]);
     assert!((21..=23).contains(&fill(&running)));
-    let other = guarded_gateway(&cluster, &[]);
+    let other = secured_gateway(&cluster, &[]);
     let mut client = login(&other);
-    let address = client.dynamic(0);
-    let link = client.producer(&address);
-    // These alone would not reach the limit.
+    let address = client.attach_dynamic_receiver(0);
+    let link = client.attach_sender(&address);
+    // These small messages alone would not reach the limit.
     let mut attempts = 0..1_000;
     eventually("the other gateway counts them", || {
         attempts.next().unwrap();
-        !is(&client.send(link, "x", &[], None).unwrap(), ACCEPTED)
+        !has_descriptor(&client.send(link, "x", &[], None).unwrap(), ACCEPTED)
     });
 }
 
 #[test]
 fn subscriptions_count_as_groups_and_keep_the_restrictions_of_an_operator() {
     const GROUP: &str = "JMS-shop-link-0";
-    let (gateway, _broker, cluster) = start(&["--max-groups=2"]);
-    cluster.ok(&["acl", "create", "shop", "--allow", "subscribe", "--topic", "shop-news"]);
-    cluster.ok(&["acl", "create", "shop", "--allow", "subscribe", "--group", "JMS-shop-*"]);
+    let (gateway, _broker, cluster) = start_cluster(&["--max-groups=2"]);
+    cluster.run_ok(&["acl", "create", "shop", "--allow", "subscribe", "--topic", "shop-news"]);
+    cluster.run_ok(&["acl", "create", "shop", "--allow", "subscribe", "--group", "JMS-shop-*"]);
     let mut client = login(&gateway);
     (0..2).for_each(|_| _ = client.subscribe("shop-news", "a = 1").unwrap());
-    says(&client.subscribe("shop-news", "a = 1").unwrap_err(), "--max-groups");
+    assert_error_contains(&client.subscribe("shop-news", "a = 1").unwrap_err(), "--max-groups");
     client.close();
-    cluster.ok(&["group", "alter", GROUP, "--consume", "off", "--max-consume-rate", "5"]);
+    cluster.run_ok(&["group", "alter", GROUP, "--consume", "off", "--max-consume-rate", "5"]);
     login(&gateway).subscribe("shop-news", "a = 2").unwrap();
-    let settings = cluster.site.runtime().block_on(async {
+    let settings = cluster.servers.runtime().block_on(async {
         cluster.client("root").await.unwrap().admin().describe_group(GROUP).await.unwrap().settings
     });
     assert!(!settings.consume_enabled && settings.note.contains("a = 2"), "{settings:?}");
@@ -113,36 +121,39 @@ fn subscriptions_count_as_groups_and_keep_the_restrictions_of_an_operator() {
 /// promise: teams
 #[test]
 fn a_team_has_its_subscriptions_and_dead_letters_and_learns_no_other_topic() {
-    let (gateway, _broker, cluster) = start(&[]);
-    follow_recipe(&cluster);
-    cluster.ok(&["topic", "create", "bank-secret"]);
+    let (gateway, _broker, cluster) = start_cluster(&[]);
+    grant_recommended_acls(&cluster);
+    cluster.run_ok(&["topic", "create", "bank-secret"]);
     let mut client = login(&gateway);
     client.subscribe("shop-news", "a = 1").unwrap();
-    let anonymous = client.try_producer(None).unwrap();
+    let anonymous = client.try_attach_sender(None).unwrap();
     let [exists, missing] = ["bank-secret", "bank-nosuch"].map(|topic| {
         let errors = [
-            client.try_producer(Some(topic)).unwrap_err(),
-            client.filtered(&format!("{topic}::shop-g"), 1, Value::Null).unwrap_err(),
+            client.try_attach_sender(Some(topic)).unwrap_err(),
+            client
+                .attach_filtered_receiver(&format!("{topic}::shop-g"), 1, AmqpValue::Null)
+                .unwrap_err(),
             send_fields(&mut client, anonymous, "x", &[(TO, text(topic))]),
         ];
         format!("{errors:?}").replace(topic, "TOPIC")
     });
     assert_eq!(exists, missing);
 
-    let queue = client.producer("shop-news");
-    let coordinator = client.coordinator();
+    let queue = client.attach_sender("shop-news");
+    let coordinator = client.attach_coordinator();
     let id = client.declare(coordinator);
     client.send(queue, "poison", &[], Some(&id)).unwrap();
     assert_eq!(client.discharge(coordinator, &id, false), Some(true));
-    client.consumer("shop-news::shop-g", 1);
+    client.attach_receiver("shop-news::shop-g", 1);
     let poison = client.receive().unwrap();
     client.decline(poison.delivery, true);
-    client.consumer("%DLQ%shop-g", 1);
+    client.attach_receiver("%DLQ%shop-g", 1);
     assert_eq!(client.receive().unwrap().body, text("poison"));
 
-    cluster.ok(&["topic", "create", "mqtt"]);
-    cluster.ok(&["acl", "create", "shop", "--allow", "subscribe", "--mqtt-topic", "shop/#"]);
-    let mut worker = Mqtt::open(gateway.value("mqtt").parse().unwrap(), Version::V5_0);
-    assert_eq!(worker.greet("worker", Some(("shop", &password("shop")))), 0);
+    cluster.run_ok(&["topic", "create", "mqtt"]);
+    cluster.run_ok(&["acl", "create", "shop", "--allow", "subscribe", "--mqtt-topic", "shop/#"]);
+    let mut worker =
+        MqttTestClient::open(gateway.ready_value("mqtt").parse().unwrap(), Version::V5_0);
+    assert_eq!(worker.handshake("worker", Some(("shop", &password("shop")))), 0);
     assert_eq!(worker.subscribe("$share/shop-w/shop/#", 1), 1);
 }

@@ -1,40 +1,41 @@
-//! Tables, with which gateways share what must outlive them: their own code on a real broker.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! Compacted topics, in which gateways share state that must outlive them. Runs the gateway's code
+//! against a real broker.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use bytes::Bytes;
 use ringmq::Client;
-use ringmq_gateway_base::compacted::Table;
-use ringmq_tests::runtime::Runtime;
-use ringmq_tests::server::PATIENCE;
-use ringmq_tests::site::Site;
+use ringmq_gateway_base::compacted::CompactedTable;
+use ringmq_tests::runtime::TestRuntime;
+use ringmq_tests::server::WAIT_TIMEOUT;
+use ringmq_tests::test_cluster::TestCluster;
 use std::sync::Arc;
 
 const TOPIC: &str = "gateway-table";
 
-async fn open(client: &Client) -> Arc<Table> {
-    Table::open(client, TOPIC, PATIENCE).await.unwrap()
+async fn open(client: &Client) -> Arc<CompactedTable> {
+    CompactedTable::open(client, TOPIC, WAIT_TIMEOUT).await.unwrap()
 }
 
-fn text(value: &'static str) -> Option<Bytes> {
+fn some_bytes(value: &'static str) -> Option<Bytes> {
     Some(Bytes::from_static(value.as_bytes()))
 }
 
 #[test]
 fn gateways_agree_on_the_newest_value_of_each_key_also_after_a_crash() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut site = Site::new(folder.path(), &["--shards=2"]);
+    let dir = tempfile::tempdir().unwrap();
+    let mut site = TestCluster::new(dir.path(), &["--shards=2"]);
     site.run(async |client| {
-        // Both create the topic.
+        // Both calls race to create the topic.
         let (one, other) = tokio::join!(open(&client), open(&client));
         let mut changes = other.changes();
         let first = one.put("a key", "1").await.unwrap();
-        assert_eq!(one.get("a key"), text("1"));
-        // Who writes a key knows what others wrote to it before.
+        assert_eq!(one.get("a key"), some_bytes("1"));
+        // After writing a key, a gateway has seen all earlier writes to it.
         let second = other.put("a key", "2").await.unwrap();
         assert!(first.queue == second.queue && first.offset < second.offset);
         for (position, value) in [(first, "1"), (second, "2")] {
             let change = changes.recv().await.unwrap();
-            assert_eq!((&*change.key, change.value), ("a key", text(value)));
+            assert_eq!((&*change.key, change.value), ("a key", some_bytes(value)));
             assert_eq!(change.position, position);
         }
         for number in 0..100 {
@@ -42,15 +43,17 @@ fn gateways_agree_on_the_newest_value_of_each_key_also_after_a_crash() {
         }
         one.delete("n/07").await.unwrap();
         other.refresh().await.unwrap();
-        assert_eq!((other.get("n/07"), other.get("n/99")), (None, text("99")));
-        assert_eq!((one.get("n/07"), one.get("n/08"), one.count()), (None, text("8"), 100));
+        assert_eq!((other.get("n/07"), other.get("n/99")), (None, some_bytes("99")));
+        assert_eq!((one.get("n/07"), one.get("n/08"), one.count()), (None, some_bytes("8"), 100));
     });
     for _ in 0..2 {
         site = site.kill_and_restart();
         site.run(async |client| {
             let table = open(&client).await;
-            assert_eq!((table.count(), table.get("a key")), (100, text("2")));
-            let (mut found, mut after, mut pages) = (Vec::new(), None, 0);
+            assert_eq!((table.count(), table.get("a key")), (100, some_bytes("2")));
+            let mut found = Vec::new();
+            let mut after = None;
+            let mut pages = 0;
             loop {
                 let page = table.page("n/", after.as_deref(), 30, |key| key.ends_with('1'));
                 found.extend(page.0.into_iter().map(|found| (*found.key).to_owned()));
@@ -70,14 +73,14 @@ fn gateways_agree_on_the_newest_value_of_each_key_also_after_a_crash() {
             assert_eq!(sizes, [30, 30, 30, 9]);
         });
     }
-    site.end();
+    site.shut_down();
 }
 
 #[test]
-fn a_table_is_followed_while_its_broker_restarts() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut site = Site::new(folder.path(), &[]);
-    let runtime = Runtime::new();
+fn a_compacted_topic_is_followed_across_broker_restarts() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut site = TestCluster::new(dir.path(), &[]);
+    let runtime = TestRuntime::new();
     let client = runtime.block_on(Client::connect(site.namesrv())).unwrap();
     site.run(async |_| {});
     let table = runtime.block_on(open(&client));
@@ -86,6 +89,6 @@ fn a_table_is_followed_while_its_broker_restarts() {
         runtime.block_on(table.put("key", number.to_string())).unwrap();
         assert_eq!(table.get("key"), Some(number.to_string().into()));
     }
-    runtime.block_on(client.shutdown(PATIENCE)).unwrap();
-    site.end();
+    runtime.block_on(client.shutdown(WAIT_TIMEOUT)).unwrap();
+    site.shut_down();
 }

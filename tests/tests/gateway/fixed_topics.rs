@@ -1,10 +1,10 @@
 //! `docs/internals/guarantees.md`, "fixed topic": the queues over which RocketMQ's clients hash.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq::{MessageType, TopicSpec};
-use ringmq_tests::grpc::{Fields, Grpc};
-use ringmq_tests::remoting::{Answer, Remoting};
-use ringmq_tests::site::Site;
+use ringmq_tests::grpc::{GrpcTestClient, ProtoMessage};
+use ringmq_tests::remoting::{RemotingFrame, RemotingTestClient};
+use ringmq_tests::test_cluster::TestCluster;
 use ringmq_tests::wait::{eventually, until};
 use serde_json::Value;
 
@@ -14,44 +14,52 @@ const SYSTEM_ERROR: i64 = 1;
 const SERVICE_NOT_AVAILABLE: i64 = 14;
 const AUTO_CREATE: &str = "--auto-create-topics=true";
 
-fn site() -> Site {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::of(folder.path(), &["a", "b"], &[AUTO_CREATE]);
+fn start_cluster() -> TestCluster {
+    let dir = tempfile::tempdir().unwrap();
+    let site = TestCluster::from_brokers(dir.path(), &["a", "b"], &[AUTO_CREATE]);
     site.run(async |_| {});
-    site.owning(folder).with_gateway(&[])
+    site.with_temp_dir(dir).with_gateway(&[])
 }
 
-fn route(site: &Site, topic: &str) -> Value {
-    Remoting::connect(site.gateway().address()).call(ROUTE, &[("topic", topic)], b"").json()
+fn query_route(site: &TestCluster, topic: &str) -> Value {
+    RemotingTestClient::connect(site.gateway().address())
+        .call(ROUTE, &[("topic", topic)], b"")
+        .json()
 }
 
 /// Broker, write queues and permission of each entry of a route.
-fn queues(route: &Value) -> Vec<String> {
-    let shown = |on: &Value| {
-        format!("{} {} {}", on["brokerName"].as_str().unwrap(), on["writeQueueNums"], on["perm"])
+fn route_queues(route: &Value) -> Vec<String> {
+    let describe = |entry: &Value| {
+        format!(
+            "{} {} {}",
+            entry["brokerName"].as_str().unwrap(),
+            entry["writeQueueNums"],
+            entry["perm"]
+        )
     };
-    route["queueDatas"].as_array().unwrap().iter().map(shown).collect()
+    route["queueDatas"].as_array().unwrap().iter().map(describe).collect()
 }
 
 /// The queues of a gRPC route that accept messages.
-fn grpc_queues(site: &Site, topic: &str) -> Vec<(String, u64)> {
-    let mut client = Grpc::connect(site.gateway().value("grpc"), "producer");
-    let mut queues = client.ask("QueryRoute", &Fields::new().name(1, topic)).get_parts(2);
-    queues.retain(|queue| [3, 4].contains(&queue.get_number(3)));
-    queues.iter().map(|queue| (queue.get_part(4).get_text(1), queue.get_number(2))).collect()
+fn grpc_queues(site: &TestCluster, topic: &str) -> Vec<(String, u64)> {
+    let mut client = GrpcTestClient::connect(site.gateway().ready_value("grpc"), "producer");
+    let mut queues =
+        client.call_unary("QueryRoute", &ProtoMessage::new().resource(1, topic)).repeated_at(2);
+    queues.retain(|queue| [3, 4].contains(&queue.number_at(3)));
+    queues.iter().map(|queue| (queue.nested_at(4).text_at(1), queue.number_at(2))).collect()
 }
 
 /// Sends to queue 0 at the port of this entry of the route. `more` are further fields.
-fn send(route: &Value, entry: usize, topic: &str, more: &[(&str, &str)]) -> Answer {
+fn send(route: &Value, entry: usize, topic: &str, more: &[(&str, &str)]) -> RemotingFrame {
     let address = route["brokerDatas"][entry]["brokerAddrs"]["0"].as_str().unwrap();
     let fields = [("a", "p"), ("b", topic), ("e", "0"), ("f", "0"), ("g", "1"), ("h", "0")];
     let fields = [&fields[..], &[("i", "__SHARDINGKEY\u{1}k\u{2}")], more].concat();
-    Remoting::connect(address.parse().unwrap()).call(SEND_MESSAGE_V2, &fields, b"hello")
+    RemotingTestClient::connect(address.parse().unwrap()).call(SEND_MESSAGE_V2, &fields, b"hello")
 }
 
 #[test]
 fn routes_of_a_fixed_topic_keep_their_write_queues() {
-    let mut site = site();
+    let mut site = start_cluster();
     site.run(async |client| {
         let spec = TopicSpec::new("t").queues(2).message_type(MessageType::Fifo);
         client.admin().create_topic(spec).await.unwrap();
@@ -64,19 +72,22 @@ fn routes_of_a_fixed_topic_keep_their_write_queues() {
         let brokers = async || client.admin().route("t").await.unwrap().brokers.len();
         until("c has the topic", async || brokers().await == 3).await;
     });
-    assert_eq!(queues(&route(&site, "t")), ["a 2 6", "b 2 6"]);
+    assert_eq!(route_queues(&query_route(&site, "t")), ["a 2 6", "b 2 6"]);
 
-    // Neither the name server nor the gateway has ever heard of broker b.
+    // After these restarts, neither the name server nor the gateway has ever seen broker b.
     site.kill(1);
     site.gateways.remove(0).kill();
     site.restart_name_servers();
     site.run(async |_| {});
     let mut site = site.with_gateway(&[]);
-    let template = route(&site, "TBW102");
-    let misled = send(&template, 0, "t", &[("n", "b")]);
-    assert_eq!(misled.code, SERVICE_NOT_AVAILABLE, "at the port of another broker: {misled:?}");
-    let offline = route(&site, "t");
-    assert_eq!(queues(&offline), ["a 2 6", "b 2 2"]);
+    let template = query_route(&site, "TBW102");
+    let misrouted = send(&template, 0, "t", &[("n", "b")]);
+    assert_eq!(
+        misrouted.code, SERVICE_NOT_AVAILABLE,
+        "at the port of another broker: {misrouted:?}"
+    );
+    let offline = query_route(&site, "t");
+    assert_eq!(route_queues(&offline), ["a 2 6", "b 2 2"]);
     assert_eq!(grpc_queues(&site, "t"), before);
     for named in [&[("n", "b")][..], &[]] {
         assert_eq!(send(&offline, 1, "t", named).code, SERVICE_NOT_AVAILABLE);
@@ -86,15 +97,16 @@ fn routes_of_a_fixed_topic_keep_their_write_queues() {
     eventually("b accepts messages", || send(&offline, 1, "t", &[]).code == 0);
     site.run(async |client| {
         let stats = client.admin().topic_stats("t").await.unwrap();
-        let used = stats.iter().filter(|of| of.max_offset > 0).map(|of| of.queue.to_string());
+        let used =
+            stats.iter().filter(|stat| stat.max_offset > 0).map(|stat| stat.queue.to_string());
         assert_eq!(used.collect::<Vec<_>>(), ["t/a/0", "t/b/0"]);
     });
-    site.end();
+    site.shut_down();
 }
 
 #[test]
 fn an_offline_topic_is_not_missing_for_rocketmq_clients() {
-    let mut site = site();
+    let mut site = start_cluster();
     site.run(async |client| {
         let spec = TopicSpec::new("t").queues(1).message_type(MessageType::Fifo);
         client.admin().create_topic(spec.on_broker("b")).await.unwrap();
@@ -106,34 +118,38 @@ fn an_offline_topic_is_not_missing_for_rocketmq_clients() {
     site.restart_name_servers();
     site.run(async |_| {});
     let mut site = site.with_gateway(&[]);
-    let creating = send(&route(&site, "TBW102"), 0, "t", &[("d", "4")]);
+    let creating = send(&query_route(&site, "TBW102"), 0, "t", &[("d", "4")]);
     assert_eq!(creating.code, SYSTEM_ERROR, "producers retry after it: {creating:?}");
     assert!(creating.remark.contains("offline: 1 on b"), "{creating:?}");
-    let offline = route(&site, "t");
-    assert_eq!(queues(&offline), ["b 1 2"]);
+    let offline = query_route(&site, "t");
+    assert_eq!(route_queues(&offline), ["b 1 2"]);
     assert_eq!(send(&offline, 0, "t", &[]).code, SYSTEM_ERROR);
     assert_eq!(grpc_queues(&site, "t"), [("b".to_owned(), 0)]);
     site.restart(1);
     eventually("b accepts messages", || send(&offline, 0, "t", &[]).code == 0);
-    site.end();
+    site.shut_down();
 }
 
 #[test]
 fn a_topic_that_a_send_creates_has_the_queues_that_its_producer_uses() {
-    let mut site = site();
-    let template = route(&site, "TBW102");
-    // The client uses as many as it asks for, and at most those of the template.
-    for (topic, asked, used) in [("usual", "4", 4), ("many", "16", 8)] {
-        eventually("it is stored", || send(&template, 0, topic, &[("d", asked)]).code == 0);
-        assert_eq!(queues(&route(&site, topic)), [format!("a {used} 6"), format!("b {used} 6")]);
+    let mut site = start_cluster();
+    let template = query_route(&site, "TBW102");
+    // The client uses as many queues as it requests, up to the number in the template topic.
+    for (topic, requested, used) in [("usual", "4", 4), ("many", "16", 8)] {
+        eventually("it is stored", || send(&template, 0, topic, &[("d", requested)]).code == 0);
+        assert_eq!(
+            route_queues(&query_route(&site, topic)),
+            [format!("a {used} 6"), format!("b {used} 6")]
+        );
     }
-    // With fewer brokers than in the producer's route, its keys would move as well.
+    // The topic is not created while a broker is offline: with fewer brokers than in the producer's
+    // route, its keys would move to other queues.
     site.kill(1);
     site.run(async |client| {
-        let away = async || client.admin().brokers_away().await.unwrap().len();
-        until("b is offline", async || away().await == 1).await;
+        let offline_count = async || client.admin().brokers_away().await.unwrap().len();
+        until("b is offline", async || offline_count().await == 1).await;
         assert_ne!(send(&template, 0, "late", &[("d", "4")]).code, 0);
         assert_eq!(client.admin().topics("late").await.unwrap(), [""; 0]);
     });
-    site.end();
+    site.shut_down();
 }

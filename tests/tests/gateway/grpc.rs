@@ -1,26 +1,26 @@
-//! `docs/internals/guarantees.md`, "RocketMQ's clients": the gateway as clients with gRPC see it.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! `docs/internals/guarantees.md`, "RocketMQ's clients": the gateway as gRPC clients see it.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq::{Message, Queue, TopicSpec};
-use ringmq_tests::grpc::{Fields, Grpc};
-use ringmq_tests::remoting::{Remoting, gateway};
-use ringmq_tests::server::Process;
-use ringmq_tests::site::Site;
+use ringmq_tests::grpc::{GrpcTestClient, ProtoMessage};
+use ringmq_tests::remoting::{RemotingTestClient, start_gateway};
+use ringmq_tests::server::ServerProcess;
+use ringmq_tests::test_cluster::TestCluster;
 use ringmq_tests::wait::eventually;
 use std::io::Read;
 use std::net::TcpStream;
 
 const OK: u64 = 20_000;
-const TOO_MANY: u64 = 42_900;
-/// Statuses of gRPC itself.
+const TOO_MANY_REQUESTS: u64 = 42_900;
+/// Status codes of gRPC itself, as opposed to RocketMQ's.
 const INVALID_ARGUMENT: &str = "3";
 const RESOURCE_EXHAUSTED: &str = "8";
 const OUT_OF_RANGE: &str = "11";
 const INTERNAL: &str = "13";
 
-/// A cluster with two messages in topic `t`.
-fn site(folder: &std::path::Path) -> Site {
-    let site = Site::new(folder, &["--shards=2"]);
+/// Starts a cluster with two messages in topic `t`.
+fn start_cluster(dir: &std::path::Path) -> TestCluster {
+    let site = TestCluster::new(dir, &["--shards=2"]);
     site.run(async |client| {
         client.admin().create_topic(TopicSpec::new("t").queues(1)).await.unwrap();
         let producer = client.producer("p").build().await.unwrap();
@@ -31,84 +31,92 @@ fn site(folder: &std::path::Path) -> Site {
 }
 
 /// A push consumer's request for one message.
-fn receive(group: &str) -> Fields {
-    let queue = Fields::new().name(1, "t");
-    Fields::new().name(1, group).part(2, &queue).number(4, 1).number(6, 1).part(7, &Fields::new())
+fn receive_request(group: &str) -> ProtoMessage {
+    let queue = ProtoMessage::new().resource(1, "t");
+    ProtoMessage::new()
+        .resource(1, group)
+        .nested(2, &queue)
+        .number(4, 1)
+        .number(6, 1)
+        .nested(7, &ProtoMessage::new())
 }
 
-/// Body and number of the attempt of a received message, or why there is none.
-fn received(client: &mut Grpc, group: &str) -> Result<(String, u64), u64> {
-    let answer = client.call("ReceiveMessage", &receive(group)).unwrap();
-    match answer[0].get_part(1).get_number(1) {
+/// Polls once. Returns the message's body and delivery attempt, or the error code.
+fn try_receive(client: &mut GrpcTestClient, group: &str) -> Result<(String, u64), u64> {
+    let response = client.call("ReceiveMessage", &receive_request(group)).unwrap();
+    match response[0].nested_at(1).number_at(1) {
         OK => {
-            let message = answer[1].get_part(2);
-            Ok((message.get_text(4), message.get_part(3).get_number(16)))
+            let message = response[1].nested_at(2);
+            Ok((message.text_at(4), message.nested_at(3).number_at(16)))
         }
-        refused => Err(refused),
+        rejected => Err(rejected),
     }
 }
 
-/// The same, but a poll that ends before the message is there is repeated.
-fn awaited(client: &mut Grpc, group: &str) -> Result<(String, u64), u64> {
+/// Like `try_receive`, but polls again while there is no message.
+fn wait_for_message(client: &mut GrpcTestClient, group: &str) -> Result<(String, u64), u64> {
     const NO_MESSAGE: Result<(String, u64), u64> = Err(40_401);
     let mut last = NO_MESSAGE;
     eventually("a message comes", || {
-        last = received(client, group);
+        last = try_receive(client, group);
         last != NO_MESSAGE
     });
     last
 }
 
-fn connect(gateway: &Process, id: &'static str) -> Grpc {
-    Grpc::connect(gateway.value("grpc"), id)
+fn connect(gateway: &ServerProcess, id: &'static str) -> GrpcTestClient {
+    GrpcTestClient::connect(gateway.ready_value("grpc"), id)
 }
 
 #[test]
-fn a_message_leaves_a_push_consumer_that_has_it_for_too_long() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = site(folder.path());
-    let gateway = gateway(&site.namesrv(), &["--consume-timeout=300 ms"]);
+fn a_message_is_redelivered_if_a_push_consumer_holds_it_too_long() {
+    let dir = tempfile::tempdir().unwrap();
+    let site = start_cluster(dir.path());
+    let gateway = start_gateway(&site.namesrv(), &["--consume-timeout=300 ms"]);
     let mut client = connect(&gateway, "slow");
-    assert_eq!(awaited(&mut client, "g"), Ok(("0".to_owned(), 1)));
+    assert_eq!(wait_for_message(&mut client, "g"), Ok(("0".to_owned(), 1)));
     let mut seen = Vec::new();
     eventually("it comes again", || {
-        seen.extend(received(&mut client, "g").ok());
+        seen.extend(try_receive(&mut client, "g").ok());
         seen.contains(&("0".to_owned(), 2))
     });
     assert_eq!(gateway.terminate(), Some(0));
-    site.end();
+    site.shut_down();
 }
 
 #[test]
 fn the_messages_of_a_killed_push_consumer_go_to_others() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = site(folder.path());
-    let gateway = gateway(&site.namesrv(), &["--client-expiry=1 s"]);
+    let dir = tempfile::tempdir().unwrap();
+    let site = start_cluster(dir.path());
+    let gateway = start_gateway(&site.namesrv(), &["--client-expiry=1 s"]);
     let mut killed = connect(&gateway, "killed");
-    assert_eq!(awaited(&mut killed, "g"), Ok(("0".to_owned(), 1)));
+    assert_eq!(wait_for_message(&mut killed, "g"), Ok(("0".to_owned(), 1)));
     drop(killed);
-    let (mut other, mut seen) = (connect(&gateway, "other"), Vec::new());
+    let mut other = connect(&gateway, "other");
+    let mut seen = Vec::new();
     eventually("it comes again", || {
-        seen.extend(received(&mut other, "g").ok());
+        seen.extend(try_receive(&mut other, "g").ok());
         seen.contains(&("0".to_owned(), 2))
     });
     assert_eq!(gateway.terminate(), Some(0));
-    site.end();
+    site.shut_down();
 }
 
 #[test]
-fn a_gateway_keeps_no_message_that_nobody_asks_it_for() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &["--shards=2"]);
+fn a_gateway_releases_messages_that_no_client_requests() {
+    let dir = tempfile::tempdir().unwrap();
+    let site = TestCluster::new(dir.path(), &["--shards=2"]);
     site.run(async |client| {
         client.admin().create_topic(TopicSpec::new("t").queues(2)).await.unwrap()
     });
-    let gateways = [(); 2].map(|()| gateway(&site.namesrv(), &["--client-expiry=1h"]));
+    let gateways = [(); 2].map(|()| start_gateway(&site.namesrv(), &["--client-expiry=1h"]));
     let mut first = connect(&gateways[0], "first");
     let polling = std::thread::spawn(move || {
-        let (queue, hour) = (Fields::new().name(1, "t"), Fields::new().number(1, 3600));
-        let request = Fields::new().name(1, "g").part(2, &queue).number(4, 1).part(5, &hour);
-        first.call("ReceiveMessage", &request).unwrap()[1].get_part(2).get_text(4)
+        let queue = ProtoMessage::new().resource(1, "t");
+        let hour = ProtoMessage::new().number(1, 3600);
+        let request =
+            ProtoMessage::new().resource(1, "g").nested(2, &queue).number(4, 1).nested(5, &hour);
+        first.call("ReceiveMessage", &request).unwrap()[1].nested_at(2).text_at(4)
     });
     eventually("a poll waits at each shard", || site.broker().metric("ringmq_waiting_pops") > 1.0);
     site.run(async |client| {
@@ -119,103 +127,120 @@ fn a_gateway_keeps_no_message_that_nobody_asks_it_for() {
         }
     });
     let other = if polling.join().unwrap() == "0" { "1" } else { "0" };
-    assert_eq!(awaited(&mut connect(&gateways[1], "second"), "g"), Ok((other.to_owned(), 1)));
+    assert_eq!(
+        wait_for_message(&mut connect(&gateways[1], "second"), "g"),
+        Ok((other.to_owned(), 1))
+    );
 }
 
 #[test]
-fn messages_of_an_answer_that_a_client_gives_up_come_again() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &["--shards=2"]);
+fn messages_of_a_cancelled_response_are_redelivered() {
+    let dir = tempfile::tempdir().unwrap();
+    let site = TestCluster::new(dir.path(), &["--shards=2"]);
     site.run(async |client| {
         client.admin().create_topic(TopicSpec::new("t").queues(1)).await.unwrap();
         let producer = client.producer("p").build().await.unwrap();
-        // More than HTTP/2 sends without being asked for.
+        // Larger than the HTTP/2 flow-control window.
         let _ = producer.send(Message::new("t", "long".repeat(1_000_000))).await.unwrap();
     });
-    let gateway = gateway(&site.namesrv(), &[]);
+    let gateway = start_gateway(&site.namesrv(), &[]);
     let mut client = connect(&gateway, "hasty");
-    client.give_up("ReceiveMessage", &receive("g"));
+    client.call_and_cancel("ReceiveMessage", &receive_request("g"));
     let mut attempt = 0;
     eventually("it comes again", || {
-        attempt = received(&mut client, "g").map_or(0, |(_, attempt)| attempt);
+        attempt = try_receive(&mut client, "g").map_or(0, |(_, attempt)| attempt);
         attempt > 0
     });
     assert_eq!(attempt, 2);
     assert_eq!(gateway.terminate(), Some(0));
-    site.end();
+    site.shut_down();
 }
 
 #[test]
 fn a_group_continues_where_it_was_with_either_protocol() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = site(folder.path());
-    let gateway = gateway(&site.namesrv(), &[]);
-    let mut remoting = Remoting::connect(gateway.address()).of_topic("t");
+    let dir = tempfile::tempdir().unwrap();
+    let site = start_cluster(dir.path());
+    let gateway = start_gateway(&site.namesrv(), &[]);
+    let mut remoting = RemotingTestClient::connect(gateway.address()).connect_to_broker("t");
     let mut grpc = connect(&gateway, "c");
-    let of = |group| [("consumerGroup", group), ("topic", "t"), ("queueId", "0")];
-    let commit = [&of("from-remoting")[..], &[("commitOffset", "1")]].concat();
+    let queue_fields = |group| [("consumerGroup", group), ("topic", "t"), ("queueId", "0")];
+    let commit = [&queue_fields("from-remoting")[..], &[("commitOffset", "1")]].concat();
     assert_eq!(remoting.call(15, &commit, b"").code, 0);
-    assert_eq!(received(&mut grpc, "from-remoting"), Ok(("1".to_owned(), 1)));
-    let answer = grpc.call("ReceiveMessage", &receive("from-grpc")).unwrap();
-    let receipt = answer[1].get_part(2).get_part(3).get_text(12);
-    let entry = Fields::new().text(2, receipt);
-    let ack = Fields::new().name(1, "from-grpc").name(2, "t").part(3, &entry);
-    assert_eq!(grpc.ask("AckMessage", &ack).get_part(1).get_number(1), OK);
-    assert_eq!(remoting.call(14, &of("from-grpc"), b"").number("offset"), 1);
-    assert_eq!(grpc.ask("AckMessage", &ack).get_part(1).get_number(1), 40_013, "it is used up");
+    assert_eq!(try_receive(&mut grpc, "from-remoting"), Ok(("1".to_owned(), 1)));
+    let response = grpc.call("ReceiveMessage", &receive_request("from-grpc")).unwrap();
+    let receipt = response[1].nested_at(2).nested_at(3).text_at(12);
+    let entry = ProtoMessage::new().text(2, receipt);
+    let ack = ProtoMessage::new().resource(1, "from-grpc").resource(2, "t").nested(3, &entry);
+    assert_eq!(grpc.call_unary("AckMessage", &ack).nested_at(1).number_at(1), OK);
+    assert_eq!(remoting.call(14, &queue_fields("from-grpc"), b"").number("offset"), 1);
+    assert_eq!(
+        grpc.call_unary("AckMessage", &ack).nested_at(1).number_at(1),
+        40_013,
+        "it is used up"
+    );
     assert_eq!(gateway.terminate(), Some(0));
-    site.end();
+    site.shut_down();
 }
 
 #[test]
-fn what_grpc_clients_cannot_have_is_refused_and_the_others_go_on() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = site(folder.path());
+fn invalid_or_excess_grpc_requests_are_rejected_and_others_still_work() {
+    let dir = tempfile::tempdir().unwrap();
+    let site = start_cluster(dir.path());
     let flags =
         ["--receivers-max=1", "--held-max=1", "--frame-bytes-max=64 KiB", "--idle-timeout=5 s"];
-    let serving = gateway(&site.namesrv(), &flags);
-    let mut silent = TcpStream::connect(serving.value("grpc")).unwrap();
+    let serving = start_gateway(&site.namesrv(), &flags);
+    let mut silent = TcpStream::connect(serving.ready_value("grpc")).unwrap();
     let mut good = connect(&serving, "good");
-    // What a producer says of itself.
-    let producer = Fields::new().number(1, 1).part(5, &Fields::new().name(1, "t"));
-    let settings = good.ask("Telemetry", &Fields::new().part(2, &producer)).get_part(2);
-    assert_eq!(settings.get_part(5).get_number(2), 4 << 20, "the longest body");
-    let full = gateway(&site.namesrv(), &["--clients-max=0"]);
-    let refused = connect(&full, "one").call("Telemetry", &Fields::new().part(2, &producer));
-    assert_eq!(refused, Err(RESOURCE_EXHAUSTED.to_owned()), "clients_max");
+    // The settings that a producer reports.
+    let producer =
+        ProtoMessage::new().number(1, 1).nested(5, &ProtoMessage::new().resource(1, "t"));
+    let settings =
+        good.call_unary("Telemetry", &ProtoMessage::new().nested(2, &producer)).nested_at(2);
+    assert_eq!(settings.nested_at(5).number_at(2), 4 << 20, "the longest body");
+    let full = start_gateway(&site.namesrv(), &["--clients-max=0"]);
+    let rejected =
+        connect(&full, "one").call("Telemetry", &ProtoMessage::new().nested(2, &producer));
+    assert_eq!(rejected, Err(RESOURCE_EXHAUSTED.to_owned()), "clients_max");
     assert_eq!(full.terminate(), Some(0));
-    let nothing = Fields::new().part(2, &Fields::new());
+    let nothing = ProtoMessage::new().nested(2, &ProtoMessage::new());
     assert_eq!(good.call("Telemetry", &nothing), Err(INVALID_ARGUMENT.to_owned()));
 
-    assert_eq!(awaited(&mut good, "g"), Ok(("0".to_owned(), 1)));
-    assert_eq!(received(&mut good, "g"), Err(TOO_MANY), "held_max");
-    // Whoever leaves gives back what it has.
-    good.ask("NotifyClientTermination", &Fields::new());
+    assert_eq!(wait_for_message(&mut good, "g"), Ok(("0".to_owned(), 1)));
+    assert_eq!(try_receive(&mut good, "g"), Err(TOO_MANY_REQUESTS), "held_max");
+    // A client that terminates releases its messages.
+    good.call_unary("NotifyClientTermination", &ProtoMessage::new());
     let mut seen = Vec::new();
     eventually("it comes again", || {
-        seen.extend(received(&mut good, "g").ok());
-        good.ask("NotifyClientTermination", &Fields::new());
+        seen.extend(try_receive(&mut good, "g").ok());
+        good.call_unary("NotifyClientTermination", &ProtoMessage::new());
         seen.contains(&("0".to_owned(), 2))
     });
-    let simple = Fields::new().name(1, "other").part(2, &Fields::new().name(1, "t"));
-    let simple = simple.part(5, &Fields::new().number(1, 10));
-    let refused = good.call("ReceiveMessage", &simple).unwrap();
-    assert_eq!(refused[0].get_part(1).get_number(1), TOO_MANY, "receivers_max");
+    let simple =
+        ProtoMessage::new().resource(1, "other").nested(2, &ProtoMessage::new().resource(1, "t"));
+    let simple = simple.nested(5, &ProtoMessage::new().number(1, 10));
+    let rejected = good.call("ReceiveMessage", &simple).unwrap();
+    assert_eq!(rejected[0].nested_at(1).number_at(1), TOO_MANY_REQUESTS, "receivers_max");
 
-    // Bytes that are no message, one that is too long, and an unknown request.
-    let damaged = Fields::new().text(1, [0xff; 9]);
-    assert_eq!(good.call("QueryRoute", &damaged), Err(INTERNAL.to_owned()));
-    let long = Fields::new().text(1, vec![b'x'; 70_000]);
+    // A malformed message, an oversized one, and an unknown method.
+    let malformed = ProtoMessage::new().text(1, [0xff; 9]);
+    assert_eq!(good.call("QueryRoute", &malformed), Err(INTERNAL.to_owned()));
+    let long = ProtoMessage::new().text(1, vec![b'x'; 70_000]);
     assert_eq!(good.call("SendMessage", &long), Err(OUT_OF_RANGE.to_owned()));
-    assert_eq!(good.call("Unheard", &Fields::new()), Err("12".to_owned()));
-    let empty = good.ask("SendMessage", &Fields::new()).get_part(1);
-    assert!(empty.get_number(1) == 40_016 && empty.get_text(2).contains("no message"), "{empty:?}");
-    let unknown = good.ask("QueryRoute", &Fields::new().name(1, "unknown")).get_part(1);
-    assert_eq!(unknown.get_number(1), 40_402);
-    let nobody = connect(&serving, "").ask("Heartbeat", &Fields::new()).get_part(1);
-    assert!(nobody.get_number(1) == 40_017 && nobody.get_text(2).contains("x-mq-client-id"));
-    assert_eq!(good.ask("QueryRoute", &Fields::new().name(1, "t")).get_part(1).get_number(1), OK);
+    assert_eq!(good.call("Unheard", &ProtoMessage::new()), Err("12".to_owned()));
+    let empty = good.call_unary("SendMessage", &ProtoMessage::new()).nested_at(1);
+    assert!(empty.number_at(1) == 40_016 && empty.text_at(2).contains("no message"), "{empty:?}");
+    let unknown =
+        good.call_unary("QueryRoute", &ProtoMessage::new().resource(1, "unknown")).nested_at(1);
+    assert_eq!(unknown.number_at(1), 40_402);
+    let nobody = connect(&serving, "").call_unary("Heartbeat", &ProtoMessage::new()).nested_at(1);
+    assert!(nobody.number_at(1) == 40_017 && nobody.text_at(2).contains("x-mq-client-id"));
+    assert_eq!(
+        good.call_unary("QueryRoute", &ProtoMessage::new().resource(1, "t"))
+            .nested_at(1)
+            .number_at(1),
+        OK
+    );
     assert_eq!(silent.read(&mut [0]).unwrap(), 0, "it said nothing and is closed");
     assert_eq!(serving.terminate(), Some(0));
-    site.end();
+    site.shut_down();
 }

@@ -1,41 +1,41 @@
-//! The HTTP API.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! Tests of the gateway's HTTP API.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::gateway_site;
-use super::signatures::guarded_gateway;
-use crate::access::users::{Guarded, password};
+use super::gateway_cluster;
+use super::signatures::secured_gateway;
+use crate::access::users::{SecuredCluster, password};
 use ringmq::Message;
 use ringmq_tests::cli::{json, ringmq};
-use ringmq_tests::http::{Http, HttpResponse, handles};
-use ringmq_tests::random::Random;
-use ringmq_tests::remoting::{gateway, gateway_arguments};
-use ringmq_tests::server::{Process, binary};
-use ringmq_tests::site::{Site, read_topic};
+use ringmq_tests::http::{HttpResponse, HttpTestClient, receipt_handles_body};
+use ringmq_tests::random::SeededRng;
+use ringmq_tests::remoting::{gateway_arguments, start_gateway};
+use ringmq_tests::server::{ServerProcess, binary};
+use ringmq_tests::test_cluster::{TestCluster, read_topic};
 use ringmq_tests::wait::eventually;
 use serde_json::{Value, json};
 use std::process::Command;
 
-const ON: &str = "--http-api-port=any";
-const PATIENT: &str = "--send-timeout=30s";
-const SEND: &str = "topics/t/messages";
+const API_FLAG: &str = "--http-api-port=any";
+const LONG_TIMEOUT: &str = "--send-timeout=30s";
+const SEND_PATH: &str = "topics/t/messages";
 
-/// A cluster with the topic `t`, and a connection to its gateway.
-fn start(flags: &[&str]) -> (Site, Http) {
-    let site = gateway_site(&[&[ON], flags].concat());
+/// Starts a cluster with the topic `t`, and connects to its gateway.
+fn start_cluster(flags: &[&str]) -> (TestCluster, HttpTestClient) {
+    let site = gateway_cluster(&[&[API_FLAG], flags].concat());
     json(&site.namesrv(), "topic create t --queues 1");
-    let http = Http::connect(site.gateway());
+    let http = HttpTestClient::connect(site.gateway());
     (site, http)
 }
 
 #[track_caller]
-fn ok(response: HttpResponse) -> Value {
+fn expect_ok(response: HttpResponse) -> Value {
     assert!([200, 204].contains(&response.status), "{response:?}");
     response.json
 }
 
-/// Checks an error, and returns its `maybe_stored`.
+/// Checks a `problem+json` error response, and returns its `maybe_stored`.
 #[track_caller]
-fn problem(response: &HttpResponse, status: u16, detail: &str) -> bool {
+fn expect_problem(response: &HttpResponse, status: u16, detail: &str) -> bool {
     assert!(
         response.status == status && response.json["status"] == status,
         "{detail}: {response:?}"
@@ -45,42 +45,42 @@ fn problem(response: &HttpResponse, status: u16, detail: &str) -> bool {
     response.json["maybe_stored"].as_bool().unwrap()
 }
 
-fn receive(http: &mut Http, group: &str, query: &str) -> Vec<Value> {
+fn receive(http: &mut HttpTestClient, group: &str, query: &str) -> Vec<Value> {
     http.post(&format!("groups/{group}/receive?wait=30s&invisible=1h&{query}"), "")
         .messages()
         .to_vec()
 }
 
-fn stored(site: &Site, topic: &str) -> Vec<Vec<u8>> {
+fn stored_bodies(site: &TestCluster, topic: &str) -> Vec<Vec<u8>> {
     let queues = site.run(async |client| read_topic(&client, topic).await);
     queues.values().flatten().map(|record| record.body().to_vec()).collect()
 }
 
 #[test]
 fn messages_arrive_unchanged_and_an_export_is_a_batch() {
-    let (site, mut http) = start(&[PATIENT]);
+    let (site, mut http) = start_cluster(&[LONG_TIMEOUT]);
     let binary: Vec<u8> = (0..=255).collect();
     let query = "tag=paid&key=a&key=%C3%A4&group=g1&property=region=e+u&property=x=%26=";
-    let receipt = ok(http.post(&format!("{SEND}?{query}"), &binary));
+    let receipt = expect_ok(http.post(&format!("{SEND_PATH}?{query}"), &binary));
     assert_eq!(
-        ok(http.post(&format!("{SEND}?group=g2&message_id=order-7"), "a=b&c\r\n"))["offset"],
+        expect_ok(http.post(&format!("{SEND_PATH}?group=g2&message_id=order-7"), "a=b&c\r\n"))["offset"],
         1
     );
-    ok(http.post(SEND, ""));
+    expect_ok(http.post(SEND_PATH, ""));
     let bodies = [binary.clone(), b"a=b&c\r\n".to_vec(), Vec::new()];
-    assert_eq!(stored(&site, "t"), bodies);
+    assert_eq!(stored_bodies(&site, "t"), bodies);
 
     json(&site.namesrv(), "topic create copy --queues 1");
-    let export = ringmq(&site.namesrv(), "topic consume t -o json").out;
+    let export = ringmq(&site.namesrv(), "topic consume t -o json").stdout;
     assert!(export.contains("order-7"), "{export}");
     assert_eq!(
-        ok(http.post("topics/copy/batch", format!("\u{feff}{export}")))["receipts"]
+        expect_ok(http.post("topics/copy/batch", format!("\u{feff}{export}")))["receipts"]
             .as_array()
             .unwrap()
             .len(),
         3
     );
-    let copies = stored(&site, "copy");
+    let copies = stored_bodies(&site, "copy");
     assert!(copies.len() == 3 && bodies.iter().all(|body| copies.contains(body)));
     let hex: Vec<_> = binary.iter().map(|byte| format!("{byte:02x}")).collect();
     let expected = json!({
@@ -96,56 +96,58 @@ fn messages_arrive_unchanged_and_an_export_is_a_batch() {
     }
 
     json(&site.namesrv(), "topic create jobs --type priority --queues 4");
-    assert_eq!(ok(http.post("topics/jobs/messages?priority=2", "x"))["queue"], 2);
-    assert!(ok(http.post("topics/later/messages?delay=1h", "late"))["offset"].is_null());
-    ok(http.post("topics/later/batch?delay=50ms", r#"{"body":"soon"}"#));
+    assert_eq!(expect_ok(http.post("topics/jobs/messages?priority=2", "x"))["queue"], 2);
+    assert!(expect_ok(http.post("topics/later/messages?delay=1h", "late"))["offset"].is_null());
+    expect_ok(http.post("topics/later/batch?delay=50ms", r#"{"body":"soon"}"#));
     assert_eq!(receive(&mut http, "g", "topic=later")[0]["body"], "soon");
-    assert_eq!(stored(&site, "later"), [b"soon"]);
+    assert_eq!(stored_bodies(&site, "later"), [b"soon"]);
 }
 
 /// promise: at-least-once
 #[test]
 fn a_message_is_extended_released_and_acknowledged_at_any_gateway() {
-    let (site, mut http) = start(&[PATIENT]);
-    let other = gateway(&site.namesrv(), &[ON]);
-    let mut elsewhere = Http::connect(&other);
-    ok(http.post(SEND, "before"));
+    let (site, mut http) = start_cluster(&[LONG_TIMEOUT]);
+    let other = start_gateway(&site.namesrv(), &[API_FLAG]);
+    let mut elsewhere = HttpTestClient::connect(&other);
+    expect_ok(http.post(SEND_PATH, "before"));
     let poll = "groups/g/receive?topic=t&invisible=1h&from=last";
     assert!(elsewhere.post(&format!("{poll}&wait=0"), "").messages().is_empty());
-    elsewhere.begin(&format!("{poll}&wait=30s"), "").unwrap();
-    ok(http.post(SEND, "x"));
-    let first = elsewhere.read().unwrap().messages().to_vec();
+    elsewhere.send_post(&format!("{poll}&wait=30s"), "").unwrap();
+    expect_ok(http.post(SEND_PATH, "x"));
+    let first = elsewhere.read_response().unwrap().messages().to_vec();
     assert_eq!(first[0]["body"], "x");
 
     let mut last = first.clone();
     for (attempt, verb) in (2..).zip(["release", "release?delay=10ms", "extend?invisible=10ms"]) {
-        ok(http.post("groups/g/extend?invisible=2h", handles(&last)));
-        ok(http.post(&format!("groups/g/{verb}"), handles(&last)));
+        expect_ok(http.post("groups/g/extend?invisible=2h", receipt_handles_body(&last)));
+        expect_ok(http.post(&format!("groups/g/{verb}"), receipt_handles_body(&last)));
         last = receive(&mut elsewhere, "g", "topic=t");
         assert_eq!(last[0]["delivery_attempt"], attempt, "{verb}");
     }
-    let response = http.post("groups/g/extend", handles(&[&last[..], &first[..]].concat()));
-    problem(&response, 409, "outdated");
+    let response =
+        http.post("groups/g/extend", receipt_handles_body(&[&last[..], &first[..]].concat()));
+    expect_problem(&response, 409, "outdated");
     assert_eq!(response.json["failed"][0]["index"], 1);
 
     // The interim response shows that the gateway has begun the request.
     elsewhere
         .write(format!(
-            "POST /v1/{SEND} HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\n"
+            "POST /v1/{SEND_PATH} HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\n"
         ))
         .unwrap();
-    assert_eq!(elsewhere.read().unwrap().status, 100);
-    other.ask_to_stop();
-    eventually("it stops", || std::net::TcpStream::connect(other.value("http_api")).is_err());
+    assert_eq!(elsewhere.read_response().unwrap().status, 100);
+    other.send_sigterm();
+    eventually("it stops", || std::net::TcpStream::connect(other.ready_value("http_api")).is_err());
     elsewhere.write("y").unwrap();
-    ok(elsewhere.read().unwrap());
-    ok(http.post("groups/g/ack", handles(&last)));
-    problem(&http.post("groups/g/release", handles(&last)), 409, "outdated");
+    expect_ok(elsewhere.read_response().unwrap());
+    expect_ok(http.post("groups/g/ack", receipt_handles_body(&last)));
+    expect_problem(&http.post("groups/g/release", receipt_handles_body(&last)), 409, "outdated");
 }
 
 #[test]
-fn bad_requests_and_web_pages_are_refused_and_store_nothing() {
-    let (site, mut http) = start(&[PATIENT, "--receivers-max=1", "--frame-bytes-max=1MiB"]);
+fn bad_requests_and_browser_requests_are_rejected_and_store_nothing() {
+    let (site, mut http) =
+        start_cluster(&[LONG_TIMEOUT, "--receivers-max=1", "--frame-bytes-max=1MiB"]);
     let lines = "{\"body\":\"\"}\n".repeat(10_001);
     let many = json!({ "receipt_handles": vec![""; 1_025] }).to_string();
     let large = "x".repeat(Message::BODY_BYTES_MAX + 1);
@@ -160,7 +162,7 @@ fn bad_requests_and_web_pages_are_refused_and_store_nothing() {
         ("groups/g/extend?invisible=0s", "", 400, "release"),
         ("topics/t/messages?delay=soon", "", 400, "delay"),
         ("topics/t/messages?delay=200000000000d", "", 400, "cannot send"),
-        (SEND, &*large, 413, "4194304"),
+        (SEND_PATH, &*large, 413, "4194304"),
         ("topics/t/batch", &*large, 413, "frame_bytes_max"),
         ("topics/t/batch", &*lines, 413, "10000"),
         ("topics/t/batch", "{\"body\":\"a\"}\n\n{\"bdy\":1}", 400, "line 3"),
@@ -175,7 +177,11 @@ fn bad_requests_and_web_pages_are_refused_and_store_nothing() {
         ("groups/g/ack", &*many, 413, "1024"),
         ("groups/g/ack", &*large, 413, "fewer"),
     ] {
-        assert!(!problem(&Http::connect(site.gateway()).post(path, body), status, detail));
+        assert!(!expect_problem(
+            &HttpTestClient::connect(site.gateway()).post(path, body),
+            status,
+            detail
+        ));
     }
     // What a browser sends from another site, from another port, from a sandbox, and after DNS rebinding.
     for (name, value) in [
@@ -184,58 +190,62 @@ fn bad_requests_and_web_pages_are_refused_and_store_nothing() {
         ("Origin", "null"),
         ("Host", "site.example:8083"),
     ] {
-        for path in [SEND, "groups/g/receive?topic=t"] {
-            let mut page = Http::connect(site.gateway());
+        for path in [SEND_PATH, "groups/g/receive?topic=t"] {
+            let mut page = HttpTestClient::connect(site.gateway());
             page.headers.insert(name, value.to_owned());
-            problem(&page.post(path, ""), 403, name);
+            expect_problem(&page.post(path, ""), 403, name);
             // An image or a link has no Origin.
             http.write(format!("GET /v1/{path} HTTP/1.1\r\n\r\n")).unwrap();
-            problem(&http.read().unwrap(), 405, "POST");
+            expect_problem(&http.read_response().unwrap(), 405, "POST");
         }
     }
-    problem(&http.post("groups/g/ack", b"\xff\xfe{\0}\0"), 400, "UTF-16");
-    assert!(stored(&site, "t").is_empty());
-    ok(http.post("groups/g/receive?topic=t&wait=0", ""));
-    problem(&http.post("groups/h/receive?topic=t", ""), 429, "receivers_max");
+    expect_problem(&http.post("groups/g/ack", b"\xff\xfe{\0}\0"), 400, "UTF-16");
+    assert!(stored_bodies(&site, "t").is_empty());
+    expect_ok(http.post("groups/g/receive?topic=t&wait=0", ""));
+    expect_problem(&http.post("groups/h/receive?topic=t", ""), 429, "receivers_max");
 }
 
 /// promise: bounded
 #[test]
 fn oversized_requests_and_slow_clients_are_cut_off() {
-    let (site, mut http) = start(&[PATIENT, "--response-bytes-max=1KiB"]);
+    let (site, mut http) = start_cluster(&[LONG_TIMEOUT, "--response-bytes-max=1KiB"]);
     let mut command = Command::new(binary("ringmq-gateway"));
     command.env("RINGMQ_LOG", "info").args(gateway_arguments(
         &site.namesrv(),
-        &[ON, "--http-api-read-timeout=1s", "--write-timeout=200ms"],
+        &[API_FLAG, "--http-api-read-timeout=1s", "--write-timeout=200ms"],
     ));
-    let hasty = Process::try_run("hasty", command).unwrap();
+    let short_timeout = ServerProcess::try_run("hasty", command).unwrap();
     let begin = |at, rest: &str| {
-        let mut http = Http::connect(at);
-        http.write(format!("POST /v1/{SEND} HTTP/1.1\r\n{rest}")).unwrap();
+        let mut http = HttpTestClient::connect(at);
+        http.write(format!("POST /v1/{SEND_PATH} HTTP/1.1\r\n{rest}")).unwrap();
         http
     };
-    let _slow_head = begin(&hasty, "Content-");
-    let mut slow_body = begin(&hasty, "Content-Length: 2\r\n\r\nx");
-    let mut deaf = Http::connect(&hasty);
-    deaf.write("GET /v1/openapi.json HTTP/1.1\r\n\r\n".repeat(2_000));
+    let _slow_head = begin(&short_timeout, "Content-");
+    let mut slow_body = begin(&short_timeout, "Content-Length: 2\r\n\r\nx");
+    let mut non_reader = HttpTestClient::connect(&short_timeout);
+    non_reader.write("GET /v1/openapi.json HTTP/1.1\r\n\r\n".repeat(2_000));
 
-    let refusal = |rest: &str| begin(site.gateway(), rest).read().unwrap();
-    problem(
-        &refusal("Expect: 100-continue\r\nContent-Length: 99999999999\r\n\r\n"),
+    let rejection = |rest: &str| begin(site.gateway(), rest).read_response().unwrap();
+    expect_problem(
+        &rejection("Expect: 100-continue\r\nContent-Length: 99999999999\r\n\r\n"),
         413,
         "4194304",
     );
     let largest = "x".repeat(Message::BODY_BYTES_MAX);
-    problem(
-        &refusal(&format!("Transfer-Encoding: chunked\r\n\r\nffffff\r\n{largest}x")),
+    expect_problem(
+        &rejection(&format!("Transfer-Encoding: chunked\r\n\r\nffffff\r\n{largest}x")),
         413,
         "4194304",
     );
-    assert_eq!(refusal(&format!("Cookie: {}\r\n\r\n", &largest[..64 << 10])).status, 431);
+    assert_eq!(rejection(&format!("Cookie: {}\r\n\r\n", &largest[..64 << 10])).status, 431);
     drop(begin(site.gateway(), "Content-Length: 9\r\n\r\nhalf"));
-    problem(&http.post("topics/t/batch", format!("{{\"body\":\"{largest}x\"}}")), 413, "line 1");
+    expect_problem(
+        &http.post("topics/t/batch", format!("{{\"body\":\"{largest}x\"}}")),
+        413,
+        "line 1",
+    );
     for bytes in [1_000, 2_000, largest.len()] {
-        ok(http.post(SEND, &largest[..bytes]));
+        expect_ok(http.post(SEND_PATH, &largest[..bytes]));
     }
     for bytes in [1_000, 2_000] {
         let messages = receive(&mut http, "g", "topic=t&max=2");
@@ -246,116 +256,129 @@ fn oversized_requests_and_slow_clients_are_cut_off() {
         );
     }
 
-    assert!(!problem(&slow_body.read().unwrap(), 408, "http_api_read_timeout"));
+    assert!(!expect_problem(&slow_body.read_response().unwrap(), 408, "http_api_read_timeout"));
     for setting in ["exceeded http_api_read_timeout", "exceeded write_timeout"] {
-        eventually(setting, || hasty.log().contains(setting));
+        eventually(setting, || short_timeout.log().contains(setting));
     }
-    assert_eq!(stored(&site, "t").len(), 3);
+    assert_eq!(stored_bodies(&site, "t").len(), 3);
 }
 
 /// promise: ack-is-durable
 #[test]
 fn an_error_says_whether_the_message_may_be_stored() {
-    let (mut site, mut http) = start(&[PATIENT]);
+    let (mut site, mut http) = start_cluster(&[LONG_TIMEOUT]);
     let lines = [
         json!({ "body": "a" }),
         json!({ "body": "b", "properties": { "p": "x".repeat(40_000) } }),
         json!({ "body": "c" }),
     ];
     let response = http.post("topics/t/batch", lines.map(|line| line.to_string()).join("\n"));
-    assert!(problem(&response, 400, "propert"));
+    assert!(expect_problem(&response, 400, "propert"));
     let failed = response.json["failed"].as_array().unwrap().iter();
     let failed: Value =
         failed.map(|it| json!([it["index"], it["status"], it["maybe_stored"]])).collect();
     assert_eq!(failed, json!([[1, 400, false], [2, 424, false]]));
-    assert_eq!(stored(&site, "t"), [b"a"]);
+    assert_eq!(stored_bodies(&site, "t"), [b"a"]);
 
-    let hasty = gateway(&site.namesrv(), &[ON, "--send-timeout=300ms"]);
-    let mut http = Http::connect(&hasty);
-    eventually("it is connected", || http.post(SEND, "x").status == 200);
+    let short_timeout = start_gateway(&site.namesrv(), &[API_FLAG, "--send-timeout=300ms"]);
+    let mut http = HttpTestClient::connect(&short_timeout);
+    eventually("it is connected", || http.post(SEND_PATH, "x").status == 200);
     site.broker().freeze();
-    assert!(problem(&http.post(SEND, "x"), 504, "stored"));
+    assert!(expect_problem(&http.post(SEND_PATH, "x"), 504, "stored"));
     site.kill(0);
-    eventually("the broker is known to be offline", || http.post(SEND, "x").status != 504);
-    let response = http.post(SEND, "x");
-    assert!(!problem(&response, 503, "cannot send") && response.head.contains("retry-after: "));
+    eventually("the broker is known to be offline", || http.post(SEND_PATH, "x").status != 504);
+    let response = http.post(SEND_PATH, "x");
+    assert!(
+        !expect_problem(&response, 503, "cannot send") && response.head.contains("retry-after: ")
+    );
 }
 
 /// promise: ack-is-durable
 #[test]
 fn a_message_that_is_not_replicated_gets_no_receipt() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &["--role=sync_master", "--auto-create-topics=true"]);
+    let dir = tempfile::tempdir().unwrap();
+    let site = TestCluster::new(dir.path(), &["--role=sync_master", "--auto-create-topics=true"]);
     site.run(async |_| {});
-    let site = site.with_gateway(&[ON, PATIENT]);
-    assert!(problem(&Http::connect(site.gateway()).post(SEND, "x"), 504, "not replicated"));
+    let site = site.with_gateway(&[API_FLAG, LONG_TIMEOUT]);
+    assert!(expect_problem(
+        &HttpTestClient::connect(site.gateway()).post(SEND_PATH, "x"),
+        504,
+        "not replicated"
+    ));
 }
 
 #[test]
 fn each_request_has_the_rights_and_quotas_of_its_own_user() {
-    let cluster = Guarded::start();
-    let _broker = cluster.broker("a").start();
-    cluster.first_user();
+    let cluster = SecuredCluster::start();
+    let _broker = cluster.broker_options("a").start();
+    cluster.create_first_user();
     for topic in ["t", "idle", "secret"] {
         eventually("a topic", || {
-            cluster.run("root", &["topic", "create", topic, "--queues=1"]).0 == Some(0)
+            cluster.run_as("root", &["topic", "create", topic, "--queues=1"]).0 == Some(0)
         });
     }
     assert_eq!(cluster.create_user("root", "shop", &["--max-bytes-in=1KiB"]).0, Some(0));
-    cluster.ok(&["acl", "create", "shop", "--allow=publish", "--topic=t"]);
-    cluster.ok(&["acl", "create", "shop", "--allow=subscribe", "--topic=idle"]);
-    cluster.ok(&["acl", "create", "shop", "--allow=subscribe", "--group=own"]);
-    let patient = guarded_gateway(&cluster, &[ON]);
-    let mut http = Http::connect(&patient).user("root", &password("root"));
+    cluster.run_ok(&["acl", "create", "shop", "--allow=publish", "--topic=t"]);
+    cluster.run_ok(&["acl", "create", "shop", "--allow=subscribe", "--topic=idle"]);
+    cluster.run_ok(&["acl", "create", "shop", "--allow=subscribe", "--group=own"]);
+    let long_timeout = secured_gateway(&cluster, &[API_FLAG]);
+    let mut http =
+        HttpTestClient::connect(&long_timeout).with_credentials("root", &password("root"));
     http.headers.insert("Host", "mq.example".to_owned());
-    ok(http.post("topics/secret/messages", "x"));
-    let secret = handles(&receive(&mut http, "g", "topic=secret"));
+    expect_ok(http.post("topics/secret/messages", "x"));
+    let secret = receipt_handles_body(&receive(&mut http, "g", "topic=secret"));
     http.headers.remove("Authorization");
-    let response = http.post(SEND, "");
-    assert!(!problem(&response, 401, "password") && response.head.contains("authenticate: basic"));
-    let mut http = http.user("root", "wrong");
-    problem(&http.post(SEND, ""), 401, "wrong name or password");
-    let mut http = http.user("shop", &password("shop"));
+    let response = http.post(SEND_PATH, "");
+    assert!(
+        !expect_problem(&response, 401, "password")
+            && response.head.contains("authenticate: basic")
+    );
+    let mut http = http.with_credentials("root", "wrong");
+    expect_problem(&http.post(SEND_PATH, ""), 401, "wrong name or password");
+    let mut http = http.with_credentials("shop", &password("shop"));
     for path in ["topics/secret/messages", "groups/g/ack", "groups/g/release", "groups/g/extend"] {
-        problem(&http.post(path, &secret), 403, "shop");
+        expect_problem(&http.post(path, &secret), 403, "shop");
     }
-    problem(&http.post("groups/g/receive?topic=secret&invisible=1h", ""), 403, "shop");
-    ok(http.post("groups/own/receive?topic=idle&wait=0", ""));
-    http.begin("groups/own/receive?topic=idle&wait=30s", "").unwrap();
+    expect_problem(&http.post("groups/g/receive?topic=secret&invisible=1h", ""), 403, "shop");
+    expect_ok(http.post("groups/own/receive?topic=idle&wait=0", ""));
+    http.send_post("groups/own/receive?topic=idle&wait=30s", "").unwrap();
 
-    let key = format!("--cluster-key-file={}", cluster.site.folder().join("key").display());
-    let hasty =
-        gateway(&cluster.site.namesrv(), &[ON, "--access=on", &key, "--send-timeout=300ms"]);
-    let mut greedy = Http::connect(&hasty).user("shop", &password("shop"));
-    eventually("it is throttled", || greedy.post(SEND, [0; 3_000]).status == 429);
-    cluster.ok(&["user", "rm", "shop"]);
-    // The broker may notice it before the gateway.
-    assert!([401, 403].contains(&http.read().unwrap().status));
+    let key = format!("--cluster-key-file={}", cluster.servers.directory().join("key").display());
+    let short_timeout = start_gateway(
+        &cluster.servers.namesrv(),
+        &[API_FLAG, "--access=on", &key, "--send-timeout=300ms"],
+    );
+    let mut greedy =
+        HttpTestClient::connect(&short_timeout).with_credentials("shop", &password("shop"));
+    eventually("it is throttled", || greedy.post(SEND_PATH, [0; 3_000]).status == 429);
+    cluster.run_ok(&["user", "rm", "shop"]);
+    // The broker may notice the user's deletion before the gateway.
+    assert!([401, 403].contains(&http.read_response().unwrap().status));
 }
 
 /// promise: fifo
 #[test]
-fn no_line_of_a_batch_overtakes_a_refused_one_of_its_message_group_or_key() {
-    let (site, mut http) = start(&[PATIENT]);
-    // Only the broker refuses it: it does not compress, and exceeds a segment.
-    let mut random = Random::new(1);
+fn no_line_of_a_batch_overtakes_a_rejected_one_of_its_message_group_or_key() {
+    let (site, mut http) = start_cluster(&[LONG_TIMEOUT]);
+    // Only the broker rejects this body: it does not compress, and exceeds a segment.
+    let mut random = SeededRng::new(1);
     let large: Vec<_> = (0..100_000).map(|_| format!("{:x}", random.below(1 << 60))).collect();
     let large = large.concat();
     for order in [r#""group":"g""#, r#""keys":["k"]"#] {
         let lines = ["1", "2", &*large, "4"].map(|body| format!(r#"{{{order},"body":"{body}"}}"#));
         let response = http.post("topics/t/batch", lines.join("\n"));
-        assert!(problem(&response, 413, "cannot send"));
+        assert!(expect_problem(&response, 413, "cannot send"));
         assert_eq!(response.json["failed"][1]["status"], 424);
     }
-    assert_eq!(stored(&site, "t"), [b"1", b"2", b"1", b"2"]);
+    assert_eq!(stored_bodies(&site, "t"), [b"1", b"2", b"1", b"2"]);
 }
 
 #[test]
 fn a_deleted_group_starts_again_and_a_deleted_topic_is_reported() {
-    let (site, mut http) = start(&[PATIENT]);
-    ok(http.post(SEND, "x"));
+    let (site, mut http) = start_cluster(&[LONG_TIMEOUT]);
+    expect_ok(http.post(SEND_PATH, "x"));
     let poll = "groups/g/receive?topic=t&wait=0&invisible=1h";
-    ok(http.post(&format!("{poll}&from=last"), ""));
+    expect_ok(http.post(&format!("{poll}&from=last"), ""));
     for _ in 0..2 {
         eventually("it is deleted", || ringmq(&site.namesrv(), "--yes group rm g").code == Some(0));
         eventually("it starts at the first message", || http.post(poll, "").messages().len() == 1);

@@ -1,43 +1,44 @@
 //! `docs/internals/guarantees.md`, "MQTT": a broker that the name servers do not know, and one that
 //! is lost with the gateways' state.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::mqtt_gateways::two_brokers;
-use super::mqtt_sessions::{address, resumed};
+use super::mqtt_sessions::{connect_persistent, mqtt_address};
 use crate::cluster::fixed_topics::ringmq;
 use ringmq::{ErrorKind, Queue, TopicSpec};
-use ringmq_schema::names::{MQTT_RETAINED_TOPIC, MQTT_SESSION_TOPIC, PAIR_PREFIX};
+use ringmq_schema::names::{KV_CONFIG_PREFIX, MQTT_RETAINED_TOPIC, MQTT_SESSION_TOPIC};
 use ringmq_tests::mqtt::packet::Packet;
-use ringmq_tests::mqtt::{Mqtt, Version};
-use ringmq_tests::remoting::gateway;
-use ringmq_tests::server::Process;
-use ringmq_tests::site::Site;
+use ringmq_tests::mqtt::{MqttTestClient, Version};
+use ringmq_tests::remoting::start_gateway;
+use ringmq_tests::server::ServerProcess;
+use ringmq_tests::test_cluster::TestCluster;
 use ringmq_tests::wait::{eventually, until};
 
-pub(super) fn wait_for_masters(site: &Site, count: usize) {
+pub(super) fn wait_for_masters(site: &TestCluster, count: usize) {
     site.runtime().block_on(until("the name servers know them", async || {
         let Ok(client) = ringmq::Client::connect(&site.namesrv()).await else { return false };
         client.admin().brokers().await.is_ok_and(|brokers| brokers.len() == count)
     }));
 }
 
-/// Two gateways whose state is on broker a, and a connected device. Its messages are on broker b.
-fn fleet(site: &Site) -> ([Process; 2], Mqtt) {
+/// Starts two gateways whose state is on broker a, and connects a device whose messages are on
+/// broker b.
+fn start_gateways_and_device(site: &TestCluster) -> ([ServerProcess; 2], MqttTestClient) {
     let spec = TopicSpec::new("mqtt").queues(1).on_broker("b");
     site.run(async |client| client.admin().create_topic(spec).await.unwrap());
     let flags = ["--mqtt-send-timeout=2s", "--mqtt-checkpoint-interval=500ms"];
-    let gateways = [(); 2].map(|()| gateway(&site.namesrv(), &flags));
+    let gateways = [(); 2].map(|()| start_gateway(&site.namesrv(), &flags));
     for (gateway, id) in gateways.iter().zip(["absent", "other"]) {
-        let mut device = resumed(gateway, Version::V5_0, id, false);
-        device.retain("state/old", b"on");
-        device.leave();
+        let mut device = connect_persistent(gateway, Version::V5_0, id, false);
+        device.publish_retained("state/old", b"on");
+        device.disconnect();
     }
-    let mut device = resumed(&gateways[0], Version::V5_0, "device", false);
+    let mut device = connect_persistent(&gateways[0], Version::V5_0, "device", false);
     assert_eq!(device.subscribe("lamp", 1), 1);
     site.run(async |client| {
         until("broker b knows where the state is", async || {
-            let pairs = client.admin().group_settings(PAIR_PREFIX).await.unwrap();
-            let has = |topic| pairs.values().any(|pair| pair.note.contains(topic));
+            let kv_configs = client.admin().group_settings(KV_CONFIG_PREFIX).await.unwrap();
+            let has = |topic| kv_configs.values().any(|config| config.note.contains(topic));
             has(MQTT_SESSION_TOPIC) && has(MQTT_RETAINED_TOPIC)
         })
         .await;
@@ -45,52 +46,52 @@ fn fleet(site: &Site) -> ([Process; 2], Mqtt) {
     (gateways, device)
 }
 
-/// The connected device keeps its session, and everything works at both gateways.
-fn assert_recovered(gateways: &[Process; 2], mut device: Mqtt) {
+/// Asserts that the connected device keeps its session, and everything works at both gateways.
+fn assert_recovered(gateways: &[ServerProcess; 2], mut device: MqttTestClient) {
     for gateway in gateways {
         for topic in [MQTT_SESSION_TOPIC, MQTT_RETAINED_TOPIC] {
-            let is_it = |line: &str| line.contains("was replaced") && line.contains(topic);
-            eventually("it has a new topic", || gateway.log().lines().any(is_it));
+            let is_replacement = |line: &str| line.contains("was replaced") && line.contains(topic);
+            eventually("it has a new topic", || gateway.log().lines().any(is_replacement));
         }
     }
-    let mut service = resumed(&gateways[1], Version::V5_0, "absent", false);
-    service.retain("state/new", b"on");
+    let mut service = connect_persistent(&gateways[1], Version::V5_0, "absent", false);
+    service.publish_retained("state/new", b"on");
     service.publish("lamp", b"first");
-    assert_eq!(device.arrived().unwrap().body, b"first");
-    let mut moved = resumed(&gateways[1], Version::V5_0, "device", true);
+    assert_eq!(device.next_message().unwrap().body, b"first");
+    let mut moved = connect_persistent(&gateways[1], Version::V5_0, "device", true);
     assert!(matches!(device.read(), Some(Packet::V5_0Disconnect(_))), "it is taken over");
     service.publish("lamp", b"second");
-    while moved.arrived().unwrap().body != b"second" {}
-    let mut watcher = Mqtt::connect(address(&gateways[0]), Version::V5_0, "watcher");
+    while moved.next_message().unwrap().body != b"second" {}
+    let mut watcher = MqttTestClient::connect(mqtt_address(&gateways[0]), Version::V5_0, "watcher");
     assert_eq!(watcher.subscribe("state/+", 1), 1);
     service.publish("state/end", b"");
-    assert_eq!([(); 2].map(|()| watcher.arrived().unwrap().name), ["state/new", "state/end"]);
+    assert_eq!([(); 2].map(|()| watcher.next_message().unwrap().topic), ["state/new", "state/end"]);
 }
 
 #[test]
-fn gateways_go_on_when_the_broker_of_their_state_is_forgotten_by_force() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut site = two_brokers(&folder);
-    let (gateways, device) = fleet(&site);
-    let (is_done, _, warning) = ringmq(&site, "cluster drain a");
-    assert!(is_done && warning.contains(MQTT_SESSION_TOPIC), "{warning}");
+fn gateways_recover_when_the_broker_with_their_state_is_forgotten_by_force() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut site = two_brokers(&dir);
+    let (gateways, device) = start_gateways_and_device(&site);
+    let (succeeded, _, warning) = ringmq(&site, "cluster drain a");
+    assert!(succeeded && warning.contains(MQTT_SESSION_TOPIC), "{warning}");
     site.stop(0);
     wait_for_masters(&site, 1);
-    let (is_done, _, error) = ringmq(&site, "cluster forget a");
+    let (succeeded, _, error) = ringmq(&site, "cluster forget a");
     assert!(
-        !is_done && error.contains(MQTT_RETAINED_TOPIC) && error.contains("--force"),
+        !succeeded && error.contains(MQTT_RETAINED_TOPIC) && error.contains("--force"),
         "{error}"
     );
-    let (is_done, _, note) = ringmq(&site, "cluster forget a --force");
-    assert!(is_done, "{note}");
+    let (succeeded, _, note) = ringmq(&site, "cluster forget a --force");
+    assert!(succeeded, "{note}");
     assert_recovered(&gateways, device);
 }
 
 #[test]
-fn gateways_go_on_when_the_broker_of_their_state_returns_with_an_empty_disk() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut site = two_brokers(&folder);
-    let (gateways, device) = fleet(&site);
+fn gateways_recover_when_the_broker_with_their_state_returns_with_an_empty_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut site = two_brokers(&dir);
+    let (gateways, device) = start_gateways_and_device(&site);
     site.kill(0);
     std::fs::remove_dir_all(site.broker_options("a", &[]).data_dir).unwrap();
     site.restart(0);
@@ -98,46 +99,50 @@ fn gateways_go_on_when_the_broker_of_their_state_returns_with_an_empty_disk() {
 }
 
 #[test]
-fn no_empty_state_replaces_that_of_a_broker_that_the_name_servers_do_not_know() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut site = two_brokers(&folder);
-    let (gateways, _device) = fleet(&site);
+fn state_on_an_unregistered_broker_is_not_replaced_by_empty_state() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut site = two_brokers(&dir);
+    let (gateways, _device) = start_gateways_and_device(&site);
     site.kill(0);
     site.restart_name_servers();
     wait_for_masters(&site, 1);
-    let late = gateway(&site.namesrv(), &["--mqtt-send-timeout=2s"]);
-    assert_eq!(Mqtt::open(address(&late), Version::V5_0).resume("absent", false), None);
+    let late = start_gateway(&site.namesrv(), &["--mqtt-send-timeout=2s"]);
+    assert_eq!(
+        MqttTestClient::open(mqtt_address(&late), Version::V5_0).resume_session("absent", false),
+        None
+    );
     for gateway in &gateways {
         eventually("it names the way out", || gateway.log().contains("cluster forget a --force"));
     }
     site.restart(0);
     wait_for_masters(&site, 2);
     for gateway in gateways.iter().chain([&late]) {
-        resumed(gateway, Version::V5_0, "absent", true).leave();
+        connect_persistent(gateway, Version::V5_0, "absent", true).disconnect();
     }
 }
 
 #[test]
-fn a_session_keeps_its_place_at_a_broker_that_the_name_servers_do_not_know() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut site = two_brokers(&folder);
+fn a_session_keeps_its_offset_on_an_unregistered_broker() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut site = two_brokers(&dir);
     let spec = TopicSpec::new("mqtt").queues(1);
     site.run(async |client| client.admin().create_topic(spec).await.unwrap());
-    let first = gateway(&site.namesrv(), &[]);
-    let mut device = resumed(&first, Version::V5_0, "device", false);
+    let first = start_gateway(&site.namesrv(), &[]);
+    let mut device = connect_persistent(&first, Version::V5_0, "device", false);
     assert_eq!(device.subscribe("lamp/+", 1), 1);
-    device.leave();
-    let mut service = Mqtt::connect(address(&first), Version::V5_0, "service");
+    device.disconnect();
+    let mut service = MqttTestClient::connect(mqtt_address(&first), Version::V5_0, "service");
     let mut names: Vec<_> = (0..20).map(|number| format!("lamp/{number}")).collect();
     names.iter().for_each(|name| service.publish(name, b"on"));
     let published = std::time::Instant::now();
     site.kill(1);
     site.restart_name_servers();
     wait_for_masters(&site, 1);
-    // At a broker that it reaches later, a reader begins a second before its own start.
+    // On a broker that it reaches later, a gateway's reader begins one second before its own start
+    // time. The messages must be older than that.
     eventually("no new reader brings them", || published.elapsed().as_secs() >= 2);
-    let second = gateway(&site.namesrv(), &[]);
-    let mut device = resumed(&second, Version::V5_0, "device", true);
+    let second = start_gateway(&site.namesrv(), &[]);
+    let mut device = connect_persistent(&second, Version::V5_0, "device", true);
     let on_a = site.runtime().block_on(async {
         let admin = ringmq::Client::connect(&site.namesrv()).await.unwrap().admin();
         let gone = async |broker, id| admin.gone(&Queue::new("mqtt", broker, id)).await;
@@ -149,7 +154,7 @@ fn a_session_keeps_its_place_at_a_broker_that_the_name_servers_do_not_know() {
         if number == on_a {
             site.restart(1);
         }
-        let name = device.arrived().unwrap().name;
+        let name = device.next_message().unwrap().topic;
         names.retain(|other| *other != name);
     }
     assert!(on_a < 20 && names.is_empty(), "{on_a} {names:?}");

@@ -40,13 +40,14 @@ mod teams;
 mod tls;
 mod tool_settings;
 
-use ringmq_tests::site::Site;
+use ringmq_tests::test_cluster::TestCluster;
 
-/// A broker that creates topics on demand, and a gateway with these flags.
-fn gateway_site(flags: &[&str]) -> Site {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let site = Site::new(folder.path(), &["--shards=2", "--auto-create-topics=true"]);
-    // The gateway's port for the broker is then open when the gateway has started.
+/// Starts a broker that creates topics on demand, and a gateway with these flags.
+fn gateway_cluster(flags: &[&str]) -> TestCluster {
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let site = TestCluster::new(dir.path(), &["--shards=2", "--auto-create-topics=true"]);
+    // Wait until the broker is registered, so that the gateway opens its port for the broker at
+    // startup.
     site.run(async |_| {});
-    site.owning(folder).with_gateway(flags)
+    site.with_temp_dir(dir).with_gateway(flags)
 }

@@ -1,17 +1,18 @@
-//! RocketMQ's exporter and dashboard. No registry has them, so these tests send what they were seen to
-//! send, in the same order and to the same ports, and read the answers as they do: without a check.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! RocketMQ's exporter and dashboard. No registry has them, so these tests send what they were seen
+//! to send, in the same order and to the same ports, and read the responses as they do: without
+//! validation.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq::{Message, Queue, TopicSpec};
 use ringmq_tests::elections::free_address;
-use ringmq_tests::remoting::{Answer, Remoting, stored};
-use ringmq_tests::server::Process;
-use ringmq_tests::site::Site;
+use ringmq_tests::remoting::{RemotingFrame, RemotingTestClient, decode_messages};
+use ringmq_tests::server::ServerProcess;
+use ringmq_tests::test_cluster::TestCluster;
 use ringmq_tests::wait::eventually;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 
-/// Requests, with the names that RocketMQ gives them.
+/// Request codes, with the names that RocketMQ gives them.
 const PULL_MESSAGE: i64 = 11;
 const QUERY_MESSAGE: i64 = 12;
 const UPDATE_CONSUMER_OFFSET: i64 = 15;
@@ -45,22 +46,22 @@ const VIEW_BROKER_STATS_DATA: i64 = 315;
 const GET_ALL_PRODUCER_INFO: i64 = 328;
 const GET_TOPIC_CONFIG: i64 = 351;
 
-/// Nothing was counted: both programs take this as 0.
+/// The response code for a statistic without data. Both tools treat it as 0.
 const SYSTEM_ERROR: i64 = 1;
-/// Nobody of the group is connected.
+/// The response code for a group with no connected consumer.
 const CONSUMER_NOT_ONLINE: i64 = 206;
 
-/// Below the port of a broker, by this much, is the one for clients with `vipChannelEnabled`.
-const VIP: u16 = 2;
+/// Clients with `vipChannelEnabled` use the broker's port minus this offset.
+const VIP_PORT_OFFSET: u16 = 2;
 const BROKER_PORT: u16 = 10_921;
 /// Queues of the topic, and messages in it.
 const QUEUES: u32 = 2;
 const MESSAGES: u64 = 10;
-/// Where the group is in each queue.
+/// The group's committed offset in each queue.
 const COMMITTED: [&str; 2] = ["3", "1"];
 
-/// Figures of a broker that both programs read as a number.
-const NUMBERS: [&str; 33] = [
+/// The broker's runtime statistics that both tools parse as numbers.
+const NUMERIC_STATS: [&str; 33] = [
     "bootTimestamp",
     "brokerVersion",
     "commitLogDiskRatio",
@@ -95,24 +96,24 @@ const NUMBERS: [&str; 33] = [
     "startAcceptSendRequestTimeStamp",
     "timerReadBehind",
 ];
-/// Rates: of the last 10 s, minute and 10 minutes. Releases spell the third name in two ways.
-const RATES: [&str; 6] =
+/// Statistics with three rates: over the last 10 s, minute and 10 minutes. RocketMQ releases spell
+/// the third name in two ways.
+const RATE_STATS: [&str; 6] =
     ["getFoundTps", "getMissTps", "getTransferedTps", "getTransferredTps", "getTotalTps", "putTps"];
 
-/// A gateway whose ports are those that its documentation names, a topic with messages, and a group with
-/// a running consumer.
-struct Rig {
-    site: Site,
-    /// Connected to the port of the name server's questions, and to that of the broker.
-    names: Remoting,
-    broker: Remoting,
-    consumer: Remoting,
+/// A gateway on its documented ports, a topic with messages, and a group with a running consumer.
+struct MonitorFixture {
+    site: TestCluster,
+    /// Connections to the gateway's name server port and to its broker port.
+    namesrv: RemotingTestClient,
+    broker: RemotingTestClient,
+    consumer: RemotingTestClient,
 }
 
-impl Rig {
-    fn new(host: u8) -> Rig {
-        let folder = tempfile::tempdir().unwrap();
-        let mut site = Site::new(folder.path(), &["--shards=2"]).owning(folder);
+impl MonitorFixture {
+    fn new(host: u8) -> MonitorFixture {
+        let dir = tempfile::tempdir().unwrap();
+        let mut site = TestCluster::new(dir.path(), &["--shards=2"]).with_temp_dir(dir);
         site.run(async |client| {
             let topic = TopicSpec::new("orders").queues(QUEUES);
             client.admin().create_topic(topic).await.unwrap();
@@ -123,7 +124,7 @@ impl Rig {
                 let _ = producer.send(message.key(format!("key-{number}"))).await.unwrap();
             }
         });
-        // Nobody else listens at this address, so the usual ports are free.
+        // Nobody else listens at this address, so the default ports are free.
         let ip = free_address(host).ip();
         let arguments = [
             format!("--listen={ip}:0"),
@@ -131,11 +132,11 @@ impl Rig {
             "--grpc-port=0".to_owned(),
             format!("--namesrv={}", site.namesrv()),
         ];
-        site.gateways.push(Process::start("gateway", "ringmq-gateway", &arguments));
-        let mut names = Remoting::connect(site.gateway().address());
-        let address = names.broker_of("orders");
+        site.gateways.push(ServerProcess::start("gateway", "ringmq-gateway", &arguments));
+        let mut namesrv = RemotingTestClient::connect(site.gateway().address());
+        let address = namesrv.broker_address("orders");
         assert_eq!(address, SocketAddr::new(ip, BROKER_PORT));
-        let mut consumer = Remoting::connect(address);
+        let mut consumer = RemotingTestClient::connect(address);
         let subscription =
             |topic: &str| json!({ "topic": topic, "subString": "*", "subVersion": 1 });
         let group = json!({
@@ -143,42 +144,44 @@ impl Rig {
             "consumeFromWhere": "CONSUME_FROM_FIRST_OFFSET",
             "subscriptionDataSet": [subscription("orders"), subscription("%RETRY%billing")],
         });
-        let beat = json!({
+        let heartbeat = json!({
             "clientID": "127.0.0.1@1", "consumerDataSet": [group],
             "producerDataSet": [{ "groupName": "shop" }],
         });
-        ok(&mut consumer, HEART_BEAT, &[], beat.to_string().as_bytes());
+        call_ok(&mut consumer, HEART_BEAT, &[], heartbeat.to_string().as_bytes());
         for (queue, offset) in ["0", "1"].iter().zip(COMMITTED) {
-            let place = [("topic", "orders"), ("queueId", queue), ("commitOffset", offset)];
-            let commit = [&[("consumerGroup", "billing")], &place[..]].concat();
-            ok(&mut consumer, UPDATE_CONSUMER_OFFSET, &commit, b"");
+            let position = [("topic", "orders"), ("queueId", queue), ("commitOffset", offset)];
+            let commit = [&[("consumerGroup", "billing")], &position[..]].concat();
+            call_ok(&mut consumer, UPDATE_CONSUMER_OFFSET, &commit, b"");
         }
-        let broker = Remoting::connect(address);
-        let mut rig = Rig { site, names, broker, consumer };
+        let broker = RemotingTestClient::connect(address);
+        let mut fixture = MonitorFixture { site, namesrv, broker, consumer };
         eventually("the brokers know the consumer", || {
-            let of = [("consumerGroup", "billing")];
-            rig.broker.call(GET_CONSUMER_CONNECTION_LIST, &of, b"").code == 0
+            let fields = [("consumerGroup", "billing")];
+            fixture.broker.call(GET_CONSUMER_CONNECTION_LIST, &fields, b"").code == 0
         });
-        rig
+        fixture
     }
 
-    /// Asks the broker for something that only the consumer can answer.
-    fn through_the_consumer(
+    /// Sends the broker a request that is forwarded to the consumer, which responds with
+    /// `response`.
+    fn call_via_consumer(
         &mut self,
-        asked: (i64, &[(&str, &str)]),
-        answer: &Value,
-        on: Option<&mut Remoting>,
+        request: (i64, &[(&str, &str)]),
+        response: &Value,
+        connection: Option<&mut RemotingTestClient>,
     ) -> Value {
-        let (code, fields) = asked;
-        let (consumer, broker) = (&mut self.consumer, on.unwrap_or(&mut self.broker));
+        let (code, fields) = request;
+        let consumer = &mut self.consumer;
+        let broker = connection.unwrap_or(&mut self.broker);
         std::thread::scope(|scope| {
-            scope.spawn(move || consumer.answer(code, answer.to_string().as_bytes()));
-            ok(broker, code, fields, b"").json()
+            scope.spawn(move || consumer.serve_request(code, response.to_string().as_bytes()));
+            call_ok(broker, code, fields, b"").json()
         })
     }
 }
 
-/// What a consumer says of itself.
+/// A consumer's response to `GET_CONSUMER_RUNNING_INFO`.
 fn running_info() -> Value {
     let status = json!({
         "consumeFailedMsgs": 0, "consumeFailedTPS": 0.0, "consumeOKTPS": 1.5, "consumeRT": 2.0,
@@ -188,15 +191,20 @@ fn running_info() -> Value {
 }
 
 /// Sends a request that must succeed.
-fn ok(to: &mut Remoting, code: i64, fields: &[(&str, &str)], body: &[u8]) -> Answer {
-    let answer = to.call(code, fields, body);
-    assert_eq!(answer.code, 0, "request {code} with {fields:?}: {}", answer.remark);
-    answer
+fn call_ok(
+    connection: &mut RemotingTestClient,
+    code: i64,
+    fields: &[(&str, &str)],
+    body: &[u8],
+) -> RemotingFrame {
+    let response = connection.call(code, fields, body);
+    assert_eq!(response.code, 0, "request {code} with {fields:?}: {}", response.remark);
+    response
 }
 
 /// The entries of a table whose keys are queues. RocketMQ writes these keys without quotes.
-fn by_queue(answer: &Answer) -> Vec<(Value, Value)> {
-    let body = std::str::from_utf8(&answer.body).unwrap();
+fn offset_table(response: &RemotingFrame) -> Vec<(Value, Value)> {
+    let body = std::str::from_utf8(&response.body).unwrap();
     let begin = "\"offsetTable\":{";
     let mut rest = &body[body.find(begin).unwrap() + begin.len()..];
     let mut next = || {
@@ -209,26 +217,26 @@ fn by_queue(answer: &Answer) -> Vec<(Value, Value)> {
     std::iter::from_fn(|| Some((next()?, next()?))).collect()
 }
 
-/// The sum of a figure over all entries.
-fn sum(entries: &[(Value, Value)], figure: &str) -> u64 {
-    entries.iter().map(|(_, entry)| entry[figure].as_u64().unwrap()).sum()
+/// The sum of one field over all entries.
+fn sum_field(entries: &[(Value, Value)], stat: &str) -> u64 {
+    entries.iter().map(|(_, entry)| entry[stat].as_u64().unwrap()).sum()
 }
 
-fn texts(list: &Value) -> Vec<&str> {
+fn string_array(list: &Value) -> Vec<&str> {
     list.as_array().unwrap().iter().map(|text| text.as_str().unwrap()).collect()
 }
 
-/// Reads the figures of a broker. Where one is missing, or has another form, the exporter leaves out
-/// the whole broker.
-fn check_figures(answer: &Answer) {
-    let body = answer.json();
+/// Checks a broker's runtime statistics. If one is missing or has another format, the exporter
+/// omits the whole broker.
+fn check_runtime_stats(response: &RemotingFrame) {
+    let body = response.json();
     let text = |key: &str| {
         let text = body["table"][key].as_str();
         text.unwrap_or_else(|| panic!("no text {key} in {body}"))
     };
     let number = |text: &str| text.parse::<f64>().unwrap_or_else(|_| panic!("{text:?} in {body}"));
-    assert!(NUMBERS.iter().all(|key| number(text(key)).is_finite()));
-    for key in RATES {
+    assert!(NUMERIC_STATS.iter().all(|key| number(text(key)).is_finite()));
+    for key in RATE_STATS {
         let rates: Vec<f64> = text(key).split(' ').map(number).collect();
         assert_eq!(rates.len(), 3, "{key}");
     }
@@ -243,7 +251,7 @@ fn check_figures(answer: &Answer) {
     let buckets = text("putMessageDistributeTime");
     assert!(buckets == "null" || buckets.split_whitespace().count() == 13, "{buckets}");
     assert!(!text("runtime").is_empty() && !text("brokerVersionDesc").is_empty());
-    // One way to write it for each delay level: "done,all".
+    // Each delay level has the format "delivered,total".
     let table = body["table"].as_object().unwrap();
     for (_, offsets) in table.iter().filter(|(key, _)| key.starts_with("scheduleMessageOffset")) {
         let offsets: Vec<f64> = offsets.as_str().unwrap().split(',').map(number).collect();
@@ -251,9 +259,10 @@ fn check_figures(answer: &Answer) {
     }
 }
 
-/// Pulls one message, as the exporter does to find out how late a group is.
-fn pull_one(broker: &mut Remoting, queue: &Value, offset: u64) -> Answer {
-    let (queue, offset) = (queue["queueId"].to_string(), offset.to_string());
+/// Pulls one message, as the exporter does to measure a group's time lag.
+fn pull_one(broker: &mut RemotingTestClient, queue: &Value, offset: u64) -> RemotingFrame {
+    let queue = queue["queueId"].to_string();
+    let offset = offset.to_string();
     let fields = [
         ("consumerGroup", "TOOLS_CONSUMER"),
         ("topic", "orders"),
@@ -272,65 +281,75 @@ fn pull_one(broker: &mut Remoting, queue: &Value, offset: u64) -> Answer {
 
 #[test]
 fn the_exporter_gets_all_that_it_reads() {
-    let mut rig = Rig::new(91);
-    let cluster = ok(&mut rig.names, GET_BROKER_CLUSTER_INFO, &[], b"").json();
+    let mut fixture = MonitorFixture::new(91);
+    let cluster = call_ok(&mut fixture.namesrv, GET_BROKER_CLUSTER_INFO, &[], b"").json();
     let master = &cluster["brokerAddrTable"]["broker-a"];
     assert_eq!(
-        texts(&cluster["clusterAddrTable"][master["cluster"].as_str().unwrap()]),
+        string_array(&cluster["clusterAddrTable"][master["cluster"].as_str().unwrap()]),
         ["broker-a"]
     );
-    assert_eq!(master["brokerAddrs"]["0"], rig.names.broker_of("orders").to_string());
+    assert_eq!(master["brokerAddrs"]["0"], fixture.namesrv.broker_address("orders").to_string());
 
     // The offsets of each topic. Retry topics of groups are among them.
-    let topics = ok(&mut rig.names, GET_ALL_TOPIC_LIST, &[], b"").json();
-    let topics = texts(&topics["topicList"]);
+    let topics = call_ok(&mut fixture.namesrv, GET_ALL_TOPIC_LIST, &[], b"").json();
+    let topics = string_array(&topics["topicList"]);
     assert!(topics.contains(&"orders") && topics.contains(&"%RETRY%billing"), "{topics:?}");
     for topic in &topics {
-        let route = ok(&mut rig.names, GET_ROUTEINFO_BY_TOPIC, &[("topic", topic)], b"").json();
+        let route =
+            call_ok(&mut fixture.namesrv, GET_ROUTEINFO_BY_TOPIC, &[("topic", topic)], b"").json();
         assert_eq!(route["brokerDatas"][0]["brokerName"], "broker-a", "{topic}");
-        let stats = by_queue(&ok(&mut rig.broker, GET_TOPIC_STATS_INFO, &[("topic", topic)], b""));
+        let stats = offset_table(&call_ok(
+            &mut fixture.broker,
+            GET_TOPIC_STATS_INFO,
+            &[("topic", topic)],
+            b"",
+        ));
         assert!(!stats.is_empty(), "{topic}");
         assert!(stats.iter().all(|(queue, _)| queue["topic"] == *topic));
-        let (end, _) = (sum(&stats, "maxOffset"), sum(&stats, "lastUpdateTimestamp"));
+        let (end, _) = (sum_field(&stats, "maxOffset"), sum_field(&stats, "lastUpdateTimestamp"));
         assert_eq!(end, if *topic == "orders" { MESSAGES } else { 0 }, "{topic}");
     }
 
-    // The groups of each topic, and how far they are.
-    let of = [("topic", "orders")];
-    let groups = ok(&mut rig.broker, QUERY_TOPIC_CONSUME_BY_WHO, &of, b"").json();
-    assert_eq!(texts(&groups["groupList"]), ["billing"]);
-    let of = [("consumerGroup", "billing"), ("topic", "orders")];
-    let progress = by_queue(&ok(&mut rig.broker, GET_CONSUME_STATS, &of, b""));
+    // The groups of each topic, and their progress.
+    let fields = [("topic", "orders")];
+    let groups = call_ok(&mut fixture.broker, QUERY_TOPIC_CONSUME_BY_WHO, &fields, b"").json();
+    assert_eq!(string_array(&groups["groupList"]), ["billing"]);
+    let fields = [("consumerGroup", "billing"), ("topic", "orders")];
+    let progress = offset_table(&call_ok(&mut fixture.broker, GET_CONSUME_STATS, &fields, b""));
     assert_eq!(progress.len(), QUEUES as usize);
-    assert_eq!(sum(&progress, "brokerOffset") - sum(&progress, "consumerOffset"), MESSAGES - 4);
-    let online = ok(&mut rig.broker, GET_CONSUMER_CONNECTION_LIST, &of[..1], b"").json();
+    assert_eq!(
+        sum_field(&progress, "brokerOffset") - sum_field(&progress, "consumerOffset"),
+        MESSAGES - 4
+    );
+    let online =
+        call_ok(&mut fixture.broker, GET_CONSUMER_CONNECTION_LIST, &fields[..1], b"").json();
     assert_eq!(online["messageModel"], "CLUSTERING");
     let connection = &online["connectionSet"][0];
     assert_eq!(connection["clientId"], "127.0.0.1@1");
     assert_eq!(connection["clientAddr"].as_str().unwrap().split(':').count(), 2);
-    let producers = ok(&mut rig.broker, GET_ALL_PRODUCER_INFO, &[], b"").json();
+    let producers = call_ok(&mut fixture.broker, GET_ALL_PRODUCER_INFO, &[], b"").json();
     assert_eq!(producers["data"]["shop"].as_array().map(Vec::len), Some(1), "{producers}");
 
-    check_figures(&ok(&mut rig.broker, GET_BROKER_RUNTIME_INFO, &[], b""));
+    check_runtime_stats(&call_ok(&mut fixture.broker, GET_BROKER_RUNTIME_INFO, &[], b""));
 
-    // How late a group is: it asks for the next message of each queue.
+    // For a group's time lag, the exporter pulls the next message of each queue.
     let consumer = json!({
         "groupName": "TOOLS_CONSUMER", "consumeType": "CONSUME_ACTIVELY", "messageModel": "CLUSTERING",
         "consumeFromWhere": "CONSUME_FROM_LAST_OFFSET", "subscriptionDataSet": [],
     });
-    let beat =
+    let heartbeat =
         json!({ "clientID": "exporter", "consumerDataSet": [consumer], "producerDataSet": [] });
-    ok(&mut rig.broker, HEART_BEAT, &[], beat.to_string().as_bytes());
-    for (queue, figures) in &progress {
-        let next = figures["consumerOffset"].as_u64().unwrap();
-        let pulled = pull_one(&mut rig.broker, queue, next);
-        let found = stored(&pulled.body);
-        assert_eq!((pulled.code, found.len(), found[0].place.1), (0, 1, next));
+    call_ok(&mut fixture.broker, HEART_BEAT, &[], heartbeat.to_string().as_bytes());
+    for (queue, offsets) in &progress {
+        let next = offsets["consumerOffset"].as_u64().unwrap();
+        let pulled = pull_one(&mut fixture.broker, queue, next);
+        let found = decode_messages(&pulled.body);
+        assert_eq!((pulled.code, found.len(), found[0].queue_and_offset.1), (0, 1, next));
     }
 
-    // What was counted. Code 1 stands for nothing.
+    // Counters. Response code 1 means that there is no data.
     let group = "orders@billing";
-    for (figure, key) in [
+    for (stat, key) in [
         ("BROKER_PUT_NUMS", "DefaultCluster"),
         ("BROKER_GET_NUMS", "DefaultCluster"),
         ("TOPIC_PUT_NUMS", "orders"),
@@ -340,45 +359,50 @@ fn the_exporter_gets_all_that_it_reads() {
         ("GROUP_GET_SIZE", group),
         ("SNDBCK_PUT_NUMS", group),
     ] {
-        let of = [("statsName", figure), ("statsKey", key)];
-        let counted = rig.broker.call(VIEW_BROKER_STATS_DATA, &of, b"");
+        let fields = [("statsName", stat), ("statsKey", key)];
+        let counted = fixture.broker.call(VIEW_BROKER_STATS_DATA, &fields, b"");
         if counted.code == 0 {
             let minute = &counted.json()["statsMinute"];
-            assert!(minute["sum"].is_number() && minute["tps"].is_number(), "{figure}: {minute}");
+            assert!(minute["sum"].is_number() && minute["tps"].is_number(), "{stat}: {minute}");
         } else {
-            assert_eq!(counted.code, SYSTEM_ERROR, "{figure}: {}", counted.remark);
+            assert_eq!(counted.code, SYSTEM_ERROR, "{stat}: {}", counted.remark);
         }
         // No message has failed, so there is no retry topic.
-        let is_of_retries = figure == "SNDBCK_PUT_NUMS" || key.starts_with("%RETRY%");
-        assert_eq!(counted.code == 0, !is_of_retries, "{figure}");
-        if figure.starts_with("TOPIC") && !is_of_retries {
-            assert!(counted.json()["statsHour"]["sum"].as_u64() > Some(0), "{figure}");
+        let is_retry_stat = stat == "SNDBCK_PUT_NUMS" || key.starts_with("%RETRY%");
+        assert_eq!(counted.code == 0, !is_retry_stat, "{stat}");
+        if stat.starts_with("TOPIC") && !is_retry_stat {
+            assert!(counted.json()["statsHour"]["sum"].as_u64() > Some(0), "{stat}");
         }
     }
 
-    let of = [("consumerGroup", "billing"), ("clientId", "127.0.0.1@1"), ("jstackEnable", "false")];
-    let info = rig.through_the_consumer((GET_CONSUMER_RUNNING_INFO, &of), &running_info(), None);
+    let fields =
+        [("consumerGroup", "billing"), ("clientId", "127.0.0.1@1"), ("jstackEnable", "false")];
+    let info =
+        fixture.call_via_consumer((GET_CONSUMER_RUNNING_INFO, &fields), &running_info(), None);
     assert_eq!(info["statusTable"]["orders"]["consumeOKTPS"], 1.5);
-    rig.site.end();
+    fixture.site.shut_down();
 }
 
 #[test]
 fn the_pages_of_the_dashboard_get_all_that_they_show() {
-    let mut rig = Rig::new(92);
-    // Most questions go to this port.
-    let address = rig.names.broker_of("orders");
-    let mut vip = Remoting::connect(SocketAddr::new(address.ip(), address.port() - VIP));
+    let mut fixture = MonitorFixture::new(92);
+    // The dashboard sends most requests to the VIP port.
+    let address = fixture.namesrv.broker_address("orders");
+    let mut vip = RemotingTestClient::connect(SocketAddr::new(
+        address.ip(),
+        address.port() - VIP_PORT_OFFSET,
+    ));
 
-    // The page of the cluster.
-    ok(&mut rig.names, GET_BROKER_CLUSTER_INFO, &[], b"");
-    check_figures(&ok(&mut vip, GET_BROKER_RUNTIME_INFO, &[], b""));
-    let settings = ok(&mut rig.broker, GET_BROKER_CONFIG, &[], b"");
+    // The cluster page.
+    call_ok(&mut fixture.namesrv, GET_BROKER_CLUSTER_INFO, &[], b"");
+    check_runtime_stats(&call_ok(&mut vip, GET_BROKER_RUNTIME_INFO, &[], b""));
+    let settings = call_ok(&mut fixture.broker, GET_BROKER_CONFIG, &[], b"");
     let settings = String::from_utf8(settings.body).unwrap();
     assert!(
         settings.lines().all(|line| line.contains('=')) && settings.contains("brokerName=broker-a")
     );
 
-    // The page of topics: it creates one, sends to it, and shows all.
+    // The topics page: create a topic, send to it, and list all.
     let new = [
         ("topic", "refunds"),
         ("defaultTopic", "TBW102"),
@@ -390,17 +414,17 @@ fn the_pages_of_the_dashboard_get_all_that_they_show() {
         ("order", "false"),
         ("attributes", "+message.type=NORMAL"),
     ];
-    ok(&mut vip, UPDATE_AND_CREATE_TOPIC, &new, b"");
+    call_ok(&mut vip, UPDATE_AND_CREATE_TOPIC, &new, b"");
     let described =
-        ok(&mut vip, GET_TOPIC_CONFIG, &[("topic", "refunds"), ("lo", "true")], b"").json();
+        call_ok(&mut vip, GET_TOPIC_CONFIG, &[("topic", "refunds"), ("lo", "true")], b"").json();
     assert_eq!((&described["writeQueueNums"], &described["perm"]), (&json!(4), &json!(6)));
     assert_eq!(described["attributes"]["message.type"], "NORMAL");
-    let all = ok(&mut vip, GET_ALL_TOPIC_CONFIG, &[], b"").json();
+    let all = call_ok(&mut vip, GET_ALL_TOPIC_CONFIG, &[], b"").json();
     assert!(all["dataVersion"]["counter"].is_number());
     assert_eq!(all["topicConfigTable"]["refunds"], described);
-    let system = ok(&mut rig.broker, GET_SYSTEM_TOPIC_LIST_FROM_BROKER, &[], b"").json();
+    let system = call_ok(&mut fixture.broker, GET_SYSTEM_TOPIC_LIST_FROM_BROKER, &[], b"").json();
     assert!(system["topicList"].is_array());
-    ok(&mut rig.names, GET_ROUTEINFO_BY_TOPIC, &[("topic", "refunds")], b"");
+    call_ok(&mut fixture.namesrv, GET_ROUTEINFO_BY_TOPIC, &[("topic", "refunds")], b"");
     let message = [
         ("a", "SELF_TEST_P_GROUP"),
         ("b", "refunds"),
@@ -415,18 +439,19 @@ fn the_pages_of_the_dashboard_get_all_that_they_show() {
         ("k", "false"),
         ("m", "false"),
     ];
-    let sent = ok(&mut rig.broker, SEND_MESSAGE_V2, &message, b"test");
+    let sent = call_ok(&mut fixture.broker, SEND_MESSAGE_V2, &message, b"test");
     assert_eq!((sent.number("queueId"), sent.fields["msgId"].as_str().unwrap().len()), (1, 32));
-    let stats = by_queue(&ok(&mut vip, GET_TOPIC_STATS_INFO, &[("topic", "refunds")], b""));
-    assert_eq!((stats.len(), sum(&stats, "maxOffset")), (4, 1));
-    let groups = ok(&mut vip, QUERY_TOPIC_CONSUME_BY_WHO, &[("topic", "refunds")], b"").json();
+    let stats =
+        offset_table(&call_ok(&mut vip, GET_TOPIC_STATS_INFO, &[("topic", "refunds")], b""));
+    assert_eq!((stats.len(), sum_field(&stats, "maxOffset")), (4, 1));
+    let groups = call_ok(&mut vip, QUERY_TOPIC_CONSUME_BY_WHO, &[("topic", "refunds")], b"").json();
     assert_eq!(groups["groupList"], json!([]));
 
-    // The page of groups: it creates one, and shows all. Nobody of a new one is connected.
+    // The groups page: create a group, and list all. The new group has no connected consumer.
     let idle =
         br#"{"groupName":"idle","consumeEnable":true,"retryMaxTimes":16,"retryQueueNums":1}"#;
-    ok(&mut vip, UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, &[], idle);
-    let groups = ok(&mut vip, GET_ALL_SUBSCRIPTIONGROUP_CONFIG, &[], b"").json();
+    call_ok(&mut vip, UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, &[], idle);
+    let groups = call_ok(&mut vip, GET_ALL_SUBSCRIPTIONGROUP_CONFIG, &[], b"").json();
     assert!(groups["forbiddenTable"].is_object() && groups["dataVersion"].is_object());
     for (group, is_online) in [("billing", true), ("idle", false)] {
         let settings = &groups["subscriptionGroupTable"][group];
@@ -436,14 +461,14 @@ fn the_pages_of_the_dashboard_get_all_that_they_show() {
             (&settings["consumeEnable"], &settings["retryMaxTimes"]),
             (&json!(true), &json!(retries))
         );
-        let of = [("consumerGroup", group)];
+        let fields = [("consumerGroup", group)];
         let retry = format!("%RETRY%{group}");
-        ok(&mut rig.names, GET_ROUTEINFO_BY_TOPIC, &[("topic", &retry)], b"");
-        let online = vip.call(GET_CONSUMER_CONNECTION_LIST, &of, b"");
+        call_ok(&mut fixture.namesrv, GET_ROUTEINFO_BY_TOPIC, &[("topic", &retry)], b"");
+        let online = vip.call(GET_CONSUMER_CONNECTION_LIST, &fields, b"");
         assert_eq!(online.code, if is_online { 0 } else { CONSUMER_NOT_ONLINE }, "{group}");
-        let behind = by_queue(&ok(&mut vip, GET_CONSUME_STATS, &of, b""));
+        let behind = offset_table(&call_ok(&mut vip, GET_CONSUME_STATS, &fields, b""));
         assert_eq!(behind.iter().any(|(queue, _)| queue["topic"] == "orders"), is_online);
-        ok(&mut rig.broker, GET_TOPIC_CONFIG, &[("topic", &retry), ("lo", "true")], b"");
+        call_ok(&mut fixture.broker, GET_TOPIC_CONFIG, &[("topic", &retry), ("lo", "true")], b"");
         if is_online {
             let online = online.json();
             for word in ["consumeType", "consumeFromWhere", "messageModel"] {
@@ -454,68 +479,77 @@ fn the_pages_of_the_dashboard_get_all_that_they_show() {
         }
     }
     let client = [("consumerGroup", "billing"), ("clientId", "127.0.0.1@1")];
-    let of = (GET_CONSUMER_RUNNING_INFO, &client[..]);
-    let info = rig.through_the_consumer(of, &running_info(), Some(&mut vip));
+    let fields = (GET_CONSUMER_RUNNING_INFO, &client[..]);
+    let info = fixture.call_via_consumer(fields, &running_info(), Some(&mut vip));
     assert_eq!(info, running_info());
 
-    // The page of producers.
+    // The producers page.
     let producers = [("producerGroup", "shop")];
-    let producers = ok(&mut vip, GET_PRODUCER_CONNECTION_LIST, &producers, b"").json();
+    let producers = call_ok(&mut vip, GET_PRODUCER_CONNECTION_LIST, &producers, b"").json();
     assert_eq!(producers["connectionSet"][0]["clientId"], "127.0.0.1@1");
 
-    // The page of messages: by time, by key, by id. One is consumed again.
+    // The messages page: search by time, key and id, and consume one message again.
     let mut seen = 0;
     for id in 0..QUEUES {
         let queue = json!({ "queueId": id });
         let id = id.to_string();
-        let of = [("topic", "orders"), ("queueId", &*id)];
-        let first = ok(&mut rig.broker, GET_MIN_OFFSET, &of, b"").number("offset");
-        let end = ok(&mut rig.broker, GET_MAX_OFFSET, &of, b"").number("offset");
-        let at = [of[0], of[1], ("timestamp", "1")];
-        let begin = ok(&mut rig.broker, SEARCH_OFFSET_BY_TIMESTAMP, &at, b"").number("offset");
+        let fields = [("topic", "orders"), ("queueId", &*id)];
+        let first = call_ok(&mut fixture.broker, GET_MIN_OFFSET, &fields, b"").number("offset");
+        let end = call_ok(&mut fixture.broker, GET_MAX_OFFSET, &fields, b"").number("offset");
+        let at = [fields[0], fields[1], ("timestamp", "1")];
+        let begin =
+            call_ok(&mut fixture.broker, SEARCH_OFFSET_BY_TIMESTAMP, &at, b"").number("offset");
         assert_eq!((first, begin), (0, 0));
         for offset in begin..end {
-            seen += stored(&pull_one(&mut rig.broker, &queue, offset).body).len() as u64;
+            seen +=
+                decode_messages(&pull_one(&mut fixture.broker, &queue, offset).body).len() as u64;
         }
     }
     assert_eq!(seen, MESSAGES);
-    let found = |vip: &mut Remoting, key: &str, more: &[(&str, &str)]| {
+    let found = |vip: &mut RemotingTestClient, key: &str, more: &[(&str, &str)]| {
         let times = [("beginTimestamp", "0"), ("endTimestamp", "9223372036854775807")];
-        let of =
+        let fields =
             [&[("topic", "orders"), ("key", key), ("maxNum", "64")], &times[..], more].concat();
-        let found = ok(vip, QUERY_MESSAGE, &of, b"");
+        let found = call_ok(vip, QUERY_MESSAGE, &fields, b"");
         assert!(found.number("indexLastUpdatePhyoffset") < u64::MAX);
-        <[_; 1]>::try_from(stored(&found.body)).unwrap()
+        <[_; 1]>::try_from(decode_messages(&found.body)).unwrap()
     };
     let [message] = found(&mut vip, "key-7", &[]);
     assert_eq!(message.body, b"7");
     let id = message.properties["UNIQ_KEY"].clone();
     let [same] = found(&mut vip, &id, &[("_UNIQUE_KEY_QUERY", "true")]);
     assert_eq!(same, message);
-    // The dashboard names it by its place: address, port and number.
+    // The dashboard uses the offset message id: address, port and physical offset.
     let SocketAddr::V4(at) = address else { panic!("{address}") };
-    let (ip, port, number) = (at.ip().to_bits(), at.port(), message.physical);
+    let ip = at.ip().to_bits();
+    let port = at.port();
+    let number = message.physical_offset;
     let id = format!("{ip:08X}{port:08X}{number:016X}");
-    let of = [client[0], client[1], ("msgId", &*id), ("topic", "orders")];
+    let fields = [client[0], client[1], ("msgId", &*id), ("topic", "orders")];
     let consumed = json!({ "autoCommit": true, "consumeResult": "CR_SUCCESS", "order": false, "spentTimeMills": 3 });
-    let of = (CONSUME_MESSAGE_DIRECTLY, &of[..]);
-    assert_eq!(rig.through_the_consumer(of, &consumed, Some(&mut vip)), consumed);
+    let fields = (CONSUME_MESSAGE_DIRECTLY, &fields[..]);
+    assert_eq!(fixture.call_via_consumer(fields, &consumed, Some(&mut vip)), consumed);
 
-    // It moves a group, and deletes what it created.
+    // The dashboard resets a group's offsets, and deletes what it created.
     let reset =
         [("topic", "orders"), ("group", "billing"), ("timestamp", "-1"), ("isForce", "true")];
-    let reset = ok(&mut vip, INVOKE_BROKER_TO_RESET_OFFSET, &reset, b"");
+    let reset = call_ok(&mut vip, INVOKE_BROKER_TO_RESET_OFFSET, &reset, b"");
     assert!(String::from_utf8(reset.body).unwrap().contains("\"topic\":\"orders\"}:"));
-    ok(&mut vip, DELETE_SUBSCRIPTIONGROUP, &[("groupName", "idle"), ("cleanOffset", "true")], b"");
+    call_ok(
+        &mut vip,
+        DELETE_SUBSCRIPTIONGROUP,
+        &[("groupName", "idle"), ("cleanOffset", "true")],
+        b"",
+    );
     for topic in ["%RETRY%idle", "%DLQ%idle", "refunds"] {
-        ok(&mut vip, DELETE_TOPIC_IN_BROKER, &[("topic", topic)], b"");
-        ok(&mut rig.names, DELETE_TOPIC_IN_NAMESRV, &[("topic", topic)], b"");
+        call_ok(&mut vip, DELETE_TOPIC_IN_BROKER, &[("topic", topic)], b"");
+        call_ok(&mut fixture.namesrv, DELETE_TOPIC_IN_NAMESRV, &[("topic", topic)], b"");
     }
-    let topics = ok(&mut rig.names, GET_ALL_TOPIC_LIST, &[], b"").json();
-    let topics = texts(&topics["topicList"]);
+    let topics = call_ok(&mut fixture.namesrv, GET_ALL_TOPIC_LIST, &[], b"").json();
+    let topics = string_array(&topics["topicList"]);
     assert!(
         !topics.iter().any(|topic| topic.contains("idle") || *topic == "refunds"),
         "{topics:?}"
     );
-    rig.site.end();
+    fixture.site.shut_down();
 }

@@ -1,132 +1,147 @@
 //! ACL rules for MQTT topics: devices that share a topic cannot read or write each other's messages.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::signatures::guarded_gateway;
-use crate::access::teams::{connect, start};
-use crate::access::users::{Guarded, password};
+use super::signatures::secured_gateway;
+use crate::access::teams::{connect_as, start_team_cluster};
+use crate::access::users::{SecuredCluster, password};
 use ringmq::{ErrorKind, Message};
-use ringmq_tests::amqp::Amqp;
+use ringmq_tests::amqp::RawAmqpClient;
 use ringmq_tests::mqtt::packet::{Packet, SubOpts};
-use ringmq_tests::mqtt::{Control, Mqtt, Socket, Version};
-use ringmq_tests::server::Process;
-use ringmq_tests::wait::{PATIENCE, eventually};
+use ringmq_tests::mqtt::{ControlPacket, MqttTestClient, RawMqttClient, Version};
+use ringmq_tests::server::ServerProcess;
+use ringmq_tests::wait::{WAIT_TIMEOUT, eventually};
 
 const DENIED: u8 = 0x87;
 
-fn device(gateway: &Process, user: &str, id: &str) -> Mqtt {
-    let mut client = Mqtt::open(gateway.value("mqtt").parse().unwrap(), Version::V5_0);
-    assert_eq!(client.greet(id, Some((user, &password(user)))), 0);
+fn connect_device(gateway: &ServerProcess, user: &str, id: &str) -> MqttTestClient {
+    let mut client =
+        MqttTestClient::open(gateway.ready_value("mqtt").parse().unwrap(), Version::V5_0);
+    assert_eq!(client.handshake(id, Some((user, &password(user)))), 0);
     client
 }
 
-fn publishes(client: &mut Mqtt, topic: &str, qos: u8, retain: bool) -> u8 {
-    client.begin(topic, qos, retain, topic.as_bytes(), Vec::new());
-    client.acknowledged().unwrap()
+fn publish_reason_code(client: &mut MqttTestClient, topic: &str, qos: u8, retain: bool) -> u8 {
+    client.send_publish(topic, qos, retain, topic.as_bytes(), Vec::new());
+    client.wait_for_ack().unwrap()
 }
 
-fn next(socket: &mut Socket) -> Control {
+fn next_packet(socket: &mut RawMqttClient) -> ControlPacket {
     let mut packets = Vec::new();
     eventually("a packet comes", || {
-        packets = socket.poll(PATIENCE).unwrap();
+        packets = socket.poll(WAIT_TIMEOUT).unwrap();
         !packets.is_empty()
     });
     packets.remove(0)
 }
 
-/// Two gateways, and the user `cars` with one rule.
-fn fleet() -> ([Process; 2], Vec<Process>, Guarded) {
-    let (brokers, cluster) = start(&["a"]);
-    cluster.ok(&["topic", "create", "mqtt", "--queues=1"]);
+/// Starts a cluster with two gateways, and the user `cars` with one ACL rule.
+fn start_cluster() -> ([ServerProcess; 2], Vec<ServerProcess>, SecuredCluster) {
+    let (brokers, cluster) = start_team_cluster(&["a"]);
+    cluster.run_ok(&["topic", "create", "mqtt", "--queues=1"]);
     assert_eq!(cluster.create_user("root", "cars", &[]).0, Some(0));
-    cluster.ok(&["acl", "create", "cars", "--allow=all", "--mqtt-topic=${username}/${clientid}/#"]);
-    ([guarded_gateway(&cluster, &[]), guarded_gateway(&cluster, &[])], brokers, cluster)
+    cluster.run_ok(&[
+        "acl",
+        "create",
+        "cars",
+        "--allow=all",
+        "--mqtt-topic=${username}/${clientid}/#",
+    ]);
+    ([secured_gateway(&cluster, &[]), secured_gateway(&cluster, &[])], brokers, cluster)
 }
 
 /// promise: teams
 #[test]
 fn a_device_has_only_its_own_mqtt_topics_by_any_protocol() {
-    let ([first, second], _brokers, cluster) = fleet();
-    let (mut one, mut two) = (device(&first, "cars", "1"), device(&second, "cars", "2"));
-    let mut root = device(&second, "root", "all");
+    let ([first, second], _brokers, cluster) = start_cluster();
+    let mut one = connect_device(&first, "cars", "1");
+    let mut two = connect_device(&second, "cars", "2");
+    let mut root = connect_device(&second, "root", "all");
     assert_eq!(root.subscribe("#", 1), 1);
-    assert_eq!(publishes(&mut two, "cars/2/place", 1, true), 0);
+    assert_eq!(publish_reason_code(&mut two, "cars/2/place", 1, true), 0);
     for filter in ["#", "cars/#", "cars/+/place", "cars/2/place", "+/1/#", "$share/g/cars/2/#"] {
         assert_eq!(one.subscribe(filter, 1), DENIED, "{filter}");
     }
     assert_eq!(one.subscribe("cars/1/+", 1), 1);
     for (qos, retain) in [(1, false), (2, false), (1, true)] {
-        assert_eq!(publishes(&mut one, "cars/2/place", qos, retain), DENIED);
+        assert_eq!(publish_reason_code(&mut one, "cars/2/place", qos, retain), DENIED);
     }
     one.begin_publish("cars/2/place", 0, b"forged");
-    assert_eq!(publishes(&mut one, "cars/1/place", 2, false), 0);
-    assert_eq!(one.arrived().unwrap().name, "cars/1/place");
-    assert_eq!([(); 2].map(|()| root.arrived().unwrap().name), ["cars/2/place", "cars/1/place"]);
+    assert_eq!(publish_reason_code(&mut one, "cars/1/place", 2, false), 0);
+    assert_eq!(one.next_message().unwrap().topic, "cars/1/place");
+    assert_eq!(
+        [(); 2].map(|()| root.next_message().unwrap().topic),
+        ["cars/2/place", "cars/1/place"]
+    );
     for id in ["+", "#", "2/place"] {
-        let mut sly = device(&first, "cars", id);
-        assert_eq!(sly.subscribe(&format!("cars/{id}"), 1), DENIED, "{id}");
+        let mut crafted = connect_device(&first, "cars", id);
+        assert_eq!(crafted.subscribe(&format!("cars/{id}"), 1), DENIED, "{id}");
     }
 
-    // The brokers have stored its messages, and must not remember that for its other clients.
-    cluster.site.runtime().block_on(async {
-        let client = connect(&cluster, "cars").await;
+    // The brokers accepted this user's MQTT messages, and must not cache that permission for its
+    // other clients.
+    cluster.servers.runtime().block_on(async {
+        let client = connect_as(&cluster, "cars").await;
         let sent =
             async { client.producer("p").build().await?.send(Message::new("mqtt", "x")).await };
         assert_eq!(sent.await.unwrap_err().kind(), ErrorKind::Denied);
     });
     let mut amqp =
-        Amqp::login(first.value("amqp").parse().unwrap(), "cars", &password("cars")).unwrap();
-    let link = amqp.try_producer(Some("mqtt"));
+        RawAmqpClient::login(first.ready_value("amqp").parse().unwrap(), "cars", &password("cars"))
+            .unwrap();
+    let link = amqp.try_attach_sender(Some("mqtt"));
     let outcome = link.map(|link| amqp.send_in_group(link, "x", "g"));
     assert!(format!("{outcome:?}").contains("may not publish"), "{outcome:?}");
 }
 
 #[test]
 fn a_deny_rule_of_either_kind_overrides_and_ends_subscriptions() {
-    let ([first, second], _brokers, cluster) = fleet();
-    cluster.ok(&["acl", "create", "alpha", "--allow=publish,subscribe", "--topic=mqtt"]);
-    let mut wide = device(&first, "alpha", "a");
+    let ([first, second], _brokers, cluster) = start_cluster();
+    cluster.run_ok(&["acl", "create", "alpha", "--allow=publish,subscribe", "--topic=mqtt"]);
+    let mut wide = connect_device(&first, "alpha", "a");
     assert_eq!(wide.subscribe("#", 1), 1);
-    cluster.ok(&["acl", "create", "alpha", "--deny=all", "--mqtt-topic=cars/+/secret"]);
+    cluster.run_ok(&["acl", "create", "alpha", "--deny=all", "--mqtt-topic=cars/+/secret"]);
     assert!(matches!(wide.read(), Some(Packet::V5_0Disconnect(_))));
-    let mut narrow = device(&first, "alpha", "a");
+    let mut narrow = connect_device(&first, "alpha", "a");
     assert_eq!([narrow.subscribe("cars/1/+", 1), narrow.subscribe("cars/+/place", 1)], [DENIED, 1]);
-    assert_eq!(publishes(&mut narrow, "cars/1/secret", 1, false), DENIED);
+    assert_eq!(publish_reason_code(&mut narrow, "cars/1/secret", 1, false), DENIED);
 
-    let mut car = device(&second, "cars", "1");
-    assert_eq!(publishes(&mut car, "cars/1/place", 1, false), 0);
-    assert_eq!(narrow.arrived().unwrap().name, "cars/1/place");
-    cluster.ok(&["acl", "create", "cars", "--deny=all", "--topic=mqtt"]);
-    assert_eq!(publishes(&mut car, "cars/1/place", 1, false), DENIED);
+    let mut car = connect_device(&second, "cars", "1");
+    assert_eq!(publish_reason_code(&mut car, "cars/1/place", 1, false), 0);
+    assert_eq!(narrow.next_message().unwrap().topic, "cars/1/place");
+    cluster.run_ok(&["acl", "create", "cars", "--deny=all", "--topic=mqtt"]);
+    assert_eq!(publish_reason_code(&mut car, "cars/1/place", 1, false), DENIED);
     // A subscription that the gateway accepts just before it learns of the rule ends with a DISCONNECT.
     eventually("it may not subscribe", || {
-        publishes(&mut device(&second, "cars", "2"), "cars/2/a", 1, false) == DENIED
-            && device(&second, "cars", "3").try_subscribe("cars/3/a", SubOpts::new()) == Ok(DENIED)
+        publish_reason_code(&mut connect_device(&second, "cars", "2"), "cars/2/a", 1, false)
+            == DENIED
+            && connect_device(&second, "cars", "3").try_subscribe("cars/3/a", SubOpts::new())
+                == Ok(DENIED)
     });
 
-    for (rule, why) in [
+    for (rule, reason) in [
         (["--allow=publish", "--mqtt-topic=cars/%c"], "${clientid}"),
         (["--allow=create", "--mqtt-topic=cars/#"], "only publish and subscribe"),
     ] {
         let (code, _, error) =
-            cluster.run("root", &[&["acl", "create", "cars"][..], &rule].concat());
-        assert!(code != Some(0) && error.contains(why), "{error}");
+            cluster.run_as("root", &[&["acl", "create", "cars"][..], &rule].concat());
+        assert!(code != Some(0) && error.contains(reason), "{error}");
     }
 }
 
 /// promise: bounded
 #[test]
 fn shared_subscriptions_count_against_the_limit_on_groups() {
-    let ([first, second], _brokers, cluster) = fleet();
-    cluster.ok(&["acl", "create", "cars", "--allow=subscribe", "--group=MQTT-cars-*"]);
-    cluster.ok(&["user", "alter", "cars", "--max-groups=1"]);
-    assert_eq!(device(&first, "cars", "1").subscribe("$share/cars/cars/1/a", 0), 0);
-    let mut again = device(&second, "cars", "1");
+    let ([first, second], _brokers, cluster) = start_cluster();
+    cluster.run_ok(&["acl", "create", "cars", "--allow=subscribe", "--group=MQTT-cars-*"]);
+    cluster.run_ok(&["user", "alter", "cars", "--max-groups=1"]);
+    assert_eq!(connect_device(&first, "cars", "1").subscribe("$share/cars/cars/1/a", 0), 0);
+    let mut again = connect_device(&second, "cars", "1");
     assert_eq!(again.subscribe("$share/cars/cars/1/b", 1), 0x97);
     assert_eq!(again.subscribe("$share/cars/cars/1/a", 1), 1);
-    assert_eq!(device(&second, "root", "all").subscribe("$share/other/cars/#", 1), 1);
-    cluster.site.runtime().block_on(async {
+    assert_eq!(connect_device(&second, "root", "all").subscribe("$share/other/cars/#", 1), 1);
+    cluster.servers.runtime().block_on(async {
         let spec = ringmq::GroupSpec::new("MQTT-cars-own").max_attempts(1);
-        let created = connect(&cluster, "cars").await.admin().create_group(spec).await;
+        let created = connect_as(&cluster, "cars").await.admin().create_group(spec).await;
         assert_eq!(
             created.unwrap_err().kind(),
             ErrorKind::Denied,
@@ -137,56 +152,65 @@ fn shared_subscriptions_count_against_the_limit_on_groups() {
 
 #[test]
 fn a_resumed_session_keeps_its_subscription_but_creates_no_group_beyond_the_limit() {
-    let ([first, second], _brokers, cluster) = fleet();
-    cluster.ok(&["acl", "create", "cars", "--allow=subscribe", "--group=MQTT-cars-*"]);
-    cluster.ok(&["user", "alter", "cars", "--max-groups=1"]);
-    let session = |gateway: &Process, is_present| {
-        let address = gateway.value("mqtt").parse().unwrap();
+    let ([first, second], _brokers, cluster) = start_cluster();
+    cluster.run_ok(&["acl", "create", "cars", "--allow=subscribe", "--group=MQTT-cars-*"]);
+    cluster.run_ok(&["user", "alter", "cars", "--max-groups=1"]);
+    let session = |gateway: &ServerProcess, is_present| {
+        let address = gateway.ready_value("mqtt").parse().unwrap();
         let mut socket =
-            Socket::connect(address, Version::V5_0, "1", ("cars", &password("cars"))).unwrap();
-        assert_eq!(next(&mut socket), Control::Connack { code: 0, is_present });
+            RawMqttClient::connect(address, Version::V5_0, "1", ("cars", &password("cars")))
+                .unwrap();
+        assert_eq!(
+            next_packet(&mut socket),
+            ControlPacket::Connack { code: 0, session_present: is_present }
+        );
         socket
     };
     let mut car = session(&first, false);
-    let subscribe = Control::Subscribe { id: 1, filter: "$share/cars/cars/1/a".to_owned(), qos: 1 };
+    let subscribe =
+        ControlPacket::Subscribe { id: 1, filter: "$share/cars/cars/1/a".to_owned(), qos: 1 };
     car.send(&subscribe);
-    assert_eq!(next(&mut car), Control::Suback { id: 1, code: 1 });
-    car.send(&Control::Disconnect { code: 0 });
-    eventually("the gateway closes the connection", || car.poll(PATIENCE).is_none());
+    assert_eq!(next_packet(&mut car), ControlPacket::Suback { id: 1, code: 1 });
+    car.send(&ControlPacket::Disconnect { code: 0 });
+    eventually("the gateway closes the connection", || car.poll(WAIT_TIMEOUT).is_none());
     drop(first);
 
-    let runtime = cluster.site.runtime();
-    let admin = runtime.block_on(connect(&cluster, "root")).admin();
+    let runtime = cluster.servers.runtime();
+    let admin = runtime.block_on(connect_as(&cluster, "root")).admin();
     let groups = || -> Vec<String> {
         runtime.block_on(admin.group_settings("MQTT-cars-")).unwrap().into_keys().collect()
     };
     let [shared] = groups().try_into().unwrap();
     eventually("it is deleted", || runtime.block_on(admin.delete_group(&shared)).is_ok());
-    cluster.ok(&["group", "create", "MQTT-cars-other"]);
+    cluster.run_ok(&["group", "create", "MQTT-cars-other"]);
     let mut car = session(&second, true);
     // Many clients subscribe again after every CONNECT.
     car.send(&subscribe);
-    assert_eq!(next(&mut car), Control::Suback { id: 1, code: 0x97 });
+    assert_eq!(next_packet(&mut car), ControlPacket::Suback { id: 1, code: 0x97 });
     assert_eq!(groups(), ["MQTT-cars-other"]);
-    cluster.ok(&["user", "alter", "cars", "--max-groups=2"]);
+    cluster.run_ok(&["user", "alter", "cars", "--max-groups=2"]);
     eventually("the subscription continues", || groups().contains(&shared));
 }
 
 /// promise: teams
 #[test]
 fn a_gateway_that_was_frozen_delivers_nothing_to_a_user_who_was_deleted_meanwhile() {
-    let ([first, second], _brokers, cluster) = fleet();
-    let (mut car, mut stays) = (device(&first, "cars", "1"), device(&first, "root", "stays"));
+    let ([first, second], _brokers, cluster) = start_cluster();
+    let mut car = connect_device(&first, "cars", "1");
+    let mut stays = connect_device(&first, "root", "stays");
     assert_eq!([car.subscribe("cars/1/#", 1), stays.subscribe("cars/1/#", 1)], [1, 1]);
-    let mut root = device(&second, "root", "sender");
-    assert_eq!(publishes(&mut root, "cars/1/early", 1, false), 0);
-    assert_eq!([&mut car, &mut stays].map(|it| it.arrived().unwrap().name), ["cars/1/early"; 2]);
+    let mut root = connect_device(&second, "root", "sender");
+    assert_eq!(publish_reason_code(&mut root, "cars/1/early", 1, false), 0);
+    assert_eq!(
+        [&mut car, &mut stays].map(|it| it.next_message().unwrap().topic),
+        ["cars/1/early"; 2]
+    );
     first.freeze();
-    cluster.ok(&["user", "rm", "cars"]);
-    // The time within which access must end.
+    cluster.run_ok(&["user", "rm", "cars"]);
+    // Wait for the time within which a revocation must take effect.
     std::thread::sleep(std::time::Duration::from_secs(2));
-    assert_eq!(publishes(&mut root, "cars/1/late", 1, false), 0);
+    assert_eq!(publish_reason_code(&mut root, "cars/1/late", 1, false), 0);
     first.thaw();
     assert!(matches!(car.read(), Some(Packet::V5_0Disconnect(_))));
-    assert_eq!(stays.arrived().unwrap().name, "cars/1/late");
+    assert_eq!(stays.next_message().unwrap().topic, "cars/1/late");
 }

@@ -1,25 +1,25 @@
-//! `docs/internals/guarantees.md`, "MQTT": the order of a publisher's messages, whatever their names.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! `docs/internals/guarantees.md`, "MQTT": the order of a publisher's messages, across MQTT topics.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::gateway_site;
+use super::gateway_cluster;
 use ringmq::Client;
-use ringmq_tests::mqtt::{Mqtt, Version};
-use ringmq_tests::server::Process;
-use ringmq_tests::site::Site;
+use ringmq_tests::mqtt::{MqttTestClient, Version};
+use ringmq_tests::server::ServerProcess;
+use ringmq_tests::test_cluster::TestCluster;
 use ringmq_tests::wait::{until, until_ok};
 
-fn connect(gateway: &Process, client: &str) -> Mqtt {
-    Mqtt::connect(gateway.value("mqtt").parse().unwrap(), Version::V5_0, client)
+fn connect(gateway: &ServerProcess, client: &str) -> MqttTestClient {
+    MqttTestClient::connect(gateway.ready_value("mqtt").parse().unwrap(), Version::V5_0, client)
 }
 
 #[test]
-fn a_publishers_messages_keep_their_order_across_names_and_retain_flags() {
-    keeps_order(&[]);
-    keeps_order(&["--created-queues=8", "--mqtt-order=publisher"]);
+fn a_publishers_messages_keep_their_order_across_topics_and_retain_flags() {
+    assert_publisher_order(&[]);
+    assert_publisher_order(&["--created-queues=8", "--mqtt-order=publisher"]);
 }
 
-fn keeps_order(flags: &[&str]) {
-    let site = gateway_site(flags).with_gateway(flags);
+fn assert_publisher_order(flags: &[&str]) {
+    let site = gateway_cluster(flags).with_gateway(flags);
     let mut host = connect(&site.gateways[1], "host");
     assert_eq!(host.subscribe("#", 1), 1);
     let mut node = connect(site.gateway(), "node");
@@ -32,39 +32,40 @@ fn keeps_order(flags: &[&str]) {
             }
         }
         for (number, name) in names.iter().enumerate() {
-            assert_eq!(node.acknowledged(), Some(0));
-            let arrived = host.arrived().unwrap();
-            assert_eq!((&arrived.name, arrived.body), (name, vec![round, number as u8]));
+            assert_eq!(node.wait_for_ack(), Some(0));
+            let arrived = host.next_message().unwrap();
+            assert_eq!((&arrived.topic, arrived.body), (name, vec![round, number as u8]));
         }
     }
     assert_eq!(host.subscribe("node/2", 1), 1);
-    assert_eq!(host.arrived().unwrap().body, [3, 52], "the last one is retained");
-    site.end();
+    assert_eq!(host.next_message().unwrap().body, [3, 52], "the last one is retained");
+    site.shut_down();
 }
 
 #[test]
 fn a_subscription_gets_nothing_older_from_a_gateway_that_lags() {
-    let site = gateway_site(&[]).with_gateway(&[]);
-    let (mut service, slow) = (connect(site.gateway(), "service"), &site.gateways[1]);
+    let site = gateway_cluster(&[]).with_gateway(&[]);
+    let mut service = connect(site.gateway(), "service");
+    let slow = &site.gateways[1];
     let mut device = connect(slow, "device");
     assert_eq!(device.subscribe("other", 1), 1);
     slow.freeze();
     for _ in 0..100 {
         (0..50).for_each(|_| service.begin_publish("command", 1, b"old"));
-        (0..50).for_each(|_| assert_eq!(service.acknowledged(), Some(0)));
+        (0..50).for_each(|_| assert_eq!(service.wait_for_ack(), Some(0)));
     }
     slow.thaw();
     assert_eq!(device.subscribe("command", 1), 1);
     service.publish("command", b"new");
-    assert_eq!(device.arrived().unwrap().body, b"new");
-    site.end();
+    assert_eq!(device.next_message().unwrap().body, b"new");
+    site.shut_down();
 }
 
 #[test]
 fn a_created_topic_keeps_its_one_queue_through_a_drain_and_an_outage() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let brokers = ["broker-a", "broker-b"];
-    let mut site = Site::of(folder.path(), &brokers, &["--auto-create-topics=true"]);
+    let mut site = TestCluster::from_brokers(dir.path(), &brokers, &["--auto-create-topics=true"]);
     site.run(async |client| {
         until("both register", async || client.admin().brokers().await.unwrap().len() == 2).await
     });

@@ -1,23 +1,24 @@
-//! `docs/internals/guarantees.md`, "MQTT": the broker of the messages is offline, and that of the sessions is not.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! `docs/internals/guarantees.md`, "MQTT": the broker that stores the messages is offline, while
+//! the one that stores the sessions is online.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::lost_brokers::wait_for_masters;
 use super::mqtt_gateways::two_brokers;
-use super::mqtt_sessions::{address, resumed};
+use super::mqtt_sessions::{connect_persistent, mqtt_address};
 use ringmq::{Queue, TopicSpec};
 use ringmq_schema::names::MQTT_SESSION_TOPIC;
 use ringmq_tests::mqtt::packet::{MessageExpiryInterval, Qos, v3_1_1};
-use ringmq_tests::mqtt::{Control, Mqtt, Socket, Version};
-use ringmq_tests::remoting::gateway;
-use ringmq_tests::server::Process;
-use ringmq_tests::site::Site;
+use ringmq_tests::mqtt::{ControlPacket, MqttTestClient, RawMqttClient, Version};
+use ringmq_tests::remoting::start_gateway;
+use ringmq_tests::server::ServerProcess;
+use ringmq_tests::test_cluster::TestCluster;
 use ringmq_tests::wait::{eventually, until};
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Sessions and `other/#` are on broker a. All other messages are on broker b, whose number is 1.
-fn site(folder: &tempfile::TempDir) -> Site {
-    let site = two_brokers(folder);
+/// Sessions and `other/#` are on broker a. All other messages are on broker b, whose index is 1.
+fn start_cluster(dir: &tempfile::TempDir) -> TestCluster {
+    let site = two_brokers(dir);
     for (topic, broker) in [("other", "a"), ("mqtt", "b")] {
         let spec = TopicSpec::new(topic).queues(1).on_broker(broker);
         site.run(async |client| client.admin().create_topic(spec).await.unwrap());
@@ -25,32 +26,34 @@ fn site(folder: &tempfile::TempDir) -> Site {
     site
 }
 
-fn new_gateway(site: &Site, more: &[&str]) -> Process {
-    gateway(&site.namesrv(), &[&["--mqtt-topics=#=mqtt;other/#=other"], more].concat())
+fn new_gateway(site: &TestCluster, flags: &[&str]) -> ServerProcess {
+    start_gateway(&site.namesrv(), &[&["--mqtt-topics=#=mqtt;other/#=other"], flags].concat())
 }
 
-fn stored(site: &Site) -> Vec<String> {
+fn stored_bodies(site: &TestCluster) -> Vec<String> {
     let queue = Queue::new("mqtt", "b", 0);
     let pulled = site.run(async |client| client.admin().pull(&queue, 0, 100).await.unwrap());
     pulled.records.iter().map(|record| String::from_utf8_lossy(record.body()).into()).collect()
 }
 
-/// A connection of a persistent session that responds to nothing by itself.
-struct Device {
-    socket: Socket,
-    packets: VecDeque<Control>,
+/// A connection of a persistent session that sends no acknowledgements automatically.
+struct MqttDevice {
+    socket: RawMqttClient,
+    packets: VecDeque<ControlPacket>,
 }
 
-impl Device {
-    fn connect(gateway: &Process, client: &str) -> Device {
-        let socket = Socket::connect(address(gateway), Version::V5_0, client, ("u", "p")).unwrap();
-        let mut device = Device { socket, packets: VecDeque::new() };
-        let connack = device.next();
-        assert!(matches!(connack, Control::Connack { code: 0, .. }), "{connack:?}");
+impl MqttDevice {
+    fn connect(gateway: &ServerProcess, client: &str) -> MqttDevice {
+        let socket =
+            RawMqttClient::connect(mqtt_address(gateway), Version::V5_0, client, ("u", "p"))
+                .unwrap();
+        let mut device = MqttDevice { socket, packets: VecDeque::new() };
+        let connack = device.next_packet();
+        assert!(matches!(connack, ControlPacket::Connack { code: 0, .. }), "{connack:?}");
         device
     }
 
-    fn next(&mut self) -> Control {
+    fn next_packet(&mut self) -> ControlPacket {
         eventually("a packet comes", || {
             if self.packets.is_empty() {
                 self.packets.extend(self.socket.poll(Duration::from_millis(100)).unwrap());
@@ -60,133 +63,157 @@ impl Device {
         self.packets.pop_front().unwrap()
     }
 
-    fn ask(&mut self, packet: &Control) -> Control {
+    fn request(&mut self, packet: &ControlPacket) -> ControlPacket {
         self.socket.send(packet);
-        self.next()
+        self.next_packet()
     }
 
     /// Returns when the gateway has given the message to its producer, or has tried for half a second.
-    fn hand_in(&mut self, packet: &Control) {
+    fn send_and_sync(&mut self, packet: &ControlPacket) {
         self.socket.send(packet);
-        assert_eq!(self.ask(&Control::Pingreq), Control::Pingresp);
+        assert_eq!(self.request(&ControlPacket::Pingreq), ControlPacket::Pingresp);
     }
 }
 
-fn publish(id: u16, qos: u8, body: &str, is_duplicate: bool) -> Control {
-    Control::Publish { id, qos, is_duplicate, topic: "sensor".to_owned(), body: body.to_owned() }
+fn publish_packet(id: u16, qos: u8, body: &str, is_duplicate: bool) -> ControlPacket {
+    ControlPacket::Publish {
+        id,
+        qos,
+        is_duplicate,
+        topic: "sensor".to_owned(),
+        body: body.to_owned(),
+    }
 }
 
 #[test]
 fn a_send_that_outlives_its_connection_is_not_stored_after_the_resent_message() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut site = site(&folder);
+    let dir = tempfile::tempdir().unwrap();
+    let mut site = start_cluster(&dir);
     let [late, other] = [(); 2].map(|()| new_gateway(&site, &["--mqtt-send-timeout=5m"]));
-    let [mut sensor, mut neighbour] = ["sensor", "neighbour"].map(|id| Device::connect(&late, id));
-    assert_eq!(sensor.ask(&publish(9, 1, "first", false)), Control::Puback { id: 9, code: 0 });
+    let [mut sensor, mut neighbour] =
+        ["sensor", "neighbour"].map(|id| MqttDevice::connect(&late, id));
+    assert_eq!(
+        sensor.request(&publish_packet(9, 1, "first", false)),
+        ControlPacket::Puback { id: 9, code: 0 }
+    );
     site.kill(1);
-    // They share batches.
+    // The messages of both clients share producer batches.
     for id in 1..=3 {
-        sensor.hand_in(&publish(id, 2, &format!("s{id}"), false));
-        neighbour.hand_in(&publish(id, 2, &format!("n{id}"), false));
+        sensor.send_and_sync(&publish_packet(id, 2, &format!("s{id}"), false));
+        neighbour.send_and_sync(&publish_packet(id, 2, &format!("n{id}"), false));
     }
     late.freeze();
     site.restart(1);
-    let mut moved = Device::connect(&other, "sensor");
+    let mut moved = MqttDevice::connect(&other, "sensor");
     for id in 1..=3 {
-        let resent = publish(id, 2, &format!("s{id}"), true);
-        assert_eq!(moved.ask(&resent), Control::Pubrec { id, code: 0 });
+        let resent = publish_packet(id, 2, &format!("s{id}"), true);
+        assert_eq!(moved.request(&resent), ControlPacket::Pubrec { id, code: 0 });
     }
     site.kill(1);
     site.restart(1);
     late.thaw();
-    (1..=3).for_each(|id| assert_eq!(neighbour.next(), Control::Pubrec { id, code: 0 }));
-    assert_eq!(stored(&site), ["first", "s1", "s2", "s3", "n1", "n2", "n3"]);
-    site.end();
+    (1..=3)
+        .for_each(|id| assert_eq!(neighbour.next_packet(), ControlPacket::Pubrec { id, code: 0 }));
+    assert_eq!(stored_bodies(&site), ["first", "s1", "s2", "s3", "n1", "n2", "n3"]);
+    site.shut_down();
 }
 
 #[test]
 fn a_ping_overtakes_resent_messages_that_wait_for_their_broker() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut site = site(&folder);
+    let dir = tempfile::tempdir().unwrap();
+    let mut site = start_cluster(&dir);
     let patient = new_gateway(&site, &["--mqtt-send-timeout=5m"]);
-    let mut sensor = Device::connect(&patient, "sensor");
-    assert_eq!(sensor.ask(&publish(9, 1, "first", false)), Control::Puback { id: 9, code: 0 });
+    let mut sensor = MqttDevice::connect(&patient, "sensor");
+    assert_eq!(
+        sensor.request(&publish_packet(9, 1, "first", false)),
+        ControlPacket::Puback { id: 9, code: 0 }
+    );
     site.kill(1);
     for id in 1..=2 {
-        sensor.socket.send(&publish(id, 2, &format!("s{id}"), true));
-        assert_eq!(sensor.ask(&Control::Pingreq), Control::Pingresp);
+        sensor.socket.send(&publish_packet(id, 2, &format!("s{id}"), true));
+        assert_eq!(sensor.request(&ControlPacket::Pingreq), ControlPacket::Pingresp);
     }
     site.restart(1);
-    (1..=2).for_each(|id| assert_eq!(sensor.next(), Control::Pubrec { id, code: 0 }));
-    assert_eq!(stored(&site), ["first", "s1", "s2"]);
-    site.end();
+    (1..=2).for_each(|id| assert_eq!(sensor.next_packet(), ControlPacket::Pubrec { id, code: 0 }));
+    assert_eq!(stored_bodies(&site), ["first", "s1", "s2"]);
+    site.shut_down();
 }
 
 #[test]
-fn a_send_with_an_unknown_outcome_ends_the_connection_instead_of_being_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = site(&folder);
-    let hasty = new_gateway(&site, &["--mqtt-send-timeout=3s"]);
+fn a_send_with_an_unknown_outcome_closes_the_connection_instead_of_being_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let site = start_cluster(&dir);
+    let short_timeout = new_gateway(&site, &["--mqtt-send-timeout=3s"]);
     let other = new_gateway(&site, &[]);
-    let mut watcher = resumed(&other, Version::V5_0, "watcher", false);
+    let mut watcher = connect_persistent(&other, Version::V5_0, "watcher", false);
     assert_eq!(watcher.subscribe("sensor", 1), 1);
-    let mut sensor = Device::connect(&hasty, "sensor");
-    assert_eq!(sensor.ask(&publish(9, 1, "first", false)), Control::Puback { id: 9, code: 0 });
-    site.running(1).freeze();
-    assert_eq!(sensor.ask(&publish(1, 2, "on", false)), Control::Disconnect { code: 0x89 });
-    site.running(1).thaw();
-    let mut sensor = Device::connect(&other, "sensor");
-    assert_eq!(sensor.ask(&publish(1, 2, "on", true)), Control::Pubrec { id: 1, code: 0 });
-    assert_eq!(stored(&site), ["first", "on"]);
-    site.end();
+    let mut sensor = MqttDevice::connect(&short_timeout, "sensor");
+    assert_eq!(
+        sensor.request(&publish_packet(9, 1, "first", false)),
+        ControlPacket::Puback { id: 9, code: 0 }
+    );
+    site.broker_at(1).freeze();
+    assert_eq!(
+        sensor.request(&publish_packet(1, 2, "on", false)),
+        ControlPacket::Disconnect { code: 0x89 }
+    );
+    site.broker_at(1).thaw();
+    let mut sensor = MqttDevice::connect(&other, "sensor");
+    assert_eq!(
+        sensor.request(&publish_packet(1, 2, "on", true)),
+        ControlPacket::Pubrec { id: 1, code: 0 }
+    );
+    assert_eq!(stored_bodies(&site), ["first", "on"]);
+    site.shut_down();
 }
 
 #[test]
 fn sessions_resume_and_subscribe_while_their_topic_is_offline() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut site = site(&folder);
+    let dir = tempfile::tempdir().unwrap();
+    let mut site = start_cluster(&dir);
     let [first, second, third] = [(); 3].map(|()| new_gateway(&site, &[]));
-    let mut service = Mqtt::connect(address(&first), Version::V5_0, "service");
-    let mut lamp = resumed(&first, Version::V5_0, "lamp", false);
+    let mut service = MqttTestClient::connect(mqtt_address(&first), Version::V5_0, "service");
+    let mut lamp = connect_persistent(&first, Version::V5_0, "lamp", false);
     for filter in ["lamp", "other/lamp", "$share/lamps/jobs"] {
         assert_eq!(lamp.subscribe(filter, 1), 1);
     }
-    lamp.leave();
+    lamp.disconnect();
     ["lamp", "other/lamp"].iter().for_each(|name| service.publish(name, b"missed"));
     service.publish("door", b"old");
     site.kill(1);
     wait_for_masters(&site, 1);
 
-    let mut lamp = resumed(&second, Version::V5_0, "lamp", true);
-    assert_eq!(lamp.arrived().unwrap().name, "other/lamp");
+    let mut lamp = connect_persistent(&second, Version::V5_0, "lamp", true);
+    assert_eq!(lamp.next_message().unwrap().topic, "other/lamp");
     let [mut door, mut absent] =
-        ["door", "absent"].map(|id| resumed(&second, Version::V5_0, id, false));
+        ["door", "absent"].map(|id| connect_persistent(&second, Version::V5_0, id, false));
     assert_eq!([door.subscribe("door", 1), absent.subscribe("door", 1)], [1, 1]);
-    absent.leave();
+    absent.disconnect();
     site.restart(1);
     service.publish("door", b"new");
-    assert_eq!(door.arrived().unwrap().body, b"new");
-    assert_eq!(lamp.arrived().unwrap().body, b"missed");
+    assert_eq!(door.next_message().unwrap().body, b"new");
+    assert_eq!(lamp.next_message().unwrap().body, b"missed");
     service.publish("jobs", b"job");
-    assert_eq!(lamp.arrived().unwrap().body, b"job");
+    assert_eq!(lamp.next_message().unwrap().body, b"job");
 
-    // It has never had a place in the queue, and its gateway has never read it.
+    // The session `absent` has never had an offset in the queue, and its new gateway has never read
+    // that queue.
     site.kill(1);
     wait_for_masters(&site, 1);
-    let mut absent = resumed(&third, Version::V5_0, "absent", true);
+    let mut absent = connect_persistent(&third, Version::V5_0, "absent", true);
     site.restart(1);
     service.publish("door", b"last");
-    assert_eq!([(); 2].map(|()| absent.arrived().unwrap().body), [&b"new"[..], b"last"]);
-    site.end();
+    assert_eq!([(); 2].map(|()| absent.next_message().unwrap().body), [&b"new"[..], b"last"]);
+    site.shut_down();
 }
 
 #[test]
 fn a_subscription_during_an_outage_gets_nothing_that_its_gateway_had_not_read() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut site = site(&folder);
+    let dir = tempfile::tempdir().unwrap();
+    let mut site = start_cluster(&dir);
     let [lagging, other] = [(); 2].map(|()| new_gateway(&site, &[]));
-    let mut service = Mqtt::connect(address(&other), Version::V5_0, "service");
-    let mut door = resumed(&lagging, Version::V5_0, "door", false);
+    let mut service = MqttTestClient::connect(mqtt_address(&other), Version::V5_0, "service");
+    let mut door = connect_persistent(&lagging, Version::V5_0, "door", false);
     assert_eq!(door.subscribe("bell", 1), 1);
     lagging.freeze();
     (0..5).for_each(|_| service.publish("door", b"old"));
@@ -195,46 +222,51 @@ fn a_subscription_during_an_outage_gets_nothing_that_its_gateway_had_not_read() 
     assert_eq!(door.subscribe("door", 1), 1);
     site.restart(1);
     service.publish("door", b"new");
-    assert_eq!(door.arrived().unwrap().body, b"new");
-    site.end();
+    assert_eq!(door.next_message().unwrap().body, b"new");
+    site.shut_down();
 }
 
 #[test]
 fn a_qos_2_delivery_is_completed_after_its_expiry_and_after_an_unsubscribe() {
     const EXPIRY: u32 = 3;
-    let folder = tempfile::tempdir().unwrap();
-    let site = site(&folder);
+    let dir = tempfile::tempdir().unwrap();
+    let site = start_cluster(&dir);
     let [first, second] = [(); 2].map(|()| new_gateway(&site, &[]));
-    let mut service = Mqtt::connect(address(&first), Version::V5_0, "service");
-    let mut lamp = Device::connect(&first, "lamp");
+    let mut service = MqttTestClient::connect(mqtt_address(&first), Version::V5_0, "service");
+    let mut lamp = MqttDevice::connect(&first, "lamp");
     let mut sent = Vec::new();
-    // No subscription is left for the RingMQ topic of the first.
+    // After the UNSUBSCRIBEs, no subscription is left for the RingMQ topic of `other/ended`.
     for name in ["other/ended", "ended", "expired"] {
-        let subscribe = Control::Subscribe { id: 1, filter: name.to_owned(), qos: 2 };
-        assert_eq!(lamp.ask(&subscribe), Control::Suback { id: 1, code: 2 });
+        let subscribe = ControlPacket::Subscribe { id: 1, filter: name.to_owned(), qos: 2 };
+        assert_eq!(lamp.request(&subscribe), ControlPacket::Suback { id: 1, code: 2 });
         let expiry = MessageExpiryInterval::new(if name == "expired" { EXPIRY } else { 600 });
-        service.begin(name, 2, false, b"on", vec![expiry.unwrap().into()]);
-        assert_eq!(service.acknowledged(), Some(0));
-        let Control::Publish { id, topic, body, .. } = lamp.next() else { panic!("a message") };
-        sent.push(Control::Publish { id, qos: 2, is_duplicate: true, topic, body });
+        service.send_publish(name, 2, false, b"on", vec![expiry.unwrap().into()]);
+        assert_eq!(service.wait_for_ack(), Some(0));
+        let ControlPacket::Publish { id, topic, body, .. } = lamp.next_packet() else {
+            panic!("a message")
+        };
+        sent.push(ControlPacket::Publish { id, qos: 2, is_duplicate: true, topic, body });
     }
     let published = Instant::now();
     for filter in ["other/ended", "ended"].map(str::to_owned) {
-        assert_eq!(lamp.ask(&Control::Unsubscribe { id: 1, filter }), Control::Unsuback { id: 1 });
+        assert_eq!(
+            lamp.request(&ControlPacket::Unsubscribe { id: 1, filter }),
+            ControlPacket::Unsuback { id: 1 }
+        );
     }
     eventually("the last one has expired", || published.elapsed().as_secs() >= EXPIRY.into());
     for gateway in [&second, &first] {
-        let mut lamp = Device::connect(gateway, "lamp");
-        let again = [(); 3].map(|()| lamp.next());
+        let mut lamp = MqttDevice::connect(gateway, "lamp");
+        let again = [(); 3].map(|()| lamp.next_packet());
         assert!(sent.iter().all(|one| again.contains(one)), "{again:?}");
     }
-    site.end();
+    site.shut_down();
 }
 
 #[test]
 fn a_resent_message_does_not_wait_for_a_broker_without_queues_of_its_topic() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut site = site(&folder);
+    let dir = tempfile::tempdir().unwrap();
+    let mut site = start_cluster(&dir);
     site.run(async |client| client.admin().fix_topic("mqtt").await.unwrap());
     site.stop(0);
     site.start(0);
@@ -243,20 +275,23 @@ fn a_resent_message_does_not_wait_for_a_broker_without_queues_of_its_topic() {
         until("broker a has the topic too", is_on_both).await;
     });
     let gateway = new_gateway(&site, &[]);
-    let mut sensor = Device::connect(&gateway, "sensor");
-    assert_eq!(sensor.ask(&publish(1, 2, "on", true)), Control::Pubrec { id: 1, code: 0 });
-    assert_eq!(stored(&site), ["on"]);
-    site.end();
+    let mut sensor = MqttDevice::connect(&gateway, "sensor");
+    assert_eq!(
+        sensor.request(&publish_packet(1, 2, "on", true)),
+        ControlPacket::Pubrec { id: 1, code: 0 }
+    );
+    assert_eq!(stored_bodies(&site), ["on"]);
+    site.shut_down();
 }
 
 #[test]
 fn a_will_outlasts_an_outage_that_is_longer_than_the_send_timeout() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut site = site(&folder);
+    let dir = tempfile::tempdir().unwrap();
+    let mut site = start_cluster(&dir);
     let gateway = new_gateway(&site, &["--mqtt-send-timeout=2s"]);
-    let mut watcher = Mqtt::connect(address(&gateway), Version::V5_0, "watcher");
+    let mut watcher = MqttTestClient::connect(mqtt_address(&gateway), Version::V5_0, "watcher");
     assert_eq!(watcher.subscribe("state", 1), 1);
-    let mut lamp = Mqtt::open(address(&gateway), Version::V3_1_1);
+    let mut lamp = MqttTestClient::open(mqtt_address(&gateway), Version::V3_1_1);
     let connect = v3_1_1::Connect::builder().client_id("lamp").unwrap();
     let connect = connect.will_message("state", b"offline".to_vec(), Qos::AtLeastOnce, false);
     lamp.send(connect.unwrap().build().unwrap());
@@ -265,29 +300,30 @@ fn a_will_outlasts_an_outage_that_is_longer_than_the_send_timeout() {
     drop(lamp);
     eventually("the first attempt fails", || gateway.log().contains("the will of an MQTT client"));
     site.restart(1);
-    assert_eq!(watcher.arrived().unwrap().body, b"offline");
-    site.end();
+    assert_eq!(watcher.next_message().unwrap().body, b"offline");
+    site.shut_down();
 }
 
 #[test]
 fn a_connect_that_fails_at_its_last_write_costs_the_session_no_message() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut site = site(&folder);
+    let dir = tempfile::tempdir().unwrap();
+    let mut site = start_cluster(&dir);
     let first = new_gateway(&site, &[]);
     let second =
         new_gateway(&site, &["--mqtt-send-timeout=3s", "--mqtt-checkpoint-interval=200ms"]);
-    let mut lamp = resumed(&first, Version::V5_0, "lamp", false);
+    let mut lamp = connect_persistent(&first, Version::V5_0, "lamp", false);
     assert_eq!([lamp.subscribe("lamp", 1), lamp.subscribe("other/lamp", 1)], [1, 1]);
-    lamp.leave();
+    lamp.disconnect();
     assert_eq!(first.terminate(), Some(0));
-    // For its sake, the gateway reads the topic and writes checkpoints.
-    let mut service = resumed(&second, Version::V5_0, "service", false);
+    // This session makes the gateway read the topic and write checkpoints.
+    let mut service = connect_persistent(&second, Version::V5_0, "service", false);
     assert_eq!(service.subscribe("other/replies", 1), 1);
     service.publish("other/lamp", b"missed");
     site.kill(1);
     wait_for_masters(&site, 1);
 
-    let (runtime, client) = (site.runtime(), site.runtime().block_on(site.client()));
+    let runtime = site.runtime();
+    let client = site.runtime().block_on(site.client());
     let admin = client.admin();
     let records = || {
         let found = runtime.block_on(admin.find_messages(MQTT_SESSION_TOPIC, "session//lamp"));
@@ -295,7 +331,8 @@ fn a_connect_that_fails_at_its_last_write_costs_the_session_no_message() {
     };
     let before = records();
     // Between its claim and its last write, the gateway waits for the offline topic.
-    let socket = Socket::connect(address(&second), Version::V5_0, "lamp", ("u", "p")).unwrap();
+    let socket =
+        RawMqttClient::connect(mqtt_address(&second), Version::V5_0, "lamp", ("u", "p")).unwrap();
     let written = || {
         let stats = runtime.block_on(admin.topic_stats(MQTT_SESSION_TOPIC)).unwrap();
         stats.iter().map(|queue| queue.max_offset).sum::<u64>()
@@ -306,13 +343,13 @@ fn a_connect_that_fails_at_its_last_write_costs_the_session_no_message() {
     };
     eventually("the session is claimed", || records() > before);
     wait_for_checkpoints(1);
-    site.running(0).freeze();
-    Device { socket, packets: VecDeque::new() }.next();
-    site.running(0).thaw();
+    site.broker_at(0).freeze();
+    MqttDevice { socket, packets: VecDeque::new() }.next_packet();
+    site.broker_at(0).thaw();
     wait_for_checkpoints(25);
 
-    let mut lamp = resumed(&second, Version::V5_0, "lamp", true);
+    let mut lamp = connect_persistent(&second, Version::V5_0, "lamp", true);
     service.publish("other/lamp", b"new");
-    assert_eq!(lamp.arrived().unwrap().body, b"missed");
-    site.end();
+    assert_eq!(lamp.next_message().unwrap().body, b"missed");
+    site.shut_down();
 }

@@ -1,136 +1,150 @@
-//! `docs/internals/guarantees.md`, "MQTT": messages that are kept for later subscribers, on real processes.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! `docs/internals/guarantees.md`, "MQTT": retained messages, on real processes.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::gateway_site;
+use super::gateway_cluster;
 use ringmq_tests::mqtt::packet::{MessageExpiryInterval, Qos, RetainHandling, SubOpts};
-use ringmq_tests::mqtt::{Mqtt, Version};
-use ringmq_tests::remoting::gateway;
-use ringmq_tests::site::Site;
+use ringmq_tests::mqtt::{MqttTestClient, Version};
+use ringmq_tests::remoting::start_gateway;
+use ringmq_tests::test_cluster::TestCluster;
 use ringmq_tests::wait::eventually;
 
 const VERSIONS: [Version; 2] = [Version::V3_1_1, Version::V5_0];
 
-fn two_gateways(flags: &[&str]) -> Site {
-    gateway_site(flags).with_gateway(flags)
+fn two_gateways(flags: &[&str]) -> TestCluster {
+    gateway_cluster(flags).with_gateway(flags)
 }
 
-fn connect(site: &Site, gateway: usize, version: Version, client: &str) -> Mqtt {
-    Mqtt::connect(site.gateways[gateway].value("mqtt").parse().unwrap(), version, client)
+fn connect(site: &TestCluster, gateway: usize, version: Version, client: &str) -> MqttTestClient {
+    MqttTestClient::connect(
+        site.gateways[gateway].ready_value("mqtt").parse().unwrap(),
+        version,
+        client,
+    )
 }
 
-/// The next messages, sorted: their names, bodies and flags.
-fn arrived(client: &mut Mqtt, count: usize) -> Vec<(String, Vec<u8>, bool)> {
-    let mut all: Vec<_> = (0..count).map(|_| client.arrived().unwrap()).collect();
-    all.sort_by(|a, b| a.name.cmp(&b.name));
-    all.into_iter().map(|arrived| (arrived.name, arrived.body, arrived.retain)).collect()
+/// Receives `count` messages, and returns the topic, body and retain flag of each, sorted by topic.
+fn receive_sorted(client: &mut MqttTestClient, count: usize) -> Vec<(String, Vec<u8>, bool)> {
+    let mut all: Vec<_> = (0..count).map(|_| client.next_message().unwrap()).collect();
+    all.sort_by(|a, b| a.topic.cmp(&b.topic));
+    all.into_iter().map(|arrived| (arrived.topic, arrived.body, arrived.retain)).collect()
 }
 
-fn kept(name: &str, body: &[u8]) -> (String, Vec<u8>, bool) {
-    (name.to_owned(), body.to_vec(), true)
+fn retained_message(topic: &str, body: &[u8]) -> (String, Vec<u8>, bool) {
+    (topic.to_owned(), body.to_vec(), true)
 }
 
 #[test]
-fn later_subscribers_get_the_newest_message_of_each_name_at_every_gateway() {
+fn later_subscribers_get_the_retained_message_of_each_topic_at_every_gateway() {
     let mut site = two_gateways(&[]);
     let large = vec![7; 100_000];
     for (version, room) in VERSIONS.into_iter().zip(["r3", "r5"]) {
         let name = |rest: &str| format!("{room}/{rest}");
         let mut device = connect(&site, 0, version, "device");
-        device.retain(&name("a/lamp"), b"off");
-        device.retain(&name("a/lamp"), b"on");
-        device.retain(&name("b/lamp"), &large);
-        device.retain(&name("b/door"), b"open");
+        device.publish_retained(&name("a/lamp"), b"off");
+        device.publish_retained(&name("a/lamp"), b"on");
+        device.publish_retained(&name("b/lamp"), &large);
+        device.publish_retained(&name("b/door"), b"open");
         device.publish(&name("b/lamp"), b"not kept");
         for (gateway, client) in [(0, "here"), (1, "there")] {
             let mut client = connect(&site, gateway, version, client);
             assert_eq!(client.subscribe(&name("+/lamp"), 1), 1);
-            let lamps = [kept(&name("a/lamp"), b"on"), kept(&name("b/lamp"), &large)];
-            assert_eq!(arrived(&mut client, 2), lamps);
+            let lamps = [
+                retained_message(&name("a/lamp"), b"on"),
+                retained_message(&name("b/lamp"), &large),
+            ];
+            assert_eq!(receive_sorted(&mut client, 2), lamps);
             assert_eq!(client.subscribe(&name("b/door"), 0), 0);
-            assert_eq!(arrived(&mut client, 1), [kept(&name("b/door"), b"open")]);
-            // To whoever is connected, a new message is one like any other.
-            device.retain(&name("a/lamp"), b"on");
-            assert_eq!(arrived(&mut client, 1), [(name("a/lamp"), b"on".to_vec(), false)]);
-            client.leave();
+            assert_eq!(
+                receive_sorted(&mut client, 1),
+                [retained_message(&name("b/door"), b"open")]
+            );
+            // Existing subscribers get a new retained message without the retain flag.
+            device.publish_retained(&name("a/lamp"), b"on");
+            assert_eq!(receive_sorted(&mut client, 1), [(name("a/lamp"), b"on".to_vec(), false)]);
+            client.disconnect();
         }
-        // Without a body, it deletes what is kept.
-        device.retain(&name("b/lamp"), b"");
-        device.leave();
+        // An empty payload deletes the retained message.
+        device.publish_retained(&name("b/lamp"), b"");
+        device.disconnect();
     }
     site = site.kill_and_restart();
     site.gateways.remove(0).kill();
-    site.gateways.insert(0, gateway(&site.namesrv(), &[]));
+    site.gateways.insert(0, start_gateway(&site.namesrv(), &[]));
     for gateway in 0..2 {
         let mut client =
             connect(&site, gateway, Version::V5_0, &format!("after a crash {gateway}"));
         assert_eq!(client.subscribe("#", 1), 1);
         let names = [("r3/a/lamp", "on"), ("r3/b/door", "open"), ("r5/a/lamp", "on")];
-        let mut expected: Vec<_> = names.map(|(name, body)| kept(name, body.as_bytes())).into();
-        expected.push(kept("r5/b/door", b"open"));
-        assert_eq!(arrived(&mut client, 4), expected);
-        client.leave();
+        let mut expected: Vec<_> =
+            names.map(|(name, body)| retained_message(name, body.as_bytes())).into();
+        expected.push(retained_message("r5/b/door", b"open"));
+        assert_eq!(receive_sorted(&mut client, 4), expected);
+        client.disconnect();
     }
-    site.end();
+    site.shut_down();
 }
 
 #[test]
-fn subscribers_of_version_5_choose_when_they_get_kept_messages_and_how() {
+fn mqtt_5_subscription_options_control_retained_messages() {
     let site = two_gateways(&[]);
     let mut device = connect(&site, 0, Version::V5_0, "device");
-    device.retain("a", b"1");
+    device.publish_retained("a", b"1");
     let brief = MessageExpiryInterval::new(1).unwrap().into();
     device.begin_retained("b", b"brief", vec![brief]);
-    assert_eq!(device.acknowledged(), Some(0));
+    assert_eq!(device.wait_for_ack(), Some(0));
     let options = |handling| SubOpts::new().set_qos(Qos::AtLeastOnce).set_rh(handling);
     let mut client = connect(&site, 1, Version::V5_0, "client");
-    client.subscribe_as("a", options(RetainHandling::DoNotSendRetained));
-    client.subscribe_as("a", options(RetainHandling::SendRetainedIfNotExists));
+    client.subscribe_with("a", options(RetainHandling::DoNotSendRetained));
+    client.subscribe_with("a", options(RetainHandling::SendRetainedIfNotExists));
     device.publish("a", b"2");
-    assert_eq!(arrived(&mut client, 1), [("a".to_owned(), b"2".to_vec(), false)]);
-    client.subscribe_as("a", options(RetainHandling::SendRetained));
-    assert_eq!(arrived(&mut client, 1), [kept("a", b"1")]);
-    client.subscribe_as("a", options(RetainHandling::DoNotSendRetained).set_rap(true));
-    device.retain("a", b"3");
-    assert_eq!(arrived(&mut client, 1), [kept("a", b"3")]);
+    assert_eq!(receive_sorted(&mut client, 1), [("a".to_owned(), b"2".to_vec(), false)]);
+    client.subscribe_with("a", options(RetainHandling::SendRetained));
+    assert_eq!(receive_sorted(&mut client, 1), [retained_message("a", b"1")]);
+    client.subscribe_with("a", options(RetainHandling::DoNotSendRetained).set_rap(true));
+    device.publish_retained("a", b"3");
+    assert_eq!(receive_sorted(&mut client, 1), [retained_message("a", b"3")]);
     let mut round = 0;
     eventually("the message expires", || {
         let mut late = connect(&site, 1, Version::V5_0, "late");
         late.subscribe("#", 1);
-        // The gateway may read the mark of the last round only now.
-        let first = std::iter::from_fn(|| late.arrived()).find(|one| one.retain).unwrap();
-        // Messages come in the order of their names.
-        assert_eq!((&*first.name, &*first.body), ("a", &b"3"[..]));
+        // The gateway may read the previous round's marker only now.
+        let first = std::iter::from_fn(|| late.next_message()).find(|one| one.retain).unwrap();
+        // Retained messages arrive sorted by MQTT topic.
+        assert_eq!((&*first.topic, &*first.body), ("a", &b"3"[..]));
         round += 1;
         let mark = round.to_string();
         device.publish("c", mark.as_bytes());
-        let mut rest = std::iter::from_fn(|| late.arrived());
-        rest.find(|one| one.retain || one.body == mark.as_bytes()).unwrap().name == "c"
+        let mut rest = std::iter::from_fn(|| late.next_message());
+        rest.find(|one| one.retain || one.body == mark.as_bytes()).unwrap().topic == "c"
     });
-    site.end();
+    site.shut_down();
 }
 
 #[test]
-fn kept_messages_have_limits_and_operators_may_keep_none() {
+fn retained_messages_have_limits_and_can_be_disabled() {
     let site = two_gateways(&["--mqtt-retained-max=2", "--mqtt-retained-bytes-max=10 B"]);
     let mut device = connect(&site, 0, Version::V5_0, "device");
-    device.retain("a", b"1");
-    device.retain("b", b"1");
+    device.publish_retained("a", b"1");
+    device.publish_retained("b", b"1");
     for (name, body, code) in [("c", &b"1"[..], 0x97), ("a", &[0; 11], 0x97), ("a", b"2", 0)] {
         device.begin_retained(name, body, Vec::new());
-        assert_eq!(device.acknowledged(), Some(code), "{name}");
+        assert_eq!(device.wait_for_ack(), Some(code), "{name}");
     }
-    device.retain("b", b"");
-    device.retain("c", b"1");
-    let forgetful = gateway(&site.namesrv(), &["--mqtt-forget-retained=true"]);
-    let address = forgetful.value("mqtt").parse().unwrap();
-    let mut device = Mqtt::connect(address, Version::V3_1_1, "device");
+    device.publish_retained("b", b"");
+    device.publish_retained("c", b"1");
+    let non_retaining = start_gateway(&site.namesrv(), &["--mqtt-forget-retained=true"]);
+    let address = non_retaining.ready_value("mqtt").parse().unwrap();
+    let mut device = MqttTestClient::connect(address, Version::V3_1_1, "device");
     let mut client = connect(&site, 0, Version::V3_1_1, "client");
     assert_eq!(client.subscribe("d", 1), 1);
-    device.retain("d", b"delivered");
-    assert_eq!(client.arrived().unwrap().body, b"delivered");
+    device.publish_retained("d", b"delivered");
+    assert_eq!(client.next_message().unwrap().body, b"delivered");
     assert_eq!(client.subscribe("c", 1), 1);
     assert_eq!(client.subscribe("+", 1), 1);
-    assert_eq!(arrived(&mut client, 3), [kept("a", b"2"), kept("c", b"1"), kept("c", b"1")]);
-    assert_eq!(forgetful.terminate(), Some(0));
-    site.end();
+    assert_eq!(
+        receive_sorted(&mut client, 3),
+        [retained_message("a", b"2"), retained_message("c", b"1"), retained_message("c", b"1")]
+    );
+    assert_eq!(non_retaining.terminate(), Some(0));
+    site.shut_down();
 }

@@ -1,49 +1,51 @@
-//! `docs/internals/guarantees.md`, "RocketMQ's clients": the gateway as they see it.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! `docs/internals/guarantees.md`, "RocketMQ's clients": the gateway as remoting clients see it.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::gateway_site;
+use super::gateway_cluster;
 use ringmq::{Client, ConsumeFrom, Filter, Message, Queue, Record, TopicSpec};
-use ringmq_tests::certificates::Certificates;
-use ringmq_tests::remoting::{Answer, Remoting, Stored, gateway, stored};
-use ringmq_tests::server::PATIENCE;
-use ringmq_tests::site::{Site, read_topic, wait_for_brokers};
+use ringmq_tests::certificates::TestCertificates;
+use ringmq_tests::remoting::{
+    RemotingFrame, RemotingTestClient, StoredMessageExt, decode_messages, start_gateway,
+};
+use ringmq_tests::server::WAIT_TIMEOUT;
+use ringmq_tests::test_cluster::{TestCluster, read_topic, wait_for_brokers};
 use ringmq_tests::wait::{eventually, until_ok};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 /// A message for topic T, as Java's client 5.3.3 sent it.
-const SEND: &[u8] = include_bytes!("../../../gateway/rocketmq/tests/frames/send-5.3.3.bin");
-/// The same in its binary encoding.
-const SEND_BINARY: &[u8] =
+const SEND_FRAME: &[u8] = include_bytes!("../../../gateway/rocketmq/tests/frames/send-5.3.3.bin");
+/// The same request in the client's binary header encoding.
+const SEND_FRAME_BINARY: &[u8] =
     include_bytes!("../../../gateway/rocketmq/tests/frames/send-5.3.3-binary.bin");
 /// The heartbeat of a producer.
-const HEARTBEAT: &[u8] =
+const HEARTBEAT_FRAME: &[u8] =
     include_bytes!("../../../gateway/rocketmq/tests/frames/heartbeat-4.9.8.bin");
 
 const SEND_MESSAGE: i64 = 10;
 const SEND_MESSAGE_V2: i64 = 310;
 const PULL: i64 = 11;
-const COMMITTED: i64 = 14;
+const QUERY_OFFSET: i64 = 14;
 const COMMIT: i64 = 15;
-const VIEW: i64 = 33;
-const BEAT: i64 = 34;
-const RETURN: i64 = 36;
-const CONSUMERS: i64 = 38;
+const VIEW_MESSAGE: i64 = 33;
+const HEART_BEAT: i64 = 34;
+const SEND_BACK: i64 = 36;
+const CONSUMER_LIST: i64 = 38;
 const IDS_CHANGED: i64 = 40;
 const LOCK: i64 = 41;
 
-pub(super) fn connect(site: &Site) -> Remoting {
-    Remoting::connect(site.gateway().address())
+pub(super) fn connect(site: &TestCluster) -> RemotingTestClient {
+    RemotingTestClient::connect(site.gateway().address())
 }
 
 /// Creates a topic, and connects to its broker.
-pub(super) fn topic(site: &Site, name: &str, queues: u32) -> Remoting {
+pub(super) fn open_topic(site: &TestCluster, name: &str, queues: u32) -> RemotingTestClient {
     let spec = TopicSpec::new(name).queues(queues);
     site.run(async |client| client.admin().create_topic(spec).await.unwrap());
-    connect(site).of_topic(name)
+    connect(site).connect_to_broker(name)
 }
 
-pub(crate) fn beat(client: &str, group: &str, topic: &str) -> Vec<u8> {
+pub(crate) fn heartbeat_body(client: &str, group: &str, topic: &str) -> Vec<u8> {
     let subscription = format!(
         r#"{{"topic":"{topic}","subString":"*","tagsSet":[],"codeSet":[],"subVersion":1,"expressionType":"TAG"}}"#
     );
@@ -54,13 +56,15 @@ pub(crate) fn beat(client: &str, group: &str, topic: &str) -> Vec<u8> {
 }
 
 pub(super) fn pull(
-    from: &mut Remoting,
+    broker: &mut RemotingTestClient,
     topic: &str,
     queue: u32,
     offset: u64,
     wait_ms: u64,
-) -> Answer {
-    let (queue, offset, wait) = (queue.to_string(), offset.to_string(), wait_ms.to_string());
+) -> RemotingFrame {
+    let queue = queue.to_string();
+    let offset = offset.to_string();
+    let wait = wait_ms.to_string();
     let flags = if wait_ms > 0 { "2" } else { "0" };
     let fields = [
         ("consumerGroup", "g"),
@@ -71,34 +75,34 @@ pub(super) fn pull(
         ("sysFlag", flags),
         ("suspendTimeoutMillis", &*wait),
     ];
-    from.call(PULL, &fields, b"")
+    broker.call(PULL, &fields, b"")
 }
 
-async fn all(client: &Client, topic: &str) -> Vec<Record> {
+async fn read_all(client: &Client, topic: &str) -> Vec<Record> {
     read_topic(client, topic).await.into_values().flatten().collect()
 }
 
 #[test]
-fn messages_of_the_java_client_reach_rust_consumers_whole() {
-    let site = gateway_site(&[]);
+fn messages_of_the_java_client_reach_rust_consumers_intact() {
+    let site = gateway_cluster(&[]);
     // The clients' first send creates the topic.
     let template = connect(&site).call(105, &[("topic", "TBW102")], b"").json();
     let address = template["brokerDatas"][0]["brokerAddrs"]["0"].as_str().unwrap();
-    let mut broker = Remoting::connect(address.parse().unwrap());
+    let mut broker = RemotingTestClient::connect(address.parse().unwrap());
     let mut sent = None;
     // Name servers that have just started do not know yet that the topic is new.
     eventually("the message is stored", || {
-        broker.send_raw(SEND);
-        sent = broker.read().map(|(_, answer)| answer).filter(|answer| answer.code == 0);
+        broker.send_raw(SEND_FRAME);
+        sent = broker.read().map(|(_, response)| response).filter(|response| response.code == 0);
         sent.is_some()
     });
     let sent = sent.unwrap();
     assert_eq!(sent.fields["msgId"].as_str().unwrap().len(), 32);
-    broker.send_raw(SEND_BINARY);
-    broker.send_raw(HEARTBEAT);
+    broker.send_raw(SEND_FRAME_BINARY);
+    broker.send_raw(HEARTBEAT_FRAME);
     site.run(async |client| {
         let records = until_ok("both are stored", async || {
-            let records = all(&client, "T").await;
+            let records = read_all(&client, "T").await;
             if records.len() >= 2 { Ok(records) } else { Err(format!("{records:?}")) }
         })
         .await;
@@ -109,13 +113,13 @@ fn messages_of_the_java_client_reach_rust_consumers_whole() {
             assert!(record.born_host().unwrap().starts_with("127.0.0.1:"));
         }
     });
-    site.end();
+    site.shut_down();
 }
 
 #[test]
 fn messages_of_rust_producers_have_the_layout_that_rocketmq_clients_read() {
-    let site = gateway_site(&[]);
-    let mut broker = topic(&site, "t", 1);
+    let site = gateway_cluster(&[]);
+    let mut broker = open_topic(&site, "t", 1);
     let large = "a line that repeats itself\n".repeat(1_000);
     site.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
@@ -124,33 +128,33 @@ fn messages_of_rust_producers_have_the_layout_that_rocketmq_clients_read() {
         let _ = producer.send(small.id("order 17")).await.unwrap();
         let _ = producer.send(Message::new("t", large.clone()).group("g").flag(7)).await.unwrap();
     });
-    broker.call(BEAT, &[], &beat("c", "g", "t"));
+    broker.call(HEART_BEAT, &[], &heartbeat_body("c", "g", "t"));
     let pulled = pull(&mut broker, "t", 0, 0, 0);
     assert_eq!((pulled.code, pulled.number("nextBeginOffset")), (0, 2));
     assert_eq!((pulled.number("minOffset"), pulled.number("maxOffset")), (0, 2));
-    let [first, second] = <[Stored; 2]>::try_from(stored(&pulled.body)).unwrap();
-    assert_eq!((&*first.topic, first.place, &*first.body), ("t", (0, 0), &b"small"[..]));
+    let [first, second] = <[StoredMessageExt; 2]>::try_from(decode_messages(&pulled.body)).unwrap();
+    assert_eq!((&*first.topic, first.queue_and_offset, &*first.body), ("t", (0, 0), &b"small"[..]));
     for (key, value) in
         [("UNIQ_KEY", "order 17"), ("TAGS", "paid"), ("KEYS", "1 2"), ("region", "eu")]
     {
         assert_eq!(first.properties[key], value);
     }
     assert_eq!(first.properties.len(), 4, "{first:?}");
-    // It was stored compressed.
-    assert_eq!((second.place, second.body), ((0, 1), large.into_bytes()));
+    // The large message was stored compressed.
+    assert_eq!((second.queue_and_offset, second.body), ((0, 1), large.into_bytes()));
     assert_eq!(second.properties["__SHARDINGKEY"], "g");
-    let view = broker.call(VIEW, &[("offset", &first.physical.to_string())], b"");
-    assert_eq!(stored(&view.body), [first]);
-    site.end();
+    let view = broker.call(VIEW_MESSAGE, &[("offset", &first.physical_offset.to_string())], b"");
+    assert_eq!(decode_messages(&view.body), [first]);
+    site.shut_down();
 }
 
 #[test]
 fn a_pull_waits_for_messages_and_offsets_outside_the_queue_are_corrected() {
-    let site = gateway_site(&[]);
-    let mut broker = topic(&site, "t", 1);
+    let site = gateway_cluster(&[]);
+    let mut broker = open_topic(&site, "t", 1);
     let unknown = pull(&mut broker, "t", 0, 0, 0);
     assert_eq!(unknown.code, 24, "no heartbeat came yet: {unknown:?}");
-    broker.call(BEAT, &[], &beat("c", "g", "t"));
+    broker.call(HEART_BEAT, &[], &heartbeat_body("c", "g", "t"));
     assert_eq!(pull(&mut broker, "t", 0, 0, 0).code, 19);
     let beyond = pull(&mut broker, "t", 0, 5, 60_000);
     assert_eq!((beyond.code, beyond.number("nextBeginOffset")), (21, 0));
@@ -160,11 +164,11 @@ fn a_pull_waits_for_messages_and_offsets_outside_the_queue_are_corrected() {
         let _ = producer.send(Message::new("t", "awaited")).await.unwrap();
     });
     let (_, pulled) = broker.read().unwrap();
-    assert_eq!(stored(&pulled.body)[0].body, b"awaited");
+    assert_eq!(decode_messages(&pulled.body)[0].body, b"awaited");
     // The retry topic of a group may not exist yet.
     let retry = pull(&mut broker, "%RETRY%g", 0, 0, 1);
     assert_eq!(retry.code, 24, "{retry:?}");
-    site.end();
+    site.shut_down();
 }
 
 /// A long poll on the first queue of `t`.
@@ -181,63 +185,68 @@ fn pull_fields() -> [(&'static str, &'static str); 7] {
 }
 
 #[test]
-fn offsets_are_those_of_the_group_for_all_clients() {
-    let site = gateway_site(&[]);
-    let mut broker = topic(&site, "t", 1);
+fn remoting_and_native_clients_share_a_groups_offsets() {
+    let site = gateway_cluster(&[]);
+    let mut broker = open_topic(&site, "t", 1);
     site.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         let _ =
             producer.send_batch((0..10).map(|n| Message::new("t", n.to_string()))).await.unwrap();
     });
-    let of = [("consumerGroup", "g"), ("topic", "t"), ("queueId", "0")];
-    let strict = [&of[..], &[("setZeroIfNotFound", "false")]].concat();
-    assert_eq!(broker.call(COMMITTED, &strict, b"").code, 22);
-    assert_eq!(broker.call(COMMITTED, &of, b"").number("offset"), 0, "the queue is young");
-    let commit = [&of[..], &[("commitOffset", "7")]].concat();
+    let queue_fields = [("consumerGroup", "g"), ("topic", "t"), ("queueId", "0")];
+    let strict = [&queue_fields[..], &[("setZeroIfNotFound", "false")]].concat();
+    assert_eq!(broker.call(QUERY_OFFSET, &strict, b"").code, 22);
+    assert_eq!(
+        broker.call(QUERY_OFFSET, &queue_fields, b"").number("offset"),
+        0,
+        "the queue is young"
+    );
+    let commit = [&queue_fields[..], &[("commitOffset", "7")]].concat();
     assert_eq!(broker.call(COMMIT, &commit, b"").code, 0);
-    assert_eq!(broker.call(COMMITTED, &of, b"").number("offset"), 7);
+    assert_eq!(broker.call(QUERY_OFFSET, &queue_fields, b"").number("offset"), 7);
     site.run(async |client| {
         let consumer = client.pull_consumer("g").from(ConsumeFrom::First);
         let mut consumer = consumer.subscribe("t", Filter::all()).build().await.unwrap();
-        let records = consumer.poll(PATIENCE).await.unwrap();
+        let records = consumer.poll(WAIT_TIMEOUT).await.unwrap();
         assert_eq!(records[0].offset(), 7);
         assert_eq!(records[0].queue(), &Queue::new("t", "broker-a", 0));
     });
-    site.end();
+    site.shut_down();
 }
 
 #[test]
 fn a_consumer_follows_when_its_group_is_reset_without_the_gateway() {
-    let site = gateway_site(&[]);
-    let mut broker = topic(&site, "t", 1);
+    let site = gateway_cluster(&[]);
+    let mut broker = open_topic(&site, "t", 1);
     site.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         let _ = producer.send_batch((0..10).map(|_| Message::new("t", "x"))).await.unwrap();
     });
-    broker.call(BEAT, &[], &beat("c", "g", "t"));
-    let of = [("consumerGroup", "g"), ("topic", "t"), ("queueId", "0")];
-    let commit = [&of[..], &[("commitOffset", "7")]].concat();
+    broker.call(HEART_BEAT, &[], &heartbeat_body("c", "g", "t"));
+    let queue_fields = [("consumerGroup", "g"), ("topic", "t"), ("queueId", "0")];
+    let commit = [&queue_fields[..], &[("commitOffset", "7")]].concat();
     for moved in [9, 2] {
         site.run(async |client| {
-            let (admin, queue) = (client.admin(), [Queue::new("t", "broker-a", 0)]);
+            let admin = client.admin();
+            let queue = [Queue::new("t", "broker-a", 0)];
             admin.reset_queues("g", &queue, ringmq::ResetTo::Offset(7)).await.ok();
-            broker.call(COMMITTED, &of, b"");
+            broker.call(QUERY_OFFSET, &queue_fields, b"");
             assert_eq!(broker.call(COMMIT, &commit, b"").code, 0);
             admin.reset_queues("g", &queue, ringmq::ResetTo::Offset(moved)).await.unwrap();
         });
-        // The consumer commits what it had, as it does every few seconds.
+        // The consumer commits its old offset, as it does every few seconds.
         assert_eq!(broker.call(COMMIT, &commit, b"").code, 0);
-        let told = pull(&mut broker, "t", 0, 7, 0);
-        assert_eq!((told.code, told.number("nextBeginOffset")), (21, moved));
-        assert_eq!(broker.call(COMMITTED, &of, b"").number("offset"), moved);
+        let corrected = pull(&mut broker, "t", 0, 7, 0);
+        assert_eq!((corrected.code, corrected.number("nextBeginOffset")), (21, moved));
+        assert_eq!(broker.call(QUERY_OFFSET, &queue_fields, b"").number("offset"), moved);
     }
-    site.end();
+    site.shut_down();
 }
 
 #[test]
 fn expressions_select_by_the_keys_and_the_id_of_a_message() {
-    let site = gateway_site(&[]);
-    let mut broker = topic(&site, "t", 1);
+    let site = gateway_cluster(&[]);
+    let mut broker = open_topic(&site, "t", 1);
     site.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         let all = [Message::new("t", "plain"), Message::new("t", "keyed").key("a").key("b")];
@@ -247,63 +256,68 @@ fn expressions_select_by_the_keys_and_the_id_of_a_message() {
     for (expression, body) in [("KEYS = 'a b'", b"keyed"), ("UNIQ_KEY = '7F01'", b"named")] {
         let filter = [("sysFlag", "4"), ("expressionType", "SQL92"), ("subscription", expression)];
         let pulled = broker.call(PULL, &[&pull_fields()[..5], &filter].concat(), b"");
-        let bodies: Vec<_> = stored(&pulled.body).into_iter().map(|one| one.body).collect();
+        let bodies: Vec<_> =
+            decode_messages(&pulled.body).into_iter().map(|one| one.body).collect();
         assert_eq!(bodies, [body], "{expression}");
     }
-    site.end();
+    site.shut_down();
 }
 
 #[test]
-fn a_returned_message_is_delivered_again_and_becomes_a_dead_letter_at_last() {
-    let site = gateway_site(&[]);
-    let mut broker = topic(&site, "t", 1);
+fn a_message_that_is_sent_back_is_retried_and_finally_dead_lettered() {
+    let site = gateway_cluster(&[]);
+    let mut broker = open_topic(&site, "t", 1);
     site.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         let _ = producer.send(Message::new("t", "poison").key("k")).await.unwrap();
     });
-    broker.call(BEAT, &[], &beat("c", "g", "t"));
-    let first = stored(&pull(&mut broker, "t", 0, 0, 0).body).remove(0);
-    let back = |broker: &mut Remoting, message: &Stored, level: &str| {
-        let offset = message.physical.to_string();
-        let returned =
-            broker.call(RETURN, &[("group", "g"), ("offset", &offset), ("delayLevel", level)], b"");
+    broker.call(HEART_BEAT, &[], &heartbeat_body("c", "g", "t"));
+    let first = decode_messages(&pull(&mut broker, "t", 0, 0, 0).body).remove(0);
+    let send_back = |broker: &mut RemotingTestClient, message: &StoredMessageExt, level: &str| {
+        let offset = message.physical_offset.to_string();
+        let returned = broker.call(
+            SEND_BACK,
+            &[("group", "g"), ("offset", &offset), ("delayLevel", level)],
+            b"",
+        );
         assert_eq!(returned.code, 0, "{returned:?}");
     };
-    back(&mut broker, &first, "1");
-    broker.call(BEAT, &[], &beat("c", "g", "%RETRY%g"));
+    send_back(&mut broker, &first, "1");
+    broker.call(HEART_BEAT, &[], &heartbeat_body("c", "g", "%RETRY%g"));
     let mut again = None;
     eventually("it comes again", || {
         again = (0..2).find_map(|queue| {
-            stored(&pull(&mut broker, "%RETRY%g", queue, 0, 0).body).into_iter().next()
+            decode_messages(&pull(&mut broker, "%RETRY%g", queue, 0, 0).body).into_iter().next()
         });
         again.is_some()
     });
     let again = again.unwrap();
-    assert_eq!((&*again.topic, again.consumed, &again.body), ("%RETRY%g", 1, &first.body));
+    assert_eq!((&*again.topic, again.reconsume_times, &again.body), ("%RETRY%g", 1, &first.body));
     assert_eq!(again.properties["RETRY_TOPIC"], "t");
     assert_eq!(again.properties["UNIQ_KEY"], first.properties["UNIQ_KEY"]);
-    back(&mut broker, &again, "-1");
+    send_back(&mut broker, &again, "-1");
     site.run(async |client| {
-        let letters = all(&client, "%DLQ%g").await;
-        assert_eq!((letters.len(), letters[0].body()), (1, &b"poison"[..]));
-        assert_eq!(letters[0].topic(), "%DLQ%g");
-        assert_eq!(&*letters[0].origin().unwrap().queue.topic, "t");
+        let dead_letters = read_all(&client, "%DLQ%g").await;
+        assert_eq!((dead_letters.len(), dead_letters[0].body()), (1, &b"poison"[..]));
+        assert_eq!(dead_letters[0].topic(), "%DLQ%g");
+        assert_eq!(&*dead_letters[0].origin().unwrap().queue.topic, "t");
     });
-    site.end();
+    site.shut_down();
 }
 
 #[test]
-fn members_of_a_group_are_told_of_each_other_and_lock_queues() {
-    let site = gateway_site(&[]);
-    let (mut a, mut b) = (topic(&site, "t", 1), topic(&site, "t", 1));
-    a.call(BEAT, &[], &beat("a", "g", "t"));
-    let ids = |from: &mut Remoting| {
-        from.call(CONSUMERS, &[("consumerGroup", "g")], b"").json()["consumerIdList"].clone()
+fn members_of_a_group_are_notified_of_changes_and_lock_queues() {
+    let site = gateway_cluster(&[]);
+    let mut a = open_topic(&site, "t", 1);
+    let mut b = open_topic(&site, "t", 1);
+    a.call(HEART_BEAT, &[], &heartbeat_body("a", "g", "t"));
+    let ids = |from: &mut RemotingTestClient| {
+        from.call(CONSUMER_LIST, &[("consumerGroup", "g")], b"").json()["consumerIdList"].clone()
     };
     assert_eq!(ids(&mut a), serde_json::json!(["a"]));
-    b.call(BEAT, &[], &beat("b", "g", "t"));
+    b.call(HEART_BEAT, &[], &heartbeat_body("b", "g", "t"));
     assert_eq!(ids(&mut b), serde_json::json!(["a", "b"]));
-    let lock = |from: &mut Remoting, client: &str| {
+    let lock = |from: &mut RemotingTestClient, client: &str| {
         let body = format!(
             r#"{{"consumerGroup":"g","clientId":"{client}","mqSet":[{{"brokerName":"broker-a","queueId":0,"topic":"t"}}]}}"#
         );
@@ -311,33 +325,38 @@ fn members_of_a_group_are_told_of_each_other_and_lock_queues() {
     };
     assert_eq!((lock(&mut a, "a"), lock(&mut b, "b"), lock(&mut a, "a")), (1, 0, 1));
     drop(a);
-    let (header, told) = b.read().unwrap();
-    assert_eq!((told.code, &told.fields["consumerGroup"]), (IDS_CHANGED, &"g".into()), "{header}");
+    let (header, notification) = b.read().unwrap();
+    assert_eq!(
+        (notification.code, &notification.fields["consumerGroup"]),
+        (IDS_CHANGED, &"g".into()),
+        "{header}"
+    );
     eventually("a is gone", || ids(&mut b) == serde_json::json!(["b"]));
-    site.end();
+    site.shut_down();
 }
 
 #[test]
 fn a_rocketmq_client_needs_only_the_name_server() {
-    let site = gateway_site(&[]);
+    let site = gateway_cluster(&[]);
     let namesrv: SocketAddr = site.namesrv().parse().unwrap();
-    topic(&site, "t", 1);
+    open_topic(&site, "t", 1);
     let mut code = None;
     eventually("the gateway has registered", || {
-        let mut client = Remoting::connect(namesrv);
+        let mut client = RemotingTestClient::connect(namesrv);
         client.send(105, &[("topic", "t")], b"");
-        // Without a gateway, the name server answers in its own way.
+        // Until a gateway has registered, the name server does not respond in the remoting
+        // protocol.
         code = client.read_code();
         code.is_some()
     });
     assert_eq!(code, Some(0));
-    let mut broker = Remoting::connect(namesrv).of_topic("t");
+    let mut broker = RemotingTestClient::connect(namesrv).connect_to_broker("t");
     assert_eq!(broker.call(30, &[("topic", "t"), ("queueId", "0")], b"").number("offset"), 0);
-    site.end();
+    site.shut_down();
 }
 
-/// The first half of a transaction.
-const HALF: [(&str, &str); 6] = [
+/// The header fields of a half message.
+const HALF_MESSAGE: [(&str, &str); 6] = [
     ("producerGroup", "p"),
     ("topic", "t"),
     ("queueId", "0"),
@@ -347,7 +366,7 @@ const HALF: [(&str, &str); 6] = [
 ];
 
 #[test]
-fn what_cannot_be_served_is_refused_and_the_others_go_on() {
+fn invalid_or_excess_requests_are_rejected_and_others_still_work() {
     let flags = [
         "--frame-bytes-max=64 KiB",
         "--header-bytes-max=4 KiB",
@@ -356,15 +375,16 @@ fn what_cannot_be_served_is_refused_and_the_others_go_on() {
         "--clients-max=1",
         "--transaction-groups-max=0",
     ];
-    let site = gateway_site(&flags);
-    let mut good = topic(&site, "t", 1);
+    let site = gateway_cluster(&flags);
+    let mut good = open_topic(&site, "t", 1);
     let unknown = good.call(9_999, &[], b"");
     assert_eq!((unknown.code, &*unknown.remark), (3, " request type 9999 not supported"));
     let bad = good.call(PULL, &[("topic", "t")], b"");
     assert!(bad.code == 29 && bad.remark.contains("consumerGroup is missing"), "{bad:?}");
-    let bad = good.call(BEAT, &[], b"{");
+    let bad = good.call(HEART_BEAT, &[], b"{");
     assert!(bad.code == 29 && bad.remark.contains("cannot be read"), "{bad:?}");
-    // Bytes that are no frame, a long frame and a long header end their own connection only.
+    // A malformed frame, an oversized frame and an oversized header each close only their own
+    // connection.
     for bytes in [
         &[0xff; 64][..],
         &[0, 1, 0, 1],
@@ -375,19 +395,19 @@ fn what_cannot_be_served_is_refused_and_the_others_go_on() {
         other.send_raw(bytes);
         assert!(other.read().is_none(), "{bytes:?}");
     }
-    good.call(BEAT, &[], &beat("c", "g", "t"));
-    let busy = good.call(BEAT, &[], &beat("d", "g", "t"));
+    good.call(HEART_BEAT, &[], &heartbeat_body("c", "g", "t"));
+    let busy = good.call(HEART_BEAT, &[], &heartbeat_body("d", "g", "t"));
     assert!(busy.code == 2 && busy.remark.contains("1 clients"), "{busy:?}");
-    let busy = good.call(SEND_MESSAGE, &HALF, b"half");
+    let busy = good.call(SEND_MESSAGE, &HALF_MESSAGE, b"half");
     assert!(busy.code == 2 && busy.remark.contains("0 groups"), "{busy:?}");
     for _ in 0..3 {
         good.send(PULL, &pull_fields(), b"");
     }
-    // The gateway also tells the consumer that its group has changed.
+    // The gateway also notifies the consumer that its group has changed.
     let mut frames = std::iter::from_fn(|| good.read());
     let (_, busy) = frames.find(|(header, _)| header["flag"] == 1).unwrap();
     assert!(busy.code == 2 && busy.remark.contains("2 requests in flight"), "{busy:?}");
-    let mut others: Vec<Remoting> = (0..2).map(|_| connect(&site)).collect();
+    let mut others: Vec<RemotingTestClient> = (0..2).map(|_| connect(&site)).collect();
     assert_eq!(others[1].call(105, &[("topic", "t")], b"").code, 0);
     assert!(connect(&site).read().is_none(), "a fourth connection");
     others.clear();
@@ -396,64 +416,66 @@ fn what_cannot_be_served_is_refused_and_the_others_go_on() {
         other.send(105, &[("topic", "t")], b"");
         other.read().is_some()
     });
-    site.end();
+    site.shut_down();
 }
 
 #[test]
 fn clients_can_encrypt_all_connections() {
-    let folder = tempfile::tempdir().unwrap();
-    let made = Certificates::new(&folder.path().join("tls"), &[]);
-    let flag = |name: &str, file: &str| format!("--{name}={}", made.path(file).display());
+    let dir = tempfile::tempdir().unwrap();
+    let certificates = TestCertificates::new(&dir.path().join("tls"), &[]);
+    let flag = |name: &str, file: &str| format!("--{name}={}", certificates.path(file).display());
     let files = [flag("tls-certificate", "server.pem"), flag("tls-key", "server.key")];
-    let site = gateway_site(&files.each_ref().map(String::as_str));
-    // One of the others.
-    let mut plain = topic(&site, "t", 1);
-    let address = Remoting::encrypted(site.gateway().address(), &made).broker_of("t");
-    let mut broker = Remoting::encrypted(address, &made);
+    let site = gateway_cluster(&files.each_ref().map(String::as_str));
+    // Plaintext clients still work beside TLS clients.
+    let mut plain = open_topic(&site, "t", 1);
+    let address = RemotingTestClient::connect_tls(site.gateway().address(), &certificates)
+        .broker_address("t");
+    let mut broker = RemotingTestClient::connect_tls(address, &certificates);
     let body = vec![b'x'; 1 << 20];
     let sent = [("a", "p"), ("b", "t"), ("c", "TBW102"), ("d", "1"), ("e", "0"), ("f", "0")];
     let more = [("g", "0"), ("h", "0"), ("i", ""), ("j", "0"), ("k", "false"), ("m", "false")];
     let stored_at = broker.call(SEND_MESSAGE_V2, &[sent, more].concat(), &body);
     assert_eq!(stored_at.code, 0, "{}", stored_at.remark);
     for client in [&mut broker, &mut plain] {
-        client.call(BEAT, &[], &beat("c", "g", "t"));
+        client.call(HEART_BEAT, &[], &heartbeat_body("c", "g", "t"));
         let pulled = pull(client, "t", 0, 0, 10_000);
-        assert!(stored(&pulled.body)[0].body == body, "{}", pulled.remark);
+        assert!(decode_messages(&pulled.body)[0].body == body, "{}", pulled.remark);
     }
-    site.end();
+    site.shut_down();
 }
 
 #[test]
-fn a_silent_client_is_closed() {
-    let site = gateway_site(&["--idle-timeout=50 ms"]);
-    let begun = Instant::now();
+fn an_idle_connection_is_closed() {
+    let site = gateway_cluster(&["--idle-timeout=50 ms"]);
+    let started = Instant::now();
     assert!(connect(&site).read().is_none());
-    assert!(begun.elapsed() >= Duration::from_millis(50));
-    site.end();
+    assert!(started.elapsed() >= Duration::from_millis(50));
+    site.shut_down();
 }
 
 #[test]
-fn members_of_ringmqs_own_clients_keep_their_queues() {
-    let site = gateway_site(&[]);
-    let mut broker = topic(&site, "t", 1);
-    let of = [("consumerGroup", "g"), ("topic", "t"), ("queueId", "0"), ("commitOffset", "1")];
-    // Its id is behind those of members: the only queue is theirs.
-    broker.call(BEAT, &[], &beat("~", "g", "t"));
+fn native_consumers_keep_their_queues() {
+    let site = gateway_cluster(&[]);
+    let mut broker = open_topic(&site, "t", 1);
+    let queue_fields =
+        [("consumerGroup", "g"), ("topic", "t"), ("queueId", "0"), ("commitOffset", "1")];
+    // This client id sorts after those of native consumers, so they get the only queue.
+    broker.call(HEART_BEAT, &[], &heartbeat_body("~", "g", "t"));
     site.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         let _ =
             producer.send_batch((0..5).map(|n| Message::new("t", n.to_string()))).await.unwrap();
         let consumer = client.pull_consumer("g").from(ConsumeFrom::First);
         let mut consumer = consumer.subscribe("t", Filter::all()).build().await.unwrap();
-        assert_eq!(consumer.poll(PATIENCE).await.unwrap().len(), 5);
-        let refused = broker.call(COMMITTED, &of, b"");
-        assert!(refused.code == 1 && refused.remark.contains("owns the queue"), "{refused:?}");
-        // A client that had the queue before learns it when it commits.
-        assert_eq!(broker.call(COMMIT, &of, b"").code, 1);
+        assert_eq!(consumer.poll(WAIT_TIMEOUT).await.unwrap().len(), 5);
+        let rejected = broker.call(QUERY_OFFSET, &queue_fields, b"");
+        assert!(rejected.code == 1 && rejected.remark.contains("owns the queue"), "{rejected:?}");
+        // A client that owned the queue before learns of the change when it commits.
+        assert_eq!(broker.call(COMMIT, &queue_fields, b"").code, 1);
         assert_eq!(pull(&mut broker, "t", 0, 0, 0).code, 1);
         consumer.commit().await.unwrap();
     });
-    // The member has left: a client of RocketMQ goes on where it stopped.
+    // The native consumer has left, and the RocketMQ client resumes at its committed offset.
     let mut moved = None;
     eventually("the queue is free", || {
         moved = Some(pull(&mut broker, "t", 0, 1, 0)).filter(|pulled| pulled.code != 1);
@@ -461,81 +483,82 @@ fn members_of_ringmqs_own_clients_keep_their_queues() {
     });
     let moved = moved.unwrap();
     assert_eq!((moved.code, moved.number("nextBeginOffset")), (21, 5));
-    assert_eq!(broker.call(COMMITTED, &of, b"").number("offset"), 5);
-    site.end();
+    assert_eq!(broker.call(QUERY_OFFSET, &queue_fields, b"").number("offset"), 5);
+    site.shut_down();
 }
 
 #[test]
 fn members_at_two_gateways_know_each_other() {
-    let site = gateway_site(&[]);
-    let other = gateway(&site.namesrv(), &[]);
-    let mut a = topic(&site, "t", 1);
-    let mut b = Remoting::connect(other.address()).of_topic("t");
-    a.call(BEAT, &[], &beat("a", "g", "t"));
-    b.call(BEAT, &[], &beat("b", "g", "t"));
-    let ids = |from: &mut Remoting| {
-        from.call(CONSUMERS, &[("consumerGroup", "g")], b"").json()["consumerIdList"].clone()
+    let site = gateway_cluster(&[]);
+    let other = start_gateway(&site.namesrv(), &[]);
+    let mut a = open_topic(&site, "t", 1);
+    let mut b = RemotingTestClient::connect(other.address()).connect_to_broker("t");
+    a.call(HEART_BEAT, &[], &heartbeat_body("a", "g", "t"));
+    b.call(HEART_BEAT, &[], &heartbeat_body("b", "g", "t"));
+    let ids = |from: &mut RemotingTestClient| {
+        from.call(CONSUMER_LIST, &[("consumerGroup", "g")], b"").json()["consumerIdList"].clone()
     };
     let both = serde_json::json!(["a", "b"]);
     eventually("both know both", || ids(&mut a) == both && ids(&mut b) == both);
     assert_eq!(other.terminate(), Some(0));
     eventually("b is gone with its gateway", || ids(&mut a) == serde_json::json!(["a"]));
-    site.end();
+    site.shut_down();
 }
 
 #[test]
-fn a_client_that_takes_nothing_is_closed_and_delays_nobody() {
-    let site = gateway_site(&["--answer-bytes-max=1 KiB", "--write-timeout=200 ms"]);
-    let (mut slow, mut good) = (topic(&site, "t", 1), topic(&site, "t", 1));
+fn a_client_that_reads_nothing_is_closed_and_delays_nobody() {
+    let site = gateway_cluster(&["--answer-bytes-max=1 KiB", "--write-timeout=200 ms"]);
+    let mut slow = open_topic(&site, "t", 1);
+    let mut good = open_topic(&site, "t", 1);
     site.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         let noise: Vec<u8> =
             (0..1 << 20).map(|n: u32| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
         let _ = producer.send(Message::new("t", noise)).await.unwrap();
     });
-    good.call(BEAT, &[], &beat("good", "g", "t"));
-    slow.call(BEAT, &[], &beat("slow", "g", "t"));
-    // More than the buffers of both sides hold.
+    good.call(HEART_BEAT, &[], &heartbeat_body("good", "g", "t"));
+    slow.call(HEART_BEAT, &[], &heartbeat_body("slow", "g", "t"));
+    // The responses exceed the socket buffers of both sides.
     for _ in 0..100 {
         slow.send(PULL, &pull_fields(), b"");
     }
-    assert_eq!(stored(&pull(&mut good, "t", 0, 0, 0).body).len(), 1);
+    assert_eq!(decode_messages(&pull(&mut good, "t", 0, 0, 0).body).len(), 1);
     eventually("the slow one is gone", || {
-        let list = good.call(CONSUMERS, &[("consumerGroup", "g")], b"");
+        let list = good.call(CONSUMER_LIST, &[("consumerGroup", "g")], b"");
         list.json()["consumerIdList"] == serde_json::json!(["good"])
     });
-    let taken = std::iter::from_fn(|| slow.read()).count();
-    assert!(taken < 100, "it was closed before it took all");
-    assert_eq!(stored(&pull(&mut good, "t", 0, 0, 0).body).len(), 1);
-    site.end();
+    let received = std::iter::from_fn(|| slow.read()).count();
+    assert!(received < 100, "it was closed before it took all");
+    assert_eq!(decode_messages(&pull(&mut good, "t", 0, 0, 0).body).len(), 1);
+    site.shut_down();
 }
 
 #[test]
-fn a_message_for_a_broker_that_is_away_can_go_to_another() {
-    let site = gateway_site(&["--send-timeout=1 h"]);
+fn a_message_for_an_offline_broker_can_go_to_another() {
+    let site = gateway_cluster(&["--send-timeout=1 h"]);
     let mut options = site.options[0].clone();
     options.name = "broker-b".to_owned();
-    options.data_dir = site.folder().join("other");
+    options.data_dir = site.directory().join("other");
     let other = options.start();
     site.run(async |client| wait_for_brokers(&client, 2).await);
-    let mut a = topic(&site, "t", 1);
-    let send = |to: &mut Remoting, broker: &str| {
+    let mut a = open_topic(&site, "t", 1);
+    let send = |to: &mut RemotingTestClient, broker: &str| {
         let fields = [("b", "t"), ("e", "0"), ("f", "0"), ("g", "1"), ("h", "0"), ("n", broker)];
         to.call(SEND_MESSAGE_V2, &fields, b"hello")
     };
     assert_eq!((send(&mut a, "broker-a").code, send(&mut a, "broker-b").code), (0, 0));
     other.kill();
-    let route = |from: &mut Remoting| from.call(105, &[("topic", "t")], b"").json();
+    let route = |from: &mut RemotingTestClient| from.call(105, &[("topic", "t")], b"").json();
     eventually("the route is without it", || {
         route(&mut connect(&site))["queueDatas"].as_array().unwrap().len() == 1
     });
-    let mut refused = None;
+    let mut rejected = None;
     eventually("the gateway has heard of it", || {
-        refused = Some(send(&mut a, "broker-b")).filter(|answer| answer.code != 0);
-        refused.is_some()
+        rejected = Some(send(&mut a, "broker-b")).filter(|response| response.code != 0);
+        rejected.is_some()
     });
-    let refused = refused.unwrap();
-    assert!(refused.code == 14 && refused.remark.contains("other queues do"), "{refused:?}");
+    let rejected = rejected.unwrap();
+    assert!(rejected.code == 14 && rejected.remark.contains("other queues do"), "{rejected:?}");
     assert_eq!(send(&mut a, "broker-a").code, 0);
-    site.end();
+    site.shut_down();
 }

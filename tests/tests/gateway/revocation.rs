@@ -1,23 +1,23 @@
-//! Every way into a cluster, with every way to lose access while the connection is open.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! Tests every protocol with every way of revoking access while the connection is open.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::signatures::{Key, guarded_gateway, send, signed};
-use crate::access::users::{Guarded, password};
+use super::signatures::{AccessKeyPair, call_signed, secured_gateway, send_signed};
+use crate::access::users::{SecuredCluster, password};
 use crate::operate::dashboard_access as dashboard;
 use ringmq::access::{AccessKey, Action, Rule, UserSpec};
 use ringmq::{ConsumeFrom, ErrorKind, Filter, Message, TopicSpec};
-use ringmq_tests::amqp::{ACCEPTED, Amqp, Value};
-use ringmq_tests::grpc::{Fields, Grpc};
-use ringmq_tests::http::Http;
-use ringmq_tests::mqtt::{Mqtt, Version, packet::Packet};
-use ringmq_tests::remoting::Remoting;
-use ringmq_tests::server::Process;
+use ringmq_tests::amqp::{ACCEPTED, AmqpValue, RawAmqpClient};
+use ringmq_tests::grpc::{GrpcTestClient, ProtoMessage};
+use ringmq_tests::http::HttpTestClient;
+use ringmq_tests::mqtt::{MqttTestClient, Version, packet::Packet};
+use ringmq_tests::remoting::RemotingTestClient;
+use ringmq_tests::server::ServerProcess;
 use ringmq_tests::signatures::grpc_headers;
 use ringmq_tests::wait::{eventually, until_ok};
 use std::time::Duration;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Door {
+enum AccessProtocol {
     Native,
     Remoting,
     Grpc,
@@ -29,43 +29,54 @@ enum Door {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Loss {
-    /// Others lose their access, and this user keeps it.
+enum Revocation {
+    /// The control case: this user keeps its access while others lose theirs.
     None,
     NoRight,
     RightRemoved,
     GroupRightRemoved,
-    /// With RocketMQ's protocols: its access key is deleted.
+    /// With RocketMQ's protocols, the user's access key is deleted instead.
     PasswordChanged,
     UserDeleted,
 }
 
-/// A user, who has a topic and a group of its name.
+/// One test case, with a user, a topic and a consumer group that all have its name.
 #[derive(Debug)]
-struct Case {
+struct RevocationCase {
     name: String,
-    door: Door,
+    protocol: AccessProtocol,
     consumes: bool,
-    loss: Loss,
+    revocation: Revocation,
 }
 
-/// Uses an open connection once. `None`: nothing has come yet. Otherwise whether it was served.
-type Attempt<'a> = Box<dyn FnMut() -> Option<bool> + 'a>;
+/// Uses an open connection once. Returns whether the request was served, or `None` if there is no
+/// result yet.
+type AccessProbe<'a> = Box<dyn FnMut() -> Option<bool> + 'a>;
 
-fn cases() -> Vec<Case> {
-    use Door::*;
-    use Loss::{GroupRightRemoved, NoRight, PasswordChanged, RightRemoved, UserDeleted};
+fn all_cases() -> Vec<RevocationCase> {
+    use AccessProtocol::*;
+    use Revocation::{GroupRightRemoved, NoRight, PasswordChanged, RightRemoved, UserDeleted};
     let mut all = Vec::new();
-    for door in [Native, Remoting, Grpc, Mqtt, MqttShared, Amqp, Http, Dashboard] {
+    for protocol in [Native, Remoting, Grpc, Mqtt, MqttShared, Amqp, Http, Dashboard] {
         for consumes in [false, true] {
-            for loss in
-                [Loss::None, NoRight, RightRemoved, GroupRightRemoved, PasswordChanged, UserDeleted]
-            {
-                let has_group = consumes && !matches!(door, Mqtt | Dashboard);
-                if (consumes || !matches!(door, MqttShared | Dashboard))
-                    && (has_group || loss != GroupRightRemoved)
+            for revocation in [
+                Revocation::None,
+                NoRight,
+                RightRemoved,
+                GroupRightRemoved,
+                PasswordChanged,
+                UserDeleted,
+            ] {
+                let has_group = consumes && !matches!(protocol, Mqtt | Dashboard);
+                if (consumes || !matches!(protocol, MqttShared | Dashboard))
+                    && (has_group || revocation != GroupRightRemoved)
                 {
-                    all.push(Case { name: format!("u{}", all.len()), door, consumes, loss });
+                    all.push(RevocationCase {
+                        name: format!("u{}", all.len()),
+                        protocol,
+                        consumes,
+                        revocation,
+                    });
                 }
             }
         }
@@ -73,62 +84,66 @@ fn cases() -> Vec<Case> {
     all
 }
 
-impl Case {
-    fn key(&self) -> Key {
+impl RevocationCase {
+    fn access_key(&self) -> AccessKeyPair {
         (format!("key-of-{}", self.name), password(&self.name))
     }
 
-    fn user(&self, has_topic: bool, has_groups: bool) -> UserSpec {
+    fn user_spec(&self, has_topic: bool, has_groups: bool) -> UserSpec {
         let action = if self.consumes { Action::Subscribe } else { Action::Publish };
         let topic = has_topic.then(|| Rule::allow([action]).topics(&self.name));
         let groups = has_groups.then(|| Rule::allow([Action::Subscribe]).groups("*"));
         topic.into_iter().chain(groups).fold(UserSpec::new(&self.name), UserSpec::rule)
     }
 
-    /// `None`: it is refused already.
+    /// Opens a connection with the case's protocol. Returns `None` if access is already denied.
     fn open<'a>(
         &'a self,
-        cluster: &'a Guarded,
-        gateway: &Process,
-        web: &'a Process,
-    ) -> Option<Attempt<'a>> {
-        match self.door {
-            Door::Native => self.native(cluster),
-            Door::Remoting => Some(self.remoting(gateway)),
-            Door::Grpc => Some(self.grpc(gateway)),
-            Door::Mqtt | Door::MqttShared => self.mqtt(gateway),
-            Door::Amqp => self.amqp(gateway),
-            Door::Http => Some(self.http(gateway)),
-            Door::Dashboard => {
-                let (cookie, path) =
-                    (dashboard::sign_in(web, &self.name), format!("/topics/{}", self.name));
-                Some(Box::new(move || Some(dashboard::get(web, &path, &cookie).0 == 200)))
+        cluster: &'a SecuredCluster,
+        gateway: &ServerProcess,
+        web: &'a ServerProcess,
+    ) -> Option<AccessProbe<'a>> {
+        match self.protocol {
+            AccessProtocol::Native => self.open_native(cluster),
+            AccessProtocol::Remoting => Some(self.open_remoting(gateway)),
+            AccessProtocol::Grpc => Some(self.open_grpc(gateway)),
+            AccessProtocol::Mqtt | AccessProtocol::MqttShared => self.open_mqtt(gateway),
+            AccessProtocol::Amqp => self.open_amqp(gateway),
+            AccessProtocol::Http => Some(self.open_http(gateway)),
+            AccessProtocol::Dashboard => {
+                let cookie = dashboard::sign_in(web, &self.name);
+                let path = format!("/topics/{}", self.name);
+                Some(Box::new(move || {
+                    Some(dashboard::get_with_cookie(web, &path, &cookie).0 == 200)
+                }))
             }
         }
     }
 
-    fn native<'a>(&'a self, cluster: &'a Guarded) -> Option<Attempt<'a>> {
-        let (runtime, name) = (cluster.site.runtime(), &*self.name);
+    fn open_native<'a>(&'a self, cluster: &'a SecuredCluster) -> Option<AccessProbe<'a>> {
+        let runtime = cluster.servers.runtime();
+        let name = &*self.name;
         let client = runtime.block_on(cluster.client(name)).unwrap();
-        let refused = |error: ringmq::Error| (error.kind() == ErrorKind::Denied).then_some(false);
+        let on_error = |error: ringmq::Error| (error.kind() == ErrorKind::Denied).then_some(false);
         if !self.consumes {
             let producer = runtime.block_on(client.producer(name).build()).unwrap();
             return Some(Box::new(move || {
                 let sent = runtime.block_on(async { producer.send(Message::new(name, "x")).await });
-                sent.map_or_else(refused, |_| Some(true))
+                sent.map_or_else(on_error, |_| Some(true))
             }));
         }
         let consumer = client.pull_consumer(name).subscribe(name, Filter::all());
         let mut consumer = runtime.block_on(consumer.from(ConsumeFrom::First).build()).ok()?;
         Some(Box::new(move || {
             let polled = runtime.block_on(consumer.poll(Duration::from_millis(100)));
-            polled.map_or_else(refused, |records| (!records.is_empty()).then_some(true))
+            polled.map_or_else(on_error, |records| (!records.is_empty()).then_some(true))
         }))
     }
 
-    fn remoting(&self, gateway: &Process) -> Attempt<'_> {
-        let (key, name) = (self.key(), &*self.name);
-        let mut broker = Remoting::connect(gateway.address()).of_topic(name);
+    fn open_remoting(&self, gateway: &ServerProcess) -> AccessProbe<'_> {
+        let key = self.access_key();
+        let name = &*self.name;
+        let mut broker = RemotingTestClient::connect(gateway.address()).connect_to_broker(name);
         let pull = [
             ("consumerGroup", name),
             ("topic", name),
@@ -139,36 +154,42 @@ impl Case {
             ("subscription", "*"),
         ];
         Box::new(move || {
-            let answer = match self.consumes {
-                true => signed(&mut broker, &key, 11, &pull, b""),
-                false => send(&mut broker, &key, name),
+            let response = match self.consumes {
+                true => call_signed(&mut broker, &key, 11, &pull, b""),
+                false => send_signed(&mut broker, &key, name),
             };
-            assert!([0, 16, 19].contains(&answer.code), "{self:?}: {answer:?}");
-            (answer.code != 19).then_some(answer.code == 0)
+            assert!([0, 16, 19].contains(&response.code), "{self:?}: {response:?}");
+            (response.code != 19).then_some(response.code == 0)
         })
     }
 
-    fn grpc(&self, gateway: &Process) -> Attempt<'_> {
-        let (mut client, name) = (Grpc::connect(gateway.value("grpc"), "c"), &*self.name);
-        client.headers = grpc_headers(&self.key());
+    fn open_grpc(&self, gateway: &ServerProcess) -> AccessProbe<'_> {
+        let mut client = GrpcTestClient::connect(gateway.ready_value("grpc"), "c");
+        let name = &*self.name;
+        client.headers = grpc_headers(&self.access_key());
         let (method, request) = if self.consumes {
-            let request = Fields::new().name(1, name).part(2, &Fields::new().name(1, name));
-            let invisible = Fields::new().number(1, 600);
-            ("ReceiveMessage", request.number(4, 1).part(5, &invisible).part(7, &Fields::new()))
+            let request = ProtoMessage::new()
+                .resource(1, name)
+                .nested(2, &ProtoMessage::new().resource(1, name));
+            let invisible = ProtoMessage::new().number(1, 600);
+            (
+                "ReceiveMessage",
+                request.number(4, 1).nested(5, &invisible).nested(7, &ProtoMessage::new()),
+            )
         } else {
-            let system = Fields::new().text(3, "id").number(6, 1);
-            let message = Fields::new().name(1, name).part(3, &system).text(4, "x");
-            ("SendMessage", Fields::new().part(1, &message))
+            let system = ProtoMessage::new().text(3, "id").number(6, 1);
+            let message = ProtoMessage::new().resource(1, name).nested(3, &system).text(4, "x");
+            ("SendMessage", ProtoMessage::new().nested(1, &message))
         };
         Box::new(move || {
-            let code = client.call(method, &request).unwrap()[0].get_part(1).get_number(1);
+            let code = client.call(method, &request).unwrap()[0].nested_at(1).number_at(1);
             [20_000, 40_100, 40_300].contains(&code).then_some(code == 20_000)
         })
     }
 
-    fn http(&self, gateway: &Process) -> Attempt<'_> {
+    fn open_http(&self, gateway: &ServerProcess) -> AccessProbe<'_> {
         let name = &self.name;
-        let mut client = Http::connect(gateway).user(name, &password(name));
+        let mut client = HttpTestClient::connect(gateway).with_credentials(name, &password(name));
         let path = match self.consumes {
             true => format!("groups/{name}/receive?topic={name}&wait=0"),
             false => format!("topics/{name}/messages"),
@@ -181,10 +202,12 @@ impl Case {
         })
     }
 
-    fn mqtt(&self, gateway: &Process) -> Option<Attempt<'_>> {
-        let mut client = Mqtt::open(gateway.value("mqtt").parse().unwrap(), Version::V5_0);
-        assert_eq!(client.greet("c", Some((&self.name, &password(&self.name)))), 0, "{self:?}");
-        let (name, share) = (&self.name, if self.door == Door::Mqtt { "" } else { "$share/s/" });
+    fn open_mqtt(&self, gateway: &ServerProcess) -> Option<AccessProbe<'_>> {
+        let mut client =
+            MqttTestClient::open(gateway.ready_value("mqtt").parse().unwrap(), Version::V5_0);
+        assert_eq!(client.handshake("c", Some((&self.name, &password(&self.name)))), 0, "{self:?}");
+        let name = &self.name;
+        let share = if self.protocol == AccessProtocol::Mqtt { "" } else { "$share/s/" };
         if self.consumes && client.subscribe(&format!("{share}{name}/#"), 0) == 0x87 {
             return None;
         }
@@ -199,45 +222,48 @@ impl Case {
         }))
     }
 
-    fn amqp(&self, gateway: &Process) -> Option<Attempt<'_>> {
-        let address = gateway.value("amqp").parse().unwrap();
-        let mut client = Amqp::login(address, &self.name, &password(&self.name)).unwrap();
+    fn open_amqp(&self, gateway: &ServerProcess) -> Option<AccessProbe<'_>> {
+        let address = gateway.ready_value("amqp").parse().unwrap();
+        let mut client = RawAmqpClient::login(address, &self.name, &password(&self.name)).unwrap();
         if self.consumes {
-            client.filtered(&self.name, 1_000_000, Value::Null).ok()?;
-            return Some(Box::new(move || Some(client.gets_message())));
+            client.attach_filtered_receiver(&self.name, 1_000_000, AmqpValue::Null).ok()?;
+            return Some(Box::new(move || Some(client.wait_for_message())));
         }
-        let link = client.try_producer(Some(&self.name)).ok()?;
+        let link = client.try_attach_sender(Some(&self.name)).ok()?;
         Some(Box::new(move || {
-            Some(matches!(client.send(link, "x", &[], None), Some(Value::Of(ACCEPTED, _))))
+            Some(matches!(client.send(link, "x", &[], None), Some(AmqpValue::Of(ACCEPTED, _))))
         }))
     }
 }
 
 #[test]
 fn access_ends_on_open_connections_of_every_protocol() {
-    let cluster = Guarded::start();
-    let _brokers = [cluster.broker("a").start()];
-    cluster.first_user();
-    let (cases, runtime) = (cases(), cluster.site.runtime());
+    let cluster = SecuredCluster::start();
+    let _brokers = [cluster.broker_options("a").start()];
+    cluster.create_first_user();
+    let cases = all_cases();
+    let runtime = cluster.servers.runtime();
     let root = runtime.block_on(until_ok("a login", async || cluster.client("root").await));
-    let (admin, producer) =
-        (root.admin(), runtime.block_on(root.producer("root").build()).unwrap());
+    let admin = root.admin();
+    let producer = runtime.block_on(root.producer("root").build()).unwrap();
     runtime.block_on(async {
         for case in &cases {
             admin.create_topic(TopicSpec::new(&*case.name).queues(1)).await.unwrap();
-            let user = case.user(case.loss != Loss::NoRight, true).password(password(&case.name));
+            let user = case
+                .user_spec(case.revocation != Revocation::NoRight, true)
+                .password(password(&case.name));
             admin.create_user(user).await.unwrap();
-            let (name, secret) = case.key();
+            let (name, secret) = case.access_key();
             admin.create_access_key(&case.name, &AccessKey::new(name, secret)).await.unwrap();
         }
     });
     let topics: Vec<_> = cases.iter().map(|case| format!("{0}/#={0}", case.name)).collect();
-    let gateway = guarded_gateway(
+    let gateway = secured_gateway(
         &cluster,
         &["--http-api-port=any", &format!("--mqtt-topics={}", topics.join(";"))],
     );
-    let web = dashboard::start(&cluster, &[]);
-    let is_served = |case: &Case, attempt: &mut Attempt<'_>| {
+    let web = dashboard::start_secured_dashboard(&cluster, &[]);
+    let is_served = |case: &RevocationCase, attempt: &mut AccessProbe<'_>| {
         let mut served = None;
         eventually(&format!("{case:?} is served or refused"), || {
             if case.consumes {
@@ -253,83 +279,89 @@ fn access_ends_on_open_connections_of_every_protocol() {
     for case in &cases {
         let mut attempt = case.open(&cluster, &gateway, &web);
         let served = attempt.as_mut().is_some_and(|attempt| is_served(case, attempt));
-        assert_eq!(served, case.loss != Loss::NoRight, "{case:?}");
+        assert_eq!(served, case.revocation != Revocation::NoRight, "{case:?}");
         open.extend(attempt.filter(|_| served).map(|attempt| (case, attempt)));
     }
     for (case, _) in &open {
         let changed = runtime.block_on(async {
-            match case.loss {
-                Loss::None | Loss::NoRight => Ok(()),
-                Loss::RightRemoved => admin.alter_user(case.user(false, true)).await,
-                Loss::GroupRightRemoved => admin.alter_user(case.user(true, false)).await,
-                Loss::PasswordChanged if matches!(case.door, Door::Remoting | Door::Grpc) => {
-                    admin.delete_access_key(&case.name, &case.key().0).await
+            match case.revocation {
+                Revocation::None | Revocation::NoRight => Ok(()),
+                Revocation::RightRemoved => admin.alter_user(case.user_spec(false, true)).await,
+                Revocation::GroupRightRemoved => {
+                    admin.alter_user(case.user_spec(true, false)).await
                 }
-                Loss::PasswordChanged => {
-                    admin.alter_user(case.user(true, true).password("another one")).await
+                Revocation::PasswordChanged
+                    if matches!(case.protocol, AccessProtocol::Remoting | AccessProtocol::Grpc) =>
+                {
+                    admin.delete_access_key(&case.name, &case.access_key().0).await
                 }
-                Loss::UserDeleted => admin.delete_user(&case.name).await,
+                Revocation::PasswordChanged => {
+                    admin.alter_user(case.user_spec(true, true).password("another one")).await
+                }
+                Revocation::UserDeleted => admin.delete_user(&case.name).await,
             }
         });
         changed.unwrap();
     }
-    open.sort_by_key(|(case, _)| case.loss == Loss::None);
+    open.sort_by_key(|(case, _)| case.revocation == Revocation::None);
     for (case, attempt) in &mut open {
-        match case.loss {
-            Loss::None => assert!(is_served(case, attempt), "{case:?}"),
+        match case.revocation {
+            Revocation::None => assert!(is_served(case, attempt), "{case:?}"),
             _ => eventually(&format!("{case:?} is refused"), || !is_served(case, attempt)),
         }
     }
 }
 
 #[test]
-fn a_gateway_learns_of_a_deletion_while_the_broker_that_it_asked_is_frozen() {
-    let cluster = Guarded::start();
-    let first = cluster.broker("a").start();
-    cluster.first_user();
+fn a_gateway_learns_of_a_deleted_user_while_the_broker_that_it_queried_is_frozen() {
+    let cluster = SecuredCluster::start();
+    let first = cluster.broker_options("a").start();
+    cluster.create_first_user();
     assert_eq!(cluster.create_user("root", "shop", &[]).0, Some(0));
-    let gateway = guarded_gateway(&cluster, &[]);
-    let mut client = Mqtt::open(gateway.value("mqtt").parse().unwrap(), Version::V5_0);
-    assert_eq!(client.greet("c", Some(("shop", &password("shop")))), 0);
-    let _second = cluster.broker("b").start();
+    let gateway = secured_gateway(&cluster, &[]);
+    let mut client =
+        MqttTestClient::open(gateway.ready_value("mqtt").parse().unwrap(), Version::V5_0);
+    assert_eq!(client.handshake("c", Some(("shop", &password("shop")))), 0);
+    let _second = cluster.broker_options("b").start();
     eventually("there are two", || {
-        cluster.run("root", &["cluster", "brokers", "-o", "json"]).1.contains("\"b\"")
+        cluster.run_as("root", &["cluster", "brokers", "-o", "json"]).1.contains("\"b\"")
     });
     first.freeze();
-    // It reports that the first broker is silent.
-    cluster.run("root", &["user", "rm", "shop"]);
+    // Ignore the exit code: the command reports that the first broker does not respond.
+    cluster.run_as("root", &["user", "rm", "shop"]);
     assert!(matches!(client.read(), Some(Packet::V5_0Disconnect(_))));
 }
 
 #[test]
 fn a_broker_that_missed_changes_of_users_does_not_undo_them_at_a_gateway() {
-    let cluster = Guarded::start();
-    let (stale, other) = (cluster.broker("a").start(), cluster.broker("b").start());
-    cluster.first_user();
+    let cluster = SecuredCluster::start();
+    let stale = cluster.broker_options("a").start();
+    let other = cluster.broker_options("b").start();
+    cluster.create_first_user();
     let lists =
-        |name: &str| cluster.run("root", &["cluster", "brokers", "-o", "json"]).1.contains(name);
+        |name: &str| cluster.run_as("root", &["cluster", "brokers", "-o", "json"]).1.contains(name);
     eventually("there are two", || lists("\"a\"") && lists("\"b\""));
     eventually("both have the user", || {
-        cluster.run("root", &["user", "rm", "old"]);
+        cluster.run_as("root", &["user", "rm", "old"]);
         cluster.create_user("root", "old", &[]).0 == Some(0)
     });
     stale.kill();
     eventually("it is deleted", || {
-        matches!(cluster.run("root", &["user", "rm", "old"]).0, Some(0 | 3))
+        matches!(cluster.run_as("root", &["user", "rm", "old"]).0, Some(0 | 3))
     });
     assert_eq!(cluster.create_user("root", "new", &[]).0, Some(0));
-    let gateway = guarded_gateway(&cluster, &[]);
-    let greet = |user: &str| {
-        Mqtt::open(gateway.value("mqtt").parse().unwrap(), Version::V5_0)
-            .greet("c", Some((user, &password(user))))
+    let gateway = secured_gateway(&cluster, &[]);
+    let login = |user: &str| {
+        MqttTestClient::open(gateway.ready_value("mqtt").parse().unwrap(), Version::V5_0)
+            .handshake("c", Some((user, &password(user))))
     };
-    eventually("the gateway has the changes", || greet("old") == 0x86);
+    eventually("the gateway has the changes", || login("old") == 0x86);
     other.kill();
-    let _stale = cluster.broker("a").start();
+    let _stale = cluster.broker_options("a").start();
     eventually("it follows the broker that is left", || {
-        let code = greet("old");
+        let code = login("old");
         assert_ne!(code, 0);
         code == 0x86
     });
-    assert_ne!(greet("new"), 0x86);
+    assert_ne!(login("new"), 0x86);
 }

@@ -1,32 +1,33 @@
 //! Remoting sends on the fast path and on the general one: records, responses, order and limits.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::gateway_site;
-use super::remoting::topic;
-use super::signatures::{Key, signed, with_signature};
-use crate::access::users::{Guarded, password};
+use super::gateway_cluster;
+use super::remoting::open_topic;
+use super::signatures::{AccessKeyPair, call_signed, with_signature};
+use crate::access::users::{SecuredCluster, password};
 use ringmq::access::{AccessKey, Action, Rule, UserSpec};
 use ringmq::{Client, Record, TopicSpec};
-use ringmq_tests::random::Random;
-use ringmq_tests::remoting::{Answer, Remoting, gateway_arguments};
-use ringmq_tests::server::{Process, binary};
-use ringmq_tests::site::{Site, read_topic};
+use ringmq_tests::random::SeededRng;
+use ringmq_tests::remoting::{RemotingFrame, RemotingTestClient, gateway_arguments};
+use ringmq_tests::server::{ServerProcess, binary};
+use ringmq_tests::test_cluster::{TestCluster, read_topic};
 use ringmq_tests::wait::{eventually, until_ok};
 use std::collections::BTreeSet;
 use std::process::Command;
 
-const SEND_LONG: i64 = 10;
+const SEND_V1: i64 = 10;
 const SEND: i64 = 310;
 const SEND_BATCH: i64 = 320;
 const SYSTEM_BUSY: i64 = 2;
 const MESSAGE_ILLEGAL: i64 = 13;
 const NO_PERMISSION: i64 = 16;
-/// Values of `sysFlag`. That of a committed message changes nothing, but needs the general path.
-const FAST: &str = "0";
-const GENERAL: &str = "8";
+/// Values of `sysFlag` that select a path. The flag of a committed message has no effect, except
+/// that it forces the general path.
+const FAST_PATH: &str = "0";
+const GENERAL_PATH: &str = "8";
 const PROPERTIES: &str = "UNIQ_KEY\u{1}7F0000010E9830946E096F69EE940000\u{2}WAIT\u{1}true\u{2}";
 
-/// As the Java client writes them.
+/// The header fields of a plain send, as the Java client writes them.
 fn plain_fields(path: &str) -> [(&str, &str); 12] {
     [
         ("a", "p"),
@@ -56,7 +57,7 @@ fn numbered_body(number: usize, bytes: usize) -> Vec<u8> {
 }
 
 /// Asserts that the topic has the numbered bodies below `count`, once each and in order.
-fn assert_numbered(site: &Site, count: usize) {
+fn assert_numbered(site: &TestCluster, count: usize) {
     let queues = site.run(async |client| read_topic(&client, "t").await);
     for (index, record) in queues[&0].iter().enumerate() {
         assert_eq!(usize::from_be_bytes(*record.body().first_chunk().unwrap()), index);
@@ -64,12 +65,12 @@ fn assert_numbered(site: &Site, count: usize) {
     assert_eq!(queues[&0].len(), count);
 }
 
-fn any_properties(random: &mut Random) -> String {
+fn random_properties(random: &mut SeededRng) -> String {
     const NAMES: [&str; 9] =
         ["TAGS", "KEYS", "KEYS", "__SHARDINGKEY", "WAIT", "POP_CK", "RMQ_SYS_ID", "region", ""];
     const RARE_NAMES: [&str; 4] = ["UNIQ_KEY", "DELAY", "_SYS_MSG_PRIORITY_", "__LITE_TOPIC"];
     const VALUES: [&str; 8] = ["0", "false", "true", " a  b", "ä😀", "\"\\\n", "x\u{1}y", ""];
-    let number = random.number();
+    let number = random.next_u64();
     let id = match random.below(4) {
         0 => format!("{number:032X}"),
         1 => format!("{number:056X}"),
@@ -89,27 +90,33 @@ fn any_properties(random: &mut Random) -> String {
     entries.join("\u{2}") + *random.pick(&["", "\u{2}", "\u{2}rest"])
 }
 
-fn any_body(random: &mut Random) -> Vec<u8> {
+fn random_body(random: &mut SeededRng) -> Vec<u8> {
     // Producers compress from 4 096 bytes on.
     let bytes = if random.once_in(12) { 4_095 + random.index(2) } else { random.index(40) };
-    vec![random.number() as u8; bytes]
+    vec![random.next_u64() as u8; bytes]
 }
 
-/// Sends the request of a seed. The name of its producer group says which it is.
-fn any_send(to: &mut Remoting, key: Option<&Key>, seed: u64, path: &str) -> Answer {
-    let random = &mut Random::new(seed);
-    let code = *random.pick(&[SEND, SEND, SEND_LONG, SEND_BATCH]);
+/// Sends the request that `seed` generates. Its producer group's name identifies the seed and the
+/// path.
+fn random_send(
+    broker: &mut RemotingTestClient,
+    key: Option<&AccessKeyPair>,
+    seed: u64,
+    path: &str,
+) -> RemotingFrame {
+    let random = &mut SeededRng::new(seed);
+    let code = *random.pick(&[SEND, SEND, SEND_V1, SEND_BATCH]);
     let is_batch = code == SEND_BATCH || random.once_in(8);
-    let mut body = if is_batch { Vec::new() } else { any_body(random) };
+    let mut body = if is_batch { Vec::new() } else { random_body(random) };
     if is_batch {
         for _ in 0..random.below(6) {
-            let flag = random.number() as i32;
-            body.extend(batch_entry(&any_body(random), flag, &any_properties(random)));
+            let flag = random.next_u64() as i32;
+            body.extend(batch_entry(&random_body(random), flag, &random_properties(random)));
         }
         body.truncate(body.len().saturating_sub(usize::from(random.once_in(15))));
     }
     let group = format!("path-{path}-of-{seed}.");
-    let properties = any_properties(random);
+    let properties = random_properties(random);
     let mut mostly = |usual: [&'static str; 2], rare: [&'static str; 2]| {
         let values = if random.once_in(15) { rare } else { usual };
         *random.pick(&values)
@@ -130,34 +137,47 @@ fn any_send(to: &mut Remoting, key: Option<&Key>, seed: u64, path: &str) -> Answ
         ("n", "bname", mostly(["a", ""], ["a", "other"])),
     ];
     let fields =
-        fields.map(|(short, long, value)| (if code == SEND_LONG { long } else { short }, value));
+        fields.map(|(short, long, value)| (if code == SEND_V1 { long } else { short }, value));
     match key {
-        Some(key) => signed(to, key, code, &fields, &body),
-        None => to.call(code, &fields, &body),
+        Some(key) => call_signed(broker, key, code, &fields, &body),
+        None => broker.call(code, &fields, &body),
     }
 }
 
-/// All of a record except where and when it is stored.
-fn content(it: &Record) -> String {
-    let labels = (it.message_id(), it.id(), it.tag(), it.keys(), it.properties(), it.group());
-    let birth = (it.born_at(), it.born_host(), it.deliver_at());
-    format!("{:?}", (labels, birth, it.flag(), it.flush(), it.stored_bytes(), it.body()))
+/// Formats all fields of a record except where and when it was stored.
+fn record_content(record: &Record) -> String {
+    let labels = (
+        record.message_id(),
+        record.id(),
+        record.tag(),
+        record.keys(),
+        record.properties(),
+        record.group(),
+    );
+    let origin = (record.born_at(), record.born_host(), record.deliver_at());
+    format!(
+        "{:?}",
+        (labels, origin, record.flag(), record.flush(), record.stored_bytes(), record.body())
+    )
 }
 
-/// A gateway that logs each request on the general path.
-fn tracing_gateway(site: &Site, flags: &[&str]) -> Process {
+/// Starts a gateway that logs each request on the general path.
+fn tracing_gateway(site: &TestCluster, flags: &[&str]) -> ServerProcess {
     let mut command = Command::new(binary("ringmq-gateway"));
     command.args(gateway_arguments(&site.namesrv(), flags));
     command.env("RINGMQ_LOG", "warn,ringmq_gateway_rocketmq::remoting::handlers=trace");
-    Process::try_run("gateway", command).unwrap()
+    ServerProcess::try_run("gateway", command).unwrap()
 }
 
 /// Creates the user `shop`, who may publish to `t`. Returns an administrator, the user's key, and a
 /// tracing gateway.
-fn with_user(cluster: &Guarded, send_timeout: &str) -> (Client, Key, Process) {
-    cluster.first_user();
-    let runtime = cluster.site.runtime();
-    let key: Key = ("shop-key".to_owned(), "shop-secret".to_owned());
+fn set_up_user(
+    cluster: &SecuredCluster,
+    send_timeout: &str,
+) -> (Client, AccessKeyPair, ServerProcess) {
+    cluster.create_first_user();
+    let runtime = cluster.servers.runtime();
+    let key: AccessKeyPair = ("shop-key".to_owned(), "shop-secret".to_owned());
     let root = runtime.block_on(async {
         let root = until_ok("a login", async || cluster.client("root").await).await;
         let admin = root.admin();
@@ -173,64 +193,70 @@ fn with_user(cluster: &Guarded, send_timeout: &str) -> (Client, Key, Process) {
         admin.create_access_key("shop", &access_key).await.unwrap();
         root
     });
-    let key_file = format!("--cluster-key-file={}", cluster.site.folder().join("key").display());
+    let key_file =
+        format!("--cluster-key-file={}", cluster.servers.directory().join("key").display());
     let flags = ["--access=on", &key_file, "--send-timeout", send_timeout];
-    (root, key, tracing_gateway(&cluster.site, &flags))
+    (root, key, tracing_gateway(&cluster.servers, &flags))
 }
 
 #[test]
 fn both_paths_give_equal_records_and_responses() {
     let seeds = ringmq_tests::rounds("TEST_SEND_SEEDS", 400, 5_000);
-    let cluster = Guarded::start();
-    let _broker = cluster.broker("a").start();
-    let (root, key, mut gateway) = with_user(&cluster, "30 s");
-    let mut broker = Remoting::connect(gateway.address()).of_topic("t");
+    let cluster = SecuredCluster::start();
+    let _broker = cluster.broker_options("a").start();
+    let (root, key, mut gateway) = set_up_user(&cluster, "30 s");
+    let mut broker = RemotingTestClient::connect(gateway.address()).connect_to_broker("t");
     eventually("the user may send", || {
-        signed(&mut broker, &key, SEND, &plain_fields(FAST), b"").code == 0
+        call_signed(&mut broker, &key, SEND, &plain_fields(FAST_PATH), b"").code == 0
     });
-    let both = |seed| [GENERAL, FAST].map(|path| any_send(&mut broker, Some(&key), seed, path));
-    let responses: Vec<[Answer; 2]> = (0..seeds).map(both).collect();
+    let both = |seed| {
+        [GENERAL_PATH, FAST_PATH].map(|path| random_send(&mut broker, Some(&key), seed, path))
+    };
+    let responses: Vec<[RemotingFrame; 2]> = (0..seeds).map(both).collect();
     for (code, body) in [(SEND, b"1".to_vec()), (SEND_BATCH, batch_entry(b"1", 0, PROPERTIES))] {
         let send = |fields: &[(&str, &str)]| broker.call(code, fields, &body);
-        let altered = with_signature(&key, &plain_fields(FAST), b"another body", send);
+        let altered = with_signature(&key, &plain_fields(FAST_PATH), b"another body", send);
         assert_eq!(altered.code, NO_PERMISSION);
-        assert_eq!(broker.call(code, &plain_fields(FAST), &body).code, NO_PERMISSION);
+        assert_eq!(broker.call(code, &plain_fields(FAST_PATH), &body).code, NO_PERMISSION);
     }
-    let fast_counts = assert_equal_outcomes(&cluster.site, &root, responses, &gateway.end());
-    let [refused, singles, batches] = fast_counts;
-    assert!(refused > 0 && singles > seeds / 4 && batches > seeds / 40, "{fast_counts:?}");
+    let fast_counts =
+        assert_equal_outcomes(&cluster.servers, &root, responses, &gateway.kill_and_read_log());
+    let [rejected, singles, batches] = fast_counts;
+    assert!(rejected > 0 && singles > seeds / 4 && batches > seeds / 40, "{fast_counts:?}");
 }
 
-/// Only unsigned sends are read without a list of their fields.
+/// Only unsigned sends are parsed without building a list of their fields.
 #[test]
 fn both_paths_agree_without_access_control() {
     let seeds = ringmq_tests::rounds("TEST_SEND_SEEDS", 300, 5_000);
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::of(folder.path(), &["a"], &[]);
+    let dir = tempfile::tempdir().unwrap();
+    let site = TestCluster::from_brokers(dir.path(), &["a"], &[]);
     let client = site.runtime().block_on(site.client());
     site.runtime().block_on(client.admin().create_topic(TopicSpec::new("t").queues(2))).unwrap();
     let mut gateway = tracing_gateway(&site, &["--send-timeout=30 s"]);
-    let mut broker = Remoting::connect(gateway.address()).of_topic("t");
-    assert_eq!(broker.call(SEND, &plain_fields(FAST), b"").code, 0);
-    let both = |seed| [GENERAL, FAST].map(|path| any_send(&mut broker, None, seed, path));
+    let mut broker = RemotingTestClient::connect(gateway.address()).connect_to_broker("t");
+    assert_eq!(broker.call(SEND, &plain_fields(FAST_PATH), b"").code, 0);
+    let both =
+        |seed| [GENERAL_PATH, FAST_PATH].map(|path| random_send(&mut broker, None, seed, path));
     let responses = (0..seeds).map(both).collect();
-    let [_, singles, _] = assert_equal_outcomes(&site, &client, responses, &gateway.end());
+    let [_, singles, _] =
+        assert_equal_outcomes(&site, &client, responses, &gateway.kill_and_read_log());
     assert!(singles > seeds / 4, "{singles}");
 }
 
-/// Compares the two sends of each seed. Returns how many refusals by the broker, single messages and
-/// batches took the fast path.
+/// Compares the two sends of each seed. Returns how many rejections by the broker, single messages
+/// and batches took the fast path.
 fn assert_equal_outcomes(
-    site: &Site,
+    site: &TestCluster,
     root: &Client,
-    responses: Vec<[Answer; 2]>,
+    responses: Vec<[RemotingFrame; 2]>,
     log: &str,
 ) -> [u64; 3] {
     let runtime = site.runtime();
     let shards = runtime.block_on(root.admin().brokers()).unwrap()[0].shards;
     let queues = runtime.block_on(read_topic(root, "t"));
     let mut stored = 1;
-    let mut outcome = |mut response: Answer| {
+    let mut outcome = |mut response: RemotingFrame| {
         let Some(ids) = response.fields.remove("msgId") else { return (response, Vec::new()) };
         let queue = &queues[&(response.number("queueId") as u32)];
         let first = response.number("queueOffset") as usize;
@@ -240,7 +266,7 @@ fn assert_equal_outcomes(
             let record = &queue[first + index];
             let (address, number) = id.split_at(16);
             assert_eq!(number, format!("{:016X}", record.stored_id().number(shards)));
-            records.push((address.to_owned(), content(record)));
+            records.push((address.to_owned(), record_content(record)));
         }
         stored += records.len();
         (response, records)
@@ -252,8 +278,8 @@ fn assert_equal_outcomes(
         let fast = outcome(fast);
         assert_eq!(fast, outcome(general), "seed {seed}");
         let is_general = |path: &str| general_sends.contains(format!("{path}-of-{seed}").as_str());
-        assert!(is_general(GENERAL), "seed {seed}");
-        fast_counts[fast.1.len().min(2)] += u64::from(!is_general(FAST));
+        assert!(is_general(GENERAL_PATH), "seed {seed}");
+        fast_counts[fast.1.len().min(2)] += u64::from(!is_general(FAST_PATH));
     }
     assert_eq!(queues.values().map(Vec::len).sum::<usize>(), stored, "nothing else is stored");
     fast_counts
@@ -261,24 +287,24 @@ fn assert_equal_outcomes(
 
 #[test]
 fn a_users_quotas_apply_on_the_fast_path() {
-    let cluster = Guarded::start();
-    let _broker = cluster.broker("a").start();
-    let (root, key, mut gateway) = with_user(&cluster, "2 s");
-    let connect = || Remoting::connect(gateway.address()).of_topic("t");
+    let cluster = SecuredCluster::start();
+    let _broker = cluster.broker_options("a").start();
+    let (root, key, mut gateway) = set_up_user(&cluster, "2 s");
+    let connect = || RemotingTestClient::connect(gateway.address()).connect_to_broker("t");
     let mut broker = connect();
     let mut sent = 0;
-    // The body and the producer group name each send.
-    let mut send = |to: &mut Remoting| {
+    // The body and the producer group identify each send.
+    let mut send = |to: &mut RemotingTestClient| {
         sent += 1;
         let name = format!("send-{sent}.");
-        let mut fields = plain_fields(FAST);
+        let mut fields = plain_fields(FAST_PATH);
         fields[0] = ("a", name.as_str());
-        let response = signed(to, &key, SEND, &fields, name.as_bytes());
+        let response = call_signed(to, &key, SEND, &fields, name.as_bytes());
         (name, response)
     };
     eventually("the user may send", || send(&mut broker).1.code == 0);
-    // One record uses up the quota of minutes.
-    cluster.ok(&["user", "alter", "shop", "--max-bytes-in=1", "--max-connections=1"]);
+    // With this limit, one record uses up minutes of quota.
+    cluster.run_ok(&["user", "alter", "shop", "--max-bytes-in=1", "--max-connections=1"]);
     let mut last = None;
     eventually("the quota is used up", || last.insert(send(&mut broker)).1.code == SYSTEM_BUSY);
     let (throttled, response) = last.take().unwrap();
@@ -286,31 +312,33 @@ fn a_users_quotas_apply_on_the_fast_path() {
     eventually("a second connection is refused", || {
         last.insert(send(&mut connect())).1.remark.contains("connections to this gateway")
     });
-    let refused = [throttled, last.unwrap().0];
+    let rejected = [throttled, last.unwrap().0];
 
-    let log = gateway.end();
-    assert!(log.contains("send-") && !log.contains(&refused[0]), "it took the fast path");
-    let queues = cluster.site.runtime().block_on(read_topic(&root, "t"));
-    assert!(queues[&0].iter().all(|it| refused.iter().all(|name| it.body() != name.as_bytes())));
+    let log = gateway.kill_and_read_log();
+    assert!(log.contains("send-") && !log.contains(&rejected[0]), "it took the fast path");
+    let queues = cluster.servers.runtime().block_on(read_topic(&root, "t"));
+    assert!(queues[&0].iter().all(|it| rejected.iter().all(|name| it.body() != name.as_bytes())));
 }
 
 #[test]
 fn the_sends_of_a_connection_to_a_queue_are_stored_in_order_on_any_path() {
-    let site = gateway_site(&["--send-timeout=60 s"]);
-    let mut broker = topic(&site, "t", 1);
-    let mut random = Random::new(1);
+    let site = gateway_cluster(&["--send-timeout=60 s"]);
+    let mut broker = open_topic(&site, "t", 1);
+    let mut random = SeededRng::new(1);
     let mut count = 0;
     for _ in 0..40 {
         let mut frames = Vec::new();
-        broker.send_one_way(SEND, &plain_fields(FAST), &numbered_body(count, 8));
+        broker.send_one_way(SEND, &plain_fields(FAST_PATH), &numbered_body(count, 8));
         count += 1;
         for _ in 0..25 {
             let bytes = if random.once_in(10) { *random.pick(&[5_000, 100_000]) } else { 8 };
-            let fields = plain_fields(if random.once_in(10) { GENERAL } else { FAST });
+            let fields = plain_fields(if random.once_in(10) { GENERAL_PATH } else { FAST_PATH });
             let body = numbered_body(count, bytes);
             frames.push(match random.once_in(4) {
-                true => broker.request(SEND_BATCH, &fields, &batch_entry(&body, 0, PROPERTIES)),
-                false => broker.request(SEND, &fields, &body),
+                true => {
+                    broker.encode_request(SEND_BATCH, &fields, &batch_entry(&body, 0, PROPERTIES))
+                }
+                false => broker.encode_request(SEND, &fields, &body),
             });
             count += 1;
         }
@@ -325,26 +353,26 @@ fn the_sends_of_a_connection_to_a_queue_are_stored_in_order_on_any_path() {
 
 #[test]
 fn fast_sends_count_as_requests_and_outlive_their_connection() {
-    let site = gateway_site(&["--send-timeout=60 s", "--requests-max=3"]);
-    let mut broker = topic(&site, "t", 1);
-    let fields = plain_fields(FAST);
+    let site = gateway_cluster(&["--send-timeout=60 s", "--requests-max=3"]);
+    let mut broker = open_topic(&site, "t", 1);
+    let fields = plain_fields(FAST_PATH);
     assert_eq!(broker.call(SEND, &fields, &numbered_body(0, 8)).code, 0);
     site.broker().freeze();
     (1..=3).for_each(|number| broker.send(SEND, &fields, &numbered_body(number, 8)));
     assert_eq!(broker.call(SEND, &fields, b"one too many").code, SYSTEM_BUSY);
-    broker.end();
+    broker.shutdown_write();
     assert!(broker.read().is_none());
     site.broker().thaw();
-    let mut broker = super::remoting::connect(&site).of_topic("t");
+    let mut broker = super::remoting::connect(&site).connect_to_broker("t");
     assert_eq!(broker.call(SEND, &fields, &numbered_body(4, 8)).code, 0);
     assert_numbered(&site, 5);
 }
 
 #[test]
 fn a_fast_send_that_timed_out_is_not_sent_again() {
-    let site = gateway_site(&["--send-timeout=2 s"]);
-    let mut broker = topic(&site, "t", 1);
-    let fields = plain_fields(FAST);
+    let site = gateway_cluster(&["--send-timeout=2 s"]);
+    let mut broker = open_topic(&site, "t", 1);
+    let fields = plain_fields(FAST_PATH);
     eventually("the route is known", || broker.call(SEND, &fields, b"first").code == 0);
     site.broker().freeze();
     let unknown = broker.call(SEND, &fields, b"late");
@@ -357,17 +385,17 @@ fn a_fast_send_that_timed_out_is_not_sent_again() {
 
 #[test]
 fn a_batch_within_the_clients_limit_is_stored_however_large_its_records_are() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::of(folder.path(), &["broker-a"], &[]);
+    let dir = tempfile::tempdir().unwrap();
+    let site = TestCluster::from_brokers(dir.path(), &["broker-a"], &[]);
     let site = site.with_gateway(&["--send-timeout=60 s"]);
-    let mut broker = topic(&site, "t", 1);
-    let fields = plain_fields(FAST);
+    let mut broker = open_topic(&site, "t", 1);
+    let fields = plain_fields(FAST_PATH);
     let batch = |first: usize, messages: usize, bytes: usize| {
         let entry = |number| batch_entry(&numbered_body(number, bytes), 0, PROPERTIES);
         (first..first + messages).map(entry).collect::<Vec<_>>().concat()
     };
     let mut count = 0;
-    // The second has exactly 4 MiB.
+    // The second batch has exactly 4 MiB.
     for (messages, bytes) in [(16_000, 20), (4_096, 950)] {
         let sent = broker.call(SEND_BATCH, &fields, &batch(count, messages, bytes));
         assert_eq!((sent.code, sent.remark.as_str()), (0, ""));
@@ -376,8 +404,8 @@ fn a_batch_within_the_clients_limit_is_stored_however_large_its_records_are() {
         count += messages;
     }
     let invalid = batch_entry(b"", 0, &"p\u{1}v\u{2}".repeat(1_025));
-    for refused in [batch(0, 4_097, 950), [batch(0, 4_000, 950), invalid].concat()] {
-        assert_eq!(broker.call(SEND_BATCH, &fields, &refused).code, MESSAGE_ILLEGAL);
+    for rejected in [batch(0, 4_097, 950), [batch(0, 4_000, 950), invalid].concat()] {
+        assert_eq!(broker.call(SEND_BATCH, &fields, &rejected).code, MESSAGE_ILLEGAL);
     }
     assert_numbered(&site, count);
 }

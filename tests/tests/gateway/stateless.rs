@@ -1,38 +1,39 @@
-//! A gateway holds only caches: what RocketMQ's clients begin at one gateway holds at another, and after
-//! restarts.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! A gateway holds only caches: state that RocketMQ's clients create at one gateway is valid at
+//! another, and after restarts.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use super::gateway_site;
-use super::remoting::{beat, pull, topic};
-use super::remoting_faults::{properties, send};
+use super::gateway_cluster;
+use super::remoting::{heartbeat_body, open_topic, pull};
+use super::remoting_faults::{encode_properties, send};
 use ringmq::{KeyQuery, MessageType, ResetTo, TopicSpec};
-use ringmq_tests::remoting::{Remoting, stored};
-use ringmq_tests::site::{Site, read_topic, wait_for_topic};
+use ringmq_tests::remoting::{RemotingTestClient, decode_messages};
+use ringmq_tests::test_cluster::{TestCluster, read_topic, wait_for_topic};
 use ringmq_tests::wait::eventually;
 use serde_json::json;
 
 const QUERY_OFFSET: i64 = 14;
 const COMMIT: i64 = 15;
-const BEAT: i64 = 34;
-const CONSUMERS: i64 = 38;
+const HEART_BEAT: i64 = 34;
+const CONSUMER_LIST: i64 = 38;
 const LOCK: i64 = 41;
 const UNLOCK: i64 = 42;
-const CLUSTER: i64 = 106;
-const ILLEGAL: i64 = 13;
+const CLUSTER_INFO: i64 = 106;
+const MESSAGE_ILLEGAL: i64 = 13;
 const OFFSET_MOVED: i64 = 21;
 
-/// Two gateways, and topic t with three messages in its only queue.
-fn site() -> Site {
-    let site = gateway_site(&[]).with_gateway(&[]).keeping_ports();
-    let mut broker = topic(&site, "t", 1);
+/// Starts a cluster with two gateways, and topic t with three messages in its only queue.
+fn start_cluster() -> TestCluster {
+    let site = gateway_cluster(&[]).with_gateway(&[]).with_fixed_ports();
+    let mut broker = open_topic(&site, "t", 1);
     (0..3).for_each(|_| assert_eq!(send(&mut broker, "t", &[], b"x").code, 0));
     site
 }
 
-/// A consumer of group g.
-fn consumer(site: &Site, gateway: usize, id: &str) -> Remoting {
-    let mut broker = Remoting::connect(site.gateways[gateway].address()).of_topic("t");
-    assert_eq!(broker.call(BEAT, &[], &beat(id, "g", "t")).code, 0);
+/// Connects a consumer of group g.
+fn consumer(site: &TestCluster, gateway: usize, id: &str) -> RemotingTestClient {
+    let mut broker =
+        RemotingTestClient::connect(site.gateways[gateway].address()).connect_to_broker("t");
+    assert_eq!(broker.call(HEART_BEAT, &[], &heartbeat_body(id, "g", "t")).code, 0);
     broker
 }
 
@@ -41,175 +42,195 @@ fn lock_request(id: &str) -> Vec<u8> {
     json!({ "consumerGroup": "g", "clientId": id, "mqSet": [queue] }).to_string().into()
 }
 
-/// `None`: the broker has not answered.
-fn locks(at: &mut Remoting, id: &str) -> Option<bool> {
-    let answer = at.call(LOCK, &[], &lock_request(id));
-    (answer.code == 0).then(|| answer.json()["lockOKMQSet"] != json!([]))
+/// Requests the queue lock. Returns whether it was granted, or `None` if the broker did not
+/// respond.
+fn try_lock(broker: &mut RemotingTestClient, id: &str) -> Option<bool> {
+    let response = broker.call(LOCK, &[], &lock_request(id));
+    (response.code == 0).then(|| response.json()["lockOKMQSet"] != json!([]))
 }
 
-fn of_queue(offset: &str) -> [(&str, &str); 4] {
+fn queue_fields(offset: &str) -> [(&str, &str); 4] {
     [("consumerGroup", "g"), ("topic", "t"), ("queueId", "0"), ("commitOffset", offset)]
 }
 
-fn committed(at: &mut Remoting) -> u64 {
-    at.call(QUERY_OFFSET, &of_queue(""), b"").number("offset")
+fn committed_offset(broker: &mut RemotingTestClient) -> u64 {
+    broker.call(QUERY_OFFSET, &queue_fields(""), b"").number("offset")
 }
 
 /// promise: one-owner
 #[test]
 fn a_lock_holds_at_every_gateway_and_after_restarts() {
-    let mut site = site();
-    let (mut first, mut second) = (consumer(&site, 0, "first"), consumer(&site, 1, "second"));
-    eventually("the first has the queue", || locks(&mut first, "first") == Some(true));
-    assert_eq!(locks(&mut second, "second"), Some(false));
+    let mut site = start_cluster();
+    let mut first = consumer(&site, 0, "first");
+    let mut second = consumer(&site, 1, "second");
+    eventually("the first has the queue", || try_lock(&mut first, "first") == Some(true));
+    assert_eq!(try_lock(&mut second, "second"), Some(false));
     assert_eq!(pull(&mut first, "t", 0, 0, 0).code, 0);
     assert_ne!(pull(&mut second, "t", 0, 0, 0).code, 0);
-    assert_ne!(second.call(COMMIT, &of_queue("3"), b"").code, 0);
+    assert_ne!(second.call(COMMIT, &queue_fields("3"), b"").code, 0);
 
     site.gateways.remove(0).kill();
     site.kill(0);
     site.restart(0);
     eventually("the broker is back", || {
-        locks(&mut second, "second").inspect(|has| assert!(!has)).is_some()
+        try_lock(&mut second, "second").inspect(|has| assert!(!has)).is_some()
     });
     let mut first = consumer(&site, 0, "first");
     assert_eq!(pull(&mut first, "t", 0, 0, 0).code, 0, "the lock follows its client");
-    // Clients send both one-way.
-    first.send(COMMIT, &of_queue("2"), b"");
+    // Clients send the commit and the unlock one-way.
+    first.send(COMMIT, &queue_fields("2"), b"");
     first.send(UNLOCK, &[], &lock_request("first"));
-    eventually("the second has the queue", || locks(&mut second, "second") == Some(true));
-    assert_eq!(committed(&mut second), 2);
-    site.end();
+    eventually("the second has the queue", || try_lock(&mut second, "second") == Some(true));
+    assert_eq!(committed_offset(&mut second), 2);
+    site.shut_down();
 }
 
 /// promise: one-owner
 #[test]
 fn an_unlock_that_the_next_lock_has_overtaken_releases_nothing() {
-    let site = site();
-    let (mut first, mut second) = (consumer(&site, 0, "first"), consumer(&site, 1, "second"));
-    let late = first.request(UNLOCK, &[], &lock_request("first"));
-    eventually("the first has the queue", || locks(&mut first, "first") == Some(true));
+    let site = start_cluster();
+    let mut first = consumer(&site, 0, "first");
+    let mut second = consumer(&site, 1, "second");
+    let late = first.encode_request(UNLOCK, &[], &lock_request("first"));
+    eventually("the first has the queue", || try_lock(&mut first, "first") == Some(true));
     first.send_raw(&late);
-    // This one waits for the unlock.
-    first.try_call(QUERY_OFFSET, &of_queue(""), b"", &mut Vec::new()).unwrap();
-    assert_eq!(locks(&mut second, "second"), Some(false));
-    site.end();
+    // This request is handled only after the unlock.
+    first.try_call(QUERY_OFFSET, &queue_fields(""), b"", &mut Vec::new()).unwrap();
+    assert_eq!(try_lock(&mut second, "second"), Some(false));
+    site.shut_down();
 }
 
 /// promise: one-owner
 #[test]
 fn an_unlock_that_a_lock_at_another_gateway_has_overtaken_releases_nothing() {
-    let site = site();
-    let (mut slow, mut second) = (consumer(&site, 0, "first"), consumer(&site, 1, "second"));
-    eventually("the first has the queue", || locks(&mut slow, "first") == Some(true));
-    let late = slow.request(UNLOCK, &[], &lock_request("first"));
+    let site = start_cluster();
+    let mut slow = consumer(&site, 0, "first");
+    let mut second = consumer(&site, 1, "second");
+    eventually("the first has the queue", || try_lock(&mut slow, "first") == Some(true));
+    let late = slow.encode_request(UNLOCK, &[], &lock_request("first"));
     let mut first = consumer(&site, 1, "first");
-    assert_eq!(locks(&mut first, "first"), Some(true));
+    assert_eq!(try_lock(&mut first, "first"), Some(true));
     slow.send_raw(&late);
-    slow.try_call(QUERY_OFFSET, &of_queue(""), b"", &mut Vec::new()).unwrap();
-    assert_eq!(locks(&mut second, "second"), Some(false));
+    slow.try_call(QUERY_OFFSET, &queue_fields(""), b"", &mut Vec::new()).unwrap();
+    assert_eq!(try_lock(&mut second, "second"), Some(false));
     slow.send(UNLOCK, &[], &lock_request("first"));
-    eventually("a new unlock counts at any gateway", || locks(&mut second, "second") == Some(true));
-    site.end();
+    eventually("a new unlock counts at any gateway", || {
+        try_lock(&mut second, "second") == Some(true)
+    });
+    site.shut_down();
 }
 
 #[test]
 fn a_consumer_reads_a_topic_that_was_created_again_from_its_start() {
-    let site = site();
-    let mut at = consumer(&site, 0, "c");
-    assert_eq!(stored(&pull(&mut at, "t", 0, 0, 0).body).len(), 3);
+    let site = start_cluster();
+    let mut connection = consumer(&site, 0, "c");
+    assert_eq!(decode_messages(&pull(&mut connection, "t", 0, 0, 0).body).len(), 3);
     site.run(async |client| client.admin().delete_topic("t").await.unwrap());
-    let mut broker = topic(&site, "t", 1);
+    let mut broker = open_topic(&site, "t", 1);
     (0..5).for_each(|_| eventually("it is sent", || send(&mut broker, "t", &[], b"new").code == 0));
-    assert_eq!(at.call(COMMIT, &of_queue("3"), b"").code, 0);
-    assert_eq!(committed(&mut consumer(&site, 1, "other")), 0);
-    let moved = pull(&mut at, "t", 0, 3, 0);
+    assert_eq!(connection.call(COMMIT, &queue_fields("3"), b"").code, 0);
+    assert_eq!(committed_offset(&mut consumer(&site, 1, "other")), 0);
+    let moved = pull(&mut connection, "t", 0, 3, 0);
     assert_eq!((moved.code, moved.number("nextBeginOffset")), (OFFSET_MOVED, 0));
-    assert_eq!(stored(&pull(&mut at, "t", 0, 0, 0).body).len(), 5);
-    site.end();
+    assert_eq!(decode_messages(&pull(&mut connection, "t", 0, 0, 0).body).len(), 5);
+    site.shut_down();
 }
 
 #[test]
 fn silent_consumers_expire_however_many_they_are() {
-    let site = gateway_site(&["--client-expiry=3 s"]);
-    drop(topic(&site, "t", 1));
-    let mut at = consumer(&site, 0, "z");
-    (0..200)
-        .for_each(|id| assert_eq!(at.call(BEAT, &[], &beat(&id.to_string(), "g", "t")).code, 0));
+    let site = gateway_cluster(&["--client-expiry=3 s"]);
+    drop(open_topic(&site, "t", 1));
+    let mut connection = consumer(&site, 0, "z");
+    (0..200).for_each(|id| {
+        assert_eq!(
+            connection.call(HEART_BEAT, &[], &heartbeat_body(&id.to_string(), "g", "t")).code,
+            0
+        )
+    });
     eventually("one is left", || {
-        assert_eq!(at.call(BEAT, &[], &beat("z", "g", "t")).code, 0);
-        let members = at.call(CONSUMERS, &[("consumerGroup", "g")], b"");
+        assert_eq!(connection.call(HEART_BEAT, &[], &heartbeat_body("z", "g", "t")).code, 0);
+        let members = connection.call(CONSUMER_LIST, &[("consumerGroup", "g")], b"");
         members.code == 0 && members.json()["consumerIdList"] == json!(["z"])
     });
-    site.end();
+    site.shut_down();
 }
 
 #[test]
-fn a_name_server_passes_clients_on_to_the_ip_on_which_a_gateway_listens() {
-    let site = gateway_site(&["--listen=127.0.0.2:0"]);
+fn a_name_server_relays_clients_to_the_ip_on_which_a_gateway_listens() {
+    let site = gateway_cluster(&["--listen=127.0.0.2:0"]);
     let namesrv = site.namesrv().parse().unwrap();
     eventually("the gateway answers", || {
-        Remoting::connect(namesrv).try_call(CLUSTER, &[], b"", &mut Vec::new()).is_some()
+        RemotingTestClient::connect(namesrv)
+            .try_call(CLUSTER_INFO, &[], b"", &mut Vec::new())
+            .is_some()
     });
-    site.end();
+    site.shut_down();
 }
 
 #[test]
-fn a_name_server_takes_its_clients_from_a_frozen_gateway() {
-    let site = site();
+fn a_name_server_moves_its_clients_off_a_frozen_gateway() {
+    let site = start_cluster();
     let namesrv = site.namesrv().parse().unwrap();
     let mut clients = Vec::new();
     eventually("both gateways have clients", || {
-        let mut client = Remoting::connect(namesrv);
-        if client.try_call(CLUSTER, &[], b"", &mut Vec::new()).is_some() {
-            clients.push((client.broker_of("t"), client));
+        let mut client = RemotingTestClient::connect(namesrv);
+        if client.try_call(CLUSTER_INFO, &[], b"", &mut Vec::new()).is_some() {
+            clients.push((client.broker_address("t"), client));
         }
         clients.iter().any(|(gateway, _)| *gateway != clients[0].0)
     });
     // The first and the last client are at different gateways, and the one at the frozen gateway is closed.
     site.gateways[0].freeze();
     let ends = [0, clients.len() - 1];
-    let answered =
-        ends.map(|at| clients[at].1.try_call(CLUSTER, &[], b"", &mut Vec::new()).is_some());
-    assert_ne!(answered[0], answered[1]);
-    let other = clients[ends[usize::from(answered[1])]].0;
-    (0..4).for_each(|_| assert_eq!(Remoting::connect(namesrv).broker_of("t"), other));
+    let responded =
+        ends.map(|at| clients[at].1.try_call(CLUSTER_INFO, &[], b"", &mut Vec::new()).is_some());
+    assert_ne!(responded[0], responded[1]);
+    let other = clients[ends[usize::from(responded[1])]].0;
+    (0..4)
+        .for_each(|_| assert_eq!(RemotingTestClient::connect(namesrv).broker_address("t"), other));
     site.gateways[0].thaw();
-    site.end();
+    site.shut_down();
 }
 
 #[test]
 fn a_commit_can_go_back_but_does_not_undo_a_reset_at_any_gateway() {
-    let site = site();
+    let site = start_cluster();
     let [mut first, mut second] = [0, 1].map(|gateway| consumer(&site, gateway, "c"));
     for offset in [3, 2] {
-        assert_eq!(first.call(COMMIT, &of_queue(&offset.to_string()), b"").code, 0);
-        assert_eq!(committed(&mut second), offset);
+        assert_eq!(first.call(COMMIT, &queue_fields(&offset.to_string()), b"").code, 0);
+        assert_eq!(committed_offset(&mut second), offset);
     }
     site.run(async |client| {
         client.admin().reset_offsets("g", "t", ResetTo::Offset(1)).await.unwrap()
     });
-    for at in [&mut first, &mut second] {
-        let moved = pull(at, "t", 0, 3, 0);
+    for connection in [&mut first, &mut second] {
+        let moved = pull(connection, "t", 0, 3, 0);
         assert_eq!((moved.code, moved.number("nextBeginOffset")), (OFFSET_MOVED, 1));
-        assert_eq!((at.call(COMMIT, &of_queue("3"), b"").code, committed(at)), (0, 1));
+        assert_eq!(
+            (connection.call(COMMIT, &queue_fields("3"), b"").code, committed_offset(connection)),
+            (0, 1)
+        );
     }
-    assert_eq!(stored(&pull(&mut first, "t", 0, 1, 0).body).len(), 2);
-    assert_eq!((second.call(COMMIT, &of_queue("3"), b"").code, committed(&mut first)), (0, 3));
-    site.end();
+    assert_eq!(decode_messages(&pull(&mut first, "t", 0, 1, 0).body).len(), 2);
+    assert_eq!(
+        (second.call(COMMIT, &queue_fields("3"), b"").code, committed_offset(&mut first)),
+        (0, 3)
+    );
+    site.shut_down();
 }
 
 #[test]
 fn remoting_clients_have_rocketmqs_rules_for_types_keys_and_properties() {
-    let mut site = gateway_site(&[]).keeping_ports();
-    let mut broker = topic(&site, "t", 1);
+    let mut site = gateway_cluster(&[]).with_fixed_ports();
+    let mut broker = open_topic(&site, "t", 1);
     let keys = |count| (0..count).map(|number| format!("k{number} ")).collect::<String>();
     let many = |count| (0..count).map(|number| format!("p{number}\u{1}v\u{2}")).collect::<String>();
-    let mut sends = |topic: &str, own: String| send(&mut broker, topic, &[("i", &own)], b"x").code;
-    assert_eq!(sends("t", properties(&[("KEYS", &keys(1024))]) + &many(1024)), 0);
+    let mut send_code =
+        |topic: &str, props: String| send(&mut broker, topic, &[("i", &props)], b"x").code;
+    assert_eq!(send_code("t", encode_properties(&[("KEYS", &keys(1024))]) + &many(1024)), 0);
     assert_eq!(
-        [sends("t", properties(&[("KEYS", &keys(1025))])), sends("t", many(1025))],
-        [ILLEGAL; 2]
+        [send_code("t", encode_properties(&[("KEYS", &keys(1025))])), send_code("t", many(1025))],
+        [MESSAGE_ILLEGAL; 2]
     );
     site.run(async |client| {
         let normal = TopicSpec::new("normal").message_type(MessageType::Normal);
@@ -217,10 +238,14 @@ fn remoting_clients_have_rocketmqs_rules_for_types_keys_and_properties() {
         let delayed = ringmq::Message::new("normal", "x").delay_level(1);
         assert!(client.producer("p").build().await.unwrap().send(delayed).await.is_err());
     });
-    assert_eq!(sends("normal", properties(&[("DELAY", "1")])), 0);
+    assert_eq!(send_code("normal", encode_properties(&[("DELAY", "1")])), 0);
     for name in ["DELAY", "TIMER_DELAY_SEC", "TIMER_DELAY_MS", "TIMER_DELIVER_MS"] {
-        assert_eq!(sends("normal", properties(&[(name, "soon")])), ILLEGAL, "{name}");
-        assert_eq!(sends("normal", properties(&[(name, "-1")])), 0, "{name}");
+        assert_eq!(
+            send_code("normal", encode_properties(&[(name, "soon")])),
+            MESSAGE_ILLEGAL,
+            "{name}"
+        );
+        assert_eq!(send_code("normal", encode_properties(&[(name, "-1")])), 0, "{name}");
     }
     for _ in 0..2 {
         site.run(async |client| {
@@ -233,22 +258,23 @@ fn remoting_clients_have_rocketmqs_rules_for_types_keys_and_properties() {
         });
         site = site.kill_and_restart();
     }
-    site.end();
+    site.shut_down();
 }
 
 #[test]
-fn a_consumer_gives_up_a_message_whose_original_is_gone() {
-    let site = site();
-    let copy = properties(&[("UNIQ_KEY", "expired"), ("RETRY_TOPIC", "t")]);
+fn a_consumer_dead_letters_a_message_whose_original_is_gone() {
+    let site = start_cluster();
+    let copy = encode_properties(&[("UNIQ_KEY", "expired"), ("RETRY_TOPIC", "t")]);
     let given_up = [("i", &*copy), ("j", "3"), ("l", "2")];
     assert_eq!(send(&mut consumer(&site, 0, "c"), "%RETRY%g", &given_up, b"old").code, 0);
     site.run(async |client| {
         wait_for_topic(&client, "%DLQ%g").await;
-        let letters: Vec<_> = read_topic(&client, "%DLQ%g").await.into_values().flatten().collect();
+        let dead_letters: Vec<_> =
+            read_topic(&client, "%DLQ%g").await.into_values().flatten().collect();
         assert_eq!(
-            (letters[0].body(), letters[0].origin().unwrap().offset),
+            (dead_letters[0].body(), dead_letters[0].origin().unwrap().offset),
             (&b"old"[..], u64::MAX)
         );
     });
-    site.end();
+    site.shut_down();
 }

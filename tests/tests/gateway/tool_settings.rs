@@ -1,11 +1,11 @@
-//! What RocketMQ's tools set at a gateway: pairs of keys and values, order settings of topics, and how
-//! groups consume.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! Settings that RocketMQ's tools make at a gateway: KV config, the order config of topics, and the
+//! request mode of groups.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use crate::gateway::remoting::beat;
+use crate::gateway::remoting::heartbeat_body;
 use ringmq::{ErrorKind, GroupSpec, TopicSpec};
-use ringmq_tests::remoting::{Remoting, gateway};
-use ringmq_tests::site::{Site, wait_for_topic};
+use ringmq_tests::remoting::{RemotingTestClient, start_gateway};
+use ringmq_tests::test_cluster::{TestCluster, wait_for_topic};
 use ringmq_tests::wait::eventually;
 use serde_json::{Value, json};
 
@@ -20,77 +20,78 @@ const QUERY_ASSIGNMENT: i64 = 400;
 const SET_MESSAGE_REQUEST_MODE: i64 = 401;
 const QUERY_NOT_FOUND: i64 = 22;
 
-fn put(names: &mut Remoting, namespace: &str, key: &str, value: &str) {
+fn put_kv_config(namesrv: &mut RemotingTestClient, namespace: &str, key: &str, value: &str) {
     let fields = [("namespace", namespace), ("key", key), ("value", value)];
-    let answer = names.call(PUT_KV_CONFIG, &fields, b"");
-    assert_eq!(answer.code, 0, "{}", answer.remark);
+    let response = namesrv.call(PUT_KV_CONFIG, &fields, b"");
+    assert_eq!(response.code, 0, "{}", response.remark);
 }
 
-/// The value of a key, or the code that says that there is none.
-fn value(names: &mut Remoting, namespace: &str, key: &str) -> Result<String, i64> {
-    let answer = names.call(GET_KV_CONFIG, &[("namespace", namespace), ("key", key)], b"");
-    let value = answer.fields.get("value").and_then(Value::as_str).map(str::to_owned);
-    value.ok_or(answer.code)
+/// The value of a KV config key, or the response code if there is none.
+fn kv_config(namesrv: &mut RemotingTestClient, namespace: &str, key: &str) -> Result<String, i64> {
+    let response = namesrv.call(GET_KV_CONFIG, &[("namespace", namespace), ("key", key)], b"");
+    let value = response.fields.get("value").and_then(Value::as_str).map(str::to_owned);
+    value.ok_or(response.code)
 }
 
-fn set_mode(broker: &mut Remoting, mode: &str, share: i32) {
-    let wanted =
+fn set_request_mode(broker: &mut RemotingTestClient, mode: &str, share: i32) {
+    let request =
         json!({ "topic": "t", "consumerGroup": "g", "mode": mode, "popShareQueueNum": share });
-    let answer = broker.call(SET_MESSAGE_REQUEST_MODE, &[], wanted.to_string().as_bytes());
-    assert_eq!(answer.code, 0, "{}", answer.remark);
+    let response = broker.call(SET_MESSAGE_REQUEST_MODE, &[], request.to_string().as_bytes());
+    assert_eq!(response.code, 0, "{}", response.remark);
 }
 
-/// How a client gets messages of the topic, and from which queues.
-fn assignment(broker: &mut Remoting, client: &str) -> Vec<(String, i64)> {
-    let asked = json!({
+/// The request mode and queue id of each of a client's assignments for topic `t`.
+fn assignment(broker: &mut RemotingTestClient, client: &str) -> Vec<(String, i64)> {
+    let request = json!({
         "topic": "t", "consumerGroup": "g", "clientId": client, "messageModel": "CLUSTERING",
         "strategyName": "AVG",
     });
-    let answer = broker.call(QUERY_ASSIGNMENT, &[], asked.to_string().as_bytes()).json();
-    let places = answer["messageQueueAssignments"].as_array().unwrap().iter();
-    let places = places.map(|place| {
-        let queue = place["messageQueue"]["queueId"].as_i64().unwrap();
-        (place["mode"].as_str().unwrap().to_owned(), queue)
+    let response = broker.call(QUERY_ASSIGNMENT, &[], request.to_string().as_bytes()).json();
+    let entries = response["messageQueueAssignments"].as_array().unwrap().iter();
+    let entries = entries.map(|entry| {
+        let queue = entry["messageQueue"]["queueId"].as_i64().unwrap();
+        (entry["mode"].as_str().unwrap().to_owned(), queue)
     });
-    places.collect()
+    entries.collect()
 }
 
-fn order_settings(names: &mut Remoting) -> Value {
-    let route = names.call(GET_ROUTEINFO_BY_TOPIC, &[("topic", "t")], b"");
+fn order_topic_conf(namesrv: &mut RemotingTestClient) -> Value {
+    let route = namesrv.call(GET_ROUTEINFO_BY_TOPIC, &[("topic", "t")], b"");
     route.json()["orderTopicConf"].clone()
 }
 
 #[test]
 fn what_tools_set_outlives_restarts_and_is_the_same_at_all_gateways() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &["--shards=2"]);
+    let dir = tempfile::tempdir().unwrap();
+    let site = TestCluster::new(dir.path(), &["--shards=2"]);
     let topic = TopicSpec::new("t").queues(4);
     site.run(async |client| {
         client.admin().create_topic(topic).await.unwrap();
         client.admin().create_group("g").await.unwrap();
     });
-    let (first, second) = (gateway(&site.namesrv(), &[]), gateway(&site.namesrv(), &[]));
-    let mut names = Remoting::connect(first.address());
-    let mut broker = names.of_topic("t");
-    broker.call(HEART_BEAT, &[], &beat("a", "g", "t"));
-    broker.call(HEART_BEAT, &[], &beat("b", "g", "t"));
+    let first = start_gateway(&site.namesrv(), &[]);
+    let second = start_gateway(&site.namesrv(), &[]);
+    let mut namesrv = RemotingTestClient::connect(first.address());
+    let mut broker = namesrv.connect_to_broker("t");
+    broker.call(HEART_BEAT, &[], &heartbeat_body("a", "g", "t"));
+    broker.call(HEART_BEAT, &[], &heartbeat_body("b", "g", "t"));
     assert_eq!(assignment(&mut broker, "a"), [("POP".to_owned(), -1)]);
-    assert_eq!(value(&mut names, "n", "key"), Err(QUERY_NOT_FOUND));
+    assert_eq!(kv_config(&mut namesrv, "n", "key"), Err(QUERY_NOT_FOUND));
 
-    put(&mut names, "n", "key", "old");
-    put(&mut names, "n", "key", "new value");
-    put(&mut names, "n", "other", "\u{e4}");
-    put(&mut names, "ORDER_TOPIC_CONFIG", "t", "broker-a:2");
-    assert_eq!(order_settings(&mut names), "broker-a:2");
-    set_mode(&mut broker, "PULL", 0);
+    put_kv_config(&mut namesrv, "n", "key", "old");
+    put_kv_config(&mut namesrv, "n", "key", "new value");
+    put_kv_config(&mut namesrv, "n", "other", "\u{e4}");
+    put_kv_config(&mut namesrv, "ORDER_TOPIC_CONFIG", "t", "broker-a:2");
+    assert_eq!(order_topic_conf(&mut namesrv), "broker-a:2");
+    set_request_mode(&mut broker, "PULL", 0);
     let pull = |queues: [i64; 2]| queues.map(|id| ("PULL".to_owned(), id));
     assert_eq!(assignment(&mut broker, "a"), pull([0, 1]));
     assert_eq!(assignment(&mut broker, "b"), pull([2, 3]));
 
-    // The other gateway looks from time to time.
-    let mut others = Remoting::connect(second.address());
-    eventually("the other gateway knows", || order_settings(&mut others) == "broker-a:2");
-    assert_eq!(value(&mut others, "n", "key"), Ok("new value".to_owned()));
+    // The other gateway polls for changes.
+    let mut others = RemotingTestClient::connect(second.address());
+    eventually("the other gateway knows", || order_topic_conf(&mut others) == "broker-a:2");
+    assert_eq!(kv_config(&mut others, "n", "key"), Ok("new value".to_owned()));
     for gateway in [first, second] {
         assert_eq!(gateway.terminate(), Some(0));
     }
@@ -100,36 +101,36 @@ fn what_tools_set_outlives_restarts_and_is_the_same_at_all_gateways() {
         let admin = client.admin();
         assert_eq!(admin.groups("").await.unwrap(), ["g"], "pairs are no groups");
         let long = GroupSpec::new("noted").note("x".repeat((16 << 10) + 1));
-        let refused = admin.create_group(long).await.unwrap_err();
-        assert_eq!(refused.kind(), ErrorKind::Invalid);
-        assert!(refused.to_string().contains("16384 are allowed"), "{refused}");
+        let error = admin.create_group(long).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Invalid);
+        assert!(error.to_string().contains("16384 are allowed"), "{error}");
     });
-    let third = gateway(&site.namesrv(), &[]);
-    let mut names = Remoting::connect(third.address());
-    let mut broker = names.of_topic("t");
-    assert_eq!(order_settings(&mut names), "broker-a:2");
-    let pairs = names.call(GET_KVLIST_BY_NAMESPACE, &[("namespace", "n")], b"").json();
-    assert_eq!(pairs["table"], json!({ "key": "new value", "other": "\u{e4}" }));
-    broker.call(HEART_BEAT, &[], &beat("a", "g", "t"));
+    let third = start_gateway(&site.namesrv(), &[]);
+    let mut namesrv = RemotingTestClient::connect(third.address());
+    let mut broker = namesrv.connect_to_broker("t");
+    assert_eq!(order_topic_conf(&mut namesrv), "broker-a:2");
+    let kv_list = namesrv.call(GET_KVLIST_BY_NAMESPACE, &[("namespace", "n")], b"").json();
+    assert_eq!(kv_list["table"], json!({ "key": "new value", "other": "\u{e4}" }));
+    broker.call(HEART_BEAT, &[], &heartbeat_body("a", "g", "t"));
     assert_eq!(assignment(&mut broker, "a").len(), 4);
-    set_mode(&mut broker, "POP", 1);
+    set_request_mode(&mut broker, "POP", 1);
     for client in ["b", "c", "d"] {
-        broker.call(HEART_BEAT, &[], &beat(client, "g", "t"));
+        broker.call(HEART_BEAT, &[], &heartbeat_body(client, "g", "t"));
     }
     let own_and_next = [0, 1].map(|id| ("POP".to_owned(), id));
     assert_eq!(assignment(&mut broker, "a"), own_and_next);
 
     for _ in 0..2 {
         for (namespace, key) in [("n", "key"), ("ORDER_TOPIC_CONFIG", "t")] {
-            let of = [("namespace", namespace), ("key", key)];
-            assert_eq!(names.call(DELETE_KV_CONFIG, &of, b"").code, 0);
-            assert_eq!(value(&mut names, namespace, key), Err(QUERY_NOT_FOUND));
+            let fields = [("namespace", namespace), ("key", key)];
+            assert_eq!(namesrv.call(DELETE_KV_CONFIG, &fields, b"").code, 0);
+            assert_eq!(kv_config(&mut namesrv, namespace, key), Err(QUERY_NOT_FOUND));
         }
     }
-    assert_eq!(order_settings(&mut names), Value::Null);
-    assert_eq!(value(&mut names, "n", "other"), Ok("\u{e4}".to_owned()));
-    let topics = names.call(GET_ALL_TOPIC_LIST, &[], b"").json();
+    assert_eq!(order_topic_conf(&mut namesrv), Value::Null);
+    assert_eq!(kv_config(&mut namesrv, "n", "other"), Ok("\u{e4}".to_owned()));
+    let topics = namesrv.call(GET_ALL_TOPIC_LIST, &[], b"").json();
     assert_eq!(topics["topicList"], json!(["%RETRY%g", "t"]));
     assert_eq!(third.terminate(), Some(0));
-    site.end();
+    site.shut_down();
 }

@@ -1,81 +1,89 @@
-//! Apache Qpid JMS and Proton, as they are, with the gateway. The programs are in `tests/interop/jms` and `amqp`.
+//! Runs unmodified Apache Qpid JMS and Proton clients against the gateway. The programs are in
+//! `tests/interop/jms` and `amqp_url`.
 
-use super::{Rig, Secured, clients, finish, is_grpc, restart};
+use super::{
+    InteropCluster, SecuredInteropCluster, is_grpc, java_clients, run_restart_scenario,
+    wait_for_scenarios,
+};
 use ringmq::{ConsumeFrom, Filter, Message, Record, TopicSpec};
-use ringmq_tests::certificates::Certificates;
-use ringmq_tests::remoting::gateway;
-use ringmq_tests::server::{PATIENCE, Process};
+use ringmq_tests::certificates::TestCertificates;
+use ringmq_tests::remoting::start_gateway;
+use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-const NAME: &str = "jms";
+const CLIENT_NAME: &str = "jms";
 
-/// Where this gateway serves JMS.
-fn amqp(gateway: &Process) -> String {
-    format!("amqp://{}", gateway.value("amqp"))
+/// The URL of the gateway's AMQP listener.
+fn amqp_url(gateway: &ServerProcess) -> String {
+    format!("amqp://{}", gateway.ready_value("amqp"))
 }
 
-/// Scenarios with this address, or all that need nothing else.
-fn program(address: &str, scenarios: &[&str]) -> Command {
-    let folder = std::env::var_os("INTEROP_JMS").expect("run this by cargo xtask interop");
-    let folder = PathBuf::from(folder);
-    let classes =
-        format!("{}:{}", folder.join("classes").display(), folder.join("lib/*").display());
+/// Builds the command that runs these JMS scenarios against `address`. An empty list runs all that
+/// need no further setup.
+fn jms_command(address: &str, scenarios: &[&str]) -> Command {
+    let dir = std::env::var_os("INTEROP_JMS").expect("run this by cargo xtask interop");
+    let dir = PathBuf::from(dir);
+    let classes = format!("{}:{}", dir.join("classes").display(), dir.join("lib/*").display());
     let mut java = Command::new("java");
     java.args(["-XX:TieredStopAtLevel=1", "-cp", &classes, "Interop", address]).args(scenarios);
     java.stdout(Stdio::piped());
     java
 }
 
-fn run(address: &str, scenarios: &[&str]) {
-    finish(Path::new(NAME), program(address, scenarios).spawn().unwrap(), |_| {});
+fn run_scenarios(address: &str, scenarios: &[&str]) {
+    wait_for_scenarios(
+        Path::new(CLIENT_NAME),
+        jms_command(address, scenarios).spawn().unwrap(),
+        |_| {},
+    );
 }
 
 #[test]
-fn jms_programs_do_what_they_do_with_other_servers() {
-    let rig = Rig::new();
-    run(&amqp(rig.site.gateway()), &[]);
-    rig.end();
+fn jms_applications_behave_as_with_other_brokers() {
+    let rig = InteropCluster::new();
+    run_scenarios(&amqp_url(rig.site.gateway()), &[]);
+    rig.shutdown();
 }
 
 #[test]
 fn proton_gets_its_messages_unchanged_through_two_gateways() {
-    let rig = Rig::new();
-    let other = gateway(&rig.site.namesrv(), &[]);
+    let rig = InteropCluster::new();
+    let other = start_gateway(&rig.site.namesrv(), &[]);
     let python = std::env::var_os("INTEROP_PYTHON").expect("run this by cargo xtask interop");
     let mut command = Command::new(python);
     command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("interop/amqp/proton_client.py"));
-    command.args([amqp(rig.site.gateway()), amqp(&other)]).stdout(Stdio::piped());
-    finish(Path::new("proton"), command.spawn().unwrap(), |_| {});
+    command.args([amqp_url(rig.site.gateway()), amqp_url(&other)]).stdout(Stdio::piped());
+    wait_for_scenarios(Path::new("proton"), command.spawn().unwrap(), |_| {});
     assert_eq!(other.terminate(), Some(0));
-    rig.end();
+    rig.shutdown();
 }
 
 #[test]
-fn jms_leaves_poison_to_the_dead_letters() {
-    let rig = Rig::new();
-    run(&amqp(rig.site.gateway()), &["dead-letter"]);
+fn jms_poison_messages_become_dead_letters() {
+    let rig = InteropCluster::new();
+    run_scenarios(&amqp_url(rig.site.gateway()), &["dead-letter"]);
     rig.expect_dead_letters(&["dead-letter"]);
-    rig.end();
+    rig.shutdown();
 }
 
 #[test]
-fn jms_and_other_programs_exchange_messages() {
-    let rig = Rig::new();
+fn jms_and_other_clients_exchange_messages() {
+    let rig = InteropCluster::new();
     let mut sent = Vec::new();
-    let writer = program(&amqp(rig.site.gateway()), &["to-others"]).spawn().unwrap();
-    finish(Path::new(NAME), writer, |line| {
+    let writer = jms_command(&amqp_url(rig.site.gateway()), &["to-others"]).spawn().unwrap();
+    wait_for_scenarios(Path::new(CLIENT_NAME), writer, |line| {
         sent.extend(line.strip_prefix("sent ").map(str::to_owned));
     });
     assert_eq!(sent.len(), 3);
     rig.site.run(async |client| {
         let consumer = client.pull_consumer("rust").from(ConsumeFrom::First);
-        let wanted = Filter::sql("region = 'eu' AND (amount > 4 OR amount IS NULL)");
-        let mut consumer = consumer.subscribe("from-rust", wanted).build().await.unwrap();
+        let filter = Filter::sql("region = 'eu' AND (amount > 4 OR amount IS NULL)");
+        let mut consumer = consumer.subscribe("from-rust", filter).build().await.unwrap();
         let mut received: Vec<Record> = Vec::new();
         while received.len() < 3 {
-            received.extend(consumer.poll(PATIENCE).await.unwrap());
+            received.extend(consumer.poll(WAIT_TIMEOUT).await.unwrap());
         }
         let bodies: Vec<_> = received.iter().map(Record::body).collect();
         assert_eq!(bodies, [&b"small"[..], "large ".repeat(2000).as_bytes(), b"bytes"]);
@@ -86,81 +94,87 @@ fn jms_and_other_programs_exchange_messages() {
             let _ = producer.send(message).await.unwrap();
         }
     });
-    let official = clients().into_iter().rfind(|client| !is_grpc(client)).unwrap();
+    let official = java_clients().into_iter().rfind(|client| !is_grpc(client)).unwrap();
     let mut received = BTreeMap::<String, u32>::new();
-    finish(&official, rig.java(&official, &["to-rust"]), |_| {});
-    let reader = program(&amqp(rig.site.gateway()), &["from-others"]).spawn().unwrap();
-    finish(Path::new(NAME), reader, |line| {
+    wait_for_scenarios(&official, rig.spawn_java(&official, &["to-rust"]), |_| {});
+    let reader = jms_command(&amqp_url(rig.site.gateway()), &["from-others"]).spawn().unwrap();
+    wait_for_scenarios(Path::new(CLIENT_NAME), reader, |line| {
         if let Some(line) = line.strip_prefix("received ") {
             *received.entry(line.to_owned()).or_default() += 1;
         }
     });
-    let pairs = [("tag|eu|1|12000".to_owned(), 2), ("tag|eu|1|5".to_owned(), 2)];
-    assert_eq!(received, BTreeMap::from(pairs));
+    let expected = [("tag|eu|1|12000".to_owned(), 2), ("tag|eu|1|5".to_owned(), 2)];
+    assert_eq!(received, BTreeMap::from(expected));
     // RocketMQ's client expects two messages, and gets three.
-    finish(&official, rig.java(&official, &["from-jms"]), |_| {});
-    rig.end();
+    wait_for_scenarios(&official, rig.spawn_java(&official, &["from-jms"]), |_| {});
+    rig.shutdown();
 }
 
 #[test]
-fn a_restart_of_the_broker_costs_jms_nothing() {
-    restart(Path::new(NAME), |rig| {
-        program(&amqp(rig.site.gateway()), &["restart"]).spawn().unwrap()
+fn jms_loses_nothing_in_a_broker_restart() {
+    run_restart_scenario(Path::new(CLIENT_NAME), |rig| {
+        jms_command(&amqp_url(rig.site.gateway()), &["restart"]).spawn().unwrap()
     });
 }
 
 #[test]
 fn a_gateway_takes_over_from_one_that_was_killed() {
-    let mut site = Rig::new().site.with_gateway(&["--send-timeout=30 s"]);
-    let (first, second) = (site.gateways.remove(0), site.gateway());
-    let both = format!("failover:({},{})?failover.randomize=false", amqp(&first), amqp(second));
+    let mut cluster = InteropCluster::new().site.with_gateway(&["--send-timeout=30 s"]);
+    let first = cluster.gateways.remove(0);
+    let second = cluster.gateway();
+    let failover_url =
+        format!("failover:({},{})?failover.randomize=false", amqp_url(&first), amqp_url(second));
     let mut first = Some(first);
-    finish(Path::new(NAME), program(&both, &["take-over"]).spawn().unwrap(), |line| {
-        if line == "half" {
-            first.take().unwrap().kill();
-        }
-    });
-    site.end();
+    wait_for_scenarios(
+        Path::new(CLIENT_NAME),
+        jms_command(&failover_url, &["take-over"]).spawn().unwrap(),
+        |line| {
+            if line == "half" {
+                first.take().unwrap().kill();
+            }
+        },
+    );
+    cluster.shut_down();
 }
 
 #[test]
-fn messages_of_a_killed_jms_program_go_to_the_next() {
-    let rig = Rig::new();
-    let mut holder = program(&amqp(rig.site.gateway()), &["holds"]).spawn().unwrap();
+fn messages_of_a_killed_jms_consumer_are_redelivered_to_the_next() {
+    let rig = InteropCluster::new();
+    let mut holder = jms_command(&amqp_url(rig.site.gateway()), &["holds"]).spawn().unwrap();
     let output = holder.stdout.take().unwrap();
     let mut lines = std::io::BufRead::lines(std::io::BufReader::new(output));
     assert!(lines.any(|line| line.unwrap() == "it has them"));
     holder.kill().unwrap();
     let _ = holder.wait().unwrap();
-    run(&amqp(rig.site.gateway()), &["inherits"]);
-    rig.end();
+    run_scenarios(&amqp_url(rig.site.gateway()), &["inherits"]);
+    rig.shutdown();
 }
 
 #[test]
-fn jms_users_have_their_rights() {
-    let cluster = Secured::new();
-    let mut program = program(&amqp(cluster.site.gateway()), &["secured"]);
+fn acls_apply_to_jms_users() {
+    let cluster = SecuredInteropCluster::new();
+    let mut program = jms_command(&amqp_url(cluster.site.gateway()), &["secured"]);
     program.env("INTEROP_USER", "programs").env("INTEROP_PASSWORD", "a good password");
-    finish(Path::new(NAME), program.spawn().unwrap(), |_| {});
-    cluster.site.end();
+    wait_for_scenarios(Path::new(CLIENT_NAME), program.spawn().unwrap(), |_| {});
+    cluster.site.shut_down();
 }
 
 #[test]
 fn jms_uses_tls() {
-    let mut site = Rig::new().site;
-    assert_eq!(site.gateways.remove(0).terminate(), Some(0));
-    let made = Certificates::new(&site.folder().join("tls"), &[]);
-    let flag = |name: &str, file: &str| format!("--{name}={}", made.path(file).display());
+    let mut cluster = InteropCluster::new().site;
+    assert_eq!(cluster.gateways.remove(0).terminate(), Some(0));
+    let certificates = TestCertificates::new(&cluster.directory().join("tls"), &[]);
+    let flag = |name: &str, file: &str| format!("--{name}={}", certificates.path(file).display());
     let files = [flag("tls-certificate", "server.pem"), flag("tls-key", "server.key")];
-    let site = site.with_gateway(&files.each_ref().map(String::as_str));
-    // As docs/clients/jms.md says.
-    let store = site.folder().join("trust.p12");
+    let cluster = cluster.with_gateway(&files.each_ref().map(String::as_str));
+    // Creates the trust store as described in docs/clients/jms.md.
+    let store = cluster.directory().join("trust.p12");
     let mut keytool = Command::new("keytool");
     keytool.args(["-importcert", "-noprompt", "-storepass", "changeit", "-file"]);
-    keytool.arg(made.path("ca.pem")).arg("-keystore").arg(&store);
+    keytool.arg(certificates.path("ca.pem")).arg("-keystore").arg(&store);
     assert!(keytool.status().unwrap().success());
-    let port = site.gateway().value("amqps").rsplit(':').next().unwrap();
+    let port = cluster.gateway().ready_value("amqps").rsplit(':').next().unwrap();
     let trust = "transport.trustStorePassword=changeit&transport.trustStoreLocation";
-    run(&format!("amqps://localhost:{port}?{trust}={}", store.display()), &["tls"]);
-    site.end();
+    run_scenarios(&format!("amqps://localhost:{port}?{trust}={}", store.display()), &["tls"]);
+    cluster.shut_down();
 }

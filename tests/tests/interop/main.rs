@@ -1,7 +1,7 @@
 //! Official clients of RocketMQ, and clients of MQTT and JMS: `cargo xtask interop`. The programs are in
 //! `tests/interop`.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 mod compare;
 mod devices;
@@ -17,10 +17,10 @@ mod sources;
 mod stock;
 
 use ringmq::{ConsumeFrom, Filter, GroupSpec, Message, MessageType, Record, TopicSpec};
-use ringmq_tests::remoting::{Remoting, gateway};
-use ringmq_tests::say;
-use ringmq_tests::server::{PATIENCE, Process, binary};
-use ringmq_tests::site::{Site, read_topic, wait_for_topic};
+use ringmq_tests::print_uncaptured;
+use ringmq_tests::remoting::{RemotingTestClient, start_gateway};
+use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT, binary};
+use ringmq_tests::test_cluster::{TestCluster, read_topic, wait_for_topic};
 use ringmq_tests::wait::{eventually, eventually_ok, until};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Lines, Write};
@@ -29,41 +29,41 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-/// A cluster of its own with a gateway. Clients know only the name server.
-struct Rig {
-    site: Site,
+/// A cluster with a gateway, for one test. Clients know only the name server.
+struct InteropCluster {
+    site: TestCluster,
 }
 
-impl Rig {
-    fn new() -> Rig {
-        let folder = tempfile::tempdir().unwrap();
-        let site = Site::new(folder.path(), &["--shards=2", "--auto-create-topics=true"]);
-        let module = ringmq_tests::modules::module(false, 0);
+impl InteropCluster {
+    fn new() -> InteropCluster {
+        let dir = tempfile::tempdir().unwrap();
+        let site = TestCluster::new(dir.path(), &["--shards=2", "--auto-create-topics=true"]);
+        let module = ringmq_tests::modules::filter_wasm(false, 0);
         site.run(async |client| client.admin().deploy_function("ends_in", &module).await.unwrap());
-        // The machine may be busy: a message whose answer is late would be sent twice.
-        let site = site.owning(folder).with_gateway(&["--send-timeout=30 s"]);
+        // The machine may be busy: a message whose response is late would be sent twice.
+        let site = site.with_temp_dir(dir).with_gateway(&["--send-timeout=30 s"]);
         eventually("the name server knows the gateway", || {
-            let mut client = Remoting::connect(site.namesrv().parse().unwrap());
+            let mut client = RemotingTestClient::connect(site.namesrv().parse().unwrap());
             client.send(106, &[], b"");
             client.read_code() == Some(0)
         });
-        Rig { site }
+        InteropCluster { site }
     }
 
-    /// Ends the gateway. Another one takes its place.
-    fn next_gateway(&mut self) {
-        let next = gateway(&self.site.namesrv(), &[]);
+    /// Replaces the gateway with a new one.
+    fn replace_gateway(&mut self) {
+        let next = start_gateway(&self.site.namesrv(), &[]);
         assert_eq!(std::mem::replace(&mut self.site.gateways[0], next).terminate(), Some(0));
     }
 
-    /// Creates a topic that takes these messages.
-    fn topic(&self, name: &str, kind: MessageType) {
+    /// Creates a topic with four queues and this message type.
+    fn create_topic(&self, name: &str, kind: MessageType) {
         let spec = TopicSpec::new(name).queues(4).message_type(kind);
         self.site.run(async |client| client.admin().create_topic(spec).await.unwrap());
     }
 
-    /// Creates the topics and groups of the scenarios with gRPC.
-    fn prepare(&self) {
+    /// Creates the topics and groups of the gRPC scenarios.
+    fn prepare_grpc_scenarios(&self) {
         for (topic, kind) in [
             ("push", MessageType::Normal),
             ("simple", MessageType::Normal),
@@ -75,15 +75,15 @@ impl Rig {
             ("delayed", MessageType::Delay),
             ("transaction", MessageType::Transaction),
         ] {
-            self.topic(topic, kind);
+            self.create_topic(topic, kind);
         }
         self.site.run(async |client| {
-            let soon = |name| GroupSpec::new(name).retry_pauses([Duration::from_millis(100)]);
+            let fast_retry = |name| GroupSpec::new(name).retry_pauses([Duration::from_millis(100)]);
             let admin = client.admin();
-            admin.create_group(soon("fifo")).await.unwrap();
-            admin.create_group(soon("push")).await.unwrap();
+            admin.create_group(fast_retry("fifo")).await.unwrap();
+            admin.create_group(fast_retry("push")).await.unwrap();
             for name in ["dead-letter", "fifo-dead-letter"] {
-                admin.create_group(soon(name).max_attempts(2)).await.unwrap();
+                admin.create_group(fast_retry(name).max_attempts(2)).await.unwrap();
             }
         });
     }
@@ -108,150 +108,154 @@ impl Rig {
         });
     }
 
-    /// Starts scenarios with the client in this folder.
-    fn java(&self, client: &Path, scenarios: &[&str]) -> Child {
-        let grpc = || self.site.gateway().value("grpc").to_owned();
+    /// Starts scenarios with the Java client in this directory.
+    fn spawn_java(&self, client: &Path, scenarios: &[&str]) -> Child {
+        let grpc = || self.site.gateway().ready_value("grpc").to_owned();
         let address = if is_grpc(client) { grpc() } else { self.site.namesrv() };
         let classes =
             format!("{}:{}", client.join("classes").display(), client.join("lib/*").display());
         let mut java = Command::new("java");
         // Clients write logs and offsets into the home directory.
-        java.arg(format!("-Duser.home={}", self.site.folder().display()));
+        java.arg(format!("-Duser.home={}", self.site.directory().display()));
         java.args(["-XX:TieredStopAtLevel=1", "-cp", &classes, "Interop", &address]);
         java.args(scenarios).stdout(Stdio::piped()).spawn().unwrap()
     }
 
-    fn end(self) {
-        self.site.end();
+    fn shutdown(self) {
+        self.site.shut_down();
     }
 }
 
-/// The clients that `cargo xtask interop` built.
-fn clients() -> Vec<PathBuf> {
-    let folders = std::env::var_os("INTEROP_JAVA").expect("run this by cargo xtask interop");
-    std::env::split_paths(&folders).collect()
+/// The directories of the Java clients that `cargo xtask interop` built.
+fn java_clients() -> Vec<PathBuf> {
+    let dirs = std::env::var_os("INTEROP_JAVA").expect("run this by cargo xtask interop");
+    std::env::split_paths(&dirs).collect()
 }
 
-/// Whether the client in this folder speaks gRPC.
+/// Whether the client in this directory speaks gRPC.
 fn is_grpc(client: &Path) -> bool {
     client.file_name().unwrap().to_str().unwrap().starts_with("grpc")
 }
 
-/// Passes each line on, and waits for the end. All scenarios must have passed.
-fn finish(client: &Path, mut program: Child, mut line_came: impl FnMut(&str)) {
+/// Prints each line of the program's output and passes it to `on_line`. Then asserts that all
+/// scenarios have passed.
+fn wait_for_scenarios(client: &Path, mut program: Child, mut on_line: impl FnMut(&str)) {
     for line in BufReader::new(program.stdout.take().unwrap()).lines().map_while(Result::ok) {
-        say(format_args!("[{}] {line}", client.file_name().unwrap().display()));
-        line_came(&line);
+        print_uncaptured(format_args!("[{}] {line}", client.file_name().unwrap().display()));
+        on_line(&line);
     }
     assert!(program.wait().unwrap().success(), "a scenario failed");
 }
 
 #[test]
 fn official_clients_do_what_they_do_with_rocketmq() {
-    for client in clients().into_iter().filter(|client| !is_grpc(client)) {
-        let rig = Rig::new();
-        finish(&client, rig.java(&client, &[]), |_| {});
-        rig.end();
+    for client in java_clients().into_iter().filter(|client| !is_grpc(client)) {
+        let env = InteropCluster::new();
+        wait_for_scenarios(&client, env.spawn_java(&client, &[]), |_| {});
+        env.shutdown();
     }
 }
 
 #[test]
 fn official_grpc_clients_do_what_they_do_with_rocketmq() {
-    for client in clients().into_iter().filter(|client| is_grpc(client)) {
-        let rig = Rig::new();
-        rig.prepare();
-        finish(&client, rig.java(&client, &[]), |_| {});
-        rig.expect_dead_letters(&["dead-letter", "fifo-dead-letter"]);
-        rig.end();
+    for client in java_clients().into_iter().filter(|client| is_grpc(client)) {
+        let env = InteropCluster::new();
+        env.prepare_grpc_scenarios();
+        wait_for_scenarios(&client, env.spawn_java(&client, &[]), |_| {});
+        env.expect_dead_letters(&["dead-letter", "fifo-dead-letter"]);
+        env.shutdown();
     }
 }
 
 /// Starts the program with the official client for Go.
-fn go(rig: &Rig, scenarios: &[&str]) -> Child {
+fn spawn_go(env: &InteropCluster, scenarios: &[&str]) -> Child {
     let program = std::env::var_os("INTEROP_GO").expect("run this by cargo xtask interop");
     let mut command = Command::new(program);
-    command.env("HOME", rig.site.folder()).arg(rig.site.namesrv()).args(scenarios);
+    command.env("HOME", env.site.directory()).arg(env.site.namesrv()).args(scenarios);
     command.stdout(Stdio::piped()).spawn().unwrap()
 }
 
 #[test]
 fn official_go_clients_do_what_they_do_with_rocketmq() {
-    let rig = Rig::new();
-    finish(Path::new("go"), go(&rig, &[]), |_| {});
-    rig.end();
+    let env = InteropCluster::new();
+    wait_for_scenarios(Path::new("go"), spawn_go(&env, &[]), |_| {});
+    env.shutdown();
 }
 
 /// Starts the program with the official client for Node.js.
-fn node(rig: &Rig, scenarios: &[&str]) -> Child {
+fn spawn_node(env: &InteropCluster, scenarios: &[&str]) -> Child {
     let modules = std::env::var_os("INTEROP_NODE").expect("run this by cargo xtask interop");
     let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("interop/node/interop.js");
     let mut command = Command::new("node");
-    command.env("NODE_PATH", modules).env("HOME", rig.site.folder());
-    command.arg(program).arg(rig.site.gateway().value("grpc")).args(scenarios);
+    command.env("NODE_PATH", modules).env("HOME", env.site.directory());
+    command.arg(program).arg(env.site.gateway().ready_value("grpc")).args(scenarios);
     command.stdout(Stdio::piped()).spawn().unwrap()
 }
 
 #[test]
 fn official_node_clients_do_what_they_do_with_rocketmq() {
-    let rig = Rig::new();
-    rig.prepare();
-    finish(Path::new("node"), node(&rig, &[]), |_| {});
-    rig.expect_dead_letters(&["dead-letter"]);
-    rig.end();
+    let env = InteropCluster::new();
+    env.prepare_grpc_scenarios();
+    wait_for_scenarios(Path::new("node"), spawn_node(&env, &[]), |_| {});
+    env.expect_dead_letters(&["dead-letter"]);
+    env.shutdown();
 }
 
 /// Starts the program with the official client for Rust.
-fn rust(rig: &Rig, scenarios: &[&str]) -> Child {
+fn spawn_rust(env: &InteropCluster, scenarios: &[&str]) -> Child {
     let program = std::env::var_os("INTEROP_RUST").expect("run this by cargo xtask interop");
     let mut command = Command::new(program);
-    command.arg(rig.site.gateway().value("grpc")).args(scenarios).stdout(Stdio::piped());
+    command.arg(env.site.gateway().ready_value("grpc")).args(scenarios).stdout(Stdio::piped());
     command.stderr(Stdio::null()).spawn().unwrap()
 }
 
 #[test]
 fn official_rust_clients_do_what_they_do_with_rocketmq() {
-    let rig = Rig::new();
-    rig.prepare();
-    finish(Path::new("rust"), rust(&rig, &[]), |_| {});
-    rig.expect_dead_letters(&["dead-letter"]);
-    rig.end();
+    let env = InteropCluster::new();
+    env.prepare_grpc_scenarios();
+    wait_for_scenarios(Path::new("rust"), spawn_rust(&env, &[]), |_| {});
+    env.expect_dead_letters(&["dead-letter"]);
+    env.shutdown();
 }
 
 /// Starts the program with the official client for Python.
-fn python(rig: &Rig, scenarios: &[&str]) -> Child {
+fn spawn_python(env: &InteropCluster, scenarios: &[&str]) -> Child {
     let python = std::env::var_os("INTEROP_PYTHON").expect("run this by cargo xtask interop");
     let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("interop/python/interop.py");
     let mut command = Command::new(python);
     // The client writes its log into the home directory.
-    command.env("HOME", rig.site.folder()).arg(program).arg(rig.site.gateway().value("grpc"));
+    command
+        .env("HOME", env.site.directory())
+        .arg(program)
+        .arg(env.site.gateway().ready_value("grpc"));
     command.args(scenarios).stdout(Stdio::piped()).spawn().unwrap()
 }
 
 #[test]
 fn official_python_clients_do_what_they_do_with_rocketmq() {
-    let rig = Rig::new();
-    rig.prepare();
-    finish(Path::new("python"), python(&rig, &[]), |_| {});
-    rig.expect_dead_letters(&["dead-letter"]);
-    rig.end();
+    let env = InteropCluster::new();
+    env.prepare_grpc_scenarios();
+    wait_for_scenarios(Path::new("python"), spawn_python(&env, &[]), |_| {});
+    env.expect_dead_letters(&["dead-letter"]);
+    env.shutdown();
 }
 
 #[test]
 fn java_and_rust_programs_exchange_messages() {
-    for client in clients() {
-        let rig = Rig::new();
-        rig.topic("to-rust", MessageType::Normal);
+    for client in java_clients() {
+        let env = InteropCluster::new();
+        env.create_topic("to-rust", MessageType::Normal);
         let mut sent = Vec::new();
-        finish(&client, rig.java(&client, &["to-rust"]), |line| {
+        wait_for_scenarios(&client, env.spawn_java(&client, &["to-rust"]), |line| {
             sent.extend(line.strip_prefix("sent ").map(str::to_owned));
         });
-        rig.site.run(async |client| {
+        env.site.run(async |client| {
             let consumer = client.pull_consumer("rust").from(ConsumeFrom::First);
             let consumer = consumer.subscribe("to-rust", Filter::sql("region = 'eu'"));
             let mut consumer = consumer.build().await.unwrap();
             let mut received: Vec<Record> = Vec::new();
             while received.len() < 2 {
-                received.extend(consumer.poll(PATIENCE).await.unwrap());
+                received.extend(consumer.poll(WAIT_TIMEOUT).await.unwrap());
             }
             received.sort_by_key(|record| record.body().len());
             for (record, id) in received.iter().zip(&sent) {
@@ -269,30 +273,32 @@ fn java_and_rust_programs_exchange_messages() {
             }
         });
         let mut received = Vec::new();
-        finish(&client, rig.java(&client, &["from-rust"]), |line| {
+        wait_for_scenarios(&client, env.spawn_java(&client, &["from-rust"]), |line| {
             received.extend(line.strip_prefix("received ").map(str::to_owned));
         });
         received.sort();
         assert_eq!(received, ["my id|tag|one two|eu|1|12000", "my id|tag|one two|eu|1|5"]);
-        rig.end();
+        env.shutdown();
     }
 }
 
-/// Sends numbered messages and lets a Rust consumer have its share, until both counts have grown by 30.
-async fn share(
+/// Sends numbered messages until the Java consumer, and the Rust consumer if there is one, have
+/// each consumed 30 more.
+async fn drive_mixed_group(
     client: &ringmq::Client,
     consumer: &mut Option<ringmq::PullConsumer>,
     by_java: &Mutex<Vec<String>>,
     (sent, by_rust): (&mut u32, &mut Vec<String>),
 ) {
     let producer = client.producer("mixed").build().await.unwrap();
-    let (begun, java) = (Instant::now(), by_java.lock().unwrap().len());
+    let started = Instant::now();
+    let java = by_java.lock().unwrap().len();
     let rust = by_rust.len();
     let is_behind = |now: usize, before: usize| now < before + 30;
     while is_behind(by_java.lock().unwrap().len(), java)
         || consumer.is_some() && is_behind(by_rust.len(), rust)
     {
-        assert!(begun.elapsed() < PATIENCE, "{sent} sent, {} by Rust", by_rust.len());
+        assert!(started.elapsed() < WAIT_TIMEOUT, "{sent} sent, {} by Rust", by_rust.len());
         let _ = producer.send(Message::new("mixed", sent.to_string())).await.unwrap();
         *sent += 1;
         match consumer {
@@ -309,26 +315,29 @@ async fn share(
 
 #[test]
 fn java_and_rust_consumers_are_in_one_group() {
-    for client in clients().into_iter().filter(|client| !is_grpc(client)) {
-        let rig = Rig::new();
-        rig.topic("mixed", MessageType::Normal);
-        let (program, by_java) = (rig.java(&client, &["mixed"]), Mutex::new(Vec::new()));
-        let (mut sent, mut by_rust) = (0, Vec::new());
+    for client in java_clients().into_iter().filter(|client| !is_grpc(client)) {
+        let env = InteropCluster::new();
+        env.create_topic("mixed", MessageType::Normal);
+        let program = env.spawn_java(&client, &["mixed"]);
+        let by_java = Mutex::new(Vec::new());
+        let mut sent = 0;
+        let mut by_rust = Vec::new();
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                finish(&client, program, |line| {
+                wait_for_scenarios(&client, program, |line| {
                     let consumed = line.strip_prefix("consumed ").map(str::to_owned);
                     by_java.lock().unwrap().extend(consumed);
                 });
             });
-            rig.site.run(async |client| {
-                share(&client, &mut None, &by_java, (&mut sent, &mut by_rust)).await;
+            env.site.run(async |client| {
+                drive_mixed_group(&client, &mut None, &by_java, (&mut sent, &mut by_rust)).await;
                 let consumer = client.pull_consumer("mixed").from(ConsumeFrom::First);
                 let consumer = consumer.subscribe("mixed", Filter::all()).build().await.unwrap();
                 let mut consumer = Some(consumer);
-                share(&client, &mut consumer, &by_java, (&mut sent, &mut by_rust)).await;
-                consumer.unwrap().close(PATIENCE).await.unwrap();
-                share(&client, &mut None, &by_java, (&mut sent, &mut by_rust)).await;
+                drive_mixed_group(&client, &mut consumer, &by_java, (&mut sent, &mut by_rust))
+                    .await;
+                consumer.unwrap().close(WAIT_TIMEOUT).await.unwrap();
+                drive_mixed_group(&client, &mut None, &by_java, (&mut sent, &mut by_rust)).await;
                 eventually("each message is consumed", || {
                     let by_java = by_java.lock().unwrap();
                     let all: BTreeSet<&String> = by_java.iter().chain(&by_rust).collect();
@@ -339,72 +348,72 @@ fn java_and_rust_consumers_are_in_one_group() {
             });
         });
         let count = by_java.lock().unwrap().len() - 1 + by_rust.len();
-        say(format_args!("{sent} messages, {} of them twice", count - sent as usize));
-        rig.end();
+        print_uncaptured(format_args!("{sent} messages, {} of them twice", count - sent as usize));
+        env.shutdown();
     }
 }
 
-/// The program sends messages, and says when half of them are sent. Then the broker is killed, and
-/// started again.
-fn restart(client: &Path, start: impl FnOnce(&Rig) -> Child) {
-    let rig = Rig::new();
-    rig.topic("restart", MessageType::Normal);
-    let program = start(&rig);
-    let mut site = rig.site;
-    finish(client, program, |line| {
+/// Kills and restarts the broker when the client program reports that it has sent half of its
+/// messages.
+fn run_restart_scenario(client: &Path, start: impl FnOnce(&InteropCluster) -> Child) {
+    let env = InteropCluster::new();
+    env.create_topic("restart", MessageType::Normal);
+    let program = start(&env);
+    let mut site = env.site;
+    wait_for_scenarios(client, program, |line| {
         if line == "half" {
             site.kill(0);
             site.restart(0);
         }
     });
-    site.end();
+    site.shut_down();
 }
 
 #[test]
 fn a_restart_of_the_broker_costs_official_clients_nothing() {
-    for client in clients() {
-        restart(&client, |rig| rig.java(&client, &["restart"]));
+    for client in java_clients() {
+        run_restart_scenario(&client, |env| env.spawn_java(&client, &["restart"]));
     }
-    restart(Path::new("go"), |rig| go(rig, &["restart"]));
-    restart(Path::new("node"), |rig| node(rig, &["restart"]));
-    restart(Path::new("python"), |rig| python(rig, &["restart"]));
+    run_restart_scenario(Path::new("go"), |env| spawn_go(env, &["restart"]));
+    run_restart_scenario(Path::new("node"), |env| spawn_node(env, &["restart"]));
+    run_restart_scenario(Path::new("python"), |env| spawn_python(env, &["restart"]));
 }
 
-/// By itself, because the client for Rust may be left out.
+/// A separate test, because the Rust client may be skipped.
 #[test]
 fn official_rust_clients_lose_nothing_when_the_broker_restarts() {
-    restart(Path::new("rust"), |rig| rust(rig, &["restart"]));
+    run_restart_scenario(Path::new("rust"), |env| spawn_rust(env, &["restart"]));
 }
 
 /// One process that runs commands of `mqadmin`.
-struct Tools {
+struct MqadminProcess {
     program: Child,
     commands: ChildStdin,
     output: Lines<BufReader<ChildStdout>>,
-    count: usize,
+    commands_run: usize,
 }
 
-impl Tools {
-    fn start(rig: &Rig) -> Tools {
-        let folder = std::env::var_os("INTEROP_TOOLS").expect("run this by cargo xtask interop");
-        let (folder, names) = (PathBuf::from(folder), rig.site.namesrv());
-        let classes =
-            format!("{}:{}", folder.join("classes").display(), folder.join("lib/*").display());
+impl MqadminProcess {
+    fn start(env: &InteropCluster) -> MqadminProcess {
+        let dir = std::env::var_os("INTEROP_TOOLS").expect("run this by cargo xtask interop");
+        let dir = PathBuf::from(dir);
+        let namesrv = env.site.namesrv();
+        let classes = format!("{}:{}", dir.join("classes").display(), dir.join("lib/*").display());
         let mut java = Command::new("java");
-        java.arg(format!("-Duser.home={}", rig.site.folder().display()));
-        java.arg(format!("-Drocketmq.namesrv.addr={names}"));
-        java.args(["-XX:TieredStopAtLevel=1", "-cp", &classes, "Tools", &names]);
-        // Some commands write files there.
-        java.current_dir(rig.site.folder());
+        java.arg(format!("-Duser.home={}", env.site.directory().display()));
+        java.arg(format!("-Drocketmq.namesrv.addr={namesrv}"));
+        java.args(["-XX:TieredStopAtLevel=1", "-cp", &classes, "Tools", &namesrv]);
+        // Some commands write files to the working directory.
+        java.current_dir(env.site.directory());
         let mut program = java.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let commands = program.stdin.take().unwrap();
         let output = BufReader::new(program.stdout.take().unwrap()).lines();
-        Tools { program, commands, output, count: 0 }
+        MqadminProcess { program, commands, output, commands_run: 0 }
     }
 
     /// Runs a command, and returns what it prints.
     fn run(&mut self, command: &str) -> String {
-        self.count += 1;
+        self.commands_run += 1;
         writeln!(self.commands, "{command}").unwrap();
         let lines = self.output.by_ref().map(Result::unwrap);
         let lines: Vec<String> = lines.take_while(|line| line != "--- end ---").collect();
@@ -412,7 +421,7 @@ impl Tools {
     }
 
     /// Runs a command that must print these texts.
-    fn check(&mut self, command: &str, texts: &[&str]) -> String {
+    fn expect_output(&mut self, command: &str, texts: &[&str]) -> String {
         let output = self.run(command);
         for text in texts {
             assert!(output.contains(text), "{command} does not print {text:?}, but:\n{output}");
@@ -421,155 +430,162 @@ impl Tools {
     }
 
     /// Repeats a command until it prints a text.
-    fn wait(&mut self, command: &str, text: &str) {
+    fn wait_for_output(&mut self, command: &str, text: &str) {
         eventually(command, || self.run(command).contains(text));
     }
 
-    fn end(mut self) {
+    fn shutdown(mut self) {
         drop(self.commands);
         assert!(self.program.wait().unwrap().success());
-        say(format_args!("[tools] {} commands", self.count));
+        print_uncaptured(format_args!("[tools] {} commands", self.commands_run));
     }
 }
 
 #[test]
 fn official_tools_show_and_change_the_cluster() {
-    let rig = Rig::new();
-    let mut tools = Tools::start(&rig);
-    let broker = rig.site.run(async |client| {
+    let env = InteropCluster::new();
+    let mut tools = MqadminProcess::start(&env);
+    let broker = env.site.run(async |client| {
         let brokers = client.admin().brokers().await.unwrap();
         (brokers[0].cluster.clone(), brokers[0].broker.clone())
     });
     let (cluster, broker) = broker;
-    let listed = tools.check("clusterList", &[&cluster, &broker, "RingMQ"]);
+    let listed = tools.expect_output("clusterList", &[&cluster, &broker, "RingMQ"]);
     let address = listed.split_whitespace().find(|word| word.starts_with("127.0.0.1:")).unwrap();
 
     // Topics and messages.
     let wide = format!("updateTopic -c {cluster} -t tools -r 4 -w 4");
-    tools.check(&wide, &["success"]);
-    tools.check("topicList", &["tools"]);
-    tools.check("topicRoute -t tools", &[&broker, "\"readQueueNums\":4"]);
-    tools.check("topicClusterList -t tools", &[&cluster]);
+    tools.expect_output(&wide, &["success"]);
+    tools.expect_output("topicList", &["tools"]);
+    tools.expect_output("topicRoute -t tools", &[&broker, "\"readQueueNums\":4"]);
+    tools.expect_output("topicClusterList -t tools", &[&cluster]);
     let mut ids = Vec::new();
     for (key, queue) in [("one", 0), ("two", 0), ("three", 1)] {
         let send =
             format!("sendMessage -t tools -p body-{key} -k {key} -c tag -b {broker} -i {queue}");
-        let sent = tools.check(&send, &["SEND_OK"]);
+        let sent = tools.expect_output(&send, &["SEND_OK"]);
         ids.push(sent.split_whitespace().last().unwrap().to_owned());
     }
-    let status = tools.check("topicStatus -t tools", &[&broker]);
+    let status = tools.expect_output("topicStatus -t tools", &[&broker]);
     let ends =
         status.lines().filter_map(|line| line.split_whitespace().nth(3)?.parse::<u64>().ok());
     assert_eq!(ends.sum::<u64>(), 3, "{status}");
-    tools.check("queryMsgByKey -t tools -k two", &[&ids[1]]);
-    tools.check(&format!("queryMsgByUniqueKey -t tools -i {}", ids[2]), &["three", "tag"]);
+    tools.expect_output("queryMsgByKey -t tools -k two", &[&ids[1]]);
+    tools.expect_output(&format!("queryMsgByUniqueKey -t tools -i {}", ids[2]), &["three", "tag"]);
     let found = format!("queryMsgByOffset -t tools -b {broker} -i 0 -o 1");
-    let found = tools.check(&found, &["two", &ids[1]]);
+    let found = tools.expect_output(&found, &["two", &ids[1]]);
     let stored = found.split_once("OffsetID:").unwrap().1.split_whitespace().next().unwrap();
-    tools.check(&format!("queryMsgById -t tools -i {stored}"), &["two"]);
-    tools.check("printMsg -t tools", &[&ids[0], &ids[1], &ids[2]]);
-    tools.check(&format!("printMsgByQueue -t tools -a {broker} -i 1 -p true"), &["KEYS=three"]);
-    tools.check("consumeMessage -t tools", &["body-one", "body-two", "body-three"]);
-    tools.check(&format!("queryCq -t tools -q 0 -i 0 -c 5 -b {address}"), &["physicOffset"]);
-    tools.check("statsAll -t tools", &["tools"]);
-    tools.check("allocateMQ -t tools -i a,b", &["queueId"]);
+    tools.expect_output(&format!("queryMsgById -t tools -i {stored}"), &["two"]);
+    tools.expect_output("printMsg -t tools", &[&ids[0], &ids[1], &ids[2]]);
+    tools.expect_output(
+        &format!("printMsgByQueue -t tools -a {broker} -i 1 -p true"),
+        &["KEYS=three"],
+    );
+    tools.expect_output("consumeMessage -t tools", &["body-one", "body-two", "body-three"]);
+    tools
+        .expect_output(&format!("queryCq -t tools -q 0 -i 0 -c 5 -b {address}"), &["physicOffset"]);
+    tools.expect_output("statsAll -t tools", &["tools"]);
+    tools.expect_output("allocateMQ -t tools -i a,b", &["queueId"]);
 
     // A group and its consumers.
-    tools.check(&format!("updateSubGroup -c {cluster} -g billing -r 5"), &["success"]);
-    tools.check("getConsumerConfig -g billing", &["retryMaxTimes", "=  5"]);
+    tools.expect_output(&format!("updateSubGroup -c {cluster} -g billing -r 5"), &["success"]);
+    tools.expect_output("getConsumerConfig -g billing", &["retryMaxTimes", "=  5"]);
     tools.run("start billing tools");
-    tools.wait("consumerProgress -g billing", "Diff Total: 0");
-    tools.check("consumerConnection -g billing", &["tools-test", "CONSUME_PASSIVELY"]);
-    tools.check("consumerStatus -g billing", &["tools-test"]);
-    tools.check("consumerProgress", &["billing", "CLUSTERING"]);
-    tools.check(&format!("producer -b {address}"), &["producer group"]);
-    // Its commits of what it had before do not undo this.
-    let mut seen = tools.check("resetOffsetByTime -g billing -t tools -s 0", &[&broker]);
+    tools.wait_for_output("consumerProgress -g billing", "Diff Total: 0");
+    tools.expect_output("consumerConnection -g billing", &["tools-test", "CONSUME_PASSIVELY"]);
+    tools.expect_output("consumerStatus -g billing", &["tools-test"]);
+    tools.expect_output("consumerProgress", &["billing", "CLUSTERING"]);
+    tools.expect_output(&format!("producer -b {address}"), &["producer group"]);
+    // The running consumer's commits of its old offsets do not undo the reset.
+    let mut seen = tools.expect_output("resetOffsetByTime -g billing -t tools -s 0", &[&broker]);
     eventually("the consumer begins anew", || {
         seen += &tools.run("topicRoute -t tools");
         ids.iter().all(|id| seen.contains(&format!("consumed {id}")))
     });
-    tools.wait("consumerProgress -g billing", "Diff Total: 0");
+    tools.wait_for_output("consumerProgress -g billing", "Diff Total: 0");
     tools.run("stop");
-    tools.check("resetOffsetByTime -g billing -t tools -s 0", &[&broker]);
-    tools.check("consumerProgress -g billing", &["Diff Total: 3"]);
-    tools.check(&format!("brokerConsumeStats -b {address}"), &["Diff Total: 3"]);
-    tools.check("skipAccumulatedMessage -g billing -t tools", &[&broker]);
-    tools.check("consumerProgress -g billing", &["Diff Total: 0"]);
+    tools.expect_output("resetOffsetByTime -g billing -t tools -s 0", &[&broker]);
+    tools.expect_output("consumerProgress -g billing", &["Diff Total: 3"]);
+    tools.expect_output(&format!("brokerConsumeStats -b {address}"), &["Diff Total: 3"]);
+    tools.expect_output("skipAccumulatedMessage -g billing -t tools", &[&broker]);
+    tools.expect_output("consumerProgress -g billing", &["Diff Total: 0"]);
 
     // Brokers.
-    tools.check(&format!("brokerStatus -b {address}"), &["putTps", "msgPutTotalTodayNow"]);
-    tools.check(&format!("getBrokerConfig -b {address}"), &["brokerName", &broker]);
-    tools.check("getNamesrvConfig", &["namesrvAddr"]);
-    tools.check(&format!("haStatus -b {address}"), &["#MasterAddr"]);
-    tools.check(&format!("wipeWritePerm -b {broker}"), &["OK"]);
-    tools.check(&format!("addWritePerm -b {broker}"), &["OK"]);
+    tools.expect_output(&format!("brokerStatus -b {address}"), &["putTps", "msgPutTotalTodayNow"]);
+    tools.expect_output(&format!("getBrokerConfig -b {address}"), &["brokerName", &broker]);
+    tools.expect_output("getNamesrvConfig", &["namesrvAddr"]);
+    tools.expect_output(&format!("haStatus -b {address}"), &["#MasterAddr"]);
+    tools.expect_output(&format!("wipeWritePerm -b {broker}"), &["OK"]);
+    tools.expect_output(&format!("addWritePerm -b {broker}"), &["OK"]);
     for kind in ["Metadata", "Configs", "Metrics"] {
-        let folder = rig.site.folder().display();
-        tools.check(&format!("export{kind} -c {cluster} -f {folder}"), &["success"]);
+        let dir = env.site.directory().display();
+        tools.expect_output(&format!("export{kind} -c {cluster} -f {dir}"), &["success"]);
     }
     for clean in ["cleanUnusedTopic", "cleanExpiredCQ", "deleteExpiredCommitLog"] {
-        tools.check(&format!("{clean} -b {address}"), &["success"]);
+        tools.expect_output(&format!("{clean} -b {address}"), &["success"]);
     }
 
     // Settings that the cluster keeps for RocketMQ's tools and clients.
-    tools.check("updateKvConfig -s n -k a -v b", &["success"]);
-    tools.check("deleteKvConfig -s n -k a", &["success"]);
+    tools.expect_output("updateKvConfig -s n -k a -v b", &["success"]);
+    tools.expect_output("deleteKvConfig -s n -k a", &["success"]);
     let order = format!("{broker}:4");
-    tools.check(&format!("updateOrderConf -m put -t tools -v {order}"), &["success"]);
-    tools.check("updateOrderConf -m get -t tools", &[&order]);
-    tools.check("topicRoute -t tools", &[&format!("\"orderTopicConf\":\"{order}\"")]);
-    tools.check("updateOrderConf -m delete -t tools", &["success"]);
+    tools.expect_output(&format!("updateOrderConf -m put -t tools -v {order}"), &["success"]);
+    tools.expect_output("updateOrderConf -m get -t tools", &[&order]);
+    tools.expect_output("topicRoute -t tools", &[&format!("\"orderTopicConf\":\"{order}\"")]);
+    tools.expect_output("updateOrderConf -m delete -t tools", &["success"]);
     let mode = format!("setConsumeMode -c {cluster} -t tools -g billing -m PULL -q 0");
-    tools.check(&mode, &["success"]);
-    tools.check("resetOffsetByTime -g billing -t tools -s 0", &[&broker]);
+    tools.expect_output(&mode, &["success"]);
+    tools.expect_output("resetOffsetByTime -g billing -t tools -s 0", &[&broker]);
     tools.run("start-led billing tools");
-    tools.wait("consumerProgress -g billing", "Diff Total: 0");
+    tools.wait_for_output("consumerProgress -g billing", "Diff Total: 0");
     tools.run("stop");
 
-    // What is refused, and what is deleted.
-    tools.check(&format!("listUser -b {address}"), &["ringmq user"]);
-    tools.check(&format!("updateBrokerConfig -b {address} -k a -v b"), &["`ringmq config`"]);
-    tools.check(&format!("deleteSubGroup -c {cluster} -g billing -r true"), &["success"]);
-    tools.check(&format!("deleteTopic -c {cluster} -t tools"), &["success"]);
+    // Rejected commands, and deletions.
+    tools.expect_output(&format!("listUser -b {address}"), &["ringmq user"]);
+    tools
+        .expect_output(&format!("updateBrokerConfig -b {address} -k a -v b"), &["`ringmq config`"]);
+    tools.expect_output(&format!("deleteSubGroup -c {cluster} -g billing -r true"), &["success"]);
+    tools.expect_output(&format!("deleteTopic -c {cluster} -t tools"), &["success"]);
     // Commands that show a message write its body here, whatever the home directory is. The first
-    // one was only listed.
+    // message was only listed.
     let bodies = Path::new("/tmp/rocketmq/msgbodys");
     for id in &ids[1..] {
         std::fs::remove_file(bodies.join(id)).unwrap();
     }
-    for folder in [bodies, bodies.parent().unwrap()] {
-        // Others may use it.
-        let _ = std::fs::remove_dir(folder);
+    for dir in [bodies, bodies.parent().unwrap()] {
+        // Remove the directory only if it is empty: other processes may use it.
+        let _ = std::fs::remove_dir(dir);
     }
     let left = tools.run("topicList");
     assert!(!left.contains("tools") && !left.contains("billing"), "{left}");
-    tools.end();
-    rig.end();
+    tools.shutdown();
+    env.shutdown();
 }
 
 /// A cluster with access control and a gateway. The user "programs" may do everything but use the topic
 /// "secrets".
-struct Secured {
-    site: Site,
+struct SecuredInteropCluster {
+    site: TestCluster,
     access_key: String,
     secret: String,
 }
 
-impl Secured {
-    fn new() -> Secured {
-        let folder = tempfile::tempdir().unwrap();
-        let file = |name: &str| folder.path().join(name).display().to_string();
+impl SecuredInteropCluster {
+    fn new() -> SecuredInteropCluster {
+        let dir = tempfile::tempdir().unwrap();
+        let file = |name: &str| dir.path().join(name).display().to_string();
         std::fs::write(file("password"), "a good password\n").unwrap();
         let mut make = Command::new(binary("ringmq"));
         assert!(make.args(["generate", "cluster-key", &file("key")]).status().unwrap().success());
-        let guarded = ["--access=on".to_owned(), format!("--cluster-key-file={}", file("key"))];
+        let access_flags =
+            ["--access=on".to_owned(), format!("--cluster-key-file={}", file("key"))];
         let listen = ["--listen=127.0.0.1:0", "--http-listen=127.0.0.1:0"].map(str::to_owned);
-        let names = Process::start("names", "ringmq-namesrv", &[&listen[..], &guarded].concat());
-        let guarded = guarded.each_ref().map(String::as_str);
-        let site = Site::around(folder.path(), vec![names])
-            .with_brokers(&["a"], &[&guarded[..], &["--auto-create-topics=true"]].concat())
-            .with_gateway(&[&guarded[..], &["--send-timeout=30 s"]].concat());
+        let name_server =
+            ServerProcess::start("names", "ringmq-namesrv", &[&listen[..], &access_flags].concat());
+        let access_flags = access_flags.each_ref().map(String::as_str);
+        let site = TestCluster::from_name_servers(dir.path(), vec![name_server])
+            .with_brokers(&["a"], &[&access_flags[..], &["--auto-create-topics=true"]].concat())
+            .with_gateway(&[&access_flags[..], &["--send-timeout=30 s"]].concat());
         let namesrv = site.namesrv();
 
         let password = file("password");
@@ -600,22 +616,23 @@ impl Secured {
         let key = run(&root, &["user", "key", "create", "programs", "-o", "json"]).unwrap();
         let key: serde_json::Value = serde_json::from_str(&key).unwrap();
         let text = |field: &str| key["access_keys"][0][field].as_str().unwrap().to_owned();
-        let (access_key, secret) = (text("access_key"), text("secret"));
-        Secured { site: site.owning(folder), access_key, secret }
+        let access_key = text("access_key");
+        let secret = text("secret");
+        SecuredInteropCluster { site: site.with_temp_dir(dir), access_key, secret }
     }
 
     /// Runs scenarios of a program, which signs with the access key.
-    fn run(&self, name: &Path, command: &mut Command, scenarios: &[&str]) {
+    fn run_scenarios(&self, name: &Path, command: &mut Command, scenarios: &[&str]) {
         command.env("INTEROP_ACCESS_KEY", &self.access_key).env("INTEROP_SECRET", &self.secret);
-        command.env("HOME", self.site.folder()).args(scenarios).stdout(Stdio::piped());
-        finish(name, command.spawn().unwrap(), |_| {});
+        command.env("HOME", self.site.directory()).args(scenarios).stdout(Stdio::piped());
+        wait_for_scenarios(name, command.spawn().unwrap(), |_| {});
     }
 
-    fn java(&self, client: &Path, address: &str) -> Command {
+    fn java_command(&self, client: &Path, address: &str) -> Command {
         let classes =
             format!("{}:{}", client.join("classes").display(), client.join("lib/*").display());
         let mut java = Command::new("java");
-        java.arg(format!("-Duser.home={}", self.site.folder().display()));
+        java.arg(format!("-Duser.home={}", self.site.directory().display()));
         java.args(["-XX:TieredStopAtLevel=1", "-cp", &classes, "Interop", address]);
         java
     }
@@ -623,33 +640,43 @@ impl Secured {
 
 #[test]
 fn official_clients_sign_what_they_send() {
-    let cluster = Secured::new();
+    let cluster = SecuredInteropCluster::new();
     let namesrv = cluster.site.namesrv();
     eventually("the name server knows the gateway", || {
-        let mut client = Remoting::connect(cluster.site.addresses[0]);
+        let mut client = RemotingTestClient::connect(cluster.site.namesrv_addresses[0]);
         client.send(106, &[], b"");
         client.read_code().is_some()
     });
-    let grpc = cluster.site.gateway().value("grpc").to_owned();
-    // They share the cluster, so each has topics of its own.
-    let mut own = ["tags", "orderly"].into_iter();
+    let grpc = cluster.site.gateway().ready_value("grpc").to_owned();
+    // The clients share the cluster, so each runs a scenario with its own topics.
+    let mut scenario = ["tags", "orderly"].into_iter();
     std::thread::scope(|scope| {
-        for client in clients() {
-            let (cluster, namesrv, grpc) = (&cluster, &namesrv, &grpc);
-            let own = if is_grpc(&client) { "push" } else { own.next().unwrap() };
+        for client in java_clients() {
+            let cluster = &cluster;
+            let namesrv = &namesrv;
+            let grpc = &grpc;
+            let scenario = if is_grpc(&client) { "push" } else { scenario.next().unwrap() };
             scope.spawn(move || {
                 if is_grpc(&client) {
-                    cluster.run(&client, &mut cluster.java(&client, grpc), &[own, "secrets"]);
+                    cluster.run_scenarios(
+                        &client,
+                        &mut cluster.java_command(&client, grpc),
+                        &[scenario, "secrets"],
+                    );
                 } else {
-                    cluster.run(&client, &mut cluster.java(&client, namesrv), &[own, "refused"]);
+                    cluster.run_scenarios(
+                        &client,
+                        &mut cluster.java_command(&client, namesrv),
+                        &[scenario, "refused"],
+                    );
                 }
             });
         }
         let mut go = Command::new(std::env::var_os("INTEROP_GO").unwrap());
-        cluster.run(Path::new("go"), go.arg(&namesrv), &["retry"]);
+        cluster.run_scenarios(Path::new("go"), go.arg(&namesrv), &["retry"]);
         let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("interop/python/interop.py");
         let mut python = Command::new(std::env::var_os("INTEROP_PYTHON").unwrap());
-        cluster.run(Path::new("python"), python.arg(program).arg(&grpc), &["simple"]);
+        cluster.run_scenarios(Path::new("python"), python.arg(program).arg(&grpc), &["simple"]);
     });
-    cluster.site.end();
+    cluster.site.shut_down();
 }

@@ -1,13 +1,13 @@
-//! `ringmq mirror` and `mirror check` with a real RocketMQ that has bad luck.
+//! `ringmq mirror` and `mirror check` against a real RocketMQ, with faults and edge cases.
 
-use super::rocketmq::{RocketMq, built};
+use super::rocketmq::{RocketMqCluster, build_dir_from_env};
 use ringmq::{Message, Queue, Record};
-use ringmq_tests::cli::{Ran, ringmq};
+use ringmq_tests::cli::{CommandOutput, ringmq};
 use ringmq_tests::elections::free_address;
-use ringmq_tests::mirror::batch;
-use ringmq_tests::remoting::Remoting;
-use ringmq_tests::server::{Process, binary};
-use ringmq_tests::site::{Site, bounds, read_topic};
+use ringmq_tests::mirror::encode_batch;
+use ringmq_tests::remoting::RemotingTestClient;
+use ringmq_tests::server::{ServerProcess, binary};
+use ringmq_tests::test_cluster::{TestCluster, queue_bounds, read_topic};
 use ringmq_tests::wait::{eventually, eventually_ok};
 use std::io::{Read, Write};
 use std::net::SocketAddr;
@@ -16,30 +16,32 @@ use std::process::Command;
 
 const TOPIC: &str = "orders";
 const QUEUES: u64 = 4;
-const SETTINGS: &str = "autoCreateSubscriptionGroup=false\n";
+const BROKER_SETTINGS: &str = "autoCreateSubscriptionGroup=false\n";
 
 /// Starts `ringmq mirror` with these arguments.
-pub(super) fn start_mirror(site: &Site, line: &str) -> Process {
+pub(super) fn start_mirror(cluster: &TestCluster, line: &str) -> ServerProcess {
     let mut command = Command::new(binary("ringmq"));
-    command.args(["--namesrv", &site.namesrv(), "mirror"]).args(line.split(' '));
-    Process::spawn("mirror", command).unwrap()
+    command.args(["--namesrv", &cluster.namesrv(), "mirror"]).args(line.split(' '));
+    ServerProcess::spawn("mirror", command).unwrap()
 }
 
 #[track_caller]
-pub(super) fn expect(ran: &Ran, code: i32, words: &str) {
+pub(super) fn assert_output(output: &CommandOutput, code: i32, expected: &str) {
     assert!(
-        ran.code == Some(code) && (ran.out.contains(words) || ran.err.contains(words)),
-        "{words}:\n{}{}",
-        ran.out,
-        ran.err
+        output.code == Some(code)
+            && (output.stdout.contains(expected) || output.stderr.contains(expected)),
+        "{expected}:\n{}{}",
+        output.stdout,
+        output.stderr
     );
 }
 
-/// Stores messages with these numbers, each in the queue of its number.
-fn fill(broker: SocketAddr, numbers: Range<u64>, flags: &str) {
-    let mut broker = Remoting::connect(broker);
+/// Sends the messages `numbers` to a RocketMQ broker. Message `n` goes to queue `n % QUEUES`.
+fn send_numbered(broker: SocketAddr, numbers: Range<u64>, flags: &str) {
+    let mut broker = RemotingTestClient::connect(broker);
     for number in numbers {
-        let (queue, text) = ((number % QUEUES).to_string(), number.to_string());
+        let queue = (number % QUEUES).to_string();
+        let text = number.to_string();
         let properties = format!(
             "KEYS\u{1}k{number}\u{2}region\u{1}eu\u{2}UNIQ_KEY\u{1}{number:032X}\u{2}__SHARDINGKEY\u{1}s{}\u{2}",
             number % 8
@@ -63,97 +65,123 @@ fn fill(broker: SocketAddr, numbers: Range<u64>, flags: &str) {
 
 fn create_group(broker: SocketAddr, name: &str) {
     let group = format!(r#"{{"groupName":"{name}","retryMaxTimes":3}}"#);
-    assert_eq!(Remoting::connect(broker).call(200, &[], group.as_bytes()).code, 0);
+    assert_eq!(RemotingTestClient::connect(broker).call(200, &[], group.as_bytes()).code, 0);
 }
 
-fn commit(broker: SocketAddr, queue: &str, offset: &str) {
+fn commit_offset(broker: SocketAddr, queue: &str, offset: &str) {
     let fields =
         [("consumerGroup", "g"), ("topic", TOPIC), ("queueId", queue), ("commitOffset", offset)];
-    assert_eq!(Remoting::connect(broker).call(15, &fields, b"").code, 0);
+    assert_eq!(RemotingTestClient::connect(broker).call(15, &fields, b"").code, 0);
 }
 
-fn number(record: &Record) -> u64 {
+fn message_number(record: &Record) -> u64 {
     String::from_utf8_lossy(record.body()).parse().unwrap()
 }
 
 #[test]
 fn a_mirror_copies_each_message_once_through_kills_and_a_failover_that_loses_some() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut old = RocketMq::start(built("INTEROP_TOOLS"), &folder.path().join("old"), None);
-    old.start_broker("old", SETTINGS);
-    let site = Site::new(&folder.path().join("new"), &["--shards=2"]);
-    let (source, broker) = (format!("{} --topic {TOPIC}", old.names), old.brokers["old"].0);
-    let run = |line: &str| ringmq(&site.namesrv(), &line.replace("SOURCE", &source));
+    let dir = tempfile::tempdir().unwrap();
+    let mut old =
+        RocketMqCluster::start(build_dir_from_env("INTEROP_TOOLS"), &dir.path().join("old"), None);
+    old.start_broker("old", BROKER_SETTINGS);
+    let cluster = TestCluster::new(&dir.path().join("new"), &["--shards=2"]);
+    let source = format!("{} --topic {TOPIC}", old.namesrv);
+    let broker = old.brokers["old"].0;
+    let run = |line: &str| ringmq(&cluster.namesrv(), &line.replace("SOURCE", &source));
     let copied = || {
-        site.run(async |client| bounds(&client, TOPIC).await.values().map(|it| it.1).sum::<u64>())
-    };
-    // The message with which the group continues in a queue.
-    let next_of = |id: u32| {
-        site.run(async |client| {
-            let queue = Queue::new(TOPIC, "broker-a", id);
-            let offset = client.group_access("g").committed(&queue).await.unwrap()?;
-            client.admin().pull(&queue, offset, 1).await.unwrap().records.first().map(number)
+        cluster.run(async |client| {
+            queue_bounds(&client, TOPIC).await.values().map(|it| it.1).sum::<u64>()
         })
     };
-    fill(broker, 0..1000, "0");
-    expect(&run("mirror check SOURCE --wait 1ms"), 1, "no mirror has run");
-    expect(&run("mirror SOURCE --topic absent"), 1, "the source has no topic absent");
-    expect(&run("mirror SOURCE --until-end"), 1, "create the group ringmq-mirror in the source");
+    // The number of the message at the group's committed offset in a queue.
+    let next_message = |id: u32| {
+        cluster.run(async |client| {
+            let queue = Queue::new(TOPIC, "broker-a", id);
+            let offset = client.group_access("g").committed(&queue).await.unwrap()?;
+            client
+                .admin()
+                .pull(&queue, offset, 1)
+                .await
+                .unwrap()
+                .records
+                .first()
+                .map(message_number)
+        })
+    };
+    send_numbered(broker, 0..1000, "0");
+    assert_output(&run("mirror check SOURCE --wait 1ms"), 1, "no mirror has run");
+    assert_output(&run("mirror SOURCE --topic absent"), 1, "the source has no topic absent");
+    assert_output(
+        &run("mirror SOURCE --until-end"),
+        1,
+        "create the group ringmq-mirror in the source",
+    );
     create_group(broker, "ringmq-mirror");
     std::thread::scope(|scope| {
-        scope.spawn(|| fill(broker, 1000..3000, "0"));
+        scope.spawn(|| send_numbered(broker, 1000..3000, "0"));
         for kill in 1..=5 {
-            let running = start_mirror(&site, &source);
+            let running = start_mirror(&cluster, &source);
             eventually("messages are copied", || copied() >= 150 * kill);
             running.kill();
         }
     });
-    // Its flags say that it is compressed, and it is not.
-    fill(broker, 5000..5001, "1");
-    fill(broker, 3000..3012, "0");
+    // This message is flagged as compressed, but is not.
+    send_numbered(broker, 5000..5001, "1");
+    send_numbered(broker, 3000..3012, "0");
     create_group(broker, "g");
     assert_eq!(run("group create g --max-consume-rate 1000000").code, Some(0));
-    commit(broker, "0", "752");
-    commit(broker, "1", "400");
-    expect(&run("mirror SOURCE --until-end"), 1, "--skip-invalid");
-    expect(&run("mirror check SOURCE --before consumers --wait 1ms"), 1, "are not copied yet");
-    expect(&run("mirror SOURCE --until-end --skip-invalid"), 0, TOPIC);
-    assert_eq!([0, 1, 2].map(next_of), [Some(3004), Some(1601), Some(2)]);
+    commit_offset(broker, "0", "752");
+    commit_offset(broker, "1", "400");
+    assert_output(&run("mirror SOURCE --until-end"), 1, "--skip-invalid");
+    assert_output(
+        &run("mirror check SOURCE --before consumers --wait 1ms"),
+        1,
+        "are not copied yet",
+    );
+    assert_output(&run("mirror SOURCE --until-end --skip-invalid"), 0, TOPIC);
+    assert_eq!([0, 1, 2].map(next_message), [Some(3004), Some(1601), Some(2)]);
     let settings =
-        site.run(async |client| client.admin().describe_group("g").await.unwrap().settings);
+        cluster.run(async |client| client.admin().describe_group("g").await.unwrap().settings);
     assert_eq!(settings.max_attempts, 4);
-    expect(
+    assert_output(
         &run("mirror check SOURCE --before consumers"),
         0,
         "1 messages of topic orders were skipped",
     );
-    expect(&run("mirror check SOURCE --before producers --wait 1ms"), 1, "may go to another queue");
+    assert_output(
+        &run("mirror check SOURCE --before producers --wait 1ms"),
+        1,
+        "may go to another queue",
+    );
 
     let http = free_address(55);
-    let running = start_mirror(&site, &format!("{source} --http-listen {http}"));
-    commit(broker, "1", "10");
-    eventually("a reset in the source arrives", || next_of(1) == Some(41));
-    // An offset never passes a message that was sent here.
-    site.run(async |client| {
+    let running = start_mirror(&cluster, &format!("{source} --http-listen {http}"));
+    commit_offset(broker, "1", "10");
+    eventually("a reset in the source arrives", || next_message(1) == Some(41));
+    // A mirrored offset never skips a message that was sent directly to RingMQ.
+    cluster.run(async |client| {
         let message = Message::new(TOPIC, "9000").queue(Queue::new(TOPIC, "broker-a", 2));
         let _ = client.producer("p").build().await.unwrap().send(message).await.unwrap();
     });
-    fill(broker, 3012..3020, "0");
-    commit(broker, "2", "755");
-    eventually("the offset arrives", || next_of(2) == Some(9000));
+    send_numbered(broker, 3012..3020, "0");
+    commit_offset(broker, "2", "755");
+    eventually("the offset arrives", || next_message(2) == Some(9000));
     let repeats = "in 1 queues of topic orders, group g gets messages again";
-    expect(&run("mirror check SOURCE --before consumers"), 0, repeats);
+    assert_output(&run("mirror check SOURCE --before consumers"), 0, repeats);
 
-    // A slave that is behind takes over: it has the same name, another address, and not the last messages.
-    let (store, slave) = (old.store("old"), old.store("slave"));
+    // A slave that is behind takes over: it has the same name and another address, and is missing
+    // the last messages.
+    let store = old.store_dir("old");
+    let slave = old.store_dir("slave");
     old.stop_broker("old");
-    expect(
+    assert_output(
         &run("mirror check SOURCE --before consumers --wait 1ms"),
         1,
         "broker old of the source",
     );
     eventually("the mirror says that it does not know", || {
-        let (mut socket, mut text) = (std::net::TcpStream::connect(http).unwrap(), String::new());
+        let mut socket = std::net::TcpStream::connect(http).unwrap();
+        let mut text = String::new();
         socket.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
         socket.read_to_string(&mut text).unwrap();
         text.contains("ringmq_mirror_offline_brokers 1")
@@ -167,32 +195,32 @@ fn a_mirror_copies_each_message_once_through_kills_and_a_failover_that_loses_som
             .unwrap()
             .success()
     );
-    old.start_broker("old", SETTINGS);
-    fill(old.brokers["old"].0, 3020..3040, "0");
+    old.start_broker("old", BROKER_SETTINGS);
+    send_numbered(old.brokers["old"].0, 3020..3040, "0");
     eventually("the mirror follows", || copied() == 3041);
     old.stop_broker("old");
     std::fs::remove_dir_all(&store).unwrap();
     std::fs::rename(&slave, &store).unwrap();
-    old.start_broker("old", SETTINGS);
-    fill(old.brokers["old"].0, 3040..3080, "0");
+    old.start_broker("old", BROKER_SETTINGS);
+    send_numbered(old.brokers["old"].0, 3040..3080, "0");
     eventually_ok("the clusters agree", || {
-        let ran = run("mirror check SOURCE --accept messages");
-        let is_safe = ran.code == Some(0)
-            && ran
-                .out
+        let output = run("mirror check SOURCE --accept messages");
+        let is_safe = output.code == Some(0)
+            && output
+                .stdout
                 .contains("20 messages of topic orders are here, and the source has lost them");
-        if is_safe { Ok(()) } else { Err(ran.out + &ran.err) }
+        if is_safe { Ok(()) } else { Err(output.stdout + &output.stderr) }
     });
     assert_eq!(running.terminate(), Some(0));
 
     let mut all = Vec::new();
-    for records in site.run(async |client| read_topic(&client, TOPIC).await).values() {
+    for records in cluster.run(async |client| read_topic(&client, TOPIC).await).values() {
         let numbers: Vec<u64> =
-            records.iter().map(number).filter(|number| *number != 9000).collect();
+            records.iter().map(message_number).filter(|number| *number != 9000).collect();
         assert!(numbers.is_sorted(), "each queue keeps its order");
         let first = &records[0];
-        assert_eq!(first.id(), format!("{:032X}", number(first)));
-        assert_eq!(first.keys(), [format!("k{}", number(first))]);
+        assert_eq!(first.id(), format!("{:032X}", message_number(first)));
+        assert_eq!(first.keys(), [format!("k{}", message_number(first))]);
         assert_eq!(first.property("region"), Some("eu"));
         all.extend(numbers);
     }
@@ -221,11 +249,11 @@ fn send(
         ("j", "0"),
         ("m", &*batch),
     ];
-    let sent = Remoting::connect(broker).call(code, &fields, body);
+    let sent = RemotingTestClient::connect(broker).call(code, &fields, body);
     assert_eq!(sent.code, 0, "{sent:?}");
 }
 
-fn set_queues(broker: SocketAddr, topic: &str, queues: &str) {
+fn set_queue_count(broker: SocketAddr, topic: &str, queues: &str) {
     let fields = [
         ("topic", topic),
         ("defaultTopic", "TBW102"),
@@ -235,30 +263,35 @@ fn set_queues(broker: SocketAddr, topic: &str, queues: &str) {
         ("topicFilterType", "SINGLE_TAG"),
         ("order", "false"),
     ];
-    assert_eq!(Remoting::connect(broker).call(17, &fields, b"").code, 0);
+    assert_eq!(RemotingTestClient::connect(broker).call(17, &fields, b"").code, 0);
 }
 
 #[test]
-fn batches_hidden_queues_twin_timers_and_a_topic_that_is_created_again_are_not_passed_over() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut old = RocketMq::start(built("INTEROP_TOOLS"), &folder.path().join("old"), None);
+fn batches_hidden_queues_timers_with_equal_ids_and_recreated_topics_are_not_skipped() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut old =
+        RocketMqCluster::start(build_dir_from_env("INTEROP_TOOLS"), &dir.path().join("old"), None);
     old.start_broker("old", "");
-    let mut site = Site::of(folder.path(), &["a", "b"], &[]).keeping_ports();
-    let (names, broker, here) = (old.names, old.brokers["old"].0, site.namesrv());
+    let mut cluster = TestCluster::from_brokers(dir.path(), &["a", "b"], &[]).with_fixed_ports();
+    let source = old.namesrv;
+    let broker = old.brokers["old"].0;
+    let target = cluster.namesrv();
     let mirror = |topic: &str| {
-        ringmq(&here, &format!("mirror {names} --topic {topic} --until-end --max-outage 3s"))
+        ringmq(&target, &format!("mirror {source} --topic {topic} --until-end --max-outage 3s"))
     };
     let check =
-        |topic: &str| ringmq(&here, &format!("mirror check {names} --topic {topic} --wait 1ms"));
-    let stored =
-        |site: &Site, topic: &str| site.run(async |client| read_topic(&client, topic).await);
+        |topic: &str| ringmq(&target, &format!("mirror check {source} --topic {topic} --wait 1ms"));
+    let stored = |cluster: &TestCluster, topic: &str| {
+        cluster.run(async |client| read_topic(&client, topic).await)
+    };
     let id = |id: &str| format!("UNIQ_KEY\u{1}{id}\u{2}");
     create_group(broker, "g");
 
-    // Java's client gives each message an ID, and the batch another. Its consumers see the last.
-    set_queues(broker, "batches", "1");
-    send(broker, ("batches", "0"), &id("BATCH"), (320, &batch(&["1", "2", "3"])));
-    // Each of them fails once.
+    // Java's client gives each message an ID, and the batch another. Its consumers see the batch's
+    // ID.
+    set_queue_count(broker, "batches", "1");
+    send(broker, ("batches", "0"), &id("BATCH"), (320, &encode_batch(&["1", "2", "3"])));
+    // Each message of the batch is popped once and never acknowledged.
     let pop = [
         ("consumerGroup", "g"),
         ("topic", "batches"),
@@ -269,35 +302,35 @@ fn batches_hidden_queues_twin_timers_and_a_topic_that_is_created_again_are_not_p
         ("bornTime", &*std::time::UNIX_EPOCH.elapsed().unwrap().as_millis().to_string()),
         ("initMode", "0"),
     ];
-    assert_eq!(Remoting::connect(broker).call(200_050, &pop, b"").code, 0);
+    assert_eq!(RemotingTestClient::connect(broker).call(200_050, &pop, b"").code, 0);
     let commit_in = |topic: &str, offset: &str| {
         let fields =
             [("consumerGroup", "g"), ("topic", topic), ("queueId", "0"), ("commitOffset", offset)];
-        assert_eq!(Remoting::connect(broker).call(15, &fields, b"").code, 0);
+        assert_eq!(RemotingTestClient::connect(broker).call(15, &fields, b"").code, 0);
     };
     commit_in("batches", "3");
-    let running = start_mirror(&site, &format!("{names} --topic batches --idle-group 1s"));
+    let running = start_mirror(&cluster, &format!("{source} --topic batches --idle-group 1s"));
     eventually("each retry is copied", || {
-        let ran = check("batches");
-        ran.code == Some(0) && ran.out.contains("pops in the source")
+        let output = check("batches");
+        output.code == Some(0) && output.stdout.contains("pops in the source")
     });
     // Broker b has taken over the ledger's topic, without a queue.
     assert!(!running.log().contains("was replaced"));
     running.kill();
-    (0..2).for_each(|_| expect(&mirror("batches"), 0, "batches"));
-    assert_eq!(stored(&site, "batches").into_values().flatten().count(), 3);
+    (0..2).for_each(|_| assert_output(&mirror("batches"), 0, "batches"));
+    assert_eq!(stored(&cluster, "batches").into_values().flatten().count(), 3);
     let positions =
-        site.run(async |client| client.admin().positions("g", Some("batches")).await.unwrap());
+        cluster.run(async |client| client.admin().positions("g", Some("batches")).await.unwrap());
     let retries = || {
-        let ledger = stored(&site, "ringmq-mirror").into_values().flatten();
+        let ledger = stored(&cluster, "ringmq-mirror").into_values().flatten();
         ledger.filter(|it| it.keys()[0].starts_with("retry/")).count()
     };
     assert_eq!(retries(), 3, "{positions:?}");
-    assert!(!ringmq(&here, "dlq ls").out.contains("batches"));
+    assert!(!ringmq(&target, "dlq ls").stdout.contains("batches"));
 
-    // That was a rehearsal. What is deleted here is copied again, the retries too.
+    // As after a trial migration: what is deleted in RingMQ is copied again, including the retries.
     let delete = |kind: &str| {
-        site.run(async |client| match kind {
+        cluster.run(async |client| match kind {
             "group g" => client.admin().delete_group("g").await.unwrap(),
             _ => client.admin().delete_topic("batches").await.unwrap(),
         });
@@ -305,77 +338,83 @@ fn batches_hidden_queues_twin_timers_and_a_topic_that_is_created_again_are_not_p
     for kind in ["group g", "topic batches"] {
         let before = retries();
         delete(kind);
-        expect(&check("batches"), 1, "3 retries of group g are only in the source");
-        let mut running = start_mirror(&site, &format!("{names} --topic batches --idle-group 1s"));
+        assert_output(&check("batches"), 1, "3 retries of group g are only in the source");
+        let mut running =
+            start_mirror(&cluster, &format!("{source} --topic batches --idle-group 1s"));
         eventually("the retries are copied again", || retries() == before + 3);
         delete(kind);
-        eventually("the mirror ends", || running.has_left());
-        assert!(running.end().contains(&format!("{kind} was deleted here")));
-        expect(&mirror("batches"), 0, "batches");
-        assert_eq!(stored(&site, "batches").into_values().flatten().count(), 3);
+        eventually("the mirror ends", || running.has_exited());
+        assert!(running.kill_and_read_log().contains(&format!("{kind} was deleted here")));
+        assert_output(&mirror("batches"), 0, "batches");
+        assert_eq!(stored(&cluster, "batches").into_values().flatten().count(), 3);
         assert_eq!(retries(), before + 6);
     }
 
-    set_queues(broker, "fewer", "4");
+    set_queue_count(broker, "fewer", "4");
     send(broker, ("fewer", "3"), &id("A"), (310, b"1"));
-    set_queues(broker, "fewer", "1");
-    expect(&mirror("fewer"), 0, "fewer");
-    expect(&check("fewer"), 1, "set its `readQueueNums` to 4");
-    set_queues(broker, "fewer", "4");
-    expect(&mirror("fewer"), 0, "fewer");
-    set_queues(broker, "fewer", "1");
-    expect(&check("fewer"), 0, "safe");
+    set_queue_count(broker, "fewer", "1");
+    assert_output(&mirror("fewer"), 0, "fewer");
+    assert_output(&check("fewer"), 1, "set its `readQueueNums` to 4");
+    set_queue_count(broker, "fewer", "4");
+    assert_output(&mirror("fewer"), 0, "fewer");
+    set_queue_count(broker, "fewer", "1");
+    assert_output(&check("fewer"), 0, "safe");
 
-    assert_eq!(ringmq(&here, "topic create urgent --type priority --queues 2").code, Some(0));
-    set_queues(broker, "urgent", "3");
+    assert_eq!(ringmq(&target, "topic create urgent --type priority --queues 2").code, Some(0));
+    set_queue_count(broker, "urgent", "3");
     send(broker, ("urgent", "2"), &id("A"), (310, b"1"));
-    expect(&mirror("urgent"), 0, "urgent");
-    let filled = site.run(async |client| bounds(&client, "urgent").await);
+    assert_output(&mirror("urgent"), 0, "urgent");
+    let filled = cluster.run(async |client| queue_bounds(&client, "urgent").await);
     assert_eq!(Vec::from_iter(filled.iter().filter(|it| it.1.1 > 0).map(|it| it.0.id)), [1]);
-    assert_eq!(ringmq(&here, "topic create prices --latest-per-key").code, Some(0));
-    set_queues(broker, "prices", "2");
-    expect(&check("prices"), 1, "create it with one queue");
+    assert_eq!(ringmq(&target, "topic create prices --latest-per-key").code, Some(0));
+    set_queue_count(broker, "prices", "2");
+    assert_output(&check("prices"), 1, "create it with one queue");
 
-    set_queues(broker, "again", "1");
+    set_queue_count(broker, "again", "1");
     (0..6).for_each(|at| send(broker, ("again", "0"), &id(&format!("OLD{at}")), (310, b"0")));
-    expect(&mirror("again"), 0, "again");
-    assert_eq!(Remoting::connect(broker).call(215, &[("topic", "again")], b"").code, 0);
-    set_queues(broker, "again", "1");
+    assert_output(&mirror("again"), 0, "again");
+    assert_eq!(RemotingTestClient::connect(broker).call(215, &[("topic", "again")], b"").code, 0);
+    set_queue_count(broker, "again", "1");
     ["1", "2", "3"]
         .iter()
         .for_each(|it| send(broker, ("again", "0"), &id(it), (310, it.as_bytes())));
     commit_in("again", "2");
-    expect(&mirror("again"), 0, "again");
+    assert_output(&mirror("again"), 0, "again");
     let positions =
-        site.run(async |client| client.admin().positions("g", Some("again")).await.unwrap());
+        cluster.run(async |client| client.admin().positions("g", Some("again")).await.unwrap());
     assert_eq!(
         Vec::from_iter(positions.iter().map(|it| (it.next_offset, it.max_offset))),
         [(8, 9)]
     );
-    expect(&check("again"), 0, "6 messages of topic again are here, and the source has lost them");
+    assert_output(
+        &check("again"),
+        0,
+        "6 messages of topic again are here, and the source has lost them",
+    );
 
-    // One queue on each broker here.
-    set_queues(broker, "timers", "2");
+    // One queue on each RingMQ broker.
+    set_queue_count(broker, "timers", "2");
     let due_ms = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() + 3_600_000;
     let timer = |name: &str| format!("{}TIMER_DELIVER_MS\u{1}{due_ms}\u{2}", id(name));
     send(broker, ("timers", "0"), &timer("A"), (310, b"1"));
     send(broker, ("timers", "1"), &timer("B"), (310, b"2"));
     eventually("both are copied", || {
-        mirror("timers").code == Some(0) && check("timers").out.contains("2 of 2")
+        mirror("timers").code == Some(0) && check("timers").stdout.contains("2 of 2")
     });
     // The ledger is on the first broker.
-    site.stop(1);
+    cluster.stop(1);
     let failed = mirror("timers");
-    expect(&failed, 1, "asking broker b of RingMQ");
-    expect(&failed, 1, "broker b is offline");
-    site.start(1);
-    let waiting = || {
-        site.run(async |client| client.admin().pending_messages(Some("timers"), 9).await.unwrap())
+    assert_output(&failed, 1, "asking broker b of RingMQ");
+    assert_output(&failed, 1, "broker b is offline");
+    cluster.start(1);
+    let pending = || {
+        cluster
+            .run(async |client| client.admin().pending_messages(Some("timers"), 9).await.unwrap())
     };
     eventually("it is copied again", || mirror("timers").code == Some(0));
-    assert_eq!(waiting().messages.len(), 2);
+    assert_eq!(pending().messages.len(), 2);
     send(broker, ("timers", "0"), &timer("A"), (310, b"3"));
     eventually("the twin is listed", || {
-        check("timers").out.contains("1 delayed messages of topic timers wait only")
+        check("timers").stdout.contains("1 delayed messages of topic timers wait only")
     });
 }

@@ -1,21 +1,23 @@
 //! RocketMQ's Java client observes the same priorities with RingMQ as with RocketMQ 5.4.0.
 
-use super::Rig;
-use super::rocketmq::{Program, RocketMq, built};
+use super::InteropCluster;
+use super::rocketmq::{JavaDriver, RocketMqCluster, build_dir_from_env};
 use ringmq_tests::rounds;
 
 /// What `tests/interop/priority` prints with RocketMQ.
-const OBSERVED: &str = "type PRIORITY; queues [0, 3, 4, 1, 4, 2, 0, 3, 1, 2]; normal, delayed, ordered [3, 1, 1]; \
+const ROCKETMQ_OUTPUT: &str = "type PRIORITY; queues [0, 3, 4, 1, 4, 2, 0, 3, 1, 2]; normal, delayed, ordered [3, 1, 1]; \
                         popped [7, 4, 3, 3, 2, 2, 1, 1, 0, 0]";
 
 #[test]
 fn priorities_choose_the_queue_and_the_order_of_pops_as_in_rocketmq() {
-    let (rig, built) = (Rig::new(), built("INTEROP_PRIORITY"));
-    let mut program = Program::start(&built, rig.site.folder(), "Priority");
-    assert_eq!(program.ask(&rig.site.namesrv()), OBSERVED);
+    let rig = InteropCluster::new();
+    let build_dir = build_dir_from_env("INTEROP_PRIORITY");
+    let mut program = JavaDriver::start(&build_dir, rig.site.directory(), "Priority");
+    assert_eq!(program.call(&rig.site.namesrv()), ROCKETMQ_OUTPUT);
     if rounds("PRIORITY_REFERENCE", 0, 1) > 0 {
-        let mut reference = RocketMq::start(built, &rig.site.folder().join("reference"), None);
+        let mut reference =
+            RocketMqCluster::start(build_dir, &rig.site.directory().join("reference"), None);
         reference.start_broker("reference", "defaultMessageRequestMode=POP\n");
-        assert_eq!(program.ask(&reference.names.to_string()), OBSERVED, "with RocketMQ");
+        assert_eq!(program.call(&reference.namesrv.to_string()), ROCKETMQ_OUTPUT, "with RocketMQ");
     }
 }

@@ -1,113 +1,124 @@
-//! A real RocketMQ cluster whose brokers come and go, and Java programs that take commands.
+//! A real RocketMQ cluster whose brokers can be started and stopped, and Java programs that are
+//! driven through stdin.
 
-use super::reference::java;
-use ringmq_tests::certificates::Certificates;
+use super::reference::java_command;
+use ringmq_tests::certificates::TestCertificates;
 use ringmq_tests::elections::free_address;
-use ringmq_tests::remoting::Remoting;
-use ringmq_tests::server::{PATIENCE, Process};
-use ringmq_tests::wait::within;
+use ringmq_tests::remoting::RemotingTestClient;
+use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT};
+use ringmq_tests::wait::eventually_within;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-/// The folder that `cargo xtask interop` has built for this variable.
-pub(super) fn built(variable: &str) -> PathBuf {
+/// The build directory that `cargo xtask interop` passes in this environment variable.
+pub(super) fn build_dir_from_env(variable: &str) -> PathBuf {
     std::env::var_os(variable).expect("run this by cargo xtask interop").into()
 }
 
 /// A name server and its brokers.
-pub(super) struct RocketMq {
-    pub(super) names: SocketAddr,
-    pub(super) brokers: BTreeMap<String, (SocketAddr, Process)>,
-    _name_server: Process,
-    launch: Launch,
+pub(super) struct RocketMqCluster {
+    pub(super) namesrv: SocketAddr,
+    pub(super) brokers: BTreeMap<String, (SocketAddr, ServerProcess)>,
+    _name_server: ServerProcess,
+    launcher: RocketMqLauncher,
 }
 
-struct Launch {
-    built: PathBuf,
-    folder: PathBuf,
-    /// The arguments of Java before the class of a server.
-    options: Vec<String>,
+struct RocketMqLauncher {
+    build_dir: PathBuf,
+    dir: PathBuf,
+    /// JVM arguments that precede the server's main class.
+    jvm_args: Vec<String>,
 }
 
-impl Launch {
-    fn start(&self, name: &str, class: &str, settings: &str) -> Process {
-        let file = self.folder.join(format!("{name}.conf"));
+impl RocketMqLauncher {
+    fn start(&self, name: &str, class: &str, settings: &str) -> ServerProcess {
+        let file = self.dir.join(format!("{name}.conf"));
         std::fs::write(&file, settings).unwrap();
-        let mut java = java(&self.built, &self.folder);
-        java.args(&self.options).args([&format!("org.apache.rocketmq.{class}"), "-c"]).arg(file);
-        java.env("ROCKETMQ_HOME", &self.folder).current_dir(&self.folder);
-        Process::spawn(name, java).unwrap()
+        let mut java = java_command(&self.build_dir, &self.dir);
+        java.args(&self.jvm_args).args([&format!("org.apache.rocketmq.{class}"), "-c"]).arg(file);
+        java.env("ROCKETMQ_HOME", &self.dir).current_dir(&self.dir);
+        ServerProcess::spawn(name, java).unwrap()
     }
 }
 
-impl RocketMq {
-    /// Starts the name server. With certificates, all servers speak TLS beside plain text.
-    pub(super) fn start(built: PathBuf, folder: &Path, tls: Option<&Certificates>) -> RocketMq {
-        std::fs::create_dir_all(folder.join("conf")).unwrap();
-        // 4.x does not start without them.
+impl RocketMqCluster {
+    /// Starts the name server. With certificates, all servers accept both TLS and plaintext.
+    pub(super) fn start(
+        build_dir: PathBuf,
+        dir: &Path,
+        tls: Option<&TestCertificates>,
+    ) -> RocketMqCluster {
+        std::fs::create_dir_all(dir.join("conf")).unwrap();
+        // RocketMQ 4.x does not start without these logback files.
         for server in ["namesrv", "broker"] {
-            std::fs::write(folder.join(format!("conf/logback_{server}.xml")), "<configuration/>")
+            std::fs::write(dir.join(format!("conf/logback_{server}.xml")), "<configuration/>")
                 .unwrap();
         }
-        let mut options = vec!["-Xmx512m".to_owned(), "-XX:MaxDirectMemorySize=512m".to_owned()];
+        let mut jvm_args = vec!["-Xmx512m".to_owned(), "-XX:MaxDirectMemorySize=512m".to_owned()];
         if let Some(tls) = tls {
             let file = |key, file| format!("-Dtls.server.{key}={}", tls.path(file).display());
-            options.extend([file("certPath", "server.pem"), file("keyPath", "server.key")]);
-            options.extend([
+            jvm_args.extend([file("certPath", "server.pem"), file("keyPath", "server.key")]);
+            jvm_args.extend([
                 "-Dtls.test.mode.enable=false".to_owned(),
                 "-Dtls.server.need.client.auth=none".to_owned(),
             ]);
         }
-        let names = free_address(54);
-        if built.join("classes/Loopback.class").exists() {
-            options.extend(
+        let namesrv = free_address(54);
+        if build_dir.join("classes/Loopback.class").exists() {
+            jvm_args.extend(
                 ["java.net", "jdk.internal.ref"]
                     .map(|it| format!("--add-opens=java.base/{it}=ALL-UNNAMED")),
             );
-            options.extend(["Loopback".to_owned(), names.ip().to_string()]);
+            jvm_args.extend(["Loopback".to_owned(), namesrv.ip().to_string()]);
         }
-        let launch = Launch { built, folder: folder.to_owned(), options };
-        let settings = format!("listenPort={}\nbindAddress={}\n", names.port(), names.ip());
-        let _name_server = launch.start("names", "namesrv.NamesrvStartup", &settings);
-        RocketMq { names, brokers: BTreeMap::new(), _name_server, launch }
+        let launcher = RocketMqLauncher { build_dir, dir: dir.to_owned(), jvm_args };
+        let settings = format!("listenPort={}\nbindAddress={}\n", namesrv.port(), namesrv.ip());
+        let _name_server = launcher.start("names", "namesrv.NamesrvStartup", &settings);
+        RocketMqCluster { namesrv, brokers: BTreeMap::new(), _name_server, launcher }
     }
 
-    /// The data of a broker.
-    pub(super) fn store(&self, name: &str) -> PathBuf {
-        self.launch.folder.join(name)
+    /// The data directory of the broker `name`.
+    pub(super) fn store_dir(&self, name: &str) -> PathBuf {
+        self.launcher.dir.join(name)
     }
 
     /// Starts a broker at a new address, with these lines of settings, and waits until it has registered.
-    pub(super) fn start_broker(&mut self, name: &str, more: &str) {
-        // A broker ends if one of the ports beside its own is taken. Then others are tried.
+    pub(super) fn start_broker(&mut self, name: &str, extra: &str) {
+        // A broker exits if a port next to its listen port is in use, so retry with other ports.
         for _ in 0..5 {
-            let (at, names, store) = (free_address(54), self.names, self.store(name));
-            let (ip, port, ha, store) =
-                (at.ip(), at.port(), free_address(54).port(), store.display());
+            let address = free_address(54);
+            let namesrv = self.namesrv;
+            let store = self.store_dir(name);
+            let ip = address.ip();
+            let port = address.port();
+            let ha = free_address(54).port();
+            let store = store.display();
             let settings = format!(
-                "brokerName={name}\nbrokerClusterName=Old\nnamesrvAddr={names}\nbrokerIP1={ip}\nbindAddress={ip}\n\
+                "brokerName={name}\nbrokerClusterName=Old\nnamesrvAddr={namesrv}\nbrokerIP1={ip}\nbindAddress={ip}\n\
                  listenPort={port}\nstorePathRootDir={store}\nstorePathCommitLog={store}/commitlog\n\
                  authConfigPath={store}/config\nmappedFileSizeCommitLog=16777216\nmappedFileSizeTimerLog=4194304\n\
                  maxHashSlotNum=5000\nmaxIndexNum=200000\ndiskMaxUsedSpaceRatio=99\nbrokerFastFailureEnable=false\n\
-                 brokerIP2={ip}\nhaListenPort={ha}\nregisterNameServerPeriod=10000\n{more}"
+                 brokerIP2={ip}\nhaListenPort={ha}\nregisterNameServerPeriod=10000\n{extra}"
             );
-            let mut broker = self.launch.start(name, "broker.BrokerStartup", &settings);
+            let mut broker = self.launcher.start(name, "broker.BrokerStartup", &settings);
             // On a busy machine, Java programs take minutes to start.
-            within(4 * PATIENCE, "a broker of RocketMQ registers", || {
-                TcpStream::connect(names).map_err(|error| error.to_string())?;
-                let listed =
-                    String::from_utf8(Remoting::connect(names).call(106, &[], b"").body).unwrap();
-                if listed.contains(&at.to_string()) || broker.has_left() {
+            eventually_within(4 * WAIT_TIMEOUT, "a broker of RocketMQ registers", || {
+                TcpStream::connect(namesrv).map_err(|error| error.to_string())?;
+                let listed = String::from_utf8(
+                    RemotingTestClient::connect(namesrv).call(106, &[], b"").body,
+                )
+                .unwrap();
+                if listed.contains(&address.to_string()) || broker.has_exited() {
                     Ok(())
                 } else {
                     Err(listed)
                 }
             });
-            if !broker.has_left() {
-                self.brokers.insert(name.to_owned(), (at, broker));
+            if !broker.has_exited() {
+                self.brokers.insert(name.to_owned(), (address, broker));
                 return;
             }
         }
@@ -120,20 +131,21 @@ impl RocketMq {
 }
 
 /// A Java program that responds to each line with one that begins with `=`.
-pub(super) struct Program {
+pub(super) struct JavaDriver {
     child: Child,
     lines: std::io::Lines<BufReader<ChildStdout>>,
 }
 
-impl Program {
-    pub(super) fn start(built: &Path, folder: &Path, class: &str) -> Program {
-        let mut java: Command = java(built, folder);
-        java.args(["-Drocketmq.client.rebalance.waitInterval=1000", class]).current_dir(folder);
+impl JavaDriver {
+    pub(super) fn start(build_dir: &Path, dir: &Path, class: &str) -> JavaDriver {
+        let mut java: Command = java_command(build_dir, dir);
+        java.args(["-Drocketmq.client.rebalance.waitInterval=1000", class]).current_dir(dir);
         let mut child = java.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        Program { lines: BufReader::new(child.stdout.take().unwrap()).lines(), child }
+        JavaDriver { lines: BufReader::new(child.stdout.take().unwrap()).lines(), child }
     }
 
-    pub(super) fn ask(&mut self, line: &str) -> String {
+    /// Sends one command line, and returns the response without its `=`.
+    pub(super) fn call(&mut self, line: &str) -> String {
         writeln!(self.child.stdin.as_ref().unwrap(), "{line}").unwrap();
         let response = self
             .lines
@@ -144,9 +156,9 @@ impl Program {
     }
 }
 
-impl Drop for Program {
+impl Drop for JavaDriver {
     fn drop(&mut self) {
-        // It may have ended already.
+        // The process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

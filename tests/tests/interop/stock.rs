@@ -1,17 +1,17 @@
-//! Programs of RocketMQ, as they are, and those that no registry has, with the classes that they are
-//! built on.
+//! Runs RocketMQ's own tools unmodified. Those that no registry publishes are tested through the
+//! classes that they are built on.
 
-use super::{Rig, finish};
+use super::{InteropCluster, wait_for_scenarios};
 use ringmq_tests::elections::free_address;
-use ringmq_tests::say;
-use ringmq_tests::server::{PATIENCE, Process};
+use ringmq_tests::print_uncaptured;
+use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT};
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
-/// Figures in the reports of benchmarks that must be 0.
-const FAILURES: [&str; 6] = [
+/// Counters in benchmark reports that must be 0.
+const FAILURE_COUNTERS: [&str; 6] = [
     "Send Failed",
     "Response Failed",
     "Send Message Failed",
@@ -19,33 +19,33 @@ const FAILURES: [&str; 6] = [
     "DuplicatedCheck",
     "Consume Fail",
 ];
-/// Figures that say how much was done.
-const RATES: [&str; 2] = ["Send TPS", "Consume TPS"];
+/// Throughput metrics in benchmark reports.
+const THROUGHPUT_METRICS: [&str; 2] = ["Send TPS", "Consume TPS"];
 
-/// Starts a class from the folder that `cargo xtask interop` built for it.
-fn java(folder: &Path, variable: &str, class: &str, arguments: &[&str]) -> Child {
-    let programs = std::env::var_os(variable).expect("run this by cargo xtask interop");
-    let programs = PathBuf::from(programs);
+/// Starts a Java class from the directory that `cargo xtask interop` built for it.
+fn spawn_java(dir: &Path, variable: &str, class: &str, arguments: &[&str]) -> Child {
+    let build_dir = std::env::var_os(variable).expect("run this by cargo xtask interop");
+    let build_dir = PathBuf::from(build_dir);
     let classes =
-        format!("{}:{}", programs.join("classes").display(), programs.join("lib/*").display());
+        format!("{}:{}", build_dir.join("classes").display(), build_dir.join("lib/*").display());
     let mut java = Command::new("java");
-    java.arg(format!("-Duser.home={}", folder.display())).current_dir(folder);
+    java.arg(format!("-Duser.home={}", dir.display())).current_dir(dir);
     java.args(["-XX:TieredStopAtLevel=1", "-cp", &classes, class]).args(arguments);
     java.stdout(Stdio::piped()).spawn().unwrap()
 }
 
 #[test]
 fn the_exporter_collects_everything_with_its_own_classes() {
-    let rig = Rig::new();
-    let names = rig.site.namesrv();
-    let program = java(rig.site.folder(), "INTEROP_EXPORTER", "Exporter", &[&names]);
-    finish(Path::new("exporter"), program, |_| {});
-    rig.end();
+    let rig = InteropCluster::new();
+    let namesrv = rig.site.namesrv();
+    let program = spawn_java(rig.site.directory(), "INTEROP_EXPORTER", "Exporter", &[&namesrv]);
+    wait_for_scenarios(Path::new("exporter"), program, |_| {});
+    rig.shutdown();
 }
 
 #[test]
 fn the_dashboard_shows_and_changes_everything_with_its_own_classes() {
-    let rig = Rig::new();
+    let rig = InteropCluster::new();
     // Nobody else listens at this address, so the port two below that of the broker is free.
     let ip = free_address(93).ip();
     let arguments = [
@@ -55,58 +55,60 @@ fn the_dashboard_shows_and_changes_everything_with_its_own_classes() {
         "--register=false".to_owned(),
         format!("--namesrv={}", rig.site.namesrv()),
     ];
-    let gateway = Process::start("gateway", "ringmq-gateway", &arguments);
-    let names = gateway.address().to_string();
-    let program = java(rig.site.folder(), "INTEROP_TOOLS", "Dashboard", &[&names]);
-    finish(Path::new("dashboard"), program, |_| {});
+    let gateway = ServerProcess::start("gateway", "ringmq-gateway", &arguments);
+    let namesrv = gateway.address().to_string();
+    let program = spawn_java(rig.site.directory(), "INTEROP_TOOLS", "Dashboard", &[&namesrv]);
+    wait_for_scenarios(Path::new("dashboard"), program, |_| {});
     assert_eq!(gateway.terminate(), Some(0));
-    rig.end();
+    rig.shutdown();
 }
 
-/// A benchmark that runs until it is told to stop.
-struct Benchmark {
+/// One of RocketMQ's benchmark programs, which runs until this is dropped.
+struct RocketMqBenchmark {
     name: &'static str,
-    program: Child,
+    child: Child,
 }
 
-impl Drop for Benchmark {
+impl Drop for RocketMqBenchmark {
     fn drop(&mut self) {
-        let _ = self.program.kill();
-        let _ = self.program.wait();
+        let _ = self.child.kill();
+        let _ = self.child.wait();
     }
 }
 
-impl Benchmark {
-    fn start(rig: &Rig, name: &'static str, topic: &str) -> Benchmark {
+impl RocketMqBenchmark {
+    fn start(rig: &InteropCluster, name: &'static str, topic: &str) -> RocketMqBenchmark {
         let class = format!("org.apache.rocketmq.example.benchmark.{name}");
-        let names = rig.site.namesrv();
-        // More threads than CPUs would only make the answers late.
-        let arguments = ["-n", &names, "-t", topic, "-w", "2", "-ri", "1000"];
-        let program = java(rig.site.folder(), "INTEROP_BENCHMARK", &class, &arguments);
-        Benchmark { name, program }
+        let namesrv = rig.site.namesrv();
+        // More threads than CPUs would only delay the responses.
+        let arguments = ["-n", &namesrv, "-t", topic, "-w", "2", "-ri", "1000"];
+        let program = spawn_java(rig.site.directory(), "INTEROP_BENCHMARK", &class, &arguments);
+        RocketMqBenchmark { name, child: program }
     }
 
-    /// Reads its reports until one says that messages passed. There is one each second.
-    fn check(&mut self) {
-        let (begun, output) = (Instant::now(), self.program.stdout.take().unwrap());
+    /// Reads the benchmark's reports, one per second, until one shows throughput. Asserts that none
+    /// shows failures.
+    fn check_reports(&mut self) {
+        let started = Instant::now();
+        let output = self.child.stdout.take().unwrap();
         for line in BufReader::new(output).lines().map_while(Result::ok) {
-            say(format_args!("[{}] {line}", self.name));
-            let figures: Vec<(&str, &str)> = line
+            print_uncaptured(format_args!("[{}] {line}", self.name));
+            let metrics: Vec<(&str, &str)> = line
                 .split(" | ")
                 .filter_map(|part| part.rsplit_once(": "))
                 .map(|(name, value)| (name.trim(), value.trim()))
                 .collect();
-            let of = |name: &str| {
-                let found = figures.iter().find(|(known, _)| *known == name);
+            let metric = |name: &str| {
+                let found = metrics.iter().find(|(key, _)| *key == name);
                 found.map(|(_, value)| value.parse::<u64>().unwrap())
             };
-            for name in FAILURES {
-                assert_eq!(of(name).unwrap_or(0), 0, "{}: {line}", self.name);
+            for name in FAILURE_COUNTERS {
+                assert_eq!(metric(name).unwrap_or(0), 0, "{}: {line}", self.name);
             }
-            if RATES.iter().any(|name| of(name).is_some_and(|rate| rate > 0)) {
+            if THROUGHPUT_METRICS.iter().any(|name| metric(name).is_some_and(|rate| rate > 0)) {
                 return;
             }
-            assert!(begun.elapsed() < PATIENCE, "{} does nothing", self.name);
+            assert!(started.elapsed() < WAIT_TIMEOUT, "{} does nothing", self.name);
         }
         panic!("{} ended without a report", self.name);
     }
@@ -114,21 +116,22 @@ impl Benchmark {
 
 #[test]
 fn the_benchmarks_of_rocketmq_report_no_failures() {
-    let rig = Rig::new();
+    let rig = InteropCluster::new();
     for topic in ["single", "batches", "transactions"] {
-        rig.topic(topic, ringmq::MessageType::Unspecified);
+        rig.create_topic(topic, ringmq::MessageType::Unspecified);
     }
-    // One after the other: they give up after 3 s, which several starting at once may need.
-    for (producer, topic, is_read) in [
+    // Run the benchmarks sequentially: they time out after 3 s, which several starting at once may
+    // exceed.
+    for (producer, topic, is_consumed) in [
         ("Producer", "single", true),
         ("BatchProducer", "batches", false),
         ("TransactionProducer", "transactions", false),
     ] {
-        let mut sending = Benchmark::start(&rig, producer, topic);
-        sending.check();
-        if is_read {
-            Benchmark::start(&rig, "Consumer", topic).check();
+        let mut benchmark = RocketMqBenchmark::start(&rig, producer, topic);
+        benchmark.check_reports();
+        if is_consumed {
+            RocketMqBenchmark::start(&rig, "Consumer", topic).check_reports();
         }
     }
-    rig.end();
+    rig.shutdown();
 }

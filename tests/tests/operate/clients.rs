@@ -1,63 +1,63 @@
-//! Who is connected to what, as an operator sees it.
+//! The list of connected clients, as an operator sees it.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Admin, Client, ClientInfo, ConnectedClient, ConsumeFrom, Filter, Message, TopicSpec};
 use ringmq_schema::frame::ANY_SHARD;
-use ringmq_tests::runtime::Runtime;
-use ringmq_tests::server::PATIENCE;
-use ringmq_tests::site::Site;
+use ringmq_tests::runtime::TestRuntime;
+use ringmq_tests::server::WAIT_TIMEOUT;
+use ringmq_tests::test_cluster::TestCluster;
 use ringmq_tests::wait::{eventually, until, until_ok};
-use ringmq_tests::wire::Wire;
+use ringmq_tests::wire::WireClient;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// Waits until what the cluster says of its clients is as it should be.
-async fn clients_when(
+/// Polls the cluster's client list until it satisfies `condition`, and returns it.
+async fn wait_for_clients(
     admin: &Admin,
-    what: &str,
-    holds: impl Fn(&[ConnectedClient]) -> bool,
+    description: &str,
+    condition: impl Fn(&[ConnectedClient]) -> bool,
 ) -> Vec<ConnectedClient> {
-    until_ok(what, async || {
+    until_ok(description, async || {
         let clients = admin.clients().await.unwrap();
-        if holds(&clients) { Ok(clients) } else { Err(format!("{clients:#?}")) }
+        if condition(&clients) { Ok(clients) } else { Err(format!("{clients:#?}")) }
     })
     .await
 }
 
-fn named<'a>(clients: &'a [ConnectedClient], name: &str) -> Vec<&'a ConnectedClient> {
+fn clients_named<'a>(clients: &'a [ConnectedClient], name: &str) -> Vec<&'a ConnectedClient> {
     clients.iter().filter(|client| client.name == name).collect()
 }
 
-async fn connect(site: &Site, name: &str) -> Client {
-    Client::builder(site.namesrv()).name(name).connect().await.unwrap()
+async fn connect_as(cluster: &TestCluster, name: &str) -> Client {
+    Client::builder(cluster.namesrv()).name(name).connect().await.unwrap()
 }
 
 #[test]
-fn each_client_is_shown_once_with_all_that_it_does() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    site.run(async |client| {
+fn each_client_is_listed_once_with_all_its_groups_and_subscriptions() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]);
+    cluster.run(async |client| {
         let admin = client.admin();
         assert_eq!(admin.clients().await.unwrap(), [], "who only asks is not shown");
         admin.create_topic(TopicSpec::new("orders").queues(4)).await.unwrap();
 
-        let shop = connect(&site, "shop").await;
+        let shop = connect_as(&cluster, "shop").await;
         let producer = shop.producer("orders-service").build().await.unwrap();
         let _ = producer.send(Message::new("orders", "a book")).await.unwrap();
         let billing = shop.push_consumer("billing").subscribe("orders", Filter::tag("paid"));
         let billing = billing.listen(async |_| Ok::<(), Infallible>(())).await.unwrap();
-        let does_all = |clients: &[ConnectedClient]| {
-            let shop = named(clients, "shop");
+        let is_complete = |clients: &[ConnectedClient]| {
+            let shop = clients_named(clients, "shop");
             shop.iter().any(|client| {
                 let queues = client.memberships.iter().map(|member| member.queues.len());
                 client.language.is_some() && client.consumes("orders") && queues.sum::<usize>() >= 4
             })
         };
-        let clients = clients_when(&admin, "it does several things", does_all).await;
-        // It has several connections, to several shards.
-        let [found] = named(&clients, "shop")[..] else { panic!("{clients:#?}") };
+        let clients = wait_for_clients(&admin, "it does several things", is_complete).await;
+        // The client is listed once, although it has connections to several shards.
+        let [found] = clients_named(&clients, "shop")[..] else { panic!("{clients:#?}") };
         assert!(found.addresses.len() > 1 && found.brokers.contains("broker-a"), "{found:#?}");
         assert!(found.addresses.iter().all(|address| address.ip().is_loopback()));
         assert_eq!(found.language.as_deref(), Some("rust"));
@@ -71,27 +71,28 @@ fn each_client_is_shown_once_with_all_that_it_does() {
         assert_eq!(admin.clients_of("broker-a").await.unwrap().len(), clients.len());
         admin.clients_of("nobody").await.unwrap_err();
 
-        billing.close(PATIENCE).await.unwrap();
-        let reads = |clients: &[ConnectedClient]| clients.iter().any(|c| c.consumes("orders"));
-        clients_when(&admin, "it still consumes", |clients| !reads(clients)).await;
+        billing.close(WAIT_TIMEOUT).await.unwrap();
+        let has_consumer =
+            |clients: &[ConnectedClient]| clients.iter().any(|c| c.consumes("orders"));
+        wait_for_clients(&admin, "it still consumes", |clients| !has_consumer(clients)).await;
         drop(producer);
-        shop.shutdown(PATIENCE).await.unwrap();
-        clients_when(&admin, "it is still connected", <[_]>::is_empty).await;
+        shop.shutdown(WAIT_TIMEOUT).await.unwrap();
+        wait_for_clients(&admin, "it is still connected", <[_]>::is_empty).await;
     });
     eventually("leaving is counted", || {
-        site.broker().metric("ringmq_group_members_left_total") >= 1.0
+        cluster.broker().metric("ringmq_group_members_left_total") >= 1.0
     });
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
-fn a_gateway_stands_for_its_clients_and_older_ones_are_shown_too() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    site.run(async |client| {
+fn clients_behind_a_gateway_and_unregistered_older_clients_are_listed() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]);
+    cluster.run(async |client| {
         let admin = client.admin();
-        let gateway = connect(&site, "gateway").await;
-        // Its clients use the connections that it has anyway.
+        let gateway = connect_as(&cluster, "gateway").await;
+        // The gateway registers its clients over its existing connections.
         gateway.admin().groups("").await.unwrap();
         let info = |number: u32| {
             ClientInfo::new(format!("meter-{number:04}")).language("mqtt").version("5")
@@ -100,71 +101,71 @@ fn a_gateway_stands_for_its_clients_and_older_ones_are_shown_too() {
             (0..2_500).map(|number| gateway.register(info(number)).unwrap()).collect();
         let is_meter = |client: &&ConnectedClient| client.language.as_deref() == Some("mqtt");
         let count = |clients: &[ConnectedClient]| clients.iter().filter(is_meter).count();
-        let clients = clients_when(&admin, "not all are there", |c| count(c) == 2_500).await;
-        let id = named(&clients, "gateway")[0].id.clone();
+        let clients = wait_for_clients(&admin, "not all are there", |c| count(c) == 2_500).await;
+        let id = clients_named(&clients, "gateway")[0].id.clone();
         assert!(clients.iter().filter(is_meter).all(|meter| meter.through == id));
 
-        let again = info(7).subscribe("", "prices", &Filter::all());
-        meters.push(gateway.register(again).unwrap());
+        let updated = info(7).subscribe("", "prices", &Filter::all());
+        meters.push(gateway.register(updated).unwrap());
         drop((meters.remove(7), meters.remove(0)));
-        let clients = clients_when(&admin, "one changed, one left", |clients| {
+        let clients = wait_for_clients(&admin, "one changed, one left", |clients| {
             count(clients) == 2_499 && clients.iter().any(|client| client.consumes("prices"))
         });
         let clients = clients.await;
         let seventh = clients.iter().find(|client| client.consumes("prices")).unwrap();
         assert_eq!(seventh.id, Some("meter-0007".to_owned()));
         gateway.register(ClientInfo::new("")).unwrap_err();
-        gateway.shutdown(PATIENCE).await.unwrap();
-        clients_when(&admin, "they are still there", |clients| count(clients) == 0).await;
+        gateway.shutdown(WAIT_TIMEOUT).await.unwrap();
+        wait_for_clients(&admin, "they are still there", |clients| count(clients) == 0).await;
     });
-    let old = Wire::connect(site.broker().address(), ANY_SHARD).unwrap();
-    site.run(async |client| {
-        let old = |clients: &[ConnectedClient]| named(clients, "ringmq-tests").len() == 1;
-        let clients = clients_when(&client.admin(), "the older one is missing", old).await;
-        let found = named(&clients, "ringmq-tests")[0];
+    let old = WireClient::connect(cluster.broker().address(), ANY_SHARD).unwrap();
+    cluster.run(async |client| {
+        let old = |clients: &[ConnectedClient]| clients_named(clients, "ringmq-tests").len() == 1;
+        let clients = wait_for_clients(&client.admin(), "the older one is missing", old).await;
+        let found = clients_named(&clients, "ringmq-tests")[0];
         assert!(found.id.is_none() && found.addresses.len() == 1, "{found:#?}");
     });
     drop(old);
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
 fn clients_register_again_after_a_restart_of_the_broker() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut site = Site::new(folder.path(), &[]);
-    let runtime = Runtime::new();
-    site.run(async |client| {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = TestCluster::new(dir.path(), &[]);
+    let runtime = TestRuntime::new();
+    cluster.run(async |client| {
         client.admin().create_topic(TopicSpec::new("orders")).await.unwrap();
     });
     let (shop, consumer) = runtime.block_on(async {
-        let shop = connect(&site, "shop").await;
+        let shop = connect_as(&cluster, "shop").await;
         let consumer = shop.simple_consumer("billing").subscribe("orders", Filter::all());
         (shop.clone(), consumer.build().await.unwrap())
     });
     for _ in 0..2 {
         runtime.block_on(async {
-            // A consumer that waits for messages connects again.
+            // Polling for messages makes the consumer reconnect.
             let _ = consumer.receive(1, Duration::ZERO).await;
         });
-        site.run(async |client| {
-            let is_back = |c: &ConnectedClient| c.name == "shop" && c.belongs_to("billing");
-            let begun = Instant::now();
-            while !client.admin().clients().await.unwrap().iter().any(is_back) {
-                assert!(begun.elapsed() < PATIENCE, "it is not registered");
+        cluster.run(async |client| {
+            let is_registered = |c: &ConnectedClient| c.name == "shop" && c.belongs_to("billing");
+            let started = Instant::now();
+            while !client.admin().clients().await.unwrap().iter().any(is_registered) {
+                assert!(started.elapsed() < WAIT_TIMEOUT, "it is not registered");
                 let _ = consumer.receive(1, Duration::from_millis(100)).await;
             }
         });
-        site = site.kill_and_restart();
+        cluster = cluster.kill_and_restart();
     }
-    runtime.block_on(shop.shutdown(PATIENCE)).unwrap();
-    site.end();
+    runtime.block_on(shop.shutdown(WAIT_TIMEOUT)).unwrap();
+    cluster.shut_down();
 }
 
 #[test]
-fn the_message_on_which_a_listener_is_stuck_is_named() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    site.run(async |client| {
+fn the_message_on_which_a_listener_is_stuck_is_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]);
+    cluster.run(async |client| {
         let admin = client.admin();
         admin.create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
         let producer = client.producer("shop").build().await.unwrap();
@@ -193,7 +194,7 @@ fn the_message_on_which_a_listener_is_stuck_is_named() {
         assert_eq!((&*running.queue.topic, running.offset), ("orders", 1));
         release.notify_one();
         until("it has ended", async || longest().await.is_none()).await;
-        consumer.close(PATIENCE).await.unwrap();
+        consumer.close(WAIT_TIMEOUT).await.unwrap();
     });
-    site.end();
+    cluster.shut_down();
 }

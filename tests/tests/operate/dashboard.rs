@@ -1,11 +1,11 @@
-//! The dashboard over HTTP: it names the late group, the cause and the message, shows users' text as
-//! text, and its commands run.
+//! The dashboard over HTTP: it names the lagging group, the cause and the message, escapes users'
+//! text, and shows commands that work.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{ConsumeFrom, Filter, Message, TopicSpec};
 use ringmq_tests::cli;
-use ringmq_tests::server::{PATIENCE, Process, binary};
-use ringmq_tests::site::Site;
+use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT, binary};
+use ringmq_tests::test_cluster::TestCluster;
 use ringmq_tests::wait::eventually;
 use std::convert::Infallible;
 use std::io::{Read, Write};
@@ -14,46 +14,46 @@ use std::process::Command;
 use std::sync::Arc;
 use tokio::sync::Notify;
 
-pub(crate) const HOSTILE: &str = "<script>alert(1)</script>";
+pub(crate) const XSS_PAYLOAD: &str = "<script>alert(1)</script>";
 
-pub(crate) fn dashboard(site: &Site, more: &[&str]) -> Process {
+pub(crate) fn start_dashboard(cluster: &TestCluster, extra_args: &[&str]) -> ServerProcess {
     let mut command = Command::new(binary("ringmq"));
     command
-        .args(["--namesrv", &site.namesrv(), "dashboard", "--port=0", "--host=tests"])
-        .args(more);
-    Process::try_run("dashboard", command).expect("it starts")
+        .args(["--namesrv", &cluster.namesrv(), "dashboard", "--port=0", "--host=tests"])
+        .args(extra_args);
+    ServerProcess::try_run("dashboard", command).expect("it starts")
 }
 
-/// Status, head and body of an answer.
-pub(crate) fn ask(dashboard: &Process, request: &str) -> (u16, String, String) {
-    let mut stream = TcpStream::connect(dashboard.value("http")).expect("it listens");
+/// Sends an HTTP request. Returns the response's status, lowercased headers and body.
+pub(crate) fn http_request(dashboard: &ServerProcess, request: &str) -> (u16, String, String) {
+    let mut stream = TcpStream::connect(dashboard.ready_value("http")).expect("it listens");
     write!(stream, "{request}\r\nConnection: close\r\n\r\n").expect("it reads");
-    read_answer(stream)
+    read_response(stream)
 }
 
-fn read_answer(mut stream: TcpStream) -> (u16, String, String) {
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).expect("it answers");
-    let answer = String::from_utf8_lossy(&answer).into_owned();
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head and a body");
+fn read_response(mut stream: TcpStream) -> (u16, String, String) {
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).expect("it answers");
+    let response = String::from_utf8_lossy(&response).into_owned();
+    let (head, body) = response.split_once("\r\n\r\n").expect("a head and a body");
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
     (status.expect("a status"), head.to_lowercase(), body.to_owned())
 }
 
-pub(crate) fn get(dashboard: &Process, path: &str) -> (u16, String, String) {
-    ask(dashboard, &format!("GET {path} HTTP/1.1\r\nHost: localhost"))
+pub(crate) fn get(dashboard: &ServerProcess, path: &str) -> (u16, String, String) {
+    http_request(dashboard, &format!("GET {path} HTTP/1.1\r\nHost: localhost"))
 }
 
-pub(crate) fn page(dashboard: &Process, path: &str) -> String {
+pub(crate) fn fetch_page(dashboard: &ServerProcess, path: &str) -> String {
     let (status, _, body) = get(dashboard, path);
     assert_eq!(status, 200, "{path}: {body}");
     assert!(body.ends_with("</html>\n") || body.ends_with("</html>"), "{path} is whole");
     body
 }
 
-/// A form, as a browser sends it.
+/// Posts a URL-encoded form, as a browser does.
 pub(crate) fn post(
-    dashboard: &Process,
+    dashboard: &ServerProcess,
     path: &str,
     cookie: &str,
     values: &[(&str, &str)],
@@ -62,7 +62,8 @@ pub(crate) fn post(
         |text: &str| -> String { text.bytes().map(|byte| format!("%{byte:02X}")).collect() };
     let pairs: Vec<String> =
         values.iter().map(|(name, value)| format!("{name}={}", encoded(value))).collect();
-    let (body, address) = (pairs.join("&"), dashboard.value("http"));
+    let body = pairs.join("&");
+    let address = dashboard.ready_value("http");
     let mut stream = TcpStream::connect(address).expect("it listens");
     write!(
         stream,
@@ -71,35 +72,35 @@ pub(crate) fn post(
         body.len()
     )
     .expect("it reads");
-    read_answer(stream)
+    read_response(stream)
 }
 
-/// The text that the forms of a page need.
-pub(crate) fn token(html: &str) -> String {
+/// Extracts the CSRF token from a page's first form.
+pub(crate) fn csrf_token(html: &str) -> String {
     let value = html.split("name=\"token\" value=\"").nth(1).expect("a form");
     value.split('"').next().expect("its end").to_owned()
 }
 
 /// Waits until a page has this text.
-pub(crate) fn wait_for(dashboard: &Process, path: &str, text: &str) -> String {
+pub(crate) fn wait_for_text(dashboard: &ServerProcess, path: &str, text: &str) -> String {
     let mut html = String::new();
     eventually(&format!("{path} says {text:?}"), || {
-        html = page(dashboard, path);
+        html = fetch_page(dashboard, path);
         html.contains(text)
     });
     html
 }
 
-pub(crate) fn unescaped(text: &str) -> String {
+pub(crate) fn unescape_html(text: &str) -> String {
     let text = text.replace("&#39;", "'").replace("&#34;", "\"").replace("&#60;", "<");
     text.replace("&#62;", ">").replace("&#38;", "&")
 }
 
 /// Runs the command in the footer of a page.
-pub(crate) fn run_footer(html: &str) -> String {
+pub(crate) fn run_footer_command(html: &str) -> String {
     let footer = html.split("<footer").nth(1).expect("a footer");
     let command = footer.split("<code>").nth(1).and_then(|rest| rest.split("</code>").next());
-    let command = unescaped(command.expect("a command"));
+    let command = unescape_html(command.expect("a command"));
     let output = Command::new("sh").args(["-c", &command]).output().expect("there is a shell");
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{command}: {error}");
@@ -107,13 +108,13 @@ pub(crate) fn run_footer(html: &str) -> String {
 }
 
 #[test]
-fn the_first_page_names_the_stuck_group_and_its_message() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    let dashboard = dashboard(&site, &["--late-after=500ms", "--base-path=/mq"]);
-    let first = wait_for(&dashboard, "/", "No topics yet");
+fn the_home_page_names_the_stuck_group_and_its_message() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]);
+    let dashboard = start_dashboard(&cluster, &["--late-after=500ms", "--base-path=/mq"]);
+    let first = wait_for_text(&dashboard, "/", "No topics yet");
     assert!(first.contains("topic create demo"), "{first}");
-    site.run(async |client| {
+    cluster.run(async |client| {
         let admin = client.admin();
         admin.create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
         let producer = client.producer("shop").build().await.unwrap();
@@ -134,58 +135,60 @@ fn the_first_page_names_the_stuck_group_and_its_message() {
         });
         let consumer = consumer.await.unwrap();
         tokio::task::block_in_place(|| {
-            let html = wait_for(&dashboard, "/", "billing is stuck on one message from orders");
+            let html =
+                wait_for_text(&dashboard, "/", "billing is stuck on one message from orders");
             assert!(html.contains("One group is lagging") && html.contains("1 lagging"), "{html}");
-            // A proxy may leave its path in front, or take it off.
-            let html = page(&dashboard, "/mq/groups/billing");
+            // A reverse proxy may keep the base path or strip it.
+            let html = fetch_page(&dashboard, "/mq/groups/billing");
             let cause = "Queue broker-a/0 of orders is stuck on one message";
             assert!(html.contains(cause) && html.contains("href=\"../groups\""), "{html}");
             assert!(html.contains("aria-label=\"1 of 1 queues lagging\""), "{html}");
-            // The command says the same.
+            // `group describe` reports the same cause.
             let command = binary("ringmq");
             let mut command = Command::new(command);
-            command.args(["--namesrv", &site.namesrv(), "group", "describe", "billing"]);
+            command.args(["--namesrv", &cluster.namesrv(), "group", "describe", "billing"]);
             let output = command.args(["--late-after", "500ms"]).output().unwrap();
             let text = String::from_utf8_lossy(&output.stderr).into_owned();
             assert!(text.contains(cause), "{text}");
-            // The message opens from there.
+            // The group's page links to the stuck message.
             let link = html.split("href=\"../messages?q=").nth(1).and_then(|l| l.split('"').next());
-            let link = format!("/messages?q={}", unescaped(link.expect("a link to the message")));
+            let link =
+                format!("/messages?q={}", unescape_html(link.expect("a link to the message")));
             let (status, head, _) = get(&dashboard, &link);
             assert_eq!(status, 303, "{head}");
-            let to = head.lines().find_map(|line| line.strip_prefix("location: .")).unwrap();
-            let html = page(&dashboard, to);
+            let location = head.lines().find_map(|line| line.strip_prefix("location: .")).unwrap();
+            let html = fetch_page(&dashboard, location);
             assert!(
                 html.contains("<h1>stuck</h1>") && html.contains("billing is processing it"),
                 "{html}"
             );
         });
         release.notify_waiters();
-        consumer.close(PATIENCE).await.unwrap();
+        consumer.close(WAIT_TIMEOUT).await.unwrap();
         tokio::task::block_in_place(|| {
-            wait_for(&dashboard, "/", "No group is lagging");
+            wait_for_text(&dashboard, "/", "No group is lagging");
         });
     });
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
-fn every_page_answers_and_shows_text_of_users_as_text() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    let dashboard = dashboard(&site, &[]);
-    let id = site.run(async |client| {
+fn every_page_responds_and_escapes_user_text() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]);
+    let dashboard = start_dashboard(&cluster, &[]);
+    let id = cluster.run(async |client| {
         let admin = client.admin();
         admin.create_topic(TopicSpec::new("orders").queues(2)).await.unwrap();
-        let body = format!(r#"{{"id":12345678901234567890123,"text":"{HOSTILE}"}}"#);
-        let message = Message::new("orders", body).key(HOSTILE).tag("paid");
-        let message = message.property("note", HOSTILE);
+        let body = format!(r#"{{"id":12345678901234567890123,"text":"{XSS_PAYLOAD}"}}"#);
+        let message = Message::new("orders", body).key(XSS_PAYLOAD).tag("paid");
+        let message = message.property("note", XSS_PAYLOAD);
         let receipt = client.producer("shop").build().await.unwrap().send(message).await.unwrap();
         admin.create_group("billing").await.unwrap();
         receipt.message_id.to_string()
     });
-    wait_for(&dashboard, "/topics", "orders");
-    wait_for(&dashboard, "/groups", "billing");
+    wait_for_text(&dashboard, "/topics", "orders");
+    wait_for_text(&dashboard, "/groups", "billing");
     let (_, head, _) = get(&dashboard, &format!("/messages?q={id}"));
     let message = head.lines().find_map(|line| line.strip_prefix("location: .")).expect("its page");
     let hostile = "%3Cscript%3Ealert(1)%3C/script%3E";
@@ -211,22 +214,22 @@ fn every_page_answers_and_shows_text_of_users_as_text() {
     let by_key = format!("/messages?q=orders+{hostile}");
     let filter = format!("/topics?q={hostile}");
     for path in paths.into_iter().chain([message, &by_key, &filter]) {
-        let html = page(&dashboard, path);
+        let html = fetch_page(&dashboard, path);
         assert!(!html.contains("<script>alert"), "{path} runs a message");
         assert!(
             !html.contains(" style=") && !html.contains(" onclick="),
             "{path} is refused by its policy"
         );
-        run_footer(&html);
+        run_footer_command(&html);
     }
-    let html = page(&dashboard, message);
+    let html = fetch_page(&dashboard, message);
     assert!(html.contains("&#60;script&#62;alert(1)"), "{html}");
     assert!(html.contains("12345678901234567890123"), "long numbers stay: {html}");
-    assert!(page(&dashboard, &format!("{message}&as=hex")).contains("00000000  7b 22 69 64"));
+    assert!(fetch_page(&dashboard, &format!("{message}&as=hex")).contains("00000000  7b 22 69 64"));
     let (status, head, body) = get(&dashboard, &message.replace("/message?", "/message/body?"));
     assert!(status == 200 && head.contains("attachment") && body.starts_with("{\"id\":"), "{head}");
-    assert!(page(&dashboard, &by_key).contains("&#60;script"));
-    // One match opens at once.
+    assert!(fetch_page(&dashboard, &by_key).contains("&#60;script"));
+    // A search with a single match redirects to it.
     let (status, head, _) = get(&dashboard, "/find?q=order");
     assert!(status == 303 && head.contains("location: ./topics/orders"), "{head}");
 
@@ -236,8 +239,9 @@ fn every_page_answers_and_shows_text_of_users_as_text() {
         assert_eq!(get(&dashboard, path).0, expected, "{path}");
     }
     assert_eq!(get(&dashboard, "/message?id=broker-a/0000-0000000000000001").0, 404);
-    assert_eq!(ask(&dashboard, "POST / HTTP/1.1\r\nHost: localhost").0, 405);
-    let (status, head, body) = ask(&dashboard, "GET / HTTP/1.1\r\nHost: elsewhere.example");
+    assert_eq!(http_request(&dashboard, "POST / HTTP/1.1\r\nHost: localhost").0, 405);
+    let (status, head, body) =
+        http_request(&dashboard, "GET / HTTP/1.1\r\nHost: elsewhere.example");
     assert!(status == 403 && !body.contains("broker-a"), "{body}");
     for header in [
         "content-security-policy: default-src 'self'",
@@ -248,29 +252,30 @@ fn every_page_answers_and_shows_text_of_users_as_text() {
     }
     let (status, head, _) = get(&dashboard, "/theme?set=dark&back=https://elsewhere.example");
     assert!(status == 303 && head.contains("location: ./\r\n"), "{head}");
-    site.end();
-    // Without the cluster, the pages have their last figures.
-    let html = wait_for(&dashboard, "/topics", "Not live since");
+    cluster.shut_down();
+    // While the cluster is offline, pages show the last known stats.
+    let html = wait_for_text(&dashboard, "/topics", "Not live since");
     assert!(html.contains("orders"), "{html}");
 }
 
 #[test]
 fn commands_are_code_and_backticks_of_users_stay_text() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    let dashboard = dashboard(&site, &["--late-after=100ms"]);
-    wait_for(&dashboard, "/topics", " topic create demo</code>");
-    assert!(page(&dashboard, "/topics?q=%60a%60").contains("contains “`a`”"));
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]);
+    let dashboard = start_dashboard(&cluster, &["--late-after=100ms"]);
+    wait_for_text(&dashboard, "/topics", " topic create demo</code>");
+    assert!(fetch_page(&dashboard, "/topics?q=%60a%60").contains("contains “`a`”"));
     let (_, _, html) = get(&dashboard, "/groups/%60a%60");
     assert!(html.contains("`a`") && !html.contains("<code>a<"), "{html}");
 
-    let run = |line: &str| assert_eq!(cli::ringmq(&site.namesrv(), line).code, Some(0), "{line}");
+    let run =
+        |line: &str| assert_eq!(cli::ringmq(&cluster.namesrv(), line).code, Some(0), "{line}");
     run("topic create orders --queues 1");
     run("topic produce orders --count 20");
     run("group create paused --consume off");
     // The last error is known when the first retry is due.
     run("group create failing --retry-pauses 1s,1h");
-    site.run(async |client| {
+    cluster.run(async |client| {
         let mut consumers = Vec::new();
         for group in ["failing", "paused"] {
             let consumer = client.push_consumer(group).from(ConsumeFrom::First);
@@ -280,15 +285,19 @@ fn commands_are_code_and_backticks_of_users_stay_text() {
             consumers.push(consumer.await.unwrap());
         }
         tokio::task::block_in_place(|| {
-            wait_for(&dashboard, "/groups/failing", "“run `ringmq topic rm orders`”");
-            wait_for(&dashboard, "/", "<code>ringmq group describe failing</code>");
+            wait_for_text(&dashboard, "/groups/failing", "“run `ringmq topic rm orders`”");
+            wait_for_text(&dashboard, "/", "<code>ringmq group describe failing</code>");
             for path in ["/", "/groups/paused"] {
-                wait_for(&dashboard, path, "<code>ringmq group alter paused --consume on</code>");
+                wait_for_text(
+                    &dashboard,
+                    path,
+                    "<code>ringmq group alter paused --consume on</code>",
+                );
             }
         });
         for consumer in consumers {
-            consumer.close(PATIENCE).await.unwrap();
+            consumer.close(WAIT_TIMEOUT).await.unwrap();
         }
     });
-    site.end();
+    cluster.shut_down();
 }

@@ -1,57 +1,59 @@
-//! The dashboard's message browser over HTTP: its pages have every message of a search once, and it
-//! names what it could not read.
+//! The dashboard's message browser over HTTP: paging shows every match of a search exactly once,
+//! and it names what it could not read.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::operate::dashboard::{dashboard, get, page, run_footer, unescaped, wait_for};
+use crate::operate::dashboard::{
+    fetch_page, get, run_footer_command, start_dashboard, unescape_html, wait_for_text,
+};
 use ringmq::{Client, Compression, Message, Queue, Record, TopicSpec};
 use ringmq_tests::cli::ringmq;
-use ringmq_tests::damage::{files, flip};
-use ringmq_tests::random::Random;
-use ringmq_tests::server::Process;
-use ringmq_tests::site::{Site, send_all, wait_for_topic};
+use ringmq_tests::corruption::{flip_bit, shard_files};
+use ringmq_tests::random::SeededRng;
+use ringmq_tests::server::ServerProcess;
+use ringmq_tests::test_cluster::{TestCluster, send_all, wait_for_topic};
 use ringmq_tests::wait::{eventually, until};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const BROKERS: [&str; 2] = ["broker-a", "broker-b"];
 
 /// The bodies of a page's messages, from the top. Each is a number.
-fn bodies(html: &str) -> Vec<usize> {
+fn message_bodies(html: &str) -> Vec<usize> {
     let cells = html.split("wide mono\">").skip(1);
     cells.map(|cell| cell.split('<').next().unwrap().trim().parse().unwrap()).collect()
 }
 
-/// Where the link with this text leads.
-fn link(html: &str, text: &str) -> Option<String> {
+/// The target of the link with this text.
+fn link_target(html: &str, text: &str) -> Option<String> {
     let (before, _) = html.split_once(&format!("\">{text}</a>"))?;
-    Some(format!("/messages{}", unescaped(before.rsplit_once("href=\"")?.1)))
+    Some(format!("/messages{}", unescape_html(before.rsplit_once("href=\"")?.1)))
 }
 
 /// Follows the links with this text. Returns the bodies of each page, and the last page.
-fn walk(dashboard: &Process, path: &str, text: &str) -> (Vec<Vec<usize>>, String) {
-    let mut html = page(dashboard, path);
-    let mut pages = vec![bodies(&html)];
-    while let Some(next) = link(&html, text) {
+fn follow_links(dashboard: &ServerProcess, path: &str, text: &str) -> (Vec<Vec<usize>>, String) {
+    let mut html = fetch_page(dashboard, path);
+    let mut pages = vec![message_bodies(&html)];
+    while let Some(next) = link_target(&html, text) {
         assert!(pages.len() < 200, "{path} does not end");
-        html = page(dashboard, &next);
-        pages.push(bodies(&html));
+        html = fetch_page(dashboard, &next);
+        pages.push(message_bodies(&html));
     }
     (pages, html)
 }
 
-fn sorted(pages: &[Vec<usize>]) -> Vec<usize> {
+fn sorted_bodies(pages: &[Vec<usize>]) -> Vec<usize> {
     let mut all = pages.concat();
     all.sort_unstable();
     all
 }
 
-fn number(record: &Record) -> usize {
+fn body_number(record: &Record) -> usize {
     std::str::from_utf8(record.body()).unwrap().parse().unwrap()
 }
 
 /// Sends numbered messages to random queues of `orders`, most of them to the first ones.
-async fn send(
+async fn send_numbered(
     client: &Client,
-    random: &mut Random,
+    random: &mut SeededRng,
     brokers: &[&str],
     numbers: std::ops::Range<usize>,
 ) {
@@ -68,9 +70,10 @@ async fn send(
     send_all(&client.producer("shop").build().await.unwrap(), messages).await;
 }
 
-/// All messages of `orders`, in the order of the browser.
-async fn stored(client: &Client) -> Vec<Record> {
-    let (admin, mut records) = (client.admin(), Vec::new());
+/// All messages of `orders`, sorted as in the message browser.
+async fn stored_records(client: &Client) -> Vec<Record> {
+    let admin = client.admin();
+    let mut records = Vec::new();
     for stats in admin.topic_stats("orders").await.unwrap() {
         let mut next = 0;
         while next < stats.max_offset {
@@ -84,13 +87,12 @@ async fn stored(client: &Client) -> Vec<Record> {
 }
 
 /// Waits until the next message has a later store time than all before it.
-async fn tick() {
+async fn wait_for_clock_tick() {
     let later = SystemTime::now() + Duration::from_millis(2);
     until("the clock moves", async || SystemTime::now() > later).await;
 }
 
-/// A time in RFC 3339.
-fn stamp(at: SystemTime) -> String {
+fn format_rfc3339(at: SystemTime) -> String {
     let since = at.duration_since(UNIX_EPOCH).unwrap();
     let mut date = std::process::Command::new("date");
     date.args(["-u", "+%FT%T", "-d", &format!("@{}", since.as_secs())]);
@@ -100,50 +102,52 @@ fn stamp(at: SystemTime) -> String {
 
 #[test]
 fn pages_have_each_message_of_a_search_once_in_both_directions() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::of(folder.path(), &BROKERS, &[]);
-    let records = site.run(async |client| {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::from_brokers(dir.path(), &BROKERS, &[]);
+    let records = cluster.run(async |client| {
         client.admin().create_topic(TopicSpec::new("orders").queues(3)).await.unwrap();
-        let (mut random, mut sent) = (Random::new(7), 0);
-        // Some batches have more messages with one store time than a page has.
+        let mut random = SeededRng::new(7);
+        let mut sent = 0;
+        // In some batches, more messages share a store time than fit on a page.
         for count in [3, 40, 260, 1, 70, 30, 200, 16] {
-            send(&client, &mut random, &BROKERS, sent..sent + count).await;
+            send_numbered(&client, &mut random, &BROKERS, sent..sent + count).await;
             sent += count;
-            tick().await;
+            wait_for_clock_tick().await;
         }
-        stored(&client).await
+        stored_records(&client).await
     });
-    let dashboard = dashboard(&site, &[]);
-    let (from, until) = (records[43].stored_at(), records[404].stored_at());
-    let range = format!("from={}&until={}", stamp(from), stamp(until));
-    let is_in = |record: &Record| (from..until).contains(&record.stored_at());
-    let has = |record: &Record, key: &str| record.keys().contains(&key);
-    type Matches<'a> = &'a dyn Fn(&Record) -> bool;
-    let oldest_first: [(String, Matches<'_>); 9] = [
-        (format!("orders+{}", stamp(from)), &|record| record.stored_at() >= from),
+    let dashboard = start_dashboard(&cluster, &[]);
+    let from = records[43].stored_at();
+    let until = records[404].stored_at();
+    let range = format!("from={}&until={}", format_rfc3339(from), format_rfc3339(until));
+    let is_in_range = |record: &Record| (from..until).contains(&record.stored_at());
+    let has_key = |record: &Record, key: &str| record.keys().contains(&key);
+    type RecordPredicate<'a> = &'a dyn Fn(&Record) -> bool;
+    let oldest_first: [(String, RecordPredicate<'_>); 9] = [
+        (format!("orders+{}", format_rfc3339(from)), &|record| record.stored_at() >= from),
         ("orders+-10m".into(), &|_| true),
         ("orders+@20".into(), &|record| record.offset() >= 20),
-        (format!("orders&{range}"), &is_in),
+        (format!("orders&{range}"), &is_in_range),
         ("orders&from=first&tag=paid+||+lost".into(), &|record| record.tag() != Some("new")),
-        ("orders&from=first&key=k1".into(), &|record| has(record, "k1")),
-        ("orders&from=2020-01-01+10:00&key=rare5".into(), &|record| has(record, "rare5")),
+        ("orders&from=first&key=k1".into(), &|record| has_key(record, "k1")),
+        ("orders&from=2020-01-01+10:00&key=rare5".into(), &|record| has_key(record, "rare5")),
         (format!("orders&{range}&key=k0&tag=new"), &|record| {
-            is_in(record) && number(record).is_multiple_of(6)
+            is_in_range(record) && body_number(record).is_multiple_of(6)
         }),
         ("orders&from=5&until=70&queue=broker-b".into(), &|record| {
             record.broker() == "broker-b" && (5..70).contains(&record.offset())
         }),
     ];
-    let newest_first: [(String, Matches<'_>); 6] = [
+    let newest_first: [(String, RecordPredicate<'_>); 6] = [
         ("orders".into(), &|_| true),
-        ("orders+k0".into(), &|record| has(record, "k0")),
-        ("orders+rare9".into(), &|record| has(record, "rare9")),
+        ("orders+k0".into(), &|record| has_key(record, "k0")),
+        ("orders+rare9".into(), &|record| has_key(record, "rare9")),
         ("orders+broker-a/0".into(), &|record| {
             record.broker() == "broker-a" && record.queue().id == 0
         }),
-        (format!("orders&until={}", stamp(until)), &|record| record.stored_at() < until),
+        (format!("orders&until={}", format_rfc3339(until)), &|record| record.stored_at() < until),
         ("orders&sql=amount+%3E+99+AND+TAGS+%3D+%27paid%27".into(), &|record| {
-            number(record) > 99 && record.tag() == Some("paid")
+            body_number(record) > 99 && record.tag() == Some("paid")
         }),
     ];
     for (searches, onwards, back) in
@@ -151,80 +155,82 @@ fn pages_have_each_message_of_a_search_once_in_both_directions() {
     {
         for (search, matches) in searches {
             let mut expected: Vec<usize> =
-                records.iter().filter(|one| matches(one)).map(number).collect();
+                records.iter().filter(|one| matches(one)).map(body_number).collect();
             assert!(!expected.is_empty(), "{search}");
             if onwards == "Older" {
                 expected.reverse();
             }
-            let (pages, last) = walk(&dashboard, &format!("/messages?q={search}"), onwards);
+            let (pages, last) = follow_links(&dashboard, &format!("/messages?q={search}"), onwards);
             assert_eq!(pages.concat(), expected, "{search}");
             assert!(pages.iter().all(|page| page.len() <= 50), "{search}");
-            run_footer(&last);
-            let Some(path) = link(&last, back) else {
+            run_footer_command(&last);
+            let Some(path) = link_target(&last, back) else {
                 assert_eq!(pages.len(), 1, "{search}");
                 continue;
             };
-            let (mut pages, _) = walk(&dashboard, &path, back);
+            let (mut pages, _) = follow_links(&dashboard, &path, back);
             pages.reverse();
-            pages.push(bodies(&last));
+            pages.push(message_bodies(&last));
             assert_eq!(pages.concat(), expected, "{search}, backwards");
         }
     }
-    let newest: Vec<usize> = records.iter().rev().take(20).map(number).collect();
-    assert_eq!(bodies(&page(&dashboard, "/topics/orders")), newest);
-    // One message by its place, and no other one in its stead.
-    assert_eq!(bodies(&page(&dashboard, "/messages?q=orders+broker-a/0@7")).len(), 1);
+    let newest: Vec<usize> = records.iter().rev().take(20).map(body_number).collect();
+    assert_eq!(message_bodies(&fetch_page(&dashboard, "/topics/orders")), newest);
+    // A search by queue and offset finds exactly that message, or none.
+    assert_eq!(message_bodies(&fetch_page(&dashboard, "/messages?q=orders+broker-a/0@7")).len(), 1);
     assert!(
-        page(&dashboard, "/messages?q=orders+broker-a/0@9999&open=1").contains("No message in")
+        fetch_page(&dashboard, "/messages?q=orders+broker-a/0@9999&open=1")
+            .contains("No message in")
     );
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
 fn an_offline_broker_is_named_and_its_messages_follow_when_it_returns() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut site = Site::of(folder.path(), &BROKERS, &[]).keeping_ports();
-    site.run(async |client| {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = TestCluster::from_brokers(dir.path(), &BROKERS, &[]).with_fixed_ports();
+    cluster.run(async |client| {
         client.admin().create_topic(TopicSpec::new("orders").queues(3)).await.unwrap();
-        send(&client, &mut Random::new(1), &BROKERS, 0..400).await;
+        send_numbered(&client, &mut SeededRng::new(1), &BROKERS, 0..400).await;
     });
-    let dashboard = dashboard(&site, &[]);
-    let first = page(&dashboard, "/messages?q=orders&from=first");
-    let named = "Broker broker-b is offline";
+    let dashboard = start_dashboard(&cluster, &[]);
+    let first = fetch_page(&dashboard, "/messages?q=orders&from=first");
+    let offline_notice = "Broker broker-b is offline";
     // The name server still lists a broker that hangs.
-    site.running(1).freeze();
-    let frozen = page(&dashboard, "/messages?q=orders");
-    assert!(frozen.contains(named) && bodies(&frozen).len() == 50, "{frozen}");
-    site.running(1).thaw();
-    site.stop(1);
-    let second = wait_for(&dashboard, &link(&first, "Newer").unwrap(), named);
-    assert!(bodies(&second).len() == 50 && !second.contains("broker-b/"), "{second}");
+    cluster.broker_at(1).freeze();
+    let frozen = fetch_page(&dashboard, "/messages?q=orders");
+    assert!(frozen.contains(offline_notice) && message_bodies(&frozen).len() == 50, "{frozen}");
+    cluster.broker_at(1).thaw();
+    cluster.stop(1);
+    let second = wait_for_text(&dashboard, &link_target(&first, "Newer").unwrap(), offline_notice);
+    assert!(message_bodies(&second).len() == 50 && !second.contains("broker-b/"), "{second}");
     for path in ["/topics/orders", "/messages?q=unknown-key", "/find?q=unknown-key"] {
-        wait_for(&dashboard, path, named);
+        wait_for_text(&dashboard, path, offline_notice);
     }
-    let alone = wait_for(&dashboard, "/messages?q=orders&queue=broker-b", named);
-    assert!(!alone.contains("No message"), "{alone}");
+    let offline_only =
+        wait_for_text(&dashboard, "/messages?q=orders&queue=broker-b", offline_notice);
+    assert!(!offline_only.contains("No message"), "{offline_only}");
     // This search has never seen the broker.
-    let newest = wait_for(&dashboard, "/messages?q=orders", named);
-    site.start(1);
+    let newest = wait_for_text(&dashboard, "/messages?q=orders", offline_notice);
+    cluster.start(1);
     eventually("the broker is read again", || {
-        !page(&dashboard, "/messages?q=orders").contains(named)
+        !fetch_page(&dashboard, "/messages?q=orders").contains(offline_notice)
     });
     let all: Vec<usize> = (0..400).collect();
-    let (mut pages, _) = walk(&dashboard, &link(&second, "Newer").unwrap(), "Newer");
-    pages.extend([bodies(&first), bodies(&second)]);
-    assert_eq!(sorted(&pages), all);
-    let (mut pages, _) = walk(&dashboard, &link(&newest, "Older").unwrap(), "Older");
-    pages.push(bodies(&newest));
-    assert_eq!(sorted(&pages), all);
-    site.end();
+    let (mut pages, _) = follow_links(&dashboard, &link_target(&second, "Newer").unwrap(), "Newer");
+    pages.extend([message_bodies(&first), message_bodies(&second)]);
+    assert_eq!(sorted_bodies(&pages), all);
+    let (mut pages, _) = follow_links(&dashboard, &link_target(&newest, "Older").unwrap(), "Older");
+    pages.push(message_bodies(&newest));
+    assert_eq!(sorted_bodies(&pages), all);
+    cluster.shut_down();
 }
 
 #[test]
 fn a_corrupt_message_is_named_and_those_around_it_are_shown() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut site = Site::of(folder.path(), &["broker-a"], &[]);
-    site.run(async |client| {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = TestCluster::from_brokers(dir.path(), &["broker-a"], &[]);
+    cluster.run(async |client| {
         client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
         let producer = client.producer("shop").build().await.unwrap();
         for number in 0..5 {
@@ -232,33 +238,35 @@ fn a_corrupt_message_is_named_and_those_around_it_are_shown() {
             let _ = producer.send(message).await.unwrap();
         }
     });
-    site.stop(0);
-    for (path, _) in (0..2).flat_map(|shard| files(&site.options[0].data_dir, shard, ".log")) {
+    cluster.stop(0);
+    for (path, _) in
+        (0..2).flat_map(|shard| shard_files(&cluster.options[0].data_dir, shard, ".log"))
+    {
         let bytes = std::fs::read(&path).unwrap();
         if let Some(at) = bytes.windows(6).position(|text| text == b"mark-2") {
-            flip(&path, 8 * at as u64);
+            flip_bit(&path, 8 * at as u64);
         }
     }
-    site.start(0);
-    site.run(async |client| wait_for_topic(&client, "orders").await);
-    let dashboard = dashboard(&site, &[]);
+    cluster.start(0);
+    cluster.run(async |client| wait_for_topic(&client, "orders").await);
+    let dashboard = start_dashboard(&cluster, &[]);
     for (search, expected) in [("orders", [4, 3, 1, 0]), ("orders&from=first", [0, 1, 3, 4])] {
-        let html = page(&dashboard, &format!("/messages?q={search}"));
+        let html = fetch_page(&dashboard, &format!("/messages?q={search}"));
         assert!(
             html.contains("Queue broker-a/0 has corrupt messages between offsets 2 and 2"),
             "{html}"
         );
-        assert_eq!(bodies(&html), expected);
+        assert_eq!(message_bodies(&html), expected);
     }
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
-fn a_page_reads_a_limited_amount_and_the_next_one_goes_on() {
+fn a_page_reads_a_limited_amount_and_the_next_one_continues() {
     const MESSAGES: usize = 25_000;
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::of(folder.path(), &["broker-a"], &[]);
-    site.run(async |client| {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::from_brokers(dir.path(), &["broker-a"], &[]);
+    cluster.run(async |client| {
         let producer =
             client.producer("shop").compression(Compression::None).build().await.unwrap();
         for (topic, queues) in [("orders", 1), ("large", 1), ("wide", 600)] {
@@ -281,49 +289,54 @@ fn a_page_reads_a_limited_amount_and_the_next_one_goes_on() {
         };
         send_all(&producer, (0..600).step_by(5).map(wide)).await;
     });
-    let dashboard = dashboard(&site, &[]);
-    let html = page(&dashboard, "/messages?q=orders&tag=first");
+    let dashboard = start_dashboard(&cluster, &[]);
+    let html = fetch_page(&dashboard, "/messages?q=orders&tag=first");
     assert!(html.contains("This page stopped at") && html.contains("No match so far"), "{html}");
-    assert_eq!(walk(&dashboard, "/messages?q=orders&tag=first", "Older").0.concat(), [0]);
+    assert_eq!(follow_links(&dashboard, "/messages?q=orders&tag=first", "Older").0.concat(), [0]);
     // A key is found by the index, however far away it is.
-    assert_eq!(walk(&dashboard, "/messages?q=orders+first", "Older").0, [[0]]);
-    assert_eq!(walk(&dashboard, "/messages?q=orders+last&from=first", "Newer").0, [[MESSAGES - 1]]);
+    assert_eq!(follow_links(&dashboard, "/messages?q=orders+first", "Older").0, [[0]]);
+    assert_eq!(
+        follow_links(&dashboard, "/messages?q=orders+last&from=first", "Newer").0,
+        [[MESSAGES - 1]]
+    );
     for (path, text) in [("/messages?q=large", "Older"), ("/messages?q=large&from=first", "Newer")]
     {
-        let (pages, _) = walk(&dashboard, path, text);
+        let (pages, _) = follow_links(&dashboard, path, text);
         assert!(pages.len() > 1, "{path}: 90 MiB are too much for one page");
-        assert_eq!(sorted(&pages), (0..45).collect::<Vec<_>>(), "{path}");
+        assert_eq!(sorted_bodies(&pages), (0..45).collect::<Vec<_>>(), "{path}");
     }
-    let (mut pages, last) = walk(&dashboard, "/messages?q=wide", "Older");
+    let (mut pages, last) = follow_links(&dashboard, "/messages?q=wide", "Older");
     assert!(last.contains("Only queues 1–512 of 600 are shown"), "{last}");
-    pages.extend(walk(&dashboard, &link(&last, "Next").unwrap(), "Older").0);
-    assert_eq!(sorted(&pages), (0..600).step_by(5).collect::<Vec<_>>());
-    site.end();
+    pages.extend(follow_links(&dashboard, &link_target(&last, "Next").unwrap(), "Older").0);
+    assert_eq!(sorted_bodies(&pages), (0..600).step_by(5).collect::<Vec<_>>());
+    cluster.shut_down();
 }
 
 #[test]
 fn each_limit_of_a_search_has_a_flag() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    site.run(async |client| {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]);
+    cluster.run(async |client| {
         for topic in ["orders", "other"] {
             client.admin().create_topic(TopicSpec::new(topic).queues(3)).await.unwrap();
         }
-        send(&client, &mut Random::new(5), &["broker-a"], 0..40).await;
+        send_numbered(&client, &mut SeededRng::new(5), &["broker-a"], 0..40).await;
         send_all(&client.producer("p").build().await.unwrap(), [Message::new("other", "0")]).await;
     });
     // Whether a page takes longer than a millisecond depends on the machine.
-    for (flag, least) in
+    for (flag, min_pages) in
         [("--browse-messages=1", 2), ("--browse-bytes=1", 2), ("--browse-time=1ms", 1)]
     {
-        let (pages, _) = walk(&dashboard(&site, &[flag]), "/messages?q=orders", "Older");
-        assert!(pages.len() >= least, "{flag}");
-        assert_eq!(sorted(&pages), (0..40).collect::<Vec<_>>(), "{flag}");
+        let (pages, _) =
+            follow_links(&start_dashboard(&cluster, &[flag]), "/messages?q=orders", "Older");
+        assert!(pages.len() >= min_pages, "{flag}");
+        assert_eq!(sorted_bodies(&pages), (0..40).collect::<Vec<_>>(), "{flag}");
     }
-    let narrow = dashboard(&site, &["--browse-queues=2", "--search-topics=1", "--search-time=1m"]);
-    wait_for(&narrow, "/messages?q=orders", "Only queues 1–2 of 3 are shown");
-    wait_for(&narrow, "/messages?q=k1", "Only 1 of 2 topics were searched");
-    for wrong in [
+    let narrow =
+        start_dashboard(&cluster, &["--browse-queues=2", "--search-topics=1", "--search-time=1m"]);
+    wait_for_text(&narrow, "/messages?q=orders", "Only queues 1–2 of 3 are shown");
+    wait_for_text(&narrow, "/messages?q=k1", "Only 1 of 2 topics were searched");
+    for invalid in [
         "browse-messages=0",
         "browse-bytes=0",
         "browse-queues=0",
@@ -331,58 +344,63 @@ fn each_limit_of_a_search_has_a_flag() {
         "browse-time=0s",
         "search-time=2h",
     ] {
-        let ran = ringmq(&site.namesrv(), &format!("dashboard --port=0 --{wrong}"));
-        let flag = wrong.split('=').next().unwrap();
-        assert!(ran.code != Some(0) && ran.err.contains(flag), "{ran:?}");
+        let output = ringmq(&cluster.namesrv(), &format!("dashboard --port=0 --{invalid}"));
+        let flag = invalid.split('=').next().unwrap();
+        assert!(output.code != Some(0) && output.stderr.contains(flag), "{output:?}");
     }
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
 fn the_tail_gets_each_new_message_once_also_from_new_queues() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::of(folder.path(), &BROKERS, &[]);
-    let dashboard = dashboard(&site, &[]);
-    site.run(async |client| {
-        let (admin, mut random) = (client.admin(), Random::new(3));
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::from_brokers(dir.path(), &BROKERS, &[]);
+    let dashboard = start_dashboard(&cluster, &[]);
+    cluster.run(async |client| {
+        let admin = client.admin();
+        let mut random = SeededRng::new(3);
         admin.create_topic(TopicSpec::new("orders").queues(3)).await.unwrap();
-        send(&client, &mut random, &BROKERS, 0..10).await;
+        send_numbered(&client, &mut random, &BROKERS, 0..10).await;
         let tails = ["/messages?q=orders&tail=1", "/messages?q=orders&key=k1&tail=1"];
-        let tails = tails.map(|path| page(&dashboard, path));
-        tick().await;
-        send(&client, &mut random, &BROKERS, 10..300).await;
+        let tails = tails.map(|path| fetch_page(&dashboard, path));
+        wait_for_clock_tick().await;
+        send_numbered(&client, &mut random, &BROKERS, 10..300).await;
         admin.alter_topic(TopicSpec::new("orders").queues(4)).await.unwrap();
-        let producer = site.connect().await.producer("shop").build().await.unwrap();
+        let producer = cluster.connect().await.producer("shop").build().await.unwrap();
         let late =
             Message::new("orders", "301").key("k1").queue(Queue::new("orders", "broker-b", 3));
         let _ = producer.send(late).await.unwrap();
         for (mut html, step) in tails.into_iter().zip([1, 2]) {
             let expected: Vec<usize> = (step - 1..300).step_by(step).chain([301]).collect();
-            let (mut pages, mut was_behind) = (vec![bodies(&html)], false);
+            let mut pages = vec![message_bodies(&html)];
+            let mut was_behind = false;
             eventually("the tail has all messages", || {
-                html = page(&dashboard, &link(&html, "Show what has arrived since").unwrap());
+                html = fetch_page(
+                    &dashboard,
+                    &link_target(&html, "Show what has arrived since").unwrap(),
+                );
                 was_behind |= html.contains("messages behind");
-                pages.push(bodies(&html));
+                pages.push(message_bodies(&html));
                 pages.concat().len() >= expected.len()
             });
-            assert_eq!(sorted(&pages), expected);
+            assert_eq!(sorted_bodies(&pages), expected);
             assert!(was_behind);
         }
     });
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
-fn a_wrong_search_is_refused_with_its_reason() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    site.run(async |client| {
+fn an_invalid_search_is_rejected_with_its_reason() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]);
+    cluster.run(async |client| {
         client.admin().create_topic(TopicSpec::new("orders").queues(3)).await.unwrap();
-        send(&client, &mut Random::new(5), &["broker-a"], 0..60).await;
+        send_numbered(&client, &mut SeededRng::new(5), &["broker-a"], 0..60).await;
         let producer = client.producer("shop").build().await.unwrap();
         let _ = producer.send(Message::new("orders", "60").key("1402")).await.unwrap();
     });
-    let dashboard = dashboard(&site, &[]);
+    let dashboard = start_dashboard(&cluster, &[]);
     for (search, reason) in [
         ("orders&from=yesterday", "neither a time nor an offset"),
         ("orders&until=%3Cscript%3E", "Until: “&#60;script&#62;”"),
@@ -396,18 +414,23 @@ fn a_wrong_search_is_refused_with_its_reason() {
         let (status, _, html) = get(&dashboard, &format!("/messages?q={search}"));
         assert!(status == 400 && html.contains(reason), "{search}: {status} {html}");
     }
-    assert_eq!(bodies(&page(&dashboard, "/messages?q=orders+1402")), [60], "it is no time");
+    assert_eq!(
+        message_bodies(&fetch_page(&dashboard, "/messages?q=orders+1402")),
+        [60],
+        "it is no time"
+    );
     for from in ["2020-01-30", "2020-01-30T09:00%2B08:00", "-99999d", "@0"] {
         assert_eq!(
-            bodies(&page(&dashboard, &format!("/messages?q=orders&from={from}"))).len(),
+            message_bodies(&fetch_page(&dashboard, &format!("/messages?q=orders&from={from}")))
+                .len(),
             50,
             "{from}"
         );
     }
-    // Whatever became of a link, the response is a page or a refusal.
-    let older = link(&page(&dashboard, "/messages?q=orders"), "Older").unwrap();
+    // However a link's cursor is corrupted, the response is a complete page with status 200 or 400.
+    let older = link_target(&fetch_page(&dashboard, "/messages?q=orders"), "Older").unwrap();
     let cursor = older.split_once("before=").unwrap().1;
-    let mut random = Random::new(11);
+    let mut random = SeededRng::new(11);
     for _ in 0..150 {
         let mut text = cursor.to_owned();
         for _ in 0..random.between(1, 3) {
@@ -415,10 +438,11 @@ fn a_wrong_search_is_refused_with_its_reason() {
             let parts = ["", ".", "*", "-", "0", "ffffffff", "ffffffffffffffff", "%25ff", "%C3%A9"];
             text.replace_range(at..=at, parts[random.index(parts.len())]);
         }
-        let (side, more) =
-            (random.pick(&["before", "after"]), random.pick(&["", "&key=k1", "&from=-1m"]));
-        let (status, _, html) = get(&dashboard, &format!("/messages?q=orders{more}&{side}={text}"));
+        let side = random.pick(&["before", "after"]);
+        let extra_query = random.pick(&["", "&key=k1", "&from=-1m"]);
+        let (status, _, html) =
+            get(&dashboard, &format!("/messages?q=orders{extra_query}&{side}={text}"));
         assert!([200, 400].contains(&status) && html.contains("</html>"), "{text}: {status}");
     }
-    site.end();
+    cluster.shut_down();
 }

@@ -3,33 +3,35 @@
 //! the larger number.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::operate::dashboard::{dashboard, get, page, unescaped};
+use crate::operate::dashboard::{fetch_page, get, start_dashboard, unescape_html};
 use futures_util::{StreamExt as _, stream};
 use ringmq::access::UserSpec;
 use ringmq::{Client, Message, MessageType, Queue, Record, Resolution, TopicSpec};
 use ringmq_tests::cli::ringmq;
-use ringmq_tests::server::Process;
-use ringmq_tests::site::{Site, send_all};
+use ringmq_tests::server::ServerProcess;
+use ringmq_tests::test_cluster::{TestCluster, send_all};
 use ringmq_tests::wait::eventually_ok;
-use ringmq_tests::{rounds, say};
+use ringmq_tests::{print_uncaptured, rounds};
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
 const PAGE_BYTES_MAX: usize = 500_000;
-/// Of the broker, not of the dashboard.
-const METRICS: &str = "/metrics";
+/// The path of the broker's metrics. It is not a dashboard page.
+const METRICS_PATH: &str = "/metrics";
 
 /// A name of the greatest length that a group may have.
-fn name(kind: &str, number: usize) -> String {
+fn longest_name(kind: &str, number: usize) -> String {
     format!("{kind}-{number:05}-{}", "x".repeat(113 - kind.len()))
 }
 
 /// Adds topics that the group `wide` reads, and groups that read `orders` and have a dead letter.
-async fn grow(client: &Client, failed: &Record, numbers: Range<usize>) {
+async fn add_topics_and_groups(client: &Client, failed: &Record, numbers: Range<usize>) {
     let producer = client.producer("shop").build().await.unwrap();
     let adding = numbers.map(async |number| {
-        let (admin, topic, group) = (client.admin(), name("topic", number), name("group", number));
+        let admin = client.admin();
+        let topic = longest_name("topic", number);
+        let group = longest_name("group", number);
         admin.create_topic(TopicSpec::new(&*topic).queues(1)).await.unwrap();
         let _ = producer.send(Message::new(&*topic, "x")).await.unwrap();
         client.group_access("wide").commit(&Queue::new(topic, "broker-a", 0), 0).await.unwrap();
@@ -41,8 +43,8 @@ async fn grow(client: &Client, failed: &Record, numbers: Range<usize>) {
     stream::iter(adding).buffer_unordered(64).count().await;
 }
 
-/// Sends messages that grow most when they are shown. Returns the paths of their pages.
-async fn send_large(client: &Client) -> Vec<String> {
+/// Sends messages that expand most when rendered as HTML. Returns the paths of their pages.
+async fn send_large_messages(client: &Client) -> Vec<String> {
     let admin = client.admin();
     for (topic, kind) in [
         ("large", MessageType::Normal),
@@ -64,7 +66,8 @@ async fn send_large(client: &Client) -> Vec<String> {
     send_all(&producer, (0..60).map(later)).await;
     let _ = producer.begin(message("paid", nested)).await.unwrap();
     let open = admin.open_transactions(1).await.unwrap();
-    let (text, json) = (receipts[0].message_id, receipts[1].message_id);
+    let text = receipts[0].message_id;
+    let json = receipts[1].message_id;
     vec![
         format!("/message?id={text}"),
         format!("/message?id={text}&as=hex"),
@@ -112,10 +115,10 @@ const PAGES: [&str; 35] = [
     "/new-user",
 ];
 
-/// The size of each page, and the shortest of three times.
-fn measure(
-    site: &Site,
-    dashboard: &Process,
+/// Returns each page's size and the fastest of three load times.
+fn measure_pages(
+    cluster: &TestCluster,
+    dashboard: &ServerProcess,
     paths: &[String],
     count: usize,
 ) -> Vec<(usize, Duration)> {
@@ -133,32 +136,33 @@ fn measure(
         }
         Ok(())
     });
-    let once = |path: &str| {
-        let begun = Instant::now();
+    let measure_once = |path: &str| {
+        let started = Instant::now();
         let text = match path.strip_prefix("ringmq ") {
-            Some(line) => ringmq(&site.namesrv(), line).out,
-            None if path == METRICS => site.broker().http(path).1,
-            None => page(dashboard, path),
+            Some(line) => ringmq(&cluster.namesrv(), line).stdout,
+            None if path == METRICS_PATH => cluster.broker().http_get(path).1,
+            None => fetch_page(dashboard, path),
         };
-        (text.len(), begun.elapsed())
+        (text.len(), started.elapsed())
     };
     paths
         .iter()
-        .map(|path| (0..3).map(|_| once(path)).min_by_key(|(_, took)| *took).unwrap())
+        .map(|path| (0..3).map(|_| measure_once(path)).min_by_key(|(_, took)| *took).unwrap())
         .collect()
 }
 
 /// The keys of the rows of all pages of a list.
-fn rows(dashboard: &Process, path: &str, table: &str) -> BTreeSet<String> {
-    let (mut keys, mut query) = (BTreeSet::new(), String::new());
+fn row_keys(dashboard: &ServerProcess, path: &str, table: &str) -> BTreeSet<String> {
+    let mut keys = BTreeSet::new();
+    let mut query = String::new();
     loop {
-        let html = page(dashboard, &format!("{path}{query}"));
+        let html = fetch_page(dashboard, &format!("{path}{query}"));
         for table in html.split(&format!("<table id=\"{table}\"")).skip(1) {
             let rows = table.split("</table>").next().unwrap().split("data-row=\"").skip(1);
             keys.extend(rows.map(|row| row.split('"').next().unwrap().to_owned()));
         }
         let Some((before, _)) = html.split_once("\">Next</a>") else { return keys };
-        query = unescaped(before.rsplit_once("href=\"").unwrap().1);
+        query = unescape_html(before.rsplit_once("href=\"").unwrap().1);
     }
 }
 
@@ -166,10 +170,10 @@ fn rows(dashboard: &Process, path: &str, table: &str) -> BTreeSet<String> {
 fn no_page_exceeds_500_kb_or_grows_faster_than_the_cluster() {
     let many = rounds("PAGE_TOPICS", 600, 10_000) as usize;
     let few = many / 10;
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::of(folder.path(), &["broker-a"], &["--max-groups=100000"]);
-    let dashboard = dashboard(&site, &["--writable"]);
-    site.run(async |client| {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::from_brokers(dir.path(), &["broker-a"], &["--max-groups=100000"]);
+    let dashboard = start_dashboard(&cluster, &["--writable"]);
+    cluster.run(async |client| {
         let admin = client.admin();
         admin.create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
         admin.create_group("wide").await.unwrap();
@@ -182,24 +186,26 @@ fn no_page_exceeds_500_kb_or_grows_faster_than_the_cluster() {
         let failed = admin.message(None, receipt.message_id).await.unwrap();
         let mut paths = PAGES.map(str::to_owned).to_vec();
         paths.push(format!("/message?id={}", receipt.message_id));
-        paths.extend([METRICS, "ringmq group ls -o wide", "ringmq doctor"].map(str::to_owned));
-        paths.extend(send_large(&client).await);
-        grow(&client, &failed, 0..few).await;
-        let small = tokio::task::block_in_place(|| measure(&site, &dashboard, &paths, few));
+        paths.extend([METRICS_PATH, "ringmq group ls -o wide", "ringmq doctor"].map(str::to_owned));
+        paths.extend(send_large_messages(&client).await);
+        add_topics_and_groups(&client, &failed, 0..few).await;
+        let small =
+            tokio::task::block_in_place(|| measure_pages(&cluster, &dashboard, &paths, few));
         // Paging leaves nothing out.
-        assert_eq!(rows(&dashboard, "/topics/orders", "groups").len(), few);
-        assert_eq!(rows(&dashboard, "/groups/wide", "queues").len(), few);
-        grow(&client, &failed, few..many).await;
-        let large = tokio::task::block_in_place(|| measure(&site, &dashboard, &paths, many));
+        assert_eq!(row_keys(&dashboard, "/topics/orders", "groups").len(), few);
+        assert_eq!(row_keys(&dashboard, "/groups/wide", "queues").len(), few);
+        add_topics_and_groups(&client, &failed, few..many).await;
+        let large =
+            tokio::task::block_in_place(|| measure_pages(&cluster, &dashboard, &paths, many));
         let mut report = format!("pages with {few} and with {many} topics and groups:\n");
         let measured = || paths.iter().zip(small.iter().zip(&large));
         for (path, ((small, short), (large, long))) in measured() {
             report += &format!("{small:>7} {large:>7} B {short:>9.1?} {long:>9.1?}  {path}\n");
         }
-        say(report);
+        print_uncaptured(report);
         for (path, ((small, _), (large, _))) in measured() {
-            if path.starts_with("ringmq ") || path == METRICS {
-                // These are not paged, and names and numbers get longer.
+            if path.starts_with("ringmq ") || path == METRICS_PATH {
+                // CLI output and metrics are not paged, and their names and numbers get longer.
                 assert!(*small > 0 && *large <= 12 * small, "{path}: {small} and {large} bytes");
                 continue;
             }
@@ -207,5 +213,5 @@ fn no_page_exceeds_500_kb_or_grows_faster_than_the_cluster() {
             assert!(*large <= 10 * small, "{path} grows from {small} to {large} bytes");
         }
     });
-    site.end();
+    cluster.shut_down();
 }

@@ -1,24 +1,24 @@
 //! An operator sees applications that fail or hang, and why.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use super::dashboard::{dashboard, page};
-use super::health::Operator;
+use super::dashboard::{fetch_page, start_dashboard};
+use super::health::OperatorCli;
 use ringmq::{ConsumeFrom, Filter, Message, MessageType, Record, TopicSpec};
 use ringmq_tests::cli::json;
-use ringmq_tests::server::PATIENCE;
-use ringmq_tests::site::Site;
+use ringmq_tests::server::WAIT_TIMEOUT;
+use ringmq_tests::test_cluster::TestCluster;
 use ringmq_tests::wait::{eventually, until};
 use std::time::Duration;
 
 #[test]
 fn a_group_that_fails_most_attempts_is_reported_without_any_lag() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::of(folder.path(), &["a", "b"], &[]);
-    let operator = Operator(site.namesrv());
-    site.run(async |client| {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::from_brokers(dir.path(), &["a", "b"], &[]);
+    let operator = OperatorCli(cluster.namesrv());
+    cluster.run(async |client| {
         let admin = client.admin();
         admin.create_topic(TopicSpec::new("t").queues(2)).await.unwrap();
-        let producer = client.producer("p").timeout(PATIENCE).build().await.unwrap();
+        let producer = client.producer("p").timeout(WAIT_TIMEOUT).build().await.unwrap();
         for number in 0..100 {
             let tag = if number % 5 == 0 { "bad" } else { "good" };
             let _ = producer.send(Message::new("t", "x").tag(tag)).await.unwrap();
@@ -36,44 +36,44 @@ fn a_group_that_fails_most_attempts_is_reported_without_any_lag() {
                 total["lag_messages"] == 0 && total["retrying_messages"] == 20
             })
             .await;
-            consumer.close(PATIENCE).await.unwrap();
+            consumer.close(WAIT_TIMEOUT).await.unwrap();
         }
         let consumer = client.simple_consumer("popping").subscribe("t", Filter::tags("bad"));
         let consumer = consumer.from(ConsumeFrom::First).build().await.unwrap();
-        let mut repeated = 0;
-        while repeated < 10 {
-            for message in consumer.receive(32, PATIENCE).await.unwrap() {
-                repeated += u32::from(message.delivery_attempt() > 1);
+        let mut redeliveries = 0;
+        while redeliveries < 10 {
+            for message in consumer.receive(32, WAIT_TIMEOUT).await.unwrap() {
+                redeliveries += u32::from(message.delivery_attempt() > 1);
                 message.retry_after(Duration::from_millis(10)).await.unwrap();
             }
         }
     });
-    let dashboard = dashboard(&site, &[]);
+    let dashboard = start_dashboard(&cluster, &[]);
     for group in ["failing", "popping"] {
-        operator.finding("group_failing", group);
-        operator.until(&format!("group describe {group}"), 0, "% of attempts fail");
+        operator.wait_for_finding("group_failing", group);
+        operator.wait_for_output(&format!("group describe {group}"), 0, "% of attempts fail");
         eventually("the first page names it", || {
-            page(&dashboard, "/").contains(&format!("{group}: this group is failing"))
+            fetch_page(&dashboard, "/").contains(&format!("{group}: this group is failing"))
         });
-        let page = page(&dashboard, &format!("/groups/{group}"));
+        let page = fetch_page(&dashboard, &format!("/groups/{group}"));
         assert!(page.contains("of attempts fail") && !page.contains("Keeping up."), "{page}");
     }
-    assert!(!operator.until("doctor", 1, "failing").contains("group describe working"));
+    assert!(!operator.wait_for_output("doctor", 1, "failing").contains("group describe working"));
     eventually("the metrics have the failures", || {
-        let failures = |broker| site.running(broker).metric("ringmq_consumer_recent_failures");
+        let failures = |broker| cluster.broker_at(broker).metric("ringmq_consumer_recent_failures");
         failures(0) + failures(1) >= 50.0
     });
 }
 
 #[test]
-fn a_queue_that_stops_at_the_memory_limit_of_its_consumer_says_so() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    let operator = Operator(site.namesrv());
-    site.run(async |client| {
+fn a_queue_stalled_by_its_consumers_memory_limit_is_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]);
+    let operator = OperatorCli(cluster.namesrv());
+    cluster.run(async |client| {
         let topic = TopicSpec::new("t").queues(1).message_type(MessageType::Fifo);
         client.admin().create_topic(topic).await.unwrap();
-        let producer = client.producer("p").timeout(PATIENCE).build().await.unwrap();
+        let producer = client.producer("p").timeout(WAIT_TIMEOUT).build().await.unwrap();
         for _ in 0..20 {
             let _ =
                 producer.send(Message::new("t", vec![0; 64 << 10]).group("stuck")).await.unwrap();
@@ -89,18 +89,18 @@ fn a_queue_that_stops_at_the_memory_limit_of_its_consumer_says_so() {
 }
 
 #[test]
-fn simple_consumers_of_the_same_program_count_separately() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    site.run(async |client| {
+fn simple_consumers_of_the_same_application_count_separately() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]);
+    cluster.run(async |client| {
         client.admin().create_topic(TopicSpec::new("t")).await.unwrap();
         let mut consumers = Vec::new();
-        for client in [client, site.client().await] {
+        for client in [client, cluster.client().await] {
             let consumer = client.simple_consumer("g").subscribe("t", Filter::all());
             consumers.push(consumer.build().await.unwrap());
         }
         until("both are listed", async || {
-            json(&site.namesrv(), "group ls")["groups"][0]["consumers"] == 2
+            json(&cluster.namesrv(), "group ls")["groups"][0]["consumers"] == 2
         })
         .await;
     });

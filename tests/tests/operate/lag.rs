@@ -1,63 +1,73 @@
-//! What the tools report, compared with a journal of what random groups did, while segments roll,
-//! masters are killed, and the seeded faults of `ringmq_tests::chaos` strike.
+//! Compares the lag that the tools report with a journal of random consumer group activity, under
+//! segment rolls, killed masters, and the seeded faults of `ringmq_tests::chaos`.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use super::dashboard::page;
+use super::dashboard::fetch_page;
 use futures_util::future::join_all;
 use ringmq::{
     Client, ConsumeFrom, Filter, Message, MessageType, Producer, RecallHandle, TopicSpec,
 };
 use ringmq_schema::placement::mix;
-use ringmq_tests::chaos::plan::{Fault, Mix, Round};
-use ringmq_tests::chaos::{self, ROUNDS_PER_SEED, Stage};
+use ringmq_tests::chaos::plan::{ChaosFault, ChaosRound, FaultMix};
+use ringmq_tests::chaos::{self, ChaosRoundStage, ROUNDS_PER_SEED};
 use ringmq_tests::cli::{json, ringmq};
-use ringmq_tests::replica_set::{ReplicaSet, Server};
-use ringmq_tests::server::{PATIENCE, Process, binary};
-use ringmq_tests::site::{Site, send_all, wait_for_brokers};
+use ringmq_tests::replica_set::{ServerId, SupervisedCluster};
+use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT, binary};
+use ringmq_tests::test_cluster::{TestCluster, send_all, wait_for_brokers};
 use ringmq_tests::wait::{eventually, eventually_ok, until, until_ok};
-use ringmq_tests::{rounds, say};
+use ringmq_tests::{print_uncaptured, rounds};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
-const MOMENT: Duration = Duration::from_millis(100);
-/// Brokers count in whole milliseconds, and read their clock once in a turn.
-const CLOCK_STEP: Duration = Duration::from_millis(20);
+const POLL_TIMEOUT: Duration = Duration::from_millis(100);
+/// Brokers count in whole milliseconds, and read their clock once per event loop iteration.
+const CLOCK_TOLERANCE: Duration = Duration::from_millis(20);
 
-/// A topic and its group, both with this name.
-struct History {
+/// Random activity on a topic and a consumer group of the same name, with the lag that it should
+/// leave.
+struct GroupHistory {
     name: String,
-    random: u64,
+    rng_state: u64,
     queues: u32,
-    pops: bool,
+    uses_pop: bool,
     filter: Filter,
-    /// Messages that are not consumed, by queue and offset, with a time after they were stored.
-    left: BTreeMap<(u32, u64), SystemTime>,
+    /// Unconsumed messages by queue and offset, each with an upper bound of its store time.
+    unconsumed: BTreeMap<(u32, u64), SystemTime>,
 }
 
-impl History {
-    fn new(number: u64) -> History {
-        let (name, random) = (format!("h{number}"), mix(number + 1));
+impl GroupHistory {
+    fn new(number: u64) -> GroupHistory {
+        let name = format!("h{number}");
+        let random = mix(number + 1);
         let filter = if number % 3 == 1 { Filter::tag("even") } else { Filter::all() };
-        let (queues, pops) = (1 + (random % 6) as u32, number % 3 == 2);
-        History { name, random, queues, pops, filter, left: BTreeMap::new() }
+        let queues = 1 + (random % 6) as u32;
+        let pops = number % 3 == 2;
+        GroupHistory {
+            name,
+            rng_state: random,
+            queues,
+            uses_pop: pops,
+            filter,
+            unconsumed: BTreeMap::new(),
+        }
     }
 
-    fn below(&mut self, bound: u64) -> u64 {
-        self.random = mix(self.random);
-        self.random % bound
+    fn random_below(&mut self, bound: u64) -> u64 {
+        self.rng_state = mix(self.rng_state);
+        self.rng_state % bound
     }
 
-    async fn begin(&mut self, client: &Client, producer: &Producer) {
+    async fn set_up(&mut self, client: &Client, producer: &Producer) {
         client.admin().create_topic(TopicSpec::new(&self.name).queues(self.queues)).await.unwrap();
         self.produce(producer).await;
         self.consume(client).await;
     }
 
-    async fn step(&mut self, client: &Client, producer: &Producer) {
-        match self.below(4) {
+    async fn run_random_step(&mut self, client: &Client, producer: &Producer) {
+        match self.random_below(4) {
             0 => self.consume(client).await,
             1 => {}
             _ => self.produce(producer).await,
@@ -65,32 +75,36 @@ impl History {
     }
 
     async fn produce(&mut self, producer: &Producer) {
-        for number in 0..=self.below(8) {
+        for number in 0..=self.random_below(8) {
             let message = Message::new(&*self.name, "x").tag(["even", "odd"][number as usize % 2]);
             let receipt = producer.send(message).await.unwrap();
-            self.left.insert((receipt.queue.id, receipt.offset().unwrap()), SystemTime::now());
+            self.unconsumed
+                .insert((receipt.queue.id, receipt.offset().unwrap()), SystemTime::now());
         }
     }
 
-    /// A consumer takes some messages. Every other one ends without committing or acknowledging.
+    /// Consumes some messages. Half of the time, the consumer closes without committing or
+    /// acknowledging.
     async fn consume(&mut self, client: &Client) {
-        let (most, crashes) = (1 + self.below(6) as usize, self.below(2) == 0);
-        if self.pops {
+        let max_messages = 1 + self.random_below(6) as usize;
+        let crashes = self.random_below(2) == 0;
+        if self.uses_pop {
             let consumer = client.simple_consumer(&self.name).from(ConsumeFrom::First);
             let consumer = consumer.subscribe(&self.name, Filter::all()).build().await.unwrap();
-            for message in consumer.receive(most, MOMENT).await.unwrap() {
+            for message in consumer.receive(max_messages, POLL_TIMEOUT).await.unwrap() {
                 if !crashes {
-                    self.left.remove(&(message.queue().id, message.offset()));
+                    self.unconsumed.remove(&(message.queue().id, message.offset()));
                     message.ack().await.unwrap();
                 }
             }
-            return consumer.close(PATIENCE).await.unwrap();
+            return consumer.close(WAIT_TIMEOUT).await.unwrap();
         }
-        let consumer = client.pull_consumer(&self.name).from(ConsumeFrom::First).max_records(most);
+        let consumer =
+            client.pull_consumer(&self.name).from(ConsumeFrom::First).max_records(max_messages);
         let consumer = consumer.subscribe(&self.name, self.filter.clone());
         let mut consumer = consumer.build().await.unwrap();
         until("it owns all queues", async || {
-            consumer.poll(MOMENT).await.unwrap();
+            consumer.poll(POLL_TIMEOUT).await.unwrap();
             consumer.positions().len() == self.queues as usize
         })
         .await;
@@ -104,88 +118,117 @@ impl History {
             })
             .await;
             for (queue, next) in consumer.positions() {
-                self.left.retain(|(id, offset), _| *id != queue.id || *offset >= next);
+                self.unconsumed.retain(|(id, offset), _| *id != queue.id || *offset >= next);
             }
         }
-        consumer.close(PATIENCE).await.unwrap();
+        consumer.close(WAIT_TIMEOUT).await.unwrap();
     }
 
-    /// Compares a report with the journal. `asked` is a time before the report was made.
-    fn compare(&self, tool: &str, asked: SystemTime, lag: f64, age_s: f64) -> Result<(), String> {
-        let (name, left) = (&self.name, self.left.len());
-        if lag as usize != left {
-            return Err(format!("{tool} gives {name} a lag of {lag}, and it has {left}"));
+    /// Compares a report with the journal. `queried_at` is a time before the report was made.
+    fn check_reported_lag(
+        &self,
+        tool: &str,
+        queried_at: SystemTime,
+        lag: f64,
+        age_s: f64,
+    ) -> Result<(), String> {
+        let name = &self.name;
+        let expected_lag = self.unconsumed.len();
+        if lag as usize != expected_lag {
+            return Err(format!("{tool} gives {name} a lag of {lag}, and it has {expected_lag}"));
         }
-        let oldest = self.left.values().min().and_then(|at| asked.duration_since(*at).ok());
-        let at_least = oldest.unwrap_or_default().saturating_sub(CLOCK_STEP).as_secs_f64();
-        if age_s < at_least {
-            return Err(format!("{tool} gives {name} an age of {age_s} s, not {at_least} or more"));
+        let oldest =
+            self.unconsumed.values().min().and_then(|at| queried_at.duration_since(*at).ok());
+        let min_age_s = oldest.unwrap_or_default().saturating_sub(CLOCK_TOLERANCE).as_secs_f64();
+        if age_s < min_age_s {
+            return Err(format!(
+                "{tool} gives {name} an age of {age_s} s, not {min_age_s} or more"
+            ));
         }
         Ok(())
     }
 }
 
-/// The samples of a metric with this label value.
-fn samples(metrics: &str, name: &str, group: &str) -> impl Iterator<Item = f64> {
-    let (name, label) = (format!("{name}{{"), format!("consumer_group=\"{group}\""));
+/// The samples of a metric for one consumer group.
+fn group_samples(metrics: &str, name: &str, group: &str) -> impl Iterator<Item = f64> {
+    let name = format!("{name}{{");
+    let label = format!("consumer_group=\"{group}\"");
     let lines = metrics.lines().filter(move |it| it.starts_with(&name) && it.contains(&label));
     lines.map(|line| line.rsplit(' ').next().unwrap().parse().unwrap())
 }
 
-fn row_of<'a>(listed: &'a Value, name: &str) -> &'a Value {
-    listed["groups"].as_array().unwrap().iter().find(|row| row["name"] == name).unwrap()
+fn group_row<'a>(listing: &'a Value, name: &str) -> &'a Value {
+    listing["groups"].as_array().unwrap().iter().find(|row| row["name"] == name).unwrap()
 }
 
-/// What the test has done to the cluster.
-struct Journal {
-    histories: Vec<History>,
+/// Records what the test did to the cluster, to check the tools' reports against it.
+struct ActivityJournal {
+    histories: Vec<GroupHistory>,
     timers: Vec<RecallHandle>,
     /// Other traffic has timers too, so only those of the topic `filler` are known exactly.
     has_other_timers: bool,
-    running: usize,
+    running_replicas: usize,
     producer: Producer,
-    dashboard: Process,
+    dashboard: ServerProcess,
 }
 
-impl Journal {
-    fn begin(set: &ReplicaSet, numbers: Range<u64>) -> Journal {
+impl ActivityJournal {
+    fn start(set: &SupervisedCluster, numbers: Range<u64>) -> ActivityJournal {
         let mut command = Command::new(binary("ringmq"));
         command.args(["--namesrv", &set.namesrv(), "dashboard", "--port=0"]);
-        let dashboard = Process::try_run("dashboard", command).unwrap();
-        let (client, mut histories) = (set.client(), Vec::from_iter(numbers.map(History::new)));
+        let dashboard = ServerProcess::try_run("dashboard", command).unwrap();
+        let client = set.client();
+        let mut histories = Vec::from_iter(numbers.map(GroupHistory::new));
         let producer = set.runtime.block_on(async {
-            let producer = client.producer("p").timeout(PATIENCE).build().await.unwrap();
+            let producer = client.producer("p").timeout(WAIT_TIMEOUT).build().await.unwrap();
             let filler = TopicSpec::new("filler").queues(2).message_type(MessageType::Unspecified);
             client.admin().create_topic(filler).await.unwrap();
-            for some in histories.chunks_mut(10) {
-                join_all(some.iter_mut().map(|it| it.begin(client, &producer))).await;
+            for chunk in histories.chunks_mut(10) {
+                join_all(chunk.iter_mut().map(|it| it.set_up(client, &producer))).await;
             }
             producer
         });
         let timers = Vec::new();
-        Journal { histories, timers, has_other_timers: false, running: 3, producer, dashboard }
+        ActivityJournal {
+            histories,
+            timers,
+            has_other_timers: false,
+            running_replicas: 3,
+            producer,
+            dashboard,
+        }
     }
 
-    fn step(&mut self, set: &ReplicaSet) {
-        let (client, producer) = (set.client(), self.producer.clone());
+    fn run_step(&mut self, set: &SupervisedCluster) {
+        let client = set.client();
+        let producer = self.producer.clone();
         set.runtime.block_on(async {
-            for some in self.histories.chunks_mut(10) {
-                join_all(some.iter_mut().map(|it| it.step(client, &producer))).await;
+            for chunk in self.histories.chunks_mut(10) {
+                join_all(chunk.iter_mut().map(|it| it.run_random_step(client, &producer))).await;
             }
             self.set_timers(&producer).await;
-            roll(&producer).await;
+            roll_segments(&producer).await;
         });
     }
 
-    fn check(&self, set: &ReplicaSet, master: usize) {
-        let (at, master) = (set.namesrv(), set.process(Server::Replica(master)));
-        // These are sampled: they must become right, and nothing moves meanwhile.
+    fn check_all_tools(&self, set: &SupervisedCluster, master: usize) {
+        let namesrv = set.namesrv();
+        let master = set.process(ServerId::Replica(master));
+        // Metrics and dashboard pages are sampled, so wait for them to converge. There is no
+        // traffic meanwhile.
         eventually_ok("the metrics agree", || {
-            let (asked, metrics) = (SystemTime::now(), master.http("/metrics").1);
+            let queried_at = SystemTime::now();
+            let metrics = master.http_get("/metrics").1;
             for history in &self.histories {
-                let lag = samples(&metrics, "rocketmq_consumer_lag_messages", &history.name).sum();
-                let ages = samples(&metrics, "ringmq_consumer_lag_seconds", &history.name);
-                history.compare("/metrics", asked, lag, ages.fold(0.0, f64::max))?;
+                let lag =
+                    group_samples(&metrics, "rocketmq_consumer_lag_messages", &history.name).sum();
+                let ages = group_samples(&metrics, "ringmq_consumer_lag_seconds", &history.name);
+                history.check_reported_lag(
+                    "/metrics",
+                    queried_at,
+                    lag,
+                    ages.fold(0.0, f64::max),
+                )?;
             }
             let shards = usize::from(
                 set.runtime.block_on(set.client().admin().brokers()).unwrap()[0].shards,
@@ -193,29 +236,34 @@ impl Journal {
             let counts = ["ringmq_timers_pending", "ringmq_in_sync_replicas"];
             let counts = counts.map(|name| master.metric(name) as usize);
             let timers = self.timers.len().max(if self.has_other_timers { counts[0] } else { 0 });
-            let expected = [timers, self.running * shards];
+            let expected = [timers, self.running_replicas * shards];
             (counts == expected).then_some(()).ok_or(format!("{counts:?} is not {expected:?}"))
         });
         for history in &self.histories {
             eventually_ok("the dashboard agrees", || {
-                let asked = SystemTime::now() - Duration::from_secs(2);
-                let html = page(&self.dashboard, &format!("/groups/{}", history.name));
-                let (lag, age_s) = lag_on(&html).ok_or_else(|| html.clone())?;
-                history.compare("the dashboard", asked, lag, age_s)
+                let queried_at = SystemTime::now() - Duration::from_secs(2);
+                let html = fetch_page(&self.dashboard, &format!("/groups/{}", history.name));
+                let (lag, age_s) = parse_page_lag(&html).ok_or_else(|| html.clone())?;
+                history.check_reported_lag("the dashboard", queried_at, lag, age_s)
             });
         }
-        let (asked, listed) = (SystemTime::now(), json(&at, "group ls"));
+        let queried_at = SystemTime::now();
+        let listed = json(&namesrv, "group ls");
         let admin = set.client().admin();
         for history in &self.histories {
-            let number = |key| row_of(&listed, &history.name)[key].as_f64().unwrap();
+            let number = |key| group_row(&listed, &history.name)[key].as_f64().unwrap();
             let age_s = number("oldest_ms") / 1e3;
-            history.compare("group ls", asked, number("waiting_messages"), age_s).unwrap();
-            // What `group describe` shows. Its ages are exact, but for the difference of the clocks.
-            let asked = SystemTime::now() - Duration::from_secs(2);
+            history
+                .check_reported_lag("group ls", queried_at, number("waiting_messages"), age_s)
+                .unwrap();
+            // The source of `group describe`. Its ages are exact except for clock skew.
+            let queried_at = SystemTime::now() - Duration::from_secs(2);
             let queues = set.runtime.block_on(admin.lag(&history.name)).unwrap();
             let lag: u64 = queues.iter().map(|queue| queue.messages).sum();
             let age = queues.iter().filter_map(|queue| queue.age).max().unwrap_or_default();
-            history.compare("group describe", asked, lag as f64, age.as_secs_f64()).unwrap();
+            history
+                .check_reported_lag("group describe", queried_at, lag as f64, age.as_secs_f64())
+                .unwrap();
         }
         let pending = set.runtime.block_on(admin.pending_messages(Some("filler"), 1000)).unwrap();
         assert_eq!(pending.messages.len(), self.timers.len());
@@ -224,9 +272,9 @@ impl Journal {
             "{pending:?}"
         );
         eventually_ok("doctor says whether a replica is offline", || {
-            let ran = ringmq(&at, "doctor");
-            let is_right = ran.out.contains("offline") == (self.running < 3);
-            is_right.then_some(()).ok_or(format!("{ran:?}"))
+            let output = ringmq(&namesrv, "doctor");
+            let is_right = output.stdout.contains("offline") == (self.running_replicas < 3);
+            is_right.then_some(()).ok_or(format!("{output:?}"))
         });
     }
 
@@ -236,7 +284,8 @@ impl Journal {
             let message = Message::new("filler", "x").deliver_at(SystemTime::now() + delay);
             self.timers.push(producer.send(message).await.unwrap().recall_handle().unwrap());
         }
-        // On a busy machine it is delivered first, and is not pending either.
+        // On a busy machine the message is delivered before the recall. Either way it is no longer
+        // pending.
         let soon = self.timers.pop().unwrap();
         drop(producer.recall(&soon).await);
         until("its time has passed", async || SystemTime::now() > soon.deliver_at()).await;
@@ -244,7 +293,7 @@ impl Journal {
 }
 
 /// The lag on a group's page, and its age in seconds.
-fn lag_on(html: &str) -> Option<(f64, f64)> {
+fn parse_page_lag(html: &str) -> Option<(f64, f64)> {
     if html.contains("No message waits") {
         return Some((0.0, 0.0));
     }
@@ -260,131 +309,145 @@ fn lag_on(html: &str) -> Option<(f64, f64)> {
     Some((lag, age.split(' ').map(seconds).sum::<Option<f64>>()?))
 }
 
-/// Begins a new segment on each shard.
-async fn roll(producer: &Producer) {
+/// Writes enough to roll the segment of each shard.
+async fn roll_segments(producer: &Producer) {
     let noise: String = (0..8000).map(|seed| format!("{:x}", mix(seed))).collect();
     send_all(producer, (0..20).map(|_| Message::new("filler", noise.clone()))).await;
 }
 
 #[test]
 fn every_tool_reports_what_random_groups_did() {
-    let (count, steps) = (rounds("LAG_HISTORIES", 9, 102), rounds("LAG_STEPS", 4, 12));
-    let folder = tempfile::tempdir().unwrap();
-    let mut set = ReplicaSet::new(folder.path());
+    let count = rounds("LAG_HISTORIES", 9, 102);
+    let steps = rounds("LAG_STEPS", 4, 12);
+    let dir = tempfile::tempdir().unwrap();
+    let mut set = SupervisedCluster::new(dir.path());
     set.start_all();
-    let (client, mut journal) = (set.client().clone(), Journal::begin(&set, 0..count));
+    let client = set.client().clone();
+    let mut journal = ActivityJournal::start(&set, 0..count);
     for step in 0..steps {
-        let master = set.wait_until_healed();
-        journal.step(&set);
-        journal.check(&set, master);
+        let master = set.wait_until_in_sync();
+        journal.run_step(&set);
+        journal.check_all_tools(&set, master);
         if step % 3 == 1 {
-            set.kill(&[Server::Replica(master)]);
-            let next = set.wait("another replica is the master", |set| {
+            set.kill(&[ServerId::Replica(master)]);
+            let next = set.wait_until("another replica is the master", |set| {
                 set.master().and_then(|it| if it == master { Err(String::new()) } else { Ok(it) })
             });
             let admin = client.admin();
             set.runtime.block_on(until_ok("it serves", async || admin.topic_stats("filler").await));
-            journal.running = 2;
-            journal.check(&set, next);
-            set.start(Server::Replica(master));
-            journal.running = 3;
+            journal.running_replicas = 2;
+            journal.check_all_tools(&set, next);
+            set.start(ServerId::Replica(master));
+            journal.running_replicas = 3;
         }
     }
-    say(format_args!("lag: {count} histories of {steps} steps agree with every tool"));
+    print_uncaptured(format_args!("lag: {count} histories of {steps} steps agree with every tool"));
 }
 
 /// `doctor` must warn of each kind of server that a round has killed or paused.
-fn check_outage(set: &ReplicaSet, round: &Round) {
-    let is_down = |server: &Server| {
-        round.killed().contains(server) || round.faults.contains(&Fault::Pause(*server))
+fn check_outage(set: &SupervisedCluster, round: &ChaosRound) {
+    let is_down = |server: &ServerId| {
+        round.killed_servers().contains(server)
+            || round.faults.contains(&ChaosFault::Pause(*server))
     };
     eventually_ok("doctor reports the outage", || {
-        let ran = ringmq(&set.namesrv(), "doctor -o json");
-        let document: Value = serde_json::from_str(&ran.out).unwrap_or_default();
+        let output = ringmq(&set.namesrv(), "doctor -o json");
+        let document: Value = serde_json::from_str(&output.stdout).unwrap_or_default();
         let findings = document["doctor"]["findings"].as_array().into_iter().flatten();
         let urgent = findings.filter(|it| it["urgency"] != "note");
         let found: Vec<&str> = urgent.filter_map(|it| it["kind"].as_str()).collect();
-        let is_reported = |server: Server| {
+        let is_reported = |server: ServerId| {
             let kinds: &[&str] = match server {
-                Server::Names(_) => &["name_server"],
+                ServerId::NameServer(_) => &["name_server"],
                 _ => &["broker_offline", "broker_unresponsive", "no_master", "under_replicated"],
             };
             kinds.iter().any(|kind| found.contains(kind))
         };
-        let is_blind = Server::NAMES.iter().all(is_down);
-        let is_told = is_blind || Server::ALL.into_iter().filter(is_down).all(is_reported);
-        (ran.code != Some(0) && is_told).then_some(()).ok_or(format!("{ran:?}"))
+        let all_name_servers_down = ServerId::NAME_SERVERS.iter().all(is_down);
+        let all_reported =
+            all_name_servers_down || ServerId::ALL.into_iter().filter(is_down).all(is_reported);
+        (output.code != Some(0) && all_reported).then_some(()).ok_or(format!("{output:?}"))
     });
 }
 
 #[test]
 fn every_tool_reports_what_pairs_of_faults_did() {
-    let (first, count) = (rounds("LAG_SEED", 1, 1), rounds("LAG_ROUNDS", 1, 18));
-    for (seed, before) in (first..).zip((0..count).step_by(ROUNDS_PER_SEED as usize)) {
-        let (folder, mut journal) = (tempfile::tempdir().unwrap(), None);
-        let mut witness = |set: &mut ReplicaSet, stage: Stage<'_>| {
+    let first = rounds("LAG_SEED", 1, 1);
+    let count = rounds("LAG_ROUNDS", 1, 18);
+    for (seed, rounds_done) in (first..).zip((0..count).step_by(ROUNDS_PER_SEED as usize)) {
+        let dir = tempfile::tempdir().unwrap();
+        let mut journal = None;
+        let mut observer = |set: &mut SupervisedCluster, stage: ChaosRoundStage<'_>| {
             let journal =
-                journal.get_or_insert_with(|| Journal::begin(set, 3 * seed..3 * seed + 3));
+                journal.get_or_insert_with(|| ActivityJournal::start(set, 3 * seed..3 * seed + 3));
             journal.has_other_timers = true;
             match stage {
-                Stage::Before => journal.step(set),
-                Stage::Struck(round) => check_outage(set, round),
-                Stage::Healed => {
-                    let master = set.wait_until_healed();
-                    journal.check(set, master);
+                ChaosRoundStage::Before => journal.run_step(set),
+                ChaosRoundStage::Faulted(round) => check_outage(set, round),
+                ChaosRoundStage::Healed => {
+                    let master = set.wait_until_in_sync();
+                    journal.check_all_tools(set, master);
                 }
             }
         };
-        let count = ROUNDS_PER_SEED.min(count - before);
-        let outcome = chaos::run(folder.path(), Mix::Pairs, seed, count, &mut witness);
+        let count = ROUNDS_PER_SEED.min(count - rounds_done);
+        let outcome = chaos::run(dir.path(), FaultMix::Pairs, seed, count, &mut observer);
         assert_eq!(outcome.failure, None, "replay with LAG_SEED={seed} LAG_ROUNDS={count}");
     }
-    say(format_args!("lag: every tool agrees with the journal in {count} rounds of faults"));
+    print_uncaptured(format_args!(
+        "lag: every tool agrees with the journal in {count} rounds of faults"
+    ));
 }
 
 #[test]
 fn queues_that_a_stopped_group_has_never_seen_count_on_other_shards_and_brokers() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut site = Site::new(folder.path(), &[]);
-    let at = site.namesrv();
-    assert_eq!(ringmq(&at, "topic create orders --queues 1").code, Some(0));
-    assert_eq!(ringmq(&at, "topic produce orders --count 10").code, Some(0));
-    assert_eq!(ringmq(&at, "topic consume orders --group billing --count 1").code, Some(0));
-    assert_eq!(ringmq(&at, "topic alter orders --queues 8").code, Some(0));
-    assert_eq!(ringmq(&at, "topic produce orders --count 990").code, Some(0));
-    let lag = || row_of(&json(&at, "group ls"), "billing")["waiting_messages"].clone();
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = TestCluster::new(dir.path(), &[]);
+    let namesrv = cluster.namesrv();
+    assert_eq!(ringmq(&namesrv, "topic create orders --queues 1").code, Some(0));
+    assert_eq!(ringmq(&namesrv, "topic produce orders --count 10").code, Some(0));
+    assert_eq!(ringmq(&namesrv, "topic consume orders --group billing --count 1").code, Some(0));
+    assert_eq!(ringmq(&namesrv, "topic alter orders --queues 8").code, Some(0));
+    assert_eq!(ringmq(&namesrv, "topic produce orders --count 990").code, Some(0));
+    let lag = || group_row(&json(&namesrv, "group ls"), "billing")["waiting_messages"].clone();
     eventually("the metric counts all queues", || {
-        site.broker().metric("rocketmq_consumer_lag_messages") as u64 == 999
+        cluster.broker().metric("rocketmq_consumer_lag_messages") as u64 == 999
     });
     assert_eq!(lag(), 999);
 
-    site = site.with_brokers(&["broker-b"], &[]);
-    site.run(async |client| wait_for_brokers(&client, 2).await);
-    assert_eq!(ringmq(&at, "topic create orders --queues 8").code, Some(0));
-    assert_eq!(ringmq(&at, "topic produce orders --count 1000").code, Some(0));
-    eventually("it has messages", || site.running(1).metric("rocketmq_messages_in_total") > 0.0);
+    cluster = cluster.with_brokers(&["broker-b"], &[]);
+    cluster.run(async |client| wait_for_brokers(&client, 2).await);
+    assert_eq!(ringmq(&namesrv, "topic create orders --queues 8").code, Some(0));
+    assert_eq!(ringmq(&namesrv, "topic produce orders --count 1000").code, Some(0));
+    eventually("it has messages", || {
+        cluster.broker_at(1).metric("rocketmq_messages_in_total") > 0.0
+    });
     assert_eq!(lag(), 1999);
 }
 
 #[test]
 fn the_preview_of_a_reset_counts_what_a_group_has_acknowledged_out_of_order() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    let at = site.namesrv();
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]);
+    let namesrv = cluster.namesrv();
     for line in [
         "topic create t --queues 1",
         "topic produce t --count 7",
         "group pop g --topic t --invisible 10m",
         "group pop g --topic t --count 4 --ack",
     ] {
-        assert_eq!(ringmq(&at, line).code, Some(0), "{line}");
+        assert_eq!(ringmq(&namesrv, line).code, Some(0), "{line}");
     }
-    for (to, again, skipped) in [("first", 4, 0), ("5", 0, 1), ("now", 0, 3)] {
-        let row = &json(&at, &format!("group reset g --to {to} --dry-run"))["queues"][0];
+    for (to, redelivered, skipped) in [("first", 4, 0), ("5", 0, 1), ("now", 0, 3)] {
+        let row = &json(&namesrv, &format!("group reset g --to {to} --dry-run"))["queues"][0];
         assert!(
-            row["again_messages"] == again && row["skipped_messages"] == skipped,
+            row["again_messages"] == redelivered && row["skipped_messages"] == skipped,
             "{to}: {row}"
         );
     }
-    assert!(ringmq(&at, "group reset g --to 20261229 --dry-run").err.contains("read as an offset"));
+    assert!(
+        ringmq(&namesrv, "group reset g --to 20261229 --dry-run")
+            .stderr
+            .contains("read as an offset")
+    );
 }

@@ -2,15 +2,15 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Message, TopicSpec};
-use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, binary};
-use ringmq_tests::site::Site;
+use ringmq_tests::server::{BrokerOptions, ServerProcess, WAIT_TIMEOUT, binary};
+use ringmq_tests::test_cluster::TestCluster;
 use ringmq_tests::wait::{eventually, until};
 use std::os::unix::net::UnixDatagram;
 use std::process::Command;
 
 /// Exit code and output of `ringmq cluster status`.
-fn status(site: &Site) -> (Option<i32>, String) {
-    ringmq(&site.namesrv(), &["cluster", "status"])
+fn cluster_status(cluster: &TestCluster) -> (Option<i32>, String) {
+    ringmq(&cluster.namesrv(), &["cluster", "status"])
 }
 
 /// Exit code and output of a command.
@@ -23,69 +23,72 @@ fn ringmq(namesrv: &str, arguments: &[&str]) -> (Option<i32>, String) {
 
 #[test]
 fn a_full_disk_is_seen_in_status_readiness_and_metrics() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut site = Site::new(folder.path(), &[]);
-    site.run(async |client| {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = TestCluster::new(dir.path(), &[]);
+    cluster.run(async |client| {
         client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
         let producer = client.producer("p").build().await.unwrap();
         let _ = producer.send(Message::new("orders", "one")).await.unwrap();
     });
-    eventually("the figures come", || site.broker().metric("ringmq_log_bytes") > 0.0);
-    assert_eq!(site.broker().http("/readyz").0, 200);
-    let (code, text) = status(&site);
+    eventually("the figures come", || cluster.broker().metric("ringmq_log_bytes") > 0.0);
+    assert_eq!(cluster.broker().http_get("/readyz").0, 200);
+    let (code, text) = cluster_status(&cluster);
     assert!(code == Some(0) && text.contains(" ok "), "{text}");
-    // No disk is as empty as this wants it.
-    let usual = site.options[0].more.clone();
-    site.options[0].more.push("--disk-free-bytes=1000 TiB".to_owned());
-    site.options[0].more.push("--disk-free-percent=99".to_owned());
-    let mut site = site.stop_and_restart();
-    eventually("it is not ready", || site.broker().http("/readyz").0 == 503);
-    let (_, why) = site.broker().http("/readyz");
-    assert!(why.contains("refuses messages") && why.contains("minimum free space"), "{why}");
-    assert_eq!(site.broker().http("/healthz").0, 200, "a restart makes no room");
-    let metric = |name| site.broker().metric(name);
+    // No disk has this much free space.
+    let original_flags = cluster.options[0].flags.clone();
+    cluster.options[0].flags.push("--disk-free-bytes=1000 TiB".to_owned());
+    cluster.options[0].flags.push("--disk-free-percent=99".to_owned());
+    let mut cluster = cluster.stop_and_restart();
+    eventually("it is not ready", || cluster.broker().http_get("/readyz").0 == 503);
+    let (_, reason) = cluster.broker().http_get("/readyz");
+    assert!(
+        reason.contains("refuses messages") && reason.contains("minimum free space"),
+        "{reason}"
+    );
+    assert_eq!(cluster.broker().http_get("/healthz").0, 200, "a restart makes no room");
+    let metric = |name| cluster.broker().metric(name);
     assert!(metric("ringmq_disk_free_bytes") < metric("ringmq_disk_watermark_bytes"));
     assert!(metric("ringmq_shard_refuses_messages") > 0.0);
-    site.run(async |client| {
+    cluster.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         producer.send(Message::new("orders", "two")).await.unwrap_err();
     });
     eventually("refusals are counted", || metric("ringmq_produces_refused_total") > 0.0);
     eventually("the status says it", || {
-        let (code, text) = status(&site);
+        let (code, text) = cluster_status(&cluster);
         code == Some(1) && text.contains("rejects messages: the disk")
     });
-    site.options[0].more = usual;
-    let site = site.stop_and_restart();
-    eventually("it is ready", || site.broker().http("/readyz").0 == 200);
-    site.end();
+    cluster.options[0].flags = original_flags;
+    let cluster = cluster.stop_and_restart();
+    eventually("it is ready", || cluster.broker().http_get("/readyz").0 == 200);
+    cluster.shut_down();
 }
 
 #[test]
 fn the_connections_of_each_shard_are_counted() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    site.run(async |client| {
-        // Figures are published each second.
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]);
+    cluster.run(async |client| {
+        // Metrics are published each second.
         until("this one is counted", async || {
             client.admin().shards("broker-a").await.unwrap().iter().any(|s| s.connections != 0)
         })
         .await;
     });
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
-fn doctor_names_what_is_away_full_and_late_the_most_urgent_first() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut site = Site::of(folder.path(), &["lost"], &[])
+fn doctor_reports_offline_and_full_brokers_the_most_urgent_first() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = TestCluster::from_brokers(dir.path(), &["lost"], &[])
         .with_brokers(&["full"], &["--disk-free-bytes", "1000 TiB"]);
-    let namesrv = site.namesrv();
+    let namesrv = cluster.namesrv();
     eventually("both are known", || {
         ringmq(&namesrv, &["cluster", "brokers"]).1.lines().count() == 3
     });
-    site.kill(0);
-    // No disk is as empty as this wants it. It counts at once, and without a restart.
+    cluster.kill(0);
+    // No disk has this much free space. The setting takes effect without a restart.
     let set = ["config", "set", "full", "disk_free_percent=99", "--timeout", "10s"];
     assert_eq!(ringmq(&namesrv, &set).0, Some(0));
     eventually("both are found", || {
@@ -95,55 +98,58 @@ fn doctor_names_what_is_away_full_and_late_the_most_urgent_first() {
             lines.next().is_some_and(|line| line.starts_with("CRITICAL  lost: offline for"));
         code == Some(1) && is_first && text.contains("CRITICAL  full: rejects all messages")
     });
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
-fn systemd_hears_when_a_server_is_ready_alive_and_stopping() {
-    let folder = tempfile::tempdir().unwrap();
-    let broker = BrokerOptions::new("broker-a", &folder.path().join("data")).args();
-    let names = ["--listen=127.0.0.1:0".to_owned(), "--http-listen=off".to_owned()];
-    let cluster = ringmq_tests::server::namesrv("names");
+fn systemd_is_notified_when_a_server_is_ready_alive_and_stopping() {
+    let dir = tempfile::tempdir().unwrap();
+    let broker = BrokerOptions::new("broker-a", &dir.path().join("data")).args();
+    let namesrv_args = ["--listen=127.0.0.1:0".to_owned(), "--http-listen=off".to_owned()];
+    let cluster = ringmq_tests::server::start_namesrv("names");
     let gateway = format!(
         "--listen=127.0.0.1:0 --broker-port=0 --grpc-port=0 --mqtt-port=0 --amqp-port=0 --namesrv={}",
         cluster.address()
     );
     let gateway: Vec<String> = gateway.split(' ').map(str::to_owned).collect();
-    let servers =
-        [("ringmq-broker", &broker[..]), ("ringmq-namesrv", &names), ("ringmq-gateway", &gateway)];
+    let servers = [
+        ("ringmq-broker", &broker[..]),
+        ("ringmq-namesrv", &namesrv_args),
+        ("ringmq-gateway", &gateway),
+    ];
     for (server, args) in servers {
-        let path = folder.path().join(server);
+        let path = dir.path().join(server);
         let socket = UnixDatagram::bind(&path).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
-        let hear = |wanted: &str| {
+        socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        let wait_for_notification = |expected: &str| {
             let mut text = [0; 256];
             loop {
                 let length = socket.recv(&mut text).unwrap();
-                if String::from_utf8_lossy(&text[..length]).contains(wanted) {
+                if String::from_utf8_lossy(&text[..length]).contains(expected) {
                     return;
                 }
             }
         };
         let mut command = Command::new(binary(server));
         command.args(args).env("NOTIFY_SOCKET", &path).env("WATCHDOG_USEC", "300000");
-        let running = Process::try_run(server, command).unwrap();
-        hear("READY=1");
-        // Twice, because the first sign of life comes at once.
-        hear("WATCHDOG=1");
-        hear("WATCHDOG=1");
-        running.ask_to_stop();
-        hear("STOPPING=1");
+        let running = ServerProcess::try_run(server, command).unwrap();
+        wait_for_notification("READY=1");
+        // Twice, because the first watchdog ping is sent immediately.
+        wait_for_notification("WATCHDOG=1");
+        wait_for_notification("WATCHDOG=1");
+        running.send_sigterm();
+        wait_for_notification("STOPPING=1");
         assert_eq!(running.terminate(), Some(0));
     }
 }
 
 #[test]
 fn a_gateway_that_waits_for_name_servers_stops_on_sigterm() {
-    // It accepts connections, and never responds.
+    // A name server that accepts connections and never responds.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let mut command = Command::new(binary("ringmq-gateway"));
     command.args(["--listen=127.0.0.1:0", &format!("--namesrv={}", silent.local_addr().unwrap())]);
-    let gateway = Process::spawn("gateway", command).unwrap();
+    let gateway = ServerProcess::spawn("gateway", command).unwrap();
     let _connection = silent.accept().unwrap();
     assert_eq!(gateway.terminate(), Some(0));
 }

@@ -2,20 +2,25 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, ErrorKind, Message, Producer, TopicSpec};
-use ringmq_tests::site::{Site, read_topic, send_all};
+use ringmq_tests::test_cluster::{TestCluster, read_topic, send_all};
 use ringmq_tests::wait::{eventually, until_ok};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 const KEYS: usize = 400;
 
-/// Reads the topic from its first offsets on, and checks that each key is in one queue.
-async fn table(client: &Client, topic: &str) -> BTreeMap<String, String> {
-    let (mut table, mut places) = (BTreeMap::new(), BTreeMap::new());
+/// Reads the latest value of each key, and checks that each key is in only one queue.
+async fn read_latest_values(client: &Client, topic: &str) -> BTreeMap<String, String> {
+    let mut table = BTreeMap::new();
+    let mut queue_by_key = BTreeMap::new();
     for record in read_topic(client, topic).await.into_values().flatten() {
         let key = record.keys()[0].to_owned();
         let queue = record.queue().clone();
-        assert_eq!(*places.entry(key.clone()).or_insert_with(|| queue.clone()), queue, "{key}");
+        assert_eq!(
+            *queue_by_key.entry(key.clone()).or_insert_with(|| queue.clone()),
+            queue,
+            "{key}"
+        );
         let value = String::from_utf8(record.body().to_vec()).unwrap();
         if value.is_empty() {
             table.remove(&key)
@@ -26,11 +31,11 @@ async fn table(client: &Client, topic: &str) -> BTreeMap<String, String> {
     table
 }
 
-/// Waits until the table is as it was written. Meanwhile messages may move behind the end up to which
-/// it is read.
-async fn check(client: &Client, written: &BTreeMap<String, String>) {
+/// Waits until the latest values equal `written`. Compaction may meanwhile move messages past the
+/// end offset of a read.
+async fn wait_for_values(client: &Client, written: &BTreeMap<String, String>) {
     until_ok("the last values are read", async || {
-        let found = table(client, "prices").await;
+        let found = read_latest_values(client, "prices").await;
         if found == *written {
             return Ok(());
         }
@@ -41,16 +46,16 @@ async fn check(client: &Client, written: &BTreeMap<String, String>) {
 }
 
 /// Sends about this many MiB that expire after a second.
-async fn fill(producer: &Producer, mib: usize) {
+async fn send_filler(producer: &Producer, mib: usize) {
     send_all(producer, (0..mib * 270).map(|n| Message::new("filler", vec![n as u8; 4000]))).await;
 }
 
 #[test]
-fn every_key_is_there_when_its_segment_is_gone_and_the_broker_was_killed() {
-    let folder = tempfile::tempdir().unwrap();
+fn every_key_survives_segment_deletion_and_a_broker_kill() {
+    let dir = tempfile::tempdir().unwrap();
     let flags = ["--retention=1s", "--snapshot-bytes=1 MiB", "--snapshot-pause=0s"];
-    let mut site = Site::new(folder.path(), &flags);
-    site.run(async |client| {
+    let mut cluster = TestCluster::new(dir.path(), &flags);
+    cluster.run(async |client| {
         let topic = TopicSpec::new("prices").queues(4).latest_per_key();
         client.admin().create_topic(topic).await.unwrap();
         client.admin().create_topic(TopicSpec::new("filler").queues(4)).await.unwrap();
@@ -58,17 +63,18 @@ fn every_key_is_there_when_its_segment_is_gone_and_the_broker_was_killed() {
     });
     let mut written = BTreeMap::new();
     for round in 0..3 {
-        let renewed = site.broker().metric("ringmq_latest_renewed_total");
-        site.run(async |client| {
+        let renewed = cluster.broker().metric("ringmq_latest_renewed_total");
+        cluster.run(async |client| {
             let producer = client.producer("shop").build().await.unwrap();
-            // All keys at first, and later a few.
+            // The first round writes all keys, later rounds a tenth.
             let keys = (0..KEYS).filter(|key| round == 0 || key % 10 == round);
             let value = |key: usize| match (round, key % 20) {
                 (1, 1) => String::new(),
                 _ => format!("{key} costs {round}"),
             };
             for key in keys.clone() {
-                let (name, value) = (format!("key-{key}"), value(key));
+                let name = format!("key-{key}");
+                let value = value(key);
                 match value.is_empty() {
                     true => written.remove(&name),
                     false => written.insert(name, value),
@@ -77,36 +83,36 @@ fn every_key_is_there_when_its_segment_is_gone_and_the_broker_was_killed() {
             let message =
                 |key: usize| Message::new("prices", value(key)).key(format!("key-{key}")).key("x");
             send_all(&producer, keys.map(message)).await;
-            fill(&producer, 6).await;
-            check(&client, &written).await;
+            send_filler(&producer, 6).await;
+            wait_for_values(&client, &written).await;
         });
-        // Segments go once a later snapshot is there, which the log has to grow for.
-        let has_moved = || {
-            site.run(async |client| {
-                fill(&client.producer("more").build().await.unwrap(), 2).await;
+        // Segments are deleted only after a later snapshot, which needs the log to grow.
+        let has_compacted = || {
+            cluster.run(async |client| {
+                send_filler(&client.producer("more").build().await.unwrap(), 2).await;
             });
-            let retired = site.broker().metric("ringmq_segments_retired_total");
-            retired > 0.0 && site.broker().metric("ringmq_latest_renewed_total") > renewed
+            let retired = cluster.broker().metric("ringmq_segments_retired_total");
+            retired > 0.0 && cluster.broker().metric("ringmq_latest_renewed_total") > renewed
         };
-        eventually("segments go, and their keys stay", has_moved);
-        site = site.kill_and_restart();
-        site.run(async |client| check(&client, &written).await);
+        eventually("segments go, and their keys stay", has_compacted);
+        cluster = cluster.kill_and_restart();
+        cluster.run(async |client| wait_for_values(&client, &written).await);
     }
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
-fn a_message_without_a_key_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    site.run(async |client| {
+fn a_message_without_a_key_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]);
+    cluster.run(async |client| {
         client.admin().create_topic(TopicSpec::new("prices").latest_per_key()).await.unwrap();
         let producer = client.producer("shop").build().await.unwrap();
-        let refused = producer.send(Message::new("prices", "5")).await.unwrap_err();
-        assert_eq!(refused.kind(), ErrorKind::Invalid);
-        assert!(refused.to_string().contains("has no key"), "{refused}");
+        let error = producer.send(Message::new("prices", "5")).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Invalid);
+        assert!(error.to_string().contains("has no key"), "{error}");
         let _ = producer.send(Message::new("prices", "5").key("tea")).await.unwrap();
         producer.close(Duration::from_secs(10)).await.unwrap();
     });
-    site.end();
+    cluster.shut_down();
 }

@@ -1,4 +1,5 @@
-//! `docs/internals/guarantees.md`, "Message": parts, sizes, ids and times, at their limits and beyond.
+//! `docs/internals/guarantees.md`, "Message": fields, sizes, ids and timestamps, at their limits
+//! and beyond.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{
@@ -12,37 +13,38 @@ use ringmq_schema::limits::{BODY_BYTES_MAX, PROPERTIES_BYTES_MAX, PROPERTIES_MAX
 use ringmq_schema::message;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::produce::Flush;
-use ringmq_schema::record::{FLAG_COMPRESSION_LZ4, Kind, RecordHeader, record_bytes};
+use ringmq_schema::record::{FLAG_COMPRESSION_LZ4, RecordHeader, RecordKind, record_bytes};
 use ringmq_schema::zerocopy::IntoBytes;
-use ringmq_tests::server::PATIENCE;
-use ringmq_tests::site::{Site, read_topic, send_all};
+use ringmq_tests::server::WAIT_TIMEOUT;
+use ringmq_tests::test_cluster::{TestCluster, read_topic, send_all};
 use ringmq_tests::wait::eventually;
-use ringmq_tests::wire::{Answer, Wire};
+use ringmq_tests::wire::{WireClient, WireResponse};
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
-/// A client of the bare wire with a topic of one queue.
-struct Raw {
-    wire: Wire,
+/// Produces to a one-queue topic over the raw wire protocol, bypassing the client's validation.
+struct RawProducer {
+    wire: WireClient,
     target: (u32, u32, u16),
 }
 
-impl Raw {
-    fn new(site: &Site) -> Raw {
-        let mut wire = Wire::connect(site.broker().address(), 0).unwrap();
+impl RawProducer {
+    fn new(cluster: &TestCluster) -> RawProducer {
+        let mut wire = WireClient::connect(cluster.broker().address(), 0).unwrap();
         let topic = wire.create_topic("raw", 1).unwrap();
         let target = (topic, 0, shard_of_queue(topic, 0, wire.shards));
-        Raw { wire, target }
+        RawProducer { wire, target }
     }
 
-    fn send(&mut self, record: &[u8]) -> Answer {
+    fn send(&mut self, record: &[u8]) -> WireResponse {
         self.wire.produce(self.target, record, 1, Flush::Sync).unwrap();
         self.wire.receive().unwrap()
     }
 
-    /// A record as the client's own builder would never make it.
-    fn record(&self, payload: &[u8], change: impl FnOnce(&mut RecordHeader)) -> Vec<u8> {
-        let mut header = RecordHeader::new(Kind::Message, payload.len());
+    /// Builds a record whose header `change` may alter in ways that the client's builder never
+    /// would.
+    fn build_record(&self, payload: &[u8], change: impl FnOnce(&mut RecordHeader)) -> Vec<u8> {
+        let mut header = RecordHeader::new(RecordKind::Message, payload.len());
         header.topic = self.target.0.into();
         header.payload_checksum = crc32fast::hash(payload).into();
         change(&mut header);
@@ -52,37 +54,37 @@ impl Raw {
         record
     }
 
-    fn with_body(&self, bytes: usize) -> Vec<u8> {
-        self.with_stored_body(&vec![7; bytes], 0)
+    fn record_with_body(&self, bytes: usize) -> Vec<u8> {
+        self.record_with_stored_body(&vec![7; bytes], 0)
     }
 
-    fn with_stored_body(&self, body: &[u8], flags: u16) -> Vec<u8> {
+    fn record_with_stored_body(&self, body: &[u8], flags: u16) -> Vec<u8> {
         let mut fbb = FlatBufferBuilder::new();
         let body = Some(fbb.create_vector(body));
         let args = message::MessageArgs { body, ..message::MessageArgs::default() };
         let root = message::Message::create(&mut fbb, &args);
         fbb.finish_minimal(root);
-        self.record(fbb.finished_data(), |header| {
+        self.build_record(fbb.finished_data(), |header| {
             header.flags = (header.flags.get() | flags).into()
         })
     }
 }
 
-fn refused(answer: &Answer, limit: usize) {
-    let text = answer.refusal();
-    assert_eq!(answer.status, Status::MessageTooLarge, "{text}");
-    assert_eq!(answer.status.retry(), Retry::Never, "it will never be taken");
+fn assert_too_large(response: &WireResponse, limit: usize) {
+    let text = response.error_message();
+    assert_eq!(response.status, Status::MessageTooLarge, "{text}");
+    assert_eq!(response.status.retry(), Retry::Never, "it will never be taken");
     assert!(text.contains(&limit.to_string()), "{text:?} does not say {limit}");
 }
 
 #[test]
-fn a_body_of_four_mebibytes_is_taken_and_one_more_byte_is_not() {
-    let folder = tempfile::tempdir().unwrap();
-    let more = ["--segment-bytes=32 MiB", "--unit-bytes=1 MiB"];
-    let mut site = Site::new(folder.path(), &[]);
-    site.options[0].more = more.map(str::to_owned).to_vec();
-    let site = site.stop_and_restart();
-    site.run(async |client| {
+fn a_body_of_four_mebibytes_is_accepted_and_one_more_byte_is_not() {
+    let dir = tempfile::tempdir().unwrap();
+    let flags = ["--segment-bytes=32 MiB", "--unit-bytes=1 MiB"];
+    let mut cluster = TestCluster::new(dir.path(), &[]);
+    cluster.options[0].flags = flags.map(str::to_owned).to_vec();
+    let cluster = cluster.stop_and_restart();
+    cluster.run(async |client| {
         client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
         let producer =
             client.producer("sender").compression(Compression::None).build().await.unwrap();
@@ -91,28 +93,30 @@ fn a_body_of_four_mebibytes_is_taken_and_one_more_byte_is_not() {
             let _stored = producer.send(message).await.unwrap();
         }
         let large = || Message::new("orders", vec![0; BODY_BYTES_MAX + 1]);
-        let refused = |error: ringmq::Error| {
+        let assert_rejected = |error: ringmq::Error| {
             assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
             assert!(!error.is_retryable() && error.to_string().contains("4194304"), "{error}");
         };
-        refused(producer.send(large()).await.unwrap_err());
-        refused(producer.send_batch([Message::new("orders", "x"), large()]).await.unwrap_err());
+        assert_rejected(producer.send(large()).await.unwrap_err());
+        assert_rejected(
+            producer.send_batch([Message::new("orders", "x"), large()]).await.unwrap_err(),
+        );
         let records = &read_topic(&client, "orders").await[&0];
         let lengths: Vec<usize> = records.iter().map(|record| record.body().len()).collect();
         assert_eq!(lengths, [0, 1, BODY_BYTES_MAX]);
     });
-    let mut raw = Raw::new(&site);
-    let fits = raw.with_body(BODY_BYTES_MAX);
+    let mut raw = RawProducer::new(&cluster);
+    let fits = raw.record_with_body(BODY_BYTES_MAX);
     assert_eq!(raw.send(&fits).status, Status::Ok);
-    let large = raw.with_body(BODY_BYTES_MAX + 1);
-    refused(&raw.send(&large), BODY_BYTES_MAX);
-    site.end();
+    let large = raw.record_with_body(BODY_BYTES_MAX + 1);
+    assert_too_large(&raw.send(&large), BODY_BYTES_MAX);
+    cluster.shut_down();
 }
 
 #[test]
-fn properties_are_taken_up_to_their_number_and_bytes() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
+fn properties_are_accepted_up_to_their_count_and_size_limits() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]);
     let many = |count: usize| {
         (0..count).fold(Message::new("orders", "many"), |message, n| {
             message.property(format!("key-{n}"), n.to_string())
@@ -120,7 +124,7 @@ fn properties_are_taken_up_to_their_number_and_bytes() {
     };
     let long =
         |bytes: usize| Message::new("orders", "long").property("key", "ä".repeat((bytes - 3) / 2));
-    site.run(async |client| {
+    cluster.run(async |client| {
         client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
         let producer = client.producer("sender").build().await.unwrap();
         let fit = [many(PROPERTIES_MAX), long(PROPERTIES_BYTES_MAX)];
@@ -136,29 +140,29 @@ fn properties_are_taken_up_to_their_number_and_bytes() {
         assert_eq!(records[0].property("key-77"), Some("77"));
         assert_eq!(records[1].property("key").unwrap().len() + 3, PROPERTIES_BYTES_MAX);
     });
-    let mut raw = Raw::new(&site);
+    let mut raw = RawProducer::new(&cluster);
     let mut payload = Vec::new();
     RecordBuilder::new().append(&mut payload, 0, 0, &MessageSpec::default()).unwrap();
     let payload = payload[ringmq_schema::record::HEADER_BYTES..].to_vec();
     let mut send = |count: usize, bytes: usize| {
-        let record = raw.record(&payload, |header| {
+        let record = raw.build_record(&payload, |header| {
             header.property_count = (count as u16).into();
             header.property_bytes = (bytes as u16).into();
         });
         raw.send(&record)
     };
     assert_eq!(send(PROPERTIES_MAX, PROPERTIES_BYTES_MAX).status, Status::Ok);
-    refused(&send(PROPERTIES_MAX + 1, 0), PROPERTIES_MAX);
-    refused(&send(1, PROPERTIES_BYTES_MAX + 1), PROPERTIES_BYTES_MAX);
-    site.end();
+    assert_too_large(&send(PROPERTIES_MAX + 1, 0), PROPERTIES_MAX);
+    assert_too_large(&send(1, PROPERTIES_BYTES_MAX + 1), PROPERTIES_BYTES_MAX);
+    cluster.shut_down();
 }
 
 #[test]
-fn a_message_keeps_its_parts_and_times() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    let begun = SystemTime::now() - Duration::from_millis(1);
-    let (receipt, ended) = site.run(async |client| {
+fn a_message_keeps_its_fields_and_timestamps() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]);
+    let started = SystemTime::now() - Duration::from_millis(1);
+    let (receipt, ended) = cluster.run(async |client| {
         client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
         let producer = client.producer("sender").build().await.unwrap();
         let message = Message::new("orders", "body").tag("paid").keys(["42", "43"]);
@@ -167,8 +171,8 @@ fn a_message_keeps_its_parts_and_times() {
         let _plain = producer.send(Message::new("orders", "")).await.unwrap();
         (receipt, SystemTime::now())
     });
-    let site = site.kill_and_restart();
-    site.run(async |client| {
+    let cluster = cluster.kill_and_restart();
+    cluster.run(async |client| {
         let records = &read_topic(&client, "orders").await[&0];
         let full = &records[0];
         assert_eq!((full.topic(), full.body()), ("orders", &b"body"[..]));
@@ -176,61 +180,61 @@ fn a_message_keeps_its_parts_and_times() {
         assert_eq!(full.properties(), [("region", "eu"), ("", "ü")]);
         assert_eq!((full.flag(), full.group()), (-7, Some("user-7")));
         assert_eq!((full.message_id(), full.offset()), (receipt.message_id, receipt.offset));
-        let times = [begun, full.born_at(), full.stored_at(), ended];
+        let times = [started, full.born_at(), full.stored_at(), ended];
         assert!(times.is_sorted(), "{times:?}");
         let plain = &records[1];
         assert_eq!((plain.tag(), plain.keys().len(), plain.properties().len()), (None, 0, 0));
         assert_eq!((plain.flag(), plain.group(), plain.body()), (0, None, &b""[..]));
     });
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
-fn long_bodies_are_stored_smaller_and_read_as_they_were() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
+fn long_bodies_are_stored_compressed_and_read_back_unchanged() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]);
     let text = "a line that repeats itself, as logs and JSON do\n".repeat(10_000);
-    site.run(async |client| {
+    cluster.run(async |client| {
         client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
-        let smaller = client.producer("smaller").build().await.unwrap();
-        let as_it_is = client.producer("plain").compression(Compression::None);
-        let as_it_is = as_it_is.build().await.unwrap();
+        let compressing = client.producer("smaller").build().await.unwrap();
+        let uncompressed = client.producer("plain").compression(Compression::None);
+        let uncompressed = uncompressed.build().await.unwrap();
         let zstd = client.producer("zstd").compression(Compression::Zstd).build().await.unwrap();
-        for (at, producer) in [&smaller, &as_it_is, &zstd].into_iter().enumerate() {
+        for (index, producer) in [&compressing, &uncompressed, &zstd].into_iter().enumerate() {
             let receipt = producer.send(Message::new("orders", text.clone())).await.unwrap();
-            assert_eq!(receipt.offset, at as u64);
+            assert_eq!(receipt.offset, index as u64);
         }
         let batch = [(); 3].map(|()| Message::new("orders", text.clone()));
-        smaller.send_batch(batch).await.unwrap();
+        compressing.send_batch(batch).await.unwrap();
         let records = &read_topic(&client, "orders").await[&0];
         assert_eq!(records.len(), 6);
-        for (at, record) in records.iter().enumerate() {
+        for (index, record) in records.iter().enumerate() {
             assert!(record.body() == text.as_bytes() && record.body_bytes() == text);
-            assert_eq!(record.stored_bytes() > text.len(), at == 1, "record {at}");
-            assert!(record.stored_bytes() < text.len() / 10 || at == 1);
+            assert_eq!(record.stored_bytes() > text.len(), index == 1, "record {index}");
+            assert!(record.stored_bytes() < text.len() / 10 || index == 1);
         }
     });
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
-fn a_body_that_claims_to_be_huge_is_left_out_and_reported() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    let mut raw = Raw::new(&site);
-    // What it claims to have decompressed: 4 GiB.
-    let claims = raw.with_stored_body(&u32::MAX.to_le_bytes(), FLAG_COMPRESSION_LZ4);
-    assert_eq!(raw.send(&claims).status, Status::Ok);
-    let honest = raw.with_body(10);
-    assert_eq!(raw.send(&honest).status, Status::Ok);
-    site.run(async |client| {
-        let (tell, missed) = std::sync::mpsc::channel();
+fn a_body_that_claims_to_be_huge_is_skipped_and_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]);
+    let mut raw = RawProducer::new(&cluster);
+    // The body claims a decompressed size of 4 GiB.
+    let oversized = raw.record_with_stored_body(&u32::MAX.to_le_bytes(), FLAG_COMPRESSION_LZ4);
+    assert_eq!(raw.send(&oversized).status, Status::Ok);
+    let valid = raw.record_with_body(10);
+    assert_eq!(raw.send(&valid).status, Status::Ok);
+    cluster.run(async |client| {
+        let (missed_tx, missed) = std::sync::mpsc::channel();
         let consumer = client.pull_consumer("reader").from(ConsumeFrom::First);
         let consumer = consumer.subscribe("raw", Filter::all());
-        let consumer = consumer.on_missed(move |missed| tell.send(missed.clone()).unwrap());
+        let consumer = consumer.on_missed(move |missed| missed_tx.send(missed.clone()).unwrap());
         let mut consumer = consumer.build().await.unwrap();
         let records = loop {
-            let records = consumer.poll(PATIENCE).await.unwrap();
+            let records = consumer.poll(WAIT_TIMEOUT).await.unwrap();
             if !records.is_empty() {
                 break records;
             }
@@ -240,44 +244,45 @@ fn a_body_that_claims_to_be_huge_is_left_out_and_reported() {
             missed.try_iter().map(|missed| (missed.offsets, missed.cause)).collect();
         assert_eq!(missed, [(0..1, MissedCause::Damaged)]);
     });
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
 fn message_ids_are_unique_and_sort_by_time() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    site.run(async |client| {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]);
+    cluster.run(async |client| {
         client.admin().create_topic(TopicSpec::new("orders").queues(4)).await.unwrap();
         let mut ids: Vec<MessageId> = Vec::new();
         for name in ["one", "two", "three"] {
             let producer = client.producer(name).build().await.unwrap();
             let messages = (0..2000).map(|n| Message::new("orders", format!("{name} {n}")));
             let receipts = send_all(&producer, messages).await;
-            let of_producer: Vec<MessageId> = receipts.iter().map(|r| r.message_id).collect();
-            assert!(of_producer.is_sorted(), "in the order in which they were made");
-            ids.extend(of_producer);
-            // Those of the next are made in a later millisecond.
+            let producer_ids: Vec<MessageId> = receipts.iter().map(|r| r.message_id).collect();
+            assert!(producer_ids.is_sorted(), "in the order in which they were made");
+            ids.extend(producer_ids);
+            // Ensures that the next producer's ids are from a later millisecond.
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         assert!(ids.is_sorted(), "ids of different producers sort by time");
         assert_eq!(ids.iter().collect::<BTreeSet<_>>().len(), ids.len());
         assert!(ids.iter().all(|id| id.to_string().parse::<MessageId>().unwrap() == *id));
     });
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
-fn a_message_keeps_the_id_and_the_birth_that_its_sender_gave_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    site.run(async |client| {
+fn a_message_keeps_the_id_and_born_timestamp_set_by_its_sender() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]);
+    cluster.run(async |client| {
         for topic in ["orders", "copies"] {
             client.admin().create_topic(TopicSpec::new(topic).queues(1)).await.unwrap();
         }
         let producer = client.producer("gateway").build().await.unwrap();
         let born = SystemTime::UNIX_EPOCH + Duration::from_millis(1_234_567_890_123);
-        // Of another system, of RocketMQ (a UUID in another form), and a UUID as we write it.
+        // Ids from another system, from RocketMQ (a UUID in another format), and a UUID in our
+        // format.
         let foreign = "ID:mainframe/414d5120514d312020202020202020:17";
         let rocketmq = "7F0000010DB418B4AAC21D28A2E70001";
         let ours = "01934f00-0000-7000-8000-000000000001";
@@ -301,15 +306,16 @@ fn a_message_keeps_the_id_and_the_birth_that_its_sender_gave_it() {
             assert!(records.iter().all(|record| record.born_at() == born));
         }
     });
-    site.end();
+    cluster.shut_down();
 }
 
-/// Both ids, of a message in a sealed segment and of one in the last, before and after a restart of either kind.
+/// Looks up both kinds of id in sealed segments and in the active one, also after a crash and after
+/// a clean restart.
 #[test]
 fn unique_and_stored_ids_are_looked_up_in_sealed_segments_and_after_restarts() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &["--tail-cache-bytes=64 KiB"]);
-    let ids = site.run(async |client| {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &["--tail-cache-bytes=64 KiB"]);
+    let ids = cluster.run(async |client| {
         client.admin().create_topic(TopicSpec::new("orders").queues(2)).await.unwrap();
         let producer = client.producer("sender").build().await.unwrap();
         let messages = (0..3000u32).map(|n| Message::new("orders", format!("{n:04000}")));
@@ -325,7 +331,7 @@ fn unique_and_stored_ids_are_looked_up_in_sealed_segments_and_after_restarts() {
         ids
     });
     eventually("indexes are there", || {
-        site.broker().metric("ringmq_segments_indexed_total") >= 6.0
+        cluster.broker().metric("ringmq_segments_indexed_total") >= 6.0
     });
     let check = async |client: ringmq::Client| {
         for (n, message_id, stored_id) in &ids {
@@ -334,15 +340,15 @@ fn unique_and_stored_ids_are_looked_up_in_sealed_segments_and_after_restarts() {
             assert_eq!((found.body(), found.stored_id()), (body.as_bytes(), stored_id.clone()));
             let found = client.admin().message(None, stored_id.clone()).await.unwrap();
             assert_eq!((found.body(), found.message_id()), (body.as_bytes(), *message_id));
-            // As people write them.
-            let again: ringmq::StoredMessageId = stored_id.to_string().parse().unwrap();
-            assert_eq!(again, *stored_id);
+            // The id's text form round-trips.
+            let parsed: ringmq::StoredMessageId = stored_id.to_string().parse().unwrap();
+            assert_eq!(parsed, *stored_id);
         }
     };
-    site.run(check);
-    let site = site.kill_and_restart();
-    site.run(check);
-    let site = site.stop_and_restart();
-    site.run(check);
-    site.end();
+    cluster.run(check);
+    let cluster = cluster.kill_and_restart();
+    cluster.run(check);
+    let cluster = cluster.stop_and_restart();
+    cluster.run(check);
+    cluster.shut_down();
 }

@@ -2,16 +2,16 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Compression, ErrorKind, Message, TopicSpec};
-use ringmq_tests::site::{Site, bounds, read_topic};
-use ringmq_tests::wait::{PATIENCE, until};
+use ringmq_tests::test_cluster::{TestCluster, queue_bounds, read_topic};
+use ringmq_tests::wait::{WAIT_TIMEOUT, until};
 use std::sync::mpsc;
 use std::time::Duration;
 
 #[test]
-fn a_send_is_awaited_or_calls_back_or_is_not_acknowledged() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    site.run(async |client| {
+fn a_send_is_awaited_or_has_a_callback_or_is_oneway() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]);
+    cluster.run(async |client| {
         client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
         let producer = client.producer("sender").build().await.unwrap();
         let receipt = producer.send(Message::new("orders", "0")).await.unwrap();
@@ -31,37 +31,38 @@ fn a_send_is_awaited_or_calls_back_or_is_not_acknowledged() {
         assert!(calls.into_iter().eq((1..100).map(|number| (number, number))));
         producer.send_oneway(Message::new("orders", "100")).unwrap();
         until("it is stored", async || {
-            bounds(&client, "orders").await.values().next().unwrap().1 >= 101
+            queue_bounds(&client, "orders").await.values().next().unwrap().1 >= 101
         })
         .await;
         let records = &read_topic(&client, "orders").await[&0];
         let bodies = records.iter().map(|record| record.body().to_vec());
         assert!(bodies.eq((0..=100).map(|number: u64| number.to_string().into_bytes())));
     });
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
 fn a_batch_has_one_topic_and_at_most_four_mebibytes() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut site = Site::new(folder.path(), &[]);
-    let more = ["--segment-bytes=32 MiB", "--unit-bytes=1 MiB"];
-    site.options[0].more = more.map(str::to_owned).to_vec();
-    let site = site.stop_and_restart();
-    site.run(async |client| {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = TestCluster::new(dir.path(), &[]);
+    let flags = ["--segment-bytes=32 MiB", "--unit-bytes=1 MiB"];
+    cluster.options[0].flags = flags.map(str::to_owned).to_vec();
+    let cluster = cluster.stop_and_restart();
+    cluster.run(async |client| {
         for topic in ["orders", "others"] {
             client.admin().create_topic(TopicSpec::new(topic).queues(4)).await.unwrap();
         }
         let producer = client.producer("sender").compression(Compression::None);
         let producer = producer.build().await.unwrap();
-        let of = |count: usize| (0..count).map(|n| Message::new("orders", vec![n as u8; 1 << 20]));
-        let receipts = producer.send_batch(of(4)).await.unwrap();
+        let large_messages =
+            |count: usize| (0..count).map(|n| Message::new("orders", vec![n as u8; 1 << 20]));
+        let receipts = producer.send_batch(large_messages(4)).await.unwrap();
         assert!(receipts.iter().all(|receipt| receipt.queue == receipts[0].queue));
         let offsets: Vec<u64> = receipts.iter().map(|receipt| receipt.offset).collect();
         assert_eq!(offsets, [0, 1, 2, 3]);
-        let mixed = of(1).chain([Message::new("others", "x")]);
+        let mixed = large_messages(1).chain([Message::new("others", "x")]);
         for (messages, reason) in
-            [(of(5).collect(), "at most 4259840"), (mixed.collect(), "same topic")]
+            [(large_messages(5).collect(), "at most 4259840"), (mixed.collect(), "same topic")]
         {
             let messages: Vec<Message> = messages;
             let error = producer.send_batch(messages).await.unwrap_err();
@@ -71,20 +72,20 @@ fn a_batch_has_one_topic_and_at_most_four_mebibytes() {
         let stored = read_topic(&client, "orders").await;
         assert_eq!(stored.values().map(Vec::len).sum::<usize>(), 4, "all or none");
     });
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
 fn no_setting_makes_a_batch_larger_than_brokers_accept() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::of(folder.path(), &["broker-a"], &["--segment-bytes=16 MiB"]);
-    site.run(async |client| {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::from_brokers(dir.path(), &["broker-a"], &["--segment-bytes=16 MiB"]);
+    cluster.run(async |client| {
         client.admin().create_topic(TopicSpec::new("t").queues(1)).await.unwrap();
-        let builder = client.producer("p").topic("t").timeout(PATIENCE).batch_bytes(usize::MAX);
+        let builder = client.producer("p").topic("t").timeout(WAIT_TIMEOUT).batch_bytes(usize::MAX);
         let builder = builder.linger(Duration::from_millis(500)).compression(Compression::None);
         let producer = builder.build().await.unwrap();
         let send = || producer.send(Message::new("t", vec![0; 2_000_000]));
         let _receipts = tokio::try_join!(send(), send(), send()).unwrap();
     });
-    site.end();
+    cluster.shut_down();
 }

@@ -1,66 +1,66 @@
-//! `docs/internals/guarantees.md`, "closing": a client whose listeners send.
+//! `docs/internals/guarantees.md`, "closing": shutdown of a client whose listeners send messages.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{ConsumeFrom, Filter, Message, TopicSpec};
-use ringmq_tests::server::PATIENCE;
-use ringmq_tests::site::{Site, read_topic};
+use ringmq_tests::server::WAIT_TIMEOUT;
+use ringmq_tests::test_cluster::{TestCluster, read_topic};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Barrier;
 
 /// A cluster with one message in `requests`, and none in `results`.
-fn site_with_request() -> Site {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]).owning(folder);
-    site.run(async |client| {
+fn cluster_with_request() -> TestCluster {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]).with_temp_dir(dir);
+    cluster.run(async |client| {
         for topic in ["requests", "results"] {
             client.admin().create_topic(TopicSpec::new(topic).queues(1)).await.unwrap();
         }
-        let producer = client.producer("p").timeout(PATIENCE).build().await.unwrap();
+        let producer = client.producer("p").timeout(WAIT_TIMEOUT).build().await.unwrap();
         let _stored = producer.send(Message::new("requests", "x")).await.unwrap();
     });
-    site
+    cluster
 }
 
-fn assert_committed_with_results(site: Site, count: usize) {
-    site.run(async |client| {
+fn assert_committed_with_results(cluster: TestCluster, count: usize) {
+    cluster.run(async |client| {
         assert_eq!(read_topic(&client, "results").await.values().flatten().count(), count);
         let lag = client.admin().lag("g").await.unwrap();
         assert_eq!(lag.iter().filter_map(|queue| queue.committed).sum::<u64>(), 1);
     });
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
 fn a_running_listener_can_send_during_shutdown() {
-    let site = site_with_request();
-    site.run(async |client| {
-        let producer = client.producer("p").timeout(PATIENCE).build().await.unwrap();
-        let step = Arc::new(Barrier::new(2));
-        let listener_step = Arc::clone(&step);
+    let cluster = cluster_with_request();
+    cluster.run(async |client| {
+        let producer = client.producer("p").timeout(WAIT_TIMEOUT).build().await.unwrap();
+        let barrier = Arc::new(Barrier::new(2));
+        let listener_barrier = Arc::clone(&barrier);
         let consumer = client.push_consumer("g").subscribe("requests", Filter::all());
         let consumer = consumer.from(ConsumeFrom::First).listen(move |_| {
             let producer = producer.clone();
-            let step = Arc::clone(&listener_step);
+            let barrier = Arc::clone(&listener_barrier);
             async move {
-                step.wait().await;
-                step.wait().await;
+                barrier.wait().await;
+                barrier.wait().await;
                 producer.enqueue(Message::new("results", "x")).await.map(drop)
             }
         });
         let _consumer = consumer.await.unwrap();
-        step.wait().await;
-        tokio::join!(biased; client.shutdown(PATIENCE), step.wait()).0.unwrap();
+        barrier.wait().await;
+        tokio::join!(biased; client.shutdown(WAIT_TIMEOUT), barrier.wait()).0.unwrap();
     });
-    assert_committed_with_results(site, 1);
+    assert_committed_with_results(cluster, 1);
 }
 
 #[test]
 fn dropping_a_blocking_client_flushes_and_commits_although_a_listener_holds_a_producer() {
-    let site = site_with_request();
-    let client = ringmq::blocking::Client::builder(site.namesrv()).drop_timeout(PATIENCE);
+    let cluster = cluster_with_request();
+    let client = ringmq::blocking::Client::builder(cluster.namesrv()).drop_timeout(WAIT_TIMEOUT);
     let client = client.connect().unwrap();
-    // Only closing sends its messages.
+    // With unlimited linger, the producer sends only when it is closed.
     let producer = client.producer("p").linger(Duration::MAX).timeout(Duration::MAX);
     let producer = producer.build().unwrap();
     let listener_producer = producer.clone();
@@ -72,10 +72,10 @@ fn dropping_a_blocking_client_flushes_and_commits_although_a_listener_holds_a_pr
         listener_producer.enqueue(Message::new("results", "x")).map(drop)
     });
     let consumer = consumer.unwrap();
-    calls.recv_timeout(PATIENCE).unwrap();
+    calls.recv_timeout(WAIT_TIMEOUT).unwrap();
     for _ in 0..100 {
         drop(producer.enqueue(Message::new("results", "x")).unwrap());
     }
     drop((consumer, producer, client));
-    assert_committed_with_results(site, 101);
+    assert_committed_with_results(cluster, 101);
 }

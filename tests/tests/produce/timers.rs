@@ -1,37 +1,40 @@
-//! `docs/internals/guarantees.md`, "delay": 18 levels or any time up to 40 days, never early, recalled before
-//! delivery, over `kill -9` and restarts.
+//! `docs/internals/guarantees.md`, "delay": 18 levels or any time up to 40 days, never early,
+//! recalled before delivery, across `kill -9` and restarts.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, Message, MessageType, Producer, PullConsumer,
     RecallHandle, Record, SendReceipt, TopicSpec,
 };
-use ringmq_tests::site::Site;
-use ringmq_tests::wait::{Deadline, eventually};
+use ringmq_tests::test_cluster::TestCluster;
+use ringmq_tests::wait::{WaitDeadline, eventually};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
-/// A machine with other things to do may be late; never early.
-const LATE: Duration = Duration::from_secs(20);
+/// How late a delivery may be on a busy machine. It may never be early.
+const MAX_LATENESS: Duration = Duration::from_secs(20);
 
-fn cluster(folder: &Path) -> Site {
-    Site::of(folder, &["broker-a"], &["--segment-bytes=1 MiB", "--unit-bytes=256 KiB"])
-        .keeping_ports()
+fn start_cluster(dir: &Path) -> TestCluster {
+    TestCluster::from_brokers(
+        dir,
+        &["broker-a"],
+        &["--segment-bytes=1 MiB", "--unit-bytes=256 KiB"],
+    )
+    .with_fixed_ports()
 }
 
-/// A client, once the topic is there.
-async fn connect(site: &Site) -> Client {
-    let client = site.connect().await;
+async fn connect_and_create_topic(cluster: &TestCluster) -> Client {
+    let client = cluster.connect().await;
     let spec = || TopicSpec::new("orders").queues(4).message_type(MessageType::Unspecified);
-    let deadline = Deadline::after(Duration::from_secs(30), "the topic is created");
+    let deadline = WaitDeadline::after(Duration::from_secs(30), "the topic is created");
     while let Err(error) = client.admin().create_topic(spec()).await {
-        deadline.pause(&error).await;
+        deadline.back_off(&error).await;
     }
     client
 }
 
-async fn consumer(client: &Client) -> PullConsumer {
+async fn consumer_of_all_queues(client: &Client) -> PullConsumer {
     let mut builder = client.pull_consumer("audit").from(ConsumeFrom::First);
     for stat in client.admin().topic_stats("orders").await.unwrap() {
         builder = builder.assign(stat.queue, Filter::all());
@@ -39,21 +42,22 @@ async fn consumer(client: &Client) -> PullConsumer {
     builder.build().await.unwrap()
 }
 
-async fn send(producer: &Producer, body: &str, delay: Duration) -> SendReceipt {
+async fn send_delayed(producer: &Producer, body: &str, delay: Duration) -> SendReceipt {
     let message = Message::new("orders", body.to_owned()).deliver_after(delay);
     let receipt = producer.send(message).await.unwrap();
     assert_eq!(receipt.offset(), None);
     receipt
 }
 
-/// What arrives until there are as many, with what the clock said then.
-async fn take(client: &Client, count: usize) -> BTreeMap<String, Record> {
-    let mut consumer = consumer(client).await;
-    let (mut found, begun) = (BTreeMap::new(), Instant::now());
+/// Consumes `count` messages and checks their delivery times. Returns them by body.
+async fn consume_messages(client: &Client, count: usize) -> BTreeMap<String, Record> {
+    let mut consumer = consumer_of_all_queues(client).await;
+    let mut found = BTreeMap::new();
+    let started = Instant::now();
     while found.len() < count {
-        assert!(begun.elapsed() < Duration::from_secs(60), "{:?} came", found.keys());
+        assert!(started.elapsed() < Duration::from_secs(60), "{:?} came", found.keys());
         for record in consumer.poll(Duration::from_millis(100)).await.unwrap() {
-            check_time(&record);
+            assert_delivered_on_time(&record);
             let body = String::from_utf8(record.body().to_vec()).unwrap();
             assert!(found.insert(body, record).is_none(), "one came twice");
         }
@@ -63,21 +67,23 @@ async fn take(client: &Client, count: usize) -> BTreeMap<String, Record> {
 }
 
 /// promise: never-early
-fn check_time(record: &Record) {
+fn assert_delivered_on_time(record: &Record) {
     let Some(due) = record.deliver_at() else { return };
     assert!(record.stored_at() >= due, "{record:?} was stored before its time");
     assert!(SystemTime::now() >= due, "{record:?} came before its time");
-    assert!(record.stored_at().duration_since(due).unwrap() < LATE, "{record:?} was late");
+    assert!(record.stored_at().duration_since(due).unwrap() < MAX_LATENESS, "{record:?} was late");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_delayed_message_arrives_not_before_its_time() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = cluster(folder.path());
-    let client = connect(&site).await;
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = start_cluster(dir.path());
+    let client = connect_and_create_topic(&cluster).await;
     let producer = client.producer("shop").build().await.unwrap();
     for n in 0..40_u64 {
-        let _ = send(&producer, &format!("delayed {n}"), Duration::from_millis(100 + n * 50)).await;
+        let _ =
+            send_delayed(&producer, &format!("delayed {n}"), Duration::from_millis(100 + n * 50))
+                .await;
     }
     let plain = producer.send(Message::new("orders", "plain")).await.unwrap();
     assert!(plain.offset().is_some() && plain.recall_handle().is_none());
@@ -85,7 +91,7 @@ async fn a_delayed_message_arrives_not_before_its_time() {
     assert!(producer.send(due).await.unwrap().offset().is_some(), "it was due already");
     let level = Message::new("orders", "level 1").delay_level(1);
     assert!(producer.send(level).await.unwrap().offset().is_none());
-    // Enqueued together, they leave apart.
+    // Plain and delayed messages that are enqueued together go into separate batches.
     let mixed = [0, 300].map(|ms| {
         let message = Message::new("orders", format!("mixed {ms}"));
         if ms == 0 { message } else { message.deliver_after(Duration::from_millis(ms)) }
@@ -100,24 +106,24 @@ async fn a_delayed_message_arrives_not_before_its_time() {
     let error = producer.send_batch(mixed).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid);
 
-    let found = take(&client, 45).await;
+    let found = consume_messages(&client, 45).await;
     assert!(found["plain"].deliver_at().is_none());
     for n in 0..40 {
         assert!(found.contains_key(&format!("delayed {n}")));
     }
-    // Figures are published each second.
+    // Metrics are published each second.
     eventually("42 were delivered, and counted", || {
-        site.broker().metric("ringmq_timers_fired_total") == 42.0
+        cluster.broker().metric("ringmq_timers_fired_total") == 42.0
     });
-    assert_eq!(site.broker().metric("ringmq_timer_lateness_seconds_count"), 42.0);
+    assert_eq!(cluster.broker().metric("ringmq_timer_lateness_seconds_count"), 42.0);
     client.shutdown(Duration::from_secs(5)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_message_is_delayed_for_at_most_40_days() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = cluster(folder.path());
-    let client = connect(&site).await;
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = start_cluster(dir.path());
+    let client = connect_and_create_topic(&cluster).await;
     let producer = client.producer("shop").build().await.unwrap();
     let days = |days: u64| Duration::from_secs(days * 86_400);
     let far = Message::new("orders", "far").deliver_after(days(41));
@@ -126,7 +132,7 @@ async fn a_message_is_delayed_for_at_most_40_days() {
     assert!(error.to_string().contains("40 days"), "{error}");
     let beyond = Message::new("orders", "beyond").deliver_after(Duration::MAX);
     assert_eq!(producer.send(beyond).await.unwrap_err().kind(), ErrorKind::Invalid);
-    let receipt = send(&producer, "near", days(39)).await;
+    let receipt = send_delayed(&producer, "near", days(39)).await;
     let pending = client.admin().pending_messages(Some("orders"), 10).await.unwrap();
     assert_eq!((pending.messages.len(), pending.total), (1, 1));
     assert_eq!(Some(&pending.messages[0].handle), receipt.recall_handle().as_ref());
@@ -134,14 +140,14 @@ async fn a_message_is_delayed_for_at_most_40_days() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_delayed_message_can_be_taken_back_before_its_delivery() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut site = cluster(folder.path());
+async fn a_delayed_message_can_be_recalled_before_its_delivery() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = start_cluster(dir.path());
     let mut handles = Vec::new();
     {
-        let client = connect(&site).await;
+        let client = connect_and_create_topic(&cluster).await;
         let producer = client.producer("shop").build().await.unwrap();
-        // Together in batches, and so at several places of a batch.
+        // A batch, so that recalls hit different positions within it.
         let messages = (0..20_u64)
             .map(|n| Message::new("orders", n.to_string()).deliver_after(Duration::from_secs(4)));
         for receipt in producer.send_batch(messages).await.unwrap() {
@@ -149,40 +155,40 @@ async fn a_delayed_message_can_be_taken_back_before_its_delivery() {
         }
         for handle in handles.iter().step_by(4) {
             producer.recall(handle).await.unwrap();
-            let again = producer.recall(handle).await.unwrap_err();
-            assert_eq!(again.kind(), ErrorKind::NotFound);
+            let second_recall = producer.recall(handle).await.unwrap_err();
+            assert_eq!(second_recall.kind(), ErrorKind::NotFound);
         }
         client.shutdown(Duration::from_secs(5)).await.unwrap();
     }
-    site = site.kill_and_restart();
-    let client = connect(&site).await;
+    cluster = cluster.kill_and_restart();
+    let client = connect_and_create_topic(&cluster).await;
     let admin = client.admin();
-    // By its text, and after the broker was killed.
+    // Recalls by the handle's text form, after the broker was killed.
     for handle in handles.iter().skip(1).step_by(4) {
         let text = handle.to_string();
         admin.recall(&text.parse::<RecallHandle>().unwrap()).await.unwrap();
     }
-    let found = take(&client, 10).await;
+    let found = consume_messages(&client, 10).await;
     for (n, handle) in handles.iter().enumerate() {
         assert_eq!(found.contains_key(&n.to_string()), n % 4 > 1, "{n}");
         let late = admin.recall(handle).await.unwrap_err();
         assert_eq!(late.kind(), ErrorKind::NotFound);
     }
-    // Nothing more comes: what was taken back is gone.
+    // Recalled messages are no longer pending.
     assert_eq!(admin.pending_messages(None, 10).await.unwrap().total, 0);
     client.shutdown(Duration::from_secs(5)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn delayed_messages_survive_kill_nine_and_restarts() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut site = cluster(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = start_cluster(dir.path());
     let mut sent = 0_u64;
     for round in 0..4_u64 {
-        let client = connect(&site).await;
+        let client = connect_and_create_topic(&cluster).await;
         let producer = client.producer("shop").build().await.unwrap();
         let mut deliveries = Vec::new();
-        // Over several segments; some are due while nobody is there to deliver them.
+        // The messages span several segments, and some become due while the broker is down.
         for n in 0..200 {
             let delay = Duration::from_millis((8_u64.saturating_sub(round * 2)) * 1000 + n * 10);
             let body = format!("{sent:08}{}", ".".repeat(3_000));
@@ -194,10 +200,11 @@ async fn delayed_messages_survive_kill_nine_and_restarts() {
             let _receipt = delivery.await.unwrap();
         }
         client.shutdown(Duration::from_secs(5)).await.unwrap();
-        site = if round % 2 == 1 { site.stop_and_restart() } else { site.kill_and_restart() };
+        cluster =
+            if round % 2 == 1 { cluster.stop_and_restart() } else { cluster.kill_and_restart() };
     }
-    let client = connect(&site).await;
-    let found = take(&client, sent as usize).await;
+    let client = connect_and_create_topic(&cluster).await;
+    let found = consume_messages(&client, sent as usize).await;
     assert_eq!(found.len(), sent as usize);
     assert_eq!(client.admin().pending_messages(None, 10).await.unwrap().total, 0);
     client.shutdown(Duration::from_secs(5)).await.unwrap();

@@ -8,37 +8,39 @@ use ringmq::{
 use ringmq_schema::error::Status;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::produce;
-use ringmq_tests::site::{Site, bounds, read_queues, read_topic, send_all, wait_for_brokers};
+use ringmq_tests::test_cluster::{
+    TestCluster, queue_bounds, read_queues, read_topic, send_all, wait_for_brokers,
+};
 use ringmq_tests::wait::{until, until_ok};
-use ringmq_tests::wire::{Wire, run};
+use ringmq_tests::wire::{WireClient, encode_records};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Messages of a topic with their number as body.
-fn numbered(topic: &str, numbers: std::ops::Range<u64>) -> impl Iterator<Item = Message> {
+fn numbered_messages(topic: &str, numbers: std::ops::Range<u64>) -> impl Iterator<Item = Message> {
     numbers.map(move |n| Message::new(topic, n.to_string()))
 }
 
 /// Numbers by queue, in the order in which they were consumed.
-async fn numbers(client: &Client, topic: &str) -> BTreeMap<u32, Vec<u64>> {
+async fn read_numbers(client: &Client, topic: &str) -> BTreeMap<u32, Vec<u64>> {
     let number = |record: &ringmq::Record| std::str::from_utf8(record.body()).unwrap().parse();
     let read = read_topic(client, topic).await;
-    let of = |(queue, records): (u32, Vec<ringmq::Record>)| {
+    let queue_numbers = |(queue, records): (u32, Vec<ringmq::Record>)| {
         let offsets: Vec<u64> = records.iter().map(ringmq::Record::offset).collect();
         assert_eq!(offsets, (0..offsets.len() as u64).collect::<Vec<_>>(), "queue {queue}");
         (queue, records.iter().map(|record| number(record).unwrap()).collect())
     };
-    read.into_iter().map(of).collect()
+    read.into_iter().map(queue_numbers).collect()
 }
 
-fn sum(numbers: &BTreeMap<u32, Vec<u64>>) -> BTreeSet<u64> {
+fn all_numbers(numbers: &BTreeMap<u32, Vec<u64>>) -> BTreeSet<u64> {
     numbers.values().flatten().copied().collect()
 }
 
 #[test]
-fn a_topic_is_as_it_was_made_also_after_a_kill() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
+fn a_topic_keeps_its_settings_also_after_a_kill() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]);
     let types = [
         MessageType::Normal,
         MessageType::Fifo,
@@ -70,10 +72,11 @@ fn a_topic_is_as_it_was_made_also_after_a_kill() {
             assert_eq!(found.flush, [Flush::Default, Flush::Sync, Flush::Async][n % 3]);
         }
     };
-    site.run(async |client| {
+    cluster.run(async |client| {
         for n in 0..types.len() {
             client.admin().create_topic(spec(n)).await.unwrap();
-            // The same again is fine, another under its name is not.
+            // Creating the topic again succeeds with the same settings, and fails with different
+            // ones.
             client.admin().create_topic(spec(n)).await.unwrap();
             let other = spec(n).retention_bytes(77);
             let error = client.admin().create_topic(other).await.unwrap_err();
@@ -81,30 +84,30 @@ fn a_topic_is_as_it_was_made_also_after_a_kill() {
         }
         check(client).await;
     });
-    let site = site.kill_and_restart();
-    site.run(check);
-    site.end();
+    let cluster = cluster.kill_and_restart();
+    cluster.run(check);
+    cluster.shut_down();
 }
 
 #[test]
-fn a_topic_of_which_nobody_heard_is_not_made_by_sending_to_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    site.run(async |client| {
+fn sending_does_not_create_an_unknown_topic_by_default() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]);
+    cluster.run(async |client| {
         let producer = client.producer("sender").build().await.unwrap();
         let error = producer.send(Message::new("nowhere", "x")).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::NotFound, "{error}");
         assert!(client.admin().topics("").await.unwrap().is_empty());
     });
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
-fn sending_creates_a_topic_where_the_brokers_want_that() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &["--auto-create-topics=true"]);
-    site.run(async |client| {
-        let limited = Client::builder(site.namesrv()).request_timeout(Duration::from_secs(2));
+fn sending_creates_a_topic_if_auto_creation_is_enabled() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &["--auto-create-topics=true"]);
+    cluster.run(async |client| {
+        let limited = Client::builder(cluster.namesrv()).request_timeout(Duration::from_secs(2));
         let consumer = limited.connect().await.unwrap();
         let reading = consumer.pull_consumer("").assign_topic("new", Filter::all()).build().await;
         if let Ok(mut reader) = reading {
@@ -112,17 +115,17 @@ fn sending_creates_a_topic_where_the_brokers_want_that() {
         }
         assert!(client.admin().topics("").await.unwrap().is_empty(), "consuming creates none");
         let send = async |n: u32| {
-            // Half of them share a client, and so a connection.
-            let own = Client::connect(site.namesrv()).await.unwrap();
-            let client = if n.is_multiple_of(2) { &own } else { &client };
+            // Half of the senders share a client, and so a connection.
+            let own_client = Client::connect(cluster.namesrv()).await.unwrap();
+            let client = if n.is_multiple_of(2) { &own_client } else { &client };
             let producer = client.producer("sender").build().await.unwrap();
             producer.send(Message::new("new", n.to_string())).await.unwrap().offset
         };
         futures_util::future::join_all((0..8).map(send)).await;
-        let made = client.admin().describe_topic("new").await.unwrap();
-        assert_eq!(made.len(), 1);
-        assert_eq!((made[0].read_queues, made[0].write_queues), (8, 8));
-        assert_eq!(made[0].message_type, MessageType::Unspecified);
+        let created = client.admin().describe_topic("new").await.unwrap();
+        assert_eq!(created.len(), 1);
+        assert_eq!((created[0].read_queues, created[0].write_queues), (8, 8));
+        assert_eq!(created[0].message_type, MessageType::Unspecified);
         let stored: usize = read_topic(&client, "new").await.values().map(Vec::len).sum();
         assert_eq!(stored, 8);
         let producer = client.producer("sender").build().await.unwrap();
@@ -132,15 +135,15 @@ fn sending_creates_a_topic_where_the_brokers_want_that() {
         let error = producer.send(Message::new("%DLQ%nobody", "x")).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::NotFound, "{error}");
     });
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
-fn sending_creates_no_topic_while_a_broker_is_away() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &["--auto-create-topics=true"]);
-    let other = site.broker_options("broker-b", &["--auto-create-topics=true"]).start();
-    site.run(async |client| {
+fn sending_creates_no_topic_while_a_broker_is_offline() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &["--auto-create-topics=true"]);
+    let other = cluster.broker_options("broker-b", &["--auto-create-topics=true"]).start();
+    cluster.run(async |client| {
         wait_for_brokers(&client, 2).await;
         other.kill();
         let admin = client.admin();
@@ -153,18 +156,18 @@ fn sending_creates_no_topic_while_a_broker_is_away() {
         admin.forget_broker("broker-b").await.unwrap();
         let _stored = producer.send(Message::new("new", "x")).await.unwrap();
     });
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
-fn a_running_producer_does_not_bring_back_a_deleted_topic() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &["--auto-create-topics=true"]);
-    site.run(async |client| {
+fn a_running_producer_does_not_recreate_a_deleted_topic() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &["--auto-create-topics=true"]);
+    cluster.run(async |client| {
         let producer = client.producer("sender").build().await.unwrap();
         let send = || producer.send(Message::new("orders", "x"));
         let _created = send().await.unwrap();
-        let operator = Client::connect(site.namesrv()).await.unwrap();
+        let operator = Client::connect(cluster.namesrv()).await.unwrap();
         let admin = operator.admin();
         admin.delete_topic("orders").await.unwrap();
         for _ in 0..3 {
@@ -175,104 +178,107 @@ fn a_running_producer_does_not_bring_back_a_deleted_topic() {
         admin.create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
         let _stored = send().await.unwrap();
         admin.delete_topic("orders").await.unwrap();
-        let starting = Client::connect(site.namesrv()).await.unwrap();
+        let starting = Client::connect(cluster.namesrv()).await.unwrap();
         let starting = starting.producer("sender").topic("orders").build().await.unwrap();
         assert_eq!(starting.queues("orders").await.unwrap().len(), 8, "it is a new topic");
         let _stored = send().await.unwrap();
     });
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
-fn permissions_of_a_topic_are_kept() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
+fn topic_permissions_are_enforced() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]);
     let spec = || TopicSpec::new("orders").queues(2);
-    let id = site.run(async |client| {
+    let id = cluster.run(async |client| {
         client.admin().create_topic(spec()).await.unwrap();
         let producer = client.producer("sender").build().await.unwrap();
-        let _stored = send_all(&producer, numbered("orders", 0..100)).await;
+        let _stored = send_all(&producer, numbered_messages("orders", 0..100)).await;
         client.admin().describe_topic("orders").await.unwrap()[0].id
     });
-    let mut wire = Wire::connect(site.broker().address(), 0).unwrap();
+    let mut wire = WireClient::connect(cluster.broker().address(), 0).unwrap();
     let target = (id, 0, shard_of_queue(id, 0, wire.shards));
-    let mut tried = |permission| {
-        site.run(async |client| {
+    let mut statuses_with = |permission| {
+        cluster.run(async |client| {
             client.admin().alter_topic(spec().permission(permission)).await.unwrap();
         });
-        let records = run(id, 0, &[b"100".to_vec()]);
+        let records = encode_records(id, 0, &[b"100".to_vec()]);
         wire.produce(target, &records, 1, produce::Flush::Sync).unwrap();
-        let written = wire.receive().unwrap().status;
+        let produce_status = wire.receive().unwrap().status;
         let fetched = wire.fetch_queues(id, target.2, &[(0, 0)], 0).unwrap().remove(&0).unwrap();
-        (written, fetched.status)
+        (produce_status, fetched.status)
     };
-    let (ok, not_read, not_written) = (Status::Ok, Status::NotReadable, Status::NotWritable);
-    assert_eq!(tried(Permission::Read), (not_written, ok));
-    assert_eq!(tried(Permission::Write), (ok, not_read));
-    assert_eq!(tried(Permission::None), (not_written, not_read));
-    assert_eq!(tried(Permission::ReadWrite), (ok, ok));
-    site.run(async |client| {
-        let all = sum(&numbers(&client, "orders").await);
+    let ok = Status::Ok;
+    let not_readable = Status::NotReadable;
+    let not_writable = Status::NotWritable;
+    assert_eq!(statuses_with(Permission::Read), (not_writable, ok));
+    assert_eq!(statuses_with(Permission::Write), (ok, not_readable));
+    assert_eq!(statuses_with(Permission::None), (not_writable, not_readable));
+    assert_eq!(statuses_with(Permission::ReadWrite), (ok, ok));
+    cluster.run(async |client| {
+        let all = all_numbers(&read_numbers(&client, "orders").await);
         assert_eq!(all, (0..=100).collect(), "all that was taken is there");
     });
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
 fn a_topic_shrinks_and_grows_and_loses_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]);
     let spec = |read, write| TopicSpec::new("orders").read_queues(read).write_queues(write);
-    let site = {
-        site.run(async |client| {
+    let cluster = {
+        cluster.run(async |client| {
             let admin = client.admin();
             admin.create_topic(spec(6, 6)).await.unwrap();
             let producer = client.producer("sender").build().await.unwrap();
-            // A producer that chooses itself may gather all in fewer batches than there are queues.
+            // Queues are chosen explicitly, because the producer might use fewer batches than there
+            // are queues.
             let queues = producer.queues("orders").await.unwrap();
-            let messages = numbered("orders", 0..600).zip(queues.iter().cycle());
+            let messages = numbered_messages("orders", 0..600).zip(queues.iter().cycle());
             let _stored = send_all(&producer, messages.map(|(m, q)| m.queue(q.clone()))).await;
-            assert_eq!(numbers(&client, "orders").await.len(), 6);
-            // Fewer are written, all are read.
+            assert_eq!(read_numbers(&client, "orders").await.len(), 6);
+            // Fewer write queues, while all queues stay readable.
             admin.alter_topic(spec(6, 2)).await.unwrap();
             let producer = client.producer("sender").build().await.unwrap();
-            let receipts = send_all(&producer, numbered("orders", 600..800)).await;
+            let receipts = send_all(&producer, numbered_messages("orders", 600..800)).await;
             assert!(receipts.iter().all(|receipt| receipt.queue.id < 2));
-            assert_eq!(sum(&numbers(&client, "orders").await), (0..800).collect());
+            assert_eq!(all_numbers(&read_numbers(&client, "orders").await), (0..800).collect());
             // Read queues are lowered last.
             let error = admin.alter_topic(spec(1, 2)).await.unwrap_err();
             assert!(error.to_string().contains("lowered last"), "{error}");
             admin.alter_topic(spec(2, 2)).await.unwrap();
-            assert_eq!(numbers(&client, "orders").await.len(), 2);
+            assert_eq!(read_numbers(&client, "orders").await.len(), 2);
         });
-        site.kill_and_restart()
+        cluster.kill_and_restart()
     };
-    site.run(async |client| {
-        assert_eq!(numbers(&client, "orders").await.len(), 2);
+    cluster.run(async |client| {
+        assert_eq!(read_numbers(&client, "orders").await.len(), 2);
         client.admin().alter_topic(spec(6, 6)).await.unwrap();
-        let before = numbers(&client, "orders").await;
-        assert_eq!(sum(&before), (0..800).collect(), "what was stored before is there");
+        let before = read_numbers(&client, "orders").await;
+        assert_eq!(all_numbers(&before), (0..800).collect(), "what was stored before is there");
         let producer = client.producer("sender").build().await.unwrap();
-        let _stored = send_all(&producer, numbered("orders", 800..1400)).await;
-        let after = numbers(&client, "orders").await;
-        assert_eq!(sum(&after), (0..1400).collect());
-        // Queues go on with the offset behind their last.
+        let _stored = send_all(&producer, numbered_messages("orders", 800..1400)).await;
+        let after = read_numbers(&client, "orders").await;
+        assert_eq!(all_numbers(&after), (0..1400).collect());
+        // Each queue continues after its last offset.
         assert!(before.iter().all(|(queue, numbers)| after[queue].starts_with(numbers)));
     });
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
 fn a_queue_is_strictly_in_order_with_offsets_from_0_without_a_gap() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]);
     let sent = 3000;
     let send = async |client: &Client, range: std::ops::Range<u64>| {
         let producer = client.producer("sender").build().await.unwrap();
         let queues = producer.queues("orders").await.unwrap();
-        let to = |message: Message, n: u64| message.queue(queues[n as usize % 4].clone());
-        let messages = range.clone().zip(numbered("orders", range));
-        let messages = messages.map(|(n, message)| (n, to(message, n)));
+        let with_queue = |message: Message, n: u64| message.queue(queues[n as usize % 4].clone());
+        let messages = range.clone().zip(numbered_messages("orders", range));
+        let messages = messages.map(|(n, message)| (n, with_queue(message, n)));
         let receipts = send_all(&producer, messages.map(|(_, message)| message)).await;
         let mut next: BTreeMap<u32, u64> = BTreeMap::new();
         for receipt in receipts {
@@ -282,96 +288,97 @@ fn a_queue_is_strictly_in_order_with_offsets_from_0_without_a_gap() {
         next
     };
     let check = async |client: &Client, end: u64| {
-        for (queue, numbers) in numbers(client, "orders").await {
+        for (queue, numbers) in read_numbers(client, "orders").await {
             let expected = (0..end).filter(|n| n % 4 == u64::from(queue));
             assert_eq!(numbers, expected.collect::<Vec<_>>(), "queue {queue}");
         }
     };
-    site.run(async |client| {
+    cluster.run(async |client| {
         client.admin().create_topic(TopicSpec::new("orders").queues(4)).await.unwrap();
         let ends = send(&client, 0..sent).await;
         assert_eq!(ends, (0..4).map(|queue| (queue, sent / 4)).collect());
         check(&client, sent).await;
     });
-    let site = site.kill_and_restart();
-    site.run(async |client| {
+    let cluster = cluster.kill_and_restart();
+    cluster.run(async |client| {
         check(&client, sent).await;
         let ends = send(&client, sent..2 * sent).await;
         assert_eq!(ends, (0..4).map(|queue| (queue, sent / 2)).collect());
         check(&client, 2 * sent).await;
     });
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
-fn a_topic_made_again_shows_nothing_of_the_one_before() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut site = Site::new(folder.path(), &[]);
+fn a_recreated_topic_has_no_messages_of_its_predecessor() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = TestCluster::new(dir.path(), &[]);
     let mut ids = BTreeSet::new();
-    for turn in 0..4u64 {
-        let id = site.run(async |client| {
+    for round in 0..4u64 {
+        let id = cluster.run(async |client| {
             let admin = client.admin();
             admin.create_topic(TopicSpec::new("orders").queues(3)).await.unwrap();
             let id = admin.describe_topic("orders").await.unwrap()[0].id;
-            assert!(bounds(&client, "orders").await.values().all(|bounds| *bounds == (0, 0)));
+            assert!(queue_bounds(&client, "orders").await.values().all(|bounds| *bounds == (0, 0)));
             let producer = client.producer("sender").build().await.unwrap();
-            let range = turn * 1000..turn * 1000 + 300;
-            let receipts = send_all(&producer, numbered("orders", range.clone())).await;
+            let range = round * 1000..round * 1000 + 300;
+            let receipts = send_all(&producer, numbered_messages("orders", range.clone())).await;
             let firsts = receipts.iter().filter(|receipt| receipt.offset == 0).count();
             let queues: BTreeSet<u32> = receipts.iter().map(|receipt| receipt.queue.id).collect();
             assert_eq!(firsts, queues.len(), "each queue begins with 0");
-            assert_eq!(sum(&numbers(&client, "orders").await), range.collect());
+            assert_eq!(all_numbers(&read_numbers(&client, "orders").await), range.collect());
             id
         });
         assert!(ids.insert(id), "the number {id} was given before");
-        // Made again before or behind a restart of either kind; the last stays.
-        match turn {
-            1 => site = site.kill_and_restart(),
-            2 => site = site.stop_and_restart(),
+        // The topic is deleted before or after a crash or clean restart. The last one is kept.
+        match round {
+            1 => cluster = cluster.kill_and_restart(),
+            2 => cluster = cluster.stop_and_restart(),
             _ => {}
         }
-        if turn < 3 {
-            site.run(async |client| client.admin().delete_topic("orders").await.unwrap());
+        if round < 3 {
+            cluster.run(async |client| client.admin().delete_topic("orders").await.unwrap());
         }
-        if turn == 0 {
-            site = site.kill_and_restart();
+        if round == 0 {
+            cluster = cluster.kill_and_restart();
         }
-        // Nobody gets at the old one by its number.
-        let mut wire = Wire::connect(site.broker().address(), 0).unwrap();
-        for old in ids.iter().filter(|old| turn < 3 || **old != id) {
+        // A deleted topic cannot be reached by its id.
+        let mut wire = WireClient::connect(cluster.broker().address(), 0).unwrap();
+        for old in ids.iter().filter(|old| round < 3 || **old != id) {
             let shard = shard_of_queue(*old, 0, wire.shards);
             let found = wire.fetch_queues(*old, shard, &[(0, 0)], 0).unwrap().remove(&0).unwrap();
             assert_eq!((found.status, found.bodies.len()), (Status::UnknownTopic, 0));
-            let records = run(*old, 0, &[b"x".to_vec()]);
+            let records = encode_records(*old, 0, &[b"x".to_vec()]);
             wire.produce((*old, 0, shard), &records, 1, produce::Flush::Sync).unwrap();
             assert_eq!(wire.receive().unwrap().status, Status::UnknownTopic);
         }
     }
-    site.run(async |client| {
-        let all = sum(&numbers(&client, "orders").await);
+    cluster.run(async |client| {
+        let all = all_numbers(&read_numbers(&client, "orders").await);
         assert_eq!(all, (3000..3300).collect());
     });
-    site.end();
+    cluster.shut_down();
 }
 
-/// `docs/internals/guarantees.md`, "write permission": taken from one broker, which producers avoid then.
+/// `docs/internals/guarantees.md`, "write permission": revoked on one broker, which producers then
+/// avoid.
 #[test]
 fn a_broker_without_write_permission_is_avoided_and_stays_readable() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::of(folder.path(), &["broker-a", "broker-b"], &[]);
-    site.run(async |client| {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::from_brokers(dir.path(), &["broker-a", "broker-b"], &[]);
+    cluster.run(async |client| {
         let admin = client.admin();
         let spec = || TopicSpec::new("orders").queues(2);
         admin.create_topic(spec()).await.unwrap();
         let producer = client.producer("sender").build().await.unwrap();
         let count = async |n: u64| -> BTreeMap<String, u64> {
             let mut count = BTreeMap::new();
-            for receipt in send_all(&producer, numbered("orders", n..n + 200)).await {
+            for receipt in send_all(&producer, numbered_messages("orders", n..n + 200)).await {
                 *count.entry(receipt.broker().to_owned()).or_default() += 1;
             }
             count
         };
-        // A batch goes to one queue, and a broker that answered late is avoided for seconds.
+        // A batch goes to one queue, and a broker that responded slowly is avoided for seconds.
         let mut used = BTreeSet::new();
         until_ok("both brokers are used", async || {
             used.extend(count(0).await.into_keys());
@@ -379,41 +386,42 @@ fn a_broker_without_write_permission_is_avoided_and_stays_readable() {
         })
         .await;
         admin.alter_topic(spec().permission(Permission::Read).on_broker("broker-a")).await.unwrap();
-        // A producer that is there learns of it by the change of the route: nothing fails meanwhile.
-        let mut of_a = 1;
+        // A running producer learns of the change from the route update, and no send fails
+        // meanwhile.
+        let mut sent_to_a = 1;
         for n in 1..50 {
-            of_a = count(n * 200).await.get("broker-a").copied().unwrap_or(0);
-            if of_a == 0 {
+            sent_to_a = count(n * 200).await.get("broker-a").copied().unwrap_or(0);
+            if sent_to_a == 0 {
                 break;
             }
         }
-        assert_eq!(of_a, 0, "it is avoided");
-        let queues: Vec<(Queue, u64)> = bounds(&client, "orders")
+        assert_eq!(sent_to_a, 0, "it is avoided");
+        let queues: Vec<(Queue, u64)> = queue_bounds(&client, "orders")
             .await
             .into_iter()
             .filter(|(queue, _)| &*queue.broker == "broker-a")
             .map(|(queue, (_, end))| (queue, end))
             .collect();
-        let there: u64 = queues.iter().map(|(_, end)| end).sum();
+        let stored_on_a: u64 = queues.iter().map(|(_, end)| end).sum();
         let read = read_queues(&client, queues).await;
-        assert_eq!(read.values().map(Vec::len).sum::<usize>() as u64, there);
+        assert_eq!(read.values().map(Vec::len).sum::<usize>() as u64, stored_on_a);
         admin.alter_topic(spec().on_broker("broker-a")).await.unwrap();
-        // A broker that answered late is avoided for seconds, whatever the route says.
+        // A broker that responded slowly is avoided for seconds, whatever the route says.
         until("it is used again", async || count(10_000).await.contains_key("broker-a")).await;
     });
-    site.end();
+    cluster.shut_down();
 }
 
-/// As RocketMQ's proxy has it: see the table at `MessageType`.
+/// Matches RocketMQ's proxy: see the table at `MessageType`.
 #[test]
-fn a_topic_takes_messages_of_its_type_only() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    site.run(async |client| {
+fn a_topic_accepts_messages_of_its_type_only() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]);
+    cluster.run(async |client| {
         let producer = client.producer("sender").build().await.unwrap();
         let hour = Duration::from_secs(3600);
-        // Plain, with a message group, delayed, both.
-        for (message_type, takes) in [
+        // The columns are messages that are plain, have a message group, are delayed, or both.
+        for (message_type, accepts) in [
             (MessageType::Unspecified, [true, true, true, true]),
             (MessageType::Normal, [true, true, false, false]),
             (MessageType::Fifo, [false, true, false, false]),
@@ -426,13 +434,13 @@ fn a_topic_takes_messages_of_its_type_only() {
             let plain = || Message::new(name.as_str(), "x");
             let delayed = || plain().deliver_after(hour);
             let messages = [plain(), plain().group("g"), delayed(), delayed().group("g")];
-            for (number, (message, is_taken)) in messages.into_iter().zip(takes).enumerate() {
+            for (number, (message, is_accepted)) in messages.into_iter().zip(accepts).enumerate() {
                 let sent = producer.send(message).await;
                 let Err(error) = sent else {
-                    assert!(is_taken, "{message_type} took number {number}");
+                    assert!(is_accepted, "{message_type} took number {number}");
                     continue;
                 };
-                assert!(!is_taken, "{message_type}, number {number}: {error}");
+                assert!(!is_accepted, "{message_type}, number {number}: {error}");
                 assert_eq!(error.kind(), ErrorKind::Invalid);
                 assert_eq!(error.status(), Some(Status::WrongMessageType));
                 let text = format!("topic {name} is of type {message_type}: its messages");
@@ -441,17 +449,19 @@ fn a_topic_takes_messages_of_its_type_only() {
         }
         producer.close(Duration::from_secs(10)).await.unwrap();
     });
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
 fn concurrent_creations_stay_within_the_limits() {
-    let folder = tempfile::tempdir().unwrap();
-    Site::of(folder.path(), &["a"], &["--max-topics=3", "--max-groups=3"]).run(async |client| {
-        let admin = client.admin();
-        let names = || (0..20).map(|number| format!("name-{number}"));
-        let topics = join_all(names().map(|it| admin.create_topic(TopicSpec::new(it)))).await;
-        let groups = join_all(names().map(|it| admin.create_group(GroupSpec::new(it)))).await;
-        assert_eq!((topics.iter().flatten().count(), groups.iter().flatten().count()), (3, 3));
-    });
+    let dir = tempfile::tempdir().unwrap();
+    TestCluster::from_brokers(dir.path(), &["a"], &["--max-topics=3", "--max-groups=3"]).run(
+        async |client| {
+            let admin = client.admin();
+            let names = || (0..20).map(|number| format!("name-{number}"));
+            let topics = join_all(names().map(|it| admin.create_topic(TopicSpec::new(it)))).await;
+            let groups = join_all(names().map(|it| admin.create_group(GroupSpec::new(it)))).await;
+            assert_eq!((topics.iter().flatten().count(), groups.iter().flatten().count()), (3, 3));
+        },
+    );
 }

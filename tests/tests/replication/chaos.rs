@@ -1,49 +1,55 @@
-//! Seeded rounds of faults on a replica set of real processes, and the judge of those rounds.
+//! Seeded rounds of faults on a replica set of real processes, and tests of the checker that
+//! verifies those rounds.
 //!
 //! `RINGMQ_CHAOS_SEED` is the first seed, and `RINGMQ_CHAOS_ROUNDS` the number of rounds. Each seed
 //! has three. `cargo xtask prove` reads the lines that begin with `chaos:`.
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq_tests::chaos::judge::{ByKind, Kind, Sighting, Verdict, judge};
-use ringmq_tests::chaos::plan::{self, Damage, Fault, Mix};
+use ringmq_tests::chaos::oracle::{
+    ChaosFindings, ObservedMessage, PerTrafficKind, TrafficKind, check_guarantees,
+};
+use ringmq_tests::chaos::plan::{self, ChaosFault, DirectoryCorruption, FaultMix};
 use ringmq_tests::chaos::{ROUNDS_PER_SEED, run};
-use ringmq_tests::replica_set::Server;
-use ringmq_tests::{rounds, say};
+use ringmq_tests::replica_set::ServerId;
+use ringmq_tests::{print_uncaptured, rounds};
 use std::collections::BTreeSet;
 use std::mem::discriminant;
 
-/// Its first round has the worst case: a replica is rolled back, all servers crash, and that replica
-/// returns long before the others.
+/// This seed's first round has the worst case: a replica is rolled back, all servers crash, and
+/// that replica returns long before the others.
 const FIRST_SEED: u64 = 20;
 
-fn run_seeds(test: &str, mix: Mix, count: u64) {
+fn run_seeds(test: &str, mix: FaultMix, count: u64) {
     let first =
         std::env::var("RINGMQ_CHAOS_SEED").map_or(FIRST_SEED, |seed| seed.parse::<u64>().unwrap());
-    let (mut played, mut failed, mut acknowledged, mut found) = (0, 0, 0, [0; 5]);
-    for (seed, before) in (first..).zip((0..count).step_by(ROUNDS_PER_SEED as usize)) {
-        let count = ROUNDS_PER_SEED.min(count - before);
+    let mut rounds_run = 0;
+    let mut failed = 0;
+    let mut acknowledged = 0;
+    let mut found = [0; 5];
+    for (seed, rounds_done) in (first..).zip((0..count).step_by(ROUNDS_PER_SEED as usize)) {
+        let count = ROUNDS_PER_SEED.min(count - rounds_done);
         eprintln!("[test] seed {seed}");
-        let folder = tempfile::tempdir().unwrap();
-        let outcome = run(folder.path(), mix, seed, count, &mut |_, _| {});
-        played += outcome.rounds;
+        let dir = tempfile::tempdir().unwrap();
+        let outcome = run(dir.path(), mix, seed, count, &mut |_, _| {});
+        rounds_run += outcome.rounds;
         acknowledged += outcome.verdict.acknowledged;
         for (sum, (_, messages)) in found.iter_mut().zip(outcome.verdict.findings()) {
             *sum += messages.len();
         }
         if let Some(failure) = outcome.failure {
             failed += 1;
-            say(format_args!(
+            print_uncaptured(format_args!(
                 "chaos: seed {seed}: {failure}\n  replay: RINGMQ_CHAOS_SEED={seed} \
                  RINGMQ_CHAOS_ROUNDS={count} cargo test --workspace --test live {test}"
             ));
         }
     }
-    let names = Verdict::default().findings().map(|(name, _)| name);
+    let names = ChaosFindings::default().findings().map(|(name, _)| name);
     let found: Vec<_> =
         found.iter().zip(names).map(|(sum, name)| format!("{sum} {name}")).collect();
-    say(format_args!(
-        "chaos: {played} rounds, {acknowledged} acknowledged, {}; {failed} seeds failed, of \
+    print_uncaptured(format_args!(
+        "chaos: {rounds_run} rounds, {acknowledged} acknowledged, {}; {failed} seeds failed, of \
          those from {first} on ({mix:?})",
         found.join(", ")
     ));
@@ -54,73 +60,86 @@ fn run_seeds(test: &str, mix: Mix, count: u64) {
 #[test]
 fn one_bad_replica_and_any_crash_lose_nothing() {
     let count = rounds("RINGMQ_CHAOS_ROUNDS", 2, 200);
-    run_seeds("one_bad_replica_and_any_crash_lose_nothing", Mix::DamageAndCrash, count);
+    run_seeds("one_bad_replica_and_any_crash_lose_nothing", FaultMix::CorruptionAndCrash, count);
 }
 
 /// promise: ack-is-durable
 #[test]
 fn pairs_of_faults_lose_nothing() {
-    run_seeds("pairs_of_faults_lose_nothing", Mix::Pairs, rounds("RINGMQ_CHAOS_ROUNDS", 1, 60));
+    run_seeds(
+        "pairs_of_faults_lose_nothing",
+        FaultMix::Pairs,
+        rounds("RINGMQ_CHAOS_ROUNDS", 1, 60),
+    );
 }
 
 #[test]
-fn a_seed_fixes_its_rounds_and_every_server_returns() {
+fn a_seed_determines_its_rounds_and_every_server_returns() {
     let mut pairs = std::collections::HashSet::new();
     for seed in 0..100 {
-        let all = plan::rounds(Mix::Pairs, seed, ROUNDS_PER_SEED);
-        assert_eq!(all[..2], plan::rounds(Mix::Pairs, seed, 2));
+        let all = plan::plan_rounds(FaultMix::Pairs, seed, ROUNDS_PER_SEED);
+        assert_eq!(all[..2], plan::plan_rounds(FaultMix::Pairs, seed, 2));
         for round in all {
             pairs.insert(round.faults.each_ref().map(discriminant));
-            for server in Server::ALL {
-                let is_paused = round.faults.contains(&Fault::Pause(server));
-                let is_away = is_paused || round.killed().contains(&server);
-                let returns = round.returns.iter().filter(|(it, _)| *it == server).count();
-                assert_eq!(returns, usize::from(is_away), "{server} in {round}");
+            for server in ServerId::ALL {
+                let is_paused = round.faults.contains(&ChaosFault::Pause(server));
+                let is_offline = is_paused || round.killed_servers().contains(&server);
+                let returns = round.recoveries.iter().filter(|(it, _)| *it == server).count();
+                assert_eq!(returns, usize::from(is_offline), "{server} in {round}");
             }
         }
     }
     assert_eq!(pairs.len(), 6 * 5, "each kind of fault meets each other kind");
-    let worst = plan::rounds(Mix::DamageAndCrash, FIRST_SEED, 1).remove(0);
-    assert!(matches!(worst.damage(), Some((_, Damage::RollBack { .. }))), "{worst}");
-    assert_eq!(worst.killed(), Server::ALL);
+    let worst = plan::plan_rounds(FaultMix::CorruptionAndCrash, FIRST_SEED, 1).remove(0);
+    assert!(
+        matches!(worst.corruption(), Some((_, DirectoryCorruption::RollBack { .. }))),
+        "{worst}"
+    );
+    assert_eq!(worst.killed_servers(), ServerId::ALL);
 }
 
 /// The verdict on one kind of traffic, of which 0, 3 and 6 were acknowledged: these are in one
 /// message group, and their transactions succeed.
-fn verdict(kind: Kind, stored: &[u64], delivered: &[u64], early: Option<u64>) -> Verdict {
+fn verdict(
+    kind: TrafficKind,
+    stored: &[u64],
+    delivered: &[u64],
+    early: Option<u64>,
+) -> ChaosFindings {
     let seen = |numbers: &[u64]| {
         let sighting =
-            |number: &u64| Sighting { number: *number, is_early: early == Some(*number) };
-        let mut all = ByKind::<Vec<Sighting>>::default();
+            |number: &u64| ObservedMessage { number: *number, is_early: early == Some(*number) };
+        let mut all = PerTrafficKind::<Vec<ObservedMessage>>::default();
         all[kind as usize] = numbers.iter().map(sighting).collect();
         all
     };
-    let mut owed = ByKind::<BTreeSet<u64>>::default();
-    owed[kind as usize] = BTreeSet::from([0, 3, 6]);
-    judge(&owed, &seen(stored), &seen(delivered))
+    let mut acknowledged = PerTrafficKind::<BTreeSet<u64>>::default();
+    acknowledged[kind as usize] = BTreeSet::from([0, 3, 6]);
+    check_guarantees(&acknowledged, &seen(stored), &seen(delivered))
 }
 
 #[test]
-fn the_judge_finds_each_broken_promise_and_allows_duplicates() {
-    let (all, clean) = ([0, 3, 6], || Verdict { acknowledged: 3, ..Verdict::default() });
-    for kind in Kind::ALL {
+fn the_checker_finds_each_violated_guarantee_and_allows_duplicates() {
+    let all = [0, 3, 6];
+    let clean = || ChaosFindings { acknowledged: 3, ..ChaosFindings::default() };
+    for kind in TrafficKind::ALL {
         // The sends of 9 and 12 failed, and 2 is in another message group.
         assert_eq!(verdict(kind, &[0, 3, 0, 6, 12, 9, 2], &[0, 3, 6, 3, 6], None), clean());
         assert_eq!(
             verdict(kind, &[0, 6], &all, None),
-            Verdict { lost: vec![(kind, 3)], ..clean() }
+            ChaosFindings { lost: vec![(kind, 3)], ..clean() }
         );
         let skipped = vec![(kind, 6)];
-        assert_eq!(verdict(kind, &all, &[0, 3], None), Verdict { skipped, ..clean() });
+        assert_eq!(verdict(kind, &all, &[0, 3], None), ChaosFindings { skipped, ..clean() });
     }
-    let early = Verdict { early: vec![(Kind::Delayed, 9)], ..clean() };
-    assert_eq!(verdict(Kind::Delayed, &[0, 3, 6, 9], &all, Some(9)), early);
-    assert_eq!(verdict(Kind::Delayed, &all, &[0, 3, 6, 9], Some(9)), early);
-    let swapped = Verdict { out_of_order: vec![(Kind::Ordered, 3)], ..clean() };
-    assert_eq!(verdict(Kind::Ordered, &[0, 6, 3], &all, None), swapped);
-    assert_eq!(verdict(Kind::Ordered, &all, &[0, 6, 3, 6], None), swapped);
-    assert!(verdict(Kind::Plain, &all, &[0, 6, 3], None).is_clean());
-    let uncommitted = verdict(Kind::Transactional, &[0, 1, 3, 4, 6], &all, None);
+    let early = ChaosFindings { early: vec![(TrafficKind::Delayed, 9)], ..clean() };
+    assert_eq!(verdict(TrafficKind::Delayed, &[0, 3, 6, 9], &all, Some(9)), early);
+    assert_eq!(verdict(TrafficKind::Delayed, &all, &[0, 3, 6, 9], Some(9)), early);
+    let swapped = ChaosFindings { out_of_order: vec![(TrafficKind::Ordered, 3)], ..clean() };
+    assert_eq!(verdict(TrafficKind::Ordered, &[0, 6, 3], &all, None), swapped);
+    assert_eq!(verdict(TrafficKind::Ordered, &all, &[0, 6, 3, 6], None), swapped);
+    assert!(verdict(TrafficKind::Plain, &all, &[0, 6, 3], None).is_clean());
+    let uncommitted = verdict(TrafficKind::Transactional, &[0, 1, 3, 4, 6], &all, None);
     assert!(!uncommitted.is_clean());
     assert_eq!(
         uncommitted.describe(),

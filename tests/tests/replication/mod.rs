@@ -3,7 +3,7 @@
 mod candidates;
 mod chaos;
 mod corruption;
-mod promoted;
+mod promotion;
 pub(crate) mod replicas;
 mod restored;
 mod settings;

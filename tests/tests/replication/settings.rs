@@ -1,26 +1,27 @@
 //! Dynamic settings and retention belong to a replica set: a failover deletes nothing.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::replication::replicas::{SET, TOPIC, in_sync};
+use crate::replication::replicas::{SET, TOPIC, wait_until_in_sync};
 use ringmq::{Client, Message, TopicSpec};
 use ringmq_tests::server::{BrokerOptions, binary};
-use ringmq_tests::site::{Site, bounds, send_all, wait_for_topic};
+use ringmq_tests::test_cluster::{TestCluster, queue_bounds, send_all, wait_for_topic};
 use ringmq_tests::wait::{until, until_ok};
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-/// It has a short retention of its own, so it shows that retention has run.
-const WITNESS: &str = "witness";
-/// Of 4 000 bytes each: longer ones would be compressed.
+/// A topic with its own short retention, which shows that retention has run.
+const CANARY_TOPIC: &str = "witness";
+/// Messages per topic. Each has 4 000 bytes, since longer ones would be compressed.
 const MESSAGES: u64 = 1200;
 
-/// A master and a slave with these configuration files, and these overrides from 0.2.0.
-fn replica_set(folder: &Path, files: [&str; 2], overrides: Option<&str>) -> Site {
-    let mut set = Site::empty(folder, &["names"]);
+/// Starts a master and a slave with these configuration files, and these overrides from 0.2.0.
+fn start_with_config_files(dir: &Path, files: [&str; 2], overrides: Option<&str>) -> TestCluster {
+    let mut set = TestCluster::without_brokers(dir, &["names"]);
     for ((id, role), text) in [("0", "async_master"), ("1", "slave")].into_iter().zip(files) {
-        let (data_dir, file) = (folder.join(id), folder.join(format!("{id}.toml")));
+        let data_dir = dir.join(id);
+        let file = dir.join(format!("{id}.toml"));
         fs::write(&file, text).unwrap();
         if let Some(overrides) = overrides {
             fs::create_dir(&data_dir).unwrap();
@@ -28,21 +29,21 @@ fn replica_set(folder: &Path, files: [&str; 2], overrides: Option<&str>) -> Site
         }
         let small = ["--segment-bytes=1 MiB", "--unit-bytes=256 KiB", "--replica-silence=10 s"];
         let options = BrokerOptions { data_dir, cores: 2, ..set.broker_options(SET, &small) };
-        let options = options.with("--role", role).with("--broker-id", id);
-        set.add_broker(options.with("--config", file.to_str().unwrap()));
+        let options = options.with_flag("--role", role).with_flag("--broker-id", id);
+        set.add_broker(options.with_flag("--config", file.to_str().unwrap()));
     }
-    set.run(async |client| in_sync(&client).await);
-    set.keeping_ports()
+    set.run(async |client| wait_until_in_sync(&client).await);
+    set.with_fixed_ports()
 }
 
-fn config_set(set: &Site, setting: &str) -> Output {
+fn config_set(set: &TestCluster, setting: &str) -> Output {
     let mut command = Command::new(binary("ringmq"));
     command.args(["config", "set", SET, setting, "--yes", "--timeout", "30s", "--namesrv"]);
     command.arg(set.namesrv()).output().unwrap()
 }
 
 /// Value of a setting on the broker that the name servers list with this id.
-async fn value(client: &Client, id: u32, key: &str) -> String {
+async fn setting_value(client: &Client, id: u32, key: &str) -> String {
     let report = until_ok("the broker reports", async || {
         let brokers = client.admin().brokers().await.map_err(|error| error.to_string())?;
         let broker = brokers.iter().find(|broker| broker.broker_id == id).ok_or("not listed")?;
@@ -51,7 +52,7 @@ async fn value(client: &Client, id: u32, key: &str) -> String {
     report.await.settings.into_iter().find(|setting| setting.key == key).unwrap().value
 }
 
-fn needs_0_3(set: &Site, number: usize) -> bool {
+fn requires_release_0_3(set: &TestCluster, number: usize) -> bool {
     let identity = fs::read_to_string(set.options[number].data_dir.join("ringmq.toml")).unwrap();
     let is_raised = identity.starts_with("format = 2\noldest_release = \"0.3.0\"\n");
     assert!(is_raised || identity.starts_with("format = 1\ncluster"), "{identity}");
@@ -59,52 +60,65 @@ fn needs_0_3(set: &Site, number: usize) -> bool {
 }
 
 /// Fills segments on both shards.
-async fn fill(client: &Client, topic: TopicSpec, name: &str) {
+async fn create_and_fill_topic(client: &Client, topic: TopicSpec, name: &str) {
     client.admin().create_topic(topic.queues(2)).await.unwrap();
     let producer = client.producer("p").build().await.unwrap();
     send_all(&producer, (0..MESSAGES).map(|_| Message::new(name, vec![7; 4000]))).await;
 }
 
-fn replace_disk_of_slave(set: &mut Site) {
+fn replace_disk_of_slave(set: &mut TestCluster) {
     fs::remove_dir_all(&set.options[1].data_dir).unwrap();
     set.start(1);
-    set.run(async |client| in_sync(&client).await);
+    set.run(async |client| wait_until_in_sync(&client).await);
 }
 
 /// Stores messages, fails over, and checks that the new master's retention leaves them.
-fn a_failover_deletes_nothing(set: &mut Site) {
+fn assert_failover_deletes_nothing(set: &mut TestCluster) {
     set.run(async |client| {
-        fill(&client, TopicSpec::new(TOPIC), TOPIC).await;
-        in_sync(&client).await;
+        create_and_fill_topic(&client, TopicSpec::new(TOPIC), TOPIC).await;
+        wait_until_in_sync(&client).await;
     });
     set.kill(0);
     set.run(async |client| {
         client.admin().promote(SET, Some(1), true).await.unwrap();
         wait_for_topic(&client, TOPIC).await;
-        fill(&client, TopicSpec::new(WITNESS).retention(Duration::from_secs(1)), WITNESS).await;
-        let has_run = async || bounds(&client, WITNESS).await.values().all(|(min, _)| *min > 0);
+        create_and_fill_topic(
+            &client,
+            TopicSpec::new(CANARY_TOPIC).retention(Duration::from_secs(1)),
+            CANARY_TOPIC,
+        )
+        .await;
+        let has_run =
+            async || queue_bounds(&client, CANARY_TOPIC).await.values().all(|(min, _)| *min > 0);
         until("retention runs on both shards", has_run).await;
-        let left = bounds(&client, TOPIC).await;
-        assert_eq!(left.values().map(|(min, max)| max - min).sum::<u64>(), MESSAGES, "{left:?}");
+        let remaining = queue_bounds(&client, TOPIC).await;
+        assert_eq!(
+            remaining.values().map(|(min, max)| max - min).sum::<u64>(),
+            MESSAGES,
+            "{remaining:?}"
+        );
     });
 }
 
 #[test]
-fn a_change_holds_on_a_replica_that_was_offline_and_got_a_new_disk() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut set = replica_set(folder.path(), ["retention = \"1s\""; 2], None);
-    assert!(!needs_0_3(&set, 0) && !needs_0_3(&set, 1), "an upgrade can be rolled back");
+fn a_change_reaches_a_replica_that_was_offline_and_got_a_new_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut set = start_with_config_files(dir.path(), ["retention = \"1s\""; 2], None);
+    assert!(
+        !requires_release_0_3(&set, 0) && !requires_release_0_3(&set, 1),
+        "an upgrade can be rolled back"
+    );
     assert!(config_set(&set, "max_topics=77").status.success());
-    assert_eq!(set.run(async |client| value(&client, 2, "max_topics").await), "77");
-    assert!(needs_0_3(&set, 0) && needs_0_3(&set, 1));
+    assert_eq!(set.run(async |client| setting_value(&client, 2, "max_topics").await), "77");
+    assert!(requires_release_0_3(&set, 0) && requires_release_0_3(&set, 1));
 
     set.stop(1);
     assert!(config_set(&set, "retention=30d").status.success());
     replace_disk_of_slave(&mut set);
-    assert!(needs_0_3(&set, 1));
-    a_failover_deletes_nothing(&mut set);
+    assert!(requires_release_0_3(&set, 1));
+    assert_failover_deletes_nothing(&mut set);
 
-    // The log has the settings, whatever becomes of their file.
+    // The settings are in the log, so they survive the loss of their file.
     set.stop(1);
     fs::remove_file(set.options[1].data_dir.join("config-set.toml")).unwrap();
     set.start(1);
@@ -112,45 +126,48 @@ fn a_change_holds_on_a_replica_that_was_offline_and_got_a_new_disk() {
         if client.admin().brokers().await.unwrap()[0].broker_id != 0 {
             client.admin().promote(SET, Some(1), true).await.unwrap();
         }
-        assert_eq!(value(&client, 0, "retention").await, "30d");
+        assert_eq!(setting_value(&client, 0, "retention").await, "30d");
     });
     assert!(config_set(&set, "max_topics=default").status.success());
     set.start(0);
     set.run(async |client| {
-        let has_heard = async || value(&client, 1, "max_topics").await == "100000";
-        until("the former master learns of the change", has_heard).await;
+        let has_applied = async || setting_value(&client, 1, "max_topics").await == "100000";
+        until("the former master learns of the change", has_applied).await;
     });
 }
 
 #[test]
 fn a_slave_whose_file_retains_less_deletes_nothing_as_master() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let short = "retention = \"1s\"\nretention_bytes = \"64 KiB\"\nkeep_deleted_keys = \"1s\"";
-    let mut set = replica_set(folder.path(), ["retention = \"30d\"", short], None);
-    a_failover_deletes_nothing(&mut set);
-    assert_eq!(set.run(async |client| value(&client, 0, "keep_deleted_keys").await), "1d");
+    let mut set = start_with_config_files(dir.path(), ["retention = \"30d\"", short], None);
+    assert_failover_deletes_nothing(&mut set);
+    assert_eq!(set.run(async |client| setting_value(&client, 0, "keep_deleted_keys").await), "1d");
     assert!(config_set(&set, "retention=1s").status.success());
     set.run(async |client| {
-        let expires = async || bounds(&client, TOPIC).await.values().all(|(min, _)| *min > 0);
+        let expires = async || queue_bounds(&client, TOPIC).await.values().all(|(min, _)| *min > 0);
         until("an operator can still shorten it", expires).await;
     });
 }
 
 #[test]
 fn overrides_from_0_2_0_reach_a_new_disk() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let overrides = Some("retention = \"30d\"\n");
-    let mut set = replica_set(folder.path(), ["retention = \"1s\""; 2], overrides);
-    assert!(!needs_0_3(&set, 0) && !needs_0_3(&set, 1), "an upgrade can be rolled back");
+    let mut set = start_with_config_files(dir.path(), ["retention = \"1s\""; 2], overrides);
+    assert!(
+        !requires_release_0_3(&set, 0) && !requires_release_0_3(&set, 1),
+        "an upgrade can be rolled back"
+    );
     set.stop(1);
     replace_disk_of_slave(&mut set);
-    a_failover_deletes_nothing(&mut set);
+    assert_failover_deletes_nothing(&mut set);
 }
 
 #[test]
 fn without_a_master_nothing_is_changed() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut set = replica_set(folder.path(), [""; 2], None);
+    let dir = tempfile::tempdir().unwrap();
+    let mut set = start_with_config_files(dir.path(), [""; 2], None);
     set.stop(0);
     assert_eq!(config_set(&set, "retention=30d").status.code(), Some(1));
     assert!(!set.options[1].data_dir.join("config-set.toml").exists());

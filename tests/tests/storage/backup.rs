@@ -1,10 +1,10 @@
-//! `ringmq log` beside a broker that writes, punches holes and retires segments: it finds no damage where there is
-//! none, and a copy opens as the data directory of another broker.
+//! `ringmq log` beside a broker that writes, punches holes and retires segments: it reports no
+//! false corruption, and a copy opens as the data directory of another broker.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, Message, TopicSpec};
 use ringmq_tests::server::binary;
-use ringmq_tests::site::{Site, read_topic, send_all};
+use ringmq_tests::test_cluster::{TestCluster, read_topic, send_all};
 use ringmq_tests::wait::eventually;
 use std::path::Path;
 use std::process::Command;
@@ -14,75 +14,88 @@ use std::time::Duration;
 const FLAGS: &[&str] =
     &["--snapshot-bytes=256 KiB", "--snapshot-pause=50ms", "--hole-bytes-min=64 KiB"];
 
-/// Runs a verb on files; its JSON document, and whether it found everything well.
-fn log(arguments: &[&Path]) -> (serde_json::Value, bool) {
+/// Runs a `ringmq log` subcommand. Returns its JSON output, and whether it succeeded.
+fn run_log_command(arguments: &[&Path]) -> (serde_json::Value, bool) {
     let mut command = Command::new(binary("ringmq"));
     let output = command.arg("log").args(arguments).args(["-o", "json"]).output().unwrap();
-    let told = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     let document = serde_json::from_slice(&output.stdout);
-    (document.unwrap_or_else(|_| panic!("{arguments:?}: {told}")), output.status.success())
+    (document.unwrap_or_else(|_| panic!("{arguments:?}: {stderr}")), output.status.success())
 }
 
-/// Sends much that expires soon, and between that some messages that stay; says how many of these are stored.
-async fn load(client: &Client, kept: &AtomicU64, keeps: &AtomicBool, ends: &AtomicBool) {
+/// Sends many short-lived messages and, while `sends_retained` is set, some long-lived ones, which
+/// it counts in `retained`.
+async fn generate_load(
+    client: &Client,
+    retained: &AtomicU64,
+    sends_retained: &AtomicBool,
+    should_stop: &AtomicBool,
+) {
     let producer = client.producer("load").build().await.unwrap();
-    while !ends.load(Ordering::SeqCst) {
+    while !should_stop.load(Ordering::SeqCst) {
         send_all(&producer, (0..100).map(|_| Message::new("short", vec![7; 4000]))).await;
-        if keeps.load(Ordering::SeqCst) {
-            let numbers = kept.load(Ordering::SeqCst)..;
+        if sends_retained.load(Ordering::SeqCst) {
+            let numbers = retained.load(Ordering::SeqCst)..;
             let message = |n: u64| Message::new("long", n.to_string());
             send_all(&producer, numbers.take(5).map(message)).await;
-            kept.fetch_add(5, Ordering::SeqCst);
+            retained.fetch_add(5, Ordering::SeqCst);
         }
     }
 }
 
 #[test]
-fn a_log_in_use_is_checked_and_copied_without_false_damage() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), FLAGS);
-    let data = folder.path().join("data");
-    let copy = folder.path().join("backup/data");
-    let (kept, keeps, ends) = (AtomicU64::new(0), AtomicBool::new(false), AtomicBool::new(false));
-    site.run(async |client| {
+fn a_log_in_use_is_verified_and_copied_without_false_corruption() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), FLAGS);
+    let data = dir.path().join("data");
+    let copy = dir.path().join("backup/data");
+    let retained = AtomicU64::new(0);
+    let sends_retained = AtomicBool::new(false);
+    let should_stop = AtomicBool::new(false);
+    cluster.run(async |client| {
         let short = TopicSpec::new("short").queues(2).retention(Duration::from_millis(300));
         client.admin().create_topic(short).await.unwrap();
         client.admin().create_topic(TopicSpec::new("long").queues(1)).await.unwrap();
     });
     let stored = std::thread::scope(|scope| {
-        scope.spawn(|| site.run(async |client| load(&client, &kept, &keeps, &ends).await));
-        let metric = |name: &str| site.broker().metric(name);
+        scope.spawn(|| {
+            cluster.run(async |client| {
+                generate_load(&client, &retained, &sends_retained, &should_stop).await
+            })
+        });
+        let metric = |name: &str| cluster.broker().metric(name);
         eventually("segments go", || metric("ringmq_segments_retired_total") > 0.0);
-        keeps.store(true, Ordering::SeqCst);
+        sends_retained.store(true, Ordering::SeqCst);
         eventually("holes are made", || metric("ringmq_punched_bytes_total") > 0.0);
         for _ in 0..5 {
-            let (verified, is_well) = log(&["verify".as_ref(), &data]);
-            assert!(is_well && verified["verify"]["in_use"] == true, "{verified}");
+            let (verified, is_ok) = run_log_command(&["verify".as_ref(), &data]);
+            assert!(is_ok && verified["verify"]["in_use"] == true, "{verified}");
         }
-        let stored = kept.load(Ordering::SeqCst);
+        let stored = retained.load(Ordering::SeqCst);
         let mut set = Command::new(binary("ringmq"));
         let set = set.args(["config", "set", "broker-a", "max_topics=77", "--namesrv"]);
-        assert!(set.arg(site.namesrv()).status().unwrap().success());
-        let (copied, is_well) = log(&["copy".as_ref(), &data, &copy]);
-        assert!(is_well && copied["copy"]["damages"].as_array().unwrap().is_empty(), "{copied}");
-        ends.store(true, Ordering::SeqCst);
+        assert!(set.arg(cluster.namesrv()).status().unwrap().success());
+        let (copied, is_ok) = run_log_command(&["copy".as_ref(), &data, &copy]);
+        assert!(is_ok && copied["copy"]["damages"].as_array().unwrap().is_empty(), "{copied}");
+        should_stop.store(true, Ordering::SeqCst);
         stored
     });
-    site.end();
+    cluster.shut_down();
 
-    // Of a log that nobody writes to, one segment of each shard is the last, whatever lies in holes.
-    let (inspected, is_well) = log(&["inspect".as_ref(), &data]);
+    // In a stopped broker's log, at most one segment per shard is active, regardless of holes.
+    let (inspected, is_ok) = run_log_command(&["inspect".as_ref(), &data]);
     let segments = inspected["log"]["segments"].as_array().unwrap();
     let active = segments.iter().filter(|segment| segment["state"] == "active").count();
-    assert!(is_well && active <= 2, "{active} of {} segments are active", segments.len());
+    assert!(is_ok && active <= 2, "{active} of {} segments are active", segments.len());
 
-    let (_, is_well) = log(&["verify".as_ref(), &copy]);
-    assert!(is_well);
+    let (_, is_ok) = run_log_command(&["verify".as_ref(), &copy]);
+    assert!(is_ok);
     let changes = std::fs::read_to_string(copy.join("config-set.toml")).unwrap();
     assert!(changes.contains("max_topics = \"77\""), "{changes}");
-    let again = Command::new(binary("ringmq")).args(["log", "copy"]).args([&data, &copy]).output();
-    assert_eq!(again.unwrap().status.code(), Some(2), "never over something else");
-    let restored = Site::new(copy.parent().unwrap(), FLAGS);
+    let second_copy =
+        Command::new(binary("ringmq")).args(["log", "copy"]).args([&data, &copy]).output();
+    assert_eq!(second_copy.unwrap().status.code(), Some(2), "never over something else");
+    let restored = TestCluster::new(copy.parent().unwrap(), FLAGS);
     restored.run(async |client| {
         let read = read_topic(&client, "long").await;
         let bodies =
@@ -93,5 +106,5 @@ fn a_log_in_use_is_checked_and_copied_without_false_damage() {
         let producer = client.producer("p").build().await.unwrap();
         producer.send(Message::new("long", "more")).await.map(drop).unwrap();
     });
-    restored.end();
+    restored.shut_down();
 }

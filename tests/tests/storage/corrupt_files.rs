@@ -1,7 +1,8 @@
-//! promise: prefix. Damage in the files of a stopped broker: what lay there is reported, all else is served.
+//! promise: prefix. Corruption in the files of a stopped broker: the affected messages are
+//! reported, and all others are served.
 //!
-//! Bits flipped inside a sealed segment and in the record of a topic, indexes cut, damaged and removed, segments cut,
-//! of another log, of a newer format.
+//! Covers bit flips in a sealed segment and in a topic's record; truncated, corrupt and missing
+//! indexes; and segments that are truncated, from another log, or of a newer format.
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
@@ -9,12 +10,14 @@ use ringmq::{Message, TopicSpec};
 use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
 use ringmq_tests::consume::consume;
-use ringmq_tests::durability::{Load, restart};
-use ringmq_tests::remoting::{Remoting, gateway, stored};
-use ringmq_tests::server::{BrokerOptions, Process, binary};
-use ringmq_tests::site::{Site, read_queues, read_topic, send_all, wait_for_brokers};
+use ringmq_tests::durability::{JournaledLoad, restart};
+use ringmq_tests::remoting::{RemotingTestClient, decode_messages, start_gateway};
+use ringmq_tests::server::{BrokerOptions, ServerProcess, binary};
+use ringmq_tests::test_cluster::{
+    TestCluster, read_queues, read_topic, send_all, wait_for_brokers,
+};
 use ringmq_tests::wait::eventually;
-use ringmq_tests::wire::{Wire, base_offset, run};
+use ringmq_tests::wire::{WireClient, base_offset, encode_records};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, OpenOptions};
@@ -27,40 +30,42 @@ use std::time::Duration;
 const QUEUES: u32 = 4;
 
 /// A stopped broker with several sealed segments in each of its two shards.
-struct Left {
+struct StoppedBroker {
     options: BrokerOptions,
-    load: Load,
-    site: Site,
+    load: JournaledLoad,
+    cluster: TestCluster,
 }
 
-impl Left {
-    fn new() -> Left {
-        let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-        let mut site = Site::new(folder.path(), &[]).owning(folder);
-        let broker = site.broker();
-        let load = Load::new(broker, QUEUES, false);
+impl StoppedBroker {
+    fn new() -> StoppedBroker {
+        let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let mut cluster = TestCluster::new(dir.path(), &[]).with_temp_dir(dir);
+        let broker = cluster.broker();
+        let load = JournaledLoad::new(broker, QUEUES, false);
         let producers = load.start(broker.address());
         load.wait_for_queues(&[0, 1, 2, 3], 1200);
         eventually("indexes are there", || broker.metric("ringmq_segments_indexed_total") >= 6.0);
-        site.stop(0);
+        cluster.stop(0);
         producers.join();
-        Left { options: site.options[0].clone(), load, site }
+        StoppedBroker { options: cluster.options[0].clone(), load, cluster }
     }
 
-    fn shard(&self, shard: u16) -> PathBuf {
+    fn shard_dir(&self, shard: u16) -> PathBuf {
         self.options.data_dir.join(format!("shard-{shard:04}"))
     }
 
-    /// Files of a shard that end so, in the order of the log.
+    /// A shard's files with this suffix, in log order.
     fn files(&self, shard: u16, suffix: &str) -> Vec<PathBuf> {
-        let entries = fs::read_dir(self.shard(shard)).unwrap().map(|entry| entry.unwrap().path());
-        let ends = |path: &PathBuf| path.to_string_lossy().ends_with(suffix);
-        let mut files: Vec<_> = entries.filter(ends).collect();
+        let entries =
+            fs::read_dir(self.shard_dir(shard)).unwrap().map(|entry| entry.unwrap().path());
+        let has_suffix = |path: &PathBuf| path.to_string_lossy().ends_with(suffix);
+        let mut files: Vec<_> = entries.filter(has_suffix).collect();
         files.sort();
         files
     }
 
-    /// What `ringmq log verify` finds: its exit code, and the offsets that are damaged, by queue.
+    /// Runs `ringmq log verify`. Returns its exit code, and the queue and offset of each message
+    /// reported as corrupt.
     fn verify(&self) -> (Option<i32>, BTreeSet<(u32, u64)>) {
         let output = Command::new(binary("ringmq"))
             .args(["log", "verify", "-o", "json"])
@@ -68,8 +73,9 @@ impl Left {
             .output()
             .unwrap();
         let report: Value = serde_json::from_slice(&output.stdout).unwrap();
-        let damages = report["verify"]["damages"].as_array().unwrap().iter();
-        let covers = damages.flat_map(|damage| damage["covers"].as_array().unwrap());
+        let corrupt_ranges = report["verify"]["damages"].as_array().unwrap().iter();
+        let covers =
+            corrupt_ranges.flat_map(|corrupt_range| corrupt_range["covers"].as_array().unwrap());
         let number = |cover: &Value, key: &str| cover[key].as_u64().unwrap();
         let offsets = covers.flat_map(|cover| {
             let queue = number(cover, "queue") as u32;
@@ -80,63 +86,75 @@ impl Left {
     }
 }
 
-fn flip(path: &Path, at: u64) {
+fn flip_bit(path: &Path, byte_offset: u64) {
     let file = OpenOptions::new().read(true).write(true).open(path).unwrap();
     let mut byte = [0];
-    file.read_exact_at(&mut byte, at).unwrap();
-    file.write_all_at(&[byte[0] ^ 0x10], at).unwrap();
+    file.read_exact_at(&mut byte, byte_offset).unwrap();
+    file.write_all_at(&[byte[0] ^ 0x10], byte_offset).unwrap();
 }
 
 #[test]
-fn damage_in_a_segment_costs_what_lies_there_and_is_reported() {
-    let left = Left::new();
-    let broker = restart(&left.options);
-    let queue = left.load.queues_on(1)[0];
-    let whole = left.load.read_around(broker.address(), queue, Status::Corrupt);
+fn corruption_in_a_segment_loses_only_the_affected_messages_and_is_reported() {
+    let fixture = StoppedBroker::new();
+    let broker = restart(&fixture.options);
+    let queue = fixture.load.queues_on(1)[0];
+    let intact = fixture.load.read_skipping_errors(broker.address(), queue, Status::Corrupt);
     assert_eq!(broker.terminate(), Some(0));
-    // In sealed segments with indexes, far below everything that recovery replays: anywhere, and in the header
-    // of a record, which the broker itself looks at.
-    let header = whole.places[&50].start + 40;
+    // Flips bits in sealed, indexed segments, far below what recovery replays: at arbitrary
+    // positions, and in a record header, which the broker itself parses.
+    let header = intact.log_ranges[&50].start + 40;
     assert!(header < 1 << 20, "it lies in the first segment");
     for (segment, at) in [(0, header), (0, 700_001), (1, 500_002)] {
-        flip(&left.files(1, ".log")[segment], at);
+        flip_bit(&fixture.files(1, ".log")[segment], at);
     }
-    let (code, named) = left.verify();
+    let (code, reported) = fixture.verify();
     assert_eq!(code, Some(1));
-    let broker = restart(&left.options);
-    let (mut missing, mut there) = (BTreeSet::new(), 0);
+    let broker = restart(&fixture.options);
+    let mut missing = BTreeSet::new();
+    let mut readable = 0;
     for queue in 0..QUEUES {
-        let read = left.load.read_around(broker.address(), queue, Status::Corrupt);
-        if left.load.queues_on(0).contains(&queue) {
+        let read = fixture.load.read_skipping_errors(broker.address(), queue, Status::Corrupt);
+        if fixture.load.queues_on(0).contains(&queue) {
             assert_eq!(read.missing.len(), 0, "queue {queue} of another shard");
         }
-        there += read.places.len();
+        readable += read.log_ranges.len();
         missing.extend(read.missing.into_iter().map(|offset| (queue, offset)));
     }
     assert!((1..=6).contains(&missing.len()), "three flipped bits: {missing:?}");
-    // `verify` names whole units: what else is whole in them is served by the index.
-    assert!(missing.is_subset(&named), "missing {missing:?}, named {named:?}");
-    assert!(named.iter().all(|(queue, _)| left.load.queues_on(1).contains(queue)));
-    // A consumer gets everything else, and says what it passed over.
-    let said = says_while_reading(&left, queue, whole.places.len() as u64);
+    // `verify` reports entire write units, but their intact records are still served through the
+    // index.
+    assert!(missing.is_subset(&reported), "missing {missing:?}, named {reported:?}");
+    assert!(reported.iter().all(|(queue, _)| fixture.load.queues_on(1).contains(queue)));
+    // A consumer gets everything else, and logs what it skipped.
+    let client_log = capture_client_log(&fixture, queue, intact.log_ranges.len() as u64);
     let place = format!("queue=orders/broker-a/{queue} from=50 to=51");
-    let damaged = "these messages are corrupt on the broker's disk, and are skipped";
-    assert!(said.lines().any(|l| l.contains(damaged) && l.contains(&place)), "{place}: {said}");
-    let got = consume(left.site.addresses[0], "readers", "orders", move |got| got.len() >= there);
-    assert!(missing.iter().all(|place| !got.contains_key(place)), "{missing:?}");
-    assert_eq!(got.len(), there);
-    assert!(pulled_at_gateway(&left).into_iter().eq(got.keys().copied().collect::<BTreeSet<_>>()));
+    let warning = "these messages are corrupt on the broker's disk, and are skipped";
+    assert!(
+        client_log.lines().any(|l| l.contains(warning) && l.contains(&place)),
+        "{place}: {client_log}"
+    );
+    let received =
+        consume(fixture.cluster.namesrv_addresses[0], "readers", "orders", move |received| {
+            received.len() >= readable
+        });
+    assert!(missing.iter().all(|place| !received.contains_key(place)), "{missing:?}");
+    assert_eq!(received.len(), readable);
+    assert!(
+        pull_through_gateway(&fixture)
+            .into_iter()
+            .eq(received.keys().copied().collect::<BTreeSet<_>>())
+    );
     eventually("it is counted", || broker.metric("ringmq_corrupt_records_total") > 0.0);
     assert_eq!(broker.terminate(), Some(0));
 }
 
 /// Queue and offset of all messages that a pull consumer of RocketMQ gets, in their order.
-fn pulled_at_gateway(left: &Left) -> Vec<(u32, u64)> {
+fn pull_through_gateway(fixture: &StoppedBroker) -> Vec<(u32, u64)> {
     const PULL: i64 = 11;
     const PULL_NOT_FOUND: i64 = 19;
-    let gateway = gateway(&left.site.namesrv(), &[]);
-    let mut broker = Remoting::connect(gateway.address()).of_topic("orders");
-    let mut places = Vec::new();
+    let gateway = start_gateway(&fixture.cluster.namesrv(), &[]);
+    let mut broker = RemotingTestClient::connect(gateway.address()).connect_to_broker("orders");
+    let mut offsets = Vec::new();
     for queue in (0..QUEUES).map(|queue| queue.to_string()) {
         let mut offset = 0;
         loop {
@@ -154,20 +172,22 @@ fn pulled_at_gateway(left: &Left) -> Vec<(u32, u64)> {
             if pulled.code == PULL_NOT_FOUND {
                 break;
             }
-            places.extend(stored(&pulled.body).iter().map(|message| message.place));
+            offsets.extend(
+                decode_messages(&pulled.body).iter().map(|message| message.queue_and_offset),
+            );
             let next = pulled.number("nextBeginOffset");
             assert!(next > offset && next <= pulled.number("maxOffset"), "{offset}: {pulled:?}");
             offset = next;
         }
     }
-    places
+    offsets
 }
 
-/// What a client's log says while it reads a queue up to an offset.
-fn says_while_reading(left: &Left, queue: u32, end: u64) -> String {
+/// Reads a queue up to an offset, and returns the client's log output.
+fn capture_client_log(fixture: &StoppedBroker, queue: u32, end: u64) -> String {
     #[derive(Clone, Default)]
-    struct Lines(Arc<Mutex<Vec<u8>>>);
-    impl std::io::Write for Lines {
+    struct LogBuffer(Arc<Mutex<Vec<u8>>>);
+    impl std::io::Write for LogBuffer {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
             self.0.lock().unwrap().extend_from_slice(bytes);
             Ok(bytes.len())
@@ -176,12 +196,12 @@ fn says_while_reading(left: &Left, queue: u32, end: u64) -> String {
             Ok(())
         }
     }
-    let lines = Lines::default();
+    let lines = LogBuffer::default();
     let writer = lines.clone();
     let log = tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone());
-    // One thread, so that all that the client does is heard.
+    // Single-threaded, so that the thread-local subscriber captures all of the client's events.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let namesrv = left.site.namesrv();
+    let namesrv = fixture.cluster.namesrv();
     tracing::subscriber::with_default(log.finish(), || {
         runtime.block_on(async {
             let client = ringmq::Client::connect(namesrv).await.unwrap();
@@ -195,58 +215,72 @@ fn says_while_reading(left: &Left, queue: u32, end: u64) -> String {
     String::from_utf8(lines.0.lock().unwrap().clone()).unwrap()
 }
 
-/// What lies behind a cut is lost, and only that; offsets that were given are not given again.
+/// Only messages after the truncation point are lost, and their offsets are not reused.
 #[test]
-fn a_segment_that_was_cut_short_costs_what_lay_behind_the_cut() {
-    let left = Left::new();
-    let queues = left.load.queues_on(1);
-    let broker = restart(&left.options);
-    let around =
-        |broker: &Process, queue| left.load.read_around(broker.address(), queue, Status::Corrupt);
-    let whole: BTreeMap<u32, _> =
-        queues.iter().map(|queue| (*queue, around(&broker, *queue))).collect();
+fn a_truncated_segment_loses_only_its_tail() {
+    let fixture = StoppedBroker::new();
+    let queues = fixture.load.queues_on(1);
+    let broker = restart(&fixture.options);
+    let read_queue = |broker: &ServerProcess, queue| {
+        fixture.load.read_skipping_errors(broker.address(), queue, Status::Corrupt)
+    };
+    let intact: BTreeMap<u32, _> =
+        queues.iter().map(|queue| (*queue, read_queue(&broker, *queue))).collect();
     assert_eq!(broker.terminate(), Some(0));
-    let logs = left.files(1, ".log");
-    // Of what lies in the last segment that holds something, three quarters stay.
-    let places = whole.values().flat_map(|read| read.places.values());
-    let end = places.map(|place| place.end).max().unwrap();
+    let logs = fixture.files(1, ".log");
+    // The last non-empty segment keeps three quarters of its data.
+    let positions = intact.values().flat_map(|read| read.log_ranges.values());
+    let end = positions.map(|position| position.end).max().unwrap();
     let last = ((end - 1) >> 20) as usize;
     assert!(last >= 3, "there are several: {end}");
-    let cuts = [(0, 300_001), (1, 512), (last, (end - ((last as u64) << 20)) / 4 * 3 + 1)];
-    for (segment, bytes) in cuts {
+    let truncations = [(0, 300_001), (1, 512), (last, (end - ((last as u64) << 20)) / 4 * 3 + 1)];
+    for (segment, bytes) in truncations {
         OpenOptions::new().write(true).open(&logs[segment]).unwrap().set_len(bytes).unwrap();
     }
-    let is_cut = |place: &std::ops::Range<u64>| {
-        cuts.iter().any(|(segment, bytes)| {
+    let is_truncated = |position: &std::ops::Range<u64>| {
+        truncations.iter().any(|(segment, bytes)| {
             let base = (*segment as u64) << 20;
-            base + bytes < place.end && place.start < base + (1 << 20)
+            base + bytes < position.end && position.start < base + (1 << 20)
         })
     };
-    for turn in 0..2 {
-        let broker = restart(&left.options);
-        for (queue, before) in &whole {
-            let read = around(&broker, *queue);
-            for (offset, place) in &before.places {
-                // A whole unit is lost with the part of it that is.
+    for round in 0..2 {
+        let broker = restart(&fixture.options);
+        for (queue, before) in &intact {
+            let read = read_queue(&broker, *queue);
+            for (offset, position) in &before.log_ranges {
+                // A partly truncated write unit is lost entirely.
                 let unit = 256 << 10;
-                let may_be = (place.start..place.end + unit).end;
-                let must_be = !is_cut(&(place.start..may_be));
-                let is_there = read.places.contains_key(offset);
-                assert!(!must_be || is_there, "queue {queue}, offset {offset} at {place:?}");
-                assert!(!is_cut(place) || !is_there, "queue {queue}, offset {offset} at {place:?}");
+                let max_unit_end = (position.start..position.end + unit).end;
+                let must_survive = !is_truncated(&(position.start..max_unit_end));
+                let is_readable = read.log_ranges.contains_key(offset);
+                assert!(
+                    !must_survive || is_readable,
+                    "queue {queue}, offset {offset} at {position:?}"
+                );
+                assert!(
+                    !is_truncated(position) || !is_readable,
+                    "queue {queue}, offset {offset} at {position:?}"
+                );
             }
-            let (last, _) = before.places.last_key_value().unwrap();
-            let (topic, _, shard) = left.load.target(*queue);
-            let mut wire = Wire::connect(broker.address(), shard).unwrap();
-            let records = run(topic, *queue, &[left.load.next_body()]);
+            let (last, _) = before.log_ranges.last_key_value().unwrap();
+            let (topic, _, shard) = fixture.load.target(*queue);
+            let mut wire = WireClient::connect(broker.address(), shard).unwrap();
+            let records = encode_records(topic, *queue, &[fixture.load.next_body()]);
             wire.produce((topic, *queue, shard), &records, 1, Flush::Sync).unwrap();
-            let given = base_offset(&wire.receive().unwrap()).unwrap();
-            assert!(given > *last, "queue {queue}: {given} was given before, {last} was the last");
+            let assigned = base_offset(&wire.receive().unwrap()).unwrap();
+            assert!(
+                assigned > *last,
+                "queue {queue}: {assigned} was given before, {last} was the last"
+            );
         }
-        for queue in left.load.queues_on(0) {
-            assert_eq!(around(&broker, queue).missing.len(), 0, "queue {queue} of another shard");
+        for queue in fixture.load.queues_on(0) {
+            assert_eq!(
+                read_queue(&broker, queue).missing.len(),
+                0,
+                "queue {queue} of another shard"
+            );
         }
-        match turn {
+        match round {
             0 => broker.kill(),
             _ => assert_eq!(broker.terminate(), Some(0)),
         }
@@ -254,95 +288,97 @@ fn a_segment_that_was_cut_short_costs_what_lay_behind_the_cut() {
 }
 
 #[test]
-fn a_segment_that_is_missing_is_asked_for_and_nothing_is_written() {
-    let left = Left::new();
-    let (mine, kept) = (left.files(1, ".log"), left.site.folder().join("kept"));
+fn a_missing_segment_fails_the_start_and_nothing_is_written() {
+    let fixture = StoppedBroker::new();
+    let segments = fixture.files(1, ".log");
+    let backup = fixture.cluster.directory().join("kept");
     // Without this setting, two segments together are shorter than a new one.
-    let mut args = left.options.args();
+    let mut args = fixture.options.args();
     args.retain(|arg| !arg.starts_with("--segment-bytes"));
-    for path in &mine[..2] {
-        fs::rename(path, &kept).unwrap();
-        let error = Process::try_start("broker-a", "ringmq-broker", &args).unwrap_err();
+    for path in &segments[..2] {
+        fs::rename(path, &backup).unwrap();
+        let error = ServerProcess::try_start("broker-a", "ringmq-broker", &args).unwrap_err();
         let missing = format!("{} failed: the segment is missing", path.display());
         assert!(error.contains(&missing), "{error}");
-        fs::rename(&kept, path).unwrap();
+        fs::rename(&backup, path).unwrap();
     }
-    let broker = restart(&left.options);
-    left.load.verify_all(broker.address());
+    let broker = restart(&fixture.options);
+    fixture.load.verify_all(broker.address());
     assert_eq!(broker.terminate(), Some(0));
 }
 
 #[test]
-fn first_segments_that_are_gone_with_their_indexes_are_not_taken_for_expired() {
-    let left = Left::new();
-    let (segments, indexes) = (left.files(1, ".log"), left.files(1, ".index"));
-    let kept = |path: &Path| left.site.folder().join(path.file_name().unwrap());
+fn missing_first_segments_and_indexes_are_not_mistaken_for_expired() {
+    let fixture = StoppedBroker::new();
+    let segments = fixture.files(1, ".log");
+    let indexes = fixture.files(1, ".index");
+    let backup = |path: &Path| fixture.cluster.directory().join(path.file_name().unwrap());
     for count in [1, usize::MAX] {
         let lost = || segments.iter().take(count).chain(indexes.iter().take(count));
-        lost().for_each(|path| fs::rename(path, kept(path)).unwrap());
-        let error = Process::try_start("broker-a", "ringmq-broker", &left.options.args());
+        lost().for_each(|path| fs::rename(path, backup(path)).unwrap());
+        let error = ServerProcess::try_start("broker-a", "ringmq-broker", &fixture.options.args());
         let missing = format!("{} failed: the segment is missing", segments[0].display());
         assert!(error.as_ref().is_err_and(|error| error.contains(&missing)), "{error:?}");
-        lost().for_each(|path| fs::rename(kept(path), path).unwrap());
+        lost().for_each(|path| fs::rename(backup(path), path).unwrap());
     }
-    let broker = restart(&left.options);
-    left.load.verify_all(broker.address());
+    let broker = restart(&fixture.options);
+    fixture.load.verify_all(broker.address());
     assert_eq!(broker.terminate(), Some(0));
 }
 
 #[test]
-fn a_segment_of_a_newer_format_is_refused_untouched() {
-    let left = Left::new();
+fn a_segment_of_a_newer_format_is_rejected_untouched() {
+    let fixture = StoppedBroker::new();
     for segment in [0, 1] {
-        let path = &left.files(1, ".log")[segment];
+        let path = &fixture.files(1, ".log")[segment];
         let file = OpenOptions::new().read(true).write(true).open(path).unwrap();
         let mut header = [0; 12];
         // See `UnitHeader` in the schema: length, magic, version, kind and flags, checksum.
         file.read_exact_at(&mut header, 0).unwrap();
         assert_eq!(header[5], ringmq_schema::record::VERSION);
         let mut newer = header;
-        // With the same checksum it would be a flipped bit.
+        // With an unchanged checksum, the new version would look like a flipped bit.
         (newer[5], newer[8]) = (header[5] + 1, !header[8]);
         file.write_all_at(&newer, 0).unwrap();
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
-        is_refused(&left.options, &["format is version 2", "newer version", &name]);
+        assert_start_fails(&fixture.options, &["format is version 2", "newer version", &name]);
         file.write_all_at(&header, 0).unwrap();
     }
-    let broker = restart(&left.options);
-    left.load.verify_all(broker.address());
+    let broker = restart(&fixture.options);
+    fixture.load.verify_all(broker.address());
     assert_eq!(broker.terminate(), Some(0));
 }
 
 #[test]
-fn indexes_that_are_damaged_cut_or_gone_are_made_again() {
-    let left = Left::new();
-    let indexes = left.files(0, ".index");
+fn corrupt_truncated_or_missing_indexes_are_rebuilt() {
+    let fixture = StoppedBroker::new();
+    let indexes = fixture.files(0, ".index");
     assert!(indexes.len() >= 3, "{indexes:?}");
     fs::remove_file(&indexes[0]).unwrap();
     OpenOptions::new().write(true).open(&indexes[1]).unwrap().set_len(4096).unwrap();
-    // The header's page: found at start.
-    flip(&indexes[2], 100);
-    let broker = restart(&left.options);
-    left.load.verify_all(broker.address());
+    // Corruption in the header page is detected at startup.
+    flip_bit(&indexes[2], 100);
+    let broker = restart(&fixture.options);
+    fixture.load.verify_all(broker.address());
     assert_eq!(broker.terminate(), Some(0));
-    // All of them, on both shards.
+    // Removes all indexes of both shards.
     for shard in 0..2 {
-        left.files(shard, ".index").iter().for_each(|index| fs::remove_file(index).unwrap());
+        fixture.files(shard, ".index").iter().for_each(|index| fs::remove_file(index).unwrap());
     }
-    let broker = restart(&left.options);
-    left.load.verify_all(broker.address());
+    let broker = restart(&fixture.options);
+    fixture.load.verify_all(broker.address());
     assert_eq!(broker.terminate(), Some(0));
-    assert_eq!(left.verify(), (Some(0), BTreeSet::new()));
+    assert_eq!(fixture.verify(), (Some(0), BTreeSet::new()));
 }
 
 /// Every file with its content.
-fn content(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+fn read_all_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut all = BTreeMap::new();
-    for entry in fs::read_dir(folder).unwrap() {
+    for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         match path.is_dir() {
-            true => all.extend(content(&path)),
-            // Both are written at each start and say nothing of the log.
+            true => all.extend(read_all_files(&path)),
+            // These two files are written at each start, and hold no log data.
             false if path.ends_with("lock") || path.ends_with("probe") => {}
             false => drop(all.insert(path.clone(), fs::read(&path).unwrap())),
         }
@@ -350,17 +386,17 @@ fn content(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     all
 }
 
-/// The broker does not start, says `words`, and has written nothing.
-fn is_refused(options: &BrokerOptions, words: &[&str]) {
-    let before = content(&options.data_dir);
-    let error = Process::try_start("broker-a", "ringmq-broker", &options.args()).unwrap_err();
+/// Asserts that the broker fails to start with an error that contains `words`, and changes no file.
+fn assert_start_fails(options: &BrokerOptions, words: &[&str]) {
+    let before = read_all_files(&options.data_dir);
+    let error = ServerProcess::try_start("broker-a", "ringmq-broker", &options.args()).unwrap_err();
     assert!(words.iter().all(|word| error.contains(word)), "{error}");
     assert!(!error.contains("panicked"), "{error}");
-    let after = content(&options.data_dir);
-    assert!(before == after, "files were written: {:?}", changed(&before, &after));
+    let after = read_all_files(&options.data_dir);
+    assert!(before == after, "files were written: {:?}", changed_files(&before, &after));
 }
 
-fn changed<'a>(
+fn changed_files<'a>(
     before: &'a BTreeMap<PathBuf, Vec<u8>>,
     after: &'a BTreeMap<PathBuf, Vec<u8>>,
 ) -> Vec<&'a PathBuf> {
@@ -369,45 +405,47 @@ fn changed<'a>(
 }
 
 #[test]
-fn a_directory_of_a_newer_version_is_refused_untouched() {
-    let left = Left::new();
-    let identity = left.options.data_dir.join("ringmq.toml");
+fn a_directory_of_a_newer_version_is_rejected_untouched() {
+    let fixture = StoppedBroker::new();
+    let identity = fixture.options.data_dir.join("ringmq.toml");
     let text = fs::read_to_string(&identity).unwrap();
     fs::write(&identity, text.replace("format = 1", "format = 99")).unwrap();
-    is_refused(&left.options, &["format 99", "newer version"]);
+    assert_start_fails(&fixture.options, &["format 99", "newer version"]);
     fs::write(&identity, &text).unwrap();
-    let broker = restart(&left.options);
-    left.load.verify_all(broker.address());
+    let broker = restart(&fixture.options);
+    fixture.load.verify_all(broker.address());
     assert_eq!(broker.terminate(), Some(0));
 }
 
 #[test]
-fn a_segment_of_another_log_is_refused_untouched() {
-    let left = Left::new();
-    let (mine, others) = (left.files(1, ".log"), left.files(0, ".log"));
-    let kept = left.site.folder().join("kept");
-    fs::copy(&mine[1], &kept).unwrap();
-    fs::copy(&others[1], &mine[1]).unwrap();
-    is_refused(&left.options, &["another log", "00000000000001048576.log"]);
-    fs::copy(&kept, &mine[1]).unwrap();
-    let broker = restart(&left.options);
-    left.load.verify_all(broker.address());
+fn a_segment_of_another_log_is_rejected_untouched() {
+    let fixture = StoppedBroker::new();
+    let segments = fixture.files(1, ".log");
+    let foreign_segments = fixture.files(0, ".log");
+    let backup = fixture.cluster.directory().join("kept");
+    fs::copy(&segments[1], &backup).unwrap();
+    fs::copy(&foreign_segments[1], &segments[1]).unwrap();
+    assert_start_fails(&fixture.options, &["another log", "00000000000001048576.log"]);
+    fs::copy(&backup, &segments[1]).unwrap();
+    let broker = restart(&fixture.options);
+    fixture.load.verify_all(broker.address());
     assert_eq!(broker.terminate(), Some(0));
 }
 
-/// Home sends a shard what damage took of its topics.
+/// The home shard resends the topic definitions that another shard lost to corruption.
 #[test]
-fn a_topic_whose_record_is_damaged_in_one_shard_is_served_by_all_again() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let mut site = Site::new(folder.path(), &["--shards=3"]);
+fn a_topic_whose_record_is_corrupt_in_one_shard_is_served_by_all_again() {
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let mut cluster = TestCluster::new(dir.path(), &["--shards=3"]);
     let topics = ["damaged-first", "whole", "damaged-last"];
     let send = async |client: ringmq::Client, range: std::ops::Range<u32>| {
         let producer = client.producer("sender").build().await.unwrap();
         for topic in topics {
             let queues = producer.queues(topic).await.unwrap();
             let message = |n: u32| Message::new(topic, n.to_string());
-            let to = |n: u32| message(n).queue(queues[n as usize % queues.len()].clone());
-            let receipts = send_all(&producer, range.clone().map(to)).await;
+            let message_with_queue =
+                |n: u32| message(n).queue(queues[n as usize % queues.len()].clone());
+            let receipts = send_all(&producer, range.clone().map(message_with_queue)).await;
             let offsets = receipts.iter().zip(range.clone()).map(|(r, n)| (r.offset, n / 6));
             assert!(offsets.clone().all(|(offset, n)| offset == u64::from(n)), "no offset twice");
         }
@@ -419,27 +457,28 @@ fn a_topic_whose_record_is_damaged_in_one_shard_is_served_by_all_again() {
             assert_eq!(read.len(), 6, "{topic}: every queue of every shard");
         }
     };
-    site.run(async |client| {
+    cluster.run(async |client| {
         for topic in topics {
             client.admin().create_topic(TopicSpec::new(topic).queues(6)).await.unwrap();
         }
         send(client, 0..60).await;
     });
-    // Only what is durable is replayed in spite of damage: a stop writes that down, and a snapshot as well.
-    let log = site.options[0].data_dir.join("shard-0001/00000000000000000000.log");
-    site = site.kill_with_damage(|| {
+    // Replay continues past corruption only in durable data. A clean stop records what is durable,
+    // but also writes a snapshot.
+    let log = cluster.options[0].data_dir.join("shard-0001/00000000000000000000.log");
+    cluster = cluster.kill_corrupt_and_restart(|| {
         let bytes = fs::read(&log).unwrap();
         for name in ["damaged-first", "damaged-last"] {
             let found = bytes.windows(name.len()).position(|part| part == name.as_bytes());
-            flip(&log, found.expect("the topic's record") as u64);
+            flip_bit(&log, found.expect("the topic's record") as u64);
         }
     });
-    let restored = || site.broker().metric("ringmq_restored_topics_total") >= 2.0;
+    let restored = || cluster.broker().metric("ringmq_restored_topics_total") >= 2.0;
     eventually("both were sent again", restored);
-    site.run(async |client| {
+    cluster.run(async |client| {
         check(client.clone(), 60).await;
         send(client.clone(), 60..120).await;
-        // Changes go on as ever.
+        // Topics can still be created and altered.
         let admin = client.admin();
         admin.create_topic(TopicSpec::new("new").queues(6)).await.unwrap();
         admin
@@ -448,50 +487,52 @@ fn a_topic_whose_record_is_damaged_in_one_shard_is_served_by_all_again() {
             .unwrap();
     });
     for _ in 0..2 {
-        site = site.kill_and_restart();
-        site.run(async |client| check(client, 120).await);
-        assert_eq!(site.broker().metric("ringmq_restored_topics_total"), 0.0, "once is enough");
-        site = site.stop_and_restart();
-        site.run(async |client| check(client, 120).await);
+        cluster = cluster.kill_and_restart();
+        cluster.run(async |client| check(client, 120).await);
+        assert_eq!(cluster.broker().metric("ringmq_restored_topics_total"), 0.0, "once is enough");
+        cluster = cluster.stop_and_restart();
+        cluster.run(async |client| check(client, 120).await);
     }
-    site.end();
+    cluster.shut_down();
 }
 
-/// What home lost is gone; nobody gets its number, and so nothing of it shows under another topic.
+/// A topic that the home shard lost is gone. Its id is not reused, so its messages never appear in
+/// another topic.
 #[test]
-fn a_topic_that_home_lost_to_damage_leaves_nothing_to_the_next() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let mut site = Site::new(folder.path(), &["--shards=3"]);
-    let make = async |client: &ringmq::Client, topic: &str, messages: u32| {
+fn the_id_of_a_topic_lost_to_home_shard_corruption_is_not_reused() {
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let mut cluster = TestCluster::new(dir.path(), &["--shards=3"]);
+    let create_and_fill = async |client: &ringmq::Client, topic: &str, messages: u32| {
         client.admin().create_topic(TopicSpec::new(topic).queues(6)).await.unwrap();
         let producer = client.producer("sender").build().await.unwrap();
         let message = |n: u32| Message::new(topic, format!("{topic} {n}"));
         let _stored = send_all(&producer, (0..messages).map(message)).await;
         client.admin().describe_topic(topic).await.unwrap()[0].id
     };
-    let ids = site
-        .run(async |client| [make(&client, "stays", 60).await, make(&client, "goes", 60).await]);
-    let log = site.options[0].data_dir.join("shard-0000/00000000000000000000.log");
-    site = site.kill_with_damage(|| {
+    let ids = cluster.run(async |client| {
+        [create_and_fill(&client, "stays", 60).await, create_and_fill(&client, "goes", 60).await]
+    });
+    let log = cluster.options[0].data_dir.join("shard-0000/00000000000000000000.log");
+    cluster = cluster.kill_corrupt_and_restart(|| {
         let bytes = fs::read(&log).unwrap();
         let found = bytes.windows(4).position(|part| part == b"goes");
-        flip(&log, found.expect("the topic's record") as u64);
+        flip_bit(&log, found.expect("the topic's record") as u64);
     });
-    site.run(async |client| {
+    cluster.run(async |client| {
         assert_eq!(client.admin().topics("").await.unwrap(), ["stays"]);
         for topic in ["new", "goes"] {
-            let id = make(&client, topic, 30).await;
+            let id = create_and_fill(&client, topic, 30).await;
             assert!(!ids.contains(&id), "{id} was given before");
         }
     });
     for _ in 0..2 {
-        site.run(async |client| {
+        cluster.run(async |client| {
             for (topic, count) in [("stays", 60), ("new", 30), ("goes", 30)] {
                 let read = read_topic(&client, topic).await;
                 assert_eq!(read.values().map(Vec::len).sum::<usize>(), count, "{topic}");
             }
         });
-        site = site.kill_and_restart();
+        cluster = cluster.kill_and_restart();
     }
-    site.end();
+    cluster.shut_down();
 }

@@ -1,55 +1,55 @@
 //! The four requests of S3 that a backup makes, served from memory, with seeded failures.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq_tests::random::Random;
+use ringmq_tests::random::SeededRng;
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// Has the bucket `b`.
+/// An in-memory S3 server with the single bucket `b`.
 pub(super) struct FakeS3 {
     pub(super) address: SocketAddr,
-    bucket: Arc<Mutex<Bucket>>,
+    bucket: Arc<Mutex<FakeBucket>>,
 }
 
-pub(super) struct Bucket {
+pub(super) struct FakeBucket {
     pub(super) objects: BTreeMap<String, Vec<u8>>,
     pub(super) requests: u64,
-    /// Half of the requests that fail have taken effect.
+    /// Percentage of requests that fail. Half of those still take effect.
     pub(super) failing_percent: u64,
     pub(super) is_full: bool,
-    random: Random,
+    random: SeededRng,
 }
 
 impl FakeS3 {
     pub(super) fn start(seed: u64) -> FakeS3 {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let bucket = Arc::new(Mutex::new(Bucket {
+        let bucket = Arc::new(Mutex::new(FakeBucket {
             objects: BTreeMap::new(),
             requests: 0,
             failing_percent: 0,
             is_full: false,
-            random: Random::new(seed),
+            random: SeededRng::new(seed),
         }));
         let weak = Arc::downgrade(&bucket);
         let address = listener.local_addr().unwrap();
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let Some(bucket) = weak.upgrade() else { break };
-                std::thread::spawn(move || serve(&stream, &bucket));
+                std::thread::spawn(move || serve_request(&stream, &bucket));
             }
         });
         FakeS3 { address, bucket }
     }
 
-    /// The store is frozen while this is held.
-    pub(super) fn bucket(&self) -> MutexGuard<'_, Bucket> {
+    /// Locks the bucket. Requests hang while the guard is held.
+    pub(super) fn bucket(&self) -> MutexGuard<'_, FakeBucket> {
         self.bucket.lock().unwrap()
     }
 }
 
-fn serve(mut stream: &TcpStream, bucket: &Mutex<Bucket>) -> Option<()> {
+fn serve_request(mut stream: &TcpStream, bucket: &Mutex<FakeBucket>) -> Option<()> {
     let mut reader = BufReader::new(stream);
     let lines = reader.by_ref().lines().map_while(Result::ok);
     let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
@@ -65,11 +65,11 @@ fn serve(mut stream: &TcpStream, bucket: &Mutex<Bucket>) -> Option<()> {
     stream.write_all(&[head.as_bytes(), &body].concat()).ok()
 }
 
-impl Bucket {
+impl FakeBucket {
     fn respond(&mut self, method: &str, target: &str, body: Vec<u8>) -> (u16, Vec<u8>) {
         self.requests += 1;
         let fails = self.random.percent(self.failing_percent);
-        // The client retries only the second.
+        // The client retries 503, but not 400.
         let failure = (if self.random.percent(80) { 400 } else { 503 }, Vec::new());
         if (fails && self.random.once_in(2)) || (self.is_full && method == "PUT") {
             return failure;
@@ -81,12 +81,12 @@ impl Bucket {
             }
             ("DELETE", Some(name)) => self.objects.remove(name).map(|_| Vec::new()),
             (_, Some(name)) => self.objects.get(name).cloned(),
-            (_, None) => Some(self.list(&target.replace("%2F", "/")).into_bytes()),
+            (_, None) => Some(self.list_objects(&target.replace("%2F", "/")).into_bytes()),
         };
         if fails { failure } else { content.map_or((404, Vec::new()), |content| (200, content)) }
     }
 
-    fn list(&self, target: &str) -> String {
+    fn list_objects(&self, target: &str) -> String {
         let value = |key: &str| target.split(['?', '&']).find_map(|it| it.strip_prefix(key));
         let prefix = value("prefix=").unwrap_or_default();
         let after = value("start-after=").unwrap_or_default();

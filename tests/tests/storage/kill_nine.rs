@@ -1,38 +1,38 @@
 //! promise: ack-is-durable, prefix, fifo. `kill -9` under load, many times over on one data directory.
 //!
-//! SYNC and ASYNC messages are mixed: both survive the death of the process. Each start has the other runtime than the one
-//! before it: both read and write the same files.
+//! SYNC and ASYNC messages are mixed: both survive the death of the process. Restarts alternate
+//! between the two runtimes, which read and write the same files.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq_tests::durability::{Load, restart, wait_for_ring};
+use ringmq_tests::durability::{JournaledLoad, restart, wait_for_staging_ring};
 use ringmq_tests::server::BrokerOptions;
 
 #[test]
 fn kill_nine_loses_nothing_acknowledged() {
     let cycles = ringmq_tests::rounds("RINGMQ_KILLS", 60, 500);
-    let folder = tempfile::tempdir().unwrap();
-    let options = BrokerOptions::new("broker-a", folder.path()).on_each_runtime();
+    let dir = tempfile::tempdir().unwrap();
+    let options = BrokerOptions::new("broker-a", dir.path()).on_each_runtime();
     let mut broker = options[0].start();
-    let mut load = Load::new(&broker, 4, true);
+    let mut load = JournaledLoad::new(&broker, 4, true);
     let mut with_ring = 0;
     for cycle in 0..cycles {
-        // Beside SYNC messages, few ASYNC ones are only in the staging ring.
+        // When mixed with SYNC messages, few ASYNC ones are only in the staging ring.
         load.async_thirds = if cycle % 4 < 2 { 3 } else { 1 };
         let producers = load.start(broker.address());
         if load.async_thirds == 3 {
-            wait_for_ring(&options[0]);
+            wait_for_staging_ring(&options[0]);
         }
-        load.wait_for(20 + cycle * 37 % 400);
+        load.wait_for_acks(20 + cycle * 37 % 400);
         broker.kill();
         producers.join();
-        let ring = std::fs::read(folder.path().join("shard-0000/staging.ring")).unwrap_or_default();
+        let ring = std::fs::read(dir.path().join("shard-0000/staging.ring")).unwrap_or_default();
         with_ring += u64::from(ring.chunks(4096).skip(1).any(|block| block[0] != 0));
         broker = restart(&options[(cycle as usize + 1) % 2]);
         load.verify(broker.address());
     }
     load.verify_all(broker.address());
     assert!(cycles < 10 || with_ring > 0, "no message went through the staging ring");
-    ringmq_tests::say(format_args!(
+    ringmq_tests::print_uncaptured(format_args!(
         "kill -9: {cycles} cycles, {with_ring} with staged units, {} messages acknowledged, 0 lost",
         load.acknowledged()
     ));

@@ -1,9 +1,10 @@
-//! promise: ack-is-durable. What no restart would find is not acknowledged: the data directory, or a file in it, is removed,
+//! promise: ack-is-durable. Nothing is acknowledged that a restart would not find: the data
+//! directory, or a file in it, is removed,
 //! moved or replaced under a running broker.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq_schema::error::Status;
-use ringmq_tests::durability::{End, Load, restart};
+use ringmq_tests::durability::{JournaledLoad, ProducerExit, restart};
 use ringmq_tests::server::BrokerOptions;
 use ringmq_tests::wait::eventually;
 use std::fs;
@@ -11,36 +12,40 @@ use std::path::Path;
 
 const QUEUES: [u32; 4] = [0, 1, 2, 3];
 
-/// Runs a broker of two shards until `lose` took something from its data directory: producers of these shards are refused, and
-/// `/readyz` names what is missing. Returns how to start it again.
-fn loses(
-    folder: &Path,
+/// Runs a two-shard broker under load, and calls `remove_files` on its data directory. Asserts that
+/// `shards` then reject sends, and that `/readyz` names `missing`. Returns the options for a
+/// restart, and the load.
+fn run_and_lose_files(
+    dir: &Path,
     shards: &[u16],
     missing: &str,
-    lose: impl Fn(&Path),
-) -> (BrokerOptions, Load) {
-    let data = folder.join("data");
-    // The runtime panics when a file vanishes while it is made: where the whole directory goes, few are.
-    let segment = if missing == "data/" { "64 MiB" } else { "1 MiB" };
-    let options = BrokerOptions::new("broker-a", &data).with("--segment-bytes", segment);
-    let options = options.with("--first-segment-bytes", segment);
-    let options = options.with("--unit-bytes", "256 KiB");
+    remove_files: impl Fn(&Path),
+) -> (BrokerOptions, JournaledLoad) {
+    let data = dir.join("data");
+    // The runtime panics if a file vanishes while it is being created. So when the whole directory
+    // is removed, large segments make creations rare.
+    let segment_size = if missing == "data/" { "64 MiB" } else { "1 MiB" };
+    let options = BrokerOptions::new("broker-a", &data).with_flag("--segment-bytes", segment_size);
+    let options = options.with_flag("--first-segment-bytes", segment_size);
+    let options = options.with_flag("--unit-bytes", "256 KiB");
     let broker = options.start();
-    let load = Load::new(&broker, QUEUES.len() as u32, true);
+    let load = JournaledLoad::new(&broker, QUEUES.len() as u32, true);
     let producers = load.start(broker.address());
     load.wait_for_queues(&QUEUES, 1000);
-    lose(&data);
+    remove_files(&data);
     eventually("/readyz names what is missing", || {
-        let (status, text) = broker.http("/readyz");
+        let (status, text) = broker.http_get("/readyz");
         status == 503 && text.contains(missing)
     });
     for queue in shards.iter().flat_map(|shard| load.queues_on(*shard)) {
         eventually("its producer is refused", || producers.has_ended(queue));
     }
     assert_eq!(broker.terminate(), Some(0));
-    for (queue, end) in producers.join().into_iter().enumerate() {
+    for (queue, outcome) in producers.join().into_iter().enumerate() {
         if shards.contains(&load.target(queue as u32).2) {
-            let End::Refused(Status::ShardFailed, text) = end else { panic!("{end:?}") };
+            let ProducerExit::Rejected(Status::ShardFailed, text) = outcome else {
+                panic!("{outcome:?}")
+            };
             assert!(text.contains("a restart would not find"), "{text}");
         }
     }
@@ -49,21 +54,21 @@ fn loses(
 
 #[test]
 fn nothing_is_acknowledged_in_a_directory_that_was_removed() {
-    let folder = tempfile::tempdir().unwrap();
-    loses(folder.path(), &[0, 1], "data/", |data| {
-        // A segment may be made meanwhile.
+    let dir = tempfile::tempdir().unwrap();
+    run_and_lose_files(dir.path(), &[0, 1], "data/", |data| {
+        // A segment may be created meanwhile.
         while data.exists() {
             let _ = fs::remove_dir_all(data);
         }
     });
-    assert!(!folder.path().join("data").exists(), "and nothing is made there again");
+    assert!(!dir.path().join("data").exists(), "and nothing is made there again");
 }
 
 #[test]
 fn what_was_acknowledged_is_in_the_directory_that_was_moved() {
-    let folder = tempfile::tempdir().unwrap();
-    let moved = folder.path().join("moved");
-    let (options, load) = loses(folder.path(), &[0, 1], "data/", |data| {
+    let dir = tempfile::tempdir().unwrap();
+    let moved = dir.path().join("moved");
+    let (options, load) = run_and_lose_files(dir.path(), &[0, 1], "data/", |data| {
         fs::rename(data, &moved).unwrap();
         fs::create_dir_all(data.join("shard-0000")).unwrap();
     });
@@ -75,12 +80,13 @@ fn what_was_acknowledged_is_in_the_directory_that_was_moved() {
 }
 
 #[test]
-fn a_shard_that_lost_a_full_segment_takes_nothing_more() {
-    let folder = tempfile::tempdir().unwrap();
+fn a_shard_that_lost_a_sealed_segment_rejects_writes() {
+    let dir = tempfile::tempdir().unwrap();
     let segment = "shard-0001/00000000000001048576.log";
-    let moved = folder.path().join("moved");
-    let (options, load) =
-        loses(folder.path(), &[1], segment, |data| fs::rename(data.join(segment), &moved).unwrap());
+    let moved = dir.path().join("moved");
+    let (options, load) = run_and_lose_files(dir.path(), &[1], segment, |data| {
+        fs::rename(data.join(segment), &moved).unwrap()
+    });
     fs::rename(&moved, options.data_dir.join(segment)).unwrap();
     let broker = restart(&options);
     load.verify_all(broker.address());

@@ -1,16 +1,17 @@
-//! A broker without replicas loses one of two disks. The shards of the other start, serve and move.
+//! A broker without replicas loses one of two disks. After `log salvage`, the other disk's shards
+//! serve again, and their queues can be moved.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Message, Queue, TopicSpec};
 use ringmq_tests::cli::{json, ringmq};
-use ringmq_tests::server::{BrokerOptions, PATIENCE, Process};
-use ringmq_tests::site::{Site, read_topic};
+use ringmq_tests::server::{BrokerOptions, ServerProcess, WAIT_TIMEOUT};
+use ringmq_tests::test_cluster::{TestCluster, read_topic};
 use ringmq_tests::wait::eventually;
 use std::fs;
 
-fn send_to_each_queue(site: &Site) {
-    site.run(async |client| {
-        let producer = client.producer("p").timeout(PATIENCE).build().await.unwrap();
+fn send_to_each_queue(cluster: &TestCluster) {
+    cluster.run(async |client| {
+        let producer = client.producer("p").timeout(WAIT_TIMEOUT).build().await.unwrap();
         for queue in (0..4).map(|id| Queue::new("t", "a", id)) {
             let batch = (0..10).map(|_| Message::new("t", "x").queue(queue.clone()));
             let _ = producer.send_batch(batch).await.unwrap();
@@ -18,57 +19,58 @@ fn send_to_each_queue(site: &Site) {
     });
 }
 
-fn lose_disk(lost: &str, shards: &str) {
-    let folder = tempfile::tempdir().unwrap();
-    let [first, second] = ["first", "second"].map(|disk| folder.path().join(disk));
-    let mut site = Site::empty(folder.path(), &["namesrv"]);
-    let options = site.broker_options("a", &[&format!("--extra-data-dirs={}", second.display())]);
-    site.add_broker(BrokerOptions { data_dir: first.clone(), shards: 4, ..options });
-    site.run(async |client| {
+fn lose_disk_and_salvage(lost_disk: &str, lost_shards: &str) {
+    let dir = tempfile::tempdir().unwrap();
+    let [first, second] = ["first", "second"].map(|disk| dir.path().join(disk));
+    let mut cluster = TestCluster::without_brokers(dir.path(), &["namesrv"]);
+    let options =
+        cluster.broker_options("a", &[&format!("--extra-data-dirs={}", second.display())]);
+    cluster.add_broker(BrokerOptions { data_dir: first.clone(), shards: 4, ..options });
+    cluster.run(async |client| {
         client.admin().create_topic(TopicSpec::new("t").queues(4)).await.unwrap()
     });
-    send_to_each_queue(&site);
-    let at = site.namesrv();
+    send_to_each_queue(&cluster);
+    let namesrv = cluster.namesrv();
     for line in ["group create g", "group reset g --topic t --to 3 -y"] {
-        assert_eq!(ringmq(&at, line).code, Some(0), "{line}");
+        assert_eq!(ringmq(&namesrv, line).code, Some(0), "{line}");
     }
     let mut salvage = format!("log salvage {}", first.display());
-    assert!(ringmq(&at, &salvage).err.contains("in use"));
-    site.kill(0);
-    fs::remove_dir_all(folder.path().join(lost)).unwrap();
-    if lost == "first" {
+    assert!(ringmq(&namesrv, &salvage).stderr.contains("in use"));
+    cluster.kill(0);
+    fs::remove_dir_all(dir.path().join(lost_disk)).unwrap();
+    if lost_disk == "first" {
         salvage += &format!(" {}", second.display());
     }
     eventually("the loss is named", || {
-        let ran = ringmq(&at, &salvage);
-        ran.code == Some(1) && ran.err.contains(shards)
+        let output = ringmq(&namesrv, &salvage);
+        output.code == Some(1) && output.stderr.contains(lost_shards)
     });
-    let refusal = Process::try_start("refused", "ringmq-broker", &site.options[0].args());
-    assert!(refusal.unwrap_err().contains("log salvage"));
+    let started = ServerProcess::try_start("refused", "ringmq-broker", &cluster.options[0].args());
+    assert!(started.unwrap_err().contains("log salvage"));
     for _ in 0..2 {
-        let ran = ringmq(&at, &format!("{salvage} --accept-loss"));
-        assert_eq!(ran.code, Some(0), "{ran:?}");
+        let output = ringmq(&namesrv, &format!("{salvage} --accept-loss"));
+        assert_eq!(output.code, Some(0), "{output:?}");
     }
-    site.restart(0);
-    send_to_each_queue(&site);
-    site.kill(0);
-    site.restart(0);
-    site.add_broker(site.broker_options("b", &[]));
-    site.run(async |_| ());
-    let ran = ringmq(&at, "cluster retire a --yes");
-    assert_eq!(ran.code, Some(0), "{ran:?}");
-    site.stop(0);
-    let queues = site.run(async |client| read_topic(&client, "t").await);
+    cluster.restart(0);
+    send_to_each_queue(&cluster);
+    cluster.kill(0);
+    cluster.restart(0);
+    cluster.add_broker(cluster.broker_options("b", &[]));
+    cluster.run(async |_| ());
+    let output = ringmq(&namesrv, "cluster retire a --yes");
+    assert_eq!(output.code, Some(0), "{output:?}");
+    cluster.stop(0);
+    let queues = cluster.run(async |client| read_topic(&client, "t").await);
     assert_eq!(queues.values().flatten().count(), 2 * 20 + 2 * 10);
-    assert_eq!(json(&at, "group describe g")["total"]["lag_messages"], 2 * 17 + 2 * 10);
+    assert_eq!(json(&namesrv, "group describe g")["total"]["lag_messages"], 2 * 17 + 2 * 10);
 }
 
 #[test]
-fn the_shards_of_the_data_directory_outlive_a_further_disk() {
-    lose_disk("second", "shard 1, shard 3");
+fn shards_in_the_data_directory_survive_the_loss_of_an_extra_disk() {
+    lose_disk_and_salvage("second", "shard 1, shard 3");
 }
 
 #[test]
-fn the_shards_of_a_further_disk_outlive_the_data_directory() {
-    lose_disk("first", "shard 0, shard 2");
+fn shards_on_an_extra_disk_survive_the_loss_of_the_data_directory() {
+    lose_disk_and_salvage("first", "shard 0, shard 2");
 }

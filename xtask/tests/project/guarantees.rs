@@ -1,11 +1,11 @@
-//! `docs/internals/guarantees.md` names the test of each rule: each of them exists.
+//! Checks that every test that `docs/internals/guarantees.md` names exists.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use super::files::files;
+use super::files::find_files;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-const TABLES: &str = include_str!("../../../docs/internals/guarantees.md");
+const GUARANTEES_PAGE: &str = include_str!("../../../docs/internals/guarantees.md");
 
 /// Whether a file has this test: a function behind an attribute that makes it one.
 fn has_test(source: &str, name: &str) -> bool {
@@ -22,7 +22,7 @@ fn has_test(source: &str, name: &str) -> bool {
 #[test]
 fn every_test_that_the_tables_name_exists() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let quoted = TABLES.split('`').skip(1).step_by(2);
+    let quoted = GUARANTEES_PAGE.split('`').skip(1).step_by(2);
     let named: BTreeSet<(&str, &str)> = quoted.filter_map(|word| word.split_once("::")).collect();
     assert!(named.len() > 30, "{named:?}");
     for (file, name) in named {
@@ -34,7 +34,7 @@ fn every_test_that_the_tables_name_exists() {
 
 #[test]
 fn every_row_names_a_test_or_says_that_there_is_none_yet() {
-    let rows = TABLES.lines().filter(|line| line.starts_with("| "));
+    let rows = GUARANTEES_PAGE.lines().filter(|line| line.starts_with("| "));
     let rows: Vec<&str> = rows.filter(|line| !line.ends_with("| test |")).collect();
     assert!(rows.len() > 40, "{} rows", rows.len());
     for row in rows {
@@ -45,7 +45,7 @@ fn every_row_names_a_test_or_says_that_there_is_none_yet() {
 
 #[test]
 fn every_promise_that_a_comment_cites_is_on_the_page() {
-    let files = files(Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap(), "rs");
+    let files = find_files(Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap(), "rs");
     let mut cited = BTreeSet::new();
     for file in files {
         let text = std::fs::read_to_string(&file).unwrap();
@@ -57,6 +57,6 @@ fn every_promise_that_a_comment_cites_is_on_the_page() {
     }
     assert!(cited.len() >= 10, "{cited:?}");
     for name in cited {
-        assert!(TABLES.contains(&format!("\n| {name} | ")), "no promise is called {name}");
+        assert!(GUARANTEES_PAGE.contains(&format!("\n| {name} | ")), "no promise is called {name}");
     }
 }

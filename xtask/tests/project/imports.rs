@@ -1,14 +1,14 @@
 //! The top-level modules of a server import each other in one direction, as ARCHITECTURE.md says. A
-//! folder counts as one module with all its files, so a circle inside it is a matter of that folder.
+//! directory counts as one module with all its files, so cycles inside it are not checked.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 
-/// By top-level module: those that it imports, each with one file that does so.
-type Imports = BTreeMap<String, BTreeMap<String, String>>;
+/// For each top-level module, the modules that it imports, each with one file that does so.
+type ImportGraph = BTreeMap<String, BTreeMap<String, String>>;
 
-/// The code of a file, or of all files below a folder, without comments and unit tests.
+/// The code of a file, or of all files below a directory, without comments and unit tests.
 fn sources(path: &Path) -> Vec<(String, String)> {
     if path.is_dir() {
         let entries = std::fs::read_dir(path).unwrap();
@@ -28,8 +28,8 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty())
 }
 
-/// The first name of each path that begins with `crate::`, in `use` or elsewhere.
-fn first_names(code: &str) -> Vec<&str> {
+/// The first segment of each path that begins with `crate::`, in `use` or elsewhere.
+fn first_segments(code: &str) -> Vec<&str> {
     let mut names = Vec::new();
     for rest in code.split("crate::").skip(1) {
         match rest.strip_prefix('{') {
@@ -43,8 +43,8 @@ fn first_names(code: &str) -> Vec<&str> {
     names
 }
 
-fn imports(crate_folder: &str) -> Imports {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join(crate_folder);
+fn import_graph(crate_dir: &str) -> ImportGraph {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join(crate_dir);
     let mut files: BTreeMap<String, Vec<(String, String)>> = BTreeMap::new();
     for entry in std::fs::read_dir(root).unwrap() {
         let path = entry.unwrap().path();
@@ -53,7 +53,7 @@ fn imports(crate_folder: &str) -> Imports {
     }
     files.remove("main");
     let (_, lib) = files.remove("lib").unwrap().remove(0);
-    // A name that `lib.rs` exports again stands for its module.
+    // A name that `lib.rs` re-exports stands for its module.
     let exports = lib.split("pub use ").skip(1).map(|rest| rest.split(';').next().unwrap());
     let exports: Vec<&str> = exports.map(|path| path.trim_start_matches("crate::")).collect();
     let module_of = |name: &str| {
@@ -61,11 +61,11 @@ fn imports(crate_folder: &str) -> Imports {
         let exporter = export.and_then(|path| words(path).next());
         [name].into_iter().chain(exporter).find(|m| files.contains_key(*m)).map(str::to_owned)
     };
-    let mut imports = Imports::new();
+    let mut imports = ImportGraph::new();
     for (module, sources) in &files {
         let imported = imports.entry(module.clone()).or_default();
         for (file, code) in sources {
-            let others = first_names(code).into_iter().filter_map(module_of);
+            let others = first_segments(code).into_iter().filter_map(module_of);
             imported.extend(others.filter(|m| m != module).map(|other| (other, file.clone())));
         }
     }
@@ -73,8 +73,9 @@ fn imports(crate_folder: &str) -> Imports {
 }
 
 /// A shortest chain of imports from a module back to itself.
-fn circle(imports: &Imports, start: &str) -> Option<String> {
-    let (mut seen, mut next) = (BTreeSet::new(), VecDeque::from([(start, String::new())]));
+fn find_cycle(imports: &ImportGraph, start: &str) -> Option<String> {
+    let mut seen = BTreeSet::new();
+    let mut next = VecDeque::from([(start, String::new())]);
     while let Some((module, chain)) = next.pop_front() {
         for (other, file) in &imports[module] {
             let chain = format!("{chain}{module} ({file}) -> ");
@@ -90,20 +91,20 @@ fn circle(imports: &Imports, start: &str) -> Option<String> {
 }
 
 #[test]
-fn no_import_leads_in_a_circle_from_folder_to_folder() {
-    let mut circles = Vec::new();
-    for crate_folder in ["broker/core/src", "broker/src", "namesrv/src", "client/src"] {
-        let imports = imports(crate_folder);
+fn top_level_modules_have_no_import_cycle() {
+    let mut cycles = Vec::new();
+    for crate_dir in ["broker/core/src", "broker/src", "namesrv/src", "client/src"] {
+        let imports = import_graph(crate_dir);
         let count: usize = imports.values().map(BTreeMap::len).sum();
-        assert!(count > 10, "{crate_folder} has {count} imports");
-        let found = imports.keys().filter_map(|module| circle(&imports, module));
-        circles.extend(found.map(|circle| format!("{crate_folder}: {circle}")));
+        assert!(count > 10, "{crate_dir} has {count} imports");
+        let found = imports.keys().filter_map(|module| find_cycle(&imports, module));
+        cycles.extend(found.map(|cycle| format!("{crate_dir}: {cycle}")));
     }
-    assert!(circles.is_empty(), "imports in a circle:\n{}", circles.join("\n"));
+    assert!(cycles.is_empty(), "imports in a circle:\n{}", cycles.join("\n"));
 }
 
 #[test]
-fn the_protocols_of_the_gateway_know_only_their_base() {
+fn gateway_protocols_depend_only_on_the_base_crate() {
     let gateway = Path::new(env!("CARGO_MANIFEST_DIR")).join("../gateway");
     for protocol in ["rocketmq", "mqtt", "amqp", "http"] {
         let manifest = std::fs::read_to_string(gateway.join(protocol).join("Cargo.toml")).unwrap();

@@ -2,21 +2,21 @@
 //! exist. Links to other sites are not followed.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use super::files::files;
+use super::files::find_files;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The manual's folder, as sources name it.
+/// The manual's directory, as sources name it.
 const MANUAL: &str = "docs/";
 
 #[test]
 fn every_link_leads_to_a_file_and_a_heading() {
-    let pages = files(&root(), "md");
+    let pages = find_files(&root(), "md");
     assert!(pages.contains(&root().join("README.md")), "{pages:?}");
     let mut broken = Vec::new();
     for page in pages {
         for (line, target) in links(&read(&page)) {
-            broken.extend(check(&page, line, page.parent().unwrap(), &target));
+            broken.extend(check_link(&page, line, page.parent().unwrap(), &target));
         }
     }
     assert!(broken.is_empty(), "broken links:\n{}", broken.join("\n"));
@@ -25,14 +25,15 @@ fn every_link_leads_to_a_file_and_a_heading() {
 #[test]
 fn every_page_that_sources_and_alerts_name_exists() {
     let root = root();
-    let mut sources = files(&root, "rs");
+    let mut sources = find_files(&root, "rs");
     sources.push(root.join("client/cli/assets/alerts.yml"));
-    let (mut broken, mut count) = (Vec::new(), 0);
+    let mut broken = Vec::new();
+    let mut count = 0;
     for source in sources {
         for (line, text) in (1..).zip(read(&source).lines()) {
             for target in named_pages(text) {
                 count += 1;
-                broken.extend(check(&source, line, &root, target));
+                broken.extend(check_link(&source, line, &root, target));
             }
         }
     }
@@ -46,7 +47,7 @@ fn the_index_lists_every_page() {
     let index = manual.join("README.md");
     let listed: Vec<PathBuf> =
         links(&read(&index)).iter().map(|(_, target)| manual.join(target)).collect();
-    let mut missing = files(&manual, "md");
+    let mut missing = find_files(&manual, "md");
     missing.retain(|page| *page != index && !listed.contains(page));
     assert!(missing.is_empty(), "{} does not list {missing:#?}", index.display());
 }
@@ -74,8 +75,9 @@ fn read(file: &Path) -> String {
     fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()))
 }
 
-/// Says what is wrong with a target that stands in a line of `file` and is relative to `base`.
-fn check(file: &Path, line: usize, base: &Path, target: &str) -> Option<String> {
+/// Describes what is wrong with a link `target` in a line of `file`, relative to `base`. `None` if
+/// it is valid.
+fn check_link(file: &Path, line: usize, base: &Path, target: &str) -> Option<String> {
     let (path, anchor) = target.split_once('#').unwrap_or((target, ""));
     let path = if path.is_empty() { file.to_owned() } else { base.join(path) };
     let names_heading = !anchor.is_empty() && path.extension().is_some_and(|own| own == "md");
@@ -90,7 +92,7 @@ fn check(file: &Path, line: usize, base: &Path, target: &str) -> Option<String> 
 }
 
 /// The lines outside fenced code blocks, with their numbers.
-fn prose(page: &str) -> impl Iterator<Item = (usize, &str)> {
+fn prose_lines(page: &str) -> impl Iterator<Item = (usize, &str)> {
     let mut is_code = false;
     (1..).zip(page.lines()).filter(move |(_, line)| {
         let is_fence = line.trim_start().starts_with("```");
@@ -104,7 +106,7 @@ fn links(page: &str) -> Vec<(usize, String)> {
     let mut found = Vec::new();
     // A code span may continue on the next line, but not in the next paragraph.
     let mut is_code = false;
-    for (number, line) in prose(page) {
+    for (number, line) in prose_lines(page) {
         is_code &= !line.trim().is_empty();
         let mut text = String::new();
         for character in line.chars() {
@@ -130,7 +132,7 @@ fn links(page: &str) -> Vec<(usize, String)> {
 /// The anchors that GitHub gives the headings of a page.
 fn anchors(page: &str) -> Vec<String> {
     let mut found: Vec<String> = Vec::new();
-    for (_, line) in prose(page).filter(|(_, line)| line.starts_with('#')) {
+    for (_, line) in prose_lines(page).filter(|(_, line)| line.starts_with('#')) {
         let Some(heading) = line.trim_start_matches('#').strip_prefix(' ') else { continue };
         // Only the text of a link counts.
         let mut parts = heading.trim().split("](");

@@ -8,23 +8,23 @@ use std::net::SocketAddr;
 use std::sync::mpsc;
 use std::thread::JoinHandle;
 
-/// One read takes at most this much, as in the broker.
+/// Maximum size of one read, as in the broker.
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// A running echo.
-pub struct Echo {
+/// A running TCP echo server.
+pub struct EchoServer {
     pub address: SocketAddr,
     thread: JoinHandle<anyhow::Result<()>>,
 }
 
-impl Echo {
-    /// Starts it, and accepts this many connections.
-    pub fn start(connections: usize) -> anyhow::Result<Echo> {
+impl EchoServer {
+    /// Starts the server, which accepts this many connections.
+    pub fn start(connections: usize) -> anyhow::Result<EchoServer> {
         let (listening, address) = mpsc::channel();
         let thread = std::thread::Builder::new()
             .name("echo".to_owned())
             .spawn(move || executor(BUSY_POLL)?.run(serve(connections, listening)))?;
-        Ok(Echo { address: address.recv().context("the echo did not start")?, thread })
+        Ok(EchoServer { address: address.recv().context("the echo did not start")?, thread })
     }
 
     /// Waits until all its connections are closed.

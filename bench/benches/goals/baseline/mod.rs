@@ -1,4 +1,4 @@
-//! What RingMQ is compared with: the least code that does the same work.
+//! Baselines that RingMQ is compared with: minimal code that does the same work.
 
 pub mod echo;
 pub mod log;

@@ -1,13 +1,14 @@
-//! The least that a broker must do to send what it has in memory: one thread reads a request, finds
-//! where its offset lies, and sends an answer with the messages. It has no runtime, log, queues,
-//! groups or limits. It polls for the next request as long as the broker does before it sleeps.
+//! The minimum that a broker must do to send what it has in memory: one thread reads a request,
+//! finds where its offset lies, and sends a response with the messages. It has no runtime, log,
+//! queues, groups or limits. It polls for the next request as long as the broker does before it
+//! sleeps.
 //!
 //! It sends from as much memory as the broker does: a stream out of the CPU's cache is faster than
 //! any log can be sent.
 
-use crate::rig::cpus::{Side, stay_on};
+use crate::rig::cpus::{CpuRole, pin_to};
 use crate::rig::process::cpu_of_thread;
-use crate::rig::requests::Batch;
+use crate::rig::requests::PrebuiltBatch;
 use anyhow::{Context as _, ensure};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::consume::{Fetch, FetchAnswer, FetchAnswerArgs, FetchedQueue};
@@ -22,25 +23,28 @@ use std::sync::mpsc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// A running sender, for one connection.
-pub struct Sender {
+/// A minimal server that serves fetches from memory, on one connection.
+pub struct BaselineFetchServer {
     pub address: SocketAddr,
-    /// Id of its thread.
-    id: rustix::thread::Pid,
+    thread_id: rustix::thread::Pid,
     thread: JoinHandle<anyhow::Result<()>>,
 }
 
-/// Equal batches, one after the other.
-struct Stored {
+/// Identical batches, contiguous in memory.
+struct StoredBatches {
     bytes: Vec<u8>,
     batch_bytes: usize,
     batch_records: u64,
 }
 
-impl Sender {
-    /// Starts it with `batches` copies of a batch in memory.
-    pub fn start(batch: &Batch, batches: u64, busy_poll: Duration) -> anyhow::Result<Sender> {
-        let stored = Stored {
+impl BaselineFetchServer {
+    /// Starts the server with `batches` copies of a batch in memory.
+    pub fn start(
+        batch: &PrebuiltBatch,
+        batches: u64,
+        busy_poll: Duration,
+    ) -> anyhow::Result<BaselineFetchServer> {
+        let stored = StoredBatches {
             bytes: batch.bytes.repeat(batches as usize),
             batch_bytes: batch.bytes.len(),
             batch_records: u64::from(batch.records),
@@ -50,15 +54,15 @@ impl Sender {
         let (started, id) = mpsc::channel();
         let thread = std::thread::Builder::new().name("sender".to_owned()).spawn(move || {
             started.send(rustix::thread::gettid())?;
-            stay_on(Side::Broker)?;
+            pin_to(CpuRole::Broker)?;
             serve(&listener, &stored, busy_poll)
         })?;
-        Ok(Sender { address, id: id.recv()?, thread })
+        Ok(BaselineFetchServer { address, thread_id: id.recv()?, thread })
     }
 
-    /// CPU seconds that it has used.
+    /// CPU seconds that the server's thread has used.
     pub fn cpu_seconds(&self) -> anyhow::Result<f64> {
-        cpu_of_thread(self.id)
+        cpu_of_thread(self.thread_id)
     }
 
     /// Waits until its connection is closed.
@@ -68,13 +72,13 @@ impl Sender {
 }
 
 /// A stream that is polled for a while before its thread sleeps.
-struct Polled {
+struct BusyPollStream {
     stream: TcpStream,
     busy_poll: Duration,
 }
 
-impl Polled {
-    /// Tries again until it works or the time is over.
+impl BusyPollStream {
+    /// Retries a non-blocking call until it completes, for at most `busy_poll`.
     fn poll<T>(&self, mut attempt: impl FnMut() -> rustix::io::Result<T>) -> Option<Result<T>> {
         let begun = Instant::now();
         while begun.elapsed() < self.busy_poll {
@@ -87,17 +91,17 @@ impl Polled {
     }
 }
 
-impl Read for &Polled {
+impl Read for &BusyPollStream {
     fn read(&mut self, into: &mut [u8]) -> Result<usize> {
-        let came = self.poll(|| Ok(recv(&self.stream, &mut *into, RecvFlags::DONTWAIT)?.0));
-        came.unwrap_or_else(|| (&self.stream).read(into))
+        let received = self.poll(|| Ok(recv(&self.stream, &mut *into, RecvFlags::DONTWAIT)?.0));
+        received.unwrap_or_else(|| (&self.stream).read(into))
     }
 }
 
-impl Write for &Polled {
+impl Write for &BusyPollStream {
     fn write(&mut self, bytes: &[u8]) -> Result<usize> {
-        let went = self.poll(|| send(&self.stream, bytes, SendFlags::DONTWAIT));
-        went.unwrap_or_else(|| (&self.stream).write(bytes))
+        let sent = self.poll(|| send(&self.stream, bytes, SendFlags::DONTWAIT));
+        sent.unwrap_or_else(|| (&self.stream).write(bytes))
     }
 
     fn flush(&mut self) -> Result<()> {
@@ -105,32 +109,40 @@ impl Write for &Polled {
     }
 }
 
-fn serve(listener: &TcpListener, stored: &Stored, busy_poll: Duration) -> anyhow::Result<()> {
+fn serve(
+    listener: &TcpListener,
+    stored: &StoredBatches,
+    busy_poll: Duration,
+) -> anyhow::Result<()> {
     let (stream, _) = listener.accept()?;
     stream.set_nodelay(true)?;
-    let stream = Polled { stream, busy_poll };
+    let stream = BusyPollStream { stream, busy_poll };
     let (mut stream, mut requests) = (&stream, BufReader::new(&stream));
-    let (mut frames, mut out, mut table) = (FrameBuilder::new(), Vec::new(), Vec::new());
+    let mut frames = FrameBuilder::new();
+    let mut out = Vec::new();
+    let mut table = Vec::new();
     let mut head = [0; HEADER_BYTES];
-    while read_whole(&mut requests, &mut head)? {
+    while read_exact_or_eof(&mut requests, &mut head)? {
         let header = FrameHeader::read_from_bytes(&head).ok().context("a header")?;
         table.resize(header.length.get() as usize - HEADER_BYTES, 0);
         requests.read_exact(&mut table)?;
-        let (opcode, correlation) = (header.opcode.get(), header.correlation.get());
+        let opcode = header.opcode.get();
+        let correlation = header.correlation.get();
         out.clear();
         if header.opcode() != Some(Opcode::Fetch) {
-            frames.done(&mut out, opcode, correlation);
+            frames.empty_response(&mut out, opcode, correlation);
             stream.write_all(&out)?;
             continue;
         }
         let table = &table[..header.table_bytes.get() as usize];
         let fetch = frame::read_table::<Fetch<'_>>(table)?;
-        let wanted = fetch.queues().context("queues")?.get(0);
-        let found = stored.records(wanted.offset(), fetch.max_bytes() as usize)?;
+        let requested = fetch.queues().context("queues")?.get(0);
+        let found = stored.records(requested.offset(), fetch.max_bytes() as usize)?;
         let records = (found.len() / stored.batch_bytes) as u64 * stored.batch_records;
-        frames.answer(&mut out, opcode, correlation, found.len(), |fbb| {
-            let next = wanted.offset() + records;
-            let (topic, queue) = (wanted.topic(), wanted.queue());
+        frames.response(&mut out, opcode, correlation, found.len(), |fbb| {
+            let next = requested.offset() + records;
+            let topic = requested.topic();
+            let queue = requested.queue();
             let fetched = FetchedQueue::new(topic, queue, next, next, 0, records as u32, 0, 0);
             let queues = Some(fbb.create_vector(&[fetched]));
             FetchAnswer::create(fbb, &FetchAnswerArgs { queues, ..Default::default() })
@@ -141,7 +153,7 @@ fn serve(listener: &TcpListener, stored: &Stored, busy_poll: Duration) -> anyhow
     Ok(())
 }
 
-impl Stored {
+impl StoredBatches {
     /// Whole batches from an offset on, as many as fit into `bytes_max`.
     fn records(&self, offset: u64, bytes_max: usize) -> anyhow::Result<&[u8]> {
         let from = (offset / self.batch_records) as usize * self.batch_bytes;
@@ -153,7 +165,7 @@ impl Stored {
 }
 
 /// Fills `into`. Returns `false` at the end of the stream.
-fn read_whole(from: &mut impl Read, into: &mut [u8]) -> anyhow::Result<bool> {
+fn read_exact_or_eof(from: &mut impl Read, into: &mut [u8]) -> anyhow::Result<bool> {
     match from.read(into)? {
         0 => Ok(false),
         bytes => Ok(from.read_exact(&mut into[bytes..]).map(|()| true)?),

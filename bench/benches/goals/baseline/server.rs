@@ -1,23 +1,23 @@
-//! The bare server: the least that a broker must do with messages that come in.
+//! The bare server: a baseline that does the minimum that a broker must do with incoming messages.
 //!
-//! One glommio executor reads frames, checks the payload of each record, numbers it and sums its
-//! header, notes where it lies, copies it into blocks, writes the blocks with O_DIRECT, and
-//! answers. It has no topics, queues, segments, snapshots, consumers or limits, and shares no code
+//! One glommio executor reads frames, checks the payload of each record, assigns its offset,
+//! checksums its header, indexes it, copies it into blocks, writes the blocks with O_DIRECT, and
+//! responds. It has no topics, queues, segments, snapshots, consumers or limits, and shares no code
 //! with RingMQ but the layout of a frame's header.
 //!
 //! So what RingMQ takes beyond it is RingMQ's own cost. What the bare server takes beyond disk and
 //! loopback is the cost of the runtime and the kernel. Its files and sockets go through glommio,
 //! which is the usual way. The broker has its own ring, so it can be faster.
 
-use super::log::{Answers, BLOCK_BYTES, Log, answer};
+use super::log::{BLOCK_BYTES, BaselineLog, ResponseWriter, send_acks};
 use crate::rig::cpus::{BUSY_POLL, executor};
 use crate::rig::process::cpu_of_thread;
-use crate::rig::raw::{self, Blocks, SYNC_TIME};
+use crate::rig::raw_disk::{self, FileBlockState, SYNC_INTERVAL};
 use anyhow::{Context as _, anyhow};
 use futures_util::io::AsyncReadExt as _;
 use glommio::io::DmaFile;
 use glommio::net::{TcpListener, TcpStream};
-use ringmq_schema::frame::{FrameHeader, HEADER_BYTES, padded};
+use ringmq_schema::frame::{FrameHeader, HEADER_BYTES, padded_len};
 use ringmq_schema::zerocopy::FromBytes as _;
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -28,55 +28,54 @@ use std::task::{Poll, Waker};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// One read takes at most this much, as in the broker.
+/// Maximum size of one read, as in the broker.
 const READ_BYTES: usize = 256 << 10;
 
-/// A running server.
+/// A running baseline server that appends produced batches to one file.
 pub struct BareServer {
     pub address: SocketAddr,
-    /// Id of its thread.
-    id: rustix::thread::Pid,
+    thread_id: rustix::thread::Pid,
     thread: JoinHandle<anyhow::Result<()>>,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
-/// The file that it writes.
+/// Settings of the file that the bare server writes.
 #[derive(Debug, Clone, Copy)]
-pub struct Store {
-    /// Length of the file. At its end the server begins again.
+pub struct BareLogConfig {
+    /// Length of the file. At its end the server wraps around.
     pub bytes: u64,
-    pub blocks: Blocks,
+    pub blocks: FileBlockState,
     pub durable: bool,
 }
 
 impl BareServer {
-    /// Starts it with a file in `folder`, and accepts this many connections.
+    /// Starts the server with its file in `dir`. It accepts this many connections.
     pub fn start(
-        folder: tempfile::TempDir,
+        dir: tempfile::TempDir,
         connections: usize,
-        store: Store,
+        store: BareLogConfig,
     ) -> anyhow::Result<BareServer> {
-        BareServer::polling(folder, connections, store, BUSY_POLL)
+        BareServer::with_busy_poll(dir, connections, store, BUSY_POLL)
     }
 
-    /// The same, polling for `busy_poll` before it sleeps.
-    pub fn polling(
-        folder: tempfile::TempDir,
+    /// Starts a server that polls for `busy_poll` before it sleeps.
+    pub fn with_busy_poll(
+        dir: tempfile::TempDir,
         connections: usize,
-        store: Store,
+        store: BareLogConfig,
         busy_poll: Duration,
     ) -> anyhow::Result<BareServer> {
-        let path = folder.path().join("bare");
-        raw::make(&path, store.bytes, store.blocks)?;
+        let path = dir.path().join("bare");
+        raw_disk::create_file(&path, store.bytes, store.blocks)?;
         let (listening, address) = mpsc::channel();
         let (started, id) = mpsc::channel();
         let thread = std::thread::Builder::new().name("bare".to_owned()).spawn(move || {
             started.send(rustix::thread::gettid())?;
             executor(busy_poll)?.run(async move {
-                let file = Rc::new(raw::open(&path, store.durable).await?);
-                let log = Rc::new(RefCell::new(Log::new(store.bytes)));
-                let syncing =
-                    (!store.durable).then(|| glommio::spawn_local(sync(Rc::clone(&file))));
+                let file = Rc::new(raw_disk::open(&path, store.durable).await?);
+                let log = Rc::new(RefCell::new(BaselineLog::new(store.bytes)));
+                let syncing = (!store.durable)
+                    .then(|| glommio::spawn_local(sync_periodically(Rc::clone(&file))));
                 let ended = serve(connections, &listening, &file, &log).await;
                 if let Some(syncing) = syncing {
                     syncing.cancel().await;
@@ -86,12 +85,12 @@ impl BareServer {
             })
         })?;
         let address = address.recv().context("the bare server did not start")?;
-        Ok(BareServer { address, id: id.recv()?, thread, _folder: folder })
+        Ok(BareServer { address, thread_id: id.recv()?, thread, _dir: dir })
     }
 
-    /// CPU seconds that it has used.
+    /// CPU seconds that the server's thread has used.
     pub fn cpu_seconds(&self) -> anyhow::Result<f64> {
-        cpu_of_thread(self.id)
+        cpu_of_thread(self.thread_id)
     }
 
     /// Waits until all its connections are closed.
@@ -102,26 +101,27 @@ impl BareServer {
 
 /// Syncs the file as often as the broker does for ASYNC messages. Otherwise the next sync on this
 /// disk, the broker's, would wait for what the disk still holds of this file.
-async fn sync(file: Rc<DmaFile>) {
+async fn sync_periodically(file: Rc<DmaFile>) {
     loop {
-        glommio::timer::sleep(SYNC_TIME).await;
+        glommio::timer::sleep(SYNC_INTERVAL).await;
         file.fdatasync().await.expect("the bare server can sync its file");
     }
 }
 
-/// Writes blocks until no more writes may be in flight.
-fn pump(file: &Rc<DmaFile>, log: &Rc<RefCell<Log>>) {
+/// Submits block writes, up to the in-flight limit.
+fn submit_writes(file: &Rc<DmaFile>, log: &Rc<RefCell<BaselineLog>>) {
     while log.borrow().may_write() {
-        let (block, at, waiting) = log.borrow_mut().take();
-        let (file, log) = (Rc::clone(file), Rc::clone(log));
+        let (block, at, acks) = log.borrow_mut().begin_write();
+        let file = Rc::clone(file);
+        let log = Rc::clone(log);
         glommio::spawn_local(async move {
             file.write_rc_at(Rc::clone(&block), at)
                 .await
                 .expect("the bare server can write its file");
-            answer(&waiting).await.expect("the bare server can answer");
-            log.borrow_mut().written(block);
-            pump(&file, &log);
-            log.borrow_mut().held_up.drain(..).for_each(Waker::wake);
+            send_acks(&acks).await.expect("the bare server can answer");
+            log.borrow_mut().complete_write(block);
+            submit_writes(&file, &log);
+            log.borrow_mut().blocked.drain(..).for_each(Waker::wake);
         })
         .detach();
     }
@@ -131,7 +131,7 @@ async fn serve(
     connections: usize,
     listening: &mpsc::Sender<SocketAddr>,
     file: &Rc<DmaFile>,
-    log: &Rc<RefCell<Log>>,
+    log: &Rc<RefCell<BaselineLog>>,
 ) -> anyhow::Result<()> {
     let failed = |error| anyhow!("the bare server: {error}");
     let listener = TcpListener::bind("127.0.0.1:0").map_err(failed)?;
@@ -140,7 +140,7 @@ async fn serve(
     for _ in 0..connections {
         let stream = listener.accept().await.map_err(failed)?;
         stream.set_nodelay(true).map_err(failed)?;
-        tasks.push(glommio::spawn_local(take(stream, Rc::clone(file), Rc::clone(log))));
+        tasks.push(glommio::spawn_local(serve_connection(stream, Rc::clone(file), Rc::clone(log))));
     }
     for task in tasks {
         task.await?;
@@ -148,11 +148,16 @@ async fn serve(
     Ok(())
 }
 
-/// Reads a connection until it is closed.
-async fn take(stream: TcpStream, file: Rc<DmaFile>, log: Rc<RefCell<Log>>) -> anyhow::Result<()> {
+/// Appends a connection's batches to the log until it is closed.
+async fn serve_connection(
+    stream: TcpStream,
+    file: Rc<DmaFile>,
+    log: Rc<RefCell<BaselineLog>>,
+) -> anyhow::Result<()> {
     let (mut stream, writer) = stream.split();
-    let answers = Answers::new(writer);
-    let (mut buffer, mut filled) = (vec![0; READ_BYTES], 0);
+    let responses = ResponseWriter::new(writer);
+    let mut buffer = vec![0; READ_BYTES];
+    let mut filled = 0;
     loop {
         let count = stream.read(&mut buffer[filled..]).await?;
         if count == 0 {
@@ -164,37 +169,37 @@ async fn take(stream: TcpStream, file: Rc<DmaFile>, log: Rc<RefCell<Log>>) -> an
             let header = FrameHeader::read_from_bytes(head).ok().context("a header")?;
             let end = at + header.length.get() as usize;
             if end > filled {
-                let most = (end - at).max(buffer.len());
-                buffer.resize(most, 0);
+                let needed = (end - at).max(buffer.len());
+                buffer.resize(needed, 0);
                 break;
             }
             let table = at + HEADER_BYTES;
-            let records = table + padded(header.table_bytes.get() as usize);
-            log.borrow_mut().number(&mut buffer[records..end])?;
-            store(&file, &log, &buffer[table..end]).await;
-            log.borrow_mut().waiting.push((Rc::clone(&answers), header.correlation.get()));
+            let records = table + padded_len(header.table_bytes.get() as usize);
+            log.borrow_mut().assign_offsets(&mut buffer[records..end])?;
+            append_bytes(&file, &log, &buffer[table..end]).await;
+            log.borrow_mut().pending_acks.push((Rc::clone(&responses), header.correlation.get()));
             at = end;
         }
         buffer.copy_within(at..filled, 0);
         filled -= at;
-        pump(&file, &log);
+        submit_writes(&file, &log);
     }
 }
 
 /// Copies bytes into blocks, and waits while none is free.
-async fn store(file: &Rc<DmaFile>, log: &Rc<RefCell<Log>>, mut bytes: &[u8]) {
+async fn append_bytes(file: &Rc<DmaFile>, log: &Rc<RefCell<BaselineLog>>, mut bytes: &[u8]) {
     while !bytes.is_empty() {
-        let now = log.borrow_mut().append(bytes);
-        bytes = &bytes[now..];
+        let copied = log.borrow_mut().append(bytes);
+        bytes = &bytes[copied..];
         while log.borrow().filled == BLOCK_BYTES {
-            pump(file, log);
-            // All writes that may be in flight are: wait until one ends.
+            submit_writes(file, log);
+            // At the in-flight limit, wait for a write to complete.
             poll_fn(|context| {
                 let mut log = log.borrow_mut();
                 if log.filled < BLOCK_BYTES {
                     return Poll::Ready(());
                 }
-                log.held_up.push(context.waker().clone());
+                log.blocked.push(context.waker().clone());
                 Poll::Pending
             })
             .await;

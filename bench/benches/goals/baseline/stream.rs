@@ -1,24 +1,24 @@
-//! One stream over the loopback, from one side to the other.
+//! The throughput of one loopback TCP stream between the broker's CPU and the client's.
 
-use crate::rig::cpus::{Side, stay_on};
+use crate::rig::cpus::{CpuRole, pin_to};
 use anyhow::Context as _;
-use ringmq_load::limits::{CHUNK_BYTES, pair, read_to_end};
+use ringmq_load::limits::{CHUNK_BYTES, read_to_end, socket_pair};
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 /// Sends for `duration`. Returns bytes per second.
-pub fn stream(from: Side, duration: Duration) -> anyhow::Result<f64> {
-    let (mut near, far) = pair()?;
+pub fn loopback_throughput(from: CpuRole, duration: Duration) -> anyhow::Result<f64> {
+    let (mut sending, receiving) = socket_pair()?;
     let sink = std::thread::spawn(move || -> anyhow::Result<u64> {
-        stay_on(from.other())?;
-        Ok(read_to_end(far)?)
+        pin_to(from.other())?;
+        Ok(read_to_end(receiving)?)
     });
     let sender = std::thread::spawn(move || -> anyhow::Result<()> {
-        stay_on(from)?;
+        pin_to(from)?;
         let chunk = vec![7; CHUNK_BYTES];
         let begun = Instant::now();
         while begun.elapsed() < duration {
-            near.write_all(&chunk)?;
+            sending.write_all(&chunk)?;
         }
         Ok(())
     });

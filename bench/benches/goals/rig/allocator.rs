@@ -1,50 +1,50 @@
 //! The allocator of this program.
 //!
-//! It is the system's, unless a subject runs the broker's shard in this process: then blocks come
-//! from where the broker's come from, and what is allocated is counted. What the broker is compared
-//! with must not profit from its allocator, nor pay for the counting.
+//! It is the system allocator, unless a benchmark runs a broker shard in this process: then it is
+//! the broker's block allocator, and counts allocations. Baselines must neither profit from that
+//! allocator nor pay for the counting.
 
 use ringmq_blocks::BlockAllocator;
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicBool, AtomicIsize, Ordering::Relaxed};
 
 #[global_allocator]
-static ALLOCATOR: Allocator =
-    Allocator { is_brokers: AtomicBool::new(false), bytes: AtomicIsize::new(0) };
+static ALLOCATOR: SwitchableAllocator =
+    SwitchableAllocator { uses_blocks: AtomicBool::new(false), bytes: AtomicIsize::new(0) };
 
-struct Allocator {
-    is_brokers: AtomicBool,
-    /// Bytes that were allocated since then.
+struct SwitchableAllocator {
+    uses_blocks: AtomicBool,
+    /// Net bytes allocated since the switch to the broker's allocator.
     bytes: AtomicIsize,
 }
 
 /// From now on, allocates as the broker does.
-pub fn use_brokers() {
-    ALLOCATOR.is_brokers.store(true, Relaxed);
+pub fn use_broker_allocator() {
+    ALLOCATOR.uses_blocks.store(true, Relaxed);
 }
 
-/// MiB that were allocated since [`use_brokers`] and not freed.
+/// MiB that were allocated since [`use_broker_allocator`] and not freed.
 pub fn allocated_mib() -> f64 {
     ALLOCATOR.bytes.load(Relaxed) as f64 / f64::from(1 << 20)
 }
 
-impl Allocator {
+impl SwitchableAllocator {
     /// Counts `bytes` more; `false` while the system's allocator is used.
     fn count(&self, bytes: isize) -> bool {
-        let is_brokers = self.is_brokers.load(Relaxed);
-        if is_brokers {
+        let uses_blocks = self.uses_blocks.load(Relaxed);
+        if uses_blocks {
             self.bytes.fetch_add(bytes, Relaxed);
         }
-        is_brokers
+        uses_blocks
     }
 }
 
-// SAFETY: both allocators get each call as it came. `BlockAllocator` passes on to the system's what
-// that made, so memory from before `use_brokers` may be freed afterwards.
+// SAFETY: each call is forwarded unchanged. `BlockAllocator` hands memory from the system allocator
+// back to it, so memory from before `use_broker_allocator` may be freed afterwards.
 #[allow(unsafe_code, reason = "an allocator cannot be written without it")]
-unsafe impl GlobalAlloc for Allocator {
+unsafe impl GlobalAlloc for SwitchableAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: the caller's promise.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc`.
         unsafe {
             if self.count(layout.size() as isize) {
                 BlockAllocator.alloc(layout)
@@ -55,7 +55,7 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
-        // SAFETY: the caller's promise.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc`.
         unsafe {
             if self.count(-(layout.size() as isize)) {
                 BlockAllocator.dealloc(memory, layout);
@@ -66,7 +66,7 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: the caller's promise.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc`.
         unsafe {
             if self.count(layout.size() as isize) {
                 BlockAllocator.alloc_zeroed(layout)
@@ -77,7 +77,7 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn realloc(&self, memory: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
-        // SAFETY: the caller's promise.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc`.
         unsafe {
             if self.count(bytes as isize - layout.size() as isize) {
                 BlockAllocator.realloc(memory, layout, bytes)

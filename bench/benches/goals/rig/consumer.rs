@@ -1,70 +1,78 @@
-//! A consumer of the client crate that passes each message to a run: push, or pop with
+//! A consumer of the client crate that records each message in a benchmark run: push, or pop with
 //! acknowledgements.
 
 use anyhow::{Context as _, ensure};
 use ringmq::{Client, ConsumeFrom, Filter, PushConsumer, Received, SimpleConsumer};
-use ringmq_load::receive::{PushSettings, drain, push};
-use ringmq_load::run::Run;
-use ringmq_load::session::Session;
+use ringmq_load::receive::{PushSettings, drain, start_push_consumer};
+use ringmq_load::run::LoadRun;
+use ringmq_load::session::BenchSession;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::task::{JoinHandle, JoinSet};
 
-const RECEIVE: usize = 32;
-const WAIT: Duration = Duration::from_millis(200);
-const CLOSE_LIMIT: Duration = Duration::from_secs(10);
+const RECEIVE_BATCH: usize = 32;
+const POLL_TIMEOUT: Duration = Duration::from_millis(200);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How messages come.
+/// Whether the benchmark consumes by push or by pop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mode {
+pub enum ConsumeMode {
     Push,
-    /// With this many loops that receive.
+    /// Pop, with this many concurrent receive loops.
     Pop(usize),
 }
 
-/// A consumer at work.
-pub enum Consumer {
+/// A running push or pop consumer.
+pub enum BenchConsumer {
     Push(PushConsumer),
     Pop { stop: Arc<AtomicBool>, loops: JoinHandle<anyhow::Result<()>> },
 }
 
-impl Consumer {
-    /// Starts one in a group of its own, at the first message.
-    pub async fn start(mode: Mode, session: &Session, run: &Arc<Run>) -> anyhow::Result<Consumer> {
-        let (group, topic) = (format!("bench-{:x}", run.id), session.topic().to_owned());
+impl BenchConsumer {
+    /// Starts a consumer in a group of its own, at the first message.
+    pub async fn start(
+        mode: ConsumeMode,
+        session: &BenchSession,
+        run: &Arc<LoadRun>,
+    ) -> anyhow::Result<BenchConsumer> {
+        let group = format!("bench-{:x}", run.id);
+        let topic = session.topic().to_owned();
         let from = ConsumeFrom::First;
         let loops = match mode {
-            Mode::Push => {
-                let (concurrency, waiting) = (64, 10_000);
-                let settings = PushSettings { group, topic, from, concurrency, waiting };
-                let consumer = push(session.client(0), run, &settings, 0).await?;
-                return Ok(Consumer::Push(consumer));
+            ConsumeMode::Push => {
+                let concurrency = 64;
+                let waiting = 10_000;
+                let settings =
+                    PushSettings { group, topic, from, concurrency, max_waiting: waiting };
+                let consumer = start_push_consumer(session.client(0), run, &settings, 0).await?;
+                return Ok(BenchConsumer::Push(consumer));
             }
-            Mode::Pop(loops) => loops,
+            ConsumeMode::Pop(loops) => loops,
         };
         let builder = session.client(0).simple_consumer(group).subscribe(topic, Filter::all());
         let consumer = builder.from(from).build().await.context("starting the simple consumer")?;
         let stop = Arc::new(AtomicBool::new(false));
-        let (run, stopped) = (Arc::clone(run), Arc::clone(&stop));
+        let run = Arc::clone(run);
+        let stopped = Arc::clone(&stop);
         let loops = tokio::spawn(async move {
             let mut receiving = JoinSet::new();
             for _ in 0..loops {
-                receiving.spawn(pop(consumer.clone(), Arc::clone(&run), Arc::clone(&stopped)));
+                receiving.spawn(pop_loop(consumer.clone(), Arc::clone(&run), Arc::clone(&stopped)));
             }
             while let Some(ended) = receiving.join_next().await {
                 ended.context("a receiving loop panicked")??;
             }
-            Ok(consumer.close(CLOSE_LIMIT).await?)
+            Ok(consumer.close(CLOSE_TIMEOUT).await?)
         });
-        Ok(Consumer::Pop { stop, loops })
+        Ok(BenchConsumer::Pop { stop, loops })
     }
 
     /// Closes the consumer. A pop consumer acknowledges first what it has received.
     pub async fn close(self) -> anyhow::Result<()> {
         match self {
-            Consumer::Push(consumer) => Ok(consumer.close(CLOSE_LIMIT).await?),
-            Consumer::Pop { stop, loops } => {
+            BenchConsumer::Push(consumer) => Ok(consumer.close(CLOSE_TIMEOUT).await?),
+            BenchConsumer::Pop { stop, loops } => {
                 stop.store(true, Ordering::Relaxed);
                 loops.await.context("the simple consumer panicked")?
             }
@@ -72,11 +80,15 @@ impl Consumer {
     }
 }
 
-async fn pop(consumer: SimpleConsumer, run: Arc<Run>, stop: Arc<AtomicBool>) -> anyhow::Result<()> {
+async fn pop_loop(
+    consumer: SimpleConsumer,
+    run: Arc<LoadRun>,
+    stop: Arc<AtomicBool>,
+) -> anyhow::Result<()> {
     while !stop.load(Ordering::Relaxed) {
-        let messages = consumer.receive(RECEIVE, WAIT).await?;
+        let messages = consumer.receive(RECEIVE_BATCH, POLL_TIMEOUT).await?;
         messages.iter().map(Received::record).for_each(|record| {
-            run.note_received(record);
+            run.record_received(record);
         });
         for acknowledged in consumer.ack_batch(messages).await {
             acknowledged?;
@@ -89,12 +101,12 @@ async fn pop(consumer: SimpleConsumer, run: Arc<Run>, stop: Arc<AtomicBool>) -> 
 pub async fn subscribe(client: &Client, group: &str, topic: &str) -> anyhow::Result<()> {
     let builder = client.pull_consumer(group).subscribe(topic, Filter::all());
     let mut consumer = builder.from(ConsumeFrom::First).build().await?;
-    consumer.poll(WAIT).await?;
-    Ok(consumer.close(CLOSE_LIMIT).await?)
+    consumer.poll(POLL_TIMEOUT).await?;
+    Ok(consumer.close(CLOSE_TIMEOUT).await?)
 }
 
-/// Waits until every acknowledged message of the run has come.
-pub async fn receive_all(run: &Run) -> anyhow::Result<()> {
+/// Waits until every acknowledged message of the run has been received.
+pub async fn receive_all(run: &LoadRun) -> anyhow::Result<()> {
     drain(run).await;
     let lost = run.outstanding();
     ensure!(lost == 0, "{lost} messages did not come");

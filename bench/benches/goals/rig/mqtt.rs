@@ -7,8 +7,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 
-/// Connections from one address: each has a port of its own.
-const FROM_ONE_ADDRESS: usize = 10_000;
+/// Connections per source address, since each needs its own port.
+const CONNECTIONS_PER_ADDRESS: usize = 10_000;
 const SESSION_EXPIRY_SECONDS: u32 = 3600;
 
 const CONNECT: u8 = 0x10;
@@ -20,14 +20,14 @@ const SUBACK: u8 = 0x90;
 const DISCONNECT: u8 = 0xe0;
 const QOS_1: u8 = 0x02;
 /// Reason codes from this one on are failures.
-const FAILURE: u8 = 0x80;
+const FIRST_FAILURE_CODE: u8 = 0x80;
 
 /// Opens the TCP connection of the device with this number.
-pub async fn open(at: SocketAddr, number: usize) -> std::io::Result<TcpStream> {
-    let host = 2 + number / FROM_ONE_ADDRESS;
+pub async fn open(address: SocketAddr, number: usize) -> std::io::Result<TcpStream> {
+    let host = 2 + number / CONNECTIONS_PER_ADDRESS;
     let socket = TcpSocket::new_v4()?;
     socket.bind((Ipv4Addr::new(127, 0, 0, host as u8), 0).into())?;
-    let stream = socket.connect(at).await?;
+    let stream = socket.connect(address).await?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }
@@ -35,92 +35,108 @@ pub async fn open(at: SocketAddr, number: usize) -> std::io::Result<TcpStream> {
 /// PUBLISH packets that are built before a measurement. Each has a packet ID of its own, as far as
 /// there are IDs.
 #[derive(Debug, Default)]
-pub struct Publishes {
+pub struct PrebuiltPublishes {
     bytes: Vec<u8>,
     ends: Vec<usize>,
 }
 
-impl Publishes {
+impl PrebuiltPublishes {
     pub fn push(&mut self, topic: &str, payload: &[u8], retain: bool) {
         let id = (self.ends.len() % usize::from(u16::MAX)) as u16 + 1;
-        let parts: [&[u8]; 4] = [&string(topic), &id.to_be_bytes(), &[0], payload];
-        self.bytes.extend(packet(PUBLISH | QOS_1 | u8::from(retain), &parts));
+        let parts: [&[u8]; 4] = [&encode_string(topic), &id.to_be_bytes(), &[0], payload];
+        self.bytes.extend(encode_packet(PUBLISH | QOS_1 | u8::from(retain), &parts));
         self.ends.push(self.bytes.len());
     }
 }
 
 /// A message from the server.
 #[derive(Debug)]
-pub struct Delivery {
+pub struct ReceivedPublish {
     pub topic: Bytes,
     pub payload: Bytes,
 }
 
 /// A connection that the server has accepted.
 #[derive(Debug)]
-pub struct Connection {
+pub struct BareMqttClient {
     stream: TcpStream,
     unread: BytesMut,
     pub is_session_present: bool,
-    /// The server's, from its CONNACK.
+    /// The server's Receive Maximum, from its CONNACK.
     pub receive_maximum: u16,
 }
 
-impl Connection {
+impl BareMqttClient {
     /// Connects with a clean session.
-    pub async fn clean(at: SocketAddr, client_id: &str) -> anyhow::Result<Connection> {
-        let parts: [&[u8]; 3] = [&string("MQTT"), &[5, 0x02, 0, 0, 0], &string(client_id)];
-        Connection::connect(open(at, 0).await?, &packet(CONNECT, &parts)).await
+    pub async fn connect_clean(
+        address: SocketAddr,
+        client_id: &str,
+    ) -> anyhow::Result<BareMqttClient> {
+        let parts: [&[u8]; 3] =
+            [&encode_string("MQTT"), &[5, 0x02, 0, 0, 0], &encode_string(client_id)];
+        BareMqttClient::connect(open(address, 0).await?, &encode_packet(CONNECT, &parts)).await
     }
 
     /// Connects a device with a persistent session, and a will of QoS 1.
-    pub async fn persistent(at: SocketAddr, number: usize) -> anyhow::Result<Connection> {
+    pub async fn connect_persistent(
+        address: SocketAddr,
+        number: usize,
+    ) -> anyhow::Result<BareMqttClient> {
         let parts: [&[u8]; 7] = [
-            &string("MQTT"),
+            &encode_string("MQTT"),
             &[5, 0x0c, 0, 0, 5, 0x11],
             &SESSION_EXPIRY_SECONDS.to_be_bytes(),
-            &string(&format!("device-{number}")),
+            &encode_string(&format!("device-{number}")),
             &[0],
-            &string(&format!("devices/{number}/state")),
-            &string("offline"),
+            &encode_string(&format!("devices/{number}/state")),
+            &encode_string("offline"),
         ];
-        Connection::connect(open(at, number).await?, &packet(CONNECT, &parts)).await
+        BareMqttClient::connect(open(address, number).await?, &encode_packet(CONNECT, &parts)).await
     }
 
-    async fn connect(mut stream: TcpStream, connect: &[u8]) -> anyhow::Result<Connection> {
+    async fn connect(mut stream: TcpStream, connect: &[u8]) -> anyhow::Result<BareMqttClient> {
         stream.write_all(connect).await?;
         let unread = BytesMut::with_capacity(512);
-        let mut this = Connection { stream, unread, is_session_present: false, receive_maximum: 0 };
-        let (kind, mut body) = this.next().await?;
+        let mut this =
+            BareMqttClient { stream, unread, is_session_present: false, receive_maximum: 0 };
+        let (kind, mut body) = this.read_packet().await?;
         ensure!(kind == CONNACK, "expected a CONNACK: {kind:#x} {body:?}");
         this.is_session_present = body.try_get_u8()? == 1;
         let code = body.try_get_u8()?;
-        ensure!(code < FAILURE, "CONNACK with reason code {code:#x}");
-        this.receive_maximum = receive_maximum(properties(&mut body)?)?;
+        ensure!(code < FIRST_FAILURE_CODE, "CONNACK with reason code {code:#x}");
+        this.receive_maximum = receive_maximum(take_properties(&mut body)?)?;
         Ok(this)
     }
 
     /// Subscribes with QoS 1.
     pub async fn subscribe(&mut self, filter: &str) -> anyhow::Result<()> {
-        self.stream.write_all(&packet(SUBSCRIBE, &[&[0, 1, 0], &string(filter), &[1]])).await?;
-        let (kind, body) = self.next().await?;
+        self.stream
+            .write_all(&encode_packet(SUBSCRIBE, &[&[0, 1, 0], &encode_string(filter), &[1]]))
+            .await?;
+        let (kind, body) = self.read_packet().await?;
         ensure!(kind == SUBACK && body.ends_with(&[1]), "expected a SUBACK: {kind:#x} {body:?}");
         Ok(())
     }
 
-    /// Sends them with at most this many in flight, and returns when all are acknowledged.
-    pub async fn publish(&mut self, all: &Publishes, in_flight: u16) -> anyhow::Result<()> {
-        let most = self.receive_maximum;
-        ensure!(in_flight <= most, "{in_flight} in flight exceed the Receive Maximum of {most}");
-        let (mut acknowledged, mut written) = (0, 0);
-        while acknowledged < all.ends.len() {
-            let allowed = all.ends.len().min(acknowledged + usize::from(in_flight));
-            let end = all.ends[allowed - 1];
-            self.stream.write_all(&all.bytes[written..end]).await?;
+    /// Sends the packets with at most this many in flight, and returns when all are acknowledged.
+    pub async fn publish(
+        &mut self,
+        packets: &PrebuiltPublishes,
+        in_flight: u16,
+    ) -> anyhow::Result<()> {
+        let max = self.receive_maximum;
+        ensure!(in_flight <= max, "{in_flight} in flight exceed the Receive Maximum of {max}");
+        let mut acknowledged = 0;
+        let mut written = 0;
+        while acknowledged < packets.ends.len() {
+            let allowed = packets.ends.len().min(acknowledged + usize::from(in_flight));
+            let end = packets.ends[allowed - 1];
+            self.stream.write_all(&packets.bytes[written..end]).await?;
             written = end;
             self.fill().await?;
-            while let Some((kind, body)) = self.buffered() {
-                let is_stored = kind == PUBACK && body.get(2).is_none_or(|code| *code < FAILURE);
+            while let Some((kind, body)) = self.pop_buffered_packet() {
+                let is_stored =
+                    kind == PUBACK && body.get(2).is_none_or(|code| *code < FIRST_FAILURE_CODE);
                 ensure!(is_stored, "expected a PUBACK of success: {kind:#x} {body:?}");
                 acknowledged += 1;
             }
@@ -129,14 +145,15 @@ impl Connection {
     }
 
     /// Waits for a message, and acknowledges it.
-    pub async fn receive(&mut self) -> anyhow::Result<Delivery> {
-        let (kind, mut body) = self.next().await?;
+    pub async fn receive(&mut self) -> anyhow::Result<ReceivedPublish> {
+        let (kind, mut body) = self.read_packet().await?;
         ensure!(kind & 0xf6 == PUBLISH | QOS_1, "expected a PUBLISH of QoS 1: {kind:#x} {body:?}");
         let length = body.try_get_u16()?;
-        let (topic, id) = (take(&mut body, length.into())?, take(&mut body, 2)?);
-        properties(&mut body)?;
+        let topic = take_bytes(&mut body, length.into())?;
+        let id = take_bytes(&mut body, 2)?;
+        take_properties(&mut body)?;
         self.stream.write_all(&[PUBACK, 2, id[0], id[1]]).await?;
-        Ok(Delivery { topic, payload: body })
+        Ok(ReceivedPublish { topic, payload: body })
     }
 
     /// Disconnects without a will. Fails if the server has sent a message that was not received.
@@ -148,16 +165,16 @@ impl Connection {
     }
 
     /// The first byte and the body of the next packet.
-    async fn next(&mut self) -> anyhow::Result<(u8, Bytes)> {
+    async fn read_packet(&mut self) -> anyhow::Result<(u8, Bytes)> {
         loop {
-            match self.buffered() {
+            match self.pop_buffered_packet() {
                 Some(packet) => return Ok(packet),
                 None => self.fill().await?,
             }
         }
     }
 
-    fn buffered(&mut self) -> Option<(u8, Bytes)> {
+    fn pop_buffered_packet(&mut self) -> Option<(u8, Bytes)> {
         let (&kind, rest) = self.unread.split_first()?;
         let (length, length_bytes) = variable_integer(rest)?;
         if rest.len() < length_bytes + length {
@@ -176,8 +193,9 @@ impl Connection {
     }
 }
 
-fn packet(kind: u8, parts: &[&[u8]]) -> Vec<u8> {
-    let (mut bytes, body) = (vec![kind], parts.concat());
+fn encode_packet(kind: u8, parts: &[&[u8]]) -> Vec<u8> {
+    let mut bytes = vec![kind];
+    let body = parts.concat();
     let mut length = body.len();
     while length >= 0x80 {
         bytes.push(length as u8 | 0x80);
@@ -187,29 +205,29 @@ fn packet(kind: u8, parts: &[&[u8]]) -> Vec<u8> {
     [bytes, body].concat()
 }
 
-fn string(text: &str) -> Vec<u8> {
+fn encode_string(text: &str) -> Vec<u8> {
     [&(text.len() as u16).to_be_bytes(), text.as_bytes()].concat()
 }
 
-/// Its value and its size, if it is complete.
+/// Decodes a Variable Byte Integer. Returns its value and size, or `None` if it is incomplete.
 fn variable_integer(bytes: &[u8]) -> Option<(usize, usize)> {
     let size = bytes.iter().position(|byte| byte & 0x80 == 0)? + 1;
     let digits = bytes[..size].iter().rev();
     Some((digits.fold(0, |value, byte| value << 7 | usize::from(byte & 0x7f)), size))
 }
 
-fn take(body: &mut Bytes, length: usize) -> anyhow::Result<Bytes> {
+fn take_bytes(body: &mut Bytes, length: usize) -> anyhow::Result<Bytes> {
     ensure!(length <= body.len(), "a packet is truncated");
     Ok(body.split_to(length))
 }
 
-fn properties(body: &mut Bytes) -> anyhow::Result<Bytes> {
+fn take_properties(body: &mut Bytes) -> anyhow::Result<Bytes> {
     let (length, size) = variable_integer(body).context("a packet has no properties")?;
     body.advance(size);
-    take(body, length)
+    take_bytes(body, length)
 }
 
-/// Finds it among the properties of a CONNACK.
+/// Finds the Receive Maximum among the properties of a CONNACK.
 fn receive_maximum(mut properties: Bytes) -> anyhow::Result<u16> {
     while let Ok(id) = properties.try_get_u8() {
         let length = match id {
@@ -220,7 +238,7 @@ fn receive_maximum(mut properties: Bytes) -> anyhow::Result<u16> {
             0x12 | 0x1a | 0x1c | 0x1f => properties.try_get_u16()?.into(),
             _ => bail!("a CONNACK has the property {id:#x}"),
         };
-        take(&mut properties, length)?;
+        take_bytes(&mut properties, length)?;
     }
     Ok(u16::MAX)
 }

@@ -8,12 +8,12 @@ use std::path::Path;
 use std::process::Child;
 use std::time::{Duration, Instant};
 
-const START_MAX: Duration = Duration::from_secs(120);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A program that ends with its owner.
-pub struct Owned(pub Child);
+/// A child process that is killed on drop.
+pub struct ChildGuard(pub Child);
 
-impl Owned {
+impl ChildGuard {
     /// Waits until this server accepts connections.
     pub fn wait_for_port(&mut self, address: SocketAddr) -> anyhow::Result<()> {
         let begun = Instant::now();
@@ -21,16 +21,16 @@ impl Owned {
             if let Some(status) = self.0.try_wait()? {
                 bail!("the server ended before it was ready: {status}");
             }
-            ensure!(begun.elapsed() < START_MAX, "the server does not listen on {address}");
+            ensure!(begun.elapsed() < START_TIMEOUT, "the server does not listen on {address}");
             std::thread::sleep(Duration::from_millis(10));
         }
         Ok(())
     }
 }
 
-impl Drop for Owned {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
-        // One that has ended already is none to end.
+        // Ignore errors: the process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -43,9 +43,9 @@ pub fn free_address() -> anyhow::Result<SocketAddr> {
 
 /// Lets this program, and those that it starts, open this many files, or as many as the host allows. Returns how
 /// many.
-pub fn allow_files(wanted: usize) -> anyhow::Result<usize> {
+pub fn set_open_files_limit(requested: usize) -> anyhow::Result<usize> {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    let reachable = maximum.map_or(wanted as u64, |most| most.min(wanted as u64));
+    let reachable = maximum.map_or(requested as u64, |hard_limit| hard_limit.min(requested as u64));
     let raised = Rlimit { current: Some(reachable), maximum };
     setrlimit(Resource::Nofile, raised).context("raising the limit of open files")?;
     Ok(reachable as usize)
@@ -65,7 +65,7 @@ fn read_cpu(stat: &str) -> anyhow::Result<f64> {
     cpu_seconds(Path::new(stat)).with_context(|| format!("no CPU time in {stat}"))
 }
 
-/// MiB that a process has in memory.
+/// The resident set size of a process, in MiB.
 pub fn resident_mib(pid: u32) -> anyhow::Result<f64> {
     memory_mib(&pid.to_string(), "VmRSS")
 }

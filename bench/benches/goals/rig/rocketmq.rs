@@ -1,9 +1,9 @@
 //! RocketMQ's Java client, and a cluster for it: RocketMQ, or RingMQ with a gateway.
 
-use super::java::{java, maven, peer};
-use super::place::Place;
-use super::process::{Owned, cpu_of_process, free_address};
-use super::server::{self, Server};
+use super::bench_env::BenchEnv;
+use super::java::{build_java_peer, java_command, maven_build};
+use super::process::{ChildGuard, cpu_of_process, free_address};
+use super::server::{self, ServerProcess};
 use anyhow::Context as _;
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -11,34 +11,36 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{ChildStdin, ChildStdout, Stdio};
 
-pub const ROCKETMQ: &str = "5.3.3";
+pub const ROCKETMQ_VERSION: &str = "5.3.3";
 
 /// Builds the client in `bench/rocketmq`. Returns the class path.
-pub fn program() -> anyhow::Result<String> {
-    maven("rocketmq", "rocketmq", &[])
+pub fn build_java_client() -> anyhow::Result<String> {
+    maven_build("rocketmq", "rocketmq", &[])
 }
 
-/// A cluster, and the client that uses it.
-pub struct Side {
-    servers: Vec<Server>,
-    java: Vec<Owned>,
-    names: SocketAddr,
-    client: (Owned, ChildStdin, BufReader<ChildStdout>),
-    _folder: tempfile::TempDir,
+/// A RocketMQ or RingMQ cluster, and the Java client that loads it.
+pub struct JavaClientTestbed {
+    servers: Vec<ServerProcess>,
+    java: Vec<ChildGuard>,
+    route_address: SocketAddr,
+    client: (ChildGuard, ChildStdin, BufReader<ChildStdout>),
+    _dir: tempfile::TempDir,
 }
 
 /// Starts RocketMQ's name server, and a broker with further settings. Returns the address of the
 /// name server too.
-pub fn servers(
-    program: &str,
+pub fn start_servers(
+    class_path: &str,
     home: &Path,
     settings: &str,
-) -> anyhow::Result<(SocketAddr, Vec<Owned>)> {
-    let (names, broker, shown) = (free_address()?, free_address()?, home.display());
-    let of_names = format!("listenPort={}\nbindAddress=127.0.0.1\n", names.port());
-    // By default, it rejects sends that have waited for 200 ms.
-    let of_broker = format!(
-        "brokerName=b\nnamesrvAddr={names}\nbrokerIP1=127.0.0.1\nbindAddress=127.0.0.1\n\
+) -> anyhow::Result<(SocketAddr, Vec<ChildGuard>)> {
+    let route_address = free_address()?;
+    let broker = free_address()?;
+    let shown = home.display();
+    let namesrv_config = format!("listenPort={}\nbindAddress=127.0.0.1\n", route_address.port());
+    // By default, RocketMQ rejects sends that have waited for 200 ms.
+    let broker_config = format!(
+        "brokerName=b\nnamesrvAddr={route_address}\nbrokerIP1=127.0.0.1\nbindAddress=127.0.0.1\n\
          listenPort={}\nstorePathRootDir={shown}/store\nstorePathCommitLog={shown}/store/commitlog\n\
          diskMaxUsedSpaceRatio=99\nautoCreateTopicEnable=true\n\
          brokerFastFailureEnable=false\nosPageCacheBusyTimeOutMills=30000\n{settings}",
@@ -46,59 +48,66 @@ pub fn servers(
     );
     let start = |name: &str, class: &str, memory: &str, settings: String| {
         fs::write(home.join(name), settings)?;
-        let mut java = java(program, home, memory, class);
+        let mut java = java_command(class_path, home, memory, class);
         let java = java.arg("-c").arg(home.join(name)).stdout(Stdio::null()).spawn();
-        anyhow::Ok(Owned(java.context("starting java")?))
+        anyhow::Ok(ChildGuard(java.context("starting java")?))
     };
     let servers = vec![
-        start("names", "org.apache.rocketmq.namesrv.NamesrvStartup", "256m", of_names)?,
-        start("broker", "org.apache.rocketmq.broker.BrokerStartup", "2g", of_broker)?,
+        start("names", "org.apache.rocketmq.namesrv.NamesrvStartup", "256m", namesrv_config)?,
+        start("broker", "org.apache.rocketmq.broker.BrokerStartup", "2g", broker_config)?,
     ];
-    Ok((names, servers))
+    Ok((route_address, servers))
 }
 
-impl Side {
+impl JavaClientTestbed {
     /// A broker, a name server, and a gateway.
-    pub fn ringmq(place: &Place, program: &str) -> anyhow::Result<Side> {
-        let folder = place.folder()?;
-        let namesrv = server::namesrv()?;
-        let mut options = server::Options::new(&folder.path().join("data"));
+    pub fn ringmq(env: &BenchEnv, class_path: &str) -> anyhow::Result<JavaClientTestbed> {
+        let dir = env.temp_dir()?;
+        let namesrv = server::start_namesrv()?;
+        let mut options = server::BrokerLaunchOptions::new(&dir.path().join("data"));
         options.namesrv = Some(namesrv.address("listen")?);
         options.flags.push("--auto-create-topics=true".to_owned());
         let broker = options.start()?;
-        let gateway = server::gateway(namesrv.address("listen")?)?;
-        let names = gateway.address("listen")?;
-        Side::new(folder, vec![namesrv, broker, gateway], Vec::new(), names, program)
+        let gateway = server::start_gateway(namesrv.address("listen")?)?;
+        let route_address = gateway.address("listen")?;
+        JavaClientTestbed::new(
+            dir,
+            vec![namesrv, broker, gateway],
+            Vec::new(),
+            route_address,
+            class_path,
+        )
     }
 
-    /// A broker and a name server of RocketMQ, which acknowledges durable messages as such.
-    pub fn rocketmq(place: &Place, program: &str) -> anyhow::Result<Side> {
-        let folder = place.folder()?;
+    /// Starts RocketMQ's name server and a broker with synchronous flush.
+    pub fn rocketmq(env: &BenchEnv, class_path: &str) -> anyhow::Result<JavaClientTestbed> {
+        let dir = env.temp_dir()?;
         // This build keeps the replication port closed, which would be open on all interfaces.
-        let server = peer("rocketmq", ROCKETMQ)?;
-        let (names, servers) = servers(&server, folder.path(), "flushDiskType=SYNC_FLUSH\n")?;
-        Side::new(folder, Vec::new(), servers, names, program)
+        let server = build_java_peer("rocketmq", ROCKETMQ_VERSION)?;
+        let (route_address, servers) =
+            start_servers(&server, dir.path(), "flushDiskType=SYNC_FLUSH\n")?;
+        JavaClientTestbed::new(dir, Vec::new(), servers, route_address, class_path)
     }
 
     fn new(
-        folder: tempfile::TempDir,
-        servers: Vec<Server>,
-        programs: Vec<Owned>,
-        names: SocketAddr,
-        program: &str,
-    ) -> anyhow::Result<Side> {
-        let mut client = java(program, folder.path(), "1g", "Load");
-        client.arg(names.to_string()).stdin(Stdio::piped()).stdout(Stdio::piped());
+        dir: tempfile::TempDir,
+        servers: Vec<ServerProcess>,
+        programs: Vec<ChildGuard>,
+        route_address: SocketAddr,
+        class_path: &str,
+    ) -> anyhow::Result<JavaClientTestbed> {
+        let mut client = java_command(class_path, dir.path(), "1g", "Load");
+        client.arg(route_address.to_string()).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut client = client.spawn().context("starting java")?;
-        let orders = client.stdin.take().context("piped")?;
-        let answers = BufReader::new(client.stdout.take().context("piped")?);
-        let client = (Owned(client), orders, answers);
-        Ok(Side { servers, java: programs, names, client, _folder: folder })
+        let commands = client.stdin.take().context("piped")?;
+        let responses = BufReader::new(client.stdout.take().context("piped")?);
+        let client = (ChildGuard(client), commands, responses);
+        Ok(JavaClientTestbed { servers, java: programs, route_address, client, _dir: dir })
     }
 
-    /// Where clients of RocketMQ ask for routes.
-    pub fn names(&self) -> SocketAddr {
-        self.names
+    /// The address at which RocketMQ's clients query routes.
+    pub fn route_address(&self) -> SocketAddr {
+        self.route_address
     }
 
     /// The name server of RingMQ.
@@ -110,20 +119,20 @@ impl Side {
     /// CPU seconds of each server. The gateway is the last.
     pub fn cpu_seconds(&self) -> anyhow::Result<Vec<f64>> {
         let java = self.java.iter().map(|java| cpu_of_process(java.0.id()));
-        self.servers.iter().map(Server::cpu_seconds).chain(java).collect()
+        self.servers.iter().map(ServerProcess::cpu_seconds).chain(java).collect()
     }
 
-    /// Has the client do something. Returns its messages a second.
-    pub fn order(&mut self, order: &str) -> anyhow::Result<f64> {
-        let (_, orders, answers) = &mut self.client;
-        writeln!(orders, "{order}")?;
-        for line in answers.lines() {
-            // The client also logs there.
-            if let Some(figures) = line?.strip_prefix("RATE ") {
-                let rate = figures.split(' ').next().unwrap_or_default();
-                return rate.parse().with_context(|| format!("a rate: {figures}"));
+    /// Sends a command to the Java client. Returns its rate in messages per second.
+    pub fn run_command(&mut self, command: &str) -> anyhow::Result<f64> {
+        let (_, commands, responses) = &mut self.client;
+        writeln!(commands, "{command}")?;
+        for line in responses.lines() {
+            // The client also logs to stdout.
+            if let Some(results) = line?.strip_prefix("RATE ") {
+                let rate = results.split(' ').next().unwrap_or_default();
+                return rate.parse().with_context(|| format!("a rate: {results}"));
             }
         }
-        anyhow::bail!("the Java client ended: {order}")
+        anyhow::bail!("the Java client ended: {command}")
     }
 }

@@ -11,18 +11,18 @@ use std::time::{Duration, Instant};
 
 /// How a broker is started.
 #[derive(Debug, Clone)]
-pub struct Options {
+pub struct BrokerLaunchOptions {
     pub data_dir: PathBuf,
     pub namesrv: Option<SocketAddr>,
-    /// Otherwise the broker chooses its shards and threads.
+    /// Whether to run one shard on one core. Otherwise the broker chooses its shards and threads.
     pub has_one_shard: bool,
     pub flags: Vec<String>,
 }
 
-impl Options {
+impl BrokerLaunchOptions {
     /// One shard on one CPU.
-    pub fn new(data_dir: &Path) -> Options {
-        Options {
+    pub fn new(data_dir: &Path) -> BrokerLaunchOptions {
+        BrokerLaunchOptions {
             data_dir: data_dir.to_owned(),
             namesrv: None,
             has_one_shard: true,
@@ -31,7 +31,7 @@ impl Options {
     }
 
     /// Starts the broker and waits for its ready line.
-    pub fn start(&self) -> anyhow::Result<Server> {
+    pub fn start(&self) -> anyhow::Result<ServerProcess> {
         let mut args = vec![
             format!("--data-dir={}", self.data_dir.display()),
             "--port=0".to_owned(),
@@ -42,25 +42,25 @@ impl Options {
         }
         args.extend(self.namesrv.map(|address| format!("--namesrv={address}")));
         args.extend(self.flags.iter().cloned());
-        Server::start("ringmq-broker", &args)
+        ServerProcess::start("ringmq-broker", &args)
     }
 }
 
-/// Names a folder with servers to measure instead of building them: to compare two versions in
-/// turns.
-const SERVERS: &str = "BENCH_SERVERS";
+/// Environment variable that names a directory of prebuilt servers, to compare two versions in
+/// interleaved runs.
+const SERVERS_ENV: &str = "BENCH_SERVERS";
 
-/// Only some subjects need it, and it takes long to build.
+/// The gateway is built on demand: only some benchmarks need it, and it takes long to build.
 const GATEWAY: &str = "ringmq-gateway";
 pub const CLI: &str = "ringmq";
 
-/// Path of a server. It is built first, with the profile for hosts.
+/// Path of a server's binary, which is first built with the `dist` profile.
 pub fn binary(name: &str) -> anyhow::Result<PathBuf> {
-    if let Some(folder) = std::env::var_os(SERVERS) {
-        return Ok(Path::new(&folder).join(name));
+    if let Some(dir) = std::env::var_os(SERVERS_ENV) {
+        return Ok(Path::new(&dir).join(name));
     }
-    static FOLDER: OnceLock<PathBuf> = OnceLock::new();
-    if FOLDER.get().is_none() || name == GATEWAY || name == CLI {
+    static BIN_DIR: OnceLock<PathBuf> = OnceLock::new();
+    if BIN_DIR.get().is_none() || name == GATEWAY || name == CLI {
         let bench = std::env::current_exe()?;
         let target = bench.ancestors().nth(3).context("target/PROFILE/deps/bench")?;
         let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
@@ -76,46 +76,46 @@ pub fn binary(name: &str) -> anyhow::Result<PathBuf> {
         if !build.status().context("starting cargo")?.success() {
             bail!("the servers do not build");
         }
-        let _ = FOLDER.set(target.join("dist"));
+        let _ = BIN_DIR.set(target.join("dist"));
     }
-    Ok(FOLDER.get().context("set above")?.join(name))
+    Ok(BIN_DIR.get().context("set above")?.join(name))
 }
 
 /// Starts a name server.
-pub fn namesrv() -> anyhow::Result<Server> {
-    namesrv_with(&[])
+pub fn start_namesrv() -> anyhow::Result<ServerProcess> {
+    start_namesrv_with(&[])
 }
 
-/// The same with more flags.
-pub fn namesrv_with(flags: &[String]) -> anyhow::Result<Server> {
+/// Starts a name server with additional flags.
+pub fn start_namesrv_with(flags: &[String]) -> anyhow::Result<ServerProcess> {
     let args = ["--listen=127.0.0.1:0", "--name=bench", "--http-listen=off"].map(str::to_owned);
-    Server::start("ringmq-namesrv", &[&args, flags].concat())
+    ServerProcess::start("ringmq-namesrv", &[&args, flags].concat())
 }
 
 /// Starts a gateway.
-pub fn gateway(namesrv: SocketAddr) -> anyhow::Result<Server> {
-    gateway_with(namesrv, &[])
+pub fn start_gateway(namesrv: SocketAddr) -> anyhow::Result<ServerProcess> {
+    start_gateway_with(namesrv, &[])
 }
 
-/// The same with more flags.
-pub fn gateway_with(namesrv: SocketAddr, flags: &[String]) -> anyhow::Result<Server> {
+/// Starts a gateway with additional flags.
+pub fn start_gateway_with(namesrv: SocketAddr, flags: &[String]) -> anyhow::Result<ServerProcess> {
     let ports = ["--listen=127.0.0.1:0", "--broker-port=0", "--grpc-port=any", "--mqtt-port=any"];
     let mut args = ports.map(str::to_owned).to_vec();
     args.extend(["--amqp-port=any".to_owned(), format!("--namesrv={namesrv}")]);
     args.extend_from_slice(flags);
-    Server::start(GATEWAY, &args)
+    ServerProcess::start(GATEWAY, &args)
 }
 
 /// A running server.
 #[derive(Debug)]
-pub struct Server {
+pub struct ServerProcess {
     child: Child,
-    ready: String,
+    ready_line: String,
     pub started_in: Duration,
 }
 
-impl Server {
-    fn start(name: &str, args: &[String]) -> anyhow::Result<Server> {
+impl ServerProcess {
+    fn start(name: &str, args: &[String]) -> anyhow::Result<ServerProcess> {
         let mut command = Command::new(binary(name)?);
         for (key, _) in std::env::vars().filter(|(key, _)| key.starts_with("RINGMQ_")) {
             if key != "RINGMQ_LOG" && key != "RINGMQ_RUNTIME" {
@@ -141,14 +141,17 @@ impl Server {
             }
         }
         let started_in = begun.elapsed();
-        Ok(Server { child, ready, started_in })
+        Ok(ServerProcess { child, ready_line: ready, started_in })
     }
 
     /// The value of `key=value` in the ready line.
     pub fn address(&self, key: &str) -> anyhow::Result<SocketAddr> {
         let prefix = format!("{key}=");
-        let found = self.ready.split_whitespace().find_map(|word| word.strip_prefix(&prefix));
-        found.with_context(|| format!("no {key} in {}", self.ready))?.parse().context("an address")
+        let found = self.ready_line.split_whitespace().find_map(|word| word.strip_prefix(&prefix));
+        found
+            .with_context(|| format!("no {key} in {}", self.ready_line))?
+            .parse()
+            .context("an address")
     }
 
     /// The sum of a metric over its labels.
@@ -159,24 +162,24 @@ impl Server {
         stream.read_to_string(&mut text)?;
         let values = text.lines().filter_map(|line| {
             let (left, value) = line.rsplit_once(' ')?;
-            let is_it = left == name || left.strip_prefix(name)?.starts_with('{');
-            is_it.then(|| value.parse::<f64>().ok())?
+            let is_match = left == name || left.strip_prefix(name)?.starts_with('{');
+            is_match.then(|| value.parse::<f64>().ok())?
         });
         Ok(values.sum())
     }
 
-    /// The same after the broker has published its metrics again, which it does each second.
+    /// Reads a metric after the broker has published its metrics again, which it does each second.
     pub fn settled_metric(&self, name: &str) -> anyhow::Result<f64> {
         std::thread::sleep(Duration::from_millis(1500));
         self.metric(name)
     }
 
-    /// CPU seconds that it has used, all threads.
+    /// CPU seconds that the server has used, all threads.
     pub fn cpu_seconds(&self) -> anyhow::Result<f64> {
         cpu_of_process(self.child.id())
     }
 
-    /// MiB that it has in memory.
+    /// The server's resident set size, in MiB.
     pub fn resident_mib(&self) -> anyhow::Result<f64> {
         resident_mib(self.child.id())
     }
@@ -188,7 +191,7 @@ impl Server {
         Ok(())
     }
 
-    /// SIGTERM. Returns how long it took to end.
+    /// Sends SIGTERM, and returns how long the server took to exit.
     pub fn stop(mut self) -> anyhow::Result<Duration> {
         let begun = Instant::now();
         let pid = rustix::process::Pid::from_child(&self.child);
@@ -201,7 +204,7 @@ impl Server {
     }
 }
 
-impl Drop for Server {
+impl Drop for ServerProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();

@@ -6,15 +6,15 @@
 use super::allocator::allocated_mib;
 use anyhow::{Context as _, ensure};
 use ringmq_core::{
-    Action, BLOCK_BYTES, Block, DiskError, Figures, Input, LogFiles, Memory, Now, Outbox,
-    SegmentFile, Shard, ShardConfig,
+    Action, BLOCK_BYTES, Block, DiskError, Input, LogFiles, Memory, Now, Outbox, SegmentFile,
+    Shard, ShardConfig, ShardMetrics,
 };
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::{self, FrameHeader};
 use ringmq_schema::zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 use std::time::{Duration, Instant};
 
-/// What is asked for here has this connection.
+/// The connection id of all requests.
 const CONNECTION: u64 = 9;
 const STARTED_AT_MS: i64 = 1_700_000_000_000;
 
@@ -22,11 +22,11 @@ const STARTED_AT_MS: i64 = 1_700_000_000_000;
 #[derive(Clone, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[zerocopy(crate = "ringmq_schema::zerocopy")]
 #[repr(C, align(4096))]
-struct Page([u8; BLOCK_BYTES]);
+struct AlignedPage([u8; BLOCK_BYTES]);
 
-struct Pages(Vec<Page>);
+struct HeapBlock(Vec<AlignedPage>);
 
-impl Block for Pages {
+impl Block for HeapBlock {
     fn bytes(&self) -> &[u8] {
         self.0.as_bytes()
     }
@@ -45,20 +45,20 @@ impl Block for Pages {
     }
 }
 
-struct Heap;
+struct HeapMemory;
 
-impl Memory for Heap {
-    type Block = Pages;
+impl Memory for HeapMemory {
+    type Block = HeapBlock;
 
-    fn allocate(&mut self, bytes: usize) -> Pages {
-        Pages(vec![Page([0; BLOCK_BYTES]); bytes / BLOCK_BYTES])
+    fn allocate(&mut self, bytes: usize) -> HeapBlock {
+        HeapBlock(vec![AlignedPage([0; BLOCK_BYTES]); bytes / BLOCK_BYTES])
     }
 }
 
 /// A disk without files.
 struct EmptyDisk;
 
-fn missing<T>() -> Result<T, DiskError> {
+fn no_data_error<T>() -> Result<T, DiskError> {
     Err(DiskError { operation: "read".to_owned(), reason: "nothing is kept".to_owned() })
 }
 
@@ -67,22 +67,22 @@ impl LogFiles for EmptyDisk {
         Ok(Vec::new())
     }
     fn read(&mut self, _: u64, _: &mut [u8]) -> Result<(), DiskError> {
-        missing()
+        no_data_error()
     }
     fn wipe(&mut self, _: u64, _: u64) -> Result<(), DiskError> {
-        missing()
+        no_data_error()
     }
-    fn mend(&mut self, _: u64, _: &[u8]) -> Result<(), DiskError> {
-        missing()
+    fn write_repair(&mut self, _: u64, _: &[u8]) -> Result<(), DiskError> {
+        no_data_error()
     }
     fn index_bytes(&mut self, _: u64) -> Result<Option<u64>, DiskError> {
         Ok(None)
     }
     fn read_index(&mut self, _: u64, _: u64, _: &mut [u8]) -> Result<(), DiskError> {
-        missing()
+        no_data_error()
     }
     fn write_index(&mut self, _: u64, _: &[u8]) -> Result<(), DiskError> {
-        missing()
+        no_data_error()
     }
     fn remove_index(&mut self, _: u64) -> Result<(), DiskError> {
         Ok(())
@@ -101,84 +101,86 @@ impl LogFiles for EmptyDisk {
     }
 }
 
-/// What the indexes of the shard came to.
+/// Size, encoding time and memory of the indexes that the shard wrote.
 #[derive(Debug, Default, Clone, Copy)]
-pub struct Indexes {
+pub struct IndexEncodingStats {
     pub bytes: u64,
     pub largest_bytes: u64,
-    /// How long encoding them took.
-    pub took: Duration,
-    /// The most that was allocated while one was encoded.
+    /// Total time spent encoding indexes.
+    pub encode_time: Duration,
+    /// Peak allocated memory while an index was encoded.
     pub allocated_mib_max: f64,
 }
 
-/// The shard and its runtime.
-pub struct LoneShard {
-    shard: Shard<Heap>,
-    out: Outbox<Pages>,
+/// A shard with a minimal runtime that has no disk or sockets.
+pub struct InProcessShard {
+    shard: Shard<HeapMemory>,
+    out: Outbox<HeapBlock>,
     begun: Instant,
-    pub indexes: Indexes,
-    /// Header and table of the answer that [`LoneShard::ask`] waits for.
-    answer: Option<Vec<u8>>,
-    is_asking: bool,
+    pub indexes: IndexEncodingStats,
+    /// Header and table of the response that [`InProcessShard::call`] waits for.
+    response: Option<Vec<u8>>,
+    awaits_response: bool,
 }
 
-impl LoneShard {
-    pub fn open(config: ShardConfig) -> anyhow::Result<LoneShard> {
+impl InProcessShard {
+    pub fn open(config: ShardConfig) -> anyhow::Result<InProcessShard> {
         let mut out = Outbox::default();
         let now = Now { mono_us: 1, wall_ms: STARTED_AT_MS };
-        let shard = Shard::open(config, Heap, &mut EmptyDisk, now, &mut out)?;
-        let (begun, indexes) = (Instant::now(), Indexes::default());
-        let mut lone = LoneShard { shard, out, begun, indexes, answer: None, is_asking: false };
-        lone.carry_out();
-        ensure!(lone.shard.is_ready(), "the shard is not ready");
-        Ok(lone)
+        let shard = Shard::open(config, HeapMemory, &mut EmptyDisk, now, &mut out)?;
+        let begun = Instant::now();
+        let indexes = IndexEncodingStats::default();
+        let mut this =
+            InProcessShard { shard, out, begun, indexes, response: None, awaits_response: false };
+        this.execute_actions();
+        ensure!(this.shard.is_ready(), "the shard is not ready");
+        Ok(this)
     }
 
-    /// Handles a request and drops its answer.
+    /// Handles a request and drops its response.
     pub fn request(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
         let frame = frame::parse(bytes, u32::MAX)?.context("a whole frame")?;
         self.handle(Input::Request { connection: CONNECTION, frame });
         Ok(())
     }
 
-    /// Handles a request that is answered at once, and returns the table of the answer.
-    pub fn ask(&mut self, bytes: &[u8]) -> anyhow::Result<Vec<u8>> {
-        self.is_asking = true;
+    /// Handles a request that gets an immediate response, and returns that response's table.
+    pub fn call(&mut self, bytes: &[u8]) -> anyhow::Result<Vec<u8>> {
+        self.awaits_response = true;
         self.request(bytes)?;
-        self.is_asking = false;
-        let answer = self.answer.take().context("the shard did not answer at once")?;
-        let (header, rest) = FrameHeader::read_from_prefix(&answer).ok().context("a header")?;
+        self.awaits_response = false;
+        let response = self.response.take().context("the shard did not answer at once")?;
+        let (header, rest) = FrameHeader::read_from_prefix(&response).ok().context("a header")?;
         ensure!(header.status() == Status::Ok, "refused: {}", header.status());
         Ok(rest[..header.table_bytes.get() as usize].to_vec())
     }
 
-    /// Ends a turn, as the broker does after the requests that came together.
+    /// Ends an event loop iteration, as the broker does after the requests that arrived together.
     pub fn end_turn(&mut self) {
         self.handle(Input::TurnEnd);
     }
 
-    /// Lets the shard do what it does from time to time.
+    /// Runs the shard's periodic maintenance.
     pub fn tick(&mut self) {
         self.handle(Input::Tick);
     }
 
-    pub fn figures(&self) -> Figures {
-        self.shard.figures()
+    pub fn metrics(&self) -> ShardMetrics {
+        self.shard.metrics()
     }
 
     fn now(&self) -> Now {
-        let passed = self.begun.elapsed();
-        let wall_ms = STARTED_AT_MS + passed.as_millis() as i64;
-        Now { mono_us: 2 + passed.as_micros() as u64, wall_ms }
+        let elapsed = self.begun.elapsed();
+        let wall_ms = STARTED_AT_MS + elapsed.as_millis() as i64;
+        Now { mono_us: 2 + elapsed.as_micros() as u64, wall_ms }
     }
 
-    fn handle(&mut self, input: Input<'_, Pages>) {
+    fn handle(&mut self, input: Input<'_, HeapBlock>) {
         self.shard.handle(self.now(), input, &mut self.out);
-        self.carry_out();
+        self.execute_actions();
     }
 
-    fn carry_out(&mut self) {
+    fn execute_actions(&mut self) {
         while !self.out.actions.is_empty() {
             let mut out = std::mem::take(&mut self.out);
             let mut next = Vec::new();
@@ -190,25 +192,27 @@ impl LoneShard {
                         Some(Input::SegmentReady { base, result: Ok(()) })
                     }
                     Action::WriteIndex { rows } => {
-                        self.indexes.note(|piece| rows.encode_to(piece));
-                        let result = Ok(rows.indexed());
+                        self.indexes.record(|piece| rows.encode_to(piece));
+                        let result = Ok(rows.summary());
                         Some(Input::IndexWritten { base: rows.base, result })
                     }
-                    Action::Read { read, .. } => Some(Input::Read { read, result: missing() }),
-                    Action::ReadIndex { read, .. } => {
-                        Some(Input::IndexRead { read, result: missing() })
+                    Action::Read { read, .. } => {
+                        Some(Input::Read { read, result: no_data_error() })
                     }
-                    Action::Punch { position, .. } => {
+                    Action::ReadIndex { read, .. } => {
+                        Some(Input::IndexRead { read, result: no_data_error() })
+                    }
+                    Action::PunchHole { position, .. } => {
                         Some(Input::Punched { position, result: Ok(()) })
                     }
-                    Action::Answer { head, .. } => {
-                        if self.is_asking {
-                            self.answer = Some(out.heads[head].to_vec());
+                    Action::Respond { head, .. } => {
+                        if self.awaits_response {
+                            self.response = Some(out.heads[head].to_vec());
                         }
                         None
                     }
                     Action::Transfer { .. }
-                    | Action::Retire { .. }
+                    | Action::RetireSegment { .. }
                     | Action::OpenRing { .. }
                     | Action::Stage(_)
                     | Action::WriteUnits { .. }
@@ -222,9 +226,9 @@ impl LoneShard {
                     | Action::MemberLeft { .. }
                     | Action::WritePage { .. }
                     | Action::ToMaster { .. }
-                    | Action::Unlink { .. }
-                    | Action::AskReplica { .. }
-                    | Action::Mend { .. }
+                    | Action::DisconnectMaster { .. }
+                    | Action::ReadFromReplica { .. }
+                    | Action::WriteRepair { .. }
                     | Action::Report(_)
                     | Action::Reopen { .. }
                     | Action::Stopped => None,
@@ -239,15 +243,16 @@ impl LoneShard {
     }
 }
 
-impl Indexes {
-    /// Notes an index that `encode` passes on piece by piece.
-    fn note(&mut self, encode: impl FnOnce(&mut dyn FnMut(u64, &[u8]))) {
-        let (begun, mut bytes) = (Instant::now(), 0);
+impl IndexEncodingStats {
+    /// Measures an index that `encode` emits in pieces.
+    fn record(&mut self, encode: impl FnOnce(&mut dyn FnMut(u64, &[u8]))) {
+        let begun = Instant::now();
+        let mut bytes = 0;
         encode(&mut |at, piece| {
             bytes = bytes.max(at + piece.len() as u64);
             self.allocated_mib_max = self.allocated_mib_max.max(allocated_mib());
         });
-        self.took += begun.elapsed();
+        self.encode_time += begun.elapsed();
         self.bytes += bytes;
         self.largest_bytes = self.largest_bytes.max(bytes);
     }

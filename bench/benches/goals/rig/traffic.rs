@@ -1,7 +1,7 @@
 //! Filling queues and reading them, with the bare client.
 
-use super::requests::Batch;
-use super::wire::Wire;
+use super::bare_client::BareClient;
+use super::requests::PrebuiltBatch;
 use anyhow::bail;
 use ringmq_schema::consume::{FetchAnswer, FetchQueue};
 use ringmq_schema::error::Status;
@@ -9,78 +9,80 @@ use ringmq_schema::frame;
 use ringmq_schema::produce::Flush;
 use std::time::Instant;
 
-/// Sends `count` batches, `batches` in turn with `window` in flight, and waits for all answers.
+/// Sends `count` batches, cycling through `batches` with `window` in flight, and waits for all
+/// responses.
 pub fn fill_queues(
-    wire: &mut Wire,
-    batches: &[Batch],
+    client: &mut BareClient,
+    batches: &[PrebuiltBatch],
     count: u64,
     window: u64,
     flush: Flush,
 ) -> anyhow::Result<()> {
     let batch = |number: u64| &batches[(number % batches.len() as u64) as usize];
-    wire.windowed(count, window, |wire, number| wire.produce(batch(number), flush))
+    client.send_pipelined(count, window, |client, number| client.produce(batch(number), flush))
 }
 
 /// What a reader has received.
 #[derive(Debug, Default, Clone, Copy)]
-pub struct Read {
+pub struct FetchTotals {
     pub records: u64,
     pub bytes: u64,
 }
 
-/// Reads the queues from offset 0 until `records` records have come.
+/// Reads the queues from offset 0 until `records` records have arrived.
 pub fn read_all(
-    wire: &mut Wire,
+    client: &mut BareClient,
     topic: u32,
     queues: u32,
     records: u64,
     max_bytes: u32,
-) -> anyhow::Result<Read> {
-    let mut reader = Reader::new(topic, queues);
-    reader.read_until(wire, max_bytes, None, |read| read.records >= records)?;
-    Ok(reader.read)
+) -> anyhow::Result<FetchTotals> {
+    let mut reader = BareTopicReader::new(topic, queues);
+    reader.read_until(client, max_bytes, None, |read| read.records >= records)?;
+    Ok(reader.totals)
 }
 
-/// Reads all queues of a topic from their beginnings.
+/// Reads all queues of a topic from offset 0.
 #[derive(Debug)]
-pub struct Reader {
-    places: Vec<FetchQueue>,
-    pub read: Read,
+pub struct BareTopicReader {
+    positions: Vec<FetchQueue>,
+    pub totals: FetchTotals,
 }
 
-impl Reader {
-    pub fn new(topic: u32, queues: u32) -> Reader {
-        let places = (0..queues).map(|queue| FetchQueue::new(topic, queue, 0, 0, 0, 0)).collect();
-        Reader { places, read: Read::default() }
+impl BareTopicReader {
+    pub fn new(topic: u32, queues: u32) -> BareTopicReader {
+        let positions =
+            (0..queues).map(|queue| FetchQueue::new(topic, queue, 0, 0, 0, 0)).collect();
+        BareTopicReader { positions, totals: FetchTotals::default() }
     }
 
-    /// Continues until `is_enough` or until `deadline`. The next request is sent as soon as the
-    /// head of an answer has given the next offsets.
+    /// Fetches until `is_done` or until `deadline`. The next request is sent as soon as the head of
+    /// a response has given the next offsets.
     pub fn read_until(
         &mut self,
-        wire: &mut Wire,
+        client: &mut BareClient,
         max_bytes: u32,
         deadline: Option<Instant>,
-        is_enough: impl Fn(&Read) -> bool,
+        is_done: impl Fn(&FetchTotals) -> bool,
     ) -> anyhow::Result<()> {
-        wire.fetch(&self.places, max_bytes)?;
+        client.fetch(&self.positions, max_bytes)?;
         loop {
-            let head = wire.head()?;
-            let answer = frame::read_table::<FetchAnswer<'_>>(&head.table)?;
-            for fetched in answer.queues().unwrap_or_default() {
+            let head = client.read_response_head()?;
+            let response = frame::read_table::<FetchAnswer<'_>>(&head.table)?;
+            for fetched in response.queues().unwrap_or_default() {
                 if fetched.status() != 0 {
                     bail!("queue {}: {}", fetched.queue(), Status::from_code(fetched.status()));
                 }
-                self.places[fetched.queue() as usize].set_offset(fetched.next_offset());
-                self.read.records += u64::from(fetched.records());
+                self.positions[fetched.queue() as usize].set_offset(fetched.next_offset());
+                self.totals.records += u64::from(fetched.records());
             }
-            self.read.bytes += head.records_bytes as u64;
-            let is_last = is_enough(&self.read)
+            self.totals.bytes += head.records_bytes as u64;
+            let is_last = is_done(&self.totals)
                 || deadline.is_some_and(|deadline| Instant::now() >= deadline);
             if !is_last {
-                wire.fetch(&self.places, max_bytes)?;
+                client.fetch(&self.positions, max_bytes)?;
             }
-            wire.skip(head.records_bytes)?;
+            client.skip(head.records_bytes)?;
             if is_last {
                 return Ok(());
             }

@@ -1,10 +1,10 @@
-//! What access control and TLS cost: four brokers with none, one and both of them, in turns. The client
-//! crate sends and reads, because the bare client has neither.
+//! The cost of access control and TLS: interleaved runs on four brokers with neither, one or both.
+//! It uses the client crate, because the bare client supports neither.
 
-use crate::rig::bed::{Bed, runtime};
+use crate::rig::bench_env::BenchEnv;
 use crate::rig::consumer::subscribe;
-use crate::rig::place::Place;
 use crate::rig::requests::body;
+use crate::rig::testbed::{BrokerTestbed, runtime};
 use anyhow::Context as _;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -13,7 +13,7 @@ use rcgen::{
 };
 use ringmq::access::{Action, Rule, UserSpec};
 use ringmq::{Client, Compression, ConsumeFrom, Filter, Message, Producer, Tls, TopicSpec};
-use ringmq_bench::goals::{Goal, Results, median};
+use ringmq_bench::goals::{GoalBound, SubjectResults, median};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -21,11 +21,11 @@ use std::time::{Duration, Instant};
 
 const TOPIC: &str = "bench";
 const PASSWORD: &str = "bench";
-/// Longest wait for something that comes within moments.
-const WAIT: Duration = Duration::from_secs(20);
+/// Timeout for operations that normally complete at once.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, clap::Args)]
-pub struct Options {
+pub struct AccessBenchArgs {
     /// Turns of each side
     #[arg(long, default_value_t = 10)]
     rounds: usize,
@@ -49,15 +49,15 @@ pub struct Options {
     rules: usize,
 }
 
-/// Name, access control, TLS.
-const SIDES: [(&str, bool, bool); 4] = [
+/// The compared configurations: name, and whether access control and TLS are on.
+const CONFIGURATIONS: [(&str, bool, bool); 4] = [
     ("neither", false, false),
     ("access control", true, false),
     ("TLS", false, true),
     ("access control and TLS", true, true),
 ];
 
-const SUBJECTS: [(&str, &str); 6] = [
+const METRICS: [(&str, &str); 6] = [
     ("batches sent", "messages/s"),
     ("messages read", "messages/s"),
     ("one message in flight, p50", "us"),
@@ -66,64 +66,71 @@ const SUBJECTS: [(&str, &str); 6] = [
     ("CPU, one message in flight", "us/message"),
 ];
 
-struct Side {
-    bed: Bed,
+struct AccessTestbed {
+    testbed: BrokerTestbed,
     client: Client,
     producer: Producer,
 }
 
-pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
-    let mut results = Results::new("access");
-    let (runtime, folder) = (runtime()?, place.folder()?);
-    write_secrets(folder.path())?;
+pub fn run(env: &BenchEnv, options: &AccessBenchArgs) -> anyhow::Result<SubjectResults> {
+    let mut results = SubjectResults::new("access");
+    let runtime = runtime()?;
+    let dir = env.temp_dir()?;
+    write_secrets(dir.path())?;
     let start = |(_, access, tls)| {
-        let flags = flags(folder.path(), access, tls);
-        let bed = Bed::guarded(place, &flags)?;
-        runtime.block_on(Side::new(bed, folder.path(), (access, tls), options))
+        let flags = server_flags(dir.path(), access, tls);
+        let testbed = BrokerTestbed::start_with_shared_flags(env, &flags)?;
+        runtime.block_on(AccessTestbed::new(testbed, dir.path(), (access, tls), options))
     };
-    let sides = SIDES.into_iter().map(start).collect::<anyhow::Result<Vec<_>>>()?;
-    let mut all = [const { [const { Vec::new() }; SUBJECTS.len()] }; SIDES.len()];
+    let sides = CONFIGURATIONS.into_iter().map(start).collect::<anyhow::Result<Vec<_>>>()?;
+    let mut all = [const { [const { Vec::new() }; METRICS.len()] }; CONFIGURATIONS.len()];
     // The first round warms up.
     for round in 0..=options.rounds {
         let mut order = [0, 1, 2, 3];
-        order.rotate_left(round % SIDES.len());
+        order.rotate_left(round % CONFIGURATIONS.len());
         for at in order {
-            place.settle()?;
-            let figures = runtime.block_on(sides[at].measure(round, options))?;
+            env.sync_disk()?;
+            let values = runtime.block_on(sides[at].measure(round, options))?;
             if round > 0 {
-                all[at].iter_mut().zip(figures).for_each(|(all, figure)| all.push(figure));
+                all[at].iter_mut().zip(values).for_each(|(all, value)| all.push(value));
             }
         }
     }
-    for (at, (what, unit)) in SUBJECTS.into_iter().enumerate() {
-        for ((side, access, tls), figures) in SIDES.into_iter().zip(&all).skip(1) {
+    for (at, (what, unit)) in METRICS.into_iter().enumerate() {
+        for ((side, access, tls), values) in CONFIGURATIONS.into_iter().zip(&all).skip(1) {
             let goal = match (access && !tls, unit) {
-                (true, "messages/s") => Goal::AtLeast(0.95),
-                (true, "us/message") => Goal::AtMost(1.1),
-                _ => Goal::Shown,
+                (true, "messages/s") => GoalBound::AtLeast(0.95),
+                (true, "us/message") => GoalBound::AtMost(1.1),
+                _ => GoalBound::Shown,
             };
-            let both = (&figures[at][..], &all[0][at][..]);
-            results.paired(format!("{what}, with {side}"), unit, both, "a plain connection", goal);
+            let both = (&values[at][..], &all[0][at][..]);
+            results.add_paired(
+                format!("{what}, with {side}"),
+                unit,
+                both,
+                "a plain connection",
+                goal,
+            );
         }
     }
     Ok(results)
 }
 
-/// An authority, a certificate for servers on this host, and a cluster key.
-fn write_secrets(folder: &Path) -> anyhow::Result<()> {
-    let mut authority = CertificateParams::new([])?;
-    authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let authority = CertifiedIssuer::self_signed(authority, KeyPair::generate()?)?;
+/// Writes a CA, a certificate for servers on this host, and a cluster key.
+fn write_secrets(dir: &Path) -> anyhow::Result<()> {
+    let mut ca = CertificateParams::new([])?;
+    ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let ca = CertifiedIssuer::self_signed(ca, KeyPair::generate()?)?;
     let hosts = ["localhost", "127.0.0.1"].map(str::to_owned);
     let mut server = CertificateParams::new(hosts)?;
     server.extended_key_usages =
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     let key = KeyPair::generate()?;
-    let signed = server.signed_by(&key, &authority)?;
-    fs::write(folder.join("ca.pem"), authority.pem())?;
-    fs::write(folder.join("server.pem"), signed.pem() + &authority.pem())?;
+    let signed = server.signed_by(&key, &ca)?;
+    fs::write(dir.join("ca.pem"), ca.pem())?;
+    fs::write(dir.join("server.pem"), signed.pem() + &ca.pem())?;
     for (file, text) in [("server.key", key.serialize_pem()), ("cluster.key", "k".repeat(64))] {
-        let path = folder.join(file);
+        let path = dir.join(file);
         fs::write(&path, text)?;
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
     }
@@ -131,8 +138,8 @@ fn write_secrets(folder: &Path) -> anyhow::Result<()> {
 }
 
 /// Flags for both servers.
-fn flags(folder: &Path, access: bool, tls: bool) -> Vec<String> {
-    let file = |flag: &str, file: &str| format!("--{flag}={}", folder.join(file).display());
+fn server_flags(dir: &Path, access: bool, tls: bool) -> Vec<String> {
+    let file = |flag: &str, file: &str| format!("--{flag}={}", dir.join(file).display());
     let mut flags = Vec::new();
     if access {
         flags.extend(["--access=on".to_owned(), file("cluster-key-file", "cluster.key")]);
@@ -143,21 +150,21 @@ fn flags(folder: &Path, access: bool, tls: bool) -> Vec<String> {
     flags
 }
 
-impl Side {
+impl AccessTestbed {
     async fn new(
-        bed: Bed,
-        folder: &Path,
+        testbed: BrokerTestbed,
+        dir: &Path,
         (access, tls): (bool, bool),
-        options: &Options,
-    ) -> anyhow::Result<Side> {
-        let namesrv = bed.namesrv.address("listen")?.to_string();
+        options: &AccessBenchArgs,
+    ) -> anyhow::Result<AccessTestbed> {
+        let namesrv = testbed.namesrv.address("listen")?.to_string();
         let connect = async |user: Option<&str>| {
             let mut builder =
-                Client::builder(&*namesrv).connect_timeout(WAIT).request_timeout(WAIT);
+                Client::builder(&*namesrv).connect_timeout(TIMEOUT).request_timeout(TIMEOUT);
             if let Some(user) = user {
                 builder = builder.credentials(user, PASSWORD);
             }
-            builder.tls(tls.then(|| Tls::ca_file(folder.join("ca.pem")))).connect().await
+            builder.tls(tls.then(|| Tls::ca_file(dir.join("ca.pem")))).connect().await
         };
         let user = access.then_some("bench");
         if access {
@@ -170,28 +177,30 @@ impl Side {
             }
             let bench = bench.rule(Rule::allow(Action::ALL).topics("bench*"));
             let groups = Rule::allow(Action::ALL).groups("*");
-            eventually(async || connect(Some("root")).await).await?;
+            retry_until_ok(async || connect(Some("root")).await).await?;
             let root = connect(Some("root")).await?;
             root.admin().create_user(bench.rule(groups)).await?;
-            eventually(async || connect(Some("bench")).await).await?;
+            retry_until_ok(async || connect(Some("bench")).await).await?;
         }
         let client = connect(user).await?;
         client.admin().create_topic(TopicSpec::new(TOPIC).queues(1)).await?;
-        let producer = client.producer("p").compression(Compression::None).timeout(WAIT);
+        let producer = client.producer("p").compression(Compression::None).timeout(TIMEOUT);
         let producer = producer.build().await?;
-        Ok(Side { bed, client, producer })
+        Ok(AccessTestbed { testbed, client, producer })
     }
 
-    /// The figures of [`SUBJECTS`].
-    async fn measure(&self, round: usize, options: &Options) -> anyhow::Result<[f64; 6]> {
+    /// Measures one round, and returns a value for each of [`METRICS`].
+    async fn measure(&self, round: usize, options: &AccessBenchArgs) -> anyhow::Result<[f64; 6]> {
         let topic = format!("{TOPIC}-{round}");
         self.client.admin().create_topic(TopicSpec::new(&*topic).queues(1)).await?;
         let group = format!("g-{round}");
         subscribe(&self.client, &group, &topic).await?;
-        let (body, cpu) = (body(options.body), || self.bed.broker.cpu_seconds());
+        let body = body(options.body);
+        let cpu = || self.testbed.broker.cpu_seconds();
         let messages = (options.batches * options.batch) as f64;
 
-        let (before, begun) = (cpu()?, Instant::now());
+        let before = cpu()?;
+        let begun = Instant::now();
         let send = || {
             let batch = (0..options.batch).map(|_| Message::new(&*topic, body.clone()));
             self.producer.send_batch(batch)
@@ -204,21 +213,26 @@ impl Side {
                 running.push(send());
             }
         }
-        let (sent_s, between) = (begun.elapsed().as_secs_f64(), cpu()?);
+        let sent_s = begun.elapsed().as_secs_f64();
+        let between = cpu()?;
 
         let consumer = self.client.pull_consumer(group);
         let consumer = consumer.subscribe(&*topic, Filter::all()).from(ConsumeFrom::First);
         let mut consumer = consumer.build().await?;
-        let mut got = consumer.poll(WAIT).await?.len();
-        let (first, begun, begun_cpu) = (got, Instant::now(), cpu()?);
+        let mut got = consumer.poll(TIMEOUT).await?.len();
+        let first = got;
+        let begun = Instant::now();
+        let begun_cpu = cpu()?;
         while got < options.batches * options.batch {
-            got += consumer.poll(WAIT).await?.len();
+            got += consumer.poll(TIMEOUT).await?.len();
         }
-        let (read_s, after) = (begun.elapsed().as_secs_f64(), cpu()?);
+        let read_s = begun.elapsed().as_secs_f64();
+        let after = cpu()?;
         let read = (got - first) as f64;
-        consumer.close(WAIT).await?;
+        consumer.close(TIMEOUT).await?;
 
-        let (before_singles, mut times) = (cpu()?, Vec::with_capacity(options.singles));
+        let before_singles = cpu()?;
+        let mut times = Vec::with_capacity(options.singles);
         for _ in 0..options.singles {
             let begun = Instant::now();
             let _ = self.producer.send(Message::new(&*topic, body.clone())).await?;
@@ -236,11 +250,11 @@ impl Side {
     }
 }
 
-/// Repeats what fails until servers have learned of a user.
-async fn eventually<T>(what: impl AsyncFn() -> ringmq::Result<T>) -> anyhow::Result<()> {
+/// Retries an operation until the servers know a new user.
+async fn retry_until_ok<T>(operation: impl AsyncFn() -> ringmq::Result<T>) -> anyhow::Result<()> {
     let begun = Instant::now();
-    while let Err(error) = what().await {
-        if begun.elapsed() > WAIT {
+    while let Err(error) = operation().await {
+        if begun.elapsed() > TIMEOUT {
             return Err(error).context("waiting for a server to know a user");
         }
         tokio::time::sleep(Duration::from_millis(50)).await;

@@ -1,15 +1,15 @@
-//! `ringmq log copy --every` beside single durable sends, with a short log and a ten times longer one.
-//! Turns without a backup are interleaved: its process is stopped during them.
+//! `ringmq log copy --every` beside single durable sends, with a short log and a ten times longer
+//! one. Intervals without a backup are interleaved: its process is stopped during them.
 
-use crate::rig::place::Place;
-use crate::rig::process::{Owned, memory_mib};
-use crate::rig::requests::Batch;
+use crate::rig::bare_client::BareClient;
+use crate::rig::bench_env::BenchEnv;
+use crate::rig::process::{ChildGuard, memory_mib};
+use crate::rig::requests::PrebuiltBatch;
 use crate::rig::server;
 use crate::rig::traffic::fill_queues;
-use crate::rig::wire::Wire;
 use anyhow::{Context as _, ensure};
-use ringmq_bench::goals::{Goal, Results, median, rounds};
-use ringmq_load::record::Latencies;
+use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
+use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::produce::Flush;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Deserializer, Value};
@@ -18,10 +18,10 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 /// How much more time and memory a round may take with ten times the log.
-const FLAT: f64 = 1.25;
+const GROWTH_MAX: f64 = 1.25;
 
 #[derive(Debug, clap::Args)]
-pub struct Options {
+pub struct BackupBenchArgs {
     /// MiB in the longer log; the store needs as much
     #[arg(long, default_value_t = 10240)]
     mib: u64,
@@ -36,18 +36,18 @@ pub struct Options {
     store: Option<PathBuf>,
 }
 
-pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
-    let mut results = Results::new("backup");
-    let folder = place.folder()?;
-    let store = tempfile::tempdir_in(options.store.as_deref().unwrap_or(folder.path()))?;
-    let data = folder.path().join("data");
-    let broker = server::Options::new(&data).start()?;
-    let connect = || Wire::connect(broker.address("listen")?);
+pub fn run(env: &BenchEnv, options: &BackupBenchArgs) -> anyhow::Result<SubjectResults> {
+    let mut results = SubjectResults::new("backup");
+    let dir = env.temp_dir()?;
+    let store = tempfile::tempdir_in(options.store.as_deref().unwrap_or(dir.path()))?;
+    let data = dir.path().join("data");
+    let broker = server::BrokerLaunchOptions::new(&data).start()?;
+    let connect = || BareClient::connect(broker.address("listen")?);
     let queue = (connect()?.create_topic("bench", 1)?, 0);
-    let batches = [Batch::new(queue, 100, 1024)];
-    let message = Batch::new(queue, 1, 1024);
-    let turn = Duration::from_secs(options.seconds);
-    let mut sides: [Latencies; 2] = Default::default();
+    let batches = [PrebuiltBatch::new(queue, 100, 1024)];
+    let message = PrebuiltBatch::new(queue, 1, 1024);
+    let interval = Duration::from_secs(options.seconds);
+    let mut sides: [LatencyHistogram; 2] = Default::default();
     let mut times = Vec::new();
     let mut peaks = Vec::new();
     let mut worst: f64 = 0.0;
@@ -58,10 +58,11 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
         command.args(["-q", "-o", "json", "log", "copy"]).arg(&data);
         command.arg(format!("file://{}", store.path().display()));
         ensure!(command.output()?.status.success(), "the first backup has failed");
-        place.settle()?;
-        // A round is overdue when the process continues, and no second one is due in that turn.
+        env.sync_disk()?;
+        // With this period, a backup round is overdue when the process resumes, and no second one
+        // is due in that interval.
         command.arg(format!("--every={}ms", options.seconds * 1500)).stdout(Stdio::piped());
-        let mut backup = Owned(command.spawn()?);
+        let mut backup = ChildGuard(command.spawn()?);
         let stdout = backup.0.stdout.take().context("a pipe")?;
         let mut points = Deserializer::from_reader(stdout).into_iter::<Value>();
         let mut next_point = || {
@@ -70,29 +71,41 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
             anyhow::Ok(["log_bytes", "uploaded_bytes", "elapsed_ms"].map(number))
         };
         let [mut before, ..] = next_point()?;
-        let mut wire = connect()?;
-        wire.one_by_one(&message, Flush::Sync, turn)?;
+        let mut client = connect()?;
+        client.measure_serial_sends(&message, Flush::Sync, interval)?;
         let mut ms_per_mib = Vec::new();
         for _ in 0..options.rounds {
             for (side, signal) in sides.iter_mut().zip([Signal::STOP, Signal::CONT]) {
                 kill_process(Pid::from_child(&backup.0), signal)?;
-                side.merge(&wire.one_by_one(&message, Flush::Sync, turn)?);
+                side.merge(&client.measure_serial_sends(&message, Flush::Sync, interval)?);
             }
             let [log_bytes, uploaded, ms] = next_point()?;
             worst = worst.max(uploaded / (log_bytes - before));
             ms_per_mib.push(ms * f64::from(1 << 20) / (log_bytes - before));
             before = log_bytes;
         }
-        results.note(rounds("ms for each new MiB", &ms_per_mib));
+        results.add_note(rounds_note("ms for each new MiB", &ms_per_mib));
         times.push(median(&ms_per_mib));
         peaks.push(memory_mib(&backup.0.id().to_string(), "VmHWM")?);
     }
-    results.figure("uploaded for each new byte of log", "bytes", worst, Goal::AtMost(1.2));
+    results.add_value("uploaded for each new byte of log", "bytes", worst, GoalBound::AtMost(1.2));
     for (what, unit, both) in [("time of a round", "ms/MiB", times), ("peak memory", "MiB", peaks)]
     {
-        results.ratio(what, unit, (both[1], both[0]), "a tenth of the log", Goal::AtMost(FLAT));
+        results.add_ratio(
+            what,
+            unit,
+            (both[1], both[0]),
+            "a tenth of the log",
+            GoalBound::AtMost(GROWTH_MAX),
+        );
     }
-    let [without, with] = sides.map(|side| side.at_ns(99.0) as f64 / 1e3);
-    results.ratio("p99 of durable sends", "us", (with, without), "no backup", Goal::AtMost(1.5));
+    let [without, with] = sides.map(|side| side.percentile_ns(99.0) as f64 / 1e3);
+    results.add_ratio(
+        "p99 of durable sends",
+        "us",
+        (with, without),
+        "no backup",
+        GoalBound::AtMost(1.5),
+    );
     Ok(results)
 }

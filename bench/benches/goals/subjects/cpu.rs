@@ -1,24 +1,24 @@
-//! CPU of the broker for each message, in and out once.
+//! The broker's CPU time per message that is produced and consumed once.
 //!
 //! An executor polls for a while before it sleeps (`busy_poll_us`), which costs CPU whenever it
-//! waits for the disk. The goal is for a broker as it is. That broker and one without busy polling
-//! are each compared with a bare server and a bare sender that poll as long.
+//! waits for the disk. The goal is for a broker with default settings. That broker and one without
+//! busy polling are each compared with a bare server and a bare sender that poll as long.
 
-use crate::baseline::sender::Sender;
-use crate::baseline::server::{BareServer, Store};
-use crate::rig::bed::{Bed, KEPT_BYTES};
+use crate::baseline::sender::BaselineFetchServer;
+use crate::baseline::server::{BareLogConfig, BareServer};
+use crate::rig::bare_client::BareClient;
+use crate::rig::bench_env::BenchEnv;
 use crate::rig::cpus::BUSY_POLL;
-use crate::rig::place::Place;
-use crate::rig::raw::Blocks;
-use crate::rig::requests::Batch;
+use crate::rig::raw_disk::FileBlockState;
+use crate::rig::requests::PrebuiltBatch;
+use crate::rig::testbed::{BrokerTestbed, RETENTION_BYTES};
 use crate::rig::traffic::{fill_queues, read_all};
-use crate::rig::wire::Wire;
-use ringmq_bench::goals::{Goal, Results};
+use ringmq_bench::goals::{GoalBound, SubjectResults};
 use ringmq_schema::produce::Flush;
 use std::time::Duration;
 
 #[derive(Debug, clap::Args)]
-pub struct Options {
+pub struct CpuBenchArgs {
     /// MiB that go in and out at a time: less than the broker's tail cache
     #[arg(long, default_value_t = 48)]
     mib: u64,
@@ -39,71 +39,78 @@ pub struct Options {
     broker: Vec<String>,
 }
 
-/// CPU seconds, in and out.
+/// CPU seconds spent on producing and on consuming.
 #[derive(Debug, Default, Clone, Copy)]
-struct Used {
-    into: f64,
-    out: f64,
+struct CpuSeconds {
+    produce: f64,
+    consume: f64,
 }
 
-impl Used {
-    fn parts(self) -> [f64; 3] {
-        [self.into + self.out, self.into, self.out]
+impl CpuSeconds {
+    fn total_and_parts(self) -> [f64; 3] {
+        [self.produce + self.consume, self.produce, self.consume]
     }
 }
 
-pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
-    let mut results = Results::new("cpu");
-    let batch = |topic| Batch::new((topic, 0), options.batch, options.body);
+pub fn run(env: &BenchEnv, options: &CpuBenchArgs) -> anyhow::Result<SubjectResults> {
+    let mut results = SubjectResults::new("cpu");
+    let batch = |topic| PrebuiltBatch::new((topic, 0), options.batch, options.body);
     let count = (options.mib << 20) / batch(0).bytes.len() as u64;
     let records = count * u64::from(options.batch);
-    let read = |wire: &mut Wire, topic| read_all(wire, topic, 1, records, 4 << 20);
+    let read = |client: &mut BareClient, topic| read_all(client, topic, 1, records, 4 << 20);
     let sleeping = [options.broker.as_slice(), &["--busy-poll-us=0".to_owned()]].concat();
-    let beds = [&options.broker, &sleeping].map(|flags| Bed::start(place, flags));
-    let [polling, sleeping] = beds;
-    let (polling, sleeping) = (polling?, sleeping?);
-    let mut brokers = [(&polling, polling.wire()?), (&sleeping, sleeping.wire()?)];
-    let [polling, sleeping] =
-        [BUSY_POLL, Duration::ZERO].map(|busy_poll| Sender::start(&batch(0), count, busy_poll));
+    let testbeds = [&options.broker, &sleeping].map(|flags| BrokerTestbed::start(env, flags));
+    let [polling, sleeping] = testbeds;
+    let polling = polling?;
+    let sleeping = sleeping?;
+    let mut brokers = [(&polling, polling.connect()?), (&sleeping, sleeping.connect()?)];
+    let [polling, sleeping] = [BUSY_POLL, Duration::ZERO]
+        .map(|busy_poll| BaselineFetchServer::start(&batch(0), count, busy_poll));
     let senders = [polling?, sleeping?];
-    let mut sender_wires = [Wire::connect(senders[0].address)?, Wire::connect(senders[1].address)?];
+    let mut sender_clients =
+        [BareClient::connect(senders[0].address)?, BareClient::connect(senders[1].address)?];
     for (name, flush) in [("SYNC", Flush::Sync), ("ASYNC", Flush::Async)] {
         let durable = flush == Flush::Sync;
-        let store = Store { bytes: KEPT_BYTES, blocks: Blocks::Fresh, durable };
-        let server = |busy_poll| BareServer::polling(place.folder()?, 1, store, busy_poll);
+        let store =
+            BareLogConfig { bytes: RETENTION_BYTES, blocks: FileBlockState::Fresh, durable };
+        let server = |busy_poll| BareServer::with_busy_poll(env.temp_dir()?, 1, store, busy_poll);
         let [polling, sleeping] = [BUSY_POLL, Duration::ZERO].map(server);
-        let (polling, sleeping) = (polling?, sleeping?);
-        let connect = |server: &BareServer| Wire::connect(server.address);
+        let polling = polling?;
+        let sleeping = sleeping?;
+        let connect = |server: &BareServer| BareClient::connect(server.address);
         let mut servers = [(&polling, connect(&polling)?), (&sleeping, connect(&sleeping)?)];
-        let (mut used, mut least) = ([Used::default(); 2], [Used::default(); 2]);
+        let mut used = [CpuSeconds::default(); 2];
+        let mut baseline = [CpuSeconds::default(); 2];
         let mut rounds = Vec::new();
-        for time in 0..=options.rounds * options.times {
-            for ((bed, wire), used) in brokers.iter_mut().zip(&mut used) {
-                let topic = wire.create_topic(&format!("cpu-{name}-{time}"), 1)?;
+        for iteration in 0..=options.rounds * options.times {
+            for ((testbed, client), used) in brokers.iter_mut().zip(&mut used) {
+                let topic = client.create_topic(&format!("cpu-{name}-{iteration}"), 1)?;
                 let batches = [batch(topic)];
-                let before = bed.broker.cpu_seconds()?;
-                fill_queues(wire, &batches, count - 1, 64, flush)?;
+                let before = testbed.broker.cpu_seconds()?;
+                fill_queues(client, &batches, count - 1, 64, flush)?;
                 // Consumers only see durable messages: otherwise the sync would count as reading.
-                fill_queues(wire, &batches, 1, 1, Flush::Sync)?;
-                let between = bed.broker.cpu_seconds()?;
-                read(wire, topic)?;
-                used.out += bed.broker.cpu_seconds()? - between;
-                used.into += between - before;
+                fill_queues(client, &batches, 1, 1, Flush::Sync)?;
+                let between = testbed.broker.cpu_seconds()?;
+                read(client, topic)?;
+                used.consume += testbed.broker.cpu_seconds()? - between;
+                used.produce += between - before;
             }
-            for ((server, wire), least) in servers.iter_mut().zip(&mut least) {
+            for ((server, client), baseline) in servers.iter_mut().zip(&mut baseline) {
                 let before = server.cpu_seconds()?;
-                fill_queues(wire, &[batch(0)], count, 64, flush)?;
-                least.into += server.cpu_seconds()? - before;
+                fill_queues(client, &[batch(0)], count, 64, flush)?;
+                baseline.produce += server.cpu_seconds()? - before;
             }
-            for ((sender, wire), least) in senders.iter().zip(&mut sender_wires).zip(&mut least) {
+            for ((sender, client), baseline) in
+                senders.iter().zip(&mut sender_clients).zip(&mut baseline)
+            {
                 let before = sender.cpu_seconds()?;
-                read(wire, 0)?;
-                least.out += sender.cpu_seconds()? - before;
+                read(client, 0)?;
+                baseline.consume += sender.cpu_seconds()? - before;
             }
-            if time.is_multiple_of(options.times) {
-                let round = [std::mem::take(&mut used), std::mem::take(&mut least)];
-                // The first time is not counted: the broker clears memory then that it keeps.
-                rounds.extend((time > 0).then_some(round));
+            if iteration.is_multiple_of(options.times) {
+                let round = [std::mem::take(&mut used), std::mem::take(&mut baseline)];
+                // The first iteration is a warm-up: the broker zeroes memory that it then keeps.
+                rounds.extend((iteration > 0).then_some(round));
             }
         }
         drop(servers);
@@ -112,20 +119,24 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
         let us = |seconds: f64| seconds * 1e6 / (u64::from(options.times) * records) as f64;
         for (kind, how) in ["", ", without busy polling"].into_iter().enumerate() {
             for (part, what) in ["in and out once", "in", "out"].into_iter().enumerate() {
-                let of = |side: usize| {
-                    Vec::from_iter(
-                        rounds
-                            .iter()
-                            .map(|round: &[[Used; 2]; 2]| us(round[side][kind].parts()[part])),
-                    )
+                let samples = |side: usize| {
+                    Vec::from_iter(rounds.iter().map(|round: &[[CpuSeconds; 2]; 2]| {
+                        us(round[side][kind].total_and_parts()[part])
+                    }))
                 };
                 let what = format!("{name}, {what}{how}");
                 let with = "the bare server and sender";
-                results.paired(what, "us/message", (&of(0), &of(1)), with, Goal::Shown);
+                results.add_paired(
+                    what,
+                    "us/message",
+                    (&samples(0), &samples(1)),
+                    with,
+                    GoalBound::Shown,
+                );
             }
         }
     }
-    drop(sender_wires);
-    senders.into_iter().try_for_each(Sender::finish)?;
+    drop(sender_clients);
+    senders.into_iter().try_for_each(BaselineFetchServer::finish)?;
     Ok(results)
 }

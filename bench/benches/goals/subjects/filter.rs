@@ -1,16 +1,16 @@
 //! Messages that one CPU examines per second for a filter: the shard alone, everything in its
 //! memory, no sockets.
 //!
-//! A consumer reads a whole queue again and again, with each filter in turn, which selects a tenth.
+//! A consumer reads a whole queue repeatedly, with each filter in turn, which selects a tenth.
 //! Beside it the expression alone is evaluated over the same messages, without a shard.
 
 use crate::rig::allocator;
-use crate::rig::requests::{Batch, body, topic_frame};
-use crate::rig::shard::LoneShard;
+use crate::rig::requests::{PrebuiltBatch, body, create_topic_frame};
+use crate::rig::shard::InProcessShard;
 use anyhow::{Context as _, ensure};
-use ringmq_bench::goals::{Goal, Results, median, rounds};
+use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
 use ringmq_core::ShardConfig;
-use ringmq_filter::{Expression, Properties, evaluate};
+use ringmq_filter::{FilterExpression, MessageProperties, evaluate};
 use ringmq_schema::build::{FrameBuilder, MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{Fetch, FetchAnswer, FetchArgs, FetchQueue, TagFilter, TagFilterArgs};
 use ringmq_schema::message::Message;
@@ -21,10 +21,10 @@ use std::hint::black_box;
 use std::time::Instant;
 
 const TOPIC: u32 = 1;
-const BATCH: u32 = 1000;
+const BATCH_MESSAGES: u32 = 1000;
 
 #[derive(Debug, clap::Args)]
-pub struct Options {
+pub struct FilterBenchArgs {
     /// Thousands of messages in the queue
     #[arg(long, default_value_t = 200)]
     thousands: u32,
@@ -39,37 +39,44 @@ pub struct Options {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Wanted<'a> {
+enum BenchFilter<'a> {
     All,
     Tag(&'a str),
     Sql(&'a str),
 }
 
-/// Reads the queue from its beginning to `end`. Returns the number of records that came.
-fn read(shard: &mut LoneShard, end: u64, wanted: Wanted<'_>) -> anyhow::Result<u64> {
-    let (mut frames, mut request) = (FrameBuilder::new(), Vec::new());
-    let (mut at, mut records) = (0, 0);
+/// Reads the queue from its beginning to `end`. Returns the number of records received.
+fn fetch_all(
+    shard: &mut InProcessShard,
+    end: u64,
+    selector: BenchFilter<'_>,
+) -> anyhow::Result<u64> {
+    let mut frames = FrameBuilder::new();
+    let mut request = Vec::new();
+    let mut at = 0;
+    let mut records = 0;
     while at < end {
         request.clear();
         frames.request(&mut request, Opcode::Fetch, 0, at, &[], |fbb| {
-            let (hashes, sql) = match wanted {
-                Wanted::All => (None, None),
-                Wanted::Tag(tag) => (Some(fbb.create_vector(&[record::tag_hash(tag)])), None),
-                Wanted::Sql(text) => (None, Some(fbb.create_string(text))),
+            let (hashes, sql) = match selector {
+                BenchFilter::All => (None, None),
+                BenchFilter::Tag(tag) => (Some(fbb.create_vector(&[record::tag_hash(tag)])), None),
+                BenchFilter::Sql(text) => (None, Some(fbb.create_string(text))),
             };
-            let number = u16::from(!matches!(wanted, Wanted::All));
+            let number = u16::from(!matches!(selector, BenchFilter::All));
             let filter = TagFilter::create(fbb, &TagFilterArgs { hashes, sql });
             let filters = Some(fbb.create_vector(&[filter]));
             let queue = FetchQueue::new(TOPIC, 0, at, 0, number, 0);
             let queues = Some(fbb.create_vector(&[queue]));
-            let (max_bytes, max_records) = (4 << 20, 16_384);
+            let max_bytes = 4 << 20;
+            let max_records = 16_384;
             let args =
                 FetchArgs { queues, filters, max_bytes, max_records, ..FetchArgs::default() };
             Fetch::create(fbb, &args)
         });
-        let answer = shard.ask(&request)?;
-        let answer = frame::read_table::<FetchAnswer<'_>>(&answer)?;
-        let queue = answer.queues().context("queues")?.get(0);
+        let response = shard.call(&request)?;
+        let response = frame::read_table::<FetchAnswer<'_>>(&response)?;
+        let queue = response.queues().context("queues")?.get(0);
         ensure!(queue.next_offset() > at, "offset {at} is answered with {}", queue.status());
         (at, records) = (queue.next_offset(), records + u64::from(queue.records()));
     }
@@ -77,11 +84,13 @@ fn read(shard: &mut LoneShard, end: u64, wanted: Wanted<'_>) -> anyhow::Result<u
 }
 
 /// Messages with four properties. There are ten tags, each on a tenth of them.
-fn batch(first: u32, body_bytes: usize) -> Batch {
-    let (mut batch, mut builder) = (Batch::empty((TOPIC, 0)), RecordBuilder::new());
+fn batch(first: u32, body_bytes: usize) -> PrebuiltBatch {
+    let mut batch = PrebuiltBatch::empty((TOPIC, 0));
+    let mut builder = RecordBuilder::new();
     let body = body(body_bytes);
-    for n in first..first + BATCH {
-        let (tag, amount) = (format!("tag-{}", n % 10), format!("{}.25", n % 100));
+    for n in first..first + BATCH_MESSAGES {
+        let tag = format!("tag-{}", n % 10);
+        let amount = format!("{}.25", n % 100);
         let region = ["eu", "us", "asia", "mea", "latam"][(n % 5) as usize];
         let properties =
             [("kind", "order"), ("region", region), ("source", "web"), ("amount", &amount)];
@@ -93,21 +102,21 @@ fn batch(first: u32, body_bytes: usize) -> Batch {
     batch
 }
 
-struct Seen<'a>(Message<'a>);
+struct SampleProperties<'a>(Message<'a>);
 
-impl Properties for Seen<'_> {
+impl MessageProperties for SampleProperties<'_> {
     fn get(&self, name: &str) -> Option<&str> {
         let mut properties = self.0.properties().into_iter().flatten();
         properties.find(|property| property.key() == name).map(|property| property.value())
     }
 }
 
-pub fn run(options: &Options) -> anyhow::Result<Results> {
-    allocator::use_brokers();
-    let mut results = Results::new("filter");
+pub fn run(options: &FilterBenchArgs) -> anyhow::Result<SubjectResults> {
+    allocator::use_broker_allocator();
+    let mut results = SubjectResults::new("filter");
     let expression =
-        Expression::parse(&options.sql).map_err(|e| anyhow::anyhow!("{e}\n{}", e.caret()))?;
-    let count = u64::from(options.thousands * BATCH);
+        FilterExpression::parse(&options.sql).map_err(|e| anyhow::anyhow!("{e}\n{}", e.caret()))?;
+    let count = u64::from(options.thousands * BATCH_MESSAGES);
     let config = ShardConfig {
         tail_cache_bytes: usize::MAX >> 1,
         // One segment, so that nothing has to be read from disk.
@@ -115,33 +124,33 @@ pub fn run(options: &Options) -> anyhow::Result<Results> {
         first_segment_bytes: 4 << 30,
         ..ShardConfig::new(0, 1, 77)
     };
-    let mut shard = LoneShard::open(config)?;
-    shard.request(&topic_frame("bench", 1))?;
+    let mut shard = InProcessShard::open(config)?;
+    shard.request(&create_topic_frame("bench", 1))?;
     shard.end_turn();
     for thousand in 0..options.thousands {
-        shard.request(&batch(thousand * BATCH, options.body).frame(Flush::Sync, 1))?;
+        shard.request(&batch(thousand * BATCH_MESSAGES, options.body).frame(Flush::Sync, 1))?;
         shard.end_turn();
     }
-    ensure!(shard.figures().messages_in == count, "messages are missing");
+    ensure!(shard.metrics().messages_in == count, "messages are missing");
     let sides = [
-        ("a tag, one of ten", Wanted::Tag("tag-3")),
-        ("an expression of 3 terms", Wanted::Sql(&options.sql)),
-        ("no filter", Wanted::All),
+        ("a tag, one of ten", BenchFilter::Tag("tag-3")),
+        ("an expression of 3 terms", BenchFilter::Sql(&options.sql)),
+        ("no filter", BenchFilter::All),
     ];
-    let mut figures = [const { Vec::new() }; 3];
+    let mut rates = [const { Vec::new() }; 3];
     let mut alone = Vec::new();
     let sample = batch(0, options.body);
     for _ in 0..options.rounds {
-        for ((_, wanted), figures) in sides.iter().zip(&mut figures) {
+        for ((_, selector), rates) in sides.iter().zip(&mut rates) {
             let begun = Instant::now();
-            let came = read(&mut shard, count, *wanted)?;
-            figures.push(count as f64 / begun.elapsed().as_secs_f64());
-            let expected = if matches!(wanted, Wanted::All) { count } else { count / 10 };
-            ensure!(came == expected, "{came} records came instead of {expected}");
+            let received = fetch_all(&mut shard, count, *selector)?;
+            rates.push(count as f64 / begun.elapsed().as_secs_f64());
+            let expected = if matches!(selector, BenchFilter::All) { count } else { count / 10 };
+            ensure!(received == expected, "{received} records came instead of {expected}");
         }
         let found: Vec<_> = record::records(&sample.bytes).collect::<Result<_, _>>()?;
         let messages: Vec<_> =
-            found.iter().map(|r| r.message().map(Seen)).collect::<Result<_, _>>()?;
+            found.iter().map(|r| r.message().map(SampleProperties)).collect::<Result<_, _>>()?;
         let begun = Instant::now();
         for _ in 0..options.thousands {
             for message in &messages {
@@ -150,11 +159,14 @@ pub fn run(options: &Options) -> anyhow::Result<Results> {
         }
         alone.push(count as f64 / begun.elapsed().as_secs_f64());
     }
-    for ((what, _), figures) in sides.iter().zip(&figures) {
-        results.figure(*what, "messages/s", median(figures), Goal::Shown);
-        results.note(rounds(what, figures));
+    for ((what, _), rates) in sides.iter().zip(&rates) {
+        results.add_value(*what, "messages/s", median(rates), GoalBound::Shown);
+        results.add_note(rounds_note(what, rates));
     }
-    results.figure("the expression alone", "evaluations/s", median(&alone), Goal::Shown);
-    results.note(format!("{count} messages of {} bytes, 4 properties; {expression}", options.body));
+    results.add_value("the expression alone", "evaluations/s", median(&alone), GoalBound::Shown);
+    results.add_note(format!(
+        "{count} messages of {} bytes, 4 properties; {expression}",
+        options.body
+    ));
     Ok(results)
 }

@@ -4,36 +4,36 @@
 //! A run fails unless every device receives exactly its own messages, in order, and a later
 //! subscriber every retained message.
 
-use crate::rig::bed::runtime;
-use crate::rig::mosquitto::{self, Side};
-use crate::rig::mqtt::{Connection, Publishes};
-use crate::rig::place::Place;
-use crate::rig::process::allow_files;
+use crate::rig::bench_env::BenchEnv;
+use crate::rig::mosquitto::{self, MqttServerUnderTest};
+use crate::rig::mqtt::{BareMqttClient, PrebuiltPublishes};
+use crate::rig::process::set_open_files_limit;
+use crate::rig::testbed::runtime;
 use anyhow::{Context as _, ensure};
 use futures_util::stream::{self, FuturesUnordered};
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use ringmq_bench::goals::{Goal, Results, median, rounds};
+use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 /// The large fleet has this many times the devices.
-const FACTOR: usize = 10;
-/// Files of this program and of a server beside those of the devices.
-const FILES: usize = 1_000;
-/// Devices that create their sessions at a time, which is not measured.
-const CREATING: usize = 64;
+const LARGE_FLEET_FACTOR: usize = 10;
+/// File descriptors that this program and a server need besides those of the devices.
+const SPARE_FILES: usize = 1_000;
+/// Number of devices that create their sessions concurrently. This phase is not measured.
+const SETUP_CONCURRENCY: usize = 64;
 const PAYLOAD_BYTES: usize = 64;
 /// A server is idle if it uses less than two ticks of CPU in this time.
-const IDLE: (Duration, f64) = (Duration::from_millis(500), 0.015);
+const IDLE_THRESHOLD: (Duration, f64) = (Duration::from_millis(500), 0.015);
 /// A round that takes longer has lost a message.
-const ROUND_MAX: Duration = Duration::from_secs(300);
+const ROUND_TIMEOUT: Duration = Duration::from_secs(300);
 /// Mosquitto's default Receive Maximum, which is also the default limit of its client library.
 const FEW_IN_FLIGHT: u16 = 20;
 const SERVERS: [&str; 2] = ["RingMQ", "mosquitto"];
 
 #[derive(Debug, clap::Args)]
-pub struct Options {
+pub struct FleetBenchArgs {
     /// Devices of the smaller fleet; 0 measures no reconnects
     #[arg(long, default_value_t = 1_000)]
     few: usize,
@@ -54,85 +54,91 @@ pub struct Options {
     rounds: usize,
 }
 
-pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
-    let mut results = Results::new("fleet");
-    results.note(mosquitto::version()?);
-    let connections = options.few * FACTOR + FILES;
-    let files = connections + FILES;
+pub fn run(env: &BenchEnv, options: &FleetBenchArgs) -> anyhow::Result<SubjectResults> {
+    let mut results = SubjectResults::new("fleet");
+    results.add_note(mosquitto::version()?);
+    let connections = options.few * LARGE_FLEET_FACTOR + SPARE_FILES;
+    let files = connections + SPARE_FILES;
     ensure!(
-        allow_files(files)? == files,
+        set_open_files_limit(files)? == files,
         "it needs {files} open files: raise `ulimit -Hn`, or lower --few"
     );
     let flags = [&[format!("--connections-max={connections}")], &options.gateway[..]].concat();
     runtime()?.block_on(async {
         if options.few > 0 {
-            reconnects(place, options, &flags, &mut results).await?;
+            measure_reconnects(env, options, &flags, &mut results).await?;
         }
         if options.retained > 0 {
-            retained(place, options, &flags, &mut results).await?;
+            measure_retained(env, options, &flags, &mut results).await?;
         }
         Ok(results)
     })
 }
 
-/// The rounds of one server with one fleet.
+/// The results of all reconnect rounds for one server and one fleet size.
 #[derive(Debug, Default)]
-struct Reconnects {
+struct ReconnectResults {
     cpu_us_per_device: Vec<f64>,
-    /// Until the last device has its messages.
+    /// For each round, the time until the last device has received its messages.
     seconds: Vec<f64>,
     /// Connections that failed before their CONNACK, and were tried again.
     retries: usize,
 }
 
-impl Reconnects {
+impl ReconnectResults {
     /// CPU time comes in ticks of 10 ms, so the rounds are added up.
     fn cpu_us_mean(&self) -> f64 {
         self.cpu_us_per_device.iter().sum::<f64>() / self.cpu_us_per_device.len() as f64
     }
 }
 
-async fn reconnects(
-    place: &Place,
-    options: &Options,
-    of_gateway: &[String],
-    results: &mut Results,
+async fn measure_reconnects(
+    env: &BenchEnv,
+    options: &FleetBenchArgs,
+    gateway_flags: &[String],
+    results: &mut SubjectResults,
 ) -> anyhow::Result<()> {
-    let sizes @ [few, many] = [options.few, options.few * FACTOR];
-    let mut measured: [[Reconnects; 2]; 2] = Default::default();
+    let sizes @ [few, many] = [options.few, options.few * LARGE_FLEET_FACTOR];
+    let mut measured: [[ReconnectResults; 2]; 2] = Default::default();
     for _ in 0..options.rounds {
         for (devices, measured) in sizes.into_iter().zip(&mut measured) {
             for (name, measured) in SERVERS.into_iter().zip(measured) {
                 // A new server has nothing from an earlier reconnect in its caches.
-                let side = if name == SERVERS[0] {
-                    Side::ringmq(place, of_gateway)?
+                let label = if name == SERVERS[0] {
+                    MqttServerUnderTest::ringmq(env, gateway_flags)?
                 } else {
-                    Side::mosquitto(place, options.in_flight)?
+                    MqttServerUnderTest::mosquitto(env, options.in_flight)?
                 };
                 let round = async {
-                    prepare(side.address, devices, options.waiting).await?;
-                    place.settle()?;
-                    reconnect(&side, devices, options.waiting, measured).await
+                    prepare_sessions(label.address, devices, options.waiting).await?;
+                    env.sync_disk()?;
+                    reconnect_fleet(&label, devices, options.waiting, measured).await
                 };
-                in_time(round).await.with_context(|| format!("{name} with {devices} devices"))?;
+                with_round_timeout(round)
+                    .await
+                    .with_context(|| format!("{name} with {devices} devices"))?;
             }
         }
     }
     let cpu = |devices| format!("CPU per device, {devices} reconnect");
     let pair = (measured[1][0].cpu_us_mean(), measured[0][0].cpu_us_mean());
-    results.ratio(cpu(many), "us", pair, &format!("that with {few}"), Goal::AtMost(1.5));
+    results.add_ratio(cpu(many), "us", pair, &format!("that with {few}"), GoalBound::AtMost(1.5));
     for (devices, both @ [ours, theirs]) in sizes.into_iter().zip(&measured) {
         let pair = (ours.cpu_us_mean(), theirs.cpu_us_mean());
-        results.ratio(cpu(devices), "us", pair, "mosquitto", Goal::Shown);
+        results.add_ratio(cpu(devices), "us", pair, "mosquitto", GoalBound::Shown);
         let what = format!("until {devices} devices have their messages");
         let pair = (median(&ours.seconds), median(&theirs.seconds));
-        results.ratio(what, "s", pair, "mosquitto", Goal::Shown);
-        for (name, of) in SERVERS.into_iter().zip(both) {
-            let side = format!("{name}, {devices} devices");
-            results.note(rounds(&format!("{side}, us of CPU each"), &of.cpu_us_per_device));
-            results.note(rounds(&format!("{side}, seconds"), &of.seconds));
-            if of.retries > 0 {
-                results.note(format!("{side}: {} connections were tried again", of.retries));
+        results.add_ratio(what, "s", pair, "mosquitto", GoalBound::Shown);
+        for (name, result) in SERVERS.into_iter().zip(both) {
+            let label = format!("{name}, {devices} devices");
+            results.add_note(rounds_note(
+                &format!("{label}, us of CPU each"),
+                &result.cpu_us_per_device,
+            ));
+            results.add_note(rounds_note(&format!("{label}, seconds"), &result.seconds));
+            if result.retries > 0 {
+                results
+                    .add_note(format!("{label}: {} connections were tried again", result.retries));
             }
         }
     }
@@ -148,55 +154,61 @@ fn payload(number: usize) -> String {
 }
 
 /// Leaves a session for each device, with messages that were published while it was offline.
-async fn prepare(at: SocketAddr, devices: usize, waiting: usize) -> anyhow::Result<()> {
+async fn prepare_sessions(
+    address: SocketAddr,
+    devices: usize,
+    waiting: usize,
+) -> anyhow::Result<()> {
     let create = async |device| {
-        let mut connection = Connection::persistent(at, device).await?;
+        let mut connection = BareMqttClient::connect_persistent(address, device).await?;
         connection.subscribe(&format!("devices/{device}/commands/#")).await?;
         connection.disconnect().await
     };
-    stream::iter(0..devices).map(Ok).try_for_each_concurrent(CREATING, create).await?;
-    let mut commands = Publishes::default();
+    stream::iter(0..devices).map(Ok).try_for_each_concurrent(SETUP_CONCURRENCY, create).await?;
+    let mut commands = PrebuiltPublishes::default();
     for number in 0..waiting {
         for device in 0..devices {
             commands.push(&command_topic(device), payload(number).as_bytes(), false);
         }
     }
-    let mut service = Connection::clean(at, "service").await?;
+    let mut service = BareMqttClient::connect_clean(address, "service").await?;
     service.publish(&commands, service.receive_maximum).await?;
     service.disconnect().await
 }
 
-/// The CPU time runs until the devices have disconnected and the server is idle. So it includes the
-/// writes that a server defers, whenever they happen.
-async fn reconnect(
-    side: &Side,
+/// Reconnects all devices at once. CPU time is counted until the devices have disconnected and the
+/// server is idle. So it includes the writes that a server defers, whenever they happen.
+async fn reconnect_fleet(
+    server: &MqttServerUnderTest,
     devices: usize,
     waiting: usize,
-    measured: &mut Reconnects,
+    measured: &mut ReconnectResults,
 ) -> anyhow::Result<()> {
-    let cpu = cpu_when_idle(side).await?;
+    let cpu = cpu_when_idle(server).await?;
     let begun = Instant::now();
     let resumed = (0..devices).map(|device| async move {
-        resume(side.address, device, waiting).await.with_context(|| format!("device {device}"))
+        resume_session(server.address, device, waiting)
+            .await
+            .with_context(|| format!("device {device}"))
     });
     let resumed: Vec<_> = resumed.collect::<FuturesUnordered<_>>().try_collect().await?;
     measured.seconds.push(begun.elapsed().as_secs_f64());
     measured.retries += resumed.iter().map(|(_, retries)| retries).sum::<usize>();
     let connections = stream::iter(resumed).map(|(connection, _)| Ok(connection));
-    connections.try_for_each_concurrent(None, Connection::disconnect).await?;
-    measured.cpu_us_per_device.push((cpu_when_idle(side).await? - cpu) * 1e6 / devices as f64);
+    connections.try_for_each_concurrent(None, BareMqttClient::disconnect).await?;
+    measured.cpu_us_per_device.push((cpu_when_idle(server).await? - cpu) * 1e6 / devices as f64);
     Ok(())
 }
 
 /// Returns the connection once it has received its messages, and how many attempts failed.
-async fn resume(
-    at: SocketAddr,
+async fn resume_session(
+    address: SocketAddr,
     device: usize,
     waiting: usize,
-) -> anyhow::Result<(Connection, usize)> {
+) -> anyhow::Result<(BareMqttClient, usize)> {
     let mut retries = 0;
     let mut connection = loop {
-        match Connection::persistent(at, device).await {
+        match BareMqttClient::connect_persistent(address, device).await {
             // The kernel resets some connections when the listen backlog is full.
             Err(error) if error.is::<std::io::Error>() && retries < 10 => retries += 1,
             connected => break connected?,
@@ -211,72 +223,78 @@ async fn resume(
     Ok((connection, retries))
 }
 
-async fn cpu_when_idle(side: &Side) -> anyhow::Result<f64> {
+async fn cpu_when_idle(server: &MqttServerUnderTest) -> anyhow::Result<f64> {
     loop {
-        let before = side.cpu_seconds()?;
-        tokio::time::sleep(IDLE.0).await;
-        let after = side.cpu_seconds()?;
-        if after - before < IDLE.1 {
+        let before = server.cpu_seconds()?;
+        tokio::time::sleep(IDLE_THRESHOLD.0).await;
+        let after = server.cpu_seconds()?;
+        if after - before < IDLE_THRESHOLD.1 {
             return Ok(after);
         }
     }
 }
 
-async fn retained(
-    place: &Place,
-    options: &Options,
-    of_gateway: &[String],
-    results: &mut Results,
+async fn measure_retained(
+    env: &BenchEnv,
+    options: &FleetBenchArgs,
+    gateway_flags: &[String],
+    results: &mut SubjectResults,
 ) -> anyhow::Result<()> {
     let count = options.retained;
-    let ringmq = Side::ringmq(place, of_gateway)?;
-    let offered = Connection::clean(ringmq.address, "probe").await?.receive_maximum;
-    results.note(format!("the Receive Maximum of the gateway is {offered}"));
-    let most = offered.min(options.in_flight);
-    let sides = [ringmq, Side::mosquitto(place, most)?];
-    let windows = [(most, Goal::AtMost(2.0)), (FEW_IN_FLIGHT, Goal::Shown)];
-    for (in_flight, goal) in windows.into_iter().take(if most > FEW_IN_FLIGHT { 2 } else { 1 }) {
+    let ringmq = MqttServerUnderTest::ringmq(env, gateway_flags)?;
+    let offered = BareMqttClient::connect_clean(ringmq.address, "probe").await?.receive_maximum;
+    results.add_note(format!("the Receive Maximum of the gateway is {offered}"));
+    let in_flight_max = offered.min(options.in_flight);
+    let servers = [ringmq, MqttServerUnderTest::mosquitto(env, in_flight_max)?];
+    let windows = [(in_flight_max, GoalBound::AtMost(2.0)), (FEW_IN_FLIGHT, GoalBound::Shown)];
+    for (in_flight, goal) in
+        windows.into_iter().take(if in_flight_max > FEW_IN_FLIGHT { 2 } else { 1 })
+    {
         let mut ms = [Vec::new(), Vec::new()];
         // The first round creates RingMQ's topics and connections.
         for round in 0..=options.rounds {
-            for ((name, side), ms) in SERVERS.into_iter().zip(&sides).zip(&mut ms) {
-                place.settle()?;
+            for ((name, server), ms) in SERVERS.into_iter().zip(&servers).zip(&mut ms) {
+                env.sync_disk()?;
                 let prefix = format!("states/{in_flight}/{round}");
-                let took = in_time(retain(side.address, &prefix, count, in_flight)).await;
+                let took =
+                    with_round_timeout(publish_retained(server.address, &prefix, count, in_flight))
+                        .await;
                 let took = took.with_context(|| format!("retained messages of {name}"))?;
                 ms.extend((round > 0).then_some(took.as_secs_f64() * 1e3));
             }
         }
         let what = format!("{count} retained publishes, {in_flight} in flight");
         let pair = (median(&ms[0]), median(&ms[1]));
-        results.ratio(&what, "ms", pair, "mosquitto", goal);
+        results.add_ratio(&what, "ms", pair, "mosquitto", goal);
         for (name, ms) in SERVERS.into_iter().zip(&ms) {
-            results.note(rounds(&format!("{name}, {what}, ms"), ms));
+            results.add_note(rounds_note(&format!("{name}, {what}, ms"), ms));
         }
     }
     Ok(())
 }
 
 /// Publishes to new MQTT topics on one connection. Returns the time until the last PUBACK.
-async fn retain(
-    at: SocketAddr,
+async fn publish_retained(
+    address: SocketAddr,
     prefix: &str,
     count: usize,
     in_flight: u16,
 ) -> anyhow::Result<Duration> {
-    let (mut states, mut missing) = (Publishes::default(), BTreeSet::new());
+    let mut states = PrebuiltPublishes::default();
+    let mut missing = BTreeSet::new();
     for number in 0..count {
-        let (topic, payload) = (format!("{prefix}/{number}"), payload(number));
+        let topic = format!("{prefix}/{number}");
+        let payload = payload(number);
         states.push(&topic, payload.as_bytes(), true);
         missing.insert((topic.into(), payload.into()));
     }
-    let mut publisher = Connection::clean(at, "publisher").await?;
+    let mut publisher = BareMqttClient::connect_clean(address, "publisher").await?;
     let begun = Instant::now();
     publisher.publish(&states, in_flight).await?;
     let took = begun.elapsed();
     publisher.disconnect().await?;
 
-    let mut subscriber = Connection::clean(at, "subscriber").await?;
+    let mut subscriber = BareMqttClient::connect_clean(address, "subscriber").await?;
     subscriber.subscribe(&format!("{prefix}/+")).await?;
     while !missing.is_empty() {
         let got = subscriber.receive().await?;
@@ -286,7 +304,9 @@ async fn retain(
     Ok(took)
 }
 
-async fn in_time<T>(round: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    let ended = tokio::time::timeout(ROUND_MAX, round).await;
-    ended.with_context(|| format!("messages are missing after {ROUND_MAX:?}"))?
+async fn with_round_timeout<T>(
+    round: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    let ended = tokio::time::timeout(ROUND_TIMEOUT, round).await;
+    ended.with_context(|| format!("messages are missing after {ROUND_TIMEOUT:?}"))?
 }

@@ -1,29 +1,30 @@
 //! Filter functions on a real broker: what a call costs, and what endless loops do to a producer.
 //!
-//! The functions are built from the Rust template, so this needs the target `wasm32-unknown-unknown`.
-//! A rate per core is the messages examined, divided by the time of the shard's turns for functions.
+//! The functions are built from the Rust template, so this needs the target
+//! `wasm32-unknown-unknown`. A rate per core is the messages examined, divided by the time that the
+//! shard spent on functions.
 
-use crate::rig::bed::{Bed, runtime};
-use crate::rig::place::Place;
-use crate::rig::requests::Batch;
-use crate::rig::wire::Wire;
+use crate::rig::bare_client::BareClient;
+use crate::rig::bench_env::BenchEnv;
+use crate::rig::requests::PrebuiltBatch;
+use crate::rig::testbed::{BrokerTestbed, runtime};
 use anyhow::{Context as _, anyhow, ensure};
 use ringmq::{Admin, Client, ConsumeFrom, Filter, Message, TopicSpec};
-use ringmq_bench::goals::{Goal, Results, median, rounds};
-use ringmq_load::record::Latencies;
+use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
+use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::produce::Flush;
 use std::convert::Infallible;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-const LIMIT: Duration = Duration::from_secs(60);
-const ENDLESS: &str = r#"(module (memory (export "memory") 1) (func (export "ringmq_reads_body"))
+const TIMEOUT: Duration = Duration::from_secs(60);
+const ENDLESS_LOOP_WAT: &str = r#"(module (memory (export "memory") 1) (func (export "ringmq_reads_body"))
     (func (export "ringmq_buffer_v1") (param i32) (result i32) i32.const 0)
     (func (export "ringmq_filter_v1") (param i32 i32) (result i32) (loop br 0) i32.const 0))"#;
 
 #[derive(Debug, clap::Args)]
-pub struct Options {
+pub struct FunctionsBenchArgs {
     /// Thousands of messages in the topic
     #[arg(long, default_value_t = 40)]
     thousands: u64,
@@ -41,30 +42,30 @@ pub struct Options {
     broker: Vec<String>,
 }
 
-pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
-    let mut results = Results::new("functions");
+pub fn run(env: &BenchEnv, options: &FunctionsBenchArgs) -> anyhow::Result<SubjectResults> {
+    let mut results = SubjectResults::new("functions");
     let modules = [
-        ("region", build(place, "functions/region.rs")?),
-        ("big_order", build(place, "../client/commands/assets/functions/rust/lib.rs")?),
-        ("endless", wat::parse_str(ENDLESS)?),
+        ("region", compile_function(env, "functions/region.rs")?),
+        ("big_order", compile_function(env, "../client/commands/assets/functions/rust/lib.rs")?),
+        ("endless", wat::parse_str(ENDLESS_LOOP_WAT)?),
     ];
-    let bed = Bed::start(place, &options.broker)?;
+    let testbed = BrokerTestbed::start(env, &options.broker)?;
     runtime()?.block_on(async {
-        let client = Client::connect(bed.namesrv.address("listen")?.to_string()).await?;
+        let client = Client::connect(testbed.namesrv.address("listen")?.to_string()).await?;
         for (name, module) in &modules {
             client.admin().deploy_function(name, module).await?;
         }
-        fill(&client, options.thousands).await?;
-        rates(&client, options, &mut results).await?;
-        beside_loops(&client, bed.wire()?, options, &mut results).await
+        produce_orders(&client, options.thousands).await?;
+        measure_filter_rates(&client, options, &mut results).await?;
+        measure_sends_beside_loops(&client, testbed.connect()?, options, &mut results).await
     })?;
     Ok(results)
 }
 
 /// Compiles a function with the settings of the template.
-fn build(place: &Place, source: &str) -> anyhow::Result<Vec<u8>> {
-    let folder = place.folder()?;
-    let module = folder.path().join("function.wasm");
+fn compile_function(env: &BenchEnv, source: &str) -> anyhow::Result<Vec<u8>> {
+    let dir = env.temp_dir()?;
+    let module = dir.path().join("function.wasm");
     let mut rustc = Command::new("rustc");
     rustc.args(["--edition=2024", "--crate-type=cdylib", "--target=wasm32-unknown-unknown"]);
     rustc.args(["-Copt-level=3", "-Clto", "-Ccodegen-units=1", "-Cstrip=symbols"]);
@@ -75,8 +76,9 @@ fn build(place: &Place, source: &str) -> anyhow::Result<Vec<u8>> {
     Ok(std::fs::read(module)?)
 }
 
-/// Orders of 1 KiB with four properties. `amount` is the last of 29 fields, so all of the body is searched.
-async fn fill(client: &Client, thousands: u64) -> anyhow::Result<()> {
+/// Produces orders of 1 KiB with four properties. `amount` is the last of 29 fields, so all of the
+/// body is searched.
+async fn produce_orders(client: &Client, thousands: u64) -> anyhow::Result<()> {
     client.admin().create_topic(TopicSpec::new("orders").queues(1)).await?;
     let producer = client.producer("shop").build().await?;
     let item = r#"{"sku":"A-100482","name":"Bicycle lamp, rechargeable, 300 lumen","count":2,"price":19.95}"#;
@@ -94,46 +96,52 @@ async fn fill(client: &Client, thousands: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn rates(client: &Client, options: &Options, results: &mut Results) -> anyhow::Result<()> {
+async fn measure_filter_rates(
+    client: &Client,
+    options: &FunctionsBenchArgs,
+    results: &mut SubjectResults,
+) -> anyhow::Result<()> {
     let sides =
         [("a property", "region('eu')", 1e6), ("a field of 1 KiB of JSON", "big_order(500)", 1e5)];
-    let (admin, count) = (client.admin(), options.thousands * 1000);
-    let mut figures: [[Vec<f64>; 2]; 2] = Default::default();
+    let admin = client.admin();
+    let count = options.thousands * 1000;
+    let mut samples: [[Vec<f64>; 2]; 2] = Default::default();
     let mut busy = busy_seconds(&admin).await?;
     for round in 0..options.rounds {
-        for (side, ((_, sql, _), [per_core, real])) in sides.iter().zip(&mut figures).enumerate() {
+        for (side, ((_, sql, _), [per_core, real])) in sides.iter().zip(&mut samples).enumerate() {
             let builder =
                 client.pull_consumer(format!("rate-{round}-{side}")).from(ConsumeFrom::First);
             let mut consumer = builder.assign_topic("orders", Filter::sql(sql)).build().await?;
-            let (begun, mut came) = (Instant::now(), 0);
-            while came < count / 10 {
-                ensure!(begun.elapsed() < LIMIT, "only {came} messages match {sql}");
-                came += consumer.poll(LIMIT).await?.len() as u64;
+            let begun = Instant::now();
+            let mut received = 0;
+            while received < count / 10 {
+                ensure!(begun.elapsed() < TIMEOUT, "only {received} messages match {sql}");
+                received += consumer.poll(TIMEOUT).await?.len() as u64;
             }
             real.push(count as f64 / begun.elapsed().as_secs_f64());
-            consumer.close(LIMIT).await?;
+            consumer.close(TIMEOUT).await?;
             let before = std::mem::replace(&mut busy, busy_seconds(&admin).await?);
             per_core.push(count as f64 / (busy - before));
         }
     }
-    for ((what, _, goal), [per_core, real]) in sides.iter().zip(&figures) {
-        results.figure(
+    for ((what, _, goal), [per_core, real]) in sides.iter().zip(&samples) {
+        results.add_value(
             format!("{what}, per core"),
             "messages/s",
             median(per_core),
-            Goal::AtLeast(*goal),
+            GoalBound::AtLeast(*goal),
         );
-        results.figure(
+        results.add_value(
             format!("{what}, within function_share"),
             "messages/s",
             median(real),
-            Goal::Shown,
+            GoalBound::Shown,
         );
-        results.note(rounds(what, per_core));
+        results.add_note(rounds_note(what, per_core));
     }
     for function in admin.functions().await?.iter().filter(|it| it.calls > 0) {
         ensure!(function.faults == 0 && function.matches * 10 == function.calls, "{function:?}");
-        results.note(format!(
+        results.add_note(format!(
             "{}: {} fuel per call",
             function.name,
             function.fuel / function.calls
@@ -142,7 +150,7 @@ async fn rates(client: &Client, options: &Options, results: &mut Results) -> any
     Ok(())
 }
 
-/// The time of all turns so far.
+/// The total time that shards have spent on filter functions.
 async fn busy_seconds(admin: &Admin) -> anyhow::Result<f64> {
     // Shards publish their metrics once a second.
     tokio::time::sleep(Duration::from_millis(1200)).await;
@@ -151,17 +159,17 @@ async fn busy_seconds(admin: &Admin) -> anyhow::Result<f64> {
     Ok(lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum::<f64>() / 1e6)
 }
 
-async fn beside_loops(
+async fn measure_sends_beside_loops(
     client: &Client,
-    mut wire: Wire,
-    options: &Options,
-    results: &mut Results,
+    mut bare_client: BareClient,
+    options: &FunctionsBenchArgs,
+    results: &mut SubjectResults,
 ) -> anyhow::Result<()> {
-    let topic = wire.create_topic("quiet", 1)?;
+    let topic = bare_client.create_topic("quiet", 1)?;
     let slice = Duration::from_millis(options.slice_ms);
-    let mut latencies: [Latencies; 2] = Default::default();
+    let mut latencies: [LatencyHistogram; 2] = Default::default();
     for round in 0..2 * options.rounds {
-        // Each is first as often as last.
+        // Alternate the order, so that each case runs first equally often.
         for side in if round % 2 == 0 { [0, 1] } else { [1, 0] } {
             let mut consumers = Vec::new();
             for number in 0..[options.consumers, 0][side] {
@@ -170,26 +178,36 @@ async fn beside_loops(
                 let builder = builder.subscribe("orders", Filter::sql("endless()"));
                 consumers.push(builder.listen(async |_| Ok::<_, Infallible>(())).await?);
             }
-            // Until the last requests of closed consumers have had their turn.
+            // Wait until the last requests of closed consumers have been processed.
             tokio::time::sleep(Duration::from_millis(500)).await;
             let sending = tokio::task::spawn_blocking(move || {
-                (wire.one_by_one(&Batch::new((topic, 0), 1, 1024), Flush::Sync, slice), wire)
+                (
+                    bare_client.measure_serial_sends(
+                        &PrebuiltBatch::new((topic, 0), 1, 1024),
+                        Flush::Sync,
+                        slice,
+                    ),
+                    bare_client,
+                )
             });
-            let seen;
-            (seen, wire) = sending.await.map_err(|_| anyhow!("the producer panicked"))?;
-            latencies[side].merge(&seen?);
+            let measured;
+            (measured, bare_client) =
+                sending.await.map_err(|_| anyhow!("the producer panicked"))?;
+            latencies[side].merge(&measured?);
             for consumer in consumers {
-                consumer.close(LIMIT).await?;
+                consumer.close(TIMEOUT).await?;
             }
         }
     }
-    for (name, percent, goal) in [("p50", 50.0, Goal::Shown), ("p99", 99.0, Goal::AtMost(1.5))] {
-        let us = |side: usize| latencies[side].at_ns(percent) as f64 / 1e3;
+    for (name, percent, goal) in
+        [("p50", 50.0, GoalBound::Shown), ("p99", 99.0, GoalBound::AtMost(1.5))]
+    {
+        let us = |side: usize| latencies[side].percentile_ns(percent) as f64 / 1e3;
         let what = format!("{name} of durable sends beside {} endless loops", options.consumers);
-        results.ratio(what, "us", (us(0), us(1)), "no consumers", goal);
+        results.add_ratio(what, "us", (us(0), us(1)), "no consumers", goal);
     }
     let faults: u64 = client.admin().functions().await?.iter().map(|it| it.faults).sum();
     ensure!(faults > 0, "no loop ran");
-    results.note(format!("{faults} calls ran out of fuel"));
+    results.add_note(format!("{faults} calls ran out of fuel"));
     Ok(())
 }

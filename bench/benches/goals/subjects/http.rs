@@ -1,15 +1,15 @@
 //! Durable sends through a gateway's HTTP API, against its gRPC port. Both clients are hyper with a
 //! request that was encoded before, and have one in flight on each connection.
 
-use crate::rig::place::Place;
-use crate::rig::{bed, server};
+use crate::rig::bench_env::BenchEnv;
+use crate::rig::{server, testbed};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use http_body_util::{BodyExt as _, Full};
 use hyper::Request;
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use ringmq_bench::goals::{Goal, Results, rounds};
+use ringmq_bench::goals::{GoalBound, SubjectResults, rounds_note};
 use std::net::SocketAddr;
 use std::time::Instant;
 use tokio::net::TcpStream;
@@ -19,7 +19,7 @@ const BODY: [u8; 1024] = [b'x'; 1024];
 const GRPC_OK: &[u8] = b"\x08\xa0\x9c\x01";
 
 #[derive(Debug, clap::Args)]
-pub struct Options {
+pub struct HttpBenchArgs {
     /// Turns of each side
     #[arg(long, default_value_t = 7)]
     rounds: usize,
@@ -30,18 +30,20 @@ pub struct Options {
     messages: usize,
 }
 
-pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
-    let folder = place.folder()?;
-    let namesrv = server::namesrv()?;
-    let mut broker = server::Options::new(&folder.path().join("data"));
+pub fn run(env: &BenchEnv, options: &HttpBenchArgs) -> anyhow::Result<SubjectResults> {
+    let dir = env.temp_dir()?;
+    let namesrv = server::start_namesrv()?;
+    let mut broker = server::BrokerLaunchOptions::new(&dir.path().join("data"));
     broker.namesrv = Some(namesrv.address("listen")?);
     broker.flags.extend(["--flush=sync", "--auto-create-topics=true"].map(str::to_owned));
     let _broker = broker.start()?;
-    let gateway =
-        server::gateway_with(namesrv.address("listen")?, &["--http-api-port=any".to_owned()])?;
+    let gateway = server::start_gateway_with(
+        namesrv.address("listen")?,
+        &["--http-api-port=any".to_owned()],
+    )?;
     let addresses = [gateway.address("http_api")?, gateway.address("grpc")?];
-    let runtime = bed::runtime()?;
-    // It waits for the broker, and creates the topic.
+    let runtime = testbed::runtime()?;
+    // The first send waits for the broker, and creates the topic.
     runtime.block_on(send_by_http(addresses[0], 1))?;
     let total = (options.connections * options.messages) as f64;
     let mut rates = [Vec::new(), Vec::new()];
@@ -49,7 +51,7 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
     // The first round warms up.
     for round in 0..=options.rounds {
         for side in [round % 2, 1 - round % 2] {
-            place.settle()?;
+            env.sync_disk()?;
             let cpu_before = gateway.cpu_seconds()?;
             let begun = Instant::now();
             runtime.block_on(try_join_all((0..options.connections).map(|_| async move {
@@ -64,18 +66,18 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
             }
         }
     }
-    let mut results = Results::new("http");
+    let mut results = SubjectResults::new("http");
     let what = format!("durable sends, {} connections", options.connections);
-    results.paired(what, "messages/s", (&rates[0], &rates[1]), "gRPC", Goal::AtLeast(1.0));
-    results.paired(
+    results.add_paired(what, "messages/s", (&rates[0], &rates[1]), "gRPC", GoalBound::AtLeast(1.0));
+    results.add_paired(
         "CPU of the gateway",
         "us/message",
         (&cpu_us[0], &cpu_us[1]),
         "gRPC",
-        Goal::Shown,
+        GoalBound::Shown,
     );
-    results.note(rounds("HTTP", &rates[0]));
-    results.note(rounds("gRPC", &rates[1]));
+    results.add_note(rounds_note("HTTP", &rates[0]));
+    results.add_note(rounds_note("gRPC", &rates[1]));
     Ok(results)
 }
 

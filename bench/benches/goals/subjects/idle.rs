@@ -1,16 +1,16 @@
-//! CPU and memory of a broker without work, and how soon it is ready.
+//! CPU and memory of an idle broker, and how soon it is ready.
 
-use crate::rig::place::Place;
+use crate::rig::bench_env::BenchEnv;
 use crate::rig::server;
 use anyhow::Context as _;
-use ringmq_bench::goals::{Goal, Results, median, rounds};
+use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
 use std::time::Duration;
 
-/// By then the broker has finished what belongs to its start.
-const SETTLE: Duration = Duration::from_secs(3);
+/// Time for the broker to finish its startup work.
+const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 #[derive(Debug, clap::Args)]
-pub struct Options {
+pub struct IdleBenchArgs {
     /// Starts
     #[arg(long, default_value_t = 7)]
     starts: usize,
@@ -22,34 +22,40 @@ pub struct Options {
     broker: Vec<String>,
 }
 
-pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
-    let mut results = Results::new("idle");
-    let folder = place.folder()?;
-    let namesrv = server::namesrv()?;
-    let (mut fresh, mut again) = (Vec::new(), Vec::new());
+pub fn run(env: &BenchEnv, options: &IdleBenchArgs) -> anyhow::Result<SubjectResults> {
+    let mut results = SubjectResults::new("idle");
+    let dir = env.temp_dir()?;
+    let namesrv = server::start_namesrv()?;
+    let mut fresh = Vec::new();
+    let mut restarted = Vec::new();
     let mut last = None;
     for number in 0..options.starts {
-        let mut start = server::Options::new(&folder.path().join(number.to_string()));
-        start.namesrv = Some(namesrv.address("listen")?);
-        start.flags.clone_from(&options.broker);
-        start.flags.push(format!("--broker=idle-{number}"));
-        let broker = start.start()?;
+        let mut launch = server::BrokerLaunchOptions::new(&dir.path().join(number.to_string()));
+        launch.namesrv = Some(namesrv.address("listen")?);
+        launch.flags.clone_from(&options.broker);
+        launch.flags.push(format!("--broker=idle-{number}"));
+        let broker = launch.start()?;
         fresh.push(broker.started_in.as_secs_f64() * 1e3);
         broker.stop()?;
-        let broker = start.start()?;
-        again.push(broker.started_in.as_secs_f64() * 1e3);
+        let broker = launch.start()?;
+        restarted.push(broker.started_in.as_secs_f64() * 1e3);
         last = Some(broker);
     }
     let broker = last.context("a start")?;
-    std::thread::sleep(SETTLE);
+    std::thread::sleep(SETTLE_TIME);
     let before = broker.cpu_seconds()?;
     std::thread::sleep(Duration::from_secs(options.seconds));
     let used = (broker.cpu_seconds()? - before) / options.seconds as f64 * 100.0;
-    results.figure("CPU", "% of a core", used, Goal::AtMost(0.5));
-    results.figure("resident", "MiB", broker.resident_mib()?, Goal::AtMost(64.0));
-    results.figure("ready, new directory", "ms", median(&fresh), Goal::AtMost(100.0));
-    results.figure("ready, existing directory", "ms", median(&again), Goal::AtMost(100.0));
-    results.note(rounds("ready, new directory, ms", &fresh));
-    results.note(rounds("ready, existing directory, ms", &again));
+    results.add_value("CPU", "% of a core", used, GoalBound::AtMost(0.5));
+    results.add_value("resident", "MiB", broker.resident_mib()?, GoalBound::AtMost(64.0));
+    results.add_value("ready, new directory", "ms", median(&fresh), GoalBound::AtMost(100.0));
+    results.add_value(
+        "ready, existing directory",
+        "ms",
+        median(&restarted),
+        GoalBound::AtMost(100.0),
+    );
+    results.add_note(rounds_note("ready, new directory, ms", &fresh));
+    results.add_note(rounds_note("ready, existing directory, ms", &restarted));
     Ok(results)
 }

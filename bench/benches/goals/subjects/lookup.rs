@@ -1,18 +1,18 @@
-//! Finding messages by key in a large log of which nothing is in memory.
+//! Latency of lookups by key in a large log that is not cached.
 //!
-//! Every message has a key of its own. Before each look-up the files leave the page cache. First
-//! the broker's own cache of index pages is as small as it may be, then it has its default size.
+//! Every message has a unique key. The files are evicted from the page cache before each lookup.
+//! The broker's index cache has its minimum size first, then its default size.
 
-use crate::rig::bed::runtime;
-use crate::rig::cold;
-use crate::rig::place::Place;
-use crate::rig::requests::Batch;
+use crate::rig::bare_client::BareClient;
+use crate::rig::bench_env::BenchEnv;
+use crate::rig::page_cache;
+use crate::rig::requests::PrebuiltBatch;
 use crate::rig::server;
-use crate::rig::wire::Wire;
+use crate::rig::testbed::runtime;
 use anyhow::{Context as _, ensure};
 use ringmq::Client;
-use ringmq_bench::goals::{Goal, Results};
-use ringmq_load::record::Latencies;
+use ringmq_bench::goals::{GoalBound, SubjectResults};
+use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::produce::Flush;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -21,10 +21,10 @@ use std::time::{Duration, Instant};
 const TOPIC: &str = "bench";
 const QUEUES: u32 = 8;
 const IN_FLIGHT: u64 = 32;
-const SETTLE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
-pub struct Options {
+pub struct LookupArgs {
     /// MiB in the log
     #[arg(long, default_value_t = 1024)]
     mib: u64,
@@ -39,15 +39,15 @@ pub struct Options {
     body: usize,
 }
 
-pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
-    let mut results = Results::new("lookup");
-    let folder = place.folder()?;
+pub fn run(place: &BenchEnv, options: &LookupArgs) -> anyhow::Result<SubjectResults> {
+    let mut results = SubjectResults::new("lookup");
+    let folder = place.temp_dir()?;
     let data = folder.path().join("data");
-    let namesrv = server::namesrv()?;
-    let mut start = server::Options::new(&data);
+    let namesrv = server::start_namesrv()?;
+    let mut start = server::BrokerLaunchOptions::new(&data);
     start.namesrv = Some(namesrv.address("listen")?);
     let broker = start.start()?;
-    let mut wire = Wire::connect(broker.address("listen")?)?;
+    let mut wire = BareClient::connect(broker.address("listen")?)?;
     let messages = fill_keyed(&mut wire, options)?;
     drop(wire);
     broker.stop()?;
@@ -56,21 +56,21 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
         start.flags.push(format!("--index-cache-bytes={cache}"));
         let broker = start.start()?;
         let namesrv = namesrv.address("listen")?;
-        let (there, absent) = look_up(namesrv, &data, messages, options.lookups)?;
-        for (what, latencies) in [("found", there), ("not found", absent)] {
+        let (present, absent) = measure_lookups(namesrv, &data, messages, options.lookups)?;
+        for (what, latencies) in [("found", present), ("not found", absent)] {
             let goal = |percent| match (percent, cache) {
-                (99.0, "512 KiB") => Goal::AtMost(5.0),
-                _ => Goal::Shown,
+                (99.0, "512 KiB") => GoalBound::AtMost(5.0),
+                _ => GoalBound::Shown,
             };
             for (percent, title) in [(50.0, "p50"), (99.0, "p99")] {
-                let ms = latencies.at_ns(percent) as f64 / 1e6;
-                results.figure(format!("{what}, {name}, {title}"), "ms", ms, goal(percent));
+                let ms = latencies.percentile_ns(percent) as f64 / 1e6;
+                results.add_value(format!("{what}, {name}, {title}"), "ms", ms, goal(percent));
             }
         }
         broker.stop()?;
     }
     let gib = options.mib as f64 / 1024.0;
-    results.note(format!("{messages} messages with a key each in {gib:.1} GiB"));
+    results.add_note(format!("{messages} messages with a key each in {gib:.1} GiB"));
     Ok(results)
 }
 
@@ -78,53 +78,54 @@ fn key(number: u64) -> String {
     format!("order-{number}")
 }
 
-/// Returns the number of messages.
-fn fill_keyed(wire: &mut Wire, options: &Options) -> anyhow::Result<u64> {
+/// Fills the log with messages that have unique keys. Returns their number.
+fn fill_keyed(wire: &mut BareClient, options: &LookupArgs) -> anyhow::Result<u64> {
     let topic = wire.create_topic(TOPIC, QUEUES)?;
     let size = u64::from(options.batch);
     let batch = |number: u64| {
         let queue = (number % u64::from(QUEUES)) as u32;
         let key_of = |at: u32| Some(key(number * size + u64::from(at)));
-        Batch::keyed((topic, queue), options.batch, options.body, key_of)
+        PrebuiltBatch::keyed((topic, queue), options.batch, options.body, key_of)
     };
     let batches = (options.mib << 20) / batch(0).bytes.len() as u64;
-    let produce = |wire: &mut Wire, number| wire.produce(&batch(number), Flush::Default);
-    wire.windowed(batches, IN_FLIGHT, produce)?;
+    let produce = |wire: &mut BareClient, number| wire.produce(&batch(number), Flush::Default);
+    wire.send_pipelined(batches, IN_FLIGHT, produce)?;
     Ok(batches * size)
 }
 
 /// Latencies of keys that exist, and of keys that do not.
-fn look_up(
+fn measure_lookups(
     namesrv: SocketAddr,
     data: &Path,
     messages: u64,
     lookups: u64,
-) -> anyhow::Result<(Latencies, Latencies)> {
+) -> anyhow::Result<(LatencyHistogram, LatencyHistogram)> {
     let runtime = runtime()?;
-    let files = cold::files(data, "")?;
+    let files = page_cache::list_files(data, "")?;
     runtime.block_on(async {
         let client = Client::builder(namesrv.to_string()).name("bench").connect().await?;
         let admin = client.admin();
-        let begun = Instant::now();
+        let started = Instant::now();
         while admin.find_messages(TOPIC, key(0).as_str()).await.is_err() {
-            ensure!(begun.elapsed() < SETTLE, "the broker does not find a message");
+            ensure!(started.elapsed() < TIMEOUT, "the broker does not find a message");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        let (mut there, mut absent) = (Latencies::default(), Latencies::default());
+        let mut present = LatencyHistogram::default();
+        let mut absent = LatencyHistogram::default();
         for number in 0..lookups {
-            // Keys that lie far from each other, in no order.
-            let wanted = (number * 0x9E37_79B9) % messages;
+            // Keys far apart, in pseudo-random order.
+            let key_number = (number * 0x9E37_79B9) % messages;
             for (key, latencies, count) in
-                [(key(wanted), &mut there, 1), (key(messages + wanted), &mut absent, 0)]
+                [(key(key_number), &mut present, 1), (key(messages + key_number), &mut absent, 0)]
             {
-                cold::forget(&files)?;
-                let begun = Instant::now();
+                page_cache::evict_files(&files)?;
+                let started = Instant::now();
                 let found = admin.find_messages(TOPIC, key.as_str()).await?;
-                latencies.add(begun.elapsed().as_nanos() as u64, 1);
+                latencies.add(started.elapsed().as_nanos() as u64, 1);
                 ensure!(found.records.len() == count, "{} messages {key}", found.records.len());
             }
         }
-        client.shutdown(SETTLE).await.context("closing the client")?;
-        Ok((there, absent))
+        client.shutdown(TIMEOUT).await.context("closing the client")?;
+        Ok((present, absent))
     })
 }

@@ -2,10 +2,10 @@
 
 use crate::rig::allocator::{self, allocated_mib};
 use crate::rig::process::memory_mib;
-use crate::rig::requests::{Batch, topic_frame};
-use crate::rig::shard::LoneShard;
+use crate::rig::requests::{PrebuiltBatch, create_topic_frame};
+use crate::rig::shard::InProcessShard;
 use anyhow::{Context as _, ensure};
-use ringmq_bench::goals::{Goal, Results};
+use ringmq_bench::goals::{GoalBound, SubjectResults};
 use ringmq_core::ShardConfig;
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::opcode::Opcode;
@@ -14,11 +14,11 @@ use std::time::Instant;
 
 const TOPIC: u32 = 1;
 const MIB: f64 = 1_048_576.0;
-/// Batches of a turn: as many as a busy broker handles in one.
-const TURN: u64 = 64;
+/// Batches that a busy broker handles in one iteration of its event loop.
+const BATCHES_PER_ITERATION: u64 = 64;
 
 #[derive(Debug, clap::Args)]
-pub struct Options {
+pub struct MemoryArgs {
     /// Millions of messages; the goal is for 100
     #[arg(long, default_value_t = 10)]
     millions: u64,
@@ -36,20 +36,22 @@ pub struct Options {
     keys: bool,
 }
 
-pub fn run(options: &Options) -> anyhow::Result<Results> {
-    let mut results = Results::new("memory");
-    allocator::use_brokers();
-    let mut shard = LoneShard::open(ShardConfig::new(0, 1, 77))?;
-    shard.request(&topic_frame("bench", options.queues))?;
+pub fn run(options: &MemoryArgs) -> anyhow::Result<SubjectResults> {
+    let mut results = SubjectResults::new("memory");
+    allocator::use_broker_allocator();
+    let mut shard = InProcessShard::open(ShardConfig::new(0, 1, 77))?;
+    shard.request(&create_topic_frame("bench", options.queues))?;
     shard.end_turn();
     let key = |number| options.keys.then(|| format!("key-{number}"));
-    let mut batch = Batch::keyed((TOPIC, 0), options.batch, options.body, key);
+    let mut batch = PrebuiltBatch::keyed((TOPIC, 0), options.batch, options.body, key);
     let mut frames = FrameBuilder::new();
     let mut request = Vec::with_capacity(batch.bytes.len() + 4096);
-    forget_peak()?;
-    let (empty, allocated_empty) = (memory_mib("self", "VmRSS")?, allocated_mib());
+    reset_peak_rss()?;
+    let empty = memory_mib("self", "VmRSS")?;
+    let allocated_empty = allocated_mib();
     let batches = options.millions * 1_000_000 / u64::from(options.batch);
-    let (begun, mut allocated_max) = (Instant::now(), 0.0);
+    let started = Instant::now();
+    let mut allocated_max = 0.0;
     for number in 0..batches {
         batch.readdress(TOPIC, (number % u64::from(options.queues)) as u32);
         request.clear();
@@ -57,7 +59,7 @@ pub fn run(options: &Options) -> anyhow::Result<Results> {
             batch.table(fbb, Flush::Async)
         });
         shard.request(&request)?;
-        if number % TURN == TURN - 1 {
+        if number % BATCHES_PER_ITERATION == BATCHES_PER_ITERATION - 1 {
             shard.end_turn();
         }
         if number % 4096 == 0 {
@@ -66,48 +68,59 @@ pub fn run(options: &Options) -> anyhow::Result<Results> {
         }
     }
     shard.end_turn();
-    let took = begun.elapsed();
-    let figures = shard.figures();
-    ensure!(figures.refused == 0, "{} requests were refused", figures.refused);
-    ensure!(figures.messages_in == batches * u64::from(options.batch), "messages are missing");
-    let (peak, kept) = (memory_mib("self", "VmHWM")? - empty, memory_mib("self", "VmRSS")? - empty);
-    let tail = figures.tail_bytes as f64 / MIB;
+    let elapsed = started.elapsed();
+    let metrics = shard.metrics();
+    ensure!(metrics.rejected == 0, "{} requests were refused", metrics.rejected);
+    ensure!(metrics.messages_in == batches * u64::from(options.batch), "messages are missing");
+    let peak = memory_mib("self", "VmHWM")? - empty;
+    let resident = memory_mib("self", "VmRSS")? - empty;
+    let tail = metrics.tail_bytes as f64 / MIB;
     let allocated_max = allocated_max.max(shard.indexes.allocated_mib_max) - allocated_empty;
     let allocated = allocated_mib() - allocated_empty;
-    results.figure(
+    results.add_value(
         "peak without the tail cache, resident",
         "MiB",
         peak - tail,
-        Goal::AtMost(256.0),
+        GoalBound::AtMost(256.0),
     );
-    results.figure(
+    results.add_value(
         "peak without the tail cache, allocated",
         "MiB",
         allocated_max - tail,
-        Goal::AtMost(256.0),
+        GoalBound::AtMost(256.0),
     );
-    results.figure("at the end, resident", "MiB", kept - tail, Goal::Shown);
-    results.figure("at the end, allocated", "MiB", allocated - tail, Goal::Shown);
-    results.figure("tail cache", "MiB", tail, Goal::Shown);
-    let messages = figures.messages_in as f64;
-    results.figure("log", "GiB", figures.appended as f64 / MIB / 1024.0, Goal::Shown);
-    results.figure("CPU", "us/message", took.as_secs_f64() * 1e6 / messages, Goal::Shown);
-    results.figure("indexes", "bytes/message", shard.indexes.bytes as f64 / messages, Goal::Shown);
+    results.add_value("at the end, resident", "MiB", resident - tail, GoalBound::Shown);
+    results.add_value("at the end, allocated", "MiB", allocated - tail, GoalBound::Shown);
+    results.add_value("tail cache", "MiB", tail, GoalBound::Shown);
+    let messages = metrics.messages_in as f64;
+    results.add_value("log", "GiB", metrics.appended as f64 / MIB / 1024.0, GoalBound::Shown);
+    results.add_value(
+        "CPU",
+        "us/message",
+        elapsed.as_secs_f64() * 1e6 / messages,
+        GoalBound::Shown,
+    );
+    results.add_value(
+        "indexes",
+        "bytes/message",
+        shard.indexes.bytes as f64 / messages,
+        GoalBound::Shown,
+    );
     let largest = shard.indexes.largest_bytes as f64 / MIB;
-    results.figure("largest index", "MiB", largest, Goal::Shown);
-    let share = shard.indexes.took.as_secs_f64() / took.as_secs_f64();
-    results.note(format!(
+    results.add_value("largest index", "MiB", largest, GoalBound::Shown);
+    let share = shard.indexes.encode_time.as_secs_f64() / elapsed.as_secs_f64();
+    results.add_note(format!(
         "{} messages in {} queues, {} segments indexed, {} snapshots; encoding indexes took {:.0} % of the time",
-        figures.messages_in,
-        figures.queues,
-        figures.segments_indexed,
-        figures.snapshots,
+        metrics.messages_in,
+        metrics.queues,
+        metrics.segments_indexed,
+        metrics.snapshots,
         share * 100.0
     ));
     Ok(results)
 }
 
-/// Resets VmHWM, the most memory that this process has had.
-fn forget_peak() -> anyhow::Result<()> {
+/// Resets VmHWM, the peak resident memory of this process.
+fn reset_peak_rss() -> anyhow::Result<()> {
     std::fs::write("/proc/self/clear_refs", "5").context("resetting the peak of memory")
 }

@@ -1,21 +1,21 @@
 //! `ringmq mirror` copies a backlog of RocketMQ, interleaved with RocketMQ's push consumer, which only counts the
 //! same messages. All programs share the CPUs, so the mirror also pays for the broker that stores its copies.
 
-use crate::rig::place::Place;
-use crate::rig::process::{Owned, memory_mib};
-use crate::rig::rocketmq::{Side, program};
+use crate::rig::bench_env::BenchEnv;
+use crate::rig::process::{ChildGuard, memory_mib};
+use crate::rig::rocketmq::{JavaClientTestbed, build_java_client};
 use crate::rig::server;
 use anyhow::ensure;
-use ringmq_bench::goals::{Goal, Results, median, rounds};
+use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
 use std::io::Read as _;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// How much more memory ten times the messages may take.
-const FLAT: f64 = 1.25;
+/// Max factor by which memory may grow with ten times the messages.
+const MEMORY_GROWTH_MAX: f64 = 1.25;
 
 #[derive(Debug, clap::Args)]
-pub struct Options {
+pub struct MirrorArgs {
     /// Turns of each side
     #[arg(long, default_value_t = 3)]
     rounds: usize,
@@ -27,55 +27,69 @@ pub struct Options {
     many: u64,
 }
 
-pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
-    let (mut results, folder) = (Results::new("mirror"), place.folder()?);
-    let mut source = Side::rocketmq(place, &program()?)?;
-    let namesrv = server::namesrv()?;
-    let mut settings = server::Options::new(&folder.path().join("data"));
+pub fn run(place: &BenchEnv, options: &MirrorArgs) -> anyhow::Result<SubjectResults> {
+    let mut results = SubjectResults::new("mirror");
+    let folder = place.temp_dir()?;
+    let mut source = JavaClientTestbed::rocketmq(place, &build_java_client()?)?;
+    let namesrv = server::start_namesrv()?;
+    let mut settings = server::BrokerLaunchOptions::new(&folder.path().join("data"));
     settings.namesrv = Some(namesrv.address("listen")?);
     let _broker = settings.start()?;
-    let clusters = [namesrv.address("listen")?, source.names()].map(|address| address.to_string());
+    let clusters =
+        [namesrv.address("listen")?, source.route_address()].map(|address| address.to_string());
     let mut rates = [Vec::new(), Vec::new()];
     // The first round warms up.
     for round in 0..=options.rounds {
-        let (topic, count) = (format!("backlog-{round}"), options.messages);
-        source.order(&format!("batch {topic} {count} 8 written"))?;
+        let topic = format!("backlog-{round}");
+        let count = options.messages;
+        source.run_command(&format!("batch {topic} {count} 8 written"))?;
         for side in [round % 2, 1 - round % 2] {
-            place.settle()?;
+            place.sync_disk()?;
             let rate = match side {
-                0 => copy(&clusters, &topic, count)?.0,
-                _ => source.order(&format!("push {topic} {count} 1 written"))?,
+                0 => mirror_topic(&clusters, &topic, count)?.0,
+                _ => source.run_command(&format!("push {topic} {count} 1 written"))?,
             };
             rates[side].extend((round > 0).then_some(rate));
         }
     }
-    results.note(rounds("the mirror", &rates[0]));
-    results.note(rounds("RocketMQ's push consumer", &rates[1]));
+    results.add_note(rounds_note("the mirror", &rates[0]));
+    results.add_note(rounds_note("RocketMQ's push consumer", &rates[1]));
     let both = (median(&rates[0]), median(&rates[1]));
-    results.ratio(
+    results.add_ratio(
         "a backlog of 1 KiB messages",
         "messages/s",
         both,
         "RocketMQ's push consumer",
-        Goal::Shown,
+        GoalBound::Shown,
     );
     let mut peaks = Vec::new();
     for count in [options.many, options.many / 10] {
         let topic = format!("small-{count}");
-        source.order(&format!("batch {topic} {count} 8 written 64"))?;
-        peaks.push(copy(&clusters, &topic, count)?.1);
+        source.run_command(&format!("batch {topic} {count} 8 written 64"))?;
+        peaks.push(mirror_topic(&clusters, &topic, count)?.1);
     }
     let what = format!("peak memory with {} messages", options.many);
-    results.ratio(what, "MiB", (peaks[0], peaks[1]), "a tenth of them", Goal::AtMost(FLAT));
+    results.add_ratio(
+        what,
+        "MiB",
+        (peaks[0], peaks[1]),
+        "a tenth of them",
+        GoalBound::AtMost(MEMORY_GROWTH_MAX),
+    );
     Ok(results)
 }
 
-/// Copies a topic. Returns the messages a second, from the start of the program to its end, and its peak memory.
-fn copy([here, source]: &[String; 2], topic: &str, count: u64) -> anyhow::Result<(f64, f64)> {
+/// Mirrors a topic. Returns messages per second over the whole life of the process, and its peak
+/// memory in MiB.
+fn mirror_topic(
+    [target, source]: &[String; 2],
+    topic: &str,
+    count: u64,
+) -> anyhow::Result<(f64, f64)> {
     let mut command = Command::new(server::binary(server::CLI)?);
     command.args([
         "--namesrv",
-        here,
+        target,
         "-q",
         "-o",
         "json",
@@ -85,13 +99,15 @@ fn copy([here, source]: &[String; 2], topic: &str, count: u64) -> anyhow::Result
         "--topic",
         topic,
     ]);
-    let (begun, mut peak) = (Instant::now(), 0.0);
-    let mut mirror = Owned(command.stdout(Stdio::piped()).spawn()?);
+    let started = Instant::now();
+    let mut peak = 0.0;
+    let mut mirror = ChildGuard(command.stdout(Stdio::piped()).spawn()?);
     while mirror.0.try_wait()?.is_none() {
         peak = memory_mib(&mirror.0.id().to_string(), "VmHWM").unwrap_or(peak);
         std::thread::sleep(Duration::from_millis(10));
     }
-    let (rate, mut output) = (count as f64 / begun.elapsed().as_secs_f64(), String::new());
+    let rate = count as f64 / started.elapsed().as_secs_f64();
+    let mut output = String::new();
     mirror.0.stdout.take().map(|mut stdout| stdout.read_to_string(&mut output)).transpose()?;
     let copied =
         serde_json::from_str::<serde_json::Value>(&output)?["topics"][0]["copied"].as_u64();

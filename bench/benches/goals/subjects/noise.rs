@@ -1,19 +1,19 @@
-//! One durable message in flight beside a noisy client, which sends batches at full speed to another
-//! topic. The same load on another broker of the host is what it is compared with.
+//! One durable message in flight beside a noisy client, which sends batches at full speed to
+//! another topic. The same load on another broker of the host is the baseline.
 
-use crate::rig::bed::Bed;
-use crate::rig::place::Place;
-use crate::rig::requests::Batch;
-use crate::rig::wire::Wire;
+use crate::rig::bare_client::BareClient;
+use crate::rig::bench_env::BenchEnv;
+use crate::rig::requests::PrebuiltBatch;
+use crate::rig::testbed::BrokerTestbed;
 use anyhow::anyhow;
-use ringmq_bench::goals::{Goal, Results};
-use ringmq_load::record::Latencies;
+use ringmq_bench::goals::{GoalBound, SubjectResults};
+use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::produce::Flush;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 #[derive(Debug, clap::Args)]
-pub struct Options {
+pub struct NoiseArgs {
     /// Measurements of each side
     #[arg(long, default_value_t = 10)]
     rounds: usize,
@@ -34,60 +34,69 @@ pub struct Options {
     broker: Vec<String>,
 }
 
-pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
-    let mut results = Results::new("noise");
-    let beds = [Bed::start(place, &options.broker)?, Bed::start(place, &options.broker)?];
-    let mut quiet = beds[0].wire()?;
-    let message = Batch::new((quiet.create_topic("quiet", 1)?, 0), 1, options.body);
+pub fn run(place: &BenchEnv, options: &NoiseArgs) -> anyhow::Result<SubjectResults> {
+    let mut results = SubjectResults::new("noise");
+    let beds = [
+        BrokerTestbed::start(place, &options.broker)?,
+        BrokerTestbed::start(place, &options.broker)?,
+    ];
+    let mut quiet = beds[0].connect()?;
+    let message = PrebuiltBatch::new((quiet.create_topic("quiet", 1)?, 0), 1, options.body);
     let mut noisy = Vec::new();
     for bed in &beds {
-        let mut wire = bed.wire()?;
+        let mut wire = bed.connect()?;
         let topic = wire.create_topic("noisy", 1)?;
-        noisy.push((wire, Batch::new((topic, 0), options.batch, options.body)));
+        noisy.push((wire, PrebuiltBatch::new((topic, 0), options.batch, options.body)));
     }
-    let mut latencies: [Latencies; 2] = Default::default();
+    let mut latencies: [LatencyHistogram; 2] = Default::default();
     // The first round only warms up.
     for round in 0..=options.rounds {
-        // Each is first as often as last.
+        // Alternate the order of the sides, to avoid bias.
         for side in if round % 2 == 0 { [0, 1] } else { [1, 0] } {
-            place.settle()?;
+            place.sync_disk()?;
             let (wire, batch) = &mut noisy[side];
-            let seen = beside((wire, batch), (&mut quiet, &message), options)?;
+            let measured = measure_with_noise((wire, batch), (&mut quiet, &message), options)?;
             if round > 0 {
-                latencies[side].merge(&seen);
+                latencies[side].merge(&measured);
             }
         }
     }
-    for (name, percent, goal) in
-        [("p50", 50.0, Goal::Shown), ("p99", 99.0, Goal::AtMost(2.0)), ("p99.9", 99.9, Goal::Shown)]
-    {
-        let us = |side: usize| latencies[side].at_ns(percent) as f64 / 1e3;
+    for (name, percent, goal) in [
+        ("p50", 50.0, GoalBound::Shown),
+        ("p99", 99.0, GoalBound::AtMost(2.0)),
+        ("p99.9", 99.9, GoalBound::Shown),
+    ] {
+        let us = |side: usize| latencies[side].percentile_ns(percent) as f64 / 1e3;
         let what = format!("{name} beside a noisy client");
-        results.ratio(what, "us", (us(0), us(1)), "the noise on another broker", goal);
+        results.add_ratio(what, "us", (us(0), us(1)), "the noise on another broker", goal);
     }
     Ok(results)
 }
 
 /// Sends single messages while the noisy client sends, and returns how long each took.
-fn beside(
-    (noisy, batch): (&mut Wire, &Batch),
-    (quiet, message): (&mut Wire, &Batch),
-    options: &Options,
-) -> anyhow::Result<Latencies> {
-    let is_over = AtomicBool::new(false);
+fn measure_with_noise(
+    (noisy, batch): (&mut BareClient, &PrebuiltBatch),
+    (quiet, message): (&mut BareClient, &PrebuiltBatch),
+    options: &NoiseArgs,
+) -> anyhow::Result<LatencyHistogram> {
+    let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let noise = scope.spawn(|| {
-            while !is_over.load(Ordering::Relaxed) {
+            while !is_done.load(Ordering::Relaxed) {
                 let count = 2 * options.in_flight;
-                noisy.windowed(count, options.in_flight, |wire, _| {
+                noisy.send_pipelined(count, options.in_flight, |wire, _| {
                     wire.produce(batch, Flush::Default)
                 })?;
             }
             anyhow::Ok(())
         });
-        let seen = quiet.one_by_one(message, Flush::Sync, Duration::from_millis(options.slice_ms));
-        is_over.store(true, Ordering::Relaxed);
+        let measured = quiet.measure_serial_sends(
+            message,
+            Flush::Sync,
+            Duration::from_millis(options.slice_ms),
+        );
+        is_done.store(true, Ordering::Relaxed);
         noise.join().map_err(|_| anyhow!("the noisy client panicked"))??;
-        seen
+        measured
     })
 }

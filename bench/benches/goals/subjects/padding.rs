@@ -1,16 +1,16 @@
 //! The share of padding in the log while single durable messages are in flight.
 
-use crate::rig::place::Place;
-use crate::rig::requests::Batch;
+use crate::rig::bare_client::BareClient;
+use crate::rig::bench_env::BenchEnv;
+use crate::rig::requests::PrebuiltBatch;
 use crate::rig::server;
 use crate::rig::traffic::fill_queues;
-use crate::rig::wire::Wire;
-use ringmq_bench::goals::{Goal, Results, median, rounds};
+use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
 use ringmq_schema::produce::Flush;
 use std::time::Instant;
 
 #[derive(Debug, clap::Args)]
-pub struct Options {
+pub struct PaddingArgs {
     /// Messages of each round
     #[arg(long, default_value_t = 50_000)]
     messages: u64,
@@ -24,28 +24,29 @@ pub struct Options {
     in_flight: u64,
 }
 
-pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
-    let mut results = Results::new("padding");
-    let folder = place.folder()?;
-    let broker = server::Options::new(&folder.path().join("data")).start()?;
-    let mut wire = Wire::connect(broker.address("listen")?)?;
+pub fn run(place: &BenchEnv, options: &PaddingArgs) -> anyhow::Result<SubjectResults> {
+    let mut results = SubjectResults::new("padding");
+    let folder = place.temp_dir()?;
+    let broker = server::BrokerLaunchOptions::new(&folder.path().join("data")).start()?;
+    let mut wire = BareClient::connect(broker.address("listen")?)?;
     let topic = wire.create_topic("bench", 1)?;
-    let message = [Batch::new((topic, 0), 1, options.body)];
+    let message = [PrebuiltBatch::new((topic, 0), 1, options.body)];
     let names = ["ringmq_padding_bytes_total", "ringmq_unit_bytes_total"];
-    let (mut shares, mut rates) = (Vec::new(), Vec::new());
+    let mut shares = Vec::new();
+    let mut rates = Vec::new();
     fill_queues(&mut wire, &message, 1000, options.in_flight, Flush::Sync)?;
     for _ in 0..options.rounds {
         let before = [broker.settled_metric(names[0])?, broker.metric(names[1])?];
-        let begun = Instant::now();
+        let started = Instant::now();
         fill_queues(&mut wire, &message, options.messages, options.in_flight, Flush::Sync)?;
-        rates.push(options.messages as f64 / begun.elapsed().as_secs_f64());
+        rates.push(options.messages as f64 / started.elapsed().as_secs_f64());
         let after = [broker.settled_metric(names[0])?, broker.metric(names[1])?];
         shares.push((after[0] - before[0]) / (after[1] - before[1]));
     }
     let what = format!("{} single messages in flight", options.in_flight);
-    results.figure(what, "of the log", median(&shares), Goal::AtMost(0.25));
-    results.figure("acknowledged", "messages/s", median(&rates), Goal::Shown);
-    results.note(rounds("padding", &shares));
+    results.add_value(what, "of the log", median(&shares), GoalBound::AtMost(0.25));
+    results.add_value("acknowledged", "messages/s", median(&rates), GoalBound::Shown);
+    results.add_note(rounds_note("padding", &shares));
     broker.stop()?;
     Ok(results)
 }

@@ -1,17 +1,17 @@
-//! A `sync_master` with one slave against a single broker, in turns. Both brokers of the set and the
-//! client share the CPUs, and by default the disk.
+//! A `sync_master` with one slave against a single broker, interleaved. Both brokers of the replica
+//! set and the client share the CPUs, and by default the disk.
 
-use crate::rig::bed::Bed;
-use crate::rig::place::Place;
-use crate::rig::requests::Batch;
+use crate::rig::bench_env::BenchEnv;
+use crate::rig::requests::PrebuiltBatch;
+use crate::rig::testbed::BrokerTestbed;
 use crate::rig::traffic::fill_queues;
-use ringmq_bench::goals::{Goal, Results};
+use ringmq_bench::goals::{GoalBound, SubjectResults};
 use ringmq_schema::produce::Flush;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 #[derive(Debug, clap::Args)]
-pub struct Options {
+pub struct ReplicasArgs {
     /// Turns of each side
     #[arg(long, default_value_t = 10)]
     rounds: usize,
@@ -35,64 +35,69 @@ pub struct Options {
     slave_dir: Option<PathBuf>,
 }
 
-const SUBJECTS: [(&str, &str); 4] = [
+const METRICS: [(&str, &str); 4] = [
     ("one durable message in flight, p50", "us"),
     ("one durable message in flight, p99.9", "us"),
     ("batches, SYNC", "MB/s"),
     ("CPU of all brokers, batches", "us/message"),
 ];
 
-pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
-    let mut results = Results::new("replicas");
+pub fn run(place: &BenchEnv, options: &ReplicasArgs) -> anyhow::Result<SubjectResults> {
+    let mut results = SubjectResults::new("replicas");
     let flags = |flags: &[&str]| flags.iter().map(|flag| (*flag).to_owned()).collect::<Vec<_>>();
     // Three processes share two CPUs, so none has its own.
-    let single = Bed::start(place, &flags(&["--pin=false"]))?;
-    let master = Bed::start(place, &flags(&["--pin=false", "--role=sync_master"]))?;
-    let follows = format!("--master={}", master.broker.address("listen")?);
-    let slave = ["--pin=false", "--role=slave", "--broker-id=1", &follows];
-    let other = options.slave_dir.clone().map(|dir| Place { dir });
-    let slave = Bed::start(other.as_ref().unwrap_or(place), &flags(&slave))?;
+    let single = BrokerTestbed::start(place, &flags(&["--pin=false"]))?;
+    let master = BrokerTestbed::start(place, &flags(&["--pin=false", "--role=sync_master"]))?;
+    let master_flag = format!("--master={}", master.broker.address("listen")?);
+    let slave = ["--pin=false", "--role=slave", "--broker-id=1", &master_flag];
+    let other = options.slave_dir.clone().map(|dir| BenchEnv { dir });
+    let slave = BrokerTestbed::start(other.as_ref().unwrap_or(place), &flags(&slave))?;
     while master.broker.settled_metric("ringmq_in_sync_replicas")? < 2.0 {}
     let sides = [vec![&master, &slave], vec![&single]];
-    let mut all = [const { [const { Vec::new() }; SUBJECTS.len()] }; 2];
+    let mut all = [const { [const { Vec::new() }; METRICS.len()] }; 2];
     // The first round warms up.
     for round in 0..=options.rounds {
         let mut order = [0, 1];
         order.rotate_left(round % 2);
         for at in order {
-            place.settle()?;
-            let figures = measure(&sides[at], round, options)?;
+            place.sync_disk()?;
+            let values = measure(&sides[at], round, options)?;
             if round > 0 {
-                all[at].iter_mut().zip(figures).for_each(|(all, figure)| all.push(figure));
+                all[at].iter_mut().zip(values).for_each(|(all, value)| all.push(value));
             }
         }
     }
     let [set, single] = &all;
-    for ((what, unit), (set, single)) in SUBJECTS.into_iter().zip(set.iter().zip(single)) {
-        results.paired(what, unit, (set, single), "a single broker", Goal::Shown);
+    for ((what, unit), (set, single)) in METRICS.into_iter().zip(set.iter().zip(single)) {
+        results.add_paired(what, unit, (set, single), "a single broker", GoalBound::Shown);
     }
     Ok(results)
 }
 
-/// The figures of [`SUBJECTS`]. The client speaks with the first of these brokers.
-fn measure(brokers: &[&Bed], round: usize, options: &Options) -> anyhow::Result<[f64; 4]> {
-    let mut wire = brokers[0].wire()?;
+/// Measures the [`METRICS`]. The client connects to the first of `brokers`.
+fn measure(
+    brokers: &[&BrokerTestbed],
+    round: usize,
+    options: &ReplicasArgs,
+) -> anyhow::Result<[f64; 4]> {
+    let mut wire = brokers[0].connect()?;
     let single = wire.create_topic(&format!("single-{round}"), 1)?;
-    let message = Batch::new((single, 0), 1, options.body);
+    let message = PrebuiltBatch::new((single, 0), 1, options.body);
     let slice = Duration::from_millis(options.slice_ms);
-    let times = wire.one_by_one(&message, Flush::Sync, slice)?;
+    let times = wire.measure_serial_sends(&message, Flush::Sync, slice)?;
     let topic = wire.create_topic(&format!("batches-{round}"), 1)?;
-    let batch = Batch::new((topic, 0), options.batch, options.body);
+    let batch = PrebuiltBatch::new((topic, 0), options.batch, options.body);
     let bytes = batch.bytes.len() as u64;
     let batches = (options.mib << 20) / bytes;
     let used = || brokers.iter().map(|bed| bed.broker.cpu_seconds()).sum::<anyhow::Result<f64>>();
-    let (before, begun) = (used()?, Instant::now());
+    let before = used()?;
+    let started = Instant::now();
     fill_queues(&mut wire, &[batch], batches, options.in_flight, Flush::Sync)?;
-    let seconds = begun.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     let messages = (batches * u64::from(options.batch)) as f64;
     Ok([
-        times.at_ns(50.0) as f64 / 1e3,
-        times.at_ns(99.9) as f64 / 1e3,
+        times.percentile_ns(50.0) as f64 / 1e3,
+        times.percentile_ns(99.9) as f64 / 1e3,
         (batches * bytes) as f64 / 1e6 / seconds,
         (used()? - before) * 1e6 / messages,
     ])

@@ -1,27 +1,28 @@
-//! RocketMQ's Java client on RingMQ with a gateway, and on RocketMQ, in turns. The client and all servers
-//! share the CPUs. Also, what the gateway adds to a message, against the client crate.
+//! RocketMQ's Java client on RingMQ with a gateway, and on RocketMQ, interleaved. The client and
+//! all servers share the CPUs. Also measures the latency that the gateway adds, against the client
+//! crate.
 
-use crate::rig::place::Place;
-use crate::rig::rocketmq::{Side, program};
+use crate::rig::bench_env::BenchEnv;
+use crate::rig::rocketmq::{JavaClientTestbed, build_java_client};
 use anyhow::Context as _;
 use ringmq::{Client, Compression, Flush, Message};
-use ringmq_bench::goals::{Goal, Results, median, rounds};
-use ringmq_load::limits::{Ends, RoundTrips};
+use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
+use ringmq_load::limits::{CpuPlacement, RoundTripProbe};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 /// Messages of a batch, as in `Load.java`.
 const BATCH: u64 = 100;
-/// Bytes of a body, as there.
+/// Bytes of a body, as in `Load.java`.
 const BODY: usize = 1024;
-/// What a gateway may add to a message at p50.
-const ROUND_TRIPS: f64 = 2.0;
+/// Max p50 latency that a gateway may add, in loopback round trips.
+const ADDED_ROUND_TRIPS_MAX: f64 = 2.0;
 /// CPU of a gateway for each message of a batch, µs: a core serves 100 000 a second.
-const CPU_US: f64 = 10.0;
+const GATEWAY_CPU_MAX_US: f64 = 10.0;
 
 #[derive(Debug, clap::Args)]
-pub struct Options {
+pub struct RocketMqArgs {
     /// Turns of each side
     #[arg(long, default_value_t = 3)]
     rounds: usize,
@@ -33,124 +34,147 @@ pub struct Options {
     singles: usize,
 }
 
-/// One way to use a cluster.
-struct Way {
-    what: &'static str,
-    /// What `Load.java` does, how many messages it takes, how many threads or requests at a time, and whether messages
-    /// must be durable.
-    order: (&'static str, u64, u32, &'static str),
+/// A workload of the Java client.
+struct JavaWorkload {
+    name: &'static str,
+    /// Arguments of `Load.java`: operation, message count, concurrent threads or requests, and
+    /// durability.
+    command: (&'static str, u64, u32, &'static str),
 }
 
-const fn way(what: &'static str, order: (&'static str, u64, u32, &'static str)) -> Way {
-    Way { what, order }
+const fn java_workload(
+    name: &'static str,
+    command: (&'static str, u64, u32, &'static str),
+) -> JavaWorkload {
+    JavaWorkload { name, command }
 }
 
-const WAYS: [Way; 8] = [
-    way("one durable message in flight", ("sync", 2000, 1, "durable")),
-    way("one message in flight", ("sync", 5000, 1, "written")),
-    way("32 threads, durable", ("sync", 20_000, 32, "durable")),
-    way("32 threads", ("sync", 30_000, 32, "written")),
-    way("256 in flight", ("async", 40_000, 256, "written")),
-    way("batches, durable", ("batch", 200_000, 8, "durable")),
-    way("batches", ("batch", 200_000, 8, "written")),
-    way("push consumer", ("push", 200_000, 1, "written")),
+const WORKLOADS: [JavaWorkload; 8] = [
+    java_workload("one durable message in flight", ("sync", 2000, 1, "durable")),
+    java_workload("one message in flight", ("sync", 5000, 1, "written")),
+    java_workload("32 threads, durable", ("sync", 20_000, 32, "durable")),
+    java_workload("32 threads", ("sync", 30_000, 32, "written")),
+    java_workload("256 in flight", ("async", 40_000, 256, "written")),
+    java_workload("batches, durable", ("batch", 200_000, 8, "durable")),
+    java_workload("batches", ("batch", 200_000, 8, "written")),
+    java_workload("push consumer", ("push", 200_000, 1, "written")),
 ];
 
-pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
-    let mut results = Results::new("rocketmq");
-    let program = program()?;
-    let mut sides = [Side::ringmq(place, &program)?, Side::rocketmq(place, &program)?];
-    // Messages a second and CPU of the servers for each, by way and side.
-    let mut all: Vec<[[Vec<f64>; 2]; 2]> = WAYS.iter().map(|_| Default::default()).collect();
-    let mut of_gateway = Vec::new();
+pub fn run(place: &BenchEnv, options: &RocketMqArgs) -> anyhow::Result<SubjectResults> {
+    let mut results = SubjectResults::new("rocketmq");
+    let program = build_java_client()?;
+    let mut sides = [
+        JavaClientTestbed::ringmq(place, &program)?,
+        JavaClientTestbed::rocketmq(place, &program)?,
+    ];
+    // Messages per second and server CPU per message, by workload and side.
+    let mut all: Vec<[[Vec<f64>; 2]; 2]> = WORKLOADS.iter().map(|_| Default::default()).collect();
+    let mut gateway_cpu_us = Vec::new();
     // The first round warms up.
     for round in 0..=options.rounds {
-        for (way, found) in WAYS.iter().zip(&mut all) {
-            let (order, count, parallel, mode) = way.order;
+        for (workload, samples) in WORKLOADS.iter().zip(&mut all) {
+            let (command, count, parallel, mode) = workload.command;
             let count = (count * options.share / 100).max(BATCH) / BATCH * BATCH;
             // A consumer reads what was just sent in batches.
-            let sent = if order == "push" { "batch-written" } else { &format!("{order}-{mode}") };
-            let order = format!("{order} {sent}-{round} {count} {parallel} {mode}");
-            let mut turns = [0, 1];
-            turns.rotate_left(round % 2);
-            for at in turns {
-                place.settle()?;
+            let sent =
+                if command == "push" { "batch-written" } else { &format!("{command}-{mode}") };
+            let command = format!("{command} {sent}-{round} {count} {parallel} {mode}");
+            let mut side_order = [0, 1];
+            side_order.rotate_left(round % 2);
+            for at in side_order {
+                place.sync_disk()?;
                 let before = sides[at].cpu_seconds()?;
-                let rate = sides[at].order(&order)?;
+                let rate = sides[at].run_command(&command)?;
                 let used: Vec<f64> =
                     sides[at].cpu_seconds()?.iter().zip(before).map(|(a, b)| a - b).collect();
                 if round == 0 {
                     continue;
                 }
                 let cpu_us = |seconds: f64| seconds * 1e6 / count as f64;
-                found[at][0].push(rate);
-                found[at][1].push(cpu_us(used.iter().sum()));
-                if at == 0 && way.what == "batches" {
-                    of_gateway.extend(used.last().copied().map(cpu_us));
+                samples[at][0].push(rate);
+                samples[at][1].push(cpu_us(used.iter().sum()));
+                if at == 0 && workload.name == "batches" {
+                    gateway_cpu_us.extend(used.last().copied().map(cpu_us));
                 }
             }
         }
     }
-    for (way, [ours, theirs]) in WAYS.iter().zip(&all) {
-        let cpu_goal = match way.order {
-            ("push", ..) => Goal::AtMost(0.5),
+    for (workload, [ours, theirs]) in WORKLOADS.iter().zip(&all) {
+        let cpu_goal = match workload.command {
+            ("push", ..) => GoalBound::AtMost(0.5),
             // The scoreboard has their targets.
-            ("sync", _, _, "written") => Goal::Shown,
-            _ => Goal::AtMost(0.2),
+            ("sync", _, _, "written") => GoalBound::Shown,
+            _ => GoalBound::AtMost(0.2),
         };
-        let goals = [("messages/s", Goal::AtLeast(1.0)), ("us/message", cpu_goal)];
+        let goals = [("messages/s", GoalBound::AtLeast(1.0)), ("us/message", cpu_goal)];
         for (at, (unit, goal)) in goals.into_iter().enumerate() {
-            let what = if at == 0 { way.what.to_owned() } else { format!("CPU, {}", way.what) };
-            results.note(rounds(&what, &ours[at]));
-            results.note(rounds(&format!("{what}, RocketMQ"), &theirs[at]));
-            results.paired(what, unit, (&ours[at], &theirs[at]), "RocketMQ", goal);
+            let what =
+                if at == 0 { workload.name.to_owned() } else { format!("CPU, {}", workload.name) };
+            results.add_note(rounds_note(&what, &ours[at]));
+            results.add_note(rounds_note(&format!("{what}, RocketMQ"), &theirs[at]));
+            results.add_paired(what, unit, (&ours[at], &theirs[at]), "RocketMQ", goal);
         }
     }
     let what = "CPU of the gateway, batches";
-    results.figure(what, "us/message", median(&of_gateway), Goal::AtMost(CPU_US));
-    added(&sides[0], options, &mut results)?;
+    results.add_value(
+        what,
+        "us/message",
+        median(&gateway_cpu_us),
+        GoalBound::AtMost(GATEWAY_CPU_MAX_US),
+    );
+    measure_gateway_overhead(&sides[0], options, &mut results)?;
     Ok(results)
 }
 
-/// Measures what the gateway adds to a message.
-fn added(side: &Side, options: &Options, results: &mut Results) -> anyhow::Result<()> {
-    let mut trips = RoundTrips::start(Ends::OnTwoCpus)?;
+/// Measures the latency that the gateway adds to a send.
+fn measure_gateway_overhead(
+    side: &JavaClientTestbed,
+    options: &RocketMqArgs,
+    results: &mut SubjectResults,
+) -> anyhow::Result<()> {
+    let mut trips = RoundTripProbe::start(CpuPlacement::OnTwoCpus)?;
     trips.measure(Duration::from_secs(1))?;
-    let trip = trips.finish()?.at_ns(50.0) as f64 / 1000.0;
+    let trip = trips.finish()?.percentile_ns(50.0) as f64 / 1000.0;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (direct, through) = runtime.block_on(async {
         let client = Client::connect(&side.namesrv()?).await?;
         let producer = client.producer("added").compression(Compression::None).build().await?;
-        let mut gateway = Bare::connect(side.names())?;
-        let (mut direct, mut through) = (Vec::new(), Vec::new());
+        let mut gateway = BareRemotingClient::connect(side.route_address())?;
+        let mut direct = Vec::new();
+        let mut through = Vec::new();
         for _ in 0..options.singles {
-            let begun = Instant::now();
+            let started = Instant::now();
             let message = Message::new("ready", vec![b'x'; BODY]).flush(Flush::Async);
             let _ = producer.send(message).await?;
-            direct.push(begun.elapsed().as_secs_f64() * 1e6);
-            let begun = Instant::now();
+            direct.push(started.elapsed().as_secs_f64() * 1e6);
+            let started = Instant::now();
             gateway.send()?;
-            through.push(begun.elapsed().as_secs_f64() * 1e6);
+            through.push(started.elapsed().as_secs_f64() * 1e6);
         }
         anyhow::Ok((median(&direct), median(&through)))
     })?;
-    results.figure("loopback round trip, p50", "us", trip, Goal::Shown);
+    results.add_value("loopback round trip, p50", "us", trip, GoalBound::Shown);
     let both = (through, direct);
-    results.ratio("one message, p50", "us", both, "the client crate", Goal::Shown);
+    results.add_ratio("one message, p50", "us", both, "the client crate", GoalBound::Shown);
     let added = (through - direct) / trip;
-    results.figure("added by the gateway", "round trips", added, Goal::AtMost(ROUND_TRIPS));
+    results.add_value(
+        "added by the gateway",
+        "round trips",
+        added,
+        GoalBound::AtMost(ADDED_ROUND_TRIPS_MAX),
+    );
     Ok(())
 }
 
-/// RocketMQ's protocol with the least code: one frame, again and again.
-struct Bare {
+/// A minimal client of RocketMQ's remoting protocol, which repeats one send frame.
+struct BareRemotingClient {
     stream: TcpStream,
     frame: Vec<u8>,
-    answer: Vec<u8>,
+    response: Vec<u8>,
 }
 
-impl Bare {
-    fn connect(address: std::net::SocketAddr) -> anyhow::Result<Bare> {
+impl BareRemotingClient {
+    fn connect(address: std::net::SocketAddr) -> anyhow::Result<BareRemotingClient> {
         let fields = serde_json::json!({
             "a": "added", "b": "ready", "c": "TBW102", "d": "8", "e": "0", "f": "0", "g": "1", "h": "0",
             "i": "UNIQ_KEY\u{1}7F0000010E9830946E096F69EE940000\u{2}WAIT\u{1}false\u{2}",
@@ -168,16 +192,16 @@ impl Bare {
         frame.resize(frame.len() + BODY, b'x');
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
-        Ok(Bare { stream, frame, answer: Vec::new() })
+        Ok(BareRemotingClient { stream, frame, response: Vec::new() })
     }
 
     fn send(&mut self) -> anyhow::Result<()> {
         self.stream.write_all(&self.frame)?;
         let mut length = [0; 4];
         self.stream.read_exact(&mut length)?;
-        self.answer.resize(u32::from_be_bytes(length) as usize, 0);
-        self.stream.read_exact(&mut self.answer)?;
-        let text = String::from_utf8_lossy(self.answer.get(4..).unwrap_or_default());
+        self.response.resize(u32::from_be_bytes(length) as usize, 0);
+        self.stream.read_exact(&mut self.response)?;
+        let text = String::from_utf8_lossy(self.response.get(4..).unwrap_or_default());
         text.contains("\"code\":0").then_some(()).with_context(|| format!("refused: {text}"))
     }
 }

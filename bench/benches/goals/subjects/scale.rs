@@ -1,15 +1,16 @@
-//! What a request of RocketMQ's remoting protocol costs a gateway that has ten times the topics, or ten
-//! times the clients, of another. The two gateways take turns, and share a broker.
+//! What a request of RocketMQ's remoting protocol costs a gateway that has ten times the topics, or
+//! ten times the clients, of another. The two gateways are measured alternately, and share a
+//! broker.
 
-use crate::rig::bed::{Bed, runtime};
-use crate::rig::place::Place;
-use crate::rig::process::allow_files;
-use crate::rig::remoting::Remoting;
-use crate::rig::server::{self, Server};
+use crate::rig::bench_env::BenchEnv;
+use crate::rig::process::set_open_files_limit;
+use crate::rig::remoting::BareRemotingClient;
+use crate::rig::server::{self, ServerProcess};
+use crate::rig::testbed::{BrokerTestbed, runtime};
 use anyhow::ensure;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use ringmq::{Client, TopicSpec};
-use ringmq_bench::goals::{Goal, Results};
+use ringmq_bench::goals::{GoalBound, SubjectResults};
 use serde_json::json;
 use std::net::SocketAddr;
 
@@ -17,16 +18,15 @@ const HEARTBEAT: u32 = 34;
 const SEND: u32 = 310;
 /// The large side has this many times the topics or clients.
 const FACTOR: usize = 10;
-/// Consumers of a group.
-const MEMBERS: usize = 20;
-/// Topics or clients that a gateway meets in a round.
-const NEW: usize = 200;
-/// Files of this program and of a gateway beside those of the clients.
-const FILES: usize = 1_000;
-const FLAT: Goal = Goal::AtMost(1.25);
+const CONSUMERS_PER_GROUP: usize = 20;
+/// Topics or clients added to a gateway in each round.
+const ADDED_PER_ROUND: usize = 200;
+/// File descriptors that this process and a gateway need besides client connections.
+const SPARE_FILES: usize = 1_000;
+const CPU_GROWTH_GOAL: GoalBound = GoalBound::AtMost(1.25);
 
 #[derive(Debug, clap::Args)]
-pub struct Options {
+pub struct ScaleArgs {
     /// Topics, and clients, of the smaller gateway
     #[arg(long, default_value_t = 1_000)]
     few: usize,
@@ -39,25 +39,26 @@ pub struct Options {
 }
 
 /// A gateway with its topics and clients.
-struct Side {
-    gateway: Server,
+struct GatewayUnderLoad {
+    gateway: ServerProcess,
     broker: SocketAddr,
-    producer: Remoting,
-    /// It has sent to the topics with lower numbers.
+    producer: BareRemotingClient,
+    /// Number of topics that the producer has sent to, counted from `t0`.
     topics: usize,
-    consumers: Vec<Remoting>,
+    consumers: Vec<BareRemotingClient>,
 }
 
-/// One request, or what a client does first.
-type Step = fn(&mut Side) -> anyhow::Result<()>;
+/// A measured operation: one request, or a client's connect and first heartbeat.
+type GatewayOperation = fn(&mut GatewayUnderLoad) -> anyhow::Result<()>;
 
-impl Side {
-    fn start(namesrv: SocketAddr, files: usize) -> anyhow::Result<Side> {
+impl GatewayUnderLoad {
+    fn start(namesrv: SocketAddr, files: usize) -> anyhow::Result<GatewayUnderLoad> {
         let flags = [format!("--connections-max={files}"), "--http-listen=127.0.0.1:0".to_owned()];
-        let gateway = server::gateway_with(namesrv, &flags)?;
-        let broker = Remoting::connect(gateway.address("listen")?)?.broker_of("t0")?;
-        let producer = Remoting::connect(broker)?;
-        Ok(Side { gateway, broker, producer, topics: 0, consumers: Vec::new() })
+        let gateway = server::start_gateway_with(namesrv, &flags)?;
+        let broker =
+            BareRemotingClient::connect(gateway.address("listen")?)?.broker_address("t0")?;
+        let producer = BareRemotingClient::connect(broker)?;
+        Ok(GatewayUnderLoad { gateway, broker, producer, topics: 0, consumers: Vec::new() })
     }
 
     fn send_to(&mut self, topic: usize) -> anyhow::Result<()> {
@@ -72,47 +73,52 @@ impl Side {
     }
 
     fn add_consumer(&mut self) -> anyhow::Result<()> {
-        let (port, number) = (self.broker.port(), self.consumers.len());
+        let port = self.broker.port();
+        let number = self.consumers.len();
         let subscription =
             json!({ "topic": "t0", "subString": "*", "subVersion": 1, "expressionType": "TAG" });
-        let group = json!({ "groupName": format!("g{port}-{}", number / MEMBERS), "subscriptionDataSet": [subscription] });
-        let said = json!({ "clientID": format!("c{port}-{number}"), "consumerDataSet": [group] });
-        let mut consumer = Remoting::connect(self.broker)?;
-        consumer.call(HEARTBEAT, json!({}), said.to_string().as_bytes())?;
+        let group = json!({ "groupName": format!("g{port}-{}", number / CONSUMERS_PER_GROUP), "subscriptionDataSet": [subscription] });
+        let heartbeat =
+            json!({ "clientID": format!("c{port}-{number}"), "consumerDataSet": [group] });
+        let mut consumer = BareRemotingClient::connect(self.broker)?;
+        consumer.call(HEARTBEAT, json!({}), heartbeat.to_string().as_bytes())?;
         self.consumers.push(consumer);
         Ok(())
     }
 
-    /// Returns the gateway's CPU seconds for a step, this many times.
-    fn repeat(&mut self, step: Step, count: usize) -> anyhow::Result<f64> {
+    /// Runs `step` `count` times, and returns the CPU seconds that the gateway used.
+    fn repeat(&mut self, step: GatewayOperation, count: usize) -> anyhow::Result<f64> {
         let before = self.gateway.cpu_seconds()?;
         (0..count).try_for_each(|_| step(self))?;
         Ok(self.gateway.cpu_seconds()? - before)
     }
 }
 
-pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
-    let mut results = Results::new("scale");
-    let (few, many) = (options.few, options.few * FACTOR);
-    let files = few + many + 2 * NEW * options.rounds + FILES;
+pub fn run(place: &BenchEnv, options: &ScaleArgs) -> anyhow::Result<SubjectResults> {
+    let mut results = SubjectResults::new("scale");
+    let few = options.few;
+    let many = options.few * FACTOR;
+    let files = few + many + 2 * ADDED_PER_ROUND * options.rounds + SPARE_FILES;
     ensure!(
-        allow_files(files)? == files,
+        set_open_files_limit(files)? == files,
         "it needs {files} open files: raise `ulimit -Hn`, or lower --few"
     );
-    let bed = Bed::start(place, &[])?;
+    let bed = BrokerTestbed::start(place, &[])?;
     let namesrv = bed.namesrv.address("listen")?;
-    runtime()?.block_on(create_topics(namesrv, many + NEW * options.rounds))?;
-    let kinds: [(&str, &str, Step); 2] = [
-        ("topics", "the first send to a topic", Side::add_topic),
-        ("clients", "the first heartbeat of a client", Side::add_consumer),
+    runtime()?.block_on(create_topics(namesrv, many + ADDED_PER_ROUND * options.rounds))?;
+    let kinds: [(&str, &str, GatewayOperation); 2] = [
+        ("topics", "the first send to a topic", GatewayUnderLoad::add_topic),
+        ("clients", "the first heartbeat of a client", GatewayUnderLoad::add_consumer),
     ];
     for (kind, first, add) in kinds {
-        let mut sides = [Side::start(namesrv, files)?, Side::start(namesrv, files)?];
+        let mut sides =
+            [GatewayUnderLoad::start(namesrv, files)?, GatewayUnderLoad::start(namesrv, files)?];
         sides[0].repeat(add, many)?;
         sides[1].repeat(add, few)?;
-        for (what, step, count) in
-            [("a send", (|side| side.send_to(0)) as Step, options.sends), (first, add, NEW)]
-        {
+        for (what, step, count) in [
+            ("a send", (|side| side.send_to(0)) as GatewayOperation, options.sends),
+            (first, add, ADDED_PER_ROUND),
+        ] {
             // CPU time comes in ticks of 10 ms, so the rounds are added up.
             let mut us = [0.0; 2];
             for _ in 0..options.rounds {
@@ -121,14 +127,14 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
                 }
             }
             let what = format!("CPU of {what}, with {many} {kind}");
-            results.ratio(what, "us", us.into(), &format!("that with {few}"), FLAT);
+            results.add_ratio(what, "us", us.into(), &format!("that with {few}"), CPU_GROWTH_GOAL);
         }
         let stall = sides[0].gateway.metric("ringmq_gateway_longest_stall_microseconds")?;
-        results.figure(
+        results.add_value(
             format!("longest stall, with {many} {kind}"),
             "us",
             stall,
-            Goal::AtMost(10_000.0),
+            GoalBound::AtMost(10_000.0),
         );
     }
     Ok(results)

@@ -1,15 +1,15 @@
-//! What the ways to send cost with the client crate: single messages against explicit batches,
+//! Throughput of the send modes of the client crate: single messages against explicit batches,
 //! idempotent producers against others, and transactions against single sends.
 
-use crate::rig::bed::{Bed, runtime};
-use crate::rig::place::Place;
+use crate::rig::bench_env::BenchEnv;
 use crate::rig::requests::body;
+use crate::rig::testbed::{BrokerTestbed, runtime};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use ringmq::{
     Client, Compression, Delivery, Message, MessageType, Producer, Resolution, TopicSpec,
 };
-use ringmq_bench::goals::{Goal, Results, median, rounds};
+use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 const TOPIC: &str = "bench";
 
 #[derive(Debug, clap::Args)]
-pub struct Options {
+pub struct SendingArgs {
     /// Measurements of each way
     #[arg(long, default_value_t = 7)]
     rounds: usize,
@@ -41,9 +41,8 @@ pub struct Options {
     broker: Vec<String>,
 }
 
-/// A way to send.
 #[derive(Debug, Clone, Copy)]
-enum Way {
+enum SendMode {
     Batches,
     IdempotentBatches,
     Enqueue,
@@ -51,69 +50,77 @@ enum Way {
     Transactions,
 }
 
-const WAYS: [Way; 5] =
-    [Way::Batches, Way::IdempotentBatches, Way::Enqueue, Way::Sends, Way::Transactions];
+const SEND_MODES: [SendMode; 5] = [
+    SendMode::Batches,
+    SendMode::IdempotentBatches,
+    SendMode::Enqueue,
+    SendMode::Sends,
+    SendMode::Transactions,
+];
 
 /// Producers of one client, and what they send.
-struct Senders<'a> {
+struct BenchProducers<'a> {
     plain: Producer,
     idempotent: Producer,
     transactional: Producer,
     topic: Arc<str>,
     body: Vec<u8>,
-    options: &'a Options,
+    options: &'a SendingArgs,
 }
 
-pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
-    let mut results = Results::new("sending");
-    let bed = Bed::start(place, &options.broker)?;
+pub fn run(place: &BenchEnv, options: &SendingArgs) -> anyhow::Result<SubjectResults> {
+    let mut results = SubjectResults::new("sending");
+    let bed = BrokerTestbed::start(place, &options.broker)?;
     let runtime = runtime()?;
     let client = runtime.block_on(Client::connect(bed.namesrv.address("listen")?.to_string()))?;
-    let senders = runtime.block_on(Senders::new(&client, options))?;
-    let mut rates = [const { Vec::new() }; WAYS.len()];
-    let mut ways = WAYS;
+    let senders = runtime.block_on(BenchProducers::new(&client, options))?;
+    let mut rates = [const { Vec::new() }; SEND_MODES.len()];
+    let mut modes = SEND_MODES;
     // The first round only warms up.
     for round in 0..=options.rounds {
-        // Each is first as often as last.
-        ways.rotate_left(1);
-        for way in ways {
-            place.settle()?;
-            let rate = runtime.block_on(senders.send(way))?;
+        // Rotate the order of the modes, to avoid bias.
+        modes.rotate_left(1);
+        for mode in modes {
+            place.sync_disk()?;
+            let rate = runtime.block_on(senders.send(mode))?;
             if round > 0 {
-                rates[way as usize].push(rate);
+                rates[mode as usize].push(rate);
             }
         }
     }
     runtime.block_on(client.shutdown(Duration::from_secs(10)))?;
-    for (what, way, other, against, goal) in [
-        ("enqueue", Way::Enqueue, Way::Batches, "batches", Goal::AtLeast(0.8)),
+    for (what, mode, other, against, goal) in [
+        ("enqueue", SendMode::Enqueue, SendMode::Batches, "batches", GoalBound::AtLeast(0.8)),
         (
             "idempotent batches",
-            Way::IdempotentBatches,
-            Way::Batches,
+            SendMode::IdempotentBatches,
+            SendMode::Batches,
             "batches",
-            Goal::AtLeast(0.95),
+            GoalBound::AtLeast(0.95),
         ),
-        ("transactions", Way::Transactions, Way::Sends, "single sends", Goal::Shown),
+        ("transactions", SendMode::Transactions, SendMode::Sends, "single sends", GoalBound::Shown),
     ] {
-        let figures = (median(&rates[way as usize]), median(&rates[other as usize]));
-        results.ratio(what, "messages/s", figures, against, goal);
+        let medians = (median(&rates[mode as usize]), median(&rates[other as usize]));
+        results.add_ratio(what, "messages/s", medians, against, goal);
     }
-    for way in WAYS {
-        results.note(rounds(&format!("{way:?}, messages/s"), &rates[way as usize]));
+    for mode in SEND_MODES {
+        results.add_note(rounds_note(&format!("{mode:?}, messages/s"), &rates[mode as usize]));
     }
     Ok(results)
 }
 
-impl Senders<'_> {
-    async fn new<'a>(client: &Client, options: &'a Options) -> anyhow::Result<Senders<'a>> {
+impl BenchProducers<'_> {
+    async fn new<'a>(
+        client: &Client,
+        options: &'a SendingArgs,
+    ) -> anyhow::Result<BenchProducers<'a>> {
         client
             .admin()
             .create_topic(TopicSpec::new(TOPIC).queues(8).message_type(MessageType::Unspecified))
             .await?;
         let producer = |name| client.producer(name).compression(Compression::None);
         let check = |_| async { Resolution::Unknown };
-        Ok(Senders {
+        Ok(BenchProducers {
             plain: producer("plain").build().await?,
             idempotent: producer("idempotent").idempotent(true).build().await?,
             transactional: producer("transactional").transactional(check).build().await?,
@@ -127,21 +134,23 @@ impl Senders<'_> {
         Message::new(Arc::clone(&self.topic), self.body.clone())
     }
 
-    /// Sends for a slice. Returns messages per second.
-    async fn send(&self, way: Way) -> anyhow::Result<f64> {
-        let Options { batch, in_flight, singles, .. } = *self.options;
-        let begun = Instant::now();
-        let sent = match way {
-            Way::Batches => self.closed_loop(in_flight, || self.batch(&self.plain)).await?,
-            Way::IdempotentBatches => {
-                self.closed_loop(in_flight, || self.batch(&self.idempotent)).await?
+    /// Sends for `slice_ms`. Returns messages per second.
+    async fn send(&self, mode: SendMode) -> anyhow::Result<f64> {
+        let SendingArgs { batch, in_flight, singles, .. } = *self.options;
+        let started = Instant::now();
+        let sent = match mode {
+            SendMode::Batches => {
+                self.closed_loop(in_flight, || self.send_batch(&self.plain)).await?
             }
-            Way::Enqueue => self.enqueue(in_flight * batch).await?,
-            Way::Sends => {
+            SendMode::IdempotentBatches => {
+                self.closed_loop(in_flight, || self.send_batch(&self.idempotent)).await?
+            }
+            SendMode::Enqueue => self.enqueue(in_flight * batch).await?,
+            SendMode::Sends => {
                 let send = || async { self.plain.send(self.message()).await.map(|_| 1) };
                 self.closed_loop(singles, send).await?
             }
-            Way::Transactions => {
+            SendMode::Transactions => {
                 let send = || async {
                     let transaction = self.transactional.begin(self.message()).await?;
                     transaction.commit().await.map(|_| 1)
@@ -149,10 +158,10 @@ impl Senders<'_> {
                 self.closed_loop(singles, send).await?
             }
         };
-        Ok(sent as f64 / begun.elapsed().as_secs_f64())
+        Ok(sent as f64 / started.elapsed().as_secs_f64())
     }
 
-    async fn batch(&self, producer: &Producer) -> ringmq::Result<u64> {
+    async fn send_batch(&self, producer: &Producer) -> ringmq::Result<u64> {
         let messages = (0..self.options.batch).map(|_| self.message());
         Ok(producer.send_batch(messages).await?.len() as u64)
     }
@@ -166,8 +175,8 @@ impl Senders<'_> {
         let until = Instant::now() + Duration::from_millis(self.options.slice_ms);
         let mut running: FuturesUnordered<F> = (0..in_flight).map(|_| next()).collect();
         let mut sent = 0;
-        while let Some(ended) = running.next().await {
-            sent += ended?;
+        while let Some(result) = running.next().await {
+            sent += result?;
             if Instant::now() < until {
                 running.push(next());
             }
@@ -177,7 +186,8 @@ impl Senders<'_> {
 
     async fn enqueue(&self, in_flight: usize) -> ringmq::Result<u64> {
         let until = Instant::now() + Duration::from_millis(self.options.slice_ms);
-        let (mut running, mut sent) = (VecDeque::<Delivery>::new(), 0);
+        let mut running = VecDeque::<Delivery>::new();
+        let mut sent = 0;
         while Instant::now() < until {
             if running.len() == in_flight
                 && let Some(oldest) = running.pop_front()

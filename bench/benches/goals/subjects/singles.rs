@@ -1,29 +1,29 @@
 //! Single durable messages on many connections, against an echo of the same frames by the same
 //! runtime.
 //!
-//! Before anything is measured, both logs are filled. From then on they write over blocks of their
-//! own, as a broker does that has run for longer than its retention. The raw disk, with long
-//! durable writes, is measured too: where it takes less than half of the echo's rate, no broker can
-//! hold the goal.
+//! Before anything is measured, both logs are filled. From then on they overwrite recycled blocks,
+//! like a broker that has run for longer than its retention. The raw disk, with long durable
+//! writes, is measured too: where it reaches less than half of the echo's rate, no broker can meet
+//! the goal.
 
-use crate::baseline::echo::Echo;
+use crate::baseline::echo::EchoServer;
 use crate::baseline::log::{BLOCK_BYTES, WRITES_IN_FLIGHT};
-use crate::baseline::server::{BareServer, Store};
-use crate::rig::bed::{Bed, FILLED_BYTES, KEPT_BYTES, runtime};
+use crate::baseline::server::{BareLogConfig, BareServer};
+use crate::rig::bench_env::BenchEnv;
 use crate::rig::cpus::{BUSY_POLL, executor};
-use crate::rig::lanes::Lane;
-use crate::rig::place::Place;
-use crate::rig::raw::{self, Blocks, Plan, Writer};
-use crate::rig::requests::Batch;
+use crate::rig::pipelined::PipelinedConnection;
+use crate::rig::raw_disk::{self, FileBlockState, RawDiskWriter, WritePattern};
+use crate::rig::requests::PrebuiltBatch;
+use crate::rig::testbed::{BrokerTestbed, RECYCLE_AFTER_BYTES, RETENTION_BYTES, runtime};
 use anyhow::Context as _;
 use futures_util::future::try_join_all;
-use ringmq_bench::goals::{Goal, Results, median, rounds};
+use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
 use ringmq_schema::produce::Flush;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 #[derive(Debug, clap::Args)]
-pub struct Options {
+pub struct SinglesArgs {
     /// Measurements of each side
     #[arg(long, default_value_t = 7)]
     rounds: usize,
@@ -47,90 +47,103 @@ pub struct Options {
 /// Each measurement of the disk writes this much, over the same blocks.
 const DISK_BYTES: u64 = 512 << 20;
 
-pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
-    let mut results = Results::new("singles");
-    let bed = Bed::start(place, &options.broker)?;
-    let topic = bed.wire()?.create_topic("bare", options.connections as u32)?;
-    let echo = Echo::start(options.connections)?;
+pub fn run(place: &BenchEnv, options: &SinglesArgs) -> anyhow::Result<SubjectResults> {
+    let mut results = SubjectResults::new("singles");
+    let bed = BrokerTestbed::start(place, &options.broker)?;
+    let topic = bed.connect()?.create_topic("bare", options.connections as u32)?;
+    let echo = EchoServer::start(options.connections)?;
     let runtime = runtime()?;
-    let _inside = runtime.enter();
-    let store = Store { bytes: KEPT_BYTES, blocks: Blocks::Fresh, durable: true };
-    let server = BareServer::start(place.folder()?, options.connections, store)?;
-    let folder = place.folder()?;
+    let _guard = runtime.enter();
+    let store =
+        BareLogConfig { bytes: RETENTION_BYTES, blocks: FileBlockState::Fresh, durable: true };
+    let server = BareServer::start(place.temp_dir()?, options.connections, store)?;
+    let folder = place.temp_dir()?;
     let disk = folder.path().join("raw");
-    raw::make(&disk, DISK_BYTES, Blocks::Recycled)?;
+    raw_disk::create_file(&disk, DISK_BYTES, FileBlockState::Recycled)?;
     let mut record_bytes = 0;
-    let (mut lanes, mut echoes, mut floors) = (Vec::new(), Vec::new(), Vec::new());
+    let mut lanes = Vec::new();
+    let mut echoes = Vec::new();
+    let mut floors = Vec::new();
     for queue in 0..options.connections {
         let target = (topic, queue as u32);
-        let message = Batch::new(target, 1, options.body);
+        let message = PrebuiltBatch::new(target, 1, options.body);
         record_bytes = message.bytes.len();
         let frame = |number| message.frame(Flush::Sync, number);
         let frame_bytes = frame(0).len();
         let frames: Vec<u8> = (0..options.in_flight as u64).flat_map(frame).collect();
-        lanes.push((Lane::greet(bed.broker.address("listen")?)?, frames.clone(), frame_bytes));
-        floors.push((Lane::greet(server.address)?, frames.clone(), frame_bytes));
-        echoes.push((Lane::to_echo(echo.address)?, frames, frame_bytes));
+        lanes.push((
+            PipelinedConnection::connect(bed.broker.address("listen")?)?,
+            frames.clone(),
+            frame_bytes,
+        ));
+        floors.push((PipelinedConnection::connect(server.address)?, frames.clone(), frame_bytes));
+        echoes.push((PipelinedConnection::connect_to_echo(echo.address)?, frames, frame_bytes));
     }
-    let (mut stored, mut echoed, mut floor) = (Vec::new(), Vec::new(), Vec::new());
-    let mut taken = Vec::new();
+    let mut stored = Vec::new();
+    let mut echoed = Vec::new();
+    let mut floor = Vec::new();
+    let mut disk_rates = Vec::new();
     for lanes in [&mut floors, &mut lanes] {
         let frame_bytes = lanes.first().map_or(1, |(.., bytes)| *bytes);
         let mut filled = 0.0;
-        while filled < FILLED_BYTES as f64 {
+        while filled < RECYCLE_AFTER_BYTES as f64 {
             let slice = options.slice_ms as f64 / 1e3;
-            filled += runtime.block_on(rate(lanes, options))? * slice * frame_bytes as f64;
+            filled += runtime.block_on(measure_rate(lanes, options))? * slice * frame_bytes as f64;
         }
     }
     for round in 0..options.rounds {
-        echoed.push(runtime.block_on(rate(&mut echoes, options))?);
+        echoed.push(runtime.block_on(measure_rate(&mut echoes, options))?);
         let mut servers = [(&mut floors, &mut floor), (&mut lanes, &mut stored)];
-        // Each is first as often as last.
+        // Alternate the order of the servers, to avoid bias.
         servers.rotate_left(round % 2);
         for (lanes, rates) in servers {
-            place.settle()?;
-            rates.push(runtime.block_on(rate(lanes, options))?);
+            place.sync_disk()?;
+            rates.push(runtime.block_on(measure_rate(lanes, options))?);
         }
-        place.settle()?;
-        taken.push(disk_rate(&disk)? / record_bytes as f64);
+        place.sync_disk()?;
+        disk_rates.push(disk_rate(&disk)? / record_bytes as f64);
     }
     drop((echoes, floors));
     echo.finish()?;
     server.finish()?;
     let what = format!("{} connections x {} in flight", options.connections, options.in_flight);
     for (rates, with, goal) in [
-        (&echoed, "an echo", Goal::Shown),
-        (&floor, "a bare server", Goal::AtLeast(0.8)),
-        (&taken, "the raw disk", Goal::Shown),
+        (&echoed, "an echo", GoalBound::Shown),
+        (&floor, "a bare server", GoalBound::AtLeast(0.8)),
+        (&disk_rates, "the raw disk", GoalBound::Shown),
     ] {
-        let figures = (median(&stored), median(rates));
-        results.ratio(&what, "messages/s", figures, with, goal);
+        let medians = (median(&stored), median(rates));
+        results.add_ratio(&what, "messages/s", medians, with, goal);
     }
-    results.note(rounds("bare server", &floor));
-    results.note(rounds("raw disk", &taken));
-    results.note(rounds("stored", &stored));
-    results.note(rounds("echoed", &echoed));
+    results.add_note(rounds_note("bare server", &floor));
+    results.add_note(rounds_note("raw disk", &disk_rates));
+    results.add_note(rounds_note("stored", &stored));
+    results.add_note(rounds_note("echoed", &echoed));
     Ok(results)
 }
 
-/// Frames answered per second.
-async fn rate(lanes: &mut [(Lane, Vec<u8>, usize)], options: &Options) -> anyhow::Result<f64> {
-    let begun = Instant::now();
-    let until = begun + Duration::from_millis(options.slice_ms);
+/// Returns responses per second over all connections.
+async fn measure_rate(
+    lanes: &mut [(PipelinedConnection, Vec<u8>, usize)],
+    options: &SinglesArgs,
+) -> anyhow::Result<f64> {
+    let started = Instant::now();
+    let until = started + Duration::from_millis(options.slice_ms);
     let loops =
         lanes.iter_mut().map(|(lane, frames, bytes)| lane.closed_loop(frames, *bytes, until));
-    let answered: u64 = try_join_all(loops).await?.into_iter().sum();
-    Ok(answered as f64 / begun.elapsed().as_secs_f64())
+    let responses: u64 = try_join_all(loops).await?.into_iter().sum();
+    Ok(responses as f64 / started.elapsed().as_secs_f64())
 }
 
-/// Bytes per second that the disk takes in durable writes. They are as long as the log's longest,
-/// and as many are in flight.
+/// Bytes per second of durable writes to the raw disk, with the log's max write size and queue
+/// depth.
 fn disk_rate(path: &Path) -> anyhow::Result<f64> {
     let path = path.to_owned();
     let writes = std::thread::spawn(move || {
         executor(BUSY_POLL)?.run(async move {
-            let plan = Plan { write_bytes: BLOCK_BYTES, depth: WRITES_IN_FLIGHT, durable: true };
-            let mut writer = Writer::open(&path, plan).await?;
+            let plan =
+                WritePattern { write_bytes: BLOCK_BYTES, depth: WRITES_IN_FLIGHT, durable: true };
+            let mut writer = RawDiskWriter::open(&path, plan).await?;
             let rate = writer.write(DISK_BYTES).await;
             writer.close().await?;
             rate

@@ -1,20 +1,20 @@
 //! Messages of 64 bytes in batches of 1000: producing them, and consuming them from memory.
 
-use crate::baseline::sender::Sender;
-use crate::baseline::server::{BareServer, Store};
-use crate::rig::bed::{Bed, KEPT_BYTES};
+use crate::baseline::sender::BaselineFetchServer;
+use crate::baseline::server::{BareLogConfig, BareServer};
+use crate::rig::bare_client::BareClient;
+use crate::rig::bench_env::BenchEnv;
 use crate::rig::cpus::BUSY_POLL;
-use crate::rig::place::Place;
-use crate::rig::raw::Blocks;
-use crate::rig::requests::Batch;
+use crate::rig::raw_disk::FileBlockState;
+use crate::rig::requests::PrebuiltBatch;
+use crate::rig::testbed::{BrokerTestbed, RETENTION_BYTES};
 use crate::rig::traffic::{fill_queues, read_all};
-use crate::rig::wire::Wire;
-use ringmq_bench::goals::{Goal, Results, median, rounds};
+use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
 use ringmq_schema::produce::Flush;
 use std::time::Instant;
 
 #[derive(Debug, clap::Args)]
-pub struct Options {
+pub struct SmallMessagesArgs {
     /// Measurements of each side
     #[arg(long, default_value_t = 11)]
     rounds: usize,
@@ -35,74 +35,77 @@ pub struct Options {
     broker: Vec<String>,
 }
 
-pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
-    let mut results = Results::new("small");
-    let bed = Bed::start(place, &options.broker)?;
-    let mut wire = bed.wire()?;
-    let store = Store { bytes: KEPT_BYTES, blocks: Blocks::Fresh, durable: false };
-    let server = BareServer::start(place.folder()?, 1, store)?;
-    let mut floor_wire = Wire::connect(server.address)?;
-    let batch = |topic| Batch::new((topic, 0), options.batch, options.body);
+pub fn run(place: &BenchEnv, options: &SmallMessagesArgs) -> anyhow::Result<SubjectResults> {
+    let mut results = SubjectResults::new("small");
+    let bed = BrokerTestbed::start(place, &options.broker)?;
+    let mut wire = bed.connect()?;
+    let store =
+        BareLogConfig { bytes: RETENTION_BYTES, blocks: FileBlockState::Fresh, durable: false };
+    let server = BareServer::start(place.temp_dir()?, 1, store)?;
+    let mut floor_wire = BareClient::connect(server.address)?;
+    let batch = |topic| PrebuiltBatch::new((topic, 0), options.batch, options.body);
     let durable = wire.create_topic("durable", 1)?;
     let last = [batch(durable)];
     let count = (options.mib << 20) / batch(0).bytes.len() as u64;
     let records = count * u64::from(options.batch);
-    let sender = Sender::start(&batch(0), count, BUSY_POLL)?;
-    let mut sender_wire = Wire::connect(sender.address)?;
-    let (mut went_in, mut came_out) = (Vec::new(), Vec::new());
-    let (mut least_in, mut least_out) = (Vec::new(), Vec::new());
+    let sender = BaselineFetchServer::start(&batch(0), count, BUSY_POLL)?;
+    let mut sender_wire = BareClient::connect(sender.address)?;
+    let mut produce_rates = Vec::new();
+    let mut consume_rates = Vec::new();
+    let mut bare_in = Vec::new();
+    let mut bare_out = Vec::new();
     for round in 0..=options.rounds {
-        let [mut filling, mut reading, mut least_filling, mut least_reading] = [0.0; 4];
+        let [mut filling, mut reading, mut bare_filling, mut bare_reading] = [0.0; 4];
         for time in 0..options.times {
             let topic = wire.create_topic(&format!("small-{round}-{time}"), 1)?;
             let batches = [batch(topic)];
-            let fill = |wire: &mut Wire| {
-                place.settle()?;
-                let begun = Instant::now();
+            let fill = |wire: &mut BareClient| {
+                place.sync_disk()?;
+                let started = Instant::now();
                 fill_queues(wire, &batches, count, 64, Flush::Async)?;
-                anyhow::Ok(begun.elapsed().as_secs_f64())
+                anyhow::Ok(started.elapsed().as_secs_f64())
             };
-            let read = |wire: &mut Wire| {
-                let begun = Instant::now();
+            let read = |wire: &mut BareClient| {
+                let started = Instant::now();
                 read_all(wire, topic, 1, records, 4 << 20)?;
-                anyhow::Ok(begun.elapsed().as_secs_f64())
+                anyhow::Ok(started.elapsed().as_secs_f64())
             };
-            // Each is first as often as last.
+            // Alternate the order of the servers, to avoid bias.
             if time % 2 == 0 {
-                least_filling += fill(&mut floor_wire)?;
+                bare_filling += fill(&mut floor_wire)?;
             }
             filling += fill(&mut wire)?;
             if time % 2 == 1 {
-                least_filling += fill(&mut floor_wire)?;
+                bare_filling += fill(&mut floor_wire)?;
             }
             // Consumers only see durable messages: without this the last sync would count as
             // reading.
             fill_queues(&mut wire, &last, 1, 1, Flush::Sync)?;
             reading += read(&mut wire)?;
-            least_reading += read(&mut sender_wire)?;
+            bare_reading += read(&mut sender_wire)?;
         }
         if round == 0 {
             // A warm-up: the host had to find memory that was never used before.
             continue;
         }
         let rate = |seconds| (u64::from(options.times) * records) as f64 / seconds / 1e6;
-        went_in.push(rate(filling));
-        came_out.push(rate(reading));
-        least_in.push(rate(least_filling));
-        least_out.push(rate(least_reading));
+        produce_rates.push(rate(filling));
+        consume_rates.push(rate(reading));
+        bare_in.push(rate(bare_filling));
+        bare_out.push(rate(bare_reading));
     }
-    results.figure("in, ASYNC", "M messages/s", median(&went_in), Goal::Shown);
-    results.figure("out", "M messages/s", median(&came_out), Goal::AtLeast(8.0));
-    let figures = (median(&went_in), median(&least_in));
-    results.ratio("in, ASYNC", "M messages/s", figures, "a bare server", Goal::Shown);
-    let figures = (median(&came_out), median(&least_out));
-    results.ratio("out", "M messages/s", figures, "a bare sender", Goal::Shown);
+    results.add_value("in, ASYNC", "M messages/s", median(&produce_rates), GoalBound::Shown);
+    results.add_value("out", "M messages/s", median(&consume_rates), GoalBound::AtLeast(8.0));
+    let medians = (median(&produce_rates), median(&bare_in));
+    results.add_ratio("in, ASYNC", "M messages/s", medians, "a bare server", GoalBound::Shown);
+    let medians = (median(&consume_rates), median(&bare_out));
+    results.add_ratio("out", "M messages/s", medians, "a bare sender", GoalBound::Shown);
     drop((floor_wire, sender_wire));
     server.finish()?;
     sender.finish()?;
-    results.note(rounds("in, bare server", &least_in));
-    results.note(rounds("out, bare sender", &least_out));
-    results.note(rounds("in", &went_in));
-    results.note(rounds("out", &came_out));
+    results.add_note(rounds_note("in, bare server", &bare_in));
+    results.add_note(rounds_note("out, bare sender", &bare_out));
+    results.add_note(rounds_note("in", &produce_rates));
+    results.add_note(rounds_note("out", &consume_rates));
     Ok(results)
 }

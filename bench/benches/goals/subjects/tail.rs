@@ -1,26 +1,26 @@
-//! One consumer of messages in memory, against one stream over the loopback, and against the least
-//! code that sends the same messages.
+//! One consumer of messages in memory, against one stream over the loopback, and against a minimal
+//! server that sends the same messages.
 
-use crate::baseline::sender::Sender;
-use crate::baseline::stream::stream;
-use crate::rig::bed::{Bed, runtime};
-use crate::rig::cpus::{BUSY_POLL, Side};
-use crate::rig::place::Place;
-use crate::rig::requests::Batch;
+use crate::baseline::sender::BaselineFetchServer;
+use crate::baseline::stream::loopback_throughput;
+use crate::rig::bare_client::BareClient;
+use crate::rig::bench_env::BenchEnv;
+use crate::rig::cpus::{BUSY_POLL, CpuRole};
+use crate::rig::requests::PrebuiltBatch;
+use crate::rig::testbed::{BrokerTestbed, runtime};
 use crate::rig::traffic::{fill_queues, read_all};
-use crate::rig::wire::Wire;
 use anyhow::{Context as _, bail};
 use ringmq::{Client, ConsumeFrom, Filter, SeekTo};
-use ringmq_bench::goals::{Goal, Results, median, rounds};
+use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
 use ringmq_schema::produce::Flush;
 use std::time::{Duration, Instant};
 
-const SILENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// Messages that the client crate fetches ahead of the consumer.
-const AHEAD: usize = 8192;
+const PREFETCH_MESSAGES: usize = 8192;
 
 #[derive(Debug, clap::Args)]
-pub struct Options {
+pub struct TailArgs {
     /// Measurements of each side
     #[arg(long, default_value_t = 15)]
     rounds: usize,
@@ -44,82 +44,89 @@ pub struct Options {
     broker: Vec<String>,
 }
 
-pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
-    let mut results = Results::new("tail");
-    let bed = Bed::start(place, &options.broker)?;
-    let mut wire = bed.wire()?;
+pub fn run(place: &BenchEnv, options: &TailArgs) -> anyhow::Result<SubjectResults> {
+    let mut results = SubjectResults::new("tail");
+    let bed = BrokerTestbed::start(place, &options.broker)?;
+    let mut wire = bed.connect()?;
     let topic = wire.create_topic("tail", options.queues)?;
-    let batches = Batch::for_queues(topic, options.queues, 100, options.body);
+    let batches = PrebuiltBatch::for_queues(topic, options.queues, 100, options.body);
     let count = (options.mib << 20) / batches[0].bytes.len() as u64;
     let records = count * 100;
     fill_queues(&mut wire, &batches, count, 64, Flush::Sync)?;
     let runtime = runtime()?;
-    let sender = Sender::start(&batches[0], count, BUSY_POLL)?;
-    let floor_wire = Wire::connect(sender.address)?;
+    let sender = BaselineFetchServer::start(&batches[0], count, BUSY_POLL)?;
+    let floor_wire = BareClient::connect(sender.address)?;
     let bytes = (u64::from(options.times) * records) as f64 * options.body as f64;
     let mut sides = [(wire, options.queues), (floor_wire, 1)];
-    let (mut streams, mut floor) = (Vec::new(), Vec::new());
-    let (mut bare, mut client) = (Vec::new(), Vec::new());
+    let mut streams = Vec::new();
+    let mut floor = Vec::new();
+    let mut bare = Vec::new();
+    let mut client = Vec::new();
     for _ in 0..options.rounds {
-        streams.push(stream(Side::Broker, Duration::from_millis(1000))? / 1e9);
-        // The speed of a host changes from second to second: both take turns, each as often first
-        // as last.
+        streams.push(loopback_throughput(CpuRole::Broker, Duration::from_millis(1000))? / 1e9);
+        // The speed of a host changes from second to second: interleave the sides, and alternate
+        // their order.
         let mut seconds = [0.0; 2];
         for time in 0..options.times as usize {
             for side in [time % 2, 1 - time % 2] {
                 let (wire, queues) = &mut sides[side];
-                let begun = Instant::now();
+                let started = Instant::now();
                 read_all(wire, topic, *queues, records, options.fetch_kib << 10)?;
-                seconds[side] += begun.elapsed().as_secs_f64();
+                seconds[side] += started.elapsed().as_secs_f64();
             }
         }
         bare.push(bytes / seconds[0] / 1e9);
         floor.push(bytes / seconds[1] / 1e9);
-        client.push(runtime.block_on(by_client(&bed, records, options))? / 1e9);
+        client.push(runtime.block_on(measure_client_crate(&bed, records, options))? / 1e9);
     }
-    for (side, figures) in [("bare client", &bare), ("client crate", &client)] {
-        let medians = (median(figures), median(&streams));
-        results.ratio(side, "GB/s", medians, "one stream", Goal::Shown);
-        results.note(rounds(&format!("{side}, GB/s"), figures));
+    for (side, rates) in [("bare client", &bare), ("client crate", &client)] {
+        let medians = (median(rates), median(&streams));
+        results.add_ratio(side, "GB/s", medians, "one stream", GoalBound::Shown);
+        results.add_note(rounds_note(&format!("{side}, GB/s"), rates));
     }
-    let figures = (median(&bare), median(&floor));
-    results.ratio("bare client", "GB/s", figures, "a bare sender", Goal::AtLeast(0.8));
+    let rates = (median(&bare), median(&floor));
+    results.add_ratio("bare client", "GB/s", rates, "a bare sender", GoalBound::AtLeast(0.8));
     drop(sides);
     sender.finish()?;
-    results.note(rounds("bare sender, GB/s", &floor));
-    results.note(rounds("one stream, GB/s", &streams));
+    results.add_note(rounds_note("bare sender, GB/s", &floor));
+    results.add_note(rounds_note("one stream, GB/s", &streams));
     Ok(results)
 }
 
 /// Bytes of bodies per second that the client crate reads. No pass goes to the very end: a fetch
 /// would wait there for more, and end after the next seek.
-async fn by_client(bed: &Bed, records: u64, options: &Options) -> anyhow::Result<f64> {
+async fn measure_client_crate(
+    bed: &BrokerTestbed,
+    records: u64,
+    options: &TailArgs,
+) -> anyhow::Result<f64> {
     let namesrv = bed.namesrv.address("listen")?.to_string();
     let client = Client::builder(&namesrv).name("ringmq-bench").connect().await?;
     let mut builder = client.pull_consumer("bench-tail");
     for queue in client.admin().topic_stats("tail").await? {
         builder = builder.assign(queue.queue, Filter::all());
     }
-    let builder = builder.from(ConsumeFrom::First).max_records(AHEAD);
-    let mut consumer = builder.max_waiting(AHEAD).build().await.context("consuming")?;
-    let enough = records.saturating_sub(3 * AHEAD as u64).max(1);
-    let (begun, mut bodies) = (Instant::now(), 0);
+    let builder = builder.from(ConsumeFrom::First).max_records(PREFETCH_MESSAGES);
+    let mut consumer = builder.max_waiting(PREFETCH_MESSAGES).build().await.context("consuming")?;
+    let enough = records.saturating_sub(3 * PREFETCH_MESSAGES as u64).max(1);
+    let started = Instant::now();
+    let mut bodies = 0;
     for _ in 0..options.times {
         for (queue, _) in consumer.positions() {
             consumer.seek(&queue, SeekTo::Offset(0)).await?;
         }
-        let mut came = 0;
-        while came < enough {
-            let polled = consumer.poll(SILENCE).await?;
+        let mut received = 0;
+        while received < enough {
+            let polled = consumer.poll(TIMEOUT).await?;
             if polled.is_empty() {
-                bail!("{came} of {records} messages came, then none");
+                bail!("{received} of {records} messages came, then none");
             }
-            came += polled.len() as u64;
+            received += polled.len() as u64;
         }
-        bodies += came;
+        bodies += received;
     }
-    let rate = (bodies * options.body as u64) as f64 / begun.elapsed().as_secs_f64();
-    consumer.close(SILENCE).await?;
-    client.shutdown(SILENCE).await?;
+    let rate = (bodies * options.body as u64) as f64 / started.elapsed().as_secs_f64();
+    consumer.close(TIMEOUT).await?;
+    client.shutdown(TIMEOUT).await?;
     Ok(rate)
 }

@@ -1,19 +1,19 @@
 //! How fast one client consumes stored messages: pop against push, with the same messages.
 
-use crate::rig::bed::{Bed, closed_loop, runtime};
-use crate::rig::consumer::{Consumer, Mode, receive_all, subscribe};
-use crate::rig::place::Place;
+use crate::rig::bench_env::BenchEnv;
+use crate::rig::consumer::{BenchConsumer, ConsumeMode, receive_all, subscribe};
+use crate::rig::testbed::{BrokerTestbed, closed_loop, runtime};
 use ringmq_bench::args::FlushMode;
-use ringmq_bench::goals::{Goal, Results};
-use ringmq_load::check::Checker;
-use ringmq_load::run::Run;
-use ringmq_load::sending::Sending;
-use ringmq_load::session::Session;
+use ringmq_bench::goals::{GoalBound, SubjectResults};
+use ringmq_load::check::DeliveryChecker;
+use ringmq_load::generator::LoadGenerator;
+use ringmq_load::run::LoadRun;
+use ringmq_load::session::BenchSession;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 #[derive(Debug, clap::Args)]
-pub struct Options {
+pub struct ThroughputArgs {
     /// Thousands of messages
     #[arg(long, default_value_t = 1000)]
     thousands: u64,
@@ -31,43 +31,45 @@ pub struct Options {
     body: usize,
 }
 
-pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
+pub fn run(place: &BenchEnv, options: &ThroughputArgs) -> anyhow::Result<SubjectResults> {
     runtime()?.block_on(measure(place, options))
 }
 
-async fn measure(place: &Place, options: &Options) -> anyhow::Result<Results> {
-    let mut results = Results::new("throughput");
-    let bed = Bed::start(place, &[])?;
+async fn measure(place: &BenchEnv, options: &ThroughputArgs) -> anyhow::Result<SubjectResults> {
+    let mut results = SubjectResults::new("throughput");
+    let bed = BrokerTestbed::start(place, &[])?;
     let load = closed_loop(16, 100, options.body, FlushMode::Async);
-    let (mut pushed, mut popped) = (Vec::new(), Vec::new());
+    let mut pushed = Vec::new();
+    let mut popped = Vec::new();
     for _ in 0..options.rounds {
-        let session = Session::open(&bed.target(options.queues)?, true).await?;
+        let session = BenchSession::open(&bed.target(options.queues)?, true).await?;
         let producers = session.producers(&load).await?;
-        let before = session.queues().await?;
+        let before = session.queue_stats().await?;
         subscribe(session.client(0), session.topic(), session.topic()).await?;
         let count = options.thousands * 1000;
-        let run = Arc::new(Run::start(0, |id| Checker::new(id, None)));
+        let run = Arc::new(LoadRun::start(0, |id| DeliveryChecker::new(id, None)));
         let mut sending =
-            Sending::new(&run, &producers, session.topic(), &load, count, Duration::ZERO);
-        sending.slice(Duration::from_secs(3600)).await?;
-        session.queues_after(&before, count).await?;
-        let both = [(Mode::Push, &mut pushed), (Mode::Pop(options.loops), &mut popped)];
+            LoadGenerator::new(&run, &producers, session.topic(), &load, count, Duration::ZERO);
+        sending.send_for(Duration::from_secs(3600)).await?;
+        session.wait_for_messages(&before, count).await?;
+        let both =
+            [(ConsumeMode::Push, &mut pushed), (ConsumeMode::Pop(options.loops), &mut popped)];
         for (mode, rates) in both {
             // The same messages again, for another group.
-            let again = Arc::new(Run::start(0, |_| {
-                let mut checker = Checker::new(run.id, None);
+            let replay = Arc::new(LoadRun::start(0, |_| {
+                let mut checker = DeliveryChecker::new(run.id, None);
                 (0..count).for_each(|sequence| checker.acknowledge(0, sequence));
                 checker
             }));
-            let begun = Instant::now();
-            let consumer = Consumer::start(mode, &session, &again).await?;
-            receive_all(&again).await?;
-            rates.push(count as f64 / begun.elapsed().as_secs_f64());
+            let started = Instant::now();
+            let consumer = BenchConsumer::start(mode, &session, &replay).await?;
+            receive_all(&replay).await?;
+            rates.push(count as f64 / started.elapsed().as_secs_f64());
             consumer.close().await?;
         }
         drop(producers);
         session.close().await?;
     }
-    results.paired("pop", "messages/s", (&popped, &pushed), "push", Goal::Shown);
+    results.add_paired("pop", "messages/s", (&popped, &pushed), "push", GoalBound::Shown);
     Ok(results)
 }

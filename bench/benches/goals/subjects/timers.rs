@@ -1,14 +1,14 @@
 //! Delayed messages: how late they are delivered, and the broker's memory while all of them wait.
 //!
-//! A message is late by its store time less its delivery time, both from its record in its queue.
+//! Lateness is the store time minus the scheduled delivery time, both from the delivered record.
 
-use crate::rig::place::Place;
-use crate::rig::requests::{Batch, body};
+use crate::rig::bare_client::BareClient;
+use crate::rig::bench_env::BenchEnv;
+use crate::rig::requests::{PrebuiltBatch, body};
 use crate::rig::server;
-use crate::rig::wire::Wire;
 use anyhow::{Context as _, bail, ensure};
 use hdrhistogram::Histogram;
-use ringmq_bench::goals::{Goal, Results};
+use ringmq_bench::goals::{GoalBound, SubjectResults};
 use ringmq_load::environment::since_epoch_ms;
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{FetchAnswer, FetchQueue};
@@ -23,7 +23,7 @@ const IN_FLIGHT: u64 = 64;
 const FETCH_BYTES: u32 = 4 << 20;
 
 #[derive(Debug, clap::Args)]
-pub struct Options {
+pub struct TimersArgs {
     /// Thousands of delayed messages
     #[arg(long, default_value_t = 100)]
     thousands: u64,
@@ -42,53 +42,64 @@ fn now_ms() -> i64 {
     since_epoch_ms() as i64
 }
 
-pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
-    let mut results = Results::new("timers");
-    let folder = place.folder()?;
-    let broker = server::Options::new(&folder.path().join("data")).start()?;
-    let mut wire = Wire::connect(broker.address("listen")?)?;
+pub fn run(place: &BenchEnv, options: &TimersArgs) -> anyhow::Result<SubjectResults> {
+    let mut results = SubjectResults::new("timers");
+    let folder = place.temp_dir()?;
+    let broker = server::BrokerLaunchOptions::new(&folder.path().join("data")).start()?;
+    let mut wire = BareClient::connect(broker.address("listen")?)?;
     let topic = wire.create_topic("bench", 1)?;
     let count = options.thousands * 1000;
     let empty = broker.resident_mib()?;
     let first_ms = now_ms() + options.lead as i64 * 1000;
 
-    let begun = Instant::now();
+    let started = Instant::now();
     let due = |number: u64| first_ms + (mix(number + 1) % (options.spread * 1000)) as i64;
-    wire.windowed(count / u64::from(BATCH), IN_FLIGHT, |wire, number| {
-        let batch = delayed((topic, 0), number * u64::from(BATCH), options.body, due);
+    wire.send_pipelined(count / u64::from(BATCH), IN_FLIGHT, |wire, number| {
+        let batch = delayed_batch((topic, 0), number * u64::from(BATCH), options.body, due);
         wire.produce(&batch, Flush::Default)
     })?;
-    let filled = begun.elapsed();
-    results.figure("stored", "k msg/s", count as f64 / 1e3 / filled.as_secs_f64(), Goal::Shown);
+    let filled = started.elapsed();
+    results.add_value(
+        "stored",
+        "k msg/s",
+        count as f64 / 1e3 / filled.as_secs_f64(),
+        GoalBound::Shown,
+    );
     if filled > Duration::from_secs(options.lead) {
         bail!("storing took {filled:?}, longer than --lead: the first messages were due before");
     }
     let pending = broker.settled_metric("ringmq_timers_pending")?;
-    results.figure("pending", "k", pending / 1e3, Goal::Shown);
+    results.add_value("pending", "k", pending / 1e3, GoalBound::Shown);
     let full = broker.resident_mib()?;
     let what = "memory with all pending, over an empty broker";
-    results.figure(what, "MiB", full - empty, Goal::Shown);
+    results.add_value(what, "MiB", full - empty, GoalBound::Shown);
 
     let cpu = broker.cpu_seconds()?;
     let end_ms = first_ms + options.spread as i64 * 1000 + 2000;
     std::thread::sleep(Duration::from_millis((end_ms - now_ms()).max(0) as u64));
     let cpu = (broker.cpu_seconds()? - cpu) / options.spread as f64;
-    results.figure("CPU while they are delivered", "% of a core", cpu * 100.0, Goal::Shown);
-    let late = read_all(&mut wire, topic, count)?;
-    let at = |quantile: f64| late.value_at_quantile(quantile) as f64;
-    results.figure("lateness, p50", "ms", at(0.5), Goal::Shown);
-    results.figure("lateness, p99", "ms", at(0.99), Goal::AtMost(100.0));
-    results.figure("lateness, p99.9", "ms", at(0.999), Goal::Shown);
-    results.figure("lateness, max", "ms", late.max() as f64, Goal::Shown);
+    results.add_value("CPU while they are delivered", "% of a core", cpu * 100.0, GoalBound::Shown);
+    let lateness = read_lateness(&mut wire, topic, count)?;
+    let at = |quantile: f64| lateness.value_at_quantile(quantile) as f64;
+    results.add_value("lateness, p50", "ms", at(0.5), GoalBound::Shown);
+    results.add_value("lateness, p99", "ms", at(0.99), GoalBound::AtMost(100.0));
+    results.add_value("lateness, p99.9", "ms", at(0.999), GoalBound::Shown);
+    results.add_value("lateness, max", "ms", lateness.max() as f64, GoalBound::Shown);
     let rate = count as f64 / options.spread as f64;
-    results.note(format!("{count} messages due over {} s, {rate:.0} a second", options.spread));
+    results.add_note(format!("{count} messages due over {} s, {rate:.0} a second", options.spread));
     broker.stop()?;
     Ok(results)
 }
 
 /// A batch of delayed messages from number `first` on.
-fn delayed(target: (u32, u32), first: u64, body_bytes: usize, due: impl Fn(u64) -> i64) -> Batch {
-    let (mut batch, mut builder) = (Batch::empty(target), RecordBuilder::new());
+fn delayed_batch(
+    target: (u32, u32),
+    first: u64,
+    body_bytes: usize,
+    due: impl Fn(u64) -> i64,
+) -> PrebuiltBatch {
+    let mut batch = PrebuiltBatch::empty(target);
+    let mut builder = RecordBuilder::new();
     let body = body(body_bytes);
     for number in first..first + u64::from(BATCH) {
         let deliver_ms = due(number);
@@ -99,24 +110,25 @@ fn delayed(target: (u32, u32), first: u64, body_bytes: usize, due: impl Fn(u64) 
     batch
 }
 
-/// Reads the messages; how late each was, in ms.
-fn read_all(wire: &mut Wire, topic: u32, count: u64) -> anyhow::Result<Histogram<u64>> {
-    let mut late = Histogram::new(3)?;
-    let (mut next, deadline) = (0, Instant::now() + Duration::from_secs(60));
+/// Reads the delivered messages. Returns a histogram of their lateness in ms.
+fn read_lateness(wire: &mut BareClient, topic: u32, count: u64) -> anyhow::Result<Histogram<u64>> {
+    let mut lateness = Histogram::new(3)?;
+    let mut next = 0;
+    let deadline = Instant::now() + Duration::from_secs(60);
     while next < count {
         ensure!(Instant::now() < deadline, "only {next} of {count} messages were delivered");
         wire.fetch(&[FetchQueue::new(topic, 0, next, 0, 0, 0)], FETCH_BYTES)?;
-        let head = wire.head()?;
-        let answer = frame::read_table::<FetchAnswer<'_>>(&head.table)?;
-        if let Some(fetched) = answer.queues().and_then(|queues| queues.iter().next()) {
+        let head = wire.read_response_head()?;
+        let response = frame::read_table::<FetchAnswer<'_>>(&head.table)?;
+        if let Some(fetched) = response.queues().and_then(|queues| queues.iter().next()) {
             ensure!(fetched.status() == 0, "the queue answers {}", fetched.status());
             next = fetched.next_offset();
         }
         for found in record::records(&wire.read(head.records_bytes)?) {
             let header = found?.header;
             let ms = header.store_ms.get() - header.deliver_ms.get();
-            late.record(u64::try_from(ms).context("a message was delivered early")?)?;
+            lateness.record(u64::try_from(ms).context("a message was delivered early")?)?;
         }
     }
-    Ok(late)
+    Ok(lateness)
 }

@@ -4,12 +4,12 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The most examples of several checkers together.
+/// Max examples kept when the faults of several checkers are merged.
 const EXAMPLES_MAX: usize = 20;
 
 /// The number of faults of each kind.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Faults {
+pub struct DeliveryFaults {
     /// Acknowledged, never received.
     pub lost: u64,
     /// Received more than once.
@@ -18,14 +18,14 @@ pub struct Faults {
     pub out_of_order: u64,
     /// The checksum is wrong.
     pub corrupt: u64,
-    /// Offsets that never came between two that did.
+    /// Offsets that are missing between two received ones.
     pub offset_gaps: u64,
     /// The first example of each kind, in words.
     pub examples: Vec<String>,
 }
 
-impl Faults {
-    /// Whether there is none.
+impl DeliveryFaults {
+    /// Whether there are no faults.
     pub fn is_clean(&self) -> bool {
         self.total() == 0
     }
@@ -35,8 +35,8 @@ impl Faults {
         self.lost + self.duplicated + self.out_of_order + self.corrupt + self.offset_gaps
     }
 
-    /// Adds another checker's.
-    pub fn merge(&mut self, other: Faults) {
+    /// Adds the faults of another checker.
+    pub fn merge(&mut self, other: DeliveryFaults) {
         self.lost += other.lost;
         self.duplicated += other.duplicated;
         self.out_of_order += other.out_of_order;
@@ -47,9 +47,9 @@ impl Faults {
     }
 
     /// Counts faults of a kind and keeps the first example of it.
-    pub(super) fn note(
+    pub(super) fn record(
         &mut self,
-        kind: fn(&mut Faults) -> &mut u64,
+        kind: fn(&mut DeliveryFaults) -> &mut u64,
         count: u64,
         example: impl FnOnce() -> String,
     ) {
@@ -62,7 +62,7 @@ impl Faults {
     }
 }
 
-impl fmt::Display for Faults {
+impl fmt::Display for DeliveryFaults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kinds = [
             (self.lost, "lost"),

@@ -1,6 +1,6 @@
-//! The checker of every run: whether the messages that were sent have come.
+//! Verifies in every run that the messages that were sent are received.
 //!
-//! Senders note acknowledged messages, and receivers pass on every message that they get. The
+//! Senders record acknowledged messages, and receivers pass on every message that they get. The
 //! checker keeps a bit for each message on both sides and a small window for each queue, so a
 //! hundred million messages take some 25 MB.
 //!
@@ -10,120 +10,125 @@
 //! - *out of order*: the sequence of a stream falls while offsets of a queue rise. A concurrent
 //!   listener may get messages in any order, so they are sorted by offset first;
 //! - *corrupt*: the stamp has its magic number, but the checksum is wrong;
-//! - *gap*: an offset that never came, between two that did. Offsets of a queue are contiguous
-//!   (promise: fifo).
+//! - *gap*: an offset that was never received, between two that were. Offsets of a queue are
+//!   contiguous (promise: fifo).
 //!
-//! Messages of other runs and other programs count as foreign, which is no fault.
+//! Messages of other runs and other applications count as foreign, which is not a fault.
 
-mod bits;
+mod bit_set;
 mod faults;
 mod order;
 
 use std::collections::HashMap;
 
-pub use faults::Faults;
+pub use faults::DeliveryFaults;
 
-use bits::Bits;
-use order::{QueueWatch, StreamName};
+use bit_set::BitSet;
+use order::{QueueOrderChecker, StreamId};
 
-use crate::payload::{self, Stamp, Unreadable};
+use crate::payload::{self, MessageStamp, StampError};
 
-/// The checker of one run.
+/// Detects lost, duplicated, reordered and corrupt messages in one run.
 #[derive(Debug)]
-pub struct Checker {
+pub struct DeliveryChecker {
     /// The run whose messages count; `None`: all runs.
     run: Option<u64>,
     /// The first offset of every queue, if it is known: of a new topic, or of one that is read from
     /// its beginning.
-    starts_at: Option<u64>,
-    acknowledged: HashMap<StreamName, Bits>,
-    received: HashMap<StreamName, Bits>,
-    queues: HashMap<String, Vec<QueueWatch>>,
-    faults: Faults,
+    start_offset: Option<u64>,
+    acknowledged: HashMap<StreamId, BitSet>,
+    received: HashMap<StreamId, BitSet>,
+    queues: HashMap<String, Vec<QueueOrderChecker>>,
+    faults: DeliveryFaults,
     foreign: u64,
 }
 
-/// The result of [`Checker::receive`].
+/// The result of [`DeliveryChecker::receive`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Arrival {
+pub enum ArrivalKind {
     /// A message of this run, for the first time.
-    Fresh(Stamp),
-    /// A message of this run that has come before.
-    Again(Stamp),
-    /// Not of this run.
+    First(MessageStamp),
+    /// A message of this run that was received before.
+    Duplicate(MessageStamp),
+    /// A message of another run or application.
     Foreign,
-    /// Damaged.
+    /// A message whose checksum is wrong.
     Corrupt,
 }
 
-impl Checker {
-    /// A checker for one run. `starts_at` is the first offset of every queue, if it is known.
-    pub fn new(run: u64, starts_at: Option<u64>) -> Checker {
-        Checker { run: Some(run), ..Checker::of_any_run(starts_at) }
+impl DeliveryChecker {
+    /// A checker for one run. `start_offset` is the first offset of every queue, if it is known.
+    pub fn new(run: u64, start_offset: Option<u64>) -> DeliveryChecker {
+        DeliveryChecker { run: Some(run), ..DeliveryChecker::for_any_run(start_offset) }
     }
 
     /// A checker for the measured messages of all runs.
-    pub fn of_any_run(starts_at: Option<u64>) -> Checker {
-        Checker {
+    pub fn for_any_run(start_offset: Option<u64>) -> DeliveryChecker {
+        DeliveryChecker {
             run: None,
-            starts_at,
+            start_offset,
             acknowledged: HashMap::new(),
             received: HashMap::new(),
             queues: HashMap::new(),
-            faults: Faults::default(),
+            faults: DeliveryFaults::default(),
             foreign: 0,
         }
     }
 
-    /// Notes that `sequence` of `stream` was acknowledged.
+    /// Records that `sequence` of `stream` was acknowledged.
     pub fn acknowledge(&mut self, stream: u32, sequence: u64) {
         let run = self.run.expect("a checker with acknowledgements is for one run");
         self.acknowledged.entry((run, stream)).or_default().set(sequence);
     }
 
-    /// Sets the first offset of a queue, before its first message comes.
-    pub fn starts_at(&mut self, broker: &str, queue: u32, offset: u64) {
-        self.watch(broker, queue).0.next = Some(offset);
+    /// Sets the first offset of a queue, before its first message arrives.
+    pub fn set_start_offset(&mut self, broker: &str, queue: u32, offset: u64) {
+        self.queue_order(broker, queue).0.next = Some(offset);
     }
 
-    /// Checks a message that came.
-    pub fn receive(&mut self, broker: &str, queue: u32, offset: u64, body: &[u8]) -> Arrival {
-        let arrival = match payload::read(body) {
+    /// Checks a received message.
+    pub fn receive(&mut self, broker: &str, queue: u32, offset: u64, body: &[u8]) -> ArrivalKind {
+        let arrival = match payload::read_stamp(body) {
             Ok(stamp) if self.run.is_none_or(|run| run == stamp.run) => {
                 if self.received.entry((stamp.run, stamp.stream)).or_default().set(stamp.sequence) {
-                    Arrival::Fresh(stamp)
+                    ArrivalKind::First(stamp)
                 } else {
-                    self.faults.note(
+                    self.faults.record(
                         |f| &mut f.duplicated,
                         1,
-                        || format!("{} was duplicated at {broker}/{queue}@{offset}", name(&stamp)),
+                        || {
+                            format!(
+                                "{} was duplicated at {broker}/{queue}@{offset}",
+                                describe_message(&stamp)
+                            )
+                        },
                     );
-                    Arrival::Again(stamp)
+                    ArrivalKind::Duplicate(stamp)
                 }
             }
-            Ok(_) | Err(Unreadable::Foreign) => {
+            Ok(_) | Err(StampError::Foreign) => {
                 self.foreign += 1;
-                Arrival::Foreign
+                ArrivalKind::Foreign
             }
-            Err(Unreadable::Corrupt) => {
-                self.faults.note(
+            Err(StampError::Corrupt) => {
+                self.faults.record(
                     |f| &mut f.corrupt,
                     1,
                     || format!("the body at {broker}/{queue}@{offset} fails its checksum"),
                 );
-                Arrival::Corrupt
+                ArrivalKind::Corrupt
             }
         };
         let mark = match arrival {
-            Arrival::Fresh(stamp) => Some(((stamp.run, stamp.stream), stamp.sequence)),
+            ArrivalKind::First(stamp) => Some(((stamp.run, stamp.stream), stamp.sequence)),
             _ => None,
         };
-        let (watch, faults) = self.watch(broker, queue);
-        watch.place(broker, queue, offset, mark, faults);
+        let (order, faults) = self.queue_order(broker, queue);
+        order.insert(broker, queue, offset, mark, faults);
         arrival
     }
 
-    /// Messages of the run that came. Each counts once.
+    /// Number of distinct messages of the run that were received.
     pub fn received(&self) -> u64 {
         self.received.values().map(|bits| bits.count).sum()
     }
@@ -133,11 +138,11 @@ impl Checker {
         self.acknowledged.values().map(|bits| bits.count).sum()
     }
 
-    /// Acknowledged messages that have not come yet.
+    /// Acknowledged messages that have not been received yet.
     pub fn outstanding(&self) -> u64 {
-        let empty = Bits::default();
-        let missing = |(stream, bits): (&StreamName, &Bits)| {
-            bits.beyond(self.received.get(stream).unwrap_or(&empty)).0
+        let empty = BitSet::default();
+        let missing = |(stream, bits): (&StreamId, &BitSet)| {
+            bits.difference(self.received.get(stream).unwrap_or(&empty)).0
         };
         self.acknowledged.iter().map(missing).sum()
     }
@@ -148,19 +153,19 @@ impl Checker {
     }
 
     /// The faults so far, without those that only show at the end.
-    pub fn so_far(&self) -> &Faults {
+    pub fn faults_so_far(&self) -> &DeliveryFaults {
         &self.faults
     }
 
-    /// Judges the run. Acknowledged messages that did not come are lost.
-    pub fn finish(mut self) -> Faults {
+    /// Returns the faults of the run. Acknowledged messages that were not received count as lost.
+    pub fn finish(mut self) -> DeliveryFaults {
         let acknowledged = std::mem::take(&mut self.acknowledged);
-        let empty = Bits::default();
+        let empty = BitSet::default();
         for (stream, bits) in &acknowledged {
-            let (count, first) = bits.beyond(self.received.get(stream).unwrap_or(&empty));
+            let (count, first) = bits.difference(self.received.get(stream).unwrap_or(&empty));
             let stream = stream.1;
             if let Some(sequence) = first {
-                self.faults.note(
+                self.faults.record(
                     |f| &mut f.lost,
                     count,
                     || {
@@ -176,45 +181,49 @@ impl Checker {
         self.faults
     }
 
-    /// Handles messages that still wait for an offset that never came.
+    /// Checks the messages that are still buffered behind a missing offset.
     fn finish_queues(&mut self) {
-        for (broker, watches) in &mut self.queues {
-            for (queue, watch) in watches.iter_mut().enumerate() {
-                while !watch.ahead.is_empty() {
-                    watch.skip_gap(broker, queue, &mut self.faults);
+        for (broker, orders) in &mut self.queues {
+            for (queue, order) in orders.iter_mut().enumerate() {
+                while !order.buffered.is_empty() {
+                    order.skip_gap(broker, queue, &mut self.faults);
                 }
             }
         }
     }
 
-    fn watch(&mut self, broker: &str, queue: u32) -> (&mut QueueWatch, &mut Faults) {
+    fn queue_order(
+        &mut self,
+        broker: &str,
+        queue: u32,
+    ) -> (&mut QueueOrderChecker, &mut DeliveryFaults) {
         if !self.queues.contains_key(broker) {
             self.queues.insert(broker.to_owned(), Vec::new());
         }
-        let watches = self.queues.get_mut(broker).expect("inserted above");
+        let orders = self.queues.get_mut(broker).expect("inserted above");
         let at = queue as usize;
-        if at >= watches.len() {
-            let starts_at = self.starts_at;
-            watches.resize_with(at + 1, || QueueWatch::starting_at(starts_at));
+        if at >= orders.len() {
+            let start_offset = self.start_offset;
+            orders.resize_with(at + 1, || QueueOrderChecker::starting_at(start_offset));
         }
-        (&mut watches[at], &mut self.faults)
+        (&mut orders[at], &mut self.faults)
     }
 }
 
-fn name(stamp: &Stamp) -> String {
+fn describe_message(stamp: &MessageStamp) -> String {
     format!("message {} of stream {}", stamp.sequence, stamp.stream)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::order::AHEAD_MAX;
+    use super::order::REORDER_BUFFER_MAX;
     use super::*;
-    use crate::payload::Template;
+    use crate::payload::BodyGenerator;
 
     /// Ten acknowledged messages of one stream, in one queue.
-    fn sent() -> (Checker, Vec<Vec<u8>>) {
-        let mut checker = Checker::new(9, Some(0));
-        let mut template = Template::new(9, 1, 64);
+    fn checker_with_acks() -> (DeliveryChecker, Vec<Vec<u8>>) {
+        let mut checker = DeliveryChecker::new(9, Some(0));
+        let mut template = BodyGenerator::new(9, 1, 64);
         let bodies = (0..10)
             .map(|_| {
                 let (sequence, body) = template.next(0);
@@ -226,10 +235,10 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_run_is_clean() {
-        let (mut checker, bodies) = sent();
+    fn a_complete_run_is_clean() {
+        let (mut checker, bodies) = checker_with_acks();
         for (offset, body) in bodies.iter().enumerate() {
-            assert!(matches!(checker.receive("b", 0, offset as u64, body), Arrival::Fresh(_)));
+            assert!(matches!(checker.receive("b", 0, offset as u64, body), ArrivalKind::First(_)));
         }
         assert_eq!((checker.received(), checker.acknowledged()), (10, 10));
         assert_eq!(checker.outstanding(), 0);
@@ -239,7 +248,7 @@ mod tests {
 
     #[test]
     fn arrivals_of_a_concurrent_listener_are_put_back_in_order() {
-        let (mut checker, bodies) = sent();
+        let (mut checker, bodies) = checker_with_acks();
         for offset in [3, 1, 0, 2, 7, 9, 8, 4, 6, 5] {
             checker.receive("b", 0, offset as u64, &bodies[offset]);
         }
@@ -249,9 +258,9 @@ mod tests {
 
     #[test]
     fn a_planted_loss_is_found() {
-        let (mut checker, bodies) = sent();
+        let (mut checker, bodies) = checker_with_acks();
         for (offset, body) in bodies.iter().enumerate().filter(|(offset, _)| *offset != 4) {
-            // The queue closes up behind it: the message was never stored.
+            // The offsets have no gap: the message was never stored.
             let offset = if offset > 4 { offset - 1 } else { offset };
             checker.receive("b", 0, offset as u64, body);
         }
@@ -263,7 +272,7 @@ mod tests {
 
     #[test]
     fn a_lost_tail_is_found() {
-        let (mut checker, bodies) = sent();
+        let (mut checker, bodies) = checker_with_acks();
         for (offset, body) in bodies.iter().enumerate().take(7) {
             checker.receive("b", 0, offset as u64, body);
         }
@@ -272,12 +281,12 @@ mod tests {
 
     #[test]
     fn planted_duplicates_are_found_at_the_same_offset_and_at_another() {
-        let (mut checker, bodies) = sent();
+        let (mut checker, bodies) = checker_with_acks();
         for (offset, body) in bodies.iter().enumerate() {
             checker.receive("b", 0, offset as u64, body);
         }
-        assert!(matches!(checker.receive("b", 0, 3, &bodies[3]), Arrival::Again(_)));
-        assert!(matches!(checker.receive("b", 0, 10, &bodies[5]), Arrival::Again(_)));
+        assert!(matches!(checker.receive("b", 0, 3, &bodies[3]), ArrivalKind::Duplicate(_)));
+        assert!(matches!(checker.receive("b", 0, 10, &bodies[5]), ArrivalKind::Duplicate(_)));
         let faults = checker.finish();
         assert_eq!((faults.duplicated, faults.total()), (2, 2), "{faults}");
         assert_eq!(faults.examples.len(), 1, "one example of a kind");
@@ -285,7 +294,7 @@ mod tests {
 
     #[test]
     fn planted_disorder_is_found() {
-        let (mut checker, mut bodies) = sent();
+        let (mut checker, mut bodies) = checker_with_acks();
         bodies.swap(4, 5);
         for (offset, body) in bodies.iter().enumerate() {
             checker.receive("b", 0, offset as u64, body);
@@ -296,7 +305,7 @@ mod tests {
 
     #[test]
     fn planted_corruption_is_found_and_counts_as_loss_too() {
-        let (mut checker, mut bodies) = sent();
+        let (mut checker, mut bodies) = checker_with_acks();
         bodies[6][50] ^= 1;
         for (offset, body) in bodies.iter().enumerate() {
             checker.receive("b", 0, offset as u64, body);
@@ -307,7 +316,7 @@ mod tests {
 
     #[test]
     fn a_planted_gap_is_found_at_the_start_and_in_the_middle() {
-        let (mut checker, bodies) = sent();
+        let (mut checker, bodies) = checker_with_acks();
         for (offset, body) in bodies.iter().enumerate() {
             let offset = if offset >= 5 { offset + 3 } else { offset + 1 };
             checker.receive("b", 0, offset as u64, body);
@@ -319,24 +328,24 @@ mod tests {
 
     #[test]
     fn a_known_start_is_no_gap_and_waiting_arrivals_are_bounded() {
-        let mut checker = Checker::new(9, None);
-        checker.starts_at("b", 2, 100);
-        let mut template = Template::new(9, 0, 64);
+        let mut checker = DeliveryChecker::new(9, None);
+        checker.set_start_offset("b", 2, 100);
+        let mut template = BodyGenerator::new(9, 0, 64);
         checker.receive("b", 2, 100, &template.next(0).1);
-        for offset in 0..=AHEAD_MAX as u64 {
+        for offset in 0..=REORDER_BUFFER_MAX as u64 {
             checker.receive("b", 3, 1_000 + offset, &template.next(0).1);
         }
-        assert!(checker.queues["b"][3].ahead.is_empty(), "the window moved on");
+        assert!(checker.queues["b"][3].buffered.is_empty(), "the window moved on");
         assert!(checker.finish().is_clean());
     }
 
     #[test]
     fn other_runs_are_foreign_and_queues_do_not_mix() {
-        let (mut checker, bodies) = sent();
-        assert_eq!(checker.receive("b", 0, 0, b"hello"), Arrival::Foreign);
+        let (mut checker, bodies) = checker_with_acks();
+        assert_eq!(checker.receive("b", 0, 0, b"hello"), ArrivalKind::Foreign);
         assert_eq!(
-            checker.receive("b", 0, 1, &Template::new(8, 1, 64).next(0).1),
-            Arrival::Foreign
+            checker.receive("b", 0, 1, &BodyGenerator::new(8, 1, 64).next(0).1),
+            ArrivalKind::Foreign
         );
         for (at, body) in bodies.iter().enumerate() {
             // Even ones in one queue, odd ones in a queue of the same number at another broker.

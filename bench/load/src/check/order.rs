@@ -1,91 +1,98 @@
-//! The messages of one queue, sorted by their offsets.
+//! Checks the order of one queue's messages, after sorting them by offset.
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::faults::Faults;
+use super::faults::DeliveryFaults;
 
-/// Messages of one queue that may wait for an earlier one. With more, the missing one is a gap. A
-/// client holds far fewer of one queue (1000).
-pub(super) const AHEAD_MAX: usize = 65_536;
+/// Max messages of one queue that are buffered behind a missing offset before it counts as a gap. A
+/// client holds far fewer per queue (1000).
+pub(super) const REORDER_BUFFER_MAX: usize = 65_536;
 
-/// A stream of a run: sequences count up within one.
-pub(super) type StreamName = (u64, u32);
+/// Run id and stream number. Sequence numbers increase within a stream.
+pub(super) type StreamId = (u64, u32);
 
 /// Stream and sequence of a message; `None` if its order does not matter.
-pub(super) type Mark = Option<(StreamName, u64)>;
+pub(super) type OrderKey = Option<(StreamId, u64)>;
 
-/// The messages of one queue.
+/// Detects offset gaps and reordering in one queue.
 #[derive(Debug, Default)]
-pub(super) struct QueueWatch {
-    /// All offsets below have come.
+pub(super) struct QueueOrderChecker {
+    /// The next expected offset. All lower ones have been checked.
     pub(super) next: Option<u64>,
-    /// Messages that wait for an earlier one.
-    pub(super) ahead: BTreeMap<u64, Mark>,
+    /// Messages that wait for a lower offset, by offset.
+    pub(super) buffered: BTreeMap<u64, OrderKey>,
     /// Highest sequence of each stream so far.
-    last: HashMap<StreamName, u64>,
+    highest_sequence: HashMap<StreamId, u64>,
 }
 
-impl QueueWatch {
-    /// For a queue whose first offset may be known.
-    pub(super) fn starting_at(offset: Option<u64>) -> QueueWatch {
-        QueueWatch { next: offset, ..QueueWatch::default() }
+impl QueueOrderChecker {
+    /// Creates a checker for a queue that starts at `offset`, if that is known.
+    pub(super) fn starting_at(offset: Option<u64>) -> QueueOrderChecker {
+        QueueOrderChecker { next: offset, ..QueueOrderChecker::default() }
     }
 
     /// Adds a message, and continues as far as offsets are contiguous.
-    pub(super) fn place(
+    pub(super) fn insert(
         &mut self,
         broker: &str,
         queue: u32,
         offset: u64,
-        mark: Mark,
-        faults: &mut Faults,
+        order_key: OrderKey,
+        faults: &mut DeliveryFaults,
     ) {
         match self.next {
             Some(next) if offset < next => return,
             Some(next) if offset == next => {
-                self.follow(broker, queue as usize, offset, mark, faults);
+                self.check_next(broker, queue as usize, offset, order_key, faults);
             }
             _ => {
-                self.ahead.entry(offset).or_insert(mark);
+                self.buffered.entry(offset).or_insert(order_key);
             }
         }
-        self.catch_up(broker, queue as usize, faults);
-        if self.ahead.len() > AHEAD_MAX {
+        self.drain_contiguous(broker, queue as usize, faults);
+        if self.buffered.len() > REORDER_BUFFER_MAX {
             self.skip_gap(broker, queue as usize, faults);
         }
     }
 
-    /// Continues with waiting messages until an offset is missing.
-    fn catch_up(&mut self, broker: &str, queue: usize, faults: &mut Faults) {
+    /// Checks buffered messages until an offset is missing.
+    fn drain_contiguous(&mut self, broker: &str, queue: usize, faults: &mut DeliveryFaults) {
         while let Some(next) = self.next {
-            let Some(mark) = self.ahead.remove(&next) else { break };
-            self.follow(broker, queue, next, mark, faults);
+            let Some(order_key) = self.buffered.remove(&next) else { break };
+            self.check_next(broker, queue, next, order_key, faults);
         }
     }
 
-    /// Gives up the offsets before the first waiting message.
-    pub(super) fn skip_gap(&mut self, broker: &str, queue: usize, faults: &mut Faults) {
-        let Some((&first, _)) = self.ahead.first_key_value() else { return };
+    /// Counts the offsets before the first buffered message as a gap, and continues after it.
+    pub(super) fn skip_gap(&mut self, broker: &str, queue: usize, faults: &mut DeliveryFaults) {
+        let Some((&first, _)) = self.buffered.first_key_value() else { return };
         let next = self.next.unwrap_or(first);
         if first > next {
-            faults.note(
+            faults.record(
                 |f| &mut f.offset_gaps,
                 first - next,
                 || format!("{broker}/{queue} has nothing at offset {next}"),
             );
         }
         self.next = Some(first);
-        self.catch_up(broker, queue, faults);
+        self.drain_contiguous(broker, queue, faults);
     }
 
-    fn follow(&mut self, broker: &str, queue: usize, offset: u64, mark: Mark, faults: &mut Faults) {
+    fn check_next(
+        &mut self,
+        broker: &str,
+        queue: usize,
+        offset: u64,
+        order_key: OrderKey,
+        faults: &mut DeliveryFaults,
+    ) {
         self.next = Some(offset + 1);
-        let Some((stream, sequence)) = mark else { return };
-        let last = self.last.entry(stream).or_insert(sequence);
+        let Some((stream, sequence)) = order_key else { return };
+        let last = self.highest_sequence.entry(stream).or_insert(sequence);
         let stream = stream.1;
         if sequence < *last {
             let last = *last;
-            faults.note(
+            faults.record(
                 |f| &mut f.out_of_order,
                 1,
                 || {

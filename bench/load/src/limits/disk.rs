@@ -1,9 +1,9 @@
 //! The raw disk, through the same path as the broker's log: O_DIRECT and io_uring by glommio.
 //!
 //! All blocks of a probe file are written before it is measured: extending a file costs a journal
-//! commit for each write, which is not part of the figure. glommio also judges a device by the
-//! first file that is opened on it, and misjudges an empty one. Files are removed with their probe,
-//! also after errors.
+//! commit for each write, which is not part of the measurement. glommio also classifies a device by
+//! the first file that is opened on it, and gets it wrong with an empty one. Files are removed with
+//! their probe, also after errors.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -15,10 +15,10 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use glommio::io::{DmaFile, OpenOptions};
 use glommio::{LocalExecutorBuilder, Placement};
 
-use super::figures::Throughput;
-use super::loopback::{nanoseconds, sink};
-use super::slices::{Orders, Slices};
-use crate::record::Latencies;
+use super::loopback::{connect_sink, nanoseconds};
+use super::probe_thread::{ProbeThread, SliceRequests};
+use super::results::Throughput;
+use crate::record::LatencyHistogram;
 
 const DURABLE_WRITE_BYTES: usize = 4 << 10;
 const DURABLE_FILE_BYTES: u64 = 64 << 20;
@@ -55,23 +55,23 @@ impl ProbeFile {
 
 impl Drop for ProbeFile {
     fn drop(&mut self) {
-        // Nothing can be done about a failure here; the file's name tells its owner.
+        // Nothing can be done about a failure here; the file's name identifies its owner.
         let _ = fs::remove_file(&self.path);
     }
 }
 
 /// 4 KiB durable writes over written blocks, one at a time, on a thread of their own.
 #[derive(Debug)]
-pub struct DurableWrites(Slices<Latencies>);
+pub struct DurableWriteProbe(ProbeThread<LatencyHistogram>);
 
-impl DurableWrites {
-    /// Makes the file and opens it.
-    pub fn start(directory: &Path) -> anyhow::Result<DurableWrites> {
+impl DurableWriteProbe {
+    /// Creates and opens the probe file.
+    pub fn start(directory: &Path) -> anyhow::Result<DurableWriteProbe> {
         let probe = ProbeFile::create(directory, "durable", DURABLE_FILE_BYTES)?;
-        let writes = measure_file(probe, libc::O_DSYNC, async |file, orders| {
-            durable_writes(file, orders).await
+        let writes = measure_file(probe, libc::O_DSYNC, async |file, requests| {
+            durable_writes(file, requests).await
         })?;
-        Ok(DurableWrites(writes))
+        Ok(DurableWriteProbe(writes))
     }
 
     /// Writes for `duration`.
@@ -80,7 +80,7 @@ impl DurableWrites {
     }
 
     /// Removes the file and returns all samples.
-    pub fn finish(self) -> anyhow::Result<Latencies> {
+    pub fn finish(self) -> anyhow::Result<LatencyHistogram> {
         self.0.finish()
     }
 }
@@ -88,11 +88,14 @@ impl DurableWrites {
 const DISK_UNUSABLE: &str = "the raw disk cannot be measured: io_uring or O_DIRECT is refused here (a \
     container's seccomp profile, kernel.io_uring_disabled, or tmpfs); give another --dir or allow it";
 
-async fn durable_writes(file: &DmaFile, orders: &Orders) -> anyhow::Result<Latencies> {
-    let mut latencies = Latencies::default();
+async fn durable_writes(
+    file: &DmaFile,
+    requests: &SliceRequests,
+) -> anyhow::Result<LatencyHistogram> {
+    let mut latencies = LatencyHistogram::default();
     let mut position = 0;
     // The executor has nothing else to do, so it may block here between slices.
-    while let Some(duration) = orders.next() {
+    while let Some(duration) = requests.next() {
         let mut sent = Instant::now();
         let end = sent + duration;
         while sent < end {
@@ -106,29 +109,29 @@ async fn durable_writes(file: &DmaFile, orders: &Orders) -> anyhow::Result<Laten
             sent = done;
             position = (position + DURABLE_WRITE_BYTES as u64) % DURABLE_FILE_BYTES;
         }
-        orders.done();
+        requests.done();
     }
     Ok(latencies)
 }
 
 /// 1 MiB writes over written blocks, four in flight, on a thread of their own.
 #[derive(Debug)]
-pub(super) struct SequentialWrites(Slices<Throughput>);
+pub(super) struct SequentialWriteProbe(ProbeThread<Throughput>);
 
-impl SequentialWrites {
-    /// Makes the file and opens it.
-    pub(super) fn start(directory: &Path) -> anyhow::Result<SequentialWrites> {
+impl SequentialWriteProbe {
+    /// Creates and opens the probe file.
+    pub(super) fn start(directory: &Path) -> anyhow::Result<SequentialWriteProbe> {
         let probe = ProbeFile::create(directory, "sequential", SEQUENTIAL_FILE_BYTES)?;
-        let writes = measure_file(probe, 0, async |file, orders| {
+        let writes = measure_file(probe, 0, async |file, requests| {
             let mut throughput = Throughput::default();
             // The executor has nothing else to do, so it may block here between slices.
-            while let Some(duration) = orders.next() {
+            while let Some(duration) = requests.next() {
                 sequential_writes(file, duration, &mut throughput).await?;
-                orders.done();
+                requests.done();
             }
             Ok(throughput)
         })?;
-        Ok(SequentialWrites(writes))
+        Ok(SequentialWriteProbe(writes))
     }
 
     /// Writes for `duration`.
@@ -136,7 +139,7 @@ impl SequentialWrites {
         self.0.measure(duration)
     }
 
-    /// Removes the file and returns what was written.
+    /// Removes the file and returns the throughput.
     pub(super) fn finish(self) -> anyhow::Result<Throughput> {
         self.0.finish()
     }
@@ -148,7 +151,8 @@ async fn sequential_writes(
     throughput: &mut Throughput,
 ) -> anyhow::Result<()> {
     let mut in_flight = FuturesUnordered::new();
-    let (mut position, mut written) = (0, 0u64);
+    let mut position = 0;
+    let mut written = 0u64;
     let start = Instant::now();
     loop {
         // At least one write: on a busy machine a short slice may be over before it begins.
@@ -166,26 +170,28 @@ async fn sequential_writes(
     Ok(())
 }
 
-/// A cold file that the kernel sends to a socket: the most that catching up from disk can reach.
+/// Measures `sendfile` from an uncached file to a socket: the upper bound for catch-up reads from
+/// disk.
 #[derive(Debug)]
-pub(super) struct ColdTransfers {
+pub(super) struct SendfileProbe {
     probe: ProbeFile,
     throughput: Throughput,
 }
 
-impl ColdTransfers {
-    /// Makes the file.
-    pub(super) fn start(directory: &Path) -> anyhow::Result<ColdTransfers> {
+impl SendfileProbe {
+    /// Creates the probe file.
+    pub(super) fn start(directory: &Path) -> anyhow::Result<SendfileProbe> {
         let probe = ProbeFile::create(directory, "transfer", TRANSFER_FILE_BYTES)?;
-        Ok(ColdTransfers { probe, throughput: Throughput::default() })
+        Ok(SendfileProbe { probe, throughput: Throughput::default() })
     }
 
-    /// Sends the file again and again for `duration`.
+    /// Sends the file repeatedly for `duration`.
     pub(super) fn measure(&mut self, duration: Duration) -> anyhow::Result<()> {
-        let (near, sink) = sink().context("starting a sink")?;
+        let (near, sink) = connect_sink().context("starting a sink")?;
         let file = File::open(&self.probe.path).context("opening the probe file")?;
         let until = Instant::now() + duration;
-        let (mut sent, mut elapsed) = (0, Duration::ZERO);
+        let mut sent = 0;
+        let mut elapsed = Duration::ZERO;
         // At least one call: on a busy machine a short slice may be over before it begins.
         while sent == 0 || Instant::now() < until {
             rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)
@@ -208,7 +214,7 @@ impl ColdTransfers {
         Ok(())
     }
 
-    /// Removes the file and returns what was sent.
+    /// Removes the file and returns the throughput.
     pub(super) fn finish(self) -> Throughput {
         self.throughput
     }
@@ -229,15 +235,15 @@ async fn open(path: &Path, flags: i32) -> anyhow::Result<DmaFile> {
 fn measure_file<T: Send + 'static>(
     probe: ProbeFile,
     flags: i32,
-    work: impl AsyncFnOnce(&DmaFile, &Orders) -> anyhow::Result<T> + Send + 'static,
-) -> anyhow::Result<Slices<T>> {
-    let slices = Slices::start("raw-disk", DISK_UNUSABLE, move |orders| {
+    work: impl AsyncFnOnce(&DmaFile, &SliceRequests) -> anyhow::Result<T> + Send + 'static,
+) -> anyhow::Result<ProbeThread<T>> {
+    let slices = ProbeThread::start("raw-disk", DISK_UNUSABLE, move |requests| {
         let executor = LocalExecutorBuilder::new(Placement::Unbound)
             .make()
             .map_err(|error| anyhow!("{DISK_UNUSABLE} ({error})"))?;
         executor.run(async move {
             let file = open(&probe.path, flags).await?;
-            let result = work(&file, &orders).await;
+            let result = work(&file, &requests).await;
             file.close().await.map_err(|error| anyhow!("closing the probe file: {error}"))?;
             drop(probe);
             result
@@ -254,23 +260,23 @@ mod tests {
     fn durable_writes_are_measured_in_slices_and_leave_nothing() {
         // The build directory is on a real disk; /tmp need not be.
         let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
-        let mut probe = DurableWrites::start(directory.path()).unwrap();
+        let mut probe = DurableWriteProbe::start(directory.path()).unwrap();
         probe.measure(Duration::from_millis(20)).unwrap();
         probe.measure(Duration::from_millis(20)).unwrap();
         let latencies = probe.finish().unwrap();
         assert!(latencies.count() >= 2, "one in each slice, however busy the machine");
-        assert!(latencies.at_ns(50.0) > 1_000);
+        assert!(latencies.percentile_ns(50.0) > 1_000);
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
     }
 
     #[test]
     fn sequential_writes_and_transfers_give_rates() {
         let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
-        let mut writes = SequentialWrites::start(directory.path()).unwrap();
+        let mut writes = SequentialWriteProbe::start(directory.path()).unwrap();
         writes.measure(Duration::from_millis(20)).unwrap();
         writes.measure(Duration::from_millis(20)).unwrap();
         assert!(writes.finish().unwrap().bytes_per_second() > 1e6);
-        let mut transfers = ColdTransfers::start(directory.path()).unwrap();
+        let mut transfers = SendfileProbe::start(directory.path()).unwrap();
         transfers.measure(Duration::from_millis(20)).unwrap();
         assert!(transfers.finish().bytes_per_second() > 1e6);
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
@@ -279,7 +285,7 @@ mod tests {
     #[test]
     fn a_directory_that_cannot_be_written_is_named() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let error = DurableWrites::start(file.path()).unwrap_err();
+        let error = DurableWriteProbe::start(file.path()).unwrap_err();
         assert!(format!("{error:#}").contains(&file.path().display().to_string()), "{error:#}");
     }
 }

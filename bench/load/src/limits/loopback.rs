@@ -11,57 +11,57 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
 
-use super::figures::Throughput;
-use super::slices::{Orders, Slices};
-use crate::record::Latencies;
+use super::probe_thread::{ProbeThread, SliceRequests};
+use super::results::Throughput;
+use crate::record::LatencyHistogram;
 
-/// About the size of a small produce request and its answer.
+/// About the size of a small produce request and its response.
 const ECHO_BYTES: usize = 256;
-/// One read or write of a stream takes at most this much.
+/// Max bytes of one read or write of a stream.
 pub const CHUNK_BYTES: usize = 256 << 10;
 
-const UNUSABLE: &str = "the loopback cannot be measured";
+const LOOPBACK_UNUSABLE: &str = "the loopback cannot be measured";
 
-/// The CPUs of the two ends.
+/// How the two ends of a connection are pinned to CPUs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ends {
-    /// One each, as for a client and a broker.
+pub enum CpuPlacement {
+    /// Each end has its own CPU, like a client and a broker.
     OnTwoCpus,
-    /// One for both.
+    /// Both ends share one CPU.
     OnOneCpu,
 }
 
-/// A connection to a thread that sends back what it gets.
+/// Measures round trips to an echo thread.
 #[derive(Debug)]
-pub struct RoundTrips {
-    asking: Slices<Latencies>,
+pub struct RoundTripProbe {
+    client: ProbeThread<LatencyHistogram>,
     echo: JoinHandle<io::Result<()>>,
 }
 
-impl RoundTrips {
+impl RoundTripProbe {
     /// Connects two threads.
-    pub fn start(ends: Ends) -> anyhow::Result<RoundTrips> {
-        let (near, far) = pair()?;
-        let (near_cpu, far_cpu) = cpus(ends);
-        let echo = thread("loopback-echo", move || {
+    pub fn start(placement: CpuPlacement) -> anyhow::Result<RoundTripProbe> {
+        let (near, far) = socket_pair()?;
+        let (near_cpu, far_cpu) = cpus(placement);
+        let echo = spawn_named("loopback-echo", move || {
             hold_on(far_cpu);
             echo(far)
         })?;
-        let asking = Slices::start("loopback-ask", UNUSABLE, move |orders| {
+        let client = ProbeThread::start("loopback-ask", LOOPBACK_UNUSABLE, move |requests| {
             hold_on(near_cpu);
-            ask(near, &orders).context("asking over the loopback")
+            measure_round_trips(near, &requests).context("asking over the loopback")
         })?;
-        Ok(RoundTrips { asking, echo })
+        Ok(RoundTripProbe { client, echo })
     }
 
-    /// One round trip after the other for `duration`.
+    /// Measures consecutive round trips for `duration`.
     pub fn measure(&mut self, duration: Duration) -> anyhow::Result<()> {
-        self.asking.measure(duration)
+        self.client.measure(duration)
     }
 
-    /// Ends the threads and returns all samples.
-    pub fn finish(self) -> anyhow::Result<Latencies> {
-        let latencies = self.asking.finish();
+    /// Stops the threads and returns all samples.
+    pub fn finish(self) -> anyhow::Result<LatencyHistogram> {
+        let latencies = self.client.finish();
         let ended = self.echo.join().map_err(|_| anyhow!("the loopback echo panicked"))?;
         ended.context("echoing over the loopback")?;
         latencies
@@ -79,10 +79,13 @@ fn echo(mut stream: TcpStream) -> io::Result<()> {
     }
 }
 
-fn ask(mut stream: TcpStream, orders: &Orders) -> io::Result<Latencies> {
-    let mut latencies = Latencies::default();
+fn measure_round_trips(
+    mut stream: TcpStream,
+    requests: &SliceRequests,
+) -> io::Result<LatencyHistogram> {
+    let mut latencies = LatencyHistogram::default();
     let mut bytes = [7; ECHO_BYTES];
-    while let Some(duration) = orders.next() {
+    while let Some(duration) = requests.next() {
         let mut sent = Instant::now();
         let end = sent + duration;
         while sent < end {
@@ -92,12 +95,12 @@ fn ask(mut stream: TcpStream, orders: &Orders) -> io::Result<Latencies> {
             latencies.add(nanoseconds(done - sent), 1);
             sent = done;
         }
-        orders.done();
+        requests.done();
     }
     Ok(latencies)
 }
 
-fn thread<T: Send + 'static>(
+fn spawn_named<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<JoinHandle<T>> {
@@ -106,18 +109,18 @@ fn thread<T: Send + 'static>(
 
 /// The CPUs for the two ends. A machine with one CPU has both on that.
 #[cfg(target_os = "linux")]
-fn cpus(ends: Ends) -> (Option<usize>, Option<usize>) {
+fn cpus(placement: CpuPlacement) -> (Option<usize>, Option<usize>) {
     let Ok(allowed) = rustix::thread::sched_getaffinity(None) else { return (None, None) };
     let mut usable = (0..rustix::thread::CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu));
     let first = usable.next();
-    match ends {
-        Ends::OnOneCpu => (first, first),
-        Ends::OnTwoCpus => (first, usable.next().or(first)),
+    match placement {
+        CpuPlacement::OnOneCpu => (first, first),
+        CpuPlacement::OnTwoCpus => (first, usable.next().or(first)),
     }
 }
 
 #[cfg(not(target_os = "linux"))]
-fn cpus(_: Ends) -> (Option<usize>, Option<usize>) {
+fn cpus(_: CpuPlacement) -> (Option<usize>, Option<usize>) {
     (None, None)
 }
 
@@ -126,7 +129,7 @@ fn hold_on(cpu: Option<usize>) {
     if let Some(cpu) = cpu {
         let mut only = rustix::thread::CpuSet::new();
         only.set(cpu);
-        // If it is refused, the scheduler decides.
+        // If pinning fails, the scheduler chooses the CPU.
         let _ = rustix::thread::sched_setaffinity(None, &only);
     }
 }
@@ -135,8 +138,8 @@ fn hold_on(cpu: Option<usize>) {
 fn hold_on(_: Option<usize>) {}
 
 /// One stream at full speed for `duration`.
-pub(super) fn one_stream(duration: Duration) -> io::Result<Throughput> {
-    let (mut stream, sink) = sink()?;
+pub(super) fn measure_stream(duration: Duration) -> io::Result<Throughput> {
+    let (mut stream, sink) = connect_sink()?;
     let chunk = vec![7; CHUNK_BYTES];
     let start = Instant::now();
     loop {
@@ -154,14 +157,15 @@ pub(super) fn one_stream(duration: Duration) -> io::Result<Throughput> {
 }
 
 /// A connection to a thread that reads it to its end and returns the number of bytes.
-pub fn sink() -> io::Result<(TcpStream, JoinHandle<io::Result<u64>>)> {
-    let (near, far) = pair()?;
-    Ok((near, thread("loopback-sink", || read_to_end(far))?))
+pub fn connect_sink() -> io::Result<(TcpStream, JoinHandle<io::Result<u64>>)> {
+    let (near, far) = socket_pair()?;
+    Ok((near, spawn_named("loopback-sink", || read_to_end(far))?))
 }
 
 /// Reads a connection to its end. Returns the number of bytes.
 pub fn read_to_end(mut stream: TcpStream) -> io::Result<u64> {
-    let (mut chunk, mut bytes) = (vec![0; CHUNK_BYTES], 0);
+    let mut chunk = vec![0; CHUNK_BYTES];
+    let mut bytes = 0;
     loop {
         match stream.read(&mut chunk)? {
             0 => return Ok(bytes),
@@ -171,7 +175,7 @@ pub fn read_to_end(mut stream: TcpStream) -> io::Result<u64> {
 }
 
 /// Both ends of a connection over the loopback.
-pub fn pair() -> io::Result<(TcpStream, TcpStream)> {
+pub fn socket_pair() -> io::Result<(TcpStream, TcpStream)> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let near = TcpStream::connect(listener.local_addr()?)?;
     let (far, _) = listener.accept()?;
@@ -189,17 +193,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn round_trips_and_stream_give_figures() {
-        for ends in [Ends::OnOneCpu, Ends::OnTwoCpus] {
-            let mut probe = RoundTrips::start(ends).unwrap();
+    fn round_trips_and_stream_give_results() {
+        for placement in [CpuPlacement::OnOneCpu, CpuPlacement::OnTwoCpus] {
+            let mut probe = RoundTripProbe::start(placement).unwrap();
             probe.measure(Duration::from_millis(10)).unwrap();
             probe.measure(Duration::from_millis(10)).unwrap();
             let latencies = probe.finish().unwrap();
             // At least one in each slice; more depend on the machine.
-            assert!(latencies.count() >= 2, "{ends:?}");
-            assert!(latencies.at_ns(50.0) > 0, "{ends:?}");
+            assert!(latencies.count() >= 2, "{placement:?}");
+            assert!(latencies.percentile_ns(50.0) > 0, "{placement:?}");
         }
-        let stream = one_stream(Duration::from_millis(20)).unwrap();
+        let stream = measure_stream(Duration::from_millis(20)).unwrap();
         assert!(stream.bytes_per_second() > 0.0);
     }
 }

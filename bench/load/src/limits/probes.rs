@@ -1,70 +1,71 @@
-//! Everything that is measured of disk and loopback, slice by slice.
+//! Runs all probes of disk and loopback, in time slices.
 
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context as _;
 
-use super::disk::{ColdTransfers, DurableWrites, SequentialWrites};
-use super::figures::{Limits, Throughput};
-use super::loopback::{Ends, RoundTrips, one_stream};
+use super::disk::{DurableWriteProbe, SendfileProbe, SequentialWriteProbe};
+use super::loopback::{CpuPlacement, RoundTripProbe, measure_stream};
+use super::results::{HardwareLimits, Throughput};
 use super::samples::RawSamples;
 
-/// Measures each figure for this long. The disk is the one of `directory`.
-pub fn measure(directory: &Path, each: Duration) -> anyhow::Result<Limits> {
-    let mut probes = Probes::start(directory)?;
-    // In turns, so that a slow second of the disk does not fall on one figure alone.
+/// Runs every probe for the duration `each`, on the disk that holds `directory`.
+pub fn measure(directory: &Path, each: Duration) -> anyhow::Result<HardwareLimits> {
+    let mut probes = HardwareProbes::start(directory)?;
+    // Interleaved, so that a slow second of the disk does not affect only one probe.
     const ROUNDS: u32 = 4;
     for _ in 0..ROUNDS {
-        probes.round([each / ROUNDS; FIGURES])?;
+        probes.run_round([each / ROUNDS; PROBE_COUNT])?;
     }
     Ok(probes.finish()?.limits())
 }
 
-/// Figures that are measured.
-const FIGURES: usize = 6;
+const PROBE_COUNT: usize = 6;
 
-/// The share of a slice for each figure, in percent. The one whose tail matters gets most.
-const SLICE_PERCENT: [u32; FIGURES] = [40, 15, 15, 10, 10, 10];
+/// Each probe's share of a time slice, in percent. Durable writes get the most, because their tail
+/// latency matters.
+const SLICE_PERCENT: [u32; PROBE_COUNT] = [40, 15, 15, 10, 10, 10];
 
-/// Raw disk and loopback, ready to be measured slice by slice beside a load.
+/// The probes of raw disk and loopback, which run in time slices interleaved with a load.
 #[derive(Debug)]
-pub struct Probes {
-    durable_write: DurableWrites,
-    on_two_cpus: RoundTrips,
-    on_one_cpu: RoundTrips,
-    sequential_write: SequentialWrites,
+pub struct HardwareProbes {
+    durable_write: DurableWriteProbe,
+    on_two_cpus: RoundTripProbe,
+    on_one_cpu: RoundTripProbe,
+    sequential_write: SequentialWriteProbe,
     stream: Throughput,
-    /// `None` after `sendfile` was refused.
-    transfers: Option<ColdTransfers>,
+    /// `None` after `sendfile` has failed.
+    transfers: Option<SendfileProbe>,
 }
 
-impl Probes {
+impl HardwareProbes {
     /// Creates the files and the connections.
-    pub fn start(directory: &Path) -> anyhow::Result<Probes> {
-        let loopback = |ends| RoundTrips::start(ends).context("starting the loopback probe");
-        Ok(Probes {
-            durable_write: DurableWrites::start(directory)?,
-            on_two_cpus: loopback(Ends::OnTwoCpus)?,
-            on_one_cpu: loopback(Ends::OnOneCpu)?,
-            sequential_write: SequentialWrites::start(directory)?,
+    pub fn start(directory: &Path) -> anyhow::Result<HardwareProbes> {
+        let loopback = |ends| RoundTripProbe::start(ends).context("starting the loopback probe");
+        Ok(HardwareProbes {
+            durable_write: DurableWriteProbe::start(directory)?,
+            on_two_cpus: loopback(CpuPlacement::OnTwoCpus)?,
+            on_one_cpu: loopback(CpuPlacement::OnOneCpu)?,
+            sequential_write: SequentialWriteProbe::start(directory)?,
             stream: Throughput::default(),
-            transfers: Some(ColdTransfers::start(directory)?),
+            transfers: Some(SendfileProbe::start(directory)?),
         })
     }
 
-    /// One slice of all figures.
-    pub fn slice(&mut self, duration: Duration) -> anyhow::Result<()> {
-        self.round(SLICE_PERCENT.map(|percent| duration * percent / 100))
+    /// Runs all probes, for `duration` in total.
+    pub fn measure_slice(&mut self, duration: Duration) -> anyhow::Result<()> {
+        self.run_round(SLICE_PERCENT.map(|percent| duration * percent / 100))
     }
 
-    fn round(&mut self, each: [Duration; FIGURES]) -> anyhow::Result<()> {
+    fn run_round(&mut self, each: [Duration; PROBE_COUNT]) -> anyhow::Result<()> {
         let [durable, two_cpus, one_cpu, sequential, stream, transfer] = each;
         self.durable_write.measure(durable)?;
         self.on_two_cpus.measure(two_cpus)?;
         self.on_one_cpu.measure(one_cpu)?;
         self.sequential_write.measure(sequential)?;
-        self.stream.merge(one_stream(stream).context("measuring one stream over the loopback")?);
+        self.stream
+            .merge(measure_stream(stream).context("measuring one stream over the loopback")?);
         if let Some(transfers) = &mut self.transfers
             && transfers.measure(transfer).is_err()
         {
@@ -81,7 +82,7 @@ impl Probes {
             on_one_cpu: self.on_one_cpu.finish()?,
             sequential_write: self.sequential_write.finish()?,
             stream: self.stream,
-            transfers: self.transfers.map(ColdTransfers::finish),
+            transfers: self.transfers.map(SendfileProbe::finish),
         })
     }
 }

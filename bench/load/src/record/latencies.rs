@@ -3,11 +3,11 @@
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
-use super::cells::Cells;
+use super::sparse_histogram::SparseHistogram;
 
 /// The longest latency, 2 min. Longer ones count as this.
 const LATENCY_NS_MAX: u64 = 120_000_000_000;
-/// Digits kept: an error of 0.1 %.
+/// Significant digits: an error of 0.1 %.
 const DIGITS: u8 = 3;
 
 /// The percentiles of every table, and their names.
@@ -22,42 +22,42 @@ pub const PERCENTILES: [(f64, &str); 6] = [
 
 /// A histogram of latencies in nanoseconds.
 #[derive(Debug, Clone)]
-pub struct Latencies {
+pub struct LatencyHistogram {
     histogram: Histogram<u64>,
 }
 
-impl Default for Latencies {
+impl Default for LatencyHistogram {
     fn default() -> Self {
         let histogram = Histogram::new_with_bounds(1, LATENCY_NS_MAX, DIGITS)
             .expect("constant bounds that HdrHistogram takes");
-        Latencies { histogram }
+        LatencyHistogram { histogram }
     }
 }
 
-impl Latencies {
+impl LatencyHistogram {
     /// Adds `count` samples of one value.
     pub fn add(&mut self, latency_ns: u64, count: u64) {
         self.histogram.saturating_record_n(latency_ns.max(1), count);
     }
 
     /// Adds all samples of another histogram.
-    pub fn merge(&mut self, other: &Latencies) {
+    pub fn merge(&mut self, other: &LatencyHistogram) {
         self.histogram.add(&other.histogram).expect("equal bounds always add");
     }
 
-    /// Adds the samples of cells.
-    pub fn add_cells(&mut self, cells: &Cells) {
+    /// Adds the samples of a sparse histogram.
+    pub fn add_sparse(&mut self, cells: &SparseHistogram) {
         for (value, count) in cells.pairs() {
             self.add(*value, *count);
         }
     }
 
     /// The non-empty cells.
-    pub fn cells(&self) -> Cells {
+    pub fn to_sparse(&self) -> SparseHistogram {
         let cell = |at: hdrhistogram::iterators::IterationValue<u64>| {
             (at.value_iterated_to(), at.count_at_value())
         };
-        Cells::new(self.histogram.iter_recorded().map(cell).collect())
+        SparseHistogram::new(self.histogram.iter_recorded().map(cell).collect())
     }
 
     /// The histogram itself, to write it to a file.
@@ -72,7 +72,7 @@ impl Latencies {
         }
     }
 
-    /// Forgets every sample.
+    /// Removes every sample.
     pub fn clear(&mut self) {
         self.histogram.reset();
     }
@@ -83,19 +83,20 @@ impl Latencies {
     }
 
     /// The value at `percentile`, in ns; 0 without samples.
-    pub fn at_ns(&self, percentile: f64) -> u64 {
+    pub fn percentile_ns(&self, percentile: f64) -> u64 {
         if percentile >= 100.0 {
             return self.histogram.max();
         }
         self.histogram.value_at_percentile(percentile)
     }
 
-    /// The figures for `run.json`.
-    pub fn figures(&self) -> LatencyFigures {
-        let us = |percentile: f64| self.at_ns(percentile) as f64 / 1_000.0;
-        LatencyFigures {
+    /// The mean and percentiles for `run.json`.
+    pub fn summary(&self) -> LatencySummary {
+        let us = |percentile: f64| self.percentile_ns(percentile) as f64 / 1_000.0;
+        LatencySummary {
             samples: self.count(),
-            // More digits of a mean say nothing, and readers of JSON may round them differently.
+            // More digits of a mean are meaningless, and readers of JSON may round them
+            // differently.
             mean_us: self.histogram.mean().round() / 1_000.0,
             p50_us: us(50.0),
             p90_us: us(90.0),
@@ -110,7 +111,7 @@ impl Latencies {
 /// Percentiles in microseconds.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the names are the keys of run.json and say it")]
-pub struct LatencyFigures {
+pub struct LatencySummary {
     pub samples: u64,
     pub mean_us: f64,
     pub p50_us: f64,
@@ -121,10 +122,10 @@ pub struct LatencyFigures {
     pub max_us: f64,
 }
 
-impl FromIterator<Cells> for Latencies {
-    fn from_iter<I: IntoIterator<Item = Cells>>(all: I) -> Latencies {
-        let mut merged = Latencies::default();
-        all.into_iter().for_each(|cells| merged.add_cells(&cells));
+impl FromIterator<SparseHistogram> for LatencyHistogram {
+    fn from_iter<I: IntoIterator<Item = SparseHistogram>>(all: I) -> LatencyHistogram {
+        let mut merged = LatencyHistogram::default();
+        all.into_iter().for_each(|cells| merged.add_sparse(&cells));
         merged
     }
 }
@@ -139,41 +140,41 @@ mod tests {
 
     #[test]
     fn percentiles_of_a_known_distribution() {
-        let mut latencies = Latencies::default();
+        let mut latencies = LatencyHistogram::default();
         for value in 1..=10_000u64 {
             latencies.add(value * 1_000, 1);
         }
-        let figures = latencies.figures();
-        assert_eq!(figures.samples, 10_000);
-        assert!(near(figures.p50_us, 5_000.0), "{figures:?}");
-        assert!(near(figures.p99_us, 9_900.0), "{figures:?}");
-        assert!(near(figures.p99_9_us, 9_990.0), "{figures:?}");
-        assert!(near(figures.p99_99_us, 9_999.0), "{figures:?}");
-        assert!(near(figures.max_us, 10_000.0), "{figures:?}");
+        let summary = latencies.summary();
+        assert_eq!(summary.samples, 10_000);
+        assert!(near(summary.p50_us, 5_000.0), "{summary:?}");
+        assert!(near(summary.p99_us, 9_900.0), "{summary:?}");
+        assert!(near(summary.p99_9_us, 9_990.0), "{summary:?}");
+        assert!(near(summary.p99_99_us, 9_999.0), "{summary:?}");
+        assert!(near(summary.max_us, 10_000.0), "{summary:?}");
     }
 
     #[test]
     fn merging_equals_recording_in_one() {
         let (mut one, mut a, mut b) = Default::default();
         for value in 1..1_000u64 {
-            let half: &mut Latencies = if value % 3 == 0 { &mut a } else { &mut b };
+            let half: &mut LatencyHistogram = if value % 3 == 0 { &mut a } else { &mut b };
             half.add(value * value, 1);
-            Latencies::add(&mut one, value * value, 1);
+            LatencyHistogram::add(&mut one, value * value, 1);
         }
         a.merge(&b);
-        assert_eq!(a.figures(), one.figures());
+        assert_eq!(a.summary(), one.summary());
     }
 
     #[test]
     fn a_latency_beyond_the_range_counts_as_the_longest() {
-        let mut latencies = Latencies::default();
+        let mut latencies = LatencyHistogram::default();
         latencies.add(10 * LATENCY_NS_MAX, 1);
         assert_eq!(latencies.count(), 1);
-        assert!(latencies.at_ns(100.0) >= LATENCY_NS_MAX);
+        assert!(latencies.percentile_ns(100.0) >= LATENCY_NS_MAX);
     }
 
-    fn spread(seed: u64, samples: u64) -> Latencies {
-        let mut latencies = Latencies::default();
+    fn random_latencies(seed: u64, samples: u64) -> LatencyHistogram {
+        let mut latencies = LatencyHistogram::default();
         let mut state = seed;
         for _ in 0..samples {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -183,28 +184,28 @@ mod tests {
     }
 
     #[test]
-    fn cells_lose_nothing() {
-        let latencies = spread(7, 20_000);
-        let cells = latencies.cells();
+    fn the_sparse_form_is_lossless() {
+        let latencies = random_latencies(7, 20_000);
+        let cells = latencies.to_sparse();
         assert_eq!(cells.count(), 20_000);
-        let back: Latencies = [cells.clone()].into_iter().collect();
-        assert_eq!(back.cells(), cells);
-        assert_eq!(back.figures(), latencies.figures());
+        let back: LatencyHistogram = [cells.clone()].into_iter().collect();
+        assert_eq!(back.to_sparse(), cells);
+        assert_eq!(back.summary(), latencies.summary());
     }
 
     #[test]
     fn percentiles_of_cells_are_those_of_the_histogram() {
         for samples in [1, 2, 10, 999, 1_000, 12_345] {
-            let latencies = spread(samples, samples);
-            let cells = latencies.cells();
+            let latencies = random_latencies(samples, samples);
+            let cells = latencies.to_sparse();
             for percentile in [10.0, 50.0, 90.0, 99.0, 99.9, 99.99, 100.0] {
                 assert_eq!(
-                    cells.at_ns(percentile),
-                    latencies.at_ns(percentile),
+                    cells.percentile_ns(percentile),
+                    latencies.percentile_ns(percentile),
                     "{percentile} of {samples}"
                 );
             }
         }
-        assert_eq!(Cells::default().at_ns(50.0), 0);
+        assert_eq!(SparseHistogram::default().percentile_ns(50.0), 0);
     }
 }

@@ -3,20 +3,20 @@
 //! Invariants:
 //! - one histogram for a whole run, merged from samples, never from percentiles;
 //! - a message in a batch counts as much as a single one;
-//! - messages that were due during the warm-up are in no figure.
+//! - messages that were due during the warm-up are excluded from the results.
 
-mod cells;
 mod latencies;
+mod sparse_histogram;
 
 use serde::{Deserialize, Serialize};
 
-pub use cells::{Cells, at_ns};
-pub use latencies::{Latencies, LatencyFigures, PERCENTILES};
+pub use latencies::{LatencyHistogram, LatencySummary, PERCENTILES};
+pub use sparse_histogram::{SparseHistogram, percentile_ns};
 
-/// One second of a run, warm-up included (its `second` is then below the warm-up's).
+/// Statistics of one second of a run. Seconds of the warm-up are included.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the names are the keys of run.json and say it")]
-pub struct SecondFigures {
+pub struct SecondStats {
     pub second: u64,
     pub messages: u64,
     pub bytes: u64,
@@ -28,40 +28,40 @@ pub struct SecondFigures {
 
 /// The measured samples of one second.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Interval {
-    /// On the run's clock.
+pub struct IntervalHistogram {
+    /// The second on the run's clock.
     pub second: u64,
     /// Response times, without messages of the warm-up.
-    pub response: Cells,
+    pub response: SparseHistogram,
 }
 
 /// One finished request.
 #[derive(Debug, Clone, Copy)]
-pub struct Sample {
-    /// When it was to start.
+pub struct RequestSample {
+    /// When the request was scheduled to start.
     pub due_ns: u64,
-    /// When it did.
+    /// When the request was sent.
     pub sent_ns: u64,
-    /// When it ended.
+    /// When the request completed.
     pub done_ns: u64,
-    /// Messages in it.
+    /// Messages in the request.
     pub messages: u64,
     /// Bytes of their bodies.
     pub bytes: u64,
 }
 
-/// Collects the samples of one kind of a run.
+/// Collects the latencies and throughput of a run's sends, or of its deliveries.
 #[derive(Debug)]
-pub struct Recorder {
+pub struct SampleRecorder {
     warm_until_ns: u64,
-    /// From when a request was due.
-    pub response: Latencies,
-    /// From when it was sent.
-    pub service: Latencies,
-    seconds: Vec<SecondFigures>,
-    intervals: Vec<Interval>,
-    current: Latencies,
-    current_warm_up: Latencies,
+    /// Response times: measured from when a request was due.
+    pub response: LatencyHistogram,
+    /// Service times: measured from when a request was sent.
+    pub service: LatencyHistogram,
+    seconds: Vec<SecondStats>,
+    intervals: Vec<IntervalHistogram>,
+    current: LatencyHistogram,
+    current_warm_up: LatencyHistogram,
     current_second: u64,
     current_bytes: u64,
     current_failed: u64,
@@ -70,17 +70,17 @@ pub struct Recorder {
     last_done_ns: u64,
 }
 
-impl Recorder {
-    /// Counts from `warm_until_ns` on.
-    pub fn new(warm_until_ns: u64) -> Recorder {
-        Recorder {
+impl SampleRecorder {
+    /// Creates a recorder whose warm-up ends at `warm_until_ns`.
+    pub fn new(warm_until_ns: u64) -> SampleRecorder {
+        SampleRecorder {
             warm_until_ns,
-            response: Latencies::default(),
-            service: Latencies::default(),
+            response: LatencyHistogram::default(),
+            service: LatencyHistogram::default(),
             seconds: Vec::new(),
             intervals: Vec::new(),
-            current: Latencies::default(),
-            current_warm_up: Latencies::default(),
+            current: LatencyHistogram::default(),
+            current_warm_up: LatencyHistogram::default(),
             current_second: 0,
             current_bytes: 0,
             current_failed: 0,
@@ -90,16 +90,16 @@ impl Recorder {
         }
     }
 
-    /// Counts from `warm_until_ns` on; before the first sample only.
-    pub fn warm_until(&mut self, warm_until_ns: u64) {
+    /// Sets the end of the warm-up. Only allowed before the first measured sample.
+    pub fn set_warm_up_end(&mut self, warm_until_ns: u64) {
         debug_assert_eq!(self.messages, 0, "what was counted stays counted");
         self.warm_until_ns = warm_until_ns;
     }
 
-    /// Notes a finished request.
-    pub fn note(&mut self, sample: Sample) {
+    /// Records a finished request.
+    pub fn record(&mut self, sample: RequestSample) {
         let response_ns = sample.done_ns.saturating_sub(sample.due_ns);
-        self.turn_to(sample.done_ns / 1_000_000_000);
+        self.advance_to(sample.done_ns / 1_000_000_000);
         self.current_bytes += sample.bytes;
         if sample.due_ns < self.warm_until_ns {
             self.current_warm_up.add(response_ns, sample.messages);
@@ -113,9 +113,9 @@ impl Recorder {
         self.last_done_ns = self.last_done_ns.max(sample.done_ns);
     }
 
-    /// Notes messages that failed.
-    pub fn note_failed(&mut self, at_ns: u64, messages: u64) {
-        self.turn_to(at_ns / 1_000_000_000);
+    /// Records messages that failed.
+    pub fn record_failed(&mut self, at_ns: u64, messages: u64) {
+        self.advance_to(at_ns / 1_000_000_000);
         self.current_failed += messages;
     }
 
@@ -135,25 +135,25 @@ impl Recorder {
     }
 
     /// The series of seconds so far, the last one included.
-    pub fn seconds(&mut self) -> &[SecondFigures] {
+    pub fn seconds(&mut self) -> &[SecondStats] {
         self.close_second();
         &self.seconds
     }
 
-    /// The measured samples second by second: all of them are [`Recorder::response`].
-    pub fn intervals(&mut self) -> &[Interval] {
+    /// The measured samples of each second. Merged, they equal [`SampleRecorder::response`].
+    pub fn intervals(&mut self) -> &[IntervalHistogram] {
         self.close_second();
         &self.intervals
     }
 
-    /// The last second that is over, for a progress display.
-    pub fn last_second(&self) -> Option<&SecondFigures> {
+    /// The last completed second, for a progress display.
+    pub fn last_second(&self) -> Option<&SecondStats> {
         self.seconds.last()
     }
 
     /// Samples of several threads come nearly in order. One of an earlier second counts in the
     /// current one.
-    fn turn_to(&mut self, second: u64) {
+    fn advance_to(&mut self, second: u64) {
         if second > self.current_second {
             self.close_second();
             self.current_second = second;
@@ -167,15 +167,15 @@ impl Recorder {
             return;
         }
         if measured > 0 {
-            let response = self.current.cells();
-            self.intervals.push(Interval { second: self.current_second, response });
+            let response = self.current.to_sparse();
+            self.intervals.push(IntervalHistogram { second: self.current_second, response });
         }
         if messages > measured {
             self.current.merge(&self.current_warm_up);
             self.current_warm_up.clear();
         }
-        let us = |percentile| self.current.at_ns(percentile) as f64 / 1_000.0;
-        self.seconds.push(SecondFigures {
+        let us = |percentile| self.current.percentile_ns(percentile) as f64 / 1_000.0;
+        self.seconds.push(SecondStats {
             second: self.current_second,
             messages,
             bytes: self.current_bytes,
@@ -196,8 +196,8 @@ mod tests {
     const MS: u64 = 1_000_000;
     const S: u64 = 1_000 * MS;
 
-    fn sample(due_ns: u64, sent_ns: u64, done_ns: u64) -> Sample {
-        Sample { due_ns, sent_ns, done_ns, messages: 1, bytes: 10 }
+    fn sample(due_ns: u64, sent_ns: u64, done_ns: u64) -> RequestSample {
+        RequestSample { due_ns, sent_ns, done_ns, messages: 1, bytes: 10 }
     }
 
     fn near(measured: f64, expected: f64) -> bool {
@@ -206,18 +206,18 @@ mod tests {
 
     #[test]
     fn response_counts_from_due_and_service_from_sent() {
-        let mut recorder = Recorder::new(0);
-        recorder.note(sample(MS, 3 * MS, 4 * MS));
-        assert!(near(recorder.response.figures().max_us, 3_000.0));
-        assert!(near(recorder.service.figures().max_us, 1_000.0));
+        let mut recorder = SampleRecorder::new(0);
+        recorder.record(sample(MS, 3 * MS, 4 * MS));
+        assert!(near(recorder.response.summary().max_us, 3_000.0));
+        assert!(near(recorder.service.summary().max_us, 1_000.0));
     }
 
     #[test]
-    fn the_warm_up_is_in_the_series_and_in_no_other_figure() {
-        let mut recorder = Recorder::new(S);
-        recorder.note(sample(S - MS, S - MS, S + 500 * MS));
-        recorder.note(sample(S, S, S + 501 * MS));
-        recorder.note(sample(2 * S, 2 * S, 2 * S + MS));
+    fn the_warm_up_counts_only_in_the_time_series() {
+        let mut recorder = SampleRecorder::new(S);
+        recorder.record(sample(S - MS, S - MS, S + 500 * MS));
+        recorder.record(sample(S, S, S + 501 * MS));
+        recorder.record(sample(2 * S, 2 * S, 2 * S + MS));
         assert_eq!((recorder.messages(), recorder.bytes()), (2, 20));
         assert_eq!(recorder.measured_ns(), S + MS);
         let series: Vec<_> =
@@ -230,26 +230,27 @@ mod tests {
     }
 
     #[test]
-    fn the_seconds_together_are_the_whole() {
-        let mut recorder = Recorder::new(S);
+    fn merged_intervals_equal_the_full_histogram() {
+        let mut recorder = SampleRecorder::new(S);
         for at in 0..5_000 {
-            recorder.note(sample(at * MS, at * MS, at * MS + 1_000 + at * at));
+            recorder.record(sample(at * MS, at * MS, at * MS + 1_000 + at * at));
         }
-        recorder.note_failed(7 * S, 3);
-        let whole: Latencies = recorder.intervals().iter().map(|i| i.response.clone()).collect();
-        assert_eq!(whole.cells(), recorder.response.cells());
+        recorder.record_failed(7 * S, 3);
+        let merged: LatencyHistogram =
+            recorder.intervals().iter().map(|i| i.response.clone()).collect();
+        assert_eq!(merged.to_sparse(), recorder.response.to_sparse());
         let last = recorder.seconds().last().expect("a second with failures only").clone();
         assert_eq!((last.second, last.messages, last.failed), (7, 0, 3));
     }
 
     #[test]
     fn a_batch_weighs_its_messages() {
-        let mut recorder = Recorder::new(0);
-        recorder.note(Sample { messages: 99, ..sample(0, 0, MS) });
-        recorder.note(sample(0, 0, 100 * MS));
-        let figures = recorder.response.figures();
-        assert_eq!(figures.samples, 100);
-        assert!(near(figures.p99_us, 1_000.0), "{figures:?}");
-        assert!(near(figures.max_us, 100_000.0), "{figures:?}");
+        let mut recorder = SampleRecorder::new(0);
+        recorder.record(RequestSample { messages: 99, ..sample(0, 0, MS) });
+        recorder.record(sample(0, 0, 100 * MS));
+        let summary = recorder.response.summary();
+        assert_eq!(summary.samples, 100);
+        assert!(near(summary.p99_us, 1_000.0), "{summary:?}");
+        assert!(near(summary.max_us, 100_000.0), "{summary:?}");
     }
 }

@@ -2,14 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::check::{Checker, Faults};
-use crate::run::Run;
-use crate::text::{error_chain, grouped};
+use crate::check::{DeliveryChecker, DeliveryFaults};
+use crate::run::LoadRun;
+use crate::text::{error_chain, group_digits};
 
-/// Whether everything arrived.
+/// Message counts and delivery faults of a run.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the names are the keys of run.json and say it")]
-pub struct Correctness {
+pub struct CorrectnessReport {
     pub checked: bool,
     pub sent: u64,
     pub acknowledged: u64,
@@ -18,18 +18,20 @@ pub struct Correctness {
     pub foreign: u64,
     pub first_failure: Option<String>,
     #[serde(flatten)]
-    pub faults: Faults,
+    pub faults: DeliveryFaults,
 }
 
-impl Correctness {
-    /// Judges `run`. `checked` is `false` if nothing was read back.
-    pub fn of(run: &Run, checked: bool) -> Correctness {
+impl CorrectnessReport {
+    /// Collects the results of the run's checkers. `checked` is `false` if nothing was read back.
+    pub fn from_run(run: &LoadRun, checked: bool) -> CorrectnessReport {
         let progress = run.progress();
-        let (mut acknowledged, mut received, mut foreign) = (0, 0, 0);
-        let mut faults = Faults::default();
+        let mut acknowledged = 0;
+        let mut received = 0;
+        let mut foreign = 0;
+        let mut faults = DeliveryFaults::default();
         let (checkers, per_topic) = run.checkers();
         for (at, mut shared) in checkers.enumerate() {
-            let empty = Checker::of_any_run(None);
+            let empty = DeliveryChecker::for_any_run(None);
             let checker = std::mem::replace(&mut *shared, empty);
             // Each subscription of a topic counts the same acknowledged messages.
             acknowledged += if at % per_topic == 0 { checker.acknowledged() } else { 0 };
@@ -39,7 +41,7 @@ impl Correctness {
                 faults.merge(checker.finish());
             }
         }
-        Correctness {
+        CorrectnessReport {
             checked,
             sent: progress.sent,
             acknowledged,
@@ -51,10 +53,11 @@ impl Correctness {
         }
     }
 
-    /// Judges a run that only read, by the number of messages that the topic had at its start.
+    /// For a consume-only run: checks the received count against the `stored` messages that the
+    /// topic had at the start.
     pub fn expect_stored(&mut self, stored: u64) {
         self.acknowledged = stored.saturating_sub(self.foreign);
-        // What is missing at the end of a queue leaves no gap.
+        // Messages missing at the end of a queue leave no offset gap.
         let missing = self.acknowledged.saturating_sub(self.received);
         if missing > 0 && self.faults.is_clean() {
             self.faults.lost = missing;
@@ -62,18 +65,18 @@ impl Correctness {
         }
     }
 
-    /// Whether no message was at fault and no send failed.
+    /// Whether there were no delivery faults and no failed sends.
     pub fn is_clean(&self) -> bool {
         self.faults.is_clean() && self.failed == 0
     }
 
     /// A summary, and a line for each kind of fault.
-    pub fn lines(&self) -> Vec<String> {
+    pub fn summary_lines(&self) -> Vec<String> {
         let mut lines = vec![if self.checked {
             format!(
                 "{} acknowledged, {} received: {}",
-                grouped(self.acknowledged),
-                grouped(self.received),
+                group_digits(self.acknowledged),
+                group_digits(self.received),
                 if self.faults.is_clean() {
                     "nothing lost, duplicated, out of order or corrupt".to_owned()
                 } else {
@@ -81,12 +84,15 @@ impl Correctness {
                 }
             )
         } else {
-            format!("{} acknowledged; what is stored was not read back", grouped(self.acknowledged))
+            format!(
+                "{} acknowledged; what is stored was not read back",
+                group_digits(self.acknowledged)
+            )
         }];
         lines.extend(self.faults.examples.iter().map(|example| format!("  {example}")));
         if self.failed > 0 {
             let first = self.first_failure.as_deref().unwrap_or("no reason given");
-            lines.push(format!("{} sends failed, the first: {first}", grouped(self.failed)));
+            lines.push(format!("{} sends failed, the first: {first}", group_digits(self.failed)));
         }
         lines
     }
@@ -99,7 +105,7 @@ mod tests {
     #[test]
     fn a_topic_that_ends_early_has_lost_messages() {
         let lost = |stored| {
-            let mut correctness = Correctness {
+            let mut correctness = CorrectnessReport {
                 checked: true,
                 sent: 0,
                 acknowledged: 0,
@@ -107,7 +113,7 @@ mod tests {
                 failed: 0,
                 foreign: 5,
                 first_failure: None,
-                faults: Faults::default(),
+                faults: DeliveryFaults::default(),
             };
             correctness.expect_stored(stored);
             correctness.faults.lost

@@ -2,51 +2,51 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::record::LatencyFigures;
-use crate::search::{Above, Answer, Verdict};
-use crate::text::{duration_us, grouped, table};
+use crate::record::LatencySummary;
+use crate::search::{LimitingFactor, SearchOutcome, StepVerdict};
+use crate::text::{format_table, format_us, group_digits};
 
-/// A search for the highest rate.
+/// The result of a search for the highest rate that meets an SLO.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the names are the keys of run.json and say it")]
-pub struct Sweep {
+pub struct SweepReport {
     pub slo: String,
-    /// `null`: no rate holds.
+    /// The highest rate that meets the SLO; `null` if none does.
     pub messages_per_second: Option<u64>,
-    pub limited_by: Option<Above>,
+    pub limited_by: Option<LimitingFactor>,
     pub ended: String,
-    /// Bounds beyond which too few messages lie.
+    /// Warns of SLO percentiles that have too few samples above them.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub remark: Option<String>,
-    pub steps: Vec<Step>,
+    pub steps: Vec<SweepStep>,
 }
 
 /// One rate that was tried.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the names are the keys of run.json and say it")]
-pub struct Step {
+pub struct SweepStep {
     pub messages_per_second: u64,
     pub confirmation: bool,
-    pub verdict: Verdict,
+    pub verdict: StepVerdict,
     pub reasons: Vec<String>,
     pub achieved_messages_per_second: f64,
     pub late_requests: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub response: Option<LatencyFigures>,
+    pub response: Option<LatencySummary>,
 }
 
-impl Sweep {
-    /// Of an answer and the steps to it.
-    pub fn new(slo: String, answer: Answer, steps: Vec<Step>) -> Sweep {
-        let (rate, limited_by) = match answer {
-            Answer::Rate(rate, above) => (Some(rate), Some(above)),
+impl SweepReport {
+    /// Builds the report from a search's outcome and steps.
+    pub fn new(slo: String, outcome: SearchOutcome, steps: Vec<SweepStep>) -> SweepReport {
+        let (rate, limited_by) = match outcome {
+            SearchOutcome::Rate(rate, above) => (Some(rate), Some(above)),
             _ => (None, None),
         };
-        Sweep {
+        SweepReport {
             slo,
             messages_per_second: rate,
             limited_by,
-            ended: ended(answer),
+            ended: describe_outcome(outcome),
             remark: None,
             steps,
         }
@@ -54,35 +54,35 @@ impl Sweep {
 
     /// A line for each step.
     pub fn table(&self) -> String {
-        let row = |step: &Step| {
-            let shown = |of: fn(&LatencyFigures) -> f64| {
-                step.response.as_ref().map(of).map_or_else(|| "-".to_owned(), duration_us)
+        let row = |step: &SweepStep| {
+            let shown = |field: fn(&LatencySummary) -> f64| {
+                step.response.as_ref().map(field).map_or_else(|| "-".to_owned(), format_us)
             };
             [
-                grouped(step.messages_per_second),
-                grouped(step.achieved_messages_per_second.round() as u64),
+                group_digits(step.messages_per_second),
+                group_digits(step.achieved_messages_per_second.round() as u64),
                 shown(|f| f.p50_us),
                 shown(|f| f.p99_us),
                 shown(|f| f.p99_9_us),
                 shown(|f| f.max_us),
-                grouped(step.late_requests),
-                step.words(),
+                group_digits(step.late_requests),
+                step.verdict_text(),
             ]
         };
         let head = ["rate", "achieved", "p50", "p99", "p99.9", "max", "late", "verdict"];
-        table(head, self.steps.iter().map(row), 0..7)
+        format_table(head, self.steps.iter().map(row), 0..7)
     }
 }
 
-impl Step {
+impl SweepStep {
     /// Verdict and reasons.
-    pub fn words(&self) -> String {
+    pub fn verdict_text(&self) -> String {
         let verdict = match self.verdict {
-            Verdict::Holds if self.confirmation => "holds, confirmed",
-            Verdict::Holds => "holds",
-            Verdict::Misses => "misses",
-            Verdict::Saturated => "generator saturated",
-            Verdict::Faulty => "faulty",
+            StepVerdict::Holds if self.confirmation => "holds, confirmed",
+            StepVerdict::Holds => "holds",
+            StepVerdict::Misses => "misses",
+            StepVerdict::Saturated => "generator saturated",
+            StepVerdict::Faulty => "faulty",
         };
         if self.reasons.is_empty() {
             return verdict.to_owned();
@@ -91,26 +91,28 @@ impl Step {
     }
 }
 
-fn ended(answer: Answer) -> String {
-    match answer {
-        Answer::Rate(rate, above) => {
-            let why = match above {
-                Above::Slo => "above it the bounds do not hold",
-                Above::Generator => {
+fn describe_outcome(outcome: SearchOutcome) -> String {
+    match outcome {
+        SearchOutcome::Rate(rate, above) => {
+            let reason = match above {
+                LimitingFactor::Slo => "above it the bounds do not hold",
+                LimitingFactor::Generator => {
                     "above it this generator cannot keep its schedule; the system might do more"
                 }
-                Above::MaxRate => "it is the highest rate to try (--max-rate)",
+                LimitingFactor::MaxRate => "it is the highest rate to try (--max-rate)",
             };
-            format!("{} messages/s hold: {why}", grouped(rate))
+            format!("{} messages/s hold: {reason}", group_digits(rate))
         }
-        Answer::Nothing => "no rate holds, not even the lowest (--min-rate)".to_owned(),
-        Answer::Unsteady => "rates hold for a step and none for longer; use longer steps \
+        SearchOutcome::NoRate => "no rate holds, not even the lowest (--min-rate)".to_owned(),
+        SearchOutcome::Unsteady => "rates hold for a step and none for longer; use longer steps \
             (--step-duration)"
             .to_owned(),
-        Answer::Saturated => "the generator cannot keep its schedule even at the lowest rate \
+        SearchOutcome::Saturated => {
+            "the generator cannot keep its schedule even at the lowest rate \
             (--min-rate); use more --producers, a larger --batch, or another host"
-            .to_owned(),
-        Answer::Faulty => {
+                .to_owned()
+        }
+        SearchOutcome::Faulty => {
             "messages were lost, duplicated, out of order or corrupt: no rate is valid".to_owned()
         }
     }
@@ -122,9 +124,9 @@ mod tests {
 
     #[test]
     fn every_step_has_its_line() {
-        let step = |rate, verdict, reasons: &[&str]| Step {
+        let step = |rate, verdict, reasons: &[&str]| SweepStep {
             messages_per_second: rate,
-            confirmation: verdict == Verdict::Holds,
+            confirmation: verdict == StepVerdict::Holds,
             verdict,
             reasons: reasons.iter().map(|reason| (*reason).to_owned()).collect(),
             achieved_messages_per_second: rate as f64,
@@ -132,15 +134,20 @@ mod tests {
             response: None,
         };
         let steps = vec![
-            step(20_000, Verdict::Misses, &["p99 is 20.0 ms"]),
-            step(10_000, Verdict::Holds, &[]),
+            step(20_000, StepVerdict::Misses, &["p99 is 20.0 ms"]),
+            step(10_000, StepVerdict::Holds, &[]),
         ];
-        let sweep = Sweep::new("p99<10ms".into(), Answer::Rate(10_000, Above::Slo), steps);
+        let sweep = SweepReport::new(
+            "p99<10ms".into(),
+            SearchOutcome::Rate(10_000, LimitingFactor::Slo),
+            steps,
+        );
         let table = sweep.table();
         assert!(table.contains("misses: p99 is 20.0 ms"), "{table}");
         assert!(table.contains("10 000") && table.contains("holds, confirmed"), "{table}");
         assert_eq!(sweep.messages_per_second, Some(10_000));
-        let back: Sweep = serde_json::from_str(&serde_json::to_string(&sweep).unwrap()).unwrap();
+        let back: SweepReport =
+            serde_json::from_str(&serde_json::to_string(&sweep).unwrap()).unwrap();
         assert_eq!(back, sweep);
     }
 }

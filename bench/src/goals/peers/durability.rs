@@ -1,4 +1,5 @@
-//! Whether a broker is as durable as its rows say, by the cache flushes that its disk completes.
+//! Verifies the durability that is claimed for a broker, by counting the cache flushes that its
+//! disk completes.
 //!
 //! Messages that are sent one after the other cannot share a flush, so a durable broker causes at
 //! least one for each, whether by `fsync`, `msync` or `O_DSYNC`. The count includes other processes,
@@ -18,14 +19,14 @@ const FLUSHES_FIELD: usize = 15;
 pub struct FlushCounter(PathBuf);
 
 impl FlushCounter {
-    /// That of the disk below a directory. The error says why there is none.
-    pub fn below(directory: &Path) -> anyhow::Result<FlushCounter> {
+    /// The counter of the disk that holds a directory. The error says why there is none.
+    pub fn for_directory(directory: &Path) -> anyhow::Result<FlushCounter> {
         let device = fs::metadata(directory)?.dev();
         let device = format!("/sys/dev/block/{}:{}", libc::major(device), libc::minor(device));
-        FlushCounter::of(Path::new(&device))
+        FlushCounter::for_device(Path::new(&device))
     }
 
-    fn of(device: &Path) -> anyhow::Result<FlushCounter> {
+    fn for_device(device: &Path) -> anyhow::Result<FlushCounter> {
         // The kernel counts flushes only for whole disks with a request queue.
         let disk = device.join(if device.join("partition").exists() { ".." } else { "." });
         ensure!(disk.join("mq").exists(), "the file system is not directly on a disk");
@@ -43,7 +44,8 @@ impl FlushCounter {
     }
 }
 
-/// Fails if the flushes during some lone messages contradict the durability that is claimed.
+/// Fails if the flushes during a series of single messages contradict the durability that is
+/// claimed.
 pub fn check(is_durable: bool, messages: u64, flushes: u64) -> anyhow::Result<()> {
     let seen = format!("{flushes} flushes for {messages} messages");
     if is_durable {
@@ -73,7 +75,7 @@ mod tests {
     fn flushes_are_those_of_the_whole_disk_if_it_needs_them() {
         let disk = tempfile::tempdir().unwrap();
         let write = |name, text| fs::write(disk.path().join(name), text).unwrap();
-        let read = || FlushCounter::of(&disk.path().join("vda1"))?.read();
+        let read = || FlushCounter::for_device(&disk.path().join("vda1"))?.read();
         let error = || read().unwrap_err().to_string();
         assert!(error().contains("not directly on a disk"));
         for folder in ["mq", "queue", "vda1"] {

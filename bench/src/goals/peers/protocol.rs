@@ -1,4 +1,4 @@
-//! What a load generator is asked, and what it responds: one line each.
+//! Requests to a load generator, and its responses: one line each.
 //!
 //! `bench/peers` implements this in Java, Go and Rust, and the benchmark for the client crate.
 
@@ -6,29 +6,29 @@ use anyhow::{Context as _, bail};
 
 /// The length of every body.
 pub const BODY_BYTES: usize = 1024;
-/// The most single messages in flight.
+/// Max single messages in flight.
 pub const CALLERS: u64 = 64;
 
 /// What to do with a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Request {
-    /// Creates it.
+pub enum GeneratorRequest {
+    /// Creates the topic.
     Create,
-    /// Deletes it. Only Kafka is asked.
+    /// Deletes the topic. Used only for Kafka.
     Delete,
-    /// Creates the consumer group that will read it. Only RingMQ is asked.
+    /// Creates the consumer group that will read the topic. Used only for RingMQ.
     Subscribe,
-    /// Asks the broker for the number of its messages.
-    Stored,
+    /// Queries the broker for the number of messages in the topic.
+    CountStored,
     /// Sends in a closed loop until either limit. Latencies are those of a single caller only.
     Send {
         /// Batches in flight.
         callers: u64,
         /// Messages of a batch.
         batch: u64,
-        /// The limit of time.
+        /// Max duration.
         millis: u64,
-        /// The limit of messages.
+        /// Max number of messages.
         messages_max: u64,
     },
     /// Reads this many messages and compares their bodies. Time counts from the first message.
@@ -43,37 +43,40 @@ pub enum Request {
     },
 }
 
-impl Request {
+impl GeneratorRequest {
     /// The line for a generator.
-    pub fn line(self, topic: &str) -> String {
+    pub fn to_line(self, topic: &str) -> String {
         match self {
-            Request::Create => format!("create {topic}"),
-            Request::Delete => format!("delete {topic}"),
-            Request::Subscribe => format!("subscribe {topic}"),
-            Request::Stored => format!("stored {topic}"),
-            Request::Send { callers, batch, millis, messages_max } => {
+            GeneratorRequest::Create => format!("create {topic}"),
+            GeneratorRequest::Delete => format!("delete {topic}"),
+            GeneratorRequest::Subscribe => format!("subscribe {topic}"),
+            GeneratorRequest::CountStored => format!("stored {topic}"),
+            GeneratorRequest::Send { callers, batch, millis, messages_max } => {
                 format!("send {topic} {callers} {batch} {millis} {messages_max}")
             }
-            Request::Read(messages) => format!("read {topic} {messages}"),
-            Request::EndToEnd { rate, messages } => format!("e2e {topic} {rate} {messages}"),
+            GeneratorRequest::Read(messages) => format!("read {topic} {messages}"),
+            GeneratorRequest::EndToEnd { rate, messages } => {
+                format!("e2e {topic} {rate} {messages}")
+            }
         }
     }
 
-    /// The topic and the request of a [`Request::line`].
-    pub fn parse(line: &str) -> Option<(&str, Request)> {
+    /// The topic and the request of a [`GeneratorRequest::to_line`].
+    pub fn parse(line: &str) -> Option<(&str, GeneratorRequest)> {
         let mut words = line.split_whitespace();
-        let (verb, topic) = (words.next()?, words.next()?);
+        let verb = words.next()?;
+        let topic = words.next()?;
         let numbers: Vec<u64> = words.map(|word| word.parse().ok()).collect::<Option<_>>()?;
         let request = match (verb, &numbers[..]) {
-            ("create", []) => Request::Create,
-            ("delete", []) => Request::Delete,
-            ("subscribe", []) => Request::Subscribe,
-            ("stored", []) => Request::Stored,
+            ("create", []) => GeneratorRequest::Create,
+            ("delete", []) => GeneratorRequest::Delete,
+            ("subscribe", []) => GeneratorRequest::Subscribe,
+            ("stored", []) => GeneratorRequest::CountStored,
             ("send", &[callers, batch, millis, messages_max]) => {
-                Request::Send { callers, batch, millis, messages_max }
+                GeneratorRequest::Send { callers, batch, millis, messages_max }
             }
-            ("read", &[messages]) => Request::Read(messages),
-            ("e2e", &[rate, messages]) => Request::EndToEnd { rate, messages },
+            ("read", &[messages]) => GeneratorRequest::Read(messages),
+            ("e2e", &[rate, messages]) => GeneratorRequest::EndToEnd { rate, messages },
             _ => return None,
         };
         Some((topic, request))
@@ -82,35 +85,35 @@ impl Request {
 
 /// What a generator measured. What does not apply is 0.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Response {
+pub struct GeneratorResponse {
     /// Messages that were acknowledged, stored or received.
     pub messages: u64,
-    /// How long that took.
+    /// How long the request took.
     pub elapsed_ns: u64,
     /// p50, p99 and p99.9, by nearest rank.
     pub percentiles_ns: [u64; 3],
 }
 
-impl Response {
-    /// Takes the percentiles of latencies in any order.
-    pub fn new(messages: u64, elapsed_ns: u64, mut latencies_ns: Vec<u64>) -> Response {
+impl GeneratorResponse {
+    /// Computes the percentiles from unsorted latencies.
+    pub fn new(messages: u64, elapsed_ns: u64, mut latencies_ns: Vec<u64>) -> GeneratorResponse {
         latencies_ns.sort_unstable();
         let percentiles_ns = [500, 990, 999].map(|permille| {
             let rank = (latencies_ns.len() * permille).div_ceil(1000);
             rank.checked_sub(1).map_or(0, |index| latencies_ns[index])
         });
-        Response { messages, elapsed_ns, percentiles_ns }
+        GeneratorResponse { messages, elapsed_ns, percentiles_ns }
     }
 
     /// Parses `RESULT MESSAGES ELAPSED P50 P99 P99.9`. `None` for other lines, which clients log.
-    pub fn parse(line: &str) -> anyhow::Result<Option<Response>> {
+    pub fn parse(line: &str) -> anyhow::Result<Option<GeneratorResponse>> {
         let Some(words) = line.strip_prefix("RESULT ") else { return Ok(None) };
         let numbers: Result<Vec<u64>, _> = words.split_whitespace().map(str::parse).collect();
         let numbers = numbers.with_context(|| format!("parsing {line:?}"))?;
         let [messages, elapsed_ns, p50, p99, p999] = numbers[..] else {
             bail!("expected five numbers in {line:?}");
         };
-        Ok(Some(Response { messages, elapsed_ns, percentiles_ns: [p50, p99, p999] }))
+        Ok(Some(GeneratorResponse { messages, elapsed_ns, percentiles_ns: [p50, p99, p999] }))
     }
 
     /// Messages a second.
@@ -132,11 +135,11 @@ mod tests {
 
     #[test]
     fn responses_are_parsed_logs_skipped_and_malformed_lines_rejected() {
-        let response = Response::parse("RESULT 300 2000000000 1 2 3").unwrap().unwrap();
+        let response = GeneratorResponse::parse("RESULT 300 2000000000 1 2 3").unwrap().unwrap();
         assert_eq!((response.rate(), response.percentiles_ns), (150.0, [1, 2, 3]));
-        assert_eq!(Response::parse("WARN no logger").unwrap(), None);
+        assert_eq!(GeneratorResponse::parse("WARN no logger").unwrap(), None);
         for line in ["RESULT 1 2 3 4", "RESULT 1 2 3 4 5 6", "RESULT 1 2 -3 4 5"] {
-            assert!(Response::parse(line).is_err(), "{line}");
+            assert!(GeneratorResponse::parse(line).is_err(), "{line}");
         }
     }
 
@@ -151,17 +154,17 @@ mod tests {
             "read t 1",
             "e2e t 1 2",
         ] {
-            let (topic, request) = Request::parse(line).unwrap();
-            assert_eq!(request.line(topic), line);
-            assert_eq!(Request::parse(&format!("{line} 9")), None);
+            let (topic, request) = GeneratorRequest::parse(line).unwrap();
+            assert_eq!(request.to_line(topic), line);
+            assert_eq!(GeneratorRequest::parse(&format!("{line} 9")), None);
         }
-        assert_eq!(["", "create", "read t x", "drop t"].map(Request::parse), [None; 4]);
+        assert_eq!(["", "create", "read t x", "drop t"].map(GeneratorRequest::parse), [None; 4]);
     }
 
     #[test]
     fn percentiles_are_by_nearest_rank() {
-        let of = |latencies| Response::new(0, 0, latencies).percentiles_ns;
-        assert_eq!(of((1..=1000).rev().collect()), [500, 990, 999]);
-        assert_eq!((of(vec![7]), of(vec![])), ([7; 3], [0; 3]));
+        let percentiles = |latencies| GeneratorResponse::new(0, 0, latencies).percentiles_ns;
+        assert_eq!(percentiles((1..=1000).rev().collect()), [500, 990, 999]);
+        assert_eq!((percentiles(vec![7]), percentiles(vec![])), ([7; 3], [0; 3]));
     }
 }

@@ -1,21 +1,21 @@
 //! The rows of the scoreboard: their targets, and the runs of the benchmark that measure them.
 
-use crate::goals::Goal::{self, AtLeast, AtMost};
+use crate::goals::GoalBound::{self, AtLeast, AtMost};
 use crate::goals::peers::SUBJECT as PEERS;
 
-/// One row.
+/// The definition of one row of the scoreboard.
 #[derive(Debug)]
-pub struct Entry {
-    /// Selects it. Rows that are measured together may share one.
+pub struct ScoreboardEntry {
+    /// The number that selects the row. Rows that are measured together may share one.
     pub number: u8,
-    /// Its name on the page and in the chart.
+    /// The row's name on the page and in the chart.
     pub title: &'static str,
     /// The subject of the benchmark, and its options.
     pub run: &'static [&'static str],
-    /// Its name in the results of that subject.
-    pub what: &'static str,
+    /// The row's name in the results of that subject.
+    pub result_name: &'static str,
     /// A lower bound is for speed, an upper one for cost.
-    pub target: Goal,
+    pub target: GoalBound,
 }
 
 const DURABLE: &[&str] = &[PEERS, "--setups=durable"];
@@ -33,13 +33,13 @@ const fn entry(
     number: u8,
     run: &'static [&'static str],
     title: &'static str,
-    target: Goal,
-) -> Entry {
-    Entry { number, title, run, what: title, target }
+    target: GoalBound,
+) -> ScoreboardEntry {
+    ScoreboardEntry { number, title, run, result_name: title, target }
 }
 
-/// In the order of the page. The rows of a run are adjacent.
-pub static ENTRIES: [Entry; 24] = [
+/// All rows, in the order of the page. The rows of a run are adjacent.
+pub static ENTRIES: [ScoreboardEntry; 24] = [
     entry(1, DURABLE, "durable, one in flight, p50", AtLeast(1.8)),
     entry(2, DURABLE, "durable, one in flight, p99.9", AtLeast(0.85)),
     entry(3, DURABLE, "durable, 64 callers", AtLeast(8.0)),
@@ -55,48 +55,51 @@ pub static ENTRIES: [Entry; 24] = [
     entry(13, ASYNC, "ASYNC, backlog of an existing group", AtLeast(1.7)),
     entry(13, ASYNC, "ASYNC, backlog of a new group", AtLeast(1.25)),
     entry(14, ASYNC, "ASYNC, bytes of records written", AtLeast(0.75)),
-    Entry {
-        what: "SYNC, in and out once",
+    ScoreboardEntry {
+        result_name: "SYNC, in and out once",
         ..entry(15, CPU, "broker CPU per SYNC message", AtMost(1.2))
     },
-    Entry {
-        what: "CPU, 32 threads",
+    ScoreboardEntry {
+        result_name: "CPU, 32 threads",
         ..entry(16, ROCKETMQ, "CPU with RocketMQ's client, 32 threads", AtMost(0.2))
     },
-    Entry {
-        what: "CPU, one message in flight",
+    ScoreboardEntry {
+        result_name: "CPU, one message in flight",
         ..entry(17, ROCKETMQ, "CPU with RocketMQ's client, one in flight", AtMost(0.3))
     },
-    Entry {
-        what: "one durable message in flight, p50",
+    ScoreboardEntry {
+        result_name: "one durable message in flight, p50",
         ..entry(18, REPLICAS, "sync_master, one in flight, p50", AtMost(2.0))
     },
-    Entry {
-        what: "client crate, 1 queue",
+    ScoreboardEntry {
+        result_name: "client crate, 1 queue",
         ..entry(19, CATCH_UP, "reading from disk, Rust client", AtLeast(0.75))
     },
-    Entry { what: "pop", ..entry(20, THROUGHPUT, "consuming by pop", AtLeast(0.65)) },
-    Entry {
-        what: "messages read, with TLS",
+    ScoreboardEntry {
+        result_name: "pop",
+        ..entry(20, THROUGHPUT, "consuming by pop", AtLeast(0.65))
+    },
+    ScoreboardEntry {
+        result_name: "messages read, with TLS",
         ..entry(21, ACCESS, "consuming with TLS", AtLeast(0.6))
     },
-    Entry {
-        what: "p99 at 10000 messages/s, 1000 connections",
+    ScoreboardEntry {
+        result_name: "p99 at 10000 messages/s, 1000 connections",
         ..entry(22, CONNECTIONS, "p99 of 1 000 connections", AtMost(1.5))
     },
     entry(23, REPLICATED, "three replicas, 64 callers", AtLeast(1.0)),
 ];
 
-impl Entry {
-    /// Whether an argument of `reproduce` selects it.
-    pub fn is_named(&self, name: &str) -> bool {
+impl ScoreboardEntry {
+    /// Whether an argument of `reproduce` selects this row.
+    pub fn is_selected_by(&self, name: &str) -> bool {
         name == super::NAME
-            || name == PEERS && self.is_of_peers()
+            || name == PEERS && self.is_peer_comparison()
             || name.parse() == Ok(self.number)
     }
 
-    /// Whether the subject `peers` measures it.
-    pub fn is_of_peers(&self) -> bool {
+    /// Whether the subject `peers` measures this row.
+    pub fn is_peer_comparison(&self) -> bool {
         self.run[0] == PEERS
     }
 }

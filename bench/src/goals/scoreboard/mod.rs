@@ -6,7 +6,7 @@
 
 mod entries;
 
-pub use entries::{ENTRIES, Entry};
+pub use entries::{ENTRIES, ScoreboardEntry};
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -15,10 +15,10 @@ use anyhow::ensure;
 use ringmq_load::json::{read_json, write_json};
 use serde::{Deserialize, Serialize};
 
-use super::kept::Kept;
+use super::bar_chart::{ChartRatio, draw};
 use super::peers::{LATENCY, THROUGHPUT};
-use super::picture::{Ratio, draw};
-use super::{Goal, Row, amount};
+use super::saved::SavedRun;
+use super::{GoalBound, Measurement, format_with_unit};
 
 /// Selects all rows in `reproduce`.
 pub const NAME: &str = "scoreboard";
@@ -28,48 +28,48 @@ const HEADING: &str = "RingMQ against the best other broker, or the baseline in 
 /// The latest results of each row.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Scoreboard {
-    /// Each has only the rows for which it is the latest.
-    pub runs: Vec<Kept>,
+    /// The runs. Each keeps only the rows for which it is the latest.
+    pub runs: Vec<SavedRun>,
 }
 
 /// The results of one row.
-struct Score<'a> {
+struct RowScore<'a> {
     commit: &'a str,
-    /// One for each peer.
-    all: Vec<&'a Row>,
-    /// That of the best peer.
-    best: &'a Row,
-    /// As the target counts it.
+    /// One comparison for each peer.
+    all: Vec<&'a Measurement>,
+    /// The comparison with the best peer.
+    best: &'a Measurement,
+    /// The ratio to the best peer, oriented like the target.
     ratio: f64,
 }
 
-impl Entry {
-    /// Turns a ratio of latencies into one of speeds, if the target is one.
-    fn oriented(&self, row: &Row, ratio: f64) -> f64 {
-        let is_speed = matches!(self.target, Goal::AtLeast(_));
+impl ScoreboardEntry {
+    /// Turns a ratio of latencies into one of speeds, if the target is a speed.
+    fn orient_ratio(&self, row: &Measurement, ratio: f64) -> f64 {
+        let is_speed = matches!(self.target, GoalBound::AtLeast(_));
         if is_speed && row.unit == LATENCY { ratio.recip() } else { ratio }
     }
 }
 
 impl Scoreboard {
-    /// Reads its file in the folder of results. Without one, no row is measured.
+    /// Reads `scoreboard.json` from the results directory. Without one, no row is measured.
     pub fn read(directory: &Path) -> anyhow::Result<Scoreboard> {
         let path = directory.join(FILE);
         if path.exists() { read_json(&path) } else { Ok(Scoreboard::default()) }
     }
 
-    /// Writes that file.
+    /// Writes `scoreboard.json`.
     pub fn write(&self, directory: &Path) -> anyhow::Result<()> {
         write_json(directory, FILE, self)
     }
 
     /// Replaces the results of these rows by those of a run, and keeps the others.
-    pub fn merge(&mut self, entries: &[&Entry], mut run: Kept) -> anyhow::Result<()> {
-        for Entry { number, what, .. } in entries {
+    pub fn merge(&mut self, entries: &[&ScoreboardEntry], mut run: SavedRun) -> anyhow::Result<()> {
+        for ScoreboardEntry { number, result_name: what, .. } in entries {
             let is_measured = run.results.rows.iter().any(|row| row.what == *what);
             ensure!(is_measured, "{} has no result for row {number}, {what}", run.command);
         }
-        let is_new = |row: &Row| entries.iter().any(|entry| entry.what == row.what);
+        let is_new = |row: &Measurement| entries.iter().any(|entry| entry.result_name == row.what);
         run.results.rows.retain(is_new);
         self.runs.retain_mut(|older| {
             older.results.rows.retain(|row| !is_new(row));
@@ -79,12 +79,13 @@ impl Scoreboard {
         Ok(())
     }
 
-    fn score(&self, entry: &Entry) -> Option<Score<'_>> {
-        let ratio = |row: &Row| entry.oriented(row, row.judged());
+    fn score(&self, entry: &ScoreboardEntry) -> Option<RowScore<'_>> {
+        let ratio = |row: &Measurement| entry.orient_ratio(row, row.ratio_or_value());
         self.runs.iter().find_map(|run| {
-            let all = Vec::from_iter(run.results.rows.iter().filter(|row| row.what == entry.what));
+            let all =
+                Vec::from_iter(run.results.rows.iter().filter(|row| row.what == entry.result_name));
             let best = *all.iter().min_by(|a, b| ratio(a).total_cmp(&ratio(b)))?;
-            Some(Score { commit: &run.commit, all, best, ratio: ratio(best) })
+            Some(RowScore { commit: &run.commit, all, best, ratio: ratio(best) })
         })
     }
 
@@ -92,14 +93,14 @@ impl Scoreboard {
     pub fn chart(&self) -> askama::Result<String> {
         let bars = ENTRIES.iter().map(|entry| {
             let name = format!("{}. {}", entry.number, entry.title);
-            let Some(Score { all, best, ratio, .. }) = self.score(entry) else {
-                return Ratio { name, title: String::new(), value: None };
+            let Some(RowScore { all, best, ratio, .. }) = self.score(entry) else {
+                return ChartRatio { name, title: String::new(), value: None };
             };
-            let others: Vec<String> = all.into_iter().map(Row::compared).collect();
-            let is_cost = matches!(entry.target, Goal::AtMost(_));
-            Ratio {
+            let others: Vec<String> = all.into_iter().map(Measurement::baseline_text).collect();
+            let is_cost = matches!(entry.target, GoalBound::AtMost(_));
+            ChartRatio {
                 name: format!("{name} ({})", best.compared_with),
-                title: format!("{}: RingMQ; {}", best.shown(), others.join("; ")),
+                title: format!("{}: RingMQ; {}", best.value_text(), others.join("; ")),
                 value: Some(if is_cost { ratio.recip() } else { ratio }),
             }
         });
@@ -113,21 +114,21 @@ impl Scoreboard {
             .to_owned();
         for entry in &ENTRIES {
             let target = match entry.target {
-                Goal::AtLeast(bound) => format!("≥ {bound}"),
-                Goal::AtMost(bound) => format!("≤ {bound}"),
-                Goal::Shown => String::new(),
+                GoalBound::AtLeast(bound) => format!("≥ {bound}"),
+                GoalBound::AtMost(bound) => format!("≤ {bound}"),
+                GoalBound::Shown => String::new(),
             };
             text += &format!("| {} | {} | ", entry.number, entry.title);
-            let Some(Score { commit, best, ratio, .. }) = self.score(entry) else {
+            let Some(RowScore { commit, best, ratio, .. }) = self.score(entry) else {
                 text += &format!("not measured | | | | {target} | |\n");
                 continue;
             };
-            let rounds = || best.ratios.iter().map(|ratio| entry.oriented(best, *ratio));
+            let rounds = || best.ratios.iter().map(|ratio| entry.orient_ratio(best, *ratio));
             let range = rounds().reduce(f64::min).zip(rounds().reduce(f64::max));
             let range =
                 range.map_or_else(String::new, |(low, high)| format!("{low:.2} to {high:.2}"));
-            let bold = if entry.target.holds(ratio) == Some(false) { "**" } else { "" };
-            text += &format!("{} | {} | ", best.shown(), best.compared());
+            let bold = if entry.target.is_met_by(ratio) == Some(false) { "**" } else { "" };
+            text += &format!("{} | {} | ", best.value_text(), best.baseline_text());
             text += &format!("{bold}{ratio:.2}{bold} | {range} | {target} | {commit} |\n");
         }
         text
@@ -135,7 +136,7 @@ impl Scoreboard {
 
     /// A Markdown table of the rows beside other brokers, with a column for each.
     pub(super) fn peers_table(&self) -> String {
-        let entries = ENTRIES.iter().filter(|entry| entry.is_of_peers());
+        let entries = ENTRIES.iter().filter(|entry| entry.is_peer_comparison());
         let scores = entries.filter_map(|entry| self.score(entry));
         let scores =
             Vec::from_iter(scores.filter(|it| [LATENCY, THROUGHPUT].contains(&&*it.best.unit)));
@@ -143,13 +144,13 @@ impl Scoreboard {
         let names = Vec::from_iter(BTreeSet::from_iter(rows.map(|row| row.compared_with.as_str())));
         let mut text = format!("| | RingMQ | {} |\n", names.join(" | "));
         text += &format!("|---|{}\n", "---:|".repeat(names.len() + 1));
-        for Score { all, best, .. } in &scores {
+        for RowScore { all, best, .. } in &scores {
             let cells = names.iter().map(|name| {
                 let row = all.iter().find(|row| row.compared_with == *name)?;
-                Some(amount(row.against?, &row.unit))
+                Some(format_with_unit(row.against?, &row.unit))
             });
             let cells: Vec<String> = cells.map(Option::unwrap_or_default).collect();
-            text += &format!("| {} | {} | {} |\n", best.what, best.shown(), cells.join(" | "));
+            text += &format!("| {} | {} | {} |\n", best.what, best.value_text(), cells.join(" | "));
         }
         text
     }
@@ -158,19 +159,31 @@ impl Scoreboard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::goals::Results;
-    use ringmq_load::environment::Environment;
+    use crate::goals::SubjectResults;
+    use ringmq_load::environment::HostEnvironment;
 
     /// Results for the first and the third row.
-    fn run(commit: &str) -> Kept {
-        let mut results = Results::new("peers");
+    fn run(commit: &str) -> SavedRun {
+        let mut results = SubjectResults::new("peers");
         let ours = [100.0, 200.0, 400.0];
         for (peer, theirs) in [("Kafka", [400.0, 400.0, 400.0]), ("NATS", [50.0, 150.0, 40.0])] {
-            results.paired(ENTRIES[0].what, LATENCY, (&ours, &theirs), peer, Goal::Shown);
+            results.add_paired(
+                ENTRIES[0].result_name,
+                LATENCY,
+                (&ours, &theirs),
+                peer,
+                GoalBound::Shown,
+            );
         }
-        results.paired(ENTRIES[2].what, THROUGHPUT, (&[900.0], &[100.0]), "NATS", Goal::Shown);
-        let environment = Environment::read(Path::new("."));
-        Kept {
+        results.add_paired(
+            ENTRIES[2].result_name,
+            THROUGHPUT,
+            (&[900.0], &[100.0]),
+            "NATS",
+            GoalBound::Shown,
+        );
+        let environment = HostEnvironment::read(Path::new("."));
+        SavedRun {
             command: String::new(),
             commit: commit.to_owned(),
             measured_at_ms: 0,
@@ -199,9 +212,13 @@ mod tests {
 
     #[test]
     fn a_run_replaces_only_the_rows_that_were_selected() {
-        assert_eq!(BTreeSet::from_iter(ENTRIES.iter().map(|it| it.what)).len(), ENTRIES.len());
+        assert_eq!(
+            BTreeSet::from_iter(ENTRIES.iter().map(|it| it.result_name)).len(),
+            ENTRIES.len()
+        );
         let mut board = Scoreboard { runs: vec![run("a")] };
-        let named = |name| Vec::from_iter(ENTRIES.iter().filter(|entry| entry.is_named(name)));
+        let named =
+            |name| Vec::from_iter(ENTRIES.iter().filter(|entry| entry.is_selected_by(name)));
         board.merge(&named("3"), run("b")).unwrap();
         assert!(board.merge(&named(NAME), run("c")).is_err());
         assert_eq!([0, 2].map(|at| board.score(&ENTRIES[at]).unwrap().commit), ["a", "b"]);

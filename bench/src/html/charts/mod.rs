@@ -3,5 +3,5 @@
 pub(super) mod heat;
 pub(super) mod percentiles;
 pub(super) mod ratios;
-pub(super) mod seconds;
 pub(super) mod steps;
+pub(super) mod time_series;

@@ -1,28 +1,29 @@
 //! Ratios: shares of the limits, and of one result to another.
 
-use ringmq_load::report::{Share, Unit};
+use ringmq_load::report::{LimitShare, ShareUnit};
 
-use super::super::svg::{Plot, Scale, Tick, WIDTH, escaped};
-use crate::compare::{Judgement, Row};
+use super::super::svg::{AxisScale, AxisTick, SvgPlot, WIDTH, escape};
+use crate::compare::{ChangeVerdict, MetricComparison};
 
 /// A bar for each share of a rate.
-pub(crate) fn share_bars(shares: &[Share]) -> Option<String> {
-    const ROW: f64 = 44.0;
-    let rates: Vec<&Share> =
-        shares.iter().filter(|share| share.unit == Unit::BytesPerSecond).collect();
+pub(crate) fn share_bars(shares: &[LimitShare]) -> Option<String> {
+    const ROW_HEIGHT: f64 = 44.0;
+    let rates: Vec<&LimitShare> =
+        shares.iter().filter(|share| share.unit == ShareUnit::BytesPerSecond).collect();
     if rates.is_empty() {
         return None;
     }
-    let height = ROW * rates.len() as f64;
+    let height = ROW_HEIGHT * rates.len() as f64;
     let mut text = format!(
         "<svg viewBox=\"0 0 {WIDTH} {height}\" role=\"img\" aria-label=\"shares of the limits\">"
     );
     for (at, share) in rates.iter().enumerate() {
-        let y = at as f64 * ROW;
-        let [ours, bare, ratio] = share.words();
+        let y = at as f64 * ROW_HEIGHT;
+        let [ours, bare, ratio] = share.display_values();
         let full = WIDTH - 100.0;
         let width = full * share.ratio.clamp(0.0, 1.0);
-        let (name, limit) = (escaped(&share.figure), escaped(&share.limit));
+        let name = escape(&share.figure);
+        let limit = escape(&share.limit);
         text.push_str(&format!(
             "<text class=\"ink\" x=\"0\" y=\"{:.1}\">{name} {ours} of {bare}, {limit}</text>\
              <rect class=\"track\" x=\"0\" y=\"{:.1}\" width=\"{full}\" height=\"14\" rx=\"3\"/>\
@@ -38,9 +39,9 @@ pub(crate) fn share_bars(shares: &[Share]) -> Option<String> {
 }
 
 /// Ratios with their intervals, on a logarithmic axis around 1.
-pub(crate) fn ratios(rows: &[Row]) -> Option<String> {
-    const ROW: f64 = 30.0;
-    let ends = |row: &Row| row.interval.unwrap_or((row.ratio, row.ratio));
+pub(crate) fn ratio_chart(rows: &[MetricComparison]) -> Option<String> {
+    const ROW_HEIGHT: f64 = 30.0;
+    let ends = |row: &MetricComparison| row.interval.unwrap_or((row.ratio, row.ratio));
     let finite = |value: &f64| value.is_finite() && *value > 0.0;
     let all = || {
         rows.iter()
@@ -52,36 +53,36 @@ pub(crate) fn ratios(rows: &[Row]) -> Option<String> {
     if rows.is_empty() {
         return None;
     }
-    let height = 70.0 + ROW * rows.len() as f64;
-    let y = Scale::linear(0.0, rows.len() as f64);
-    let x = Scale::log(1.0 / widest, widest);
-    let mut plot = Plot::new("ratios with intervals", height, x, y);
+    let height = 70.0 + ROW_HEIGHT * rows.len() as f64;
+    let y = AxisScale::linear(0.0, rows.len() as f64);
+    let x = AxisScale::log(1.0 / widest, widest);
+    let mut plot = SvgPlot::new("ratios with intervals", height, x, y);
     let steps = [
         0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 0.7, 0.8, 0.9, 0.95, 1.0, 1.05, 1.1, 1.25, 1.5, 2.0, 5.0,
         10.0, 20.0, 50.0, 100.0,
     ];
     let near = |at: &f64| {
-        let share = x.share(*at);
+        let share = x.fraction(*at);
         let crowded =
             widest > 1.6 && ![0.01, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 100.0].contains(at);
         share > 0.0 && share < 1.0 && !crowded
     };
-    let across: Vec<Tick> =
-        steps.into_iter().filter(near).map(|at| Tick { at, label: format!("{at}") }).collect();
-    plot.axes(&across, &[], "B / A");
+    let x_ticks: Vec<AxisTick> =
+        steps.into_iter().filter(near).map(|at| AxisTick { at, label: format!("{at}") }).collect();
+    plot.axes(&x_ticks, &[], "B / A");
     plot.line("l4 dash", [(1.0, 0.0), (1.0, rows.len() as f64)]);
     for (at, row) in rows.iter().enumerate() {
         let middle = rows.len() as f64 - at as f64 - 0.5;
         let class = match row.judgement {
-            Judgement::Regression => "bad",
-            Judgement::Improvement => "good",
-            Judgement::Same => "1",
-            Judgement::NotJudged => "4",
+            ChangeVerdict::Regression => "bad",
+            ChangeVerdict::Improvement => "good",
+            ChangeVerdict::Same => "1",
+            ChangeVerdict::NotJudged => "4",
         };
         let (low, high) = ends(row);
-        let said = format!("{}: {}", row.figure, row.words()[3..].join(", "));
+        let tooltip = format!("{}: {}", row.figure, row.table_cells()[3..].join(", "));
         plot.area(&format!("f{class}"), 0.35, &[(low, high, middle - 0.16, middle + 0.16)]);
-        plot.dot(&format!("f{class}"), row.ratio, middle, &said);
+        plot.dot(&format!("f{class}"), row.ratio, middle, &tooltip);
         plot.label(low.min(row.ratio), middle, &row.figure);
     }
     Some(plot.finish())

@@ -37,26 +37,27 @@ pub fn count_calls(function: &str, args: &[&str], folder: &Path) -> Vec<u64> {
 fn callgrind(options: &[&str], args: &[&str]) -> String {
     let mut valgrind = Command::new("valgrind");
     valgrind.arg("--tool=callgrind").args(options);
-    let ran = valgrind.arg(std::env::current_exe().unwrap()).args(args).output();
-    let ran = ran.expect("valgrind is needed, Debian package valgrind");
-    let text = String::from_utf8_lossy(&ran.stderr);
-    assert!(ran.status.success(), "{text}");
+    let output = valgrind.arg(std::env::current_exe().unwrap()).args(args).output();
+    let output = output.expect("valgrind is needed, Debian package valgrind");
+    let text = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{text}");
     text.into_owned()
 }
 
 /// Prints the instructions that each named path takes for a message. Fails if one takes over a
 /// tenth more than `file` says. With the argument `--write`, writes a new file.
 pub fn compare(file: &str, paths: impl Iterator<Item = (&'static str, f64)>) -> ExitCode {
-    let known = std::fs::read_to_string(file).unwrap_or_default();
-    let known = |name: &str| {
-        let mut lines = known.lines().filter_map(|line| line.split_once('\t'));
-        lines.find_map(|(count, of)| (of == name).then(|| count.parse::<f64>().ok())?)
+    let baseline = std::fs::read_to_string(file).unwrap_or_default();
+    let baseline = |name: &str| {
+        let mut lines = baseline.lines().filter_map(|line| line.split_once('\t'));
+        lines.find_map(|(count, entry)| (entry == name).then(|| count.parse::<f64>().ok())?)
     };
-    let (mut written, mut is_more) = (String::new(), false);
-    for (name, each) in paths {
-        written.push_str(&format!("{each:.0}\t{name}\n"));
-        let ratio = known(name).map(|before| each / before);
-        is_more |= ratio.is_none_or(|ratio| ratio > 1.0 + TOLERANCE);
+    let mut written = String::new();
+    let mut has_regressed = false;
+    for (name, per_message) in paths {
+        written.push_str(&format!("{per_message:.0}\t{name}\n"));
+        let ratio = baseline(name).map(|before| per_message / before);
+        has_regressed |= ratio.is_none_or(|ratio| ratio > 1.0 + TOLERANCE);
         let verdict = match ratio {
             None => format!("not in {file}"),
             Some(ratio) if ratio > 1.0 + TOLERANCE => format!("{ratio:.2} of what it was: MORE"),
@@ -65,11 +66,11 @@ pub fn compare(file: &str, paths: impl Iterator<Item = (&'static str, f64)>) -> 
             }
             Some(ratio) => format!("{ratio:.2} of what it was"),
         };
-        println!("{each:>8.0} instructions a message  {name}  ({verdict})");
+        println!("{per_message:>8.0} instructions a message  {name}  ({verdict})");
     }
     if std::env::args().any(|arg| arg == "--write") {
         std::fs::write(file, written).unwrap();
         return ExitCode::SUCCESS;
     }
-    if is_more { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+    if has_regressed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }

@@ -5,7 +5,7 @@
 mod bare;
 mod copy;
 
-use bare::{World, fetch_frame, produce_frame, small_frame, world};
+use bare::{BareShard, fetch_frame, open_shard, produce_frame, small_frame};
 use ringmq_core::Input;
 use ringmq_schema::admin::{CreateGroup, CreateGroupArgs};
 use ringmq_schema::build::FrameBuilder;
@@ -13,54 +13,71 @@ use ringmq_schema::frame::{self, read_table};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::pop::{Ack, AckArgs, Pop, PopAnswer, PopArgs, Receipt};
 
-/// A path: its name, the number of messages in a round, and the function that runs a round.
-pub struct Path {
+/// A benchmarked code path: its name, the messages per round, and a setup function that returns the
+/// closure for one round.
+pub struct HotPath {
     pub name: &'static str,
     pub messages: u64,
-    pub begin: fn() -> Box<dyn FnMut()>,
+    pub setup: fn() -> Box<dyn FnMut()>,
 }
 
-pub const PATHS: [Path; 7] = [
-    Path { name: "append, single messages, 64 in a turn", messages: 64, begin: singles },
-    Path { name: "append, batches of 100", messages: 100, begin: || batches(produce_frame(100)) },
-    Path {
+pub const PATHS: [HotPath; 7] = [
+    HotPath { name: "append, single messages, 64 in a turn", messages: 64, setup: append_singles },
+    HotPath {
+        name: "append, batches of 100",
+        messages: 100,
+        setup: || append_batches(produce_frame(100)),
+    },
+    HotPath {
         name: "append 64 bytes, batches of 1000",
         messages: 1000,
-        begin: || batches(small_frame(1000)),
+        setup: || append_batches(small_frame(1000)),
     },
-    Path { name: "append and fetch, batches of 100", messages: 100, begin: || fetches(None) },
-    Path {
+    HotPath {
+        name: "append and fetch, batches of 100",
+        messages: 100,
+        setup: || append_and_fetch(None),
+    },
+    HotPath {
         name: "append and fetch by an expression, batches of 100",
         messages: 100,
-        begin: || fetches(Some("region = 'eu' AND n < 10 AND missing IS NULL")),
+        setup: || append_and_fetch(Some("region = 'eu' AND n < 10 AND missing IS NULL")),
     },
-    Path { name: "append, pop and acknowledge, 32 at a time", messages: 32, begin: pops },
-    Path {
+    HotPath {
+        name: "append, pop and acknowledge, 32 at a time",
+        messages: 32,
+        setup: append_pop_and_ack,
+    },
+    HotPath {
         name: "append, and copy to a slave, batches of 100",
         messages: 100,
-        begin: copy::copies,
+        setup: copy::append_and_replicate,
     },
 ];
 
-fn singles() -> Box<dyn FnMut()> {
-    let (mut world, produce) = (world(), produce_frame(1));
+fn append_singles() -> Box<dyn FnMut()> {
+    let mut world = open_shard();
+    let produce = produce_frame(1);
     Box::new(move || {
         (0..64).for_each(|_| world.request(&produce));
         world.handle(Input::TurnEnd);
     })
 }
 
-fn batches(produce: Vec<u8>) -> Box<dyn FnMut()> {
-    let mut world = world();
+fn append_batches(produce: Vec<u8>) -> Box<dyn FnMut()> {
+    let mut world = open_shard();
     Box::new(move || {
         world.request(&produce);
         world.handle(Input::TurnEnd);
     })
 }
 
-fn fetches(filter: Option<&'static str>) -> Box<dyn FnMut()> {
-    let (mut world, produce) = (world(), produce_frame(100));
-    let (mut frames, mut fetch, mut offset) = (FrameBuilder::new(), Vec::new(), 0);
+fn append_and_fetch(filter: Option<&'static str>) -> Box<dyn FnMut()> {
+    let mut world = open_shard();
+    let produce = produce_frame(100);
+    let mut frames = FrameBuilder::new();
+    let mut fetch = Vec::new();
+    let mut offset = 0;
     Box::new(move || {
         fetch_frame(&mut frames, &mut fetch, offset, filter);
         world.request(&fetch);
@@ -70,9 +87,11 @@ fn fetches(filter: Option<&'static str>) -> Box<dyn FnMut()> {
     })
 }
 
-fn pops() -> Box<dyn FnMut()> {
-    let (mut world, produce) = (world(), produce_frame(32));
-    let (mut frames, mut bytes) = (FrameBuilder::new(), Vec::new());
+fn append_pop_and_ack() -> Box<dyn FnMut()> {
+    let mut world = open_shard();
+    let produce = produce_frame(32);
+    let mut frames = FrameBuilder::new();
+    let mut bytes = Vec::new();
     frames.request(&mut bytes, Opcode::CreateGroup, 0, 3, &[], |fbb| {
         let name = Some(fbb.create_string("g"));
         CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None })
@@ -98,7 +117,7 @@ fn pops() -> Box<dyn FnMut()> {
         world.request(&bytes);
         world.request(&produce);
         world.handle(Input::TurnEnd);
-        take_receipts(&world, &mut receipts);
+        read_receipts(&world, &mut receipts);
         bytes.clear();
         frames.request(&mut bytes, Opcode::Ack, 0, 5, &[], |fbb| {
             let receipts = Some(fbb.create_vector(&receipts));
@@ -106,17 +125,17 @@ fn pops() -> Box<dyn FnMut()> {
         });
         world.request(&bytes);
         world.handle(Input::TurnEnd);
-        assert_eq!(world.shard.figures().popped_in_flight, 0, "all are acknowledged");
+        assert_eq!(world.shard.metrics().popped_in_flight, 0, "all are acknowledged");
     })
 }
 
-/// Takes the receipts from the last answer that had messages.
-fn take_receipts(world: &World, receipts: &mut Vec<Receipt>) {
+/// Reads the receipts from the last response that had messages.
+fn read_receipts(world: &BareShard, receipts: &mut Vec<Receipt>) {
     receipts.clear();
-    // Only the part of an answer before the run is kept. That is enough to read the table.
+    // Only the part of a response before its records is kept. That is enough to read the table.
     let table = &world.head[size_of::<frame::FrameHeader>()..];
-    let answer = read_table::<PopAnswer<'_>>(table).expect("an answer to a pop");
-    let popped = answer.records().into_iter().flatten();
+    let response = read_table::<PopAnswer<'_>>(table).expect("an answer to a pop");
+    let popped = response.records().into_iter().flatten();
     receipts.extend(popped.map(|p| Receipt::new(1, p.queue(), p.offset(), p.nonce())));
     assert_eq!(receipts.len(), 32, "every appended message is popped");
 }

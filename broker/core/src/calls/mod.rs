@@ -3,10 +3,10 @@
 //! Invariants:
 //! - functions run only in a *turn*, which is a part of a tick. So no acknowledgement waits for the
 //!   calls that its own message causes (promise: isolation);
-//! - a request that comes to a message without having a turn waits in the `line`, and leaves the
-//!   message as it is. So does one whose functions were replaced since it arrived;
-//! - after each turn there is a pause that keeps functions within their `share`.
+//! - a request that reaches a message without having a turn waits in the `wait_queue`, and leaves
+//!   the message as it is. So does one whose functions were replaced since it arrived;
+//! - after each turn there is a pause that keeps functions within their share of the time.
 
-pub(crate) mod line;
 pub(crate) mod runner;
-pub(crate) mod share;
+pub(crate) mod time_share;
+pub(crate) mod wait_queue;

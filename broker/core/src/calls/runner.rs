@@ -2,8 +2,11 @@
 
 use crate::config::FunctionConfig;
 use crate::peer::{FunctionModule, QueueId};
-use ringmq_filter::Call;
-use ringmq_function::{Body, Fault, FaultKind, Function, Input, Invalid, Message};
+use ringmq_filter::FunctionCall;
+use ringmq_function::{
+    FunctionFault, FunctionFaultKind, FunctionInput, InputBody, InputMessage, InvalidModule,
+    WasmFunction,
+};
 use ringmq_schema::message;
 use ringmq_schema::record::RecordHeader;
 use std::collections::BTreeMap;
@@ -14,75 +17,79 @@ const FUEL_PER_MODULE_BYTE: u64 = 32;
 /// Copying or zeroing this many bytes counts as 1 fuel. Each decompressed byte counts as 1.
 const COPIED_BYTES_PER_FUEL: u64 = 8;
 
-/// What a function has done on a shard, since its deploy or the start of the broker.
+/// Statistics of a filter function on one shard, since its deploy or the start of the broker.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FunctionUsage {
     /// Name of the function.
     pub name: String,
-    /// All calls.
+    /// Total number of calls.
     pub calls: u64,
     /// Calls that returned TRUE.
     pub matches: u64,
-    /// Calls without a result, for each of [`FaultKind::ALL`].
-    pub faults: [u64; FaultKind::ALL.len()],
+    /// Failed calls, for each of [`FunctionFaultKind::ALL`].
+    pub faults: [u64; FunctionFaultKind::ALL.len()],
     /// Fuel that the calls used.
     pub fuel: u64,
-    /// The last call without a result.
-    pub last_fault: Option<LastFault>,
+    /// The last failed call.
+    pub last_fault: Option<LastFunctionFault>,
 }
 
-/// A call without a result, and its message.
+/// The last failed call of a filter function, and the message it was called for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LastFault {
+pub struct LastFunctionFault {
     /// What went wrong.
     pub reason: String,
-    /// When, in `Now::mono_us`.
+    /// Time of the call, in `Now::mono_us`.
     pub at_us: u64,
     /// Name of the topic, if it still exists.
     pub topic: Option<String>,
     /// The queue of the message.
     pub queue: QueueId,
-    /// Its offset.
+    /// The offset of the message.
     pub offset: u64,
 }
 
-/// A turn in progress.
+/// The running turn: a period in which one request may call filter functions.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Turn {
-    /// Of the shard's functions. An expression that was bound to others may not call them.
+pub(crate) struct FunctionTurn {
+    /// Digest of the shard's functions. An expression that was bound with another digest may not
+    /// call them.
     pub(crate) digest: u64,
     pub(crate) now_us: u64,
-    /// Work of filters so far.
+    /// Work units that filters have used in this turn.
     pub(crate) work: u32,
 }
 
 #[derive(Debug)]
-struct Loaded {
+struct LoadedFunction {
     module: Arc<FunctionModule>,
-    /// Another broker, or another release, may have accepted a module that this one refuses.
-    function: Result<Function, Invalid>,
-    /// The number of the call that used it last.
-    used: u64,
+    /// Another broker, or another release, may have accepted a module that this one rejects.
+    function: Result<WasmFunction, InvalidModule>,
+    /// Sequence number of its last call, for LRU eviction.
+    last_used: u64,
     usage: FunctionUsage,
 }
 
 /// Loads a function on its first call, and keeps it until it is replaced or deleted.
 #[derive(Debug, Default)]
-pub(crate) struct Runner {
-    pub(crate) turn: Option<Turn>,
+pub(crate) struct FunctionRunner {
+    pub(crate) turn: Option<FunctionTurn>,
     config: FunctionConfig,
-    loaded: BTreeMap<String, Loaded>,
-    input: Input,
+    loaded: BTreeMap<String, LoadedFunction>,
+    input: FunctionInput,
     calls: u64,
 }
 
-impl Runner {
-    pub(crate) fn new(config: FunctionConfig) -> Runner {
-        Runner { config, ..Runner::default() }
+impl FunctionRunner {
+    pub(crate) fn new(config: FunctionConfig) -> FunctionRunner {
+        FunctionRunner { config, ..FunctionRunner::default() }
     }
 
-    /// Frees the functions that were replaced or deleted. It precedes each turn.
-    pub(crate) fn keep<'a>(&mut self, current: impl Fn(&str) -> Option<&'a Arc<FunctionModule>>) {
+    /// Frees the functions that were replaced or deleted. Called before each turn.
+    pub(crate) fn retain_current<'a>(
+        &mut self,
+        current: impl Fn(&str) -> Option<&'a Arc<FunctionModule>>,
+    ) {
         self.loaded
             .retain(|name, it| current(name).is_some_and(|now| now.sha256 == it.module.sha256));
     }
@@ -97,27 +104,30 @@ impl Runner {
     /// Calls a function for a message. Returns the result, and the cost in fuel with all preparation.
     pub(crate) fn call(
         &mut self,
-        (call, module): (&Call, &Arc<FunctionModule>),
+        (call, module): (&FunctionCall, &Arc<FunctionModule>),
         (header, message): (&RecordHeader, message::Message<'_>),
-    ) -> (Result<Option<bool>, FaultKind>, u64) {
+    ) -> (Result<Option<bool>, FunctionFaultKind>, u64) {
         let mut cost = 0;
         let loaded = match self.loaded.get_mut(&call.name) {
             Some(loaded) => loaded,
             None => {
                 cost += module.wasm.len() as u64 * FUEL_PER_MODULE_BYTE;
-                let function = Function::new(&module.wasm, self.config.call);
-                let (module, usage) = (Arc::clone(module), FunctionUsage::default());
-                self.loaded.entry(call.name.clone()).or_insert(Loaded {
+                let function = WasmFunction::new(&module.wasm, self.config.call);
+                let module = Arc::clone(module);
+                let usage = FunctionUsage::default();
+                self.loaded.entry(call.name.clone()).or_insert(LoadedFunction {
                     module,
                     function,
-                    used: 0,
+                    last_used: 0,
                     usage,
                 })
             }
         };
-        let (usage, mut has_new_instance) = (&mut loaded.usage, false);
+        let usage = &mut loaded.usage;
+        let mut has_new_instance = false;
         let function = loaded.function.as_mut();
-        let function = function.map_err(|why| Fault::new(FaultKind::Engine, why.to_string()));
+        let function = function
+            .map_err(|reason| FunctionFault::new(FunctionFaultKind::Engine, reason.to_string()));
         let result = function.and_then(|function| {
             let body_bytes = function.reads_body().then_some(self.config.call.body_bytes);
             write_input(&mut self.input, call, (header, message), body_bytes, &mut cost)?;
@@ -129,14 +139,16 @@ impl Runner {
             outcome.result
         });
         self.calls += 1;
-        loaded.used = self.calls;
+        loaded.last_used = self.calls;
         usage.calls += 1;
         usage.matches += u64::from(result == Ok(Some(true)));
-        let result = result.map_err(|Fault { kind, reason }| {
+        let result = result.map_err(|FunctionFault { kind, reason }| {
             usage.faults[kind as usize] += 1;
             let queue = QueueId { topic: header.topic.get(), queue: header.queue.get() };
-            let (at_us, offset) = (self.turn.map_or(0, |turn| turn.now_us), header.offset.get());
-            usage.last_fault = Some(LastFault { reason, at_us, topic: None, queue, offset });
+            let at_us = self.turn.map_or(0, |turn| turn.now_us);
+            let offset = header.offset.get();
+            usage.last_fault =
+                Some(LastFunctionFault { reason, at_us, topic: None, queue, offset });
             kind
         });
         if has_new_instance {
@@ -147,8 +159,10 @@ impl Runner {
 
     /// Drops the least recently used instance if there are too many.
     fn evict_instance(&mut self) {
-        let all =
-            self.loaded.values_mut().filter_map(|it| Some((it.used, it.function.as_mut().ok()?)));
+        let all = self
+            .loaded
+            .values_mut()
+            .filter_map(|it| Some((it.last_used, it.function.as_mut().ok()?)));
         let instances: Vec<_> = all.filter(|(_, function)| function.has_instance()).collect();
         if instances.len() > self.config.instances
             && let Some((_, oldest)) = instances.into_iter().min_by_key(|(used, _)| *used)
@@ -160,32 +174,34 @@ impl Runner {
 
 /// `body_bytes` is the longest body that the function sees; `None`: it reads no bodies.
 fn write_input(
-    input: &mut Input,
-    call: &Call,
+    input: &mut FunctionInput,
+    call: &FunctionCall,
     (header, message): (&RecordHeader, message::Message<'_>),
     body_bytes: Option<usize>,
     cost: &mut u64,
-) -> Result<(), Fault> {
+) -> Result<(), FunctionFault> {
     let stored = message.body().map(|body| body.bytes()).unwrap_or_default();
-    let unpacked =
-        body_bytes.map(|max| (ringmq_compression::unpack(header.flags.get(), stored, max), max));
+    let unpacked = body_bytes
+        .map(|max| (ringmq_compression::decompress(header.flags.get(), stored, max), max));
     let body = match &unpacked {
-        None => Body::Unread,
-        Some((Ok(None), max)) => Body::within(stored, *max),
+        None => InputBody::Unread,
+        Some((Ok(None), max)) => InputBody::with_limit(stored, *max),
         Some((Ok(Some(body)), _)) => {
             *cost += body.len() as u64;
-            Body::Whole(body)
+            InputBody::Complete(body)
         }
-        Some((Err(ringmq_compression::Error::TooLong { bytes, .. }), _)) => Body::TooLong(*bytes),
+        Some((Err(ringmq_compression::Error::TooLong { bytes, .. }), _)) => {
+            InputBody::TooLong(*bytes)
+        }
         Some((Err(error), max)) => {
             *cost += *max as u64;
-            return Err(Fault::new(
-                FaultKind::Message,
+            return Err(FunctionFault::new(
+                FunctionFaultKind::Message,
                 format!("the message is unreadable: {error}"),
             ));
         }
     };
-    let message = Message {
+    let message = InputMessage {
         born_ms: header.born_ms.get(),
         store_ms: header.store_ms.get(),
         attempts: header.attempts.get().into(),
@@ -195,5 +211,5 @@ fn write_input(
         properties: message.properties().into_iter().flatten().map(|it| (it.key(), it.value())),
         body,
     };
-    input.write(&call.arguments, message)
+    input.encode(&call.arguments, message)
 }

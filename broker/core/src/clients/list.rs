@@ -1,123 +1,132 @@
-//! Connections and their registered clients as entries of a list, in the order of its pages.
+//! Lists connections and their registered clients, in pagination order.
 //!
-//! Invariant: without a right on the cluster, a reader sees the clients of its own user, and of other clients
-//! only what they do in groups that it may see.
+//! Invariant: without a permission on the cluster, a caller sees the clients of its own user, and
+//! of other clients only what they do in groups that it may see.
 
-use super::{Clients, Hello, Registered, Subscribed};
-use crate::seam::ConnectionId;
-use ringmq_access::Resource;
+use super::{ClientRegistry, ConnectionHello, RegisteredClient, RegisteredSubscription};
+use crate::interface::ConnectionId;
+use ringmq_access::AclResource;
 use ringmq_schema::client as wire;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, ForwardsUOffset, Vector, WIPOffset};
 use std::ops::Bound::{Excluded, Unbounded};
 
-pub(crate) type Builder = FlatBufferBuilder<'static>;
-type Tables<T> = WIPOffset<Vector<'static, ForwardsUOffset<T>>>;
+pub(crate) type ListBuilder = FlatBufferBuilder<'static>;
+type TableVector<T> = WIPOffset<Vector<'static, ForwardsUOffset<T>>>;
 
-/// What the reader of a list may see.
-pub(crate) struct Sight<'a> {
-    /// `None`: it sees all clients.
+/// Which clients and resources the caller of a list request may see.
+pub(crate) struct ClientVisibility<'a> {
+    /// The caller's user, or `None` if it may see all clients.
     pub(crate) user: Option<&'a str>,
-    pub(crate) shows: &'a dyn Fn(Resource<'_>) -> bool,
+    pub(crate) is_allowed: &'a dyn Fn(AclResource<'_>) -> bool,
 }
 
-impl Sight<'_> {
-    fn has_all_of(&self, user: &str) -> bool {
+impl ClientVisibility<'_> {
+    fn allows_user(&self, user: &str) -> bool {
         self.user.is_none_or(|own| own == user)
     }
 
-    pub(crate) fn has(&self, resource: Resource<'_>) -> bool {
-        self.user.is_none() || (self.shows)(resource)
+    pub(crate) fn allows(&self, resource: AclResource<'_>) -> bool {
+        self.user.is_none() || (self.is_allowed)(resource)
     }
 
-    fn has_subscription(&self, subscribed: &Subscribed) -> bool {
-        let Subscribed { group, topic, .. } = subscribed;
-        !group.is_empty() && self.has(Resource::Group(group)) && self.has(Resource::of_topic(topic))
+    fn allows_subscription(&self, subscribed: &RegisteredSubscription) -> bool {
+        let RegisteredSubscription { group, topic, .. } = subscribed;
+        !group.is_empty()
+            && self.allows(AclResource::Group(group))
+            && self.allows(AclResource::for_topic(topic))
     }
 }
 
 /// A connection, or a client that registered on it.
-pub(crate) struct Entry<'a> {
+pub(crate) struct ClientListEntry<'a> {
     pub(crate) connection: ConnectionId,
-    what: What<'a>,
+    kind: ClientEntryKind<'a>,
 }
 
-enum What<'a> {
-    Connection(&'a Hello),
-    Client(&'a str, &'a Registered),
+enum ClientEntryKind<'a> {
+    Connection(&'a ConnectionHello),
+    Client(&'a str, &'a RegisteredClient),
 }
 
-impl Clients {
+impl ClientRegistry {
     pub(crate) fn entries_after<'a>(
         &'a self,
         connection: ConnectionId,
         client: &'a str,
-    ) -> impl Iterator<Item = Entry<'a>> {
+    ) -> impl Iterator<Item = ClientListEntry<'a>> {
         self.connections.range(connection..).flat_map(move |(&number, found)| {
-            // Of the connection at which the last page ended, only further clients are wanted.
-            let is_begun = number == connection;
-            let hello = found.hello.as_ref().filter(|_| !is_begun).map(What::Connection);
-            let after = if is_begun { client } else { "" };
+            // For the connection at which the previous page ended, list only the remaining clients.
+            let is_resumed = number == connection;
+            let hello =
+                found.hello.as_ref().filter(|_| !is_resumed).map(ClientEntryKind::Connection);
+            let after = if is_resumed { client } else { "" };
             let clients = found.clients.range::<str, _>((Excluded(after), Unbounded));
-            let clients = clients.map(|(id, client)| What::Client(id, client));
-            hello.into_iter().chain(clients).map(move |what| Entry { connection: number, what })
+            let clients = clients.map(|(id, client)| ClientEntryKind::Client(id, client));
+            hello
+                .into_iter()
+                .chain(clients)
+                .map(move |kind| ClientListEntry { connection: number, kind })
         })
     }
 }
 
-impl<'a> Entry<'a> {
+impl<'a> ClientListEntry<'a> {
     /// Id of the registered client; empty: it is the connection itself.
     pub(crate) fn client(&self) -> &'a str {
-        match self.what {
-            What::Connection(_) => "",
-            What::Client(id, _) => id,
+        match self.kind {
+            ClientEntryKind::Connection(_) => "",
+            ClientEntryKind::Client(id, _) => id,
         }
     }
 
-    pub(crate) fn is_in(&self, sight: &Sight<'_>) -> bool {
-        match self.what {
-            What::Connection(hello) => sight.has_all_of(&hello.user),
-            What::Client(_, client) => {
-                sight.has_all_of(&client.user)
-                    || client.subscriptions.iter().any(|it| sight.has_subscription(it))
-                    || client.producer_groups.iter().any(|it| sight.has(Resource::Group(it)))
+    pub(crate) fn is_visible(&self, visibility: &ClientVisibility<'_>) -> bool {
+        match self.kind {
+            ClientEntryKind::Connection(hello) => visibility.allows_user(&hello.user),
+            ClientEntryKind::Client(_, client) => {
+                visibility.allows_user(&client.user)
+                    || client.subscriptions.iter().any(|it| visibility.allows_subscription(it))
+                    || client
+                        .producer_groups
+                        .iter()
+                        .any(|it| visibility.allows(AclResource::Group(it)))
             }
         }
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        match self.what {
-            What::Connection(hello) => {
+        match self.kind {
+            ClientEntryKind::Connection(hello) => {
                 hello.name.len() + hello.client.len() + hello.address.len() + hello.user.len()
             }
-            What::Client(id, client) => client.bytes(id),
+            ClientEntryKind::Client(id, client) => client.memory_bytes(id),
         }
     }
 
-    pub(crate) fn write(
+    pub(crate) fn encode(
         &self,
-        fbb: &mut Builder,
-        checked: &[Box<str>],
-        sight: &Sight<'_>,
+        fbb: &mut ListBuilder,
+        checked_groups: &[Box<str>],
+        visibility: &ClientVisibility<'_>,
         now_us: u64,
     ) -> WIPOffset<wire::Connected<'static>> {
         let connection = self.connection;
         let age_ms = |since_us: u64| now_us.saturating_sub(since_us) / 1000;
-        let args = match self.what {
-            What::Connection(hello) => wire::ConnectedArgs {
+        let args = match self.kind {
+            ClientEntryKind::Connection(hello) => wire::ConnectedArgs {
                 connection,
                 connected_ms: age_ms(hello.since_us),
-                name: text(fbb, &hello.name),
-                client: text(fbb, &hello.client),
-                address: text(fbb, &hello.address),
+                name: encode_string(fbb, &hello.name),
+                client: encode_string(fbb, &hello.client),
+                address: encode_string(fbb, &hello.address),
                 features: hello.features,
-                checked_groups: texts(fbb, checked),
-                user: text(fbb, &hello.user),
+                checked_groups: encode_strings(fbb, checked_groups),
+                user: encode_string(fbb, &hello.user),
                 registration: None,
             },
-            What::Client(id, client) => wire::ConnectedArgs {
+            ClientEntryKind::Client(id, client) => wire::ConnectedArgs {
                 connection,
                 connected_ms: age_ms(client.since_us),
-                registration: Some(write_registration(fbb, id, client, sight)),
+                registration: Some(write_registration(fbb, id, client, visibility)),
                 ..wire::ConnectedArgs::default()
             },
         };
@@ -125,53 +134,53 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// A text of a table; an empty one is left out.
-pub(crate) fn text(fbb: &mut Builder, text: &str) -> Option<WIPOffset<&'static str>> {
+/// Encodes a string field; an empty one is omitted.
+pub(crate) fn encode_string(fbb: &mut ListBuilder, text: &str) -> Option<WIPOffset<&'static str>> {
     (!text.is_empty()).then(|| fbb.create_string(text))
 }
 
-fn texts(fbb: &mut Builder, texts: &[Box<str>]) -> Option<Tables<&'static str>> {
+fn encode_strings(fbb: &mut ListBuilder, texts: &[Box<str>]) -> Option<TableVector<&'static str>> {
     let texts: Vec<_> = texts.iter().map(|text| fbb.create_string(text)).collect();
     (!texts.is_empty()).then(|| fbb.create_vector(&texts))
 }
 
 fn write_registration(
-    fbb: &mut Builder,
+    fbb: &mut ListBuilder,
     id: &str,
-    client: &Registered,
-    sight: &Sight<'_>,
+    client: &RegisteredClient,
+    visibility: &ClientVisibility<'_>,
 ) -> WIPOffset<wire::Registration<'static>> {
-    let is_whole = sight.has_all_of(&client.user);
+    let shows_all = visibility.allows_user(&client.user);
     let mut producer_groups = client.producer_groups.clone();
-    producer_groups.retain(|group| is_whole || sight.has(Resource::Group(group)));
+    producer_groups.retain(|group| shows_all || visibility.allows(AclResource::Group(group)));
     let subscriptions: Vec<_> = client
         .subscriptions
         .iter()
-        .filter(|subscribed| is_whole || sight.has_subscription(subscribed))
-        .map(|Subscribed { group, topic, expression, kind }| {
-            write_subscribed(fbb, group, (topic, expression, *kind))
+        .filter(|subscribed| shows_all || visibility.allows_subscription(subscribed))
+        .map(|RegisteredSubscription { group, topic, expression, kind }| {
+            write_subscription(fbb, group, (topic, expression, *kind))
         })
         .collect();
     let args = wire::RegistrationArgs {
         client: Some(fbb.create_string(id)),
-        language: text(fbb, &client.language),
-        version: text(fbb, &client.version),
-        user: text(fbb, if is_whole { &client.user } else { "" }),
-        producer_groups: texts(fbb, &producer_groups),
+        language: encode_string(fbb, &client.language),
+        version: encode_string(fbb, &client.version),
+        user: encode_string(fbb, if shows_all { &client.user } else { "" }),
+        producer_groups: encode_strings(fbb, &producer_groups),
         subscriptions: Some(fbb.create_vector(&subscriptions)),
     };
     wire::Registration::create(fbb, &args)
 }
 
-pub(crate) fn write_subscribed(
-    fbb: &mut Builder,
+pub(crate) fn write_subscription(
+    fbb: &mut ListBuilder,
     group: &str,
     (topic, expression, kind): (&str, &str, u8),
 ) -> WIPOffset<wire::Subscribed<'static>> {
     let args = wire::SubscribedArgs {
-        group: text(fbb, group),
+        group: encode_string(fbb, group),
         topic: Some(fbb.create_string(topic)),
-        expression: text(fbb, expression),
+        expression: encode_string(fbb, expression),
         kind,
     };
     wire::Subscribed::create(fbb, &args)

@@ -1,7 +1,7 @@
-//! Who is connected: what each connection said in its `Hello`, and the clients that registered.
+//! Tracks the open connections with their `ConnectionHello`, and the clients registered on them.
 //!
-//! `Hello` reaches the shard that it names, and clients register on the home shard. A connection may
-//! stand for many clients, as that of a gateway does. Nothing of this is in the log: clients
+//! `ConnectionHello` reaches the shard that it names, and clients register on the home shard. A connection
+//! may carry many clients, as that of a gateway does. Nothing of this is in the log: clients
 //! register again after a restart.
 //!
 //! Invariants:
@@ -11,33 +11,33 @@
 
 pub(crate) mod list;
 
-use crate::context::Context;
-use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
-use crate::seam::{ConnectionId, Greeting, Memory, Outbox};
+use crate::context::ShardContext;
+use crate::interface::{ClientHello, ConnectionId, Memory, Outbox};
+use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use ringmq_schema::client::{RegisterClients, Registration};
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::CLIENT_ID_BYTES_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// See the module.
+/// The connections of a shard, and the clients registered on them.
 #[derive(Debug, Default)]
-pub(crate) struct Clients {
-    connections: BTreeMap<ConnectionId, Connection>,
+pub(crate) struct ClientRegistry {
+    connections: BTreeMap<ConnectionId, ClientConnection>,
     count: usize,
     bytes: usize,
 }
 
 #[derive(Debug, Default)]
-struct Connection {
+struct ClientConnection {
     /// Absent if the connection belongs to another shard.
-    hello: Option<Hello>,
-    clients: BTreeMap<Box<str>, Registered>,
-    /// Clients by the groups of their producers: each question about a transaction looks here.
+    hello: Option<ConnectionHello>,
+    clients: BTreeMap<Box<str>, RegisteredClient>,
+    /// Client ids by producer group, for transaction check-backs.
     producers: BTreeMap<Box<str>, BTreeSet<Box<str>>>,
 }
 
-impl Connection {
-    fn put(&mut self, id: Box<str>, mut client: Registered) {
+impl ClientConnection {
+    fn insert(&mut self, id: Box<str>, mut client: RegisteredClient) {
         if let Some(earlier) = self.remove(&id) {
             client.since_us = earlier.since_us;
         }
@@ -47,7 +47,7 @@ impl Connection {
         self.clients.insert(id, client);
     }
 
-    fn remove(&mut self, id: &str) -> Option<Registered> {
+    fn remove(&mut self, id: &str) -> Option<RegisteredClient> {
         let client = self.clients.remove(id)?;
         for group in &client.producer_groups {
             if let Some(clients) = self.producers.get_mut(group) {
@@ -62,67 +62,67 @@ impl Connection {
 }
 
 #[derive(Debug)]
-struct Hello {
+struct ConnectionHello {
     name: Box<str>,
     client: Box<str>,
     address: Box<str>,
     features: u64,
-    /// Empty: it did not authenticate.
+    /// Empty if the connection did not authenticate.
     user: Box<str>,
     since_us: u64,
 }
 
 #[derive(Debug)]
-struct Registered {
+struct RegisteredClient {
     language: Box<str>,
     version: Box<str>,
-    /// Empty: it is not known.
+    /// Empty if the user is unknown.
     user: Box<str>,
     producer_groups: Vec<Box<str>>,
-    subscriptions: Vec<Subscribed>,
+    subscriptions: Vec<RegisteredSubscription>,
     since_us: u64,
 }
 
 #[derive(Debug)]
-struct Subscribed {
-    /// Empty: none.
+struct RegisteredSubscription {
+    /// Empty for a consumer without a group.
     group: Box<str>,
     topic: Box<str>,
     expression: Box<str>,
     kind: u8,
 }
 
-impl Registered {
-    /// Memory that it takes with its id.
-    fn bytes(&self, id: &str) -> usize {
-        // Each group stands here and in `Connection::producers`.
-        let of_group = |group: &str| 4 * size_of::<Box<str>>() + 2 * group.len() + id.len();
-        let groups = self.producer_groups.iter().map(|group| of_group(group));
+impl RegisteredClient {
+    /// Memory that the registration uses, including its id.
+    fn memory_bytes(&self, id: &str) -> usize {
+        // Each group is stored here and in `ClientConnection::producers`.
+        let group_bytes = |group: &str| 4 * size_of::<Box<str>>() + 2 * group.len() + id.len();
+        let groups = self.producer_groups.iter().map(|group| group_bytes(group));
         let subscriptions = self.subscriptions.iter().map(|subscribed| {
-            let Subscribed { group, topic, expression, .. } = subscribed;
-            size_of::<Subscribed>() + group.len() + topic.len() + expression.len()
+            let RegisteredSubscription { group, topic, expression, .. } = subscribed;
+            size_of::<RegisteredSubscription>() + group.len() + topic.len() + expression.len()
         });
         let lists = groups.chain(subscriptions).sum::<usize>();
         id.len() + self.language.len() + self.version.len() + self.user.len() + lists
     }
 }
 
-impl Clients {
+impl ClientRegistry {
     /// Number of registered clients.
     pub(crate) fn len(&self) -> usize {
         self.count
     }
 
-    /// A connection to this shard was opened.
-    pub(crate) fn connected(
+    /// Records a new connection to this shard.
+    pub(crate) fn add_connection(
         &mut self,
         connection: ConnectionId,
-        greeting: &Greeting<'_>,
+        greeting: &ClientHello<'_>,
         now_us: u64,
     ) {
-        let hello = Hello {
-            name: cut(greeting.name).into(),
-            client: cut(greeting.client).into(),
+        let hello = ConnectionHello {
+            name: truncate_name(greeting.name).into(),
+            client: truncate_name(greeting.client).into(),
             address: greeting.address.into(),
             features: greeting.features,
             user: Box::default(),
@@ -131,19 +131,20 @@ impl Clients {
         self.connections.entry(connection).or_default().hello = Some(hello);
     }
 
-    /// The client of a connection proved that it is this user.
-    pub(crate) fn authenticated(&mut self, connection: ConnectionId, user: &str) {
+    /// Records the user that a connection authenticated as.
+    pub(crate) fn set_user(&mut self, connection: ConnectionId, user: &str) {
         let known = self.connections.get_mut(&connection);
         if let Some(hello) = known.and_then(|connection| connection.hello.as_mut()) {
-            hello.user = cut(user).into();
+            hello.user = truncate_name(user).into();
         }
     }
 
-    /// A connection was closed: its clients are gone.
-    pub(crate) fn close(&mut self, connection: ConnectionId) {
+    /// Removes a closed connection and its clients.
+    pub(crate) fn remove_connection(&mut self, connection: ConnectionId) {
         let Some(closed) = self.connections.remove(&connection) else { return };
         self.count -= closed.clients.len();
-        self.bytes -= closed.clients.iter().map(|(id, client)| client.bytes(id)).sum::<usize>();
+        self.bytes -=
+            closed.clients.iter().map(|(id, client)| client.memory_bytes(id)).sum::<usize>();
     }
 
     /// Returns a client of this connection that has producers of the group.
@@ -155,82 +156,89 @@ impl Clients {
     /// Serves `RegisterClients`.
     pub(crate) fn register<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        let request = read::<RegisterClients<'_>>(table)?;
+    ) -> RequestResult {
+        let request = parse_table::<RegisterClients<'_>>(table)?;
         let mut new = BTreeMap::new();
         for registration in request.clients().into_iter().flatten() {
             let (id, mut client) = read_registration(&registration, cx.now.mono_us)?;
-            // Only servers say whose a client is.
-            if let Some(sender) = &cx.reader {
+            // Only servers may register a client under another user.
+            if let Some(sender) = &cx.caller {
                 client.user = (*sender.user).into();
             }
             new.insert(id, client);
         }
         let gone: BTreeSet<&str> = request.gone().into_iter().flatten().collect();
-        let (count, bytes) = self.sums_with(cx, asker.connection, &new, &gone)?;
+        let (count, bytes) = self.totals_after(cx, reply_to.connection, &new, &gone)?;
         (self.count, self.bytes) = (count, bytes);
-        let connection = self.connections.entry(asker.connection).or_default();
+        let connection = self.connections.entry(reply_to.connection).or_default();
         for id in gone {
             connection.remove(id);
         }
         for (id, client) in new {
-            connection.put(id, client);
+            connection.insert(id, client);
         }
         if connection.clients.is_empty() && connection.hello.is_none() {
-            self.connections.remove(&asker.connection);
+            self.connections.remove(&reply_to.connection);
         }
-        cx.done(asker, out);
+        cx.respond_ok(reply_to, out);
         Ok(())
     }
 
-    /// Returns `count` and `bytes` as they are after a request, or refuses it.
-    fn sums_with<M: Memory>(
+    /// Returns the values of `count` and `bytes` after a request, or rejects it if it exceeds a
+    /// limit.
+    fn totals_after<M: Memory>(
         &self,
-        cx: &Context<M>,
+        cx: &ShardContext<M>,
         connection: ConnectionId,
-        new: &BTreeMap<Box<str>, Registered>,
+        new: &BTreeMap<Box<str>, RegisteredClient>,
         gone: &BTreeSet<&str>,
-    ) -> Result<(usize, usize), Refuse> {
+    ) -> Result<(usize, usize), RequestError> {
         let known = self.connections.get(&connection).map(|connection| &connection.clients);
         let replaced = new.keys().map(|id| &**id).filter(|id| !gone.contains(id));
-        let (mut left, mut left_bytes) = (0, 0);
+        let mut removed = 0;
+        let mut removed_bytes = 0;
         for id in replaced.chain(gone.iter().copied()) {
             if let Some(client) = known.and_then(|known| known.get(id)) {
-                left += 1;
-                left_bytes += client.bytes(id);
+                removed += 1;
+                removed_bytes += client.memory_bytes(id);
             }
         }
-        let of_connection = known.map_or(0, BTreeMap::len) - left + new.len();
-        let count = self.count - left + new.len();
-        let new_bytes = new.iter().map(|(id, client)| client.bytes(id)).sum::<usize>();
-        let bytes = self.bytes - left_bytes + new_bytes;
+        let connection_count = known.map_or(0, BTreeMap::len) - removed + new.len();
+        let count = self.count - removed + new.len();
+        let new_bytes = new.iter().map(|(id, client)| client.memory_bytes(id)).sum::<usize>();
+        let bytes = self.bytes - removed_bytes + new_bytes;
         let config = &cx.config;
         let limits = [
-            (of_connection, config.connection_clients, "this connection", "max_connection_clients"),
+            (
+                connection_count,
+                config.connection_clients,
+                "this connection",
+                "max_connection_clients",
+            ),
             (count, config.clients, "the shard", "max_clients"),
         ];
         // Clients may always leave.
         if new.is_empty() {
             return Ok((count, bytes));
         }
-        if let Some((wanted, most, of, setting)) =
-            limits.iter().find(|(wanted, most, ..)| wanted > most)
+        if let Some((total, max, scope, setting)) =
+            limits.iter().find(|(total, max, ..)| total > max)
         {
             let text = format!(
-                "{of} would have {wanted} registered clients; the limit is {most} ({setting})"
+                "{scope} would have {total} registered clients; the limit is {max} ({setting})"
             );
-            return Err(refuse(Status::TooMany, text));
+            return Err(request_error(Status::TooMany, text));
         }
         if bytes > config.client_bytes {
             let text = format!(
                 "the registered clients of the shard would take {bytes} bytes; the limit is {} (max_client_bytes)",
                 config.client_bytes
             );
-            return Err(refuse(Status::TooMany, text));
+            return Err(request_error(Status::TooMany, text));
         }
         Ok((count, bytes))
     }
@@ -239,27 +247,28 @@ impl Clients {
 fn read_registration(
     registration: &Registration<'_>,
     now_us: u64,
-) -> Result<(Box<str>, Registered), Refuse> {
+) -> Result<(Box<str>, RegisteredClient), RequestError> {
     let id = registration.client();
     if id.is_empty() || id.len() > CLIENT_ID_BYTES_MAX {
         let text = format!(
             "the id of a client has {} bytes; 1 to {CLIENT_ID_BYTES_MAX} are allowed",
             id.len()
         );
-        return Err(refuse(Status::BadRequest, text));
+        return Err(request_error(Status::BadRequest, text));
     }
     let text = |text: Option<&str>| text.unwrap_or_default().into();
-    let subscriptions =
-        registration.subscriptions().into_iter().flatten().map(|subscribed| Subscribed {
+    let subscriptions = registration.subscriptions().into_iter().flatten().map(|subscribed| {
+        RegisteredSubscription {
             group: text(subscribed.group()),
             topic: subscribed.topic().into(),
             expression: text(subscribed.expression()),
             kind: subscribed.kind(),
-        });
-    let client = Registered {
+        }
+    });
+    let client = RegisteredClient {
         language: text(registration.language()),
         version: text(registration.version()),
-        user: text(registration.user().map(cut)),
+        user: text(registration.user().map(truncate_name)),
         producer_groups: registration
             .producer_groups()
             .into_iter()
@@ -272,7 +281,7 @@ fn read_registration(
     Ok((id.into(), client))
 }
 
-/// The beginning of a text that a `Hello` has.
-fn cut(text: &str) -> &str {
+/// Truncates a string of a `ConnectionHello` to the maximum length of a client id.
+fn truncate_name(text: &str) -> &str {
     &text[..text.floor_char_boundary(CLIENT_ID_BYTES_MAX)]
 }

@@ -1,51 +1,61 @@
-//! Appending messages that were checked, and records that remove them.
+//! Appends validated messages, and the records that remove messages.
 
 use crate::config::FlushMode;
-use crate::context::Context;
-use crate::discard::Reason;
-use crate::format::Format;
-use crate::index::Entry;
-use crate::log::Put;
+use crate::context::ShardContext;
+use crate::discard::DiscardReason;
+use crate::format::DataFormat;
+use crate::index::IndexEntry;
+use crate::interface::{Action, Memory, Now, Outbox};
+use crate::log::RecordPlacement;
 use crate::peer::TopicSettings;
-use crate::queue::{Queue, Waiter};
-use crate::seam::{Action, Memory, Now, Outbox};
-use crate::state::removals::Removal;
+use crate::queue::{ConsumerWaiter, Queue};
+use crate::state::removals::MessageRemoval;
 use ringmq_schema::produce::Flush;
-use ringmq_schema::record::{self, Kind, RecordHeader};
+use ringmq_schema::record::{self, RecordHeader, RecordKind};
 
-impl<M: Memory> Context<M> {
-    /// The next record needs this format.
-    pub(crate) fn raise_format(&mut self, needed: Format, out: &mut Outbox<M::Block>) {
+impl<M: Memory> ShardContext<M> {
+    /// Raises the log's data format if the next record needs a newer one.
+    pub(crate) fn raise_format(&mut self, needed: DataFormat, out: &mut Outbox<M::Block>) {
         if needed > self.format {
             self.format = needed;
             out.actions.push(Action::RaiseFormat(needed));
         }
     }
 
-    /// Asks for the staging ring once an ASYNC message or a pop waits for the device. A `sync_master`
+    /// Opens the staging ring once an ASYNC message or a pop waits for the device. A `sync_master`
     /// gains nothing from it, because it waits for the disks of its slaves.
-    pub(crate) fn open_ring_if_wanted(&mut self, out: &mut Outbox<M::Block>) {
-        if (self.waiting.gains_from_staging() || self.log.has_stale_ring())
+    pub(crate) fn open_ring_if_needed(&mut self, out: &mut Outbox<M::Block>) {
+        if (self.deferred.gains_from_staging() || self.log.has_stale_ring())
             && self.log.may_open_ring(self.now)
-            && !self.config.replication.waits
+            && !self.config.replication.is_sync_master
             && !self.stopping
-            && self.may_write(Format::STAGING)
+            && self.may_write(DataFormat::STAGING)
         {
-            self.raise_format(Format::STAGING, out);
+            self.raise_format(DataFormat::STAGING, out);
             self.log.open_ring(out);
         }
     }
 
     /// Records that messages were purged or handled. Returns the end of the record.
-    pub(crate) fn append_removals(&mut self, all: &[Removal], out: &mut Outbox<M::Block>) -> u64 {
-        self.raise_format(Format::REMOVALS, out);
-        let mut permit = self.figures.discarded.permit(Reason::Command);
-        all.iter().for_each(|removal| self.state.remove(*removal, &mut permit));
-        self.log.append_state(Kind::Removal, &Removal::write_all(all), true, self.now, out)
+    pub(crate) fn append_removals(
+        &mut self,
+        removals: &[MessageRemoval],
+        out: &mut Outbox<M::Block>,
+    ) -> u64 {
+        self.raise_format(DataFormat::REMOVALS, out);
+        let mut permit = self.metrics.discarded.permit(DiscardReason::Command);
+        removals.iter().for_each(|removal| self.state.apply_removal(*removal, &mut permit));
+        self.log.append_state(
+            RecordKind::Removal,
+            &MessageRemoval::write_all(removals),
+            true,
+            self.now,
+            out,
+        )
     }
 
-    /// Appends a run to its queue. The run was checked, its payloads too. Returns the position of
-    /// the first record and the end of the last.
+    /// Appends a run of records to its queue. The caller has validated them, including payloads.
+    /// Returns the position of the first record and the end of the last.
     pub(crate) fn append_messages(
         &mut self,
         slot: u32,
@@ -57,40 +67,47 @@ impl<M: Memory> Context<M> {
         let now = self.now;
         let queue = self.state.queues.at_mut(slot);
         let touched = Some((slot, queue.next + u64::from(records)));
-        let mut begun = None;
-        let enter = enter(queue, &mut begun, now);
+        let mut new_segment = None;
+        let enter = assign_offsets(queue, &mut new_segment, now);
         let (position, end) = self.log.append(run, durable, touched, now, out, enter);
-        self.entered(slot, begun, end, durable);
+        self.finish_append(slot, new_segment, end, durable);
         (position, end)
     }
 
-    /// Notes that a run was appended and [`enter`]ed.
-    pub(crate) fn entered(&mut self, slot: u32, begun: Option<u32>, end: u64, durable: bool) {
-        if let Some(segment) = begun {
+    /// Does the bookkeeping after records were appended with [`assign_offsets`].
+    pub(crate) fn finish_append(
+        &mut self,
+        slot: u32,
+        new_segment: Option<u32>,
+        end: u64,
+        durable: bool,
+    ) {
+        if let Some(segment) = new_segment {
             self.sealing.touch(segment, slot);
         }
-        self.appended_to(slot, end, durable);
+        self.notify_queue_waiters(slot, end, durable);
     }
 
-    /// Notes that a message which was held back was appended to its queue, at this position.
-    pub(crate) fn note_appended(&mut self, position: u64, record: &[u8]) {
-        if let Ok((_, Some(found))) = record::read_one(record, 0) {
-            self.state.note_latest(position, &found);
+    /// Updates the keys of a compacted topic after a held-back message was appended to its queue at
+    /// this position.
+    pub(crate) fn track_compacted_key(&mut self, position: u64, record: &[u8]) {
+        if let Ok((_, Some(found))) = record::read_at(record, 0) {
+            self.state.record_compacted_key(position, &found);
         }
     }
 
     /// Records of a queue were appended up to `end`. If a request waits for them, the log is synced
     /// up to there, and waiting pops are served at the end of the turn.
-    fn appended_to(&mut self, slot: u32, end: u64, durable: bool) {
+    fn notify_queue_waiters(&mut self, slot: u32, end: u64, durable: bool) {
         let waiting = &self.state.queues.at(slot).waiting;
         if waiting.is_empty() {
             return;
         }
         if !durable {
-            self.sync_wanted = end;
+            self.sync_target = end;
         }
         let appended = &mut self.appended;
-        if waiting.iter().any(|waiter| matches!(waiter, Waiter::Pop(_)))
+        if waiting.iter().any(|waiter| matches!(waiter, ConsumerWaiter::Pop(_)))
             && appended.last() != Some(&slot)
         {
             appended.push(slot);
@@ -107,19 +124,20 @@ impl<M: Memory> Context<M> {
     }
 }
 
-/// Gives records their offsets and enters them in their queue. Sets `begun` to the segment if they
-/// are the queue's first records in it.
-pub(crate) fn enter<'a>(
+/// Returns a callback that assigns offsets to records and adds them to their queue. It sets
+/// `new_segment` if they are the queue's first records in a segment.
+pub(crate) fn assign_offsets<'a>(
     queue: &'a mut Queue,
-    begun: &'a mut Option<u32>,
+    new_segment: &'a mut Option<u32>,
     now: Now,
-) -> impl FnMut(&mut RecordHeader, u32, Put) + use<'a> {
-    move |header, segment, Put { place, row }| {
+) -> impl FnMut(&mut RecordHeader, u32, RecordPlacement) + use<'a> {
+    move |header, segment, RecordPlacement { place, row }| {
         header.offset = queue.next.into();
         header.store_ms = now.wall_ms.into();
-        let (bytes, tag_hash) = (header.prefix.length.get(), header.tag_hash.get());
-        if queue.push(segment, Entry { place, row, bytes, tag_hash, latest_ms: now.wall_ms }) {
-            *begun = Some(segment);
+        let bytes = header.prefix.length.get();
+        let tag_hash = header.tag_hash.get();
+        if queue.push(segment, IndexEntry { place, row, bytes, tag_hash, latest_ms: now.wall_ms }) {
+            *new_segment = Some(segment);
         }
     }
 }

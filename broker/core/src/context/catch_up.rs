@@ -1,42 +1,43 @@
-//! Whether a shard may rely on its definitions to delete messages.
+//! Decides whether a shard's topic definitions are current enough for retention to delete messages.
 //!
 //! Invariants:
 //! - a shard that may have missed a longer retention expires, compacts and closes nothing;
 //! - waiting never makes a broker reject messages for long: it ends after `deletion_grace`, and when
 //!   the disk or a user's limit is nearly exhausted.
 
-use crate::context::Context;
-use crate::seam::{CatchUp, Memory};
+use crate::context::ShardContext;
+use crate::interface::{Memory, MetadataSyncStatus};
 
-/// Even a shard without space waits this long, so that it hears the brokers that are online.
+/// Even a shard without space waits this long, so that it syncs with the brokers that are online.
 const WAIT_US_MIN: u64 = 3_000_000;
 
-/// What a shard knows of the exchange with other brokers.
+/// A shard's view of the metadata sync with other brokers.
 #[derive(Debug, Default)]
 pub(crate) struct CatchUpState {
     pub(crate) is_starting: bool,
-    /// The start has ended, and the epoch is durable. Requests check only this.
+    /// Startup is complete, and the epoch is durable. Requests check only this.
     pub(crate) is_serving: bool,
     /// Other brokers need not wait for this one. Only on the home shard.
     pub(crate) is_retired: bool,
-    /// Until then, shards may report starts of groups that the registry lacks; `Now::mono_us`.
+    /// Until then, shards may report start offsets of groups that are missing from the registry;
+    /// `Now::mono_us`.
     pub(crate) starts_due_us: u64,
     /// When the lease ends or has ended, in `Now::mono_us`. `None`: it needs none.
     until_us: Option<u64>,
     version: u64,
 }
 
-impl<M: Memory> Context<M> {
-    pub(crate) fn note_catch_up(&mut self, news: CatchUp) {
+impl<M: Memory> ShardContext<M> {
+    pub(crate) fn update_catch_up(&mut self, update: MetadataSyncStatus) {
         let now_us = self.now.mono_us;
         let state = &mut self.catch_up;
-        state.until_us = Some(match news.lease_us {
+        state.until_us = Some(match update.lease_us {
             0 => state.until_us.map_or(now_us, |until_us| until_us.min(now_us)),
             lease_us => now_us.saturating_add(lease_us),
         });
-        state.version = news.version;
-        state.is_starting = news.is_starting;
-        state.is_serving &= !news.is_starting;
+        state.version = update.version;
+        state.is_starting = update.is_starting;
+        state.is_serving &= !update.is_starting;
     }
 
     /// Whether retention may delete messages of this topic, or close its queues.

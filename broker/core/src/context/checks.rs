@@ -1,39 +1,39 @@
 //! Checks that are common to many requests.
 
-use crate::context::Context;
-use crate::format::Format;
-use crate::log::room::Need;
+use crate::context::ShardContext;
+use crate::format::DataFormat;
+use crate::interface::Memory;
+use crate::log::preallocate::ReservePriority;
 use crate::peer::{QueueId, TopicSettings};
-use crate::request::{Handled, Refuse, refuse};
-use crate::seam::Memory;
-use crate::state::registry::Topic;
+use crate::request::{RequestError, RequestResult, request_error};
+use crate::state::registry::RegisteredTopic;
 use ringmq_schema::error::Status;
 use ringmq_schema::placement::{shard_of_group, shard_of_queue};
 
-/// Permission bits of a topic (RocketMQ `PermName`).
-pub(crate) const READ: u8 = 4;
-/// See [`READ`].
-pub(crate) const WRITE: u8 = 2;
+/// Read permission bit of a topic (RocketMQ `PermName`).
+pub(crate) const PERM_READ: u8 = 4;
+/// Write permission bit of a topic.
+pub(crate) const PERM_WRITE: u8 = 2;
 
-impl<M: Memory> Context<M> {
-    /// Whether the shard can append records of its own state.
-    pub(crate) fn check_writing(&self) -> Handled {
-        self.check_writing_for(Need::Usual)
+impl<M: Memory> ShardContext<M> {
+    /// Checks that the shard can append records of its own state.
+    pub(crate) fn check_can_write(&self) -> RequestResult {
+        self.check_can_write_for(ReservePriority::Normal)
     }
 
-    /// As [`Context::check_writing`], for records that may make room on a full disk.
-    pub(crate) fn check_relief(&self) -> Handled {
-        self.check_writing_for(Need::Relief)
+    /// Like [`Self::check_can_write`], for records that may free space on a full disk.
+    pub(crate) fn check_can_write_cleanup(&self) -> RequestResult {
+        self.check_can_write_for(ReservePriority::FreesSpace)
     }
 
-    fn check_writing_for(&self, need: Need) -> Handled {
-        if let Some(reason) = self.log.failed() {
+    fn check_can_write_for(&self, need: ReservePriority) -> RequestResult {
+        if let Some(reason) = self.log.failure() {
             let text = format!(
                 "shard {} of broker {} stopped writing: {reason}. Flushed messages remain \
                  readable; send to another broker and replace the disk",
                 self.config.shard, self.config.broker
             );
-            return Err(refuse(Status::ShardFailed, text));
+            return Err(request_error(Status::ShardFailed, text));
         }
         if self.log.backlog_bytes() > 2 * self.config.backlog_bytes {
             let text = format!(
@@ -41,97 +41,104 @@ impl<M: Memory> Context<M> {
                 self.log.backlog_bytes(),
                 2 * self.config.backlog_bytes
             );
-            return Err(Refuse { retry_after_ms: 20, ..refuse(Status::Busy, text) });
+            return Err(RequestError { retry_after_ms: 20, ..request_error(Status::Busy, text) });
         }
-        if let Some(reason) = self.log.lacks_reserve(need) {
+        if let Some(reason) = self.log.no_reserve_reason(need) {
             let text = format!(
                 "the disk of broker {} is full, and its log has little space left: {reason}. \
                  Delete a topic, reduce retention, or free disk space",
                 self.config.broker
             );
-            return Err(Refuse { retry_after_ms: 1000, ..refuse(Status::DiskFull, text) });
+            return Err(RequestError {
+                retry_after_ms: 1000,
+                ..request_error(Status::DiskFull, text)
+            });
         }
         Ok(())
     }
 
     /// Whether records of this format may be written.
-    pub(crate) fn may_write(&self, needed: Format) -> bool {
+    pub(crate) fn may_write(&self, needed: DataFormat) -> bool {
         needed <= self.config.format_max.max(self.format)
             && self.oldest_slave.is_none_or(|(reads, _)| reads >= needed)
     }
 
-    /// Refuses a change that needs this format, unless [`Context::may_write`].
-    pub(crate) fn check_format(&self, needed: Format) -> Handled {
+    /// Rejects a change that needs this format, unless [`ShardContext::may_write`].
+    pub(crate) fn check_format(&self, needed: DataFormat) -> RequestResult {
         if self.may_write(needed) {
             return Ok(());
         }
-        self.check_slaves_read(needed)?;
+        self.check_slaves_support(needed)?;
         let text = format!(
             "this needs data format {}, and the upgrade of broker {} is not finalized: run `ringmq \
              cluster finalize`. Nothing was changed there",
             needed.0, self.config.broker
         );
-        Err(refuse(Status::Unsupported, text))
+        Err(request_error(Status::Unsupported, text))
     }
 
     /// Whether the disk of a replica is so full that nothing is kept as a precaution any more.
     pub(crate) fn is_under_pressure(&self) -> bool {
-        self.figures.host.is_under_pressure()
+        self.metrics.host.is_under_pressure()
             || self.has_slave_under_pressure
-            || !self.disk_has_room
-            || self.log.lacks_segments().is_some()
+            || !self.disk_has_space
+            || self.log.segment_failure().is_some()
     }
 
-    /// Refuses a format that a connected slave cannot read.
-    pub(crate) fn check_slaves_read(&self, needed: Format) -> Handled {
+    /// Rejects a format that a connected slave cannot read.
+    pub(crate) fn check_slaves_support(&self, needed: DataFormat) -> RequestResult {
         let Some((_, replica)) = self.oldest_slave.filter(|(reads, _)| *reads < needed) else {
             return Ok(());
         };
-        let (broker, release) = (&self.config.broker, needed.oldest_release());
+        let broker = &self.config.broker;
+        let release = needed.oldest_release();
         let text = format!(
             "this needs RingMQ {release} on every replica of {broker}, and slave {replica} runs an \
              older version: upgrade it first. Nothing was changed there"
         );
-        Err(refuse(Status::Unsupported, text))
+        Err(request_error(Status::Unsupported, text))
     }
 
-    /// Refuses messages of this many bytes when they cannot be taken.
+    /// Rejects a batch of this size if the disk is full or the shard is overloaded.
     #[inline(always)] // A call would cost a send as much as these checks do.
-    pub(crate) fn check_room(&self, bytes: usize) -> Handled {
-        if let Some(text) = lacks_disk(self, bytes) {
-            return Err(Refuse { retry_after_ms: 1000, ..refuse(Status::DiskFull, text) });
+    pub(crate) fn check_capacity(&self, bytes: usize) -> RequestResult {
+        if let Some(text) = disk_full_reason(self, bytes) {
+            return Err(RequestError {
+                retry_after_ms: 1000,
+                ..request_error(Status::DiskFull, text)
+            });
         }
         let unindexed = self.log.unindexed_segments();
         if unindexed >= self.config.unindexed_segments {
             let text = format!("{unindexed} full segments wait for their indexes to be written");
-            return Err(Refuse { retry_after_ms: 100, ..refuse(Status::Busy, text) });
+            return Err(RequestError { retry_after_ms: 100, ..request_error(Status::Busy, text) });
         }
-        if self.waiting.len() >= self.config.waiting_produces {
-            let text = format!("{} requests are already waiting for the disk", self.waiting.len());
-            return Err(Refuse { retry_after_ms: 20, ..refuse(Status::Busy, text) });
+        if self.deferred.len() >= self.config.waiting_produces {
+            let text = format!("{} requests are already waiting for the disk", self.deferred.len());
+            return Err(RequestError { retry_after_ms: 20, ..request_error(Status::Busy, text) });
         }
         Ok(())
     }
 
-    pub(crate) fn check_group(&self, group: u32) -> Handled {
+    pub(crate) fn check_group(&self, group: u32) -> RequestResult {
         if self.state.registry.group(group).is_some() {
             return Ok(());
         }
         let text = format!("there is no group with id {group} on broker {}", self.config.broker);
-        Err(refuse(Status::UnknownGroup, text))
+        Err(request_error(Status::UnknownGroup, text))
     }
 
     /// The topic of a queue of this shard, whatever its permission.
-    pub(crate) fn topic_of(&self, queue: QueueId) -> Result<&Topic, Refuse> {
+    pub(crate) fn topic_of(&self, queue: QueueId) -> Result<&RegisteredTopic, RequestError> {
         let topic =
             self.state.registry.topic(queue.topic).ok_or_else(|| unknown_topic(queue.topic))?;
         self.check_shard(queue)?;
-        check_open(&topic.settings, queue.queue)?;
+        check_queue_open(&topic.settings, queue.queue)?;
         Ok(topic)
     }
 
     /// Checks that a queue can be read on this shard; returns its next offset.
-    pub(crate) fn readable(&self, queue: QueueId) -> Result<u64, Refuse> {
+    pub(crate) fn readable_next_offset(&self, queue: QueueId) -> Result<u64, RequestError> {
         self.check_readable(queue)?;
         Ok(self.state.queues.get(queue).map_or(0, |q| q.next))
     }
@@ -140,36 +147,36 @@ impl<M: Memory> Context<M> {
     /// to that.
     pub(crate) fn readable_queues(&self, topic: u32) -> (u32, bool) {
         let settings = self.state.registry.topic(topic).map(|topic| &topic.settings);
-        let readable = settings.filter(|settings| settings.permission & READ != 0);
+        let readable = settings.filter(|settings| settings.permission & PERM_READ != 0);
         readable.map_or((0, false), |settings| {
-            let closed = settings.moves.as_ref().and_then(|moves| moves.closed().next());
+            let closed = settings.moves.as_ref().and_then(|moves| moves.closed_queues().next());
             (settings.read_queues.min(closed.unwrap_or(u32::MAX)), settings.consume_rate > 0)
         })
     }
 
     /// Checks that a queue can be read on this shard.
-    pub(crate) fn check_readable(&self, queue: QueueId) -> Handled {
+    pub(crate) fn check_readable(&self, queue: QueueId) -> RequestResult {
         let topic =
             self.state.registry.topic(queue.topic).ok_or_else(|| unknown_topic(queue.topic))?;
         let settings = &topic.settings;
-        if settings.permission & READ == 0 {
+        if settings.permission & PERM_READ == 0 {
             let text =
                 format!("topic {} cannot be read: its permission is write-only", settings.name);
-            return Err(refuse(Status::NotReadable, text));
+            return Err(request_error(Status::NotReadable, text));
         }
-        check_open(settings, queue.queue)?;
+        check_queue_open(settings, queue.queue)?;
         if queue.queue >= settings.read_queues {
             let text = format!(
                 "topic {} has {} read queues here, there is no queue {}",
                 settings.name, settings.read_queues, queue.queue
             );
-            return Err(refuse(Status::UnknownQueue, text));
+            return Err(request_error(Status::UnknownQueue, text));
         }
         self.check_shard(queue)
     }
 
     /// Checks that a queue belongs to this shard.
-    pub(crate) fn check_shard(&self, id: QueueId) -> Handled {
+    pub(crate) fn check_shard(&self, id: QueueId) -> RequestResult {
         let shard = shard_of_queue(id.topic, id.queue, self.config.shards);
         if shard == self.config.shard {
             return Ok(());
@@ -178,11 +185,11 @@ impl<M: Memory> Context<M> {
             "queue {} of topic id {} is on shard {shard}, not on {}",
             id.queue, id.topic, self.config.shard
         );
-        Err(Refuse { shard, ..refuse(Status::WrongShard, text) })
+        Err(RequestError { shard, ..request_error(Status::WrongShard, text) })
     }
 
     /// Checks that the group with this name belongs to this shard.
-    pub(crate) fn check_group_shard(&self, group: &str) -> Result<(), Refuse> {
+    pub(crate) fn check_group_shard(&self, group: &str) -> Result<(), RequestError> {
         let shard = shard_of_group(group, self.config.shards);
         if shard == self.config.shard {
             return Ok(());
@@ -191,40 +198,40 @@ impl<M: Memory> Context<M> {
             "group {group} is on shard {shard} of this broker, not on {}",
             self.config.shard
         );
-        Err(Refuse { shard, ..refuse(Status::WrongShard, text) })
+        Err(RequestError { shard, ..request_error(Status::WrongShard, text) })
     }
 }
 
-/// Returns why the disk has no room for this many bytes of messages, or `None`.
-pub(crate) fn lacks_disk<M: Memory>(cx: &Context<M>, bytes: usize) -> Option<String> {
+/// Returns why the disk has no space for this many bytes of messages, or `None`.
+pub(crate) fn disk_full_reason<M: Memory>(cx: &ShardContext<M>, bytes: usize) -> Option<String> {
     let broker = &cx.config.broker;
-    if !cx.disk_has_room {
+    if !cx.disk_has_space {
         return Some(format!(
             "the disk of broker {broker} is below its minimum free space: messages are rejected \
              until space is freed"
         ));
     }
-    let reason = cx.log.lacks_room(bytes)?;
+    let reason = cx.log.no_space_reason(bytes)?;
     Some(format!("broker {broker} cannot create the next log segment and is retrying: {reason}"))
 }
 
-pub(crate) fn unknown_topic(id: u32) -> Refuse {
+pub(crate) fn unknown_topic(id: u32) -> RequestError {
     let text = format!("there is no topic with id {id} here: ask the name server for its route");
-    refuse(Status::UnknownTopic, text)
+    request_error(Status::UnknownTopic, text)
 }
 
-/// Refuses a queue that is frozen, has left, or has not arrived. Clients repeat the request, and get
-/// the new route meanwhile.
+/// Rejects a request for a moving queue that is frozen, has left, or has not arrived. Clients
+/// retry, and get the new route meanwhile.
 #[inline(always)]
-pub(crate) fn check_open(settings: &TopicSettings, number: u32) -> Handled {
-    if settings.is_closed(number) { Err(moved(settings, number)) } else { Ok(()) }
+pub(crate) fn check_queue_open(settings: &TopicSettings, number: u32) -> RequestResult {
+    if settings.is_closed(number) { Err(queue_moved_error(settings, number)) } else { Ok(()) }
 }
 
 #[cold]
-fn moved(settings: &TopicSettings, number: u32) -> Refuse {
+fn queue_moved_error(settings: &TopicSettings, number: u32) -> RequestError {
     let text = format!(
         "queue {number} of topic {} is moving, or has moved to another broker; clients follow it from 0.3.0 on",
         settings.name
     );
-    Refuse { retry_after_ms: 20, ..refuse(Status::NotReady, text) }
+    RequestError { retry_after_ms: 20, ..request_error(Status::NotReady, text) }
 }

@@ -1,106 +1,107 @@
-//! The gate through which a master destroys messages and offsets.
+//! The only path by which a master destroys messages and offsets.
 //!
 //! Invariants:
 //! - everything is counted by its reason, and everything but retention gets a log line;
-//! - what no request to this broker named goes to the trash first. The entry precedes the record
-//!   that destroys the data, so no crash or failover leaves the one without the other.
+//! - data that no request to this broker named goes to the trash first. The entry precedes the
+//!   record that destroys the data, so no crash or failover leaves the one without the other.
 
-use crate::context::Context;
+use crate::context::ShardContext;
 use crate::discard::{
-    DiscardEvent, Discarded, DiscardedOffset, DiscardedQueue, ObjectId, Permit, Reason,
+    DiscardEvent, DiscardPermit, DiscardReason, DiscardedMessages, DiscardedOffset, DiscardedQueue,
+    ObjectId,
 };
-use crate::peer::{Change, GroupStart, QueueId, RegistryChange};
-use crate::seam::{Action, Memory, Outbox};
-use crate::state::State;
-use crate::state::deleted::skips_trash;
-use crate::state::removals::Removal;
-use crate::state::snapshot::Slice;
+use crate::interface::{Action, Memory, Outbox};
+use crate::peer::{GroupStart, QueueId, RegistryChange, RegistryOp};
+use crate::state::ShardState;
+use crate::state::removals::MessageRemoval;
+use crate::state::snapshot::SnapshotSlice;
+use crate::state::tombstones::skips_trash;
 use crate::state::trash::PART_ROWS_MAX;
 use ringmq_schema::moves::Stage;
-use ringmq_schema::record::Kind;
+use ringmq_schema::record::RecordKind;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Who deletes a topic or group, from the time when this shard hears of it until it is gone.
+/// The origin of a deletion of a topic or group, kept until this shard has applied it.
 #[derive(Debug, Clone)]
-pub(crate) enum Deleter {
+pub(crate) enum DeletionOrigin {
     /// A request to this broker.
     User(Option<Arc<str>>),
     /// A peer's tombstone. The topic accepts no messages meanwhile.
-    Peer { number: u64, stamp: u64, reason: Reason },
+    Peer { number: u64, stamp: u64, reason: DiscardReason },
 }
 
-impl<M: Memory> Context<M> {
-    /// Logs that data is destroyed, and returns the tables with the permit for it. `event` is its
-    /// key in the trash; `None`: it does not go there.
+impl<M: Memory> ShardContext<M> {
+    /// Logs that data is destroyed, and returns the tables with the permit for it. `event` is the
+    /// data's key in the trash; `None` bypasses the trash.
     pub(crate) fn discard(
         &mut self,
-        what: Discarded,
+        data: DiscardedMessages,
         event: Option<u64>,
         user: Option<Arc<str>>,
         out: &mut Outbox<M::Block>,
-    ) -> (&mut State, Permit<'_>) {
-        let reason = what.reason;
-        let is_trashed = event.is_some_and(|event| self.put_in_trash(&what, event, out));
-        if !what.queues.is_empty() || !what.offsets.is_empty() {
+    ) -> (&mut ShardState, DiscardPermit<'_>) {
+        let reason = data.reason;
+        let is_trashed = event.is_some_and(|event| self.put_in_trash(&data, event, out));
+        if !data.queues.is_empty() || !data.offsets.is_empty() {
             let action = if is_trashed { "moved to the trash" } else { "discarded" };
-            out.actions.push(Action::Discarded(Box::new(DiscardEvent { what, action, user })));
+            out.actions.push(Action::Discarded(Box::new(DiscardEvent { data, action, user })));
         }
-        (&mut self.state, self.figures.discarded.permit(reason))
+        (&mut self.state, self.metrics.discarded.permit(reason))
     }
 
     /// The user who sent the current request.
     pub(crate) fn requester(&self) -> Option<Arc<str>> {
-        self.reader.as_ref().map(|caller| Arc::clone(&caller.user))
+        self.caller.as_ref().map(|caller| Arc::clone(&caller.user))
     }
 
-    /// Retention: the messages of a topic in this segment and before it have expired. The new
-    /// first offsets are logged, or a restart would bring back messages that groups have passed.
+    /// Expires a topic's messages up to and including this segment. The new first offsets are
+    /// logged, or a restart would bring back messages that groups have passed.
     pub(crate) fn expire_through(&mut self, topic: u32, segment: u32, out: &mut Outbox<M::Block>) {
         let queues = &self.state.queues;
         let slots = queues.slots_of(topic).iter();
-        let mut firsts: Vec<_> = slots.map(|slot| (*slot, queues.at(*slot).min)).collect();
-        let discarded = &mut self.figures.discarded;
-        self.state.expire_through(topic, segment, &mut discarded.permit(Reason::Retention));
-        self.figures.expired_messages = discarded.of(Reason::Retention);
-        firsts.retain(|(slot, min)| self.state.queues.at(*slot).min > *min);
+        let mut min_offsets: Vec<_> = slots.map(|slot| (*slot, queues.at(*slot).min)).collect();
+        let discarded = &mut self.metrics.discarded;
+        self.state.expire_through(topic, segment, &mut discarded.permit(DiscardReason::Retention));
+        self.metrics.expired_messages = discarded.count(DiscardReason::Retention);
+        min_offsets.retain(|(slot, min)| self.state.queues.at(*slot).min > *min);
         // The reserve of a full log is for the next snapshot, which has the first offsets too.
-        if firsts.is_empty() || self.check_writing().is_err() {
+        if min_offsets.is_empty() || self.check_can_write().is_err() {
             return;
         }
-        for part in firsts.chunks(PART_ROWS_MAX) {
-            let mut slice = Slice::queues();
+        for part in min_offsets.chunks(PART_ROWS_MAX) {
+            let mut slice = SnapshotSlice::queues();
             for (slot, _) in part {
                 slice.add_queue(&self.state.queues.at(*slot).state());
             }
-            self.log.append_state(Kind::Snapshot, slice.payload(), false, self.now, out);
+            self.log.append_state(RecordKind::Snapshot, slice.payload(), false, self.now, out);
         }
-        self.log.pump(self.now, out);
+        self.log.group_commit(self.now, out);
     }
 
-    /// Purges queues of a topic, each before its offset in `ends`: see [`Context::discard`] for
+    /// Purges queues of a topic, each before its offset in `ends`: see [`ShardContext::discard`] for
     /// `event`. Returns the end of the record.
     pub(crate) fn purge(
         &mut self,
         topic: u32,
         ends: &BTreeMap<u32, u64>,
-        reason: Reason,
+        reason: DiscardReason,
         event: Option<u64>,
         out: &mut Outbox<M::Block>,
     ) -> u64 {
-        let mut what = self.state.nothing_of(ObjectId::Topic(topic), reason);
+        let mut data = self.state.empty_discarded_data(ObjectId::Topic(topic), reason);
         let mut removals = Vec::new();
         for (&queue, &before) in ends {
             let id = QueueId { topic, queue };
             let min = self.state.queues.get(id).map_or(0, |queue| queue.min);
             if min < before {
-                what.queues.push(DiscardedQueue { queue, offsets: min..before, pending: 0 });
+                data.queues.push(DiscardedQueue { queue, offsets: min..before, pending: 0 });
             }
-            removals.push(Removal::Purged { queue: id, before });
+            removals.push(MessageRemoval::Purged { queue: id, before });
         }
-        let user = self.requester().filter(|_| reason == Reason::Command);
-        let (state, mut permit) = self.discard(what, event, user, out);
-        removals.iter().for_each(|removal| state.remove(*removal, &mut permit));
+        let user = self.requester().filter(|_| reason == DiscardReason::Command);
+        let (state, mut permit) = self.discard(data, event, user, out);
+        removals.iter().for_each(|removal| state.apply_removal(*removal, &mut permit));
         let records = removals.chunks(PART_ROWS_MAX);
         records.fold(0, |_, record| self.append_removals(record, out))
     }
@@ -110,67 +111,78 @@ impl<M: Memory> Context<M> {
         if start.cleared_topic == 0 {
             return;
         }
-        let what = self.state.data_of(ObjectId::Group(start.group), Reason::Command, |id| {
-            id.topic == start.cleared_topic && self.state.offsets.get(start.group, id).owner == 0
-        });
-        let (state, mut permit) = self.discard(what, None, start.cleared_by.clone(), out);
+        let data = self.state.collect_discarded_data(
+            ObjectId::Group(start.group),
+            DiscardReason::Command,
+            |id| {
+                id.topic == start.cleared_topic
+                    && self.state.offsets.get(start.group, id).owner == 0
+            },
+        );
+        let (state, mut permit) = self.discard(data, None, start.cleared_by.clone(), out);
         state.clear_offsets(start, &mut permit);
     }
 
-    /// Fills the trash before the record of a change is appended.
-    pub(crate) fn trash_departures(&mut self, change: &RegistryChange, out: &mut Outbox<M::Block>) {
-        if let Some(what) = self.state.departing(change) {
-            self.put_in_trash(&what, change.version, out);
-        }
-    }
-
-    /// Fills the trash before the home shard deletes an object for a peer.
-    pub(crate) fn trash_deleted(&mut self, object: ObjectId, out: &mut Outbox<M::Block>) {
-        if let (what, Some(event)) = self.deleted(object) {
-            self.put_in_trash(&what, event, out);
-        }
-    }
-
-    /// [`Context::discard`] for a change that is durable. The trash also gets what has arrived
-    /// since the change was appended.
-    pub(crate) fn discard_by(
+    /// Moves the queues that leave this broker to the trash, before the record of the change is
+    /// appended.
+    pub(crate) fn trash_departing_queues(
         &mut self,
         change: &RegistryChange,
         out: &mut Outbox<M::Block>,
-    ) -> (&mut State, Permit<'_>) {
-        if let Some(what) = self.state.departing(change) {
-            return self.discard(what, Some(change.version), None, out);
+    ) {
+        if let Some(data) = self.state.departing_queues(change) {
+            self.put_in_trash(&data, change.version, out);
+        }
+    }
+
+    /// Moves an object's data to the trash before the home shard applies a peer's deletion.
+    pub(crate) fn trash_deleted_object(&mut self, object: ObjectId, out: &mut Outbox<M::Block>) {
+        if let (data, Some(event)) = self.deleted_data(object) {
+            self.put_in_trash(&data, event, out);
+        }
+    }
+
+    /// [`ShardContext::discard`] for a change that is durable. The trash also gets what has arrived
+    /// since the change was appended.
+    pub(crate) fn discard_for_change(
+        &mut self,
+        change: &RegistryChange,
+        out: &mut Outbox<M::Block>,
+    ) -> (&mut ShardState, DiscardPermit<'_>) {
+        if let Some(data) = self.state.departing_queues(change) {
+            return self.discard(data, Some(change.version), None, out);
         }
         let object = match change.change {
-            Change::TopicDeleted { id } => ObjectId::Topic(id),
-            Change::GroupDeleted { id } => ObjectId::Group(id),
-            _ => return (&mut self.state, self.figures.discarded.permit(Reason::Command)),
+            RegistryOp::TopicDeleted { id } => ObjectId::Topic(id),
+            RegistryOp::GroupDeleted { id } => ObjectId::Group(id),
+            _ => return (&mut self.state, self.metrics.discarded.permit(DiscardReason::Command)),
         };
-        let (what, event) = self.deleted(object);
+        let (data, event) = self.deleted_data(object);
         let user = match self.deleters.remove(&object) {
-            Some(Deleter::User(user)) => user,
+            Some(DeletionOrigin::User(user)) => user,
             _ => None,
         };
-        self.discard(what, event, user, out)
+        self.discard(data, event, user, out)
     }
 
-    fn deleted(&self, object: ObjectId) -> (Discarded, Option<u64>) {
+    fn deleted_data(&self, object: ObjectId) -> (DiscardedMessages, Option<u64>) {
         let (reason, event) = match self.deleters.get(&object) {
-            Some(&Deleter::Peer { stamp, reason, .. }) => {
-                (reason, (reason == Reason::Conflict || !skips_trash(stamp)).then_some(stamp))
-            }
-            _ => (Reason::Command, None),
+            Some(&DeletionOrigin::Peer { stamp, reason, .. }) => (
+                reason,
+                (reason == DiscardReason::Conflict || !skips_trash(stamp)).then_some(stamp),
+            ),
+            _ => (DiscardReason::Command, None),
         };
-        (self.state.data_of(object, reason, |_| true), event)
+        (self.state.collect_discarded_data(object, reason, |_| true), event)
     }
 
-    /// Updates [`Context::restricts_sends`].
-    pub(crate) fn note_restrictions(&mut self) {
+    /// Updates [`ShardContext::restricts_sends`].
+    pub(crate) fn update_send_restrictions(&mut self) {
         self.restricts_sends = self.state.registry.is_drained() || !self.deleters.is_empty();
     }
 }
 
-impl State {
+impl ShardState {
     fn name_of(&self, object: ObjectId) -> Option<String> {
         Some(match object {
             ObjectId::Topic(id) => self.registry.topic(id)?.settings.name.clone(),
@@ -178,65 +190,73 @@ impl State {
         })
     }
 
-    fn nothing_of(&self, object: ObjectId, reason: Reason) -> Discarded {
+    fn empty_discarded_data(&self, object: ObjectId, reason: DiscardReason) -> DiscardedMessages {
         let name = self.name_of(object).unwrap_or_default();
-        Discarded { object, name, reason, queues: Vec::new(), offsets: Vec::new() }
+        DiscardedMessages { object, name, reason, queues: Vec::new(), offsets: Vec::new() }
     }
 
-    /// What this shard has of a topic or group, in the chosen queues.
-    pub(crate) fn data_of(
+    /// Collects the message ranges and committed offsets of a topic or group, in the selected
+    /// queues.
+    pub(crate) fn collect_discarded_data(
         &self,
         object: ObjectId,
-        reason: Reason,
-        is_chosen: impl Fn(QueueId) -> bool,
-    ) -> Discarded {
-        let mut what = self.nothing_of(object, reason);
-        let committed = self.offsets.after(None).map(|(group, id, it)| (group, id, it.committed));
-        let popped = self.pops.from((0, QueueId { topic: 0, queue: 0 }));
-        let all = committed.chain(popped.map(|(group, id, it)| (group, id, Some(it.done()))));
-        what.offsets.extend(all.filter_map(|(group, id, offset)| {
+        reason: DiscardReason,
+        is_selected: impl Fn(QueueId) -> bool,
+    ) -> DiscardedMessages {
+        let mut data = self.empty_discarded_data(object, reason);
+        let committed =
+            self.offsets.iter_after(None).map(|(group, id, it)| (group, id, it.committed));
+        let popped = self.pops.iter_from((0, QueueId { topic: 0, queue: 0 }));
+        let all = committed
+            .chain(popped.map(|(group, id, it)| (group, id, Some(it.first_unacked_offset()))));
+        data.offsets.extend(all.filter_map(|(group, id, offset)| {
             let other = match object {
                 ObjectId::Topic(topic) if topic == id.topic => ObjectId::Group(group),
-                ObjectId::Group(of) if of == group => ObjectId::Topic(id.topic),
+                ObjectId::Group(group_id) if group_id == group => ObjectId::Topic(id.topic),
                 _ => return None,
             };
-            let offset = offset.filter(|_| is_chosen(id))?;
+            let offset = offset.filter(|_| is_selected(id))?;
             Some(DiscardedOffset { name: self.name_of(other)?, queue: id.queue, offset })
         }));
-        let ObjectId::Topic(topic) = object else { return what };
+        let ObjectId::Topic(topic) = object else { return data };
         let slots = self.queues.slots_of(topic).iter();
         let mut pending: BTreeMap<_, _> = slots.map(|slot| (self.queues.at(*slot).id, 0)).collect();
-        self.pending_of(topic).for_each(|(id, count)| *pending.entry(id).or_default() += count);
-        for (id, pending) in pending.into_iter().filter(|(id, _)| is_chosen(*id)) {
+        self.pending_counts(topic).for_each(|(id, count)| *pending.entry(id).or_default() += count);
+        for (id, pending) in pending.into_iter().filter(|(id, _)| is_selected(*id)) {
             let offsets = self.queues.get(id).map_or(0..0, |queue| queue.min..queue.next);
             if pending > 0 || !offsets.is_empty() {
-                what.queues.push(DiscardedQueue { queue: id.queue, offsets, pending });
+                data.queues.push(DiscardedQueue { queue: id.queue, offsets, pending });
             }
         }
-        what
+        data
     }
 
-    /// The queues that leave this broker by a change, with the gravest of their reasons.
-    fn departing(&self, change: &RegistryChange) -> Option<Discarded> {
+    /// The queues that leave this broker by a change, with the most severe of their reasons.
+    fn departing_queues(&self, change: &RegistryChange) -> Option<DiscardedMessages> {
         // A deletion without a stamp ends the merge of retries or dead letters into another broker's.
-        if let (&Change::TopicDeleted { id }, 0) = (&change.change, change.origin.changed) {
-            return Some(self.data_of(ObjectId::Topic(id), Reason::Moved, |_| true));
+        if let (&RegistryOp::TopicDeleted { id }, 0) = (&change.change, change.origin.changed) {
+            return Some(self.collect_discarded_data(
+                ObjectId::Topic(id),
+                DiscardReason::Moved,
+                |_| true,
+            ));
         }
-        let Change::Topic { id: topic, settings } = &change.change else { return None };
+        let RegistryOp::Topic { id: topic, settings } = &change.change else { return None };
         let before = self.registry.moves(*topic).map(Arc::as_ref);
-        let numbers = settings.moves.as_ref()?.reached(Stage::Done, before);
+        let numbers = settings.moves.as_ref()?.queues_reaching(Stage::Done, before);
         if numbers.is_empty() {
             return None;
         }
-        let reason_of = |number| match before.and_then(|moves| moves.at(number)) {
-            Some(known) if known.stage == Stage::Incoming => Reason::Cancelled,
-            Some(known) if !known.is_undecided() => Reason::Moved,
+        let reason_of = |number| match before.and_then(|moves| moves.move_by_queue(number)) {
+            Some(known) if known.stage == Stage::Incoming => DiscardReason::Cancelled,
+            Some(known) if !known.is_undecided() => DiscardReason::Moved,
             // This log never gave the queue away, so it is older than the cluster's metadata.
-            _ => Reason::Conflict,
+            _ => DiscardReason::Conflict,
         };
         let object = ObjectId::Topic(*topic);
-        let mut what = self.data_of(object, Reason::Moved, |id| numbers.contains(&id.queue));
-        what.reason = what.queues.iter().map(|it| reason_of(it.queue)).max().unwrap_or(what.reason);
-        Some(what)
+        let mut data = self
+            .collect_discarded_data(object, DiscardReason::Moved, |id| numbers.contains(&id.queue));
+        data.reason = data.queues.iter().map(|it| reason_of(it.queue)).max().unwrap_or(data.reason);
+        Some(data)
     }
 }

@@ -1,20 +1,20 @@
-//! Binds expressions to the functions that the shard has, and says who may wait to call them.
+//! Binds SQL filters to the shard's functions, and decides which requests may queue to call them.
 //!
 //! Invariant: a shard that may have missed a deploy calls nothing, because an older version could skip
 //! messages that the newest one matches.
 
-use crate::calls::line::TIMES_MAX;
 use crate::calls::runner::FunctionUsage;
-use crate::context::Context;
-use crate::filter::Filter;
+use crate::calls::wait_queue::ENQUEUES_MAX;
+use crate::context::ShardContext;
+use crate::filter::MessageFilter;
+use crate::interface::Memory;
 use crate::position::LogPosition;
-use crate::request::{Refuse, refuse};
-use crate::seam::Memory;
+use crate::request::{RequestError, request_error};
 use ringmq_schema::error::Status;
 use std::rc::Rc;
 
-impl<M: Memory> Context<M> {
-    /// Takes what the runtime of a master has found out from the other brokers.
+impl<M: Memory> ShardContext<M> {
+    /// Records whether a master has confirmed with the other brokers that it missed no deploy.
     pub(crate) fn confirm_functions(&mut self, is_confirmed: bool) {
         self.functions_from = match is_confirmed {
             true => self.functions_from.min(self.log.written_to()),
@@ -27,16 +27,17 @@ impl<M: Memory> Context<M> {
         self.functions_from.0 <= self.log.appended()
     }
 
-    /// Whether the functions that it has are called.
+    /// Whether the shard may call its filter functions.
     pub(crate) fn calls_functions(&self) -> bool {
         let config = &self.config.functions;
         config.is_enabled && (self.has_confirmed_functions() || !config.needs_confirmation)
     }
 
-    /// A filter with the current versions of its functions, or the name of one that cannot be called.
-    pub(crate) fn bound(&self, filter: Filter) -> Result<Filter, String> {
+    /// Binds a filter to the current versions of its functions. Fails with the name of one that
+    /// cannot be called.
+    pub(crate) fn try_bind_filter(&self, filter: MessageFilter) -> Result<MessageFilter, String> {
         let sql = match &filter {
-            Filter::Sql(sql) if !sql.calls().is_empty() => sql,
+            MessageFilter::Sql(sql) if !sql.calls().is_empty() => sql,
             _ => return Ok(filter),
         };
         let functions = self.state.registry.functions();
@@ -45,13 +46,21 @@ impl<M: Memory> Context<M> {
             module.cloned().ok_or_else(|| call.name.clone())
         });
         let modules = modules.collect::<Result<_, _>>()?;
-        Ok(Filter::Sql(Rc::new(sql.bind(modules, functions.digest(), Rc::clone(&self.runner)))))
+        Ok(MessageFilter::Sql(Rc::new(sql.bind(
+            modules,
+            functions.digest(),
+            Rc::clone(&self.runner),
+        ))))
     }
 
-    /// The same for a consumer, which waits for a missing function. `BadFilter` would end it.
-    pub(crate) fn bind(&mut self, filter: Filter) -> Result<Filter, Refuse> {
-        self.bound(filter).map_err(|name| {
-            self.figures.function_missing += 1;
+    /// Binds a consumer's filter. A missing function is a retriable error, because `BadFilter`
+    /// would stop the consumer.
+    pub(crate) fn bind_filter(
+        &mut self,
+        filter: MessageFilter,
+    ) -> Result<MessageFilter, RequestError> {
+        self.try_bind_filter(filter).map_err(|name| {
+            self.metrics.function_missing += 1;
             let broker = &self.config.broker;
             let text = match self.config.functions.is_enabled {
                 true if self.state.registry.functions().module(&name).is_some() => format!(
@@ -63,18 +72,19 @@ impl<M: Memory> Context<M> {
                 }
                 false => format!("{broker} cannot call {name}: it has functions = \"off\""),
             };
-            Refuse { retry_after_ms: 500, ..refuse(Status::NotReady, text) }
+            RequestError { retry_after_ms: 500, ..request_error(Status::NotReady, text) }
         })
     }
 
-    /// Whether a fetch or pop that has been in the line this often may wait for another turn.
-    pub(crate) fn may_line_up(&self, times_in_line: u8) -> bool {
-        times_in_line < TIMES_MAX && !self.stopping
+    /// Whether a fetch or pop that has been queued this often may wait for another turn.
+    pub(crate) fn may_queue_for_functions(&self, times_queued: u8) -> bool {
+        times_queued < ENQUEUES_MAX && !self.stopping
     }
 
     /// The counters of each function, sorted by name.
     pub(crate) fn function_usage(&self) -> Vec<FunctionUsage> {
-        let (registry, runner) = (&self.state.registry, self.runner.borrow());
+        let registry = &self.state.registry;
+        let runner = self.runner.borrow();
         let all = registry.functions().modules().map(|(name, module)| {
             let mut usage = runner.usage(name, module);
             if let Some(fault) = &mut usage.last_fault {

@@ -1,46 +1,47 @@
 //! State of the indexes of sealed segments: which one is being replaced, and which are to be
 //! rebuilt.
 
-use crate::context::Context;
+use crate::context::ShardContext;
+use crate::interface::{Action, Memory, Outbox};
 use crate::log::Segment;
 use crate::reads::ReadId;
-use crate::seam::{Action, Memory, Outbox};
 use std::collections::BTreeSet;
 
-/// See the module. The contents of the indexes are in [`crate::index`].
+/// Tracks which segment indexes must be rebuilt, shrunk or replaced. Their contents are in
+/// [`crate::index`].
 #[derive(Debug, Default)]
-pub(crate) struct Indexes {
+pub(crate) struct IndexMaintenance {
     /// Counts how often an index was dropped or replaced. What was read from an index before the
     /// last change is not used.
-    changes: u64,
+    generation: u64,
     /// Bases of segments whose index is to be rebuilt.
-    damaged: BTreeSet<u64>,
-    /// Bases of segments that were repaired, whose rows may lack records.
-    lacking: BTreeSet<u64>,
+    to_rebuild: BTreeSet<u64>,
+    /// Bases of segments that were repaired, whose index may be missing records.
+    incomplete: BTreeSet<u64>,
     /// A slave got its log with gaps up to here. They are holes, or corrupt at its master.
     pub(crate) gaps_until: u64,
-    /// Bases of segments with holes, whose index may still have rows for what is gone.
+    /// Bases of segments with holes, whose index may still have rows for deleted records.
     shrinkable: BTreeSet<u64>,
     /// Base of the segment whose index is being replaced: a read could return pages of either one.
     replaced: Option<u64>,
-    /// Reads of that index, held back until it is replaced.
-    held: Vec<ReadId>,
+    /// Reads of the `replaced` index, held back until it is replaced.
+    held_reads: Vec<ReadId>,
 }
 
-impl Indexes {
+impl IndexMaintenance {
     /// `with_holes`: bases of segments with holes. Their indexes may be older than the holes.
-    pub(crate) fn new(with_holes: impl Iterator<Item = u64>) -> Indexes {
-        Indexes { shrinkable: with_holes.collect(), ..Indexes::default() }
+    pub(crate) fn new(with_holes: impl Iterator<Item = u64>) -> IndexMaintenance {
+        IndexMaintenance { shrinkable: with_holes.collect(), ..IndexMaintenance::default() }
     }
 
     /// Returns how often an index was dropped or replaced.
-    pub(crate) fn changes(&self) -> u64 {
-        self.changes
+    pub(crate) fn generation(&self) -> u64 {
+        self.generation
     }
 
-    /// Notes that an index is no longer used.
-    pub(crate) fn give_up(&mut self) {
-        self.changes += 1;
+    /// Invalidates the reads in flight, because an index was dropped.
+    pub(crate) fn invalidate_reads(&mut self) {
+        self.generation += 1;
     }
 
     /// The index of this segment is being replaced: hold back reads of it.
@@ -48,38 +49,38 @@ impl Indexes {
         self.replaced = Some(base);
     }
 
-    /// The new index is there, or could not be written.
+    /// Ends a replacement, whether or not the new index could be written.
     pub(crate) fn end_replacing(&mut self) {
         self.replaced = None;
-        self.changes += 1;
+        self.generation += 1;
     }
 
-    /// Has the index of this segment rebuilt.
-    pub(crate) fn note_damage(&mut self, base: u64) {
-        self.damaged.insert(base);
+    /// Schedules a rebuild of this segment's index.
+    pub(crate) fn mark_for_rebuild(&mut self, base: u64) {
+        self.to_rebuild.insert(base);
     }
 
-    /// The rows of this segment lack a record that was damaged when they were made.
-    pub(crate) fn note_lack(&mut self, base: u64) {
-        self.lacking.insert(base);
+    /// Records that this segment's index is missing a record that was corrupt when it was built.
+    pub(crate) fn mark_incomplete(&mut self, base: u64) {
+        self.incomplete.insert(base);
     }
 
-    /// Whether records of this segment were damaged when its rows were made.
-    pub(crate) fn is_lacking(&self, base: u64) -> bool {
-        self.lacking.contains(&base)
+    /// Whether records of this segment were corrupt when its index rows were built.
+    pub(crate) fn is_incomplete(&self, base: u64) -> bool {
+        self.incomplete.contains(&base)
     }
 
-    pub(crate) fn has_damage(&self) -> bool {
-        !self.damaged.is_empty()
+    pub(crate) fn has_pending_rebuild(&self) -> bool {
+        !self.to_rebuild.is_empty()
     }
 
     /// Returns the next segment whose index is to be rebuilt.
-    pub(crate) fn take_damaged(&mut self) -> Option<u64> {
-        self.damaged.pop_first()
+    pub(crate) fn take_next_rebuild(&mut self) -> Option<u64> {
+        self.to_rebuild.pop_first()
     }
 
     /// Notes that this segment has a hole that its index may not know of.
-    pub(crate) fn note_hole(&mut self, base: u64) {
+    pub(crate) fn mark_shrinkable(&mut self, base: u64) {
         self.shrinkable.insert(base);
     }
 
@@ -89,49 +90,50 @@ impl Indexes {
     }
 
     /// Forgets a segment that was deleted.
-    pub(crate) fn forget(&mut self, base: u64) {
-        self.damaged.remove(&base);
-        self.lacking.remove(&base);
+    pub(crate) fn remove_segment(&mut self, base: u64) {
+        self.to_rebuild.remove(&base);
+        self.incomplete.remove(&base);
         self.shrinkable.remove(&base);
     }
 
     /// Returns the reads that were held back, once the index is replaced.
-    pub(crate) fn take_held(&mut self) -> Vec<ReadId> {
-        if self.replaced.is_some() { Vec::new() } else { std::mem::take(&mut self.held) }
+    pub(crate) fn take_held_reads(&mut self) -> Vec<ReadId> {
+        if self.replaced.is_some() { Vec::new() } else { std::mem::take(&mut self.held_reads) }
     }
 }
 
-impl<M: Memory> Context<M> {
-    /// Has the index of a sealed segment rebuilt: it could not be read, or it is damaged.
-    pub(crate) fn mend(&mut self, base: u64) {
+impl<M: Memory> ShardContext<M> {
+    /// Schedules a rebuild of a sealed segment's index that is unreadable or corrupt.
+    pub(crate) fn schedule_index_rebuild(&mut self, base: u64) {
         let is_sealed = self.log.sealed_segments().any(|segment| segment.base == base);
         if is_sealed {
-            self.indexes.damaged.insert(base);
+            self.indexes.to_rebuild.insert(base);
         }
     }
 
-    /// Whether a start finds all records of a segment: by its index, or by reading it because it is not full.
+    /// Whether recovery would find all records of a segment: by its index, or by reading it because
+    /// it is not sealed.
     pub(crate) fn has_all_rows(&self, segment: &Segment) -> bool {
         let mut sealed = self.log.sealed_segments();
         let is_sealed = sealed.any(|sealed| sealed.base == segment.base);
-        let Indexes { damaged, lacking, .. } = &self.indexes;
-        let is_off = damaged.contains(&segment.base) || lacking.contains(&segment.base);
-        !is_sealed || segment.index.is_some() && !is_off
+        let IndexMaintenance { to_rebuild: damaged, incomplete: lacking, .. } = &self.indexes;
+        let needs_rebuild = damaged.contains(&segment.base) || lacking.contains(&segment.base);
+        !is_sealed || segment.index.is_some() && !needs_rebuild
     }
 
-    /// Has the index of a repaired segment rebuilt if it lacks records. Without an index this waits until
-    /// there is one.
-    pub(crate) fn fill_up_index(&mut self, base: u64) {
+    /// Schedules a rebuild of a repaired segment's index if it is missing records. Does nothing
+    /// until the segment has an index.
+    pub(crate) fn rebuild_index_if_incomplete(&mut self, base: u64) {
         let mut sealed = self.log.sealed_segments();
         let has_index = sealed.any(|segment| segment.base == base && segment.index.is_some());
-        if has_index && self.indexes.lacking.remove(&base) {
-            self.indexes.damaged.insert(base);
+        if has_index && self.indexes.incomplete.remove(&base) {
+            self.indexes.to_rebuild.insert(base);
         }
     }
 
-    /// Reads pages of an index. While that index is being replaced the read is held back. It ends
-    /// when the new index is there, and the changed count of [`Indexes::changes`] makes its owner
-    /// read again.
+    /// Reads pages of an index. While that index is being replaced the read is held back. It
+    /// completes once the new index exists, and the changed [`IndexMaintenance::generation`] makes
+    /// its owner read again.
     pub(crate) fn read_index_at(
         &mut self,
         read: ReadId,
@@ -140,7 +142,7 @@ impl<M: Memory> Context<M> {
         out: &mut Outbox<M::Block>,
     ) {
         if self.indexes.replaced == Some(base) {
-            self.indexes.held.push(read);
+            self.indexes.held_reads.push(read);
         } else {
             out.actions.push(Action::ReadIndex { read: read.code(), base, at, bytes });
         }

@@ -1,29 +1,32 @@
-//! Finds runs of wanted records by following the order of the log.
+//! Finds contiguous runs of requested records by scanning a segment's index in log order.
 //!
 //! For each record of a sealed segment, in the order of the log, the index has a row that names the
-//! queue. A run is found by following these rows from the lowest record that is wanted; the next
+//! queue. A run is found by following these rows from the lowest record that is requested; the next
 //! run follows it.
 //!
 //! Invariants:
-//! - a run holds only records of queues that were asked for, from the offsets that were asked for
-//!   on, and control records between them;
+//! - a run holds only records of the requested queues, from the requested offsets on, and control
+//!   records between them;
 //! - it lies in a sealed segment, below `flushed`;
 //! - a run is sent from the file only if at most an eighth of it is padding.
 
-use crate::context::Context;
-use crate::fetch::plan::Plan;
-use crate::fetch::waiting::{Fetches, Parked, Wanted};
-use crate::index::{Entry, OrderRow, PLACE_BYTES, Pages, Row, Section, row, rows};
+use crate::context::ShardContext;
+use crate::fetch::pending::{FetchQueueCursor, PendingFetch, PendingFetches};
+use crate::fetch::plan::FetchPlan;
+use crate::index::{
+    IndexEntry, IndexLayout, IndexRow, IndexSection, LogOrderRow, PLACE_BYTES, decode_row,
+    decode_rows,
+};
+use crate::interface::{BLOCK_BYTES, Memory};
 use crate::log::Segment;
-use crate::queue::locate::{Located, PAGES_MAX, PageName, locate_one};
-use crate::queue::{Found, Place, Stretch};
-use crate::seam::{BLOCK_BYTES, Memory};
-use crate::state::State;
+use crate::queue::locate::{IndexPageRange, LocateResult, PAGES_MAX, locate_one};
+use crate::queue::{CachedLocation, EntryLocation, IndexStretch};
+use crate::state::ShardState;
 use std::collections::BTreeSet;
 
-/// Records that lie together in the log and are sent from the file.
+/// Records that are contiguous in the log and are sent from file to socket.
 #[derive(Debug)]
-pub(crate) struct Run {
+pub(crate) struct TransferRun {
     pub(crate) position: u64,
     pub(crate) bytes: u32,
     /// The queues in it, by index in the fetch, and how many records each has.
@@ -32,152 +35,177 @@ pub(crate) struct Run {
 
 /// A queue whose records may be in a run.
 #[derive(Debug)]
-pub(crate) struct Candidate {
-    /// Number of the segment that holds the queue's next wanted record.
+pub(crate) struct RunCandidate {
+    /// Number of the segment that holds the queue's next requested record.
     segment: u32,
     /// Number of the queue's stretch in the segment's directory.
     number: u32,
     /// Row of that record in the order of the log. `None`: the queue had records in the last run,
-    /// and its next row is wanted.
+    /// and its next row is requested.
     row: Option<u32>,
     /// Index of the queue in the fetch.
-    wanted: u32,
+    queue_index: u32,
     /// Number of its records in the run.
     count: u32,
 }
 
-impl Candidate {
-    /// For the queue at index `wanted` in a fetch, if its next record was found in an index.
-    pub(crate) fn of(wanted: usize, found: &Found) -> Option<Candidate> {
-        let (segment, row, wanted) = (found.segment, Some(found.entry.row), wanted as u32);
-        found.number.map(|number| Candidate { segment, number, row, wanted, count: 0 })
+impl RunCandidate {
+    /// Creates a candidate for the queue at `queue_index` in a fetch, if its next record was found
+    /// in an index.
+    pub(crate) fn from_found(queue_index: usize, found: &CachedLocation) -> Option<RunCandidate> {
+        let segment = found.segment;
+        let row = Some(found.entry.row);
+        let queue_index = queue_index as u32;
+        found.number.map(|number| RunCandidate { segment, number, row, queue_index, count: 0 })
     }
 
-    /// For the queue at index `wanted` in a fetch, whose next record is the first of this stretch.
-    pub(super) fn first_of(wanted: usize, stretch: &Stretch) -> Candidate {
-        let Stretch { segment, number, first_row, .. } = *stretch;
-        Candidate { segment, number, row: Some(first_row), wanted: wanted as u32, count: 0 }
+    /// Creates a candidate for the queue at `queue_index` in a fetch, whose next record is the
+    /// first of this stretch.
+    pub(super) fn from_stretch(queue_index: usize, stretch: &IndexStretch) -> RunCandidate {
+        let IndexStretch { segment, number, first_row, .. } = *stretch;
+        RunCandidate {
+            segment,
+            number,
+            row: Some(first_row),
+            queue_index: queue_index as u32,
+            count: 0,
+        }
     }
 }
 
-/// Where a fetch is in the order of the log.
+/// The position of a fetch that scans a segment's index in log order.
 #[derive(Debug)]
-pub(crate) struct Trail {
-    /// Number of the segment that it follows.
+pub(crate) struct LogOrderScan {
+    /// Number of the segment being scanned.
     pub(crate) segment: u32,
     /// Sorted by `number`.
-    candidates: Vec<Candidate>,
-    /// No record before this row is wanted.
+    candidates: Vec<RunCandidate>,
+    /// No record before this row is requested.
     pub(super) next_row: u32,
-    /// The run ended before a record that is not wanted.
+    /// The run ended before a record that is not requested.
     has_ended: bool,
-    /// The number of index changes when the trail began. It cannot be followed after another one.
-    changes: u64,
+    /// The index generation when the scan began. The scan is invalid once that changes.
+    index_generation: u64,
 }
 
-impl Trail {
-    /// Returns the list, so that its memory is used again.
-    pub(super) fn into_candidates(self) -> Vec<Candidate> {
+impl LogOrderScan {
+    /// Returns the candidate list, so that its allocation is reused.
+    pub(super) fn into_candidates(self) -> Vec<RunCandidate> {
         self.candidates
     }
 }
 
-enum Walked {
-    Run(Run),
-    Need(BTreeSet<PageName>),
-    /// The next record is not wanted.
-    Elsewhere,
-    No,
+enum ScanOutcome {
+    Run(TransferRun),
+    NeedsPages(BTreeSet<IndexPageRange>),
+    /// The next record is not requested.
+    NotRequested,
+    NoRun,
 }
 
-impl Fetches {
-    /// Begins a trail in a segment, with the queues that `look` found to have their next record
-    /// there. No record before `next_row` is wanted.
-    pub(super) fn trail<M: Memory>(
+impl PendingFetches {
+    /// Begins a log-order scan in a segment, with the queues that `plan_all_queues` found to have
+    /// their next record there. No record before `next_row` is requested.
+    pub(super) fn begin_scan<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         segment: u32,
         next_row: u32,
-    ) -> Trail {
+    ) -> LogOrderScan {
         let mut candidates = std::mem::take(&mut self.candidates);
         candidates.retain(|candidate| candidate.segment == segment);
-        // A queue that is named twice has one place on the trail, the lower one.
+        // A queue that is named twice has one position in the scan, the lower one.
         candidates.sort_by_key(|candidate| (candidate.number, candidate.row));
         candidates.dedup_by_key(|candidate| candidate.number);
-        Trail { segment, candidates, next_row, has_ended: false, changes: cx.indexes.changes() }
+        LogOrderScan {
+            segment,
+            candidates,
+            next_row,
+            has_ended: false,
+            index_generation: cx.indexes.generation(),
+        }
     }
 
-    /// Finds the next run, or the pages that must be read to find it, and keeps the trail in the
-    /// fetch. `None`: the trail leads to no run.
-    pub(crate) fn follow<M: Memory>(
+    /// Finds the next run, or the pages that must be read to find it, and keeps the scan in the
+    /// fetch. `None`: the scan finds no run.
+    pub(crate) fn continue_scan<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        parked: &mut Parked,
-        mut trail: Trail,
-    ) -> Option<Plan> {
+        cx: &mut ShardContext<M>,
+        pending: &mut PendingFetch,
+        mut scan: LogOrderScan,
+    ) -> Option<FetchPlan> {
         // While slaves catch up, a segment may have an index before consumers may see all of it.
         let watermark = cx.log.watermark();
-        let segment = cx.log.segment_numbered(trail.segment).filter(|s| s.end() <= watermark);
-        let walked = match segment {
-            Some(segment) if trail.changes == cx.indexes.changes() => {
-                match walk(cx, parked, segment, &mut trail) {
-                    Walked::Elsewhere => match aim(cx, &parked.queues, &mut trail) {
-                        needed if needed.is_empty() => walk(cx, parked, segment, &mut trail),
-                        needed => Walked::Need(needed),
-                    },
-                    walked => walked,
+        let segment = cx.log.segment_by_number(scan.segment).filter(|s| s.end() <= watermark);
+        let outcome = match segment {
+            Some(segment) if scan.index_generation == cx.indexes.generation() => {
+                match scan_run(cx, pending, segment, &mut scan) {
+                    ScanOutcome::NotRequested => {
+                        match seek_lowest(cx, &pending.queues, &mut scan) {
+                            needed if needed.is_empty() => {
+                                scan_run(cx, pending, segment, &mut scan)
+                            }
+                            needed => ScanOutcome::NeedsPages(needed),
+                        }
+                    }
+                    outcome => outcome,
                 }
             }
-            _ => Walked::No,
+            _ => ScanOutcome::NoRun,
         };
-        let plan = match walked {
-            Walked::Run(run) => Plan::Run(run),
-            // Asking again is no use if pages are evicted before they are used, or cannot be read.
-            Walked::Need(pages)
-                if parked.rounds < 4 * PAGES_MAX
-                    && pages.iter().all(|page| !parked.unreadable.contains(&page.base)) =>
+        let plan = match outcome {
+            ScanOutcome::Run(run) => FetchPlan::SendRun(run),
+            // Another read is useless if pages are evicted before they are used, or cannot be read.
+            ScanOutcome::NeedsPages(pages)
+                if pending.index_rounds < 4 * PAGES_MAX
+                    && pages.iter().all(|page| !pending.unreadable.contains(&page.base)) =>
             {
-                Plan::Pages(pages)
+                FetchPlan::ReadPages(pages)
             }
-            Walked::Need(_) | Walked::Elsewhere | Walked::No => {
-                self.candidates = trail.into_candidates();
+            ScanOutcome::NeedsPages(_) | ScanOutcome::NotRequested | ScanOutcome::NoRun => {
+                self.candidates = scan.into_candidates();
                 return None;
             }
         };
-        parked.trail = Some(trail);
+        pending.scan = Some(scan);
         Some(plan)
     }
 }
 
-fn walk<M: Memory>(
-    cx: &mut Context<M>,
-    parked: &Parked,
+fn scan_run<M: Memory>(
+    cx: &mut ShardContext<M>,
+    pending: &PendingFetch,
     segment: Segment,
-    trail: &mut Trail,
-) -> Walked {
-    let Some(pages) = segment.index else { return Walked::No };
-    let Trail { candidates, next_row, has_ended, .. } = trail;
+    scan: &mut LogOrderScan,
+) -> ScanOutcome {
+    let Some(pages) = segment.index else { return ScanOutcome::NoRun };
+    let LogOrderScan { candidates, next_row, has_ended, .. } = scan;
     *has_ended = false;
-    let place_of = |row: &OrderRow| segment.base + u64::from(row.place) * PLACE_BYTES;
+    let place_of = |row: &LogOrderRow| segment.base + u64::from(row.place) * PLACE_BYTES;
     // The run ends at `limit` at the latest, unless its first record is longer.
-    let (mut start, mut end, mut limit, mut records, mut filled) = (0, 0, 0, 0, 0);
+    let mut start = 0;
+    let mut end = 0;
+    let mut limit = 0;
+    let mut records = 0;
+    let mut filled = 0;
     // Indexes of the candidates with records in the run, and of the one that had the last row.
-    let (mut those, mut at) = (Vec::new(), 0);
+    let mut in_run = Vec::new();
+    let mut at = 0;
     let mut number = *next_row;
     'run: while number < pages.records {
-        let spot = pages.order_row(number);
+        let spot = pages.locate_order_row(number);
         let Some(page) = cx.index_pages.get(segment.base, spot.page) else {
-            // The walk begins anew when the page is there.
-            those.into_iter().for_each(|at: usize| candidates[at].count = 0);
-            return Walked::Need(BTreeSet::from([order_pages(
+            // The scan restarts once the page is cached.
+            in_run.into_iter().for_each(|at: usize| candidates[at].count = 0);
+            return ScanOutcome::NeedsPages(BTreeSet::from([order_pages(
                 segment.base,
                 &pages,
                 number,
                 PAGES_MAX,
             )]));
         };
-        let rows_here = page.get(spot.row * OrderRow::BYTES..).unwrap_or_default();
-        let mut rows = rows::<OrderRow>(rows_here, (pages.records - number) as usize);
+        let rows_here = page.get(spot.row * LogOrderRow::BYTES..).unwrap_or_default();
+        let mut rows = decode_rows::<LogOrderRow>(rows_here, (pages.records - number) as usize);
         let before = number;
         let mut next = rows.next();
         while let Some(row) = next {
@@ -185,7 +213,7 @@ fn walk<M: Memory>(
                 let found = candidates.binary_search_by_key(&row.queue, |one| one.number);
                 at = found.unwrap_or(usize::MAX);
             }
-            let is_begun = |candidate: &Candidate| {
+            let is_begun = |candidate: &RunCandidate| {
                 candidate.count > 0 || candidate.row.is_none_or(|row| row == number)
             };
             let Some(candidate) = candidates.get_mut(at).filter(|one| is_begun(one)) else {
@@ -196,7 +224,7 @@ fn walk<M: Memory>(
             let record_end = position + u64::from(row.bytes);
             if records == 0 {
                 start = position;
-                limit = segment.end().min(start + parked.max_bytes);
+                limit = segment.end().min(start + pending.max_bytes);
             }
             // A rebuilt index has no rows for records in a hole, so only the list of holes shows
             // it.
@@ -204,15 +232,16 @@ fn walk<M: Memory>(
             if position < end
                 || crosses_hole
                 || record_end > segment.end()
-                || records >= parked.max_records
+                || records >= pending.max_records
                 || records > 0 && record_end > limit
             {
                 break 'run;
             }
             if candidate.count == 0 {
-                those.push(at);
+                in_run.push(at);
             }
-            let (first, from) = (records, position);
+            let first = records;
+            let from = position;
             (end, records) = (record_end, records + 1);
             // Most records follow one of the same queue without a gap.
             next = rows.next();
@@ -220,7 +249,7 @@ fn walk<M: Memory>(
                 && more.queue == row.queue
                 && place_of(more) == end
                 && end + u64::from(more.bytes) <= limit
-                && records < parked.max_records
+                && records < pending.max_records
             {
                 (end, records) = (end + u64::from(more.bytes), records + 1);
                 next = rows.next();
@@ -234,107 +263,130 @@ fn walk<M: Memory>(
         }
     }
     if records == 0 {
-        return Walked::Elsewhere;
+        return ScanOutcome::NotRequested;
     }
     let bytes = end - start;
     if bytes < cx.config.transfer_bytes_min as u64 || (bytes - filled) * 8 > bytes {
-        return Walked::No;
+        return ScanOutcome::NoRun;
     }
     let count = |at: usize| {
         let candidate = &mut candidates[at];
         candidate.row = None;
-        (candidate.wanted as usize, std::mem::take(&mut candidate.count))
+        (candidate.queue_index as usize, std::mem::take(&mut candidate.count))
     };
-    let counts = those.into_iter().map(count).collect();
+    let counts = in_run.into_iter().map(count).collect();
     *next_row = number;
-    Walked::Run(Run { position: start, bytes: bytes as u32, counts })
+    ScanOutcome::Run(TransferRun { position: start, bytes: bytes as u32, counts })
 }
 
-/// If the last run ended before a record that is not wanted, moves on as `aim` does.
-pub(super) fn aim_ahead<M: Memory>(cx: &mut Context<M>, parked: &mut Parked) -> BTreeSet<PageName> {
-    match &mut parked.trail {
-        Some(trail) if trail.has_ended => aim(cx, &parked.queues, trail),
+/// If the last run ended before a record that is not requested, advances the scan as `seek_lowest`
+/// does.
+pub(super) fn seek_after_run<M: Memory>(
+    cx: &mut ShardContext<M>,
+    pending: &mut PendingFetch,
+) -> BTreeSet<IndexPageRange> {
+    match &mut pending.scan {
+        Some(scan) if scan.has_ended => seek_lowest(cx, &pending.queues, scan),
         _ => BTreeSet::new(),
     }
 }
 
-/// The order of the log names the queue of the record after a run. If it is wanted, the queue
+/// The order of the log names the queue of the record after a run. If it is requested, the queue
 /// remembers where the record lies: the next fetch then needs none of the index's entries, which
 /// are twice as long as these rows. A record in memory is not remembered: it is sent from there,
-/// which takes the entries.
-pub(super) fn note_next<M: Memory>(cx: &mut Context<M>, parked: &Parked) {
-    let Some(Trail { segment: number, candidates, next_row, .. }) = &parked.trail else {
+/// which needs the entries.
+pub(super) fn cache_next_location<M: Memory>(cx: &mut ShardContext<M>, pending: &PendingFetch) {
+    let Some(LogOrderScan { segment: number, candidates, next_row, .. }) = &pending.scan else {
         return;
     };
-    let Some(Segment { base, index: Some(pages), .. }) = cx.log.segment_numbered(*number) else {
+    let Some(Segment { base, index: Some(pages), .. }) = cx.log.segment_by_number(*number) else {
         return;
     };
-    let spot = pages.order_row(*next_row);
+    let spot = pages.locate_order_row(*next_row);
     let page = cx.index_pages.get(base, spot.page).filter(|_| *next_row < pages.records);
-    let Some(next) = page.and_then(|page| row::<OrderRow>(&page, spot.row)) else { return };
+    let Some(next) = page.and_then(|page| decode_row::<LogOrderRow>(&page, spot.row)) else {
+        return;
+    };
     let found = candidates.binary_search_by_key(&next.queue, |one| one.number);
     let Some(candidate) = found.ok().map(|at| &candidates[at]) else { return };
     if candidate.row.is_some_and(|row| row != *next_row) {
         return;
     }
-    let (place, row, bytes) = (next.place, *next_row, next.bytes);
+    let place = next.place;
+    let row = *next_row;
+    let bytes = next.bytes;
     let position = base + u64::from(place) * PLACE_BYTES;
     if cx.log.tail.start().is_some_and(|tail_start| position >= tail_start) {
         return;
     }
-    let wanted = &parked.queues[candidate.wanted as usize];
-    cx.state.queues.at_mut(wanted.slot).found = Some(Found {
-        offset: wanted.offset,
+    let cursor = &pending.queues[candidate.queue_index as usize];
+    cx.state.queues.at_mut(cursor.slot).last_found = Some(CachedLocation {
+        offset: cursor.offset,
         segment: *number,
         number: Some(next.queue),
-        entry: Entry { place, row, bytes, tag_hash: 0, latest_ms: 0 },
-        changes: cx.indexes.changes() as u32,
+        entry: IndexEntry { place, row, bytes, tag_hash: 0, latest_ms: 0 },
+        changes: cx.indexes.generation() as u32,
     });
 }
 
-/// Moves to the lowest wanted record of the segment. Returns the pages that must be read first.
-fn aim<M: Memory>(cx: &mut Context<M>, wanted: &[Wanted], trail: &mut Trail) -> BTreeSet<PageName> {
-    let Context { log, index_pages, scratch, indexes, state: State { queues, .. }, .. } = cx;
+/// Moves the scan to the lowest requested record of the segment. Returns the pages that must be
+/// read first.
+fn seek_lowest<M: Memory>(
+    cx: &mut ShardContext<M>,
+    requested: &[FetchQueueCursor],
+    scan: &mut LogOrderScan,
+) -> BTreeSet<IndexPageRange> {
+    let ShardContext {
+        log, index_pages, scratch, indexes, state: ShardState { queues, .. }, ..
+    } = cx;
     let mut needed = BTreeSet::new();
-    trail.candidates.retain_mut(|candidate| {
+    scan.candidates.retain_mut(|candidate| {
         if candidate.row.is_some() {
             return true;
         }
-        let wanted = &wanted[candidate.wanted as usize];
-        let place = (wanted.slot, wanted.offset);
-        let is_here = |stretch: Stretch| {
+        let requested = &requested[candidate.queue_index as usize];
+        let place = (requested.slot, requested.offset);
+        let is_here = |stretch: IndexStretch| {
             (stretch.segment, stretch.number) == (candidate.segment, candidate.number)
         };
-        match queues.at(wanted.slot).find(wanted.offset) {
-            Some(Place::Disk(stretch, _)) if is_here(stretch) => {}
+        match queues.at(requested.slot).find(requested.offset) {
+            Some(EntryLocation::Disk(stretch, _)) if is_here(stretch) => {}
             _ => return false,
         }
-        match locate_one(queues, log, index_pages, scratch, place, indexes.changes() as u32) {
-            Located::At(_, entries) => candidate.row = Some(entries[0].row),
-            Located::Need(pages) => _ = needed.insert(pages),
-            Located::Lost(_) | Located::Unreadable | Located::Nowhere => return false,
+        match locate_one(queues, log, index_pages, scratch, place, indexes.generation() as u32) {
+            LocateResult::Found(_, entries) => candidate.row = Some(entries[0].row),
+            LocateResult::NeedsPages(pages) => _ = needed.insert(pages),
+            LocateResult::Lost(_) | LocateResult::Unreadable | LocateResult::NotFound => {
+                return false;
+            }
         }
         true
     });
     // A record whose row is not known yet may be the lowest.
     if needed.is_empty() {
-        let rows = trail.candidates.iter().filter_map(|candidate| candidate.row);
-        trail.next_row = rows.min().unwrap_or(u32::MAX);
+        let rows = scan.candidates.iter().filter_map(|candidate| candidate.row);
+        scan.next_row = rows.min().unwrap_or(u32::MAX);
     }
     needed
 }
 
 /// Whether a hole was punched between two records.
-fn has_hole<M: Memory>(cx: &Context<M>, from: u64, to: u64) -> bool {
+fn has_hole<M: Memory>(cx: &ShardContext<M>, from: u64, to: u64) -> bool {
     let block = BLOCK_BYTES as u64;
     let mut blocks = (from.next_multiple_of(block)..to).step_by(BLOCK_BYTES);
-    blocks.any(|at| cx.state.holes.contain(at))
+    blocks.any(|at| cx.state.holes.contains(at))
 }
 
 /// Names the page of an index that has this row in the order of the log, and the pages after it
-/// that have rows: at most `most` pages.
-pub(super) fn order_pages(base: u64, pages: &Pages, row: u32, most: u32) -> PageName {
-    let spot = pages.order_row(row);
-    let left = (pages.records - row + spot.row as u32).div_ceil(Section::Order.per_page());
-    PageName { base, page: spot.page, count: left.min(most) }
+/// that have rows: at most `max_pages`.
+pub(super) fn order_pages(
+    base: u64,
+    pages: &IndexLayout,
+    row: u32,
+    max_pages: u32,
+) -> IndexPageRange {
+    let spot = pages.locate_order_row(row);
+    let left =
+        (pages.records - row + spot.row as u32).div_ceil(IndexSection::Order.rows_per_page());
+    IndexPageRange { base, page: spot.page, count: left.min(max_pages) }
 }

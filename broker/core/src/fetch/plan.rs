@@ -5,77 +5,77 @@
 //! - a failed read is reported for the queue that needed it; the others are served as usual
 //!   (promise: isolation).
 
-use crate::context::Context;
-use crate::fetch::WORK_MAX;
-use crate::fetch::faults::find_faults;
-use crate::fetch::log_order::{Candidate, Run};
+use crate::context::ShardContext;
+use crate::fetch::FILTER_WORK_MAX;
+use crate::fetch::log_order::{RunCandidate, TransferRun};
+use crate::fetch::pending::{FetchDiskRead, FetchQueueCursor, PendingFetch, PendingFetches};
+use crate::fetch::queue_errors::collect_queue_errors;
 use crate::fetch::transfer::may_transfer;
-use crate::fetch::waiting::{Fetches, Parked, Reading, Wanted};
-use crate::filter::{Filter, InMemory};
-use crate::index::{Entry, PageCache};
+use crate::filter::{CachedRecordEvaluator, MessageFilter};
+use crate::index::{IndexEntry, IndexPageCache};
+use crate::interface::{Block, Memory};
 use crate::log::Log;
-use crate::queue::locate::{Located, PageName, locate, locate_one, position};
-use crate::queue::{Place, Queues, Stretch};
-use crate::reads::Reads;
-use crate::seam::{Block, Memory};
-use crate::state::State;
+use crate::queue::locate::{IndexPageRange, LocateResult, locate, locate_one, record_position};
+use crate::queue::{EntryLocation, IndexStretch, QueueTable};
+use crate::reads::ConsumerReads;
+use crate::state::ShardState;
 use std::collections::BTreeSet;
 
 /// Index pages are read at most this many times for all queues of a fetch. After that it continues
-/// with the queues whose pages are there.
-const ROUNDS_MAX: u32 = 2;
-/// A fetch is answered after this many failed reads, since each may have kept the disk busy for
-/// long. The next fetch begins with another queue.
+/// with the queues whose pages are cached.
+const INDEX_ROUNDS_MAX: u32 = 2;
+/// A fetch completes after this many failed reads, since each may have kept the disk busy for long.
+/// The next fetch begins with another queue.
 const FAILURES_MAX: u32 = 8;
 
 /// What a fetch needs next.
 #[derive(Debug)]
-pub(crate) enum Plan {
-    /// Answer from memory, beginning with this queue.
-    Memory(usize),
+pub(crate) enum FetchPlan {
+    /// Respond from memory, beginning with this queue.
+    FromMemory(usize),
     /// Read these index pages.
-    Pages(BTreeSet<PageName>),
-    /// Read the wanted record with the lowest position from disk.
-    Record(Reading),
+    ReadPages(BTreeSet<IndexPageRange>),
+    /// Read the requested record with the lowest position from disk.
+    ReadRecord(FetchDiskRead),
     /// Read nothing: send this run from the file.
-    Run(Run),
+    SendRun(TransferRun),
 }
 
-/// What the queues of a fetch have on disk.
+/// What the queues of a fetch need from disk.
 #[derive(Default)]
-struct Ahead {
-    lowest: Option<Reading>,
-    pages: BTreeSet<PageName>,
+struct RequiredReads {
+    lowest: Option<FetchDiskRead>,
+    pages: BTreeSet<IndexPageRange>,
     /// The lowest first record of a queue in a segment: the segment's number and the record's row.
     first_row: Option<(u32, u32)>,
 }
 
-impl Ahead {
+impl RequiredReads {
     fn is_empty(&self) -> bool {
         self.lowest.is_none() && self.pages.is_empty() && self.first_row.is_none()
     }
 }
 
-/// What was found of one queue.
-enum Seen {
+/// Where the next record of one queue of a fetch is.
+enum QueueProbeOutcome {
     Nothing,
     /// Its next record is on disk.
     Disk,
-    /// It is the first queue that has something, and the answer comes from memory.
+    /// It is the first queue that has records, and the response comes from memory.
     Memory,
     /// The filters have spent the work that one fetch may cost.
-    Enough,
+    WorkExhausted,
 }
 
-/// Goes through the queues of a fetch.
-struct Look<'a, M: Memory> {
-    queues: &'a mut Queues,
+/// Locates the next record of each queue of a fetch.
+struct FetchPlanner<'a, M: Memory> {
+    queues: &'a mut QueueTable,
     log: &'a Log<M>,
-    pages: &'a mut PageCache,
-    scratch: &'a mut Vec<Entry>,
-    memory: InMemory<'a, M::Block>,
-    /// The number of index changes, as [`Found`](crate::queue::Found) has it.
-    changes: u32,
+    pages: &'a mut IndexPageCache,
+    scratch: &'a mut Vec<IndexEntry>,
+    memory: CachedRecordEvaluator<'a, M::Block>,
+    /// The index generation, as [`Found`](crate::queue::Found) has it.
+    index_generation: u32,
     /// Records from this position on are in memory.
     tail_start: u64,
     /// Bases of segments whose index could not be read.
@@ -84,231 +84,264 @@ struct Look<'a, M: Memory> {
     /// take turns instead.
     has_failed: bool,
     work: &'a mut u32,
-    ahead: Ahead,
+    required: RequiredReads,
 }
 
-impl Fetches {
-    /// Finds out what a fetch needs, and lists in `self.faults` what is wrong with its queues.
-    pub(crate) fn plan<M: Memory>(&mut self, cx: &mut Context<M>, parked: &mut Parked) -> Plan {
-        if let Some(trail) = parked.trail.take() {
-            match self.follow(cx, parked, trail) {
-                Some(Plan::Run(run)) if self.may_be_sent(cx, parked, &run) => {
-                    return Plan::Run(run);
+impl PendingFetches {
+    /// Determines what a fetch needs next, and lists the errors of its queues in
+    /// `self.queue_results`.
+    pub(crate) fn plan<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        pending: &mut PendingFetch,
+    ) -> FetchPlan {
+        if let Some(scan) = pending.scan.take() {
+            match self.continue_scan(cx, pending, scan) {
+                Some(FetchPlan::SendRun(run)) if self.may_send_run(cx, pending, &run) => {
+                    return FetchPlan::SendRun(run);
                 }
-                Some(Plan::Pages(pages)) => return Plan::Pages(pages),
-                _ => (parked.trail, parked.later) = (None, BTreeSet::new()),
+                Some(FetchPlan::ReadPages(pages)) => return FetchPlan::ReadPages(pages),
+                _ => (pending.scan, pending.prefetch_pages) = (None, BTreeSet::new()),
             }
         }
-        let all = 0..parked.queues.len();
-        self.faults.clear();
-        find_faults(cx, parked, all.clone(), &mut self.faults);
-        let rotation = self.first_of(all.len());
+        let all = 0..pending.queues.len();
+        self.queue_results.clear();
+        collect_queue_errors(cx, pending, all.clone(), &mut self.queue_results);
+        let rotation = self.first_queue_index(all.len());
         self.rotation = self.rotation.wrapping_add(1);
-        let plan = if parked.failures < FAILURES_MAX {
-            self.look(cx, parked, rotation)
+        let plan = if pending.failures < FAILURES_MAX {
+            self.plan_all_queues(cx, pending, rotation)
         } else {
-            Plan::Memory(rotation)
+            FetchPlan::FromMemory(rotation)
         };
-        // `look` may have found indexes that cannot be read.
-        let failed = parked.queues.iter().filter(|wanted| wanted.failed || wanted.at_fault).count();
-        if failed > self.faults.len() {
-            self.faults.clear();
-            find_faults(cx, parked, all, &mut self.faults);
+        // `plan_all_queues` may have found indexes that cannot be read.
+        let failed =
+            pending.queues.iter().filter(|cursor| cursor.failed || cursor.has_error).count();
+        if failed > self.queue_results.len() {
+            self.queue_results.clear();
+            collect_queue_errors(cx, pending, all, &mut self.queue_results);
         }
-        if matches!(plan, Plan::Pages(_) | Plan::Record(_)) && !self.faults.is_empty() {
-            // The answer must report these faults. On a trail only the queues of the run are
-            // checked.
-            parked.trail = None;
+        if matches!(plan, FetchPlan::ReadPages(_) | FetchPlan::ReadRecord(_))
+            && !self.queue_results.is_empty()
+        {
+            // The response must report these errors, but a log-order scan checks only the queues of
+            // its run.
+            pending.scan = None;
         }
         plan
     }
 
-    /// Goes through all queues, beginning with this one.
-    fn look<M: Memory>(
+    /// Plans a fetch by examining all its queues, beginning with the one at `rotation`.
+    fn plan_all_queues<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        parked: &mut Parked,
+        cx: &mut ShardContext<M>,
+        pending: &mut PendingFetch,
         rotation: usize,
-    ) -> Plan {
+    ) -> FetchPlan {
         loop {
-            let Some(Ahead { lowest, pages, first_row }) = self.look_ahead(cx, parked, rotation)
+            let Some(RequiredReads { lowest, pages, first_row }) =
+                self.find_required_reads(cx, pending, rotation)
             else {
-                return Plan::Memory(rotation);
+                return FetchPlan::FromMemory(rotation);
             };
             if let Some(first_row) = first_row.filter(|row| comes_first(cx, *row, &pages, lowest)) {
-                let trail = self.trail(cx, first_row.0, first_row.1);
-                parked.is_exact = true;
+                let scan = self.begin_scan(cx, first_row.0, first_row.1);
+                pending.is_exact = true;
                 // These pages are of later segments: they are read when the run is sent.
-                parked.later = pages;
-                match self.follow(cx, parked, trail) {
+                pending.prefetch_pages = pages;
+                match self.continue_scan(cx, pending, scan) {
                     Some(plan) => return plan,
                     // The first rows do not lead to a run: find the exact place of each record.
-                    None => parked.later.clear(),
+                    None => pending.prefetch_pages.clear(),
                 }
                 continue;
             }
             return match lowest {
-                Some(lowest) if pages.is_empty() || parked.rounds >= ROUNDS_MAX => {
-                    self.plan_transfer(cx, parked, lowest)
+                Some(lowest) if pages.is_empty() || pending.index_rounds >= INDEX_ROUNDS_MAX => {
+                    self.plan_transfer(cx, pending, lowest)
                 }
-                _ if !pages.is_empty() => Plan::Pages(pages),
-                _ => Plan::Memory(rotation),
+                _ if !pages.is_empty() => FetchPlan::ReadPages(pages),
+                _ => FetchPlan::FromMemory(rotation),
             };
         }
     }
 
-    /// Finds what the queues have on disk, and skips what filters leave out before the first wanted
-    /// record of each. `None`: answer from memory, because the first queue in turn that has
-    /// something has it there, or because the filters' work is spent and nothing was found.
-    fn look_ahead<M: Memory>(
+    /// Finds what the queues need from disk, and advances each to its first matching record.
+    /// `None`: respond from memory, because the first queue in turn that has records has them
+    /// there, or because the filters' work is spent and nothing was found.
+    fn find_required_reads<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        parked: &mut Parked,
+        cx: &mut ShardContext<M>,
+        pending: &mut PendingFetch,
         rotation: usize,
-    ) -> Option<Ahead> {
-        let may_begin = !parked.is_exact
-            && parked.filters.is_empty()
-            && parked.failures == 0
-            && may_transfer(cx, parked);
-        let tail_start = if parked.past_memory { None } else { cx.log.tail.start() };
-        let Context {
+    ) -> Option<RequiredReads> {
+        let may_begin = !pending.is_exact
+            && pending.filters.is_empty()
+            && pending.failures == 0
+            && may_transfer(cx, pending);
+        let tail_start = if pending.bypasses_tail { None } else { cx.log.tail.start() };
+        let ShardContext {
             log,
             index_pages: pages,
             scratch,
-            figures,
+            metrics,
             indexes,
-            state: State { queues, .. },
-            reads: Reads { windows, .. },
+            state: ShardState { queues, .. },
+            reads: ConsumerReads { windows, .. },
             ..
         } = cx;
-        let Parked { queues: all, filters, work, unreadable, failures, .. } = parked;
-        let mut look = Look {
-            memory: InMemory::new(&log.tail, windows),
+        let PendingFetch { queues: all, filters, work, unreadable, failures, .. } = pending;
+        let mut planner = FetchPlanner {
+            memory: CachedRecordEvaluator::new(&log.tail, windows),
             queues,
             log,
             pages,
             scratch,
-            changes: indexes.changes() as u32,
+            index_generation: indexes.generation() as u32,
             tail_start: tail_start.unwrap_or(u64::MAX),
             unreadable,
             has_failed: *failures > 0,
             work,
-            ahead: Ahead::default(),
+            required: RequiredReads::default(),
         };
         self.candidates.clear();
-        let first = if look.has_failed { self.turn % all.len() } else { rotation };
+        let first = if planner.has_failed { self.retry_rotation % all.len() } else { rotation };
         for at in (first..all.len()).chain(0..first) {
-            let wanted = &mut all[at];
-            if !wanted.is_served() {
+            let cursor = &mut all[at];
+            if !cursor.is_served() {
                 continue;
             }
-            if may_begin && let Some(stretch) = look.begins(wanted) {
-                self.candidates.push(Candidate::first_of(at, &stretch));
+            if may_begin && let Some(stretch) = planner.starting_stretch(cursor) {
+                self.candidates.push(RunCandidate::from_stretch(at, &stretch));
                 let row = (stretch.segment, stretch.first_row);
-                look.ahead.first_row =
-                    Some(look.ahead.first_row.map_or(row, |first| first.min(row)));
+                planner.required.first_row =
+                    Some(planner.required.first_row.map_or(row, |first| first.min(row)));
                 continue;
             }
-            let filter = wanted.filter.checked_sub(1).map(|n| &filters[usize::from(n)]);
-            let (before, has_lowest) = (wanted.offset, look.ahead.lowest.is_some());
-            let seen = look.at(at, wanted, filter);
-            if matches!(filter, Some(Filter::Sql(_))) {
-                figures.sql_left_out += wanted.offset - before;
+            let filter = cursor.filter.checked_sub(1).map(|n| &filters[usize::from(n)]);
+            let before = cursor.offset;
+            let has_lowest = planner.required.lowest.is_some();
+            let outcome = planner.probe_queue(at, cursor, filter);
+            if matches!(filter, Some(MessageFilter::Sql(_))) {
+                metrics.sql_filtered_out += cursor.offset - before;
             }
-            if look.has_failed && !has_lowest && matches!(seen, Seen::Disk | Seen::Memory) {
-                self.turn = at + 1;
+            if planner.has_failed
+                && !has_lowest
+                && matches!(outcome, QueueProbeOutcome::Disk | QueueProbeOutcome::Memory)
+            {
+                self.retry_rotation = at + 1;
             }
-            match seen {
-                Seen::Nothing => {}
-                Seen::Disk => {
-                    let found = look.queues.at(wanted.slot).found.as_ref();
+            match outcome {
+                QueueProbeOutcome::Nothing => {}
+                QueueProbeOutcome::Disk => {
+                    let found = planner.queues.at(cursor.slot).last_found.as_ref();
                     let found = found.filter(|_| filter.is_none());
-                    self.candidates.extend(found.and_then(|found| Candidate::of(at, found)));
+                    self.candidates
+                        .extend(found.and_then(|found| RunCandidate::from_found(at, found)));
                 }
-                Seen::Memory => return None,
+                QueueProbeOutcome::Memory => return None,
                 // What was found so far is sent without waiting for the rest.
-                Seen::Enough if !has_lowest => return None,
-                Seen::Enough => break,
+                QueueProbeOutcome::WorkExhausted if !has_lowest => return None,
+                QueueProbeOutcome::WorkExhausted => break,
             }
         }
-        Some(look.ahead)
+        Some(planner.required)
     }
 }
 
-impl<M: Memory> Look<'_, M> {
+impl<M: Memory> FetchPlanner<'_, M> {
     /// The stretch that begins with a queue's next record, if nothing of its segment is in memory.
     /// It says where the record lies, so no index must be read.
-    fn begins(&self, wanted: &Wanted) -> Option<Stretch> {
-        let queue = self.queues.at(wanted.slot);
-        if wanted.offset >= queue.visible || queue.found_at(wanted.offset, self.changes).is_some() {
+    fn starting_stretch(&self, cursor: &FetchQueueCursor) -> Option<IndexStretch> {
+        let queue = self.queues.at(cursor.slot);
+        if cursor.offset >= queue.visible
+            || queue.cached_location(cursor.offset, self.index_generation).is_some()
+        {
             return None;
         }
-        let Some(Place::Disk(stretch, 0)) = queue.find(wanted.offset) else { return None };
-        let segment = self.log.segment_numbered(stretch.segment)?;
+        let Some(EntryLocation::Disk(stretch, 0)) = queue.find(cursor.offset) else { return None };
+        let segment = self.log.segment_by_number(stretch.segment)?;
         (segment.end() <= self.tail_start && segment.index.is_some()).then_some(stretch)
     }
 
-    /// Finds the next record of a queue that its filter does not leave out.
-    fn at(&mut self, at: usize, wanted: &mut Wanted, filter: Option<&Filter>) -> Seen {
-        let visible = self.queues.at(wanted.slot).visible;
-        while wanted.offset < visible {
-            let Look { queues, log, pages, scratch, .. } = self;
-            let place = (wanted.slot, wanted.offset);
+    /// Finds the next record of a queue that may match its filter.
+    fn probe_queue(
+        &mut self,
+        at: usize,
+        cursor: &mut FetchQueueCursor,
+        filter: Option<&MessageFilter>,
+    ) -> QueueProbeOutcome {
+        let visible = self.queues.at(cursor.slot).visible;
+        while cursor.offset < visible {
+            let FetchPlanner { queues, log, pages, scratch, .. } = self;
+            let place = (cursor.slot, cursor.offset);
             let located = match filter {
-                None => locate_one(queues, log, pages, scratch, place, self.changes),
+                None => locate_one(queues, log, pages, scratch, place, self.index_generation),
                 Some(_) => locate(queues, log, pages, scratch, place, u32::MAX),
             };
             let (base, entries) = match located {
-                Located::At(base, entries) => (base, entries),
-                Located::Need(page) if !self.unreadable.contains(&page.base) => {
-                    self.ahead.pages.insert(page);
-                    return Seen::Nothing;
+                LocateResult::Found(base, entries) => (base, entries),
+                LocateResult::NeedsPages(page) if !self.unreadable.contains(&page.base) => {
+                    self.required.pages.insert(page);
+                    return QueueProbeOutcome::Nothing;
                 }
-                Located::Need(_) | Located::Unreadable => {
-                    wanted.failed = true;
-                    return Seen::Nothing;
+                LocateResult::NeedsPages(_) | LocateResult::Unreadable => {
+                    cursor.failed = true;
+                    return QueueProbeOutcome::Nothing;
                 }
-                // `gather` reports the loss.
-                Located::Lost(_) if self.ahead.is_empty() => return Seen::Memory,
-                Located::Lost(_) | Located::Nowhere => return Seen::Nothing,
+                // `gather_records` reports the loss.
+                LocateResult::Lost(_) if self.required.is_empty() => {
+                    return QueueProbeOutcome::Memory;
+                }
+                LocateResult::Lost(_) | LocateResult::NotFound => {
+                    return QueueProbeOutcome::Nothing;
+                }
             };
-            let mut left = entries.iter().take((visible - wanted.offset) as usize);
+            let mut left = entries.iter().take((visible - cursor.offset) as usize);
             let found = left.find(|entry| {
-                let passes = filter.is_some_and(|filter| {
-                    passes(filter, wanted, entry, base, self.work, &mut self.memory)
+                let is_skipped = filter.is_some_and(|filter| {
+                    is_filtered_out(filter, cursor, entry, base, self.work, &mut self.memory)
                 });
-                wanted.offset += u64::from(passes);
-                !passes
+                cursor.offset += u64::from(is_skipped);
+                !is_skipped
             });
             let Some(&entry) = found else { continue };
-            let is_known = filter.is_none() || wanted.known == Some(wanted.offset);
-            if *self.work >= WORK_MAX && !is_known {
-                return Seen::Enough;
+            let is_known = filter.is_none() || cursor.matched_offset == Some(cursor.offset);
+            if *self.work >= FILTER_WORK_MAX && !is_known {
+                return QueueProbeOutcome::WorkExhausted;
             }
-            let position = position(base, &entry);
-            if self.ahead.is_empty() && position >= self.tail_start {
-                return Seen::Memory;
+            let position = record_position(base, &entry);
+            if self.required.is_empty() && position >= self.tail_start {
+                return QueueProbeOutcome::Memory;
             }
-            let lowest = &mut self.ahead.lowest;
+            let lowest = &mut self.required.lowest;
             if lowest.is_none_or(|lowest| !self.has_failed && position < lowest.position) {
-                let (start, alone) = (0, false);
-                *lowest = Some(Reading { start, wanted: at, base, entry, position, alone });
+                let start = 0;
+                let alone = false;
+                *lowest = Some(FetchDiskRead {
+                    start,
+                    queue_index: at,
+                    base,
+                    entry,
+                    position,
+                    is_single: alone,
+                });
             }
-            return Seen::Disk;
+            return QueueProbeOutcome::Disk;
         }
-        Seen::Nothing
+        QueueProbeOutcome::Nothing
     }
 }
 
 /// Whether this row, the lowest first record of a queue in its segment, comes before everything
-/// else that is wanted.
+/// else that is requested.
 fn comes_first<M: Memory>(
-    cx: &Context<M>,
+    cx: &ShardContext<M>,
     (segment, row): (u32, u32),
-    pages: &BTreeSet<PageName>,
-    lowest: Option<Reading>,
+    pages: &BTreeSet<IndexPageRange>,
+    lowest: Option<FetchDiskRead>,
 ) -> bool {
-    let Some(first) = cx.log.segment_numbered(segment) else { return false };
+    let Some(first) = cx.log.segment_by_number(segment) else { return false };
     let known = lowest.and_then(|lowest| {
         let segment = cx.log.segment_of(lowest.position)?;
         Some((segment.number, lowest.entry.row))
@@ -317,29 +350,31 @@ fn comes_first<M: Memory>(
         && known.is_none_or(|known| (segment, row) < known)
 }
 
-/// Whether a filter leaves out the next record of a queue. `false` also if no work is left to find
-/// out, or if the record is not in memory: it is then read like a wanted one.
-fn passes<B: Block>(
-    filter: &Filter,
-    wanted: &mut Wanted,
-    entry: &Entry,
+/// Whether a filter skips the next record of a queue. `false` also if no work is left to find out,
+/// or if the record is not in memory: it is then read like a matching one.
+fn is_filtered_out<B: Block>(
+    filter: &MessageFilter,
+    cursor: &mut FetchQueueCursor,
+    entry: &IndexEntry,
     base: u64,
     work: &mut u32,
-    memory: &mut InMemory<'_, B>,
+    memory: &mut CachedRecordEvaluator<'_, B>,
 ) -> bool {
-    if *work >= WORK_MAX || wanted.known == Some(wanted.offset) {
+    if *work >= FILTER_WORK_MAX || cursor.matched_offset == Some(cursor.offset) {
         return false;
     }
-    if !filter.admits(entry) {
+    if !filter.may_match(entry) {
         *work += 1;
         return true;
     }
-    let Filter::Sql(sql) = filter else { return false };
-    let place = (base, position(base, entry), entry.bytes);
-    let Some(judged) = memory.judge(sql, (wanted.id, wanted.offset), place) else { return false };
-    *work = work.saturating_add(judged.work);
-    if judged.is_wanted {
-        wanted.known = Some(wanted.offset);
+    let MessageFilter::Sql(sql) = filter else { return false };
+    let place = (base, record_position(base, entry), entry.bytes);
+    let Some(verdict) = memory.try_evaluate(sql, (cursor.id, cursor.offset), place) else {
+        return false;
+    };
+    *work = work.saturating_add(verdict.work);
+    if verdict.is_match {
+        cursor.matched_offset = Some(cursor.offset);
     }
-    !judged.is_wanted
+    !verdict.is_match
 }

@@ -1,32 +1,35 @@
-//! Reads and checks requests to fetch.
+//! Decodes and validates fetch requests.
 
-use crate::context::Context;
-use crate::fetch::resume::note_asked;
-use crate::fetch::serve::Step;
-use crate::fetch::waiting::{Fetches, Parked, Wanted};
-use crate::filter::Filter;
-use crate::peer::{QueueId, member_of};
-use crate::request::{Handled, Refuse, ReplyTo, check_count, nothing, read, refuse};
-use crate::seam::{Memory, Outbox};
+use crate::context::ShardContext;
+use crate::fetch::pending::{FetchQueueCursor, PendingFetch, PendingFetches};
+use crate::fetch::resume::save_encoded_queues;
+use crate::fetch::serve::FetchStep;
+use crate::filter::MessageFilter;
+use crate::interface::{Memory, Outbox};
+use crate::peer::{QueueId, decode_member_id};
+use crate::request::{
+    ReplyTo, RequestError, RequestResult, check_queue_count, no_queues_error, parse_table,
+    request_error,
+};
 use ringmq_schema::consume::{Fetch, FetchQueue, TagFilter};
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::Vector;
 use ringmq_schema::limits::{FETCH_BYTES_MAX, LONG_POLL_MS_MAX};
 
-impl Fetches {
-    pub(crate) fn fetch<M: Memory>(
+impl PendingFetches {
+    pub(crate) fn handle_fetch<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
+    ) -> RequestResult {
         let now = cx.now;
-        let request = read::<Fetch<'_>>(table)?;
-        let queues = request.queues().ok_or_else(nothing)?;
-        check_count(queues.len())?;
+        let request = parse_table::<Fetch<'_>>(table)?;
+        let queues = request.queues().ok_or_else(no_queues_error)?;
+        check_queue_count(queues.len())?;
         if queues.is_empty() {
-            return Err(nothing());
+            return Err(no_queues_error());
         }
         if request.group() != 0 {
             cx.check_group(request.group())?;
@@ -37,80 +40,84 @@ impl Fetches {
                 self.len(),
                 cx.config.waiting_fetches
             );
-            return Err(Refuse { retry_after_ms: 100, ..refuse(Status::Busy, text) });
+            return Err(RequestError { retry_after_ms: 100, ..request_error(Status::Busy, text) });
         }
-        let mut parked = self.spare.pop().unwrap_or_default();
-        parked.connection = asker.connection;
-        parked.correlation = asker.correlation;
-        parked.group = request.group();
-        parked.member = member_of(request.member());
+        let mut pending = self.spare.pop().unwrap_or_default();
+        pending.connection = reply_to.connection;
+        pending.correlation = reply_to.correlation;
+        pending.group = request.group();
+        pending.member = decode_member_id(request.member());
         let wait_us = u64::from(request.wait_ms().min(LONG_POLL_MS_MAX)) * 1000;
-        parked.due_us = now.mono_us + wait_us;
-        parked.max_bytes =
+        pending.due_us = now.mono_us + wait_us;
+        pending.max_bytes =
             u64::from(request.max_bytes()).min(cx.config.fetch_bytes.min(FETCH_BYTES_MAX) as u64);
-        parked.min_bytes = u64::from(request.min_bytes()).clamp(1, parked.max_bytes.max(1));
-        parked.max_records = request.max_records().max(1);
-        parked.is_long_poll = wait_us > 0;
-        parked.checked = request.checked();
-        parked.unowned = request.unowned();
-        parked.moving = request.moving();
-        parked.follows_resets = parked.unowned && request.follows_resets();
-        read_filters(cx, &request, &mut parked.filters)?;
-        if !self.resume(cx, &mut parked, &queues) {
-            name_queues(cx, &mut parked, &queues)?;
+        pending.min_bytes = u64::from(request.min_bytes()).clamp(1, pending.max_bytes.max(1));
+        pending.max_records = request.max_records().max(1);
+        pending.is_long_poll = wait_us > 0;
+        pending.verifies_records = request.checked();
+        pending.unowned = request.unowned();
+        pending.moving = request.moving();
+        pending.follows_resets = pending.unowned && request.follows_resets();
+        read_filters(cx, &request, &mut pending.filters)?;
+        if !self.resume(cx, &mut pending, &queues) {
+            read_queues(cx, &mut pending, &queues)?;
         }
-        let fetch = self.next;
-        self.next += 1;
-        self.serve(cx, fetch, parked, (Step::Plan, wait_us == 0), out);
+        let fetch_id = self.next_id;
+        self.next_id += 1;
+        self.serve(cx, fetch_id, pending, (FetchStep::Plan, wait_us == 0), out);
         Ok(())
     }
 }
 
-impl<M: Memory> Context<M> {
-    /// Refuses a filter with too many tags.
-    pub(crate) fn check_tags(&self, tags: usize) -> Handled {
-        let most = self.config.filter_tags;
-        if tags <= most {
+impl<M: Memory> ShardContext<M> {
+    /// Rejects a filter with too many tags.
+    pub(crate) fn check_tags(&self, tags: usize) -> RequestResult {
+        let max = self.config.filter_tags;
+        if tags <= max {
             return Ok(());
         }
         let text =
-            format!("the filter has {tags} tags, at most {most} are allowed (max_filter_tags)");
-        Err(refuse(Status::TooMany, text))
+            format!("the filter has {tags} tags, at most {max} are allowed (max_filter_tags)");
+        Err(request_error(Status::TooMany, text))
     }
 
-    /// Reads a filter of a request. Its calls are not bound.
-    pub(crate) fn read_filter(&mut self, filter: TagFilter<'_>) -> Result<Filter, Refuse> {
+    /// Decodes a filter of a request. Its function calls are not bound yet.
+    pub(crate) fn read_filter(
+        &mut self,
+        filter: TagFilter<'_>,
+    ) -> Result<MessageFilter, RequestError> {
         let hashes = filter.hashes();
         self.check_tags(hashes.map_or(0, |hashes| hashes.len()))?;
         Ok(match (filter.sql(), hashes) {
-            (None, tags) => Filter::Tags(tags.unwrap_or_default().iter().collect()),
-            (Some(text), None) => Filter::Sql(self.programs.get(text)?),
+            (None, tags) => MessageFilter::Tags(tags.unwrap_or_default().iter().collect()),
+            (Some(text), None) => MessageFilter::Sql(self.programs.get_or_parse(text)?),
             (Some(_), Some(_)) => {
                 let text = "a filter is by tags or by an expression, not both";
-                return Err(refuse(Status::BadRequest, text));
+                return Err(request_error(Status::BadRequest, text));
             }
         })
     }
 }
 
-/// Takes the queues from a request.
-fn name_queues<M: Memory>(
-    cx: &mut Context<M>,
-    parked: &mut Parked,
+/// Decodes the queues of a request into the fetch's cursors.
+fn read_queues<M: Memory>(
+    cx: &mut ShardContext<M>,
+    pending: &mut PendingFetch,
     queues: &Vector<'_, FetchQueue>,
-) -> Handled {
-    note_asked(parked, queues);
+) -> RequestResult {
+    save_encoded_queues(pending, queues);
     let mut last = u32::MAX;
     for queue in queues {
         let id = QueueId { topic: queue.topic(), queue: queue.queue() };
-        if usize::from(queue.filter()) > parked.filters.len() {
-            let (filter, filters) = (queue.filter(), parked.filters.len());
+        if usize::from(queue.filter()) > pending.filters.len() {
+            let filter = queue.filter();
+            let filters = pending.filters.len();
             let text =
                 format!("a queue names filter {filter}, and the fetch has {filters} filters");
-            return Err(refuse(Status::BadRequest, text));
+            return Err(request_error(Status::BadRequest, text));
         }
         // Only a readable queue gets a slot. The fetch is served right after this, which reports
-        // what is wrong with its queues.
+        // the errors of its queues.
         let slot = match cx.state.queues.slot_after(last, id) {
             Some(slot) => slot,
             None if cx.check_readable(id).is_ok() => cx.state.queues.slot_or_new(id),
@@ -118,35 +125,35 @@ fn name_queues<M: Memory>(
         };
         if slot == u32::MAX {
             // The queue may become readable: the next fetch must name its queues again.
-            parked.asked.clear();
+            pending.encoded_queues.clear();
         } else if cx.state.queues.at(slot).waiting.len() >= cx.config.queue_fetches {
             let text = format!(
                 "{} fetches wait on this queue already, the most allowed (max_queue_fetches)",
                 cx.config.queue_fetches
             );
-            return Err(Refuse { retry_after_ms: 100, ..refuse(Status::Busy, text) });
+            return Err(RequestError { retry_after_ms: 100, ..request_error(Status::Busy, text) });
         }
         last = slot;
-        parked.queues.push(Wanted {
+        pending.queues.push(FetchQueueCursor {
             id,
             slot,
-            asked: queue.offset(),
+            requested_offset: queue.offset(),
             offset: queue.offset(),
             generation: queue.generation(),
             filter: queue.filter(),
-            known: None,
+            matched_offset: None,
             failed: false,
-            at_fault: false,
+            has_error: false,
         });
     }
     Ok(())
 }
 
 fn read_filters<M: Memory>(
-    cx: &mut Context<M>,
+    cx: &mut ShardContext<M>,
     request: &Fetch<'_>,
-    into: &mut Vec<Filter>,
-) -> Handled {
+    into: &mut Vec<MessageFilter>,
+) -> RequestResult {
     let filters = request.filters().unwrap_or_default();
     if filters.len() > cx.config.fetch_filters {
         let text = format!(
@@ -154,7 +161,7 @@ fn read_filters<M: Memory>(
             filters.len(),
             cx.config.fetch_filters
         );
-        return Err(refuse(Status::TooMany, text));
+        return Err(request_error(Status::TooMany, text));
     }
     let bytes: usize = filters.iter().map(|f| f.sql().map_or(0, str::len)).sum();
     if bytes > cx.config.filter_bytes {
@@ -162,11 +169,11 @@ fn read_filters<M: Memory>(
             "the filters of the fetch have {bytes} bytes, at most {} are allowed (max_filter_bytes)",
             cx.config.filter_bytes
         );
-        return Err(refuse(Status::TooMany, text));
+        return Err(request_error(Status::TooMany, text));
     }
     for filter in filters {
         let filter = cx.read_filter(filter)?;
-        into.push(cx.bind(filter)?);
+        into.push(cx.bind_filter(filter)?);
     }
     Ok(())
 }

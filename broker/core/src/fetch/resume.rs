@@ -5,161 +5,175 @@
 //! Invariants:
 //! - each fetch checks whether the queues in its run may be served (promise: one-owner);
 //! - queues in memory have their turn as usual;
-//! - all queues are checked again after [`CHECK_ALL_US`]: then faults are reported, and queues that
-//!   were left out of the trail return to it.
+//! - all queues are checked again after [`CHECK_ALL_US`]: then errors are reported, and queues that
+//!   were left out of the log-order scan return to it.
 
-use crate::context::Context;
-use crate::fetch::faults::find_faults;
-use crate::fetch::log_order::{Run, Trail};
-use crate::fetch::waiting::{Fetches, Parked, Wanted, stop_waiting};
-use crate::peer::Member;
-use crate::queue::locate::position;
-use crate::queue::{Found, Place};
-use crate::seam::Memory;
+use crate::context::ShardContext;
+use crate::fetch::log_order::{LogOrderScan, TransferRun};
+use crate::fetch::pending::{FetchQueueCursor, PendingFetch, PendingFetches, stop_waiting};
+use crate::fetch::queue_errors::collect_queue_errors;
+use crate::interface::Memory;
+use crate::peer::GroupMemberId;
+use crate::queue::locate::record_position;
+use crate::queue::{CachedLocation, EntryLocation};
 use ringmq_schema::consume::FetchQueue;
 use ringmq_schema::flatbuffers::Vector;
 
 /// With fewer queues, checking all of them takes no time worth saving.
 const QUEUES_MIN: usize = 64;
-/// Most fetches that are remembered. Each takes up to 1.5 MiB, with as many queues as a request may
-/// name.
-const REMEMBERED_MAX: usize = 16;
+/// Maximum number of fetches saved for resuming. Each takes up to 1.5 MiB, with as many queues as a
+/// request may name.
+const SAVED_FETCHES_MAX: usize = 16;
 /// A fetch is resumed for this long before all its queues are checked again.
 const CHECK_ALL_US: u64 = 200_000;
 
-/// The last fetch of a connection, moved to the offsets after its answer.
+/// The last fetch of a connection, advanced to the offsets after its response.
 #[derive(Debug)]
 pub(crate) struct LastFetch {
     group: u32,
-    member: Member,
-    /// The queues as a request names them that continues after the answer.
-    asked: Vec<u8>,
-    queues: Vec<Wanted>,
-    trail: Option<Trail>,
-    looked_us: u64,
+    member: GroupMemberId,
+    /// The encoded queue list of a request that would continue after the response.
+    encoded_queues: Vec<u8>,
+    queues: Vec<FetchQueueCursor>,
+    scan: Option<LogOrderScan>,
+    checked_us: u64,
 }
 
 impl LastFetch {
-    /// Whether this request names the same queues, each from where the answer ended.
-    fn is_repeated(&self, parked: &Parked, queues: &Vector<'_, FetchQueue>) -> bool {
-        (self.group, self.member) == (parked.group, parked.member)
-            && parked.filters.is_empty()
-            && !parked.checked
-            && self.asked == queues.bytes()
+    /// Whether this request names the same queues, each from where the response ended.
+    fn is_continued_by(&self, pending: &PendingFetch, queues: &Vector<'_, FetchQueue>) -> bool {
+        (self.group, self.member) == (pending.group, pending.member)
+            && pending.filters.is_empty()
+            && !pending.verifies_records
+            && self.encoded_queues == queues.bytes()
     }
 }
 
-impl Parked {
-    /// Moves the queues in the answer to the offsets after it.
+impl PendingFetch {
+    /// Advances the queues in the response to their next offsets.
     pub(crate) fn advance(&mut self) {
-        for &(at, next) in &self.passed {
-            let wanted = &mut self.queues[at];
-            (wanted.asked, wanted.offset) = (next, next);
-            if let Some(asked) = self.asked.as_chunks_mut().0.get_mut(at) {
-                let mut next = FetchQueue(*asked);
-                next.set_offset(wanted.asked);
-                *asked = next.0;
+        for &(at, next) in &self.next_offsets {
+            let cursor = &mut self.queues[at];
+            (cursor.requested_offset, cursor.offset) = (next, next);
+            if let Some(encoded) = self.encoded_queues.as_chunks_mut().0.get_mut(at) {
+                let mut next = FetchQueue(*encoded);
+                next.set_offset(cursor.requested_offset);
+                *encoded = next.0;
             }
         }
     }
 }
 
-impl Fetches {
-    /// Takes the queues, and the place in the log, from the last fetch of the connection if this
-    /// request continues it. Returns whether it took the queues.
+impl PendingFetches {
+    /// Reuses the queues and the scan position from the last fetch of the connection if this
+    /// request continues it. Returns whether it reused the queues.
     pub(crate) fn resume<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        parked: &mut Parked,
+        cx: &mut ShardContext<M>,
+        pending: &mut PendingFetch,
         queues: &Vector<'_, FetchQueue>,
     ) -> bool {
         let now = cx.now;
-        parked.looked_us = now.mono_us;
-        let Some(last) = self.last.remove(&parked.connection) else { return false };
-        let is_repeated = last.is_repeated(parked, queues);
-        (parked.queues, parked.asked) = (last.queues, last.asked);
+        pending.checked_us = now.mono_us;
+        let Some(last) = self.last.remove(&pending.connection) else { return false };
+        let is_repeated = last.is_continued_by(pending, queues);
+        (pending.queues, pending.encoded_queues) = (last.queues, last.encoded_queues);
         if !is_repeated {
-            parked.queues.clear();
-            parked.asked.clear();
+            pending.queues.clear();
+            pending.encoded_queues.clear();
             return false;
         }
-        if now.mono_us >= last.looked_us + CHECK_ALL_US {
+        if now.mono_us >= last.checked_us + CHECK_ALL_US {
             return true;
         }
-        parked.looked_us = last.looked_us;
-        if self.is_turn_of_disk(cx, &parked.queues) {
-            let follows = u64::from(last.trail.is_some());
+        pending.checked_us = last.checked_us;
+        if self.is_next_on_disk(cx, &pending.queues) {
+            let follows = u64::from(last.scan.is_some());
             self.rotation = self.rotation.wrapping_add(follows);
-            parked.trail = last.trail;
+            pending.scan = last.scan;
         } else {
-            // The trail must not have records that are sent from memory meanwhile.
+            // The scan must not have records that are sent from memory meanwhile.
             let tail_start = cx.log.tail.start().unwrap_or(u64::MAX);
-            let is_cold = |trail: &Trail| {
-                let segment = cx.log.segment_numbered(trail.segment);
+            let is_cold = |scan: &LogOrderScan| {
+                let segment = cx.log.segment_by_number(scan.segment);
                 segment.is_some_and(|segment| segment.end() <= tail_start)
             };
-            parked.resting = last.trail.filter(is_cold);
+            pending.suspended_scan = last.scan.filter(is_cold);
         }
         true
     }
 
-    /// Whether the first queue in turn that has something is known to have it on disk only.
-    fn is_turn_of_disk<M: Memory>(&self, cx: &Context<M>, wanted: &[Wanted]) -> bool {
-        let first = self.first_of(wanted.len());
-        let mut in_turn = wanted[first..].iter().chain(&wanted[..first]);
-        let has_some =
-            |one: &&Wanted| one.is_served() && one.offset < cx.state.queues.at(one.slot).visible;
-        let Some(one) = in_turn.find(has_some) else { return false };
-        let queue = cx.state.queues.at(one.slot);
-        let Some(Place::Disk(stretch, _)) = queue.find(one.offset) else { return false };
-        let Some(segment) = cx.log.segment_numbered(stretch.segment) else { return false };
+    /// Whether the first queue in turn that has records is known to have them on disk only.
+    fn is_next_on_disk<M: Memory>(
+        &self,
+        cx: &ShardContext<M>,
+        cursors: &[FetchQueueCursor],
+    ) -> bool {
+        let first = self.first_queue_index(cursors.len());
+        let mut in_turn = cursors[first..].iter().chain(&cursors[..first]);
+        let has_records = |cursor: &&FetchQueueCursor| {
+            cursor.is_served() && cursor.offset < cx.state.queues.at(cursor.slot).visible
+        };
+        let Some(cursor) = in_turn.find(has_records) else { return false };
+        let queue = cx.state.queues.at(cursor.slot);
+        let Some(EntryLocation::Disk(stretch, _)) = queue.find(cursor.offset) else { return false };
+        let Some(segment) = cx.log.segment_by_number(stretch.segment) else { return false };
         let tail_start = cx.log.tail.start().unwrap_or(u64::MAX);
-        let found = queue.found_at(one.offset, cx.indexes.changes() as u32);
-        let is_cold = |found: &Found| position(segment.base, &found.entry) < tail_start;
+        let found = queue.cached_location(cursor.offset, cx.indexes.generation() as u32);
+        let is_cold =
+            |found: &CachedLocation| record_position(segment.base, &found.entry) < tail_start;
         segment.end() <= tail_start || found.is_some_and(is_cold)
     }
 
-    /// Whether nothing is wrong with the queues of a run.
-    pub(super) fn may_be_sent<M: Memory>(
+    /// Whether the queues of a run have no errors and no rate limit.
+    pub(super) fn may_send_run<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        parked: &mut Parked,
-        run: &Run,
+        cx: &mut ShardContext<M>,
+        pending: &mut PendingFetch,
+        run: &TransferRun,
     ) -> bool {
-        self.faults.clear();
-        find_faults(cx, parked, run.counts.iter().map(|(at, _)| *at), &mut self.faults);
-        self.faults.is_empty() && parked.throttle.is_none()
+        self.queue_results.clear();
+        collect_queue_errors(
+            cx,
+            pending,
+            run.counts.iter().map(|(at, _)| *at),
+            &mut self.queue_results,
+        );
+        self.queue_results.is_empty() && pending.throttle.is_none()
     }
 
-    /// Keeps a fetch that was answered, in case the next one of the connection continues it.
-    pub(super) fn remember<M: Memory>(
+    /// Saves a completed fetch, in case the next one of the connection continues it.
+    pub(super) fn save_for_resume<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        fetch: u64,
-        parked: &mut Parked,
+        cx: &mut ShardContext<M>,
+        fetch_id: u64,
+        pending: &mut PendingFetch,
     ) {
-        if parked.asked.is_empty() {
+        if pending.encoded_queues.is_empty() {
             return;
         }
         let last = &mut self.last;
-        if last.len() >= REMEMBERED_MAX {
-            last.retain(|_, last| parked.looked_us < last.looked_us + CHECK_ALL_US);
-            if last.len() >= REMEMBERED_MAX {
+        if last.len() >= SAVED_FETCHES_MAX {
+            last.retain(|_, last| pending.checked_us < last.checked_us + CHECK_ALL_US);
+            if last.len() >= SAVED_FETCHES_MAX {
                 return;
             }
         }
-        stop_waiting(cx, fetch, parked);
-        let trail = parked.trail.take().or(parked.resting.take());
-        let queues = std::mem::take(&mut parked.queues);
-        let asked = std::mem::take(&mut parked.asked);
-        let Parked { group, member, looked_us, connection, .. } = *parked;
-        self.last.insert(connection, LastFetch { group, member, asked, queues, trail, looked_us });
+        stop_waiting(cx, fetch_id, pending);
+        let scan = pending.scan.take().or(pending.suspended_scan.take());
+        let queues = std::mem::take(&mut pending.queues);
+        let encoded_queues = std::mem::take(&mut pending.encoded_queues);
+        let PendingFetch { group, member, checked_us, connection, .. } = *pending;
+        self.last.insert(
+            connection,
+            LastFetch { group, member, encoded_queues, queues, scan, checked_us },
+        );
     }
 }
 
-/// Keeps how a request names its queues, if the next fetch may continue this one.
-pub(super) fn note_asked(parked: &mut Parked, queues: &Vector<'_, FetchQueue>) {
-    if queues.len() >= QUEUES_MIN && parked.filters.is_empty() {
-        parked.asked.extend_from_slice(queues.bytes());
+/// Saves the encoded queue list of a request, if the next fetch may continue this one.
+pub(super) fn save_encoded_queues(pending: &mut PendingFetch, queues: &Vector<'_, FetchQueue>) {
+    if queues.len() >= QUEUES_MIN && pending.filters.is_empty() {
+        pending.encoded_queues.extend_from_slice(queues.bytes());
     }
 }

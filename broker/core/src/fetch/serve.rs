@@ -1,303 +1,336 @@
-//! Serves a fetch: plan, read what the plan needs, answer.
+//! Serves a fetch: plan, read what the plan needs, respond.
 
-use crate::calls::line::{Caller, Party};
-use crate::context::Context;
-use crate::context::pages::{join, read_pages};
-use crate::context::records::{Found, find_record};
-use crate::fetch::answer::{Gathered, Source, answer_fetch, gather};
-use crate::fetch::faults::find_faults;
-use crate::fetch::plan::Plan;
-use crate::fetch::turns::Turn;
-use crate::fetch::waiting::{Fetches, Parked, Reading, may_wait};
-use crate::queue::Waiter;
-use crate::queue::locate::{PageName, merge_adjacent};
-use crate::seam::{DiskError, Memory, Outbox};
+use crate::calls::wait_queue::{FairnessKey, FunctionCaller};
+use crate::context::ShardContext;
+use crate::context::index_reads::{join_page_read, read_pages};
+use crate::context::record_reads::{RecordAvailability, find_record};
+use crate::fetch::pending::{FetchDiskRead, PendingFetch, PendingFetches, may_wait};
+use crate::fetch::plan::FetchPlan;
+use crate::fetch::queue_errors::collect_queue_errors;
+use crate::fetch::read_slots::ReadSlotState;
+use crate::fetch::response::{GatherOutcome, RecordSource, gather_records, send_fetch_response};
+use crate::interface::{DiskError, Memory, Outbox};
+use crate::queue::ConsumerWaiter;
+use crate::queue::locate::{IndexPageRange, merge_adjacent};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
 /// The next step for a fetch.
-pub(crate) enum Step<B> {
-    /// Find out what it needs.
+pub(crate) enum FetchStep<B> {
+    /// Determine what the fetch needs.
     Plan,
     /// Read this record from disk, with its neighbours.
-    Read(Reading),
-    /// Answer with the records that were read.
-    Take(Reading, Rc<B>),
+    Read(FetchDiskRead),
+    /// Respond with the records that were read.
+    Respond(FetchDiskRead, Rc<B>),
 }
 
-/// The outcome of an attempt to answer.
-enum Tried {
-    Answered,
+/// The outcome of an attempt to respond to a fetch.
+enum ServeOutcome {
+    Responded,
     /// Nothing is ready.
-    Waits,
+    NothingReady,
     /// Another plan is needed.
-    Again,
+    Replan,
     /// A filter needs a turn to call functions.
     NeedsTurn,
 }
 
-impl Fetches {
-    /// Continues a fetch until it is answered, or waits for a read or for messages. If it has
-    /// `expired`, it is answered with what is ready.
+impl PendingFetches {
+    /// Continues a fetch until it completes, or waits for a read or for messages. If it has
+    /// `expired`, it responds with what is ready.
     pub(crate) fn serve<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        fetch: u64,
-        mut parked: Parked,
-        (mut step, mut expired): (Step<M::Block>, bool),
+        cx: &mut ShardContext<M>,
+        fetch_id: u64,
+        mut pending: PendingFetch,
+        (mut step, mut expired): (FetchStep<M::Block>, bool),
         out: &mut Outbox<M::Block>,
     ) {
         loop {
-            let tried = match step {
-                Step::Plan => match self.plan_step(cx, &mut parked) {
-                    Plan::Record(_) | Plan::Pages(_)
-                        if !self.disk_turns.enter(
-                            fetch,
-                            &mut parked,
+            let outcome = match step {
+                FetchStep::Plan => match self.plan_step(cx, &mut pending) {
+                    FetchPlan::ReadRecord(_) | FetchPlan::ReadPages(_)
+                        if !self.read_slots.acquire(
+                            fetch_id,
+                            &mut pending,
                             cx.config.connection_reads,
                         ) =>
                     {
-                        self.parked.insert(fetch, parked);
+                        self.pending.insert(fetch_id, pending);
                         return;
                     }
-                    Plan::Memory(first) => {
-                        self.answer_from_memory(cx, fetch, &mut parked, (first, expired), out)
+                    FetchPlan::FromMemory(first) => {
+                        self.respond_from_memory(cx, fetch_id, &mut pending, (first, expired), out)
                     }
-                    Plan::Record(reading) => {
-                        step = Step::Read(reading);
+                    FetchPlan::ReadRecord(reading) => {
+                        step = FetchStep::Read(reading);
                         continue;
                     }
-                    Plan::Pages(pages) => return self.read_pages(cx, fetch, parked, &pages, out),
-                    Plan::Run(run) => return self.send_run(cx, fetch, parked, &run, out),
+                    FetchPlan::ReadPages(pages) => {
+                        return self.read_pages(cx, fetch_id, pending, &pages, out);
+                    }
+                    FetchPlan::SendRun(run) => {
+                        return self.send_run(cx, fetch_id, pending, &run, out);
+                    }
                 },
-                Step::Read(reading) => {
+                FetchStep::Read(reading) => {
                     let record = (reading.position, reading.entry.bytes);
-                    match find_record(cx, Waiter::Fetch(fetch), record, reading.alone, out) {
-                        Found::Kept(start, block) => {
-                            step = Step::Take(Reading { start, ..reading }, block);
+                    match find_record(
+                        cx,
+                        ConsumerWaiter::Fetch(fetch_id),
+                        record,
+                        reading.is_single,
+                        out,
+                    ) {
+                        RecordAvailability::Cached(start, block) => {
+                            step = FetchStep::Respond(FetchDiskRead { start, ..reading }, block);
                             continue;
                         }
-                        Found::Coming { start, alone } => {
-                            parked.reading = Some(Reading { start, alone, ..reading });
-                            self.parked.insert(fetch, parked);
+                        RecordAvailability::Reading { start, is_single: alone } => {
+                            pending.reading =
+                                Some(FetchDiskRead { start, is_single: alone, ..reading });
+                            self.pending.insert(fetch_id, pending);
                             return;
                         }
-                        Found::Nowhere => {
-                            parked.queues[reading.wanted].failed = true;
-                            parked.failures += 1;
+                        RecordAvailability::Missing => {
+                            pending.queues[reading.queue_index].failed = true;
+                            pending.failures += 1;
                             expired = true;
-                            Tried::Again
+                            ServeOutcome::Replan
                         }
                     }
                 }
-                Step::Take(reading, block) => {
-                    let source = Source::Disk(&reading, &block);
-                    match self.answer_from_disk(cx, &mut parked, (reading.wanted, &source), out) {
-                        Tried::NeedsTurn => {
-                            return self.join_line(cx, fetch, parked, Some((reading, block)));
+                FetchStep::Respond(reading, block) => {
+                    let source = RecordSource::Disk(&reading, &block);
+                    match self.respond_from_disk(
+                        cx,
+                        &mut pending,
+                        (reading.queue_index, &source),
+                        out,
+                    ) {
+                        ServeOutcome::NeedsTurn => {
+                            return self.queue_for_functions(
+                                cx,
+                                fetch_id,
+                                pending,
+                                Some((reading, block)),
+                            );
                         }
-                        tried => tried,
+                        outcome => outcome,
                     }
                 }
             };
-            match tried {
-                Tried::Answered => return self.forget(cx, fetch, parked),
-                Tried::Waits => return self.park(cx, fetch, parked),
-                Tried::Again => step = Step::Plan,
-                Tried::NeedsTurn => return self.join_line(cx, fetch, parked, None),
+            match outcome {
+                ServeOutcome::Responded => return self.finish(cx, fetch_id, pending),
+                ServeOutcome::NothingReady => return self.park(cx, fetch_id, pending),
+                ServeOutcome::Replan => step = FetchStep::Plan,
+                ServeOutcome::NeedsTurn => {
+                    return self.queue_for_functions(cx, fetch_id, pending, None);
+                }
             }
         }
     }
 
     /// Lets a fetch wait for a turn to call functions.
     #[cold]
-    fn join_line<M: Memory>(
+    fn queue_for_functions<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        fetch: u64,
-        mut parked: Parked,
-        read: Option<(Reading, Rc<M::Block>)>,
+        cx: &mut ShardContext<M>,
+        fetch_id: u64,
+        mut pending: PendingFetch,
+        read: Option<(FetchDiskRead, Rc<M::Block>)>,
     ) {
-        self.disk_turns.leave(&mut parked);
-        (parked.turn, parked.work) = (Turn::ForCalls, 0);
-        parked.times_in_line += 1;
-        parked.deferred = read.as_ref().map(|(reading, _)| *reading);
-        let party = match parked.group {
-            0 => Party::Connection(parked.connection),
-            group => Party::Group(group),
+        self.read_slots.release(&mut pending);
+        (pending.read_slot, pending.work) = (ReadSlotState::AwaitsFunctions, 0);
+        pending.times_queued += 1;
+        pending.deferred = read.as_ref().map(|(reading, _)| *reading);
+        let key = match pending.group {
+            0 => FairnessKey::Connection(pending.connection),
+            group => FairnessKey::Group(group),
         };
         let block = read.map(|(reading, block)| (reading.start, block));
-        cx.line.join(party, Caller::Fetch(fetch), block, cx.now.mono_us);
-        self.parked.insert(fetch, parked);
+        cx.function_queue.enqueue(key, FunctionCaller::Fetch(fetch_id), block, cx.now.mono_us);
+        self.pending.insert(fetch_id, pending);
     }
 
-    /// Continues a fetch that has its turn, or has waited for too long.
-    pub(crate) fn leave_line<M: Memory>(
+    /// Continues a fetch that got its turn to call functions, or whose wait for it timed out.
+    pub(crate) fn resume_function_wait<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        fetch: u64,
+        cx: &mut ShardContext<M>,
+        fetch_id: u64,
         block: Option<(u64, Rc<M::Block>)>,
         out: &mut Outbox<M::Block>,
     ) {
-        let Some(mut parked) = self.parked.remove(&fetch) else { return };
-        parked.turn = Turn::None;
-        let read = parked.deferred.take().zip(block);
-        let step = read.map_or(Step::Plan, |(reading, (_, block))| Step::Take(reading, block));
-        let expired = is_due(cx, &parked);
-        self.serve(cx, fetch, parked, (step, expired), out);
+        let Some(mut pending) = self.pending.remove(&fetch_id) else { return };
+        pending.read_slot = ReadSlotState::None;
+        let read = pending.deferred.take().zip(block);
+        let step = read
+            .map_or(FetchStep::Plan, |(reading, (_, block))| FetchStep::Respond(reading, block));
+        let expired = is_due(cx, &pending);
+        self.serve(cx, fetch_id, pending, (step, expired), out);
     }
 
-    fn plan_step<M: Memory>(&mut self, cx: &mut Context<M>, parked: &mut Parked) -> Plan {
-        let plan = self.plan(cx, parked);
-        parked.was_on_disk |= !matches!(plan, Plan::Memory(_));
+    fn plan_step<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        pending: &mut PendingFetch,
+    ) -> FetchPlan {
+        let plan = self.plan(cx, pending);
+        pending.was_on_disk |= !matches!(plan, FetchPlan::FromMemory(_));
         plan
     }
 
-    fn answer_from_memory<M: Memory>(
+    fn respond_from_memory<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        fetch: u64,
-        parked: &mut Parked,
+        cx: &mut ShardContext<M>,
+        fetch_id: u64,
+        pending: &mut PendingFetch,
         (first, expired): (usize, bool),
         out: &mut Outbox<M::Block>,
-    ) -> Tried {
-        let (slices, faults) = (out.slices.len(), self.faults.len());
-        let queues = &mut self.faults;
-        let gathered = gather(cx, parked, first, &Source::Tail, slices, queues, out);
-        if gathered.needs_turn && cx.may_line_up(parked.times_in_line) {
+    ) -> ServeOutcome {
+        let slices = out.slices.len();
+        let errors = self.queue_results.len();
+        let queues = &mut self.queue_results;
+        let gathered = gather_records(cx, pending, first, &RecordSource::Tail, slices, queues, out);
+        if gathered.needs_turn && cx.may_queue_for_functions(pending.times_queued) {
             out.slices.truncate(slices);
-            return Tried::NeedsTurn;
+            return ServeOutcome::NeedsTurn;
         }
-        let Gathered { bytes, cut_short, has_loss, is_partial, .. } = gathered;
-        let has_news = faults > 0 || cut_short || has_loss;
-        if is_partial && bytes == 0 && !has_news && !parked.past_memory {
+        let GatherOutcome { bytes, stopped_early, has_loss, is_partial, .. } = gathered;
+        let must_respond = errors > 0 || stopped_early || has_loss;
+        if is_partial && bytes == 0 && !must_respond && !pending.bypasses_tail {
             // A record is ready, but memory does not have it: read it from disk. A fetch waits only
             // when nothing is ready.
-            parked.past_memory = true;
-            return Tried::Again;
+            pending.bypasses_tail = true;
+            return ServeOutcome::Replan;
         }
-        let is_due = bytes >= parked.min_bytes || has_news || expired || is_partial && bytes > 0;
-        if !is_due && may_wait(cx, parked) {
+        let is_due =
+            bytes >= pending.min_bytes || must_respond || expired || is_partial && bytes > 0;
+        if !is_due && may_wait(cx, pending) {
             out.slices.truncate(slices);
-            parked.has_too_little = bytes > 0;
-            return Tried::Waits;
+            pending.is_below_min_bytes = bytes > 0;
+            return ServeOutcome::NothingReady;
         }
-        cx.figures.sql_left_out += gathered.left_out;
-        answer_fetch(cx, parked, bytes, slices, &self.faults, out);
-        // If the fetch is not due, too many others wait on one of its queues. It is not remembered:
-        // the next one must name its queues again, and is refused as `Busy`.
-        if is_due && faults == 0 && !has_loss {
-            parked.advance();
-            self.remember(cx, fetch, parked);
+        cx.metrics.sql_filtered_out += gathered.filtered_out;
+        send_fetch_response(cx, pending, bytes, slices, &self.queue_results, out);
+        // If the fetch is not due, too many others wait on one of its queues. It is not saved for
+        // resuming: the next one must name its queues again, and is rejected as `Busy`.
+        if is_due && errors == 0 && !has_loss {
+            pending.advance();
+            self.save_for_resume(cx, fetch_id, pending);
         }
-        Tried::Answered
+        ServeOutcome::Responded
     }
 
-    fn answer_from_disk<M: Memory>(
+    fn respond_from_disk<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        parked: &mut Parked,
-        (first, source): (usize, &Source<'_, M::Block>),
+        cx: &mut ShardContext<M>,
+        pending: &mut PendingFetch,
+        (first, source): (usize, &RecordSource<'_, M::Block>),
         out: &mut Outbox<M::Block>,
-    ) -> Tried {
+    ) -> ServeOutcome {
         // A queue may have changed its owner during the read: nothing is taken from it then.
-        self.faults.clear();
-        find_faults(cx, parked, 0..parked.queues.len(), &mut self.faults);
+        self.queue_results.clear();
+        collect_queue_errors(cx, pending, 0..pending.queues.len(), &mut self.queue_results);
         let slices = out.slices.len();
-        let gathered = gather(cx, parked, first, source, slices, &mut self.faults, out);
-        if gathered.needs_turn && cx.may_line_up(parked.times_in_line) {
+        let gathered =
+            gather_records(cx, pending, first, source, slices, &mut self.queue_results, out);
+        if gathered.needs_turn && cx.may_queue_for_functions(pending.times_queued) {
             out.slices.truncate(slices);
-            return Tried::NeedsTurn;
+            return ServeOutcome::NeedsTurn;
         }
-        let has_stopped = gathered.exhausted && !self.faults.is_empty();
+        let has_stopped = gathered.exhausted && !self.queue_results.is_empty();
         if gathered.bytes == 0 && !gathered.has_loss && !has_stopped {
-            // None of these records is wanted: a filter left them out, or they expired during the
+            // None of these records is delivered: a filter skipped them, or they expired during the
             // read.
             out.slices.truncate(slices);
-            return Tried::Again;
+            return ServeOutcome::Replan;
         }
-        cx.figures.sql_left_out += gathered.left_out;
-        answer_fetch(cx, parked, gathered.bytes, slices, &self.faults, out);
-        Tried::Answered
+        cx.metrics.sql_filtered_out += gathered.filtered_out;
+        send_fetch_response(cx, pending, gathered.bytes, slices, &self.queue_results, out);
+        ServeOutcome::Responded
     }
 
     /// Reads all index pages that a fetch needs at the same time.
     fn read_pages<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        fetch: u64,
-        mut parked: Parked,
-        pages: &BTreeSet<PageName>,
+        cx: &mut ShardContext<M>,
+        fetch_id: u64,
+        mut pending: PendingFetch,
+        pages: &BTreeSet<IndexPageRange>,
         out: &mut Outbox<M::Block>,
     ) {
-        let waiter = Waiter::Fetch(fetch);
-        // Some of these pages may be on their way: read ahead, or for another waiter.
-        let (coming, missing): (Vec<&PageName>, _) =
-            pages.iter().partition(|page| join(cx, waiter, page));
+        let waiter = ConsumerWaiter::Fetch(fetch_id);
+        // Reads of some of these pages may be in flight: read ahead, or for another waiter.
+        let (in_flight, missing): (Vec<&IndexPageRange>, _) =
+            pages.iter().partition(|page| join_page_read(cx, waiter, page));
         let runs = merge_adjacent(missing);
-        parked.pages = (runs.len() + coming.len()) as u32;
-        parked.rounds += 1;
-        self.parked.insert(fetch, parked);
+        pending.index_reads = (runs.len() + in_flight.len()) as u32;
+        pending.index_rounds += 1;
+        self.pending.insert(fetch_id, pending);
         for pages in runs {
             read_pages(cx, Some(waiter), pages, out);
         }
     }
 
-    /// Index pages that a fetch waits for were read. `bad`: those of the segment with this base
-    /// cannot be read.
-    pub(crate) fn pages_read<M: Memory>(
+    /// Continues a fetch after a read of index pages. `failed_base`: the segment whose index could
+    /// not be read.
+    pub(crate) fn on_pages_read<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        fetch: u64,
-        bad: Option<u64>,
+        cx: &mut ShardContext<M>,
+        fetch_id: u64,
+        failed_base: Option<u64>,
         out: &mut Outbox<M::Block>,
     ) {
-        let Some(mut parked) = self.parked.remove(&fetch) else { return };
-        parked.pages -= 1;
-        parked.unreadable.extend(bad);
-        if parked.pages > 0 {
-            self.parked.insert(fetch, parked);
-        } else if parked.orphaned {
-            self.forget(cx, fetch, parked);
+        let Some(mut pending) = self.pending.remove(&fetch_id) else { return };
+        pending.index_reads -= 1;
+        pending.unreadable.extend(failed_base);
+        if pending.index_reads > 0 {
+            self.pending.insert(fetch_id, pending);
+        } else if pending.orphaned {
+            self.finish(cx, fetch_id, pending);
         } else {
-            let expired = is_due(cx, &parked);
-            self.serve(cx, fetch, parked, (Step::Plan, expired), out);
+            let expired = is_due(cx, &pending);
+            self.serve(cx, fetch_id, pending, (FetchStep::Plan, expired), out);
         }
     }
 
-    /// The records that a fetch waits for were read, or cannot be.
-    pub(crate) fn records_read<M: Memory>(
+    /// Continues a fetch after the read of its records has completed or failed.
+    pub(crate) fn on_records_read<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        fetch: u64,
+        cx: &mut ShardContext<M>,
+        fetch_id: u64,
         result: Result<&Rc<M::Block>, &DiskError>,
         out: &mut Outbox<M::Block>,
     ) {
-        let Some(mut parked) = self.parked.remove(&fetch) else { return };
-        let Some(reading) = parked.reading.take() else {
-            self.parked.insert(fetch, parked);
+        let Some(mut pending) = self.pending.remove(&fetch_id) else { return };
+        let Some(reading) = pending.reading.take() else {
+            self.pending.insert(fetch_id, pending);
             return;
         };
-        if parked.orphaned {
-            return self.forget(cx, fetch, parked);
+        if pending.orphaned {
+            return self.finish(cx, fetch_id, pending);
         }
-        let expired = is_due(cx, &parked);
+        let expired = is_due(cx, &pending);
         let next = match result {
-            Ok(block) => (Step::Take(reading, Rc::clone(block)), expired),
-            // Another part of the range may be the damaged one: read only the record.
-            Err(_) if !reading.alone => (Step::Read(Reading { alone: true, ..reading }), expired),
+            Ok(block) => (FetchStep::Respond(reading, Rc::clone(block)), expired),
+            // Another part of the range may be the corrupt one: read only the record.
+            Err(_) if !reading.is_single => {
+                (FetchStep::Read(FetchDiskRead { is_single: true, ..reading }), expired)
+            }
             Err(_) => {
-                cx.figures.failed_reads += 1;
-                cx.reads.is_damaged(reading.start);
-                parked.queues[reading.wanted].failed = true;
-                parked.failures += 1;
-                (Step::Plan, true)
+                cx.metrics.failed_reads += 1;
+                cx.reads.report_corrupt(reading.start);
+                pending.queues[reading.queue_index].failed = true;
+                pending.failures += 1;
+                (FetchStep::Plan, true)
             }
         };
-        self.serve(cx, fetch, parked, next, out);
+        self.serve(cx, fetch_id, pending, next, out);
     }
 }
 
-pub(super) fn is_due<M: Memory>(cx: &Context<M>, parked: &Parked) -> bool {
-    cx.stopping || parked.due_us <= cx.now.mono_us
+pub(super) fn is_due<M: Memory>(cx: &ShardContext<M>, pending: &PendingFetch) -> bool {
+    cx.stopping || pending.due_us <= cx.now.mono_us
 }

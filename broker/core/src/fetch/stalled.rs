@@ -1,55 +1,61 @@
-//! Finds requests that wait for nothing.
+//! Detects stalled requests: those that wait although they could be served.
 //!
-//! A fetch, a pop or a look-up may wait for a read that is under way, or because nothing is ready
-//! for it. Anything else is a fault in this crate that leaves a consumer without messages. Tests
-//! and the simulation call `Shard::stalled` after each step. A shard in service checks some of its
-//! waiting fetches each second, counts those that could have been answered, and serves them.
+//! A fetch, a pop or a look-up may wait for a read that is in flight, or because nothing is ready
+//! for it. Anything else is a bug in this crate that leaves a consumer without messages. Tests and
+//! the simulation call `Shard::stalled_requests` after each step. A shard in service checks some of its
+//! waiting fetches each second, counts those that could have completed, and serves them.
 
-use crate::context::Context;
-use crate::fetch::waiting::{Fetches, Parked, Wanted};
-use crate::seam::{Memory, Outbox};
+use crate::context::ShardContext;
+use crate::fetch::pending::{FetchQueueCursor, PendingFetch, PendingFetches};
+use crate::interface::{Memory, Outbox};
 use std::ops::Bound;
 
 /// Time between two checks of waiting fetches.
-const LOOK_US: u64 = 1_000_000;
+const CHECK_INTERVAL_US: u64 = 1_000_000;
 /// One check ends after this many queues of waiting fetches: some 20 µs.
-const QUEUES_A_LOOK: usize = 4096;
+const QUEUES_PER_CHECK: usize = 4096;
 
-impl Fetches {
-    /// Checks the next waiting fetches, and serves those that could have been answered.
-    pub(crate) fn rescue<M: Memory>(&mut self, cx: &mut Context<M>, out: &mut Outbox<M::Block>) {
+impl PendingFetches {
+    /// Checks the next waiting fetches, and serves those that are stalled.
+    pub(crate) fn serve_stalled<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        out: &mut Outbox<M::Block>,
+    ) {
         let now = cx.now;
-        if now.mono_us < self.look_due_us {
+        if now.mono_us < self.stall_check_us {
             return;
         }
-        self.look_due_us = now.mono_us + LOOK_US;
-        let (mut left, mut stalled) = (QUEUES_A_LOOK, Vec::new());
-        let from = (Bound::Excluded(self.looked_at), Bound::Unbounded);
-        self.looked_at = (0, 0);
-        for &(due, fetch) in self.due.range(from) {
-            let Some(parked) = self.parked.get(&fetch) else { continue };
-            if has_ready(cx, parked) {
-                stalled.push(fetch);
+        self.stall_check_us = now.mono_us + CHECK_INTERVAL_US;
+        let mut left = QUEUES_PER_CHECK;
+        let mut stalled = Vec::new();
+        let from = (Bound::Excluded(self.stall_cursor), Bound::Unbounded);
+        self.stall_cursor = (0, 0);
+        for &(due, fetch_id) in self.due.range(from) {
+            let Some(pending) = self.pending.get(&fetch_id) else { continue };
+            if is_stalled(cx, pending) {
+                stalled.push(fetch_id);
             }
-            left = left.saturating_sub(parked.queues.len());
+            left = left.saturating_sub(pending.queues.len());
             if left == 0 {
-                self.looked_at = (due, fetch);
+                self.stall_cursor = (due, fetch_id);
                 break;
             }
         }
-        cx.figures.stalled_fetches += stalled.len() as u64;
-        for fetch in stalled {
-            self.serve_parked(cx, fetch, false, out);
+        cx.metrics.stalled_fetches += stalled.len() as u64;
+        for fetch_id in stalled {
+            self.serve_pending(cx, fetch_id, false, out);
         }
     }
 }
 
-/// Whether a fetch waits although it could be answered.
-pub(crate) fn has_ready<M: Memory>(cx: &Context<M>, parked: &Parked) -> bool {
-    let is_ready =
-        |queue: &Wanted| queue.is_served() && queue.offset < cx.state.queues.at(queue.slot).visible;
-    !parked.is_reading()
-        && !parked.is_in_line()
-        && !parked.has_too_little
-        && parked.queues.iter().any(is_ready)
+/// Whether a fetch waits although records are ready for it.
+pub(crate) fn is_stalled<M: Memory>(cx: &ShardContext<M>, pending: &PendingFetch) -> bool {
+    let is_ready = |queue: &FetchQueueCursor| {
+        queue.is_served() && queue.offset < cx.state.queues.at(queue.slot).visible
+    };
+    !pending.is_reading()
+        && !pending.is_queued()
+        && !pending.is_below_min_bytes
+        && pending.queues.iter().any(is_ready)
 }

@@ -1,40 +1,44 @@
-//! Holds a fetch to the rate limits of its group and its topics.
+//! Applies the rate limits of a fetch's group and topics.
 
-use crate::context::Context;
-use crate::fetch::waiting::{Parked, Throttle};
-use crate::seam::Memory;
+use crate::context::ShardContext;
+use crate::fetch::pending::{FetchThrottle, PendingFetch};
+use crate::interface::Memory;
 
-/// Leaves out the queues whose limit allows no message, and shortens the answer to what the others allow.
+/// Skips the queues whose limit allows no message, and shortens the response to what the others
+/// allow.
 #[cold]
 #[inline(never)]
-pub(super) fn throttle<M: Memory>(cx: &mut Context<M>, parked: &mut Parked) {
+pub(super) fn throttle<M: Memory>(cx: &mut ShardContext<M>, pending: &mut PendingFetch) {
     // Operators' tools read without a group and without waiting. No message would mean an empty queue to them.
-    if parked.group == 0 && !parked.is_long_poll {
+    if pending.group == 0 && !pending.is_long_poll {
         return;
     }
-    let asked = parked.throttle.map_or(parked.max_records, |throttle| throttle.records_asked);
-    let (mut most, mut resume_us, mut last) = (asked, None::<u64>, None);
-    for wanted in &mut parked.queues {
-        if !wanted.is_served() || wanted.offset >= cx.state.queues.at(wanted.slot).visible {
+    let requested =
+        pending.throttle.map_or(pending.max_records, |throttle| throttle.requested_records);
+    let mut max = requested;
+    let mut resume_us = None::<u64>;
+    let mut last = None;
+    for cursor in &mut pending.queues {
+        if !cursor.is_served() || cursor.offset >= cx.state.queues.at(cursor.slot).visible {
             continue;
         }
-        let topic = wanted.id.topic;
+        let topic = cursor.id.topic;
         // Most queues follow one of the same topic.
         if last.is_none_or(|(known, _)| known != topic) {
-            let allowed = cx.may_deliver(parked.group, topic);
+            let allowed = cx.delivery_allowance(pending.group, topic);
             match allowed {
-                Ok(allowed) => most = most.min(allowed),
+                Ok(allowed) => max = max.min(allowed),
                 Err((limit, at_us)) => {
-                    cx.note_throttled(parked.group, limit);
+                    cx.record_throttled(pending.group, limit);
                     resume_us = Some(resume_us.map_or(at_us, |known| known.min(at_us)));
                 }
             }
             last = Some((topic, allowed.is_err()));
         }
-        wanted.at_fault = last.is_some_and(|(_, waits)| waits);
+        cursor.has_error = last.is_some_and(|(_, waits)| waits);
     }
-    parked.max_records = most;
-    parked.throttle = Some(Throttle { records_asked: asked, resume_us });
+    pending.max_records = max;
+    pending.throttle = Some(FetchThrottle { requested_records: requested, resume_us });
     // The next fetch must check all its queues.
-    parked.asked.clear();
+    pending.encoded_queues.clear();
 }

@@ -1,66 +1,70 @@
 //! Sends runs of records from the log file to the socket, without reading them into the core.
 
-use crate::context::Context;
-use crate::context::pages::{prepare_pages, read_pages};
-use crate::fetch::answer::write_answer;
-use crate::fetch::log_order::{Run, aim_ahead, note_next, order_pages};
-use crate::fetch::plan::Plan;
-use crate::fetch::waiting::{Fetches, Parked, Reading};
-use crate::index::Section;
+use crate::context::ShardContext;
+use crate::context::index_reads::{prefetch_pages, read_pages};
+use crate::fetch::log_order::{TransferRun, cache_next_location, order_pages, seek_after_run};
+use crate::fetch::pending::{FetchDiskRead, PendingFetch, PendingFetches};
+use crate::fetch::plan::FetchPlan;
+use crate::fetch::response::encode_fetch_response;
+use crate::index::IndexSection;
+use crate::interface::{Action, Memory, Outbox};
 use crate::log::Segment;
-use crate::queue::Place;
-use crate::queue::locate::{Located, PAGES_MAX, RUN_MAX, entry_pages, locate_one, merge_adjacent};
-use crate::seam::{Action, Memory, Outbox};
-use crate::state::State;
+use crate::queue::EntryLocation;
+use crate::queue::locate::{
+    LocateResult, MERGED_PAGES_MAX, PAGES_MAX, entry_pages, locate_one, merge_adjacent,
+};
+use crate::state::ShardState;
 use ringmq_schema::consume::FetchedQueue;
 use ringmq_schema::error::Status;
 
-/// Most index reads that begin when a run is sent, for what is wanted after it. Each reads up to
-/// 256 KiB: together half of the index cache in its default size.
-const LATER_MAX: usize = 32;
+/// Maximum number of index prefetches that begin when a run is sent, for the records after it. Each
+/// reads up to 256 KiB: together half of the index cache in its default size.
+const PREFETCH_READS_MAX: usize = 32;
 /// The next records are looked up ahead for at most this many queues of a run: see
 /// `read_index_ahead`.
 const QUEUES_AHEAD_MAX: usize = 64;
 
-impl Fetches {
+impl PendingFetches {
     /// Decides how to send records on disk, of which this is the lowest: as a run, or by reading
     /// them.
     pub(super) fn plan_transfer<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        parked: &mut Parked,
-        lowest: Reading,
-    ) -> Plan {
-        let Reading { wanted, entry, .. } = lowest;
-        let (slot, offset) = (parked.queues[wanted].slot, parked.queues[wanted].offset);
+        cx: &mut ShardContext<M>,
+        pending: &mut PendingFetch,
+        lowest: FetchDiskRead,
+    ) -> FetchPlan {
+        let FetchDiskRead { queue_index, entry, .. } = lowest;
+        let slot = pending.queues[queue_index].slot;
+        let offset = pending.queues[queue_index].offset;
         match cx.state.queues.at(slot).find(offset) {
-            Some(Place::Disk(stretch, _)) if may_transfer(cx, parked) => {
-                let trail = self.trail(cx, stretch.segment, entry.row);
-                self.follow(cx, parked, trail).unwrap_or(Plan::Record(lowest))
+            Some(EntryLocation::Disk(stretch, _)) if may_transfer(cx, pending) => {
+                let scan = self.begin_scan(cx, stretch.segment, entry.row);
+                self.continue_scan(cx, pending, scan).unwrap_or(FetchPlan::ReadRecord(lowest))
             }
-            _ => Plan::Record(lowest),
+            _ => FetchPlan::ReadRecord(lowest),
         }
     }
 
-    /// Answers a fetch with a run from the file, and reports the queues at fault.
+    /// Responds to a fetch with a run from the file, and reports the queues with errors.
     pub(super) fn send_run<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        fetch: u64,
-        mut parked: Parked,
-        run: &Run,
+        cx: &mut ShardContext<M>,
+        fetch_id: u64,
+        mut pending: PendingFetch,
+        run: &TransferRun,
         out: &mut Outbox<M::Block>,
     ) {
-        let is_sound = self.faults.is_empty() && parked.failures == 0;
-        parked.passed.clear();
+        let is_error_free = self.queue_results.is_empty() && pending.failures == 0;
+        pending.next_offsets.clear();
         for &(at, count) in &run.counts {
-            let wanted = &parked.queues[at];
-            let queue = cx.state.queues.at(wanted.slot);
-            let (next, status) = (wanted.offset + u64::from(count), Status::Ok.code());
-            parked.passed.push((at, next));
-            self.faults.push(FetchedQueue::new(
-                wanted.id.topic,
-                wanted.id.queue,
+            let cursor = &pending.queues[at];
+            let queue = cx.state.queues.at(cursor.slot);
+            let next = cursor.offset + u64::from(count);
+            let status = Status::Ok.code();
+            pending.next_offsets.push((at, next));
+            self.queue_results.push(FetchedQueue::new(
+                cursor.id.topic,
+                cursor.id.queue,
                 next,
                 queue.visible,
                 queue.min,
@@ -69,75 +73,96 @@ impl Fetches {
                 0,
             ));
         }
-        cx.figures.transfers += 1;
-        cx.figures.transfer_bytes += u64::from(run.bytes);
-        let head = write_answer(cx, &parked, (u64::from(run.bytes), true), &self.faults, out);
+        cx.metrics.transfers += 1;
+        cx.metrics.transfer_bytes += u64::from(run.bytes);
+        let head = encode_fetch_response(
+            cx,
+            &pending,
+            (u64::from(run.bytes), true),
+            &self.queue_results,
+            out,
+        );
         out.actions.push(Action::Transfer {
-            connection: parked.connection,
+            connection: pending.connection,
             head,
             position: run.position,
             bytes: run.bytes,
         });
-        parked.advance();
-        read_index_ahead(cx, &mut parked, run, out);
-        if is_sound {
-            self.remember(cx, fetch, &mut parked);
+        pending.advance();
+        read_index_ahead(cx, &mut pending, run, out);
+        if is_error_free {
+            self.save_for_resume(cx, fetch_id, &mut pending);
         }
-        self.forget(cx, fetch, parked);
+        self.finish(cx, fetch_id, pending);
     }
 }
 
 /// Whether records may be sent from the file.
-pub(super) fn may_transfer<M: Memory>(cx: &Context<M>, parked: &Parked) -> bool {
-    !parked.checked && cx.can_transfer && cx.config.transfer_bytes_min > 0
+pub(super) fn may_transfer<M: Memory>(cx: &ShardContext<M>, pending: &PendingFetch) -> bool {
+    !pending.verifies_records && cx.can_transfer && cx.config.transfer_bytes_min > 0
 }
 
-/// Reads the index of the records after a run before they are asked for. The consumer will ask for
+/// Reads the index of the records after a run before they are requested. The consumer will fetch
 /// them next, and one such read takes as long as sending a run (`goals catch-up`).
 fn read_index_ahead<M: Memory>(
-    cx: &mut Context<M>,
-    parked: &mut Parked,
-    run: &Run,
+    cx: &mut ShardContext<M>,
+    pending: &mut PendingFetch,
+    run: &TransferRun,
     out: &mut Outbox<M::Block>,
 ) {
-    for pages in merge_adjacent(&std::mem::take(&mut parked.later)).into_iter().take(LATER_MAX) {
+    for pages in merge_adjacent(&std::mem::take(&mut pending.prefetch_pages))
+        .into_iter()
+        .take(PREFETCH_READS_MAX)
+    {
         read_pages(cx, None, pages, out);
     }
-    note_next(cx, parked);
-    let mut needed = aim_ahead(cx, parked);
+    cache_next_location(cx, pending);
+    let mut needed = seek_after_run(cx, pending);
     let queues_ahead = run.counts.len().clamp(1, QUEUES_AHEAD_MAX);
-    // Each read wakes the executor, so there are few, of many pages. They leave room in the cache
+    // Each read wakes the executor, so there are few, of many pages. They leave space in the cache
     // for others.
-    let most = (cx.index_pages.most() / 8).min(RUN_MAX);
-    let most_of_each = (most / queues_ahead as u32).max(PAGES_MAX);
+    let max_pages = (cx.index_pages.capacity() / 8).min(MERGED_PAGES_MAX);
+    let max_per_queue = (max_pages / queues_ahead as u32).max(PAGES_MAX);
     for &(at, _) in run.counts.iter().take(queues_ahead) {
-        let Context { log, index_pages, scratch, indexes, state: State { queues, .. }, .. } = cx;
-        let (slot, next) = (parked.queues[at].slot, parked.queues[at].offset);
-        let (queue, changes) = (queues.at(slot), indexes.changes() as u32);
+        let ShardContext {
+            log,
+            index_pages,
+            scratch,
+            indexes,
+            state: ShardState { queues, .. },
+            ..
+        } = cx;
+        let slot = pending.queues[at].slot;
+        let next = pending.queues[at].offset;
+        let queue = queues.at(slot);
+        let changes = indexes.generation() as u32;
         // The stretch itself says where the first record of a segment lies.
         let place = match queue.find(next) {
-            Some(Place::Disk(stretch, at)) if next < queue.visible && at > 0 => (stretch, at),
+            Some(EntryLocation::Disk(stretch, at)) if next < queue.visible && at > 0 => {
+                (stretch, at)
+            }
             _ => continue,
         };
         let located = locate_one(queues, log, index_pages, scratch, (slot, next), changes);
-        if matches!(located, Located::Need(_))
+        if matches!(located, LocateResult::NeedsPages(_))
             && let Some(Segment { base, index: Some(index), .. }) =
-                log.segment_numbered(place.0.segment)
+                log.segment_by_number(place.0.segment)
         {
-            needed.insert(entry_pages(base, &index, place, most_of_each));
+            needed.insert(entry_pages(base, &index, place, max_per_queue));
         }
     }
     if let Some(Segment { base, index: Some(pages), .. }) = cx.log.segment_of(run.position) {
         // As many rows as this run had.
         let rows: u32 = run.counts.iter().map(|(_, count)| count).sum();
-        let next_row = parked.trail.as_ref().map_or(u32::MAX, |trail| trail.next_row);
+        let next_row = pending.scan.as_ref().map_or(u32::MAX, |scan| scan.next_row);
         let end = next_row.saturating_add(rows).min(pages.records);
-        let mut rows = (next_row..end).step_by(Section::Order.per_page() as usize);
-        let is_there = |row: &u32| cx.index_pages.holds(base, pages.order_row(*row).page);
-        let missing = rows.find(|row| !is_there(row));
-        needed.extend(missing.map(|row| order_pages(base, &pages, row, most)));
+        let mut rows = (next_row..end).step_by(IndexSection::Order.rows_per_page() as usize);
+        let is_cached =
+            |row: &u32| cx.index_pages.contains(base, pages.locate_order_row(*row).page);
+        let missing = rows.find(|row| !is_cached(row));
+        needed.extend(missing.map(|row| order_pages(base, &pages, row, max_pages)));
     }
     for pages in needed {
-        prepare_pages(cx, pages, out);
+        prefetch_pages(cx, pages, out);
     }
 }

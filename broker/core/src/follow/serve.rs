@@ -1,13 +1,13 @@
-//! Answers requests: readers are served, and everything else is for the master.
+//! Handles requests on a slave: reads are served, and everything else is for the master.
 
 use crate::calls::runner::FunctionUsage;
-use crate::config::Figures;
-use crate::follow::{Follower, Link};
+use crate::config::ShardMetrics;
+use crate::follow::{MasterLinkState, SlaveShard};
+use crate::interface::{DiskError, Memory, Outbox};
 use crate::position::LogPosition;
-use crate::reads::{Owner, ReadId};
-use crate::report::Report;
-use crate::request::{Refuse, ReplyTo, push_answer};
-use crate::seam::{DiskError, Memory, Outbox};
+use crate::reads::{ReadId, ReadOwner};
+use crate::report::ShardStatusReport;
+use crate::request::{ReplyTo, RequestError, push_response};
 use ringmq_access::{Caller, User};
 use ringmq_schema::connection::RefusalArgs;
 use ringmq_schema::error::Status;
@@ -15,117 +15,129 @@ use ringmq_schema::frame::Frame;
 use ringmq_schema::opcode::Opcode;
 use std::rc::Rc;
 
-impl<M: Memory> Follower<M> {
-    /// Answers a request, or lets it wait for what is not here yet.
-    pub(super) fn serve(&mut self, asker: ReplyTo, frame: Frame<'_>, out: &mut Outbox<M::Block>) {
-        if asker.one_way {
+impl<M: Memory> SlaveShard<M> {
+    /// Serves a request, or lets it wait for data that is not replicated yet.
+    pub(super) fn serve(
+        &mut self,
+        reply_to: ReplyTo,
+        frame: Frame<'_>,
+        out: &mut Outbox<M::Block>,
+    ) {
+        if reply_to.one_way {
             return;
         }
         let handled = match frame.header.opcode() {
-            Some(Opcode::QueryShard) => return self.answer_figures(asker, out),
-            Some(Opcode::ReplicateRead) => return self.read_range(asker, frame.table, out),
+            Some(Opcode::QueryShard) => return self.respond_with_metrics(reply_to, out),
+            Some(Opcode::ReplicateRead) => return self.read_range(reply_to, frame.table, out),
             _ => {
-                let heard = (self.passed(), self.now);
-                self.readers.request(asker.connection, frame, heard, out)
+                let progress = (self.known_watermark(), self.now);
+                self.readers.handle_request(reply_to.connection, frame, progress, out)
             }
         };
-        if let Err(refused) = handled {
-            self.refuse_with(asker, refused, out);
+        if let Err(error) = handled {
+            self.reject(reply_to, error, out);
         }
     }
 
     /// Serves a request if its sender may send it.
-    pub(super) fn guarded_request(
+    pub(super) fn authorize_and_serve(
         &mut self,
-        asker: ReplyTo,
+        reply_to: ReplyTo,
         frame: Frame<'_>,
         caller: &Caller,
         out: &mut Outbox<M::Block>,
     ) {
-        if let Err(refused) = self.readers.check_caller(caller, &frame) {
-            if !asker.one_way {
-                self.refuse_with(asker, refused, out);
+        if let Err(error) = self.readers.check_caller(caller, &frame) {
+            if !reply_to.one_way {
+                self.reject(reply_to, error, out);
             }
             return;
         }
-        self.readers.read_for(Some(caller));
-        self.serve(asker, frame, out);
-        self.readers.read_for(None);
+        self.readers.set_caller(Some(caller));
+        self.serve(reply_to, frame, out);
+        self.readers.set_caller(None);
     }
 
-    /// See [`Shard::user`](crate::Shard::user). An error: the tables are not whole yet.
+    /// Looks up a user. Fails while the tables are incomplete.
     pub fn user(&self, name: &str) -> Result<Option<&User>, String> {
         self.readers.user(name)
     }
 
-    /// See [`Shard::check_caller`](crate::Shard::check_caller).
+    /// Checks that the caller is authorized to send this request.
     pub fn check_caller(&self, caller: &Caller, frame: &Frame<'_>) -> Result<(), (Status, String)> {
         let checked = self.readers.check_caller(caller, frame);
-        checked.map_err(|refused| (refused.status, refused.message))
+        checked.map_err(|error| (error.status, error.message))
     }
 
-    /// Another replica repairs its log.
-    fn read_range(&mut self, asker: ReplyTo, table: &[u8], out: &mut Outbox<M::Block>) {
+    /// Serves `ReplicateRead`, with which another replica repairs its log.
+    fn read_range(&mut self, reply_to: ReplyTo, table: &[u8], out: &mut Outbox<M::Block>) {
         self.next_read += 1;
         let segments = &self.segments;
         let segment_at = |position: LogPosition| {
             segments.iter().find(|s| s.ready && s.range().contains(&position)).copied()
         };
         let end = if self.has_torn_tail { LogPosition::MAX } else { self.writes.flushed() };
-        let read = (self.next_read, asker);
-        if let Err(refused) = self.ranges.ask(read, table, segment_at, end, out) {
-            self.refuse_with(asker, refused, out);
+        let read = (self.next_read, reply_to);
+        if let Err(error) = self.ranges.start_read(read, table, segment_at, end, out) {
+            self.reject(reply_to, error, out);
         }
     }
 
-    /// Hands a read that has ended to the part that began it.
-    pub(super) fn read_ended(
+    /// Dispatches a completed read to its owner.
+    pub(super) fn on_read_complete(
         &mut self,
         code: u64,
         result: Result<Rc<M::Block>, DiskError>,
         out: &mut Outbox<M::Block>,
     ) {
         let Some(read) = ReadId::from_code(code) else { return };
-        if read.owner != Owner::Replication {
-            return self.readers.read_ended(read, result, out);
+        if read.owner != ReadOwner::Replication {
+            return self.readers.on_read_complete(read, result, out);
         }
-        if self.read_for_readers(read.number, &result, out) {
+        if self.on_apply_read(read.number, &result, out) {
             return;
         }
-        let ended = self.ranges.read_ended(read.number, &result, &mut self.frames, out);
-        if let Some(Err((asker, refused))) = ended {
-            self.refuse_with(asker, refused, out);
+        let ended = self.ranges.complete_read(read.number, &result, &mut self.frames, out);
+        if let Some(Err((reply_to, error))) = ended {
+            self.reject(reply_to, error, out);
         }
     }
 
-    fn refuse_with(&mut self, asker: ReplyTo, refused: Refuse, out: &mut Outbox<M::Block>) {
-        let Refuse { status, message, retry_after_ms, shard, .. } = refused;
-        self.figures.refused += 1;
+    fn reject(&mut self, reply_to: ReplyTo, error: RequestError, out: &mut Outbox<M::Block>) {
+        let RequestError { status, message, retry_after_ms, shard, .. } = error;
+        self.metrics.rejected += 1;
         let start = out.heads.len();
-        let ReplyTo { opcode, correlation, connection, .. } = asker;
-        let more = RefusalArgs { retry_after_ms, shard, ..RefusalArgs::default() };
-        self.frames.refuse_with(&mut out.heads, opcode, correlation, status, &message, &more);
-        push_answer(connection, start, out);
+        let ReplyTo { opcode, correlation, connection, .. } = reply_to;
+        let details = RefusalArgs { retry_after_ms, shard, ..RefusalArgs::default() };
+        self.frames.error_response_with(
+            &mut out.heads,
+            opcode,
+            correlation,
+            status,
+            &message,
+            &details,
+        );
+        push_response(connection, start, out);
     }
 
-    fn answer_figures(&mut self, asker: ReplyTo, out: &mut Outbox<M::Block>) {
-        let report = Report {
+    fn respond_with_metrics(&mut self, reply_to: ReplyTo, out: &mut Outbox<M::Block>) {
+        let report = ShardStatusReport {
             shard: self.config.shard,
-            figures: self.figures(),
-            failed: self.failed.clone(),
-            refuses: self.segment_failure.clone(),
+            metrics: self.metrics(),
+            failure: self.failed.clone(),
+            rejection_reason: self.segment_failure.clone(),
             uptime_ms: self.now.mono_us.saturating_sub(self.opened_us) / 1000,
-            ..Report::default()
+            ..ShardStatusReport::default()
         };
         let start = out.heads.len();
-        let ReplyTo { opcode, correlation, connection, .. } = asker;
-        self.frames.answer(&mut out.heads, opcode, correlation, 0, |fbb| report.build(fbb));
-        push_answer(connection, start, out);
+        let ReplyTo { opcode, correlation, connection, .. } = reply_to;
+        self.frames.response(&mut out.heads, opcode, correlation, 0, |fbb| report.build(fbb));
+        push_response(connection, start, out);
     }
 
-    /// Describes each reader that waits although nothing will wake it; see [`Shard::stalled`].
+    /// Describes each reader that waits although nothing will wake it; see [`Shard::stalled_requests`].
     ///
-    /// [`Shard::stalled`]: crate::Shard::stalled
+    /// [`Shard::stalled_requests`]: crate::Shard::stalled
     pub fn stalled(&self) -> Vec<String> {
         self.readers.stalled()
     }
@@ -135,30 +147,31 @@ impl<M: Memory> Follower<M> {
         self.readers.function_usage()
     }
 
-    /// Returns the shard's figures since it was opened.
-    pub fn figures(&self) -> Figures {
+    /// Returns the shard's metrics since it was opened.
+    pub fn metrics(&self) -> ShardMetrics {
         let flushed = self.writes.flushed();
-        let lag_us = self.now.mono_us.saturating_sub(self.whole_us);
-        let (own, read) = (&self.figures, self.readers.figures());
-        Figures {
-            follows: true,
+        let lag_us = self.now.mono_us.saturating_sub(self.caught_up_us);
+        let own = &self.metrics;
+        let read = self.readers.metrics();
+        ShardMetrics {
+            is_slave: true,
             epoch: self.epoch,
             appended: self.next.0,
             written: flushed.0,
             flushed: flushed.0,
-            watermark: self.heard.watermark.min(flushed).0,
+            watermark: self.master.watermark.min(flushed).0,
             log_bytes: self.segments.iter().map(|segment| segment.bytes).sum(),
-            is_in_doubt: self.is_in_doubt || self.link == Link::Cuts,
-            is_in_set: true,
-            seen_elsewhere_bytes: self.heard.watermark.bytes_beyond(flushed),
-            replica_lag_bytes: self.heard.end.bytes_beyond(flushed),
+            is_in_doubt: self.is_in_doubt || self.link == MasterLinkState::Truncating,
+            is_replicated: true,
+            seen_elsewhere_bytes: self.master.watermark.bytes_beyond(flushed),
+            replica_lag_bytes: self.master.end.bytes_beyond(flushed),
             replica_lag_ms: lag_us / 1000,
-            refused: own.refused + read.refused,
+            rejected: own.rejected + read.rejected,
             unit_bytes: own.unit_bytes,
             replicated_bytes: own.replicated_bytes,
             segments_retired: own.segments_retired,
             torn_bytes: own.torn_bytes,
-            cut_bytes: own.cut_bytes,
+            truncated_bytes: own.truncated_bytes,
             host: own.host,
             ..read
         }

@@ -2,76 +2,87 @@
 //!
 //! Invariant: a module is stored only after it was validated, and only if every slave can read it.
 
-use crate::context::Context;
-use crate::format::Format;
-use crate::peer::{Change, FunctionModule, Origin, RegistryChange};
-use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
-use crate::seam::{Memory, Outbox};
-use crate::topics::changes::Changes;
-use ringmq_access::Resource;
-use ringmq_function::Function;
+use crate::context::ShardContext;
+use crate::format::DataFormat;
+use crate::interface::{Memory, Outbox};
+use crate::peer::{DefinitionOrigin, FunctionModule, RegistryChange, RegistryOp};
+use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
+use crate::topics::changes::RegistryCoordinator;
+use ringmq_access::AclResource;
+use ringmq_function::WasmFunction;
 use ringmq_schema::error::Status;
 use ringmq_schema::function as wire;
 use std::sync::Arc;
 
-impl Changes {
+impl RegistryCoordinator {
     /// Whether some shard does not have this change yet.
-    pub(crate) fn is_spreading(&self, change: Option<&RegistryChange>) -> bool {
-        change.zip(self.home.as_ref()).is_some_and(|(it, home)| !home.all_have(it.version))
+    pub(crate) fn is_propagating(&self, change: Option<&RegistryChange>) -> bool {
+        change.zip(self.home.as_ref()).is_some_and(|(it, home)| !home.is_durable_on_all(it.version))
     }
 
     pub(crate) fn change_function<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        let request = read::<wire::ChangeFunction<'_>>(table)?;
+    ) -> RequestResult {
+        let request = parse_table::<wire::ChangeFunction<'_>>(table)?;
         let name = request.name();
         ringmq_filter::check_function_name(name)
-            .map_err(|error| refuse(Status::BadName, error.to_string()))?;
-        self.check_home_for_relief(cx)?;
-        cx.check_format(Format::FUNCTIONS)?;
+            .map_err(|error| request_error(Status::BadName, error.to_string()))?;
+        self.check_can_change_on_full_disk(cx)?;
+        cx.check_format(DataFormat::FUNCTIONS)?;
         let registry = &cx.state.registry;
-        let known = registry.functions().change(name);
+        let known = registry.functions().last_change(name);
         // After the response, every shard must filter with this version.
-        if registry.has_staged_function() || self.is_spreading(known) {
+        if registry.has_staged_function() || self.is_propagating(known) {
             let text = "a function is being changed at this moment";
-            return Err(Refuse { retry_after_ms: 20, ..refuse(Status::NotReady, text) });
+            return Err(RequestError {
+                retry_after_ms: 20,
+                ..request_error(Status::NotReady, text)
+            });
         }
         let known = known.map_or(0, |known| known.origin.changed);
         if request.change() > 0 && request.change() == known {
-            // Another broker has told of this change already.
-            cx.done(asker, out);
+            // This change was already synced from another broker.
+            cx.respond_ok(reply_to, out);
             return Ok(());
         }
         let module = match (request.wasm(), request.deletes()) {
             (Some(wasm), false) => {
                 check_module(cx, name, wasm.bytes())?;
-                let user = cx.reader.as_ref().map_or("", |caller| &*caller.user);
+                let user = cx.caller.as_ref().map_or("", |caller| &*caller.user);
                 Some(FunctionModule::new(wasm.bytes(), user))
             }
-            // Also of an unknown name: this broker may be about to get the function from another.
+            // An unknown name can be deleted too: this broker may be about to get the function from
+            // another.
             (None, true) => None,
-            _ => return Err(refuse(Status::BadRequest, "give either a module or `deletes`")),
+            _ => {
+                return Err(request_error(Status::BadRequest, "give either a module or `deletes`"));
+            }
         };
         if request.dry_run() {
-            cx.done(asker, out);
+            cx.respond_ok(reply_to, out);
             return Ok(());
         }
-        let changed = cx.stamp(request.change(), known);
-        let origin = Origin { life: 0, changed, everywhere: true, own: false };
-        let change = Change::Function { name: name.to_owned(), module };
-        self.change(cx, origin, change, Some(asker), out);
+        let changed = cx.change_stamp(request.change(), known);
+        let origin =
+            DefinitionOrigin { life: 0, changed, everywhere: true, has_local_settings: false };
+        let change = RegistryOp::Function { name: name.to_owned(), module };
+        self.submit_change(cx, origin, change, Some(reply_to), out);
         Ok(())
     }
 }
 
-fn check_module<M: Memory>(cx: &Context<M>, name: &str, wasm: &[u8]) -> Handled {
-    let (config, functions) = (&cx.config.functions, cx.state.registry.functions());
+fn check_module<M: Memory>(cx: &ShardContext<M>, name: &str, wasm: &[u8]) -> RequestResult {
+    let config = &cx.config.functions;
+    let functions = cx.state.registry.functions();
     if !config.is_enabled {
-        return Err(refuse(Status::BadRequest, "functions are disabled (functions = \"off\")"));
+        return Err(request_error(
+            Status::BadRequest,
+            "functions are disabled (functions = \"off\")",
+        ));
     }
     let others = functions.modules().filter(|(other, _)| *other != name);
     let (count, total) =
@@ -83,36 +94,38 @@ fn check_module<M: Memory>(cx: &Context<M>, name: &str, wasm: &[u8]) -> Handled 
     ] {
         if found > max {
             let text = format!("{found} {what}; at most {max} are allowed ({setting})");
-            return Err(refuse(Status::BadRequest, text));
+            return Err(request_error(Status::BadRequest, text));
         }
     }
-    cx.check_writing()?;
-    cx.check_room(wasm.len())?;
-    let checked = Function::checked(wasm, config.call);
-    checked
-        .map(drop)
-        .map_err(|why| refuse(Status::BadRequest, format!("the module is refused: {why}")))
+    cx.check_can_write()?;
+    cx.check_capacity(wasm.len())?;
+    let checked = WasmFunction::new_checked(wasm, config.call);
+    checked.map(drop).map_err(|reason| {
+        request_error(Status::BadRequest, format!("the module is refused: {reason}"))
+    })
 }
 
 pub(crate) fn list_functions<M: Memory>(
-    cx: &mut Context<M>,
-    asker: ReplyTo,
+    cx: &mut ShardContext<M>,
+    reply_to: ReplyTo,
     table: &[u8],
     out: &mut Outbox<M::Block>,
-) -> Handled {
-    let request = read::<wire::ListFunctions<'_>>(table)?;
-    let (functions, now_us) = (cx.state.registry.functions(), cx.now.mono_us);
+) -> RequestResult {
+    let request = parse_table::<wire::ListFunctions<'_>>(table)?;
+    let functions = cx.state.registry.functions();
+    let now_us = cx.now.mono_us;
     let wasm = request.wasm_of().and_then(|name| functions.module(name)).cloned();
     let mut rows = Vec::new();
     for ((name, module), mut usage) in functions.modules().zip(cx.function_usage()) {
         if let Some(fault) = &mut usage.last_fault {
-            fault.topic.take_if(|topic| !cx.shows(Resource::of_topic(topic)));
+            fault.topic.take_if(|topic| !cx.may_list(AclResource::for_topic(topic)));
         }
-        let changed = functions.change(name).map_or(0, |change| change.origin.changed);
+        let changed = functions.last_change(name).map_or(0, |change| change.origin.changed);
         rows.push((usage, Arc::clone(module), changed));
     }
-    let (disabled, saturated) = (!cx.calls_functions(), cx.share.is_saturated(now_us));
-    cx.answer(asker, out, |fbb| {
+    let disabled = !cx.calls_functions();
+    let saturated = cx.function_share.is_saturated(now_us);
+    cx.respond(reply_to, out, |fbb| {
         let mut list = Vec::new();
         for (usage, module, changed) in &rows {
             let fault = usage.last_fault.as_ref();

@@ -1,110 +1,117 @@
 //! Requests to create, change, delete and show groups, and the topics that belong to a group.
 
-use crate::context::Context;
-use crate::context::checks::READ;
-use crate::definition::Alteration;
-use crate::groups::heartbeat::Groups;
+use crate::context::ShardContext;
+use crate::context::checks::PERM_READ;
+use crate::definition::DefinitionUpdate;
+use crate::groups::heartbeat::GroupCoordinator;
 use crate::groups::settings::named_fields;
-use crate::peer::{Change, GroupSettings, Origin, PeerMessage, TopicSettings, member_id};
-use crate::request::{Handled, Refuse, ReplyTo, push_answer, read, refuse};
-use crate::seam::{Memory, Outbox};
-use crate::state::registry::Group;
+use crate::interface::{Memory, Outbox};
+use crate::peer::{
+    DefinitionOrigin, GroupSettings, PeerMessage, RegistryOp, TopicSettings, encode_member_id,
+};
+use crate::request::{
+    ReplyTo, RequestError, RequestResult, parse_table, push_response, request_error,
+};
+use crate::state::registry::RegisteredGroup;
 use crate::topics::admin::write_group;
-use crate::topics::changes::Changes;
+use crate::topics::changes::RegistryCoordinator;
 use crate::topics::deletions::DeletionRequest;
-use ringmq_access::Resource;
+use ringmq_access::AclResource;
 use ringmq_schema::admin::{
     self, AlterGroup, CreateGroup, DeleteGroup, DescribeGroup, DescribeGroupAnswer,
     DescribeGroupAnswerArgs, GroupAnswer, GroupAnswerArgs, GroupMember, GroupMemberArgs,
     LeftReason, ListGroups, ListGroupsAnswer, ListGroupsAnswerArgs, MemberQueue,
     MemberSubscription, MemberSubscriptionArgs,
 };
-use ringmq_schema::entries::Scope;
+use ringmq_schema::entries::EntryScope;
 use ringmq_schema::error::Status;
 use ringmq_schema::names;
 use ringmq_schema::placement::HOME_SHARD;
 use ringmq_schema::produce::Flush;
 
-impl Changes {
+impl RegistryCoordinator {
     pub(crate) fn create_group<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        let request = read::<CreateGroup<'_>>(table)?;
+    ) -> RequestResult {
+        let request = parse_table::<CreateGroup<'_>>(table)?;
         let name = request.name();
-        names::check_group(name).map_err(|e| refuse(Status::BadName, e.to_string()))?;
-        self.check_home(cx)?;
+        names::check_group(name).map_err(|e| request_error(Status::BadName, e.to_string()))?;
+        self.check_can_change(cx)?;
         cx.check_unstaged(name)?;
         let settings = read_settings(cx, name, request.settings())?;
         if let Some(group) = cx.state.registry.group_named(name) {
             if request.settings().is_some() && group.settings != settings {
                 let text = format!("group {name} exists with other settings: alter it instead");
-                return Err(refuse(Status::GroupExists, text));
+                return Err(request_error(Status::GroupExists, text));
             }
             self.check_confirmed(name)?;
-            cx.answer_group(asker, name, out);
+            cx.respond_with_group(reply_to, name, out);
             return Ok(());
         }
         cx.check_group_fits(name)?;
         cx.check_group_limit(name)?;
         let id = cx.state.registry.next_group_id();
-        let life = cx.new_life(true, name, request.settings().map_or(0, |table| table.change()));
-        let origin = Origin { life, changed: life, everywhere: true, own: false };
-        let change = Change::Group { id, name: name.to_owned(), settings };
-        cx.check_format(change.format())?;
-        self.change(cx, origin, change, Some(asker), out);
+        let life =
+            cx.new_incarnation(true, name, request.settings().map_or(0, |table| table.change()));
+        let origin =
+            DefinitionOrigin { life, changed: life, everywhere: true, has_local_settings: false };
+        let change = RegistryOp::Group { id, name: name.to_owned(), settings };
+        cx.check_format(change.required_format())?;
+        self.submit_change(cx, origin, change, Some(reply_to), out);
         Ok(())
     }
 
     pub(crate) fn alter_group<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        let request = read::<AlterGroup<'_>>(table)?;
+    ) -> RequestResult {
+        let request = parse_table::<AlterGroup<'_>>(table)?;
         let name = request.name();
-        self.check_home_for_relief(cx)?;
+        self.check_can_change_on_full_disk(cx)?;
         cx.check_unstaged(name)?;
         let group = find_group(cx, name)?;
         let id = group.id;
         let present = group.definition();
         let table = request.settings();
-        let alteration = Alteration {
+        let update = DefinitionUpdate {
             settings: read_settings(cx, name, table)?,
             fields: named_fields(table),
             is_whole: table.is_none_or(|table| table.named().is_none()),
-            scope: Scope::Cluster,
+            scope: EntryScope::Cluster,
             stamp: cx.command_stamp(table.map_or(0, |table| table.change()), &present),
         };
-        let mut altered = present.altered(alteration, &cx.config);
+        let mut altered = present.with_update(update, &cx.config);
         altered.origin.everywhere = true;
-        self.define_group(cx, id, name, altered, Some(asker), out)
+        self.define_group(cx, id, name, altered, Some(reply_to), out)
     }
 
-    /// A shard needs a group that does not exist.
+    /// Creates a group that a shard needs, if it does not exist.
     pub(crate) fn ensure_group<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         name: String,
         out: &mut Outbox<M::Block>,
     ) {
-        if let Some(home) = self.home.as_mut().filter(|home| !home.agrees()) {
-            home.want_group(name, cx.config.groups);
+        if let Some(home) = self.home.as_mut().filter(|home| !home.are_shards_synced()) {
+            home.defer_group(name, cx.config.groups);
         } else {
-            let life = cx.new_life(true, &name, 0);
+            let life = cx.new_incarnation(true, &name, 0);
             self.adopt_group(cx, name, life, out);
         }
     }
 
-    /// Creates a group with default settings, unless it exists or this life of it was deleted.
+    /// Creates a group with default settings, unless it exists or this incarnation of it was
+    /// deleted.
     pub(crate) fn adopt_group<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         name: String,
         life: u64,
         out: &mut Outbox<M::Block>,
@@ -112,96 +119,101 @@ impl Changes {
         let registry = &cx.state.registry;
         if !registry.is_staged(&name)
             && registry.group_named(&name).is_none()
-            && !registry.marks().has(true, &name, life)
+            && !registry.tombstones().is_deleted(true, &name, life)
         {
             // Settings that somebody chose on another broker count as newer than these defaults.
-            let origin = Origin { life, ..Origin::default() };
+            let origin = DefinitionOrigin { life, ..DefinitionOrigin::default() };
             self.add_group(cx, name, GroupSettings::default(), origin, out);
         }
     }
 
-    /// A shard needs a group's retry or dead-letter topic that does not exist. If nothing happens
-    /// here, the client that waits for it tries again.
+    /// Creates a group's retry or dead-letter topic if it does not exist. If nothing happens here,
+    /// the client that waits for it tries again.
     pub(crate) fn ensure_group_topic<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         group: u32,
         dead_letters: bool,
         out: &mut Outbox<M::Block>,
     ) {
         let Some(group) = cx.state.registry.group(group) else { return };
-        let settings = cx.group_topic(&group.name, dead_letters);
+        let settings = cx.group_topic_settings(&group.name, dead_letters);
         if !cx.state.registry.is_staged(&group.name) {
             self.ensure_topic(cx, settings, out);
         }
     }
 
-    /// The topic for transactions that nobody ended is made where one is given up.
-    pub(crate) fn ensure_given_up_topic<M: Memory>(
+    /// Creates the topic for abandoned transactions, when this broker first abandons one.
+    pub(crate) fn ensure_abandoned_topic<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         out: &mut Outbox<M::Block>,
     ) {
-        let name = names::GIVEN_UP_TRANSACTIONS.to_owned();
-        let settings = TopicSettings { name, ..cx.group_topic("", false) };
+        let name = names::ABANDONED_TRANSACTIONS_TOPIC.to_owned();
+        let settings = TopicSettings { name, ..cx.group_topic_settings("", false) };
         self.ensure_topic(cx, settings, out);
     }
 
     pub(crate) fn ensure_topic<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         settings: TopicSettings,
         out: &mut Outbox<M::Block>,
     ) {
         if cx.state.registry.is_staged(&settings.name)
             || cx.state.registry.topic_named(&settings.name).is_some()
             || cx.check_topic_fits(&settings).is_err()
-            || self.check_home(cx).is_err()
+            || self.check_can_change(cx).is_err()
         {
             return;
         }
         let id = cx.state.registry.next_topic_id();
-        let life = cx.new_life(false, &settings.name, 0);
-        let origin = Origin { life, ..Origin::default() };
-        self.change(cx, origin, Change::Topic { id, settings }, None, out);
+        let life = cx.new_incarnation(false, &settings.name, 0);
+        let origin = DefinitionOrigin { life, ..DefinitionOrigin::default() };
+        self.submit_change(cx, origin, RegistryOp::Topic { id, settings }, None, out);
     }
 
     pub(crate) fn delete_group<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        let request = read::<DeleteGroup<'_>>(table)?;
-        self.check_home_for_relief(cx)?;
+    ) -> RequestResult {
+        let request = parse_table::<DeleteGroup<'_>>(table)?;
+        self.check_can_change_on_full_disk(cx)?;
         let name = request.name();
         let retry_topic = names::retry_topic(name);
         cx.check_unstaged(name)?;
         cx.check_unstaged(&retry_topic)?;
         let found = find_group(cx, name).map(drop);
-        let deletion =
-            DeletionRequest { is_group: true, name, no_trash: false, change: request.change() };
-        self.delete(cx, deletion, asker, out);
+        let deletion = DeletionRequest {
+            is_group: true,
+            name,
+            no_trash: false,
+            client_stamp: request.change(),
+        };
+        self.delete_for_user(cx, deletion, reply_to, out);
         found
     }
 }
 
-impl<M: Memory> Context<M> {
+impl<M: Memory> ShardContext<M> {
     /// Checks that the broker may have one more group. Those that are being created count.
-    pub(crate) fn check_group_fits(&self, name: &str) -> Handled {
-        let (most, registry) = (self.config.groups, &self.state.registry);
+    pub(crate) fn check_group_fits(&self, name: &str) -> RequestResult {
+        let max = self.config.groups;
+        let registry = &self.state.registry;
         let staged = registry.staged_groups().filter(|it| *it != name).count();
-        if registry.groups().len() + staged >= most {
-            let text = format!("there are {most} groups, the most allowed (max_groups)");
-            return Err(refuse(Status::TooMany, text));
+        if registry.groups().len() + staged >= max {
+            let text = format!("there are {max} groups, the most allowed (max_groups)");
+            return Err(request_error(Status::TooMany, text));
         }
         Ok(())
     }
 
     /// Settings of a group's retry topic or dead-letter topic: one queue on each shard, and only
     /// the broker writes to it.
-    pub(crate) fn group_topic(&self, group: &str, dead_letters: bool) -> TopicSettings {
+    pub(crate) fn group_topic_settings(&self, group: &str, dead_letters: bool) -> TopicSettings {
         TopicSettings {
             name: if dead_letters {
                 names::dead_letter_topic(group)
@@ -210,7 +222,7 @@ impl<M: Memory> Context<M> {
             },
             read_queues: u32::from(self.config.shards),
             write_queues: u32::from(self.config.shards),
-            permission: READ,
+            permission: PERM_READ,
             message_type: admin::MessageType::Unspecified.0,
             retention_ms: 0,
             retention_bytes: 0,
@@ -226,66 +238,74 @@ impl<M: Memory> Context<M> {
         }
     }
 
-    /// Answers with a group, or without one if it was deleted meanwhile.
-    pub(crate) fn answer_group(&mut self, asker: ReplyTo, name: &str, out: &mut Outbox<M::Block>) {
+    /// Responds with a group, or without one if it was deleted meanwhile.
+    pub(crate) fn respond_with_group(
+        &mut self,
+        reply_to: ReplyTo,
+        name: &str,
+        out: &mut Outbox<M::Block>,
+    ) {
         let Some(group) = self.state.registry.group_named(name).cloned() else {
-            self.answer(asker, out, |fbb| GroupAnswer::create(fbb, &GroupAnswerArgs::default()));
+            self.respond(reply_to, out, |fbb| {
+                GroupAnswer::create(fbb, &GroupAnswerArgs::default())
+            });
             return;
         };
-        self.answer(asker, out, |fbb| {
+        self.respond(reply_to, out, |fbb| {
             let group = Some(write_group(fbb, &group));
             GroupAnswer::create(fbb, &GroupAnswerArgs { group })
         });
     }
 
     /// Asks the home shard to create a group.
-    pub(super) fn ask_for_group(&mut self, name: &str, out: &mut Outbox<M::Block>) {
+    pub(super) fn request_group_creation(&mut self, name: &str, out: &mut Outbox<M::Block>) {
         let message = PeerMessage::EnsureGroup { name: name.to_owned() };
-        self.send(HOME_SHARD, message, out);
+        self.send_to_shard(HOME_SHARD, message, out);
     }
 }
 
 /// The settings of a group, or the defaults, with the fields that a request names.
 fn read_settings<M: Memory>(
-    cx: &Context<M>,
+    cx: &ShardContext<M>,
     name: &str,
     table: Option<admin::GroupSettings<'_>>,
-) -> Result<GroupSettings, Refuse> {
+) -> Result<GroupSettings, RequestError> {
     let present = cx.state.registry.group_named(name).map(|group| group.settings.clone());
     present
         .unwrap_or_default()
         .with_request(table, cx.config.delay_ms_max)
-        .map_err(|why| refuse(Status::BadRequest, format!("group {name}: {why}")))
+        .map_err(|reason| request_error(Status::BadRequest, format!("group {name}: {reason}")))
 }
 
 pub(super) fn find_group<'a, M: Memory>(
-    cx: &'a Context<M>,
+    cx: &'a ShardContext<M>,
     name: &str,
-) -> Result<&'a Group, Refuse> {
-    names::check_group(name).map_err(|e| refuse(Status::BadName, e.to_string()))?;
+) -> Result<&'a RegisteredGroup, RequestError> {
+    names::check_group(name).map_err(|e| request_error(Status::BadName, e.to_string()))?;
     cx.state.registry.group_named(name).ok_or_else(|| {
         let text = format!("there is no group {name} on broker {}", cx.config.broker);
-        refuse(Status::UnknownGroup, text)
+        request_error(Status::UnknownGroup, text)
     })
 }
 
 pub(crate) fn list_groups<M: Memory>(
-    cx: &mut Context<M>,
-    asker: ReplyTo,
+    cx: &mut ShardContext<M>,
+    reply_to: ReplyTo,
     table: &[u8],
     out: &mut Outbox<M::Block>,
-) -> Handled {
-    let request = read::<ListGroups<'_>>(table)?;
+) -> RequestResult {
+    let request = parse_table::<ListGroups<'_>>(table)?;
     let prefix = request.prefix().unwrap_or_default();
-    let is_listed = |group: &&Group| {
-        let is_pair = group.name.starts_with(names::PAIR_PREFIX);
-        group.name.starts_with(prefix) && (!is_pair || prefix.starts_with(names::PAIR_PREFIX))
+    let is_listed = |group: &&RegisteredGroup| {
+        let is_kv_config = group.name.starts_with(names::KV_CONFIG_PREFIX);
+        group.name.starts_with(prefix)
+            && (!is_kv_config || prefix.starts_with(names::KV_CONFIG_PREFIX))
     };
     let groups = cx.state.registry.groups().filter(is_listed);
     let mut groups: Vec<_> =
-        groups.filter(|g| cx.shows(Resource::Group(&g.name))).cloned().collect();
+        groups.filter(|g| cx.may_list(AclResource::Group(&g.name))).cloned().collect();
     groups.sort_by(|a, b| a.name.cmp(&b.name));
-    cx.answer(asker, out, |fbb| {
+    cx.respond(reply_to, out, |fbb| {
         let list: Vec<_> = groups.iter().map(|group| write_group(fbb, group)).collect();
         let groups = Some(fbb.create_vector(&list));
         ListGroupsAnswer::create(fbb, &ListGroupsAnswerArgs { groups })
@@ -294,22 +314,22 @@ pub(crate) fn list_groups<M: Memory>(
 }
 
 pub(crate) fn describe_group<M: Memory>(
-    cx: &mut Context<M>,
-    groups: &mut Groups,
-    asker: ReplyTo,
+    cx: &mut ShardContext<M>,
+    groups: &mut GroupCoordinator,
+    reply_to: ReplyTo,
     table: &[u8],
     out: &mut Outbox<M::Block>,
-) -> Handled {
+) -> RequestResult {
     let now = cx.now;
-    let request = read::<DescribeGroup<'_>>(table)?;
+    let request = parse_table::<DescribeGroup<'_>>(table)?;
     let name = request.name();
     let id = find_group(cx, name)?.id;
     cx.check_group_shard(name)?;
     let group = cx.state.registry.group(id).cloned();
     let state = groups.groups.get(&id);
-    let (throttled_rate, throttled_topic) = cx.throttled(id).unwrap_or_default();
+    let (throttled_rate, throttled_topic) = cx.throttling_limit(id).unwrap_or_default();
     let start = out.heads.len();
-    cx.frames.answer(&mut out.heads, asker.opcode, asker.correlation, 0, |fbb| {
+    cx.frames.response(&mut out.heads, reply_to.opcode, reply_to.correlation, 0, |fbb| {
         let members: Vec<_> = state
             .into_iter()
             .flat_map(|state| &state.members)
@@ -329,8 +349,8 @@ pub(crate) fn describe_group<M: Memory>(
                     .iter()
                     .map(|(q, generation)| MemberQueue::new(q.topic, q.queue, *generation, 0))
                     .collect();
-                let id = member_id(*member);
-                let running = state.longest.unwrap_or_default();
+                let id = encode_member_id(*member);
+                let running = state.longest_running.unwrap_or_default();
                 let running_topic = cx.state.registry.topic(running.topic());
                 let args = GroupMemberArgs {
                     member_high: id.high(),
@@ -350,18 +370,19 @@ pub(crate) fn describe_group<M: Memory>(
             .collect();
         let members = Some(fbb.create_vector(&members));
         let group = group.map(|group| write_group(fbb, &group));
-        let left = cx.departures.of(id);
+        let departure = cx.departures.get(id);
         let args = DescribeGroupAnswerArgs {
             group,
             members,
-            left_client: left.map(|left| fbb.create_string(&left.client)),
-            left_ms: left.map_or(0, |left| now.mono_us.saturating_sub(left.mono_us) / 1000),
-            left_reason: LeftReason(left.map_or(0, |left| left.why as u8)),
+            left_client: departure.map(|departure| fbb.create_string(&departure.client)),
+            left_ms: departure
+                .map_or(0, |departure| now.mono_us.saturating_sub(departure.mono_us) / 1000),
+            left_reason: LeftReason(departure.map_or(0, |departure| departure.reason as u8)),
             throttled_rate,
             throttled_topic: throttled_topic.map(|name| fbb.create_string(&name)),
         };
         DescribeGroupAnswer::create(fbb, &args)
     });
-    push_answer(asker.connection, start, out);
+    push_response(reply_to.connection, start, out);
     Ok(())
 }

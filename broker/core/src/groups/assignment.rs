@@ -6,43 +6,46 @@
 //! same member as far as the quotas allow, so that its fetches are long contiguous runs of that
 //! shard's log. Every broker computes the same result from the same members and routes.
 
-use crate::peer::Member;
+use crate::peer::GroupMemberId;
 use ringmq_schema::placement::{fnv1a, mix, shard_of_queue};
-use ringmq_schema::places::Places;
+use ringmq_schema::places::QueuePlaces;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::sync::Arc;
 
-/// A topic on one broker.
+/// The queues of one topic on one broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Placed {
+pub(crate) struct TopicPlacement {
     pub(super) topic_name: String,
     pub(crate) broker: String,
     /// Id of the topic on that broker.
     pub(crate) topic: u32,
     pub(crate) shards: u16,
     pub(crate) queues: u32,
-    pub(crate) places: Places,
+    pub(crate) places: QueuePlaces,
 }
 
-/// A queue anywhere in the cluster: index of its [`Placed`], and number of the queue.
-pub(crate) type Place = (usize, u32);
+/// A queue anywhere in the cluster: index of its [`TopicPlacement`], and number of the queue.
+pub(crate) type ClusterQueueIndex = (usize, u32);
 
-/// Returns the owner of each queue; empty if there are no members. `placed` is sorted by topic name
+/// Returns the owner of each queue; empty if there are no members. `topics` is sorted by topic name
 /// and broker, `members` is sorted.
-pub(crate) fn assign(placed: &[Placed], members: &[Member]) -> BTreeMap<Place, Member> {
+pub(crate) fn assign_queues(
+    topics: &[TopicPlacement],
+    members: &[GroupMemberId],
+) -> BTreeMap<ClusterQueueIndex, GroupMemberId> {
     let mut owners = BTreeMap::new();
     if members.is_empty() {
         return owners;
     }
-    let mut bundles: Vec<(u64, Vec<Place>)> = Vec::new();
-    for (index, topic) in placed.iter().enumerate() {
+    let mut bundles: Vec<(u64, Vec<ClusterQueueIndex>)> = Vec::new();
+    for (index, topic) in topics.iter().enumerate() {
         if topic.shards == 0 {
             continue;
         }
         let name = mix(fnv1a(topic.topic_name.as_bytes())) ^ fnv1a(topic.broker.as_bytes());
-        let mut shards: BTreeMap<u16, Vec<Place>> = BTreeMap::new();
-        for (queue, _) in topic.places.hosted(&Arc::from(&*topic.broker), topic.queues) {
+        let mut shards: BTreeMap<u16, Vec<ClusterQueueIndex>> = BTreeMap::new();
+        for (queue, _) in topic.places.hosted_queues(&Arc::from(&*topic.broker), topic.queues) {
             let shard = shard_of_queue(topic.topic, queue, topic.shards);
             shards.entry(shard).or_default().push((index, queue));
         }
@@ -62,20 +65,20 @@ pub(crate) fn assign(placed: &[Placed], members: &[Member]) -> BTreeMap<Place, M
     for (hash, queues) in bundles {
         let mut queues = queues.into_iter().peekable();
         // First fill members up to the floor in order of rank, then hand out the remaining queues.
-        for most in [floor, floor + 1] {
+        for quota in [floor, floor + 1] {
             if queues.peek().is_none() {
                 break;
             }
-            let with_room = (0..members.len()).filter(|member| counts[*member] < most);
+            let below_quota = (0..members.len()).filter(|member| counts[*member] < quota);
             ranked.clear();
-            ranked.extend(with_room.map(|member| (mix(seeds[member] ^ hash), Reverse(member))));
-            // Usually the first few members have room for all of the queues: a heap avoids sorting
-            // the others.
+            ranked.extend(below_quota.map(|member| (mix(seeds[member] ^ hash), Reverse(member))));
+            // Usually the first few members have capacity for all of the queues: a heap avoids
+            // sorting the others.
             let mut by_rank = BinaryHeap::from(std::mem::take(&mut ranked));
             while queues.peek().is_some()
                 && let Some((_, Reverse(member))) = by_rank.pop()
             {
-                while counts[member] < floor || (counts[member] < most && extra > 0) {
+                while counts[member] < floor || (counts[member] < quota && extra > 0) {
                     let Some(place) = queues.next() else { break };
                     extra -= usize::from(counts[member] == floor);
                     counts[member] += 1;
@@ -94,9 +97,9 @@ pub(crate) fn assign(placed: &[Placed], members: &[Member]) -> BTreeMap<Place, M
 mod tests {
     use super::*;
 
-    fn placed(brokers: u32, queues: u32, shards: u16) -> Vec<Placed> {
+    fn placements(brokers: u32, queues: u32, shards: u16) -> Vec<TopicPlacement> {
         (0..brokers)
-            .map(|n| Placed {
+            .map(|n| TopicPlacement {
                 places: Default::default(),
                 topic_name: "orders".to_owned(),
                 broker: format!("broker-{n}"),
@@ -107,8 +110,8 @@ mod tests {
             .collect()
     }
 
-    fn members(count: u64) -> Vec<Member> {
-        let mut members: Vec<Member> = (0..count)
+    fn members(count: u64) -> Vec<GroupMemberId> {
+        let mut members: Vec<GroupMemberId> = (0..count)
             .map(|n| (u128::from(mix(n + 1)) << 64) | u128::from(mix(n + 1000)))
             .collect();
         members.sort_unstable();
@@ -119,23 +122,25 @@ mod tests {
     fn every_queue_has_one_owner_and_members_differ_by_one() {
         for (brokers, queues, count) in [(1, 8, 3), (3, 16, 5), (2, 7, 20), (1, 1, 1), (4, 64, 200)]
         {
-            let owners = assign(&placed(brokers, queues, 4), &members(count));
+            let owners = assign_queues(&placements(brokers, queues, 4), &members(count));
             assert_eq!(owners.len() as u32, brokers * queues);
             let counts: Vec<usize> = members(count)
                 .iter()
                 .map(|member| owners.values().filter(|owner| *owner == member).count())
                 .collect();
-            let (min, max) = (counts.iter().min().unwrap(), counts.iter().max().unwrap());
+            let min = counts.iter().min().unwrap();
+            let max = counts.iter().max().unwrap();
             assert!(max - min <= 1, "{counts:?}");
         }
-        assert!(assign(&placed(1, 8, 2), &[]).is_empty());
+        assert!(assign_queues(&placements(1, 8, 2), &[]).is_empty());
     }
 
     #[test]
-    fn a_leaving_member_moves_little() {
-        let (placed, all) = (placed(2, 32, 8), members(8));
-        let before = assign(&placed, &all);
-        let after = assign(&placed, &all[1..]);
+    fn few_queues_move_when_a_member_leaves() {
+        let topics = placements(2, 32, 8);
+        let all = members(8);
+        let before = assign_queues(&topics, &all);
+        let after = assign_queues(&topics, &all[1..]);
         let moved = before
             .iter()
             .filter(|(place, owner)| **owner != all[0] && after[*place] != **owner)
@@ -146,10 +151,10 @@ mod tests {
 
     #[test]
     fn queues_of_a_shard_stay_together_where_balance_allows() {
-        let owners = assign(&placed(1, 16, 4), &members(4));
+        let owners = assign_queues(&placements(1, 16, 4), &members(4));
         let mut together = 0;
         for shard in 0..4 {
-            let mut of_shard: Vec<Member> = (0..16)
+            let mut of_shard: Vec<GroupMemberId> = (0..16)
                 .filter(|queue| shard_of_queue(1, *queue, 4) == shard)
                 .map(|queue| owners[&(0, queue)])
                 .collect();

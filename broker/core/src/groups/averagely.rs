@@ -1,42 +1,42 @@
-//! How RocketMQ's clients share out the queues of a topic: `AllocateMessageQueueAveragely`, their
+//! How RocketMQ's clients allocate the queues of a topic: `AllocateMessageQueueAveragely`, their
 //! default strategy.
 //!
 //! Each client sorts the ids of the group's consumers, and the topic's queues by broker and number. With
 //! the same ids and the same route, all of them find the same owners.
 
-use crate::groups::assignment::{Place, Placed};
-use crate::peer::Member;
-use ringmq_schema::placement::averagely;
+use crate::groups::assignment::{ClusterQueueIndex, TopicPlacement};
+use crate::peer::GroupMemberId;
+use ringmq_schema::placement::allocate_averagely;
 use std::collections::BTreeMap;
 
-/// Returns which queues go to members. `placed` is sorted by topic name and broker. `consumers` has an
-/// entry for each consumer of the group, in the order of their ids; `None` is one that reads without
-/// being a member.
-pub(super) fn share_out(
-    placed: &[Placed],
-    consumers: &[Option<Member>],
-) -> BTreeMap<Place, Member> {
+/// Returns which queues go to members. `placements` is sorted by topic name and broker. `consumers`
+/// has an entry for each consumer of the group, in the order of their ids; `None` is one that reads
+/// without being a member.
+pub(super) fn assign_averagely(
+    placements: &[TopicPlacement],
+    consumers: &[Option<GroupMemberId>],
+) -> BTreeMap<ClusterQueueIndex, GroupMemberId> {
     let mut owners = BTreeMap::new();
     if consumers.is_empty() {
         return owners;
     }
     let mut first = 0;
-    for topic in placed.chunk_by(|a, b| a.topic_name == b.topic_name) {
+    for topic in placements.chunk_by(|a, b| a.topic_name == b.topic_name) {
         let mut named = Vec::new();
-        for (at, placed) in (first..).zip(topic) {
-            let broker = placed.broker.as_str().into();
+        for (at, placements) in (first..).zip(topic) {
+            let broker = placements.broker.as_str().into();
             named.extend(
-                placed
+                placements
                     .places
-                    .hosted(&broker, placed.queues)
+                    .hosted_queues(&broker, placements.queues)
                     .map(|(number, name)| (name, (at, number))),
             );
         }
         // These clients know a queue by its name, wherever it is.
         named.sort();
-        let places: Vec<Place> = named.into_iter().map(|(_, place)| place).collect();
+        let places: Vec<ClusterQueueIndex> = named.into_iter().map(|(_, place)| place).collect();
         for (at, member) in consumers.iter().enumerate() {
-            let theirs = &places[averagely(places.len(), consumers.len(), at)];
+            let theirs = &places[allocate_averagely(places.len(), consumers.len(), at)];
             owners.extend(member.iter().flat_map(|member| theirs.iter().map(|p| (*p, *member))));
         }
         first += topic.len();
@@ -50,7 +50,7 @@ mod tests {
 
     /// Numbers of the queues that each consumer gets.
     fn shares(queues: usize, consumers: usize) -> Vec<Vec<usize>> {
-        (0..consumers).map(|at| averagely(queues, consumers, at).collect()).collect()
+        (0..consumers).map(|at| allocate_averagely(queues, consumers, at).collect()).collect()
     }
 
     #[test]
@@ -66,7 +66,7 @@ mod tests {
 
     /// What each client computes for itself, from the definition: where its part begins, and how many
     /// queues it has.
-    fn part(index: usize, queues: usize, consumers: usize) -> Vec<usize> {
+    fn client_share(index: usize, queues: usize, consumers: usize) -> Vec<usize> {
         let more = queues % consumers;
         let has_more = more > 0 && index < more;
         let size = match queues <= consumers {
@@ -81,7 +81,7 @@ mod tests {
     fn clients_that_compute_only_their_own_share_agree() {
         for queues in 0..40 {
             for consumers in 1..20 {
-                let own = |index| part(index, queues, consumers);
+                let own = |index| client_share(index, queues, consumers);
                 let own: Vec<_> = (0..consumers).map(own).collect();
                 assert_eq!(shares(queues, consumers), own, "{queues} among {consumers}");
             }
@@ -89,9 +89,9 @@ mod tests {
     }
 
     #[test]
-    fn each_topic_is_shared_out_over_all_its_brokers() {
-        let placed = [("orders", "a", 3), ("orders", "b", 2), ("prices", "a", 1)];
-        let placed = placed.map(|(topic, broker, queues)| Placed {
+    fn each_topic_is_allocated_across_all_its_brokers() {
+        let placements = [("orders", "a", 3), ("orders", "b", 2), ("prices", "a", 1)];
+        let placements = placements.map(|(topic, broker, queues)| TopicPlacement {
             places: Default::default(),
             topic_name: topic.to_owned(),
             broker: broker.to_owned(),
@@ -100,9 +100,9 @@ mod tests {
             queues,
         });
         // The second of three consumers is no member: it gets queue 2 of a and 0 of b.
-        let owners = share_out(&placed, &[Some(7), None, Some(9)]);
+        let owners = assign_averagely(&placements, &[Some(7), None, Some(9)]);
         let expected = [((0, 0), 7), ((0, 1), 7), ((1, 1), 9), ((2, 0), 7)];
         assert_eq!(owners, expected.into());
-        assert!(share_out(&placed, &[]).is_empty());
+        assert!(assign_averagely(&placements, &[]).is_empty());
     }
 }

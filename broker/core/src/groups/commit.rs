@@ -1,15 +1,15 @@
 //! Requests for offsets: commit, query, search by time, reset; and how a queue's shard records
 //! owners.
 
-use crate::context::Context;
-use crate::context::waiting::Then;
-use crate::lookup::{Lookups, Time};
-use crate::peer::{Ownership, QueueId, member_id, member_of};
-use crate::request::{Handled, ReplyTo, check_count, nothing, read};
-use crate::seam::{Memory, Outbox};
-use crate::state::flights::Flights;
+use crate::context::ShardContext;
+use crate::context::deferred::DeferredStep;
+use crate::interface::{Memory, Outbox};
+use crate::lookup::{ActiveLookups, QueueTimeSearch};
+use crate::peer::{QueueId, QueueOwnership, decode_member_id, encode_member_id};
+use crate::request::{ReplyTo, RequestResult, check_queue_count, no_queues_error, parse_table};
+use crate::state::in_flight::QueuePopState;
 use crate::state::records as state;
-use crate::state::records::Committed;
+use crate::state::records::CommittedOffset;
 use ringmq_schema::consume::{
     CommitEntry, CommitOffsets, CommitOffsetsAnswer, CommitOffsetsAnswerArgs, CommitResult,
     QueryOffsets, QueryOffsetsAnswer, QueryOffsetsAnswerArgs, QueueOffsets, QueueRef, ResetOffsets,
@@ -17,44 +17,44 @@ use ringmq_schema::consume::{
 };
 use ringmq_schema::error::Status;
 use ringmq_schema::placement::shard_of_group;
-use ringmq_schema::record::Kind;
+use ringmq_schema::record::RecordKind;
 
-/// In a search: the first readable offset.
-const FIRST: i64 = -1;
-/// In a search: the high watermark.
-const LAST: i64 = -2;
+/// The timestamp with which `SearchOffsets` requests the first readable offset.
+const SEARCH_EARLIEST: i64 = -1;
+/// The timestamp with which `SearchOffsets` requests the high watermark.
+const SEARCH_LATEST: i64 = -2;
 
-impl<M: Memory> Context<M> {
-    /// Returns where queues ended when the group began in their topics; -1 if no end is recorded.
-    pub(super) fn starts_of<'a>(
+impl<M: Memory> ShardContext<M> {
+    /// Returns the group's start offset in each queue; -1 if none is recorded.
+    pub(super) fn start_offsets_of<'a>(
         &self,
         group: u32,
         queues: impl Iterator<Item = &'a QueueRef>,
     ) -> Vec<i64> {
         let start = |queue: &QueueRef| {
             let id = QueueId { topic: queue.topic(), queue: queue.queue() };
-            self.state.beginnings.end(group, id).map_or(-1, |end| end as i64)
+            self.state.start_offsets.start_offset(group, id).map_or(-1, |end| end as i64)
         };
         queues.map(start).collect()
     }
 }
 
 pub(crate) fn commit_offsets<M: Memory>(
-    cx: &mut Context<M>,
-    asker: ReplyTo,
+    cx: &mut ShardContext<M>,
+    reply_to: ReplyTo,
     table: &[u8],
     out: &mut Outbox<M::Block>,
-) -> Handled {
+) -> RequestResult {
     let now = cx.now;
-    let request = read::<CommitOffsets<'_>>(table)?;
+    let request = parse_table::<CommitOffsets<'_>>(table)?;
     let group = request.group();
     cx.check_group(group)?;
-    cx.check_relief()?;
-    let entries = request.entries().ok_or_else(nothing)?;
-    check_count(entries.len())?;
-    let member = member_of(request.member());
+    cx.check_can_write_cleanup()?;
+    let entries = request.entries().ok_or_else(no_queues_error)?;
+    check_queue_count(entries.len())?;
+    let member = decode_member_id(request.member());
     let mut results = Vec::with_capacity(entries.len());
-    let mut moved = Vec::new();
+    let mut commits = Vec::new();
     for entry in entries {
         let queue = QueueId { topic: entry.topic(), queue: entry.queue() };
         let status = match commit_status(cx, group, queue, entry, member) {
@@ -65,8 +65,9 @@ pub(crate) fn commit_offsets<M: Memory>(
             }
             status => status,
         };
-        let (offset, attempts) = (entry.offset(), entry.attempts());
-        let commit = Committed { group, queue, offset, attempts };
+        let offset = entry.offset();
+        let attempts = entry.attempts();
+        let commit = CommittedOffset { group, queue, offset, attempts };
         if status == Status::Ok {
             count_attempts(cx, commit);
         }
@@ -75,90 +76,92 @@ pub(crate) fn commit_offsets<M: Memory>(
             if before.is_none() {
                 cx.report_start(group, queue.topic, out);
             }
-            cx.state.beginnings.committed(group, queue);
-            moved.push(commit);
+            cx.state.start_offsets.remove_on_commit(group, queue);
+            commits.push(commit);
         } else if status == Status::Ok && request.rewinds() && before > Some(offset) {
             cx.state.set_committed(commit, now.wall_ms);
-            moved.push(commit);
+            commits.push(commit);
         }
         results.push(CommitResult::new(queue.topic, queue.queue, status.code(), 0));
     }
-    // Recorded before the offsets, so the answer to the commit covers both.
-    cx.skip_committed(group, &moved, out);
-    answer_commit(cx, &moved, &results, false, asker, out);
+    // Recorded before the offsets, so the response to the commit covers both.
+    cx.skip_committed(group, &commits, out);
+    log_commits_and_respond(cx, &commits, &results, false, reply_to, out);
     Ok(())
 }
 
 /// Counts the attempts that a commit ends, before it is applied. An orderly consumer commits its failures.
-fn count_attempts<M: Memory>(cx: &mut Context<M>, commit: Committed) {
-    let Committed { group, queue, offset, attempts } = commit;
+fn count_attempts<M: Memory>(cx: &mut ShardContext<M>, commit: CommittedOffset) {
+    let CommittedOffset { group, queue, offset, attempts } = commit;
     let from = cx.resume_offset(group, queue);
-    let Some(passed) = offset.checked_sub(from) else { return };
-    let counted = if passed == 0 { cx.state.offsets.get(group, queue).attempts } else { 0 };
-    let window = cx.attempts.of(group, queue.topic);
-    window.committed(passed, cx.now.mono_us);
-    window.failed(attempts.saturating_sub(counted).into(), cx.now.mono_us);
+    let Some(advanced) = offset.checked_sub(from) else { return };
+    let counted = if advanced == 0 { cx.state.offsets.get(group, queue).attempts } else { 0 };
+    let window = cx.attempts.window_mut(group, queue.topic);
+    window.record_commit(advanced, cx.now.mono_us);
+    window.record_failures(attempts.saturating_sub(counted).into(), cx.now.mono_us);
 }
 
 fn commit_status<M: Memory>(
-    cx: &Context<M>,
+    cx: &ShardContext<M>,
     group: u32,
     queue: QueueId,
     entry: &CommitEntry,
     member: u128,
 ) -> Status {
-    match cx.readable(queue) {
-        Err(refused) => refused.status,
+    match cx.readable_next_offset(queue) {
+        Err(error) => error.status,
         // promise: one-owner
-        Ok(_) if !cx.state.offsets.may(group, queue, member, entry.generation()) => Status::Fenced,
+        Ok(_) if !cx.state.offsets.may_consume(group, queue, member, entry.generation()) => {
+            Status::Fenced
+        }
         Ok(next) if entry.offset() > next => Status::OffsetOutOfRange,
         Ok(_) => Status::Ok,
     }
 }
 
 pub(crate) fn reset_offsets<M: Memory>(
-    cx: &mut Context<M>,
-    asker: ReplyTo,
+    cx: &mut ShardContext<M>,
+    reply_to: ReplyTo,
     table: &[u8],
     out: &mut Outbox<M::Block>,
-) -> Handled {
+) -> RequestResult {
     let now = cx.now;
-    let request = read::<ResetOffsets<'_>>(table)?;
+    let request = parse_table::<ResetOffsets<'_>>(table)?;
     let group = request.group();
     cx.check_group(group)?;
-    cx.check_relief()?;
-    let entries = request.entries().ok_or_else(nothing)?;
-    check_count(entries.len())?;
+    cx.check_can_write_cleanup()?;
+    let entries = request.entries().ok_or_else(no_queues_error)?;
+    check_queue_count(entries.len())?;
     let mut results = Vec::with_capacity(entries.len());
-    let mut moved = Vec::new();
+    let mut commits = Vec::new();
     for entry in entries {
         let queue = QueueId { topic: entry.topic(), queue: entry.queue() };
-        let status = match cx.readable(queue) {
-            Err(refused) => refused.status,
+        let status = match cx.readable_next_offset(queue) {
+            Err(error) => error.status,
             Ok(next) if entry.offset() > next => Status::OffsetOutOfRange,
             Ok(_) => Status::Ok,
         };
         if status == Status::Ok {
             fence_owner(cx, group, queue, out);
-            let to = Committed { group, queue, offset: entry.offset(), attempts: 0 };
+            let to = CommittedOffset { group, queue, offset: entry.offset(), attempts: 0 };
             cx.state.set_committed(to, now.wall_ms);
             cx.state.offsets.set_reset_pending(group, queue, true);
             wake_queue(cx, queue);
-            cx.reset_popped(group, queue, to.offset, out);
-            moved.push(to);
+            cx.reset_pop_offset(group, queue, to.offset, out);
+            commits.push(to);
             cx.report_start(group, queue.topic, out);
         }
         results.push(CommitResult::new(queue.topic, queue.queue, status.code(), 0));
     }
-    answer_commit(cx, &moved, &results, true, asker, out);
+    log_commits_and_respond(cx, &commits, &results, true, reply_to, out);
     Ok(())
 }
 
 /// Makes the owner of a queue start again under the next generation: what it read before no longer
-/// counts, nor do commits under the old generation. Its fetch is answered, and the group's shard
-/// then reports the new generation to it.
+/// counts, nor do commits under the old generation. Its fetch completes, and the group's shard then
+/// reports the new generation to it.
 fn fence_owner<M: Memory>(
-    cx: &mut Context<M>,
+    cx: &mut ShardContext<M>,
     group: u32,
     queue: QueueId,
     out: &mut Outbox<M::Block>,
@@ -171,18 +174,20 @@ fn fence_owner<M: Memory>(
         return;
     }
     let to = shard_of_group(name, cx.config.shards);
-    let (member, generation) = (progress.owner, progress.generation + 1);
-    let ownership = Ownership { group, queue, member, generation };
-    let is_newer = cx.state.offsets.own(&ownership);
+    let member = progress.owner;
+    let generation = progress.generation + 1;
+    let ownership = QueueOwnership { group, queue, member, generation };
+    let is_newer = cx.state.offsets.set_owner(&ownership);
     assert!(is_newer, "a reset raises the generation");
     log_owner(cx, ownership, to, out);
 }
 
-/// Records an ownership, which counts at once. Fetches and pops that wait at the queue are served
-/// again, so those of the old owner end. The group's shard is notified when the record is durable.
+/// Records an ownership, which takes effect at once. Fetches and pops that wait at the queue are
+/// served again, so those of the old owner end. The group's shard is notified when the record is
+/// durable.
 pub(crate) fn log_owner<M: Memory>(
-    cx: &mut Context<M>,
-    ownership: Ownership,
+    cx: &mut ShardContext<M>,
+    ownership: QueueOwnership,
     to: u16,
     out: &mut Outbox<M::Block>,
 ) {
@@ -195,27 +200,27 @@ pub(crate) fn log_owner<M: Memory>(
         "the old owner is fenced before the new one is logged"
     );
     let payload = state::write_owner(&ownership);
-    let end = cx.log.append_state(Kind::Owner, &payload, true, now, out);
-    cx.waiting.push(end, true, Then::Assigned { to, ownership, accepted: true });
+    let end = cx.log.append_state(RecordKind::Owner, &payload, true, now, out);
+    cx.deferred.push(end, true, DeferredStep::Assigned { to, ownership, accepted: true });
     wake_queue(cx, ownership.queue);
 }
 
-/// Has the fetches and pops that wait at a queue served again.
-pub(crate) fn wake_queue<M: Memory>(cx: &mut Context<M>, queue: QueueId) {
+/// Wakes the fetches and pops that wait on a queue.
+pub(crate) fn wake_queue<M: Memory>(cx: &mut ShardContext<M>, queue: QueueId) {
     if let Some(slot) = cx.state.queues.slot(queue) {
         let waiting = std::mem::take(&mut cx.state.queues.at_mut(slot).waiting);
         cx.wake(waiting);
     }
 }
 
-/// Records the committed offsets. The answer follows when the device has taken the record, or with
-/// `durable` when it is durable.
-fn answer_commit<M: Memory>(
-    cx: &mut Context<M>,
-    moved: &[Committed],
+/// Records the committed offsets. The response follows when the device has taken the record, or
+/// with `durable` when it is durable.
+fn log_commits_and_respond<M: Memory>(
+    cx: &mut ShardContext<M>,
+    commits: &[CommittedOffset],
     results: &[CommitResult],
     durable: bool,
-    asker: ReplyTo,
+    reply_to: ReplyTo,
     out: &mut Outbox<M::Block>,
 ) {
     let now = cx.now;
@@ -223,49 +228,49 @@ fn answer_commit<M: Memory>(
         let entries = Some(fbb.create_vector(results));
         CommitOffsetsAnswer::create(fbb, &CommitOffsetsAnswerArgs { entries })
     };
-    // A commit that changes nothing may repeat one whose record is still on its way: answer after
+    // A commit that changes nothing may repeat one whose record is still in flight: respond after
     // that.
-    if moved.is_empty() && cx.log.staged() >= cx.log.appended() {
-        cx.answer(asker, out, build);
+    if commits.is_empty() && cx.log.staged() >= cx.log.appended() {
+        cx.respond(reply_to, out, build);
         return;
     }
-    let end = if moved.is_empty() {
+    let end = if commits.is_empty() {
         cx.log.appended()
     } else {
-        for commit in moved {
+        for commit in commits {
             let end = cx.state.queues.get(commit.queue).map_or(0, |queue| queue.next);
             assert!(commit.offset <= end, "no offset is committed beyond the end of its queue");
         }
-        let payload = state::write_offsets(moved);
-        cx.log.append_state(Kind::Offsets, &payload, durable, now, out)
+        let payload = state::write_offsets(commits);
+        cx.log.append_state(RecordKind::Offsets, &payload, durable, now, out)
     };
-    cx.answer_at(end, durable, asker, build);
+    cx.respond_at(end, durable, reply_to, build);
 }
 
 pub(crate) fn query_offsets<M: Memory>(
-    cx: &mut Context<M>,
-    asker: ReplyTo,
+    cx: &mut ShardContext<M>,
+    reply_to: ReplyTo,
     table: &[u8],
     out: &mut Outbox<M::Block>,
-) -> Handled {
-    let request = read::<QueryOffsets<'_>>(table)?;
+) -> RequestResult {
+    let request = parse_table::<QueryOffsets<'_>>(table)?;
     let group = request.group();
     if group != 0 {
         cx.check_group(group)?;
     }
-    let queues = request.queues().ok_or_else(nothing)?;
-    check_count(queues.len())?;
+    let queues = request.queues().ok_or_else(no_queues_error)?;
+    check_queue_count(queues.len())?;
     let found: Vec<QueueOffsets> = queues
         .iter()
         .map(|queue| {
             let id = QueueId { topic: queue.topic(), queue: queue.queue() };
-            let status = cx.readable(id).err().map_or(Status::Ok, |refused| refused.status);
+            let status = cx.readable_next_offset(id).err().map_or(Status::Ok, |error| error.status);
             let (min, max) = cx.state.queues.get(id).map_or((0, 0), |q| (q.min, q.visible));
             let progress = cx.state.offsets.get(group, id);
-            let done = cx.state.pops.get(group, id).map(Flights::done);
+            let done = cx.state.pops.get(group, id).map(QueuePopState::first_unacked_offset);
             let committed = progress.committed.max(done);
-            let is_its = committed == progress.committed;
-            let attempts = if is_its { progress.attempts } else { 0 };
+            let is_from_commit = committed == progress.committed;
+            let attempts = if is_from_commit { progress.attempts } else { 0 };
             QueueOffsets::new(
                 id.topic,
                 id.queue,
@@ -275,12 +280,12 @@ pub(crate) fn query_offsets<M: Memory>(
                 progress.generation,
                 status.code(),
                 attempts,
-                &member_id(progress.owner),
+                &encode_member_id(progress.owner),
                 progress.committed_ms,
             )
         })
         .collect();
-    let ends = cx.starts_of(group, queues.iter());
+    let ends = cx.start_offsets_of(group, queues.iter());
     let opened = queues.iter().map(|queue| {
         let id = QueueId { topic: queue.topic(), queue: queue.queue() };
         // A slave opened its log long ago, and gets whatever consumers have seen at its master.
@@ -290,11 +295,11 @@ pub(crate) fn query_offsets<M: Memory>(
     // A consumer had messages that the log does not have: the log is an older copy.
     for ((to, opened), queue) in request.read_to().into_iter().flatten().zip(&opened).zip(&found) {
         let id = QueueId { topic: queue.topic(), queue: queue.queue() };
-        if queue.status() == 0 && to > *opened && cx.state.queues.note_set_back(id) {
-            cx.figures.queues_set_back += 1;
+        if queue.status() == 0 && to > *opened && cx.state.queues.mark_truncated(id) {
+            cx.metrics.queues_rewound += 1;
         }
     }
-    cx.answer(asker, out, |fbb| {
+    cx.respond(reply_to, out, |fbb| {
         let args = QueryOffsetsAnswerArgs {
             queues: Some(fbb.create_vector(&found)),
             starts: Some(fbb.create_vector(&ends)),
@@ -306,29 +311,29 @@ pub(crate) fn query_offsets<M: Memory>(
 }
 
 pub(crate) fn search_offsets<M: Memory>(
-    cx: &mut Context<M>,
-    lookups: &mut Lookups<M::Block>,
-    asker: ReplyTo,
+    cx: &mut ShardContext<M>,
+    lookups: &mut ActiveLookups<M::Block>,
+    reply_to: ReplyTo,
     table: &[u8],
     out: &mut Outbox<M::Block>,
-) -> Handled {
-    let request = read::<SearchOffsets<'_>>(table)?;
-    let queues = request.queues().ok_or_else(nothing)?;
-    check_count(queues.len())?;
-    let wanted = queues
+) -> RequestResult {
+    let request = parse_table::<SearchOffsets<'_>>(table)?;
+    let queues = request.queues().ok_or_else(no_queues_error)?;
+    check_queue_count(queues.len())?;
+    let search = queues
         .iter()
-        .map(|wanted| {
-            let id = QueueId { topic: wanted.topic(), queue: wanted.queue() };
-            let status = cx.readable(id).err().map_or(Status::Ok, |refused| refused.status);
-            let known = match (cx.state.queues.get(id), wanted.at_ms()) {
+        .map(|search| {
+            let id = QueueId { topic: search.topic(), queue: search.queue() };
+            let status = cx.readable_next_offset(id).err().map_or(Status::Ok, |error| error.status);
+            let known = match (cx.state.queues.get(id), search.at_ms()) {
                 (None, _) => 0,
-                (Some(queue), FIRST) => queue.min,
-                (Some(queue), LAST) => queue.visible,
-                (Some(_), at_ms) if status == Status::Ok => return Time::new(id, at_ms),
+                (Some(queue), SEARCH_EARLIEST) => queue.min,
+                (Some(queue), SEARCH_LATEST) => queue.visible,
+                (Some(_), at_ms) if status == Status::Ok => return QueueTimeSearch::new(id, at_ms),
                 (Some(_), _) => 0,
             };
-            Time::known(id, known, status)
+            QueueTimeSearch::with_result(id, known, status)
         })
         .collect();
-    lookups.search_times(cx, asker, wanted, out)
+    lookups.search_by_time(cx, reply_to, search, out)
 }

@@ -1,14 +1,16 @@
-//! `ShareGroup`: gateways say which consumers share out the queues of a group by themselves, and hear
-//! of its members.
+//! `ShareGroup`: gateways report their consumers that use client-side rebalancing, and long-poll
+//! for the group's members.
 
-use crate::context::Context;
-use crate::groups::heartbeat::Groups;
-use crate::groups::members::Parked;
-use crate::groups::sharing::{Gateway, Sharing};
-use crate::peer::{QueueId, member_of};
-use crate::request::{Handled, Refuse, ReplyTo, check_count, read, refuse};
-use crate::run;
-use crate::seam::{ConnectionId, Memory, Outbox};
+use crate::context::ShardContext;
+use crate::groups::client_rebalance::{ClientRebalance, GatewayConsumers};
+use crate::groups::heartbeat::GroupCoordinator;
+use crate::groups::members::PendingHeartbeat;
+use crate::id_base;
+use crate::interface::{ConnectionId, Memory, Outbox};
+use crate::peer::{QueueId, decode_member_id};
+use crate::request::{
+    ReplyTo, RequestError, RequestResult, check_queue_count, parse_table, request_error,
+};
 use ringmq_schema::consume::{ShareGroup, ShareGroupAnswer, ShareGroupAnswerArgs};
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::{CLIENT_ID_BYTES_MAX, LONG_POLL_MS_MAX};
@@ -16,164 +18,175 @@ use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
 use std::collections::BTreeSet;
 
-impl Groups {
+impl GroupCoordinator {
     /// Serves `ShareGroup`.
-    pub(crate) fn share<M: Memory>(
+    pub(crate) fn handle_share_group<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        let request = read::<ShareGroup<'_>>(table)?;
+    ) -> RequestResult {
+        let request = parse_table::<ShareGroup<'_>>(table)?;
         let name = request.group();
-        names::check_group(name).map_err(|e| refuse(Status::BadName, e.to_string()))?;
+        names::check_group(name).map_err(|e| request_error(Status::BadName, e.to_string()))?;
         cx.check_group_shard(name)?;
-        let id = member_of(request.gateway());
+        let id = decode_member_id(request.gateway());
         if id == 0 {
-            return Err(refuse(Status::BadRequest, "the request names no gateway"));
+            return Err(request_error(Status::BadRequest, "the request names no gateway"));
         }
         let consumers = self.read_consumers(cx, &request)?;
-        let (connection, correlation) = (asker.connection, asker.correlation);
+        let connection = reply_to.connection;
+        let correlation = reply_to.correlation;
         let wait_us = u64::from(request.wait_ms().min(LONG_POLL_MS_MAX)) * 1000;
         let due_us = cx.now.mono_us + wait_us;
         let is_leaving = consumers.is_empty();
-        let gateway = Gateway {
+        let gateway = GatewayConsumers {
             consumers,
-            kept: read_kept(cx, &request)?,
+            locked: read_kept_queues(cx, &request)?,
             known_version: request.known_version(),
-            parked: Some(Parked { connection, correlation, due_us }),
+            pending: Some(PendingHeartbeat { connection, correlation, due_us }),
             connection,
             closed_us: None,
             seen_us: cx.now.mono_us,
         };
-        let first_version = run::numbers_from(cx.log.epoch(), cx.opened.wall_ms);
-        let first_version = first_version.max(self.shared_version);
-        let sharing = self.sharing.entry(name.to_owned());
-        let sharing = sharing.or_insert_with(|| Sharing::new(first_version));
-        let (has_changed, earlier) = sharing.take(id, gateway);
-        let leaving = is_leaving.then_some(Parked { connection, correlation, due_us });
-        for parked in earlier.into_iter().chain(leaving) {
-            answer(cx, sharing, parked, out);
+        let first_version = id_base::sequence_base(cx.log.epoch(), cx.opened_at.wall_ms);
+        let first_version = first_version.max(self.last_gateway_version);
+        let rebalance = self.client_rebalances.entry(name.to_owned());
+        let rebalance = rebalance.or_insert_with(|| ClientRebalance::new(first_version));
+        let (has_changed, earlier) = rebalance.update_gateway(id, gateway);
+        let leaving = is_leaving.then_some(PendingHeartbeat { connection, correlation, due_us });
+        for poll in earlier.into_iter().chain(leaving) {
+            respond_to_gateway(cx, rebalance, poll, out);
         }
-        self.look_again_at(cx, name, has_changed);
-        self.answer_gateways(cx, name, out);
+        self.schedule_rebalance_by_name(cx, name, has_changed);
+        self.respond_to_gateways(cx, name, out);
         Ok(())
     }
 
     fn read_consumers<M: Memory>(
         &self,
-        cx: &Context<M>,
+        cx: &ShardContext<M>,
         request: &ShareGroup<'_>,
-    ) -> Result<BTreeSet<String>, Refuse> {
+    ) -> Result<BTreeSet<String>, RequestError> {
         let named = request.consumers().unwrap_or_default();
-        let is_good = |id: &str| (1..=CLIENT_ID_BYTES_MAX).contains(&id.len());
-        if let Some(bad) = named.iter().find(|id| !is_good(id)) {
+        let is_valid = |id: &str| (1..=CLIENT_ID_BYTES_MAX).contains(&id.len());
+        if let Some(bad) = named.iter().find(|id| !is_valid(id)) {
             let text = format!(
                 "the id of a consumer has {} bytes; 1 to {CLIENT_ID_BYTES_MAX} are allowed",
                 bad.len()
             );
-            return Err(refuse(Status::BadRequest, text));
+            return Err(request_error(Status::BadRequest, text));
         }
         let consumers: BTreeSet<String> = named.iter().map(str::to_owned).collect();
-        let (id, most) = (member_of(request.gateway()), cx.config.members);
-        let of_group = self.sharing.get(request.group());
+        let id = decode_member_id(request.gateway());
+        let max = cx.config.members;
+        let of_group = self.client_rebalances.get(request.group());
         let exceeds = match of_group {
-            Some(sharing) => sharing.would_exceed(id, &consumers, most),
-            None => consumers.len() > most,
+            Some(rebalance) => rebalance.would_exceed(id, &consumers, max),
+            None => consumers.len() > max,
         };
-        // A gateway may always take leave.
+        // A gateway may always leave.
         if exceeds && !consumers.is_empty() {
             let text = format!(
-                "the group would have more than {most} consumers at gateways, the most allowed (max_members)"
+                "the group would have more than {max} consumers at gateways, the most allowed (max_members)"
             );
-            return Err(refuse(Status::TooMany, text));
+            return Err(request_error(Status::TooMany, text));
         }
-        if of_group.is_none() && self.sharing.len() >= cx.config.groups {
-            let most = cx.config.groups;
+        if of_group.is_none() && self.client_rebalances.len() >= cx.config.groups {
+            let max = cx.config.groups;
             let text =
-                format!("{most} groups have consumers at gateways, the most allowed (max_groups)");
-            return Err(refuse(Status::TooMany, text));
+                format!("{max} groups have consumers at gateways, the most allowed (max_groups)");
+            return Err(request_error(Status::TooMany, text));
         }
         Ok(consumers)
     }
 
-    /// Has the queues of a group examined, if it has members.
-    fn look_again_at<M: Memory>(&mut self, cx: &Context<M>, name: &str, retarget: bool) {
+    /// Schedules a rebalance of the group with this name, if it has members.
+    fn schedule_rebalance_by_name<M: Memory>(
+        &mut self,
+        cx: &ShardContext<M>,
+        name: &str,
+        retarget: bool,
+    ) {
         if let Some(group) = cx.state.registry.group_named(name) {
             let id = group.id;
-            self.look_again(id, retarget);
+            self.schedule_rebalance(id, retarget);
         }
     }
 
-    /// Answers waiting gateways if something is new to them, or their time is over.
-    pub(super) fn answer_gateways<M: Memory>(
+    /// Completes the long polls of gateways that have an update or have timed out.
+    pub(super) fn respond_to_gateways<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         name: &str,
         out: &mut Outbox<M::Block>,
     ) {
-        let Some(sharing) = self.sharing.get_mut(name) else { return };
-        for parked in sharing.answerable(cx.now.mono_us) {
-            answer(cx, sharing, parked, out);
+        let Some(rebalance) = self.client_rebalances.get_mut(name) else { return };
+        for poll in rebalance.take_due_polls(cx.now.mono_us) {
+            respond_to_gateway(cx, rebalance, poll, out);
         }
-        if sharing.is_over() {
-            self.shared_version = self.shared_version.max(sharing.version);
-            self.sharing.remove(name);
+        if rebalance.is_empty() {
+            self.last_gateway_version = self.last_gateway_version.max(rebalance.version);
+            self.client_rebalances.remove(name);
         }
     }
 
-    /// A connection was closed: the gateway may come back soon.
-    pub(crate) fn gateway_closed(&mut self, connection: ConnectionId, now_us: u64) {
-        let all = self.sharing.values_mut();
-        all.for_each(|sharing| sharing.connection_closed(connection, now_us));
+    /// Starts the reconnect grace period of the gateways on a closed connection.
+    pub(crate) fn on_gateway_disconnected(&mut self, connection: ConnectionId, now_us: u64) {
+        let all = self.client_rebalances.values_mut();
+        all.for_each(|rebalance| rebalance.on_connection_closed(connection, now_us));
     }
 
-    /// Checks deadlines: silent gateways, and requests to answer.
+    /// Checks deadlines: silent gateways, and long polls that are due.
     pub(super) fn tick_gateways<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         out: &mut Outbox<M::Block>,
     ) {
-        let (now_us, grace_us) = (cx.now.mono_us, cx.config.reconnect_ms * 1000);
-        let names: Vec<String> = self.sharing.keys().cloned().collect();
+        let now_us = cx.now.mono_us;
+        let grace_us = cx.config.reconnect_ms * 1000;
+        let names: Vec<String> = self.client_rebalances.keys().cloned().collect();
         for name in names {
             let group = cx.state.registry.group_named(&name).map(|group| group.id);
             let has_state = group.is_some_and(|id| self.groups.contains_key(&id));
-            let Some(sharing) = self.sharing.get_mut(&name) else { continue };
+            let Some(rebalance) = self.client_rebalances.get_mut(&name) else { continue };
             if !has_state {
                 // Its last member left long ago, or the group was deleted.
-                sharing.meet(BTreeSet::new());
+                rebalance.set_members(BTreeSet::new());
             }
-            if sharing.expire(now_us, grace_us) {
-                self.look_again_at(cx, &name, true);
+            if rebalance.expire(now_us, grace_us) {
+                self.schedule_rebalance_by_name(cx, &name, true);
             }
-            self.answer_gateways(cx, &name, out);
+            self.respond_to_gateways(cx, &name, out);
         }
     }
 
-    /// The shard stops: gateways ask again.
-    pub(super) fn end_gateways<M: Memory>(
+    /// Rejects the long polls of all gateways because the shard stops; they retry.
+    pub(super) fn abort_gateway_polls<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        refused: &Refuse,
+        cx: &mut ShardContext<M>,
+        error: &RequestError,
         out: &mut Outbox<M::Block>,
     ) {
-        for mut sharing in std::mem::take(&mut self.sharing).into_values() {
-            for parked in sharing.take_parked() {
-                cx.refuse(asker_of(parked), refused, out);
+        for mut rebalance in std::mem::take(&mut self.client_rebalances).into_values() {
+            for poll in rebalance.take_all_polls() {
+                cx.reject(reply_to_of(poll), error, out);
             }
         }
     }
 }
 
-/// Queues of topics that are not here are left out.
-fn read_kept<M: Memory>(
-    cx: &Context<M>,
+/// Decodes the queues that a gateway's consumers keep, except those of topics that this broker does
+/// not have.
+fn read_kept_queues<M: Memory>(
+    cx: &ShardContext<M>,
     request: &ShareGroup<'_>,
-) -> Result<BTreeSet<QueueId>, Refuse> {
+) -> Result<BTreeSet<QueueId>, RequestError> {
     let kept = request.kept().unwrap_or_default();
-    check_count(kept.iter().map(|kept| kept.queues().map_or(0, |queues| queues.len())).sum())?;
+    check_queue_count(
+        kept.iter().map(|kept| kept.queues().map_or(0, |queues| queues.len())).sum(),
+    )?;
     let registry = &cx.state.registry;
     let queues = kept.iter().filter_map(|kept| {
         let topic = registry.topic_named(kept.topic())?.id;
@@ -183,16 +196,17 @@ fn read_kept<M: Memory>(
     Ok(queues.flatten().collect())
 }
 
-fn answer<M: Memory>(
-    cx: &mut Context<M>,
-    sharing: &Sharing,
-    parked: Parked,
+fn respond_to_gateway<M: Memory>(
+    cx: &mut ShardContext<M>,
+    rebalance: &ClientRebalance,
+    poll: PendingHeartbeat,
     out: &mut Outbox<M::Block>,
 ) {
-    let ids = sharing.ids();
-    let (version, members, returned) =
-        (sharing.version, sharing.members() as u32, sharing.returned);
-    cx.answer(asker_of(parked), out, |fbb| {
+    let ids = rebalance.sorted_consumer_ids();
+    let version = rebalance.version;
+    let members = rebalance.member_count() as u32;
+    let returned = rebalance.released;
+    cx.respond(reply_to_of(poll), out, |fbb| {
         let ids: Vec<_> = ids.iter().map(|(id, _)| fbb.create_string(id)).collect();
         let consumers = Some(fbb.create_vector(&ids));
         let args = ShareGroupAnswerArgs { version, consumers, members, returned };
@@ -200,7 +214,7 @@ fn answer<M: Memory>(
     });
 }
 
-fn asker_of(parked: Parked) -> ReplyTo {
-    let Parked { connection, correlation, .. } = parked;
+fn reply_to_of(poll: PendingHeartbeat) -> ReplyTo {
+    let PendingHeartbeat { connection, correlation, .. } = poll;
     ReplyTo { connection, correlation, opcode: Opcode::ShareGroup.code(), one_way: false }
 }

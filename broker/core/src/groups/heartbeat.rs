@@ -1,20 +1,22 @@
-//! Groups that belong to this shard: takes heartbeats of members and answers with their queues.
+//! The group coordinator: handles members' heartbeats, and responds with their assigned queues.
 
-use crate::context::Context;
-use crate::context::checks::READ;
-use crate::groups::assignment::Placed;
-use crate::groups::begin::Beginners;
-use crate::groups::leaving::member_left;
-use crate::groups::locks::Locking;
-use crate::groups::members::{GroupState, Heartbeat, MemberState, Parked, Refused};
-use crate::groups::sharing::Sharing;
-use crate::groups::subscriptions::Subscription;
-use crate::left::Left;
-use crate::peer::{Member, Ownership, PeerMessage, QueueId, member_of};
-use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
+use crate::context::ShardContext;
+use crate::context::checks::PERM_READ;
+use crate::groups::assignment::TopicPlacement;
+use crate::groups::client_rebalance::ClientRebalance;
+use crate::groups::leaving::record_departure;
+use crate::groups::locks::PendingLockRequest;
+use crate::groups::members::{
+    ConsumerGroupState, GroupMemberState, HeartbeatRejection, MemberHeartbeat, PendingHeartbeat,
+};
+use crate::groups::start_offsets::PendingGroupStarts;
+use crate::groups::subscriptions::TopicSubscription;
+use crate::id_base;
+use crate::interface::{Action, Memory, Now, Outbox};
+use crate::leave_reason::MemberLeaveReason;
+use crate::peer::{GroupMemberId, PeerMessage, QueueId, QueueOwnership, decode_member_id};
+use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use crate::route::TopicRoutes;
-use crate::run;
-use crate::seam::{Action, Memory, Now, Outbox};
 use ringmq_schema::consume::{
     FilterKind, GroupHeartbeat, GroupHeartbeatAnswer, GroupHeartbeatAnswerArgs, GroupLeave,
     OwnedQueue,
@@ -24,7 +26,7 @@ use ringmq_schema::limits::{LONG_POLL_MS_MAX, QUEUES_PER_REQUEST_MAX};
 use ringmq_schema::moves::Stage;
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::placement::{PAUSED_OWNER, is_holder, shard_of_queue};
+use ringmq_schema::placement::{PAUSED_OWNER, is_lock_holder, shard_of_queue};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -32,75 +34,76 @@ use std::ops::Bound::{Excluded, Unbounded};
 const SESSION_TIMEOUT_MS_MIN: u64 = 1000;
 /// Default session timeout. Owners from before a restart may also take this long to return.
 const SESSION_TIMEOUT_MS: u64 = 10_000;
-/// After its queues were examined, a group with more of them than this rests for [`REST_US`] per
-/// queue. So the shard has time for others, however often something happens in the group.
-const QUEUES_SMALL: usize = 256;
-/// See [`QUEUES_SMALL`]. Examining a queue takes about 0.5 µs.
-const REST_US: u64 = 4;
-/// Assigning the queues of a topic again takes as long as examining this many queues.
-const QUEUES_A_TOPIC: usize = 8;
+/// After reconciling a group with more queues than this, the shard waits [`COOLDOWN_PER_QUEUE_US`]
+/// per queue before it does so again. So it has time for others, however often the group changes.
+const COOLDOWN_QUEUES_MIN: usize = 256;
+/// Cooldown per queue after a large group was reconciled. Reconciling a queue takes about 0.5 µs.
+const COOLDOWN_PER_QUEUE_US: u64 = 4;
+/// Reassigning a topic's queues takes as long as reconciling this many queues.
+const WORK_PER_TOPIC: usize = 8;
 /// How often the deadlines of groups are checked.
 const GROUP_TICK_US: u64 = 100_000;
 /// How long a heartbeat waits for its group to be created.
 const AWAIT_GROUP_US: u64 = 3_000_000;
-/// Most topics in one subscription.
+/// Maximum number of topics that a member subscribes to.
 const SUBSCRIPTIONS_MAX: usize = 1024;
 /// Longest name of a client in a heartbeat.
 const CLIENT_BYTES_MAX: usize = 255;
-/// Most bytes of topics and expressions in one subscription.
+/// Maximum bytes of topics and expressions in one subscription.
 const SUBSCRIPTION_BYTES_MAX: usize = 64 << 10;
-/// Most heartbeats that wait for groups.
+/// Maximum number of heartbeats that wait for their group to be created.
 const AWAITING_GROUP_MAX: usize = 4096;
 
-/// Groups that belong to this shard, and heartbeats for those that do not exist yet.
+/// Coordinates the consumer groups that belong to this shard, and holds heartbeats for those that
+/// do not exist yet.
 #[derive(Debug, Default)]
-pub(crate) struct Groups {
-    /// By id.
-    pub(crate) groups: BTreeMap<u32, GroupState>,
+pub(crate) struct GroupCoordinator {
+    /// The state of each active group, by id.
+    pub(crate) groups: BTreeMap<u32, ConsumerGroupState>,
     /// Heartbeats for groups that are being created, and until when they wait.
-    pub(crate) awaiting_group: Vec<(u64, Heartbeat)>,
-    /// Consumers behind gateways that share out queues by themselves, by the names of their groups.
-    pub(super) sharing: BTreeMap<String, Sharing>,
-    /// The last version that gateways were told of a group which they share no more.
-    pub(super) shared_version: u64,
-    /// Requests for locks that wait, by the ids of their groups.
-    pub(super) locking: BTreeMap<u32, Vec<Locking>>,
+    pub(crate) awaiting_group: Vec<(u64, MemberHeartbeat)>,
+    /// Consumers behind gateways that use client-side rebalancing, by group name.
+    pub(super) client_rebalances: BTreeMap<String, ClientRebalance>,
+    /// The highest version that gateways got for a group which has since left `client_rebalances`.
+    pub(super) last_gateway_version: u64,
+    /// Pending `LockQueues` requests, by group id.
+    pub(super) pending_locks: BTreeMap<u32, Vec<PendingLockRequest>>,
     /// Routes of the topics that members subscribe to.
     routes: BTreeMap<String, TopicRoutes>,
-    looked_at_us: u64,
+    last_tick_us: u64,
     to_reconcile: BTreeSet<u32>,
-    /// Groups that are beginning in topics.
-    pub(crate) beginners: Beginners,
+    /// The `BeginGroup` requests in flight.
+    pub(crate) pending_starts: PendingGroupStarts,
 }
 
-impl Groups {
-    pub(crate) fn new(now: Now) -> Groups {
-        Groups { looked_at_us: now.mono_us, ..Groups::default() }
+impl GroupCoordinator {
+    pub(crate) fn new(now: Now) -> GroupCoordinator {
+        GroupCoordinator { last_tick_us: now.mono_us, ..GroupCoordinator::default() }
     }
 
-    pub(crate) fn heartbeat<M: Memory>(
+    pub(crate) fn handle_heartbeat<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        let request = read::<GroupHeartbeat<'_>>(table)?;
-        let heartbeat = read_heartbeat(cx, &request, asker)?;
+    ) -> RequestResult {
+        let request = parse_table::<GroupHeartbeat<'_>>(table)?;
+        let heartbeat = read_heartbeat(cx, &request, reply_to)?;
         cx.check_group_shard(&heartbeat.group)?;
         let Some(group) = cx.state.registry.group_named(&heartbeat.group) else {
             return self.await_group(cx, heartbeat, out);
         };
         let id = group.id;
-        self.join(cx, id, &heartbeat, out)
+        self.apply_heartbeat(cx, id, &heartbeat, out)
     }
 
     /// Members of all groups after this one, in the order of groups.
     pub(crate) fn members_after(
         &self,
         group: u32,
-        member: Member,
-    ) -> impl Iterator<Item = (u32, Member, &MemberState)> {
+        member: GroupMemberId,
+    ) -> impl Iterator<Item = (u32, GroupMemberId, &GroupMemberState)> {
         self.groups.range(group..).flat_map(move |(&id, state)| {
             let after = if id == group { Excluded(member) } else { Unbounded };
             let members = state.members.range((after, Unbounded));
@@ -108,46 +111,46 @@ impl Groups {
         })
     }
 
-    /// Has an unknown group created on first use, or refuses the heartbeat.
+    /// Has an unknown group created on first use, or rejects the heartbeat.
     fn await_group<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        heartbeat: Heartbeat,
+        cx: &mut ShardContext<M>,
+        heartbeat: MemberHeartbeat,
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
+    ) -> RequestResult {
         let now = cx.now;
         let name = heartbeat.group.clone();
         if !cx.config.create_groups {
             let text = format!("there is no group {name} on broker {}", cx.config.broker);
-            return Err(refuse(Status::UnknownGroup, text));
+            return Err(request_error(Status::UnknownGroup, text));
         }
-        cx.check_writing()?;
+        cx.check_can_write()?;
         cx.check_group_limit(&name)?;
         if self.awaiting_group.len() >= AWAITING_GROUP_MAX {
             let text = "too many heartbeats wait for groups that are being created";
-            return Err(Refuse { retry_after_ms: 200, ..refuse(Status::Busy, text) });
+            return Err(RequestError { retry_after_ms: 200, ..request_error(Status::Busy, text) });
         }
-        let asked = self.awaiting_group.iter().any(|(_, waiting)| waiting.group == name);
-        // A member waits only once: its earlier heartbeat is refused.
+        let is_requested = self.awaiting_group.iter().any(|(_, waiting)| waiting.group == name);
+        // A member waits only once: its earlier heartbeat is rejected.
         let member = heartbeat.member;
         let earlier =
             self.awaiting_group.iter().position(|(_, h)| h.member == member && h.group == name);
         let earlier = earlier.map(|index| self.awaiting_group.swap_remove(index).1);
         self.awaiting_group.push((now.mono_us + AWAIT_GROUP_US, heartbeat));
         if let Some(earlier) = earlier {
-            let asker = heartbeat_asker(earlier.connection, earlier.correlation);
-            cx.refuse(asker, &not_yet(), out);
+            let reply_to = heartbeat_reply_to(earlier.connection, earlier.correlation);
+            cx.reject(reply_to, &group_not_ready_error(), out);
         }
-        if !asked {
-            cx.ask_for_group(&name, out);
+        if !is_requested {
+            cx.request_group_creation(&name, out);
         }
         Ok(())
     }
 
-    /// A group was created: members that wait for it join.
-    pub(crate) fn group_created<M: Memory>(
+    /// Lets the members that waited for a new group join it.
+    pub(crate) fn on_group_created<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         id: u32,
         name: &str,
         out: &mut Outbox<M::Block>,
@@ -162,46 +165,50 @@ impl Groups {
             keep
         });
         for heartbeat in waiting {
-            let asker = heartbeat_asker(heartbeat.connection, heartbeat.correlation);
-            if let Err(refused) = self.join(cx, id, &heartbeat, out) {
-                cx.refuse(asker, &refused, out);
+            let reply_to = heartbeat_reply_to(heartbeat.connection, heartbeat.correlation);
+            if let Err(error) = self.apply_heartbeat(cx, id, &heartbeat, out) {
+                cx.reject(reply_to, &error, out);
             }
         }
     }
 
     pub(super) fn group_state<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         id: u32,
-    ) -> &mut GroupState {
-        let first_version = run::numbers_from(cx.log.epoch(), cx.opened.wall_ms);
-        let grace_end_us = cx.opened.mono_us + SESSION_TIMEOUT_MS * 1000;
-        self.groups.entry(id).or_insert_with(|| GroupState::new(id, first_version, grace_end_us))
+    ) -> &mut ConsumerGroupState {
+        let first_version = id_base::sequence_base(cx.log.epoch(), cx.opened_at.wall_ms);
+        let grace_end_us = cx.opened_at.mono_us + SESSION_TIMEOUT_MS * 1000;
+        self.groups
+            .entry(id)
+            .or_insert_with(|| ConsumerGroupState::new(id, first_version, grace_end_us))
     }
 
-    fn join<M: Memory>(
+    fn apply_heartbeat<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         id: u32,
-        heartbeat: &Heartbeat,
+        heartbeat: &MemberHeartbeat,
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
+    ) -> RequestResult {
         let now = cx.now;
-        let (members_max, grace_us) = (cx.config.members, cx.config.reconnect_ms * 1000);
+        let members_max = cx.config.members;
+        let grace_us = cx.config.reconnect_ms * 1000;
         let state = self.group_state(cx, id);
         let before = state.members.len();
-        let taken = state.heartbeat(heartbeat, now.mono_us, members_max, grace_us);
-        let (changed, earlier) = taken.map_err(|refused| match refused {
-            Refused::Mismatch(text) => refuse(Status::SubscriptionMismatch, text),
-            Refused::Until(at_us) => {
+        let result = state.apply_heartbeat(heartbeat, now.mono_us, members_max, grace_us);
+        let (changed, earlier) = result.map_err(|error| match error {
+            HeartbeatRejection::Mismatch(text) => request_error(Status::SubscriptionMismatch, text),
+            HeartbeatRejection::RetryAt(at_us) => {
                 let text = "a member of another kind has lost its connection and may come back";
                 let left_ms = at_us.saturating_sub(now.mono_us) / 1000;
                 let retry_after_ms = u32::try_from(left_ms).unwrap_or(u32::MAX).saturating_add(100);
-                Refuse { retry_after_ms, ..refuse(Status::NotReady, text) }
+                RequestError { retry_after_ms, ..request_error(Status::NotReady, text) }
             }
-            Refused::TooManyMembers(most) => {
-                refuse(Status::TooMany, format!("the group has {most} members, the most allowed"))
-            }
+            HeartbeatRejection::TooManyMembers(max) => request_error(
+                Status::TooMany,
+                format!("the group has {max} members, the most allowed"),
+            ),
         })?;
         if changed {
             for subscription in &heartbeat.subscriptions {
@@ -210,103 +217,119 @@ impl Groups {
                     out.actions.push(Action::WatchRoute { topic });
                 }
             }
-            self.look_again(id, true);
+            self.schedule_rebalance(id, true);
         }
-        if let Some(parked) = earlier {
-            self.answer_heartbeat(cx, id, heartbeat.member, parked, out);
+        if let Some(poll) = earlier {
+            self.respond_to_heartbeat(cx, id, heartbeat.member, poll, out);
         }
         let topics = heartbeat.subscriptions.iter().map(|s| s.topic.as_str());
         cx.ensure_retry_topic(id, topics, out);
         let Some(state) = self.groups.get_mut(&id) else { return Ok(()) };
         if state.is_revoked(heartbeat.member) {
-            self.look_again(id, false);
+            self.schedule_rebalance(id, false);
         }
-        // What the member owns is known only after the group's queues were examined.
+        // What the member owns is known only after the group's queues were reconciled.
         if !self.to_reconcile.contains(&id)
             && let Some(state) = self.groups.get_mut(&id)
-            && let Some(parked) = state.answerable_of(heartbeat.member, now.mono_us)
+            && let Some(poll) = state.take_due_heartbeat(heartbeat.member, now.mono_us)
         {
-            self.answer_heartbeat(cx, id, heartbeat.member, parked, out);
+            self.respond_to_heartbeat(cx, id, heartbeat.member, poll, out);
         }
         Ok(())
     }
 
-    pub(crate) fn leave<M: Memory>(
+    pub(crate) fn handle_leave<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        let request = read::<GroupLeave<'_>>(table)?;
+    ) -> RequestResult {
+        let request = parse_table::<GroupLeave<'_>>(table)?;
         let name = request.group();
         cx.check_group_shard(name)?;
-        let member = member_of(request.member());
-        let left = refuse(Status::UnknownMember, "the member left the group");
-        let waits = |(_, h): &(u64, Heartbeat)| h.member == member && h.group == name;
+        let member = decode_member_id(request.member());
+        let error = request_error(Status::UnknownMember, "the member left the group");
+        let waits = |(_, h): &(u64, MemberHeartbeat)| h.member == member && h.group == name;
         if let Some(at) = self.awaiting_group.iter().position(waits) {
             let (_, heartbeat) = self.awaiting_group.swap_remove(at);
-            let waiting = heartbeat_asker(heartbeat.connection, heartbeat.correlation);
-            cx.refuse(waiting, &left, out);
+            let waiting = heartbeat_reply_to(heartbeat.connection, heartbeat.correlation);
+            cx.reject(waiting, &error, out);
         }
         let id = cx.state.registry.group_named(name).map(|group| group.id);
         if let Some(id) = id
             && let Some(state) = self.groups.get_mut(&id)
-            && let Some(gone) = state.leave(member)
+            && let Some(gone) = state.remove_member(member)
         {
-            if let Some(parked) = gone.parked {
-                refuse_heartbeat(cx, parked, &left, out);
+            if let Some(poll) = gone.pending {
+                reject_heartbeat(cx, poll, &error, out);
             }
-            member_left(cx, id, (member, &gone), Left::given(request.reason()), out);
-            self.look_again(id, true);
+            record_departure(
+                cx,
+                id,
+                (member, &gone),
+                MemberLeaveReason::from_wire(request.reason()),
+                out,
+            );
+            self.schedule_rebalance(id, true);
         }
-        cx.done(asker, out);
+        cx.respond_ok(reply_to, out);
         Ok(())
     }
 
-    /// Has a group's queues examined at the end of the step, or after the group has rested. With
-    /// `retarget` they are also assigned to its members again.
-    pub(super) fn look_again(&mut self, id: u32, retarget: bool) {
+    /// Schedules a group's reconciliation for the end of the step, or of its cooldown. With
+    /// `retarget`, the target assignment is recomputed too.
+    pub(super) fn schedule_rebalance(&mut self, id: u32, retarget: bool) {
         if let Some(state) = self.groups.get_mut(&id) {
             state.is_stale |= retarget;
             self.to_reconcile.insert(id);
         }
     }
 
-    /// Assigns a group's queues to its members again if that is due. While members are joining it
-    /// waits. Returns the number of topics, counted on each broker.
-    fn retarget<M: Memory>(&mut self, cx: &mut Context<M>, id: u32) -> usize {
+    /// Recomputes a group's target assignment if it is stale. While members are joining it waits.
+    /// Returns the number of topics, counted on each broker.
+    fn update_target_assignment<M: Memory>(&mut self, cx: &mut ShardContext<M>, id: u32) -> usize {
         let Some(state) = self.groups.get_mut(&id) else { return 0 };
-        if state.joining.is_under_way() || !std::mem::take(&mut state.is_stale) {
+        if state.join_window.is_open() || !std::mem::take(&mut state.is_stale) {
             return 0;
         }
-        let mut placed = Vec::new();
+        let mut placements = Vec::new();
         for topic in state.subscribers.topics() {
-            self.place(cx, &topic, &mut placed);
+            self.collect_placements(cx, &topic, &mut placements);
         }
         let Some(state) = self.groups.get_mut(&id) else { return 0 };
-        let sharing = cx.state.registry.group(id).and_then(|it| self.sharing.get_mut(&*it.name));
-        let consumers = sharing.map(|sharing| {
-            sharing.meet(state.clustering().collect());
-            sharing.ids().into_iter().map(|(_, member)| member).collect::<Vec<_>>()
+        let rebalance =
+            cx.state.registry.group(id).and_then(|it| self.client_rebalances.get_mut(&*it.name));
+        let consumers = rebalance.map(|rebalance| {
+            rebalance.set_members(state.clustering_members().collect());
+            rebalance
+                .sorted_consumer_ids()
+                .into_iter()
+                .map(|(_, member)| member)
+                .collect::<Vec<_>>()
         });
-        state.retarget(&placed, &cx.config.broker, consumers.as_deref());
-        for topic in cx.state.registry.moving() {
+        state.compute_target(&placements, &cx.config.broker, consumers.as_deref());
+        for topic in cx.state.registry.moving_topics() {
             let leaving = topic.settings.moves().filter(|it| it.stage >= Stage::Releasing);
             leaving.for_each(|it| state.withhold(QueueId { topic: topic.id, queue: it.number }));
         }
-        placed.len()
+        placements.len()
     }
 
-    /// Adds all brokers that have a topic. For this broker its own registry counts, not the name
-    /// servers.
-    fn place<M: Memory>(&self, cx: &Context<M>, topic: &str, placed: &mut Vec<Placed>) {
-        let mut brokers: BTreeMap<&str, Placed> = BTreeMap::new();
+    /// Adds the topic's placement on each broker that has it. For this broker the local registry is
+    /// used, not the name servers.
+    fn collect_placements<M: Memory>(
+        &self,
+        cx: &ShardContext<M>,
+        topic: &str,
+        placements: &mut Vec<TopicPlacement>,
+    ) {
+        let mut brokers: BTreeMap<&str, TopicPlacement> = BTreeMap::new();
         let own = cx.state.registry.topic_named(topic);
         let places = own.map(|own| own.settings.places()).unwrap_or_default();
         for route in self.routes.get(topic).into_iter().flat_map(|routes| &routes.brokers) {
             if route.broker_id == 0 && route.broker != cx.config.broker {
-                let entry = Placed {
+                let entry = TopicPlacement {
                     topic_name: topic.to_owned(),
                     broker: route.broker.clone(),
                     topic: route.topic,
@@ -318,9 +341,9 @@ impl Groups {
             }
         }
         if let Some(own) = own
-            && own.settings.permission & READ != 0
+            && own.settings.permission & PERM_READ != 0
         {
-            let entry = Placed {
+            let entry = TopicPlacement {
                 topic_name: topic.to_owned(),
                 broker: cx.config.broker.clone(),
                 topic: own.id,
@@ -330,38 +353,44 @@ impl Groups {
             };
             brokers.insert(&cx.config.broker, entry);
         }
-        placed.extend(brokers.into_values());
+        placements.extend(brokers.into_values());
     }
 
-    /// Examines a group's queues: asks their shards for new owners, and answers members.
-    fn reconcile<M: Memory>(&mut self, cx: &mut Context<M>, id: u32, out: &mut Outbox<M::Block>) {
+    /// Moves a group towards its target assignment: asks the queues' shards to record new owners,
+    /// and responds to members.
+    fn reconcile<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        id: u32,
+        out: &mut Outbox<M::Block>,
+    ) {
         let now = cx.now;
-        let topics = self.retarget(cx, id);
+        let topics = self.update_target_assignment(cx, id);
         let Some(state) = self.groups.get_mut(&id) else { return };
-        let work = state.queues() + topics * QUEUES_A_TOPIC;
-        if work > QUEUES_SMALL {
-            state.rests_until_us = now.mono_us + work as u64 * REST_US;
+        let work = state.queue_count() + topics * WORK_PER_TOPIC;
+        if work > COOLDOWN_QUEUES_MIN {
+            state.cooldown_until_us = now.mono_us + work as u64 * COOLDOWN_PER_QUEUE_US;
         }
         let name = cx.state.registry.group(id).map(|group| group.name.clone()).unwrap_or_default();
-        for ownership in state.reconcile(now.mono_us, self.sharing.get(&*name)) {
+        for ownership in state.reconcile(now.mono_us, self.client_rebalances.get(&*name)) {
             let QueueId { topic, queue } = ownership.queue;
             let shard = shard_of_queue(topic, queue, cx.config.shards);
-            cx.send(shard, PeerMessage::Assign(ownership), out);
+            cx.send_to_shard(shard, PeerMessage::Assign(ownership), out);
         }
         let Some(state) = self.groups.get_mut(&id) else { return };
-        for (member, parked) in state.answerable(now.mono_us) {
-            self.answer_heartbeat(cx, id, member, parked, out);
+        for (member, poll) in state.take_due_heartbeats(now.mono_us) {
+            self.respond_to_heartbeat(cx, id, member, poll, out);
         }
-        self.answer_gateways(cx, &name, out);
-        self.answer_locks(cx, id, out);
+        self.respond_to_gateways(cx, &name, out);
+        self.respond_to_locks(cx, id, out);
     }
 
-    fn answer_heartbeat<M: Memory>(
+    fn respond_to_heartbeat<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         id: u32,
-        member: Member,
-        parked: Parked,
+        member: GroupMemberId,
+        poll: PendingHeartbeat,
         out: &mut Outbox<M::Block>,
     ) {
         let Some(state) = self.groups.get(&id) else { return };
@@ -371,12 +400,13 @@ impl Groups {
             .iter()
             .map(|(queue, generation)| OwnedQueue::new(queue.topic, queue.queue, *generation, 0))
             .collect();
-        let (version, members) = (found.version, state.members.len() as u32);
+        let version = found.version;
+        let members = state.members.len() as u32;
         let awaits_revocation = found.known_version == 0 && state.awaits_revocation(member);
         let max_attempts =
             cx.state.registry.group(id).map_or(0, |group| group.settings.max_attempts);
-        let asker = heartbeat_asker(parked.connection, parked.correlation);
-        cx.answer(asker, out, |fbb| {
+        let reply_to = heartbeat_reply_to(poll.connection, poll.correlation);
+        cx.respond(reply_to, out, |fbb| {
             let queues = Some(fbb.create_vector(&queues));
             let args = GroupHeartbeatAnswerArgs {
                 group: id,
@@ -390,152 +420,158 @@ impl Groups {
         });
     }
 
-    /// Examines the queues of all groups in which something happened: once for each step, however
-    /// much it was.
+    /// Reconciles all groups that have changed: once per step, however many changes there were.
     pub(crate) fn reconcile_all<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         out: &mut Outbox<M::Block>,
     ) {
         let now = cx.now;
-        let mut resting = BTreeSet::new();
+        let mut cooling_down = BTreeSet::new();
         while let Some(id) = self.to_reconcile.pop_first() {
             match self.groups.get(&id) {
-                Some(state) if now.mono_us < state.rests_until_us => _ = resting.insert(id),
+                Some(state) if now.mono_us < state.cooldown_until_us => _ = cooling_down.insert(id),
                 _ => self.reconcile(cx, id, out),
             }
         }
-        self.to_reconcile = resting;
+        self.to_reconcile = cooling_down;
     }
 
     /// A queue's shard has recorded an ownership that was `accepted`, or reports the one that it has.
-    pub(crate) fn assigned<M: Memory>(
+    pub(crate) fn on_assigned<M: Memory>(
         &mut self,
-        cx: &Context<M>,
-        ownership: &Ownership,
+        cx: &ShardContext<M>,
+        ownership: &QueueOwnership,
         accepted: bool,
     ) {
         if let Some(state) = self.groups.get_mut(&ownership.group) {
             if !accepted {
-                state.meet_holder(ownership, cx.now.mono_us);
+                state.restore_lock_lease(ownership, cx.now.mono_us);
             }
-            state.assigned(ownership);
+            state.on_assigned(ownership);
             if ownership.member == 0
                 && let Some(group) = cx.state.registry.group(ownership.group)
-                && let Some(sharing) = self.sharing.get_mut(&*group.name)
+                && let Some(rebalance) = self.client_rebalances.get_mut(&*group.name)
             {
-                sharing.returned();
+                rebalance.record_release();
             }
             self.to_reconcile.insert(ownership.group);
         }
     }
 
-    /// A queue's shard reports at start which member owned a queue.
-    pub(crate) fn owned<M: Memory>(&mut self, cx: &mut Context<M>, ownership: &Ownership) {
+    /// Restores the owner of a queue, which the queue's shard reports at startup.
+    pub(crate) fn restore_owner<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        ownership: &QueueOwnership,
+    ) {
         let state = self.group_state(cx, ownership.group);
-        state.meet_holder(ownership, cx.now.mono_us);
-        state.owned(ownership);
+        state.restore_lock_lease(ownership, cx.now.mono_us);
+        state.restore_owner(ownership);
         self.to_reconcile.insert(ownership.group);
     }
 
-    /// The name servers report the routes of a topic. Returns `false` if they are known already.
-    pub(crate) fn take_routes(&mut self, routes: TopicRoutes) -> bool {
+    /// Stores a topic's routes from the name servers. Returns `false` if they are known already.
+    pub(crate) fn update_routes(&mut self, routes: TopicRoutes) -> bool {
         let topic = routes.topic.clone();
         if self.routes.get(&topic) == Some(&routes) {
             return false;
         }
         self.routes.insert(topic.clone(), routes);
-        self.topic_changed(&topic);
+        self.on_topic_changed(&topic);
         true
     }
 
-    /// Has groups that subscribe to a topic assign their queues again.
-    pub(crate) fn topic_changed(&mut self, topic: &str) {
-        let concerned: Vec<u32> = self
+    /// Schedules a rebalance of the groups that subscribe to a topic.
+    pub(crate) fn on_topic_changed(&mut self, topic: &str) {
+        let affected: Vec<u32> = self
             .groups
             .iter()
-            .filter(|(_, state)| state.subscribers.subscribe_to(topic))
+            .filter(|(_, state)| state.subscribers.has_topic(topic))
             .map(|(id, _)| *id)
             .collect();
-        concerned.into_iter().for_each(|id| self.look_again(id, true));
+        affected.into_iter().for_each(|id| self.schedule_rebalance(id, true));
     }
 
-    /// A topic was deleted: nobody owns its queues any more.
-    pub(crate) fn topic_deleted(&mut self, topic: u32) {
-        let concerned = self.groups.iter_mut().filter_map(|(id, state)| {
-            let had_some = state.forget_topic(topic);
+    /// Drops the ownerships of a deleted topic's queues.
+    pub(crate) fn on_topic_deleted(&mut self, topic: u32) {
+        let affected = self.groups.iter_mut().filter_map(|(id, state)| {
+            let had_some = state.remove_topic(topic);
             had_some.then_some(*id)
         });
-        let concerned: Vec<u32> = concerned.collect();
-        concerned.into_iter().for_each(|id| self.look_again(id, true));
+        let affected: Vec<u32> = affected.collect();
+        affected.into_iter().for_each(|id| self.schedule_rebalance(id, true));
     }
 
-    /// A group was deleted: waiting heartbeats of its members are refused.
-    pub(crate) fn group_deleted<M: Memory>(
+    /// Drops a deleted group, and rejects its pending requests.
+    pub(crate) fn on_group_deleted<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         id: u32,
         out: &mut Outbox<M::Block>,
     ) {
-        let refused = refuse(Status::UnknownGroup, "the group was deleted");
-        self.end_beginnings(cx, Some(id), &refused, out);
-        self.end_locking(cx, Some(id), &refused, out);
+        let error = request_error(Status::UnknownGroup, "the group was deleted");
+        self.abort_group_starts(cx, Some(id), &error, out);
+        self.abort_lock_requests(cx, Some(id), &error, out);
         let Some(mut state) = self.groups.remove(&id) else { return };
         for member in state.members.values_mut() {
-            if let Some(parked) = member.parked.take() {
-                refuse_heartbeat(cx, parked, &refused, out);
+            if let Some(poll) = member.pending.take() {
+                reject_heartbeat(cx, poll, &error, out);
             }
         }
     }
 
     pub(crate) fn next_wake(&self) -> Option<u64> {
-        if self.groups.is_empty() && self.awaiting_group.is_empty() && self.sharing.is_empty() {
+        if self.groups.is_empty()
+            && self.awaiting_group.is_empty()
+            && self.client_rebalances.is_empty()
+        {
             return None;
         }
-        let rested = self.to_reconcile.iter().filter_map(|id| self.groups.get(id));
-        let rested = rested.map(|state| state.rests_until_us);
-        rested.chain([self.looked_at_us + GROUP_TICK_US]).min()
+        let cooldown_ends = self.to_reconcile.iter().filter_map(|id| self.groups.get(id));
+        let cooldown_ends = cooldown_ends.map(|state| state.cooldown_until_us);
+        cooldown_ends.chain([self.last_tick_us + GROUP_TICK_US]).min()
     }
 
-    /// Checks deadlines: silent members, queues to take from their owners, heartbeats to answer.
-    pub(crate) fn tick<M: Memory>(&mut self, cx: &mut Context<M>, out: &mut Outbox<M::Block>) {
+    /// Checks deadlines: silent members, queues to revoke, heartbeats that are due.
+    pub(crate) fn tick<M: Memory>(&mut self, cx: &mut ShardContext<M>, out: &mut Outbox<M::Block>) {
         let now = cx.now;
-        if now.mono_us < self.looked_at_us + GROUP_TICK_US {
+        if now.mono_us < self.last_tick_us + GROUP_TICK_US {
             return;
         }
-        self.looked_at_us = now.mono_us;
-        self.expire_beginnings(cx, out);
+        self.last_tick_us = now.mono_us;
+        self.expire_group_starts(cx, out);
         self.tick_gateways(cx, out);
-        let mut late = Vec::new();
+        let mut timed_out = Vec::new();
         self.awaiting_group.retain(|(due, heartbeat)| {
             let keep = now.mono_us < *due;
             if !keep {
-                late.push(heartbeat_asker(heartbeat.connection, heartbeat.correlation));
+                timed_out.push(heartbeat_reply_to(heartbeat.connection, heartbeat.correlation));
             }
             keep
         });
-        for asker in late {
-            cx.refuse(asker, &not_yet(), out);
+        for reply_to in timed_out {
+            cx.reject(reply_to, &group_not_ready_error(), out);
         }
         let ids: Vec<u32> = self.groups.keys().copied().collect();
         for id in ids {
-            self.answer_locks(cx, id, out);
+            self.respond_to_locks(cx, id, out);
             let Some(state) = self.groups.get_mut(&id) else { continue };
-            let expired = state.expired(now.mono_us, cx.config.reconnect_ms * 1000);
+            let expired = state.expired_members(now.mono_us, cx.config.reconnect_ms * 1000);
             for member in &expired {
-                if let Some(gone) = state.leave(*member) {
-                    member_left(cx, id, (*member, &gone), Left::Lost, out);
+                if let Some(gone) = state.remove_member(*member) {
+                    record_departure(cx, id, (*member, &gone), MemberLeaveReason::Lost, out);
                 }
             }
-            let has_changed = state.joining.end(now.mono_us) || !expired.is_empty();
-            if state.leases.expire(now.mono_us) || has_changed || state.is_moving() {
-                self.look_again(id, has_changed);
+            let has_changed = state.join_window.close_if_due(now.mono_us) || !expired.is_empty();
+            if state.leases.expire(now.mono_us) || has_changed || state.is_rebalancing() {
+                self.schedule_rebalance(id, has_changed);
                 continue;
             }
-            let answers = state.answerable(now.mono_us);
+            let ready = state.take_due_heartbeats(now.mono_us);
             let is_idle = state.is_idle(now.mono_us);
-            for (member, parked) in answers {
-                self.answer_heartbeat(cx, id, member, parked, out);
+            for (member, poll) in ready {
+                self.respond_to_heartbeat(cx, id, member, poll, out);
             }
             if is_idle {
                 self.groups.remove(&id);
@@ -543,41 +579,41 @@ impl Groups {
         }
     }
 
-    /// The shard stops: all waiting heartbeats are refused, and their clients try again.
-    pub(crate) fn end_heartbeats<M: Memory>(
+    /// Rejects all pending group requests because the shard stops; their clients retry.
+    pub(crate) fn abort_all<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         out: &mut Outbox<M::Block>,
     ) {
         let text = format!("broker {} is stopping", cx.config.broker);
-        let refused = Refuse { retry_after_ms: 500, ..refuse(Status::NotReady, text) };
-        self.end_beginnings(cx, None, &refused, out);
-        self.end_gateways(cx, &refused, out);
-        self.end_locking(cx, None, &refused, out);
-        let mut parked: Vec<Parked> = Vec::new();
+        let error = RequestError { retry_after_ms: 500, ..request_error(Status::NotReady, text) };
+        self.abort_group_starts(cx, None, &error, out);
+        self.abort_gateway_polls(cx, &error, out);
+        self.abort_lock_requests(cx, None, &error, out);
+        let mut poll: Vec<PendingHeartbeat> = Vec::new();
         for state in self.groups.values_mut() {
-            parked.extend(state.members.values_mut().filter_map(|member| member.parked.take()));
+            poll.extend(state.members.values_mut().filter_map(|member| member.pending.take()));
         }
-        for parked in parked {
-            refuse_heartbeat(cx, parked, &refused, out);
+        for poll in poll {
+            reject_heartbeat(cx, poll, &error, out);
         }
         for (_, heartbeat) in std::mem::take(&mut self.awaiting_group) {
-            let asker = heartbeat_asker(heartbeat.connection, heartbeat.correlation);
-            cx.refuse(asker, &refused, out);
+            let reply_to = heartbeat_reply_to(heartbeat.connection, heartbeat.correlation);
+            cx.reject(reply_to, &error, out);
         }
     }
 }
 
 fn read_heartbeat<M: Memory>(
-    cx: &mut Context<M>,
+    cx: &mut ShardContext<M>,
     request: &GroupHeartbeat<'_>,
-    asker: ReplyTo,
-) -> Result<Heartbeat, Refuse> {
+    reply_to: ReplyTo,
+) -> Result<MemberHeartbeat, RequestError> {
     let group = request.group();
-    names::check_group(group).map_err(|e| refuse(Status::BadName, e.to_string()))?;
-    let member = member_of(request.member());
-    if member == 0 || member == PAUSED_OWNER || is_holder(member) {
-        return Err(refuse(Status::BadRequest, "the heartbeat names no member"));
+    names::check_group(group).map_err(|e| request_error(Status::BadName, e.to_string()))?;
+    let member = decode_member_id(request.member());
+    if member == 0 || member == PAUSED_OWNER || is_lock_holder(member) {
+        return Err(request_error(Status::BadRequest, "the heartbeat names no member"));
     }
     let subscriptions = request.subscriptions().unwrap_or_default();
     let held = request.held().unwrap_or_default();
@@ -587,7 +623,7 @@ fn read_heartbeat<M: Memory>(
             subscriptions.len(),
             held.len()
         );
-        return Err(refuse(Status::TooMany, text));
+        return Err(request_error(Status::TooMany, text));
     }
     let client = request.client().unwrap_or_default();
     let texts: usize =
@@ -597,15 +633,15 @@ fn read_heartbeat<M: Memory>(
             "the client's name has {} bytes and the subscriptions {texts}; at most {CLIENT_BYTES_MAX} and {SUBSCRIPTION_BYTES_MAX} are allowed",
             client.len()
         );
-        return Err(refuse(Status::TooMany, text));
+        return Err(request_error(Status::TooMany, text));
     }
     let mut listed = Vec::with_capacity(subscriptions.len());
     for subscription in subscriptions {
         let topic = subscription.topic();
-        names::check_topic(topic).map_err(|e| refuse(Status::BadName, e.to_string()))?;
+        names::check_topic(topic).map_err(|e| request_error(Status::BadName, e.to_string()))?;
         let expression = read_expression(cx, &subscription)?;
         let kind = subscription.kind().0;
-        listed.push(Subscription { topic: topic.to_owned(), kind, expression });
+        listed.push(TopicSubscription { topic: topic.to_owned(), kind, expression });
     }
     listed.sort();
     let timeout = match u64::from(request.session_timeout_ms()) {
@@ -613,12 +649,12 @@ fn read_heartbeat<M: Memory>(
         given => given,
     };
     let longest = cx.config.session_timeout_ms.max(SESSION_TIMEOUT_MS_MIN);
-    Ok(Heartbeat {
+    Ok(MemberHeartbeat {
         group: group.to_owned(),
         member,
         client: client.to_owned(),
         model: request.model().0,
-        longest: request.longest().copied(),
+        longest_running: request.longest().copied(),
         blocked_bytes: request.blocked_bytes(),
         subscriptions: listed,
         requires_same_subscriptions: request.requires_same_subscriptions(),
@@ -629,66 +665,65 @@ fn read_heartbeat<M: Memory>(
             .iter()
             .map(|queue| QueueId { topic: queue.topic(), queue: queue.queue() })
             .collect(),
-        connection: asker.connection,
-        correlation: asker.correlation,
+        connection: reply_to.connection,
+        correlation: reply_to.correlation,
     })
 }
 
 /// Returns the expression by which members are compared: for SQL its canonical text, so that
 /// spelling does not matter.
 fn read_expression<M: Memory>(
-    cx: &mut Context<M>,
+    cx: &mut ShardContext<M>,
     subscription: &ringmq_schema::consume::Subscription<'_>,
-) -> Result<String, Refuse> {
+) -> Result<String, RequestError> {
     let expression = subscription.expression();
     match subscription.kind() {
         FilterKind::Tags => {
             let tags = expression.unwrap_or("*");
             cx.check_tags(tags.split("||").count())
-                .map_err(|refused| in_subscription(subscription.topic(), refused))?;
+                .map_err(|error| with_topic_context(subscription.topic(), error))?;
             Ok(tags.to_owned())
         }
         FilterKind::Sql92 => {
-            let program = cx.programs.get(expression.unwrap_or_default());
-            let program =
-                program.map_err(|refused| in_subscription(subscription.topic(), refused))?;
-            Ok(program.text().to_owned())
+            let filter = cx.programs.get_or_parse(expression.unwrap_or_default());
+            let filter = filter.map_err(|error| with_topic_context(subscription.topic(), error))?;
+            Ok(filter.text().to_owned())
         }
         other => {
             let text = format!("there is no kind of filter with the number {}", other.0);
-            Err(refuse(Status::BadRequest, text))
+            Err(request_error(Status::BadRequest, text))
         }
     }
 }
 
-fn refuse_heartbeat<M: Memory>(
-    cx: &mut Context<M>,
-    parked: Parked,
-    why: &Refuse,
+fn reject_heartbeat<M: Memory>(
+    cx: &mut ShardContext<M>,
+    poll: PendingHeartbeat,
+    error: &RequestError,
     out: &mut Outbox<M::Block>,
 ) {
-    cx.refuse(heartbeat_asker(parked.connection, parked.correlation), why, out);
+    cx.reject(heartbeat_reply_to(poll.connection, poll.correlation), error, out);
 }
 
 /// Checks that a member may subscribe to this many topics.
-pub(super) fn check_subscriptions(count: usize) -> Handled {
+pub(super) fn check_subscriptions(count: usize) -> RequestResult {
     if count <= SUBSCRIPTIONS_MAX {
         return Ok(());
     }
     let text = format!("{count} topics are named; at most {SUBSCRIPTIONS_MAX} are allowed");
-    Err(refuse(Status::TooMany, text))
+    Err(request_error(Status::TooMany, text))
 }
 
-fn not_yet() -> Refuse {
+fn group_not_ready_error() -> RequestError {
     let text = "the group is still being created";
-    Refuse { retry_after_ms: 500, ..refuse(Status::NotReady, text) }
+    RequestError { retry_after_ms: 500, ..request_error(Status::NotReady, text) }
 }
 
-/// Adds to a refusal the topic that the filter is for.
-fn in_subscription(topic: &str, refused: Refuse) -> Refuse {
-    Refuse { message: format!("the filter of topic {topic}: {}", refused.message), ..refused }
+/// Adds to an error the topic that the filter is for.
+fn with_topic_context(topic: &str, error: RequestError) -> RequestError {
+    RequestError { message: format!("the filter of topic {topic}: {}", error.message), ..error }
 }
 
-fn heartbeat_asker(connection: u64, correlation: u64) -> ReplyTo {
+fn heartbeat_reply_to(connection: u64, correlation: u64) -> ReplyTo {
     ReplyTo { connection, correlation, opcode: Opcode::GroupHeartbeat.code(), one_way: false }
 }

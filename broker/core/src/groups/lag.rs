@@ -1,4 +1,4 @@
-//! How far groups are behind: for requests about single queues, and by group and topic for metrics.
+//! Computes consumer lag: for requests about single queues, and by group and topic for metrics.
 //!
 //! Invariants:
 //! - a step is bounded, whatever the number of groups and queues; metrics show the result of one
@@ -10,16 +10,16 @@
 //! indexes, by expression from the records, in steps with pauses between them.
 
 use crate::attempts::AttemptCounts;
-use crate::context::Context;
-use crate::groups::begin::has_consumed;
-use crate::groups::standing::{AFTER_QUEUES, Spot, Standings, recorded_from};
-use crate::peer::{GroupStart, PeerMessage, QueueId, member_id};
-use crate::request::{Handled, ReplyTo, check_count, nothing, read};
-use crate::seam::{Memory, Outbox};
-use crate::state::beginnings::name_of;
-use crate::state::deleted::ms_of;
-use crate::state::flights::Flights;
-use crate::timers::Timers;
+use crate::context::ShardContext;
+use crate::groups::backlog::{BacklogTracker, END_OF_TOPIC, GroupQueueKey, first_consumed_from};
+use crate::groups::start_offsets::has_consumed;
+use crate::interface::{Memory, Outbox};
+use crate::peer::{GroupStart, PeerMessage, QueueId, encode_member_id};
+use crate::request::{ReplyTo, RequestResult, check_queue_count, no_queues_error, parse_table};
+use crate::state::in_flight::QueuePopState;
+use crate::state::start_offsets::topic_name_hash;
+use crate::state::tombstones::stamp_ms;
+use crate::timers::TimerScheduler;
 use ringmq_schema::consume::{QueryLag, QueryLagAnswer, QueryLagAnswerArgs, QueueLag};
 use ringmq_schema::error::Status;
 use ringmq_schema::names::DEAD_LETTER_PREFIX;
@@ -27,20 +27,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Time between the beginnings of two rounds.
+/// Interval between two rounds of computing the lag of all groups.
 const ROUND_US: u64 = 1_000_000;
 /// Offsets examined in one step, one step for each tick: about 100 µs.
-const OFFSETS_A_STEP: usize = 1000;
-/// This many messages whose time is over cost as much as one offset.
-const BACK_PER_OFFSET: usize = 16;
+const OFFSETS_PER_STEP: usize = 1000;
+/// This many popped messages whose invisible time has expired cost as much as one offset.
+const TIMED_OUT_PER_OFFSET: usize = 16;
 /// This many groups and topics with the most messages are reported, as many with the oldest, and as
 /// many with failed attempts.
 const REPORTED_MAX: usize = 200;
-/// Other shards hear again what groups consume after this many rounds: one may have started later.
+/// Other shards are told again what groups consume after this many rounds: one may have started
+/// later.
 const ROUNDS_TO_REPEAT: u64 = 10;
-/// Once a request has examined this many messages whose time is over (about 200 µs), its remaining
-/// queues are answered `Busy`, and the client asks again.
-const BACK_A_REQUEST: usize = 20_000;
+/// Once a request has examined this many popped messages whose invisible time has expired (about
+/// 200 µs), its remaining queues get `Busy`, and the client retries.
+const TIMED_OUT_PER_REQUEST: usize = 20_000;
 
 /// How far a group is behind on a topic, over the queues of one shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,19 +52,18 @@ pub struct GroupLag {
     pub topic: Arc<str>,
     /// Messages that are not consumed, whatever the group's filter.
     pub messages: u64,
-    /// Those of them that were sent to a member and are not committed, or that are popped and
-    /// invisible.
+    /// Messages that were sent to a member and are not committed, or that are popped and invisible.
     pub in_flight: u64,
-    /// When the oldest of them was stored, ms since epoch; if that is not in memory, an earlier
-    /// time. 0: there is none.
+    /// When the oldest unconsumed message was stored, ms since epoch; if that is not in memory, an
+    /// earlier time. 0: there is none.
     pub oldest_ms: i64,
-    /// Its latest delivery attempts.
+    /// The group's recent delivery attempts in the topic.
     pub attempts: AttemptCounts,
 }
 
 /// Result of a round for one group and topic.
 #[derive(Debug, Default)]
-struct Found {
+struct LagTotals {
     messages: u64,
     in_flight: u64,
     oldest_ms: i64,
@@ -72,80 +72,80 @@ struct Found {
 /// Where a round continues: first come the groups, then the topics with their starts and dead
 /// letters.
 #[derive(Debug, Default, Clone, Copy)]
-enum Next {
+enum LagRoundCursor {
     #[default]
-    Nothing,
+    Idle,
     /// After this group and queue.
-    Groups(Spot),
-    /// From this topic on, with the letters that were found so far.
-    Letters(u32, u64),
+    Groups(GroupQueueKey),
+    /// From this topic on, with the dead letters that were found so far.
+    Topics(u32, u64),
 }
 
-/// The rounds over all groups of a shard, and the results of the last one.
+/// Computes the lag of all groups on a shard in rounds, and keeps the results of the last one.
 #[derive(Debug, Default)]
-pub(crate) struct Lags {
-    pub(super) standings: Standings,
+pub(crate) struct LagTracker {
+    pub(super) backlogs: BacklogTracker,
     begun_us: u64,
     rounds: u64,
-    next: Next,
+    next: LagRoundCursor,
     /// Dead letters that are not handled.
-    letters: u64,
-    /// By group and topic.
-    round: BTreeMap<(u32, u32), Found>,
+    dead_letters: u64,
+    /// Totals of the current round, by group and topic.
+    round: BTreeMap<(u32, u32), LagTotals>,
     /// Queues that some group reads. Collected while the broker is
     /// drained.
-    read: BTreeSet<QueueId>,
+    consumed_queues: BTreeSet<QueueId>,
     reported: Arc<[GroupLag]>,
     /// Messages that groups have not consumed, over all groups.
     not_consumed: u64,
-    /// The same with messages that no group reads, from a round that ended while the broker was
-    /// drained.
-    left: Option<u64>,
+    /// `not_consumed` plus the messages that no group reads, from a round that ended while the
+    /// broker was drained.
+    left_to_drain: Option<u64>,
 }
 
-impl Lags {
+impl LagTracker {
     /// How far groups are behind, from the last complete round.
     pub(crate) fn latest(&self) -> Arc<[GroupLag]> {
         Arc::clone(&self.reported)
     }
 
     /// Dead letters that were neither retried nor discarded, from the last complete round.
-    pub(crate) fn letters(&self) -> u64 {
-        self.letters
+    pub(crate) fn unhandled_dead_letters(&self) -> u64 {
+        self.dead_letters
     }
 
-    /// Another shard says that these groups consume these topics.
-    pub(crate) fn learn(&mut self, pairs: &[(u32, u32)]) {
-        pairs.iter().for_each(|pair| _ = self.standings.learn(*pair));
+    /// Adds pairs of a group and a topic that it consumes, as reported by another shard.
+    pub(crate) fn add_consumed_topics(&mut self, pairs: &[(u32, u32)]) {
+        pairs.iter().for_each(|pair| _ = self.backlogs.track(*pair));
     }
 
-    /// Counts a group in a topic, or stops that after its offsets were deleted.
-    pub(crate) fn start_changed<M: Memory>(&mut self, cx: &Context<M>, start: &GroupStart) {
+    /// Starts tracking a group's lag in a topic, or stops after its offsets were deleted.
+    pub(crate) fn on_start_changed<M: Memory>(&mut self, cx: &ShardContext<M>, start: &GroupStart) {
         let Some(topic) = cx.state.registry.topic_named(&start.topic) else { return };
         match start.at_ms {
-            Some(_) => _ = self.standings.learn((start.group, topic.id)),
-            None => self.standings.forget((start.group, topic.id)),
+            Some(_) => _ = self.backlogs.track((start.group, topic.id)),
+            None => self.backlogs.untrack((start.group, topic.id)),
         }
     }
 
     pub(crate) fn step<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        timers: &mut Timers,
+        cx: &mut ShardContext<M>,
+        timers: &mut TimerScheduler,
         out: &mut Outbox<M::Block>,
     ) {
         let now = cx.now;
         match self.next {
-            Next::Nothing if now.mono_us < self.begun_us + ROUND_US => {}
-            Next::Nothing => {
+            LagRoundCursor::Idle if now.mono_us < self.begun_us + ROUND_US => {}
+            LagRoundCursor::Idle => {
                 (self.begun_us, self.rounds) = (now.mono_us, self.rounds + 1);
                 // No topic has the id 0.
                 self.step_groups(cx, (0, QueueId { topic: 0, queue: 0 }), out);
             }
-            Next::Groups(last) => self.step_groups(cx, last, out),
-            Next::Letters(first, found) => {
+            LagRoundCursor::Groups(last) => self.step_groups(cx, last, out),
+            LagRoundCursor::Topics(first, found) => {
                 let mut begun = Vec::new();
-                self.step_letters(cx, timers, first, found, &mut begun);
+                self.step_topics(cx, timers, first, found, &mut begun);
                 begun.into_iter().for_each(|(group, topic)| cx.report_start(group, topic, out));
             }
         }
@@ -153,143 +153,150 @@ impl Lags {
 
     fn step_groups<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        last: Spot,
+        cx: &mut ShardContext<M>,
+        last: GroupQueueKey,
         out: &mut Outbox<M::Block>,
     ) {
-        let spots: Vec<Spot> = self.standings.after(cx, last).take(OFFSETS_A_STEP).collect();
-        let (mut seen, mut news) = (0, Vec::new());
-        self.next = Next::Letters(0, 0);
-        for spot in spots {
-            let pair = (spot.0, spot.1.topic);
-            if spot.1.queue != AFTER_QUEUES {
-                seen += self.count(cx, spot, out) / BACK_PER_OFFSET;
+        let keys: Vec<GroupQueueKey> =
+            self.backlogs.keys_after(cx, last).take(OFFSETS_PER_STEP).collect();
+        let mut work = 0;
+        let mut to_announce = Vec::new();
+        self.next = LagRoundCursor::Topics(0, 0);
+        for key in keys {
+            let pair = (key.0, key.1.topic);
+            if key.1.queue != END_OF_TOPIC {
+                work += self.add_queue_lag(cx, key, out) / TIMED_OUT_PER_OFFSET;
             } else {
-                news.extend(self.is_news(cx, pair).then_some(pair));
+                to_announce.extend(self.should_announce(cx, pair).then_some(pair));
                 if has_consumed(cx, pair.0, pair.1) {
                     cx.report_start(pair.0, pair.1, out);
                 }
             }
-            seen += 1;
-            if seen >= OFFSETS_A_STEP {
-                self.next = Next::Groups(spot);
+            work += 1;
+            if work >= OFFSETS_PER_STEP {
+                self.next = LagRoundCursor::Groups(key);
                 break;
             }
         }
-        if !news.is_empty() {
-            let (own, message) = (cx.config.shard, PeerMessage::Consumed(news.into()));
+        if !to_announce.is_empty() {
+            let own = cx.config.shard;
+            let message = PeerMessage::Consumed(to_announce.into());
             for shard in (0..cx.config.shards).filter(|shard| *shard != own) {
-                cx.send(shard, message.clone(), out);
+                cx.send_to_shard(shard, message.clone(), out);
             }
         }
     }
 
-    /// Adds a group in a queue to the round. Returns how many of its messages have come back.
-    fn count<M: Memory>(
+    /// Adds a group's lag in one queue to the round. Returns how many of its popped messages are
+    /// visible again.
+    fn add_queue_lag<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        spot: Spot,
+        cx: &mut ShardContext<M>,
+        key: GroupQueueKey,
         out: &mut Outbox<M::Block>,
     ) -> usize {
-        let (group, queue) = spot;
-        let standing = self.standings.of(cx, spot);
-        let Some(found) = standing.filter(|_| cx.state.registry.group(group).is_some()) else {
+        let (group, queue) = key;
+        let backlog = self.backlogs.backlog(cx, key);
+        let Some(found) = backlog.filter(|_| cx.state.registry.group(group).is_some()) else {
             return 0;
         };
-        let oldest_ms = self.standings.remember(cx, spot, found, out);
+        let oldest_ms = self.backlogs.update_oldest_time(cx, key, found, out);
         if cx.state.registry.is_drained() {
-            self.read.insert(queue);
+            self.consumed_queues.insert(queue);
         }
-        let (in_flight, back) =
-            cx.state.pops.get(group, queue).map_or((found.taken, 0), |flights| {
-                let back = flights.back(cx.state.pops.now_ms(cx.now));
-                (((flights.len() - back) as u64).min(found.messages), back)
+        let (in_flight, timed_out) =
+            cx.state.pops.get(group, queue).map_or((found.in_flight, 0), |flights| {
+                let timed_out = flights.waiting_count(cx.state.pops.now_ms(cx.now));
+                (((flights.len() - timed_out) as u64).min(found.messages), timed_out)
             });
-        let of = self.round.entry((group, queue.topic)).or_default();
-        of.add(found.messages, in_flight, oldest_ms);
-        back
+        let totals = self.round.entry((group, queue.topic)).or_default();
+        totals.add(found.messages, in_flight, oldest_ms);
+        timed_out
     }
 
-    /// Whether the other shards must hear that a group consumes a topic.
-    fn is_news<M: Memory>(&mut self, cx: &Context<M>, pair: (u32, u32)) -> bool {
+    /// Whether the other shards must be told that a group consumes a topic.
+    fn should_announce<M: Memory>(&mut self, cx: &ShardContext<M>, pair: (u32, u32)) -> bool {
         let registry = &cx.state.registry;
         if registry.group(pair.0).is_none() || registry.topic(pair.1).is_none() {
-            self.standings.forget(pair);
+            self.backlogs.untrack(pair);
             return false;
         }
         let is_due = self.rounds.is_multiple_of(ROUNDS_TO_REPEAT);
-        self.standings.learn(pair) || is_due && recorded_from(cx, pair) == Some(pair)
+        self.backlogs.track(pair) || is_due && first_consumed_from(cx, pair) == Some(pair)
     }
 
-    /// Adds to `begun` the groups and topics whose start is not recorded.
-    fn step_letters<M: Memory>(
+    /// Counts unhandled dead letters, topic by topic. Adds to `begun` the groups and topics whose
+    /// start is not recorded.
+    fn step_topics<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        timers: &mut Timers,
+        cx: &mut ShardContext<M>,
+        timers: &mut TimerScheduler,
         first: u32,
-        mut found: u64,
+        mut dead_letters: u64,
         begun: &mut Vec<(u32, u32)>,
     ) {
         let queues = &cx.state.queues;
-        let mut seen = 0;
+        let mut work = 0;
         for topic in cx.state.registry.topics_from(first) {
-            if seen >= OFFSETS_A_STEP {
-                self.next = Next::Letters(topic.id, found);
+            if work >= OFFSETS_PER_STEP {
+                self.next = LagRoundCursor::Topics(topic.id, dead_letters);
                 return;
             }
-            seen += 1;
-            for start in cx.state.registry.starts().of_topic(&topic.settings.name) {
-                self.start_changed(cx, start);
-                seen += 1;
+            work += 1;
+            for start in cx.state.registry.group_starts().iter_topic(&topic.settings.name) {
+                self.on_start_changed(cx, start);
+                work += 1;
             }
-            for (group, at_ms) in cx.state.beginnings.groups_in(name_of(&topic.settings.name)) {
+            for (group, at_ms) in
+                cx.state.start_offsets.groups_started_in(topic_name_hash(&topic.settings.name))
+            {
                 // The groups of a deleted topic do not lag in its successor.
-                if at_ms >= ms_of(topic.origin.life) && !cx.has_start(group, topic.id) {
+                if at_ms >= stamp_ms(topic.origin.life) && !cx.has_start(group, topic.id) {
                     begun.push((group, topic.id));
                 }
-                seen += 1;
+                work += 1;
             }
             if topic.settings.name.starts_with(DEAD_LETTER_PREFIX) {
                 let unhandled =
-                    |slot: &u32| cx.state.removals.unhandled(queues.at(*slot), 0..u64::MAX);
-                found += queues.slots_of(topic.id).iter().map(unhandled).sum::<u64>();
+                    |slot: &u32| cx.state.removals.unhandled_count(queues.at(*slot), 0..u64::MAX);
+                dead_letters += queues.slots_of(topic.id).iter().map(unhandled).sum::<u64>();
             }
         }
-        self.letters = found;
+        self.dead_letters = dead_letters;
         self.end_round(cx, timers);
     }
 
     /// Returns the number of messages left to consume. When a drained broker is stopped for good,
     /// messages that no group reads are lost too, so they count. Until a round has counted them,
     /// every message counts.
-    pub(crate) fn left_to_consume<M: Memory>(&self, cx: &Context<M>) -> u64 {
+    pub(crate) fn left_to_consume<M: Memory>(&self, cx: &ShardContext<M>) -> u64 {
         if cx.state.registry.is_drained() {
-            self.left.unwrap_or_else(|| messages_outside(cx, &BTreeSet::new()))
+            self.left_to_drain.unwrap_or_else(|| messages_outside(cx, &BTreeSet::new()))
         } else {
             self.not_consumed
         }
     }
 
-    fn end_round<M: Memory>(&mut self, cx: &mut Context<M>, timers: &mut Timers) {
-        self.next = Next::Nothing;
-        if timers.is_empty(&cx.state.marks) {
-            // Delayed messages that were lost to damage no longer count as waiting.
+    fn end_round<M: Memory>(&mut self, cx: &mut ShardContext<M>, timers: &mut TimerScheduler) {
+        self.next = LagRoundCursor::Idle;
+        if timers.is_empty(&cx.state.timer_marks) {
+            // Delayed messages that were lost to corruption no longer count as waiting.
             cx.state.delayed.forget_all();
         }
         let round = std::mem::take(&mut self.round);
-        let read = std::mem::take(&mut self.read);
+        let read = std::mem::take(&mut self.consumed_queues);
         let not_consumed: u64 = round.values().map(|found| found.messages).sum();
         self.not_consumed = not_consumed;
         let is_drained = cx.state.registry.is_drained();
-        self.left = is_drained.then(|| not_consumed + messages_outside(cx, &read));
+        self.left_to_drain = is_drained.then(|| not_consumed + messages_outside(cx, &read));
         let registry = &cx.state.registry;
         cx.attempts
             .retain(|group, topic| registry.group(group).and(registry.topic(topic)).is_some());
         let named = round.into_iter().filter_map(|((group, topic), found)| {
-            let attempts = cx.attempts.latest(group, topic, cx.now.mono_us);
+            let attempts = cx.attempts.recent_counts(group, topic, cx.now.mono_us);
             let group = cx.state.registry.group(group)?.name.as_str().into();
             let topic = cx.state.registry.topic(topic)?.settings.name.as_str().into();
-            let Found { messages, in_flight, oldest_ms } = found;
+            let LagTotals { messages, in_flight, oldest_ms } = found;
             Some(GroupLag { group, topic, messages, in_flight, oldest_ms, attempts })
         });
         let mut reported: Vec<GroupLag> = named.collect();
@@ -308,48 +315,49 @@ impl Lags {
 }
 
 pub(crate) fn query_lag<M: Memory>(
-    cx: &mut Context<M>,
-    asker: ReplyTo,
+    cx: &mut ShardContext<M>,
+    reply_to: ReplyTo,
     table: &[u8],
     out: &mut Outbox<M::Block>,
-) -> Handled {
+) -> RequestResult {
     let now = cx.now;
-    let request = read::<QueryLag<'_>>(table)?;
+    let request = parse_table::<QueryLag<'_>>(table)?;
     let group = request.group();
     cx.check_group(group)?;
-    let queues = request.queues().ok_or_else(nothing)?;
-    check_count(queues.len())?;
+    let queues = request.queues().ok_or_else(no_queues_error)?;
+    check_queue_count(queues.len())?;
     let now_ms = cx.state.pops.now_ms(now);
-    let mut looked_at = 0;
+    let mut examined = 0;
     let found: Vec<QueueLag> = queues
         .iter()
         .map(|queue| {
             let id = QueueId { topic: queue.topic(), queue: queue.queue() };
-            let status = match cx.readable(id) {
-                Err(refused) => refused.status,
-                Ok(_) if looked_at > BACK_A_REQUEST => Status::Busy,
+            let status = match cx.readable_next_offset(id) {
+                Err(error) => error.status,
+                Ok(_) if examined > TIMED_OUT_PER_REQUEST => Status::Busy,
                 Ok(_) => Status::Ok,
             };
-            let is_asked = status == Status::Ok;
-            let flights = cx.state.pops.get(group, id).filter(|_| is_asked);
-            let back = flights.map_or(0, |flights| flights.back(now_ms));
-            looked_at += back;
-            lag_of(cx, group, id, (flights, back), status)
+            let is_ok = status == Status::Ok;
+            let flights = cx.state.pops.get(group, id).filter(|_| is_ok);
+            let timed_out = flights.map_or(0, |flights| flights.waiting_count(now_ms));
+            examined += timed_out;
+            lag_of(cx, group, id, (flights, timed_out), status)
         })
         .collect();
-    let mut starts = cx.starts_of(group, queues.iter());
+    let mut starts = cx.start_offsets_of(group, queues.iter());
     for (start, queue) in starts.iter_mut().zip(queues) {
         if *start < 0 && cx.has_start(group, queue.topic()) {
             *start = 0;
         }
     }
     let ids = || queues.iter().map(|it| QueueId { topic: it.topic(), queue: it.queue() });
-    let blocked = ids().any(|id| cx.is_blocked(group, id));
-    let asked =
+    let blocked = ids().any(|id| cx.is_blocked_by_unmatched(group, id));
+    let unacked_query =
         ids().next().and_then(|id| cx.state.pops.get(group, id)).zip(request.unacked_from());
-    let unacked = asked.map_or(0..u64::MAX, |(flights, from)| next_unacked(flights, from));
-    cx.answer(asker, out, |fbb| {
-        let (queues, starts) = (fbb.create_vector(&found), fbb.create_vector(&starts));
+    let unacked = unacked_query.map_or(0..u64::MAX, |(flights, from)| next_unacked(flights, from));
+    cx.respond(reply_to, out, |fbb| {
+        let queues = fbb.create_vector(&found);
+        let starts = fbb.create_vector(&starts);
         let args = QueryLagAnswerArgs {
             queues: Some(queues),
             starts: Some(starts),
@@ -363,38 +371,38 @@ pub(crate) fn query_lag<M: Memory>(
 }
 
 /// The next consecutive offsets that are not acknowledged.
-fn next_unacked(flights: &Flights, from: u64) -> Range<u64> {
+fn next_unacked(flights: &QueuePopState, from: u64) -> Range<u64> {
     let mut offsets =
-        flights.after(from.checked_sub(1)).map(|(offset, _)| offset).take(OFFSETS_A_STEP);
-    let Some(first) = offsets.next() else { return flights.next().max(from)..u64::MAX };
+        flights.iter_after(from.checked_sub(1)).map(|(offset, _)| offset).take(OFFSETS_PER_STEP);
+    let Some(first) = offsets.next() else { return flights.next_offset().max(from)..u64::MAX };
     let more = offsets.zip(first + 1..).take_while(|(offset, next)| offset == next).count();
     first..first + 1 + more as u64
 }
 
 fn lag_of<M: Memory>(
-    cx: &Context<M>,
+    cx: &ShardContext<M>,
     group: u32,
     id: QueueId,
-    (flights, back): (Option<&Flights>, usize),
+    (flights, timed_out): (Option<&QueuePopState>, usize),
     status: Status,
 ) -> QueueLag {
     let or_never = |offset: Option<u64>| offset.map_or(-1, |offset| offset as i64);
     let progress = cx.state.offsets.get(group, id);
     let (min, max) = cx.state.queues.get(id).map_or((0, 0), |queue| (queue.min, queue.visible));
-    let in_flight = flights.map_or(0, |flights| flights.len() - back);
+    let in_flight = flights.map_or(0, |flights| flights.len() - timed_out);
     QueueLag::new(
         id.topic,
         id.queue,
-        or_never(progress.committed.max(flights.map(Flights::done))),
+        or_never(progress.committed.max(flights.map(QueuePopState::first_unacked_offset))),
         or_never(progress.fetched),
-        or_never(flights.map(Flights::next)),
+        or_never(flights.map(QueuePopState::next_offset)),
         min,
         max,
         progress.committed_ms,
-        &member_id(progress.owner),
-        cx.state.delayed.of(id),
+        &encode_member_id(progress.owner),
+        cx.state.delayed.count(id),
         in_flight as u32,
-        back as u32,
+        timed_out as u32,
         progress.generation,
         status.code(),
         0,
@@ -402,16 +410,16 @@ fn lag_of<M: Memory>(
 }
 
 /// Number of messages in all queues except these, without handled dead letters.
-fn messages_outside<M: Memory>(cx: &Context<M>, read: &BTreeSet<QueueId>) -> u64 {
-    (0..cx.state.queues.slots())
-        .filter(|slot| cx.state.queues.is_there(*slot))
+fn messages_outside<M: Memory>(cx: &ShardContext<M>, read: &BTreeSet<QueueId>) -> u64 {
+    (0..cx.state.queues.slot_count())
+        .filter(|slot| cx.state.queues.is_live(*slot))
         .map(|slot| cx.state.queues.at(slot))
         .filter(|queue| !read.contains(&queue.id))
-        .map(|queue| cx.state.removals.unhandled(queue, 0..u64::MAX))
+        .map(|queue| cx.state.removals.unhandled_count(queue, 0..u64::MAX))
         .sum()
 }
 
-impl Found {
+impl LagTotals {
     fn add(&mut self, messages: u64, in_flight: u64, oldest_ms: i64) {
         self.messages += messages;
         self.in_flight += in_flight;

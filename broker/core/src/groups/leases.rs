@@ -1,25 +1,25 @@
-//! The locks of one group: which holder is to own a queue, and until when.
+//! The leases on the queue locks of one group: which holder is to own a queue, and until when.
 //!
 //! A lease only says who is to own a queue. Its holder has the lock when the queue's shard has made that
 //! ownership durable (`members.rs`).
 
-use crate::peer::{Member, QueueId};
+use crate::peer::{GroupMemberId, QueueId};
 use std::collections::BTreeMap;
 
 #[derive(Debug)]
-struct Lease {
-    holder: Member,
+struct QueueLockLease {
+    holder: GroupMemberId,
     until_us: u64,
-    /// The holder's number of the request that renewed it last.
+    /// The holder's sequence number of the request that renewed it last.
     sequence: Option<i32>,
 }
 
-/// Holders, and when their leases end.
+/// The holder and the expiry time of each locked queue of a group.
 #[derive(Debug, Default)]
-pub(super) struct Leases(BTreeMap<QueueId, Lease>);
+pub(super) struct QueueLockLeases(BTreeMap<QueueId, QueueLockLease>);
 
-impl Leases {
-    pub(super) fn holder(&self, queue: QueueId) -> Option<Member> {
+impl QueueLockLeases {
+    pub(super) fn holder(&self, queue: QueueId) -> Option<GroupMemberId> {
         self.0.get(&queue).map(|lease| lease.holder)
     }
 
@@ -35,11 +35,11 @@ impl Leases {
     pub(super) fn set(
         &mut self,
         queue: QueueId,
-        holder: Member,
+        holder: GroupMemberId,
         until_us: u64,
         sequence: Option<i32>,
     ) {
-        self.0.insert(queue, Lease { holder, until_us, sequence });
+        self.0.insert(queue, QueueLockLease { holder, until_us, sequence });
     }
 
     /// Whether the lease was renewed by a later request than this one.
@@ -49,18 +49,18 @@ impl Leases {
     }
 
     /// Ends the lease of this holder. Returns whether it had one.
-    pub(super) fn release(&mut self, queue: QueueId, holder: Member) -> bool {
+    pub(super) fn release(&mut self, queue: QueueId, holder: GroupMemberId) -> bool {
         self.holder(queue) == Some(holder) && self.0.remove(&queue).is_some()
     }
 
-    /// Ends the leases whose time is over. Returns whether there were any.
+    /// Removes the expired leases. Returns whether there were any.
     pub(super) fn expire(&mut self, now_us: u64) -> bool {
         let before = self.0.len();
         self.0.retain(|_, lease| now_us < lease.until_us);
         self.0.len() < before
     }
 
-    pub(super) fn forget_topic(&mut self, topic: u32) {
+    pub(super) fn remove_topic(&mut self, topic: u32) {
         self.0.retain(|queue, _| queue.topic != topic);
     }
 }

@@ -1,27 +1,29 @@
-//! Members that are no longer in their group.
+//! Records the departure of members from their groups.
 
-use crate::context::Context;
-use crate::groups::members::MemberState;
-use crate::left::{Departure, Left};
-use crate::peer::Member;
-use crate::seam::{Action, Memory, Outbox};
+use crate::context::ShardContext;
+use crate::groups::members::GroupMemberState;
+use crate::interface::{Action, Memory, Outbox};
+use crate::leave_reason::{MemberDeparture, MemberLeaveReason};
+use crate::peer::GroupMemberId;
 
 /// Counts a member that left, remembers it, and has it logged.
-pub(super) fn member_left<M: Memory>(
-    cx: &mut Context<M>,
+pub(super) fn record_departure<M: Memory>(
+    cx: &mut ShardContext<M>,
     group: u32,
-    (member, state): (Member, &MemberState),
-    why: Left,
+    (member, state): (GroupMemberId, &GroupMemberState),
+    reason: MemberLeaveReason,
     out: &mut Outbox<M::Block>,
 ) {
-    cx.figures.members_left[why as usize] += 1;
-    let departure = Departure { client: state.client.clone(), why, mono_us: cx.now.mono_us };
+    cx.metrics.members_left[reason as usize] += 1;
+    let departure =
+        MemberDeparture { client: state.client.clone(), reason, mono_us: cx.now.mono_us };
     let registry = &cx.state.registry;
     if cx.departures.count() > registry.groups().count() {
         cx.departures.retain(|group| registry.group(group).is_some());
     }
-    cx.departures.note(group, departure);
+    cx.departures.record(group, departure);
     let group = cx.state.registry.group(group).map(|group| group.name.clone());
-    let (group, client) = (group.unwrap_or_default(), state.client.clone());
-    out.actions.push(Action::MemberLeft { group, member, client, why });
+    let group = group.unwrap_or_default();
+    let client = state.client.clone();
+    out.actions.push(Action::MemberLeft { group, member, client, reason });
 }

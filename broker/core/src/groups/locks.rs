@@ -3,60 +3,68 @@
 //! Invariants:
 //! - promise: one-owner. A lock is granted when its ownership is durable, so it holds at every gateway,
 //!   and after a restart or a failover;
-//! - a request is answered within [`WAIT_US`], with what its holder has by then.
+//! - a request gets its response within [`LOCK_WAIT_US`], with what its holder has by then.
 
-use crate::context::Context;
-use crate::context::checks::{READ, check_open};
-use crate::groups::heartbeat::Groups;
-use crate::peer::{Member, QueueId, member_of};
-use crate::request::{Handled, Refuse, ReplyTo, check_count, nothing, read, refuse};
-use crate::seam::{Memory, Outbox};
+use crate::context::ShardContext;
+use crate::context::checks::{PERM_READ, check_queue_open};
+use crate::groups::heartbeat::GroupCoordinator;
+use crate::interface::{Memory, Outbox};
+use crate::peer::{GroupMemberId, QueueId, decode_member_id};
+use crate::request::{
+    ReplyTo, RequestError, RequestResult, check_queue_count, no_queues_error, parse_table,
+    request_error,
+};
 use ringmq_schema::consume::{LockQueues, LockQueuesAnswer, LockQueuesAnswerArgs, QueueRef};
 use ringmq_schema::error::Status;
-use ringmq_schema::placement::is_holder;
+use ringmq_schema::placement::is_lock_holder;
 
 /// Longest wait for new ownerships. RocketMQ's clients give up after a second.
-const WAIT_US: u64 = 700_000;
+const LOCK_WAIT_US: u64 = 700_000;
 
-/// A request that waits until its ownerships are durable.
+/// A `LockQueues` request that waits until its ownerships are durable.
 #[derive(Debug)]
-pub(super) struct Locking {
-    asker: ReplyTo,
-    holder: Member,
-    /// Those for which the holder has a lease.
+pub(super) struct PendingLockRequest {
+    reply_to: ReplyTo,
+    holder: GroupMemberId,
+    /// The requested queues for which the holder has a lease.
     queues: Vec<QueueId>,
     due_us: u64,
 }
 
-impl Groups {
+impl GroupCoordinator {
     /// Serves `LockQueues`.
-    pub(crate) fn lock<M: Memory>(
+    pub(crate) fn handle_lock_queues<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        let request = read::<LockQueues<'_>>(table)?;
-        let (name, holder, now_us) = (request.group(), member_of(request.holder()), cx.now.mono_us);
+    ) -> RequestResult {
+        let request = parse_table::<LockQueues<'_>>(table)?;
+        let name = request.group();
+        let holder = decode_member_id(request.holder());
+        let now_us = cx.now.mono_us;
         let id = super::admin::find_group(cx, name)?.id;
         cx.check_group_shard(name)?;
-        cx.check_relief()?;
-        if !is_holder(holder) {
-            return Err(refuse(Status::BadRequest, format!("{holder:032x} is no id of a holder")));
+        cx.check_can_write_cleanup()?;
+        if !is_lock_holder(holder) {
+            return Err(request_error(
+                Status::BadRequest,
+                format!("{holder:032x} is no id of a holder"),
+            ));
         }
-        let named = request.queues().ok_or_else(nothing)?;
-        check_count(named.len())?;
+        let named = request.queues().ok_or_else(no_queues_error)?;
+        check_queue_count(named.len())?;
         for queue in named {
-            // Its holder must not take a move for the loss of its lock.
+            // A holder must not mistake a queue's move for the loss of its lock.
             let topic = cx.state.registry.topic(queue.topic());
-            topic.map_or(Ok(()), |topic| check_open(&topic.settings, queue.queue()))?;
+            topic.map_or(Ok(()), |topic| check_queue_open(&topic.settings, queue.queue()))?;
         }
-        let most = cx.config.members;
-        if self.locking.get(&id).is_some_and(|waiting| waiting.len() >= most) {
+        let max = cx.config.members;
+        if self.pending_locks.get(&id).is_some_and(|waiting| waiting.len() >= max) {
             let text =
-                format!("{most} requests for locks of group {name} wait already (max_members)");
-            return Err(Refuse { retry_after_ms: 100, ..refuse(Status::Busy, text) });
+                format!("{max} requests for locks of group {name} wait already (max_members)");
+            return Err(RequestError { retry_after_ms: 100, ..request_error(Status::Busy, text) });
         }
         let state = self.group_state(cx, id);
         let mut has_changed = state.leases.expire(now_us);
@@ -64,7 +72,8 @@ impl Groups {
         let mut queues = Vec::new();
         for queue in named.iter().map(|it| QueueId { topic: it.topic(), queue: it.queue() }) {
             if request.release() {
-                // It may have been held up in one gateway while its consumer locked again at another.
+                // The release may have been delayed in one gateway while its consumer locked again
+                // at another.
                 let is_outdated = state.leases.is_renewed_after(queue, request.sequence());
                 has_changed |= !is_outdated && state.leases.release(queue, holder);
             } else if is_readable(cx, queue) && state.may_lock(queue, holder) {
@@ -73,69 +82,72 @@ impl Groups {
                 queues.push(queue);
             }
         }
-        let locking = Locking { asker, holder, queues, due_us: now_us + WAIT_US };
-        self.locking.entry(id).or_default().push(locking);
+        let pending =
+            PendingLockRequest { reply_to, holder, queues, due_us: now_us + LOCK_WAIT_US };
+        self.pending_locks.entry(id).or_default().push(pending);
         if has_changed {
-            self.look_again(id, false);
+            self.schedule_rebalance(id, false);
         }
-        self.answer_locks(cx, id, out);
+        self.respond_to_locks(cx, id, out);
         Ok(())
     }
 
-    /// Answers the requests of a group that have nothing more to wait for.
-    pub(super) fn answer_locks<M: Memory>(
+    /// Responds to the lock requests of a group that have nothing more to wait for.
+    pub(super) fn respond_to_locks<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         id: u32,
         out: &mut Outbox<M::Block>,
     ) {
-        let Some(waiting) = self.locking.remove(&id) else { return };
+        let Some(waiting) = self.pending_locks.remove(&id) else { return };
         let mut has_changed = false;
-        for mut locking in waiting {
-            let (holder, mut state) = (locking.holder, self.groups.get_mut(&id));
-            // An owner from before the start may have turned up.
-            locking.queues.retain(|queue| {
+        for mut pending in waiting {
+            let holder = pending.holder;
+            let mut state = self.groups.get_mut(&id);
+            // An owner from before the restart may have been restored meanwhile.
+            pending.queues.retain(|queue| {
                 state.as_ref().is_some_and(|state| state.leases.holder(*queue) == Some(holder))
             });
             let has =
                 |queue: &QueueId| state.as_ref().is_some_and(|it| it.has_locked(*queue, holder));
-            let (locked, missing): (Vec<_>, Vec<_>) = locking.queues.iter().copied().partition(has);
-            if !missing.is_empty() && cx.now.mono_us < locking.due_us {
-                self.locking.entry(id).or_default().push(locking);
+            let (locked, missing): (Vec<_>, Vec<_>) = pending.queues.iter().copied().partition(has);
+            if !missing.is_empty() && cx.now.mono_us < pending.due_us {
+                self.pending_locks.entry(id).or_default().push(pending);
                 continue;
             }
-            // The holder does not know of these, and would never release them.
+            // The holder does not know of these leases, and would never release them.
             for queue in missing {
                 has_changed |= state.as_mut().is_some_and(|it| it.leases.release(queue, holder));
             }
             let locked: Vec<_> =
                 locked.iter().map(|it| QueueRef::new(it.topic, it.queue)).collect();
-            cx.answer(locking.asker, out, |fbb| {
+            cx.respond(pending.reply_to, out, |fbb| {
                 let locked = Some(fbb.create_vector(&locked));
                 LockQueuesAnswer::create(fbb, &LockQueuesAnswerArgs { locked })
             });
         }
         if has_changed {
-            self.look_again(id, false);
+            self.schedule_rebalance(id, false);
         }
     }
 
-    /// Refuses the waiting requests of a group, or of all.
-    pub(super) fn end_locking<M: Memory>(
+    /// Rejects the pending lock requests of one group, or of all.
+    pub(super) fn abort_lock_requests<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         group: Option<u32>,
-        refused: &Refuse,
+        error: &RequestError,
         out: &mut Outbox<M::Block>,
     ) {
-        let ended = self.locking.extract_if(.., |id, _| group.is_none_or(|group| group == *id));
-        for locking in ended.flat_map(|(_, waiting)| waiting) {
-            cx.refuse(locking.asker, refused, out);
+        let ended =
+            self.pending_locks.extract_if(.., |id, _| group.is_none_or(|group| group == *id));
+        for pending in ended.flat_map(|(_, waiting)| waiting) {
+            cx.reject(pending.reply_to, error, out);
         }
     }
 }
 
-fn is_readable<M: Memory>(cx: &Context<M>, id: QueueId) -> bool {
+fn is_readable<M: Memory>(cx: &ShardContext<M>, id: QueueId) -> bool {
     let settings = cx.state.registry.topic(id.topic).map(|topic| &topic.settings);
-    settings.is_some_and(|it| it.permission & READ != 0 && id.queue < it.read_queues)
+    settings.is_some_and(|it| it.permission & PERM_READ != 0 && id.queue < it.read_queues)
 }

@@ -1,52 +1,54 @@
 //! One group on one broker: its members, and which of this broker's queues each of them owns.
 //!
-//! This state lives on the group's shard. The queue's shard decides: an ownership counts once that
-//! shard has made it durable, and only then it is reported to the new owner (promise: one-owner).
+//! This state lives on the group's shard. The queue's shard decides: an ownership takes effect once
+//! that shard has made it durable, and only then it is reported to the new owner
+//! (promise: one-owner).
 //!
 //! A queue passes from one member to another in these steps:
-//! - it is missing from the next answer to its owner;
-//! - the owner commits and gives the queue back, by a heartbeat that knows this answer and no
+//! - it is missing from the next heartbeat response to its owner;
+//! - the owner commits and releases the queue, by a heartbeat that confirms this response and no
 //!   longer holds the queue. A queue is also free when its owner leaves or is silent for its
 //!   session timeout;
 //! - the queue's shard records the new owner under the next generation;
-//! - the new owner gets the queue in its answer.
+//! - the new owner gets the queue in its heartbeat response.
 //!
-//! Consumers behind gateways may share the group ([`Sharing`]). Their queues have no owner. Such a queue
-//! goes to a member when they have given it up, and back to them as to another member. A queue that one
-//! of them has locked ([`Leases`]) is owned by that holder until its lease ends.
+//! Consumers behind gateways may share the group ([`ClientRebalance`]). Their queues have no owner.
+//! Such a queue goes to a member when they have released it, and back to them as to another member.
+//! A queue that one of them has locked ([`QueueLockLeases`]) is owned by that holder until its
+//! lease ends.
 //!
-//! A member whose connection closed has usually ended. So it has only a short *grace* to reconnect,
-//! not its whole session timeout.
+//! A member whose connection closed has usually exited. So it has only a short grace period to
+//! reconnect, not its whole session timeout.
 //!
-//! The caller decides when to examine all queues ([`GroupState::reconcile`]): not for each
+//! The caller decides when to examine all queues ([`ConsumerGroupState::reconcile`]): not for each
 //! heartbeat, as most change nothing.
 
-use crate::groups::assignment::{Placed, assign};
-use crate::groups::averagely::share_out;
-use crate::groups::joining::Joining;
-use crate::groups::leases::Leases;
-use crate::groups::sharing::Sharing;
+use crate::groups::assignment::{TopicPlacement, assign_queues};
+use crate::groups::averagely::assign_averagely;
+use crate::groups::client_rebalance::ClientRebalance;
+use crate::groups::join_window::JoinWindow;
+use crate::groups::leases::QueueLockLeases;
 use crate::groups::subscriptions::{
-    ReadingVariants, Subscribers, Subscription, VARIANTS_MAX, reads_retries,
+    EligibleVariants, SubscriptionVariants, TopicSubscription, VARIANTS_MAX, reads_retries,
 };
-use crate::peer::{Member, Ownership, QueueId};
-use crate::seam::ConnectionId;
+use crate::interface::ConnectionId;
+use crate::peer::{GroupMemberId, QueueId, QueueOwnership};
 use ringmq_schema::consume::{FilterKind, RunningMessage};
 use ringmq_schema::limits::LOCK_AFTER_START_MS;
-use ringmq_schema::placement::{PAUSED_OWNER, is_holder};
+use ringmq_schema::placement::{PAUSED_OWNER, is_lock_holder};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The content of a heartbeat.
+/// A decoded heartbeat of a group member.
 #[derive(Debug, Clone)]
-pub(crate) struct Heartbeat {
+pub(crate) struct MemberHeartbeat {
     pub(crate) group: String,
-    pub(crate) member: Member,
+    pub(crate) member: GroupMemberId,
     pub(super) client: String,
     pub(crate) model: u8,
-    pub(super) longest: Option<RunningMessage>,
+    pub(super) longest_running: Option<RunningMessage>,
     pub(super) blocked_bytes: u64,
     /// Sorted by topic.
-    pub(super) subscriptions: Vec<Subscription>,
+    pub(super) subscriptions: Vec<TopicSubscription>,
     pub(super) requires_same_subscriptions: bool,
     pub(super) session_timeout_us: u64,
     pub(super) known_version: u64,
@@ -56,159 +58,160 @@ pub(crate) struct Heartbeat {
     pub(crate) correlation: u64,
 }
 
-/// A heartbeat that waits for its answer.
+/// A long poll of a member or a gateway that waits for its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Parked {
+pub(crate) struct PendingHeartbeat {
     pub(crate) connection: ConnectionId,
     pub(crate) correlation: u64,
     pub(crate) due_us: u64,
 }
 
 #[derive(Debug)]
-pub(crate) struct MemberState {
+pub(crate) struct GroupMemberState {
     pub(crate) client: String,
     pub(crate) model: u8,
-    pub(crate) subscriptions: Vec<Subscription>,
+    pub(crate) subscriptions: Vec<TopicSubscription>,
     /// The message that its listeners have worked on for longest, as its last heartbeat said.
-    pub(super) longest: Option<RunningMessage>,
+    pub(super) longest_running: Option<RunningMessage>,
     pub(super) blocked_bytes: u64,
     pub(super) session_timeout_us: u64,
     pub(super) last_seen_us: u64,
     /// Connection of its last heartbeat, and when that closed.
     pub(crate) connection: ConnectionId,
     closed_us: Option<u64>,
-    pub(crate) parked: Option<Parked>,
+    pub(crate) pending: Option<PendingHeartbeat>,
     /// Version of `queues`: grows with each change.
     pub(crate) version: u64,
     pub(super) known_version: u64,
     held: BTreeSet<QueueId>,
     /// Queues that it may consume, with their generations.
     pub(crate) queues: Vec<(QueueId, u32)>,
-    /// Some of its queues are to go to others: its next heartbeat may give them back.
+    /// Some of its queues are being revoked: its next heartbeat may release them.
     is_revoked: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Phase {
-    /// The queue's shard has this owner.
+enum OwnershipPhase {
+    /// The queue's shard has recorded this owner.
     Settled,
-    /// Left out of the owner's answers from `version` on; 0: the next answer will leave it out. Without
-    /// an owner: gateways are told from `version` on that the queue goes to a member.
+    /// Left out of the owner's responses from `version` on; 0: the next response will leave it out.
+    /// Without an owner: gateways are told from `version` on that the queue goes to a member.
     Revoking { since_us: u64, version: u64 },
     /// The queue's shard was asked to record this owner.
     Assigning,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Owner {
-    member: Member,
+struct QueueOwner {
+    member: GroupMemberId,
     generation: u32,
-    phase: Phase,
+    phase: OwnershipPhase,
 }
 
-/// See the module.
+/// One consumer group on one broker: its members, and the current and target owner of each queue.
 #[derive(Debug)]
-pub(crate) struct GroupState {
+pub(crate) struct ConsumerGroupState {
     pub(crate) id: u32,
-    pub(crate) members: BTreeMap<Member, MemberState>,
-    pub(super) subscribers: Subscribers,
-    owners: BTreeMap<QueueId, Owner>,
-    target: BTreeMap<QueueId, Member>,
-    /// They count before `target`.
-    pub(super) leases: Leases,
+    pub(crate) members: BTreeMap<GroupMemberId, GroupMemberState>,
+    pub(super) subscribers: SubscriptionVariants,
+    owners: BTreeMap<QueueId, QueueOwner>,
+    target: BTreeMap<QueueId, GroupMemberId>,
+    /// Queue locks, which take precedence over `target`.
+    pub(super) leases: QueueLockLeases,
     version: u64,
     /// Until then, owners known from the log may return and keep their queues.
     grace_end_us: u64,
-    /// Members that left: for them this grace is over.
-    gone: BTreeSet<Member>,
-    pub(super) joining: Joining,
-    /// Some queue is on its way to its next owner, which may depend on time.
-    is_moving: bool,
+    /// Members that left, to which the grace period after a restart no longer applies.
+    departed: BTreeSet<GroupMemberId>,
+    pub(super) join_window: JoinWindow,
+    /// Some queue is being handed over to its next owner, which may depend on a timeout.
+    is_rebalancing: bool,
     /// The queues must be assigned again, once no more members are joining.
     pub(super) is_stale: bool,
-    /// Its queues are not examined again before this time.
-    pub(super) rests_until_us: u64,
+    /// The group is not reconciled again before this time.
+    pub(super) cooldown_until_us: u64,
 }
 
-/// Why a heartbeat is refused.
+/// Why a heartbeat is rejected.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Refused {
+pub(crate) enum HeartbeatRejection {
     /// Another member is another kind of consumer, or too many subscriptions differ.
     Mismatch(String),
     /// A member whose connection closed is another kind of consumer. By this time it has returned or
     /// is removed.
-    Until(u64),
+    RetryAt(u64),
     TooManyMembers(usize),
 }
 
-impl GroupState {
-    /// `first_version` must be above all versions that earlier runs of the broker gave out.
-    pub(crate) fn new(id: u32, first_version: u64, grace_end_us: u64) -> GroupState {
-        GroupState {
+impl ConsumerGroupState {
+    /// `first_version` must be above all versions that earlier incarnations of the broker gave out.
+    pub(crate) fn new(id: u32, first_version: u64, grace_end_us: u64) -> ConsumerGroupState {
+        ConsumerGroupState {
             id,
             members: BTreeMap::new(),
-            subscribers: Subscribers::default(),
+            subscribers: SubscriptionVariants::default(),
             owners: BTreeMap::new(),
             target: BTreeMap::new(),
-            leases: Leases::default(),
+            leases: QueueLockLeases::default(),
             version: first_version,
             grace_end_us,
-            gone: BTreeSet::new(),
-            joining: Joining::default(),
-            is_moving: true,
+            departed: BTreeSet::new(),
+            join_window: JoinWindow::default(),
+            is_rebalancing: true,
             is_stale: false,
-            rests_until_us: 0,
+            cooldown_until_us: 0,
         }
     }
 
     /// Whether a member may still fetch from a revoked queue, and skip what another one wants.
-    pub(super) fn awaits_revocation(&self, asker: Member) -> bool {
-        let is_unaware = |(member, state): (&Member, &MemberState)| {
-            *member != asker && state.is_revoked && state.known_version < state.version
+    pub(super) fn awaits_revocation(&self, requester: GroupMemberId) -> bool {
+        let is_unaware = |(member, state): (&GroupMemberId, &GroupMemberState)| {
+            *member != requester && state.is_revoked && state.known_version < state.version
         };
         self.subscribers.differ() && (self.is_stale || self.members.iter().any(is_unaware))
     }
 
-    /// Number of queues that [`GroupState::reconcile`] examines.
-    pub(crate) fn queues(&self) -> usize {
+    /// Number of queues that [`ConsumerGroupState::reconcile`] examines.
+    pub(crate) fn queue_count(&self) -> usize {
         self.owners.len().max(self.target.len())
     }
 
-    /// Whether its queues must be examined again as time passes.
-    pub(crate) fn is_moving(&self) -> bool {
-        self.is_moving
+    /// Whether the group must be reconciled again as time passes.
+    pub(crate) fn is_rebalancing(&self) -> bool {
+        self.is_rebalancing
     }
 
-    /// Whether a heartbeat of the member may have given queues back.
-    pub(super) fn is_revoked(&self, member: Member) -> bool {
+    /// Whether queues of the member are being revoked, so that its heartbeat may have released
+    /// them.
+    pub(super) fn is_revoked(&self, member: GroupMemberId) -> bool {
         self.members.get(&member).is_some_and(|state| state.is_revoked)
     }
 
-    /// Takes a heartbeat. Returns whether the members or their topics changed, and an earlier
-    /// heartbeat of this member that still waits for its answer.
-    pub(crate) fn heartbeat(
+    /// Applies a heartbeat. Returns whether the members or their topics changed, and an earlier
+    /// heartbeat of this member that still waits for its response.
+    pub(crate) fn apply_heartbeat(
         &mut self,
-        heartbeat: &Heartbeat,
+        heartbeat: &MemberHeartbeat,
         now_us: u64,
         members_max: usize,
         grace_us: u64,
-    ) -> Result<(bool, Option<Parked>), Refused> {
-        self.check(heartbeat, members_max, grace_us)?;
+    ) -> Result<(bool, Option<PendingHeartbeat>), HeartbeatRejection> {
+        self.check_heartbeat(heartbeat, members_max, grace_us)?;
         let mut changed = false;
         let version = self.version + 1;
         let state = self.members.entry(heartbeat.member).or_insert_with(|| {
             changed = true;
-            MemberState {
+            GroupMemberState {
                 client: String::new(),
                 model: 0,
                 subscriptions: Vec::new(),
-                longest: None,
+                longest_running: None,
                 blocked_bytes: 0,
                 session_timeout_us: 0,
                 last_seen_us: now_us,
                 connection: heartbeat.connection,
                 closed_us: None,
-                parked: None,
+                pending: None,
                 version,
                 known_version: 0,
                 held: BTreeSet::new(),
@@ -227,34 +230,34 @@ impl GroupState {
         }
         state.client.clone_from(&heartbeat.client);
         state.model = heartbeat.model;
-        state.longest = heartbeat.longest;
+        state.longest_running = heartbeat.longest_running;
         state.blocked_bytes = heartbeat.blocked_bytes;
         state.session_timeout_us = heartbeat.session_timeout_us;
         state.last_seen_us = now_us;
         (state.connection, state.closed_us) = (heartbeat.connection, None);
         state.known_version = heartbeat.known_version;
         state.held.clone_from(&heartbeat.held);
-        let earlier = state.parked.replace(Parked {
+        let earlier = state.pending.replace(PendingHeartbeat {
             connection: heartbeat.connection,
             correlation: heartbeat.correlation,
             due_us: now_us + heartbeat.wait_us,
         });
         if self.subscribers.differ() {
             // Owners may be skipping messages that this member wants.
-            self.joining.cut_short();
+            self.join_window.close();
         } else if is_new && self.members.len() > 1 {
             // The first member gets its queues at once. Those that follow are likely to be several.
-            self.joining.joined(now_us);
+            self.join_window.record_join(now_us);
         }
         Ok((changed, earlier))
     }
 
-    fn check(
+    fn check_heartbeat(
         &self,
-        heartbeat: &Heartbeat,
+        heartbeat: &MemberHeartbeat,
         members_max: usize,
         grace_us: u64,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), HeartbeatRejection> {
         // All others are of the same kind, so one of them is enough: one with an open
         // connection if there is any.
         let others = self.members.iter().filter(|(member, _)| **member != heartbeat.member);
@@ -264,17 +267,18 @@ impl GroupState {
                     != reads_retries(&heartbeat.subscriptions, &heartbeat.group))
         {
             if state.closed_us.is_some() {
-                let ends = self.members.values().filter_map(|state| state.gone_at(grace_us)).max();
-                return Err(Refused::Until(ends.unwrap_or(0)));
+                let ends =
+                    self.members.values().filter_map(|state| state.removal_time_us(grace_us)).max();
+                return Err(HeartbeatRejection::RetryAt(ends.unwrap_or(0)));
             }
-            return Err(Refused::Mismatch(format!(
+            return Err(HeartbeatRejection::Mismatch(format!(
                 "member {:032x} ({}) subscribes to {}, but member {member:032x} ({}) to {}: all \
                  members of group {} must be of one kind: push, pull or broadcasting",
                 heartbeat.member,
                 heartbeat.client,
-                listed(&heartbeat.subscriptions),
+                format_subscriptions(&heartbeat.subscriptions),
                 state.client,
-                listed(&state.subscriptions),
+                format_subscriptions(&state.subscriptions),
                 heartbeat.group,
             )));
         }
@@ -284,112 +288,115 @@ impl GroupState {
                 other.closed_us.is_none() && other.subscriptions != heartbeat.subscriptions
             })
         {
-            return Err(Refused::Mismatch(format!(
+            return Err(HeartbeatRejection::Mismatch(format!(
                 "member {} of group {} subscribes to {}, and not to {}",
                 other.client,
                 heartbeat.group,
-                listed(&other.subscriptions),
-                listed(&heartbeat.subscriptions),
+                format_subscriptions(&other.subscriptions),
+                format_subscriptions(&heartbeat.subscriptions),
             )));
         }
         if !self.subscribers.admits(&heartbeat.subscriptions) {
-            return Err(Refused::Mismatch(format!(
+            return Err(HeartbeatRejection::Mismatch(format!(
                 "the members of group {} have {VARIANTS_MAX} different subscriptions, the most \
                  allowed, and none is {}: stop the oldest version first",
                 heartbeat.group,
-                listed(&heartbeat.subscriptions),
+                format_subscriptions(&heartbeat.subscriptions),
             )));
         }
         if self.members.len() >= members_max && !self.members.contains_key(&heartbeat.member) {
-            return Err(Refused::TooManyMembers(members_max));
+            return Err(HeartbeatRejection::TooManyMembers(members_max));
         }
         Ok(())
     }
 
     /// Removes a member and returns its state.
-    pub(crate) fn leave(&mut self, member: Member) -> Option<MemberState> {
-        self.gone.insert(member);
-        self.joining.cut_short();
+    pub(crate) fn remove_member(&mut self, member: GroupMemberId) -> Option<GroupMemberState> {
+        self.departed.insert(member);
+        self.join_window.close();
         self.subscribers.remove(member);
         self.members.remove(&member)
     }
 
-    /// Members that were silent for longer than their session timeout, or than the grace after
-    /// their connection closed.
-    pub(crate) fn expired(&self, now_us: u64, grace_us: u64) -> Vec<Member> {
+    /// Members that were silent for longer than their session timeout, or than the grace period
+    /// after their connection closed.
+    pub(crate) fn expired_members(&self, now_us: u64, grace_us: u64) -> Vec<GroupMemberId> {
         self.members
             .iter()
             .filter(|(_, state)| {
-                let is_late = now_us > state.last_seen_us + state.session_timeout_us;
-                let is_gone = state.gone_at(grace_us).is_some_and(|at| now_us > at);
-                state.parked.is_none() && (is_late || is_gone)
+                let has_timed_out = now_us > state.last_seen_us + state.session_timeout_us;
+                let is_gone = state.removal_time_us(grace_us).is_some_and(|at| now_us > at);
+                state.pending.is_none() && (has_timed_out || is_gone)
             })
             .map(|(member, _)| *member)
             .collect()
     }
 
-    /// A connection was closed: heartbeats that wait on it are never answered.
-    pub(crate) fn connection_closed(&mut self, connection: ConnectionId, now_us: u64) {
+    /// Drops the pending heartbeats of a closed connection, and starts the grace period of its
+    /// members.
+    pub(crate) fn on_connection_closed(&mut self, connection: ConnectionId, now_us: u64) {
         for state in self.members.values_mut().filter(|state| state.connection == connection) {
-            if state.parked.take().is_some() {
+            if state.pending.take().is_some() {
                 state.last_seen_us = now_us;
             }
             state.closed_us.get_or_insert(now_us);
         }
     }
 
-    /// Members that share the queues. The others read all of them.
-    pub(super) fn clustering(&self) -> impl Iterator<Item = Member> {
+    /// The members in clustering mode. Broadcasting members read all queues.
+    pub(super) fn clustering_members(&self) -> impl Iterator<Item = GroupMemberId> {
         self.members.iter().filter(|(_, state)| state.model == 0).map(|(member, _)| *member)
     }
 
-    /// Assigns all queues to the members again. `placed` is sorted by topic and broker. If `consumers`
-    /// share out queues by themselves, these are all of the group, members among them, by their ids.
-    pub(super) fn retarget(
+    /// Recomputes the target assignment. `placements` is sorted by topic and broker. With
+    /// client-side rebalancing, `consumers` lists all consumers of the group, including members, in
+    /// the order of their ids.
+    pub(super) fn compute_target(
         &mut self,
-        placed: &[Placed],
+        placements: &[TopicPlacement],
         broker: &str,
-        consumers: Option<&[Option<Member>]>,
+        consumers: Option<&[Option<GroupMemberId>]>,
     ) {
         self.target.clear();
-        if self.clustering().next().is_none() {
+        if self.clustering_members().next().is_none() {
             return;
         }
-        let mut parts: BTreeMap<ReadingVariants, Vec<Placed>> = BTreeMap::new();
-        for topic in placed.chunk_by(|a, b| a.topic_name == b.topic_name) {
-            let reading = self.subscribers.reading(&topic[0].topic_name);
+        let mut parts: BTreeMap<EligibleVariants, Vec<TopicPlacement>> = BTreeMap::new();
+        for topic in placements.chunk_by(|a, b| a.topic_name == b.topic_name) {
+            let reading = self.subscribers.eligible_variants(&topic[0].topic_name);
             parts.entry(reading).or_default().extend_from_slice(topic);
         }
-        for (reading, placed) in parts {
-            let readers = self.subscribers.readers(&reading);
+        for (reading, placements) in parts {
+            let readers = self.subscribers.eligible_members(&reading);
             if readers == [PAUSED_OWNER] {
                 // The conflicting members are back, so the pause can end as soon as they leave.
-                self.gone.insert(PAUSED_OWNER);
+                self.departed.insert(PAUSED_OWNER);
             }
             let owners = match consumers {
-                Some(consumers) => share_out(&placed, consumers),
-                None => assign(&placed, &readers),
+                Some(consumers) => assign_averagely(&placements, consumers),
+                None => assign_queues(&placements, &readers),
             };
             for ((index, queue), mut member) in owners {
                 // Consumers of gateways leave a share to every member, also to one that may not read.
                 if readers.binary_search(&member).is_err() {
                     member = readers[queue as usize % readers.len()];
                 }
-                if placed[index].broker == broker {
-                    self.target.insert(QueueId { topic: placed[index].topic, queue }, member);
+                if placements[index].broker == broker {
+                    self.target.insert(QueueId { topic: placements[index].topic, queue }, member);
                 }
             }
         }
     }
 
-    /// No member gets a queue that is about to move, so its owner commits and releases it.
+    /// Removes a queue that is about to move from the target assignment, so that its owner commits
+    /// and releases it.
     pub(super) fn withhold(&mut self, queue: QueueId) {
         self.target.remove(&queue);
     }
 
     /// Whether a holder has the lease of a queue, or may get it: no member has the queue or waits for it.
-    pub(super) fn may_lock(&self, queue: QueueId, holder: Member) -> bool {
-        let is_members = |owner: &Owner| owner.member != 0 && !is_holder(owner.member);
+    pub(super) fn may_lock(&self, queue: QueueId, holder: GroupMemberId) -> bool {
+        let is_members = |owner: &QueueOwner| owner.member != 0 && !is_lock_holder(owner.member);
         match self.leases.holder(queue) {
             Some(other) => other == holder,
             None => {
@@ -400,122 +407,128 @@ impl GroupState {
     }
 
     /// Whether the queue's shard has this holder as the owner, and is not asked for another.
-    pub(super) fn has_locked(&self, queue: QueueId, holder: Member) -> bool {
+    pub(super) fn has_locked(&self, queue: QueueId, holder: GroupMemberId) -> bool {
         let owner = self.owners.get(&queue);
-        owner.is_some_and(|owner| owner.member == holder && owner.phase == Phase::Settled)
+        owner.is_some_and(|owner| owner.member == holder && owner.phase == OwnershipPhase::Settled)
     }
 
-    /// A queue's shard has an owner that may be from before the start. If that is a holder, its consumer
-    /// may still rely on the lock.
-    pub(super) fn meet_holder(&mut self, ownership: &Ownership, now_us: u64) {
-        let Ownership { queue, member, generation, .. } = *ownership;
-        let is_news = |known: &Owner| known.member != member && known.generation < generation;
-        if is_holder(member) && self.owners.get(&queue).is_none_or(is_news) {
+    /// Restores the lease of a lock holder that a queue's shard reports as its owner, perhaps from
+    /// before a restart: its consumer may still rely on the lock.
+    pub(super) fn restore_lock_lease(&mut self, ownership: &QueueOwnership, now_us: u64) {
+        let QueueOwnership { queue, member, generation, .. } = *ownership;
+        let is_superseded =
+            |known: &QueueOwner| known.member != member && known.generation < generation;
+        if is_lock_holder(member) && self.owners.get(&queue).is_none_or(is_superseded) {
             self.leases.set(queue, member, now_us + LOCK_AFTER_START_MS * 1000, None);
         }
     }
 
-    /// A queue's shard reports at start which member owned a queue.
-    pub(crate) fn owned(&mut self, ownership: &Ownership) {
-        let phase = Phase::Settled;
-        let Ownership { queue, member, generation, .. } = *ownership;
-        let owner = self.owners.entry(queue).or_insert(Owner { member, generation, phase });
+    /// Restores the owner of a queue, which the queue's shard reports at startup.
+    pub(crate) fn restore_owner(&mut self, ownership: &QueueOwnership) {
+        let phase = OwnershipPhase::Settled;
+        let QueueOwnership { queue, member, generation, .. } = *ownership;
+        let owner = self.owners.entry(queue).or_insert(QueueOwner { member, generation, phase });
         if generation > owner.generation {
-            *owner = Owner { member, generation, phase };
+            *owner = QueueOwner { member, generation, phase };
         }
     }
 
     /// A queue's shard has made an ownership durable, or has a newer one.
-    pub(crate) fn assigned(&mut self, ownership: &Ownership) {
-        let Ownership { queue, member, generation, .. } = *ownership;
+    pub(crate) fn on_assigned(&mut self, ownership: &QueueOwnership) {
+        let QueueOwnership { queue, member, generation, .. } = *ownership;
         if self.owners.get(&queue).is_none_or(|owner| generation >= owner.generation) {
-            self.owners.insert(queue, Owner { member, generation, phase: Phase::Settled });
+            self.owners
+                .insert(queue, QueueOwner { member, generation, phase: OwnershipPhase::Settled });
         }
     }
 
     /// Moves queues towards their next owners, as far as possible. Returns the ownerships that the
-    /// queues' shards are asked to record. Members whose answer changed get a new version.
-    pub(super) fn reconcile(&mut self, now_us: u64, sharing: Option<&Sharing>) -> Vec<Ownership> {
+    /// queues' shards are asked to record. Members whose assignment changed get a new version.
+    pub(super) fn reconcile(
+        &mut self,
+        now_us: u64,
+        rebalance: Option<&ClientRebalance>,
+    ) -> Vec<QueueOwnership> {
         let mut assign = Vec::new();
         let mut queues: BTreeSet<QueueId> = self.target.keys().copied().collect();
         queues.extend(self.owners.keys().copied().chain(self.leases.queues()));
-        self.is_moving = now_us < self.grace_end_us;
+        self.is_rebalancing = now_us < self.grace_end_us;
         for queue in queues {
             let holder = self.leases.holder(queue);
             let target = holder.or_else(|| self.target.get(&queue).copied()).unwrap_or(0);
             // Consumers of gateways leave a queue to each other by their own rules.
-            let sharing = sharing.filter(|_| holder.is_none());
-            let fresh = Owner { member: 0, generation: 0, phase: Phase::Settled };
+            let rebalance = rebalance.filter(|_| holder.is_none());
+            let fresh = QueueOwner { member: 0, generation: 0, phase: OwnershipPhase::Settled };
             let mut owner = self.owners.get(&queue).copied().unwrap_or(fresh);
-            if owner.phase == Phase::Assigning {
-                // Its shard has not answered yet.
+            if owner.phase == OwnershipPhase::Assigning {
+                // Its shard has not responded yet.
                 continue;
             }
             if owner.member == target {
-                owner.phase = Phase::Settled;
-            } else if self.is_free(&mut owner, queue, (now_us, sharing)) {
-                owner.phase = Phase::Assigning;
+                owner.phase = OwnershipPhase::Settled;
+            } else if self.is_free(&mut owner, queue, (now_us, rebalance)) {
+                owner.phase = OwnershipPhase::Assigning;
                 assert_eq!(
-                    is_holder(target),
+                    is_lock_holder(target),
                     holder.is_some(),
                     "a lock is granted only with a lease"
                 );
                 let generation = owner.generation + 1;
-                assign.push(Ownership { group: self.id, queue, member: target, generation });
+                assign.push(QueueOwnership { group: self.id, queue, member: target, generation });
             } else {
-                self.is_moving = true;
+                self.is_rebalancing = true;
             }
             self.owners.insert(queue, owner);
         }
         if now_us >= self.grace_end_us {
-            self.gone.clear();
+            self.departed.clear();
         }
-        self.refresh_answers();
+        self.refresh_assignments();
         assign
     }
 
-    /// Whether the owner has given up the queue, or has to.
+    /// Whether the owner has released the queue, or has to.
     fn is_free(
         &self,
-        owner: &mut Owner,
+        owner: &mut QueueOwner,
         queue: QueueId,
-        (now_us, sharing): (u64, Option<&Sharing>),
+        (now_us, rebalance): (u64, Option<&ClientRebalance>),
     ) -> bool {
         if owner.member == 0 {
             // Consumers that are no members may be reading it.
-            let Some(sharing) = sharing else { return true };
+            let Some(rebalance) = rebalance else { return true };
             let since = match owner.phase {
-                Phase::Revoking { since_us, version } => (since_us, version),
-                _ => (now_us, sharing.version),
+                OwnershipPhase::Revoking { since_us, version } => (since_us, version),
+                _ => (now_us, rebalance.version),
             };
-            owner.phase = Phase::Revoking { since_us: since.0, version: since.1 };
-            return sharing.has_left(queue, since, now_us);
+            owner.phase = OwnershipPhase::Revoking { since_us: since.0, version: since.1 };
+            return rebalance.has_released(queue, since, now_us);
         }
-        if is_holder(owner.member) {
+        if is_lock_holder(owner.member) {
             // Otherwise it would be the target.
             return true;
         }
         let Some(state) = self.members.get(&owner.member) else {
-            return now_us >= self.grace_end_us || self.gone.contains(&owner.member);
+            return now_us >= self.grace_end_us || self.departed.contains(&owner.member);
         };
         match owner.phase {
-            Phase::Revoking { since_us, version } => {
-                let told = version != 0 && state.known_version >= version;
-                let given_back = told && !state.held.contains(&queue);
-                given_back || now_us > since_us + state.session_timeout_us
+            OwnershipPhase::Revoking { since_us, version } => {
+                let is_notified = version != 0 && state.known_version >= version;
+                let is_released = is_notified && !state.held.contains(&queue);
+                is_released || now_us > since_us + state.session_timeout_us
             }
-            _ if self.joining.is_under_way() => false,
+            _ if self.join_window.is_open() => false,
             _ => {
-                owner.phase = Phase::Revoking { since_us: now_us, version: 0 };
+                owner.phase = OwnershipPhase::Revoking { since_us: now_us, version: 0 };
                 false
             }
         }
     }
 
-    fn refresh_answers(&mut self) {
-        let mut settled: BTreeMap<Member, Vec<(QueueId, u32)>> = BTreeMap::new();
+    fn refresh_assignments(&mut self) {
+        let mut settled: BTreeMap<GroupMemberId, Vec<(QueueId, u32)>> = BTreeMap::new();
         for (queue, owner) in &self.owners {
-            if owner.phase == Phase::Settled {
+            if owner.phase == OwnershipPhase::Settled {
                 settled.entry(owner.member).or_default().push((*queue, owner.generation));
             }
         }
@@ -535,7 +548,7 @@ impl GroupState {
         }
         self.members.values_mut().for_each(|state| state.is_revoked = false);
         for owner in self.owners.values_mut() {
-            if let Phase::Revoking { version, .. } = &mut owner.phase
+            if let OwnershipPhase::Revoking { version, .. } = &mut owner.phase
                 && let Some(state) = self.members.get_mut(&owner.member)
             {
                 state.is_revoked = true;
@@ -545,43 +558,52 @@ impl GroupState {
             }
         }
         // Forget queues that have no owner and need none. Their shard remembers the generation.
-        let is_wanted =
+        let needs_owner =
             |queue| self.target.contains_key(&queue) || self.leases.holder(queue).is_some();
         self.owners.retain(|queue, owner| {
-            owner.member != 0 || owner.phase != Phase::Settled || is_wanted(*queue)
+            owner.member != 0 || owner.phase != OwnershipPhase::Settled || needs_owner(*queue)
         });
     }
 
-    /// Removes and returns the waiting heartbeats that are to be answered now.
-    pub(super) fn answerable(&mut self, now_us: u64) -> Vec<(Member, Parked)> {
-        let answers = self.members.iter_mut();
-        answers.filter_map(|(member, state)| Some((*member, state.answerable(now_us)?))).collect()
+    /// Removes and returns the waiting heartbeats whose response is due.
+    pub(super) fn take_due_heartbeats(
+        &mut self,
+        now_us: u64,
+    ) -> Vec<(GroupMemberId, PendingHeartbeat)> {
+        let members = self.members.iter_mut();
+        members
+            .filter_map(|(member, state)| Some((*member, state.take_due_heartbeat(now_us)?)))
+            .collect()
     }
 
-    /// Removes and returns the member's waiting heartbeat, if it is to be answered now.
-    pub(super) fn answerable_of(&mut self, member: Member, now_us: u64) -> Option<Parked> {
-        self.members.get_mut(&member)?.answerable(now_us)
+    /// Removes and returns the member's waiting heartbeat, if its response is due.
+    pub(super) fn take_due_heartbeat(
+        &mut self,
+        member: GroupMemberId,
+        now_us: u64,
+    ) -> Option<PendingHeartbeat> {
+        self.members.get_mut(&member)?.take_due_heartbeat(now_us)
     }
 
     /// Forgets the queues of a deleted topic; returns whether there were any.
-    pub(crate) fn forget_topic(&mut self, topic: u32) -> bool {
+    pub(crate) fn remove_topic(&mut self, topic: u32) -> bool {
         let before = self.owners.len() + self.target.len();
         self.owners.retain(|queue, _| queue.topic != topic);
         self.target.retain(|queue, _| queue.topic != topic);
-        self.leases.forget_topic(topic);
+        self.leases.remove_topic(topic);
         self.owners.len() + self.target.len() < before
     }
 
-    /// Whether this state can be dropped: the group has no members and nothing is under way.
+    /// Whether this state can be dropped: the group has no members and nothing is in flight.
     pub(crate) fn is_idle(&self, now_us: u64) -> bool {
         self.members.is_empty()
             && self.leases.is_empty()
             && now_us >= self.grace_end_us
-            && self.owners.values().all(|o| o.member == 0 && o.phase == Phase::Settled)
+            && self.owners.values().all(|o| o.member == 0 && o.phase == OwnershipPhase::Settled)
     }
 }
 
-impl MemberState {
+impl GroupMemberState {
     /// About how many bytes it takes in a list of clients.
     pub(crate) fn listed_bytes(&self) -> usize {
         let subscriptions = self.subscriptions.iter();
@@ -590,22 +612,22 @@ impl MemberState {
     }
 
     /// When a member whose connection closed is removed.
-    fn gone_at(&self, grace_us: u64) -> Option<u64> {
+    fn removal_time_us(&self, grace_us: u64) -> Option<u64> {
         Some(self.closed_us? + grace_us)
     }
 
-    fn answerable(&mut self, now_us: u64) -> Option<Parked> {
-        let parked = self.parked?;
-        if self.version == self.known_version && now_us < parked.due_us {
+    fn take_due_heartbeat(&mut self, now_us: u64) -> Option<PendingHeartbeat> {
+        let pending = self.pending?;
+        if self.version == self.known_version && now_us < pending.due_us {
             return None;
         }
-        self.parked = None;
+        self.pending = None;
         self.last_seen_us = now_us;
-        Some(parked)
+        Some(pending)
     }
 }
 
-fn listed(subscriptions: &[Subscription]) -> String {
+fn format_subscriptions(subscriptions: &[TopicSubscription]) -> String {
     let each = subscriptions.iter().map(|s| {
         let kind = if s.kind == FilterKind::Sql92.0 { "SQL: " } else { "" };
         format!("{} ({kind}{})", s.topic, s.expression)

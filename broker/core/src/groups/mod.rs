@@ -1,23 +1,23 @@
-//! Groups: which member owns which queue, and how far each group has come.
+//! Consumer groups: membership, queue assignment and committed offsets.
 
 pub(crate) mod admin;
 mod assignment;
 mod averagely;
-pub(crate) mod begin;
+mod backlog;
+mod client_rebalance;
 pub(crate) mod commit;
+pub(crate) mod dead_letters;
 mod gateways;
 pub(crate) mod heartbeat;
-mod joining;
+mod join_window;
 pub(crate) mod lag;
 mod leases;
 pub(crate) mod leaving;
-pub(crate) mod letters;
 mod locks;
 pub(crate) mod members;
 pub(crate) mod progress;
 pub(crate) mod retry;
 pub(crate) mod settings;
-mod sharing;
-mod standing;
-mod starts;
+pub(crate) mod start_offsets;
+mod start_times;
 pub(crate) mod subscriptions;

@@ -1,31 +1,31 @@
-//! Lists how groups stand in the shard's queues. A page about all groups needs one request for each
-//! shard, not one for each group.
+//! Lists the progress of groups in the shard's queues. A page about all groups needs one request
+//! for each shard, not one for each group.
 //!
-//! Invariant: an answer examines a bounded number of queues, whatever the number of groups.
+//! Invariant: one request examines a bounded number of queues, whatever the number of groups.
 
 use crate::attempts::AttemptCounts;
-use crate::context::Context;
+use crate::context::ShardContext;
 use crate::groups::admin::find_group;
-use crate::groups::lag::Lags;
-use crate::groups::standing::{Spot, Standing, spots_of};
+use crate::groups::backlog::{GroupQueueKey, QueueBacklog, queue_keys_of};
+use crate::groups::lag::LagTracker;
+use crate::interface::{Memory, Outbox};
 use crate::peer::QueueId;
-use crate::request::{Handled, ReplyTo, read, refuse};
-use crate::seam::{Memory, Outbox};
-use ringmq_access::Resource;
+use crate::request::{ReplyTo, RequestResult, parse_table, request_error};
+use ringmq_access::AclResource;
 use ringmq_schema::admin::{
     GroupProgress, GroupProgressArgs, ListProgress, ListProgressAnswer, ListProgressAnswerArgs,
     ProgressPlace, QueueProgress,
 };
 use ringmq_schema::error::Status;
 
-/// Most queues in an answer: about 300 µs.
+/// Maximum number of queues in a response: about 300 µs.
 const QUEUES_MAX: usize = 2000;
 
 /// Stands for a group that only other brokers have. It has no records here.
 const UNKNOWN_GROUP: u32 = u32::MAX;
 
-/// The queues that a group reads of one topic.
-struct Part {
+/// A group's progress in the queues of one topic.
+struct GroupTopicProgress {
     group: u32,
     topic: u32,
     names: (String, String),
@@ -35,13 +35,13 @@ struct Part {
 }
 
 pub(crate) fn list_progress<M: Memory>(
-    cx: &mut Context<M>,
-    lags: &Lags,
-    asker: ReplyTo,
+    cx: &mut ShardContext<M>,
+    lags: &LagTracker,
+    reply_to: ReplyTo,
     table: &[u8],
     out: &mut Outbox<M::Block>,
-) -> Handled {
-    let request = read::<ListProgress<'_>>(table)?;
+) -> RequestResult {
+    let request = parse_table::<ListProgress<'_>>(table)?;
     let only = match request.group().map(|name| find_group(cx, name)) {
         Some(Err(_)) if request.topic().is_some() => Some(UNKNOWN_GROUP),
         found => found.transpose()?.map(|group| group.id),
@@ -51,58 +51,61 @@ pub(crate) fn list_progress<M: Memory>(
     let after = request.after().map_or(begin, |place| {
         (place.group(), QueueId { topic: place.topic(), queue: place.queue() })
     });
-    // One more than an answer has says whether there are more.
-    let places: Vec<Spot> = match only.zip(request.topic()) {
+    // Take one more than fits in a response, to know whether there is another page.
+    let keys: Vec<GroupQueueKey> = match only.zip(request.topic()) {
         Some((group, name)) => {
             let topic = cx.state.registry.topic_named(name).ok_or_else(|| {
                 let text = format!("there is no topic {name} on broker {}", cx.config.broker);
-                refuse(Status::UnknownTopic, text)
+                request_error(Status::UnknownTopic, text)
             })?;
-            let all = spots_of(cx, (group, topic.id)).into_iter();
-            all.filter(|spot| *spot > after).take(QUEUES_MAX + 1).collect()
+            let all = queue_keys_of(cx, (group, topic.id)).into_iter();
+            all.filter(|key| *key > after).take(QUEUES_MAX + 1).collect()
         }
         None => {
-            let all = lags.standings.after(cx, after).take(QUEUES_MAX + 1);
+            let all = lags.backlogs.keys_after(cx, after).take(QUEUES_MAX + 1);
             all.take_while(|(group, _)| only.is_none_or(|only| only == *group)).collect()
         }
     };
-    let last = places.get(QUEUES_MAX - 1).copied().filter(|_| places.len() > QUEUES_MAX);
-    let mut parts: Vec<Part> = Vec::new();
-    for (group, queue) in places.into_iter().take(QUEUES_MAX) {
+    let last = keys.get(QUEUES_MAX - 1).copied().filter(|_| keys.len() > QUEUES_MAX);
+    let mut parts: Vec<GroupTopicProgress> = Vec::new();
+    for (group, queue) in keys.into_iter().take(QUEUES_MAX) {
         let Some(found) = progress_of(cx, lags, (group, queue)) else { continue };
         match parts.last_mut() {
             Some(part) if (part.group, part.topic) == (group, queue.topic) => {
                 part.queues.push(found);
-                part.is_blocked |= cx.is_blocked(group, queue);
+                part.is_blocked |= cx.is_blocked_by_unmatched(group, queue);
             }
             _ => {
                 let registry = &cx.state.registry;
-                let name = registry.group(group).map(|of| of.name.as_str()).or(request.group());
+                let name = registry
+                    .group(group)
+                    .map(|found_group| found_group.name.as_str())
+                    .or(request.group());
                 let (Some(name), Some(topic)) = (name, registry.topic(queue.topic)) else {
                     continue;
                 };
-                if !cx.shows(Resource::Group(name)) {
+                if !cx.may_list(AclResource::Group(name)) {
                     continue;
                 }
                 let names = (name.to_owned(), topic.settings.name.clone());
-                let attempts = cx.attempts.latest(group, queue.topic, cx.now.mono_us);
-                parts.push(Part {
+                let attempts = cx.attempts.recent_counts(group, queue.topic, cx.now.mono_us);
+                parts.push(GroupTopicProgress {
                     group,
                     topic: queue.topic,
                     names,
                     attempts,
                     queues: vec![found],
-                    is_blocked: cx.is_blocked(group, queue),
+                    is_blocked: cx.is_blocked_by_unmatched(group, queue),
                 });
             }
         }
     }
     let next = last.map(|(group, queue)| ProgressPlace::new(group, queue.topic, queue.queue));
-    let naming = |part: &Part| {
-        cx.state.registry.naming(part.topic, part.queues.iter().map(QueueProgress::queue))
+    let naming = |part: &GroupTopicProgress| {
+        cx.state.registry.queue_places(part.topic, part.queues.iter().map(QueueProgress::queue))
     };
     let names: Vec<_> = parts.iter().map(naming).collect();
-    cx.answer(asker, out, |fbb| {
+    cx.respond(reply_to, out, |fbb| {
         let mut groups = Vec::with_capacity(parts.len());
         for (part, names) in parts.iter().zip(names) {
             let args = GroupProgressArgs {
@@ -122,12 +125,17 @@ pub(crate) fn list_progress<M: Memory>(
     Ok(())
 }
 
-/// Returns `None` if the queue never had a message.
-fn progress_of<M: Memory>(cx: &Context<M>, lags: &Lags, spot: Spot) -> Option<QueueProgress> {
-    let (group, id) = spot;
+/// Returns a group's progress in a queue, or `None` if the queue never had a message.
+fn progress_of<M: Memory>(
+    cx: &ShardContext<M>,
+    lags: &LagTracker,
+    key: GroupQueueKey,
+) -> Option<QueueProgress> {
+    let (group, id) = key;
     let queue = cx.state.queues.get(id)?;
     let progress = cx.state.offsets.get(group, id);
-    let Standing { committed, messages, taken, oldest_ms } = lags.standings.of(cx, spot)?;
+    let QueueBacklog { committed, messages, in_flight, oldest_ms } =
+        lags.backlogs.backlog(cx, key)?;
     let age_ms = if oldest_ms > 0 { (cx.now.wall_ms - oldest_ms).max(0) as u64 } else { 0 };
     Some(QueueProgress::new(
         id.queue,
@@ -135,8 +143,8 @@ fn progress_of<M: Memory>(cx: &Context<M>, lags: &Lags, spot: Spot) -> Option<Qu
         committed,
         queue.visible,
         messages,
-        taken,
-        cx.state.delayed.of(id),
+        in_flight,
+        cx.state.delayed.count(id),
         age_ms,
         progress.committed_ms,
     ))

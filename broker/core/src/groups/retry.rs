@@ -1,37 +1,37 @@
-//! Messages that a consumer returns: for a later attempt, or to the dead letters.
+//! Serves `RetryLater`: a consumer sends a message back, for a later attempt or as a dead letter.
 //!
 //! Invariants:
 //! - a message is accepted only from the owner of the queue that it came from (promise: one-owner),
 //!   unless its consumer does not know that queue;
-//! - promise: at-least-once. The answer follows when the returned message is durable, and only then
-//!   its consumer continues: after a crash the message is in the one queue, in the other, or in
-//!   both;
+//! - promise: at-least-once. The response follows when the returned message is durable, and only
+//!   then its consumer continues: after a crash the message is in the one queue, in the other, or
+//!   in both;
 //! - a group's retry topic and dead-letter topic have one queue on each shard, so nothing crosses
 //!   shards.
 
-use crate::context::Context;
-use crate::groups::letters::pop_again;
+use crate::context::ShardContext;
+use crate::groups::dead_letters::requeue_for_pop;
+use crate::interface::{Memory, Outbox};
 use crate::peer::{PeerMessage, QueueId};
 use crate::produce::check_payloads;
-use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
-use crate::seam::{Memory, Outbox};
-use crate::state::flights::Flight;
-use crate::timers::Timers;
-use crate::timers::set::Delays;
+use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
+use crate::state::in_flight::InFlightMessage;
+use crate::timers::TimerScheduler;
+use crate::timers::schedule::BatchDelays;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;
 use ringmq_schema::limits::ATTEMPTS_MAX_DEFAULT;
 use ringmq_schema::names;
-use ringmq_schema::placement::{HOME_SHARD, is_holder, queue_on_shard};
+use ringmq_schema::placement::{HOME_SHARD, is_lock_holder, queue_on_shard};
 use ringmq_schema::record::RecordHeader;
 use ringmq_schema::retry::{RetryLater, RetryLaterAnswer, RetryLaterAnswerArgs};
 use ringmq_schema::zerocopy::FromBytes;
 
 /// A new topic exists after about this time: a change needs a few device writes to be durable on
 /// every shard.
-const MADE_AFTER_MS: u32 = 50;
+const TOPIC_CREATION_MS: u32 = 50;
 
-impl<M: Memory> Context<M> {
+impl<M: Memory> ShardContext<M> {
     /// Creates the group's retry topic if a member subscribes to it and it does not exist.
     pub(super) fn ensure_retry_topic<'a>(
         &mut self,
@@ -45,102 +45,111 @@ impl<M: Memory> Context<M> {
         self.report_start_by_name(group, topic, out);
         if self.state.registry.topic_named(topic).is_none() {
             let message = PeerMessage::EnsureGroupTopic { group, dead_letters: false };
-            self.send(HOME_SHARD, message, out);
+            self.send_to_shard(HOME_SHARD, message, out);
         }
     }
 }
 
 pub(crate) fn retry_later<M: Memory>(
-    cx: &mut Context<M>,
-    timers: &mut Timers,
-    asker: ReplyTo,
+    cx: &mut ShardContext<M>,
+    timers: &mut TimerScheduler,
+    reply_to: ReplyTo,
     frame: Frame<'_>,
     out: &mut Outbox<M::Block>,
-) -> Handled {
-    let request = read::<RetryLater<'_>>(frame.table)?;
+) -> RequestResult {
+    let request = parse_table::<RetryLater<'_>>(frame.table)?;
     let from = QueueId { topic: request.topic(), queue: request.queue() };
-    check_returned(cx, &request, from)?;
-    cx.check_writing()?;
-    cx.check_room(frame.run.len())?;
-    let _day = cx.delays_go_by();
+    check_send_back(cx, &request, from)?;
+    cx.check_can_write()?;
+    cx.check_capacity(frame.run.len())?;
+    let _wall_ms = cx.read_delay_clock();
     if request.in_place() {
-        return retry_in_place(cx, asker, &request, from, out);
+        return retry_in_place(cx, reply_to, &request, from, out);
     }
     let group = cx.state.registry.group(request.group()).expect("checked a moment ago");
     let attempts = request.attempts().max(1);
-    let most = group.settings.max_attempts;
+    let max = group.settings.max_attempts;
     // RocketMQ's tools count its default of 16 retries as 17 attempts.
-    let is_default = most == ATTEMPTS_MAX_DEFAULT || most == ATTEMPTS_MAX_DEFAULT + 1;
+    let is_default = max == ATTEMPTS_MAX_DEFAULT || max == ATTEMPTS_MAX_DEFAULT + 1;
     let has_limit = !request.own_limit() || !is_default;
-    // An orderly consumer returns only what it gives up, and its gateway may not know of its locks.
+    // An orderly consumer returns only messages that it gives up on, and its gateway may not know
+    // of its locks.
     let is_orderly =
-        request.unplaced() && is_holder(cx.state.offsets.get(request.group(), from).owner);
-    let dead_lettered = request.dead_letter() || is_orderly || has_limit && attempts >= most;
+        request.unplaced() && is_lock_holder(cx.state.offsets.get(request.group(), from).owner);
+    let dead_lettered = request.dead_letter() || is_orderly || has_limit && attempts >= max;
     let delay_ms = match request.delay_ms() {
-        0 => group.settings.pause_ms(attempts),
+        0 => group.settings.backoff_ms(attempts),
         given => given,
     };
     let deliver_ms = if dead_lettered { 0 } else { deliver_ms(cx, delay_ms)? };
-    cx.check_run(from, frame.run, 1, true, || true)?;
+    cx.validate_batch(from, frame.run, 1, true, || true)?;
     check_payloads(frame.run)?;
-    let to = group_queue(cx, request.group(), dead_lettered, out)?;
+    let to = group_topic_queue(cx, request.group(), dead_lettered, out)?;
     assert!(cx.check_shard(to).is_ok(), "a returned message stays on its shard");
-    let record = readdressed(frame.run, to, attempts, deliver_ms);
+    let record = readdress_record(frame.run, to, attempts, deliver_ms);
     let (_, end) = if dead_lettered {
         let to = cx.state.queues.slot_or_new(to);
         cx.append_messages(to, &record, 1, true, out)
     } else {
-        let mut delays = Delays::default();
-        delays.take(deliver_ms);
-        cx.check_timers(&delays)?;
+        let mut delays = BatchDelays::default();
+        delays.count_record(deliver_ms);
+        cx.check_straggler_limit(&delays)?;
         timers.append_timers(cx, &record, true, out)
     };
     // promise: ack-is-durable
-    cx.answer_at(end, true, asker, |fbb| {
+    cx.respond_at(end, true, reply_to, |fbb| {
         RetryLaterAnswer::create(fbb, &RetryLaterAnswerArgs { dead_lettered, deliver_ms })
     });
-    cx.attempts.of(request.group(), from.topic).sent_back(cx.now.mono_us);
+    cx.attempts.window_mut(request.group(), from.topic).record_send_back(cx.now.mono_us);
     if dead_lettered {
-        cx.figures.dead_letters += 1;
+        cx.metrics.dead_letters += 1;
     } else {
-        cx.figures.retries += 1;
+        cx.metrics.retries += 1;
     }
     Ok(())
 }
 
-/// Has a group that pops get a message again, as if its last attempt had failed here.
+/// Redelivers a message to a group that pops, as if its last attempt had failed here.
 fn retry_in_place<M: Memory>(
-    cx: &mut Context<M>,
-    asker: ReplyTo,
+    cx: &mut ShardContext<M>,
+    reply_to: ReplyTo,
     request: &RetryLater<'_>,
     from: QueueId,
     out: &mut Outbox<M::Block>,
-) -> Handled {
+) -> RequestResult {
     let deliver_ms = deliver_ms(cx, request.delay_ms())?;
     let until_ms = cx.state.pops.now_ms(cx.now).saturating_add_unsigned(request.delay_ms());
-    let flight =
-        Flight { until_ms, nonce: cx.state.pops.new_nonce(), attempt: request.attempts(), lane: 0 };
-    pop_again(cx, request.group(), (from, request.offset()), flight, out)?;
+    let flight = InFlightMessage {
+        until_ms,
+        nonce: cx.state.pops.new_nonce(),
+        attempt: request.attempts(),
+        lane: 0,
+    };
+    requeue_for_pop(cx, request.group(), (from, request.offset()), flight, out)?;
     // promise: ack-is-durable
-    cx.answer_at(cx.log.appended(), true, asker, |fbb| {
+    cx.respond_at(cx.log.appended(), true, reply_to, |fbb| {
         RetryLaterAnswer::create(fbb, &RetryLaterAnswerArgs { dead_lettered: false, deliver_ms })
     });
     Ok(())
 }
 
 /// Checks that the message can come from this queue and that the member may return it.
-fn check_returned<M: Memory>(cx: &Context<M>, request: &RetryLater<'_>, from: QueueId) -> Handled {
+fn check_send_back<M: Memory>(
+    cx: &ShardContext<M>,
+    request: &RetryLater<'_>,
+    from: QueueId,
+) -> RequestResult {
     cx.check_group(request.group())?;
-    let next = cx.readable(from)?;
+    let next = cx.readable_next_offset(from)?;
     if request.unplaced() {
         return Ok(());
     }
     let member = (u128::from(request.member_high()) << 64) | u128::from(request.member_low());
     // promise: one-owner
-    if !cx.state.offsets.may(request.group(), from, member, request.generation()) {
+    if !cx.state.offsets.may_consume(request.group(), from, member, request.generation()) {
         let text =
             "another member owns the queue, or has owned it since: the message is not returned";
-        return Err(refuse(Status::Fenced, text));
+        return Err(request_error(Status::Fenced, text));
     }
     if request.offset() >= next {
         let text = format!(
@@ -149,17 +158,17 @@ fn check_returned<M: Memory>(cx: &Context<M>, request: &RetryLater<'_>, from: Qu
             from.topic,
             request.offset()
         );
-        return Err(refuse(Status::OffsetOutOfRange, text));
+        return Err(request_error(Status::OffsetOutOfRange, text));
     }
     Ok(())
 }
 
-fn deliver_ms<M: Memory>(cx: &Context<M>, delay_ms: u64) -> Result<i64, Refuse> {
+fn deliver_ms<M: Memory>(cx: &ShardContext<M>, delay_ms: u64) -> Result<i64, RequestError> {
     let now = cx.now;
     if delay_ms > cx.config.delay_ms_max {
-        let most = cx.config.delay_ms_max;
-        let text = format!("the retry delay is {delay_ms} ms; at most {most} ms are allowed");
-        return Err(refuse(Status::BadRequest, text));
+        let max = cx.config.delay_ms_max;
+        let text = format!("the retry delay is {delay_ms} ms; at most {max} ms are allowed");
+        return Err(request_error(Status::BadRequest, text));
     }
     let delay_ms = i64::try_from(delay_ms).unwrap_or(i64::MAX);
     Ok(now.wall_ms.saturating_add(delay_ms))
@@ -167,27 +176,27 @@ fn deliver_ms<M: Memory>(cx: &Context<M>, delay_ms: u64) -> Result<i64, Refuse> 
 
 /// Returns this shard's queue of the group's retry topic or dead-letter topic. If the topic does
 /// not exist it is requested from the home shard, and the consumer has to try again.
-pub(super) fn group_queue<M: Memory>(
-    cx: &mut Context<M>,
+pub(super) fn group_topic_queue<M: Memory>(
+    cx: &mut ShardContext<M>,
     group: u32,
     dead_letters: bool,
     out: &mut Outbox<M::Block>,
-) -> Result<QueueId, Refuse> {
+) -> Result<QueueId, RequestError> {
     let name = &cx.state.registry.group(group).expect("checked a moment ago").name;
-    let settings = cx.group_topic(name, dead_letters);
+    let settings = cx.group_topic_settings(name, dead_letters);
     if let Some(topic) = cx.state.registry.topic_named(&settings.name).map(|topic| topic.id) {
         let queue = queue_on_shard(topic, cx.config.shard, cx.config.shards);
         let id = QueueId { topic, queue };
         return cx.topic_of(id).map(|_| id);
     }
     cx.check_topic_fits(&settings)?;
-    cx.send(HOME_SHARD, PeerMessage::EnsureGroupTopic { group, dead_letters }, out);
+    cx.send_to_shard(HOME_SHARD, PeerMessage::EnsureGroupTopic { group, dead_letters }, out);
     let text = format!("topic {} is being created", settings.name);
-    Err(Refuse { retry_after_ms: MADE_AFTER_MS, ..refuse(Status::NotReady, text) })
+    Err(RequestError { retry_after_ms: TOPIC_CREATION_MS, ..request_error(Status::NotReady, text) })
 }
 
-/// Returns the record with the header fields for a group's own topic.
-pub(super) fn readdressed(run: &[u8], to: QueueId, attempts: u16, deliver_ms: i64) -> Vec<u8> {
+/// Copies a record, with its header addressed to a group's retry or dead-letter queue.
+pub(super) fn readdress_record(run: &[u8], to: QueueId, attempts: u16, deliver_ms: i64) -> Vec<u8> {
     let mut record = run.to_vec();
     let (header, _) = RecordHeader::mut_from_prefix(&mut record).expect("the run was checked");
     header.topic = to.topic.into();

@@ -1,21 +1,21 @@
-//! How a group consumes: its settings, and the pauses between the attempts of a message.
+//! A consumer group's settings, including the backoff between delivery attempts.
 //!
-//! Invariant: stored settings are valid. Every pause is at least 1 ms and at most the longest
+//! Invariant: stored settings are valid. Every retry delay is at least 1 ms and at most the longest
 //! delay, there is at least one attempt, and the note has a limit.
 
-use crate::definition::Fields;
-use crate::peer::{GroupSettings, RetryPauses};
-use crate::reader::Reader;
+use crate::definition::MergeableSettings;
+use crate::peer::{GroupSettings, RetryBackoff};
+use crate::reader::ByteReader;
 use crate::state::records::{read_backoff, write_backoff};
 use ringmq_schema::admin;
+use ringmq_schema::field_ids::{FieldSet, group as field};
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::limits::{
     ATTEMPTS_MAX_DEFAULT, GROUP_NOTE_BYTES_MAX, INVISIBLE_MS_LEAST, INVISIBLE_MS_MAX,
     INVISIBLE_MS_MIN, RETRY_DELAYS_MAX, RETRY_DELAYS_MS,
 };
-use ringmq_schema::named::{FieldSet, group as field};
 
-/// With this factor a pause does not grow.
+/// With this factor the backoff does not grow.
 const FACTOR_PERCENT_MIN: u32 = 100;
 
 impl Default for GroupSettings {
@@ -23,7 +23,7 @@ impl Default for GroupSettings {
         GroupSettings {
             consume_enabled: true,
             max_attempts: ATTEMPTS_MAX_DEFAULT,
-            retry: RetryPauses::Default,
+            retry: RetryBackoff::Default,
             note: String::new(),
             shortest_invisible_ms: INVISIBLE_MS_MIN,
             consume_rate: 0,
@@ -34,7 +34,7 @@ impl Default for GroupSettings {
 
 impl GroupSettings {
     /// Reads the settings in a request; `Err` says what is wrong with them.
-    pub(crate) fn read(
+    pub(crate) fn decode(
         table: Option<admin::GroupSettings<'_>>,
         delay_ms_max: u64,
     ) -> Result<GroupSettings, String> {
@@ -43,14 +43,14 @@ impl GroupSettings {
         if max_attempts == 0 {
             return Err("max_attempts is 0; at least 1 is needed".to_owned());
         }
-        let pauses: Vec<u64> = table.retry_delays_ms().into_iter().flatten().collect();
-        let retry = match (table.retry_first_ms(), pauses.is_empty()) {
-            (0, true) => RetryPauses::Default,
-            (0, false) => RetryPauses::List(pauses),
-            (first_ms, true) => RetryPauses::Growing {
+        let delays: Vec<u64> = table.retry_delays_ms().into_iter().flatten().collect();
+        let retry = match (table.retry_first_ms(), delays.is_empty()) {
+            (0, true) => RetryBackoff::Default,
+            (0, false) => RetryBackoff::List(delays),
+            (first_ms, true) => RetryBackoff::Exponential {
                 first_ms,
                 factor_percent: table.retry_factor_percent(),
-                longest_ms: table.retry_longest_ms().max(first_ms),
+                max_ms: table.retry_longest_ms().max(first_ms),
             },
             (_, false) => {
                 return Err(
@@ -59,8 +59,9 @@ impl GroupSettings {
                 );
             }
         };
-        check_pauses(&retry, delay_ms_max)?;
-        let (consume_enabled, note) = (table.consume_enabled(), table.note().unwrap_or_default());
+        check_backoff(&retry, delay_ms_max)?;
+        let consume_enabled = table.consume_enabled();
+        let note = table.note().unwrap_or_default();
         if note.len() > GROUP_NOTE_BYTES_MAX {
             let bytes = note.len();
             return Err(format!("a note of {bytes} bytes; {GROUP_NOTE_BYTES_MAX} are allowed"));
@@ -72,7 +73,8 @@ impl GroupSettings {
                  {INVISIBLE_MS_MAX} are allowed"
             ));
         }
-        let (note, consume_rate) = (note.to_owned(), table.max_consume_rate().unwrap_or(0));
+        let note = note.to_owned();
+        let consume_rate = table.max_consume_rate().unwrap_or(0);
         Ok(GroupSettings {
             consume_enabled,
             max_attempts,
@@ -90,25 +92,25 @@ impl GroupSettings {
         table: Option<admin::GroupSettings<'_>>,
         delay_ms_max: u64,
     ) -> Result<GroupSettings, String> {
-        let given = GroupSettings::read(table, delay_ms_max)?;
+        let given = GroupSettings::decode(table, delay_ms_max)?;
         let named = named_fields(table);
-        if !named.is_within(field::ALL) {
+        if !named.is_subset(field::ALL) {
             return Err("the request names an unknown setting".to_owned());
         }
-        let mut wanted = self.clone();
+        let mut updated = self.clone();
         for (field, value) in given.values().into_iter().filter(|(field, _)| named.has(*field)) {
-            wanted.set(field, &value);
+            updated.set(field, &value);
         }
-        Ok(wanted)
+        Ok(updated)
     }
 
     /// Whether this broker can delay a message for as long as the backoff says.
-    pub(crate) fn fits(&self, delay_ms_max: u64) -> bool {
-        check_pauses(&self.retry, delay_ms_max).is_ok()
+    pub(crate) fn fits_max_delay(&self, delay_ms_max: u64) -> bool {
+        check_backoff(&self.retry, delay_ms_max).is_ok()
     }
 
-    /// Writes the settings into an answer.
-    pub(crate) fn write(
+    /// Encodes the settings for a response.
+    pub(crate) fn encode(
         &self,
         fbb: &mut FlatBufferBuilder<'static>,
     ) -> WIPOffset<admin::GroupSettings<'static>> {
@@ -122,9 +124,9 @@ impl GroupSettings {
         };
         args.note = (!self.note.is_empty()).then(|| fbb.create_string(&self.note));
         match &self.retry {
-            RetryPauses::Default => {}
-            RetryPauses::List(pauses) => args.retry_delays_ms = Some(fbb.create_vector(pauses)),
-            RetryPauses::Growing { first_ms, factor_percent, longest_ms } => {
+            RetryBackoff::Default => {}
+            RetryBackoff::List(delays) => args.retry_delays_ms = Some(fbb.create_vector(delays)),
+            RetryBackoff::Exponential { first_ms, factor_percent, max_ms: longest_ms } => {
                 args.retry_first_ms = *first_ms;
                 args.retry_factor_percent = *factor_percent;
                 args.retry_longest_ms = *longest_ms;
@@ -133,30 +135,30 @@ impl GroupSettings {
         admin::GroupSettings::create(fbb, &args)
     }
 
-    /// Pause after the `attempts`-th failed attempt of a message, ms.
-    pub(crate) fn pause_ms(&self, attempts: u16) -> u64 {
+    /// Backoff after the `attempts`-th failed attempt of a message, ms.
+    pub(crate) fn backoff_ms(&self, attempts: u16) -> u64 {
         let failed_before = usize::from(attempts.max(1)) - 1;
-        let of = |pauses: &[u64]| pauses[failed_before.min(pauses.len() - 1)];
+        let pick = |delays: &[u64]| delays[failed_before.min(delays.len() - 1)];
         match &self.retry {
-            RetryPauses::Default => of(&RETRY_DELAYS_MS),
-            RetryPauses::List(pauses) => of(pauses),
-            RetryPauses::Growing { first_ms, factor_percent, longest_ms } => {
-                let mut pause_ms = u128::from(*first_ms);
+            RetryBackoff::Default => pick(&RETRY_DELAYS_MS),
+            RetryBackoff::List(delays) => pick(delays),
+            RetryBackoff::Exponential { first_ms, factor_percent, max_ms: longest_ms } => {
+                let mut delay_ms = u128::from(*first_ms);
                 for _ in 0..failed_before {
-                    if pause_ms >= u128::from(*longest_ms) || *factor_percent <= 100 {
+                    if delay_ms >= u128::from(*longest_ms) || *factor_percent <= 100 {
                         break;
                     }
-                    // A short pause must grow by at least 1 ms.
-                    let grown = pause_ms * u128::from(*factor_percent) / 100;
-                    pause_ms = grown.max(pause_ms + 1);
+                    // A short delay must grow by at least 1 ms.
+                    let grown = delay_ms * u128::from(*factor_percent) / 100;
+                    delay_ms = grown.max(delay_ms + 1);
                 }
-                pause_ms.min(u128::from(*longest_ms)) as u64
+                delay_ms.min(u128::from(*longest_ms)) as u64
             }
         }
     }
 }
 
-impl Fields for GroupSettings {
+impl MergeableSettings for GroupSettings {
     fn values(&self) -> Vec<(u8, Vec<u8>)> {
         let mut backoff = Vec::new();
         write_backoff(&self.retry, &mut backoff);
@@ -172,13 +174,13 @@ impl Fields for GroupSettings {
     }
 
     fn set(&mut self, field: u8, value: &[u8]) -> Option<()> {
-        let mut reader = Reader(value);
+        let mut reader = ByteReader(value);
         match field {
             field::CONSUME_ENABLED => self.consume_enabled = reader.u8()? != 0,
             field::MAX_ATTEMPTS => self.max_attempts = reader.u16().filter(|it| *it > 0)?,
             field::RETRY => {
                 let retry = read_backoff(&mut reader);
-                self.retry = retry.filter(|it| check_pauses(it, u64::MAX).is_ok())?;
+                self.retry = retry.filter(|it| check_backoff(it, u64::MAX).is_ok())?;
             }
             field::NOTE if value.len() <= GROUP_NOTE_BYTES_MAX => {
                 self.note = str::from_utf8(reader.take(value.len())?).ok()?.to_owned();
@@ -207,7 +209,7 @@ pub(super) fn named_fields(table: Option<admin::GroupSettings<'_>>) -> FieldSet 
         .with(field::ORDERLY, table.is_some_and(|it| it.orderly().is_some()))
 }
 
-fn check_pauses(retry: &RetryPauses, longest_ms_max: u64) -> Result<(), String> {
+fn check_backoff(retry: &RetryBackoff, longest_ms_max: u64) -> Result<(), String> {
     let check = |ms: u64| {
         if ms == 0 || ms > longest_ms_max {
             return Err(format!(
@@ -217,19 +219,21 @@ fn check_pauses(retry: &RetryPauses, longest_ms_max: u64) -> Result<(), String> 
         Ok(())
     };
     match retry {
-        RetryPauses::Default => Ok(()),
-        RetryPauses::List(pauses) if pauses.len() > RETRY_DELAYS_MAX => Err(format!(
+        RetryBackoff::Default => Ok(()),
+        RetryBackoff::List(delays) if delays.len() > RETRY_DELAYS_MAX => Err(format!(
             "the backoff has {} retry delays; at most {RETRY_DELAYS_MAX} are allowed",
-            pauses.len()
+            delays.len()
         )),
-        RetryPauses::List(pauses) => pauses.iter().try_for_each(|ms| check(*ms)),
-        RetryPauses::Growing { factor_percent, .. } if *factor_percent < FACTOR_PERCENT_MIN => {
+        RetryBackoff::List(delays) => delays.iter().try_for_each(|ms| check(*ms)),
+        RetryBackoff::Exponential { factor_percent, .. }
+            if *factor_percent < FACTOR_PERCENT_MIN =>
+        {
             Err(format!(
                 "the backoff factor is {factor_percent} %; at least {FACTOR_PERCENT_MIN} % is \
                  required"
             ))
         }
-        RetryPauses::Growing { first_ms, longest_ms, .. } => {
+        RetryBackoff::Exponential { first_ms, max_ms: longest_ms, .. } => {
             check(*first_ms)?;
             check(*longest_ms)
         }
@@ -241,30 +245,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_pause_of_a_list_holds_for_all_further_attempts() {
+    fn the_last_delay_of_a_list_applies_to_all_further_attempts() {
         let settings = GroupSettings::default();
-        let pauses: Vec<u64> =
-            [0, 1, 2, 3, 15, 16, 17, u16::MAX].map(|n| settings.pause_ms(n)).into();
+        let delays: Vec<u64> =
+            [0, 1, 2, 3, 15, 16, 17, u16::MAX].map(|n| settings.backoff_ms(n)).into();
         let hours = 3_600_000;
         assert_eq!(
-            pauses,
+            delays,
             [10_000, 10_000, 30_000, 60_000, hours, 2 * hours, 2 * hours, 2 * hours]
         );
-        let retry = RetryPauses::List(vec![5, 7]);
+        let retry = RetryBackoff::List(vec![5, 7]);
         let settings = GroupSettings { retry, ..GroupSettings::default() };
-        assert_eq!([1, 2, 3].map(|attempts| settings.pause_ms(attempts)), [5, 7, 7]);
+        assert_eq!([1, 2, 3].map(|attempts| settings.backoff_ms(attempts)), [5, 7, 7]);
     }
 
     #[test]
-    fn growing_pauses_end_at_the_longest() {
+    fn exponential_backoff_is_capped() {
         let growing = |factor_percent| GroupSettings {
-            retry: RetryPauses::Growing { first_ms: 10, factor_percent, longest_ms: 70 },
+            retry: RetryBackoff::Exponential { first_ms: 10, factor_percent, max_ms: 70 },
             ..GroupSettings::default()
         };
         let doubled = growing(200);
-        assert_eq!([1, 2, 3, 4, 5].map(|n| doubled.pause_ms(n)), [10, 20, 40, 70, 70]);
-        assert_eq!(doubled.pause_ms(u16::MAX), 70);
-        assert_eq!(growing(100).pause_ms(9), 10);
-        assert_eq!(growing(101).pause_ms(3), 12);
+        assert_eq!([1, 2, 3, 4, 5].map(|n| doubled.backoff_ms(n)), [10, 20, 40, 70, 70]);
+        assert_eq!(doubled.backoff_ms(u16::MAX), 70);
+        assert_eq!(growing(100).backoff_ms(9), 10);
+        assert_eq!(growing(101).backoff_ms(3), 12);
     }
 }

@@ -9,42 +9,42 @@
 //! - the readers depend only on who is a member, not on who came first. So brokers agree, and a
 //!   rollback or a restart is no special case.
 
-use crate::peer::Member;
+use crate::peer::GroupMemberId;
 use ringmq_schema::consume::FilterKind;
 use ringmq_schema::names::RETRY_PREFIX;
 use ringmq_schema::placement::PAUSED_OWNER;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most variants in a group. Each is compared with all others.
+/// Maximum number of subscription variants in a group. Each is compared with all others.
 pub(super) const VARIANTS_MAX: usize = 4;
 
 /// A subscription of a member, as its heartbeat has it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Subscription {
+pub(crate) struct TopicSubscription {
     pub(crate) topic: String,
     pub(crate) kind: u8,
     pub(crate) expression: String,
 }
 
-/// The members of each variant. Its subscriptions are sorted by topic.
+/// A group's members, by their list of subscriptions. Each list is sorted by topic.
 #[derive(Debug, Default)]
-pub(super) struct Subscribers(BTreeMap<Vec<Subscription>, BTreeSet<Member>>);
+pub(super) struct SubscriptionVariants(BTreeMap<Vec<TopicSubscription>, BTreeSet<GroupMemberId>>);
 
-/// For each variant of [`Subscribers`], whether it may read a topic.
-pub(super) type ReadingVariants = Vec<bool>;
+/// For each variant of [`SubscriptionVariants`], whether it may read a topic.
+pub(super) type EligibleVariants = Vec<bool>;
 
-impl Subscribers {
-    pub(super) fn admits(&self, variant: &[Subscription]) -> bool {
+impl SubscriptionVariants {
+    pub(super) fn admits(&self, variant: &[TopicSubscription]) -> bool {
         self.0.len() < VARIANTS_MAX || self.0.contains_key(variant)
     }
 
-    pub(super) fn set(&mut self, member: Member, variant: &[Subscription]) {
+    pub(super) fn set(&mut self, member: GroupMemberId, variant: &[TopicSubscription]) {
         self.remove(member);
         self.0.entry(variant.to_vec()).or_default().insert(member);
         assert!(self.0.len() <= VARIANTS_MAX, "a further variant is refused");
     }
 
-    pub(super) fn remove(&mut self, member: Member) {
+    pub(super) fn remove(&mut self, member: GroupMemberId) {
         self.0.retain(|_, members| !members.remove(&member) || !members.is_empty());
     }
 
@@ -56,34 +56,37 @@ impl Subscribers {
         self.0.keys().flatten().map(|subscription| subscription.topic.clone()).collect()
     }
 
-    pub(super) fn subscribe_to(&self, topic: &str) -> bool {
-        self.0.keys().any(|variant| find(variant, topic).is_some())
+    pub(super) fn has_topic(&self, topic: &str) -> bool {
+        self.0.keys().any(|variant| find_subscription(variant, topic).is_some())
     }
 
-    pub(super) fn reading(&self, topic: &str) -> ReadingVariants {
-        let needed: Vec<&Subscription> = if self.differ() && topic.starts_with(RETRY_PREFIX) {
+    pub(super) fn eligible_variants(&self, topic: &str) -> EligibleVariants {
+        let needed: Vec<&TopicSubscription> = if self.differ() && topic.starts_with(RETRY_PREFIX) {
             self.0.keys().flatten().collect()
         } else {
-            self.0.keys().filter_map(|variant| find(variant, topic)).collect()
+            self.0.keys().filter_map(|variant| find_subscription(variant, topic)).collect()
         };
-        let covers_all = |variant: &Vec<Subscription>| {
-            needed.iter().all(|it| find(variant, &it.topic).is_some_and(|own| own.covers(it)))
+        let covers_all = |variant: &Vec<TopicSubscription>| {
+            needed
+                .iter()
+                .all(|it| find_subscription(variant, &it.topic).is_some_and(|own| own.covers(it)))
         };
         self.0.keys().map(covers_all).collect()
     }
 
     /// The members of these variants, sorted; [`PAUSED_OWNER`] if there are none. Unlike a missing
     /// owner, that one keeps its queues after a restart until the members have had time to return.
-    pub(super) fn readers(&self, reading: &ReadingVariants) -> Vec<Member> {
-        let variants = self.0.values().zip(reading).filter(|(_, reads)| **reads);
-        let mut readers: Vec<Member> = variants.flat_map(|(members, _)| members).copied().collect();
+    pub(super) fn eligible_members(&self, eligible: &EligibleVariants) -> Vec<GroupMemberId> {
+        let variants = self.0.values().zip(eligible).filter(|(_, reads)| **reads);
+        let mut readers: Vec<GroupMemberId> =
+            variants.flat_map(|(members, _)| members).copied().collect();
         readers.sort_unstable();
         if readers.is_empty() { vec![PAUSED_OWNER] } else { readers }
     }
 }
 
-impl Subscription {
-    fn covers(&self, other: &Subscription) -> bool {
+impl TopicSubscription {
+    fn covers(&self, other: &TopicSubscription) -> bool {
         if self == other {
             return true;
         }
@@ -91,18 +94,18 @@ impl Subscription {
             Some((wide, narrow)) => {
                 wide.is_empty() || !narrow.is_empty() && narrow.is_subset(&wide)
             }
-            None => ringmq_filter::covers(&self.sql(), &other.sql()),
+            None => ringmq_filter::covers(&self.to_sql(), &other.to_sql()),
         }
     }
 
-    /// `None` for SQL; empty if all messages match.
+    /// The subscribed tags: `None` for SQL; empty if all messages match.
     fn tags(&self) -> Option<BTreeSet<&str>> {
         let list = if self.expression.trim() == "*" { "" } else { &self.expression };
         let tags = list.split("||").map(str::trim).filter(|tag| !tag.is_empty());
         (self.kind == FilterKind::Tags.0).then(|| tags.collect())
     }
 
-    fn sql(&self) -> String {
+    fn to_sql(&self) -> String {
         let Some(tags) = self.tags() else { return self.expression.clone() };
         let escaped: Vec<String> = tags.iter().map(|tag| tag.replace('\'', "''")).collect();
         if tags.is_empty() {
@@ -114,11 +117,14 @@ impl Subscription {
 }
 
 /// Whether a variant is that of a push consumer.
-pub(super) fn reads_retries(variant: &[Subscription], group: &str) -> bool {
+pub(super) fn reads_retries(variant: &[TopicSubscription], group: &str) -> bool {
     variant.iter().any(|it| it.topic.strip_prefix(RETRY_PREFIX) == Some(group))
 }
 
-fn find<'a>(variant: &'a [Subscription], topic: &str) -> Option<&'a Subscription> {
+fn find_subscription<'a>(
+    variant: &'a [TopicSubscription],
+    topic: &str,
+) -> Option<&'a TopicSubscription> {
     let index = variant.partition_point(|it| it.topic.as_str() < topic);
     variant.get(index).filter(|it| it.topic == topic)
 }

@@ -4,94 +4,98 @@
 //! - the same content has one encoding, in whatever order queues, ids and keys come;
 //! - no row is left out, except stretches without entries.
 
-use crate::index::header::{Extent, Header};
-use crate::index::page::PageWriter;
-use crate::index::row::{HashRow, Row, Section, Stretch, TimerRow, TopicRows};
+use crate::index::header::{IndexHeader, SectionExtent};
+use crate::index::page::IndexPageWriter;
+use crate::index::row::{DirectoryRow, HashRow, IndexRow, IndexSection, TimerRow, TopicTotalsRow};
 use crate::index::{
-    Indexed, List, NO_QUEUE, OrderRow, PAGE_BYTES, Pages, QueueRows, ROOM_BYTES, SegmentRows,
-    StretchRow, filter,
+    ChunkedVec, DirectoryRowSummary, IndexLayout, IndexSummary, LogOrderRow, NO_QUEUE,
+    PAGE_BODY_BYTES, PAGE_BYTES, QueueIndexRows, SegmentIndexRows, bloom,
 };
 use std::collections::BTreeMap;
 
-impl SegmentRows {
-    /// The index file.
+impl SegmentIndexRows {
+    /// Encodes the complete index file.
     pub fn encode(&self) -> Vec<u8> {
-        let mut file = Vec::with_capacity(self.capacity());
+        let mut file = Vec::with_capacity(self.estimated_bytes());
         self.encode_to(&mut |at, bytes| {
-            let (from, to) = (at as usize, at as usize + bytes.len());
+            let from = at as usize;
+            let to = at as usize + bytes.len();
             file.resize(file.len().max(to), 0);
             file[from..to].copy_from_slice(bytes);
         });
         file
     }
 
-    /// Passes the index file to `give` in pieces, each with its position in the file. Pieces are
+    /// Passes the index file to `sink` in pieces, each with its position in the file. Pieces are
     /// whole pages in order. The first page comes again at the end.
-    pub fn encode_to(&self, give: &mut dyn FnMut(u64, &[u8])) {
+    pub fn encode_to(&self, sink: &mut dyn FnMut(u64, &[u8])) {
         let directory = self.directory();
         let entries = directory.iter().flat_map(|(_, queue)| queue.entries.iter());
-        let mut out = PageWriter::new(self.base, give);
-        out.close();
+        let mut out = IndexPageWriter::new(self.base, sink);
+        out.finish_page();
         // Sorted copies of a section exist only while it is written.
         let [stretches, topics, entries, order] = [
-            write(&mut out, directory.iter().map(|(stretch, _)| *stretch)),
-            write(&mut out, topics(&directory).into_values()),
-            write(&mut out, entries.flat_map(|chunk| chunk.iter().copied())),
-            write(&mut out, self.order_on_disk(&directory)),
+            write_section(&mut out, directory.iter().map(|(stretch, _)| *stretch)),
+            write_section(&mut out, topic_totals(&directory).into_values()),
+            write_section(&mut out, entries.flat_map(|chunk| chunk.iter().copied())),
+            write_section(&mut out, self.order_on_disk(&directory)),
         ];
         let mut timers = self.timers.clone();
         timers.sort_unstable();
-        let (ids, keys) = (sorted(&self.ids), sorted(&self.keys));
-        let filter = |rows: &[HashRow]| filter::build(rows.iter().map(|row| row.hash));
+        let ids = sorted_hash_rows(&self.ids);
+        let keys = sorted_hash_rows(&self.keys);
+        let filter = |rows: &[HashRow]| bloom::build(rows.iter().map(|row| row.hash));
         let rows = [
             stretches,
             topics,
             entries,
             order,
-            write(&mut out, timers.into_iter()),
-            write(&mut out, ids.iter().copied()),
-            write(&mut out, keys.iter().copied()),
-            write(&mut out, fences(&ids)),
-            write(&mut out, fences(&keys)),
-            write_rooms(&mut out, &filter(&ids)),
-            write_rooms(&mut out, &filter(&keys)),
+            write_section(&mut out, timers.into_iter()),
+            write_section(&mut out, ids.iter().copied()),
+            write_section(&mut out, keys.iter().copied()),
+            write_section(&mut out, fences(&ids)),
+            write_section(&mut out, fences(&keys)),
+            write_page_bodies(&mut out, &filter(&ids)),
+            write_page_bodies(&mut out, &filter(&keys)),
         ];
-        let (sections, pages) = Header::lay_out(rows).expect("counted while it was written");
-        assert_eq!(pages, out.number(), "every page is laid out");
-        out.end(&self.header(&directory, sections, pages).room());
+        let (sections, pages) = IndexHeader::lay_out(rows).expect("counted while it was written");
+        assert_eq!(pages, out.page_number(), "every page is laid out");
+        out.finish(&self.header(&directory, sections, pages).encode());
     }
 
     /// What the shard keeps of the index in memory.
-    pub fn indexed(&self) -> Indexed {
+    pub fn summary(&self) -> IndexSummary {
         let directory = self.directory();
-        let stretches = directory.iter().zip(0..).map(|((stretch, queue), number)| StretchRow {
-            bytes: u32::try_from(stretch.bytes).unwrap_or(u32::MAX),
-            slot: queue.slot,
-            first_offset: stretch.first_offset,
-            count: stretch.count,
-            number,
-            first_entry: stretch.first_entry,
-            first_row: stretch.first_row,
-        });
-        let topics: Box<[TopicRows]> = topics(&directory).into_values().collect();
-        let pages_of = |rows: usize, section: Section| count_of(rows).div_ceil(section.per_page());
+        let stretches =
+            directory.iter().zip(0..).map(|((stretch, queue), number)| DirectoryRowSummary {
+                bytes: u32::try_from(stretch.bytes).unwrap_or(u32::MAX),
+                slot: queue.slot,
+                first_offset: stretch.first_offset,
+                count: stretch.count,
+                number,
+                first_entry: stretch.first_entry,
+                first_row: stretch.first_row,
+            });
+        let topics: Box<[TopicTotalsRow]> = topic_totals(&directory).into_values().collect();
+        let pages_of =
+            |rows: usize, section: IndexSection| count_of(rows).div_ceil(section.rows_per_page());
         let messages = directory.iter().map(|(stretch, _)| stretch.count as usize).sum();
         let entries = 1
-            + pages_of(directory.len(), Section::Directory)
-            + pages_of(topics.len(), Section::Topics);
-        let order = entries + pages_of(messages, Section::Entries);
-        let pages = Pages {
+            + pages_of(directory.len(), IndexSection::Directory)
+            + pages_of(topics.len(), IndexSection::Topics);
+        let order = entries + pages_of(messages, IndexSection::Entries);
+        let pages = IndexLayout {
             entries,
             order,
             records: count_of(self.order.len()),
             stretches: count_of(directory.len()),
-            timers: order + pages_of(self.order.len(), Section::Order),
+            timers: order + pages_of(self.order.len(), IndexSection::Order),
             timer_rows: count_of(self.timers.len()),
             newest_due_ms: self.newest_due_ms(),
             timers_ms: self.timers_ms,
             oldest_ms: oldest_ms(&directory),
         };
-        Indexed { stretches: stretches.collect(), topics, pages }
+        IndexSummary { stretches: stretches.collect(), topics, pages }
     }
 
     fn newest_due_ms(&self) -> i64 {
@@ -100,11 +104,11 @@ impl SegmentRows {
 
     fn header(
         &self,
-        directory: &[(Stretch, &QueueRows)],
-        sections: [Extent; Section::ALL.len()],
+        directory: &[(DirectoryRow, &QueueIndexRows)],
+        sections: [SectionExtent; IndexSection::ALL.len()],
         pages: u32,
-    ) -> Header {
-        Header {
+    ) -> IndexHeader {
+        IndexHeader {
             log_id: self.log_id,
             shard: self.shard,
             base: self.base,
@@ -114,8 +118,8 @@ impl SegmentRows {
             epoch: self.epoch,
             oldest_ms: oldest_ms(directory),
             newest_ms: directory.iter().map(|(stretch, _)| stretch.last_ms).max().unwrap_or(0),
-            records: sections[Section::Order as usize].rows,
-            messages: sections[Section::Entries as usize].rows,
+            records: sections[IndexSection::Order as usize].rows,
+            messages: sections[IndexSection::Entries as usize].rows,
             pages,
             sections,
             coverage: self.coverage,
@@ -124,9 +128,9 @@ impl SegmentRows {
         }
     }
 
-    /// The stretches, in the order in which they are numbered on disk.
-    fn directory(&self) -> Vec<(Stretch, &QueueRows)> {
-        let mut queues: Vec<&QueueRows> = self
+    /// The directory rows, in the order in which they are numbered on disk.
+    fn directory(&self) -> Vec<(DirectoryRow, &QueueIndexRows)> {
+        let mut queues: Vec<&QueueIndexRows> = self
             .queues
             .iter()
             .filter(|queue| queue.entries.iter().any(|c| !c.is_empty()))
@@ -139,7 +143,7 @@ impl SegmentRows {
             let entries = queue.entries.iter().flat_map(|chunk| chunk.iter());
             let first = queue.entries.iter().find_map(|chunk| chunk.first());
             let last = queue.entries.iter().rev().find_map(|chunk| chunk.last());
-            let stretch = Stretch {
+            let stretch = DirectoryRow {
                 id: queue.id,
                 first_offset: queue.first_offset,
                 count: count_of(count),
@@ -154,10 +158,13 @@ impl SegmentRows {
         directory
     }
 
-    /// The records, with numbers of stretches instead of slots. A slot may have several stretches,
-    /// so the entry of a record decides which one it is. A record without an entry belongs to no
-    /// queue.
-    fn order_on_disk(&self, directory: &[(Stretch, &QueueRows)]) -> impl Iterator<Item = OrderRow> {
+    /// The log-order rows, with directory row numbers instead of queue slots. A slot may have
+    /// several directory rows, so the entry of a record decides which one it is. A record without
+    /// an entry belongs to no queue.
+    fn order_on_disk(
+        &self,
+        directory: &[(DirectoryRow, &QueueIndexRows)],
+    ) -> impl Iterator<Item = LogOrderRow> {
         let mut numbers = vec![NO_QUEUE; self.order.len()];
         for (number, (_, queue)) in directory.iter().enumerate() {
             for entry in queue.entries.iter().flat_map(|chunk| chunk.iter()) {
@@ -169,17 +176,17 @@ impl SegmentRows {
         }
         let mut numbers = numbers.into_iter();
         let mut number = move || numbers.next().expect("one for each row");
-        self.order.iter().map(move |row| OrderRow { queue: number(), ..*row })
+        self.order.iter().map(move |row| LogOrderRow { queue: number(), ..*row })
     }
 
     /// About the length of the file, so that it is not copied while it grows.
-    fn capacity(&self) -> usize {
+    fn estimated_bytes(&self) -> usize {
         let hashes = self.ids.len() + self.keys.len();
-        let rows = self.order.len() * (OrderRow::BYTES + super::Entry::BYTES)
+        let rows = self.order.len() * (LogOrderRow::BYTES + super::IndexEntry::BYTES)
             + hashes * (HashRow::BYTES + 2)
             + self.timers.len() * TimerRow::BYTES
-            + self.queues.len() * (Stretch::BYTES + TopicRows::BYTES);
-        rows + rows / 64 + PAGE_BYTES * Section::ALL.len()
+            + self.queues.len() * (DirectoryRow::BYTES + TopicTotalsRow::BYTES);
+        rows + rows / 64 + PAGE_BYTES * IndexSection::ALL.len()
     }
 }
 
@@ -187,18 +194,18 @@ fn count_of(rows: usize) -> u32 {
     u32::try_from(rows).expect("a segment has fewer than 2^32 rows of a kind")
 }
 
-fn sorted(pairs: &List<(u32, u32)>) -> Vec<HashRow> {
+fn sorted_hash_rows(pairs: &ChunkedVec<(u32, u32)>) -> Vec<HashRow> {
     let mut rows = Vec::with_capacity(pairs.len());
     pairs.iter().for_each(|(hash, place)| rows.push(HashRow { hash: *hash, place: *place }));
     rows.sort_unstable_by_key(|row| u64::from(row.hash) << 32 | u64::from(row.place));
     rows
 }
 
-fn topics(directory: &[(Stretch, &QueueRows)]) -> BTreeMap<u32, TopicRows> {
+fn topic_totals(directory: &[(DirectoryRow, &QueueIndexRows)]) -> BTreeMap<u32, TopicTotalsRow> {
     let mut topics = BTreeMap::new();
     for (stretch, _) in directory {
         let topic = stretch.id.topic;
-        let rows = topics.entry(topic).or_insert(TopicRows {
+        let rows = topics.entry(topic).or_insert(TopicTotalsRow {
             topic,
             records: 0,
             bytes: 0,
@@ -213,55 +220,57 @@ fn topics(directory: &[(Stretch, &QueueRows)]) -> BTreeMap<u32, TopicRows> {
 
 /// The first hash of each page.
 fn fences(rows: &[HashRow]) -> impl Iterator<Item = u32> {
-    rows.chunks(Section::Ids.per_page() as usize)
+    rows.chunks(IndexSection::Ids.rows_per_page() as usize)
         .filter_map(|page| page.first())
         .map(|row| row.hash)
 }
 
 /// Writes a section, beginning on a new page. Returns how many rows it has.
-fn write<R: Row>(out: &mut PageWriter<'_>, rows: impl Iterator<Item = R>) -> u32 {
-    let per_page = ROOM_BYTES / R::BYTES;
+fn write_section<R: IndexRow>(out: &mut IndexPageWriter<'_>, rows: impl Iterator<Item = R>) -> u32 {
+    let per_page = PAGE_BODY_BYTES / R::BYTES;
     let mut written = 0;
     rows.for_each(|row| {
         if written > 0 && written % per_page == 0 {
-            out.close();
+            out.finish_page();
         }
-        row.put(&mut out.bytes);
+        row.encode(&mut out.bytes);
         written += 1;
     });
     if written > 0 {
-        out.close();
+        out.finish_page();
     }
     count_of(written)
 }
 
-fn write_rooms(out: &mut PageWriter<'_>, rooms: &[[u8; ROOM_BYTES]]) -> u32 {
-    for room in rooms {
-        out.bytes.extend_from_slice(room);
-        out.close();
+fn write_page_bodies(out: &mut IndexPageWriter<'_>, bodies: &[[u8; PAGE_BODY_BYTES]]) -> u32 {
+    for body in bodies {
+        out.bytes.extend_from_slice(body);
+        out.finish_page();
     }
-    count_of(rooms.len())
+    count_of(bodies.len())
 }
 
 /// Store time of the oldest message; 0 if there is none.
-fn oldest_ms(directory: &[(Stretch, &QueueRows)]) -> i64 {
-    let first = |queue: &QueueRows| queue.entries.iter().find_map(|chunk| chunk.first().copied());
+fn oldest_ms(directory: &[(DirectoryRow, &QueueIndexRows)]) -> i64 {
+    let first =
+        |queue: &QueueIndexRows| queue.entries.iter().find_map(|chunk| chunk.first().copied());
     let firsts = directory.iter().filter_map(|(_, queue)| first(queue));
     firsts.map(|entry| entry.latest_ms).min().unwrap_or(0)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::samples::{Shape, as_read, segment};
+    use super::super::samples::{SegmentShape, expected_after_read, sample_segment};
     use super::super::{PAGE_BYTES, check_page, read_rows};
     use super::*;
     use std::sync::Arc;
 
-    const SHAPE: Shape = Shape { records: 9_000, queues: 50, gap_after: 70, keys: 30 };
+    const SHAPE: SegmentShape =
+        SegmentShape { records: 9_000, queues: 50, gap_after: 70, keys: 30 };
 
     #[test]
-    fn one_content_has_one_encoding() {
-        let rows = segment(21, SHAPE);
+    fn the_encoding_is_independent_of_input_order() {
+        let rows = sample_segment(21, SHAPE);
         let file = rows.encode();
         let mut other = rows.clone();
         other.queues.reverse();
@@ -279,7 +288,7 @@ mod tests {
 
     #[test]
     fn a_large_index_is_written_in_pieces() {
-        let rows = segment(24, Shape { records: 60_000, ..SHAPE });
+        let rows = sample_segment(24, SegmentShape { records: 60_000, ..SHAPE });
         let mut pieces = Vec::new();
         rows.encode_to(&mut |at, bytes| pieces.push((at, bytes.len())));
         let (first_page, others) = pieces.split_last().unwrap();
@@ -293,22 +302,22 @@ mod tests {
 
     #[test]
     fn a_stretch_without_entries_is_left_out() {
-        let rows = segment(22, SHAPE);
+        let rows = sample_segment(22, SHAPE);
         let mut with = rows.clone();
         for queue in 0..9 {
             let id = crate::peer::QueueId { topic: 3, queue };
             let entries = (0..queue % 3).map(|_| Arc::new(Vec::new())).collect();
-            with.queues.push(QueueRows { id, slot: 77, first_offset: 0, entries });
+            with.queues.push(QueueIndexRows { id, slot: 77, first_offset: 0, entries });
         }
         assert!(with.encode() == rows.encode());
     }
 
     #[test]
     fn a_record_without_an_entry_belongs_to_no_queue() {
-        let mut rows = segment(23, SHAPE);
+        let mut rows = sample_segment(23, SHAPE);
         let gone = rows.queues.pop().unwrap();
         let read = read_rows(&rows.encode()).unwrap();
-        assert!(read == as_read(&rows));
+        assert!(read == expected_after_read(&rows));
         for entry in gone.entries.iter().flat_map(|chunk| chunk.iter()) {
             assert_eq!(read.order[entry.row as usize].queue, NO_QUEUE);
         }
@@ -316,13 +325,14 @@ mod tests {
 
     #[test]
     fn topics_are_the_sums_of_their_queues() {
-        let rows = segment(24, SHAPE);
+        let rows = sample_segment(24, SHAPE);
         let file = rows.encode();
-        let header = Header::of_file(&file).unwrap();
-        let page = header.topic_page(0).unwrap().page;
+        let header = IndexHeader::from_file(&file).unwrap();
+        let page = header.locate_topic_row(0).unwrap().page;
         let begin = page as usize * PAGE_BYTES;
-        let room = check_page(rows.base, page, &file[begin..begin + PAGE_BYTES]).unwrap();
-        let topics: Vec<TopicRows> = header.rows_in(Section::Topics, page, room).collect();
+        let body = check_page(rows.base, page, &file[begin..begin + PAGE_BYTES]).unwrap();
+        let topics: Vec<TopicTotalsRow> =
+            header.rows_in(IndexSection::Topics, page, body).collect();
         assert_eq!(topics.iter().map(|t| t.topic).collect::<Vec<_>>(), (0..7).collect::<Vec<_>>());
         for topic in topics {
             let of_topic = rows.queues.iter().filter(|queue| queue.id.topic == topic.topic);
@@ -335,10 +345,18 @@ mod tests {
     }
 
     #[test]
-    fn an_index_is_small_and_its_memory_is_taken_once() {
-        let rows = segment(25, Shape { records: 100_000, queues: 10, gap_after: 0, keys: 0 });
+    fn an_index_is_small_and_allocated_once() {
+        let rows = sample_segment(
+            25,
+            SegmentShape { records: 100_000, queues: 10, gap_after: 0, keys: 0 },
+        );
         let file = rows.encode();
         assert!(file.len() < rows.ids.len() * 49, "{} for {}", file.len(), rows.ids.len());
-        assert!(file.len() <= rows.capacity(), "{} of {}", file.len(), rows.capacity());
+        assert!(
+            file.len() <= rows.estimated_bytes(),
+            "{} of {}",
+            file.len(),
+            rows.estimated_bytes()
+        );
     }
 }

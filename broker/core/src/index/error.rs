@@ -5,28 +5,28 @@
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum IndexError {
-    /// A page is not what was written.
+    /// A page is corrupt.
     #[error("page {page} of the index is corrupt: {what}")]
-    Damaged {
+    Corrupt {
         /// Number of the page.
         page: u32,
         /// What is wrong with it.
         what: &'static str,
     },
-    /// Shorter or longer than its header says.
+    /// The file is shorter or longer than its header says.
     #[error("the index has {bytes} bytes, it should have {expected}")]
     Truncated {
-        /// Its length.
+        /// The actual length.
         bytes: u64,
-        /// What it should be.
+        /// The length according to the header.
         expected: u64,
     },
-    /// The index is whole, but belongs to another segment, shard or log.
+    /// The index is intact, but belongs to another segment, shard or log.
     #[error("the index is of another log or segment: {what} {found}, expected {expected}")]
     Foreign {
         /// The field that differs.
         what: &'static str,
-        /// Its value.
+        /// The actual value.
         found: u64,
         /// The expected value.
         expected: u64,

@@ -10,30 +10,30 @@
 //!
 //! Invariants:
 //! - if a header is accepted, every row of every section has exactly one page in the file;
-//! - magic, version and checksum have the same place in every version, so a newer file is not taken
-//!   for a damaged one.
+//! - magic, version and checksum have the same position in every version, so a newer file is not
+//!   mistaken for a corrupt one.
 
 use crate::index::page::check_page;
-use crate::index::row::{Fields, Row, Section, rows};
-use crate::index::{IndexError, PAGE_BYTES, ROOM_BYTES};
+use crate::index::row::{FieldReader, IndexRow, IndexSection, decode_rows};
+use crate::index::{IndexError, PAGE_BODY_BYTES, PAGE_BYTES};
 
 /// First bytes of an index.
 pub const MAGIC: [u8; 4] = *b"RMQI";
 /// Version of the format.
 pub const VERSION: u32 = 3;
 
-/// Where a section is.
+/// The first page and the row count of a section of an index file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Extent {
+pub struct SectionExtent {
     /// Number of its first page. An empty section has the number of the page that follows.
     pub first_page: u32,
     /// Number of rows.
     pub rows: u32,
 }
 
-/// Where a row is.
+/// The location of a row in an index file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Spot {
+pub struct RowLocation {
     /// Number of its page in the file.
     pub page: u32,
     /// Its number in the page.
@@ -42,19 +42,19 @@ pub struct Spot {
 
 /// Whether an index has all records of its segment. Versions before 0.3.0 write 0 and ignore it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Coverage {
-    /// An earlier version made it, or a slave that got the segment with gaps.
+pub enum IndexCoverage {
+    /// An earlier version built the index, or a slave that got the segment with gaps.
     Unknown = 0,
-    /// It has all of them: a gap in its offsets is a gap in the log.
+    /// The index has all records: a gap in its offsets is a gap in the log.
     #[default]
     Complete = 1,
-    /// The segment had a corrupt range, which may be repaired since. A start reads the segment.
+    /// The segment had a corrupt range, which may be repaired since. Recovery reads the segment.
     Partial = 2,
 }
 
 /// The header of an index.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Header {
+pub struct IndexHeader {
     /// Identity of the shard's log.
     pub log_id: u64,
     /// The shard.
@@ -65,7 +65,8 @@ pub struct Header {
     pub bytes: u64,
     /// End of what the index covers.
     pub end: u64,
-    /// See [`super::SegmentRows::snapshot`].
+    /// Position of the newest snapshot that was complete and durable when the index was built; 0:
+    /// none is known.
     pub snapshot: u64,
     /// Epoch of the last unit covered.
     pub epoch: u32,
@@ -79,61 +80,61 @@ pub struct Header {
     pub messages: u32,
     /// Number of pages in the file, including this one.
     pub pages: u32,
-    pub(super) sections: [Extent; Section::ALL.len()],
+    pub(super) sections: [SectionExtent; IndexSection::ALL.len()],
     /// Latest due time of a delayed message; 0: there are none.
     pub newest_due_ms: i64,
     /// Newest store time of a delayed message; 0: there are none.
     pub timers_ms: i64,
-    /// See [`Coverage`].
-    pub coverage: Coverage,
+    /// Whether the index has rows for all records of the segment.
+    pub coverage: IndexCoverage,
 }
 
-impl Header {
+impl IndexHeader {
     /// Reads the first page of the index of the segment at `base`.
-    pub fn read(page: &[u8], base: u64) -> Result<Header, IndexError> {
+    pub fn read(page: &[u8], base: u64) -> Result<IndexHeader, IndexError> {
         if page.len() < PAGE_BYTES {
             return Err(IndexError::Truncated {
                 bytes: page.len() as u64,
                 expected: PAGE_BYTES as u64,
             });
         }
-        let Some(room) = check_page(base, 0, page) else {
+        let Some(body) = check_page(base, 0, page) else {
             return Err(match stated_base(page) {
                 Some(found) if check_page(found, 0, page).is_some() => {
                     IndexError::Foreign { what: "base", found, expected: base }
                 }
-                _ => IndexError::Damaged { page: 0, what: "the checksum does not match" },
+                _ => IndexError::Corrupt { page: 0, what: "the checksum does not match" },
             });
         };
-        Header::from_room(room, base)
+        IndexHeader::from_page_body(body, base)
     }
 
-    /// Reads the header from a page that was checked before, without its checksum.
-    pub fn from_room(room: &[u8], base: u64) -> Result<Header, IndexError> {
-        let mut fields = Fields(room);
-        let damaged = IndexError::Damaged { page: 0, what: "it ends within the header" };
-        let (magic, version) = fields.array().zip(fields.u32()).ok_or(damaged.clone())?;
+    /// Decodes the header from the body of a page whose checksum was verified.
+    pub fn from_page_body(body: &[u8], base: u64) -> Result<IndexHeader, IndexError> {
+        let mut fields = FieldReader(body);
+        let corrupt = IndexError::Corrupt { page: 0, what: "it ends within the header" };
+        let (magic, version) = fields.array().zip(fields.u32()).ok_or(corrupt.clone())?;
         if magic != MAGIC {
-            return Err(IndexError::Damaged { page: 0, what: "it does not begin with RMQI" });
+            return Err(IndexError::Corrupt { page: 0, what: "it does not begin with RMQI" });
         }
         if version > VERSION {
             return Err(IndexError::Newer { found: version, known: VERSION });
         }
         if version != VERSION {
-            return Err(IndexError::Damaged { page: 0, what: "it is of an earlier version" });
+            return Err(IndexError::Corrupt { page: 0, what: "it is of an earlier version" });
         }
-        let header = Header::take(&mut fields).ok_or(damaged)?;
+        let header = IndexHeader::decode_fields(&mut fields).ok_or(corrupt)?;
         if header.base != base {
             return Err(IndexError::Foreign { what: "base", found: header.base, expected: base });
         }
-        header.check()?;
+        header.validate()?;
         Ok(header)
     }
 
     /// Reads the header of a whole file. The file itself names its segment.
-    pub fn of_file(file: &[u8]) -> Result<Header, IndexError> {
+    pub fn from_file(file: &[u8]) -> Result<IndexHeader, IndexError> {
         let page = file.get(..PAGE_BYTES).unwrap_or(file);
-        let header = Header::read(page, stated_base(page).unwrap_or(0))?;
+        let header = IndexHeader::read(page, stated_base(page).unwrap_or(0))?;
         header.check_length(file.len() as u64)?;
         Ok(header)
     }
@@ -141,11 +142,13 @@ impl Header {
     /// Checks that the index belongs to this shard's log.
     pub fn check_owner(&self, log_id: u64, shard: u16) -> Result<(), IndexError> {
         if self.log_id != log_id {
-            let (found, expected) = (self.log_id, log_id);
+            let found = self.log_id;
+            let expected = log_id;
             return Err(IndexError::Foreign { what: "log id", found, expected });
         }
         if self.shard != shard {
-            let (found, expected) = (u64::from(self.shard), u64::from(shard));
+            let found = u64::from(self.shard);
+            let expected = u64::from(shard);
             return Err(IndexError::Foreign { what: "shard", found, expected });
         }
         Ok(())
@@ -157,55 +160,57 @@ impl Header {
         if bytes == expected { Ok(()) } else { Err(IndexError::Truncated { bytes, expected }) }
     }
 
-    /// Where a section is.
-    pub fn extent(&self, section: Section) -> Extent {
+    /// The first page and the row count of a section.
+    pub fn extent(&self, section: IndexSection) -> SectionExtent {
         self.sections[section as usize]
     }
 
     /// Numbers of the pages of a section.
-    pub fn pages_of(&self, section: Section) -> std::ops::Range<u32> {
+    pub fn pages_of(&self, section: IndexSection) -> std::ops::Range<u32> {
         let extent = self.extent(section);
         // No overflow: the sum was checked when the header was read.
-        extent.first_page..extent.first_page + extent.rows.div_ceil(section.per_page())
+        extent.first_page..extent.first_page + extent.rows.div_ceil(section.rows_per_page())
     }
 
     /// Number of rows of a section on one page of the file.
-    pub fn rows_on(&self, section: Section, page: u32) -> usize {
+    pub fn row_count_on(&self, section: IndexSection, page: u32) -> usize {
         if !self.pages_of(section).contains(&page) {
             return 0;
         }
         let extent = self.extent(section);
-        let before = (page - extent.first_page) * section.per_page();
-        (extent.rows - before).min(section.per_page()) as usize
+        let before = (page - extent.first_page) * section.rows_per_page();
+        (extent.rows - before).min(section.rows_per_page()) as usize
     }
 
-    /// The rows of a section on one page of the file, read from the room of that page.
-    pub fn rows_in<R: Row>(
+    /// The rows of a section on one page of the file, read from the body of that page.
+    pub fn rows_in<R: IndexRow>(
         &self,
-        section: Section,
+        section: IndexSection,
         page: u32,
-        room: &[u8],
+        body: &[u8],
     ) -> impl Iterator<Item = R> {
         debug_assert_eq!(R::BYTES, section.row_bytes());
-        rows(room, self.rows_on(section, page))
+        decode_rows(body, self.row_count_on(section, page))
     }
 
-    /// Where a row is; `None`: the section has fewer rows.
-    pub fn spot(&self, section: Section, row: u32) -> Option<Spot> {
+    /// Locates a row of a section; `None`: the section has fewer rows.
+    pub fn locate_row(&self, section: IndexSection, row: u32) -> Option<RowLocation> {
         let extent = self.extent(section);
-        (row < extent.rows).then(|| Spot {
-            page: extent.first_page + row / section.per_page(),
-            row: (row % section.per_page()) as usize,
+        (row < extent.rows).then(|| RowLocation {
+            page: extent.first_page + row / section.rows_per_page(),
+            row: (row % section.rows_per_page()) as usize,
         })
     }
 
     /// What a shard keeps of the header in memory.
-    pub fn pages(&self) -> super::Pages {
+    pub fn layout(&self) -> super::IndexLayout {
         let first = |section| self.extent(section).first_page;
-        let (entries, order) = (first(Section::Entries), first(Section::Order));
-        let stretches = self.extent(Section::Directory).rows;
-        let Extent { first_page: timers, rows: timer_rows } = self.extent(Section::Timers);
-        super::Pages {
+        let entries = first(IndexSection::Entries);
+        let order = first(IndexSection::Order);
+        let stretches = self.extent(IndexSection::Directory).rows;
+        let SectionExtent { first_page: timers, rows: timer_rows } =
+            self.extent(IndexSection::Timers);
+        super::IndexLayout {
             entries,
             order,
             records: self.records,
@@ -218,41 +223,41 @@ impl Header {
         }
     }
 
-    /// Where an [`super::Entry`] is.
-    pub fn entry_page(&self, entry: u32) -> Option<Spot> {
-        self.spot(Section::Entries, entry)
+    /// Locates the entry with this number.
+    pub fn locate_entry(&self, entry: u32) -> Option<RowLocation> {
+        self.locate_row(IndexSection::Entries, entry)
     }
 
-    /// Where an [`super::OrderRow`] is.
-    pub fn order_page(&self, row: u32) -> Option<Spot> {
-        self.spot(Section::Order, row)
+    /// Locates the log-order row with this number.
+    pub fn locate_order_row(&self, row: u32) -> Option<RowLocation> {
+        self.locate_row(IndexSection::Order, row)
     }
 
-    /// Where a [`super::Stretch`] is.
-    pub fn directory_page(&self, number: u32) -> Option<Spot> {
-        self.spot(Section::Directory, number)
+    /// Locates the directory row with this number.
+    pub fn locate_directory_row(&self, number: u32) -> Option<RowLocation> {
+        self.locate_row(IndexSection::Directory, number)
     }
 
-    /// Where a [`super::TopicRows`] is.
-    pub fn topic_page(&self, number: u32) -> Option<Spot> {
-        self.spot(Section::Topics, number)
+    /// Locates the topic row with this number.
+    pub fn locate_topic_row(&self, number: u32) -> Option<RowLocation> {
+        self.locate_row(IndexSection::Topics, number)
     }
 
     /// Places the sections one after another, by their numbers of rows.
     pub(super) fn lay_out(
-        rows: [u32; Section::ALL.len()],
-    ) -> Option<([Extent; Section::ALL.len()], u32)> {
+        rows: [u32; IndexSection::ALL.len()],
+    ) -> Option<([SectionExtent; IndexSection::ALL.len()], u32)> {
         let mut page = 1_u32;
-        let mut sections = [Extent::default(); Section::ALL.len()];
-        for (section, rows) in Section::ALL.into_iter().zip(rows) {
-            sections[section as usize] = Extent { first_page: page, rows };
-            page = page.checked_add(rows.div_ceil(section.per_page()))?;
+        let mut sections = [SectionExtent::default(); IndexSection::ALL.len()];
+        for (section, rows) in IndexSection::ALL.into_iter().zip(rows) {
+            sections[section as usize] = SectionExtent { first_page: page, rows };
+            page = page.checked_add(rows.div_ceil(section.rows_per_page()))?;
         }
         Some((sections, page))
     }
 
-    pub(crate) fn room(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(ROOM_BYTES);
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::with_capacity(PAGE_BODY_BYTES);
         out.extend_from_slice(&MAGIC);
         out.extend_from_slice(&VERSION.to_le_bytes());
         for field in [self.log_id, self.base, self.bytes, self.end, self.snapshot] {
@@ -274,19 +279,21 @@ impl Header {
         out
     }
 
-    fn take(fields: &mut Fields<'_>) -> Option<Header> {
+    fn decode_fields(fields: &mut FieldReader<'_>) -> Option<IndexHeader> {
         let [log_id, base, bytes, end, snapshot] =
             [fields.u64()?, fields.u64()?, fields.u64()?, fields.u64()?, fields.u64()?];
-        let (epoch, shard) = (fields.u32()?, fields.u16()?);
+        let epoch = fields.u32()?;
+        let shard = fields.u16()?;
         fields.u16()?;
-        let (oldest_ms, newest_ms) = (fields.i64()?, fields.i64()?);
+        let oldest_ms = fields.i64()?;
+        let newest_ms = fields.i64()?;
         let [records, messages, pages, coverage] =
             [fields.u32()?, fields.u32()?, fields.u32()?, fields.u32()?];
-        let mut sections = [Extent::default(); Section::ALL.len()];
+        let mut sections = [SectionExtent::default(); IndexSection::ALL.len()];
         for extent in &mut sections {
-            *extent = Extent { first_page: fields.u32()?, rows: fields.u32()? };
+            *extent = SectionExtent { first_page: fields.u32()?, rows: fields.u32()? };
         }
-        Some(Header {
+        Some(IndexHeader {
             log_id,
             shard,
             base,
@@ -303,44 +310,46 @@ impl Header {
             newest_due_ms: fields.i64()?,
             timers_ms: fields.i64()?,
             coverage: match coverage {
-                1 => Coverage::Complete,
-                2 => Coverage::Partial,
-                _ => Coverage::Unknown,
+                1 => IndexCoverage::Complete,
+                2 => IndexCoverage::Partial,
+                _ => IndexCoverage::Unknown,
             },
         })
     }
 
-    fn check(&self) -> Result<(), IndexError> {
-        let damaged = |what| Err(IndexError::Damaged { page: 0, what });
+    fn validate(&self) -> Result<(), IndexError> {
+        let corrupt = |what| Err(IndexError::Corrupt { page: 0, what });
         let Some(limit) = self.base.checked_add(self.bytes) else {
-            return damaged("the segment ends beyond all positions");
+            return corrupt("the segment ends beyond all positions");
         };
         if self.end < self.base || self.end > limit {
-            return damaged("it covers more than the segment");
+            return corrupt("it covers more than the segment");
         }
         if self.oldest_ms > self.newest_ms {
-            return damaged("the oldest message is newer than the newest");
+            return corrupt("the oldest message is newer than the newest");
         }
-        let laid_out = Header::lay_out(self.sections.map(|extent| extent.rows));
+        let laid_out = IndexHeader::lay_out(self.sections.map(|extent| extent.rows));
         if laid_out != Some((self.sections, self.pages)) {
-            return damaged("the sections do not follow each other");
+            return corrupt("the sections do not follow each other");
         }
         let count = |section| self.extent(section).rows;
-        if count(Section::Order) != self.records || count(Section::Entries) != self.messages {
-            return damaged("the numbers of rows and records differ");
+        if count(IndexSection::Order) != self.records
+            || count(IndexSection::Entries) != self.messages
+        {
+            return corrupt("the numbers of rows and records differ");
         }
-        if count(Section::Timers) > self.records {
-            return damaged("more delayed messages than there are records");
+        if count(IndexSection::Timers) > self.records {
+            return corrupt("more delayed messages than there are records");
         }
         for (table, fences, filter) in [
-            (Section::Ids, Section::IdFences, Section::IdFilter),
-            (Section::Keys, Section::KeyFences, Section::KeyFilter),
+            (IndexSection::Ids, IndexSection::IdFences, IndexSection::IdFilter),
+            (IndexSection::Keys, IndexSection::KeyFences, IndexSection::KeyFilter),
         ] {
-            if count(fences) != count(table).div_ceil(table.per_page()) {
-                return damaged("not every page of hashes has its fence");
+            if count(fences) != count(table).div_ceil(table.rows_per_page()) {
+                return corrupt("not every page of hashes has its fence");
             }
             if (count(filter) == 0) != (count(table) == 0) {
-                return damaged("hashes without a filter");
+                return corrupt("hashes without a filter");
             }
         }
         Ok(())
@@ -349,60 +358,60 @@ impl Header {
 
 /// The base that a header names.
 fn stated_base(page: &[u8]) -> Option<u64> {
-    let mut fields = Fields(page.get(16..)?);
+    let mut fields = FieldReader(page.get(16..)?);
     page.starts_with(&MAGIC).then(|| fields.u64())?
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::page::PageWriter;
-    use super::super::samples::{BASE, Shape, segment};
+    use super::super::page::IndexPageWriter;
+    use super::super::samples::{BASE, SegmentShape, sample_segment};
     use super::*;
 
-    fn page() -> Vec<u8> {
-        let shape = Shape { records: 3_000, queues: 200, gap_after: 0, keys: 40 };
-        segment(1, shape).encode()[..PAGE_BYTES].to_vec()
+    fn header_page() -> Vec<u8> {
+        let shape = SegmentShape { records: 3_000, queues: 200, gap_after: 0, keys: 40 };
+        sample_segment(1, shape).encode()[..PAGE_BYTES].to_vec()
     }
 
-    fn changed(at: usize, bytes: &[u8], base: u64) -> Result<Header, IndexError> {
-        let mut room = page()[..ROOM_BYTES].to_vec();
-        room[at..at + bytes.len()].copy_from_slice(bytes);
-        let mut nowhere = |_, _: &[u8]| ();
-        let mut writer = PageWriter::new(base, &mut nowhere);
-        writer.bytes = room;
-        writer.close();
-        Header::read(&writer.bytes, BASE)
+    fn read_patched(at: usize, bytes: &[u8], base: u64) -> Result<IndexHeader, IndexError> {
+        let mut body = header_page()[..PAGE_BODY_BYTES].to_vec();
+        body[at..at + bytes.len()].copy_from_slice(bytes);
+        let mut discard = |_, _: &[u8]| ();
+        let mut writer = IndexPageWriter::new(base, &mut discard);
+        writer.bytes = body;
+        writer.finish_page();
+        IndexHeader::read(&writer.bytes, BASE)
     }
 
     #[test]
-    fn foreign_newer_and_damaged_headers_are_distinguished() {
-        let page = page();
-        let header = Header::read(&page, BASE).unwrap();
+    fn foreign_newer_and_corrupt_headers_are_distinguished() {
+        let page = header_page();
+        let header = IndexHeader::read(&page, BASE).unwrap();
         header.check_owner(77, 2).unwrap();
         for (log_id, shard, what) in [(78, 2, "log id"), (77, 3, "shard")] {
             let error = header.check_owner(log_id, shard).unwrap_err();
             assert!(matches!(error, IndexError::Foreign { what: w, .. } if w == what));
         }
-        let error = Header::read(&page, BASE + 8).unwrap_err();
+        let error = IndexHeader::read(&page, BASE + 8).unwrap_err();
         assert!(matches!(error, IndexError::Foreign { what: "base", found: BASE, .. }));
         assert_eq!(
-            changed(4, &9_u32.to_le_bytes(), BASE),
+            read_patched(4, &9_u32.to_le_bytes(), BASE),
             Err(IndexError::Newer { found: 9, known: VERSION })
         );
-        assert!(matches!(changed(4, &[0; 4], BASE), Err(IndexError::Damaged { .. })));
-        assert!(matches!(changed(0, b"LOGS", BASE), Err(IndexError::Damaged { .. })));
-        assert!(matches!(Header::read(&page[..100], BASE), Err(IndexError::Truncated { .. })));
-        assert!(matches!(Header::read(&[0; PAGE_BYTES], 0), Err(IndexError::Damaged { .. })));
+        assert!(matches!(read_patched(4, &[0; 4], BASE), Err(IndexError::Corrupt { .. })));
+        assert!(matches!(read_patched(0, b"LOGS", BASE), Err(IndexError::Corrupt { .. })));
+        assert!(matches!(IndexHeader::read(&page[..100], BASE), Err(IndexError::Truncated { .. })));
+        assert!(matches!(IndexHeader::read(&[0; PAGE_BYTES], 0), Err(IndexError::Corrupt { .. })));
     }
 
     #[test]
     fn every_flipped_bit_is_noticed() {
-        let mut page = page();
+        let mut page = header_page();
         for bit in 0..PAGE_BYTES * 8 {
             page[bit / 8] ^= 1 << (bit % 8);
-            let read = Header::read(&page, BASE);
+            let read = IndexHeader::read(&page, BASE);
             assert!(
-                matches!(read, Err(IndexError::Damaged { page: 0, .. })),
+                matches!(read, Err(IndexError::Corrupt { page: 0, .. })),
                 "bit {bit}: {read:?}"
             );
             page[bit / 8] ^= 1 << (bit % 8);
@@ -410,33 +419,34 @@ mod tests {
     }
 
     #[test]
-    fn a_header_that_contradicts_itself_is_damaged() {
+    fn an_inconsistent_header_is_corrupt() {
         for at in [24, 32, 56, 72, 76, 80, 88, 92, 108, 116, 124, 148, 164, 172] {
-            let read = changed(at, &[0xff; 4], BASE);
+            let read = read_patched(at, &[0xff; 4], BASE);
             // A longer segment or an earlier oldest message would also be valid.
             let harmless = [24, 56].contains(&at);
-            assert!(harmless || matches!(read, Err(IndexError::Damaged { .. })), "{at}: {read:?}");
+            assert!(harmless || matches!(read, Err(IndexError::Corrupt { .. })), "{at}: {read:?}");
         }
-        assert!(matches!(changed(24, &[0xff; 8], BASE), Err(IndexError::Damaged { .. })));
+        assert!(matches!(read_patched(24, &[0xff; 8], BASE), Err(IndexError::Corrupt { .. })));
     }
 
     #[test]
     fn every_row_has_one_page() {
-        let header = Header::read(&page(), BASE).unwrap();
+        let header = IndexHeader::read(&header_page(), BASE).unwrap();
         let mut pages = 1;
-        for section in Section::ALL {
+        for section in IndexSection::ALL {
             let extent = header.extent(section);
             let range = header.pages_of(section);
             assert_eq!(range.start, pages);
-            let on_pages: usize = range.clone().map(|page| header.rows_on(section, page)).sum();
+            let on_pages: usize =
+                range.clone().map(|page| header.row_count_on(section, page)).sum();
             assert_eq!(on_pages, extent.rows as usize);
             for row in 0..extent.rows {
-                let spot = header.spot(section, row).unwrap();
-                assert!(spot.row < header.rows_on(section, spot.page));
+                let location = header.locate_row(section, row).unwrap();
+                assert!(location.row < header.row_count_on(section, location.page));
             }
-            assert_eq!(header.spot(section, extent.rows), None);
-            assert_eq!(header.spot(section, u32::MAX), None);
-            assert_eq!(header.rows_on(section, range.end), 0);
+            assert_eq!(header.locate_row(section, extent.rows), None);
+            assert_eq!(header.locate_row(section, u32::MAX), None);
+            assert_eq!(header.row_count_on(section, range.end), 0);
             pages = range.end;
         }
         assert_eq!(pages, header.pages);

@@ -3,13 +3,13 @@
 //!
 //! The file is a sequence of pages of [`PAGE_BYTES`]. Rows are little endian, have a fixed width
 //! and never span pages. The last four bytes of a page are the CRC-32 of the segment's base (u64),
-//! the number of the page (u32) and the [`ROOM_BYTES`] before them. So a page of another segment or
-//! from another place does not check. Page 0 is the header: it says where each section begins and
-//! how many rows it has.
+//! the number of the page (u32) and the [`PAGE_BODY_BYTES`] before them. So a page of another
+//! segment or from another position fails its checksum. Page 0 is the header: it says where each
+//! section begins and how many rows it has.
 //!
 //! | section | row | sorted by |
 //! |---|---|---|
-//! | directory | a stretch of one queue without a gap, see [`Stretch`] | queue, first offset |
+//! | directory | a stretch of one queue without a gap, see [`DirectoryRow`] | queue, first offset |
 //! | topics | records, bytes and newest store time of one topic | topic |
 //! | entries | place, row in `order`, length, tag hash, latest time | directory, offset |
 //! | order | one record: place, bytes, number in the directory or none | place |
@@ -26,14 +26,14 @@
 //!
 //! Invariants:
 //! - an index says the same as a scan of its segment up to `end`;
-//! - a missing or damaged index costs time, but never changes an answer.
+//! - a missing or corrupt index costs time, but never changes a result.
 
+mod bloom;
 mod cache;
+mod chunked_vec;
 mod encode;
 mod error;
-mod filter;
 mod header;
-mod list;
 mod page;
 mod read;
 mod row;
@@ -41,14 +41,20 @@ mod row;
 mod samples;
 mod search;
 
-pub use cache::{PageCache, Room};
+pub use cache::{IndexPageCache, PageBody};
+pub use chunked_vec::ChunkedVec;
 pub use error::IndexError;
-pub use header::{Coverage, Extent, Header, MAGIC, Spot, VERSION};
-pub use list::List;
+pub use header::{IndexCoverage, IndexHeader, MAGIC, RowLocation, SectionExtent, VERSION};
 pub use page::check_page;
-pub use read::{DirectoryReader, read_rows, read_topics, verify};
-pub use row::{Fields, HashRow, Row, Section, Stretch, TimerRow, TopicRows, row, rows};
-pub use search::{Found, FoundTime, Lookup, PlaceSearch, Table, TimeSearch, TimerSearch};
+pub use read::{IndexDirectoryReader, read_rows, read_topics, verify};
+pub use row::{
+    DirectoryRow, FieldReader, HashRow, IndexRow, IndexSection, TimerRow, TopicTotalsRow,
+    decode_row, decode_rows,
+};
+pub use search::{
+    HashLookup, HashLookupStep, HashTableKind, RecordStartSearch, StoreTimeSearch, TimeSearchStep,
+    TimerSearch,
+};
 
 use crate::peer::QueueId;
 use std::sync::Arc;
@@ -56,15 +62,15 @@ use std::sync::Arc;
 /// Length of a page.
 pub const PAGE_BYTES: usize = 4096;
 /// Bytes of a page that hold rows.
-pub const ROOM_BYTES: usize = PAGE_BYTES - 4;
-/// Bytes in one step of a place.
+pub const PAGE_BODY_BYTES: usize = PAGE_BYTES - 4;
+/// The unit in which an index stores a record's position within its segment (its *place*).
 pub const PLACE_BYTES: u64 = 8;
-/// `queue` of an [`OrderRow`] for a record of the shard's own state.
+/// `queue` of an [`LogOrderRow`] for a record of the shard's own state.
 pub const NO_QUEUE: u32 = u32::MAX;
 
 /// Where a message is, and what filters need to know of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Entry {
+pub struct IndexEntry {
     /// Distance from the segment's base, in steps of [`PLACE_BYTES`].
     pub place: u32,
     /// The number of its record among all records of the segment, in log order.
@@ -81,8 +87,8 @@ pub struct Entry {
 
 /// One record of a segment. Control records have no row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct OrderRow {
-    /// See [`Entry::place`].
+pub struct LogOrderRow {
+    /// Distance from the segment's base, in steps of [`PLACE_BYTES`].
     pub place: u32,
     /// Length of the record.
     pub bytes: u32,
@@ -91,23 +97,23 @@ pub struct OrderRow {
     pub queue: u32,
 }
 
-/// A stretch of one queue in one segment, without a gap.
+/// The index entries of consecutive offsets of one queue in one segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct QueueRows {
+pub struct QueueIndexRows {
     /// The queue.
     pub id: QueueId,
-    /// The queue's slot, as in [`OrderRow::queue`].
+    /// The queue's slot, as in [`LogOrderRow::queue`].
     pub slot: u32,
     /// Offset of the first entry.
     pub first_offset: u64,
     /// The entries, in order. The shard shares them, and reads them until the index is written.
-    pub entries: Vec<Arc<Vec<Entry>>>,
+    pub entries: Vec<Arc<Vec<IndexEntry>>>,
 }
 
-/// A stretch in the directory, as the shard keeps it in memory.
+/// A directory row (consecutive offsets of one queue), as the shard keeps it in memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StretchRow {
-    /// See [`QueueRows::slot`].
+pub struct DirectoryRowSummary {
+    /// The queue's slot in the shard's table of queues.
     pub slot: u32,
     /// Offset of the first entry.
     pub first_offset: u64,
@@ -125,29 +131,29 @@ pub struct StretchRow {
 
 /// What the shard keeps in memory of an index that is on disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Indexed {
+pub struct IndexSummary {
     /// The directory.
-    pub stretches: Box<[StretchRow]>,
+    pub stretches: Box<[DirectoryRowSummary]>,
     /// What the segment holds of each topic, by id.
-    pub topics: Box<[TopicRows]>,
+    pub topics: Box<[TopicTotalsRow]>,
     /// Where the sections are.
-    pub pages: Pages,
+    pub pages: IndexLayout,
 }
 
 /// Where the sections begin that the shard reads while it serves.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Pages {
-    /// First page of [`Section::Entries`].
+pub struct IndexLayout {
+    /// First page of [`IndexSection::Entries`].
     pub entries: u32,
-    /// First page of [`Section::Order`].
+    /// First page of [`IndexSection::Order`].
     pub order: u32,
-    /// Rows of [`Section::Order`].
+    /// Rows of [`IndexSection::Order`].
     pub records: u32,
     /// Rows of the directory, which begins on page 1.
     pub stretches: u32,
-    /// First page of [`Section::Timers`].
+    /// First page of [`IndexSection::Timers`].
     pub timers: u32,
-    /// Rows of [`Section::Timers`].
+    /// Rows of [`IndexSection::Timers`].
     pub timer_rows: u32,
     /// Latest due time of a delayed message; 0: there are none.
     pub newest_due_ms: i64,
@@ -157,39 +163,39 @@ pub struct Pages {
     pub oldest_ms: i64,
 }
 
-impl Pages {
-    /// Where an [`Entry`] is.
-    pub fn entry(&self, number: u32) -> Spot {
-        spot(self.entries, Section::Entries, number)
+impl IndexLayout {
+    /// The page and row of the entry with this number.
+    pub fn locate_entry(&self, number: u32) -> RowLocation {
+        locate_row(self.entries, IndexSection::Entries, number)
     }
 
-    /// Where an [`OrderRow`] is.
-    pub fn order_row(&self, number: u32) -> Spot {
-        spot(self.order, Section::Order, number)
+    /// The page and row of the log-order row with this number.
+    pub fn locate_order_row(&self, number: u32) -> RowLocation {
+        locate_row(self.order, IndexSection::Order, number)
     }
 
-    /// Where a [`TimerRow`] is.
-    pub fn timer_row(&self, number: u32) -> Spot {
-        spot(self.timers, Section::Timers, number)
+    /// The page and row of the timer row with this number.
+    pub fn locate_timer_row(&self, number: u32) -> RowLocation {
+        locate_row(self.timers, IndexSection::Timers, number)
     }
 }
 
-fn spot(first: u32, section: Section, number: u32) -> Spot {
-    let page = first.saturating_add(number / section.per_page());
-    Spot { page, row: (number % section.per_page()) as usize }
+fn locate_row(first: u32, section: IndexSection, number: u32) -> RowLocation {
+    let page = first.saturating_add(number / section.rows_per_page());
+    RowLocation { page, row: (number % section.rows_per_page()) as usize }
 }
 
 /// Everything that goes into the index of one segment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct SegmentRows {
+pub struct SegmentIndexRows {
     /// Position of the segment's first byte.
     pub base: u64,
-    /// Its length.
+    /// Length of the segment.
     pub bytes: u64,
     /// End of what the index covers. For a sealed segment, this is the end of the segment.
     pub end: u64,
-    /// Where the newest snapshot begins that was whole and durable when the index was made; 0: none
-    /// is known.
+    /// Where the newest snapshot begins that was complete and durable when the index was built; 0:
+    /// none is known.
     pub snapshot: u64,
     /// Epoch of the last unit covered.
     pub epoch: u32,
@@ -197,25 +203,26 @@ pub struct SegmentRows {
     pub shard: u16,
     /// Identity of its log.
     pub log_id: u64,
-    /// Stretches, in any order. A queue has more than one if offsets are missing between them.
-    pub queues: Vec<QueueRows>,
+    /// The queues' ranges of consecutive offsets, in any order. A queue has more than one if
+    /// offsets are missing between them.
+    pub queues: Vec<QueueIndexRows>,
     /// All records, by place.
-    pub order: List<OrderRow>,
+    pub order: ChunkedVec<LogOrderRow>,
     /// CRC-32 of each message's id, and its place.
-    pub ids: List<(u32, u32)>,
+    pub ids: ChunkedVec<(u32, u32)>,
     /// CRC-32 of the keys of each message, and its place.
-    pub keys: List<(u32, u32)>,
+    pub keys: ChunkedVec<(u32, u32)>,
     /// Delayed messages in the segment, in any order.
     pub timers: Vec<TimerRow>,
     /// Newest store time of a delayed message; 0: there are none.
     pub timers_ms: i64,
-    /// Whether these are all records.
-    pub coverage: Coverage,
+    /// Whether the index has rows for all records of the segment.
+    pub coverage: IndexCoverage,
 }
 
-/// How many rows there are of each kind that is noted record by record.
+/// The row counts of an index under construction, to which it can be rolled back.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Mark {
+pub(crate) struct RowsSavepoint {
     order: usize,
     ids: usize,
     keys: usize,
@@ -223,11 +230,11 @@ pub(crate) struct Mark {
     timers_ms: i64,
 }
 
-impl SegmentRows {
-    /// The number of rows so far, for [`SegmentRows::back_to`].
+impl SegmentIndexRows {
+    /// The number of rows so far, for [`Self::roll_back`].
     #[inline]
-    pub(crate) fn mark(&self) -> Mark {
-        Mark {
+    pub(crate) fn savepoint(&self) -> RowsSavepoint {
+        RowsSavepoint {
             order: self.order.len(),
             ids: self.ids.len(),
             keys: self.keys.len(),
@@ -236,14 +243,14 @@ impl SegmentRows {
         }
     }
 
-    /// Removes the rows that were added since `mark`.
+    /// Removes the rows that were added since `savepoint`.
     #[cold]
-    pub(crate) fn back_to(&mut self, mark: Mark) {
-        self.order.truncate(mark.order);
-        self.ids.truncate(mark.ids);
-        self.keys.truncate(mark.keys);
-        self.timers.truncate(mark.timers);
-        self.timers_ms = mark.timers_ms;
+    pub(crate) fn roll_back(&mut self, savepoint: RowsSavepoint) {
+        self.order.truncate(savepoint.order);
+        self.ids.truncate(savepoint.ids);
+        self.keys.truncate(savepoint.keys);
+        self.timers.truncate(savepoint.timers);
+        self.timers_ms = savepoint.timers_ms;
     }
 
     /// Whether a record begins at this place.

@@ -3,22 +3,22 @@
 //! Invariant: if the bytes do not hold a whole row, the result is `None`, and never a panic
 //! (promise: no-trust).
 
-use crate::index::{Entry, OrderRow, ROOM_BYTES};
+use crate::index::{IndexEntry, LogOrderRow, PAGE_BODY_BYTES};
 use crate::peer::QueueId;
 use ringmq_schema::zerocopy::IntoBytes;
 
-/// Sections, in their order in the file.
+/// The sections of an index file, in file order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Section {
-    /// [`Stretch`].
+pub enum IndexSection {
+    /// A [`DirectoryRow`] for each range of consecutive offsets of a queue.
     Directory,
-    /// [`TopicRows`].
+    /// A [`TopicTotalsRow`] for each topic.
     Topics,
-    /// [`Entry`].
+    /// An [`IndexEntry`] for each message, by queue and offset.
     Entries,
-    /// [`OrderRow`].
+    /// A [`LogOrderRow`] for each record, in log order.
     Order,
-    /// [`TimerRow`].
+    /// A [`TimerRow`] for each delayed message.
     Timers,
     /// [`HashRow`] of message ids.
     Ids,
@@ -34,46 +34,46 @@ pub enum Section {
     KeyFilter,
 }
 
-impl Section {
+impl IndexSection {
     /// All sections, in order.
-    pub const ALL: [Section; 11] = [
-        Section::Directory,
-        Section::Topics,
-        Section::Entries,
-        Section::Order,
-        Section::Timers,
-        Section::Ids,
-        Section::Keys,
-        Section::IdFences,
-        Section::KeyFences,
-        Section::IdFilter,
-        Section::KeyFilter,
+    pub const ALL: [IndexSection; 11] = [
+        IndexSection::Directory,
+        IndexSection::Topics,
+        IndexSection::Entries,
+        IndexSection::Order,
+        IndexSection::Timers,
+        IndexSection::Ids,
+        IndexSection::Keys,
+        IndexSection::IdFences,
+        IndexSection::KeyFences,
+        IndexSection::IdFilter,
+        IndexSection::KeyFilter,
     ];
 
     /// Length of a row.
     pub const fn row_bytes(self) -> usize {
         match self {
-            Section::Directory => Stretch::BYTES,
-            Section::Topics => TopicRows::BYTES,
-            Section::Entries => Entry::BYTES,
-            Section::Order => OrderRow::BYTES,
-            Section::Timers => TimerRow::BYTES,
-            Section::Ids | Section::Keys => HashRow::BYTES,
-            Section::IdFences | Section::KeyFences => u32::BYTES,
-            Section::IdFilter | Section::KeyFilter => ROOM_BYTES,
+            IndexSection::Directory => DirectoryRow::BYTES,
+            IndexSection::Topics => TopicTotalsRow::BYTES,
+            IndexSection::Entries => IndexEntry::BYTES,
+            IndexSection::Order => LogOrderRow::BYTES,
+            IndexSection::Timers => TimerRow::BYTES,
+            IndexSection::Ids | IndexSection::Keys => HashRow::BYTES,
+            IndexSection::IdFences | IndexSection::KeyFences => u32::BYTES,
+            IndexSection::IdFilter | IndexSection::KeyFilter => PAGE_BODY_BYTES,
         }
     }
 
     /// Rows in a full page.
-    pub const fn per_page(self) -> u32 {
-        (ROOM_BYTES / self.row_bytes()) as u32
+    pub const fn rows_per_page(self) -> u32 {
+        (PAGE_BODY_BYTES / self.row_bytes()) as u32
     }
 }
 
-/// A stretch of one queue in one segment, without a gap. It is a row of the directory, and is known
-/// by its number there.
+/// A row of an index's directory: consecutive offsets of one queue in the segment. It is identified
+/// by its row number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Stretch {
+pub struct DirectoryRow {
     /// The queue.
     pub id: QueueId,
     /// Offset of the first entry.
@@ -82,24 +82,24 @@ pub struct Stretch {
     pub count: u32,
     /// Number of its first entry among all entries of the segment.
     pub first_entry: u32,
-    /// [`Entry::row`] of its first entry.
+    /// [`IndexEntry::row`] of its first entry.
     pub first_row: u32,
     /// Bytes of its records.
     pub bytes: u64,
-    /// [`Entry::latest_ms`] of its last entry.
+    /// [`IndexEntry::latest_ms`] of its last entry.
     pub last_ms: i64,
 }
 
-/// What a segment holds of one topic.
+/// The totals of one topic in a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TopicRows {
-    /// Its id.
+pub struct TopicTotalsRow {
+    /// The topic's id.
     pub topic: u32,
     /// Number of its records.
     pub records: u32,
-    /// Their bytes.
+    /// Bytes of its records.
     pub bytes: u64,
-    /// Newest [`Entry::latest_ms`].
+    /// Newest [`IndexEntry::latest_ms`].
     pub newest_ms: i64,
 }
 
@@ -108,7 +108,7 @@ pub struct TopicRows {
 pub struct TimerRow {
     /// When it is due, ms since epoch.
     pub due_ms: i64,
-    /// See [`Entry::place`].
+    /// Distance of the record from the segment's base, in steps of 8 bytes.
     pub place: u32,
     /// Length of its record.
     pub bytes: u32,
@@ -119,37 +119,37 @@ pub struct TimerRow {
 pub struct HashRow {
     /// CRC-32 of the id or key.
     pub hash: u32,
-    /// See [`Entry::place`].
+    /// Distance of the record from the segment's base, in steps of 8 bytes.
     pub place: u32,
 }
 
 /// A row of fixed width.
-pub trait Row: Sized {
+pub trait IndexRow: Sized {
     /// Length of a row.
     const BYTES: usize;
     /// Appends the row to `out`.
-    fn put(&self, out: &mut Vec<u8>);
-    /// Reads a row.
-    fn take(fields: &mut Fields<'_>) -> Option<Self>;
+    fn encode(&self, out: &mut Vec<u8>);
+    /// Decodes a row.
+    fn decode(fields: &mut FieldReader<'_>) -> Option<Self>;
 }
 
-/// Row `number` of a page.
-pub fn row<R: Row>(room: &[u8], number: usize) -> Option<R> {
+/// Decodes row `number` of a page.
+pub fn decode_row<R: IndexRow>(body: &[u8], number: usize) -> Option<R> {
     let begin = number.checked_mul(R::BYTES)?;
-    let bytes = room.get(begin..begin.checked_add(R::BYTES)?)?;
-    R::take(&mut Fields(bytes))
+    let bytes = body.get(begin..begin.checked_add(R::BYTES)?)?;
+    R::decode(&mut FieldReader(bytes))
 }
 
-/// The first `count` rows of a page, or fewer if the page has no room for them.
-pub fn rows<R: Row>(room: &[u8], count: usize) -> impl Iterator<Item = R> {
-    room.chunks_exact(R::BYTES).take(count).filter_map(|bytes| R::take(&mut Fields(bytes)))
+/// Decodes the first `count` rows of a page, or as many as it holds.
+pub fn decode_rows<R: IndexRow>(body: &[u8], count: usize) -> impl Iterator<Item = R> {
+    body.chunks_exact(R::BYTES).take(count).filter_map(|bytes| R::decode(&mut FieldReader(bytes)))
 }
 
-/// Reads numbers one after another.
+/// Reads little-endian numbers from a byte slice, one after another.
 #[derive(Debug)]
-pub struct Fields<'a>(pub(crate) &'a [u8]);
+pub struct FieldReader<'a>(pub(crate) &'a [u8]);
 
-impl Fields<'_> {
+impl FieldReader<'_> {
     pub(super) fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (first, rest) = self.0.split_first_chunk::<N>()?;
         self.0 = rest;
@@ -174,14 +174,14 @@ impl Fields<'_> {
 }
 
 /// Appends several numbers at once, because there are millions of these rows.
-fn put_all<const N: usize>(out: &mut Vec<u8>, numbers: [u32; N]) {
+fn put_u32s<const N: usize>(out: &mut Vec<u8>, numbers: [u32; N]) {
     out.extend_from_slice(numbers.map(u32::to_le).as_bytes());
 }
 
-impl Row for Stretch {
+impl IndexRow for DirectoryRow {
     const BYTES: usize = 44;
 
-    fn put(&self, out: &mut Vec<u8>) {
+    fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.id.topic.to_le_bytes());
         out.extend_from_slice(&self.id.queue.to_le_bytes());
         out.extend_from_slice(&self.first_offset.to_le_bytes());
@@ -192,8 +192,8 @@ impl Row for Stretch {
         out.extend_from_slice(&self.last_ms.to_le_bytes());
     }
 
-    fn take(fields: &mut Fields<'_>) -> Option<Stretch> {
-        Some(Stretch {
+    fn decode(fields: &mut FieldReader<'_>) -> Option<DirectoryRow> {
+        Some(DirectoryRow {
             id: QueueId { topic: fields.u32()?, queue: fields.u32()? },
             first_offset: fields.u64()?,
             count: fields.u32()?,
@@ -205,18 +205,18 @@ impl Row for Stretch {
     }
 }
 
-impl Row for TopicRows {
+impl IndexRow for TopicTotalsRow {
     const BYTES: usize = 24;
 
-    fn put(&self, out: &mut Vec<u8>) {
+    fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.topic.to_le_bytes());
         out.extend_from_slice(&self.records.to_le_bytes());
         out.extend_from_slice(&self.bytes.to_le_bytes());
         out.extend_from_slice(&self.newest_ms.to_le_bytes());
     }
 
-    fn take(fields: &mut Fields<'_>) -> Option<TopicRows> {
-        Some(TopicRows {
+    fn decode(fields: &mut FieldReader<'_>) -> Option<TopicTotalsRow> {
+        Some(TopicTotalsRow {
             topic: fields.u32()?,
             records: fields.u32()?,
             bytes: fields.u64()?,
@@ -225,16 +225,16 @@ impl Row for TopicRows {
     }
 }
 
-impl Row for Entry {
+impl IndexRow for IndexEntry {
     const BYTES: usize = 24;
 
-    fn put(&self, out: &mut Vec<u8>) {
-        put_all(out, [self.place, self.row, self.bytes, self.tag_hash]);
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_u32s(out, [self.place, self.row, self.bytes, self.tag_hash]);
         out.extend_from_slice(&self.latest_ms.to_le_bytes());
     }
 
-    fn take(fields: &mut Fields<'_>) -> Option<Entry> {
-        Some(Entry {
+    fn decode(fields: &mut FieldReader<'_>) -> Option<IndexEntry> {
+        Some(IndexEntry {
             place: fields.u32()?,
             row: fields.u32()?,
             bytes: fields.u32()?,
@@ -244,52 +244,52 @@ impl Row for Entry {
     }
 }
 
-impl Row for OrderRow {
+impl IndexRow for LogOrderRow {
     const BYTES: usize = 12;
 
-    fn put(&self, out: &mut Vec<u8>) {
-        put_all(out, [self.place, self.bytes, self.queue]);
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_u32s(out, [self.place, self.bytes, self.queue]);
     }
 
-    fn take(fields: &mut Fields<'_>) -> Option<OrderRow> {
-        Some(OrderRow { place: fields.u32()?, bytes: fields.u32()?, queue: fields.u32()? })
+    fn decode(fields: &mut FieldReader<'_>) -> Option<LogOrderRow> {
+        Some(LogOrderRow { place: fields.u32()?, bytes: fields.u32()?, queue: fields.u32()? })
     }
 }
 
-impl Row for TimerRow {
+impl IndexRow for TimerRow {
     const BYTES: usize = 16;
 
-    fn put(&self, out: &mut Vec<u8>) {
+    fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.due_ms.to_le_bytes());
         out.extend_from_slice(&self.place.to_le_bytes());
         out.extend_from_slice(&self.bytes.to_le_bytes());
     }
 
-    fn take(fields: &mut Fields<'_>) -> Option<TimerRow> {
+    fn decode(fields: &mut FieldReader<'_>) -> Option<TimerRow> {
         Some(TimerRow { due_ms: fields.i64()?, place: fields.u32()?, bytes: fields.u32()? })
     }
 }
 
-impl Row for HashRow {
+impl IndexRow for HashRow {
     const BYTES: usize = 8;
 
-    fn put(&self, out: &mut Vec<u8>) {
-        put_all(out, [self.hash, self.place]);
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_u32s(out, [self.hash, self.place]);
     }
 
-    fn take(fields: &mut Fields<'_>) -> Option<HashRow> {
+    fn decode(fields: &mut FieldReader<'_>) -> Option<HashRow> {
         Some(HashRow { hash: fields.u32()?, place: fields.u32()? })
     }
 }
 
-impl Row for u32 {
+impl IndexRow for u32 {
     const BYTES: usize = 4;
 
-    fn put(&self, out: &mut Vec<u8>) {
+    fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.to_le_bytes());
     }
 
-    fn take(fields: &mut Fields<'_>) -> Option<u32> {
+    fn decode(fields: &mut FieldReader<'_>) -> Option<u32> {
         fields.u32()
     }
 }

@@ -1,4 +1,4 @@
-//! Who wrote which part of a log: by this, two copies find where they differ.
+//! Which master wrote which part of a log. Two replicas use this to find where their logs diverge.
 //!
 //! Invariants:
 //! - numbers and starts rise from epoch to epoch;
@@ -6,13 +6,13 @@
 //!   are the same in it up to the shorter end, and in everything before it.
 
 use crate::position::LogPosition;
-use crate::reader::Reader;
+use crate::reader::ByteReader;
 use ringmq_schema::replicate;
 
-/// What one master wrote without a break.
+/// The part of a log that one master wrote without interruption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Epoch {
-    /// Its number, in the headers of its units.
+    /// The epoch number, in the headers of its units.
     pub number: u32,
     /// Random; 0: written before epochs had ids.
     pub id: u64,
@@ -20,20 +20,22 @@ pub struct Epoch {
     pub start: LogPosition,
 }
 
-/// Epochs that are remembered. Of older ones only the newest is needed to find a common end, and a
-/// replica that was away for more of them copies the log anew.
+/// Maximum number of epochs in a history. The newest shared one is enough to find the common
+/// prefix; a replica that was offline for more epochs does a full resync.
 pub const EPOCHS_MAX: usize = 128;
 
 /// The newest epochs of a log, at most [`EPOCHS_MAX`], oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Epochs(Vec<Epoch>);
+pub struct EpochHistory(Vec<Epoch>);
 
-impl Epochs {
+impl EpochHistory {
     /// Epochs that another replica sent; those out of order are left out.
-    pub(crate) fn read(sent: impl Iterator<Item = replicate::Epoch>) -> Epochs {
-        let mut epochs = Epochs::default();
+    pub(crate) fn from_wire(sent: impl Iterator<Item = replicate::Epoch>) -> EpochHistory {
+        let mut epochs = EpochHistory::default();
         for epoch in sent.take(EPOCHS_MAX) {
-            let (number, id, start) = (epoch.number(), epoch.id(), LogPosition(epoch.start()));
+            let number = epoch.number();
+            let id = epoch.id();
+            let start = LogPosition(epoch.start());
             if epochs.0.last().is_none_or(|last| number > last.number && start >= last.start) {
                 epochs.0.push(Epoch { number, id, start });
             }
@@ -41,67 +43,69 @@ impl Epochs {
         epochs
     }
 
-    /// As another replica reads them.
-    pub(crate) fn sent(&self) -> impl Iterator<Item = replicate::Epoch> {
+    /// The epochs in the wire format.
+    pub(crate) fn to_wire(&self) -> impl Iterator<Item = replicate::Epoch> {
         self.0.iter().map(|epoch| replicate::Epoch::new(epoch.number, 0, epoch.id, epoch.start.0))
     }
 
-    /// The newest one.
+    /// The newest epoch.
     pub fn last(&self) -> Option<Epoch> {
         self.0.last().copied()
     }
 
-    /// The one that wrote this position, if it is remembered and has an id.
+    /// The epoch that wrote this position, if it is remembered and has an id.
     pub(crate) fn at(&self, position: LogPosition) -> Option<Epoch> {
         self.0.iter().rfind(|epoch| epoch.start <= position).copied().filter(|epoch| epoch.id != 0)
     }
 
-    /// The first one with a higher number.
+    /// The first epoch with a higher number.
     pub(crate) fn after(&self, number: u32) -> Option<Epoch> {
         self.0.iter().find(|epoch| epoch.number > number).copied()
     }
 
-    /// Whether this log was restored from a backup: that has no epochs, and the `other` replica knows who wrote it.
-    pub(crate) fn is_restored(&self, other: &Epochs) -> bool {
+    /// Whether this log was restored from a backup: a backup has no epochs, and the `other` replica
+    /// knows who wrote it.
+    pub(crate) fn is_restored(&self, other: &EpochHistory) -> bool {
         let [Epoch { id: 0, .. }, next, ..] = self.0[..] else { return false };
         other.at(LogPosition(next.start.0.saturating_sub(1))).is_some()
     }
 
-    /// Notes that an epoch begins. What was known of later ones is void.
+    /// Records the start of an epoch, and drops the epochs that it supersedes.
     pub fn begin(&mut self, epoch: Epoch) {
         self.0.retain(|known| known.number < epoch.number && known.start <= epoch.start);
-        // One without a unit leaves no trace in the log.
+        // An epoch without a unit leaves no trace in the log.
         self.0.pop_if(|last| last.start == epoch.start);
         self.0.push(epoch);
         let surplus = self.0.len().saturating_sub(EPOCHS_MAX);
         self.0.drain(..surplus);
-        assert!(self.is_rising(), "numbers and starts of epochs rise");
+        assert!(self.is_ascending(), "numbers and starts of epochs rise");
     }
 
-    fn is_rising(&self) -> bool {
+    fn is_ascending(&self) -> bool {
         self.0.is_sorted_by(|a, b| a.number < b.number && a.start <= b.start)
     }
 
     /// Forgets the epochs that begin at or after the end of the log.
-    pub fn cut(&mut self, end: LogPosition) {
+    pub fn truncate(&mut self, end: LogPosition) {
         self.0.retain(|epoch| epoch.start < end);
     }
 
     /// Up to where this log, which ends at `end`, is the same as another. `None`: they have no
     /// epoch in common.
-    pub fn common(
+    pub fn common_prefix_end(
         &self,
         end: LogPosition,
-        other: &Epochs,
+        other: &EpochHistory,
         other_end: LogPosition,
     ) -> Option<LogPosition> {
         let shared = self.0.iter().rposition(|epoch| other.0.contains(epoch))?;
         let in_other = other.0.iter().position(|epoch| *epoch == self.0[shared])?;
-        let ends = |epochs: &Epochs, at: usize, end| epochs.0.get(at + 1).map_or(end, |e| e.start);
-        Some(ends(self, shared, end).min(ends(other, in_other, other_end)))
+        let epoch_end =
+            |epochs: &EpochHistory, at: usize, end| epochs.0.get(at + 1).map_or(end, |e| e.start);
+        Some(epoch_end(self, shared, end).min(epoch_end(other, in_other, other_end)))
     }
 
-    pub(super) fn write(&self, out: &mut Vec<u8>) {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&(self.0.len() as u32).to_le_bytes());
         for Epoch { number, id, start } in &self.0 {
             out.extend_from_slice(&number.to_le_bytes());
@@ -110,17 +114,19 @@ impl Epochs {
         }
     }
 
-    pub(super) fn parse(reader: &mut Reader<'_>) -> Option<Epochs> {
+    pub(super) fn decode(reader: &mut ByteReader<'_>) -> Option<EpochHistory> {
         let count = reader.u32()? as usize;
         if count > EPOCHS_MAX {
             return None;
         }
         let mut epochs = Vec::with_capacity(count);
         for _ in 0..count {
-            let (number, id, start) = (reader.u32()?, reader.u64()?, LogPosition(reader.u64()?));
+            let number = reader.u32()?;
+            let id = reader.u64()?;
+            let start = LogPosition(reader.u64()?);
             epochs.push(Epoch { number, id, start });
         }
-        Some(Epochs(epochs)).filter(Epochs::is_rising)
+        Some(EpochHistory(epochs)).filter(EpochHistory::is_ascending)
     }
 }
 
@@ -128,8 +134,8 @@ impl Epochs {
 mod tests {
     use super::*;
 
-    fn epochs(all: &[(u32, u64, u64)]) -> Epochs {
-        let mut epochs = Epochs::default();
+    fn epochs(all: &[(u32, u64, u64)]) -> EpochHistory {
+        let mut epochs = EpochHistory::default();
         all.iter().for_each(|(number, id, start)| {
             epochs.begin(Epoch { number: *number, id: *id, start: LogPosition(*start) });
         });
@@ -140,11 +146,13 @@ mod tests {
     fn logs_differ_from_the_end_of_the_last_epoch_that_they_share() {
         let master = epochs(&[(1, 7, 0), (2, 8, 100), (5, 9, 300)]);
         let common = |slave: &[(u32, u64, u64)], end| {
-            master.common(LogPosition(400), &epochs(slave), LogPosition(end)).map(|common| common.0)
+            master
+                .common_prefix_end(LogPosition(400), &epochs(slave), LogPosition(end))
+                .map(|common| common.0)
         };
         assert_eq!(common(&[(1, 7, 0), (2, 8, 100), (5, 9, 300)], 350), Some(350));
         assert_eq!(common(&[(1, 7, 0), (2, 8, 100), (5, 9, 300)], 500), Some(400));
-        // It led in an epoch of its own, with the same number even.
+        // The slave was master in an epoch of its own, even one with the same number.
         assert_eq!(common(&[(1, 7, 0), (2, 8, 100), (5, 1, 250)], 900), Some(250));
         assert_eq!(common(&[(1, 7, 0), (2, 8, 100), (3, 1, 350)], 900), Some(300));
         assert_eq!(common(&[(1, 7, 0)], 60), Some(60));
@@ -156,9 +164,9 @@ mod tests {
     fn an_epoch_that_left_no_unit_is_forgotten() {
         let mut epochs = epochs(&[(1, 7, 0), (2, 8, 100), (3, 9, 100), (3, 4, 200)]);
         assert_eq!(epochs.last(), Some(Epoch { number: 3, id: 4, start: LogPosition(200) }));
-        epochs.cut(LogPosition(200));
+        epochs.truncate(LogPosition(200));
         assert_eq!(epochs.last().map(|last| last.number), Some(1));
-        epochs.cut(LogPosition::ZERO);
+        epochs.truncate(LogPosition::ZERO);
         assert_eq!(epochs.last(), None);
     }
 }

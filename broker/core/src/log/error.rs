@@ -1,6 +1,6 @@
 //! Errors of opening a log.
 
-use crate::seam::DiskError;
+use crate::interface::DiskError;
 
 /// Why a shard cannot be opened. Its files were not changed.
 #[derive(Debug, thiserror::Error)]
@@ -49,16 +49,16 @@ pub enum OpenError {
         /// What is wrong.
         what: &'static str,
     },
-    /// A slave that has not copied its whole log cannot lead.
+    /// A slave that has not replicated the whole log cannot become master.
     #[error(
         "this replica had begun to {what}, and has only a part of the log. Nothing was changed; start it as a slave \
          until it has the rest, or promote another replica"
     )]
     Unfinished {
-        /// What it had begun.
+        /// The interrupted operation.
         what: &'static str,
     },
-    /// A master without a controller has less of the log than one of its slaves.
+    /// A master without a controller is behind one of its slaves.
     #[error(
         "the replica at {replica} has messages after position {end}, where this log ends. \
          Make it the master with `ringmq cluster promote`, and then start this broker again: \
@@ -71,7 +71,7 @@ pub enum OpenError {
         /// End of this log.
         end: u64,
     },
-    /// The log begins after position 0, and no unit names a whole snapshot.
+    /// The log begins after position 0, and no unit references a complete snapshot.
     #[error(
         "the log begins at position {start}, and the snapshot of the earlier state is corrupt or \
          missing. Nothing was changed; keep the data directory, which may be the last copy of its \

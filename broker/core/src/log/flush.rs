@@ -1,41 +1,44 @@
-//! What the device has taken, what is durable, and when to sync. The parent module has the
+//! Tracks what is written and what is durable, and decides when to sync. The parent module has the
 //! invariants.
 
+use crate::interface::{Action, BLOCK_BYTES, Memory, Now, Outbox};
 use crate::log::Log;
-use crate::log::unit::{OpenUnit, State};
+use crate::log::unit::{OpenUnit, UnitWriteState};
 use crate::position::LogPosition;
-use crate::seam::{Action, BLOCK_BYTES, Memory, Now, Outbox};
 
 impl<M: Memory> Log<M> {
-    /// The device took the units of a write.
-    pub(crate) fn written_units(&mut self, write: u64) {
+    /// Marks the units of a completed write as written.
+    pub(crate) fn complete_write(&mut self, write: u64) {
         let Some(front) = self.units.front().map(|unit| unit.id) else { return };
         let Some(index) = write.checked_sub(front).map(|index| index as usize) else { return };
         let Some(first) = self.units.get(index) else { return };
-        assert_eq!(first.state, State::Writing(write), "a write ends once");
+        assert_eq!(first.state, UnitWriteState::Writing(write), "a write ends once");
         self.in_flight -= 1;
         self.small_in_flight -= usize::from(first.small);
-        for unit in self.units.range_mut(index..).take_while(|it| it.state == State::Writing(write))
+        for unit in self
+            .units
+            .range_mut(index..)
+            .take_while(|it| it.state == UnitWriteState::Writing(write))
         {
-            unit.state = State::Written;
+            unit.state = UnitWriteState::Written;
             unit.synced = unit.durable;
             if !unit.synced {
                 self.unsynced += 1;
                 self.unsynced_bytes += unit.bytes;
             }
         }
-        while let Some(unit) = self.units.get_mut(self.taken) {
-            if !matches!(unit.state, State::Written) {
+        while let Some(unit) = self.units.get_mut(self.completed) {
+            if !matches!(unit.state, UnitWriteState::Written) {
                 break;
             }
-            self.ends.move_written(LogPosition(unit.end()));
+            self.progress.advance_written(LogPosition(unit.end()));
             unit.block = None;
-            self.taken += 1;
+            self.completed += 1;
         }
     }
 
-    /// A sync ended: the units that it covered are durable.
-    pub(crate) fn synced(&mut self, sync: u64) {
+    /// Marks the units that a completed sync covered as durable.
+    pub(crate) fn complete_sync(&mut self, sync: u64) {
         if self.sync != Some(sync) {
             return;
         }
@@ -51,21 +54,22 @@ impl<M: Memory> Log<M> {
 
     /// Advances `flushed`, and the watermark up to `limit`, where the other replicas end. `visit` gets
     /// each queue slot with new records below the watermark, and the offset after them.
-    pub(crate) fn advance(&mut self, limit: LogPosition, mut visit: impl FnMut(u32, u64)) {
+    pub(crate) fn advance_durable(&mut self, limit: LogPosition, mut visit: impl FnMut(u32, u64)) {
         while let Some(unit) = self.units.front() {
-            if !matches!(unit.state, State::Written) || !unit.synced {
+            if !matches!(unit.state, UnitWriteState::Written) || !unit.synced {
                 break;
             }
             let Some(unit) = self.units.pop_front() else { break };
-            self.ends.move_flushed(LogPosition(unit.end()));
+            self.progress.advance_flushed(LogPosition(unit.end()));
             self.durable_units -= usize::from(unit.durable);
             self.staging.count_flushed(unit.bytes);
-            self.taken -= 1;
+            self.completed -= 1;
             self.submitted -= 1;
-            self.hidden.push_back((unit.end(), unit.touched));
+            self.unreplicated.push_back((unit.end(), unit.touched));
         }
-        let watermark = self.ends.flushed().min(limit).max(self.ends.watermark());
-        while let Some((_, mut touched)) = self.hidden.pop_front_if(|(end, _)| *end <= watermark.0)
+        let watermark = self.progress.flushed().min(limit).max(self.progress.watermark());
+        while let Some((_, mut touched)) =
+            self.unreplicated.pop_front_if(|(end, _)| *end <= watermark.0)
         {
             for (slot, offset) in touched.drain(..) {
                 visit(slot, offset);
@@ -74,19 +78,23 @@ impl<M: Memory> Log<M> {
                 self.spare_touched.push(touched);
             }
         }
-        while let Some((_, snapshot)) = self.naming.pop_front_if(|(end, _)| *end <= watermark.0) {
-            if snapshot > self.named {
-                self.named_before = std::mem::replace(&mut self.named, snapshot);
+        while let Some((_, snapshot)) =
+            self.pending_references.pop_front_if(|(end, _)| *end <= watermark.0)
+        {
+            if snapshot > self.referenced_snapshot {
+                self.previous_referenced =
+                    std::mem::replace(&mut self.referenced_snapshot, snapshot);
             }
         }
-        self.ends.move_watermark(watermark);
+        self.progress.advance_watermark(watermark);
     }
 
-    /// Begins a sync if anything needs one: durable records that follow plain ones, a consumer
-    /// (`wanted`), a full segment, or the time or bytes after which ASYNC messages must be durable.
-    pub(crate) fn sync_if_due(&mut self, wanted: bool, now: Now, out: &mut Outbox<M::Block>) {
-        if wanted {
-            self.staging.await_durable(self.ends.next().0, now);
+    /// Begins a sync if anything needs one: durable records that follow plain ones, a waiting
+    /// consumer (`is_awaited`), a full segment, or the time or bytes after which ASYNC messages
+    /// must be durable.
+    pub(crate) fn sync_if_due(&mut self, is_awaited: bool, now: Now, out: &mut Outbox<M::Block>) {
+        if is_awaited {
+            self.staging.await_durable(self.progress.next().0, now);
             self.submit(now, out);
         }
         if self.sync.is_some() || self.unsynced == 0 || self.failed.is_some() {
@@ -96,25 +104,27 @@ impl<M: Memory> Log<M> {
             self.durable_units > 0 || self.open.as_ref().is_some_and(|open| open.durable);
         let due = self.sync_due_us().is_some_and(|due| now.mono_us >= due)
             || self.unsynced_bytes >= self.sync_after_bytes(now);
-        if !(wanted || durable_behind || due || self.seal_waits()) {
+        if !(is_awaited || durable_behind || due || self.seal_awaits_sync()) {
             return;
         }
         let sync = self.next_sync;
         self.next_sync += 1;
-        let (mut from, mut to) = (u64::MAX, 0);
+        let mut from = u64::MAX;
+        let mut to = 0;
         for unit in &mut self.units {
-            if matches!(unit.state, State::Written) && !unit.synced {
+            if matches!(unit.state, UnitWriteState::Written) && !unit.synced {
                 unit.sync = Some(sync);
                 from = from.min(unit.position);
                 to = to.max(unit.end());
             }
         }
         self.sync = Some(sync);
-        self.figures.syncs += 1;
+        self.stats.syncs += 1;
         out.actions.push(Action::Sync { sync, from, to });
     }
 
-    /// The age of a unit at which its sync begins. The other half of the promised time is the disk's.
+    /// The age of a unit at which its sync begins. The other half of the flush deadline is left for
+    /// the disk.
     pub(super) fn sync_after_us(&self) -> u64 {
         self.limits.async_flush_us / 2
     }
@@ -124,52 +134,53 @@ impl<M: Memory> Log<M> {
         Some(oldest.closed_us + self.sync_after_us())
     }
 
-    /// Writes `flushed` into the log if no unit did so for a while (with `at_once`, immediately):
-    /// by it recovery tells a torn tail from damage. Returns whether there was anything to write.
-    pub(crate) fn mark_if_idle(
+    /// Writes `flushed` into the log if no unit did so for a while (or if `force` is set). Recovery
+    /// needs this flush mark to tell a torn tail from corruption. Returns whether there was
+    /// anything to write.
+    pub(crate) fn write_mark_if_idle(
         &mut self,
-        at_once: bool,
+        force: bool,
         now: Now,
         out: &mut Outbox<M::Block>,
     ) -> bool {
-        if !self.mark_is_owed() || !self.is_quiet() || self.failed.is_some() {
+        if !self.needs_flush_mark() || !self.is_fully_flushed() || self.failed.is_some() {
             return false;
         }
-        if !at_once && now.mono_us < self.last_unit_us + self.limits.idle_mark_us {
+        if !force && now.mono_us < self.last_unit_us + self.limits.idle_mark_us {
             return false;
         }
-        self.write_mark(now, out);
+        self.write_flush_mark(now, out);
         true
     }
 
-    /// Writes a unit without records.
-    pub(super) fn write_mark(&mut self, now: Now, out: &mut Outbox<M::Block>) {
-        self.find_segment(BLOCK_BYTES, now, out);
+    /// Writes a flush mark: a unit without records.
+    pub(super) fn write_flush_mark(&mut self, now: Now, out: &mut Outbox<M::Block>) {
+        self.ensure_segment_space(BLOCK_BYTES, now, out);
         let block = self.memory.allocate(BLOCK_BYTES);
         let touched = self.spare_touched.pop().unwrap_or_default();
-        let mut open = OpenUnit::new(self.ends.next().0, block, BLOCK_BYTES, touched);
+        let mut open = OpenUnit::new(self.progress.next().0, block, BLOCK_BYTES, touched);
         open.durable = true;
         self.open = Some(open);
-        self.close(now);
+        self.close_unit(now);
         self.submit(now, out);
     }
 
-    fn mark_is_owed(&self) -> bool {
-        self.marked < self.content_end
+    fn needs_flush_mark(&self) -> bool {
+        self.marked_flushed < self.content_end
     }
 
-    /// When the next step is due by time alone, in `Now::mono_us`.
+    /// The next timer deadline of the log, in `Now::mono_us`.
     pub(crate) fn next_wake(&self) -> Option<u64> {
         if self.failed.is_some() {
             return None;
         }
         let sync = self.sync_due_us();
-        let mark = (self.mark_is_owed() && self.is_quiet())
+        let mark = (self.needs_flush_mark() && self.is_fully_flushed())
             .then(|| self.last_unit_us + self.limits.idle_mark_us);
         sync.into_iter().chain(self.write_due_us()).chain(mark).chain(self.segment_retry_us).min()
     }
 
-    /// Stops all writing for good.
+    /// Stops all writing permanently.
     pub(crate) fn fail(&mut self, reason: String) {
         self.failed.get_or_insert(reason);
         self.sync = None;

@@ -2,47 +2,47 @@
 //!
 //! Invariants:
 //! - `flushed <= written <= staged <= appended`, and each only rises;
-//! - up to `written`, the device has taken every write. Up to `flushed`, every write was durable by
-//!   itself or is covered by a sync that began after it ended: on disks with FUA, a durable write
-//!   does not flush the plain writes before it;
-//! - a unit is not changed after it was handed to the device, and no position is written twice in
-//!   an epoch;
-//! - units are handed to the device in the order of their positions;
+//! - up to `written`, the device has completed every write. Up to `flushed`, every write was
+//!   durable by itself or is covered by a sync that began after it ended: on disks with FUA, a
+//!   durable write does not flush the plain writes before it;
+//! - a unit is not changed after it was submitted to the device, and no position is written twice
+//!   in an epoch;
+//! - units are submitted to the device in the order of their positions;
 //! - after a failed write or sync nothing more is written ("Can Applications Recover from fsync
 //!   Failures?", Rebello et al., ATC 2020: a retry reports success for lost data).
 
-mod copied;
-pub(crate) mod ends;
 pub mod epochs;
 pub(crate) mod error;
 mod flush;
-pub(crate) mod gathered;
+pub(crate) mod preallocate;
+pub(crate) mod progress;
 pub(crate) mod recovery;
 pub mod replica_page;
+mod replicated;
 pub(crate) mod ring_file;
-pub(crate) mod room;
+pub(crate) mod rows_builder;
 pub(crate) mod salvage;
 mod segments;
 mod staging;
 mod submit;
-pub(crate) mod tail;
+pub(crate) mod tail_cache;
 mod unit;
 
-pub(crate) use unit::{check_unit, is_of};
+pub(crate) use unit::{check_unit, header_matches};
 
-use crate::clock::Clock;
+use crate::clock::GuardedClock;
 use crate::config::ShardConfig;
-use crate::index::{NO_QUEUE, OrderRow, PLACE_BYTES, Pages, SegmentRows, TimerRow};
-use crate::log::ends::Ends;
-use crate::log::staging::Staging;
-use crate::log::tail::Tail;
-use crate::log::unit::{Mark, OpenUnit, State, Unit};
+use crate::index::{IndexLayout, LogOrderRow, NO_QUEUE, PLACE_BYTES, SegmentIndexRows, TimerRow};
+use crate::interface::{AppendStamp, BLOCK_BYTES, Block, Memory, Now, Outbox, SpareMemory};
+use crate::log::progress::LogProgress;
+use crate::log::staging::StagingTracker;
+use crate::log::tail_cache::TailCache;
+use crate::log::unit::{ClosedUnit, OpenUnit, UnitHeaderFields, UnitWriteState};
 use crate::position::LogPosition;
-use crate::seam::{BLOCK_BYTES, Block, Memory, Now, Outbox, SpareMemory, Stamp};
 use ringmq_schema::checksum::crc32;
 use ringmq_schema::limits::LENIENT_COUNT_MAX;
 use ringmq_schema::record::{
-    self, HEADER_BYTES, Kind, RecordHeader, UNIT_HEADER_BYTES, key_hash, read_one,
+    self, HEADER_BYTES, RecordHeader, RecordKind, UNIT_HEADER_BYTES, key_hash, read_at,
 };
 use ringmq_schema::zerocopy::{FromBytes, IntoBytes};
 use std::collections::VecDeque;
@@ -58,11 +58,11 @@ pub(crate) struct Segment {
     pub(crate) bytes: u64,
     /// Whether its file exists and can be written.
     pub(crate) ready: bool,
-    /// Whether the runtime was asked to create it. Segments are created one at a time: of two at
-    /// once, a crash could leave only the later one.
-    pub(crate) asked: bool,
+    /// Whether the runtime was asked to create it. Segments are created one at a time: with two in
+    /// flight, a crash could leave only the later one.
+    pub(crate) requested: bool,
     /// Where the sections of its index are, once it is written.
-    pub(crate) index: Option<Pages>,
+    pub(crate) index: Option<IndexLayout>,
 }
 
 impl Segment {
@@ -70,14 +70,15 @@ impl Segment {
         self.base + self.bytes
     }
 
-    /// From its base to its end.
+    /// The log positions that the segment covers.
     pub(crate) fn range(&self) -> Range<LogPosition> {
         LogPosition(self.base)..LogPosition(self.end())
     }
 }
 
+/// The settings for write units, segments and flushing.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Limits {
+pub(crate) struct LogLimits {
     small_unit_bytes: usize,
     small_units_in_flight: usize,
     unit_bytes: usize,
@@ -89,36 +90,37 @@ pub(crate) struct Limits {
     idle_mark_us: u64,
 }
 
-impl Limits {
-    /// A larger unit goes at this length while others are in flight.
-    fn goes_at(&self, in_flight: usize) -> usize {
+impl LogLimits {
+    /// The length at which a large unit is submitted, given the number of writes in flight.
+    fn submit_threshold(&self, in_flight: usize) -> usize {
         self.unit_bytes * in_flight / self.units_in_flight
     }
 }
 
-/// No unit is longer: the broker's `unit_bytes` is at most 16 MiB, and a batch is far shorter.
+/// Upper bound of a unit's length: the broker's `unit_bytes` is at most 16 MiB, and a batch is far
+/// shorter.
 pub(crate) const UNIT_BYTES_MAX: u64 = 64 << 20;
-/// Pause before a segment that could not be created is tried again.
+/// Backoff after a segment could not be created.
 const SEGMENT_RETRY_US: u64 = 1_000_000;
 
-/// Place of a record in its segment.
+/// Location of a record in its segment and in the segment's index rows.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Put {
+pub(crate) struct RecordPlacement {
     /// See [`crate::index::Entry`].
     pub(crate) place: u32,
     pub(crate) row: u32,
 }
 
-/// The rows of a segment that is full.
+/// The index rows of a sealed segment.
 #[derive(Debug)]
 pub(crate) struct SealedRows {
     pub(crate) segment: Segment,
-    pub(crate) rows: SegmentRows,
+    pub(crate) rows: SegmentIndexRows,
 }
 
 /// Counters of the log.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct LogFigures {
+pub(crate) struct LogStats {
     pub(crate) units: u64,
     pub(crate) unit_bytes: u64,
     pub(crate) padding_bytes: u64,
@@ -126,57 +128,63 @@ pub(crate) struct LogFigures {
     pub(crate) staged_bytes: u64,
 }
 
-/// Where a record goes in its segment. The position in its header is set.
-fn put(rows: &SegmentRows, header: &RecordHeader) -> Put {
+/// Where a record goes in its segment. The position in its header must be set.
+fn placement_of(rows: &SegmentIndexRows, header: &RecordHeader) -> RecordPlacement {
     let place = ((header.position.get() - rows.base) / PLACE_BYTES) as u32;
-    Put { place, row: rows.order.len() as u32 }
+    RecordPlacement { place, row: rows.order.len() as u32 }
 }
 
-/// Adds a record to the rows of its segment. The position in its header is set.
+/// Adds a record to the index rows of its segment. The position in its header must be set.
 #[inline(always)] // Each record passes here, and the call costs as much as the work.
-pub(crate) fn note(rows: &mut SegmentRows, slot: u32, header: &RecordHeader, record: &[u8]) -> Put {
-    let put = put(rows, header);
-    let (place, bytes) = (put.place, header.prefix.length.get());
-    rows.order.push(OrderRow { place, bytes, queue: slot });
-    if header.prefix.kind == Kind::Message as u8 {
+pub(crate) fn index_record(
+    rows: &mut SegmentIndexRows,
+    slot: u32,
+    header: &RecordHeader,
+    record: &[u8],
+) -> RecordPlacement {
+    let placement = placement_of(rows, header);
+    let place = placement.place;
+    let bytes = header.prefix.length.get();
+    rows.order.push(LogOrderRow { place, bytes, queue: slot });
+    if header.prefix.kind == RecordKind::Message as u8 {
         rows.ids.push((crc32(&header.message_id), place));
         match header.key_hashes.get(..usize::from(header.prefix.key_count)) {
             Some(hashes) => hashes.iter().for_each(|hash| rows.keys.push((hash.get(), place))),
-            None => note_many_keys(rows, place, header, record),
+            None => index_many_keys(rows, place, header, record),
         }
-    } else if header.prefix.kind == Kind::Timer as u8 {
+    } else if header.prefix.kind == RecordKind::Timer as u8 {
         rows.timers.push(TimerRow { due_ms: header.deliver_ms.get(), place, bytes });
         rows.timers_ms = rows.timers_ms.max(header.store_ms.get());
     }
-    put
+    placement
 }
 
-/// Adds the keys of a message that has more than its header holds.
+/// Indexes the keys of a message that has more than its header holds.
 #[cold]
-fn note_many_keys(rows: &mut SegmentRows, place: u32, header: &RecordHeader, record: &[u8]) {
+fn index_many_keys(rows: &mut SegmentIndexRows, place: u32, header: &RecordHeader, record: &[u8]) {
     header.key_hashes.iter().for_each(|hash| rows.keys.push((hash.get(), place)));
-    let Ok((_, Some(found))) = read_one(record, 0) else { return };
+    let Ok((_, Some(found))) = read_at(record, 0) else { return };
     let keys = found.message().ok().and_then(|message| message.keys());
     // Keys can share their bytes in a table, and the index must not outgrow the log.
-    let most = LENIENT_COUNT_MAX.min(record.len() / 8);
-    for key in keys.into_iter().flatten().take(most).skip(header.key_hashes.len()) {
+    let max_keys = LENIENT_COUNT_MAX.min(record.len() / 8);
+    for key in keys.into_iter().flatten().take(max_keys).skip(header.key_hashes.len()) {
         rows.keys.push((key_hash(key), place));
     }
 }
 
 /// A queue slot, and the offset after its last record in a unit.
-pub(crate) type Touched = (u32, u64);
+pub(crate) type TouchedQueue = (u32, u64);
 
 /// Where a log continues after recovery.
 #[derive(Debug, Default)]
-pub(crate) struct Resume {
+pub(crate) struct ResumePoint {
     pub(crate) segments: VecDeque<Segment>,
     pub(crate) end: u64,
-    /// Rows of the segment that holds the last record.
-    pub(crate) rows: SegmentRows,
+    /// Index rows of the segment that holds the last record.
+    pub(crate) rows: SegmentIndexRows,
     pub(crate) snapshot: u64,
-    /// The newest snapshot that a unit names.
-    pub(crate) named: u64,
+    /// The newest snapshot that a unit header references.
+    pub(crate) referenced_snapshot: u64,
 }
 
 #[derive(Debug)]
@@ -186,63 +194,63 @@ pub(crate) struct Log<M: Memory> {
     log_id: u64,
     epoch: u32,
     epoch_id: u64,
-    limits: Limits,
+    limits: LogLimits,
     segments: VecDeque<Segment>,
     /// When a segment that could not be created is tried again, in `Now::mono_us`.
     segment_retry_us: Option<u64>,
-    /// Why, until a segment was created.
+    /// Why segment creation last failed. Cleared when a full-size segment is created.
     segment_failure: Option<String>,
-    ends: Ends,
-    staging: Staging,
+    progress: LogProgress,
+    staging: StagingTracker,
     open: Option<OpenUnit<M::Block>>,
     /// Units that are closed but not flushed, by position. Their ids have no gaps.
-    units: VecDeque<Unit<M::Block>>,
-    /// How many of `units`, from the front, were handed to the device.
+    units: VecDeque<ClosedUnit<M::Block>>,
+    /// How many of `units`, from the front, were submitted to the device.
     submitted: usize,
-    /// How many of `units`, from the front, the device has taken.
-    taken: usize,
+    /// How many of `units`, from the front, the device has written.
+    completed: usize,
     next_unit: u64,
     in_flight: usize,
     small_in_flight: usize,
-    /// The sync under way.
+    /// Id of the sync in flight.
     sync: Option<u64>,
     next_sync: u64,
-    /// Units that the device has taken but that are not durable.
+    /// Number of units that are written but not durable.
     unsynced: usize,
     unsynced_bytes: usize,
     durable_units: usize,
     /// Highest `flushed` in the header of any closed unit.
-    marked: u64,
+    marked_flushed: u64,
     /// End of the last unit that holds records.
     content_end: u64,
     last_unit_us: u64,
     backlog_bytes: usize,
-    /// Of closed units that were not handed to the device yet, staged or not.
+    /// Bytes of closed units that are not submitted to the device yet, staged or not.
     unsubmitted_bytes: usize,
     unit_hint_bytes: usize,
-    spare_touched: Vec<Vec<Touched>>,
-    /// Of units that are durable here but not on all replicas: each unit's end, and its queues.
-    hidden: VecDeque<(u64, Vec<Touched>)>,
-    /// Rows of the active segment, without those of the queues.
-    rows: SegmentRows,
+    spare_touched: Vec<Vec<TouchedQueue>>,
+    /// Units that are durable here but not on all replicas: each unit's end, and its queues.
+    unreplicated: VecDeque<(u64, Vec<TouchedQueue>)>,
+    /// Index rows of the active segment, without those of the queues.
+    rows: SegmentIndexRows,
     active: u32,
-    /// Rows of full segments, in order. Those of segments below `flushed` never change.
+    /// Index rows of sealed segments, in order. Those of segments below `flushed` never change.
     sealed: VecDeque<SealedRows>,
-    /// Where the newest snapshot begins that is whole and durable; 0: there is none.
+    /// Start of the newest complete and durable snapshot; 0: there is none.
     snapshot: u64,
-    /// The first units to name a new snapshot, until they are flushed: each unit's end, and the
-    /// snapshot.
-    naming: VecDeque<(u64, u64)>,
-    /// The newest snapshot that a durable unit names, and the one before it.
-    named: u64,
-    named_before: u64,
+    /// The first units to reference a new snapshot, until they are flushed: each unit's end, and
+    /// the snapshot.
+    pending_references: VecDeque<(u64, u64)>,
+    /// The newest snapshot that a durable unit references, and the one before it.
+    referenced_snapshot: u64,
+    previous_referenced: u64,
     /// A short segment has at least this many bytes, so that records that free space fit.
     reserve_bytes: u64,
     failed: Option<String>,
-    /// Gives the time for records of the shard's own state. The next start relies on it.
-    clock: Clock,
-    pub(crate) tail: Tail<M::Block>,
-    pub(crate) figures: LogFigures,
+    /// Timestamps the records of the shard's own state. The next start relies on it.
+    clock: GuardedClock,
+    pub(crate) tail: TailCache<M::Block>,
+    pub(crate) stats: LogStats,
 }
 
 impl<M: Memory> Log<M> {
@@ -251,7 +259,7 @@ impl<M: Memory> Log<M> {
         config: &ShardConfig,
         memory: M,
         epoch: u32,
-        Resume { segments, end, rows, snapshot, named }: Resume,
+        ResumePoint { segments, end, rows, snapshot, referenced_snapshot }: ResumePoint,
         now: Now,
     ) -> Log<M> {
         assert!(
@@ -265,15 +273,15 @@ impl<M: Memory> Log<M> {
             rows,
             sealed: VecDeque::new(),
             snapshot,
-            naming: VecDeque::new(),
-            named,
-            named_before: 0,
+            pending_references: VecDeque::new(),
+            referenced_snapshot,
+            previous_referenced: 0,
             memory,
             shard: config.shard,
             log_id: config.log_id,
             epoch,
             epoch_id: config.replication.epoch_id,
-            limits: Limits {
+            limits: LogLimits {
                 small_unit_bytes: config.small_unit_bytes,
                 small_units_in_flight: config.small_units_in_flight,
                 unit_bytes: config.unit_bytes,
@@ -287,12 +295,12 @@ impl<M: Memory> Log<M> {
             segments,
             segment_retry_us: None,
             segment_failure: None,
-            ends: Ends::new(LogPosition(end)),
-            staging: Staging::new(config),
+            progress: LogProgress::new(LogPosition(end)),
+            staging: StagingTracker::new(config),
             open: None,
             units: VecDeque::new(),
             submitted: 0,
-            taken: 0,
+            completed: 0,
             next_unit: 0,
             in_flight: 0,
             small_in_flight: 0,
@@ -301,28 +309,28 @@ impl<M: Memory> Log<M> {
             unsynced: 0,
             unsynced_bytes: 0,
             durable_units: 0,
-            marked: 0,
+            marked_flushed: 0,
             content_end: 0,
             last_unit_us: now.mono_us,
             backlog_bytes: 0,
             unsubmitted_bytes: 0,
             unit_hint_bytes: BLOCK_BYTES,
             spare_touched: Vec::new(),
-            hidden: VecDeque::new(),
+            unreplicated: VecDeque::new(),
             reserve_bytes: 0,
             failed: None,
-            clock: Clock::new(now, 0),
-            tail: Tail::new(config.tail_cache_bytes),
-            figures: LogFigures::default(),
+            clock: GuardedClock::new(now, 0),
+            tail: TailCache::new(config.tail_cache_bytes),
+            stats: LogStats::default(),
         }
     }
 
-    /// Sets the clock that decides which time of day to believe.
-    pub(crate) fn go_by(&mut self, clock: Clock) {
+    /// Sets the clock that guards timestamps against clock jumps.
+    pub(crate) fn set_clock(&mut self, clock: GuardedClock) {
         self.clock = clock;
     }
 
-    /// The time of day for records of the shard's own state, ms since epoch.
+    /// The wall-clock time for records of the shard's own state, ms since epoch.
     pub(crate) fn clock_ms(&mut self, now: Now) -> i64 {
         self.clock.read(now)
     }
@@ -331,55 +339,58 @@ impl<M: Memory> Log<M> {
         self.epoch
     }
 
-    /// How far the log has come.
-    pub(crate) fn ends(&self) -> &Ends {
-        &self.ends
+    /// The positions up to which the log is staged, written, flushed and readable.
+    pub(crate) fn progress(&self) -> &LogProgress {
+        &self.progress
     }
 
     pub(crate) fn staged(&self) -> u64 {
-        self.ends.staged().0
+        self.progress.staged().0
     }
 
     pub(crate) fn written(&self) -> u64 {
-        self.ends.written().0
+        self.progress.written().0
     }
 
     pub(crate) fn flushed(&self) -> u64 {
-        self.ends.flushed().0
+        self.progress.flushed().0
     }
 
-    /// Where the log continues after what the device has taken. After a full segment, that is the
-    /// next one.
+    /// Position of the first unit that is not written yet. After a sealed segment, that is in the
+    /// next segment.
     pub(crate) fn written_to(&self) -> LogPosition {
-        self.units.get(self.taken).map_or(self.ends.next(), |unit| LogPosition(unit.position))
+        self.units
+            .get(self.completed)
+            .map_or(self.progress.next(), |unit| LogPosition(unit.position))
     }
 
-    /// Where the log continues after what survives `kill -9`, and so may be acknowledged.
+    /// Position of the first unit that would not survive `kill -9`. What precedes it may be
+    /// acknowledged.
     pub(crate) fn staged_to(&self) -> LogPosition {
         let index = self.units.partition_point(|unit| unit.position < self.staged());
-        self.units.get(index).map_or(self.ends.next(), |unit| LogPosition(unit.position))
+        self.units.get(index).map_or(self.progress.next(), |unit| LogPosition(unit.position))
     }
 
     /// End of what is acknowledged and may be read.
     pub(crate) fn watermark(&self) -> u64 {
-        self.ends.watermark().0
+        self.progress.watermark().0
     }
 
     pub(crate) fn appended(&self) -> u64 {
-        self.open.as_ref().map_or(self.ends.next().0, |open| open.position + open.used as u64)
+        self.open.as_ref().map_or(self.progress.next().0, |open| open.position + open.used as u64)
     }
 
     /// Where the open unit begins, or the next one if none is open.
     pub(crate) fn open_position(&self) -> u64 {
-        self.open.as_ref().map_or(self.ends.next().0, |open| open.position)
+        self.open.as_ref().map_or(self.progress.next().0, |open| open.position)
     }
 
-    /// Whether the open unit is to be durable by its own write.
+    /// Whether the open unit needs a durable write.
     pub(crate) fn is_open_durable(&self) -> bool {
         self.open.as_ref().is_some_and(|open| open.durable)
     }
 
-    pub(crate) fn failed(&self) -> Option<&str> {
+    pub(crate) fn failure(&self) -> Option<&str> {
         self.failed.as_deref()
     }
 
@@ -389,97 +400,99 @@ impl<M: Memory> Log<M> {
     }
 
     /// Whether everything appended is durable.
-    pub(crate) fn is_quiet(&self) -> bool {
+    pub(crate) fn is_fully_flushed(&self) -> bool {
         self.open.is_none() && self.units.is_empty() && self.sync.is_none()
     }
 
-    /// Length of the largest run that fits into a segment.
-    pub(crate) fn run_bytes_max(&self) -> usize {
+    /// Length of the largest batch of records that fits into a segment.
+    pub(crate) fn batch_bytes_max(&self) -> usize {
         (self.limits.segment_bytes as usize) - UNIT_HEADER_BYTES
     }
 
-    /// Copies a run of records into the open unit, once. Each header first gets position and epoch.
-    /// Then `patch`, which also gets the segment's number, fills in the rest, and the record is
-    /// noted and sealed. Returns the position of the first record and the end of the last.
+    /// Copies a batch of records into the open unit, once. Each header first gets position and
+    /// epoch. Then `patch`, which also gets the segment's number, fills in the rest, and the record
+    /// is indexed and sealed. Returns the position of the first record and the end of the last.
     pub(crate) fn append(
         &mut self,
-        run: &[u8],
+        records: &[u8],
         durable: bool,
-        touched: Option<Touched>,
+        touched: Option<TouchedQueue>,
         now: Now,
         out: &mut Outbox<M::Block>,
-        patch: impl FnMut(&mut RecordHeader, u32, Put),
+        patch: impl FnMut(&mut RecordHeader, u32, RecordPlacement),
     ) -> (u64, u64) {
-        let whole = |block: &mut M::Block, at, header: &mut RecordHeader, record: &[u8]| {
+        let copy_record = |block: &mut M::Block, at, header: &mut RecordHeader, record: &[u8]| {
             header.seal();
             block.put(at, header.as_bytes());
             block.put(at + HEADER_BYTES, &record[HEADER_BYTES..]);
             true
         };
-        let appended = self.append_with(run, durable, touched, now, out, patch, whole);
+        let appended = self.append_with(records, durable, touched, now, out, patch, copy_record);
         appended.expect("no payload is found damaged that is not looked at")
     }
 
     /// As [`Log::append`], but for records that came from outside: their payloads are verified
-    /// while they are copied. One damaged record keeps out the whole run, and its number is the
-    /// error. `patch` may only change the fields of a [`Stamp`].
+    /// while they are copied. One corrupt record rejects the whole batch, and its index is the
+    /// error. `patch` may only change the fields of a [`AppendStamp`].
     pub(crate) fn append_checked(
         &mut self,
-        run: &[u8],
+        records: &[u8],
         durable: bool,
-        touched: Option<Touched>,
+        touched: Option<TouchedQueue>,
         now: Now,
         out: &mut Outbox<M::Block>,
-        patch: impl FnMut(&mut RecordHeader, u32, Put),
+        patch: impl FnMut(&mut RecordHeader, u32, RecordPlacement),
     ) -> Result<(u64, u64), u32> {
-        let is_whole = |block: &mut M::Block, at, header: &mut RecordHeader, record: &[u8]| {
-            block.put_record(at, record, &Stamp::of(header)) == header.payload_checksum.get()
+        let copy_verified = |block: &mut M::Block, at, header: &mut RecordHeader, record: &[u8]| {
+            block.put_record(at, record, &AppendStamp::from_header(header))
+                == header.payload_checksum.get()
         };
-        self.append_with(run, durable, touched, now, out, patch, is_whole)
+        self.append_with(records, durable, touched, now, out, patch, copy_verified)
     }
 
-    /// `copy` puts a record with this header in its place, and returns whether its payload is
-    /// whole.
+    /// `copy` writes a record with the given header into the block, and returns whether its payload
+    /// is intact.
     #[allow(clippy::too_many_arguments)]
     #[inline]
     fn append_with(
         &mut self,
-        run: &[u8],
+        records: &[u8],
         durable: bool,
-        touched: Option<Touched>,
+        touched: Option<TouchedQueue>,
         now: Now,
         out: &mut Outbox<M::Block>,
-        mut patch: impl FnMut(&mut RecordHeader, u32, Put),
+        mut patch: impl FnMut(&mut RecordHeader, u32, RecordPlacement),
         copy: impl Fn(&mut M::Block, usize, &mut RecordHeader, &[u8]) -> bool,
     ) -> Result<(u64, u64), u32> {
-        debug_assert!(run.len().is_multiple_of(record::ALIGNMENT) && !run.is_empty());
-        self.make_room(run.len(), now, out);
-        self.turn_to_segment();
+        debug_assert!(records.len().is_multiple_of(record::ALIGNMENT) && !records.is_empty());
+        self.ensure_unit_space(records.len(), now, out);
+        self.activate_open_segment();
         let epoch = self.epoch;
         let slot = touched.map_or(NO_QUEUE, |(slot, _)| slot);
         let open = self.open.as_mut().expect("make_room opened a unit");
         let start = open.used;
-        let end = start + run.len();
+        let end = start + records.len();
         let first = open.position + start as u64;
-        let before = self.rows.mark();
-        let (mut at, mut number) = (0, 0);
-        while at < run.len() {
-            let (header, _) = RecordHeader::read_from_prefix(&run[at..])
+        let before = self.rows.savepoint();
+        let mut at = 0;
+        let mut index = 0;
+        while at < records.len() {
+            let (header, _) = RecordHeader::read_from_prefix(&records[at..])
                 .expect("runs are walked before they are appended");
             let (mut header, next) = (header, at + header.prefix.length.get() as usize);
             header.position = (first + at as u64).into();
             header.epoch = epoch.into();
-            let place = put(&self.rows, &header);
+            let place = placement_of(&self.rows, &header);
             patch(&mut header, self.active, place);
-            note(&mut self.rows, slot, &header, &run[at..next]);
-            if !copy(&mut open.block, start + at, &mut header, &run[at..next]) {
+            index_record(&mut self.rows, slot, &header, &records[at..next]);
+            if !copy(&mut open.block, start + at, &mut header, &records[at..next]) {
                 // The bytes that were copied lie after the used part, and are overwritten.
-                self.rows.back_to(before);
-                return Err(number);
+                self.rows.roll_back(before);
+                return Err(index);
             }
-            (at, number) = (next, number + 1);
+            (at, index) = (next, index + 1);
         }
-        assert_eq!(at, run.len(), "runs are walked before they are appended");
+        assert_eq!(at, records.len(), "runs are walked before they are appended");
         open.used = end;
         open.durable |= durable;
         if let Some((slot, offset)) = touched {
@@ -488,13 +501,13 @@ impl<M: Memory> Log<M> {
                 _ => open.touched.push((slot, offset)),
             }
         }
-        Ok((first, first + run.len() as u64))
+        Ok((first, first + records.len() as u64))
     }
 
     /// Appends one record of the shard's own state.
     pub(crate) fn append_state(
         &mut self,
-        kind: Kind,
+        kind: RecordKind,
         payload: &[u8],
         durable: bool,
         now: Now,
@@ -510,85 +523,89 @@ impl<M: Memory> Log<M> {
         self.append(&bytes, durable, None, now, out, |h, _, _| h.store_ms = store_ms.into()).1
     }
 
-    /// Says that old messages are being copied in. New memory for them would only stall other writes.
-    pub(crate) fn note_import(&mut self, now: Now) {
+    /// Pauses the growth of the tail cache during an import. New memory for old messages would only
+    /// stall other writes.
+    pub(crate) fn pause_cache_growth(&mut self, now: Now) {
         self.tail.pause_growth(now.mono_us);
     }
 
     /// Adapts the tail cache to the memory that the host can spare.
-    pub(crate) fn fit_tail(&mut self, spare: SpareMemory, now: Now) {
-        self.tail.fit(spare, now.mono_us, self.ends.flushed().0, self.ends.written().0);
+    pub(crate) fn resize_tail_cache(&mut self, spare: SpareMemory, now: Now) {
+        self.tail.resize(spare, now.mono_us, self.progress.flushed().0, self.progress.written().0);
     }
 
-    /// A block that holds these bytes, for an answer.
-    pub(crate) fn block_of(&mut self, bytes: &[u8]) -> Rc<M::Block> {
+    /// Copies bytes into a new block, for a response.
+    pub(crate) fn copy_to_block(&mut self, bytes: &[u8]) -> Rc<M::Block> {
         let mut block = self.memory.allocate(bytes.len().next_multiple_of(BLOCK_BYTES));
         block.put(0, bytes);
         Rc::new(block)
     }
 
     /// Opens a unit in which this many bytes fit: the next appends become durable together.
-    pub(crate) fn make_room(&mut self, bytes: usize, now: Now, out: &mut Outbox<M::Block>) {
+    pub(crate) fn ensure_unit_space(&mut self, bytes: usize, now: Now, out: &mut Outbox<M::Block>) {
         if let Some(open) = &mut self.open {
-            let (used, capacity) = (open.used + bytes, open.block.bytes().len());
+            let used = open.used + bytes;
+            let capacity = open.block.bytes().len();
             if used <= capacity {
                 return;
             }
-            // A large unit that may go is sent instead of copied into a larger block.
+            // A large unit that has reached its threshold is submitted instead of copied into a
+            // larger block.
             let is_small = open.used < self.limits.small_unit_bytes;
-            let goes_at = self.limits.goes_at(self.in_flight);
-            if used <= open.limit && (is_small || open.used < goes_at) {
+            let threshold = self.limits.submit_threshold(self.in_flight);
+            if used <= open.limit && (is_small || open.used < threshold) {
                 // While the unit is small, its block grows fourfold, so that little is copied
                 // again.
-                let wanted = if is_small { 4 * capacity } else { goes_at + bytes };
-                open.grow(wanted.max(used), &mut self.memory);
+                let new_capacity = if is_small { 4 * capacity } else { threshold + bytes };
+                open.grow(new_capacity.max(used), &mut self.memory);
                 return;
             }
-            self.close(now);
+            self.close_unit(now);
             self.submit(now, out);
         }
         let need = (UNIT_HEADER_BYTES + bytes).next_multiple_of(BLOCK_BYTES);
-        let mut remaining = self.find_segment(need, now, out);
-        // The first unit of a segment is never punched, so it is kept to one block.
+        let mut remaining = self.ensure_segment_space(need, now, out);
+        // The first unit of a segment is never hole-punched, so it is kept to one block.
         let is_first = self
-            .segment_of(self.ends.next().0)
-            .is_some_and(|segment| segment.base == self.ends.next().0);
+            .segment_of(self.progress.next().0)
+            .is_some_and(|segment| segment.base == self.progress.next().0);
         if is_first && remaining >= need + BLOCK_BYTES {
-            self.write_mark(now, out);
-            remaining = self.find_segment(need, now, out);
+            self.write_flush_mark(now, out);
+            remaining = self.ensure_segment_space(need, now, out);
         }
         let limit = self.limits.unit_bytes.max(need).min(remaining);
-        // If no second run of this size would fit, the block gets the size of the run. A block that
-        // is cut down cannot be reused whole.
+        // If no second batch of this size would fit, the block gets the size of the batch. A
+        // truncated block cannot be reused at full size.
         let capacity = match need > limit / 2 {
             true => need,
-            false => self.expected(need).next_power_of_two().min(limit),
+            false => self.expected_unit_bytes(need).next_power_of_two().min(limit),
         };
         let touched = self.spare_touched.pop().unwrap_or_default();
         let block = self.memory.allocate(capacity);
-        self.open = Some(OpenUnit::new(self.ends.next().0, block, limit, touched));
+        self.open = Some(OpenUnit::new(self.progress.next().0, block, limit, touched));
     }
 
-    /// Expected length of the next unit when it goes. A unit much longer or shorter than its block
-    /// is copied.
-    fn expected(&self, need: usize) -> usize {
+    /// Expected length of the next unit when it is submitted. A unit much longer or shorter than
+    /// its block is copied.
+    fn expected_unit_bytes(&self, need: usize) -> usize {
         let last = self.unit_hint_bytes;
         match last < self.limits.small_unit_bytes {
             true => last.max(need),
-            false => (self.limits.goes_at(self.in_flight) + need)
+            false => (self.limits.submit_threshold(self.in_flight) + need)
                 .max(last.min(self.limits.unit_bytes / 2)),
         }
     }
 
-    fn close(&mut self, now: Now) {
+    fn close_unit(&mut self, now: Now) {
         let Some(mut open) = self.open.take() else { return };
-        let (content, is_seal) = (open.used > UNIT_HEADER_BYTES, open.seal);
+        let has_records = open.used > UNIT_HEADER_BYTES;
+        let is_seal = open.seal;
         self.unit_hint_bytes = open.used.next_multiple_of(BLOCK_BYTES);
-        let padding = open.finish(&self.mark(), &mut self.memory);
+        let padding = open.finish(&self.header_fields(), &mut self.memory);
         let bytes = open.block.bytes().len();
-        self.marked = self.marked.max(self.ends.flushed().0);
+        self.marked_flushed = self.marked_flushed.max(self.progress.flushed().0);
         let block = Rc::new(open.block);
-        let unit = Unit {
+        let unit = ClosedUnit {
             id: self.next_unit,
             position: open.position,
             bytes,
@@ -598,17 +615,22 @@ impl<M: Memory> Log<M> {
             block: Some(Rc::clone(&block)),
             durable: open.durable,
             small: false,
-            state: State::Closed,
+            state: UnitWriteState::Closed,
             synced: false,
             sync: None,
             touched: open.touched,
         };
         self.next_unit += 1;
-        self.ends.move_next(LogPosition(unit.end()));
-        if self.snapshot > self.naming.back().map_or(self.named, |(_, snapshot)| *snapshot) {
-            self.naming.push_back((unit.end(), self.snapshot));
+        self.progress.advance_next(LogPosition(unit.end()));
+        if self.snapshot
+            > self
+                .pending_references
+                .back()
+                .map_or(self.referenced_snapshot, |(_, snapshot)| *snapshot)
+        {
+            self.pending_references.push_back((unit.end(), self.snapshot));
         }
-        if content {
+        if has_records {
             self.content_end = unit.end();
             if unit.durable {
                 self.staging.await_durable(unit.end(), now);
@@ -618,9 +640,9 @@ impl<M: Memory> Log<M> {
         self.backlog_bytes += bytes;
         self.unsubmitted_bytes += bytes;
         self.durable_units += usize::from(unit.durable);
-        self.figures.units += 1;
-        self.figures.unit_bytes += bytes as u64;
-        self.figures.padding_bytes += padding as u64;
+        self.stats.units += 1;
+        self.stats.unit_bytes += bytes as u64;
+        self.stats.padding_bytes += padding as u64;
         let segment = if is_seal { self.segment_of(unit.position) } else { None };
         let next = segment.map_or(unit.end(), |segment| segment.end());
         // Short units mean a slow writer: the disk serves its backlog faster than it was written.
@@ -631,17 +653,17 @@ impl<M: Memory> Log<M> {
             (unit.position, next),
             &block,
             sample,
-            self.ends.flushed().0,
-            self.ends.written().0,
+            self.progress.flushed().0,
+            self.progress.written().0,
         );
         self.units.push_back(unit);
     }
 
-    fn mark(&self) -> Mark {
-        Mark {
+    fn header_fields(&self) -> UnitHeaderFields {
+        UnitHeaderFields {
             epoch: self.epoch,
             shard: self.shard,
-            flushed: self.ends.flushed().0,
+            flushed: self.progress.flushed().0,
             log_id: self.log_id,
             snapshot: self.snapshot,
             epoch_id: self.epoch_id,

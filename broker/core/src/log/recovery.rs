@@ -1,93 +1,98 @@
-//! Recovery finds where the log ends, and hands on the records that tables and indexes are made of.
+//! Recovery finds where the log ends, and replays the records that tables and indexes are built
+//! from.
 //!
-//! The newest units name the newest snapshot, and every record after its beginning is handed on.
+//! The newest units reference the newest snapshot, and every record after its start is replayed.
 //! For sealed segments before it the index is enough; a segment without an index is read for its
-//! messages. After a clean stop, the last segment has an index that covers a part of it. It names
+//! messages. After a clean stop, the last segment has an index that covers a part of it. It records
 //! the last snapshot and the end of the log, and is removed before anything is written again.
 //!
-//! Let W be the highest `flushed` in any valid unit, or the end of the last index if that is higher:
-//! an index is written only of what is durable, and must never outlive its records. The first damage at or above W is a torn tail,
-//! and the log is cut there. Damage below W lies inside the log: nothing is cut, the log continues
-//! at the next valid unit, and the range between is fenced; its intact records count. After a cut, units that survive in the
-//! torn tail are wiped. Then everything is synced, and the log continues in an epoch above every
-//! one seen. A unit of a lower epoch is never accepted after a higher one, so torn or recycled
-//! bytes never join the log (promise: prefix).
+//! Let W be the highest `flushed` in any valid unit, or the end of the last index if that is
+//! higher: an index is written only of what is durable, and must never outlive its records. The
+//! first corruption at or above W is a torn tail, and the log is truncated there. Corruption below
+//! W lies inside the log: nothing is truncated, the log continues at the next valid unit, and the
+//! range between is marked corrupt; its intact records are replayed. After truncation, units that
+//! survive in the torn tail are wiped. Then everything is synced, and the log continues in an epoch
+//! above every one seen. A unit of a lower epoch is never accepted after a higher one, so torn or
+//! recycled bytes never join the log (promise: prefix).
 
-mod copied;
 mod ring;
 mod scan;
+mod slave;
 
-pub(crate) use copied::{Copied, Replayed, recover_copy, replay_copy};
 pub(crate) use ring::replay_ring;
 pub(crate) use scan::check_first_block;
+pub(crate) use slave::{RecoveredSlaveLog, ReplayedSlaveLog, recover_slave_log, replay_slave_log};
 
 use crate::config::ShardConfig;
-use crate::index::{Header, PAGE_BYTES};
+use crate::index::{IndexHeader, PAGE_BYTES};
+use crate::interface::{BLOCK_BYTES, CorruptRange, LogFiles};
 use crate::log::error::OpenError;
-use crate::log::recovery::scan::{Found, Scan};
-use crate::log::replica_page::Page;
-use crate::log::{Segment, is_of};
-use crate::seam::{BLOCK_BYTES, DamagedRange, LogFiles};
+use crate::log::recovery::scan::{ScannedUnit, UnitScanner};
+use crate::log::replica_page::ReplicaPage;
+use crate::log::{Segment, header_matches};
 use ringmq_schema::record::{RecordRef, UnitHeader};
 use std::collections::VecDeque;
 
-/// What recovery found.
+/// The result of log recovery.
 #[derive(Debug)]
-pub(crate) struct Recovered {
+pub(crate) struct RecoveredLog {
     pub(crate) segments: VecDeque<Segment>,
     /// Where the log continues.
     pub(crate) end: u64,
     /// The new epoch.
     pub(crate) epoch: u32,
-    /// Where the snapshot begins that was used; 0: there was none.
+    /// Start of the snapshot that was loaded; 0: there was none.
     pub(crate) snapshot: u64,
-    /// The newest snapshot that a unit names.
-    pub(crate) named: u64,
+    /// The newest snapshot that a unit header references.
+    pub(crate) referenced_snapshot: u64,
     pub(crate) records: u64,
-    /// Bytes of units that were cut off.
+    /// Bytes of units that were truncated.
     pub(crate) torn_bytes: u64,
-    /// Nothing confirms that the log ended there.
+    /// Nothing confirms that the log ended at `end`.
     pub(crate) is_end_guessed: bool,
-    /// A torn or corrupt write lies there, and was not cut off.
+    /// A torn or corrupt write lies at `end`, and was not truncated.
     pub(crate) has_torn_tail: bool,
-    /// Ranges of the log that are damaged.
-    pub(crate) fenced: Vec<DamagedRange>,
+    pub(crate) corrupt_ranges: Vec<CorruptRange>,
 }
 
-/// What recovery does with the remains of a write behind the last valid unit.
+/// What recovery does with the remains of a write after the last valid unit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TornTail {
-    Cut,
-    /// The log must be recovered again, with `Cut`, before it is written.
+pub(crate) enum TornTailPolicy {
+    Truncate,
+    /// The log must be recovered again, with `Truncate`, before it is written.
     Keep,
 }
 
-/// Takes what recovery reads.
-pub(crate) trait Replay {
+/// Receives the segments and records that recovery reads.
+pub(crate) trait ReplayVisitor {
     /// A segment is about to be read. Returns up to where its messages are already known.
-    fn segment(&mut self, segment: Segment, files: &mut dyn LogFiles) -> Result<u64, OpenError>;
-    /// A record, except control records. `state`: it lies after the beginning of the snapshot, so
-    /// it changes the tables. An error means that the record is impossible, and the log is not
-    /// opened.
-    fn record(
+    fn begin_segment(
+        &mut self,
+        segment: Segment,
+        files: &mut dyn LogFiles,
+    ) -> Result<u64, OpenError>;
+    /// Called for each record but control records. `apply_state`: it lies after the start of the
+    /// snapshot, so it changes the tables. An error means that the record is impossible, and the
+    /// log is not opened.
+    fn replay_record(
         &mut self,
         segment: Segment,
         record: &RecordRef<'_>,
-        state: bool,
+        apply_state: bool,
     ) -> Result<(), &'static str>;
     /// A segment was read to its end, and the log continues after it.
-    fn sealed(
+    fn finish_segment(
         &mut self,
         segment: Segment,
         epoch: u32,
         files: &mut dyn LogFiles,
     ) -> Result<(), OpenError>;
-    /// A range is damaged. The next records lie after it.
-    fn fenced(&mut self, fenced: &DamagedRange);
+    /// Called for a corrupt range. The next records lie after it.
+    fn corrupt_range(&mut self, corrupt_ranges: &CorruptRange);
 }
 
-/// The segments of a log, which must adjoin each other.
-fn list(files: &mut dyn LogFiles) -> Result<VecDeque<Segment>, OpenError> {
+/// The segments of a log, which must be contiguous.
+fn list_segments(files: &mut dyn LogFiles) -> Result<VecDeque<Segment>, OpenError> {
     let segments: VecDeque<Segment> = files
         .segments()?
         .into_iter()
@@ -97,7 +102,7 @@ fn list(files: &mut dyn LogFiles) -> Result<VecDeque<Segment>, OpenError> {
             base: file.base,
             bytes: file.bytes,
             ready: true,
-            asked: true,
+            requested: true,
             index: None,
         })
         .collect();
@@ -105,45 +110,49 @@ fn list(files: &mut dyn LogFiles) -> Result<VecDeque<Segment>, OpenError> {
     Ok(segments)
 }
 
-/// Reads the log. `page` says what this replica knows of it besides.
+/// Recovers the log of a master. `page` has what this replica knows in addition to the log.
 pub(crate) fn recover(
     config: &ShardConfig,
     files: &mut dyn LogFiles,
-    (page, tail): (&Page, TornTail),
-    replay: &mut dyn Replay,
-) -> Result<Recovered, OpenError> {
-    let segments = list(files)?;
+    (page, tail): (&ReplicaPage, TornTailPolicy),
+    replay: &mut dyn ReplayVisitor,
+) -> Result<RecoveredLog, OpenError> {
+    let segments = list_segments(files)?;
     let start = segments.front().map_or(0, |s| s.base);
-    let mut scan = Scan::new(config, page.durable.0, page.leads);
+    let mut scan = UnitScanner::new(config, page.durable.0, page.is_master);
     let last_index = last_index(config, files, &segments);
     let indexed_end = last_index.as_ref().map_or(0, |header| header.end);
-    let clean = last_index.filter(is_of_clean_stop);
-    let stopped_with = find_clean(&mut scan, files, &segments, clean.as_ref())?;
-    let named = find_named(config, &mut scan, files, &segments, stopped_with.is_some())?;
-    let snapshot = match stopped_with.or(named) {
+    let clean = last_index.filter(is_clean_stop_index);
+    let stop_snapshot = find_stop_snapshot(&mut scan, files, &segments, clean.as_ref())?;
+    let referenced_snapshot =
+        find_referenced_snapshot(config, &mut scan, files, &segments, stop_snapshot.is_some())?;
+    let snapshot = match stop_snapshot.or(referenced_snapshot) {
         Some(snapshot) => snapshot,
         None if start == 0 => 0,
         None => return Err(OpenError::NoSnapshot { start }),
     };
     let from = snapshot.max(start);
-    let mut fenced = Vec::new();
-    let (mut end, mut torn) = (start, false);
+    let mut corrupt_ranges = Vec::new();
+    let mut end = start;
+    let mut torn = false;
     'segments: for segment in &segments {
-        let known = replay.segment(*segment, files)?;
-        // For a segment before the snapshot, a whole index says all that is needed.
-        if segment.end() <= from && known >= segment.end() {
+        let indexed_to = replay.begin_segment(*segment, files)?;
+        // For a segment before the snapshot, a complete index is enough.
+        if segment.end() <= from && indexed_to >= segment.end() {
             end = segment.end();
             continue;
         }
-        end = if segment.base < from && known >= from { from } else { segment.base };
+        end = if segment.base < from && indexed_to >= from { from } else { segment.base };
         while end < segment.end() {
-            match scan.unit(files, *segment, end, from, replay)? {
-                Found::Unit { bytes, seal } => end = if seal { segment.end() } else { end + bytes },
-                Found::Nothing(_) if clean.as_ref().is_some_and(|clean| clean.end == end) => {
+            match scan.replay_unit(files, *segment, end, from, replay)? {
+                ScannedUnit::Valid { bytes, seal } => {
+                    end = if seal { segment.end() } else { end + bytes }
+                }
+                ScannedUnit::Invalid(_) if clean.as_ref().is_some_and(|clean| clean.end == end) => {
                     break 'segments;
                 }
-                Found::Nothing(what) => {
-                    // Everything below the snapshot was durable, so a gap there is damage.
+                ScannedUnit::Invalid(reason) => {
+                    // Everything below the snapshot was durable, so a gap there is corruption.
                     if end >= from.max(indexed_end)
                         && scan.durable_end(files, &segments, end)? <= end
                     {
@@ -154,47 +163,48 @@ pub(crate) fn recover(
                     // After a clean stop it is known where the log ends.
                     let to =
                         if clean.is_some() && end < indexed_end { to.min(indexed_end) } else { to };
-                    let range = DamagedRange { from: end, to, what };
-                    replay.fenced(&range);
+                    let range = CorruptRange { from: end, to, reason };
+                    replay.corrupt_range(&range);
                     scan.salvage(files, (*segment, &range), from, replay)?;
                     // Records may be lost after the intact ones, too.
-                    replay.fenced(&range);
-                    fenced.push(range);
+                    replay.corrupt_range(&range);
+                    corrupt_ranges.push(range);
                     end = to;
                 }
             }
         }
         if segment.number + 1 < segments.len() as u32 {
-            replay.sealed(*segment, scan.epoch, files)?;
+            replay.finish_segment(*segment, scan.epoch, files)?;
         }
     }
     let has_torn_tail =
-        torn && tail == TornTail::Keep && scan.has_remains(files, &segments, end)?;
-    let torn_bytes = if torn && !has_torn_tail { scan.cut(files, &segments, end)? } else { 0 };
+        torn && tail == TornTailPolicy::Keep && scan.has_data_after(files, &segments, end)?;
+    let torn_bytes =
+        if torn && !has_torn_tail { scan.truncate_tail(files, &segments, end)? } else { 0 };
     files.sync()?;
-    let Scan { epoch, records, .. } = scan;
-    let named = named.unwrap_or(0);
-    Ok(Recovered {
+    let UnitScanner { epoch, records, .. } = scan;
+    let referenced_snapshot = referenced_snapshot.unwrap_or(0);
+    Ok(RecoveredLog {
         segments,
         end,
         epoch: epoch + 1,
         snapshot,
-        named,
+        referenced_snapshot,
         records,
         torn_bytes,
         is_end_guessed: torn,
         has_torn_tail,
-        fenced,
+        corrupt_ranges,
     })
 }
 
 /// Removes the index of a clean stop. This comes after the last [`recover`], and before the log is written.
-pub(crate) fn end_clean_stop(
+pub(crate) fn remove_clean_stop_index(
     config: &ShardConfig,
     files: &mut dyn LogFiles,
     segments: &VecDeque<Segment>,
 ) -> Result<(), OpenError> {
-    if let Some(clean) = last_index(config, files, segments).filter(is_of_clean_stop) {
+    if let Some(clean) = last_index(config, files, segments).filter(is_clean_stop_index) {
         files.remove_index(clean.base)?;
     }
     Ok(())
@@ -202,7 +212,7 @@ pub(crate) fn end_clean_stop(
 
 /// Whether an index covers only a part of its segment: the shard stopped cleanly, and nothing was
 /// written since.
-fn is_of_clean_stop(header: &Header) -> bool {
+fn is_clean_stop_index(header: &IndexHeader) -> bool {
     header.end < header.base + header.bytes
 }
 
@@ -211,14 +221,14 @@ fn last_index(
     config: &ShardConfig,
     files: &mut dyn LogFiles,
     segments: &VecDeque<Segment>,
-) -> Option<Header> {
+) -> Option<IndexHeader> {
     let mut page = [0; PAGE_BYTES];
     for segment in segments.iter().rev() {
         let Ok(Some(bytes)) = files.index_bytes(segment.base) else { continue };
         if bytes < page.len() as u64 || files.read_index(segment.base, 0, &mut page).is_err() {
             return None;
         }
-        let header = Header::read(&page, segment.base).ok()?;
+        let header = IndexHeader::read(&page, segment.base).ok()?;
         header.check_owner(config.log_id, config.shard).ok()?;
         return (header.bytes == segment.bytes).then_some(header);
     }
@@ -226,11 +236,11 @@ fn last_index(
 }
 
 /// The snapshot that the shard wrote when it stopped.
-fn find_clean(
-    scan: &mut Scan,
+fn find_stop_snapshot(
+    scan: &mut UnitScanner,
     files: &mut dyn LogFiles,
     segments: &VecDeque<Segment>,
-    clean: Option<&Header>,
+    clean: Option<&IndexHeader>,
 ) -> Result<Option<u64>, OpenError> {
     let Some(begin) = clean.map(|clean| clean.snapshot).filter(|begin| *begin > 0) else {
         return Ok(None);
@@ -238,34 +248,34 @@ fn find_clean(
     let Some(within) = segments.iter().find(|s| s.base <= begin && begin < s.end()) else {
         return Ok(None);
     };
-    Ok(scan.is_unit(files, *within, begin)?.then_some(begin))
+    Ok(scan.has_valid_unit(files, *within, begin)?.then_some(begin))
 }
 
-/// The newest snapshot that a unit names and the log still has. After a clean stop, the `first`
-/// units of segments are enough. Otherwise all units are read, so that only the newest two are
-/// taken: below these, segments may be gone or have holes.
-fn find_named(
+/// The newest snapshot that a unit references and the log still has. After a clean stop, the first
+/// unit of each segment is enough (`first_only`). Otherwise all units are read, so that only the
+/// newest two snapshots are used: below these, segments may be gone or have holes.
+fn find_referenced_snapshot(
     config: &ShardConfig,
-    scan: &mut Scan,
+    scan: &mut UnitScanner,
     files: &mut dyn LogFiles,
     segments: &VecDeque<Segment>,
-    first: bool,
+    first_only: bool,
 ) -> Result<Option<u64>, OpenError> {
     for segment in segments.iter().rev() {
         let block = scan.window.get(files, *segment, segment.base, BLOCK_BYTES)?;
         let Some(header) = UnitHeader::read(block).copied() else { continue };
-        if !is_of(&header, config.log_id, u32::from(config.shard), segment.base) {
+        if !header_matches(&header, config.log_id, u32::from(config.shard), segment.base) {
             continue;
         }
-        let names = match first {
+        let snapshots = match first_only {
             true => vec![header.snapshot.get()],
-            false => scan.names(files, *segment)?,
+            false => scan.referenced_snapshots(files, *segment)?,
         };
-        // If the first unit of a snapshot is damaged, an older snapshot is used.
-        for snapshot in names.into_iter().rev().filter(|snapshot| *snapshot > 0) {
+        // If the first unit of a snapshot is corrupt, an older snapshot is used.
+        for snapshot in snapshots.into_iter().rev().filter(|snapshot| *snapshot > 0) {
             let within = segments.iter().find(|s| s.base <= snapshot && snapshot < s.end());
             if let Some(within) = within
-                && scan.is_unit(files, *within, snapshot)?
+                && scan.has_valid_unit(files, *within, snapshot)?
             {
                 return Ok(Some(snapshot));
             }
@@ -278,7 +288,7 @@ fn find_named(
 }
 
 fn check_segments(segments: &VecDeque<Segment>) -> Result<(), OpenError> {
-    let foreign = |base, what: String| Err(OpenError::Foreign { base, what });
+    let foreign = |base, reason: String| Err(OpenError::Foreign { base, what: reason });
     let mut expected = segments.front().map_or(0, |s| s.base);
     for segment in segments {
         if segment.base != expected {

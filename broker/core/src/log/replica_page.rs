@@ -1,7 +1,7 @@
 //! What a replica must know in addition to its log: one page in a file of its own.
 //!
-//! The file has two blocks of 4 KiB, written in turns. The newest valid one counts, so a torn write
-//! leaves the page before it. A shard without the file has never been copied.
+//! The file has two blocks of 4 KiB, written alternately. The newest valid one is used, so a torn
+//! write leaves the previous page. A shard without the file has never been replicated.
 //!
 //! ```text
 //! u32 CRC-32 of the rest, u8 version, u8 leads, u8 task, u8 waits, u64 counter, u64 log_id, u64 replica_id,
@@ -9,75 +9,80 @@
 //! u32 replicas, (u32 number)*
 //! ```
 
-use crate::log::epochs::Epochs;
+use crate::interface::{BLOCK_BYTES, DiskError, LogFiles};
+use crate::log::epochs::EpochHistory;
 use crate::position::LogPosition;
-use crate::reader::Reader;
-use crate::seam::{BLOCK_BYTES, DiskError, LogFiles};
+use crate::reader::ByteReader;
 use ringmq_schema::checksum::crc32;
 
 const VERSION: u8 = 1;
-/// A position that changes all the time is written at most this often.
-pub(crate) const PAGE_US: u64 = 500_000;
-/// Most replicas that a page names.
+/// Minimum interval between page writes for a position that changes continuously.
+pub(crate) const PAGE_WRITE_INTERVAL_US: u64 = 500_000;
+/// Maximum number of replicas in a page's roster.
 pub const ROSTER_MAX: usize = 16;
 
-/// What a replica does to its log before it copies more.
+/// A truncation that a replica must finish before it replicates more.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Task {
-    /// Nothing.
+pub enum PendingTruncation {
+    /// No truncation is pending.
     #[default]
     None,
-    /// It removes everything from this position on.
-    Cut(u64),
-    /// It removes everything, and begins at this position.
-    Anew(u64),
+    /// Remove everything from this position on.
+    Truncate(u64),
+    /// Remove everything, and replicate from this position.
+    Resync(u64),
 }
 
-/// The contents of the replica page: a replica's identity, promise, durable end and epochs.
+/// The contents of the replica page: a replica's identity, promised epoch, durable end and epochs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Page {
+pub struct ReplicaPage {
     /// Identity of the log.
     pub log_id: u64,
     /// Random; changes when the disk is replaced.
     pub replica_id: u64,
     /// The replica wrote the units from `durable` on itself, as master.
-    pub leads: bool,
-    /// Its set acknowledges messages when all members have them.
-    pub waits: bool,
-    /// This replica takes nothing from masters of lower epochs.
-    pub promised: u32,
-    /// A controller elects the master of the set, so this replica does not lead by itself.
-    pub is_governed: bool,
+    pub is_master: bool,
+    /// The replica set acknowledges messages only when all in-sync replicas have them.
+    pub sync_replication: bool,
+    /// This replica accepts nothing from masters of lower epochs.
+    pub promised_epoch: u32,
+    /// A controller elects the master, so this replica never becomes master by itself.
+    pub has_controller: bool,
     /// The log is durable on this replica up to here.
     pub durable: LogPosition,
-    /// Up to here, all members had the log when the page was written. It falls only if an operator
-    /// accepts a loss, or if the log itself has lost that part.
+    /// Up to here, all in-sync replicas had the log when the page was written. It falls only if an
+    /// operator accepts a loss, or if the log itself has lost that part.
     pub watermark: LogPosition,
-    /// What was begun.
-    pub task: Task,
-    /// Who wrote the log.
-    pub epochs: Epochs,
+    /// The truncation in progress.
+    pub truncation: PendingTruncation,
+    /// The epoch history of the log.
+    pub epochs: EpochHistory,
     /// The numbers of all replicas that the controller knew. A controller that has lost its entries
     /// waits for them.
     pub roster: Vec<u32>,
 }
 
-impl Page {
-    /// The block to write, padded to its whole length.
-    pub fn write(&self, counter: u64) -> Vec<u8> {
-        let (task, position) = match self.task {
-            Task::None => (0, 0),
-            Task::Cut(to) => (1, to),
-            Task::Anew(from) => (2, from),
+impl ReplicaPage {
+    /// Encodes the page, padded to a full block.
+    pub fn encode(&self, counter: u64) -> Vec<u8> {
+        let (task, position) = match self.truncation {
+            PendingTruncation::None => (0, 0),
+            PendingTruncation::Truncate(to) => (1, to),
+            PendingTruncation::Resync(from) => (2, from),
         };
         let mut out = vec![0; 4];
-        out.extend_from_slice(&[VERSION, u8::from(self.leads), task, u8::from(self.waits)]);
-        let Page { log_id, replica_id, durable, watermark, .. } = *self;
-        let promise = u64::from(self.promised) | u64::from(self.is_governed) << 32;
+        out.extend_from_slice(&[
+            VERSION,
+            u8::from(self.is_master),
+            task,
+            u8::from(self.sync_replication),
+        ]);
+        let ReplicaPage { log_id, replica_id, durable, watermark, .. } = *self;
+        let promise = u64::from(self.promised_epoch) | u64::from(self.has_controller) << 32;
         for number in [counter, log_id, replica_id, promise, durable.0, watermark.0, position] {
             out.extend_from_slice(&number.to_le_bytes());
         }
-        self.epochs.write(&mut out);
+        self.epochs.encode(&mut out);
         assert!(self.roster.len() <= ROSTER_MAX, "the roster fits the block");
         for number in [self.roster.len() as u32].iter().chain(&self.roster) {
             out.extend_from_slice(&number.to_le_bytes());
@@ -88,93 +93,101 @@ impl Page {
         out
     }
 
-    /// Reads a block; `None`: it is damaged, or of a newer version.
-    pub fn read(block: &[u8]) -> Option<(Page, u64)> {
+    /// Decodes a page and its write counter; `None`: the block is corrupt, or of a newer version.
+    pub fn decode(block: &[u8]) -> Option<(ReplicaPage, u64)> {
         let block = block.get(..BLOCK_BYTES)?;
-        let mut reader = Reader(block);
+        let mut reader = ByteReader(block);
         if reader.u32()? != crc32(&block[4..]) || reader.u8()? != VERSION {
             return None;
         }
-        let (leads, task, waits) = (reader.u8()? != 0, reader.u8()?, reader.u8()? != 0);
-        let (counter, log_id, replica_id) = (reader.u64()?, reader.u64()?, reader.u64()?);
-        let (promised, is_governed) = (reader.u32()?, reader.u32()? != 0);
-        let (durable, watermark, position) =
-            (LogPosition(reader.u64()?), LogPosition(reader.u64()?), reader.u64()?);
-        let task = match task {
-            0 => Task::None,
-            1 => Task::Cut(position),
-            2 => Task::Anew(position),
+        let is_master = reader.u8()? != 0;
+        let truncation = reader.u8()?;
+        let sync_replication = reader.u8()? != 0;
+        let counter = reader.u64()?;
+        let log_id = reader.u64()?;
+        let replica_id = reader.u64()?;
+        let promised_epoch = reader.u32()?;
+        let has_controller = reader.u32()? != 0;
+        let durable = LogPosition(reader.u64()?);
+        let watermark = LogPosition(reader.u64()?);
+        let position = reader.u64()?;
+        let truncation = match truncation {
+            0 => PendingTruncation::None,
+            1 => PendingTruncation::Truncate(position),
+            2 => PendingTruncation::Resync(position),
             _ => return None,
         };
-        let epochs = Epochs::parse(&mut reader)?;
+        let epochs = EpochHistory::decode(&mut reader)?;
         let count = reader.u32().filter(|count| *count as usize <= ROSTER_MAX)?;
         let roster = (0..count).map(|_| reader.u32()).collect::<Option<_>>()?;
-        let page = Page {
+        let page = ReplicaPage {
             roster,
             log_id,
             replica_id,
-            leads,
-            waits,
+            is_master,
+            sync_replication,
             durable,
             watermark,
-            task,
+            truncation,
             epochs,
-            promised,
-            is_governed,
+            promised_epoch,
+            has_controller,
         };
         Some((page, counter))
     }
 }
 
-/// The page, and which block gets its next state.
+/// The replica page, and which of the file's two blocks is written next.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct PageFile {
-    pub(crate) page: Page,
+pub(crate) struct ReplicaPageFile {
+    pub(crate) page: ReplicaPage,
     counter: u64,
-    /// In the last page that was read or written.
-    promised: u32,
+    /// The promised epoch in the last page that was read or written.
+    stored_promise: u32,
     /// Whether the file exists.
     pub(crate) exists: bool,
 }
 
-impl PageFile {
+impl ReplicaPageFile {
     /// Reads the page of a log. Without a valid one the replica is new.
     pub(crate) fn open(
         files: &mut dyn LogFiles,
         (log_id, replica_id): (u64, u64),
-    ) -> Result<PageFile, DiskError> {
+    ) -> Result<ReplicaPageFile, DiskError> {
         let blocks = files.replica_page()?;
-        let valid = blocks.chunks(BLOCK_BYTES).filter_map(Page::read);
+        let valid = blocks.chunks(BLOCK_BYTES).filter_map(ReplicaPage::decode);
         let newest =
             valid.filter(|(page, _)| page.log_id == log_id).max_by_key(|(_, counter)| *counter);
         Ok(match newest {
             Some((page, counter)) => {
-                PageFile { promised: page.promised, page, counter, exists: true }
+                ReplicaPageFile { stored_promise: page.promised_epoch, page, counter, exists: true }
             }
             None => {
-                let page = Page { log_id, replica_id, leads: true, ..Page::default() };
-                PageFile { page, counter: 0, promised: 0, exists: false }
+                let page =
+                    ReplicaPage { log_id, replica_id, is_master: true, ..ReplicaPage::default() };
+                ReplicaPageFile { page, counter: 0, stored_promise: 0, exists: false }
             }
         })
     }
 
-    /// The block to write next, and what it gets.
-    pub(crate) fn next(&mut self) -> (u64, Vec<u8>) {
-        assert!(self.page.promised >= self.promised, "a promise is never taken back");
-        self.promised = self.page.promised;
+    /// The index and contents of the block to write next.
+    pub(crate) fn next_write(&mut self) -> (u64, Vec<u8>) {
+        assert!(self.page.promised_epoch >= self.stored_promise, "a promise is never taken back");
+        self.stored_promise = self.page.promised_epoch;
         self.counter += 1;
         self.exists = true;
-        (self.counter % 2, self.page.write(self.counter))
+        (self.counter % 2, self.page.encode(self.counter))
     }
 
-    /// The last write failed, so the other block is the only valid one: the next write must spare it.
-    pub(crate) fn repeat_block(&mut self) {
+    /// The last write failed, so the other block is the only valid one: the next write must not
+    /// overwrite it.
+    pub(crate) fn retry_same_block(&mut self) {
         self.counter += 1;
     }
 
     /// Writes the page before the shard serves.
     pub(crate) fn store(&mut self, files: &mut dyn LogFiles) -> Result<(), DiskError> {
-        let (block, bytes) = self.next();
+        let (block, bytes) = self.next_write();
         files.write_replica_page(block, &bytes)
     }
 }
@@ -184,8 +197,8 @@ mod tests {
     use super::*;
     use crate::log::epochs::{EPOCHS_MAX, Epoch};
 
-    fn sample(task: Task) -> Page {
-        let mut epochs = Epochs::default();
+    fn sample(truncation: PendingTruncation) -> ReplicaPage {
+        let mut epochs = EpochHistory::default();
         for number in 1..=EPOCHS_MAX as u32 + 3 {
             epochs.begin(Epoch {
                 number,
@@ -193,36 +206,46 @@ mod tests {
                 start: LogPosition(u64::from(number)),
             });
         }
-        let (log_id, replica_id, durable, watermark) = (5, 6, LogPosition(1 << 40), LogPosition(7));
-        let (leads, waits, promised, is_governed) = (true, true, 77, true);
-        Page {
+        let log_id = 5;
+        let replica_id = 6;
+        let durable = LogPosition(1 << 40);
+        let watermark = LogPosition(7);
+        let is_master = true;
+        let sync_replication = true;
+        let promised_epoch = 77;
+        let has_controller = true;
+        ReplicaPage {
             roster: (0..ROSTER_MAX as u32).collect(),
-            promised,
-            is_governed,
+            promised_epoch,
+            has_controller,
             log_id,
             replica_id,
-            leads,
-            waits,
+            is_master,
+            sync_replication,
             durable,
             watermark,
-            task,
+            truncation,
             epochs,
         }
     }
 
     #[test]
-    fn a_page_is_read_as_it_was_written_and_no_other_bytes_are() {
-        for task in [Task::None, Task::Cut(4096), Task::Anew(8192)] {
+    fn a_page_round_trips_and_corrupt_blocks_are_rejected() {
+        for task in [
+            PendingTruncation::None,
+            PendingTruncation::Truncate(4096),
+            PendingTruncation::Resync(8192),
+        ] {
             let page = sample(task);
-            let block = page.write(9);
-            assert_eq!((block.len(), Page::read(&block)), (BLOCK_BYTES, Some((page, 9))));
+            let block = page.encode(9);
+            assert_eq!((block.len(), ReplicaPage::decode(&block)), (BLOCK_BYTES, Some((page, 9))));
             for at in (0..BLOCK_BYTES).step_by(7) {
-                let mut damaged = block.clone();
-                damaged[at] ^= 0x10;
-                assert_eq!(Page::read(&damaged), None, "byte {at}");
+                let mut corrupt = block.clone();
+                corrupt[at] ^= 0x10;
+                assert_eq!(ReplicaPage::decode(&corrupt), None, "byte {at}");
             }
-            assert_eq!(Page::read(&block[..BLOCK_BYTES - 1]), None);
+            assert_eq!(ReplicaPage::decode(&block[..BLOCK_BYTES - 1]), None);
         }
-        assert_eq!(Page::read(&[0; BLOCK_BYTES]), None);
+        assert_eq!(ReplicaPage::decode(&[0; BLOCK_BYTES]), None);
     }
 }

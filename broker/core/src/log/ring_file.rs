@@ -5,22 +5,22 @@
 //! the rest      write units, each at its position modulo that length; one may wrap around
 //! ```
 //!
-//! Nothing syncs the units, so after a power loss each sector may be of any age. A unit counts only if
-//! all its checksums match. In place of the log id, its header has the random key XOR its length without
-//! padding. The key keeps out the image of a unit in an old message body. The length keeps out a unit
-//! that old padding, which has no checksum, would end early.
+//! Nothing syncs the units, so after a power loss each sector may be of any age. A unit is valid
+//! only if all its checksums match. In place of the log id, its header has the random key XOR its
+//! length without padding. The key keeps out the image of a unit in an old message body. The length
+//! keeps out a unit that old padding, which has no checksum, would end early.
 
+use crate::interface::{BLOCK_BYTES, Block, SegmentFile, StagedUnit};
 use crate::log::error::OpenError;
 use crate::log::salvage::intact_records;
-use crate::log::{UNIT_BYTES_MAX, check_unit, is_of};
-use crate::seam::{BLOCK_BYTES, Block, SegmentFile, StagedUnit};
+use crate::log::{UNIT_BYTES_MAX, check_unit, header_matches};
 use ringmq_schema::checksum::crc32;
 use ringmq_schema::record::{self, UNIT_HEADER_BYTES, UnitHeader};
 use ringmq_schema::zerocopy::{FromBytes as _, IntoBytes as _};
 
 const MAGIC: [u8; 8] = *b"RMQRING1";
 
-/// What the first block of a ring says.
+/// The contents of a staging ring's header block.
 #[derive(Debug, Clone, Copy)]
 pub struct RingLayout {
     /// Identity of the log.
@@ -37,7 +37,7 @@ impl RingLayout {
         BLOCK_BYTES as u64 + self.bytes
     }
 
-    /// What the file begins with.
+    /// The encoded file header.
     pub fn header(&self) -> Vec<u8> {
         let mut header = MAGIC.to_vec();
         header.extend([self.log_id, self.key, self.bytes].map(u64::to_le_bytes).as_flattened());
@@ -45,9 +45,9 @@ impl RingLayout {
         header
     }
 
-    /// Calls `write` with each place in the file that gets a part of the unit, and the two pieces of
-    /// that part. Panics if the unit is longer than the ring.
-    pub fn place<B: Block, E>(
+    /// Calls `write` with each file offset that gets a part of the unit, and the two pieces of that
+    /// part. Panics if the unit is longer than the ring.
+    pub fn write_unit<B: Block, E>(
         &self,
         unit: &StagedUnit<B>,
         mut write: impl FnMut(u64, [&[u8]; 2]) -> Result<(), E>,
@@ -63,13 +63,13 @@ impl RingLayout {
         if wrapped.is_empty() { Ok(()) } else { write(BLOCK_BYTES as u64, [wrapped, &[]]) }
     }
 
-    fn read(file: &[u8]) -> Option<RingLayout> {
+    fn decode(file: &[u8]) -> Option<RingLayout> {
         let (words, _) = file.as_chunks::<8>();
         let [_, log_id, key, bytes] = words.first_chunk::<4>()?.map(u64::from_le_bytes);
         let layout = RingLayout { log_id, key, bytes };
-        let is_whole = file.len().checked_sub(BLOCK_BYTES)? as u64 == bytes
+        let is_complete = file.len().checked_sub(BLOCK_BYTES)? as u64 == bytes
             && file.len().is_multiple_of(BLOCK_BYTES);
-        (is_whole && file.starts_with(&layout.header())).then_some(layout)
+        (is_complete && file.starts_with(&layout.header())).then_some(layout)
     }
 
     /// The header of the unit that begins at `at`, and its length without padding.
@@ -80,17 +80,17 @@ impl RingLayout {
         UnitHeader::read(header.as_bytes())?;
         let bytes = u64::from(header.unit_bytes.get());
         let position = header.position.get();
-        let is_possible = (UNIT_HEADER_BYTES as u64..=bytes).contains(&used)
+        let is_plausible = (UNIT_HEADER_BYTES as u64..=bytes).contains(&used)
             && bytes <= self.bytes
             && bytes.is_multiple_of(BLOCK_BYTES as u64)
             && position % self.bytes == at as u64
             && position.checked_add(bytes).is_some();
-        is_possible.then_some((header, used as usize))
+        is_plausible.then_some((header, used as usize))
     }
 }
 
 /// The unit with this header as the log would have it, if it is intact.
-fn restore(ring: &[u8], header: &UnitHeader, used: usize) -> Option<Vec<u8>> {
+fn restore_unit(ring: &[u8], header: &UnitHeader, used: usize) -> Option<Vec<u8>> {
     let bytes = header.unit_bytes.get() as usize;
     let at = (header.position.get() % ring.len() as u64) as usize;
     let first = &ring[at..ring.len().min(at + bytes)];
@@ -98,7 +98,7 @@ fn restore(ring: &[u8], header: &UnitHeader, used: usize) -> Option<Vec<u8>> {
     unit[..UNIT_HEADER_BYTES].copy_from_slice(header.as_bytes());
     let is_seal = check_unit(&unit, true).ok()?;
     let mut end = UNIT_HEADER_BYTES;
-    while let Ok((next, Some(_))) = record::read_one(&unit, end) {
+    while let Ok((next, Some(_))) = record::read_at(&unit, end) {
         end = next;
     }
     record::write_padding(&mut unit[end..], is_seal && used == UNIT_HEADER_BYTES);
@@ -118,20 +118,20 @@ fn are_corrupt_units(position: u64, bytes: &[u8], epoch: u32) -> bool {
         })
 }
 
-/// The intact units of a ring that the log may lack.
+/// The intact units of a ring that may be missing from the log.
 #[derive(Debug, Clone, Default)]
 pub struct StagedUnits {
-    /// With their positions, in order.
+    /// The units with their positions, in order.
     pub(crate) units: Vec<(u64, Vec<u8>)>,
     /// Up to where the log was durable, according to the ring.
     flushed: u64,
 }
 
 impl StagedUnits {
-    /// Reads a ring's file. It must be of this log, if that is known.
+    /// Parses a ring file, which must belong to `log_id` if that is given.
     pub fn read(file: &[u8], log_id: Option<u64>) -> Result<StagedUnits, OpenError> {
         let what = "is truncated, or its first block is corrupt";
-        let layout = RingLayout::read(file).ok_or(OpenError::Ring { what })?;
+        let layout = RingLayout::decode(file).ok_or(OpenError::Ring { what })?;
         if log_id.is_some_and(|id| id != layout.log_id) {
             return Err(OpenError::Ring { what: "belongs to another log" });
         }
@@ -142,13 +142,14 @@ impl StagedUnits {
         headers.retain(|(header, _)| header.position.get() >= flushed);
         headers.sort_by_key(|(header, _)| header.position.get());
         let intact = headers.iter().filter_map(|(header, used)| {
-            Some((header.position.get(), restore(ring, header, *used)?))
+            Some((header.position.get(), restore_unit(ring, header, *used)?))
         });
         Ok(StagedUnits { units: intact.collect(), flushed })
     }
 
-    /// Keeps only the units that continue the log in these segments. Copying files can pair a ring with
-    /// an older log, or with one that another run has continued: then none is kept.
+    /// Keeps only the units that continue the log in these segments. Copying files can pair a ring
+    /// with an older log, or with one that another broker incarnation has continued: then none is
+    /// kept.
     ///
     /// `read` fills a buffer from a position in the segment with this index. Returns how many bytes were
     /// dropped because the log ends too early.
@@ -174,7 +175,7 @@ impl StagedUnits {
             while end.saturating_sub(position) >= BLOCK_BYTES as u64 && log_flushed < ring_end {
                 read(index, position, &mut bytes)?;
                 let header = UnitHeader::read(&bytes).filter(|header| {
-                    is_of(header, last.log_id.get(), last.shard.get(), position)
+                    header_matches(header, last.log_id.get(), last.shard.get(), position)
                         && header.epoch.get() >= last.epoch.get()
                         && header.unit_bytes.get() > 0
                 });
@@ -187,7 +188,7 @@ impl StagedUnits {
                         log_flushed = log_flushed.max(header.flushed.get());
                     }
                     Some(_) => log_flushed = u64::MAX,
-                    // The log ends here, or has a hole. No hole takes the first unit of a segment.
+                    // The log ends here, or has a hole. No hole covers the first unit of a segment.
                     None if position >= ring_end => break,
                     None => position += BLOCK_BYTES as u64,
                 }

@@ -3,31 +3,35 @@
 //! A record is identified by its own checksums and by the position in its header, so it needs neither its
 //! unit nor its neighbours. Truncation wipes what it cuts off: a record at its position belongs to the log.
 
-use crate::seam::BLOCK_BYTES;
+use crate::interface::BLOCK_BYTES;
 use ringmq_schema::record::{self, ALIGNMENT, HEADER_BYTES, RecordHeader, RecordRef};
 use ringmq_schema::zerocopy::FromBytes as _;
 
-/// A walk over a corrupt range, which may be read in parts.
+/// A cursor over the intact records of a corrupt range, which may be read in parts.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Salvage {
+pub(crate) struct SalvageCursor {
     /// Where the next record may begin.
     pub(crate) position: u64,
     /// No record reaches beyond this.
     pub(crate) end: u64,
 }
 
-/// What a walk has come to.
+/// The result of advancing a [`SalvageCursor`].
 #[derive(Debug)]
-pub(crate) enum Salvaged<'a> {
+pub(crate) enum SalvageStep<'a> {
     Record(RecordRef<'a>),
-    /// The walk needs the bytes up to this position.
-    Longer(u64),
+    /// The cursor needs the bytes up to this position.
+    NeedsBytes(u64),
     End,
 }
 
-impl Salvage {
+impl SalvageCursor {
     /// The next intact record that begins before `until`. `bytes` begin at `start`, a multiple of the block size.
-    pub(crate) fn next<'a>(&mut self, (start, bytes): (u64, &'a [u8]), until: u64) -> Salvaged<'a> {
+    pub(crate) fn next<'a>(
+        &mut self,
+        (start, bytes): (u64, &'a [u8]),
+        until: u64,
+    ) -> SalvageStep<'a> {
         self.position = self.position.max(start);
         while self.position < until && self.position + HEADER_BYTES as u64 <= self.end {
             let at = (self.position - start) as usize;
@@ -37,27 +41,28 @@ impl Salvage {
                 continue;
             }
             let Ok((header, _)) = RecordHeader::ref_from_prefix(rest) else {
-                return Salvaged::Longer(self.position + HEADER_BYTES as u64);
+                return SalvageStep::NeedsBytes(self.position + HEADER_BYTES as u64);
             };
-            let Some(length) = self.length_of(header) else {
+            let Some(length) = self.record_length(header) else {
                 self.position += ALIGNMENT as u64;
                 continue;
             };
             let is_intact = header.header_checksum.get() == header.computed_checksum();
             if is_intact && length > rest.len() {
-                return Salvaged::Longer(self.position + length as u64);
+                return SalvageStep::NeedsBytes(self.position + length as u64);
             }
-            // The body of a corrupt record is passed over: a producer may have put the image of a record there.
+            // The body of a corrupt record is skipped: a producer may have put the image of a
+            // record there.
             self.position += length as u64;
             if let Some(found) = is_intact.then(|| intact_at(bytes, at)).flatten() {
-                return Salvaged::Record(found);
+                return SalvageStep::Record(found);
             }
         }
-        Salvaged::End
+        SalvageStep::End
     }
 
     /// The length of the record at the current position, if its header is plausible.
-    fn length_of(&self, header: &RecordHeader) -> Option<usize> {
+    fn record_length(&self, header: &RecordHeader) -> Option<usize> {
         let length = header.prefix.length.get() as usize;
         let is_here = header.position.get() == self.position
             && record::record_bytes(header.payload_bytes.get() as usize) == length
@@ -68,16 +73,16 @@ impl Salvage {
 
 /// The record at `at`, if both of its checksums match.
 fn intact_at(bytes: &[u8], at: usize) -> Option<RecordRef<'_>> {
-    let found = record::read_one(bytes, at).ok()?.1?;
+    let found = record::read_at(bytes, at).ok()?.1?;
     found.check_header().and(found.check_payload()).is_ok().then_some(found)
 }
 
 /// The intact records that lie wholly in `bytes`, which begin at `start`.
 pub(crate) fn intact_records(start: u64, bytes: &[u8]) -> impl Iterator<Item = RecordRef<'_>> {
     let end = start + bytes.len() as u64;
-    let mut salvage = Salvage { position: start, end };
+    let mut salvage = SalvageCursor { position: start, end };
     std::iter::from_fn(move || match salvage.next((start, bytes), end) {
-        Salvaged::Record(found) => Some(found),
-        Salvaged::Longer(_) | Salvaged::End => None,
+        SalvageStep::Record(found) => Some(found),
+        SalvageStep::NeedsBytes(_) | SalvageStep::End => None,
     })
 }

@@ -3,19 +3,20 @@
 //!
 //! Invariants:
 //! - segments have no gaps between them, and their numbers rise by one;
-//! - a record is noted only in the rows of its own segment, and the rows of a sealed segment do not
-//!   change;
-//! - recovery needs a segment no more once two snapshots that durable units name begin after it.
+//! - a record is indexed only in the rows of its own segment, and the rows of a sealed segment do
+//!   not change;
+//! - recovery no longer needs a segment once durable units reference two snapshots that start after
+//!   it.
 
-use crate::index::{Pages, SegmentRows};
+use crate::index::{IndexLayout, SegmentIndexRows};
+use crate::interface::{BLOCK_BYTES, Memory, Now, Outbox};
 use crate::log::unit::OpenUnit;
 use crate::log::{Log, SealedRows, Segment};
 use crate::position::LogPosition;
-use crate::seam::{BLOCK_BYTES, Memory, Now, Outbox};
 
 impl<M: Memory> Log<M> {
-    /// A whole snapshot that begins at `begin` is durable: units name it from here on.
-    pub(crate) fn snapshot_ended(&mut self, begin: u64) {
+    /// Records that the snapshot at `begin` is complete and durable. Later units reference it.
+    pub(crate) fn set_durable_snapshot(&mut self, begin: u64) {
         self.snapshot = self.snapshot.max(begin);
     }
 
@@ -29,12 +30,14 @@ impl<M: Memory> Log<M> {
     /// planned may still be shortened, and a restart would not find it.
     pub(crate) fn closed_to(&self) -> LogPosition {
         let planned = self.segments.iter().rev().take_while(|segment| !segment.ready).last();
-        self.ends.next().min(planned.map_or(LogPosition::MAX, |segment| LogPosition(segment.base)))
+        self.progress
+            .next()
+            .min(planned.map_or(LogPosition::MAX, |segment| LogPosition(segment.base)))
     }
 
     /// First position that the log still has.
-    pub(crate) fn first(&self) -> u64 {
-        self.segments.front().map_or(self.ends.next().0, |segment| segment.base)
+    pub(crate) fn start_position(&self) -> u64 {
+        self.segments.front().map_or(self.progress.next().0, |segment| segment.base)
     }
 
     /// Total length of the segments that exist, with their holes.
@@ -49,7 +52,7 @@ impl<M: Memory> Log<M> {
     }
 
     /// The segment with this number.
-    pub(crate) fn segment_numbered(&self, number: u32) -> Option<Segment> {
+    pub(crate) fn segment_by_number(&self, number: u32) -> Option<Segment> {
         let first = self.segments.front()?.number;
         self.segments.get(number.checked_sub(first)? as usize).copied()
     }
@@ -57,73 +60,75 @@ impl<M: Memory> Log<M> {
     /// Segments with records that begin before a position, the newest first.
     pub(crate) fn segments_below(&self, position: u64) -> impl Iterator<Item = Segment> {
         let active = self.rows.base;
-        let is_behind = move |segment: &Segment| segment.base >= position || segment.base > active;
-        self.segments.iter().rev().copied().skip_while(is_behind)
+        let is_later = move |segment: &Segment| segment.base >= position || segment.base > active;
+        self.segments.iter().rev().copied().skip_while(is_later)
     }
 
-    /// Rows of the active segment, or of a sealed one whose rows were not taken yet.
-    pub(crate) fn rows_of(&self, base: u64) -> Option<&SegmentRows> {
+    /// Index rows of the active segment, or of a sealed one whose rows were not taken yet.
+    pub(crate) fn rows_of(&self, base: u64) -> Option<&SegmentIndexRows> {
         if self.rows.base == base {
             return Some(&self.rows);
         }
         self.sealed.iter().map(|sealed| &sealed.rows).find(|rows| rows.base == base)
     }
 
-    /// The index of a segment was written.
-    pub(crate) fn indexed(&mut self, number: u32, pages: Pages) {
+    /// Records that the index of a segment was written.
+    pub(crate) fn set_index(&mut self, number: u32, pages: IndexLayout) {
         if let Some(segment) = self.segments.iter_mut().find(|segment| segment.number == number) {
             segment.index = Some(pages);
         }
     }
 
-    /// The index of a segment must not be used any more.
-    pub(crate) fn index_is_gone(&mut self, number: u32) {
+    /// Stops using the index of a segment.
+    pub(crate) fn invalidate_index(&mut self, number: u32) {
         if let Some(segment) = self.segments.iter_mut().find(|segment| segment.number == number) {
             segment.index = None;
         }
     }
 
-    /// When the first record goes to a new segment, the rows of the one before are complete.
-    pub(super) fn turn_to_segment(&mut self) {
-        self.turn_to(self.open.as_ref().expect("make_room opened a unit").position);
+    /// Activates the segment of the open unit.
+    pub(super) fn activate_open_segment(&mut self) {
+        self.activate_segment_at(self.open.as_ref().expect("make_room opened a unit").position);
     }
 
-    /// The next record has this position.
+    /// Activates the segment that holds `position`, and seals the index rows of the previous one.
     #[inline]
-    pub(super) fn turn_to(&mut self, position: u64) {
+    pub(super) fn activate_segment_at(&mut self, position: u64) {
         if position >= self.rows.base && position < self.rows.base + self.rows.bytes {
             return;
         }
         let segment = self.segment_of(position).expect("records lie in a segment");
-        let rows = self.no_rows(segment);
+        let rows = self.empty_rows(segment);
         let before = std::mem::replace(&mut self.rows, rows);
         self.active = segment.number;
         if before.bytes > 0
             && let Some(segment) = self.segment_of(before.base)
         {
             let snapshot = self.snapshot;
-            let rows = SegmentRows { end: segment.end(), epoch: self.epoch, snapshot, ..before };
+            let rows =
+                SegmentIndexRows { end: segment.end(), epoch: self.epoch, snapshot, ..before };
             self.sealed.push_back(SealedRows { segment, rows });
-            self.seal_passed(segment.number + 1);
+            self.seal_skipped_segments(segment.number + 1);
         }
     }
 
-    fn no_rows(&self, segment: Segment) -> SegmentRows {
-        SegmentRows {
+    fn empty_rows(&self, segment: Segment) -> SegmentIndexRows {
+        SegmentIndexRows {
             base: segment.base,
             bytes: segment.bytes,
             shard: self.shard,
             log_id: self.log_id,
-            ..SegmentRows::default()
+            ..SegmentIndexRows::default()
         }
     }
 
     /// Segments without any records are sealed as well.
-    fn seal_passed(&mut self, from: u32) {
+    fn seal_skipped_segments(&mut self, from: u32) {
         for number in from..self.active {
-            let Some(segment) = self.segment_numbered(number) else { continue };
-            let (end, epoch) = (segment.end(), self.epoch);
-            let rows = SegmentRows { end, epoch, ..self.no_rows(segment) };
+            let Some(segment) = self.segment_by_number(number) else { continue };
+            let end = segment.end();
+            let epoch = self.epoch;
+            let rows = SegmentIndexRows { end, epoch, ..self.empty_rows(segment) };
             self.sealed.push_back(SealedRows { segment, rows });
         }
     }
@@ -134,23 +139,23 @@ impl<M: Memory> Log<M> {
     }
 
     /// Whether rows of a sealed segment can be taken.
-    pub(crate) fn has_sealed(&self) -> bool {
-        self.sealed.front().is_some_and(|sealed| sealed.segment.end() <= self.ends.flushed().0)
+    pub(crate) fn has_sealed_rows(&self) -> bool {
+        self.sealed.front().is_some_and(|sealed| sealed.segment.end() <= self.progress.flushed().0)
     }
 
-    /// Whether the device has taken all of a sealed segment that is not durable yet. Its rows stay
-    /// in memory until it is.
-    pub(super) fn seal_waits(&self) -> bool {
+    /// Whether the device has written all of a sealed segment that is not durable yet. Its rows
+    /// stay in memory until it is.
+    pub(super) fn seal_awaits_sync(&self) -> bool {
         let end = self.sealed.front().map(|sealed| sealed.segment.end());
-        end.is_some_and(|end| end > self.ends.flushed().0 && end <= self.ends.written().0)
+        end.is_some_and(|end| end > self.progress.flushed().0 && end <= self.progress.written().0)
     }
 
     /// Takes the rows of the active segment when the shard stops. They end where the log ends.
-    pub(crate) fn take_active(&mut self) -> Option<SealedRows> {
-        debug_assert!(self.is_quiet());
+    pub(crate) fn take_active_rows(&mut self) -> Option<SealedRows> {
+        debug_assert!(self.is_fully_flushed());
         let segment = self.segment_of(self.rows.base).filter(|_| self.rows.bytes > 0)?;
-        let rows = SegmentRows {
-            end: self.ends.flushed().0.min(segment.end()),
+        let rows = SegmentIndexRows {
+            end: self.progress.flushed().0.min(segment.end()),
             epoch: self.epoch,
             snapshot: self.snapshot,
             ..std::mem::take(&mut self.rows)
@@ -160,7 +165,7 @@ impl<M: Memory> Log<M> {
 
     /// Sealed segments that are durable to their ends, in order.
     pub(crate) fn sealed_segments(&self) -> impl Iterator<Item = Segment> + '_ {
-        let end = self.ends.flushed().0.min(self.rows.base);
+        let end = self.progress.flushed().0.min(self.rows.base);
         self.segments.iter().copied().take_while(move |segment| segment.end() <= end)
     }
 
@@ -169,48 +174,48 @@ impl<M: Memory> Log<M> {
         self.sealed_segments().next()
     }
 
-    /// Whether a durable unit names the newest snapshot.
-    pub(crate) fn names_all_snapshots(&self) -> bool {
-        self.named >= self.snapshot
+    /// Whether a durable unit references the newest snapshot.
+    pub(crate) fn references_newest_snapshot(&self) -> bool {
+        self.referenced_snapshot >= self.snapshot
     }
 
     /// Recovery does not need segments that end at or below this.
-    pub(crate) fn retirable(&self) -> u64 {
-        self.named_before
+    pub(crate) fn retirable_end(&self) -> u64 {
+        self.previous_referenced
     }
 
     /// Removes the first segment.
-    pub(crate) fn retire_first(&mut self) {
+    pub(crate) fn retire_first_segment(&mut self) {
         if let Some(first) = self.segments.pop_front() {
             self.erase_staged(first.end());
         }
     }
 
-    /// Continues in the next segment, even if this one has room. The first unit there names the
-    /// newest snapshot.
-    pub(crate) fn begin_segment(&mut self, now: Now, out: &mut Outbox<M::Block>) {
+    /// Continues in the next segment, even if this one has space. The first unit there references
+    /// the newest snapshot.
+    pub(crate) fn roll_segment(&mut self, now: Now, out: &mut Outbox<M::Block>) {
         if self.failed.is_some() {
             return;
         }
-        self.close(now);
+        self.close_unit(now);
         self.submit(now, out);
-        self.find_segment(BLOCK_BYTES, now, out);
-        let Some(segment) = self.segment_of(self.ends.next().0) else { return };
-        if segment.base < self.ends.next().0 {
+        self.ensure_segment_space(BLOCK_BYTES, now, out);
+        let Some(segment) = self.segment_of(self.progress.next().0) else { return };
+        if segment.base < self.progress.next().0 {
             self.seal_segment(now, out);
-            self.ends.move_next(LogPosition(segment.end()));
+            self.progress.advance_next(LogPosition(segment.end()));
         }
-        self.write_mark(now, out);
+        self.write_flush_mark(now, out);
     }
 
     /// Takes the rows of the next sealed segment that is durable to its end.
-    pub(crate) fn take_sealed(&mut self) -> Option<SealedRows> {
-        let flushed = self.ends.flushed().0;
+    pub(crate) fn take_sealed_rows(&mut self) -> Option<SealedRows> {
+        let flushed = self.progress.flushed().0;
         self.sealed.pop_front_if(|sealed| sealed.segment.end() <= flushed)
     }
 
-    /// Moves `next` to a segment with room for `need` bytes. Returns how much room it has.
-    pub(super) fn find_segment(
+    /// Moves `next` to a segment with space for `need` bytes. Returns how much space it has.
+    pub(super) fn ensure_segment_space(
         &mut self,
         need: usize,
         now: Now,
@@ -219,39 +224,39 @@ impl<M: Memory> Log<M> {
         assert!(need as u64 <= self.limits.segment_bytes, "runs are limited to a segment");
         loop {
             let last = self.segments.back().copied();
-            let segment = match self.segment_of(self.ends.next().0) {
+            let segment = match self.segment_of(self.progress.next().0) {
                 Some(segment) => segment,
                 None => {
-                    let base = last.map_or(self.ends.next().0, |s| s.end());
-                    assert_eq!(base, self.ends.next().0, "segments adjoin");
+                    let base = last.map_or(self.progress.next().0, |s| s.end());
+                    assert_eq!(base, self.progress.next().0, "segments adjoin");
                     self.add_segment(base, out);
                     continue;
                 }
             };
             // The next segment is created while this one fills.
-            self.plan_ahead(out);
-            let remaining = segment.end() - self.ends.next().0;
+            self.plan_next_segment(out);
+            let remaining = segment.end() - self.progress.next().0;
             if need as u64 <= remaining {
                 return remaining as usize;
             }
             if remaining > 0 {
                 self.seal_segment(now, out);
             }
-            self.ends.move_next(LogPosition(segment.end()));
+            self.progress.advance_next(LogPosition(segment.end()));
         }
     }
 
-    /// Writes one block that says: the log continues in the next segment.
+    /// Writes a seal: one block that marks that the log continues in the next segment.
     fn seal_segment(&mut self, now: Now, out: &mut Outbox<M::Block>) {
         let block = self.memory.allocate(BLOCK_BYTES);
-        let mut open = OpenUnit::new(self.ends.next().0, block, BLOCK_BYTES, Vec::new());
+        let mut open = OpenUnit::new(self.progress.next().0, block, BLOCK_BYTES, Vec::new());
         // After plain units, the seal waits for the sync that makes the whole segment durable. A
         // durable seal would need the units before it flushed first: measured at five flushes per
         // segment, and a tenth of the speed.
         open.durable = self.units.back().is_none_or(|unit| unit.durable);
         open.seal = true;
         self.open = Some(open);
-        self.close(now);
+        self.close_unit(now);
         self.submit(now, out);
     }
 }

@@ -4,20 +4,20 @@
 //! Invariants:
 //! - every unit between `written` and `staged` is in the ring, and its segment exists;
 //! - space in the ring is reused, and the ring is replaced, only below `written`;
-//! - a ring that may have a message is replaced when the log gives up that message's space;
-//! - no more is staged than the disk has lately flushed in half of `async_flush`, and nothing while a
-//!   flush is overdue. So the promised time counts from the acknowledgement, on a slow disk too.
+//! - a ring that may have a message is replaced when the log frees that message's space;
+//! - no more is staged than the disk has lately flushed in half of `async_flush`, and nothing while
+//!   a flush is overdue. So the flush deadline counts from the acknowledgement, on a slow disk too.
 
 use crate::config::ShardConfig;
+use crate::interface::{Action, BLOCK_BYTES, Memory, Now, Outbox, StagedUnit};
 use crate::log::Log;
-use crate::log::unit::{OpenUnit, State};
+use crate::log::unit::{OpenUnit, UnitWriteState};
 use crate::position::LogPosition;
-use crate::seam::{Action, BLOCK_BYTES, Memory, Now, Outbox, StagedUnit};
 use ringmq_schema::record::UNIT_HEADER_BYTES;
 use std::ops::Range;
 
-/// Pause before a ring that failed is created again.
-const RETRY_US: u64 = 10_000_000;
+/// Backoff before a ring that failed is created again.
+const RING_RETRY_US: u64 = 10_000_000;
 /// A copy that takes this long has waited for the disk, and so has the whole executor.
 const STALL_US: u64 = 10_000;
 /// Staging then pauses for this many times as long, which bounds the share of such waits.
@@ -37,9 +37,9 @@ enum RingState {
     Open,
 }
 
-/// Whether the ring takes units, and how far they may be ahead of the flush.
+/// Whether the staging ring accepts units, and how far they may be ahead of the flush.
 #[derive(Debug)]
-pub(super) struct Staging {
+pub(super) struct StagingTracker {
     state: RingState,
     ring_bytes: u64,
     /// Before this time, the ring is neither created nor written.
@@ -50,23 +50,24 @@ pub(super) struct Staging {
     oldest: u64,
     /// The last staged units without a gap. Other units leave old bytes in the file.
     contiguous: Range<u64>,
-    /// The file may have messages that the log has given up.
+    /// The file may have messages that the log has deleted.
     is_stale: bool,
     /// A SYNC record or a consumer waits until the log is durable up to here.
-    awaited: u64,
+    awaited_end: u64,
     contended_until_us: u64,
-    /// End of the last staged mark, which is written without delay.
-    released: u64,
-    /// The number of the present period of time, and the bytes flushed in it and in the one before.
+    /// End of the last staged flush mark, which is written without delay.
+    last_mark_end: u64,
+    /// The number of the current measuring period, and the bytes flushed in it and in the one
+    /// before.
     period: u64,
     period_bytes: u64,
     previous_bytes: u64,
 }
 
-impl Staging {
-    pub(super) fn new(config: &ShardConfig) -> Staging {
+impl StagingTracker {
+    pub(super) fn new(config: &ShardConfig) -> StagingTracker {
         let bytes = config.staging_bytes.min(config.segment_bytes);
-        Staging {
+        StagingTracker {
             state: RingState::Absent,
             ring_bytes: bytes.next_multiple_of(BLOCK_BYTES as u64),
             resume_us: 0,
@@ -74,8 +75,8 @@ impl Staging {
             oldest: u64::MAX,
             contiguous: 0..0,
             is_stale: false,
-            awaited: 0,
-            released: 0,
+            awaited_end: 0,
+            last_mark_end: 0,
             contended_until_us: 0,
             period: 0,
             period_bytes: 0,
@@ -83,14 +84,14 @@ impl Staging {
         }
     }
 
-    /// Somebody waits until the log is durable up to `end`.
+    /// Records that a SYNC record or a consumer waits until the log is durable up to `end`.
     pub(super) fn await_durable(&mut self, end: u64, now: Now) {
-        self.awaited = end;
+        self.awaited_end = end;
         self.contended_until_us = now.mono_us + CONTENDED_US;
     }
 
     pub(super) fn is_awaited(&self, position: u64) -> bool {
-        position < self.awaited
+        position < self.awaited_end
     }
 
     pub(super) fn count_flushed(&mut self, bytes: usize) {
@@ -105,7 +106,7 @@ impl Staging {
         }
     }
 
-    fn note_copy(&mut self, unit: Range<u64>) {
+    fn record_staged(&mut self, unit: Range<u64>) {
         if unit.start != self.contiguous.end {
             self.contiguous.start = unit.start;
         }
@@ -118,7 +119,7 @@ impl Staging {
 
     fn fail(&mut self, now: Now) {
         self.state = RingState::Absent;
-        self.resume_us = now.mono_us + RETRY_US;
+        self.resume_us = now.mono_us + RING_RETRY_US;
     }
 }
 
@@ -129,7 +130,7 @@ impl<M: Memory> Log<M> {
         staging.state == RingState::Absent
             && staging.ring_bytes > 0
             && now.mono_us >= staging.resume_us
-            && self.units.get(self.taken).is_none_or(|unit| unit.id >= staging.next_unit)
+            && self.units.get(self.completed).is_none_or(|unit| unit.id >= staging.next_unit)
             && self.segment_failure.is_none()
             && self.failed.is_none()
     }
@@ -139,7 +140,7 @@ impl<M: Memory> Log<M> {
         out.actions.push(Action::OpenRing { log_id: self.log_id, bytes: self.staging.ring_bytes });
     }
 
-    pub(crate) fn ring_ready(&mut self, is_open: bool, now: Now) {
+    pub(crate) fn complete_ring_open(&mut self, is_open: bool, now: Now) {
         match is_open {
             true => {
                 let staging = &mut self.staging;
@@ -152,7 +153,8 @@ impl<M: Memory> Log<M> {
         }
     }
 
-    /// A segment or a hole that ends here is given up. An idle ring would keep its messages for ever.
+    /// Marks the ring for replacement if it may have data of a deleted segment or a hole that ends
+    /// here. An idle ring would keep those messages for ever.
     pub(crate) fn erase_staged(&mut self, end: u64) {
         let staging = &mut self.staging;
         staging.is_stale |= staging.oldest < end;
@@ -166,8 +168,8 @@ impl<M: Memory> Log<M> {
         self.staging.is_stale
     }
 
-    /// The ring has the units up to `end`. Without a time, it has failed.
-    pub(crate) fn staged_units(
+    /// Records that the ring has the units up to `end`. `took_us` is `None` if the copy failed.
+    pub(crate) fn complete_staging(
         &mut self,
         end: u64,
         took_us: Option<u64>,
@@ -183,37 +185,38 @@ impl<M: Memory> Log<M> {
             self.staging.fail(now);
             return self.submit(now, out);
         };
-        self.ends.move_staged(LogPosition(end));
+        self.progress.advance_staged(LogPosition(end));
         if took_us >= STALL_US {
             self.staging.resume_us = now.mono_us + STALL_FACTOR * took_us;
         }
     }
 
     /// Copies closed units to the ring, in order, up to the first that cannot be.
-    pub(super) fn stage(&mut self, now: Now, out: &mut Outbox<M::Block>) {
+    pub(super) fn stage_units(&mut self, now: Now, out: &mut Outbox<M::Block>) {
         if self.staging.state != RingState::Open {
             return;
         }
         self.staging.begin_period(now.mono_us / self.sync_after_us().max(1));
         for index in self.first_unstaged()..self.units.len() {
             let unit = &self.units[index];
-            // SYNC records gain nothing from a copy. Marks and seals must not hold up what follows.
+            // SYNC records gain nothing from a copy. Flush marks and seals must not hold up what
+            // follows.
             let is_sync = unit.durable && unit.used > UNIT_HEADER_BYTES;
             if is_sync || !self.can_stage(unit.position, unit.bytes, now) {
                 return;
             }
             let unit = &mut self.units[index];
-            if unit.state == State::Closed {
+            if unit.state == UnitWriteState::Closed {
                 unit.is_staged = true;
                 self.backlog_bytes -= unit.bytes;
                 if unit.durable {
-                    self.staging.released = unit.end();
+                    self.staging.last_mark_end = unit.end();
                 }
             }
             self.staging.next_unit = unit.id + 1;
-            self.staging.note_copy(unit.position..unit.end());
-            self.figures.staged_bytes += unit.bytes as u64;
-            let block = unit.shared();
+            self.staging.record_staged(unit.position..unit.end());
+            self.stats.staged_bytes += unit.bytes as u64;
+            let block = unit.shared_block();
             out.actions.push(Action::Stage(StagedUnit {
                 position: unit.position,
                 block,
@@ -222,7 +225,7 @@ impl<M: Memory> Log<M> {
         }
     }
 
-    /// Whether the ring would take the open unit.
+    /// Whether the ring would accept the open unit.
     pub(super) fn can_stage_open(&self, open: &OpenUnit<M::Block>, now: Now) -> bool {
         self.staging.state == RingState::Open
             && !open.durable
@@ -233,7 +236,7 @@ impl<M: Memory> Log<M> {
     /// Index of the first unit that neither the ring nor the device has.
     fn first_unstaged(&self) -> usize {
         let front = self.units.front().map_or(self.next_unit, |unit| unit.id);
-        (self.staging.next_unit.saturating_sub(front) as usize).max(self.taken)
+        (self.staging.next_unit.saturating_sub(front) as usize).max(self.completed)
     }
 
     fn can_stage(&self, position: u64, bytes: usize, now: Now) -> bool {
@@ -243,7 +246,7 @@ impl<M: Memory> Log<M> {
         });
         let unflushed = end - self.units.front().map_or(position, |oldest| oldest.position);
         keeps_up
-            && unflushed <= self.window_bytes(now)
+            && unflushed <= self.staging_window_bytes(now)
             && end - self.written_to().0 <= self.staging.ring_bytes
             && now.mono_us >= self.staging.resume_us
             && self.failed.is_none()
@@ -251,28 +254,28 @@ impl<M: Memory> Log<M> {
     }
 
     /// How far `staged` may be ahead of `flushed`. A SYNC record waits for all of it.
-    fn window_bytes(&self, now: Now) -> u64 {
+    fn staging_window_bytes(&self, now: Now) -> u64 {
         let staging = &self.staging;
-        let least = WINDOW_PARTS * self.limits.unit_bytes as u64;
+        let min_bytes = WINDOW_PARTS * self.limits.unit_bytes as u64;
         match now.mono_us < staging.contended_until_us {
-            true => least,
-            false => least.max(staging.period_bytes).max(staging.previous_bytes),
+            true => min_bytes,
+            false => min_bytes.max(staging.period_bytes).max(staging.previous_bytes),
         }
     }
 
     /// After this many written bytes the log is synced.
     pub(super) fn sync_after_bytes(&self, now: Now) -> usize {
         let bytes = match self.staging.state {
-            RingState::Open => (self.window_bytes(now) / WINDOW_PARTS) as usize,
+            RingState::Open => (self.staging_window_bytes(now) / WINDOW_PARTS) as usize,
             RingState::Absent | RingState::Opening => UNSTAGED_SYNC_BYTES,
         };
         bytes.min(self.limits.async_flush_bytes)
     }
 
-    /// For how long the staged unit at this position waits for others to be written with.
-    pub(super) fn hold_us(&self, position: u64) -> u64 {
+    /// For how long the staged unit at this position waits to be batched with others.
+    pub(super) fn linger_us(&self, position: u64) -> u64 {
         let staging = &self.staging;
-        let is_needed = staging.is_awaited(position) || position < staging.released;
+        let is_needed = staging.is_awaited(position) || position < staging.last_mark_end;
         if is_needed || staging.state != RingState::Open {
             0
         } else {

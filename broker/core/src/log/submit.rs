@@ -1,38 +1,38 @@
-//! When units go to the device: group commit, and the batches in which staged units follow their
-//! acknowledgements. The parent module has the invariants.
+//! Decides when units are submitted to the device: group commit, and batched writes of staged units
+//! that are already acknowledged. The parent module has the invariants.
 
+use crate::interface::{Action, Memory, Now, Outbox};
 use crate::log::Log;
-use crate::log::unit::State;
-use crate::seam::{Action, Memory, Now, Outbox};
+use crate::log::unit::UnitWriteState;
 
-/// Most units of one write. Linux takes 1024 buffers.
+/// Maximum units per write. Linux accepts 1024 buffers.
 const BATCH_UNITS_MAX: usize = 256;
 
 impl<M: Memory> Log<M> {
-    /// Hands to the device what may go. Only a few small units are in flight at a time. A larger
-    /// unit goes when it is long enough for the number of units in flight: the more there are, the
-    /// longer it must be. So a fast device gets records at once, and one that is behind gets a few
-    /// full units instead of many small ones. Meanwhile records collect in the open unit, unless the
-    /// staging ring takes it.
-    pub(crate) fn pump(&mut self, now: Now, out: &mut Outbox<M::Block>) {
+    /// Closes and submits the units that are ready. Only a few small units are in flight at a time.
+    /// A larger unit is submitted when it is long enough for the number of units in flight: the
+    /// more there are, the longer it must be. So a fast device gets records at once, and one that
+    /// is behind gets a few full units instead of many small ones. Meanwhile records collect in the
+    /// open unit, unless the staging ring takes it.
+    pub(crate) fn group_commit(&mut self, now: Now, out: &mut Outbox<M::Block>) {
         self.submit(now, out);
         let Some(open) = &self.open else { return };
         let is_next = self.backlog_bytes == 0 && self.in_flight < self.limits.units_in_flight;
-        let may_go = match open.used < self.limits.small_unit_bytes {
+        let may_submit = match open.used < self.limits.small_unit_bytes {
             true => self.small_in_flight < self.limits.small_units_in_flight,
-            false => open.used >= self.limits.goes_at(self.in_flight),
+            false => open.used >= self.limits.submit_threshold(self.in_flight),
         };
-        if is_next && may_go || self.can_stage_open(open, now) {
-            self.close(now);
+        if is_next && may_submit || self.can_stage_open(open, now) {
+            self.close_unit(now);
             self.submit(now, out);
         }
     }
 
-    /// Stages and writes the closed units that may go.
+    /// Stages and writes the closed units that are ready.
     pub(super) fn submit(&mut self, now: Now, out: &mut Outbox<M::Block>) {
-        self.stage(now, out);
+        self.stage_units(now, out);
         while let Some(count) = self.next_batch(now) {
-            self.write(count, out);
+            self.submit_batch(count, out);
         }
     }
 
@@ -48,10 +48,10 @@ impl<M: Memory> Log<M> {
         }
         let is_due = self.unsubmitted_bytes >= self.limits.unit_bytes
             || self.backlog_bytes > 0
-            || now.mono_us >= first.closed_us + self.hold_us(first.position);
-        let may_go = self.unsubmitted_bytes >= self.limits.small_unit_bytes
+            || now.mono_us >= first.closed_us + self.linger_us(first.position);
+        let may_submit = self.unsubmitted_bytes >= self.limits.small_unit_bytes
             || self.small_in_flight < self.limits.small_units_in_flight;
-        if !(is_due && may_go) {
+        if !(is_due && may_submit) {
             return None;
         }
         // Recovery wipes `unit_bytes` for each write that can have been in flight.
@@ -60,7 +60,7 @@ impl<M: Memory> Log<M> {
         Some(units.take_while(|unit| unit.end() <= end).count().max(1))
     }
 
-    fn write(&mut self, count: usize, out: &mut Outbox<M::Block>) {
+    fn submit_batch(&mut self, count: usize, out: &mut Outbox<M::Block>) {
         let batch = self.submitted..self.submitted + count;
         let first = &self.units[batch.start];
         let write = first.id;
@@ -71,7 +71,7 @@ impl<M: Memory> Log<M> {
         let mut bytes = 0;
         for unit in self.units.range_mut(batch.clone()) {
             assert_eq!(unit.position, position + bytes as u64, "the units of a write adjoin");
-            unit.state = State::Writing(write);
+            unit.state = UnitWriteState::Writing(write);
             self.durable_units += usize::from(durable && !unit.durable);
             unit.durable = durable;
             bytes += unit.bytes;
@@ -86,18 +86,24 @@ impl<M: Memory> Log<M> {
         self.submitted = batch.end;
         self.unsubmitted_bytes -= bytes;
         out.actions.push(if count == 1 {
-            Action::Write { write, position, block: self.units[batch.start].shared(), durable }
+            Action::Write {
+                write,
+                position,
+                block: self.units[batch.start].shared_block(),
+                durable,
+            }
         } else {
-            let blocks = self.units.range(batch).map(|unit| unit.shared()).collect();
+            let blocks = self.units.range(batch).map(|unit| unit.shared_block()).collect();
             Action::WriteUnits { write, position, blocks, durable }
         });
     }
 
-    /// When staged units must go to the device. If no write can begin, the end of one comes first.
+    /// The deadline for writing staged units. `None` if no write can begin: a completion then comes
+    /// first.
     pub(super) fn write_due_us(&self) -> Option<u64> {
         let first = self.units.get(self.submitted).filter(|unit| unit.is_staged)?;
-        let may_go = self.in_flight < self.limits.units_in_flight
+        let may_submit = self.in_flight < self.limits.units_in_flight
             && self.small_in_flight < self.limits.small_units_in_flight;
-        may_go.then(|| first.closed_us + self.hold_us(first.position))
+        may_submit.then(|| first.closed_us + self.linger_us(first.position))
     }
 }

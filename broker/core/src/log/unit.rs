@@ -1,19 +1,21 @@
-//! Write units: the records that are handed to the device together.
+//! Write units: the records that are submitted to the device together.
 //!
 //! A unit is a header (position, epoch, length, and the `flushed` known when it was built), then
 //! records, then padding up to whole blocks. So the next unit begins in a new block, and an
 //! acknowledged byte is never written again.
 
-use crate::format::NEWER;
-use crate::log::Touched;
-use crate::seam::{BLOCK_BYTES, Block, Memory};
-use ringmq_schema::record::{self, Kind, RecordError, RecordHeader, UNIT_HEADER_BYTES, UnitHeader};
+use crate::format::WRITTEN_BY_NEWER_VERSION;
+use crate::interface::{BLOCK_BYTES, Block, Memory};
+use crate::log::TouchedQueue;
+use ringmq_schema::record::{
+    self, RecordError, RecordHeader, RecordKind, UNIT_HEADER_BYTES, UnitHeader,
+};
 use ringmq_schema::zerocopy::{FromBytes, IntoBytes};
 use std::rc::Rc;
 
-/// What the header of every unit says about its log.
+/// The log-wide fields of a unit header.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Mark {
+pub(crate) struct UnitHeaderFields {
     pub(crate) epoch: u32,
     pub(crate) shard: u16,
     pub(crate) flushed: u64,
@@ -29,17 +31,22 @@ pub(crate) struct OpenUnit<B> {
     pub(crate) block: B,
     /// Bytes in use, the header included.
     pub(crate) used: usize,
-    /// Most bytes that it may have.
+    /// Maximum length of the unit.
     pub(crate) limit: usize,
     /// Whether a record in it must be durable before it is acknowledged.
     pub(crate) durable: bool,
     /// Whether it is the last of its segment.
     pub(crate) seal: bool,
-    pub(crate) touched: Vec<Touched>,
+    pub(crate) touched: Vec<TouchedQueue>,
 }
 
 impl<B: Block> OpenUnit<B> {
-    pub(crate) fn new(position: u64, block: B, limit: usize, touched: Vec<Touched>) -> OpenUnit<B> {
+    pub(crate) fn new(
+        position: u64,
+        block: B,
+        limit: usize,
+        touched: Vec<TouchedQueue>,
+    ) -> OpenUnit<B> {
         debug_assert!(touched.is_empty());
         OpenUnit {
             position,
@@ -62,21 +69,26 @@ impl<B: Block> OpenUnit<B> {
         self.block = block;
     }
 
-    /// Pads the unit, writes its header, and cuts the block to whole device blocks. Returns the
-    /// length of the padding.
-    pub(crate) fn finish<M: Memory<Block = B>>(&mut self, mark: &Mark, memory: &mut M) -> usize {
+    /// Pads the unit, writes its header, and truncates the block to whole device blocks. Returns
+    /// the length of the padding.
+    pub(crate) fn finish<M: Memory<Block = B>>(
+        &mut self,
+        fields: &UnitHeaderFields,
+        memory: &mut M,
+    ) -> usize {
         // A seal needs a record of its own, even if the unit fills its last block exactly.
         let bytes = (self.used + if self.seal { record::ALIGNMENT } else { 0 })
             .next_multiple_of(BLOCK_BYTES);
         assert!(bytes <= self.limit);
         if bytes <= self.block.bytes().len() / 4 {
-            // A large block with little in it is given back whole: that is worth the copy.
+            // Freeing a large, mostly empty block at its full size is worth the copy.
             self.move_to(memory.allocate(bytes));
         }
         let target = self.block.bytes_mut();
         record::write_padding(&mut target[self.used..bytes], self.seal);
-        let Mark { epoch, shard, flushed, log_id, snapshot, epoch_id } = *mark;
-        let (length, position) = (bytes as u32, self.position);
+        let UnitHeaderFields { epoch, shard, flushed, log_id, snapshot, epoch_id } = *fields;
+        let length = bytes as u32;
+        let position = self.position;
         let header =
             UnitHeader::new(length, position, epoch, shard, flushed, log_id, snapshot, epoch_id);
         target[..UNIT_HEADER_BYTES].copy_from_slice(header.as_bytes());
@@ -86,41 +98,41 @@ impl<B: Block> OpenUnit<B> {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum State {
+pub(crate) enum UnitWriteState {
     Closed,
     /// In the write with this number, which is the id of its first unit.
     Writing(u64),
     Written,
 }
 
-/// A closed unit.
+/// A write unit that accepts no more records and is not flushed yet.
 #[derive(Debug)]
-pub(crate) struct Unit<B> {
+pub(crate) struct ClosedUnit<B> {
     pub(crate) id: u64,
     pub(crate) position: u64,
     pub(crate) bytes: usize,
-    /// Its length without the padding.
+    /// The unit's length without the padding.
     pub(crate) used: usize,
-    /// No record of it was acknowledged before this time.
+    /// No record of the unit was acknowledged before this time.
     pub(crate) closed_us: u64,
-    /// It was copied to the staging ring before it was handed to the device.
+    /// The unit was copied to the staging ring before it was submitted to the device.
     pub(crate) is_staged: bool,
     /// The block, until `written` has passed it.
     pub(crate) block: Option<Rc<B>>,
     pub(crate) durable: bool,
-    /// It is the first unit of a small write.
+    /// Whether this is the first unit of a small write.
     pub(crate) small: bool,
-    pub(crate) state: State,
+    pub(crate) state: UnitWriteState,
     /// Whether it is durable: by its own write, or by a sync that began after that write ended.
     pub(crate) synced: bool,
-    /// The sync that covers it.
+    /// Id of the sync that covers the unit.
     pub(crate) sync: Option<u64>,
-    pub(crate) touched: Vec<Touched>,
+    pub(crate) touched: Vec<TouchedQueue>,
 }
 
-impl<B> Unit<B> {
-    /// Its block, for the device or the staging ring.
-    pub(crate) fn shared(&self) -> Rc<B> {
+impl<B> ClosedUnit<B> {
+    /// The unit's block, for the device or the staging ring.
+    pub(crate) fn shared_block(&self) -> Rc<B> {
         Rc::clone(self.block.as_ref().expect("a unit has its block until it is written"))
     }
 
@@ -130,27 +142,33 @@ impl<B> Unit<B> {
 }
 
 /// Whether a unit's header belongs to this log, shard and position.
-pub(crate) fn is_of(header: &UnitHeader, log_id: u64, shard: u32, position: u64) -> bool {
+pub(crate) fn header_matches(header: &UnitHeader, log_id: u64, shard: u32, position: u64) -> bool {
     header.log_id.get() == log_id
         && header.shard.get() == shard
         && header.position.get() == position
 }
 
-/// Checks every record of a whole unit; with `payloads`, also the checksums of their payloads.
+/// Checks every record of a complete unit; with `payloads`, also the checksums of their payloads.
 /// Returns whether the unit is the last of its segment.
 pub(crate) fn check_unit(unit: &[u8], payloads: bool) -> Result<bool, &'static str> {
     let header = UnitHeader::read(unit).ok_or("no write unit begins here")?;
-    let (position, epoch) = (header.position.get(), header.epoch);
-    let (mut at, mut seal) = (UNIT_HEADER_BYTES, false);
+    let position = header.position.get();
+    let epoch = header.epoch;
+    let mut at = UNIT_HEADER_BYTES;
+    let mut seal = false;
     while at < unit.len() {
-        let (next, found) = record::read_one(unit, at).map_err(|error| {
-            if is_newer(&unit[at..], position + at as u64) { NEWER } else { reason(&error) }
+        let (next, found) = record::read_at(unit, at).map_err(|error| {
+            if is_newer_format(&unit[at..], position + at as u64) {
+                WRITTEN_BY_NEWER_VERSION
+            } else {
+                corruption_reason(&error)
+            }
         })?;
         match found {
             Some(found) => {
-                found.check_header().map_err(|error| reason(&error))?;
+                found.check_header().map_err(|error| corruption_reason(&error))?;
                 if payloads {
-                    found.check_payload().map_err(|error| reason(&error))?;
+                    found.check_payload().map_err(|error| corruption_reason(&error))?;
                 }
                 if found.header.position.get() != position + at as u64
                     || found.header.epoch != epoch
@@ -161,8 +179,8 @@ pub(crate) fn check_unit(unit: &[u8], payloads: bool) -> Result<bool, &'static s
             // Padding of either kind runs to the end of the unit.
             None if next != unit.len() => return Err("padding ends inside the unit"),
             None => {
-                let prefix = record::Prefix::ref_from_prefix(&unit[at..]).ok();
-                seal = prefix.is_some_and(|(prefix, _)| prefix.kind == Kind::Seal as u8);
+                let prefix = record::RecordPrefix::ref_from_prefix(&unit[at..]).ok();
+                seal = prefix.is_some_and(|(prefix, _)| prefix.kind == RecordKind::Seal as u8);
             }
         }
         at = next;
@@ -172,16 +190,16 @@ pub(crate) fn check_unit(unit: &[u8], payloads: bool) -> Result<bool, &'static s
 
 /// Whether an intact record begins here whose kind or version is unknown.
 #[cold]
-fn is_newer(bytes: &[u8], position: u64) -> bool {
+fn is_newer_format(bytes: &[u8], position: u64) -> bool {
     RecordHeader::ref_from_prefix(bytes).is_ok_and(|(header, _)| {
         let prefix = header.prefix;
-        (Kind::from_code(prefix.kind).is_none() || prefix.version > record::VERSION)
+        (RecordKind::from_code(prefix.kind).is_none() || prefix.version > record::VERSION)
             && header.header_checksum.get() == header.computed_checksum()
             && header.position.get() == position
     })
 }
 
-fn reason(error: &RecordError) -> &'static str {
+fn corruption_reason(error: &RecordError) -> &'static str {
     match error {
         RecordError::HeaderChecksum { .. } => "a record's header checksum does not match",
         RecordError::PayloadChecksum { .. } => "a record's payload checksum does not match",

@@ -1,46 +1,46 @@
-//! Reads the records that the probes name, and compares them with what is wanted.
+//! Reads the candidate records that the probes found, and compares them with the query.
 
-use crate::context::Context;
-use crate::lookup::Lookups;
-use crate::lookup::find::{ANSWER_BYTES, Find};
-use crate::lookup::probe::Wanted;
+use crate::context::ShardContext;
+use crate::interface::{BLOCK_BYTES, Block, BlockSlice, Memory, Outbox};
+use crate::lookup::ActiveLookups;
+use crate::lookup::find::{MessageLookup, RESPONSE_BYTES_MAX};
+use crate::lookup::probe::LookupQuery;
 use crate::peer::QueueId;
-use crate::seam::{BLOCK_BYTES, Block, Memory, Outbox, Slice};
 use ringmq_schema::limits::RECORD_BYTES_MAX;
-use ringmq_schema::record::{self, HEADER_BYTES, Kind};
+use ringmq_schema::record::{self, HEADER_BYTES, RecordKind};
 use std::rc::Rc;
 
-/// Most records that are read at the same time.
+/// Maximum number of records that are read at the same time.
 const RECORDS_AHEAD: usize = 16;
 /// Bytes read for a record of unknown length: most records are not longer.
-const SHORT_BYTES: u64 = 8192;
+const INITIAL_READ_BYTES: u64 = 8192;
 
-/// A record that may be wanted.
+/// A record that may match the query.
 #[derive(Debug)]
-pub(crate) struct Candidate<B> {
+pub(crate) struct CandidateRecord<B> {
     position: u64,
-    state: State<B>,
+    state: CandidateState<B>,
 }
 
 #[derive(Debug)]
-enum State<B> {
+enum CandidateState<B> {
     /// Not read yet; with its length, if that is known.
     Unread(Option<u32>),
     Reading(Option<u32>),
-    There(Slice<B>),
+    Loaded(BlockSlice<B>),
     Unreadable,
 }
 
-enum Verdict {
-    Wanted,
-    Other,
+enum CandidateMatch {
+    Match,
+    Mismatch,
     Unreadable,
 }
 
-impl<B> Candidate<B> {
+impl<B> CandidateRecord<B> {
     /// The record at a position, which must be read.
-    pub(crate) fn new(position: u64) -> Candidate<B> {
-        Candidate { position, state: State::Unread(None) }
+    pub(crate) fn new(position: u64) -> CandidateRecord<B> {
+        CandidateRecord { position, state: CandidateState::Unread(None) }
     }
 
     pub(crate) fn position(&self) -> u64 {
@@ -48,51 +48,56 @@ impl<B> Candidate<B> {
     }
 }
 
-impl<B: Block> Find<B> {
-    /// Takes a part of the log that was read, or cannot be.
-    pub(super) fn take_block(&mut self, part: usize, start: u64, block: Option<Rc<B>>) {
+impl<B: Block> MessageLookup<B> {
+    /// Stores the result of a candidate's read; `block` is `None` if it failed.
+    pub(super) fn complete_log_read(&mut self, part: usize, start: u64, block: Option<Rc<B>>) {
         let Some(candidate) = self.candidates.get_mut(part) else { return };
-        let State::Reading(known) = candidate.state else { return };
+        let CandidateState::Reading(known_length) = candidate.state else { return };
         candidate.state = match block {
-            None => State::Unreadable,
-            Some(block) => cut(&block, start, candidate.position, known),
+            None => CandidateState::Unreadable,
+            Some(block) => slice_record(&block, start, candidate.position, known_length),
         };
     }
 }
 
 /// Finds the record at a position in a block that was read from `start` on.
-fn cut<B: Block>(block: &Rc<B>, start: u64, position: u64, known: Option<u32>) -> State<B> {
+fn slice_record<B: Block>(
+    block: &Rc<B>,
+    start: u64,
+    position: u64,
+    known_length: Option<u32>,
+) -> CandidateState<B> {
     let from = (position - start) as usize;
-    let Some(bytes) = block.bytes().get(from..) else { return State::Unreadable };
-    let Some(length) = length_of(bytes) else { return State::Unreadable };
-    match (known, bytes.len() >= length as usize) {
+    let Some(bytes) = block.bytes().get(from..) else { return CandidateState::Unreadable };
+    let Some(length) = record_length(bytes) else { return CandidateState::Unreadable };
+    match (known_length, bytes.len() >= length as usize) {
         (_, true) => {
             let range = from as u32..from as u32 + length;
-            State::There(Slice { block: Rc::clone(block), range })
+            CandidateState::Loaded(BlockSlice { block: Rc::clone(block), range })
         }
-        (None, false) => State::Unread(Some(length)),
-        (Some(_), false) => State::Unreadable,
+        (None, false) => CandidateState::Unread(Some(length)),
+        (Some(_), false) => CandidateState::Unreadable,
     }
 }
 
 /// The length in the header of the record at the beginning of `bytes`, if a record can be that
 /// long.
-fn length_of(bytes: &[u8]) -> Option<u32> {
+fn record_length(bytes: &[u8]) -> Option<u32> {
     let length = u32::from_le_bytes(*bytes.first_chunk::<4>()?);
     (HEADER_BYTES..=RECORD_BYTES_MAX).contains(&(length as usize)).then_some(length)
 }
 
-impl<B: Block> Lookups<B> {
-    /// Reads and compares candidates. Returns whether the answer is full or all were compared.
-    pub(super) fn compare<M: Memory<Block = B>>(
+impl<B: Block> ActiveLookups<B> {
+    /// Reads and compares candidates. Returns whether the response is full or all were compared.
+    pub(super) fn compare_candidates<M: Memory<Block = B>>(
         &mut self,
-        cx: &mut Context<M>,
-        number: u64,
-        find: &mut Find<M::Block>,
+        cx: &mut ShardContext<M>,
+        lookup_id: u64,
+        find: &mut MessageLookup<M::Block>,
         out: &mut Outbox<M::Block>,
     ) -> bool {
         while find.compared < find.candidates.len() {
-            if find.found.len() >= find.most || find.bytes >= ANSWER_BYTES {
+            if find.found.len() >= find.max_results || find.bytes >= RESPONSE_BYTES_MAX {
                 return true;
             }
             let at = find.compared;
@@ -100,45 +105,47 @@ impl<B: Block> Lookups<B> {
             for part in at..ahead {
                 // Long records are read one at a time.
                 match find.candidates[part].state {
-                    State::Unread(Some(_)) if part > at => {}
-                    State::Unread(known) => self.read_candidate(cx, number, find, part, known, out),
+                    CandidateState::Unread(Some(_)) if part > at => {}
+                    CandidateState::Unread(known_length) => {
+                        self.read_candidate(cx, lookup_id, find, part, known_length, out)
+                    }
                     _ => {}
                 }
             }
-            let Candidate { position, state } = &mut find.candidates[at];
+            let CandidateRecord { position, state } = &mut find.candidates[at];
             let position = *position;
-            let verdict = match std::mem::replace(state, State::Unreadable) {
-                State::There(slice) => {
-                    let verdict = judge(cx, find, position, &slice);
+            let verdict = match std::mem::replace(state, CandidateState::Unreadable) {
+                CandidateState::Loaded(slice) => {
+                    let verdict = match_record(cx, find, position, &slice);
                     let bytes = slice.range.len();
-                    if matches!(verdict, Verdict::Wanted)
+                    if matches!(verdict, CandidateMatch::Match)
                         && !find.found.is_empty()
-                        && find.bytes + bytes > ANSWER_BYTES
+                        && find.bytes + bytes > RESPONSE_BYTES_MAX
                     {
-                        // It is the first of the next answer.
-                        find.bytes = ANSWER_BYTES;
+                        // This record is left for the next response.
+                        find.bytes = RESPONSE_BYTES_MAX;
                         return true;
                     }
-                    if matches!(verdict, Verdict::Wanted) {
+                    if matches!(verdict, CandidateMatch::Match) {
                         find.bytes += bytes;
                         find.found.push(slice);
                     }
                     verdict
                 }
-                // It expired: its segment is gone, or a hole is there.
-                State::Unreadable
+                // The record expired: its segment is gone, or a hole is there.
+                CandidateState::Unreadable
                     if cx.log.segment_of(position).is_none()
-                        || cx.state.holes.contain(position) =>
+                        || cx.state.holes.contains(position) =>
                 {
-                    Verdict::Other
+                    CandidateMatch::Mismatch
                 }
-                State::Unreadable => Verdict::Unreadable,
-                waits => {
-                    *state = waits;
+                CandidateState::Unreadable => CandidateMatch::Unreadable,
+                pending => {
+                    *state = pending;
                     return false;
                 }
             };
-            find.unreadable += u32::from(matches!(verdict, Verdict::Unreadable));
+            find.unreadable += u32::from(matches!(verdict, CandidateMatch::Unreadable));
             find.before = position;
             find.compared += 1;
         }
@@ -149,84 +156,89 @@ impl<B: Block> Lookups<B> {
     /// Takes a record from memory, or begins to read it.
     fn read_candidate<M: Memory<Block = B>>(
         &mut self,
-        cx: &mut Context<M>,
-        number: u64,
-        find: &mut Find<M::Block>,
+        cx: &mut ShardContext<M>,
+        lookup_id: u64,
+        find: &mut MessageLookup<M::Block>,
         part: usize,
-        known: Option<u32>,
+        known_length: Option<u32>,
         out: &mut Outbox<M::Block>,
     ) {
         let candidate = &mut find.candidates[part];
         let position = candidate.position;
         let in_memory = cx.log.tail.slice(position, HEADER_BYTES as u32).and_then(|head| {
             let bytes = &head.block.bytes()[head.range.start as usize..];
-            cx.log.tail.slice(position, length_of(bytes)?)
+            cx.log.tail.slice(position, record_length(bytes)?)
         });
         if let Some(slice) = in_memory {
-            candidate.state = State::There(slice);
+            candidate.state = CandidateState::Loaded(slice);
             return;
         }
         let block = BLOCK_BYTES as u64;
         let start = position - position % block;
         let Some(segment) = cx.log.segment_of(position) else {
-            candidate.state = State::Unreadable;
+            candidate.state = CandidateState::Unreadable;
             return;
         };
-        let needed = match known {
+        let needed = match known_length {
             Some(length) => (position + u64::from(length)).next_multiple_of(block),
-            None => start + SHORT_BYTES,
+            None => start + INITIAL_READ_BYTES,
         };
         let end = needed.min(segment.end()).min(cx.log.flushed().next_multiple_of(block));
-        candidate.state = State::Reading(known);
-        self.read_log(cx, number, part, start, (end - start) as u32, out);
+        candidate.state = CandidateState::Reading(known_length);
+        self.read_log(cx, lookup_id, part, start, (end - start) as u32, out);
     }
 }
 
-/// Whether a record is wanted and consumers can see it.
-fn judge<M: Memory>(
-    cx: &Context<M>,
-    find: &Find<M::Block>,
+/// Whether a record matches the query and consumers can see it.
+fn match_record<M: Memory>(
+    cx: &ShardContext<M>,
+    find: &MessageLookup<M::Block>,
     position: u64,
-    slice: &Slice<M::Block>,
-) -> Verdict {
+    slice: &BlockSlice<M::Block>,
+) -> CandidateMatch {
     let bytes = &slice.block.bytes()[slice.range.start as usize..slice.range.end as usize];
-    let Ok((_, Some(found))) = record::read_one(bytes, 0) else { return Verdict::Unreadable };
+    let Ok((_, Some(found))) = record::read_at(bytes, 0) else { return CandidateMatch::Unreadable };
     let header = found.header;
     if found.check_header().is_err() || header.position.get() != position {
-        return Verdict::Unreadable;
+        return CandidateMatch::Unreadable;
     }
-    if header.prefix.kind != Kind::Message as u8 {
-        return Verdict::Other;
+    if header.prefix.kind != RecordKind::Message as u8 {
+        return CandidateMatch::Mismatch;
     }
     let id = QueueId { topic: header.topic.get(), queue: header.queue.get() };
     let offset = header.offset.get();
     // Both sides of a move report the message. The client's route names one of them.
-    let is_moving = cx.state.registry.moves(id.topic).is_some_and(|it| it.at(id.queue).is_some());
-    let is_visible = (is_moving || cx.readable(id).is_ok())
+    let is_moving =
+        cx.state.registry.moves(id.topic).is_some_and(|it| it.move_by_queue(id.queue).is_some());
+    let is_visible = (is_moving || cx.readable_next_offset(id).is_ok())
         && cx.state.queues.get(id).is_some_and(|q| (q.min..q.visible).contains(&offset));
     if !is_visible || find.topic != 0 && find.topic != id.topic {
-        return Verdict::Other;
+        return CandidateMatch::Mismatch;
     }
     if find.reader.as_ref().is_some_and(|reader| !cx.may_read(reader, &found)) {
-        return Verdict::Other;
+        return CandidateMatch::Mismatch;
     }
-    match &find.wanted {
-        Wanted::At(_) => Verdict::Wanted,
-        Wanted::Id(id) if header.message_id == *id => Verdict::Wanted,
-        Wanted::Id(_) => Verdict::Other,
-        Wanted::Key { begin_ms, end_ms, .. }
+    match &find.query {
+        LookupQuery::Position(_) => CandidateMatch::Match,
+        LookupQuery::Id(id) if header.message_id == *id => CandidateMatch::Match,
+        LookupQuery::Id(_) => CandidateMatch::Mismatch,
+        LookupQuery::Key { begin_ms, end_ms, .. }
             if !(*begin_ms..*end_ms).contains(&header.store_ms.get()) =>
         {
-            Verdict::Other
+            CandidateMatch::Mismatch
         }
-        Wanted::Key { key, .. } => {
+        LookupQuery::Key { key, .. } => {
             if found.check_payload().is_err() {
-                return Verdict::Unreadable;
+                return CandidateMatch::Unreadable;
             }
             // A message that does not verify cannot be read, so it has no keys.
-            let Ok(message) = found.message() else { return Verdict::Other };
+            let Ok(message) = found.message() else { return CandidateMatch::Mismatch };
             let mut keys = message.keys().into_iter().flatten();
-            if keys.any(|other| other == key) { Verdict::Wanted } else { Verdict::Other }
+            if keys.any(|other| other == key) {
+                CandidateMatch::Match
+            } else {
+                CandidateMatch::Mismatch
+            }
         }
     }
 }

@@ -1,59 +1,58 @@
 //! Finds messages by key, unique id or position, from the newest segments to the oldest, one window
 //! of segments at a time.
 //!
-//! All segments of a window are probed at the same time. Then the records that they name are read
-//! and compared, in the order of the answer.
+//! All segments of a window are probed at the same time. Then the candidate records are read and
+//! compared, in the order of the response.
 //!
 //! Invariants:
-//! - a record is in the answer only after it was compared itself (key or id, topic, place), and
-//!   only if a consumer could read it (promise: prefix);
+//! - a record is in the response only after it was compared itself (key or id, topic, position),
+//!   and only if a consumer could read it (promise: prefix);
 //! - everything from position `before` on was examined; what could not be read is counted in
 //!   `unreadable`.
 
-use crate::context::Context;
-use crate::index::{PLACE_BYTES, SegmentRows};
+use crate::context::ShardContext;
+use crate::index::{PLACE_BYTES, SegmentIndexRows};
+use crate::interface::{Block, BlockSlice, Memory, Outbox};
 use crate::log::Segment;
-use crate::lookup::compare::Candidate;
-use crate::lookup::probe::{Places, Probe, Wanted};
-use crate::lookup::request::answer_find;
-use crate::lookup::{Arrived, Lookups};
+use crate::lookup::compare::CandidateRecord;
+use crate::lookup::probe::{LookupQuery, ProbeResult, SegmentProbe};
+use crate::lookup::request::respond_to_find;
+use crate::lookup::{ActiveLookups, LoadedIndexPage};
 use crate::request::ReplyTo;
-use crate::seam::{Block, Memory, Outbox, Slice};
 use ringmq_access::Caller;
 
 /// Segments probed at the same time, a page each: 16 GiB of segments of the usual size in one round
 /// of reads.
-const WINDOW: usize = 64;
-/// Most windows in one step, if all their pages are in memory.
-const WINDOWS_A_STEP: usize = 4;
+const WINDOW_SEGMENTS: usize = 64;
+/// Maximum windows in one step, if all their pages are in memory.
+const WINDOWS_PER_STEP: usize = 4;
 /// Rows in memory that one step examines: 0.8 MB.
-const ROWS_A_STEP: usize = 100_000;
-/// Most bytes of one answer; one record always fits.
-pub(super) const ANSWER_BYTES: usize = 1 << 20;
+const ROWS_PER_STEP: usize = 100_000;
+/// Maximum bytes of one response; one record always fits.
+pub(super) const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
-/// One look-up of messages.
+/// A look-up in progress of messages by key, unique id or position.
 #[derive(Debug)]
-pub(crate) struct Find<B> {
-    pub(crate) asker: ReplyTo,
-    pub(crate) wanted: Wanted,
+pub(crate) struct MessageLookup<B> {
+    pub(crate) reply_to: ReplyTo,
+    pub(crate) query: LookupQuery,
     /// Only messages of this topic; 0: of any.
     pub(crate) topic: u32,
     /// Only messages that this user may read.
     pub(crate) reader: Option<Caller>,
-    pub(crate) most: usize,
+    pub(crate) max_results: usize,
     pub(crate) before: u64,
     /// How many more segments may be probed.
     segments: usize,
-    stage: Stage,
-    probes: Vec<Probe>,
-    /// Pages that are being read.
-    pages: usize,
-    pub(crate) candidates: Vec<Candidate<B>>,
+    stage: LookupStage,
+    probes: Vec<SegmentProbe>,
+    pages_in_flight: usize,
+    pub(crate) candidates: Vec<CandidateRecord<B>>,
     /// Number of candidates that were compared.
     pub(super) compared: usize,
     /// When all candidates were compared, everything from this position on was examined.
     pub(crate) floor: u64,
-    pub(crate) found: Vec<Slice<B>>,
+    pub(crate) found: Vec<BlockSlice<B>>,
     pub(crate) bytes: usize,
     pub(crate) unreadable: u32,
     /// Nothing is left to be searched.
@@ -61,37 +60,37 @@ pub(crate) struct Find<B> {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum LookupStage {
     Window,
     Probe,
     Compare,
 }
 
-impl<B: Block> Find<B> {
+impl<B: Block> MessageLookup<B> {
     pub(crate) fn new(
-        asker: ReplyTo,
-        wanted: Wanted,
+        reply_to: ReplyTo,
+        query: LookupQuery,
         topic: u32,
-        most: usize,
+        max_results: usize,
         before: u64,
         segments: usize,
-    ) -> Find<B> {
+    ) -> MessageLookup<B> {
         // Only the last segment that begins at or before a position can have its record.
-        let (before, segments) = match wanted {
-            Wanted::At(position) => (position.saturating_add(1), 1),
+        let (before, segments) = match query {
+            LookupQuery::Position(position) => (position.saturating_add(1), 1),
             _ => (if before == 0 { u64::MAX } else { before }, segments),
         };
-        Find {
-            asker,
-            wanted,
+        MessageLookup {
+            reply_to,
+            query,
             topic,
             reader: None,
-            most,
+            max_results,
             before,
             segments,
-            stage: Stage::Window,
+            stage: LookupStage::Window,
             probes: Vec::new(),
-            pages: 0,
+            pages_in_flight: 0,
             candidates: Vec::new(),
             compared: 0,
             floor: before,
@@ -102,8 +101,8 @@ impl<B: Block> Find<B> {
         }
     }
 
-    /// Makes candidates of what the probes found. `is_there` says whether a segment still exists.
-    fn collect(&mut self, is_there: impl Fn(u64) -> bool) {
+    /// Makes candidates of what the probes found. `exists` says whether a segment still exists.
+    fn collect_candidates(&mut self, exists: impl Fn(u64) -> bool) {
         self.candidates.clear();
         self.compared = 0;
         let mut probes = std::mem::take(&mut self.probes);
@@ -111,105 +110,105 @@ impl<B: Block> Find<B> {
             let base = probe.segment.base;
             self.segments -= 1;
             self.floor = base;
-            match (probe.take(), &self.wanted) {
-                (Places::These(places, is_all), _) => {
+            match (probe.take_result(), &self.query) {
+                (ProbeResult::Candidates(places, is_complete), _) => {
                     let positions =
                         places.iter().map(|place| base + u64::from(*place) * PLACE_BYTES);
-                    self.candidates.extend(positions.map(Candidate::new));
-                    if let (false, Some(last)) = (is_all, self.candidates.last()) {
+                    self.candidates.extend(positions.map(CandidateRecord::new));
+                    if let (false, Some(last)) = (is_complete, self.candidates.last()) {
                         // The rest of this segment comes before older ones.
                         self.floor = last.position();
                         break;
                     }
                 }
-                // The record itself shows whether there is one.
-                (Places::Unreadable, Wanted::At(position)) => {
-                    self.candidates.push(Candidate::new(*position));
+                // Without the index, reading the position shows whether a record begins there.
+                (ProbeResult::Unreadable, LookupQuery::Position(position)) => {
+                    self.candidates.push(CandidateRecord::new(*position));
                 }
-                (Places::Unreadable, _) => self.unreadable += u32::from(is_there(base)),
+                (ProbeResult::Unreadable, _) => self.unreadable += u32::from(exists(base)),
             }
         }
     }
 }
 
-impl<B: Block> Lookups<B> {
-    /// Returns whether it ended.
+impl<B: Block> ActiveLookups<B> {
+    /// Runs a message look-up until it has to wait. Returns whether it finished.
     pub(super) fn run_find<M: Memory<Block = B>>(
         &mut self,
-        cx: &mut Context<M>,
-        number: u64,
-        find: &mut Find<M::Block>,
+        cx: &mut ShardContext<M>,
+        lookup_id: u64,
+        find: &mut MessageLookup<M::Block>,
         out: &mut Outbox<M::Block>,
     ) -> bool {
         let mut windows = 0;
         loop {
             match find.stage {
-                Stage::Window => {
-                    if find.found.len() >= find.most || find.bytes >= ANSWER_BYTES {
+                LookupStage::Window => {
+                    if find.found.len() >= find.max_results || find.bytes >= RESPONSE_BYTES_MAX {
                         break;
                     }
-                    if windows == WINDOWS_A_STEP {
-                        self.ready.insert(number);
+                    if windows == WINDOWS_PER_STEP {
+                        self.ready.insert(lookup_id);
                         return false;
                     }
                     windows += 1;
-                    if !self.open_window(cx, number, find, out) {
+                    if !self.open_window(cx, lookup_id, find, out) {
                         break;
                     }
-                    find.stage = Stage::Probe;
+                    find.stage = LookupStage::Probe;
                 }
-                Stage::Probe => {
-                    if !self.scan_rows(cx, number, find, out) {
-                        self.ready.insert(number);
+                LookupStage::Probe => {
+                    if !self.scan_rows(cx, lookup_id, find, out) {
+                        self.ready.insert(lookup_id);
                         return false;
                     }
-                    if find.pages > 0 {
+                    if find.pages_in_flight > 0 {
                         return false;
                     }
-                    find.collect(|base| cx.log.segment_of(base).is_some());
-                    find.stage = Stage::Compare;
+                    find.collect_candidates(|base| cx.log.segment_of(base).is_some());
+                    find.stage = LookupStage::Compare;
                 }
-                Stage::Compare => {
-                    if !self.compare(cx, number, find, out) {
+                LookupStage::Compare => {
+                    if !self.compare_candidates(cx, lookup_id, find, out) {
                         return false;
                     }
-                    find.stage = Stage::Window;
+                    find.stage = LookupStage::Window;
                 }
             }
         }
-        answer_find(cx, find, out);
+        respond_to_find(cx, find, out);
         true
     }
 
     /// Begins to probe the next segments; returns whether there are any.
     fn open_window<M: Memory<Block = B>>(
         &mut self,
-        cx: &mut Context<M>,
-        number: u64,
-        find: &mut Find<M::Block>,
+        cx: &mut ShardContext<M>,
+        lookup_id: u64,
+        find: &mut MessageLookup<M::Block>,
         out: &mut Outbox<M::Block>,
     ) -> bool {
         find.before = find.before.min(cx.log.watermark());
-        if let Wanted::At(position) = find.wanted
+        if let LookupQuery::Position(position) = find.query
             && (position >= find.before || !position.is_multiple_of(PLACE_BYTES))
         {
             find.is_complete = true;
             return false;
         }
-        let count = WINDOW.min(find.segments);
+        let count = WINDOW_SEGMENTS.min(find.segments);
         let segments: Vec<_> = cx.log.segments_below(find.before).take(count).collect();
         if segments.is_empty() {
             let is_left = cx.log.segments_below(find.before).next().is_some();
-            find.is_complete = !is_left || matches!(find.wanted, Wanted::At(_));
+            find.is_complete = !is_left || matches!(find.query, LookupQuery::Position(_));
             return false;
         }
         let probe = |segment: Segment| match rows_of(cx, segment.base) {
-            Some(_) => Probe::in_memory(segment),
-            None => Probe::on_disk(segment),
+            Some(_) => SegmentProbe::in_memory(segment),
+            None => SegmentProbe::on_disk(segment),
         };
         find.probes = segments.into_iter().map(probe).collect();
         for part in 0..find.probes.len() {
-            self.step_probe(cx, number, find, part, None, out);
+            self.step_probe(cx, lookup_id, find, part, None, out);
         }
         true
     }
@@ -217,27 +216,27 @@ impl<B: Block> Lookups<B> {
     /// Examines some rows in memory. Returns whether all of them were examined.
     fn scan_rows<M: Memory<Block = B>>(
         &mut self,
-        cx: &mut Context<M>,
-        number: u64,
-        find: &mut Find<M::Block>,
+        cx: &mut ShardContext<M>,
+        lookup_id: u64,
+        find: &mut MessageLookup<M::Block>,
         out: &mut Outbox<M::Block>,
     ) -> bool {
-        let mut budget = ROWS_A_STEP;
+        let mut budget = ROWS_PER_STEP;
         for part in 0..find.probes.len() {
-            let Find { probes, wanted, before, .. } = find;
+            let MessageLookup { probes, query, before, .. } = find;
             let probe = &mut probes[part];
-            if !probe.scans() {
+            if !probe.is_scanning_rows() {
                 continue;
             }
             match rows_of(cx, probe.segment.base) {
                 Some(rows) => {
-                    if !probe.scan(rows, wanted, *before, &mut budget) {
+                    if !probe.scan(rows, query, *before, &mut budget) {
                         return false;
                     }
                 }
                 None => {
-                    probe.turn_to_disk();
-                    self.step_probe(cx, number, find, part, None, out);
+                    probe.switch_to_disk();
+                    self.step_probe(cx, lookup_id, find, part, None, out);
                 }
             }
         }
@@ -246,37 +245,38 @@ impl<B: Block> Lookups<B> {
 
     fn step_probe<M: Memory<Block = B>>(
         &mut self,
-        cx: &mut Context<M>,
-        number: u64,
-        find: &mut Find<M::Block>,
+        cx: &mut ShardContext<M>,
+        lookup_id: u64,
+        find: &mut MessageLookup<M::Block>,
         part: usize,
-        arrived: Option<&Arrived>,
+        loaded: Option<&LoadedIndexPage>,
         out: &mut Outbox<M::Block>,
     ) {
         let Some(probe) = find.probes.get_mut(part) else { return };
-        let (config, pages) = (&cx.config, &mut cx.index_pages);
-        if let Some(name) = probe.step(&find.wanted, find.before, config, pages, arrived) {
-            find.pages += 1;
-            self.read_page(cx, number, part, name, out);
+        let config = &cx.config;
+        let pages = &mut cx.index_pages;
+        if let Some(name) = probe.step(&find.query, find.before, config, pages, loaded) {
+            find.pages_in_flight += 1;
+            self.read_page(cx, lookup_id, part, name, out);
         }
     }
 
-    /// Takes a page that was read, or cannot be.
-    pub(super) fn find_page<M: Memory<Block = B>>(
+    /// Continues a probe with the result of its page read.
+    pub(super) fn resume_probe<M: Memory<Block = B>>(
         &mut self,
-        cx: &mut Context<M>,
-        number: u64,
-        find: &mut Find<M::Block>,
+        cx: &mut ShardContext<M>,
+        lookup_id: u64,
+        find: &mut MessageLookup<M::Block>,
         part: usize,
-        arrived: Arrived,
+        loaded: LoadedIndexPage,
         out: &mut Outbox<M::Block>,
     ) {
-        find.pages -= 1;
-        self.step_probe(cx, number, find, part, Some(&arrived), out);
+        find.pages_in_flight -= 1;
+        self.step_probe(cx, lookup_id, find, part, Some(&loaded), out);
     }
 }
 
 /// Rows of a segment whose index is not on disk yet.
-fn rows_of<M: Memory>(cx: &Context<M>, base: u64) -> Option<&SegmentRows> {
+fn rows_of<M: Memory>(cx: &ShardContext<M>, base: u64) -> Option<&SegmentIndexRows> {
     cx.log.rows_of(base).or_else(|| cx.sealing.rows_of(base))
 }

@@ -1,118 +1,129 @@
 //! Look-ups that may need the disk: offsets by time, messages by key, unique id or position, and
-//! counts of the messages that a filter wants.
+//! counts of the messages that match a filter.
 //!
 //! Each is a small state machine that continues when a page of an index or a record was read.
 //!
 //! Invariants:
-//! - at most [`crate::ShardConfig::lookups`] are under way, each with a limited number of reads,
+//! - at most [`crate::ShardConfig::lookups`] are in flight, each with a limited number of reads,
 //!   and each step does a limited amount of work (promises: bounded, isolation);
-//! - a page that was read goes to the look-up that asked for it as well as into the cache, so a
+//! - a page that was read goes to the look-up that requested it as well as into the cache, so a
 //!   look-up ends however small the cache is;
 //! - what cannot be read is reported as unreadable, never as missing.
 
+mod by_time;
 mod compare;
 mod count;
-mod counts;
+mod count_requests;
 mod find;
 mod probe;
 mod request;
-mod times;
 
-pub(crate) use times::{SearchPurpose, Time};
+pub(crate) use by_time::{QueueTimeSearch, SearchPurpose};
 
-use crate::context::Context;
-use crate::index::{Header, PAGE_BYTES, PageCache, Room};
-use crate::lookup::count::Count;
-use crate::lookup::find::Find;
-use crate::lookup::times::Times;
+use crate::context::ShardContext;
+use crate::hash_map::IntMap;
+use crate::index::{IndexHeader, IndexPageCache, PAGE_BYTES, PageBody};
+use crate::interface::{Action, Block, ConnectionId, DiskError, Memory, Outbox};
+use crate::lookup::by_time::OffsetsByTimeLookup;
+use crate::lookup::count::CountLookup;
+use crate::lookup::find::MessageLookup;
 use crate::peer::QueueId;
-use crate::queue::locate::PageName;
-use crate::reads::{Owner, ReadId};
-use crate::request::{Handled, Refuse, ReplyTo, refuse};
-use crate::seam::{Action, Block, ConnectionId, DiskError, Memory, Outbox};
-use crate::table::Map;
+use crate::queue::locate::IndexPageRange;
+use crate::reads::{ReadId, ReadOwner};
+use crate::request::{ReplyTo, RequestError, RequestResult, request_error};
 use ringmq_schema::error::Status;
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 
-/// Look-ups under way, by number.
+/// The look-ups in flight, by id.
 #[derive(Debug)]
-pub(crate) struct Lookups<B> {
-    under_way: Map<u64, Job<B>>,
-    reads: Map<u64, Reading>,
-    /// Those that have done the work of one step, and wait for no read.
+pub(crate) struct ActiveLookups<B> {
+    in_flight: IntMap<u64, LookupJob<B>>,
+    reads: IntMap<u64, LookupRead>,
+    /// Look-ups that have yielded after one step, and wait for no read.
     ready: BTreeSet<u64>,
-    /// Counts that wait for their turn, and when the next one has it.
+    /// Counts that wait for their next step, and when that step is due.
     counting: VecDeque<u64>,
     count_due_us: u64,
-    /// Ends of queues that were found by time.
-    ends: Vec<(SearchPurpose, Vec<(QueueId, u64)>)>,
-    next: u64,
+    /// Queue offsets that searches by time have found.
+    found_offsets: Vec<(SearchPurpose, Vec<(QueueId, u64)>)>,
+    last_id: u64,
 }
 
-impl<B> Default for Lookups<B> {
+impl<B> Default for ActiveLookups<B> {
     fn default() -> Self {
-        let (under_way, reads) = (Map::default(), Map::default());
-        let (ready, counting, ends) = (BTreeSet::new(), VecDeque::new(), Vec::new());
-        Lookups { under_way, reads, ready, counting, count_due_us: 0, ends, next: 0 }
-    }
-}
-
-#[derive(Debug)]
-pub(crate) enum Job<B> {
-    Times(Times),
-    Find(Box<Find<B>>),
-    Count(Box<Count<B>>),
-}
-
-impl<B> Job<B> {
-    fn asker(&self) -> ReplyTo {
-        match self {
-            Job::Times(times) => times.asker,
-            Job::Find(find) => find.asker,
-            Job::Count(count) => count.asker,
+        let in_flight = IntMap::default();
+        let reads = IntMap::default();
+        let ready = BTreeSet::new();
+        let counting = VecDeque::new();
+        let ends = Vec::new();
+        ActiveLookups {
+            in_flight,
+            reads,
+            ready,
+            counting,
+            count_due_us: 0,
+            found_offsets: ends,
+            last_id: 0,
         }
     }
 }
 
-/// What a read is for.
+#[derive(Debug)]
+pub(crate) enum LookupJob<B> {
+    Times(OffsetsByTimeLookup),
+    Find(Box<MessageLookup<B>>),
+    Count(Box<CountLookup<B>>),
+}
+
+impl<B> LookupJob<B> {
+    fn reply_to(&self) -> ReplyTo {
+        match self {
+            LookupJob::Times(times) => times.reply_to,
+            LookupJob::Find(find) => find.reply_to,
+            LookupJob::Count(count) => count.reply_to,
+        }
+    }
+}
+
+/// A disk read in flight for a look-up.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Reading {
+pub(crate) struct LookupRead {
     lookup: u64,
-    /// The part of the look-up that asked for it.
+    /// The part of the look-up that issued the read.
     part: usize,
-    of: Of,
-    /// The number of index changes when it began.
+    target: LookupReadTarget,
+    /// The number of index changes when the read began.
     changes: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Of {
-    Page(PageName),
+pub(crate) enum LookupReadTarget {
+    Page(IndexPageRange),
     /// Several pages, for a count.
-    Pages(PageName),
+    Pages(IndexPageRange),
     /// The log from this position on.
     Log(u64),
 }
 
-/// A page that was read for a look-up. `None`: it cannot be read, is damaged, or the index was
-/// replaced.
+/// An index page that was read for a look-up. `None`: it cannot be read, is corrupt, or the index
+/// was replaced.
 #[derive(Debug, Clone)]
-pub(crate) struct Arrived {
-    name: PageName,
-    room: Option<Room>,
+pub(crate) struct LoadedIndexPage {
+    name: IndexPageRange,
+    payload: Option<PageBody>,
 }
 
-impl<B> Lookups<B> {
+impl<B> ActiveLookups<B> {
     /// When look-ups continue without a read, in `Now::mono_us`.
     pub(crate) fn next_wake(&self) -> Option<u64> {
-        if !self.ready.is_empty() || !self.ends.is_empty() {
+        if !self.ready.is_empty() || !self.found_offsets.is_empty() {
             return Some(0);
         }
         (!self.counting.is_empty()).then_some(self.count_due_us)
     }
 
-    /// Look-ups that neither wait for a read nor have a turn to come.
+    /// Look-ups that neither wait for a read nor are scheduled.
     pub(crate) fn stalled(&self) -> impl Iterator<Item = u64> {
         let reading: BTreeSet<u64> = self.reads.values().map(|reading| reading.lookup).collect();
         let has_next_step = move |lookup: &u64| {
@@ -120,78 +131,78 @@ impl<B> Lookups<B> {
                 || self.ready.contains(lookup)
                 || self.counting.contains(lookup)
         };
-        self.under_way.keys().copied().filter(move |lookup| !has_next_step(lookup))
+        self.in_flight.keys().copied().filter(move |lookup| !has_next_step(lookup))
     }
 
-    /// Returns the ends of queues that were found.
-    pub(crate) fn take_ends(&mut self) -> Vec<(SearchPurpose, Vec<(QueueId, u64)>)> {
-        std::mem::take(&mut self.ends)
+    /// Takes the queue offsets that searches by time have found.
+    pub(crate) fn take_found_offsets(&mut self) -> Vec<(SearchPurpose, Vec<(QueueId, u64)>)> {
+        std::mem::take(&mut self.found_offsets)
     }
 
-    fn number(&mut self) -> u64 {
-        self.next += 1;
-        self.next
+    fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
     }
 
-    /// Notes what a read is for, and numbers it.
-    fn note_read(&mut self, reading: Reading) -> ReadId {
-        let read = ReadId { owner: Owner::Lookups, number: self.number() };
+    /// Registers a read, and returns its id.
+    fn register_read(&mut self, reading: LookupRead) -> ReadId {
+        let read = ReadId { owner: ReadOwner::Lookups, number: self.next_id() };
         self.reads.insert(read.number, reading);
         read
     }
 }
 
-impl<B: Block> Lookups<B> {
+impl<B: Block> ActiveLookups<B> {
     /// Whether one more look-up may begin.
-    fn check_room_for_one<M: Memory<Block = B>>(&self, cx: &Context<M>) -> Handled {
-        let most = cx.config.lookups;
-        if self.under_way.len() < most {
+    fn check_capacity<M: Memory<Block = B>>(&self, cx: &ShardContext<M>) -> RequestResult {
+        let max = cx.config.lookups;
+        if self.in_flight.len() < max {
             return Ok(());
         }
-        let text = format!("{most} lookups are already in flight, the most allowed (max_lookups)");
-        Err(Refuse { retry_after_ms: 100, ..refuse(Status::Busy, text) })
+        let text = format!("{max} lookups are already in flight, the most allowed (max_lookups)");
+        Err(RequestError { retry_after_ms: 100, ..request_error(Status::Busy, text) })
     }
 
-    fn begin<M: Memory<Block = B>>(
+    fn start_lookup<M: Memory<Block = B>>(
         &mut self,
-        cx: &mut Context<M>,
-        job: Job<M::Block>,
+        cx: &mut ShardContext<M>,
+        job: LookupJob<M::Block>,
         out: &mut Outbox<M::Block>,
     ) {
-        cx.figures.lookups += 1;
-        let number = self.number();
-        self.run(cx, number, job, out);
+        cx.metrics.lookups += 1;
+        let lookup_id = self.next_id();
+        self.run(cx, lookup_id, job, out);
     }
 
     /// Runs a look-up until it ends or has to wait.
     fn run<M: Memory<Block = B>>(
         &mut self,
-        cx: &mut Context<M>,
-        number: u64,
-        mut job: Job<M::Block>,
+        cx: &mut ShardContext<M>,
+        lookup_id: u64,
+        mut job: LookupJob<M::Block>,
         out: &mut Outbox<M::Block>,
     ) {
         let ended = match &mut job {
-            Job::Times(times) => self.run_times(cx, number, times, out),
-            Job::Find(find) => self.run_find(cx, number, find, out),
-            Job::Count(count) => self.run_count(cx, number, count, out),
+            LookupJob::Times(times) => self.run_time_search(cx, lookup_id, times, out),
+            LookupJob::Find(find) => self.run_find(cx, lookup_id, find, out),
+            LookupJob::Count(count) => self.run_count(cx, lookup_id, count, out),
         };
         if ended {
-            self.ready.remove(&number);
+            self.ready.remove(&lookup_id);
         } else {
-            self.under_way.insert(number, job);
+            self.in_flight.insert(lookup_id, job);
         }
     }
 
-    /// Continues look-ups that have done the work of one step.
+    /// Continues look-ups that have yielded after one step.
     pub(crate) fn step<M: Memory<Block = B>>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         out: &mut Outbox<M::Block>,
     ) {
-        for number in std::mem::take(&mut self.ready) {
-            if let Some(job) = self.under_way.remove(&number) {
-                self.run(cx, number, job, out);
+        for lookup_id in std::mem::take(&mut self.ready) {
+            if let Some(job) = self.in_flight.remove(&lookup_id) {
+                self.run(cx, lookup_id, job, out);
             }
         }
         self.step_counts(cx, out);
@@ -200,15 +211,20 @@ impl<B: Block> Lookups<B> {
     /// Reads a page of an index for part of a look-up.
     fn read_page<M: Memory<Block = B>>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         lookup: u64,
         part: usize,
-        name: PageName,
+        name: IndexPageRange,
         out: &mut Outbox<M::Block>,
     ) {
-        let changes = cx.indexes.changes();
-        let read = self.note_read(Reading { lookup, part, of: Of::Page(name), changes });
-        cx.figures.index_reads += 1;
+        let changes = cx.indexes.generation();
+        let read = self.register_read(LookupRead {
+            lookup,
+            part,
+            target: LookupReadTarget::Page(name),
+            changes,
+        });
+        cx.metrics.index_reads += 1;
         let at = u64::from(name.page) * PAGE_BYTES as u64;
         let bytes = PAGE_BYTES as u32;
         cx.read_index_at(read, name.base, (at, bytes), out);
@@ -217,111 +233,131 @@ impl<B: Block> Lookups<B> {
     /// Reads from the log for part of a look-up.
     fn read_log<M: Memory<Block = B>>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         lookup: u64,
         part: usize,
         position: u64,
         bytes: u32,
         out: &mut Outbox<M::Block>,
     ) {
-        let changes = cx.indexes.changes();
-        let read = self.note_read(Reading { lookup, part, changes, of: Of::Log(position) });
-        cx.figures.read_bytes += u64::from(bytes);
+        let changes = cx.indexes.generation();
+        let read = self.register_read(LookupRead {
+            lookup,
+            part,
+            changes,
+            target: LookupReadTarget::Log(position),
+        });
+        cx.metrics.read_bytes += u64::from(bytes);
         out.actions.push(Action::Read { read: read.code(), position, bytes });
     }
 
-    /// Takes a page of an index or a part of the log that was read, or cannot be.
-    pub(crate) fn read_ended<M: Memory<Block = B>>(
+    /// Handles the result of an index or log read.
+    pub(crate) fn complete_read<M: Memory<Block = B>>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         read: u64,
         result: Result<Rc<M::Block>, DiskError>,
         out: &mut Outbox<M::Block>,
     ) {
         let Some(reading) = self.reads.remove(&read) else { return };
-        let Reading { lookup, part, of, changes } = reading;
-        if let Some(Job::Count(_)) = self.under_way.get(&lookup) {
-            if let Some(Job::Count(mut count)) = self.under_way.remove(&lookup) {
-                self.count_read(cx, &mut count, reading, result);
-                self.under_way.insert(lookup, Job::Count(count));
+        let LookupRead { lookup, part, target, changes } = reading;
+        if let Some(LookupJob::Count(_)) = self.in_flight.get(&lookup) {
+            if let Some(LookupJob::Count(mut count)) = self.in_flight.remove(&lookup) {
+                self.complete_count_read(cx, &mut count, reading, result);
+                self.in_flight.insert(lookup, LookupJob::Count(count));
             }
             return;
         }
         // The look-up may be gone, but the page is still useful to others.
-        let is_old = changes != cx.indexes.changes();
-        let arrived = match (of, &result) {
-            (Of::Page(name), _) if is_old => Some(Arrived { name, room: None }),
-            (Of::Page(name), Ok(block)) => {
-                let room = cx.index_pages.insert(name.base, name.page, block.bytes());
-                Some(Arrived { name, room })
+        let is_stale = changes != cx.indexes.generation();
+        let loaded = match (target, &result) {
+            (LookupReadTarget::Page(name), _) if is_stale => {
+                Some(LoadedIndexPage { name, payload: None })
             }
-            (Of::Page(name), Err(_)) => Some(Arrived { name, room: None }),
-            (Of::Log(_) | Of::Pages(_), _) => None,
+            (LookupReadTarget::Page(name), Ok(block)) => {
+                let payload = cx.index_pages.insert(name.base, name.page, block.bytes());
+                Some(LoadedIndexPage { name, payload })
+            }
+            (LookupReadTarget::Page(name), Err(_)) => Some(LoadedIndexPage { name, payload: None }),
+            (LookupReadTarget::Log(_) | LookupReadTarget::Pages(_), _) => None,
         };
-        if let Some(Arrived { name, room: None }) = &arrived
-            && !is_old
+        if let Some(LoadedIndexPage { name, payload: None }) = &loaded
+            && !is_stale
         {
-            cx.mend(name.base);
+            cx.schedule_index_rebuild(name.base);
         }
-        let Some(mut job) = self.under_way.remove(&lookup) else { return };
-        match (&mut job, of, arrived) {
-            (Job::Times(times), _, Some(page)) => {
-                self.time_page(cx, lookup, times, part, page, out)
+        let Some(mut job) = self.in_flight.remove(&lookup) else { return };
+        match (&mut job, target, loaded) {
+            (LookupJob::Times(times), _, Some(page)) => {
+                self.resume_time_search(cx, lookup, times, part, page, out)
             }
-            (Job::Find(find), _, Some(page)) => self.find_page(cx, lookup, find, part, page, out),
-            (Job::Find(find), Of::Log(start), _) => find.take_block(part, start, result.ok()),
-            (Job::Times(_) | Job::Count(_), ..) | (Job::Find(_), ..) => {}
+            (LookupJob::Find(find), _, Some(page)) => {
+                self.resume_probe(cx, lookup, find, part, page, out)
+            }
+            (LookupJob::Find(find), LookupReadTarget::Log(start), _) => {
+                find.complete_log_read(part, start, result.ok())
+            }
+            (LookupJob::Times(_) | LookupJob::Count(_), ..) | (LookupJob::Find(_), ..) => {}
         }
         self.run(cx, lookup, job, out);
     }
 
-    /// Ends the look-ups of a connection that closed.
-    pub(crate) fn close(&mut self, connection: ConnectionId) {
-        let is_gone = |job: &Job<B>| job.asker().connection == connection;
-        self.under_way.retain(|_, job| !is_gone(job));
-        let Lookups { ready, counting, under_way, .. } = self;
-        ready.retain(|number| under_way.contains_key(number));
-        counting.retain(|number| under_way.contains_key(number));
+    /// Cancels the look-ups of a connection that closed.
+    pub(crate) fn close_connection(&mut self, connection: ConnectionId) {
+        let is_gone = |job: &LookupJob<B>| job.reply_to().connection == connection;
+        self.in_flight.retain(|_, job| !is_gone(job));
+        let ActiveLookups { ready, counting, in_flight, .. } = self;
+        ready.retain(|lookup_id| in_flight.contains_key(lookup_id));
+        counting.retain(|lookup_id| in_flight.contains_key(lookup_id));
     }
 
-    /// Refuses all look-ups, because the shard stops.
-    pub(crate) fn end_all<M: Memory<Block = B>>(
+    /// Rejects all look-ups, because the shard stops.
+    pub(crate) fn reject_all<M: Memory<Block = B>>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         out: &mut Outbox<M::Block>,
     ) {
-        let mut left: Vec<_> = self.under_way.drain().collect();
-        left.sort_unstable_by_key(|(number, _)| *number);
+        let mut left: Vec<_> = self.in_flight.drain().collect();
+        left.sort_unstable_by_key(|(lookup_id, _)| *lookup_id);
         self.ready.clear();
         self.counting.clear();
         for (_, job) in left {
             let text = format!("shard {} is stopping", cx.config.shard);
-            let refused = Refuse { retry_after_ms: 100, ..refuse(Status::NotReady, text) };
-            cx.refuse(job.asker(), &refused, out);
+            let error =
+                RequestError { retry_after_ms: 100, ..request_error(Status::NotReady, text) };
+            cx.reject(job.reply_to(), &error, out);
         }
     }
 }
 
 /// One page of an index.
-pub(crate) fn one(base: u64, page: u32) -> PageName {
-    PageName { base, page, count: 1 }
+pub(crate) fn single_page(base: u64, page: u32) -> IndexPageRange {
+    IndexPageRange { base, page, count: 1 }
 }
 
 /// A page that was just read, or is in the cache. `None`: it must be read.
-pub(crate) fn page(
-    pages: &mut PageCache,
-    arrived: Option<&Arrived>,
-    name: PageName,
-) -> Option<Room> {
-    match arrived {
-        Some(Arrived { name: here, room: Some(room) }) if *here == name => Some(room.clone()),
+pub(crate) fn cached_page(
+    pages: &mut IndexPageCache,
+    loaded: Option<&LoadedIndexPage>,
+    name: IndexPageRange,
+) -> Option<PageBody> {
+    match loaded {
+        Some(LoadedIndexPage { name: here, payload: Some(payload) }) if *here == name => {
+            Some(payload.clone())
+        }
         _ => pages.get(name.base, name.page),
     }
 }
 
 /// The header of an index, if it belongs to this shard and covers the whole segment.
-fn header_of(room: &[u8], base: u64, end: u64, log_id: u64, shard: u16) -> Option<Header> {
-    let header = Header::from_room(room, base).ok()?;
+fn parse_index_header(
+    payload: &[u8],
+    base: u64,
+    end: u64,
+    log_id: u64,
+    shard: u16,
+) -> Option<IndexHeader> {
+    let header = IndexHeader::from_page_body(payload, base).ok()?;
     header.check_owner(log_id, shard).ok()?;
     (header.end == end).then_some(header)
 }

@@ -1,23 +1,24 @@
-//! Finds the places in one segment that may hold a wanted record.
+//! Finds the locations in one segment that may hold a matching record.
 //!
-//! Hashes collide, so the record at each place is read and compared afterwards (see
+//! Hashes collide, so the record at each location is read and compared afterwards (see
 //! [`super::find`]).
 
 use crate::config::ShardConfig;
 use crate::index::{
-    Found, Header, Lookup, PLACE_BYTES, PageCache, PlaceSearch, SegmentRows, Table,
+    HashLookup, HashLookupStep, HashTableKind, IndexHeader, IndexPageCache, PLACE_BYTES,
+    RecordStartSearch, SegmentIndexRows,
 };
 use crate::log::Segment;
-use crate::lookup::{Arrived, header_of, one, page};
-use crate::queue::locate::PageName;
+use crate::lookup::{LoadedIndexPage, cached_page, parse_index_header, single_page};
+use crate::queue::locate::IndexPageRange;
 use ringmq_schema::checksum::crc32;
 
-/// Most places of one segment that are examined before older segments are.
-const PLACES: usize = 128;
+/// Maximum candidates of one segment that are examined before older segments are.
+const CANDIDATES_MAX: usize = 128;
 
 /// What is searched for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Wanted {
+pub(crate) enum LookupQuery {
     Id([u8; 16]),
     Key {
         key: String,
@@ -25,15 +26,15 @@ pub(crate) enum Wanted {
         end_ms: i64,
     },
     /// The record that begins at this position.
-    At(u64),
+    Position(u64),
 }
 
-impl Wanted {
+impl LookupQuery {
     fn hash(&self) -> u32 {
         match self {
-            Wanted::Id(id) => crc32(id),
-            Wanted::Key { key, .. } => ringmq_schema::record::key_hash(key),
-            Wanted::At(_) => 0,
+            LookupQuery::Id(id) => crc32(id),
+            LookupQuery::Key { key, .. } => ringmq_schema::record::key_hash(key),
+            LookupQuery::Position(_) => 0,
         }
     }
 
@@ -42,100 +43,104 @@ impl Wanted {
     /// do when the clock is set back. Nor is there one for an id: the time in it comes from the
     /// producer's clock.
     fn is_newer_than(&self, newest_ms: i64) -> bool {
-        matches!(self, Wanted::Key { begin_ms, .. } if newest_ms < *begin_ms)
+        matches!(self, LookupQuery::Key { begin_ms, .. } if newest_ms < *begin_ms)
     }
 }
 
-/// See the module.
+/// The search for candidate records in the index of one segment.
 #[derive(Debug)]
-pub(crate) struct Probe {
+pub(crate) struct SegmentProbe {
     pub(crate) segment: Segment,
-    seek: Seek,
+    state: ProbeState,
 }
 
 #[derive(Debug)]
-enum Seek {
+enum ProbeState {
     /// Rows in memory, in any order.
-    Rows(Scan),
+    Rows(RowScan),
     Header,
-    Hash(Lookup),
-    Place(PlaceSearch),
-    Ended(Places),
+    Hash(HashLookup),
+    Place(RecordStartSearch),
+    Done(ProbeResult),
 }
 
 /// How far the rows in memory were examined.
 #[derive(Debug)]
-struct Scan {
+struct RowScan {
     at: usize,
     places: Vec<u32>,
-    /// No place was dropped for lack of room.
-    is_all: bool,
+    /// No candidate was dropped because of the limit.
+    is_complete: bool,
 }
 
-impl Scan {
+impl RowScan {
     fn keep_newest(&mut self) {
         self.places.sort_unstable_by(|a, b| b.cmp(a));
         self.places.dedup();
-        self.is_all &= self.places.len() <= PLACES;
-        self.places.truncate(PLACES);
+        self.is_complete &= self.places.len() <= CANDIDATES_MAX;
+        self.places.truncate(CANDIDATES_MAX);
     }
 }
 
 /// The outcome of a probe.
 #[derive(Debug)]
-pub(crate) enum Places {
-    /// In falling order, and whether these are all.
-    These(Vec<u32>, bool),
+pub(crate) enum ProbeResult {
+    /// Record locations in descending order, and whether the list is complete.
+    Candidates(Vec<u32>, bool),
     Unreadable,
 }
 
-/// The first place in a segment that is not before a position.
+/// Converts a log position to a location in the segment, rounding up.
 fn place_of(segment: &Segment, position: u64) -> u64 {
     position.saturating_sub(segment.base).div_ceil(PLACE_BYTES)
 }
 
-impl Probe {
+impl SegmentProbe {
     /// Probes a segment whose index is on disk.
-    pub(super) fn on_disk(segment: Segment) -> Probe {
-        Probe { segment, seek: Seek::Header }
+    pub(super) fn on_disk(segment: Segment) -> SegmentProbe {
+        SegmentProbe { segment, state: ProbeState::Header }
     }
 
     /// Probes a segment whose rows are in memory.
-    pub(super) fn in_memory(segment: Segment) -> Probe {
-        Probe { segment, seek: Seek::Rows(Scan { at: 0, places: Vec::new(), is_all: true }) }
+    pub(super) fn in_memory(segment: Segment) -> SegmentProbe {
+        SegmentProbe {
+            segment,
+            state: ProbeState::Rows(RowScan { at: 0, places: Vec::new(), is_complete: true }),
+        }
     }
 
     /// Whether rows in memory must still be examined.
-    pub(super) fn scans(&self) -> bool {
-        matches!(self.seek, Seek::Rows(_))
+    pub(super) fn is_scanning_rows(&self) -> bool {
+        matches!(self.state, ProbeState::Rows(_))
     }
 
     /// Uses the index on disk, which has replaced the rows in memory.
-    pub(super) fn turn_to_disk(&mut self) {
-        self.seek = Seek::Header;
+    pub(super) fn switch_to_disk(&mut self) {
+        self.state = ProbeState::Header;
     }
 
     /// Examines at most `budget` rows. Returns whether none is left.
     pub(crate) fn scan(
         &mut self,
-        rows: &SegmentRows,
-        wanted: &Wanted,
+        rows: &SegmentIndexRows,
+        query: &LookupQuery,
         before: u64,
         budget: &mut usize,
     ) -> bool {
-        let Seek::Rows(scan) = &mut self.seek else { return true };
-        let pairs = match wanted {
-            Wanted::Id(_) => &rows.ids,
-            Wanted::Key { .. } => &rows.keys,
-            Wanted::At(position) => {
+        let ProbeState::Rows(scan) = &mut self.state else { return true };
+        let pairs = match query {
+            LookupQuery::Id(_) => &rows.ids,
+            LookupQuery::Key { .. } => &rows.keys,
+            LookupQuery::Position(position) => {
                 let place = place_of(&self.segment, *position);
                 let found = u32::try_from(place).ok().filter(|place| rows.has_record(*place));
                 let places = found.into_iter().collect();
-                self.seek = Seek::Ended(Places::These(places, true));
+                self.state = ProbeState::Done(ProbeResult::Candidates(places, true));
                 return true;
             }
         };
-        let (hash, below) = (wanted.hash(), place_of(&self.segment, before));
+        let hash = query.hash();
+        let below = place_of(&self.segment, before);
         let end = pairs.len().min(scan.at.saturating_add(*budget));
         let count = end.saturating_sub(scan.at);
         *budget -= count;
@@ -143,7 +148,7 @@ impl Probe {
             if u64::from(*place) < below {
                 scan.places.push(*place);
             }
-            if scan.places.len() >= 8 * PLACES {
+            if scan.places.len() >= 8 * CANDIDATES_MAX {
                 scan.keep_newest();
             }
         }
@@ -152,78 +157,87 @@ impl Probe {
             return false;
         }
         scan.keep_newest();
-        let places = Places::These(std::mem::take(&mut scan.places), scan.is_all);
-        self.seek = Seek::Ended(places);
+        let places = ProbeResult::Candidates(std::mem::take(&mut scan.places), scan.is_complete);
+        self.state = ProbeState::Done(places);
         true
     }
 
     /// Continues until a page is needed, or the probe ends.
     pub(crate) fn step(
         &mut self,
-        wanted: &Wanted,
+        query: &LookupQuery,
         before: u64,
         config: &ShardConfig,
-        pages: &mut PageCache,
-        arrived: Option<&Arrived>,
-    ) -> Option<PageName> {
+        pages: &mut IndexPageCache,
+        loaded: Option<&LoadedIndexPage>,
+    ) -> Option<IndexPageRange> {
         let base = self.segment.base;
-        if arrived.is_some_and(|page| page.name.base == base && page.room.is_none()) {
-            self.seek = Seek::Ended(Places::Unreadable);
+        if loaded.is_some_and(|page| page.name.base == base && page.payload.is_none()) {
+            self.state = ProbeState::Done(ProbeResult::Unreadable);
             return None;
         }
-        let mut room = |number| page(pages, arrived, one(base, number));
+        let mut payload = |number| cached_page(pages, loaded, single_page(base, number));
         loop {
-            let (found, ended) = match &mut self.seek {
-                Seek::Ended(_) | Seek::Rows(_) => return None,
-                Seek::Header => {
-                    let Some(first) = room(0) else { return Some(one(base, 0)) };
-                    let (log_id, shard) = (config.log_id, config.shard);
-                    let header = header_of(&first, base, self.segment.end(), log_id, shard);
-                    self.seek = match header {
-                        Some(header) => begin(&self.segment, &header, wanted, before),
-                        None => Seek::Ended(Places::Unreadable),
+            let (found, ended) = match &mut self.state {
+                ProbeState::Done(_) | ProbeState::Rows(_) => return None,
+                ProbeState::Header => {
+                    let Some(first) = payload(0) else { return Some(single_page(base, 0)) };
+                    let log_id = config.log_id;
+                    let shard = config.shard;
+                    let header =
+                        parse_index_header(&first, base, self.segment.end(), log_id, shard);
+                    self.state = match header {
+                        Some(header) => start_index_search(&self.segment, &header, query, before),
+                        None => ProbeState::Done(ProbeResult::Unreadable),
                     };
                     continue;
                 }
-                Seek::Hash(lookup) => {
-                    let found = lookup.step(&mut room);
-                    (found, lookup.ended())
+                ProbeState::Hash(lookup) => {
+                    let found = lookup.step(&mut payload);
+                    (found, lookup.is_finished())
                 }
-                Seek::Place(search) => (search.step(&mut room), true),
+                ProbeState::Place(search) => (search.step(&mut payload), true),
             };
-            self.seek = Seek::Ended(match found {
-                Found::Need(page) => return Some(one(base, page)),
-                Found::Damaged(_) => Places::Unreadable,
-                Found::Done(mut places) => {
+            self.state = ProbeState::Done(match found {
+                HashLookupStep::NeedsPage(page) => return Some(single_page(base, page)),
+                HashLookupStep::Corrupt(_) => ProbeResult::Unreadable,
+                HashLookupStep::Done(mut places) => {
                     // One message may have the same key twice.
                     places.dedup();
-                    Places::These(places, ended)
+                    ProbeResult::Candidates(places, ended)
                 }
             });
         }
     }
 
     /// Returns the outcome, and ends the probe.
-    pub(crate) fn take(&mut self) -> Places {
-        match std::mem::replace(&mut self.seek, Seek::Header) {
-            Seek::Ended(places) => places,
-            _ => Places::Unreadable,
+    pub(crate) fn take_result(&mut self) -> ProbeResult {
+        match std::mem::replace(&mut self.state, ProbeState::Header) {
+            ProbeState::Done(places) => places,
+            _ => ProbeResult::Unreadable,
         }
     }
 }
 
-fn begin(segment: &Segment, header: &Header, wanted: &Wanted, before: u64) -> Seek {
+fn start_index_search(
+    segment: &Segment,
+    header: &IndexHeader,
+    query: &LookupQuery,
+    before: u64,
+) -> ProbeState {
     let hashes = |table| {
-        let lookup = Lookup::new(header, table, wanted.hash());
-        Seek::Hash(lookup.below(place_of(segment, before)).at_most(PLACES))
+        let lookup = HashLookup::new(header, table, query.hash());
+        ProbeState::Hash(lookup.below(place_of(segment, before)).with_limit(CANDIDATES_MAX))
     };
-    match wanted {
-        _ if wanted.is_newer_than(header.newest_ms) => Seek::Ended(Places::These(Vec::new(), true)),
-        Wanted::Id(_) => hashes(Table::Ids),
-        Wanted::Key { .. } => hashes(Table::Keys),
-        Wanted::At(position) => {
+    match query {
+        _ if query.is_newer_than(header.newest_ms) => {
+            ProbeState::Done(ProbeResult::Candidates(Vec::new(), true))
+        }
+        LookupQuery::Id(_) => hashes(HashTableKind::Ids),
+        LookupQuery::Key { .. } => hashes(HashTableKind::Keys),
+        LookupQuery::Position(position) => {
             let place = u32::try_from(place_of(segment, *position)).unwrap_or(u32::MAX);
-            Seek::Place(PlaceSearch::new(header, place))
+            ProbeState::Place(RecordStartSearch::new(header, place))
         }
     }
 }

@@ -6,79 +6,88 @@
 //! Invariant: records and the cursor that counts them are in one write unit, so none is stored twice.
 
 use super::export::SLICE_BYTES;
-use crate::context::Context;
-use crate::context::append::enter;
+use crate::context::ShardContext;
+use crate::context::append::assign_offsets;
 use crate::context::checks::unknown_topic;
-use crate::discard::Permit;
-use crate::format::Format;
-use crate::peer::{Ownership, PeerMessage, QueueId};
+use crate::discard::DiscardPermit;
+use crate::format::DataFormat;
+use crate::interface::{Memory, Now, Outbox};
+use crate::peer::{PeerMessage, QueueId, QueueOwnership};
 use crate::position::QueueOffset;
 use crate::queue::{Queue, QueueState};
-use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
-use crate::seam::{Memory, Now, Outbox};
-use crate::state::ops::{Op, OpWriter};
-use crate::state::records::{self, Began, Committed};
-use crate::state::sequences::{Batch, Sent};
-use crate::state::snapshot::{self, Item, Slice};
-use crate::timers::Timers;
+use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
+use crate::state::pop_ops::{PopOp, PopOpWriter};
+use crate::state::records::{self, CommittedOffset, StartOffsetEntry};
+use crate::state::sequences::{ProducerHistory, StoredBatch};
+use crate::state::snapshot::{self, SnapshotItem, SnapshotSlice};
+use crate::timers::TimerScheduler;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;
 use ringmq_schema::moves::{self as wire, Cursor, Import, Stage};
 use ringmq_schema::names;
-use ringmq_schema::placement::{HOME_SHARD, fnv1a, is_holder};
-use ringmq_schema::record::{self, FLAG_MOVED, HEADER_BYTES, Kind, RecordHeader};
+use ringmq_schema::placement::{HOME_SHARD, fnv1a, is_lock_holder};
+use ringmq_schema::record::{self, FLAG_MOVED, HEADER_BYTES, RecordHeader, RecordKind};
 use ringmq_schema::zerocopy::IntoBytes;
 
 /// A cursor outlives idle producers by this time: the source may be offline for long.
-const CURSOR_KEPT_MS: i64 = 365 * 86_400_000;
-/// More than the record of a cursor takes.
+const CURSOR_RETENTION_MS: i64 = 365 * 86_400_000;
+/// Upper bound of the length of a cursor record.
 const CURSOR_BYTES: usize = 512;
 /// No queue reaches this offset, and sums of lower ones do not overflow.
 const OFFSET_MAX: u64 = 1 << 62;
 
 pub(crate) fn import_run<M: Memory>(
-    cx: &mut Context<M>,
-    timers: &mut Timers,
-    asker: ReplyTo,
+    cx: &mut ShardContext<M>,
+    timers: &mut TimerScheduler,
+    reply_to: ReplyTo,
     frame: Frame<'_>,
     out: &mut Outbox<M::Block>,
-) -> Handled {
-    let request = read::<wire::ImportRun<'_>>(frame.table)?;
+) -> RequestResult {
+    let request = parse_table::<wire::ImportRun<'_>>(frame.table)?;
     let id = QueueId { topic: request.topic(), queue: request.number() };
     let mut cursor = check_import(cx, id, &request)?;
     let state = request.state().map_or(&[][..], |it| it.bytes());
-    cx.check_room(frame.run.len() + state.len() + CURSOR_BYTES)?;
+    cx.check_capacity(frame.run.len() + state.len() + CURSOR_BYTES)?;
     let slices = read_state(cx, state, out)?;
     match request.kind() {
         Import::Probe => {}
         Import::Bounds => set_bounds(cx, id, (request.min(), request.end()), &mut cursor, out)?,
-        Import::State => {
-            slices.into_iter().for_each(|(group, items)| store(cx, group, id, items, out))
-        }
+        Import::State => slices
+            .into_iter()
+            .for_each(|(group, items)| store_state_items(cx, group, id, items, out)),
         kind @ (Import::Copy | Import::Tail | Import::Timers) => {
-            let run = readdress(cx, frame.run, id, kind, &mut cursor)?;
-            cx.raise_format(Format::MOVES, out);
-            cx.log.note_import(cx.now);
-            cx.log.make_room(run.len() + CURSOR_BYTES, cx.now, out);
+            let run = readdress_batch(cx, frame.run, id, kind, &mut cursor)?;
+            cx.raise_format(DataFormat::MOVES, out);
+            cx.log.pause_cache_growth(cx.now);
+            cx.log.ensure_unit_space(run.len() + CURSOR_BYTES, cx.now, out);
             match kind {
                 Import::Timers => _ = timers.append_timers(cx, &run, true, out),
-                _ => append(cx, id, &run, kind == Import::Copy, out),
+                _ => append_imported(cx, id, &run, kind == Import::Copy, out),
             }
-            cx.figures.moved_in_bytes += run.len() as u64;
+            cx.metrics.moved_in_bytes += run.len() as u64;
         }
-        other => return Err(refuse(Status::BadRequest, format!("there is no import {}", other.0))),
+        other => {
+            return Err(request_error(
+                Status::BadRequest,
+                format!("there is no import {}", other.0),
+            ));
+        }
     }
     if request.kind() != Import::Probe {
         cursor.set_step(cursor.step().wrapping_add(1));
         let (words, _) = cursor.0.as_chunks();
-        let word = |(number, word): (u32, &[u8; 8])| Batch {
-            number,
+        let word = |(number, word): (u32, &[u8; 8])| StoredBatch {
+            sequence: number,
             offset: u64::from_le_bytes(*word),
             position: 0,
         };
-        let last_ms = cx.log.clock_ms(cx.now).saturating_add(CURSOR_KEPT_MS);
-        let sent = Sent { batches: (0..).zip(words).map(word).collect(), floor: 0, last_ms };
-        store(cx, 0, id, vec![Item::Sent(id, request.id(), sent)], out);
+        let last_ms = cx.log.clock_ms(cx.now).saturating_add(CURSOR_RETENTION_MS);
+        let sent = ProducerHistory {
+            batches: (0..).zip(words).map(word).collect(),
+            min_sequence: 0,
+            last_ms,
+        };
+        store_state_items(cx, 0, id, vec![SnapshotItem::Producer(id, request.id(), sent)], out);
     }
     let (min, next) = cx.state.queues.get(id).map_or((0, 0), |it| (it.min, it.next));
     if matches!(request.kind(), Import::Copy | Import::Bounds) {
@@ -86,27 +95,27 @@ pub(crate) fn import_run<M: Memory>(
         assert_eq!(next, cursor.next(), "a copy has the offsets of its source");
     }
     let args = wire::ImportRunAnswerArgs { cursor: Some(&cursor), min };
-    cx.answer_when_durable(asker, |fbb| wire::ImportRunAnswer::create(fbb, &args));
+    cx.respond_when_durable(reply_to, |fbb| wire::ImportRunAnswer::create(fbb, &args));
     Ok(())
 }
 
-/// Returns the cursor of the move.
+/// Checks that an import matches the state of its move, and returns the move's cursor.
 fn check_import<M: Memory>(
-    cx: &Context<M>,
+    cx: &ShardContext<M>,
     id: QueueId,
     request: &wire::ImportRun<'_>,
-) -> Result<Cursor, Refuse> {
+) -> Result<Cursor, RequestError> {
     let settings =
         &cx.state.registry.topic(id.topic).ok_or_else(|| unknown_topic(id.topic))?.settings;
     cx.check_shard(id)?;
-    cx.check_writing()?;
-    cx.check_format(Format::MOVES)?;
+    cx.check_can_write()?;
+    cx.check_format(DataFormat::MOVES)?;
     let arriving = (request.id(), id.queue, Stage::Incoming);
     let is_incoming = settings.moves().any(|it| (it.id, it.number, it.stage) == arriving);
     let is_open = id.queue < settings.read_queues && !settings.is_closed(id.queue);
     let mut cursor = Cursor::default();
     let sent =
-        cx.state.sequences.of_queue(id, request.id()).next().filter(|it| it.0 == request.id());
+        cx.state.sequences.iter_queue(id, request.id()).next().filter(|it| it.0 == request.id());
     for (word, batch) in cursor.0.chunks_mut(8).zip(sent.iter().flat_map(|it| &it.1.batches)) {
         word.copy_from_slice(&batch.offset.to_le_bytes());
     }
@@ -116,12 +125,12 @@ fn check_import<M: Memory>(
         _ => is_incoming && request.step() == cursor.step(),
     };
     if !is_expected {
-        return Err(refuse(Status::Fenced, "the move has ended, or is at another step"));
+        return Err(request_error(Status::Fenced, "the move has ended, or is at another step"));
     }
     let queue = cx.state.queues.get(id);
     let has_loss = || cursor.skipped() == 0 && queue.is_some_and(Queue::has_gap);
     if is_incoming && (queue.map_or(0, |it| it.next) != cursor.next() || has_loss()) {
-        return Err(refuse(
+        return Err(request_error(
             Status::Corrupt,
             "the copy on the target has lost messages to corruption",
         ));
@@ -129,30 +138,31 @@ fn check_import<M: Memory>(
     Ok(cursor)
 }
 
-/// Verifies a run, gives its records this queue, and moves the cursor past them.
-fn readdress<M: Memory>(
-    cx: &Context<M>,
+/// Verifies a batch, addresses its records to this queue, and advances the cursor past them.
+fn readdress_batch<M: Memory>(
+    cx: &ShardContext<M>,
     run: &[u8],
     id: QueueId,
     import: Import,
     cursor: &mut Cursor,
-) -> Result<Vec<u8>, Refuse> {
-    let bad = |why: String| refuse(Status::BadRecord, why);
-    let kind = if import == Import::Timers { Kind::Timer } else { Kind::Message };
+) -> Result<Vec<u8>, RequestError> {
+    let bad = |reason: String| request_error(Status::BadRecord, reason);
+    let kind = if import == Import::Timers { RecordKind::Timer } else { RecordKind::Message };
     let mut all = Vec::with_capacity(run.len());
     for found in record::records(run) {
         let checked = found.and_then(|it| it.check_header().and(it.check_payload()).map(|()| it));
         let found = checked.map_err(|error| bad(error.to_string()))?;
-        let (mut header, offset) = (*found.header, found.header.offset.get());
+        let mut header = *found.header;
+        let offset = found.header.offset.get();
         if header.prefix.kind != kind as u8 {
             return Err(bad(format!("the record at byte {} is not of kind {kind:?}", found.at)));
         }
-        if kind == Kind::Timer {
+        if kind == RecordKind::Timer {
             cursor.set_due_ms(header.deliver_ms.get());
             cursor.set_position(header.position.get());
             header.producer_id = 0.into();
         } else if (cursor.next()..OFFSET_MAX).contains(&offset) {
-            skip(cursor, offset);
+            skip_offsets(cursor, offset);
             cursor.set_next(offset + 1);
             cursor.set_last_id(fnv1a(&header.message_id));
             header.flags = (header.flags.get() | FLAG_MOVED).into();
@@ -163,19 +173,20 @@ fn readdress<M: Memory>(
         all.extend_from_slice(header.as_bytes());
         all.extend_from_slice(&found.bytes[HEADER_BYTES..]);
     }
-    let most = cx.log.run_bytes_max() - CURSOR_BYTES;
-    if !(1..=most).contains(&all.len()) {
-        let text = format!("the run has {} bytes, and 1 to {most} fit (segment_bytes)", all.len());
-        return Err(refuse(Status::MessageTooLarge, text));
+    let max_bytes = cx.log.batch_bytes_max() - CURSOR_BYTES;
+    if !(1..=max_bytes).contains(&all.len()) {
+        let text =
+            format!("the run has {} bytes, and 1 to {max_bytes} fit (segment_bytes)", all.len());
+        return Err(request_error(Status::MessageTooLarge, text));
     }
     if let Some(topic) = cx.state.registry.topic(id.topic).filter(|it| it.settings.latest_per_key) {
-        cx.keys_of(id, &topic.settings, &all)?;
+        cx.compaction_keys(id, &topic.settings, &all)?;
     }
     Ok(all)
 }
 
-/// The source has no messages up to `offset`.
-fn skip(cursor: &mut Cursor, offset: u64) {
+/// Advances the cursor to `offset`, over offsets that the source does not have.
+fn skip_offsets(cursor: &mut Cursor, offset: u64) {
     if cursor.next() > 0 {
         cursor.set_skipped(cursor.skipped().saturating_add(offset - cursor.next()));
     }
@@ -191,85 +202,89 @@ fn continue_at(queue: &mut Queue, offset: QueueOffset) {
     queue.skip_to(offset);
 }
 
-/// With `is_copy`, messages keep their offsets and store times.
-fn append<M: Memory>(
-    cx: &mut Context<M>,
+/// Appends imported messages. With `is_copy`, they keep their offsets and store times.
+fn append_imported<M: Memory>(
+    cx: &mut ShardContext<M>,
     id: QueueId,
     run: &[u8],
     is_copy: bool,
     out: &mut Outbox<M::Block>,
 ) {
-    let (slot, now) = (cx.state.queues.slot_or_new(id), cx.now);
+    let slot = cx.state.queues.slot_or_new(id);
+    let now = cx.now;
     for found in record::records(run).flatten() {
         let RecordHeader { offset, store_ms, .. } = *found.header;
-        let (queue, mut begun, mut stored) = (cx.state.queues.at_mut(slot), None, now);
+        let queue = cx.state.queues.at_mut(slot);
+        let mut begun = None;
+        let mut stored = now;
         if is_copy {
             continue_at(queue, QueueOffset(offset.get()));
             stored = Now { wall_ms: store_ms.get(), ..now };
         }
         let touched = Some((slot, queue.next + 1));
-        let enter = enter(queue, &mut begun, stored);
+        let enter = assign_offsets(queue, &mut begun, stored);
         let (position, end) = cx.log.append(found.bytes, true, touched, now, out, enter);
-        cx.entered(slot, begun, end, true);
-        cx.state.note_latest(position, &found);
+        cx.finish_append(slot, begun, end, true);
+        cx.state.record_compacted_key(position, &found);
     }
 }
 
 fn set_bounds<M: Memory>(
-    cx: &mut Context<M>,
+    cx: &mut ShardContext<M>,
     id: QueueId,
     (min, end): (u64, u64),
     cursor: &mut Cursor,
     out: &mut Outbox<M::Block>,
-) -> Handled {
+) -> RequestResult {
     if min > end || !(cursor.next()..OFFSET_MAX).contains(&end) {
         let text = format!("the copy ends at {}, and cannot have {min} to {end}", cursor.next());
-        return Err(refuse(Status::BadRequest, text));
+        return Err(request_error(Status::BadRequest, text));
     }
-    skip(cursor, end);
+    skip_offsets(cursor, end);
     let slot = cx.state.queues.slot_or_new(id);
     let queue = cx.state.queues.at_mut(slot);
     continue_at(queue, QueueOffset(end));
     // No consumer sees the queue before this is durable.
     queue.visible = end;
-    queue.drop_before(min, &mut Permit::replay());
-    let mut slice = Slice::queues();
+    queue.drop_before(min, &mut DiscardPermit::replay());
+    let mut slice = SnapshotSlice::queues();
     slice.add_queue(&QueueState {
         id,
         min: queue.min,
         next: end,
         last_store_ms: queue.last_store_ms,
     });
-    cx.log.make_room(2 * CURSOR_BYTES, cx.now, out);
-    cx.log.append_state(Kind::Snapshot, slice.payload(), true, cx.now, out);
+    cx.log.ensure_unit_space(2 * CURSOR_BYTES, cx.now, out);
+    cx.log.append_state(RecordKind::Snapshot, slice.payload(), true, cx.now, out);
     Ok(())
 }
 
 /// Returns the items of each slice, with the id of their group here. Missing groups are created.
 /// One that was deleted stays missing, and the mover exports the page again.
 fn read_state<M: Memory>(
-    cx: &mut Context<M>,
+    cx: &mut ShardContext<M>,
     state: &[u8],
     out: &mut Outbox<M::Block>,
-) -> Result<Vec<(u32, Vec<Item>)>, Refuse> {
-    let (mut all, mut missing) = (Vec::new(), None);
+) -> Result<Vec<(u32, Vec<SnapshotItem>)>, RequestError> {
+    let mut all = Vec::new();
+    let mut missing = None;
     if state.is_empty() {
         return Ok(all);
     }
-    let malformed = || refuse(Status::BadRequest, "the state of the queue is malformed");
-    let mut room = cx.config.pops_in_flight.saturating_add(state.len());
-    for slice in read::<wire::ExportStateAnswer<'_>>(state)?.slices().into_iter().flatten() {
+    let malformed = || request_error(Status::BadRequest, "the state of the queue is malformed");
+    let mut budget = cx.config.pops_in_flight.saturating_add(state.len());
+    for slice in parse_table::<wire::ExportStateAnswer<'_>>(state)?.slices().into_iter().flatten() {
         let bytes = slice.bytes().filter(|it| it.len() <= 2 * SLICE_BYTES).ok_or_else(malformed)?;
         let mut items = Vec::new();
         let keep = |item| {
-            room = room.saturating_sub(1);
-            items.extend((room > 0).then_some(item));
+            budget = budget.saturating_sub(1);
+            items.extend((budget > 0).then_some(item));
         };
-        snapshot::read(bytes.bytes(), keep).ok_or_else(malformed)?;
-        if room == 0 {
+        snapshot::read_slice(bytes.bytes(), keep).ok_or_else(malformed)?;
+        if budget == 0 {
             let text =
                 "the queue has more messages in flight than allowed here (max_pops_in_flight)";
-            return Err(refuse(Status::TooMany, text));
+            return Err(request_error(Status::TooMany, text));
         }
         match slice.group().map(|name| (name, cx.state.registry.group_named(name))) {
             None => all.push((0, items)),
@@ -278,7 +293,7 @@ fn read_state<M: Memory>(
                 names::check_group(name).map_err(|_| malformed())?;
                 cx.check_group_fits(name)?;
                 let message = PeerMessage::AdoptGroup { name: name.to_owned(), life: slice.life() };
-                cx.send(HOME_SHARD, message, out);
+                cx.send_to_shard(HOME_SHARD, message, out);
                 missing = Some(name);
             }
         }
@@ -286,51 +301,57 @@ fn read_state<M: Memory>(
     missing.map_or(Ok(all), |name| {
         let text =
             format!("group {name} was deleted on broker {}, or is not there yet", cx.config.broker);
-        Err(refuse(Status::UnknownGroup, text))
+        Err(request_error(Status::UnknownGroup, text))
     })
 }
 
 /// Records the items of one slice for this group and queue.
-fn store<M: Memory>(
-    cx: &mut Context<M>,
+fn store_state_items<M: Memory>(
+    cx: &mut ShardContext<M>,
     group: u32,
     queue: QueueId,
-    items: Vec<Item>,
+    items: Vec<SnapshotItem>,
     out: &mut Outbox<M::Block>,
 ) {
-    let (now, now_ms) = (cx.now, cx.state.pops.now_ms(cx.now));
-    let (mut ops, mut producers) = (OpWriter::new(group, now_ms), Slice::sent());
+    let now = cx.now;
+    let now_ms = cx.state.pops.now_ms(cx.now);
+    let mut ops = PopOpWriter::new(group, now_ms);
+    let mut producers = SnapshotSlice::producer_histories();
     // Each shard has its own clock for pops. A message keeps the time that it had left.
     let ahead_ms = match items.last() {
-        Some(Item::PopTime(theirs)) => now_ms.saturating_sub(*theirs),
+        Some(SnapshotItem::PopTime(theirs)) => now_ms.saturating_sub(*theirs),
         _ => 0,
     };
-    let Context { state, log, .. } = cx;
+    let ShardContext { state, log, .. } = cx;
     let mut record = |kind, payload: &[u8]| _ = log.append_state(kind, payload, true, now, out);
     for item in items {
         let known = state.offsets.get(group, queue);
         match item {
-            Item::Offset { progress, .. } => {
+            SnapshotItem::Offset { progress, .. } => {
                 if let Some(offset) = progress.committed {
-                    let to = Committed { group, queue, offset, attempts: progress.attempts };
+                    let to = CommittedOffset { group, queue, offset, attempts: progress.attempts };
                     state.set_committed(to, progress.committed_ms);
-                    record(Kind::Offsets, &records::write_offsets(&[to]));
+                    record(RecordKind::Offsets, &records::write_offsets(&[to]));
                 }
-                // Members get the queue by a new assignment. The holder of a lock does not hear of the move.
-                let member = if is_holder(progress.owner) { progress.owner } else { 0 };
-                let owner = Ownership { group, queue, member, generation: known.generation + 1 };
-                if member != known.owner && state.offsets.own(&owner) {
-                    record(Kind::Owner, &records::write_owner(&owner));
+                // Members get the queue by a new assignment. The holder of a lock is not notified
+                // of the move.
+                let member = if is_lock_holder(progress.owner) { progress.owner } else { 0 };
+                let owner =
+                    QueueOwnership { group, queue, member, generation: known.generation + 1 };
+                if member != known.owner && state.offsets.set_owner(&owner) {
+                    record(RecordKind::Owner, &records::write_owner(&owner));
                 }
             }
-            Item::Began(Began::Queue { end, .. }) if known.committed.is_none() => {
-                let began = Began::Queue { group, queue, end };
-                state.beginnings.apply(&began);
-                record(Kind::Begin, &records::write_all_began(&[began]));
+            SnapshotItem::StartOffset(StartOffsetEntry::Queue { end, .. })
+                if known.committed.is_none() =>
+            {
+                let began = StartOffsetEntry::Queue { group, queue, end };
+                state.start_offsets.apply(&began);
+                record(RecordKind::Begin, &records::write_start_entries(&[began]));
             }
-            Item::Pop(_, _, Op::Out { offset: OFFSET_MAX.., .. }) => {}
-            Item::Pop(_, _, mut op) => {
-                if let Op::Out { flight, .. } = &mut op
+            SnapshotItem::Pop(_, _, PopOp::Out { offset: OFFSET_MAX.., .. }) => {}
+            SnapshotItem::Pop(_, _, mut op) => {
+                if let PopOp::Out { message: flight, .. } = &mut op
                     && flight.until_ms != i64::MIN
                 {
                     flight.until_ms = flight.until_ms.saturating_add(ahead_ms);
@@ -338,19 +359,19 @@ fn store<M: Memory>(
                 state.pops.apply(group, queue, op);
                 ops.add(queue, op);
             }
-            Item::Sent(_, producer, mut sent) => {
-                // The answer to a repeated batch waits until the log has passed its position.
+            SnapshotItem::Producer(_, producer, mut sent) => {
+                // The response to a duplicate batch waits until the log has passed its position.
                 sent.batches.iter_mut().for_each(|batch| batch.position = 0);
-                producers.add_sent(queue, producer, &sent);
+                producers.add_producer_history(queue, producer, &sent);
                 state.sequences.restore(queue, producer, sent);
             }
             _ => {}
         }
     }
     if !ops.is_empty() {
-        record(Kind::Pop, &ops.finish());
+        record(RecordKind::Pop, &ops.finish());
     }
     if !producers.is_empty() {
-        record(Kind::Snapshot, producers.payload());
+        record(RecordKind::Snapshot, producers.payload());
     }
 }

@@ -1,13 +1,13 @@
 //! Lists the moves away from a broker, with what its mover last reported. Reports are not in the log.
 //! Nor are the terms of moves while the data directory has an older format.
 
-use crate::context::Context;
-use crate::format::Format;
+use crate::context::ShardContext;
+use crate::format::DataFormat;
+use crate::interface::{Memory, Outbox};
 use crate::peer::QueueId;
-use crate::request::{Handled, ReplyTo, read};
-use crate::seam::{Memory, Outbox};
-use crate::state::registry::{Registry, Topic};
-use crate::topic_moves::Move;
+use crate::request::{ReplyTo, RequestResult, parse_table};
+use crate::state::registry::{MetadataRegistry, RegisteredTopic};
+use crate::topic_moves::QueueMove;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::moves::{self as wire, MoveTerms};
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,98 +15,105 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A page ends with the topic that reaches this many moves.
 const PAGE_MOVES: usize = 256;
 /// The speed of a move is measured over at least this time.
-const SPEED_MS: u64 = 1_500;
+const SPEED_WINDOW_MS: u64 = 1_500;
 /// Longest reason that is kept.
 const REASON_CHARS_MAX: usize = 400;
 
-/// What the home shard knows of moves beside its log.
+/// The progress and terms of moves that the home shard keeps only in memory.
 #[derive(Debug, Default)]
-pub(crate) struct Reports {
-    /// By the id of the move.
-    by_id: BTreeMap<u64, Report>,
-    /// By queue, because a copy that begins again has another id.
+pub(crate) struct MoveReports {
+    /// Progress by move id.
+    by_id: BTreeMap<u64, MoveProgress>,
+    /// Terms by queue, because a restarted copy has another move id.
     terms: BTreeMap<QueueId, MoveTerms>,
 }
 
 #[derive(Debug)]
-struct Report {
+struct MoveProgress {
     left_bytes: u64,
     waits_for: String,
     has_failed: bool,
-    needs: Option<MoveTerms>,
+    required_terms: Option<MoveTerms>,
     lost: u64,
     speed: u64,
     /// When the speed was last measured, and the bytes that were left then.
     measured: (u64, u64),
 }
 
-fn outgoing(registry: &Registry) -> impl Iterator<Item = &Move> {
-    registry.moving().flat_map(|topic| topic.settings.moves()).filter(|it| it.is_outgoing())
+fn outgoing_moves(registry: &MetadataRegistry) -> impl Iterator<Item = &QueueMove> {
+    registry.moving_topics().flat_map(|topic| topic.settings.moves()).filter(|it| it.is_outgoing())
 }
 
-impl Reports {
-    fn terms_of(&self, topic: u32, entry: &Move) -> Option<MoveTerms> {
+impl MoveReports {
+    fn terms_of(&self, topic: u32, entry: &QueueMove) -> Option<MoveTerms> {
         self.terms.get(&QueueId { topic, queue: entry.number }).copied().or(entry.terms)
     }
 
     /// A new move does not inherit what was accepted for a cancelled one.
-    pub(super) fn forget_terms(&mut self, topic: u32, entry: &Move) {
+    pub(super) fn forget_terms(&mut self, topic: u32, entry: &QueueMove) {
         self.terms.remove(&QueueId { topic, queue: entry.number });
     }
 
     pub(super) fn relax_terms<M: Memory>(
         &mut self,
-        cx: &Context<M>,
+        cx: &ShardContext<M>,
         topic: u32,
-        entry: &mut Move,
+        entry: &mut QueueMove,
         given: MoveTerms,
     ) {
         let terms = self.terms_of(topic, entry).map_or(given, |known| known.relaxed(given));
         self.terms.insert(QueueId { topic, queue: entry.number }, terms);
-        if cx.may_write(Format::METADATA) {
+        if cx.may_write(DataFormat::METADATA) {
             entry.terms = Some(terms);
         }
     }
 
-    pub(crate) fn report<M: Memory>(
+    pub(crate) fn handle_report<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        let request = read::<wire::ReportMove<'_>>(table)?;
-        cx.done(asker, out);
+    ) -> RequestResult {
+        let request = parse_table::<wire::ReportMove<'_>>(table)?;
+        cx.respond_ok(reply_to, out);
         let Some(waits_for) = request.waits_for() else {
             self.by_id.remove(&request.id());
             return Ok(());
         };
         let waits_for = waits_for.chars().take(REASON_CHARS_MAX).collect();
-        let (left_bytes, has_failed) = (request.left_bytes(), request.has_failed());
-        let (now_us, known) = (
-            cx.now.mono_us,
-            self.by_id.get(&request.id()).filter(|_| !has_failed && left_bytes > 0),
-        );
+        let left_bytes = request.left_bytes();
+        let has_failed = request.has_failed();
+        let now_us = cx.now.mono_us;
+        let known = self.by_id.get(&request.id()).filter(|_| !has_failed && left_bytes > 0);
         let (mut speed, mut measured) =
             known.map_or((0, (now_us, left_bytes)), |it| (it.speed, it.measured));
-        if let ms @ SPEED_MS.. = (now_us - measured.0) / 1000 {
+        if let ms @ SPEED_WINDOW_MS.. = (now_us - measured.0) / 1000 {
             speed = measured.1.saturating_sub(left_bytes).saturating_mul(1000) / ms;
             measured = (now_us, left_bytes);
         }
         let needs = request.needs().copied();
         let lost = request.lost();
-        let report = Report { left_bytes, waits_for, has_failed, needs, lost, speed, measured };
+        let report = MoveProgress {
+            left_bytes,
+            waits_for,
+            has_failed,
+            required_terms: needs,
+            lost,
+            speed,
+            measured,
+        };
         if self.by_id.insert(request.id(), report).is_none() {
             self.terms.retain(|queue, _| cx.state.registry.topic(queue.topic).is_some());
-            let known: BTreeSet<u64> = outgoing(&cx.state.registry).map(|it| it.id).collect();
+            let known: BTreeSet<u64> = outgoing_moves(&cx.state.registry).map(|it| it.id).collect();
             self.by_id.retain(|id, _| known.contains(id));
         }
         Ok(())
     }
 
     /// The number of moves, of those whose last attempt failed, and the bytes that are left to copy.
-    pub(crate) fn totals(&self, registry: &Registry) -> (u64, u64, u64) {
-        outgoing(registry).fold((0, 0, 0), |(moves, failing, bytes), entry| {
+    pub(crate) fn totals(&self, registry: &MetadataRegistry) -> (u64, u64, u64) {
+        outgoing_moves(registry).fold((0, 0, 0), |(moves, failing, bytes), entry| {
             let report = self.by_id.get(&entry.id);
             let left =
                 report.map_or(entry.bytes, |it| it.left_bytes) * u64::from(entry.is_undecided());
@@ -118,35 +125,37 @@ impl Reports {
         })
     }
 
-    pub(crate) fn list<M: Memory>(
+    pub(crate) fn list_moves<M: Memory>(
         &self,
-        cx: &mut Context<M>,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        let request = read::<wire::ListMoves<'_>>(table)?;
-        let is_asked = |it: &&Topic| {
+    ) -> RequestResult {
+        let request = parse_table::<wire::ListMoves<'_>>(table)?;
+        let is_requested = |it: &&RegisteredTopic| {
             it.id > request.after() && request.topic().is_none_or(|name| name == it.settings.name)
         };
-        let (mut topics, mut moves) = (Vec::new(), 0);
-        for topic in cx.state.registry.moving().filter(is_asked) {
+        let mut topics = Vec::new();
+        let mut moves = 0;
+        for topic in cx.state.registry.moving_topics().filter(is_requested) {
             topics.push(topic.clone());
             moves += topic.settings.moves().count();
             if moves >= PAGE_MOVES {
                 break;
             }
         }
-        let (settings, shards) = (cx.config.moves, cx.config.shards);
-        cx.answer(asker, out, |fbb| {
+        let settings = cx.config.moves;
+        let shards = cx.config.shards;
+        cx.respond(reply_to, out, |fbb| {
             let topics: Vec<_> =
-                topics.iter().map(|it| self.write(fbb, it, request.id())).collect();
+                topics.iter().map(|it| self.encode_topic(fbb, it, request.id())).collect();
             let args = wire::ListMovesAnswerArgs {
                 topics: Some(fbb.create_vector(&topics)),
                 more: moves >= PAGE_MOVES,
                 shards,
                 rate: settings.rate,
-                max_moves: settings.at_once,
+                max_moves: settings.concurrency,
                 release_ms: settings.release_ms,
                 freeze_ms: settings.freeze_ms,
             };
@@ -156,10 +165,10 @@ impl Reports {
     }
 
     /// Writes the move with this id, or with 0 all of them without their ids.
-    fn write<'a>(
+    fn encode_topic<'a>(
         &self,
         fbb: &mut FlatBufferBuilder<'a>,
-        topic: &Topic,
+        topic: &RegisteredTopic,
         id: u64,
     ) -> WIPOffset<wire::MovingTopic<'a>> {
         let mut moves = Vec::new();
@@ -168,8 +177,15 @@ impl Reports {
         {
             let terms = self.terms_of(topic.id, entry);
             let report = self.by_id.get(&entry.id).map(
-                |Report { left_bytes, waits_for, has_failed, needs, lost, .. }| {
-                    let needs = needs.filter(|needs| terms.is_none_or(|it| !it.cover(*needs)));
+                |MoveProgress {
+                     left_bytes,
+                     waits_for,
+                     has_failed,
+                     required_terms: needs,
+                     lost,
+                     ..
+                 }| {
+                    let needs = needs.filter(|needs| terms.is_none_or(|it| !it.covers(*needs)));
                     let waits_for = Some(fbb.create_string(waits_for));
                     let args = wire::ReportMoveArgs {
                         id,
@@ -183,7 +199,7 @@ impl Reports {
                 },
             );
             let speed = self.by_id.get(&entry.id).map_or(0, |it| it.speed);
-            let entry = Some(Move { id, terms, ..entry.clone() }.write(fbb));
+            let entry = Some(QueueMove { id, terms, ..entry.clone() }.write(fbb));
             moves.push(wire::ListedMove::create(
                 fbb,
                 &wire::ListedMoveArgs { entry, report, speed },

@@ -3,56 +3,58 @@
 //! Invariant: nothing is cached. A replica that a `sync_master` counts has every acknowledged import.
 
 use crate::config::FlushMode;
-use crate::context::Context;
-use crate::replicate::Replicas;
-use crate::request::{Handled, ReplyTo, read, refuse};
-use crate::seam::{Memory, Outbox};
+use crate::context::ShardContext;
+use crate::interface::{Memory, Outbox};
+use crate::replicate::MasterReplication;
+use crate::request::{ReplyTo, RequestResult, parse_table, request_error};
 use ringmq_schema::error::Status;
 use ringmq_schema::move_terms::PROFILE_TOPICS_MAX;
 use ringmq_schema::moves as wire;
 use ringmq_schema::names;
 
 pub(crate) fn query_profile<M: Memory>(
-    cx: &mut Context<M>,
-    replicas: &Replicas,
-    asker: ReplyTo,
+    cx: &mut ShardContext<M>,
+    replicas: &MasterReplication,
+    reply_to: ReplyTo,
     table: &[u8],
     out: &mut Outbox<M::Block>,
-) -> Handled {
-    let asked = read::<wire::QueryProfile<'_>>(table)?.topics().unwrap_or_default();
-    if asked.len() > PROFILE_TOPICS_MAX {
-        let text = format!("{} topics; a profile has at most {PROFILE_TOPICS_MAX}", asked.len());
-        return Err(refuse(Status::TooMany, text));
+) -> RequestResult {
+    let requested = parse_table::<wire::QueryProfile<'_>>(table)?.topics().unwrap_or_default();
+    if requested.len() > PROFILE_TOPICS_MAX {
+        let text =
+            format!("{} topics; a profile has at most {PROFILE_TOPICS_MAX}", requested.len());
+        return Err(request_error(Status::TooMany, text));
     }
-    let asked: Vec<&str> = asked.iter().collect();
-    for name in &asked {
-        names::check_topic(name).map_err(|error| refuse(Status::BadName, error.to_string()))?;
+    let requested: Vec<&str> = requested.iter().collect();
+    for name in &requested {
+        names::check_topic(name)
+            .map_err(|error| request_error(Status::BadName, error.to_string()))?;
     }
-    let profiles: Vec<_> = asked.iter().map(|name| profile_of(cx, name)).collect();
-    let owners = cx.limited_owners(&asked);
+    let profiles: Vec<_> = requested.iter().map(|name| profile_of(cx, name)).collect();
+    let owners = cx.limited_owners(&requested);
     let replication = &cx.config.replication;
     let args = wire::QueryProfileAnswerArgs {
-        in_sync: 1 + replicas.states(cx).iter().filter(|it| it.is_member).count() as u32,
-        min_in_sync: if replication.waits { replication.min_in_sync } else { 1 },
+        in_sync: 1 + replicas.slave_states(cx).iter().filter(|it| it.is_in_sync).count() as u32,
+        min_in_sync: if replication.is_sync_master { replication.min_in_sync } else { 1 },
         retention_ms: cx.config.retention_ms,
         retention_bytes: cx.config.retention_bytes,
         is_sync_flush: cx.config.flush == FlushMode::Sync,
         ..Default::default()
     };
-    cx.answer(asker, out, |fbb| {
-        let mut topics = Vec::with_capacity(asked.len());
-        for (name, profile) in asked.iter().zip(profiles) {
+    cx.respond(reply_to, out, |fbb| {
+        let mut topics = Vec::with_capacity(requested.len());
+        for (name, profile) in requested.iter().zip(profiles) {
             let args = wire::ProfiledTopicArgs { name: Some(fbb.create_string(name)), ..profile };
             topics.push(wire::ProfiledTopic::create(fbb, &args));
         }
         let mut users = Vec::with_capacity(owners.len());
-        for (user, own, held) in &owners {
+        for (user, own, usage) in &owners {
             let args = wire::ProfiledUserArgs {
                 name: Some(fbb.create_string(&user.name)),
                 topics: Some(fbb.create_vector(own)),
-                bytes: held.bytes,
+                bytes: usage.bytes,
                 bytes_max: user.limits.stored_bytes,
-                delayed: held.delayed,
+                delayed: usage.delayed,
                 delayed_max: user.limits.delayed,
             };
             users.push(wire::ProfiledUser::create(fbb, &args));
@@ -65,13 +67,14 @@ pub(crate) fn query_profile<M: Memory>(
     Ok(())
 }
 
-fn profile_of<M: Memory>(cx: &Context<M>, name: &str) -> wire::ProfiledTopicArgs<'static> {
+fn profile_of<M: Memory>(cx: &ShardContext<M>, name: &str) -> wire::ProfiledTopicArgs<'static> {
     let Some(topic) = cx.state.registry.topic_named(name) else {
         // A move creates the topics of retries and dead letters with this broker's defaults.
         return wire::ProfiledTopicArgs { exists: names::is_per_shard(name), ..Default::default() };
     };
     let settings = &topic.settings;
-    let stays = |number| settings.moves.as_ref().is_none_or(|it| it.departure(number).is_none());
+    let stays =
+        |number| settings.moves.as_ref().is_none_or(|it| it.outgoing_stage(number).is_none());
     let queues = cx.state.queues.slots_of(topic.id).iter().map(|slot| cx.state.queues.at(*slot));
     wire::ProfiledTopicArgs {
         name: None,

@@ -1,65 +1,70 @@
 //! The steps of a move on the home shard. Each is a change of its topic.
 
-use super::list::Reports;
-use crate::context::Context;
-use crate::format::Format;
-use crate::peer::{Change, Origin, TopicSettings};
-use crate::request::{Handled, Refuse, ReplyTo, nothing, read, refuse};
-use crate::seam::{Memory, Outbox};
-use crate::state::registry::Topic;
-use crate::topic_moves::{Move, TopicMoves};
-use crate::topics::admin::{check_queues, find_topic};
-use crate::topics::changes::Changes;
+use super::list::MoveReports;
+use crate::context::ShardContext;
+use crate::format::DataFormat;
+use crate::interface::{Memory, Outbox};
+use crate::peer::{DefinitionOrigin, RegistryOp, TopicSettings};
+use crate::request::{
+    ReplyTo, RequestError, RequestResult, no_queues_error, parse_table, request_error,
+};
+use crate::state::registry::RegisteredTopic;
+use crate::topic_moves::{QueueMove, TopicMoves};
+use crate::topics::admin::{check_queue_limit, find_topic};
+use crate::topics::changes::RegistryCoordinator;
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::{BROKER_NAME_BYTES_MAX, MOVED_QUEUES_MAX, QUEUES_PER_TOPIC_MAX};
 use ringmq_schema::moves::{self as wire, AcceptMoveAnswer, AcceptMoveAnswerArgs, Stage};
 use ringmq_schema::names;
 use ringmq_schema::placement::mix;
-use ringmq_schema::places::{Place, Places};
+use ringmq_schema::places::{QueuePlace, QueuePlaces};
 use std::sync::Arc;
 
-impl Changes {
+impl RegistryCoordinator {
     pub(crate) fn begin_moves<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        reports: &mut Reports,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        reports: &mut MoveReports,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        let request = read::<wire::BeginMoves<'_>>(table)?;
+    ) -> RequestResult {
+        let request = parse_table::<wire::BeginMoves<'_>>(table)?;
         let (topic, mut moves) = self.moving_topic(cx, request.topic())?;
-        let (wanted, count) = (request.moves().ok_or_else(nothing)?, topic.settings.read_queues);
-        if wanted.is_empty() {
+        let requested = request.moves().ok_or_else(no_queues_error)?;
+        let count = topic.settings.read_queues;
+        if requested.is_empty() {
             // Only the terms change.
         } else if names::is_per_shard(request.topic()) {
             check_mergeable(cx, &topic.settings)?;
         } else {
             check_fixed(cx, &topic.settings)?;
-            moves.places = moves.places.with_own(&moves.broker, count, topic.id);
+            moves.places = moves.places.with_created_count(&moves.broker, count, topic.id);
         }
-        for entry in wanted {
-            let Move { name, peer, bytes, .. } = read_move(&entry)?;
-            let Place { generation, host, number } = moves.places.place(&name.0, name.1);
+        for entry in requested {
+            let QueueMove { name, peer, bytes, .. } = read_move(&entry)?;
+            let QueuePlace { generation, host, number } = moves.places.place(&name.0, name.1);
             let queue = format!("queue {}/{}/{}", request.topic(), name.0, name.1);
-            let is_here = moves.places.name(&moves.broker, count, number).as_ref() == Some(&name);
-            match moves.at(number) {
-                // The request is repeated.
+            let is_here =
+                moves.places.queue_name(&moves.broker, count, number).as_ref() == Some(&name);
+            match moves.move_by_queue(number) {
+                // A retry of a request that already took effect.
                 _ if host == peer => continue,
                 _ if !is_here => {
                     let text = format!("{queue} is not on broker {}", moves.broker);
-                    return Err(refuse(Status::NotFound, text));
+                    return Err(request_error(Status::NotFound, text));
                 }
                 Some(known) if known.peer == peer => continue,
                 Some(known) => {
                     let text = format!("{queue} is already moving to {}", known.peer);
-                    return Err(refuse(Status::BadRequest, text));
+                    return Err(request_error(Status::BadRequest, text));
                 }
                 None => {}
             }
-            let (id, generation) = (new_id(cx, number), generation.saturating_add(1));
+            let id = new_move_id(cx, number);
+            let generation = generation.saturating_add(1);
             let stage = Stage::Copying;
-            let entry = Move {
+            let entry = QueueMove {
                 id,
                 name,
                 generation,
@@ -78,27 +83,28 @@ impl Changes {
         if names::is_per_shard(request.topic()) && ![0, count as usize].contains(&moves.list.len())
         {
             let text = format!("the {count} queues of {} only move together", request.topic());
-            return Err(refuse(Status::BadRequest, text));
+            return Err(request_error(Status::BadRequest, text));
         }
         check_size(&moves, 0, request.topic())?;
         for given in request.terms().into_iter().flatten() {
-            let is_meant = |it: &&mut Arc<Move>| it.is_outgoing() && *it.peer == *given.target();
-            for entry in moves.list.iter_mut().filter(is_meant) {
+            let is_selected =
+                |it: &&mut Arc<QueueMove>| it.is_outgoing() && *it.peer == *given.target();
+            for entry in moves.list.iter_mut().filter(is_selected) {
                 reports.relax_terms(cx, topic.id, Arc::make_mut(entry), *given.terms());
             }
         }
-        self.record(cx, topic, moves, asker, out);
+        self.persist_moves(cx, topic, moves, reply_to, out);
         Ok(())
     }
 
     pub(crate) fn cancel_moves<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        let name = read::<wire::CancelMoves<'_>>(table)?.topic();
+    ) -> RequestResult {
+        let name = parse_table::<wire::CancelMoves<'_>>(table)?.topic();
         let (topic, mut moves) = self.moving_topic(cx, name)?;
         // A queue that was merged stays closed until its topic is removed, so the others follow it.
         if !names::is_per_shard(name) || moves.list.iter().all(|it| it.is_undecided()) {
@@ -109,27 +115,27 @@ impl Changes {
                 .filter(|it| it.is_undecided())
                 .for_each(|it| moves.cancel(it));
         }
-        self.record(cx, topic, moves, asker, out);
+        self.persist_moves(cx, topic, moves, reply_to, out);
         Ok(())
     }
 
     pub(crate) fn step_move<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        let request = read::<wire::StepMove<'_>>(table)?;
+    ) -> RequestResult {
+        let request = parse_table::<wire::StepMove<'_>>(table)?;
         let (topic, mut moves) = self.moving_topic(cx, request.topic())?;
         let mut entry =
-            expected(Some(&moves), request.id(), (request.stage(), request.round()))?.clone();
+            expect_move(Some(&moves), request.id(), (request.stage(), request.round()))?.clone();
         let is_merged = names::is_per_shard(request.topic());
         match (entry.stage, request.next()) {
             (Stage::Copying, Stage::Copying) => {
                 moves.cancel(&entry);
                 (entry.id, entry.generation) =
-                    (new_id(cx, entry.number), entry.generation.saturating_add(2));
+                    (new_move_id(cx, entry.number), entry.generation.saturating_add(2));
                 entry.round += 1;
             }
             (Stage::Releasing, Stage::Frozen) => entry.round += 1,
@@ -140,11 +146,12 @@ impl Changes {
                     "a queue switches only while frozen"
                 );
                 let lead_ms = cx.config.moves.timer_lead_ms;
-                entry.cutoff_ms = cx.delays_go_by().wall_ms.saturating_add_unsigned(lead_ms);
+                entry.cutoff_ms = cx.read_delay_clock().wall_ms.saturating_add_unsigned(lead_ms);
                 entry.end = request.end();
                 if !is_merged {
-                    let (host, number) = (Arc::clone(&entry.peer), request.peer_number());
-                    let place = Place { generation: entry.generation, host, number };
+                    let host = Arc::clone(&entry.peer);
+                    let number = request.peer_number();
+                    let place = QueuePlace { generation: entry.generation, host, number };
                     moves.places = moves.places.with_place(&entry.name, &place);
                 }
             }
@@ -155,7 +162,7 @@ impl Changes {
             | (Stage::Forwarding, Stage::Done) => {}
             (from, to) => {
                 let text = format!("a move cannot go from {from:?} to {to:?}");
-                return Err(refuse(Status::BadRequest, text));
+                return Err(request_error(Status::BadRequest, text));
             }
         }
         let has_decided = !entry.is_undecided();
@@ -166,38 +173,40 @@ impl Changes {
             moves.list.push(Arc::new(entry));
         }
         if is_merged && moves.list.iter().all(|it| it.stage == Stage::Done) {
-            // Without a stamp, other brokers do not hear of the deletion.
-            let change = Change::TopicDeleted { id: topic.id };
-            self.change(cx, Origin::default(), change, Some(asker), out);
+            // Without a stamp, other brokers do not learn of the deletion.
+            let change = RegistryOp::TopicDeleted { id: topic.id };
+            self.submit_change(cx, DefinitionOrigin::default(), change, Some(reply_to), out);
         } else {
-            self.record(cx, topic, moves, asker, out);
+            self.persist_moves(cx, topic, moves, reply_to, out);
         }
         Ok(())
     }
 
     pub(crate) fn accept_move<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        let request = read::<wire::AcceptMove<'_>>(table)?;
-        let (name, entry) = (request.topic(), read_move(&request.entry())?);
+    ) -> RequestResult {
+        let request = parse_table::<wire::AcceptMove<'_>>(table)?;
+        let name = request.topic();
+        let entry = read_move(&request.entry())?;
         if entry.is_undecided() && cx.state.registry.is_drained() {
             let text = format!("broker {} is drained, and accepts no queues", cx.config.broker);
-            return Err(refuse(Status::NotWritable, text));
+            return Err(request_error(Status::NotWritable, text));
         }
         if names::is_per_shard(name) && names::check_topic(name).is_ok() {
-            let settings = TopicSettings { name: name.to_owned(), ..cx.group_topic("", true) };
+            let settings =
+                TopicSettings { name: name.to_owned(), ..cx.group_topic_settings("", true) };
             self.ensure_topic(cx, settings, out);
         }
         let (topic, mut moves) = self.moving_topic(cx, name)?;
         let number = match names::is_per_shard(name) {
             true => entry.number % u32::from(cx.config.shards),
-            false => accept(cx, &topic, &mut moves, &request, entry)?,
+            false => reserve_queue_number(cx, &topic, &mut moves, &request, entry)?,
         };
-        let run_bytes_max = u32::try_from(cx.log.run_bytes_max()).unwrap_or(u32::MAX);
+        let run_bytes_max = u32::try_from(cx.log.batch_bytes_max()).unwrap_or(u32::MAX);
         let args = AcceptMoveAnswerArgs {
             topic: topic.id,
             number,
@@ -206,119 +215,128 @@ impl Changes {
         };
         if topic.settings.clone().with_moves(moves.clone()) == topic.settings {
             self.check_confirmed(name)?;
-            cx.answer(asker, out, |fbb| AcceptMoveAnswer::create(fbb, &args));
+            cx.respond(reply_to, out, |fbb| AcceptMoveAnswer::create(fbb, &args));
             return Ok(());
         }
-        self.record(cx, topic, moves, asker, out);
+        self.persist_moves(cx, topic, moves, reply_to, out);
         let mut frame = Vec::new();
-        cx.frames.answer(&mut frame, asker.opcode, asker.correlation, 0, |fbb| {
+        cx.frames.response(&mut frame, reply_to.opcode, reply_to.correlation, 0, |fbb| {
             AcceptMoveAnswer::create(fbb, &args)
         });
-        self.respond_with(frame);
+        self.set_response(frame);
         Ok(())
     }
 
     /// A topic that can be changed at this moment. Moving queues away also works on a full disk.
     pub(super) fn moving_topic<M: Memory>(
         &self,
-        cx: &Context<M>,
+        cx: &ShardContext<M>,
         name: &str,
-    ) -> Result<(Topic, TopicMoves), Refuse> {
-        self.check_home_for_relief(cx)?;
+    ) -> Result<(RegisteredTopic, TopicMoves), RequestError> {
+        self.check_can_change_on_full_disk(cx)?;
         cx.check_unstaged(name)?;
-        cx.check_format(Format::MOVES)?;
+        cx.check_format(DataFormat::MOVES)?;
         let topic = find_topic(cx, name)?;
-        Ok((topic.clone(), topic.settings.moves_on(&cx.config.broker)))
+        Ok((topic.clone(), topic.settings.moves_or_new(&cx.config.broker)))
     }
 
-    fn record<M: Memory>(
+    fn persist_moves<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        topic: Topic,
+        cx: &mut ShardContext<M>,
+        topic: RegisteredTopic,
         moves: TopicMoves,
-        asker: ReplyTo,
+        reply_to: ReplyTo,
         out: &mut Outbox<M::Block>,
     ) {
-        let change = Change::Topic { id: topic.id, settings: topic.settings.with_moves(moves) };
-        self.change(cx, topic.origin, change, Some(asker), out);
+        let change = RegistryOp::Topic { id: topic.id, settings: topic.settings.with_moves(moves) };
+        self.submit_change(cx, topic.origin, change, Some(reply_to), out);
     }
 }
 
 /// Returns the number that a queue has here, or reserves one.
-fn accept<M: Memory>(
-    cx: &Context<M>,
-    topic: &Topic,
+fn reserve_queue_number<M: Memory>(
+    cx: &ShardContext<M>,
+    topic: &RegisteredTopic,
     moves: &mut TopicMoves,
     request: &wire::AcceptMove<'_>,
-    entry: Move,
-) -> Result<u32, Refuse> {
-    let Topic { settings, origin, .. } = topic;
+    entry: QueueMove,
+) -> Result<u32, RequestError> {
+    let RegisteredTopic { settings, origin, .. } = topic;
     check_fixed(cx, settings)?;
     if origin.life != request.life() {
         let text = format!("topic {} was deleted and created again", settings.name);
-        return Err(refuse(Status::UnknownTopic, text));
+        return Err(request_error(Status::UnknownTopic, text));
     }
-    let theirs =
-        Places::read(request.places()).map_err(|e| refuse(Status::BadRequest, e.to_string()))?;
-    moves.places =
-        moves.places.merged(&theirs).with_own(&moves.broker, settings.read_queues, topic.id);
-    *moves = moves.clone().settled();
+    let theirs = QueuePlaces::read(request.places())
+        .map_err(|e| request_error(Status::BadRequest, e.to_string()))?;
+    moves.places = moves.places.merged(&theirs).with_created_count(
+        &moves.broker,
+        settings.read_queues,
+        topic.id,
+    );
+    *moves = moves.clone().normalize();
     let place = moves.places.place(&entry.name.0, entry.name.1);
     if !entry.is_undecided() && place.host == moves.broker {
         return Ok(place.number);
     }
     if !entry.is_undecided() || place.generation >= entry.generation {
-        return Err(refuse(Status::Fenced, format!("the queue is on broker {}", place.host)));
+        return Err(request_error(
+            Status::Fenced,
+            format!("the queue is on broker {}", place.host),
+        ));
     }
-    if let Some(known) = moves.with_id(entry.id) {
+    if let Some(known) = moves.move_by_id(entry.id) {
         return Ok(known.number);
     }
     let number = moves.next_number;
     if number >= QUEUES_PER_TOPIC_MAX {
         let text =
             format!("topic {} has used all {number} queue numbers of the broker", settings.name);
-        return Err(refuse(Status::TooMany, text));
+        return Err(request_error(Status::TooMany, text));
     }
-    check_queues(cx, &TopicSettings { read_queues: number + 1, ..settings.clone() })?;
-    assert!(moves.places.name(&moves.broker, 0, number).is_none(), "a number is given once");
+    check_queue_limit(cx, &TopicSettings { read_queues: number + 1, ..settings.clone() })?;
+    assert!(moves.places.queue_name(&moves.broker, 0, number).is_none(), "a number is given once");
     moves.next_number += 1;
-    let incoming = Move { number, peer: place.host, stage: Stage::Incoming, terms: None, ..entry };
+    let incoming =
+        QueueMove { number, peer: place.host, stage: Stage::Incoming, terms: None, ..entry };
     moves.list.push(Arc::new(incoming));
     check_size(moves, 0, &settings.name)?;
     Ok(number)
 }
 
 /// The move that a request names, if it still has this stage and round.
-pub(super) fn expected(
+pub(super) fn expect_move(
     moves: Option<&TopicMoves>,
     id: u64,
     state: (Stage, u32),
-) -> Result<&Move, Refuse> {
+) -> Result<&QueueMove, RequestError> {
     let found =
-        moves.and_then(|moves| moves.with_id(id)).filter(|it| (it.stage, it.round) == state);
-    found.ok_or_else(|| refuse(Status::Fenced, "the move has ended, or is at another step"))
+        moves.and_then(|moves| moves.move_by_id(id)).filter(|it| (it.stage, it.round) == state);
+    found.ok_or_else(|| request_error(Status::Fenced, "the move has ended, or is at another step"))
 }
 
-fn read_move(table: &wire::Move<'_>) -> Result<Move, Refuse> {
+fn read_move(table: &wire::Move<'_>) -> Result<QueueMove, RequestError> {
     let is_name = |name: &str| (1..=BROKER_NAME_BYTES_MAX).contains(&name.len());
-    let entry = Move::read(table).filter(|it| is_name(&it.peer) && is_name(&it.name.0));
-    entry
-        .ok_or_else(|| refuse(Status::BadRequest, "the move has an invalid broker, queue or stage"))
+    let entry = QueueMove::read(table).filter(|it| is_name(&it.peer) && is_name(&it.name.0));
+    entry.ok_or_else(|| {
+        request_error(Status::BadRequest, "the move has an invalid broker, queue or stage")
+    })
 }
 
-/// The target keeps its cursor under this id, among the producers. Clients cannot guess it.
-fn new_id<M: Memory>(cx: &Context<M>, number: u32) -> u64 {
+/// Generates a move id. The target keeps its cursor under this id, among the producers. Clients
+/// cannot guess it.
+fn new_move_id<M: Memory>(cx: &ShardContext<M>, number: u32) -> u64 {
     let parts = [cx.state.registry.staged_version(), cx.now.mono_us, number.into()];
     parts.into_iter().fold(mix(cx.config.log_id), |id, part| mix(id ^ part)).max(1)
 }
 
-fn check_fixed<M: Memory>(cx: &Context<M>, settings: &TopicSettings) -> Handled {
+fn check_fixed<M: Memory>(cx: &ShardContext<M>, settings: &TopicSettings) -> RequestResult {
     let text = || format!("topic {} is not fixed on broker {}", settings.name, cx.config.broker);
-    settings.layout.as_ref().map(drop).ok_or_else(|| refuse(Status::BadRequest, text()))
+    settings.layout.as_ref().map(drop).ok_or_else(|| request_error(Status::BadRequest, text()))
 }
 
-/// Retries and dead letters leave last: other queues would need them.
-fn check_mergeable<M: Memory>(cx: &Context<M>, settings: &TopicSettings) -> Handled {
+/// Retries and dead letters move last: other queues would need them.
+fn check_mergeable<M: Memory>(cx: &ShardContext<M>, settings: &TopicSettings) -> RequestResult {
     let registry = &cx.state.registry;
     let has_queues = |it: &TopicSettings| it.read_queues > 0 || it.moves().next().is_some();
     let mut fixed = registry.topics().map(|it| &it.settings).filter(|it| it.layout.is_some());
@@ -327,12 +345,12 @@ fn check_mergeable<M: Memory>(cx: &Context<M>, settings: &TopicSettings) -> Hand
     }
     let text =
         format!("{} moves only when its broker is retired, after all other queues", settings.name);
-    Err(refuse(Status::BadRequest, text))
+    Err(request_error(Status::BadRequest, text))
 }
 
 /// Checks that the places have space for the moves, and for this many new queues.
-pub(super) fn check_size(moves: &TopicMoves, added: usize, topic: &str) -> Handled {
-    let is_first = |it: &&Arc<Move>| moves.places.place(&it.name.0, it.name.1).generation == 0;
+pub(super) fn check_size(moves: &TopicMoves, added: usize, topic: &str) -> RequestResult {
+    let is_first = |it: &&Arc<QueueMove>| moves.places.place(&it.name.0, it.name.1).generation == 0;
     let moved = moves.places.moved().count() + moves.list.iter().filter(is_first).count() + added;
     if moved <= MOVED_QUEUES_MAX {
         return Ok(());
@@ -341,5 +359,5 @@ pub(super) fn check_size(moves: &TopicMoves, added: usize, topic: &str) -> Handl
         "{moved} queues of topic {topic} would have moved, or been added after a move; the \
          limit is {MOVED_QUEUES_MAX}"
     );
-    Err(refuse(Status::TooMany, text))
+    Err(request_error(Status::TooMany, text))
 }

@@ -1,10 +1,12 @@
-//! Walks over segments: takes bytes and reports events.
+//! Walks over the bytes of segments, and reports units, records and corruption as events.
 
-use crate::hole::{Hole, Holes};
+use crate::hole::{LogHoles, SegmentHoles};
+use crate::interface::{BLOCK_BYTES, SegmentFile};
 use crate::log::{UNIT_BYTES_MAX, check_unit};
-use crate::seam::{BLOCK_BYTES, SegmentFile};
-use crate::state::snapshot::{self, Item};
-use ringmq_schema::record::{self, Kind, Prefix, RecordRef, UNIT_HEADER_BYTES, UnitHeader};
+use crate::state::snapshot::{self, SnapshotItem};
+use ringmq_schema::record::{
+    self, RecordKind, RecordPrefix, RecordRef, UNIT_HEADER_BYTES, UnitHeader,
+};
 use ringmq_schema::zerocopy::FromBytes;
 use std::ops::ControlFlow;
 
@@ -13,61 +15,61 @@ const WINDOW_BYTES: usize = 4 << 20;
 
 /// Fills a buffer with the bytes from a position on, which lie in one segment. Returns false if
 /// they cannot be read.
-pub type Read<'r> = dyn FnMut(u64, &mut [u8]) -> bool + 'r;
+pub type ReadAtFn<'r> = dyn FnMut(u64, &mut [u8]) -> bool + 'r;
 
 /// Identifies a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Log {
+pub struct LogIdentity {
     /// Identity of the log.
     pub id: u64,
     /// Number of the shard in its broker.
     pub shard: u32,
 }
 
-/// What is checked.
+/// How thoroughly a walk verifies the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Check {
+pub enum VerifyLevel {
     /// The headers of units and records: lengths, positions and epochs.
     Headers,
     /// Also the checksum of every payload.
     Everything,
 }
 
-/// A range with something wrong.
+/// A corrupt range that a walk found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Damage {
+pub struct LogCorruption {
     /// First byte.
     pub from: u64,
     /// End of the range.
     pub to: u64,
     /// What is wrong.
-    pub what: &'static str,
+    pub reason: &'static str,
 }
 
-/// What the walk finds, by rising position.
+/// What the walk finds, in log order.
 #[derive(Debug, Clone, Copy)]
-pub enum Event<'a> {
+pub enum WalkEvent<'a> {
     /// A segment begins.
     Segment(SegmentFile),
     /// A valid unit. Its records follow.
     Unit {
-        /// Its header.
+        /// The unit's header.
         header: &'a UnitHeader,
     },
     /// A record with correct checksums.
     Record {
-        /// Its position in the log.
+        /// The record's position in the log.
         position: u64,
         /// Header and payload.
         record: RecordRef<'a>,
-        /// Whether the unit around it is valid too. If not, an [`Event::Damage`] came before.
-        sound: bool,
+        /// Whether the unit around it is valid too. If not, an [`WalkEvent::Corruption`] came before.
+        in_valid_unit: bool,
     },
     /// Padding at the end of a unit.
     Padding {
-        /// Its position.
+        /// Position of the padding.
         position: u64,
-        /// Its length.
+        /// Length of the padding.
         bytes: u64,
     },
     /// The segment ends before its file does.
@@ -79,8 +81,8 @@ pub enum Event<'a> {
         /// Unused bytes from there to the end of the file.
         rest: u64,
     },
-    /// Something is wrong.
-    Damage(Damage),
+    /// A corrupt range.
+    Corruption(LogCorruption),
     /// Zeros up to the end of the segment. They were never written, or they are lost data if the
     /// log continues after them.
     Free {
@@ -93,7 +95,7 @@ pub enum Event<'a> {
 
 /// A valid unit, or a block at which none begins.
 #[derive(Debug, Clone, Copy)]
-pub struct LogPiece<'a> {
+pub struct UnitOrBlock<'a> {
     /// The header, if it is a unit.
     pub header: Option<UnitHeader>,
     /// Empty for a block of zeros, and for one that cannot be read.
@@ -103,35 +105,35 @@ pub struct LogPiece<'a> {
 }
 
 /// What was found at a position.
-enum Look {
+enum UnitProbe {
     /// A valid unit.
     Unit(UnitHeader),
-    /// The header is of a unit of this log at this position, but the rest is damaged.
-    Broken(UnitHeader, &'static str),
+    /// The header is of a unit of this log at this position, but the rest is corrupt.
+    Corrupt(UnitHeader, &'static str),
     /// No unit of this log.
-    Nothing { what: &'static str, zeros: bool },
+    NoUnit { reason: &'static str, zeros: bool },
 }
 
-/// A walk over one log. It takes segments in order.
+/// Reads the segments of one log in order, and reports their contents as events.
 #[derive(Debug, Clone)]
-pub struct Walk {
+pub struct LogWalker {
     /// Taken from the first unit if it was not given.
-    log: Option<Log>,
-    check: Check,
+    log: Option<LogIdentity>,
+    check: VerifyLevel,
     epoch: u32,
     flushed: u64,
     window: Vec<u8>,
     window_start: u64,
 }
 
-impl Walk {
+impl LogWalker {
     /// A walk over this log; `None`: the log of the first valid unit.
-    pub fn new(log: Option<Log>, check: Check) -> Walk {
-        Walk { log, check, epoch: 0, flushed: 0, window: Vec::new(), window_start: 0 }
+    pub fn new(log: Option<LogIdentity>, check: VerifyLevel) -> LogWalker {
+        LogWalker { log, check, epoch: 0, flushed: 0, window: Vec::new(), window_start: 0 }
     }
 
     /// The log, if it is known yet.
-    pub fn log(&self) -> Option<Log> {
+    pub fn log(&self) -> Option<LogIdentity> {
         self.log
     }
 
@@ -144,57 +146,61 @@ impl Walk {
     pub fn segment(
         &mut self,
         segment: SegmentFile,
-        read: &mut Read<'_>,
-        visit: &mut dyn FnMut(Event<'_>) -> ControlFlow<()>,
+        read: &mut ReadAtFn<'_>,
+        visit: &mut dyn FnMut(WalkEvent<'_>) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
         self.window.clear();
-        visit(Event::Segment(segment))?;
+        visit(WalkEvent::Segment(segment))?;
         let end = segment.base.saturating_add(segment.bytes);
         let mut at = segment.base;
-        // Since where no unit was found, why, and the end of the last block there that is not all
-        // zeros.
+        // The current range without units: its start, the reason, and the end of its last block
+        // that is not all zeros.
         let mut lost: Option<(u64, &'static str, u64)> = None;
         while at < end {
-            match self.look(at, end, read) {
-                Look::Nothing { what, zeros } => {
+            match self.probe_unit(at, end, read) {
+                UnitProbe::NoUnit { reason, zeros } => {
                     let next = end.min(at.saturating_add(BLOCK_BYTES as u64));
-                    let stretch = lost.get_or_insert((at, what, at));
+                    let stretch = lost.get_or_insert((at, reason, at));
                     if !zeros {
                         if stretch.2 == stretch.0 {
-                            stretch.1 = what;
+                            stretch.1 = reason;
                         }
                         stretch.2 = next;
                     }
                     at = next;
                 }
-                Look::Unit(header) => {
-                    if let Some((from, what, _)) = lost.take() {
-                        visit(Event::Damage(Damage { from, to: at, what }))?;
+                UnitProbe::Unit(header) => {
+                    if let Some((from, reason, _)) = lost.take() {
+                        visit(WalkEvent::Corruption(LogCorruption { from, to: at, reason }))?;
                     }
-                    visit(Event::Unit { header: &header })?;
+                    visit(WalkEvent::Unit { header: &header })?;
                     let bytes = u64::from(header.unit_bytes.get());
-                    if self.contents(at, bytes, end, visit)? {
+                    if self.visit_contents(at, bytes, end, visit)? {
                         return ControlFlow::Continue(());
                     }
                     at += bytes;
                 }
-                Look::Broken(header, what) => {
-                    if let Some((from, what, _)) = lost.take() {
-                        visit(Event::Damage(Damage { from, to: at, what }))?;
+                UnitProbe::Corrupt(header, reason) => {
+                    if let Some((from, reason, _)) = lost.take() {
+                        visit(WalkEvent::Corruption(LogCorruption { from, to: at, reason }))?;
                     }
                     let bytes = u64::from(header.unit_bytes.get()).min(end - at);
-                    visit(Event::Damage(Damage { from: at, to: at + bytes, what }))?;
+                    visit(WalkEvent::Corruption(LogCorruption {
+                        from: at,
+                        to: at + bytes,
+                        reason,
+                    }))?;
                     self.salvage(at, bytes, visit)?;
                     at += bytes;
                 }
             }
         }
-        if let Some((from, what, dirty_end)) = lost {
+        if let Some((from, reason, dirty_end)) = lost {
             if dirty_end > from {
-                visit(Event::Damage(Damage { from, to: dirty_end, what }))?;
+                visit(WalkEvent::Corruption(LogCorruption { from, to: dirty_end, reason }))?;
             }
             if dirty_end < end {
-                visit(Event::Free { from: dirty_end, to: end })?;
+                visit(WalkEvent::Free { from: dirty_end, to: end })?;
             }
         }
         ControlFlow::Continue(())
@@ -202,33 +208,35 @@ impl Walk {
 
     /// Reads the piece at `at`, in a segment that ends at `end`. Adds the holes that a unit records to
     /// `holes`.
-    pub fn piece(
+    pub fn read_piece(
         &mut self,
         at: u64,
         end: u64,
-        read: &mut Read<'_>,
-        holes: &mut Holes,
-    ) -> LogPiece<'_> {
+        read: &mut ReadAtFn<'_>,
+        holes: &mut LogHoles,
+    ) -> UnitOrBlock<'_> {
         let next = end.min(at.saturating_add(BLOCK_BYTES as u64));
-        let header = match self.look(at, end, read) {
-            Look::Unit(header) => header,
-            Look::Nothing { zeros: true, .. } => {
-                return LogPiece { header: None, bytes: &[], next };
+        let header = match self.probe_unit(at, end, read) {
+            UnitProbe::Unit(header) => header,
+            UnitProbe::NoUnit { zeros: true, .. } => {
+                return UnitOrBlock { header: None, bytes: &[], next };
             }
             _ => {
-                let bytes = self.get(at, next - at, end, read).unwrap_or_default();
-                return LogPiece { header: None, bytes, next };
+                let bytes = self.read_range(at, next - at, end, read).unwrap_or_default();
+                return UnitOrBlock { header: None, bytes, next };
             }
         };
         let bytes = u64::from(header.unit_bytes.get());
-        let is_last = self.contents(at, bytes, end, &mut |event| {
-            let Event::Record { record, .. } = event else { return ControlFlow::Continue(()) };
-            if record.header.prefix.kind == Kind::Hole as u8 {
-                Hole::read(record.payload).into_iter().for_each(|hole| holes.insert(hole));
-            } else if record.header.prefix.kind == Kind::Snapshot as u8 {
-                // Recovery refuses a slice that does not parse.
-                let _ = snapshot::read(record.payload, |item| {
-                    if let Item::Hole(hole) = item {
+        let is_last = self.visit_contents(at, bytes, end, &mut |event| {
+            let WalkEvent::Record { record, .. } = event else { return ControlFlow::Continue(()) };
+            if record.header.prefix.kind == RecordKind::Hole as u8 {
+                SegmentHoles::decode(record.payload)
+                    .into_iter()
+                    .for_each(|hole| holes.insert(hole));
+            } else if record.header.prefix.kind == RecordKind::Snapshot as u8 {
+                // Recovery rejects a slice that does not parse.
+                let _ = snapshot::read_slice(record.payload, |item| {
+                    if let SnapshotItem::Hole(hole) = item {
                         holes.insert(hole);
                     }
                 });
@@ -236,21 +244,21 @@ impl Walk {
             ControlFlow::Continue(())
         });
         let next = if is_last == ControlFlow::Continue(true) { end } else { at + bytes };
-        LogPiece { header: Some(header), bytes: self.held(at, bytes), next }
+        UnitOrBlock { header: Some(header), bytes: self.buffered(at, bytes), next }
     }
 
-    /// What begins at `at`. A whole unit is in the window afterwards.
-    fn look(&mut self, at: u64, end: u64, read: &mut Read<'_>) -> Look {
-        let nothing = |what| Look::Nothing { what, zeros: false };
+    /// Examines what begins at `at`. A complete unit is in the window afterwards.
+    fn probe_unit(&mut self, at: u64, end: u64, read: &mut ReadAtFn<'_>) -> UnitProbe {
+        let nothing = |reason| UnitProbe::NoUnit { reason, zeros: false };
         let block_bytes = (end - at).min(BLOCK_BYTES as u64);
-        let Some(block) = self.get(at, block_bytes, end, read) else {
+        let Some(block) = self.read_range(at, block_bytes, end, read) else {
             return nothing("it cannot be read from the disk");
         };
         let Some(&header) = UnitHeader::read(block) else {
             let zeros = [0; BLOCK_BYTES].starts_with(block);
-            let what =
+            let reason =
                 if zeros { "there are zeros instead of a unit" } else { "no unit begins here" };
-            return Look::Nothing { what, zeros };
+            return UnitProbe::NoUnit { reason, zeros };
         };
         let bytes = u64::from(header.unit_bytes.get());
         if header.position.get() != at {
@@ -262,7 +270,7 @@ impl Walk {
         if header.flushed.get() > at {
             return nothing("the unit's durable end is impossible");
         }
-        let owner = Log { id: header.log_id.get(), shard: header.shard.get() };
+        let owner = LogIdentity { id: header.log_id.get(), shard: header.shard.get() };
         if *self.log.get_or_insert(owner) != owner {
             return nothing("a unit of another log is here");
         }
@@ -272,22 +280,28 @@ impl Walk {
         }
         self.epoch = header.epoch.get();
         if bytes > end - at {
-            return Look::Broken(header, "the segment's file ends inside the unit");
+            return UnitProbe::Corrupt(header, "the segment's file ends inside the unit");
         }
         let check = self.check;
-        let Some(unit) = self.get(at, bytes, end, read) else {
-            return Look::Broken(header, "the unit cannot be read from the disk");
+        let Some(unit) = self.read_range(at, bytes, end, read) else {
+            return UnitProbe::Corrupt(header, "the unit cannot be read from the disk");
         };
-        match check_unit(unit, check == Check::Everything) {
-            Ok(_) => Look::Unit(header),
-            Err(what) => Look::Broken(header, what),
+        match check_unit(unit, check == VerifyLevel::Everything) {
+            Ok(_) => UnitProbe::Unit(header),
+            Err(reason) => UnitProbe::Corrupt(header, reason),
         }
     }
 
     /// The `bytes` from `at` on; `None`: they cannot be read.
-    fn get(&mut self, at: u64, bytes: u64, end: u64, read: &mut Read<'_>) -> Option<&[u8]> {
-        let held = self.window_start.saturating_add(self.window.len() as u64);
-        if self.window.is_empty() || at < self.window_start || at + bytes > held {
+    fn read_range(
+        &mut self,
+        at: u64,
+        bytes: u64,
+        end: u64,
+        read: &mut ReadAtFn<'_>,
+    ) -> Option<&[u8]> {
+        let window_end = self.window_start.saturating_add(self.window.len() as u64);
+        if self.window.is_empty() || at < self.window_start || at + bytes > window_end {
             let wide = (end - at).min(bytes.max(WINDOW_BYTES as u64));
             self.window_start = at;
             // If the large read fails, only the bytes that are needed are read, so that a bad
@@ -305,43 +319,46 @@ impl Walk {
     }
 
     /// Reports the contents of a valid unit. Returns true if it is the last of its segment.
-    fn contents(
+    fn visit_contents(
         &self,
         position: u64,
         bytes: u64,
         end: u64,
-        visit: &mut dyn FnMut(Event<'_>) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(WalkEvent<'_>) -> ControlFlow<()>,
     ) -> ControlFlow<(), bool> {
-        let unit = self.held(position, bytes);
+        let unit = self.buffered(position, bytes);
         let mut at = UNIT_HEADER_BYTES;
         while at < unit.len() {
-            let Ok((next, record)) = record::read_one(unit, at) else { break };
-            let (begin, length) = (position + at as u64, (next - at) as u64);
+            let Ok((next, record)) = record::read_at(unit, at) else { break };
+            let begin = position + at as u64;
+            let length = (next - at) as u64;
             match record {
-                Some(record) => visit(Event::Record { position: begin, record, sound: true })?,
+                Some(record) => {
+                    visit(WalkEvent::Record { position: begin, record, in_valid_unit: true })?
+                }
                 None if is_seal(&unit[at..]) => {
                     let rest = end - position - bytes;
-                    visit(Event::Seal { position: begin, bytes: length, rest })?;
+                    visit(WalkEvent::Seal { position: begin, bytes: length, rest })?;
                     return ControlFlow::Continue(true);
                 }
-                None => visit(Event::Padding { position: begin, bytes: length })?,
+                None => visit(WalkEvent::Padding { position: begin, bytes: length })?,
             }
             at = next;
         }
         ControlFlow::Continue(false)
     }
 
-    /// Reports the whole records in a damaged unit, as far as their lengths are valid.
+    /// Reports the intact records in a corrupt unit, as far as their lengths are valid.
     fn salvage(
         &self,
         position: u64,
         bytes: u64,
-        visit: &mut dyn FnMut(Event<'_>) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(WalkEvent<'_>) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
-        let unit = self.held(position, bytes);
+        let unit = self.buffered(position, bytes);
         let mut at = UNIT_HEADER_BYTES;
         while at < unit.len() {
-            let (next, record) = match record::read_one(unit, at) {
+            let (next, record) = match record::read_at(unit, at) {
                 Ok((next, Some(record))) => (next, record),
                 Ok((_, None)) | Err(_) => break,
             };
@@ -349,7 +366,11 @@ impl Walk {
                 break;
             }
             if record.check_payload().is_ok() {
-                visit(Event::Record { position: position + at as u64, record, sound: false })?;
+                visit(WalkEvent::Record {
+                    position: position + at as u64,
+                    record,
+                    in_valid_unit: false,
+                })?;
             }
             at = next;
         }
@@ -357,7 +378,7 @@ impl Walk {
     }
 
     /// The part of this range that the window holds.
-    fn held(&self, position: u64, bytes: u64) -> &[u8] {
+    fn buffered(&self, position: u64, bytes: u64) -> &[u8] {
         let start = position.saturating_sub(self.window_start) as usize;
         let rest = self.window.get(start..).unwrap_or_default();
         &rest[..rest.len().min(bytes as usize)]
@@ -365,5 +386,6 @@ impl Walk {
 }
 
 fn is_seal(bytes: &[u8]) -> bool {
-    Prefix::ref_from_prefix(bytes).is_ok_and(|(prefix, _)| prefix.kind == Kind::Seal as u8)
+    RecordPrefix::ref_from_prefix(bytes)
+        .is_ok_and(|(prefix, _)| prefix.kind == RecordKind::Seal as u8)
 }

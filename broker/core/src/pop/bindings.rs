@@ -1,91 +1,100 @@
-//! Which connection gets the messages of a lane (`Pop.binds_by`).
+//! Which connection gets the messages of a lane: the messages of a queue with the same ordering key
+//! (`Pop.binds_by`).
 //!
 //! Invariants:
 //! - a binding only chooses among consumers. That no two have messages of a lane at the same time
-//!   follows from the flights, so a binding may be lost at any moment, and none is logged;
-//! - messages of a bound lane that are out and come before `next` are with its holder.
+//!   follows from the in-flight state, so a binding may be lost at any moment, and none is logged;
+//! - messages of a bound lane that are in flight and come before `next` are with its holder.
 
+use crate::interface::ConnectionId;
 use crate::peer::QueueId;
-use crate::seam::ConnectionId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Others may take the lanes of a holder that has neither popped nor renewed a message for this long.
-const SILENCE_MS: i64 = 30_000;
+const HOLDER_TIMEOUT_MS: i64 = 30_000;
 
-/// A lane of a consumer group in a queue.
+/// The messages of a queue with one ordering key, which one consumer of a group at a time receives
+/// in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Lane {
+pub(super) struct OrderingLane {
     pub(super) group: u32,
     pub(super) queue: QueueId,
     pub(super) hash: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Binding {
+struct LaneBinding {
     holder: ConnectionId,
     /// The holder continues at this offset.
     next: u64,
-    /// Its key in `Bindings::by_use`.
-    used: u64,
+    /// The binding's key in `LaneBindings::lru`.
+    lru_key: u64,
 }
 
+/// A connection to which ordering lanes are bound.
 #[derive(Debug, Default)]
-struct Holder {
-    /// Its lanes are its own until then, by `Pops::now_ms`.
+struct LaneHolder {
+    /// The connection keeps its lanes until this time, by `PopTable::now_ms`.
     until_ms: i64,
-    lanes: BTreeSet<Lane>,
-    /// Those in which messages may wait behind others that it has.
-    waiting: BTreeSet<Lane>,
+    lanes: BTreeSet<OrderingLane>,
+    /// Lanes in which messages may wait behind those that the holder has in flight.
+    waiting: BTreeSet<OrderingLane>,
 }
 
-/// See the module.
+/// Sticky assignments of ordering lanes to connections.
 #[derive(Debug, Default)]
-pub(super) struct Bindings {
-    bound: BTreeMap<Lane, Binding>,
-    /// The one that was used least recently comes first.
-    by_use: BTreeMap<u64, Lane>,
-    holders: BTreeMap<ConnectionId, Holder>,
+pub(super) struct LaneBindings {
+    bound: BTreeMap<OrderingLane, LaneBinding>,
+    /// Bound lanes, the least recently used first.
+    lru: BTreeMap<u64, OrderingLane>,
+    holders: BTreeMap<ConnectionId, LaneHolder>,
 }
 
-impl Bindings {
-    /// Whether a connection may have the first message of a lane.
-    pub(super) fn is_open_to(&self, lane: Lane, connection: ConnectionId, now_ms: i64) -> bool {
+impl LaneBindings {
+    /// Whether a connection may receive the first message of a lane.
+    pub(super) fn is_open_to(
+        &self,
+        lane: OrderingLane,
+        connection: ConnectionId,
+        now_ms: i64,
+    ) -> bool {
         let other = self.bound.get(&lane).filter(|binding| binding.holder != connection);
         let other = other.and_then(|binding| self.holders.get(&binding.holder));
         other.is_none_or(|holder| holder.until_ms <= now_ms)
     }
 
-    /// Where a connection continues in a lane, if the lane is its own.
-    pub(super) fn next_of(&self, lane: Lane, connection: ConnectionId) -> Option<u64> {
+    /// Where a connection continues in a lane, if the lane is bound to it.
+    pub(super) fn next_offset(&self, lane: OrderingLane, connection: ConnectionId) -> Option<u64> {
         let own = self.bound.get(&lane).filter(|binding| binding.holder == connection);
         own.map(|binding| binding.next)
     }
 
-    /// A connection was handed the message at `offset`. At most `most` lanes stay bound.
+    /// Binds a lane to the connection that received the message at `offset`. At most `max_bindings`
+    /// lanes stay bound.
     pub(super) fn bind(
         &mut self,
-        lane: Lane,
+        lane: OrderingLane,
         (holder, offset): (ConnectionId, u64),
         now_ms: i64,
-        most: usize,
+        max_bindings: usize,
     ) {
-        let used = self.by_use.last_key_value().map_or(0, |(used, _)| used + 1);
+        let used = self.lru.last_key_value().map_or(0, |(used, _)| used + 1);
         self.unbind(lane);
-        self.bound.insert(lane, Binding { holder, next: offset + 1, used });
-        self.by_use.insert(used, lane);
+        self.bound.insert(lane, LaneBinding { holder, next: offset + 1, lru_key: used });
+        self.lru.insert(used, lane);
         self.holders.entry(holder).or_default().lanes.insert(lane);
-        self.keep(holder, now_ms);
-        if self.bound.len() > most
-            && let Some((_, oldest)) = self.by_use.first_key_value()
+        self.keep_alive(holder, now_ms);
+        if self.bound.len() > max_bindings
+            && let Some((_, oldest)) = self.lru.first_key_value()
         {
             self.unbind(*oldest);
         }
     }
 
     /// Returns whether the lane was bound.
-    pub(super) fn unbind(&mut self, lane: Lane) -> bool {
+    pub(super) fn unbind(&mut self, lane: OrderingLane) -> bool {
         let Some(binding) = self.bound.remove(&lane) else { return false };
-        self.by_use.remove(&binding.used);
+        self.lru.remove(&binding.lru_key);
         if let Some(holder) = self.holders.get_mut(&binding.holder) {
             holder.lanes.remove(&lane);
             holder.waiting.remove(&lane);
@@ -94,48 +103,52 @@ impl Bindings {
     }
 
     /// Ends the bindings of a connection. Returns whether it had any.
-    pub(super) fn close(&mut self, connection: ConnectionId) -> bool {
+    pub(super) fn close_connection(&mut self, connection: ConnectionId) -> bool {
         let Some(holder) = self.holders.remove(&connection) else { return false };
         holder.lanes.iter().for_each(|lane| _ = self.unbind(*lane));
         !holder.lanes.is_empty()
     }
 
-    /// A connection is at work at this time.
-    pub(super) fn keep(&mut self, connection: ConnectionId, at_ms: i64) {
+    /// Records that a connection is active at this time, which extends its bindings.
+    pub(super) fn keep_alive(&mut self, connection: ConnectionId, at_ms: i64) {
         if let Some(holder) = self.holders.get_mut(&connection) {
-            holder.until_ms = at_ms.saturating_add(SILENCE_MS);
+            holder.until_ms = at_ms.saturating_add(HOLDER_TIMEOUT_MS);
         }
     }
 
-    /// The invisible time of a message of this lane begins anew, so its holder is at work.
-    pub(super) fn renewed(&mut self, lane: Lane, now_ms: i64) {
+    /// Extends the bindings of a lane's holder, which has renewed the invisible time of a message.
+    pub(super) fn renew_holder(&mut self, lane: OrderingLane, now_ms: i64) {
         if let Some(holder) = self.holder_mut(lane) {
-            holder.until_ms = holder.until_ms.max(now_ms.saturating_add(SILENCE_MS));
+            holder.until_ms = holder.until_ms.max(now_ms.saturating_add(HOLDER_TIMEOUT_MS));
         }
     }
 
     /// The message at `offset` waits, and later ones must not overtake it. Returns whether its lane
     /// is bound.
-    pub(super) fn waits(&mut self, lane: Lane, offset: u64) -> bool {
+    pub(super) fn mark_waiting(&mut self, lane: OrderingLane, offset: u64) -> bool {
         let Some(binding) = self.bound.get_mut(&lane) else { return false };
         binding.next = binding.next.min(offset);
         self.holder_mut(lane).map(|holder| holder.waiting.insert(lane)).is_some()
     }
 
-    /// Its holder has all messages of a lane.
-    pub(super) fn has_all(&mut self, lane: Lane) {
+    /// Records that the holder has received all messages of a lane.
+    pub(super) fn clear_waiting(&mut self, lane: OrderingLane) {
         if let Some(holder) = self.holder_mut(lane) {
             holder.waiting.remove(&lane);
         }
     }
 
-    /// The lanes of a connection in which messages may wait, from `first` on and in its queue.
-    pub(super) fn waiting(&self, connection: ConnectionId, first: Lane) -> Option<Lane> {
-        let last = Lane { hash: u64::MAX, ..first };
+    /// The next lane of a connection in which messages may wait, from `first` on and in its queue.
+    pub(super) fn next_waiting_lane(
+        &self,
+        connection: ConnectionId,
+        first: OrderingLane,
+    ) -> Option<OrderingLane> {
+        let last = OrderingLane { hash: u64::MAX, ..first };
         self.holders.get(&connection)?.waiting.range(first..=last).next().copied()
     }
 
-    fn holder_mut(&mut self, lane: Lane) -> Option<&mut Holder> {
+    fn holder_mut(&mut self, lane: OrderingLane) -> Option<&mut LaneHolder> {
         self.holders.get_mut(&self.bound.get(&lane)?.holder)
     }
 }

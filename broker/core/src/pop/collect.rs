@@ -1,112 +1,112 @@
-//! Collects messages for a pop: first those that are available again, then new ones, as far as
+//! Collects messages for a pop: first those that are due for redelivery, then new ones, as far as
 //! their bytes are in memory.
 //!
-//! A message that is collected is taken: the record of it is appended in the same step. Messages
-//! are not reserved while they are read from disk: the first pop to continue gets them.
+//! A message that is collected is in flight: the record of its delivery is appended in the same
+//! step. Messages are not reserved while they are read from disk: the first pop to continue gets
+//! them.
 
-use crate::context::Context;
-use crate::context::pages::prepare_pages;
-use crate::context::records::{came_to, kept_record, prepare_record};
-use crate::filter::{Filter, Sql};
-use crate::pop::Piece;
-use crate::pop::dead::bury;
-use crate::pop::missed::note_missed;
-use crate::pop::parked::{Parked, Poppers, Wanted};
+use crate::context::ShardContext;
+use crate::context::index_reads::prefetch_pages;
+use crate::context::record_reads::{cached_record, prefetch_record, read_ahead_from};
+use crate::filter::{MessageFilter, SqlFilter};
+use crate::interface::{Block, BlockSlice, Memory, Outbox};
+use crate::pop::PoppedBytes;
+use crate::pop::dead_letters::move_to_dead_letters;
+use crate::pop::missed::record_missed;
+use crate::pop::pending::{PendingPop, PendingPops, PopQueue};
 use crate::pop::receipts::wake_if_held_back;
-use crate::queue::locate::{Located, PageName, locate, position};
-use crate::reads::cut::{cut_from, is_intact};
-use crate::seam::{Block, Memory, Outbox, Slice};
-use crate::state::State;
-use crate::state::flights::{Flight, Flights};
-use crate::state::ops::{Op, OpWriter};
+use crate::queue::locate::{IndexPageRange, LocateResult, locate, record_position};
+use crate::reads::record_slices::{is_intact, slice_from_cached};
+use crate::state::ShardState;
+use crate::state::in_flight::{InFlightMessage, QueuePopState};
+use crate::state::pop_ops::{PopOp, PopOpWriter};
 use ringmq_schema::admin::MessageType;
 use ringmq_schema::pop::Popped;
 use std::rc::Rc;
 
-/// Most messages that one step moves to the dead letters.
-pub(super) const DEAD_A_STEP: usize = 64;
-/// Most work of a filter in one step, the same as for a fetch.
-pub(super) const WORK_MAX: u32 = 50_000;
+/// Maximum messages that one step moves to the dead letters.
+pub(super) const DEAD_LETTERS_PER_STEP: usize = 64;
+/// Work budget of a filter in one step, the same as for a fetch.
+pub(super) const FILTER_WORK_MAX: u32 = 50_000;
 /// This many available messages are listed at once for a filter.
-const EXAMINED_AT_ONCE: usize = 64;
+const FILTER_BATCH_SIZE: usize = 64;
 
 /// What must be read before a pop continues.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Need {
+pub(crate) enum RequiredRead {
     /// Pages of an index.
-    Page(PageName),
+    Page(IndexPageRange),
     /// A record, by position and length.
     Record(u64, u32),
 }
 
-/// The outcome of `collect`.
+/// The messages collected for a pop in one step.
 #[derive(Debug)]
-pub(crate) struct Collected<B> {
+pub(crate) struct CollectedMessages<B> {
     pub(crate) records: Vec<Popped>,
-    pub(crate) pieces: Vec<Piece<B>>,
+    pub(crate) pieces: Vec<PoppedBytes<B>>,
     /// The first read that is needed, with the index of its queue.
-    pub(crate) need: Option<(usize, Need)>,
-    /// Stopped early because one step may not do more: there may be more messages.
+    pub(crate) need: Option<(usize, RequiredRead)>,
+    /// Stopped early because the step's budget is spent: there may be more messages.
     pub(crate) is_cut_short: bool,
-    /// It was cut short because the filter needs a turn to call functions.
+    /// Stopped early because the filter needs a turn to call functions.
     pub(crate) needs_turn: bool,
 }
 
-/// A pop that is being served.
-pub(crate) struct Taking<'a, B> {
-    pub(crate) parked: &'a mut Parked<B>,
-    pub(crate) ops: &'a mut OpWriter,
-    /// By [`crate::pop::Pops::now_ms`].
+/// The working state while messages are collected for one pop.
+pub(crate) struct PopCollector<'a, B> {
+    pub(crate) pending: &'a mut PendingPop<B>,
+    pub(crate) ops: &'a mut PopOpWriter,
+    /// The current time, from [`crate::pop::PopTable::now_ms`].
     pub(crate) now_ms: i64,
     /// Each message has a lane, which has one message in flight at a time.
     pub(crate) is_fifo: bool,
-    /// That lane is the whole queue, and not the message group.
+    /// The ordering lane is the whole queue, and not the message group.
     pub(super) is_queue_ordered: bool,
     nonce: u64,
     bytes: u64,
     is_full: bool,
-    /// Most messages that it may take.
-    most: usize,
+    /// Maximum number of messages to collect.
+    max_messages: usize,
     /// Work of the filter so far.
     pub(crate) filter_work: u32,
     pub(super) held_back: u32,
-    pub(crate) dead: usize,
-    pub(super) got: Collected<B>,
+    pub(crate) dead_lettered: usize,
+    pub(super) collected: CollectedMessages<B>,
     /// The window that had the last record from disk, with its position.
     window: Option<(u64, Rc<B>)>,
-    /// What the queue needs that was served last.
-    last_need: Option<Need>,
+    /// The read that the last served queue needs.
+    last_need: Option<RequiredRead>,
 }
 
 /// The outcome of looking for a record.
-pub(crate) enum Record<B> {
-    There(Slice<B>),
-    /// It expired, or is lost to damage.
+pub(crate) enum RecordLookup<B> {
+    Found(BlockSlice<B>),
+    /// The record expired, or is lost to corruption.
     Gone,
-    /// It must be read or repaired first, or cannot be read.
+    /// The record must be read or repaired first, or cannot be read.
     Wait,
-    /// The filter leaves it out.
-    Unwanted,
+    FilteredOut,
 }
 
-impl<'a, B> Taking<'a, B> {
+impl<'a, B> PopCollector<'a, B> {
     pub(crate) fn new(
-        parked: &'a mut Parked<B>,
-        ops: &'a mut OpWriter,
+        pending: &'a mut PendingPop<B>,
+        ops: &'a mut PopOpWriter,
         now_ms: i64,
         nonce: u64,
         is_fifo: bool,
-    ) -> Taking<'a, B> {
-        let got = Collected {
+    ) -> PopCollector<'a, B> {
+        let collected = CollectedMessages {
             records: Vec::new(),
             pieces: Vec::new(),
             need: None,
             is_cut_short: false,
             needs_turn: false,
         };
-        Taking {
-            most: parked.max_records,
-            parked,
+        PopCollector {
+            max_messages: pending.max_records,
+            pending,
             ops,
             now_ms,
             is_fifo,
@@ -116,196 +116,215 @@ impl<'a, B> Taking<'a, B> {
             is_full: false,
             filter_work: 0,
             held_back: 0,
-            dead: 0,
-            got,
+            dead_lettered: 0,
+            collected,
             window: None,
             last_need: None,
         }
     }
 
-    pub(crate) fn wanted(&self, at: usize) -> Wanted {
-        self.parked.queues[at]
+    pub(crate) fn queue(&self, queue_index: usize) -> PopQueue {
+        self.pending.queues[queue_index]
     }
 
-    /// How many more messages it may take.
-    pub(crate) fn room(&self) -> usize {
-        if self.is_full { 0 } else { self.most.saturating_sub(self.got.records.len()) }
+    /// How many more messages may be collected.
+    pub(crate) fn remaining_capacity(&self) -> usize {
+        if self.is_full {
+            0
+        } else {
+            self.max_messages.saturating_sub(self.collected.records.len())
+        }
     }
 
-    pub(super) fn needs(&mut self, at: usize, need: Need) {
-        self.got.need.get_or_insert((at, need));
+    pub(super) fn require_read(&mut self, queue_index: usize, need: RequiredRead) {
+        self.collected.need.get_or_insert((queue_index, need));
         self.last_need = Some(need);
     }
 
-    /// Whether a message still fits into the answer. The first one always does.
-    fn fits(&mut self, piece: &Piece<B>) -> bool {
+    /// Reserves space for a message in the response, and returns whether it fits. The first one
+    /// always does.
+    fn try_reserve(&mut self, piece: &PoppedBytes<B>) -> bool {
         let bytes = piece.len();
-        self.is_full |= self.bytes > 0 && self.bytes + bytes > self.parked.max_bytes;
+        self.is_full |= self.bytes > 0 && self.bytes + bytes > self.pending.max_bytes;
         self.bytes += if self.is_full { 0 } else { bytes };
         !self.is_full
     }
 }
 
-impl<B: Block> Poppers<B> {
-    /// Takes messages for a pop, and adds to `ops` what the log must have.
+impl<B: Block> PendingPops<B> {
+    /// Collects messages for a pop, and adds the state changes to be logged to `ops`.
     pub(crate) fn collect<M: Memory<Block = B>>(
         &mut self,
-        cx: &mut Context<M>,
-        parked: &mut Parked<M::Block>,
-        ops: &mut OpWriter,
+        cx: &mut ShardContext<M>,
+        pending: &mut PendingPop<M::Block>,
+        ops: &mut PopOpWriter,
         out: &mut Outbox<M::Block>,
-    ) -> Collected<M::Block> {
+    ) -> CollectedMessages<M::Block> {
         let now = cx.now;
-        let settings = cx.state.registry.topic(parked.topic).map(|topic| &topic.settings);
+        let settings = cx.state.registry.topic(pending.topic).map(|topic| &topic.settings);
         let is_fifo = settings.is_some_and(|s| s.message_type == MessageType::Fifo.0);
         let mut is_limited = settings.is_some_and(|s| s.consume_rate > 0);
-        let order = self.order_of(cx, parked);
-        let (now_ms, nonce) = (cx.state.pops.now_ms(now), cx.state.pops.new_nonce());
-        if parked.binds_by.is_some() {
-            self.bindings.keep(parked.asker.connection, now_ms);
+        let order = self.queue_order(cx, pending);
+        let now_ms = cx.state.pops.now_ms(now);
+        let nonce = cx.state.pops.new_nonce();
+        if pending.binds_by.is_some() {
+            self.bindings.keep_alive(pending.reply_to.connection, now_ms);
         }
-        let mut taking = Taking::new(parked, ops, now_ms, nonce, is_fifo);
-        let group = cx.state.registry.group(taking.parked.group);
-        taking.is_queue_ordered = !is_fifo && group.is_some_and(|group| group.settings.orderly);
-        taking.is_fifo |= taking.is_queue_ordered;
+        let mut collector = PopCollector::new(pending, ops, now_ms, nonce, is_fifo);
+        let group = cx.state.registry.group(collector.pending.group);
+        collector.is_queue_ordered = !is_fifo && group.is_some_and(|group| group.settings.orderly);
+        collector.is_fifo |= collector.is_queue_ordered;
         let may_consume = group.is_some_and(|group| group.settings.consume_enabled);
         is_limited |= group.is_some_and(|group| group.settings.consume_rate > 0);
-        (taking.parked.resume_us, taking.parked.is_throttled) = (None, false);
+        (collector.pending.resume_us, collector.pending.is_throttled) = (None, false);
         if is_limited {
-            taking.most = taking.most.min(allowed(cx, taking.parked, now_ms));
+            collector.max_messages =
+                collector.max_messages.min(rate_allowance(cx, collector.pending, now_ms));
         }
-        for at in order.take_while(|_| may_consume) {
-            let wanted = taking.wanted(at);
-            if taking.room() == 0 {
+        for queue_index in order.take_while(|_| may_consume) {
+            let pop_queue = collector.queue(queue_index);
+            if collector.remaining_capacity() == 0 {
                 break;
             }
-            let queue = cx.state.queues.at(wanted.slot);
+            let queue = cx.state.queues.at(pop_queue.slot);
             if queue.visible < queue.next {
-                cx.sync_wanted = cx.log.appended();
+                cx.sync_target = cx.log.appended();
             }
-            if !wanted.failed
-                && self.take_expired(cx, at, &mut taking, out)
-                && self.take_bound(cx, at, &mut taking)
+            if !pop_queue.failed
+                && self.collect_redeliveries(cx, queue_index, &mut collector, out)
+                && self.collect_bound_lanes(cx, queue_index, &mut collector)
             {
-                self.take_fresh(cx, at, &mut taking);
+                self.collect_new(cx, queue_index, &mut collector);
             }
             // What this queue needs is read ahead: while others have enough messages, no pop would
             // ever wait for it.
-            if let Some(need) = taking.last_need.take()
-                && !prepare(cx, need, out)
+            if let Some(need) = collector.last_need.take()
+                && !prefetch(cx, need, out)
             {
                 break;
             }
         }
-        if let Some((start, _)) = taking.window {
-            came_to(cx, start, out);
+        if let Some((start, _)) = collector.window {
+            read_ahead_from(cx, start, out);
         }
         if is_limited {
-            let Parked { group, topic, .. } = *taking.parked;
-            cx.count_delivered(group, topic, taking.got.records.len() as u32);
+            let PendingPop { group, topic, .. } = *collector.pending;
+            cx.count_delivered(group, topic, collector.collected.records.len() as u32);
         }
-        taking.got
+        collector.collected
     }
 
     /// The order in which the queues of a pop are served. The queue for which something was just
     /// read comes first, then the one whose next message is furthest back in the log, so that one
-    /// window serves several queues. Equal ones take turns.
-    fn order_of<M: Memory<Block = B>>(
+    /// window serves several queues. Ties are served round-robin.
+    fn queue_order<M: Memory<Block = B>>(
         &mut self,
-        cx: &mut Context<M>,
-        parked: &Parked<M::Block>,
+        cx: &mut ShardContext<M>,
+        pending: &PendingPop<M::Block>,
     ) -> impl Iterator<Item = usize> + use<M, B> {
-        let count = parked.queues.len();
+        let count = pending.queues.len();
         let rotation = self.rotation;
         self.rotation = rotation.wrapping_add(1);
         let turns = (0..count).map(|turn| (rotation % count + turn) % count);
         let mut order: Vec<(u64, usize)> = turns
-            .map(|at| {
-                let flights = cx.state.pops.get(parked.group, parked.queues[at].id);
-                (flights.map_or(0, Flights::reached), at)
+            .map(|queue_index| {
+                let flights = cx.state.pops.get(pending.group, pending.queues[queue_index].id);
+                (flights.map_or(0, QueuePopState::delivered_position), queue_index)
             })
             .collect();
-        order.sort_by_key(|(reached, at)| (parked.first != Some(*at), *reached));
-        order.into_iter().map(|(_, at)| at)
+        order.sort_by_key(|(reached, queue_index)| {
+            (pending.last_read_queue != Some(*queue_index), *reached)
+        });
+        order.into_iter().map(|(_, queue_index)| queue_index)
     }
 
-    /// Hands out messages that are available again, and those that other filters left. Returns
-    /// whether new ones may follow.
-    fn take_expired<M: Memory<Block = B>>(
+    /// Delivers messages whose invisible time has expired, and those that other filters left.
+    /// Returns whether new ones may follow.
+    fn collect_redeliveries<M: Memory<Block = B>>(
         &mut self,
-        cx: &mut Context<M>,
-        at: usize,
-        taking: &mut Taking<'_, M::Block>,
+        cx: &mut ShardContext<M>,
+        queue_index: usize,
+        collector: &mut PopCollector<'_, M::Block>,
         out: &mut Outbox<M::Block>,
     ) -> bool {
-        let (group, id) = (taking.parked.group, taking.wanted(at).id);
+        let group = collector.pending.group;
+        let id = collector.queue(queue_index).id;
         loop {
             let Some(flights) = cx.state.pops.get(group, id) else { return false };
-            let room = taking.room();
-            let is_open = |flight: &Flight| self.is_open(at, flight.lane, taking);
-            let expired: Vec<(u64, Flight)> = match &taking.parked.leaves {
-                _ if room == 0 => Vec::new(),
+            let capacity = collector.remaining_capacity();
+            let is_open =
+                |flight: &InFlightMessage| self.is_lane_open(queue_index, flight.lane, collector);
+            let expired: Vec<(u64, InFlightMessage)> = match &collector.pending.sharing_filter {
+                _ if capacity == 0 => Vec::new(),
                 Some(filter) => flights
-                    .to_examine(filter, taking.now_ms)
+                    .expired_for_filter(filter, collector.now_ms)
                     .filter(|(_, it)| is_open(it))
-                    .take(EXAMINED_AT_ONCE)
+                    .take(FILTER_BATCH_SIZE)
                     .collect(),
                 None => flights
-                    .expired(taking.now_ms)
+                    .expired(collector.now_ms)
                     .filter(|(_, it)| is_open(it))
-                    .take(room)
+                    .take(capacity)
                     .collect(),
             };
             if expired.is_empty() {
                 return true;
             }
-            let filter = taking.parked.filter.clone();
+            let filter = collector.pending.filter.clone();
             for (offset, flight) in expired {
-                // It was handed out before it was durable, and the device has not finished its
+                // The message was popped before it was durable, and the device has not finished its
                 // write.
-                if offset >= cx.state.queues.at(taking.wanted(at).slot).visible {
+                if offset >= cx.state.queues.at(collector.queue(queue_index).slot).visible {
                     return true;
                 }
-                let is_dead = flight.attempt >= cx.max_attempts(group);
-                let is_examined = !is_dead && (taking.parked.leaves.is_some() || flight.is_left());
+                let is_exhausted = flight.attempt >= cx.max_attempts(group);
+                let is_examined = !is_exhausted
+                    && (collector.pending.sharing_filter.is_some() || flight.is_unclaimed());
                 let filter = filter.as_ref().filter(|_| is_examined);
-                let slice = match find_wanted(cx, at, offset, filter, taking) {
-                    Record::There(slice) => slice,
-                    Record::Unwanted => {
-                        self.pass_over(cx, at, offset, flight, taking);
+                let slice = match find_matching(cx, queue_index, offset, filter, collector) {
+                    RecordLookup::Found(slice) => slice,
+                    RecordLookup::FilteredOut => {
+                        self.skip_unmatched(cx, queue_index, offset, flight, collector);
                         continue;
                     }
-                    Record::Gone => {
-                        note_missed(cx, at, offset..offset + 1, taking);
-                        note_pop(cx, at, Op::Done { offset }, taking);
+                    RecordLookup::Gone => {
+                        record_missed(cx, queue_index, offset..offset + 1, collector);
+                        apply_op(cx, queue_index, PopOp::Done { offset }, collector);
                         continue;
                     }
-                    Record::Wait => return false,
+                    RecordLookup::Wait => return false,
                 };
-                let was_left = flight.is_left();
+                let was_left = flight.is_unclaimed();
                 let flights = cx.state.pops.get(group, id);
-                // The message group of a message that was left is not known before.
-                let is_new = flight.lane == 0 && taking.has_lanes() && !is_dead;
-                let lane = if is_new { taking.lane_of(&slice) } else { flight.lane };
-                let flight = Flight { lane, ..flight };
+                // For a message that another filter left, the message group is only known now.
+                let is_new = flight.lane == 0 && collector.has_lanes() && !is_exhausted;
+                let lane = if is_new { collector.lane_of(&slice) } else { flight.lane };
+                let flight = InFlightMessage { lane, ..flight };
                 let is_behind =
-                    lane != 0 && flights.is_some_and(|f| f.is_taken_before(lane, offset));
-                if is_behind || !self.is_open(at, lane, taking) {
-                    self.hold_back(cx, at, (offset, flight), taking);
+                    lane != 0 && flights.is_some_and(|f| f.is_lane_busy_before(lane, offset));
+                if is_behind || !self.is_lane_open(queue_index, lane, collector) {
+                    self.hold_back(cx, queue_index, (offset, flight), collector);
                     continue;
                 }
-                if is_dead {
-                    taking.dead += 1;
-                    if taking.dead > DEAD_A_STEP {
-                        taking.got.is_cut_short = true;
+                if is_exhausted {
+                    collector.dead_lettered += 1;
+                    if collector.dead_lettered > DEAD_LETTERS_PER_STEP {
+                        collector.collected.is_cut_short = true;
                         return false;
                     }
-                    bury(cx, at, offset, flight, &slice, taking, out);
+                    move_to_dead_letters(cx, queue_index, offset, flight, &slice, collector, out);
                 } else {
                     if was_left {
                         wake_if_held_back(cx, group, id);
                     }
-                    if !self.hand_out(cx, at, offset, flight, Piece::There(slice), taking) {
+                    if !self.deliver(
+                        cx,
+                        queue_index,
+                        offset,
+                        flight,
+                        PoppedBytes::Ready(slice),
+                        collector,
+                    ) {
                         return false;
                     }
                 }
@@ -313,166 +332,195 @@ impl<B: Block> Poppers<B> {
         }
     }
 
-    /// Hands out a message. Returns `false` if the answer has no room for it.
-    pub(super) fn hand_out<M: Memory<Block = B>>(
+    /// Adds a message to the response and marks it in flight. Returns `false` if the response is
+    /// full.
+    pub(super) fn deliver<M: Memory<Block = B>>(
         &mut self,
-        cx: &mut Context<M>,
-        at: usize,
+        cx: &mut ShardContext<M>,
+        queue_index: usize,
         offset: u64,
-        flight: Flight,
-        piece: Piece<M::Block>,
-        taking: &mut Taking<'_, M::Block>,
+        flight: InFlightMessage,
+        piece: PoppedBytes<M::Block>,
+        collector: &mut PopCollector<'_, M::Block>,
     ) -> bool {
-        if taking.room() == 0 || !taking.fits(&piece) {
+        if collector.remaining_capacity() == 0 || !collector.try_reserve(&piece) {
             return false;
         }
-        assert!(flight.until_ms <= taking.now_ms, "an invisible message is not handed out");
-        let until_ms = taking.now_ms.saturating_add(taking.parked.invisible_ms);
-        let (nonce, attempt) = (taking.nonce, flight.attempt.saturating_add(1));
-        let flight = Flight { until_ms, nonce, attempt, lane: flight.lane };
+        assert!(flight.until_ms <= collector.now_ms, "an invisible message is not handed out");
+        let until_ms = collector.now_ms.saturating_add(collector.pending.invisible_ms);
+        let nonce = collector.nonce;
+        let attempt = flight.attempt.saturating_add(1);
+        let flight = InFlightMessage { until_ms, nonce, attempt, lane: flight.lane };
         if attempt > 1 {
-            cx.figures.popped_again += 1;
+            cx.metrics.popped_again += 1;
             cx.attempts
-                .of(taking.parked.group, taking.wanted(at).id.topic)
-                .failed(1, cx.now.mono_us);
+                .window_mut(collector.pending.group, collector.queue(queue_index).id.topic)
+                .record_failures(1, cx.now.mono_us);
         }
-        note_pop(cx, at, Op::Out { offset, flight }, taking);
-        self.note_available(until_ms);
+        apply_op(cx, queue_index, PopOp::Out { offset, message: flight }, collector);
+        self.schedule_redelivery(until_ms);
         if flight.lane != 0 {
-            self.take_lane(cx, taking.lane(at, flight.lane), (offset, &piece), taking);
+            self.update_binding(
+                cx,
+                collector.lane(queue_index, flight.lane),
+                (offset, &piece),
+                collector,
+            );
         }
-        let queue = taking.wanted(at).id.queue;
-        taking.got.records.push(Popped::new(offset, nonce, until_ms, queue, attempt, 0));
-        taking.got.pieces.push(piece);
+        let queue = collector.queue(queue_index).id.queue;
+        collector.collected.records.push(Popped::new(offset, nonce, until_ms, queue, attempt, 0));
+        collector.collected.pieces.push(piece);
         true
     }
 
-    /// Leaves an available message to other filters, or is done with it if there are none.
-    pub(super) fn pass_over<M: Memory<Block = B>>(
+    /// Leaves an available message to other filters, or marks it consumed if there are none.
+    pub(super) fn skip_unmatched<M: Memory<Block = B>>(
         &mut self,
-        cx: &mut Context<M>,
-        at: usize,
+        cx: &mut ShardContext<M>,
+        queue_index: usize,
         offset: u64,
-        flight: Flight,
-        taking: &mut Taking<'_, M::Block>,
+        flight: InFlightMessage,
+        collector: &mut PopCollector<'_, M::Block>,
     ) {
-        let (group, id) = (taking.parked.group, taking.wanted(at).id);
-        if taking.parked.leaves.is_none() {
+        let group = collector.pending.group;
+        let id = collector.queue(queue_index).id;
+        if collector.pending.sharing_filter.is_none() {
             wake_if_held_back(cx, group, id);
-            return note_pop(cx, at, Op::Done { offset }, taking);
+            return apply_op(cx, queue_index, PopOp::Done { offset }, collector);
         }
         if flight.lane != 0 {
             // A consumer that wants the message can take over its lane.
-            if self.bindings.unbind(taking.lane(at, flight.lane)) {
-                self.note_available(taking.now_ms);
+            if self.bindings.unbind(collector.lane(queue_index, flight.lane)) {
+                self.schedule_redelivery(collector.now_ms);
             }
-            // It must not hold back others of its message group that are wanted, and still comes before
-            // those that are left, too.
-            let flight = Flight { lane: 0, until_ms: i64::MIN, ..flight };
-            note_pop(cx, at, Op::Out { offset, flight }, taking);
+            // The message must not hold back matching ones of its message group, and still precedes
+            // other unmatched ones.
+            let flight = InFlightMessage { lane: 0, until_ms: i64::MIN, ..flight };
+            apply_op(cx, queue_index, PopOp::Out { offset, message: flight }, collector);
         }
-        if let Some(filter) = &taking.parked.leaves {
-            cx.state.pops.leaves(group, id, offset, filter);
+        if let Some(filter) = &collector.pending.sharing_filter {
+            cx.state.pops.mark_skipped(group, id, offset, filter);
         }
     }
 }
 
-/// How many messages the rate limits allow a pop. If none, it notes when to continue.
+/// How many messages the rate limits allow a pop. If none, it records when to resume.
 #[cold]
-fn allowed<M: Memory>(cx: &mut Context<M>, parked: &mut Parked<M::Block>, now_ms: i64) -> usize {
-    let (limit, resume_us) = match cx.may_deliver(parked.group, parked.topic) {
+fn rate_allowance<M: Memory>(
+    cx: &mut ShardContext<M>,
+    pending: &mut PendingPop<M::Block>,
+    now_ms: i64,
+) -> usize {
+    let (limit, resume_us) = match cx.delivery_allowance(pending.group, pending.topic) {
         Ok(allowed) => return allowed as usize,
         Err(throttled) => throttled,
     };
-    let has_ready = |wanted: &Wanted| {
-        cx.state.pops.get(parked.group, wanted.id).is_some_and(|flights| {
-            flights.next() < cx.state.queues.at(wanted.slot).visible
-                || flights.earliest_ms().is_some_and(|until_ms| until_ms <= now_ms)
+    let has_ready = |pop_queue: &PopQueue| {
+        cx.state.pops.get(pending.group, pop_queue.id).is_some_and(|flights| {
+            flights.next_offset() < cx.state.queues.at(pop_queue.slot).visible
+                || flights.next_visible_ms().is_some_and(|until_ms| until_ms <= now_ms)
         })
     };
-    parked.is_throttled = parked.queues.iter().any(has_ready);
-    if parked.is_throttled {
-        cx.note_throttled(parked.group, limit);
+    pending.is_throttled = pending.queues.iter().any(has_ready);
+    if pending.is_throttled {
+        cx.record_throttled(pending.group, limit);
     }
-    parked.resume_us = Some(resume_us);
+    pending.resume_us = Some(resume_us);
     0
 }
 
 /// Reads ahead what a queue needs. Returns `false` if nothing would be kept of it: then only a pop
 /// that waits can use the read.
-fn prepare<M: Memory>(cx: &mut Context<M>, need: Need, out: &mut Outbox<M::Block>) -> bool {
+fn prefetch<M: Memory>(
+    cx: &mut ShardContext<M>,
+    need: RequiredRead,
+    out: &mut Outbox<M::Block>,
+) -> bool {
     match need {
-        Need::Page(pages) => {
-            prepare_pages(cx, pages, out);
+        RequiredRead::Page(pages) => {
+            prefetch_pages(cx, pages, out);
             true
         }
-        Need::Record(position, bytes) => prepare_record(cx, position, bytes, out),
+        RequiredRead::Record(position, bytes) => prefetch_record(cx, position, bytes, out),
     }
 }
 
-/// Changes what is in flight, in memory and in the log.
-pub(super) fn note_pop<M: Memory>(
-    cx: &mut Context<M>,
-    at: usize,
-    op: Op,
-    taking: &mut Taking<'_, M::Block>,
+/// Applies a change to the in-flight state, in memory and in the log.
+pub(super) fn apply_op<M: Memory>(
+    cx: &mut ShardContext<M>,
+    queue_index: usize,
+    op: PopOp,
+    collector: &mut PopCollector<'_, M::Block>,
 ) {
-    let id = taking.wanted(at).id;
-    cx.state.pops.apply(taking.parked.group, id, op);
-    taking.ops.add(id, op);
+    let id = collector.queue(queue_index).id;
+    cx.state.pops.apply(collector.pending.group, id, op);
+    collector.ops.add(id, op);
 }
 
 /// Finds the record of an offset.
 pub(crate) fn find_record<M: Memory>(
-    cx: &mut Context<M>,
-    at: usize,
+    cx: &mut ShardContext<M>,
+    queue_index: usize,
     offset: u64,
-    taking: &mut Taking<'_, M::Block>,
-) -> Record<M::Block> {
-    find_wanted(cx, at, offset, None, taking)
+    collector: &mut PopCollector<'_, M::Block>,
+) -> RecordLookup<M::Block> {
+    find_matching(cx, queue_index, offset, None, collector)
 }
 
-/// Finds the record of an offset if a filter wants it.
-pub(super) fn find_wanted<M: Memory>(
-    cx: &mut Context<M>,
-    at: usize,
+/// Finds the record of an offset if it matches the filter.
+pub(super) fn find_matching<M: Memory>(
+    cx: &mut ShardContext<M>,
+    queue_index: usize,
     offset: u64,
-    filter: Option<&Filter>,
-    taking: &mut Taking<'_, M::Block>,
-) -> Record<M::Block> {
-    if filter.is_some() && taking.filter_work >= WORK_MAX {
-        taking.got.is_cut_short = true;
-        return Record::Wait;
+    filter: Option<&MessageFilter>,
+    collector: &mut PopCollector<'_, M::Block>,
+) -> RecordLookup<M::Block> {
+    if filter.is_some() && collector.filter_work >= FILTER_WORK_MAX {
+        collector.collected.is_cut_short = true;
+        return RecordLookup::Wait;
     }
-    let Context { log, index_pages, scratch, figures, state: State { queues, .. }, .. } = cx;
-    let slot = taking.wanted(at).slot;
+    let ShardContext {
+        log,
+        index_pages,
+        scratch,
+        metrics: figures,
+        state: ShardState { queues, .. },
+        ..
+    } = cx;
+    let slot = collector.queue(queue_index).slot;
     let (position, bytes) = match locate(queues, log, index_pages, scratch, (slot, offset), 1) {
-        Located::At(_, entries) if filter.is_some_and(|filter| !filter.admits(&entries[0])) => {
-            taking.filter_work += 1;
-            return Record::Unwanted;
+        LocateResult::Found(_, entries)
+            if filter.is_some_and(|filter| !filter.may_match(&entries[0])) =>
+        {
+            collector.filter_work += 1;
+            return RecordLookup::FilteredOut;
         }
-        Located::At(base, entries) => (position(base, &entries[0]), entries[0].bytes),
-        Located::Need(page) => {
-            taking.needs(at, Need::Page(page));
-            return Record::Wait;
+        LocateResult::Found(base, entries) => {
+            (record_position(base, &entries[0]), entries[0].bytes)
         }
-        Located::Lost(_) if cx.repairs.awaits_rows(cx.now) => return Record::Wait,
-        Located::Lost(_) => {
+        LocateResult::NeedsPages(page) => {
+            collector.require_read(queue_index, RequiredRead::Page(page));
+            return RecordLookup::Wait;
+        }
+        LocateResult::Lost(_) if cx.repairs.awaits_missing_rows(cx.now) => {
+            return RecordLookup::Wait;
+        }
+        LocateResult::Lost(_) => {
             figures.corrupt_reads += 1;
-            return Record::Gone;
+            return RecordLookup::Gone;
         }
-        Located::Nowhere => return Record::Gone,
-        Located::Unreadable => {
-            taking.parked.queues[at].failed = true;
-            return Record::Wait;
+        LocateResult::NotFound => return RecordLookup::Gone,
+        LocateResult::Unreadable => {
+            collector.pending.queues[queue_index].failed = true;
+            return RecordLookup::Wait;
         }
     };
-    match (record_of(cx, at, offset, position, bytes, taking), filter) {
-        (Record::There(slice), Some(Filter::Sql(sql))) => {
-            match is_wanted(cx, sql, &slice, (position, bytes), taking) {
-                Some(true) => Record::There(slice),
-                Some(false) => Record::Unwanted,
-                None => Record::Wait,
+    match (load_record(cx, queue_index, offset, position, bytes, collector), filter) {
+        (RecordLookup::Found(slice), Some(MessageFilter::Sql(sql))) => {
+            match matches_sql(cx, sql, &slice, (position, bytes), collector) {
+                Some(true) => RecordLookup::Found(slice),
+                Some(false) => RecordLookup::FilteredOut,
+                None => RecordLookup::Wait,
             }
         }
         (found, _) => found,
@@ -480,48 +528,48 @@ pub(super) fn find_wanted<M: Memory>(
 }
 
 /// Whether an expression selects a record. Counts the work. `None`: it needs a turn to call functions.
-pub(super) fn is_wanted<M: Memory>(
-    cx: &mut Context<M>,
-    sql: &Sql,
-    slice: &Slice<M::Block>,
+pub(super) fn matches_sql<M: Memory>(
+    cx: &mut ShardContext<M>,
+    sql: &SqlFilter,
+    slice: &BlockSlice<M::Block>,
     (position, bytes): (u64, u32),
-    taking: &mut Taking<'_, M::Block>,
+    collector: &mut PopCollector<'_, M::Block>,
 ) -> Option<bool> {
     let is_from_disk = cx.log.tail.slice(position, bytes).is_none();
-    let Some(judged) = sql.judge(slice.bytes(), is_from_disk) else {
-        (taking.got.needs_turn, taking.got.is_cut_short) = (true, true);
-        taking.filter_work = WORK_MAX;
+    let Some(verdict) = sql.try_evaluate(slice.bytes(), is_from_disk) else {
+        (collector.collected.needs_turn, collector.collected.is_cut_short) = (true, true);
+        collector.filter_work = FILTER_WORK_MAX;
         return None;
     };
-    taking.filter_work = taking.filter_work.saturating_add(judged.work);
-    cx.figures.sql_left_out += u64::from(!judged.is_wanted);
-    Some(judged.is_wanted)
+    collector.filter_work = collector.filter_work.saturating_add(verdict.work);
+    cx.metrics.sql_filtered_out += u64::from(!verdict.is_match);
+    Some(verdict.is_match)
 }
 
-/// Takes the record at this position from memory, or notes that it must be read.
-pub(super) fn record_of<M: Memory>(
-    cx: &mut Context<M>,
-    at: usize,
+/// Returns the record at this position from memory, or notes that it must be read.
+pub(super) fn load_record<M: Memory>(
+    cx: &mut ShardContext<M>,
+    queue_index: usize,
     offset: u64,
     position: u64,
     bytes: u32,
-    taking: &mut Taking<'_, M::Block>,
-) -> Record<M::Block> {
+    collector: &mut PopCollector<'_, M::Block>,
+) -> RecordLookup<M::Block> {
     if let Some(slice) = cx.log.tail.slice(position, bytes) {
-        return Record::There(slice);
+        return RecordLookup::Found(slice);
     }
-    let held = cut_from(taking.parked.block.as_ref(), position, bytes);
-    let found = held.or_else(|| kept_record(cx, position, bytes, &mut taking.window));
+    let from_block = slice_from_cached(collector.pending.block.as_ref(), position, bytes);
+    let found = from_block.or_else(|| cached_record(cx, position, bytes, &mut collector.window));
     let Some(slice) = found else {
-        taking.needs(at, Need::Record(position, bytes));
-        return Record::Wait;
+        collector.require_read(queue_index, RequiredRead::Record(position, bytes));
+        return RecordLookup::Wait;
     };
-    if is_intact(&slice, taking.wanted(at).id, offset, cx.repairs.has_replicas) {
-        return Record::There(slice);
+    if is_intact(&slice, collector.queue(queue_index).id, offset, cx.repairs.has_replicas) {
+        return RecordLookup::Found(slice);
     }
     if cx.awaits_repair(position) {
-        return Record::Wait;
+        return RecordLookup::Wait;
     }
-    cx.figures.corrupt_reads += 1;
-    Record::Gone
+    cx.metrics.corrupt_reads += 1;
+    RecordLookup::Gone
 }

@@ -1,86 +1,91 @@
-//! Ends messages in flight when their time comes, even if nobody pops: those whose attempts are
-//! used up become dead letters, and expired ones are done.
+//! Settles in-flight messages even if nobody pops: those whose attempts are used up become dead
+//! letters, and those that retention removed are marked consumed.
 //!
 //! Invariants:
-//! - one queue of a group is handled at a time, with at most [`DEAD_A_STEP`] messages in a step;
-//! - a message that cannot become a dead letter is tried again after a pause, so that it keeps no
+//! - one queue of a group is handled at a time, with at most [`DEAD_LETTERS_PER_STEP`] messages in a step;
+//! - a message that cannot become a dead letter is tried again after a backoff, so that it keeps no
 //!   executor busy.
 
-use crate::context::Context;
+use crate::context::ShardContext;
+use crate::interface::{Block, Memory, Outbox};
 use crate::peer::QueueId;
-use crate::pop::collect::{DEAD_A_STEP, Record, Taking, find_record, note_pop};
-use crate::pop::dead::bury;
-use crate::pop::missed::Missed;
-use crate::pop::parked::{Parked, Poppers, Wanted};
+use crate::pop::collect::{
+    DEAD_LETTERS_PER_STEP, PopCollector, RecordLookup, apply_op, find_record,
+};
+use crate::pop::dead_letters::move_to_dead_letters;
+use crate::pop::missed::MissedRanges;
+use crate::pop::pending::{PendingPop, PendingPops, PopQueue};
 use crate::pop::receipts::wake_if_held_back;
-use crate::pop::{FIRST, ROUNDS_MAX, check_pop};
+use crate::pop::{READ_ROUNDS_MAX, START_FIRST, check_pop};
 use crate::request::ReplyTo;
-use crate::seam::{Block, Memory, Outbox};
-use crate::state::flights::Flight;
-use crate::state::ops::{Op, OpWriter};
-use ringmq_schema::record::Kind;
+use crate::state::in_flight::InFlightMessage;
+use crate::state::pop_ops::{PopOp, PopOpWriter};
+use ringmq_schema::record::RecordKind;
 
-/// Pause after a message could not become a dead letter, µs.
-const PAUSE_US: u64 = 1_000_000;
-/// Time between two searches for expired messages, µs.
-const SWEEP_US: u64 = 1_000_000;
-/// Most queues of groups that one search examines.
-const QUEUES_A_SWEEP: usize = 1000;
-/// A search ends after it found this many expired messages.
-const EXPIRED_A_SWEEP: usize = 10_000;
+/// Backoff after a message could not become a dead letter, µs.
+const RETRY_BACKOFF_US: u64 = 1_000_000;
+/// Time between two sweeps for expired messages, µs.
+const SWEEP_INTERVAL_US: u64 = 1_000_000;
+/// Maximum pairs of group and queue that one sweep examines.
+const QUEUES_PER_SWEEP: usize = 1000;
+/// A sweep ends after it found this many expired messages.
+const EXPIRED_PER_SWEEP: usize = 10_000;
 
-/// See the module.
+/// Schedules background dead-lettering, and the sweep for expired in-flight messages.
 #[derive(Debug, Default)]
-pub(crate) struct Burials {
-    is_under_way: bool,
+pub(crate) struct InFlightSweeper {
+    is_running: bool,
     not_before_us: u64,
     swept_us: u64,
-    /// Where the next search for expired messages begins.
+    /// Where the next sweep for expired messages begins.
     sweep_from: Option<(u32, QueueId)>,
 }
 
-impl<B: Block> Poppers<B> {
+impl<B: Block> PendingPops<B> {
     /// When the next message becomes a dead letter, in `Now::mono_us`.
-    pub(crate) fn burials_wake<M: Memory<Block = B>>(&self, cx: &Context<M>) -> Option<u64> {
-        let burials = &self.burials;
+    pub(crate) fn next_dead_letter_wake<M: Memory<Block = B>>(
+        &self,
+        cx: &ShardContext<M>,
+    ) -> Option<u64> {
+        let sweeper = &self.sweeper;
         let (due_ms, _) = cx
             .state
             .pops
-            .next_spent(|id| cx.state.registry.is_closed(id))
-            .filter(|_| !burials.is_under_way)?;
+            .next_exhausted(|id| cx.state.registry.is_closed(id))
+            .filter(|_| !sweeper.is_running)?;
         let left_ms = due_ms.saturating_sub(cx.state.pops.now_ms(cx.now)).clamp(0, 3_600_000);
-        Some((cx.now.mono_us + left_ms as u64 * 1000).max(burials.not_before_us))
+        Some((cx.now.mono_us + left_ms as u64 * 1000).max(sweeper.not_before_us))
     }
 
     /// Handles the queue whose message has waited longest to become a dead letter.
-    pub(super) fn step_burials<M: Memory<Block = B>>(
+    pub(super) fn step_dead_lettering<M: Memory<Block = B>>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         out: &mut Outbox<M::Block>,
     ) {
         let now = cx.now;
-        let burials = &self.burials;
-        if burials.is_under_way || now.mono_us < burials.not_before_us {
+        let sweeper = &self.sweeper;
+        if sweeper.is_running || now.mono_us < sweeper.not_before_us {
             return;
         }
-        let next = cx.state.pops.next_spent(|id| cx.state.registry.is_closed(id));
+        let next = cx.state.pops.next_exhausted(|id| cx.state.registry.is_closed(id));
         let Some((_, (group, id))) = next.filter(|(ms, _)| *ms <= cx.state.pops.now_ms(now)) else {
             return;
         };
-        let can_write = cx.epoch_is_durable && !cx.stopping && cx.check_writing().is_ok();
-        if !can_write || cx.check_room(0).is_err() {
-            self.burials.not_before_us = now.mono_us + PAUSE_US;
+        let can_write = cx.epoch_is_durable && !cx.stopping && cx.check_can_write().is_ok();
+        if !can_write || cx.check_capacity(0).is_err() {
+            self.sweeper.not_before_us = now.mono_us + RETRY_BACKOFF_US;
             return;
         }
         let slot = cx.state.queues.slot_or_new(id);
-        let asker = ReplyTo::NOBODY;
-        let parked = Parked {
-            asker,
+        let reply_to = ReplyTo::NOBODY;
+        let pending = PendingPop {
+            reply_to,
             group,
             topic: id.topic,
-            queues: vec![Wanted { id, slot, start: FIRST, failed: false }],
+            queues: vec![PopQueue { id, slot, start: START_FIRST, failed: false }],
             filter: None,
-            leaves: None,
+            sharing_filter: None,
             binds_by: None,
             max_records: 0,
             max_bytes: 0,
@@ -91,118 +96,126 @@ impl<B: Block> Poppers<B> {
             is_throttled: false,
             block: None,
             reading: None,
-            first: None,
-            alone: false,
-            rounds: 0,
-            times_in_line: 0,
-            is_in_line: false,
-            is_burial: true,
-            missed: Missed::default(),
+            last_read_queue: None,
+            is_read_isolated: false,
+            read_rounds: 0,
+            times_queued: 0,
+            is_queued: false,
+            is_dead_lettering: true,
+            missed: MissedRanges::default(),
         };
-        self.burials.is_under_way = true;
-        let pop = self.number();
-        self.bury_spent(cx, pop, parked, out);
+        self.sweeper.is_running = true;
+        let pop = self.next_id();
+        self.dead_letter_exhausted(cx, pop, pending, out);
     }
 
     /// Moves messages of a queue to the dead letters, or begins to read them.
-    pub(super) fn bury_spent<M: Memory<Block = B>>(
+    pub(super) fn dead_letter_exhausted<M: Memory<Block = B>>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         pop: u64,
-        mut parked: Parked<M::Block>,
+        mut pending: PendingPop<M::Block>,
         out: &mut Outbox<M::Block>,
     ) {
         let now = cx.now;
-        let id = parked.queues[0].id;
-        if cx.stopping || parked.queues[0].failed || check_pop(cx, &parked).is_err() {
-            return self.end_burial(cx, true);
+        let id = pending.queues[0].id;
+        if cx.stopping || pending.queues[0].failed || check_pop(cx, &pending).is_err() {
+            return self.finish_dead_lettering(cx, true);
         }
         let now_ms = cx.state.pops.now_ms(now);
-        let mut ops = OpWriter::new(parked.group, now_ms);
+        let mut ops = PopOpWriter::new(pending.group, now_ms);
         let nonce = cx.state.pops.new_nonce();
-        let mut taking = Taking::new(&mut parked, &mut ops, now_ms, nonce, false);
-        let is_stuck = bury_some(cx, id, &mut taking, out);
-        let need = taking.got.need;
+        let mut collector = PopCollector::new(&mut pending, &mut ops, now_ms, nonce, false);
+        let is_stuck = dead_letter_batch(cx, id, &mut collector, out);
+        let need = collector.collected.need;
         let is_idle = ops.is_empty();
         if !is_idle {
-            cx.log.append_state(Kind::Pop, &ops.finish(), false, now, out);
+            cx.log.append_state(RecordKind::Pop, &ops.finish(), false, now, out);
         }
         match need {
-            Some(need) if parked.rounds < ROUNDS_MAX => {
-                self.read_for_pop(cx, pop, parked, need, out)
+            Some(need) if pending.read_rounds < READ_ROUNDS_MAX => {
+                self.read_for_pop(cx, pop, pending, need, out)
             }
-            _ => self.end_burial(cx, is_stuck && is_idle),
+            _ => self.finish_dead_lettering(cx, is_stuck && is_idle),
         }
     }
 
-    fn end_burial<M: Memory<Block = B>>(&mut self, cx: &mut Context<M>, is_stuck: bool) {
+    fn finish_dead_lettering<M: Memory<Block = B>>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        is_stuck: bool,
+    ) {
         let now = cx.now;
-        let burials = &mut self.burials;
-        burials.is_under_way = false;
-        burials.not_before_us = if is_stuck { now.mono_us + PAUSE_US } else { 0 };
+        let sweeper = &mut self.sweeper;
+        sweeper.is_running = false;
+        sweeper.not_before_us = if is_stuck { now.mono_us + RETRY_BACKOFF_US } else { 0 };
     }
 
-    /// Ends expired messages that are in flight. Where nobody pops any more, they would count for
-    /// ever.
+    /// Drops in-flight messages that retention has removed. Where nobody pops any more, they would
+    /// count for ever.
     pub(super) fn sweep_expired<M: Memory<Block = B>>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         out: &mut Outbox<M::Block>,
     ) {
         let now = cx.now;
-        let burials = &mut self.burials;
-        if now.mono_us < burials.swept_us + SWEEP_US || !cx.epoch_is_durable || cx.stopping {
+        let sweeper = &mut self.sweeper;
+        if now.mono_us < sweeper.swept_us + SWEEP_INTERVAL_US || !cx.epoch_is_durable || cx.stopping
+        {
             return;
         }
-        burials.swept_us = now.mono_us;
-        let first = burials.sweep_from.unwrap_or((0, QueueId { topic: 0, queue: 0 }));
-        let (mut looked_at, mut gone) = (0, Vec::new());
-        burials.sweep_from = None;
-        for (group, id, flights) in cx.state.pops.from(first) {
-            if looked_at >= QUEUES_A_SWEEP || gone.len() >= EXPIRED_A_SWEEP {
-                burials.sweep_from = Some((group, id));
+        sweeper.swept_us = now.mono_us;
+        let first = sweeper.sweep_from.unwrap_or((0, QueueId { topic: 0, queue: 0 }));
+        let mut gone = Vec::new();
+        sweeper.sweep_from = None;
+        for (examined, (group, id, flights)) in cx.state.pops.iter_from(first).enumerate() {
+            if examined >= QUEUES_PER_SWEEP || gone.len() >= EXPIRED_PER_SWEEP {
+                sweeper.sweep_from = Some((group, id));
                 break;
             }
-            looked_at += 1;
             let min = cx.state.queues.get(id).map_or(0, |queue| queue.min);
-            let expired = flights.after(None).take_while(|(offset, _)| *offset < min);
+            let expired = flights.iter_after(None).take_while(|(offset, _)| *offset < min);
             gone.extend(expired.map(|(offset, _)| (group, id, offset)));
         }
-        if gone.is_empty() || cx.check_writing().is_err() {
+        if gone.is_empty() || cx.check_can_write().is_err() {
             return;
         }
-        let mut ops = OpWriter::new(0, cx.state.pops.now_ms(now));
+        let mut ops = PopOpWriter::new(0, cx.state.pops.now_ms(now));
         for (group, id, offset) in gone {
             wake_if_held_back(cx, group, id);
-            cx.state.pops.apply(group, id, Op::Done { offset });
+            cx.state.pops.apply(group, id, PopOp::Done { offset });
             ops.set_group(group);
-            ops.add(id, Op::Done { offset });
+            ops.add(id, PopOp::Done { offset });
         }
-        cx.log.append_state(Kind::Pop, &ops.finish(), false, now, out);
+        cx.log.append_state(RecordKind::Pop, &ops.finish(), false, now, out);
     }
 }
 
-/// Returns whether it stopped at a message that it cannot move yet.
-fn bury_some<M: Memory>(
-    cx: &mut Context<M>,
+/// Moves one batch of exhausted messages to the dead letters. Returns whether it stopped at a
+/// message that it cannot move yet.
+fn dead_letter_batch<M: Memory>(
+    cx: &mut ShardContext<M>,
     id: QueueId,
-    taking: &mut Taking<'_, M::Block>,
+    collector: &mut PopCollector<'_, M::Block>,
     out: &mut Outbox<M::Block>,
 ) -> bool {
-    let group = taking.parked.group;
+    let group = collector.pending.group;
     let Some(flights) = cx.state.pops.get(group, id) else { return false };
-    let spent: Vec<(u64, Flight)> = flights.spent(taking.now_ms).take(DEAD_A_STEP).collect();
+    let exhausted: Vec<(u64, InFlightMessage)> =
+        flights.exhausted(collector.now_ms).take(DEAD_LETTERS_PER_STEP).collect();
     // A pop may wait until one of these is done, to get the next of its message group.
     wake_if_held_back(cx, group, id);
-    for (offset, flight) in spent {
-        // It was handed out before it was durable, and the device has not finished its write.
-        if offset >= cx.state.queues.at(taking.wanted(0).slot).visible {
+    for (offset, flight) in exhausted {
+        // The message was popped before it was durable, and the device has not finished its write.
+        if offset >= cx.state.queues.at(collector.queue(0).slot).visible {
             return true;
         }
-        match find_record(cx, 0, offset, taking) {
-            Record::There(slice) => bury(cx, 0, offset, flight, &slice, taking, out),
-            Record::Gone => note_pop(cx, 0, Op::Done { offset }, taking),
-            Record::Wait | Record::Unwanted => return true,
+        match find_record(cx, 0, offset, collector) {
+            RecordLookup::Found(slice) => {
+                move_to_dead_letters(cx, 0, offset, flight, &slice, collector, out)
+            }
+            RecordLookup::Gone => apply_op(cx, 0, PopOp::Done { offset }, collector),
+            RecordLookup::Wait | RecordLookup::FilteredOut => return true,
         }
     }
     false

@@ -1,59 +1,63 @@
 //! The filters with which the consumers of a group pop from a topic.
 //!
 //! Invariants:
-//! - promise: at-least-once. While they differ, a pop leaves what it does not want to the others;
-//! - a filter counts until its connections have closed, use another one, or stay silent;
+//! - promise: at-least-once. While the filters differ, a pop leaves unmatched messages to the
+//!   others;
+//! - a filter stays active until its connections have closed, use another one, or time out;
 //! - a group that never filters has no entry. Nothing of this is logged.
 
-use crate::filter::Filter;
-use crate::pop::parked::Parked;
-use crate::seam::ConnectionId;
+use crate::filter::MessageFilter;
+use crate::interface::ConnectionId;
+use crate::pop::pending::PendingPop;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most filters that are kept for a group and topic. Two are enough to know that they differ.
+/// Maximum filters that are kept for a group and topic. Two are enough to know that they differ.
 const FILTERS_MAX: usize = 4;
-/// A consumer that works on its messages sends no pops. Its filter counts for their invisible time,
-/// and at least this long.
-const SILENCE_MS_MIN: i64 = 30_000;
+/// A consumer that works on its messages sends no pops. Its filter stays active for their invisible
+/// time, and at least this long.
+const FILTER_TIMEOUT_MS_MIN: i64 = 30_000;
 
 #[derive(Debug)]
-struct FilterUse {
+struct ActiveFilter {
     /// `None`: its consumers skip no message.
-    filter: Option<Filter>,
+    filter: Option<MessageFilter>,
     connections: BTreeSet<ConnectionId>,
     until_us: u64,
 }
 
-/// By group and topic.
+/// The active filters of pop consumers, by group and topic.
 #[derive(Debug, Default)]
-pub(crate) struct PopFilters(BTreeMap<(u32, u32), Vec<FilterUse>>);
+pub(crate) struct PopFilters(BTreeMap<(u32, u32), Vec<ActiveFilter>>);
 
 /// How the filters of a group and topic compare after a pop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FilterMix {
     Uniform,
-    /// They differ, and the pop's filter is new.
+    /// The filters differ, and the pop's filter is new.
     Changed,
     Mixed,
 }
 
 impl PopFilters {
-    pub(super) fn note<B>(&mut self, pop: &Parked<B>, now_us: u64) -> FilterMix {
+    pub(super) fn register<B>(&mut self, pop: &PendingPop<B>, now_us: u64) -> FilterMix {
         let key = (pop.group, pop.topic);
-        let filter = pop.filter.as_ref().filter(|_| pop.leaves.is_none());
+        let filter = pop.filter.as_ref().filter(|_| pop.sharing_filter.is_none());
         if filter.is_none() && !self.0.contains_key(&key) {
             return FilterMix::Uniform;
         }
-        let connection = pop.asker.connection;
-        let until_us = pop.due_us + pop.invisible_ms.max(SILENCE_MS_MIN) as u64 * 1000;
+        let connection = pop.reply_to.connection;
+        let until_us = pop.due_us + pop.invisible_ms.max(FILTER_TIMEOUT_MS_MIN) as u64 * 1000;
         let uses = self.0.entry(key).or_default();
         let mut mix = FilterMix::Changed;
         uses.retain_mut(|known| {
             match (&mut known.filter, filter) {
                 (None, None) => {}
-                (Some(Filter::Tags(tags)), Some(Filter::Tags(new))) if tags == new => {}
-                // Its functions may have other versions.
-                (Some(Filter::Sql(sql)), Some(Filter::Sql(new))) if sql.text() == new.text() => {
+                (Some(MessageFilter::Tags(tags)), Some(MessageFilter::Tags(new)))
+                    if tags == new => {}
+                // The expression's functions may have other versions.
+                (Some(MessageFilter::Sql(sql)), Some(MessageFilter::Sql(new)))
+                    if sql.text() == new.text() =>
+                {
                     sql.clone_from(new);
                 }
                 _ => {
@@ -69,20 +73,20 @@ impl PopFilters {
         if mix == FilterMix::Changed {
             uses.truncate(FILTERS_MAX - 1);
             let connections = [connection].into();
-            uses.push(FilterUse { filter: filter.cloned(), connections, until_us });
+            uses.push(ActiveFilter { filter: filter.cloned(), connections, until_us });
         }
         if uses.len() > 1 { mix } else { FilterMix::Uniform }
     }
 
     /// The filter by which the group's lag is counted. `None`: all messages count.
-    pub(crate) fn of(&self, group: u32, topic: u32) -> Option<Filter> {
+    pub(crate) fn lag_filter(&self, group: u32, topic: u32) -> Option<MessageFilter> {
         match self.0.get(&(group, topic))?.as_slice() {
             [only] => only.filter.clone(),
             _ => None,
         }
     }
 
-    pub(super) fn close(&mut self, connection: ConnectionId) {
+    pub(super) fn close_connection(&mut self, connection: ConnectionId) {
         self.0.values_mut().flatten().for_each(|known| _ = known.connections.remove(&connection));
     }
 

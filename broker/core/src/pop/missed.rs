@@ -1,20 +1,20 @@
-//! Messages that a pop skipped because they expired or are damaged. Its answer reports them.
+//! Messages that a pop skipped because they expired or are corrupt. Its response reports them.
 
-use crate::context::Context;
-use crate::pop::collect::Taking;
-use crate::seam::Memory;
+use crate::context::ShardContext;
+use crate::interface::Memory;
+use crate::pop::collect::PopCollector;
 use ringmq_schema::error::Status;
 use ringmq_schema::pop::PopMissed;
 use std::ops::Range;
 
-/// Most ranges in one answer. Further ones show only in the metrics.
+/// Maximum ranges in one response. Further ones show only in the metrics.
 const RANGES_MAX: usize = 256;
 
-/// Ranges of offsets, by queue.
+/// Offset ranges that a pop skipped as expired or corrupt, by queue.
 #[derive(Debug, Default)]
-pub(crate) struct Missed(Vec<PopMissed>);
+pub(crate) struct MissedRanges(Vec<PopMissed>);
 
-impl Missed {
+impl MissedRanges {
     pub(crate) fn add(&mut self, queue: u32, offsets: Range<u64>, status: Status) {
         let Range { mut start, end } = offsets;
         let last = self.0.iter_mut().rfind(|last| last.queue() == queue);
@@ -32,9 +32,9 @@ impl Missed {
     }
 
     /// Forgets the messages of a queue from this offset on, because the pop examined them but did
-    /// not get that far. If they were reported, each try would end with an answer, and what must be
-    /// read first would never be read.
-    pub(super) fn keep_before(&mut self, queue: u32, offset: u64) {
+    /// not get that far. If they were reported, each attempt would end with a response, and what
+    /// must be read first would never be read.
+    pub(super) fn truncate_at(&mut self, queue: u32, offset: u64) {
         for range in self.0.iter_mut().filter(|range| range.queue() == queue) {
             range.set_to(range.to().min(offset));
         }
@@ -50,17 +50,18 @@ impl Missed {
     }
 }
 
-/// Notes that a group misses these messages of a queue.
-pub(super) fn note_missed<M: Memory>(
-    cx: &Context<M>,
-    at: usize,
+/// Records that a group misses these messages of a queue.
+pub(super) fn record_missed<M: Memory>(
+    cx: &ShardContext<M>,
+    queue_index: usize,
     offsets: Range<u64>,
-    taking: &mut Taking<'_, M::Block>,
+    collector: &mut PopCollector<'_, M::Block>,
 ) {
-    let wanted = taking.wanted(at);
-    // Retention has removed those before `min`; the others are damaged.
-    let min = cx.state.queues.at(wanted.slot).min.clamp(offsets.start, offsets.end);
-    let (queue, missed) = (wanted.id.queue, &mut taking.parked.missed);
+    let pop_queue = collector.queue(queue_index);
+    // Retention has removed those before `min`; the others are corrupt.
+    let min = cx.state.queues.at(pop_queue.slot).min.clamp(offsets.start, offsets.end);
+    let queue = pop_queue.id.queue;
+    let missed = &mut collector.pending.missed;
     missed.add(queue, offsets.start..min, Status::OffsetOutOfRange);
     missed.add(queue, min..offsets.end, Status::Corrupt);
 }
@@ -70,13 +71,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_a_pop_has_passed_is_missed() {
-        let mut missed = Missed::default();
+    fn only_offsets_before_the_pop_position_are_reported_missed() {
+        let mut missed = MissedRanges::default();
         missed.add(0, 3..5, Status::Corrupt);
         missed.add(1, 3..9, Status::Corrupt);
         missed.add(0, 7..9, Status::Corrupt);
-        missed.keep_before(0, 7);
-        missed.keep_before(1, 4);
+        missed.truncate_at(0, 7);
+        missed.truncate_at(1, 4);
         let ranges = missed.take();
         let ranges: Vec<_> = ranges.iter().map(|r| (r.queue(), r.from(), r.to())).collect();
         assert_eq!(ranges, [(0, 3, 5), (1, 3, 4)]);

@@ -1,48 +1,50 @@
-//! Long polls that hand out messages one by one, each with a receipt of its own
+//! Long polls that deliver messages one by one, each with a receipt of its own
 //! (`docs/internals/guarantees.md`, "pop").
 //!
 //! Invariants:
-//! - a message is handed out only after the device has taken the record of it: after kill -9 it is
-//!   known which messages are handed out, and until when;
-//! - a message is handed out again only when its invisible time is over, and its old receipt counts
-//!   no more;
-//! - nothing above a queue's high watermark is handed out (promise: prefix);
-//! - the number of messages in flight is limited per group and queue, and in all (promise:
-//!   bounded).
+//! - a message is delivered only after the record of its delivery is written: after kill -9 it is
+//!   known which messages are in flight, and until when;
+//! - a message is redelivered only when its invisible time has expired, and its old receipt then
+//!   becomes invalid;
+//! - nothing above a queue's high watermark is delivered (promise: prefix);
+//! - the number of messages in flight is limited per group and queue, and in total
+//!   (promise: bounded).
 //!
 //! Messages are not reserved while they are read from disk: the first request to finish gets them.
 //! The queue that is furthest back in the log is served first, so that one read serves several
 //! queues.
 
-mod ahead;
+mod before_flush;
 mod bindings;
 mod collect;
-mod dead;
+mod dead_letters;
 mod expiry;
 mod filters;
-mod fresh;
+mod first_delivery;
 mod lanes;
 mod missed;
-pub(crate) mod parked;
+pub(crate) mod pending;
 pub(crate) mod receipts;
 
-use crate::calls::line::{Caller, Party};
-use crate::context::Context;
+use crate::calls::wait_queue::{FairnessKey, FunctionCaller};
+use crate::context::ShardContext;
 use crate::context::checks::unknown_topic;
-use crate::context::pages::read_pages;
-use crate::context::records::{Found, find_record};
-use crate::context::waiting::Then;
-use crate::fetch::answer::push_slice;
-use crate::filter::Filter;
+use crate::context::deferred::DeferredStep;
+use crate::context::index_reads::read_pages;
+use crate::context::record_reads::{RecordAvailability, find_record};
+use crate::fetch::response::push_slice;
+use crate::filter::MessageFilter;
+use crate::interface::{Action, Block, BlockSlice, Memory, Outbox};
 use crate::peer::QueueId;
-use crate::pop::ahead::bytes_of_answer;
-use crate::pop::collect::{Collected, Need};
-use crate::pop::missed::Missed;
-use crate::pop::parked::{Parked, Poppers, Wanted};
-use crate::queue::Waiter;
-use crate::request::{Handled, Refuse, ReplyTo, check_count, read, refuse};
-use crate::seam::{Action, Block, Memory, Outbox, Slice};
-use crate::state::ops::{Op, OpWriter};
+use crate::pop::before_flush::resolve_response_bytes;
+use crate::pop::collect::{CollectedMessages, RequiredRead};
+use crate::pop::missed::MissedRanges;
+use crate::pop::pending::{PendingPop, PendingPops, PopQueue};
+use crate::queue::ConsumerWaiter;
+use crate::request::{
+    ReplyTo, RequestError, RequestResult, check_queue_count, parse_table, request_error,
+};
+use crate::state::pop_ops::{PopOp, PopOpWriter};
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::{
     FETCH_BYTES_MAX, INVISIBLE_MS_MAX, INVISIBLE_MS_MIN, LONG_POLL_MS_MAX, POP_RECORDS_MAX,
@@ -50,92 +52,93 @@ use ringmq_schema::limits::{
 };
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::pop::{Pop, PopAnswer, PopAnswerArgs, PopMissed, Popped};
-use ringmq_schema::record::Kind;
+use ringmq_schema::record::RecordKind;
 
-/// After this many reads a pop is answered, even without messages.
-pub(crate) const ROUNDS_MAX: u32 = 64;
-/// In a request: the group begins at the first readable offset.
-pub(crate) const FIRST: i64 = -1;
-/// In a request: at the high watermark.
-const LAST: i64 = -2;
-/// In a request: where the queue ended when the group began in the topic, or at the first readable
-/// offset.
-const BEGUN: i64 = -3;
+/// After this many reads a pop gets its response, even without messages.
+pub(crate) const READ_ROUNDS_MAX: u32 = 64;
+/// Start offset in a request: the first readable offset.
+pub(crate) const START_FIRST: i64 = -1;
+/// Start offset in a request: the end of the queue.
+const START_LAST: i64 = -2;
+/// Start offset in a request: where the queue ended when the group started consuming the topic, or
+/// at the first readable offset.
+const START_RECORDED: i64 = -3;
 
-/// An answer that waits until the device has taken its record.
+/// A pop response that waits until the record of its deliveries is written.
 #[derive(Debug)]
-pub(crate) struct Answer<B> {
-    asker: ReplyTo,
+pub(crate) struct PendingPopResponse<B> {
+    reply_to: ReplyTo,
     missed: Vec<PopMissed>,
     records: Vec<Popped>,
-    pieces: Vec<Piece<B>>,
+    pieces: Vec<PoppedBytes<B>>,
     throttled_ms: u32,
 }
 
-/// Where the bytes of a message are that is handed out.
+/// The bytes of a popped message, or where they will be.
 #[derive(Debug)]
-pub(crate) enum Piece<B> {
-    There(Slice<B>),
+pub(crate) enum PoppedBytes<B> {
+    Ready(BlockSlice<B>),
     /// In a unit that is not closed yet: position and length. The bytes stay in memory until they
     /// are durable.
-    Later(u64, u32),
+    Unflushed(u64, u32),
 }
 
-impl<B> Piece<B> {
+impl<B> PoppedBytes<B> {
     fn len(&self) -> u64 {
         match self {
-            Piece::There(slice) => slice.range.len() as u64,
-            Piece::Later(_, bytes) => u64::from(*bytes),
+            PoppedBytes::Ready(slice) => slice.range.len() as u64,
+            PoppedBytes::Unflushed(_, bytes) => u64::from(*bytes),
         }
     }
 }
 
 /// Whether some of the bytes are not durable yet.
-fn any_later<B>(pieces: &[Piece<B>]) -> bool {
-    pieces.iter().any(|piece| matches!(piece, Piece::Later(..)))
+fn any_unflushed<B>(pieces: &[PoppedBytes<B>]) -> bool {
+    pieces.iter().any(|piece| matches!(piece, PoppedBytes::Unflushed(..)))
 }
 
-impl<B: Block> Poppers<B> {
+impl<B: Block> PendingPops<B> {
     pub(crate) fn pop<M: Memory<Block = B>>(
         &mut self,
-        cx: &mut Context<M>,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
+    ) -> RequestResult {
         let now = cx.now;
-        let request = read::<Pop<'_>>(table)?;
-        let (group, topic) = (request.group(), request.topic());
+        let request = parse_table::<Pop<'_>>(table)?;
+        let group = request.group();
+        let topic = request.topic();
         cx.check_group(group)?;
         if request.end_waiting() {
-            self.hurry(cx, Some((asker.connection, group)), out);
+            self.end_long_polls(cx, Some((reply_to.connection, group)), out);
         }
-        cx.check_writing()?;
+        cx.check_can_write()?;
         // Fetches have a limit of their own, so that push consumers keep nobody from popping.
         if self.len() >= cx.config.waiting_fetches {
-            let most = cx.config.waiting_fetches;
+            let max = cx.config.waiting_fetches;
             let text = format!(
-                "{} pops wait already; the limit is {most} (max_waiting_fetches)",
+                "{} pops wait already; the limit is {max} (max_waiting_fetches)",
                 self.len()
             );
-            return Err(Refuse { retry_after_ms: 100, ..refuse(Status::Busy, text) });
+            return Err(RequestError { retry_after_ms: 100, ..request_error(Status::Busy, text) });
         }
         let invisible_ms = request.invisible_ms();
         let settings = cx.state.registry.group(group).map(|group| &group.settings);
-        let least_ms = settings.map_or(INVISIBLE_MS_MIN, |s| s.shortest_invisible_ms);
-        if !(least_ms..=INVISIBLE_MS_MAX).contains(&invisible_ms) {
+        let min_ms = settings.map_or(INVISIBLE_MS_MIN, |s| s.shortest_invisible_ms);
+        if !(min_ms..=INVISIBLE_MS_MAX).contains(&invisible_ms) {
             let text = format!(
-                "the invisible time is {invisible_ms} ms, and the group allows {least_ms} to \
+                "the invisible time is {invisible_ms} ms, and the group allows {min_ms} to \
                  {INVISIBLE_MS_MAX} (shortest_invisible_ms)"
             );
-            return Err(refuse(Status::BadRequest, text));
+            return Err(request_error(Status::BadRequest, text));
         }
         if request.max_records() as usize > POP_RECORDS_MAX {
             let text = format!(
                 "{} messages are asked for, at most {POP_RECORDS_MAX} are handed out at once",
                 request.max_records()
             );
-            return Err(refuse(Status::BadRequest, text));
+            return Err(request_error(Status::BadRequest, text));
         }
         let binds_by = request.binds_by();
         if let Some(name) = binds_by.filter(|name| name.len() > PROPERTIES_BYTES_MAX) {
@@ -143,27 +146,33 @@ impl<B: Block> Poppers<B> {
                 "binds_by has {} bytes, and no property has more than {PROPERTIES_BYTES_MAX}",
                 name.len()
             );
-            return Err(refuse(Status::BadRequest, text));
+            return Err(request_error(Status::BadRequest, text));
         }
         let filter = pop_filter(cx, &request)?;
         let mut queues = Vec::new();
-        let leaves = filter.as_ref().filter(|_| request.keep_unwanted()).map(Filter::name);
-        for (id, start) in queues_of(cx, &request)? {
+        let sharing_filter =
+            filter.as_ref().filter(|_| request.keep_unwanted()).map(MessageFilter::identity);
+        for (id, start) in requested_queues(cx, &request)? {
             match cx.check_readable(id) {
                 // The other queues are served while one moves.
                 Err(_) if cx.state.registry.is_closed(id) => continue,
                 checked => checked?,
             }
-            queues.push(Wanted { id, slot: cx.state.queues.slot_or_new(id), start, failed: false });
+            queues.push(PopQueue {
+                id,
+                slot: cx.state.queues.slot_or_new(id),
+                start,
+                failed: false,
+            });
         }
-        let mut parked = Parked {
-            asker,
+        let mut pending = PendingPop {
+            reply_to,
             group,
             topic,
-            missed: Missed::default(),
+            missed: MissedRanges::default(),
             queues,
             filter,
-            leaves,
+            sharing_filter,
             binds_by: binds_by.map(Box::from),
             max_records: request.max_records() as usize,
             max_bytes: u64::from(request.max_bytes())
@@ -175,181 +184,192 @@ impl<B: Block> Poppers<B> {
             is_throttled: false,
             block: None,
             reading: None,
-            first: None,
-            alone: false,
-            rounds: 0,
-            times_in_line: 0,
-            is_in_line: false,
-            is_burial: false,
+            last_read_queue: None,
+            is_read_isolated: false,
+            read_rounds: 0,
+            times_queued: 0,
+            is_queued: false,
+            is_dead_lettering: false,
         };
-        self.note_filter(&mut parked, now.mono_us);
-        let pop = self.number();
-        self.serve(cx, pop, parked, out);
+        self.register_filter(&mut pending, now.mono_us);
+        let pop = self.next_id();
+        self.serve(cx, pop, pending, out);
         Ok(())
     }
 
-    /// Answers a pop, starts a read for it, or lets it wait.
+    /// Responds to a pop, starts a read for it, or parks it.
     fn serve<M: Memory<Block = B>>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         pop: u64,
-        mut parked: Parked<M::Block>,
+        mut pending: PendingPop<M::Block>,
         out: &mut Outbox<M::Block>,
     ) {
         let now = cx.now;
-        if parked.is_burial {
-            return self.bury_spent(cx, pop, parked, out);
+        if pending.is_dead_lettering {
+            return self.dead_letter_exhausted(cx, pop, pending, out);
         }
-        if let Err(refused) = check_pop(cx, &parked) {
-            let asker = parked.asker;
-            self.end(cx, pop, parked);
-            return cx.refuse(asker, &refused, out);
+        if let Err(error) = check_pop(cx, &pending) {
+            let reply_to = pending.reply_to;
+            self.unregister(cx, pop, pending);
+            return cx.reject(reply_to, &error, out);
         }
-        let mut ops = OpWriter::new(parked.group, cx.state.pops.now_ms(now));
-        begin_queues(cx, &mut parked, &mut ops, out);
-        let Collected { records, pieces, need, is_cut_short, needs_turn } =
-            self.collect(cx, &mut parked, &mut ops, out);
-        let is_later = any_later(&pieces);
+        let mut ops = PopOpWriter::new(pending.group, cx.state.pops.now_ms(now));
+        init_start_offsets(cx, &mut pending, &mut ops, out);
+        let CollectedMessages { records, pieces, need, is_cut_short, needs_turn } =
+            self.collect(cx, &mut pending, &mut ops, out);
+        let has_unflushed = any_unflushed(&pieces);
         // This costs nothing if the open unit is to be durable anyway.
-        let durable = is_later && cx.log.is_open_durable();
+        let durable = has_unflushed && cx.log.is_open_durable();
         let end = if ops.is_empty() {
             cx.log.appended()
         } else {
-            cx.log.append_state(Kind::Pop, &ops.finish(), durable, now, out)
+            cx.log.append_state(RecordKind::Pop, &ops.finish(), durable, now, out)
         };
-        let is_over = parked.due_us <= now.mono_us || cx.stopping;
+        let has_expired = pending.due_us <= now.mono_us || cx.stopping;
         // Missed messages are reported at once.
-        let must_answer = parked.rounds >= ROUNDS_MAX || is_cut_short || !parked.missed.is_empty();
-        let may_line_up = cx.may_line_up(parked.times_in_line);
+        let must_respond =
+            pending.read_rounds >= READ_ROUNDS_MAX || is_cut_short || !pending.missed.is_empty();
+        let may_queue = cx.may_queue_for_functions(pending.times_queued);
         match need {
-            _ if needs_turn && may_line_up && records.is_empty() && parked.missed.is_empty() => {
-                (parked.is_in_line, parked.times_in_line) = (true, parked.times_in_line + 1);
-                cx.line.join(
-                    Party::Group(parked.group),
-                    Caller::Pop(pop),
-                    parked.block.take(),
+            _ if needs_turn && may_queue && records.is_empty() && pending.missed.is_empty() => {
+                (pending.is_queued, pending.times_queued) = (true, pending.times_queued + 1);
+                cx.function_queue.enqueue(
+                    FairnessKey::Group(pending.group),
+                    FunctionCaller::Pop(pop),
+                    pending.block.take(),
                     now.mono_us,
                 );
-                self.parked.insert(pop, parked);
+                self.pending.insert(pop, pending);
             }
-            Some(need) if records.is_empty() && parked.max_records > 0 && !must_answer => {
-                self.read_for_pop(cx, pop, parked, need, out);
+            Some(need) if records.is_empty() && pending.max_records > 0 && !must_respond => {
+                self.read_for_pop(cx, pop, pending, need, out);
             }
-            _ if records.is_empty() && !is_over && !must_answer && parked.max_records > 0 => {
-                self.park(cx, pop, parked);
+            _ if records.is_empty() && !has_expired && !must_respond && pending.max_records > 0 => {
+                self.park(cx, pop, pending);
             }
             _ => {
-                let (asker, missed) = (parked.asker, parked.missed.take());
-                let failed = parked.queues.iter().filter(|wanted| wanted.failed).count();
-                let resume_us = parked.resume_us.filter(|_| parked.is_throttled);
+                let reply_to = pending.reply_to;
+                let missed = pending.missed.take();
+                let failed = pending.queues.iter().filter(|pop_queue| pop_queue.failed).count();
+                let resume_us = pending.resume_us.filter(|_| pending.is_throttled);
                 let throttled_ms =
                     resume_us.map_or(0, |at| (at.saturating_sub(now.mono_us) / 1000 + 1) as u32);
-                let all_failed = failed > 0 && failed == parked.queues.len();
-                self.end(cx, pop, parked);
+                let all_failed = failed > 0 && failed == pending.queues.len();
+                self.unregister(cx, pop, pending);
                 if records.is_empty() && all_failed {
                     let text = "the next messages of these queues cannot be read from disk";
-                    return cx.refuse(asker, &refuse(Status::ReadFailed, text), out);
+                    return cx.reject(reply_to, &request_error(Status::ReadFailed, text), out);
                 }
-                let answer = Answer { asker, missed, records, pieces, throttled_ms };
-                if is_later {
+                let response =
+                    PendingPopResponse { reply_to, missed, records, pieces, throttled_ms };
+                if has_unflushed {
                     if !durable {
-                        cx.sync_wanted = end;
+                        cx.sync_target = end;
                     }
-                    let number = self.number();
-                    self.answers.insert(number, answer);
-                    cx.log.tail.hold();
-                    cx.waiting.push(end, true, Then::Popped(number));
+                    let number = self.next_id();
+                    self.responses.insert(number, response);
+                    cx.log.tail.pin();
+                    cx.deferred.push(end, true, DeferredStep::Popped(number));
                 } else if cx.log.staged() < end {
-                    // Even without changes the answer depends on earlier ones, which the device may
-                    // not have yet.
-                    let number = self.number();
-                    self.answers.insert(number, answer);
-                    cx.waiting.push(end, false, Then::Popped(number));
+                    // Even without changes the response depends on earlier ones, which the device
+                    // may not have yet.
+                    let number = self.next_id();
+                    self.responses.insert(number, response);
+                    cx.deferred.push(end, false, DeferredStep::Popped(number));
                 } else {
-                    send_popped(cx, answer, out);
+                    send_pop_response(cx, response, out);
                 }
             }
         }
     }
 
-    /// Sends an answer: the record of what it hands out survives `kill -9`.
-    pub(crate) fn popped<M: Memory<Block = B>>(
+    /// Sends a pending response, once the record of its deliveries survives `kill -9`.
+    pub(crate) fn complete_response<M: Memory<Block = B>>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         number: u64,
         out: &mut Outbox<M::Block>,
     ) {
-        if let Some(answer) = self.answers.remove(&number) {
-            release_tail(cx, &answer);
-            send_popped(cx, answer, out);
+        if let Some(response) = self.responses.remove(&number) {
+            unpin_tail_cache(cx, &response);
+            send_pop_response(cx, response, out);
         }
     }
 
-    /// Refuses a pop: the shard stopped writing, so nothing was handed out.
-    pub(crate) fn refuse_popped<M: Memory<Block = B>>(
+    /// Rejects a pop: the shard stopped writing, so nothing was delivered.
+    pub(crate) fn fail_response<M: Memory<Block = B>>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         number: u64,
-        refused: &Refuse,
+        error: &RequestError,
         out: &mut Outbox<M::Block>,
     ) {
-        if let Some(answer) = self.answers.remove(&number) {
-            release_tail(cx, &answer);
-            cx.refuse(answer.asker, refused, out);
+        if let Some(response) = self.responses.remove(&number) {
+            unpin_tail_cache(cx, &response);
+            cx.reject(response.reply_to, error, out);
         }
     }
 
     /// Begins to read what a pop needs.
     fn read_for_pop<M: Memory<Block = B>>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         pop: u64,
-        mut parked: Parked<M::Block>,
-        (at, need): (usize, Need),
+        mut pending: PendingPop<M::Block>,
+        (at, need): (usize, RequiredRead),
         out: &mut Outbox<M::Block>,
     ) {
-        parked.rounds += 1;
-        parked.reading = Some(at);
-        parked.block = None;
-        let alone = parked.alone;
-        self.parked.insert(pop, parked);
-        let waiter = Waiter::Pop(pop);
+        pending.read_rounds += 1;
+        pending.reading = Some(at);
+        pending.block = None;
+        let alone = pending.is_read_isolated;
+        self.pending.insert(pop, pending);
+        let waiter = ConsumerWaiter::Pop(pop);
         match need {
-            Need::Page(page) => read_pages(cx, Some(waiter), page, out),
-            Need::Record(position, bytes) => {
+            RequiredRead::Page(page) => read_pages(cx, Some(waiter), page, out),
+            RequiredRead::Record(position, bytes) => {
                 match find_record(cx, waiter, (position, bytes), alone, out) {
-                    Found::Coming { .. } => {}
-                    Found::Kept(start, block) => self.records_read(cx, pop, start, Ok(&block), out),
-                    Found::Nowhere => self.pages_read(cx, pop, false, out),
+                    RecordAvailability::Reading { .. } => {}
+                    RecordAvailability::Cached(start, block) => {
+                        self.complete_log_read(cx, pop, start, Ok(&block), out)
+                    }
+                    RecordAvailability::Missing => self.complete_index_read(cx, pop, false, out),
                 }
             }
         }
     }
 }
 
-fn pop_filter<M: Memory>(cx: &mut Context<M>, request: &Pop<'_>) -> Result<Option<Filter>, Refuse> {
+fn pop_filter<M: Memory>(
+    cx: &mut ShardContext<M>,
+    request: &Pop<'_>,
+) -> Result<Option<MessageFilter>, RequestError> {
     let tags: Vec<u32> = request.tags().into_iter().flatten().collect();
     cx.check_tags(tags.len())?;
     match request.sql() {
         None if tags.is_empty() => Ok(None),
-        None => Ok(Some(Filter::Tags(tags))),
+        None => Ok(Some(MessageFilter::Tags(tags))),
         Some(text) if tags.is_empty() => {
-            let sql = cx.programs.get(text)?;
-            cx.bind(Filter::Sql(sql)).map(Some)
+            let sql = cx.programs.get_or_parse(text)?;
+            cx.bind_filter(MessageFilter::Sql(sql)).map(Some)
         }
         Some(_) => {
             let text = "a filter is by tags or by an expression, not both";
-            Err(refuse(Status::BadRequest, text))
+            Err(request_error(Status::BadRequest, text))
         }
     }
 }
 
-/// The queues that a request names, or else all of its topic on this shard, and where the group
-/// begins in each.
-fn queues_of<M: Memory>(cx: &Context<M>, request: &Pop<'_>) -> Result<Vec<(QueueId, i64)>, Refuse> {
+/// The queues that a request names, or else all of its topic on this shard, and the group's start
+/// offset in each.
+fn requested_queues<M: Memory>(
+    cx: &ShardContext<M>,
+    request: &Pop<'_>,
+) -> Result<Vec<(QueueId, i64)>, RequestError> {
     let topic = request.topic();
     let named = request.queues().unwrap_or_default();
-    check_count(named.len())?;
+    check_queue_count(named.len())?;
     if !named.is_empty() {
         let named = named.iter().map(|q| (QueueId { topic, queue: q.queue() }, q.start()));
         return Ok(named.collect());
@@ -358,81 +378,87 @@ fn queues_of<M: Memory>(cx: &Context<M>, request: &Pop<'_>) -> Result<Vec<(Queue
         Some(topic) => &topic.settings,
         None => return Err(unknown_topic(topic)),
     };
-    let (shard, shards) = (cx.config.shard, cx.config.shards);
+    let shard = cx.config.shard;
+    let shards = cx.config.shards;
     let mine = |queue: &u32| shard_of_queue(topic, *queue, shards) == shard;
     let queues = (0..settings.read_queues).filter(mine);
     Ok(queues.map(|queue| (QueueId { topic, queue }, request.start())).collect())
 }
 
 /// Checks again what was checked when the pop arrived.
-fn check_pop<M: Memory>(cx: &Context<M>, parked: &Parked<M::Block>) -> Handled {
-    cx.check_group(parked.group)?;
-    cx.check_writing()?;
-    parked.queues.iter().try_for_each(|wanted| cx.check_readable(wanted.id))
+fn check_pop<M: Memory>(cx: &ShardContext<M>, pending: &PendingPop<M::Block>) -> RequestResult {
+    cx.check_group(pending.group)?;
+    cx.check_can_write()?;
+    pending.queues.iter().try_for_each(|pop_queue| cx.check_readable(pop_queue.id))
 }
 
-/// Begins the queues from which the group has not popped before.
-fn begin_queues<M: Memory>(
-    cx: &mut Context<M>,
-    parked: &mut Parked<M::Block>,
-    ops: &mut OpWriter,
+/// Sets the start offset in the queues from which the group has not popped before.
+fn init_start_offsets<M: Memory>(
+    cx: &mut ShardContext<M>,
+    pending: &mut PendingPop<M::Block>,
+    ops: &mut PopOpWriter,
     out: &mut Outbox<M::Block>,
 ) {
-    for wanted in &parked.queues {
-        if cx.state.pops.get(parked.group, wanted.id).is_some() {
+    for pop_queue in &pending.queues {
+        if cx.state.pops.get(pending.group, pop_queue.id).is_some() {
             continue;
         }
-        let queue = cx.state.queues.at(wanted.slot);
-        let committed = cx.state.offsets.get(parked.group, wanted.id).committed;
-        let next = match (committed, wanted.start) {
+        let queue = cx.state.queues.at(pop_queue.slot);
+        let committed = cx.state.offsets.get(pending.group, pop_queue.id).committed;
+        let next = match (committed, pop_queue.start) {
             (Some(committed), _) => committed,
-            (None, FIRST) => queue.min,
-            (None, BEGUN) => cx.state.beginnings.end(parked.group, wanted.id).unwrap_or(0),
-            // Messages that are not visible yet were sent before the group began.
-            (None, LAST) => queue.next,
+            (None, START_FIRST) => queue.min,
+            (None, START_RECORDED) => {
+                cx.state.start_offsets.start_offset(pending.group, pop_queue.id).unwrap_or(0)
+            }
+            // Messages that are not visible yet were sent before the group started.
+            (None, START_LAST) => queue.next,
             (None, start) => u64::try_from(start).unwrap_or(queue.next),
         };
         if committed.is_some() && next < queue.min {
-            let (queue, status) = (wanted.id.queue, Status::OffsetOutOfRange);
-            parked.missed.add(queue, next..cx.state.queues.at(wanted.slot).min, status);
+            let queue = pop_queue.id.queue;
+            let status = Status::OffsetOutOfRange;
+            pending.missed.add(queue, next..cx.state.queues.at(pop_queue.slot).min, status);
         }
-        let op = Op::Begin { next: next.clamp(queue.min, queue.next) };
-        cx.state.pops.apply(parked.group, wanted.id, op);
-        ops.add(wanted.id, op);
+        let op = PopOp::Begin { next: next.clamp(queue.min, queue.next) };
+        cx.state.pops.apply(pending.group, pop_queue.id, op);
+        ops.add(pop_queue.id, op);
         let at_ms = cx.state.pops.now_ms(cx.now);
-        cx.state.pops.apply(parked.group, wanted.id, Op::Used { at_ms });
-        cx.report_start(parked.group, wanted.id.topic, out);
+        cx.state.pops.apply(pending.group, pop_queue.id, PopOp::Used { at_ms });
+        cx.report_start(pending.group, pop_queue.id.topic, out);
     }
 }
 
-/// Lets the tail cache evict what an answer held there.
-fn release_tail<M: Memory>(cx: &mut Context<M>, answer: &Answer<M::Block>) {
-    if any_later(&answer.pieces) {
-        cx.log.tail.release();
+/// Lets the tail cache evict what a response pinned there.
+fn unpin_tail_cache<M: Memory>(cx: &mut ShardContext<M>, response: &PendingPopResponse<M::Block>) {
+    if any_unflushed(&response.pieces) {
+        cx.log.tail.unpin();
     }
 }
 
-fn send_popped<M: Memory>(
-    cx: &mut Context<M>,
-    mut answer: Answer<M::Block>,
+fn send_pop_response<M: Memory>(
+    cx: &mut ShardContext<M>,
+    mut response: PendingPopResponse<M::Block>,
     out: &mut Outbox<M::Block>,
 ) {
-    let (asker, throttled_ms) = (answer.asker, answer.throttled_ms);
-    let missed = std::mem::take(&mut answer.missed);
-    let (records, slices) = bytes_of_answer(cx, answer);
+    let reply_to = response.reply_to;
+    let throttled_ms = response.throttled_ms;
+    let missed = std::mem::take(&mut response.missed);
+    let (records, slices) = resolve_response_bytes(cx, response);
     let run_bytes: usize = slices.iter().map(|slice| slice.range.len()).sum();
-    cx.figures.messages_out += records.len() as u64;
-    cx.figures.bytes_out += run_bytes as u64;
-    cx.figures.popped += records.len() as u64;
+    cx.metrics.messages_out += records.len() as u64;
+    cx.metrics.bytes_out += run_bytes as u64;
+    cx.metrics.popped += records.len() as u64;
     let start = out.heads.len();
-    let ReplyTo { connection, correlation, opcode, .. } = asker;
-    cx.frames.answer(&mut out.heads, opcode, correlation, run_bytes, |fbb| {
+    let ReplyTo { connection, correlation, opcode, .. } = reply_to;
+    cx.frames.response(&mut out.heads, opcode, correlation, run_bytes, |fbb| {
         let records = Some(fbb.create_vector(&records));
         let missed = (!missed.is_empty()).then(|| fbb.create_vector(&missed));
         PopAnswer::create(fbb, &PopAnswerArgs { records, missed, throttled_ms })
     });
     let first = out.slices.len();
     slices.into_iter().for_each(|slice| push_slice(slice, first, out));
-    let (head, slices) = (start..out.heads.len(), first..out.slices.len());
-    out.actions.push(Action::Answer { connection, head, slices });
+    let head = start..out.heads.len();
+    let slices = first..out.slices.len();
+    out.actions.push(Action::Respond { connection, head, slices });
 }

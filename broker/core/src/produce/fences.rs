@@ -7,33 +7,33 @@
 //! Invariant: when a fence is acknowledged, each message of a lower epoch is either visible to look-ups, or
 //! will not be stored by this master or a later one.
 
-use crate::context::Context;
+use crate::context::ShardContext;
+use crate::interface::{Memory, Outbox};
 use crate::peer::QueueId;
-use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
-use crate::seam::{Memory, Outbox};
-use crate::state::sequences::{Known, Sent};
-use crate::state::snapshot::Slice;
+use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
+use crate::state::sequences::{DuplicateCheck, ProducerHistory};
+use crate::state::snapshot::SnapshotSlice;
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::FENCES_MAX;
 use ringmq_schema::produce::{Fence, Produce, ProduceAnswer, ProduceAnswerArgs};
-use ringmq_schema::record::Kind;
+use ringmq_schema::record::RecordKind;
 use ringmq_schema::tables::has_fences;
 
-fn fences(table: &[u8]) -> Result<impl Iterator<Item = &Fence>, Refuse> {
-    let fences = read::<Produce<'_>>(table)?.fences().unwrap_or_default();
+fn fences(table: &[u8]) -> Result<impl Iterator<Item = &Fence>, RequestError> {
+    let fences = parse_table::<Produce<'_>>(table)?.fences().unwrap_or_default();
     if fences.len() > FENCES_MAX {
         let count = fences.len();
         let text = format!("the request has {count} fences, at most {FENCES_MAX} are allowed");
-        return Err(refuse(Status::BadRequest, text));
+        return Err(request_error(Status::BadRequest, text));
     }
     Ok(fences.iter())
 }
 
-impl<M: Memory> Context<M> {
-    /// Refuses a request that names an outdated epoch.
+impl<M: Memory> ShardContext<M> {
+    /// Rejects a request that names an outdated epoch.
     #[cold]
     #[inline(never)]
-    pub(super) fn check_fences(&self, queue: QueueId, table: &[u8]) -> Handled {
+    pub(super) fn check_fences(&self, queue: QueueId, table: &[u8]) -> RequestResult {
         if !has_fences(table) {
             return Ok(());
         }
@@ -42,41 +42,49 @@ impl<M: Memory> Context<M> {
         };
         let text =
             format!("fence {at} is outdated: a later connection of its sender has taken over");
-        Err(Refuse { fence: at as u32, ..refuse(Status::Fenced, text) })
+        Err(RequestError { fence: at as u32, ..request_error(Status::Fenced, text) })
     }
 
     fn is_outdated(&self, queue: QueueId, fence: &Fence) -> bool {
-        self.state.sequences.look_up(queue, fence.sender(), fence.epoch()) == Known::Forgotten
+        self.state.sequences.check_duplicate(queue, fence.sender(), fence.epoch())
+            == DuplicateCheck::TooOld
     }
 
-    /// Serves a request without records.
+    /// Serves a produce request without records: raises the epochs of its fences.
     #[cold]
     #[inline(never)]
     pub(super) fn raise_fences(
         &mut self,
-        asker: ReplyTo,
+        reply_to: ReplyTo,
         queue: QueueId,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
+    ) -> RequestResult {
         self.check_fences(queue, table)?;
-        let (now, mut end) = (self.now, None);
+        let now = self.now;
+        let mut end = None;
         for fence in fences(table)? {
             // The request may name a sender twice.
             if self.is_outdated(queue, fence) {
                 continue;
             }
-            self.check_room_for_producer(queue, fence.sender())?;
+            self.check_producer_limit(queue, fence.sender())?;
             let last_ms = self.log.clock_ms(now);
-            let sent = Sent { floor: fence.epoch(), last_ms, ..Sent::default() };
-            let mut slice = Slice::sent();
-            slice.add_sent(queue, fence.sender(), &sent);
-            end = Some(self.log.append_state(Kind::Snapshot, slice.payload(), true, now, out));
+            let sent = ProducerHistory {
+                min_sequence: fence.epoch(),
+                last_ms,
+                ..ProducerHistory::default()
+            };
+            let mut slice = SnapshotSlice::producer_histories();
+            slice.add_producer_history(queue, fence.sender(), &sent);
+            end =
+                Some(self.log.append_state(RecordKind::Snapshot, slice.payload(), true, now, out));
             self.state.sequences.restore(queue, fence.sender(), sent);
         }
-        let end = end.ok_or_else(|| refuse(Status::BadRequest, "the list of fences is empty"))?;
-        let answer = ProduceAnswerArgs { store_ms: now.wall_ms, ..ProduceAnswerArgs::default() };
-        self.answer_at(end, true, asker, |fbb| ProduceAnswer::create(fbb, &answer));
+        let end =
+            end.ok_or_else(|| request_error(Status::BadRequest, "the list of fences is empty"))?;
+        let response = ProduceAnswerArgs { store_ms: now.wall_ms, ..ProduceAnswerArgs::default() };
+        self.respond_at(end, true, reply_to, |fbb| ProduceAnswer::create(fbb, &response));
         Ok(())
     }
 }

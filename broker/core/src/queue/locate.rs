@@ -1,34 +1,36 @@
 //! Finds the entries of queue offsets, in memory or in the indexes of their segments.
 
-use crate::index::{Entry, PLACE_BYTES, PageCache, Pages, Section, row};
+use crate::index::{
+    IndexEntry, IndexLayout, IndexPageCache, IndexSection, PLACE_BYTES, decode_row,
+};
+use crate::interface::Memory;
 use crate::log::{Log, Segment};
-use crate::queue::{Found, Place, Queues, Stretch};
-use crate::seam::Memory;
+use crate::queue::{CachedLocation, EntryLocation, IndexStretch, QueueTable};
 
-/// Most index pages in one read while a request waits for the first of them.
+/// Maximum index pages in one read while a request waits for the first of them.
 pub(crate) const PAGES_MAX: u32 = 16;
 
 /// Pages of an index that must be read first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct PageName {
+pub(crate) struct IndexPageRange {
     /// Base of the segment.
     pub(crate) base: u64,
     /// The page that is needed.
     pub(crate) page: u32,
-    /// Number of pages from there on, at most [`RUN_MAX`]. The others are probably needed next.
+    /// Number of pages from there on, at most [`MERGED_PAGES_MAX`]. The others are probably needed next.
     pub(crate) count: u32,
 }
 
-/// Most index pages in one read that serves all queues of a fetch, or that is made ahead.
-pub(crate) const RUN_MAX: u32 = 64;
+/// Maximum index pages in one read that serves all queues of a fetch, or in one prefetch.
+pub(crate) const MERGED_PAGES_MAX: u32 = 64;
 
-impl PageName {
+impl IndexPageRange {
     /// Adds pages that begin within these or directly after them, if one read may have them all.
     /// Returns whether it did.
-    pub(crate) fn take(&mut self, other: &PageName) -> bool {
+    pub(crate) fn try_merge(&mut self, other: &IndexPageRange) -> bool {
         let end = (self.page + self.count).max(other.page + other.count);
         let adjoins = other.base == self.base && other.page <= self.page + self.count;
-        let fits = adjoins && end - self.page <= RUN_MAX;
+        let fits = adjoins && end - self.page <= MERGED_PAGES_MAX;
         if fits {
             self.count = end - self.page;
         }
@@ -37,50 +39,52 @@ impl PageName {
 }
 
 /// Merges pages that lie side by side, so that one read serves several queues of a fetch.
-pub(crate) fn merge_adjacent<'a>(pages: impl IntoIterator<Item = &'a PageName>) -> Vec<PageName> {
-    let mut runs: Vec<PageName> = Vec::new();
+pub(crate) fn merge_adjacent<'a>(
+    pages: impl IntoIterator<Item = &'a IndexPageRange>,
+) -> Vec<IndexPageRange> {
+    let mut runs: Vec<IndexPageRange> = Vec::new();
     for page in pages {
-        if !runs.last_mut().is_some_and(|run| run.take(page)) {
+        if !runs.last_mut().is_some_and(|run| run.try_merge(page)) {
             runs.push(*page);
         }
     }
     runs
 }
 
-/// What was found of an offset.
+/// The result of locating a queue offset.
 #[derive(Debug)]
-pub(crate) enum Located<'a> {
-    /// The base of its segment, and the entries from the offset on, at least one.
-    At(u64, &'a [Entry]),
-    Need(PageName),
-    /// Lost to damage; the next offset that is not lost.
+pub(crate) enum LocateResult<'a> {
+    /// The base of the offset's segment, and the entries from the offset on, at least one.
+    Found(u64, &'a [IndexEntry]),
+    NeedsPages(IndexPageRange),
+    /// Lost to corruption; the next offset that is not lost.
     Lost(u64),
-    /// The segment's index has no entry for it.
+    /// The segment's index has no entry for the offset.
     Unreadable,
-    /// The queue does not have it.
-    Nowhere,
+    /// The queue does not have the offset.
+    NotFound,
 }
 
-/// Finds the entries of a queue from an offset on, at least one if the queue has the offset. `most`
+/// Finds the entries of a queue from an offset on, at least one if the queue has the offset. `max`
 /// limits the entries from an index, which are copied to `scratch`.
 pub(crate) fn locate<'a, M: Memory>(
-    queues: &'a Queues,
+    queues: &'a QueueTable,
     log: &Log<M>,
-    pages: &mut PageCache,
-    scratch: &'a mut Vec<Entry>,
+    pages: &mut IndexPageCache,
+    scratch: &'a mut Vec<IndexEntry>,
     (slot, offset): (u32, u64),
-    most: u32,
-) -> Located<'a> {
+    max: u32,
+) -> LocateResult<'a> {
     match queues.at(slot).find(offset) {
-        None => Located::Nowhere,
-        Some(Place::Lost(next)) => Located::Lost(next),
-        Some(Place::Memory(segment, entries)) => match log.segment_numbered(segment) {
-            Some(segment) => Located::At(segment.base, entries),
-            None => Located::Nowhere,
+        None => LocateResult::NotFound,
+        Some(EntryLocation::Lost(next)) => LocateResult::Lost(next),
+        Some(EntryLocation::Memory(segment, entries)) => match log.segment_by_number(segment) {
+            Some(segment) => LocateResult::Found(segment.base, entries),
+            None => LocateResult::NotFound,
         },
-        Some(Place::Disk(stretch, at)) => match log.segment_numbered(stretch.segment) {
-            Some(segment) => by_index(pages, scratch, segment, (stretch, at), most),
-            None => Located::Nowhere,
+        Some(EntryLocation::Disk(stretch, at)) => match log.segment_by_number(stretch.segment) {
+            Some(segment) => locate_in_index(pages, scratch, segment, (stretch, at), max),
+            None => LocateResult::NotFound,
         },
     }
 }
@@ -88,74 +92,77 @@ pub(crate) fn locate<'a, M: Memory>(
 /// Finds one visible record as [`locate`] does. The queue remembers it while the number of index
 /// `changes` stays the same.
 pub(crate) fn locate_one<'a, M: Memory>(
-    queues: &'a mut Queues,
+    queues: &'a mut QueueTable,
     log: &Log<M>,
-    pages: &mut PageCache,
-    scratch: &mut Vec<Entry>,
+    pages: &mut IndexPageCache,
+    scratch: &mut Vec<IndexEntry>,
     (slot, offset): (u32, u64),
     changes: u32,
-) -> Located<'a> {
-    if queues.at(slot).found_at(offset, changes).is_none() {
+) -> LocateResult<'a> {
+    if queues.at(slot).cached_location(offset, changes).is_none() {
         let (segment, number) = match queues.at(slot).find(offset) {
-            Some(Place::Memory(segment, _)) => (segment, None),
-            Some(Place::Disk(stretch, _)) => (stretch.segment, Some(stretch.number)),
-            Some(Place::Lost(next)) => return Located::Lost(next),
-            None => return Located::Nowhere,
+            Some(EntryLocation::Memory(segment, _)) => (segment, None),
+            Some(EntryLocation::Disk(stretch, _)) => (stretch.segment, Some(stretch.number)),
+            Some(EntryLocation::Lost(next)) => return LocateResult::Lost(next),
+            None => return LocateResult::NotFound,
         };
         let entry = match locate(queues, log, pages, scratch, (slot, offset), 1) {
-            Located::At(_, entries) => entries[0],
-            Located::Need(pages) => return Located::Need(pages),
-            Located::Lost(next) => return Located::Lost(next),
-            Located::Unreadable => return Located::Unreadable,
-            Located::Nowhere => return Located::Nowhere,
+            LocateResult::Found(_, entries) => entries[0],
+            LocateResult::NeedsPages(pages) => return LocateResult::NeedsPages(pages),
+            LocateResult::Lost(next) => return LocateResult::Lost(next),
+            LocateResult::Unreadable => return LocateResult::Unreadable,
+            LocateResult::NotFound => return LocateResult::NotFound,
         };
-        queues.at_mut(slot).found = Some(Found { offset, segment, number, entry, changes });
+        queues.at_mut(slot).last_found =
+            Some(CachedLocation { offset, segment, number, entry, changes });
     }
-    let found = queues.at(slot).found_at(offset, changes);
-    let segment = found.and_then(|found| log.segment_numbered(found.segment));
+    let found = queues.at(slot).cached_location(offset, changes);
+    let segment = found.and_then(|found| log.segment_by_number(found.segment));
     match (segment, found) {
         (Some(segment), Some(found)) => {
-            Located::At(segment.base, std::slice::from_ref(&found.entry))
+            LocateResult::Found(segment.base, std::slice::from_ref(&found.entry))
         }
-        _ => Located::Nowhere,
+        _ => LocateResult::NotFound,
     }
 }
 
-fn by_index<'a>(
-    pages: &mut PageCache,
-    scratch: &'a mut Vec<Entry>,
+fn locate_in_index<'a>(
+    pages: &mut IndexPageCache,
+    scratch: &'a mut Vec<IndexEntry>,
     Segment { base, index, .. }: Segment,
-    (stretch, at): (Stretch, u32),
-    most: u32,
-) -> Located<'a> {
+    (stretch, at): (IndexStretch, u32),
+    max: u32,
+) -> LocateResult<'a> {
     // The stretch was made from the index, so there was one.
-    let Some(index) = index else { return Located::Unreadable };
+    let Some(index) = index else { return LocateResult::Unreadable };
     let left = stretch.count - at;
-    let spot = index.entry(stretch.first_entry + at);
+    let spot = index.locate_entry(stretch.first_entry + at);
     let Some(page) = pages.get(base, spot.page) else {
-        return Located::Need(entry_pages(base, &index, (stretch, at), PAGES_MAX));
+        return LocateResult::NeedsPages(entry_pages(base, &index, (stretch, at), PAGES_MAX));
     };
     scratch.clear();
-    let few = left.min(most) as usize;
-    scratch.extend((spot.row..).map_while(|number| row::<Entry>(&page, number)).take(few));
-    if scratch.is_empty() { Located::Unreadable } else { Located::At(base, scratch) }
+    let count = left.min(max) as usize;
+    scratch.extend(
+        (spot.row..).map_while(|number| decode_row::<IndexEntry>(&page, number)).take(count),
+    );
+    if scratch.is_empty() { LocateResult::Unreadable } else { LocateResult::Found(base, scratch) }
 }
 
 /// The position of an entry's record in the log.
-pub(crate) fn position(base: u64, entry: &Entry) -> u64 {
+pub(crate) fn record_position(base: u64, entry: &IndexEntry) -> u64 {
     base + u64::from(entry.place) * PLACE_BYTES
 }
 
-/// Names the page of an index that has this entry of a stretch, and the pages after it that have
-/// the rest: at most `most` pages.
+/// The page of an index that has this entry of a stretch, and the pages after it that have the
+/// rest: at most `max` pages.
 pub(crate) fn entry_pages(
     base: u64,
-    index: &Pages,
-    (stretch, at): (Stretch, u32),
-    most: u32,
-) -> PageName {
-    let spot = index.entry(stretch.first_entry + at);
+    index: &IndexLayout,
+    (stretch, at): (IndexStretch, u32),
+    max: u32,
+) -> IndexPageRange {
+    let spot = index.locate_entry(stretch.first_entry + at);
     let rows = spot.row as u32 + stretch.count - at;
-    let count = rows.div_ceil(Section::Entries.per_page()).min(most);
-    PageName { base, page: spot.page, count }
+    let count = rows.div_ceil(IndexSection::Entries.rows_per_page()).min(max);
+    IndexPageRange { base, page: spot.page, count }
 }

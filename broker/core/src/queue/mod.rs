@@ -1,22 +1,22 @@
 //! The queues of a shard: where each record lies, and how far consumers may read.
 //!
-//! For a segment whose index is on disk, a queue keeps one [`Stretch`] in memory. For the active
+//! For a segment whose index is on disk, a queue keeps one [`IndexStretch`] in memory. For the active
 //! segment, and for sealed ones whose index is being written, it keeps the entries themselves, in
 //! chunks.
 //!
 //! Invariants:
 //! - stretches, then chunks, are sorted by offset and do not overlap; an offset between `min` and
-//!   `next` that none of them has is lost to damage, and is never used again (promise: fifo);
+//!   `next` that none of them has is lost to corruption, and is never used again (promise: fifo);
 //! - `min <= visible <= next`; `visible` passes a record only after a flush did, so what a consumer
 //!   saw is durable (promise: prefix).
 
 pub(crate) mod locate;
 mod table;
 
-pub(crate) use table::Queues;
+pub(crate) use table::QueueTable;
 
-use crate::discard::Permit;
-use crate::index::{Entry, QueueRows, SegmentRows, StretchRow};
+use crate::discard::DiscardPermit;
+use crate::index::{DirectoryRowSummary, IndexEntry, QueueIndexRows, SegmentIndexRows};
 use crate::peer::QueueId;
 use crate::position::QueueOffset;
 use std::collections::VecDeque;
@@ -24,7 +24,7 @@ use std::sync::Arc;
 
 /// A request that waits for messages, or for a read of the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Waiter {
+pub(crate) enum ConsumerWaiter {
     /// A fetch, by number.
     Fetch(u64),
     /// A pop, by number.
@@ -32,11 +32,11 @@ pub(crate) enum Waiter {
 }
 
 /// Entries in a chunk of 12 KiB. A growing queue adds chunks, and never copies its entries.
-const CHUNK: usize = 512;
+const CHUNK_ENTRIES: usize = 512;
 
 /// Records of a queue in the index of a segment, with consecutive offsets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Stretch {
+pub(crate) struct IndexStretch {
     pub(crate) first_offset: u64,
     pub(crate) count: u32,
     /// Number of the segment in the log.
@@ -51,10 +51,10 @@ pub(crate) struct Stretch {
     pub(crate) bytes: u32,
 }
 
-impl Stretch {
-    /// From a row of the segment's directory.
-    pub(crate) fn of(segment: u32, row: &StretchRow) -> Stretch {
-        Stretch {
+impl IndexStretch {
+    /// Builds a stretch from a row of the segment's directory.
+    pub(crate) fn from_row(segment: u32, row: &DirectoryRowSummary) -> IndexStretch {
+        IndexStretch {
             first_offset: row.first_offset,
             count: row.count,
             segment,
@@ -70,27 +70,27 @@ impl Stretch {
     }
 }
 
-/// Entries in memory, of one segment and with consecutive offsets.
+/// Index entries in memory, of one segment and with consecutive offsets.
 #[derive(Debug, Clone)]
-pub(crate) struct Chunk {
+pub(crate) struct EntryChunk {
     pub(crate) segment: u32,
     pub(crate) first_offset: u64,
-    entries: Entries,
+    entries: ChunkEntries,
 }
 
 #[derive(Debug, Clone)]
-enum Entries {
-    /// Of the active segment.
-    Growing(Vec<Entry>),
-    /// Of a sealed segment: the thread that writes the index reads them too.
-    Sealed(Arc<Vec<Entry>>),
+enum ChunkEntries {
+    /// Entries of the active segment.
+    Growing(Vec<IndexEntry>),
+    /// Entries of a sealed segment: the thread that writes the index reads them too.
+    Sealed(Arc<Vec<IndexEntry>>),
 }
 
-impl Chunk {
-    pub(crate) fn entries(&self) -> &[Entry] {
+impl EntryChunk {
+    pub(crate) fn entries(&self) -> &[IndexEntry] {
         match &self.entries {
-            Entries::Growing(entries) => entries,
-            Entries::Sealed(entries) => entries,
+            ChunkEntries::Growing(entries) => entries,
+            ChunkEntries::Sealed(entries) => entries,
         }
     }
 
@@ -98,46 +98,46 @@ impl Chunk {
         self.first_offset + self.entries().len() as u64
     }
 
-    /// Ends its growth, and returns its entries to be shared.
-    pub(crate) fn seal(&mut self) -> Arc<Vec<Entry>> {
+    /// Makes the chunk immutable, and returns its entries to be shared.
+    pub(crate) fn seal(&mut self) -> Arc<Vec<IndexEntry>> {
         let sealed = match &mut self.entries {
-            Entries::Sealed(entries) => return Arc::clone(entries),
-            Entries::Growing(entries) => Arc::new(std::mem::take(entries)),
+            ChunkEntries::Sealed(entries) => return Arc::clone(entries),
+            ChunkEntries::Growing(entries) => Arc::new(std::mem::take(entries)),
         };
-        self.entries = Entries::Sealed(Arc::clone(&sealed));
+        self.entries = ChunkEntries::Sealed(Arc::clone(&sealed));
         sealed
     }
 }
 
-/// Where an offset's entry is.
+/// Where an offset's index entry is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Place<'a> {
+pub(crate) enum EntryLocation<'a> {
     /// In memory: the segment's number, and the entries from the offset on, at least one.
-    Memory(u32, &'a [Entry]),
+    Memory(u32, &'a [IndexEntry]),
     /// In a segment's index: the stretch, and the number of the entry within it.
-    Disk(Stretch, u32),
-    /// Lost to damage; the next offset that is not lost.
+    Disk(IndexStretch, u32),
+    /// Lost to corruption; the next offset that is not lost.
     Lost(u64),
 }
 
-/// The record of a queue that was found last. A fetch of thousands of queues asks for the next
+/// The record of a queue that was found last. A fetch of thousands of queues looks up the next
 /// record of each every time, and few have moved: finding them again would be most of its work.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Found {
+pub(crate) struct CachedLocation {
     pub(crate) offset: u64,
     pub(crate) segment: u32,
     /// Number of its stretch in the index's directory; `None`: its entry was in memory.
     pub(crate) number: Option<u32>,
     /// Where the record lies. Its tag and its time may be missing, because the order of the log
     /// does not have them.
-    pub(crate) entry: Entry,
+    pub(crate) entry: IndexEntry,
     /// The number of index changes when it was found, without the high bits.
     pub(crate) changes: u32,
 }
 
-/// The state of a queue before records are added, for [`Queue::back_to`].
+/// The state of a queue before records are added, for [`Queue::roll_back`].
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Mark {
+pub(crate) struct QueueSavepoint {
     next: u64,
     bytes: u64,
     last_store_ms: i64,
@@ -156,19 +156,19 @@ pub(crate) struct Queue {
     /// High watermark: the first offset that consumers may not see.
     pub(crate) visible: u64,
     /// Fetches and pops that wait for messages.
-    pub(crate) waiting: Vec<Waiter>,
+    pub(crate) waiting: Vec<ConsumerWaiter>,
     /// Bytes of its records. Expired records are subtracted by their share of the offsets.
     pub(crate) bytes: u64,
-    pub(crate) found: Option<Found>,
+    pub(crate) last_found: Option<CachedLocation>,
     pub(crate) last_store_ms: i64,
-    pub(crate) stretches: VecDeque<Stretch>,
-    pub(crate) chunks: VecDeque<Chunk>,
+    pub(crate) stretches: VecDeque<IndexStretch>,
+    pub(crate) chunks: VecDeque<EntryChunk>,
 }
 
 // Three cache lines: what every fetch reads, the record found last, and where the records are.
-const _: () = assert!(size_of::<Queue>() == 192 && std::mem::offset_of!(Queue, found) == 64);
+const _: () = assert!(size_of::<Queue>() == 192 && std::mem::offset_of!(Queue, last_found) == 64);
 
-/// A queue without its records.
+/// A queue's offsets and last store time, as a snapshot stores them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct QueueState {
     pub(crate) id: QueueId,
@@ -189,32 +189,35 @@ impl Queue {
             waiting: Vec::new(),
             stretches: VecDeque::new(),
             chunks: VecDeque::new(),
-            found: None,
+            last_found: None,
         }
     }
 
     /// The record found last, if it has this offset and no index was replaced since.
-    pub(crate) fn found_at(&self, offset: u64, changes: u32) -> Option<&Found> {
-        self.found.as_ref().filter(|found| (found.offset, found.changes) == (offset, changes))
+    pub(crate) fn cached_location(&self, offset: u64, changes: u32) -> Option<&CachedLocation> {
+        self.last_found.as_ref().filter(|found| (found.offset, found.changes) == (offset, changes))
     }
 
     /// Adds the record of offset `next`, which lies in `segment`. `entry.latest_ms` is its store
     /// time. Returns whether it is the queue's first in that segment.
     #[inline(always)]
-    pub(crate) fn push(&mut self, segment: u32, entry: Entry) -> bool {
-        let Entry { place, row, bytes, tag_hash, latest_ms } = entry;
+    pub(crate) fn push(&mut self, segment: u32, entry: IndexEntry) -> bool {
+        let IndexEntry { place, row, bytes, tag_hash, latest_ms } = entry;
         self.last_store_ms = self.last_store_ms.max(latest_ms);
         let latest_ms = self.last_store_ms;
-        // A closure, so that the entry is made in registers: in memory it would wait for the
+        // A closure, so that the entry is made in registers: in memory it would stall behind the
         // messages that are being copied (`Block::put_record`).
-        let entry = || Entry { place, row, bytes, tag_hash, latest_ms };
+        let entry = || IndexEntry { place, row, bytes, tag_hash, latest_ms };
         let offset = self.next;
         self.next += 1;
         self.bytes += u64::from(bytes);
-        if let Some(Chunk { segment: of, first_offset, entries: Entries::Growing(entries) }) =
-            self.chunks.back_mut()
-            && *of == segment
-            && entries.len() < CHUNK
+        if let Some(EntryChunk {
+            segment: chunk_segment,
+            first_offset,
+            entries: ChunkEntries::Growing(entries),
+        }) = self.chunks.back_mut()
+            && *chunk_segment == segment
+            && entries.len() < CHUNK_ENTRIES
             && *first_offset + entries.len() as u64 == offset
         {
             entries.push(entry());
@@ -224,26 +227,32 @@ impl Queue {
     }
 
     #[inline(never)]
-    fn begin_chunk(&mut self, segment: u32, first_offset: u64, entry: Entry) -> bool {
+    fn begin_chunk(&mut self, segment: u32, first_offset: u64, entry: IndexEntry) -> bool {
         let is_first = self.chunks.back().is_none_or(|chunk| chunk.segment != segment);
         // The first chunk of a queue in a segment starts small. With many queues few of them fill a
         // chunk, and 12 KiB for each would be most of the shard's memory.
-        let mut entries = Vec::with_capacity(if is_first { 8 } else { CHUNK });
+        let mut entries = Vec::with_capacity(if is_first { 8 } else { CHUNK_ENTRIES });
         entries.push(entry);
-        self.chunks.push_back(Chunk { segment, first_offset, entries: Entries::Growing(entries) });
+        self.chunks.push_back(EntryChunk {
+            segment,
+            first_offset,
+            entries: ChunkEntries::Growing(entries),
+        });
         is_first
     }
 
-    /// Returns the state that [`Queue::back_to`] restores.
-    pub(crate) fn mark(&self) -> Mark {
-        Mark { next: self.next, bytes: self.bytes, last_store_ms: self.last_store_ms }
+    /// Returns the state that [`Queue::roll_back`] restores.
+    pub(crate) fn savepoint(&self) -> QueueSavepoint {
+        QueueSavepoint { next: self.next, bytes: self.bytes, last_store_ms: self.last_store_ms }
     }
 
-    /// Forgets the records that were added after `mark`.
-    pub(crate) fn back_to(&mut self, mark: Mark) {
-        Mark { next: self.next, bytes: self.bytes, last_store_ms: self.last_store_ms } = mark;
-        while let Some(Chunk { first_offset, entries: Entries::Growing(entries), .. }) =
-            self.chunks.back_mut()
+    /// Forgets the records that were added after `savepoint`.
+    pub(crate) fn roll_back(&mut self, savepoint: QueueSavepoint) {
+        QueueSavepoint { next: self.next, bytes: self.bytes, last_store_ms: self.last_store_ms } =
+            savepoint;
+        while let Some(EntryChunk {
+            first_offset, entries: ChunkEntries::Growing(entries), ..
+        }) = self.chunks.back_mut()
         {
             entries.truncate(self.next.saturating_sub(*first_offset) as usize);
             if !entries.is_empty() {
@@ -264,9 +273,9 @@ impl Queue {
         self.next = offset.0;
     }
 
-    /// Takes over the state in a snapshot. Records after the snapshot may have been added before.
+    /// Restores the state from a snapshot. Records after the snapshot may have been added before.
     pub(crate) fn restore(&mut self, state: &QueueState) {
-        self.drop_before(state.min, &mut Permit::replay());
+        self.drop_before(state.min, &mut DiscardPermit::replay());
         self.min = self.min.max(state.min);
         self.next = self.next.max(state.next);
         self.last_store_ms = self.last_store_ms.max(state.last_store_ms);
@@ -283,7 +292,7 @@ impl Queue {
     }
 
     /// Adds what the index of the next segment has of this queue.
-    pub(crate) fn add_stretch(&mut self, stretch: Stretch) {
+    pub(crate) fn add_stretch(&mut self, stretch: IndexStretch) {
         if self.stretches.is_empty() && self.chunks.is_empty() && self.next == 0 {
             self.min = stretch.first_offset;
         }
@@ -292,12 +301,17 @@ impl Queue {
     }
 
     /// Adds entries of the active segment that an index had.
-    pub(crate) fn add_chunk(&mut self, segment: u32, first_offset: u64, entries: &Arc<Vec<Entry>>) {
+    pub(crate) fn add_chunk(
+        &mut self,
+        segment: u32,
+        first_offset: u64,
+        entries: &Arc<Vec<IndexEntry>>,
+    ) {
         if self.stretches.is_empty() && self.chunks.is_empty() && self.next == 0 {
             self.min = first_offset;
         }
-        let entries = Entries::Sealed(Arc::clone(entries));
-        let chunk = Chunk { segment, first_offset, entries };
+        let entries = ChunkEntries::Sealed(Arc::clone(entries));
+        let chunk = EntryChunk { segment, first_offset, entries };
         self.next = self.next.max(chunk.end());
         self.bytes += chunk.entries().iter().map(|entry| u64::from(entry.bytes)).sum::<u64>();
         if let Some(last) = chunk.entries().last() {
@@ -306,8 +320,13 @@ impl Queue {
         self.chunks.push_back(chunk);
     }
 
-    /// Adds its entries of a segment to the rows of that segment's index.
-    pub(crate) fn gather(&mut self, slot: u32, segment: u32, rows: &mut SegmentRows) {
+    /// Adds the queue's entries of a segment to the rows of that segment's index.
+    pub(crate) fn collect_index_rows(
+        &mut self,
+        slot: u32,
+        segment: u32,
+        rows: &mut SegmentIndexRows,
+    ) {
         let id = self.id;
         let mut end = None;
         for chunk in self.chunks.iter_mut().filter(|chunk| chunk.segment == segment) {
@@ -317,7 +336,12 @@ impl Queue {
             let entries = chunk.seal();
             match rows.queues.last_mut() {
                 Some(last) if follows => last.entries.push(entries),
-                _ => rows.queues.push(QueueRows { id, slot, first_offset, entries: vec![entries] }),
+                _ => rows.queues.push(QueueIndexRows {
+                    id,
+                    slot,
+                    first_offset,
+                    entries: vec![entries],
+                }),
             }
         }
     }
@@ -329,7 +353,7 @@ impl Queue {
     }
 
     /// Where the entry of an offset is; `None` outside of `min..next`.
-    pub(crate) fn find(&self, offset: u64) -> Option<Place<'_>> {
+    pub(crate) fn find(&self, offset: u64) -> Option<EntryLocation<'_>> {
         if offset < self.min || offset >= self.next {
             return None;
         }
@@ -337,24 +361,25 @@ impl Queue {
         if let Some(chunk) = next.checked_sub(1).and_then(|at| self.chunks.get(at)) {
             let at = (offset - chunk.first_offset) as usize;
             if let Some(from) = chunk.entries().get(at..).filter(|from| !from.is_empty()) {
-                return Some(Place::Memory(chunk.segment, from));
+                return Some(EntryLocation::Memory(chunk.segment, from));
             }
             let after = self.chunks.get(next).map_or(self.next, |chunk| chunk.first_offset);
-            return Some(Place::Lost(after));
+            return Some(EntryLocation::Lost(after));
         }
         let next = self.stretches.partition_point(|stretch| stretch.first_offset <= offset);
         if let Some(stretch) = next.checked_sub(1).and_then(|at| self.stretches.get(at))
             && offset < stretch.end()
         {
-            return Some(Place::Disk(*stretch, (offset - stretch.first_offset) as u32));
+            return Some(EntryLocation::Disk(*stretch, (offset - stretch.first_offset) as u32));
         }
         let chunk = self.chunks.front().map_or(self.next, |chunk| chunk.first_offset);
         let after = self.stretches.get(next).map_or(chunk, |stretch| stretch.first_offset);
-        Some(Place::Lost(after))
+        Some(EntryLocation::Lost(after))
     }
 
-    /// What is known of its records, in order: segment, first offset, and the offset after the last.
-    pub(crate) fn parts(&self) -> impl Iterator<Item = (u32, u64, u64)> {
+    /// The offset ranges that the queue has, in order: segment, first offset, and the offset after
+    /// the last.
+    pub(crate) fn offset_ranges(&self) -> impl Iterator<Item = (u32, u64, u64)> {
         let stretches = self.stretches.iter().map(|p| (p.segment, p.first_offset, p.end()));
         stretches.chain(self.chunks.iter().map(|p| (p.segment, p.first_offset, p.end())))
     }
@@ -362,7 +387,7 @@ impl Queue {
     /// Whether records are missing between `min` and the end.
     pub(crate) fn has_gap(&self) -> bool {
         let mut next = self.min;
-        for (_, first, end) in self.parts() {
+        for (_, first, end) in self.offset_ranges() {
             if first > next {
                 return true;
             }
@@ -374,8 +399,8 @@ impl Queue {
     /// The first visible offset in memory whose record was stored at or after `ms`; the high
     /// watermark if there is none. This is right for the whole queue if everything on disk was
     /// stored earlier.
-    pub(crate) fn offset_at(&self, ms: i64) -> u64 {
-        let is_before = |entry: &Entry| entry.latest_ms < ms;
+    pub(crate) fn offset_at_time(&self, ms: i64) -> u64 {
+        let is_before = |entry: &IndexEntry| entry.latest_ms < ms;
         let at = self.chunks.partition_point(|c| c.entries().last().is_some_and(is_before));
         let found = self
             .chunks
@@ -386,9 +411,13 @@ impl Queue {
 
     /// The index of a sealed segment is on disk: `stretches`, which it has of this queue, replace
     /// the chunks. They are sorted by offset.
-    pub(crate) fn indexed(&mut self, segment: u32, stretches: impl Iterator<Item = Stretch>) {
-        // `found` may lack the number of its stretch.
-        self.found = None;
+    pub(crate) fn switch_to_index(
+        &mut self,
+        segment: u32,
+        stretches: impl Iterator<Item = IndexStretch>,
+    ) {
+        // `last_found` may lack the number of its stretch.
+        self.last_found = None;
         while self.chunks.front().is_some_and(|chunk| chunk.segment <= segment) {
             self.chunks.pop_front();
         }
@@ -404,7 +433,7 @@ impl Queue {
     pub(crate) fn replace_stretches(
         &mut self,
         segment: u32,
-        stretches: impl Iterator<Item = Stretch>,
+        stretches: impl Iterator<Item = IndexStretch>,
     ) {
         let from = self.stretches.partition_point(|stretch| stretch.segment < segment);
         let to = self.stretches.partition_point(|stretch| stretch.segment <= segment);
@@ -414,19 +443,19 @@ impl Queue {
         self.stretches.extend(later);
     }
 
-    /// Whether the index of a segment has records of it.
-    pub(crate) fn is_in(&self, segment: u32) -> bool {
+    /// Whether the index of a segment has records of this queue.
+    pub(crate) fn is_indexed_in(&self, segment: u32) -> bool {
         self.stretches.binary_search_by_key(&segment, |stretch| stretch.segment).is_ok()
     }
 
     /// Moves `min` to the first record: nothing was lost, so the records before it have expired.
     pub(crate) fn begin_at_first(&mut self) {
         self.visible = self.next;
-        self.expire(0, &mut Permit::replay());
+        self.expire(0, &mut DiscardPermit::replay());
     }
 
     /// Removes the records of segments before `segment`. Returns whether `min` moved.
-    pub(crate) fn expire(&mut self, segment: u32, permit: &mut Permit<'_>) -> bool {
+    pub(crate) fn expire(&mut self, segment: u32, permit: &mut DiscardPermit<'_>) -> bool {
         while self.stretches.front().is_some_and(|stretch| stretch.segment < segment) {
             self.stretches.pop_front();
         }
@@ -440,11 +469,12 @@ impl Queue {
     }
 
     /// Moves `min` forwards, at most to the end. Returns whether it moved.
-    pub(crate) fn drop_before(&mut self, offset: u64, permit: &mut Permit<'_>) -> bool {
+    pub(crate) fn drop_before(&mut self, offset: u64, permit: &mut DiscardPermit<'_>) -> bool {
         let min = offset.min(self.next);
         let moved = min > self.min;
         if moved {
-            let (gone, all) = (u128::from(min - self.min), u128::from(self.next - self.min));
+            let gone = u128::from(min - self.min);
+            let all = u128::from(self.next - self.min);
             self.bytes -= (u128::from(self.bytes) * gone / all) as u64;
             permit.count(min - self.min);
             self.min = min;
@@ -457,8 +487,8 @@ impl Queue {
 mod tests {
     use super::*;
 
-    fn entry(row: u32) -> Entry {
-        Entry { place: row, row, bytes: 8, tag_hash: 0, latest_ms: i64::from(row) }
+    fn entry(row: u32) -> IndexEntry {
+        IndexEntry { place: row, row, bytes: 8, tag_hash: 0, latest_ms: i64::from(row) }
     }
 
     fn queue() -> Queue {
@@ -473,29 +503,31 @@ mod tests {
             assert_eq!(is_first, n % 700 == 0, "{n}");
         }
         for n in [0, 1, 511, 512, 699, 700, 1399, 1400, 1999] {
-            let Some(Place::Memory(segment, entries)) = queue.find(n) else { panic!("{n}") };
+            let Some(EntryLocation::Memory(segment, entries)) = queue.find(n) else {
+                panic!("{n}")
+            };
             assert_eq!((segment, u64::from(entries[0].row)), (n as u32 / 700, n));
         }
         assert_eq!(queue.find(2000), None);
     }
 
     #[test]
-    fn taking_records_back_restores_the_queue() {
+    fn rolling_back_restores_the_queue() {
         let mut queue = queue();
         let at = |queue: &Queue, n| match queue.find(n) {
-            Some(Place::Memory(segment, entries)) => Some((segment, entries[0].row)),
+            Some(EntryLocation::Memory(segment, entries)) => Some((segment, entries[0].row)),
             _ => None,
         };
-        let before = queue.mark();
+        let before = queue.savepoint();
         assert!(queue.push(0, entry(9)));
-        queue.back_to(before);
+        queue.roll_back(before);
         assert_eq!((queue.next, queue.bytes, at(&queue, 0)), (0, 0, None));
         (0..500u32).for_each(|n| assert_eq!(queue.push(0, entry(n)), n == 0));
         // Across the ends of chunks, and of a segment.
         for (segment, count) in [(0, 5), (0, 1500), (1, 700)] {
-            let before = queue.mark();
+            let before = queue.savepoint();
             (0..count).for_each(|n| _ = queue.push(segment, entry(7000 + n)));
-            queue.back_to(before);
+            queue.roll_back(before);
             assert_eq!((queue.next, queue.bytes, queue.last_store_ms), (500, 4000, 499));
             assert_eq!((at(&queue, 499), at(&queue, 500)), (Some((0, 499)), None));
         }
@@ -509,7 +541,7 @@ mod tests {
         let mut queue = queue();
         (0..1500u32).for_each(|n| _ = queue.push(n / 500, entry(n)));
         queue.visible = 1500;
-        let stretch = Stretch {
+        let stretch = IndexStretch {
             bytes: 0,
             first_offset: 0,
             count: 500,
@@ -518,14 +550,14 @@ mod tests {
             first_entry: 40,
             first_row: 9,
         };
-        queue.indexed(0, std::iter::once(stretch));
-        assert_eq!(queue.find(499), Some(Place::Disk(stretch, 499)));
-        assert!(matches!(queue.find(500), Some(Place::Memory(1, _))));
-        assert!(queue.expire(1, &mut Permit::replay()));
+        queue.switch_to_index(0, std::iter::once(stretch));
+        assert_eq!(queue.find(499), Some(EntryLocation::Disk(stretch, 499)));
+        assert!(matches!(queue.find(500), Some(EntryLocation::Memory(1, _))));
+        assert!(queue.expire(1, &mut DiscardPermit::replay()));
         assert_eq!((queue.min, queue.find(499)), (500, None));
-        assert!(queue.expire(2, &mut Permit::replay()));
+        assert!(queue.expire(2, &mut DiscardPermit::replay()));
         assert_eq!(queue.min, 1000);
-        assert!(!queue.expire(2, &mut Permit::replay()));
+        assert!(!queue.expire(2, &mut DiscardPermit::replay()));
     }
 
     #[test]
@@ -535,11 +567,11 @@ mod tests {
         queue.skip_to(QueueOffset(15));
         (10..20u32).for_each(|n| _ = queue.push(0, entry(n)));
         assert_eq!(queue.next, 25);
-        assert_eq!(queue.find(12), Some(Place::Lost(15)));
-        let Some(Place::Memory(0, entries)) = queue.find(15) else { panic!("15 is there") };
+        assert_eq!(queue.find(12), Some(EntryLocation::Lost(15)));
+        let Some(EntryLocation::Memory(0, entries)) = queue.find(15) else { panic!("15 is there") };
         assert_eq!((entries[0].row, entries.len()), (10, 10));
         let stretches =
-            [(0, 10, 0), (15, 10, 10)].map(|(first_offset, count, first_entry)| Stretch {
+            [(0, 10, 0), (15, 10, 10)].map(|(first_offset, count, first_entry)| IndexStretch {
                 first_offset,
                 count,
                 segment: 0,
@@ -548,10 +580,10 @@ mod tests {
                 first_row: 0,
                 bytes: 0,
             });
-        queue.indexed(0, stretches.into_iter());
-        assert_eq!(queue.find(14), Some(Place::Lost(15)));
-        assert_eq!(queue.find(24), Some(Place::Disk(stretches[1], 9)));
+        queue.switch_to_index(0, stretches.into_iter());
+        assert_eq!(queue.find(14), Some(EntryLocation::Lost(15)));
+        assert_eq!(queue.find(24), Some(EntryLocation::Disk(stretches[1], 9)));
         queue.skip_to(QueueOffset(30));
-        assert_eq!(queue.find(27), Some(Place::Lost(30)));
+        assert_eq!(queue.find(27), Some(EntryLocation::Lost(30)));
     }
 }

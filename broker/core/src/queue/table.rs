@@ -1,35 +1,35 @@
 //! All queues of a shard that have or had messages, by slot.
 
-use crate::discard::Permit;
-use crate::index::StretchRow;
+use crate::discard::DiscardPermit;
+use crate::hash_map::IntMap;
+use crate::index::DirectoryRowSummary;
 use crate::peer::QueueId;
-use crate::queue::{Queue, Stretch, Waiter};
-use crate::table::Map;
+use crate::queue::{ConsumerWaiter, IndexStretch, Queue};
 use std::collections::BTreeSet;
 
-/// See the module.
+/// The queues of a shard, by id and by slot, a dense index that is never reused.
 #[derive(Debug, Default)]
-pub(crate) struct Queues {
+pub(crate) struct QueueTable {
     slots: Vec<Queue>,
-    by_id: Map<u64, u32>,
-    of_topic: Map<u32, Vec<u32>>,
+    by_id: IntMap<u64, u32>,
+    by_topic: IntMap<u32, Vec<u32>>,
     /// By slot: the end of each queue when the shard was opened.
-    opened: Vec<u64>,
-    /// Queues of which a consumer or a group had messages after that end.
-    set_back: BTreeSet<QueueId>,
+    ends_at_open: Vec<u64>,
+    /// Queues that lost messages: a consumer or a group was beyond their end at open.
+    truncated: BTreeSet<QueueId>,
 }
 
 fn key(id: QueueId) -> u64 {
     (u64::from(id.topic) << 32) | u64::from(id.queue)
 }
 
-impl Queues {
+impl QueueTable {
     pub(crate) fn slot(&self, id: QueueId) -> Option<u32> {
         self.by_id.get(&key(id)).copied()
     }
 
-    /// The same as [`Queues::slot`], but quick if the queue has the slot after `last`, as most do
-    /// in a request that names many. It may return the slot of a deleted topic, which is empty.
+    /// Like [`QueueTable::slot`], but quick if the queue has the slot after `last`, as most do in a
+    /// request that names many. It may return the slot of a deleted topic, which is empty.
     pub(crate) fn slot_after(&self, last: u32, id: QueueId) -> Option<u32> {
         let next = last.wrapping_add(1);
         match self.slots.get(next as usize) {
@@ -46,7 +46,7 @@ impl Queues {
         let slot = self.slots.len() as u32;
         self.slots.push(Queue::new(id));
         self.by_id.insert(key(id), slot);
-        self.of_topic.entry(id.topic).or_default().push(slot);
+        self.by_topic.entry(id.topic).or_default().push(slot);
         slot
     }
 
@@ -68,62 +68,66 @@ impl Queues {
     }
 
     /// Number of slots, including those of deleted topics.
-    pub(crate) fn slots(&self) -> u32 {
+    pub(crate) fn slot_count(&self) -> u32 {
         self.slots.len() as u32
     }
 
     /// Whether the slot's queue exists, and its topic was not deleted.
-    pub(crate) fn is_there(&self, slot: u32) -> bool {
+    pub(crate) fn is_live(&self, slot: u32) -> bool {
         self.slot(self.at(slot).id) == Some(slot)
     }
 
     /// The index of a segment is on disk: these stretches, all of one queue, replace its entries.
-    pub(crate) fn replace(&mut self, segment: u32, stretches: &[StretchRow]) {
+    pub(crate) fn switch_to_index(&mut self, segment: u32, stretches: &[DirectoryRowSummary]) {
         let Some(first) = stretches.first() else { return };
         let queue = self.at_mut(first.slot);
         // The topic was deleted meanwhile.
         if queue.chunks.is_empty() {
             return;
         }
-        let stretches = stretches.iter().map(|row| Stretch::of(segment, row));
-        queue.indexed(segment, stretches);
+        let stretches = stretches.iter().map(|row| IndexStretch::from_row(segment, row));
+        queue.switch_to_index(segment, stretches);
     }
 
     /// Makes all records visible after recovery, which made them durable.
-    pub(crate) fn show_all(&mut self) {
+    pub(crate) fn make_all_visible(&mut self) {
         for queue in &mut self.slots {
             queue.visible = queue.next;
         }
-        self.opened = self.slots.iter().map(|queue| queue.next).collect();
+        self.ends_at_open = self.slots.iter().map(|queue| queue.next).collect();
     }
 
     /// The end of a queue when the shard was opened.
     pub(crate) fn end_at_open(&self, id: QueueId) -> u64 {
-        let ended = self.slot(id).and_then(|slot| self.opened.get(slot as usize));
+        let ended = self.slot(id).and_then(|slot| self.ends_at_open.get(slot as usize));
         ended.copied().unwrap_or(0)
     }
 
-    /// Notes that a consumer or a group had messages of this queue after its end when the shard was
-    /// opened. Returns whether this was not known yet.
-    pub(crate) fn note_set_back(&mut self, id: QueueId) -> bool {
-        self.set_back.insert(id)
+    /// Records that a consumer or a group had messages of this queue after its end when the shard
+    /// was opened. Returns whether this was not known yet.
+    pub(crate) fn mark_truncated(&mut self, id: QueueId) -> bool {
+        self.truncated.insert(id)
     }
 
     /// Topics that have queues here.
     pub(crate) fn topics(&self) -> impl Iterator<Item = u32> {
-        self.of_topic.keys().copied()
+        self.by_topic.keys().copied()
     }
 
     /// Slots of a topic's queues.
     pub(crate) fn slots_of(&self, topic: u32) -> &[u32] {
-        self.of_topic.get(&topic).map_or(&[], Vec::as_slice)
+        self.by_topic.get(&topic).map_or(&[], Vec::as_slice)
     }
 
     /// Forgets the queues of a deleted topic, and returns their waiters. The slots stay, empty,
-    /// because units under way and fetches name them.
-    pub(crate) fn forget_topic(&mut self, topic: u32, permit: &mut Permit<'_>) -> Vec<Waiter> {
+    /// because units in flight and fetches refer to them.
+    pub(crate) fn forget_topic(
+        &mut self,
+        topic: u32,
+        permit: &mut DiscardPermit<'_>,
+    ) -> Vec<ConsumerWaiter> {
         let mut waiting = Vec::new();
-        for slot in self.of_topic.remove(&topic).unwrap_or_default() {
+        for slot in self.by_topic.remove(&topic).unwrap_or_default() {
             let queue = self.at_mut(slot);
             let id = queue.id;
             waiting.append(&mut queue.waiting);

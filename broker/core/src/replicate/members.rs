@@ -1,138 +1,145 @@
 //! The slaves that a controller counts as in sync.
 //!
 //! Without a controller, a master decides alone which slaves it waits for. With one, it waits for
-//! every member of the set that it was told last, also while such a slave is away: another broker
-//! may elect it at any time.
+//! every member of the latest in-sync set, also while such a slave is offline: another broker may
+//! elect it at any time.
 //!
-//! The members also grant the master its *lease*. Until it ends, none of them can lead.
+//! The members also grant the master its *lease*. Until it expires, none of them can become master.
 
-use super::slave::Slave;
-use crate::config::{Counted, InSync, Replication};
+use super::slave::ConnectedSlave;
+use crate::config::{InSyncMember, InSyncSet, ReplicationConfig};
+use crate::interface::Now;
 use crate::position::LogPosition;
-use crate::seam::Now;
 
 /// After a start, members have this long to find their master.
-const FIND_US: u64 = 1_500_000;
+const CONNECT_GRACE_US: u64 = 1_500_000;
 
 #[derive(Debug)]
-struct Member {
-    counted: Counted,
+struct InSyncSlave {
+    entry: InSyncMember,
     flushed: LogPosition,
-    /// When it was heard, and when it lacked nothing.
-    heard_us: u64,
-    whole_us: u64,
-    /// When the last answer was sent that it has acknowledged.
+    /// When the slave last sent a request, and when it was last caught up.
+    last_contact_us: u64,
+    caught_up_us: u64,
+    /// Send time of the last response that the slave has acknowledged.
     acknowledged_us: u64,
 }
 
 /// The in-sync slaves that the controller named last, connected or not.
 #[derive(Debug)]
-pub(super) struct Members {
-    pub(super) number: u64,
-    all: Vec<Member>,
+pub(super) struct InSyncTracker {
+    pub(super) version: u64,
+    all: Vec<InSyncSlave>,
     /// From this time a lease was presumed, so that members can find their master.
     presumed_us: u64,
 }
 
-impl Members {
-    /// Those that were told before the shard served.
-    pub(super) fn at_start(told: &InSync, now: Now) -> Members {
-        let mut members = Members { number: 0, all: Vec::new(), presumed_us: now.mono_us };
-        members.set(told, now);
+impl InSyncTracker {
+    /// Starts with the set that is known before the shard serves.
+    pub(super) fn at_start(in_sync: &InSyncSet, now: Now) -> InSyncTracker {
+        let mut members = InSyncTracker { version: 0, all: Vec::new(), presumed_us: now.mono_us };
+        members.update(in_sync, now);
         for member in &mut members.all {
-            (member.heard_us, member.acknowledged_us) = (now.mono_us + FIND_US, now.mono_us);
+            (member.last_contact_us, member.acknowledged_us) =
+                (now.mono_us + CONNECT_GRACE_US, now.mono_us);
         }
         members
     }
 
-    /// Takes a later set.
-    pub(super) fn set(&mut self, told: &InSync, now: Now) {
-        if told.number < self.number {
+    /// Applies an in-sync set from the controller, unless it is outdated.
+    pub(super) fn update(&mut self, in_sync: &InSyncSet, now: Now) {
+        if in_sync.version < self.version {
             return;
         }
-        self.number = told.number;
+        self.version = in_sync.version;
         let now_us = now.mono_us;
         let mut before = std::mem::take(&mut self.all);
         let acknowledged: Vec<_> =
-            before.iter().map(|m| (m.counted.replica, m.acknowledged_us)).collect();
-        for counted in &told.members {
-            let is_same = |member: &Member| {
-                (member.counted.replica, member.counted.id) == (counted.replica, counted.id)
+            before.iter().map(|m| (m.entry.replica, m.acknowledged_us)).collect();
+        for counted in &in_sync.members {
+            let is_same = |member: &InSyncSlave| {
+                (member.entry.replica, member.entry.id) == (counted.replica, counted.id)
             };
             let known = before.iter().position(is_same).map(|at| before.swap_remove(at));
             // Nothing but an acknowledgement grants a lease.
             let last = acknowledged.iter().find(|(replica, _)| *replica == counted.replica);
-            let new = || Member {
-                counted: *counted,
+            let new = || InSyncSlave {
+                entry: *counted,
                 flushed: LogPosition::ZERO,
-                heard_us: now_us,
-                whole_us: now_us,
+                last_contact_us: now_us,
+                caught_up_us: now_us,
                 acknowledged_us: last.map_or(0, |(_, acknowledged_us)| *acknowledged_us),
             };
             let member = known.unwrap_or_else(new);
-            self.all.push(Member { counted: *counted, ..member });
+            self.all.push(InSyncSlave { entry: *counted, ..member });
         }
     }
 
-    /// Takes over what is known of a connected slave.
-    pub(super) fn note(&mut self, replica: u32, slave: &Slave) {
-        let is_it = |member: &&mut Member| {
-            (member.counted.replica, member.counted.id) == (replica, slave.id)
+    /// Updates a member from the state of its connection.
+    pub(super) fn record_progress(&mut self, replica: u32, slave: &ConnectedSlave) {
+        let is_same = |member: &&mut InSyncSlave| {
+            (member.entry.replica, member.entry.id) == (replica, slave.id)
         };
-        if let Some(member) = self.all.iter_mut().find(is_it) {
+        if let Some(member) = self.all.iter_mut().find(is_same) {
             member.flushed = member.flushed.max(slave.flushed);
-            member.heard_us = member.heard_us.max(slave.heard_us);
-            member.whole_us = member.whole_us.max(slave.whole_us.unwrap_or(0));
+            member.last_contact_us = member.last_contact_us.max(slave.last_contact_us);
+            member.caught_up_us = member.caught_up_us.max(slave.caught_up_us.unwrap_or(0));
             member.acknowledged_us = member.acknowledged_us.max(slave.acknowledged_us);
         }
     }
 
-    /// The connection of a slave was closed.
-    pub(super) fn lose(&mut self, replica: u32) {
-        let its = self.all.iter_mut().filter(|member| member.counted.replica == replica);
-        its.for_each(|member| member.heard_us = 0);
+    /// Marks a member offline, because its connection was closed.
+    pub(super) fn mark_disconnected(&mut self, replica: u32) {
+        let matching = self.all.iter_mut().filter(|member| member.entry.replica == replica);
+        matching.for_each(|member| member.last_contact_us = 0);
     }
 
-    /// Up to where all of them have the log.
+    /// Up to where all members have the log durably.
     pub(super) fn flushed(&self) -> Option<LogPosition> {
         self.all.iter().map(|member| member.flushed).min()
     }
 
-    /// Number of those that the controller counts.
-    pub(super) fn approved(&self) -> u32 {
-        self.all.iter().filter(|member| member.counted.is_approved).count() as u32
+    /// Number of members that the controller has approved.
+    pub(super) fn approved_count(&self) -> u32 {
+        self.all.iter().filter(|member| member.entry.is_approved).count() as u32
     }
 
     pub(super) fn is_approved(&self, replica: u32) -> bool {
-        self.all.iter().any(|m| m.counted.replica == replica && m.counted.is_approved)
+        self.all.iter().any(|m| m.entry.replica == replica && m.entry.is_approved)
     }
 
-    /// Those that the master should no longer wait for: they are away, or lack old messages.
-    pub(super) fn gone(&self, now: Now, settings: &Replication) -> impl Iterator<Item = u32> {
-        let (now_us, lag_us) = (now.mono_us, settings.lag_ms * 1000);
+    /// Members that should leave the in-sync set, because they are offline or lagging.
+    pub(super) fn stale_members(
+        &self,
+        now: Now,
+        settings: &ReplicationConfig,
+    ) -> impl Iterator<Item = u32> {
+        let now_us = now.mono_us;
+        let lag_us = settings.lag_ms * 1000;
         let silence_us = settings.silence_ms * 1000;
-        let is_gone = move |member: &&Member| {
-            now_us > member.heard_us + silence_us || now_us > member.whole_us + lag_us
+        let is_stale = move |member: &&InSyncSlave| {
+            now_us > member.last_contact_us + silence_us || now_us > member.caught_up_us + lag_us
         };
-        self.all.iter().filter(is_gone).map(|member| member.counted.replica)
+        self.all.iter().filter(is_stale).map(|member| member.entry.replica)
     }
 
-    /// When the next of them may be gone, in `Now::mono_us`.
-    pub(super) fn next_wake(&self, now: Now, settings: &Replication) -> Option<u64> {
+    /// When the next member may become stale, in `Now::mono_us`.
+    pub(super) fn next_wake(&self, now: Now, settings: &ReplicationConfig) -> Option<u64> {
         let dues = self.all.iter().flat_map(|member| {
             [
-                member.heard_us + settings.silence_ms * 1000 + 1,
-                member.whole_us + settings.lag_ms * 1000 + 1,
+                member.last_contact_us + settings.silence_ms * 1000 + 1,
+                member.caught_up_us + settings.lag_ms * 1000 + 1,
             ]
         });
         dues.filter(|due| *due > now.mono_us).min()
     }
 
-    /// Whether no member can lead yet. A master without members needs no lease. The controller may
-    /// have approved a member, and elected it, although its answer never came.
-    pub(super) fn grant_lease(&self, now: Now, settings: &Replication) -> bool {
+    /// Whether the master's lease holds, so no member can become master yet. A master without
+    /// members needs no lease. The controller may have approved a member, and elected it, although
+    /// its response never came.
+    pub(super) fn is_lease_valid(&self, now: Now, settings: &ReplicationConfig) -> bool {
         let grants =
-            |member: &Member| now.mono_us < member.acknowledged_us + settings.lease_ms * 1000;
+            |member: &InSyncSlave| now.mono_us < member.acknowledged_us + settings.lease_ms * 1000;
         self.all.iter().all(grants)
     }
 
@@ -150,60 +157,64 @@ mod tests {
         Now { mono_us: ms * 1000, wall_ms: 0 }
     }
 
-    fn told(number: u64, members: &[(u32, u64, bool)]) -> InSync {
-        let counted =
-            |&(replica, id, is_approved): &(u32, u64, bool)| Counted { replica, id, is_approved };
-        InSync { number, members: members.iter().map(counted).collect() }
+    fn in_sync_set(number: u64, members: &[(u32, u64, bool)]) -> InSyncSet {
+        let counted = |&(replica, id, is_approved): &(u32, u64, bool)| InSyncMember {
+            replica,
+            id,
+            is_approved,
+        };
+        InSyncSet { version: number, members: members.iter().map(counted).collect() }
     }
 
     #[test]
-    fn a_member_is_waited_for_until_the_controller_lets_it_go() {
-        let settings = Replication::default();
-        let mut members = Members::at_start(&told(0, &[]), at(0));
-        assert_eq!((members.flushed(), members.approved()), (None, 0));
-        members.set(&told(1, &[(1, 7, false)]), at(10));
-        let mut slave = Slave::new(LogPosition::ZERO, at(10));
+    fn a_member_is_waited_for_until_the_controller_removes_it() {
+        let settings = ReplicationConfig::default();
+        let mut members = InSyncTracker::at_start(&in_sync_set(0, &[]), at(0));
+        assert_eq!((members.flushed(), members.approved_count()), (None, 0));
+        members.update(&in_sync_set(1, &[(1, 7, false)]), at(10));
+        let mut slave = ConnectedSlave::new(LogPosition::ZERO, at(10));
         slave.id = 7;
-        slave.answered(true, at(20));
-        slave.acknowledged(LogPosition(4096), 20_000, at(21));
-        members.note(1, &slave);
-        assert_eq!((members.flushed(), members.approved()), (Some(LogPosition(4096)), 0));
-        members.set(&told(2, &[(1, 7, true)]), at(30));
-        assert_eq!((members.flushed(), members.approved()), (Some(LogPosition(4096)), 1));
-        assert_eq!(members.gone(at(30), &settings).count(), 0);
-        members.lose(1);
-        assert_eq!(members.gone(at(700), &settings).collect::<Vec<_>>(), [1]);
+        slave.record_response(true, at(20));
+        slave.record_ack(LogPosition(4096), 20_000, at(21));
+        members.record_progress(1, &slave);
+        assert_eq!((members.flushed(), members.approved_count()), (Some(LogPosition(4096)), 0));
+        members.update(&in_sync_set(2, &[(1, 7, true)]), at(30));
+        assert_eq!((members.flushed(), members.approved_count()), (Some(LogPosition(4096)), 1));
+        assert_eq!(members.stale_members(at(30), &settings).count(), 0);
+        members.mark_disconnected(1);
+        assert_eq!(members.stale_members(at(700), &settings).collect::<Vec<_>>(), [1]);
         assert_eq!(members.flushed(), Some(LogPosition(4096)), "it may still be elected");
-        members.set(&told(1, &[]), at(800));
-        assert_eq!(members.approved(), 1, "an older set changes nothing");
-        members.set(&told(3, &[]), at(800));
+        members.update(&in_sync_set(1, &[]), at(800));
+        assert_eq!(members.approved_count(), 1, "an older set changes nothing");
+        members.update(&in_sync_set(3, &[]), at(800));
         assert_eq!(members.flushed(), None);
     }
 
     #[test]
     fn the_lease_ends_when_one_member_has_acknowledged_nothing_for_long() {
-        let settings = Replication::default();
-        let mut members = Members::at_start(&told(1, &[(1, 7, true), (2, 8, true)]), at(0));
-        assert!(members.grant_lease(at(settings.lease_ms - 1), &settings));
-        let mut slave = Slave::new(LogPosition::ZERO, at(0));
+        let settings = ReplicationConfig::default();
+        let mut members =
+            InSyncTracker::at_start(&in_sync_set(1, &[(1, 7, true), (2, 8, true)]), at(0));
+        assert!(members.is_lease_valid(at(settings.lease_ms - 1), &settings));
+        let mut slave = ConnectedSlave::new(LogPosition::ZERO, at(0));
         slave.id = 7;
-        slave.acknowledged(LogPosition::ZERO, 500_000, at(510));
-        members.note(1, &slave);
-        assert!(!members.grant_lease(at(settings.lease_ms), &settings));
+        slave.record_ack(LogPosition::ZERO, 500_000, at(510));
+        members.record_progress(1, &slave);
+        assert!(!members.is_lease_valid(at(settings.lease_ms), &settings));
         assert!(members.is_lease_presumed());
         slave.id = 8;
-        members.note(2, &slave);
+        members.record_progress(2, &slave);
         assert!(!members.is_lease_presumed());
-        assert!(members.grant_lease(at(settings.lease_ms), &settings));
-        assert!(!members.grant_lease(at(500 + settings.lease_ms), &settings));
-        members.set(&told(2, &[]), at(2_000));
-        assert!(members.grant_lease(at(9_000), &settings), "nobody else can lead");
-        members.set(&told(3, &[(1, 7, false)]), at(9_000));
-        assert!(!members.grant_lease(at(9_000), &settings), "it has acknowledged nothing");
+        assert!(members.is_lease_valid(at(settings.lease_ms), &settings));
+        assert!(!members.is_lease_valid(at(500 + settings.lease_ms), &settings));
+        members.update(&in_sync_set(2, &[]), at(2_000));
+        assert!(members.is_lease_valid(at(9_000), &settings), "nobody else can lead");
+        members.update(&in_sync_set(3, &[(1, 7, false)]), at(9_000));
+        assert!(!members.is_lease_valid(at(9_000), &settings), "it has acknowledged nothing");
         slave.id = 7;
-        slave.acknowledged(LogPosition::ZERO, 8_500_000, at(9_000));
-        members.note(1, &slave);
-        assert!(members.grant_lease(at(9_499), &settings));
-        assert!(!members.grant_lease(at(9_500), &settings), "it may have been approved");
+        slave.record_ack(LogPosition::ZERO, 8_500_000, at(9_000));
+        members.record_progress(1, &slave);
+        assert!(members.is_lease_valid(at(9_499), &settings));
+        assert!(!members.is_lease_valid(at(9_500), &settings), "it may have been approved");
     }
 }

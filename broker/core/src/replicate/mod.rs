@@ -1,46 +1,47 @@
-//! Copies of the log on other brokers, as their master sees them.
+//! The master's side of replication.
 //!
-//! All brokers with one name are a *set*: a master and its slaves. A slave copies the write units of
-//! each shard to the same positions (`follow`), and says up to where it has them durably. A
-//! slave that has everything is a *member*, and the master waits for all members: the log's
-//! *watermark* is the lowest durable end of all of them. Consumers see nothing above it, so what
-//! they saw is on every replica that may lead next.
+//! All brokers with one name are a *replica set*: a master and its slaves. A slave replicates the
+//! write units of each shard to the same positions (`follow`), and reports up to where they are
+//! durable. A slave that has caught up is *in sync* (a *member*), and the master waits for all of
+//! these: the log's *watermark* is their lowest durable end. Consumers see nothing above it, so
+//! what they saw is on every replica that may become master.
 //!
 //! Invariants:
-//! - a unit is sent when it is closed, so a slave can be ahead of its master's disk. That part is above
-//!   the watermark: after a crash the master takes it back (`scrub/tail.rs`), or the slave truncates it;
-//! - the watermark never falls. A slave that has nearly everything holds it until it has the rest,
-//!   and only then becomes a member;
-//! - the master sends nothing that was not asked for: each request of a slave is worth one answer;
+//! - a unit is sent when it is closed, so a slave can be ahead of its master's disk. That part is
+//!   above the watermark: after a crash the master fetches it back (`scrub/tail.rs`), or the slave
+//!   truncates it;
+//! - the watermark never falls. A slave that has nearly caught up holds it back until it has the
+//!   rest, and only then is in sync;
+//! - the master sends nothing unrequested: each request of a slave is a credit for one response;
 //! - with a controller, the master waits for all members that the controller knows ([`members`]).
 
-pub(crate) mod cut;
+mod master_page;
 pub mod members;
-mod news;
-mod own_page;
-pub(crate) mod ranges;
+mod metadata;
+pub(crate) mod repair_reads;
 mod send;
 mod slave;
+pub(crate) mod truncate;
 pub mod view;
 
 pub use crate::log::{epochs, replica_page as page};
 
-use crate::config::{InSync, Replication, ShardConfig};
-use crate::context::Context;
-use crate::context::checks::lacks_disk;
-use crate::context::role::Role;
-use crate::format::Format;
-use crate::log::epochs::{Epoch, Epochs};
-use crate::log::replica_page::PageFile;
+use crate::config::{InSyncSet, ReplicationConfig, ShardConfig};
+use crate::context::ShardContext;
+use crate::context::checks::disk_full_reason;
+use crate::context::role::ReplicationRole;
+use crate::format::DataFormat;
+use crate::interface::{ConnectionId, DiskError, Memory, Now, Outbox};
+use crate::log::epochs::{Epoch, EpochHistory};
+use crate::log::replica_page::ReplicaPageFile;
 use crate::position::LogPosition;
-use crate::replicate::members::Members;
-use crate::replicate::news::too_old;
-use crate::replicate::own_page::OwnPage;
-use crate::replicate::ranges::Ranges;
-use crate::replicate::slave::{Slave, Standing};
-use crate::replicate::view::{SlaveView, View};
-use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
-use crate::seam::{ConnectionId, DiskError, Memory, Now, Outbox};
+use crate::replicate::master_page::MasterPageWriter;
+use crate::replicate::members::InSyncTracker;
+use crate::replicate::metadata::slave_too_old_error;
+use crate::replicate::repair_reads::RepairReads;
+use crate::replicate::slave::{ConnectedSlave, SlaveSyncState};
+use crate::replicate::view::{ShardView, SlaveView};
+use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use ringmq_schema::error::Status;
 use ringmq_schema::produce::SendStatus;
 use ringmq_schema::replicate::{
@@ -49,63 +50,63 @@ use ringmq_schema::replicate::{
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// A `sync_master` whose set is too small answers nothing for this long: a slave that restarts is
-/// back by then.
+/// A `sync_master` with too few in-sync replicas withholds acknowledgements for this long: a slave
+/// that restarts is back by then.
 const GRACE_US: u64 = 1_000_000;
-/// The same after its start, when its slaves have yet to find it.
+/// The grace period after a master's start, when its slaves have yet to find it.
 const GRACE_AT_START_US: u64 = 2_000_000;
 /// Readers are sent to the next slave after this time.
-const READER_TURN_US: u64 = 1_000_000;
-/// Most slaves of a master.
+const READER_ROTATION_US: u64 = 1_000_000;
+/// Maximum number of slaves of a master.
 const SLAVES_MAX: usize = 8;
 /// A master that stops waits for its slaves for at most this long.
-const STOP_US: u64 = 2_000_000;
+const STOP_TIMEOUT_US: u64 = 2_000_000;
 
 /// A master's side of replication for one shard: its slaves, its epochs and its replica page.
 #[derive(Debug)]
-pub(crate) struct Replicas {
-    page: OwnPage,
-    epochs: Epochs,
-    /// A slave is no member before it has the first unit of the epoch, which ends here.
+pub(crate) struct MasterReplication {
+    page: MasterPageWriter,
+    epochs: EpochHistory,
+    /// A slave is not in sync before it has the first unit of the epoch, which ends here.
     epoch_end: LogPosition,
-    /// By replica number.
-    slaves: BTreeMap<u32, Slave>,
-    /// What the controller said last, if there is one.
-    members: Option<Members>,
-    /// What a controller has to know of the slaves.
+    /// Connected slaves, by replica number.
+    slaves: BTreeMap<u32, ConnectedSlave>,
+    /// The in-sync set that the controller sent last, if there is a controller.
+    members: Option<InSyncTracker>,
+    /// The state of the slaves, for the controller.
     views: Vec<SlaveView>,
     /// Grows when the views change.
-    news: u64,
-    /// Until then the set may be smaller than it should be.
+    views_version: u64,
+    /// Until this time, the watermark is held back if too few replicas are in sync.
     grace_until_us: u64,
     next_read: u64,
-    ranges: Ranges,
+    repair_reads: RepairReads,
     stopping_us: Option<u64>,
-    /// At the last step.
-    has_had_lease: bool,
+    /// Whether the master had its lease at the last step.
+    had_lease: bool,
 }
 
-/// What is known of one slave, for people and metrics.
+/// The replication status of one slave, for operators and metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SlaveState {
-    /// Its number in the set.
+    /// The slave's number in the replica set.
     pub replica: u32,
     /// host:port.
     pub address: String,
     /// Whether the master waits for it.
-    pub is_member: bool,
+    pub is_in_sync: bool,
     /// Bytes of the log that it does not have durably.
     pub behind_bytes: u64,
-    /// For how long it has lacked something, ms.
+    /// For how long the slave has been behind, ms.
     pub behind_ms: u64,
 }
 
-impl Replicas {
-    /// For a log that ended at `start` before this epoch. A shard that was never copied has no page,
-    /// and needs none until a slave comes.
-    pub(crate) fn new(mut page: PageFile, epoch: Epoch) -> Self {
+impl MasterReplication {
+    /// Starts `epoch` in a log that ended at its start. A shard that was never replicated has no
+    /// page, and needs none until a slave connects.
+    pub(crate) fn new(mut page: ReplicaPageFile, epoch: Epoch) -> Self {
         let epochs = &mut page.page.epochs;
-        epochs.cut(epoch.start);
+        epochs.truncate(epoch.start);
         // A slave's log in which no unit is readable has epoch 0.
         if !page.exists
             && epoch.start > LogPosition::ZERO
@@ -115,83 +116,84 @@ impl Replicas {
         }
         epochs.begin(epoch);
         let epochs = epochs.clone();
-        Replicas {
-            page: OwnPage::new(page),
+        MasterReplication {
+            page: MasterPageWriter::new(page),
             epochs,
             epoch_end: LogPosition::MAX,
             slaves: BTreeMap::new(),
             members: None,
             views: Vec::new(),
-            news: 0,
+            views_version: 0,
             grace_until_us: 0,
             next_read: 0,
-            ranges: Ranges::default(),
+            repair_reads: RepairReads::default(),
             stopping_us: None,
-            has_had_lease: true,
+            had_lease: true,
         }
     }
 
-    /// The epochs of its log.
-    pub(crate) fn epochs(&self) -> &Epochs {
+    /// The epoch history of the log.
+    pub(crate) fn epochs(&self) -> &EpochHistory {
         &self.epochs
     }
 
-    /// If the shard was elected, its members are known.
-    pub(crate) fn open(&mut self, settings: &Replication, now: Now) {
-        self.members = settings.elected.as_ref().map(|e| Members::at_start(&e.in_sync, now));
+    /// Initializes the in-sync set from the election result, if this master was elected.
+    pub(crate) fn init_in_sync_set(&mut self, settings: &ReplicationConfig, now: Now) {
+        self.members = settings.elected.as_ref().map(|e| InSyncTracker::at_start(&e.in_sync, now));
     }
 
-    /// The shard serves from here on.
-    pub(crate) fn begin(&mut self, settings: &Replication, now: Now) {
+    /// Starts the grace period for slaves to connect, when the shard begins to serve.
+    pub(crate) fn start_grace_period(&mut self, settings: &ReplicationConfig, now: Now) {
         // Slaves that are missing after an election will not be back soon.
-        if settings.waits && settings.elected.is_none() {
+        if settings.is_sync_master && settings.elected.is_none() {
             self.grace_until_us = now.mono_us + GRACE_AT_START_US;
         }
     }
 
-    /// Whether the log was ever copied.
-    pub(crate) fn is_in_set(&self) -> bool {
+    /// Whether the log was ever replicated.
+    pub(crate) fn is_replicated(&self) -> bool {
         self.page.exists()
     }
 
     /// Whether a replica may be offline. Only a controller knows which there are.
-    pub(crate) fn lacks_replica(&self, settings: &Replication, now: Now) -> bool {
+    pub(crate) fn may_have_offline_replica(&self, settings: &ReplicationConfig, now: Now) -> bool {
         // The connection of a slave that is frozen or cut off stays open.
-        let online = self.slaves.values().filter(|slave| !slave.is_silent(now, settings)).count();
+        let online =
+            self.slaves.values().filter(|slave| !slave.has_timed_out(now, settings)).count();
         let others = self.page.get().roster.len().checked_sub(1);
         others.is_none_or(|others| online < others)
     }
 
-    /// The first record of the epoch ends here.
-    pub(crate) fn epoch_ends_at(&mut self, end: LogPosition) {
+    /// Sets where the first record of the epoch ends.
+    pub(crate) fn set_epoch_record_end(&mut self, end: LogPosition) {
         self.epoch_end = end;
     }
 
-    /// The controller says whom to wait for.
-    pub(crate) fn told<M: Memory>(
+    /// Applies the in-sync set that the controller sent.
+    pub(crate) fn update_in_sync<M: Memory>(
         &mut self,
-        cx: &Context<M>,
-        told: &InSync,
+        cx: &ShardContext<M>,
+        told: &InSyncSet,
         out: &mut Outbox<M::Block>,
     ) {
-        let before = self.member_count();
-        let members = self.members.get_or_insert_with(|| Members::at_start(told, cx.now));
-        members.set(told, cx.now);
-        if !self.page.get().is_governed {
-            // From here on it does not lead by itself.
-            self.page.get_mut().is_governed = true;
+        let before = self.in_sync_count();
+        let members = self.members.get_or_insert_with(|| InSyncTracker::at_start(told, cx.now));
+        members.update(told, cx.now);
+        if !self.page.get().has_controller {
+            // From here on this replica becomes master only by election.
+            self.page.get_mut().has_controller = true;
             self.store_page(cx, out);
         }
-        self.judge(cx);
-        if self.member_count() < before && self.is_too_small(&cx.config.replication) {
+        self.update_sync_states(cx);
+        if self.in_sync_count() < before && self.is_under_replicated(&cx.config.replication) {
             self.grace_until_us = cx.now.mono_us + GRACE_US;
         }
     }
 
-    /// The controller says which replicas there are.
-    pub(crate) fn note_roster<M: Memory>(
+    /// Persists the controller's list of replicas.
+    pub(crate) fn update_roster<M: Memory>(
         &mut self,
-        cx: &Context<M>,
+        cx: &ShardContext<M>,
         roster: &[u32],
         out: &mut Outbox<M::Block>,
     ) {
@@ -201,133 +203,147 @@ impl Replicas {
         }
     }
 
-    /// Whether it may answer: without contact to its members, another broker may lead by now.
-    pub(crate) fn has_lease(&self, settings: &Replication, now: Now) -> bool {
-        self.members.as_ref().is_none_or(|members| members.grant_lease(now, settings))
+    /// Whether this master may respond: without contact to its in-sync slaves, another broker may
+    /// be master by now.
+    pub(crate) fn has_lease(&self, settings: &ReplicationConfig, now: Now) -> bool {
+        self.members.as_ref().is_none_or(|members| members.is_lease_valid(now, settings))
     }
 
-    /// What a controller has to know.
-    pub(crate) fn view<M: Memory>(&self, cx: &Context<M>) -> View {
-        // No slave becomes a member before a restart of this broker would wait for its election.
+    /// The master's state for the controller.
+    pub(crate) fn controller_view<M: Memory>(&self, cx: &ShardContext<M>) -> ShardView {
+        // No slave joins the in-sync set before a restart of this broker would wait for its
+        // election.
         let knows_controller = self.page.is_durable();
         let settings = &cx.config.replication;
-        View {
-            // Before its first unit is durable, the epoch may still be lost with the power.
-            is_open: self.has_begun(cx),
-            leads: true,
-            end: cx.log.ends().flushed().0,
+        ShardView {
+            // Before its first unit is durable, the epoch may still be lost in a power failure.
+            is_open: self.is_epoch_durable(cx),
+            is_master: true,
+            end: cx.log.progress().flushed().0,
             epoch: cx.log.epoch(),
-            watermark: cx.common_end().0,
-            promised: self.page.get().promised,
+            watermark: cx.replicated_end().0,
+            promised_epoch: self.page.get().promised_epoch,
             replica_id: self.page.get().replica_id,
-            told: self.members.as_ref().filter(|_| knows_controller).map_or(0, |m| m.number),
+            in_sync_version: self
+                .members
+                .as_ref()
+                .filter(|_| knows_controller)
+                .map_or(0, |m| m.version),
             slaves: self.views.clone(),
-            lacks_lease: !self.has_lease(settings, cx.now),
-            is_lease_presumed: self.members.as_ref().is_some_and(Members::is_lease_presumed),
+            is_lease_expired: !self.has_lease(settings, cx.now),
+            is_lease_presumed: self.members.as_ref().is_some_and(InSyncTracker::is_lease_presumed),
             roster: self.page.get().roster.clone(),
-            is_full: lacks_disk(cx, 0).is_some(),
-            min_in_sync: if settings.waits { settings.min_in_sync } else { 0 },
-            ..View::default()
+            is_full: disk_full_reason(cx, 0).is_some(),
+            min_in_sync: if settings.is_sync_master { settings.min_in_sync } else { 0 },
+            ..ShardView::default()
         }
     }
 
-    /// Changes when the controller must hear at once what has changed.
-    pub(crate) fn news<M: Memory>(&self, cx: &Context<M>) -> u64 {
-        self.news << 1 | u64::from(self.has_begun(cx))
+    /// A number that changes whenever the controller must be notified immediately.
+    pub(crate) fn view_version<M: Memory>(&self, cx: &ShardContext<M>) -> u64 {
+        self.views_version << 1 | u64::from(self.is_epoch_durable(cx))
     }
 
-    fn has_begun<M: Memory>(&self, cx: &Context<M>) -> bool {
-        cx.log.ends().flushed() >= self.epoch_end
+    fn is_epoch_durable<M: Memory>(&self, cx: &ShardContext<M>) -> bool {
+        cx.log.progress().flushed() >= self.epoch_end
     }
 
-    fn store_page<M: Memory>(&mut self, cx: &Context<M>, out: &mut Outbox<M::Block>) {
-        self.page.get_mut().waits = cx.config.replication.waits;
+    fn store_page<M: Memory>(&mut self, cx: &ShardContext<M>, out: &mut Outbox<M::Block>) {
+        self.page.get_mut().sync_replication = cx.config.replication.is_sync_master;
         self.page.store(out);
     }
 
-    /// Number of members, the master included.
-    fn member_count(&self) -> u32 {
+    /// Number of in-sync replicas, the master included.
+    fn in_sync_count(&self) -> u32 {
         if let Some(members) = &self.members {
-            return 1 + members.approved();
+            return 1 + members.approved_count();
         }
-        1 + self.slaves.values().filter(|slave| slave.standing == Standing::Member).count() as u32
+        1 + self.slaves.values().filter(|slave| slave.sync_state == SlaveSyncState::InSync).count()
+            as u32
     }
 
-    fn is_too_small(&self, settings: &Replication) -> bool {
-        settings.waits && self.member_count() < settings.min_in_sync
+    fn is_under_replicated(&self, settings: &ReplicationConfig) -> bool {
+        settings.is_sync_master && self.in_sync_count() < settings.min_in_sync
     }
 
-    /// Up to where all members have the log. The watermark stops here.
-    pub(crate) fn limit<M: Memory>(&self, cx: &Context<M>) -> LogPosition {
+    /// Up to where all in-sync replicas have the log. The watermark stops here.
+    pub(crate) fn watermark_limit<M: Memory>(&self, cx: &ShardContext<M>) -> LogPosition {
         if self.slaves.is_empty() && self.grace_until_us == 0 && self.members.is_none() {
             return LogPosition::MAX;
         }
-        let watermark = cx.log.ends().watermark();
-        if self.is_too_small(&cx.config.replication) && cx.now.mono_us < self.grace_until_us {
+        let watermark = cx.log.progress().watermark();
+        if self.is_under_replicated(&cx.config.replication) && cx.now.mono_us < self.grace_until_us
+        {
             return watermark;
         }
-        let waited_for = self.slaves.values().filter(|slave| slave.standing != Standing::Behind);
-        let members = self.members.as_ref().and_then(Members::flushed);
+        let waited_for =
+            self.slaves.values().filter(|slave| slave.sync_state != SlaveSyncState::OutOfSync);
+        let members = self.members.as_ref().and_then(InSyncTracker::flushed);
         let ends = waited_for.map(|slave| slave.flushed).chain(members);
         ends.map(|flushed| flushed.max(watermark)).min().unwrap_or(LogPosition::MAX)
     }
 
     /// Rejects messages that would be under-replicated, if the settings ask for that.
     #[inline(always)] // Each send passes here, and mostly only looks at the setting.
-    pub(crate) fn check_minimum(&self, config: &ShardConfig) -> Handled {
-        if config.replication.rejects { self.reject_below_minimum(config) } else { Ok(()) }
+    pub(crate) fn check_min_in_sync(&self, config: &ShardConfig) -> RequestResult {
+        if config.replication.rejects_below_min {
+            self.reject_below_minimum(config)
+        } else {
+            Ok(())
+        }
     }
 
     #[inline(never)]
-    fn reject_below_minimum(&self, config: &ShardConfig) -> Handled {
-        if !self.is_too_small(&config.replication) {
+    fn reject_below_minimum(&self, config: &ShardConfig) -> RequestResult {
+        if !self.is_under_replicated(&config.replication) {
             return Ok(());
         }
         let text = format!(
             "replica set {} has {} in-sync replicas, and `min_in_sync` is {}: the message is not \
              stored (`reject_under_replicated`)",
             config.broker,
-            self.member_count(),
+            self.in_sync_count(),
             config.replication.min_in_sync
         );
-        Err(Refuse { retry_after_ms: 100, ..refuse(Status::NotReady, text) })
+        Err(RequestError { retry_after_ms: 100, ..request_error(Status::NotReady, text) })
     }
 
-    /// How messages are acknowledged that all members have.
-    pub(crate) fn status(&self, settings: &Replication) -> SendStatus {
-        match self.is_too_small(settings) {
+    /// The send status for messages that all in-sync replicas have.
+    pub(crate) fn send_status(&self, settings: &ReplicationConfig) -> SendStatus {
+        match self.is_under_replicated(settings) {
             true => SendStatus::SlaveNotAvailable,
             false => SendStatus::SendOk,
         }
     }
 
-    /// First position that a slave still has to copy.
-    pub(crate) fn needed_from(&self) -> LogPosition {
+    /// First position that a slave still has to replicate.
+    pub(crate) fn min_slave_position(&self) -> LogPosition {
         self.slaves.values().map(|slave| slave.flushed).min().unwrap_or(LogPosition::MAX)
     }
 
-    /// A slave that has everything that consumers may see, as name servers number it. They take turns.
-    /// 0: there is none, or readers are not to be sent there.
-    pub(crate) fn reader(&self, settings: &Replication, now: Now) -> u32 {
+    /// An in-sync slave to redirect readers to, as name servers number it; slaves rotate. 0: there
+    /// is none, or reading from slaves is off.
+    pub(crate) fn preferred_read_slave(&self, settings: &ReplicationConfig, now: Now) -> u32 {
         if !settings.read_from_slaves {
             return 0;
         }
-        let is_member = |(_, slave): &(&u32, &Slave)| slave.standing == Standing::Member;
-        let members = self.slaves.iter().filter(is_member);
+        let is_in_sync =
+            |(_, slave): &(&u32, &ConnectedSlave)| slave.sync_state == SlaveSyncState::InSync;
+        let members = self.slaves.iter().filter(is_in_sync);
         let members: Vec<u32> = members.map(|(replica, _)| *replica + 1).collect();
-        let turn = (now.mono_us / READER_TURN_US) as usize;
+        let turn = (now.mono_us / READER_ROTATION_US) as usize;
         members.get(turn % members.len().max(1)).copied().unwrap_or(0)
     }
 
-    /// What is known of each slave.
-    pub(crate) fn states<M: Memory>(&self, cx: &Context<M>) -> Vec<SlaveState> {
+    /// The replication status of each connected slave.
+    pub(crate) fn slave_states<M: Memory>(&self, cx: &ShardContext<M>) -> Vec<SlaveState> {
         let staged = cx.log.staged_to();
-        let state = |(replica, slave): (&u32, &Slave)| SlaveState {
+        let state = |(replica, slave): (&u32, &ConnectedSlave)| SlaveState {
             replica: *replica,
             address: slave.address.clone(),
-            is_member: match &self.members {
+            is_in_sync: match &self.members {
                 Some(members) => members.is_approved(*replica),
-                None => slave.standing == Standing::Member,
+                None => slave.sync_state == SlaveSyncState::InSync,
             },
             behind_bytes: staged.bytes_beyond(slave.flushed),
             behind_ms: slave.behind_us(cx.now.mono_us) / 1000,
@@ -336,32 +352,34 @@ impl Replicas {
     }
 
     /// When the next step is due, in `Now::mono_us`.
-    pub(crate) fn next_wake(&self, settings: &Replication, now: Now) -> Option<u64> {
-        let beats = self.slaves.values().filter_map(|slave| slave.beat_due(settings));
+    pub(crate) fn next_wake(&self, settings: &ReplicationConfig, now: Now) -> Option<u64> {
+        let heartbeats = self.slaves.values().filter_map(|slave| slave.next_deadline(settings));
         let members = self.members.as_ref().and_then(|members| members.next_wake(now, settings));
-        beats
+        heartbeats
             .chain(members)
             .chain(Some(self.grace_until_us).filter(|until| *until > now.mono_us))
             .min()
     }
 
-    /// A slave says what it has. The answer names the position from which it continues.
-    pub(crate) fn greet<M: Memory>(
+    /// Serves a slave's handshake: compares the epochs, and responds with the position from which
+    /// it replicates.
+    pub(crate) fn handle_handshake<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        let request = read::<ReplicateEpochs<'_>>(table)?;
-        let (log_id, reads) = (cx.config.log_id, Format(request.format()).max(Format::FIRST));
-        if reads < cx.format {
-            return Err(too_old(cx));
+    ) -> RequestResult {
+        let request = parse_table::<ReplicateEpochs<'_>>(table)?;
+        let log_id = cx.config.log_id;
+        let max_format = DataFormat(request.format()).max(DataFormat::FIRST);
+        if max_format < cx.format {
+            return Err(slave_too_old_error(cx));
         }
         if request.log_id() == 0 {
-            self.check_place(cx, &request, asker.connection)?;
-            let in_set = self.is_in_set();
-            cx.answer(asker, out, |fbb| {
+            self.check_slave_admission(cx, &request, reply_to.connection)?;
+            let in_set = self.is_replicated();
+            cx.respond(reply_to, out, |fbb| {
                 let args = ReplicateEpochsAnswerArgs { log_id, in_set, ..Default::default() };
                 ReplicateEpochsAnswer::create(fbb, &args)
             });
@@ -377,34 +395,40 @@ impl Replicas {
                 cx.config.broker,
                 request.log_id()
             );
-            return Err(refuse(Status::EpochMismatch, text));
+            return Err(request_error(Status::EpochMismatch, text));
         }
-        self.check_place(cx, &request, asker.connection)?;
+        self.check_slave_admission(cx, &request, reply_to.connection)?;
         if !self.page.is_durable() {
-            if !self.page.hold(asker, table) {
+            if !self.page.defer_handshake(reply_to, table) {
                 let text = "other slaves already wait for the replica page of this master";
-                return Err(Refuse { retry_after_ms: 1000, ..refuse(Status::Busy, text) });
+                return Err(RequestError {
+                    retry_after_ms: 1000,
+                    ..request_error(Status::Busy, text)
+                });
             }
-            if !self.page.is_written_now() {
+            if !self.page.is_writing() {
                 self.store_page(cx, out);
             }
             return Ok(());
         }
-        let epochs = Epochs::read(request.epochs().iter().flatten().copied());
-        let (first, end) = (LogPosition(cx.log.first()), cx.log.closed_to());
-        let common = self.epochs.common(end, &epochs, LogPosition(request.end()));
+        let epochs = EpochHistory::from_wire(request.epochs().iter().flatten().copied());
+        let first = LogPosition(cx.log.start_position());
+        let end = cx.log.closed_to();
+        let common = self.epochs.common_prefix_end(end, &epochs, LogPosition(request.end()));
         let common = common.filter(|common| *common >= first);
-        let (from, anew) = (common.unwrap_or(first), common.is_none());
+        let from = common.unwrap_or(first);
+        let anew = common.is_none();
         assert!(from <= end.max(first), "a slave continues within the master's log");
-        let mut slave = Slave::new(from, cx.now);
-        slave.connection = asker.connection;
-        (slave.id, slave.reads) = (request.replica_id(), reads);
-        slave.settings = news::settings_of(&request);
+        let mut slave = ConnectedSlave::new(from, cx.now);
+        slave.connection = reply_to.connection;
+        (slave.id, slave.max_format) = (request.replica_id(), max_format);
+        slave.settings = metadata::parse_slave_settings(&request);
         slave.address = request.address().unwrap_or_default().to_owned();
         self.slaves.insert(request.replica(), slave);
-        let (epochs, waits) = (self.epochs.sent().collect::<Vec<_>>(), cx.config.replication.waits);
+        let epochs = self.epochs.to_wire().collect::<Vec<_>>();
+        let waits = cx.config.replication.is_sync_master;
         let (from, end) = (from.0, send::send_end(cx).max(from).0);
-        cx.answer(asker, out, |fbb| {
+        cx.respond(reply_to, out, |fbb| {
             let epochs = Some(fbb.create_vector(&epochs));
             let args =
                 ReplicateEpochsAnswerArgs { log_id, epochs, from, anew, waits, end, in_set: true };
@@ -413,40 +437,43 @@ impl Replicas {
         Ok(())
     }
 
-    /// The replica page was written, or could not be: slaves that waited for it are answered.
-    pub(crate) fn page_written<M: Memory>(
+    /// Continues or rejects the handshakes that waited for a write of the replica page.
+    pub(crate) fn complete_page_write<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         result: Result<(), DiskError>,
         out: &mut Outbox<M::Block>,
     ) {
-        for (asker, table) in self.page.written(result.is_err(), out) {
+        for (reply_to, table) in self.page.complete_write(result.is_err(), out) {
             let handled = match &result {
-                Ok(()) => self.greet(cx, asker, &table, out),
+                Ok(()) => self.handle_handshake(cx, reply_to, &table, out),
                 Err(error) => {
                     let text = format!("the replica page of the master cannot be written: {error}");
-                    Err(Refuse { retry_after_ms: 1000, ..refuse(Status::NotReady, text) })
+                    Err(RequestError {
+                        retry_after_ms: 1000,
+                        ..request_error(Status::NotReady, text)
+                    })
                 }
             };
-            if let Err(refused) = handled {
-                cx.refuse(asker, &refused, out);
+            if let Err(error) = handled {
+                cx.reject(reply_to, &error, out);
             }
         }
     }
 
-    /// Refuses a slave whose number another one has.
-    fn check_place<M: Memory>(
+    /// Rejects a slave whose number is in use, or that exceeds the limit of slaves.
+    fn check_slave_admission<M: Memory>(
         &self,
-        cx: &Context<M>,
+        cx: &ShardContext<M>,
         request: &ReplicateEpochs<'_>,
         connection: ConnectionId,
-    ) -> Handled {
+    ) -> RequestResult {
         let replica = request.replica();
         let before = self.slaves.get(&replica);
-        let is_other = |slave: &&Slave| {
+        let is_other = |slave: &&ConnectedSlave| {
             slave.id != request.replica_id()
                 && slave.connection != connection
-                && !slave.is_silent(cx.now, &cx.config.replication)
+                && !slave.has_timed_out(cx.now, &cx.config.replication)
         };
         if replica == cx.config.replication.replica || before.filter(is_other).is_some() {
             let text = format!(
@@ -454,106 +481,121 @@ impl Replicas {
                  --broker-id",
                 cx.config.broker
             );
-            return Err(Refuse { retry_after_ms: 1000, ..refuse(Status::Denied, text) });
+            return Err(RequestError {
+                retry_after_ms: 1000,
+                ..request_error(Status::Denied, text)
+            });
         }
         if self.slaves.len() >= SLAVES_MAX && before.is_none() {
             let text = format!("a master has at most {SLAVES_MAX} slaves");
-            return Err(refuse(Status::TooMany, text));
+            return Err(request_error(Status::TooMany, text));
         }
         Ok(())
     }
 
-    /// A slave takes one more answer, and says what it has.
-    pub(crate) fn fetch<M: Memory>(
+    /// Records the slave's flushed position, and adds a credit for one response.
+    pub(crate) fn handle_fetch<M: Memory>(
         &mut self,
-        cx: &Context<M>,
-        asker: ReplyTo,
+        cx: &ShardContext<M>,
+        reply_to: ReplyTo,
         table: &[u8],
-    ) -> Handled {
-        let request = read::<ReplicateFetch<'_>>(table)?;
+    ) -> RequestResult {
+        let request = parse_table::<ReplicateFetch<'_>>(table)?;
         let mut all = self.slaves.values_mut();
-        let Some(slave) = all.find(|slave| slave.connection == asker.connection) else {
+        let Some(slave) = all.find(|slave| slave.connection == reply_to.connection) else {
             let text = "a slave must send ReplicateEpochs first";
-            return Err(refuse(Status::EpochMismatch, text));
+            return Err(request_error(Status::EpochMismatch, text));
         };
-        let (has, end) = (LogPosition(request.flushed()), cx.log.closed_to());
-        if has > end {
-            let text = format!("the slave's log ends at {has}, the master's at {end}");
-            return Err(refuse(Status::EpochMismatch, text));
+        let flushed = LogPosition(request.flushed());
+        let end = cx.log.closed_to();
+        if flushed > end {
+            let text = format!("the slave's log ends at {flushed}, the master's at {end}");
+            return Err(request_error(Status::EpochMismatch, text));
         }
-        slave.acknowledged(has, request.sent_us(), cx.now);
+        slave.record_ack(flushed, request.sent_us(), cx.now);
         slave.is_under_pressure = request.under_pressure();
-        slave.credits.push_back(asker);
-        self.judge(cx);
+        slave.credits.push_back(reply_to);
+        self.update_sync_states(cx);
         Ok(())
     }
 
     /// Decides which slaves the master waits for.
-    fn judge<M: Memory>(&mut self, cx: &Context<M>) {
+    fn update_sync_states<M: Memory>(&mut self, cx: &ShardContext<M>) {
         let settings = &cx.config.replication;
-        let ends = (cx.log.ends().watermark(), self.epoch_end);
-        let mut is_missed = false;
+        let ends = (cx.log.progress().watermark(), self.epoch_end);
+        let mut member_timed_out = false;
         for slave in self.slaves.values_mut() {
-            is_missed |= slave.judge(ends, cx.now, settings);
+            member_timed_out |= slave.update_sync_state(ends, cx.now, settings);
         }
         if let Some(members) = &mut self.members {
-            self.slaves.iter().for_each(|(replica, slave)| members.note(*replica, slave));
-            is_missed = false;
+            self.slaves
+                .iter()
+                .for_each(|(replica, slave)| members.record_progress(*replica, slave));
+            member_timed_out = false;
         }
-        let views = self.views_now(cx);
+        let views = self.current_views(cx);
         if views != self.views {
             self.views = views;
-            self.news += 1;
+            self.views_version += 1;
         }
-        // One that only lags will not be back within a moment.
-        if is_missed && self.is_too_small(settings) {
+        // Only a timeout starts the grace period: a slave that lags will not catch up within it.
+        if member_timed_out && self.is_under_replicated(settings) {
             self.grace_until_us = cx.now.mono_us + GRACE_US;
         }
     }
 
-    fn views_now<M: Memory>(&self, cx: &Context<M>) -> Vec<SlaveView> {
-        let whole = self.slaves.iter().map(|(replica, slave)| SlaveView {
+    fn current_views<M: Memory>(&self, cx: &ShardContext<M>) -> Vec<SlaveView> {
+        let in_sync = self.slaves.iter().map(|(replica, slave)| SlaveView {
             replica: *replica,
             id: slave.id,
-            is_whole: slave.standing == Standing::Member,
+            is_caught_up: slave.sync_state == SlaveSyncState::InSync,
         });
-        let gone = self.members.iter().flat_map(|m| m.gone(cx.now, &cx.config.replication));
-        let gone: Vec<u32> = gone.collect();
-        let whole = whole.filter(|view| view.is_whole && !gone.contains(&view.replica));
-        let lacking =
-            gone.iter().map(|replica| SlaveView { replica: *replica, id: 0, is_whole: false });
-        whole.chain(lacking).collect()
+        let stale =
+            self.members.iter().flat_map(|m| m.stale_members(cx.now, &cx.config.replication));
+        let stale: Vec<u32> = stale.collect();
+        let in_sync = in_sync.filter(|view| view.is_caught_up && !stale.contains(&view.replica));
+        let out_of_sync =
+            stale.iter().map(|replica| SlaveView { replica: *replica, id: 0, is_caught_up: false });
+        in_sync.chain(out_of_sync).collect()
     }
 
-    /// A connection was closed.
-    pub(crate) fn close<M: Memory>(&mut self, cx: &Context<M>, connection: ConnectionId) {
-        let before = self.member_count();
-        self.page.close(connection);
+    /// Removes the slave of a closed connection.
+    pub(crate) fn close_connection<M: Memory>(
+        &mut self,
+        cx: &ShardContext<M>,
+        connection: ConnectionId,
+    ) {
+        let before = self.in_sync_count();
+        self.page.drop_handshake(connection);
         let members = &mut self.members;
         self.slaves.retain(|replica, slave| {
-            let is_its = slave.connection == connection;
-            members.iter_mut().filter(|_| is_its).for_each(|members| members.lose(*replica));
-            !is_its
+            let is_closed = slave.connection == connection;
+            members
+                .iter_mut()
+                .filter(|_| is_closed)
+                .for_each(|members| members.mark_disconnected(*replica));
+            !is_closed
         });
-        if self.member_count() < before && self.is_too_small(&cx.config.replication) {
+        if self.in_sync_count() < before && self.is_under_replicated(&cx.config.replication) {
             self.grace_until_us = cx.now.mono_us + GRACE_US;
         }
     }
 
     /// Sends slaves what is new.
-    pub(crate) fn step<M: Memory>(&mut self, cx: &mut Context<M>, out: &mut Outbox<M::Block>) {
+    pub(crate) fn step<M: Memory>(&mut self, cx: &mut ShardContext<M>, out: &mut Outbox<M::Block>) {
         if self.slaves.is_empty() && self.members.is_none() {
             return;
         }
-        self.judge(cx);
-        // What a master without a controller has alone is given up by the operator who promotes another.
-        if self.members.is_some() || self.member_count() > 1 {
-            self.page.note_watermark((cx.common_end(), cx.stopping), cx.now.mono_us, out);
+        self.update_sync_states(cx);
+        // Without a controller or an in-sync slave, the watermark is not persisted: an operator who
+        // promotes another replica gives up what only this one has.
+        if self.members.is_some() || self.in_sync_count() > 1 {
+            self.page.checkpoint_watermark((cx.replicated_end(), cx.stopping), cx.now.mono_us, out);
         }
         let has_lease = self.has_lease(&cx.config.replication, cx.now);
-        cx.figures.leases_lost += u64::from(self.has_had_lease && !has_lease);
-        self.has_had_lease = has_lease;
-        if let Role::Master { lacks_lease, .. } = &mut cx.role {
+        cx.metrics.leases_lost += u64::from(self.had_lease && !has_lease);
+        self.had_lease = has_lease;
+        if let ReplicationRole::Master { lacks_lease, .. } = &mut cx.role {
             *lacks_lease = !has_lease;
         }
         for slave in self.slaves.values_mut() {
@@ -561,45 +603,47 @@ impl Replicas {
         }
     }
 
-    /// A part of the log was read for a slave, or could not be.
-    pub(crate) fn read_ended<M: Memory>(
+    /// Handles the result of a log read for a slave or for another replica's repair.
+    pub(crate) fn complete_read<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         read: u64,
         result: Result<Rc<M::Block>, DiskError>,
         out: &mut Outbox<M::Block>,
     ) {
-        if let Some(ended) = self.ranges.read_ended(read, &result, &mut cx.frames, out) {
-            if let Err((asker, refused)) = ended {
-                cx.refuse(asker, &refused, out);
+        if let Some(ended) = self.repair_reads.complete_read(read, &result, &mut cx.frames, out) {
+            if let Err((reply_to, error)) = ended {
+                cx.reject(reply_to, &error, out);
             }
             return;
         }
         if let Some(slave) = self.slaves.values_mut().find(|slave| slave.read == Some(read)) {
-            slave.read_ended(cx, result, out);
+            slave.complete_read(cx, result, out);
             slave.send(cx, &mut self.next_read, out);
         }
     }
 
-    /// Another replica asks for a range of the log as it is on the disk.
+    /// Serves another replica's request for a range of the log as it is on the disk.
     pub(crate) fn read_range<M: Memory>(
         &mut self,
-        cx: &Context<M>,
-        asker: ReplyTo,
+        cx: &ShardContext<M>,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
+    ) -> RequestResult {
         self.next_read += 1;
         let segment_at = |position: LogPosition| cx.log.segment_of(position.0);
-        let end = cx.log.ends().written();
-        self.ranges.ask((self.next_read, asker), table, segment_at, end, out)
+        let end = cx.log.progress().written();
+        self.repair_reads.start_read((self.next_read, reply_to), table, segment_at, end, out)
     }
 
-    /// The shard stops: whether members still lack something and may get it soon.
-    pub(crate) fn hold_stop<M: Memory>(&mut self, cx: &Context<M>) -> bool {
-        let is_missing = cx.log.ends().watermark() < cx.log.ends().flushed();
+    /// Whether a stopping shard should still wait for in-sync slaves to catch up, or for the
+    /// replica page.
+    pub(crate) fn should_delay_stop<M: Memory>(&mut self, cx: &ShardContext<M>) -> bool {
+        let is_missing = cx.log.progress().watermark() < cx.log.progress().flushed();
         let since = *self.stopping_us.get_or_insert(cx.now.mono_us);
         let has_lease = self.has_lease(&cx.config.replication, cx.now);
-        (is_missing && has_lease || self.page.is_written_now()) && cx.now.mono_us < since + STOP_US
+        (is_missing && has_lease || self.page.is_writing())
+            && cx.now.mono_us < since + STOP_TIMEOUT_US
     }
 }

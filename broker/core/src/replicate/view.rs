@@ -1,60 +1,63 @@
-//! What a shard tells those who speak with a controller. Plain data, copied to another thread.
+//! The state of a shard that elections and the controller need. Plain data, copied to another
+//! thread.
 
-/// A slave, as its master sees it. Slaves that copy older messages are left out.
+/// A slave, as its master sees it. Slaves that are still catching up are left out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SlaveView {
-    /// Its number in the set.
+    /// The slave's number in the replica set.
     pub replica: u32,
-    /// Its replica id.
+    /// The slave's replica id.
     pub id: u64,
-    /// It has everything, and the master waits for it. Otherwise it is a member that is away, or
-    /// lacks old messages.
-    pub is_whole: bool,
+    /// The slave has caught up, and the master waits for it. Otherwise it is in the in-sync set,
+    /// but offline or lagging.
+    pub is_caught_up: bool,
 }
 
-/// One shard.
+/// The replication state of one shard, for elections and the controller.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct View {
+pub struct ShardView {
     /// The shard has been opened.
     pub is_open: bool,
-    /// It serves clients.
-    pub leads: bool,
-    /// End of its log, and the epoch of the last unit; 0: the log is empty.
+    /// The shard is the master.
+    pub is_master: bool,
+    /// End of the log; 0: the log is empty.
     pub end: u64,
-    /// See `end`.
+    /// Epoch of the last unit; 0: the log is empty.
     pub epoch: u32,
-    /// Up to here, all members had the log. It is beyond `end` if this disk has lost a part of it.
+    /// Up to here, all in-sync replicas had the log. It is beyond `end` if this disk has lost a
+    /// part of it.
     pub watermark: u64,
-    /// The highest epoch that it promised.
-    pub promised: u32,
+    /// The highest epoch that the replica has promised.
+    pub promised_epoch: u32,
     /// The promise is durable, and nothing is being written: the log stays as it is.
-    pub is_quiet: bool,
-    /// The replica led when it ended, and may lack what was not durable.
+    pub is_quiescent: bool,
+    /// The replica was master when it ended, and may be missing what was not durable.
     pub has_crashed: bool,
-    /// A slave knows of corruption in its log that is not repaired, or lacks its master's oldest segments.
-    pub is_damaged: bool,
-    /// A master that may not answer: no slave has acknowledged anything for long.
-    pub lacks_lease: bool,
+    /// A slave knows of corruption in its log that is not repaired, or is missing its master's
+    /// oldest segments.
+    pub is_corrupt: bool,
+    /// A master that may not respond: no slave has acknowledged anything for long.
+    pub is_lease_expired: bool,
     /// A master whose in-sync slaves have not all acknowledged something since its start.
     pub is_lease_presumed: bool,
-    /// Its disk has failed, or has not ended a write for as long as a lease lasts.
+    /// The disk has failed, or has not completed a write for as long as a lease lasts.
     pub is_stuck: bool,
     /// Identity of the disk.
     pub replica_id: u64,
-    /// When it may have acknowledged something to a master, in `Now::mono_us`.
+    /// When the replica last may have acknowledged something to a master, in `Now::mono_us`.
     pub acknowledged_us: u64,
-    /// Number of the last set of members that it was told.
-    pub told: u64,
-    /// See [`SlaveView`].
+    /// Version of the last in-sync set that the shard received.
+    pub in_sync_version: u64,
+    /// The slaves of a master.
     pub slaves: Vec<SlaveView>,
     /// A slave that has had everything that its master had when they connected.
     pub has_caught_up: bool,
-    /// A slave that has heard nothing from a master for two heartbeat intervals.
-    pub lacks_master: bool,
-    /// Its disk has no space for messages.
+    /// A slave that has received nothing from a master for two heartbeat intervals.
+    pub is_master_silent: bool,
+    /// The disk has no space for messages.
     pub is_full: bool,
-    /// Of a `sync_master`; otherwise 0.
+    /// The minimum number of in-sync replicas of a `sync_master`; otherwise 0.
     pub min_in_sync: u32,
-    /// See [`Page::roster`](crate::log::replica_page::Page::roster).
+    /// The numbers of all replicas that the controller knew, from the replica page.
     pub roster: Vec<u32>,
 }

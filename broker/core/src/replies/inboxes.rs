@@ -5,42 +5,42 @@ use std::sync::Arc;
 
 /// A reply that is not confirmed.
 #[derive(Debug)]
-struct Waiting {
-    number: u64,
-    /// It was in an answer, which may have been lost.
+struct PendingReply {
+    sequence: u64,
+    /// The reply was sent in a response, which may have been lost.
     is_sent: bool,
     record: Box<[u8]>,
 }
 
 #[derive(Debug, Default)]
-struct Inbox {
-    replies: VecDeque<Waiting>,
-    /// The request that waits for it, by number.
-    awaited_by: Option<u64>,
-    /// Otherwise: when it expires.
+struct ReplyInbox {
+    replies: VecDeque<PendingReply>,
+    /// Number of the request that polls this inbox.
+    polled_by: Option<u64>,
+    /// When the inbox expires, if no request polls it.
     expires_us: u64,
 }
 
-/// See the module.
+/// The reply inboxes of a shard, by name.
 #[derive(Debug, Default)]
-pub(super) struct Inboxes {
-    by_name: BTreeMap<Arc<str>, Inbox>,
-    /// Those for which no request waits, by the time at which they expire.
+pub(super) struct InboxTable {
+    by_name: BTreeMap<Arc<str>, ReplyInbox>,
+    /// Inboxes that no request polls, by expiry time.
     idle: BTreeSet<(u64, Arc<str>)>,
     replies: usize,
     bytes: usize,
 }
 
-impl Inboxes {
+impl InboxTable {
     pub(super) fn len(&self) -> usize {
         self.by_name.len()
     }
 
-    pub(super) fn replies(&self) -> usize {
+    pub(super) fn reply_count(&self) -> usize {
         self.replies
     }
 
-    /// Of all their replies.
+    /// Total size of all pending replies.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -53,9 +53,9 @@ impl Inboxes {
         self.idle.first().map(|(expires, _)| *expires)
     }
 
-    /// A request waits for the inbox, which is made if there is none, and confirms its replies up to `received`. Returns the
-    /// request that waited for it until then.
-    pub(super) fn await_by(
+    /// Attaches a poll to the inbox, which is created if necessary, and confirms its replies up to
+    /// `received`. Returns the poll that it replaces.
+    pub(super) fn attach_poll(
         &mut self,
         name: &str,
         number: u64,
@@ -64,13 +64,14 @@ impl Inboxes {
         let known = self.by_name.get_key_value(name).map(|(name, _)| Arc::clone(name));
         let name = known.unwrap_or_else(|| name.into());
         let inbox = self.by_name.entry(Arc::clone(&name)).or_default();
-        let earlier = inbox.awaited_by.replace(number);
+        let earlier = inbox.polled_by.replace(number);
         if earlier.is_none() {
             self.idle.remove(&(inbox.expires_us, Arc::clone(&name)));
         }
-        let (replies, bytes) = (&mut self.replies, &mut self.bytes);
+        let replies = &mut self.replies;
+        let bytes = &mut self.bytes;
         inbox.replies.retain(|reply| {
-            let is_confirmed = reply.is_sent && reply.number <= received;
+            let is_confirmed = reply.is_sent && reply.sequence <= received;
             if is_confirmed {
                 *replies -= 1;
                 *bytes -= reply.record.len();
@@ -80,12 +81,12 @@ impl Inboxes {
         (name, earlier)
     }
 
-    /// A request no longer waits for these. One that another request has taken over is not its own any more.
-    pub(super) fn leave(&mut self, names: &[Arc<str>], number: u64, expires_us: u64) {
+    /// Marks these inboxes idle, except those that another request polls.
+    pub(super) fn mark_idle(&mut self, names: &[Arc<str>], number: u64, expires_us: u64) {
         for name in names {
             let Some(inbox) = self.by_name.get_mut(name) else { continue };
-            if inbox.awaited_by == Some(number) {
-                (inbox.awaited_by, inbox.expires_us) = (None, expires_us);
+            if inbox.polled_by == Some(number) {
+                (inbox.polled_by, inbox.expires_us) = (None, expires_us);
                 self.idle.insert((expires_us, Arc::clone(name)));
             }
         }
@@ -96,22 +97,22 @@ impl Inboxes {
     }
 
     /// Puts a reply into an inbox that exists. Returns the request that waits for it.
-    pub(super) fn put(&mut self, name: &str, number: u64, record: Box<[u8]>) -> Option<u64> {
+    pub(super) fn push_reply(&mut self, name: &str, number: u64, record: Box<[u8]>) -> Option<u64> {
         let inbox = self.by_name.get_mut(name)?;
         self.replies += 1;
         self.bytes += record.len();
-        inbox.replies.push_back(Waiting { number, is_sent: false, record });
-        inbox.awaited_by
+        inbox.replies.push_back(PendingReply { sequence: number, is_sent: false, record });
+        inbox.polled_by
     }
 
     /// The oldest replies of these inboxes together, with their numbers: at least one if there is any, and at most this many
     /// bytes. They stay until they are confirmed.
-    pub(super) fn take(&mut self, names: &[Arc<str>], max_bytes: usize) -> Vec<(u64, &[u8])> {
+    pub(super) fn next_batch(&mut self, names: &[Arc<str>], max_bytes: usize) -> Vec<(u64, &[u8])> {
         let mut found: Vec<(u64, &Arc<str>, usize, usize)> = Vec::new();
         for name in names {
             let Some(inbox) = self.by_name.get(name) else { continue };
             let replies = inbox.replies.iter().enumerate();
-            found.extend(replies.map(|(at, reply)| (reply.number, name, at, reply.record.len())));
+            found.extend(replies.map(|(at, reply)| (reply.sequence, name, at, reply.record.len())));
         }
         found.sort_unstable();
         let mut bytes = 0;
@@ -133,7 +134,7 @@ impl Inboxes {
         found.into_iter().map(record).collect()
     }
 
-    /// Removes inboxes whose time is over. Returns how many replies nobody took of them.
+    /// Removes expired inboxes. Returns how many of their replies were never sent.
     pub(super) fn expire(&mut self, now_us: u64) -> u64 {
         let mut dropped = 0;
         while self.next_expiry().is_some_and(|expires| expires <= now_us)

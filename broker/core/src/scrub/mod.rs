@@ -1,83 +1,86 @@
-//! Finds damage in the log before a consumer does, and repairs it from another replica.
+//! Finds corruption in the log before a consumer does, and repairs it from another replica.
 //!
 //! | part | what it does |
 //! |---|---|
-//! | `scan` | reads one segment, and finds the ranges without whole units |
-//! | `damage` | the ranges that are damaged, until they are repaired |
-//! | `repair` | takes the units of a range from another replica |
+//! | `scan` | reads one segment, and finds the ranges without intact units |
+//! | `corruption` | the ranges that are corrupt, until they are repaired |
+//! | `repair` | fetches the units of a range from another replica |
 //! | `merge` | takes single records, where that replica has corruption too |
-//! | `at_start` | does that before a master builds its tables |
-//! | `tail` | takes back the end of the log that a master has lost |
-//! | `regain` | tells the tables what is whole again |
+//! | `at_start` | repairs before a master builds its tables |
+//! | `tail` | fetches back the end of the log that a master has lost |
+//! | `reindex` | updates caches and indexes after a repair |
 //!
-//! Sealed segments are read one after the other at a low speed, round and round. A segment in which
-//! recovery or a consumer met damage is read at once. Masters and slaves do the same: a master asks its
-//! slaves for what is damaged, and a slave its master, while it copies from it.
+//! Sealed segments are scanned continuously, one after the other and at a low rate. A segment in
+//! which recovery or a consumer hit corruption is scanned immediately. Masters and slaves do the
+//! same: a master requests corrupt ranges from its slaves, and a slave from its master, while it
+//! replicates from it.
 //!
-//! A slave may not know all holes of its master's log yet. So it asks for a range without units, and what
-//! the master does not have either is a hole.
+//! A slave may not know all holes of its master's log yet. So it requests a range without units,
+//! and what the master does not have either is a hole.
 //!
 //! Invariants:
 //! - a shard does one thing at a time: one read, one request to a replica, or one write;
-//! - damage stays known until it is repaired, or its segment is deleted;
-//! - nothing is written over that is whole.
+//! - corruption stays known until it is repaired, or its segment is deleted;
+//! - nothing intact is overwritten.
 
 pub(crate) mod at_start;
-mod damage;
+mod corruption;
 mod merge;
-mod regain;
+mod reindex;
 mod repair;
 mod scan;
 pub(crate) mod tail;
 #[cfg(test)]
 mod tests;
 
-use crate::config::Figures;
-use crate::context::Context;
+use crate::config::ShardMetrics;
+use crate::context::ShardContext;
+use crate::interface::{
+    Action, Block as _, CorruptRange, CorruptionEvent, DiskError, Memory, Outbox,
+};
 use crate::log::Segment;
-use crate::reads::{Owner, ReadId};
-use crate::replicate::Replicas;
-use crate::scrub::damage::Damages;
-use crate::scrub::repair::{Next, Repair};
-use crate::scrub::scan::{Log, Scan};
-use crate::seam::{Action, Block as _, DamagedRange, DiskError, Finding, Memory, Outbox};
+use crate::reads::{ReadId, ReadOwner};
+use crate::replicate::MasterReplication;
+use crate::scrub::corruption::CorruptionTracker;
+use crate::scrub::repair::{RangeRepair, RepairAction};
+use crate::scrub::scan::{SegmentScrub, ShardLogId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
 
 /// A round takes at least this long, so that a short log is not read all the time.
-const ROUND_US: u64 = 10_000_000;
-/// Pause before a log without a full segment is looked at again.
-const LOOK_US: u64 = 1_000_000;
+const ROUND_MIN_US: u64 = 10_000_000;
+/// Delay before a log without a sealed segment is checked again.
+const IDLE_CHECK_US: u64 = 1_000_000;
 /// A read waits this long while consumers read from the disk, and this often at most.
-const BUSY_US: u64 = 20_000;
-const BUSY_MAX: u32 = 50;
-/// A segment in which consumers meet damage is read again after this time at the earliest.
-const MET_US: u64 = 60_000_000;
-/// The same in a replica set, where they wait for it.
-const MET_IN_SET_US: u64 = 2_000_000;
+const BUSY_BACKOFF_US: u64 = 20_000;
+const BUSY_WAITS_MAX: u32 = 50;
+/// Minimum interval between scans of a segment in which consumers hit corruption.
+const RESCAN_INTERVAL_US: u64 = 60_000_000;
+/// The rescan interval in a replica set, where consumers wait for the repair.
+const REPLICATED_RESCAN_INTERVAL_US: u64 = 2_000_000;
 
-/// What is done.
+/// What the scrubber is doing.
 #[derive(Debug, Default)]
-enum Step {
+enum ScrubActivity {
     #[default]
     Idle,
-    /// A part of the segment is being read; `false`: not at present.
-    Scan(Box<Scan>, bool),
-    Repair(Box<Repair>),
+    /// A segment is being scanned; the flag is set while a read is in flight.
+    Scan(Box<SegmentScrub>, bool),
+    Repair(Box<RangeRepair>),
 }
 
-/// See the module.
+/// Scans the log of a shard for corruption in the background, and repairs it from other replicas.
 #[derive(Debug, Default)]
 pub(crate) struct Scrubber {
-    step: Step,
-    damages: Damages,
+    activity: ScrubActivity,
+    corruptions: CorruptionTracker,
     /// Ranges that the master of this slave does not have either: begin and end.
     holes: BTreeMap<u64, u64>,
-    /// Positions in segments that are to be read at once.
+    /// Positions in segments that are to be scanned immediately.
     urgent: BTreeSet<u64>,
-    /// The last segment that was read at once because of a consumer, and when.
-    met: Option<(u64, u64)>,
+    /// The last segment that was scanned because a consumer hit corruption, and when.
+    last_triggered: Option<(u64, u64)>,
     /// Whether the segment that is read now is urgent.
     is_urgent: bool,
     /// The next segment of the round begins here or later.
@@ -91,31 +94,37 @@ pub(crate) struct Scrubber {
 }
 
 impl Scrubber {
-    /// For a log in which recovery found these ranges damaged.
-    pub(crate) fn new(damaged: &[DamagedRange]) -> Scrubber {
+    /// A scrubber for a log in which recovery found these corrupt ranges.
+    pub(crate) fn new(corrupt: &[CorruptRange]) -> Scrubber {
         let mut scrubber = Scrubber::default();
-        scrubber.damages.begin_with(damaged);
-        scrubber.look_at(damaged);
+        scrubber.corruptions.add_from_recovery(corrupt);
+        scrubber.schedule_scans(corrupt);
         scrubber
     }
 
-    /// Has the segments with these ranges read at once. They may be whole.
-    pub(crate) fn look_at(&mut self, ranges: &[DamagedRange]) {
+    /// Schedules urgent scans of the segments with these ranges, which may turn out to be intact.
+    pub(crate) fn schedule_scans(&mut self, ranges: &[CorruptRange]) {
         self.urgent.extend(ranges.iter().map(|range| range.from));
     }
 
-    /// Takes over where readers met damage.
-    fn meet<M: Memory>(&mut self, cx: &mut Context<M>) {
+    /// Schedules urgent scans where readers hit corruption.
+    fn collect_reader_reports<M: Memory>(&mut self, cx: &mut ShardContext<M>) {
         let now_us = cx.now.mono_us;
-        let pause_us = if cx.repairs.has_replicas { MET_IN_SET_US } else { MET_US };
-        for position in cx.reads.take_damaged() {
+        let delay_us = if cx.repairs.has_replicas {
+            REPLICATED_RESCAN_INTERVAL_US
+        } else {
+            RESCAN_INTERVAL_US
+        };
+        for position in cx.reads.take_corrupt() {
             let Some(Segment { base, .. }) = cx.log.segment_of(position) else { continue };
-            let is_known = self.damages.has(position)
+            let is_known = self.corruptions.contains(position)
                 || self.is_urgent
-                    && matches!(&self.step, Step::Scan(scan, _) if scan.segment.base == base)
-                || self.met.is_some_and(|(met, at_us)| met == base && now_us < at_us + pause_us);
+                    && matches!(&self.activity, ScrubActivity::Scan(scan, _) if scan.segment.base == base)
+                || self.last_triggered.is_some_and(|(last_base, at_us)| {
+                    last_base == base && now_us < at_us + delay_us
+                });
             if !is_known {
-                self.met = Some((base, now_us));
+                self.last_triggered = Some((base, now_us));
                 self.urgent.insert(base);
                 self.due_us = self.due_us.min(now_us);
             }
@@ -123,298 +132,307 @@ impl Scrubber {
     }
 
     /// When the next step is due, in `Now::mono_us`.
-    pub(crate) fn next_wake<M: Memory>(&self, cx: &Context<M>) -> Option<u64> {
-        if has_ended(cx) || cx.role.is_slave() && !cx.role.has_master() {
+    pub(crate) fn next_wake<M: Memory>(&self, cx: &ShardContext<M>) -> Option<u64> {
+        if has_stopped_writing(cx) || cx.role.is_slave() && !cx.role.has_master() {
             return None;
         }
-        if cx.reads.has_damaged() {
+        if cx.reads.has_corrupt() {
             return Some(0);
         }
-        let repair = self.damages.next_due();
-        match &self.step {
-            Step::Scan(_, true) | Step::Repair(_) => None,
-            Step::Scan(_, false) => Some(self.due_us),
-            Step::Idle if !self.urgent.is_empty() => Some(self.due_us),
-            Step::Idle if cx.config.scrub_rate == 0 => repair,
-            Step::Idle => repair.into_iter().chain([self.due_us]).min(),
+        let repair = self.corruptions.next_due();
+        match &self.activity {
+            ScrubActivity::Scan(_, true) | ScrubActivity::Repair(_) => None,
+            ScrubActivity::Scan(_, false) => Some(self.due_us),
+            ScrubActivity::Idle if !self.urgent.is_empty() => Some(self.due_us),
+            ScrubActivity::Idle if cx.config.scrub_rate == 0 => repair,
+            ScrubActivity::Idle => repair.into_iter().chain([self.due_us]).min(),
         }
     }
 
-    /// Whether a segment is looked at, or is to be, in which damage was met or repaired.
-    pub(crate) fn is_urgent(&self) -> bool {
-        !self.urgent.is_empty() || self.is_urgent && matches!(self.step, Step::Scan(..))
+    /// Whether an urgent scan is running or pending, after corruption was hit or repaired.
+    pub(crate) fn has_urgent_scan(&self) -> bool {
+        !self.urgent.is_empty()
+            || self.is_urgent && matches!(self.activity, ScrubActivity::Scan(..))
     }
 
-    /// Whether damage is known in a range.
-    pub(crate) fn has_damage(&self, range: &DamagedRange) -> bool {
-        self.damages.overlap(range)
+    /// Whether corruption is known in a range.
+    pub(crate) fn has_corruption_in(&self, range: &CorruptRange) -> bool {
+        self.corruptions.overlaps(range)
     }
 
-    /// Whether any damage is certain.
-    pub(crate) fn knows_damage(&self) -> bool {
-        self.damages.bytes() > 0
+    /// Whether any corruption is confirmed.
+    pub(crate) fn has_confirmed_corruption(&self) -> bool {
+        self.corruptions.confirmed_bytes() > 0
     }
 
-    /// Adds what was found and repaired.
-    pub(crate) fn add_to(&self, figures: &mut Figures) {
-        figures.scrubbed_bytes = self.scrubbed_bytes;
-        figures.repaired_bytes += self.repaired_bytes;
-        figures.unrepaired_bytes = self.damages.bytes();
+    /// Adds the scrubber's counters to the shard's metrics.
+    pub(crate) fn fill_metrics(&self, metrics: &mut ShardMetrics) {
+        metrics.scrubbed_bytes = self.scrubbed_bytes;
+        metrics.repaired_bytes += self.repaired_bytes;
+        metrics.unrepaired_bytes = self.corruptions.confirmed_bytes();
     }
 
-    /// Does what is due.
+    /// Starts or continues the scan or repair that is due.
     pub(crate) fn step<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        replicas: &Replicas,
+        cx: &mut ShardContext<M>,
+        replicas: &MasterReplication,
         out: &mut Outbox<M::Block>,
     ) {
-        self.meet(cx);
+        self.collect_reader_reports(cx);
         let now = cx.now;
         if self.next_wake(cx).is_none_or(|due| due > now.mono_us) {
             return;
         }
-        let first = cx.log.first();
-        self.damages.forget_before(first);
-        cx.repairs.forget(0..first);
+        let first = cx.log.start_position();
+        self.corruptions.forget_before(first);
+        cx.repairs.remove_range(0..first);
         self.holes.retain(|_, end| *end > first);
-        self.make_way(cx, replicas);
-        if let Step::Idle = self.step
+        self.preempt_scan(cx, replicas);
+        if let ScrubActivity::Idle = self.activity
             && self.urgent.is_empty()
-            && let Some(damage) = self.damages.due(now).cloned()
+            && let Some(corruption) = self.corruptions.first_due(now).cloned()
         {
-            let others = others(cx, replicas);
+            let others = repair_sources(cx, replicas);
             if others.is_empty() {
-                self.damages.wait(now);
+                self.corruptions.postpone_all(now);
             } else {
-                let mut repair = Repair::new(log_of(cx), damage, others);
+                let mut repair = RangeRepair::new(log_identity(cx), corruption, others);
                 repair.may_have_holes = cx.role.is_slave();
                 repair.epochs = (!cx.role.is_slave()).then(|| replicas.epochs().clone());
                 let next = repair.begin();
-                self.step = Step::Repair(Box::new(repair));
-                return self.repair_on(next, cx, out);
+                self.activity = ScrubActivity::Repair(Box::new(repair));
+                return self.continue_repair(next, cx, out);
             }
         }
-        if let Step::Idle = self.step {
-            self.choose(cx);
+        if let ScrubActivity::Idle = self.activity {
+            self.start_next_scan(cx);
         }
-        self.read_on(cx, out);
+        self.continue_scan(cx, out);
     }
 
-    /// Gives up a slow look at a segment for something that is to be done at once. It begins anew.
-    fn make_way<M: Memory>(&mut self, cx: &Context<M>, replicas: &Replicas) {
-        let Step::Scan(scan, false) = &self.step else { return };
-        let has_news = self.damages.has_news(cx.now) && !others(cx, replicas).is_empty();
-        if !self.is_urgent && (has_news || !self.urgent.is_empty()) {
+    /// Aborts a background scan for urgent work. The segment is scanned again later.
+    fn preempt_scan<M: Memory>(&mut self, cx: &ShardContext<M>, replicas: &MasterReplication) {
+        let ScrubActivity::Scan(scan, false) = &self.activity else { return };
+        let has_untried =
+            self.corruptions.has_untried(cx.now) && !repair_sources(cx, replicas).is_empty();
+        if !self.is_urgent && (has_untried || !self.urgent.is_empty()) {
             self.next = scan.segment.base;
-            self.step = Step::Idle;
+            self.activity = ScrubActivity::Idle;
         }
     }
 
-    /// The pause before the next read followed from the rate before.
-    pub(crate) fn rate_changed(&mut self, now_us: u64) {
-        if matches!(self.step, Step::Scan(..)) {
+    /// Cancels the delay before the next read, which was computed from the old rate.
+    pub(crate) fn handle_rate_change(&mut self, now_us: u64) {
+        if matches!(self.activity, ScrubActivity::Scan(..)) {
             self.due_us = self.due_us.min(now_us);
         }
     }
 
-    /// Begins with the next segment.
-    fn choose<M: Memory>(&mut self, cx: &Context<M>) {
+    /// Starts to scan the next segment, urgent ones first.
+    fn start_next_scan<M: Memory>(&mut self, cx: &ShardContext<M>) {
         let now_us = cx.now.mono_us;
         while let Some(position) = self.urgent.pop_first() {
             let Some(segment) = cx.log.segment_of(position) else { continue };
             self.urgent.retain(|other| *other >= segment.end());
-            return self.begin(cx, segment, true);
+            return self.begin_scan(cx, segment, true);
         }
         if cx.config.scrub_rate == 0 || now_us < self.due_us {
             return;
         }
-        let next = cx.log.segment_of(self.next.max(cx.log.first()));
+        let next = cx.log.segment_of(self.next.max(cx.log.start_position()));
         let Some(segment) = next.filter(|segment| is_sealed(cx, segment)) else {
             // The round is over.
-            (self.next, self.due_us) = (0, (self.round_us + ROUND_US).max(now_us + LOOK_US));
+            (self.next, self.due_us) =
+                (0, (self.round_us + ROUND_MIN_US).max(now_us + IDLE_CHECK_US));
             return;
         };
         if self.next == 0 {
             self.round_us = now_us;
         }
         self.next = segment.end();
-        self.begin(cx, segment, false);
+        self.begin_scan(cx, segment, false);
     }
 
-    fn begin<M: Memory>(&mut self, cx: &Context<M>, segment: Segment, is_urgent: bool) {
+    fn begin_scan<M: Memory>(&mut self, cx: &ShardContext<M>, segment: Segment, is_urgent: bool) {
         self.is_urgent = is_urgent;
-        let scan = Scan::new(log_of(cx), segment, cx.log.flushed());
-        self.step = Step::Scan(Box::new(scan), false);
+        let scan = SegmentScrub::new(log_identity(cx), segment, cx.log.flushed());
+        self.activity = ScrubActivity::Scan(Box::new(scan), false);
     }
 
     /// Reads the next part of the segment.
-    fn read_on<M: Memory>(&mut self, cx: &mut Context<M>, out: &mut Outbox<M::Block>) {
+    fn continue_scan<M: Memory>(&mut self, cx: &mut ShardContext<M>, out: &mut Outbox<M::Block>) {
         let now_us = cx.now.mono_us;
-        let Step::Scan(scan, is_read) = &mut self.step else { return };
+        let ScrubActivity::Scan(scan, is_reading) = &mut self.activity else { return };
         if !self.is_urgent && cx.config.scrub_rate == 0 {
-            // It was switched off meanwhile, and begins with this segment when it is on again.
-            (self.next, self.step) = (scan.segment.base, Step::Idle);
+            // Scrubbing was switched off meanwhile, and resumes with this segment when it is on
+            // again.
+            (self.next, self.activity) = (scan.segment.base, ScrubActivity::Idle);
             return;
         }
         let is_busy = cx.reads.waiters().next().is_some();
-        if !self.is_urgent && self.waits < BUSY_MAX && is_busy {
-            (self.waits, self.due_us) = (self.waits + 1, now_us + BUSY_US);
+        if !self.is_urgent && self.waits < BUSY_WAITS_MAX && is_busy {
+            (self.waits, self.due_us) = (self.waits + 1, now_us + BUSY_BACKOFF_US);
             return;
         }
         self.waits = 0;
-        let Some((position, bytes)) = scan.next(&|position| hole_at(cx, &self.holes, position))
+        let Some((position, bytes)) =
+            scan.next_read(&|position| hole_at(cx, &self.holes, position))
         else {
             return self.end_scan(cx, out);
         };
-        *is_read = true;
+        *is_reading = true;
         self.read += 1;
-        let read = ReadId { owner: Owner::Scrubbing, number: self.read }.code();
+        let read = ReadId { owner: ReadOwner::Scrubbing, number: self.read }.code();
         out.actions.push(Action::Read { read, position, bytes });
         let settings = &cx.config;
-        let pause_us = match self.is_urgent {
+        let delay_us = match self.is_urgent {
             true => 0,
             false => {
                 u64::from(bytes) * 1_000_000 * u64::from(settings.shards) / settings.scrub_rate
             }
         };
-        self.due_us = now_us + pause_us;
+        self.due_us = now_us + delay_us;
     }
 
-    fn end_scan<M: Memory>(&mut self, cx: &mut Context<M>, out: &mut Outbox<M::Block>) {
-        let Step::Scan(mut scan, _) = std::mem::take(&mut self.step) else { return };
-        let (segment, end) = (scan.segment, scan.end);
+    fn end_scan<M: Memory>(&mut self, cx: &mut ShardContext<M>, out: &mut Outbox<M::Block>) {
+        let ScrubActivity::Scan(mut scan, _) = std::mem::take(&mut self.activity) else { return };
+        let segment = scan.segment;
+        let end = scan.end;
         // A master knows all holes.
-        scan.found.iter_mut().for_each(|damage| damage.is_certain |= !cx.role.is_slave());
-        cx.fill_up_index(segment.base);
-        scan.found.iter().for_each(|damage| cx.repairs.found(&damage.range, cx.now));
+        scan.found.iter_mut().for_each(|corruption| corruption.is_confirmed |= !cx.role.is_slave());
+        cx.rebuild_index_if_incomplete(segment.base);
+        scan.found
+            .iter()
+            .for_each(|corruption| cx.repairs.add_corrupt_range(&corruption.range, cx.now));
         if self.is_urgent && cx.repairs.has_replicas {
-            // Readers may have met bytes that were read before a repair, or were read wrongly once.
-            cx.reads.windows.forget(segment.base, end);
+            // Readers may have seen bytes that were read before a repair, or were read wrongly
+            // once.
+            cx.reads.windows.invalidate(segment.base, end);
         }
-        let news = self.damages.replace(segment.base, end, scan.found);
-        out.actions.extend(news.into_iter().map(Action::Report));
+        let findings = self.corruptions.apply_scan(segment.base, end, scan.found);
+        out.actions.extend(findings.into_iter().map(Action::Report));
     }
 
-    /// A part of the segment was read, or could not be.
-    pub(crate) fn read_ended<M: Memory>(
+    /// Handles the result of a read for a scan or a repair.
+    pub(crate) fn complete_read<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        replicas: &Replicas,
+        cx: &mut ShardContext<M>,
+        replicas: &MasterReplication,
         (read, result): (u64, Result<Rc<M::Block>, DiskError>),
         out: &mut Outbox<M::Block>,
     ) {
         if read != self.read {
             return;
         }
-        if let Step::Repair(repair) = &mut self.step
-            && !has_ended(cx)
+        if let ScrubActivity::Repair(repair) = &mut self.activity
+            && !has_stopped_writing(cx)
         {
-            let is_kept = cx.log.segment_of(repair.damage.range.from).is_some();
+            let is_kept = cx.log.segment_of(repair.corruption.range.from).is_some();
             let own = result.ok().filter(|_| is_kept);
-            let next = repair.own_read(own.as_ref().map(|block| block.bytes()));
-            return self.repair_on(next, cx, out);
+            let next = repair.merge_local(own.as_ref().map(|block| block.bytes()));
+            return self.continue_repair(next, cx, out);
         }
-        let Step::Scan(scan, is_read @ true) = &mut self.step else { return };
-        *is_read = false;
+        let ScrubActivity::Scan(scan, is_reading @ true) = &mut self.activity else { return };
+        *is_reading = false;
         if cx.log.segment_of(scan.segment.base).is_none() {
-            // It was deleted meanwhile.
-            self.step = Step::Idle;
+            // The segment was deleted meanwhile.
+            self.activity = ScrubActivity::Idle;
             return;
         }
         match result {
             Ok(block) => {
                 self.scrubbed_bytes += block.bytes().len() as u64;
-                scan.take(block.bytes(), &|position| hole_at(cx, &self.holes, position));
+                scan.verify(block.bytes(), &|position| hole_at(cx, &self.holes, position));
             }
-            Err(_) => scan.failed(),
+            Err(_) => scan.handle_read_error(),
         }
         self.step(cx, replicas, out);
     }
 
-    /// Another replica sent what it was asked for, or did not.
-    pub(crate) fn answered<M: Memory>(
+    /// Continues a repair with another replica's response, or its failure.
+    pub(crate) fn handle_replica_response<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         result: Result<&[u8], String>,
         out: &mut Outbox<M::Block>,
     ) {
-        if let Step::Repair(repair) = &mut self.step
-            && !has_ended(cx)
+        if let ScrubActivity::Repair(repair) = &mut self.activity
+            && !has_stopped_writing(cx)
         {
-            let next = repair.answered(result);
-            self.repair_on(next, cx, out);
+            let next = repair.handle_response(result);
+            self.continue_repair(next, cx, out);
         }
     }
 
-    /// Units were written over a damaged range, or could not be. Returns what was written over.
-    pub(crate) fn mended<M: Memory>(
+    /// Handles the result of a repair write. Returns the range that was overwritten.
+    pub(crate) fn complete_repair_write<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         result: Result<(), DiskError>,
         out: &mut Outbox<M::Block>,
     ) -> Option<Range<u64>> {
-        let Step::Repair(repair) = &mut self.step else { return None };
-        if has_ended(cx) {
+        let ScrubActivity::Repair(repair) = &mut self.activity else { return None };
+        if has_stopped_writing(cx) {
             return None;
         }
-        let (next, whole) = match repair.mended(result) {
-            Err(why) => (Next::End(Err(why)), None),
+        let (next, overwritten) = match repair.complete_write(result) {
+            Err(reason) => (RepairAction::End(Err(reason)), None),
             Ok((units, to, epoch)) => {
-                let from = repair.damage.range.from;
-                cx.repairs.forget(from..to);
-                regain::regain(cx, from, units);
+                let from = repair.corruption.range.from;
+                cx.repairs.remove_range(from..to);
+                reindex::reindex_repaired(cx, from, units);
                 let end = to.max(from + units.len() as u64);
                 if to > from {
                     self.repaired_bytes += units.len() as u64;
-                    self.damages.shorten(from, to, epoch);
+                    self.corruptions.shorten(from, to, epoch);
                 }
                 repair.has_written = true;
-                (repair.pass(to, epoch), Some(from..end))
+                (repair.advance(to, epoch), Some(from..end))
             }
         };
-        self.repair_on(next, cx, out);
-        whole
+        self.continue_repair(next, cx, out);
+        overwritten
     }
 
-    fn repair_on<M: Memory>(
+    fn continue_repair<M: Memory>(
         &mut self,
-        mut next: Next,
-        cx: &mut Context<M>,
+        mut next: RepairAction,
+        cx: &mut ShardContext<M>,
         out: &mut Outbox<M::Block>,
     ) {
-        let Step::Repair(repair) = &mut self.step else { return };
+        let ScrubActivity::Repair(repair) = &mut self.activity else { return };
         loop {
-            let from = repair.damage.range.from;
+            let from = repair.corruption.range.from;
             match next {
-                Next::Ask { position, bytes } => {
+                RepairAction::Fetch { position, bytes } => {
                     let address = repair.replica().to_owned();
-                    out.actions.push(Action::AskReplica { address, position, bytes });
+                    out.actions.push(Action::ReadFromReplica { address, position, bytes });
                     return;
                 }
-                Next::ReadOwn { .. } if cx.log.segment_of(from).is_none() => {
-                    next = repair.own_read(None);
+                RepairAction::ReadLocal { .. } if cx.log.segment_of(from).is_none() => {
+                    next = repair.merge_local(None);
                 }
-                Next::ReadOwn { position, bytes } => {
+                RepairAction::ReadLocal { position, bytes } => {
                     self.read += 1;
-                    let read = ReadId { owner: Owner::Scrubbing, number: self.read }.code();
+                    let read = ReadId { owner: ReadOwner::Scrubbing, number: self.read }.code();
                     out.actions.push(Action::Read { read, position, bytes });
                     return;
                 }
-                Next::Mend { bytes } => {
-                    repair.damage.is_certain = true;
-                    self.damages.is_no_hole(from);
-                    let block = cx.log.block_of(&repair.held[..bytes]);
-                    out.actions.push(Action::Mend { position: from, block });
+                RepairAction::Write { bytes } => {
+                    repair.corruption.is_confirmed = true;
+                    self.corruptions.confirm(from);
+                    let block = cx.log.copy_to_block(&repair.received[..bytes]);
+                    out.actions.push(Action::WriteRepair { position: from, block });
                     return;
                 }
-                Next::Hole { to } => {
+                RepairAction::Hole { to } => {
                     self.holes.insert(from, to);
-                    let epoch = repair.damage.epoch;
-                    self.damages.shorten(from, to, epoch);
-                    next = repair.pass(to, epoch);
+                    let epoch = repair.corruption.epoch;
+                    self.corruptions.shorten(from, to, epoch);
+                    next = repair.advance(to, epoch);
                 }
-                Next::End(result) => return self.end_repair(result, cx, out),
+                RepairAction::End(result) => return self.end_repair(result, cx, out),
             }
         }
     }
@@ -422,61 +440,70 @@ impl Scrubber {
     fn end_repair<M: Memory>(
         &mut self,
         result: Result<(), String>,
-        cx: &Context<M>,
+        cx: &ShardContext<M>,
         out: &mut Outbox<M::Block>,
     ) {
-        let Step::Repair(repair) = std::mem::take(&mut self.step) else { return };
-        let (from, left, now) = (repair.from, repair.damage.range.from, cx.now);
+        let ScrubActivity::Repair(repair) = std::mem::take(&mut self.activity) else { return };
+        let from = repair.from;
+        let left = repair.corruption.range.from;
+        let now = cx.now;
         let finding = match result {
-            Err(why) => self.damages.put_off(left, why, now, cx.repairs.is_awaited(left, now)),
-            // What was a hole is no news.
-            Ok(()) if !repair.damage.is_certain => None,
+            Err(reason) => {
+                self.corruptions.postpone(left, reason, now, cx.repairs.is_awaited(left, now))
+            }
+            // A range that turned out to be a hole is not reported.
+            Ok(()) if !repair.corruption.is_confirmed => None,
             Ok(()) => {
-                let (to, was_replayed) = (repair.damage.range.to, repair.damage.was_replayed);
+                let to = repair.corruption.range.to;
+                let was_replayed = repair.corruption.needs_replay;
                 let replica = repair.replica().to_owned();
-                Some(Finding::Repaired { from, to, replica, was_replayed })
+                Some(CorruptionEvent::Repaired { from, to, replica, needs_replay: was_replayed })
             }
         };
-        let has_gained = left > from || repair.has_written;
-        if repair.damage.is_certain && has_gained {
-            // It is read once more, so that its index has everything.
+        let has_progressed = left > from || repair.has_written;
+        if repair.corruption.is_confirmed && has_progressed {
+            // The segment is scanned again, so that its index becomes complete.
             self.urgent.insert(from);
         }
         out.actions.extend(finding.map(Action::Report));
         // A slave knows by itself when its tables are outdated.
-        if repair.damage.was_replayed && has_gained && !cx.role.is_slave() {
-            let why = "a corrupt range was repaired and must be replayed".to_owned();
-            out.actions.push(Action::Reopen { why });
+        if repair.corruption.needs_replay && has_progressed && !cx.role.is_slave() {
+            let reason = "a corrupt range was repaired and must be replayed".to_owned();
+            out.actions.push(Action::Reopen { reason });
         }
         self.due_us = self.due_us.min(now.mono_us);
     }
 }
 
-/// The shard writes nothing any more.
-fn has_ended<M: Memory>(cx: &Context<M>) -> bool {
-    cx.stopping || cx.log.failed().is_some()
+/// Whether the shard is stopping or has failed.
+fn has_stopped_writing<M: Memory>(cx: &ShardContext<M>) -> bool {
+    cx.stopping || cx.log.failure().is_some()
 }
 
-fn log_of<M: Memory>(cx: &Context<M>) -> Log {
-    Log { id: cx.config.log_id, shard: u32::from(cx.config.shard) }
+fn log_identity<M: Memory>(cx: &ShardContext<M>) -> ShardLogId {
+    ShardLogId { id: cx.config.log_id, shard: u32::from(cx.config.shard) }
 }
 
-fn is_sealed<M: Memory>(cx: &Context<M>, segment: &Segment) -> bool {
+fn is_sealed<M: Memory>(cx: &ShardContext<M>, segment: &Segment) -> bool {
     cx.log.sealed_segments().any(|sealed| sealed.base == segment.base)
 }
 
-/// Addresses of the replicas that can be asked, the best one last. An empty one is the master's.
-fn others<M: Memory>(cx: &Context<M>, replicas: &Replicas) -> Vec<String> {
+/// Addresses of the replicas to repair from, the best one last. An empty one is the master's.
+fn repair_sources<M: Memory>(cx: &ShardContext<M>, replicas: &MasterReplication) -> Vec<String> {
     if cx.role.is_slave() {
         return vec![String::new()];
     }
-    let mut slaves = replicas.states(cx);
+    let mut slaves = replicas.slave_states(cx);
     slaves.sort_by_key(|slave| std::cmp::Reverse(slave.behind_bytes));
     slaves.into_iter().map(|slave| slave.address).filter(|it| !it.is_empty()).collect()
 }
 
-/// End of the hole that has a position. `found`: those that the tables may not have yet.
-fn hole_at<M: Memory>(cx: &Context<M>, found: &BTreeMap<u64, u64>, position: u64) -> Option<u64> {
+/// End of the hole that has a position. `found`: holes that the tables may not have yet.
+fn hole_at<M: Memory>(
+    cx: &ShardContext<M>,
+    found: &BTreeMap<u64, u64>,
+    position: u64,
+) -> Option<u64> {
     let found = found.range(..=position).next_back().map(|(_, end)| *end);
     found.filter(|end| position < *end).or_else(|| {
         let segment = cx.log.segment_of(position)?;

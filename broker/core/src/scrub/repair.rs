@@ -1,310 +1,344 @@
-//! Takes the units of a damaged range from another replica.
+//! Fetches the units of a corrupt range from another replica.
 //!
 //! Invariants:
-//! - a unit is taken only if it is whole with its payloads, adjoins the one before it, ends where the
-//!   next whole one begins or earlier, and is of an epoch between theirs;
-//! - a replica is asked only if it has the same unit after the range, or a hole there: then both logs are
-//!   the same. One whose log ends within the range gives what it has, if the master's epochs confirm it;
+//! - a unit is accepted only if it is intact with its payloads, adjoins the one before it, ends
+//!   where the next intact one begins or earlier, and is of an epoch between theirs;
+//! - a replica is used only if it has the same unit after the range, or a hole there: then both
+//!   logs are the same. One whose log ends within the range gives what it has, if the master's
+//!   epochs confirm it;
 //! - of a unit that the replica has corrupt too, the intact records are taken (`merge`).
 
-use crate::log::epochs::Epochs;
+use crate::interface::{BLOCK_BYTES, DiskError};
+use crate::log::epochs::EpochHistory;
 use crate::position::LogPosition;
-use crate::scrub::damage::Damage;
-use crate::scrub::merge::merge;
-use crate::scrub::scan::{Log, Look, look};
-use crate::seam::{BLOCK_BYTES, DiskError};
+use crate::scrub::corruption::TrackedCorruption;
+use crate::scrub::merge::merge_copies;
+use crate::scrub::scan::{ShardLogId, UnitInspection, inspect_unit};
 use ringmq_schema::record::{UNIT_HEADER_BYTES, UnitHeader};
 use ringmq_schema::zerocopy::IntoBytes as _;
 
 /// Longest range in one request.
-pub(super) const PART_BYTES: u64 = 4 << 20;
+pub(super) const REQUEST_BYTES_MAX: u64 = 4 << 20;
 const BLOCK: u64 = BLOCK_BYTES as u64;
 /// Why a replica cannot help.
 pub(super) const NOT_INTACT: &str = "has no intact copy either";
 
-/// See [`Repair::mended`].
-type Mended<'a> = (&'a [u8], u64, (u32, u64));
+/// The units that a repair wrote, where the corrupt range begins after them, and the epoch there.
+type RepairedUnits<'a> = (&'a [u8], u64, (u32, u64));
 
-/// What comes next.
+/// What the caller must do next for a repair.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Next {
-    /// Ask the replica for this range.
-    Ask { position: u64, bytes: u32 },
-    /// Write this many bytes of [`Repair::held`] over the beginning of the range.
-    Mend { bytes: usize },
-    /// Read this range of the own log, for [`Repair::own_read`].
-    ReadOwn { position: u64, bytes: u32 },
+pub(super) enum RepairAction {
+    /// Request this range from the replica.
+    Fetch { position: u64, bytes: u32 },
+    /// Write this many bytes of [`RangeRepair::received`] over the beginning of the range.
+    Write { bytes: usize },
+    /// Read this range of the local log, for [`RangeRepair::merge_local`].
+    ReadLocal { position: u64, bytes: u32 },
     /// The master has no units from the beginning of the range up to this position: it is a hole.
     Hole { to: u64 },
-    /// Nothing is left, or nobody has it. The error says why.
+    /// The repair is complete, or no replica can help. The error has the reason.
     End(Result<(), String>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Step {
+enum RepairPhase {
     /// The unit after the range is compared.
-    After,
+    CompareNextUnit,
     /// Units are received.
-    Units,
-    /// This many bytes are being written. Then the log is whole up to `to`, which is in this epoch. If `to`
-    /// is where they begin, they only have fewer corrupt records.
-    Mends { bytes: usize, to: u64, epoch: (u32, u64) },
+    FetchUnits,
+    /// This many bytes are being written. Then the log is intact up to `to`, which is in this
+    /// epoch. If `to` is where they begin, they only have fewer corrupt records.
+    Writing { bytes: usize, to: u64, epoch: (u32, u64) },
 }
 
-/// See the module.
+/// The state machine that repairs one corrupt range from other replicas.
 #[derive(Debug)]
-pub(super) struct Repair {
-    log: Log,
-    /// It begins where the next missing unit does.
-    pub(super) damage: Damage,
-    /// Where it began.
+pub(super) struct RangeRepair {
+    log: ShardLogId,
+    /// The range that is left; it begins at the next missing unit.
+    pub(super) corruption: TrackedCorruption,
+    /// The original start of the range.
     pub(super) from: u64,
-    /// Addresses of replicas, the one that is asked last.
+    /// Addresses of the replicas left to try; the current one is last.
     replicas: Vec<String>,
-    step: Step,
+    phase: RepairPhase,
     /// What the replica has from the beginning of the range on.
-    pub(super) held: Vec<u8>,
+    pub(super) received: Vec<u8>,
     /// A slave does not know all holes, so a corrupt range may include some.
     pub(super) may_have_holes: bool,
-    /// Anything was written.
+    /// Whether the repair has written anything.
     pub(super) has_written: bool,
-    /// Those of a master that serves.
-    pub(super) epochs: Option<Epochs>,
+    /// The epoch history, if this is a serving master.
+    pub(super) epochs: Option<EpochHistory>,
     /// The replica has not sent the unit after the range, so only `epochs` tell which units belong here.
     is_unconfirmed: bool,
-    /// Most bytes of the next request. A replica refuses a range that goes beyond its log.
-    part_bytes: u64,
+    /// Maximum bytes of the next request. A replica rejects a range that goes beyond its log.
+    request_bytes: u64,
 }
 
-impl Repair {
-    /// `replicas`: at least one.
-    pub(super) fn new(log: Log, damage: Damage, replicas: Vec<String>) -> Repair {
-        let (from, step) = (damage.range.from, Step::After);
-        let held = Vec::new();
-        Repair {
+impl RangeRepair {
+    /// Prepares a repair. `replicas` must not be empty.
+    pub(super) fn new(
+        log: ShardLogId,
+        corruption: TrackedCorruption,
+        replicas: Vec<String>,
+    ) -> RangeRepair {
+        let from = corruption.range.from;
+        let phase = RepairPhase::CompareNextUnit;
+        let received = Vec::new();
+        RangeRepair {
             log,
-            damage,
+            corruption,
             from,
             replicas,
-            step,
-            held,
+            phase,
+            received,
             may_have_holes: false,
             has_written: false,
             epochs: None,
             is_unconfirmed: false,
-            part_bytes: PART_BYTES,
+            request_bytes: REQUEST_BYTES_MAX,
         }
     }
 
-    /// The replica that is asked.
+    /// Address of the current replica.
     pub(super) fn replica(&self) -> &str {
         self.replicas.last().map_or("", String::as_str)
     }
 
     /// The first request to a replica.
-    pub(super) fn begin(&mut self) -> Next {
-        self.held.clear();
-        (self.is_unconfirmed, self.part_bytes) = (false, PART_BYTES);
-        if self.damage.after.is_some() {
-            self.step = Step::After;
-            return Next::Ask { position: self.damage.range.to, bytes: BLOCK_BYTES as u32 };
+    pub(super) fn begin(&mut self) -> RepairAction {
+        self.received.clear();
+        (self.is_unconfirmed, self.request_bytes) = (false, REQUEST_BYTES_MAX);
+        if self.corruption.after.is_some() {
+            self.phase = RepairPhase::CompareNextUnit;
+            return RepairAction::Fetch {
+                position: self.corruption.range.to,
+                bytes: BLOCK_BYTES as u32,
+            };
         }
-        self.step = Step::Units;
-        self.ask()
+        self.phase = RepairPhase::FetchUnits;
+        self.next_request()
     }
 
-    fn ask(&self) -> Next {
-        let position = self.damage.range.from + self.held.len() as u64;
-        let bytes = self.part_bytes.min(self.damage.range.to - position) as u32;
-        Next::Ask { position, bytes }
+    fn next_request(&self) -> RepairAction {
+        let position = self.corruption.range.from + self.received.len() as u64;
+        let bytes = self.request_bytes.min(self.corruption.range.to - position) as u32;
+        RepairAction::Fetch { position, bytes }
     }
 
-    /// The replica that was asked cannot help.
-    pub(super) fn give_up(&mut self, why: &str) -> Next {
+    /// Drops the current replica, and tries the next one or fails.
+    pub(super) fn try_next_replica(&mut self, reason: &str) -> RepairAction {
         let replica = self.replicas.pop().unwrap_or_default();
         let replica = if replica.is_empty() { "the master" } else { &replica };
         match self.replicas.is_empty() {
-            true => Next::End(Err(format!("{replica} {why}"))),
+            true => RepairAction::End(Err(format!("{replica} {reason}"))),
             false => self.begin(),
         }
     }
 
-    /// A replica answered, or did not.
-    pub(super) fn answered(&mut self, result: Result<&[u8], String>) -> Next {
+    /// Handles a replica's response, or its failure.
+    pub(super) fn handle_response(&mut self, result: Result<&[u8], String>) -> RepairAction {
         let bytes = match result {
             Ok(bytes) => bytes,
-            Err(why) => return self.unanswered(&why),
+            Err(reason) => return self.handle_failed_request(&reason),
         };
-        if self.step == Step::After {
+        if self.phase == RepairPhase::CompareNextUnit {
             let is_same =
-                self.damage.after.is_some_and(|after| bytes.starts_with(after.as_bytes()));
+                self.corruption.after.is_some_and(|after| bytes.starts_with(after.as_bytes()));
             if !is_same && bytes.iter().any(|byte| *byte != 0) {
-                return self.give_up("has a different log after this range");
+                return self.try_next_replica("has a different log after this range");
             }
-            self.step = Step::Units;
-            return self.ask();
+            self.phase = RepairPhase::FetchUnits;
+            return self.next_request();
         }
-        self.part_bytes = PART_BYTES.min(2 * self.part_bytes);
-        self.held.extend_from_slice(bytes);
-        self.take_units()
+        self.request_bytes = REQUEST_BYTES_MAX.min(2 * self.request_bytes);
+        self.received.extend_from_slice(bytes);
+        self.accept_units()
     }
 
     /// A slave that is behind may have the beginning of the range, so it is asked for a single block, and
     /// then for more. An offline one costs one more request.
-    fn unanswered(&mut self, why: &str) -> Next {
-        let may_have_less = match self.step {
-            Step::After => self.epochs.is_some(),
+    fn handle_failed_request(&mut self, reason: &str) -> RepairAction {
+        let may_have_less = match self.phase {
+            RepairPhase::CompareNextUnit => self.epochs.is_some(),
             _ => {
                 !self.may_have_holes
-                    && matches!(self.ask(), Next::Ask { bytes, .. } if u64::from(bytes) > BLOCK)
+                    && matches!(self.next_request(), RepairAction::Fetch { bytes, .. } if u64::from(bytes) > BLOCK)
             }
         };
         if !may_have_less {
-            return self.give_up(&format!("does not send it: {why}"));
+            return self.try_next_replica(&format!("does not send it: {reason}"));
         }
-        self.is_unconfirmed |= self.step == Step::After;
-        (self.step, self.part_bytes) = (Step::Units, BLOCK);
-        self.ask()
+        self.is_unconfirmed |= self.phase == RepairPhase::CompareNextUnit;
+        (self.phase, self.request_bytes) = (RepairPhase::FetchUnits, BLOCK);
+        self.next_request()
     }
 
-    fn take_units(&mut self) -> Next {
-        let (from, to) = (self.damage.range.from, self.damage.range.to);
-        let (mut at, mut epoch, mut is_full) = (0, self.damage.epoch, false);
+    fn accept_units(&mut self) -> RepairAction {
+        let from = self.corruption.range.from;
+        let to = self.corruption.range.to;
+        let mut at = 0;
+        let mut epoch = self.corruption.epoch;
+        let mut is_full = false;
         let is_short = loop {
             let position = from + at as u64;
             if is_full || position >= to {
                 break false;
             }
-            match look(self.log, position, to, epoch.0, &self.held[at..]) {
-                Look::Unit(header, is_last) if self.fits(&header, epoch, is_last) => {
+            match inspect_unit(self.log, position, to, epoch.0, &self.received[at..]) {
+                UnitInspection::Intact(header, is_last)
+                    if self.unit_fits(&header, epoch, is_last) =>
+                {
                     epoch = (header.epoch.get(), header.epoch_id.get());
                     at += header.unit_bytes.get() as usize;
                     is_full = is_last;
                 }
-                Look::Longer(_) => break true,
-                Look::Nothing { .. } if self.held.len() < at + UNIT_HEADER_BYTES => break true,
+                UnitInspection::NeedsBytes(_) => break true,
+                UnitInspection::Invalid { .. } if self.received.len() < at + UNIT_HEADER_BYTES => {
+                    break true;
+                }
                 _ => break false,
             }
         };
         if at > 0 {
             let to = if is_full { to } else { from + at as u64 };
-            self.step = Step::Mends { bytes: at, to, epoch };
-            return Next::Mend { bytes: at };
+            self.phase = RepairPhase::Writing { bytes: at, to, epoch };
+            return RepairAction::Write { bytes: at };
         }
         match is_short {
-            true => self.ask(),
-            false if self.is_unconfirmed => self.give_up(NOT_INTACT),
+            true => self.next_request(),
+            false if self.is_unconfirmed => self.try_next_replica(NOT_INTACT),
             false if self.may_merge() => {
-                Next::ReadOwn { position: from, bytes: self.held.len() as u32 }
+                RepairAction::ReadLocal { position: from, bytes: self.received.len() as u32 }
             }
-            false if self.damage.is_certain => self.pass_zeros(),
-            false => self.pass_hole(),
+            false if self.corruption.is_confirmed => self.skip_zeros(),
+            false => self.skip_hole(),
         }
     }
 
-    /// Whether what the replica sent is corrupt, and no hole.
+    /// Whether what the replica sent is corrupt, and not a hole.
     fn may_merge(&self) -> bool {
-        let (from, to) = (self.damage.range.from, self.damage.range.to);
-        let found = look(self.log, from, to, self.damage.epoch.0, &self.held);
-        let Look::Nothing { is_ours, .. } = found else { return false };
+        let from = self.corruption.range.from;
+        let to = self.corruption.range.to;
+        let found = inspect_unit(self.log, from, to, self.corruption.epoch.0, &self.received);
+        let UnitInspection::Invalid { is_ours, .. } = found else { return false };
         // A power failure may bring back some blocks of a hole, and so the header of a unit.
         let length =
-            UnitHeader::read(&self.held).filter(|_| is_ours).map(|unit| unit.unit_bytes.get());
-        let first =
-            &self.held[..length.map_or(BLOCK_BYTES, |length| length as usize).min(self.held.len())];
+            UnitHeader::read(&self.received).filter(|_| is_ours).map(|unit| unit.unit_bytes.get());
+        let first = &self.received
+            [..length.map_or(BLOCK_BYTES, |length| length as usize).min(self.received.len())];
         let has_zeros = first.chunks_exact(BLOCK_BYTES).any(|block| block == [0; BLOCK_BYTES]);
-        (is_ours || self.damage.is_certain) && !(self.may_have_holes && has_zeros)
+        (is_ours || self.corruption.is_confirmed) && !(self.may_have_holes && has_zeros)
     }
 
-    /// The own copy of what the replica sent was read. `None`: it cannot be, and may have what the replica lacks.
-    pub(super) fn own_read(&mut self, own: Option<&[u8]>) -> Next {
-        let Some(own) = own.filter(|own| own.len() == self.held.len()) else {
-            return self.give_up(NOT_INTACT);
+    /// Merges the local copy of the range with what the replica sent. `None`: the local copy is
+    /// unreadable, and may have what the replica is missing.
+    pub(super) fn merge_local(&mut self, own: Option<&[u8]>) -> RepairAction {
+        let Some(own) = own.filter(|own| own.len() == self.received.len()) else {
+            return self.try_next_replica(NOT_INTACT);
         };
-        let (from, to, epoch) = (self.damage.range.from, self.damage.range.to, self.damage.epoch);
+        let from = self.corruption.range.from;
+        let to = self.corruption.range.to;
+        let epoch = self.corruption.epoch;
         let mut merged = own.to_vec();
         let fits = |header: &UnitHeader, epoch| {
             let end = header.position.get() + u64::from(header.unit_bytes.get());
-            end <= to && self.fits(header, epoch, false)
+            end <= to && self.unit_fits(header, epoch, false)
         };
-        let gained = merge((self.log, from), epoch, (&mut merged, &self.held), fits);
-        let is_whole = matches!(
-            look(self.log, from, to, epoch.0, &merged),
-            Look::Unit(header, is_last) if self.fits(&header, epoch, is_last)
+        let gained = merge_copies((self.log, from), epoch, (&mut merged, &self.received), fits);
+        let is_intact = matches!(
+            inspect_unit(self.log, from, to, epoch.0, &merged),
+            UnitInspection::Intact(header, is_last) if self.unit_fits(&header, epoch, is_last)
         );
         match gained {
-            _ if is_whole => {
-                self.held = merged;
-                self.take_units()
+            _ if is_intact => {
+                self.received = merged;
+                self.accept_units()
             }
             Some((bytes, epoch)) => {
-                (self.held, self.step) = (merged, Step::Mends { bytes, to: from, epoch });
-                Next::Mend { bytes }
+                (self.received, self.phase) =
+                    (merged, RepairPhase::Writing { bytes, to: from, epoch });
+                RepairAction::Write { bytes }
             }
-            None if self.damage.is_certain => self.give_up(NOT_INTACT),
-            None => self.pass_hole(),
+            None if self.corruption.is_confirmed => self.try_next_replica(NOT_INTACT),
+            None => self.skip_hole(),
         }
     }
 
-    /// Passes a hole at the beginning of a corrupt range, or gives the replica up.
-    fn pass_zeros(&mut self) -> Next {
+    /// Skips a hole at the beginning of a corrupt range, or tries the next replica.
+    fn skip_zeros(&mut self) -> RepairAction {
         let is_zero = |block: &&[u8]| self.may_have_holes && block.iter().all(|byte| *byte == 0);
-        match self.held.chunks_exact(BLOCK_BYTES).take_while(is_zero).count() as u64 {
-            0 => self.give_up(NOT_INTACT),
-            blocks => Next::Hole { to: self.damage.range.from + blocks * BLOCK },
+        match self.received.chunks_exact(BLOCK_BYTES).take_while(is_zero).count() as u64 {
+            0 => self.try_next_replica(NOT_INTACT),
+            blocks => RepairAction::Hole { to: self.corruption.range.from + blocks * BLOCK },
         }
     }
 
-    /// Whether a whole unit belongs between the units around the range. `epoch`: of the unit before it.
-    fn fits(&self, header: &UnitHeader, epoch: (u32, u64), is_last: bool) -> bool {
-        let of = |header: &UnitHeader| (header.epoch.get(), header.epoch_id.get());
-        let (own, after) = (of(header), self.damage.after.as_ref().map(of));
-        let is_behind = own.0 > epoch.0 || own == epoch;
+    /// Whether an intact unit belongs between the units around the range. `epoch` is that of the
+    /// unit before it.
+    fn unit_fits(&self, header: &UnitHeader, epoch: (u32, u64), is_last: bool) -> bool {
+        let epoch_of = |header: &UnitHeader| (header.epoch.get(), header.epoch_id.get());
+        let own = epoch_of(header);
+        let after = self.corruption.after.as_ref().map(epoch_of);
+        let is_after = own.0 > epoch.0 || own == epoch;
         let is_before = after.is_none_or(|after| own.0 < after.0 || own == after);
         let written_by = || self.epochs.as_ref()?.at(LogPosition(header.position.get()));
         let is_ours =
             !self.is_unconfirmed || written_by().is_some_and(|it| (it.number, it.id) == own);
-        is_ours && is_behind && is_before && !(is_last && after.is_some())
+        is_ours && is_after && is_before && !(is_last && after.is_some())
     }
 
     /// Looks for the next unit that the master has.
-    fn pass_hole(&mut self) -> Next {
-        let from = self.damage.range.from;
+    fn skip_hole(&mut self) -> RepairAction {
+        let from = self.corruption.range.from;
         let is_unit = |at: &usize| {
-            let found =
-                look(self.log, from + *at as u64, self.damage.range.to, 0, &self.held[*at..]);
-            !matches!(found, Look::Nothing { .. })
+            let found = inspect_unit(
+                self.log,
+                from + *at as u64,
+                self.corruption.range.to,
+                0,
+                &self.received[*at..],
+            );
+            !matches!(found, UnitInspection::Invalid { .. })
         };
-        let mut blocks = (BLOCK_BYTES..self.held.len()).step_by(BLOCK_BYTES);
-        let bytes = blocks.find(is_unit).unwrap_or(self.held.len());
-        Next::Hole { to: from + bytes as u64 }
+        let mut blocks = (BLOCK_BYTES..self.received.len()).step_by(BLOCK_BYTES);
+        let bytes = blocks.find(is_unit).unwrap_or(self.received.len());
+        RepairAction::Hole { to: from + bytes as u64 }
     }
 
-    /// The range is whole up to this position, or is a hole up to it.
-    pub(super) fn pass(&mut self, to: u64, epoch: (u32, u64)) -> Next {
-        if to == self.damage.range.from {
+    /// Continues at `to`: the range before it is now intact, or is a hole.
+    pub(super) fn advance(&mut self, to: u64, epoch: (u32, u64)) -> RepairAction {
+        if to == self.corruption.range.from {
             // Records were gained, but no unit. The next replica may have the others.
-            return self.give_up(NOT_INTACT);
+            return self.try_next_replica(NOT_INTACT);
         }
-        let bytes = ((to - self.damage.range.from) as usize).min(self.held.len());
-        self.held.drain(..bytes);
-        (self.damage.range.from, self.damage.epoch, self.step) = (to, epoch, Step::Units);
-        match (to >= self.damage.range.to, self.held.is_empty()) {
-            (true, _) => Next::End(Ok(())),
-            (false, true) => self.ask(),
-            (false, false) => self.take_units(),
+        let bytes = ((to - self.corruption.range.from) as usize).min(self.received.len());
+        self.received.drain(..bytes);
+        (self.corruption.range.from, self.corruption.epoch, self.phase) =
+            (to, epoch, RepairPhase::FetchUnits);
+        match (to >= self.corruption.range.to, self.received.is_empty()) {
+            (true, _) => RepairAction::End(Ok(())),
+            (false, true) => self.next_request(),
+            (false, false) => self.accept_units(),
         }
     }
 
     /// A write over the beginning of the range ended. Returns the units, where the range begins after
     /// them, and the epoch there.
-    pub(super) fn mended(&self, result: Result<(), DiskError>) -> Result<Mended<'_>, String> {
+    pub(super) fn complete_write(
+        &self,
+        result: Result<(), DiskError>,
+    ) -> Result<RepairedUnits<'_>, String> {
         result.map_err(|error| format!("it cannot be written: {error}"))?;
-        match self.step {
-            Step::Mends { bytes, to, epoch } => Ok((&self.held[..bytes], to, epoch)),
-            Step::After | Step::Units => Err("nothing was being written".to_owned()),
+        match self.phase {
+            RepairPhase::Writing { bytes, to, epoch } => Ok((&self.received[..bytes], to, epoch)),
+            RepairPhase::CompareNextUnit | RepairPhase::FetchUnits => {
+                Err("nothing was being written".to_owned())
+            }
         }
     }
 }
 
-const _: () = assert!(PART_BYTES.is_multiple_of(BLOCK));
+const _: () = assert!(REQUEST_BYTES_MAX.is_multiple_of(BLOCK));

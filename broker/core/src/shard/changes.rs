@@ -1,77 +1,84 @@
-//! Changes that concern several subjects.
+//! Applies changes that affect several subsystems: of the registry, queue owners, routes and the
+//! epoch.
 
-use crate::context::waiting::Then;
+use crate::context::deferred::DeferredStep;
 use crate::groups::commit::{log_owner, wake_queue};
-use crate::peer::{Change, Ownership, PeerMessage, QueueId, RegistryChange, WholeRegistry};
+use crate::interface::{Action, Memory, Outbox};
+use crate::peer::{FullRegistry, PeerMessage, QueueId, QueueOwnership, RegistryChange, RegistryOp};
 use crate::route::TopicRoutes;
-use crate::seam::{Action, Memory, Outbox};
 use crate::shard::Shard;
-use ringmq_schema::placement::{HOME_SHARD, is_holder, shard_of_group};
+use ringmq_schema::placement::{HOME_SHARD, is_lock_holder, shard_of_group};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 impl<M: Memory> Shard<M> {
-    /// A change of a topic or group is durable here: it takes effect, and the home shard is
-    /// notified.
+    /// Applies a topic or group change that has become durable on this shard, and notifies the home
+    /// shard.
     pub(crate) fn apply_change(&mut self, version: u64, out: &mut Outbox<M::Block>) {
         let Some(change) = self.cx.state.registry.unstage() else { return };
         assert_eq!(change.version, version, "changes become durable in order");
-        let moves = self.moves_before(&change);
+        let moves = self.closed_queues_before(&change);
         let appended = self.cx.log.appended();
-        let (state, mut permit) = self.cx.discard_by(&change, out);
+        let (state, mut permit) = self.cx.discard_for_change(&change, out);
         let woken = state.change_registry(&change, &mut permit);
         self.cx.wake(woken.expect("changes are taken in order"));
-        self.cx.note_restrictions();
+        self.cx.update_send_restrictions();
         if self.cx.log.appended() != appended {
-            self.cx.log.pump(self.cx.now, out);
+            self.cx.log.group_commit(self.cx.now, out);
         }
-        self.follow_moves(moves, out);
+        self.wake_moved_queues(moves, out);
         match &change.change {
-            Change::Topic { settings, .. } => self.groups.topic_changed(&settings.name),
-            Change::TopicDeleted { id } => {
-                self.poppers.forget_topic(*id);
-                self.groups.topic_deleted(*id);
+            RegistryOp::Topic { settings, .. } => self.groups.on_topic_changed(&settings.name),
+            RegistryOp::TopicDeleted { id } => {
+                self.pending_pops.forget_topic(*id);
+                self.groups.on_topic_deleted(*id);
             }
-            Change::Group { id, name, .. } => {
-                self.groups.group_created(&mut self.cx, *id, name, out)
+            RegistryOp::Group { id, name, .. } => {
+                self.groups.on_group_created(&mut self.cx, *id, name, out)
             }
-            Change::GroupDeleted { id } => {
-                self.poppers.forget_group(*id);
-                self.poppers.end_all(&mut self.cx, Some(*id), out);
-                self.groups.group_deleted(&mut self.cx, *id, out);
+            RegistryOp::GroupDeleted { id } => {
+                self.pending_pops.forget_group(*id);
+                self.pending_pops.finish_all(&mut self.cx, Some(*id), out);
+                self.groups.on_group_deleted(&mut self.cx, *id, out);
             }
-            Change::GroupStart(start) => self.lags.start_changed(&self.cx, start),
-            Change::Drained(_) => self.changes.announce_topics(&self.cx, out),
-            Change::Settings(settings) if self.changes.home.is_some() => {
+            RegistryOp::GroupStart(start) => self.lags.on_start_changed(&self.cx, start),
+            RegistryOp::Drained(_) => self.changes.announce_topics(&self.cx, out),
+            RegistryOp::Settings(settings) if self.changes.home.is_some() => {
                 out.actions.push(Action::Settings(Arc::clone(settings)));
             }
-            Change::Settings(_)
-            | Change::DeletedElsewhere { .. }
-            | Change::Function { .. }
-            | Change::User { .. } => {}
+            RegistryOp::Settings(_)
+            | RegistryOp::DeletedElsewhere { .. }
+            | RegistryOp::Function { .. }
+            | RegistryOp::User { .. } => {}
         }
-        self.cx.send(HOME_SHARD, PeerMessage::RegistryDone { version }, out);
+        self.cx.send_to_shard(HOME_SHARD, PeerMessage::RegistryDone { version }, out);
     }
 
-    /// The topic whose moves a change concerns, and its closed queues until then.
-    fn moves_before(&self, change: &RegistryChange) -> Option<(u32, BTreeSet<u32>)> {
+    /// If a change affects a topic with moves, returns the topic and its closed queues before the
+    /// change.
+    fn closed_queues_before(&self, change: &RegistryChange) -> Option<(u32, BTreeSet<u32>)> {
         match &change.change {
-            Change::Topic { id, settings } if settings.moves.is_some() => {
-                Some((*id, self.closed(*id)))
+            RegistryOp::Topic { id, settings } if settings.moves.is_some() => {
+                Some((*id, self.closed_queues(*id)))
             }
             _ => None,
         }
     }
 
-    fn closed(&self, topic: u32) -> BTreeSet<u32> {
-        self.cx.state.registry.moves(topic).iter().flat_map(|moves| moves.closed()).collect()
+    fn closed_queues(&self, topic: u32) -> BTreeSet<u32> {
+        self.cx.state.registry.moves(topic).iter().flat_map(|moves| moves.closed_queues()).collect()
     }
 
-    /// Tells those who wait that a move has closed or opened queues of this shard.
-    fn follow_moves(&mut self, before: Option<(u32, BTreeSet<u32>)>, out: &mut Outbox<M::Block>) {
+    /// Wakes the waiters of this shard's queues that a move has closed or opened.
+    fn wake_moved_queues(
+        &mut self,
+        before: Option<(u32, BTreeSet<u32>)>,
+        out: &mut Outbox<M::Block>,
+    ) {
         let Some((topic, before)) = before else { return };
-        for queue in before.symmetric_difference(&self.closed(topic)).copied() {
-            let (cx, id) = (&mut self.cx, QueueId { topic, queue });
+        for queue in before.symmetric_difference(&self.closed_queues(topic)).copied() {
+            let cx = &mut self.cx;
+            let id = QueueId { topic, queue };
             if cx.check_shard(id).is_err() {
                 continue;
             }
@@ -79,13 +86,13 @@ impl<M: Memory> Shard<M> {
             if !before.contains(&queue) {
                 continue;
             }
-            // They left the queue out while it was closed.
-            self.poppers.hurry(cx, None, out);
+            // Pending pops skipped the queue while it was closed.
+            self.pending_pops.end_long_polls(cx, None, out);
             let locks =
-                cx.state.offsets.owners().filter(|it| it.queue == id && is_holder(it.member));
+                cx.state.offsets.owners().filter(|it| it.queue == id && is_lock_holder(it.member));
             for lock in locks.collect::<Vec<_>>() {
                 let Some(group) = cx.state.registry.group(lock.group) else { continue };
-                cx.send(
+                cx.send_to_shard(
                     shard_of_group(&group.name, cx.config.shards),
                     PeerMessage::Owned(lock),
                     out,
@@ -94,90 +101,107 @@ impl<M: Memory> Shard<M> {
         }
     }
 
-    /// Ends long polls after a user has lost a right. They were authorized when they came, and are judged
-    /// anew when their clients repeat them.
+    /// Ends long polls after a user has lost a permission. They were authorized on arrival, and are
+    /// authorized again when their clients retry.
     pub(crate) fn end_revoked_polls(&mut self, out: &mut Outbox<M::Block>) {
         if self.cx.state.registry.take_revoked() {
-            self.fetches.end_all(&mut self.cx, out);
-            self.poppers.hurry(&mut self.cx, None, out);
+            self.fetches.complete_all(&mut self.cx, out);
+            self.pending_pops.end_long_polls(&mut self.cx, None, out);
         }
     }
 
-    /// Missing topics and groups from the home shard are durable here: they take effect, and the
-    /// home shard is notified.
-    pub(super) fn restore_registry(&mut self, whole: &WholeRegistry, out: &mut Outbox<M::Block>) {
-        let news: Vec<RegistryChange> = self.cx.state.registry.missing(whole).cloned().collect();
-        let moves: Vec<_> = news.iter().map(|change| self.moves_before(change)).collect();
-        for change in &news {
-            let (state, mut permit) = self.cx.discard_by(change, out);
-            state.forget_departing(&change.change, &mut permit);
+    /// Applies missing topics and groups from the home shard once they are durable here, and
+    /// notifies the home shard.
+    pub(super) fn restore_registry(
+        &mut self,
+        full_registry: &FullRegistry,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let missing: Vec<RegistryChange> =
+            self.cx.state.registry.missing_changes(full_registry).cloned().collect();
+        let moves: Vec<_> =
+            missing.iter().map(|change| self.closed_queues_before(change)).collect();
+        for change in &missing {
+            let (state, mut permit) = self.cx.discard_for_change(change, out);
+            state.forget_queues_moved_by(&change.change, &mut permit);
         }
-        self.cx.state.registry.restore_whole(whole, &news);
-        self.cx.note_restrictions();
-        moves.into_iter().for_each(|moves| self.follow_moves(moves, out));
-        for change in &news {
+        self.cx.state.registry.finish_restoring(full_registry, &missing);
+        self.cx.update_send_restrictions();
+        moves.into_iter().for_each(|moves| self.wake_moved_queues(moves, out));
+        for change in &missing {
             match &change.change {
-                Change::Topic { settings, .. } => self.groups.topic_changed(&settings.name),
-                Change::Group { id, name, .. } => {
-                    self.groups.group_created(&mut self.cx, *id, name, out)
+                RegistryOp::Topic { settings, .. } => self.groups.on_topic_changed(&settings.name),
+                RegistryOp::Group { id, name, .. } => {
+                    self.groups.on_group_created(&mut self.cx, *id, name, out)
                 }
-                Change::TopicDeleted { .. }
-                | Change::GroupDeleted { .. }
-                | Change::DeletedElsewhere { .. }
-                | Change::Drained(_)
-                | Change::Settings(_)
-                | Change::Function { .. }
-                | Change::GroupStart(_)
-                | Change::User { .. } => {}
+                RegistryOp::TopicDeleted { .. }
+                | RegistryOp::GroupDeleted { .. }
+                | RegistryOp::DeletedElsewhere { .. }
+                | RegistryOp::Drained(_)
+                | RegistryOp::Settings(_)
+                | RegistryOp::Function { .. }
+                | RegistryOp::GroupStart(_)
+                | RegistryOp::User { .. } => {}
             }
         }
-        self.cx.figures.registry_restored += news.len() as u64;
-        self.changes.take_reports(&mut self.cx, out);
-        let version = whole.version;
-        self.cx.send(HOME_SHARD, PeerMessage::RegistryDone { version }, out);
+        self.cx.metrics.registry_restored += missing.len() as u64;
+        self.changes.process_deferred_reports(&mut self.cx, out);
+        let version = full_registry.version;
+        self.cx.send_to_shard(HOME_SHARD, PeerMessage::RegistryDone { version }, out);
     }
 
-    /// The group's shard gives a queue of this shard to a member.
-    pub(crate) fn assign(&mut self, from: u16, ownership: Ownership, out: &mut Outbox<M::Block>) {
-        if self.cx.log.failed().is_some() {
+    /// Assigns a queue of this shard to a member, as the group's shard proposes.
+    pub(crate) fn assign_queue(
+        &mut self,
+        from: u16,
+        ownership: QueueOwnership,
+        out: &mut Outbox<M::Block>,
+    ) {
+        if self.cx.log.failure().is_some() {
             return;
         }
-        let Ownership { group, queue, .. } = ownership;
-        // The new generation counts as soon as it is appended: from here on commits of the old
-        // owner fail.
-        if !self.cx.state.offsets.own(&ownership) {
+        let QueueOwnership { group, queue, .. } = ownership;
+        // The new generation takes effect as soon as it is appended: from here on commits of the
+        // old owner fail.
+        if !self.cx.state.offsets.set_owner(&ownership) {
             let progress = self.cx.state.offsets.get(group, queue);
-            let known =
-                Ownership { group, queue, member: progress.owner, generation: progress.generation };
+            let known = QueueOwnership {
+                group,
+                queue,
+                member: progress.owner,
+                generation: progress.generation,
+            };
             // promise: one-owner. The known generation may not be durable yet. If it were reported
             // now and then lost in a power failure, another member could get the same generation.
-            let then = Then::Assigned { to: from, ownership: known, accepted: false };
-            self.cx.waiting.push(self.cx.log.appended(), true, then);
-            self.answer_waiting(out);
+            let step = DeferredStep::Assigned { to: from, ownership: known, accepted: false };
+            self.cx.deferred.push(self.cx.log.appended(), true, step);
+            self.run_deferred_steps(out);
             return;
         }
         log_owner(&mut self.cx, ownership, from, out);
     }
 
-    /// The name servers report a changed route of a topic.
-    pub(super) fn routes_changed(&mut self, routes: TopicRoutes, out: &mut Outbox<M::Block>) {
+    /// Handles a change of a topic's route, reported by the name servers.
+    pub(super) fn update_routes(&mut self, routes: TopicRoutes, out: &mut Outbox<M::Block>) {
         let now = self.cx.now;
-        if !self.groups.take_routes(routes) {
+        if !self.groups.update_routes(routes) {
             return;
         }
-        self.cx.log.pump(now, out);
-        self.settle(out);
+        self.cx.log.group_commit(now, out);
+        self.handle_log_progress(out);
     }
 
     /// The new epoch is durable: this shard starts to serve.
-    pub(super) fn epoch_began(&mut self, out: &mut Outbox<M::Block>) {
+    pub(super) fn handle_epoch_durable(&mut self, out: &mut Outbox<M::Block>) {
         self.cx.epoch_is_durable = true;
-        self.replicas.begin(&self.cx.config.replication, self.cx.now);
+        self.replicas.start_grace_period(&self.cx.config.replication, self.cx.now);
         let version = self.cx.state.registry.version();
         let message = match self.changes.home {
             Some(_) => PeerMessage::RegistryDone { version },
-            None => PeerMessage::RegistryHeld { version, digest: self.cx.state.registry.digest() },
+            None => {
+                PeerMessage::RegistryStatus { version, digest: self.cx.state.registry.digest() }
+            }
         };
-        self.cx.send(HOME_SHARD, message, out);
+        self.cx.send_to_shard(HOME_SHARD, message, out);
     }
 }

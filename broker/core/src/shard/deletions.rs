@@ -2,95 +2,119 @@
 //!
 //! Invariant: data whose time is not known exactly counts as newer than a tombstone if it may be.
 
-use crate::context::Context;
-use crate::context::discard::Deleter;
-use crate::context::waiting::Then;
-use crate::discard::{DeletionMessage, ObjectId, Reason};
-use crate::lookup::{SearchPurpose, Time};
+use crate::context::ShardContext;
+use crate::context::deferred::DeferredStep;
+use crate::context::discard::DeletionOrigin;
+use crate::discard::{DeletionMessage, DiscardReason, ObjectId};
+use crate::interface::{Memory, Outbox};
+use crate::lookup::{QueueTimeSearch, SearchPurpose};
 use crate::peer::{PeerMessage, QueueId};
-use crate::seam::{Memory, Outbox};
 use crate::shard::Shard;
-use crate::state::State;
-use crate::state::deleted::{erased_until_ms, ms_of, skips_trash};
+use crate::state::ShardState;
+use crate::state::tombstones::{erased_until_ms, skips_trash, stamp_ms};
 use crate::state::trash::TrashEntry;
 use ringmq_schema::placement::HOME_SHARD;
 use std::collections::BTreeMap;
 
 impl<M: Memory> Shard<M> {
-    pub(super) fn take_deletion_step(&mut self, step: DeletionMessage, out: &mut Outbox<M::Block>) {
+    pub(super) fn handle_deletion_step(
+        &mut self,
+        step: DeletionMessage,
+        out: &mut Outbox<M::Block>,
+    ) {
         let cx = &mut self.cx;
         match step {
             DeletionMessage::Requested { is_group, name, object, user } => {
-                cx.empty_trash(|it| it.is_of(is_group, &name), user.as_ref(), out);
-                cx.deleters.extend(object.map(|object| (object, Deleter::User(user))));
+                cx.empty_trash(|it| it.belongs_to(is_group, &name), user.as_ref(), out);
+                cx.deleters.extend(object.map(|object| (object, DeletionOrigin::User(user))));
             }
             DeletionMessage::Erased { name, stamp } => {
-                let is_older = |it: &TrashEntry| match it.what.reason {
-                    Reason::Deleted => ms_of(it.key.event) <= erased_until_ms(stamp),
-                    reason => reason != Reason::Conflict,
+                let is_older = |it: &TrashEntry| match it.contents.reason {
+                    DiscardReason::Deleted => stamp_ms(it.key.event) <= erased_until_ms(stamp),
+                    reason => reason != DiscardReason::Conflict,
                 };
-                cx.empty_trash(|it| it.is_of(false, &name) && is_older(it), None, out);
+                cx.empty_trash(|it| it.belongs_to(false, &name) && is_older(it), None, out);
             }
-            DeletionMessage::Check { number, objects, stamp } => {
-                let has_newer = objects.iter().any(|it| has_newer(&cx.state, *it, ms_of(stamp)));
-                let deleter = Deleter::Peer { number, stamp, reason: Reason::Deleted };
+            DeletionMessage::Check { number: deletion_id, objects, stamp } => {
+                let has_newer =
+                    objects.iter().any(|it| has_activity_after(&cx.state, *it, stamp_ms(stamp)));
+                let deleter = DeletionOrigin::Peer {
+                    number: deletion_id,
+                    stamp,
+                    reason: DiscardReason::Deleted,
+                };
                 cx.deleters.extend(objects.into_iter().map(|object| (object, deleter.clone())));
-                cx.report_deletion(number, has_newer, out);
+                cx.report_deletion(deletion_id, has_newer, out);
             }
-            DeletionMessage::TrashAll { number, reason } => {
+            DeletionMessage::TrashAll { number: deletion_id, reason } => {
                 let appended = cx.log.appended();
-                for (object, stamp) in cx.objects_of(number) {
-                    let is_doubtful =
-                        skips_trash(stamp) && has_newer(&cx.state, object, erased_until_ms(stamp));
-                    let reason = if is_doubtful { Reason::Conflict } else { reason };
-                    cx.deleters.insert(object, Deleter::Peer { number, stamp, reason });
-                    cx.trash_deleted(object, out);
+                for (object, stamp) in cx.deletion_objects(deletion_id) {
+                    let is_doubtful = skips_trash(stamp)
+                        && has_activity_after(&cx.state, object, erased_until_ms(stamp));
+                    let reason = if is_doubtful { DiscardReason::Conflict } else { reason };
+                    cx.deleters.insert(
+                        object,
+                        DeletionOrigin::Peer { number: deletion_id, stamp, reason },
+                    );
+                    cx.trash_deleted_object(object, out);
                 }
-                cx.report_when_durable(number, appended, out);
+                cx.report_when_durable(deletion_id, appended, out);
             }
-            DeletionMessage::TrashOlder { number } => {
-                let [(ObjectId::Topic(topic), stamp)] = cx.objects_of(number)[..] else { return };
+            DeletionMessage::TrashOlder { number: deletion_id } => {
+                let [(ObjectId::Topic(topic), stamp)] = cx.deletion_objects(deletion_id)[..] else {
+                    return;
+                };
                 let queues = &cx.state.queues;
                 let ids = queues.slots_of(topic).iter().map(|slot| queues.at(*slot).id);
-                let limits = [erased_until_ms(stamp), ms_of(stamp)];
-                let times = ids.flat_map(|id| limits.map(|ms| Time::new(id, ms + 1))).collect();
-                self.lookups.search_ends(cx, SearchPurpose::Deletion(number), times, out);
+                let limits = [erased_until_ms(stamp), stamp_ms(stamp)];
+                let times =
+                    ids.flat_map(|id| limits.map(|ms| QueueTimeSearch::new(id, ms + 1))).collect();
+                self.lookups.search_past_end_offsets(
+                    cx,
+                    SearchPurpose::Deletion(deletion_id),
+                    times,
+                    out,
+                );
             }
-            DeletionMessage::Resume { number } => {
-                for (object, _) in cx.objects_of(number) {
+            DeletionMessage::Resume { number: deletion_id } => {
+                for (object, _) in cx.deletion_objects(deletion_id) {
                     cx.deleters.remove(&object);
                 }
             }
-            DeletionMessage::Done { number, has_newer } => {
-                self.changes.deletion_done(cx, number, has_newer, out);
+            DeletionMessage::Done { number: deletion_id, has_newer } => {
+                self.changes.handle_deletion_ack(cx, deletion_id, has_newer, out);
             }
         }
-        cx.note_restrictions();
+        cx.update_send_restrictions();
     }
 }
 
-impl<M: Memory> Context<M> {
+impl<M: Memory> ShardContext<M> {
     /// The objects of a peer's deletion, each with its stamp.
-    fn objects_of(&self, wanted: u64) -> Vec<(ObjectId, u64)> {
+    fn deletion_objects(&self, target_id: u64) -> Vec<(ObjectId, u64)> {
         let found = self.deleters.iter().filter_map(|(object, deleter)| match *deleter {
-            Deleter::Peer { number, stamp, .. } if number == wanted => Some((*object, stamp)),
+            DeletionOrigin::Peer { number: deletion_id, stamp, .. } if deletion_id == target_id => {
+                Some((*object, stamp))
+            }
             _ => None,
         });
         found.collect()
     }
 
-    /// The search has found where the queues of a surviving topic ended. Each has two ends: of what
-    /// may be erased, and of what is older than the deletion.
+    /// Purges the old messages of a topic that survives a deletion. `ends` has two offsets per
+    /// queue: the end of what may be erased, and of what is older than the deletion.
     pub(super) fn purge_older(
         &mut self,
-        number: u64,
+        deletion_id: u64,
         ends: &[(QueueId, u64)],
         out: &mut Outbox<M::Block>,
     ) {
-        let [(ObjectId::Topic(topic), stamp)] = self.objects_of(number)[..] else { return };
+        let [(ObjectId::Topic(topic), stamp)] = self.deletion_objects(deletion_id)[..] else {
+            return;
+        };
         let appended = self.log.appended();
-        if self.log.failed().is_none() {
-            if self.stopping || self.check_relief().is_err() {
+        if self.log.failure().is_none() {
+            if self.stopping || self.check_can_write_cleanup().is_err() {
                 return;
             }
             let [erasable, older] = [0, 1].map(|first| {
@@ -98,35 +122,36 @@ impl<M: Memory> Context<M> {
                 BTreeMap::from_iter(chosen.map(|(id, end)| (id.queue, *end)))
             });
             if skips_trash(stamp) {
-                self.purge(topic, &erasable, Reason::Deleted, None, out);
+                self.purge(topic, &erasable, DiscardReason::Deleted, None, out);
             }
-            let reason = if skips_trash(stamp) { Reason::Conflict } else { Reason::Deleted };
+            let reason =
+                if skips_trash(stamp) { DiscardReason::Conflict } else { DiscardReason::Deleted };
             self.purge(topic, &older, reason, Some(stamp), out);
         }
-        self.report_when_durable(number, appended, out);
+        self.report_when_durable(deletion_id, appended, out);
     }
 
-    /// Reports once the records are durable that were appended after `since`.
-    fn report_when_durable(&mut self, number: u64, since: u64, out: &mut Outbox<M::Block>) {
+    /// Reports to the home shard once the records appended after `since` are durable.
+    fn report_when_durable(&mut self, deletion_id: u64, since: u64, out: &mut Outbox<M::Block>) {
         match self.log.appended() {
-            end if end == since => self.report_deletion(number, false, out),
-            end => self.waiting.push(end, true, Then::Trashed(number)),
+            end if end == since => self.report_deletion(deletion_id, false, out),
+            end => self.deferred.push(end, true, DeferredStep::Trashed(deletion_id)),
         }
     }
 
     pub(super) fn report_deletion(
         &mut self,
-        number: u64,
+        deletion_id: u64,
         has_newer: bool,
         out: &mut Outbox<M::Block>,
     ) {
-        let done = DeletionMessage::Done { number, has_newer };
-        self.send(HOME_SHARD, PeerMessage::Deletion(Box::new(done)), out);
+        let done = DeletionMessage::Done { number: deletion_id, has_newer };
+        self.send_to_shard(HOME_SHARD, PeerMessage::Deletion(Box::new(done)), out);
     }
 }
 
 /// Whether a topic has messages that were stored after this time, or a group has consumed since.
-fn has_newer(state: &State, object: ObjectId, at_ms: i64) -> bool {
+fn has_activity_after(state: &ShardState, object: ObjectId, at_ms: i64) -> bool {
     // Snapshots do not say when a delayed message was sent, only when they were written.
     let ran_later = state.pops.logged_ms() > at_ms;
     match object {
@@ -140,10 +165,14 @@ fn has_newer(state: &State, object: ObjectId, at_ms: i64) -> bool {
         ObjectId::Group(group) => {
             // No topic has the id 0.
             let first = (group, QueueId { topic: 0, queue: 0 });
-            let mut commits = state.offsets.after(Some(first)).take_while(|(of, ..)| *of == group);
-            let mut pops = state.pops.from(first).take_while(|(of, ..)| *of == group);
+            let mut commits = state
+                .offsets
+                .iter_after(Some(first))
+                .take_while(|(group_id, ..)| *group_id == group);
+            let mut pops =
+                state.pops.iter_from(first).take_while(|(group_id, ..)| *group_id == group);
             commits.any(|(.., progress)| progress.committed_ms > at_ms)
-                || pops.any(|(.., flights)| flights.used_ms() > at_ms)
+                || pops.any(|(.., pop_state)| pop_state.last_used_ms() > at_ms)
         }
     }
 }

@@ -1,12 +1,12 @@
-//! What a shard serves while its broker starts or stops, and the end of an upgrade.
+//! What a shard serves while its broker starts or stops, and finalizing an upgrade.
 //!
-//! Invariant: during the first exchange with the other brokers no message is accepted, because its topic
-//! may have been deleted, or its queue moved.
+//! Invariant: during the first metadata sync with the other brokers no message is accepted, because
+//! its topic may have been deleted, or its queue moved.
 
-use crate::format::Format;
+use crate::format::DataFormat;
+use crate::interface::{Memory, MetadataSyncStatus, Outbox};
 use crate::peer::PeerMessage;
-use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
-use crate::seam::{CatchUp, Memory, Outbox};
+use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use crate::shard::Shard;
 use ringmq_schema::admin::FinalizeFormat;
 use ringmq_schema::error::Status;
@@ -15,18 +15,22 @@ use ringmq_schema::opcode::Opcode;
 impl<M: Memory> Shard<M> {
     #[cold]
     #[inline(never)]
-    pub(super) fn catch_up(&mut self, news: CatchUp, out: &mut Outbox<M::Block>) {
-        let has_started = self.cx.catch_up.is_starting && !news.is_starting;
-        self.cx.note_catch_up(news);
+    pub(super) fn handle_catch_up(
+        &mut self,
+        progress: MetadataSyncStatus,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let has_started = self.cx.catch_up.is_starting && !progress.is_starting;
+        self.cx.update_catch_up(progress);
         if has_started {
             self.step_timers(out);
         }
     }
 
-    /// Refuses a request that comes too early or too late.
+    /// Rejects a request that cannot be served while the shard is starting or stopping.
     #[cold]
     #[inline(never)]
-    pub(super) fn check_started(&mut self, opcode: Opcode) -> Handled {
+    pub(super) fn check_started(&mut self, opcode: Opcode) -> RequestResult {
         let cx = &mut self.cx;
         cx.catch_up.is_serving = cx.epoch_is_durable && !cx.catch_up.is_starting;
         let is_consuming = matches!(
@@ -39,9 +43,9 @@ impl<M: Memory> Shard<M> {
         );
         let state = if cx.stopping {
             "stopping"
-        } else if !cx.epoch_is_durable && cx.log.failed().is_none() {
+        } else if !cx.epoch_is_durable && cx.log.failure().is_none() {
             "starting"
-        } else if !cx.epoch_is_durable && is_consuming && self.replicas.is_in_set() {
+        } else if !cx.epoch_is_durable && is_consuming && self.replicas.is_replicated() {
             // promise: prefix. Only the first unit of the epoch shows that the slaves have the rest.
             "unreadable, because its disk failed before its slaves confirmed its log: restart the \
              broker, or fail over"
@@ -51,25 +55,25 @@ impl<M: Memory> Shard<M> {
             return Ok(());
         };
         let text = format!("shard {} is {state}", cx.config.shard);
-        Err(Refuse { retry_after_ms: 100, ..refuse(Status::NotReady, text) })
+        Err(RequestError { retry_after_ms: 100, ..request_error(Status::NotReady, text) })
     }
 
-    /// Raises the directory to the newest format. Slaves learn it as they replicate.
-    pub(super) fn finalize(
+    /// Upgrades the data directory to the newest format. Slaves learn it as they replicate.
+    pub(super) fn finalize_format(
         &mut self,
-        asker: ReplyTo,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        read::<FinalizeFormat<'_>>(table)?;
+    ) -> RequestResult {
+        parse_table::<FinalizeFormat<'_>>(table)?;
         let cx = &mut self.cx;
-        self.changes.check_home_for_relief(cx)?;
-        cx.check_slaves_read(Format::NEWEST)?;
-        cx.raise_format(Format::NEWEST, out);
+        self.changes.check_can_change_on_full_disk(cx)?;
+        cx.check_slaves_support(DataFormat::NEWEST)?;
+        cx.raise_format(DataFormat::NEWEST, out);
         for shard in 0..cx.config.shards {
-            cx.send(shard, PeerMessage::Finalized, out);
+            cx.send_to_shard(shard, PeerMessage::Finalized, out);
         }
-        cx.done(asker, out);
+        cx.respond_ok(reply_to, out);
         Ok(())
     }
 }

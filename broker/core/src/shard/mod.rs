@@ -1,91 +1,94 @@
-//! One shard: takes inputs, calls the subjects, and does what concerns several of them.
+//! The state machine of one shard: dispatches inputs to its subsystems, and coordinates work that
+//! spans several of them.
 //!
-//! [`Shard::handle`] is the only way in. Each subject handles its own requests. An answer that
-//! depends on a record goes out when the log has written that record or made it durable, as the
+//! [`Shard::handle`] is the only entry point. Each subsystem handles its own requests. A response
+//! that depends on a record is sent once the log has written that record or made it durable, as the
 //! request demands.
 
-mod altered;
-mod answers;
-mod calls;
+mod audit;
 mod changes;
 mod client_list;
+mod deferred_steps;
 mod deletions;
-mod figures;
-mod late;
+mod function_calls;
 mod lifecycle;
+mod metrics;
 pub(crate) mod open;
-mod reading;
+mod queued_requests;
+mod read_completion;
 mod settings;
 mod stalled;
 mod tail_readers;
 
+use crate::groups::dead_letters::{discard_dead_letters, list_handled, retry_dead_letter};
 pub use crate::groups::lag::GroupLag;
-use crate::groups::letters::{discard_letters, list_handled, retry_letter};
 use crate::moves::export::{export_state, inspect_move};
 use crate::moves::import::import_run;
-use crate::moves::list::Reports;
+use crate::moves::list::MoveReports;
 use crate::moves::profile::query_profile;
 use crate::topics::purge::purge_queue;
 pub use open::check_segment;
 
-use crate::clients::Clients;
+use crate::clients::ClientRegistry;
 use crate::config::ShardConfig;
-use crate::context::Context;
-use crate::context::role::Role;
-use crate::fetch::waiting::Fetches;
+use crate::context::ShardContext;
+use crate::context::role::ReplicationRole;
+use crate::fetch::pending::PendingFetches;
 use crate::functions::list_functions;
 use crate::groups::admin::{describe_group, list_groups};
-use crate::groups::begin::{begin_here, queues_ended};
 use crate::groups::commit::{commit_offsets, query_offsets, reset_offsets, search_offsets};
-use crate::groups::heartbeat::Groups;
-use crate::groups::lag::{Lags, query_lag};
+use crate::groups::heartbeat::GroupCoordinator;
+use crate::groups::lag::{LagTracker, query_lag};
 use crate::groups::progress::list_progress;
 use crate::groups::retry::retry_later;
-use crate::lookup::{Lookups, SearchPurpose};
+use crate::groups::start_offsets::{handle_start_step, store_start_offsets};
+use crate::interface::{Action, ConnectionId, CorruptRange, DiskError, Input, Memory, Now, Outbox};
+use crate::lookup::{ActiveLookups, SearchPurpose};
+use crate::maintenance::LogMaintenance;
 use crate::peer::PeerMessage;
-use crate::pop::parked::Poppers;
+use crate::pop::pending::PendingPops;
 use crate::pop::receipts::ack;
 use crate::produce::produce;
 use crate::reads::ReadId;
-use crate::replicate::Replicas;
-use crate::replies::Replies;
-use crate::request::{Handled, Refuse, ReplyTo, refuse};
+use crate::replicate::MasterReplication;
+use crate::replies::ReplyRouter;
+use crate::request::{ReplyTo, RequestError, RequestResult, request_error};
 use crate::scrub::Scrubber;
-use crate::seam::{Action, ConnectionId, DamagedRange, DiskError, Input, Memory, Now, Outbox};
-use crate::state::holdings::Held;
-use crate::timers::Timers;
+use crate::state::quota_usage::QuotaUsage;
+use crate::timers::TimerScheduler;
 use crate::topics::admin::query_queues;
-use crate::topics::changes::{Changes, HomeState, registry_change, registry_whole};
-use crate::topics::stored::list_stored;
+use crate::topics::changes::{
+    HomeShardState, RegistryCoordinator, handle_full_registry, handle_registry_change,
+};
+use crate::topics::storage_stats::list_stored;
 use crate::topics::trash::{empty_trash, list_trash};
-use crate::transactions::Transacting;
-use crate::upkeep::Upkeep;
+use crate::transactions::TransactionCoordinator;
 use crate::users::admin::{find_access_key, list_users};
 use ringmq_access::{Caller, User};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;
 use ringmq_schema::opcode::Opcode;
 
-/// See the module.
+/// A fixed part of a broker with its own log, as a state machine without I/O.
 pub struct Shard<M: Memory> {
-    pub(crate) cx: Context<M>,
-    pub(crate) fetches: Fetches,
-    poppers: Poppers<M::Block>,
-    pub(crate) lookups: Lookups<M::Block>,
-    pub(crate) timers: Timers,
-    transacting: Transacting,
-    replies: Replies,
-    clients: Clients,
-    groups: Groups,
-    changes: Changes,
-    lags: Lags,
-    moves: Reports,
-    pub(crate) replicas: Replicas,
-    pub(crate) upkeep: Upkeep,
+    pub(crate) cx: ShardContext<M>,
+    pub(crate) fetches: PendingFetches,
+    pending_pops: PendingPops<M::Block>,
+    pub(crate) lookups: ActiveLookups<M::Block>,
+    pub(crate) timers: TimerScheduler,
+    transactions: TransactionCoordinator,
+    replies: ReplyRouter,
+    clients: ClientRegistry,
+    groups: GroupCoordinator,
+    changes: RegistryCoordinator,
+    lags: LagTracker,
+    move_reports: MoveReports,
+    pub(crate) replicas: MasterReplication,
+    pub(crate) maintenance: LogMaintenance,
     pub(crate) scrubber: Scrubber,
-    damage: Vec<DamagedRange>,
+    corrupt_ranges: Vec<CorruptRange>,
     /// The settings of the replica set are yet to be compared with those of the replicas.
-    settings_are_due: bool,
+    needs_settings_check: bool,
     stopped: bool,
 }
 
@@ -104,119 +107,122 @@ impl<M: Memory> Shard<M> {
     pub fn handle(&mut self, now: Now, input: Input<'_, M::Block>, out: &mut Outbox<M::Block>) {
         self.cx.now = now;
         match input {
-            Input::Request { connection, frame } => self.request(connection, frame, out),
+            Input::Request { connection, frame } => self.handle_request(connection, frame, out),
             Input::LateRequest { connection, frame, waited_us } => {
-                self.late_request(connection, frame, waited_us, out);
+                self.handle_queued_request(connection, frame, waited_us, out);
             }
             Input::GuardedRequest { connection, frame, waited_us, caller } => {
-                self.guarded_request(connection, frame, (waited_us, caller), out);
+                self.authorize_and_handle(connection, frame, (waited_us, caller), out);
             }
             Input::TurnEnd => {
                 self.handle_own_messages(out);
-                self.poppers.pop_ahead(&mut self.cx, out);
-                self.cx.log.pump(now, out);
-                self.settle(out);
+                self.pending_pops.pop_before_flush(&mut self.cx, out);
+                self.cx.log.group_commit(now, out);
+                self.handle_log_progress(out);
             }
             Input::Written { write, result: Ok(()) } => {
-                self.cx.log.written_units(write);
-                self.cx.log.pump(now, out);
-                self.settle(out);
+                self.cx.log.complete_write(write);
+                self.cx.log.group_commit(now, out);
+                self.handle_log_progress(out);
             }
-            Input::RingReady { result } => self.cx.log.ring_ready(result.is_ok(), now),
+            Input::RingReady { result } => self.cx.log.complete_ring_open(result.is_ok(), now),
             Input::Staged { end, result } => {
-                self.cx.log.staged_units(end, result.ok(), now, out);
-                self.settle(out);
+                self.cx.log.complete_staging(end, result.ok(), now, out);
+                self.handle_log_progress(out);
             }
             Input::Synced { sync, result: Ok(()) } => {
-                self.cx.log.synced(sync);
-                self.settle(out);
+                self.cx.log.complete_sync(sync);
+                self.handle_log_progress(out);
             }
             Input::SegmentReady { base, result: Ok(()) } => {
-                self.cx.log.segment_ready(base, out);
-                self.cx.log.pump(now, out);
-                self.settle(out);
+                self.cx.log.handle_segment_ready(base, out);
+                self.cx.log.group_commit(now, out);
+                self.handle_log_progress(out);
             }
             Input::SegmentReady { base, result: Err(error) } => {
-                self.cx.log.segment_failed(base, error.to_string(), now, out);
+                self.cx.log.handle_segment_failure(base, error.to_string(), now, out);
             }
             Input::Written { result: Err(error), .. }
             | Input::Synced { result: Err(error), .. }
             | Input::DiskFailed { error } => self.fail(&error, out),
             Input::Read { read, result } | Input::IndexRead { read, result } => {
                 if let Some(read) = ReadId::from_code(read) {
-                    self.read_ended(read, result, out);
+                    self.complete_read(read, result, out);
                 }
             }
             Input::IndexWritten { base, result } => {
-                self.upkeep.index_ended(&mut self.cx, base, result);
-                self.settle(out);
+                self.maintenance.complete_index_write(&mut self.cx, base, result);
+                self.handle_log_progress(out);
             }
             Input::Punched { .. } => {
-                self.upkeep.punched(&mut self.cx, &mut self.timers, out);
+                self.maintenance.complete_punch(&mut self.cx, &mut self.timers, out);
             }
             Input::Peer { from, message } => {
-                self.peer(from, message, out);
+                self.handle_peer_message(from, message, out);
                 self.handle_own_messages(out);
-                self.cx.log.pump(now, out);
-                self.settle(out);
+                self.cx.log.group_commit(now, out);
+                self.handle_log_progress(out);
             }
-            Input::Routes(routes) => self.routes_changed(routes, out),
-            Input::DiskHasRoom(room) => self.cx.disk_has_room = room,
-            Input::SpareMemory(spare) => self.cx.log.fit_tail(spare, now),
+            Input::Routes(routes) => self.update_routes(routes, out),
+            Input::DiskHasSpace(has_space) => self.cx.disk_has_space = has_space,
+            Input::SpareMemory(spare) => self.cx.log.resize_tail_cache(spare, now),
             Input::FunctionsConfirmed(is_confirmed) => self.cx.confirm_functions(is_confirmed),
-            Input::CatchUp(news) => self.catch_up(news, out),
-            Input::CanTransfer(can) => self.cx.can_transfer = can,
-            Input::Settings(new) => {
-                self.cx.config.take_over(&new);
-                self.scrubber.rate_changed(now.mono_us);
-                self.settings_are_due = self.changes.home.is_some();
+            Input::CatchUp(progress) => self.handle_catch_up(progress, out),
+            Input::CanTransfer(can_transfer) => self.cx.can_transfer = can_transfer,
+            Input::Settings(settings) => {
+                self.cx.config.apply_live_settings(&settings);
+                self.scrubber.handle_rate_change(now.mono_us);
+                self.needs_settings_check = self.changes.home.is_some();
             }
             Input::ChangeSettings(change) => self.change_settings(*change, out),
-            Input::Connected { connection, greeting } => {
-                self.clients.connected(connection, &greeting, now.mono_us);
+            Input::Connected { connection, hello: greeting } => {
+                self.clients.add_connection(connection, &greeting, now.mono_us);
             }
             Input::Authenticated { connection, user } => {
-                self.clients.authenticated(connection, user);
+                self.clients.set_user(connection, user);
             }
-            Input::ConnectionClosed { connection } => self.connection_closed(connection),
+            Input::ConnectionClosed { connection } => self.handle_disconnect(connection),
             Input::Tick => {
                 self.tick(out);
-                self.cx.log.pump(now, out);
-                self.settle(out);
+                self.cx.log.group_commit(now, out);
+                self.handle_log_progress(out);
             }
-            Input::ReplicaAnswered { result } => {
-                self.scrubber.answered(&mut self.cx, result, out);
+            Input::ReplicaResponse { result } => {
+                self.scrubber.handle_replica_response(&mut self.cx, result, out);
             }
-            Input::Mended { result } => {
-                if self.scrubber.mended(&mut self.cx, result, out).is_some() {
-                    // Pops may wait for the range.
-                    self.poppers.end_all(&mut self.cx, None, out);
-                    self.cx.log.pump(now, out);
+            Input::RepairWritten { result } => {
+                if self.scrubber.complete_repair_write(&mut self.cx, result, out).is_some() {
+                    // Pops may be waiting for the repaired range.
+                    self.pending_pops.finish_all(&mut self.cx, None, out);
+                    self.cx.log.group_commit(now, out);
                 }
             }
             Input::Stop => self.stop(out),
-            Input::InSync(told) => {
-                self.replicas.told(&self.cx, &told, out);
-                self.settle(out);
+            Input::InSync(in_sync) => {
+                self.replicas.update_in_sync(&self.cx, &in_sync, out);
+                self.handle_log_progress(out);
             }
             Input::Roster(roster) => {
-                self.replicas.note_roster(&self.cx, roster, out);
-                self.note_slaves();
+                self.replicas.update_roster(&self.cx, roster, out);
+                self.refresh_slave_status();
             }
             Input::PageWritten { result } => {
-                self.replicas.page_written(&mut self.cx, result, out);
-                self.slaves_changed(out);
+                self.replicas.complete_page_write(&mut self.cx, result, out);
+                self.handle_slaves_changed(out);
                 if self.cx.stopping {
-                    self.settle(out);
+                    self.handle_log_progress(out);
                 }
             }
-            Input::Promise { .. } | Input::Linked | Input::Unlinked | Input::FromMaster { .. } => {}
+            Input::Promise { .. }
+            | Input::MasterConnected
+            | Input::MasterDisconnected
+            | Input::FromMaster { .. } => {}
         }
     }
 
     fn step_timers(&mut self, out: &mut Outbox<M::Block>) {
         if self.timers.step(&mut self.cx, out) {
-            self.upkeep.punch_next(&mut self.cx, &mut self.timers, out);
+            self.maintenance.punch_next(&mut self.cx, &mut self.timers, out);
         }
     }
 
@@ -225,30 +231,30 @@ impl<M: Memory> Shard<M> {
     #[inline(never)] // So that crates share one instance.
     pub fn next_wake(&self) -> Option<u64> {
         let log = self.cx.log.next_wake();
-        let itself = (!self.cx.to_itself.is_empty()).then_some(0);
+        let own_messages = (!self.cx.loopback.is_empty()).then_some(0);
         let fetches = self.fetches.next_due();
         let groups = self.groups.next_wake();
-        let beginners = self.groups.beginners.next_wake();
+        let group_starts = self.groups.pending_starts.next_wake();
         let lookups = self.lookups.next_wake();
         let sealing = self.cx.sealing.next_wake();
-        let upkeep = self.upkeep.next_wake(&self.cx);
+        let maintenance = self.maintenance.next_wake(&self.cx);
         let timers = self.timers.next_wake();
-        let pops = self.poppers.next_wake(self.cx.now, self.cx.state.pops.now_ms(self.cx.now));
-        let own = sealing
+        let pops = self.pending_pops.next_wake(self.cx.now, self.cx.state.pops.now_ms(self.cx.now));
+        let others = sealing
             .into_iter()
-            .chain(itself)
+            .chain(own_messages)
             .chain(pops)
-            .chain(self.poppers.burials_wake(&self.cx))
-            .chain(upkeep)
+            .chain(self.pending_pops.next_dead_letter_wake(&self.cx))
+            .chain(maintenance)
             .chain(lookups)
-            .chain(self.calls_wake())
-            .chain(beginners)
+            .chain(self.next_calls_wake())
+            .chain(group_starts)
             .chain(timers)
-            .chain(self.transacting.next_wake(&self.cx))
+            .chain(self.transactions.next_wake(&self.cx))
             .chain(self.replies.next_wake())
             .chain(self.scrubber.next_wake(&self.cx))
             .chain(self.replicas.next_wake(&self.cx.config.replication, self.cx.now));
-        log.into_iter().chain(fetches).chain(groups).chain(own).min()
+        log.into_iter().chain(fetches).chain(groups).chain(others).min()
     }
 
     /// Whether the new epoch is durable and, on the home shard, all shards have the same topics and
@@ -257,37 +263,38 @@ impl<M: Memory> Shard<M> {
     pub fn is_ready(&self) -> bool {
         self.cx.epoch_is_durable
             && !self.cx.stopping
-            && self.cx.log.failed().is_none()
-            && self.changes.home.as_ref().is_none_or(HomeState::agrees)
+            && self.cx.log.failure().is_none()
+            && self.changes.home.as_ref().is_none_or(HomeShardState::are_shards_synced)
     }
 
     /// Whether more than `backlog_bytes` wait for the device. The runtime stops reading from
     /// connections until this is false again.
     pub fn is_congested(&self) -> bool {
-        // A failed shard writes no more, but its requests must be read: it refuses writes and still
+        // A failed shard writes no more, but its requests must be read: it rejects writes and still
         // serves what is durable.
-        self.cx.log.failed().is_none() && self.cx.log.backlog_bytes() > self.cx.config.backlog_bytes
+        self.cx.log.failure().is_none()
+            && self.cx.log.backlog_bytes() > self.cx.config.backlog_bytes
     }
 
     /// Why the shard stopped writing, if it did.
     pub fn failure(&self) -> Option<&str> {
-        self.cx.log.failed()
+        self.cx.log.failure()
     }
 
-    /// The user of this name.
+    /// Looks up a user by name.
     pub fn user(&self, name: &str) -> Option<&User> {
         self.cx.state.registry.accounts().get(name)?.user.as_deref()
     }
 
-    /// Checks that the sender of a request may send it. For requests that the runtime itself serves.
-    pub fn check_caller(&self, caller: &Caller, frame: &Frame<'_>) -> Result<(), (Status, String)> {
-        let checked = self.cx.check_caller(caller, frame);
-        checked.map_err(|refused| (refused.status, refused.message))
+    /// Authorizes a request that the runtime serves itself.
+    pub fn authorize(&self, caller: &Caller, frame: &Frame<'_>) -> Result<(), (Status, String)> {
+        let checked = self.cx.authorize(caller, frame);
+        checked.map_err(|rejection| (rejection.status, rejection.message))
     }
 
-    /// Damaged ranges of the log, as found when the shard was opened.
-    pub fn damage(&self) -> &[DamagedRange] {
-        &self.damage
+    /// Corrupt ranges of the log, as found when the shard was opened.
+    pub fn corrupt_ranges(&self) -> &[CorruptRange] {
+        &self.corrupt_ranges
     }
 
     /// The shard's settings.
@@ -295,58 +302,66 @@ impl<M: Memory> Shard<M> {
         &self.cx.config
     }
 
-    fn request(&mut self, connection: ConnectionId, frame: Frame<'_>, out: &mut Outbox<M::Block>) {
-        let asker = ReplyTo::of(connection, &frame);
-        if let Err(refused) = self.dispatch(asker, frame, out) {
-            self.cx.refuse(asker, &refused, out);
+    fn handle_request(
+        &mut self,
+        connection: ConnectionId,
+        frame: Frame<'_>,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let reply_to = ReplyTo::from_frame(connection, &frame);
+        if let Err(rejection) = self.dispatch(reply_to, frame, out) {
+            self.cx.reject(reply_to, &rejection, out);
         }
     }
 
-    /// Takes a request if its sender may send it.
-    fn guarded_request(
+    /// Handles a request if its caller is authorized to send it.
+    fn authorize_and_handle(
         &mut self,
         connection: ConnectionId,
         frame: Frame<'_>,
         (waited_us, caller): (u64, &Caller),
         out: &mut Outbox<M::Block>,
     ) {
-        if let Err(refused) = self.cx.check_caller(caller, &frame) {
-            return self.cx.refuse(ReplyTo::of(connection, &frame), &refused, out);
+        if let Err(rejection) = self.cx.authorize(caller, &frame) {
+            return self.cx.reject(ReplyTo::from_frame(connection, &frame), &rejection, out);
         }
         let needs_user = match frame.header.opcode() {
             Some(Opcode::Produce) => self.cx.state.registry.accounts().is_limited(&caller.user),
-            // Other frequent requests do not pay for it either.
+            // Other frequent requests also avoid the cost of cloning the caller.
             Some(Opcode::Fetch | Opcode::Pop | Opcode::Ack | Opcode::CommitOffsets) => false,
             _ => true,
         };
-        self.cx.reader = (needs_user && !caller.is_server()).then(|| caller.clone());
+        self.cx.caller = (needs_user && !caller.is_server()).then(|| caller.clone());
         match waited_us {
-            0 => self.request(connection, frame, out),
-            _ => self.late_request(connection, frame, waited_us, out),
+            0 => self.handle_request(connection, frame, out),
+            _ => self.handle_queued_request(connection, frame, waited_us, out),
         }
-        self.cx.reader = None;
+        self.cx.caller = None;
     }
 
     pub(crate) fn dispatch(
         &mut self,
-        asker: ReplyTo,
+        reply_to: ReplyTo,
         frame: Frame<'_>,
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
+    ) -> RequestResult {
         let Some(opcode) = frame.header.opcode() else {
-            let text = format!("there is no opcode {}", asker.opcode);
-            return Err(refuse(Status::UnknownOpcode, text));
+            let text = format!("there is no opcode {}", reply_to.opcode);
+            return Err(request_error(Status::UnknownOpcode, text));
         };
-        // Slaves copy the log while the shard starts and stops too: it may wait for them.
+        // Replication is also served while the shard starts or stops, because it may wait for its
+        // slaves.
         match opcode {
             Opcode::ReplicateEpochs => {
-                self.replicas.greet(&mut self.cx, asker, frame.table, out)?;
-                self.slaves_changed(out);
+                self.replicas.handle_handshake(&mut self.cx, reply_to, frame.table, out)?;
+                self.handle_slaves_changed(out);
                 return Ok(());
             }
-            Opcode::ReplicateFetch => return self.replicas.fetch(&self.cx, asker, frame.table),
+            Opcode::ReplicateFetch => {
+                return self.replicas.handle_fetch(&self.cx, reply_to, frame.table);
+            }
             Opcode::ReplicateRead => {
-                return self.replicas.read_range(&self.cx, asker, frame.table, out);
+                return self.replicas.read_range(&self.cx, reply_to, frame.table, out);
             }
             _ => {}
         }
@@ -358,175 +373,229 @@ impl<M: Memory> Shard<M> {
         {
             let text = "the master's lease has expired: no slave has responded for 1 s, so another \
                         broker may be the master now";
-            return Err(Refuse { retry_after_ms: 100, ..refuse(Status::NotReady, text) });
+            return Err(RequestError {
+                retry_after_ms: 100,
+                ..request_error(Status::NotReady, text)
+            });
         }
-        if asker.one_way && opcode != Opcode::Produce {
-            // A one-way request has no answer, so a refusal would go unnoticed. Only messages may
-            // be sent that way.
+        if reply_to.one_way && opcode != Opcode::Produce {
+            // A one-way request has no response, so a rejection would go unnoticed. Only messages
+            // may be sent that way.
             let text = format!("{} is not sent one-way", opcode.name());
-            return Err(refuse(Status::BadRequest, text));
+            return Err(request_error(Status::BadRequest, text));
         }
         if matches!(opcode, Opcode::RetryLetter | Opcode::DiscardLetters | Opcode::PurgeQueue) {
-            self.replicas.check_minimum(&self.cx.config)?;
+            self.replicas.check_min_in_sync(&self.cx.config)?;
         }
         match opcode {
             Opcode::Produce => {
-                self.replicas.check_minimum(&self.cx.config)?;
-                let begun = (&mut self.timers, &mut self.transacting);
-                produce(&mut self.cx, begun, asker, frame, out)
+                self.replicas.check_min_in_sync(&self.cx.config)?;
+                let subsystems = (&mut self.timers, &mut self.transactions);
+                produce(&mut self.cx, subsystems, reply_to, frame, out)
             }
-            Opcode::EndTransaction => self.transacting.end_transaction(
+            Opcode::EndTransaction => self.transactions.end_transaction(
                 &mut self.cx,
                 &mut self.timers,
-                asker,
+                reply_to,
                 frame.table,
                 out,
             ),
             Opcode::CheckBack => {
                 let cx = &mut self.cx;
-                self.transacting.check_back(cx, &self.clients, asker, frame.table, out)
+                self.transactions.poll_check_backs(cx, &self.clients, reply_to, frame.table, out)
             }
             Opcode::RegisterClients => {
-                self.clients.register(&mut self.cx, asker, frame.table, out)?;
+                self.clients.register(&mut self.cx, reply_to, frame.table, out)?;
                 let cx = &mut self.cx;
-                self.transacting.registered(cx, &self.clients, asker.connection, out);
+                self.transactions.handle_clients_registered(
+                    cx,
+                    &self.clients,
+                    reply_to.connection,
+                    out,
+                );
                 Ok(())
             }
-            Opcode::ListClients => self.list_clients(asker, frame.table, out),
-            Opcode::ListTransactions => {
-                self.transacting.list(&mut self.cx, &mut self.timers, asker, frame.table, out)
-            }
-            Opcode::Recall => self.timers.recall(&mut self.cx, asker, frame.table, out),
-            Opcode::ListTimers => self.timers.list_timers(&mut self.cx, asker, frame.table, out),
-            Opcode::Fetch => self.fetches.fetch(&mut self.cx, asker, frame.table, out),
-            Opcode::Pop => self.poppers.pop(&mut self.cx, asker, frame.table, out),
-            Opcode::Ack => ack(&mut self.cx, asker, frame.table, out),
-            Opcode::ChangeInvisible => {
-                self.poppers.change_invisible(&mut self.cx, asker, frame.table, out)
-            }
-            Opcode::CommitOffsets => commit_offsets(&mut self.cx, asker, frame.table, out),
-            Opcode::QueryOffsets => query_offsets(&mut self.cx, asker, frame.table, out),
-            Opcode::SearchOffsets => {
-                search_offsets(&mut self.cx, &mut self.lookups, asker, frame.table, out)
-            }
-            Opcode::GetMessage => self.lookups.get_message(&mut self.cx, asker, frame.table, out),
-            Opcode::FindMessages => {
-                self.lookups.find_messages(&mut self.cx, asker, frame.table, out)
-            }
-            Opcode::QueryLag => query_lag(&mut self.cx, asker, frame.table, out),
-            Opcode::ListProgress => {
-                list_progress(&mut self.cx, &self.lags, asker, frame.table, out)
-            }
-            Opcode::CountMessages => self.lookups.count_messages(
+            Opcode::ListClients => self.list_clients(reply_to, frame.table, out),
+            Opcode::ListTransactions => self.transactions.list_transactions(
                 &mut self.cx,
-                &mut self.poppers,
-                asker,
+                &mut self.timers,
+                reply_to,
                 frame.table,
                 out,
             ),
-            Opcode::ResetOffsets => reset_offsets(&mut self.cx, asker, frame.table, out),
-            Opcode::GroupHeartbeat => self.groups.heartbeat(&mut self.cx, asker, frame.table, out),
-            Opcode::BeginGroup => self.groups.begin_group(&mut self.cx, asker, frame.table, out),
-            Opcode::ShareGroup => self.groups.share(&mut self.cx, asker, frame.table, out),
-            Opcode::LockQueues => self.groups.lock(&mut self.cx, asker, frame.table, out),
-            Opcode::GroupLeave => self.groups.leave(&mut self.cx, asker, frame.table, out),
-            Opcode::RetryLater => retry_later(&mut self.cx, &mut self.timers, asker, frame, out),
-            Opcode::RetryLetter => retry_letter(&mut self.cx, asker, frame, out),
-            Opcode::DiscardLetters => discard_letters(&mut self.cx, asker, frame.table, out),
-            Opcode::ListHandled => list_handled(&mut self.cx, asker, frame.table, out),
-            Opcode::PurgeQueue => purge_queue(&mut self.cx, asker, frame.table, out),
-            Opcode::ListTrash => list_trash(&mut self.cx, asker, frame.table, out),
-            Opcode::EmptyTrash => empty_trash(&mut self.cx, asker, frame.table, out),
+            Opcode::Recall => self.timers.recall(&mut self.cx, reply_to, frame.table, out),
+            Opcode::ListTimers => self.timers.list_timers(&mut self.cx, reply_to, frame.table, out),
+            Opcode::Fetch => self.fetches.handle_fetch(&mut self.cx, reply_to, frame.table, out),
+            Opcode::Pop => self.pending_pops.pop(&mut self.cx, reply_to, frame.table, out),
+            Opcode::Ack => ack(&mut self.cx, reply_to, frame.table, out),
+            Opcode::ChangeInvisible => {
+                self.pending_pops.change_invisible(&mut self.cx, reply_to, frame.table, out)
+            }
+            Opcode::CommitOffsets => commit_offsets(&mut self.cx, reply_to, frame.table, out),
+            Opcode::QueryOffsets => query_offsets(&mut self.cx, reply_to, frame.table, out),
+            Opcode::SearchOffsets => {
+                search_offsets(&mut self.cx, &mut self.lookups, reply_to, frame.table, out)
+            }
+            Opcode::GetMessage => {
+                self.lookups.get_message(&mut self.cx, reply_to, frame.table, out)
+            }
+            Opcode::FindMessages => {
+                self.lookups.find_messages(&mut self.cx, reply_to, frame.table, out)
+            }
+            Opcode::QueryLag => query_lag(&mut self.cx, reply_to, frame.table, out),
+            Opcode::ListProgress => {
+                list_progress(&mut self.cx, &self.lags, reply_to, frame.table, out)
+            }
+            Opcode::CountMessages => self.lookups.count_messages(
+                &mut self.cx,
+                &mut self.pending_pops,
+                reply_to,
+                frame.table,
+                out,
+            ),
+            Opcode::ResetOffsets => reset_offsets(&mut self.cx, reply_to, frame.table, out),
+            Opcode::GroupHeartbeat => {
+                self.groups.handle_heartbeat(&mut self.cx, reply_to, frame.table, out)
+            }
+            Opcode::BeginGroup => self.groups.begin_group(&mut self.cx, reply_to, frame.table, out),
+            Opcode::ShareGroup => {
+                self.groups.handle_share_group(&mut self.cx, reply_to, frame.table, out)
+            }
+            Opcode::LockQueues => {
+                self.groups.handle_lock_queues(&mut self.cx, reply_to, frame.table, out)
+            }
+            Opcode::GroupLeave => {
+                self.groups.handle_leave(&mut self.cx, reply_to, frame.table, out)
+            }
+            Opcode::RetryLater => retry_later(&mut self.cx, &mut self.timers, reply_to, frame, out),
+            Opcode::RetryLetter => retry_dead_letter(&mut self.cx, reply_to, frame, out),
+            Opcode::DiscardLetters => {
+                discard_dead_letters(&mut self.cx, reply_to, frame.table, out)
+            }
+            Opcode::ListHandled => list_handled(&mut self.cx, reply_to, frame.table, out),
+            Opcode::PurgeQueue => purge_queue(&mut self.cx, reply_to, frame.table, out),
+            Opcode::ListTrash => list_trash(&mut self.cx, reply_to, frame.table, out),
+            Opcode::EmptyTrash => empty_trash(&mut self.cx, reply_to, frame.table, out),
             Opcode::AwaitReplies => {
-                self.replies.await_replies(&mut self.cx, asker, frame.table, out)
+                self.replies.await_replies(&mut self.cx, reply_to, frame.table, out)
             }
-            Opcode::Reply => self.replies.reply(&mut self.cx, asker, frame, out),
+            Opcode::Reply => self.replies.handle_reply(&mut self.cx, reply_to, frame, out),
             Opcode::DescribeGroup => {
-                describe_group(&mut self.cx, &mut self.groups, asker, frame.table, out)
+                describe_group(&mut self.cx, &mut self.groups, reply_to, frame.table, out)
             }
-            Opcode::CreateTopic => self.changes.create_topic(&mut self.cx, asker, frame.table, out),
-            Opcode::AlterTopic => self.changes.alter_topic(&mut self.cx, asker, frame.table, out),
-            Opcode::DeleteTopic => self.changes.delete_topic(&mut self.cx, asker, frame.table, out),
+            Opcode::CreateTopic => {
+                self.changes.create_topic(&mut self.cx, reply_to, frame.table, out)
+            }
+            Opcode::AlterTopic => {
+                self.changes.alter_topic(&mut self.cx, reply_to, frame.table, out)
+            }
+            Opcode::DeleteTopic => {
+                self.changes.delete_topic(&mut self.cx, reply_to, frame.table, out)
+            }
             Opcode::DescribeTopic => {
-                self.changes.describe_topic(&mut self.cx, asker, frame.table, out)
+                self.changes.describe_topic(&mut self.cx, reply_to, frame.table, out)
             }
-            Opcode::ListTopics => self.changes.list_topics(&mut self.cx, asker, frame.table, out),
-            Opcode::QueryQueues => query_queues(&mut self.cx, asker, frame.table, out),
-            Opcode::ListStored => list_stored(&mut self.cx, asker, frame.table, out),
-            Opcode::CreateGroup => self.changes.create_group(&mut self.cx, asker, frame.table, out),
-            Opcode::AlterGroup => self.changes.alter_group(&mut self.cx, asker, frame.table, out),
-            Opcode::DeleteGroup => self.changes.delete_group(&mut self.cx, asker, frame.table, out),
+            Opcode::ListTopics => {
+                self.changes.list_topics(&mut self.cx, reply_to, frame.table, out)
+            }
+            Opcode::QueryQueues => query_queues(&mut self.cx, reply_to, frame.table, out),
+            Opcode::ListStored => list_stored(&mut self.cx, reply_to, frame.table, out),
+            Opcode::CreateGroup => {
+                self.changes.create_group(&mut self.cx, reply_to, frame.table, out)
+            }
+            Opcode::AlterGroup => {
+                self.changes.alter_group(&mut self.cx, reply_to, frame.table, out)
+            }
+            Opcode::DeleteGroup => {
+                self.changes.delete_group(&mut self.cx, reply_to, frame.table, out)
+            }
             Opcode::DeleteOffsets => {
-                self.changes.delete_offsets(&mut self.cx, asker, frame.table, out)
+                self.changes.delete_offsets(&mut self.cx, reply_to, frame.table, out)
             }
-            Opcode::ListGroups => list_groups(&mut self.cx, asker, frame.table, out),
+            Opcode::ListGroups => list_groups(&mut self.cx, reply_to, frame.table, out),
             Opcode::QueryDefinitions => {
-                self.changes.query_definitions(&mut self.cx, asker, frame.table, out)
+                self.changes.query_definitions(&mut self.cx, reply_to, frame.table, out)
             }
             Opcode::TakeDefinitions => {
-                self.changes.take_definitions(&mut self.cx, asker, frame.table, out)
+                self.changes.merge_definitions(&mut self.cx, reply_to, frame.table, out)
             }
-            Opcode::FinalizeFormat => self.finalize(asker, frame.table, out),
-            Opcode::DrainBroker => self.changes.drain_broker(&mut self.cx, asker, frame.table, out),
+            Opcode::FinalizeFormat => self.finalize_format(reply_to, frame.table, out),
+            Opcode::DrainBroker => {
+                self.changes.drain_broker(&mut self.cx, reply_to, frame.table, out)
+            }
             Opcode::ChangeAccess => {
-                self.changes.change_access(&mut self.cx, asker, frame.table, out)
+                self.changes.change_access(&mut self.cx, reply_to, frame.table, out)
             }
             Opcode::ChangeFunction => {
-                self.changes.change_function(&mut self.cx, asker, frame.table, out)
+                self.changes.change_function(&mut self.cx, reply_to, frame.table, out)
             }
-            Opcode::ListFunctions => list_functions(&mut self.cx, asker, frame.table, out),
-            Opcode::ListUsers => list_users(&mut self.cx, asker, frame.table, out),
-            Opcode::FindAccessKey => find_access_key(&mut self.cx, asker, frame.table, out),
-            Opcode::BeginMoves => {
-                self.changes.begin_moves(&mut self.cx, &mut self.moves, asker, frame.table, out)
+            Opcode::ListFunctions => list_functions(&mut self.cx, reply_to, frame.table, out),
+            Opcode::ListUsers => list_users(&mut self.cx, reply_to, frame.table, out),
+            Opcode::FindAccessKey => find_access_key(&mut self.cx, reply_to, frame.table, out),
+            Opcode::BeginMoves => self.changes.begin_moves(
+                &mut self.cx,
+                &mut self.move_reports,
+                reply_to,
+                frame.table,
+                out,
+            ),
+            Opcode::CancelMoves => {
+                self.changes.cancel_moves(&mut self.cx, reply_to, frame.table, out)
             }
-            Opcode::CancelMoves => self.changes.cancel_moves(&mut self.cx, asker, frame.table, out),
-            Opcode::StepMove => self.changes.step_move(&mut self.cx, asker, frame.table, out),
-            Opcode::AcceptMove => self.changes.accept_move(&mut self.cx, asker, frame.table, out),
-            Opcode::ListMoves => self.moves.list(&mut self.cx, asker, frame.table, out),
-            Opcode::ReportMove => self.moves.report(&mut self.cx, asker, frame.table, out),
-            Opcode::GrowTopic => self.changes.grow_topic(&mut self.cx, asker, frame.table, out),
+            Opcode::StepMove => self.changes.step_move(&mut self.cx, reply_to, frame.table, out),
+            Opcode::AcceptMove => {
+                self.changes.accept_move(&mut self.cx, reply_to, frame.table, out)
+            }
+            Opcode::ListMoves => {
+                self.move_reports.list_moves(&mut self.cx, reply_to, frame.table, out)
+            }
+            Opcode::ReportMove => {
+                self.move_reports.handle_report(&mut self.cx, reply_to, frame.table, out)
+            }
+            Opcode::GrowTopic => self.changes.grow_topic(&mut self.cx, reply_to, frame.table, out),
             Opcode::QueryProfile => {
-                query_profile(&mut self.cx, &self.replicas, asker, frame.table, out)
+                query_profile(&mut self.cx, &self.replicas, reply_to, frame.table, out)
             }
-            Opcode::InspectMove => inspect_move(&mut self.cx, asker, frame.table, out),
-            Opcode::ExportState => export_state(&mut self.cx, asker, frame.table, out),
+            Opcode::InspectMove => inspect_move(&mut self.cx, reply_to, frame.table, out),
+            Opcode::ExportState => export_state(&mut self.cx, reply_to, frame.table, out),
             Opcode::ExportTimers => {
-                self.timers.export_timers(&mut self.cx, asker, frame.table, out)
+                self.timers.export_timers(&mut self.cx, reply_to, frame.table, out)
             }
             Opcode::ImportRun => {
-                self.replicas.check_minimum(&self.cx.config)?;
-                import_run(&mut self.cx, &mut self.timers, asker, frame, out)
+                self.replicas.check_min_in_sync(&self.cx.config)?;
+                import_run(&mut self.cx, &mut self.timers, reply_to, frame, out)
             }
-            Opcode::QueryShard => self.query_shard(asker, out),
+            Opcode::QueryShard => self.query_shard(reply_to, out),
             other => {
                 let text = format!("{} is not served by this broker", other.name());
-                Err(refuse(Status::Unsupported, text))
+                Err(request_error(Status::Unsupported, text))
             }
         }
     }
 
-    fn peer(&mut self, from: u16, message: PeerMessage, out: &mut Outbox<M::Block>) {
+    fn handle_peer_message(&mut self, from: u16, message: PeerMessage, out: &mut Outbox<M::Block>) {
         match message {
-            PeerMessage::Registry(change) => registry_change(&mut self.cx, change, out),
+            PeerMessage::Registry(change) => handle_registry_change(&mut self.cx, change, out),
             PeerMessage::RegistryDone { version } => {
-                self.changes.registry_done(&mut self.cx, from, version, out)
+                self.changes.handle_registry_ack(&mut self.cx, from, version, out)
             }
-            PeerMessage::RegistryHeld { version, digest } => {
-                self.changes.registry_held(&mut self.cx, from, version, digest, out);
+            PeerMessage::RegistryStatus { version, digest } => {
+                self.changes.handle_registry_report(&mut self.cx, from, version, digest, out);
             }
-            PeerMessage::RegistryWanted => {
-                let whole = self.cx.state.registry.whole().into();
-                self.cx.send(from, PeerMessage::RegistryWhole(whole), out);
+            PeerMessage::RegistryRequest => {
+                let registry = self.cx.state.registry.full_copy().into();
+                self.cx.send_to_shard(from, PeerMessage::RegistryFull(registry), out);
             }
-            PeerMessage::RegistryWhole(whole) => registry_whole(&mut self.cx, whole, out),
-            PeerMessage::Deletion(step) => self.take_deletion_step(*step, out),
-            PeerMessage::Emptied { topic, version } => {
-                self.changes.queues_emptied(&mut self.cx, from, (topic, version), out);
+            PeerMessage::RegistryFull(registry) => {
+                handle_full_registry(&mut self.cx, registry, out)
+            }
+            PeerMessage::Deletion(step) => self.handle_deletion_step(*step, out),
+            PeerMessage::QueuesEmptied { topic, version } => {
+                self.changes.handle_queues_emptied(&mut self.cx, from, (topic, version), out);
             }
             PeerMessage::EnsureGroup { name } => self.changes.ensure_group(&mut self.cx, name, out),
             PeerMessage::GroupStarted(start) => {
-                self.changes.group_started(&mut self.cx, start, out)
+                self.changes.handle_group_started(&mut self.cx, start, out)
             }
             PeerMessage::AdoptGroup { name, life } => {
                 self.changes.adopt_group(&mut self.cx, name, life, out)
@@ -537,20 +606,27 @@ impl<M: Memory> Shard<M> {
             PeerMessage::CheckBack { transaction, group, checks, record } => {
                 let cx = &mut self.cx;
                 let transaction = (transaction, checks);
-                self.transacting.question(cx, &self.clients, transaction, group, record, out);
+                self.transactions.enqueue_check_back(
+                    cx,
+                    &self.clients,
+                    transaction,
+                    group,
+                    record,
+                    out,
+                );
             }
             PeerMessage::CheckedBack { position, checks } => {
-                self.transacting.checked(&mut self.cx, position, checks);
+                self.transactions.record_check_back(&mut self.cx, position, checks);
             }
             PeerMessage::EnsureGivenUpTopic => {
-                self.changes.ensure_given_up_topic(&mut self.cx, out);
+                self.changes.ensure_abandoned_topic(&mut self.cx, out);
             }
-            PeerMessage::Assign(ownership) => self.assign(from, ownership, out),
+            PeerMessage::Assign(ownership) => self.assign_queue(from, ownership, out),
             PeerMessage::Assigned { ownership, accepted } => {
-                self.groups.assigned(&self.cx, &ownership, accepted);
+                self.groups.on_assigned(&self.cx, &ownership, accepted);
             }
-            PeerMessage::Begin { number, group, topics, write } => {
-                begin_here(
+            PeerMessage::StartOffsets { number, group, topics, write } => {
+                handle_start_step(
                     &mut self.cx,
                     &mut self.lookups,
                     (from, number, group),
@@ -559,43 +635,44 @@ impl<M: Memory> Shard<M> {
                     out,
                 );
             }
-            PeerMessage::Began { number, group, consumed } => {
-                self.groups.began(from, (number, group), &consumed);
+            PeerMessage::StartOffsetsDone { number, group, consumed } => {
+                self.groups.on_start_report(from, (number, group), &consumed);
             }
-            PeerMessage::Consumed(pairs) => self.lags.learn(&pairs),
-            PeerMessage::TopicSizes(sizes) => self.upkeep.learn_sizes(from, &sizes),
-            PeerMessage::Held { user, bytes, delayed } => {
-                self.cx.holdings.learn(user, from, Held { bytes, delayed });
+            PeerMessage::Consumed(pairs) => self.lags.add_consumed_topics(&pairs),
+            PeerMessage::TopicSizes(sizes) => self.maintenance.update_topic_sizes(from, &sizes),
+            PeerMessage::QuotaUsage { user, bytes, delayed } => {
+                self.cx.quota_usage.update(user, from, QuotaUsage { bytes, delayed });
             }
             PeerMessage::Finalized => {
-                self.cx.config.format_max = crate::format::Format::NEWEST;
+                self.cx.config.format_max = crate::format::DataFormat::NEWEST;
                 self.cx.expect_starts();
             }
-            PeerMessage::Owned(ownership) => self.groups.owned(&mut self.cx, &ownership),
+            PeerMessage::Owned(ownership) => self.groups.restore_owner(&mut self.cx, &ownership),
         }
     }
 
+    /// Handles the peer messages that this shard has sent to itself.
     fn handle_own_messages(&mut self, out: &mut Outbox<M::Block>) {
-        while let Some(message) = self.cx.to_itself.pop_front() {
-            self.peer(self.cx.config.shard, message, out);
+        while let Some(message) = self.cx.loopback.pop_front() {
+            self.handle_peer_message(self.cx.config.shard, message, out);
         }
     }
 
-    fn connection_closed(&mut self, connection: ConnectionId) {
+    fn handle_disconnect(&mut self, connection: ConnectionId) {
         let now = self.cx.now;
-        self.fetches.close(&mut self.cx, connection);
-        self.poppers.close(&mut self.cx, connection);
-        self.lookups.close(connection);
-        self.timers.close(connection);
-        self.transacting.close(connection);
-        self.replies.close(&self.cx, connection);
-        self.clients.close(connection);
-        self.replicas.close(&self.cx, connection);
-        self.note_slaves();
+        self.fetches.close_connection(&mut self.cx, connection);
+        self.pending_pops.close_connection(&mut self.cx, connection);
+        self.lookups.close_connection(connection);
+        self.timers.close_connection(connection);
+        self.transactions.close_connection(connection);
+        self.replies.close_connection(&self.cx, connection);
+        self.clients.remove_connection(connection);
+        self.replicas.close_connection(&self.cx, connection);
+        self.refresh_slave_status();
         for group in self.groups.groups.values_mut() {
-            group.connection_closed(connection, now.mono_us);
+            group.on_connection_closed(connection, now.mono_us);
         }
-        self.groups.gateway_closed(connection, now.mono_us);
+        self.groups.on_gateway_disconnected(connection, now.mono_us);
         self.groups.awaiting_group.retain(|(_, heartbeat)| heartbeat.connection != connection);
     }
 
@@ -604,58 +681,63 @@ impl<M: Memory> Shard<M> {
         self.end_revoked_polls(out);
         self.step_calls(out);
         self.fetches.expire(&mut self.cx, out);
-        self.fetches.rescue(&mut self.cx, out);
-        self.poppers.tick(&mut self.cx, out);
+        self.fetches.serve_stalled(&mut self.cx, out);
+        self.pending_pops.tick(&mut self.cx, out);
         self.replies.tick(&mut self.cx, out);
         self.groups.tick(&mut self.cx, out);
         self.changes.expire_changes(&mut self.cx, out);
-        self.compare_settings(out);
-        // Without a lease another master may have been elected, which will cut these messages off. Their
-        // producers hear nothing, or that this broker leads no more, and send them again.
+        self.reconcile_settings(out);
+        // Without a lease, another master may have been elected, which will truncate these
+        // messages. Their producers get no response, or learn that this broker is no longer master,
+        // and resend them.
         if self.replicas.has_lease(&self.cx.config.replication, self.cx.now) {
             self.cx.expire_produces(out);
         }
         self.cx.log.retry_segment(now, out);
-        self.cx.log.mark_if_idle(false, now, out);
+        self.cx.log.write_mark_if_idle(false, now, out);
         self.lags.step(&mut self.cx, &mut self.timers, out);
-        self.cx.step_holdings(out);
+        self.cx.step_quota_scan(out);
         self.cx.has_slave_under_pressure = self.replicas.has_slave_under_pressure();
         if self.cx.repairs.has_waits(now) {
-            self.note_slaves();
+            self.refresh_slave_status();
         }
         self.scrubber.step(&mut self.cx, &self.replicas, out);
     }
 
-    /// Does what follows from progress of the log: answers requests, wakes consumers, requests
-    /// syncs, and ends a shard that is stopping.
-    fn settle(&mut self, out: &mut Outbox<M::Block>) {
+    /// Acts on progress of the log: responds to requests, wakes consumers, requests syncs, and
+    /// completes a pending stop.
+    fn handle_log_progress(&mut self, out: &mut Outbox<M::Block>) {
         let now = self.cx.now;
         let mut woken = self.cx.take_woken();
-        let limit = self.replicas.limit(&self.cx);
-        if let Role::Master { slaves_from, reads_at, .. } = &mut self.cx.role {
-            *slaves_from = self.replicas.needed_from().0;
-            *reads_at = self.replicas.reader(&self.cx.config.replication, now);
+        let limit = self.replicas.watermark_limit(&self.cx);
+        if let ReplicationRole::Master { slaves_from, read_replica: reads_at, .. } =
+            &mut self.cx.role
+        {
+            *slaves_from = self.replicas.min_slave_position().0;
+            *reads_at = self.replicas.preferred_read_slave(&self.cx.config.replication, now);
         }
         let queues = &mut self.cx.state.queues;
-        self.cx.log.advance(limit, |slot, offset| {
+        self.cx.log.advance_durable(limit, |slot, offset| {
             let queue = queues.at_mut(slot);
             queue.visible = offset.min(queue.next).max(queue.visible);
             woken.append(&mut queue.waiting);
         });
-        self.cx.open_ring_if_wanted(out);
-        self.answer_waiting(out);
+        self.cx.open_ring_if_needed(out);
+        self.run_deferred_steps(out);
         let appended = self.cx.log.appended();
         loop {
             self.handle_own_messages(out);
-            for (purpose, ends) in self.lookups.take_ends() {
+            for (purpose, ends) in self.lookups.take_found_offsets() {
                 match purpose {
-                    SearchPurpose::Group(debt) => queues_ended(&mut self.cx, debt, &ends, out),
+                    SearchPurpose::Group(pending) => {
+                        store_start_offsets(&mut self.cx, pending, &ends, out)
+                    }
                     SearchPurpose::Deletion(number) => self.cx.purge_older(number, &ends, out),
                 }
             }
-            self.groups.step_beginnings(&mut self.cx, out);
+            self.groups.step_group_starts(&mut self.cx, out);
             self.groups.reconcile_all(&mut self.cx, out);
-            if self.cx.to_itself.is_empty() {
+            if self.cx.loopback.is_empty() {
                 break;
             }
         }
@@ -663,21 +745,21 @@ impl<M: Memory> Shard<M> {
         woken.append(&mut self.cx.take_woken());
         self.serve_woken(woken, out);
         if self.cx.log.appended() != appended {
-            // Beginning groups or pops have appended records, and perhaps no other input follows
-            // that would hand these to the device.
-            self.cx.log.pump(now, out);
+            // Group starts or pops have appended records, and there may be no further input to
+            // submit them to the device.
+            self.cx.log.group_commit(now, out);
         }
         self.step_timers(out);
-        self.transacting.step(&mut self.cx, &mut self.timers, out);
+        self.transactions.step(&mut self.cx, &mut self.timers, out);
         self.lookups.step(&mut self.cx, out);
-        self.upkeep.step(&mut self.cx, &mut self.timers, &self.changes, out);
-        self.end_held_reads(out);
-        if self.cx.log.tail.needs_check() {
+        self.maintenance.step(&mut self.cx, &mut self.timers, &self.changes, out);
+        self.fail_stale_index_reads(out);
+        if self.cx.log.tail.needs_reader_check() {
             self.check_tail_readers();
         }
         self.replicas.step(&mut self.cx, out);
-        let wanted = self.cx.sync_wanted > self.cx.log.flushed() || self.cx.stopping;
-        self.cx.log.sync_if_due(wanted, now, out);
+        let needs_sync = self.cx.sync_target > self.cx.log.flushed() || self.cx.stopping;
+        self.cx.log.sync_if_due(needs_sync, now, out);
         if self.cx.stopping {
             self.finish_stop(out);
         }
@@ -689,32 +771,32 @@ impl<M: Memory> Shard<M> {
             return;
         }
         self.cx.stopping = true;
-        self.fetches.end_all(&mut self.cx, out);
-        self.poppers.end_all(&mut self.cx, None, out);
-        self.lookups.end_all(&mut self.cx, out);
-        self.end_calls(out);
-        self.timers.end_all(&mut self.cx, out);
-        self.transacting.end_all(&mut self.cx, out);
-        self.replies.end_all(&mut self.cx, out);
-        self.groups.end_heartbeats(&mut self.cx, out);
-        self.upkeep.write_snapshot(&mut self.cx, &self.changes, out);
-        self.cx.log.pump(now, out);
-        self.settle(out);
+        self.fetches.complete_all(&mut self.cx, out);
+        self.pending_pops.finish_all(&mut self.cx, None, out);
+        self.lookups.reject_all(&mut self.cx, out);
+        self.drain_call_queue(out);
+        self.timers.reject_all(&mut self.cx, out);
+        self.transactions.end_all_polls(&mut self.cx, out);
+        self.replies.complete_all(&mut self.cx, out);
+        self.groups.abort_all(&mut self.cx, out);
+        self.maintenance.write_final_snapshot(&mut self.cx, &self.changes, out);
+        self.cx.log.group_commit(now, out);
+        self.handle_log_progress(out);
     }
 
     fn finish_stop(&mut self, out: &mut Outbox<M::Block>) {
         let now = self.cx.now;
-        let failed = self.cx.log.failed().is_some();
+        let failed = self.cx.log.failure().is_some();
         if !failed {
-            self.cx.log.pump(now, out);
-            if !self.cx.log.is_quiet() || self.cx.log.mark_if_idle(true, now, out) {
+            self.cx.log.group_commit(now, out);
+            if !self.cx.log.is_fully_flushed() || self.cx.log.write_mark_if_idle(true, now, out) {
                 return;
             }
-            // Then another replica can lead at once.
-            if self.replicas.hold_stop(&self.cx) {
+            // Wait for the slaves, so that another replica can become master at once.
+            if self.replicas.should_delay_stop(&self.cx) {
                 return;
             }
-            if !self.upkeep.finish(&mut self.cx, &mut self.timers, out) {
+            if !self.maintenance.finish_indexes(&mut self.cx, &mut self.timers, out) {
                 return;
             }
         }
@@ -725,19 +807,19 @@ impl<M: Memory> Shard<M> {
     }
 
     /// A device operation failed: the shard writes no more. Requests that wait for the log are
-    /// refused, and all pops end.
+    /// rejected, and all pops end.
     fn fail(&mut self, error: &DiskError, out: &mut Outbox<M::Block>) {
         self.cx.log.fail(error.to_string());
-        self.refuse_waiting(out);
-        self.poppers.end_all(&mut self.cx, None, out);
+        self.reject_waiting(out);
+        self.pending_pops.finish_all(&mut self.cx, None, out);
         if self.cx.stopping {
             self.finish_stop(out);
         }
     }
 }
 
-/// Whether a master that may have been replaced still answers this: consumers see only what all members
-/// have, so each master shows the same.
+/// Whether a master that may have been replaced still serves this opcode. Consumers see only what
+/// all in-sync replicas have, so every master returns the same.
 fn is_read_only(opcode: Opcode) -> bool {
     matches!(
         opcode,

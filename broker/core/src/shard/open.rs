@@ -1,57 +1,57 @@
 //! Opening a shard: replays the log, begins an epoch, and sends the other shards what they need.
 
-use crate::calls::line::Line;
-use crate::calls::runner::Runner;
-use crate::calls::share::Share;
-use crate::clients::Clients;
-use crate::config::{Figures, ShardConfig};
-use crate::context::indexes::Indexes;
-use crate::context::repairs::Repairs;
-use crate::context::role::Role;
-use crate::context::waiting::{Then, Waiting};
-use crate::context::{Context, DelayClock};
-use crate::fetch::waiting::Fetches;
-use crate::filter::Programs;
-use crate::groups::heartbeat::Groups;
-use crate::groups::lag::Lags;
-use crate::index::PageCache;
-use crate::left::Departures;
+use crate::calls::runner::FunctionRunner;
+use crate::calls::time_share::FunctionTimeShare;
+use crate::calls::wait_queue::FunctionWaitQueue;
+use crate::clients::ClientRegistry;
+use crate::config::{ShardConfig, ShardMetrics};
+use crate::context::deferred::{DeferredStep, DeferredSteps};
+use crate::context::indexes::IndexMaintenance;
+use crate::context::repairs::RepairWaits;
+use crate::context::role::ReplicationRole;
+use crate::context::{DelayClock, ShardContext};
+use crate::fetch::pending::PendingFetches;
+use crate::filter::SqlFilterCache;
+use crate::groups::heartbeat::GroupCoordinator;
+use crate::groups::lag::LagTracker;
+use crate::index::IndexPageCache;
+use crate::interface::{
+    BLOCK_BYTES, CorruptRange, LogFiles, Memory, NoReplicas, Now, OtherReplicas, Outbox,
+};
+use crate::leave_reason::LastDepartures;
 use crate::log::epochs::Epoch;
 use crate::log::error::OpenError;
-use crate::log::recovery::{self, Recovered, TornTail, check_first_block};
-use crate::log::replica_page::{PageFile, Task};
-use crate::log::{Log, Resume};
-use crate::lookup::Lookups;
-use crate::moves::list::Reports;
+use crate::log::recovery::{self, RecoveredLog, TornTailPolicy, check_first_block};
+use crate::log::replica_page::{PendingTruncation, ReplicaPageFile};
+use crate::log::{Log, ResumePoint};
+use crate::lookup::ActiveLookups;
+use crate::maintenance::LogMaintenance;
+use crate::maintenance::early_roll::reclaim_cost_bytes;
+use crate::maintenance::retention::RetentionScanner;
+use crate::maintenance::snapshots::SnapshotWriter;
+use crate::moves::list::MoveReports;
 use crate::peer::PeerMessage;
-use crate::pop::parked::Poppers;
+use crate::pop::pending::PendingPops;
 use crate::position::LogPosition;
-use crate::reads::Reads;
-use crate::replicate::Replicas;
-use crate::replicate::cut::finish_cut;
-use crate::replies::Replies;
+use crate::reads::ConsumerReads;
+use crate::replicate::MasterReplication;
+use crate::replicate::truncate::finish_truncation;
+use crate::replies::ReplyRouter;
 use crate::scrub::Scrubber;
 use crate::scrub::at_start::repair_log;
-use crate::scrub::tail::{check_newest, repair_tail};
-use crate::seam::{
-    BLOCK_BYTES, DamagedRange, LogFiles, Memory, NoReplicas, Now, OtherReplicas, Outbox,
-};
+use crate::scrub::tail::{check_not_behind, repair_tail};
 use crate::shard::Shard;
-use crate::state::records::Committed;
-use crate::state::replay::Tables;
-use crate::state::sealing::Sealing;
-use crate::state::{State, records as state};
-use crate::timers::Timers;
-use crate::topics::changes::{Changes, HomeState};
-use crate::transactions::Transacting;
-use crate::upkeep::Upkeep;
-use crate::upkeep::early_roll::relief_bytes;
-use crate::upkeep::retention::Retention;
-use crate::upkeep::snapshots::Snapshots;
+use crate::state::records::CommittedOffset;
+use crate::state::replay::LogReplayer;
+use crate::state::sealing::SegmentSealer;
+use crate::state::{ShardState, records as state};
+use crate::timers::TimerScheduler;
+use crate::topics::changes::{HomeShardState, RegistryCoordinator};
+use crate::transactions::TransactionCoordinator;
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::limits::QUEUES_PER_REQUEST_MAX;
 use ringmq_schema::placement::{HOME_SHARD, shard_of_group};
-use ringmq_schema::record::Kind;
+use ringmq_schema::record::RecordKind;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -61,77 +61,88 @@ use std::rc::Rc;
 const INDEX_CACHE_BYTES_MIN: usize = 512 << 10;
 
 /// Checks the first block of a segment, before any file of a data directory is opened for use.
-/// Refuses a file of another log or of a newer version.
+/// Rejects a file of another log or of a newer version.
 pub fn check_segment(config: &ShardConfig, base: u64, first_block: &[u8]) -> Result<(), OpenError> {
     check_first_block(config.log_id, u32::from(config.shard), base, first_block)
 }
 
-/// What a shard is put together from, besides its log.
-pub(crate) struct Parts {
-    pub(crate) state: State,
-    pub(crate) timers: Timers,
-    pub(crate) touched: Sealing,
-    /// See [`Tables::unsure`].
-    pub(crate) unsure: BTreeSet<u64>,
-    /// See [`Tables::last_ms`].
+/// The recovered state from which a shard is assembled, besides its log.
+pub(crate) struct ShardParts {
+    pub(crate) state: ShardState,
+    pub(crate) timers: TimerScheduler,
+    pub(crate) sealing: SegmentSealer,
+    /// See [`LogReplayer::unconfirmed_holes`].
+    pub(crate) unconfirmed_holes: BTreeSet<u64>,
+    /// See [`LogReplayer::last_ms`].
     pub(crate) last_ms: Option<i64>,
-    /// Where the last snapshot begins, and its length.
+    /// Start position and length of the last snapshot.
     pub(crate) snapshot: (u64, u64),
-    pub(crate) replicas: Replicas,
-    pub(crate) damage: Vec<DamagedRange>,
-    pub(crate) figures: Figures,
+    pub(crate) replicas: MasterReplication,
+    pub(crate) corrupt_ranges: Vec<CorruptRange>,
+    pub(crate) metrics: ShardMetrics,
 }
 
-/// Reads the log of a master.
-fn read_log(
+/// Replays the log of a master.
+fn replay_log(
     config: &ShardConfig,
     files: &mut dyn LogFiles,
-    (page, tail): (&PageFile, TornTail),
+    (page, tail): (&ReplicaPageFile, TornTailPolicy),
     now: Now,
-) -> Result<(Tables, Recovered), OpenError> {
-    let mut tables = Tables::new(config, config.shard == HOME_SHARD, now);
+) -> Result<(LogReplayer, RecoveredLog), OpenError> {
+    let mut tables = LogReplayer::new(config, config.shard == HOME_SHARD, now);
     let mut recovered = recovery::recover(config, files, (&page.page, tail), &mut tables)?;
-    let fenced = std::mem::take(&mut recovered.fenced);
-    recovered.fenced = tables.finish(fenced, &recovered.segments, recovered.snapshot);
+    let corrupt_ranges = std::mem::take(&mut recovered.corrupt_ranges);
+    recovered.corrupt_ranges =
+        tables.finish(corrupt_ranges, &recovered.segments, recovered.snapshot);
     Ok((tables, recovered))
 }
 
-/// Reads the log until the tables have everything that any replica has. A master derives state from
-/// its tables and writes it down, so what they lack at this point stays lost. Also returns the bytes
-/// that were repaired.
-fn read_whole_log(
+/// Replays and repairs the log until the tables have everything that any replica has. A master
+/// derives state from its tables and persists it, so what is missing at this point stays lost. Also
+/// returns the number of repaired bytes.
+fn replay_and_repair_log(
     config: &ShardConfig,
-    (files, others): (&mut dyn LogFiles, &mut dyn OtherReplicas),
-    page: &PageFile,
+    (files, other_replicas): (&mut dyn LogFiles, &mut dyn OtherReplicas),
+    page: &ReplicaPageFile,
     now: Now,
-) -> Result<(Tables, Recovered, u64), OpenError> {
+) -> Result<(LogReplayer, RecoveredLog, u64), OpenError> {
     // Neither a controller nor an operator has compared this log with the others.
-    let leads_again = (page.page.leads || !page.exists) && config.replication.elected.is_none();
-    // It may be an acknowledged write. A master that is restarted while it waits must find it again.
-    let tail = if page.exists && page.page.waits { TornTail::Keep } else { TornTail::Cut };
-    let (mut tables, mut recovered) = read_log(config, files, (page, tail), now)?;
-    // Only the reading that cuts the torn tail off sees it, and its epochs.
-    let (torn_bytes, epoch) = (recovered.torn_bytes, recovered.epoch);
-    if tables.remove_lacking_indexes((&recovered.segments, &recovered.fenced), files)? {
-        (tables, recovered) = read_log(config, files, (page, tail), now)?;
+    let resumes_as_master =
+        (page.page.is_master || !page.exists) && config.replication.elected.is_none();
+    // A torn tail may be an acknowledged write. A master that is restarted while it waits must find
+    // it again.
+    let tail = if page.exists && page.page.sync_replication {
+        TornTailPolicy::Keep
+    } else {
+        TornTailPolicy::Truncate
+    };
+    let (mut tables, mut recovered) = replay_log(config, files, (page, tail), now)?;
+    // Only the replay that truncates the torn tail sees it and its epochs.
+    let torn_bytes = recovered.torn_bytes;
+    let epoch = recovered.epoch;
+    if tables.remove_incomplete_indexes((&recovered.segments, &recovered.corrupt_ranges), files)? {
+        (tables, recovered) = replay_log(config, files, (page, tail), now)?;
     }
     let mut repaired_bytes = 0;
-    if page.exists && !recovered.fenced.is_empty() {
+    if page.exists && !recovered.corrupt_ranges.is_empty() {
         let log = (&recovered, &tables.state.holes, &page.page.epochs);
-        repaired_bytes = repair_log(config, log, files, others)?;
+        repaired_bytes = repair_log(config, log, files, other_replicas)?;
     }
-    if recovered.has_torn_tail || leads_again && page.exists && recovered.is_end_guessed {
-        let waits = leads_again && recovered.has_torn_tail;
+    if recovered.has_torn_tail || resumes_as_master && page.exists && recovered.is_end_guessed {
+        let waits = resumes_as_master && recovered.has_torn_tail;
         repaired_bytes +=
-            repair_tail(config, (&recovered, &page.page.epochs), waits, files, others)?;
+            repair_tail(config, (&recovered, &page.page.epochs), waits, files, other_replicas)?;
     }
     if repaired_bytes > 0 || recovered.has_torn_tail {
-        (tables, recovered) = read_log(config, files, (page, TornTail::Cut), now)?;
+        (tables, recovered) = replay_log(config, files, (page, TornTailPolicy::Truncate), now)?;
     }
-    if leads_again && config.replication.waits && !config.replication.skips_unrepaired {
-        check_newest(config, (&recovered, &page.page.epochs), others)?;
+    if resumes_as_master
+        && config.replication.is_sync_master
+        && !config.replication.skips_unrepaired
+    {
+        check_not_behind(config, (&recovered, &page.page.epochs), other_replicas)?;
     }
-    recovery::end_clean_stop(config, files, &recovered.segments)?;
+    recovery::remove_clean_stop_index(config, files, &recovered.segments)?;
     recovered.torn_bytes = torn_bytes.max(recovered.torn_bytes);
     recovered.epoch = epoch.max(recovered.epoch);
     Ok((tables, recovered, repaired_bytes))
@@ -139,7 +150,7 @@ fn read_whole_log(
 
 impl<M: Memory> Shard<M> {
     /// Recovers the shard from its files and begins a new epoch. The first unit of the epoch and
-    /// the messages to other shards are left in `out`. Requests are refused with `NotReady` until
+    /// the messages to other shards are left in `out`. Requests are rejected with `NotReady` until
     /// the epoch is durable.
     pub fn open(
         config: ShardConfig,
@@ -148,241 +159,257 @@ impl<M: Memory> Shard<M> {
         now: Now,
         out: &mut Outbox<M::Block>,
     ) -> Result<Shard<M>, OpenError> {
-        Shard::open_in_set(config, memory, (files, &mut NoReplicas), now, out)
+        Shard::open_in_replica_set(config, memory, (files, &mut NoReplicas), now, out)
     }
 
-    /// The same for a master that has other replicas. Corruption that recovery finds is repaired from
-    /// them first. That may take long, and `now` is the time before it.
+    /// Like [`Shard::open`], for a master that has other replicas. Corruption that recovery finds
+    /// is repaired from them first. That may take long, and `now` is the time before it.
     #[inline(never)] // So that crates share one instance.
-    pub fn open_in_set(
+    pub fn open_in_replica_set(
         config: ShardConfig,
         memory: M,
-        (files, others): (&mut dyn LogFiles, &mut dyn OtherReplicas),
+        (files, other_replicas): (&mut dyn LogFiles, &mut dyn OtherReplicas),
         now: Now,
         out: &mut Outbox<M::Block>,
     ) -> Result<Shard<M>, OpenError> {
         check_config(&config)?;
         let ids = (config.log_id, config.replication.replica_id);
-        let mut page = PageFile::open(files, ids)?;
+        let mut page = ReplicaPageFile::open(files, ids)?;
         let unreplayed_bytes = recovery::replay_ring(&config, files)?;
-        match page.page.task {
-            Task::None => {}
-            // It was promoted meanwhile. Everything that all replicas had lies before the cut.
-            Task::Cut(_) => _ = finish_cut(&mut page, files)?,
-            Task::Anew(_) => {
+        match page.page.truncation {
+            PendingTruncation::None => {}
+            // This replica was promoted meanwhile. Everything that all replicas had lies before the
+            // truncation point.
+            PendingTruncation::Truncate(_) => _ = finish_truncation(&mut page, files)?,
+            PendingTruncation::Resync(_) => {
                 return Err(OpenError::Unfinished { what: "replicate its log from the start" });
             }
         }
         let is_home = config.shard == HOME_SHARD;
         let (tables, recovered, repaired_bytes) =
-            read_whole_log(&config, (files, others), &page, now)?;
-        let Recovered {
+            replay_and_repair_log(&config, (files, other_replicas), &page, now)?;
+        let RecoveredLog {
             mut segments,
             end,
             epoch,
             snapshot,
             records,
             torn_bytes,
-            fenced,
-            named,
+            corrupt_ranges,
+            referenced_snapshot: named,
             ..
         } = recovered;
         let torn_bytes = torn_bytes + unreplayed_bytes;
         let elected = config.replication.elected.as_ref();
         let epoch = elected.map_or(epoch, |elected| elected.epoch.max(epoch));
-        let Tables { mut state, rows, touched, indexes, .. } = tables;
+        let LogReplayer { mut state, rows, sealing: touched, indexes, .. } = tables;
         state.begin_serving();
-        state.latest.renewed(end);
+        state.compacted.mark_reappended(end);
         state.pops.open(epoch, now);
         for (number, pages) in indexes {
             segments[number as usize].index = Some(pages);
         }
         // A hole is only punched in a segment without pending timers.
         for segment in segments.iter().filter(|segment| state.holes.get(segment.base).is_some()) {
-            state.marks.end_behind(segment.base, segment.end());
+            state.timer_marks.drop_stragglers(segment.base, segment.end());
         }
-        let mut waiting = tables.timer_rows;
-        waiting.retain(|(base, _)| state.holes.get(*base).is_none());
+        let mut timer_rows = tables.timer_rows;
+        timer_rows.retain(|(base, _)| state.holes.get(*base).is_none());
         let indexed =
             segments.iter().filter_map(|segment| segment.index.map(|i| (segment.base, i)));
         let indexed = indexed.filter(|(base, _)| state.holes.get(*base).is_none());
-        let timers = Timers::open(&state.marks, waiting, indexed);
-        // Recovery made all of it durable, so consumers may see it.
-        state.queues.show_all();
-        let State { queues, offsets, .. } = &mut state;
-        let set_back = offsets.set_back(|id| queues.get(id).map_or(0, |queue| queue.next));
-        let fenced_bytes: u64 = fenced.iter().map(|range| range.to - range.from).sum();
-        let is_first = |moved: &&Committed| queues.note_set_back(moved.queue);
-        let queues_set_back = set_back.iter().filter(is_first).count() as u64;
-        let figures = Figures {
+        let timers = TimerScheduler::open(&state.timer_marks, timer_rows, indexed);
+        // Recovery made the whole log durable, so consumers may see it.
+        state.queues.make_all_visible();
+        let ShardState { queues, offsets, .. } = &mut state;
+        let rewound =
+            offsets.rewind_to_queue_ends(|id| queues.get(id).map_or(0, |queue| queue.next));
+        let fenced_bytes: u64 = corrupt_ranges.iter().map(|range| range.to - range.from).sum();
+        let is_first = |moved: &&CommittedOffset| queues.mark_truncated(moved.queue);
+        let queues_set_back = rewound.iter().filter(is_first).count() as u64;
+        let metrics = ShardMetrics {
             replayed: records,
             torn_bytes,
-            fenced_bytes: fenced_bytes + repaired_bytes,
+            corrupt_bytes: fenced_bytes + repaired_bytes,
             repaired_bytes,
-            queues_set_back,
-            ..Figures::default()
+            queues_rewound: queues_set_back,
+            ..ShardMetrics::default()
         };
-        let resume = Resume { segments, end, rows, snapshot, named };
-        let begins =
+        let resume = ResumePoint { segments, end, rows, snapshot, referenced_snapshot: named };
+        let new_epoch =
             Epoch { number: epoch, id: config.replication.epoch_id, start: LogPosition(end) };
-        // Promoted by hand, it no longer waits for a controller.
-        page.page.is_governed = elected.is_some();
+        // A manually promoted replica no longer waits for a controller.
+        page.page.has_controller = elected.is_some();
         if page.exists || elected.is_some() {
             // The units from here on are this replica's own.
-            (page.page.leads, page.page.durable) = (true, begins.start);
-            // Only an operator lets a replica lead that has lost a part of its log.
-            page.page.watermark = page.page.watermark.min(begins.start);
-            page.page.waits = config.replication.waits;
-            page.page.epochs.cut(begins.start);
-            page.page.epochs.begin(begins);
+            (page.page.is_master, page.page.durable) = (true, new_epoch.start);
+            // Only an operator can promote a replica that has lost part of its log.
+            page.page.watermark = page.page.watermark.min(new_epoch.start);
+            page.page.sync_replication = config.replication.is_sync_master;
+            page.page.epochs.truncate(new_epoch.start);
+            page.page.epochs.begin(new_epoch);
             page.store(files)?;
         }
-        let mut replicas = Replicas::new(page, begins);
-        replicas.open(&config.replication, now);
-        let parts = Parts {
+        let mut replicas = MasterReplication::new(page, new_epoch);
+        replicas.init_in_sync_set(&config.replication, now);
+        let parts = ShardParts {
             state,
             timers,
-            touched,
-            unsure: tables.unsure,
+            sealing: touched,
+            unconfirmed_holes: tables.unconfirmed_holes,
             last_ms: tables.last_ms,
             snapshot: (snapshot, tables.snapshot_bytes),
             replicas,
-            damage: fenced,
-            figures,
+            corrupt_ranges,
+            metrics,
         };
-        let home = is_home.then(|| HomeState::new(config.shards, &parts.state.registry));
+        let home = is_home.then(|| HomeShardState::new(config.shards, &parts.state.registry));
         let mut shard = Shard::assemble(config, memory, (epoch, resume), parts, home, now);
-        shard.transacting.open(&shard.cx);
-        shard.begin_epoch(&set_back, out);
+        shard.transactions.schedule_recovered(&shard.cx);
+        shard.begin_epoch(&rewound, out);
         Ok(shard)
     }
 
-    /// Puts a shard together whose tables were replayed.
+    /// Builds a shard from its replayed tables.
     pub(crate) fn assemble(
         config: ShardConfig,
         memory: M,
-        (epoch, resume): (u32, Resume),
-        parts: Parts,
-        home: Option<HomeState>,
+        (epoch, resume): (u32, ResumePoint),
+        parts: ShardParts,
+        home: Option<HomeShardState>,
         now: Now,
     ) -> Shard<M> {
-        let Parts {
-            mut state, timers, touched, unsure, last_ms, replicas, damage, figures, ..
+        let ShardParts {
+            mut state,
+            timers,
+            sealing,
+            unconfirmed_holes,
+            last_ms,
+            replicas,
+            corrupt_ranges,
+            metrics,
+            ..
         } = parts;
         let (snapshot, snapshot_bytes) = parts.snapshot;
         let end = resume.end;
         let mut log = Log::new(&config, memory, epoch, resume, now);
-        let (active, hold_ms) = (log.active_segment(), config.clock_hold_ms);
-        state.leaps.open(last_ms, now);
-        let retention = Retention::new(&mut state.contents, active, last_ms, hold_ms, now);
-        let snapshots = Snapshots::new(snapshot, snapshot_bytes, end);
-        log.reserve(relief_bytes(&snapshots));
-        log.go_by(retention.clock());
-        let upkeep = Upkeep::new(retention, unsure, snapshots);
-        let repairs = Repairs::new(&config.replication, replicas.is_in_set(), &damage);
+        let active = log.active_segment();
+        let hold_ms = config.clock_hold_ms;
+        state.clock_jumps.open(last_ms, now);
+        let retention =
+            RetentionScanner::new(&mut state.segment_topics, active, last_ms, hold_ms, now);
+        let snapshots = SnapshotWriter::new(snapshot, snapshot_bytes, end);
+        log.set_reserve(reclaim_cost_bytes(&snapshots));
+        log.set_clock(retention.clock());
+        let maintenance = LogMaintenance::new(retention, unconfirmed_holes, snapshots);
+        let repairs =
+            RepairWaits::new(&config.replication, replicas.is_replicated(), &corrupt_ranges);
         let mut shard = Shard {
-            upkeep,
-            fetches: Fetches::default(),
-            poppers: Poppers::default(),
-            lookups: Lookups::default(),
+            maintenance,
+            fetches: PendingFetches::default(),
+            pending_pops: PendingPops::default(),
+            lookups: ActiveLookups::default(),
             timers,
-            transacting: Transacting::default(),
-            replies: Replies::default(),
-            clients: Clients::default(),
-            groups: Groups::new(now),
-            settings_are_due: home.is_some(),
-            changes: Changes { home },
-            moves: Reports::default(),
-            lags: Lags::default(),
+            transactions: TransactionCoordinator::default(),
+            replies: ReplyRouter::default(),
+            clients: ClientRegistry::default(),
+            groups: GroupCoordinator::new(now),
+            needs_settings_check: home.is_some(),
+            changes: RegistryCoordinator { home },
+            move_reports: MoveReports::default(),
+            lags: LagTracker::default(),
             replicas,
-            scrubber: Scrubber::new(&damage),
-            damage,
+            scrubber: Scrubber::new(&corrupt_ranges),
+            corrupt_ranges,
             stopped: false,
-            cx: Context {
-                runner: Rc::new(RefCell::new(Runner::new(config.functions))),
-                line: Line::default(),
-                share: Share::default(),
+            cx: ShardContext {
+                runner: Rc::new(RefCell::new(FunctionRunner::new(config.functions))),
+                function_queue: FunctionWaitQueue::default(),
+                function_share: FunctionTimeShare::default(),
                 functions_from: LogPosition::MAX,
                 catch_up: Default::default(),
                 now,
                 log,
-                indexes: Indexes::new(state.holes.iter().map(|hole| hole.base)),
+                indexes: IndexMaintenance::new(state.holes.iter().map(|hole| hole.base)),
                 deleters: BTreeMap::new(),
                 restricts_sends: state.registry.is_drained(),
                 state,
-                index_pages: PageCache::new(config.index_cache_bytes.max(INDEX_CACHE_BYTES_MIN)),
+                index_pages: IndexPageCache::new(
+                    config.index_cache_bytes.max(INDEX_CACHE_BYTES_MIN),
+                ),
                 scratch: Vec::new(),
-                sealing: touched,
-                reads: Reads::new(config.read_cache_bytes),
+                sealing,
+                reads: ConsumerReads::new(config.read_cache_bytes),
                 repairs,
-                programs: Programs::default(),
-                delays: DelayClock::default(),
-                waiting: Waiting::default(),
+                programs: SqlFilterCache::default(),
+                delay_clock: DelayClock::default(),
+                deferred: DeferredSteps::default(),
                 woken: Vec::new(),
                 appended: Vec::new(),
-                to_itself: VecDeque::new(),
+                loopback: VecDeque::new(),
                 frames: FrameBuilder::new(),
-                figures,
-                opened: now,
+                metrics,
+                opened_at: now,
                 epoch_is_durable: false,
-                disk_has_room: true,
+                disk_has_space: true,
                 can_transfer: true,
-                sync_wanted: 0,
+                sync_target: 0,
                 stopping: false,
                 format: config.format,
                 oldest_slave: None,
                 has_slave_under_pressure: false,
                 next_hole: None,
-                role: Role::ALONE,
-                reader: None,
-                holdings: Default::default(),
+                role: ReplicationRole::STANDALONE,
+                caller: None,
+                quota_usage: Default::default(),
                 attempts: Default::default(),
-                departures: Departures::default(),
+                departures: LastDepartures::default(),
                 config,
             },
         };
-        let State { registry, pops, .. } = &mut shard.cx.state;
+        let ShardState { registry, pops, .. } = &mut shard.cx.state;
         for group in registry.groups() {
             pops.set_attempts_max(group.id, group.settings.max_attempts);
         }
         shard
     }
 
-    fn begin_epoch(&mut self, set_back: &[Committed], out: &mut Outbox<M::Block>) {
+    fn begin_epoch(&mut self, rewound: &[CommittedOffset], out: &mut Outbox<M::Block>) {
         let now = self.cx.now;
-        let mut end = self.cx.log.append_state(Kind::Epoch, &[], true, now, out);
-        for offsets in set_back.chunks(QUEUES_PER_REQUEST_MAX) {
+        let mut end = self.cx.log.append_state(RecordKind::Epoch, &[], true, now, out);
+        for offsets in rewound.chunks(QUEUES_PER_REQUEST_MAX) {
             let payload = state::write_offsets(offsets);
-            end = self.cx.log.append_state(Kind::Offsets, &payload, true, now, out);
+            end = self.cx.log.append_state(RecordKind::Offsets, &payload, true, now, out);
         }
-        self.replicas.epoch_ends_at(LogPosition(end));
-        self.cx.waiting.push(end, true, Then::Epoch);
-        self.cx.log.pump(now, out);
+        self.replicas.set_epoch_record_end(LogPosition(end));
+        self.cx.deferred.push(end, true, DeferredStep::Epoch);
+        self.cx.log.group_commit(now, out);
         let owners: Vec<_> = self.cx.state.offsets.owners().collect();
         for ownership in owners {
             let Some(group) = self.cx.state.registry.group(ownership.group) else { continue };
             let to = shard_of_group(&group.name, self.cx.config.shards);
-            self.cx.send(to, PeerMessage::Owned(ownership), out);
+            self.cx.send_to_shard(to, PeerMessage::Owned(ownership), out);
         }
     }
 }
 
 pub(crate) fn check_config(config: &ShardConfig) -> Result<(), OpenError> {
-    let fault = |text: String| Err(OpenError::Config(text));
-    let (segment, unit) = (config.segment_bytes, config.unit_bytes as u64);
+    let invalid = |text: String| Err(OpenError::Config(text));
+    let segment = config.segment_bytes;
+    let unit = config.unit_bytes as u64;
     if config.shards == 0 || config.shard >= config.shards {
-        return fault(format!("there is no shard {} of {}", config.shard, config.shards));
+        return invalid(format!("there is no shard {} of {}", config.shard, config.shards));
     }
     if !segment.is_multiple_of(BLOCK_BYTES as u64) || segment < 2 * unit || segment > 1 << 40 {
-        return fault(format!(
+        return invalid(format!(
             "segment_bytes {segment} must be a multiple of {BLOCK_BYTES}, at least twice unit_bytes {unit}"
         ));
     }
     let first = config.first_segment_bytes;
     if !first.is_multiple_of(BLOCK_BYTES as u64) || first < 16 * BLOCK_BYTES as u64 {
-        let least = 16 * BLOCK_BYTES;
-        return fault(format!(
-            "first_segment_bytes {first} must be a multiple of {BLOCK_BYTES}, at least {least}"
+        let min = 16 * BLOCK_BYTES;
+        return invalid(format!(
+            "first_segment_bytes {first} must be a multiple of {BLOCK_BYTES}, at least {min}"
         ));
     }
     if !unit.is_multiple_of(BLOCK_BYTES as u64)
@@ -390,7 +417,7 @@ pub(crate) fn check_config(config: &ShardConfig) -> Result<(), OpenError> {
         || config.units_in_flight == 0
         || config.small_units_in_flight == 0
     {
-        return fault(format!(
+        return invalid(format!(
             "unit_bytes {unit} must be a multiple of {BLOCK_BYTES}, and units must be allowed in flight"
         ));
     }

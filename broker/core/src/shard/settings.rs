@@ -1,15 +1,15 @@
 //! A master's home shard writes the settings of its replica set into the log.
 //!
-//! Their record needs [`Format::OF_0_3`]. So that an upgrade can be rolled back, it is only written:
+//! Their record needs [`DataFormat::V0_3`]. So that an upgrade can be rolled back, it is only written:
 //! - when an operator changes a setting;
 //! - when a failover would change what is in force: a slave has other overrides than the master, or
 //!   its configuration retains less;
 //! - when the runtime knows newer settings than the log, which was corrupt or only partly replicated.
 
-use crate::format::Format;
-use crate::peer::{Change, Origin};
-use crate::request::{Handled, Refuse, ReplyTo, push_frame, refuse};
-use crate::seam::{Memory, Outbox};
+use crate::format::DataFormat;
+use crate::interface::{Memory, Outbox};
+use crate::peer::{DefinitionOrigin, RegistryOp};
+use crate::request::{ReplyTo, RequestError, RequestResult, push_frame, request_error};
 use crate::settings::{SettingsChange, SharedSettings};
 use crate::shard::Shard;
 use ringmq_schema::error::Status;
@@ -22,16 +22,17 @@ impl<M: Memory> Shard<M> {
         self.cx.state.registry.settings().cloned()
     }
 
-    /// An operator changes overrides.
+    /// Handles an operator's request to change setting overrides.
     pub(super) fn change_settings(&mut self, change: SettingsChange, out: &mut Outbox<M::Block>) {
         let SettingsChange { connection, correlation, .. } = change;
-        let (opcode, one_way) = (Opcode::ChangeConfig.code(), change.response.is_empty());
-        let asker = ReplyTo { connection, correlation, opcode, one_way };
-        if let Err(refused) = self.check_settings_change() {
-            return self.cx.refuse(asker, &refused, out);
+        let opcode = Opcode::ChangeConfig.code();
+        let one_way = change.response.is_empty();
+        let reply_to = ReplyTo { connection, correlation, opcode, one_way };
+        if let Err(rejection) = self.check_settings_change() {
+            return self.cx.reject(reply_to, &rejection, out);
         }
         if change.dry_run {
-            return push_frame(asker.connection, &change.response, out);
+            return push_frame(reply_to.connection, &change.response, out);
         }
         let mut next = self.newest_settings().clone();
         for (name, value) in change.overrides {
@@ -40,62 +41,70 @@ impl<M: Memory> Shard<M> {
                 None => next.overrides.remove(&name),
             };
         }
-        self.write_settings(next, Some(asker), out);
-        self.changes.respond_with(change.response);
+        self.write_settings(next, Some(reply_to), out);
+        self.changes.set_response(change.response);
     }
 
-    /// A slave may have come.
-    pub(super) fn slaves_changed(&mut self, out: &mut Outbox<M::Block>) {
-        self.note_slaves();
-        self.settings_are_due = self.changes.home.is_some();
-        self.compare_settings(out);
+    /// Refreshes the slave status and compares settings, since a slave may have connected.
+    pub(super) fn handle_slaves_changed(&mut self, out: &mut Outbox<M::Block>) {
+        self.refresh_slave_status();
+        self.needs_settings_check = self.changes.home.is_some();
+        self.reconcile_settings(out);
     }
 
-    /// Tells the context which slaves there are.
-    pub(super) fn note_slaves(&mut self) {
+    /// Copies the status of the slaves into the context.
+    pub(super) fn refresh_slave_status(&mut self) {
         self.cx.oldest_slave = self.replicas.oldest_slave();
-        self.cx.repairs.has_replicas = self.replicas.is_in_set();
-        let lacks = self.replicas.lacks_replica(&self.cx.config.replication, self.cx.now);
-        self.cx.repairs.set_lacks_replica(lacks, self.cx.now);
+        self.cx.repairs.has_replicas = self.replicas.is_replicated();
+        let is_replica_missing =
+            self.replicas.may_have_offline_replica(&self.cx.config.replication, self.cx.now);
+        self.cx.repairs.set_replica_offline(is_replica_missing, self.cx.now);
     }
 
     /// Writes the settings if a failover would change them. If it cannot, the next tick tries again.
-    pub(super) fn compare_settings(&mut self, out: &mut Outbox<M::Block>) {
-        if !self.settings_are_due || self.check_settings_change().is_err() {
+    pub(super) fn reconcile_settings(&mut self, out: &mut Outbox<M::Block>) {
+        if !self.needs_settings_check || self.check_settings_change().is_err() {
             return;
         }
-        self.settings_are_due = false;
-        let (newest, me) = (self.newest_settings(), &self.cx.config.replication);
+        self.needs_settings_check = false;
+        let newest = self.newest_settings();
+        let local = &self.cx.config.replication;
         let logged = self.cx.state.registry.staged_settings().map_or(0, |logged| logged.number);
-        let (mut next, mut is_needed) = (newest.clone(), newest.number > logged);
-        let mut is_outlasting = next.masters.contains_key(&me.replica);
+        let mut next = newest.clone();
+        let mut is_needed = newest.number > logged;
+        let mut retains_longer = next.masters.contains_key(&local.replica);
         for (replica, retention, overrides) in self.replicas.slaves_settings() {
-            // An earlier master whose configuration was shortened no longer holds anything back.
+            // A former master whose configured retention was shortened no longer holds back
+            // deletion.
             if let Some(promised) = next.masters.get_mut(&replica) {
-                *promised = promised.least(retention);
+                *promised = promised.min_each(retention);
             }
-            is_outlasting |= me.retention.least(retention) != me.retention;
+            retains_longer |= local.retention.min_each(retention) != local.retention;
             is_needed |= logged == 0 && overrides != newest.checksum();
         }
-        if is_outlasting {
-            next.masters.insert(me.replica, me.retention);
+        if retains_longer {
+            next.masters.insert(local.replica, local.retention);
         }
         if is_needed || next != *newest {
             self.write_settings(next, None, out);
         }
     }
 
-    fn check_settings_change(&self) -> Handled {
+    fn check_settings_change(&self) -> RequestResult {
         let cx = &self.cx;
         if cx.stopping || !self.replicas.has_lease(&cx.config.replication, cx.now) {
             let text = "this master is stopping, or has lost contact with its slaves";
-            return Err(Refuse { retry_after_ms: 100, ..refuse(Status::NotReady, text) });
+            return Err(RequestError {
+                retry_after_ms: 100,
+                ..request_error(Status::NotReady, text)
+            });
         }
-        self.changes.check_home_for_relief(cx)?;
-        cx.check_format(Format::OF_0_3)
+        self.changes.check_can_change_on_full_disk(cx)?;
+        cx.check_format(DataFormat::V0_3)
     }
 
-    /// What the next record builds on: the last one, or what the runtime knows if that is newer.
+    /// The base for the next settings record: the last logged settings, or the runtime's if those
+    /// are newer.
     fn newest_settings(&self) -> &SharedSettings {
         let known = &self.cx.config.replication.settings;
         let logged = self.cx.state.registry.staged_settings();
@@ -105,12 +114,18 @@ impl<M: Memory> Shard<M> {
     fn write_settings(
         &mut self,
         mut next: SharedSettings,
-        asker: Option<ReplyTo>,
+        reply_to: Option<ReplyTo>,
         out: &mut Outbox<M::Block>,
     ) {
         next.number = next.number.saturating_add(1);
-        let change = Change::Settings(Arc::new(next));
-        self.changes.change(&mut self.cx, Origin::default(), change, asker, out);
-        self.cx.log.pump(self.cx.now, out);
+        let change = RegistryOp::Settings(Arc::new(next));
+        self.changes.submit_change(
+            &mut self.cx,
+            DefinitionOrigin::default(),
+            change,
+            reply_to,
+            out,
+        );
+        self.cx.log.group_commit(self.cx.now, out);
     }
 }

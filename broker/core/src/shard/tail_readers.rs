@@ -2,30 +2,32 @@
 //!
 //! This is an estimate from one message. A wrong one costs memory or a disk read, never a message.
 
-use crate::log::Touched;
-use crate::seam::Memory;
+use crate::interface::Memory;
+use crate::log::TouchedQueue;
 use crate::shard::Shard;
 
-/// Most consumer groups of a topic that one check looks at.
+/// Maximum number of a topic's consumer groups that one check examines.
 const GROUPS_MAX: usize = 64;
 
 impl<M: Memory> Shard<M> {
     #[inline(never)]
     pub(super) fn check_tail_readers(&mut self) {
         let is_unread = self.cx.log.tail.next_evicted().is_some_and(|(position, message)| {
-            self.replicas.needed_from().0 <= position || self.has_group_before(message)
+            self.replicas.min_slave_position().0 <= position || self.has_group_behind(message)
         });
         self.cx.log.tail.set_unread(is_unread);
     }
 
     /// Whether a consumer group of the queue's topic has not been sent everything below `end`.
-    fn has_group_before(&self, (slot, end): Touched) -> bool {
+    fn has_group_behind(&self, (slot, end): TouchedQueue) -> bool {
         let state = &self.cx.state;
         let queue = state.queues.at(slot).id;
         let Some(topic) = state.registry.topic(queue.topic) else { return false };
-        let starts = state.registry.starts().of_topic(&topic.settings.name).take(GROUPS_MAX);
+        let starts =
+            state.registry.group_starts().iter_topic(&topic.settings.name).take(GROUPS_MAX);
         starts.filter(|start| start.at_ms.is_some()).any(|start| {
-            let popped = state.pops.get(start.group, queue).map(|flights| flights.next());
+            let popped =
+                state.pops.get(start.group, queue).map(|pop_state| pop_state.next_offset());
             let sent = popped.or_else(|| state.offsets.get(start.group, queue).fetched);
             sent.unwrap_or(0).max(self.cx.resume_offset(start.group, queue)) < end
         })

@@ -4,60 +4,60 @@
 //! - a deletion is remembered like any other change, so that no other broker brings the user back;
 //! - there are at most [`ACCOUNTS_MAX`] names: the oldest deletions are forgotten first.
 
-use crate::peer::{Change, Origin, RegistryChange, RegistryEntries};
-use ringmq_access::{Decisions, User, UserDefinition};
+use crate::peer::{DefinitionOrigin, RegistryChange, RegistryEntries, RegistryOp};
+use ringmq_access::{PermissionCache, User, UserDefinition};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// Most users, deleted ones included.
+/// Maximum number of users, deleted ones included.
 pub(crate) const ACCOUNTS_MAX: usize = 10_000;
 
-/// What is known of a name.
+/// The registry entry of a user, or the tombstone of a deleted one.
 #[derive(Debug)]
-pub(crate) struct Account {
+pub(crate) struct UserAccount {
     /// Version of its last change.
     pub(crate) version: u64,
-    pub(crate) origin: Origin,
+    pub(crate) origin: DefinitionOrigin,
     /// `None`: the user was deleted.
     pub(crate) user: Option<Arc<User>>,
     entries: RegistryEntries,
-    /// What the user was found to be allowed. A change of the user begins with nothing.
-    known: Decisions,
+    /// Cached authorization decisions. Every change of the user resets them.
+    acl_cache: PermissionCache,
 }
 
-impl Account {
+impl UserAccount {
     pub(crate) fn definition(&self) -> UserDefinition {
         let entries = self.entries.all.clone();
         UserDefinition { changed: self.origin.changed, user: self.user.clone(), entries }
     }
 
-    /// The user, if it was not deleted, and what it was found to be allowed.
-    pub(crate) fn user(&self) -> Option<(&User, &Decisions)> {
-        Some((self.user.as_deref()?, &self.known))
+    /// The user and its cached authorization decisions, unless it was deleted.
+    pub(crate) fn user(&self) -> Option<(&User, &PermissionCache)> {
+        Some((self.user.as_deref()?, &self.acl_cache))
     }
 }
 
-/// See the module.
+/// All users and tombstones of deleted users, by name.
 #[derive(Debug, Default)]
-pub(crate) struct Accounts {
-    all: BTreeMap<String, Account>,
+pub(crate) struct UserAccounts {
+    by_name: BTreeMap<String, UserAccount>,
     /// Names of users by their access keys.
-    keyed: BTreeMap<String, String>,
+    names_by_access_key: BTreeMap<String, String>,
     /// Users with a limit on stored bytes or delayed messages.
     limited: BTreeSet<Arc<str>>,
-    /// A user has lost a right, and requests that wait may depend on it.
+    /// A user has lost a permission that pending requests may depend on.
     has_revoked: bool,
 }
 
-impl Accounts {
-    /// Whether a user has lost a right since the last call.
+impl UserAccounts {
+    /// Whether a user has lost a permission since the last call.
     pub(crate) fn take_revoked(&mut self) -> bool {
         std::mem::take(&mut self.has_revoked)
     }
 
-    pub(crate) fn get(&self, name: &str) -> Option<&Account> {
-        self.all.get(name)
+    pub(crate) fn get(&self, name: &str) -> Option<&UserAccount> {
+        self.by_name.get(name)
     }
 
     /// Whether the user has a limit on stored bytes or delayed messages.
@@ -65,7 +65,7 @@ impl Accounts {
         self.limited.contains(name)
     }
 
-    /// The next user who has such a limit.
+    /// The next user after `name` with a limit on stored bytes or delayed messages.
     pub(crate) fn limited_after(&self, name: Option<&str>) -> Option<Arc<str>> {
         let after = (name.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
         self.limited.range::<str, _>(after).next().cloned()
@@ -73,73 +73,78 @@ impl Accounts {
 
     /// The user with this access key.
     pub(crate) fn by_access_key(&self, key: &str) -> Option<&Arc<User>> {
-        self.get(self.keyed.get(key)?)?.user.as_ref()
+        self.get(self.names_by_access_key.get(key)?)?.user.as_ref()
     }
 
     /// Users that exist, by name.
     pub(crate) fn users(&self) -> impl Iterator<Item = &Arc<User>> {
-        self.all.values().filter_map(|account| account.user.as_ref())
+        self.by_name.values().filter_map(|account| account.user.as_ref())
     }
 
-    /// Takes over a change, unless a newer one is known.
+    /// Applies a change, unless a newer one is known.
     pub(crate) fn put(&mut self, change: &RegistryChange, name: &str, user: &Option<Arc<User>>) {
-        if self.all.get(name).is_some_and(|account| account.version > change.version) {
+        if self.by_name.get(name).is_some_and(|account| account.version > change.version) {
             return;
         }
-        if let Some(earlier) = self.all.get(name).and_then(|account| account.user.as_ref()) {
-            self.has_revoked |= user.as_ref().is_none_or(|user| user.has_less_than(earlier));
+        if let Some(earlier) = self.by_name.get(name).and_then(|account| account.user.as_ref()) {
+            self.has_revoked |= user.as_ref().is_none_or(|user| user.may_have_lost_rights(earlier));
         }
         let RegistryChange { version, origin, .. } = *change;
-        let known = Decisions::new(user.as_ref().map_or(&[], |user| &user.rules));
+        let acl_cache = PermissionCache::new(user.as_ref().map_or(&[], |user| &user.rules));
         self.limited.remove(name);
         if user.as_ref().is_some_and(|user| user.limits.stored_bytes > 0 || user.limits.delayed > 0)
         {
             self.limited.insert(name.into());
         }
-        self.keyed.retain(|_, owner| owner != name);
+        self.names_by_access_key.retain(|_, owner| owner != name);
         for key in user.iter().flat_map(|user| &user.access_keys) {
-            self.keyed.insert(key.name.clone(), name.to_owned());
+            self.names_by_access_key.insert(key.name.clone(), name.to_owned());
         }
         let entries = change.entries.clone();
-        let account = Account { version, origin, user: user.clone(), entries, known };
-        self.all.insert(name.to_owned(), account);
-        if self.all.len() > ACCOUNTS_MAX {
-            let deleted = self.all.iter().filter(|(_, account)| account.user.is_none());
+        let account = UserAccount { version, origin, user: user.clone(), entries, acl_cache };
+        self.by_name.insert(name.to_owned(), account);
+        if self.by_name.len() > ACCOUNTS_MAX {
+            let deleted = self.by_name.iter().filter(|(_, account)| account.user.is_none());
             let oldest = deleted.min_by_key(|(_, account)| account.version);
             if let Some(name) = oldest.map(|(name, _)| name.clone()) {
-                self.all.remove(&name);
+                self.by_name.remove(&name);
             }
         }
     }
 
     /// Names and versions of all changes after a version.
-    pub(crate) fn news(&self, version: u64) -> impl Iterator<Item = (u64, &str)> {
-        let all = self.all.iter().map(|(name, account)| (account.version, name.as_str()));
+    pub(crate) fn names_changed_since(&self, version: u64) -> impl Iterator<Item = (u64, &str)> {
+        let all = self.by_name.iter().map(|(name, account)| (account.version, name.as_str()));
         all.filter(move |(changed, _)| *changed > version)
     }
 
-    /// What is known of a name, as a change.
-    pub(crate) fn change(&self, name: &str) -> Option<RegistryChange> {
-        let Account { version, origin, user, entries, .. } = self.all.get(name)?;
-        let (version, origin, user) = (*version, *origin, user.clone());
+    /// The current state of a user, as a registry change.
+    pub(crate) fn last_change(&self, name: &str) -> Option<RegistryChange> {
+        let UserAccount { version, origin, user, entries, .. } = self.by_name.get(name)?;
+        let version = *version;
+        let origin = *origin;
+        let user = user.clone();
         Some(RegistryChange {
             version,
             origin,
             entries: entries.clone(),
-            change: Change::User { name: name.to_owned(), user },
+            change: RegistryOp::User { name: name.to_owned(), user },
         })
     }
 
     /// Everything that changed after a version, in order, as changes.
-    pub(crate) fn since(&self, version: u64) -> impl Iterator<Item = RegistryChange> {
-        let mut news: Vec<_> = self.news(version).collect();
-        news.sort_unstable();
-        news.into_iter().filter_map(|(_, name)| self.change(name))
+    pub(crate) fn changes_since(&self, version: u64) -> impl Iterator<Item = RegistryChange> {
+        let mut changed: Vec<_> = self.names_changed_since(version).collect();
+        changed.sort_unstable();
+        changed.into_iter().filter_map(|(_, name)| self.last_change(name))
     }
 
-    /// Everything about names after this one, as changes.
-    pub(crate) fn after<'a>(&'a self, name: &str) -> impl Iterator<Item = RegistryChange> + 'a {
+    /// The accounts that sort after `name`, as registry changes.
+    pub(crate) fn changes_after_name<'a>(
+        &'a self,
+        name: &str,
+    ) -> impl Iterator<Item = RegistryChange> + 'a {
         let after = (Bound::Excluded(name.to_owned()), Bound::Unbounded);
-        self.all.range(after).filter_map(|(name, _)| self.change(name))
+        self.by_name.range(after).filter_map(|(name, _)| self.last_change(name))
     }
 }

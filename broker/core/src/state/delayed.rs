@@ -3,107 +3,109 @@
 //! Invariants:
 //! - each change follows a record of the log, so replay from a slice with absolute counts gives the
 //!   same result;
-//! - a damaged record is never known to be over, and counts until no timer is left at all.
+//! - a corrupt record is never seen to complete, so it is counted until no timer is left at all.
 
 use crate::peer::QueueId;
 use std::collections::BTreeMap;
 
-/// See the module.
+/// Number of pending delayed messages in each queue.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub(crate) struct Delayed {
-    /// The count, and when the last message was sent; 0 if only a snapshot tells of it.
+pub(crate) struct DelayedCounts {
+    /// The count, and when the last message was sent; 0 if restored from a snapshot.
     queues: BTreeMap<QueueId, (u64, i64)>,
-    all: u64,
-    /// How many belonged to topics that were deleted since the shard was opened.
-    forgotten: u64,
+    total: u64,
+    /// Number of delayed messages that belonged to topics that were deleted since the shard was
+    /// opened.
+    discarded: u64,
 }
 
-impl Delayed {
-    /// How many wait for a queue.
-    pub(crate) fn of(&self, queue: QueueId) -> u64 {
+impl DelayedCounts {
+    /// Number of pending delayed messages of a queue.
+    pub(crate) fn count(&self, queue: QueueId) -> u64 {
         self.queues.get(&queue).map_or(0, |(count, _)| *count)
     }
 
-    /// How many wait for all queues.
-    pub(crate) fn all(&self) -> u64 {
-        self.all
+    /// Number of pending delayed messages of all queues.
+    pub(crate) fn total(&self) -> u64 {
+        self.total
     }
 
-    /// How many belonged to topics that were deleted since the shard was opened.
-    pub(crate) fn forgotten(&self) -> u64 {
-        self.forgotten
+    /// Number of delayed messages that belonged to topics that were deleted since the shard was
+    /// opened.
+    pub(crate) fn discarded(&self) -> u64 {
+        self.discarded
     }
 
-    /// When the last one was sent to a topic; `None`: none waits.
+    /// When the last delayed message was sent to a topic; `None`: none is pending.
     pub(crate) fn newest_ms(&self, topic: u32) -> Option<i64> {
         let queues = QueueId { topic, queue: 0 }..=QueueId { topic, queue: u32::MAX };
         self.queues.range(queues).map(|(_, (_, sent_ms))| *sent_ms).max()
     }
 
-    /// One more waits.
-    pub(crate) fn set(&mut self, queue: QueueId, sent_ms: i64) {
+    /// Counts a new delayed message.
+    pub(crate) fn increment(&mut self, queue: QueueId, sent_ms: i64) {
         let entry = self.queues.entry(queue).or_default();
         *entry = (entry.0 + 1, sent_ms);
-        self.all += 1;
+        self.total += 1;
     }
 
-    /// One was delivered or recalled.
-    pub(crate) fn end(&mut self, queue: QueueId) {
+    /// Subtracts a delayed message that was delivered or recalled.
+    pub(crate) fn decrement(&mut self, queue: QueueId) {
         let Some((count, _)) = self.queues.get_mut(&queue) else { return };
         *count -= 1;
-        self.all -= 1;
+        self.total -= 1;
         if *count == 0 {
             self.queues.remove(&queue);
         }
     }
 
     /// The counts of all queues from this one on, in order.
-    pub(crate) fn from(&self, first: QueueId) -> impl Iterator<Item = (QueueId, u64)> + '_ {
+    pub(crate) fn iter_from(&self, first: QueueId) -> impl Iterator<Item = (QueueId, u64)> + '_ {
         self.queues.range(first..).map(|(queue, (count, _))| (*queue, *count))
     }
 
-    /// A slice of a snapshot begins, which has all counts of these queues.
-    pub(crate) fn clear(&mut self, first: QueueId, last: QueueId) {
-        self.forget(|queue| (first..=last).contains(&queue));
+    /// Clears a range of queues, before a snapshot slice restores all their counts.
+    pub(crate) fn clear_range(&mut self, first: QueueId, last: QueueId) {
+        self.forget_queues_if(|queue| (first..=last).contains(&queue));
     }
 
-    /// The slice has this count of a queue.
+    /// Restores a queue's count from a snapshot slice.
     pub(crate) fn restore(&mut self, queue: QueueId, count: u64) {
         if count > 0 {
             let before = self.queues.insert(queue, (count, 0));
-            self.all = self.all + count - before.map_or(0, |(count, _)| count);
+            self.total = self.total + count - before.map_or(0, |(count, _)| count);
         }
     }
 
-    /// Another broker delivers them.
+    /// Drops the count of a moved queue, whose delayed messages another broker delivers.
     pub(crate) fn forget_queue(&mut self, queue: QueueId) {
         let (count, _) = self.queues.remove(&queue).unwrap_or_default();
-        self.all -= count;
-        self.forgotten += count;
+        self.total -= count;
+        self.discarded += count;
     }
 
     pub(crate) fn forget_topic(&mut self, topic: u32) {
-        self.forget_if(|of| of == topic);
+        self.forget_topics_if(|id| id == topic);
     }
 
-    pub(crate) fn forget_if(&mut self, is_gone: impl Fn(u32) -> bool) {
-        let before = self.all;
-        self.forget(|queue| is_gone(queue.topic));
-        self.forgotten += before - self.all;
+    pub(crate) fn forget_topics_if(&mut self, is_deleted: impl Fn(u32) -> bool) {
+        let before = self.total;
+        self.forget_queues_if(|queue| is_deleted(queue.topic));
+        self.discarded += before - self.total;
     }
 
-    fn forget(&mut self, is_gone: impl Fn(QueueId) -> bool) {
-        let all = &mut self.all;
+    fn forget_queues_if(&mut self, is_deleted: impl Fn(QueueId) -> bool) {
+        let total = &mut self.total;
         self.queues.retain(|queue, (count, _)| {
-            let gone = is_gone(*queue);
-            *all -= if gone { *count } else { 0 };
+            let gone = is_deleted(*queue);
+            *total -= if gone { *count } else { 0 };
             !gone
         });
     }
 
-    /// No timer is left at all.
+    /// Resets all counts when no timer is left.
     pub(crate) fn forget_all(&mut self) {
-        self.forget(|_| true);
+        self.forget_queues_if(|_| true);
     }
 }
 
@@ -114,19 +116,22 @@ mod tests {
     #[test]
     fn a_slice_replaces_the_counts_of_its_range_and_none_falls_below_zero() {
         let queue = |topic, queue| QueueId { topic, queue };
-        let mut delayed = Delayed::default();
+        let mut delayed = DelayedCounts::default();
         for id in [queue(1, 0), queue(1, 0), queue(2, 5), queue(3, 0)] {
-            delayed.set(id, 0);
+            delayed.increment(id, 0);
         }
-        delayed.end(queue(9, 9));
-        delayed.clear(queue(1, 1), queue(2, u32::MAX));
+        delayed.decrement(queue(9, 9));
+        delayed.clear_range(queue(1, 1), queue(2, u32::MAX));
         delayed.restore(queue(2, 7), 4);
-        let all: Vec<_> = delayed.from(queue(0, 0)).collect();
+        let all: Vec<_> = delayed.iter_from(queue(0, 0)).collect();
         assert_eq!(all, [(queue(1, 0), 2), (queue(2, 7), 4), (queue(3, 0), 1)]);
-        delayed.end(queue(3, 0));
-        delayed.end(queue(3, 0));
-        assert_eq!((delayed.of(queue(3, 0)), delayed.from(queue(3, 0)).count()), (0, 0));
+        delayed.decrement(queue(3, 0));
+        delayed.decrement(queue(3, 0));
+        assert_eq!((delayed.count(queue(3, 0)), delayed.iter_from(queue(3, 0)).count()), (0, 0));
         delayed.forget_topic(1);
-        assert_eq!((delayed.of(queue(1, 0)), delayed.of(queue(2, 7)), delayed.all()), (0, 4, 4));
+        assert_eq!(
+            (delayed.count(queue(1, 0)), delayed.count(queue(2, 7)), delayed.total()),
+            (0, 4, 4)
+        );
     }
 }

@@ -1,41 +1,41 @@
 //! Filter functions, and the names of those that were deleted.
 //!
-//! Invariant: as with users, the newest change counts, so a deletion is remembered. Above
+//! Invariant: as with users, the newest change wins, so a deletion is remembered. Above
 //! [`DELETIONS_MAX`], the oldest ones are forgotten.
 
-use crate::peer::{Change, FunctionModule, RegistryChange};
+use crate::peer::{FunctionModule, RegistryChange, RegistryOp};
 use ringmq_schema::placement::mix;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const DELETIONS_MAX: usize = 1_000;
 
-/// The last change of each name.
+/// The last change of each filter function, by name.
 #[derive(Debug, Default)]
-pub(crate) struct Functions {
+pub(crate) struct FunctionRegistry {
     changes: BTreeMap<String, RegistryChange>,
     digest: u64,
 }
 
-impl Functions {
-    pub(crate) fn change(&self, name: &str) -> Option<&RegistryChange> {
+impl FunctionRegistry {
+    pub(crate) fn last_change(&self, name: &str) -> Option<&RegistryChange> {
         self.changes.get(name)
     }
 
-    /// Deletions too, sorted by name.
+    /// The last change of every function, including deletions, sorted by name.
     pub(crate) fn changes(&self) -> impl Iterator<Item = &RegistryChange> {
         self.changes.values()
     }
 
     /// The changes after a version, in order.
-    pub(crate) fn since(&self, version: u64) -> Vec<&RegistryChange> {
-        let mut news: Vec<_> = self.changes().filter(|change| change.version > version).collect();
-        news.sort_unstable_by_key(|change| change.version);
-        news
+    pub(crate) fn changes_since(&self, version: u64) -> Vec<&RegistryChange> {
+        let mut newer: Vec<_> = self.changes().filter(|change| change.version > version).collect();
+        newer.sort_unstable_by_key(|change| change.version);
+        newer
     }
 
     pub(crate) fn module(&self, name: &str) -> Option<&Arc<FunctionModule>> {
-        module_of(self.change(name)?)
+        module_of(self.last_change(name)?)
     }
 
     /// The functions that exist, sorted by name.
@@ -43,14 +43,15 @@ impl Functions {
         self.changes.iter().filter_map(|(name, change)| Some((&**name, module_of(change)?)))
     }
 
-    /// Changes whenever a name gets other code. A counter would repeat when a slave rebuilds its tables.
+    /// A digest that changes whenever a function's code does. A counter would repeat when a slave
+    /// rebuilds its tables.
     pub(crate) fn digest(&self) -> u64 {
         self.digest
     }
 
-    /// Takes over a change, unless a newer one is known.
+    /// Applies a change, unless a newer one is known.
     pub(crate) fn put(&mut self, name: &str, change: &RegistryChange) {
-        if self.change(name).is_some_and(|known| known.version > change.version) {
+        if self.last_change(name).is_some_and(|known| known.version > change.version) {
             return;
         }
         self.changes.insert(name.to_owned(), change.clone());
@@ -67,7 +68,7 @@ impl Functions {
 
 fn module_of(change: &RegistryChange) -> Option<&Arc<FunctionModule>> {
     match &change.change {
-        Change::Function { module, .. } => module.as_ref(),
+        RegistryOp::Function { module, .. } => module.as_ref(),
         _ => None,
     }
 }

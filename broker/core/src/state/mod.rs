@@ -1,228 +1,238 @@
-//! The tables of a shard, as its log describes them.
+//! The in-memory tables of a shard, derived from its log.
 //!
 //! Invariants:
-//! - a record changes the tables in one way only, by [`State::apply`] and the methods beside it:
-//!   during replay as well as while the shard serves;
+//! - records change the tables only through [`ShardState::apply`] and its sibling methods, both
+//!   during replay and while the shard serves;
 //! - replay from the beginning of a snapshot gives the same tables, whatever part of a change the
 //!   snapshot already contains.
 
 pub(crate) mod accounts;
-pub(crate) mod beginnings;
-pub(crate) mod contents;
+pub(crate) mod compacted;
 pub(crate) mod delayed;
-pub(crate) mod deleted;
-mod departures;
-pub(crate) mod flights;
+mod filter_cursors;
 pub(crate) mod functions;
-pub(crate) mod holdings;
-mod lacking;
-pub(crate) mod latest;
+pub(crate) mod group_starts;
+pub(crate) mod in_flight;
+mod incomplete_indexes;
+mod moved_queues;
 mod offset_maps;
 pub(crate) mod offsets;
-pub(crate) mod ops;
-mod passed;
+pub(crate) mod pop_ops;
+pub(crate) mod quota_usage;
 pub(crate) mod records;
 pub(crate) mod registry;
 pub(crate) mod removals;
 pub(crate) mod replay;
 pub(crate) mod sealing;
+pub(crate) mod segment_topics;
 pub(crate) mod sequences;
 mod settings;
 pub(crate) mod snapshot;
-pub(crate) mod starts;
+pub(crate) mod start_offsets;
 pub(crate) mod timer_key;
 pub(crate) mod timer_marks;
+pub(crate) mod tombstones;
 pub(crate) mod transactions;
 pub(crate) mod trash;
 
-use crate::discard::Permit;
-use crate::format::NEWER;
-use crate::hole::{Hole, Holes};
-use crate::leaps::{Leap, Leaps};
-use crate::peer::{Change, GroupStart, QueueId, RegistryChange};
-use crate::queue::{Queues, Waiter};
-use crate::reader::Reader;
-use crate::state::beginnings::Beginnings;
-use crate::state::contents::SegmentTopics;
-use crate::state::delayed::Delayed;
-use crate::state::flights::Pops;
-use crate::state::latest::{Latest, Newest, key_of};
-use crate::state::offsets::Offsets;
-use crate::state::records::{Began, Committed};
-use crate::state::registry::{Registry, Topic};
-use crate::state::removals::{Removal, Removals};
-use crate::state::sequences::{Batch, Sequences};
-use crate::state::snapshot::Item;
-use crate::state::timer_key::Key;
-use crate::state::timer_marks::Marks;
-use crate::state::transactions::{End, Half, Outcome, Transactions};
+use crate::clock_jumps::{ClockJump, ClockJumpHistory};
+use crate::discard::DiscardPermit;
+use crate::format::WRITTEN_BY_NEWER_VERSION;
+use crate::hole::{LogHoles, SegmentHoles};
+use crate::peer::{GroupStart, QueueId, RegistryChange, RegistryOp};
+use crate::queue::{ConsumerWaiter, QueueTable};
+use crate::reader::ByteReader;
+use crate::state::compacted::{CompactionIndex, LatestRecord, compaction_key};
+use crate::state::delayed::DelayedCounts;
+use crate::state::in_flight::PopTable;
+use crate::state::offsets::ConsumerOffsets;
+use crate::state::records::{CommittedOffset, StartOffsetEntry};
+use crate::state::registry::{MetadataRegistry, RegisteredTopic};
+use crate::state::removals::{MessageRemoval, RemovalTable};
+use crate::state::segment_topics::SegmentTopics;
+use crate::state::sequences::{ProducerSequences, StoredBatch};
+use crate::state::snapshot::SnapshotItem;
+use crate::state::start_offsets::StartOffsets;
+use crate::state::timer_key::TimerKey;
+use crate::state::timer_marks::TimerMarks;
+use crate::state::transactions::{
+    HalfMessage, ResolvedTransaction, TransactionOutcome, TransactionTable,
+};
 use crate::state::trash::Trash;
 use ringmq_schema::record::FLAG_MOVED;
-use ringmq_schema::record::{FLAG_DELAYED, FLAG_KEPT, FLAG_TRANSACTION, NO_OFFSET};
-use ringmq_schema::record::{Kind, RecordHeader, RecordRef};
+use ringmq_schema::record::{FLAG_DELAYED, FLAG_REAPPENDED, FLAG_TRANSACTION, NO_OFFSET};
+use ringmq_schema::record::{RecordHeader, RecordKind, RecordRef};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// See the module.
+/// All tables that a shard rebuilds by replaying its log.
 #[derive(Debug)]
-pub(crate) struct State {
-    pub(crate) queues: Queues,
+pub(crate) struct ShardState {
+    pub(crate) queues: QueueTable,
     /// Topics and groups.
-    pub(crate) registry: Registry,
-    pub(crate) offsets: Offsets,
-    /// Where groups began.
-    pub(crate) beginnings: Beginnings,
+    pub(crate) registry: MetadataRegistry,
+    pub(crate) offsets: ConsumerOffsets,
+    /// Start offsets of consumer groups.
+    pub(crate) start_offsets: StartOffsets,
     /// Messages that groups have popped.
-    pub(crate) pops: Pops,
+    pub(crate) pops: PopTable,
     /// Purged messages and handled dead letters.
-    pub(crate) removals: Removals,
+    pub(crate) removals: RemovalTable,
     /// Which delayed messages were delivered, recalled or copied to the end of the log.
-    pub(crate) marks: Marks,
-    /// Number of delayed messages that wait, by queue.
-    pub(crate) delayed: Delayed,
-    pub(crate) transactions: Transactions,
-    pub(crate) sequences: Sequences,
-    /// The newest message of each key, for topics that keep it.
-    pub(crate) latest: Latest,
-    /// Parts of segments whose space was given back.
-    pub(crate) holes: Holes,
-    pub(crate) leaps: Leaps,
-    /// What sealed segments hold of each topic.
-    pub(crate) contents: SegmentTopics,
+    pub(crate) timer_marks: TimerMarks,
+    /// Number of pending delayed messages, by queue.
+    pub(crate) delayed: DelayedCounts,
+    pub(crate) transactions: TransactionTable,
+    pub(crate) sequences: ProducerSequences,
+    /// The newest message of each key, for compacted topics.
+    pub(crate) compacted: CompactionIndex,
+    /// Parts of segments whose space was released.
+    pub(crate) holes: LogHoles,
+    pub(crate) clock_jumps: ClockJumpHistory,
+    /// Bytes and age of each topic's messages in sealed segments.
+    pub(crate) segment_topics: SegmentTopics,
     pub(crate) trash: Trash,
     /// Epoch of the last change of topics or groups.
-    changed_in: u32,
-    gone: Gone,
+    last_change_epoch: u32,
+    deleted: DeletedSinceSnapshot,
 }
 
 /// Topics and groups that were deleted after the beginning of the snapshot being replayed. Its
 /// later slices may still contain them.
 #[derive(Debug, Default)]
-struct Gone {
+struct DeletedSinceSnapshot {
     topics: BTreeSet<u32>,
     groups: BTreeSet<u32>,
 }
 
-/// What the effect of a record depends on besides the tables.
+/// Facts about the log that are needed to apply a record.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Surroundings<'a> {
+pub(crate) struct ApplyContext<'a> {
     /// Bounds of the log's segments: base and end.
     pub(crate) segments: &'a BTreeMap<u64, u64>,
-    /// The log has damage: earlier records may be missing.
-    pub(crate) is_damaged: bool,
+    /// The log has corrupt ranges, so earlier records may be missing.
+    pub(crate) is_corrupt: bool,
 }
 
-impl State {
+impl ShardState {
     /// The tables of an empty log.
-    pub(crate) fn new(registry: Registry) -> State {
-        State {
-            queues: Queues::default(),
+    pub(crate) fn new(registry: MetadataRegistry) -> ShardState {
+        ShardState {
+            queues: QueueTable::default(),
             registry,
-            offsets: Offsets::default(),
-            beginnings: Beginnings::default(),
-            pops: Pops::default(),
-            removals: Removals::default(),
-            marks: Marks::default(),
-            delayed: Delayed::default(),
-            transactions: Transactions::default(),
-            sequences: Sequences::default(),
-            latest: Latest::default(),
-            holes: Holes::default(),
-            leaps: Leaps::default(),
-            contents: SegmentTopics::default(),
+            offsets: ConsumerOffsets::default(),
+            start_offsets: StartOffsets::default(),
+            pops: PopTable::default(),
+            removals: RemovalTable::default(),
+            timer_marks: TimerMarks::default(),
+            delayed: DelayedCounts::default(),
+            transactions: TransactionTable::default(),
+            sequences: ProducerSequences::default(),
+            compacted: CompactionIndex::default(),
+            holes: LogHoles::default(),
+            clock_jumps: ClockJumpHistory::default(),
+            segment_topics: SegmentTopics::default(),
             trash: Trash::default(),
-            changed_in: 0,
-            gone: Gone::default(),
+            last_change_epoch: 0,
+            deleted: DeletedSinceSnapshot::default(),
         }
     }
 
-    /// Forgets everything but where the messages lie: a snapshot follows that has the rest.
-    pub(crate) fn forget_all_but_queues(&mut self) {
-        let known = std::mem::replace(self, State::new(Registry::default()));
-        (self.queues, self.contents) = (known.queues, known.contents);
+    /// Clears everything except message locations, before a snapshot restores the rest.
+    pub(crate) fn clear_except_queues(&mut self) {
+        let previous = std::mem::replace(self, ShardState::new(MetadataRegistry::default()));
+        (self.queues, self.segment_topics) = (previous.queues, previous.segment_topics);
     }
 
     /// Ends replay: no more slices of a snapshot follow.
     pub(crate) fn begin_serving(&mut self) {
-        self.gone = Gone::default();
+        self.deleted = DeletedSinceSnapshot::default();
     }
 
     /// Applies a record of the shard's own state.
     pub(crate) fn apply(
         &mut self,
-        kind: Kind,
+        kind: RecordKind,
         record: &RecordRef<'_>,
-        log: Surroundings<'_>,
+        log: ApplyContext<'_>,
     ) -> Result<(), &'static str> {
-        let (header, payload) = (record.header, record.payload);
+        let header = record.header;
+        let payload = record.payload;
         match kind {
-            Kind::Epoch => {}
-            Kind::Topic | Kind::Group => {
-                let change = records::read_change(payload).ok_or(NEWER)?;
-                return self.apply_change(&change, header.epoch.get(), log.is_damaged);
+            RecordKind::Epoch => {}
+            RecordKind::Topic | RecordKind::Group => {
+                let change = records::read_change(payload).ok_or(WRITTEN_BY_NEWER_VERSION)?;
+                return self.apply_change(&change, header.epoch.get(), log.is_corrupt);
             }
-            Kind::Offsets => {
+            RecordKind::Offsets => {
                 let at_ms = header.store_ms.get();
                 records::read_offsets(payload, |entry| {
-                    if !self.gone.topics.contains(&entry.queue.topic) {
+                    if !self.deleted.topics.contains(&entry.queue.topic) {
                         self.set_committed(entry, at_ms);
                     }
                 })
-                .ok_or(NEWER)?;
+                .ok_or(WRITTEN_BY_NEWER_VERSION)?;
             }
-            Kind::Owner => {
-                let owner = records::read_owner(payload).ok_or(NEWER)?;
-                // Take an owner of an unknown topic too: the ownership may arrive before the topic
-                // does.
-                if !self.gone.topics.contains(&owner.queue.topic) {
-                    self.offsets.own(&owner);
+            RecordKind::Owner => {
+                let owner = records::read_owner(payload).ok_or(WRITTEN_BY_NEWER_VERSION)?;
+                // Accept an owner of an unknown topic too: the ownership may arrive before the
+                // topic does.
+                if !self.deleted.topics.contains(&owner.queue.topic) {
+                    self.offsets.set_owner(&owner);
                 }
             }
-            Kind::Begin => {
-                records::read_all_began(payload, |began| self.begin(began)).ok_or(NEWER)?;
+            RecordKind::Begin => {
+                records::read_start_entries(payload, |start| self.apply_start(start))
+                    .ok_or(WRITTEN_BY_NEWER_VERSION)?;
             }
-            Kind::Pop => {
-                let State { pops, gone, .. } = self;
-                let at_ms = ops::read(payload, |group, queue, op| {
-                    if !gone.has(group, queue) {
+            RecordKind::Pop => {
+                let ShardState { pops, deleted, .. } = self;
+                let at_ms = pop_ops::read_pop_ops(payload, |group, queue, op| {
+                    if !deleted.contains(group, queue) {
                         pops.apply(group, queue, op);
                     }
                 })
-                .ok_or(NEWER)?;
-                pops.note_time(at_ms);
+                .ok_or(WRITTEN_BY_NEWER_VERSION)?;
+                pops.observe_time(at_ms);
             }
-            Kind::Removal => {
-                let all = Removal::read_all(payload).ok_or(NEWER)?;
-                all.into_iter().for_each(|removal| self.remove(removal, &mut Permit::replay()));
+            RecordKind::Removal => {
+                let all = MessageRemoval::read_all(payload).ok_or(WRITTEN_BY_NEWER_VERSION)?;
+                all.into_iter()
+                    .for_each(|removal| self.apply_removal(removal, &mut DiscardPermit::replay()));
             }
-            Kind::Timer => self.apply_timer(header, log),
-            Kind::TimerEnd => {
-                let (key, queue) = records::read_timer(payload).ok_or(NEWER)?;
-                self.recall(key, queue);
+            RecordKind::Timer => self.apply_timer(header, log),
+            RecordKind::TimerEnd => {
+                let (key, queue) =
+                    records::read_timer_end(payload).ok_or(WRITTEN_BY_NEWER_VERSION)?;
+                self.recall_timer(key, queue);
             }
-            Kind::Half => {
+            RecordKind::Half => {
                 let position = header.position.get();
                 match header.offset.get().checked_sub(1) {
-                    Some(first) => self.transactions.move_to(first, position),
-                    None if self.is_gone(header.topic.get()) => {}
-                    None => self.transactions.begin(position, Half::read(record, position)),
+                    Some(first) => self.transactions.relocate(first, position),
+                    None if self.is_topic_deleted(header.topic.get()) => {}
+                    None => self
+                        .transactions
+                        .begin(position, HalfMessage::from_record(record, position)),
                 }
             }
-            Kind::TransactionEnd => {
-                let (first, is_given_up) = records::read_transaction_end(payload).ok_or(NEWER)?;
+            RecordKind::TransactionEnd => {
+                let (first, is_given_up) =
+                    records::read_transaction_end(payload).ok_or(WRITTEN_BY_NEWER_VERSION)?;
                 match is_given_up {
                     true => self.transactions.give_up(first),
-                    false => self.roll_back(first, header.store_ms.get()),
+                    false => self.roll_back_transaction(first, header.store_ms.get()),
                 }
             }
-            Kind::Hole => {
-                let hole = Hole::read(payload).ok_or(NEWER)?;
+            RecordKind::Hole => {
+                let hole = SegmentHoles::decode(payload).ok_or(WRITTEN_BY_NEWER_VERSION)?;
                 self.holes.insert(hole);
             }
-            Kind::Leap => {
-                let found = Leap::read_all(&mut Reader(payload)).ok_or(NEWER)?;
-                found.into_iter().for_each(|leap| self.leaps.add(leap));
+            RecordKind::Leap => {
+                let found = ClockJump::decode_all(&mut ByteReader(payload))
+                    .ok_or(WRITTEN_BY_NEWER_VERSION)?;
+                found.into_iter().for_each(|jump| self.clock_jumps.add(jump));
             }
-            _ => return Err(NEWER),
+            _ => return Err(WRITTEN_BY_NEWER_VERSION),
         }
         Ok(())
     }
@@ -231,119 +241,129 @@ impl State {
         &mut self,
         change: &RegistryChange,
         epoch: u32,
-        is_damaged: bool,
+        is_corrupt: bool,
     ) -> Result<(), &'static str> {
-        let begins = epoch > std::mem::replace(&mut self.changed_in, epoch);
-        if !is_damaged && begins {
-            // The master that began this epoch may have lost changes to damage which this log has.
-            self.registry.count_from(change.version);
-        } else if !is_damaged && change.version != self.registry.version() + 1 {
+        let is_new_epoch = epoch > std::mem::replace(&mut self.last_change_epoch, epoch);
+        if !is_corrupt && is_new_epoch {
+            // The master that began this epoch may have lost, to corruption, changes that this log
+            // has.
+            self.registry.set_next_version(change.version);
+        } else if !is_corrupt && change.version != self.registry.version() + 1 {
             return Err("topic and group records are out of order");
         }
         if change.version <= self.registry.version() {
             return Ok(());
         }
         self.registry.skip_to(change.version - 1);
-        self.change_registry(change, &mut Permit::replay());
+        self.change_registry(change, &mut DiscardPermit::replay());
         match change.change {
-            Change::TopicDeleted { id } => {
-                self.gone.topics.insert(id);
+            RegistryOp::TopicDeleted { id } => {
+                self.deleted.topics.insert(id);
             }
-            Change::GroupDeleted { id } => {
-                self.gone.groups.insert(id);
+            RegistryOp::GroupDeleted { id } => {
+                self.deleted.groups.insert(id);
             }
-            Change::GroupStart(ref start) => self.clear_offsets(start, &mut Permit::replay()),
-            Change::Topic { .. }
-            | Change::Group { .. }
-            | Change::DeletedElsewhere { .. }
-            | Change::Drained(_)
-            | Change::Settings(_)
-            | Change::Function { .. }
-            | Change::User { .. } => {}
+            RegistryOp::GroupStart(ref start) => {
+                self.clear_offsets(start, &mut DiscardPermit::replay())
+            }
+            RegistryOp::Topic { .. }
+            | RegistryOp::Group { .. }
+            | RegistryOp::DeletedElsewhere { .. }
+            | RegistryOp::Drained(_)
+            | RegistryOp::Settings(_)
+            | RegistryOp::Function { .. }
+            | RegistryOp::User { .. } => {}
         }
         Ok(())
     }
 
-    /// A delayed message was stored, or copied to the end of the log.
-    fn apply_timer(&mut self, header: &RecordHeader, log: Surroundings<'_>) {
+    /// Applies the record of a delayed message that was stored, or copied to the end of the log.
+    fn apply_timer(&mut self, header: &RecordHeader, log: ApplyContext<'_>) {
         let due_ms = header.deliver_ms.get();
         if let Some(position) = header.offset.get().checked_sub(1) {
             let within = log.segments.range(..=position).next_back();
             let base = within.filter(|(_, end)| position < **end).map(|(base, _)| *base);
-            self.marks.append_again(base, Key { due_ms, position });
+            self.timer_marks.mark_relocated(base, TimerKey { due_ms, position });
         } else {
             let queue = QueueId { topic: header.topic.get(), queue: header.queue.get() };
-            self.delayed.set(queue, header.store_ms.get());
+            self.delayed.increment(queue, header.store_ms.get());
             if header.flags.get() & FLAG_TRANSACTION != 0 {
-                self.commit(header.producer_id.get(), queue, NO_OFFSET, header.store_ms.get());
+                self.commit_transaction(
+                    header.producer_id.get(),
+                    queue,
+                    NO_OFFSET,
+                    header.store_ms.get(),
+                );
             }
         }
-        let key = Key { due_ms, position: header.position.get() };
-        self.marks.set(key, header.prefix.length.get());
+        let key = TimerKey { due_ms, position: header.position.get() };
+        self.timer_marks.register(key, header.prefix.length.get());
     }
 
-    /// Takes over an item of a snapshot, unless its topic or group was deleted since.
-    pub(crate) fn restore(&mut self, item: Item) {
-        let gone = &self.gone;
+    /// Restores an item of a snapshot, unless its topic or group was deleted since.
+    pub(crate) fn restore(&mut self, item: SnapshotItem) {
+        let deleted = &self.deleted;
         match item {
-            Item::Begin { .. } | Item::End { .. } => {}
-            Item::Hole(hole) => self.holes.insert(hole),
-            Item::Leaps(all) => self.leaps.restore(all),
-            Item::Recalled(key) => self.marks.recall(key),
-            Item::Fired(key) => self.marks.restore_fired(key),
-            Item::Moved(base, key) => self.marks.append_again(Some(base), key),
-            Item::Behind(key, bytes) => self.marks.restore_behind(key, bytes),
-            Item::DelayedOf(first, last) => self.delayed.clear(first, last),
-            Item::Delayed(queue, count) => self.delayed.restore(queue, count),
-            Item::Registry { version, last_topic, last_group } => {
-                self.registry.restore_head(version, last_topic, last_group);
+            SnapshotItem::Begin { .. } | SnapshotItem::End { .. } => {}
+            SnapshotItem::Hole(hole) => self.holes.insert(hole),
+            SnapshotItem::ClockJumps(all) => self.clock_jumps.restore(all),
+            SnapshotItem::Recalled(key) => self.timer_marks.recall(key),
+            SnapshotItem::Fired(key) => self.timer_marks.restore_fired(key),
+            SnapshotItem::Relocated(base, key) => self.timer_marks.mark_relocated(Some(base), key),
+            SnapshotItem::Straggler(key, bytes) => self.timer_marks.restore_straggler(key, bytes),
+            SnapshotItem::DelayedRange(first, last) => self.delayed.clear_range(first, last),
+            SnapshotItem::DelayedCount(queue, count) => self.delayed.restore(queue, count),
+            SnapshotItem::Registry { version, last_topic, last_group } => {
+                self.registry.restore_header(version, last_topic, last_group);
             }
-            Item::Change(change) => {
+            SnapshotItem::Change(change) => {
                 let is_gone = match change.change {
-                    Change::Topic { id, .. } => gone.topics.contains(&id),
-                    Change::Group { id, .. } => gone.groups.contains(&id),
-                    Change::GroupStart(ref start) => gone.groups.contains(&start.group),
+                    RegistryOp::Topic { id, .. } => deleted.topics.contains(&id),
+                    RegistryOp::Group { id, .. } => deleted.groups.contains(&id),
+                    RegistryOp::GroupStart(ref start) => deleted.groups.contains(&start.group),
                     _ => false,
                 };
                 if !is_gone {
                     self.registry.restore(&change);
                 }
             }
-            Item::Offset { group, queue, progress } => {
-                if !gone.has(group, queue) {
+            SnapshotItem::Offset { group, queue, progress } => {
+                if !deleted.contains(group, queue) {
                     self.offsets.restore(group, queue, progress);
                 }
             }
-            Item::Began(began) => self.begin(began),
-            Item::Pop(group, queue, op) => {
-                if !gone.has(group, queue) {
+            SnapshotItem::StartOffset(start) => self.apply_start(start),
+            SnapshotItem::Pop(group, queue, op) => {
+                if !deleted.contains(group, queue) {
                     self.pops.apply(group, queue, op);
                 }
             }
-            Item::Removal(removal) => self.remove(removal, &mut Permit::replay()),
-            Item::Trashed(entry) => self.trash.insert(entry),
-            Item::Freed(key) => _ = self.trash.remove(key),
-            Item::PopTime(at_ms) => self.pops.note_time(at_ms),
-            Item::Half(first, half) => {
-                if !gone.topics.contains(&half.queue.topic) {
+            SnapshotItem::Removal(removal) => {
+                self.apply_removal(removal, &mut DiscardPermit::replay())
+            }
+            SnapshotItem::Trashed(entry) => self.trash.insert(entry),
+            SnapshotItem::Freed(key) => _ = self.trash.remove(key),
+            SnapshotItem::PopTime(at_ms) => self.pops.observe_time(at_ms),
+            SnapshotItem::Half(first, half) => {
+                if !deleted.topics.contains(&half.queue.topic) {
                     self.transactions.begin(first, half);
                 }
             }
-            Item::Ended(first, end) => self.transactions.end(first, end),
-            Item::Sent(queue, producer, sent) => {
-                if !gone.topics.contains(&queue.topic) {
+            SnapshotItem::Resolved(first, end) => self.transactions.resolve(first, end),
+            SnapshotItem::Producer(queue, producer, sent) => {
+                if !deleted.topics.contains(&queue.topic) {
                     self.sequences.restore(queue, producer, sent);
                 }
             }
-            Item::Latest(topic, position, newest) => {
+            SnapshotItem::CompactedKey(topic, position, newest) => {
                 let is_plain =
                     self.registry.topic(topic).is_some_and(|it| !it.settings.latest_per_key);
-                if !gone.topics.contains(&topic) && !is_plain {
-                    self.latest.put(topic, position, newest);
+                if !deleted.topics.contains(&topic) && !is_plain {
+                    self.compacted.put(topic, position, newest);
                 }
             }
-            Item::Queue(queue) => {
-                if !gone.topics.contains(&queue.id.topic) {
+            SnapshotItem::Queue(queue) => {
+                if !deleted.topics.contains(&queue.id.topic) {
                     let slot = self.queues.slot_or_new(queue.id);
                     self.queues.at_mut(slot).restore(&queue);
                 }
@@ -352,115 +372,141 @@ impl State {
     }
 
     /// Whether a topic was deleted after the beginning of the snapshot being replayed.
-    fn is_gone(&self, topic: u32) -> bool {
-        self.gone.topics.contains(&topic)
+    fn is_topic_deleted(&self, topic: u32) -> bool {
+        self.deleted.topics.contains(&topic)
     }
 
-    /// Notes that a group began, unless the group or the topic was deleted.
-    fn begin(&mut self, began: Began) {
-        let is_gone = match began {
-            Began::Queue { group, queue, .. } => self.gone.has(group, queue),
-            Began::Topic { group, at_ms, .. } => {
-                self.pops.note_time(at_ms);
-                self.gone.groups.contains(&group)
+    /// Records a group's start, unless the group or the topic was deleted.
+    fn apply_start(&mut self, start: StartOffsetEntry) {
+        let is_deleted = match start {
+            StartOffsetEntry::Queue { group, queue, .. } => self.deleted.contains(group, queue),
+            StartOffsetEntry::Topic { group, at_ms, .. } => {
+                self.pops.observe_time(at_ms);
+                self.deleted.groups.contains(&group)
             }
         };
-        if !is_gone {
-            self.beginnings.apply(&began);
+        if !is_deleted {
+            self.start_offsets.apply(&start);
         }
     }
 
-    /// Takes over a purge or handled letters, unless the topic was deleted.
-    pub(crate) fn remove(&mut self, removal: Removal, permit: &mut Permit<'_>) {
-        if self.is_gone(removal.queue().topic) {
+    /// Applies a purge or marks dead letters as handled, unless the topic was deleted.
+    pub(crate) fn apply_removal(
+        &mut self,
+        removal: MessageRemoval,
+        permit: &mut DiscardPermit<'_>,
+    ) {
+        if self.is_topic_deleted(removal.queue().topic) {
             return;
         }
         self.removals.apply(removal);
         let Some(slot) = self.queues.slot(removal.queue()) else { return };
         let queue = self.queues.at_mut(slot);
-        if let Removal::Purged { before, .. } = removal {
+        if let MessageRemoval::Purged { before, .. } = removal {
             queue.drop_before(before, permit);
         }
         self.removals.forget_expired(queue);
     }
 
     /// Sets the committed offset of a group in a queue, forwards or backwards.
-    pub(crate) fn set_committed(&mut self, to: Committed, at_ms: i64) {
+    pub(crate) fn set_committed(&mut self, to: CommittedOffset, at_ms: i64) {
         self.offsets.reset(to, at_ms);
-        self.beginnings.committed(to.group, to.queue);
+        self.start_offsets.remove_on_commit(to.group, to.queue);
     }
 
-    /// Notes the batch of a record, if its producer is idempotent.
-    pub(crate) fn note_sequence(&mut self, kind: Kind, header: &RecordHeader) {
+    /// Tracks a record's batch for deduplication, if its producer is idempotent.
+    pub(crate) fn record_sequence(&mut self, kind: RecordKind, header: &RecordHeader) {
         let producer = header.producer_id.get();
-        // In a message that was held back or appended again, this field has another meaning.
-        let is_delivered =
-            header.flags.get() & (FLAG_DELAYED | FLAG_TRANSACTION | FLAG_KEPT | FLAG_MOVED) != 0;
+        // In a message that was held back or appended again, `producer_id` has another meaning.
+        let is_delivered = header.flags.get()
+            & (FLAG_DELAYED | FLAG_TRANSACTION | FLAG_REAPPENDED | FLAG_MOVED)
+            != 0;
         let offset = match kind {
-            Kind::Message if !is_delivered => header.offset.get(),
-            Kind::Timer if is_delivered => return,
-            // A copy has the position of the first one here.
-            Kind::Timer | Kind::Half if header.offset.get() == 0 => NO_OFFSET,
+            RecordKind::Message if !is_delivered => header.offset.get(),
+            RecordKind::Timer if is_delivered => return,
+            // In a copy, `offset` refers to the position of the original record.
+            RecordKind::Timer | RecordKind::Half if header.offset.get() == 0 => NO_OFFSET,
             _ => return,
         };
         let queue = QueueId { topic: header.topic.get(), queue: header.queue.get() };
-        if producer == 0 || self.is_gone(queue.topic) {
+        if producer == 0 || self.is_topic_deleted(queue.topic) {
             return;
         }
-        let (number, position) = (header.producer_sequence.get(), header.position.get());
-        let batch = Batch { number, offset, position };
+        let number = header.producer_sequence.get();
+        let position = header.position.get();
+        let batch = StoredBatch { sequence: number, offset, position };
         self.sequences.add(queue, producer, batch, header.store_ms.get());
     }
 
-    /// A message was appended to its queue, at this position: in some topics it is the newest of its
-    /// key.
-    pub(crate) fn note_latest(&mut self, position: u64, record: &RecordRef<'_>) {
-        let (topic, queue) = (record.header.topic.get(), record.header.queue.get());
-        let keeps_latest = |topic: &Topic| topic.settings.latest_per_key;
-        if self.registry.topic(topic).is_some_and(keeps_latest)
-            && let Some(key) = key_of(queue, record)
+    /// Records the message at `position` as the newest of its key, if its topic is compacted.
+    pub(crate) fn record_compacted_key(&mut self, position: u64, record: &RecordRef<'_>) {
+        let topic = record.header.topic.get();
+        let queue = record.header.queue.get();
+        let is_compacted = |topic: &RegisteredTopic| topic.settings.latest_per_key;
+        if self.registry.topic(topic).is_some_and(is_compacted)
+            && let Some(key) = compaction_key(queue, record)
         {
             let bytes = record.header.prefix.length.get();
-            self.latest.put(topic, position, Newest { key, bytes });
+            self.compacted.put(topic, position, LatestRecord { key, bytes });
         }
     }
 
-    /// A half message was delivered: its transaction is committed.
-    pub(crate) fn commit(&mut self, first: u64, queue: QueueId, offset: u64, at_ms: i64) {
-        let end = End { outcome: Outcome::Committed, queue, offset, at_ms };
-        self.transactions.end(first, end);
+    /// Marks a transaction as committed, once its half message is delivered.
+    pub(crate) fn commit_transaction(
+        &mut self,
+        transaction_id: u64,
+        queue: QueueId,
+        offset: u64,
+        at_ms: i64,
+    ) {
+        let end =
+            ResolvedTransaction { outcome: TransactionOutcome::Committed, queue, offset, at_ms };
+        self.transactions.resolve(transaction_id, end);
     }
 
-    /// A transaction was rolled back.
-    pub(crate) fn roll_back(&mut self, first: u64, at_ms: i64) {
-        let Some(queue) = self.transactions.half(first).map(|half| half.queue) else { return };
-        let end = End { outcome: Outcome::RolledBack, queue, offset: NO_OFFSET, at_ms };
-        self.transactions.end(first, end);
+    /// Marks an open transaction as rolled back.
+    pub(crate) fn roll_back_transaction(&mut self, transaction_id: u64, at_ms: i64) {
+        let Some(queue) = self.transactions.half_message(transaction_id).map(|half| half.queue)
+        else {
+            return;
+        };
+        let end = ResolvedTransaction {
+            outcome: TransactionOutcome::RolledBack,
+            queue,
+            offset: NO_OFFSET,
+            at_ms,
+        };
+        self.transactions.resolve(transaction_id, end);
     }
 
-    /// A delayed message was delivered.
-    pub(crate) fn fire(&mut self, key: Key, queue: QueueId) {
-        self.marks.fire(key);
-        self.delayed.end(queue);
+    /// Marks a delayed message as delivered.
+    pub(crate) fn fire_timer(&mut self, key: TimerKey, queue: QueueId) {
+        self.timer_marks.fire(key);
+        self.delayed.decrement(queue);
     }
 
-    /// A delayed message was recalled.
-    pub(crate) fn recall(&mut self, key: Key, queue: QueueId) {
-        self.marks.recall(key);
-        self.delayed.end(queue);
+    /// Marks a delayed message as recalled.
+    pub(crate) fn recall_timer(&mut self, key: TimerKey, queue: QueueId) {
+        self.timer_marks.recall(key);
+        self.delayed.decrement(queue);
     }
 
-    /// Numbers of the delayed and half messages of a topic. A queue may come more than once.
-    pub(crate) fn pending_of(&self, topic: u32) -> impl Iterator<Item = (QueueId, u64)> {
+    /// Counts of a topic's delayed and half messages, by queue. A queue may appear more than once.
+    pub(crate) fn pending_counts(&self, topic: u32) -> impl Iterator<Item = (QueueId, u64)> {
         let is_of_topic = move |(id, _): &(QueueId, u64)| id.topic == topic;
-        let delayed = self.delayed.from(QueueId { topic, queue: 0 }).take_while(is_of_topic);
+        let delayed = self.delayed.iter_from(QueueId { topic, queue: 0 }).take_while(is_of_topic);
         let halves = self.transactions.open_after(None).map(|(_, half)| (half.queue, 1));
         delayed.chain(halves.filter(is_of_topic))
     }
 
-    /// Forgets the messages of a topic that lie in this segment or before it.
-    pub(crate) fn expire_through(&mut self, topic: u32, segment: u32, permit: &mut Permit<'_>) {
-        self.contents.expire_through(topic, segment);
+    /// Expires a topic's messages up to and including this segment.
+    pub(crate) fn expire_through(
+        &mut self,
+        topic: u32,
+        segment: u32,
+        permit: &mut DiscardPermit<'_>,
+    ) {
+        self.segment_topics.expire_through(topic, segment);
         for slot in self.queues.slots_of(topic).to_vec() {
             let queue = self.queues.at_mut(slot);
             let min = queue.min;
@@ -472,41 +518,45 @@ impl State {
 
     /// Forgets a deleted topic in all tables. Returns the fetches and pops that wait for its
     /// messages.
-    pub(crate) fn forget_topic(&mut self, topic: u32, permit: &mut Permit<'_>) -> Vec<Waiter> {
-        permit.count(self.pending_of(topic).map(|(_, count)| count).sum());
+    pub(crate) fn forget_topic(
+        &mut self,
+        topic: u32,
+        permit: &mut DiscardPermit<'_>,
+    ) -> Vec<ConsumerWaiter> {
+        permit.count(self.pending_counts(topic).map(|(_, count)| count).sum());
         self.offsets.forget_topic(topic);
-        self.beginnings.forget_topic(topic);
+        self.start_offsets.forget_topic(topic);
         self.pops.forget_topic(topic);
         self.removals.forget_topic(topic);
         self.delayed.forget_topic(topic);
-        self.contents.forget(topic);
+        self.segment_topics.forget_topic(topic);
         self.transactions.forget_topic(topic);
         self.sequences.forget_topic(topic);
-        self.latest.forget_topic(topic);
+        self.compacted.forget_topic(topic);
         self.queues.forget_topic(topic, permit)
     }
 
-    /// Forgets where a group is in a topic, if this change deletes its offsets.
-    pub(crate) fn clear_offsets(&mut self, start: &GroupStart, _: &mut Permit<'_>) {
+    /// Removes a group's progress in a topic, if this change deletes its offsets.
+    pub(crate) fn clear_offsets(&mut self, start: &GroupStart, _: &mut DiscardPermit<'_>) {
         if start.cleared_topic != 0 {
             let is_cleared =
                 |group, queue: QueueId| group == start.group && queue.topic == start.cleared_topic;
             self.offsets.forget_unowned(is_cleared);
-            self.pops.forget(is_cleared);
-            self.beginnings.forget_start(start);
+            self.pops.forget_if(is_cleared);
+            self.start_offsets.forget_start(start);
         }
     }
 
     /// Forgets a deleted group in all tables.
-    fn forget_group(&mut self, group: u32, _: &mut Permit<'_>) {
+    fn forget_group(&mut self, group: u32, _: &mut DiscardPermit<'_>) {
         self.offsets.forget_group(group);
-        self.beginnings.forget_group(group);
+        self.start_offsets.forget_group(group);
         self.pops.forget_group(group);
     }
 }
 
-impl Gone {
-    fn has(&self, group: u32, queue: QueueId) -> bool {
+impl DeletedSinceSnapshot {
+    fn contains(&self, group: u32, queue: QueueId) -> bool {
         self.groups.contains(&group) || self.topics.contains(&queue.topic)
     }
 }

@@ -1,6 +1,6 @@
 //! Sorted collections of queue offsets, for the messages in flight.
 //!
-//! A pop hands out neighbouring offsets with the same state. So offsets are bits in words of 64, and
+//! A pop delivers neighbouring offsets with the same state. So offsets are bits in words of 64, and
 //! most changes flip a bit instead of rebalancing a tree.
 //!
 //! Invariant: no word and no mask is empty, and the masks of a word are disjoint.
@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ops::{Bound, RangeBounds};
 
-/// The place of an available message: when its time ends, and its offset.
-pub(super) type Due = (i64, u64);
+/// Sort key of a deliverable message: the end of its invisible time, and its offset.
+pub(super) type DueKey = (i64, u64);
 
-/// A map from offsets to values, of which neighbours share one.
+/// A map from offsets to values that stores a value once for neighbouring offsets.
 #[derive(Debug, Clone)]
 pub(super) struct OffsetMap<V> {
     /// By first offset: each value with the mask of its offsets.
@@ -23,18 +23,18 @@ pub(super) struct OffsetMap<V> {
 /// A set of offsets, sorted by a time that neighbours share.
 #[derive(Debug, Default, Clone)]
 pub(super) struct DueSet {
-    /// By time and first offset.
-    words: BTreeMap<Due, u64>,
+    /// Bit masks, by time and first offset.
+    words: BTreeMap<DueKey, u64>,
     len: usize,
 }
 
-/// The first offset of the word that has this one, and its bit there.
-fn split(offset: u64) -> (u64, u64) {
+/// The first offset of the word that contains `offset`, and its bit in that word.
+fn word_and_bit(offset: u64) -> (u64, u64) {
     (offset & !63, 1 << (offset & 63))
 }
 
 /// The offsets of a mask, sorted.
-fn offsets(first: u64, mut mask: u64) -> impl Iterator<Item = u64> {
+fn mask_offsets(first: u64, mut mask: u64) -> impl Iterator<Item = u64> {
     std::iter::from_fn(move || {
         let offset = (mask != 0).then(|| first + u64::from(mask.trailing_zeros()))?;
         mask &= mask - 1;
@@ -43,7 +43,7 @@ fn offsets(first: u64, mut mask: u64) -> impl Iterator<Item = u64> {
 }
 
 fn value_in<V>(word: &[(u64, V)], offset: u64) -> Option<&V> {
-    word.iter().find(|(mask, _)| mask & split(offset).1 != 0).map(|(_, value)| value)
+    word.iter().find(|(mask, _)| mask & word_and_bit(offset).1 != 0).map(|(_, value)| value)
 }
 
 impl<V> Default for OffsetMap<V> {
@@ -58,13 +58,13 @@ impl<V: Copy + PartialEq> OffsetMap<V> {
     }
 
     pub(super) fn get(&self, offset: &u64) -> Option<&V> {
-        value_in(self.words.get(&split(*offset).0)?, *offset)
+        value_in(self.words.get(&word_and_bit(*offset).0)?, *offset)
     }
 
     /// Adds an offset that the map does not have.
     pub(super) fn insert(&mut self, offset: u64, value: V) {
         debug_assert!(self.get(&offset).is_none());
-        let (first, bit) = split(offset);
+        let (first, bit) = word_and_bit(offset);
         let word = self.words.entry(first).or_insert_with(|| Vec::with_capacity(1));
         match word.last_mut() {
             Some((mask, last)) if *last == value => *mask |= bit,
@@ -74,7 +74,7 @@ impl<V: Copy + PartialEq> OffsetMap<V> {
     }
 
     pub(super) fn remove(&mut self, offset: &u64) -> Option<V> {
-        let (first, bit) = split(*offset);
+        let (first, bit) = word_and_bit(*offset);
         let word = self.words.get_mut(&first)?;
         let at = word.iter().position(|(mask, _)| mask & bit != 0)?;
         let (mask, value) = word[at];
@@ -95,9 +95,9 @@ impl<V: Copy + PartialEq> OffsetMap<V> {
 
     /// The entries from this offset on, sorted.
     pub(super) fn iter_from(&self, from: u64) -> impl Iterator<Item = (u64, V)> + '_ {
-        self.words.range(split(from).0..).flat_map(move |(first, word)| {
+        self.words.range(word_and_bit(from).0..).flat_map(move |(first, word)| {
             let all = word.iter().fold(0, |all, (mask, _)| all | mask);
-            let wanted = offsets(*first, all).filter(move |offset| *offset >= from);
+            let wanted = mask_offsets(*first, all).filter(move |offset| *offset >= from);
             wanted.filter_map(move |offset| Some((offset, *value_in(word, offset)?)))
         })
     }
@@ -114,20 +114,20 @@ impl DueSet {
         self.len
     }
 
-    pub(super) fn first(&self) -> Option<Due> {
+    pub(super) fn first(&self) -> Option<DueKey> {
         let ((ms, first), mask) = self.words.first_key_value()?;
-        Some((*ms, offsets(*first, *mask).next()?))
+        Some((*ms, mask_offsets(*first, *mask).next()?))
     }
 
-    pub(super) fn insert(&mut self, (ms, offset): Due) {
-        let (first, bit) = split(offset);
+    pub(super) fn insert(&mut self, (ms, offset): DueKey) {
+        let (first, bit) = word_and_bit(offset);
         let mask = self.words.entry((ms, first)).or_default();
         self.len += usize::from(*mask & bit == 0);
         *mask |= bit;
     }
 
-    pub(super) fn remove(&mut self, &(ms, offset): &Due) {
-        let (first, bit) = split(offset);
+    pub(super) fn remove(&mut self, &(ms, offset): &DueKey) {
+        let (first, bit) = word_and_bit(offset);
         let Entry::Occupied(mut mask) = self.words.entry((ms, first)) else { return };
         self.len -= usize::from(mask.get() & bit != 0);
         *mask.get_mut() &= !bit;
@@ -136,16 +136,18 @@ impl DueSet {
         }
     }
 
-    /// The places within a range, sorted.
-    pub(super) fn range(&self, range: impl RangeBounds<Due>) -> impl Iterator<Item = Due> {
-        let from = (range.start_bound().cloned(), Bound::<Due>::Unbounded);
+    /// The keys within a range, sorted.
+    pub(super) fn range(&self, range: impl RangeBounds<DueKey>) -> impl Iterator<Item = DueKey> {
+        let from = (range.start_bound().cloned(), Bound::<DueKey>::Unbounded);
         let start = match from.0 {
-            Bound::Included((ms, offset)) | Bound::Excluded((ms, offset)) => (ms, split(offset).0),
+            Bound::Included((ms, offset)) | Bound::Excluded((ms, offset)) => {
+                (ms, word_and_bit(offset).0)
+            }
             Bound::Unbounded => (i64::MIN, 0),
         };
         let words = self.words.range(start..);
-        let all =
-            words.flat_map(|(&(ms, first), mask)| offsets(first, *mask).map(move |at| (ms, at)));
+        let all = words
+            .flat_map(|(&(ms, first), mask)| mask_offsets(first, *mask).map(move |at| (ms, at)));
         all.skip_while(move |due| !from.contains(due)).take_while(move |due| range.contains(due))
     }
 }

@@ -1,60 +1,66 @@
-//! How far each group has come in each queue of this shard, and which member may commit there.
+//! Each group's committed offset in each queue of this shard, and the member that owns the queue.
 //!
 //! Invariants:
 //! - a committed offset never moves backwards except by a reset, or by a commit that asks for it;
-//! - promise: one-owner. A commit that names a generation counts only if the member owns the queue
-//!   under that generation. A commit without one counts only if nobody owns the queue, or if its
-//!   sender has locked it.
+//! - promise: one-owner. A commit that names a generation is accepted only if the member owns the
+//!   queue under that generation. A commit without one is accepted only if nobody owns the queue,
+//!   or if its sender has locked it.
 
-use crate::peer::{Member, Ownership, QueueId};
-use crate::state::records::Committed;
-use ringmq_schema::placement::is_holder;
+use crate::peer::{GroupMemberId, QueueId, QueueOwnership};
+use crate::state::records::CommittedOffset;
+use ringmq_schema::placement::is_lock_holder;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// State of a group in a queue.
+/// The committed offset and the owner of one queue for one consumer group.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Progress {
+pub(crate) struct ConsumerProgress {
     pub(crate) committed: Option<u64>,
     /// How often the message at the committed offset was delivered and not consumed.
     pub(crate) attempts: u16,
     pub(crate) committed_ms: i64,
-    /// 0: nobody.
-    pub(crate) owner: Member,
+    /// The member that owns the queue; 0: none.
+    pub(crate) owner: GroupMemberId,
     pub(crate) generation: u32,
     /// First offset that was not sent to the owner. It is not in the log: the owner's next fetch
-    /// tells it.
+    /// supplies it.
     pub(crate) fetched: Option<u64>,
     /// No consumer has continued at the offset of the last reset yet. It is not in the log.
     pub(crate) is_reset: bool,
 }
 
-/// By group and queue.
+/// Committed offsets and queue owners, by group and queue.
 #[derive(Debug, Default)]
-pub(crate) struct Offsets {
-    entries: BTreeMap<(u32, QueueId), Progress>,
+pub(crate) struct ConsumerOffsets {
+    entries: BTreeMap<(u32, QueueId), ConsumerProgress>,
 }
 
-impl Offsets {
-    pub(crate) fn get(&self, group: u32, queue: QueueId) -> Progress {
+impl ConsumerOffsets {
+    pub(crate) fn get(&self, group: u32, queue: QueueId) -> ConsumerProgress {
         self.entries.get(&(group, queue)).copied().unwrap_or_default()
     }
 
     /// Whether `member` may fetch from and commit to the queue under `generation`.
-    pub(crate) fn may(&self, group: u32, queue: QueueId, member: Member, generation: u32) -> bool {
+    pub(crate) fn may_consume(
+        &self,
+        group: u32,
+        queue: QueueId,
+        member: GroupMemberId,
+        generation: u32,
+    ) -> bool {
         let progress = self.get(group, queue);
         if generation == 0 {
-            progress.owner == 0 || progress.owner == member && is_holder(member)
+            progress.owner == 0 || progress.owner == member && is_lock_holder(member)
         } else {
             progress.owner == member && progress.generation == generation
         }
     }
 
-    /// Whether `member` may fetch from the queue under `generation`. Notes that it fetches from
-    /// `offset` on.
-    pub(crate) fn fetches(
+    /// Whether `member` may fetch from the queue under `generation`. Records `offset` as its fetch
+    /// position.
+    pub(crate) fn admit_fetch(
         &mut self,
         (group, queue): (u32, QueueId),
-        (member, generation): (Member, u32),
+        (member, generation): (GroupMemberId, u32),
         offset: u64,
     ) -> bool {
         let Some(progress) = self.entries.get_mut(&(group, queue)) else {
@@ -64,12 +70,18 @@ impl Offsets {
         if is_owner || generation == 0 && (progress.owner == 0 || progress.owner == member) {
             progress.fetched = Some(offset);
         }
-        // A reader that is no member may read everything.
+        // A reader that is not a member may read everything.
         is_owner || generation == 0
     }
 
-    /// Notes that messages below `offset` are sent to a member.
-    pub(crate) fn sent(&mut self, group: u32, queue: QueueId, member: Member, offset: u64) {
+    /// Records that messages below `offset` are sent to a member.
+    pub(crate) fn record_sent(
+        &mut self,
+        group: u32,
+        queue: QueueId,
+        member: GroupMemberId,
+        offset: u64,
+    ) {
         if let Some(progress) = self.entries.get_mut(&(group, queue))
             && (progress.owner == member || progress.owner == 0)
         {
@@ -84,10 +96,10 @@ impl Offsets {
         of_topic.any(|(_, progress)| progress.committed.is_some())
     }
 
-    /// Moves a committed offset forwards, or notes another attempt at the message there. Returns
+    /// Moves a committed offset forwards, or records another attempt at the message there. Returns
     /// `false` if that was known already.
-    pub(crate) fn commit(&mut self, commit: Committed, now_ms: i64) -> bool {
-        let Committed { group, queue, offset, attempts } = commit;
+    pub(crate) fn commit(&mut self, commit: CommittedOffset, now_ms: i64) -> bool {
+        let CommittedOffset { group, queue, offset, attempts } = commit;
         let progress = self.entries.entry((group, queue)).or_default();
         (progress.committed_ms, progress.is_reset) = (now_ms, false);
         let known = progress.committed.map(|committed| (committed, progress.attempts));
@@ -99,14 +111,14 @@ impl Offsets {
     }
 
     /// Sets a committed offset, forwards or backwards.
-    pub(crate) fn reset(&mut self, to: Committed, now_ms: i64) {
+    pub(crate) fn reset(&mut self, to: CommittedOffset, now_ms: i64) {
         let progress = self.entries.entry((to.group, to.queue)).or_default();
         (progress.committed, progress.attempts) = (Some(to.offset), to.attempts);
         progress.committed_ms = now_ms;
         progress.fetched = None;
     }
 
-    /// Notes whether a reset waits for consumers that are no members.
+    /// Sets whether non-member consumers have yet to pick up an offset reset.
     pub(crate) fn set_reset_pending(&mut self, group: u32, queue: QueueId, is_pending: bool) {
         if let Some(progress) = self.entries.get_mut(&(group, queue)) {
             progress.is_reset = is_pending;
@@ -115,20 +127,28 @@ impl Offsets {
 
     /// Sets offsets beyond the end of their queue back to that end, because messages stored there
     /// will be new. Returns the changed ones.
-    pub(crate) fn set_back(&mut self, end: impl Fn(QueueId) -> u64) -> Vec<Committed> {
-        let mut moved = Vec::new();
+    pub(crate) fn rewind_to_queue_ends(
+        &mut self,
+        end: impl Fn(QueueId) -> u64,
+    ) -> Vec<CommittedOffset> {
+        let mut rewound = Vec::new();
         for ((group, queue), progress) in &mut self.entries {
             let end = end(*queue);
             if progress.committed.is_some_and(|committed| committed > end) {
                 (progress.committed, progress.attempts) = (Some(end), 0);
-                moved.push(Committed { group: *group, queue: *queue, offset: end, attempts: 0 });
+                rewound.push(CommittedOffset {
+                    group: *group,
+                    queue: *queue,
+                    offset: end,
+                    attempts: 0,
+                });
             }
         }
-        moved
+        rewound
     }
 
     /// Sets the owner if the generation is newer than the known one.
-    pub(crate) fn own(&mut self, owner: &Ownership) -> bool {
+    pub(crate) fn set_owner(&mut self, owner: &QueueOwnership) -> bool {
         let progress = self.entries.entry((owner.group, owner.queue)).or_default();
         if owner.generation <= progress.generation {
             return false;
@@ -139,30 +159,30 @@ impl Offsets {
         true
     }
 
-    /// Takes over what a snapshot says.
-    pub(crate) fn restore(&mut self, group: u32, queue: QueueId, progress: Progress) {
+    /// Restores an entry from a snapshot.
+    pub(crate) fn restore(&mut self, group: u32, queue: QueueId, progress: ConsumerProgress) {
         self.entries.insert((group, queue), progress);
     }
 
     /// All entries after this group and queue, in order.
-    pub(crate) fn after(
+    pub(crate) fn iter_after(
         &self,
         last: Option<(u32, QueueId)>,
-    ) -> impl Iterator<Item = (u32, QueueId, &Progress)> {
+    ) -> impl Iterator<Item = (u32, QueueId, &ConsumerProgress)> {
         use std::ops::Bound::{Excluded, Unbounded};
         let from = last.map_or(Unbounded, Excluded);
         self.entries.range((from, Unbounded)).map(|((group, queue), p)| (*group, *queue, p))
     }
 
-    /// The first group and queue with an entry, from these on.
-    pub(crate) fn first_from(&self, first: (u32, QueueId)) -> Option<(u32, QueueId)> {
+    /// The first group and queue with an entry, at or after `first`.
+    pub(crate) fn first_key_from(&self, first: (u32, QueueId)) -> Option<(u32, QueueId)> {
         self.entries.range(first..).next().map(|(key, _)| *key)
     }
 
     /// Owners of all queues that ever had one.
-    pub(crate) fn owners(&self) -> impl Iterator<Item = Ownership> + '_ {
+    pub(crate) fn owners(&self) -> impl Iterator<Item = QueueOwnership> + '_ {
         self.entries.iter().filter(|(_, progress)| progress.generation > 0).map(
-            |(&(group, queue), progress)| Ownership {
+            |(&(group, queue), progress)| QueueOwnership {
                 group,
                 queue,
                 member: progress.owner,
@@ -171,10 +191,12 @@ impl Offsets {
         )
     }
 
-    /// An owner keeps its entry: without the generation, it would be fenced and never be reassigned.
-    pub(crate) fn forget_unowned(&mut self, is_gone: impl Fn(u32, QueueId) -> bool) {
-        self.entries
-            .retain(|(group, queue), progress| progress.owner != 0 || !is_gone(*group, *queue));
+    /// Removes the matching entries that have no owner. An owner keeps its entry: without the
+    /// generation, it would be fenced and never be reassigned.
+    pub(crate) fn forget_unowned(&mut self, should_remove: impl Fn(u32, QueueId) -> bool) {
+        self.entries.retain(|(group, queue), progress| {
+            progress.owner != 0 || !should_remove(*group, *queue)
+        });
     }
 
     pub(crate) fn forget_queues(&mut self, gone: &BTreeSet<QueueId>) {
@@ -198,16 +220,16 @@ mod tests {
 
     #[test]
     fn one_owner_commits_and_offsets_only_grow() {
-        let mut offsets = Offsets::default();
-        assert!(offsets.may(1, QUEUE, 7, 0), "nobody owns it");
-        let owner = Ownership { group: 1, queue: QUEUE, member: 7, generation: 3 };
-        assert!(offsets.own(&owner));
-        assert!(!offsets.own(&owner), "the same generation once");
-        assert!(offsets.may(1, QUEUE, 7, 3));
+        let mut offsets = ConsumerOffsets::default();
+        assert!(offsets.may_consume(1, QUEUE, 7, 0), "nobody owns it");
+        let owner = QueueOwnership { group: 1, queue: QUEUE, member: 7, generation: 3 };
+        assert!(offsets.set_owner(&owner));
+        assert!(!offsets.set_owner(&owner), "the same generation once");
+        assert!(offsets.may_consume(1, QUEUE, 7, 3));
         for (member, generation) in [(7, 2), (7, 4), (8, 3), (7, 0), (0, 0)] {
-            assert!(!offsets.may(1, QUEUE, member, generation));
+            assert!(!offsets.may_consume(1, QUEUE, member, generation));
         }
-        let at = |offset, attempts| Committed { group: 1, queue: QUEUE, offset, attempts };
+        let at = |offset, attempts| CommittedOffset { group: 1, queue: QUEUE, offset, attempts };
         assert!(offsets.commit(at(5, 0), 0));
         assert!(!offsets.commit(at(4, 0), 0) && !offsets.commit(at(4, 9), 0));
         assert_eq!(offsets.get(1, QUEUE).committed, Some(5));

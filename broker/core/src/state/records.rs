@@ -5,62 +5,63 @@
 //! is bounds checked: an intact payload that does not parse is of a newer version, never a panic.
 
 use crate::peer::{
-    Change, FunctionModule, GroupSettings, GroupStart, Origin, Ownership, QueueId, RegistryChange,
-    RegistryEntries, RetryPauses, TopicSettings,
+    DefinitionOrigin, FunctionModule, GroupSettings, GroupStart, QueueId, QueueOwnership,
+    RegistryChange, RegistryEntries, RegistryOp, RetryBackoff, TopicSettings,
 };
-use crate::reader::Reader;
+use crate::reader::ByteReader;
 use crate::settings::SharedSettings;
-use crate::state::sequences::{Batch, Sent};
-use crate::state::timer_key::Key;
-use crate::state::transactions::{End, Outcome};
+use crate::state::sequences::{ProducerHistory, StoredBatch};
+use crate::state::timer_key::TimerKey;
+use crate::state::transactions::{ResolvedTransaction, TransactionOutcome};
 use crate::topic_moves::TopicMoves;
 use ringmq_access::User;
-use ringmq_schema::entries::Entries;
-use ringmq_schema::layout::Layout;
+use ringmq_schema::entries::FieldEntries;
+use ringmq_schema::layout::TopicLayout;
 use ringmq_schema::limits::INVISIBLE_MS_MIN;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 const VERSION: u8 = 1;
 
-impl Reader<'_> {
-    fn version(&mut self) -> Option<()> {
+impl ByteReader<'_> {
+    fn check_version(&mut self) -> Option<()> {
         (self.u8()? == VERSION).then_some(())
     }
 
-    fn name(&mut self) -> Option<String> {
+    fn trailing_name(&mut self) -> Option<String> {
         let name = String::from_utf8(self.0.to_vec()).ok();
         self.0 = &[];
         name
     }
 }
 
-/// Tag of an [`Origin`] before the change: `u64 life, u64 changed, u8 flags (1 everywhere, 2 own)`.
+/// Tag of an [`DefinitionOrigin`] before the change: `u64 life, u64 changed, u8 flags (1 everywhere, 2 own)`.
 /// Without it the origin is unknown.
-const ORIGIN: u8 = 6;
+const TAG_ORIGIN: u8 = 6;
 
 /// Tag of entries between the origin and the change: `u32 bytes`, then the entries.
-const ENTRIES: u8 = 30;
+const TAG_ENTRIES: u8 = 30;
 
 /// Tag of a topic.
 const TOPIC: u8 = 1;
 
 /// Tag of a topic whose last queues are being closed: as tag 1, with `u32 closes_from` after the
 /// id.
-const TOPIC_THAT_CLOSES: u8 = 9;
+const CLOSING_TOPIC: u8 = 9;
 
-/// Tag of a topic that keeps the newest message of each key: as tag 9. Releases that do not know it
-/// refuse the log, because they would delete such messages.
-const TOPIC_OF_LATEST: u8 = 12;
+/// Tag of a compacted topic: as tag 9. Releases that do not know it reject the log, because they
+/// would delete such messages.
+const COMPACTED_TOPIC: u8 = 12;
 
-/// Tag of a topic with further settings: as tag 9, with `u8 count, (u8 key, u32 bytes, value)*`
-/// before the name. Releases that do not know the tag, or one of the keys, refuse the log.
+/// Tag of a topic with extended settings: as tag 9, with `u8 count, (u8 key, u32 bytes, value)*`
+/// before the name. Releases that do not know the tag, or one of the keys, reject the log.
 const TOPIC_WITH_SETTINGS: u8 = 14;
 /// Key of compaction; it has no value.
 const KEY_LATEST_PER_KEY: u8 = 1;
 /// Key of the layout of a fixed topic.
 const KEY_LAYOUT: u8 = 2;
-/// Key of `u32 send rate, u32 consume rate`. A priority topic has it too, so that older releases refuse it.
+/// Key of `u32 send rate, u32 consume rate`. A priority topic has it too, so that older releases
+/// reject it.
 const KEY_RATES: u8 = 3;
 /// Key of a `TopicMoves` table.
 const KEY_MOVES: u8 = 4;
@@ -68,9 +69,9 @@ const KEY_MOVES: u8 = 4;
 /// Tag of a group with a note: as tag 5, with `u32 bytes` and the note before the name.
 const GROUP_WITH_NOTE: u8 = 11;
 
-/// Tag of a group with another shortest invisible time than the default: as tag 11, with `u32 ms`
-/// after the id. Releases that do not know it refuse the log.
-const GROUP_WITH_TIME: u8 = 13;
+/// Tag of a group with a non-default minimum invisible time: as tag 11, with `u32 ms` after the id.
+/// Releases that do not know it reject the log.
+const GROUP_WITH_INVISIBLE_TIME: u8 = 13;
 
 /// Tag of a group with a rate limit: as tag 13, with `u32 messages a second` after the id.
 const GROUP_WITH_RATE: u8 = 23;
@@ -88,31 +89,31 @@ const FUNCTION_DELETED: u8 = 22;
 /// Tag of a [`GroupStart`].
 const GROUP_START: u8 = 40;
 
-/// Payload of a `Topic` or `Group` record.
+/// Encodes the payload of a `Topic` or `Group` record.
 pub(crate) fn write_change(change: &RegistryChange) -> Vec<u8> {
     let mut out = vec![VERSION];
     out.extend_from_slice(&change.version.to_le_bytes());
-    if change.origin != Origin::default() {
-        let Origin { life, changed, everywhere, own } = change.origin;
-        out.push(ORIGIN);
+    if change.origin != DefinitionOrigin::default() {
+        let DefinitionOrigin { life, changed, everywhere, has_local_settings: own } = change.origin;
+        out.push(TAG_ORIGIN);
         out.extend_from_slice(&life.to_le_bytes());
         out.extend_from_slice(&changed.to_le_bytes());
         out.push(u8::from(everywhere) | u8::from(own) << 1);
     }
     if change.entries.are_stored {
         let entries = change.entries.all.to_bytes();
-        out.push(ENTRIES);
+        out.push(TAG_ENTRIES);
         out.extend_from_slice(&(entries.len() as u32).to_le_bytes());
         out.extend_from_slice(&entries);
     }
     match &change.change {
-        Change::Topic { id, settings } => {
+        RegistryOp::Topic { id, settings } => {
             let tag = match settings {
                 _ if settings.has_flow_control() || settings.moves.is_some() => TOPIC_WITH_SETTINGS,
                 TopicSettings { layout: Some(_), .. } => TOPIC_WITH_SETTINGS,
-                TopicSettings { latest_per_key: true, .. } => TOPIC_OF_LATEST,
+                TopicSettings { latest_per_key: true, .. } => COMPACTED_TOPIC,
                 TopicSettings { closes_from: 0, .. } => TOPIC,
-                _ => TOPIC_THAT_CLOSES,
+                _ => CLOSING_TOPIC,
             };
             out.push(tag);
             out.extend_from_slice(&id.to_le_bytes());
@@ -125,22 +126,22 @@ pub(crate) fn write_change(change: &RegistryChange) -> Vec<u8> {
             out.extend_from_slice(&settings.retention_ms.to_le_bytes());
             out.extend_from_slice(&settings.retention_bytes.to_le_bytes());
             if tag == TOPIC_WITH_SETTINGS {
-                write_further_settings(settings, &mut out);
+                write_extended_settings(settings, &mut out);
             }
             out.extend_from_slice(settings.name.as_bytes());
         }
-        Change::TopicDeleted { id } => {
+        RegistryOp::TopicDeleted { id } => {
             out.push(2);
             out.extend_from_slice(&id.to_le_bytes());
         }
-        Change::Group { id, name, settings } => {
-            // Older releases read the first ones.
+        RegistryOp::Group { id, name, settings } => {
+            // Use the oldest tag that fits, so that older releases can read the record.
             let has_rate = settings.orderly || settings.consume_rate > 0;
             let has_time = has_rate || settings.shortest_invisible_ms != INVISIBLE_MS_MIN;
             let tag = match settings.note.is_empty() {
                 _ if settings.orderly => ORDERLY_GROUP,
                 _ if has_rate => GROUP_WITH_RATE,
-                _ if has_time => GROUP_WITH_TIME,
+                _ if has_time => GROUP_WITH_INVISIBLE_TIME,
                 true => 5,
                 false => GROUP_WITH_NOTE,
             };
@@ -159,28 +160,28 @@ pub(crate) fn write_change(change: &RegistryChange) -> Vec<u8> {
             }
             out.extend_from_slice(name.as_bytes());
         }
-        Change::GroupDeleted { id } => {
+        RegistryOp::GroupDeleted { id } => {
             out.push(4);
             out.extend_from_slice(&id.to_le_bytes());
         }
-        Change::GroupStart(start) => {
+        RegistryOp::GroupStart(start) => {
             out.push(GROUP_START);
-            start.write(&mut out);
+            start.encode(&mut out);
         }
-        Change::Drained(is_drained) => {
+        RegistryOp::Drained(is_drained) => {
             out.push(8);
             out.extend_from_slice(&u32::from(*is_drained).to_le_bytes());
         }
-        Change::Settings(settings) => {
+        RegistryOp::Settings(settings) => {
             out.extend_from_slice(&[SETTINGS, 0, 0, 0, 0]);
             out.extend_from_slice(&settings.to_bytes());
         }
-        Change::DeletedElsewhere { is_group, name } => {
+        RegistryOp::DeletedElsewhere { is_group, name } => {
             out.push(7);
             out.extend_from_slice(&u32::from(*is_group).to_le_bytes());
             out.extend_from_slice(name.as_bytes());
         }
-        Change::Function { name, module: Some(module) } => {
+        RegistryOp::Function { name, module: Some(module) } => {
             out.push(FUNCTION);
             for bytes in [&*module.wasm, module.deployed_by.as_bytes()] {
                 out.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
@@ -188,11 +189,11 @@ pub(crate) fn write_change(change: &RegistryChange) -> Vec<u8> {
             }
             out.extend_from_slice(name.as_bytes());
         }
-        Change::Function { name, module: None } => {
+        RegistryOp::Function { name, module: None } => {
             out.extend_from_slice(&[FUNCTION_DELETED, 0, 0, 0, 0]);
             out.extend_from_slice(name.as_bytes());
         }
-        Change::User { name, user } => {
+        RegistryOp::User { name, user } => {
             out.push(10);
             out.extend_from_slice(&u32::from(user.is_some()).to_le_bytes());
             match user {
@@ -206,30 +207,41 @@ pub(crate) fn write_change(change: &RegistryChange) -> Vec<u8> {
 
 /// Reads what [`write_change`] wrote.
 pub(crate) fn read_change(payload: &[u8]) -> Option<RegistryChange> {
-    let mut reader = Reader(payload);
-    reader.version()?;
+    let mut reader = ByteReader(payload);
+    reader.check_version()?;
     let version = reader.u64()?;
     let mut tag = reader.u8()?;
-    let mut origin = Origin::default();
-    if tag == ORIGIN {
-        let (life, changed, flags) = (reader.u64()?, reader.u64()?, reader.u8()?);
-        origin = Origin { life, changed, everywhere: flags & 1 != 0, own: flags & 2 != 0 };
+    let mut origin = DefinitionOrigin::default();
+    if tag == TAG_ORIGIN {
+        let life = reader.u64()?;
+        let changed = reader.u64()?;
+        let flags = reader.u8()?;
+        origin = DefinitionOrigin {
+            life,
+            changed,
+            everywhere: flags & 1 != 0,
+            has_local_settings: flags & 2 != 0,
+        };
         tag = reader.u8()?;
     }
     let mut entries = RegistryEntries::default();
-    if tag == ENTRIES {
+    if tag == TAG_ENTRIES {
         let bytes = reader.u32()?;
-        entries.all = Entries::from_bytes(reader.take(bytes as usize)?)?;
+        entries.all = FieldEntries::from_bytes(reader.take(bytes as usize)?)?;
         entries.are_stored = true;
         tag = reader.u8()?;
     }
     let id = reader.u32()?;
     let change = match tag {
-        TOPIC | TOPIC_THAT_CLOSES | TOPIC_OF_LATEST | TOPIC_WITH_SETTINGS => {
+        TOPIC | CLOSING_TOPIC | COMPACTED_TOPIC | TOPIC_WITH_SETTINGS => {
             let closes_from = if tag == TOPIC { 0 } else { reader.u32()? };
-            let (read_queues, write_queues) = (reader.u32()?, reader.u32()?);
-            let (permission, message_type, flush) = (reader.u8()?, reader.u8()?, reader.u8()?);
-            let (retention_ms, retention_bytes) = (reader.u64()?, reader.u64()?);
+            let read_queues = reader.u32()?;
+            let write_queues = reader.u32()?;
+            let permission = reader.u8()?;
+            let message_type = reader.u8()?;
+            let flush = reader.u8()?;
+            let retention_ms = reader.u64()?;
+            let retention_bytes = reader.u64()?;
             let mut settings = TopicSettings {
                 name: String::new(),
                 read_queues,
@@ -240,26 +252,30 @@ pub(crate) fn read_change(payload: &[u8]) -> Option<RegistryChange> {
                 retention_bytes,
                 flush,
                 closes_from,
-                latest_per_key: tag == TOPIC_OF_LATEST,
+                latest_per_key: tag == COMPACTED_TOPIC,
                 layout: None,
                 moves: None,
                 send_rate: 0,
                 consume_rate: 0,
             };
             if tag == TOPIC_WITH_SETTINGS {
-                read_further_settings(&mut reader, &mut settings)?;
+                read_extended_settings(&mut reader, &mut settings)?;
             }
-            settings.name = reader.name()?;
-            Change::Topic { id, settings }
+            settings.name = reader.trailing_name()?;
+            RegistryOp::Topic { id, settings }
         }
-        2 => Change::TopicDeleted { id },
+        2 => RegistryOp::TopicDeleted { id },
         // Older releases wrote groups without settings.
-        3 => Change::Group { id, name: reader.name()?, settings: GroupSettings::default() },
-        4 => Change::GroupDeleted { id },
-        5 | GROUP_WITH_NOTE | GROUP_WITH_TIME | GROUP_WITH_RATE | ORDERLY_GROUP => {
+        3 => RegistryOp::Group {
+            id,
+            name: reader.trailing_name()?,
+            settings: GroupSettings::default(),
+        },
+        4 => RegistryOp::GroupDeleted { id },
+        5 | GROUP_WITH_NOTE | GROUP_WITH_INVISIBLE_TIME | GROUP_WITH_RATE | ORDERLY_GROUP => {
             let has_rate = matches!(tag, GROUP_WITH_RATE | ORDERLY_GROUP);
             let consume_rate = if has_rate { reader.u32()? } else { 0 };
-            let has_time = tag == GROUP_WITH_TIME || has_rate;
+            let has_time = tag == GROUP_WITH_INVISIBLE_TIME || has_rate;
             let shortest_invisible_ms = if has_time { reader.u32()? } else { INVISIBLE_MS_MIN };
             let mut settings = read_group_settings(&mut reader)?;
             settings.shortest_invisible_ms = shortest_invisible_ms;
@@ -269,37 +285,41 @@ pub(crate) fn read_change(payload: &[u8]) -> Option<RegistryChange> {
                 let bytes = reader.u32()?;
                 settings.note = String::from_utf8(reader.take(bytes as usize)?.to_vec()).ok()?;
             }
-            Change::Group { id, name: reader.name()?, settings }
+            RegistryOp::Group { id, name: reader.trailing_name()?, settings }
         }
-        7 => Change::DeletedElsewhere { is_group: id != 0, name: reader.name()? },
-        8 => Change::Drained(id != 0),
-        GROUP_START => Change::GroupStart(Arc::new(GroupStart::read(id, &mut reader)?)),
-        SETTINGS => Change::Settings(Arc::new(SharedSettings::from_bytes(reader.0)?)),
+        7 => RegistryOp::DeletedElsewhere { is_group: id != 0, name: reader.trailing_name()? },
+        8 => RegistryOp::Drained(id != 0),
+        GROUP_START => RegistryOp::GroupStart(Arc::new(GroupStart::decode(id, &mut reader)?)),
+        SETTINGS => RegistryOp::Settings(Arc::new(SharedSettings::from_bytes(reader.0)?)),
         FUNCTION => {
-            let (wasm, bytes) = (reader.take(id as usize)?, reader.u32()?);
+            let wasm = reader.take(id as usize)?;
+            let bytes = reader.u32()?;
             let user = str::from_utf8(reader.take(bytes as usize)?).ok()?;
-            Change::Function { name: reader.name()?, module: Some(FunctionModule::new(wasm, user)) }
+            RegistryOp::Function {
+                name: reader.trailing_name()?,
+                module: Some(FunctionModule::new(wasm, user)),
+            }
         }
-        FUNCTION_DELETED => Change::Function { name: reader.name()?, module: None },
+        FUNCTION_DELETED => RegistryOp::Function { name: reader.trailing_name()?, module: None },
         // The table of a user, or the name of one that was deleted.
         10 if id != 0 => {
             let user = User::from_bytes(reader.0).ok()?;
-            Change::User { name: user.name.clone(), user: Some(Arc::new(user)) }
+            RegistryOp::User { name: user.name.clone(), user: Some(Arc::new(user)) }
         }
-        10 => Change::User { name: reader.name()?, user: None },
+        10 => RegistryOp::User { name: reader.trailing_name()?, user: None },
         _ => return None,
     };
     Some(RegistryChange { version, origin, change, entries })
 }
 
-fn write_further_settings(settings: &TopicSettings, out: &mut Vec<u8>) {
-    let latest = settings.latest_per_key.then(|| (KEY_LATEST_PER_KEY, Vec::new()));
+fn write_extended_settings(settings: &TopicSettings, out: &mut Vec<u8>) {
+    let compaction = settings.latest_per_key.then(|| (KEY_LATEST_PER_KEY, Vec::new()));
     let layout = settings.layout.as_ref().map(|layout| (KEY_LAYOUT, layout.to_bytes()));
     let rates = [settings.send_rate, settings.consume_rate].map(u32::to_le_bytes);
     let rates = settings.has_flow_control().then(|| (KEY_RATES, rates.concat()));
     let moves = settings.moves.as_ref().map(|moves| (KEY_MOVES, moves.to_bytes()));
     let all: Vec<(u8, Vec<u8>)> =
-        latest.into_iter().chain(layout).chain(rates).chain(moves).collect();
+        compaction.into_iter().chain(layout).chain(rates).chain(moves).collect();
     out.push(all.len() as u8);
     for (key, value) in all {
         out.push(key);
@@ -308,15 +328,16 @@ fn write_further_settings(settings: &TopicSettings, out: &mut Vec<u8>) {
     }
 }
 
-fn read_further_settings(reader: &mut Reader<'_>, settings: &mut TopicSettings) -> Option<()> {
+fn read_extended_settings(reader: &mut ByteReader<'_>, settings: &mut TopicSettings) -> Option<()> {
     for _ in 0..reader.u8()? {
-        let (key, bytes) = (reader.u8()?, reader.u32()?);
+        let key = reader.u8()?;
+        let bytes = reader.u32()?;
         match (key, reader.take(bytes as usize)?) {
             (KEY_LATEST_PER_KEY, []) => settings.latest_per_key = true,
-            (KEY_LAYOUT, value) => settings.layout = Some(Layout::from_bytes(value).ok()?),
+            (KEY_LAYOUT, value) => settings.layout = Some(TopicLayout::from_bytes(value).ok()?),
             (KEY_MOVES, value) => settings.moves = Some(Arc::new(TopicMoves::from_bytes(value)?)),
             (KEY_RATES, value) if value.len() == 8 => {
-                let mut value = Reader(value);
+                let mut value = ByteReader(value);
                 (settings.send_rate, settings.consume_rate) = (value.u32()?, value.u32()?);
             }
             _ => return None,
@@ -325,24 +346,24 @@ fn read_further_settings(reader: &mut Reader<'_>, settings: &mut TopicSettings) 
     Some(())
 }
 
-/// `u8 consume_enabled, u16 max_attempts`, then the backoff.
+/// Writes `u8 consume_enabled, u16 max_attempts`, then the backoff.
 fn write_group_settings(settings: &GroupSettings, out: &mut Vec<u8>) {
     out.push(u8::from(settings.consume_enabled));
     out.extend_from_slice(&settings.max_attempts.to_le_bytes());
     write_backoff(&settings.retry, out);
 }
 
-/// `u8 kind`, then for kind 0 nothing, for kind 1 `u8 count, (u64 ms)*`, for kind 2 `u64 first ms,
-/// u32 factor in percent, u64 longest ms`.
-pub(crate) fn write_backoff(retry: &RetryPauses, out: &mut Vec<u8>) {
+/// Writes a retry backoff: `u8 kind`, then for kind 0 nothing, for kind 1 `u8 count, (u64 ms)*`,
+/// for kind 2 `u64 first ms, u32 factor in percent, u64 longest ms`.
+pub(crate) fn write_backoff(retry: &RetryBackoff, out: &mut Vec<u8>) {
     match retry {
-        RetryPauses::Default => out.push(0),
-        RetryPauses::List(pauses) => {
-            assert!(pauses.len() <= usize::from(u8::MAX), "bounded when it was asked for");
-            out.extend_from_slice(&[1, pauses.len() as u8]);
-            pauses.iter().for_each(|ms| out.extend_from_slice(&ms.to_le_bytes()));
+        RetryBackoff::Default => out.push(0),
+        RetryBackoff::List(delays) => {
+            assert!(delays.len() <= usize::from(u8::MAX), "bounded when it was asked for");
+            out.extend_from_slice(&[1, delays.len() as u8]);
+            delays.iter().for_each(|ms| out.extend_from_slice(&ms.to_le_bytes()));
         }
-        RetryPauses::Growing { first_ms, factor_percent, longest_ms } => {
+        RetryBackoff::Exponential { first_ms, factor_percent, max_ms: longest_ms } => {
             out.push(2);
             out.extend_from_slice(&first_ms.to_le_bytes());
             out.extend_from_slice(&factor_percent.to_le_bytes());
@@ -351,33 +372,33 @@ pub(crate) fn write_backoff(retry: &RetryPauses, out: &mut Vec<u8>) {
     }
 }
 
-fn read_group_settings(reader: &mut Reader<'_>) -> Option<GroupSettings> {
+fn read_group_settings(reader: &mut ByteReader<'_>) -> Option<GroupSettings> {
     let consume_enabled = reader.u8()? != 0;
     let max_attempts = u16::from_le_bytes(reader.take(2)?.try_into().ok()?);
     let retry = read_backoff(reader)?;
     Some(GroupSettings { consume_enabled, max_attempts, retry, ..GroupSettings::default() })
 }
 
-pub(crate) fn read_backoff(reader: &mut Reader<'_>) -> Option<RetryPauses> {
+pub(crate) fn read_backoff(reader: &mut ByteReader<'_>) -> Option<RetryBackoff> {
     Some(match reader.u8()? {
-        0 => RetryPauses::Default,
+        0 => RetryBackoff::Default,
         1 => {
             let count = reader.u8()?;
-            let pauses: Option<Vec<u64>> = (0..count).map(|_| reader.u64()).collect();
-            RetryPauses::List(pauses.filter(|pauses| !pauses.is_empty())?)
+            let delays: Option<Vec<u64>> = (0..count).map(|_| reader.u64()).collect();
+            RetryBackoff::List(delays.filter(|delays| !delays.is_empty())?)
         }
-        2 => RetryPauses::Growing {
+        2 => RetryBackoff::Exponential {
             first_ms: reader.u64()?,
             factor_percent: reader.u32()?,
-            longest_ms: reader.u64()?,
+            max_ms: reader.u64()?,
         },
         _ => return None,
     })
 }
 
-/// One committed offset.
+/// A group's committed offset in one queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Committed {
+pub(crate) struct CommittedOffset {
     pub(crate) group: u32,
     pub(crate) queue: QueueId,
     pub(crate) offset: u64,
@@ -388,8 +409,8 @@ pub(crate) struct Committed {
 /// Version of `Offsets` records that have attempts.
 const VERSION_WITH_ATTEMPTS: u8 = 2;
 
-/// Payload of an `Offsets` record.
-pub(crate) fn write_offsets(entries: &[Committed]) -> Vec<u8> {
+/// Encodes the payload of an `Offsets` record.
+pub(crate) fn write_offsets(entries: &[CommittedOffset]) -> Vec<u8> {
     let mut out = Vec::with_capacity(1 + entries.len() * 22);
     out.push(VERSION_WITH_ATTEMPTS);
     for entry in entries {
@@ -403,14 +424,14 @@ pub(crate) fn write_offsets(entries: &[Committed]) -> Vec<u8> {
 }
 
 /// Reads what [`write_offsets`] wrote, and calls `visit` with each entry.
-pub(super) fn read_offsets(payload: &[u8], mut visit: impl FnMut(Committed)) -> Option<()> {
-    let mut reader = Reader(payload);
+pub(super) fn read_offsets(payload: &[u8], mut visit: impl FnMut(CommittedOffset)) -> Option<()> {
+    let mut reader = ByteReader(payload);
     let version = reader.u8()?;
     if !matches!(version, VERSION | VERSION_WITH_ATTEMPTS) {
         return None;
     }
     while !reader.0.is_empty() {
-        visit(Committed {
+        visit(CommittedOffset {
             group: reader.u32()?,
             queue: QueueId { topic: reader.u32()?, queue: reader.u32()? },
             offset: reader.u64()?,
@@ -420,26 +441,26 @@ pub(super) fn read_offsets(payload: &[u8], mut visit: impl FnMut(Committed)) -> 
     Some(())
 }
 
-/// One entry of a `Begin` record.
+/// One entry of a `Begin` record: where or when a group started to consume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Began {
-    /// The queue ended here when the group began in its topic.
+pub(crate) enum StartOffsetEntry {
+    /// The queue's end offset when the group started in its topic.
     Queue { group: u32, queue: QueueId, end: u64 },
-    /// The group has begun in a topic, whose name has this hash, at this time.
-    Topic { group: u32, name: u64, at_ms: i64 },
+    /// The time at which the group started in a topic.
+    Topic { group: u32, topic_hash: u64, at_ms: i64 },
 }
 
 /// Adds an entry to the payload of a `Begin` record or to a slice of a snapshot.
-pub(crate) fn write_began(began: &Began, out: &mut Vec<u8>) {
-    match began {
-        Began::Queue { group, queue, end } => {
+pub(crate) fn write_start_entry(entry: &StartOffsetEntry, out: &mut Vec<u8>) {
+    match entry {
+        StartOffsetEntry::Queue { group, queue, end } => {
             out.push(1);
             out.extend_from_slice(&group.to_le_bytes());
             out.extend_from_slice(&queue.topic.to_le_bytes());
             out.extend_from_slice(&queue.queue.to_le_bytes());
             out.extend_from_slice(&end.to_le_bytes());
         }
-        Began::Topic { group, name, at_ms } => {
+        StartOffsetEntry::Topic { group, topic_hash: name, at_ms } => {
             out.push(2);
             out.extend_from_slice(&group.to_le_bytes());
             out.extend_from_slice(&name.to_le_bytes());
@@ -448,40 +469,45 @@ pub(crate) fn write_began(began: &Began, out: &mut Vec<u8>) {
     }
 }
 
-/// Reads what [`write_began`] wrote.
-pub(crate) fn read_began(reader: &mut Reader<'_>) -> Option<Began> {
+/// Reads what [`write_start_entry`] wrote.
+pub(crate) fn read_start_entry(reader: &mut ByteReader<'_>) -> Option<StartOffsetEntry> {
     Some(match reader.u8()? {
-        1 => Began::Queue {
+        1 => StartOffsetEntry::Queue {
             group: reader.u32()?,
             queue: QueueId { topic: reader.u32()?, queue: reader.u32()? },
             end: reader.u64()?,
         },
-        2 => {
-            Began::Topic { group: reader.u32()?, name: reader.u64()?, at_ms: reader.u64()? as i64 }
-        }
+        2 => StartOffsetEntry::Topic {
+            group: reader.u32()?,
+            topic_hash: reader.u64()?,
+            at_ms: reader.u64()? as i64,
+        },
         _ => return None,
     })
 }
 
-/// Payload of a `Begin` record.
-pub(crate) fn write_all_began(all: &[Began]) -> Vec<u8> {
+/// Encodes the payload of a `Begin` record.
+pub(crate) fn write_start_entries(entries: &[StartOffsetEntry]) -> Vec<u8> {
     let mut out = vec![VERSION];
-    all.iter().for_each(|began| write_began(began, &mut out));
+    entries.iter().for_each(|entry| write_start_entry(entry, &mut out));
     out
 }
 
-/// Reads what [`write_all_began`] wrote, and calls `visit` with each entry.
-pub(super) fn read_all_began(payload: &[u8], mut visit: impl FnMut(Began)) -> Option<()> {
-    let mut reader = Reader(payload);
-    reader.version()?;
+/// Reads what [`write_start_entries`] wrote, and calls `visit` with each entry.
+pub(super) fn read_start_entries(
+    payload: &[u8],
+    mut visit: impl FnMut(StartOffsetEntry),
+) -> Option<()> {
+    let mut reader = ByteReader(payload);
+    reader.check_version()?;
     while !reader.0.is_empty() {
-        visit(read_began(&mut reader)?);
+        visit(read_start_entry(&mut reader)?);
     }
     Some(())
 }
 
-/// Payload of an `Owner` record.
-pub(crate) fn write_owner(owner: &Ownership) -> Vec<u8> {
+/// Encodes the payload of an `Owner` record.
+pub(crate) fn write_owner(owner: &QueueOwnership) -> Vec<u8> {
     let mut out = vec![VERSION];
     out.extend_from_slice(&owner.group.to_le_bytes());
     out.extend_from_slice(&owner.queue.topic.to_le_bytes());
@@ -492,10 +518,10 @@ pub(crate) fn write_owner(owner: &Ownership) -> Vec<u8> {
 }
 
 /// Reads what [`write_owner`] wrote.
-pub(crate) fn read_owner(payload: &[u8]) -> Option<Ownership> {
-    let mut reader = Reader(payload);
-    reader.version()?;
-    Some(Ownership {
+pub(crate) fn read_owner(payload: &[u8]) -> Option<QueueOwnership> {
+    let mut reader = ByteReader(payload);
+    reader.check_version()?;
+    Some(QueueOwnership {
         group: reader.u32()?,
         queue: QueueId { topic: reader.u32()?, queue: reader.u32()? },
         generation: reader.u32()?,
@@ -503,8 +529,8 @@ pub(crate) fn read_owner(payload: &[u8]) -> Option<Ownership> {
     })
 }
 
-/// Payload of a `TimerEnd` record: `i64 due, u64 position, u32 topic, u32 queue`.
-pub(crate) fn write_timer(due_ms: i64, position: u64, queue: QueueId) -> Vec<u8> {
+/// Encodes the payload of a `TimerEnd` record: `i64 due, u64 position, u32 topic, u32 queue`.
+pub(crate) fn write_timer_end(due_ms: i64, position: u64, queue: QueueId) -> Vec<u8> {
     let mut out = vec![VERSION];
     out.extend_from_slice(&due_ms.to_le_bytes());
     out.extend_from_slice(&position.to_le_bytes());
@@ -513,11 +539,11 @@ pub(crate) fn write_timer(due_ms: i64, position: u64, queue: QueueId) -> Vec<u8>
     out
 }
 
-/// Reads what [`write_timer`] wrote.
-pub(crate) fn read_timer(payload: &[u8]) -> Option<(Key, QueueId)> {
-    let mut reader = Reader(payload);
-    reader.version()?;
-    let key = Key { due_ms: reader.u64()? as i64, position: reader.u64()? };
+/// Reads what [`write_timer_end`] wrote.
+pub(crate) fn read_timer_end(payload: &[u8]) -> Option<(TimerKey, QueueId)> {
+    let mut reader = ByteReader(payload);
+    reader.check_version()?;
+    let key = TimerKey { due_ms: reader.u64()? as i64, position: reader.u64()? };
     // Older releases did not write the queue.
     if reader.0.is_empty() {
         return Some((key, QueueId { topic: 0, queue: 0 }));
@@ -525,78 +551,102 @@ pub(crate) fn read_timer(payload: &[u8]) -> Option<(Key, QueueId)> {
     Some((key, QueueId { topic: reader.u32()?, queue: reader.u32()? }))
 }
 
-/// A transaction was rolled back, or (`is_given_up`) its producers are asked no more. `first` is where its half message
-/// was first.
-pub(crate) fn write_transaction_end(first: u64, is_given_up: bool) -> Vec<u8> {
+/// Encodes the payload of a `TransactionEnd` record: a rollback, or (`is_given_up`) the end of
+/// check-backs. `transaction_id` is the original position of the half message.
+pub(crate) fn write_transaction_end(transaction_id: u64, is_given_up: bool) -> Vec<u8> {
     let mut out = vec![VERSION];
-    out.extend_from_slice(&first.to_le_bytes());
+    out.extend_from_slice(&transaction_id.to_le_bytes());
     out.push(u8::from(is_given_up));
     out
 }
 
 /// Reads what [`write_transaction_end`] wrote.
 pub(crate) fn read_transaction_end(payload: &[u8]) -> Option<(u64, bool)> {
-    let mut reader = Reader(payload);
-    reader.version()?;
+    let mut reader = ByteReader(payload);
+    reader.check_version()?;
     Some((reader.u64()?, reader.u8()? != 0))
 }
 
-/// What an idempotent producer sent to a queue, in a snapshot.
-pub(crate) fn write_sent(queue: QueueId, producer: u64, sent: &Sent, out: &mut Vec<u8>) {
+/// Encodes an idempotent producer's recent batches in a queue, for a snapshot.
+pub(crate) fn write_producer_sequences(
+    queue: QueueId,
+    producer: u64,
+    sequences: &ProducerHistory,
+    out: &mut Vec<u8>,
+) {
     out.extend_from_slice(&queue.topic.to_le_bytes());
     out.extend_from_slice(&queue.queue.to_le_bytes());
     out.extend_from_slice(&producer.to_le_bytes());
-    out.extend_from_slice(&sent.floor.to_le_bytes());
-    out.extend_from_slice(&sent.last_ms.to_le_bytes());
-    out.extend_from_slice(&(sent.batches.len() as u16).to_le_bytes());
-    for batch in &sent.batches {
-        out.extend_from_slice(&batch.number.to_le_bytes());
+    out.extend_from_slice(&sequences.min_sequence.to_le_bytes());
+    out.extend_from_slice(&sequences.last_ms.to_le_bytes());
+    out.extend_from_slice(&(sequences.batches.len() as u16).to_le_bytes());
+    for batch in &sequences.batches {
+        out.extend_from_slice(&batch.sequence.to_le_bytes());
         out.extend_from_slice(&batch.offset.to_le_bytes());
         out.extend_from_slice(&batch.position.to_le_bytes());
     }
 }
 
-/// Reads what [`write_sent`] wrote.
-pub(crate) fn read_sent(reader: &mut Reader<'_>) -> Option<(QueueId, u64, Sent)> {
+/// Reads what [`write_producer_sequences`] wrote.
+pub(crate) fn read_producer_sequences(
+    reader: &mut ByteReader<'_>,
+) -> Option<(QueueId, u64, ProducerHistory)> {
     let queue = QueueId { topic: reader.u32()?, queue: reader.u32()? };
     let producer = reader.u64()?;
-    let (floor, last_ms, count) = (reader.u32()?, reader.u64()? as i64, reader.u16()?);
+    let floor = reader.u32()?;
+    let last_ms = reader.u64()? as i64;
+    let count = reader.u16()?;
     let mut batches = VecDeque::new();
     for _ in 0..count {
-        let (number, offset, position) = (reader.u32()?, reader.u64()?, reader.u64()?);
-        batches.push_back(Batch { number, offset, position });
+        let number = reader.u32()?;
+        let offset = reader.u64()?;
+        let position = reader.u64()?;
+        batches.push_back(StoredBatch { sequence: number, offset, position });
     }
-    Some((queue, producer, Sent { batches, floor, last_ms }))
+    Some((queue, producer, ProducerHistory { batches, min_sequence: floor, last_ms }))
 }
 
-/// An ended transaction in a snapshot.
-pub(crate) fn write_ended(first: u64, end: &End, out: &mut Vec<u8>) {
-    out.extend_from_slice(&first.to_le_bytes());
-    out.push(u8::from(end.outcome == Outcome::Committed));
+/// Encodes a resolved transaction for a snapshot.
+pub(crate) fn write_resolved_transaction(
+    transaction_id: u64,
+    end: &ResolvedTransaction,
+    out: &mut Vec<u8>,
+) {
+    out.extend_from_slice(&transaction_id.to_le_bytes());
+    out.push(u8::from(end.outcome == TransactionOutcome::Committed));
     out.extend_from_slice(&end.queue.topic.to_le_bytes());
     out.extend_from_slice(&end.queue.queue.to_le_bytes());
     out.extend_from_slice(&end.offset.to_le_bytes());
     out.extend_from_slice(&end.at_ms.to_le_bytes());
 }
 
-/// Reads what [`write_ended`] wrote.
-pub(crate) fn read_ended(reader: &mut Reader<'_>) -> Option<(u64, End)> {
-    let first = reader.u64()?;
-    let outcome = if reader.u8()? != 0 { Outcome::Committed } else { Outcome::RolledBack };
+/// Reads what [`write_resolved_transaction`] wrote.
+pub(crate) fn read_resolved_transaction(
+    reader: &mut ByteReader<'_>,
+) -> Option<(u64, ResolvedTransaction)> {
+    let transaction_id = reader.u64()?;
+    let outcome = if reader.u8()? != 0 {
+        TransactionOutcome::Committed
+    } else {
+        TransactionOutcome::RolledBack
+    };
     let queue = QueueId { topic: reader.u32()?, queue: reader.u32()? };
-    let (offset, at_ms) = (reader.u64()?, reader.u64()? as i64);
-    Some((first, End { outcome, queue, offset, at_ms }))
+    let offset = reader.u64()?;
+    let at_ms = reader.u64()? as i64;
+    Some((transaction_id, ResolvedTransaction { outcome, queue, offset, at_ms }))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn ann() -> User {
-        let keys = ringmq_access::scram::Keys::new("secret");
-        let quotas = ringmq_access::Quotas { connections: 1, bytes_in: 2, bytes_out: 3 };
+    fn sample_user() -> User {
+        let keys = ringmq_access::scram::ScramKeys::new("secret");
+        let quotas = ringmq_access::UserQuotas { connections: 1, bytes_in: 2, bytes_out: 3 };
         let key = ringmq_access::AccessKey { name: "AK".to_owned(), sealed: vec![1, 2, 3] };
-        let (name, rules, access_keys) = ("ann".to_owned(), Vec::new(), vec![key]);
+        let name = "ann".to_owned();
+        let rules = Vec::new();
+        let access_keys = vec![key];
         User {
             name,
             keys,
@@ -609,7 +659,7 @@ mod tests {
         }
     }
 
-    fn orders() -> TopicSettings {
+    fn sample_topic() -> TopicSettings {
         TopicSettings {
             name: "orders".to_owned(),
             read_queues: 8,
@@ -630,8 +680,8 @@ mod tests {
 
     #[test]
     fn changes_round_trip_and_no_prefix_panics() {
-        let settings = orders();
-        let noted = |retry, note: &str| Change::Group {
+        let settings = sample_topic();
+        let with_note = |retry, note: &str| RegistryOp::Group {
             id: 1,
             name: "g".to_owned(),
             settings: GroupSettings {
@@ -644,62 +694,70 @@ mod tests {
                 orderly: note == "orderly",
             },
         };
-        let group = |retry| noted(retry, "");
-        let growing = RetryPauses::Growing { first_ms: 10, factor_percent: 150, longest_ms: 1000 };
-        let layout = Some(Layout::new(vec![("a".into(), 4), ("b".into(), 2)]).unwrap());
+        let group = |retry| with_note(retry, "");
+        let growing = RetryBackoff::Exponential { first_ms: 10, factor_percent: 150, max_ms: 1000 };
+        let layout = Some(TopicLayout::new(vec![("a".into(), 4), ("b".into(), 2)]).unwrap());
         let fixed = TopicSettings { layout, closes_from: 5, ..settings.clone() };
         let changes = [
-            Change::Topic {
+            RegistryOp::Topic {
                 id: 7,
                 settings: TopicSettings { latest_per_key: true, ..fixed.clone() },
             },
-            Change::Topic { id: 7, settings: fixed },
-            Change::Topic { id: 7, settings: TopicSettings { closes_from: 3, ..settings.clone() } },
-            Change::Topic {
+            RegistryOp::Topic { id: 7, settings: fixed },
+            RegistryOp::Topic {
+                id: 7,
+                settings: TopicSettings { closes_from: 3, ..settings.clone() },
+            },
+            RegistryOp::Topic {
                 id: 7,
                 settings: TopicSettings { latest_per_key: true, ..settings.clone() },
             },
-            Change::Topic {
+            RegistryOp::Topic {
                 id: 7,
                 settings: TopicSettings { send_rate: 3, consume_rate: 4, ..settings.clone() },
             },
-            Change::Topic {
+            RegistryOp::Topic {
                 id: 7,
                 settings: TopicSettings { message_type: 5, ..settings.clone() },
             },
-            Change::Topic { id: 7, settings },
-            noted(RetryPauses::Default, "rate"),
-            Change::TopicDeleted { id: 7 },
-            group(RetryPauses::Default),
-            group(RetryPauses::List(vec![10, 20])),
+            RegistryOp::Topic { id: 7, settings },
+            with_note(RetryBackoff::Default, "rate"),
+            RegistryOp::TopicDeleted { id: 7 },
+            group(RetryBackoff::Default),
+            group(RetryBackoff::List(vec![10, 20])),
             group(growing),
-            noted(RetryPauses::Default, "orderly"),
-            noted(RetryPauses::List(vec![10]), "a note"),
-            noted(RetryPauses::Default, "odd"),
-            Change::GroupDeleted { id: 1 },
-            Change::DeletedElsewhere { is_group: true, name: "g".to_owned() },
-            Change::Drained(true),
-            Change::Settings(Arc::new(SharedSettings {
+            with_note(RetryBackoff::Default, "orderly"),
+            with_note(RetryBackoff::List(vec![10]), "a note"),
+            with_note(RetryBackoff::Default, "odd"),
+            RegistryOp::GroupDeleted { id: 1 },
+            RegistryOp::DeletedElsewhere { is_group: true, name: "g".to_owned() },
+            RegistryOp::Drained(true),
+            RegistryOp::Settings(Arc::new(SharedSettings {
                 number: 2,
                 overrides: [("retention".to_owned(), "30d".to_owned())].into(),
-                masters: [(1, crate::settings::Retention([3, 4, 5]))].into(),
+                masters: [(1, crate::settings::RetentionLimits([3, 4, 5]))].into(),
             })),
-            Change::User { name: "ann".to_owned(), user: None },
-            Change::Function { name: "f".to_owned(), module: None },
-            Change::Function {
+            RegistryOp::User { name: "ann".to_owned(), user: None },
+            RegistryOp::Function { name: "f".to_owned(), module: None },
+            RegistryOp::Function {
                 name: "f".to_owned(),
                 module: Some(FunctionModule::new(b"wasm", "ann")),
             },
-            Change::User { name: "ann".to_owned(), user: Some(Arc::new(ann())) },
+            RegistryOp::User { name: "ann".to_owned(), user: Some(Arc::new(sample_user())) },
         ];
-        let known = Origin { life: 7, changed: 9, everywhere: true, own: true };
-        let of_each = |change: Change| [(Origin::default(), change.clone()), (known, change)];
-        for (origin, change) in changes.into_iter().flat_map(of_each) {
+        let known =
+            DefinitionOrigin { life: 7, changed: 9, everywhere: true, has_local_settings: true };
+        let with_both_origins =
+            |change: RegistryOp| [(DefinitionOrigin::default(), change.clone()), (known, change)];
+        for (origin, change) in changes.into_iter().flat_map(with_both_origins) {
             let change = RegistryChange::new(3, origin, change);
             let bytes = write_change(&change);
             // 0.2.0 knows the tags up to 13.
             let tag = bytes[if origin == known { 27 } else { 9 }];
-            assert!(tag <= 13 || change.change.format() > crate::Format::FIRST, "{change:?}");
+            assert!(
+                tag <= 13 || change.change.required_format() > crate::DataFormat::FIRST,
+                "{change:?}"
+            );
             assert_eq!(read_change(&bytes), Some(change));
             for end in 0..13 {
                 assert_eq!(read_change(&bytes[..end]), None);
@@ -708,10 +766,10 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_setting_of_a_topic_is_refused() {
-        let mut settings = orders();
+    fn an_unknown_topic_setting_is_rejected() {
+        let mut settings = sample_topic();
         let mut read =
-            |key| read_further_settings(&mut Reader(&[1, key, 0, 0, 0, 0]), &mut settings);
+            |key| read_extended_settings(&mut ByteReader(&[1, key, 0, 0, 0, 0]), &mut settings);
         assert_eq!(
             [KEY_LATEST_PER_KEY, KEY_LAYOUT, KEY_RATES, 4].map(&mut read),
             [Some(()), None, None, None]
@@ -726,30 +784,31 @@ mod tests {
         bytes.push(3);
         bytes.extend_from_slice(&1u32.to_le_bytes());
         bytes.extend_from_slice(b"billing");
-        let (name, settings) = ("billing".to_owned(), GroupSettings::default());
-        let change = Change::Group { id: 1, name, settings };
-        let origin = Origin::default();
+        let name = "billing".to_owned();
+        let settings = GroupSettings::default();
+        let change = RegistryOp::Group { id: 1, name, settings };
+        let origin = DefinitionOrigin::default();
         assert_eq!(read_change(&bytes), Some(RegistryChange::new(3, origin, change)));
     }
 
     #[test]
-    fn beginnings_round_trip() {
+    fn start_entries_round_trip() {
         let queue = QueueId { topic: 1, queue: 2 };
-        let begins = [
-            Began::Queue { group: 9, queue, end: 77 },
-            Began::Topic { group: 9, name: u64::MAX, at_ms: -5 },
+        let entries = [
+            StartOffsetEntry::Queue { group: 9, queue, end: 77 },
+            StartOffsetEntry::Topic { group: 9, topic_hash: u64::MAX, at_ms: -5 },
         ];
-        let bytes = write_all_began(&begins);
+        let bytes = write_start_entries(&entries);
         let mut read = Vec::new();
-        read_all_began(&bytes, |begin| read.push(begin)).unwrap();
-        assert_eq!(read, begins);
-        assert_eq!(read_all_began(&bytes[..bytes.len() - 1], |_| {}), None);
+        read_start_entries(&bytes, |entry| read.push(entry)).unwrap();
+        assert_eq!(read, entries);
+        assert_eq!(read_start_entries(&bytes[..bytes.len() - 1], |_| {}), None);
     }
 
     #[test]
     fn offsets_and_owners_round_trip() {
         let queue = QueueId { topic: 1, queue: 2 };
-        let entries = [Committed { group: 9, queue, offset: 77, attempts: 3 }; 3];
+        let entries = [CommittedOffset { group: 9, queue, offset: 77, attempts: 3 }; 3];
         let mut read = Vec::new();
         read_offsets(&write_offsets(&entries), |entry| read.push(entry)).unwrap();
         assert_eq!(read, entries);
@@ -757,15 +816,15 @@ mod tests {
         let old = [&[1, 9, 0, 0, 0][..], &write_offsets(&entries)[5..21]].concat();
         read.clear();
         read_offsets(&old, |entry| read.push(entry)).unwrap();
-        assert_eq!(read, [Committed { attempts: 0, ..entries[0] }]);
-        let owner = Ownership { group: 9, queue, member: 1 << 100, generation: 4 };
+        assert_eq!(read, [CommittedOffset { attempts: 0, ..entries[0] }]);
+        let owner = QueueOwnership { group: 9, queue, member: 1 << 100, generation: 4 };
         let bytes = write_owner(&owner);
         assert_eq!(read_owner(&bytes), Some(owner));
         assert_eq!(read_owner(&bytes[..bytes.len() - 1]), None);
-        let bytes = write_timer(-5, 4104, queue);
-        let key = Key { due_ms: -5, position: 4104 };
-        assert_eq!(read_timer(&bytes), Some((key, queue)));
-        assert_eq!(read_timer(&bytes[..bytes.len() - 1]), None);
-        assert_eq!(read_timer(&bytes[..17]), Some((key, QueueId { topic: 0, queue: 0 })));
+        let bytes = write_timer_end(-5, 4104, queue);
+        let key = TimerKey { due_ms: -5, position: 4104 };
+        assert_eq!(read_timer_end(&bytes), Some((key, queue)));
+        assert_eq!(read_timer_end(&bytes[..bytes.len() - 1]), None);
+        assert_eq!(read_timer_end(&bytes[..17]), Some((key, QueueId { topic: 0, queue: 0 })));
     }
 }

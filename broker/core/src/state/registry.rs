@@ -5,22 +5,22 @@
 //! - a change is *staged* when it is appended and *applied* when it is durable. Until then nothing
 //!   may use its id: a crash could give the id to another topic or group while other shards have
 //!   data under it;
-//! - an id is never given out twice, not after a deletion and not by another copy of the log (see
-//!   `run`). So everything under an id belongs to that one topic or group.
+//! - an id is never assigned twice, not after a deletion and not by another copy of the log (see
+//!   `id_base`). So everything under an id belongs to that one topic or group.
 
-use crate::definition::Definition;
+use crate::definition::ObjectDefinition;
 use crate::peer::{
-    Change, GroupSettings, GroupStart, Origin, QueueId, RegistryChange, RegistryEntries,
-    TopicSettings, WholeRegistry,
+    DefinitionOrigin, FullRegistry, GroupSettings, GroupStart, QueueId, RegistryChange,
+    RegistryEntries, RegistryOp, TopicSettings,
 };
 use crate::settings::SharedSettings;
-use crate::state::accounts::Accounts;
-use crate::state::deleted::Marks;
-use crate::state::functions::Functions;
+use crate::state::accounts::UserAccounts;
+use crate::state::functions::FunctionRegistry;
+use crate::state::group_starts::GroupStarts;
 use crate::state::records as state;
-use crate::state::starts::GroupStarts;
+use crate::state::tombstones::Tombstones;
 use crate::topic_moves::TopicMoves;
-use ringmq_schema::places::Places;
+use ringmq_schema::places::QueuePlaces;
 use ringmq_schema::record::RecordHeader;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
@@ -28,23 +28,29 @@ use std::sync::Arc;
 
 /// An existing topic.
 #[derive(Debug, Clone)]
-pub(crate) struct Topic {
+pub(crate) struct RegisteredTopic {
     pub(crate) id: u32,
     /// Version of its last change.
     pub(crate) version: u64,
-    pub(crate) origin: Origin,
+    pub(crate) origin: DefinitionOrigin,
     pub(crate) settings: TopicSettings,
     pub(crate) entries: RegistryEntries,
 }
 
-impl Topic {
-    fn new(change: &RegistryChange, id: u32, settings: &TopicSettings) -> Topic {
+impl RegisteredTopic {
+    fn new(change: &RegistryChange, id: u32, settings: &TopicSettings) -> RegisteredTopic {
         let RegistryChange { version, origin, .. } = *change;
-        Topic { id, version, origin, settings: settings.clone(), entries: change.entries.clone() }
+        RegisteredTopic {
+            id,
+            version,
+            origin,
+            settings: settings.clone(),
+            entries: change.entries.clone(),
+        }
     }
 
-    pub(crate) fn definition(&self) -> Definition<TopicSettings> {
-        Definition {
+    pub(crate) fn definition(&self) -> ObjectDefinition<TopicSettings> {
+        ObjectDefinition {
             origin: self.origin,
             settings: self.settings.clone(),
             entries: self.entries.all.clone(),
@@ -52,31 +58,38 @@ impl Topic {
     }
 }
 
-/// An existing group.
+/// An existing consumer group.
 #[derive(Debug, Clone)]
-pub(crate) struct Group {
+pub(crate) struct RegisteredGroup {
     pub(crate) id: u32,
     pub(crate) version: u64,
-    pub(crate) origin: Origin,
+    pub(crate) origin: DefinitionOrigin,
     pub(crate) name: String,
     pub(crate) settings: GroupSettings,
     pub(crate) entries: RegistryEntries,
 }
 
-impl Group {
+impl RegisteredGroup {
     pub(crate) fn new(
         change: &RegistryChange,
         id: u32,
         name: &str,
         settings: &GroupSettings,
-    ) -> Group {
+    ) -> RegisteredGroup {
         let RegistryChange { version, origin, .. } = *change;
         let entries = change.entries.clone();
-        Group { id, version, origin, name: name.to_owned(), settings: settings.clone(), entries }
+        RegisteredGroup {
+            id,
+            version,
+            origin,
+            name: name.to_owned(),
+            settings: settings.clone(),
+            entries,
+        }
     }
 
-    pub(crate) fn definition(&self) -> Definition<GroupSettings> {
-        Definition {
+    pub(crate) fn definition(&self) -> ObjectDefinition<GroupSettings> {
+        ObjectDefinition {
             origin: self.origin,
             settings: self.settings.clone(),
             entries: self.entries.all.clone(),
@@ -84,29 +97,29 @@ impl Group {
     }
 }
 
-/// See the module.
+/// A shard's copy of the broker's metadata: topics, groups, users, functions and settings.
 #[derive(Debug, Default)]
-pub(crate) struct Registry {
+pub(crate) struct MetadataRegistry {
     version: u64,
     last_topic: u32,
     last_group: u32,
-    /// Ids given out in this run are above this one.
-    ids_from: u32,
+    /// Ids assigned by this incarnation of the broker are above this one.
+    id_base: u32,
     /// Changes that were appended but are not durable yet, in order.
     staged: VecDeque<RegistryChange>,
-    topics: BTreeMap<u32, Topic>,
+    topics: BTreeMap<u32, RegisteredTopic>,
     topic_ids: BTreeMap<String, u32>,
     /// The version of each topic's last change, with its id.
     topic_versions: BTreeSet<(u64, u32)>,
-    /// The queues of all topics.
+    /// Total number of queues of all topics.
     queue_count: u64,
     /// Topics with queues that are being closed.
     closing: BTreeSet<u32>,
-    /// Topics with moves that have not ended.
+    /// Topics with queue moves in progress.
     moving: BTreeSet<u32>,
-    groups: BTreeMap<u32, Group>,
+    groups: BTreeMap<u32, RegisteredGroup>,
     group_ids: BTreeMap<String, u32>,
-    /// All changes after the snapshot that was replayed, for shards that lack them. Only on the
+    /// All changes after the snapshot that was replayed, for shards that are behind. Only on the
     /// home shard.
     history: Option<Vec<RegistryChange>>,
     /// Version of the last change that drained the broker or ended that, and whether it is drained;
@@ -114,44 +127,51 @@ pub(crate) struct Registry {
     drained: (u64, bool),
     /// The settings of the replica set, and the version of their last change.
     settings: Option<(u64, Arc<SharedSettings>)>,
-    accounts: Accounts,
-    functions: Functions,
+    accounts: UserAccounts,
+    functions: FunctionRegistry,
     starts: GroupStarts,
-    /// Deletions of topics and groups. Only on the home shard.
-    marks: Marks,
-    /// See [`Registry::begin_restoring`].
+    /// Tombstones of topics and groups. Only on the home shard.
+    tombstones: Tombstones,
+    /// See [`MetadataRegistry::begin_restoring`].
     is_restoring: bool,
-    /// Ids of topics whose creation may be lost to damage.
-    lost: Vec<RangeInclusive<u32>>,
+    /// Ids of topics whose creation may be lost to corruption.
+    lost_topic_ids: Vec<RangeInclusive<u32>>,
 }
 
-impl Registry {
-    pub(crate) fn new(keep_history: bool, ids_from: u32) -> Registry {
-        Registry { history: keep_history.then(Vec::new), ids_from, ..Registry::default() }
+impl MetadataRegistry {
+    pub(crate) fn new(keep_history: bool, id_base: u32) -> MetadataRegistry {
+        MetadataRegistry {
+            history: keep_history.then(Vec::new),
+            id_base,
+            ..MetadataRegistry::default()
+        }
     }
 
     pub(crate) fn version(&self) -> u64 {
         self.version
     }
 
-    pub(crate) fn topic(&self, id: u32) -> Option<&Topic> {
+    pub(crate) fn topic(&self, id: u32) -> Option<&RegisteredTopic> {
         self.topics.get(&id)
     }
 
-    pub(crate) fn topic_named(&self, name: &str) -> Option<&Topic> {
+    pub(crate) fn topic_named(&self, name: &str) -> Option<&RegisteredTopic> {
         self.topics.get(self.topic_ids.get(name)?)
     }
 
-    pub(crate) fn topics(&self) -> impl ExactSizeIterator<Item = &Topic> {
+    pub(crate) fn topics(&self) -> impl ExactSizeIterator<Item = &RegisteredTopic> {
         self.topics.values()
     }
 
     /// Topics with this id and above, sorted by id.
-    pub(crate) fn topics_from(&self, id: u32) -> impl Iterator<Item = &Topic> {
+    pub(crate) fn topics_from(&self, id: u32) -> impl Iterator<Item = &RegisteredTopic> {
         self.topics.range(id..).map(|(_, topic)| topic)
     }
 
-    pub(crate) fn topics_by_name(&self, prefix: &str) -> impl Iterator<Item = &Topic> {
+    pub(crate) fn topics_with_prefix(
+        &self,
+        prefix: &str,
+    ) -> impl Iterator<Item = &RegisteredTopic> {
         let prefix = prefix.to_owned();
         self.topic_ids
             .range(prefix.clone()..)
@@ -159,25 +179,25 @@ impl Registry {
             .filter_map(|(_, id)| self.topics.get(id))
     }
 
-    pub(crate) fn group(&self, id: u32) -> Option<&Group> {
+    pub(crate) fn group(&self, id: u32) -> Option<&RegisteredGroup> {
         self.groups.get(&id)
     }
 
-    pub(crate) fn group_named(&self, name: &str) -> Option<&Group> {
+    pub(crate) fn group_named(&self, name: &str) -> Option<&RegisteredGroup> {
         self.groups.get(self.group_ids.get(name)?)
     }
 
-    pub(crate) fn groups(&self) -> impl ExactSizeIterator<Item = &Group> {
+    pub(crate) fn groups(&self) -> impl ExactSizeIterator<Item = &RegisteredGroup> {
         self.groups.values()
     }
 
-    /// Version, and last ids that were given out. A snapshot begins with them.
-    pub(crate) fn head(&self) -> (u64, u32, u32) {
+    /// The version and the last assigned topic and group ids. A snapshot begins with them.
+    pub(crate) fn snapshot_header(&self) -> (u64, u32, u32) {
         (self.version, self.last_topic, self.last_group)
     }
 
-    /// Takes over the beginning of a snapshot; its topics and groups follow.
-    pub(crate) fn restore_head(&mut self, version: u64, last_topic: u32, last_group: u32) {
+    /// Restores the header of a snapshot; its topics and groups follow.
+    pub(crate) fn restore_header(&mut self, version: u64, last_topic: u32, last_group: u32) {
         self.version = version;
         self.last_topic = self.last_topic.max(last_topic);
         self.last_group = self.last_group.max(last_group);
@@ -186,73 +206,78 @@ impl Registry {
         }
     }
 
-    /// Takes over a topic or group of a snapshot.
+    /// Restores a topic, group or other registry entry from a snapshot.
     pub(crate) fn restore(&mut self, change: &RegistryChange) {
         let version = change.version;
         match &change.change {
             // Changed while the snapshot was written: the newer one stays.
-            Change::Topic { id, .. }
+            RegistryOp::Topic { id, .. }
                 if self.topics.get(id).is_some_and(|t| t.version > version) => {}
-            Change::Topic { id, settings } => {
-                self.put_topic(Topic::new(change, *id, settings));
+            RegistryOp::Topic { id, settings } => {
+                self.put_topic(RegisteredTopic::new(change, *id, settings));
             }
-            Change::Group { id, .. }
+            RegistryOp::Group { id, .. }
                 if self.groups.get(id).is_some_and(|g| g.version > version) => {}
-            Change::Group { id, name, settings } => {
+            RegistryOp::Group { id, name, settings } => {
                 self.group_ids.insert(name.clone(), *id);
-                self.groups.insert(*id, Group::new(change, *id, name, settings));
+                self.groups.insert(*id, RegisteredGroup::new(change, *id, name, settings));
             }
-            Change::Drained(is_drained) if self.drained.0 < version => {
+            RegistryOp::Drained(is_drained) if self.drained.0 < version => {
                 self.drained = (version, *is_drained);
             }
-            Change::Settings(new) if self.settings().is_some_and(|s| s.number > new.number) => {}
-            Change::Settings(new) => self.settings = Some((version, Arc::clone(new))),
-            Change::DeletedElsewhere { is_group, name } => self.mark(change, *is_group, name),
-            Change::User { name, user } => self.accounts.put(change, name, user),
-            Change::Function { name, .. } => self.functions.put(name, change),
-            Change::GroupStart(start) => self.starts.put(version, start),
-            Change::TopicDeleted { .. } | Change::GroupDeleted { .. } | Change::Drained(_) => {}
+            RegistryOp::Settings(new) if self.settings().is_some_and(|s| s.number > new.number) => {
+            }
+            RegistryOp::Settings(new) => self.settings = Some((version, Arc::clone(new))),
+            RegistryOp::DeletedElsewhere { is_group, name } => {
+                self.add_tombstone(change, *is_group, name)
+            }
+            RegistryOp::User { name, user } => self.accounts.put(change, name, user),
+            RegistryOp::Function { name, .. } => self.functions.put(name, change),
+            RegistryOp::GroupStart(start) => self.starts.put(version, start),
+            RegistryOp::TopicDeleted { .. }
+            | RegistryOp::GroupDeleted { .. }
+            | RegistryOp::Drained(_) => {}
         }
     }
 
-    /// Users.
-    pub(crate) fn accounts(&self) -> &Accounts {
+    /// The user accounts.
+    pub(crate) fn accounts(&self) -> &UserAccounts {
         &self.accounts
     }
 
-    /// See [`Accounts::take_revoked`].
+    /// See [`UserAccounts::take_revoked`].
     pub(crate) fn take_revoked(&mut self) -> bool {
         self.accounts.take_revoked()
     }
 
-    /// Whether a change of any user is on its way to the disk.
+    /// Whether a change of any user is appended but not yet durable.
     pub(crate) fn has_staged_user(&self) -> bool {
-        self.staged.iter().any(|staged| matches!(staged.change, Change::User { .. }))
+        self.staged.iter().any(|staged| matches!(staged.change, RegistryOp::User { .. }))
     }
 
     /// Filter functions.
-    pub(crate) fn functions(&self) -> &Functions {
+    pub(crate) fn functions(&self) -> &FunctionRegistry {
         &self.functions
     }
 
-    /// Whether a change of any function is on its way to the disk.
+    /// Whether a change of any function is appended but not yet durable.
     pub(crate) fn has_staged_function(&self) -> bool {
-        self.staged.iter().any(|staged| matches!(staged.change, Change::Function { .. }))
+        self.staged.iter().any(|staged| matches!(staged.change, RegistryOp::Function { .. }))
     }
 
-    pub(crate) fn starts(&self) -> &GroupStarts {
+    pub(crate) fn group_starts(&self) -> &GroupStarts {
         &self.starts
     }
 
-    /// The starts that are not durable yet, in order.
+    /// The group starts that are not durable yet, in order.
     pub(crate) fn staged_starts(&self) -> impl Iterator<Item = &GroupStart> {
         self.staged.iter().filter_map(|staged| match &staged.change {
-            Change::GroupStart(start) => Some(&**start),
+            RegistryOp::GroupStart(start) => Some(&**start),
             _ => None,
         })
     }
 
-    /// Whether the broker takes no messages and no new topics.
+    /// Whether the broker accepts no messages and no new topics.
     pub(crate) fn is_drained(&self) -> bool {
         self.drained.1
     }
@@ -262,32 +287,33 @@ impl Registry {
         self.settings.as_ref().map(|(_, settings)| settings)
     }
 
-    /// The same with changes that are on their way to the disk.
+    /// The settings of the replica set, including changes that are not yet durable.
     pub(crate) fn staged_settings(&self) -> Option<&Arc<SharedSettings>> {
         let staged = self.staged.iter().rev().find_map(|staged| match &staged.change {
-            Change::Settings(settings) => Some(settings),
+            RegistryOp::Settings(settings) => Some(settings),
             _ => None,
         });
         staged.or(self.settings())
     }
 
     /// The last changes of the broker as a whole: whether it is drained, and its settings.
-    pub(crate) fn of_broker(&self) -> impl Iterator<Item = RegistryChange> {
+    pub(crate) fn broker_changes(&self) -> impl Iterator<Item = RegistryChange> {
         let (version, is_drained) = self.drained;
-        let drained = (version > 0).then_some((version, Change::Drained(is_drained)));
-        let settings = self.settings.clone().map(|(at, settings)| (at, Change::Settings(settings)));
-        let origin = Origin::default();
+        let drained = (version > 0).then_some((version, RegistryOp::Drained(is_drained)));
+        let settings =
+            self.settings.clone().map(|(at, settings)| (at, RegistryOp::Settings(settings)));
+        let origin = DefinitionOrigin::default();
         let all = drained.into_iter().chain(settings);
         all.map(move |(version, change)| RegistryChange::new(version, origin, change))
     }
 
-    /// The queues of all topics, if one had these settings.
+    /// The total number of queues if a topic were created or altered with these settings.
     pub(crate) fn queue_count_with(&self, settings: &TopicSettings) -> u64 {
         let replaced = self.topic_named(&settings.name).map_or(0, |it| queue_count(&it.settings));
         self.queue_count - replaced + queue_count(settings)
     }
 
-    fn put_topic(&mut self, topic: Topic) {
+    fn put_topic(&mut self, topic: RegisteredTopic) {
         match topic.settings.moves().next() {
             None => self.moving.remove(&topic.id),
             Some(_) => self.moving.insert(topic.id),
@@ -307,12 +333,12 @@ impl Registry {
     }
 
     /// Topics with queues that are being closed.
-    pub(crate) fn closing(&self) -> impl Iterator<Item = &Topic> {
+    pub(crate) fn closing_topics(&self) -> impl Iterator<Item = &RegisteredTopic> {
         self.closing.iter().filter_map(|id| self.topics.get(id))
     }
 
-    /// Topics with moves that have not ended.
-    pub(crate) fn moving(&self) -> impl Iterator<Item = &Topic> {
+    /// Topics with queue moves in progress.
+    pub(crate) fn moving_topics(&self) -> impl Iterator<Item = &RegisteredTopic> {
         self.moving.iter().filter_map(|id| self.topics.get(id))
     }
 
@@ -325,86 +351,98 @@ impl Registry {
         self.moves(id.topic).is_some_and(|moves| moves.is_closed(id.queue))
     }
 
-    /// What a client needs to name these queues.
-    pub(crate) fn naming(&self, topic: u32, numbers: impl Iterator<Item = u32>) -> Places {
-        self.moves(topic).map(|it| it.places.naming(&it.broker, numbers)).unwrap_or_default()
+    /// The places that a client needs to translate these local queue numbers into queue names.
+    pub(crate) fn queue_places(
+        &self,
+        topic: u32,
+        numbers: impl Iterator<Item = u32>,
+    ) -> QueuePlaces {
+        self.moves(topic).map(|it| it.places.subset_for(&it.broker, numbers)).unwrap_or_default()
     }
 
     /// The broker in a queue's name, if queues of its topic have moved, and its id there.
-    pub(crate) fn name_of(&self, id: QueueId) -> (Option<Arc<str>>, u32) {
+    pub(crate) fn queue_name(&self, id: QueueId) -> (Option<Arc<str>>, u32) {
         let name = self.topic(id.topic).and_then(|topic| topic.settings.moved_name(id.queue));
         name.map_or((None, id.queue), |(broker, queue)| (Some(broker), queue))
     }
 
-    /// Whether this broker is to deliver a delayed message: its topic exists, and no move has taken it.
-    pub(crate) fn delivers(&self, timer: &RecordHeader) -> bool {
-        let is_taken =
+    /// Whether this broker must deliver a delayed message: its topic exists, and no move has handed
+    /// it over.
+    pub(crate) fn should_deliver(&self, timer: &RecordHeader) -> bool {
+        let is_handed_over =
             |moves: &TopicMoves| moves.has_handed_over(timer.queue.get(), timer.deliver_ms.get());
         self.topic(timer.topic.get())
-            .is_some_and(|it| !it.settings.moves.as_deref().is_some_and(is_taken))
+            .is_some_and(|it| !it.settings.moves.as_deref().is_some_and(is_handed_over))
     }
 
-    /// Remembers a deletion for other brokers. Without a stamp it is not known for how long, so it
-    /// is left out.
-    fn mark(&mut self, change: &RegistryChange, is_group: bool, name: &str) {
+    /// Records a tombstone for other brokers. A deletion without a stamp is skipped, because its
+    /// expiry is unknown.
+    fn add_tombstone(&mut self, change: &RegistryChange, is_group: bool, name: &str) {
         if self.history.is_some() && change.origin.changed > 0 {
-            self.marks.add(change.version, is_group, name, change.origin);
+            self.tombstones.add(change.version, is_group, name, change.origin);
         }
     }
 
-    pub(crate) fn marks(&self) -> &Marks {
-        &self.marks
+    pub(crate) fn tombstones(&self) -> &Tombstones {
+        &self.tombstones
     }
 
-    pub(crate) fn marks_mut(&mut self) -> &mut Marks {
-        &mut self.marks
+    pub(crate) fn tombstones_mut(&mut self) -> &mut Tombstones {
+        &mut self.tombstones
     }
 
     /// Returns the topics, groups and deletions that changed after `version`, in the order of their
-    /// last changes; at most `most` of them.
-    pub(crate) fn news(&self, version: u64, most: usize) -> Vec<RegistryChange> {
+    /// last changes; at most `max` of them.
+    pub(crate) fn changes_since(&self, version: u64, max: usize) -> Vec<RegistryChange> {
         if version >= self.version {
             return Vec::new();
         }
-        enum Changed<'a> {
+        enum ChangedEntry<'a> {
             Topic(u32),
             Group(u32),
-            Mark,
+            Tombstone,
             Start,
             User(&'a str),
             Function(&'a RegistryChange),
         }
-        let topics = self.topic_versions.range((version + 1, 0)..).take(most);
-        let topics = topics.map(|(version, id)| (*version, Changed::Topic(*id)));
-        let groups = self.groups.values().map(|group| (group.version, Changed::Group(group.id)));
-        let marks = self.marks.after(version).take(most);
-        let marks = marks.map(|change| (change.version, Changed::Mark));
-        let starts = self.starts.after(version).filter_map(|it| self.with_group_origin(it));
-        let starts = starts.take(most).map(|change| (change.version, Changed::Start));
-        let users = self.accounts.news(version).map(|(at, name)| (at, Changed::User(name)));
-        let functions = self.functions.changes().map(|it| (it.version, Changed::Function(it)));
+        let topics = self.topic_versions.range((version + 1, 0)..).take(max);
+        let topics = topics.map(|(version, id)| (*version, ChangedEntry::Topic(*id)));
+        let groups =
+            self.groups.values().map(|group| (group.version, ChangedEntry::Group(group.id)));
+        let tombstones = self.tombstones.changes_since(version).take(max);
+        let tombstones = tombstones.map(|change| (change.version, ChangedEntry::Tombstone));
+        let starts = self.starts.changes_since(version).filter_map(|it| self.with_group_origin(it));
+        let starts = starts.take(max).map(|change| (change.version, ChangedEntry::Start));
+        let users = self
+            .accounts
+            .names_changed_since(version)
+            .map(|(at, name)| (at, ChangedEntry::User(name)));
+        let functions = self.functions.changes().map(|it| (it.version, ChangedEntry::Function(it)));
         let changed =
             topics.chain(groups).chain(functions).filter(|(changed, _)| *changed > version);
-        let mut news: Vec<_> = changed.chain(marks).chain(starts).chain(users).collect();
-        if news.len() > most {
-            news.select_nth_unstable_by_key(most, |(version, _)| *version);
-            news.truncate(most);
+        let mut candidates: Vec<_> = changed.chain(tombstones).chain(starts).chain(users).collect();
+        if candidates.len() > max {
+            candidates.select_nth_unstable_by_key(max, |(version, _)| *version);
+            candidates.truncate(max);
         }
-        news.sort_unstable_by_key(|(version, _)| *version);
-        let changes = news.into_iter().filter_map(|(version, changed)| match changed {
-            Changed::Topic(id) => self.topics_after(id - 1).next(),
-            Changed::Group(id) => self.groups_after(id - 1).next(),
-            Changed::Mark => self.marks.after(version - 1).next(),
-            Changed::Start => self.with_group_origin(self.starts.after(version - 1).next()?),
-            Changed::Function(change) => Some(change.clone()),
-            Changed::User(name) => self.accounts.change(name),
+        candidates.sort_unstable_by_key(|(version, _)| *version);
+        let changes = candidates.into_iter().filter_map(|(version, changed)| match changed {
+            ChangedEntry::Topic(id) => self.topics_after(id - 1).next(),
+            ChangedEntry::Group(id) => self.groups_after(id - 1).next(),
+            ChangedEntry::Tombstone => self.tombstones.changes_since(version - 1).next(),
+            ChangedEntry::Start => {
+                self.with_group_origin(self.starts.changes_since(version - 1).next()?)
+            }
+            ChangedEntry::Function(change) => Some(change.clone()),
+            ChangedEntry::User(name) => self.accounts.last_change(name),
         });
         changes.collect()
     }
 
-    /// Other brokers must know to which life of its group a start belongs.
+    /// Adds the group's origin to a group start: other brokers must know which incarnation of the
+    /// group it belongs to.
     fn with_group_origin(&self, change: RegistryChange) -> Option<RegistryChange> {
-        let Change::GroupStart(start) = &change.change else { return None };
+        let RegistryOp::GroupStart(start) = &change.change else { return None };
         Some(RegistryChange { origin: self.group(start.group)?.origin, ..change })
     }
 
@@ -414,7 +452,7 @@ impl Registry {
             version: topic.version,
             origin: topic.origin,
             entries: topic.entries.clone(),
-            change: Change::Topic { id: *id, settings: topic.settings.clone() },
+            change: RegistryOp::Topic { id: *id, settings: topic.settings.clone() },
         })
     }
 
@@ -424,7 +462,7 @@ impl Registry {
             version: group.version,
             origin: group.origin,
             entries: group.entries.clone(),
-            change: Change::Group {
+            change: RegistryOp::Group {
                 id: *id,
                 name: group.name.clone(),
                 settings: group.settings.clone(),
@@ -432,45 +470,49 @@ impl Registry {
         })
     }
 
-    /// The next change has this version, which may have been given before.
-    pub(crate) fn count_from(&mut self, version: u64) {
+    /// Sets the version of the next change, which may have been used before.
+    pub(crate) fn set_next_version(&mut self, version: u64) {
         self.version = version.saturating_sub(1);
     }
 
-    /// Changes up to `version` are lost to damage. Their content is unknown, and their ids are not
-    /// given out again.
+    /// Skips the changes up to `version`, which are lost to corruption. Their content is unknown,
+    /// and their ids are not reused.
     pub(crate) fn skip_to(&mut self, version: u64) {
         let lost = version.saturating_sub(self.version) as u32;
         if lost > 0 {
-            // Each lost change gave out at most one id, in a run before this one.
-            let last = self.last_topic.max(self.ids_from).saturating_add(lost);
-            self.lost.push(self.last_topic + 1..=last);
+            // Each lost change assigned at most one id, in an earlier incarnation of the broker.
+            let last = self.last_topic.max(self.id_base).saturating_add(lost);
+            self.lost_topic_ids.push(self.last_topic + 1..=last);
             self.last_topic = last;
-            self.last_group = self.last_group.max(self.ids_from).saturating_add(lost);
+            self.last_group = self.last_group.max(self.id_base).saturating_add(lost);
         }
         self.version = self.version.max(version);
     }
 
-    /// Whether a change waits for the disk.
+    /// Whether any change is not yet durable.
     pub(crate) fn has_staged(&self) -> bool {
         !self.staged.is_empty() || self.is_restoring
     }
 
-    /// The topics and groups that this shard lacked are being written to the log.
+    /// Marks that the topics and groups missing on this shard are being written to the log.
     pub(crate) fn begin_restoring(&mut self) {
         assert!(!self.has_staged(), "home sends no changes to a shard that lacks some");
         self.is_restoring = true;
     }
 
-    /// They are durable and take effect.
-    pub(crate) fn restore_whole(&mut self, whole: &WholeRegistry, news: &[RegistryChange]) {
+    /// Applies the restored topics and groups once they are durable.
+    pub(crate) fn finish_restoring(&mut self, full: &FullRegistry, missing: &[RegistryChange]) {
         assert!(std::mem::take(&mut self.is_restoring), "begun before");
-        self.restore_head(whole.version, whole.last_topic, whole.last_group);
-        news.iter().for_each(|change| self.restore(change));
+        self.restore_header(full.version, full.last_topic, full.last_group);
+        missing.iter().for_each(|change| self.restore(change));
     }
 
     /// Returns a change with the next version. Only for the home shard.
-    pub(crate) fn next(&self, origin: Origin, change: Change) -> RegistryChange {
+    pub(crate) fn next_change(
+        &self,
+        origin: DefinitionOrigin,
+        change: RegistryOp,
+    ) -> RegistryChange {
         RegistryChange::new(self.staged_version() + 1, origin, change)
     }
 
@@ -483,16 +525,16 @@ impl Registry {
     pub(crate) fn stage(&mut self, change: RegistryChange) {
         assert_eq!(change.version, self.staged_version() + 1, "changes are taken in order");
         match &change.change {
-            Change::Topic { id, .. } => self.last_topic = self.last_topic.max(*id),
-            Change::Group { id, .. } => self.last_group = self.last_group.max(*id),
-            Change::TopicDeleted { .. }
-            | Change::GroupDeleted { .. }
-            | Change::DeletedElsewhere { .. }
-            | Change::Drained(_)
-            | Change::Settings(_)
-            | Change::Function { .. }
-            | Change::GroupStart(_)
-            | Change::User { .. } => {}
+            RegistryOp::Topic { id, .. } => self.last_topic = self.last_topic.max(*id),
+            RegistryOp::Group { id, .. } => self.last_group = self.last_group.max(*id),
+            RegistryOp::TopicDeleted { .. }
+            | RegistryOp::GroupDeleted { .. }
+            | RegistryOp::DeletedElsewhere { .. }
+            | RegistryOp::Drained(_)
+            | RegistryOp::Settings(_)
+            | RegistryOp::Function { .. }
+            | RegistryOp::GroupStart(_)
+            | RegistryOp::User { .. } => {}
         }
         self.staged.push_back(change);
     }
@@ -505,7 +547,9 @@ impl Registry {
     /// Names of the topics that are being created.
     pub(crate) fn staged_topics(&self) -> impl Iterator<Item = &str> {
         self.staged.iter().filter_map(|staged| match &staged.change {
-            Change::Topic { id, settings } if self.topic(*id).is_none() => Some(&*settings.name),
+            RegistryOp::Topic { id, settings } if self.topic(*id).is_none() => {
+                Some(&*settings.name)
+            }
             _ => None,
         })
     }
@@ -513,58 +557,60 @@ impl Registry {
     /// Names of the groups that are being created.
     pub(crate) fn staged_groups(&self) -> impl Iterator<Item = &str> {
         self.staged.iter().filter_map(|staged| match &staged.change {
-            Change::Group { id, name, .. } if self.group(*id).is_none() => Some(&**name),
+            RegistryOp::Group { id, name, .. } if self.group(*id).is_none() => Some(&**name),
             _ => None,
         })
     }
 
-    /// Whether a change of this topic or group is on its way to the disk.
+    /// Whether a change of this topic or group is still in progress.
     pub(crate) fn is_staged(&self, name: &str) -> bool {
-        if self.marks.in_progress.contains(name) {
+        if self.tombstones.in_progress.contains(name) {
             return true;
         }
         self.staged.iter().any(|staged| match &staged.change {
-            Change::Topic { settings, .. } => settings.name == name,
-            Change::Group { name: group, .. } => group == name,
-            Change::TopicDeleted { id } => {
+            RegistryOp::Topic { settings, .. } => settings.name == name,
+            RegistryOp::Group { name: group, .. } => group == name,
+            RegistryOp::TopicDeleted { id } => {
                 self.topics.get(id).is_some_and(|topic| topic.settings.name == name)
             }
-            Change::GroupDeleted { id } => {
+            RegistryOp::GroupDeleted { id } => {
                 self.groups.get(id).is_some_and(|group| group.name == name)
             }
-            Change::DeletedElsewhere { name: deleted, .. } => deleted == name,
-            Change::Drained(_)
-            | Change::Settings(_)
-            | Change::Function { .. }
-            | Change::GroupStart(_)
-            | Change::User { .. } => false,
+            RegistryOp::DeletedElsewhere { name: deleted, .. } => deleted == name,
+            RegistryOp::Drained(_)
+            | RegistryOp::Settings(_)
+            | RegistryOp::Function { .. }
+            | RegistryOp::GroupStart(_)
+            | RegistryOp::User { .. } => false,
         })
     }
 
-    /// Whether a topic with this id existed and was deleted. If its creation may be lost to damage,
-    /// that is not known here, and its messages are kept.
+    /// Whether a topic with this id existed and was deleted. If its creation may be lost to
+    /// corruption, that is not known here, and its messages are kept.
     pub(crate) fn is_deleted(&self, topic: u32) -> bool {
         topic <= self.last_topic
             && !self.topics.contains_key(&topic)
-            && !self.lost.iter().any(|lost| lost.contains(&topic))
+            && !self.lost_topic_ids.iter().any(|lost| lost.contains(&topic))
     }
 
-    /// The topic with this id is known to be deleted: it no longer counts as lost.
-    fn find_lost(&mut self, topic: u32) {
-        let Some(at) = self.lost.iter().position(|lost| lost.contains(&topic)) else { return };
-        let (first, last) = self.lost.swap_remove(at).into_inner();
+    /// Removes a topic that is known to be deleted from the ids lost to corruption.
+    fn remove_lost_id(&mut self, topic: u32) {
+        let Some(at) = self.lost_topic_ids.iter().position(|lost| lost.contains(&topic)) else {
+            return;
+        };
+        let (first, last) = self.lost_topic_ids.swap_remove(at).into_inner();
         if first < topic {
-            self.lost.push(first..=topic - 1);
+            self.lost_topic_ids.push(first..=topic - 1);
         }
         if topic < last {
-            self.lost.push(topic + 1..=last);
+            self.lost_topic_ids.push(topic + 1..=last);
         }
     }
 
     /// A digest of all topics and groups (FNV-1a): shards that have the same get the same digest.
     pub(crate) fn digest(&self) -> u64 {
         let mut digest = 0xcbf2_9ce4_8422_2325_u64;
-        for change in self.all() {
+        for change in self.all_entries() {
             for byte in state::write_change(&change) {
                 digest = (digest ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
             }
@@ -572,58 +618,62 @@ impl Registry {
         digest
     }
 
-    /// All topics and groups.
-    pub(crate) fn whole(&self) -> WholeRegistry {
-        WholeRegistry {
+    /// A full copy of the registry, for another shard.
+    pub(crate) fn full_copy(&self) -> FullRegistry {
+        FullRegistry {
             version: self.version,
             last_topic: self.last_topic,
             last_group: self.last_group,
-            changes: self.all().collect(),
+            changes: self.all_entries().collect(),
         }
     }
 
-    /// What every shard has, in an order that is the same on all.
-    fn all(&self) -> impl Iterator<Item = RegistryChange> {
+    /// The entries that all shards share, as changes in a deterministic order.
+    fn all_entries(&self) -> impl Iterator<Item = RegistryChange> {
         let topics_and_groups = self.topics_after(0).chain(self.groups_after(0));
         topics_and_groups
-            .chain(self.of_broker())
-            .chain(self.accounts.after(""))
+            .chain(self.broker_changes())
+            .chain(self.accounts.changes_after_name(""))
             .chain(self.functions.changes().cloned())
-            .chain(self.starts.after(0))
+            .chain(self.starts.changes_since(0))
     }
 
-    /// Returns what a whole registry has that is missing or older here.
-    pub(crate) fn missing<'a>(
+    /// The entries of a full registry copy that are missing or older here.
+    pub(crate) fn missing_changes<'a>(
         &self,
-        whole: &'a WholeRegistry,
+        full: &'a FullRegistry,
     ) -> impl Iterator<Item = &'a RegistryChange> {
-        whole.changes.iter().filter(|change| {
-            let here = match &change.change {
-                Change::Topic { id, .. } => self.topics.get(id).map(|topic| topic.version),
-                Change::Group { id, .. } => self.groups.get(id).map(|group| group.version),
-                Change::Drained(_) => Some(self.drained.0),
-                Change::GroupStart(start) => self.starts.version(start.group, &start.topic),
-                Change::Settings(_) => self.settings.as_ref().map(|(version, _)| *version),
-                Change::Function { name, .. } => self.functions.change(name).map(|it| it.version),
-                Change::User { name, .. } => self.accounts.get(name).map(|account| account.version),
-                Change::TopicDeleted { .. }
-                | Change::GroupDeleted { .. }
-                | Change::DeletedElsewhere { .. } => None,
+        full.changes.iter().filter(|change| {
+            let local_version = match &change.change {
+                RegistryOp::Topic { id, .. } => self.topics.get(id).map(|topic| topic.version),
+                RegistryOp::Group { id, .. } => self.groups.get(id).map(|group| group.version),
+                RegistryOp::Drained(_) => Some(self.drained.0),
+                RegistryOp::GroupStart(start) => self.starts.version(start.group, &start.topic),
+                RegistryOp::Settings(_) => self.settings.as_ref().map(|(version, _)| *version),
+                RegistryOp::Function { name, .. } => {
+                    self.functions.last_change(name).map(|it| it.version)
+                }
+                RegistryOp::User { name, .. } => {
+                    self.accounts.get(name).map(|account| account.version)
+                }
+                RegistryOp::TopicDeleted { .. }
+                | RegistryOp::GroupDeleted { .. }
+                | RegistryOp::DeletedElsewhere { .. } => None,
             };
-            here.is_none_or(|version| version < change.version)
+            local_version.is_none_or(|version| version < change.version)
         })
     }
 
     pub(crate) fn next_topic_id(&self) -> u32 {
-        self.last_topic.max(self.ids_from) + 1
+        self.last_topic.max(self.id_base) + 1
     }
 
     pub(crate) fn next_group_id(&self) -> u32 {
-        self.last_group.max(self.ids_from) + 1
+        self.last_group.max(self.id_base) + 1
     }
 
-    /// Changes above `version`, for a shard that lacks them.
-    pub(crate) fn since(&self, version: u64) -> &[RegistryChange] {
+    /// Changes above `version`, for a shard that is behind.
+    pub(crate) fn history_since(&self, version: u64) -> &[RegistryChange] {
         let history = self.history.as_deref().unwrap_or_default();
         &history[history.partition_point(|change| change.version <= version)..]
     }
@@ -636,11 +686,11 @@ impl Registry {
         let version = change.version;
         self.version = version;
         match &change.change {
-            Change::Topic { id, settings } => {
+            RegistryOp::Topic { id, settings } => {
                 self.last_topic = self.last_topic.max(*id);
-                self.put_topic(Topic::new(change, *id, settings));
+                self.put_topic(RegisteredTopic::new(change, *id, settings));
             }
-            Change::TopicDeleted { id } => {
+            RegistryOp::TopicDeleted { id } => {
                 if let Some(topic) = self.topics.remove(id) {
                     self.topic_ids.remove(&topic.settings.name);
                     self.topic_versions.remove(&(topic.version, *id));
@@ -648,33 +698,33 @@ impl Registry {
                     self.closing.remove(id);
                     self.moving.remove(id);
                     self.starts.forget_topic(&topic.settings.name);
-                    self.mark(change, false, &topic.settings.name);
+                    self.add_tombstone(change, false, &topic.settings.name);
                 }
-                self.find_lost(*id);
+                self.remove_lost_id(*id);
             }
-            Change::Group { id, name, settings } => {
+            RegistryOp::Group { id, name, settings } => {
                 self.last_group = self.last_group.max(*id);
                 self.group_ids.insert(name.clone(), *id);
-                self.groups.insert(*id, Group::new(change, *id, name, settings));
+                self.groups.insert(*id, RegisteredGroup::new(change, *id, name, settings));
             }
-            Change::GroupDeleted { id } => {
+            RegistryOp::GroupDeleted { id } => {
                 self.starts.forget_group(*id);
                 if let Some(group) = self.groups.remove(id) {
                     self.group_ids.remove(&group.name);
-                    self.mark(change, true, &group.name);
+                    self.add_tombstone(change, true, &group.name);
                 }
             }
-            Change::DeletedElsewhere { is_group, name } => {
+            RegistryOp::DeletedElsewhere { is_group, name } => {
                 if !is_group && self.topic_named(name).is_none() {
                     self.starts.forget_topic(name);
                 }
-                self.mark(change, *is_group, name);
+                self.add_tombstone(change, *is_group, name);
             }
-            Change::Drained(is_drained) => self.drained = (version, *is_drained),
-            Change::Settings(new) => self.settings = Some((version, Arc::clone(new))),
-            Change::User { name, user } => self.accounts.put(change, name, user),
-            Change::Function { name, .. } => self.functions.put(name, change),
-            Change::GroupStart(start) => self.starts.put(version, start),
+            RegistryOp::Drained(is_drained) => self.drained = (version, *is_drained),
+            RegistryOp::Settings(new) => self.settings = Some((version, Arc::clone(new))),
+            RegistryOp::User { name, user } => self.accounts.put(change, name, user),
+            RegistryOp::Function { name, .. } => self.functions.put(name, change),
+            RegistryOp::GroupStart(start) => self.starts.put(version, start),
         }
         if let Some(history) = &mut self.history {
             history.push(change.clone());
@@ -691,7 +741,7 @@ fn queue_count(settings: &TopicSettings) -> u64 {
 mod tests {
     use super::*;
 
-    fn topic(version: u64, id: u32, name: &str) -> RegistryChange {
+    fn topic_change(version: u64, id: u32, name: &str) -> RegistryChange {
         let settings = TopicSettings {
             name: name.to_owned(),
             read_queues: 1,
@@ -708,29 +758,32 @@ mod tests {
             send_rate: 0,
             consume_rate: 0,
         };
-        let origin = Origin::default();
-        RegistryChange::new(version, origin, Change::Topic { id, settings })
+        let origin = DefinitionOrigin::default();
+        RegistryChange::new(version, origin, RegistryOp::Topic { id, settings })
     }
 
-    fn group(version: u64, id: u32) -> RegistryChange {
-        let (name, settings) = (format!("group-{id}"), GroupSettings::default());
-        let origin = Origin::default();
-        RegistryChange::new(version, origin, Change::Group { id, name, settings })
+    fn group_change(version: u64, id: u32) -> RegistryChange {
+        let name = format!("group-{id}");
+        let settings = GroupSettings::default();
+        let origin = DefinitionOrigin::default();
+        RegistryChange::new(version, origin, RegistryOp::Group { id, name, settings })
     }
 
     #[test]
-    fn what_damage_took_is_noticed_and_restored() {
-        let (origin, deleted) = (Origin::default(), Change::TopicDeleted { id: 2 });
+    fn changes_lost_to_corruption_are_detected_and_restored() {
+        let origin = DefinitionOrigin::default();
+        let deleted = RegistryOp::TopicDeleted { id: 2 };
         let deleted = RegistryChange::new(6, origin, deleted);
         let all = [
-            topic(1, 1, "one"),
-            group(2, 1),
-            topic(3, 2, "two"),
-            topic(4, 3, "three"),
-            topic(5, 1, "one"),
+            topic_change(1, 1, "one"),
+            group_change(2, 1),
+            topic_change(3, 2, "two"),
+            topic_change(4, 3, "three"),
+            topic_change(5, 1, "one"),
             deleted,
         ];
-        let (mut home, mut other) = (Registry::new(true, 0), Registry::new(false, 0));
+        let mut home = MetadataRegistry::new(true, 0);
+        let mut other = MetadataRegistry::new(false, 0);
         assert_eq!(home.digest(), other.digest());
         assert!(all.iter().all(|change| home.apply(change)));
         // The group and both new topics are lost, but not the deletion of one of them.
@@ -742,16 +795,16 @@ mod tests {
         assert!(other.is_deleted(2) && !other.is_deleted(3));
         assert_eq!(home.version(), other.version());
         assert_ne!(home.digest(), other.digest());
-        let whole = home.whole();
-        let news: Vec<RegistryChange> = other.missing(&whole).cloned().collect();
-        assert_eq!(news, [topic(4, 3, "three"), group(2, 1)]);
+        let full = home.full_copy();
+        let missing: Vec<RegistryChange> = other.missing_changes(&full).cloned().collect();
+        assert_eq!(missing, [topic_change(4, 3, "three"), group_change(2, 1)]);
         other.begin_restoring();
         assert!(other.has_staged());
-        other.restore_whole(&whole, &news);
-        assert!(!other.has_staged() && other.missing(&whole).next().is_none());
+        other.finish_restoring(&full, &missing);
+        assert!(!other.has_staged() && other.missing_changes(&full).next().is_none());
         assert_eq!(home.digest(), other.digest());
         assert_eq!(other.topic_named("three").map(|topic| topic.id), Some(3));
         assert!(other.group_named("group-1").is_some() && other.topic(2).is_none());
-        assert!(other.apply(&topic(7, 9, "nine")), "changes continue after it");
+        assert!(other.apply(&topic_change(7, 9, "nine")), "changes continue after it");
     }
 }

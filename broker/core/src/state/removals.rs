@@ -1,7 +1,7 @@
 //! What an operator has removed: purged messages, and dead letters that were retried or discarded.
 //!
-//! A purge moves the first offset of its queue. A handled letter stays readable until it expires,
-//! so that a mistake loses nothing.
+//! A purge moves the first offset of its queue. A handled dead letter stays readable until it
+//! expires, so that a mistake loses nothing.
 //!
 //! ```text
 //! u8 version, (u8 kind: 1 purged, 2 handled, u32 topic, u32 queue, u64 from, u64 to)*
@@ -13,25 +13,25 @@
 
 use crate::peer::QueueId;
 use crate::queue::Queue;
-use crate::reader::Reader;
+use crate::reader::ByteReader;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::ops::Range;
 
 const VERSION: u8 = 1;
 
-/// One entry of a record.
+/// One entry of a `MessageRemoval` record: a purge, or a range of handled dead letters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Removal {
+pub(crate) enum MessageRemoval {
     /// Messages before this offset cannot be read.
     Purged { queue: QueueId, before: u64 },
     /// Dead letters in `from..to` are handled.
     Handled { queue: QueueId, from: u64, to: u64 },
 }
 
-/// The purges and the handled letters of a shard.
+/// The purges and the handled dead letters of a shard.
 #[derive(Debug, Default)]
-pub(crate) struct Removals {
+pub(crate) struct RemovalTable {
     purged: BTreeMap<QueueId, u64>,
     /// The first offset of each range, by its queue and its end.
     handled: BTreeMap<(QueueId, u64), u64>,
@@ -40,16 +40,16 @@ pub(crate) struct Removals {
     pub(crate) purged_at: Option<u64>,
 }
 
-impl Removal {
+impl MessageRemoval {
     pub(crate) fn queue(self) -> QueueId {
-        let (Removal::Purged { queue, .. } | Removal::Handled { queue, .. }) = self;
+        let (MessageRemoval::Purged { queue, .. } | MessageRemoval::Handled { queue, .. }) = self;
         queue
     }
 
     pub(crate) fn write(self, out: &mut Vec<u8>) {
         let (kind, from, to) = match self {
-            Removal::Purged { before, .. } => (1, 0, before),
-            Removal::Handled { from, to, .. } => (2, from, to),
+            MessageRemoval::Purged { before, .. } => (1, 0, before),
+            MessageRemoval::Handled { from, to, .. } => (2, from, to),
         };
         out.push(kind);
         out.extend_from_slice(&self.queue().topic.to_le_bytes());
@@ -58,45 +58,51 @@ impl Removal {
         out.extend_from_slice(&to.to_le_bytes());
     }
 
-    pub(crate) fn read(reader: &mut Reader<'_>) -> Option<Removal> {
-        let (kind, topic, queue) = (reader.u8()?, reader.u32()?, reader.u32()?);
-        let (queue, from, to) = (QueueId { topic, queue }, reader.u64()?, reader.u64()?);
+    pub(crate) fn read(reader: &mut ByteReader<'_>) -> Option<MessageRemoval> {
+        let kind = reader.u8()?;
+        let topic = reader.u32()?;
+        let queue = reader.u32()?;
+        let queue = QueueId { topic, queue };
+        let from = reader.u64()?;
+        let to = reader.u64()?;
         match kind {
-            1 => Some(Removal::Purged { queue, before: to }),
-            2 if from < to => Some(Removal::Handled { queue, from, to }),
+            1 => Some(MessageRemoval::Purged { queue, before: to }),
+            2 if from < to => Some(MessageRemoval::Handled { queue, from, to }),
             _ => None,
         }
     }
 
-    /// Payload of a `Removal` record.
-    pub(crate) fn write_all(all: &[Removal]) -> Vec<u8> {
+    /// Payload of a `MessageRemoval` record.
+    pub(crate) fn write_all(all: &[MessageRemoval]) -> Vec<u8> {
         let mut out = vec![VERSION];
         all.iter().for_each(|removal| removal.write(&mut out));
         out
     }
 
-    /// Reads what [`Removal::write_all`] wrote.
-    pub(crate) fn read_all(payload: &[u8]) -> Option<Vec<Removal>> {
-        let (mut reader, mut all) = (Reader(payload), Vec::new());
+    /// Reads what [`MessageRemoval::write_all`] wrote.
+    pub(crate) fn read_all(payload: &[u8]) -> Option<Vec<MessageRemoval>> {
+        let mut reader = ByteReader(payload);
+        let mut all = Vec::new();
         reader.u8().filter(|version| *version == VERSION)?;
         while !reader.0.is_empty() {
-            all.push(Removal::read(&mut reader)?);
+            all.push(MessageRemoval::read(&mut reader)?);
         }
         Some(all)
     }
 }
 
-impl Removals {
-    pub(crate) fn apply(&mut self, removal: Removal) {
+impl RemovalTable {
+    pub(crate) fn apply(&mut self, removal: MessageRemoval) {
         match removal {
-            Removal::Purged { queue, before } => {
+            MessageRemoval::Purged { queue, before } => {
                 let known = self.purged.entry(queue).or_default();
                 *known = before.max(*known);
                 self.purged_at = None;
             }
-            Removal::Handled { queue, mut from, mut to } => {
-                while let Some((&(of, end), &first)) = self.handled.range((queue, from)..).next()
-                    && of == queue
+            MessageRemoval::Handled { queue, mut from, mut to } => {
+                while let Some((&(range_queue, end), &first)) =
+                    self.handled.range((queue, from)..).next()
+                    && range_queue == queue
                     && first <= to
                 {
                     self.handled.remove(&(queue, end));
@@ -113,40 +119,48 @@ impl Removals {
         next.is_some_and(|(queue, _)| queue.topic == topic)
     }
 
-    /// The handled letters of a queue, without ranges that end at or before `after`.
-    pub(crate) fn handled(&self, id: QueueId, after: u64) -> impl Iterator<Item = Range<u64>> {
+    /// The handled dead letters of a queue, without ranges that end at or before `after`.
+    pub(crate) fn handled_ranges(
+        &self,
+        id: QueueId,
+        after: u64,
+    ) -> impl Iterator<Item = Range<u64>> {
         let later = self.handled.range((Excluded((id, after)), Unbounded));
         later.take_while(move |((queue, _), _)| *queue == id).map(|((_, to), from)| *from..*to)
     }
 
-    /// Number of letters at these offsets that can be read and are not handled.
-    pub(crate) fn unhandled(&self, queue: &Queue, offsets: Range<u64>) -> u64 {
-        let (from, to) = (offsets.start.max(queue.min), offsets.end.min(queue.visible));
+    /// Number of dead letters at these offsets that can be read and are not handled.
+    pub(crate) fn unhandled_count(&self, queue: &Queue, offsets: Range<u64>) -> u64 {
+        let from = offsets.start.max(queue.min);
+        let to = offsets.end.min(queue.visible);
         if from >= to {
             return 0;
         }
-        let within = self.handled(queue.id, from).take_while(|handled| handled.start < to);
+        let within = self.handled_ranges(queue.id, from).take_while(|handled| handled.start < to);
         to - from - within.map(|it| it.end.min(to) - it.start.max(from)).sum::<u64>()
     }
 
-    /// Forgets handled letters that have expired.
+    /// Forgets handled dead letters that have expired.
     pub(crate) fn forget_expired(&mut self, queue: &Queue) {
         let expired = (queue.id, 0)..=(queue.id, queue.min);
         self.handled.extract_if(expired, |_, _| true).for_each(drop);
     }
 
-    /// All entries after this one: the purges, then the handled letters.
-    pub(crate) fn after(&self, last: Option<Removal>) -> impl Iterator<Item = Removal> {
+    /// All entries after this one: the purges, then the handled dead letters.
+    pub(crate) fn iter_after(
+        &self,
+        last: Option<MessageRemoval>,
+    ) -> impl Iterator<Item = MessageRemoval> {
         let (purged, handled) = match last {
             None => (Some(Unbounded), Unbounded),
-            Some(Removal::Purged { queue, .. }) => (Some(Excluded(queue)), Unbounded),
-            Some(Removal::Handled { queue, to, .. }) => (None, Excluded((queue, to))),
+            Some(MessageRemoval::Purged { queue, .. }) => (Some(Excluded(queue)), Unbounded),
+            Some(MessageRemoval::Handled { queue, to, .. }) => (None, Excluded((queue, to))),
         };
         let purged = purged.into_iter().flat_map(|first| self.purged.range((first, Unbounded)));
         let handled = self.handled.range((handled, Unbounded));
         purged
-            .map(|(&queue, &before)| Removal::Purged { queue, before })
-            .chain(handled.map(|(&(queue, to), &from)| Removal::Handled { queue, from, to }))
+            .map(|(&queue, &before)| MessageRemoval::Purged { queue, before })
+            .chain(handled.map(|(&(queue, to), &from)| MessageRemoval::Handled { queue, from, to }))
     }
 
     pub(crate) fn forget_topic(&mut self, topic: u32) {
@@ -162,31 +176,32 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn ranges_in_any_order_are_the_set_of_their_offsets_also_when_read_back() {
+    fn ranges_merge_in_any_order_and_round_trip() {
         for seed in 0..200 {
-            let (mut removals, mut model) = (Removals::default(), BTreeSet::new());
+            let mut removals = RemovalTable::default();
+            let mut model = BTreeSet::new();
             for step in 0..seed % 30 {
                 let random = mix(seed << 8 | step);
                 let queue = QueueId { topic: 1, queue: (random % 2) as u32 };
                 let from = (random >> 8) % 60;
                 let to = from + 1 + (random >> 16) % 5;
-                removals.apply(Removal::Handled { queue, from, to });
-                removals.apply(Removal::Purged { queue, before: from });
+                removals.apply(MessageRemoval::Handled { queue, from, to });
+                removals.apply(MessageRemoval::Purged { queue, before: from });
                 model.extend((from..to).map(|offset| (queue, offset)));
             }
-            let all: Vec<Removal> = removals.after(None).collect();
+            let all: Vec<MessageRemoval> = removals.iter_after(None).collect();
             let mut found = Vec::new();
             for (at, removal) in all.iter().enumerate() {
-                assert!(removals.after(Some(*removal)).eq(all[at + 1..].iter().copied()));
-                if let Removal::Handled { queue, from, to } = *removal {
+                assert!(removals.iter_after(Some(*removal)).eq(all[at + 1..].iter().copied()));
+                if let MessageRemoval::Handled { queue, from, to } = *removal {
                     assert!(!model.contains(&(queue, to)), "seed {seed}: ranges adjoin");
                     found.extend((from..to).map(|offset| (queue, offset)));
                 }
             }
             assert_eq!(found, Vec::from_iter(model), "seed {seed}");
-            let payload = Removal::write_all(&all);
-            assert_eq!(Removal::read_all(&payload), Some(all));
-            assert_eq!(Removal::read_all(&payload[..payload.len() - 1]), None);
+            let payload = MessageRemoval::write_all(&all);
+            assert_eq!(MessageRemoval::read_all(&payload), Some(all));
+            assert_eq!(MessageRemoval::read_all(&payload[..payload.len() - 1]), None);
         }
     }
 }

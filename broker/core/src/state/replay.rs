@@ -1,169 +1,171 @@
 //! Builds the tables of a shard from the records that recovery reads.
 //!
-//! Invariant (promise: fifo): after damage, offsets may skip numbers but never go back, so the
+//! Invariant (promise: fifo): after corruption, offsets may skip numbers but never go back, so the
 //! offset of a lost message is never given to another one.
 
 use crate::config::ShardConfig;
-use crate::discard::Permit;
-use crate::format::NEWER;
-use crate::hole::Hole;
+use crate::discard::DiscardPermit;
+use crate::format::WRITTEN_BY_NEWER_VERSION;
+use crate::hole::SegmentHoles;
+use crate::id_base;
 use crate::index::{
-    Coverage, DirectoryReader, Entry, Header, IndexError, PAGE_BYTES, Pages, QueueRows, Section,
-    SegmentRows, TimerRow,
+    IndexCoverage, IndexDirectoryReader, IndexEntry, IndexError, IndexHeader, IndexLayout,
+    IndexSection, PAGE_BYTES, QueueIndexRows, SegmentIndexRows, TimerRow,
 };
+use crate::interface::{CorruptRange, LogFiles, Now};
 use crate::log::error::OpenError;
-use crate::log::recovery::Replay;
-use crate::log::{Put, Segment, note};
+use crate::log::recovery::ReplayVisitor;
+use crate::log::{RecordPlacement, Segment, index_record};
 use crate::peer::QueueId;
 use crate::position::QueueOffset;
-use crate::queue::Stretch;
-use crate::run;
-use crate::seam::{DamagedRange, LogFiles, Now};
-use crate::state::contents::Span;
-use crate::state::registry::Registry;
-use crate::state::sealing::Sealing;
-use crate::state::snapshot::{self, Item};
-use crate::state::timer_key::Key;
-use crate::state::{State, Surroundings};
+use crate::queue::IndexStretch;
+use crate::state::registry::MetadataRegistry;
+use crate::state::sealing::SegmentSealer;
+use crate::state::segment_topics::StoreTimeBounds;
+use crate::state::snapshot::{self, SnapshotItem};
+use crate::state::timer_key::TimerKey;
+use crate::state::{ApplyContext, ShardState};
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::record::{
-    FLAG_DELAYED, FLAG_MOVED, FLAG_TRANSACTION, HEADER_BYTES, Kind, RecordRef,
+    FLAG_DELAYED, FLAG_MOVED, FLAG_TRANSACTION, HEADER_BYTES, RecordKind, RecordRef,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// A message whose time is more than this after the record before it, ms, may come from a clock
-/// that leapt.
-const FAR_MS: i64 = 3_600_000;
+/// A message stored more than this many ms after the previous record may stem from a clock jump.
+const CLOCK_JUMP_THRESHOLD_MS: i64 = 3_600_000;
 
-/// See the module.
-pub(crate) struct Tables {
+/// Rebuilds a shard's state from its log and index files during recovery.
+pub(crate) struct LogReplayer {
     shard: u16,
     shards: u16,
     log_id: u64,
-    pub(crate) state: State,
+    pub(crate) state: ShardState,
     /// Rows of the segment that is being read.
-    pub(crate) rows: SegmentRows,
-    pub(crate) touched: Sealing,
+    pub(crate) rows: SegmentIndexRows,
+    pub(crate) sealing: SegmentSealer,
     /// Number of each segment that has an index, and where its rows lie.
-    pub(crate) indexes: Vec<(u32, Pages)>,
+    pub(crate) indexes: Vec<(u32, IndexLayout)>,
     /// The messages of the current segment are known up to this position, from its index.
-    known: u64,
-    /// Records of state count: a snapshot has begun, or the log is read from position 0.
+    indexed_until: u64,
+    /// State records are applied: a snapshot has begun, or the log is read from position 0.
     has_state: bool,
-    /// The log is there from position 0.
-    is_whole: bool,
-    is_damaged: bool,
+    /// The log still starts at position 0.
+    starts_at_zero: bool,
+    is_corrupt: bool,
     /// By slot: first offset that the queue had when the snapshot was taken.
-    first_known: BTreeMap<u32, u64>,
-    /// Some segments were taken from their indexes, which have no rows of deleted topics.
+    snapshot_min_offsets: BTreeMap<u32, u64>,
+    /// Some segments were loaded from their indexes, which have no rows of deleted topics.
     has_index: bool,
     /// Bases of the segments whose index does not say whether it has all records.
-    pub(super) unverified: BTreeSet<u64>,
+    pub(super) unverified_indexes: BTreeSet<u64>,
     /// The files were synced.
     is_synced: bool,
     /// Bases of segments whose hole was recorded after the snapshot: it may not have been punched
     /// before the crash.
-    pub(crate) unsure: BTreeSet<u64>,
+    pub(crate) unconfirmed_holes: BTreeSet<u64>,
     /// Delayed messages in segments without an index, by base.
     pub(crate) timer_rows: Vec<(u64, Vec<TimerRow>)>,
     /// Bounds of the segments that were read: base and end.
-    bounds: BTreeMap<u64, u64>,
-    /// Slots with a record after the last damage, and the epoch of the last one.
-    seen: BTreeMap<u32, u32>,
+    segment_bounds: BTreeMap<u64, u64>,
+    /// Queue slots with a record after the last corrupt range, and the epoch of their last record.
+    last_epochs: BTreeMap<u32, u32>,
     /// Bytes of the slices of the last snapshot.
     pub(crate) snapshot_bytes: u64,
     /// A snapshot was read to its end.
     pub(crate) has_snapshot: bool,
-    /// Time of day of the last record, as far as it can be believed, ms since epoch.
+    /// The last plausible wall-clock time of a record, ms since epoch.
     pub(crate) last_ms: Option<i64>,
 }
 
-impl Tables {
-    pub(crate) fn new(config: &ShardConfig, is_home: bool, now: Now) -> Tables {
-        Tables {
+impl LogReplayer {
+    pub(crate) fn new(config: &ShardConfig, is_home: bool, now: Now) -> LogReplayer {
+        LogReplayer {
             shard: config.shard,
             shards: config.shards,
             log_id: config.log_id,
-            state: State::new(Registry::new(is_home, run::ids_from(now))),
-            rows: SegmentRows::default(),
-            touched: Sealing::default(),
+            state: ShardState::new(MetadataRegistry::new(is_home, id_base::registry_id_base(now))),
+            rows: SegmentIndexRows::default(),
+            sealing: SegmentSealer::default(),
             indexes: Vec::new(),
-            known: 0,
+            indexed_until: 0,
             has_state: false,
-            is_whole: false,
-            is_damaged: false,
-            first_known: BTreeMap::new(),
+            starts_at_zero: false,
+            is_corrupt: false,
+            snapshot_min_offsets: BTreeMap::new(),
             has_index: false,
-            unverified: BTreeSet::new(),
+            unverified_indexes: BTreeSet::new(),
             is_synced: false,
-            unsure: BTreeSet::new(),
+            unconfirmed_holes: BTreeSet::new(),
             timer_rows: Vec::new(),
-            bounds: BTreeMap::new(),
-            seen: BTreeMap::new(),
+            segment_bounds: BTreeMap::new(),
+            last_epochs: BTreeMap::new(),
             snapshot_bytes: 0,
             has_snapshot: false,
             last_ms: None,
         }
     }
 
-    /// Notes the time of a record. A message has the time of the wall clock, which may have been
-    /// days ahead; other records have the time that the shard believed. So a message that seems
-    /// much later than the record before it is ignored.
-    fn note_time(&mut self, kind: Kind, at_ms: i64) {
-        let shows_wall_clock = matches!(kind, Kind::Message | Kind::Timer);
-        let is_far = self.last_ms.is_some_and(|last_ms| at_ms > last_ms.saturating_add(FAR_MS));
-        if !(shows_wall_clock && is_far) {
+    /// Tracks the time of a record. Messages carry the raw wall clock, which may have been days
+    /// ahead; other records carry the time that the shard trusted. So a message that is much later
+    /// than the previous record is ignored.
+    fn observe_time(&mut self, kind: RecordKind, at_ms: i64) {
+        let shows_wall_clock = matches!(kind, RecordKind::Message | RecordKind::Timer);
+        let is_jump = self
+            .last_ms
+            .is_some_and(|last_ms| at_ms > last_ms.saturating_add(CLOCK_JUMP_THRESHOLD_MS));
+        if !(shows_wall_clock && is_jump) {
             self.last_ms = Some(at_ms);
         }
     }
 
-    /// Completes the tables when the whole log was read. Drops what indexes have of deleted topics.
-    /// A queue without a record after the last damage may have lost records there, so it skips as
-    /// many offsets as could be lost; for damage before the `snapshot`, that has the ends of the queues.
-    /// Returns the damaged ranges that are not holes.
+    /// Completes the tables after the whole log was read, and drops index entries of deleted
+    /// topics. A queue without a record after the last corrupt range may have lost records there,
+    /// so it skips as many offsets as could be lost. For corruption before `snapshot`, the snapshot
+    /// has the queues' end offsets. Returns the corrupt ranges that are not holes.
     pub(crate) fn finish(
         &mut self,
-        mut fenced: Vec<DamagedRange>,
+        mut corrupt: Vec<CorruptRange>,
         segments: &VecDeque<Segment>,
         snapshot: u64,
-    ) -> Vec<DamagedRange> {
-        self.keep_expired(segments);
-        fenced.retain(|range| !self.state.holes.cover(range.from, range.to));
-        let gone = |topic: &u32| self.state.registry.is_deleted(*topic);
-        let topics: BTreeSet<u32> = self.state.queues.topics().filter(gone).collect();
+    ) -> Vec<CorruptRange> {
+        self.reapply_hole_expiry(segments);
+        corrupt.retain(|range| !self.state.holes.covers(range.from, range.to));
+        let is_deleted = |topic: &u32| self.state.registry.is_deleted(*topic);
+        let topics: BTreeSet<u32> = self.state.queues.topics().filter(is_deleted).collect();
         for topic in topics {
-            self.state.forget_topic(topic, &mut Permit::replay());
+            self.state.forget_topic(topic, &mut DiscardPermit::replay());
         }
-        self.state.forget_all_departed();
-        self.state.contents.forget_if(|topic| self.state.registry.is_deleted(topic));
-        self.state.delayed.forget_if(|topic| self.state.registry.is_deleted(topic));
-        self.state.latest.forget_below(segments.front().map_or(0, |segment| segment.base));
-        self.state.marks.settle(segments.front().map_or(0, |segment| segment.base));
+        self.state.forget_all_moved_queues();
+        self.state.segment_topics.forget_topics_if(|topic| self.state.registry.is_deleted(topic));
+        self.state.delayed.forget_topics_if(|topic| self.state.registry.is_deleted(topic));
+        self.state.compacted.forget_below(segments.front().map_or(0, |segment| segment.base));
+        self.state.timer_marks.finish_replay(segments.front().map_or(0, |segment| segment.base));
         self.timer_rows.push((self.rows.base, self.rows.timers.clone()));
         // The last segment is full and has its index: no rows are kept for it.
         let end = self.rows.base + self.rows.bytes;
-        if self.known >= end {
+        if self.indexed_until >= end {
             self.timer_rows.retain(|(base, _)| *base != self.rows.base);
-            self.rows = SegmentRows { base: end, ..SegmentRows::default() };
+            self.rows = SegmentIndexRows { base: end, ..SegmentIndexRows::default() };
         }
-        if fenced.is_empty() {
+        if corrupt.is_empty() {
             // No record is lost. Segments may have been retired since the snapshot was written:
             // their records have expired.
             if segments.front().is_some_and(|first| first.base > 0) {
-                let slots = 0..self.state.queues.slots();
+                let slots = 0..self.state.queues.slot_count();
                 slots.for_each(|slot| self.state.queues.at_mut(slot).begin_at_first());
             }
-            return fenced;
+            return corrupt;
         }
         // Records missing at the beginning of a queue may be lost, not expired.
-        for (slot, first) in &self.first_known {
+        for (slot, first) in &self.snapshot_min_offsets {
             let queue = self.state.queues.at_mut(*slot);
             queue.min = queue.min.min(*first);
         }
-        let replayed = fenced.iter().filter(|range| range.to > snapshot);
-        let most = replayed.map(|range| range.to - range.from).sum::<u64>() / HEADER_BYTES as u64;
+        let replayed = corrupt.iter().filter(|range| range.to > snapshot);
+        let max_lost =
+            replayed.map(|range| range.to - range.from).sum::<u64>() / HEADER_BYTES as u64;
         // Queues without any known record count too: all of their records may have been in a
-        // damaged range.
+        // corrupt range.
         for topic in self.state.registry.topics() {
             for queue in 0..topic.settings.read_queues.max(topic.settings.write_queues) {
                 if shard_of_queue(topic.id, queue, self.shards) == self.shard {
@@ -171,67 +173,74 @@ impl Tables {
                 }
             }
         }
-        for slot in 0..self.state.queues.slots() {
-            if !self.seen.contains_key(&slot) {
+        for slot in 0..self.state.queues.slot_count() {
+            if !self.last_epochs.contains_key(&slot) {
                 let queue = self.state.queues.at_mut(slot);
-                queue.skip_to(queue.next_offset() + most);
+                queue.skip_to(queue.next_offset() + max_lost);
             }
         }
         // What was purged is not lost.
-        for removal in self.state.removals.after(None).collect::<Vec<_>>() {
-            self.state.remove(removal, &mut Permit::replay());
+        for removal in self.state.removals.iter_after(None).collect::<Vec<_>>() {
+            self.state.apply_removal(removal, &mut DiscardPermit::replay());
         }
-        fenced
+        corrupt
     }
 
     /// Expires again what had expired when a hole was made, and forgets holes of segments that no
     /// longer exist.
-    fn keep_expired(&mut self, segments: &VecDeque<Segment>) {
+    fn reapply_hole_expiry(&mut self, segments: &VecDeque<Segment>) {
         let holes = std::mem::take(&mut self.state.holes);
         for hole in holes.iter() {
             let Some(segment) = segments.iter().find(|segment| segment.base == hole.base) else {
                 continue;
             };
             for topic in &hole.topics {
-                self.state.contents.expire_through(*topic, segment.number);
+                self.state.segment_topics.expire_through(*topic, segment.number);
                 for slot in self.state.queues.slots_of(*topic).to_vec() {
                     let queue = self.state.queues.at_mut(slot);
                     queue.visible = queue.next;
-                    queue.expire(segment.number + 1, &mut Permit::replay());
+                    queue.expire(segment.number + 1, &mut DiscardPermit::replay());
                 }
             }
             self.state.holes.insert(hole.clone());
         }
     }
 
-    fn take_slice(&mut self, payload: &[u8]) -> Result<(), &'static str> {
-        let Tables { state, first_known, has_state, snapshot_bytes, has_snapshot, .. } = self;
+    fn apply_slice(&mut self, payload: &[u8]) -> Result<(), &'static str> {
+        let LogReplayer {
+            state,
+            snapshot_min_offsets,
+            has_state,
+            snapshot_bytes,
+            has_snapshot,
+            ..
+        } = self;
         *snapshot_bytes += payload.len() as u64;
-        snapshot::read(payload, |item| {
+        snapshot::read_slice(payload, |item| {
             match &item {
-                Item::Begin { .. } => (*has_state, *snapshot_bytes) = (true, 0),
-                Item::End { .. } => *has_snapshot = true,
-                Item::Queue(queue) if !state.is_gone(queue.id.topic) => {
-                    first_known.insert(state.queues.slot_or_new(queue.id), queue.min);
+                SnapshotItem::Begin { .. } => (*has_state, *snapshot_bytes) = (true, 0),
+                SnapshotItem::End { .. } => *has_snapshot = true,
+                SnapshotItem::Queue(queue) if !state.is_topic_deleted(queue.id.topic) => {
+                    snapshot_min_offsets.insert(state.queues.slot_or_new(queue.id), queue.min);
                 }
                 _ => {}
             }
             state.restore(item);
         })
-        .ok_or(NEWER)
+        .ok_or(WRITTEN_BY_NEWER_VERSION)
     }
 
-    fn take_message(
+    fn replay_message(
         &mut self,
         segment: Segment,
         record: &RecordRef<'_>,
     ) -> Result<(), &'static str> {
         let header = record.header;
         let id = QueueId { topic: header.topic.get(), queue: header.queue.get() };
-        if self.state.is_gone(id.topic) {
+        if self.state.is_topic_deleted(id.topic) {
             // The message was appended after the record of the topic's deletion but before that
             // took effect: it is deleted too.
-            self.note(crate::index::NO_QUEUE, record);
+            self.add_row(crate::index::NO_QUEUE, record);
             return Ok(());
         }
         if shard_of_queue(id.topic, id.queue, self.shards) != self.shard {
@@ -239,34 +248,36 @@ impl Tables {
         }
         let slot = self.state.queues.slot_or_new(id);
         let epoch = header.epoch.get();
-        // A copy has the gaps of its source, so any offset may follow a moved message.
+        // A moved queue has the gaps of its source, so any offset may follow a moved message.
         let is_moved = header.flags.get() & FLAG_MOVED != 0;
-        let before = self.seen.insert(slot, if is_moved { 0 } else { epoch });
-        let Some(put) = self.note(slot, record) else { return Ok(()) };
+        let last_epoch = self.last_epochs.insert(slot, if is_moved { 0 } else { epoch });
+        let Some(put) = self.add_row(slot, record) else { return Ok(()) };
         let queue = self.state.queues.at_mut(slot);
         let offset = QueueOffset(header.offset.get());
         if queue.next == 0 && queue.chunks.is_empty() && queue.stretches.is_empty() {
-            // Earlier records have expired. Only if the log is damaged and there from position 0,
-            // they may be lost.
-            let is_lost = self.is_damaged && self.is_whole;
+            // Earlier records have expired. They may be lost only if the log is corrupt and still
+            // starts at position 0.
+            let is_lost = self.is_corrupt && self.starts_at_zero;
             queue.begin_at(if is_lost { QueueOffset(0) } else { offset });
         }
         // promise: fifo
         match offset.0.checked_sub(queue.next) {
             None => return Err("its queue offset was given before"),
             Some(0) => {}
-            Some(_) if self.is_damaged => queue.skip_to(offset),
+            Some(_) if self.is_corrupt => queue.skip_to(offset),
             // An index has no rows of topics that were deleted when it was written. A rebuilt index
             // also lacks records that were lost or had expired.
             Some(_) if self.has_index => queue.skip_to(offset),
-            // The master that began this epoch had lost records to damage. Here they are whole, because
-            // this is a copy, or was repaired.
-            Some(_) if before.is_none_or(|before| before < epoch) => queue.skip_to(offset),
+            // The master that began this epoch had lost records to corruption. They are intact
+            // here, because this log is a replica or was repaired.
+            Some(_) if last_epoch.is_none_or(|last_epoch| last_epoch < epoch) => {
+                queue.skip_to(offset)
+            }
             Some(_) => return Err("its queue offset does not follow the one before"),
         }
         let bytes = header.prefix.length.get();
         let tag_hash = header.tag_hash.get();
-        let entry = Entry {
+        let entry = IndexEntry {
             place: put.place,
             row: put.row,
             bytes,
@@ -274,97 +285,111 @@ impl Tables {
             latest_ms: header.store_ms.get(),
         };
         if queue.push(segment.number, entry) {
-            self.touched.touch(segment.number, slot);
+            self.sealing.touch(segment.number, slot);
         }
         Ok(())
     }
 }
 
-impl Replay for Tables {
-    fn segment(&mut self, segment: Segment, files: &mut dyn LogFiles) -> Result<u64, OpenError> {
-        self.rows = SegmentRows {
+impl ReplayVisitor for LogReplayer {
+    fn begin_segment(
+        &mut self,
+        segment: Segment,
+        files: &mut dyn LogFiles,
+    ) -> Result<u64, OpenError> {
+        self.rows = SegmentIndexRows {
             base: segment.base,
             bytes: segment.bytes,
             shard: self.shard,
             log_id: self.log_id,
-            ..SegmentRows::default()
+            ..SegmentIndexRows::default()
         };
-        self.bounds.insert(segment.base, segment.end());
-        self.is_whole |= segment.base == 0;
-        self.has_state |= self.is_whole;
+        self.segment_bounds.insert(segment.base, segment.end());
+        self.starts_at_zero |= segment.base == 0;
+        self.has_state |= self.starts_at_zero;
         // If anything is wrong with an index, the segment itself is read instead.
-        let known = self.read_index(segment, files).ok();
-        self.has_index |= known.is_some();
-        self.known = known.unwrap_or(segment.base);
-        Ok(self.known)
+        let indexed_until = self.read_index(segment, files).ok();
+        self.has_index |= indexed_until.is_some();
+        self.indexed_until = indexed_until.unwrap_or(segment.base);
+        Ok(self.indexed_until)
     }
 
-    fn record(
+    fn replay_record(
         &mut self,
         segment: Segment,
         record: &RecordRef<'_>,
-        state: bool,
+        applies_state: bool,
     ) -> Result<(), &'static str> {
         let header = record.header;
-        let Some(kind) = Kind::from_code(header.prefix.kind) else {
-            return Err(NEWER);
+        let Some(kind) = RecordKind::from_code(header.prefix.kind) else {
+            return Err(WRITTEN_BY_NEWER_VERSION);
         };
         // The time and the positions in a moved message are those of another log.
         let is_own = header.flags.get() & FLAG_MOVED == 0;
         if is_own {
-            self.note_time(kind, header.store_ms.get());
+            self.observe_time(kind, header.store_ms.get());
         }
-        if state {
-            self.state.note_sequence(kind, header);
+        if applies_state {
+            self.state.record_sequence(kind, header);
         }
-        if kind == Kind::Message {
-            if state && is_own && header.flags.get() & FLAG_DELAYED != 0 {
-                let (due_ms, position) = (header.deliver_ms.get(), header.producer_id.get());
-                let (topic, queue) = (header.topic.get(), header.queue.get());
-                self.state.fire(Key { due_ms, position }, QueueId { topic, queue });
+        if kind == RecordKind::Message {
+            if applies_state && is_own && header.flags.get() & FLAG_DELAYED != 0 {
+                let due_ms = header.deliver_ms.get();
+                let position = header.producer_id.get();
+                let topic = header.topic.get();
+                let queue = header.queue.get();
+                self.state.fire_timer(TimerKey { due_ms, position }, QueueId { topic, queue });
             }
-            if state && is_own && header.flags.get() & FLAG_TRANSACTION != 0 {
-                let (topic, queue) = (header.topic.get(), header.queue.get());
-                let (queue, offset) = (QueueId { topic, queue }, header.offset.get());
-                self.state.commit(header.producer_id.get(), queue, offset, header.store_ms.get());
+            if applies_state && is_own && header.flags.get() & FLAG_TRANSACTION != 0 {
+                let topic = header.topic.get();
+                let queue = header.queue.get();
+                let queue = QueueId { topic, queue };
+                let offset = header.offset.get();
+                self.state.commit_transaction(
+                    header.producer_id.get(),
+                    queue,
+                    offset,
+                    header.store_ms.get(),
+                );
             }
-            if state {
-                self.state.note_latest(header.position.get(), record);
+            if applies_state {
+                self.state.record_compacted_key(header.position.get(), record);
             }
-            return self.take_message(segment, record);
+            return self.replay_message(segment, record);
         }
-        self.note(crate::index::NO_QUEUE, record);
+        self.add_row(crate::index::NO_QUEUE, record);
         match kind {
-            _ if !state => Ok(()),
-            Kind::Snapshot => self.take_slice(record.payload),
+            _ if !applies_state => Ok(()),
+            RecordKind::Snapshot => self.apply_slice(record.payload),
             // A record of state that lies before the snapshot's beginning, in the same unit.
             _ if !self.has_state => Ok(()),
             kind => {
-                if kind == Kind::Hole
-                    && let Some(hole) = Hole::read(record.payload)
+                if kind == RecordKind::Hole
+                    && let Some(hole) = SegmentHoles::decode(record.payload)
                 {
-                    self.unsure.insert(hole.base);
+                    self.unconfirmed_holes.insert(hole.base);
                 }
-                let log = Surroundings { segments: &self.bounds, is_damaged: self.is_damaged };
+                let log =
+                    ApplyContext { segments: &self.segment_bounds, is_corrupt: self.is_corrupt };
                 self.state.apply(kind, record, log)
             }
         }
     }
 
-    fn sealed(
+    fn finish_segment(
         &mut self,
         segment: Segment,
         epoch: u32,
         files: &mut dyn LogFiles,
     ) -> Result<(), OpenError> {
-        if self.known >= segment.end() {
+        if self.indexed_until >= segment.end() {
             return Ok(());
         }
         let mut rows = std::mem::take(&mut self.rows);
         rows.end = segment.end();
         rows.epoch = epoch;
-        for slot in self.touched.take(segment.number) {
-            self.state.queues.at_mut(slot).gather(slot, segment.number, &mut rows);
+        for slot in self.sealing.take_slots(segment.number) {
+            self.state.queues.at_mut(slot).collect_index_rows(slot, segment.number, &mut rows);
         }
         // Sync the log first: an index must not outlive the records that it describes.
         if !std::mem::replace(&mut self.is_synced, true) {
@@ -372,37 +397,48 @@ impl Replay for Tables {
         }
         // A failure does no harm: the next start writes the index again.
         if files.write_index(segment.base, &rows.encode()).is_ok() {
-            let indexed = rows.indexed();
+            let indexed = rows.summary();
             for row in indexed.stretches.chunk_by(|a, b| a.slot == b.slot) {
-                self.state.queues.replace(segment.number, row);
+                self.state.queues.switch_to_index(segment.number, row);
             }
-            self.state.contents.insert(segment.number, Span::default(), &indexed.topics, |_| false);
+            self.state.segment_topics.insert(
+                segment.number,
+                StoreTimeBounds::default(),
+                &indexed.topics,
+                |_| false,
+            );
             self.indexes.push((segment.number, indexed.pages));
         } else {
-            let topics = rows.indexed().topics;
-            self.state.contents.insert(segment.number, Span::default(), &topics, |_| false);
+            let topics = rows.summary().topics;
+            self.state.segment_topics.insert(
+                segment.number,
+                StoreTimeBounds::default(),
+                &topics,
+                |_| false,
+            );
             self.timer_rows.push((segment.base, rows.timers));
         }
         Ok(())
     }
 
-    fn fenced(&mut self, fenced: &DamagedRange) {
-        if fenced.to > self.known {
-            self.rows.coverage = Coverage::Partial;
+    fn corrupt_range(&mut self, corrupt: &CorruptRange) {
+        if corrupt.to > self.indexed_until {
+            self.rows.coverage = IndexCoverage::Partial;
         }
-        self.is_damaged = true;
-        self.seen.clear();
+        self.is_corrupt = true;
+        self.last_epochs.clear();
     }
 }
 
-impl Tables {
+impl LogReplayer {
     /// Adds a record to the rows of its segment, unless the index has it.
-    fn note(&mut self, slot: u32, record: &RecordRef<'_>) -> Option<Put> {
+    fn add_row(&mut self, slot: u32, record: &RecordRef<'_>) -> Option<RecordPlacement> {
         let RecordRef { header, bytes, .. } = *record;
-        (header.position.get() >= self.known).then(|| note(&mut self.rows, slot, header, bytes))
+        (header.position.get() >= self.indexed_until)
+            .then(|| index_record(&mut self.rows, slot, header, bytes))
     }
 
-    /// Takes over the index of a segment; returns the position up to which it covers the segment.
+    /// Loads the index of a segment; returns the position up to which it covers the segment.
     fn read_index(
         &mut self,
         segment: Segment,
@@ -418,38 +454,38 @@ impl Tables {
             return Err(missing);
         }
         read(0, &mut page)?;
-        let header = Header::read(&page, segment.base)?;
+        let header = IndexHeader::read(&page, segment.base)?;
         header.check_owner(self.log_id, self.shard)?;
         header.check_length(bytes)?;
         if header.bytes != segment.bytes || header.end > segment.end() {
             return Err(missing);
         }
         match header.coverage {
-            Coverage::Partial => return Err(missing),
-            Coverage::Unknown => _ = self.unverified.insert(segment.base),
-            Coverage::Complete => {}
+            IndexCoverage::Partial => return Err(missing),
+            IndexCoverage::Unknown => _ = self.unverified_indexes.insert(segment.base),
+            IndexCoverage::Complete => {}
         }
         if header.end < segment.end() {
             let mut file = vec![0; bytes as usize];
             read(0, &mut file)?;
-            self.take_rows(segment, crate::index::read_rows(&file)?);
+            self.restore_rows(segment, crate::index::read_rows(&file)?);
             return Ok(header.end);
         }
         // The two sections adjoin each other: one read gets both.
-        let pages = header.pages_of(Section::Directory);
-        let topics = header.pages_of(Section::Topics);
+        let pages = header.pages_of(IndexSection::Directory);
+        let topics = header.pages_of(IndexSection::Topics);
         let mut file = vec![0; (pages.len() + topics.len()) * PAGE_BYTES];
         read(u64::from(pages.start) * PAGE_BYTES as u64, &mut file)?;
         let (directory, topics) = file.split_at(pages.len() * PAGE_BYTES);
         let topics = crate::index::read_topics(&header, topics)?;
         let mut found = Vec::new();
-        let mut reader = DirectoryReader::new(&header);
-        reader.take(directory, |number, stretch| found.push((number, stretch)))?;
+        let mut reader = IndexDirectoryReader::new(&header);
+        reader.read_pages(directory, |number, stretch| found.push((number, stretch)))?;
         reader.finish()?;
         for (number, stretch) in found {
             let slot = self.state.queues.slot_or_new(stretch.id);
             let queue = self.state.queues.at_mut(slot);
-            queue.add_stretch(Stretch {
+            queue.add_stretch(IndexStretch {
                 bytes: u32::try_from(stretch.bytes).unwrap_or(u32::MAX),
                 first_offset: stretch.first_offset,
                 count: stretch.count,
@@ -460,20 +496,25 @@ impl Tables {
             });
             queue.bytes += stretch.bytes;
             queue.last_store_ms = queue.last_store_ms.max(stretch.last_ms);
-            self.seen.insert(slot, 0);
+            self.last_epochs.insert(slot, 0);
         }
-        self.state.contents.insert(segment.number, Span::default(), &topics, |_| false);
-        self.indexes.push((segment.number, header.pages()));
+        self.state.segment_topics.insert(
+            segment.number,
+            StoreTimeBounds::default(),
+            &topics,
+            |_| false,
+        );
+        self.indexes.push((segment.number, header.layout()));
         Ok(header.end)
     }
 
-    /// Takes over the rows of the active segment, as its index kept them when the shard stopped.
-    fn take_rows(&mut self, segment: Segment, rows: SegmentRows) {
+    /// Restores the rows of the active segment from the index written at shutdown.
+    fn restore_rows(&mut self, segment: Segment, rows: SegmentIndexRows) {
         let mut slots = Vec::with_capacity(rows.queues.len());
-        for QueueRows { id, first_offset, entries, .. } in &rows.queues {
+        for QueueIndexRows { id, first_offset, entries, .. } in &rows.queues {
             let slot = self.state.queues.slot_or_new(*id);
             if slots.last() != Some(&slot) {
-                self.touched.touch(segment.number, slot);
+                self.sealing.touch(segment.number, slot);
             }
             slots.push(slot);
             let queue = self.state.queues.at_mut(slot);
@@ -483,7 +524,7 @@ impl Tables {
                 queue.add_chunk(segment.number, first, chunk);
                 first += chunk.len() as u64;
             }
-            self.seen.insert(slot, 0);
+            self.last_epochs.insert(slot, 0);
         }
         self.rows = rows;
         for row in self.rows.order.iter_mut() {

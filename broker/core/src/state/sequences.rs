@@ -1,123 +1,130 @@
-//! Batches of idempotent producers that are stored, so that one that is sent again is not stored
-//! twice.
+//! Recent batches of idempotent producers, so that a resent batch is not stored twice.
 //!
-//! A producer numbers its batches for each queue, and each record has the number of its batch. The
-//! table is read from these records, so it costs no others.
+//! A producer gives its batches a sequence number per queue, which each record carries. The table
+//! is rebuilt from these records, so it needs none of its own.
 
 use crate::peer::QueueId;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 
-/// Batches that are remembered for each producer and queue. A client has at most 16 on their way to
-/// a queue.
+/// Batches that are remembered for each producer and queue. A client has at most 16 in flight to a
+/// queue.
 const BATCHES_MAX: usize = 32;
 
-/// A batch that is stored.
+/// Sequence number and location of a stored batch of an idempotent producer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Batch {
-    pub(crate) number: u32,
+pub(crate) struct StoredBatch {
+    pub(crate) sequence: u32,
     /// Offset of its first message; `NO_OFFSET`: its messages are held back.
     pub(crate) offset: u64,
     /// Position of its first record.
     pub(crate) position: u64,
 }
 
-/// What a producer sent to a queue.
+/// The recent batches that one idempotent producer sent to one queue.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Sent {
-    /// In the order of their numbers.
-    pub(crate) batches: VecDeque<Batch>,
-    /// Batches with lower numbers are no longer remembered.
-    pub(crate) floor: u32,
-    /// When the last one was stored.
+pub(crate) struct ProducerHistory {
+    /// Sorted by sequence number.
+    pub(crate) batches: VecDeque<StoredBatch>,
+    /// Batches with lower sequence numbers are no longer remembered.
+    pub(crate) min_sequence: u32,
+    /// When the last batch was stored.
     pub(crate) last_ms: i64,
 }
 
-/// What is known of a batch that arrives.
+/// Whether an incoming batch is already stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Known {
+pub(crate) enum DuplicateCheck {
     New,
-    Stored(Batch),
-    /// It may be stored, but this is no longer remembered.
-    Forgotten,
+    Stored(StoredBatch),
+    /// The batch may be stored, but is older than the remembered ones.
+    TooOld,
 }
 
-/// See the module.
+/// The deduplication table of idempotent producers, by queue and producer id.
 #[derive(Debug, Default)]
-pub(crate) struct Sequences {
-    sent: BTreeMap<(QueueId, u64), Sent>,
+pub(crate) struct ProducerSequences {
+    histories: BTreeMap<(QueueId, u64), ProducerHistory>,
 }
 
-impl Sequences {
+impl ProducerSequences {
     pub(crate) fn len(&self) -> usize {
-        self.sent.len()
+        self.histories.len()
     }
 
-    pub(crate) fn has(&self, queue: QueueId, producer: u64) -> bool {
-        self.sent.contains_key(&(queue, producer))
+    pub(crate) fn contains(&self, queue: QueueId, producer: u64) -> bool {
+        self.histories.contains_key(&(queue, producer))
     }
 
-    pub(crate) fn look_up(&self, queue: QueueId, producer: u64, number: u32) -> Known {
-        let Some(sent) = self.sent.get(&(queue, producer)) else { return Known::New };
-        match sent.batches.binary_search_by_key(&number, |batch| batch.number) {
-            Ok(at) => Known::Stored(sent.batches[at]),
-            Err(_) if number < sent.floor => Known::Forgotten,
-            Err(_) => Known::New,
+    pub(crate) fn check_duplicate(
+        &self,
+        queue: QueueId,
+        producer: u64,
+        sequence: u32,
+    ) -> DuplicateCheck {
+        let Some(history) = self.histories.get(&(queue, producer)) else {
+            return DuplicateCheck::New;
+        };
+        match history.batches.binary_search_by_key(&sequence, |batch| batch.sequence) {
+            Ok(at) => DuplicateCheck::Stored(history.batches[at]),
+            Err(_) if sequence < history.min_sequence => DuplicateCheck::TooOld,
+            Err(_) => DuplicateCheck::New,
         }
     }
 
-    /// Notes a batch that was stored. Replay calls this for each of its records: the first one
-    /// counts.
-    pub(crate) fn add(&mut self, queue: QueueId, producer: u64, batch: Batch, at_ms: i64) {
-        let sent = self.sent.entry((queue, producer)).or_default();
-        sent.last_ms = sent.last_ms.max(at_ms);
-        if batch.number < sent.floor {
+    /// Records a stored batch. Replay calls this for each of its records: the first one counts.
+    pub(crate) fn add(&mut self, queue: QueueId, producer: u64, batch: StoredBatch, at_ms: i64) {
+        let history = self.histories.entry((queue, producer)).or_default();
+        history.last_ms = history.last_ms.max(at_ms);
+        if batch.sequence < history.min_sequence {
             return;
         }
-        if let Err(at) = sent.batches.binary_search_by_key(&batch.number, |known| known.number) {
-            sent.batches.insert(at, batch);
+        if let Err(at) =
+            history.batches.binary_search_by_key(&batch.sequence, |known| known.sequence)
+        {
+            history.batches.insert(at, batch);
         }
-        while sent.batches.len() > BATCHES_MAX {
-            let oldest = sent.batches.pop_front();
-            sent.floor = oldest.map_or(0, |batch| batch.number.saturating_add(1));
+        while history.batches.len() > BATCHES_MAX {
+            let oldest = history.batches.pop_front();
+            history.min_sequence = oldest.map_or(0, |batch| batch.sequence.saturating_add(1));
         }
     }
 
-    /// Takes over what a snapshot says.
-    pub(crate) fn restore(&mut self, queue: QueueId, producer: u64, sent: Sent) {
-        self.sent.insert((queue, producer), sent);
+    /// Restores a producer's history from a snapshot.
+    pub(crate) fn restore(&mut self, queue: QueueId, producer: u64, history: ProducerHistory) {
+        self.histories.insert((queue, producer), history);
     }
 
-    /// What was sent, after this queue and producer.
-    pub(crate) fn after(
+    /// The histories after this queue and producer, in order.
+    pub(crate) fn iter_after(
         &self,
         last: Option<(QueueId, u64)>,
-    ) -> impl Iterator<Item = (&(QueueId, u64), &Sent)> {
-        self.sent.range((last.map_or(Unbounded, Excluded), Unbounded))
+    ) -> impl Iterator<Item = (&(QueueId, u64), &ProducerHistory)> {
+        self.histories.range((last.map_or(Unbounded, Excluded), Unbounded))
     }
 
     /// Forgets producers that have sent nothing since this time.
-    pub(crate) fn forget_before(&mut self, ms: i64) {
-        self.sent.retain(|_, sent| sent.last_ms >= ms);
+    pub(crate) fn expire_idle_producers(&mut self, ms: i64) {
+        self.histories.retain(|_, history| history.last_ms >= ms);
     }
 
-    /// What was sent to a queue, from this producer on.
-    pub(crate) fn of_queue(
+    /// The histories of a queue, from this producer on.
+    pub(crate) fn iter_queue(
         &self,
         queue: QueueId,
         first: u64,
-    ) -> impl Iterator<Item = (u64, &Sent)> {
-        self.sent
+    ) -> impl Iterator<Item = (u64, &ProducerHistory)> {
+        self.histories
             .range((queue, first)..=(queue, u64::MAX))
-            .map(|((_, producer), sent)| (*producer, sent))
+            .map(|((_, producer), history)| (*producer, history))
     }
 
     pub(crate) fn forget_queues(&mut self, gone: &BTreeSet<QueueId>) {
-        self.sent.retain(|(queue, _), _| !gone.contains(queue));
+        self.histories.retain(|(queue, _), _| !gone.contains(queue));
     }
 
     pub(crate) fn forget_topic(&mut self, topic: u32) {
-        self.sent.retain(|(queue, _), _| queue.topic != topic);
+        self.histories.retain(|(queue, _), _| queue.topic != topic);
     }
 }
 
@@ -127,36 +134,40 @@ mod tests {
 
     const QUEUE: QueueId = QueueId { topic: 1, queue: 0 };
 
-    fn batch(number: u32) -> Batch {
-        Batch { number, offset: u64::from(number) * 10, position: u64::from(number) * 4096 }
+    fn batch(sequence: u32) -> StoredBatch {
+        StoredBatch {
+            sequence,
+            offset: u64::from(sequence) * 10,
+            position: u64::from(sequence) * 4096,
+        }
     }
 
     #[test]
-    fn a_batch_that_others_overtook_is_new_until_it_is_forgotten() {
-        let mut table = Sequences::default();
-        for number in 1..=BATCHES_MAX as u32 {
-            table.add(QUEUE, 7, batch(number), 1);
-            table.add(QUEUE, 7, Batch { offset: 0, ..batch(number) }, 1);
+    fn an_out_of_order_batch_is_new_until_it_is_too_old() {
+        let mut table = ProducerSequences::default();
+        for sequence in 1..=BATCHES_MAX as u32 {
+            table.add(QUEUE, 7, batch(sequence), 1);
+            table.add(QUEUE, 7, StoredBatch { offset: 0, ..batch(sequence) }, 1);
         }
-        assert_eq!(table.look_up(QUEUE, 7, 0), Known::New);
-        assert_eq!(table.look_up(QUEUE, 8, 1), Known::New);
-        assert_eq!(table.look_up(QUEUE, 7, 1), Known::Stored(batch(1)));
+        assert_eq!(table.check_duplicate(QUEUE, 7, 0), DuplicateCheck::New);
+        assert_eq!(table.check_duplicate(QUEUE, 8, 1), DuplicateCheck::New);
+        assert_eq!(table.check_duplicate(QUEUE, 7, 1), DuplicateCheck::Stored(batch(1)));
         table.add(QUEUE, 7, batch(100), 1);
-        assert_eq!(table.look_up(QUEUE, 7, 0), Known::Forgotten);
-        assert_eq!(table.look_up(QUEUE, 7, 1), Known::Forgotten);
-        assert_eq!(table.look_up(QUEUE, 7, 2), Known::Stored(batch(2)));
-        // Replay may read it again.
+        assert_eq!(table.check_duplicate(QUEUE, 7, 0), DuplicateCheck::TooOld);
+        assert_eq!(table.check_duplicate(QUEUE, 7, 1), DuplicateCheck::TooOld);
+        assert_eq!(table.check_duplicate(QUEUE, 7, 2), DuplicateCheck::Stored(batch(2)));
+        // Replay may read a batch again.
         table.add(QUEUE, 7, batch(1), 1);
-        assert_eq!(table.look_up(QUEUE, 7, 1), Known::Forgotten);
+        assert_eq!(table.check_duplicate(QUEUE, 7, 1), DuplicateCheck::TooOld);
     }
 
     #[test]
     fn producers_are_forgotten_some_time_after_their_last_batch() {
-        let mut table = Sequences::default();
+        let mut table = ProducerSequences::default();
         table.add(QUEUE, 7, batch(1), 10);
         table.add(QUEUE, 8, batch(1), 20);
-        table.forget_before(15);
-        assert_eq!((table.len(), table.has(QUEUE, 8)), (1, true));
+        table.expire_idle_producers(15);
+        assert_eq!((table.len(), table.contains(QUEUE, 8)), (1, true));
         table.forget_topic(1);
         assert_eq!(table.len(), 0);
     }

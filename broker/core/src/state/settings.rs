@@ -1,15 +1,15 @@
-//! The settings of a replica set as bytes: in their record, and on their way to slaves.
+//! Encoding of a replica set's settings, for their log record and for sending to slaves.
 //!
 //! ```text
 //! u64 number, u32 masters, (u32 replica, u64 time, u64 bytes, u64 tombstones)*,
 //! (u32 length, name, u32 length, value)*
 //! ```
 
-use crate::reader::Reader;
-use crate::settings::{Retention, SharedSettings};
+use crate::reader::ByteReader;
+use crate::settings::{RetentionLimits, SharedSettings};
 
 impl SharedSettings {
-    /// See the module.
+    /// Encodes the settings in the format that the module describes.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = self.number.to_le_bytes().to_vec();
         out.extend_from_slice(&(self.masters.len() as u32).to_le_bytes());
@@ -26,11 +26,11 @@ impl SharedSettings {
 
     /// Reads what [`SharedSettings::to_bytes`] wrote.
     pub fn from_bytes(bytes: &[u8]) -> Option<SharedSettings> {
-        let mut reader = Reader(bytes);
+        let mut reader = ByteReader(bytes);
         let mut settings = SharedSettings { number: reader.u64()?, ..SharedSettings::default() };
         for _ in 0..reader.u32()? {
             let replica = reader.u32()?;
-            let retention = Retention([reader.u64()?, reader.u64()?, reader.u64()?]);
+            let retention = RetentionLimits([reader.u64()?, reader.u64()?, reader.u64()?]);
             settings.masters.insert(replica, retention);
         }
         while !reader.0.is_empty() {
@@ -40,7 +40,7 @@ impl SharedSettings {
     }
 }
 
-fn read_text(reader: &mut Reader<'_>) -> Option<String> {
+fn read_text(reader: &mut ByteReader<'_>) -> Option<String> {
     let bytes = reader.u32()?;
     String::from_utf8(reader.take(bytes as usize)?.to_vec()).ok()
 }

@@ -32,29 +32,29 @@
 //!
 //! [`Kind::Snapshot`]: ringmq_schema::record::Kind::Snapshot
 
-use crate::hole::Hole;
-use crate::leaps::{Leap, Leaps};
+use crate::clock_jumps::{ClockJump, ClockJumpHistory};
+use crate::hole::SegmentHoles;
 use crate::peer::{QueueId, RegistryChange};
 use crate::queue::QueueState;
-use crate::reader::Reader;
-use crate::state::latest::Newest;
-use crate::state::offsets::Progress;
-use crate::state::ops::{self, Op, OpWriter};
+use crate::reader::ByteReader;
+use crate::state::compacted::LatestRecord;
+use crate::state::offsets::ConsumerProgress;
+use crate::state::pop_ops::{self, PopOp, PopOpWriter};
 use crate::state::records as state;
-use crate::state::records::Began;
-use crate::state::removals::Removal;
-use crate::state::sequences::Sent;
-use crate::state::timer_key::Key;
-use crate::state::transactions::{End, Half, read_half, write_half};
+use crate::state::records::StartOffsetEntry;
+use crate::state::removals::MessageRemoval;
+use crate::state::sequences::ProducerHistory;
+use crate::state::timer_key::TimerKey;
+use crate::state::transactions::{HalfMessage, ResolvedTransaction, read_half, write_half};
 use crate::state::trash::{TrashEntry, TrashKey};
 
 const VERSION: u8 = 1;
 
-/// One item of a slice.
+/// One decoded item of a snapshot slice.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Item {
+pub(crate) enum SnapshotItem {
     Begin {
-        before: u64,
+        previous: u64,
     },
     Registry {
         version: u64,
@@ -65,190 +65,198 @@ pub(crate) enum Item {
     Offset {
         group: u32,
         queue: QueueId,
-        progress: Progress,
+        progress: ConsumerProgress,
     },
     Queue(QueueState),
     End {
         begin: u64,
     },
-    Hole(Hole),
+    Hole(SegmentHoles),
     /// A delayed message that was recalled.
-    Recalled(Key),
+    Recalled(TimerKey),
     /// Delayed messages up to this key were delivered.
-    Fired(Key),
+    Fired(TimerKey),
     /// Delayed messages of the segment with this base, up to this key, were copied to the end of
     /// the log.
-    Moved(u64, Key),
+    Relocated(u64, TimerKey),
     /// A delayed message that is still pending although it lies below `Fired`, and the length of
     /// its record.
-    Behind(Key, u32),
-    /// The queues from the first to the last have no delayed messages but for those that follow.
-    DelayedOf(QueueId, QueueId),
-    /// This many delayed messages wait for a queue.
-    Delayed(QueueId, u64),
-    /// Where and when a group began.
-    Began(Began),
+    Straggler(TimerKey, u32),
+    /// The queues from the first to the last have no delayed messages except those that follow.
+    DelayedRange(QueueId, QueueId),
+    /// The number of pending delayed messages of a queue.
+    DelayedCount(QueueId, u64),
+    /// Where and when a group started.
+    StartOffset(StartOffsetEntry),
     /// A purge, or handled dead letters.
-    Removal(Removal),
+    Removal(MessageRemoval),
     /// An entry of the trash.
     Trashed(TrashEntry),
     /// An entry leaves the trash.
     Freed(TrashKey),
-    /// Leaps of the wall clock.
-    Leaps(Vec<Leap>),
+    /// Jumps of the wall clock.
+    ClockJumps(Vec<ClockJump>),
     /// What a group has popped from a queue.
-    Pop(u32, QueueId, Op),
+    Pop(u32, QueueId, PopOp),
     /// When the record or slice of the pops was written, ms since epoch.
     PopTime(i64),
     /// An open transaction, by the first position of its half message.
-    Half(u64, Half),
-    /// One that has ended.
-    Ended(u64, End),
-    /// What an idempotent producer sent to a queue.
-    Sent(QueueId, u64, Sent),
+    Half(u64, HalfMessage),
+    /// A transaction that was committed or rolled back.
+    Resolved(u64, ResolvedTransaction),
+    /// An idempotent producer's recent batches in a queue.
+    Producer(QueueId, u64, ProducerHistory),
     /// The newest message of a key: its topic and position.
-    Latest(u32, u64, Newest),
+    CompactedKey(u32, u64, LatestRecord),
 }
 
-/// A slice that is being filled.
+/// Builds the payload of one snapshot record.
 #[derive(Debug)]
-pub(crate) struct Slice(Vec<u8>);
+pub(crate) struct SnapshotSlice(Vec<u8>);
 
-impl Slice {
-    pub(crate) fn begin(before: u64) -> Slice {
-        let mut slice = Slice::new(1);
-        slice.0.extend_from_slice(&before.to_le_bytes());
+impl SnapshotSlice {
+    pub(crate) fn begin(previous: u64) -> SnapshotSlice {
+        let mut slice = SnapshotSlice::new(1);
+        slice.0.extend_from_slice(&previous.to_le_bytes());
         slice
     }
 
-    pub(crate) fn registry(version: u64, last_topic: u32, last_group: u32) -> Slice {
-        let mut slice = Slice::new(2);
+    pub(crate) fn registry(version: u64, last_topic: u32, last_group: u32) -> SnapshotSlice {
+        let mut slice = SnapshotSlice::new(2);
         slice.0.extend_from_slice(&version.to_le_bytes());
         slice.0.extend_from_slice(&last_topic.to_le_bytes());
         slice.0.extend_from_slice(&last_group.to_le_bytes());
         slice
     }
 
-    pub(crate) fn changes() -> Slice {
-        Slice::new(3)
+    pub(crate) fn changes() -> SnapshotSlice {
+        SnapshotSlice::new(3)
     }
 
-    pub(crate) fn offsets() -> Slice {
-        Slice::new(8)
+    pub(crate) fn offsets() -> SnapshotSlice {
+        SnapshotSlice::new(8)
     }
 
-    pub(crate) fn queues() -> Slice {
-        Slice::new(5)
+    pub(crate) fn queues() -> SnapshotSlice {
+        SnapshotSlice::new(5)
     }
 
-    pub(crate) fn holes() -> Slice {
-        Slice::new(9)
+    pub(crate) fn holes() -> SnapshotSlice {
+        SnapshotSlice::new(9)
     }
 
-    pub(crate) fn add_hole(&mut self, hole: &Hole) {
-        let hole = hole.write();
+    pub(crate) fn add_hole(&mut self, hole: &SegmentHoles) {
+        let hole = hole.encode();
         self.0.extend_from_slice(&(hole.len() as u32).to_le_bytes());
         self.0.extend_from_slice(&hole);
     }
 
-    pub(crate) fn began() -> Slice {
-        Slice::new(10)
+    pub(crate) fn start_offsets() -> SnapshotSlice {
+        SnapshotSlice::new(10)
     }
 
-    pub(crate) fn add_began(&mut self, began: &Began) {
-        state::write_began(began, &mut self.0);
+    pub(crate) fn add_start_offset(&mut self, entry: &StartOffsetEntry) {
+        state::write_start_entry(entry, &mut self.0);
     }
 
-    pub(crate) fn leaps(leaps: &Leaps) -> Slice {
-        let mut slice = Slice::new(11);
-        leaps.iter().for_each(|leap| leap.write(&mut slice.0));
+    pub(crate) fn clock_jumps(jumps: &ClockJumpHistory) -> SnapshotSlice {
+        let mut slice = SnapshotSlice::new(11);
+        jumps.iter().for_each(|jump| jump.encode(&mut slice.0));
         slice
     }
 
-    pub(crate) fn halves() -> Slice {
-        Slice::new(12)
+    pub(crate) fn half_messages() -> SnapshotSlice {
+        SnapshotSlice::new(12)
     }
 
-    pub(crate) fn add_half(&mut self, first: u64, half: &Half) {
-        write_half(first, half, &mut self.0);
+    pub(crate) fn add_half(&mut self, transaction_id: u64, half: &HalfMessage) {
+        write_half(transaction_id, half, &mut self.0);
     }
 
-    pub(crate) fn ended() -> Slice {
-        Slice::new(13)
+    pub(crate) fn resolved_transactions() -> SnapshotSlice {
+        SnapshotSlice::new(13)
     }
 
-    pub(crate) fn add_ended(&mut self, first: u64, end: &End) {
-        state::write_ended(first, end, &mut self.0);
+    pub(crate) fn add_resolved(&mut self, transaction_id: u64, end: &ResolvedTransaction) {
+        state::write_resolved_transaction(transaction_id, end, &mut self.0);
     }
 
-    pub(crate) fn sent() -> Slice {
-        Slice::new(14)
+    pub(crate) fn producer_histories() -> SnapshotSlice {
+        SnapshotSlice::new(14)
     }
 
-    pub(crate) fn add_sent(&mut self, queue: QueueId, producer: u64, sent: &Sent) {
-        state::write_sent(queue, producer, sent, &mut self.0);
+    pub(crate) fn add_producer_history(
+        &mut self,
+        queue: QueueId,
+        producer: u64,
+        history: &ProducerHistory,
+    ) {
+        state::write_producer_sequences(queue, producer, history, &mut self.0);
     }
 
-    pub(crate) fn latest() -> Slice {
-        Slice::new(15)
+    pub(crate) fn compacted_keys() -> SnapshotSlice {
+        SnapshotSlice::new(15)
     }
 
-    pub(crate) fn add_latest(&mut self, topic: u32, position: u64, newest: &Newest) {
+    pub(crate) fn add_compacted_key(&mut self, topic: u32, position: u64, newest: &LatestRecord) {
         self.0.extend_from_slice(&topic.to_le_bytes());
         self.0.extend_from_slice(&position.to_le_bytes());
         self.0.extend_from_slice(&newest.key);
         self.0.extend_from_slice(&newest.bytes.to_le_bytes());
     }
 
-    pub(crate) fn removals() -> Slice {
-        Slice::new(16)
+    pub(crate) fn removals() -> SnapshotSlice {
+        SnapshotSlice::new(16)
     }
 
-    pub(crate) fn add_removal(&mut self, removal: &Removal) {
+    pub(crate) fn add_removal(&mut self, removal: &MessageRemoval) {
         removal.write(&mut self.0);
     }
 
-    pub(crate) fn trash() -> Slice {
-        Slice::new(17)
+    pub(crate) fn trash() -> SnapshotSlice {
+        SnapshotSlice::new(17)
     }
 
     pub(crate) fn add_trash(&mut self, entry: &TrashEntry) {
         entry.write(&mut self.0);
     }
 
-    pub(crate) fn freed(key: TrashKey) -> Slice {
-        let mut slice = Slice::new(18);
+    pub(crate) fn freed_trash(key: TrashKey) -> SnapshotSlice {
+        let mut slice = SnapshotSlice::new(18);
         key.write(&mut slice.0);
         slice
     }
 
-    pub(crate) fn recalled() -> Slice {
-        Slice::new(20)
+    pub(crate) fn recalled_timers() -> SnapshotSlice {
+        SnapshotSlice::new(20)
     }
 
-    pub(crate) fn fired(key: Key, moved: impl Iterator<Item = (u64, Key)>) -> Slice {
-        let mut slice = Slice::new(21);
+    pub(crate) fn fired_timers(
+        key: TimerKey,
+        relocated: impl Iterator<Item = (u64, TimerKey)>,
+    ) -> SnapshotSlice {
+        let mut slice = SnapshotSlice::new(21);
         slice.add_timer(key);
-        for (base, key) in moved {
+        for (base, key) in relocated {
             slice.0.extend_from_slice(&base.to_le_bytes());
             slice.add_timer(key);
         }
         slice
     }
 
-    pub(crate) fn behind() -> Slice {
-        Slice::new(22)
+    pub(crate) fn straggler_timers() -> SnapshotSlice {
+        SnapshotSlice::new(22)
     }
 
-    pub(crate) fn delayed(first: QueueId, last: QueueId) -> Slice {
-        let mut slice = Slice::new(23);
-        slice.add_id(first);
-        slice.add_id(last);
+    pub(crate) fn delayed_counts(first: QueueId, last: QueueId) -> SnapshotSlice {
+        let mut slice = SnapshotSlice::new(23);
+        slice.add_queue_id(first);
+        slice.add_queue_id(last);
         slice
     }
 
-    pub(crate) fn pops(ops: OpWriter) -> Slice {
-        let mut slice = Slice::new(30);
+    pub(crate) fn pops(ops: PopOpWriter) -> SnapshotSlice {
+        let mut slice = SnapshotSlice::new(30);
         if !ops.is_empty() {
             slice.0.extend_from_slice(&ops.finish());
         }
@@ -256,20 +264,20 @@ impl Slice {
     }
 
     /// A slice of pops that has nothing but its time.
-    pub(crate) fn pop_time(now_ms: i64) -> Slice {
-        let mut slice = Slice::new(30);
-        slice.0.extend_from_slice(&OpWriter::new(0, now_ms).finish());
+    pub(crate) fn pop_time(now_ms: i64) -> SnapshotSlice {
+        let mut slice = SnapshotSlice::new(30);
+        slice.0.extend_from_slice(&PopOpWriter::new(0, now_ms).finish());
         slice
     }
 
-    pub(crate) fn end(begin: u64) -> Slice {
-        let mut slice = Slice::new(6);
+    pub(crate) fn end(begin: u64) -> SnapshotSlice {
+        let mut slice = SnapshotSlice::new(6);
         slice.0.extend_from_slice(&begin.to_le_bytes());
         slice
     }
 
-    fn new(part: u8) -> Slice {
-        Slice(vec![VERSION, part])
+    fn new(part: u8) -> SnapshotSlice {
+        SnapshotSlice(vec![VERSION, part])
     }
 
     pub(crate) fn payload(&self) -> &[u8] {
@@ -287,8 +295,9 @@ impl Slice {
         self.0.extend_from_slice(&bytes);
     }
 
-    pub(crate) fn add_offset(&mut self, group: u32, queue: QueueId, progress: &Progress) {
-        let Progress { committed, attempts, committed_ms, owner, generation, .. } = progress;
+    pub(crate) fn add_offset(&mut self, group: u32, queue: QueueId, progress: &ConsumerProgress) {
+        let ConsumerProgress { committed, attempts, committed_ms, owner, generation, .. } =
+            progress;
         let committed = committed.map_or(-1, |offset| offset as i64);
         self.0.extend_from_slice(&group.to_le_bytes());
         self.0.extend_from_slice(&queue.topic.to_le_bytes());
@@ -300,22 +309,22 @@ impl Slice {
         self.0.extend_from_slice(&attempts.to_le_bytes());
     }
 
-    pub(crate) fn add_timer(&mut self, key: Key) {
+    pub(crate) fn add_timer(&mut self, key: TimerKey) {
         self.0.extend_from_slice(&key.due_ms.to_le_bytes());
         self.0.extend_from_slice(&key.position.to_le_bytes());
     }
 
-    pub(crate) fn add_behind(&mut self, key: Key, bytes: u32) {
+    pub(crate) fn add_straggler(&mut self, key: TimerKey, bytes: u32) {
         self.add_timer(key);
         self.0.extend_from_slice(&bytes.to_le_bytes());
     }
 
     pub(crate) fn add_delayed(&mut self, queue: QueueId, count: u64) {
-        self.add_id(queue);
+        self.add_queue_id(queue);
         self.0.extend_from_slice(&count.to_le_bytes());
     }
 
-    fn add_id(&mut self, queue: QueueId) {
+    fn add_queue_id(&mut self, queue: QueueId) {
         self.0.extend_from_slice(&queue.topic.to_le_bytes());
         self.0.extend_from_slice(&queue.queue.to_le_bytes());
     }
@@ -330,71 +339,77 @@ impl Slice {
 }
 
 /// Reads a slice and calls `visit` with each item; returns `None` if the slice does not parse.
-pub(crate) fn read(payload: &[u8], mut visit: impl FnMut(Item)) -> Option<()> {
-    let mut reader = Reader(payload);
+pub(crate) fn read_slice(payload: &[u8], mut visit: impl FnMut(SnapshotItem)) -> Option<()> {
+    let mut reader = ByteReader(payload);
     if reader.u8()? != VERSION {
         return None;
     }
     let part = reader.u8()?;
     match part {
-        1 => visit(Item::Begin { before: reader.u64()? }),
-        2 => visit(Item::Registry {
+        1 => visit(SnapshotItem::Begin { previous: reader.u64()? }),
+        2 => visit(SnapshotItem::Registry {
             version: reader.u64()?,
             last_topic: reader.u32()?,
             last_group: reader.u32()?,
         }),
-        7 => visit(Item::Hole(Hole::read(reader.take(reader.0.len())?)?)),
-        11 => visit(Item::Leaps(Leap::read_all(&mut reader)?)),
-        6 => visit(Item::End { begin: reader.u64()? }),
+        7 => visit(SnapshotItem::Hole(SegmentHoles::decode(reader.take(reader.0.len())?)?)),
+        11 => visit(SnapshotItem::ClockJumps(ClockJump::decode_all(&mut reader)?)),
+        6 => visit(SnapshotItem::End { begin: reader.u64()? }),
         21 => {
-            visit(Item::Fired(read_timer(&mut reader)?));
+            visit(SnapshotItem::Fired(read_timer_key(&mut reader)?));
             while !reader.0.is_empty() {
-                visit(Item::Moved(reader.u64()?, read_timer(&mut reader)?));
+                visit(SnapshotItem::Relocated(reader.u64()?, read_timer_key(&mut reader)?));
             }
         }
         23 => {
-            visit(Item::DelayedOf(read_id(&mut reader)?, read_id(&mut reader)?));
+            visit(SnapshotItem::DelayedRange(
+                read_queue_id(&mut reader)?,
+                read_queue_id(&mut reader)?,
+            ));
             while !reader.0.is_empty() {
-                visit(Item::Delayed(read_id(&mut reader)?, reader.u64()?));
+                visit(SnapshotItem::DelayedCount(read_queue_id(&mut reader)?, reader.u64()?));
             }
         }
         30 => {
             let ops = reader.take(reader.0.len())?;
-            let at_ms = ops::read(ops, |group, queue, op| visit(Item::Pop(group, queue, op)))?;
-            visit(Item::PopTime(at_ms));
+            let at_ms = pop_ops::read_pop_ops(ops, |group, queue, op| {
+                visit(SnapshotItem::Pop(group, queue, op))
+            })?;
+            visit(SnapshotItem::PopTime(at_ms));
         }
         3..=5 | 8..=10 | 12..=18 | 20 | 22 => {
             while !reader.0.is_empty() {
                 visit(match part {
                     3 => {
                         let bytes = reader.u32()? as usize;
-                        Item::Change(state::read_change(reader.take(bytes)?)?)
+                        SnapshotItem::Change(state::read_change(reader.take(bytes)?)?)
                     }
                     4 => read_offset(&mut reader, false)?,
                     8 => read_offset(&mut reader, true)?,
                     9 => {
                         let bytes = reader.u32()? as usize;
-                        Item::Hole(Hole::read(reader.take(bytes)?)?)
+                        SnapshotItem::Hole(SegmentHoles::decode(reader.take(bytes)?)?)
                     }
-                    10 => Item::Began(state::read_began(&mut reader)?),
+                    10 => SnapshotItem::StartOffset(state::read_start_entry(&mut reader)?),
                     12 => {
-                        let (first, half) = read_half(&mut reader)?;
-                        Item::Half(first, half)
+                        let (transaction_id, half) = read_half(&mut reader)?;
+                        SnapshotItem::Half(transaction_id, half)
                     }
                     13 => {
-                        let (first, end) = state::read_ended(&mut reader)?;
-                        Item::Ended(first, end)
+                        let (transaction_id, end) = state::read_resolved_transaction(&mut reader)?;
+                        SnapshotItem::Resolved(transaction_id, end)
                     }
                     14 => {
-                        let (queue, producer, sent) = state::read_sent(&mut reader)?;
-                        Item::Sent(queue, producer, sent)
+                        let (queue, producer, history) =
+                            state::read_producer_sequences(&mut reader)?;
+                        SnapshotItem::Producer(queue, producer, history)
                     }
-                    15 => read_latest(&mut reader)?,
-                    16 => Item::Removal(Removal::read(&mut reader)?),
-                    17 => Item::Trashed(TrashEntry::read(&mut reader)?),
-                    18 => Item::Freed(TrashKey::read(&mut reader)?),
-                    20 => Item::Recalled(read_timer(&mut reader)?),
-                    22 => Item::Behind(read_timer(&mut reader)?, reader.u32()?),
+                    15 => read_compacted_key(&mut reader)?,
+                    16 => SnapshotItem::Removal(MessageRemoval::read(&mut reader)?),
+                    17 => SnapshotItem::Trashed(TrashEntry::read(&mut reader)?),
+                    18 => SnapshotItem::Freed(TrashKey::read(&mut reader)?),
+                    20 => SnapshotItem::Recalled(read_timer_key(&mut reader)?),
+                    22 => SnapshotItem::Straggler(read_timer_key(&mut reader)?, reader.u32()?),
                     _ => read_queue(&mut reader)?,
                 });
             }
@@ -404,124 +419,165 @@ pub(crate) fn read(payload: &[u8], mut visit: impl FnMut(Item)) -> Option<()> {
     reader.0.is_empty().then_some(())
 }
 
-fn read_id(reader: &mut Reader<'_>) -> Option<QueueId> {
+fn read_queue_id(reader: &mut ByteReader<'_>) -> Option<QueueId> {
     Some(QueueId { topic: reader.u32()?, queue: reader.u32()? })
 }
 
-fn read_timer(reader: &mut Reader<'_>) -> Option<Key> {
-    Some(Key { due_ms: reader.u64()? as i64, position: reader.u64()? })
+fn read_timer_key(reader: &mut ByteReader<'_>) -> Option<TimerKey> {
+    Some(TimerKey { due_ms: reader.u64()? as i64, position: reader.u64()? })
 }
 
-fn read_latest(reader: &mut Reader<'_>) -> Option<Item> {
-    let (topic, position) = (reader.u32()?, reader.u64()?);
-    let newest = Newest { key: reader.take(16)?.try_into().ok()?, bytes: reader.u32()? };
-    Some(Item::Latest(topic, position, newest))
+fn read_compacted_key(reader: &mut ByteReader<'_>) -> Option<SnapshotItem> {
+    let topic = reader.u32()?;
+    let position = reader.u64()?;
+    let newest = LatestRecord { key: reader.take(16)?.try_into().ok()?, bytes: reader.u32()? };
+    Some(SnapshotItem::CompactedKey(topic, position, newest))
 }
 
-fn read_offset(reader: &mut Reader<'_>, with_attempts: bool) -> Option<Item> {
+fn read_offset(reader: &mut ByteReader<'_>, with_attempts: bool) -> Option<SnapshotItem> {
     let group = reader.u32()?;
     let queue = QueueId { topic: reader.u32()?, queue: reader.u32()? };
     let committed = u64::try_from(reader.u64()? as i64).ok();
     let committed_ms = reader.u64()? as i64;
-    let (generation, owner) = (reader.u32()?, reader.u128()?);
+    let generation = reader.u32()?;
+    let owner = reader.u128()?;
     let attempts = if with_attempts { reader.u16()? } else { 0 };
-    let progress =
-        Progress { committed, attempts, committed_ms, owner, generation, ..Progress::default() };
-    Some(Item::Offset { group, queue, progress })
+    let progress = ConsumerProgress {
+        committed,
+        attempts,
+        committed_ms,
+        owner,
+        generation,
+        ..ConsumerProgress::default()
+    };
+    Some(SnapshotItem::Offset { group, queue, progress })
 }
 
-fn read_queue(reader: &mut Reader<'_>) -> Option<Item> {
+fn read_queue(reader: &mut ByteReader<'_>) -> Option<SnapshotItem> {
     let id = QueueId { topic: reader.u32()?, queue: reader.u32()? };
-    let (min, next) = (reader.u64()?, reader.u64()?);
+    let min = reader.u64()?;
+    let next = reader.u64()?;
     if min > next {
         return None;
     }
-    Some(Item::Queue(QueueState { id, min, next, last_store_ms: reader.u64()? as i64 }))
+    Some(SnapshotItem::Queue(QueueState { id, min, next, last_store_ms: reader.u64()? as i64 }))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::peer::Change;
+    use crate::peer::DefinitionOrigin;
     use crate::peer::GroupSettings;
-    use crate::peer::Origin;
+    use crate::peer::RegistryOp;
 
-    fn items(slice: &Slice) -> Option<Vec<Item>> {
+    fn decode_items(slice: &SnapshotSlice) -> Option<Vec<SnapshotItem>> {
         let mut items = Vec::new();
-        read(slice.payload(), |item| items.push(item)).map(|()| items)
+        read_slice(slice.payload(), |item| items.push(item)).map(|()| items)
     }
 
     #[test]
     fn slices_round_trip_and_no_prefix_panics() {
         let queue = QueueId { topic: 7, queue: 3 };
-        let progress = Progress {
+        let progress = ConsumerProgress {
             committed: Some(9),
             attempts: 3,
             committed_ms: 5,
             owner: 1 << 100,
             generation: 4,
-            ..Progress::default()
+            ..ConsumerProgress::default()
         };
         let state = QueueState { id: queue, min: 1, next: 9, last_store_ms: -1 };
-        let (name, settings) = ("g".to_owned(), GroupSettings::default());
-        let (origin, change) = (Origin::default(), Change::Group { id: 1, name, settings });
+        let name = "g".to_owned();
+        let settings = GroupSettings::default();
+        let origin = DefinitionOrigin::default();
+        let change = RegistryOp::Group { id: 1, name, settings };
         let change = RegistryChange::new(3, origin, change);
-        let mut changes = Slice::changes();
-        let mut offsets = Slice::offsets();
-        let mut queues = Slice::queues();
+        let mut changes = SnapshotSlice::changes();
+        let mut offsets = SnapshotSlice::offsets();
+        let mut queues = SnapshotSlice::queues();
         assert!(queues.is_empty());
         for _ in 0..3 {
             changes.add_change(&change);
             offsets.add_offset(2, queue, &progress);
             queues.add_queue(&state);
         }
-        assert_eq!(items(&changes), Some(vec![Item::Change(change); 3]));
-        let offset = Item::Offset { group: 2, queue, progress };
-        assert_eq!(items(&offsets), Some(vec![offset; 3]));
+        assert_eq!(decode_items(&changes), Some(vec![SnapshotItem::Change(change); 3]));
+        let offset = SnapshotItem::Offset { group: 2, queue, progress };
+        assert_eq!(decode_items(&offsets), Some(vec![offset; 3]));
         // As older releases wrote them, without attempts.
-        let mut old = Slice(offsets.0[..2 + 48].to_vec());
+        let mut old = SnapshotSlice(offsets.0[..2 + 48].to_vec());
         old.0[1] = 4;
-        let progress = Progress { attempts: 0, ..progress };
-        assert_eq!(items(&old), Some(vec![Item::Offset { group: 2, queue, progress }]));
-        assert_eq!(items(&queues), Some(vec![Item::Queue(state); 3]));
-        let mut holes = Slice::holes();
-        let hole = |base| Hole { base, ranges: vec![(base + 4096, 8192)], topics: [7].into() };
+        let progress = ConsumerProgress { attempts: 0, ..progress };
+        assert_eq!(
+            decode_items(&old),
+            Some(vec![SnapshotItem::Offset { group: 2, queue, progress }])
+        );
+        assert_eq!(decode_items(&queues), Some(vec![SnapshotItem::Queue(state); 3]));
+        let mut holes = SnapshotSlice::holes();
+        let hole =
+            |base| SegmentHoles { base, ranges: vec![(base + 4096, 8192)], topics: [7].into() };
         holes.add_hole(&hole(0));
         holes.add_hole(&hole(1 << 20));
-        let expected = vec![Item::Hole(hole(0)), Item::Hole(hole(1 << 20))];
-        assert_eq!(items(&holes), Some(expected));
+        let expected = vec![SnapshotItem::Hole(hole(0)), SnapshotItem::Hole(hole(1 << 20))];
+        assert_eq!(decode_items(&holes), Some(expected));
         // As older releases wrote it, one hole in a slice.
-        let old = Slice([&[VERSION, 7], hole(0).write().as_slice()].concat());
-        assert_eq!(items(&old), Some(vec![Item::Hole(hole(0))]));
-        assert_eq!(items(&Slice::begin(8)), Some(vec![Item::Begin { before: 8 }]));
-        assert_eq!(items(&Slice::end(8)), Some(vec![Item::End { begin: 8 }]));
-        let registry = Item::Registry { version: 1, last_topic: 2, last_group: 3 };
-        assert_eq!(items(&Slice::registry(1, 2, 3)), Some(vec![registry]));
-        let (first, second) = (Key { due_ms: -7, position: 8 }, Key { due_ms: 9, position: 16 });
-        let (mut recalled, mut behind) = (Slice::recalled(), Slice::behind());
+        let old = SnapshotSlice([&[VERSION, 7], hole(0).encode().as_slice()].concat());
+        assert_eq!(decode_items(&old), Some(vec![SnapshotItem::Hole(hole(0))]));
+        assert_eq!(
+            decode_items(&SnapshotSlice::begin(8)),
+            Some(vec![SnapshotItem::Begin { previous: 8 }])
+        );
+        assert_eq!(
+            decode_items(&SnapshotSlice::end(8)),
+            Some(vec![SnapshotItem::End { begin: 8 }])
+        );
+        let registry = SnapshotItem::Registry { version: 1, last_topic: 2, last_group: 3 };
+        assert_eq!(decode_items(&SnapshotSlice::registry(1, 2, 3)), Some(vec![registry]));
+        let first = TimerKey { due_ms: -7, position: 8 };
+        let second = TimerKey { due_ms: 9, position: 16 };
+        let mut recalled = SnapshotSlice::recalled_timers();
+        let mut stragglers = SnapshotSlice::straggler_timers();
         for key in [first, second] {
             recalled.add_timer(key);
-            behind.add_behind(key, 200);
+            stragglers.add_straggler(key, 200);
         }
-        let fired = Slice::fired(second, [(4096, first)].into_iter());
-        let expected = vec![Item::Recalled(first), Item::Recalled(second)];
-        assert_eq!(items(&recalled), Some(expected));
-        let expected = vec![Item::Behind(first, 200), Item::Behind(second, 200)];
-        assert_eq!(items(&behind), Some(expected));
-        assert_eq!(items(&fired), Some(vec![Item::Fired(second), Item::Moved(4096, first)]));
-        let mut delayed = Slice::delayed(queue, QueueId { topic: 9, queue: 0 });
+        let fired = SnapshotSlice::fired_timers(second, [(4096, first)].into_iter());
+        let expected = vec![SnapshotItem::Recalled(first), SnapshotItem::Recalled(second)];
+        assert_eq!(decode_items(&recalled), Some(expected));
+        let expected =
+            vec![SnapshotItem::Straggler(first, 200), SnapshotItem::Straggler(second, 200)];
+        assert_eq!(decode_items(&stragglers), Some(expected));
+        assert_eq!(
+            decode_items(&fired),
+            Some(vec![SnapshotItem::Fired(second), SnapshotItem::Relocated(4096, first)])
+        );
+        let mut delayed = SnapshotSlice::delayed_counts(queue, QueueId { topic: 9, queue: 0 });
         delayed.add_delayed(queue, 12);
-        let of = Item::DelayedOf(queue, QueueId { topic: 9, queue: 0 });
-        assert_eq!(items(&delayed), Some(vec![of, Item::Delayed(queue, 12)]));
-        let (mut latest, newest) = (Slice::latest(), Newest { key: [9; 16], bytes: 200 });
-        latest.add_latest(7, 4104, &newest);
-        assert_eq!(items(&latest), Some(vec![Item::Latest(7, 4104, newest)]));
-        let timers = [recalled, behind, fired, delayed, latest];
-        let others = [changes, offsets, queues, holes, Slice::begin(8), Slice::registry(1, 2, 3)];
+        let range = SnapshotItem::DelayedRange(queue, QueueId { topic: 9, queue: 0 });
+        assert_eq!(
+            decode_items(&delayed),
+            Some(vec![range, SnapshotItem::DelayedCount(queue, 12)])
+        );
+        let mut compacted = SnapshotSlice::compacted_keys();
+        let newest = LatestRecord { key: [9; 16], bytes: 200 };
+        compacted.add_compacted_key(7, 4104, &newest);
+        assert_eq!(
+            decode_items(&compacted),
+            Some(vec![SnapshotItem::CompactedKey(7, 4104, newest)])
+        );
+        let timers = [recalled, stragglers, fired, delayed, compacted];
+        let others = [
+            changes,
+            offsets,
+            queues,
+            holes,
+            SnapshotSlice::begin(8),
+            SnapshotSlice::registry(1, 2, 3),
+        ];
         for slice in timers.into_iter().chain(others) {
             for end in 0..slice.0.len() {
                 // A shorter list may be valid too; the point is that nothing panics.
-                let _ = read(&slice.0[..end], |_| {});
+                let _ = read_slice(&slice.0[..end], |_| {});
             }
         }
     }

@@ -1,18 +1,18 @@
-//! What a pending timer is known by.
+//! The key that identifies and orders a pending timer.
 //!
-//! Timers of a shard are delivered strictly in the order of their keys. So one mark says which were
-//! delivered ([`Marks`](super::timer_marks::Marks)), and a delivery writes nothing but the message.
+//! A shard delivers timers strictly in key order. So one mark records which were delivered
+//! ([`TimerMarks`](super::timer_marks::TimerMarks)), and a delivery writes nothing but the message.
 
-/// The order is that of delivery.
+/// Identifies a delayed message. Keys sort in delivery order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Key {
-    /// When it is due, ms since epoch.
+pub(crate) struct TimerKey {
+    /// Delivery time, ms since epoch.
     pub(crate) due_ms: i64,
-    /// Where its record lies in the log.
+    /// Log position of the timer's record.
     pub(crate) position: u64,
 }
 
-impl Key {
-    /// Below every other.
-    pub(crate) const MIN: Key = Key { due_ms: i64::MIN, position: 0 };
+impl TimerKey {
+    /// The smallest key.
+    pub(crate) const MIN: TimerKey = TimerKey { due_ms: i64::MIN, position: 0 };
 }

@@ -1,175 +1,179 @@
-//! Which timers are over: delivered, recalled, or copied to the end of the log. One mark says it
-//! for all but a few.
+//! Tracks which timers are finished: delivered, recalled, or relocated to the end of the log. One
+//! mark covers all but a few.
 //!
 //! Invariants:
-//! - `fired` only rises, with each delivery. A timer at or below it is over, unless it is in
-//!   `behind`;
-//! - `behind` holds the pending timers that were set below the mark, because the clock had been set
-//!   back or because they were already due;
+//! - `fired` only rises, with each delivery. A timer at or below it is finished, unless it is in
+//!   `stragglers`;
+//! - `stragglers` holds the pending timers that were set below the mark, because the clock had been
+//!   set back or because they were already due;
 //! - all of this follows from the log alone. Functions set state instead of changing it, so replay
 //!   from the beginning of a snapshot gives the same result, whatever the snapshot said already.
 
-use crate::state::timer_key::Key;
+use crate::state::timer_key::TimerKey;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// See the module.
+/// The delivery mark of a shard's timers, and the exceptions to it.
 #[derive(Debug, Clone)]
-pub(crate) struct Marks {
-    fired: Key,
-    /// With the lengths of their records.
-    behind: BTreeMap<Key, u32>,
-    recalled: BTreeSet<Key>,
-    /// By segment: the last timer that was copied.
-    moved: BTreeMap<u64, Key>,
+pub(crate) struct TimerMarks {
+    fired: TimerKey,
+    /// Pending timers at or below `fired`, with the lengths of their records.
+    stragglers: BTreeMap<TimerKey, u32>,
+    recalled: BTreeSet<TimerKey>,
+    /// By segment: the last timer that was copied to the end of the log.
+    relocated: BTreeMap<u64, TimerKey>,
 }
 
-impl Default for Marks {
+impl Default for TimerMarks {
     fn default() -> Self {
-        Marks {
-            fired: Key::MIN,
-            behind: BTreeMap::new(),
+        TimerMarks {
+            fired: TimerKey::MIN,
+            stragglers: BTreeMap::new(),
             recalled: BTreeSet::new(),
-            moved: BTreeMap::new(),
+            relocated: BTreeMap::new(),
         }
     }
 }
 
-impl Marks {
-    /// Everything up to here is over, except what is in `behind`.
-    pub(crate) fn fired(&self) -> Key {
+impl TimerMarks {
+    /// The delivery mark: all timers up to this key are finished, except stragglers.
+    pub(crate) fn last_fired(&self) -> TimerKey {
         self.fired
     }
 
-    /// Everything of a segment up to here is over, except what is in `behind`.
-    pub(crate) fn over(&self, base: u64) -> Key {
-        self.moved.get(&base).map_or(self.fired, |moved| self.fired.max(*moved))
+    /// The key up to which a segment's timers are finished, except stragglers.
+    pub(crate) fn finished_through(&self, base: u64) -> TimerKey {
+        self.relocated.get(&base).map_or(self.fired, |relocated| self.fired.max(*relocated))
     }
 
-    /// Segments of which timers were copied, and the last of those.
-    pub(crate) fn moved(&self) -> impl Iterator<Item = (u64, Key)> + '_ {
-        self.moved.iter().map(|(base, key)| (*base, *key))
+    /// Segments with relocated timers, each with the last relocated key.
+    pub(crate) fn relocated(&self) -> impl Iterator<Item = (u64, TimerKey)> + '_ {
+        self.relocated.iter().map(|(base, key)| (*base, *key))
     }
 
-    /// Pending timers below the mark, after a key.
-    pub(crate) fn behind(&self, after: Option<Key>) -> impl Iterator<Item = (Key, u32)> + '_ {
-        range(after, |bounds| self.behind.range(bounds)).map(|(key, bytes)| (*key, *bytes))
+    /// Pending timers below the delivery mark, after a key.
+    pub(crate) fn stragglers(
+        &self,
+        after: Option<TimerKey>,
+    ) -> impl Iterator<Item = (TimerKey, u32)> + '_ {
+        range_after(after, |bounds| self.stragglers.range(bounds))
+            .map(|(key, bytes)| (*key, *bytes))
     }
 
-    /// Whether one of these is due at this time.
-    pub(crate) fn is_behind_at(&self, due_ms: i64) -> bool {
-        let at = |position| Key { due_ms, position };
-        self.behind.range(at(0)..=at(u64::MAX)).next().is_some()
+    /// Whether a pending timer below the delivery mark is due at this time.
+    pub(crate) fn has_straggler_at(&self, due_ms: i64) -> bool {
+        let at = |position| TimerKey { due_ms, position };
+        self.stragglers.range(at(0)..=at(u64::MAX)).next().is_some()
     }
 
-    /// How many of these there are.
-    pub(crate) fn behind_len(&self) -> usize {
-        self.behind.len()
+    /// Number of pending timers below the delivery mark.
+    pub(crate) fn straggler_count(&self) -> usize {
+        self.stragglers.len()
     }
 
-    /// Recalled timers that are not over, after a key.
-    pub(crate) fn recalled(&self, after: Option<Key>) -> impl Iterator<Item = Key> + '_ {
-        range(after, |bounds| self.recalled.range(bounds)).copied()
+    /// Recalled timers that delivery has not passed yet, after a key.
+    pub(crate) fn recalled(&self, after: Option<TimerKey>) -> impl Iterator<Item = TimerKey> + '_ {
+        range_after(after, |bounds| self.recalled.range(bounds)).copied()
     }
 
-    /// How many of these there are.
-    pub(crate) fn recalled_len(&self) -> usize {
+    /// Number of recalled timers that delivery has not passed yet.
+    pub(crate) fn recalled_count(&self) -> usize {
         self.recalled.len()
     }
 
-    /// Whether a timer was recalled.
-    pub(crate) fn is_recalled(&self, key: Key) -> bool {
+    pub(crate) fn is_recalled(&self, key: TimerKey) -> bool {
         self.recalled.contains(&key)
     }
 
     /// Whether a timer that was set in a segment is pending.
-    pub(crate) fn is_pending(&self, base: u64, key: Key) -> bool {
-        (key > self.over(base) || self.behind.contains_key(&key)) && !self.is_recalled(key)
+    pub(crate) fn is_pending(&self, base: u64, key: TimerKey) -> bool {
+        (key > self.finished_through(base) || self.stragglers.contains_key(&key))
+            && !self.is_recalled(key)
     }
 
-    /// A timer is set. Returns whether it is below the mark.
-    pub(crate) fn set(&mut self, key: Key, bytes: u32) -> bool {
-        let is_behind = key <= self.fired;
-        if is_behind {
-            self.behind.insert(key, bytes);
+    /// Registers a new timer. Returns whether it is a straggler: at or below the delivery mark.
+    pub(crate) fn register(&mut self, key: TimerKey, bytes: u32) -> bool {
+        let is_straggler = key <= self.fired;
+        if is_straggler {
+            self.stragglers.insert(key, bytes);
         }
-        is_behind
+        is_straggler
     }
 
-    /// A timer was delivered.
-    pub(crate) fn fire(&mut self, key: Key) {
-        if self.behind.remove(&key).is_none() {
+    /// Marks a timer as delivered.
+    pub(crate) fn fire(&mut self, key: TimerKey) {
+        if self.stragglers.remove(&key).is_none() {
             self.fired = self.fired.max(key);
             self.drop_recalled();
         }
     }
 
-    /// A timer is skipped. The log does not say so: the mark moves with the next delivery, and so
-    /// it is the same after a restart.
-    pub(crate) fn skip(&mut self, key: Key) {
-        if self.behind.remove(&key).is_some() {
+    /// Skips a timer. This is not logged: the mark advances with the next delivery, so it is the
+    /// same after a restart.
+    pub(crate) fn skip(&mut self, key: TimerKey) {
+        if self.stragglers.remove(&key).is_some() {
             self.recalled.remove(&key);
         }
     }
 
-    /// Forgets recalled timers that are over.
+    /// Forgets recalled timers that delivery has passed.
     fn drop_recalled(&mut self) {
-        let Marks { fired, behind, recalled, .. } = self;
+        let TimerMarks { fired, stragglers, recalled, .. } = self;
         if recalled.first().is_some_and(|first| first <= fired) {
-            recalled.retain(|key| key > fired || behind.contains_key(key));
+            recalled.retain(|key| key > fired || stragglers.contains_key(key));
         }
     }
 
-    /// A timer was recalled.
-    pub(crate) fn recall(&mut self, key: Key) {
+    /// Marks a timer as recalled.
+    pub(crate) fn recall(&mut self, key: TimerKey) {
         self.recalled.insert(key);
     }
 
-    /// A timer was copied to the end of the log. Those of a segment that are not behind are copied
-    /// in the order of their keys.
-    pub(crate) fn append_again(&mut self, base: Option<u64>, key: Key) {
-        if self.behind.remove(&key).is_none()
+    /// Marks a timer as copied to the end of the log. Except for stragglers, a segment's timers are
+    /// copied in key order.
+    pub(crate) fn mark_relocated(&mut self, base: Option<u64>, key: TimerKey) {
+        if self.stragglers.remove(&key).is_none()
             && let Some(base) = base
         {
-            let moved = self.moved.entry(base).or_insert(key);
-            *moved = (*moved).max(key);
+            let relocated = self.relocated.entry(base).or_insert(key);
+            *relocated = (*relocated).max(key);
         }
     }
 
-    /// A snapshot says how far delivery was.
-    pub(crate) fn restore_fired(&mut self, key: Key) {
+    /// Restores the delivery mark from a snapshot.
+    pub(crate) fn restore_fired(&mut self, key: TimerKey) {
         self.fired = self.fired.max(key);
     }
 
-    /// A snapshot says that a timer below the mark is pending.
-    pub(crate) fn restore_behind(&mut self, key: Key, bytes: u32) {
-        self.behind.insert(key, bytes);
+    /// Restores a pending timer below the delivery mark from a snapshot.
+    pub(crate) fn restore_straggler(&mut self, key: TimerKey, bytes: u32) {
+        self.stragglers.insert(key, bytes);
     }
 
-    /// A segment was deleted.
-    pub(crate) fn forget(&mut self, base: u64, end: u64) {
-        self.moved.remove(&base);
-        let is_in = |key: &Key| (base..end).contains(&key.position);
+    /// Drops the marks of a deleted segment.
+    pub(crate) fn forget_segment(&mut self, base: u64, end: u64) {
+        self.relocated.remove(&base);
+        let is_in = |key: &TimerKey| (base..end).contains(&key.position);
         self.recalled.retain(|key| !is_in(key));
-        self.behind.retain(|key, _| !is_in(key));
+        self.stragglers.retain(|key, _| !is_in(key));
     }
 
-    /// A segment has a hole, so none of its timers is pending.
-    pub(crate) fn end_behind(&mut self, base: u64, end: u64) {
-        self.behind.retain(|key, _| !(base..end).contains(&key.position));
+    /// Drops the stragglers of a segment with a hole, which has no pending timers.
+    pub(crate) fn drop_stragglers(&mut self, base: u64, end: u64) {
+        self.stragglers.retain(|key, _| !(base..end).contains(&key.position));
     }
 
-    /// Replay has ended, and the log begins at `start`: forgets timers that are over or deleted.
-    pub(crate) fn settle(&mut self, start: u64) {
-        self.moved.retain(|base, _| *base >= start);
-        self.behind.retain(|key, _| key.position >= start);
+    /// Drops finished and deleted timers after replay. The log begins at `start`.
+    pub(crate) fn finish_replay(&mut self, start: u64) {
+        self.relocated.retain(|base, _| *base >= start);
+        self.stragglers.retain(|key, _| key.position >= start);
         self.recalled.retain(|key| key.position >= start);
         self.drop_recalled();
     }
 }
 
-fn range<T>(
-    after: Option<Key>,
-    range: impl FnOnce((std::ops::Bound<Key>, std::ops::Bound<Key>)) -> T,
+fn range_after<T>(
+    after: Option<TimerKey>,
+    range: impl FnOnce((std::ops::Bound<TimerKey>, std::ops::Bound<TimerKey>)) -> T,
 ) -> T {
     use std::ops::Bound::{Excluded, Unbounded};
     range((after.map_or(Unbounded, Excluded), Unbounded))
@@ -179,56 +183,56 @@ fn range<T>(
 mod tests {
     use super::*;
 
-    fn key(due_ms: i64, position: u64) -> Key {
-        Key { due_ms, position }
+    fn key(due_ms: i64, position: u64) -> TimerKey {
+        TimerKey { due_ms, position }
     }
 
     #[test]
-    fn one_mark_says_what_is_over() {
-        let mut marks = Marks::default();
-        assert!(!marks.set(key(50, 8), 200) && !marks.set(key(40, 16), 200));
+    fn one_mark_covers_all_finished_timers() {
+        let mut marks = TimerMarks::default();
+        assert!(!marks.register(key(50, 8), 200) && !marks.register(key(40, 16), 200));
         marks.fire(key(40, 16));
         assert!(marks.is_pending(0, key(50, 8)) && !marks.is_pending(0, key(40, 16)));
         assert!(marks.is_pending(0, key(40, 24)), "the same time, but later in the log");
         marks.recall(key(50, 8));
         assert!(!marks.is_pending(0, key(50, 8)));
         marks.skip(key(50, 8));
-        assert_eq!((marks.fired(), marks.recalled_len()), (key(40, 16), 1));
+        assert_eq!((marks.last_fired(), marks.recalled_count()), (key(40, 16), 1));
         marks.fire(key(60, 48));
-        assert_eq!((marks.fired(), marks.recalled_len()), (key(60, 48), 0));
+        assert_eq!((marks.last_fired(), marks.recalled_count()), (key(60, 48), 0));
     }
 
     #[test]
-    fn a_timer_set_below_the_mark_is_pending_until_it_ends_itself() {
-        let mut marks = Marks::default();
+    fn a_timer_set_below_the_mark_is_tracked_individually() {
+        let mut marks = TimerMarks::default();
         marks.fire(key(100, 8));
-        assert!(marks.set(key(60, 16), 200) && marks.set(key(50, 24), 200));
+        assert!(marks.register(key(60, 16), 200) && marks.register(key(50, 24), 200));
         marks.fire(key(50, 24));
-        assert_eq!(marks.fired(), key(100, 8));
-        assert!(marks.set(key(55, 32), 200));
+        assert_eq!(marks.last_fired(), key(100, 8));
+        assert!(marks.register(key(55, 32), 200));
         marks.recall(key(55, 32));
         marks.fire(key(110, 40));
         assert!(!marks.is_pending(0, key(55, 32)), "it is still known to be recalled");
         marks.skip(key(55, 32));
-        assert_eq!((marks.recalled_len(), marks.behind_len()), (0, 1));
+        assert_eq!((marks.recalled_count(), marks.straggler_count()), (0, 1));
         assert!(marks.is_pending(0, key(60, 16)) && !marks.is_pending(0, key(50, 24)));
-        marks.append_again(Some(0), key(60, 16));
-        assert!(!marks.is_pending(0, key(60, 16)) && marks.moved().next().is_none());
+        marks.mark_relocated(Some(0), key(60, 16));
+        assert!(!marks.is_pending(0, key(60, 16)) && marks.relocated().next().is_none());
     }
 
     #[test]
-    fn a_copied_timer_ends_earlier_ones_in_its_segment_only() {
-        let mut marks = Marks::default();
-        marks.append_again(Some(0), key(70, 8));
-        marks.append_again(Some(0), key(80, 16));
+    fn a_relocated_timer_finishes_earlier_ones_in_its_segment_only() {
+        let mut marks = TimerMarks::default();
+        marks.mark_relocated(Some(0), key(70, 8));
+        marks.mark_relocated(Some(0), key(80, 16));
         assert!(!marks.is_pending(0, key(75, 24)) && marks.is_pending(0, key(90, 32)));
         assert!(marks.is_pending(4096, key(75, 4104)));
         marks.recall(key(90, 32));
         marks.recall(key(90, 5000));
-        marks.settle(4096);
-        assert_eq!(marks.moved().count(), 0);
+        marks.finish_replay(4096);
+        assert_eq!(marks.relocated().count(), 0);
         assert_eq!(marks.recalled(None).collect::<Vec<_>>(), [key(90, 5000)]);
-        marks.forget(4096, 8192);
-        assert_eq!(marks.recalled_len(), 0);
+        marks.forget_segment(4096, 8192);
+        assert_eq!(marks.recalled_count(), 0);
     }
 }

@@ -1,7 +1,8 @@
 //! The trash: data that the tables have forgotten, and whose segments are kept for a while.
 //!
-//! An entry pins whole segments, by position. It cannot rely on indexes: one that is written after a
-//! deletion has no rows of the topic, and none says whose a delayed or half message is.
+//! An entry pins whole segments, by position. It cannot rely on indexes: one that is written after
+//! a deletion has no rows of the topic, and none says which topic a delayed or half message belongs
+//! to.
 //!
 //! ```text
 //! key    u8 is group, u32 id, u64 event, u32 part
@@ -15,19 +16,20 @@
 //! - an entry replaces the one with its key, so a step that is repeated after a crash adds nothing;
 //! - an entry fits into a slice of a snapshot; what is larger has several parts.
 
-use crate::discard::{Discarded, DiscardedOffset, DiscardedQueue, ObjectId, Reason};
-use crate::reader::Reader;
+use crate::discard::{DiscardReason, DiscardedMessages, DiscardedOffset, DiscardedQueue, ObjectId};
+use crate::reader::ByteReader;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::ops::Range;
 
-/// Queues, and committed offsets, in one part: at most 20 KiB with the longest names.
+/// Maximum number of queues, and of committed offsets, in one part: at most 20 KiB with the longest
+/// names.
 pub(crate) const PART_ROWS_MAX: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TrashKey {
     pub(crate) object: ObjectId,
-    /// The stamp of the deletion, or the version of the change by which queues departed.
+    /// The stamp of the deletion, or the version of the change that moved the queues away.
     pub(crate) event: u64,
     pub(crate) part: u32,
 }
@@ -36,15 +38,15 @@ pub(crate) struct TrashKey {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TrashEntry {
     pub(crate) key: TrashKey,
-    /// The data.
-    pub what: Discarded,
+    /// What was discarded.
+    pub contents: DiscardedMessages,
     /// When it was discarded, ms since epoch.
     pub at_ms: i64,
-    /// It is kept this long if that exceeds `deletion_grace`.
+    /// The entry is kept this long if that exceeds `deletion_grace`.
     pub(crate) keep_ms: u64,
     /// Positions of the segments that are neither deleted nor punched.
     pub pinned: Range<u64>,
-    /// False while the format or a full disk keeps it out of the log.
+    /// False while the format or a full disk keeps the entry out of the log.
     pub(crate) is_logged: bool,
 }
 
@@ -77,12 +79,12 @@ impl Trash {
     }
 
     /// The entries after this key, in order.
-    pub(crate) fn after(&self, last: Option<TrashKey>) -> impl Iterator<Item = &TrashEntry> {
+    pub(crate) fn iter_after(&self, last: Option<TrashKey>) -> impl Iterator<Item = &TrashEntry> {
         self.entries.range((last.map_or(Unbounded, Excluded), Unbounded)).map(|(_, entry)| entry)
     }
 
     /// Whether the segment with this base must stay as it is.
-    pub(crate) fn pins(&self, base: u64) -> bool {
+    pub(crate) fn is_pinned(&self, base: u64) -> bool {
         self.pins.range(..=(base, u64::MAX)).any(|((_, end), _)| base < *end)
     }
 }
@@ -96,7 +98,7 @@ impl TrashKey {
         out.extend_from_slice(&self.part.to_le_bytes());
     }
 
-    pub(super) fn read(reader: &mut Reader<'_>) -> Option<TrashKey> {
+    pub(super) fn read(reader: &mut ByteReader<'_>) -> Option<TrashKey> {
         let object = match reader.u8()? {
             0 => ObjectId::Topic(reader.u32()?),
             1 => ObjectId::Group(reader.u32()?),
@@ -107,17 +109,17 @@ impl TrashKey {
 }
 
 impl TrashEntry {
-    pub(crate) fn is_of(&self, is_group: bool, name: &str) -> bool {
-        self.what.object.is_group() == is_group && self.what.name == name
+    pub(crate) fn belongs_to(&self, is_group: bool, name: &str) -> bool {
+        self.contents.object.is_group() == is_group && self.contents.name == name
     }
 
-    /// When it is freed, ms since epoch; `i64::MAX`: never.
+    /// When the entry is freed, ms since epoch; `i64::MAX`: never.
     pub(crate) fn deadline_ms(&self, grace_ms: u64) -> i64 {
         self.at_ms.saturating_add_unsigned(self.keep_ms.max(grace_ms))
     }
 
     pub(super) fn write(&self, out: &mut Vec<u8>) {
-        let Discarded { name, reason, queues, offsets, .. } = &self.what;
+        let DiscardedMessages { name, reason, queues, offsets, .. } = &self.contents;
         assert!(queues.len().max(offsets.len()) <= PART_ROWS_MAX, "it was split into parts");
         self.key.write(out);
         out.push(*reason as u8);
@@ -140,9 +142,9 @@ impl TrashEntry {
         }
     }
 
-    pub(super) fn read(reader: &mut Reader<'_>) -> Option<TrashEntry> {
+    pub(super) fn read(reader: &mut ByteReader<'_>) -> Option<TrashEntry> {
         let key = TrashKey::read(reader)?;
-        let reason = *Reason::ALL.get(usize::from(reader.u8()?))?;
+        let reason = *DiscardReason::ALL.get(usize::from(reader.u8()?))?;
         let at_ms = reader.u64()? as i64;
         let keep_ms = reader.u64()?;
         let pinned = read_range(reader)?;
@@ -157,8 +159,8 @@ impl TrashEntry {
         let offsets = read_rows(reader, |row| {
             Some(DiscardedOffset { name: read_name(row)?, queue: row.u32()?, offset: row.u64()? })
         })?;
-        let what = Discarded { object: key.object, name, reason, queues, offsets };
-        Some(TrashEntry { key, what, at_ms, keep_ms, pinned, is_logged: true })
+        let contents = DiscardedMessages { object: key.object, name, reason, queues, offsets };
+        Some(TrashEntry { key, contents, at_ms, keep_ms, pinned, is_logged: true })
     }
 }
 
@@ -167,16 +169,19 @@ fn write_name(name: &str, out: &mut Vec<u8>) {
     out.extend_from_slice(name.as_bytes());
 }
 
-fn read_name(reader: &mut Reader<'_>) -> Option<String> {
+fn read_name(reader: &mut ByteReader<'_>) -> Option<String> {
     let bytes = reader.u16()?;
     String::from_utf8(reader.take(bytes.into())?.to_vec()).ok()
 }
 
-fn read_range(reader: &mut Reader<'_>) -> Option<Range<u64>> {
+fn read_range(reader: &mut ByteReader<'_>) -> Option<Range<u64>> {
     Some(reader.u64()?..reader.u64()?).filter(|range| range.start <= range.end)
 }
 
-fn read_rows<T>(reader: &mut Reader<'_>, read: fn(&mut Reader<'_>) -> Option<T>) -> Option<Vec<T>> {
+fn read_rows<T>(
+    reader: &mut ByteReader<'_>,
+    read: fn(&mut ByteReader<'_>) -> Option<T>,
+) -> Option<Vec<T>> {
     let count = reader.u32().filter(|count| *count as usize <= PART_ROWS_MAX)?;
     (0..count).map(|_| read(reader)).collect()
 }

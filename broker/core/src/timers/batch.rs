@@ -1,90 +1,93 @@
 //! Records of timers that are read from the log, in the order in which they are due.
 //!
 //! Invariants:
-//! - a record, or its header alone, is handed on only if its key and checksums are right (promise:
-//!   no-trust);
+//! - a record, or its header alone, is used only if its key and checksums are right
+//!   (promise: no-trust);
 //! - records that lie close together are read together. After a failure, each is read alone.
 
+use crate::interface::BLOCK_BYTES;
 use crate::log::Segment;
-use crate::seam::BLOCK_BYTES;
-use crate::state::timer_key::Key;
-use crate::state::timer_marks::Marks;
-use crate::timers::sources::Pulled;
-use ringmq_schema::record::{self, HEADER_BYTES, Kind, RecordHeader};
+use crate::state::timer_key::TimerKey;
+use crate::state::timer_marks::TimerMarks;
+use crate::timers::sources::TimerLocation;
+use ringmq_schema::record::{self, HEADER_BYTES, RecordHeader, RecordKind};
 use ringmq_schema::zerocopy::FromBytes;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 /// Records with a gap of at most this many bytes are read together: the gap costs less than another
 /// read.
-const GAP_BYTES: u64 = 32 << 10;
+const READ_GAP_BYTES_MAX: u64 = 32 << 10;
 /// At most this many bytes are read at once.
-const READ_BYTES: u64 = 1 << 20;
+const READ_BYTES_MAX: u64 = 1 << 20;
 /// A record is given up after this many failed reads. That takes some seconds, and later timers
 /// wait.
-const TRIES: u8 = 20;
+const READ_ATTEMPTS_MAX: u8 = 20;
 
-/// See the module.
+/// Timer records that are being read from the log, in delivery order.
 #[derive(Debug, Default)]
-pub(crate) struct Batch {
-    records: BTreeMap<Key, Staged>,
+pub(crate) struct TimerBatch {
+    records: BTreeMap<TimerKey, StagedTimer>,
     bytes: usize,
     /// Records were added since the last plan of reads.
-    is_fresh: bool,
+    has_unplanned: bool,
 }
 
-/// One record.
+/// One timer of a batch, and the state of reading its record.
 #[derive(Debug)]
-pub(crate) struct Staged {
-    /// Its segment.
+pub(crate) struct StagedTimer {
+    /// Base of the record's segment.
     pub(crate) base: u64,
-    /// How many of its bytes are needed.
+    /// Number of bytes of the record to read.
     pub(crate) bytes: u32,
-    tries: u8,
-    pub(crate) state: State,
+    failed_reads: u8,
+    pub(crate) state: TimerReadState,
 }
 
 #[derive(Debug)]
-pub(crate) enum State {
+pub(crate) enum TimerReadState {
     Unread,
     Reading,
-    There(Rc<[u8]>),
-    /// It is not the record that was written.
-    Damaged,
-    /// The disk does not return it.
+    Loaded(Rc<[u8]>),
+    /// The bytes read are not the record that was written.
+    Corrupt,
+    /// Every read attempt failed.
     Failed,
 }
 
 /// A range of the log to be read.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Range {
+pub(crate) struct TimerReadRange {
     pub(crate) start: u64,
     pub(crate) bytes: u32,
-    pub(crate) keys: Vec<Key>,
+    pub(crate) keys: Vec<TimerKey>,
 }
 
-impl Staged {
+impl StagedTimer {
     /// Whether the disk has no intact record.
     pub(super) fn is_corrupt(&self) -> bool {
-        matches!(self.state, State::Damaged | State::Failed)
+        matches!(self.state, TimerReadState::Corrupt | TimerReadState::Failed)
     }
 }
 
-impl Batch {
-    /// Has corrupt records read again: they may be repaired by now.
+impl TimerBatch {
+    /// Schedules corrupt records to be read again, since they may have been repaired.
     pub(super) fn reread_corrupt(&mut self) {
         for staged in self.records.values_mut().filter(|staged| staged.is_corrupt()) {
-            staged.state = State::Unread;
-            self.is_fresh = true;
-            staged.tries = staged.tries.min(TRIES - 1);
+            staged.state = TimerReadState::Unread;
+            self.has_unplanned = true;
+            staged.failed_reads = staged.failed_reads.min(READ_ATTEMPTS_MAX - 1);
         }
     }
 
-    pub(crate) fn add(&mut self, timer: Pulled) {
-        let Pulled { key, bytes, base } = timer;
+    pub(crate) fn add(&mut self, timer: TimerLocation) {
+        let TimerLocation { key, bytes, base } = timer;
         self.bytes += bytes as usize;
-        self.is_fresh = true;
-        self.records.insert(key, Staged { base, bytes, tries: 0, state: State::Unread });
+        self.has_unplanned = true;
+        self.records.insert(
+            key,
+            StagedTimer { base, bytes, failed_reads: 0, state: TimerReadState::Unread },
+        );
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -92,148 +95,159 @@ impl Batch {
     }
 
     /// Whether there may be something to read.
-    pub(super) fn is_fresh(&self) -> bool {
-        self.is_fresh
+    pub(super) fn has_unplanned(&self) -> bool {
+        self.has_unplanned
     }
 
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    pub(crate) fn has(&self, key: Key) -> bool {
+    pub(crate) fn contains(&self, key: TimerKey) -> bool {
         self.records.contains_key(&key)
     }
 
-    pub(crate) fn keys(&self) -> impl Iterator<Item = Key> + '_ {
+    pub(crate) fn keys(&self) -> impl Iterator<Item = TimerKey> + '_ {
         self.records.keys().copied()
     }
 
-    /// All of them, with their lengths.
-    pub(crate) fn timers(&self) -> impl Iterator<Item = (Key, u32)> + '_ {
+    /// The keys of all timers, with the lengths of their records.
+    pub(crate) fn timers(&self) -> impl Iterator<Item = (TimerKey, u32)> + '_ {
         self.records.iter().map(|(key, staged)| (*key, staged.bytes))
     }
 
-    /// How many are above the mark. The marks themselves count the others.
-    pub(crate) fn count(&self, marks: &Marks) -> usize {
-        self.records.keys().filter(|key| **key > marks.fired()).count()
+    /// Number of timers above the delivery mark. `marks` counts the others.
+    pub(crate) fn count_above_mark(&self, marks: &TimerMarks) -> usize {
+        self.records.keys().filter(|key| **key > marks.last_fired()).count()
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (Key, &Staged)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (TimerKey, &StagedTimer)> {
         self.records.iter().map(|(key, staged)| (*key, staged))
     }
 
-    pub(crate) fn first(&self) -> Option<(Key, &Staged)> {
+    pub(crate) fn first(&self) -> Option<(TimerKey, &StagedTimer)> {
         self.records.first_key_value().map(|(key, staged)| (*key, staged))
     }
 
-    pub(crate) fn last(&self) -> Option<Key> {
+    pub(crate) fn last(&self) -> Option<TimerKey> {
         self.records.last_key_value().map(|(key, _)| *key)
     }
 
-    pub(super) fn take_first(&mut self) -> Option<(Key, Staged)> {
+    pub(super) fn pop_first(&mut self) -> Option<(TimerKey, StagedTimer)> {
         let (key, staged) = self.records.pop_first()?;
         self.bytes -= staged.bytes as usize;
         Some((key, staged))
     }
 
     /// Moves some records to another batch, with what was read of them.
-    pub(crate) fn hand_on(&mut self, to: &mut Batch, is_wanted: impl Fn(Key) -> bool) {
+    pub(crate) fn transfer_to(
+        &mut self,
+        to: &mut TimerBatch,
+        is_wanted: impl Fn(TimerKey) -> bool,
+    ) {
         for (key, mut staged) in self.records.extract_if(.., |key, _| is_wanted(*key)) {
-            if matches!(staged.state, State::Reading) {
-                // The result of a read under way goes to this batch, so the other one reads the
+            if matches!(staged.state, TimerReadState::Reading) {
+                // The result of a read in flight goes to this batch, so the other one reads the
                 // record again.
-                staged.state = State::Unread;
+                staged.state = TimerReadState::Unread;
             }
             self.bytes -= staged.bytes as usize;
             to.bytes += staged.bytes as usize;
-            to.is_fresh = true;
+            to.has_unplanned = true;
             to.records.insert(key, staged);
         }
     }
 
-    /// Plans what to read now; with `again`, also what failed before. `segment` returns the segment
+    /// Plans what to read now; with `retry`, also what failed before. `segment` returns the segment
     /// of a record that has to be read from disk.
-    pub(crate) fn plan(
+    pub(crate) fn plan_reads(
         &mut self,
-        again: bool,
-        segment: impl Fn(Key, u32) -> Option<Segment>,
-    ) -> Vec<Range> {
-        self.is_fresh = false;
-        let mut wanted: Vec<(Key, u32, bool)> = self
+        retry: bool,
+        segment: impl Fn(TimerKey, u32) -> Option<Segment>,
+    ) -> Vec<TimerReadRange> {
+        self.has_unplanned = false;
+        let mut wanted: Vec<(TimerKey, u32, bool)> = self
             .records
             .iter()
-            .filter(|(_, staged)| matches!(staged.state, State::Unread))
-            .filter(|(_, staged)| staged.tries == 0 || again)
-            .map(|(key, staged)| (*key, staged.bytes, staged.tries > 0))
+            .filter(|(_, staged)| matches!(staged.state, TimerReadState::Unread))
+            .filter(|(_, staged)| staged.failed_reads == 0 || retry)
+            .map(|(key, staged)| (*key, staged.bytes, staged.failed_reads > 0))
             .collect();
         wanted.sort_unstable_by_key(|(key, ..)| key.position);
-        let mut ranges: Vec<(Segment, Range, bool)> = Vec::new();
+        let mut ranges: Vec<(Segment, TimerReadRange, bool)> = Vec::new();
         let block = BLOCK_BYTES as u64;
         for (key, bytes, is_alone) in wanted {
             let Some(segment) = segment(key, bytes) else { continue };
             let start = key.position - key.position % block;
             let end = (key.position + u64::from(bytes)).next_multiple_of(block).min(segment.end());
-            if let Some((of, range, closed)) = ranges.last_mut()
-                && of.base == segment.base
+            if let Some((last_segment, range, closed)) = ranges.last_mut()
+                && last_segment.base == segment.base
                 && !*closed
                 && !is_alone
-                && start <= range.start + u64::from(range.bytes) + GAP_BYTES
-                && end - range.start <= READ_BYTES
+                && start <= range.start + u64::from(range.bytes) + READ_GAP_BYTES_MAX
+                && end - range.start <= READ_BYTES_MAX
             {
                 range.bytes = range.bytes.max((end - range.start) as u32);
                 range.keys.push(key);
                 continue;
             }
-            // A record that is longer than the rest of its segment is damaged. That is found when
+            // A record that is longer than the rest of its segment is corrupt. That is found when
             // it is read.
             let bytes = end.saturating_sub(start).max(block) as u32;
-            ranges.push((segment, Range { start, bytes, keys: vec![key] }, is_alone));
+            ranges.push((segment, TimerReadRange { start, bytes, keys: vec![key] }, is_alone));
         }
         for key in ranges.iter().flat_map(|(_, range, _)| &range.keys) {
             if let Some(staged) = self.records.get_mut(key) {
-                staged.state = State::Reading;
+                staged.state = TimerReadState::Reading;
             }
         }
         ranges.into_iter().map(|(_, range, _)| range).collect()
     }
 
-    /// A read ended. Returns whether something has to be read again.
-    pub(super) fn take_read(&mut self, start: u64, keys: &[Key], bytes: Option<&[u8]>) -> bool {
-        let mut again = false;
+    /// Stores the result of a read. Returns whether a record has to be read again.
+    pub(super) fn complete_read(
+        &mut self,
+        start: u64,
+        keys: &[TimerKey],
+        bytes: Option<&[u8]>,
+    ) -> bool {
+        let mut needs_retry = false;
         for key in keys {
             let Some(staged) = self.records.get_mut(key) else { continue };
-            if !matches!(staged.state, State::Reading) {
+            if !matches!(staged.state, TimerReadState::Reading) {
                 continue;
             }
             let Some(bytes) = bytes else {
-                staged.tries += 1;
-                let is_last = staged.tries >= TRIES;
-                staged.state = if is_last { State::Failed } else { State::Unread };
-                again |= !is_last;
+                staged.failed_reads += 1;
+                let is_last = staged.failed_reads >= READ_ATTEMPTS_MAX;
+                staged.state =
+                    if is_last { TimerReadState::Failed } else { TimerReadState::Unread };
+                needs_retry |= !is_last;
                 continue;
             };
             let from = (key.position - start) as usize;
             let record = bytes.get(from..from + staged.bytes as usize);
-            staged.state = match record.filter(|record| is_timer(*key, record)) {
-                Some(record) => State::There(record.into()),
-                None => State::Damaged,
+            staged.state = match record.filter(|record| is_valid_timer(*key, record)) {
+                Some(record) => TimerReadState::Loaded(record.into()),
+                None => TimerReadState::Corrupt,
             };
         }
-        again
+        needs_retry
     }
 }
 
 /// Whether these are the bytes of a timer's record, or of its header alone.
-pub(super) fn is_timer(key: Key, bytes: &[u8]) -> bool {
+pub(super) fn is_valid_timer(key: TimerKey, bytes: &[u8]) -> bool {
     let Ok((header, _)) = RecordHeader::ref_from_prefix(bytes) else { return false };
-    let is_it = header.prefix.magic == record::MAGIC
-        && header.prefix.kind == Kind::Timer as u8
+    let header_matches = header.prefix.magic == record::MAGIC
+        && header.prefix.kind == RecordKind::Timer as u8
         && header.position.get() == key.position
         && header.deliver_ms.get() == key.due_ms
         && header.header_checksum.get() == header.computed_checksum();
     if bytes.len() == HEADER_BYTES && header.prefix.length.get() as usize > HEADER_BYTES {
-        return is_it;
+        return header_matches;
     }
-    let whole = record::read_one(bytes, 0).ok().filter(|(end, _)| *end == bytes.len());
-    is_it && whole.and_then(|(_, found)| found).is_some_and(|found| found.check_payload().is_ok())
+    let parsed = record::read_at(bytes, 0).ok().filter(|(end, _)| *end == bytes.len());
+    header_matches
+        && parsed.and_then(|(_, found)| found).is_some_and(|found| found.check_payload().is_ok())
 }

@@ -1,4 +1,4 @@
-//! Delayed messages of a shard: they are set, delivered, copied, recalled and listed.
+//! Delayed messages of a shard: scheduling, delivery, relocation, recall and listing.
 //!
 //! A delayed message lies in the log as a [`Kind::Timer`] record. When it is due, it is appended
 //! again as a message of its queue, and that message names the position of the `Timer` record. So a
@@ -15,50 +15,50 @@
 
 mod batch;
 mod deliver;
-mod jobs;
-mod moving;
+mod index_cursor;
 mod read;
 mod recall;
-mod run;
-pub(crate) mod set;
+mod relocation;
+mod requests;
+pub(crate) mod schedule;
 pub(crate) mod sources;
 
-use crate::context::Context;
-use crate::index::{PLACE_BYTES, Pages, TimerRow};
+use crate::context::ShardContext;
+use crate::hash_map::IntMap;
+use crate::index::{IndexLayout, PLACE_BYTES, TimerRow};
+use crate::interface::{Memory, Now, Outbox};
 use crate::log::Segment;
-use crate::seam::{Memory, Now, Outbox};
-use crate::state::timer_key::Key;
-use crate::state::timer_marks::Marks;
-use crate::table::Map;
-use crate::timers::batch::Batch;
-use crate::timers::jobs::Job;
-use crate::timers::moving::{Moving, Tried};
-use crate::timers::read::Reading;
-use crate::timers::sources::{Head, Sources};
+use crate::state::timer_key::TimerKey;
+use crate::state::timer_marks::TimerMarks;
+use crate::timers::batch::TimerBatch;
+use crate::timers::read::PendingTimerRead;
+use crate::timers::relocation::{DeclinedRelocations, TimerRelocation};
+use crate::timers::requests::TimerJob;
+use crate::timers::sources::{NextTimer, TimerSources};
 
-/// Records are read this many ms before they are due: a busy disk answers within tens of ms.
-pub(crate) const AHEAD_MS: i64 = 200;
-/// At most this many records wait in memory for their time.
+/// Records are read this many ms before they are due: a busy disk responds within tens of ms.
+pub(crate) const PREFETCH_MS: i64 = 200;
+/// Maximum number of prefetched records that wait in memory until they are due.
 const STAGED_MAX: usize = 1024;
-/// At most this many bytes of them.
-const STAGED_BYTES: usize = 4 << 20;
+/// Maximum bytes of prefetched records.
+const STAGED_BYTES_MAX: usize = 4 << 20;
 /// Longest time until the next step. The runtime looks at the wall clock every second anyway.
 const WAKE_MS_MAX: i64 = 3_600_000;
 
-/// See the module.
+/// Schedules and delivers the delayed messages of a shard.
 #[derive(Debug, Default)]
-pub(crate) struct Timers {
-    pub(crate) sources: Sources,
+pub(crate) struct TimerScheduler {
+    pub(crate) sources: TimerSources,
     /// The next timers, in the order in which they are due.
-    staged: Batch,
-    moving: Option<Moving>,
-    tried: Tried,
-    /// End of the last timer that was copied.
-    moved_end: u64,
-    jobs: Map<u64, Job>,
-    reads: Map<u64, Reading>,
-    /// Number of the last read or job.
-    next: u64,
+    staged: TimerBatch,
+    relocation: Option<TimerRelocation>,
+    relocation_attempts: DeclinedRelocations,
+    /// End position of the last relocated timer.
+    relocated_end: u64,
+    jobs: IntMap<u64, TimerJob>,
+    reads: IntMap<u64, PendingTimerRead>,
+    /// Id of the last read or job.
+    last_id: u64,
     /// When records that could not be read are tried again.
     retry_us: Option<u64>,
     /// When records that wait for their repair are read again.
@@ -66,29 +66,29 @@ pub(crate) struct Timers {
     wake_us: Option<u64>,
 }
 
-impl Timers {
+impl TimerScheduler {
     /// Continues after recovery. `rows` are the timers of segments without an index, by base;
     /// `indexes` are those of the other segments.
     pub(crate) fn open(
-        marks: &Marks,
+        marks: &TimerMarks,
         rows: Vec<(u64, Vec<TimerRow>)>,
-        indexes: impl Iterator<Item = (u64, Pages)>,
-    ) -> Timers {
-        let mut sources = Sources::default();
+        indexes: impl Iterator<Item = (u64, IndexLayout)>,
+    ) -> TimerScheduler {
+        let mut sources = TimerSources::default();
         for (base, rows) in rows {
-            let over = marks.over(base);
+            let finished = marks.finished_through(base);
             for row in rows {
                 let position = base + u64::from(row.place) * PLACE_BYTES;
-                let key = Key { due_ms: row.due_ms, position };
-                if key > over {
+                let key = TimerKey { due_ms: row.due_ms, position };
+                if key > finished {
                     sources.insert(base, key, row.bytes);
                 }
             }
         }
         for (base, pages) in indexes.filter(|(_, pages)| pages.timer_rows > 0) {
-            sources.index(base, pages, marks.over(base));
+            sources.attach_index(base, pages, marks.finished_through(base));
         }
-        Timers { sources, ..Timers::default() }
+        TimerScheduler { sources, ..TimerScheduler::default() }
     }
 
     /// When the next step is due, in `Now::mono_us`.
@@ -97,145 +97,162 @@ impl Timers {
     }
 
     /// How many delayed messages are pending.
-    pub(crate) fn pending(&self, marks: &Marks) -> u64 {
-        let moving = self.moving.as_ref().map_or(0, |moving| moving.batch.count(marks));
-        let handed_out = self.staged.count(marks) + moving;
-        let all = self.sources.left() + handed_out + marks.behind_len();
-        all.saturating_sub(marks.recalled_len()) as u64
+    pub(crate) fn pending_count(&self, marks: &TimerMarks) -> u64 {
+        let relocation = self
+            .relocation
+            .as_ref()
+            .map_or(0, |relocation| relocation.batch.count_above_mark(marks));
+        let in_batches = self.staged.count_above_mark(marks) + relocation;
+        let all = self.sources.remaining() + in_batches + marks.straggler_count();
+        all.saturating_sub(marks.recalled_count()) as u64
     }
 
-    /// How many the log holds. [`Timers::pending`] subtracts a recalled timer twice once its time has
-    /// passed, and the counts of the queues leave out deleted topics.
-    pub(crate) fn stored<M: Memory>(&self, cx: &Context<M>) -> u64 {
-        self.pending(&cx.state.marks).max(cx.state.delayed.all())
+    /// Number of delayed messages that the log holds. [`TimerScheduler::pending_count`] subtracts a recalled
+    /// timer twice once its time has passed, and the counts of the queues leave out deleted topics.
+    pub(crate) fn stored_count<M: Memory>(&self, cx: &ShardContext<M>) -> u64 {
+        self.pending_count(&cx.state.timer_marks).max(cx.state.delayed.total())
     }
 
-    /// Whether a segment is being emptied.
-    pub(crate) fn is_moving(&self) -> bool {
-        self.moving.is_some()
+    /// Whether a segment's timers are being copied to the end of the log.
+    pub(crate) fn is_relocating(&self) -> bool {
+        self.relocation.is_some()
     }
 
     /// Whether no timer is left, not even one that cannot be read.
-    pub(crate) fn is_empty(&self, marks: &Marks) -> bool {
-        let handed_out = self.staged.len() + self.moving.as_ref().map_or(0, |m| m.batch.len());
-        handed_out == 0 && marks.behind_len() == 0 && self.sources.left() == 0
+    pub(crate) fn is_empty(&self, marks: &TimerMarks) -> bool {
+        let in_batches = self.staged.len() + self.relocation.as_ref().map_or(0, |m| m.batch.len());
+        in_batches == 0 && marks.straggler_count() == 0 && self.sources.remaining() == 0
     }
 
-    /// The index of a segment must not be used any more.
-    pub(crate) fn lose_index(&mut self, base: u64) {
-        self.sources.lose(base);
+    /// Stops using the index of a segment.
+    pub(crate) fn invalidate_index(&mut self, base: u64) {
+        self.sources.invalidate_index(base);
     }
 
-    fn number(&mut self) -> u64 {
-        self.next += 1;
-        self.next
+    fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
     }
 }
 
-impl<M: Memory> Context<M> {
-    /// The current time, with the time of day that delays go by: see
+impl<M: Memory> ShardContext<M> {
+    /// The current time, with the wall-clock time used for delayed messages: see
     /// [`DelayClock`](crate::context::DelayClock).
-    pub(crate) fn delays_go_by(&mut self) -> Now {
+    pub(crate) fn read_delay_clock(&mut self) -> Now {
         let now = self.now;
-        Now { wall_ms: self.delays.read(self.config.delay_hold_ms, now), ..now }
+        Now { wall_ms: self.delay_clock.read(self.config.delay_hold_ms, now), ..now }
     }
 }
 
-impl Timers {
-    /// Delivers what is due, continues with what was begun, and sets the next wake-up. Returns
-    /// whether the work on a segment that was being emptied has ended.
+impl TimerScheduler {
+    /// Delivers due timers, continues work in progress, and sets the next wake-up. Returns whether
+    /// the relocation of a segment's timers has ended.
     pub(crate) fn step<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         out: &mut Outbox<M::Block>,
     ) -> bool {
         let now = cx.now;
-        if cx.log.failed().is_some() || cx.stopping || !cx.epoch_is_durable {
+        if cx.log.failure().is_some() || cx.stopping || !cx.epoch_is_durable {
             self.wake_us = None;
             return false;
         }
-        cx.delays_go_by();
+        cx.read_delay_clock();
         self.sources.drop_stale();
         self.reread_if_due(now);
         let before = cx.log.appended();
-        self.stage(cx, out);
-        let is_cut_short = self.deliver(cx, out);
-        let was_moving = self.moving.is_some();
-        let is_moving = self.step_moving(cx, out);
-        let has_emptied = was_moving && self.moving.is_none();
+        self.prefetch(cx, out);
+        let has_more = self.deliver_due(cx, out);
+        let was_relocating = self.relocation.is_some();
+        let is_relocating = self.step_relocation(cx, out);
+        let has_relocated = was_relocating && self.relocation.is_none();
         if cx.log.appended() != before {
-            // There is room again: the next records are read meanwhile.
-            self.stage(cx, out);
-            cx.log.pump(now, out);
+            // Delivery has freed capacity: prefetch the next records.
+            self.prefetch(cx, out);
+            cx.log.group_commit(now, out);
         }
-        let wake = if self.sources.has_stale() || is_cut_short {
+        let wake = if self.sources.has_stale() || has_more {
             Some(0)
-        } else if is_moving {
-            Some(now.mono_us + moving::PAUSE_US)
+        } else if is_relocating {
+            Some(now.mono_us + relocation::STEP_INTERVAL_US)
         } else {
             self.next_due(cx)
         };
         self.wake_us = wake.into_iter().chain(self.retry_us).chain(self.reread_us).min();
-        has_emptied
+        has_relocated
     }
 
     /// When the next timer is to be read or delivered, if it waits for nothing but its time.
-    fn next_due<M: Memory>(&self, cx: &Context<M>) -> Option<u64> {
+    fn next_due<M: Memory>(&self, cx: &ShardContext<M>) -> Option<u64> {
         let now = cx.now;
         let at = |ms: i64| {
-            let left = ms.saturating_sub(cx.delays.day_ms).clamp(0, WAKE_MS_MAX);
+            let left = ms.saturating_sub(cx.delay_clock.wall_ms).clamp(0, WAKE_MS_MAX);
             now.mono_us + left as u64 * 1000
         };
-        let ahead = |key: Key| key.due_ms.saturating_sub(AHEAD_MS);
+        let ahead = |key: TimerKey| key.due_ms.saturating_sub(PREFETCH_MS);
         let staged = self.staged.first().map(|(key, _)| key.due_ms);
         let head = match self.sources.head() {
-            Some(Head::Is(key)) => Some(ahead(key)),
-            Some(Head::After(_)) | None => None,
+            Some(NextTimer::Known(key)) => Some(ahead(key)),
+            Some(NextTimer::After(_)) | None => None,
         };
-        let behind = cx.state.marks.behind(None).find(|(key, _)| !self.staged.has(*key));
-        let behind = behind.map(|(key, _)| ahead(key));
+        let straggler =
+            cx.state.timer_marks.stragglers(None).find(|(key, _)| !self.staged.contains(*key));
+        let straggler = straggler.map(|(key, _)| ahead(key));
         // A timer that is due but not delivered waits for a read, the disk or space. The end of
         // each of these causes a step.
         staged
             .into_iter()
             .chain(head)
-            .chain(behind)
-            .filter(|ms| *ms > cx.delays.day_ms)
+            .chain(straggler)
+            .filter(|ms| *ms > cx.delay_clock.wall_ms)
             .map(at)
             .min()
     }
 
-    /// The index of a segment is in use from here on.
-    pub(crate) fn segment_indexed<M: Memory>(&mut self, cx: &mut Context<M>, number: u32) {
-        let Some(segment) = cx.log.segment_numbered(number) else { return };
+    /// Starts to use the index of a segment.
+    pub(crate) fn attach_index<M: Memory>(&mut self, cx: &mut ShardContext<M>, number: u32) {
+        let Some(segment) = cx.log.segment_by_number(number) else { return };
         // A segment with a hole has no pending timers.
         let has_hole = cx.state.holes.get(segment.base).is_some();
         if let Some(pages) = segment.index.filter(|_| !has_hole) {
-            let over = cx.state.marks.over(segment.base);
-            self.sources.index(segment.base, pages, over);
+            let finished = cx.state.timer_marks.finished_through(segment.base);
+            self.sources.attach_index(segment.base, pages, finished);
         }
     }
 
     /// Whether a segment has no pending timers, and that is durable.
-    pub(crate) fn are_clear_of<M: Memory>(&self, cx: &Context<M>, segment: &Segment) -> bool {
+    pub(crate) fn is_segment_clear<M: Memory>(
+        &self,
+        cx: &ShardContext<M>,
+        segment: &Segment,
+    ) -> bool {
         let range = segment.base..segment.end();
-        let is_in = |batch: &Batch| batch.keys().any(|key| range.contains(&key.position));
+        let is_in = |batch: &TimerBatch| batch.keys().any(|key| range.contains(&key.position));
         self.sources.is_clear(segment.base, cx.log.flushed())
             && !is_in(&self.staged)
-            && !self.moving.as_ref().is_some_and(|moving| is_in(&moving.batch))
-            && !cx.state.marks.behind(None).any(|(key, _)| range.contains(&key.position))
+            && !self.relocation.as_ref().is_some_and(|relocation| is_in(&relocation.batch))
+            && !cx.state.timer_marks.stragglers(None).any(|(key, _)| range.contains(&key.position))
     }
 
-    /// A master deletes a segment.
-    pub(crate) fn retire<M: Memory>(&mut self, cx: &mut Context<M>, segment: &Segment) {
-        assert!(self.are_clear_of(cx, segment), "no segment with a pending timer is deleted");
-        self.forget(cx, segment);
+    /// Drops a segment that the master deletes. It must have no pending timers.
+    pub(crate) fn retire_segment<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        segment: &Segment,
+    ) {
+        assert!(self.is_segment_clear(cx, segment), "no segment with a pending timer is deleted");
+        self.forget_segment(cx, segment);
     }
 
-    /// A segment was deleted. A slave follows its master in that, whatever its own timers say.
-    pub(crate) fn forget<M: Memory>(&mut self, cx: &mut Context<M>, segment: &Segment) {
-        cx.state.marks.forget(segment.base, segment.end());
-        self.sources.forget(segment.base);
-        self.tried.forget(segment.base);
+    /// Drops the state of a deleted segment. A slave follows its master's deletions, regardless of
+    /// its own timers.
+    pub(crate) fn forget_segment<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        segment: &Segment,
+    ) {
+        cx.state.timer_marks.forget_segment(segment.base, segment.end());
+        self.sources.forget_segment(segment.base);
+        self.relocation_attempts.forget_segment(segment.base);
     }
 }

@@ -1,127 +1,136 @@
-//! Reads for timers, of pages of indexes and records of the log, and what each is for.
+//! Disk reads for timers: index pages and log records.
 
-use crate::context::Context;
+use crate::context::ShardContext;
 use crate::index::PAGE_BYTES;
-use crate::reads::{Owner, ReadId};
-use crate::seam::{Action, Block, DiskError, Memory, Now, Outbox, Slice};
-use crate::state::timer_key::Key;
-use crate::timers::Timers;
-use crate::timers::batch::{Batch, State, is_timer};
-use crate::timers::sources::Sources;
+use crate::interface::{Action, Block, BlockSlice, DiskError, Memory, Now, Outbox};
+use crate::reads::{ReadId, ReadOwner};
+use crate::state::timer_key::TimerKey;
+use crate::timers::TimerScheduler;
+use crate::timers::batch::{TimerBatch, TimerReadState, is_valid_timer};
+use crate::timers::sources::TimerSources;
 use std::rc::Rc;
 
-/// Pause before a failed read is tried again.
-const RETRY_US: u64 = 200_000;
+/// Backoff before a failed read is retried.
+const RETRY_BACKOFF_US: u64 = 200_000;
 
 /// What a read is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Whose {
+pub(crate) enum TimerReadPurpose {
     Delivery,
-    Moving,
+    Relocation,
     Job(u64),
 }
 
-/// What is being read.
+/// A disk read in flight: an index page, or timer records.
 #[derive(Debug)]
-pub(crate) enum Reading {
+pub(crate) enum PendingTimerRead {
     Page {
-        whose: Whose,
+        purpose: TimerReadPurpose,
         base: u64,
         page: u32,
         /// How often indexes had changed when the read began.
-        changes: u64,
+        index_version: u64,
     },
     Records {
-        whose: Whose,
+        purpose: TimerReadPurpose,
         start: u64,
-        keys: Vec<Key>,
+        keys: Vec<TimerKey>,
     },
 }
 
-/// A record's bytes.
-pub(crate) enum Bytes<B> {
-    Tail(Slice<B>),
-    Read(Rc<[u8]>),
+/// The bytes of a timer's record, in the tail cache or read from disk.
+pub(crate) enum TimerRecordBytes<B> {
+    Tail(BlockSlice<B>),
+    Disk(Rc<[u8]>),
 }
 
-impl<B: Block> Bytes<B> {
-    pub(crate) fn get(&self) -> &[u8] {
+impl<B: Block> TimerRecordBytes<B> {
+    pub(crate) fn as_slice(&self) -> &[u8] {
         match self {
-            Bytes::Tail(slice) => {
+            TimerRecordBytes::Tail(slice) => {
                 &slice.block.bytes()[slice.range.start as usize..slice.range.end as usize]
             }
-            Bytes::Read(bytes) => bytes,
+            TimerRecordBytes::Disk(bytes) => bytes,
         }
     }
 }
 
-/// What is known of the first record of a batch.
-pub(crate) enum Taken<B> {
-    There(Bytes<B>),
-    /// It cannot be read.
+/// Whether the record of a staged timer is available.
+pub(crate) enum RecordAvailability<B> {
+    Ready(TimerRecordBytes<B>),
+    /// The record cannot be read.
     Lost,
-    /// It waits for a read, or for its write unit.
-    NotYet,
+    /// The record waits for a read, or for its write unit.
+    Pending,
 }
 
-impl Timers {
-    /// Notes what a new read is for.
-    fn note_read(&mut self, reading: Reading) -> ReadId {
-        let read = ReadId { owner: Owner::Timers, number: self.number() };
-        self.reads.insert(read.number, reading);
+impl TimerScheduler {
+    /// Registers a new read and returns its id.
+    fn register_read(&mut self, pending: PendingTimerRead) -> ReadId {
+        let read = ReadId { owner: ReadOwner::Timers, number: self.next_id() };
+        self.reads.insert(read.number, pending);
         read
     }
 
-    /// The next timer is corrupt. Returns whether it waits for its repair, and all later ones with it:
-    /// once the mark has passed a timer, it is over.
-    pub(super) fn awaits_repair<M: Memory>(&mut self, cx: &mut Context<M>, key: Key) -> bool {
-        let waits = !cx.state.marks.is_recalled(key) && cx.awaits_repair(key.position);
+    /// Whether a corrupt timer waits for repair. All later timers wait with it, because a timer is
+    /// finished once the delivery mark has passed it.
+    pub(super) fn awaits_repair<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        key: TimerKey,
+    ) -> bool {
+        let waits = !cx.state.timer_marks.is_recalled(key) && cx.awaits_repair(key.position);
         if waits {
-            self.reread_us.get_or_insert(cx.now.mono_us + RETRY_US);
+            self.reread_us.get_or_insert(cx.now.mono_us + RETRY_BACKOFF_US);
         }
         waits
     }
 
-    /// Has the timers read again that wait for their repair.
+    /// Schedules another read of the timers that wait for repair, once the backoff has passed.
     pub(super) fn reread_if_due(&mut self, now: Now) {
         if self.reread_us.take_if(|due| *due <= now.mono_us).is_some() {
             self.retry_us = Some(now.mono_us);
             self.staged.reread_corrupt();
-            self.moving.iter_mut().for_each(|moving| moving.batch.reread_corrupt());
+            self.relocation.iter_mut().for_each(|relocation| relocation.batch.reread_corrupt());
         }
     }
 
-    fn batch(&mut self, whose: Whose) -> Option<&mut Batch> {
-        match whose {
-            Whose::Delivery => Some(&mut self.staged),
-            Whose::Moving => self.moving.as_mut().map(|moving| &mut moving.batch),
-            Whose::Job(number) => self.jobs.get_mut(&number).map(|job| &mut job.batch),
+    fn batch_for(&mut self, purpose: TimerReadPurpose) -> Option<&mut TimerBatch> {
+        match purpose {
+            TimerReadPurpose::Delivery => Some(&mut self.staged),
+            TimerReadPurpose::Relocation => {
+                self.relocation.as_mut().map(|relocation| &mut relocation.batch)
+            }
+            TimerReadPurpose::Job(job_id) => self.jobs.get_mut(&job_id).map(|job| &mut job.batch),
         }
     }
 
-    fn sources(&mut self, whose: Whose) -> Option<&mut Sources> {
-        match whose {
-            Whose::Delivery | Whose::Moving => Some(&mut self.sources),
-            Whose::Job(number) => self.jobs.get_mut(&number).and_then(|job| job.sources()),
+    fn sources_for(&mut self, purpose: TimerReadPurpose) -> Option<&mut TimerSources> {
+        match purpose {
+            TimerReadPurpose::Delivery | TimerReadPurpose::Relocation => Some(&mut self.sources),
+            TimerReadPurpose::Job(job_id) => {
+                self.jobs.get_mut(&job_id).and_then(|job| job.sources())
+            }
         }
     }
 }
 
-impl Timers {
-    /// Reads the pages that are needed.
+impl TimerScheduler {
+    /// Reads the index pages that are needed.
     pub(crate) fn read_pages<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        whose: Whose,
+        cx: &mut ShardContext<M>,
+        purpose: TimerReadPurpose,
         out: &mut Outbox<M::Block>,
     ) {
-        let Some(sources) = self.sources(whose).filter(|sources| sources.is_hungry()) else {
+        let Some(sources) = self.sources_for(purpose).filter(|sources| sources.needs_read()) else {
             return;
         };
-        let changes = cx.indexes.changes();
-        for (base, page) in sources.ask() {
-            let read = self.note_read(Reading::Page { whose, base, page, changes });
-            cx.figures.index_reads += 1;
+        let index_version = cx.indexes.generation();
+        for (base, page) in sources.request_pages() {
+            let read =
+                self.register_read(PendingTimerRead::Page { purpose, base, page, index_version });
+            cx.metrics.index_reads += 1;
             let at = u64::from(page) * PAGE_BYTES as u64;
             cx.read_index_at(read, base, (at, PAGE_BYTES as u32), out);
         }
@@ -130,33 +139,34 @@ impl Timers {
     /// Reads the records of a batch that are not in memory.
     pub(super) fn read_records<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        whose: Whose,
+        cx: &mut ShardContext<M>,
+        purpose: TimerReadPurpose,
         out: &mut Outbox<M::Block>,
     ) {
         let now = cx.now;
         let log = &cx.log;
-        let again =
-            whose != Whose::Delivery || self.retry_us.take_if(|due| *due <= now.mono_us).is_some();
-        let Some(batch) = self.batch(whose) else { return };
-        // The first record may have been in memory when it was taken, and evicted since.
+        let retry = purpose != TimerReadPurpose::Delivery
+            || self.retry_us.take_if(|due| *due <= now.mono_us).is_some();
+        let Some(batch) = self.batch_for(purpose) else { return };
+        // The first record may have been in memory when it was staged, and evicted since.
         let first = batch.first().map(|(key, staged)| (key, staged.bytes, &staged.state));
         let is_stuck = first.is_some_and(|(key, bytes, state)| {
-            matches!(state, State::Unread) && log.tail.slice(key.position, bytes).is_none()
+            matches!(state, TimerReadState::Unread) && log.tail.slice(key.position, bytes).is_none()
         });
-        if !batch.is_fresh() && !again && !is_stuck {
+        if !batch.has_unplanned() && !retry && !is_stuck {
             return;
         }
-        let ranges = batch.plan(again, |key, bytes| {
-            // The device has taken whatever is no longer in memory, though perhaps not durably.
+        let ranges = batch.plan_reads(retry, |key, bytes| {
+            // Whatever is no longer in memory has been written, though perhaps not durably.
             let is_on_disk = key.position < log.written();
             let is_in_memory = log.tail.slice(key.position, bytes).is_some();
             log.segment_of(key.position).filter(|_| is_on_disk && !is_in_memory)
         });
         for range in ranges {
-            let (start, keys) = (range.start, range.keys);
-            let read = self.note_read(Reading::Records { whose, start, keys });
-            cx.figures.read_bytes += u64::from(range.bytes);
+            let start = range.start;
+            let keys = range.keys;
+            let read = self.register_read(PendingTimerRead::Records { purpose, start, keys });
+            cx.metrics.read_bytes += u64::from(range.bytes);
             out.actions.push(Action::Read {
                 read: read.code(),
                 position: start,
@@ -165,64 +175,70 @@ impl Timers {
         }
     }
 
-    /// A page or records were read, or could not be. Returns whether timers have more to do.
-    pub(crate) fn read_ended<M: Memory>(
+    /// Handles a completed or failed read. Returns whether the timers need another step.
+    pub(crate) fn complete_read<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         read: u64,
         result: Result<Rc<M::Block>, DiskError>,
         out: &mut Outbox<M::Block>,
     ) -> bool {
         let now = cx.now;
         let bytes = result.as_ref().ok().map(|block| block.bytes());
-        let whose = match self.reads.remove(&read) {
+        let purpose = match self.reads.remove(&read) {
             None => return false,
-            Some(Reading::Page { whose, base, page, changes }) => {
-                let is_old = changes != cx.indexes.changes();
-                let is_good = match self.sources(whose) {
-                    Some(sources) if is_old => sources.take_old(base, page),
-                    Some(sources) => sources.take_page(base, page, bytes),
+            Some(PendingTimerRead::Page { purpose, base, page, index_version }) => {
+                let is_stale = index_version != cx.indexes.generation();
+                let is_valid = match self.sources_for(purpose) {
+                    Some(sources) if is_stale => sources.discard_stale_page(base, page),
+                    Some(sources) => sources.accept_page(base, page, bytes),
                     None => true,
                 };
-                if !is_good {
-                    cx.mend(base);
+                if !is_valid {
+                    cx.schedule_index_rebuild(base);
                 }
-                whose
+                purpose
             }
-            Some(Reading::Records { whose, start, keys }) => {
-                let batch = self.batch(whose);
-                let again = batch.is_some_and(|batch| batch.take_read(start, &keys, bytes));
-                if again && whose == Whose::Delivery {
-                    self.retry_us = Some(now.mono_us + RETRY_US);
+            Some(PendingTimerRead::Records { purpose, start, keys }) => {
+                let batch = self.batch_for(purpose);
+                let retry = batch.is_some_and(|batch| batch.complete_read(start, &keys, bytes));
+                if retry && purpose == TimerReadPurpose::Delivery {
+                    self.retry_us = Some(now.mono_us + RETRY_BACKOFF_US);
                 }
-                whose
+                purpose
             }
         };
-        let Whose::Job(number) = whose else { return true };
-        self.run_job(cx, number, out);
+        let TimerReadPurpose::Job(job_id) = purpose else { return true };
+        self.run_job(cx, job_id, out);
         false
     }
 }
 
-/// The bytes of the first record of a batch.
-pub(super) fn take_bytes<M: Memory>(
-    cx: &Context<M>,
-    key: Key,
-    staged: &super::batch::Staged,
-) -> Taken<M::Block> {
+/// The bytes of a staged timer's record, from a completed read or the tail cache.
+pub(super) fn staged_record<M: Memory>(
+    cx: &ShardContext<M>,
+    key: TimerKey,
+    staged: &super::batch::StagedTimer,
+) -> RecordAvailability<M::Block> {
     match &staged.state {
-        State::There(bytes) => Taken::There(Bytes::Read(Rc::clone(bytes))),
-        State::Damaged | State::Failed => Taken::Lost,
-        State::Unread | State::Reading => {
+        TimerReadState::Loaded(bytes) => {
+            RecordAvailability::Ready(TimerRecordBytes::Disk(Rc::clone(bytes)))
+        }
+        TimerReadState::Corrupt | TimerReadState::Failed => RecordAvailability::Lost,
+        TimerReadState::Unread | TimerReadState::Reading => {
             match cx.log.tail.slice(key.position, staged.bytes) {
                 Some(slice) => {
-                    let bytes = Bytes::Tail(slice);
-                    // Memory is not damaged, but a client may have named a wrong position.
-                    if is_timer(key, bytes.get()) { Taken::There(bytes) } else { Taken::Lost }
+                    let bytes = TimerRecordBytes::Tail(slice);
+                    // Memory is not corrupt, but a client may have named a wrong position.
+                    if is_valid_timer(key, bytes.as_slice()) {
+                        RecordAvailability::Ready(bytes)
+                    } else {
+                        RecordAvailability::Lost
+                    }
                 }
                 // A request reads it, and its segment was deleted meanwhile.
-                None if cx.log.segment_of(key.position).is_none() => Taken::Lost,
-                None => Taken::NotYet,
+                None if cx.log.segment_of(key.position).is_none() => RecordAvailability::Lost,
+                None => RecordAvailability::Pending,
             }
         }
     }

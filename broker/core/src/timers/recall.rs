@@ -3,26 +3,26 @@
 //! Its handle says where its record was. If the message was copied since, it is searched for among
 //! the later timers that are due at the same time: the copy has the same time and id.
 //!
-//! Invariant: a timer is recalled only after its record was compared, and the answer is sent only
+//! Invariant: a timer is recalled only after its record was compared, and the response is sent only
 //! when the recall is durable.
 
-use crate::context::Context;
+use crate::context::ShardContext;
 use crate::context::checks::unknown_topic;
-use crate::context::waiting::Then;
+use crate::context::deferred::DeferredStep;
+use crate::interface::{Memory, Outbox};
 use crate::peer::QueueId;
-use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
-use crate::seam::{Memory, Outbox};
+use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use crate::state::records as state;
-use crate::state::timer_key::Key;
-use crate::timers::Timers;
-use crate::timers::batch::{Batch, State};
-use crate::timers::jobs::{Ended, Job, What};
-use crate::timers::read::{Taken, Whose, take_bytes};
-use crate::timers::sources::{Head, Pulled, Sources};
+use crate::state::timer_key::TimerKey;
+use crate::timers::TimerScheduler;
+use crate::timers::batch::{TimerBatch, TimerReadState};
+use crate::timers::read::{RecordAvailability, TimerReadPurpose, staged_record};
+use crate::timers::requests::{TimerJob, TimerJobKind, TimerJobProgress};
+use crate::timers::sources::{NextTimer, TimerLocation, TimerSources};
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::LIST_TIMERS_MAX;
 use ringmq_schema::moves::Stage;
-use ringmq_schema::record::{HEADER_BYTES, Kind, RecordHeader};
+use ringmq_schema::record::{HEADER_BYTES, RecordHeader, RecordKind};
 use ringmq_schema::timer::Recall;
 use ringmq_schema::zerocopy::FromBytes;
 
@@ -31,270 +31,275 @@ const BATCH_MAX: usize = 128;
 
 /// The message that is to be recalled.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Wanted {
+pub(crate) struct RecallTarget {
     base: u64,
-    id: QueueId,
+    queue: QueueId,
     message_id: [u8; 16],
-    /// Its queue has moved, so the handle's position and number may be another broker's.
+    /// Its queue has moved, so the handle's position and queue number may be another broker's.
     has_moved: bool,
 }
 
-impl Wanted {
-    fn is<M: Memory>(&self, cx: &Context<M>, header: &RecordHeader) -> bool {
-        header.topic.get() == self.id.topic
-            && (self.has_moved || header.queue.get() == self.id.queue)
-            && cx.state.registry.delivers(header)
+impl RecallTarget {
+    fn matches<M: Memory>(&self, cx: &ShardContext<M>, header: &RecordHeader) -> bool {
+        header.topic.get() == self.queue.topic
+            && (self.has_moved || header.queue.get() == self.queue.queue)
+            && cx.state.registry.should_deliver(header)
             && header.message_id == self.message_id
     }
 }
 
-/// A search for a message that was copied to another place.
+/// A search for a message to recall that is no longer at its handle's position.
 #[derive(Debug)]
-pub(crate) struct Search {
-    wanted: Wanted,
+pub(crate) struct RecallSearch {
+    target: RecallTarget,
     due_ms: i64,
-    pub(super) view: Sources,
+    pub(super) view: TimerSources,
     pulled: usize,
-    last_pulled: Option<Key>,
+    last_pulled: Option<TimerKey>,
 }
 
-fn not_pending() -> Refuse {
+fn not_pending_error() -> RequestError {
     let text = "no delayed message with that handle is pending: it was delivered or recalled";
-    refuse(Status::NotFound, text)
+    request_error(Status::NotFound, text)
 }
 
-fn too_many_at_once() -> Refuse {
+fn search_limit_error() -> RequestError {
     let text = format!(
         "the message was moved when its segment expired, and more than {LIST_TIMERS_MAX} delayed \
          messages are due at the same time: `ringmq timer ls` shows its new handle"
     );
-    refuse(Status::NotFound, text)
+    request_error(Status::NotFound, text)
 }
 
-impl Timers {
+impl TimerScheduler {
     pub(crate) fn recall<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        let request = read::<Recall<'_>>(table)?;
+    ) -> RequestResult {
+        let request = parse_table::<Recall<'_>>(table)?;
         let id = QueueId { topic: request.topic(), queue: request.queue() };
         let has_moved = request.moved();
         let position = if has_moved { 0 } else { request.position() };
         if cx.state.registry.topic(id.topic).is_none() {
             return Err(unknown_topic(id.topic));
         }
-        cx.check_writing()?;
-        self.check_jobs(cx)?;
-        let key = Key { due_ms: request.due_ms(), position };
+        cx.check_can_write()?;
+        self.check_job_limit(cx)?;
+        let key = TimerKey { due_ms: request.due_ms(), position };
         if position >= cx.log.staged() || !position.is_multiple_of(8) {
-            return Err(not_pending());
+            return Err(not_pending_error());
         }
-        let most = cx.config.timers_recalled;
-        if cx.state.marks.recalled_len() >= most {
+        let max = cx.config.timers_recalled;
+        if cx.state.timer_marks.recalled_count() >= max {
             let text =
-                format!("{most} recalled messages are still before their time, which is the limit");
-            return Err(refuse(Status::TooMany, text));
+                format!("{max} recalled messages are still before their time, which is the limit");
+            return Err(request_error(Status::TooMany, text));
         }
         let mut message_id = [0; 16];
         message_id[..8].copy_from_slice(&request.id_high().to_be_bytes());
         message_id[8..].copy_from_slice(&request.id_low().to_be_bytes());
         let segment = cx.log.segment_of(position);
         let base = segment.map_or(0, |segment| segment.base);
-        let wanted = Wanted { base, id, message_id, has_moved };
-        let is_here = !has_moved && segment.is_some() && cx.state.marks.is_pending(base, key);
-        let (batch, what) = if is_here {
-            (one(key, base), What::Recall(wanted))
+        let target = RecallTarget { base, queue: id, message_id, has_moved };
+        let is_here = !has_moved && segment.is_some() && cx.state.timer_marks.is_pending(base, key);
+        let (batch, kind) = if is_here {
+            (single_header_batch(key, base), TimerJobKind::Recall(target))
         } else {
-            (Batch::default(), What::Search(self.search_for(cx, wanted, key)?))
+            (TimerBatch::default(), TimerJobKind::Search(self.start_search(cx, target, key)?))
         };
-        self.begin_job(cx, Job { asker, batch, what }, out);
+        self.begin_job(cx, TimerJob { reply_to, batch, kind }, out);
         Ok(())
     }
 
     /// Begins to search for a message that is not pending where its handle says, if it can be
     /// elsewhere.
-    fn search_for<M: Memory>(
+    fn start_search<M: Memory>(
         &self,
-        cx: &Context<M>,
-        wanted: Wanted,
-        key: Key,
-    ) -> Result<Box<Search>, Refuse> {
+        cx: &ShardContext<M>,
+        target: RecallTarget,
+        key: TimerKey,
+    ) -> Result<Box<RecallSearch>, RequestError> {
         let due_ms = key.due_ms;
-        let marks = &cx.state.marks;
+        let marks = &cx.state.timer_marks;
         let is_gone = cx.log.segment_of(key.position).is_none();
-        let was_moved = wanted.has_moved || is_gone || key <= marks.over(wanted.base);
-        // Timers that are due before the last one delivered are over, except those below the mark
-        // that are pending.
-        let may_wait = due_ms >= marks.fired().due_ms || marks.is_behind_at(due_ms);
-        if marks.is_recalled(key) || !was_moved || !may_wait {
-            return Err(not_pending());
+        let was_moved = target.has_moved || is_gone || key <= marks.finished_through(target.base);
+        // Timers that are due before the last one delivered are finished, except those below the
+        // mark that are pending.
+        let may_be_pending = due_ms >= marks.last_fired().due_ms || marks.has_straggler_at(due_ms);
+        if marks.is_recalled(key) || !was_moved || !may_be_pending {
+            return Err(not_pending_error());
         }
-        let moving = self.moving.iter().flat_map(|moving| moving.batch.timers());
-        let beside = self.staged.timers().chain(moving).chain(marks.behind(None));
-        let most = LIST_TIMERS_MAX + marks.recalled_len();
-        let view = self.sources.view(key, most, |base| marks.over(base), beside);
-        Ok(Box::new(Search { wanted, due_ms, view, pulled: 0, last_pulled: None }))
+        let relocating = self.relocation.iter().flat_map(|relocating| relocating.batch.timers());
+        let extra = self.staged.timers().chain(relocating).chain(marks.stragglers(None));
+        let max = LIST_TIMERS_MAX + marks.recalled_count();
+        let view = self.sources.view(key, max, |base| marks.finished_through(base), extra);
+        Ok(Box::new(RecallSearch { target, due_ms, view, pulled: 0, last_pulled: None }))
     }
 
     /// Continues a search. When the message is found, the job recalls it.
     pub(super) fn run_search<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        number: u64,
+        cx: &mut ShardContext<M>,
+        job_id: u64,
         out: &mut Outbox<M::Block>,
-    ) -> Ended {
+    ) -> TimerJobProgress {
         loop {
-            self.read_pages(cx, Whose::Job(number), out);
-            let is_through = match self.pull_for_search(cx, number) {
-                Ok(is_through) => is_through,
-                Err(refused) => return Ended::Refused(refused),
+            self.read_pages(cx, TimerReadPurpose::Job(job_id), out);
+            let is_exhausted = match self.pull_for_search(cx, job_id) {
+                Ok(is_exhausted) => is_exhausted,
+                Err(rejection) => return TimerJobProgress::Rejected(rejection),
             };
-            self.read_records(cx, Whose::Job(number), out);
-            if let Some((key, wanted)) = self.compare_headers(cx, number) {
-                let Some(job) = self.jobs.get_mut(&number) else { return Ended::Done };
-                (job.batch, job.what) = (one(key, wanted.base), What::Recall(wanted));
-                return self.run_recall(cx, number, &wanted, out);
+            self.read_records(cx, TimerReadPurpose::Job(job_id), out);
+            if let Some((key, target)) = self.find_recall_target(cx, job_id) {
+                let Some(job) = self.jobs.get_mut(&job_id) else { return TimerJobProgress::Done };
+                (job.batch, job.kind) =
+                    (single_header_batch(key, target.base), TimerJobKind::Recall(target));
+                return self.run_recall(cx, job_id, &target, out);
             }
-            let Some(job) = self.jobs.get(&number) else { return Ended::Done };
-            let What::Search(search) = &job.what else { return Ended::Done };
-            let is_enough = search.pulled >= LIST_TIMERS_MAX;
+            let Some(job) = self.jobs.get(&job_id) else { return TimerJobProgress::Done };
+            let TimerJobKind::Search(search) = &job.kind else { return TimerJobProgress::Done };
+            let is_at_limit = search.pulled >= LIST_TIMERS_MAX;
             match job.batch.len() {
-                0 if is_through => return Ended::Refused(not_pending()),
-                0 if is_enough => return Ended::Refused(too_many_at_once()),
-                0 if search.view.is_hungry() || matches!(search.view.head(), Some(Head::Is(_))) => {
-                }
-                _ => return Ended::Waits,
+                0 if is_exhausted => return TimerJobProgress::Rejected(not_pending_error()),
+                0 if is_at_limit => return TimerJobProgress::Rejected(search_limit_error()),
+                0 if search.view.needs_read()
+                    || matches!(search.view.head(), Some(NextTimer::Known(_))) => {}
+                _ => return TimerJobProgress::Pending,
             }
         }
     }
 
-    /// Takes more timers that are due at that time. Returns whether there are no more.
+    /// Pulls more timers with the target's due time. Returns whether there are no more.
     fn pull_for_search<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        number: u64,
-    ) -> Result<bool, Refuse> {
-        let Some(job) = self.jobs.get_mut(&number) else { return Ok(true) };
-        let What::Search(search) = &mut job.what else { return Ok(true) };
+        cx: &mut ShardContext<M>,
+        job_id: u64,
+    ) -> Result<bool, RequestError> {
+        let Some(job) = self.jobs.get_mut(&job_id) else { return Ok(true) };
+        let TimerJobKind::Search(search) = &mut job.kind else { return Ok(true) };
         while search.pulled < LIST_TIMERS_MAX
             && job.batch.len() < BATCH_MAX
-            && let Some(Head::Is(key)) = search.view.head()
+            && let Some(NextTimer::Known(key)) = search.view.head()
             && key.due_ms <= search.due_ms
             && let Some(timer) = search.view.pull()
         {
-            let is_again = search.last_pulled.replace(timer.key) == Some(timer.key);
+            let is_duplicate = search.last_pulled.replace(timer.key) == Some(timer.key);
             let segment = cx.log.segment_of(timer.key.position);
-            let Some(segment) = segment.filter(|_| !is_again) else { continue };
-            let is_there = timer.key.position < cx.log.open_position();
-            if is_there && cx.state.marks.is_pending(segment.base, timer.key) {
+            let Some(segment) = segment.filter(|_| !is_duplicate) else { continue };
+            let is_readable = timer.key.position < cx.log.open_position();
+            if is_readable && cx.state.timer_marks.is_pending(segment.base, timer.key) {
                 search.pulled += 1;
-                let (bytes, base) = (HEADER_BYTES as u32, segment.base);
-                job.batch.add(Pulled { bytes, base, ..timer });
+                let bytes = HEADER_BYTES as u32;
+                let base = segment.base;
+                job.batch.add(TimerLocation { bytes, base, ..timer });
             }
         }
-        if search.view.is_lost() {
+        if search.view.awaits_index_rebuild() {
             let text = "the index of a segment is corrupt and is being rebuilt";
-            let refused = refuse(Status::ReadFailed, text);
-            return Err(Refuse { retry_after_ms: 1000, ..refused });
+            let rejection = request_error(Status::ReadFailed, text);
+            return Err(RequestError { retry_after_ms: 1000, ..rejection });
         }
         Ok(search.view.head().is_none_or(|head| head.key().due_ms > search.due_ms))
     }
 
     /// Compares the headers that were read. Returns the message that was searched for.
-    fn compare_headers<M: Memory>(
+    fn find_recall_target<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        number: u64,
-    ) -> Option<(Key, Wanted)> {
+        cx: &mut ShardContext<M>,
+        job_id: u64,
+    ) -> Option<(TimerKey, RecallTarget)> {
         loop {
-            let (key, staged) = self.jobs.get(&number)?.batch.first()?;
+            let (key, staged) = self.jobs.get(&job_id)?.batch.first()?;
             let base = staged.base;
-            let record = match take_bytes(cx, key, staged) {
-                Taken::NotYet => return None,
-                Taken::There(record) => Some(record),
-                Taken::Lost => None,
+            let record = match staged_record(cx, key, staged) {
+                RecordAvailability::Pending => return None,
+                RecordAvailability::Ready(record) => Some(record),
+                RecordAvailability::Lost => None,
             };
-            let job = self.jobs.get_mut(&number)?;
-            job.batch.take_first();
-            let What::Search(search) = &job.what else { return None };
+            let job = self.jobs.get_mut(&job_id)?;
+            job.batch.pop_first();
+            let TimerJobKind::Search(search) = &job.kind else { return None };
             let header = record.as_ref().and_then(|record| {
-                RecordHeader::ref_from_prefix(record.get()).ok().map(|(header, _)| header)
+                RecordHeader::ref_from_prefix(record.as_slice()).ok().map(|(header, _)| header)
             });
-            if header.is_some_and(|header| search.wanted.is(cx, header)) {
-                return Some((key, Wanted { base, ..search.wanted }));
+            if header.is_some_and(|header| search.target.matches(cx, header)) {
+                return Some((key, RecallTarget { base, ..search.target }));
             }
         }
     }
 
     pub(super) fn run_recall<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        number: u64,
-        wanted: &Wanted,
+        cx: &mut ShardContext<M>,
+        job_id: u64,
+        target: &RecallTarget,
         out: &mut Outbox<M::Block>,
-    ) -> Ended {
+    ) -> TimerJobProgress {
         let now = cx.now;
-        let Some(key) = self.jobs.get(&number).and_then(|job| Some(job.batch.first()?.0)) else {
-            return Ended::Done;
+        let Some(key) = self.jobs.get(&job_id).and_then(|job| Some(job.batch.first()?.0)) else {
+            return TimerJobProgress::Done;
         };
-        // It may have been delivered or copied while it was read, and its segment may be gone. Then
-        // the copy is searched for.
-        if !cx.state.marks.is_pending(wanted.base, key) {
-            let search = match self.search_for(cx, *wanted, key) {
+        // The timer may have been delivered or copied while it was read, and its segment may be
+        // gone. Then the copy is searched for.
+        if !cx.state.timer_marks.is_pending(target.base, key) {
+            let search = match self.start_search(cx, *target, key) {
                 Ok(search) => search,
-                Err(refused) => return Ended::Refused(refused),
+                Err(rejection) => return TimerJobProgress::Rejected(rejection),
             };
-            let Some(job) = self.jobs.get_mut(&number) else { return Ended::Done };
-            (job.batch, job.what) = (Batch::default(), What::Search(search));
-            return self.run_search(cx, number, out);
+            let Some(job) = self.jobs.get_mut(&job_id) else { return TimerJobProgress::Done };
+            (job.batch, job.kind) = (TimerBatch::default(), TimerJobKind::Search(search));
+            return self.run_search(cx, job_id, out);
         }
-        self.read_records(cx, Whose::Job(number), out);
-        let Some(job) = self.jobs.get(&number) else { return Ended::Done };
-        let Some((_, staged)) = job.batch.first() else { return Ended::Done };
-        let asker = job.asker;
-        let record = match take_bytes(cx, key, staged) {
-            Taken::NotYet => return Ended::Waits,
-            Taken::There(record) => record,
-            Taken::Lost if matches!(staged.state, State::Failed) => {
+        self.read_records(cx, TimerReadPurpose::Job(job_id), out);
+        let Some(job) = self.jobs.get(&job_id) else { return TimerJobProgress::Done };
+        let Some((_, staged)) = job.batch.first() else { return TimerJobProgress::Done };
+        let reply_to = job.reply_to;
+        let record = match staged_record(cx, key, staged) {
+            RecordAvailability::Pending => return TimerJobProgress::Pending,
+            RecordAvailability::Ready(record) => record,
+            RecordAvailability::Lost if matches!(staged.state, TimerReadState::Failed) => {
                 let text = format!("the disk does not return the record at {}", key.position);
-                return Ended::Refused(refuse(Status::ReadFailed, text));
+                return TimerJobProgress::Rejected(request_error(Status::ReadFailed, text));
             }
-            Taken::Lost => return Ended::Refused(not_pending()),
+            RecordAvailability::Lost => return TimerJobProgress::Rejected(not_pending_error()),
         };
-        let Ok((header, _)) = RecordHeader::ref_from_prefix(record.get()) else {
-            return Ended::Refused(not_pending());
+        let Ok((header, _)) = RecordHeader::ref_from_prefix(record.as_slice()) else {
+            return TimerJobProgress::Rejected(not_pending_error());
         };
-        if !wanted.is(cx, header) {
-            return Ended::Refused(not_pending());
+        if !target.matches(cx, header) {
+            return TimerJobProgress::Rejected(not_pending_error());
         }
-        if let Err(refused) = cx.check_writing() {
-            return Ended::Refused(refused);
+        if let Err(rejection) = cx.check_can_write() {
+            return TimerJobProgress::Rejected(rejection);
         }
-        let id = QueueId { queue: header.queue.get(), ..wanted.id };
-        if cx.state.registry.moves(id.topic).and_then(|it| it.departure(id.queue))
+        let id = QueueId { queue: header.queue.get(), ..target.queue };
+        if cx.state.registry.moves(id.topic).and_then(|it| it.outgoing_stage(id.queue))
             == Some(Stage::Given)
         {
             let text = "the queue's delayed messages are being copied to another broker";
-            return Ended::Refused(Refuse { retry_after_ms: 50, ..refuse(Status::NotReady, text) });
+            return TimerJobProgress::Rejected(RequestError {
+                retry_after_ms: 50,
+                ..request_error(Status::NotReady, text)
+            });
         }
-        let payload = state::write_timer(key.due_ms, key.position, id);
-        let end = cx.log.append_state(Kind::TimerEnd, &payload, true, now, out);
-        cx.state.recall(key, id);
-        self.sources.ended(wanted.base, end);
-        cx.figures.timers_recalled += 1;
+        let payload = state::write_timer_end(key.due_ms, key.position, id);
+        let end = cx.log.append_state(RecordKind::TimerEnd, &payload, true, now, out);
+        cx.state.recall_timer(key, id);
+        self.sources.record_finished(target.base, end);
+        cx.metrics.timers_recalled += 1;
         let mut bytes = Vec::new();
-        cx.frames.done(&mut bytes, asker.opcode, asker.correlation);
-        cx.waiting.push(end, true, Then::Answer(asker, bytes));
-        cx.log.pump(now, out);
-        Ended::Done
+        cx.frames.empty_response(&mut bytes, reply_to.opcode, reply_to.correlation);
+        cx.deferred.push(end, true, DeferredStep::Respond(reply_to, bytes));
+        cx.log.group_commit(now, out);
+        TimerJobProgress::Done
     }
 }
 
-fn one(key: Key, base: u64) -> Batch {
-    let mut batch = Batch::default();
-    batch.add(Pulled { key, bytes: HEADER_BYTES as u32, base });
+fn single_header_batch(key: TimerKey, base: u64) -> TimerBatch {
+    let mut batch = TimerBatch::default();
+    batch.add(TimerLocation { key, bytes: HEADER_BYTES as u32, base });
     batch
 }

@@ -1,229 +1,230 @@
-//! The pending timers of each segment, from memory or from its index, and the next of them all.
+//! Merges the pending timers of all segments, from memory or their indexes, in delivery order.
 //!
 //! Invariants:
-//! - [`Sources::pull`] returns timers in the order of their keys, except for those that are set
+//! - [`TimerSources::pull`] returns timers in the order of their keys, except for those that are set
 //!   meanwhile;
 //! - while the next timer of a segment is not known, later timers of the other segments wait;
 //! - of a segment with an index, one or two pages are in memory (promise: bounded).
 
-use crate::index::Pages;
-use crate::state::timer_key::Key;
-use crate::timers::run::{Next, Run};
+use crate::index::IndexLayout;
+use crate::state::timer_key::TimerKey;
+use crate::timers::index_cursor::{NextSegmentTimer, TimerIndexCursor};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Rows in memory that are dropped in one step.
-const ROWS_A_STEP: usize = 1000;
+/// Number of stale in-memory rows dropped in one step.
+const STALE_ROWS_PER_STEP: usize = 1000;
 
-/// See the module.
+/// The pending timers of all segments, merged in delivery order.
 #[derive(Debug, Default)]
-pub(crate) struct Sources {
-    segments: BTreeMap<u64, Source>,
+pub(crate) struct TimerSources {
+    segments: BTreeMap<u64, SegmentTimers>,
     /// For each source that has timers left: its next key or, if that is not known, one before it.
-    heads: BTreeSet<(Key, u64)>,
+    heads: BTreeSet<(TimerKey, u64)>,
     /// Segments whose index may have to be read.
-    hungry: BTreeSet<u64>,
+    needs_read: BTreeSet<u64>,
     /// Rows that an index has replaced.
-    stale: Vec<BTreeMap<Key, u32>>,
+    stale: Vec<BTreeMap<TimerKey, u32>>,
 }
 
 /// The pending timers of one segment.
 #[derive(Debug, Default)]
-struct Source {
-    /// All of them. `None`: the index has them.
-    memory: Option<BTreeMap<Key, u32>>,
-    run: Option<Run>,
-    head: Option<Key>,
-    /// End of the last record in the log that ended one of them.
-    ended_at: u64,
+struct SegmentTimers {
+    /// The timers with their record lengths. `None`: they are read from the index.
+    memory: Option<BTreeMap<TimerKey, u32>>,
+    cursor: Option<TimerIndexCursor>,
+    head: Option<TimerKey>,
+    /// End of the last log record that finished one of the segment's timers.
+    finished_at: u64,
 }
 
-/// The next timer.
+/// The next timer in delivery order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Head {
-    /// This one.
-    Is(Key),
-    /// Not known before a page is read, but it comes after this.
-    After(Key),
+pub(crate) enum NextTimer {
+    /// The key of the next timer.
+    Known(TimerKey),
+    /// Not known before a page is read, but it comes after this key.
+    After(TimerKey),
 }
 
-impl Head {
-    /// No timer that is left comes before this.
-    pub(crate) fn key(self) -> Key {
+impl NextTimer {
+    /// A lower bound of the keys of all remaining timers.
+    pub(crate) fn key(self) -> TimerKey {
         match self {
-            Head::Is(key) | Head::After(key) => key,
+            NextTimer::Known(key) | NextTimer::After(key) => key,
         }
     }
 }
 
-/// A timer that was handed out.
+/// The key and location of a timer that was pulled from its source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Pulled {
-    pub(crate) key: Key,
+pub(crate) struct TimerLocation {
+    pub(crate) key: TimerKey,
     pub(crate) bytes: u32,
-    /// Its segment.
+    /// Base of the record's segment.
     pub(crate) base: u64,
 }
 
-impl Source {
-    fn next(&self) -> Next {
+impl SegmentTimers {
+    fn peek(&self) -> NextSegmentTimer {
         if let Some(memory) = &self.memory {
-            return memory
-                .first_key_value()
-                .map_or(Next::End, |(key, bytes)| Next::Is(*key, *bytes));
+            return memory.first_key_value().map_or(NextSegmentTimer::End, |(key, bytes)| {
+                NextSegmentTimer::Known(*key, *bytes)
+            });
         }
-        self.run.as_ref().map_or(Next::End, Run::next)
+        self.cursor.as_ref().map_or(NextSegmentTimer::End, TimerIndexCursor::peek)
     }
 
-    fn left(&self) -> usize {
-        match (&self.memory, &self.run) {
+    fn remaining(&self) -> usize {
+        match (&self.memory, &self.cursor) {
             (Some(memory), _) => memory.len(),
-            (None, Some(run)) => run.left() as usize,
+            (None, Some(cursor)) => cursor.remaining() as usize,
             (None, None) => 0,
         }
     }
 }
 
-impl Sources {
-    /// A timer of a segment without an index.
-    pub(crate) fn insert(&mut self, base: u64, key: Key, bytes: u32) {
+impl TimerSources {
+    /// Adds a timer of a segment without an index.
+    pub(crate) fn insert(&mut self, base: u64, key: TimerKey, bytes: u32) {
         let source = self.segments.entry(base).or_default();
         source.memory.get_or_insert_default().insert(key, bytes);
         if source.head.is_none_or(|head| key < head) {
-            self.refresh(base);
+            self.refresh_head(base);
         }
     }
 
-    /// The index of a segment is there; everything up to `over` is over. Rows in memory stay in use
-    /// until the place in the index is found.
-    pub(crate) fn index(&mut self, base: u64, pages: Pages, over: Key) {
-        let has_more = pages.timer_rows > 0 && pages.newest_due_ms >= over.due_ms;
+    /// Switches a segment to its index, skipping timers up to `finished`. Rows in memory stay in
+    /// use until the cursor is positioned.
+    pub(crate) fn attach_index(&mut self, base: u64, pages: IndexLayout, finished: TimerKey) {
+        let has_more = pages.timer_rows > 0 && pages.newest_due_ms >= finished.due_ms;
         let source = self.segments.entry(base).or_default();
-        source.run = has_more.then(|| Run::new(base, pages, over));
+        source.cursor = has_more.then(|| TimerIndexCursor::new(base, pages, finished));
         if !has_more {
             self.stale.extend(source.memory.take());
         }
-        self.hungry.insert(base);
-        self.refresh(base);
+        self.needs_read.insert(base);
+        self.refresh_head(base);
     }
 
-    /// The index of a segment must not be read until there is a new one.
-    pub(super) fn lose(&mut self, base: u64) {
-        if let Some(run) = self.segments.get_mut(&base).and_then(|source| source.run.as_mut()) {
-            run.lose();
-            self.refresh(base);
+    /// Stops reading a segment's index until there is a new one.
+    pub(super) fn invalidate_index(&mut self, base: u64) {
+        if let Some(cursor) = self.segments.get_mut(&base).and_then(|source| source.cursor.as_mut())
+        {
+            cursor.invalidate();
+            self.refresh_head(base);
         }
     }
 
-    /// A segment was deleted.
-    pub(crate) fn forget(&mut self, base: u64) {
+    /// Drops a deleted segment.
+    pub(crate) fn forget_segment(&mut self, base: u64) {
         if let Some(source) = self.segments.remove(&base) {
-            self.heads.retain(|(_, of)| *of != base);
+            self.heads.retain(|(_, head_base)| *head_base != base);
             self.stale.extend(source.memory);
         }
-        self.hungry.remove(&base);
+        self.needs_read.remove(&base);
     }
 
-    /// The next timer of all.
-    pub(crate) fn head(&self) -> Option<Head> {
+    /// The next timer of all segments.
+    pub(crate) fn head(&self) -> Option<NextTimer> {
         let (key, base) = self.heads.first()?;
-        Some(self.head_of(*key, *base))
+        Some(self.resolve_head(*key, *base))
     }
 
     /// The next timer of one segment.
-    pub(super) fn head_in(&self, base: u64) -> Option<Head> {
+    pub(super) fn head_in(&self, base: u64) -> Option<NextTimer> {
         let key = self.segments.get(&base)?.head?;
-        Some(self.head_of(key, base))
+        Some(self.resolve_head(key, base))
     }
 
-    fn head_of(&self, key: Key, base: u64) -> Head {
-        match self.segments[&base].next() {
-            Next::Is(key, _) => Head::Is(key),
-            Next::After(_) | Next::End => Head::After(key),
+    fn resolve_head(&self, key: TimerKey, base: u64) -> NextTimer {
+        match self.segments[&base].peek() {
+            NextSegmentTimer::Known(key, _) => NextTimer::Known(key),
+            NextSegmentTimer::After(_) | NextSegmentTimer::End => NextTimer::After(key),
         }
     }
 
-    /// Hands out the next timer of all, if it is known. Timers that were handed out from memory may
-    /// be returned again when the index takes over.
-    pub(super) fn pull(&mut self) -> Option<Pulled> {
+    /// Removes and returns the next timer, if it is known. Timers pulled from memory may be
+    /// returned again when the index takes over.
+    pub(super) fn pull(&mut self) -> Option<TimerLocation> {
         let (_, base) = *self.heads.first()?;
         self.pull_from(base)
     }
 
-    /// Hands out the next timer of one segment, if it is known.
-    pub(super) fn pull_from(&mut self, base: u64) -> Option<Pulled> {
+    /// Removes and returns the next timer of one segment, if it is known.
+    pub(super) fn pull_from(&mut self, base: u64) -> Option<TimerLocation> {
         let source = self.segments.get_mut(&base)?;
-        let Next::Is(key, bytes) = source.next() else { return None };
-        match (&mut source.memory, &mut source.run) {
+        let NextSegmentTimer::Known(key, bytes) = source.peek() else { return None };
+        match (&mut source.memory, &mut source.cursor) {
             (Some(memory), _) => drop(memory.pop_first()),
-            (None, Some(run)) => {
-                run.pass(key);
-                self.hungry.insert(base);
+            (None, Some(cursor)) => {
+                cursor.advance(key);
+                self.needs_read.insert(base);
             }
             (None, None) => return None,
         }
-        self.refresh(base);
-        Some(Pulled { key, bytes, base })
+        self.refresh_head(base);
+        Some(TimerLocation { key, bytes, base })
     }
 
     /// The pages to be read now, with their segments.
-    pub(crate) fn ask(&mut self) -> Vec<(u64, u32)> {
-        let mut wanted = Vec::new();
-        for base in std::mem::take(&mut self.hungry) {
+    pub(crate) fn request_pages(&mut self) -> Vec<(u64, u32)> {
+        let mut pages = Vec::new();
+        for base in std::mem::take(&mut self.needs_read) {
             let Some(source) = self.segments.get_mut(&base) else { continue };
-            let Some(run) = source.run.as_mut() else { continue };
-            wanted.extend(run.ask().map(|page| (base, page)));
+            let Some(cursor) = source.cursor.as_mut() else { continue };
+            pages.extend(cursor.request_page().map(|page| (base, page)));
             // From here on the index is used instead of memory.
-            if matches!(run.next(), Next::Is(..) | Next::End) {
+            if matches!(cursor.peek(), NextSegmentTimer::Known(..) | NextSegmentTimer::End) {
                 self.stale.extend(source.memory.take());
             }
-            self.refresh(base);
+            self.refresh_head(base);
         }
-        wanted
+        pages
     }
 
-    /// A page was read, or could not be. Returns whether it is good.
-    pub(super) fn take_page(&mut self, base: u64, page: u32, bytes: Option<&[u8]>) -> bool {
+    /// Handles the result of a page read. Returns `false` if the page is unreadable or corrupt.
+    pub(super) fn accept_page(&mut self, base: u64, page: u32, bytes: Option<&[u8]>) -> bool {
         let source = self.segments.get_mut(&base);
-        let Some(run) = source.and_then(|source| source.run.as_mut()) else { return true };
-        let is_good = run.take(page, bytes);
-        self.hungry.insert(base);
-        self.refresh(base);
-        is_good
+        let Some(cursor) = source.and_then(|source| source.cursor.as_mut()) else { return true };
+        let is_valid = cursor.accept_page(page, bytes);
+        self.needs_read.insert(base);
+        self.refresh_head(base);
+        is_valid
     }
 
-    /// A page was read of an index that may have been replaced since: it is asked for again.
-    /// Returns true.
-    pub(crate) fn take_old(&mut self, base: u64, page: u32) -> bool {
+    /// Discards a page of an index that may have been replaced, so that it is requested again.
+    /// Always returns `true`.
+    pub(crate) fn discard_stale_page(&mut self, base: u64, page: u32) -> bool {
         let source = self.segments.get_mut(&base);
-        if let Some(run) = source.and_then(|source| source.run.as_mut()) {
-            run.take_old(page);
-            self.hungry.insert(base);
+        if let Some(cursor) = source.and_then(|source| source.cursor.as_mut()) {
+            cursor.discard_stale_page(page);
+            self.needs_read.insert(base);
         }
         true
     }
 
-    /// A timer of a segment is over. The record that says so ends at `end`.
-    pub(crate) fn ended(&mut self, base: u64, end: u64) {
+    /// Records that the log up to `end` finishes a timer of this segment.
+    pub(crate) fn record_finished(&mut self, base: u64, end: u64) {
         let source = self.segments.entry(base).or_default();
-        source.ended_at = source.ended_at.max(end);
+        source.finished_at = source.finished_at.max(end);
     }
 
     /// Whether a segment has no timers left here, and that is durable once everything below
     /// `flushed` is.
     pub(super) fn is_clear(&self, base: u64, flushed: u64) -> bool {
         let source = self.segments.get(&base);
-        source.is_none_or(|source| source.head.is_none() && source.ended_at <= flushed)
+        source.is_none_or(|source| source.head.is_none() && source.finished_at <= flushed)
     }
 
-    /// How many timers a segment has left. The number is too high until the place in its index is
-    /// found.
-    pub(super) fn left_in(&self, base: u64) -> usize {
-        self.segments.get(&base).map_or(0, Source::left)
+    /// How many timers a segment has left. The number is too high until its index cursor is
+    /// positioned.
+    pub(super) fn remaining_in(&self, base: u64) -> usize {
+        self.segments.get(&base).map_or(0, SegmentTimers::remaining)
     }
 
     /// How many timers all segments have left.
-    pub(crate) fn left(&self) -> usize {
-        self.segments.values().map(Source::left).sum()
+    pub(crate) fn remaining(&self) -> usize {
+        self.segments.values().map(SegmentTimers::remaining).sum()
     }
 
     /// Whether there are rows to drop.
@@ -232,14 +233,14 @@ impl Sources {
     }
 
     /// Whether a page may have to be read.
-    pub(super) fn is_hungry(&self) -> bool {
-        !self.hungry.is_empty()
+    pub(super) fn needs_read(&self) -> bool {
+        !self.needs_read.is_empty()
     }
 
     /// Drops some of the rows that an index has replaced.
     pub(super) fn drop_stale(&mut self) {
         let Some(rows) = self.stale.last_mut() else { return };
-        for _ in 0..ROWS_A_STEP {
+        for _ in 0..STALE_ROWS_PER_STEP {
             if rows.pop_first().is_none() {
                 self.stale.pop();
                 return;
@@ -247,51 +248,52 @@ impl Sources {
         }
     }
 
-    /// Another reader of the timers after a key, of which at most `most` are needed. `over` returns
-    /// up to where those of a segment are over. `beside` are timers that were already handed out,
-    /// or that are pending below the mark.
+    /// An independent view of the timers after a key, of which at most `max` are needed. `finished`
+    /// returns the key up to which a segment's timers are finished. `extra` are timers that were
+    /// already pulled, or are pending below the delivery mark.
     pub(super) fn view(
         &self,
-        after: Key,
-        most: usize,
-        over: impl Fn(u64) -> Key,
-        beside: impl Iterator<Item = (Key, u32)>,
-    ) -> Sources {
+        after: TimerKey,
+        max: usize,
+        finished: impl Fn(u64) -> TimerKey,
+        extra: impl Iterator<Item = (TimerKey, u32)>,
+    ) -> TimerSources {
         use std::ops::Bound::{Excluded, Unbounded};
-        let mut view = Sources::default();
+        let mut view = TimerSources::default();
         for (base, source) in &self.segments {
             let copy = view.segments.entry(*base).or_default();
             if let Some(memory) = &source.memory {
-                let rows = memory.range((Excluded(after), Unbounded)).take(most);
+                let rows = memory.range((Excluded(after), Unbounded)).take(max);
                 copy.memory = Some(rows.map(|(key, bytes)| (*key, *bytes)).collect());
-            } else if let Some(run) = &source.run {
-                copy.run = Some(run.view(after.max(over(*base))));
-                view.hungry.insert(*base);
+            } else if let Some(cursor) = &source.cursor {
+                copy.cursor = Some(cursor.fork(after.max(finished(*base))));
+                view.needs_read.insert(*base);
             }
-            view.refresh(*base);
+            view.refresh_head(*base);
         }
         // No segment begins at this position.
         let base = u64::MAX;
         let copy = view.segments.entry(base).or_default();
-        copy.memory = Some(beside.filter(|(key, _)| *key > after).collect());
-        view.refresh(base);
+        copy.memory = Some(extra.filter(|(key, _)| *key > after).collect());
+        view.refresh_head(base);
         view
     }
 
     /// Whether an index that has to be read is being rebuilt.
-    pub(crate) fn is_lost(&self) -> bool {
+    pub(crate) fn awaits_index_rebuild(&self) -> bool {
         let first = self.heads.first().and_then(|(_, base)| self.segments.get(base));
         first.is_some_and(|source| {
-            source.memory.is_none() && source.run.as_ref().is_some_and(Run::is_lost)
+            source.memory.is_none()
+                && source.cursor.as_ref().is_some_and(TimerIndexCursor::is_invalidated)
         })
     }
 
     /// Updates the head of a source.
-    fn refresh(&mut self, base: u64) {
+    fn refresh_head(&mut self, base: u64) {
         let Some(source) = self.segments.get_mut(&base) else { return };
-        let head = match source.next() {
-            Next::Is(key, _) | Next::After(key) => Some(key),
-            Next::End => None,
+        let head = match source.peek() {
+            NextSegmentTimer::Known(key, _) | NextSegmentTimer::After(key) => Some(key),
+            NextSegmentTimer::End => None,
         };
         if head == source.head {
             return;

@@ -1,41 +1,44 @@
-//! Requests of administrators: topics, figures of queues, and draining the broker.
+//! Administrative requests: topics, queue statistics, and draining the broker.
 
-use crate::context::Context;
+use crate::context::ShardContext;
 use crate::context::checks::unknown_topic;
-use crate::definition::Alteration;
-use crate::format::Format;
-use crate::peer::{Change, Origin, TopicSettings};
-use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
-use crate::seam::{Memory, Outbox};
-use crate::state::registry::{Group, Topic};
-use crate::topics::changes::Changes;
+use crate::definition::DefinitionUpdate;
+use crate::format::DataFormat;
+use crate::interface::{Memory, Outbox};
+use crate::peer::{DefinitionOrigin, RegistryOp, TopicSettings};
+use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
+use crate::state::registry::{RegisteredGroup, RegisteredTopic};
+use crate::topics::changes::RegistryCoordinator;
 use crate::topics::deletions::DeletionRequest;
 use crate::topics::fields::merged_fields;
-use ringmq_access::Resource;
+use ringmq_access::AclResource;
 use ringmq_schema::admin::{
     self, AlterTopic, CreateTopic, DeleteTopic, DescribeTopic, DrainBroker, ListTopics,
     ListTopicsAnswer, ListTopicsAnswerArgs, QueryQueues, QueryQueuesAnswer, QueryQueuesAnswerArgs,
     QueueStat, TopicAnswer, TopicAnswerArgs, TopicArgs,
 };
-use ringmq_schema::entries::Scope;
+use ringmq_schema::compacted::{read_permission, write_permission};
+use ringmq_schema::entries::EntryScope;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
-use ringmq_schema::latest::{read_permission, write_permission};
-use ringmq_schema::layout::{Layout, PERMISSION_FIXED};
+use ringmq_schema::layout::{PERMISSION_FIXED, TopicLayout};
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::{limits, names};
 
-type Fbb = FlatBufferBuilder<'static>;
+type TableBuilder = FlatBufferBuilder<'static>;
 
-pub(crate) fn write_group(fbb: &mut Fbb, group: &Group) -> WIPOffset<admin::Group<'static>> {
+pub(crate) fn write_group(
+    fbb: &mut TableBuilder,
+    group: &RegisteredGroup,
+) -> WIPOffset<admin::Group<'static>> {
     let name = Some(fbb.create_string(&group.name));
-    let settings = Some(group.settings.write(fbb));
+    let settings = Some(group.settings.encode(fbb));
     let args = admin::GroupArgs { name, id: group.id, version: group.version, settings };
     admin::Group::create(fbb, &args)
 }
 
 pub(super) fn write_topic(
-    fbb: &mut Fbb,
+    fbb: &mut TableBuilder,
     id: u32,
     version: u64,
     settings: &TopicSettings,
@@ -66,33 +69,35 @@ pub(super) fn write_topic(
 }
 
 /// Reads the settings of a topic. The caller checks the name.
-pub(super) fn read_topic(topic: &admin::Topic<'_>) -> Result<TopicSettings, Refuse> {
+pub(super) fn read_topic(topic: &admin::Topic<'_>) -> Result<TopicSettings, RequestError> {
     let name = topic.name();
-    let most = limits::QUEUES_PER_TOPIC_MAX;
-    let (read_queues, write_queues) = (topic.read_queues(), topic.write_queues());
-    let layout = topic.layout().map(|bytes| Layout::from_bytes(bytes.bytes())).transpose();
-    let layout =
-        layout.map_err(|error| refuse(Status::BadRequest, format!("topic {name}: {error}")))?;
+    let max = limits::QUEUES_PER_TOPIC_MAX;
+    let read_queues = topic.read_queues();
+    let write_queues = topic.write_queues();
+    let layout = topic.layout().map(|bytes| TopicLayout::from_bytes(bytes.bytes())).transpose();
+    let layout = layout
+        .map_err(|error| request_error(Status::BadRequest, format!("topic {name}: {error}")))?;
     // A broker outside the layout has no queues.
-    let allowed = u32::from(layout.is_none())..=most;
+    let allowed = u32::from(layout.is_none())..=max;
     if !allowed.contains(&read_queues) || !allowed.contains(&write_queues) {
         let text = format!(
-            "topic {name}: {read_queues} read and {write_queues} write queues; 1 to {most} are allowed"
+            "topic {name}: {read_queues} read and {write_queues} write queues; 1 to {max} are allowed"
         );
-        return Err(refuse(Status::BadRequest, text));
+        return Err(request_error(Status::BadRequest, text));
     }
     let closes_from = topic.closes_from();
     if closes_from > 0 && !(write_queues..read_queues).contains(&closes_from) {
         let text = format!(
             "topic {name}: queues from {closes_from} on cannot be closed, it has {write_queues} write and {read_queues} read queues"
         );
-        return Err(refuse(Status::BadRequest, text));
+        return Err(request_error(Status::BadRequest, text));
     }
-    let (message_type, flush) = (topic.message_type().0, topic.flush());
+    let message_type = topic.message_type().0;
+    let flush = topic.flush();
     let permission = read_permission(topic);
     if message_type > admin::MessageType::ENUM_MAX || permission & !6 != 0 || flush > 2 {
         let text = format!("topic {name}: unknown permission, message type or flush mode");
-        return Err(refuse(Status::BadRequest, text));
+        return Err(request_error(Status::BadRequest, text));
     }
     Ok(TopicSettings {
         name: name.to_owned(),
@@ -112,28 +117,29 @@ pub(super) fn read_topic(topic: &admin::Topic<'_>) -> Result<TopicSettings, Refu
     })
 }
 
-fn bad_name(error: names::NameError) -> Refuse {
-    refuse(Status::BadName, error.to_string())
+fn bad_name_error(error: names::NameError) -> RequestError {
+    request_error(Status::BadName, error.to_string())
 }
 
-/// Checks a change of a group's own topic. The broker relies on its settings, so only the retention
-/// may change.
-fn check_own_topic(present: &TopicSettings, wanted: &TopicSettings) -> Handled {
-    let name = &present.name;
+/// Checks a change of a topic that belongs to a consumer group. The broker relies on its settings,
+/// so only the retention may change.
+fn check_group_topic_change(current: &TopicSettings, requested: &TopicSettings) -> RequestResult {
+    let name = &current.name;
     let allowed = TopicSettings {
-        retention_ms: wanted.retention_ms,
-        retention_bytes: wanted.retention_bytes,
-        ..present.clone()
+        retention_ms: requested.retention_ms,
+        retention_bytes: requested.retention_bytes,
+        ..current.clone()
     };
-    if names::group_of(name).is_none() || allowed == *wanted {
+    if names::owning_group(name).is_none() || allowed == *requested {
         return Ok(());
     }
     let text = format!("topic {name} belongs to its group: only its retention can be changed");
-    Err(refuse(Status::BadRequest, text))
+    Err(request_error(Status::BadRequest, text))
 }
 
-/// Names the settings of a topic that are not as wanted, as in `write queues 16 (not 8)`.
-fn differences(found: &TopicSettings, wanted: &TopicSettings) -> String {
+/// Describes the topic settings that differ from the requested ones, as in `write queues 16 (not
+/// 8)`.
+fn describe_differences(found: &TopicSettings, requested: &TopicSettings) -> String {
     let type_name = |settings: &TopicSettings| {
         let name = admin::MessageType(settings.message_type).variant_name();
         name.unwrap_or("?").to_ascii_lowercase()
@@ -144,103 +150,107 @@ fn differences(found: &TopicSettings, wanted: &TopicSettings) -> String {
         2 => "write only",
         _ => "none",
     };
-    let keeps = |settings: &TopicSettings| if settings.latest_per_key { "on" } else { "off" };
+    let compaction = |settings: &TopicSettings| if settings.latest_per_key { "on" } else { "off" };
     let all = [
-        ("read queues", found.open_queues().to_string(), wanted.open_queues().to_string()),
-        ("write queues", found.write_queues.to_string(), wanted.write_queues.to_string()),
-        ("message type", type_name(found), type_name(wanted)),
-        ("permission", permission(found).to_owned(), permission(wanted).to_owned()),
-        ("latest per key", keeps(found).to_owned(), keeps(wanted).to_owned()),
-        ("max send rate", found.send_rate.to_string(), wanted.send_rate.to_string()),
-        ("max consume rate", found.consume_rate.to_string(), wanted.consume_rate.to_string()),
+        ("read queues", found.open_queues().to_string(), requested.open_queues().to_string()),
+        ("write queues", found.write_queues.to_string(), requested.write_queues.to_string()),
+        ("message type", type_name(found), type_name(requested)),
+        ("permission", permission(found).to_owned(), permission(requested).to_owned()),
+        ("latest per key", compaction(found).to_owned(), compaction(requested).to_owned()),
+        ("max send rate", found.send_rate.to_string(), requested.send_rate.to_string()),
+        ("max consume rate", found.consume_rate.to_string(), requested.consume_rate.to_string()),
     ];
-    let different = all.iter().filter(|(_, found, wanted)| found != wanted);
-    let named: Vec<String> =
-        different.map(|(what, found, wanted)| format!("{what} {found} (not {wanted})")).collect();
+    let different = all.iter().filter(|(_, found, requested)| found != requested);
+    let named: Vec<String> = different
+        .map(|(setting, found, requested)| format!("{setting} {found} (not {requested})"))
+        .collect();
     if named.is_empty() { "another retention or flush mode".to_owned() } else { named.join(", ") }
 }
 
-impl Changes {
+impl RegistryCoordinator {
     pub(crate) fn create_topic<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        let request = read::<CreateTopic<'_>>(table)?.topic();
-        names::check_new_topic(request.name()).map_err(bad_name)?;
+    ) -> RequestResult {
+        let request = parse_table::<CreateTopic<'_>>(table)?.topic();
+        names::check_new_topic(request.name()).map_err(bad_name_error)?;
         let settings = read_topic(&request)?;
-        let (stamp, shared) = (request.change(), request.shared());
-        self.check_home(cx)?;
+        let stamp = request.change();
+        let shared = request.shared();
+        self.check_can_change(cx)?;
         cx.check_unstaged(&settings.name)?;
         if let Some(layout) = settings.layout {
-            return self.fix_topic(cx, asker, &settings.name, layout, out);
+            return self.set_fixed_layout(cx, reply_to, &settings.name, layout, out);
         }
         if let Some(topic) = cx.state.registry.topic_named(&settings.name) {
             let mut settings = topic.settings.with_request(&request, Status::TopicExists)?;
-            // An older client names compaction also when it is off.
+            // An older client specifies compaction even when it is off.
             settings.latest_per_key &= request.named().is_some() || request.latest_per_key();
             if topic.settings != settings {
-                let text = differences(&topic.settings, &settings);
+                let text = describe_differences(&topic.settings, &settings);
                 let text = format!("topic {} exists with {text}: alter it instead", settings.name);
-                return Err(refuse(Status::TopicExists, text));
+                return Err(request_error(Status::TopicExists, text));
             }
-            let Topic { id, version, .. } = *topic;
+            let RegisteredTopic { id, version, .. } = *topic;
             if shared && !topic.origin.everywhere {
                 // So far the topic was on some brokers only. From here on it belongs on all.
-                let present = topic.definition();
-                let stamp = cx.command_stamp(stamp, &present);
-                let spread = present.spread(stamp, &cx.config);
-                return self.define_topic(cx, id, spread, Some(asker), out);
+                let current = topic.definition();
+                let stamp = cx.command_stamp(stamp, &current);
+                let spread = current.to_cluster_wide(stamp, &cx.config);
+                return self.define_topic(cx, id, spread, Some(reply_to), out);
             }
             self.check_confirmed(&settings.name)?;
-            cx.answer_topic(asker, id, version, &settings, out);
+            cx.respond_with_topic(reply_to, id, version, &settings, out);
             return Ok(());
         }
         if cx.state.registry.is_drained() {
             let text =
                 format!("broker {} is being drained: it accepts no new topics", cx.config.broker);
-            return Err(refuse(Status::NotWritable, text));
+            return Err(request_error(Status::NotWritable, text));
         }
         cx.check_topic_fits(&settings)?;
         cx.check_topic_limit(&settings.name)?;
         let id = cx.state.registry.next_topic_id();
-        let life = cx.new_life(false, &settings.name, stamp);
+        let life = cx.new_incarnation(false, &settings.name, stamp);
         // Without a stamp, no setting takes part in a merge.
         let changed = if shared && request.provisional() { 0 } else { life };
-        let origin = Origin { life, changed, everywhere: shared, own: !shared };
-        let change = Change::Topic { id, settings };
-        cx.check_format(change.format())?;
-        self.change(cx, origin, change, Some(asker), out);
+        let origin =
+            DefinitionOrigin { life, changed, everywhere: shared, has_local_settings: !shared };
+        let change = RegistryOp::Topic { id, settings };
+        cx.check_format(change.required_format())?;
+        self.submit_change(cx, origin, change, Some(reply_to), out);
         Ok(())
     }
 
     pub(crate) fn alter_topic<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        let request = read::<AlterTopic<'_>>(table)?.topic();
-        names::check_altered_topic(request.name()).map_err(bad_name)?;
+    ) -> RequestResult {
+        let request = parse_table::<AlterTopic<'_>>(table)?.topic();
+        names::check_altered_topic(request.name()).map_err(bad_name_error)?;
         let settings = read_topic(&request)?;
-        let (stamp, shared) = (request.change(), request.shared());
-        self.check_home_for_relief(cx)?;
+        let stamp = request.change();
+        let shared = request.shared();
+        self.check_can_change_on_full_disk(cx)?;
         cx.check_unstaged(&settings.name)?;
         if let Some(layout) = settings.layout {
-            return self.fix_topic(cx, asker, &settings.name, layout, out);
+            return self.set_fixed_layout(cx, reply_to, &settings.name, layout, out);
         }
         let topic = find_topic(cx, &settings.name)?;
         let settings = topic.settings.with_request(&request, Status::BadRequest)?;
-        check_own_topic(&topic.settings, &settings)?;
+        check_group_topic_change(&topic.settings, &settings)?;
         if settings.latest_per_key && !topic.settings.latest_per_key {
             let text = format!(
                 "topic {} is not compacted: compaction can only be enabled when a topic is created",
                 settings.name
             );
-            return Err(refuse(Status::BadRequest, text));
+            return Err(request_error(Status::BadRequest, text));
         }
         let queues = |settings: &TopicSettings| (settings.read_queues, settings.write_queues);
         if settings.latest_per_key && queues(&settings) != queues(&topic.settings) {
@@ -249,61 +259,68 @@ impl Changes {
                  cannot change",
                 settings.name
             );
-            return Err(refuse(Status::BadRequest, text));
+            return Err(request_error(Status::BadRequest, text));
         }
         if settings.read_queues < settings.write_queues {
             let text = format!(
                 "topic {}: {} write queues but only {} can be read; read queues are lowered last",
                 settings.name, settings.write_queues, settings.read_queues
             );
-            return Err(refuse(Status::BadRequest, text));
+            return Err(request_error(Status::BadRequest, text));
         }
         if queues(&settings) != queues(&topic.settings) {
-            check_queues(cx, &settings)?;
+            check_queue_limit(cx, &settings)?;
         }
         let id = topic.id;
-        let present = topic.definition();
-        let alteration = Alteration {
+        let current = topic.definition();
+        let alteration = DefinitionUpdate {
             settings,
             fields: merged_fields(&request)?,
             is_whole: request.named().is_none(),
-            scope: if shared { Scope::Cluster } else { Scope::Broker },
-            stamp: cx.command_stamp(stamp, &present),
+            scope: if shared { EntryScope::Cluster } else { EntryScope::Broker },
+            stamp: cx.command_stamp(stamp, &current),
         };
-        let mut altered = present.altered(alteration, &cx.config);
-        if !cx.may_write(Format::METADATA) {
+        let mut altered = current.with_update(alteration, &cx.config);
+        if !cx.may_write(DataFormat::METADATA) {
             // After a restart, the other brokers take this command for a change of all fields.
             altered.renew_overrides();
         }
-        self.define_topic(cx, id, altered, Some(asker), out)
+        self.define_topic(cx, id, altered, Some(reply_to), out)
     }
 
-    /// Gives a topic its layout. The origin stays: other brokers adopt a layout whatever the stamps
-    /// of their settings are.
-    fn fix_topic<M: Memory>(
+    /// Makes a topic fixed, with this queue layout. The origin stays: other brokers adopt a layout
+    /// whatever the stamps of their settings are.
+    fn set_fixed_layout<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
         name: &str,
-        layout: Layout,
+        layout: TopicLayout,
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        let Topic { id, version, origin, settings: present, .. } = find_topic(cx, name)?.clone();
-        match &present.layout {
+    ) -> RequestResult {
+        let RegisteredTopic { id, version, origin, settings: current, .. } =
+            find_topic(cx, name)?.clone();
+        match &current.layout {
             Some(known) if *known == layout => {
                 self.check_confirmed(name)?;
-                cx.answer_topic(asker, id, version, &present, out);
+                cx.respond_with_topic(reply_to, id, version, &current, out);
             }
             Some(known) => {
                 let text = format!("topic {name} is already fixed, with other queues: {known}");
-                return Err(refuse(Status::TopicExists, text));
+                return Err(request_error(Status::TopicExists, text));
             }
             None => {
-                cx.check_format(Format::OF_0_3)?;
-                let settings = present.clone().fixed(layout, &cx.config.broker);
-                check_own_topic(&present, &settings)?;
-                check_queues(cx, &settings)?;
-                self.change(cx, origin, Change::Topic { id, settings }, Some(asker), out);
+                cx.check_format(DataFormat::V0_3)?;
+                let settings = current.clone().with_layout(layout, &cx.config.broker);
+                check_group_topic_change(&current, &settings)?;
+                check_queue_limit(cx, &settings)?;
+                self.submit_change(
+                    cx,
+                    origin,
+                    RegistryOp::Topic { id, settings },
+                    Some(reply_to),
+                    out,
+                );
             }
         }
         Ok(())
@@ -311,53 +328,54 @@ impl Changes {
 
     pub(crate) fn delete_topic<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        let request = read::<DeleteTopic<'_>>(table)?;
-        self.check_home_for_relief(cx)?;
+    ) -> RequestResult {
+        let request = parse_table::<DeleteTopic<'_>>(table)?;
+        self.check_can_change_on_full_disk(cx)?;
         cx.check_unstaged(request.name())?;
         let found = find_topic(cx, request.name()).map(drop);
         let deletion = DeletionRequest {
             is_group: false,
             name: request.name(),
             no_trash: request.no_trash(),
-            change: request.change(),
+            client_stamp: request.change(),
         };
-        self.delete(cx, deletion, asker, out);
+        self.delete_for_user(cx, deletion, reply_to, out);
         found
     }
 
     pub(crate) fn describe_topic<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        let request = read::<DescribeTopic<'_>>(table)?;
-        self.check_agreement()?;
+    ) -> RequestResult {
+        let request = parse_table::<DescribeTopic<'_>>(table)?;
+        self.check_shards_synced()?;
         let topic = find_topic(cx, request.name())?.clone();
-        cx.answer_topic(asker, topic.id, topic.version, &topic.settings, out);
+        cx.respond_with_topic(reply_to, topic.id, topic.version, &topic.settings, out);
         Ok(())
     }
 
     pub(crate) fn list_topics<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        let request = read::<ListTopics<'_>>(table)?;
-        self.check_agreement()?;
+    ) -> RequestResult {
+        let request = parse_table::<ListTopics<'_>>(table)?;
+        self.check_shards_synced()?;
         let prefix = request.prefix().unwrap_or_default();
-        let topics = cx.state.registry.topics_by_name(prefix);
-        let shown = topics.filter(|topic| cx.shows(Resource::of_topic(&topic.settings.name)));
+        let topics = cx.state.registry.topics_with_prefix(prefix);
+        let shown =
+            topics.filter(|topic| cx.may_list(AclResource::for_topic(&topic.settings.name)));
         let topics: Vec<_> = shown.cloned().collect();
-        cx.answer(asker, out, |fbb| {
+        cx.respond(reply_to, out, |fbb| {
             let topics: Vec<_> =
                 topics.iter().map(|t| write_topic(fbb, t.id, t.version, &t.settings)).collect();
             let topics = Some(fbb.create_vector(&topics));
@@ -368,45 +386,52 @@ impl Changes {
 
     pub(crate) fn drain_broker<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        let request = read::<DrainBroker<'_>>(table)?;
+    ) -> RequestResult {
+        let request = parse_table::<DrainBroker<'_>>(table)?;
         let drained = request.drained();
         cx.catch_up.is_retired = drained && request.retired();
-        self.check_home_for_relief(cx)?;
+        self.check_can_change_on_full_disk(cx)?;
         if drained == cx.state.registry.is_drained() {
-            cx.done(asker, out);
+            cx.respond_ok(reply_to, out);
         } else {
-            self.change(cx, Origin::default(), Change::Drained(drained), Some(asker), out);
+            self.submit_change(
+                cx,
+                DefinitionOrigin::default(),
+                RegistryOp::Drained(drained),
+                Some(reply_to),
+                out,
+            );
         }
         Ok(())
     }
 }
 
-impl<M: Memory> Context<M> {
+impl<M: Memory> ShardContext<M> {
     /// Checks that the broker may have one more topic, with its queues. Those that are being created count.
-    pub(crate) fn check_topic_fits(&self, settings: &TopicSettings) -> Handled {
-        let (most, registry) = (self.config.topics, &self.state.registry);
+    pub(crate) fn check_topic_fits(&self, settings: &TopicSettings) -> RequestResult {
+        let max = self.config.topics;
+        let registry = &self.state.registry;
         let staged = registry.staged_topics().filter(|it| *it != settings.name).count();
-        if registry.topics().len() + staged >= most {
-            let text = format!("there are {most} topics, the most allowed (max_topics)");
-            return Err(refuse(Status::TooMany, text));
+        if registry.topics().len() + staged >= max {
+            let text = format!("there are {max} topics, the most allowed (max_topics)");
+            return Err(request_error(Status::TooMany, text));
         }
-        check_queues(self, settings)
+        check_queue_limit(self, settings)
     }
 
-    pub(super) fn answer_topic(
+    pub(super) fn respond_with_topic(
         &mut self,
-        asker: ReplyTo,
+        reply_to: ReplyTo,
         id: u32,
         version: u64,
         settings: &TopicSettings,
         out: &mut Outbox<M::Block>,
     ) {
-        self.answer(asker, out, |fbb| {
+        self.respond(reply_to, out, |fbb| {
             let topic = Some(write_topic(fbb, id, version, settings));
             TopicAnswer::create(fbb, &TopicAnswerArgs { topic })
         });
@@ -414,33 +439,36 @@ impl<M: Memory> Context<M> {
 }
 
 /// Checks that the broker may have this topic's queues in addition to all others.
-pub(crate) fn check_queues<M: Memory>(cx: &Context<M>, settings: &TopicSettings) -> Handled {
+pub(crate) fn check_queue_limit<M: Memory>(
+    cx: &ShardContext<M>,
+    settings: &TopicSettings,
+) -> RequestResult {
     let total = cx.state.registry.queue_count_with(settings);
     if total <= cx.config.queues {
         return Ok(());
     }
     let text = format!("{total} queues on this broker; at most {} are allowed", cx.config.queues);
-    Err(refuse(Status::TooMany, text))
+    Err(request_error(Status::TooMany, text))
 }
 
 pub(crate) fn find_topic<'a, M: Memory>(
-    cx: &'a Context<M>,
+    cx: &'a ShardContext<M>,
     name: &str,
-) -> Result<&'a Topic, Refuse> {
-    names::check_topic(name).map_err(bad_name)?;
+) -> Result<&'a RegisteredTopic, RequestError> {
+    names::check_topic(name).map_err(bad_name_error)?;
     cx.state.registry.topic_named(name).ok_or_else(|| {
         let text = format!("there is no topic {name} on broker {}", cx.config.broker);
-        refuse(Status::UnknownTopic, text)
+        request_error(Status::UnknownTopic, text)
     })
 }
 
 pub(crate) fn query_queues<M: Memory>(
-    cx: &mut Context<M>,
-    asker: ReplyTo,
+    cx: &mut ShardContext<M>,
+    reply_to: ReplyTo,
     table: &[u8],
     out: &mut Outbox<M::Block>,
-) -> Handled {
-    let topic = read::<QueryQueues<'_>>(table)?.topic();
+) -> RequestResult {
+    let topic = parse_table::<QueryQueues<'_>>(table)?.topic();
     let settings = &cx.state.registry.topic(topic).ok_or_else(|| unknown_topic(topic))?.settings;
     let shards = cx.config.shards;
     // A route can name a queue a moment before it opens here, and after it has left.
@@ -452,7 +480,7 @@ pub(crate) fn query_queues<M: Memory>(
             None => QueueStat::new(queue, 0, 0, 0, 0, 0),
         })
         .collect();
-    cx.answer(asker, out, |fbb| {
+    cx.respond(reply_to, out, |fbb| {
         let queues = Some(fbb.create_vector(&stats));
         QueryQueuesAnswer::create(fbb, &QueryQueuesAnswerArgs { queues })
     });

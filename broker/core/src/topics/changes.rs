@@ -4,149 +4,158 @@
 //! never give an id that another shard or a member knows to another topic or group. Other shards
 //! get a change only after it is durable at the home shard.
 //!
-//! At start each shard reports what it has. If that differs from the home shard, because the shard
-//! missed changes or lost some to damage, it gets all topics and groups. It makes what it lacks
-//! durable, as slices of a snapshot, and only then the home shard serves requests for topics and
-//! groups. Nothing is deleted this way: what the home shard lacks may be lost there. A home
-//! shard with an empty log, as after a lost disk, first takes all from the shard with the newest.
+//! At startup each shard reports its registry version and digest. If they differ from the home
+//! shard's, because the shard missed changes or lost some to corruption, it receives the full
+//! registry. It makes the missing entries durable as snapshot slices, and only then does the home
+//! shard serve topic and group requests. Nothing is deleted this way, since the home shard may
+//! itself have lost entries. A home shard with an empty log, as after a lost disk, first copies the
+//! registry of the shard with the newest version.
 
-use crate::context::Context;
-use crate::context::checks::WRITE;
-use crate::context::waiting::Then;
-use crate::definition::Definition;
-use crate::format::Format;
+use crate::context::ShardContext;
+use crate::context::checks::PERM_WRITE;
+use crate::context::deferred::DeferredStep;
+use crate::definition::ObjectDefinition;
+use crate::format::DataFormat;
+use crate::interface::{Action, Memory, Outbox};
 use crate::peer::{
-    Change, GroupSettings, Origin, PeerMessage, RegistryChange, RegistryEntries, TopicSettings,
-    WholeRegistry,
+    DefinitionOrigin, FullRegistry, GroupSettings, PeerMessage, RegistryChange, RegistryEntries,
+    RegistryOp, TopicSettings,
 };
-use crate::request::{Handled, Refuse, ReplyTo, push_frame, refuse};
+use crate::request::{ReplyTo, RequestError, RequestResult, push_frame, request_error};
 use crate::route::{TopicChange, UserChange};
-use crate::seam::{Action, Memory, Outbox};
 use crate::state::records as state;
-use crate::state::registry::Registry;
-use crate::state::snapshot::Slice;
-use crate::topics::closing::Emptied;
+use crate::state::registry::MetadataRegistry;
+use crate::state::snapshot::SnapshotSlice;
+use crate::topics::closing::EmptyQueueReports;
 use crate::topics::deletions::PeerDeletions;
 use ringmq_access::UserDefinition;
-use ringmq_schema::entries::{ENTRIES_BYTES_MAX, Entries};
+use ringmq_schema::entries::{ENTRIES_BYTES_MAX, FieldEntries};
 use ringmq_schema::error::Status;
 use ringmq_schema::placement::HOME_SHARD;
-use ringmq_schema::record::Kind;
+use ringmq_schema::record::RecordKind;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// What the home shard knows of the other shards.
+/// The home shard's tracking of registry changes on all shards.
 #[derive(Debug)]
-pub(crate) struct HomeState {
+pub(crate) struct HomeShardState {
     /// Durable version of each shard; `None`: it has not reported since the start.
-    done: Vec<Option<u64>>,
+    durable_versions: Vec<Option<u64>>,
     /// Last version that each shard has or was sent.
-    sent: Vec<u64>,
+    sent_versions: Vec<u64>,
     /// Version at start. A shard that first confirms a lower one gets all topics and groups.
-    at_start: u64,
+    startup_version: u64,
     /// Digest of all topics and groups at start.
     digest: u64,
-    agreed: bool,
+    is_synced: bool,
     /// Version and digest of each other shard, until a home shard with an empty log has chosen one.
     reports: Option<BTreeMap<u16, (u64, u64)>>,
-    /// Groups that were requested before all shards agreed.
-    wanted_groups: BTreeSet<String>,
-    pending: BTreeMap<u64, Pending>,
-    pub(crate) emptied: Emptied,
+    /// Groups that were requested before all shards were in sync.
+    deferred_groups: BTreeSet<String>,
+    pending: BTreeMap<u64, PendingRegistryChange>,
+    pub(crate) emptied: EmptyQueueReports,
     pub(super) deletions: PeerDeletions,
 }
 
-/// Changes of topics and groups.
+/// Makes registry changes on the home shard, and propagates them to the other shards.
 #[derive(Debug)]
-pub(crate) struct Changes {
-    /// Only on the home shard.
-    pub(crate) home: Option<HomeState>,
+pub(crate) struct RegistryCoordinator {
+    /// `Some` only on the home shard.
+    pub(crate) home: Option<HomeShardState>,
 }
 
 #[derive(Debug)]
-struct Pending {
-    asker: Option<ReplyTo>,
+struct PendingRegistryChange {
+    reply_to: Option<ReplyTo>,
     topic: Option<TopicChange>,
     group: Option<String>,
     user: Option<UserChange>,
-    /// The frame for `asker`, if the runtime made it.
+    /// The response frame, if the runtime built it.
     response: Option<Vec<u8>>,
     since_us: u64,
 }
 
-/// Bytes of topics and groups in one record when a shard takes over what it lacks.
+/// Target size of one record when a shard restores missing registry entries.
 const SLICE_BYTES: usize = 16 << 10;
-/// A change that some shard has not confirmed after this time is answered `NotReady`. It continues
-/// all the same.
+/// If a shard has not confirmed a change after this time, the request gets `NotReady`. The change
+/// still proceeds.
 pub(super) const CONFIRM_TIMEOUT_US: u64 = 5_000_000;
 
-impl HomeState {
-    pub(crate) fn new(shards: u16, registry: &Registry) -> HomeState {
-        HomeState {
-            done: vec![None; usize::from(shards)],
-            sent: vec![0; usize::from(shards)],
-            at_start: registry.version(),
+impl HomeShardState {
+    pub(crate) fn new(shards: u16, registry: &MetadataRegistry) -> HomeShardState {
+        HomeShardState {
+            durable_versions: vec![None; usize::from(shards)],
+            sent_versions: vec![0; usize::from(shards)],
+            startup_version: registry.version(),
             digest: registry.digest(),
-            agreed: false,
+            is_synced: false,
             reports: (registry.version() == 0).then(BTreeMap::new),
-            wanted_groups: BTreeSet::new(),
+            deferred_groups: BTreeSet::new(),
             pending: BTreeMap::new(),
-            emptied: Emptied::new(),
+            emptied: EmptyQueueReports::new(),
             deletions: PeerDeletions::default(),
         }
     }
 
-    /// For a slave: it changes nothing, and asks no other shard.
-    pub(crate) fn of_copy(shards: u16) -> HomeState {
-        HomeState { agreed: true, reports: None, ..HomeState::new(shards, &Registry::default()) }
+    /// The state for a slave, which makes no changes and queries no other shard.
+    pub(crate) fn for_slave(shards: u16) -> HomeShardState {
+        HomeShardState {
+            is_synced: true,
+            reports: None,
+            ..HomeShardState::new(shards, &MetadataRegistry::default())
+        }
     }
 
-    /// Whether every shard has what this one had at start.
-    pub(crate) fn agrees(&self) -> bool {
-        self.agreed
+    /// Whether every shard has the registry that the home shard had at startup.
+    pub(crate) fn are_shards_synced(&self) -> bool {
+        self.is_synced
     }
 
     /// Whether every shard has all changes up to `version` durably: then none will ask for older
     /// ones.
-    pub(crate) fn all_have(&self, version: u64) -> bool {
-        self.least().is_some_and(|least| least >= version)
+    pub(crate) fn is_durable_on_all(&self, version: u64) -> bool {
+        self.min_durable_version().is_some_and(|min_version| min_version >= version)
     }
 
-    /// Keeps a group's name until the group can be created; at most `most` names.
-    pub(crate) fn want_group(&mut self, name: String, most: usize) {
-        if self.wanted_groups.len() < most {
-            self.wanted_groups.insert(name);
+    /// Keeps a group's name until the group can be created; at most `max` names.
+    pub(crate) fn defer_group(&mut self, name: String, max: usize) {
+        if self.deferred_groups.len() < max {
+            self.deferred_groups.insert(name);
         }
     }
 
-    fn least(&self) -> Option<u64> {
-        self.done.iter().copied().min().flatten()
+    fn min_durable_version(&self) -> Option<u64> {
+        self.durable_versions.iter().copied().min().flatten()
     }
 }
 
-impl Changes {
-    /// Checks that changes can be made: this is the home shard, it can write, and all shards agree.
-    pub(crate) fn check_home<M: Memory>(&self, cx: &Context<M>) -> Handled {
-        cx.check_writing()?;
-        self.check_agreement()
+impl RegistryCoordinator {
+    /// Checks that changes can be made: this is the home shard, it can write, and all shards are in
+    /// sync.
+    pub(crate) fn check_can_change<M: Memory>(&self, cx: &ShardContext<M>) -> RequestResult {
+        cx.check_can_write()?;
+        self.check_shards_synced()
     }
 
-    /// As [`Changes::check_home`], for changes that may make room on a full disk.
-    pub(crate) fn check_home_for_relief<M: Memory>(&self, cx: &Context<M>) -> Handled {
-        cx.check_relief()?;
-        self.check_agreement()
+    /// As [`RegistryCoordinator::check_can_change`], for changes that may free space on a full disk.
+    pub(crate) fn check_can_change_on_full_disk<M: Memory>(
+        &self,
+        cx: &ShardContext<M>,
+    ) -> RequestResult {
+        cx.check_can_write_cleanup()?;
+        self.check_shards_synced()
     }
 
-    /// Checks that this is the home shard and that all shards have what it has.
-    pub(super) fn check_agreement(&self) -> Handled {
+    /// Checks that this is the home shard and that all shards are in sync with it.
+    pub(super) fn check_shards_synced(&self) -> RequestResult {
         match &self.home {
             None => {
                 let text = "topics and groups are changed on the home shard only";
-                Err(Refuse { shard: HOME_SHARD, ..refuse(Status::WrongShard, text) })
+                Err(RequestError { shard: HOME_SHARD, ..request_error(Status::WrongShard, text) })
             }
-            Some(home) if !home.agrees() => {
+            Some(home) if !home.are_shards_synced() => {
                 let text = "the broker is starting: not all shards have all topics yet";
-                Err(Refuse { retry_after_ms: 100, ..refuse(Status::NotReady, text) })
+                Err(RequestError { retry_after_ms: 100, ..request_error(Status::NotReady, text) })
             }
             Some(_) => Ok(()),
         }
@@ -154,129 +163,136 @@ impl Changes {
 
     /// Checks that every shard has this topic or group, which exists here: the client will use it
     /// on all of them.
-    pub(crate) fn check_confirmed(&self, name: &str) -> Handled {
-        let concerns = |pending: &Pending| {
+    pub(crate) fn check_confirmed(&self, name: &str) -> RequestResult {
+        let concerns = |pending: &PendingRegistryChange| {
             pending.group.as_deref() == Some(name)
                 || pending.topic.as_ref().is_some_and(|topic| topic.settings.name == name)
         };
         let pending = self.home.as_ref().map(|home| &home.pending);
         if pending.is_some_and(|pending| pending.values().any(concerns)) {
-            return Err(is_changing(name));
+            return Err(change_in_progress_error(name));
         }
         Ok(())
     }
 
-    /// Makes a change on the home shard. `asker` is answered when it is durable on all shards. A topic
-    /// or group keeps its entries.
-    pub(crate) fn change<M: Memory>(
+    /// Makes a change on the home shard. `reply_to` gets its response when it is durable on all
+    /// shards. A topic or group keeps its entries.
+    pub(crate) fn submit_change<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        origin: Origin,
-        change: Change,
-        asker: Option<ReplyTo>,
+        cx: &mut ShardContext<M>,
+        origin: DefinitionOrigin,
+        change: RegistryOp,
+        reply_to: Option<ReplyTo>,
         out: &mut Outbox<M::Block>,
     ) {
         let entries = match &change {
-            Change::Topic { id, .. } => cx.state.registry.topic(*id).map(|it| &it.entries),
-            Change::Group { id, .. } => cx.state.registry.group(*id).map(|it| &it.entries),
+            RegistryOp::Topic { id, .. } => cx.state.registry.topic(*id).map(|it| &it.entries),
+            RegistryOp::Group { id, .. } => cx.state.registry.group(*id).map(|it| &it.entries),
             _ => None,
         };
         let entries = entries.map(|it| it.all.clone()).unwrap_or_default();
-        self.change_with_entries(cx, origin, change, entries, asker, out);
+        self.submit_with_entries(cx, origin, change, entries, reply_to, out);
     }
 
     /// Creates or changes a topic, unless a slave could not read its settings.
     pub(crate) fn define_topic<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         id: u32,
-        definition: Definition<TopicSettings>,
-        asker: Option<ReplyTo>,
+        definition: ObjectDefinition<TopicSettings>,
+        reply_to: Option<ReplyTo>,
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        let Definition { origin, settings, entries } = definition;
-        let change = Change::Topic { id, settings };
-        cx.check_format(change.format())?;
-        self.change_with_entries(cx, origin, change, entries, asker, out);
+    ) -> RequestResult {
+        let ObjectDefinition { origin, settings, entries } = definition;
+        let change = RegistryOp::Topic { id, settings };
+        cx.check_format(change.required_format())?;
+        self.submit_with_entries(cx, origin, change, entries, reply_to, out);
         Ok(())
     }
 
-    /// The same for a group.
+    /// Creates or changes a group, unless a slave could not read its settings.
     pub(crate) fn define_group<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         id: u32,
         name: &str,
-        definition: Definition<GroupSettings>,
-        asker: Option<ReplyTo>,
+        definition: ObjectDefinition<GroupSettings>,
+        reply_to: Option<ReplyTo>,
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        let Definition { origin, settings, entries } = definition;
-        let change = Change::Group { id, name: name.to_owned(), settings };
-        cx.check_format(change.format())?;
-        self.change_with_entries(cx, origin, change, entries, asker, out);
+    ) -> RequestResult {
+        let ObjectDefinition { origin, settings, entries } = definition;
+        let change = RegistryOp::Group { id, name: name.to_owned(), settings };
+        cx.check_format(change.required_format())?;
+        self.submit_with_entries(cx, origin, change, entries, reply_to, out);
         Ok(())
     }
 
-    /// The same for a user, also a deleted one.
+    /// Creates, changes or deletes a user, unless a slave could not read the record.
     pub(crate) fn define_user<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         name: &str,
         definition: UserDefinition,
-        asker: Option<ReplyTo>,
+        reply_to: Option<ReplyTo>,
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
+    ) -> RequestResult {
         let UserDefinition { changed, user, entries } = definition;
-        let origin = Origin { changed, everywhere: true, ..Origin::default() };
-        let change = Change::User { name: name.to_owned(), user };
-        cx.check_format(change.format())?;
-        self.change_with_entries(cx, origin, change, entries, asker, out);
+        let origin = DefinitionOrigin { changed, everywhere: true, ..DefinitionOrigin::default() };
+        let change = RegistryOp::User { name: name.to_owned(), user };
+        cx.check_format(change.required_format())?;
+        self.submit_with_entries(cx, origin, change, entries, reply_to, out);
         Ok(())
     }
 
-    fn change_with_entries<M: Memory>(
+    fn submit_with_entries<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        mut origin: Origin,
-        change: Change,
-        mut entries: Entries,
-        asker: Option<ReplyTo>,
+        cx: &mut ShardContext<M>,
+        mut origin: DefinitionOrigin,
+        change: RegistryOp,
+        mut entries: FieldEntries,
+        reply_to: Option<ReplyTo>,
         out: &mut Outbox<M::Block>,
     ) {
         let now = cx.now;
         if entries.to_bytes().len() > ENTRIES_BYTES_MAX {
             // The entries that the whole object implies supersede all of these.
-            origin.changed = origin.changed.max(entries.newest()).saturating_add(1);
-            entries = Entries::default();
+            origin.changed = origin.changed.max(entries.max_stamp()).saturating_add(1);
+            entries = FieldEntries::default();
         }
-        let are_stored = !entries.is_empty() && cx.may_write(Format::METADATA);
-        let mut change = cx.state.registry.next(origin, change);
+        let are_stored = !entries.is_empty() && cx.may_write(DataFormat::METADATA);
+        let mut change = cx.state.registry.next_change(origin, change);
         change.entries = RegistryEntries { all: entries, are_stored };
         let topic = topic_change(cx, &change);
         let group = match &change.change {
-            Change::Group { name, .. } => Some(name.clone()),
+            RegistryOp::Group { name, .. } => Some(name.clone()),
             _ => None,
         };
         let user = user_change(&change);
-        let pending = Pending { asker, topic, group, user, response: None, since_us: now.mono_us };
+        let pending = PendingRegistryChange {
+            reply_to,
+            topic,
+            group,
+            user,
+            response: None,
+            since_us: now.mono_us,
+        };
         if let Some(home) = &mut self.home {
             home.pending.insert(change.version, pending);
         }
-        take_change(cx, change, out);
+        append_change(cx, change, out);
     }
 
-    /// The asker of the change that was just made gets this frame.
-    pub(crate) fn respond_with(&mut self, frame: Vec<u8>) {
+    /// Sets the response frame of the change that was just submitted.
+    pub(crate) fn set_response(&mut self, frame: Vec<u8>) {
         if let Some(mut last) = self.home.as_mut().and_then(|home| home.pending.last_entry()) {
             last.get_mut().response = Some(frame);
         }
     }
 
-    /// A shard reports at start what it has.
-    pub(crate) fn registry_held<M: Memory>(
+    /// Handles a shard's startup report of its registry version and digest.
+    pub(crate) fn handle_registry_report<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         from: u16,
         version: u64,
         digest: u64,
@@ -286,8 +302,10 @@ impl Changes {
             reports.insert(from, (version, digest));
             if reports.len() + 1 == usize::from(cx.config.shards) {
                 match reports.iter().map(|(shard, (version, _))| (*version, *shard)).max() {
-                    Some((1.., newest)) => cx.send(newest, PeerMessage::RegistryWanted, out),
-                    _ => self.take_reports(cx, out),
+                    Some((1.., newest)) => {
+                        cx.send_to_shard(newest, PeerMessage::RegistryRequest, out)
+                    }
+                    _ => self.process_deferred_reports(cx, out),
                 }
             }
             return;
@@ -297,134 +315,146 @@ impl Changes {
             self.skip_lost_changes(cx, version, out);
         }
         let Some(home) = &self.home else { return };
-        if (version, digest) == (home.at_start, home.digest) {
-            return self.registry_done(cx, from, version, out);
+        if (version, digest) == (home.startup_version, home.digest) {
+            return self.handle_registry_ack(cx, from, version, out);
         }
-        let whole = Arc::new(cx.state.registry.whole());
-        out.actions.push(Action::Peer { to: from, message: PeerMessage::RegistryWhole(whole) });
+        let full_registry = Arc::new(cx.state.registry.full_copy());
+        out.actions
+            .push(Action::Peer { to: from, message: PeerMessage::RegistryFull(full_registry) });
     }
 
-    /// A home shard that began with an empty log has the newest topics and groups of any shard.
-    pub(crate) fn take_reports<M: Memory>(
+    /// Processes the deferred startup reports, once a home shard that began with an empty log has
+    /// the newest registry of any shard.
+    pub(crate) fn process_deferred_reports<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         out: &mut Outbox<M::Block>,
     ) {
         let Some(home) = &mut self.home else { return };
         let Some(reports) = home.reports.take() else { return };
-        home.at_start = cx.state.registry.version();
+        home.startup_version = cx.state.registry.version();
         home.digest = cx.state.registry.digest();
         if let Some(settings) = cx.state.registry.settings() {
             out.actions.push(Action::Settings(Arc::clone(settings)));
         }
         for (shard, (version, digest)) in reports {
-            self.registry_held(cx, shard, version, digest, out);
+            self.handle_registry_report(cx, shard, version, digest, out);
         }
     }
 
-    /// The home shard lost its last changes to damage. Their versions and ids are not used again:
-    /// otherwise other shards would take what they have of a lost topic for another topic's.
+    /// Skips the changes that the home shard lost to corruption. Their versions and ids are not
+    /// reused, or other shards would mistake a lost topic's data for another topic's.
     fn skip_lost_changes<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         version: u64,
         out: &mut Outbox<M::Block>,
     ) {
         let now = cx.now;
-        if cx.log.failed().is_some() {
+        if cx.log.failure().is_some() {
             return;
         }
         cx.state.registry.skip_to(version);
-        let (version, last_topic, last_group) = cx.state.registry.head();
-        let head = Slice::registry(version, last_topic, last_group);
-        cx.log.append_state(Kind::Snapshot, head.payload(), true, now, out);
-        let whole = Arc::new(cx.state.registry.whole());
+        let (version, last_topic, last_group) = cx.state.registry.snapshot_header();
+        let head = SnapshotSlice::registry(version, last_topic, last_group);
+        cx.log.append_state(RecordKind::Snapshot, head.payload(), true, now, out);
+        let full_registry = Arc::new(cx.state.registry.full_copy());
         let Some(home) = &mut self.home else { return };
-        home.at_start = version;
-        for (shard, done) in (0..).zip(&mut home.done) {
+        home.startup_version = version;
+        for (shard, done) in (0..).zip(&mut home.durable_versions) {
             if shard == HOME_SHARD {
                 *done = done.map(|_| version);
             } else if done.take().is_some() {
-                let message = PeerMessage::RegistryWhole(Arc::clone(&whole));
+                let message = PeerMessage::RegistryFull(Arc::clone(&full_registry));
                 out.actions.push(Action::Peer { to: shard, message });
             }
         }
     }
 
-    /// A shard has everything up to `version` durably. If it is the home shard itself, the others
-    /// may get these changes now.
-    pub(crate) fn registry_done<M: Memory>(
+    /// Records that a shard has all changes up to `version` durably. If it is the home shard, they
+    /// can now be sent to the others.
+    pub(crate) fn handle_registry_ack<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         from: u16,
         version: u64,
         out: &mut Outbox<M::Block>,
     ) {
         let Some(home) = &mut self.home else { return };
-        let Some(done) = home.done.get_mut(usize::from(from)) else { return };
+        let Some(done) = home.durable_versions.get_mut(usize::from(from)) else { return };
         let before = *done;
-        if before.is_none() && from != HOME_SHARD && version < home.at_start {
+        if before.is_none() && from != HOME_SHARD && version < home.startup_version {
             // The confirmed version is outdated: another shard has since reported a newer one.
-            let whole = Arc::new(cx.state.registry.whole());
-            out.actions.push(Action::Peer { to: from, message: PeerMessage::RegistryWhole(whole) });
+            let full_registry = Arc::new(cx.state.registry.full_copy());
+            out.actions
+                .push(Action::Peer { to: from, message: PeerMessage::RegistryFull(full_registry) });
             return;
         }
         *done = Some(version.max(before.unwrap_or(0)));
         if before.is_none() {
-            home.sent[usize::from(from)] = version;
+            home.sent_versions[usize::from(from)] = version;
         }
         self.send_changes(cx, out);
         self.complete_changes(cx, out);
-        let wanted = match &mut self.home {
-            Some(home) if home.agreed => std::mem::take(&mut home.wanted_groups),
+        let deferred = match &mut self.home {
+            Some(home) if home.is_synced => std::mem::take(&mut home.deferred_groups),
             _ => return,
         };
-        for name in wanted {
+        for name in deferred {
             self.ensure_group(cx, name, out);
         }
     }
 
-    /// Sends the changes that are durable here to each shard that has reported and lacks them.
-    fn send_changes<M: Memory>(&mut self, cx: &mut Context<M>, out: &mut Outbox<M::Block>) {
+    /// Sends the changes that are durable here to each shard that has reported and is behind.
+    fn send_changes<M: Memory>(&mut self, cx: &mut ShardContext<M>, out: &mut Outbox<M::Block>) {
         let Some(home) = &mut self.home else { return };
-        let Some(durable) = home.done[usize::from(HOME_SHARD)] else { return };
-        for shard in 0..home.done.len() {
-            if shard == usize::from(HOME_SHARD) || home.done[shard].is_none() {
+        let Some(durable) = home.durable_versions[usize::from(HOME_SHARD)] else { return };
+        for shard in 0..home.durable_versions.len() {
+            if shard == usize::from(HOME_SHARD) || home.durable_versions[shard].is_none() {
                 continue;
             }
-            let news = cx.state.registry.since(home.sent[shard]);
-            for change in news.iter().take_while(|change| change.version <= durable) {
+            let unsent = cx.state.registry.history_since(home.sent_versions[shard]);
+            for change in unsent.iter().take_while(|change| change.version <= durable) {
                 let message = PeerMessage::Registry(change.clone());
                 out.actions.push(Action::Peer { to: shard as u16, message });
             }
-            home.sent[shard] = home.sent[shard].max(durable);
+            home.sent_versions[shard] = home.sent_versions[shard].max(durable);
         }
     }
 
     /// Sends every topic to the name servers.
-    pub(crate) fn announce_topics<M: Memory>(&self, cx: &Context<M>, out: &mut Outbox<M::Block>) {
-        if !self.home.as_ref().is_some_and(HomeState::agrees) {
+    pub(crate) fn announce_topics<M: Memory>(
+        &self,
+        cx: &ShardContext<M>,
+        out: &mut Outbox<M::Block>,
+    ) {
+        if !self.home.as_ref().is_some_and(HomeShardState::are_shards_synced) {
             return;
         }
         for topic in cx.state.registry.topics() {
-            let settings = shown(cx, &topic.settings);
-            let (id, version) = (topic.id, topic.version);
+            let settings = advertised_settings(cx, &topic.settings);
+            let id = topic.id;
+            let version = topic.version;
             out.actions.push(Action::Topic(TopicChange { id, version, settings, deleted: false }));
         }
     }
 
-    fn complete_changes<M: Memory>(&mut self, cx: &mut Context<M>, out: &mut Outbox<M::Block>) {
+    fn complete_changes<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        out: &mut Outbox<M::Block>,
+    ) {
         let Some(home) = &mut self.home else { return };
-        let Some(least) = home.least() else { return };
-        if !home.agreed && least >= home.at_start {
-            home.agreed = true;
+        let Some(min_version) = home.min_durable_version() else { return };
+        if !home.is_synced && min_version >= home.startup_version {
+            home.is_synced = true;
             self.announce_topics(cx, out);
             announce_users(cx, out);
         }
         let Some(home) = &mut self.home else { return };
-        let mut answers = Vec::new();
+        let mut completed = Vec::new();
         while let Some(entry) = home.pending.first_entry() {
-            if *entry.key() > least {
+            if *entry.key() > min_version {
                 break;
             }
             let pending = entry.remove();
@@ -434,69 +464,75 @@ impl Changes {
             if let Some(user) = &pending.user {
                 out.actions.push(Action::User(user.clone()));
             }
-            answers.push(pending);
+            completed.push(pending);
         }
-        for pending in answers {
-            let Some(asker) = pending.asker else { continue };
+        for pending in completed {
+            let Some(reply_to) = pending.reply_to else { continue };
             if let Some(frame) = pending.response {
-                push_frame(asker.connection, &frame, out);
+                push_frame(reply_to.connection, &frame, out);
                 continue;
             }
             match pending.topic {
                 Some(topic) if !topic.deleted => {
-                    cx.answer_topic(asker, topic.id, topic.version, &topic.settings, out);
+                    cx.respond_with_topic(reply_to, topic.id, topic.version, &topic.settings, out);
                 }
                 _ => match pending.group {
-                    Some(name) => cx.answer_group(asker, &name, out),
-                    None => cx.done(asker, out),
+                    Some(name) => cx.respond_with_group(reply_to, &name, out),
+                    None => cx.respond_ok(reply_to, out),
                 },
             }
         }
     }
 
-    /// Refuses requests whose change was not confirmed by all shards in time.
+    /// Fails requests whose change was not confirmed by all shards in time.
     pub(crate) fn expire_changes<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         out: &mut Outbox<M::Block>,
     ) {
         self.expire_deletions(cx, out);
         let now = cx.now;
         let Some(home) = &mut self.home else { return };
-        let late = |pending: &&mut Pending| now.mono_us > pending.since_us + CONFIRM_TIMEOUT_US;
-        let askers: Vec<ReplyTo> =
-            home.pending.values_mut().filter(late).filter_map(|p| p.asker.take()).collect();
-        for asker in askers {
+        let is_timed_out = |pending: &&mut PendingRegistryChange| {
+            now.mono_us > pending.since_us + CONFIRM_TIMEOUT_US
+        };
+        let timed_out: Vec<ReplyTo> = home
+            .pending
+            .values_mut()
+            .filter(is_timed_out)
+            .filter_map(|p| p.reply_to.take())
+            .collect();
+        for reply_to in timed_out {
             let text = "a shard of this broker has not confirmed the change yet; it is stored and \
                         will be completed: check again in a moment";
-            cx.refuse(asker, &refuse(Status::NotReady, text), out);
+            cx.reject(reply_to, &request_error(Status::NotReady, text), out);
         }
     }
 }
 
-impl<M: Memory> Context<M> {
-    /// Checks that no change of this topic or group is under way.
-    pub(crate) fn check_unstaged(&self, name: &str) -> Handled {
+impl<M: Memory> ShardContext<M> {
+    /// Checks that no change of this topic or group is in progress.
+    pub(crate) fn check_unstaged(&self, name: &str) -> RequestResult {
         if !self.state.registry.is_staged(name) {
             return Ok(());
         }
-        Err(is_changing(name))
+        Err(change_in_progress_error(name))
     }
 }
 
-fn is_changing(name: &str) -> Refuse {
+fn change_in_progress_error(name: &str) -> RequestError {
     let text = format!("{name} is being changed at this moment");
-    Refuse { retry_after_ms: 20, ..refuse(Status::NotReady, text) }
+    RequestError { retry_after_ms: 20, ..request_error(Status::NotReady, text) }
 }
 
 /// Sends every user to the name servers.
-fn announce_users<M: Memory>(cx: &Context<M>, out: &mut Outbox<M::Block>) {
-    let changes = cx.state.registry.accounts().after("");
+fn announce_users<M: Memory>(cx: &ShardContext<M>, out: &mut Outbox<M::Block>) {
+    let changes = cx.state.registry.accounts().changes_after_name("");
     out.actions.extend(changes.filter_map(|change| user_change(&change)).map(Action::User));
 }
 
 fn user_change(change: &RegistryChange) -> Option<UserChange> {
-    let Change::User { name, user } = &change.change else { return None };
+    let RegistryOp::User { name, user } = &change.change else { return None };
     Some(UserChange {
         name: name.clone(),
         changed: change.origin.changed,
@@ -506,13 +542,16 @@ fn user_change(change: &RegistryChange) -> Option<UserChange> {
 }
 
 /// Returns what the name servers have to learn of a change before it is made.
-fn topic_change<M: Memory>(cx: &Context<M>, change: &RegistryChange) -> Option<TopicChange> {
+fn topic_change<M: Memory>(cx: &ShardContext<M>, change: &RegistryChange) -> Option<TopicChange> {
     let version = change.version;
     match &change.change {
-        Change::Topic { id, settings } => {
-            Some(TopicChange { id: *id, version, settings: shown(cx, settings), deleted: false })
-        }
-        Change::TopicDeleted { id } => {
+        RegistryOp::Topic { id, settings } => Some(TopicChange {
+            id: *id,
+            version,
+            settings: advertised_settings(cx, settings),
+            deleted: false,
+        }),
+        RegistryOp::TopicDeleted { id } => {
             let settings = cx.state.registry.topic(*id)?.settings.clone();
             Some(TopicChange { id: *id, version, settings, deleted: true })
         }
@@ -521,92 +560,105 @@ fn topic_change<M: Memory>(cx: &Context<M>, change: &RegistryChange) -> Option<T
 }
 
 /// Appends a change and stages it.
-fn take_change<M: Memory>(cx: &mut Context<M>, change: RegistryChange, out: &mut Outbox<M::Block>) {
+fn append_change<M: Memory>(
+    cx: &mut ShardContext<M>,
+    change: RegistryChange,
+    out: &mut Outbox<M::Block>,
+) {
     let now = cx.now;
-    cx.trash_departures(&change, out);
+    cx.trash_departing_queues(&change, out);
     let kind = match change.change {
-        Change::Topic { .. } | Change::TopicDeleted { .. } => Kind::Topic,
-        Change::Group { .. }
-        | Change::GroupDeleted { .. }
-        | Change::DeletedElsewhere { .. }
-        | Change::Drained(_)
-        | Change::Settings(_)
-        | Change::Function { .. }
-        | Change::GroupStart(_)
-        | Change::User { .. } => Kind::Group,
+        RegistryOp::Topic { .. } | RegistryOp::TopicDeleted { .. } => RecordKind::Topic,
+        RegistryOp::Group { .. }
+        | RegistryOp::GroupDeleted { .. }
+        | RegistryOp::DeletedElsewhere { .. }
+        | RegistryOp::Drained(_)
+        | RegistryOp::Settings(_)
+        | RegistryOp::Function { .. }
+        | RegistryOp::GroupStart(_)
+        | RegistryOp::User { .. } => RecordKind::Group,
     };
-    cx.raise_format(change.format(), out);
+    cx.raise_format(change.required_format(), out);
     let end = cx.log.append_state(kind, &state::write_change(&change), true, now, out);
-    cx.waiting.push(end, true, Then::Registry { version: change.version });
-    if let Change::GroupStart(start) = &change.change {
+    cx.deferred.push(end, true, DeferredStep::Registry { version: change.version });
+    if let RegistryOp::GroupStart(start) = &change.change {
         // Offsets change in the order of the log, so replay gives the same.
         cx.discard_offsets(start, out);
     }
     cx.state.registry.stage(change);
 }
 
-/// The home shard sends a change that is durable there.
-pub(crate) fn registry_change<M: Memory>(
-    cx: &mut Context<M>,
+/// Handles a change from the home shard, where it is already durable.
+pub(crate) fn handle_registry_change<M: Memory>(
+    cx: &mut ShardContext<M>,
     change: RegistryChange,
     out: &mut Outbox<M::Block>,
 ) {
-    if cx.log.failed().is_some() {
+    if cx.log.failure().is_some() {
         return;
     }
     if change.version == cx.state.registry.staged_version() + 1 {
-        take_change(cx, change, out);
+        append_change(cx, change, out);
     }
 }
 
-/// Another shard sends all topics and groups: what this shard lacks is made durable.
-pub(crate) fn registry_whole<M: Memory>(
-    cx: &mut Context<M>,
-    whole: Arc<WholeRegistry>,
+/// Handles another shard's full registry, by making the entries that are missing here durable.
+pub(crate) fn handle_full_registry<M: Memory>(
+    cx: &mut ShardContext<M>,
+    full_registry: Arc<FullRegistry>,
     out: &mut Outbox<M::Block>,
 ) {
     let now = cx.now;
     let version = cx.state.registry.version();
-    if cx.log.failed().is_some() || cx.state.registry.has_staged() || version > whole.version {
+    if cx.log.failure().is_some()
+        || cx.state.registry.has_staged()
+        || version > full_registry.version
+    {
         return;
     }
-    let head = Slice::registry(whole.version, whole.last_topic, whole.last_group);
+    let head = SnapshotSlice::registry(
+        full_registry.version,
+        full_registry.last_topic,
+        full_registry.last_group,
+    );
     let mut slices = vec![head];
-    let mut slice = Slice::changes();
-    for change in cx.state.registry.missing(&whole) {
+    let mut slice = SnapshotSlice::changes();
+    for change in cx.state.registry.missing_changes(&full_registry) {
         slice.add_change(change);
         if slice.payload().len() >= SLICE_BYTES {
-            slices.push(std::mem::replace(&mut slice, Slice::changes()));
+            slices.push(std::mem::replace(&mut slice, SnapshotSlice::changes()));
         }
     }
     if !slice.is_empty() {
         slices.push(slice);
     }
-    if slices.len() == 1 && version == whole.version {
-        // This shard lacks nothing. It has more than the home shard, as it lost the record of a
-        // deletion.
-        return cx.send(HOME_SHARD, PeerMessage::RegistryDone { version }, out);
+    if slices.len() == 1 && version == full_registry.version {
+        // Nothing is missing on this shard. It has more than the home shard, as it lost the record
+        // of a deletion.
+        return cx.send_to_shard(HOME_SHARD, PeerMessage::RegistryDone { version }, out);
     }
     if cx.config.shard == HOME_SHARD {
-        // The version comes last, so that a crash in between makes it ask again.
+        // The version comes last, so that a crash in between makes the shard request the registry
+        // again.
         slices.rotate_left(1);
     }
-    for change in cx.state.registry.missing(&whole).collect::<Vec<_>>() {
-        cx.trash_departures(change, out);
+    for change in cx.state.registry.missing_changes(&full_registry).collect::<Vec<_>>() {
+        cx.trash_departing_queues(change, out);
     }
     let mut end = 0;
     for slice in &slices {
-        end = cx.log.append_state(Kind::Snapshot, slice.payload(), true, now, out);
+        end = cx.log.append_state(RecordKind::Snapshot, slice.payload(), true, now, out);
     }
     // No snapshot may begin after these records and before they take effect: it would lack them.
     cx.state.registry.begin_restoring();
-    cx.waiting.push(end, true, Then::WholeRegistry(whole));
+    cx.deferred.push(end, true, DeferredStep::WholeRegistry(full_registry));
 }
 
 /// Settings as clients see them: a drained broker accepts only messages of fixed and compacted
 /// topics.
-fn shown<M: Memory>(cx: &Context<M>, settings: &TopicSettings) -> TopicSettings {
+fn advertised_settings<M: Memory>(cx: &ShardContext<M>, settings: &TopicSettings) -> TopicSettings {
     let is_drained = cx.state.registry.is_drained() && !settings.ignores_drain();
-    let permission = if is_drained { settings.permission & !WRITE } else { settings.permission };
+    let permission =
+        if is_drained { settings.permission & !PERM_WRITE } else { settings.permission };
     TopicSettings { permission, ..settings.clone() }
 }

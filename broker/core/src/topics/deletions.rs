@@ -1,32 +1,34 @@
 //! Deletions of topics and groups on the home shard.
 //!
-//! A user's request deletes everything. A peer's tombstone names lives and the time of the
+//! A user's request deletes everything. A peer's tombstone names incarnations and the time of the
 //! command, and covers only what is older:
-//! 1. `Check`: every shard stops sends to the topic, and says whether it has newer data;
+//! 1. `Check`: every shard stops sends to the topic, and reports whether it has newer data;
 //! 2. `TrashAll` or `TrashOlder`: every shard makes its trash entries durable;
-//! 3. the object is deleted, or survives as the next life, which merges with any successor.
+//! 3. the object is deleted, or survives as the next incarnation, which merges with any successor.
 //!
 //! Invariants:
 //! - nothing else changes the name meanwhile: the registry counts it as staged;
-//! - the tombstone is stored last. After a crash or a timeout, the next exchange begins again;
+//! - the tombstone is stored last. After a crash or a timeout, the next metadata sync starts over;
 //! - a tombstone keeps its stamp on every broker, and precedes the survivor in what peers read.
 
-use crate::context::Context;
-use crate::definition::{Definition, Fields};
-use crate::discard::{DeletionMessage, ObjectId, Reason};
-use crate::format::Format;
-use crate::peer::{Change, Origin, PeerMessage, TopicSettings};
+use crate::context::ShardContext;
+use crate::definition::{MergeableSettings, ObjectDefinition};
+use crate::discard::{DeletionMessage, DiscardReason, ObjectId};
+use crate::format::DataFormat;
+use crate::interface::{Memory, Outbox};
+use crate::peer::{DefinitionOrigin, PeerMessage, RegistryOp, TopicSettings};
 use crate::request::ReplyTo;
-use crate::seam::{Memory, Outbox};
-use crate::state::deleted::{STAMP_BITS, covers, deletion_stamp, last_life_before, skips_trash};
-use crate::topics::changes::{CONFIRM_TIMEOUT_US, Changes};
-use crate::topics::definitions::Taken;
-use ringmq_schema::entries::Entry;
+use crate::state::tombstones::{
+    STAMP_BITS, deletion_stamp, last_incarnation_before, skips_trash, tombstone_covers,
+};
+use crate::topics::changes::{CONFIRM_TIMEOUT_US, RegistryCoordinator};
+use crate::topics::definitions::MergeOutcome;
+use ringmq_schema::entries::FieldEntry;
 use ringmq_schema::names;
 use std::collections::BTreeMap;
 
-/// More than the records of a deletion and of a plain topic take, without its entries.
-const TWO_CHANGES_BYTES: usize = 2048;
+/// Upper bound for the size of a deletion record plus a plain topic record, without its entries.
+const DELETE_AND_CREATE_BYTES: usize = 2048;
 
 /// A user's request to delete a topic or group.
 #[derive(Debug, Clone, Copy)]
@@ -35,25 +37,25 @@ pub(crate) struct DeletionRequest<'a> {
     pub(crate) name: &'a str,
     pub(crate) no_trash: bool,
     /// The client's stamp, the same on all brokers; 0: it sends none.
-    pub(crate) change: u64,
+    pub(crate) client_stamp: u64,
 }
 
-/// The tombstones that the shards are applying, by number.
+/// The peers' tombstones that the shards are applying, by deletion id.
 #[derive(Debug, Default)]
 pub(crate) struct PeerDeletions {
     in_progress: BTreeMap<u64, PeerDeletion>,
-    last_number: u64,
+    last_id: u64,
 }
 
 #[derive(Debug)]
 struct PeerDeletion {
     /// The topic, or the group and then its retry topic.
     targets: Vec<DeletionTarget>,
-    tombstone: Origin,
-    /// Shards that have not finished the current step.
-    awaited: u16,
+    tombstone: DefinitionOrigin,
+    /// Number of shards that have not finished the current step.
+    pending_shards: u16,
     has_newer: bool,
-    /// `None` during the check.
+    /// Whether the object survives the deletion; `None` during the check.
     survives: Option<bool>,
     since_us: u64,
 }
@@ -62,24 +64,24 @@ struct PeerDeletion {
 struct DeletionTarget {
     object: ObjectId,
     name: String,
-    origin: Origin,
+    origin: DefinitionOrigin,
 }
 
-impl<M: Memory> Context<M> {
+impl<M: Memory> ShardContext<M> {
     /// Forgets deletions older than `remember_deletions_ms`.
-    pub(crate) fn forget_deletions(&mut self) {
-        let oldest = self.oldest_deletion();
-        self.state.registry.marks_mut().forget_until(oldest);
+    pub(crate) fn expire_tombstones(&mut self) {
+        let oldest = self.tombstone_cutoff();
+        self.state.registry.tombstones_mut().expire_before(oldest);
     }
 
-    fn oldest_deletion(&mut self) -> u64 {
+    fn tombstone_cutoff(&mut self) -> u64 {
         let ms = u64::try_from(self.log.clock_ms(self.now)).unwrap_or(0);
         ms.saturating_sub(self.config.remember_deletions_ms) << STAMP_BITS
     }
 
     /// What the deletion of a name removes. A group takes its retry topic along, but not its dead
     /// letters.
-    fn targets_of(&self, is_group: bool, name: &str) -> Vec<DeletionTarget> {
+    fn deletion_targets(&self, is_group: bool, name: &str) -> Vec<DeletionTarget> {
         let registry = &self.state.registry;
         let topic = |name: String| {
             let topic = registry.topic_named(&name)?;
@@ -94,190 +96,218 @@ impl<M: Memory> Context<M> {
         [group].into_iter().chain(topic(names::retry_topic(name))).collect()
     }
 
-    fn tell_shards(&mut self, message: &DeletionMessage, out: &mut Outbox<M::Block>) {
+    fn broadcast_deletion(&mut self, message: &DeletionMessage, out: &mut Outbox<M::Block>) {
         for shard in 0..self.config.shards {
-            self.send(shard, PeerMessage::Deletion(Box::new(message.clone())), out);
+            self.send_to_shard(shard, PeerMessage::Deletion(Box::new(message.clone())), out);
         }
     }
 }
 
-impl Changes {
+impl RegistryCoordinator {
     /// Deletes a topic or group for a user, and responds if it exists. Its trash is emptied in any
     /// case, because a peer's tombstone can outrun the request.
-    pub(crate) fn delete<M: Memory>(
+    pub(crate) fn delete_for_user<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         request: DeletionRequest<'_>,
-        asker: ReplyTo,
+        reply_to: ReplyTo,
         out: &mut Outbox<M::Block>,
     ) {
-        let DeletionRequest { is_group, name, no_trash, change } = request;
-        let targets = cx.targets_of(is_group, name);
+        let DeletionRequest { is_group, name, no_trash, client_stamp } = request;
+        let targets = cx.deletion_targets(is_group, name);
         let retries = is_group.then(|| (false, names::retry_topic(name)));
         for (at, (is_group, name)) in
             [(is_group, name.to_owned())].into_iter().chain(retries).enumerate()
         {
             let object = targets.get(at).map(|target| target.object);
             let user = cx.requester();
-            cx.tell_shards(&DeletionMessage::Requested { is_group, name, object, user }, out);
+            cx.broadcast_deletion(
+                &DeletionMessage::Requested { is_group, name, object, user },
+                out,
+            );
         }
         let stamp = deletion_stamp(cx.now.wall_ms, no_trash);
-        if change == 0 || targets.is_empty() {
-            return self.remove(cx, &targets, stamp, Some(asker), out);
+        if client_stamp == 0 || targets.is_empty() {
+            return self.delete_targets(cx, &targets, stamp, Some(reply_to), out);
         }
-        self.remove(cx, &targets, stamp, None, out);
-        let life = last_life_before(cx.stamp(change, 0));
-        let range = Origin { life, changed: stamp, ..Origin::default() };
+        self.delete_targets(cx, &targets, stamp, None, out);
+        let life = last_incarnation_before(cx.change_stamp(client_stamp, 0));
+        let range = DefinitionOrigin { life, changed: stamp, ..DefinitionOrigin::default() };
         let name = name.to_owned();
-        self.change(cx, range, Change::DeletedElsewhere { is_group, name }, Some(asker), out);
+        self.submit_change(
+            cx,
+            range,
+            RegistryOp::DeletedElsewhere { is_group, name },
+            Some(reply_to),
+            out,
+        );
     }
 
-    fn remove<M: Memory>(
+    fn delete_targets<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         targets: &[DeletionTarget],
         stamp: u64,
-        asker: Option<ReplyTo>,
+        reply_to: Option<ReplyTo>,
         out: &mut Outbox<M::Block>,
     ) {
         for (count, target) in (1..).zip(targets) {
             let change = match target.object {
-                ObjectId::Topic(id) => Change::TopicDeleted { id },
-                ObjectId::Group(id) => Change::GroupDeleted { id },
+                ObjectId::Topic(id) => RegistryOp::TopicDeleted { id },
+                ObjectId::Group(id) => RegistryOp::GroupDeleted { id },
             };
-            let origin = Origin { changed: stamp, ..target.origin };
-            self.change(cx, origin, change, asker.filter(|_| count == targets.len()), out);
+            let origin = DefinitionOrigin { changed: stamp, ..target.origin };
+            self.submit_change(
+                cx,
+                origin,
+                change,
+                reply_to.filter(|_| count == targets.len()),
+                out,
+            );
         }
     }
 
-    /// Takes a peer's tombstone.
-    pub(super) fn take_deletion<M: Memory>(
+    /// Applies a peer's tombstone.
+    pub(super) fn merge_tombstone<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         is_group: bool,
         name: &str,
-        origin: Origin,
+        origin: DefinitionOrigin,
         out: &mut Outbox<M::Block>,
-    ) -> Taken {
+    ) -> MergeOutcome {
         let check_name = if is_group { names::check_group } else { names::check_topic };
-        if check_name(name).is_err() || origin.changed <= cx.oldest_deletion() {
-            return Taken::Nothing;
+        if check_name(name).is_err() || origin.changed <= cx.tombstone_cutoff() {
+            return MergeOutcome::Unchanged;
         }
         let registry = &cx.state.registry;
         if registry.is_staged(name) || is_group && registry.is_staged(&names::retry_topic(name)) {
-            return Taken::Left;
+            return MergeOutcome::Deferred;
         }
-        let known = registry.marks().stamp(is_group, name, origin.life).unwrap_or(0);
+        let known = registry.tombstones().stamp(is_group, name, origin.life).unwrap_or(0);
         if origin.changed > known && skips_trash(origin.changed) && !is_group {
-            cx.tell_shards(
+            cx.broadcast_deletion(
                 &DeletionMessage::Erased { name: name.to_owned(), stamp: origin.changed },
                 out,
             );
         }
-        let targets = cx.targets_of(is_group, name);
-        let tombstone = Origin { changed: origin.changed.max(known), ..origin };
-        if targets.first().is_some_and(|target| covers(tombstone, target.origin.life)) {
+        let targets = cx.deletion_targets(is_group, name);
+        let tombstone = DefinitionOrigin { changed: origin.changed.max(known), ..origin };
+        if targets.first().is_some_and(|target| tombstone_covers(tombstone, target.origin.life)) {
             self.begin_deletion(cx, targets, tombstone, out);
         } else if origin.changed > known {
             let name = name.to_owned();
-            self.change(cx, origin, Change::DeletedElsewhere { is_group, name }, None, out);
+            self.submit_change(
+                cx,
+                origin,
+                RegistryOp::DeletedElsewhere { is_group, name },
+                None,
+                out,
+            );
         } else {
-            return Taken::Nothing;
+            return MergeOutcome::Unchanged;
         }
-        Taken::Changed
+        MergeOutcome::Changed
     }
 
     fn begin_deletion<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         targets: Vec<DeletionTarget>,
-        tombstone: Origin,
+        tombstone: DefinitionOrigin,
         out: &mut Outbox<M::Block>,
     ) {
         let Some(home) = &mut self.home else { return };
-        home.deletions.last_number += 1;
-        let number = home.deletions.last_number;
+        home.deletions.last_id += 1;
+        let deletion_id = home.deletions.last_id;
         for target in &targets {
-            cx.state.registry.marks_mut().in_progress.insert(target.name.clone());
+            cx.state.registry.tombstones_mut().in_progress.insert(target.name.clone());
         }
         let objects = targets.iter().map(|target| target.object).collect();
-        cx.tell_shards(&DeletionMessage::Check { number, objects, stamp: tombstone.changed }, out);
+        cx.broadcast_deletion(
+            &DeletionMessage::Check { number: deletion_id, objects, stamp: tombstone.changed },
+            out,
+        );
         let deletion = PeerDeletion {
             targets,
             tombstone,
-            awaited: cx.config.shards,
+            pending_shards: cx.config.shards,
             has_newer: false,
             survives: None,
             since_us: cx.now.mono_us,
         };
-        home.deletions.in_progress.insert(number, deletion);
+        home.deletions.in_progress.insert(deletion_id, deletion);
     }
 
-    /// A shard has finished the current step of a deletion.
-    pub(crate) fn deletion_done<M: Memory>(
+    /// Records that a shard has finished the current step of a deletion.
+    pub(crate) fn handle_deletion_ack<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        number: u64,
+        cx: &mut ShardContext<M>,
+        deletion_id: u64,
         has_newer: bool,
         out: &mut Outbox<M::Block>,
     ) {
         let Some(home) = &mut self.home else { return };
-        let Some(deletion) = home.deletions.in_progress.get_mut(&number) else { return };
+        let Some(deletion) = home.deletions.in_progress.get_mut(&deletion_id) else { return };
         deletion.has_newer |= has_newer;
-        deletion.awaited -= 1;
-        if deletion.awaited > 0 {
+        deletion.pending_shards -= 1;
+        if deletion.pending_shards > 0 {
             return;
         }
         if deletion.survives.is_none()
-            && let Some(next) = deletion.decide(cx, number)
+            && let Some(next) = deletion.decide_survival(cx, deletion_id)
         {
-            deletion.awaited = cx.config.shards;
-            return cx.tell_shards(&next, out);
+            deletion.pending_shards = cx.config.shards;
+            return cx.broadcast_deletion(&next, out);
         }
-        self.end_deletion(cx, number, out);
+        self.finish_deletion(cx, deletion_id, out);
     }
 
-    /// Gives up the deletions for which a shard takes too long.
+    /// Aborts the deletions for which a shard takes too long.
     pub(super) fn expire_deletions<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         out: &mut Outbox<M::Block>,
     ) {
         while let Some(home) = &self.home
-            && let Some((&number, oldest)) = home.deletions.in_progress.first_key_value()
+            && let Some((&deletion_id, oldest)) = home.deletions.in_progress.first_key_value()
             && cx.now.mono_us > oldest.since_us + CONFIRM_TIMEOUT_US
         {
-            self.end_deletion(cx, number, out);
+            self.finish_deletion(cx, deletion_id, out);
         }
     }
 
-    fn end_deletion<M: Memory>(
+    fn finish_deletion<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        number: u64,
+        cx: &mut ShardContext<M>,
+        deletion_id: u64,
         out: &mut Outbox<M::Block>,
     ) {
-        let ended = self.home.as_mut().and_then(|home| home.deletions.in_progress.remove(&number));
-        let Some(PeerDeletion { targets, tombstone, awaited, survives, .. }) = ended else {
+        let ended =
+            self.home.as_mut().and_then(|home| home.deletions.in_progress.remove(&deletion_id));
+        let Some(PeerDeletion { targets, tombstone, pending_shards, survives, .. }) = ended else {
             return;
         };
         for target in &targets {
-            cx.state.registry.marks_mut().in_progress.remove(&target.name);
+            cx.state.registry.tombstones_mut().in_progress.remove(&target.name);
         }
-        match survives.filter(|_| awaited == 0 && !cx.stopping && cx.check_relief().is_ok()) {
-            Some(false) => return self.remove_for_peer(cx, &targets, tombstone, out),
-            Some(true) => self.survive(cx, &targets[0], tombstone, out),
+        match survives
+            .filter(|_| pending_shards == 0 && !cx.stopping && cx.check_can_write_cleanup().is_ok())
+        {
+            Some(false) => return self.delete_for_peer(cx, &targets, tombstone, out),
+            Some(true) => self.keep_as_survivor(cx, &targets[0], tombstone, out),
             None => {}
         }
-        cx.tell_shards(&DeletionMessage::Resume { number }, out);
+        cx.broadcast_deletion(&DeletionMessage::Resume { number: deletion_id }, out);
     }
 
-    /// A compacted topic or one with moved queues goes whole, but later alters stay, in an empty topic.
-    fn remove_for_peer<M: Memory>(
+    /// Deletes the targets of a peer's tombstone. A compacted topic or one with moved queues is
+    /// deleted entirely, but later alterations survive in a new, empty topic.
+    fn delete_for_peer<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         targets: &[DeletionTarget],
-        tombstone: Origin,
+        tombstone: DefinitionOrigin,
         out: &mut Outbox<M::Block>,
     ) {
         let topic = match targets[0].object {
@@ -286,46 +316,55 @@ impl Changes {
         };
         let next = topic
             .filter(|it| it.is_altered_after(tombstone.changed))
-            .map(|it| it.surviving_topic(tombstone));
+            .map(|it| it.into_surviving_topic(tombstone));
         let Some(next) = next else {
-            return self.remove(cx, targets, tombstone.changed, None, out);
+            return self.delete_targets(cx, targets, tombstone.changed, None, out);
         };
         // In one write, so that no crash leaves only the deletion.
-        cx.log.make_room(TWO_CHANGES_BYTES + next.entries.to_bytes().len(), cx.now, out);
-        self.remove(cx, targets, tombstone.changed, None, out);
+        cx.log.ensure_unit_space(
+            DELETE_AND_CREATE_BYTES + next.entries.to_bytes().len(),
+            cx.now,
+            out,
+        );
+        self.delete_targets(cx, targets, tombstone.changed, None, out);
         let id = cx.state.registry.next_topic_id();
         // The log has had these settings, so their format is allowed.
         _ = self.define_topic(cx, id, next, None, out);
     }
 
-    fn survive<M: Memory>(
+    fn keep_as_survivor<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
+        cx: &mut ShardContext<M>,
         target: &DeletionTarget,
-        tombstone: Origin,
+        tombstone: DefinitionOrigin,
         out: &mut Outbox<M::Block>,
     ) {
         let name = target.name.clone();
-        let mark = Change::DeletedElsewhere { is_group: target.object.is_group(), name };
-        self.change(cx, tombstone, mark, None, out);
-        // If this is refused, the next exchange begins again.
+        let deletion = RegistryOp::DeletedElsewhere { is_group: target.object.is_group(), name };
+        self.submit_change(cx, tombstone, deletion, None, out);
+        // If this fails, the next metadata sync starts over.
         let registry = &cx.state.registry;
         _ = match target.object {
             ObjectId::Topic(id) => registry
                 .topic(id)
-                .map(|topic| topic.definition().surviving_topic(tombstone))
+                .map(|topic| topic.definition().into_surviving_topic(tombstone))
                 .map(|next| self.define_topic(cx, id, next, None, out)),
             ObjectId::Group(id) => registry
                 .group(id)
-                .map(|group| group.definition().surviving(tombstone))
+                .map(|group| group.definition().into_survivor(tombstone))
                 .map(|next| self.define_group(cx, id, &target.name, next, None, out)),
         };
     }
 }
 
 impl PeerDeletion {
-    /// All shards have checked. Returns what they do next, if anything.
-    fn decide<M: Memory>(&mut self, cx: &Context<M>, number: u64) -> Option<DeletionMessage> {
+    /// Decides whether the object survives, once all shards have checked. Returns their next step,
+    /// if any.
+    fn decide_survival<M: Memory>(
+        &mut self,
+        cx: &ShardContext<M>,
+        deletion_id: u64,
+    ) -> Option<DeletionMessage> {
         let registry = &cx.state.registry;
         let (topic, is_altered) = match self.targets[0].object {
             ObjectId::Topic(id) => {
@@ -341,46 +380,52 @@ impl PeerDeletion {
         let survives = can_survive && (self.has_newer || is_altered);
         self.survives = Some(survives);
         if survives {
-            let purges = topic.is_some() && cx.may_write(Format::REMOVALS);
-            return purges.then_some(DeletionMessage::TrashOlder { number });
+            let purges = topic.is_some() && cx.may_write(DataFormat::REMOVALS);
+            return purges.then_some(DeletionMessage::TrashOlder { number: deletion_id });
         }
-        let reason = if self.has_newer { Reason::Conflict } else { Reason::Deleted };
-        Some(DeletionMessage::TrashAll { number, reason })
+        let reason = if self.has_newer { DiscardReason::Conflict } else { DiscardReason::Deleted };
+        Some(DeletionMessage::TrashAll { number: deletion_id, reason })
     }
 }
 
-impl<S: Fields> Definition<S> {
+impl<S: MergeableSettings> ObjectDefinition<S> {
     /// The last stamp that a deletion covers. It includes the creation, whatever the client's clock said.
-    fn covered_by(&self, stamp: u64) -> u64 {
+    fn last_covered_stamp(&self, stamp: u64) -> u64 {
         stamp.max(self.origin.life) | ((1 << STAMP_BITS) - 1)
     }
 
     pub(super) fn is_altered_after(&self, stamp: u64) -> bool {
-        self.origin.changed.max(self.entries.newest()) > self.covered_by(stamp)
+        self.origin.changed.max(self.entries.max_stamp()) > self.last_covered_stamp(stamp)
     }
 
-    /// The next life, whose settings from before the deletion yield to those of a successor.
-    fn surviving(self, tombstone: Origin) -> Definition<S> {
-        let covered = self.covered_by(tombstone.changed);
+    /// The incarnation that survives a deletion, whose settings from before the deletion yield to
+    /// those of a successor.
+    fn into_survivor(self, tombstone: DefinitionOrigin) -> ObjectDefinition<S> {
+        let covered = self.last_covered_stamp(tombstone.changed);
         let mut entries = self.all_entries().demoted(covered);
         if self.entries.is_empty() {
             // A whole object does not say which fields a later alter named.
-            entries = entries.iter().map(|it| Entry { is_strong: false, ..it.clone() }).collect();
+            entries =
+                entries.iter().map(|it| FieldEntry { is_strong: false, ..it.clone() }).collect();
         }
-        let origin = Origin {
+        let origin = DefinitionOrigin {
             life: tombstone.life.wrapping_add(1),
             changed: if self.origin.changed > covered { self.origin.changed } else { 0 },
             everywhere: false,
             ..self.origin
         };
-        Definition { origin, entries, settings: self.settings }
+        ObjectDefinition { origin, entries, settings: self.settings }
     }
 }
 
-impl Definition<TopicSettings> {
-    /// The same for a topic. Its layout names queues that the deletion has removed.
-    pub(super) fn surviving_topic(self, tombstone: Origin) -> Definition<TopicSettings> {
-        let mut next = self.surviving(tombstone);
+impl ObjectDefinition<TopicSettings> {
+    /// The incarnation of a topic that survives a deletion. It loses its layout, which names queues
+    /// that the deletion has removed.
+    pub(super) fn into_surviving_topic(
+        self,
+        tombstone: DefinitionOrigin,
+    ) -> ObjectDefinition<TopicSettings> {
+        let mut next = self.into_survivor(tombstone);
         next.settings.layout = None;
         next.settings.moves = None;
         next.settings.write_queues = next.settings.write_queues.max(1);

@@ -1,4 +1,4 @@
-//! The fields of a topic: their values as entries, and which of them a request names.
+//! The settings of a topic as mergeable fields, and which of them a request specifies.
 //!
 //! Invariants:
 //! - every value is a `u64`. That of the queues has the read queues that stay open in its upper half, and the
@@ -7,34 +7,34 @@
 //! - the queues of a fixed topic do not merge, and of a group's topic only the retention does.
 
 use super::admin::read_topic;
-use super::fixed::keep_queues;
+use super::fixed::preserve_fixed_queues;
 use crate::config::{FlushMode, ShardConfig};
-use crate::context::checks::{READ, WRITE};
-use crate::definition::Fields;
+use crate::context::checks::{PERM_READ, PERM_WRITE};
+use crate::definition::MergeableSettings;
 use crate::peer::TopicSettings;
-use crate::request::{Refuse, refuse};
+use crate::request::{RequestError, request_error};
 use ringmq_schema::admin::{self, MessageType};
 use ringmq_schema::error::Status;
+use ringmq_schema::field_ids::{FieldSet, topic as field};
 use ringmq_schema::limits::{QUEUES_DEFAULT, QUEUES_PER_TOPIC_MAX};
-use ringmq_schema::named::{FieldSet, topic as field};
 use ringmq_schema::names;
 use ringmq_schema::produce::Flush;
 
-impl Fields for TopicSettings {
+impl MergeableSettings for TopicSettings {
     const CRITICAL: &[u8] = &[field::RETENTION, field::RETENTION_BYTES, field::FLUSH];
 
     fn values(&self) -> Vec<(u8, Vec<u8>)> {
         let merges = |field| match field {
             field::RETENTION | field::RETENTION_BYTES => true,
             field::QUEUES if self.layout.is_some() => false,
-            _ => names::group_of(&self.name).is_none(),
+            _ => names::owning_group(&self.name).is_none(),
         };
-        let numbers = self.numbers().into_iter().filter(|(field, _)| merges(*field));
+        let numbers = self.numeric_fields().into_iter().filter(|(field, _)| merges(*field));
         numbers.map(|(field, number)| (field, number.to_le_bytes().to_vec())).collect()
     }
 
     fn set(&mut self, field: u8, value: &[u8]) -> Option<()> {
-        let number = number(value)?;
+        let number = decode_u64(value)?;
         let code = u8::try_from(number).ok();
         match field {
             field::QUEUES => {
@@ -45,7 +45,9 @@ impl Fields for TopicSettings {
                 self.read_queues = self.read_queues.max(open);
                 self.closes_from = if closes_from < self.read_queues { closes_from } else { 0 };
             }
-            field::PERMISSION => self.permission = code.filter(|it| it & !(READ | WRITE) == 0)?,
+            field::PERMISSION => {
+                self.permission = code.filter(|it| it & !(PERM_READ | PERM_WRITE) == 0)?
+            }
             field::MESSAGE_TYPE => {
                 self.message_type = code.filter(|it| *it <= MessageType::ENUM_MAX)?;
             }
@@ -60,17 +62,17 @@ impl Fields for TopicSettings {
     }
 
     fn is_default(field: u8, value: &[u8]) -> bool {
-        number(value).is_some_and(|number| match field {
-            field::QUEUES => number == queues(QUEUES_DEFAULT, QUEUES_DEFAULT),
-            field::PERMISSION => number == u64::from(READ | WRITE),
+        decode_u64(value).is_some_and(|number| match field {
+            field::QUEUES => number == pack_queue_counts(QUEUES_DEFAULT, QUEUES_DEFAULT),
+            field::PERMISSION => number == u64::from(PERM_READ | PERM_WRITE),
             field::MESSAGE_TYPE => number <= u64::from(MessageType::Normal.0),
             _ => number == 0,
         })
     }
 
     fn safety(field: u8, value: &[u8], config: &ShardConfig) -> u64 {
-        let number = number(value).unwrap_or(0);
-        // In a topic, 0 is the broker's default. There, it is no limit.
+        let number = decode_u64(value).unwrap_or(0);
+        // In a topic, 0 is the broker's default. In the broker's settings, it means no limit.
         let limit = |default| [number, default].into_iter().find(|it| *it > 0).unwrap_or(u64::MAX);
         match field {
             field::RETENTION => limit(config.retention_ms),
@@ -86,59 +88,66 @@ impl Fields for TopicSettings {
 }
 
 impl TopicSettings {
-    /// These settings with the fields that a request names. `status` refuses other queues for a fixed topic.
+    /// These settings with the fields that a request specifies. Changing the queue count of a fixed
+    /// topic fails with `status`.
     pub(crate) fn with_request(
         &self,
         request: &admin::Topic<'_>,
         status: Status,
-    ) -> Result<TopicSettings, Refuse> {
-        let wanted = self.with_named(request)?;
+    ) -> Result<TopicSettings, RequestError> {
+        let requested = self.with_request_unchecked(request)?;
         if merged_fields(request)?.has(field::QUEUES) && request.layout().is_none() {
-            return keep_queues(self, wanted, status);
+            return preserve_fixed_queues(self, requested, status);
         }
-        Ok(wanted)
+        Ok(requested)
     }
 
     /// As [`TopicSettings::with_request`], whether or not the queues can change.
-    pub(crate) fn with_named(&self, request: &admin::Topic<'_>) -> Result<TopicSettings, Refuse> {
+    pub(crate) fn with_request_unchecked(
+        &self,
+        request: &admin::Topic<'_>,
+    ) -> Result<TopicSettings, RequestError> {
         let given = read_topic(request)?;
         if given.layout.is_some() {
             return Ok(TopicSettings { layout: given.layout, ..self.clone() });
         }
-        let named = named_fields(request)?;
-        let mut wanted = self.clone();
-        wanted.latest_per_key |= given.latest_per_key;
-        for (field, number) in given.numbers().into_iter().filter(|(field, _)| named.has(*field)) {
+        let named = specified_fields(request)?;
+        let mut requested = self.clone();
+        requested.latest_per_key |= given.latest_per_key;
+        for (field, number) in
+            given.numeric_fields().into_iter().filter(|(field, _)| named.has(*field))
+        {
             if field == field::QUEUES {
-                wanted.write_queues = given.write_queues;
+                requested.write_queues = given.write_queues;
             } else {
-                wanted.set(field, &number.to_le_bytes());
+                requested.set(field, &number.to_le_bytes());
             }
         }
         if named.has(field::RESIZE) {
-            let value = queues(given.write_queues, given.write_queues);
-            wanted.set(field::QUEUES, &value.to_le_bytes());
+            let value = pack_queue_counts(given.write_queues, given.write_queues);
+            requested.set(field::QUEUES, &value.to_le_bytes());
         } else if named.has(field::READ_QUEUES) {
-            wanted.read_queues = given.read_queues;
-            // A request that repeats the present numbers does not mention the queues that are being closed.
+            requested.read_queues = given.read_queues;
+            // A request that repeats the current queue counts does not mention the queues that are
+            // being closed.
             if given.closes_from > 0 || given.read_queues != self.read_queues {
-                wanted.closes_from = given.closes_from;
+                requested.closes_from = given.closes_from;
             }
         }
-        if wanted.write_queues > wanted.closes_from {
-            wanted.closes_from = 0;
+        if requested.write_queues > requested.closes_from {
+            requested.closes_from = 0;
         }
-        Ok(wanted)
+        Ok(requested)
     }
 
-    /// The read queues that are not being closed.
+    /// Number of read queues that are not being closed.
     pub(super) fn open_queues(&self) -> u32 {
         if self.closes_from > 0 { self.closes_from } else { self.read_queues }
     }
 
-    fn numbers(&self) -> [(u8, u64); 8] {
+    fn numeric_fields(&self) -> [(u8, u64); 8] {
         [
-            (field::QUEUES, queues(self.open_queues(), self.write_queues)),
+            (field::QUEUES, pack_queue_counts(self.open_queues(), self.write_queues)),
             (field::PERMISSION, self.permission.into()),
             (field::MESSAGE_TYPE, self.message_type.into()),
             (field::RETENTION, self.retention_ms),
@@ -151,28 +160,28 @@ impl TopicSettings {
 }
 
 /// The fields for which a request has entries.
-pub(super) fn merged_fields(request: &admin::Topic<'_>) -> Result<FieldSet, Refuse> {
-    let named = named_fields(request)?;
-    let of_queues = [field::QUEUES, field::READ_QUEUES, field::RESIZE];
-    Ok(named.with(field::QUEUES, of_queues.into_iter().any(|field| named.has(field))))
+pub(super) fn merged_fields(request: &admin::Topic<'_>) -> Result<FieldSet, RequestError> {
+    let named = specified_fields(request)?;
+    let queue_fields = [field::QUEUES, field::READ_QUEUES, field::RESIZE];
+    Ok(named.with(field::QUEUES, queue_fields.into_iter().any(|field| named.has(field))))
 }
 
-/// The fields that a request names. An older client names all that it sends.
-fn named_fields(request: &admin::Topic<'_>) -> Result<FieldSet, Refuse> {
+/// The fields that a request specifies. An older client specifies all that it sends.
+fn specified_fields(request: &admin::Topic<'_>) -> Result<FieldSet, RequestError> {
     let named = request.named().map_or(field::ALL.with(field::RESIZE, false), FieldSet);
-    if !named.is_within(field::ALL) {
+    if !named.is_subset(field::ALL) {
         let text = format!("topic {}: the request names an unknown setting", request.name());
-        return Err(refuse(Status::BadRequest, text));
+        return Err(request_error(Status::BadRequest, text));
     }
     Ok(named
         .with(field::SEND_RATE, request.max_send_rate().is_some())
         .with(field::CONSUME_RATE, request.max_consume_rate().is_some()))
 }
 
-fn queues(read: u32, write: u32) -> u64 {
+fn pack_queue_counts(read: u32, write: u32) -> u64 {
     u64::from(read) << 32 | u64::from(write)
 }
 
-fn number(value: &[u8]) -> Option<u64> {
+fn decode_u64(value: &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(value.try_into().ok()?))
 }

@@ -12,5 +12,5 @@ pub(crate) mod deletions;
 mod fields;
 mod fixed;
 pub(crate) mod purge;
-pub(crate) mod stored;
+pub(crate) mod storage_stats;
 pub(crate) mod trash;

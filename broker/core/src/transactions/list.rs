@@ -1,13 +1,13 @@
-//! Requests for open transactions.
+//! Serves `ListTransactions`: lists open transactions, or returns one with its half message.
 
-use crate::context::Context;
-use crate::request::{Handled, ReplyTo, read, refuse};
-use crate::seam::{Memory, Outbox};
-use crate::state::transactions::Half;
-use crate::timers::Timers;
-use crate::transactions::end::place_of;
-use crate::transactions::{Transacting, Why, shown};
-use ringmq_access::{Names as _, Resource};
+use crate::context::ShardContext;
+use crate::interface::{Memory, Outbox};
+use crate::request::{ReplyTo, RequestResult, parse_table, request_error};
+use crate::state::transactions::HalfMessage;
+use crate::timers::TimerScheduler;
+use crate::transactions::resolve::local_transaction_id;
+use crate::transactions::{HalfReadPurpose, TransactionCoordinator, to_message_record};
+use ringmq_access::{AclResource, ResourceNames as _};
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::limits::LIST_TRANSACTIONS_MAX;
@@ -18,85 +18,96 @@ use ringmq_schema::transaction::{
 };
 use std::sync::Arc;
 
-impl Transacting {
-    pub(crate) fn list<M: Memory>(
+impl TransactionCoordinator {
+    pub(crate) fn list_transactions<M: Memory>(
         &mut self,
-        cx: &mut Context<M>,
-        timers: &mut Timers,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        timers: &mut TimerScheduler,
+        reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
-    ) -> Handled {
-        let request = read::<ListTransactions<'_>>(table)?;
+    ) -> RequestResult {
+        let request = parse_table::<ListTransactions<'_>>(table)?;
         let shards = cx.config.shards;
         if request.only() > 0 {
-            let first = place_of(cx, request.only())?;
-            // No rule decides about a topic that was deleted.
-            let half = cx.state.transactions.half(first);
-            let is_readable = |topic| cx.topic(topic).is_some() || cx.shows(Resource::AllTopics);
+            let transaction_id = local_transaction_id(cx, request.only())?;
+            // No ACL rule applies to a deleted topic.
+            let half = cx.state.transactions.half_message(transaction_id);
+            let is_readable =
+                |topic| cx.topic(topic).is_some() || cx.may_list(AclResource::AllTopics);
             if !half.is_some_and(|half| is_readable(half.queue.topic)) {
-                return Err(refuse(Status::NotFound, "no such transaction is open"));
+                return Err(request_error(Status::NotFound, "no such transaction is open"));
             }
-            self.take(cx, timers, first, Why::Show(asker), out);
+            self.load_half(cx, timers, transaction_id, HalfReadPurpose::Show(reply_to), out);
             return Ok(());
         }
-        let most = (request.max() as usize).clamp(1, LIST_TRANSACTIONS_MAX);
+        let max = (request.max() as usize).clamp(1, LIST_TRANSACTIONS_MAX);
         let last =
             (request.after() > 0).then(|| StoredId::from_number(request.after(), shards).position);
         let flushed = cx.log.flushed();
         let after = cx.state.transactions.open_after(last);
-        let after = after.take_while(|(first, _)| *first < flushed);
-        let after = after.filter(|(_, half)| cx.shows_topic(cx.reader.as_ref(), half.queue.topic));
-        let after = after.take(most + 1);
-        let mut found: Vec<Row> = after.map(|(first, half)| self.row(cx, first, half)).collect();
-        let more = found.len() > most;
-        found.truncate(most);
-        cx.answer(asker, out, |fbb| answer(fbb, &found, more));
+        let after = after.take_while(|(transaction_id, _)| *transaction_id < flushed);
+        let after =
+            after.filter(|(_, half)| cx.may_list_topic(cx.caller.as_ref(), half.queue.topic));
+        let after = after.take(max + 1);
+        let mut found: Vec<OpenTransactionRow> = after
+            .map(|(transaction_id, half)| self.listing_row(cx, transaction_id, half))
+            .collect();
+        let more = found.len() > max;
+        found.truncate(max);
+        cx.respond(reply_to, out, |fbb| write_list_response(fbb, &found, more));
         Ok(())
     }
 
-    /// Answers with one of them and its half message.
-    pub(super) fn show<M: Memory>(
+    /// Responds with one open transaction and its half message.
+    pub(super) fn respond_with_half<M: Memory>(
         &self,
-        cx: &mut Context<M>,
-        first: u64,
-        asker: ReplyTo,
+        cx: &mut ShardContext<M>,
+        transaction_id: u64,
+        reply_to: ReplyTo,
         record: &[u8],
         out: &mut Outbox<M::Block>,
     ) {
-        let Some(half) = cx.state.transactions.half(first) else { return };
-        let row = self.row(cx, first, half);
-        cx.answer_with_run(asker, &shown(record), out, |fbb| answer(fbb, &[row], false));
+        let Some(half) = cx.state.transactions.half_message(transaction_id) else { return };
+        let row = self.listing_row(cx, transaction_id, half);
+        cx.respond_with_records(reply_to, &to_message_record(record), out, |fbb| {
+            write_list_response(fbb, &[row], false)
+        });
     }
 
-    fn row<M: Memory>(&self, cx: &Context<M>, first: u64, half: &Half) -> Row {
-        let place = StoredId { shard: cx.config.shard, position: first };
-        Row {
-            transaction: place.number(cx.config.shards),
+    fn listing_row<M: Memory>(
+        &self,
+        cx: &ShardContext<M>,
+        transaction_id: u64,
+        half: &HalfMessage,
+    ) -> OpenTransactionRow {
+        let stored_id = StoredId { shard: cx.config.shard, position: transaction_id };
+        OpenTransactionRow {
+            transaction: stored_id.to_number(cx.config.shards),
             topic: cx.topic_name(half.queue.topic),
-            checks: self.checks.count(first),
-            name: cx.state.registry.name_of(half.queue),
+            checks: self.check_backs.delivered_count(transaction_id),
+            queue_name: cx.state.registry.queue_name(half.queue),
             half: half.clone(),
         }
     }
 }
 
-struct Row {
+struct OpenTransactionRow {
     transaction: u64,
     topic: Arc<str>,
-    name: (Option<Arc<str>>, u32),
+    queue_name: (Option<Arc<str>>, u32),
     checks: u32,
-    half: Half,
+    half: HalfMessage,
 }
 
-fn answer<'a>(
+fn write_list_response<'a>(
     fbb: &mut FlatBufferBuilder<'a>,
-    rows: &[Row],
+    rows: &[OpenTransactionRow],
     more: bool,
 ) -> WIPOffset<ListTransactionsAnswer<'a>> {
     let rows: Vec<_> = rows
         .iter()
-        .map(|Row { transaction, topic, name, checks, half }| {
+        .map(|OpenTransactionRow { transaction, topic, queue_name: name, checks, half }| {
             let id = u128::from_be_bytes(half.message_id);
             let args = OpenTransactionArgs {
                 transaction: *transaction,

@@ -1,5 +1,5 @@
-//! Users: changes of them by administrators, and what the sender of each request may do.
+//! User administration, authorization of requests, and quotas.
 
 pub(crate) mod admin;
-pub(crate) mod caller;
+pub(crate) mod authorization;
 mod limits;

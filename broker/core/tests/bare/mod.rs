@@ -1,5 +1,5 @@
-//! A shard with a disk that takes everything at once and memory that is reused: this measures the
-//! cost of the shard alone.
+//! A shard with a disk that completes every operation at once and memory that is reused: this
+//! measures the cost of the shard alone.
 #![allow(dead_code, unreachable_pub)] // Each user takes a part of it.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
@@ -16,22 +16,22 @@ use ringmq_schema::zerocopy::FromBytes as _;
 use std::cell::RefCell;
 use std::rc::Rc;
 
-type Shelf = Rc<RefCell<Vec<Vec<u8>>>>;
+type FreeList = Rc<RefCell<Vec<Vec<u8>>>>;
 
 /// Memory that is reused when its last reference is dropped, like the broker's pool.
-pub struct Recycled {
+pub struct PooledBlock {
     bytes: Vec<u8>,
     used: usize,
-    shelf: Shelf,
+    free_list: FreeList,
 }
 
-impl Drop for Recycled {
+impl Drop for PooledBlock {
     fn drop(&mut self) {
-        self.shelf.borrow_mut().push(std::mem::take(&mut self.bytes));
+        self.free_list.borrow_mut().push(std::mem::take(&mut self.bytes));
     }
 }
 
-impl Block for Recycled {
+impl Block for PooledBlock {
     fn bytes(&self) -> &[u8] {
         &self.bytes[..self.used]
     }
@@ -44,16 +44,16 @@ impl Block for Recycled {
 }
 
 #[derive(Default)]
-pub struct Pool(Shelf);
+pub struct BlockPool(FreeList);
 
-impl Memory for Pool {
-    type Block = Recycled;
-    fn allocate(&mut self, bytes: usize) -> Recycled {
+impl Memory for BlockPool {
+    type Block = PooledBlock;
+    fn allocate(&mut self, bytes: usize) -> PooledBlock {
         let mut memory = self.0.borrow_mut().pop().unwrap_or_default();
         if memory.len() < bytes {
             memory.resize(1 << 20, 0);
         }
-        Recycled { bytes: memory, used: bytes, shelf: Rc::clone(&self.0) }
+        PooledBlock { bytes: memory, used: bytes, free_list: Rc::clone(&self.0) }
     }
 }
 
@@ -69,7 +69,7 @@ impl LogFiles for NoFiles {
     fn wipe(&mut self, _: u64, _: u64) -> Result<(), ringmq_core::DiskError> {
         Ok(())
     }
-    fn mend(&mut self, _: u64, _: &[u8]) -> Result<(), ringmq_core::DiskError> {
+    fn write_repair(&mut self, _: u64, _: &[u8]) -> Result<(), ringmq_core::DiskError> {
         Ok(())
     }
     fn index_bytes(&mut self, _base: u64) -> Result<Option<u64>, ringmq_core::DiskError> {
@@ -106,45 +106,46 @@ impl LogFiles for NoFiles {
     }
 }
 
-pub struct World {
-    pub shard: Shard<Pool>,
-    out: Outbox<Recycled>,
-    ended: Vec<Input<'static, Recycled>>,
+pub struct BareShard {
+    pub shard: Shard<BlockPool>,
+    out: Outbox<PooledBlock>,
+    completions: Vec<Input<'static, PooledBlock>>,
     now: Now,
-    pub answers: u64,
+    pub responses: u64,
     pub run_bytes: u64,
-    /// The head of the last answer that had messages.
+    /// The head of the last response that had messages.
     pub head: Vec<u8>,
 }
 
-impl World {
-    pub fn handle(&mut self, input: Input<'_, Recycled>) {
+impl BareShard {
+    pub fn handle(&mut self, input: Input<'_, PooledBlock>) {
         self.shard.handle(self.now, input, &mut self.out);
-        self.carry_out();
+        self.run_actions();
     }
 
-    fn carry_out(&mut self) {
+    fn run_actions(&mut self) {
         loop {
             for action in self.out.actions.drain(..) {
                 match action {
                     Action::Write { write, .. } => {
-                        self.ended.push(Input::Written { write, result: Ok(()) });
+                        self.completions.push(Input::Written { write, result: Ok(()) });
                     }
                     Action::Sync { sync, .. } => {
-                        self.ended.push(Input::Synced { sync, result: Ok(()) });
+                        self.completions.push(Input::Synced { sync, result: Ok(()) });
                     }
                     Action::MakeSegment { base, .. } => {
-                        self.ended.push(Input::SegmentReady { base, result: Ok(()) });
+                        self.completions.push(Input::SegmentReady { base, result: Ok(()) });
                     }
                     Action::WriteIndex { rows } => {
-                        let (base, result) = (rows.base, Ok(rows.indexed()));
-                        self.ended.push(Input::IndexWritten { base, result });
+                        let base = rows.base;
+                        let result = Ok(rows.summary());
+                        self.completions.push(Input::IndexWritten { base, result });
                     }
-                    Action::Answer { head, slices, .. } => {
+                    Action::Respond { head, slices, .. } => {
                         let mut frames = &self.out.heads[head.clone()];
                         while let Ok((header, _)) = FrameHeader::ref_from_prefix(frames) {
                             assert_eq!(header.status.get(), 0, "the request was refused");
-                            self.answers += 1;
+                            self.responses += 1;
                             frames = frames.get(header.length.get() as usize..).unwrap_or_default();
                         }
                         if !slices.is_empty() {
@@ -159,7 +160,7 @@ impl World {
                 }
             }
             self.out.clear();
-            let Some(input) = self.ended.pop() else { return };
+            let Some(input) = self.completions.pop() else { return };
             self.shard.handle(self.now, input, &mut self.out);
         }
     }
@@ -171,26 +172,34 @@ impl World {
 }
 
 /// A shard with topic 1, which has one queue.
-pub fn world() -> World {
+pub fn open_shard() -> BareShard {
     let config = ShardConfig { tail_cache_bytes: 8 << 20, ..ShardConfig::new(0, 1, 1) };
     let mut out = Outbox::default();
     let now = Now { mono_us: 1, wall_ms: 1 };
-    let pool = Pool(Rc::default());
+    let pool = BlockPool(Rc::default());
     let shard = Shard::open(config, pool, &mut NoFiles, now, &mut out).unwrap();
-    let mut world =
-        World { shard, out, ended: Vec::new(), now, answers: 0, run_bytes: 0, head: Vec::new() };
-    world.carry_out();
+    let mut world = BareShard {
+        shard,
+        out,
+        completions: Vec::new(),
+        now,
+        responses: 0,
+        run_bytes: 0,
+        head: Vec::new(),
+    };
+    world.run_actions();
     world.request(&topic_frame());
     world.handle(Input::TurnEnd);
     world
 }
 
-/// Creates topic 1 with one queue.
+/// A request that creates topic 1 with one queue.
 pub fn topic_frame() -> Vec<u8> {
     let mut bytes = Vec::new();
     FrameBuilder::new().request(&mut bytes, Opcode::CreateTopic, 0, 1, &[], |fbb| {
         let name = Some(fbb.create_string("t"));
-        let (read_queues, write_queues) = (1, 1);
+        let read_queues = 1;
+        let write_queues = 1;
         let args = TopicArgs { name, read_queues, write_queues, ..TopicArgs::default() };
         let topic = Some(Topic::create(fbb, &args));
         CreateTopic::create(fbb, &CreateTopicArgs { topic })
@@ -198,10 +207,10 @@ pub fn topic_frame() -> Vec<u8> {
     bytes
 }
 
-/// A batch of messages of 1 KiB for this topic, with two properties each.
+/// A batch of messages of 1 KiB for topic 1, with two properties each.
 pub fn produce_frame(records: u32) -> Vec<u8> {
     let body = [7; 1024];
-    batch(records, |builder, run, n| {
+    batch_frame(records, |builder, run, n| {
         let number = n.to_string();
         let properties = [("region", "eu"), ("n", number.as_str())];
         let spec = MessageSpec { body: &body, properties: &properties, ..MessageSpec::default() };
@@ -211,14 +220,18 @@ pub fn produce_frame(records: u32) -> Vec<u8> {
 
 /// A batch of messages that have 64 bytes and no properties.
 pub fn small_frame(records: u32) -> Vec<u8> {
-    batch(records, |builder, run, _| {
+    batch_frame(records, |builder, run, _| {
         let spec = MessageSpec { body: &[7; 64], ..MessageSpec::default() };
         builder.append(run, 1, 0, &spec).unwrap();
     })
 }
 
-fn batch(records: u32, mut add: impl FnMut(&mut RecordBuilder, &mut Vec<u8>, u32)) -> Vec<u8> {
-    let (mut run, mut builder) = (Vec::new(), RecordBuilder::new());
+fn batch_frame(
+    records: u32,
+    mut add: impl FnMut(&mut RecordBuilder, &mut Vec<u8>, u32),
+) -> Vec<u8> {
+    let mut run = Vec::new();
+    let mut builder = RecordBuilder::new();
     (0..records).for_each(|n| add(&mut builder, &mut run, n));
     let mut bytes = Vec::new();
     FrameBuilder::new().request(&mut bytes, Opcode::Produce, 0, 1, &run, |fbb| {
@@ -228,7 +241,7 @@ fn batch(records: u32, mut add: impl FnMut(&mut RecordBuilder, &mut Vec<u8>, u32
     bytes
 }
 
-/// Fetches the messages from `offset` on.
+/// Builds a request that fetches the messages from `offset` on.
 pub fn fetch_frame(
     frames: &mut FrameBuilder,
     bytes: &mut Vec<u8>,

@@ -1,12 +1,13 @@
 //! Finds messages by key, id and position, and offsets by time: in memory, through indexes, and
-//! when those are damaged.
+//! when those are corrupt.
 
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-mod damage;
-mod world;
+mod corruption;
+mod fixture;
 
-use crate::desk::numbered_body;
+use crate::harness::numbered_body;
+use fixture::{LookupFixture, QUEUES, id, small_config};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{FindMessages, FindMessagesArgs, GetMessageAnswer, OffsetAt};
@@ -16,58 +17,57 @@ use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::mix;
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::key_hash;
-use world::{QUEUES, World, id, small};
 
 #[test]
 fn what_was_sent_is_found_in_memory_and_in_sealed_segments() {
-    let mut world = World::open(small());
+    let mut fixture = LookupFixture::open(small_config());
     for _ in 0..4 {
-        world.fill(120);
-        world.check();
+        fixture.fill(120);
+        fixture.check_all();
     }
-    assert!(world.indexes().len() > 4);
-    let figures = world.desk.shard.figures();
-    assert!(figures.lookups > 100 && figures.index_reads > 500, "{figures:?}");
+    assert!(fixture.index_bases().len() > 4);
+    let metrics = fixture.shard.core.metrics();
+    assert!(metrics.lookups > 100 && metrics.index_reads > 500, "{metrics:?}");
     // With a cache for pages, few are read.
-    world.reopen(ShardConfig { index_cache_bytes: 4 << 20, ..small() });
-    world.check();
-    let reads = world.desk.index_reads;
-    world.check();
-    assert_eq!(world.desk.index_reads, reads);
+    fixture.reopen(ShardConfig { index_cache_bytes: 4 << 20, ..small_config() });
+    fixture.check_all();
+    let reads = fixture.shard.index_reads;
+    fixture.check_all();
+    assert_eq!(fixture.shard.index_reads, reads);
 }
 
 #[test]
 fn everything_is_found_again_after_reopening_with_and_without_indexes() {
-    let mut world = World::open(small());
-    world.fill(330);
-    world.reopen(small());
-    world.check();
-    let first = world.indexes()[1];
-    world.desk.files.1.borrow_mut().remove(&first);
-    world.reopen(small());
-    world.check();
-    world.desk.files.1.borrow_mut().clear();
-    world.reopen(small());
-    world.fill(50);
-    world.check();
+    let mut fixture = LookupFixture::open(small_config());
+    fixture.fill(330);
+    fixture.reopen(small_config());
+    fixture.check_all();
+    let first = fixture.index_bases()[1];
+    fixture.shard.files.1.borrow_mut().remove(&first);
+    fixture.reopen(small_config());
+    fixture.check_all();
+    fixture.shard.files.1.borrow_mut().clear();
+    fixture.reopen(small_config());
+    fixture.fill(50);
+    fixture.check_all();
 }
 
 #[test]
 fn what_is_sealed_and_not_indexed_yet_is_found() {
-    let mut world = World::open(small());
-    world.desk.hold_indexes = true;
-    world.fill(200);
-    assert!(world.indexes().is_empty());
-    world.check();
-    world.desk.finish_indexes(false);
-    world.check();
-    world.desk.hold_indexes = false;
-    world.desk.advance(10_000);
+    let mut fixture = LookupFixture::open(small_config());
+    fixture.shard.hold_indexes = true;
+    fixture.fill(200);
+    assert!(fixture.index_bases().is_empty());
+    fixture.check_all();
+    fixture.shard.finish_indexes(false);
+    fixture.check_all();
+    fixture.shard.hold_indexes = false;
+    fixture.shard.advance(10_000);
     for _ in 0..10 {
-        world.desk.advance(1);
+        fixture.shard.advance(1);
     }
-    assert!(world.indexes().len() > 2);
-    world.check();
+    assert!(fixture.index_bases().len() > 2);
+    fixture.check_all();
 }
 
 #[test]
@@ -81,60 +81,61 @@ fn keys_with_the_same_hash_are_told_apart() {
         })
         .unwrap();
     assert_eq!(key_hash(&a), key_hash(&b));
-    let mut world = World::open(small());
+    let mut fixture = LookupFixture::open(small_config());
     for n in 0..160 {
         let key = if n % 3 == 0 { &a } else { &b };
-        let topic = world.topic;
-        world.send(topic, n % QUEUES, &[key]);
+        let topic = fixture.topic;
+        fixture.send(topic, n % QUEUES, &[key]);
     }
     for key in [&a, &b] {
         for max in [1, 64] {
-            let (found, _) = world.find_all(world.topic, key, (0, i64::MAX), max);
-            assert_eq!(found, world.numbers_of(world.topic, key, (0, i64::MAX)));
+            let (found, _) = fixture.find_all(fixture.topic, key, (0, i64::MAX), max);
+            assert_eq!(found, fixture.expected_numbers(fixture.topic, key, (0, i64::MAX)));
         }
     }
 }
 
 #[test]
-fn one_key_of_very_many_messages_is_answered_in_parts() {
-    let mut world = World::open(ShardConfig { segment_bytes: 1 << 20, ..small() });
+fn a_key_with_very_many_messages_is_returned_in_pages() {
+    let mut fixture = LookupFixture::open(ShardConfig { segment_bytes: 1 << 20, ..small_config() });
     for n in 0..1300 {
-        let topic = world.topic;
-        world.send(topic, n % QUEUES, &["one", "one"]);
+        let topic = fixture.topic;
+        fixture.send(topic, n % QUEUES, &["one", "one"]);
     }
-    let expected = world.numbers_of(world.topic, "one", (0, i64::MAX));
+    let expected = fixture.expected_numbers(fixture.topic, "one", (0, i64::MAX));
     for max in [33, 64] {
-        let (found, _) = world.find_all(world.topic, "one", (0, i64::MAX), max);
+        let (found, _) = fixture.find_all(fixture.topic, "one", (0, i64::MAX), max);
         assert_eq!(found, expected);
     }
-    world.reopen(ShardConfig { segment_bytes: 1 << 20, ..small() });
-    let (found, _) = world.find_all(world.topic, "one", (0, i64::MAX), 64);
+    fixture.reopen(ShardConfig { segment_bytes: 1 << 20, ..small_config() });
+    let (found, _) = fixture.find_all(fixture.topic, "one", (0, i64::MAX), 64);
     assert_eq!(found, expected);
 }
 
 #[test]
 fn a_request_examines_a_limited_number_of_segments_and_says_where_to_continue() {
-    let config = ShardConfig { lookup_segments: 1, ..small() };
-    let mut world = World::open(config);
-    world.fill(300);
-    world.check_keys();
-    let (mut before, mut requests) = (0, 0);
-    let answer = loop {
-        let answer = world.get(Some(id(0)), 0, 0, before);
+    let config = ShardConfig { lookup_segments: 1, ..small_config() };
+    let mut fixture = LookupFixture::open(config);
+    fixture.fill(300);
+    fixture.check_keys();
+    let mut before = 0;
+    let mut requests = 0;
+    let response = loop {
+        let response = fixture.get(Some(id(0)), 0, 0, before);
         requests += 1;
-        if answer.status != Status::Ok || !answer.run.is_empty() {
-            break answer;
+        if response.status != Status::Ok || !response.run.is_empty() {
+            break response;
         }
-        before = read_table::<GetMessageAnswer<'_>>(&answer.table).unwrap().next();
+        before = read_table::<GetMessageAnswer<'_>>(&response.table).unwrap().next();
         assert!(before > 0);
     };
-    assert_eq!(crate::desk::numbers(&answer.run), [0]);
+    assert_eq!(crate::harness::body_numbers(&response.run), [0]);
     assert!(requests > 3, "{requests}");
 }
 
 #[test]
-fn long_messages_are_found_and_an_answer_has_a_limit() {
-    let mut world = World::open(ShardConfig { segment_bytes: 4 << 20, ..small() });
+fn large_messages_are_found_and_a_response_has_a_size_limit() {
+    let mut fixture = LookupFixture::open(ShardConfig { segment_bytes: 4 << 20, ..small_config() });
     let mut builder = RecordBuilder::new();
     for n in 0..6u64 {
         let body = numbered_body(n, 700_000);
@@ -145,115 +146,126 @@ fn long_messages_are_found_and_an_answer_has_a_limit() {
             ..MessageSpec::default()
         };
         let mut run = Vec::new();
-        builder.append(&mut run, world.topic, 0, &spec).unwrap();
-        world.desk.produce(world.topic, 0, &run, 1, Flush::Sync);
-        world.desk.handle(Input::TurnEnd);
+        builder.append(&mut run, fixture.topic, 0, &spec).unwrap();
+        fixture.shard.produce(fixture.topic, 0, &run, 1, Flush::Sync);
+        fixture.shard.handle(Input::TurnEnd);
     }
-    let answer = world.find(world.topic, "long", (0, i64::MAX), 64, 0);
-    assert_eq!(crate::desk::numbers(&answer.run), [5], "two are longer than an answer");
-    let (found, _) = world.find_all(world.topic, "long", (0, i64::MAX), 64);
+    let response = fixture.find(fixture.topic, "long", (0, i64::MAX), 64, 0);
+    assert_eq!(crate::harness::body_numbers(&response.run), [5], "two are longer than an answer");
+    let (found, _) = fixture.find_all(fixture.topic, "long", (0, i64::MAX), 64);
     assert_eq!(found, [5, 4, 3, 2, 1, 0]);
 }
 
 #[test]
 fn what_consumers_cannot_see_is_not_found() {
-    let mut world = World::open(small());
-    world.fill(10);
-    world.desk.hold_writes = true;
+    let mut fixture = LookupFixture::open(small_config());
+    fixture.fill(10);
+    fixture.shard.hold_writes = true;
     let mut run = Vec::new();
     let spec = MessageSpec { keys: &["early"], message_id: id(500), ..MessageSpec::default() };
-    RecordBuilder::new().append(&mut run, world.topic, 0, &spec).unwrap();
-    world.desk.produce(world.topic, 0, &run, 1, Flush::Sync);
-    world.desk.handle(Input::TurnEnd);
+    RecordBuilder::new().append(&mut run, fixture.topic, 0, &spec).unwrap();
+    fixture.shard.produce(fixture.topic, 0, &run, 1, Flush::Sync);
+    fixture.shard.handle(Input::TurnEnd);
     let all = (0, i64::MAX);
-    assert_eq!(world.find_all(world.topic, "early", all, 9).0, []);
-    assert_eq!(world.get(Some(id(500)), 0, 0, 0).status, Status::NotFound);
-    world.desk.finish_writes();
-    assert!(!world.find(world.topic, "early", all, 9, 0).run.is_empty());
-    assert_eq!(world.get(Some(id(500)), 0, 0, 0).status, Status::Ok);
+    assert_eq!(fixture.find_all(fixture.topic, "early", all, 9).0, []);
+    assert_eq!(fixture.get(Some(id(500)), 0, 0, 0).status, Status::NotFound);
+    fixture.shard.finish_writes();
+    assert!(!fixture.find(fixture.topic, "early", all, 9, 0).run.is_empty());
+    assert_eq!(fixture.get(Some(id(500)), 0, 0, 0).status, Status::Ok);
     // A deleted topic's messages are gone, in memory and on disk.
-    world.desk.hold_writes = false;
-    world.fill(150);
-    world.desk.delete_topic("orders");
-    assert_eq!(world.get(Some(id(0)), 0, 0, 0).status, Status::NotFound);
-    assert_eq!(world.find(world.topic, "hot", all, 9, 0).status, Status::UnknownTopic);
-    let other = world.sent.iter().find(|sent| sent.topic == world.other).unwrap().number;
-    assert_eq!(world.get(Some(id(other)), 0, 0, 0).status, Status::Ok);
+    fixture.shard.hold_writes = false;
+    fixture.fill(150);
+    fixture.shard.delete_topic("orders");
+    assert_eq!(fixture.get(Some(id(0)), 0, 0, 0).status, Status::NotFound);
+    assert_eq!(fixture.find(fixture.topic, "hot", all, 9, 0).status, Status::UnknownTopic);
+    let other = fixture.sent.iter().find(|sent| sent.topic == fixture.other).unwrap().number;
+    assert_eq!(fixture.get(Some(id(other)), 0, 0, 0).status, Status::Ok);
 }
 
 /// Messages expire by whole segments. Messages below a queue's first offset cannot be found in any
 /// way.
 #[test]
 fn what_has_expired_is_not_found() {
-    let config = ShardConfig { retention_ms: 25_000, snapshot_bytes: 64 << 10, ..small() };
-    let mut world = World::open(config);
-    let (mut expired, mut left) = (0, 0);
+    let config = ShardConfig { retention_ms: 25_000, snapshot_bytes: 64 << 10, ..small_config() };
+    let mut fixture = LookupFixture::open(config);
+    let mut expired = 0;
+    let mut left = 0;
     for _ in 0..6 {
-        world.fill(120);
-        world.desk.advance(15_000);
-        let queues: Vec<(u32, u32)> = [world.topic, world.other]
+        fixture.fill(120);
+        fixture.shard.advance(15_000);
+        let queues: Vec<(u32, u32)> = [fixture.topic, fixture.other]
             .into_iter()
             .flat_map(|topic| (0..QUEUES).map(move |queue| (topic, queue)))
             .collect();
         let at = |ms| queues.iter().map(move |(t, q)| OffsetAt::new(*t, *q, ms));
-        let first: Vec<u64> = world
-            .search(&at(-1).collect::<Vec<_>>())
+        let first: Vec<u64> = fixture
+            .search_offsets(&at(-1).collect::<Vec<_>>())
             .into_iter()
             .map(|(offset, _)| offset)
             .collect();
-        // For an earlier time, the answer is the first offset that is left.
-        let early: Vec<u64> = world
-            .search(&at(1).collect::<Vec<_>>())
+        // For an earlier time, the result is the first offset that is left.
+        let early: Vec<u64> = fixture
+            .search_offsets(&at(1).collect::<Vec<_>>())
             .into_iter()
             .map(|(offset, _)| offset)
             .collect();
         assert_eq!(early, first);
         (expired, left) = (0, 0);
-        for sent in world.sent.clone().into_iter().step_by(3) {
+        for sent in fixture.sent.clone().into_iter().step_by(3) {
             let queue = queues.iter().position(|q| *q == (sent.topic, sent.queue)).unwrap();
             let is_there = sent.offset >= first[queue];
-            let (key, all) = (sent.keys[0].clone(), (0, i64::MAX));
-            let (found, unreadable) = world.find_all(sent.topic, &key, all, 9);
+            let key = sent.keys[0].clone();
+            let all = (0, i64::MAX);
+            let (found, unreadable) = fixture.find_all(sent.topic, &key, all, 9);
             assert_eq!((found.contains(&sent.number), unreadable), (is_there, 0));
-            let status = world.get(Some(id(sent.number)), 0, 0, 0).status;
+            let status = fixture.get(Some(id(sent.number)), 0, 0, 0).status;
             assert_eq!(status, if is_there { Status::Ok } else { Status::NotFound });
             *if is_there { &mut left } else { &mut expired } += 1;
         }
     }
     assert!(expired > 100 && left > 5, "{expired} {left}");
-    let figures = world.desk.shard.figures();
-    assert!(figures.segments_retired > 3, "{figures:?}");
+    let metrics = fixture.shard.core.metrics();
+    assert!(metrics.segments_retired > 3, "{metrics:?}");
 }
 
 #[test]
-fn look_ups_have_a_limit_and_end_with_their_connection() {
-    let mut world = World::open(ShardConfig { lookups: 2, ..small() });
-    world.fill(200);
-    world.desk.hold_reads = true;
-    let ask = |world: &mut World| {
-        let topic = world.topic;
-        world.desk.send(Opcode::FindMessages, &[], |fbb| {
+fn lookups_have_a_limit_and_end_with_their_connection() {
+    let mut fixture = LookupFixture::open(ShardConfig { lookups: 2, ..small_config() });
+    fixture.fill(200);
+    fixture.shard.hold_reads = true;
+    let send_find = |fixture: &mut LookupFixture| {
+        let topic = fixture.topic;
+        fixture.shard.send(Opcode::FindMessages, &[], |fbb| {
             let key = Some(fbb.create_string("key-0"));
             FindMessages::create(fbb, &FindMessagesArgs { topic, key, ..Default::default() })
         })
     };
-    let waiting = [ask(&mut world), ask(&mut world)];
-    let third = ask(&mut world);
-    assert_eq!(world.desk.take(third).unwrap().status, Status::Busy);
-    // A look-up that memory can answer does not count towards the limit.
-    assert_eq!(world.search(&[OffsetAt::new(world.topic, 0, i64::MAX - 1)])[0].1, Status::Ok);
-    world.desk.hold_reads = false;
-    world.desk.finish_reads();
+    let waiting = [send_find(&mut fixture), send_find(&mut fixture)];
+    let third = send_find(&mut fixture);
+    assert_eq!(fixture.shard.take_response(third).unwrap().status, Status::Busy);
+    // A lookup that is served from memory does not count towards the limit.
+    assert_eq!(
+        fixture.search_offsets(&[OffsetAt::new(fixture.topic, 0, i64::MAX - 1)])[0].1,
+        Status::Ok
+    );
+    fixture.shard.hold_reads = false;
+    fixture.shard.finish_reads();
     for correlation in waiting {
-        assert_eq!(crate::desk::numbers(&world.desk.take(correlation).unwrap().run), [0]);
+        assert_eq!(
+            crate::harness::body_numbers(&fixture.shard.take_response(correlation).unwrap().run),
+            [0]
+        );
     }
-    world.desk.hold_reads = true;
-    let gone = ask(&mut world);
-    world.desk.handle(Input::ConnectionClosed { connection: 9 });
-    let stopped = ask(&mut world);
-    world.desk.handle(Input::Stop);
-    assert_eq!(world.desk.take(stopped).unwrap().status, Status::NotReady);
-    world.desk.hold_reads = false;
-    world.desk.finish_reads();
-    assert!(world.desk.take(gone).is_none() && world.desk.take(stopped).is_none());
+    fixture.shard.hold_reads = true;
+    let gone = send_find(&mut fixture);
+    fixture.shard.handle(Input::ConnectionClosed { connection: 9 });
+    let stopped = send_find(&mut fixture);
+    fixture.shard.handle(Input::Stop);
+    assert_eq!(fixture.shard.take_response(stopped).unwrap().status, Status::NotReady);
+    fixture.shard.hold_reads = false;
+    fixture.shard.finish_reads();
+    assert!(
+        fixture.shard.take_response(gone).is_none()
+            && fixture.shard.take_response(stopped).is_none()
+    );
 }

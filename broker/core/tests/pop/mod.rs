@@ -1,14 +1,14 @@
 //! Pops: receipts, invisible times, message groups, and what a restart keeps of them.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-mod bound;
-mod endings;
+mod bindings;
 mod random;
 mod receipts;
 mod selection;
+mod unacknowledged;
 mod waiting;
 
-use crate::desk::{Answer, Desk, numbers, run};
+use crate::harness::{TestResponse, TestShard, body_numbers, build_batch};
 use ringmq_core::Input;
 use ringmq_schema::admin::{
     AlterTopic, AlterTopicArgs, CreateGroup, CreateGroupArgs, GroupAnswer, MessageType, Topic,
@@ -25,21 +25,21 @@ use ringmq_schema::pop::{
 };
 use ringmq_schema::produce::Flush;
 
-const FIRST: i64 = -1;
+const FROM_FIRST: i64 = -1;
 
-const LAST: i64 = -2;
+const FROM_LAST: i64 = -2;
 
-pub(crate) fn group(desk: &mut Desk, name: &str) -> u32 {
-    let answer = desk.call(Opcode::CreateGroup, &[], |fbb| {
+pub(crate) fn create_group(shard: &mut TestShard, name: &str) -> u32 {
+    let response = shard.call(Opcode::CreateGroup, &[], |fbb| {
         let name = Some(fbb.create_string(name));
         CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None })
     });
-    read_table::<GroupAnswer<'_>>(&answer.table).unwrap().group().unwrap().id()
+    read_table::<GroupAnswer<'_>>(&response.table).unwrap().group().unwrap().id()
 }
 
 /// Makes the topic one of type FIFO.
-pub(crate) fn make_fifo(desk: &mut Desk, name: &str) {
-    let answer = desk.call(Opcode::AlterTopic, &[], |fbb| {
+pub(crate) fn make_fifo(shard: &mut TestShard, name: &str) {
+    let response = shard.call(Opcode::AlterTopic, &[], |fbb| {
         let args = TopicArgs {
             name: Some(fbb.create_string(name)),
             read_queues: 1,
@@ -51,11 +51,11 @@ pub(crate) fn make_fifo(desk: &mut Desk, name: &str) {
         let topic = Some(Topic::create(fbb, &args));
         AlterTopic::create(fbb, &AlterTopicArgs { topic })
     });
-    assert_eq!(answer.status, Status::Ok);
+    assert_eq!(response.status, Status::Ok);
 }
 
 #[derive(Clone, Copy)]
-pub(crate) struct Asked<'a> {
+pub(crate) struct PopSpec<'a> {
     pub(crate) group: u32,
     pub(crate) topic: u32,
     pub(crate) max: u32,
@@ -63,18 +63,21 @@ pub(crate) struct Asked<'a> {
     pub(crate) wait_ms: u32,
     pub(crate) start: i64,
     pub(crate) tags: &'a [u32],
-    /// An expression instead of tags.
+    /// An SQL filter instead of tags.
     pub(crate) sql: Option<&'a str>,
     pub(crate) keep_unwanted: bool,
     pub(crate) binds_by: Option<&'a str>,
 }
 
-impl Asked<'_> {
-    pub(crate) fn new(group: u32, topic: u32) -> Asked<'static> {
-        let (max, invisible_ms, wait_ms) = (32, 30_000, 0);
-        let (sql, keep_unwanted) = (None, false);
-        let start = FIRST;
-        Asked {
+impl PopSpec<'_> {
+    pub(crate) fn new(group: u32, topic: u32) -> PopSpec<'static> {
+        let max = 32;
+        let invisible_ms = 30_000;
+        let wait_ms = 0;
+        let sql = None;
+        let keep_unwanted = false;
+        let start = FROM_FIRST;
+        PopSpec {
             group,
             topic,
             max,
@@ -88,8 +91,8 @@ impl Asked<'_> {
         }
     }
 
-    pub(crate) fn send(self, desk: &mut Desk) -> u64 {
-        desk.send(Opcode::Pop, &[], |fbb| {
+    pub(crate) fn send(self, shard: &mut TestShard) -> u64 {
+        shard.send(Opcode::Pop, &[], |fbb| {
             let tags = Some(fbb.create_vector(self.tags));
             let sql = self.sql.map(|text| fbb.create_string(text));
             let binds_by = self.binds_by.map(|name| fbb.create_string(name));
@@ -110,20 +113,20 @@ impl Asked<'_> {
         })
     }
 
-    pub(crate) fn take(self, desk: &mut Desk) -> Vec<(u64, Popped)> {
-        let sent = self.send(desk);
-        desk.handle(Input::TurnEnd);
-        let answer = desk.take(sent).expect("answered");
-        popped(&answer)
+    pub(crate) fn pop(self, shard: &mut TestShard) -> Vec<(u64, Popped)> {
+        let sent = self.send(shard);
+        shard.handle(Input::TurnEnd);
+        let response = shard.take_response(sent).expect("answered");
+        parse_popped(&response)
     }
 }
 
-/// Body numbers and receipts in an answer.
-pub(crate) fn popped(answer: &Answer) -> Vec<(u64, Popped)> {
-    assert_eq!(answer.status, Status::Ok);
-    let table = read_table::<PopAnswer<'_>>(&answer.table).unwrap();
+/// Body numbers and receipts in a pop response.
+pub(crate) fn parse_popped(response: &TestResponse) -> Vec<(u64, Popped)> {
+    assert_eq!(response.status, Status::Ok);
+    let table = read_table::<PopAnswer<'_>>(&response.table).unwrap();
     let records: Vec<Popped> = table.records().unwrap().iter().copied().collect();
-    let numbers = numbers(&answer.run);
+    let numbers = body_numbers(&response.run);
     assert_eq!(numbers.len(), records.len(), "one entry for each record");
     numbers.into_iter().zip(records).collect()
 }
@@ -133,23 +136,23 @@ pub(crate) fn receipts(topic: u32, popped: &[(u64, Popped)]) -> Vec<Receipt> {
     popped.iter().map(receipt).collect()
 }
 
-pub(crate) fn ack(desk: &mut Desk, group: u32, receipts: &[Receipt]) -> Vec<Status> {
-    let answer = desk.call(Opcode::Ack, &[], |fbb| {
+pub(crate) fn ack(shard: &mut TestShard, group: u32, receipts: &[Receipt]) -> Vec<Status> {
+    let response = shard.call(Opcode::Ack, &[], |fbb| {
         let receipts = Some(fbb.create_vector(receipts));
         Ack::create(fbb, &AckArgs { group, receipts })
     });
-    assert_eq!(answer.status, Status::Ok);
-    let table = read_table::<AckAnswer<'_>>(&answer.table).unwrap();
+    assert_eq!(response.status, Status::Ok);
+    let table = read_table::<AckAnswer<'_>>(&response.table).unwrap();
     table.statuses().unwrap().iter().map(Status::from_code).collect()
 }
 
-fn ask_change(
-    desk: &mut Desk,
+fn request_change(
+    shard: &mut TestShard,
     group: u32,
     receipts: &[Receipt],
     (invisible_ms, uncounted): (u32, bool),
-) -> Answer {
-    desk.call(Opcode::ChangeInvisible, &[], |fbb| {
+) -> TestResponse {
+    shard.call(Opcode::ChangeInvisible, &[], |fbb| {
         let receipts = Some(fbb.create_vector(receipts));
         let args =
             ChangeInvisibleArgs { group, receipts, invisible_ms, uncounted, ..Default::default() };
@@ -157,36 +160,41 @@ fn ask_change(
     })
 }
 
-fn changed(answer: &Answer) -> Vec<Changed> {
-    assert_eq!(answer.status, Status::Ok);
-    let table = read_table::<ChangeInvisibleAnswer<'_>>(&answer.table).unwrap();
+fn parse_changed(response: &TestResponse) -> Vec<Changed> {
+    assert_eq!(response.status, Status::Ok);
+    let table = read_table::<ChangeInvisibleAnswer<'_>>(&response.table).unwrap();
     table.receipts().unwrap().iter().copied().collect()
 }
 
-fn change(desk: &mut Desk, group: u32, receipts: &[Receipt], invisible_ms: u32) -> Vec<Changed> {
-    changed(&ask_change(desk, group, receipts, (invisible_ms, false)))
+fn change_invisible(
+    shard: &mut TestShard,
+    group: u32,
+    receipts: &[Receipt],
+    invisible_ms: u32,
+) -> Vec<Changed> {
+    parse_changed(&request_change(shard, group, receipts, (invisible_ms, false)))
 }
 
-/// Gives messages back uncounted.
-pub(crate) fn give_back(desk: &mut Desk, group: u32, receipts: &[Receipt]) -> Vec<Status> {
-    let changed = changed(&ask_change(desk, group, receipts, (0, true)));
+/// Releases messages without counting the delivery attempt.
+pub(crate) fn release(shard: &mut TestShard, group: u32, receipts: &[Receipt]) -> Vec<Status> {
+    let changed = parse_changed(&request_change(shard, group, receipts, (0, true)));
     assert!(changed.iter().all(|changed| changed.nonce() == 0), "they have no receipts");
     changed.iter().map(|changed| Status::from_code(changed.status())).collect()
 }
 
-pub(crate) fn produce(desk: &mut Desk, topic: u32, first: u64, count: u64) {
-    let run = run(topic, 0, first, count, 100);
-    let sent = desk.produce(topic, 0, &run, count as u32, Flush::Sync);
-    desk.handle(Input::TurnEnd);
-    assert_eq!(desk.take(sent).unwrap().status, Status::Ok);
+pub(crate) fn produce(shard: &mut TestShard, topic: u32, first: u64, count: u64) {
+    let run = build_batch(topic, 0, first, count, 100);
+    let sent = shard.produce(topic, 0, &run, count as u32, Flush::Sync);
+    shard.handle(Input::TurnEnd);
+    assert_eq!(shard.take_response(sent).unwrap().status, Status::Ok);
 }
 
-pub(crate) fn committed(desk: &mut Desk, group: u32, topic: u32) -> i64 {
-    let answer = desk.call(Opcode::QueryOffsets, &[], |fbb| {
+pub(crate) fn committed_offset(shard: &mut TestShard, group: u32, topic: u32) -> i64 {
+    let response = shard.call(Opcode::QueryOffsets, &[], |fbb| {
         let queues = Some(fbb.create_vector(&[QueueRef::new(topic, 0)]));
         QueryOffsets::create(fbb, &QueryOffsetsArgs { group, queues, read_to: None })
     });
-    let table = read_table::<QueryOffsetsAnswer<'_>>(&answer.table).unwrap();
+    let table = read_table::<QueryOffsetsAnswer<'_>>(&response.table).unwrap();
     table.queues().unwrap().get(0).committed()
 }
 
@@ -194,7 +202,7 @@ pub(crate) fn attempts(popped: &[(u64, Popped)]) -> Vec<(u64, u16)> {
     popped.iter().map(|(number, p)| (*number, p.attempt())).collect()
 }
 
-pub(crate) fn grouped(topic: u32, messages: &[(u64, &str)]) -> Vec<u8> {
+pub(crate) fn grouped_batch(topic: u32, messages: &[(u64, &str)]) -> Vec<u8> {
     let mut builder = RecordBuilder::new();
     let mut out = Vec::new();
     for (number, group) in messages {
@@ -206,14 +214,14 @@ pub(crate) fn grouped(topic: u32, messages: &[(u64, &str)]) -> Vec<u8> {
     out
 }
 
-/// Sends a tick only when the shard asks for one.
-fn pass(desk: &mut Desk, ms: u64) {
-    let end = desk.now.mono_us + ms * 1000;
+/// Advances time by `ms`, with ticks only at the wake-ups that the shard requests and at the end.
+fn pass_time(shard: &mut TestShard, ms: u64) {
+    let end = shard.now.mono_us + ms * 1000;
     for _ in 0..1_000 {
-        let wake = desk.shard.next_wake().unwrap_or(end).clamp(desk.now.mono_us, end);
-        let wake_ms = (wake - desk.now.mono_us).div_ceil(1000).max(1);
-        desk.advance(wake_ms);
-        if desk.now.mono_us >= end {
+        let wake = shard.core.next_wake().unwrap_or(end).clamp(shard.now.mono_us, end);
+        let wake_ms = (wake - shard.now.mono_us).div_ceil(1000).max(1);
+        shard.advance(wake_ms);
+        if shard.now.mono_us >= end {
             return;
         }
     }

@@ -1,47 +1,50 @@
-//! Expired messages among kept ones become holes.
+//! Holes are punched where expired messages lie among retained ones.
 
-use super::{QUEUES, config, copy, expect_all, fill, fill_together, opened_again, read_all, stop};
-use crate::desk::{Desk, Files, numbers};
+use super::{
+    QUEUES, assert_all_readable, config, copy_files, fill, fill_batched, read_all,
+    reopen_both_ways, stop_cleanly,
+};
+use crate::harness::{MemoryFiles, TestShard, body_numbers};
 use ringmq_core::ShardConfig;
 use ringmq_schema::consume::FetchQueue;
 use ringmq_schema::error::Status;
 
-/// Two topics alternate, and one expires early. Its runs become holes, and the other topic stays
-/// readable.
+/// Two topics alternate, and one expires early. Its ranges of the log become holes, and the other
+/// topic stays readable.
 #[test]
 fn expired_messages_between_kept_ones_become_holes() {
     let config = ShardConfig { retention_ms: 0, hole_bytes_min: 16 << 10, ..config() };
-    let mut desk = Desk::open(config.clone(), Files::default());
-    let kept = desk.create_topic("kept", QUEUES);
-    let short = desk.create_topic_for("short", QUEUES, 2_000);
+    let mut shard = TestShard::open(config.clone(), MemoryFiles::default());
+    let kept = shard.create_topic("kept", QUEUES);
+    let short = shard.create_expiring_topic("short", QUEUES, 2_000);
     for n in 0..40 {
-        fill(&mut desk, kept, n * 30..n * 30 + 30, 500);
-        fill(&mut desk, short, n * 30..n * 30 + 30, 500);
+        fill(&mut shard, kept, n * 30..n * 30 + 30, 500);
+        fill(&mut shard, short, n * 30..n * 30 + 30, 500);
     }
-    let (before, _) = read_all(&mut desk, short, 0);
+    let (before, _) = read_all(&mut shard, short, 0);
     assert!(before.len() > 300);
     for _ in 0..60 {
-        desk.advance(1000);
+        shard.advance(1000);
     }
-    let figures = desk.shard.figures();
-    assert_eq!(figures.segments_retired, 0, "the other topic has something in each");
-    assert!(figures.punched_bytes > 2 << 20, "{}", figures.punched_bytes);
-    expect_all(&mut desk, kept, 1200);
-    let (after, lost) = read_all(&mut desk, short, 0);
+    let metrics = shard.core.metrics();
+    assert_eq!(metrics.segments_retired, 0, "the other topic has something in each");
+    assert!(metrics.punched_bytes > 2 << 20, "{}", metrics.punched_bytes);
+    assert_all_readable(&mut shard, kept, 1200);
+    let (after, lost) = read_all(&mut shard, short, 0);
     assert!(lost.is_empty() && after.len() < 200, "{} {lost:?}", after.len());
-    let report = desk.survey();
-    assert!(!report.is_damaged(), "{:?}", report.losses);
-    assert!(report.hole_bytes >= figures.punched_bytes, "{}", report.hole_bytes);
+    let report = shard.survey();
+    assert!(!report.is_corrupt(), "{:?}", report.losses);
+    assert!(report.hole_bytes >= metrics.punched_bytes, "{}", report.hole_bytes);
     // What has expired stays expired without the indexes, and after the clock was set back.
-    for mut desk in opened_again(&desk, &config) {
-        expect_all(&mut desk, kept, 1200);
-        let (again, lost) = read_all(&mut desk, short, 0);
+    for mut shard in reopen_both_ways(&shard, &config) {
+        assert_all_readable(&mut shard, kept, 1200);
+        let (again, lost) = read_all(&mut shard, short, 0);
         assert!(lost.is_empty(), "{lost:?}");
         assert!(after.iter().all(|(at, number)| again.get(at) == Some(number)));
-        stop(&mut desk);
-        let mut desk = Desk::open(config.clone(), desk.files);
-        expect_all(&mut desk, kept, 1200);
-        assert_eq!(desk.shard.damage(), []);
+        stop_cleanly(&mut shard);
+        let mut shard = TestShard::open(config.clone(), shard.files);
+        assert_all_readable(&mut shard, kept, 1200);
+        assert_eq!(shard.core.corrupt_ranges(), []);
     }
 }
 
@@ -50,42 +53,42 @@ fn expired_messages_between_kept_ones_become_holes() {
 #[test]
 fn expired_messages_after_kept_ones_become_holes() {
     let config = ShardConfig { retention_ms: 0, hole_bytes_min: 16 << 10, ..config() };
-    let mut desk = Desk::open(config.clone(), Files::default());
-    let kept = desk.create_topic("kept", QUEUES);
-    let short = desk.create_topic_for("short", QUEUES, 1_000);
-    fill(&mut desk, kept, 0..30, 500);
-    fill(&mut desk, short, 0..3000, 500);
+    let mut shard = TestShard::open(config.clone(), MemoryFiles::default());
+    let kept = shard.create_topic("kept", QUEUES);
+    let short = shard.create_expiring_topic("short", QUEUES, 1_000);
+    fill(&mut shard, kept, 0..30, 500);
+    fill(&mut shard, short, 0..3000, 500);
     for _ in 0..8 {
-        desk.advance(1000);
+        shard.advance(1000);
     }
-    let figures = desk.shard.figures();
-    assert_eq!(figures.segments_retired, 0, "the first is needed");
-    let share = figures.punched_bytes as f64 / figures.appended as f64;
-    assert!(share > 0.8, "{share}");
-    let report = desk.survey();
-    assert!(!report.is_damaged(), "{:?}", report.losses);
-    for mut desk in opened_again(&desk, &config) {
-        expect_all(&mut desk, kept, 30);
+    let metrics = shard.core.metrics();
+    assert_eq!(metrics.segments_retired, 0, "the first is needed");
+    let fraction = metrics.punched_bytes as f64 / metrics.appended as f64;
+    assert!(fraction > 0.8, "{fraction}");
+    let report = shard.survey();
+    assert!(!report.is_corrupt(), "{:?}", report.losses);
+    for mut shard in reopen_both_ways(&shard, &config) {
+        assert_all_readable(&mut shard, kept, 30);
         // Later messages free their space too, and the records about holes do not fill the log.
-        let begin = desk.shard.figures().appended;
-        fill(&mut desk, short, 3000..3600, 500);
+        let begin = shard.core.metrics().appended;
+        fill(&mut shard, short, 3000..3600, 500);
         for _ in 0..60 {
-            desk.advance(1000);
+            shard.advance(1000);
         }
-        let figures = desk.shard.figures();
-        let grown = figures.appended - begin;
+        let metrics = shard.core.metrics();
+        let grown = metrics.appended - begin;
         assert!(grown < 3 << 20, "{grown}");
-        let share = figures.punched_bytes as f64 / grown as f64;
-        assert!(share > 0.7, "{share}");
-        expect_all(&mut desk, kept, 30);
-        assert!(!desk.survey().is_damaged());
+        let fraction = metrics.punched_bytes as f64 / grown as f64;
+        assert!(fraction > 0.7, "{fraction}");
+        assert_all_readable(&mut shard, kept, 30);
+        assert!(!shard.survey().is_corrupt());
     }
 }
 
-/// Kept messages that lie far apart hold only their own blocks, with the default settings of a
-/// broker.
+/// With the default `hole_bytes_min`, retained messages that lie far apart pin only their own
+/// blocks.
 #[test]
-fn one_kept_message_in_each_mebibyte_does_not_hold_the_others() {
+fn one_retained_message_per_mebibyte_does_not_pin_the_others() {
     let defaults = ShardConfig::new(0, 1, 77);
     let config = ShardConfig {
         retention_ms: 0,
@@ -94,22 +97,22 @@ fn one_kept_message_in_each_mebibyte_does_not_hold_the_others() {
         hole_bytes_min: defaults.hole_bytes_min,
         ..config()
     };
-    let mut desk = Desk::open(config.clone(), Files::default());
-    let kept = desk.create_topic("kept", QUEUES);
-    let short = desk.create_topic_for("short", QUEUES, 1_000);
+    let mut shard = TestShard::open(config.clone(), MemoryFiles::default());
+    let kept = shard.create_topic("kept", QUEUES);
+    let short = shard.create_expiring_topic("short", QUEUES, 1_000);
     for n in 0..30 {
-        fill(&mut desk, kept, n..n + 1, 100);
-        fill(&mut desk, short, n * 30..n * 30 + 30, 30_000);
+        fill(&mut shard, kept, n..n + 1, 100);
+        fill(&mut shard, short, n * 30..n * 30 + 30, 30_000);
     }
     for _ in 0..20 {
-        desk.advance(1000);
+        shard.advance(1000);
     }
-    let figures = desk.shard.figures();
-    assert_eq!(figures.segments_retired, 0);
-    let share = figures.punched_bytes as f64 / figures.appended as f64;
-    assert!(share > 0.6, "{share}");
-    for mut desk in opened_again(&desk, &config) {
-        expect_all(&mut desk, kept, 30);
+    let metrics = shard.core.metrics();
+    assert_eq!(metrics.segments_retired, 0);
+    let fraction = metrics.punched_bytes as f64 / metrics.appended as f64;
+    assert!(fraction > 0.6, "{fraction}");
+    for mut shard in reopen_both_ways(&shard, &config) {
+        assert_all_readable(&mut shard, kept, 30);
     }
 }
 
@@ -125,20 +128,20 @@ fn a_segment_that_expired_keeps_one_block_while_an_earlier_one_is_needed() {
         hole_bytes_min: 64 << 10,
         ..config()
     };
-    let mut desk = Desk::open(config.clone(), Files::default());
-    let kept = desk.create_topic("kept", QUEUES);
-    let short = desk.create_topic_for("short", QUEUES, 1_000);
-    fill(&mut desk, kept, 0..1, 100);
-    fill(&mut desk, short, 0..100, 200_000);
+    let mut shard = TestShard::open(config.clone(), MemoryFiles::default());
+    let kept = shard.create_topic("kept", QUEUES);
+    let short = shard.create_expiring_topic("short", QUEUES, 1_000);
+    fill(&mut shard, kept, 0..1, 100);
+    fill(&mut shard, short, 0..100, 200_000);
     for _ in 0..40 {
-        desk.advance(1000);
+        shard.advance(1000);
     }
-    let figures = desk.shard.figures();
-    assert_eq!(figures.segments_retired, 0);
-    let left = desk.used() as f64 / figures.appended as f64;
+    let metrics = shard.core.metrics();
+    assert_eq!(metrics.segments_retired, 0);
+    let left = shard.used_bytes() as f64 / metrics.appended as f64;
     assert!(left < 0.3, "{left}");
-    for mut desk in opened_again(&desk, &config) {
-        expect_all(&mut desk, kept, 1);
+    for mut shard in reopen_both_ways(&shard, &config) {
+        assert_all_readable(&mut shard, kept, 1);
     }
 }
 
@@ -151,65 +154,65 @@ fn an_index_becomes_smaller_with_its_segment() {
         segment_bytes: 1 << 20,
         ..config()
     };
-    let mut desk = Desk::open(config.clone(), Files::default());
-    let kept = desk.create_topic("kept", QUEUES);
-    let short = desk.create_topic_for("short", QUEUES, 60_000);
-    fill(&mut desk, kept, 0..30, 8);
-    fill_together(&mut desk, short, 0..24_000, 8, 60);
-    let bytes = |desk: &Desk| desk.files.1.borrow().values().map(Vec::len).sum::<usize>();
-    let before = bytes(&desk);
+    let mut shard = TestShard::open(config.clone(), MemoryFiles::default());
+    let kept = shard.create_topic("kept", QUEUES);
+    let short = shard.create_expiring_topic("short", QUEUES, 60_000);
+    fill(&mut shard, kept, 0..30, 8);
+    fill_batched(&mut shard, short, 0..24_000, 8, 60);
+    let bytes = |shard: &TestShard| shard.files.1.borrow().values().map(Vec::len).sum::<usize>();
+    let before = bytes(&shard);
     // A fetch that needs an index while it is replaced waits for the new one.
-    desk.hold_indexes = true;
+    shard.hold_indexes = true;
     for _ in 0..120 {
-        if desk.held_indexes.is_empty() {
-            desk.advance(1000);
+        if shard.held_indexes.is_empty() {
+            shard.advance(1000);
         }
     }
-    assert_eq!(desk.held_indexes.len(), 1);
-    let sent = desk.fetch(&[FetchQueue::new(kept, 0, 0, 0, 0, 0)], 0);
-    assert!(desk.take(sent).is_none());
-    desk.hold_indexes = false;
-    desk.finish_indexes(true);
-    let answer = desk.take(sent).expect("answered");
-    assert_eq!((answer.status, numbers(&answer.run).len()), (Status::Ok, 10));
+    assert_eq!(shard.held_indexes.len(), 1);
+    let sent = shard.fetch(&[FetchQueue::new(kept, 0, 0, 0, 0, 0)], 0);
+    assert!(shard.take_response(sent).is_none());
+    shard.hold_indexes = false;
+    shard.finish_indexes(true);
+    let response = shard.take_response(sent).expect("answered");
+    assert_eq!((response.status, body_numbers(&response.run).len()), (Status::Ok, 10));
     for _ in 0..20 {
-        desk.advance(1000);
+        shard.advance(1000);
     }
-    let after = bytes(&desk);
+    let after = bytes(&shard);
     assert!(after < before / 2, "{before} bytes, then {after}");
-    assert_eq!(desk.shard.figures().indexes_mended, 0);
-    expect_all(&mut desk, kept, 30);
-    for mut desk in opened_again(&desk, &config) {
-        expect_all(&mut desk, kept, 30);
+    assert_eq!(shard.core.metrics().indexes_rebuilt, 0);
+    assert_all_readable(&mut shard, kept, 30);
+    for mut shard in reopen_both_ways(&shard, &config) {
+        assert_all_readable(&mut shard, kept, 30);
     }
 }
 
-/// A stop between the record of a hole and its punch loses no space.
+/// A stop between logging a hole and punching it leaks no space.
 #[test]
 fn a_hole_that_was_not_punched_is_punched_after_the_next_start() {
     let config = ShardConfig { retention_ms: 0, hole_bytes_min: 16 << 10, ..config() };
-    let mut desk = Desk::open(config.clone(), Files::default());
-    let kept = desk.create_topic("kept", QUEUES);
-    let short = desk.create_topic_for("short", QUEUES, 1_000);
-    fill(&mut desk, kept, 0..30, 500);
-    fill(&mut desk, short, 0..3000, 500);
-    let whole = copy(&desk.files);
-    while desk.shard.figures().punched_bytes == 0 {
-        desk.advance(1000);
+    let mut shard = TestShard::open(config.clone(), MemoryFiles::default());
+    let kept = shard.create_topic("kept", QUEUES);
+    let short = shard.create_expiring_topic("short", QUEUES, 1_000);
+    fill(&mut shard, kept, 0..30, 500);
+    fill(&mut shard, short, 0..3000, 500);
+    let unpunched = copy_files(&shard.files);
+    while shard.core.metrics().punched_bytes == 0 {
+        shard.advance(1000);
     }
     let is_zero = |block: &[u8]| block.iter().all(|byte| *byte == 0);
-    let zeros = |files: &Files| {
+    let zeros = |files: &MemoryFiles| {
         let files = files.0.borrow();
         let blocks = files.values().take(15).flat_map(|file| file.chunks(4096));
         blocks.filter(|block| is_zero(block)).count()
     };
-    let expected = zeros(&desk.files);
+    let expected = zeros(&shard.files);
     // The records of the holes are in the log, but the space is restored, as if nothing had been
     // punched.
-    let files = copy(&desk.files);
+    let files = copy_files(&shard.files);
     for (base, file) in files.0.borrow_mut().iter_mut() {
-        let whole = whole.0.borrow();
-        let Some(before) = whole.get(base) else { continue };
+        let unpunched = unpunched.0.borrow();
+        let Some(before) = unpunched.get(base) else { continue };
         for (now, before) in file.chunks_mut(4096).zip(before.chunks(4096)) {
             if is_zero(now) {
                 now.copy_from_slice(before);
@@ -217,11 +220,11 @@ fn a_hole_that_was_not_punched_is_punched_after_the_next_start() {
         }
     }
     assert!(zeros(&files) < expected / 2);
-    let mut desk = Desk::open(config, files);
-    fill(&mut desk, short, 3000..3600, 500);
+    let mut shard = TestShard::open(config, files);
+    fill(&mut shard, short, 3000..3600, 500);
     for _ in 0..8 {
-        desk.advance(1000);
+        shard.advance(1000);
     }
-    assert!(zeros(&desk.files) >= expected);
-    expect_all(&mut desk, kept, 30);
+    assert!(zeros(&shard.files) >= expected);
+    assert_all_readable(&mut shard, kept, 30);
 }

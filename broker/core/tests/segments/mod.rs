@@ -8,7 +8,7 @@ mod retention;
 mod sealing;
 mod stale_indexes;
 
-use crate::desk::{Desk, Files, run};
+use crate::harness::{MemoryFiles, TestShard, build_batch};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::consume::{FetchAnswer, FetchQueue};
 use ringmq_schema::error::Status;
@@ -26,72 +26,75 @@ fn config() -> ShardConfig {
         units_in_flight: 2,
         tail_cache_bytes: 64 << 10,
         snapshot_bytes: 300 << 10,
-        snapshot_pause_ms: 0,
+        snapshot_interval_ms: 0,
         transfer_bytes_min: 8 << 10,
         ..ShardConfig::new(0, 1, 77)
     }
 }
 
-/// Queue `n % QUEUES` gets message `n`.
-fn fill(desk: &mut Desk, topic: u32, numbers: std::ops::Range<u64>, bytes: usize) {
-    fill_together(desk, topic, numbers, bytes, 1);
+/// Produces the messages `numbers`. Message `n` goes to queue `n % QUEUES`.
+fn fill(shard: &mut TestShard, topic: u32, numbers: std::ops::Range<u64>, bytes: usize) {
+    fill_batched(shard, topic, numbers, bytes, 1);
 }
 
-/// The same, with `together` messages in each write unit.
-fn fill_together(
-    desk: &mut Desk,
+/// Like `fill`, with `per_unit` messages in each write unit.
+fn fill_batched(
+    shard: &mut TestShard,
     topic: u32,
     numbers: std::ops::Range<u64>,
     bytes: usize,
-    together: u64,
+    per_unit: u64,
 ) {
     let all: Vec<u64> = numbers.collect();
-    for turn in all.chunks(together as usize) {
+    for batch in all.chunks(per_unit as usize) {
         let mut sent = Vec::new();
-        for n in turn {
+        for n in batch {
             let queue = (n % u64::from(QUEUES)) as u32;
-            let body = run(topic, queue, *n, 1, bytes);
-            sent.push(desk.produce(topic, queue, &body, 1, Flush::Sync));
+            let body = build_batch(topic, queue, *n, 1, bytes);
+            sent.push(shard.produce(topic, queue, &body, 1, Flush::Sync));
         }
-        desk.handle(Input::TurnEnd);
+        shard.handle(Input::TurnEnd);
         for sent in sent {
-            assert_eq!(desk.take(sent).expect("answered").status, Status::Ok);
+            assert_eq!(shard.take_response(sent).expect("answered").status, Status::Ok);
         }
-        if turn[0] % 30 == 0 {
-            desk.advance(10);
+        if batch[0] % 30 == 0 {
+            shard.advance(10);
         }
     }
 }
 
-/// What consumers of all queues get from `from` on: messages by queue and offset, and the offsets
-/// that are `Corrupt`.
-type Seen = (BTreeMap<(u32, u64), u64>, BTreeMap<u32, Vec<(u64, u64)>>);
+/// Result of reading all queues: message numbers by queue and offset, and each queue's corrupt
+/// offset ranges.
+type TopicContents = (BTreeMap<(u32, u64), u64>, BTreeMap<u32, Vec<(u64, u64)>>);
 
-fn read_all(desk: &mut Desk, topic: u32, from: u64) -> Seen {
-    let (mut seen, mut lost) = (BTreeMap::new(), BTreeMap::<u32, Vec<(u64, u64)>>::new());
+fn read_all(shard: &mut TestShard, topic: u32, from: u64) -> TopicContents {
+    let mut seen = BTreeMap::new();
+    let mut lost = BTreeMap::<u32, Vec<(u64, u64)>>::new();
     let mut next = [from; QUEUES as usize];
-    let (mut checked, mut mending) = (false, 0);
+    let mut checked = false;
+    let mut read_failures = 0;
     for _ in 0..100_000 {
-        let wanted: Vec<FetchQueue> =
+        let queues: Vec<FetchQueue> =
             (0..QUEUES).map(|q| FetchQueue::new(topic, q, next[q as usize], 0, 0, 0)).collect();
-        let sent = desk.fetch_with(&wanted, 0, checked);
-        let answer = desk.take(sent).expect("answered at once");
-        assert_eq!(answer.status, Status::Ok);
-        // Bytes sent directly from the file may be damaged. Then the fetch is repeated, and the
+        let sent = shard.fetch_with(&queues, 0, checked);
+        let response = shard.take_response(sent).expect("answered at once");
+        assert_eq!(response.status, Status::Ok);
+        // Bytes sent directly from the file may be corrupt. Then the fetch is repeated, and the
         // shard checks them.
-        let is_sound = ringmq_schema::record::records(&answer.run)
+        let is_intact = ringmq_schema::record::records(&response.run)
             .all(|record| record.is_ok_and(|record| record.check_header().is_ok()));
-        assert!(is_sound || !checked);
-        checked = !is_sound;
+        assert!(is_intact || !checked);
+        checked = !is_intact;
         if checked {
             continue;
         }
-        let table = read_table::<FetchAnswer<'_>>(&answer.table).unwrap();
+        let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
         let mut offsets = next;
-        for record in ringmq_schema::record::records(&answer.run) {
+        for record in ringmq_schema::record::records(&response.run) {
             let record = record.unwrap();
             record.check_header().unwrap();
-            let (queue, offset) = (record.header.queue.get(), record.header.offset.get());
+            let queue = record.header.queue.get();
+            let offset = record.header.offset.get();
             assert_eq!(record.header.topic.get(), topic);
             assert_eq!(offset, offsets[queue as usize], "queue {queue} has no gap");
             offsets[queue as usize] += 1;
@@ -103,7 +106,7 @@ fn read_all(desk: &mut Desk, topic: u32, from: u64) -> Seen {
                 lost.entry(queue).or_default().push((offset, offset + 1));
             }
         }
-        let mut moved = false;
+        let mut progressed = false;
         for found in table.queues().into_iter().flatten() {
             let queue = found.queue() as usize;
             let before = next[queue];
@@ -122,24 +125,24 @@ fn read_all(desk: &mut Desk, topic: u32, from: u64) -> Seen {
                     next[queue] = found.min_offset();
                 }
                 // An index is being rebuilt.
-                Status::ReadFailed if mending < 100 => {
-                    mending += 1;
-                    desk.advance(1);
-                    moved = true;
+                Status::ReadFailed if read_failures < 100 => {
+                    read_failures += 1;
+                    shard.advance(1);
+                    progressed = true;
                 }
                 other => panic!("queue {queue} at {before}: {other:?}"),
             }
-            moved |= next[queue] != before;
+            progressed |= next[queue] != before;
         }
-        if !moved {
+        if !progressed {
             return (seen, lost);
         }
     }
     panic!("a consumer never reaches the end");
 }
 
-fn expect_all(desk: &mut Desk, topic: u32, count: u64) {
-    let (seen, lost) = read_all(desk, topic, 0);
+fn assert_all_readable(shard: &mut TestShard, topic: u32, count: u64) {
+    let (seen, lost) = read_all(shard, topic, 0);
     assert!(lost.is_empty(), "{lost:?}");
     assert_eq!(seen.len() as u64, count);
     for ((queue, offset), number) in seen {
@@ -147,27 +150,28 @@ fn expect_all(desk: &mut Desk, topic: u32, count: u64) {
     }
 }
 
-fn copy(files: &Files) -> Files {
-    let copy = Files::default();
+fn copy_files(files: &MemoryFiles) -> MemoryFiles {
+    let copy = MemoryFiles::default();
     copy.0.replace(files.0.borrow().clone());
     copy.1.replace(files.1.borrow().clone());
     copy
 }
 
-/// Opens the same log twice, the second time without its indexes. Neither log has damage.
-fn opened_again(desk: &Desk, config: &ShardConfig) -> [Desk; 2] {
+/// Opens the same log twice, the second time without its indexes. Asserts that neither has
+/// corruption.
+fn reopen_both_ways(shard: &TestShard, config: &ShardConfig) -> [TestShard; 2] {
     [false, true].map(|without_indexes| {
-        let files = copy(&desk.files);
+        let files = copy_files(&shard.files);
         if without_indexes {
             files.1.borrow_mut().clear();
         }
-        let desk = Desk::open(config.clone(), files);
-        assert_eq!(desk.shard.damage(), []);
-        desk
+        let shard = TestShard::open(config.clone(), files);
+        assert_eq!(shard.core.corrupt_ranges(), []);
+        shard
     })
 }
 
-fn stop(desk: &mut Desk) {
-    desk.handle(Input::Stop);
-    assert!(desk.stopped, "a shard with a fast disk stops at once");
+fn stop_cleanly(shard: &mut TestShard) {
+    shard.handle(Input::Stop);
+    assert!(shard.stopped, "a shard with a fast disk stops at once");
 }

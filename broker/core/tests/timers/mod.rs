@@ -6,7 +6,7 @@ mod delivery;
 mod random;
 mod retention;
 
-use crate::desk::{Desk, numbered_body};
+use crate::harness::{TestShard, numbered_body};
 use ringmq_core::ShardConfig;
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{FetchAnswer, FetchQueue};
@@ -26,7 +26,7 @@ fn config() -> ShardConfig {
         small_unit_bytes: 8 << 10,
         tail_cache_bytes: 16 << 10,
         snapshot_bytes: 256 << 10,
-        snapshot_pause_ms: 0,
+        snapshot_interval_ms: 0,
         retention_ms: 0,
         hole_bytes_min: 0,
         delay_hold_ms: 0,
@@ -34,42 +34,50 @@ fn config() -> ShardConfig {
     }
 }
 
-fn id_of(number: u64) -> [u8; 16] {
+fn message_id_for(number: u64) -> [u8; 16] {
     (u128::from(number) + 1).to_be_bytes()
 }
 
-/// A run of messages with these numbers and delivery times.
-fn delayed(topic: u32, messages: &[(u64, i64)], bytes: usize) -> Vec<u8> {
-    let (mut builder, mut out) = (RecordBuilder::new(), Vec::new());
+/// Encodes a batch of delayed messages with these numbers and delivery times.
+fn delayed_batch(topic: u32, messages: &[(u64, i64)], bytes: usize) -> Vec<u8> {
+    let mut builder = RecordBuilder::new();
+    let mut out = Vec::new();
     for &(number, deliver_ms) in messages {
         let body = numbered_body(number, bytes);
-        let message_id = id_of(number);
+        let message_id = message_id_for(number);
         let spec = MessageSpec { body: &body, deliver_ms, message_id, ..MessageSpec::default() };
         builder.append(&mut out, topic, 0, &spec).expect("fits");
     }
     out
 }
 
-/// Sends these messages. Returns their positions.
-pub(crate) fn send(desk: &mut Desk, topic: u32, messages: &[(u64, i64)], bytes: usize) -> Vec<u64> {
-    let run = delayed(topic, messages, bytes);
-    let sent = desk.produce(topic, 0, &run, messages.len() as u32, Flush::Sync);
-    desk.handle(ringmq_core::Input::TurnEnd);
-    let answer = desk.take(sent).expect("answered");
-    assert_eq!(answer.status, Status::Ok);
-    let table = read_table::<ProduceAnswer<'_>>(&answer.table).unwrap();
+/// Sends a batch of delayed messages, given as number and delivery time. Returns their log
+/// positions.
+pub(crate) fn send_delayed(
+    shard: &mut TestShard,
+    topic: u32,
+    messages: &[(u64, i64)],
+    bytes: usize,
+) -> Vec<u64> {
+    let run = delayed_batch(topic, messages, bytes);
+    let sent = shard.produce(topic, 0, &run, messages.len() as u32, Flush::Sync);
+    shard.handle(ringmq_core::Input::TurnEnd);
+    let response = shard.take_response(sent).expect("answered");
+    assert_eq!(response.status, Status::Ok);
+    let table = read_table::<ProduceAnswer<'_>>(&response.table).unwrap();
     assert_eq!(table.base_offset(), NO_OFFSET);
     records(&run).map(|found| table.position() + found.unwrap().at as u64).collect()
 }
 
-/// The messages that arrived: number, due time and store time.
-fn fetch(desk: &mut Desk, topic: u32, next: &mut u64) -> Vec<(u64, i64, i64)> {
+/// Fetches queue 0 from offset `next` to its end. Returns each message's number, due time and store
+/// time.
+fn fetch(shard: &mut TestShard, topic: u32, next: &mut u64) -> Vec<(u64, i64, i64)> {
     let mut all = Vec::new();
     loop {
-        let sent = desk.fetch(&[FetchQueue::new(topic, 0, *next, 0, 0, 0)], 0);
-        desk.handle(ringmq_core::Input::TurnEnd);
-        let answer = desk.take(sent).expect("answered at once");
-        let table = read_table::<FetchAnswer<'_>>(&answer.table).unwrap();
+        let sent = shard.fetch(&[FetchQueue::new(topic, 0, *next, 0, 0, 0)], 0);
+        shard.handle(ringmq_core::Input::TurnEnd);
+        let response = shard.take_response(sent).expect("answered at once");
+        let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
         let range = table.queues().and_then(|queues| queues.iter().next());
         if let Some(range) = range.filter(|range| range.status() != 0) {
             assert_eq!(Status::from_code(range.status()), Status::OffsetOutOfRange);
@@ -78,7 +86,9 @@ fn fetch(desk: &mut Desk, topic: u32, next: &mut u64) -> Vec<(u64, i64, i64)> {
             continue;
         }
         let before = all.len();
-        for (found, number) in records(&answer.run).zip(crate::desk::numbers(&answer.run)) {
+        for (found, number) in
+            records(&response.run).zip(crate::harness::body_numbers(&response.run))
+        {
             let header = found.unwrap().header;
             assert_eq!(header.offset.get(), *next);
             *next += 1;
@@ -91,43 +101,44 @@ fn fetch(desk: &mut Desk, topic: u32, next: &mut u64) -> Vec<(u64, i64, i64)> {
     }
 }
 
-/// Lets time pass as a runtime does: it sends a tick when the shard wants one.
-fn pass(desk: &mut Desk, ms: u64) {
-    let end = desk.now.mono_us + ms * 1000;
+/// Advances time by `ms` as an executor does, with a tick at each wake-up time of the shard.
+fn run_for(shard: &mut TestShard, ms: u64) {
+    let end = shard.now.mono_us + ms * 1000;
     for _ in 0..100_000 {
-        let wake = desk.shard.next_wake().unwrap_or(end).max(desk.now.mono_us + 1);
-        let step_us = wake.min(end) - desk.now.mono_us;
-        desk.now.mono_us += step_us;
+        let wake = shard.core.next_wake().unwrap_or(end).max(shard.now.mono_us + 1);
+        let step_us = wake.min(end) - shard.now.mono_us;
+        shard.now.mono_us += step_us;
         // The wall clock moves by whole ms. The monotonic clock keeps the rest.
-        let passed = desk.now.mono_us / 1000 - (desk.now.mono_us - step_us) / 1000;
-        desk.now.wall_ms += passed as i64;
-        desk.handle(ringmq_core::Input::Tick);
-        if desk.now.mono_us >= end {
+        let passed = shard.now.mono_us / 1000 - (shard.now.mono_us - step_us) / 1000;
+        shard.now.wall_ms += passed as i64;
+        shard.handle(ringmq_core::Input::Tick);
+        if shard.now.mono_us >= end {
             return;
         }
     }
     panic!("the shard always has something to do");
 }
 
-fn reopen(desk: Desk, config: ShardConfig, clean: bool) -> Desk {
-    let mut desk = desk;
-    let (files, now) = (desk.files.clone(), desk.now);
+fn reopen(shard: TestShard, config: ShardConfig, clean: bool) -> TestShard {
+    let mut shard = shard;
+    let files = shard.files.clone();
+    let now = shard.now;
     if clean {
-        desk.handle(ringmq_core::Input::Stop);
+        shard.handle(ringmq_core::Input::Stop);
         for _ in 0..100 {
-            if desk.stopped {
+            if shard.stopped {
                 break;
             }
-            desk.handle(ringmq_core::Input::Tick);
+            shard.handle(ringmq_core::Input::Tick);
         }
-        assert!(desk.stopped);
+        assert!(shard.stopped);
     }
-    drop(desk);
-    Desk::open_at(config, files, now)
+    drop(shard);
+    TestShard::open_at(config, files, now)
 }
 
-fn recall(desk: &mut Desk, topic: u32, number: u64, due_ms: i64, position: u64) -> Status {
-    let id = u128::from_be_bytes(id_of(number));
+fn recall(shard: &mut TestShard, topic: u32, number: u64, due_ms: i64, position: u64) -> Status {
+    let id = u128::from_be_bytes(message_id_for(number));
     let args = RecallArgs {
         moved: false,
         topic,
@@ -137,18 +148,19 @@ fn recall(desk: &mut Desk, topic: u32, number: u64, due_ms: i64, position: u64) 
         id_high: (id >> 64) as u64,
         id_low: id as u64,
     };
-    desk.call(Opcode::Recall, &[], |fbb| Recall::create(fbb, &args)).status
+    shard.call(Opcode::Recall, &[], |fbb| Recall::create(fbb, &args)).status
 }
 
-/// Lists all pending messages, with as many requests as needed.
-fn list(desk: &mut Desk, topic: u32, max: u32) -> Vec<PendingTimer> {
+/// Lists all pending delayed messages, with as many requests as needed.
+fn list_timers(shard: &mut TestShard, topic: u32, max: u32) -> Vec<PendingTimer> {
     let mut all = Vec::new();
-    let (mut after_due_ms, mut after_position) = (i64::MIN, 0);
+    let mut after_due_ms = i64::MIN;
+    let mut after_position = 0;
     loop {
         let args = ListTimersArgs { after_due_ms, after_position, topic, max };
-        let answer = desk.call(Opcode::ListTimers, &[], |fbb| ListTimers::create(fbb, &args));
-        assert_eq!(answer.status, Status::Ok);
-        let table = read_table::<ListTimersAnswer<'_>>(&answer.table).unwrap();
+        let response = shard.call(Opcode::ListTimers, &[], |fbb| ListTimers::create(fbb, &args));
+        assert_eq!(response.status, Status::Ok);
+        let table = read_table::<ListTimersAnswer<'_>>(&response.table).unwrap();
         assert_eq!(table.unreadable(), 0);
         all.extend(table.timers().into_iter().flatten().copied());
         (after_due_ms, after_position) = (table.next_due_ms(), table.next_position());

@@ -1,7 +1,7 @@
 //! Random delays, recalls, clock jumps and restarts.
 
-use super::{config, fetch, list, pass, recall, reopen, send};
-use crate::desk::{Desk, Files, run};
+use super::{config, fetch, list_timers, recall, reopen, run_for, send_delayed};
+use crate::harness::{MemoryFiles, TestShard, build_batch};
 use ringmq_core::ShardConfig;
 use ringmq_schema::admin::{CreateGroup, CreateGroupArgs, GroupAnswer};
 use ringmq_schema::consume::{QueryLag, QueryLagAnswer, QueryLagArgs, QueueRef};
@@ -12,90 +12,102 @@ use ringmq_schema::placement::mix;
 use ringmq_schema::produce::Flush;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A shard with a clock that jumps, restarts, lost indexes, and messages that are recalled.
-struct World {
-    desk: Desk,
+/// Drives a shard through random sends, recalls, clock jumps, restarts and index losses, and checks
+/// delivery against a model.
+struct TimerFuzzer {
+    shard: TestShard,
     config: ShardConfig,
     topic: u32,
     seed: u64,
-    next: u64,
-    /// What the wall clock showed when the messages were last fetched.
+    next_offset: u64,
+    /// Wall-clock time of the last fetch.
     fetched_ms: i64,
-    /// Due time and position, by number.
+    /// Due time and log position of each undelivered message, by message number.
     pending: BTreeMap<u64, (i64, u64)>,
     arrived: BTreeSet<u64>,
-    numbers: u64,
+    next_number: u64,
 }
 
-impl World {
-    fn new(seed: u64) -> World {
+impl TimerFuzzer {
+    fn new(seed: u64) -> TimerFuzzer {
         let (retention_ms, hole_bytes_min) =
             if seed.is_multiple_of(2) { (0, 0) } else { (3_000, 8 << 10) };
         let config = ShardConfig { retention_ms, hole_bytes_min, ..config() };
-        let mut desk = Desk::open(config.clone(), Files::default());
-        let topic = desk.create_topic("orders", 1);
-        let fetched_ms = desk.now.wall_ms;
-        let (pending, arrived) = (BTreeMap::new(), BTreeSet::new());
-        World { desk, config, topic, seed, next: 0, fetched_ms, pending, arrived, numbers: 0 }
+        let mut shard = TestShard::open(config.clone(), MemoryFiles::default());
+        let topic = shard.create_topic("orders", 1);
+        let fetched_ms = shard.now.wall_ms;
+        let pending = BTreeMap::new();
+        let arrived = BTreeSet::new();
+        TimerFuzzer {
+            shard,
+            config,
+            topic,
+            seed,
+            next_offset: 0,
+            fetched_ms,
+            pending,
+            arrived,
+            next_number: 0,
+        }
     }
 
-    fn chance(&mut self, below: u64) -> u64 {
+    fn random_below(&mut self, bound: u64) -> u64 {
         self.seed = self.seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        mix(self.seed) % below
+        mix(self.seed) % bound
     }
 
     fn step(&mut self) {
-        let what = self.chance(20);
+        let choice = self.random_below(20);
         // Messages are fetched before they expire.
-        self.fetch();
-        match what {
-            0..8 => self.send(),
+        self.fetch_and_check();
+        match choice {
+            0..8 => self.send_random_batch(),
             8..12 => {
                 let number = 1 << 40;
-                let run = run(self.topic, 0, number, 1, 1500);
-                self.desk.produce(self.topic, 0, &run, 1, Flush::Sync);
-                self.desk.handle(ringmq_core::Input::TurnEnd);
+                let run = build_batch(self.topic, 0, number, 1, 1500);
+                self.shard.produce(self.topic, 0, &run, 1, Flush::Sync);
+                self.shard.handle(ringmq_core::Input::TurnEnd);
             }
             12..15 => {
-                let ms = self.chance(1_500);
-                pass(&mut self.desk, ms);
+                let ms = self.random_below(1_500);
+                run_for(&mut self.shard, ms);
             }
             15 => {
-                let ms = self.chance(8_000) as i64 - 4_000;
-                self.desk.now.wall_ms += ms;
-                self.desk.handle(ringmq_core::Input::Tick);
+                let ms = self.random_below(8_000) as i64 - 4_000;
+                self.shard.now.wall_ms += ms;
+                self.shard.handle(ringmq_core::Input::Tick);
             }
-            16 => self.recall(),
+            16 => self.recall_random(),
             17 => self.restart(),
-            18 => self.look(),
-            _ => self.fetch(),
+            18 => self.check_timer_list(),
+            _ => self.fetch_and_check(),
         }
     }
 
-    fn send(&mut self) {
-        let count = 1 + self.chance(3);
-        let now = self.desk.now.wall_ms;
+    fn send_random_batch(&mut self) {
+        let count = 1 + self.random_below(3);
+        let now = self.shard.now.wall_ms;
         let mut messages = Vec::new();
         for _ in 0..count {
-            let far = if self.chance(4) == 0 { 60_000 } else { 4_000 };
-            let due = now + 1 + self.chance(far) as i64;
-            messages.push((self.numbers, due));
-            self.numbers += 1;
+            let max_delay_ms = if self.random_below(4) == 0 { 60_000 } else { 4_000 };
+            let due = now + 1 + self.random_below(max_delay_ms) as i64;
+            messages.push((self.next_number, due));
+            self.next_number += 1;
         }
-        let positions = send(&mut self.desk, self.topic, &messages, 300);
+        let positions = send_delayed(&mut self.shard, self.topic, &messages, 300);
         for ((number, due), position) in messages.into_iter().zip(positions) {
             self.pending.insert(number, (due, position));
         }
     }
 
-    fn recall(&mut self) {
-        let Some((number, due, position)) = self.choose() else { return };
-        let status = recall(&mut self.desk, self.topic, number, due, position);
+    fn recall_random(&mut self) {
+        let Some((number, due, position)) = self.pick_pending() else { return };
+        let status = recall(&mut self.shard, self.topic, number, due, position);
         match status {
             Status::Ok => drop(self.pending.remove(&number)),
             Status::NotFound => {
                 // The message arrived, but was not fetched yet.
-                self.fetch();
+                self.fetch_and_check();
                 assert!(!self.pending.contains_key(&number), "{number} is pending");
             }
             other => panic!("{other}"),
@@ -103,67 +115,68 @@ impl World {
     }
 
     /// How many delayed messages the shard counts for the queue.
-    fn waiting(&mut self) -> u64 {
-        let answer = self.desk.call(Opcode::CreateGroup, &[], |fbb| {
+    fn delayed_count(&mut self) -> u64 {
+        let response = self.shard.call(Opcode::CreateGroup, &[], |fbb| {
             let name = Some(fbb.create_string("g"));
             CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None })
         });
-        let group = read_table::<GroupAnswer<'_>>(&answer.table).unwrap().group().unwrap().id();
-        let answer = self.desk.call(Opcode::QueryLag, &[], |fbb| {
+        let group = read_table::<GroupAnswer<'_>>(&response.table).unwrap().group().unwrap().id();
+        let response = self.shard.call(Opcode::QueryLag, &[], |fbb| {
             let queues = Some(fbb.create_vector(&[QueueRef::new(self.topic, 0)]));
             QueryLag::create(fbb, &QueryLagArgs { group, queues, unacked_from: None })
         });
-        let table = read_table::<QueryLagAnswer<'_>>(&answer.table).unwrap();
+        let table = read_table::<QueryLagAnswer<'_>>(&response.table).unwrap();
         table.queues().unwrap().get(0).delayed()
     }
 
-    fn choose(&mut self) -> Option<(u64, i64, u64)> {
-        let at = self.chance(self.pending.len().max(1) as u64) as usize;
+    fn pick_pending(&mut self) -> Option<(u64, i64, u64)> {
+        let at = self.random_below(self.pending.len().max(1) as u64) as usize;
         self.pending.iter().nth(at).map(|(number, (due, position))| (*number, *due, *position))
     }
 
     fn restart(&mut self) {
-        let clean = self.chance(2) == 0;
-        let desk = std::mem::replace(&mut self.desk, Desk::open(config(), Files::default()));
-        let files = desk.files.clone();
+        let clean = self.random_below(2) == 0;
+        let shard =
+            std::mem::replace(&mut self.shard, TestShard::open(config(), MemoryFiles::default()));
+        let files = shard.files.clone();
         let config = self.config.clone();
-        if self.chance(3) == 0 {
-            let now = desk.now;
-            drop(desk);
-            let gone = self.chance(1 + files.1.borrow().len() as u64) as usize;
-            let bases: Vec<u64> = files.1.borrow().keys().copied().skip(gone).collect();
+        if self.random_below(3) == 0 {
+            let now = shard.now;
+            drop(shard);
+            let first_lost = self.random_below(1 + files.1.borrow().len() as u64) as usize;
+            let bases: Vec<u64> = files.1.borrow().keys().copied().skip(first_lost).collect();
             bases.iter().for_each(|base| drop(files.1.borrow_mut().remove(base)));
-            self.desk = Desk::open_at(config, files, now);
+            self.shard = TestShard::open_at(config, files, now);
         } else {
-            self.desk = reopen(desk, config, clean);
+            self.shard = reopen(shard, config, clean);
         }
     }
 
-    /// Compares the list with the pending messages. It must be sorted.
-    fn look(&mut self) {
-        self.fetch();
-        let fired = self.desk.shard.figures().timers_fired;
-        let listed = list(&mut self.desk, self.topic, 7);
-        let waiting = self.waiting();
-        if fired == self.desk.shard.figures().timers_fired {
-            assert_eq!(waiting, listed.len() as u64);
+    /// Asserts that `ListTimers` returns the model's pending messages, in sorted order.
+    fn check_timer_list(&mut self) {
+        self.fetch_and_check();
+        let fired = self.shard.core.metrics().timers_fired;
+        let listed = list_timers(&mut self.shard, self.topic, 7);
+        let delayed_count = self.delayed_count();
+        if fired == self.shard.core.metrics().timers_fired {
+            assert_eq!(delayed_count, listed.len() as u64);
         }
         let keys: Vec<(i64, u64)> = listed.iter().map(|t| (t.due_ms(), t.position())).collect();
         assert!(keys.is_sorted(), "{keys:?}");
         // Messages that are due may be delivered between the two calls.
-        self.fetch();
+        self.fetch_and_check();
         let listed: BTreeSet<u64> = listed.iter().map(|timer| timer.id_low() - 1).collect();
         let missing: Vec<_> =
             self.pending.iter().filter(|(number, _)| !listed.contains(number)).collect();
-        assert_eq!(missing, [], "at {}", self.desk.now.wall_ms);
+        assert_eq!(missing, [], "at {}", self.shard.now.wall_ms);
         assert!(listed.iter().all(|n| self.pending.contains_key(n) || self.arrived.contains(n)));
     }
 
-    fn fetch(&mut self) {
-        let now = self.desk.now.wall_ms;
+    fn fetch_and_check(&mut self) {
+        let now = self.shard.now.wall_ms;
         let before = std::mem::replace(&mut self.fetched_ms, now);
         let meanwhile = before.min(now)..=before.max(now);
-        for (number, due, stored) in fetch(&mut self.desk, self.topic, &mut self.next) {
+        for (number, due, stored) in fetch(&mut self.shard, self.topic, &mut self.next_offset) {
             if number == 1 << 40 {
                 continue;
             }
@@ -178,18 +191,18 @@ impl World {
 
     fn finish(mut self) {
         // Messages are fetched before they expire.
-        self.fetch();
+        self.fetch_and_check();
         let last_ms = self.pending.values().map(|(due, _)| *due).max().unwrap_or(0);
-        while self.desk.now.wall_ms < last_ms {
-            pass(&mut self.desk, 2_000);
-            self.fetch();
+        while self.shard.now.wall_ms < last_ms {
+            run_for(&mut self.shard, 2_000);
+            self.fetch_and_check();
         }
         // Recalled messages do not arrive later either.
-        pass(&mut self.desk, 80_000);
-        self.fetch();
+        run_for(&mut self.shard, 80_000);
+        self.fetch_and_check();
         assert!(self.pending.is_empty(), "lost: {:?}", self.pending);
-        assert_eq!((self.desk.shard.figures().timers_stored, self.waiting()), (0, 0));
-        assert_eq!(self.desk.shard.figures().timers_lost, 0);
+        assert_eq!((self.shard.core.metrics().timers_stored, self.delayed_count()), (0, 0));
+        assert_eq!(self.shard.core.metrics().timers_lost, 0);
     }
 }
 
@@ -198,12 +211,12 @@ impl World {
 fn delayed_messages_arrive_once_and_never_early_whatever_clock_and_restarts_do() {
     let mut moved = 0;
     for seed in 0..200 {
-        let mut world = World::new(seed);
+        let mut fuzzer = TimerFuzzer::new(seed);
         for _ in 0..250 {
-            world.step();
+            fuzzer.step();
         }
-        moved += world.desk.shard.figures().timers_moved;
-        world.finish();
+        moved += fuzzer.shard.core.metrics().timers_moved;
+        fuzzer.finish();
     }
     assert!(moved > 10, "{moved}");
 }

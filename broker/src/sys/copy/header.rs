@@ -1,12 +1,12 @@
-//! Fills in a record's header, sums it and copies it into the log, all in registers.
+//! Fills in a record's header, checksums it and copies it into the log, all in registers.
 //!
 //! A CPU can read sixteen bytes that several stores have just written only after those stores have
 //! left it, and they leave after everything that was copied before them. A header that is patched
-//! in memory, then summed and copied, would wait for memory twice.
+//! in memory, then checksummed and copied, would wait for memory twice.
 
-use super::ahead;
-use super::sum::{FACTORS, Factors, LANE, far, first, lane, remainder};
-use ringmq_core::Stamp;
+use super::crc::{CrcFactors, FACTORS, LANE, fold_lane, initial_value, lane, remainder};
+use super::prefetch;
+use ringmq_core::AppendStamp;
 use ringmq_schema::record::HEADER_BYTES;
 use std::arch::x86_64::{
     __m128i, _mm_insert_epi32, _mm_insert_epi64, _mm_set_epi64x, _mm_setr_epi8, _mm_shuffle_epi8,
@@ -21,13 +21,13 @@ const WORD: usize = 8;
 pub(super) fn copy_stamped(
     to: &mut [u8; HEADER_BYTES],
     from: &[u8; HEADER_BYTES],
-    stamp: &Stamp,
+    stamp: &AppendStamp,
 ) -> bool {
     let factors = FACTORS.as_ref().filter(|_| to.as_ptr().align_offset(WORD) == 0);
     let Some(factors) = factors else { return false };
     // SAFETY: there are factors where the CPU has both features.
     unsafe {
-        // Passed one by one, they stay in registers.
+        // Passed one by one, the stamp's fields stay in registers.
         copy_sealed(to, from, stamp.epoch, stamp.offset, stamp.position, stamp.store_ms, factors);
     }
     true
@@ -41,7 +41,7 @@ fn copy_sealed(
     offset: u64,
     position: u64,
     store_ms: i64,
-    factors: &Factors,
+    factors: &CrcFactors,
 ) {
     let mut lanes = [_mm_set_epi64x(position.cast_signed(), offset.cast_signed()); LANES];
     for at in [0, 1, 3, 4, 5, 6, 7] {
@@ -49,17 +49,19 @@ fn copy_sealed(
     }
     lanes[1] = _mm_insert_epi32::<3>(lanes[1], epoch.cast_signed());
     lanes[3] = _mm_insert_epi64::<0>(lanes[3], store_ms);
-    // The sum leaves out bytes 8 to 12, which hold it. Four zeros in front, which change no sum,
-    // make the rest whole lanes. The initial value of the sum goes to the first bytes after them.
-    let text = _mm_setr_epi8(-1, -1, -1, -1, 0, 1, 2, 3, 4, 5, 6, 7, 12, 13, 14, 15);
-    let text = _mm_xor_si128(_mm_shuffle_epi8(lanes[0], text), _mm_slli_si128::<4>(first()));
+    // The checksum skips bytes 8 to 12, which hold it. Four leading zeros, which do not change a
+    // CRC, pad the rest to whole lanes. The CRC's initial value goes into the first bytes after
+    // them.
+    let input = _mm_setr_epi8(-1, -1, -1, -1, 0, 1, 2, 3, 4, 5, 6, 7, 12, 13, 14, 15);
+    let input =
+        _mm_xor_si128(_mm_shuffle_epi8(lanes[0], input), _mm_slli_si128::<4>(initial_value()));
     let [_, between @ .., last] = lanes;
-    let mut sum = _mm_xor_si128(far(text, factors.by[LANES - 1]), last);
+    let mut sum = _mm_xor_si128(fold_lane(input, factors.by[LANES - 1]), last);
     for (lane, by) in between.into_iter().rev().zip(&factors.by[1..]) {
-        sum = _mm_xor_si128(sum, far(lane, *by));
+        sum = _mm_xor_si128(sum, fold_lane(lane, *by));
     }
     lanes[0] = _mm_insert_epi32::<2>(lanes[0], remainder(sum, factors).cast_signed());
-    if *ahead::IS_FASTER {
+    if *prefetch::IS_FASTER {
         for (to, lane) in to.chunks_exact_mut(LANE).zip(lanes) {
             // SAFETY: the chunk is as long as a lane; such stores need no alignment.
             unsafe { _mm_storeu_si128(to.as_mut_ptr().cast(), lane) };

@@ -3,8 +3,8 @@
 //! Invariant: io_uring counts as allowed only after a real executor has completed an operation on
 //! its ring. Some hosts accept a plain ring and refuse what an executor needs.
 
-use super::file::Socket;
-use super::{Kind, Runtime};
+use super::file::AsyncSocket;
+use super::{IoRuntime, RuntimeKind};
 use crate::sys;
 use rustix::event::PollFlags;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -20,17 +20,17 @@ const MEMLOCK_BYTES_MIN: u64 = 512 << 10;
 /// Memory that an executor registers on its rings. Only reads of the end of a segment and small
 /// buffers of glommio use it. Blocks of the log come from the heap.
 const RING_MEMORY_BYTES: usize = 256 << 10;
-/// Lockable memory that this takes: it counts on each of glommio's three rings, with its whole huge
-/// page.
+/// Lockable memory that registered memory uses: it counts on each of glommio's three rings, with
+/// its whole huge page.
 const REGISTERED_BYTES: u64 = 3 * (2 << 20);
 /// Lockable memory of an executor's rings themselves, glommio's and ours. Only some kernels count
 /// it, such as 6.18.
 const RINGS_BYTES: u64 = 192 << 10;
 
-/// The runtime that the settings ask for.
+/// The value of the `runtime` setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum WantedRuntime {
-    /// `io_uring` if the host allows it, otherwise `portable`.
+pub enum RuntimePreference {
+    /// `try_io_uring` if the host allows it, otherwise `portable`.
     Auto,
     /// Only io_uring: a broker does not start where it is denied.
     IoUring,
@@ -38,69 +38,76 @@ pub enum WantedRuntime {
     Portable,
 }
 
-/// The runtime that a broker gets.
+/// The runtime and the number of executors that this host allows.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Choice {
-    pub(crate) kind: Kind,
-    /// At most the wanted number.
+pub(crate) struct RuntimeChoice {
+    pub(crate) kind: RuntimeKind,
+    /// Number of executors, at most as many as requested.
     pub(crate) executors: usize,
-    /// Why it is not io_uring, if that was wanted.
-    pub(crate) refusal: Option<Refusal>,
+    /// Why `auto` fell back to the portable runtime, if it did.
+    pub(crate) denial: Option<IoUringDenial>,
 }
 
-/// Why io_uring cannot be used, and what allows it.
+/// Why io_uring cannot be used, and how to enable it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Refusal {
+pub(crate) struct IoUringDenial {
     pub(crate) cause: String,
     pub(crate) remedy: String,
 }
 
-impl std::fmt::Display for Refusal {
+impl std::fmt::Display for IoUringDenial {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "io_uring cannot be used ({}): {}", self.cause, self.remedy)
     }
 }
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for IoUringDenial {}
 
 /// Chooses the runtime for this many executors.
-pub(crate) fn choose(wanted: WantedRuntime, executors: usize) -> Result<Choice, Refusal> {
-    let portable = |refusal| Choice { kind: Kind::Portable, executors, refusal };
-    if wanted == WantedRuntime::Portable {
+pub(crate) fn choose(
+    wanted: RuntimePreference,
+    executors: usize,
+) -> Result<RuntimeChoice, IoUringDenial> {
+    let portable = |denial| RuntimeChoice { kind: RuntimeKind::Portable, executors, denial };
+    if wanted == RuntimePreference::Portable {
         return Ok(portable(None));
     }
-    match io_uring(executors) {
-        Err(refusal) if wanted == WantedRuntime::Auto => Ok(portable(Some(refusal))),
+    match try_io_uring(executors) {
+        Err(denial) if wanted == RuntimePreference::Auto => Ok(portable(Some(denial))),
         chosen => chosen,
     }
 }
 
-fn io_uring(wanted: usize) -> Result<Choice, Refusal> {
-    sys::probe_io_uring().map_err(|error| refused(&error))?;
-    let limit = memory_to_lock();
+fn try_io_uring(wanted: usize) -> Result<RuntimeChoice, IoUringDenial> {
+    sys::probe_io_uring().map_err(|error| denial_from(&error))?;
+    let limit = raise_memlock_limit();
     if limit < MEMLOCK_BYTES_MIN {
-        let (limit, least) = (limit >> 10, MEMLOCK_BYTES_MIN >> 10);
-        return Err(Refusal {
-            cause: format!("{limit} KiB may be locked in memory, at least {least} KiB are needed"),
+        let limit = limit >> 10;
+        let min = MEMLOCK_BYTES_MIN >> 10;
+        return Err(IoUringDenial {
+            cause: format!("{limit} KiB may be locked in memory, at least {min} KiB are needed"),
             remedy: MEMLOCK_REMEDY.to_owned(),
         });
     }
-    let choice = within(limit, wanted);
+    let choice = fit_to_memlock(limit, wanted);
     // glommio panics if a ring that it needs is refused.
-    let tried = std::thread::Builder::new().name("preflight".to_owned());
-    let tried = tried.spawn(move || choice.kind.run(None, Duration::ZERO, complete_one));
-    let tried = tried.map_err(|error| refused(&error))?.join();
-    match tried {
+    let probe = std::thread::Builder::new().name("preflight".to_owned());
+    let probe = probe.spawn(move || choice.kind.run(None, Duration::ZERO, probe_ring));
+    let probe = probe.map_err(|error| denial_from(&error))?.join();
+    match probe {
         Ok(Ok(Ok(()))) => {}
-        Ok(Ok(Err(error))) => return Err(refused(&error)),
+        Ok(Ok(Err(error))) => return Err(denial_from(&error)),
         Ok(Err(error)) => {
             let cause = format!("{error:#}");
             let error = error.downcast_ref::<io::Error>().and_then(io::Error::raw_os_error);
-            return Err(Refusal { cause, remedy: Host::look().remedy(error) });
+            return Err(IoUringDenial { cause, remedy: HostRestrictions::detect().remedy(error) });
         }
         Err(_) => {
             let cause = "glommio panicked, see above".to_owned();
-            return Err(Refusal { cause, remedy: Host::look().remedy(Some(libc::ENOSYS)) });
+            return Err(IoUringDenial {
+                cause,
+                remedy: HostRestrictions::detect().remedy(Some(libc::ENOSYS)),
+            });
         }
     }
     if choice.executors < wanted {
@@ -114,64 +121,68 @@ fn io_uring(wanted: usize) -> Result<Choice, Refusal> {
     Ok(choice)
 }
 
-/// Waits for a socket that is ready.
-async fn complete_one(runtime: Runtime) -> io::Result<()> {
+/// Completes one operation on the ring: a wait for a socket that is already readable.
+async fn probe_ring(runtime: IoRuntime) -> io::Result<()> {
     let (mut client, server) = UnixStream::pair()?;
     client.write_all(b"x")?;
-    runtime.ready(&Rc::new(Socket::from(server)), PollFlags::IN).await.map(drop)
+    runtime.ready(&Rc::new(AsyncSocket::from(server)), PollFlags::IN).await.map(drop)
 }
 
-fn refused(error: &io::Error) -> Refusal {
+fn denial_from(error: &io::Error) -> IoUringDenial {
     let cause = error.to_string();
-    // The error number adds nothing to the words.
+    // The error number adds nothing to the message.
     let cause = cause.split(" (os error").next().unwrap_or_default().to_owned();
-    Refusal { cause, remedy: Host::look().remedy(error.raw_os_error()) }
+    IoUringDenial { cause, remedy: HostRestrictions::detect().remedy(error.raw_os_error()) }
 }
 
 /// Makes an error about a ring, with the remedy if there is one.
-pub(super) fn no_ring(what: &str, error: &io::Error) -> anyhow::Error {
+pub(super) fn ring_error(context: &str, error: &io::Error) -> anyhow::Error {
     let error = io::Error::from_raw_os_error(error.raw_os_error().unwrap_or(libc::EIO));
-    let what = match error.raw_os_error() {
-        Some(libc::ENOMEM) => format!("{what}: {MEMLOCK_REMEDY}"),
-        _ => what.to_owned(),
+    let context = match error.raw_os_error() {
+        Some(libc::ENOMEM) => format!("{context}: {MEMLOCK_REMEDY}"),
+        _ => context.to_owned(),
     };
-    anyhow::Error::new(error).context(what)
+    anyhow::Error::new(error).context(context)
 }
 
 /// What may forbid io_uring on this host.
-struct Host {
-    release: String,
+struct HostRestrictions {
+    kernel_release: String,
     /// A seccomp profile restricts the system calls.
-    is_filtered: bool,
-    /// A sysctl forbids it.
+    has_seccomp: bool,
+    /// A sysctl disables io_uring.
     is_disabled: bool,
 }
 
-impl Host {
-    fn look() -> Host {
+impl HostRestrictions {
+    fn detect() -> HostRestrictions {
         let text = |path| std::fs::read_to_string(path).unwrap_or_default();
-        Host {
-            release: text("/proc/sys/kernel/osrelease"),
-            is_filtered: text("/proc/self/status").contains("\nSeccomp:\t2"),
+        HostRestrictions {
+            kernel_release: text("/proc/sys/kernel/osrelease"),
+            has_seccomp: text("/proc/self/status").contains("\nSeccomp:\t2"),
             is_disabled: !matches!(text("/proc/sys/kernel/io_uring_disabled").trim(), "" | "0"),
         }
     }
 
     fn remedy(&self, error: Option<i32>) -> String {
-        let mut numbers = self.release.split(|c: char| !c.is_ascii_digit()).map(str::parse::<u32>);
+        let mut numbers =
+            self.kernel_release.split(|c: char| !c.is_ascii_digit()).map(str::parse::<u32>);
         let kernel = numbers.next().and_then(Result::ok).zip(numbers.next().and_then(Result::ok));
         let (major, minor) = KERNEL_MIN;
         match error {
             Some(libc::ENOSYS | libc::EPERM)
                 if kernel.is_some_and(|kernel| kernel < KERNEL_MIN) =>
             {
-                format!("this is Linux {}, {major}.{minor} or newer is needed", self.release.trim())
+                format!(
+                    "this is Linux {}, {major}.{minor} or newer is needed",
+                    self.kernel_release.trim()
+                )
             }
             Some(libc::EPERM) if self.is_disabled => {
                 "the system forbids it: sysctl -w kernel.io_uring_disabled=0".to_owned()
             }
             Some(libc::ENOSYS | libc::EPERM) => {
-                let seen = if self.is_filtered {
+                let seen = if self.has_seccomp {
                     "a seccomp profile is in force and most likely forbids it, as those of Docker and Podman do"
                 } else {
                     "a seccomp profile may forbid it, as those of Docker and Podman do"
@@ -194,7 +205,7 @@ const MEMLOCK_REMEDY: &str = "the memory that this user may lock is used up, by 
     `ulimit -l unlimited`, LimitMEMLOCK=infinity in the service file, or --ulimit memlock=-1 for a container";
 
 /// Raises the limit of lockable memory as far as possible. Returns the limit.
-fn memory_to_lock() -> u64 {
+fn raise_memlock_limit() -> u64 {
     let limit = getrlimit(Resource::Memlock);
     for maximum in [None, limit.maximum] {
         if setrlimit(Resource::Memlock, Rlimit { current: maximum, maximum }).is_ok() {
@@ -204,23 +215,23 @@ fn memory_to_lock() -> u64 {
     getrlimit(Resource::Memlock).current.unwrap_or(u64::MAX)
 }
 
-fn within(limit: u64, wanted: usize) -> Choice {
-    let choice = |executors, ring_memory| Choice {
-        kind: Kind::IoUring { ring_memory },
+fn fit_to_memlock(limit: u64, wanted: usize) -> RuntimeChoice {
+    let choice = |executors, ring_memory| RuntimeChoice {
+        kind: RuntimeKind::IoUring { ring_memory },
         executors,
-        refusal: None,
+        denial: None,
     };
-    // Half of it is left to other processes of the user.
+    // Half of the limit is left to other processes of the user.
     if limit / 2 / (REGISTERED_BYTES + RINGS_BYTES) >= wanted as u64 {
         return choice(wanted, RING_MEMORY_BYTES);
     }
-    let most = usize::try_from(limit / RINGS_BYTES).unwrap_or(usize::MAX);
+    let max = usize::try_from(limit / RINGS_BYTES).unwrap_or(usize::MAX);
     // glommio registers as much as it can, which leaves nothing for other rings. If more is asked
     // for than may be locked, the system refuses and glommio continues without it. The attempt can
     // leave that memory resident.
     let ring_memory =
         usize::try_from(limit).unwrap_or(usize::MAX / 4).next_multiple_of(4096) + 4096;
-    choice(wanted.min(most).max(1), ring_memory)
+    choice(wanted.min(max).max(1), ring_memory)
 }
 
 #[cfg(test)]
@@ -230,12 +241,12 @@ mod tests {
     #[test]
     fn executors_fit_the_memory_that_may_be_locked() {
         let fits = |limit, wanted| {
-            let Choice { kind, executors, .. } = within(limit, wanted);
+            let RuntimeChoice { kind, executors, .. } = fit_to_memlock(limit, wanted);
             (kind, executors)
         };
-        let usual = Kind::IoUring { ring_memory: RING_MEMORY_BYTES };
+        let usual = RuntimeKind::IoUring { ring_memory: RING_MEMORY_BYTES };
         assert_eq!(fits(u64::MAX, 64), (usual, 64));
-        let unregistered = Kind::IoUring { ring_memory: (8 << 20) + 4096 };
+        let unregistered = RuntimeKind::IoUring { ring_memory: (8 << 20) + 4096 };
         assert_eq!(fits(8 << 20, 16), (unregistered, 16));
         assert_eq!(fits(8 << 20, 64).1, 42);
         assert_eq!(fits(MEMLOCK_BYTES_MIN, 4).1, 2);
@@ -243,19 +254,20 @@ mod tests {
 
     #[test]
     fn the_cause_of_a_missing_io_uring_is_named() {
-        let host = |release: &str, is_filtered, is_disabled| Host {
-            release: release.to_owned(),
-            is_filtered,
+        let host = |release: &str, is_filtered, is_disabled| HostRestrictions {
+            kernel_release: release.to_owned(),
+            has_seccomp: is_filtered,
             is_disabled,
         };
-        let (none, forbidden) = (Some(libc::ENOSYS), Some(libc::EPERM));
-        let said = host("6.1.0-13-amd64\n", true, false).remedy(none);
-        assert!(said.starts_with("a seccomp profile is in force"), "{said}");
-        let said = host("6.1.0-13-amd64\n", false, false).remedy(forbidden);
-        assert!(said.starts_with("a seccomp profile may forbid it"), "{said}");
+        let none = Some(libc::ENOSYS);
+        let forbidden = Some(libc::EPERM);
+        let remedy = host("6.1.0-13-amd64\n", true, false).remedy(none);
+        assert!(remedy.starts_with("a seccomp profile is in force"), "{remedy}");
+        let remedy = host("6.1.0-13-amd64\n", false, false).remedy(forbidden);
+        assert!(remedy.starts_with("a seccomp profile may forbid it"), "{remedy}");
         assert!(host("6.8.0", false, true).remedy(forbidden).contains("io_uring_disabled=0"));
-        let said = host("5.4.0-100\n", true, false).remedy(none);
-        assert_eq!(said, "this is Linux 5.4.0-100, 5.8 or newer is needed");
+        let remedy = host("5.4.0-100\n", true, false).remedy(none);
+        assert_eq!(remedy, "this is Linux 5.4.0-100, 5.8 or newer is needed");
         assert!(host("6.8.0", false, false).remedy(Some(libc::ENOMEM)).contains("ulimit -l"));
     }
 }

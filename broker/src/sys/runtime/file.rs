@@ -14,9 +14,9 @@ use std::path::Path;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// The use of a file.
+/// The mode in which a file is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Access {
+pub(crate) enum OpenMode {
     Read,
     /// Reads and writes. A write becomes durable with a sync.
     Write,
@@ -24,20 +24,20 @@ pub(crate) enum Access {
     WriteDurably,
 }
 
-/// A file of the log, or an index.
+/// A segment or index file, opened with O_DIRECT where that is supported.
 #[derive(Debug)]
-pub(crate) struct File(std::fs::File);
+pub(crate) struct DirectFile(std::fs::File);
 
-impl File {
+impl DirectFile {
     /// Opens an existing file. This blocks.
-    pub(crate) fn open(path: &Path, access: Access) -> io::Result<File> {
+    pub(crate) fn open(path: &Path, access: OpenMode) -> io::Result<DirectFile> {
         let flags = match access {
-            Access::Read | Access::Write => OFlags::empty(),
-            Access::WriteDurably => OFlags::DSYNC,
+            OpenMode::Read | OpenMode::Write => OFlags::empty(),
+            OpenMode::WriteDurably => OFlags::DSYNC,
         };
         let open = |flags: OFlags| {
             let mut options = OpenOptions::new();
-            options.read(true).write(access != Access::Read);
+            options.read(true).write(access != OpenMode::Read);
             options.custom_flags(flags.bits() as i32).open(path)
         };
         match open(flags | OFlags::DIRECT) {
@@ -45,12 +45,12 @@ impl File {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => open(flags),
             opened => opened,
         }
-        .map(File)
+        .map(DirectFile)
     }
 }
 
 /// Whether the file system can read and write this file without the page cache. This blocks.
-pub(crate) fn takes_direct_io(path: &Path) -> io::Result<bool> {
+pub(crate) fn supports_direct_io(path: &Path) -> io::Result<bool> {
     let mut options = OpenOptions::new();
     match options.read(true).custom_flags(OFlags::DIRECT.bits() as i32).open(path) {
         Ok(_) => Ok(true),
@@ -59,7 +59,7 @@ pub(crate) fn takes_direct_io(path: &Path) -> io::Result<bool> {
     }
 }
 
-impl AsFd for File {
+impl AsFd for DirectFile {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }
@@ -67,17 +67,17 @@ impl AsFd for File {
 
 /// A socket that tasks wait for.
 #[derive(Debug)]
-pub(crate) struct Socket {
+pub(crate) struct AsyncSocket {
     /// The registration at epoll, made by the first wait. It must be dropped before the descriptor:
     /// epoll would watch it while a duplicate is open.
-    watched: OnceCell<AsyncFd<RawFd>>,
+    registration: OnceCell<AsyncFd<RawFd>>,
     fd: OwnedFd,
 }
 
-impl Socket {
-    /// Returns its registration with the portable runtime. May only be called inside that.
-    pub(super) fn watched(&self) -> io::Result<&AsyncFd<RawFd>> {
-        if let Some(watched) = self.watched.get() {
+impl AsyncSocket {
+    /// Returns the socket's epoll registration. May only be called inside the portable runtime.
+    pub(super) fn registration(&self) -> io::Result<&AsyncFd<RawFd>> {
+        if let Some(watched) = self.registration.get() {
             return Ok(watched);
         }
         let both = Interest::READABLE | Interest::WRITABLE;
@@ -85,17 +85,17 @@ impl Socket {
         // it.
         let watched = unsafe { AsyncFd::register_with_interest(self.fd.as_raw_fd(), both) };
         let watched = watched.map_err(|error| error.into_parts().1)?;
-        Ok(self.watched.get_or_init(|| watched))
+        Ok(self.registration.get_or_init(|| watched))
     }
 }
 
-impl<T: Into<OwnedFd>> From<T> for Socket {
-    fn from(fd: T) -> Socket {
-        Socket { watched: OnceCell::new(), fd: fd.into() }
+impl<T: Into<OwnedFd>> From<T> for AsyncSocket {
+    fn from(fd: T) -> AsyncSocket {
+        AsyncSocket { registration: OnceCell::new(), fd: fd.into() }
     }
 }
 
-impl AsFd for Socket {
+impl AsFd for AsyncSocket {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.fd.as_fd()
     }

@@ -1,5 +1,5 @@
-//! The executor's own ring for everything that messages need: it reads, writes and syncs files, and
-//! waits for sockets.
+//! The executor's own io_uring for everything that messages need: it reads, writes and syncs files,
+//! and waits for sockets.
 //!
 //! glommio's ring could do all of this. But each round of its loop enters the kernel three times to
 //! set its timers, and a message needs two rounds: when it arrives and when it was written. With 7
@@ -19,9 +19,9 @@
 //! - the executor waits here only if none of its tasks can run, and not beyond the time at which
 //!   glommio has something to do.
 
-use super::file::{File, Socket};
-use super::tasks::{Spawner, Tasks};
-use crate::signal::{Signal, Waiters};
+use super::file::{AsyncSocket, DirectFile};
+use super::tasks::{TaskGroup, TaskSpawner};
+use crate::signal::{TaskWaiters, WakeSignal};
 use glommio::io::{BufferedFile, DmaBuffer};
 use glommio::{Shares, TaskQueueHandle};
 use io_uring::{IoUring, opcode, squeue, types};
@@ -37,129 +37,129 @@ use std::sync::atomic::{Ordering, fence};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-/// Most operations that the kernel gets at once. More go in several steps.
-const ENTRIES: u32 = 256;
-/// Room for finished operations. The kernel keeps those that do not fit, but must be entered for
-/// them.
-const ENDED_ENTRIES: u32 = 4096;
-/// A wait for a socket stays here for this many passes of the poller, so that it can go to the
+/// Size of the submission queue. More operations are submitted in several steps.
+const SQ_ENTRIES: u32 = 256;
+/// Size of the completion queue. The kernel keeps completions that do not fit, but must be entered
+/// for them.
+const CQ_ENTRIES: u32 = 4096;
+/// A wait for a socket stays queued for this many passes of the poller, so that it can go to the
 /// kernel together with the write that the last request may cause.
-const PATIENCE: u32 = 4;
+const SUBMIT_DELAY_PASSES: u32 = 4;
 /// While glommio's own ring has something in progress, the poller lets it check this often.
-const ROUND: Duration = Duration::from_micros(500);
-/// Otherwise it checks this often, and the executor waits here for this long after the last event
-/// before it goes to sleep. A timer of glommio that was not announced with [`Ring::expects`] may be
-/// late by this time.
-pub(crate) const ROUND_MAX: Duration = Duration::from_millis(10);
+const GLOMMIO_INTERVAL: Duration = Duration::from_micros(500);
+/// With nothing in progress on its ring, glommio checks this often, and the executor waits here for
+/// this long after the last event before it goes to sleep. A timer of glommio that was not
+/// announced with [`UringDriver::set_next_timer`] may be late by this time.
+pub(crate) const LINGER_MAX: Duration = Duration::from_millis(10);
 /// Long enough to be a timer, and over before glommio would park: it polls its rings once more first.
-const MOMENT: Duration = Duration::from_micros(1);
-/// Share of the executor's time for tasks that run behind the others, under load. The others have
-/// 1000.
-const BEHIND_SHARES: usize = 250;
+const YIELD_SLEEP: Duration = Duration::from_micros(1);
+/// Share of the executor's time for low-priority tasks, under load. The others have 1000.
+const LOW_PRIORITY_SHARES: usize = 250;
 /// Marks the user data of a request that cancels an operation, together with the operation's key.
-const CALLS_OFF: u64 = 1 << 63;
+const CANCEL_FLAG: u64 = 1 << 63;
 
-/// Held because the kernel uses it.
+/// Files, sockets and buffers that must stay alive while the kernel uses them.
 #[derive(Debug)]
-enum Held {
-    File { _file: Rc<File>, _buffer: Option<Rc<DmaBuffer>> },
-    Vectored { _file: Rc<File>, _buffers: Vec<Rc<DmaBuffer>>, _vectors: Vec<libc::iovec> },
-    Socket { _socket: Rc<Socket> },
+enum OperationResources {
+    File { _file: Rc<DirectFile>, _buffer: Option<Rc<DmaBuffer>> },
+    Vectored { _file: Rc<DirectFile>, _buffers: Vec<Rc<DmaBuffer>>, _vectors: Vec<libc::iovec> },
+    Socket { _socket: Rc<AsyncSocket> },
 }
 
 #[derive(Debug)]
-enum State {
+enum OperationState {
     Running(Option<Waker>),
-    Ended(i32),
-    /// Nothing waits any more. It is over after this many answers of the kernel.
-    Left(u8),
+    Completed(i32),
+    /// The future was dropped. The entry is freed after this many completions.
+    Abandoned(u8),
 }
 
-/// See the module.
-pub(crate) struct Ring {
+/// An executor's own io_uring, with its operations in flight and its poller.
+pub(crate) struct UringDriver {
     uring: RefCell<IoUring>,
-    operations: RefCell<Slab<(State, Option<Held>)>>,
-    /// Operations that the kernel does not have yet.
+    operations: RefCell<Slab<(OperationState, Option<OperationResources>)>>,
+    /// Operations that are not submitted yet.
     queued: RefCell<VecDeque<squeue::Entry>>,
-    /// One of these cannot wait.
+    /// A queued operation must be submitted in the next pass.
     is_urgent: Cell<bool>,
     /// Wakes the poller when it sleeps.
-    work: Signal,
+    work: WakeSignal,
     is_asleep: Cell<bool>,
-    /// Rings for everything that ends while the poller sleeps.
-    bell: OwnedFd,
+    /// Signalled for each completion while the poller sleeps.
+    event_fd: OwnedFd,
     passes: Cell<u64>,
-    passengers: Waiters,
+    pass_waiters: TaskWaiters,
     /// Number of operations in progress outside of this ring.
-    beside: Cell<usize>,
+    external_ops: Cell<usize>,
     /// When glommio has to check its timers.
-    expected: Cell<Option<Instant>>,
-    /// The queue of tasks that run behind the others.
-    behind: TaskQueueHandle,
-    /// How long the executor may wait here. `None` until [`Ring::lingers`] is called.
-    lingers: Cell<Option<Duration>>,
+    next_timer: Cell<Option<Instant>>,
+    /// The queue of low-priority tasks.
+    low_priority: TaskQueueHandle,
+    /// How long the executor may block in this ring. `None` until [`UringDriver::lingers`] is called.
+    linger: Cell<Option<Duration>>,
     has_finished: Cell<bool>,
-    tasks: Rc<Tasks>,
+    tasks: Rc<TaskGroup>,
 }
 
-impl std::fmt::Debug for Ring {
+impl std::fmt::Debug for UringDriver {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Ring").field("operations", &self.operations.borrow().len()).finish()
     }
 }
 
-impl Ring {
-    /// Makes the ring of this executor and its poller, which polls for `busy_poll` after the last
-    /// event before it sleeps. [`Ring::end`] must be called.
-    pub(crate) fn start(busy_poll: Duration) -> io::Result<Rc<Ring>> {
-        let uring = make()?;
-        let bell = eventfd(0, EventfdFlags::CLOEXEC)?;
-        uring.submitter().register_eventfd(bell.as_raw_fd())?;
-        let heard = bell.try_clone()?;
-        let behind = glommio::executor().create_task_queue(
-            Shares::Static(BEHIND_SHARES),
+impl UringDriver {
+    /// Creates the ring of this executor and its poller, which polls for `busy_poll` after the last
+    /// event before it sleeps. [`UringDriver::shut_down`] must be called.
+    pub(crate) fn start(busy_poll: Duration) -> io::Result<Rc<UringDriver>> {
+        let uring = build_uring()?;
+        let event_fd = eventfd(0, EventfdFlags::CLOEXEC)?;
+        uring.submitter().register_eventfd(event_fd.as_raw_fd())?;
+        let event_reader = event_fd.try_clone()?;
+        let low_priority = glommio::executor().create_task_queue(
+            Shares::Static(LOW_PRIORITY_SHARES),
             glommio::Latency::NotImportant,
             "behind",
         );
-        let ring = Rc::new(Ring {
+        let ring = Rc::new(UringDriver {
             uring: RefCell::new(uring),
             operations: RefCell::default(),
             queued: RefCell::default(),
             is_urgent: Cell::new(false),
-            work: Signal::default(),
+            work: WakeSignal::default(),
             is_asleep: Cell::new(false),
-            bell,
+            event_fd,
             passes: Cell::new(0),
-            passengers: Waiters::default(),
-            beside: Cell::new(0),
-            expected: Cell::new(None),
-            behind,
-            lingers: Cell::new(None),
+            pass_waiters: TaskWaiters::default(),
+            external_ops: Cell::new(0),
+            next_timer: Cell::new(None),
+            low_priority,
+            linger: Cell::new(None),
             has_finished: Cell::new(false),
-            tasks: Rc::new(Tasks::new(Spawner::Glommio { behind })),
+            tasks: Rc::new(TaskGroup::new(TaskSpawner::Glommio { low_priority })),
         });
-        ring.tasks.spawn(Rc::clone(&ring).poll(busy_poll));
-        ring.tasks.spawn(Rc::clone(&ring).hear(heard));
+        ring.tasks.spawn(Rc::clone(&ring).run_poller(busy_poll));
+        ring.tasks.spawn(Rc::clone(&ring).watch_eventfd(event_reader));
         Ok(ring)
     }
 
     /// Writes a buffer. Returns how many of its bytes were written.
     pub(crate) async fn write(
         self: &Rc<Self>,
-        file: &Rc<File>,
+        file: &Rc<DirectFile>,
         buffer: Rc<DmaBuffer>,
         at: u64,
     ) -> io::Result<usize> {
-        let (start, bytes) = (buffer.as_ptr(), buffer.len() as u32);
+        let start = buffer.as_ptr();
+        let bytes = buffer.len() as u32;
         let entry =
             opcode::Write::new(types::Fd(file.as_fd().as_raw_fd()), start, bytes).offset(at);
-        self.begin_now(entry.build(), file, Some(buffer)).await
+        self.begin_urgent(entry.build(), file, Some(buffer)).await
     }
 
-    /// The same for several buffers, one after the other.
+    /// Writes several buffers contiguously. Returns the number of bytes written.
     pub(crate) async fn write_vectored(
         self: &Rc<Self>,
-        file: &Rc<File>,
+        file: &Rc<DirectFile>,
         buffers: Vec<Rc<DmaBuffer>>,
         at: u64,
     ) -> io::Result<usize> {
@@ -171,98 +171,112 @@ impl Ring {
         let fd = types::Fd(file.as_fd().as_raw_fd());
         let entry = opcode::Writev::new(fd, vectors.as_ptr(), vectors.len() as u32).offset(at);
         self.is_urgent.set(true);
-        let held = Held::Vectored { _file: Rc::clone(file), _buffers: buffers, _vectors: vectors };
-        self.begin(entry.build(), held).await
+        let resources = OperationResources::Vectored {
+            _file: Rc::clone(file),
+            _buffers: buffers,
+            _vectors: vectors,
+        };
+        self.begin(entry.build(), resources).await
     }
 
     /// Fills a buffer up to the end of the file. Position and length must be whole device blocks.
     pub(crate) async fn read(
         self: &Rc<Self>,
-        file: &Rc<File>,
+        file: &Rc<DirectFile>,
         mut buffer: DmaBuffer,
         at: u64,
     ) -> io::Result<DmaBuffer> {
-        let (start, bytes) = (buffer.as_bytes_mut().as_mut_ptr(), buffer.len() as u32);
+        let start = buffer.as_bytes_mut().as_mut_ptr();
+        let bytes = buffer.len() as u32;
         let entry = opcode::Read::new(types::Fd(file.as_fd().as_raw_fd()), start, bytes).offset(at);
         let buffer = Rc::new(buffer);
-        let read = self.begin_now(entry.build(), file, Some(Rc::clone(&buffer))).await?;
+        let read = self.begin_urgent(entry.build(), file, Some(Rc::clone(&buffer))).await?;
         let mut buffer = Rc::into_inner(buffer).expect("the operation has ended");
         buffer.trim_to_size(read);
         Ok(buffer)
     }
 
     /// Makes everything durable that was written to a file.
-    pub(crate) async fn sync(self: &Rc<Self>, file: &Rc<File>) -> io::Result<()> {
+    pub(crate) async fn sync(self: &Rc<Self>, file: &Rc<DirectFile>) -> io::Result<()> {
         let entry = opcode::Fsync::new(types::Fd(file.as_fd().as_raw_fd()));
         let entry = entry.flags(types::FsyncFlags::DATASYNC).build();
-        self.begin_now(entry, file, None).await.map(drop)
+        self.begin_urgent(entry, file, None).await.map(drop)
     }
 
-    /// Waits until a socket is ready for one of these, or broken.
-    pub(crate) fn ready(self: &Rc<Self>, socket: &Rc<Socket>, flags: PollFlags) -> Operation {
+    /// Waits until a socket is ready for one of `flags`, or broken.
+    pub(crate) fn ready(
+        self: &Rc<Self>,
+        socket: &Rc<AsyncSocket>,
+        flags: PollFlags,
+    ) -> UringOperation {
         let fd = types::Fd(socket.as_fd().as_raw_fd());
         let entry = opcode::PollAdd::new(fd, u32::from(flags.bits())).build();
-        self.begin(entry, Held::Socket { _socket: Rc::clone(socket) })
+        self.begin(entry, OperationResources::Socket { _socket: Rc::clone(socket) })
     }
 
-    /// Waits until the kernel has received everything that was begun before, and everything that
-    /// waits for a finished operation knows it.
-    pub(crate) async fn passed(&self) {
+    /// Waits for the poller's next pass, in which earlier operations are submitted and the tasks of
+    /// completed ones are woken.
+    pub(crate) async fn next_pass(&self) {
         let before = self.passes.get();
         self.wake();
-        self.passengers.wait_while(|| self.passes.get() == before).await;
+        self.pass_waiters.wait_while(|| self.passes.get() == before).await;
     }
 
     /// Returns the task queue that gets a fifth of the time.
-    pub(super) fn behind(&self) -> TaskQueueHandle {
-        self.behind
+    pub(super) fn low_priority_queue(&self) -> TaskQueueHandle {
+        self.low_priority
     }
 
-    /// From now on the executor waits here for at most this time before it goes to sleep.
-    pub(super) fn lingers(&self, most: Duration) {
+    /// Lets the executor block in this ring for up to `max_wait` before it goes to sleep.
+    pub(super) fn set_linger(&self, max_wait: Duration) {
         // This needs Linux 5.11.
         if self.uring.borrow().params().is_feature_ext_arg() {
-            self.lingers.set(Some(most));
+            self.linger.set(Some(max_wait));
         }
     }
 
     /// Waits for an operation outside of this ring.
-    pub(super) async fn beside<T>(&self, operation: impl Future<Output = T>) -> T {
-        self.beside.set(self.beside.get() + 1);
+    pub(super) async fn await_external<T>(&self, operation: impl Future<Output = T>) -> T {
+        self.external_ops.set(self.external_ops.get() + 1);
         let result = operation.await;
-        self.beside.set(self.beside.get() - 1);
+        self.external_ops.set(self.external_ops.get() - 1);
         result
     }
 
     /// Announces the next of glommio's timers that must not be late.
-    pub(super) fn expects(&self, timer: Instant) {
-        self.expected.set(Some(timer));
+    pub(super) fn set_next_timer(&self, timer: Instant) {
+        self.next_timer.set(Some(timer));
     }
 
     /// Ends the poller. Nothing may wait for an operation any more.
-    pub(crate) async fn end(&self) {
+    pub(crate) async fn shut_down(&self) {
         self.has_finished.set(true);
         self.work.set();
-        if let Err(error) = rustix::io::write(&self.bell, &1u64.to_ne_bytes()) {
+        if let Err(error) = rustix::io::write(&self.event_fd, &1u64.to_ne_bytes()) {
             tracing::warn!("cannot end the ring: {error}");
         }
-        self.tasks.ended().await;
+        self.tasks.join_all().await;
     }
 
-    fn begin_now(
+    fn begin_urgent(
         self: &Rc<Self>,
         entry: squeue::Entry,
-        file: &Rc<File>,
+        file: &Rc<DirectFile>,
         buffer: Option<Rc<DmaBuffer>>,
-    ) -> Operation {
+    ) -> UringOperation {
         self.is_urgent.set(true);
-        self.begin(entry, Held::File { _file: Rc::clone(file), _buffer: buffer })
+        self.begin(entry, OperationResources::File { _file: Rc::clone(file), _buffer: buffer })
     }
 
-    fn begin(self: &Rc<Self>, entry: squeue::Entry, held: Held) -> Operation {
-        let key = self.operations.borrow_mut().insert((State::Running(None), Some(held)));
+    fn begin(
+        self: &Rc<Self>,
+        entry: squeue::Entry,
+        resources: OperationResources,
+    ) -> UringOperation {
+        let key =
+            self.operations.borrow_mut().insert((OperationState::Running(None), Some(resources)));
         self.queue(entry.user_data(key as u64));
-        Operation { ring: Rc::clone(self), key }
+        UringOperation { ring: Rc::clone(self), key }
     }
 
     fn queue(&self, entry: squeue::Entry) {
@@ -276,9 +290,10 @@ impl Ring {
         }
     }
 
-    /// Gives the queued operations to the kernel.
+    /// Submits the queued operations to the kernel.
     fn submit(&self) {
-        let (mut uring, mut queued) = (self.uring.borrow_mut(), self.queued.borrow_mut());
+        let mut uring = self.uring.borrow_mut();
+        let mut queued = self.queued.borrow_mut();
         loop {
             let mut entries = uring.submission();
             while !entries.is_full()
@@ -305,24 +320,24 @@ impl Ring {
         if uring.submission().taskrun() {
             self.enter(&uring);
         }
-        let ended = uring.completion();
-        if ended.is_empty() {
+        let completions = uring.completion();
+        if completions.is_empty() {
             return false;
         }
         let mut operations = self.operations.borrow_mut();
-        for entry in ended {
-            let key = (entry.user_data() & !CALLS_OFF) as usize;
-            let (state, held) = &mut operations[key];
+        for entry in completions {
+            let key = (entry.user_data() & !CANCEL_FLAG) as usize;
+            let (state, resources) = &mut operations[key];
             match state {
-                State::Running(waker) => {
+                OperationState::Running(waker) => {
                     let waker = waker.take();
-                    (*state, *held) = (State::Ended(entry.result()), None);
+                    (*state, *resources) = (OperationState::Completed(entry.result()), None);
                     // This only marks the task as ready.
                     waker.into_iter().for_each(Waker::wake);
                 }
-                State::Left(1) => drop(operations.remove(key)),
-                State::Left(answers) => *answers -= 1,
-                State::Ended(_) => unreachable!("an operation ends once"),
+                OperationState::Abandoned(1) => drop(operations.remove(key)),
+                OperationState::Abandoned(remaining) => *remaining -= 1,
+                OperationState::Completed(_) => unreachable!("an operation ends once"),
             }
         }
         if uring.submission().cq_overflow() {
@@ -346,37 +361,40 @@ impl Ring {
 
     /// Collects finished operations and submits new ones, once in each round of the executor's
     /// tasks.
-    async fn poll(self: Rc<Self>, busy_poll: Duration) {
-        self.rings(false);
-        let (mut last_event, mut last_round, mut patience) =
-            (Instant::now(), Instant::now(), PATIENCE);
+    async fn run_poller(self: Rc<Self>, busy_poll: Duration) {
+        self.notify_completions(false);
+        let mut last_event = Instant::now();
+        let mut last_round = Instant::now();
+        let mut passes_left = SUBMIT_DELAY_PASSES;
         while !self.has_finished.get() {
-            let has_ended = self.reap();
-            patience = if self.queued.borrow().is_empty() { PATIENCE } else { patience - 1 };
-            if self.is_urgent.take() || patience == 0 {
+            let has_completions = self.reap();
+            passes_left =
+                if self.queued.borrow().is_empty() { SUBMIT_DELAY_PASSES } else { passes_left - 1 };
+            if self.is_urgent.take() || passes_left == 0 {
                 self.submit();
-                patience = PATIENCE;
+                passes_left = SUBMIT_DELAY_PASSES;
             }
             self.passes.set(self.passes.get() + 1);
-            if !self.passengers.is_empty() {
-                self.passengers.wake();
+            if !self.pass_waiters.is_empty() {
+                self.pass_waiters.wake();
             }
             let now = Instant::now();
-            if has_ended {
+            if has_completions {
                 last_event = now;
             }
-            let (idle, left) = (now - last_event, self.round_left(now - last_round, now));
+            let idle = now - last_event;
+            let left = self.time_until_glommio(now - last_round, now);
             if idle > busy_poll {
-                let most = self.lingers.get().unwrap_or_default();
-                let left = left.min(most.saturating_sub(idle));
-                if left.is_zero() || self.beside.get() > 0 {
+                let max_wait = self.linger.get().unwrap_or_default();
+                let left = left.min(max_wait.saturating_sub(idle));
+                if left.is_zero() || self.external_ops.get() > 0 {
                     self.sleep().await;
                     last_round = Instant::now();
-                } else if self.is_alone().await {
+                } else if self.is_only_runnable().await {
                     self.wait(left);
                 }
             } else if left.is_zero() {
-                glommio::timer::sleep(MOMENT).await;
+                glommio::timer::sleep(YIELD_SLEEP).await;
                 last_round = Instant::now();
             } else {
                 glommio::executor().yield_task_queue_now().await;
@@ -385,31 +403,32 @@ impl Ring {
     }
 
     /// Returns how long glommio need not check, if it last did so `ago`.
-    fn round_left(&self, ago: Duration, now: Instant) -> Duration {
-        let round = match self.lingers.get() {
-            Some(most) if self.beside.get() == 0 => most,
-            _ => ROUND,
+    fn time_until_glommio(&self, ago: Duration, now: Instant) -> Duration {
+        let round = match self.linger.get() {
+            Some(max_wait) if self.external_ops.get() == 0 => max_wait,
+            _ => GLOMMIO_INTERVAL,
         };
-        let expected = self.expected.get().map(|timer| timer.saturating_duration_since(now));
+        let expected = self.next_timer.get().map(|timer| timer.saturating_duration_since(now));
         round.saturating_sub(ago).min(expected.unwrap_or(Duration::MAX))
     }
 
-    /// Lets every task run that can. Returns whether there was none.
-    async fn is_alone(&self) -> bool {
-        // The count begins anew with each call.
+    /// Lets every runnable task run. Returns whether there was none.
+    async fn is_only_runnable(&self) -> bool {
+        // Reading the statistics resets them.
         let _ = glommio::executor().executor_stats();
-        let Ok(turn) = glommio::spawn_local_into(async {}, self.behind) else { return false };
+        let Ok(turn) = glommio::spawn_local_into(async {}, self.low_priority) else { return false };
         turn.await;
         // This task, and the one in the other queue.
         glommio::executor().executor_stats().tasks_executed() <= 2
     }
 
     /// Waits in the kernel until an operation ends, at most for this time.
-    fn wait(&self, most: Duration) {
+    fn wait(&self, max_wait: Duration) {
         self.submit();
-        let (uring, most) = (self.uring.borrow(), types::Timespec::from(most));
+        let uring = self.uring.borrow();
+        let max_wait = types::Timespec::from(max_wait);
         let waited =
-            uring.submitter().submit_with_args(1, &types::SubmitArgs::new().timespec(&most));
+            uring.submitter().submit_with_args(1, &types::SubmitArgs::new().timespec(&max_wait));
         if let Err(error) = waited
             && !matches!(error.raw_os_error(), Some(libc::ETIME | libc::EINTR))
         {
@@ -421,8 +440,8 @@ impl Ring {
     /// Sleeps until an operation ends or begins.
     async fn sleep(&self) {
         self.submit();
-        self.rings(true);
-        // Operations that ended before the kernel saw the change ring no bell.
+        self.notify_completions(true);
+        // Operations that ended before the kernel saw the change do not signal the eventfd.
         fence(Ordering::SeqCst);
         if self.uring.borrow_mut().completion().is_empty() && !self.is_urgent.get() {
             self.is_asleep.set(true);
@@ -431,11 +450,11 @@ impl Ring {
         } else {
             glommio::executor().yield_task_queue_now().await;
         }
-        self.rings(false);
+        self.notify_completions(false);
     }
 
-    /// Switches the bell on or off.
-    fn rings(&self, rings: bool) {
+    /// Enables or disables eventfd notifications of completions.
+    fn notify_completions(&self, rings: bool) {
         let mut uring = self.uring.borrow_mut();
         match rings {
             true => uring.completion().enable_eventfd(),
@@ -443,96 +462,96 @@ impl Ring {
         }
     }
 
-    /// Wakes the poller when the bell rings.
-    async fn hear(self: Rc<Self>, bell: OwnedFd) {
+    /// Wakes the poller when the eventfd is signalled.
+    async fn watch_eventfd(self: Rc<Self>, event_fd: OwnedFd) {
         // SAFETY: `into_raw_fd` gives the ownership up, the file takes it.
-        let bell = unsafe { BufferedFile::from_raw_fd(bell.into_raw_fd()) };
+        let event_fd = unsafe { BufferedFile::from_raw_fd(event_fd.into_raw_fd()) };
         while !self.has_finished.get() {
-            let heard = bell.read_at(0, size_of::<u64>()).await;
-            heard.expect("an eventfd can be read");
+            let read = event_fd.read_at(0, size_of::<u64>()).await;
+            read.expect("an eventfd can be read");
             self.work.set();
         }
-        let _ = bell.close().await;
+        let _ = event_fd.close().await;
     }
 }
 
-impl Drop for Ring {
+impl Drop for UringDriver {
     fn drop(&mut self) {
-        // The kernel may still read or fill a buffer of these. Losing the memory is better than
-        // using it for something else.
+        // The kernel may still read or fill a buffer of these operations. Leaking the memory is
+        // better than using it for something else.
         std::mem::forget(self.operations.take());
     }
 }
 
-/// Makes a ring that does not interrupt the executor when an operation ends, if the kernel can do
+/// Creates a ring that does not interrupt the executor when an operation ends, if the kernel can do
 /// that (5.19).
-fn make() -> io::Result<IoUring> {
+fn build_uring() -> io::Result<IoUring> {
     let mut builder = IoUring::builder();
-    builder.setup_cqsize(ENDED_ENTRIES);
-    let quiet = builder.clone().setup_coop_taskrun().setup_taskrun_flag().build(ENTRIES);
-    quiet.or_else(|_| builder.build(ENTRIES))
+    builder.setup_cqsize(CQ_ENTRIES);
+    let quiet = builder.clone().setup_coop_taskrun().setup_taskrun_flag().build(SQ_ENTRIES);
+    quiet.or_else(|_| builder.build(SQ_ENTRIES))
 }
 
-/// An operation that the kernel was asked for. Dropping it ends the wait, but an operation on a
-/// file continues.
+/// A future for one io_uring operation. Dropping it ends the wait, but an operation on a file
+/// continues.
 #[derive(Debug)]
-pub(crate) struct Operation {
-    ring: Rc<Ring>,
+pub(crate) struct UringOperation {
+    ring: Rc<UringDriver>,
     key: usize,
 }
 
-impl Future for Operation {
+impl Future for UringOperation {
     type Output = io::Result<usize>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         match &mut self.ring.operations.borrow_mut()[self.key].0 {
-            State::Running(waker) => {
+            OperationState::Running(waker) => {
                 *waker = Some(cx.waker().clone());
                 Poll::Pending
             }
-            State::Ended(result) => Poll::Ready(match usize::try_from(*result) {
+            OperationState::Completed(result) => Poll::Ready(match usize::try_from(*result) {
                 Ok(result) => Ok(result),
                 Err(_) => Err(io::Error::from_raw_os_error(-*result)),
             }),
-            State::Left(_) => unreachable!("whoever waits has not left"),
+            OperationState::Abandoned(_) => unreachable!("whoever waits has not left"),
         }
     }
 }
 
-impl Drop for Operation {
+impl Drop for UringOperation {
     fn drop(&mut self) {
         let mut operations = self.ring.operations.borrow_mut();
-        let (state, held) = &mut operations[self.key];
-        if let State::Ended(_) = state {
+        let (state, resources) = &mut operations[self.key];
+        if let OperationState::Completed(_) = state {
             operations.remove(self.key);
             return;
         }
-        // It must be cancelled, because it may never end.
-        let is_endless = matches!(held, Some(Held::Socket { .. }));
-        *state = State::Left(1 + u8::from(is_endless));
+        // A socket poll must be cancelled, because it may never end.
+        let needs_cancel = matches!(resources, Some(OperationResources::Socket { .. }));
+        *state = OperationState::Abandoned(1 + u8::from(needs_cancel));
         drop(operations);
-        if is_endless {
+        if needs_cancel {
             let entry = opcode::PollRemove::new(self.key as u64).build();
-            self.ring.queue(entry.user_data(self.key as u64 | CALLS_OFF));
+            self.ring.queue(entry.user_data(self.key as u64 | CANCEL_FLAG));
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::threads::Threads;
+    use super::super::threads::IoThreadPool;
     use super::*;
-    use crate::sys::runtime::file::Access;
+    use crate::sys::runtime::file::OpenMode;
     use std::io::Write as _;
     use std::os::unix::net::UnixStream;
 
     const BYTES: usize = 4096;
 
-    fn on_ring(busy_poll: Duration, test: impl AsyncFnOnce(&Rc<Ring>) + 'static) {
+    fn on_ring(busy_poll: Duration, test: impl AsyncFnOnce(&Rc<UringDriver>) + 'static) {
         glommio::LocalExecutorBuilder::default().make().unwrap().run(async move {
-            let ring = Ring::start(busy_poll).unwrap();
+            let ring = UringDriver::start(busy_poll).unwrap();
             test(&ring).await;
-            ring.end().await;
+            ring.shut_down().await;
             assert!(ring.operations.borrow().is_empty(), "nothing is left behind");
         });
     }
@@ -543,30 +562,31 @@ mod tests {
         buffer
     }
 
-    fn filled(with: u8) -> Rc<DmaBuffer> {
+    fn filled_buffer(byte: u8) -> Rc<DmaBuffer> {
         let mut buffer = new_buffer(BYTES);
-        buffer.as_bytes_mut().fill(with);
+        buffer.as_bytes_mut().fill(byte);
         Rc::new(buffer)
     }
 
-    fn file() -> (tempfile::TempDir, Rc<File>) {
+    fn file() -> (tempfile::TempDir, Rc<DirectFile>) {
         let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
         let path = dir.path().join("file");
         std::fs::write(&path, b"").unwrap();
-        (dir, Rc::new(File::open(&path, Access::Write).unwrap()))
+        (dir, Rc::new(DirectFile::open(&path, OpenMode::Write).unwrap()))
     }
 
     #[test]
     fn more_is_written_at_once_than_the_ring_takes_and_read_again() {
         on_ring(Duration::from_micros(250), async |ring| {
             let (_dir, file) = file();
-            let count = 3 * ENTRIES as usize;
+            let count = 3 * SQ_ENTRIES as usize;
             let write = |number: usize| {
-                let (ring, file) = (Rc::clone(ring), Rc::clone(&file));
+                let ring = Rc::clone(ring);
+                let file = Rc::clone(&file);
                 let at = (number * BYTES) as u64;
-                glommio::spawn_local(
-                    async move { ring.write(&file, filled(number as u8), at).await },
-                )
+                glommio::spawn_local(async move {
+                    ring.write(&file, filled_buffer(number as u8), at).await
+                })
             };
             for write in (0..count).map(write).collect::<Vec<_>>() {
                 assert_eq!(write.await.unwrap(), BYTES);
@@ -587,14 +607,14 @@ mod tests {
     fn a_write_that_nobody_waits_for_keeps_its_buffer_until_it_has_ended() {
         on_ring(Duration::ZERO, async |ring| {
             let (_dir, file) = file();
-            let buffer = filled(7);
+            let buffer = filled_buffer(7);
             let mut write = Box::pin(ring.write(&file, Rc::clone(&buffer), 0));
             let begun = write.as_mut().poll(&mut Context::from_waker(Waker::noop()));
             assert!(begun.is_pending());
             drop(write);
             assert_eq!(Rc::strong_count(&buffer), 2);
             while Rc::strong_count(&buffer) == 2 {
-                ring.passed().await;
+                ring.next_pass().await;
             }
             assert_eq!(ring.read(&file, new_buffer(BYTES), 0).await.unwrap().as_bytes()[0], 7);
         });
@@ -604,49 +624,51 @@ mod tests {
     #[test]
     fn an_executor_that_waits_in_the_ring_holds_nothing_up() {
         on_ring(Duration::ZERO, async |ring| {
-            ring.lingers(Duration::from_secs(3600));
+            ring.set_linger(Duration::from_secs(3600));
             // Tasks that wake each other in both queues.
-            let (here, there) = (Rc::new(Signal::default()), Rc::new(Signal::default()));
-            let (heard, answers) = (Rc::clone(&there), Rc::clone(&here));
-            let answering = glommio::spawn_local_into(
+            let here = Rc::new(WakeSignal::default());
+            let there = Rc::new(WakeSignal::default());
+            let ping = Rc::clone(&there);
+            let pong = Rc::clone(&here);
+            let responder = glommio::spawn_local_into(
                 async move {
                     for _ in 0..1000 {
-                        heard.wait().await;
-                        answers.set();
+                        ping.wait().await;
+                        pong.set();
                     }
                 },
-                ring.behind,
+                ring.low_priority,
             );
             for _ in 0..1000 {
                 there.set();
                 here.wait().await;
             }
-            answering.unwrap().await;
+            responder.unwrap().await;
             let pause = Duration::from_millis(1);
             let (mut client, server) = UnixStream::pair().unwrap();
             let writes = std::thread::spawn(move || {
                 std::thread::sleep(pause);
                 client.write_all(b"x").unwrap();
             });
-            ring.ready(&Rc::new(Socket::from(server)), PollFlags::IN).await.unwrap();
+            ring.ready(&Rc::new(AsyncSocket::from(server)), PollFlags::IN).await.unwrap();
             writes.join().unwrap();
-            let threads = Threads::new(1);
+            let threads = IoThreadPool::new(1);
             for _ in 0..10 {
-                ring.beside(threads.begin(|| ())).await;
+                ring.await_external(threads.spawn(|| ())).await;
             }
-            ring.expects(Instant::now() + pause);
+            ring.set_next_timer(Instant::now() + pause);
             glommio::timer::sleep(pause).await;
         });
     }
 
     #[test]
-    fn more_ends_at_once_than_there_is_room_for() {
+    fn completions_that_overflow_the_queue_are_delivered() {
         on_ring(Duration::ZERO, async |ring| {
             let (mut client, server) = UnixStream::pair().unwrap();
-            let server = Rc::new(Socket::from(server));
+            let server = Rc::new(AsyncSocket::from(server));
             let wait = |_| ring.ready(&server, PollFlags::IN);
-            let waits = (0..2 * ENDED_ENTRIES).map(wait).collect::<Vec<_>>();
-            ring.passed().await;
+            let waits = (0..2 * CQ_ENTRIES).map(wait).collect::<Vec<_>>();
+            ring.next_pass().await;
             client.write_all(b"x").unwrap();
             for wait in waits {
                 wait.await.unwrap();
@@ -655,19 +677,19 @@ mod tests {
     }
 
     #[test]
-    fn a_sleeping_poller_hears_sockets_and_what_was_called_off_does_not_end_the_next() {
+    fn sockets_wake_a_sleeping_poller_and_a_cancelled_poll_does_not_end_the_next() {
         for busy_poll in [Duration::ZERO, Duration::from_micros(250)] {
             on_ring(busy_poll, async |ring| {
                 let (mut client, server) = UnixStream::pair().unwrap();
-                let server = Rc::new(Socket::from(server));
+                let server = Rc::new(AsyncSocket::from(server));
                 let mut bytes = [0; 16];
                 for round in 0..200 {
                     // Cancelled before, while or after the kernel learns of it.
-                    let called_off = ring.ready(&server, PollFlags::IN);
+                    let cancelled = ring.ready(&server, PollFlags::IN);
                     for _ in 0..round % 7 {
-                        ring.passed().await;
+                        ring.next_pass().await;
                     }
-                    drop(called_off);
+                    drop(cancelled);
                     let ready = ring.ready(&server, PollFlags::IN);
                     let mut writer = client.try_clone().unwrap();
                     let writes = std::thread::spawn(move || {
@@ -683,7 +705,7 @@ mod tests {
                 drop(client);
                 assert!(ring.ready(&server, PollFlags::IN).await.is_ok(), "the end is heard too");
                 while Rc::strong_count(&server) > 1 {
-                    ring.passed().await;
+                    ring.next_pass().await;
                 }
             });
         }

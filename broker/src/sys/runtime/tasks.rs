@@ -1,92 +1,96 @@
 //! Tasks of an executor.
 
 use super::portable;
-use super::threads::EndsProcessOnPanic;
-use crate::signal::Waiters;
+use super::threads::PanicExitGuard;
+use crate::signal::TaskWaiters;
 use glommio::TaskQueueHandle;
 use std::cell::Cell;
 use std::rc::Rc;
 
-/// How tasks begin.
+/// The runtime on which tasks are spawned.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Spawner {
+pub(super) enum TaskSpawner {
     Glommio {
-        /// The queue for tasks that run behind the others.
-        behind: TaskQueueHandle,
+        /// The queue of low-priority tasks.
+        low_priority: TaskQueueHandle,
     },
     Tokio,
 }
 
-/// Tasks that run for an executor. Whatever starts them waits for them at the end.
+/// A group of an executor's tasks, which its owner awaits at shutdown.
 #[derive(Debug)]
-pub(crate) struct Tasks {
-    spawner: Spawner,
+pub(crate) struct TaskGroup {
+    spawner: TaskSpawner,
     running: Cell<usize>,
-    ended: Waiters,
+    waiters: TaskWaiters,
 }
 
 /// Counts a task while it exists.
-struct Running(Rc<Tasks>);
+struct TaskCountGuard(Rc<TaskGroup>);
 
-impl Drop for Running {
+impl Drop for TaskCountGuard {
     fn drop(&mut self) {
         self.0.running.set(self.0.running.get() - 1);
-        self.0.ended.wake();
+        self.0.waiters.wake();
     }
 }
 
-impl Tasks {
-    pub(super) fn new(spawner: Spawner) -> Tasks {
-        Tasks { spawner, running: Cell::new(0), ended: Waiters::default() }
+impl TaskGroup {
+    pub(super) fn new(spawner: TaskSpawner) -> TaskGroup {
+        TaskGroup { spawner, running: Cell::new(0), waiters: TaskWaiters::default() }
     }
 
-    /// Runs a task.
+    /// Spawns a task in this group.
     pub(crate) fn spawn(self: &Rc<Self>, task: impl Future<Output = ()> + 'static) {
         match self.spawner {
-            Spawner::Glommio { .. } => drop(glommio::spawn_local(self.counted(task)).detach()),
-            Spawner::Tokio => drop(tokio::task::spawn_local(guarded(self.counted(task)))),
+            TaskSpawner::Glommio { .. } => drop(glommio::spawn_local(self.track(task)).detach()),
+            TaskSpawner::Tokio => drop(tokio::task::spawn_local(exit_on_panic(self.track(task)))),
         }
     }
 
     /// Runs a task that gets a fifth of the time while others can run.
-    pub(crate) fn spawn_behind(self: &Rc<Self>, task: impl Future<Output = ()> + 'static) {
+    pub(crate) fn spawn_low_priority(self: &Rc<Self>, task: impl Future<Output = ()> + 'static) {
         match self.spawner {
-            Spawner::Glommio { behind } => {
-                let spawned = glommio::spawn_local_into(self.counted(task), behind);
+            TaskSpawner::Glommio { low_priority } => {
+                let spawned = glommio::spawn_local_into(self.track(task), low_priority);
                 spawned.expect("task queues live as long as their executor").detach();
             }
-            Spawner::Tokio => {
-                let task = Box::pin(guarded(self.counted(task)));
-                drop(tokio::task::spawn_local(portable::Behind { task, has_yielded: false }));
+            TaskSpawner::Tokio => {
+                let task = Box::pin(exit_on_panic(self.track(task)));
+                drop(tokio::task::spawn_local(portable::LowPriorityTask {
+                    task,
+                    has_yielded: false,
+                }));
             }
         }
     }
 
-    fn counted(
+    fn track(
         self: &Rc<Self>,
         task: impl Future<Output = ()> + 'static,
     ) -> impl Future<Output = ()> + 'static {
         self.running.set(self.running.get() + 1);
-        let running = Running(Rc::clone(self));
+        let running = TaskCountGuard(Rc::clone(self));
         async move {
             let _running = running;
             task.await;
         }
     }
 
-    /// Waits until none is left.
-    pub(crate) async fn ended(&self) {
-        self.ended.wait_while(|| self.running.get() > 0).await;
+    /// Waits until all tasks of the group have finished.
+    pub(crate) async fn join_all(&self) {
+        self.waiters.wait_while(|| self.running.get() > 0).await;
     }
 
-    /// Returns how many run.
+    /// Returns the number of running tasks.
     pub(crate) fn running(&self) -> usize {
         self.running.get()
     }
 }
 
-/// tokio only ends the task that panics, and the executor would continue without it.
-async fn guarded(task: impl Future<Output = ()>) {
-    let _ends_process = EndsProcessOnPanic;
+/// Exits the process if the task panics. tokio only ends the task that panics, and the executor
+/// would continue without it.
+async fn exit_on_panic(task: impl Future<Output = ()>) {
+    let _ends_process = PanicExitGuard;
     task.await;
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - a call that does not end takes one thread, and the pools of other disks have their own;
-//! - threads start when there is work for them, and end after [`IDLE`] without any.
+//! - threads start when there is work for them, and end after [`IDLE_TIMEOUT`] without any.
 
 use rustix::thread::CpuSet;
 use std::collections::VecDeque;
@@ -11,16 +11,16 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// A thread without work ends after this time.
-const IDLE: Duration = Duration::from_secs(10);
-/// Our calls need little. Most of it is never touched.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Stack size of a pool thread. The calls need little, and most of it is never touched.
 const STACK_BYTES: usize = 256 << 10;
 
-type Job = Box<dyn FnOnce() + Send>;
+type BlockingCall = Box<dyn FnOnce() + Send>;
 
-/// A pool.
+/// A pool of threads for blocking calls, started on demand.
 #[derive(Debug)]
-pub(crate) struct Threads {
-    queue: Arc<Queue>,
+pub(crate) struct IoThreadPool {
+    queue: Arc<CallQueue>,
     threads_max: usize,
     /// The CPUs on which the threads may run. Their executor may be kept on one CPU, where they
     /// would delay it.
@@ -28,131 +28,134 @@ pub(crate) struct Threads {
 }
 
 #[derive(Default)]
-struct Queue {
-    work: Mutex<Work>,
-    bell: Condvar,
+struct CallQueue {
+    state: Mutex<CallQueueState>,
+    job_ready: Condvar,
 }
 
 #[derive(Default)]
-struct Work {
-    jobs: VecDeque<Job>,
+struct CallQueueState {
+    jobs: VecDeque<BlockingCall>,
     threads: usize,
     /// Threads that wait for a job.
     idle: usize,
-    has_ended: bool,
+    is_closed: bool,
 }
 
-impl std::fmt::Debug for Queue {
+impl std::fmt::Debug for CallQueue {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let work = self.lock();
+        let state = self.lock();
         let mut shown = f.debug_struct("Queue");
-        shown.field("jobs", &work.jobs.len()).field("threads", &work.threads).finish()
+        shown.field("jobs", &state.jobs.len()).field("threads", &state.threads).finish()
     }
 }
 
-impl Queue {
-    fn lock(&self) -> MutexGuard<'_, Work> {
-        self.work.lock().unwrap_or_else(PoisonError::into_inner)
+impl CallQueue {
+    fn lock(&self) -> MutexGuard<'_, CallQueueState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Does jobs, on one thread.
+    /// Runs jobs on this thread until the pool closes or the thread is idle for too long.
     fn run(&self) {
-        let mut work = self.lock();
+        let mut state = self.lock();
         loop {
-            if let Some(job) = work.jobs.pop_front() {
-                drop(work);
+            if let Some(job) = state.jobs.pop_front() {
+                drop(state);
                 job();
-                work = self.lock();
+                state = self.lock();
                 continue;
             }
-            if work.has_ended {
+            if state.is_closed {
                 break;
             }
-            work.idle += 1;
-            let (woken, waited) =
-                self.bell.wait_timeout(work, IDLE).unwrap_or_else(PoisonError::into_inner);
-            work = woken;
-            work.idle -= 1;
-            if waited.timed_out() && work.jobs.is_empty() {
+            state.idle += 1;
+            let (woken, waited) = self
+                .job_ready
+                .wait_timeout(state, IDLE_TIMEOUT)
+                .unwrap_or_else(PoisonError::into_inner);
+            state = woken;
+            state.idle -= 1;
+            if waited.timed_out() && state.jobs.is_empty() {
                 break;
             }
         }
-        work.threads -= 1;
+        state.threads -= 1;
     }
 }
 
-impl Threads {
-    /// Makes a pool of at most this many threads, which may run on the same CPUs as this one at the
-    /// moment.
-    pub(crate) fn new(threads_max: usize) -> Threads {
+impl IoThreadPool {
+    /// Creates a pool of at most this many threads, which may run on the same CPUs as the calling
+    /// thread now.
+    pub(crate) fn new(threads_max: usize) -> IoThreadPool {
         let cpus = rustix::thread::sched_getaffinity(None).ok();
-        Threads { queue: Arc::default(), threads_max, cpus }
+        IoThreadPool { queue: Arc::default(), threads_max, cpus }
     }
 
-    /// Makes another pool, for a disk of its own.
-    pub(crate) fn another(&self, threads_max: usize) -> Threads {
-        Threads { queue: Arc::default(), threads_max, cpus: self.cpus }
+    /// Creates a separate pool with the same CPU affinity, such as for another disk.
+    pub(crate) fn new_sibling(&self, threads_max: usize) -> IoThreadPool {
+        IoThreadPool { queue: Arc::default(), threads_max, cpus: self.cpus }
     }
 
-    /// Begins a call at once. The result waits for its end, on any executor. If it is dropped, the
-    /// call continues.
-    pub(crate) fn begin<T: Send + 'static, F: FnOnce() -> T + Send + 'static>(
+    /// Starts a call at once, and returns a future for its result that any executor can await. If
+    /// the future is dropped, the call continues.
+    pub(crate) fn spawn<T: Send + 'static, F: FnOnce() -> T + Send + 'static>(
         &self,
         call: F,
     ) -> impl Future<Output = T> + use<T, F> {
-        let (sender, ended) = oneshot::channel();
-        // Nothing may wait for it any more.
+        let (sender, result) = oneshot::channel();
+        // The future may have been dropped.
         self.push(Box::new(move || drop(sender.send(call()))));
-        async move { ended.await.expect("a call that was begun ends") }
+        async move { result.await.expect("a call that was begun ends") }
     }
 
-    fn push(&self, job: Job) {
-        let mut work = self.queue.lock();
-        work.jobs.push_back(job);
-        if work.idle >= work.jobs.len() || work.threads >= self.threads_max {
-            drop(work);
-            return self.queue.bell.notify_one();
+    fn push(&self, job: BlockingCall) {
+        let mut state = self.queue.lock();
+        state.jobs.push_back(job);
+        if state.idle >= state.jobs.len() || state.threads >= self.threads_max {
+            drop(state);
+            return self.queue.job_ready.notify_one();
         }
-        work.threads += 1;
-        drop(work);
-        let (queue, cpus) = (Arc::clone(&self.queue), self.cpus);
+        state.threads += 1;
+        drop(state);
+        let queue = Arc::clone(&self.queue);
+        let cpus = self.cpus;
         let thread = std::thread::Builder::new().name("ringmq-disk".to_owned());
         let started = thread.stack_size(STACK_BYTES).spawn(move || {
-            let _ends_process = EndsProcessOnPanic;
+            let _ends_process = PanicExitGuard;
             if let Some(cpus) = cpus {
-                // Without permission for this, it runs where its executor does.
+                // Without permission for this, the thread runs where its executor does.
                 let _ = rustix::thread::sched_setaffinity(None, &cpus);
             }
             queue.run();
         });
         if let Err(error) = started {
-            let mut work = self.queue.lock();
-            work.threads -= 1;
-            if work.threads == 0 {
+            let mut state = self.queue.lock();
+            state.threads -= 1;
+            if state.threads == 0 {
                 // Otherwise nothing would do these jobs.
                 tracing::warn!(
                     "cannot start a thread, so work on files delays the executor: {error}"
                 );
-                let jobs = std::mem::take(&mut work.jobs);
-                drop(work);
+                let jobs = std::mem::take(&mut state.jobs);
+                drop(state);
                 jobs.into_iter().for_each(|job| job());
             }
         }
     }
 }
 
-impl Drop for Threads {
+impl Drop for IoThreadPool {
     fn drop(&mut self) {
-        self.queue.lock().has_ended = true;
-        self.queue.bell.notify_all();
+        self.queue.lock().is_closed = true;
+        self.queue.job_ready.notify_all();
     }
 }
 
 /// Ends the process when a thread panics. Otherwise the other threads would continue without a
 /// shard or a transfer.
-pub(crate) struct EndsProcessOnPanic;
+pub(crate) struct PanicExitGuard;
 
-impl Drop for EndsProcessOnPanic {
+impl Drop for PanicExitGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let thread = std::thread::current();
@@ -171,19 +174,19 @@ mod tests {
     use super::*;
     use std::sync::mpsc::channel;
 
-    fn wait<T>(future: impl Future<Output = T>) -> T {
+    fn block_on<T>(future: impl Future<Output = T>) -> T {
         tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
     }
 
     #[test]
-    fn calls_run_beside_each_other_up_to_the_limit_and_the_others_after_them() {
-        let threads = Threads::new(2);
+    fn calls_run_concurrently_up_to_the_limit_and_the_rest_are_queued() {
+        let threads = IoThreadPool::new(2);
         let (began, begun) = channel();
         let hanging: Vec<_> = (0..2)
             .map(|_| {
                 let (go, may_go) = channel::<()>();
                 let began = began.clone();
-                let call = threads.begin(move || {
+                let call = threads.spawn(move || {
                     began.send(()).unwrap();
                     may_go.recv().unwrap();
                     7
@@ -192,18 +195,18 @@ mod tests {
             })
             .collect();
         (0..2).for_each(|_| begun.recv().unwrap());
-        let third = threads.begin(move || began.send(()).unwrap());
+        let third = threads.spawn(move || began.send(()).unwrap());
         assert!(begun.recv_timeout(Duration::from_millis(50)).is_err(), "two threads at most");
         for (go, call) in hanging {
             go.send(()).unwrap();
-            assert_eq!(wait(call), 7);
+            assert_eq!(block_on(call), 7);
         }
         begun.recv().unwrap();
-        wait(third);
-        let left = threads.begin(|| 1);
+        block_on(third);
+        let left = threads.spawn(|| 1);
         let queue = Arc::clone(&threads.queue);
         drop(threads);
-        assert_eq!(wait(left), 1, "what was begun ends");
+        assert_eq!(block_on(left), 1, "what was begun ends");
         while queue.lock().threads > 0 {
             std::thread::yield_now();
         }

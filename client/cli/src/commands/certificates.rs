@@ -1,4 +1,4 @@
-//! `generate certificates`: an authority, and certificates for the servers and clients of a cluster.
+//! `generate certificates`: a CA, and certificates for the servers and clients of a cluster.
 //!
 //! Invariants:
 //! - no file is overwritten, and if one exists, none is written;
@@ -16,42 +16,43 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, date_time_ymd,
 };
-use ringmq_args::Certificates;
-use ringmq_terminal::failure::Failure;
+use ringmq_args::CertificatesArgs;
+use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output;
 use ringmq_tls::files;
 
-/// Servers can always be reached by these from their own host.
-const LOCAL: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+/// Names in every server certificate, so that a server is reachable from its own host.
+const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-struct File {
+struct PemFile {
     name: &'static str,
     text: String,
     is_secret: bool,
 }
 
-pub(super) fn run(args: &Certificates) -> Result<(), Failure> {
-    let authority = match &args.authority {
-        Some(folder) => read_authority(folder)?,
-        None => new_authority(args.days).map_err(|error| bad_name(&error))?,
+pub(super) fn run(args: &CertificatesArgs) -> Result<(), CommandError> {
+    let ca = match &args.authority {
+        Some(directory) => read_ca(directory)?,
+        None => create_ca(args.days).map_err(|error| certificate_error(&error))?,
     };
-    let files = make(args, &authority).map_err(|error| bad_name(&error))?;
-    let folder = &args.dir;
+    let files = issue_certificates(args, &ca).map_err(|error| certificate_error(&error))?;
+    let directory = &args.dir;
     let unwritable = |path: &Path, error: std::io::Error| {
         let text = format!("cannot write {}: {error}", path.display());
-        Failure::new(text, "choose a directory that you may write to")
+        CommandError::new(text, "choose a directory that you may write to")
     };
-    fs::create_dir_all(folder).map_err(|error| unwritable(folder, error))?;
-    if let Some(there) = files.iter().map(|file| folder.join(file.name)).find(|path| path.exists())
+    fs::create_dir_all(directory).map_err(|error| unwritable(directory, error))?;
+    if let Some(existing) =
+        files.iter().map(|file| directory.join(file.name)).find(|path| path.exists())
     {
-        let text = format!("{} exists, and certificates are never overwritten", there.display());
-        return Err(Failure::new(text, "name another directory, or move the old files aside"));
+        let text = format!("{} exists, and certificates are never overwritten", existing.display());
+        return Err(CommandError::new(text, "name another directory, or move the old files aside"));
     }
     for file in &files {
-        let path = folder.join(file.name);
-        write(&path, file).map_err(|error| unwritable(&path, error))?;
+        let path = directory.join(file.name);
+        write_pem_file(&path, file).map_err(|error| unwritable(&path, error))?;
     }
-    let shown = folder.display();
+    let shown = directory.display();
     let key = match args.authority {
         Some(_) => String::new(),
         None => format!("{shown}/ca.key          its private key: do not copy it to servers\n"),
@@ -66,7 +67,7 @@ pub(super) fn run(args: &Certificates) -> Result<(), Failure> {
     ))
 }
 
-fn write(path: &Path, file: &File) -> std::io::Result<()> {
+fn write_pem_file(path: &Path, file: &PemFile) -> std::io::Result<()> {
     let mut options = OpenOptions::new();
     options.write(true).create_new(true);
     #[cfg(unix)]
@@ -77,79 +78,92 @@ fn write(path: &Path, file: &File) -> std::io::Result<()> {
     options.open(path)?.write_all(file.text.as_bytes())
 }
 
-fn bad_name(error: &rcgen::Error) -> Failure {
-    Failure::new(format!("cannot make a certificate: {error}"), "check the names after --host")
+fn certificate_error(error: &rcgen::Error) -> CommandError {
+    CommandError::new(format!("cannot make a certificate: {error}"), "check the names after --host")
 }
 
-/// Who signs, with its certificate.
-struct Authority {
+/// The signing CA and its certificate.
+struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
     is_new: bool,
 }
 
-fn new_authority(days: u16) -> Result<Authority, rcgen::Error> {
-    let mut authority = params(&[], "RingMQ CA", days)?;
-    authority.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    authority.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+fn create_ca(days: u16) -> Result<CertificateAuthority, rcgen::Error> {
+    let mut ca = certificate_params(&[], "RingMQ CA", days)?;
+    ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    ca.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let key = KeyPair::generate()?;
-    let pem = authority.self_signed(&key)?.pem();
-    Ok(Authority { issuer: Issuer::new(authority, key), pem, is_new: true })
+    let pem = ca.self_signed(&key)?.pem();
+    Ok(CertificateAuthority { issuer: Issuer::new(ca, key), pem, is_new: true })
 }
 
-fn read_authority(folder: &Path) -> Result<Authority, Failure> {
+fn read_ca(directory: &Path) -> Result<CertificateAuthority, CommandError> {
     let advice = "name a directory with the ca.pem and ca.key of a CA";
-    let unusable = |why: &dyn Display| {
-        Failure::new(format!("{} has no usable CA: {why}", folder.display()), advice)
+    let unusable = |reason: &dyn Display| {
+        CommandError::new(format!("{} has no usable CA: {reason}", directory.display()), advice)
     };
-    let all = files::certificates(&folder.join("ca.pem")).map_err(|bad| unusable(&bad))?;
-    let key = files::private_key(&folder.join("ca.key")).map_err(|bad| unusable(&bad))?;
+    let certificates =
+        files::read_certificates(&directory.join("ca.pem")).map_err(|error| unusable(&error))?;
+    let key =
+        files::read_private_key(&directory.join("ca.key")).map_err(|error| unusable(&error))?;
     let key = KeyPair::try_from(&key).map_err(|_| {
         unusable(&"ca.key is not a supported key in PKCS #8: convert it with `openssl pkey`")
     })?;
     let public = key.public_key_raw();
-    let own = all.iter().find(|one| one.windows(public.len()).any(|part| part == public));
-    let own = own.ok_or_else(|| unusable(&"ca.key is not the key of a certificate in ca.pem"))?;
-    let issuer = Issuer::from_ca_cert_der(own, key).map_err(|error| unusable(&error))?;
-    let sections: Vec<Pem> = all.iter().map(|one| Pem::new("CERTIFICATE", one.to_vec())).collect();
+    let ca_certificate =
+        certificates.iter().find(|der| der.windows(public.len()).any(|part| part == public));
+    let ca_certificate = ca_certificate
+        .ok_or_else(|| unusable(&"ca.key is not the key of a certificate in ca.pem"))?;
+    let issuer = Issuer::from_ca_cert_der(ca_certificate, key).map_err(|error| unusable(&error))?;
+    let sections: Vec<Pem> =
+        certificates.iter().map(|der| Pem::new("CERTIFICATE", der.to_vec())).collect();
     let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
     let pem = sections.iter().map(|section| encode_config(section, config)).collect();
-    Ok(Authority { issuer, pem, is_new: false })
+    Ok(CertificateAuthority { issuer, pem, is_new: false })
 }
 
-fn make(args: &Certificates, authority: &Authority) -> Result<Vec<File>, rcgen::Error> {
+fn issue_certificates(
+    args: &CertificatesArgs,
+    ca: &CertificateAuthority,
+) -> Result<Vec<PemFile>, rcgen::Error> {
     let mut hosts: Vec<String> = args.host.clone();
-    hosts.extend(LOCAL.map(str::to_owned));
+    hosts.extend(LOCAL_HOSTS.map(str::to_owned));
     let name = hosts[0].clone();
-    let mut server = params(&hosts, &name, args.days)?;
+    let mut server = certificate_params(&hosts, &name, args.days)?;
     // Servers connect to each other, too.
     server.extended_key_usages =
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    let mut client = params(&[], &args.client, args.days)?;
+    let mut client = certificate_params(&[], &args.client, args.days)?;
     client.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
 
-    let file = |name, text, is_secret| File { name, text, is_secret };
-    let mut files = vec![file("ca.pem", authority.pem.clone(), false)];
-    if authority.is_new {
-        files.push(file("ca.key", authority.issuer.key().serialize_pem(), true));
+    let file = |name, text, is_secret| PemFile { name, text, is_secret };
+    let mut files = vec![file("ca.pem", ca.pem.clone(), false)];
+    if ca.is_new {
+        files.push(file("ca.key", ca.issuer.key().serialize_pem(), true));
     }
     for (params, certificate, key) in
         [(server, "server.pem", "server.key"), (client, "client.pem", "client.key")]
     {
         let pair = KeyPair::generate()?;
-        let signed = params.signed_by(&pair, &authority.issuer)?;
-        // With the authority, which the owner of this file trusts unless other files are named.
-        files.push(file(certificate, signed.pem() + &authority.pem, false));
+        let signed = params.signed_by(&pair, &ca.issuer)?;
+        // Appends the CA certificate, which the user of this file trusts unless other CA files are
+        // configured.
+        files.push(file(certificate, signed.pem() + &ca.pem, false));
         files.push(file(key, pair.serialize_pem(), true));
     }
     Ok(files)
 }
 
-fn params(hosts: &[String], name: &str, days: u16) -> Result<CertificateParams, rcgen::Error> {
+fn certificate_params(
+    hosts: &[String],
+    name: &str,
+    days: u16,
+) -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::new(hosts)?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
-    // A day early, for hosts whose clocks are behind.
+    // Valid from yesterday, for hosts whose clocks are behind.
     let day = |offset: i64| {
         let time = Timestamp::now() + SignedDuration::from_hours(24 * offset);
         let day = Offset::UTC.to_datetime(time).date();

@@ -2,18 +2,18 @@
 
 use std::net::SocketAddr;
 
-use ringmq_args::{Dashboard, Global};
+use ringmq_args::{DashboardArgs, GlobalOptions};
 use ringmq_commands::password;
-use ringmq_commands::{servers_of, tls_of, with_client};
-use ringmq_dashboard::text::quoted;
-use ringmq_dashboard::{Config, Login, SearchLimits};
-use ringmq_terminal::failure::Failure;
-use ringmq_terminal::interrupt::Interrupt;
+use ringmq_commands::{block_on_command, resolve_name_servers, resolve_tls};
+use ringmq_dashboard::text::shell_quote;
+use ringmq_dashboard::{DashboardConfig, LoginCredentials, SearchLimits};
+use ringmq_terminal::failure::CommandError;
+use ringmq_terminal::interrupt::InterruptListener;
 use ringmq_terminal::{output, program};
 
-pub(super) fn run(args: &Dashboard, global: &Global) -> Result<(), Failure> {
-    let namesrv = servers_of(global)?.named;
-    // Commands that pages show reach the cluster in the same way.
+pub(super) fn run(args: &DashboardArgs, global: &GlobalOptions) -> Result<(), CommandError> {
+    let namesrv = resolve_name_servers(global)?.addresses;
+    // The commands that pages suggest get the same connection flags.
     let named = global.namesrv.as_ref().map(|named| ("namesrv", named.clone()));
     let files =
         [("tls-ca", &global.tls_ca), ("tls-cert", &global.tls_cert), ("tls-key", &global.tls_key)];
@@ -23,17 +23,17 @@ pub(super) fn run(args: &Dashboard, global: &Global) -> Result<(), Failure> {
     let cluster = global.cluster_name.clone().map(|name| ("cluster-name", name));
     let flags = named.into_iter().chain(cluster).chain(files);
     let flags: String =
-        flags.map(|(name, value)| format!(" --{name} {}", quoted(&value))).collect();
-    let config = Config {
+        flags.map(|(name, value)| format!(" --{name} {}", shell_quote(&value))).collect();
+    let config = DashboardConfig {
         namesrv,
         cluster_name: global.cluster_name.clone(),
-        tls: tls_of(global)?,
+        tls: resolve_tls(global)?,
         listen: SocketAddr::new(args.listen, args.port),
-        login: login(global)?,
+        login: dashboard_login(global)?,
         insecure: args.insecure,
         certificate: args.https_cert.clone().zip(args.https_key.clone()),
         writable: args.writable,
-        idle: args.idle,
+        idle_timeout: args.idle,
         sessions_max: args.sessions,
         limits: SearchLimits {
             browse_messages: args.browse_messages,
@@ -45,28 +45,28 @@ pub(super) fn run(args: &Dashboard, global: &Global) -> Result<(), Failure> {
         },
         base_path: args.base_path.clone(),
         hosts: args.hosts.clone(),
-        late_after: args.late_after,
-        command: program::anywhere() + &flags,
+        lag_threshold: args.late_after,
+        command: program::absolute_command() + &flags,
     };
-    with_client(async {
-        let mut interrupt = Interrupt::listen()?;
-        let dashboard = ringmq_dashboard::start(config)
-            .await
-            .map_err(|error| Failure::new(format!("{error:#}"), "`--port 0` picks a free port"))?;
+    block_on_command(async {
+        let mut interrupt = InterruptListener::listen()?;
+        let dashboard = ringmq_dashboard::start(config).await.map_err(|error| {
+            CommandError::new(format!("{error:#}"), "`--port 0` picks a free port")
+        })?;
         let address = dashboard.address();
         let scheme = if dashboard.is_encrypted() { "https" } else { "http" };
-        // As servers say it.
+        // The same ready line as the servers print.
         output::print(&format!("ready http={address} open={scheme}://{address}/\n"))?;
         interrupt.wait().await;
         Ok(())
     })
 }
 
-/// The dashboard's own user. One that the environment names counts too.
-fn login(global: &Global) -> Result<Option<Login>, Failure> {
-    let named = std::env::var("RINGMQ_USER").ok().filter(|name| !name.is_empty());
-    let global = Global { user: global.user.clone().or(named), ..global.clone() };
-    let login = password::of_command(&global)?;
-    let file = password::file_of(&global);
-    Ok(login.map(|(name, password)| Login { name, password, file }))
+/// Credentials of the dashboard's own user, who may also be set by `RINGMQ_USER`.
+fn dashboard_login(global: &GlobalOptions) -> Result<Option<LoginCredentials>, CommandError> {
+    let env_user = std::env::var("RINGMQ_USER").ok().filter(|name| !name.is_empty());
+    let global = GlobalOptions { user: global.user.clone().or(env_user), ..global.clone() };
+    let login = password::credentials(&global)?;
+    let file = password::rereadable_file(&global);
+    Ok(login.map(|(name, password)| LoginCredentials { name, password, file }))
 }

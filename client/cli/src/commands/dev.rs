@@ -4,40 +4,40 @@ use std::net::SocketAddr;
 use std::path::absolute;
 
 use ringmq::NameServers;
-use ringmq_args::{Dev, Flush, Global};
-use ringmq_commands::with_client;
-use ringmq_quickstart::servers::joined;
-use ringmq_quickstart::servers::{NAMESRV_FAILED, ServerSettings, Servers, from_here};
-use ringmq_terminal::failure::Failure;
-use ringmq_terminal::interrupt::Interrupt;
-use ringmq_terminal::output::{self, Form};
+use ringmq_args::{DevClusterArgs, FlushArg, GlobalOptions};
+use ringmq_commands::block_on_command;
+use ringmq_quickstart::servers::flatten_join_result;
+use ringmq_quickstart::servers::{EmbeddedServers, NAMESRV_FAILED, ServerSettings, local_address};
+use ringmq_terminal::failure::CommandError;
+use ringmq_terminal::interrupt::InterruptListener;
+use ringmq_terminal::output::{self, OutputFormat};
 use ringmq_terminal::program;
 
-use super::dev_set;
+use super::dev_replica_set;
 
-/// Port of the gateway by default.
+/// Default port of the gateway.
 const GATEWAY_PORT: u16 = 10920;
-/// Port for clients with gRPC by default.
+/// Default port for gRPC clients.
 const GRPC_PORT: u16 = 8081;
-/// Port for clients with MQTT by default.
+/// Default port for MQTT clients.
 const MQTT_PORT: u16 = 1883;
-/// Port for clients with AMQP by default.
+/// Default port for AMQP clients.
 const AMQP_PORT: u16 = 5672;
-/// Port of the HTTP API by default.
+/// Default port of the HTTP API.
 const HTTP_API_PORT: u16 = 8083;
-/// Port of the broker by default.
+/// Default port of the broker.
 const BROKER_PORT: u16 = 10911;
-/// Port of the dashboard by default.
+/// Default port of the dashboard.
 const DASHBOARD_PORT: u16 = 8082;
 /// Port at which commands look for a name server by default.
 const NAMESRV_PORT_DEFAULT: u16 = 9876;
 
-pub(super) fn run(args: &Dev, global: &Global) -> Result<(), Failure> {
+pub(super) fn run(args: &DevClusterArgs, global: &GlobalOptions) -> Result<(), CommandError> {
     let data = absolute(&args.data)?;
     if args.brokers > 1 {
-        return dev_set::run(args, &data, global);
+        return dev_replica_set::run(args, &data, global);
     }
-    dev_set::refuse_set(&data)?;
+    dev_replica_set::reject_replica_set_data(&data)?;
     let settings = ServerSettings {
         data: data.clone(),
         listen: args.listen,
@@ -48,18 +48,19 @@ pub(super) fn run(args: &Dev, global: &Global) -> Result<(), Failure> {
         http_port: Some(args.http_port),
         shards: args.shards,
         runtime: args.runtime,
-        flush_sync: args.flush == Flush::Sync,
+        flush_sync: args.flush == FlushArg::Sync,
         grows_cache: true,
     };
-    with_client(async {
-        // Listens before anything starts, so that an interrupt during recovery ends cleanly too.
-        let mut interrupt = Interrupt::listen()?;
-        let started = tokio::task::spawn_blocking(move || Servers::start(&settings));
-        let servers = joined(started.await).map_err(with_own_options)?;
+    block_on_command(async {
+        // Installs the signal handler before anything starts, so that an interrupt during recovery
+        // ends cleanly too.
+        let mut interrupt = InterruptListener::listen()?;
+        let started = tokio::task::spawn_blocking(move || EmbeddedServers::start(&settings));
+        let servers = flatten_join_result(started.await).map_err(with_dev_flags)?;
         let gateway = start_gateway(args, servers.namesrv_address()).await;
         let dashboard = start_dashboard(args, servers.namesrv_address()).await;
-        let beside = (gateway.as_ref(), dashboard.as_ref());
-        let greeted = output::print(&if global.output == Form::Json {
+        let services = (gateway.as_ref(), dashboard.as_ref());
+        let printed = output::print(&if global.output == OutputFormat::Json {
             let brokers = [servers.broker_address().to_string()];
             addresses_json(
                 servers.namesrv_address(),
@@ -68,9 +69,9 @@ pub(super) fn run(args: &Dev, global: &Global) -> Result<(), Failure> {
                 dashboard.as_ref(),
             )
         } else {
-            greeting(&servers, beside, &data.display().to_string())
+            startup_banner(&servers, services, &data.display().to_string())
         });
-        if greeted.is_ok() {
+        if printed.is_ok() {
             interrupt.wait().await;
         }
         if !global.quiet {
@@ -84,20 +85,21 @@ pub(super) fn run(args: &Dev, global: &Global) -> Result<(), Failure> {
                 "warning: the last messages of RocketMQ, MQTT or JMS clients may not be stored: {error}"
             );
         }
-        joined(tokio::task::spawn_blocking(move || servers.stop()).await)?;
-        greeted
+        flatten_join_result(tokio::task::spawn_blocking(move || servers.stop()).await)?;
+        printed
     })
 }
 
-/// Lets clients of RocketMQ, MQTT and JMS in. Everything else works without it, so a port that is taken costs a
-/// warning.
+/// Starts the gateway for RocketMQ, MQTT and JMS clients. It is optional, so a port in use only
+/// causes a warning.
 pub(super) async fn start_gateway(
-    args: &Dev,
+    args: &DevClusterArgs,
     namesrv: SocketAddr,
-) -> Option<ringmq_gateway::Running> {
+) -> Option<ringmq_gateway::RunningGateway> {
     let port = args.gateway_port.unwrap_or(if args.broker_port == 0 { 0 } else { GATEWAY_PORT });
-    // 0 is off when it is asked for, and any port otherwise.
-    let chosen = |port: Option<u16>, default: u16| match port {
+    // An explicit 0 disables the listener. A 0 that follows from the broker's port picks a free
+    // port.
+    let choose_port = |port: Option<u16>, default: u16| match port {
         Some(port) => Some(port).filter(|port| *port != 0),
         None => Some(if args.broker_port == 0 { 0 } else { default }),
     };
@@ -105,12 +107,12 @@ pub(super) async fn start_gateway(
         namesrv: namesrv.to_string(),
         listen: SocketAddr::new(args.listen, port),
         broker_port: if port == 0 { 0 } else { port.saturating_add(1) },
-        grpc_port: chosen(args.grpc_port, GRPC_PORT),
-        mqtt_port: chosen(args.mqtt_port, MQTT_PORT),
+        grpc_port: choose_port(args.grpc_port, GRPC_PORT),
+        mqtt_port: choose_port(args.mqtt_port, MQTT_PORT),
         mqtt_topics: args.mqtt_topics.clone(),
-        amqp_port: chosen(args.amqp_port, AMQP_PORT),
+        amqp_port: choose_port(args.amqp_port, AMQP_PORT),
         // Scripts for earlier releases give a second cluster its own ports, but do not know this one.
-        http_api_port: chosen(
+        http_api_port: choose_port(
             args.http_api_port,
             if args.broker_port == BROKER_PORT { HTTP_API_PORT } else { 0 },
         ),
@@ -121,23 +123,23 @@ pub(super) async fn start_gateway(
     let ringmq_gateway::Config { grpc_port, mqtt_port, amqp_port, http_api_port, .. } = config;
     match ringmq_gateway::start(config).await {
         Ok(gateway) => {
-            let taken = |clients, port, flag| {
+            let warn_port_in_use = |clients, port, flag| {
                 eprintln!(
                     "warning: {clients} clients cannot connect: port {port} is taken ({flag} chooses another \
                      port, and 0 disables it)"
                 );
             };
             if let Some(port) = grpc_port.filter(|_| gateway.grpc_address().is_none()) {
-                taken("RocketMQ's gRPC", port, "--grpc-port");
+                warn_port_in_use("RocketMQ's gRPC", port, "--grpc-port");
             }
             if let Some(port) = mqtt_port.filter(|_| gateway.mqtt_address().is_none()) {
-                taken("MQTT", port, "--mqtt-port");
+                warn_port_in_use("MQTT", port, "--mqtt-port");
             }
             if let Some(port) = amqp_port.filter(|_| gateway.amqp_address().is_none()) {
-                taken("JMS", port, "--amqp-port");
+                warn_port_in_use("JMS", port, "--amqp-port");
             }
             if let Some(port) = http_api_port.filter(|_| gateway.http_api_address().is_none()) {
-                taken("HTTP", port, "--http-api-port");
+                warn_port_in_use("HTTP", port, "--http-api-port");
             }
             Some(gateway)
         }
@@ -151,21 +153,21 @@ pub(super) async fn start_gateway(
     }
 }
 
-/// Serves the dashboard. Everything else works without it, so a port that is taken costs a warning.
+/// Starts the dashboard. It is optional, so a port in use only causes a warning.
 pub(super) async fn start_dashboard(
-    args: &Dev,
+    args: &DevClusterArgs,
     namesrv: SocketAddr,
-) -> Option<ringmq_dashboard::Running> {
+) -> Option<ringmq_dashboard::DashboardServer> {
     let port = args.dashboard_port;
     let port = port.unwrap_or(if args.broker_port == 0 { 0 } else { DASHBOARD_PORT });
-    let config = ringmq_dashboard::Config {
+    let config = ringmq_dashboard::DashboardConfig {
         namesrv: namesrv.to_string(),
         listen: SocketAddr::new(args.listen, port),
         insecure: args.insecure,
-        // Nobody but the people of this machine can reach it then.
+        // On loopback, only local users can reach the dashboard.
         writable: args.listen.is_loopback(),
-        command: command(namesrv),
-        ..ringmq_dashboard::Config::default()
+        command: command_prefix(namesrv),
+        ..ringmq_dashboard::DashboardConfig::default()
     };
     let started = ringmq_dashboard::start(config).await;
     let warn = |error: &anyhow::Error| {
@@ -174,21 +176,23 @@ pub(super) async fn start_dashboard(
     started.inspect_err(warn).ok()
 }
 
-/// The line of the greeting with the dashboard's address.
-pub(super) fn dashboard_line(dashboard: Option<&ringmq_dashboard::Running>) -> String {
+/// The line of the startup banner with the dashboard's address.
+pub(super) fn dashboard_line(dashboard: Option<&ringmq_dashboard::DashboardServer>) -> String {
     dashboard.map_or_else(String::new, |dashboard| {
-        format!("  dashboard    http://{}/\n", from_here(dashboard.address()))
+        format!("  dashboard    http://{}/\n", local_address(dashboard.address()))
     })
 }
 
-/// The same for the HTTP API.
-pub(super) fn http_api_line(gateway: Option<&ringmq_gateway::Running>) -> String {
-    let address = gateway.and_then(ringmq_gateway::Running::http_api_address);
-    address.map_or_else(String::new, |at| format!("  HTTP API     http://{}/v1\n", from_here(at)))
+/// The line of the startup banner with the HTTP API's address.
+pub(super) fn http_api_line(gateway: Option<&ringmq_gateway::RunningGateway>) -> String {
+    let address = gateway.and_then(ringmq_gateway::RunningGateway::http_api_address);
+    address
+        .map_or_else(String::new, |at| format!("  HTTP API     http://{}/v1\n", local_address(at)))
 }
 
-/// Errors of the servers name the options of their own programs: this puts in those of `dev`.
-fn with_own_options(mut failure: Failure) -> Failure {
+/// Rewrites a server's error to name the flags of `dev` instead of those of the server's own
+/// program.
+fn with_dev_flags(mut failure: CommandError) -> CommandError {
     let is_namesrv = failure.message.starts_with(NAMESRV_FAILED);
     let port = if is_namesrv { "--namesrv-port" } else { "--http-port" };
     failure.message = failure
@@ -203,60 +207,66 @@ fn with_own_options(mut failure: Failure) -> Failure {
     failure
 }
 
-/// How a command begins that people can paste. It names the address only if that is not its
+/// The prefix of suggested commands. It includes `--namesrv` only if the address is not the
 /// default.
-pub(super) fn command(namesrv: SocketAddr) -> String {
+pub(super) fn command_prefix(namesrv: SocketAddr) -> String {
     let is_default =
         namesrv.port() == NAMESRV_PORT_DEFAULT && matches!(NameServers::configured(), Ok(None));
     let flag = if is_default { String::new() } else { format!(" --namesrv {namesrv}") };
-    program::anywhere() + &flag
+    program::absolute_command() + &flag
 }
 
-/// The greeting for scripts. It is one line, because stdout stays open.
+/// The startup banner as JSON, for scripts. It is one line, because stdout stays open.
 pub(super) fn addresses_json(
     namesrv: SocketAddr,
     brokers: &[String],
-    gateway: Option<&ringmq_gateway::Running>,
-    dashboard: Option<&ringmq_dashboard::Running>,
+    gateway: Option<&ringmq_gateway::RunningGateway>,
+    dashboard: Option<&ringmq_dashboard::DashboardServer>,
 ) -> String {
     let document = serde_json::json!({
         "schema": output::SCHEMA,
         "namesrv": namesrv,
         "brokers": brokers,
-        "grpc": gateway.and_then(ringmq_gateway::Running::grpc_address).map(from_here),
-        "mqtt": gateway.and_then(ringmq_gateway::Running::mqtt_address).map(from_here),
-        "amqp": gateway.and_then(ringmq_gateway::Running::amqp_address).map(from_here),
-        "http_api": gateway.and_then(ringmq_gateway::Running::http_api_address).map(from_here),
-        "dashboard": dashboard.map(|dashboard| from_here(dashboard.address())),
+        "grpc": gateway.and_then(ringmq_gateway::RunningGateway::grpc_address).map(local_address),
+        "mqtt": gateway.and_then(ringmq_gateway::RunningGateway::mqtt_address).map(local_address),
+        "amqp": gateway.and_then(ringmq_gateway::RunningGateway::amqp_address).map(local_address),
+        "http_api": gateway.and_then(ringmq_gateway::RunningGateway::http_api_address).map(local_address),
+        "dashboard": dashboard.map(|dashboard| local_address(dashboard.address())),
     });
     format!("{document}\n")
 }
 
-fn greeting(
-    servers: &Servers,
-    (gateway, dashboard): (Option<&ringmq_gateway::Running>, Option<&ringmq_dashboard::Running>),
+fn startup_banner(
+    servers: &EmbeddedServers,
+    (gateway, dashboard): (
+        Option<&ringmq_gateway::RunningGateway>,
+        Option<&ringmq_dashboard::DashboardServer>,
+    ),
     data: &str,
 ) -> String {
     let dashboard = dashboard_line(dashboard);
     let namesrv = servers.namesrv_address();
-    let ringmq = command(namesrv);
+    let ringmq = command_prefix(namesrv);
     let metrics = servers.http_address().map_or_else(String::new, |http| {
         format!("  metrics      http://{http}/metrics, health http://{http}/readyz\n")
     });
-    let grpc = gateway.and_then(ringmq_gateway::Running::grpc_address);
+    let grpc = gateway.and_then(ringmq_gateway::RunningGateway::grpc_address);
     let grpc = grpc.map_or_else(String::new, |at| format!("; those with gRPC to {at}"));
     let rocketmq = gateway.map_or_else(String::new, |_| {
         format!("  RocketMQ     its clients connect to the name server's address, too{grpc}\n")
     });
-    let mqtt = gateway.and_then(ringmq_gateway::Running::mqtt_address);
+    let mqtt = gateway.and_then(ringmq_gateway::RunningGateway::mqtt_address);
     let mqtt = mqtt.map_or_else(String::new, |at| format!("  MQTT         {at}\n"));
-    let amqp = gateway.and_then(ringmq_gateway::Running::amqp_address);
+    let amqp = gateway.and_then(ringmq_gateway::RunningGateway::amqp_address);
     let amqp = amqp.map_or_else(String::new, |at| format!("  JMS          amqp://{at}\n"));
     let http_api = http_api_line(gateway);
     let runtime = match servers.runtime() {
         "io_uring" => "io_uring".to_owned(),
         other => {
-            format!("{other}: `{} tune check` says how to get io_uring", program::anywhere())
+            format!(
+                "{other}: `{} tune check` says how to get io_uring",
+                program::absolute_command()
+            )
         }
     };
     format!(

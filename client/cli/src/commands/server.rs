@@ -4,21 +4,21 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use ringmq_terminal::failure::Failure;
+use ringmq_terminal::failure::CommandError;
 use rustix::process::{Signal, set_parent_process_death_signal};
 
 /// Runs the server that the first argument names, if it names one.
-pub(crate) fn run(words: &[OsString]) -> Option<ExitCode> {
-    let verb = words.get(1)?.to_str()?;
+pub(crate) fn run(argv: &[OsString]) -> Option<ExitCode> {
+    let verb = argv.get(1)?.to_str()?;
     let program: fn(Vec<OsString>) -> ExitCode = match verb {
         "broker" => ringmq_broker::program::main,
         "namesrv" => ringmq_namesrv::program::main,
         "gateway" => ringmq_gateway::program::main,
-        "dev-broker" => broker_of_dev,
+        "dev-broker" => run_dev_broker,
         _ => return None,
     };
     let name = std::iter::once(format!("ringmq {verb}").into());
-    Some(program(name.chain(words[2..].iter().cloned()).collect()))
+    Some(program(name.chain(argv[2..].iter().cloned()).collect()))
 }
 
 /// The verb and the command line of each server.
@@ -30,9 +30,9 @@ pub(super) fn commands() -> [(&'static str, clap::Command); 3] {
     ]
 }
 
-/// One of the brokers of `dev --brokers`.
-fn broker_of_dev(arguments: Vec<OsString>) -> ExitCode {
-    // Without `dev`, nobody would stop it.
+/// Runs one of the brokers of `dev --brokers`.
+fn run_dev_broker(arguments: Vec<OsString>) -> ExitCode {
+    // The broker must exit with `dev`: nothing else would stop it.
     if let Err(error) = set_parent_process_death_signal(Some(Signal::TERM)) {
         eprintln!("ringmq dev-broker: cannot tie the broker to `ringmq dev`: {error}");
         return ExitCode::FAILURE;
@@ -40,9 +40,9 @@ fn broker_of_dev(arguments: Vec<OsString>) -> ExitCode {
     ringmq_broker::program::main(arguments)
 }
 
-/// The failure when global options stand before a server's verb: the server would not see them.
-pub(super) fn misplaced_options(verb: &str) -> Failure {
+/// The failure when global options precede a server's verb: the server would not see them.
+pub(super) fn misplaced_options(verb: &str) -> CommandError {
     let message = format!("`{verb}` takes none of the global options");
     let advice = format!("put its flags after `{verb}`; `ringmq {verb} --help` lists them");
-    Failure::usage(message, advice)
+    CommandError::usage(message, advice)
 }

@@ -1,4 +1,4 @@
-//! What an operator looks at and changes: `doctor`, `top`, `config` and `bundle`.
+//! Tests of the operator's commands `doctor`, `top`, `config` and `bundle`.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -6,46 +6,47 @@ use std::io::Read as _;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::dev::{Dev, directory, json};
+use crate::dev::{DevCluster, parse_json, temp_dir};
 
-/// A message that no report may have.
+/// A message body that must not appear in any report.
 const BODY: &str = "the body of a message";
 
-/// Findings about the cluster. The host of a test may have its own.
-fn findings(dev: &Dev) -> Vec<String> {
+/// The findings of `doctor` that need action, except those about the host that runs the test.
+fn cluster_findings(dev: &DevCluster) -> Vec<String> {
     let output = dev.run(&["doctor", "-o", "json"]);
-    let document = json(&String::from_utf8(output.stdout).expect("text"));
+    let document = parse_json(&String::from_utf8(output.stdout).expect("text"));
     let all = document["doctor"]["findings"].as_array().expect("a list").clone();
-    let is_needed = |finding: &&Value| finding["urgency"] != "note";
-    let needed = all.iter().filter(is_needed);
-    assert_eq!(output.status.code(), Some(i32::from(needed.clone().count() > 0)));
-    needed.filter(|finding| finding["subject"] != "this host").map(Value::to_string).collect()
+    let needs_action = |finding: &&Value| finding["urgency"] != "note";
+    let actionable = all.iter().filter(needs_action);
+    assert_eq!(output.status.code(), Some(i32::from(actionable.clone().count() > 0)));
+    actionable.filter(|finding| finding["subject"] != "this host").map(Value::to_string).collect()
 }
 
 #[test]
 fn an_operator_sees_load_and_settings_and_reports_without_messages() {
-    let directory = directory();
-    let dev = Dev::start(directory.path());
-    dev.ok(&["topic", "create", "orders", "--queues", "2"]);
+    let directory = temp_dir();
+    let dev = DevCluster::start(directory.path());
+    dev.run_ok(&["topic", "create", "orders", "--queues", "2"]);
     dev.produce_lines("orders", &format!("{BODY}\n").repeat(10), &[]);
-    dev.ok(&["topic", "consume", "orders", "--group", "billing", "--from", "first"]);
-    assert_eq!(findings(&dev), [""; 0]);
+    dev.run_ok(&["topic", "consume", "orders", "--group", "billing", "--from", "first"]);
+    assert_eq!(cluster_findings(&dev), [""; 0]);
 
-    let top = json(&dev.ok(&["top", "--once", "--every", "100ms", "-o", "json"]));
+    let top = parse_json(&dev.run_ok(&["top", "--once", "--every", "100ms", "-o", "json"]));
     let topics = top["top"]["topics"].as_array().expect("a list");
     let orders = topics.iter().find(|row| row["topic"] == "orders").expect("the topic is there");
     assert_eq!(orders["messages"], 10);
     assert!(!top["top"]["shards"].as_array().expect("a list").is_empty());
-    let text = dev.ok(&["top", "--once", "--every", "100ms"]);
+    let text = dev.run_ok(&["top", "--once", "--every", "100ms"]);
     assert!(text.contains("TOPIC") && text.contains("GROUP") && text.contains("SHARD"), "{text}");
 
     let bundle = directory.path().join("report.tar.gz");
     let log = directory.path().join("broker.log");
     std::fs::write(&log, "one\ntwo\n").expect("it can be written");
-    let (file, log) = (bundle.to_str().expect("text"), log.to_str().expect("text"));
-    let listed = dev.ok(&["bundle", "--file", file, "--log", log]);
-    assert_eq!(dev.code(&["bundle", "--file", file]), Some(1), "no file is replaced");
-    let parts = unpacked(&bundle);
+    let file = bundle.to_str().expect("text");
+    let log = log.to_str().expect("text");
+    let listed = dev.run_ok(&["bundle", "--file", file, "--log", log]);
+    assert_eq!(dev.exit_code(&["bundle", "--file", file]), Some(1), "no file is replaced");
+    let parts = unpack_bundle(&bundle);
     for part in
         ["status.json", "doctor.json", "host.json", "settings.toml", "metrics.txt", "broker.log"]
     {
@@ -55,7 +56,7 @@ fn an_operator_sees_load_and_settings_and_reports_without_messages() {
     dev.stop(Signal::INT);
 }
 
-fn unpacked(bundle: &std::path::Path) -> BTreeMap<String, String> {
+fn unpack_bundle(bundle: &std::path::Path) -> BTreeMap<String, String> {
     let file = std::fs::File::open(bundle).expect("the file is there");
     let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(file));
     let entries = archive.entries().expect("an archive").map(|entry| {
@@ -68,23 +69,23 @@ fn unpacked(bundle: &std::path::Path) -> BTreeMap<String, String> {
 }
 
 #[test]
-fn a_setting_changes_at_once_and_stays_changed() {
-    let directory = directory();
-    let dev = Dev::start(directory.path());
-    let value = |dev: &Dev, key: &str| {
-        let shown = json(&dev.ok(&["config", "show", "broker-a", key, "-o", "json"]));
+fn a_changed_setting_applies_at_once_and_survives_a_restart() {
+    let directory = temp_dir();
+    let dev = DevCluster::start(directory.path());
+    let value = |dev: &DevCluster, key: &str| {
+        let shown = parse_json(&dev.run_ok(&["config", "show", "broker-a", key, "-o", "json"]));
         let setting = &shown["settings"][0];
         let text = |name: &str| setting[name].as_str().unwrap_or_default().to_owned();
         (text("value"), text("source"))
     };
     assert_eq!(value(&dev, "max-topics"), ("100000".to_owned(), "default".to_owned()));
-    let told = dev.ok(&["config", "set", "broker-a", "max_topics=1", "--dry-run"]);
-    assert!(told.contains("100000"), "{told}");
+    let stdout = dev.run_ok(&["config", "set", "broker-a", "max_topics=1", "--dry-run"]);
+    assert!(stdout.contains("100000"), "{stdout}");
     assert_eq!(value(&dev, "max_topics").0, "100000", "a dry run changes nothing");
-    dev.ok(&["config", "set", "broker-a", "max_topics=1", "retention=24h"]);
-    dev.ok(&["topic", "create", "one"]);
-    assert_eq!(dev.code(&["topic", "create", "two"]), Some(1), "the new limit holds at once");
-    for (wrong, why) in [
+    dev.run_ok(&["config", "set", "broker-a", "max_topics=1", "retention=24h"]);
+    dev.run_ok(&["topic", "create", "one"]);
+    assert_eq!(dev.exit_code(&["topic", "create", "two"]), Some(1), "the new limit holds at once");
+    for (wrong, reason) in [
         ("port=1", "max_topics"),
         ("max_topics=x", "not a number"),
         ("x=1", "no setting"),
@@ -92,23 +93,27 @@ fn a_setting_changes_at_once_and_stays_changed() {
     ] {
         let output = dev.run(&["config", "set", "broker-a", wrong]);
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.code() == Some(1) && text.contains(why), "{wrong}: {text}");
+        assert!(output.status.code() == Some(1) && text.contains(reason), "{wrong}: {text}");
     }
     let much_less = ["config", "set", "broker-a", "retention=10m"];
-    assert_eq!(dev.code(&much_less), Some(2), "it deletes messages, and nobody can confirm that");
+    assert_eq!(
+        dev.exit_code(&much_less),
+        Some(2),
+        "it deletes messages, and nobody can confirm that"
+    );
     assert_eq!(value(&dev, "retention").0, "1d");
-    dev.ok(&[&much_less[..], &["--yes"]].concat());
-    assert_eq!(dev.code(&["config", "show", "nobody"]), Some(3));
-    assert_eq!(dev.code(&["config", "show", "broker-a", "x"]), Some(3));
+    dev.run_ok(&[&much_less[..], &["--yes"]].concat());
+    assert_eq!(dev.exit_code(&["config", "show", "nobody"]), Some(3));
+    assert_eq!(dev.exit_code(&["config", "show", "broker-a", "x"]), Some(3));
     dev.stop(Signal::INT);
 
-    let dev = Dev::start(directory.path());
+    let dev = DevCluster::start(directory.path());
     let (topics, source) = value(&dev, "max_topics");
     assert!(topics == "1" && source.ends_with("config-set.toml"), "{source}");
-    let set = dev.ok(&["config", "show", "broker-a", "--set"]);
+    let set = dev.run_ok(&["config", "show", "broker-a", "--set"]);
     assert!(set.contains("retention") && !set.contains("idle_timeout"), "{set}");
-    dev.ok(&["config", "set", "broker-a", "max_topics=default"]);
-    dev.ok(&["topic", "create", "two"]);
+    dev.run_ok(&["config", "set", "broker-a", "max_topics=default"]);
+    dev.run_ok(&["topic", "create", "two"]);
     assert_eq!(value(&dev, "max_topics"), ("100000".to_owned(), "default".to_owned()));
     dev.stop(Signal::INT);
 }

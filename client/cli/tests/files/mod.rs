@@ -1,6 +1,6 @@
 //! Users' files, as editors, shells and other tools save them.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A failure here fails the test.
 
 mod certificates;
 mod import;
@@ -14,8 +14,8 @@ use crate::dev::ringmq;
 /// A comment in GBK. The second byte of its last character is a backslash.
 const GBK_COMMENT: &[u8] = b"# \xc5\xe4\xd6\xc3\x95\x5c";
 
-/// The same text with a BOM, with CRLF, and in UTF-16.
-fn as_saved(text: &str) -> Vec<Vec<u8>> {
+/// Variants of a text: with a BOM, with CRLF, in UTF-16, and after a GBK comment.
+fn encoding_variants(text: &str) -> Vec<Vec<u8>> {
     let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
     vec![
         format!("\u{feff}{text}").into_bytes(),
@@ -26,10 +26,10 @@ fn as_saved(text: &str) -> Vec<Vec<u8>> {
     ]
 }
 
-/// Runs a command in a folder. Returns its stdout and stderr, or its stderr if it fails.
-fn run(folder: &Path, arguments: &[&str]) -> Result<(String, String), String> {
+/// Runs a command in a directory. Returns its stdout and stderr, or its stderr if it fails.
+fn run_in(dir: &Path, arguments: &[&str]) -> Result<(String, String), String> {
     let mut command = ringmq();
-    command.current_dir(folder).env("XDG_CONFIG_HOME", folder);
+    command.current_dir(dir).env("XDG_CONFIG_HOME", dir);
     let output = command.args(arguments).output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
     let stderr = text(output.stderr);
@@ -37,7 +37,7 @@ fn run(folder: &Path, arguments: &[&str]) -> Result<(String, String), String> {
 }
 
 #[track_caller]
-fn says(text: &str, words: &[&str]) {
+fn assert_contains_all(text: &str, words: &[&str]) {
     for word in words {
         assert!(text.contains(word), "{word:?} is not in: {text}");
     }

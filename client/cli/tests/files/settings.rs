@@ -3,36 +3,36 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
 
-use super::{as_saved, run, says};
-use crate::dev::{Dev, directory};
+use super::{assert_contains_all, encoding_variants, run_in};
+use crate::dev::{DevCluster, temp_dir};
 
 #[test]
 fn servers_read_their_settings_in_every_encoding() {
-    let folder = directory();
+    let dir = temp_dir();
     for (server, key) in [("broker", "cluster"), ("namesrv", "name"), ("gateway", "tls_key")] {
         let print = |bytes: &[u8]| {
-            std::fs::write(folder.path().join("s.toml"), bytes).unwrap();
-            run(folder.path(), &[server, "--config", "s.toml", "--print-config"])
+            std::fs::write(dir.path().join("s.toml"), bytes).unwrap();
+            run_in(dir.path(), &[server, "--config", "s.toml", "--print-config"])
         };
         let line = format!("{key} = \"west\"");
-        for saved in as_saved(&format!("{line}\n")) {
-            says(&print(&saved).unwrap().0, &[&line]);
+        for saved in encoding_variants(&format!("{line}\n")) {
+            assert_contains_all(&print(&saved).unwrap().0, &[&line]);
         }
-        says(&print(&[line.as_bytes(), b" # \xe4\n"].concat()).unwrap().0, &[&line]);
+        assert_contains_all(&print(&[line.as_bytes(), b" # \xe4\n"].concat()).unwrap().0, &[&line]);
         let value = [b"# \xe4\n", key.as_bytes(), b" = \"a # \xe4\"\n"].concat();
-        says(&print(&value).unwrap_err(), &["s.toml", "line 2 is not valid UTF-8"]);
+        assert_contains_all(&print(&value).unwrap_err(), &["s.toml", "line 2 is not valid UTF-8"]);
     }
 }
 
 #[test]
 fn name_servers_are_read_from_files_and_urls_in_every_encoding() {
-    let folder = directory();
-    let dev = Dev::start(folder.path());
+    let dir = temp_dir();
+    let dev = DevCluster::start(dir.path());
     let list = format!("{}\n", dev.namesrv);
     let web = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/", web.local_addr().unwrap());
-    let body = as_saved(&list).swap_remove(2);
-    // It ends with the tests.
+    let body = encoding_variants(&list).swap_remove(2);
+    // The thread ends with the test process.
     std::thread::spawn(move || {
         for mut stream in web.incoming().flatten() {
             BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
@@ -40,11 +40,11 @@ fn name_servers_are_read_from_files_and_urls_in_every_encoding() {
             let _ = stream.write_all(&[head.as_bytes(), &body].concat());
         }
     });
-    run(folder.path(), &["--namesrv", &url, "cluster", "brokers"]).unwrap();
-    dev.ok(&["topic", "create", "only-here"]);
-    std::fs::create_dir(folder.path().join("ringmq")).unwrap();
-    for saved in as_saved(&format!("namesrv = \"{}\"\n", dev.namesrv)) {
-        std::fs::write(folder.path().join("ringmq/client.toml"), saved).unwrap();
-        says(&run(folder.path(), &["topic", "ls"]).unwrap().0, &["only-here"]);
+    run_in(dir.path(), &["--namesrv", &url, "cluster", "brokers"]).unwrap();
+    dev.run_ok(&["topic", "create", "only-here"]);
+    std::fs::create_dir(dir.path().join("ringmq")).unwrap();
+    for saved in encoding_variants(&format!("namesrv = \"{}\"\n", dev.namesrv)) {
+        std::fs::write(dir.path().join("ringmq/client.toml"), saved).unwrap();
+        assert_contains_all(&run_in(dir.path(), &["topic", "ls"]).unwrap().0, &["only-here"]);
     }
 }

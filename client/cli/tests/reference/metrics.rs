@@ -3,40 +3,40 @@
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 
-use ringmq_broker::control::{Kind, METRICS};
+use ringmq_broker::control::{METRICS, MetricKind};
 use ringmq_namesrv::{NameServer, NamesrvConfig};
 
-const HEAD: &str = "\n| name | kind | what it is |\n|---|---|---|\n";
+const TABLE_HEADER: &str = "\n| name | kind | what it is |\n|---|---|---|\n";
 
-fn brokers() -> String {
+fn broker_metric_rows() -> String {
     let rows = METRICS.iter().map(|metric| {
         let kind = match metric.kind {
-            Kind::Counter => "counter",
-            Kind::Gauge | Kind::Build => "gauge",
-            Kind::Histogram => "histogram",
+            MetricKind::Counter => "counter",
+            MetricKind::Gauge | MetricKind::Build => "gauge",
+            MetricKind::Histogram => "histogram",
         };
         format!("| `{}` | {kind} | {} |\n", metric.name, metric.help)
     });
     rows.collect()
 }
 
-fn gateways() -> String {
+fn gateway_metric_rows() -> String {
     let rows = ringmq_gateway::METRICS.iter().map(|metric| {
-        let (kind, ending) = if metric.is_counter { ("counter", "_total") } else { ("gauge", "") };
-        format!("| `{}{ending}` | {kind} | {} |\n", metric.name, metric.help)
+        let (kind, suffix) = if metric.is_counter { ("counter", "_total") } else { ("gauge", "") };
+        format!("| `{}{suffix}` | {kind} | {} |\n", metric.name, metric.help)
     });
     rows.collect()
 }
 
-/// Name servers have no list: a scrape says what there is.
-fn name_servers() -> String {
-    let folder = tempfile::tempdir().unwrap();
+/// Name servers have no static list of metrics, so this scrapes a running one.
+fn namesrv_metric_rows() -> String {
+    let dir = tempfile::tempdir().unwrap();
     let loopback = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 0);
     let server = NameServer::start(NamesrvConfig {
         listen: loopback,
         http_listen: Some(loopback),
         controller: 1,
-        data_dir: folder.path().join("names"),
+        data_dir: dir.path().join("names"),
         ..NamesrvConfig::default()
     });
     let server = server.unwrap();
@@ -45,7 +45,8 @@ fn name_servers() -> String {
     let mut text = String::new();
     stream.read_to_string(&mut text).unwrap();
     server.stop().unwrap();
-    let (mut rows, mut help) = (String::new(), "");
+    let mut rows = String::new();
+    let mut help = "";
     for line in text.lines() {
         if let Some((_, text)) = line.strip_prefix("# HELP ").and_then(|line| line.split_once(' '))
         {
@@ -61,11 +62,13 @@ fn name_servers() -> String {
 
 #[test]
 fn the_page_lists_every_metric() {
-    let (brokers, names, gateways) = (brokers(), name_servers(), gateways());
-    super::check(
+    let brokers = broker_metric_rows();
+    let names = namesrv_metric_rows();
+    let gateways = gateway_metric_rows();
+    super::check_page(
         "metrics.md",
         &format!(
-            "## Brokers\n{HEAD}{brokers}\n## Name servers\n{HEAD}{names}\n## Gateways\n{HEAD}{gateways}"
+            "## Brokers\n{TABLE_HEADER}{brokers}\n## Name servers\n{TABLE_HEADER}{names}\n## Gateways\n{TABLE_HEADER}{gateways}"
         ),
     );
 }

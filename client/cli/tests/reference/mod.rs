@@ -1,15 +1,16 @@
 //! The pages of `docs/reference` that are generated from code are up to date.
 //!
-//! `INSTA_UPDATE=always cargo test --workspace --test cli reference::` writes them again.
+//! `INSTA_UPDATE=always cargo test --workspace --test cli reference::` regenerates them.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A failure here fails the test.
 
 mod commands;
 mod metrics;
 mod settings;
 
-/// Compares a page with `generated`, from its first heading on. What stands above is written by hand.
-fn check(page: &str, generated: &str) {
+/// Compares a page with `generated`, from its first heading on. The text above that heading is not
+/// generated.
+fn check_page(page: &str, generated: &str) {
     let path = format!("{}/../../docs/reference/{page}", env!("CARGO_MANIFEST_DIR"));
     let written = std::fs::read_to_string(&path).unwrap();
     let heading = generated.split_inclusive('\n').next().unwrap();
@@ -21,8 +22,8 @@ fn check(page: &str, generated: &str) {
     assert!(rest == generated, "{page} is outdated, see the top of {}: {differing:#?}", file!());
 }
 
-/// A help text as one line of Markdown, which may stand in a table.
-fn markdown(text: &str) -> String {
+/// Converts a help text to one line of Markdown that is safe in a table cell.
+fn to_markdown_line(text: &str) -> String {
     let line = text.split_whitespace().collect::<Vec<_>>().join(" ").replace('|', "\\|");
     let escaped = line.split('`').enumerate().map(|(at, part)| match at % 2 {
         0 => part.replace('<', "&lt;").replace('*', "\\*"),

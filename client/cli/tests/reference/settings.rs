@@ -1,22 +1,22 @@
 //! `settings.md`: every setting of every server, with its default.
 
-use ringmq_service::settings::Config;
+use ringmq_service::settings::ServerSettings;
 
-use super::{check, markdown};
+use super::{check_page, to_markdown_line};
 
-fn section<C: Config>(heading: &str) -> String {
+fn settings_section<C: ServerSettings>(heading: &str) -> String {
     let mut text = format!(
         "## {heading}\n\nEnvironment variables begin with `{}`.\n\n\
          | setting | default | description |\n|---|---|---|\n",
-        C::PREFIX
+        C::ENV_PREFIX
     );
     let defaults = C::default();
     for key in C::KEYS {
         let default = match (key.show)(&defaults) {
             shown if shown.is_empty() => "none".to_owned(),
-            shown => markdown(&format!("`{shown}`")),
+            shown => to_markdown_line(&format!("`{shown}`")),
         };
-        text += &format!("| `{}` | {default} | {} |\n", key.name, markdown(key.about));
+        text += &format!("| `{}` | {default} | {} |\n", key.name, to_markdown_line(key.about));
     }
     text
 }
@@ -24,9 +24,9 @@ fn section<C: Config>(heading: &str) -> String {
 #[test]
 fn the_page_lists_every_setting() {
     let sections = [
-        section::<ringmq_broker::BrokerConfig>("Broker"),
-        section::<ringmq_namesrv::NamesrvConfig>("Name server"),
-        section::<ringmq_gateway::Config>("Gateway"),
+        settings_section::<ringmq_broker::BrokerConfig>("Broker"),
+        settings_section::<ringmq_namesrv::NamesrvConfig>("Name server"),
+        settings_section::<ringmq_gateway::Config>("Gateway"),
     ];
-    check("settings.md", &sections.join("\n"));
+    check_page("settings.md", &sections.join("\n"));
 }

@@ -1,41 +1,41 @@
-//! `cluster forget`.
+//! `cluster forget`: removes an offline replica or replica set from the cluster's metadata.
 //!
-//! Invariant: nothing that may hold the only copy of a message is forgotten in silence. An offline
-//! broker cannot say what is left on it, so only one that had no topics counts as empty.
+//! Invariant: nothing that may hold the only copy of a message is forgotten without a warning. An
+//! offline broker cannot report what is left on it, so only one that had no topics counts as empty.
 
 use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt as _};
 use ringmq::{Admin, BrokerStatus, ErrorKind, TopicRoute};
-use ringmq_args::Global;
-use ringmq_gateway_base::homes;
-use ringmq_inspect::cluster::Roster;
+use ringmq_args::GlobalOptions;
+use ringmq_gateway_base::table_locations;
+use ringmq_inspect::cluster::BrokerRoster;
 use ringmq_terminal::confirm;
-use ringmq_terminal::failure::Failure;
+use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output::count;
 
-use super::super::fixed;
-use super::no_broker;
+use super::super::fixed_topics;
+use super::broker_failure;
 
 /// Number of routes that are queried at a time.
-const AT_ONCE: usize = 16;
+const CONCURRENT_QUERIES: usize = 16;
 
 /// Forgets one replica of a replica set.
-pub(super) async fn replica(
+pub(super) async fn forget_replica(
     set: &str,
     number: u32,
     admin: &Admin,
-    global: &Global,
-) -> Result<(), Failure> {
-    let roster = Roster::of(admin).await?;
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let roster = BrokerRoster::fetch(admin).await?;
     let is_offline = roster.offline.iter().any(|it| it.set == set && it.number == Some(number));
     if is_offline && roster.master(set).is_none() {
         let risk =
             format!("{set} has no master, so replica {number} may have the only copy of messages");
-        warn_and_ask(&risk, &format!("forgets replica {number} of {set}"), global)?;
+        warn_and_confirm(&risk, &format!("forgets replica {number} of {set}"), global)?;
     }
-    admin.forget_replica(set, number).await.map_err(no_broker)?;
+    admin.forget_replica(set, number).await.map_err(broker_failure)?;
     if !global.quiet {
         eprintln!("replica {number} of {set} is forgotten until it connects again");
     }
@@ -43,65 +43,72 @@ pub(super) async fn replica(
 }
 
 /// Forgets a whole replica set.
-pub(super) async fn set(
+pub(super) async fn forget_replica_set(
     broker: &str,
     (force, delete_topics): (bool, bool),
     admin: &Admin,
-    global: &Global,
-) -> Result<(), Failure> {
-    let of_gateways = homes::topics_on(admin, broker).await;
-    if !of_gateways.is_empty() && !force {
-        let message = format!("{broker} has the gateways' state: {}", of_gateways.join(", "));
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let gateway_topics = table_locations::topics_on(admin, broker).await;
+    if !gateway_topics.is_empty() && !force {
+        let message = format!("{broker} has the gateways' state: {}", gateway_topics.join(", "));
         let advice = "start it again, or move its data directory to another host; with --force, \
                       MQTT sessions and retained messages are lost, and gateways start anew";
-        return Err(Failure::new(message, advice));
+        return Err(CommandError::new(message, advice));
     }
-    let lost = if delete_topics { fixed::only_on(admin, broker).await } else { Vec::new() };
-    let risk = risk(broker, admin).await?;
+    let lost =
+        if delete_topics { fixed_topics::topics_only_on(admin, broker).await } else { Vec::new() };
+    let risk = describe_risk(broker, admin).await?;
     if !lost.is_empty() {
         risk.iter().for_each(|risk| eprintln!("warning: {risk}"));
-        let topics = fixed::named(&lost);
+        let topics = fixed_topics::format_names(&lost);
         let effect = format!("permanently deletes {topics}, also on {broker} if it returns");
         confirm::destructive(&effect, global.yes)?;
     } else if let Some(risk) = risk {
-        warn_and_ask(&risk, &format!("makes clients continue without {broker}"), global)?;
+        warn_and_confirm(&risk, &format!("makes clients continue without {broker}"), global)?;
     }
-    forget(broker, &of_gateways, &lost, admin).await?;
+    forget_and_clean_up(broker, &gateway_topics, &lost, admin).await?;
     if !global.quiet {
         eprintln!("{broker} is forgotten until it connects again");
         if !lost.is_empty() {
-            eprintln!("deleted {}", fixed::named(&lost));
+            eprintln!("deleted {}", fixed_topics::format_names(&lost));
         }
-        if let Some(topics) = fixed::Survey::of(admin).await.missing.get(broker) {
-            let (topics, advice) = (fixed::named(topics), fixed::advice(broker));
+        if let Some(topics) =
+            fixed_topics::OrderedTopicSurvey::collect(admin).await.missing.get(broker)
+        {
+            let topics = fixed_topics::format_names(topics);
+            let advice = fixed_topics::missing_broker_advice(broker);
             eprintln!("sends to its queues of fixed topics still fail ({topics}): {advice}");
         }
     }
     Ok(())
 }
 
-/// Scripts get only the warning: the command never needed `--yes`, and a restart of the broker undoes it.
-fn warn_and_ask(risk: &str, effect: &str, global: &Global) -> Result<(), Failure> {
+/// Asks for confirmation at a terminal. Scripts get only the warning: the command never needed
+/// `--yes`, and a restart of the broker undoes it.
+fn warn_and_confirm(risk: &str, effect: &str, global: &GlobalOptions) -> Result<(), CommandError> {
     eprintln!("warning: {risk}");
-    confirm::at_terminal(effect, global.yes)
+    confirm::if_interactive(effect, global.yes)
 }
 
-/// Also gives up the gateways' topics there, and deletes the topics in `lost`.
-async fn forget(
+/// Forgets the broker, abandons the gateways' topics on it, and deletes the topics in `lost`.
+async fn forget_and_clean_up(
     broker: &str,
-    of_gateways: &[&str],
+    gateway_topics: &[&str],
     lost: &[String],
     admin: &Admin,
-) -> Result<(), Failure> {
-    let is_remembered = !of_gateways.is_empty() || !lost.is_empty();
+) -> Result<(), CommandError> {
+    let is_remembered = !gateway_topics.is_empty() || !lost.is_empty();
     match admin.forget_broker(broker).await {
-        // Name servers also forget by themselves, and gateways and layouts do not.
+        // Name servers expire offline brokers by themselves, but gateways and fixed layouts still
+        // refer to them.
         Err(error) if error.kind() == ErrorKind::NotFound && is_remembered => {}
-        forgotten => forgotten.map_err(no_broker)?,
+        forgotten => forgotten.map_err(broker_failure)?,
     }
     // Without a master nothing can be changed, and a broker that takes this name has no such topics.
-    if !of_gateways.is_empty() && admin.brokers().await?.iter().any(|other| other.broker_id == 0) {
-        homes::give_up(admin, of_gateways).await?;
+    if !gateway_topics.is_empty() && admin.brokers().await?.iter().any(|other| other.broker_id == 0)
+    {
+        table_locations::abandon_topics(admin, gateway_topics).await?;
     }
     for topic in lost {
         admin.delete_topic(topic).await?;
@@ -109,14 +116,16 @@ async fn forget(
     Ok(())
 }
 
-/// What may be left on a replica set. `None`: nothing, or the name servers will refuse to forget it.
-async fn risk(set: &str, admin: &Admin) -> Result<Option<String>, Failure> {
-    let roster = Roster::of(admin).await?;
-    if !roster.without_master().contains(set) {
+/// Describes the data that may be left on a replica set. `None`: nothing, or the name servers will
+/// refuse to forget it.
+async fn describe_risk(set: &str, admin: &Admin) -> Result<Option<String>, CommandError> {
+    let roster = BrokerRoster::fetch(admin).await?;
+    if !roster.sets_without_master().contains(set) {
         return Ok(None);
     }
     let master = roster.offline.iter().find(|it| it.set == set && it.number.is_none());
-    let master = master.and_then(|it| it.listed.as_ref()).filter(|master| master.shards > 0);
+    let master =
+        master.and_then(|it| it.last_registration.as_ref()).filter(|master| master.shards > 0);
     let topics = match master.map(|master| master.topics) {
         Some(0) => return Ok(None),
         Some(topics) => format!("had {}", count(topics.into(), "topic")),
@@ -128,10 +137,16 @@ async fn risk(set: &str, admin: &Admin) -> Result<Option<String>, Failure> {
     );
     let (compacted, nowhere_else) = topics_at_risk(set, &roster, admin).await;
     if !compacted.is_empty() {
-        risk += &format!(". Compacted topics lose its keys: {}", fixed::named(&compacted));
+        risk += &format!(
+            ". Compacted topics lose its keys: {}",
+            fixed_topics::format_names(&compacted)
+        );
     }
     if !nowhere_else.is_empty() {
-        risk += &format!(". No online broker has these topics: {}", fixed::named(&nowhere_else));
+        risk += &format!(
+            ". No online broker has these topics: {}",
+            fixed_topics::format_names(&nowhere_else)
+        );
     }
     if roster.slaves(set).next().is_some() {
         risk += ". It has a running slave, which could become its master instead";
@@ -139,13 +154,18 @@ async fn risk(set: &str, admin: &Admin) -> Result<Option<String>, Failure> {
     Ok(Some(risk))
 }
 
-/// The compacted topics with queues on an offline set, and the topics that no online master has. Topics
-/// of brokers that do not respond count as the latter.
-async fn topics_at_risk(set: &str, roster: &Roster, admin: &Admin) -> (Vec<String>, Vec<String>) {
+/// The compacted topics with queues on an offline replica set, and the topics that no online master
+/// has. Topics of brokers that do not respond count as the latter.
+async fn topics_at_risk(
+    set: &str,
+    roster: &BrokerRoster,
+    admin: &Admin,
+) -> (Vec<String>, Vec<String>) {
     let masters: Vec<&BrokerStatus> =
         roster.connected.iter().filter(|broker| broker.broker_id == 0).collect();
     let lists = join_all(masters.iter().map(|master| admin.topics_of(&master.broker))).await;
-    let (mut online, mut compacted) = (BTreeSet::new(), BTreeSet::new());
+    let mut online = BTreeSet::new();
+    let mut compacted = BTreeSet::new();
     for topic in lists.into_iter().flatten().flatten() {
         if topic.latest_per_key {
             compacted.insert(topic.name.clone());
@@ -154,13 +174,13 @@ async fn topics_at_risk(set: &str, roster: &Roster, admin: &Admin) -> (Vec<Strin
             online.insert(topic.name);
         }
     }
-    let asking = compacted.into_iter().map(async |topic| {
-        let is_there = |route: TopicRoute| {
+    let queries = compacted.into_iter().map(async |topic| {
+        let has_queues_on_set = |route: TopicRoute| {
             route.away.iter().any(|on| *on.broker == *set && on.read_queues > 0)
         };
-        admin.route(&topic).await.map_or(true, is_there).then_some(topic)
+        admin.route(&topic).await.map_or(true, has_queues_on_set).then_some(topic)
     });
-    let compacted: Vec<_> = stream::iter(asking).buffered(AT_ONCE).collect().await;
+    let compacted: Vec<_> = stream::iter(queries).buffered(CONCURRENT_QUERIES).collect().await;
     let mut all = admin.topics("").await.unwrap_or_default();
     all.retain(|topic| !online.contains(topic));
     (compacted.into_iter().flatten().collect(), all)

@@ -4,24 +4,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use ringmq::{Admin, MovePlan, PlannedMove, Queue, QueueMove};
-use ringmq_args::{Global, MoveOptions};
-use ringmq_inspect::text::quoted;
+use ringmq_args::{GlobalOptions, MoveOptions};
+use ringmq_inspect::text::shell_quote;
 use ringmq_terminal::confirm;
-use ringmq_terminal::failure::{self, Failure};
-use ringmq_terminal::output::{self, Column, Form, age, age_or_dash, bytes, count, milliseconds};
+use ringmq_terminal::failure::{self, CommandError};
+use ringmq_terminal::output::{
+    self, ListColumn, OutputFormat, age, age_or_dash, bytes, count, milliseconds,
+};
 use serde::Serialize;
 
-use crate::fixed;
+use crate::fixed_topics;
 
-/// How often the brokers are asked while moves are watched.
-const POLL: Duration = Duration::from_millis(250);
+/// Interval between queries of the brokers while moves are watched.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Shortest time between two lines of progress.
-const PROGRESS: Duration = Duration::from_secs(2);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Serialize)]
-struct PlanRow {
+struct PlannedMoveRow {
     topic: String,
-    /// With `queue`, the queue's name.
+    /// The broker in the queue's name, which a move does not change.
     broker: String,
     queue: u32,
     from: String,
@@ -30,9 +32,9 @@ struct PlanRow {
 }
 
 #[derive(Serialize)]
-struct MoveRow {
+struct QueueMoveRow {
     #[serde(flatten)]
-    planned: PlanRow,
+    planned: PlannedMoveRow,
     stage: String,
     bytes_left: u64,
     time_left_ms: Option<u64>,
@@ -41,35 +43,43 @@ struct MoveRow {
     lost: u64,
 }
 
-const PLAN_COLUMNS: &[Column<PlanRow>] = &[
-    Column::text("QUEUE", PlanRow::name),
-    Column::text("FROM", |row: &PlanRow| row.from.clone()),
-    Column::text("TO", |row: &PlanRow| row.to.clone()),
-    Column::number("SIZE", |row: &PlanRow| bytes(row.bytes)),
+const PLAN_COLUMNS: &[ListColumn<PlannedMoveRow>] = &[
+    ListColumn::text("QUEUE", PlannedMoveRow::queue_name),
+    ListColumn::text("FROM", |row: &PlannedMoveRow| row.from.clone()),
+    ListColumn::text("TO", |row: &PlannedMoveRow| row.to.clone()),
+    ListColumn::number("SIZE", |row: &PlannedMoveRow| bytes(row.bytes)),
 ];
 
-const MOVE_COLUMNS: &[Column<MoveRow>] = &[
-    Column::text("QUEUE", |row: &MoveRow| row.planned.name()),
-    Column::text("FROM", |row: &MoveRow| row.planned.from.clone()),
-    Column::text("TO", |row: &MoveRow| row.planned.to.clone()),
-    Column::text("STAGE", |row: &MoveRow| row.stage.clone()),
-    Column::number("SIZE", |row: &MoveRow| bytes(row.planned.bytes)).wide(),
-    Column::number("LEFT", |row: &MoveRow| bytes(row.bytes_left)),
-    Column::number("TIME LEFT", |row: &MoveRow| {
+const MOVE_COLUMNS: &[ListColumn<QueueMoveRow>] = &[
+    ListColumn::text("QUEUE", |row: &QueueMoveRow| row.planned.queue_name()),
+    ListColumn::text("FROM", |row: &QueueMoveRow| row.planned.from.clone()),
+    ListColumn::text("TO", |row: &QueueMoveRow| row.planned.to.clone()),
+    ListColumn::text("STAGE", |row: &QueueMoveRow| row.stage.clone()),
+    ListColumn::number("SIZE", |row: &QueueMoveRow| bytes(row.planned.bytes)).wide(),
+    ListColumn::number("LEFT", |row: &QueueMoveRow| bytes(row.bytes_left)),
+    ListColumn::number("TIME LEFT", |row: &QueueMoveRow| {
         age_or_dash(row.time_left_ms.map(Duration::from_millis))
     }),
-    Column::text("WAITS FOR", |row: &MoveRow| {
+    ListColumn::text("WAITS FOR", |row: &QueueMoveRow| {
         row.waits_for.clone().unwrap_or_else(|| "-".to_owned())
     }),
 ];
 
-impl PlanRow {
-    fn new(queue: &Queue, from: &str, to: &str, bytes: u64) -> PlanRow {
-        let (topic, broker) = (queue.topic.to_string(), queue.broker.to_string());
-        PlanRow { topic, broker, queue: queue.id, from: from.to_owned(), to: to.to_owned(), bytes }
+impl PlannedMoveRow {
+    fn new(queue: &Queue, from: &str, to: &str, bytes: u64) -> PlannedMoveRow {
+        let topic = queue.topic.to_string();
+        let broker = queue.broker.to_string();
+        PlannedMoveRow {
+            topic,
+            broker,
+            queue: queue.id,
+            from: from.to_owned(),
+            to: to.to_owned(),
+            bytes,
+        }
     }
 
-    fn name(&self) -> String {
+    fn queue_name(&self) -> String {
         format!("{}/{}/{}", self.topic, self.broker, self.queue)
     }
 }
@@ -78,13 +88,13 @@ pub(super) async fn rebalance(
     topics: &[String],
     options: &MoveOptions,
     admin: &Admin,
-    global: &Global,
-) -> Result<(), Failure> {
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
     let topics: Vec<&str> = topics.iter().map(String::as_str).collect();
     let mut plan = admin.plan_rebalance(&topics).await?;
-    present(&mut plan, options, global)?;
+    show_and_confirm(&mut plan, options, global)?;
     if topics.is_empty() && plan.moves.is_empty() {
-        say(global, "only fixed topics count; name others with --topic");
+        print_status(global, "only fixed topics count; name others with --topic");
     }
     if options.dry_run {
         return Ok(());
@@ -96,13 +106,13 @@ pub(super) async fn rebalance(
     if options.no_wait || sources.is_empty() {
         return Ok(());
     }
-    say(
+    print_status(
         global,
         "the brokers go on if you interrupt this; `ringmq cluster moves --cancel` stops them",
     );
-    watch(admin, &sources, global).await?;
-    check_arrived(admin, &plan).await?;
-    say(global, "all queues have moved");
+    wait_for_moves(admin, &sources, global).await?;
+    check_not_cancelled(admin, &plan).await?;
+    print_status(global, "all queues have moved");
     Ok(())
 }
 
@@ -111,17 +121,18 @@ pub(super) async fn retire(
     to: &[String],
     options: &MoveOptions,
     admin: &Admin,
-    global: &Global,
-) -> Result<(), Failure> {
-    let (to, name) = (Vec::from_iter(to.iter().map(String::as_str)), quoted(broker));
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let to = Vec::from_iter(to.iter().map(String::as_str));
+    let name = shell_quote(broker);
     let mut plan = admin.plan_retirement(broker, &to).await?;
-    present(&mut plan, options, global)?;
+    show_and_confirm(&mut plan, options, global)?;
     if options.dry_run {
         return Ok(());
     }
     admin.begin_moves(&plan).await?;
     if options.no_wait {
-        say(
+        print_status(
             global,
             &format!(
                 "{broker} is drained; run `ringmq cluster retire {name}` to finish before you stop it"
@@ -129,31 +140,32 @@ pub(super) async fn retire(
         );
         return Ok(());
     }
-    say(global, "the brokers go on if you interrupt this; repeat the command to finish");
+    print_status(global, "the brokers go on if you interrupt this; repeat the command to finish");
     loop {
-        watch(admin, &BTreeSet::from([broker.to_owned()]), global).await?;
-        check_arrived(admin, &plan).await?;
-        // Retries and dead letters go last, and a topic can have got its first message before the drain.
-        plan = patiently(global, async || admin.plan_retirement(broker, &to).await).await?;
+        wait_for_moves(admin, &BTreeSet::from([broker.to_owned()]), global).await?;
+        check_not_cancelled(admin, &plan).await?;
+        // Plans again: retry and dead-letter topics move last, and a topic may have received its
+        // first message before the drain.
+        plan = with_retries(global, async || admin.plan_retirement(broker, &to).await).await?;
         check_obstacles(&mut plan, options)?;
-        let shards = patiently(global, async || admin.shards(broker).await).await?;
+        let shards = with_retries(global, async || admin.shards(broker).await).await?;
         if !shards.iter().all(|it| it.drained) {
-            return Err(Failure::new(format!("{broker} was returned to service"), ""));
+            return Err(CommandError::new(format!("{broker} was returned to service"), ""));
         }
         if plan.moves.is_empty() && shards.iter().all(|it| it.behind == 0) {
             break;
         }
         if !plan.fixes.is_empty() {
-            confirm::destructive(&format!("also {}", fixing(&plan)), global.yes)?;
+            confirm::destructive(&format!("also {}", describe_topic_fixes(&plan)), global.yes)?;
         }
-        patiently(global, async || admin.begin_moves(&plan).await).await?;
-        tokio::time::sleep(POLL).await;
+        with_retries(global, async || admin.begin_moves(&plan).await).await?;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     // The messages have moved, so a third broker that is full or frozen does not fail the command.
     if let Err(error) = admin.finish_retirement(broker).await {
         eprintln!("warning: {error}. Repeat the command, or other brokers may wait for {broker}");
     }
-    say(global, &format!("{broker} holds nothing any more, and can be shut down"));
+    print_status(global, &format!("{broker} holds nothing any more, and can be shut down"));
     Ok(())
 }
 
@@ -161,17 +173,17 @@ pub(super) async fn list(
     topic: Option<&str>,
     cancel: bool,
     admin: &Admin,
-    global: &Global,
-) -> Result<(), Failure> {
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
     if let Some(topic) = topic {
         admin.route(topic).await?;
     }
     let mut moves = if cancel { admin.cancel_moves(topic).await? } else { admin.moves().await? };
     moves.retain(|it| topic.is_none_or(|name| *name == *it.queue.topic));
-    let away = admin.brokers_away().await?.into_iter().filter(|it| it.broker_id == 0);
-    let away: Vec<String> = away.map(|it| it.broker).collect();
-    let row = |it: &QueueMove| MoveRow {
-        planned: PlanRow::new(&it.queue, &it.from, &it.to, it.bytes),
+    let offline = admin.brokers_away().await?.into_iter().filter(|it| it.broker_id == 0);
+    let offline: Vec<String> = offline.map(|it| it.broker).collect();
+    let row = |it: &QueueMove| QueueMoveRow {
+        planned: PlannedMoveRow::new(&it.queue, &it.from, &it.to, it.bytes),
         stage: it.stage.to_string(),
         bytes_left: it.bytes_left,
         time_left_ms: it.time_left.map(milliseconds),
@@ -179,38 +191,42 @@ pub(super) async fn list(
         failing: it.has_failed,
         lost: it.lost,
     };
-    let rows: Vec<MoveRow> = moves.iter().map(row).collect();
+    let rows: Vec<QueueMoveRow> = moves.iter().map(row).collect();
     match global.output {
-        Form::Json => output::json_beside("moves", &rows, &away, None)?,
-        _ if rows.is_empty() && cancel => say(global, "the moves are cancelled"),
-        _ if rows.is_empty() => say(global, "no queue is moving"),
+        OutputFormat::Json => output::json_with_offline("moves", &rows, &offline, None)?,
+        _ if rows.is_empty() && cancel => print_status(global, "the moves are cancelled"),
+        _ if rows.is_empty() => print_status(global, "no queue is moving"),
         form => output::list(form, "moves", &rows, MOVE_COLUMNS)?,
     }
     if cancel && !rows.is_empty() {
-        say(global, "these queues have reached their new brokers, so their moves go on");
+        print_status(global, "these queues have reached their new brokers, so their moves go on");
     }
-    if !away.is_empty() {
+    if !offline.is_empty() {
         let text = format!(
             "moves away from offline brokers are not {}: {}",
             if cancel { "cancelled" } else { "shown" },
-            away.join(", ")
+            offline.join(", ")
         );
-        failure::note(&text);
+        failure::print_note(&text);
     }
     Ok(())
 }
 
-fn say(global: &Global, text: &str) {
+fn print_status(global: &GlobalOptions, text: &str) {
     if !global.quiet {
         eprintln!("{text}");
     }
 }
 
-/// Shows a plan, and fails unless it can be carried out and is wanted.
-fn present(plan: &mut MovePlan, options: &MoveOptions, global: &Global) -> Result<(), Failure> {
-    let row = |it: &PlannedMove| PlanRow::new(&it.queue, &it.from, &it.to, it.bytes);
-    let rows: Vec<PlanRow> = plan.moves.iter().map(row).collect();
-    if global.output == Form::Json {
+/// Shows a plan, and fails unless it is feasible and confirmed.
+fn show_and_confirm(
+    plan: &mut MovePlan,
+    options: &MoveOptions,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let row = |it: &PlannedMove| PlannedMoveRow::new(&it.queue, &it.from, &it.to, it.bytes);
+    let rows: Vec<PlannedMoveRow> = plan.moves.iter().map(row).collect();
+    if global.output == OutputFormat::Json {
         let obstacles: Vec<&str> = plan.obstacles.iter().map(|it| &*it.reason).collect();
         output::json(
             "plan",
@@ -223,27 +239,30 @@ fn present(plan: &mut MovePlan, options: &MoveOptions, global: &Global) -> Resul
     let size = bytes(rows.iter().map(|it| it.bytes).sum());
     let mut effect = format!("moves {} with {size}", count(rows.len() as u64, "queue"));
     if !plan.fixes.is_empty() {
-        effect += &format!(", and {}", fixing(plan));
+        effect += &format!(", and {}", describe_topic_fixes(plan));
         let advice = "if one is missing, start it first, or topics become fixed without its queues";
-        say(global, &format!("the cluster has the brokers {}; {advice}", plan.brokers.join(", ")));
+        print_status(
+            global,
+            &format!("the cluster has the brokers {}; {advice}", plan.brokers.join(", ")),
+        );
     }
     match options.dry_run {
-        _ if rows.is_empty() => say(global, "no more queues have to move"),
-        true => say(global, &format!("the plan {effect}; nothing was changed")),
-        false if plan.fixes.is_empty() => confirm::at_terminal(&effect, global.yes)?,
+        _ if rows.is_empty() => print_status(global, "no more queues have to move"),
+        true => print_status(global, &format!("the plan {effect}; nothing was changed")),
+        false if plan.fixes.is_empty() => confirm::if_interactive(&effect, global.yes)?,
         false => confirm::destructive(&effect, global.yes)?,
     }
     Ok(())
 }
 
-fn fixing(plan: &MovePlan) -> String {
+fn describe_topic_fixes(plan: &MovePlan) -> String {
     format!(
         "fixes the number of queues of {}, which only `topic grow` raises",
-        fixed::named(&plan.fixes)
+        fixed_topics::format_names(&plan.fixes)
     )
 }
 
-fn check_obstacles(plan: &mut MovePlan, options: &MoveOptions) -> Result<(), Failure> {
+fn check_obstacles(plan: &mut MovePlan, options: &MoveOptions) -> Result<(), CommandError> {
     plan.accepts_loss = options.accept_loss;
     plan.obstacles.retain(|it| !(options.force && it.can_be_forced));
     plan.obstacles.retain(|it| !(options.accept_loss && it.is_loss));
@@ -259,29 +278,37 @@ fn check_obstacles(plan: &mut MovePlan, options: &MoveOptions) -> Result<(), Fai
         }
         _ => "",
     };
-    Err(Failure::new(format!("the plan is refused: {}", reasons.join("; ")), advice))
+    Err(CommandError::new(format!("the plan is refused: {}", reasons.join("; ")), advice))
 }
 
-/// Repeats a request while a broker restarts or fails over.
-async fn patiently<T>(
-    global: &Global,
-    ask: impl AsyncFn() -> ringmq::Result<T>,
+/// Retries a request while a broker restarts or fails over.
+async fn with_retries<T>(
+    global: &GlobalOptions,
+    request: impl AsyncFn() -> ringmq::Result<T>,
 ) -> ringmq::Result<T> {
     loop {
-        match ask().await {
-            Err(error) if error.is_retryable() => say(global, &format!("waiting: {error}")),
+        match request().await {
+            Err(error) if error.is_retryable() => {
+                print_status(global, &format!("waiting: {error}"))
+            }
             result => return result,
         }
-        tokio::time::sleep(PROGRESS).await;
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
     }
 }
 
 /// Returns when these brokers are online and have no moves left. Fails if a move meets corruption.
-async fn watch(admin: &Admin, sources: &BTreeSet<String>, global: &Global) -> Result<(), Failure> {
-    let (mut shown, mut shown_at) = (String::new(), Instant::now());
+async fn wait_for_moves(
+    admin: &Admin,
+    sources: &BTreeSet<String>,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let mut shown = String::new();
+    let mut shown_at = Instant::now();
     let mut losses = BTreeMap::new();
     loop {
-        let (mut moves, mut unknown) = (Vec::new(), None);
+        let mut moves = Vec::new();
+        let mut unknown = None;
         for source in sources {
             match admin.moves_of(source).await {
                 Err(error) if error.is_retryable() => {
@@ -293,25 +320,28 @@ async fn watch(admin: &Admin, sources: &BTreeSet<String>, global: &Global) -> Re
         if let Some(corrupt) = moves.iter().find(|it| it.is_corrupt()) {
             let advice = "the other moves go on; repeat the command with --accept-loss to leave \
                           corrupt messages behind";
-            return Err(Failure::new(corrupt.waits_for.clone().unwrap_or_default(), advice));
+            return Err(CommandError::new(corrupt.waits_for.clone().unwrap_or_default(), advice));
         }
         losses.extend(moves.iter().filter(|it| it.lost > 0).map(|it| (it.queue.clone(), it.lost)));
         if moves.is_empty() && unknown.is_none() {
             for (queue, lost) in losses {
-                failure::note(&format!("{queue} has lost {}", count(lost, "corrupt message")));
+                failure::print_note(&format!(
+                    "{queue} has lost {}",
+                    count(lost, "corrupt message")
+                ));
             }
             return Ok(());
         }
-        let line = unknown.unwrap_or_else(|| progress(&moves));
-        if line != shown && shown_at.elapsed() >= PROGRESS {
-            say(global, &line);
+        let line = unknown.unwrap_or_else(|| progress_line(&moves));
+        if line != shown && shown_at.elapsed() >= PROGRESS_INTERVAL {
+            print_status(global, &line);
             (shown, shown_at) = (line, Instant::now());
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn progress(moves: &[QueueMove]) -> String {
+fn progress_line(moves: &[QueueMove]) -> String {
     let left = bytes(moves.iter().map(|it| it.bytes_left).sum());
     let mut line = format!("{} moving, {left} left", count(moves.len() as u64, "queue"));
     if let Some(time) =
@@ -328,14 +358,17 @@ fn progress(moves: &[QueueMove]) -> String {
 }
 
 /// Fails if a move has ended because it was cancelled.
-async fn check_arrived(admin: &Admin, plan: &MovePlan) -> Result<(), Failure> {
+async fn check_not_cancelled(admin: &Admin, plan: &MovePlan) -> Result<(), CommandError> {
     for moves in plan.moves.chunk_by(|a, b| a.queue.topic == b.queue.topic) {
         let route = admin.route(&moves[0].queue.topic).await.ok().filter(|it| it.has_moves());
         for queue in route.iter().flat_map(|it| it.queues()) {
             if moves.iter().any(|it| it.queue == queue && *it.from == **queue.host()) {
                 let advice =
                     "a broker that was being retired stays drained until `ringmq cluster undrain`";
-                return Err(Failure::new(format!("the move of {queue} was cancelled"), advice));
+                return Err(CommandError::new(
+                    format!("the move of {queue} was cancelled"),
+                    advice,
+                ));
             }
         }
     }

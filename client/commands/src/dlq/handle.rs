@@ -1,7 +1,7 @@
 //! `dlq retry` and `dlq rm`: after either, a dead letter is handled.
 //!
-//! Invariant: a command that left letters unhandled, also on an offline broker, does not exit with 0.
-//! It is always safe to repeat.
+//! Invariant: a command that left dead letters unhandled, also on an offline broker, does not exit
+//! with 0. It is always safe to repeat.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,72 +9,96 @@ use std::ops::Range;
 use futures_util::stream::{self, StreamExt as _};
 use indicatif::ProgressBar;
 use ringmq::{Admin, Client, DeadLetters, ErrorKind, Queue, Record};
-use ringmq_args::{Chosen, Global};
-use ringmq_inspect::text::quoted;
+use ringmq_args::{DlqSelectionArgs, GlobalOptions};
+use ringmq_inspect::text::shell_quote;
 use ringmq_terminal::confirm;
-use ringmq_terminal::failure::{Exit, Failure};
-use ringmq_terminal::output::{self, Form, count};
+use ringmq_terminal::failure::{CommandError, CommandExit};
+use ringmq_terminal::output::{self, OutputFormat, count};
 use serde::Serialize;
 
-use super::super::away::Away;
-use super::super::consume::Losses;
-use super::{bar, chosen, find};
+use super::super::consume::MissedMessageLog;
+use super::super::offline::OfflineBrokers;
+use super::{locate_dead_letters, progress_bar, select_dead_letters};
 
-/// Letters that are read, and then retried, at a time.
-const AT_ONCE: usize = 32;
+/// Number of dead letters that are read, and then retried, at a time.
+const RETRY_BATCH: usize = 32;
 
 #[derive(Serialize)]
-struct Outcome<'a> {
+struct DeadLetterTally<'a> {
     group: &'a str,
     messages: u64,
-    /// They had been retried or discarded.
+    /// Dead letters that had already been retried or discarded.
     already_handled: u64,
     failed: u64,
     #[serde(skip)]
     first_failure: Option<ringmq::Error>,
 }
 
-pub(super) async fn retry(args: &Chosen, client: &Client, global: &Global) -> Result<(), Failure> {
-    let (admin, mut outcome) = (client.admin(), Outcome::of(args));
+pub(super) async fn retry(
+    args: &DlqSelectionArgs,
+    client: &Client,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let admin = client.admin();
+    let mut outcome = DeadLetterTally::new(args);
     if !args.all {
-        let letters = chosen(args, client, global, &Losses::default()).await?;
-        let letters: Vec<Record> = letters.into_iter().map(|(letter, _)| letter).collect();
-        let done = outcome.retry(&admin, &letters).await;
-        return outcome.show("retried", global).and(done).and(outcome.end(None));
+        let dead_letters =
+            select_dead_letters(args, client, global, &MissedMessageLog::default()).await?;
+        let dead_letters: Vec<Record> =
+            dead_letters.into_iter().map(|(dead_letter, _)| dead_letter).collect();
+        let result = outcome.retry(&admin, &dead_letters).await;
+        return outcome.print_summary("retried", global).and(result).and(outcome.into_result(None));
     }
-    let (queues, away) = find(&admin, &args.group, global).await?;
-    let bar = bar(queues.iter().map(DeadLetters::count).sum(), "retried", global.quiet);
+    let (queues, offline_brokers) = locate_dead_letters(&admin, &args.group, global).await?;
+    let bar = progress_bar(queues.iter().map(DeadLetters::count).sum(), "retried", global.quiet);
     let retrying = async {
-        for letters in &queues {
-            for offsets in &letters.unhandled {
-                outcome.retry_range(&admin, &letters.stats.queue, offsets.clone(), &bar).await?;
+        for dead_letters in &queues {
+            for offsets in &dead_letters.unhandled {
+                outcome
+                    .retry_range(&admin, &dead_letters.stats.queue, offsets.clone(), &bar)
+                    .await?;
             }
         }
         Ok(())
     };
-    let done = retrying.await;
+    let result = retrying.await;
     bar.finish_and_clear();
-    outcome.show("retried", global).and(done).and(outcome.end(Some(&away)))
+    outcome
+        .print_summary("retried", global)
+        .and(result)
+        .and(outcome.into_result(Some(&offline_brokers)))
 }
 
-pub(super) async fn rm(args: &Chosen, client: &Client, global: &Global) -> Result<(), Failure> {
-    let (admin, mut outcome) = (client.admin(), Outcome::of(args));
+pub(super) async fn rm(
+    args: &DlqSelectionArgs,
+    client: &Client,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let admin = client.admin();
+    let mut outcome = DeadLetterTally::new(args);
     let mut queues: BTreeMap<Queue, Vec<Range<u64>>> = BTreeMap::new();
-    let mut away = None;
+    let mut offline_brokers = None;
     if args.all {
-        let (found, offline) = find(&admin, &args.group, global).await?;
-        queues.extend(found.into_iter().map(|letters| (letters.stats.queue, letters.unhandled)));
-        away = Some(offline);
+        let (found, offline) = locate_dead_letters(&admin, &args.group, global).await?;
+        queues.extend(
+            found
+                .into_iter()
+                .map(|dead_letters| (dead_letters.stats.queue, dead_letters.unhandled)),
+        );
+        offline_brokers = Some(offline);
     } else {
-        for (letter, is_handled) in chosen(args, client, global, &Losses::default()).await? {
+        for (dead_letter, is_handled) in
+            select_dead_letters(args, client, global, &MissedMessageLog::default()).await?
+        {
             outcome.already_handled += u64::from(is_handled);
-            let offsets = (!is_handled).then(|| letter.offset()..letter.offset() + 1);
-            queues.entry(letter.queue().clone()).or_default().extend(offsets);
+            let offsets = (!is_handled).then(|| dead_letter.offset()..dead_letter.offset() + 1);
+            queues.entry(dead_letter.queue().clone()).or_default().extend(offsets);
         }
     }
-    let letters: u64 = queues.values().flatten().map(|offsets| offsets.end - offsets.start).sum();
-    if letters > 0 {
-        let effect = format!("discards {} of {}", count(letters, "dead letter"), args.group);
+    let dead_letters: u64 =
+        queues.values().flatten().map(|offsets| offsets.end - offsets.start).sum();
+    if dead_letters > 0 {
+        let effect = format!("discards {} of {}", count(dead_letters, "dead letter"), args.group);
         confirm::destructive(&effect, global.yes)?;
     }
     let discarding = async {
@@ -83,14 +107,17 @@ pub(super) async fn rm(args: &Chosen, client: &Client, global: &Global) -> Resul
         }
         Ok(())
     };
-    let done = discarding.await;
-    outcome.show("discarded", global).and(done).and(outcome.end(away.as_ref()))
+    let result = discarding.await;
+    outcome
+        .print_summary("discarded", global)
+        .and(result)
+        .and(outcome.into_result(offline_brokers.as_ref()))
 }
 
-impl Outcome<'_> {
-    fn of(args: &Chosen) -> Outcome<'_> {
+impl DeadLetterTally<'_> {
+    fn new(args: &DlqSelectionArgs) -> DeadLetterTally<'_> {
         let group = &args.group;
-        Outcome { group, messages: 0, already_handled: 0, failed: 0, first_failure: None }
+        DeadLetterTally { group, messages: 0, already_handled: 0, failed: 0, first_failure: None }
     }
 
     async fn retry_range(
@@ -99,11 +126,11 @@ impl Outcome<'_> {
         queue: &Queue,
         mut offsets: Range<u64>,
         bar: &ProgressBar,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CommandError> {
         while !offsets.is_empty() {
-            let next = match admin.pull(queue, offsets.start, AT_ONCE).await {
+            let next = match admin.pull(queue, offsets.start, RETRY_BATCH).await {
                 Ok(mut pulled) => {
-                    pulled.records.retain(|letter| offsets.contains(&letter.offset()));
+                    pulled.records.retain(|dead_letter| offsets.contains(&dead_letter.offset()));
                     self.retry(admin, &pulled.records).await?;
                     pulled.next_offset
                 }
@@ -117,7 +144,7 @@ impl Outcome<'_> {
             if next <= offsets.start {
                 let text =
                     format!("{queue} has no dead letter at offset {} any more", offsets.start);
-                return Err(Failure::new(text, "repeat the command"));
+                return Err(CommandError::new(text, "repeat the command"));
             }
             bar.inc(next.min(offsets.end) - offsets.start);
             offsets.start = next;
@@ -125,11 +152,11 @@ impl Outcome<'_> {
         Ok(())
     }
 
-    /// A letter that cannot be redelivered does not stop the others. Any other error does.
-    async fn retry(&mut self, admin: &Admin, letters: &[Record]) -> Result<(), Failure> {
-        let retrying = letters.iter().map(|letter| admin.retry_dead_letter(letter));
-        let mut ended = Ok(());
-        for result in stream::iter(retrying).buffered(AT_ONCE).collect::<Vec<_>>().await {
+    /// A dead letter that cannot be redelivered does not stop the others. Any other error does.
+    async fn retry(&mut self, admin: &Admin, dead_letters: &[Record]) -> Result<(), CommandError> {
+        let retrying = dead_letters.iter().map(|dead_letter| admin.retry_dead_letter(dead_letter));
+        let mut first_error = Ok(());
+        for result in stream::iter(retrying).buffered(RETRY_BATCH).collect::<Vec<_>>().await {
             match result {
                 Ok(true) => self.messages += 1,
                 Ok(false) => self.already_handled += 1,
@@ -139,15 +166,19 @@ impl Outcome<'_> {
                 }
                 Err(error) => {
                     self.failed += 1;
-                    ended = ended.and(Err(error.into()));
+                    first_error = first_error.and(Err(error.into()));
                 }
             }
         }
-        ended
+        first_error
     }
 
-    fn show(&self, verb: &'static str, global: &Global) -> Result<(), Failure> {
-        if global.output == Form::Json {
+    fn print_summary(
+        &self,
+        verb: &'static str,
+        global: &GlobalOptions,
+    ) -> Result<(), CommandError> {
+        if global.output == OutputFormat::Json {
             return output::json(verb, self);
         }
         if !global.quiet {
@@ -160,11 +191,12 @@ impl Outcome<'_> {
         Ok(())
     }
 
-    fn end(self, away: Option<&Away>) -> Result<(), Failure> {
-        let group = quoted(self.group);
+    fn into_result(self, offline_brokers: Option<&OfflineBrokers>) -> Result<(), CommandError> {
+        let group = shell_quote(self.group);
         if let Some(error) = self.first_failure {
-            let (failed, cause) = (count(self.failed, "dead letter"), Failure::from(error).message);
-            return Err(Failure::new(
+            let failed = count(self.failed, "dead letter");
+            let cause = CommandError::from(error).message;
+            return Err(CommandError::new(
                 format!("{failed} could not be retried; the first: {cause}"),
                 format!(
                     "`ringmq dlq export {group}` saves them, `ringmq dlq rm {group} --all` discards \
@@ -173,10 +205,10 @@ impl Outcome<'_> {
                 ),
             ));
         }
-        match away.map(Away::names) {
+        match offline_brokers.map(OfflineBrokers::names) {
             None | Some([]) => Ok(()),
-            Some(names) => Err(Failure {
-                exit: Exit::Unreachable,
+            Some(names) => Err(CommandError {
+                exit: CommandExit::Unreachable,
                 message: format!("dead letters on offline brokers are left: {}", names.join(", ")),
                 advice: "repeat the command when all brokers are back".to_owned(),
             }),

@@ -1,63 +1,65 @@
-//! Who would be refused if access control were switched on, for clusters that are about to do so: they have
-//! users, and serve everybody.
+//! Finds who would be rejected if access control were enabled, in clusters that prepare for it:
+//! they have users, but access control is off.
 
 use std::collections::BTreeSet;
 
 use ringmq::{Admin, ConnectedClient};
-use ringmq_inspect::findings::{Finding, Kind, Urgency};
+use ringmq_inspect::findings::{Finding, FindingKind, Urgency};
 use ringmq_terminal::output::count;
 
-/// Most names in a finding.
+/// Maximum number of names in a finding.
 const NAMES_MAX: usize = 5;
 
-/// See the module.
+/// The users and clients that would lose access if access control were enabled.
 #[derive(Debug, Default)]
-pub(crate) struct Unready {
-    /// Users without a rule, who are no administrators.
+pub(crate) struct AccessControlGaps {
+    /// Users who have no ACL rule and are not administrators.
     users: Vec<String>,
-    /// Programs that name no user, with their hosts.
+    /// Clients that are not authenticated, with their hosts.
     clients: BTreeSet<String>,
 }
 
-/// Finds them. Nobody is unready if access control is on, or nobody prepares for it.
-pub(super) async fn unready(admin: &Admin) -> Unready {
-    // Brokers that do not answer are reported in any case.
+/// Finds the gaps. There are none if access control is on, or if no user exists.
+pub(super) async fn find_gaps(admin: &Admin) -> AccessControlGaps {
+    // Errors are ignored: other findings report unresponsive brokers.
     let users = match admin.has_access_control().await {
         Ok(false) => admin.users("").await.unwrap_or_default(),
         _ => Vec::new(),
     };
     if users.is_empty() {
-        return Unready::default();
+        return AccessControlGaps::default();
     }
     let clients = admin.clients().await.unwrap_or_default();
-    let may_nothing =
+    let without_permissions =
         users.into_iter().filter(|user| !user.is_administrator && user.rules.is_empty());
-    Unready {
-        users: may_nothing.map(|user| user.name).collect(),
-        clients: clients.iter().filter(|client| client.user.is_none()).map(shown).collect(),
+    AccessControlGaps {
+        users: without_permissions.map(|user| user.name).collect(),
+        clients: clients.iter().filter(|client| client.user.is_none()).map(client_label).collect(),
     }
 }
 
-fn shown(client: &ConnectedClient) -> String {
+fn client_label(client: &ConnectedClient) -> String {
     let host = client.addresses.first().map_or_else(String::new, |at| format!(" at {}", at.ip()));
     format!("{}{host}", client.name)
 }
 
-impl Unready {
+impl AccessControlGaps {
     pub(super) fn findings(&self) -> Vec<Finding> {
         let note = |found: String, advice: &str| {
-            Finding::new(Kind::Access, Urgency::Note, "access control", found, advice)
+            Finding::new(FindingKind::Access, Urgency::Note, "access control", found, advice)
         };
         let mut findings = Vec::new();
         if !self.clients.is_empty() {
-            let (number, names) = (count(self.clients.len() as u64, "client"), some(&self.clients));
+            let number = count(self.clients.len() as u64, "client");
+            let names = first_names(&self.clients);
             findings.push(note(
                 format!("it is off, and would reject {number} without valid credentials: {names}"),
                 "give them a name and password; `ringmq cluster clients -o wide` shows the user of each",
             ));
         }
         if !self.users.is_empty() {
-            let (number, names) = (count(self.users.len() as u64, "user"), some(&self.users));
+            let number = count(self.users.len() as u64, "user");
+            let names = first_names(&self.users);
             findings.push(note(
                 format!("it is off, and {number} would have no permissions with it on: {names}"),
                 "`ringmq acl create USER --help` shows how to grant permissions",
@@ -67,7 +69,7 @@ impl Unready {
     }
 }
 
-fn some<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
+fn first_names<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
     let mut names = names.into_iter();
     let first: Vec<&str> = names.by_ref().take(NAMES_MAX).map(String::as_str).collect();
     let more = if names.next().is_some() { ", ..." } else { "" };

@@ -1,8 +1,8 @@
-//! `doctor`: one look at everything that may need attention.
+//! `doctor`: checks everything that may need attention.
 //!
 //! Invariants:
 //! - it changes nothing;
-//! - one server that does not respond hides nothing of the others.
+//! - an unresponsive server does not hide the findings about the others.
 //!
 //! The rules that the dashboard applies too are in `ringmq-inspect`. Here are those that need the
 //! command's own name servers or host, or a request for each topic.
@@ -13,39 +13,41 @@ mod topics;
 
 use futures_util::future::join_all;
 use ringmq::{Admin, Client, ErrorKind};
-use ringmq_args::Global;
+use ringmq_args::GlobalOptions;
 use ringmq_inspect::cause;
-use ringmq_inspect::cluster::{Looker, Purpose, Snapshot};
-use ringmq_inspect::findings::{self as rules, Finding, Kind, Urgency};
-use ringmq_inspect::text::quoted;
+use ringmq_inspect::cluster::{ClusterInspector, ClusterSnapshot, InspectionMode};
+use ringmq_inspect::findings::{self as rules, Finding, FindingKind, Urgency};
+use ringmq_inspect::text::shell_quote;
 use ringmq_inspect::thresholds::GROUP_LAG;
-use ringmq_terminal::failure::{Failure, chain};
-use ringmq_terminal::output::{self, Form, count};
+use ringmq_terminal::failure::{CommandError, error_chain};
+use ringmq_terminal::output::{self, OutputFormat, count};
 use serde::Serialize;
 
-use super::cluster::denied;
-use super::fixed::Survey;
-use super::host_check::{HostCheck, State};
-use super::{Cluster, reach, servers_of, tls_of};
+use super::cluster::permission_denied;
+use super::fixed_topics::OrderedTopicSurvey;
+use super::host_check::{HostCheck, HostCheckVerdict};
+use super::{NameServerTarget, connect_name_servers, resolve_name_servers, resolve_tls};
 
-pub(super) use reports::{Known, reports};
+pub(super) use reports::{ReportedBroker, fetch_reports};
 
-/// The cause is looked for in this many lagging groups, those with the oldest messages.
-const CAUSES_MAX: usize = 10;
+/// The cause of lag is analysed for this many lagging groups, those with the oldest messages.
+const EXPLAINED_GROUPS_MAX: usize = 10;
 
 #[derive(Serialize)]
-struct Document<'a> {
+struct DoctorDocument<'a> {
     brokers: usize,
     findings: &'a [Finding],
 }
 
-pub(super) async fn run(check_host: HostCheck, global: &Global) -> Result<(), Failure> {
-    let servers = servers_of(global)?;
-    let admin = reach(&servers, global, false).await?.admin();
-    let (findings, brokers) = examine(&admin, &servers, check_host, global).await?;
+pub(super) async fn run(check_host: HostCheck, global: &GlobalOptions) -> Result<(), CommandError> {
+    let servers = resolve_name_servers(global)?;
+    let admin = connect_name_servers(&servers, global, false).await?.admin();
+    let (findings, brokers) = collect_findings(&admin, &servers, check_host, global).await?;
     match global.output {
-        Form::Json => output::json("doctor", &Document { brokers, findings: &findings })?,
-        _ => output::print(&text(&findings))?,
+        OutputFormat::Json => {
+            output::json("doctor", &DoctorDocument { brokers, findings: &findings })?
+        }
+        _ => output::print(&format_findings(&findings))?,
     }
     let urgent = findings.iter().filter(|finding| finding.urgency != Urgency::Note).count();
     if !global.quiet {
@@ -53,7 +55,7 @@ pub(super) async fn run(check_host: HostCheck, global: &Global) -> Result<(), Fa
     }
     match urgent {
         0 => Ok(()),
-        _ => Err(Failure::new(
+        _ => Err(CommandError::new(
             format!("{} to do", count(urgent as u64, "thing")),
             "begin with the first line above",
         )),
@@ -61,103 +63,109 @@ pub(super) async fn run(check_host: HostCheck, global: &Global) -> Result<(), Fa
 }
 
 /// Returns all findings as JSON.
-pub(super) async fn findings(
+pub(super) async fn findings_json(
     admin: &Admin,
-    servers: &Cluster,
+    servers: &NameServerTarget,
     check_host: HostCheck,
-    global: &Global,
-) -> Result<String, Failure> {
-    let (findings, brokers) = examine(admin, servers, check_host, global).await?;
-    let doctor = Document { brokers, findings: &findings };
+    global: &GlobalOptions,
+) -> Result<String, CommandError> {
+    let (findings, brokers) = collect_findings(admin, servers, check_host, global).await?;
+    let doctor = DoctorDocument { brokers, findings: &findings };
     Ok(format!("{:#}\n", serde_json::json!({ "schema": output::SCHEMA, "doctor": doctor })))
 }
 
 /// Returns all findings, the most urgent first, and the number of connected brokers.
-async fn examine(
+async fn collect_findings(
     admin: &Admin,
-    servers: &Cluster,
+    servers: &NameServerTarget,
     check_host: HostCheck,
-    global: &Global,
-) -> Result<(Vec<Finding>, usize), Failure> {
+    global: &GlobalOptions,
+) -> Result<(Vec<Finding>, usize), CommandError> {
     let (cluster, name_servers, ordered, survivors, unready) = tokio::join!(
-        look(admin),
-        name_servers(servers, global),
-        Survey::of(admin),
+        snapshot_with_lag_causes(admin),
+        name_server_findings(servers, global),
+        OrderedTopicSurvey::collect(admin),
         super::trash::surviving_topics(admin),
-        access::unready(admin)
+        access::find_gaps(admin)
     );
     let cluster = cluster?;
     let roster = &cluster.health.roster;
     if let Some(failure) =
         roster.controller_failure.as_ref().filter(|it| it.kind == ErrorKind::Denied)
     {
-        return Err(denied(failure));
+        return Err(permission_denied(failure));
     }
     let mut findings = name_servers?;
-    findings.extend(rules::of_cluster(&cluster));
-    let is_upgrading = findings.iter().any(|finding| finding.kind == Kind::Versions);
+    findings.extend(rules::check_cluster(&cluster));
+    let is_upgrading = findings.iter().any(|finding| finding.kind == FindingKind::Versions);
     findings.extend(topics::findings(&ordered, is_upgrading));
     findings.extend(survivors);
     findings.extend(unready.findings());
-    findings.extend(host(&cluster, check_host));
+    findings.extend(host_findings(&cluster, check_host));
     findings.sort_by_key(|finding| finding.urgency);
     Ok((findings, roster.connected.len()))
 }
 
-/// The cluster, with the causes of lag. A group whose cause cannot be found is reported all the same.
-async fn look(admin: &Admin) -> ringmq::Result<Snapshot> {
-    let mut cluster = Looker::new(Purpose::Check).look(admin, true, GROUP_LAG).await?;
+/// Takes a snapshot of the cluster, with the causes of lag. A group whose cause cannot be found is
+/// reported all the same.
+async fn snapshot_with_lag_causes(admin: &Admin) -> ringmq::Result<ClusterSnapshot> {
+    let mut cluster =
+        ClusterInspector::new(InspectionMode::Check).snapshot(admin, true, GROUP_LAG).await?;
     let lagging = cluster.groups.iter_mut().filter(|group| group.oldest > GROUP_LAG);
-    let explaining = lagging.take(CAUSES_MAX).map(async |group| {
+    let explaining = lagging.take(EXPLAINED_GROUPS_MAX).map(async |group| {
         group.cause = cause::explain(admin, &group.name, GROUP_LAG).await.ok().flatten();
     });
     join_all(explaining).await;
     Ok(cluster)
 }
 
-/// Name servers that are unreachable. Those behind a URL are not asked one by one.
-async fn name_servers(servers: &Cluster, global: &Global) -> Result<Vec<Finding>, Failure> {
-    if ringmq_addresses::is_url(&servers.named) {
+/// Findings for unreachable name servers. Those behind a URL are not probed individually.
+async fn name_server_findings(
+    servers: &NameServerTarget,
+    global: &GlobalOptions,
+) -> Result<Vec<Finding>, CommandError> {
+    if ringmq_addresses::is_url(&servers.addresses) {
         return Ok(Vec::new());
     }
-    let tls = tls_of(global)?;
-    let asking = ringmq_addresses::split(&servers.named).map(async |address| {
+    let tls = resolve_tls(global)?;
+    let probes = ringmq_addresses::split(&servers.addresses).map(async |address| {
         let builder = Client::builder(address).tls(tls.clone()).connect_timeout(global.timeout);
-        let why = chain(&builder.connect().await.err()?);
-        let text = format!("this name server is unreachable: {why}");
+        let reason = error_chain(&builder.connect().await.err()?);
+        let text = format!("this name server is unreachable: {reason}");
         let advice = "restart it, or remove it from the name server list of clients and brokers";
-        Some(Finding::new(Kind::NameServer, Urgency::Warning, address, text, advice))
+        Some(Finding::new(FindingKind::NameServer, Urgency::Warning, address, text, advice))
     });
-    Ok(join_all(asking).await.into_iter().flatten().collect())
+    Ok(join_all(probes).await.into_iter().flatten().collect())
 }
 
-/// What `tune check` finds for the brokers whose data directories are here.
-fn host(cluster: &Snapshot, check_host: HostCheck) -> Vec<Finding> {
+/// What `tune check` finds for the brokers whose data directories are on this host.
+fn host_findings(cluster: &ClusterSnapshot, check_host: HostCheck) -> Vec<Finding> {
     let reports = cluster.health.probes.iter().flat_map(|probe| &probe.report);
-    let is_here = |directory: &&str| {
+    let is_local = |directory: &&str| {
         !directory.is_empty() && std::path::Path::new(directory).join("ringmq.toml").exists()
     };
     let mut directories = reports.map(|report| report.data_dir.as_str());
-    let Some(directory) = directories.find(is_here) else { return Vec::new() };
+    let Some(directory) = directories.find(is_local) else { return Vec::new() };
     let checked = check_host(directory.as_ref()).unwrap_or_default();
-    let bad = checked.iter().filter(|finding| finding.state == State::Bad).map(|finding| {
-        let text = format!("{}: {}", finding.check, finding.found);
-        let advice = finding.remedy.clone().unwrap_or_default();
-        Finding::new(Kind::Host, Urgency::Warning, "this host", text, advice)
-    });
+    let bad =
+        checked.iter().filter(|finding| finding.state == HostCheckVerdict::Bad).map(|finding| {
+            let text = format!("{}: {}", finding.check, finding.found);
+            let advice = finding.remedy.clone().unwrap_or_default();
+            Finding::new(FindingKind::Host, Urgency::Warning, "this host", text, advice)
+        });
     let mut findings: Vec<Finding> = bad.collect();
-    let slow = checked.iter().filter(|finding| finding.state == State::Warn).count();
+    let slow = checked.iter().filter(|finding| finding.state == HostCheckVerdict::Warn).count();
     if slow > 0 {
         let verb = if slow == 1 { "costs" } else { "cost" };
         let text = format!("{} {verb} latency", count(slow as u64, "setting"));
-        let advice = format!("`ringmq tune check --dir {}` names them", quoted(directory));
-        findings.push(Finding::new(Kind::Host, Urgency::Note, "this host", text, advice));
+        let advice = format!("`ringmq tune check --dir {}` names them", shell_quote(directory));
+        findings.push(Finding::new(FindingKind::Host, Urgency::Note, "this host", text, advice));
     }
     findings
 }
 
 /// Two lines for each finding: what it is, and what to do.
-fn text(findings: &[Finding]) -> String {
+fn format_findings(findings: &[Finding]) -> String {
     if findings.is_empty() {
         return "nothing needs attention\n".to_owned();
     }
@@ -167,11 +175,11 @@ fn text(findings: &[Finding]) -> String {
             Urgency::Warning => "WARNING",
             Urgency::Note => "note",
         };
-        let more = finding.runbook.map_or_else(String::new, |at| format!(" (runbook: {at})"));
+        let runbook = finding.runbook.map_or_else(String::new, |at| format!(" (runbook: {at})"));
         format!(
-            "{urgency:<8}  {}: {}\n          do: {}{more}\n",
-            output::line(&finding.subject, 255),
-            output::line(&finding.found, 1000),
+            "{urgency:<8}  {}: {}\n          do: {}{runbook}\n",
+            output::sanitize_line(&finding.subject, 255),
+            output::sanitize_line(&finding.found, 1000),
             finding.advice
         )
     });

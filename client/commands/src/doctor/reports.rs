@@ -1,24 +1,24 @@
-//! The whole reports of all brokers, for `top` and `bundle`.
+//! The full reports of all brokers, for `top` and `bundle`.
 
 use futures_util::future::join_all;
 use ringmq::{Admin, BrokerReport, BrokerStatus};
-use ringmq_inspect::figures::Figures;
-use ringmq_terminal::failure::{Failure, chain};
+use ringmq_inspect::metrics::MetricsScrape;
+use ringmq_terminal::failure::{CommandError, error_chain};
 
-/// A connected broker.
-pub(crate) struct Known {
+/// A connected broker, with its report and parsed metrics.
+pub(crate) struct ReportedBroker {
     pub(crate) status: BrokerStatus,
-    /// Its report, or why there is none.
+    /// The broker's report, or the error of the request.
     pub(crate) report: Result<BrokerReport, String>,
-    pub(crate) figures: Figures,
+    pub(crate) metrics: MetricsScrape,
 }
 
 /// The reports of all connected brokers.
-pub(crate) async fn reports(admin: &Admin) -> Result<Vec<Known>, Failure> {
-    let asking = admin.brokers().await?.into_iter().map(async |status| {
-        let report = admin.broker_report(&status).await.map_err(|error| chain(&error));
-        let figures = Figures::read(report.as_ref().map_or("", |report| &report.metrics));
-        Known { status, report, figures }
+pub(crate) async fn fetch_reports(admin: &Admin) -> Result<Vec<ReportedBroker>, CommandError> {
+    let queries = admin.brokers().await?.into_iter().map(async |status| {
+        let report = admin.broker_report(&status).await.map_err(|error| error_chain(&error));
+        let metrics = MetricsScrape::parse(report.as_ref().map_or("", |report| &report.metrics));
+        ReportedBroker { status, report, metrics }
     });
-    Ok(join_all(asking).await)
+    Ok(join_all(queries).await)
 }

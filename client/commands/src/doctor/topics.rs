@@ -1,21 +1,21 @@
 //! Findings on topics whose order depends on their queues.
 
 use ringmq_inspect::findings::Urgency::{Critical, Note, Warning};
-use ringmq_inspect::findings::{Finding, Kind};
-use ringmq_inspect::text::quoted;
+use ringmq_inspect::findings::{Finding, FindingKind};
+use ringmq_inspect::text::shell_quote;
 
-use super::super::fixed::{self, Survey};
+use super::super::fixed_topics::{self, OrderedTopicSurvey};
 
 /// No topic can be fixed while the cluster `is_upgrading`.
-pub(super) fn findings(survey: &Survey, is_upgrading: bool) -> Vec<Finding> {
+pub(super) fn findings(survey: &OrderedTopicSurvey, is_upgrading: bool) -> Vec<Finding> {
     let mut found = Vec::new();
     for (broker, topics) in &survey.missing {
         let text = format!(
             "no name server knows this broker, and sends to its queues of fixed topics fail: {}",
-            fixed::named(topics)
+            fixed_topics::format_names(topics)
         );
-        let advice = fixed::advice(broker);
-        found.push(Finding::new(Kind::BrokerOffline, Critical, broker, text, advice));
+        let advice = fixed_topics::missing_broker_advice(broker);
+        found.push(Finding::new(FindingKind::BrokerOffline, Critical, broker, text, advice));
     }
     for (topic, brokers) in &survey.conflicts {
         let text = format!(
@@ -26,17 +26,17 @@ pub(super) fn findings(survey: &Survey, is_upgrading: bool) -> Vec<Finding> {
         let advice = format!(
             "`ringmq topic stats {}` shows them. They stay readable until they expire; new \
              messages are in order",
-            quoted(topic)
+            shell_quote(topic)
         );
-        found.push(Finding::new(Kind::TopicOrder, Warning, topic, text, advice));
+        found.push(Finding::new(FindingKind::TopicOrder, Warning, topic, text, advice));
     }
     for (topic, brokers) in &survey.unfixed {
         let urgency = if *brokers > 1 && !is_upgrading { Warning } else { Note };
         let text = "this topic is not fixed: adding, draining or losing a broker can move its \
                     message groups and keys to other queues, and break their order";
         let advice =
-            format!("`ringmq topic alter {} --fixed`; this cannot be undone", quoted(topic));
-        found.push(Finding::new(Kind::TopicOrder, urgency, topic, text, advice));
+            format!("`ringmq topic alter {} --fixed`; this cannot be undone", shell_quote(topic));
+        found.push(Finding::new(FindingKind::TopicOrder, urgency, topic, text, advice));
     }
     found
 }

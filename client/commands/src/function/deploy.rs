@@ -3,31 +3,31 @@
 use std::collections::BTreeSet;
 
 use ringmq::{Admin, ErrorKind};
-use ringmq_args::{FunctionSource, Global};
-use ringmq_filter::Expression;
-use ringmq_function::{Function, Limits};
+use ringmq_args::{FunctionSource, GlobalOptions};
+use ringmq_filter::FilterExpression;
+use ringmq_function::{FunctionLimits, WasmFunction};
 use ringmq_terminal::confirm;
-use ringmq_terminal::failure::{Failure, note};
-use ringmq_terminal::output::{self, Form, count};
+use ringmq_terminal::failure::{CommandError, print_note};
+use ringmq_terminal::output::{self, OutputFormat, count};
 use serde::Serialize;
 use serde_json::json;
 
 use super::{build, samples};
-use crate::admin;
-use crate::away::Away;
+use crate::connect_admin;
+use crate::offline::OfflineBrokers;
 
-/// Most combinations of topic and arguments on which two versions are compared.
+/// Maximum number of combinations of topic and arguments on which two versions are compared.
 const COMPARISONS_MAX: usize = 8;
 
-/// How the deployed and the new version judge the newest messages of a topic.
+/// The results of the deployed and the new version on the newest messages of a topic.
 #[derive(Default, Serialize)]
-struct Comparison {
+struct VersionComparison {
     topic: String,
     arguments: Vec<String>,
     messages: u64,
     old_matches: u64,
     new_matches: u64,
-    /// Messages with another result.
+    /// Number of messages whose result differs between the versions.
     changed: u64,
     old_faults: u64,
     new_faults: u64,
@@ -36,20 +36,22 @@ struct Comparison {
 pub(super) async fn run(
     source: &FunctionSource,
     is_strict: bool,
-    global: &Global,
-) -> Result<(), Failure> {
-    let (name, wasm) = (&source.name, build::module(&build::locate(source)?)?);
-    let admin = admin(global).await?;
-    let comparisons = match compare(&admin, source, &wasm).await {
-        // A fix must get through while a part of the cluster is down.
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let name = &source.name;
+    let wasm = build::load_module(&build::locate_source(source)?)?;
+    let admin = connect_admin(global).await?;
+    let comparisons = match compare_versions(&admin, source, &wasm).await {
+        // The comparison is skipped, so that a fix can be deployed while part of the cluster is
+        // down.
         Err(failure) if source.topic.is_none() => {
-            note(&format!("the versions are not compared: {}", failure.message));
+            print_note(&format!("the versions are not compared: {}", failure.message));
             Vec::new()
         }
         compared => compared?,
     };
     for it in comparisons.iter().filter(|_| !global.quiet) {
-        let arguments = output::line(&it.arguments.join(", "), 200);
+        let arguments = output::sanitize_line(&it.arguments.join(", "), 200);
         eprintln!(
             "{name}({arguments}) on {} of {}: the old version matches {} with {}, the new one {} with {}",
             count(it.messages, "message"),
@@ -66,18 +68,18 @@ pub(super) async fn run(
         if is_strict {
             confirm::destructive(&effect, global.yes)?;
         } else {
-            confirm::at_terminal(&effect, global.yes)?;
+            confirm::if_interactive(&effect, global.yes)?;
             if !global.yes {
-                note(&format!("this {effect}; with --strict, a script needs --yes for that"));
+                print_note(&format!("this {effect}; with --strict, a script needs --yes for that"));
             }
         }
     }
-    let away = Away::anywhere(&admin).await?;
+    let offline = OfflineBrokers::in_cluster(&admin).await?;
     admin.deploy_function(name, &wasm).await?;
-    away.warn("other brokers pass the function on later");
-    if global.output == Form::Json {
+    offline.warn("other brokers pass the function on later");
+    if global.output == OutputFormat::Json {
         let deployed = json!({ "name": name, "bytes": wasm.len(), "comparisons": comparisons });
-        return output::json_beside("deployed", &deployed, away.names(), None);
+        return output::json_with_offline("deployed", &deployed, offline.names(), None);
     }
     if !global.quiet {
         eprintln!("deployed {name} ({})", output::bytes(wasm.len() as u64));
@@ -85,29 +87,33 @@ pub(super) async fn run(
     Ok(())
 }
 
-async fn compare(
+async fn compare_versions(
     admin: &Admin,
     source: &FunctionSource,
     wasm: &[u8],
-) -> Result<Vec<Comparison>, Failure> {
+) -> Result<Vec<VersionComparison>, CommandError> {
     let deployed = match admin.function_module(&source.name).await {
-        // If it is denied, so is the deploy.
+        // If reading the module is denied, so is the deploy.
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Denied) => {
             return Ok(Vec::new());
         }
         deployed => deployed?,
     };
-    let limits = Limits::default();
+    let limits = FunctionLimits::default();
     // Brokers decide whether a module is valid, under their own limits.
-    let [Ok(mut old), Ok(mut new)] = [&deployed, wasm].map(|it| Function::checked(it, limits))
+    let [Ok(mut old), Ok(mut new)] =
+        [&deployed, wasm].map(|it| WasmFunction::new_checked(it, limits))
     else {
         return Ok(Vec::new());
     };
     let mut all = Vec::new();
-    for (topic, arguments) in uses(admin, source).await?.into_iter().take(COMPARISONS_MAX) {
+    for (topic, arguments) in
+        calls_to_compare(admin, source).await?.into_iter().take(COMPARISONS_MAX)
+    {
         let samples =
-            samples::of_topic(admin, (&topic, source.last), &arguments, limits.body_bytes).await?;
-        let mut it = Comparison { topic, arguments, ..Comparison::default() };
+            samples::read_topic(admin, (&topic, source.last), &arguments, limits.body_bytes)
+                .await?;
+        let mut it = VersionComparison { topic, arguments, ..VersionComparison::default() };
         for sample in samples {
             let [old, new] = [&mut old, &mut new].map(|version| sample.call(version).result.ok());
             it.messages += 1;
@@ -123,34 +129,38 @@ async fn compare(
 }
 
 /// Topic and arguments from the command line, or else those of connected consumers.
-async fn uses(
+async fn calls_to_compare(
     admin: &Admin,
     source: &FunctionSource,
-) -> Result<BTreeSet<(String, Vec<String>)>, Failure> {
+) -> Result<BTreeSet<(String, Vec<String>)>, CommandError> {
     if let Some(topic) = &source.topic {
         return Ok([(topic.clone(), source.arguments.clone())].into());
     }
     let mut uses = BTreeSet::new();
     for it in admin.clients().await?.into_iter().flat_map(|client| client.subscriptions) {
-        let Ok(expression) = Expression::parse(&it.filter) else { continue };
+        let Ok(expression) = FilterExpression::parse(&it.filter) else { continue };
         let calls = expression.calls().iter().filter(|call| call.name == source.name);
         uses.extend(calls.map(|call| (it.topic.clone(), call.arguments.clone())));
     }
     Ok(uses)
 }
 
-pub(super) async fn remove(name: &str, force: bool, global: &Global) -> Result<(), Failure> {
-    let admin = admin(global).await?;
+pub(super) async fn remove(
+    name: &str,
+    force: bool,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let admin = connect_admin(global).await?;
     confirm::destructive(&format!("deletes the function {name}"), global.yes)?;
     admin.delete_function(name, force).await.map_err(|error| {
         let advice = "with --force, its consumers wait until it is deployed again".to_owned();
         match error.kind() {
-            ErrorKind::Invalid => Failure { advice, ..error.into() },
+            ErrorKind::Invalid => CommandError { advice, ..error.into() },
             _ => error.into(),
         }
     })?;
-    Away::anywhere(&admin).await?.warn("other brokers pass the deletion on later");
-    if global.output == Form::Json {
+    OfflineBrokers::in_cluster(&admin).await?.warn("other brokers pass the deletion on later");
+    if global.output == OutputFormat::Json {
         return output::json("deleted", &json!({ "name": name }));
     }
     if !global.quiet {

@@ -1,22 +1,22 @@
-//! Messages on which a function is tried: from a file, or the newest ones of a topic.
+//! Messages on which a function is tested: from a file, or the newest ones of a topic.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use ringmq::{Admin, Record};
-use ringmq_function::{Body, Function, Input, Message, Outcome};
-use ringmq_terminal::failure::Failure;
+use ringmq_function::{CallOutcome, FunctionInput, InputBody, InputMessage, WasmFunction};
+use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output::epoch_ms;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::away::Away;
+use crate::offline::OfflineBrokers;
 
 /// A message with the arguments of its call.
 #[derive(Debug, Default)]
-pub(super) struct Sample {
-    /// Where it is from, for the user.
-    pub(super) place: String,
+pub(super) struct SampleMessage {
+    /// Where the sample is from, as shown to the user.
+    pub(super) origin: String,
     pub(super) expect: Option<bool>,
     arguments: Vec<String>,
     born_ms: i64,
@@ -34,7 +34,7 @@ pub(super) struct Sample {
 /// A sample in a file.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct Written {
+struct SampleJson {
     args: Option<Vec<Value>>,
     tag: Option<String>,
     keys: Vec<String>,
@@ -46,23 +46,23 @@ struct Written {
     expect: Option<bool>,
 }
 
-impl Sample {
-    fn with_body(self, body: &[u8], max: usize) -> Sample {
+impl SampleMessage {
+    fn with_body(self, body: &[u8], max: usize) -> SampleMessage {
         let kept = if body.len() > max { Vec::new() } else { body.to_vec() };
-        Sample { body: kept, body_bytes: body.len(), ..self }
+        SampleMessage { body: kept, body_bytes: body.len(), ..self }
     }
 
     pub(super) fn is_too_long(&self) -> bool {
         self.body_bytes > self.body.len()
     }
 
-    pub(super) fn call(&self, function: &mut Function) -> Outcome {
+    pub(super) fn call(&self, function: &mut WasmFunction) -> CallOutcome {
         let body = match self.body_bytes {
-            _ if !function.reads_body() => Body::Unread,
-            bytes if self.is_too_long() => Body::TooLong(bytes as u64),
-            _ => Body::Whole(&self.body),
+            _ if !function.reads_body() => InputBody::Unread,
+            bytes if self.is_too_long() => InputBody::TooLong(bytes as u64),
+            _ => InputBody::Complete(&self.body),
         };
-        let message = Message {
+        let message = InputMessage {
             born_ms: self.born_ms,
             store_ms: self.store_ms,
             attempts: self.attempts,
@@ -72,87 +72,88 @@ impl Sample {
             properties: self.properties.iter().map(|(name, value)| (&**name, &**value)),
             body,
         };
-        let mut input = Input::default();
-        match input.write(&self.arguments, message) {
+        let mut input = FunctionInput::default();
+        match input.encode(&self.arguments, message) {
             Ok(()) => function.call(&input),
-            Err(fault) => Outcome { result: Err(fault), fuel: 0, new_memory_bytes: 0 },
+            Err(fault) => CallOutcome { result: Err(fault), fuel: 0, new_memory_bytes: 0 },
         }
     }
 }
 
-/// Reads JSON objects. `arguments` are for those that have none.
-pub(super) fn of_file(
+/// Reads samples as JSON objects. `arguments` are the default for those without `args`.
+pub(super) fn read_file(
     path: &Path,
     arguments: &[String],
     body_max: usize,
-) -> Result<Vec<Sample>, Failure> {
-    let unreadable = |why: String| {
+) -> Result<Vec<SampleMessage>, CommandError> {
+    let unreadable = |reason: String| {
         let advice =
             r#"use --topic, or write lines like {"args": [1], "body": "a", "expect": true}"#;
-        Failure::new(format!("cannot read the samples in {}: {why}", path.display()), advice)
+        CommandError::new(
+            format!("cannot read the samples in {}: {reason}", path.display()),
+            advice,
+        )
     };
-    let text = ringmq_text::Text::read(path).map_err(|error| unreadable(error.to_string()))?;
+    let text =
+        ringmq_text::DecodedText::read(path).map_err(|error| unreadable(error.to_string()))?;
     let text = text.strict().map_err(|error| unreadable(error.to_string()))?;
     let plain = |value: Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let mut samples = Vec::new();
-    for written in serde_json::Deserializer::from_str(&text).into_iter::<Written>() {
-        let written = written.map_err(|error| unreadable(error.to_string()))?;
-        let own = written.args.map(|args| args.into_iter().map(plain).collect());
-        let sample = Sample {
-            place: format!("sample {}", samples.len() + 1),
-            expect: written.expect,
-            arguments: own.unwrap_or_else(|| arguments.to_vec()),
-            born_ms: written.born_ms,
-            store_ms: written.stored_ms,
-            tag: written.tag,
-            keys: written.keys,
-            group: written.group,
-            properties: written
-                .properties
-                .into_iter()
-                .map(|(name, it)| (name, plain(it)))
-                .collect(),
-            ..Sample::default()
+    for parsed in serde_json::Deserializer::from_str(&text).into_iter::<SampleJson>() {
+        let parsed = parsed.map_err(|error| unreadable(error.to_string()))?;
+        let own_arguments = parsed.args.map(|args| args.into_iter().map(plain).collect());
+        let sample = SampleMessage {
+            origin: format!("sample {}", samples.len() + 1),
+            expect: parsed.expect,
+            arguments: own_arguments.unwrap_or_else(|| arguments.to_vec()),
+            born_ms: parsed.born_ms,
+            store_ms: parsed.stored_ms,
+            tag: parsed.tag,
+            keys: parsed.keys,
+            group: parsed.group,
+            properties: parsed.properties.into_iter().map(|(name, it)| (name, plain(it))).collect(),
+            ..SampleMessage::default()
         };
         samples.push(
-            sample.with_body(written.body.map(plain).unwrap_or_default().as_bytes(), body_max),
+            sample.with_body(parsed.body.map(plain).unwrap_or_default().as_bytes(), body_max),
         );
     }
     Ok(samples)
 }
 
 /// Reads at most `last` messages from the ends of a topic's queues, about as many from each.
-pub(super) async fn of_topic(
+pub(super) async fn read_topic(
     admin: &Admin,
     (topic, last): (&str, u32),
     arguments: &[String],
     body_max: usize,
-) -> Result<Vec<Sample>, Failure> {
+) -> Result<Vec<SampleMessage>, CommandError> {
     let mut queues = admin.topic_stats(topic).await?;
-    // Short queues leave the rest of their part to the longer ones.
+    // Short queues leave the rest of their share to the longer ones.
     queues.sort_by_key(|it| it.max_offset.saturating_sub(it.min_offset));
     let mut samples = Vec::new();
     for (index, stats) in queues.iter().enumerate() {
-        let part = (last as usize).saturating_sub(samples.len()) / (queues.len() - index);
-        let mut offset = stats.max_offset.saturating_sub(part as u64).max(stats.min_offset);
+        let share = (last as usize).saturating_sub(samples.len()) / (queues.len() - index);
+        let mut offset = stats.max_offset.saturating_sub(share as u64).max(stats.min_offset);
         while offset < stats.max_offset {
             let pulled =
                 admin.pull(&stats.queue, offset, (stats.max_offset - offset) as usize).await?;
-            samples
-                .extend(pulled.records.iter().map(|record| of_record(record, arguments, body_max)));
+            samples.extend(
+                pulled.records.iter().map(|record| sample_from_record(record, arguments, body_max)),
+            );
             offset =
                 if pulled.next_offset > offset { pulled.next_offset } else { stats.max_offset };
         }
     }
-    Away::with(topic, admin).await?.warn("messages there are not tried");
+    OfflineBrokers::with_topic(topic, admin).await?.warn("messages there are not tried");
     Ok(samples)
 }
 
-fn of_record(record: &Record, arguments: &[String], body_max: usize) -> Sample {
+fn sample_from_record(record: &Record, arguments: &[String], body_max: usize) -> SampleMessage {
     let queue = record.queue();
     let properties = record.properties().into_iter();
-    let sample = Sample {
-        place: format!("{} {}/{}@{}", queue.topic, queue.broker, queue.id, record.offset()),
+    let sample = SampleMessage {
+        origin: format!("{} {}/{}@{}", queue.topic, queue.broker, queue.id, record.offset()),
         arguments: arguments.to_vec(),
         born_ms: epoch_ms(record.born_at()) as i64,
         store_ms: epoch_ms(record.stored_at()) as i64,
@@ -161,7 +162,7 @@ fn of_record(record: &Record, arguments: &[String], body_max: usize) -> Sample {
         keys: record.keys().into_iter().map(str::to_owned).collect(),
         group: record.group().map(str::to_owned),
         properties: properties.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
-        ..Sample::default()
+        ..SampleMessage::default()
     };
     sample.with_body(record.body(), body_max)
 }

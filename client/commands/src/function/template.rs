@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::{fs, io};
 
-use ringmq_args::{Global, Language};
-use ringmq_terminal::failure::Failure;
-use ringmq_terminal::output::{self, Form};
+use ringmq_args::{FunctionLanguage, GlobalOptions};
+use ringmq_terminal::failure::CommandError;
+use ringmq_terminal::output::{self, OutputFormat};
 
 macro_rules! asset {
     ($path:literal) => {
@@ -13,47 +13,51 @@ macro_rules! asset {
     };
 }
 
-type Files = &'static [(&'static str, &'static str)];
+type TemplateFiles = &'static [(&'static str, &'static str)];
 
-const SHARED: Files = &[
+const SHARED_FILES: TemplateFiles = &[
     ("samples.jsonl", asset!("samples.jsonl")),
     (".gitignore", "/function.wasm\n/node_modules\n/target\n"),
 ];
-// cargo does not package a folder that has a Cargo.toml, so that asset has another name.
-const RUST: Files = &[
+// cargo does not package a directory that has a Cargo.toml, so that asset has another name.
+const RUST_FILES: TemplateFiles = &[
     ("src/lib.rs", asset!("rust/lib.rs")),
     ("src/ringmq.rs", asset!("rust/ringmq.rs")),
     ("src/json.rs", asset!("rust/json.rs")),
     ("Cargo.toml", asset!("rust/manifest.toml")),
     (".cargo/config.toml", asset!("rust/config.toml")),
 ];
-const C: Files = &[
+const C_FILES: TemplateFiles = &[
     ("function.c", asset!("c/function.c")),
     ("ringmq.c", asset!("c/ringmq.c")),
     ("ringmq.h", asset!("c/ringmq.h")),
     ("Makefile", asset!("c/Makefile")),
 ];
-const ASSEMBLYSCRIPT: Files = &[
+const ASSEMBLYSCRIPT_FILES: TemplateFiles = &[
     ("function.ts", asset!("assemblyscript/function.ts")),
     ("ringmq.ts", asset!("assemblyscript/ringmq.ts")),
     ("exports.ts", asset!("assemblyscript/exports.ts")),
     ("package.json", asset!("assemblyscript/package.json")),
 ];
 
-pub(super) fn create(name: &str, language: Language, global: &Global) -> Result<(), Failure> {
+pub(super) fn create(
+    name: &str,
+    language: FunctionLanguage,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
     let files = match language {
-        Language::Rust => RUST,
-        Language::C => C,
-        Language::Assemblyscript => ASSEMBLYSCRIPT,
+        FunctionLanguage::Rust => RUST_FILES,
+        FunctionLanguage::C => C_FILES,
+        FunctionLanguage::Assemblyscript => ASSEMBLYSCRIPT_FILES,
     };
-    write(name, files).map_err(|error| {
-        Failure::new(
+    write_template(name, files).map_err(|error| {
+        CommandError::new(
             format!("cannot create the directory {name}: {error}"),
             "choose another name, or run the command in another directory",
         )
     })?;
     let source = format!("{name}/{}", files[0].0);
-    if global.output == Form::Json {
+    if global.output == OutputFormat::Json {
         return output::json("created", &serde_json::json!({ "name": name, "source": source }));
     }
     if !global.quiet {
@@ -65,9 +69,9 @@ pub(super) fn create(name: &str, language: Language, global: &Global) -> Result<
 }
 
 /// Fails if the directory exists, so nothing is overwritten.
-fn write(name: &str, files: Files) -> io::Result<()> {
+fn write_template(name: &str, files: TemplateFiles) -> io::Result<()> {
     fs::create_dir(name)?;
-    for (path, text) in files.iter().chain(SHARED) {
+    for (path, text) in files.iter().chain(SHARED_FILES) {
         let path = Path::new(name).join(path);
         path.parent().map_or(Ok(()), fs::create_dir_all)?;
         fs::write(path, text.replace("FUNCTION_NAME", name))?;

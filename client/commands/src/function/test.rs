@@ -2,21 +2,21 @@
 
 use std::path::PathBuf;
 
-use ringmq_args::{FunctionTest, Global};
-use ringmq_function::{Function, Limits, Outcome};
-use ringmq_terminal::failure::{Failure, note};
-use ringmq_terminal::output::{self, Column, Form, count};
+use ringmq_args::{FunctionTestArgs, GlobalOptions};
+use ringmq_function::{CallOutcome, FunctionLimits, WasmFunction};
+use ringmq_terminal::failure::{CommandError, print_note};
+use ringmq_terminal::output::{self, ListColumn, OutputFormat, count};
 use serde::Serialize;
 
 use super::build;
-use super::samples::{self, Sample};
-use crate::admin;
+use super::samples::{self, SampleMessage};
+use crate::connect_admin;
 
-/// Most problems that are printed as text.
+/// Maximum number of problems that are printed as text.
 const PROBLEMS_SHOWN: usize = 10;
 
 #[derive(Default, Serialize)]
-struct Report {
+struct FunctionTestReport {
     bytes: usize,
     messages: usize,
     matches: usize,
@@ -27,54 +27,68 @@ struct Report {
     problems: Vec<String>,
 }
 
-const COLUMNS: &[Column<Report>] = &[
-    Column::number("MESSAGES", |it: &Report| it.messages.to_string()),
-    Column::number("MATCHES", |it: &Report| it.matches.to_string()),
-    Column::number("UNKNOWN", |it: &Report| it.unknown.to_string()),
-    Column::number("FAULTS", |it: &Report| it.faults.to_string()),
-    Column::number("MEAN FUEL", |it: &Report| it.fuel_mean.to_string()),
-    Column::number("MAX FUEL", |it: &Report| it.fuel_max.to_string()),
-    Column::number("MODULE", |it: &Report| output::bytes(it.bytes as u64)),
+const COLUMNS: &[ListColumn<FunctionTestReport>] = &[
+    ListColumn::number("MESSAGES", |it: &FunctionTestReport| it.messages.to_string()),
+    ListColumn::number("MATCHES", |it: &FunctionTestReport| it.matches.to_string()),
+    ListColumn::number("UNKNOWN", |it: &FunctionTestReport| it.unknown.to_string()),
+    ListColumn::number("FAULTS", |it: &FunctionTestReport| it.faults.to_string()),
+    ListColumn::number("MEAN FUEL", |it: &FunctionTestReport| it.fuel_mean.to_string()),
+    ListColumn::number("MAX FUEL", |it: &FunctionTestReport| it.fuel_max.to_string()),
+    ListColumn::number("MODULE", |it: &FunctionTestReport| output::bytes(it.bytes as u64)),
 ];
 
-pub(super) async fn run(args: &FunctionTest, global: &Global) -> Result<(), Failure> {
-    let (source, limits) = (&args.source, limits(args));
-    let (wasm, path) = match build::locate(source) {
-        Ok(path) => (build::module(&path)?, path),
+pub(super) async fn run(
+    args: &FunctionTestArgs,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let source = &args.source;
+    let limits = limits_from_args(args);
+    let (wasm, path) = match build::locate_source(source) {
+        Ok(path) => (build::load_module(&path)?, path),
         Err(missing) if source.topic.is_none() => return Err(missing),
-        // An operator who looks into a fault seldom has the source.
+        // An operator who investigates a fault seldom has the source.
         Err(missing) => {
-            note(&format!("{}, so the deployed module is tested", missing.message));
-            (admin(global).await?.function_module(&source.name).await?, PathBuf::new())
+            print_note(&format!("{}, so the deployed module is tested", missing.message));
+            (connect_admin(global).await?.function_module(&source.name).await?, PathBuf::new())
         }
     };
-    let mut function = Function::checked(&wasm, limits).map_err(|why| {
-        Failure::new(
-            format!("the module is refused: {why}"),
+    let mut function = WasmFunction::new_checked(&wasm, limits).map_err(|reason| {
+        CommandError::new(
+            format!("the module is refused: {reason}"),
             "`ringmq function new` creates one that works",
         )
     })?;
-    let beside = if path.is_dir() {
+    let default_samples = if path.is_dir() {
         path.join("samples.jsonl")
     } else {
         path.with_file_name("samples.jsonl")
     };
-    let (arguments, body_max) = (&source.arguments, limits.body_bytes);
+    let arguments = &source.arguments;
+    let body_max = limits.body_bytes;
     let samples = match &source.topic {
         Some(topic) => {
-            samples::of_topic(&admin(global).await?, (topic, source.last), arguments, body_max)
-                .await?
+            samples::read_topic(
+                &connect_admin(global).await?,
+                (topic, source.last),
+                arguments,
+                body_max,
+            )
+            .await?
         }
-        None => samples::of_file(args.samples.as_ref().unwrap_or(&beside), arguments, body_max)?,
+        None => samples::read_file(
+            args.samples.as_ref().unwrap_or(&default_samples),
+            arguments,
+            body_max,
+        )?,
     };
     if samples.is_empty() {
-        return Err(Failure::new(
+        return Err(CommandError::new(
             "there are no messages to test with",
             "add some, or name others with --topic or --samples",
         ));
     }
-    let report = Report { bytes: wasm.len(), ..examine(&mut function, &samples) };
-    if global.output == Form::Json {
+    let report = FunctionTestReport { bytes: wasm.len(), ..run_samples(&mut function, &samples) };
+    if global.output == OutputFormat::Json {
         output::json("test", &report)?;
     } else {
         output::list(global.output, "test", std::slice::from_ref(&report), COLUMNS)?;
@@ -87,33 +101,34 @@ pub(super) async fn run(args: &FunctionTest, global: &Global) -> Result<(), Fail
     };
     match report.problems.len() as u64 {
         0 => Ok(()),
-        problems => {
-            Err(Failure::new(format!("the test failed on {}", count(problems, "message")), advice))
-        }
+        problems => Err(CommandError::new(
+            format!("the test failed on {}", count(problems, "message")),
+            advice,
+        )),
     }
 }
 
-fn limits(args: &FunctionTest) -> Limits {
-    let usual = Limits::default();
-    Limits {
-        fuel: args.fuel.map_or(usual.fuel, u64::from),
-        fuel_per_byte: args.fuel_per_byte.map_or(usual.fuel_per_byte, u64::from),
-        memory_bytes: args.memory.map_or(usual.memory_bytes, |bytes| bytes as usize),
-        body_bytes: args.body_bytes.map_or(usual.body_bytes, |bytes| bytes as usize),
+fn limits_from_args(args: &FunctionTestArgs) -> FunctionLimits {
+    let defaults = FunctionLimits::default();
+    FunctionLimits {
+        fuel: args.fuel.map_or(defaults.fuel, u64::from),
+        fuel_per_byte: args.fuel_per_byte.map_or(defaults.fuel_per_byte, u64::from),
+        memory_bytes: args.memory.map_or(defaults.memory_bytes, |bytes| bytes as usize),
+        body_bytes: args.body_bytes.map_or(defaults.body_bytes, |bytes| bytes as usize),
     }
 }
 
 /// Runs the samples forwards, backwards, and each in a new instance: a broker may do any of these.
-fn examine(function: &mut Function, samples: &[Sample]) -> Report {
-    let forwards: Vec<Outcome> = samples.iter().map(|sample| sample.call(function)).collect();
-    let backwards: Vec<Outcome> =
+fn run_samples(function: &mut WasmFunction, samples: &[SampleMessage]) -> FunctionTestReport {
+    let forwards: Vec<CallOutcome> = samples.iter().map(|sample| sample.call(function)).collect();
+    let backwards: Vec<CallOutcome> =
         samples.iter().rev().map(|sample| sample.call(function)).collect();
     let fuel = forwards.iter().map(|outcome| outcome.fuel);
-    let mut report = Report {
+    let mut report = FunctionTestReport {
         messages: samples.len(),
         fuel_mean: fuel.clone().sum::<u64>() / samples.len() as u64,
         fuel_max: fuel.max().unwrap_or(0),
-        ..Report::default()
+        ..FunctionTestReport::default()
     };
     for ((sample, first), second) in samples.iter().zip(&forwards).zip(backwards.iter().rev()) {
         function.drop_instance();
@@ -130,8 +145,8 @@ fn examine(function: &mut Function, samples: &[Sample]) -> Report {
             Ok(_) => "it does not match, and \"expect\" is true",
         };
         let is_hidden = function.reads_body() && sample.is_too_long();
-        let more = if is_hidden { "; the body is longer than function_body_bytes" } else { "" };
-        report.problems.push(format!("{}: {problem}{more}", sample.place));
+        let detail = if is_hidden { "; the body is longer than function_body_bytes" } else { "" };
+        report.problems.push(format!("{}: {problem}{detail}", sample.origin));
     }
     report
 }

@@ -1,4 +1,4 @@
-//! Reads a pipe or a socket in the task that wants its bytes.
+//! Reads a pipe or a socket directly in the calling task.
 //!
 //! Tokio's stdin and files read on another thread. Such a read cannot be cancelled, and what it takes
 //! out of a pipe after an interrupt is lost.
@@ -14,21 +14,22 @@ use rustix::io::{read, retry_on_intr};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::net::unix::pipe::Receiver;
 
-/// It stays in blocking mode, because other processes may share that flag.
-pub(super) struct Pipe(Receiver);
+/// A pipe or socket with cancellation-safe reads. It stays in blocking mode, because other
+/// processes may share that flag.
+pub(super) struct CancellablePipe(Receiver);
 
-impl Pipe {
-    /// `None` for other kinds of files.
-    pub(super) fn open(file: &File) -> io::Result<Option<Pipe>> {
+impl CancellablePipe {
+    /// Returns `None` if the file is neither a pipe nor a socket.
+    pub(super) fn open(file: &File) -> io::Result<Option<CancellablePipe>> {
         let kind = file.metadata()?.file_type();
         if !kind.is_fifo() && !kind.is_socket() {
             return Ok(None);
         }
-        Ok(Some(Pipe(Receiver::from_file_unchecked(file.try_clone()?)?)))
+        Ok(Some(CancellablePipe(Receiver::from_file_unchecked(file.try_clone()?)?)))
     }
 
     /// Reads as if the pipe were in non-blocking mode.
-    fn read_now(&self, buffer: &mut ReadBuf<'_>) -> io::Result<()> {
+    fn read_nonblocking(&self, buffer: &mut ReadBuf<'_>) -> io::Result<()> {
         let mut polled = [PollFd::new(&self.0, PollFlags::IN)];
         if retry_on_intr(|| poll(&mut polled, Some(&Timespec::default())))? == 0 {
             return Err(io::ErrorKind::WouldBlock.into());
@@ -39,7 +40,7 @@ impl Pipe {
     }
 }
 
-impl AsyncRead for Pipe {
+impl AsyncRead for CancellablePipe {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -47,7 +48,7 @@ impl AsyncRead for Pipe {
     ) -> Poll<io::Result<()>> {
         loop {
             ready!(self.0.poll_read_ready(context))?;
-            match self.0.try_io(|| self.read_now(buffer)) {
+            match self.0.try_io(|| self.read_nonblocking(buffer)) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 done => return Poll::Ready(done),
             }

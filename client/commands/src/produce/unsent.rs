@@ -10,55 +10,55 @@ use std::io::{self, BufWriter, Write as _};
 use std::path::Path;
 
 use bytes::Bytes;
-use ringmq_terminal::failure::Failure;
-use ringmq_terminal::interrupt::Interrupt;
+use ringmq_terminal::failure::CommandError;
+use ringmq_terminal::interrupt::InterruptListener;
 use ringmq_terminal::output::count;
 
-use super::source::Source;
+use super::source::ProduceInput;
 
 /// An error names at most this many ranges.
 const RANGES_MAX: usize = 20;
 
 /// Messages that are not known to be stored.
 #[derive(Default)]
-pub(super) struct Unsent<'a> {
-    to: Option<(&'a Path, File)>,
+pub(super) struct UnsentMessages<'a> {
+    failed_file: Option<(&'a Path, File)>,
     /// Failed and abandoned messages, by number. The bodies are empty if there is no file.
     bodies: BTreeMap<u64, Bytes>,
-    /// Input after them that cannot be sent.
-    refused: Vec<u8>,
+    /// Input after those messages that cannot be sent.
+    rejected: Vec<u8>,
 }
 
-impl<'a> Unsent<'a> {
+impl<'a> UnsentMessages<'a> {
     /// Creates the file before anything is sent, so that an error shows before it is needed.
-    pub(super) fn new(path: Option<&'a Path>) -> Result<Unsent<'a>, Failure> {
+    pub(super) fn new(path: Option<&'a Path>) -> Result<UnsentMessages<'a>, CommandError> {
         let open = |path: &'a Path| match File::create_new(path) {
             Ok(file) => Ok((path, file)),
             Err(error) => {
                 let message = format!("cannot create {}: {error}", path.display());
-                Err(Failure::new(message, "choose another --failed"))
+                Err(CommandError::new(message, "choose another --failed"))
             }
         };
-        Ok(Unsent { to: path.map(open).transpose()?, ..Unsent::default() })
+        Ok(UnsentMessages { failed_file: path.map(open).transpose()?, ..UnsentMessages::default() })
     }
 
-    /// What [`Unsent::add`] needs of a line: nothing if there is no file.
-    pub(super) fn copy_of(&self, line: &Bytes) -> Bytes {
-        if self.to.is_some() { line.clone() } else { Bytes::new() }
+    /// What [`UnsentMessages::add`] needs of a line: nothing if there is no file.
+    pub(super) fn line_to_keep(&self, line: &Bytes) -> Bytes {
+        if self.failed_file.is_some() { line.clone() } else { Bytes::new() }
     }
 
-    /// Notes a message that failed, or whose acknowledgement is not awaited.
+    /// Records a message that failed, or whose acknowledgement is not awaited.
     pub(super) fn add(&mut self, number: u64, line: Bytes) {
         self.bodies.insert(number, line);
     }
 
-    /// Notes the bytes with which the file ends.
-    pub(super) fn end_with(&mut self, refused: Vec<u8>) {
-        self.refused = refused;
+    /// Sets the rejected bytes with which the file ends.
+    pub(super) fn set_rejected_tail(&mut self, rejected: Vec<u8>) {
+        self.rejected = rejected;
     }
 
     /// The numbers of these messages, as in `3, 5-9`.
-    pub(super) fn numbers(&self) -> String {
+    pub(super) fn format_numbers(&self) -> String {
         let mut ranges: Vec<(u64, u64)> = Vec::new();
         for number in self.bodies.keys() {
             match ranges.last_mut() {
@@ -81,27 +81,28 @@ impl<'a> Unsent<'a> {
     /// Writes these messages to the file, and after them the rest of the input, if it is given.
     /// An interrupt ends that, because an input may never end. Returns the number of lines. Removes
     /// the file if there is none.
-    pub(super) async fn write(
+    pub(super) async fn write_failed_file(
         &mut self,
-        rest: Option<&mut Source>,
-        interrupt: &mut Interrupt,
-    ) -> Result<u64, Failure> {
-        let Some((path, file)) = self.to.take() else { return Ok(0) };
-        let (mut to, mut lines) = (BufWriter::new(file), self.bodies.len() as u64);
-        self.bodies.values().try_for_each(|body| write_line(&mut to, body))?;
-        to.write_all(&self.refused)?;
-        lines += u64::from(!self.refused.is_empty());
+        rest: Option<&mut ProduceInput>,
+        interrupt: &mut InterruptListener,
+    ) -> Result<u64, CommandError> {
+        let Some((path, file)) = self.failed_file.take() else { return Ok(0) };
+        let mut out = BufWriter::new(file);
+        let mut lines = self.bodies.len() as u64;
+        self.bodies.values().try_for_each(|body| write_line(&mut out, body))?;
+        out.write_all(&self.rejected)?;
+        lines += u64::from(!self.rejected.is_empty());
         // The rest of the input may take long, and the process may be killed meanwhile.
-        to.flush()?;
+        out.flush()?;
         if let Some(source) = rest {
             tokio::select! {
                 // First, because a pipe that is always full uses up the task's budget.
                 biased;
-                () = interrupt.wait() => return Err(end_copy(source, &mut to)?),
-                copied = copy_lines(source, &mut to) => lines += copied?,
+                () = interrupt.wait() => return Err(finish_interrupted_copy(source, &mut out)?),
+                copied = copy_lines(source, &mut out) => lines += copied?,
             }
         }
-        to.flush()?;
+        out.flush()?;
         if lines == 0 {
             fs::remove_file(path)?;
         }
@@ -110,12 +111,12 @@ impl<'a> Unsent<'a> {
 
     /// The file's path, until the file is written.
     pub(super) fn path(&self) -> Option<&'a Path> {
-        self.to.as_ref().map(|(path, _)| *path)
+        self.failed_file.as_ref().map(|(path, _)| *path)
     }
 }
 
-/// Says what the file at `path` has after it was written.
-pub(super) fn describe(path: &Path, written: &Result<u64, Failure>) -> String {
+/// Describes what the file at `path` has after it was written.
+pub(super) fn describe_failed_file(path: &Path, written: &Result<u64, CommandError>) -> String {
     let path = path.display();
     match written {
         Ok(lines) => format!("{} not stored: see {path}", count(*lines, "line")),
@@ -123,45 +124,52 @@ pub(super) fn describe(path: &Path, written: &Result<u64, Failure>) -> String {
     }
 }
 
-fn write_line(to: &mut impl io::Write, line: &[u8]) -> io::Result<()> {
-    to.write_all(line)?;
-    to.write_all(b"\n")
+fn write_line(out: &mut impl io::Write, line: &[u8]) -> io::Result<()> {
+    out.write_all(line)?;
+    out.write_all(b"\n")
 }
 
 /// Writes what an interrupted copy has read. Returns what to report.
-fn end_copy(source: &mut Source, to: &mut impl io::Write) -> io::Result<Failure> {
+fn finish_interrupted_copy(
+    source: &mut ProduceInput,
+    out: &mut impl io::Write,
+) -> io::Result<CommandError> {
     let buffered = source.take_buffered();
-    buffered.lines.iter().try_for_each(|line| write_line(to, line))?;
-    to.write_all(&buffered.refused)?;
-    to.flush()?;
+    buffered.lines.iter().try_for_each(|line| write_line(out, line))?;
+    out.write_all(&buffered.rejected)?;
+    out.flush()?;
     let mut notes = vec!["interrupted after the file's last line"];
-    notes.extend(source.doubt_about_last_line());
-    Ok(Failure::new(notes.join(", "), ""))
+    notes.extend(source.last_line_warning());
+    Ok(CommandError::new(notes.join(", "), ""))
 }
 
 /// Copies the rest of the input. Returns the number of lines.
-async fn copy_lines(source: &mut Source, to: &mut impl io::Write) -> Result<u64, Failure> {
+async fn copy_lines(
+    source: &mut ProduceInput,
+    out: &mut impl io::Write,
+) -> Result<u64, CommandError> {
     let mut lines = 0;
-    while !source.is_refused() {
+    while !source.is_rejected() {
         match source.next().await {
-            Ok(Some(line)) => write_line(to, &line)?,
+            Ok(Some(line)) => write_line(out, &line)?,
             Ok(None) => return Ok(lines),
-            Err(_) if source.is_refused() => break,
+            Err(_) if source.is_rejected() => break,
             Err(failure) => return Err(failure),
         }
         lines += 1;
     }
-    Ok(lines + copy_bytes(source, to).await?)
+    Ok(lines + copy_bytes(source, out).await?)
 }
 
-/// Copies the input from a refused line on, byte for byte. Returns the number of lines.
-async fn copy_bytes(source: &mut Source, to: &mut impl io::Write) -> io::Result<u64> {
-    let (mut lines, mut is_begun) = (0, false);
+/// Copies the input from a rejected line on, byte for byte. Returns the number of lines.
+async fn copy_bytes(source: &mut ProduceInput, out: &mut impl io::Write) -> io::Result<u64> {
+    let mut lines = 0;
+    let mut is_mid_line = false;
     loop {
         let bytes = source.next_bytes().await?;
-        let Some(last) = bytes.last() else { return Ok(lines + u64::from(is_begun)) };
-        is_begun = *last != b'\n';
-        lines += u64::from(!is_begun);
-        to.write_all(&bytes)?;
+        let Some(last) = bytes.last() else { return Ok(lines + u64::from(is_mid_line)) };
+        is_mid_line = *last != b'\n';
+        lines += u64::from(!is_mid_line);
+        out.write_all(&bytes)?;
     }
 }

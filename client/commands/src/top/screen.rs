@@ -1,6 +1,6 @@
 //! The terminal while `top` runs: its alternate screen, and keys without Enter.
 //!
-//! Invariant: dropping a [`Screen`] restores the terminal, so `q`, a signal and an error all do.
+//! Invariant: dropping a [`AlternateScreen`] restores the terminal, so `q`, a signal and an error all do.
 
 use std::future::pending;
 use std::io::{self, IsTerminal as _};
@@ -9,40 +9,41 @@ use tokio::io::AsyncReadExt as _;
 #[cfg(unix)]
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use ringmq_terminal::failure::Failure;
+use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output;
 
 /// Switches to the alternate screen and hides the cursor.
-const ENTER: &str = "\x1b[?1049h\x1b[?25l";
-const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
+const ENTER_SCREEN: &str = "\x1b[?1049h\x1b[?25l";
+const LEAVE_SCREEN: &str = "\x1b[?25h\x1b[?1049l";
 /// `q`, Ctrl-C, Ctrl-D and Ctrl-\.
 const QUIT_KEYS: &[u8] = b"qQ\x03\x04\x1c";
 
 #[derive(PartialEq, Eq)]
-pub(super) enum Event {
+pub(super) enum TerminalEvent {
     Quit,
     Redraw,
 }
 
-pub(super) struct Screen {
+pub(super) struct AlternateScreen {
     /// `None` if stdin is not a terminal from which this process may read.
     keys: Option<(tokio::io::Stdin, keyboard::Keyboard)>,
     #[cfg(unix)]
     resized: Signal,
 }
 
-impl Screen {
-    /// Takes over the terminal. Returns `None` if stdout is none, or cannot move its cursor.
-    pub(super) fn open() -> Result<Option<Screen>, Failure> {
+impl AlternateScreen {
+    /// Takes over the terminal. Returns `None` if stdout is not a terminal, or cannot move its
+    /// cursor.
+    pub(super) fn open() -> Result<Option<AlternateScreen>, CommandError> {
         if !io::stdout().is_terminal() || std::env::var_os("TERM").is_some_and(|it| it == "dumb") {
             return Ok(None);
         }
-        let screen = Screen {
+        let screen = AlternateScreen {
             #[cfg(unix)]
             resized: signal(SignalKind::window_change())?,
             keys: keyboard::take().map(|keyboard| (tokio::io::stdin(), keyboard)),
         };
-        output::print(ENTER)?;
+        output::print(ENTER_SCREEN)?;
         Ok(Some(screen))
     }
 
@@ -53,7 +54,7 @@ impl Screen {
     }
 
     /// Replaces what is shown. No newline follows the last line, which would scroll.
-    pub(super) fn draw(&self, lines: &[String]) -> Result<(), Failure> {
+    pub(super) fn draw(&self, lines: &[String]) -> Result<(), CommandError> {
         let height = self.size().0.max(lines.len());
         let all = (0..height).map(|at| lines.get(at).map_or("", String::as_str));
         // Each line is erased before it is written: afterwards, a full one would lose its end.
@@ -62,14 +63,14 @@ impl Screen {
     }
 
     /// Waits for a key or a new size; without a screen, forever. Dropping the future loses nothing.
-    pub(super) async fn event(screen: &mut Option<Screen>) -> Event {
+    pub(super) async fn next_event(screen: &mut Option<AlternateScreen>) -> TerminalEvent {
         let Some(screen) = screen else { return pending().await };
         let key = async {
             let Some((stdin, _)) = &mut screen.keys else { return pending().await };
             match stdin.read_u8().await {
-                Ok(key) if !QUIT_KEYS.contains(&key) => Event::Redraw,
+                Ok(key) if !QUIT_KEYS.contains(&key) => TerminalEvent::Redraw,
                 // An error means that the terminal is gone.
-                _ => Event::Quit,
+                _ => TerminalEvent::Quit,
             }
         };
         #[cfg(unix)]
@@ -78,15 +79,15 @@ impl Screen {
         let resized = pending::<()>();
         tokio::select! {
             event = key => event,
-            _ = resized => Event::Redraw,
+            _ = resized => TerminalEvent::Redraw,
         }
     }
 }
 
-impl Drop for Screen {
+impl Drop for AlternateScreen {
     fn drop(&mut self) {
         // A terminal that is gone needs no restoring.
-        let _ = output::print(LEAVE);
+        let _ = output::print(LEAVE_SCREEN);
     }
 }
 
@@ -99,12 +100,12 @@ mod keyboard {
         LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetpgrp, tcsetattr,
     };
 
-    /// The settings that the terminal gets back when this is dropped.
+    /// Holds the terminal's original settings, and restores them when dropped.
     pub(super) struct Keyboard(Termios);
 
-    /// Makes the terminal pass on each key at once, without showing it.
+    /// Makes the terminal pass on each key at once, without echo.
     pub(super) fn take() -> Option<Keyboard> {
-        // The system would stop a job in the background that does this.
+        // A background job that changes the terminal's settings would be stopped.
         if tcgetpgrp(stdin()).is_ok_and(|foreground| foreground != getpgrp()) {
             return None;
         }
@@ -125,7 +126,7 @@ mod keyboard {
     }
 }
 
-/// Elsewhere, Ctrl-C ends the view.
+/// On other systems, Ctrl-C ends the view.
 #[cfg(not(unix))]
 mod keyboard {
     pub(super) enum Keyboard {}

@@ -1,29 +1,29 @@
-//! Takes brokers out of service, and back.
+//! Pages that drain a broker and return it to service.
 
-use super::Change;
-use crate::form::Form;
-use crate::pages::{Context, Result, Shown, Trouble};
+use super::ChangeFormPage;
+use crate::form::SubmittedForm;
+use crate::pages::{PageContext, PageError, PageResponse, Result};
 
 pub(super) async fn drain(
-    context: &Context<'_>,
+    context: &PageContext<'_>,
     name: &str,
     drains: bool,
-    form: Option<&Form>,
-) -> Result<Shown> {
+    form: Option<&SubmittedForm>,
+) -> Result<PageResponse> {
     if !context.cluster.brokers.iter().any(|broker| broker.name == name) {
         let title = format!("There is no broker {name}");
-        return Err(Trouble::missing(title, "The Brokers page lists them."));
+        return Err(PageError::missing(title, "The Brokers page lists them."));
     }
     let crumb = ("brokers", "Brokers");
     let change = match drains {
-        true => Change::new(context, format!("Drain {name}"), crumb, "cluster status", format!("Drain {name}"))
+        true => ChangeFormPage::new(context, format!("Drain {name}"), crumb, "cluster status", format!("Drain {name}"))
             .effect(
                 format!("{name} stops accepting new messages and topics."),
                 "Consumers read what it has. Producers use the other brokers; without another one they fail. \
                  You can undo this at any time.",
             )
             .danger(),
-        false => Change::new(
+        false => ChangeFormPage::new(
             context,
             format!("Put {name} back into service"),
             crumb,
@@ -32,7 +32,7 @@ pub(super) async fn drain(
         )
         .effect(format!("{name} accepts new messages and topics again."), ""),
     };
-    let made: Option<Result<String>> = match form {
+    let result: Option<Result<String>> = match form {
         Some(_) => Some(
             async {
                 let admin = context.admin()?;
@@ -41,11 +41,11 @@ pub(super) async fn drain(
                 } else {
                     admin.undrain(name).await?
                 }
-                Ok(format!("{}brokers", context.ask.root))
+                Ok(format!("{}brokers", context.request.root))
             }
             .await,
         ),
         None => None,
     };
-    change.end(form, made)
+    change.respond(form, result)
 }

@@ -1,21 +1,21 @@
 //! Switches consuming on and off, and deletes groups.
 
-use super::{Change, check_name};
-use crate::form::Form;
-use crate::pages::{Context, Result, Shown};
+use super::{ChangeFormPage, check_typed_name};
+use crate::form::SubmittedForm;
+use crate::pages::{PageContext, PageResponse, Result};
 use crate::text;
 use ringmq::GroupSpec;
 
-/// Page of a group, from the first page.
-pub(super) fn place(name: &str) -> String {
-    format!("groups/{}", text::encoded(name))
+/// The path of a group's page, relative to the dashboard's root.
+pub(super) fn group_path(name: &str) -> String {
+    format!("groups/{}", text::url_encode(name))
 }
 
-pub(super) async fn consuming(
-    context: &Context<'_>,
+pub(super) async fn toggle_consumption(
+    context: &PageContext<'_>,
     name: &str,
-    form: Option<&Form>,
-) -> Result<Shown> {
+    form: Option<&SubmittedForm>,
+) -> Result<PageResponse> {
     let admin = context.admin()?;
     let described = admin.describe_group(name).await?;
     let is_on = described.settings.consume_enabled;
@@ -23,7 +23,7 @@ pub(super) async fn consuming(
         true => ("Disable consumption", format!("Stop {name}")),
         false => ("Enable consumption", format!("Let {name} consume")),
     };
-    let consumers = text::counted(described.members.len() as u64, "consumer");
+    let consumers = text::pluralize(described.members.len() as u64, "consumer");
     let (effect, detail) = match is_on {
         true => (
             format!("{name} gets no more messages."),
@@ -35,15 +35,17 @@ pub(super) async fn consuming(
             (format!("{name} gets messages again."), "It continues where it stopped.".to_owned())
         }
     };
-    let command = format!("group settings {}", text::quoted(name));
-    let crumb = (&*place(name), format!("Groups / {name}"));
-    let change = Change::new(context, title, crumb, &command, button).effect(effect, detail);
+    let command = format!("group settings {}", text::shell_quote(name));
+    let crumb = (&*group_path(name), format!("Groups / {name}"));
+    let change =
+        ChangeFormPage::new(context, title, crumb, &command, button).effect(effect, detail);
     let change = if is_on { change.danger() } else { change };
-    let made: Option<Result<String>> = match form {
+    let result: Option<Result<String>> = match form {
         Some(form) => Some(
             async {
-                // The page may be older than somebody else's change: what it said counts.
-                let is_enabled = form.exact("consume") == "on";
+                // Uses the form's value instead of toggling: somebody else may have changed the
+                // group since the page was shown.
+                let is_enabled = form.untrimmed("consume") == "on";
                 admin.update_group(GroupSpec::new(name).consume_enabled(is_enabled)).await?;
                 Ok(context.link("groups", name))
             }
@@ -51,28 +53,28 @@ pub(super) async fn consuming(
         ),
         None => None,
     };
-    change.hidden("consume", if is_on { "off" } else { "on" }).end(form, made)
+    change.hidden("consume", if is_on { "off" } else { "on" }).respond(form, result)
 }
 
 pub(super) async fn delete(
-    context: &Context<'_>,
+    context: &PageContext<'_>,
     name: &str,
-    form: Option<&Form>,
-) -> Result<Shown> {
+    form: Option<&SubmittedForm>,
+) -> Result<PageResponse> {
     let admin = context.admin()?;
     let described = admin.describe_group(name).await?;
     let known = context.cluster.group(name);
     let waiting = known.map_or(0, |group| group.waiting + group.retrying);
     let consumers = match described.members.len() {
         0 => String::new(),
-        count => format!(" Its {} get an error.", text::counted(count as u64, "consumer")),
+        count => format!(" Its {} get an error.", text::pluralize(count as u64, "consumer")),
     };
-    let crumb = (&*place(name), format!("Groups / {name}"));
-    let change = Change::new(
+    let crumb = (&*group_path(name), format!("Groups / {name}"));
+    let change = ChangeFormPage::new(
         context,
         format!("Delete {name}"),
         crumb,
-        &format!("group settings {}", text::quoted(name)),
+        &format!("group settings {}", text::shell_quote(name)),
         format!("Delete {name}"),
     )
     .effect(
@@ -80,20 +82,20 @@ pub(super) async fn delete(
         format!(
             "{} wait for it, and its pending retries are deleted.{consumers} Its dead letters \
              stay. This cannot be undone.",
-            text::counted(waiting, "message")
+            text::pluralize(waiting, "message")
         ),
     )
-    .typed(name);
-    let made: Option<Result<String>> = match form {
+    .require_typed_name(name);
+    let result: Option<Result<String>> = match form {
         Some(form) => Some(
             async {
-                check_name(form, name)?;
+                check_typed_name(form, name)?;
                 admin.delete_group(name).await?;
-                Ok(format!("{}groups", context.ask.root))
+                Ok(format!("{}groups", context.request.root))
             }
             .await,
         ),
         None => None,
     };
-    change.end(form, made)
+    change.respond(form, result)
 }

@@ -1,54 +1,58 @@
-//! Sends test messages, and messages again.
+//! Pages that send a test message and resend a stored one.
 
-use super::{Change, Field, wrong};
-use crate::form::Form;
-use crate::pages::{Context, Result, Shown, records};
+use super::{ChangeFormPage, FormField, invalid_input};
+use crate::form::SubmittedForm;
+use crate::pages::{PageContext, PageResponse, Result, records};
 use crate::text;
 use ringmq::{Client, Message, MessageRef, MessageType, Record, SendReceipt};
-use ringmq_inspect::resend::Resender;
+use ringmq_inspect::resend::MessageResender;
 use std::time::{Duration, SystemTime};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Link to a message that was just stored.
-fn stored(context: &Context<'_>, receipt: &SendReceipt) -> String {
-    let Some(offset) = receipt.offset() else { return format!("{}delayed", context.ask.root) };
+fn stored_message_link(context: &PageContext<'_>, receipt: &SendReceipt) -> String {
+    let Some(offset) = receipt.offset() else { return format!("{}delayed", context.request.root) };
     context.place(&receipt.queue, offset)
 }
 
-async fn type_of(client: &Client, topic: &str) -> ringmq::Result<MessageType> {
+async fn topic_message_type(client: &Client, topic: &str) -> ringmq::Result<MessageType> {
     let described = client.admin().describe_topic(topic).await?;
     Ok(described.first().map_or(MessageType::Unspecified, |on| on.message_type))
 }
 
-pub(super) async fn send(context: &Context<'_>, name: &str, form: Option<&Form>) -> Result<Shown> {
+pub(super) async fn send(
+    context: &PageContext<'_>,
+    name: &str,
+    form: Option<&SubmittedForm>,
+) -> Result<PageResponse> {
     let client = context.client()?;
-    let kind = type_of(&client, name).await?;
+    let kind = topic_message_type(&client, name).await?;
     let groups = context.cluster.topic(name).map_or(0, |topic| topic.groups);
     let effect = match groups {
         0 => "No group reads it at the moment.".to_owned(),
-        groups => format!("{} it.", text::counted_doing(groups, "group", "get")),
+        groups => format!("{} it.", text::pluralize_with_verb(groups, "group", "get")),
     };
-    let crumb = (&*format!("topics/{}", text::encoded(name)), format!("Topics / {name}"));
-    let command = format!("topic describe {}", text::quoted(name));
+    let crumb = (&*format!("topics/{}", text::url_encode(name)), format!("Topics / {name}"));
+    let command = format!("topic describe {}", text::shell_quote(name));
     let mut change =
-        Change::new(context, "Send a test message", crumb, &command, "Send the message")
-            .field(Field::area("body", "Body"))
-            .field(Field::text("key", "Key", "").hint("It is found by its key"))
-            .field(Field::text("tag", "Tag", ""))
+        ChangeFormPage::new(context, "Send a test message", crumb, &command, "Send the message")
+            .field(FormField::text_area("body", "Body"))
+            .field(FormField::text("key", "Key", "").hint("It is found by its key"))
+            .field(FormField::text("tag", "Tag", ""))
             .effect(effect, "");
     if kind == MessageType::Fifo {
-        change = change.field(Field::text("group", "Message group", "test"));
+        change = change.field(FormField::text("group", "Message group", "test"));
     }
     if [MessageType::Delay, MessageType::Unspecified].contains(&kind) {
-        change =
-            change.field(Field::text("delay", "Deliver after", "").hint("As in 10m. Empty: now"));
+        change = change
+            .field(FormField::text("delay", "Deliver after", "").hint("As in 10m. Empty: now"));
     }
-    let made: Option<Result<String>> = match form {
+    let result: Option<Result<String>> = match form {
         Some(form) => Some(
             async {
-                // Browsers send lines of a text with a carriage return.
-                let mut message = Message::new(name, form.exact("body").replace("\r\n", "\n"));
+                // Browsers submit a text area with CRLF line endings.
+                let mut message = Message::new(name, form.untrimmed("body").replace("\r\n", "\n"));
                 if !form.get("key").is_empty() {
                     message = message.key(form.get("key"));
                 }
@@ -64,27 +68,30 @@ pub(super) async fn send(context: &Context<'_>, name: &str, form: Option<&Form>)
                     }
                     "" => {}
                     delay => {
-                        let delay = ringmq_units::duration(delay);
-                        let delay =
-                            delay.map_err(|error| wrong(format!("Deliver after: {error}")))?;
+                        let delay = ringmq_units::parse_duration(delay);
+                        let delay = delay
+                            .map_err(|error| invalid_input(format!("Deliver after: {error}")))?;
                         message = message.deliver_after(delay);
                     }
                 }
                 let producer = client.producer("ringmq-dashboard").timeout(TIMEOUT).build().await?;
                 let sent = producer.send(message).await;
                 producer.close(TIMEOUT).await?;
-                Ok(stored(context, &sent?))
+                Ok(stored_message_link(context, &sent?))
             }
             .await,
         ),
         None => None,
     };
-    change.end(form, made)
+    change.respond(form, result)
 }
 
-pub(super) async fn resend(context: &Context<'_>, form: Option<&Form>) -> Result<Shown> {
+pub(super) async fn resend(
+    context: &PageContext<'_>,
+    form: Option<&SubmittedForm>,
+) -> Result<PageResponse> {
     let client = context.client()?;
-    let id: MessageRef = context.ask.get("id").parse()?;
+    let id: MessageRef = context.request.param("id").parse()?;
     let record = client.admin().message(None, id).await?;
     let stored_id = record.stored_id().to_string();
     let origin = record.origin();
@@ -94,32 +101,36 @@ pub(super) async fn resend(context: &Context<'_>, form: Option<&Form>) -> Result
         0 => "No group reads it at the moment.".to_owned(),
         groups => format!(
             "{} it, also those that have processed it. They process it twice unless they recognise duplicates.",
-            text::counted_doing(groups, "group", "get")
+            text::pluralize_with_verb(groups, "group", "get")
         ),
     };
-    let crumb = format!("message?id={}", text::encoded(&stored_id));
-    let name = records::name(&record);
-    let command = format!("message get {}", text::quoted(&stored_id));
-    let change = Change::new(context, "Send it again", (&crumb, name), &command, "Send it again")
-        .effect(format!("{topic} gets this message once more, under the same id."), detail)
-        .danger();
-    let made = match form {
+    let crumb = format!("message?id={}", text::url_encode(&stored_id));
+    let name = records::display_name(&record);
+    let command = format!("message get {}", text::shell_quote(&stored_id));
+    let change =
+        ChangeFormPage::new(context, "Send it again", (&crumb, name), &command, "Send it again")
+            .effect(format!("{topic} gets this message once more, under the same id."), detail)
+            .danger();
+    let result = match form {
         Some(_) => {
-            let sent = again(&client, std::slice::from_ref(&record)).await?.pop();
+            let sent = resend_records(&client, std::slice::from_ref(&record)).await?.pop();
             let receipt = sent.transpose()?;
-            Some(Ok(receipt.map_or_else(|| context.ask.root.clone(), |at| stored(context, &at))))
+            Some(Ok(receipt.map_or_else(
+                || context.request.root.clone(),
+                |at| stored_message_link(context, &at),
+            )))
         }
         None => None,
     };
-    change.end(form, made)
+    change.respond(form, result)
 }
 
 /// Sends records again to their original topics, under the same ids. Returns a result for each.
-pub(super) async fn again(
+pub(super) async fn resend_records(
     client: &Client,
     records: &[Record],
 ) -> ringmq::Result<Vec<ringmq::Result<SendReceipt>>> {
-    let mut resender = Resender::new(client, "ringmq-dashboard", TIMEOUT).await?;
+    let mut resender = MessageResender::new(client, "ringmq-dashboard", TIMEOUT).await?;
     let mut sent = Vec::with_capacity(records.len());
     for record in records {
         sent.push(resender.send(record).await);

@@ -1,40 +1,49 @@
-//! Changes of the cluster. Each has a page with its own address, which says what will happen.
+//! Pages that change the cluster. Each change has its own URL, whose page describes what will
+//! happen.
 //!
 //! Invariants:
-//! - a page changes nothing: only a form that is sent to the same address does;
+//! - viewing a page changes nothing: only submitting its form to the same URL does;
 //! - the button names the effect;
-//! - the visitor's own client makes the change, so the brokers decide whether the visitor may.
+//! - the dashboard user's own client makes the change, so the brokers authorize it.
 
 mod brokers;
+mod dead_letters;
 mod groups;
-mod letters;
 mod messages;
+mod pending;
 mod reset;
 mod topics;
 mod undo;
 mod users;
-mod waiting;
 
-use crate::form::Form;
-use crate::pages::{Context, Frame, Result, Shown, Trouble, no_page, render, shown};
-use crate::prose::Prose;
+use crate::form::SubmittedForm;
+use crate::pages::{
+    PageContext, PageError, PageLayout, PageResponse, Result, page_not_found, page_response, render,
+};
+use crate::rich_text::RichText;
 use askama::Template;
 use axum::http::StatusCode;
 
-pub(crate) use undo::Undos;
+pub(crate) use undo::ResetUndoStore;
 
-/// Returns the page of a change.
-pub(crate) async fn show(context: &Context<'_>) -> Result<Shown> {
-    change(context, None).await
+/// Returns the confirmation page of a change.
+pub(crate) async fn show_form(context: &PageContext<'_>) -> Result<PageResponse> {
+    route_change(context, None).await
 }
 
-/// Makes a change.
-pub(crate) async fn take(context: &Context<'_>, form: &Form) -> Result<Shown> {
-    change(context, Some(form)).await
+/// Applies the change of a submitted form.
+pub(crate) async fn submit_form(
+    context: &PageContext<'_>,
+    form: &SubmittedForm,
+) -> Result<PageResponse> {
+    route_change(context, Some(form)).await
 }
 
-async fn change(context: &Context<'_>, form: Option<&Form>) -> Result<Shown> {
-    let path: Vec<&str> = context.ask.path.iter().map(String::as_str).collect();
+async fn route_change(
+    context: &PageContext<'_>,
+    form: Option<&SubmittedForm>,
+) -> Result<PageResponse> {
+    let path: Vec<&str> = context.request.path.iter().map(String::as_str).collect();
     let is_change = matches!(
         path.as_slice(),
         ["new-topic" | "new-user"]
@@ -49,15 +58,15 @@ async fn change(context: &Context<'_>, form: Option<&Form>) -> Result<Shown> {
             | ["access", _, "password" | "delete"]
     );
     if !is_change {
-        return Err(no_page());
+        return Err(page_not_found());
     }
-    if !context.visitor.may_change {
-        return Err(match context.app.config.writable && context.visitor.can_sign_in {
-            true => Trouble::denied(
+    if !context.viewer.may_change {
+        return Err(match context.app.config.writable && context.viewer.can_sign_in {
+            true => PageError::forbidden(
                 "Sign in to make changes",
                 "The link is at the bottom of the sidebar.",
             ),
-            false => Trouble::denied(
+            false => PageError::forbidden(
                 "This dashboard is read-only",
                 "Start it with --writable to make changes, and open it at localhost or at a name given with --host.",
             ),
@@ -69,51 +78,51 @@ async fn change(context: &Context<'_>, form: Option<&Form>) -> Result<Shown> {
         ["topics", name, "delete"] => topics::delete(context, name, form).await,
         ["topics", name, "send"] => messages::send(context, name, form).await,
         ["message", "resend"] => messages::resend(context, form).await,
-        ["dead-letters", "resend"] => letters::resend(context, form).await,
-        ["dead-letters", "retry"] => letters::retry(context, form).await,
-        ["dead-letters", "discard"] => letters::discard(context, form).await,
-        ["delayed", "recall"] => waiting::recall(context, form).await,
+        ["dead-letters", "resend"] => dead_letters::resend(context, form).await,
+        ["dead-letters", "retry"] => dead_letters::retry(context, form).await,
+        ["dead-letters", "discard"] => dead_letters::discard(context, form).await,
+        ["delayed", "recall"] => pending::recall(context, form).await,
         ["transactions", "open"] => match form {
-            Some(form) => waiting::end(context, form).await,
-            None => Err(no_page()),
+            Some(form) => pending::resolve_transaction(context, form).await,
+            None => Err(page_not_found()),
         },
         ["groups", name, "reset"] => reset::reset(context, name, form).await,
-        ["groups", name, "undo"] => undo::undo(context, name, form).await,
-        ["groups", name, "consuming"] => groups::consuming(context, name, form).await,
+        ["groups", name, "undo"] => undo::undo_reset(context, name, form).await,
+        ["groups", name, "consuming"] => groups::toggle_consumption(context, name, form).await,
         ["groups", name, "delete"] => groups::delete(context, name, form).await,
         ["brokers", name, "drain"] => brokers::drain(context, name, true, form).await,
         ["brokers", name, "undrain"] => brokers::drain(context, name, false, form).await,
         ["new-user"] => users::create(context, form).await,
-        ["access", name] => users::rules(context, name, form).await,
-        ["access", name, "password"] => users::password(context, name, form).await,
+        ["access", name] => users::edit_acls(context, name, form).await,
+        ["access", name, "password"] => users::set_password(context, name, form).await,
         ["access", name, "delete"] => users::delete(context, name, form).await,
-        _ => Err(no_page()),
+        _ => Err(page_not_found()),
     }
 }
 
-/// A form with its effect and its button.
+/// The confirmation page of a change: a form, its effect, and its button.
 #[derive(Template)]
 #[template(path = "change.html")]
-pub(super) struct Change {
-    f: Frame,
-    /// Where the page belongs. Cancel leads there, too.
+pub(super) struct ChangeFormPage {
+    f: PageLayout,
+    /// The breadcrumb: link and name of the parent page. Cancel leads there too.
     crumb: (String, String),
     title: String,
     lead: &'static str,
-    fields: Vec<Field>,
-    /// What the page says and a form repeats.
+    fields: Vec<FormField>,
+    /// Hidden fields, with which the form submits what the page showed.
     hidden: Vec<(&'static str, String)>,
     /// What will happen, and what follows from it.
     effect: String,
     detail: String,
     button: String,
     is_danger: bool,
-    /// Why nothing was changed.
-    trouble: Prose,
+    /// The error that prevented the change.
+    trouble: RichText,
 }
 
-/// Something to fill in or to choose.
-pub(super) struct Field {
+/// An input field of a form.
+pub(super) struct FormField {
     name: &'static str,
     label: String,
     value: String,
@@ -125,26 +134,27 @@ pub(super) enum Input {
     Text,
     Password,
     Area,
-    /// Values and what people read.
+    /// A selection list: pairs of value and label.
     Choice(Vec<(String, String)>),
 }
 
-impl Field {
+impl FormField {
     pub(super) fn text(
         name: &'static str,
         label: impl Into<String>,
         value: impl Into<String>,
-    ) -> Field {
-        let (label, value) = (label.into(), value.into());
-        Field { name, label, value, hint: "", input: Input::Text }
+    ) -> FormField {
+        let label = label.into();
+        let value = value.into();
+        FormField { name, label, value, hint: "", input: Input::Text }
     }
 
-    pub(super) fn password(name: &'static str, label: impl Into<String>) -> Field {
-        Field { input: Input::Password, ..Field::text(name, label, "") }
+    pub(super) fn password(name: &'static str, label: impl Into<String>) -> FormField {
+        FormField { input: Input::Password, ..FormField::text(name, label, "") }
     }
 
-    pub(super) fn area(name: &'static str, label: &str) -> Field {
-        Field { input: Input::Area, ..Field::text(name, label, "") }
+    pub(super) fn text_area(name: &'static str, label: &str) -> FormField {
+        FormField { input: Input::Area, ..FormField::text(name, label, "") }
     }
 
     pub(super) fn choice(
@@ -152,31 +162,32 @@ impl Field {
         label: &str,
         value: impl Into<String>,
         choices: &[(&str, &str)],
-    ) -> Field {
-        let own = |(value, text): &(&str, &str)| ((*value).to_owned(), (*text).to_owned());
-        let input = Input::Choice(choices.iter().map(own).collect());
-        Field { input, ..Field::text(name, label, value) }
+    ) -> FormField {
+        let to_owned = |(value, text): &(&str, &str)| ((*value).to_owned(), (*text).to_owned());
+        let input = Input::Choice(choices.iter().map(to_owned).collect());
+        FormField { input, ..FormField::text(name, label, value) }
     }
 
-    pub(super) fn hint(mut self, hint: &'static str) -> Field {
+    pub(super) fn hint(mut self, hint: &'static str) -> FormField {
         self.hint = hint;
         self
     }
 }
 
-impl Change {
-    /// `command` does the same in a terminal. `crumb` is a path from the first page, and its name.
+impl ChangeFormPage {
+    /// `command` is the related CLI command. `crumb` is the parent page's path from the root, and
+    /// its name.
     pub(super) fn new(
-        context: &Context<'_>,
+        context: &PageContext<'_>,
         title: impl Into<String>,
         crumb: (&str, impl Into<String>),
         command: &str,
         button: impl Into<String>,
-    ) -> Change {
+    ) -> ChangeFormPage {
         let title = title.into();
-        Change {
-            f: context.frame(&title, command).still(),
-            crumb: (format!("{}{}", context.ask.root, crumb.0), crumb.1.into()),
+        ChangeFormPage {
+            f: context.frame(&title, command).without_refresh(),
+            crumb: (format!("{}{}", context.request.root, crumb.0), crumb.1.into()),
             title,
             lead: "",
             fields: Vec::new(),
@@ -185,72 +196,76 @@ impl Change {
             detail: String::new(),
             button: button.into(),
             is_danger: false,
-            trouble: Prose::default(),
+            trouble: RichText::default(),
         }
     }
 
-    pub(super) fn field(mut self, field: Field) -> Change {
+    pub(super) fn field(mut self, field: FormField) -> ChangeFormPage {
         self.fields.push(field);
         self
     }
 
-    pub(super) fn hidden(mut self, name: &'static str, value: impl Into<String>) -> Change {
+    pub(super) fn hidden(mut self, name: &'static str, value: impl Into<String>) -> ChangeFormPage {
         self.hidden.push((name, value.into()));
         self
     }
 
-    pub(super) fn effect(mut self, effect: impl Into<String>, detail: impl Into<String>) -> Change {
+    pub(super) fn effect(
+        mut self,
+        effect: impl Into<String>,
+        detail: impl Into<String>,
+    ) -> ChangeFormPage {
         (self.effect, self.detail) = (effect.into(), detail.into());
         self
     }
 
-    /// The button is red, because messages or settings are lost, or processed twice.
-    pub(super) fn danger(mut self) -> Change {
+    /// Makes the button red, for changes that lose messages or settings, or cause duplicates.
+    pub(super) fn danger(mut self) -> ChangeFormPage {
         self.lead = "Nothing changes until you press the red button.";
         self.is_danger = true;
         self
     }
 
-    /// The name of what is deleted has to be typed.
-    pub(super) fn typed(self, name: &str) -> Change {
-        self.field(Field::text("name", format!("Type {name} to confirm"), "")).danger()
+    /// Requires the user to type the name of what is deleted.
+    pub(super) fn require_typed_name(self, name: &str) -> ChangeFormPage {
+        self.field(FormField::text("name", format!("Type {name} to confirm"), "")).danger()
     }
 
-    /// Shows the page, or where the change leads if it was made. What was typed wrongly can be
-    /// corrected.
-    pub(super) fn end(
+    /// Redirects if the change succeeded, and shows the form if none was submitted. After invalid
+    /// input, shows the form again with its values.
+    pub(super) fn respond(
         mut self,
-        form: Option<&Form>,
-        made: Option<Result<String>>,
-    ) -> Result<Shown> {
-        match (made, form) {
-            (Some(Ok(to)), _) => Ok(Shown::Redirect(to)),
-            (Some(Err(trouble)), Some(form)) if trouble.status == StatusCode::BAD_REQUEST => {
+        form: Option<&SubmittedForm>,
+        result: Option<Result<String>>,
+    ) -> Result<PageResponse> {
+        match (result, form) {
+            (Some(Ok(to)), _) => Ok(PageResponse::Redirect(to)),
+            (Some(Err(error)), Some(form)) if error.status == StatusCode::BAD_REQUEST => {
                 for field in &mut self.fields {
                     // A password is never sent back.
                     if !matches!(field.input, Input::Password) {
-                        field.value = form.exact(field.name).to_owned();
+                        field.value = form.untrimmed(field.name).to_owned();
                     }
                 }
                 let input: String = self.fields.iter().map(|field| field.value.as_str()).collect();
-                self.trouble = Prose::error(&trouble.title, &input);
-                Ok(Shown::Refused(StatusCode::BAD_REQUEST, render(&self)))
+                self.trouble = RichText::from_error(&error.title, &input);
+                Ok(PageResponse::Rejected(StatusCode::BAD_REQUEST, render(&self)))
             }
-            (Some(Err(trouble)), _) => Err(trouble),
-            (None, _) => shown(&self),
+            (Some(Err(error)), _) => Err(error),
+            (None, _) => page_response(&self),
         }
     }
 }
 
-/// Something that was typed wrongly.
-pub(super) fn wrong(text: impl Into<String>) -> Trouble {
-    Trouble::new(StatusCode::BAD_REQUEST, text, "Check what you typed.")
+/// The error for invalid input.
+pub(super) fn invalid_input(text: impl Into<String>) -> PageError {
+    PageError::new(StatusCode::BAD_REQUEST, text, "Check what you typed.")
 }
 
-/// Checks the name that a deletion asks for.
-pub(super) fn check_name(form: &Form, name: &str) -> Result<()> {
+/// Checks the name that the user typed to confirm a deletion.
+pub(super) fn check_typed_name(form: &SubmittedForm, name: &str) -> Result<()> {
     match form.get("name") == name {
         true => Ok(()),
-        false => Err(wrong(format!("Nothing was deleted: type {name}"))),
+        false => Err(invalid_input(format!("Nothing was deleted: type {name}"))),
     }
 }

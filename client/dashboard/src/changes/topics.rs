@@ -1,14 +1,14 @@
 //! Creates, changes and deletes topics.
 
-use super::{Change, Field, check_name, wrong};
-use crate::form::Form;
-use crate::pages::{Context, Result, Shown, Trouble};
+use super::{ChangeFormPage, FormField, check_typed_name, invalid_input};
+use crate::form::SubmittedForm;
+use crate::pages::{PageContext, PageError, PageResponse, Result};
 use crate::text;
 use axum::http::StatusCode;
 use ringmq::{Admin, MessageType, Permission, TopicDescription, TopicSpec};
 use std::time::Duration;
 
-const TYPES: [(&str, &str); 6] = [
+const MESSAGE_TYPES: [(&str, &str); 6] = [
     ("normal", "normal"),
     ("fifo", "fifo: messages with a message group, in order"),
     ("delay", "delay: messages with a delivery time"),
@@ -23,7 +23,7 @@ const PERMISSIONS: [(&str, &str); 4] = [
     ("-", "neither"),
 ];
 
-fn type_of(name: &str) -> MessageType {
+fn parse_message_type(name: &str) -> MessageType {
     match name {
         "fifo" => MessageType::Fifo,
         "delay" => MessageType::Delay,
@@ -34,7 +34,7 @@ fn type_of(name: &str) -> MessageType {
     }
 }
 
-fn permission_of(name: &str) -> Permission {
+fn parse_permission(name: &str) -> Permission {
     match name {
         "R" => Permission::Read,
         "W" => Permission::Write,
@@ -43,42 +43,48 @@ fn permission_of(name: &str) -> Permission {
     }
 }
 
-fn queues(form: &Form) -> Result<u32> {
-    form.get("queues").parse().map_err(|_| wrong("The number of queues is a number, as in 8"))
+fn parse_queue_count(form: &SubmittedForm) -> Result<u32> {
+    form.get("queues")
+        .parse()
+        .map_err(|_| invalid_input("The number of queues is a number, as in 8"))
 }
 
-/// Empty: as the broker is set.
-fn retention(form: &Form) -> Result<Option<Duration>> {
+/// Parses the retention field. Returns `None` if it is empty: the broker's setting applies.
+fn parse_retention(form: &SubmittedForm) -> Result<Option<Duration>> {
     match form.get("retention") {
         "" => Ok(None),
-        text => ringmq_units::duration(text)
+        text => ringmq_units::parse_duration(text)
             .map(Some)
-            .map_err(|error| wrong(format!("{text}: {error}"))),
+            .map_err(|error| invalid_input(format!("{text}: {error}"))),
     }
 }
 
-pub(super) async fn create(context: &Context<'_>, form: Option<&Form>) -> Result<Shown> {
-    let change = Change::new(
+pub(super) async fn create(
+    context: &PageContext<'_>,
+    form: Option<&SubmittedForm>,
+) -> Result<PageResponse> {
+    let change = ChangeFormPage::new(
         context,
         "Create a topic",
         ("topics", "Topics"),
         "topic create --help",
         "Create the topic",
     )
-    .field(Field::text("topic", "Name", ""))
-    .field(Field::text("queues", "Queues on each broker", "8"))
-    .field(Field::choice("type", "Messages", "normal", &TYPES))
+    .field(FormField::text("topic", "Name", ""))
+    .field(FormField::text("queues", "Queues on each broker", "8"))
+    .field(FormField::choice("type", "Messages", "normal", &MESSAGE_TYPES))
     .field(
-        Field::text("retention", "Retention", "").hint("As in 72h. Empty: the broker's setting"),
+        FormField::text("retention", "Retention", "")
+            .hint("As in 72h. Empty: the broker's setting"),
     );
-    let made: Option<Result<String>> = match form {
+    let result: Option<Result<String>> = match form {
         Some(form) => Some(
             async {
                 let name = form.get("topic");
                 let mut spec = TopicSpec::new(name)
-                    .queues(queues(form)?)
-                    .message_type(type_of(form.get("type")));
-                if let Some(retention) = retention(form)? {
+                    .queues(parse_queue_count(form)?)
+                    .message_type(parse_message_type(form.get("type")));
+                if let Some(retention) = parse_retention(form)? {
                     spec = spec.retention(retention);
                 }
                 context.admin()?.create_topic(spec).await?;
@@ -88,21 +94,24 @@ pub(super) async fn create(context: &Context<'_>, form: Option<&Form>) -> Result
         ),
         None => None,
     };
-    change.end(form, made)
+    change.respond(form, result)
 }
 
-/// The settings of a topic, if those of the form are the same on all brokers.
-async fn described(admin: &Admin, name: &str) -> Result<TopicDescription> {
-    let mut found = admin.describe_topic(name).await?;
-    // Brokers outside the layout of a fixed topic.
-    if found.iter().any(|on| on.write_queues > 0) {
-        found.retain(|on| on.write_queues > 0);
+/// Returns a topic's settings. Fails if those that the form edits differ between brokers.
+async fn uniform_settings(admin: &Admin, name: &str) -> Result<TopicDescription> {
+    let mut descriptions = admin.describe_topic(name).await?;
+    // Ignore brokers outside the layout of a fixed topic.
+    if descriptions.iter().any(|topic| topic.write_queues > 0) {
+        descriptions.retain(|topic| topic.write_queues > 0);
     }
-    let of =
-        |on: &TopicDescription| (on.write_queues, on.permission, on.message_type, on.retention);
-    match found.as_slice() {
-        [first, rest @ ..] if rest.iter().all(|other| of(other) == of(first)) => Ok(first.clone()),
-        _ => Err(Trouble::new(
+    let editable = |topic: &TopicDescription| {
+        (topic.write_queues, topic.permission, topic.message_type, topic.retention)
+    };
+    match descriptions.as_slice() {
+        [first, rest @ ..] if rest.iter().all(|other| editable(other) == editable(first)) => {
+            Ok(first.clone())
+        }
+        _ => Err(PageError::new(
             StatusCode::CONFLICT,
             format!("{name} has different settings on different brokers"),
             "`ringmq topic alter --broker` changes them one by one.",
@@ -110,27 +119,42 @@ async fn described(admin: &Admin, name: &str) -> Result<TopicDescription> {
     }
 }
 
-pub(super) async fn alter(context: &Context<'_>, name: &str, form: Option<&Form>) -> Result<Shown> {
+pub(super) async fn alter(
+    context: &PageContext<'_>,
+    name: &str,
+    form: Option<&SubmittedForm>,
+) -> Result<PageResponse> {
     let admin = context.admin()?;
-    let now = described(&admin, name).await?;
-    let crumb = format!("topics/{}", text::encoded(name));
-    let command = format!("topic describe {}", text::quoted(name));
-    let change = Change::new(
+    let current = uniform_settings(&admin, name).await?;
+    let crumb = format!("topics/{}", text::url_encode(name));
+    let command = format!("topic describe {}", text::shell_quote(name));
+    let change = ChangeFormPage::new(
         context,
         "Change settings",
         (&crumb, format!("Topics / {name}")),
         &command,
         format!("Change {name}"),
     )
-    .field(Field::text("queues", "Queues on each broker", now.write_queues.to_string()).hint(
-        "If the number changes, messages of a message group may move to another queue and be \
-         consumed out of order",
-    ))
-    .field(Field::choice("type", "Messages", now.message_type.to_string(), &TYPES))
-    .field(Field::choice("permission", "Permission", now.permission.to_string(), &PERMISSIONS))
     .field(
-        Field::text("retention", "Retention", now.retention.map(text::span).unwrap_or_default())
-            .hint("As in 72h. Empty: the broker's setting"),
+        FormField::text("queues", "Queues on each broker", current.write_queues.to_string()).hint(
+            "If the number changes, messages of a message group may move to another queue and be \
+         consumed out of order",
+        ),
+    )
+    .field(FormField::choice("type", "Messages", current.message_type.to_string(), &MESSAGE_TYPES))
+    .field(FormField::choice(
+        "permission",
+        "Permission",
+        current.permission.to_string(),
+        &PERMISSIONS,
+    ))
+    .field(
+        FormField::text(
+            "retention",
+            "Retention",
+            current.retention.map(text::span).unwrap_or_default(),
+        )
+        .hint("As in 72h. Empty: the broker's setting"),
     );
     // The page may be older than somebody else's change, so only edited fields are sent.
     let mut shown: Vec<String> =
@@ -139,30 +163,30 @@ pub(super) async fn alter(context: &Context<'_>, name: &str, form: Option<&Form>
         shown.extend(change.fields.iter().map(|field| format!("{}={}", field.name, field.value)));
     }
     let change = shown.iter().fold(change, |change, pair| change.hidden("shown", pair));
-    let made: Option<Result<String>> = match form {
+    let result: Option<Result<String>> = match form {
         Some(form) => Some(
             async {
-                admin.update_topic(edits(name, form, &shown)?).await?;
+                admin.update_topic(edited_settings(name, form, &shown)?).await?;
                 Ok(context.link("topics", name))
             }
             .await,
         ),
         None => None,
     };
-    change.end(form, made)
+    change.respond(form, result)
 }
 
-/// The settings in which a form differs from what its page has shown, as `field=value`.
-fn edits(name: &str, form: &Form, shown: &[String]) -> Result<TopicSpec> {
+/// Builds an update from the edited fields. `shown` has the original values as `field=value`.
+fn edited_settings(name: &str, form: &SubmittedForm, shown: &[String]) -> Result<TopicSpec> {
     let mut spec = TopicSpec::new(name);
     for (field, before) in shown.iter().filter_map(|pair| pair.split_once('=')) {
         let value = form.get(field);
         spec = match field {
             _ if value == before => spec,
-            "queues" => spec.queues(queues(form)?),
-            "type" => spec.message_type(type_of(value)),
-            "permission" => spec.permission(permission_of(value)),
-            "retention" => spec.retention(retention(form)?.unwrap_or_default()),
+            "queues" => spec.queues(parse_queue_count(form)?),
+            "type" => spec.message_type(parse_message_type(value)),
+            "permission" => spec.permission(parse_permission(value)),
+            "retention" => spec.retention(parse_retention(form)?.unwrap_or_default()),
             _ => spec,
         };
     }
@@ -170,41 +194,41 @@ fn edits(name: &str, form: &Form, shown: &[String]) -> Result<TopicSpec> {
 }
 
 pub(super) async fn delete(
-    context: &Context<'_>,
+    context: &PageContext<'_>,
     name: &str,
-    form: Option<&Form>,
-) -> Result<Shown> {
+    form: Option<&SubmittedForm>,
+) -> Result<PageResponse> {
     let admin = context.admin()?;
     admin.describe_topic(name).await?;
-    let known = context.cluster.topic(name).cloned().unwrap_or_default();
-    let crumb = format!("topics/{}", text::encoded(name));
-    let groups = match known.groups {
+    let topic = context.cluster.topic(name).cloned().unwrap_or_default();
+    let crumb = format!("topics/{}", text::url_encode(name));
+    let groups = match topic.groups {
         0 => "No group reads it.".to_owned(),
-        groups => format!("{} what is unread.", text::counted_doing(groups, "group", "lose")),
+        groups => format!("{} what is unread.", text::pluralize_with_verb(groups, "group", "lose")),
     };
-    let messages = text::counted(known.messages, "message");
-    let change = Change::new(
+    let messages = text::pluralize(topic.messages, "message");
+    let change = ChangeFormPage::new(
         context,
         format!("Delete {name}"),
         (&crumb, format!("Topics / {name}")),
-        &format!("topic describe {}", text::quoted(name)),
-        if known.messages == 0 { format!("Delete {name}") } else { format!("Delete {messages}") },
+        &format!("topic describe {}", text::shell_quote(name)),
+        if topic.messages == 0 { format!("Delete {name}") } else { format!("Delete {messages}") },
     )
     .effect(
         format!("{name} and its {messages} are deleted."),
         format!("{groups} This cannot be undone."),
     )
-    .typed(name);
-    let made: Option<Result<String>> = match form {
+    .require_typed_name(name);
+    let result: Option<Result<String>> = match form {
         Some(form) => Some(
             async {
-                check_name(form, name)?;
+                check_typed_name(form, name)?;
                 admin.delete_topic(name).await?;
-                Ok(format!("{}topics", context.ask.root))
+                Ok(format!("{}topics", context.request.root))
             }
             .await,
         ),
         None => None,
     };
-    change.end(form, made)
+    change.respond(form, result)
 }

@@ -1,9 +1,8 @@
-//! Takes back a reset of offsets. The dashboard remembers for a day where the group was before, as long
-//! as it runs.
+//! Undoes an offset reset. The dashboard keeps the group's previous offsets in memory for a day.
 
-use super::reset::{self, Preview};
-use crate::form::Form;
-use crate::pages::{Context, Result, Shown, Trouble};
+use super::reset::{self, ResetPreview};
+use crate::form::SubmittedForm;
+use crate::pages::{PageContext, PageError, PageResponse, Result};
 use crate::text;
 use futures_util::stream::{self, StreamExt as _};
 use ringmq::{Queue, ResetTo};
@@ -11,54 +10,58 @@ use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
-/// A reset can be taken back for this long.
-const KEPT: Duration = Duration::from_secs(86_400);
-/// Most groups whose last reset is remembered.
+/// How long a reset can be undone.
+const UNDO_WINDOW: Duration = Duration::from_secs(86_400);
+/// Maximum number of groups whose last reset is remembered.
 const GROUPS_MAX: usize = 1000;
-/// Queues that are reset at a time.
-const AT_ONCE: usize = 16;
+/// Number of queues that are reset concurrently.
+const CONCURRENT_RESETS: usize = 16;
 
-/// See the module.
+/// The last offset reset of each consumer group, by group name.
 #[derive(Default)]
-pub(crate) struct Undos(Mutex<HashMap<String, Undo>>);
+pub(crate) struct ResetUndoStore(Mutex<HashMap<String, UndoableReset>>);
 
-/// What a reset changed.
+/// An offset reset: when it was made, by whom, and the offsets that undo it.
 #[derive(Clone)]
-pub(crate) struct Undo {
+pub(crate) struct UndoableReset {
     pub(crate) at: SystemTime,
     pub(crate) by: Option<String>,
-    /// Where the group was in each queue.
+    /// The group's offset in each queue before the reset.
     offsets: Vec<(Queue, u64)>,
 }
 
-impl Undos {
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, Undo>> {
-        // The map is complete after every statement.
+impl ResetUndoStore {
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, UndoableReset>> {
+        // Poisoning is harmless: the map is consistent after every statement.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The last reset of a group, if it can be taken back.
-    pub(crate) fn of(&self, group: &str) -> Option<Undo> {
-        let mut known = self.lock();
-        known.retain(|_, undo| undo.at.elapsed().unwrap_or_default() < KEPT);
-        known.get(group).cloned()
+    /// The last reset of a group, if it can be undone.
+    pub(crate) fn last_reset(&self, group: &str) -> Option<UndoableReset> {
+        let mut resets = self.lock();
+        resets.retain(|_, undo| undo.at.elapsed().unwrap_or_default() < UNDO_WINDOW);
+        resets.get(group).cloned()
     }
 
-    pub(super) fn remember(&self, group: &str, by: Option<String>, offsets: Vec<(Queue, u64)>) {
-        let mut known = self.lock();
-        if known.len() >= GROUPS_MAX {
-            let oldest = known.iter().min_by_key(|(_, undo)| undo.at);
+    pub(super) fn record_reset(&self, group: &str, by: Option<String>, offsets: Vec<(Queue, u64)>) {
+        let mut resets = self.lock();
+        if resets.len() >= GROUPS_MAX {
+            let oldest = resets.iter().min_by_key(|(_, undo)| undo.at);
             if let Some(name) = oldest.map(|(name, _)| name.clone()) {
-                known.remove(&name);
+                resets.remove(&name);
             }
         }
-        known.insert(group.to_owned(), Undo { at: SystemTime::now(), by, offsets });
+        resets.insert(group.to_owned(), UndoableReset { at: SystemTime::now(), by, offsets });
     }
 }
 
-pub(super) async fn undo(context: &Context<'_>, name: &str, form: Option<&Form>) -> Result<Shown> {
-    let Some(undo) = context.app.undos.of(name) else {
-        return Err(Trouble::missing(
+pub(super) async fn undo_reset(
+    context: &PageContext<'_>,
+    name: &str,
+    form: Option<&SubmittedForm>,
+) -> Result<PageResponse> {
+    let Some(undo) = context.app.undos.last_reset(name) else {
+        return Err(PageError::missing(
             format!("No reset of {name} can be undone"),
             "This dashboard remembers its own resets for 24 hours, as long as it runs.",
         ));
@@ -72,20 +75,21 @@ pub(super) async fn undo(context: &Context<'_>, name: &str, form: Option<&Form>)
         reset.to_offset = to.map_or(reset.to_offset, |to| (*to).min(reset.max_offset));
         to.is_some()
     });
-    let preview = Preview::new(queues);
-    let is_meant = form.is_some_and(|form| preview.is_like(form.get("seen")));
-    if !is_meant {
+    let preview = ResetPreview::new(queues);
+    let is_confirmed = form.is_some_and(|form| preview.matches_fingerprint(form.get("seen")));
+    if !is_confirmed {
         let title = format!("Undo the reset of {}", text::time(undo.at));
-        return reset::page(context, name, title, None, preview, form.is_some()).await;
+        return reset::show_preview(context, name, title, None, preview, form.is_some()).await;
     }
-    let moving = preview.queues.clone().into_iter().map(async |reset| {
+    let resets = preview.queues.clone().into_iter().map(async |reset| {
         let queue = std::slice::from_ref(&reset.queue);
         admin.reset_queues(name, queue, ResetTo::Offset(reset.to_offset)).await.map(drop)
     });
-    let moved: Vec<ringmq::Result<()>> = stream::iter(moving).buffered(AT_ONCE).collect().await;
-    moved.into_iter().collect::<ringmq::Result<()>>()?;
-    // So that it can be taken back once more.
+    let results: Vec<ringmq::Result<()>> =
+        stream::iter(resets).buffered(CONCURRENT_RESETS).collect().await;
+    results.into_iter().collect::<ringmq::Result<()>>()?;
+    // Record the undo as a reset, so that it can be undone too.
     let offsets = preview.queues.iter().map(|reset| (reset.queue.clone(), reset.from_offset));
-    context.app.undos.remember(name, context.visitor.user.clone(), offsets.collect());
-    Ok(Shown::Redirect(context.link("groups", name)))
+    context.app.undos.record_reset(name, context.viewer.user.clone(), offsets.collect());
+    Ok(PageResponse::Redirect(context.link("groups", name)))
 }

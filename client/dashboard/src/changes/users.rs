@@ -1,10 +1,12 @@
-//! Creates and deletes users, and changes their passwords and rules. A password is only typed: no page
-//! ever has one.
+//! Creates and deletes users, and changes their passwords and ACLs. No page ever contains a
+//! password.
 
-use super::{Change, Field, check_name, wrong};
-use crate::form::Form;
-use crate::pages::{Context, Frame, Result, Shown, Trouble, access, render, shown};
-use crate::table::Table;
+use super::{ChangeFormPage, FormField, check_typed_name, invalid_input};
+use crate::form::SubmittedForm;
+use crate::pages::{
+    PageContext, PageError, PageLayout, PageResponse, Result, access, page_response, render,
+};
+use crate::table::HtmlTable;
 use crate::text;
 use askama::Template;
 use axum::http::StatusCode;
@@ -13,46 +15,49 @@ use ringmq::access::{Action, Rule, User, UserSpec};
 
 #[derive(Template)]
 #[template(path = "rules.html")]
-struct Page {
-    f: Frame,
+struct UserAclPage {
+    f: PageLayout,
     name: String,
-    /// This page, for pages below it.
+    /// URL of this page, the prefix of its subpages.
     name_link: String,
     is_administrator: bool,
-    rules: Table,
+    rules: HtmlTable,
     actions: Vec<&'static str>,
     trouble: String,
 }
 
-async fn find(admin: &Admin, name: &str) -> Result<User> {
+async fn find_user(admin: &Admin, name: &str) -> Result<User> {
     let users = admin.users(name).await?;
     users.into_iter().find(|user| user.name == name).ok_or_else(|| {
-        Trouble::missing(format!("There is no user {name}"), "The Access page lists them.")
+        PageError::missing(format!("There is no user {name}"), "The Access page lists them.")
     })
 }
 
-/// Reads a new password, which is typed twice because nobody sees it.
-fn new_password(form: &Form) -> Result<&str> {
-    match (form.exact("password"), form.exact("again")) {
-        ("", _) => Err(wrong("The password is empty")),
+/// Reads a new password, which is typed twice because the input is masked.
+fn new_password(form: &SubmittedForm) -> Result<&str> {
+    match (form.untrimmed("password"), form.untrimmed("again")) {
+        ("", _) => Err(invalid_input("The password is empty")),
         (password, again) if password == again => Ok(password),
-        _ => Err(wrong("The two passwords differ")),
+        _ => Err(invalid_input("The two passwords differ")),
     }
 }
 
-pub(super) async fn create(context: &Context<'_>, form: Option<&Form>) -> Result<Shown> {
+pub(super) async fn create(
+    context: &PageContext<'_>,
+    form: Option<&SubmittedForm>,
+) -> Result<PageResponse> {
     let crumb = ("access", "Access");
-    let change = Change::new(context, "Create a user", crumb, "user ls", "Create the user")
-        .field(Field::text("user", "Name", ""))
-        .field(Field::password("password", "Password"))
-        .field(Field::password("again", "Repeat the password"))
-        .field(Field::choice(
+    let change = ChangeFormPage::new(context, "Create a user", crumb, "user ls", "Create the user")
+        .field(FormField::text("user", "Name", ""))
+        .field(FormField::password("password", "Password"))
+        .field(FormField::password("again", "Repeat the password"))
+        .field(FormField::choice(
             "administrator",
             "Permissions",
             "no",
             &[("no", "only what its ACLs allow"), ("yes", "everything")],
         ));
-    let made: Option<Result<String>> = match form {
+    let result: Option<Result<String>> = match form {
         Some(form) => Some(
             async {
                 let name = form.get("user");
@@ -66,22 +71,23 @@ pub(super) async fn create(context: &Context<'_>, form: Option<&Form>) -> Result
         ),
         None => None,
     };
-    change.end(form, made)
+    change.respond(form, result)
 }
 
-pub(super) async fn password(
-    context: &Context<'_>,
+pub(super) async fn set_password(
+    context: &PageContext<'_>,
     name: &str,
-    form: Option<&Form>,
-) -> Result<Shown> {
+    form: Option<&SubmittedForm>,
+) -> Result<PageResponse> {
     let admin = context.admin()?;
-    let user = find(&admin, name).await?;
-    let crumb = (&*format!("access/{}", text::encoded(name)), format!("Access / {name}"));
-    let change = Change::new(context, "Set a new password", crumb, "user ls", "Set the password")
-        .field(Field::password("password", "New password"))
-        .field(Field::password("again", "Repeat the password"))
-        .effect(format!("All connections of {name} end within a second."), "");
-    let made: Option<Result<String>> = match form {
+    let user = find_user(&admin, name).await?;
+    let crumb = (&*format!("access/{}", text::url_encode(name)), format!("Access / {name}"));
+    let change =
+        ChangeFormPage::new(context, "Set a new password", crumb, "user ls", "Set the password")
+            .field(FormField::password("password", "New password"))
+            .field(FormField::password("again", "Repeat the password"))
+            .effect(format!("All connections of {name} end within a second."), "");
+    let result: Option<Result<String>> = match form {
         Some(form) => Some(
             async {
                 admin.update_user(UserSpec::new(user.name).password(new_password(form)?)).await?;
@@ -91,80 +97,87 @@ pub(super) async fn password(
         ),
         None => None,
     };
-    change.end(form, made)
+    change.respond(form, result)
 }
 
 pub(super) async fn delete(
-    context: &Context<'_>,
+    context: &PageContext<'_>,
     name: &str,
-    form: Option<&Form>,
-) -> Result<Shown> {
+    form: Option<&SubmittedForm>,
+) -> Result<PageResponse> {
     let admin = context.admin()?;
-    let user = find(&admin, name).await?;
-    let crumb = (&*format!("access/{}", text::encoded(name)), format!("Access / {name}"));
+    let user = find_user(&admin, name).await?;
+    let crumb = (&*format!("access/{}", text::url_encode(name)), format!("Access / {name}"));
     let title = format!("Delete {name}");
-    let change = Change::new(context, title.clone(), crumb, "user ls", title)
+    let change = ChangeFormPage::new(context, title.clone(), crumb, "user ls", title)
         .effect(
             format!("{name} can no longer connect."),
             format!(
                 "Its {} are deleted, and its connections end within a second.",
-                text::counted(user.rules.len() as u64, "ACL")
+                text::pluralize(user.rules.len() as u64, "ACL")
             ),
         )
-        .typed(name);
-    let made: Option<Result<String>> = match form {
+        .require_typed_name(name);
+    let result: Option<Result<String>> = match form {
         Some(form) => Some(
             async {
-                check_name(form, name)?;
+                check_typed_name(form, name)?;
                 admin.delete_user(name).await?;
-                Ok(format!("{}access", context.ask.root))
+                Ok(format!("{}access", context.request.root))
             }
             .await,
         ),
         None => None,
     };
-    change.end(form, made)
+    change.respond(form, result)
 }
 
-/// The page of a user: its rules, and a form for a new one.
-pub(super) async fn rules(context: &Context<'_>, name: &str, form: Option<&Form>) -> Result<Shown> {
+/// Shows a user's ACL rules with a form for a new one, or applies the submitted change.
+pub(super) async fn edit_acls(
+    context: &PageContext<'_>,
+    name: &str,
+    form: Option<&SubmittedForm>,
+) -> Result<PageResponse> {
     let admin = context.admin()?;
-    let user = find(&admin, name).await?;
-    let Some(form) = form else { return shown(&page_of(context, &user, "")) };
-    let altered = match change(&user, form) {
-        Ok(spec) => admin.update_user(spec).await.map_err(Trouble::from),
-        Err(trouble) => Err(trouble),
+    let user = find_user(&admin, name).await?;
+    let Some(form) = form else { return page_response(&acl_page(context, &user, "")) };
+    let altered = match update_from_form(&user, form) {
+        Ok(spec) => admin.update_user(spec).await.map_err(PageError::from),
+        Err(error) => Err(error),
     };
     match altered {
-        Ok(()) => Ok(Shown::Redirect(context.link("access", name))),
-        Err(trouble) if trouble.status == StatusCode::BAD_REQUEST => {
-            let page = page_of(context, &find(&admin, name).await?, &trouble.title);
-            Ok(Shown::Refused(trouble.status, render(&page)))
+        Ok(()) => Ok(PageResponse::Redirect(context.link("access", name))),
+        Err(error) if error.status == StatusCode::BAD_REQUEST => {
+            let page = acl_page(context, &find_user(&admin, name).await?, &error.title);
+            Ok(PageResponse::Rejected(error.status, render(&page)))
         }
-        Err(trouble) => Err(trouble),
+        Err(error) => Err(error),
     }
 }
 
-/// The change that a button asks for: a new rule, one less, or everything allowed or not.
-fn change(user: &User, form: &Form) -> Result<UserSpec> {
+/// Builds the update that the form requests: add or delete an ACL rule, or set the administrator
+/// flag.
+fn update_from_form(user: &User, form: &SubmittedForm) -> Result<UserSpec> {
     let spec = UserSpec::new(&*user.name);
     Ok(match form.get("do") {
         "delete" => {
-            // Another administrator may have changed the list: the rule itself has to be there.
-            let rule = user.rules.iter().find(|rule| access::rule(rule) == form.get("rule"));
-            spec.without_rule(rule.ok_or_else(|| wrong("This ACL no longer exists"))?.clone())
+            // Match the rule by its text: another administrator may have changed the list.
+            let rule = user.rules.iter().find(|rule| access::format_rule(rule) == form.get("rule"));
+            spec.without_rule(
+                rule.ok_or_else(|| invalid_input("This ACL no longer exists"))?.clone(),
+            )
         }
         "administrator" => spec.administrator(form.get("administrator") == "yes"),
-        _ => spec.rule(new_rule(form)?),
+        _ => spec.rule(parse_acl_rule(form)?),
     })
 }
 
-fn new_rule(form: &Form) -> Result<Rule> {
+fn parse_acl_rule(form: &SubmittedForm) -> Result<Rule> {
     let chosen: Vec<&str> = form.all("action").collect();
     let actions: Vec<Action> =
         Action::ALL.into_iter().filter(|action| chosen.contains(&action.name())).collect();
     if actions.is_empty() {
-        return Err(wrong("Choose at least one action"));
+        return Err(invalid_input("Choose at least one action"));
     }
     let rule = match form.get("effect") {
         "deny" => Rule::deny(actions),
@@ -174,7 +187,7 @@ fn new_rule(form: &Form) -> Result<Rule> {
     let rule = match form.get("resource") {
         "cluster" => rule,
         _ if name.is_empty() => {
-            return Err(wrong("Name the topic or group; a trailing * matches any suffix"));
+            return Err(invalid_input("Name the topic or group; a trailing * matches any suffix"));
         }
         "group" => rule.groups(name),
         "mqtt-topic" => rule.mqtt_topics(name),
@@ -184,15 +197,15 @@ fn new_rule(form: &Form) -> Result<Rule> {
     Ok(networks.into_iter().try_fold(rule, Rule::from_network)?)
 }
 
-fn page_of(context: &Context<'_>, user: &User, trouble: &str) -> Page {
-    let command = format!("acl ls {}", text::quoted(&user.name));
-    Page {
-        f: context.frame(&user.name, &command).still(),
+fn acl_page(context: &PageContext<'_>, user: &User, error: &str) -> UserAclPage {
+    let command = format!("acl ls {}", text::shell_quote(&user.name));
+    UserAclPage {
+        f: context.frame(&user.name, &command).without_refresh(),
         name: user.name.clone(),
         name_link: context.link("access", &user.name),
         is_administrator: user.is_administrator,
-        rules: access::rules(context, user, true),
+        rules: access::acl_table(context, user, true),
         actions: Action::ALL.map(Action::name).to_vec(),
-        trouble: trouble.to_owned(),
+        trouble: error.to_owned(),
     }
 }

@@ -1,70 +1,78 @@
-//! Bodies of messages as text that people read.
+//! Formats message bodies for display.
 //!
-//! Invariant: numbers and texts of JSON stay as they were sent. Only blanks between them change, so
-//! that no long number is rounded.
+//! Invariant: JSON numbers and strings stay as they were sent. Only the whitespace between them
+//! changes, so that no long number is rounded.
 
 use serde::de::IgnoredAny;
 use std::fmt::Write as _;
 
-/// Most bytes that a page shows. The rest can be downloaded.
-const SHOWN_MAX: usize = 64 << 10;
-/// What a page may have with its body, before compression. Escapes and indentation can make a body
-/// many times longer than it is.
+/// Maximum body bytes that a page shows. The rest can be downloaded.
+const SHOWN_BYTES_MAX: usize = 64 << 10;
+/// Maximum size of a page including the message body, before compression. Escapes and indentation
+/// can make a body many times longer than it is.
 const PAGE_BYTES_MAX: usize = 480_000;
-/// Longest escape of a character, and the markup around a text of JSON.
+/// Sizes of the longest HTML escape, and of the markup around a JSON string.
 const ESCAPE_BYTES: usize = "&#60;".len();
 const MARKUP_BYTES: usize = r#"<span class="s"></span>"#.len();
-const HEX_ROW: usize = 16;
+const HEX_ROW_BYTES: usize = 16;
 
 /// How a body is shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Form {
+pub(super) enum BodyFormat {
     Json,
     Text,
     Hex,
 }
 
-/// A part of a body; texts of JSON have a colour.
-pub(super) struct Piece {
+/// A span of a formatted body. JSON strings are highlighted.
+pub(super) struct BodySpan {
     pub(super) is_text: bool,
     pub(super) text: String,
 }
 
-impl Form {
-    pub(super) const ALL: [(Form, &'static str, &'static str); 3] =
-        [(Form::Json, "json", "JSON"), (Form::Text, "text", "Text"), (Form::Hex, "hex", "Hex")];
+impl BodyFormat {
+    pub(super) const ALL: [(BodyFormat, &'static str, &'static str); 3] = [
+        (BodyFormat::Json, "json", "JSON"),
+        (BodyFormat::Text, "text", "Text"),
+        (BodyFormat::Hex, "hex", "Hex"),
+    ];
 
-    /// The form that is asked for, or the one that fits the body.
-    pub(super) fn of(asked: &str, body: &[u8]) -> Form {
-        let found = Form::ALL.into_iter().find(|(_, name, _)| *name == asked);
+    /// The requested format, or else the one that fits the body.
+    pub(super) fn select(requested: &str, body: &[u8]) -> BodyFormat {
+        let found = BodyFormat::ALL.into_iter().find(|(_, name, _)| *name == requested);
         match found {
-            Some((form, ..)) => form,
-            None if is_json(body) => Form::Json,
-            None if std::str::from_utf8(body).is_ok() => Form::Text,
-            None => Form::Hex,
+            Some((format, ..)) => format,
+            None if is_json(body) => BodyFormat::Json,
+            None if std::str::from_utf8(body).is_ok() => BodyFormat::Text,
+            None => BodyFormat::Hex,
         }
     }
 }
 
 fn is_json(body: &[u8]) -> bool {
-    let begins = body.iter().find(|byte| !byte.is_ascii_whitespace());
-    matches!(begins, Some(b'{' | b'[')) && serde_json::from_slice::<IgnoredAny>(body).is_ok()
+    let first = body.iter().find(|byte| !byte.is_ascii_whitespace());
+    matches!(first, Some(b'{' | b'[')) && serde_json::from_slice::<IgnoredAny>(body).is_ok()
 }
 
-/// Returns at most [`SHOWN_MAX`] bytes of a body in this form.
-fn pieces(form: Form, body: &[u8]) -> Vec<Piece> {
-    let cut = &body[..body.len().min(SHOWN_MAX)];
-    let plain = |text| vec![Piece { is_text: false, text }];
-    match form {
-        Form::Hex => plain(hex(cut)),
-        Form::Json if is_json(body) => indented(&String::from_utf8_lossy(cut)),
-        _ => plain(String::from_utf8_lossy(cut).into_owned()),
+/// Formats at most [`SHOWN_BYTES_MAX`] bytes of a body.
+fn format_body(format: BodyFormat, body: &[u8]) -> Vec<BodySpan> {
+    let prefix = &body[..body.len().min(SHOWN_BYTES_MAX)];
+    let plain = |text| vec![BodySpan { is_text: false, text }];
+    match format {
+        BodyFormat::Hex => plain(hex_dump(prefix)),
+        BodyFormat::Json if is_json(body) => indent_json(&String::from_utf8_lossy(prefix)),
+        _ => plain(String::from_utf8_lossy(prefix).into_owned()),
     }
 }
 
-/// The body for a page that has `page_bytes` without it, and a note if that is not all of it.
-pub(super) fn fitted(form: Form, body: &[u8], page_bytes: usize) -> (Vec<Piece>, String) {
-    let mut pieces = pieces(form, body);
+/// Formats a body to fit into a page that already has `page_bytes`. Also returns a note if it was
+/// truncated.
+pub(super) fn format_to_fit(
+    format: BodyFormat,
+    body: &[u8],
+    page_bytes: usize,
+) -> (Vec<BodySpan>, String) {
+    let mut pieces = format_body(format, body);
     let size = crate::text::bytes(body.len() as u64);
     let mut left = PAGE_BYTES_MAX.saturating_sub(page_bytes);
     for at in 0..pieces.len() {
@@ -82,19 +90,19 @@ pub(super) fn fitted(form: Form, body: &[u8], page_bytes: usize) -> (Vec<Piece>,
             return (pieces, format!("The beginning of {size}"));
         }
     }
-    let note = (body.len() > SHOWN_MAX).then(|| format!("The first 64 KiB of {size}"));
+    let note = (body.len() > SHOWN_BYTES_MAX).then(|| format!("The first 64 KiB of {size}"));
     (pieces, note.unwrap_or_default())
 }
 
-fn hex(bytes: &[u8]) -> String {
+fn hex_dump(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len() * 5);
-    for (row, part) in bytes.chunks(HEX_ROW).enumerate() {
+    for (row, part) in bytes.chunks(HEX_ROW_BYTES).enumerate() {
         // Writing to a string cannot fail.
-        let _ = write!(text, "{:08x} ", row * HEX_ROW);
+        let _ = write!(text, "{:08x} ", row * HEX_ROW_BYTES);
         for byte in part {
             let _ = write!(text, " {byte:02x}");
         }
-        text.extend(std::iter::repeat_n("   ", HEX_ROW - part.len()));
+        text.extend(std::iter::repeat_n("   ", HEX_ROW_BYTES - part.len()));
         text.push_str("  ");
         let visible = |byte: &u8| if (32..127).contains(byte) { char::from(*byte) } else { '.' };
         text.extend(part.iter().map(visible));
@@ -103,11 +111,12 @@ fn hex(bytes: &[u8]) -> String {
     text
 }
 
-/// Indents valid JSON, which may have been cut.
-fn indented(json: &str) -> Vec<Piece> {
+/// Indents valid JSON, which may have been truncated.
+fn indent_json(json: &str) -> Vec<BodySpan> {
     let mut pieces = Vec::new();
     let mut text = String::new();
-    let (mut depth, mut characters) = (0_usize, json.chars().peekable());
+    let mut depth = 0_usize;
+    let mut characters = json.chars().peekable();
     // Deeply nested JSON must not become much longer than it is.
     let line = |text: &mut String, depth: usize| {
         text.push('\n');
@@ -126,8 +135,8 @@ fn indented(json: &str) -> Vec<Piece> {
                     is_escaped = next == '\\' && !is_escaped;
                 }
                 let before = std::mem::take(&mut text);
-                pieces.push(Piece { is_text: false, text: before });
-                pieces.push(Piece { is_text: true, text: inside });
+                pieces.push(BodySpan { is_text: false, text: before });
+                pieces.push(BodySpan { is_text: true, text: inside });
             }
             '{' | '[' => {
                 text.push(character);
@@ -153,7 +162,7 @@ fn indented(json: &str) -> Vec<Piece> {
             other => text.push(other),
         }
     }
-    pieces.push(Piece { is_text: false, text });
+    pieces.push(BodySpan { is_text: false, text });
     pieces
 }
 
@@ -161,32 +170,35 @@ fn indented(json: &str) -> Vec<Piece> {
 mod tests {
     use super::*;
 
-    fn text(form: Form, body: &[u8]) -> String {
-        pieces(form, body).into_iter().map(|piece| piece.text).collect()
+    fn formatted_text(format: BodyFormat, body: &[u8]) -> String {
+        format_body(format, body).into_iter().map(|piece| piece.text).collect()
     }
 
     #[test]
     fn json_is_indented_and_its_numbers_stay() {
         let body = br#"{"id":12345678901234567890123,"a":[1.10, {}],"t":"x\"{,","e":[ ]}"#;
-        assert_eq!(Form::of("", body), Form::Json);
+        assert_eq!(BodyFormat::select("", body), BodyFormat::Json);
         let shown = "{\n  \"id\": 12345678901234567890123,\n  \"a\": [\n    1.10,\n    {}\n  ],\n  \"t\": \"x\\\"{,\",\n  \"e\": []\n}";
-        assert_eq!(text(Form::Json, body), shown);
-        assert_eq!(text(Form::Json, b"no json"), "no json");
+        assert_eq!(formatted_text(BodyFormat::Json, body), shown);
+        assert_eq!(formatted_text(BodyFormat::Json, b"no json"), "no json");
     }
 
     #[test]
     fn other_bodies_are_text_or_hex() {
-        assert_eq!(Form::of("", b"4711"), Form::Text);
-        assert_eq!(Form::of("", &[0xff, b'a']), Form::Hex);
-        assert_eq!(Form::of("hex", b"a"), Form::Hex);
-        let shown = text(Form::Hex, &[0xff, b'a']);
+        assert_eq!(BodyFormat::select("", b"4711"), BodyFormat::Text);
+        assert_eq!(BodyFormat::select("", &[0xff, b'a']), BodyFormat::Hex);
+        assert_eq!(BodyFormat::select("hex", b"a"), BodyFormat::Hex);
+        let shown = formatted_text(BodyFormat::Hex, &[0xff, b'a']);
         assert!(shown.starts_with("00000000  ff 61 ") && shown.ends_with("  .a\n"), "{shown}");
     }
 
     #[test]
-    fn a_long_body_is_cut_and_hostile_json_stays_short() {
-        assert_eq!(text(Form::Text, &vec![b'a'; SHOWN_MAX + 5]).len(), SHOWN_MAX);
+    fn a_long_body_is_truncated_and_hostile_json_stays_short() {
+        assert_eq!(
+            formatted_text(BodyFormat::Text, &vec![b'a'; SHOWN_BYTES_MAX + 5]).len(),
+            SHOWN_BYTES_MAX
+        );
         let deep = ["[".repeat(100), "]".repeat(100)].concat();
-        assert!(text(Form::Json, deep.as_bytes()).len() < 100 * 2 * 66);
+        assert!(formatted_text(BodyFormat::Json, deep.as_bytes()).len() < 100 * 2 * 66);
     }
 }

@@ -1,72 +1,73 @@
 //! Brokers and their shards.
 
-use super::overview::{latency, replicas};
-use super::{Context, Frame, Result, Shown, Trouble, attention, shown};
-use crate::chart::{Chart, Line};
+use super::overview::{format_latency, replicas};
+use super::{PageContext, PageError, PageLayout, PageResponse, Result, attention, page_response};
+use crate::chart::{Chart, ChartLine};
 use crate::cluster::BrokerRow;
-use crate::table::{Bar, Cell, Table};
+use crate::table::{HtmlCell, HtmlTable, UsageBar};
 use crate::text;
 use askama::Template;
 
 #[derive(Template)]
 #[template(path = "brokers.html")]
-struct Page {
-    f: Frame,
+struct BrokersPage {
+    f: PageLayout,
     summary: String,
     busy: Chart,
-    brokers: Vec<Broker>,
+    brokers: Vec<BrokerSection>,
 }
 
-struct Broker {
+struct BrokerSection {
     name: String,
-    /// For pages about it.
+    /// URL prefix of the broker's subpages.
     link: String,
     is_drained: bool,
     detail: String,
     is_away: bool,
-    disk: Option<(Bar, String)>,
-    table: Table,
-    replicas: Option<Table>,
+    disk: Option<(UsageBar, String)>,
+    table: HtmlTable,
+    replicas: Option<HtmlTable>,
 }
 
-pub(super) fn show(context: &Context<'_>) -> Result<Shown> {
-    if !context.cluster.sees.brokers {
-        let user = context.visitor.user.as_deref().unwrap_or("NAME");
-        let user = text::quoted(user);
+pub(super) fn show(context: &PageContext<'_>) -> Result<PageResponse> {
+    if !context.cluster.may_view.brokers {
+        let user = context.viewer.user.as_deref().unwrap_or("NAME");
+        let user = text::shell_quote(user);
         let command = format!("ringmq acl create {user} --allow get --cluster");
         let advice = format!("An administrator can allow it: `{command}`");
-        return Err(Trouble::denied("You may not see the brokers", advice));
+        return Err(PageError::forbidden("You may not see the brokers", advice));
     }
-    let brokers: Vec<Broker> =
-        context.cluster.brokers.iter().map(|row| broker(context, row)).collect();
-    let away = brokers.iter().filter(|broker| broker.is_away).count();
-    let masters = text::counted(brokers.len() as u64, "master");
-    let mut summary = match away {
+    let brokers: Vec<BrokerSection> =
+        context.cluster.brokers.iter().map(|row| broker_section(context, row)).collect();
+    let offline_masters = brokers.iter().filter(|broker| broker.is_away).count();
+    let masters = text::pluralize(brokers.len() as u64, "master");
+    let mut summary = match offline_masters {
         0 if brokers.len() == 1 => format!("{masters}, online."),
         0 => format!("{masters}, all online."),
-        _ => format!("{masters}, {away} offline."),
+        _ => format!("{masters}, {offline_masters} offline."),
     };
     let offline = context.cluster.health.roster.offline.iter();
-    let lost = offline.filter(|broker| broker.number.is_some()).count() as u64;
-    if lost > 0 {
-        summary.push_str(&format!(" {} offline.", text::counted(lost, "replica")));
+    let offline_replicas = offline.filter(|broker| broker.number.is_some()).count() as u64;
+    if offline_replicas > 0 {
+        summary.push_str(&format!(" {} offline.", text::pluralize(offline_replicas, "replica")));
     }
     let f = context.frame("Brokers", "cluster brokers").with_charts();
-    shown(&Page { f, summary, busy: busy(context), brokers })
+    page_response(&BrokersPage { f, summary, busy: utilization_chart(context), brokers })
 }
 
-/// The busy share of each shard: one that stands out has a name and a colour, the others are one line.
-fn busy(context: &Context<'_>) -> Chart {
-    let (at, mut lines) = context.visitor.watch.busy();
-    let unusual = context.cluster.unusual_shard();
-    let named = unusual.and_then(|(broker, shard, ..)| {
+/// Charts shard utilization. An outlier gets its own line; the others are merged into their
+/// maximum.
+fn utilization_chart(context: &PageContext<'_>) -> Chart {
+    let (at, mut lines) = context.viewer.watch.busy();
+    let outlier = context.cluster.hot_shard();
+    let named = outlier.and_then(|(broker, shard, ..)| {
         let values = lines.remove(&(broker.to_owned(), shard))?;
         let name = format!("shard {shard} of {broker}");
-        Some(Line { name, tone: "near", values })
+        Some(ChartLine { name, tone: "near", values })
     });
     let mut merged = vec![0.0_f64; at.len()];
     for values in lines.values() {
-        merged.iter_mut().zip(values).for_each(|(most, value)| *most = most.max(*value));
+        merged.iter_mut().zip(values).for_each(|(max, value)| *max = max.max(*value));
     }
     let name = match (lines.len(), named.is_some()) {
         (1, true) => "1 other".to_owned(),
@@ -74,13 +75,16 @@ fn busy(context: &Context<'_>) -> Chart {
         (1, false) => "1 shard".to_owned(),
         (count, false) => format!("busiest of {count}"),
     };
-    let mut drawn =
-        vec![Line { name, tone: if named.is_some() { "many" } else { "first" }, values: merged }];
+    let mut drawn = vec![ChartLine {
+        name,
+        tone: if named.is_some() { "many" } else { "first" },
+        values: merged,
+    }];
     drawn.extend(named);
-    Chart::shares("busy", "Busy share of each shard", &at, drawn)
+    Chart::percentages("busy", "Busy share of each shard", &at, drawn)
 }
 
-fn broker(context: &Context<'_>, broker: &BrokerRow) -> Broker {
+fn broker_section(context: &PageContext<'_>, broker: &BrokerRow) -> BrokerSection {
     let heads = [
         ("Shard", ""),
         ("Busy", ""),
@@ -92,17 +96,20 @@ fn broker(context: &Context<'_>, broker: &BrokerRow) -> Broker {
         ("Queues", "n opt"),
         ("Connections", "n opt"),
     ];
-    let mut table = Table::new("shards", &heads);
-    let unusual = context.cluster.unusual_shard().filter(|(name, ..)| *name == broker.name);
+    let mut table = HtmlTable::new("shards", &heads);
+    let outlier = context.cluster.hot_shard().filter(|(name, ..)| *name == broker.name);
     for shard in &broker.shards {
         let status = &shard.status;
         let cells = vec![
-            Cell::from(status.shard.to_string()),
-            busy_cell(shard.busy, unusual.is_some_and(|(_, number, ..)| number == status.shard)),
-            text::rate(shard.arrived).into(),
-            text::rate(shard.sent).into(),
-            latency(status.append_p99).into(),
-            latency(status.flush_p99).into(),
+            HtmlCell::from(status.shard.to_string()),
+            utilization_cell(
+                shard.busy,
+                outlier.is_some_and(|(_, number, ..)| number == status.shard),
+            ),
+            text::rate(shard.in_rate).into(),
+            text::rate(shard.out_rate).into(),
+            format_latency(status.append_p99).into(),
+            format_latency(status.flush_p99).into(),
             text::bytes(status.log_bytes).into(),
             text::count(status.queues.into()).into(),
             text::count(status.connections.into()).into(),
@@ -111,44 +118,46 @@ fn broker(context: &Context<'_>, broker: &BrokerRow) -> Broker {
     }
     table.empty = "It has not responded since this dashboard was started.".to_owned();
     let heads = [("Replica", ""), ("Address", ""), ("Bytes behind", "n"), ("Behind", "n")];
-    let mut copies = Table::new("replicas", &heads);
-    // What a silent master last said of its slaves no longer holds.
-    for slave in replicas(broker).into_iter().filter(|_| broker.silent_since.is_none()) {
+    let mut replica_table = HtmlTable::new("replicas", &heads);
+    // The replica status from an unresponsive master is stale.
+    for slave in replicas(broker).into_iter().filter(|_| broker.unresponsive_since.is_none()) {
         let tone = if slave.is_in_sync { "" } else { "warn" };
         let cells = vec![
-            Cell::from(slave.number.to_string()),
-            Cell::quiet(&*slave.address),
-            Cell::from(text::bytes(slave.lacks)).tone(tone),
-            Cell::from(text::age(slave.behind)).tone(tone),
+            HtmlCell::from(slave.number.to_string()),
+            HtmlCell::muted(&*slave.address),
+            HtmlCell::from(text::bytes(slave.lacks)).tone(tone),
+            HtmlCell::from(text::age(slave.behind)).tone(tone),
         ];
-        copies.push(format!("{}-{}", broker.name, slave.number), cells);
+        replica_table.push(format!("{}-{}", broker.name, slave.number), cells);
     }
-    let detail = match broker.silent_since {
+    let detail = match broker.unresponsive_since {
         Some(since) => format!("no response since {}", text::time(since)),
         None => broker.address.clone(),
     };
-    let disk = attention::disk(broker).map(|(full, limit, all)| {
+    let disk = attention::disk_usage(broker).map(|(full, limit, total)| {
         let text = match broker.full_in {
-            Some(left) => format!("{full}% of {}, full in {}", text::bytes(all), text::about(left)),
-            None => format!("{full}% of {}, rejects messages at {limit}%", text::bytes(all)),
+            Some(left) => {
+                format!("{full}% of {}, full in {}", text::bytes(total), text::rough_duration(left))
+            }
+            None => format!("{full}% of {}, rejects messages at {limit}%", text::bytes(total)),
         };
-        (Bar::new(full, limit), text)
+        (UsageBar::new(full, limit), text)
     });
-    Broker {
+    BrokerSection {
         name: broker.name.clone(),
         link: context.link("brokers", &broker.name),
         is_drained: broker.shards.iter().any(|shard| shard.status.drained),
         detail,
-        is_away: broker.silent_since.is_some(),
+        is_away: broker.unresponsive_since.is_some(),
         disk,
         table,
-        replicas: (!copies.rows.is_empty()).then_some(copies),
+        replicas: (!replica_table.rows.is_empty()).then_some(replica_table),
     }
 }
 
-fn busy_cell(busy: f64, is_unusual: bool) -> Cell {
+fn utilization_cell(busy: f64, is_outlier: bool) -> HtmlCell {
     let share = (busy * 100.0).round() as u64;
-    let (mark, tone) = if is_unusual { ("near", "warn") } else { ("", "") };
-    let bar = Bar { full: share, limit: None, tone: mark };
-    Cell { bar: Some(bar), ..Cell::from(format!("{share}%")).tone(tone) }
+    let (mark, tone) = if is_outlier { ("near", "warn") } else { ("", "") };
+    let bar = UsageBar { full: share, limit: None, tone: mark };
+    HtmlCell { bar: Some(bar), ..HtmlCell::from(format!("{share}%")).tone(tone) }
 }

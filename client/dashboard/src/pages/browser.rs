@@ -1,69 +1,72 @@
 //! The message browser: pages of a topic's messages, and its live tail.
 
-use super::browse::{Batch, Cursor, Direction, Queues, Scan, Selection};
-use super::messages::Page;
-use super::records::{self, Summary};
-use super::search::{Search, place};
-use super::{Context, Pager, Result, Shown, shown};
-use crate::table::{Moment, ROWS};
+use super::browse::{PageCursor, ScanDirection, ScannedPage, SearchFilter, TopicQueues, TopicScan};
+use super::messages::MessageSearchPage;
+use super::records::{self, MessageSummary};
+use super::search::{SearchForm, parse_queue};
+use super::{PageContext, PageResponse, Pager, Result, page_response};
+use crate::table::{ROWS, TimeElement};
 use crate::text;
 use jiff::Timestamp;
 use ringmq::{Queue, SeekTo};
 
-/// Most messages that a live tail gets with one request.
+/// Maximum number of messages that a live tail gets with one request.
 const TAIL_ROWS: usize = 100;
 
-/// What stands around the messages of a topic.
-pub(super) struct Paging {
+/// The paging and live tail controls of the message browser.
+pub(super) struct BrowserControls {
     pub(super) order: &'static str,
-    /// Texts and links, in the order of the rows.
+    /// Labels and URLs of the links to the adjacent pages, in the order of the rows.
     pub(super) links: Vec<(&'static str, String)>,
     /// The link that starts or stops the live tail.
     pub(super) toggle: (&'static str, String),
-    pub(super) tail: Option<Tail>,
+    pub(super) tail: Option<LiveTail>,
     /// The page ended early, at a message of this time.
-    pub(super) stopped: Option<Moment>,
+    pub(super) stopped: Option<TimeElement>,
     /// Which queues are shown, if the topic has too many.
     pub(super) part: Pager,
 }
 
-/// A live tail.
-pub(super) struct Tail {
-    /// The page with the messages that follow.
+/// The state of the message browser's live tail.
+pub(super) struct LiveTail {
+    /// URL of the page with the next messages.
     pub(super) next: String,
-    /// How many messages it has not examined yet, if any, and the link that skips them.
+    /// How many messages the tail has not examined yet, if any, and the link that skips them.
     pub(super) behind: Option<(String, String)>,
 }
 
-/// A search that makes sense.
-struct Plan {
+/// A parsed and validated search in one topic.
+struct SearchPlan {
     from: Option<SeekTo>,
     until: Option<SeekTo>,
-    selection: Selection,
-    cursor: Cursor,
-    direction: Direction,
+    filter: SearchFilter,
+    cursor: PageCursor,
+    direction: ScanDirection,
     is_tail: bool,
 }
 
-impl Plan {
-    fn of(context: &Context<'_>, search: &Search) -> std::result::Result<Plan, String> {
-        let ask = context.ask;
+impl SearchPlan {
+    fn parse(
+        context: &PageContext<'_>,
+        search: &SearchForm,
+    ) -> std::result::Result<SearchPlan, String> {
+        let request = context.request;
         let cursor = |text: &str| {
-            Cursor::parse(text)
+            PageCursor::parse(text)
                 .ok_or("This link to a page is incomplete. Press Find to start again")
         };
-        let (cursor, direction) = match (ask.get("after"), ask.get("before")) {
-            ("", "") if search.from.is_empty() => (Cursor::new(), Direction::Older),
-            ("", "") => (Cursor::new(), Direction::Newer),
-            (after, "") => (cursor(after)?, Direction::Newer),
-            ("", before) => (cursor(before)?, Direction::Older),
+        let (cursor, direction) = match (request.param("after"), request.param("before")) {
+            ("", "") if search.from.is_empty() => (PageCursor::new(), ScanDirection::Older),
+            ("", "") => (PageCursor::new(), ScanDirection::Newer),
+            (after, "") => (cursor(after)?, ScanDirection::Newer),
+            ("", before) => (cursor(before)?, ScanDirection::Older),
             _ => return Err("A page is after a place or before one, not both".to_owned()),
         };
-        let begun = Timestamp::try_from(cursor.begun()).unwrap_or_else(|_| Timestamp::now());
-        let (from, until) = search.range(begun)?;
-        let selection = Selection::parse(&search.tag, &search.key, &search.sql)?;
-        let is_tail = !ask.get("tail").is_empty();
-        Ok(Plan { from, until, selection, cursor, direction, is_tail })
+        let started = Timestamp::try_from(cursor.started_at()).unwrap_or_else(|_| Timestamp::now());
+        let (from, until) = search.range(started)?;
+        let filter = SearchFilter::parse(&search.tag, &search.key, &search.sql)?;
+        let is_tail = !request.param("tail").is_empty();
+        Ok(SearchPlan { from, until, filter, cursor, direction, is_tail })
     }
 
     fn is_oldest_first(&self) -> bool {
@@ -72,67 +75,78 @@ impl Plan {
 }
 
 /// Shows messages of the topic that `search.q` names.
-pub(super) async fn show(context: &Context<'_>, search: Search) -> Result<Shown> {
-    let plan = match Plan::of(context, &search) {
+pub(super) async fn show(context: &PageContext<'_>, search: SearchForm) -> Result<PageResponse> {
+    let plan = match SearchPlan::parse(context, &search) {
         Ok(plan) => plan,
-        Err(why) => return Page::refused(context, search, why),
+        Err(reason) => return MessageSearchPage::reject(context, search, reason),
     };
     let admin = context.admin()?;
-    let known = Queues::of(&admin, &search.q).await?;
+    let topic_queues = TopicQueues::fetch(&admin, &search.q).await?;
     let mut chosen: Vec<Queue> =
-        known.all.iter().filter(|queue| search.reads(queue)).cloned().collect();
-    if chosen.is_empty() && !search.queue.is_empty() && known.unheard.is_empty() {
-        let (topic, queue) = (&search.q, &search.queue);
-        let why =
+        topic_queues.all.iter().filter(|queue| search.includes_queue(queue)).cloned().collect();
+    if chosen.is_empty() && !search.queue.is_empty() && topic_queues.unregistered_sets.is_empty() {
+        let topic = &search.q;
+        let queue = &search.queue;
+        let reason =
             format!("{topic} has no queue {queue}. Name a broker, or a queue as in broker-a/5");
-        return Page::refused(context, search, why);
+        return MessageSearchPage::reject(context, search, reason);
     }
-    let (part, number) = part(context, &search, &mut chosen);
-    let (queues, mut gaps) = known.online(&chosen);
-    let scan = Scan {
+    let (part, number) = paginate_queues(context, &search, &mut chosen);
+    let (queues, mut gaps) = topic_queues.online(&chosen);
+    let scan = TopicScan {
         admin: &admin,
         queues: &queues,
         from: plan.from,
         until: plan.until,
         cursor: &plan.cursor,
         direction: plan.direction,
-        selection: &plan.selection,
-        most: if plan.is_tail && !plan.cursor.is_new() { TAIL_ROWS } else { ROWS },
+        filter: &plan.filter,
+        page_size: if plan.is_tail && !plan.cursor.is_new() { TAIL_ROWS } else { ROWS },
         limits: context.app.config.limits,
-        keep: Summary::of,
+        extract: MessageSummary::from_record,
     };
-    let mut batch = scan.read().await?;
+    let mut batch = scan.read_page().await?;
     gaps.append(&mut batch.gaps);
-    // A link to one message: it is shown at once.
+    // With the `open` parameter, redirect straight to the message.
     let found = if plan.is_oldest_first() { batch.messages.first() } else { batch.messages.last() };
-    if let Some(message) = found.filter(|_| !context.ask.get("open").is_empty()) {
-        return Ok(Shown::Redirect(context.message(&message.id)));
+    if let Some(message) = found.filter(|_| !context.request.param("open").is_empty()) {
+        return Ok(PageResponse::Redirect(context.message(&message.id)));
     }
-    let paging = paging(&search, &plan, &batch, part, &number);
-    let empty = empty(context, &search, &plan, batch.is_cut_short, !gaps.is_empty());
+    let paging = build_controls(&search, &plan, &batch, part, &number);
+    let empty = empty_text(context, &search, &plan, batch.is_cut_short, !gaps.is_empty());
     if !plan.is_oldest_first() {
         batch.messages.reverse();
     }
-    let mut table = records::table(context, batch.messages);
+    let mut table = records::message_table(context, batch.messages);
     table.empty = empty;
     // Other pages do not change, or cost too much to be read every few seconds.
     table.grows =
-        plan.cursor.is_new() && plan.from.or(plan.until).is_none() && plan.selection.is_all();
-    let mut f = context.frame("Messages", &command(&search, &plan));
+        plan.cursor.is_new() && plan.from.or(plan.until).is_none() && plan.filter.matches_all();
+    let mut f = context.frame("Messages", &cli_command(&search, &plan));
     f.is_live = table.grows || plan.is_tail;
-    shown(&Page { found: Some(table), gaps, paging: Some(paging), ..Page::new(f, search) })
+    page_response(&MessageSearchPage {
+        found: Some(table),
+        gaps,
+        paging: Some(paging),
+        ..MessageSearchPage::new(f, search)
+    })
 }
 
-/// Cuts the queues to those that one page can merge. Returns the number of that part as a parameter.
-fn part(context: &Context<'_>, search: &Search, queues: &mut Vec<Queue>) -> (Pager, String) {
-    let most = context.app.config.limits.browse_queues;
-    let parts = queues.len().div_ceil(most);
-    let number = context.ask.page("queues").min(parts);
-    let mut pager = Pager::cut_by(context, "queues", most, queues);
+/// Limits the queues to as many as one page can merge. Returns their pager, and the value of the
+/// `queues` parameter.
+fn paginate_queues(
+    context: &PageContext<'_>,
+    search: &SearchForm,
+    queues: &mut Vec<Queue>,
+) -> (Pager, String) {
+    let max_queues = context.app.config.limits.browse_queues;
+    let parts = queues.len().div_ceil(max_queues);
+    let number = context.request.page_number("queues").min(parts);
+    let mut pager = Pager::paginate_by(context, "queues", max_queues, queues);
     if parts <= 1 {
         return (pager, String::new());
     }
-    // A cursor is one for the queues of its part.
+    // The links omit the cursor, which is valid only for the current subset of queues.
     let link = |number: usize| search.link(&[("queues", &number.to_string())]);
     pager.before = pager.before.map(|_| link(number - 1));
     pager.after = pager.after.map(|_| link(number + 1));
@@ -140,14 +154,15 @@ fn part(context: &Context<'_>, search: &Search, queues: &mut Vec<Queue>) -> (Pag
     (pager, number.to_string())
 }
 
-fn paging(
-    search: &Search,
-    plan: &Plan,
-    batch: &Batch<Summary>,
+fn build_controls(
+    search: &SearchForm,
+    plan: &SearchPlan,
+    batch: &ScannedPage<MessageSummary>,
     part: Pager,
     number: &str,
-) -> Paging {
-    let (before, after) = (batch.older.cursor.to_string(), batch.newer.cursor.to_string());
+) -> BrowserControls {
+    let before = batch.older.cursor.to_string();
+    let after = batch.newer.cursor.to_string();
     let link = |name: &str, value: &str| search.link(&[("queues", number), (name, value)]);
     let mut links = Vec::new();
     if batch.newer.beyond > 0 && !plan.is_tail {
@@ -159,29 +174,29 @@ fn paging(
     if plan.is_oldest_first() {
         links.reverse();
     }
-    let open = Search { from: String::new(), until: String::new(), ..search.clone() };
+    let open = SearchForm { from: String::new(), until: String::new(), ..search.clone() };
     let newest = open.link(&[("queues", number), ("tail", "1")]);
-    let tail = plan.is_tail.then(|| Tail {
+    let tail = plan.is_tail.then(|| LiveTail {
         next: search.link(&[("queues", number), ("tail", "1"), ("after", &after)]),
         behind: (batch.newer.beyond > 0)
-            .then(|| (text::counted(batch.newer.beyond, "message"), newest.clone())),
+            .then(|| (text::pluralize(batch.newer.beyond, "message"), newest.clone())),
     });
     let is_stopped = batch.is_cut_short && (!plan.is_tail || plan.cursor.is_new());
-    Paging {
+    BrowserControls {
         order: if plan.is_oldest_first() { "Oldest first" } else { "Newest first" },
         links,
         toggle: if plan.is_tail { ("Stop the tail", link("", "")) } else { ("Live tail", newest) },
         tail,
-        stopped: batch.reached.filter(|_| is_stopped).map(Moment::of),
+        stopped: batch.reached.filter(|_| is_stopped).map(TimeElement::new),
         part,
     }
 }
 
-/// What to say if the page has no messages. It says that there are none only if that is known.
-fn empty(
-    context: &Context<'_>,
-    search: &Search,
-    plan: &Plan,
+/// The text for a page without messages. It claims that there are none only if that is certain.
+fn empty_text(
+    context: &PageContext<'_>,
+    search: &SearchForm,
+    plan: &SearchPlan,
     is_cut_short: bool,
     has_gaps: bool,
 ) -> String {
@@ -200,14 +215,14 @@ fn empty(
 }
 
 /// The command that comes closest to the search.
-fn command(search: &Search, plan: &Plan) -> String {
-    let topic = text::quoted(&search.q);
+fn cli_command(search: &SearchForm, plan: &SearchPlan) -> String {
+    let topic = text::shell_quote(&search.q);
     let time = |bound: Option<SeekTo>| match bound {
         Some(SeekTo::Time(at)) => Timestamp::try_from(at).ok().map(|at| format!("{at:.3}")),
         _ => None,
     };
-    if let (Some(key), false) = (plan.selection.key(), plan.is_tail) {
-        let mut command = format!("message find --topic {topic} --key {}", text::quoted(key));
+    if let (Some(key), false) = (plan.filter.key(), plan.is_tail) {
+        let mut command = format!("message find --topic {topic} --key {}", text::shell_quote(key));
         for (option, at) in [("--from", time(plan.from)), ("--until", time(plan.until))] {
             command.extend(at.map(|at| format!(" {option} {at}")));
         }
@@ -218,8 +233,8 @@ fn command(search: &Search, plan: &Plan) -> String {
         Some(SeekTo::First) => "first".to_owned(),
         from => time(from).unwrap_or_else(|| "-10m".to_owned()),
     };
-    let filter = plan.selection.option();
-    let filter = filter.map(|(option, value)| format!(" {option} {}", text::quoted(&value)));
+    let filter = plan.filter.cli_option();
+    let filter = filter.map(|(option, value)| format!(" {option} {}", text::shell_quote(&value)));
     let filter = filter.unwrap_or_default();
     let count = match (plan.from, plan.until) {
         (Some(SeekTo::Offset(from)), Some(SeekTo::Offset(until))) => {
@@ -227,10 +242,11 @@ fn command(search: &Search, plan: &Plan) -> String {
         }
         _ => ROWS as u64,
     };
-    match place(&search.queue) {
+    match parse_queue(&search.queue) {
         _ if plan.is_tail => format!("topic consume {topic} --follow{filter}"),
         Some((broker, id)) => {
-            let place = format!("--topic {topic} --broker {} --queue {id}", text::quoted(broker));
+            let place =
+                format!("--topic {topic} --broker {} --queue {id}", text::shell_quote(broker));
             format!("message print {place} --from {from} --count {count}")
         }
         None => {

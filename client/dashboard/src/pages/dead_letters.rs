@@ -1,10 +1,10 @@
-//! Messages that used up their attempts, by group and by error.
+//! The page of dead letters, by consumer group and by error.
 
-use super::groups::Tab;
-use super::{Context, Frame, Pager, Result, Shown, records, shown};
+use super::groups::ListTab;
+use super::{PageContext, PageLayout, PageResponse, Pager, Result, page_response, records};
 use crate::cluster::GroupRow;
-use crate::record_json::{attempts, write_json};
-use crate::table::{Cell, Head, Table};
+use crate::record_json::{delivery_attempts, write_json};
+use crate::table::{ColumnHeader, HtmlCell, HtmlTable};
 use crate::text;
 use askama::Template;
 use axum::body::Body;
@@ -14,64 +14,64 @@ use ringmq::{Admin, Queue, Record};
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
-/// Messages of a group that the page reads, the newest ones.
-const MESSAGES: usize = 200;
-const SHOWN: usize = 50;
-const EXPORTED_AT_ONCE: usize = 100;
+/// Number of a group's newest dead letters that the page reads.
+const MESSAGES_MAX: usize = 200;
+const ROWS_SHOWN: usize = 50;
+const PULL_BATCH_SIZE: usize = 100;
 /// Longest error in a row, in characters.
 const ERROR_CHARACTERS: usize = 200;
 
 #[derive(Template)]
 #[template(path = "dead-letters.html")]
-struct Page {
-    f: Frame,
+struct DeadLettersPage {
+    f: PageLayout,
     group: String,
     export: String,
-    /// Messages that can be chosen.
+    /// Number of messages that can be selected on this page.
     shown: usize,
-    tabs: Vec<Tab>,
-    errors: Table,
+    tabs: Vec<ListTab>,
+    errors: HtmlTable,
     title: String,
-    messages: Table,
+    messages: HtmlTable,
     note: String,
 }
 
-/// Equal errors.
+/// Dead letters with the same error pattern: their count, and the first and last store time.
 #[derive(Default)]
-struct Kind {
+struct ErrorBucket {
     error: String,
     count: u64,
     times: Option<(SystemTime, SystemTime)>,
 }
 
-/// Errors are equal if only their digits differ.
-fn kind_of(error: &str) -> String {
-    let mut kind = String::with_capacity(error.len());
+/// Replaces each run of digits with `#`, so that errors that differ only in numbers are grouped.
+fn error_pattern(error: &str) -> String {
+    let mut pattern = String::with_capacity(error.len());
     for character in error.chars().take(ERROR_CHARACTERS) {
         let is_digit = character.is_ascii_digit();
         if !is_digit {
-            kind.push(character);
-        } else if !kind.ends_with('#') {
-            kind.push('#');
+            pattern.push(character);
+        } else if !pattern.ends_with('#') {
+            pattern.push('#');
         }
     }
-    kind
+    pattern
 }
 
-fn error_of(record: &Record) -> &str {
+fn last_error_text(record: &Record) -> &str {
     record.last_error().unwrap_or("no error was given")
 }
 
-pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
+pub(super) async fn show(context: &PageContext<'_>) -> Result<PageResponse> {
     let mut groups: Vec<&GroupRow> =
         context.cluster.groups.iter().filter(|group| group.dead_letters > 0).collect();
     groups.sort_by(|a, b| b.dead_letters.cmp(&a.dead_letters).then_with(|| a.name.cmp(&b.name)));
-    let asked = context.ask.get("group");
-    let chosen = groups.iter().find(|group| *group.name == *asked).or(groups.first()).copied();
-    let tab = |group: &&GroupRow| Tab {
+    let requested = context.request.param("group");
+    let chosen = groups.iter().find(|group| *group.name == *requested).or(groups.first()).copied();
+    let tab = |group: &&GroupRow| ListTab {
         name: group.name.to_string(),
         count: text::count(group.dead_letters),
-        link: format!("?group={}", text::encoded(&group.name)),
+        link: format!("?group={}", text::url_encode(&group.name)),
         is_here: chosen.is_some_and(|chosen| chosen.name == group.name),
         is_late: false,
     };
@@ -81,59 +81,64 @@ pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
     };
     let mut notes = Vec::new();
     let found = match chosen {
-        Some(group) => match newest(&context.admin()?, &group.name).await {
+        Some(group) => match newest_dead_letters(&context.admin()?, &group.name).await {
             // The tabs still lead to the other groups.
-            Err(trouble) if trouble.status == StatusCode::SERVICE_UNAVAILABLE => {
-                notes.push(format!("{}.", trouble.title));
+            Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => {
+                notes.push(format!("{}.", error.title));
                 Vec::new()
             }
             found => found?,
         },
         None => Vec::new(),
     };
-    let wanted = context.ask.get("error");
-    let of_kind =
-        found.iter().filter(|record| wanted.is_empty() || kind_of(error_of(record)) == *wanted);
-    let mut of_kind: Vec<&Record> = of_kind.collect();
-    let pager = Pager::cut_by(context, "page", SHOWN, &mut of_kind);
-    if found.len() == MESSAGES {
-        notes.push(format!("This page has the newest {MESSAGES}; the export has all."));
+    let pattern = context.request.param("error");
+    let matching = found
+        .iter()
+        .filter(|record| pattern.is_empty() || error_pattern(last_error_text(record)) == *pattern);
+    let mut matching: Vec<&Record> = matching.collect();
+    let pager = Pager::paginate_by(context, "page", ROWS_SHOWN, &mut matching);
+    if found.len() == MESSAGES_MAX {
+        notes.push(format!("This page has the newest {MESSAGES_MAX}; the export has all."));
     }
-    if !context.cluster.away().is_empty() {
+    if !context.cluster.offline_masters().is_empty() {
         notes.push("Dead letters on offline brokers are not shown.".to_owned());
     }
-    let title = match of_kind.first().filter(|_| !wanted.is_empty()) {
-        Some(record) => error_of(record).chars().take(ERROR_CHARACTERS).collect(),
+    let title = match matching.first().filter(|_| !pattern.is_empty()) {
+        Some(record) => last_error_text(record).chars().take(ERROR_CHARACTERS).collect(),
         None => "Messages".to_owned(),
     };
     let group = chosen.map(|group| group.name.to_string()).unwrap_or_default();
-    let page = Page {
-        export: format!("{}dead-letters/export?group={}", context.ask.root, text::encoded(&group)),
-        shown: of_kind.len(),
+    let page = DeadLettersPage {
+        export: format!(
+            "{}dead-letters/export?group={}",
+            context.request.root,
+            text::url_encode(&group)
+        ),
+        shown: matching.len(),
         group,
         f: context.frame("Dead letters", &command),
         tabs: groups.iter().map(tab).collect(),
-        errors: errors(context, &found, wanted),
+        errors: error_table(context, &found, pattern),
         title,
-        messages: Table { pager, ..messages(context, &of_kind) },
+        messages: HtmlTable { pager, ..message_table(context, &matching) },
         note: notes.join(" "),
     };
-    shown(&page)
+    page_response(&page)
 }
 
-/// The newest unhandled letters of a group, the newest first.
-async fn newest(admin: &Admin, group: &str) -> Result<Vec<Record>> {
+/// The newest unhandled dead letters of a group, the newest first.
+async fn newest_dead_letters(admin: &Admin, group: &str) -> Result<Vec<Record>> {
     let mut found: Vec<Record> = Vec::new();
-    for letters in admin.dead_letters(group).await? {
-        let unhandled = letters.unhandled.iter().rev().flat_map(|offsets| offsets.clone().rev());
-        let wanted: Vec<u64> = unhandled.take(MESSAGES).collect();
+    for dlq in admin.dead_letters(group).await? {
+        let unhandled = dlq.unhandled.iter().rev().flat_map(|offsets| offsets.clone().rev());
+        let newest: Vec<u64> = unhandled.take(MESSAGES_MAX).collect();
         let mut next = 0;
-        while let Some(&offset) = wanted.iter().rev().find(|offset| **offset >= next) {
-            match admin.pull(&letters.stats.queue, offset, EXPORTED_AT_ONCE).await {
+        while let Some(&offset) = newest.iter().rev().find(|offset| **offset >= next) {
+            match admin.pull(&dlq.stats.queue, offset, PULL_BATCH_SIZE).await {
                 Ok(pulled) => {
                     next = pulled.next_offset;
                     found.extend(
-                        pulled.records.into_iter().filter(|it| wanted.contains(&it.offset())),
+                        pulled.records.into_iter().filter(|it| newest.contains(&it.offset())),
                     );
                 }
                 Err(error) => next = error.corrupt_offsets().ok_or(error)?.end,
@@ -141,37 +146,37 @@ async fn newest(admin: &Admin, group: &str) -> Result<Vec<Record>> {
             next = next.max(offset + 1);
         }
         found.sort_by_key(|record| std::cmp::Reverse((record.stored_at(), record.offset())));
-        found.truncate(MESSAGES);
+        found.truncate(MESSAGES_MAX);
     }
     Ok(found)
 }
 
-fn errors(context: &Context<'_>, found: &[Record], wanted: &str) -> Table {
-    let mut kinds: BTreeMap<String, Kind> = BTreeMap::new();
-    for record in found {
-        let error = error_of(record);
-        let kind = kinds.entry(kind_of(error)).or_default();
-        if kind.count == 0 {
-            kind.error = error.chars().take(ERROR_CHARACTERS).collect();
+fn error_table(context: &PageContext<'_>, records: &[Record], pattern: &str) -> HtmlTable {
+    let mut buckets: BTreeMap<String, ErrorBucket> = BTreeMap::new();
+    for record in records {
+        let error = last_error_text(record);
+        let bucket = buckets.entry(error_pattern(error)).or_default();
+        if bucket.count == 0 {
+            bucket.error = error.chars().take(ERROR_CHARACTERS).collect();
         }
-        kind.count += 1;
+        bucket.count += 1;
         let at = record.stored_at();
-        let (first, last) = kind.times.unwrap_or((at, at));
-        kind.times = Some((first.min(at), last.max(at)));
+        let (first, last) = bucket.times.unwrap_or((at, at));
+        bucket.times = Some((first.min(at), last.max(at)));
     }
-    let mut kinds: Vec<(String, Kind)> = kinds.into_iter().collect();
-    kinds.sort_by_key(|(_, kind)| std::cmp::Reverse(kind.count));
+    let mut buckets: Vec<(String, ErrorBucket)> = buckets.into_iter().collect();
+    buckets.sort_by_key(|(_, bucket)| std::cmp::Reverse(bucket.count));
     let heads = [("Last error", ""), ("Messages", "n"), ("First", "n min"), ("Last", "n min")];
-    let mut table = Table::new("errors", &heads);
-    for (name, kind) in kinds.into_iter().take(SHOWN) {
-        let is_chosen = name == wanted;
-        let link = context.ask.with("error", if is_chosen { "" } else { &name });
-        let (first, last) = kind
+    let mut table = HtmlTable::new("errors", &heads);
+    for (name, bucket) in buckets.into_iter().take(ROWS_SHOWN) {
+        let is_chosen = name == pattern;
+        let link = context.request.link_with_param("error", if is_chosen { "" } else { &name });
+        let (first, last) = bucket
             .times
             .map_or_else(Default::default, |(first, last)| (text::time(first), text::time(last)));
         let cells = vec![
-            Cell::link(kind.error, link).tone("wide"),
-            text::count(kind.count).into(),
+            HtmlCell::link(bucket.error, link).tone("wide"),
+            text::count(bucket.count).into(),
             first.into(),
             last.into(),
         ];
@@ -183,7 +188,7 @@ fn errors(context: &Context<'_>, found: &[Record], wanted: &str) -> Table {
     table
 }
 
-fn messages(context: &Context<'_>, found: &[&Record]) -> Table {
+fn message_table(context: &PageContext<'_>, dead_letters: &[&Record]) -> HtmlTable {
     let heads = [
         ("Message", ""),
         ("Topic", "opt"),
@@ -191,21 +196,21 @@ fn messages(context: &Context<'_>, found: &[&Record]) -> Table {
         ("Tried for", "n min"),
         ("Failed at", "n"),
     ];
-    let mut table = Table::new("messages", &heads);
-    let may_change = context.visitor.may_change;
+    let mut table = HtmlTable::new("messages", &heads);
+    let may_change = context.viewer.may_change;
     if may_change {
-        table.heads.insert(0, Head { class: "check", ..Head::default() });
+        table.heads.insert(0, ColumnHeader { class: "check", ..ColumnHeader::default() });
     }
-    for record in found {
+    for record in dead_letters {
         let id = record.stored_id().to_string();
         let origin = record.origin().map(|origin| origin.queue.topic.to_string());
         let tried = record.stored_at().duration_since(record.born_at()).unwrap_or_default();
-        let choice = Cell { choice: Some(("resend", id.clone())), ..Cell::default() };
+        let choice = HtmlCell { choice: Some(("resend", id.clone())), ..HtmlCell::default() };
         let mut cells = if may_change { vec![choice] } else { Vec::new() };
         cells.extend([
-            Cell::link(records::name(record), context.message(&id)),
-            Cell::quiet(origin.unwrap_or_else(|| "–".to_owned())),
-            attempts(record).to_string().into(),
+            HtmlCell::link(records::display_name(record), context.message(&id)),
+            HtmlCell::muted(origin.unwrap_or_else(|| "–".to_owned())),
+            delivery_attempts(record).to_string().into(),
             text::age(tried).into(),
             text::time(record.stored_at()).into(),
         ]);
@@ -215,19 +220,17 @@ fn messages(context: &Context<'_>, found: &[&Record]) -> Table {
 }
 
 /// What is left to read of a queue: the next offset, and the end.
-type Rest = (Queue, u64, u64);
+type RemainingRange = (Queue, u64, u64);
 
-/// The unhandled letters of a group as a file, in the format of `ringmq dlq export`. They are read while they
-/// are sent, so their number does not matter.
-pub(super) async fn export(context: &Context<'_>) -> Result<Shown> {
-    let group = context.ask.get("group");
+/// Exports a group's unhandled dead letters in the format of `ringmq dlq export`. They are
+/// streamed, so their number does not matter.
+pub(super) async fn export(context: &PageContext<'_>) -> Result<PageResponse> {
+    let group = context.request.param("group");
     let admin = context.admin()?;
-    let mut queues: Vec<Rest> = Vec::new();
-    for letters in admin.dead_letters(group).await? {
-        let ranges = letters.unhandled.iter().rev();
-        queues.extend(
-            ranges.map(|offsets| (letters.stats.queue.clone(), offsets.start, offsets.end)),
-        );
+    let mut queues: Vec<RemainingRange> = Vec::new();
+    for dlq in admin.dead_letters(group).await? {
+        let ranges = dlq.unhandled.iter().rev();
+        queues.extend(ranges.map(|offsets| (dlq.stats.queue.clone(), offsets.start, offsets.end)));
     }
     let lines = stream::try_unfold((admin, queues), async |(admin, mut queues)| {
         while let Some((queue, next, end)) = queues.last_mut() {
@@ -235,19 +238,19 @@ pub(super) async fn export(context: &Context<'_>) -> Result<Shown> {
                 queues.pop();
                 continue;
             }
-            let pulled = admin.pull(queue, *next, EXPORTED_AT_ONCE).await?;
+            let pulled = admin.pull(queue, *next, PULL_BATCH_SIZE).await?;
             let mut lines = Vec::new();
-            let known = pulled.records.iter().filter(|record| record.offset() < *end);
-            known.for_each(|record| write_json(record, &mut lines));
-            // An answer without progress would be repeated for ever.
+            let in_range = pulled.records.iter().filter(|record| record.offset() < *end);
+            in_range.for_each(|record| write_json(record, &mut lines));
+            // Skip the range if the response made no progress, to avoid an endless loop.
             *next = if pulled.next_offset > *next { pulled.next_offset } else { *end };
             return Ok::<_, ringmq::Error>(Some((lines, (admin, queues))));
         }
         Ok(None)
     });
-    // Groups have names without quotes and line breaks.
+    // Group names have no quotes or line breaks, so they are safe in the header.
     let name = format!("dead-letters-{group}.jsonl");
-    Ok(Shown::File { name, kind: "application/jsonl", body: Body::from_stream(lines) })
+    Ok(PageResponse::File { name, kind: "application/jsonl", body: Body::from_stream(lines) })
 }
 
 #[cfg(test)]
@@ -256,7 +259,7 @@ mod tests {
 
     #[test]
     fn errors_that_differ_in_digits_are_one_kind() {
-        assert_eq!(kind_of("order 88107: code 503"), kind_of("order 9: code 1"));
-        assert_ne!(kind_of("a 1"), kind_of("b 1"));
+        assert_eq!(error_pattern("order 88107: code 503"), error_pattern("order 9: code 1"));
+        assert_ne!(error_pattern("a 1"), error_pattern("b 1"));
     }
 }

@@ -1,54 +1,55 @@
-//! Find anything: a topic, a group, or a message by id or key. One match opens at once.
+//! Global search for a topic, a group, or a message by id or key. A single match redirects to its
+//! page.
 
-use super::messages::{by_key, id_of};
-use super::{Context, Frame, Result, Shown, records, shown};
-use crate::table::Table;
+use super::messages::{find_by_key, find_stored_id};
+use super::{PageContext, PageLayout, PageResponse, Result, page_response, records};
+use crate::table::HtmlTable;
 use crate::text;
 use askama::Template;
 
-/// Most names of each kind.
+/// Maximum number of matching topics, and of matching groups.
 const NAMES: usize = 20;
 
 #[derive(Template)]
 #[template(path = "find.html")]
-struct Page {
-    f: Frame,
-    /// For each kind its names with their links.
+struct SearchResultsPage {
+    f: PageLayout,
+    /// The matching groups and topics: a heading, and names with their links.
     kinds: Vec<(&'static str, Vec<(String, String)>)>,
-    messages: Option<Table>,
-    /// What was not searched.
+    messages: Option<HtmlTable>,
+    /// Warnings about what was not searched.
     gaps: Vec<String>,
-    /// Filters a list by the same text.
+    /// The URL-encoded query, for links to the filtered lists.
     filter: String,
 }
 
-pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
-    let q = context.ask.get("q");
+pub(super) async fn show(context: &PageContext<'_>) -> Result<PageResponse> {
+    let q = context.request.param("q");
     if q.is_empty() {
-        return Ok(Shown::Redirect(context.ask.root.clone()));
+        return Ok(PageResponse::Redirect(context.request.root.clone()));
     }
     let filter = q.to_lowercase();
-    let links = |place: &str, names: Vec<&str>| -> Vec<(String, String)> {
+    let links = |section: &str, names: Vec<&str>| -> Vec<(String, String)> {
         let found = names.into_iter().filter(|name| name.to_lowercase().contains(&filter));
-        found.take(NAMES).map(|name| (name.to_owned(), context.link(place, name))).collect()
+        found.take(NAMES).map(|name| (name.to_owned(), context.link(section, name))).collect()
     };
     let cluster = &context.cluster;
-    let topics = cluster.topics.iter().filter(|topic| !topic.is_of_system());
+    let topics = cluster.topics.iter().filter(|topic| !topic.is_system());
     let topics = links("topics", topics.map(|topic| topic.name.as_str()).collect());
     let groups = links("groups", cluster.groups.iter().map(|group| &*group.name).collect());
     let all = || topics.iter().chain(&groups);
     let mut exact = all().filter(|(name, _)| name == q);
     if let (Some((_, link)), None) = (exact.next(), exact.next()) {
-        return Ok(Shown::Redirect(link.clone()));
+        return Ok(PageResponse::Redirect(link.clone()));
     }
     let admin = context.admin()?;
     let (records, gaps) = match all().next() {
         Some(_) => (Vec::new(), Vec::new()),
         None => {
-            if let Some(id) = id_of(&admin, q, context.app.config.limits).await {
-                return Ok(Shown::Redirect(context.message(&id)));
+            if let Some(id) = find_stored_id(&admin, q, context.app.config.limits).await {
+                return Ok(PageResponse::Redirect(context.message(&id)));
             }
-            by_key(&admin, &cluster.topics, q, context.app.config.limits).await
+            find_by_key(&admin, &cluster.topics, q, context.app.config.limits).await
         }
     };
     let only = match (all().count(), records.as_slice()) {
@@ -57,16 +58,16 @@ pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
         _ => None,
     };
     if let Some(link) = only {
-        return Ok(Shown::Redirect(link));
+        return Ok(PageResponse::Redirect(link));
     }
     let kinds = [("Groups", groups), ("Topics", topics)];
-    let command = format!("topic ls | grep -i -e {} || true", text::quoted(q));
-    let page = Page {
+    let command = format!("topic ls | grep -i -e {} || true", text::shell_quote(q));
+    let page = SearchResultsPage {
         f: context.frame(&format!("“{q}”"), &command),
         kinds: kinds.into_iter().filter(|(_, names)| !names.is_empty()).collect(),
-        messages: (!records.is_empty()).then(|| records::table(context, records)),
+        messages: (!records.is_empty()).then(|| records::message_table(context, records)),
         gaps,
-        filter: text::encoded(q),
+        filter: text::url_encode(q),
     };
-    shown(&page)
+    page_response(&page)
 }

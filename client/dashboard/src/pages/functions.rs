@@ -1,14 +1,14 @@
 //! The list of filter functions.
 
-use super::{Context, Pager, Result, Shown, delayed};
-use crate::table::{Cell, Table};
+use super::{PageContext, PageResponse, Pager, Result, delayed};
+use crate::table::{HtmlCell, HtmlTable};
 use crate::text;
 use ringmq_inspect::functions::callers;
 
-pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
+pub(super) async fn show(context: &PageContext<'_>) -> Result<PageResponse> {
     let mut functions = context.admin()?.functions().await?;
-    let summary = text::counted(functions.len() as u64, "function");
-    let pager = Pager::cut(context, &mut functions);
+    let summary = text::pluralize(functions.len() as u64, "function");
+    let pager = Pager::paginate(context, &mut functions);
     let heads = [
         ("Function", ""),
         ("Version", "opt"),
@@ -20,42 +20,44 @@ pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
         ("Faults", "n"),
         ("Problem", "min"),
     ];
-    let mut table = Table::new("functions", &heads);
+    let mut table = HtmlTable::new("functions", &heads);
     let mut callers = callers(&context.cluster.clients);
     for function in functions {
         let groups = callers.remove(&function.name).into_iter().flatten().map(str::to_owned);
         let used_by = if context.cluster.are_clients_known {
-            delayed::listed(groups)
+            delayed::abbreviate_list(groups)
         } else {
             "unknown".to_owned()
         };
         let problem = match function.last_fault {
-            _ if !function.missing_on.is_empty() => {
-                Cell::from(format!("not running on {}", delayed::listed(function.missing_on)))
-                    .tone("warn")
-            }
+            _ if !function.missing_on.is_empty() => HtmlCell::from(format!(
+                "not running on {}",
+                delayed::abbreviate_list(function.missing_on)
+            ))
+            .tone("warn"),
             Some(fault) => {
                 let link = fault.message.map(|(queue, offset)| context.place(&queue, offset));
-                Cell { link, ..Cell::from(fault.reason) }.tone("warn")
+                HtmlCell { link, ..HtmlCell::from(fault.reason) }.tone("warn")
             }
-            None if !function.throttled_on.is_empty() => {
-                Cell::from(format!("throttled on {}", delayed::listed(function.throttled_on)))
-            }
-            None => Cell::quiet("–"),
+            None if !function.throttled_on.is_empty() => HtmlCell::from(format!(
+                "throttled on {}",
+                delayed::abbreviate_list(function.throttled_on)
+            )),
+            None => HtmlCell::muted("–"),
         };
         let cells = vec![
-            Cell::from(function.name.clone()),
-            Cell::quiet(format!("{:.12}", function.sha256)),
-            Cell::time(function.deployed_at),
-            Cell::from(used_by),
-            Cell::count(function.calls),
-            Cell::count(function.matches),
-            Cell::count(function.fuel / function.calls.max(1)),
-            Cell::count(function.faults),
+            HtmlCell::from(function.name.clone()),
+            HtmlCell::muted(format!("{:.12}", function.sha256)),
+            HtmlCell::time(function.deployed_at),
+            HtmlCell::from(used_by),
+            HtmlCell::count(function.calls),
+            HtmlCell::count(function.matches),
+            HtmlCell::count(function.fuel / function.calls.max(1)),
+            HtmlCell::count(function.faults),
             problem,
         ];
         table.push(function.name, cells);
     }
     table.empty = "No filter functions are deployed.".to_owned();
-    delayed::page(context.frame("Functions", "function ls"), summary, table, pager, None)
+    delayed::table_page(context.frame("Functions", "function ls"), summary, table, pager, None)
 }

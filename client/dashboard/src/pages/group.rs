@@ -1,133 +1,142 @@
-//! One group: why it is late, its queues and its consumers.
+//! The page of one consumer group: why it is lagging, its queues and its consumers.
 
-use super::delayed::{addresses, library};
-use super::overview::Figures;
-use super::{Context, Facts, Frame, Pager, Result, Shown, Trouble, shown};
-use crate::chart::{Chart, Line};
-use crate::cluster::{GroupRow, QueueRow};
-use crate::prose::Prose;
-use crate::strip::Strip;
-use crate::table::{Cell, ROWS, Table};
+use super::delayed::{client_addresses, client_library};
+use super::overview::LagSummary;
+use super::{
+    PageContext, PageError, PageLayout, PageResponse, Pager, PropertyList, Result, page_response,
+};
+use crate::chart::{Chart, ChartLine};
+use crate::cluster::{GroupQueueRow, GroupRow};
+use crate::rich_text::RichText;
+use crate::strip::QueueLagStrip;
+use crate::table::{HtmlCell, HtmlTable, ROWS};
 use crate::text;
 use askama::Template;
 use ringmq::{ConnectedClient, GroupDescription, RetryPauses};
 use ringmq_inspect::cause;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-/// Most lines of the chart with a name.
-const LINES: usize = 5;
+/// Maximum number of queues with their own line in the chart.
+const NAMED_LINES_MAX: usize = 5;
 
 #[derive(Template)]
 #[template(path = "group.html")]
-struct Page {
-    f: Frame,
+struct GroupPage {
+    f: PageLayout,
     name: String,
-    /// This page, for pages below it.
+    /// URL of this page, the prefix of its subpages.
     link: String,
-    /// A reset that can be taken back.
+    /// Describes the last offset reset, if it can be undone.
     undo: Option<String>,
     consumes: bool,
     title: String,
-    detail: Prose,
+    detail: RichText,
     message: Option<String>,
-    /// The text of a link, and where it leads.
+    /// Text and URL of the link to the remedy.
     step: Option<(&'static str, String)>,
     needs_attention: bool,
-    figures: Figures,
-    strip: Strip,
+    figures: LagSummary,
+    strip: QueueLagStrip,
     has_queues: bool,
     delays: Chart,
-    topics: Vec<Part>,
+    topics: Vec<TopicSection>,
     pager: Pager,
-    consumers: Table,
-    facts: Facts,
+    consumers: HtmlTable,
+    facts: PropertyList,
 }
 
-/// The queues of a topic.
-struct Part {
+/// The section of a group's page that lists the queues of one topic.
+struct TopicSection {
     name: String,
     link: String,
     count: String,
-    table: Table,
+    table: HtmlTable,
 }
 
-pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Shown> {
+pub(super) async fn show(context: &PageContext<'_>, name: &str) -> Result<PageResponse> {
     let admin = context.admin()?;
-    let described = admin.describe_group(name).await;
+    let description = admin.describe_group(name).await;
     let known = context.cluster.group(name);
-    let group = match (&described, known) {
+    let group = match (&description, known) {
         (_, Some(group)) => group.clone(),
         // It was created a moment ago.
         (Ok(_), None) => GroupRow { name: name.into(), ..GroupRow::default() },
         (Err(error), None) if error.kind() == ringmq::ErrorKind::NotFound => {
-            if !context.cluster.away().is_empty() {
+            if !context.cluster.offline_masters().is_empty() {
                 let title = format!("No broker that is online has the group {name}");
-                return Err(Trouble::away(title, "An offline one may have it."));
+                return Err(PageError::unavailable(title, "An offline one may have it."));
             }
-            return Err(Trouble::missing(
+            return Err(PageError::missing(
                 format!("There is no group {name}"),
                 "It may have been deleted. A consumer creates its group when it connects.",
             ));
         }
-        (Err(_), None) => return Err(described.err().map(Trouble::from).unwrap_or_else(gone)),
+        (Err(_), None) => {
+            return Err(description.err().map(PageError::from).unwrap_or_else(brokers_unavailable));
+        }
     };
-    let described = described.ok();
-    let limit = context.app.config.late_after;
+    let description = description.ok();
+    let lag_threshold = context.app.config.lag_threshold;
     let needs_attention = group.is_late() || group.is_failing();
     // The snapshot has the causes of only a few groups.
     let cause = match group.cause.clone() {
-        None if needs_attention => {
-            Some(cause::of(&admin, &group, &context.cluster.away(), limit).await)
-        }
+        None if needs_attention => Some(
+            cause::diagnose(&admin, &group, &context.cluster.offline_masters(), lag_threshold)
+                .await,
+        ),
         cause => cause,
     };
     let cause = cause.as_ref();
-    let (topics, pager) = topics(context, &group, described.as_ref());
-    let page = Page {
+    let (topics, pager) = topic_sections(context, &group, description.as_ref());
+    let page = GroupPage {
         f: context.frame(name, &format!("group describe {name}")).with_charts(),
         name: name.to_owned(),
         link: context.link("groups", name),
-        undo: context.app.undos.of(name).filter(|_| context.visitor.may_change).map(|undo| {
-            let by = undo.by.map_or_else(String::new, |user| format!(" by {user}"));
-            format!("Its offsets were reset at {}{by}.", text::time(undo.at))
-        }),
-        consumes: described.as_ref().is_none_or(|group| group.settings.consume_enabled),
+        undo: context.app.undos.last_reset(name).filter(|_| context.viewer.may_change).map(
+            |undo| {
+                let by = undo.by.map_or_else(String::new, |user| format!(" by {user}"));
+                format!("Its offsets were reset at {}{by}.", text::time(undo.at))
+            },
+        ),
+        consumes: description.as_ref().is_none_or(|group| group.settings.consume_enabled),
         title: cause
             .map_or_else(|| "This group is lagging".to_owned(), |cause| cause.title.clone()),
-        detail: cause.map(Prose::detail_of).unwrap_or_default(),
+        detail: cause.map(RichText::from_cause).unwrap_or_default(),
         message: cause
             .and_then(|cause| cause.message.as_ref())
             .map(|(queue, offset)| context.place(queue, *offset)),
         step: context.step(cause),
         needs_attention,
-        figures: Figures::of(&group),
-        strip: Strip::large(&group.delays(), limit),
+        figures: LagSummary::from_group(&group),
+        strip: QueueLagStrip::large(&group.delays(), lag_threshold),
         has_queues: !group.queues.is_empty(),
-        delays: delays(context, &group),
+        delays: delay_chart(context, &group),
         topics,
         pager,
-        consumers: consumers(context, &group, described.as_ref()),
-        facts: Facts(facts(context, &group, described.as_ref())),
+        consumers: consumer_table(context, &group, description.as_ref()),
+        facts: PropertyList(group_properties(context, &group, description.as_ref())),
     };
-    shown(&page)
+    page_response(&page)
 }
 
-fn gone() -> Trouble {
-    Trouble::away("The brokers do not respond", "The page works again when they do.")
+fn brokers_unavailable() -> PageError {
+    PageError::unavailable("The brokers do not respond", "The page works again when they do.")
 }
 
-/// The delay of each queue: late ones have a name and a colour, the others are one line.
-fn delays(context: &Context<'_>, group: &GroupRow) -> Chart {
-    let limit = context.app.config.late_after;
-    let series = context.visitor.watch.delays(&group.name);
+/// Charts the delay of each queue. Lagging queues get their own lines; the others are merged into
+/// their maximum.
+fn delay_chart(context: &PageContext<'_>, group: &GroupRow) -> Chart {
+    let lag_threshold = context.app.config.lag_threshold;
+    let series = context.viewer.watch.delays(&group.name);
     let last = |values: &[f64]| values.last().copied().unwrap_or(0.0);
-    let is_late = |values: &[f64]| last(values) > limit.as_secs_f64();
+    let is_lagging = |values: &[f64]| last(values) > lag_threshold.as_secs_f64();
     let mut lines: Vec<(String, Vec<f64>)> = series.lines.into_iter().collect();
     lines.sort_by(|(_, a), (_, b)| last(b).total_cmp(&last(a)));
-    let named = lines.iter().take(LINES).take_while(|(_, values)| is_late(values)).count();
+    let named =
+        lines.iter().take(NAMED_LINES_MAX).take_while(|(_, values)| is_lagging(values)).count();
     let mut merged = vec![0.0_f64; series.at.len()];
     for (_, values) in lines.drain(named..) {
-        merged.iter_mut().zip(values).for_each(|(most, value)| *most = most.max(value));
+        merged.iter_mut().zip(values).for_each(|(max, value)| *max = max.max(value));
     }
     let others = group.queues.len().saturating_sub(named);
     // The topic is named only where there are several.
@@ -144,21 +153,21 @@ fn delays(context: &Context<'_>, group: &GroupRow) -> Chart {
             _ => format!("{others} others"),
         };
         let tone = if named == 0 { "first" } else { "many" };
-        drawn.push(Line { name, tone, values: merged });
+        drawn.push(ChartLine { name, tone, values: merged });
     }
-    let hot = |(name, values): (String, _)| Line { name: short(&name), tone: "hot", values };
+    let hot = |(name, values): (String, _)| ChartLine { name: short(&name), tone: "hot", values };
     drawn.extend(lines.into_iter().map(hot));
     let title = "Age of the oldest waiting message, each queue";
-    Chart::ages("delays", title, "low", &series.at, drawn, limit)
+    Chart::ages("delays", title, "low", &series.at, drawn, lag_threshold)
 }
 
 /// A page of the group's queues, by topic. The slowest topics and queues come first.
-fn topics(
-    context: &Context<'_>,
+fn topic_sections(
+    context: &PageContext<'_>,
     group: &GroupRow,
-    described: Option<&GroupDescription>,
-) -> (Vec<Part>, Pager) {
-    let members = described.iter().flat_map(|group| &group.members);
+    description: Option<&GroupDescription>,
+) -> (Vec<TopicSection>, Pager) {
+    let members = description.iter().flat_map(|group| &group.members);
     let owners: HashMap<_, _> = members
         .flat_map(|member| member.queues.iter().map(move |owned| (&owned.queue, &*member.client)))
         .collect();
@@ -172,71 +181,72 @@ fn topics(
         ("Consumer", "min"),
     ];
     let mut rows = queue_rows(group);
-    let pager = Pager::cut(context, &mut rows);
-    let part = |rows: &[Listed<'_>]| {
-        let Listed { topic: name, queues: count, .. } = rows[0];
-        let mut table = Table::new("queues", &heads);
+    let pager = Pager::paginate(context, &mut rows);
+    let section = |rows: &[QueueListRow<'_>]| {
+        let QueueListRow { topic: name, queues: count, .. } = rows[0];
+        let mut table = HtmlTable::new("queues", &heads);
         for queue in rows.iter().filter_map(|row| row.queue) {
-            let is_late = queue.delay > context.app.config.late_after;
-            let place = format!("{}/{}", queue.queue.broker, queue.queue.id);
-            let owner =
-                owners.get(&queue.queue).map_or_else(|| Cell::quiet("–"), |name| (*name).into());
+            let is_lagging = queue.delay > context.app.config.lag_threshold;
+            let label = format!("{}/{}", queue.queue.broker, queue.queue.id);
+            let owner = owners
+                .get(&queue.queue)
+                .map_or_else(|| HtmlCell::muted("–"), |name| (*name).into());
             let row = vec![
-                Cell::from(&*place),
-                Cell::from(text::age(queue.delay)).tone(if is_late { "late" } else { "" }),
+                HtmlCell::from(&*label),
+                HtmlCell::from(text::age(queue.delay)).tone(if is_lagging { "late" } else { "" }),
                 text::count(queue.waiting).into(),
-                text::rate(queue.finished).into(),
+                text::rate(queue.consume_rate).into(),
                 queue.committed.to_string().into(),
                 queue.next.to_string().into(),
                 owner,
             ];
-            table.push(format!("{name}/{place}"), row);
+            table.push(format!("{name}/{label}"), row);
         }
         table.empty = "No message was stored or read yet.".to_owned();
-        Part {
+        TopicSection {
             name: name.to_owned(),
             link: context.link("topics", name),
-            count: text::counted(count as u64, "queue"),
+            count: text::pluralize(count as u64, "queue"),
             table,
         }
     };
-    (rows.chunk_by(|a, b| a.topic == b.topic).map(part).collect(), pager)
+    (rows.chunk_by(|a, b| a.topic == b.topic).map(section).collect(), pager)
 }
 
 /// A row of the list of queues.
 #[derive(Clone, Copy)]
-struct Listed<'a> {
+struct QueueListRow<'a> {
     topic: &'a str,
     /// How many queues of the topic the group has read.
     queues: usize,
-    /// `None` stands for a topic without any.
-    queue: Option<&'a QueueRow>,
+    /// `None` for a topic in which the group has read no queue.
+    queue: Option<&'a GroupQueueRow>,
 }
 
-fn queue_rows(group: &GroupRow) -> Vec<Listed<'_>> {
-    let mut topics: BTreeMap<&str, Vec<&QueueRow>> =
+fn queue_rows(group: &GroupRow) -> Vec<QueueListRow<'_>> {
+    let mut topics: BTreeMap<&str, Vec<&GroupQueueRow>> =
         group.topics.keys().map(|topic| (topic.as_str(), Vec::new())).collect();
     for queue in &group.queues {
         topics.entry(&*queue.queue.topic).or_default().push(queue);
     }
-    let mut topics: Vec<(&str, Vec<&QueueRow>)> = topics.into_iter().collect();
+    let mut topics: Vec<(&str, Vec<&GroupQueueRow>)> = topics.into_iter().collect();
     for (_, queues) in &mut topics {
         queues.sort_by(|a, b| b.delay.cmp(&a.delay).then_with(|| a.queue.cmp(&b.queue)));
     }
     topics.sort_by_key(|(_, queues)| std::cmp::Reverse(queues.first().map(|queue| queue.delay)));
     let mut rows = Vec::new();
     for (topic, queues) in topics {
-        let row = |queue| Listed { topic, queues: queues.len(), queue };
+        let row = |queue| QueueListRow { topic, queues: queues.len(), queue };
         rows.extend((0..queues.len().max(1)).map(|at| row(queues.get(at).copied())));
     }
     rows
 }
 
-fn consumers(
-    context: &Context<'_>,
+fn consumer_table(
+    context: &PageContext<'_>,
     group: &GroupRow,
-    described: Option<&GroupDescription>,
-) -> Table {
+    description: Option<&GroupDescription>,
+) -> HtmlTable {
     let heads = [
         ("Consumer", ""),
         ("Address", "opt"),
@@ -247,50 +257,50 @@ fn consumers(
         ("Finished/s", "n min"),
         ("Last seen", "n opt"),
     ];
-    let mut table = Table::new("consumers", &heads);
-    let none = || Cell::quiet("–");
+    let mut table = HtmlTable::new("consumers", &heads);
+    let none = || HtmlCell::muted("–");
     let clients = &context.cluster.clients;
-    let about = |client: Option<&ConnectedClient>| {
-        let address = client.map_or_else(none, |client| Cell::quiet(addresses(client)));
-        [address, client.map_or_else(none, |client| Cell::quiet(library(client)))]
+    let client_cells = |client: Option<&ConnectedClient>| {
+        let address = client.map_or_else(none, |client| HtmlCell::muted(client_addresses(client)));
+        [address, client.map_or_else(none, |client| HtmlCell::muted(client_library(client)))]
     };
-    let mut members: Vec<_> = described.iter().flat_map(|group| &group.members).collect();
-    table.pager = Pager::cut_by(context, "consumers", ROWS, &mut members);
+    let mut members: Vec<_> = description.iter().flat_map(|group| &group.members).collect();
+    table.pager = Pager::paginate_by(context, "consumers", ROWS, &mut members);
     for member in members {
-        let is_it = |client: &&ConnectedClient| {
+        let is_member = |client: &&ConnectedClient| {
             client.memberships.iter().any(|one| one.member == member.id)
         };
         let owned: HashSet<_> = member.queues.iter().map(|own| &own.queue).collect();
-        let owns = |queue: &&QueueRow| owned.contains(&queue.queue);
+        let owns = |queue: &&GroupQueueRow| owned.contains(&queue.queue);
         let own = || group.queues.iter().filter(owns);
         let longest = member.longest_running.as_ref().map_or_else(none, |running| {
             let tone = if group.is_late() { "late" } else { "" };
             let text = text::age(running.lasts + member.idle);
             let link = context.place(&running.queue, running.offset);
-            Cell::link(text, link).tone(tone)
+            HtmlCell::link(text, link).tone(tone)
         });
-        let [address, client] = about(clients.iter().find(is_it));
+        let [address, client] = client_cells(clients.iter().find(is_member));
         let row = vec![
-            Cell::from(&*member.client),
+            HtmlCell::from(&*member.client),
             address,
             client,
             text::count(member.queues.len() as u64).into(),
-            Cell::count(own().map(|queue| queue.held).sum()),
+            HtmlCell::count(own().map(|queue| queue.in_flight).sum()),
             longest,
-            text::rate(own().map(|queue| queue.finished).sum()).into(),
+            text::rate(own().map(|queue| queue.consume_rate).sum()).into(),
             format!("{} ago", text::age(member.idle)).into(),
         ];
         table.push(&*member.id, row);
     }
-    // Simple consumers are no members: nobody assigns queues to them.
+    // Simple consumers are not group members: no queues are assigned to them.
     if table.rows.is_empty() {
         let mut names: Vec<&String> = group.consumers.iter().collect();
-        table.pager = Pager::cut_by(context, "consumers", ROWS, &mut names);
+        table.pager = Pager::paginate_by(context, "consumers", ROWS, &mut names);
         for name in names {
-            let [address, client] = about(
+            let [address, client] = client_cells(
                 clients.iter().find(|client| client.id.as_ref().unwrap_or(&client.name) == name),
             );
-            let mut row = vec![Cell::from(&**name), address, client];
+            let mut row = vec![HtmlCell::from(&**name), address, client];
             row.extend(std::iter::repeat_with(none).take(5));
             table.push(&**name, row);
         }
@@ -299,21 +309,21 @@ fn consumers(
     table
 }
 
-fn facts(
-    context: &Context<'_>,
+fn group_properties(
+    context: &PageContext<'_>,
     group: &GroupRow,
-    described: Option<&GroupDescription>,
+    description: Option<&GroupDescription>,
 ) -> Vec<(&'static str, String)> {
     let mut facts = vec![
         ("Retrying", text::count(group.retrying)),
         ("Dead letters", text::count(group.dead_letters)),
-        ("Lag threshold", text::span(context.app.config.late_after)),
+        ("Lag threshold", text::span(context.app.config.lag_threshold)),
     ];
-    let Some(GroupDescription { settings, .. }) = described else { return facts };
-    let pauses = match &settings.retry {
-        RetryPauses::List(pauses) if pauses.is_empty() => "10s to 2h".to_owned(),
-        RetryPauses::List(pauses) => {
-            pauses.iter().map(|pause| text::span(*pause)).collect::<Vec<_>>().join(", ")
+    let Some(GroupDescription { settings, .. }) = description else { return facts };
+    let backoff = match &settings.retry {
+        RetryPauses::List(backoff) if backoff.is_empty() => "10s to 2h".to_owned(),
+        RetryPauses::List(backoff) => {
+            backoff.iter().map(|delay| text::span(*delay)).collect::<Vec<_>>().join(", ")
         }
         RetryPauses::Growing { first, longest, .. } => {
             format!("{} to {}", text::span(*first), text::span(*longest))
@@ -328,6 +338,6 @@ fn facts(
         facts.push(("Rate limit", format!("{rate}/s on each broker")));
     }
     facts.push(("Attempts", settings.max_attempts.to_string()));
-    facts.push(("Retry backoff", pauses));
+    facts.push(("Retry backoff", backoff));
     facts
 }

@@ -1,9 +1,9 @@
-//! All groups: filtered, sorted and in pages.
+//! The list of consumer groups, with filtering, sorting and pagination.
 
-use super::{Context, Frame, Result, Shown, shown};
-use crate::cluster::{GroupRow, State};
-use crate::strip::Strip;
-use crate::table::{Cell, Table};
+use super::{PageContext, PageLayout, PageResponse, Result, page_response};
+use crate::cluster::{GroupLagState, GroupRow};
+use crate::strip::QueueLagStrip;
+use crate::table::{HtmlCell, HtmlTable};
 use crate::text;
 use askama::Template;
 use std::cmp::Ordering;
@@ -12,20 +12,20 @@ pub(super) use super::Pager;
 
 #[derive(Template)]
 #[template(path = "list.html")]
-pub(super) struct List {
-    pub(super) f: Frame,
+pub(super) struct ListPage {
+    pub(super) f: PageLayout,
     pub(super) place: &'static str,
-    /// What the filter looks at.
+    /// Hint in the filter box, naming what is matched.
     pub(super) hint: &'static str,
     pub(super) q: String,
-    /// Kept when the filter changes.
+    /// Query parameters that are preserved when the filter changes.
     pub(super) kept: Vec<(&'static str, String)>,
-    pub(super) tabs: Vec<Tab>,
-    pub(super) table: Table,
+    pub(super) tabs: Vec<ListTab>,
+    pub(super) table: HtmlTable,
     pub(super) pager: Pager,
 }
 
-pub(super) struct Tab {
+pub(super) struct ListTab {
     pub(super) name: String,
     pub(super) count: String,
     pub(super) link: String,
@@ -33,37 +33,40 @@ pub(super) struct Tab {
     pub(super) is_late: bool,
 }
 
-/// Most tabs on each side of the chosen one.
-const TABS_BESIDE: usize = 6;
+/// Maximum number of tabs on each side of the chosen one.
+const TABS_PER_SIDE: usize = 6;
 
 /// The tabs around the chosen one. Choosing the first or the last shows further ones.
-pub(super) fn nearby(tabs: &[Tab]) -> &[Tab] {
+pub(super) fn nearby(tabs: &[ListTab]) -> &[ListTab] {
     let here = tabs.iter().position(|tab| tab.is_here).unwrap_or(0);
-    let end = (here.max(TABS_BESIDE) + TABS_BESIDE + 1).min(tabs.len());
-    &tabs[end.saturating_sub(2 * TABS_BESIDE + 1)..end]
+    let end = (here.max(TABS_PER_SIDE) + TABS_PER_SIDE + 1).min(tabs.len());
+    &tabs[end.saturating_sub(2 * TABS_PER_SIDE + 1)..end]
 }
 
 /// Makes the headings of sortable columns links, and marks the one that sorts. `names` are the
 /// values of `sort`, empty for columns that do not sort.
-pub(super) fn sortable(
-    context: &Context<'_>,
-    table: &mut Table,
+pub(super) fn add_sort_links(
+    context: &PageContext<'_>,
+    table: &mut HtmlTable,
     names: &[&str],
     default: &str,
 ) -> String {
-    let asked = context.ask.get("sort");
-    let sort = if names.contains(&asked) && !asked.is_empty() { asked } else { default };
+    let requested = context.request.param("sort");
+    let sort =
+        if names.contains(&requested) && !requested.is_empty() { requested } else { default };
     for (head, name) in table.heads.iter_mut().zip(names) {
         if !name.is_empty() {
-            head.link = Some(context.ask.with("sort", if *name == default { "" } else { name }));
+            head.link = Some(
+                context.request.link_with_param("sort", if *name == default { "" } else { name }),
+            );
             head.is_sorted = *name == sort;
         }
     }
     sort.to_owned()
 }
 
-/// What a group reads, in a few words.
-pub(super) fn reads(group: &GroupRow) -> String {
+/// A short summary of the topics that a group consumes.
+pub(super) fn topics_summary(group: &GroupRow) -> String {
     let topics: Vec<&str> = group.topics.keys().map(String::as_str).collect();
     match topics.as_slice() {
         [] => "–".to_owned(),
@@ -73,52 +76,58 @@ pub(super) fn reads(group: &GroupRow) -> String {
     }
 }
 
-/// The age of the oldest message that waits.
-pub(super) fn delay(group: &GroupRow) -> Cell {
+/// A cell with the age of the group's oldest unconsumed message.
+pub(super) fn delay_cell(group: &GroupRow) -> HtmlCell {
     let tone = if group.is_late() { "late" } else { "" };
-    Cell { trend: group.trend, ..Cell::from(text::age(group.oldest)).tone(tone) }
+    HtmlCell { trend: group.trend, ..HtmlCell::from(text::age(group.oldest)).tone(tone) }
 }
 
-pub(super) fn strip(context: &Context<'_>, group: &GroupRow) -> Cell {
+pub(super) fn strip_cell(context: &PageContext<'_>, group: &GroupRow) -> HtmlCell {
     match group.queues.is_empty() {
-        true => Cell::quiet("–"),
-        false => Cell::strip(Strip::small(&group.delays(), context.app.config.late_after)),
+        true => HtmlCell::muted("–"),
+        false => {
+            HtmlCell::strip(QueueLagStrip::small(&group.delays(), context.app.config.lag_threshold))
+        }
     }
 }
 
-fn has(group: &GroupRow, filter: &str) -> bool {
+fn matches_filter(group: &GroupRow, filter: &str) -> bool {
     let contains = |text: &str| text.to_lowercase().contains(filter);
     contains(&group.name) || group.topics.keys().any(|topic| contains(topic))
 }
 
-pub(super) fn show(context: &Context<'_>) -> Result<Shown> {
-    let (ask, cluster) = (context.ask, &context.cluster);
-    let q = ask.get("q");
+pub(super) fn show(context: &PageContext<'_>) -> Result<PageResponse> {
+    let request = context.request;
+    let cluster = &context.cluster;
+    let q = request.param("q");
     let filter = q.to_lowercase();
-    let found: Vec<&GroupRow> =
-        cluster.groups.iter().filter(|group| filter.is_empty() || has(group, &filter)).collect();
-    let chosen = match ask.get("show") {
-        "late" => Some(State::Late),
-        "on-time" => Some(State::OnTime),
-        "unused" => Some(State::Forgotten),
+    let found: Vec<&GroupRow> = cluster
+        .groups
+        .iter()
+        .filter(|group| filter.is_empty() || matches_filter(group, &filter))
+        .collect();
+    let chosen = match request.param("show") {
+        "late" => Some(GroupLagState::Lagging),
+        "on-time" => Some(GroupLagState::KeepingUp),
+        "unused" => Some(GroupLagState::Unused),
         _ => None,
     };
-    let tab = |(name, value, state): (&str, &str, Option<State>)| {
-        let of =
+    let tab = |(name, value, state): (&str, &str, Option<GroupLagState>)| {
+        let count =
             found.iter().filter(|group| state.is_none_or(|state| group.state == state)).count();
-        Tab {
+        ListTab {
             name: name.to_owned(),
-            count: text::count(of as u64),
-            link: ask.with("show", value),
+            count: text::count(count as u64),
+            link: request.link_with_param("show", value),
             is_here: state == chosen,
-            is_late: state == Some(State::Late) && of > 0,
+            is_late: state == Some(GroupLagState::Lagging) && count > 0,
         }
     };
     let tabs = [
         ("All", "", None),
-        ("Lagging", "late", Some(State::Late)),
-        ("Keeping up", "on-time", Some(State::OnTime)),
-        ("No consumer", "unused", Some(State::Forgotten)),
+        ("Lagging", "late", Some(GroupLagState::Lagging)),
+        ("Keeping up", "on-time", Some(GroupLagState::KeepingUp)),
+        ("No consumer", "unused", Some(GroupLagState::Unused)),
     ];
     let tabs = tabs.map(tab).into();
     let mut rows = found;
@@ -134,26 +143,26 @@ pub(super) fn show(context: &Context<'_>) -> Result<Shown> {
         ("Retrying", "n opt"),
         ("Dead letters", "n min"),
     ];
-    let mut table = Table::new("groups", &heads);
+    let mut table = HtmlTable::new("groups", &heads);
     let names = ["name", "", "", "age", "waiting", "out", "consumers", "retrying", "dead"];
-    let sort = sortable(context, &mut table, &names, "age");
-    rows.sort_by(|a, b| order(&sort, a, b));
-    let pager = Pager::cut(context, &mut rows);
+    let sort = add_sort_links(context, &mut table, &names, "age");
+    rows.sort_by(|a, b| compare_groups(&sort, a, b));
+    let pager = Pager::paginate(context, &mut rows);
     for group in rows {
         let row = vec![
-            Cell::link(&*group.name, context.link("groups", &group.name)),
-            Cell::quiet(reads(group)),
-            strip(context, group),
-            delay(group),
+            HtmlCell::link(&*group.name, context.link("groups", &group.name)),
+            HtmlCell::muted(topics_summary(group)),
+            strip_cell(context, group),
+            delay_cell(group),
             text::count(group.waiting).into(),
-            text::rate(group.finished).into(),
-            Cell::count(group.consumers.len() as u64),
-            Cell::count(group.retrying),
-            Cell {
+            text::rate(group.consume_rate).into(),
+            HtmlCell::count(group.consumers.len() as u64),
+            HtmlCell::count(group.retrying),
+            HtmlCell {
                 link: (group.dead_letters > 0).then(|| {
-                    format!("{}dead-letters?group={}", ask.root, text::encoded(&group.name))
+                    format!("{}dead-letters?group={}", request.root, text::url_encode(&group.name))
                 }),
-                ..Cell::count(group.dead_letters)
+                ..HtmlCell::count(group.dead_letters)
             },
         ];
         table.push(&*group.name, row);
@@ -163,45 +172,48 @@ pub(super) fn show(context: &Context<'_>) -> Result<Shown> {
         ("", _) => "No such group.".to_owned(),
         _ => format!("No group or topic contains “{q}”."),
     };
-    let command = filtered("group ls", q);
-    let page = List {
+    let command = filtered_command("group ls", q);
+    let page = ListPage {
         f: context.frame("Groups", &command),
         place: "groups",
         hint: "Filter by group or topic",
         q: q.to_owned(),
-        kept: kept(context, &["show", "sort"]),
+        kept: preserved_params(context, &["show", "sort"]),
         tabs,
         table,
         pager,
     };
-    shown(&page)
+    page_response(&page)
 }
 
-/// The command that prints the same lines of a list.
-pub(super) fn filtered(list: &str, q: &str) -> String {
+/// The CLI command that prints a list with the same filter.
+pub(super) fn filtered_command(list: &str, q: &str) -> String {
     match q {
         "" => list.to_owned(),
-        _ => format!("{list} | grep -i -e {} || true", text::quoted(q)),
+        _ => format!("{list} | grep -i -e {} || true", text::shell_quote(q)),
     }
 }
 
-/// Parameters that stay when the filter changes.
-pub(super) fn kept(context: &Context<'_>, names: &[&'static str]) -> Vec<(&'static str, String)> {
-    let of = |name: &&'static str| (*name, context.ask.get(name).to_owned());
-    names.iter().map(of).filter(|(_, value)| !value.is_empty()).collect()
+/// The query parameters to preserve when the filter changes.
+pub(super) fn preserved_params(
+    context: &PageContext<'_>,
+    names: &[&'static str],
+) -> Vec<(&'static str, String)> {
+    let param = |name: &&'static str| (*name, context.request.param(name).to_owned());
+    names.iter().map(param).filter(|(_, value)| !value.is_empty()).collect()
 }
 
-/// Numbers fall, names rise.
-fn order(sort: &str, a: &GroupRow, b: &GroupRow) -> Ordering {
+/// Orders groups by the `sort` column: numbers descending, names ascending.
+fn compare_groups(sort: &str, a: &GroupRow, b: &GroupRow) -> Ordering {
     let by_name = || a.name.cmp(&b.name);
-    let falling = match sort {
+    let descending = match sort {
         "name" => Ordering::Equal,
         "waiting" => b.waiting.cmp(&a.waiting),
-        "out" => b.finished.total_cmp(&a.finished),
+        "out" => b.consume_rate.total_cmp(&a.consume_rate),
         "consumers" => b.consumers.len().cmp(&a.consumers.len()),
         "retrying" => b.retrying.cmp(&a.retrying),
         "dead" => b.dead_letters.cmp(&a.dead_letters),
         _ => b.oldest.cmp(&a.oldest),
     };
-    falling.then_with(by_name)
+    descending.then_with(by_name)
 }

@@ -1,59 +1,61 @@
-//! One message: its way, its properties and its body.
+//! The page of one message: its trace, its properties and its body.
 
-use super::body::{self, Form, Piece};
-use super::{Context, Frame, Pager, Result, Shown, Trouble, records, render, shown};
+use super::body::{self, BodyFormat, BodySpan};
+use super::{
+    PageContext, PageError, PageLayout, PageResponse, Pager, Result, page_response, records, render,
+};
 use crate::cluster::GroupRow;
-use crate::prose::Prose;
-use crate::table::{Moment, clipped};
+use crate::rich_text::RichText;
+use crate::table::{TimeElement, ellipsize};
 use crate::text;
 use askama::Template;
 use ringmq::{Admin, ErrorKind, MessageRef, Record, TraceReport, TraceResult};
 
 const TRACE_TOPIC: &str = "RMQ_SYS_TRACE_TOPIC";
-/// Groups on one page. For each, the page may ask whether the message failed.
+/// Groups per page. Each may need a lookup in its dead-letter topic.
 const GROUPS_MAX: usize = 10;
-/// Most reported deliveries that the page shows, and the characters of what each says.
+/// Maximum number of traced deliveries shown, and of characters in the detail of each.
 const REPORTS_MAX: usize = 50;
 const DETAIL_CHARACTERS: usize = 400;
 
 #[derive(Template)]
 #[template(path = "message.html")]
-struct Page {
-    f: Frame,
+struct MessagePage {
+    f: PageLayout,
     name: String,
     topic: String,
     search: String,
     summary: String,
-    way: Vec<Step>,
+    way: Vec<TraceStep>,
     pager: Pager,
-    /// The message's queue from this message on.
+    /// Link that browses the message's queue from this message on.
     onwards: String,
     facts: Vec<(String, String)>,
     forms: Vec<(&'static str, String, bool)>,
-    pieces: Vec<Piece>,
+    pieces: Vec<BodySpan>,
     note: String,
     download: String,
     resend: String,
 }
 
-/// Something that happened to the message.
+/// An event in a message's trace.
 #[derive(Default)]
-struct Step {
-    time: Option<Moment>,
-    /// `done`, `held`, or nothing.
+struct TraceStep {
+    time: Option<TimeElement>,
+    /// CSS class: `done`, `held`, or empty.
     class: &'static str,
     title: String,
     detail: String,
-    hint: Prose,
+    hint: RichText,
     took: String,
 }
 
-async fn find(context: &Context<'_>) -> Result<(Admin, Record)> {
+async fn find_message(context: &PageContext<'_>) -> Result<(Admin, Record)> {
     let admin = context.admin()?;
-    let id: MessageRef = context.ask.get("id").parse()?;
+    let id: MessageRef = context.request.param("id").parse()?;
     match admin.message(None, id).await {
         Ok(record) => Ok((admin, record)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Err(Trouble::missing(
+        Err(error) if error.kind() == ErrorKind::NotFound => Err(PageError::missing(
             "This message has expired, or never existed",
             "A topic keeps messages for its retention time. The page of the topic shows it.",
         )),
@@ -61,46 +63,51 @@ async fn find(context: &Context<'_>) -> Result<(Admin, Record)> {
     }
 }
 
-pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
-    let (admin, record) = find(context).await?;
+pub(super) async fn show(context: &PageContext<'_>) -> Result<PageResponse> {
+    let (admin, record) = find_message(context).await?;
     let id = record.stored_id().to_string();
-    let (way, summary, pager) = way(context, &admin, &record).await;
-    let form = Form::of(context.ask.get("as"), record.body());
-    let link = |name: &str| context.ask.with("as", name);
+    let (trace, summary, pager) = build_trace(context, &admin, &record).await;
+    let body_format = BodyFormat::select(context.request.param("as"), record.body());
+    let link = |name: &str| context.request.link_with_param("as", name);
     let topic = record.topic();
     let queue = record.queue();
-    let place = text::encoded(&format!("{}/{}", queue.broker, queue.id));
+    let place = text::url_encode(&format!("{}/{}", queue.broker, queue.id));
     let onwards =
-        format!("q={}&queue={place}&from={}", text::encoded(&queue.topic), record.offset());
-    let mut page = Page {
-        f: context.frame(&records::name(&record), &format!("message get {}", text::quoted(&id))),
-        name: records::name(&record),
+        format!("q={}&queue={place}&from={}", text::url_encode(&queue.topic), record.offset());
+    let mut page = MessagePage {
+        f: context.frame(
+            &records::display_name(&record),
+            &format!("message get {}", text::shell_quote(&id)),
+        ),
+        name: records::display_name(&record),
         topic: topic.to_owned(),
-        search: format!("{}messages?q={}", context.ask.root, text::encoded(topic)),
+        search: format!("{}messages?q={}", context.request.root, text::url_encode(topic)),
         summary,
-        way,
+        way: trace,
         pager,
-        onwards: format!("{}messages?{onwards}", context.ask.root),
-        facts: facts(&record),
-        forms: Form::ALL.map(|(one, name, shown)| (shown, link(name), one == form)).to_vec(),
+        onwards: format!("{}messages?{onwards}", context.request.root),
+        facts: message_properties(&record),
+        forms: BodyFormat::ALL
+            .map(|(one, name, shown)| (shown, link(name), one == body_format))
+            .to_vec(),
         pieces: Vec::new(),
         note: String::new(),
-        resend: format!("{}message/resend?id={}", context.ask.root, text::encoded(&id)),
-        download: format!("{}message/body?id={}", context.ask.root, text::encoded(&id)),
+        resend: format!("{}message/resend?id={}", context.request.root, text::url_encode(&id)),
+        download: format!("{}message/body?id={}", context.request.root, text::url_encode(&id)),
     };
-    (page.pieces, page.note) = body::fitted(form, record.body(), render(&page).len());
-    shown(&page)
+    (page.pieces, page.note) = body::format_to_fit(body_format, record.body(), render(&page).len());
+    page_response(&page)
 }
 
-pub(super) async fn download(context: &Context<'_>) -> Result<Shown> {
-    let (_, record) = find(context).await?;
+pub(super) async fn download(context: &PageContext<'_>) -> Result<PageResponse> {
+    let (_, record) = find_message(context).await?;
     // The id of a message has only letters, digits and hyphens.
     let name = format!("{}.bin", record.message_id());
     let body = record.body().to_vec().into();
-    Ok(Shown::File { name, kind: "application/octet-stream", body })
+    Ok(PageResponse::File { name, kind: "application/octet-stream", body })
 }
 
-pub(super) fn facts(record: &Record) -> Vec<(String, String)> {
+pub(super) fn message_properties(record: &Record) -> Vec<(String, String)> {
     let mut facts = Vec::new();
     let mut fact = |name: &str, value: String| facts.push((name.to_owned(), value));
     record.keys().into_iter().for_each(|key| fact("Key", key.to_owned()));
@@ -116,24 +123,30 @@ pub(super) fn facts(record: &Record) -> Vec<(String, String)> {
     facts
 }
 
-/// The steps, one sentence about the groups, and which groups those are.
-async fn way(context: &Context<'_>, admin: &Admin, record: &Record) -> (Vec<Step>, String, Pager) {
-    let (born, stored) = (record.born_at(), record.stored_at());
+/// Builds a message's trace: its steps, a summary of the groups' progress, and the pager of those
+/// groups.
+async fn build_trace(
+    context: &PageContext<'_>,
+    admin: &Admin,
+    record: &Record,
+) -> (Vec<TraceStep>, String, Pager) {
+    let born = record.born_at();
+    let stored = record.stored_at();
     let place = format!("{}/{}", record.queue().broker, record.queue().id);
     let mut steps = vec![
-        Step {
-            time: Some(Moment::of(born)),
+        TraceStep {
+            time: Some(TimeElement::new(born)),
             class: "done",
             title: "Sent".to_owned(),
             detail: record.born_host().map(|host| format!("from {host}")).unwrap_or_default(),
-            ..Step::default()
+            ..TraceStep::default()
         },
-        Step {
-            time: Some(Moment::of(stored)),
+        TraceStep {
+            time: Some(TimeElement::new(stored)),
             class: "done",
             title: format!("Stored on {}", record.broker()),
             detail: format!("queue {place}, offset {}", record.offset()),
-            hint: Prose::default(),
+            hint: RichText::default(),
             took: stored.duration_since(born).map(text::age).unwrap_or_default(),
         },
     ];
@@ -145,26 +158,27 @@ async fn way(context: &Context<'_>, admin: &Admin, record: &Record) -> (Vec<Step
         None => Ok(Vec::new()),
     };
     let reports = reports.unwrap_or_default();
-    let mut deliveries: Vec<Step> = reports.iter().filter_map(reported).collect();
+    let mut deliveries: Vec<TraceStep> = reports.iter().filter_map(step_from_report).collect();
     if deliveries.len() > REPORTS_MAX {
         let title = format!("{} more deliveries", deliveries.len() - REPORTS_MAX);
         deliveries.truncate(REPORTS_MAX);
-        let hint = Prose::advice("`ringmq message trace` lists all.");
-        deliveries.push(Step { title, hint, ..Step::default() });
+        let hint = RichText::advice("`ringmq message trace` lists all.");
+        deliveries.push(TraceStep { title, hint, ..TraceStep::default() });
     }
     steps.append(&mut deliveries);
-    let (mut finished, mut waiting) = (0_u64, 0_u64);
+    let mut finished = 0_u64;
+    let mut waiting = 0_u64;
     let readers =
         context.cluster.groups.iter().filter(|group| group.topics.contains_key(record.topic()));
     let mut readers: Vec<&GroupRow> = readers.collect();
-    let mut pager = Pager::cut_by(context, "page", GROUPS_MAX, &mut readers);
+    let mut pager = Pager::paginate_by(context, "page", GROUPS_MAX, &mut readers);
     for group in readers {
-        // What a client reported is more exact.
+        // A client's trace report is more precise than the group's offsets.
         if reports.iter().any(|report| report.name == *group.name) {
             finished += 1;
             continue;
         }
-        let Some(step) = standing(admin, record, group).await else { continue };
+        let Some(step) = step_from_offsets(admin, record, group).await else { continue };
         if step.class == "done" {
             finished += 1
         } else {
@@ -175,10 +189,12 @@ async fn way(context: &Context<'_>, admin: &Admin, record: &Record) -> (Vec<Step
     let summary = match (finished, waiting) {
         (0, 0) => "No group reads it.".to_owned(),
         (0, 1) => "1 group has not finished it.".to_owned(),
-        (0, waiting) => format!("{} have not finished it.", groups(waiting)),
-        (finished, 0) => format!("{} finished it.", groups(finished)),
-        (finished, 1) => format!("{} finished it, 1 has not.", groups(finished)),
-        (finished, waiting) => format!("{} finished it, {waiting} have not.", groups(finished)),
+        (0, waiting) => format!("{} have not finished it.", format_group_count(waiting)),
+        (finished, 0) => format!("{} finished it.", format_group_count(finished)),
+        (finished, 1) => format!("{} finished it, 1 has not.", format_group_count(finished)),
+        (finished, waiting) => {
+            format!("{} finished it, {waiting} have not.", format_group_count(finished))
+        }
     };
     if pager.text.is_empty() {
         return (steps, summary, pager);
@@ -187,13 +203,13 @@ async fn way(context: &Context<'_>, admin: &Admin, record: &Record) -> (Vec<Step
     (steps, format!("{}: {summary}", pager.text), pager)
 }
 
-fn groups(count: u64) -> String {
-    text::counted(count, "group")
+fn format_group_count(count: u64) -> String {
+    text::pluralize(count, "group")
 }
 
-/// A delivery that a client reported.
-fn reported(report: &TraceReport) -> Option<Step> {
-    let (class, what) = match report.result {
+/// The trace step for a delivery that a client reported.
+fn step_from_report(report: &TraceReport) -> Option<TraceStep> {
+    let (class, outcome) = match report.result {
         TraceResult::Stored | TraceResult::OneWay | TraceResult::NotSent => return None,
         TraceResult::Consumed => ("done", "finished it"),
         TraceResult::HandedOut => ("done", "received it"),
@@ -207,26 +223,26 @@ fn reported(report: &TraceReport) -> Option<Step> {
     if let Some(error) = &report.error {
         detail += &format!(": “{error}”");
     }
-    Some(Step {
-        time: Some(Moment::of(report.begun_at)),
+    Some(TraceStep {
+        time: Some(TimeElement::new(report.begun_at)),
         class,
-        title: format!("{} {what}", report.name),
-        detail: clipped(&detail, DETAIL_CHARACTERS),
-        hint: Prose::default(),
+        title: format!("{} {outcome}", report.name),
+        detail: ellipsize(&detail, DETAIL_CHARACTERS),
+        hint: RichText::default(),
         took: text::age(report.took),
     })
 }
 
-/// Where a group stands with the message, as its offsets say.
-async fn standing(admin: &Admin, record: &Record, group: &GroupRow) -> Option<Step> {
+/// The trace step that shows whether a group has consumed the message, inferred from its offsets.
+async fn step_from_offsets(admin: &Admin, record: &Record, group: &GroupRow) -> Option<TraceStep> {
     let offset = record.offset();
     let queue = group.queues.iter().find(|queue| queue.queue == *record.queue())?;
     let step = |class, title: String, detail: String| {
-        Some(Step { class, title, detail, ..Step::default() })
+        Some(TraceStep { class, title, detail, ..TraceStep::default() })
     };
     let name = &group.name;
-    let held = group.cause.as_ref().and_then(|cause| cause.message.as_ref());
-    if held.is_some_and(|(queue, at)| *queue == *record.queue() && *at == offset) {
+    let blocking = group.cause.as_ref().and_then(|cause| cause.message.as_ref());
+    if blocking.is_some_and(|(queue, at)| *queue == *record.queue() && *at == offset) {
         let detail = group.cause.as_ref().map(|cause| cause.detail.clone()).unwrap_or_default();
         return step("held", format!("{name} is processing it"), detail);
     }
@@ -234,15 +250,15 @@ async fn standing(admin: &Admin, record: &Record, group: &GroupRow) -> Option<St
         let before = offset - queue.committed;
         let detail = match before {
             0 => "It is the next one of its queue.".to_owned(),
-            _ => format!("{} before it.", text::counted(before, "message")),
+            _ => format!("{} before it.", text::pluralize(before, "message")),
         };
         return step("", format!("{name} has not finished it"), detail);
     }
-    // A failed message leaves its queue too.
+    // The committed offset also passes failed messages, so check the dead-letter topic.
     if group.dead_letters > 0 {
-        let letters = format!("%DLQ%{name}");
-        if let Ok(letter) = admin.message(Some(&letters), record.message_id()).await {
-            let error = letter.last_error().unwrap_or("no error was given").to_owned();
+        let dlq_topic = format!("%DLQ%{name}");
+        if let Ok(dead_letter) = admin.message(Some(&dlq_topic), record.message_id()).await {
+            let error = dead_letter.last_error().unwrap_or("no error was given").to_owned();
             let title = format!("{name} moved it to the dead-letter topic");
             return step("held", title, format!("“{error}”"));
         }

@@ -1,4 +1,4 @@
-//! The pages. Each module has what one page shows; `frame.html` is around all of them.
+//! The dashboard's pages, one per module. `frame.html` is their common layout.
 
 pub(crate) mod access;
 mod attention;
@@ -23,14 +23,14 @@ mod topic;
 mod topics;
 pub(crate) mod transaction;
 
-use crate::access::Visitor;
-use crate::ask::{Ask, THEME, Theme};
+use crate::access::DashboardUser;
 use crate::assets::VERSION;
-use crate::cause::Cause;
+use crate::cause::LagCause;
 use crate::changes;
-use crate::cluster::{Seen, Sees, Snapshot};
-use crate::prose::Prose;
-use crate::server::App;
+use crate::cluster::{ClusterPollResult, ClusterSnapshot, ViewPermissions};
+use crate::request::{PageRequest, THEME_COOKIE, Theme};
+use crate::rich_text::RichText;
+use crate::server::DashboardState;
 use crate::text;
 use askama::Template;
 use axum::body::Body;
@@ -40,13 +40,13 @@ use std::sync::Arc;
 
 pub(crate) use pager::Pager;
 
-/// An answer.
-pub(crate) enum Shown {
+/// The response of a page handler.
+pub(crate) enum PageResponse {
     Page(String),
-    /// A page that says why nothing was done.
-    Refused(StatusCode, String),
+    /// A page that explains why the request was rejected.
+    Rejected(StatusCode, String),
     Redirect(String),
-    /// Sets a cookie, and leads to another page.
+    /// Sets a cookie, and redirects to another page.
     Cookie {
         to: String,
         cookie: String,
@@ -60,79 +60,79 @@ pub(crate) enum Shown {
 
 /// Why a page cannot be shown: what failed, and what to try.
 #[derive(Debug)]
-pub(crate) struct Trouble {
+pub(crate) struct PageError {
     pub(crate) status: StatusCode,
     pub(crate) title: String,
     pub(crate) advice: String,
 }
 
-pub(crate) type Result<T> = std::result::Result<T, Trouble>;
+pub(crate) type Result<T> = std::result::Result<T, PageError>;
 
-impl Trouble {
+impl PageError {
     pub(crate) fn new(
         status: StatusCode,
         title: impl Into<String>,
         advice: impl Into<String>,
-    ) -> Trouble {
-        Trouble { status, title: title.into(), advice: advice.into() }
+    ) -> PageError {
+        PageError { status, title: title.into(), advice: advice.into() }
     }
 
-    pub(crate) fn missing(title: impl Into<String>, advice: impl Into<String>) -> Trouble {
-        Trouble::new(StatusCode::NOT_FOUND, title, advice)
+    pub(crate) fn missing(title: impl Into<String>, advice: impl Into<String>) -> PageError {
+        PageError::new(StatusCode::NOT_FOUND, title, advice)
     }
 
-    pub(crate) fn denied(title: impl Into<String>, advice: impl Into<String>) -> Trouble {
-        Trouble::new(StatusCode::FORBIDDEN, title, advice)
+    pub(crate) fn forbidden(title: impl Into<String>, advice: impl Into<String>) -> PageError {
+        PageError::new(StatusCode::FORBIDDEN, title, advice)
     }
 
-    pub(crate) fn away(title: impl Into<String>, advice: impl Into<String>) -> Trouble {
-        Trouble::new(StatusCode::SERVICE_UNAVAILABLE, title, advice)
+    pub(crate) fn unavailable(title: impl Into<String>, advice: impl Into<String>) -> PageError {
+        PageError::new(StatusCode::SERVICE_UNAVAILABLE, title, advice)
     }
 }
 
-/// What is around each page.
-pub(crate) struct Frame {
+/// Values for the layout that all pages share: title, navigation and cluster status.
+pub(crate) struct PageLayout {
     pub(crate) root: String,
     pub(crate) here: String,
     pub(crate) version: &'static str,
     pub(crate) title: String,
     pub(crate) cluster: String,
-    pub(crate) places: Vec<Place>,
-    /// When the cluster was last seen.
+    pub(crate) places: Vec<NavLink>,
+    /// Time of the last cluster snapshot.
     pub(crate) at: String,
-    /// Since when it has not answered.
+    /// Since when the cluster has been unreachable. Empty if it responds.
     pub(crate) lost: String,
-    /// Says which brokers the page knows nothing current of. Empty: none.
+    /// Warning that names the offline brokers. Empty if there are none.
     pub(crate) missing: String,
-    /// The command that prints the same.
+    /// The CLI command equivalent to the page.
     pub(crate) command: String,
     /// Each theme, and whether it is chosen.
     pub(crate) themes: Vec<(&'static str, bool)>,
-    /// `None`: the system's.
+    /// The selected theme. `None` follows the system's.
     pub(crate) theme: Option<&'static str>,
-    /// The user as whom the visitor signed in.
+    /// Name of the signed-in user.
     pub(crate) user: Option<String>,
     pub(crate) can_sign_in: bool,
     pub(crate) may_change: bool,
-    /// Must be in each form that changes something.
+    /// CSRF token, required in each form that changes something.
     pub(crate) token: String,
     pub(crate) has_charts: bool,
-    /// Values on the page are asked for again and again.
+    /// Whether the browser refreshes the page's values periodically.
     pub(crate) is_live: bool,
 }
 
-/// A link of the navigation.
-pub(crate) struct Place {
+/// A link in the sidebar.
+pub(crate) struct NavLink {
     pub(crate) name: &'static str,
     pub(crate) link: &'static str,
     pub(crate) is_here: bool,
     pub(crate) count: String,
     pub(crate) is_late: bool,
-    /// A gap follows.
+    /// Whether the link ends a section of the sidebar.
     pub(crate) ends: bool,
 }
 
-const PLACES: [(&str, &str); 12] = [
+const NAV_LINKS: [(&str, &str); 12] = [
     ("Overview", ""),
     ("Groups", "groups"),
     ("Topics", "topics"),
@@ -146,132 +146,132 @@ const PLACES: [(&str, &str); 12] = [
     ("Clients", "clients"),
     ("Access", "access"),
 ];
-/// The first places answer questions, the others are for operators.
-const FIRST_PLACES: usize = 5;
+/// Number of links in the sidebar's first section. The others are for operators.
+const PRIMARY_NAV_LINKS: usize = 5;
 
-/// Whether the visitor may read a page.
-fn is_open(link: &str, sees: Sees) -> bool {
+/// Whether the user may read a page.
+fn may_view(link: &str, permissions: ViewPermissions) -> bool {
     match link {
-        "brokers" | "moves" => sees.brokers,
-        "delayed" => sees.delayed,
-        "transactions" => sees.transactions,
-        "clients" => sees.clients,
-        "access" => sees.users,
+        "brokers" | "moves" => permissions.brokers,
+        "delayed" => permissions.delayed,
+        "transactions" => permissions.transactions,
+        "clients" => permissions.clients,
+        "access" => permissions.users,
         _ => true,
     }
 }
 
-/// Names and values.
+/// A list of labelled values on a page.
 #[derive(Template)]
 #[template(path = "facts.html")]
-struct Facts(Vec<(&'static str, String)>);
+struct PropertyList(Vec<(&'static str, String)>);
 
-/// What a page is made from.
-pub(crate) struct Context<'a> {
-    pub(crate) app: &'a App,
-    pub(crate) ask: &'a Ask,
-    pub(crate) visitor: &'a Visitor,
-    pub(crate) cluster: Arc<Snapshot>,
-    seen: Seen,
+/// The inputs of a page handler: the request, its user, and the cluster snapshot.
+pub(crate) struct PageContext<'a> {
+    pub(crate) app: &'a DashboardState,
+    pub(crate) request: &'a PageRequest,
+    pub(crate) viewer: &'a DashboardUser,
+    pub(crate) cluster: Arc<ClusterSnapshot>,
+    polled: ClusterPollResult,
 }
 
-impl Context<'_> {
-    /// The frame of a page. `command` follows the name of the program.
-    pub(crate) fn frame(&self, title: &str, command: &str) -> Frame {
-        frame(self.app, self.ask, Some(self.visitor), &self.seen, title, command)
+impl PageContext<'_> {
+    /// Builds the layout of a page. `command` has the arguments of the equivalent CLI command.
+    pub(crate) fn frame(&self, title: &str, command: &str) -> PageLayout {
+        build_layout(self.app, self.request, Some(self.viewer), &self.polled, title, command)
     }
 
-    /// For requests about single things, as the visitor.
+    /// An admin client with the dashboard user's permissions.
     pub(crate) fn admin(&self) -> Result<Admin> {
         self.client().map(|client| client.admin())
     }
 
-    /// The visitor's client.
+    /// The client that is connected as the dashboard user.
     pub(crate) fn client(&self) -> Result<Client> {
-        self.visitor.watch.client().ok_or_else(|| lost(&self.seen))
+        self.viewer.watch.client().ok_or_else(|| unreachable_error(&self.polled))
     }
 
-    /// A link from this page to another one.
-    pub(crate) fn link(&self, place: &str, name: &str) -> String {
-        format!("{}{place}/{}", self.ask.root, text::encoded(name))
+    /// A relative link to the page `section/name`.
+    pub(crate) fn link(&self, section: &str, name: &str) -> String {
+        format!("{}{section}/{}", self.request.root, text::url_encode(name))
     }
 
-    /// A link to the message at this place.
+    /// A link to the message at this queue offset.
     pub(crate) fn place(&self, queue: &Queue, offset: u64) -> String {
         let Queue { topic, broker, id, .. } = queue;
-        let query = text::encoded(&format!("{topic} {broker}/{id}@{offset}"));
-        format!("{}messages?q={query}&open=1", self.ask.root)
+        let query = text::url_encode(&format!("{topic} {broker}/{id}@{offset}"));
+        format!("{}messages?q={query}&open=1", self.request.root)
     }
 
-    /// What helps a late group: the text of a link, and where it leads.
-    pub(crate) fn step(&self, cause: Option<&Cause>) -> Option<(&'static str, String)> {
+    /// Text and URL of the link to the remedy for a lagging group, if the user may apply it.
+    pub(crate) fn step(&self, cause: Option<&LagCause>) -> Option<(&'static str, String)> {
         let step = cause?.step.as_ref()?;
-        let is_open = !step.changes || self.visitor.may_change;
-        is_open.then(|| (step.text, format!("{}{}", self.ask.root, step.place)))
+        let is_allowed = !step.needs_write_access || self.viewer.may_change;
+        is_allowed.then(|| (step.text, format!("{}{}", self.request.root, step.place)))
     }
 
     /// A link to a message, by its stored id.
     pub(crate) fn message(&self, id: &str) -> String {
-        format!("{}message?id={}", self.ask.root, text::encoded(id))
+        format!("{}message?id={}", self.request.root, text::url_encode(id))
     }
 }
 
-fn frame(
-    app: &App,
-    ask: &Ask,
-    visitor: Option<&Visitor>,
-    seen: &Seen,
+fn build_layout(
+    app: &DashboardState,
+    request: &PageRequest,
+    viewer: Option<&DashboardUser>,
+    polled: &ClusterPollResult,
     title: &str,
     command: &str,
-) -> Frame {
-    let nothing = Snapshot::default();
-    let cluster = seen.snapshot.as_deref().unwrap_or(&nothing);
-    let here = ask.path.first().map_or("", String::as_str);
+) -> PageLayout {
+    let empty = ClusterSnapshot::default();
+    let cluster = polled.snapshot.as_deref().unwrap_or(&empty);
+    let here = request.path.first().map_or("", String::as_str);
     let here = if here == "message" { "messages" } else { here };
-    let late = cluster.late().count();
-    let user = visitor.and_then(|visitor| visitor.user.clone());
+    let lagging = cluster.late().count();
+    let user = viewer.and_then(|viewer| viewer.user.clone());
     // The command asks for the password.
-    let named = user.as_ref().map_or_else(String::new, |user| format!(" --user {user}"));
-    let places = PLACES.into_iter().enumerate();
-    let places = places.filter(|(_, (_, link))| is_open(link, cluster.sees));
-    let place = |(at, (name, link)): (usize, (&'static str, &'static str))| Place {
+    let user_flag = user.as_ref().map_or_else(String::new, |user| format!(" --user {user}"));
+    let places = NAV_LINKS.into_iter().enumerate();
+    let places = places.filter(|(_, (_, link))| may_view(link, cluster.may_view));
+    let nav_link = |(at, (name, link)): (usize, (&'static str, &'static str))| NavLink {
         name,
         link,
         is_here: here == link,
         count: match link {
-            "groups" if late > 0 => format!("{late} lagging"),
+            "groups" if lagging > 0 => format!("{lagging} lagging"),
             "dead-letters" if cluster.dead_letters > 0 => text::count(cluster.dead_letters),
             _ => String::new(),
         },
         is_late: link == "groups",
-        ends: at + 1 == FIRST_PLACES,
+        ends: at + 1 == PRIMARY_NAV_LINKS,
     };
-    Frame {
-        root: ask.root.clone(),
-        here: text::encoded(&ask.here),
+    PageLayout {
+        root: request.root.clone(),
+        here: text::url_encode(&request.here),
         version: VERSION,
         title: title.to_owned(),
         cluster: cluster.cluster.clone(),
-        places: places.map(place).collect(),
+        places: places.map(nav_link).collect(),
         at: cluster.at.map(text::time).unwrap_or_default(),
-        lost: seen.lost.as_ref().map(|(since, _)| text::time(*since)).unwrap_or_default(),
-        missing: missing(cluster),
-        command: format!("{}{named} {command}", app.config.command),
+        lost: polled.lost.as_ref().map(|(since, _)| text::time(*since)).unwrap_or_default(),
+        missing: offline_warning(cluster),
+        command: format!("{}{user_flag} {command}", app.config.command),
         themes: [Theme::System, Theme::Light, Theme::Dark]
-            .map(|theme| (theme.name(), theme == ask.theme))
+            .map(|theme| (theme.name(), theme == request.theme))
             .to_vec(),
-        theme: ask.theme.attribute(),
+        theme: request.theme.attribute(),
         user,
-        can_sign_in: visitor.is_some_and(|visitor| visitor.can_sign_in),
-        may_change: visitor.is_some_and(|visitor| visitor.may_change),
-        token: visitor.map(|visitor| visitor.token.to_string()).unwrap_or_default(),
+        can_sign_in: viewer.is_some_and(|viewer| viewer.can_sign_in),
+        may_change: viewer.is_some_and(|viewer| viewer.may_change),
+        token: viewer.map(|viewer| viewer.token.to_string()).unwrap_or_default(),
         has_charts: false,
         is_live: true,
     }
 }
 
-fn missing(cluster: &Snapshot) -> String {
-    let names: Vec<String> = cluster.away().into_iter().map(|(name, _)| name).collect();
+fn offline_warning(cluster: &ClusterSnapshot) -> String {
+    let names: Vec<String> = cluster.offline_masters().into_iter().map(|(name, _)| name).collect();
     if names.is_empty() {
         return String::new();
     }
@@ -282,21 +282,21 @@ fn missing(cluster: &Snapshot) -> String {
     )
 }
 
-impl Frame {
-    /// For a page whose values stay.
-    pub(crate) fn still(mut self) -> Frame {
+impl PageLayout {
+    /// Turns off the periodic refresh of the page.
+    pub(crate) fn without_refresh(mut self) -> PageLayout {
         self.is_live = false;
         self
     }
 
-    pub(crate) fn with_charts(mut self) -> Frame {
+    pub(crate) fn with_charts(mut self) -> PageLayout {
         self.has_charts = true;
         self
     }
 }
 
-fn lost(seen: &Seen) -> Trouble {
-    let (title, advice) = match &seen.lost {
+fn unreachable_error(polled: &ClusterPollResult) -> PageError {
+    let (title, advice) = match &polled.lost {
         Some((since, error)) => (
             format!("No name server has responded since {}", text::time(*since)),
             format!("{error}. This page works as soon as one responds."),
@@ -306,27 +306,31 @@ fn lost(seen: &Seen) -> Trouble {
             "This page works as soon as it does.".to_owned(),
         ),
     };
-    Trouble::away(title, advice)
+    PageError::unavailable(title, advice)
 }
 
-/// What pages are made from. Fails while nothing is known of the cluster.
+/// Builds the context for a page handler. Fails while there is no cluster snapshot.
 pub(crate) async fn context<'a>(
-    app: &'a App,
-    ask: &'a Ask,
-    visitor: &'a Visitor,
-) -> Result<Context<'a>> {
-    let seen = visitor.watch.seen().await;
-    let Some(cluster) = seen.snapshot.clone() else { return Err(lost(&seen)) };
-    Ok(Context { app, ask, visitor, cluster, seen })
+    app: &'a DashboardState,
+    request: &'a PageRequest,
+    viewer: &'a DashboardUser,
+) -> Result<PageContext<'a>> {
+    let polled = viewer.watch.last_result().await;
+    let Some(cluster) = polled.snapshot.clone() else { return Err(unreachable_error(&polled)) };
+    Ok(PageContext { app, request, viewer, cluster, polled })
 }
 
 /// Returns the page for a path.
-pub(crate) async fn show(app: &App, ask: &Ask, visitor: &Visitor) -> Result<Shown> {
-    let path: Vec<&str> = ask.path.iter().map(String::as_str).collect();
+pub(crate) async fn route_page(
+    app: &DashboardState,
+    request: &PageRequest,
+    viewer: &DashboardUser,
+) -> Result<PageResponse> {
+    let path: Vec<&str> = request.path.iter().map(String::as_str).collect();
     if path == ["theme"] {
-        return Ok(theme(ask));
+        return Ok(set_theme(request));
     }
-    let context = context(app, ask, visitor).await?;
+    let context = context(app, request, viewer).await?;
     match path.as_slice() {
         [""] => overview::show(&context),
         ["groups"] => groups::show(&context),
@@ -339,66 +343,66 @@ pub(crate) async fn show(app: &App, ask: &Ask, visitor: &Visitor) -> Result<Show
         ["dead-letters"] => dead_letters::show(&context).await,
         ["dead-letters", "export"] => dead_letters::export(&context).await,
         ["brokers"] => brokers::show(&context),
-        ["delayed"] => delayed::messages(&context).await,
+        ["delayed"] => delayed::show_delayed_messages(&context).await,
         ["moves"] => moves::show(&context).await,
-        ["transactions"] => delayed::transactions(&context).await,
+        ["transactions"] => delayed::show_transactions(&context).await,
         ["transactions", "open"] => transaction::show(&context).await,
-        ["clients"] => delayed::clients(&context).await,
+        ["clients"] => delayed::show_clients(&context).await,
         ["functions"] => functions::show(&context).await,
         ["access"] => access::show(&context).await,
-        ["access", name] if !visitor.may_change => access::user(&context, name).await,
+        ["access", name] if !viewer.may_change => access::show_user(&context, name).await,
         ["find"] => find::show(&context).await,
-        _ => changes::show(&context).await,
+        _ => changes::show_form(&context).await,
     }
 }
 
-pub(crate) use delayed::listed_page as listed;
+pub(crate) use delayed::table_subpage as listed;
 
-pub(crate) fn no_page() -> Trouble {
-    Trouble::missing("There is no such page", "Choose a page from the sidebar.")
+pub(crate) fn page_not_found() -> PageError {
+    PageError::missing("There is no such page", "Choose a page from the sidebar.")
 }
 
-/// Leads to a page of this dashboard, and nowhere else: no host, no scheme.
-pub(crate) fn own_page(root: &str, path: &str) -> String {
-    let is_own = !path.starts_with('/') && !path.contains([':', '\\', '\r', '\n']);
-    format!("{root}{}", if is_own { path } else { "" })
+/// Builds a redirect target within this dashboard. A path with a host or scheme yields the root.
+pub(crate) fn local_url(root: &str, path: &str) -> String {
+    let is_local = !path.starts_with('/') && !path.contains([':', '\\', '\r', '\n']);
+    format!("{root}{}", if is_local { path } else { "" })
 }
 
 /// Sets the theme, and goes back to the page on which it was chosen.
-fn theme(ask: &Ask) -> Shown {
-    let theme = Theme::of(ask.get("set")).name();
-    Shown::Cookie {
-        to: own_page("./", ask.get("back")),
-        cookie: format!("{THEME}={theme}; Path=/; Max-Age=31536000; SameSite=Lax; HttpOnly"),
+fn set_theme(request: &PageRequest) -> PageResponse {
+    let theme = Theme::from_name(request.param("set")).name();
+    PageResponse::Cookie {
+        to: local_url("./", request.param("back")),
+        cookie: format!("{THEME_COOKIE}={theme}; Path=/; Max-Age=31536000; SameSite=Lax; HttpOnly"),
     }
 }
 
 #[derive(Template)]
 #[template(path = "trouble.html")]
-struct TroublePage {
-    f: Frame,
-    title: Prose,
-    advice: Prose,
+struct ErrorPage {
+    f: PageLayout,
+    title: RichText,
+    advice: RichText,
 }
 
 /// The page that says why another page cannot be shown.
-pub(crate) async fn trouble(
-    app: &App,
-    ask: &Ask,
-    visitor: Option<&Visitor>,
-    trouble: Trouble,
+pub(crate) async fn render_error_page(
+    app: &DashboardState,
+    request: &PageRequest,
+    viewer: Option<&DashboardUser>,
+    error: PageError,
 ) -> String {
-    // Somebody unknown learns nothing about the cluster.
-    let seen = match visitor {
-        Some(visitor) => visitor.watch.seen().await,
-        None => Seen::default(),
+    // An unauthenticated user learns nothing about the cluster.
+    let polled = match viewer {
+        Some(viewer) => viewer.watch.last_result().await,
+        None => ClusterPollResult::default(),
     };
-    let title = Prose::error(&trouble.title, &ask.here);
-    let f = frame(app, ask, visitor, &seen, &title.plain(), "cluster status");
-    render(&TroublePage { f, title, advice: Prose::error(&trouble.advice, &ask.here) })
+    let title = RichText::from_error(&error.title, &request.here);
+    let f = build_layout(app, request, viewer, &polled, &title.plain_text(), "cluster status");
+    render(&ErrorPage { f, title, advice: RichText::from_error(&error.advice, &request.here) })
 }
 
-/// Writes a page. Templates write to memory, so they do not fail.
+/// Renders a page. Templates write to memory, so they do not fail.
 pub(crate) fn render(page: &impl Template) -> String {
     page.render().unwrap_or_else(|error| {
         tracing::error!(%error, "a page could not be written");
@@ -406,6 +410,6 @@ pub(crate) fn render(page: &impl Template) -> String {
     })
 }
 
-pub(crate) fn shown(page: &impl Template) -> Result<Shown> {
-    Ok(Shown::Page(render(page)))
+pub(crate) fn page_response(page: &impl Template) -> Result<PageResponse> {
+    Ok(PageResponse::Page(render(page)))
 }

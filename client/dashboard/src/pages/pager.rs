@@ -1,43 +1,45 @@
-//! Long lists are shown in pages.
+//! Pagination of long lists.
 
-use super::Context;
+use super::PageContext;
 use crate::table::ROWS;
 use crate::text;
 
-/// Where a page of a long list is.
+/// The current page's range in a long list, and links to the previous and next pages.
 #[derive(Debug, Default)]
 pub(crate) struct Pager {
-    /// Empty if the list has one page.
+    /// The range shown, as in `1–50 of 120`. Empty if the list has one page.
     pub(crate) text: String,
     pub(crate) before: Option<String>,
     pub(crate) after: Option<String>,
 }
 
 impl Pager {
-    /// Cuts a list to the page that is asked for.
-    pub(crate) fn cut<T>(context: &Context<'_>, rows: &mut Vec<T>) -> Pager {
-        Pager::cut_by(context, "page", ROWS, rows)
+    /// Reduces a list to the requested page.
+    pub(crate) fn paginate<T>(context: &PageContext<'_>, rows: &mut Vec<T>) -> Pager {
+        Pager::paginate_by(context, "page", ROWS, rows)
     }
 
-    /// The same with another parameter for the number of the page, or with pages of another size.
-    pub(crate) fn cut_by<T>(
-        context: &Context<'_>,
+    /// Reduces a list to the page of `size` rows whose number is in the query parameter
+    /// `parameter`.
+    pub(crate) fn paginate_by<T>(
+        context: &PageContext<'_>,
         parameter: &str,
         size: usize,
         rows: &mut Vec<T>,
     ) -> Pager {
-        let (all, ask) = (rows.len(), context.ask);
-        let pages = all.div_ceil(size).max(1);
-        let page = ask.page(parameter).min(pages);
+        let total = rows.len();
+        let request = context.request;
+        let pages = total.div_ceil(size).max(1);
+        let page = request.page_number(parameter).min(pages);
         let from = (page - 1) * size;
         rows.truncate(from + size);
         rows.drain(..from);
         if pages == 1 {
             return Pager::default();
         }
-        let link = |page: usize| ask.with(parameter, &page.to_string());
+        let link = |page: usize| request.link_with_param(parameter, &page.to_string());
         Pager {
-            text: format!("{}–{} of {}", from + 1, from + rows.len(), text::count(all as u64)),
+            text: format!("{}–{} of {}", from + 1, from + rows.len(), text::count(total as u64)),
             before: (page > 1).then(|| link(page - 1)),
             after: (page < pages).then(|| link(page + 1)),
         }

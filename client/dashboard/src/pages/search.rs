@@ -1,14 +1,14 @@
-//! What a search in a topic asks for: its fields as they were typed, and what they mean.
+//! The form for searching messages in a topic, and the parsers of its fields.
 
-use crate::ask::Ask;
+use crate::request::PageRequest;
 use jiff::Timestamp;
 use ringmq::{Queue, SeekTo};
-use ringmq_inspect::text::TIMES_MS_FROM;
+use ringmq_inspect::text::TIMESTAMP_MIN_MS;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The fields of the form. They are the parameters of the address, too.
+/// The fields of the search form as typed. They are also the URL's query parameters.
 #[derive(Debug, Default, Clone, PartialEq)]
-pub(super) struct Search {
+pub(super) struct SearchForm {
     pub(super) q: String,
     pub(super) from: String,
     pub(super) until: String,
@@ -18,12 +18,12 @@ pub(super) struct Search {
     pub(super) sql: String,
 }
 
-impl Search {
-    pub(super) fn read(ask: &Ask) -> Search {
+impl SearchForm {
+    pub(super) fn from_request(request: &PageRequest) -> SearchForm {
         let [q, from, until, queue, tag, key, sql] =
             ["q", "from", "until", "queue", "tag", "key", "sql"]
-                .map(|name| ask.get(name).to_owned());
-        Search { q, from, until, queue, tag, key, sql }
+                .map(|name| request.param(name).to_owned());
+        SearchForm { q, from, until, queue, tag, key, sql }
     }
 
     fn filters(&self) -> [(&'static str, &str); 6] {
@@ -54,9 +54,9 @@ impl Search {
     }
 
     /// Moves what follows the topic in `q` to its field: `14:02`, `-10m`, `2026-01-31T12:00:00Z`,
-    /// `@4711`, `broker-a/5@4711`, `broker-a/5`, or a key. A queue without an offset is one only if
-    /// there is such a broker.
-    pub(super) fn spread(&mut self, is_broker: impl Fn(&str) -> bool) {
+    /// `@4711`, `broker-a/5@4711`, `broker-a/5`, or a key. Without an offset, the text counts as a
+    /// queue only if there is such a broker.
+    pub(super) fn split_query(&mut self, is_broker: impl Fn(&str) -> bool) {
         let Some((topic, rest)) = self.q.split_once(char::is_whitespace) else { return };
         let rest = rest.trim().to_owned();
         self.q = topic.to_owned();
@@ -64,26 +64,28 @@ impl Search {
         let offset = offset.and_then(|(queue, offset)| Some((queue, offset.parse::<u64>().ok()?)));
         match offset {
             Some(("", offset)) => self.from = offset.to_string(),
-            Some((queue, offset)) if place(queue).is_some() => {
+            Some((queue, offset)) if parse_queue(queue).is_some() => {
                 self.queue = queue.to_owned();
                 (self.from, self.until) =
                     (offset.to_string(), offset.saturating_add(1).to_string());
             }
-            _ if place(&rest).is_some_and(|(broker, _)| is_broker(broker)) => self.queue = rest,
+            _ if parse_queue(&rest).is_some_and(|(broker, _)| is_broker(broker)) => {
+                self.queue = rest
+            }
             // `1402` would be read as a time of day.
             _ if rest.bytes().all(|byte| byte.is_ascii_digit()) => self.key = rest,
-            _ if time(&rest, Timestamp::now()).is_some() => self.from = rest,
+            _ if parse_time(&rest, Timestamp::now()).is_some() => self.from = rest,
             _ => self.key = rest,
         }
     }
 
-    /// Where the range begins and ends.
+    /// Parses the `from` and `until` bounds.
     pub(super) fn range(&self, now: Timestamp) -> Result<(Option<SeekTo>, Option<SeekTo>), String> {
         let from = match self.from.as_str() {
             "first" => Some(SeekTo::First),
-            text => bound("From", text, now)?,
+            text => parse_bound("From", text, now)?,
         };
-        let until = bound("Until", &self.until, now)?;
+        let until = parse_bound("Until", &self.until, now)?;
         let is_reversed = match (from, until) {
             (Some(SeekTo::Time(from)), Some(SeekTo::Time(until))) => until < from,
             (Some(SeekTo::Offset(from)), Some(SeekTo::Offset(until))) => until < from,
@@ -95,26 +97,27 @@ impl Search {
         }
     }
 
-    /// Whether the search reads this queue: it names none, its broker, or itself.
-    pub(super) fn reads(&self, queue: &Queue) -> bool {
+    /// Whether the search covers this queue: the `queue` field is empty, or names it or its broker.
+    pub(super) fn includes_queue(&self, queue: &Queue) -> bool {
         self.queue.is_empty()
             || *queue.broker == *self.queue
-            || place(&self.queue) == Some((&*queue.broker, queue.id))
+            || parse_queue(&self.queue) == Some((&*queue.broker, queue.id))
     }
 }
 
-/// Reads `broker-a/5`.
-pub(super) fn place(queue: &str) -> Option<(&str, u32)> {
+/// Parses a queue name such as `broker-a/5`.
+pub(super) fn parse_queue(queue: &str) -> Option<(&str, u32)> {
     let (broker, id) = queue.rsplit_once('/')?;
     Some((broker, id.parse().ok()?))
 }
 
-/// Reads an offset or a time. Unlike [`time`], it takes days without a zone, which could be keys.
-fn bound(field: &str, text: &str, now: Timestamp) -> Result<Option<SeekTo>, String> {
+/// Parses an offset or a time. Unlike [`parse_time`], it accepts dates without a zone, which could be
+/// keys.
+fn parse_bound(field: &str, text: &str, now: Timestamp) -> Result<Option<SeekTo>, String> {
     if text.is_empty() {
         return Ok(None);
     }
-    if let Ok(ms @ TIMES_MS_FROM..) = text.parse::<u64>()
+    if let Ok(ms @ TIMESTAMP_MIN_MS..) = text.parse::<u64>()
         && let Some(at) = i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok())
         && let Ok(at) = SystemTime::try_from(at)
     {
@@ -124,28 +127,29 @@ fn bound(field: &str, text: &str, now: Timestamp) -> Result<Option<SeekTo>, Stri
         return Ok(Some(SeekTo::Offset(offset)));
     }
     let forms = [text.to_owned(), format!("{text}Z"), format!("{text}T00:00:00Z")];
-    let at = forms.iter().find_map(|form| time(form, now)).ok_or_else(|| {
+    let at = forms.iter().find_map(|form| parse_time(form, now)).ok_or_else(|| {
         let examples = "-10m, 14:02, 2026-01-31 14:02 or 4711";
         format!("{field}: “{text}” is neither a time nor an offset. Write {examples}")
     })?;
     Ok(Some(SeekTo::Time(at)))
 }
 
-/// Reads `14:02`, `-10m` or `2026-01-31T12:00:00Z`. A time before 1970 is the beginning of 1970.
-pub(crate) fn time(text: &str, now: Timestamp) -> Option<SystemTime> {
+/// Parses `14:02`, `-10m` or `2026-01-31T12:00:00Z`. A time before 1970 is clamped to the Unix
+/// epoch.
+pub(crate) fn parse_time(text: &str, now: Timestamp) -> Option<SystemTime> {
     let system = |at: Timestamp| SystemTime::try_from(at).ok();
-    if let Some(ago) = text.strip_prefix('-').and_then(ago) {
+    if let Some(ago) = text.strip_prefix('-').and_then(parse_duration) {
         return Some(system(now)?.checked_sub(ago)?.max(UNIX_EPOCH));
     }
-    // A time without a day is one of today.
+    // A time without a date means today.
     let day = now.strftime("%Y-%m-%dT").to_string();
     let forms = [text.to_owned(), format!("{day}{text}Z"), format!("{day}{text}:00Z")];
     let at = forms.iter().find_map(|form| form.parse().ok()).and_then(system)?;
     Some(at.max(UNIX_EPOCH))
 }
 
-/// Reads `10m`, `2h` or `90s`.
-fn ago(text: &str) -> Option<Duration> {
+/// Parses `10m`, `2h` or `90s`.
+fn parse_duration(text: &str) -> Option<Duration> {
     let unit = text.find(|c: char| !c.is_ascii_digit())?;
     let seconds = match &text[unit..] {
         "s" => 1,
@@ -176,8 +180,8 @@ mod tests {
             ("2026-01-30", "key=2026-01-30"),
             ("-x", "key=-x"),
         ] {
-            let mut search = Search { q: format!("orders {rest}"), ..Search::default() };
-            search.spread(|broker| broker == "broker-a");
+            let mut search = SearchForm { q: format!("orders {rest}"), ..SearchForm::default() };
+            search.split_query(|broker| broker == "broker-a");
             assert_eq!(search.link(&[]), format!("?q=orders&{expected}"));
         }
     }
@@ -196,7 +200,7 @@ mod tests {
         ] {
             let at: Timestamp = expected.parse().expect("a time");
             let at = SeekTo::Time(at.try_into().expect("it is not before 1970"));
-            assert_eq!(bound("From", text, now), Ok(Some(at)), "{text}");
+            assert_eq!(parse_bound("From", text, now), Ok(Some(at)), "{text}");
         }
     }
 }

@@ -1,71 +1,79 @@
-//! One topic: who reads it, its last messages, and what is stored.
+//! The page of one topic: its consumer groups, its last messages, and its storage.
 
-use super::{Context, Facts, Frame, Pager, Result, Shown, Trouble, records, shown};
-use crate::chart::{Chart, Line};
+use super::{
+    PageContext, PageError, PageLayout, PageResponse, Pager, PropertyList, Result, page_response,
+    records,
+};
+use crate::chart::{Chart, ChartLine};
 use crate::cluster::GroupRow;
-use crate::prose::Prose;
-use crate::strip::Strip;
-use crate::table::{Cell, Table};
+use crate::rich_text::RichText;
+use crate::strip::QueueLagStrip;
+use crate::table::{HtmlCell, HtmlTable};
 use crate::text;
 use askama::Template;
 use std::time::Duration;
 
-const MESSAGES: usize = 20;
+const MESSAGES_SHOWN: usize = 20;
 
 #[derive(Template)]
 #[template(path = "topic.html")]
-struct Page {
-    f: Frame,
+struct TopicPage {
+    f: PageLayout,
     name: String,
-    /// This page, for pages below it.
+    /// URL of this page, the prefix of its subpages.
     link: String,
     rates: Chart,
-    groups: Table,
-    messages: Table,
+    groups: HtmlTable,
+    messages: HtmlTable,
     gaps: Vec<String>,
     search: String,
-    facts: Facts,
-    stored: Facts,
+    facts: PropertyList,
+    stored: PropertyList,
 }
 
-pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Shown> {
+pub(super) async fn show(context: &PageContext<'_>, name: &str) -> Result<PageResponse> {
     let admin = context.admin()?;
-    let described = admin.describe_topic(name).await;
-    let known = context.cluster.topic(name).cloned();
-    if let (Err(error), None) = (&described, &known) {
+    let descriptions = admin.describe_topic(name).await;
+    let row = context.cluster.topic(name).cloned();
+    if let (Err(error), None) = (&descriptions, &row) {
         return Err(match error.kind() {
-            ringmq::ErrorKind::NotFound => Trouble::missing(
+            ringmq::ErrorKind::NotFound => PageError::missing(
                 format!("There is no topic {name}"),
                 "It may have been deleted. The list of topics shows what exists.",
             ),
-            _ => Trouble::away(error.to_string(), "The page works again when a broker responds."),
+            _ => PageError::unavailable(
+                error.to_string(),
+                "The page works again when a broker responds.",
+            ),
         });
     }
-    let (described, known) = (described.unwrap_or_default(), known.unwrap_or_default());
-    // The page works without messages, if their brokers are away.
-    let (found, gaps) = match records::last(&admin, name, MESSAGES, context.app.config.limits).await
-    {
-        Ok(last) => last,
-        Err(trouble) => (Vec::new(), vec![trouble.title]),
-    };
-    let mut messages = records::table(context, found);
+    let descriptions = descriptions.unwrap_or_default();
+    let row = row.unwrap_or_default();
+    // The page works without messages, if their brokers are offline.
+    let (found, gaps) =
+        match records::last_messages(&admin, name, MESSAGES_SHOWN, context.app.config.limits).await
+        {
+            Ok(last) => last,
+            Err(error) => (Vec::new(), vec![error.title]),
+        };
+    let mut messages = records::message_table(context, found);
     messages.grows = true;
     if gaps.is_empty() {
         let program = &context.app.config.command;
         messages.empty = "No messages.".to_owned();
         messages.hint =
-            Prose::advice(&format!("`echo hello | {program} topic produce {name}` sends one."));
+            RichText::advice(&format!("`echo hello | {program} topic produce {name}` sends one."));
     }
-    let (at, values) = context.visitor.watch.topic(name);
-    let line = Line { name: "in".to_owned(), tone: "first", values };
+    let (at, values) = context.viewer.watch.topic(name);
+    let line = ChartLine { name: "in".to_owned(), tone: "first", values };
     let mut facts = Vec::new();
-    if let Some(first) = described.first() {
-        let queues: u32 = described.iter().map(|on| on.read_queues).sum();
-        let brokers = described.iter().filter(|on| on.read_queues > 0).count();
-        let brokers = text::counted(brokers as u64, "broker");
+    if let Some(first) = descriptions.first() {
+        let queues: u32 = descriptions.iter().map(|on| on.read_queues).sum();
+        let brokers = descriptions.iter().filter(|on| on.read_queues > 0).count();
+        let brokers = text::pluralize(brokers as u64, "broker");
         let fixed = if first.fixed { ", fixed" } else { "" };
-        let usual = context.cluster.usual_retention();
-        let retention = first.retention.or(usual);
+        let default_retention = context.cluster.default_retention();
+        let retention = first.retention.or(default_retention);
         let retention = match retention {
             _ if first.latest_per_key => "compacted: the latest of each key".to_owned(),
             Some(retention) => text::span(retention),
@@ -83,29 +91,29 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Shown> {
         facts.push(("Permission", first.permission.to_string()));
     }
     let mut stored =
-        vec![("Messages", text::count(known.messages)), ("Size", text::bytes(known.bytes))];
-    if let Some(average) = known.bytes.checked_div(known.messages) {
+        vec![("Messages", text::count(row.messages)), ("Size", text::bytes(row.bytes))];
+    if let Some(average) = row.bytes.checked_div(row.messages) {
         stored.push(("Average size", text::bytes(average)));
     }
-    if let Some(last) = known.last_stored_at {
+    if let Some(last) = row.last_stored_at {
         stored.push(("Last message", format!("{} UTC", text::time(last))));
     }
-    let page = Page {
+    let page = TopicPage {
         f: context.frame(name, &format!("topic describe {name}")).with_charts(),
         name: name.to_owned(),
         link: context.link("topics", name),
         rates: Chart::rates("rates", "Messages per second", &at, vec![line]),
-        groups: groups(context, name),
+        groups: group_table(context, name),
         messages,
         gaps,
-        search: format!("{}messages?q={}", context.ask.root, text::encoded(name)),
-        facts: Facts(facts),
-        stored: Facts(stored),
+        search: format!("{}messages?q={}", context.request.root, text::url_encode(name)),
+        facts: PropertyList(facts),
+        stored: PropertyList(stored),
     };
-    shown(&page)
+    page_response(&page)
 }
 
-fn groups(context: &Context<'_>, topic: &str) -> Table {
+fn group_table(context: &PageContext<'_>, topic: &str) -> HtmlTable {
     let heads = [
         ("Group", ""),
         ("Queues", "opt"),
@@ -114,28 +122,28 @@ fn groups(context: &Context<'_>, topic: &str) -> Table {
         ("Out/s", "n min"),
         ("Filter", "opt"),
     ];
-    let mut table = Table::new("groups", &heads);
-    let limit = context.app.config.late_after;
+    let mut table = HtmlTable::new("groups", &heads);
+    let lag_threshold = context.app.config.lag_threshold;
     let mut readers: Vec<&GroupRow> =
         context.cluster.groups.iter().filter(|group| group.topics.contains_key(topic)).collect();
-    table.pager = Pager::cut(context, &mut readers);
+    table.pager = Pager::paginate(context, &mut readers);
     for group in readers {
         let Some(filter) = group.topics.get(topic) else { continue };
         let queues = || group.queues.iter().filter(|queue| *queue.queue.topic == *topic);
         let delays: Vec<Duration> = queues().map(|queue| queue.delay).collect();
         let oldest = delays.iter().max().copied().unwrap_or_default();
-        let is_late = group.is_late() && oldest > limit;
+        let is_lagging = group.is_late() && oldest > lag_threshold;
         let row = vec![
-            Cell::link(&*group.name, context.link("groups", &group.name)),
+            HtmlCell::link(&*group.name, context.link("groups", &group.name)),
             if delays.is_empty() {
-                Cell::quiet("–")
+                HtmlCell::muted("–")
             } else {
-                Cell::strip(Strip::small(&delays, limit))
+                HtmlCell::strip(QueueLagStrip::small(&delays, lag_threshold))
             },
-            Cell::from(text::age(oldest)).tone(if is_late { "late" } else { "" }),
+            HtmlCell::from(text::age(oldest)).tone(if is_lagging { "late" } else { "" }),
             text::count(queues().map(|queue| queue.waiting).sum()).into(),
-            text::rate(queues().map(|queue| queue.finished).sum()).into(),
-            Cell::quiet(filter.as_deref().unwrap_or("none")),
+            text::rate(queues().map(|queue| queue.consume_rate).sum()).into(),
+            HtmlCell::muted(filter.as_deref().unwrap_or("none")),
         ];
         table.push(&*group.name, row);
     }

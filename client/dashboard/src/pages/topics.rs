@@ -1,25 +1,26 @@
-//! All topics: filtered, sorted and in pages.
+//! The list of topics, with filtering, sorting and pagination.
 
-use super::groups::{List, Pager, Tab, filtered, kept, sortable};
-use super::{Context, Result, Shown, shown};
+use super::groups::{ListPage, ListTab, Pager, add_sort_links, filtered_command, preserved_params};
+use super::{PageContext, PageResponse, Result, page_response};
 use crate::cluster::TopicRow;
-use crate::prose::Prose;
-use crate::table::{Cell, Table};
+use crate::rich_text::RichText;
+use crate::table::{HtmlCell, HtmlTable};
 use crate::text;
 use std::cmp::Ordering;
 use std::time::Duration;
 
-pub(super) fn show(context: &Context<'_>) -> Result<Shown> {
-    let (ask, cluster) = (context.ask, &context.cluster);
-    let q = ask.get("q");
+pub(super) fn show(context: &PageContext<'_>) -> Result<PageResponse> {
+    let request = context.request;
+    let cluster = &context.cluster;
+    let q = request.param("q");
     let filter = q.to_lowercase();
-    let wants_system = ask.get("show") == "system";
+    let wants_system = request.param("show") == "system";
     let found = cluster.topics.iter().filter(|topic| topic.name.to_lowercase().contains(&filter));
-    let (system, own): (Vec<&TopicRow>, Vec<_>) = found.partition(|topic| topic.is_of_system());
-    let tab = |name: &str, value: &str, rows: &[&TopicRow]| Tab {
+    let (system, own): (Vec<&TopicRow>, Vec<_>) = found.partition(|topic| topic.is_system());
+    let tab = |name: &str, value: &str, rows: &[&TopicRow]| ListTab {
         name: name.to_owned(),
         count: text::count(rows.len() as u64),
-        link: ask.with("show", value),
+        link: request.link_with_param("show", value),
         is_here: wants_system != value.is_empty(),
         is_late: false,
     };
@@ -35,33 +36,33 @@ pub(super) fn show(context: &Context<'_>) -> Result<Shown> {
         ("Groups", "n"),
         ("Slowest group", "n"),
     ];
-    let mut table = Table::new("topics", &heads);
+    let mut table = HtmlTable::new("topics", &heads);
     let names = ["name", "", "in", "messages", "stored", "", "groups", "age"];
-    let sort = sortable(context, &mut table, &names, "age");
-    rows.sort_by(|a, b| order(&sort, a, b));
-    let pager = Pager::cut(context, &mut rows);
+    let sort = add_sort_links(context, &mut table, &names, "age");
+    rows.sort_by(|a, b| compare_topics(&sort, a, b));
+    let pager = Pager::paginate(context, &mut rows);
     for topic in rows {
-        let retention = match (topic.retention, cluster.usual_retention()) {
-            (Some(own), _) => Cell::from(text::span(own)),
-            (None, Some(usual)) => Cell::quiet(text::span(usual)),
-            (None, None) => Cell::quiet("default"),
+        let retention = match (topic.retention, cluster.default_retention()) {
+            (Some(own), _) => HtmlCell::from(text::span(own)),
+            (None, Some(usual)) => HtmlCell::muted(text::span(usual)),
+            (None, None) => HtmlCell::muted("default"),
         };
-        let is_late = delay(topic) > context.app.config.late_after;
+        let is_lagging = slowest_group_delay(topic) > context.app.config.lag_threshold;
         let slowest = topic.slowest.as_ref().map_or_else(
-            || Cell::quiet("–"),
+            || HtmlCell::muted("–"),
             |(group, delay)| {
                 let text = format!("{group} {}", text::age(*delay));
-                Cell::from(text).tone(if is_late { "late" } else { "" })
+                HtmlCell::from(text).tone(if is_lagging { "late" } else { "" })
             },
         );
         let row = vec![
-            Cell::link(&*topic.name, context.link("topics", &topic.name)),
-            Cell::quiet(topic.message_type.to_string()),
-            text::rate(topic.arrived).into(),
+            HtmlCell::link(&*topic.name, context.link("topics", &topic.name)),
+            HtmlCell::muted(topic.message_type.to_string()),
+            text::rate(topic.in_rate).into(),
             text::count(topic.messages).into(),
             text::bytes(topic.bytes).into(),
             retention,
-            Cell::count(topic.groups),
+            HtmlCell::count(topic.groups),
             slowest,
         ];
         table.push(&*topic.name, row);
@@ -69,37 +70,37 @@ pub(super) fn show(context: &Context<'_>) -> Result<Shown> {
     if q.is_empty() {
         let program = &context.app.config.command;
         table.empty = "No topics yet.".to_owned();
-        table.hint = Prose::advice(&format!("`{program} topic create demo` creates one."));
+        table.hint = RichText::advice(&format!("`{program} topic create demo` creates one."));
     } else {
         table.empty = format!("No topic contains “{q}”.");
     }
-    let command = filtered("topic ls", q);
-    let page = List {
+    let command = filtered_command("topic ls", q);
+    let page = ListPage {
         f: context.frame("Topics", &command),
         place: "topics",
         hint: "Filter by name",
         q: q.to_owned(),
-        kept: kept(context, &["show", "sort"]),
+        kept: preserved_params(context, &["show", "sort"]),
         tabs,
         table,
         pager,
     };
-    shown(&page)
+    page_response(&page)
 }
 
-fn delay(topic: &TopicRow) -> Duration {
+fn slowest_group_delay(topic: &TopicRow) -> Duration {
     topic.slowest.as_ref().map_or(Duration::ZERO, |(_, delay)| *delay)
 }
 
-/// Numbers fall, names rise.
-fn order(sort: &str, a: &TopicRow, b: &TopicRow) -> Ordering {
-    let falling = match sort {
+/// Orders topics by the `sort` column: numbers descending, names ascending.
+fn compare_topics(sort: &str, a: &TopicRow, b: &TopicRow) -> Ordering {
+    let descending = match sort {
         "name" => Ordering::Equal,
-        "in" => b.arrived.total_cmp(&a.arrived),
+        "in" => b.in_rate.total_cmp(&a.in_rate),
         "messages" => b.messages.cmp(&a.messages),
         "stored" => b.bytes.cmp(&a.bytes),
         "groups" => b.groups.cmp(&a.groups),
-        _ => delay(b).cmp(&delay(a)),
+        _ => slowest_group_delay(b).cmp(&slowest_group_delay(a)),
     };
-    falling.then_with(|| a.name.cmp(&b.name))
+    descending.then_with(|| a.name.cmp(&b.name))
 }

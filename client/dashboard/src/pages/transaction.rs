@@ -1,60 +1,69 @@
-//! One open transaction: its message, and how somebody ends it in place of its producer.
+//! The page of one open transaction: its half message, and a form to commit or roll back on behalf
+//! of its producer.
 
-use super::body::{self, Form, Piece};
-use super::{Context, Frame, Result, Shown, Trouble, message, records, render, shown};
+use super::body::{self, BodyFormat, BodySpan};
+use super::{
+    PageContext, PageError, PageLayout, PageResponse, Result, message, page_response, records,
+    render,
+};
 use crate::text;
 use askama::Template;
 use ringmq::{ErrorKind, OpenTransaction, Record, StoredMessageId};
 
 #[derive(Template)]
 #[template(path = "transaction.html")]
-struct Page {
-    f: Frame,
+struct TransactionPage {
+    f: PageLayout,
     name: String,
     topic: String,
     link: String,
     summary: String,
     facts: Vec<(String, String)>,
-    pieces: Vec<Piece>,
+    pieces: Vec<BodySpan>,
     note: String,
 }
 
-/// Finds the transaction that the address names.
-pub(crate) async fn find(context: &Context<'_>) -> Result<(OpenTransaction, Record)> {
+/// Finds the transaction that the URL names.
+pub(crate) async fn find_transaction(
+    context: &PageContext<'_>,
+) -> Result<(OpenTransaction, Record)> {
     let missing = || {
-        Trouble::missing(
+        PageError::missing(
             "This transaction is no longer open",
             "It was already committed or rolled back. The Transactions page lists the open ones.",
         )
     };
-    let id: StoredMessageId = context.ask.get("id").parse().map_err(|_| missing())?;
+    let id: StoredMessageId = context.request.param("id").parse().map_err(|_| missing())?;
     match context.admin()?.open_transaction(&id).await {
         Err(error) if error.kind() == ErrorKind::NotFound => Err(missing()),
         found => Ok(found?),
     }
 }
 
-pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
-    let (one, record) = find(context).await?;
-    let begun = text::time(one.begun_at);
-    let asked = text::counted(one.checks.into(), "time");
-    let summary = match one.is_given_up {
+pub(super) async fn show(context: &PageContext<'_>) -> Result<PageResponse> {
+    let (transaction, record) = find_transaction(context).await?;
+    let begun = text::time(transaction.begun_at);
+    let check_backs = text::pluralize(transaction.checks.into(), "time");
+    let summary = match transaction.is_given_up {
         true => format!(
             "Open since {begun}. Its producers did not commit or roll back, and check-backs have \
              stopped."
         ),
-        false if one.checks == 0 => format!("Open since {begun}."),
-        false => format!("Open since {begun}. The broker checked back {asked}."),
+        false if transaction.checks == 0 => format!("Open since {begun}."),
+        false => format!("Open since {begun}. The broker checked back {check_backs}."),
     };
-    let mut facts = vec![("Producers".to_owned(), one.producer_group.clone())];
-    facts.extend(message::facts(&record));
-    let form = Form::of("", record.body());
-    let topic = one.queue.topic.to_string();
-    let mut page = Page {
+    let mut facts = vec![("Producers".to_owned(), transaction.producer_group.clone())];
+    facts.extend(message::message_properties(&record));
+    let body_format = BodyFormat::select("", record.body());
+    let topic = transaction.queue.topic.to_string();
+    let mut page = TransactionPage {
         f: context
-            .frame("Transaction", &format!("tx show {}", text::quoted(context.ask.get("id"))))
-            .still(),
-        name: records::name(&record),
+            .frame(
+                "Transaction",
+                &format!("tx show {}", text::shell_quote(context.request.param("id"))),
+            )
+            .without_refresh(),
+        name: records::display_name(&record),
         link: context.link("topics", &topic),
         topic,
         summary,
@@ -62,6 +71,6 @@ pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
         pieces: Vec::new(),
         note: String::new(),
     };
-    (page.pieces, page.note) = body::fitted(form, record.body(), render(&page).len());
-    shown(&page)
+    (page.pieces, page.note) = body::format_to_fit(body_format, record.body(), render(&page).len());
+    page_response(&page)
 }

@@ -7,19 +7,19 @@ use std::time::SystemTime;
 
 /// The dead letters of a group.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct DeadLetters {
+pub struct DeadLetterStats {
     /// How many were neither retried nor discarded.
     pub count: u64,
     /// When the newest one was stored.
     pub last_at: Option<SystemTime>,
 }
 
-/// By name of the group, which may have been deleted since.
-pub(super) fn count(topics: &[TopicRow]) -> BTreeMap<String, DeadLetters> {
+/// Counts unhandled dead letters by group name. The group may have been deleted since.
+pub(super) fn count_by_group(topics: &[TopicRow]) -> BTreeMap<String, DeadLetterStats> {
     let of_group = |topic: &TopicRow| {
         let group = topic.name.strip_prefix(DEAD_LETTER_PREFIX)?.to_owned();
         let count = topic.messages.saturating_sub(topic.handled);
-        (count > 0).then_some((group, DeadLetters { count, last_at: topic.last_stored_at }))
+        (count > 0).then_some((group, DeadLetterStats { count, last_at: topic.last_stored_at }))
     };
     topics.iter().filter_map(of_group).collect()
 }

@@ -1,86 +1,86 @@
-//! How groups stand, over all brokers.
+//! Progress and lag of consumer groups, aggregated over all brokers.
 
-use super::rate::Rate;
-use crate::cause::Cause;
-use crate::late::Lateness;
+use super::rate::SmoothedRate;
+use crate::cause::LagCause;
+use crate::lag_detector::LagDetector;
 use crate::thresholds::GROUP_FAILURES;
 use ringmq::{ConnectedClient, Queue, QueueProgress};
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-/// A group without a consumer for this long is counted apart, and never late.
-const FORGOTTEN: Duration = Duration::from_secs(86_400);
-/// A message expires soon in the last quarter of the time for which its topic keeps it.
-const EXPIRES_SOON: u32 = 4;
-/// Younger messages are read in time, however short that time is.
-const YOUNG: Duration = Duration::from_secs(60);
-/// Moves of queues within this time count.
-const MOVES_TIME: Duration = Duration::from_secs(300);
+/// A group without a consumer for this long counts as unused, and never as lagging.
+const UNUSED_AFTER: Duration = Duration::from_secs(86_400);
+/// A message expires soon in the last quarter of its topic's retention.
+const EXPIRY_WARNING_DIVISOR: u32 = 4;
+/// Younger messages never count as expiring soon, however short the retention is.
+const EXPIRY_WARNING_MIN_AGE: Duration = Duration::from_secs(60);
+/// The window in which queue reassignments are counted.
+const REASSIGNMENT_WINDOW: Duration = Duration::from_secs(300);
 
 /// Whether a group needs attention.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum State {
-    /// Its oldest message has waited for longer than the limit.
-    Late,
-    /// It keeps up.
+pub enum GroupLagState {
+    /// The group's oldest unconsumed message is older than the lag threshold.
+    Lagging,
+    /// The group is not lagging.
     #[default]
-    OnTime,
-    /// It has had no consumer for a day.
-    Forgotten,
+    KeepingUp,
+    /// The group has had no consumer for a day.
+    Unused,
 }
 
-/// A group in a queue.
+/// A consumer group's progress in one queue.
 #[derive(Debug, Clone)]
-pub struct QueueRow {
+pub struct GroupQueueRow {
     /// The queue.
     pub queue: Queue,
-    /// Age of the oldest message that waits.
+    /// Age of the oldest unconsumed message.
     pub delay: Duration,
     /// Messages that the group has not consumed.
     pub waiting: u64,
-    /// Messages among them that consumers have.
-    pub held: u64,
+    /// Unconsumed messages that have been delivered to consumers.
+    pub in_flight: u64,
     /// The group has consumed everything before this offset.
     pub committed: u64,
-    /// Offset of the next message.
+    /// Offset that the next stored message will get.
     pub next: u64,
-    /// Messages a second that arrive, and that the group finishes.
-    pub arrived: f64,
-    /// See `arrived`.
-    pub finished: f64,
+    /// Messages per second that arrive in the queue.
+    pub in_rate: f64,
+    /// Messages per second that the group consumes.
+    pub consume_rate: f64,
 }
 
-/// A group.
+/// A consumer group's lag, rates and consumers, over all brokers.
 #[derive(Debug, Clone, Default)]
 pub struct GroupRow {
-    /// Its name.
+    /// The group's name.
     pub name: Arc<str>,
-    /// What it reads, with its filters as far as they are known.
+    /// The topics that the group consumes, with its filters as far as they are known.
     pub topics: BTreeMap<String, Option<String>>,
     /// The filters of its connected consumers, by topic.
     pub subscribed: BTreeMap<String, BTreeSet<String>>,
-    /// Without those of its retry topic.
-    pub queues: Vec<QueueRow>,
-    /// Age of the oldest message that waits.
+    /// Progress in each queue, except those of the retry topic.
+    pub queues: Vec<GroupQueueRow>,
+    /// Age of the oldest unconsumed message.
     pub oldest: Duration,
-    /// Messages that it has not consumed.
+    /// Messages that the group has not consumed.
     pub waiting: u64,
-    /// Messages a second that arrive, and that it finishes.
-    pub arrived: f64,
-    /// See `arrived`.
-    pub finished: f64,
+    /// Messages per second that arrive in the group's queues.
+    pub in_rate: f64,
+    /// Messages per second that the group consumes.
+    pub consume_rate: f64,
     /// The clients that consume, by ID. Those of old releases have only a name.
     pub consumers: BTreeSet<String>,
     /// Failed messages that wait for another attempt.
     pub retrying: u64,
     /// Failed attempts a second.
-    pub failed: f64,
-    /// Its latest delivery attempts, as brokers from 0.4.0 on count them.
+    pub failure_rate: f64,
+    /// Number of recent delivery attempts, reported by brokers from 0.4.0 on.
     pub recent_attempts: u64,
-    /// Those of them that failed.
+    /// Number of recent delivery attempts that failed.
     pub recent_failures: u64,
-    /// A topic in which it has reached `max_pop_unwanted`.
+    /// A topic in which the group has reached `max_pop_unwanted`.
     pub blocked_in: Option<Arc<str>>,
     /// The retry topic's queue with the newest failed message, and the offset after it.
     pub last_failed: Option<(Queue, u64)>,
@@ -89,45 +89,51 @@ pub struct GroupRow {
     /// When the newest dead letter was stored.
     pub last_dead_letter: Option<SystemTime>,
     /// Messages that expire soon, before the group reads them.
-    pub expiry: Option<Expiry>,
+    pub expiry: Option<UnreadExpiry>,
     /// How often queues got another owner in the last five minutes.
-    pub moves: u32,
-    /// When it last committed an offset.
+    pub reassignments: u32,
+    /// When the group last committed an offset.
     pub last_commit: Option<SystemTime>,
-    /// Whether it needs attention.
-    pub state: State,
-    /// 1: its delay grows, -1: it shrinks.
+    /// Whether the group is lagging, keeping up or unused.
+    pub state: GroupLagState,
+    /// 1 if the group's delay is growing, -1 if it is shrinking.
     pub trend: i8,
-    /// Why it is late.
-    pub cause: Option<Cause>,
+    /// Why the group is lagging.
+    pub cause: Option<LagCause>,
 }
 
 /// Unread messages of a topic that expire soon.
 #[derive(Debug, Clone)]
-pub struct Expiry {
+pub struct UnreadExpiry {
     /// The topic.
     pub topic: String,
-    /// Until the first ones are gone.
-    pub left: Duration,
-    /// How long the topic keeps messages, and the age of the oldest unread one.
+    /// Time until the first unread messages expire.
+    pub time_left: Duration,
+    /// The topic's retention.
     pub kept: Duration,
-    /// See `kept`.
+    /// Age of the oldest unread message.
     pub oldest: Duration,
 }
 
-impl Expiry {
-    /// `None`: there is time left.
-    pub fn of(topic: &str, oldest: Duration, kept: Duration) -> Option<Expiry> {
-        let left = kept.saturating_sub(oldest);
-        let is_soon = oldest > YOUNG && left < kept / EXPIRES_SOON;
-        is_soon.then(|| Expiry { topic: topic.to_owned(), left, kept, oldest })
+impl UnreadExpiry {
+    /// Returns `None` unless a message of age `oldest` expires soon.
+    pub fn if_imminent(topic: &str, oldest: Duration, retention: Duration) -> Option<UnreadExpiry> {
+        let time_left = retention.saturating_sub(oldest);
+        let is_soon =
+            oldest > EXPIRY_WARNING_MIN_AGE && time_left < retention / EXPIRY_WARNING_DIVISOR;
+        is_soon.then(|| UnreadExpiry {
+            topic: topic.to_owned(),
+            time_left,
+            kept: retention,
+            oldest,
+        })
     }
 }
 
 impl GroupRow {
-    /// Whether it is lagging.
+    /// Whether the group is lagging.
     pub fn is_late(&self) -> bool {
-        self.state == State::Late
+        self.state == GroupLagState::Lagging
     }
 
     /// Whether most of its attempts fail. It need not be lagging: failed messages wait in its retry topic.
@@ -141,13 +147,13 @@ impl GroupRow {
     }
 }
 
-/// What is remembered of a group from one look to the next.
+/// What is remembered of a group from one poll to the next.
 #[derive(Debug, Default)]
-struct Track {
-    lateness: Lateness,
+struct GroupHistory {
+    lag_detector: LagDetector,
     oldest: Option<(Instant, Duration)>,
-    /// Changes of the number of moves.
-    moves: VecDeque<(Instant, u32)>,
+    /// The total of queue reassignments, recorded whenever it changes.
+    reassignments: VecDeque<(Instant, u32)>,
     /// When the group was first seen, and when last with a consumer.
     first_seen: Option<Instant>,
     last_used: Option<Instant>,
@@ -155,26 +161,26 @@ struct Track {
 
 /// Rates of a group in a queue.
 #[derive(Debug, Default)]
-struct Rates {
-    arrived: Rate,
-    finished: Rate,
+struct QueueRates {
+    incoming: SmoothedRate,
+    consumed: SmoothedRate,
 }
 
-/// Turns what brokers say into rows, and remembers what rates need.
+/// Builds group rows from the brokers' progress reports, and keeps the history needed for rates.
 #[derive(Debug, Default)]
-pub(crate) struct GroupRows {
-    queues: HashMap<(Arc<str>, Queue), Rates>,
-    groups: HashMap<Arc<str>, Track>,
+pub(crate) struct GroupTracker {
+    queues: HashMap<(Arc<str>, Queue), QueueRates>,
+    groups: HashMap<Arc<str>, GroupHistory>,
 }
 
-impl GroupRows {
+impl GroupTracker {
     /// Returns a row for each group, the longest delay first. `names` are groups that may not have
     /// read anything yet.
-    pub(crate) fn read(
+    pub(crate) fn build_rows(
         &mut self,
         progress: &[QueueProgress],
         names: impl IntoIterator<Item = String>,
-        limit: Duration,
+        lag_threshold: Duration,
         now: Instant,
     ) -> Vec<GroupRow> {
         let mut rows: BTreeMap<Arc<str>, GroupRow> = BTreeMap::new();
@@ -182,58 +188,60 @@ impl GroupRows {
             let name: Arc<str> = name.into();
             rows.insert(Arc::clone(&name), GroupRow { name, ..GroupRow::default() });
         }
-        let mut moves: HashMap<Arc<str>, u32> = HashMap::new();
-        for told in progress {
-            let row = rows.entry(Arc::clone(&told.group)).or_insert_with(|| GroupRow {
-                name: Arc::clone(&told.group),
+        let mut reassignments: HashMap<Arc<str>, u32> = HashMap::new();
+        for report in progress {
+            let row = rows.entry(Arc::clone(&report.group)).or_insert_with(|| GroupRow {
+                name: Arc::clone(&report.group),
                 ..GroupRow::default()
             });
-            row.last_commit = row.last_commit.max(told.committed_at);
-            row.recent_attempts += told.recent_attempts;
-            row.recent_failures += told.recent_failures;
-            if told.is_blocked {
-                row.blocked_in = Some(Arc::clone(&told.queue.topic));
+            row.last_commit = row.last_commit.max(report.committed_at);
+            row.recent_attempts += report.recent_attempts;
+            row.recent_failures += report.recent_failures;
+            if report.is_blocked {
+                row.blocked_in = Some(Arc::clone(&report.queue.topic));
             }
             let rates =
-                self.queues.entry((Arc::clone(&told.group), told.queue.clone())).or_default();
-            let arrived = rates.arrived.note(told.max_offset, now);
-            let finished = rates.finished.note(told.max_offset - told.messages, now);
-            if told.queue.topic.strip_prefix("%RETRY%") == Some(&*told.group) {
-                row.retrying += told.messages + told.delayed;
-                row.failed += arrived;
-                if told.max_offset > 0 {
-                    row.last_failed = Some((told.queue.clone(), told.max_offset));
+                self.queues.entry((Arc::clone(&report.group), report.queue.clone())).or_default();
+            let in_rate = rates.incoming.note(report.max_offset, now);
+            let consume_rate = rates.consumed.note(report.max_offset - report.messages, now);
+            if report.queue.topic.strip_prefix("%RETRY%") == Some(&*report.group) {
+                row.retrying += report.messages + report.delayed;
+                row.failure_rate += in_rate;
+                if report.max_offset > 0 {
+                    row.last_failed = Some((report.queue.clone(), report.max_offset));
                 }
                 continue;
             }
-            // The first owner of a queue is no move.
-            *moves.entry(Arc::clone(&told.group)).or_default() += told.moves.saturating_sub(1);
-            row.topics.entry(told.queue.topic.to_string()).or_default();
-            row.arrived += arrived;
-            row.finished += finished;
-            row.waiting += told.messages;
-            let delay = told.age.unwrap_or_default();
+            // A queue's first assignment is not a reassignment.
+            *reassignments.entry(Arc::clone(&report.group)).or_default() +=
+                report.moves.saturating_sub(1);
+            row.topics.entry(report.queue.topic.to_string()).or_default();
+            row.in_rate += in_rate;
+            row.consume_rate += consume_rate;
+            row.waiting += report.messages;
+            let delay = report.age.unwrap_or_default();
             row.oldest = row.oldest.max(delay);
-            row.queues.push(QueueRow {
-                queue: told.queue.clone(),
+            row.queues.push(GroupQueueRow {
+                queue: report.queue.clone(),
                 delay,
-                waiting: told.messages,
-                held: told.in_flight,
-                committed: told.committed,
-                next: told.max_offset,
-                arrived,
-                finished,
+                waiting: report.messages,
+                in_flight: report.in_flight,
+                committed: report.committed,
+                next: report.max_offset,
+                in_rate,
+                consume_rate,
             });
         }
-        self.queues.retain(|_, rates| rates.arrived.is_of(now));
+        self.queues.retain(|_, rates| rates.incoming.was_sampled_at(now));
         self.groups.retain(|name, _| rows.contains_key(name));
         let mut rows: Vec<GroupRow> = rows.into_values().collect();
         for row in &mut rows {
-            let track = self.groups.entry(Arc::clone(&row.name)).or_default();
-            let is_late = track.lateness.note(row.oldest, limit, now);
-            row.state = if is_late { State::Late } else { State::OnTime };
-            row.moves = track.moves(moves.get(&row.name).copied().unwrap_or(0), now);
-            row.trend = track.trend(row.oldest, now);
+            let history = self.groups.entry(Arc::clone(&row.name)).or_default();
+            let is_lagging = history.lag_detector.note(row.oldest, lag_threshold, now);
+            row.state = if is_lagging { GroupLagState::Lagging } else { GroupLagState::KeepingUp };
+            row.reassignments = history
+                .recent_reassignments(reassignments.get(&row.name).copied().unwrap_or(0), now);
+            row.trend = history.trend(row.oldest, now);
             row.queues.sort_by(|a, b| a.queue.cmp(&b.queue));
         }
         rows.sort_by(|a, b| b.oldest.cmp(&a.oldest).then_with(|| a.name.cmp(&b.name)));
@@ -244,32 +252,37 @@ impl GroupRows {
     /// reported as lagging, so none is marked unless the list of consumers `is_complete`.
     pub(super) fn mark_unused(&mut self, rows: &mut [GroupRow], is_complete: bool, now: Instant) {
         for row in rows {
-            let track = self.groups.entry(Arc::clone(&row.name)).or_default();
-            let first_seen = *track.first_seen.get_or_insert(now);
+            let history = self.groups.entry(Arc::clone(&row.name)).or_default();
+            let first_seen = *history.first_seen.get_or_insert(now);
             if !row.consumers.is_empty() {
-                track.last_used = Some(now);
+                history.last_used = Some(now);
             }
             // A group that is new or pops has no commit, so only the time that was watched counts.
             let since_commit = row.last_commit.map(|at| at.elapsed().unwrap_or_default());
             let unused = since_commit.unwrap_or_else(|| now.duration_since(first_seen));
-            let was_used = track.last_used.is_some_and(|at| now.duration_since(at) <= FORGOTTEN);
-            if is_complete && unused > FORGOTTEN && !was_used {
-                row.state = State::Forgotten;
+            let was_used =
+                history.last_used.is_some_and(|at| now.duration_since(at) <= UNUSED_AFTER);
+            if is_complete && unused > UNUSED_AFTER && !was_used {
+                row.state = GroupLagState::Unused;
             }
         }
     }
 }
 
-impl Track {
-    fn moves(&mut self, total: u32, now: Instant) -> u32 {
-        if self.moves.back().is_none_or(|(_, known)| *known != total) {
-            self.moves.push_back((now, total));
+impl GroupHistory {
+    fn recent_reassignments(&mut self, total: u32, now: Instant) -> u32 {
+        if self.reassignments.back().is_none_or(|(_, known)| *known != total) {
+            self.reassignments.push_back((now, total));
         }
-        // The newest entry from before that time says how many there were when it began.
-        while self.moves.get(1).is_some_and(|(at, _)| now.duration_since(*at) > MOVES_TIME) {
-            self.moves.pop_front();
+        // Keep the newest entry from before the window: it has the total at the window's start.
+        while self
+            .reassignments
+            .get(1)
+            .is_some_and(|(at, _)| now.duration_since(*at) > REASSIGNMENT_WINDOW)
+        {
+            self.reassignments.pop_front();
         }
-        total.saturating_sub(self.moves.front().map_or(total, |(_, first)| *first))
+        total.saturating_sub(self.reassignments.front().map_or(total, |(_, first)| *first))
     }
 
     /// A delay that grows by less than half a second each second is steady.
@@ -287,8 +300,8 @@ pub(crate) fn add_clients(rows: &mut [GroupRow], clients: &[ConnectedClient]) {
     for client in clients {
         for subscription in &client.subscriptions {
             let Some(group) = &subscription.group else { continue };
-            let what = (client, &*subscription.topic, &*subscription.filter);
-            by_group.entry(group).or_default().push(what);
+            let entry = (client, &*subscription.topic, &*subscription.filter);
+            by_group.entry(group).or_default().push(entry);
         }
     }
     for row in rows {
@@ -309,24 +322,29 @@ mod tests {
 
     #[test]
     fn a_group_is_unused_only_when_a_day_without_consumers_is_known() {
-        let (begin, mut groups) = (Instant::now(), GroupRows::default());
+        let begin = Instant::now();
+        let mut groups = GroupTracker::default();
         let mut state = |hours: u64, row: &GroupRow, is_complete: bool| {
             let mut rows = [row.clone()];
             groups.mark_unused(&mut rows, is_complete, begin + Duration::from_secs(hours * 3600));
             rows[0].state
         };
-        let old = 2 * FORGOTTEN;
+        let old = 2 * UNUSED_AFTER;
         let new = GroupRow { name: "new".into(), waiting: 1, oldest: old, ..GroupRow::default() };
-        assert_eq!(state(0, &new, true), State::OnTime, "old messages say nothing of consumers");
-        assert_eq!(state(25, &new, true), State::Forgotten);
+        assert_eq!(
+            state(0, &new, true),
+            GroupLagState::KeepingUp,
+            "old messages say nothing of consumers"
+        );
+        assert_eq!(state(25, &new, true), GroupLagState::Unused);
 
         let last_commit = Some(SystemTime::now() - old);
         let quiet = GroupRow { name: "quiet".into(), last_commit, ..GroupRow::default() };
-        assert_eq!(state(0, &quiet, false), State::OnTime, "its consumers are unknown");
-        assert_eq!(state(0, &quiet, true), State::Forgotten);
+        assert_eq!(state(0, &quiet, false), GroupLagState::KeepingUp, "its consumers are unknown");
+        assert_eq!(state(0, &quiet, true), GroupLagState::Unused);
         let used = GroupRow { consumers: ["a@1".to_owned()].into(), ..quiet.clone() };
-        assert_eq!(state(1, &used, true), State::OnTime);
-        assert_eq!(state(2, &quiet, true), State::OnTime, "it had one an hour ago");
-        assert_eq!(state(26, &quiet, true), State::Forgotten);
+        assert_eq!(state(1, &used, true), GroupLagState::KeepingUp);
+        assert_eq!(state(2, &quiet, true), GroupLagState::KeepingUp, "it had one an hour ago");
+        assert_eq!(state(26, &quiet, true), GroupLagState::Unused);
     }
 }

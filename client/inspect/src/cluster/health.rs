@@ -1,157 +1,159 @@
-//! The brokers of a cluster, each with what it says of itself.
+//! The brokers of a cluster, each with the status that it reports.
 
-use super::response::{Response, within};
-use super::roster::Roster;
-use super::upkeep::Upkeep;
+use super::report_summary::BrokerReportSummary;
+use super::response::{QueryResult, with_timeout};
+use super::roster::BrokerRoster;
 use futures_util::future::{BoxFuture, join_all};
 use ringmq::{Admin, BrokerStatus, ShardStatus, SlaveStatus};
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 /// A report is large, so it is requested again only after this time.
-const REPORT_KEPT: Duration = Duration::from_secs(60);
-/// The same after one that failed or showed a fault, whose end somebody is waiting for.
-const REPORT_KEPT_FAULTY: Duration = Duration::from_secs(5);
+const REPORT_TTL: Duration = Duration::from_secs(60);
+/// Cache time of a report that failed or showed a fault: somebody is waiting for recovery.
+const FAULTY_REPORT_TTL: Duration = Duration::from_secs(5);
 
 /// The state of all brokers.
 #[derive(Debug, Default)]
-pub struct Health {
+pub struct ClusterHealth {
     /// Which brokers there are.
-    pub roster: Roster,
+    pub roster: BrokerRoster,
     /// One for each connected broker; none if the user may not see brokers.
-    pub probes: Vec<Probe>,
+    pub probes: Vec<BrokerProbe>,
 }
 
-/// What a connected broker says of itself.
+/// The result of querying one connected broker for its status.
 #[derive(Debug)]
-pub struct Probe {
+pub struct BrokerProbe {
     /// The broker.
     pub status: BrokerStatus,
-    /// Its shards. Those of a slave are not requested.
-    pub shards: Response<Vec<ShardStatus>>,
-    /// Its settings and metrics.
-    pub report: Response<Upkeep>,
+    /// The broker's shards. Those of a slave are not requested.
+    pub shards: QueryResult<Vec<ShardStatus>>,
+    /// The broker's settings and metrics.
+    pub report: QueryResult<BrokerReportSummary>,
 }
 
-/// How far a slave is. Only its master knows.
+/// A slave's replication state, which only its master knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Replication {
-    /// It is in sync on every shard.
+pub enum ReplicaSyncState {
+    /// The slave is in sync on every shard.
     InSync,
-    /// It is not, and is behind by this many bytes.
+    /// The slave is out of sync, and behind by this many bytes.
     Behind(u64),
-    /// It is not connected to every shard of its master.
+    /// The slave is not connected to every shard of its master.
     Detached,
     /// Its replica set has no master.
     NoMaster,
-    /// It is unknown, for this reason.
+    /// The state is unknown, for this reason.
     Unknown(&'static str),
 }
 
-impl Health {
-    /// Asks all servers once. Fails only if no name server responds, or none serves this client.
-    pub fn ask(admin: &Admin) -> BoxFuture<'_, ringmq::Result<Health>> {
+impl ClusterHealth {
+    /// Queries all servers once. Fails only if no name server responds, or none serves this client.
+    pub fn fetch(admin: &Admin) -> BoxFuture<'_, ringmq::Result<ClusterHealth>> {
         Box::pin(async move {
-            let roster = Roster::of(admin).await?;
-            let probes = Prober::default().probe(admin, &roster.connected, None).await;
-            Ok(Health { roster, probes })
+            let roster = BrokerRoster::fetch(admin).await?;
+            let probes = BrokerProber::default().probe_all(admin, &roster.connected, None).await;
+            Ok(ClusterHealth { roster, probes })
         })
     }
 
     /// The master of a replica set, if it is connected.
-    pub fn master(&self, set: &str) -> Option<&Probe> {
+    pub fn master(&self, set: &str) -> Option<&BrokerProbe> {
         self.probes.iter().find(|it| it.status.broker == set && it.status.broker_id == 0)
     }
 
-    /// How far the slave with this number is.
-    pub fn replication(&self, set: &str, number: u32) -> Replication {
-        if self.roster.is_disputed(set) {
-            return Replication::Unknown("two brokers claim to be the master");
+    /// The replication state of the slave with this number.
+    pub fn sync_state(&self, set: &str, number: u32) -> ReplicaSyncState {
+        if self.roster.has_rival_masters(set) {
+            return ReplicaSyncState::Unknown("two brokers claim to be the master");
         }
-        let Some(master) = self.master(set) else { return Replication::NoMaster };
+        let Some(master) = self.master(set) else { return ReplicaSyncState::NoMaster };
         let Ok(shards) = &master.shards else {
-            return Replication::Unknown("its master does not report it");
+            return ReplicaSyncState::Unknown("its master does not report it");
         };
-        let parts: Vec<&SlaveStatus> = master.slave(number).collect();
+        let parts: Vec<&SlaveStatus> = master.slave_statuses(number).collect();
         // A slave that refuses to truncate one shard goes on with the others.
         if parts.len() < shards.len() {
-            Replication::Detached
+            ReplicaSyncState::Detached
         } else if parts.iter().all(|part| part.is_in_sync) {
-            Replication::InSync
+            ReplicaSyncState::InSync
         } else {
-            Replication::Behind(parts.iter().map(|part| part.lacks).sum())
+            ReplicaSyncState::Behind(parts.iter().map(|part| part.lacks).sum())
         }
     }
 }
 
-impl Probe {
-    /// Its shards, as far as they are known.
+impl BrokerProbe {
+    /// The broker's shards; empty if they are unknown.
     pub(crate) fn known_shards(&self) -> &[ShardStatus] {
         self.shards.as_deref().unwrap_or_default()
     }
 
-    /// What each shard of this master says of a slave.
-    pub(crate) fn slave(&self, number: u32) -> impl Iterator<Item = &SlaveStatus> {
+    /// A slave's status on each shard of this master.
+    pub(crate) fn slave_statuses(&self, number: u32) -> impl Iterator<Item = &SlaveStatus> {
         let slaves = self.known_shards().iter().flat_map(|shard| &shard.slaves);
         slaves.filter(move |slave| slave.number == number)
     }
 }
 
-/// A start of a broker in one role: its name, id and instance.
-type Run = (String, u32, u64);
+/// An incarnation of a broker in one role: its name, id and instance.
+type IncarnationKey = (String, u32, u64);
 
-/// Asks brokers, and keeps their reports from one round to the next.
+/// Queries brokers, and caches their reports between polls.
 #[derive(Debug, Default)]
-pub(super) struct Prober {
-    /// Each with the time until which it is kept.
-    reports: HashMap<Run, (Instant, Response<Upkeep>)>,
+pub(super) struct BrokerProber {
+    /// Cached reports, each with its expiry time.
+    reports: HashMap<IncarnationKey, (Instant, QueryResult<BrokerReportSummary>)>,
 }
 
-impl Prober {
-    pub(super) async fn probe(
+impl BrokerProber {
+    pub(super) async fn probe_all(
         &mut self,
         admin: &Admin,
         brokers: &[BrokerStatus],
-        limit: Option<Duration>,
-    ) -> Vec<Probe> {
+        timeout: Option<Duration>,
+    ) -> Vec<BrokerProbe> {
         let now = Instant::now();
         self.reports.retain(|_, (until, _)| *until > now);
-        let run = |it: &BrokerStatus| (it.broker.clone(), it.broker_id, it.instance);
-        let mut asking = Vec::new();
+        let key = |it: &BrokerStatus| (it.broker.clone(), it.broker_id, it.instance);
+        let mut requests = Vec::new();
         for broker in brokers {
-            let kept = self.reports.get(&run(broker)).map(|(_, report)| report.clone());
-            asking.push(probe(admin, broker, kept, limit));
+            let cached = self.reports.get(&key(broker)).map(|(_, report)| report.clone());
+            requests.push(probe_broker(admin, broker, cached, timeout));
         }
-        let probes = join_all(asking).await;
-        for Probe { status, report, .. } in &probes {
-            let is_fine = report.as_ref().is_ok_and(|report| {
-                report.unrepaired_bytes == 0 && report.too_little_space().is_none()
+        let probes = join_all(requests).await;
+        for BrokerProbe { status, report, .. } in &probes {
+            let is_healthy = report.as_ref().is_ok_and(|report| {
+                report.unrepaired_bytes == 0 && report.free_bytes_if_full().is_none()
             });
-            let until = Instant::now() + if is_fine { REPORT_KEPT } else { REPORT_KEPT_FAULTY };
-            self.reports.entry(run(status)).or_insert_with(|| (until, report.clone()));
+            let until = Instant::now() + if is_healthy { REPORT_TTL } else { FAULTY_REPORT_TTL };
+            self.reports.entry(key(status)).or_insert_with(|| (until, report.clone()));
         }
         probes
     }
 }
 
-async fn probe(
+async fn probe_broker(
     admin: &Admin,
     broker: &BrokerStatus,
-    kept: Option<Response<Upkeep>>,
-    limit: Option<Duration>,
-) -> Probe {
+    cached: Option<QueryResult<BrokerReportSummary>>,
+    timeout: Option<Duration>,
+) -> BrokerProbe {
     let shards = async {
         match broker.broker_id {
-            0 => within(limit, admin.shards(&broker.broker)).await,
+            0 => with_timeout(timeout, admin.shards(&broker.broker)).await,
             _ => Ok(Vec::new()),
         }
     };
     let report = async {
-        match kept {
+        match cached {
             Some(report) => report,
-            None => within(limit, admin.broker_report(broker)).await.map(|it| Upkeep::read(&it)),
+            None => with_timeout(timeout, admin.broker_report(broker))
+                .await
+                .map(|it| BrokerReportSummary::from_report(&it)),
         }
     };
     let (shards, report) = tokio::join!(shards, report);
-    Probe { status: broker.clone(), shards, report }
+    BrokerProbe { status: broker.clone(), shards, report }
 }

@@ -1,7 +1,7 @@
-//! What name servers and brokers say, joined.
+//! Joins the responses of name servers and brokers into one view of the cluster.
 //!
 //! Invariants:
-//! - what a server does not say is unknown, never empty or zero;
+//! - what a server does not report is unknown, never empty or zero;
 //! - a broker that does not respond keeps its last metrics, and does not hold up the others;
 //! - time and memory grow linearly with the number of topics, groups and queues.
 
@@ -9,23 +9,23 @@ mod dead_letters;
 mod disk;
 mod groups;
 mod health;
+mod inspector;
+mod permissions;
 mod rate;
+mod report_summary;
 mod response;
-mod rights;
 mod roster;
-mod round;
 mod snapshot;
 pub(crate) mod unread;
-mod upkeep;
 
-pub use dead_letters::DeadLetters;
-pub use disk::fullest;
-pub use groups::{Expiry, GroupRow, QueueRow, State};
-pub(crate) use groups::{GroupRows, add_clients};
-pub use health::{Health, Probe, Replication};
-pub use response::{NoResponse, Response};
-pub use rights::Sees;
-pub use roster::{Offline, Roster};
-pub use round::{Looker, Purpose};
-pub use snapshot::{BrokerRow, ShardRow, Snapshot, TopicRow};
-pub use upkeep::{Upkeep, release_of};
+pub use dead_letters::DeadLetterStats;
+pub use disk::shard_with_fullest_disk;
+pub use groups::{GroupLagState, GroupQueueRow, GroupRow, UnreadExpiry};
+pub(crate) use groups::{GroupTracker, add_clients};
+pub use health::{BrokerProbe, ClusterHealth, ReplicaSyncState};
+pub use inspector::{ClusterInspector, InspectionMode};
+pub use permissions::ViewPermissions;
+pub use report_summary::{BrokerReportSummary, release_of};
+pub use response::{QueryFailure, QueryResult};
+pub use roster::{BrokerRoster, OfflineBroker};
+pub use snapshot::{BrokerRow, ClusterSnapshot, ShardRow, TopicRow};

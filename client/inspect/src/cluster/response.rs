@@ -1,44 +1,45 @@
-//! Requests whose failure is a result: what a server does not say is unknown, never empty.
+//! Queries whose failure is kept as a result: what a server does not report is unknown, never
+//! empty.
 
 use ringmq::ErrorKind;
 use std::time::Duration;
 
-/// Why something is unknown.
+/// Why a query to a server failed.
 #[derive(Debug, Clone)]
-pub struct NoResponse {
+pub struct QueryFailure {
     /// The kind of the error.
     pub kind: ErrorKind,
     /// The error with its causes, in one line.
-    pub why: String,
+    pub reason: String,
 }
 
-/// What a server said, or why that is unknown.
-pub type Response<T> = Result<T, NoResponse>;
+/// A server's response, or why there is none.
+pub type QueryResult<T> = Result<T, QueryFailure>;
 
-impl From<ringmq::Error> for NoResponse {
-    fn from(error: ringmq::Error) -> NoResponse {
-        NoResponse { kind: error.kind(), why: format!("{error:?}") }
+impl From<ringmq::Error> for QueryFailure {
+    fn from(error: ringmq::Error) -> QueryFailure {
+        QueryFailure { kind: error.kind(), reason: format!("{error:?}") }
     }
 }
 
-impl NoResponse {
-    /// The server responds, but not to this user, or its release does not know the request.
-    pub fn is_refusal(&self) -> bool {
+impl QueryFailure {
+    /// Whether the server responded, but denied this user or does not support the request.
+    pub fn is_rejection(&self) -> bool {
         matches!(self.kind, ErrorKind::Denied | ErrorKind::Unsupported)
     }
 }
 
-/// Waits at most `limit`. Without one, only the client's timeout for each request applies.
-pub(super) async fn within<T>(
-    limit: Option<Duration>,
-    asking: impl Future<Output = ringmq::Result<T>>,
-) -> Response<T> {
-    let Some(limit) = limit else { return Ok(asking.await?) };
-    match tokio::time::timeout(limit, asking).await {
+/// Waits at most `timeout`. Without one, only the client's timeout for each request applies.
+pub(super) async fn with_timeout<T>(
+    timeout: Option<Duration>,
+    query: impl Future<Output = ringmq::Result<T>>,
+) -> QueryResult<T> {
+    let Some(timeout) = timeout else { return Ok(query.await?) };
+    match tokio::time::timeout(timeout, query).await {
         Ok(response) => Ok(response?),
         Err(_) => {
-            let why = format!("no response within {limit:?}");
-            Err(NoResponse { kind: ErrorKind::Timeout, why })
+            let reason = format!("no response within {timeout:?}");
+            Err(QueryFailure { kind: ErrorKind::Timeout, reason })
         }
     }
 }

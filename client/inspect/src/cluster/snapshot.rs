@@ -1,84 +1,85 @@
-//! The result of one look at the cluster.
+//! The result of one poll of the cluster.
 
-use super::dead_letters::DeadLetters;
+use super::dead_letters::DeadLetterStats;
 use super::groups::GroupRow;
-use super::health::Health;
-use super::response::NoResponse;
-use super::rights::Sees;
+use super::health::ClusterHealth;
+use super::permissions::ViewPermissions;
+use super::response::QueryFailure;
 use crate::record_json::DEAD_LETTER_PREFIX;
 use ringmq::{ConnectedClient, Function, MessageType, ShardStatus};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-/// A shard stands out if it is busy for at least this share of the time, and for this many times the
-/// share of others.
-const BUSY: f64 = 0.6;
-const BUSIER: f64 = 1.5;
+/// A shard is an outlier if its utilization is at least this, and at least `OUTLIER_FACTOR` times
+/// the median of the others.
+const OUTLIER_UTILIZATION: f64 = 0.6;
+const OUTLIER_FACTOR: f64 = 1.5;
 
-/// What the cluster was like at a time.
+/// The cluster's brokers, groups, topics and clients at one point in time.
 #[derive(Debug, Default)]
-pub struct Snapshot {
-    /// When the brokers were asked.
+pub struct ClusterSnapshot {
+    /// When the brokers were queried.
     pub at: Option<SystemTime>,
     /// Name of the cluster.
     pub cluster: String,
     /// The master of each replica set, online or not, sorted by name.
     pub brokers: Vec<BrokerRow>,
-    /// All brokers, slaves too, with what they say of themselves.
-    pub health: Health,
-    /// The longest delay first.
+    /// All brokers, including slaves, with the status that they report.
+    pub health: ClusterHealth,
+    /// Consumer groups, the longest delay first.
     pub groups: Vec<GroupRow>,
-    /// Sorted by name, those of the system too.
+    /// Topics sorted by name, including system topics.
     pub topics: Vec<TopicRow>,
     /// Connected clients.
     pub clients: Vec<ConnectedClient>,
     /// Whether `clients` is complete: the user may see them, and all masters responded.
     pub are_clients_known: bool,
-    /// Filter functions. `None`: a master did not respond, or none was asked.
+    /// Filter functions. `None`: a master did not respond, or none was queried.
     pub functions: Option<Vec<Function>>,
     /// Dead letters by group, also of groups that were deleted.
-    pub letters: BTreeMap<String, DeadLetters>,
+    pub dead_letters_by_group: BTreeMap<String, DeadLetterStats>,
     /// Dead letters of the groups that exist.
     pub dead_letters: u64,
-    /// Messages a second that arrive, and that consumers get.
-    pub arrived: f64,
-    /// See `arrived`.
-    pub sent: f64,
-    /// The cluster has access control.
-    pub is_guarded: bool,
+    /// Messages per second that are produced.
+    pub in_rate: f64,
+    /// Messages per second that are delivered to consumers.
+    pub out_rate: f64,
+    /// Whether access control is enabled.
+    pub has_access_control: bool,
     /// What the user may see.
-    pub sees: Sees,
+    pub may_view: ViewPermissions,
 }
 
-/// A broker.
+/// The master of a replica set, in a snapshot.
 #[derive(Debug, Clone, Default)]
 pub struct BrokerRow {
-    /// Its name.
+    /// The broker's name.
     pub name: String,
     /// `host:port`.
     pub address: String,
-    /// Since when it has not responded. Its groups and topics are those of its last response.
-    pub silent_since: Option<SystemTime>,
+    /// Since when the broker has not responded. Its groups and topics are those of its last
+    /// response.
+    pub unresponsive_since: Option<SystemTime>,
     /// Its shards, as of its last response.
     pub shards: Vec<ShardRow>,
-    /// When its disk has no room for messages, if it fills as it did lately.
+    /// Estimated time until the broker's disk is full, at the recent fill rate.
     pub full_in: Option<Duration>,
-    /// How long it keeps messages of topics that say nothing else.
+    /// The broker's default retention.
     pub retention: Option<Duration>,
     /// Why its groups and topics are unknown, although it is connected.
-    pub failure: Option<NoResponse>,
+    pub failure: Option<QueryFailure>,
 }
 
 /// A shard of a broker.
 #[derive(Debug, Clone)]
 pub struct ShardRow {
-    /// What it says of itself.
+    /// The status that the shard reports.
     pub status: ShardStatus,
-    /// Messages a second that arrive, and that consumers get.
-    pub arrived: f64,
-    /// See `arrived`.
-    pub sent: f64,
+    /// Messages per second that are produced.
+    pub in_rate: f64,
+    /// Messages per second that are delivered to consumers.
+    pub out_rate: f64,
     /// Share of the time in which its thread has work, from 0 to 1.
     pub busy: f64,
 }
@@ -86,47 +87,47 @@ pub struct ShardRow {
 /// A topic, over all brokers.
 #[derive(Debug, Clone, Default)]
 pub struct TopicRow {
-    /// Its name.
+    /// The topic's name.
     pub name: String,
-    /// Type of the messages that it takes.
+    /// The message type that the topic accepts.
     pub message_type: MessageType,
-    /// It is a compacted topic.
-    pub latest_per_key: bool,
-    /// Number of brokers that have it.
+    /// Whether the topic is compacted.
+    pub is_compacted: bool,
+    /// Number of brokers that have the topic.
     pub brokers: u64,
     /// Number of readable queues.
     pub queues: u64,
     /// How long messages are kept; `None`: the broker's default.
     pub retention: Option<Duration>,
-    /// Some broker has another `retention`.
+    /// Whether the retention differs between brokers.
     pub retention_differs: bool,
-    /// Messages that can be read, and their size.
+    /// Number of readable messages.
     pub messages: u64,
-    /// See `messages`.
+    /// Total size of the readable messages.
     pub bytes: u64,
-    /// Those of `messages` that are dead letters which were retried or discarded.
+    /// In a dead-letter topic, how many of `messages` were retried or discarded.
     pub handled: u64,
-    /// Messages a second that arrive.
-    pub arrived: f64,
+    /// Messages per second that are produced.
+    pub in_rate: f64,
     /// When the last message was stored.
     pub last_stored_at: Option<SystemTime>,
-    /// How many groups read it, and the one with the longest delay.
+    /// Number of groups that consume the topic.
     pub groups: u64,
-    /// See `groups`.
+    /// The group with the longest delay in this topic, and that delay.
     pub slowest: Option<(Arc<str>, Duration)>,
 }
 
-impl Snapshot {
+impl ClusterSnapshot {
     /// The lagging groups.
     pub fn late(&self) -> impl Iterator<Item = &GroupRow> {
         self.groups.iter().filter(|group| group.is_late())
     }
 
-    /// The shard that is much busier than its neighbours: its broker, number and busy share, and the
-    /// median share of the others.
-    pub fn unusual_shard(&self) -> Option<(&str, u16, f64, f64)> {
-        let of = |broker: &BrokerRow| broker.silent_since.is_none();
-        let brokers = self.brokers.iter().filter(|broker| of(broker));
+    /// The shard that is much busier than the others: its broker, number and utilization, and the
+    /// median utilization of the others.
+    pub fn hot_shard(&self) -> Option<(&str, u16, f64, f64)> {
+        let is_online = |broker: &BrokerRow| broker.unresponsive_since.is_none();
+        let brokers = self.brokers.iter().filter(|broker| is_online(broker));
         let mut shards: Vec<(&str, u16, f64)> = brokers
             .flat_map(|broker| {
                 let shards = broker.shards.iter();
@@ -136,11 +137,12 @@ impl Snapshot {
         shards.sort_by(|a, b| b.2.total_cmp(&a.2));
         let (broker, number, busy) = *shards.first()?;
         let median = shards.get(1..)?.get((shards.len() - 1) / 2)?.2;
-        (busy >= BUSY && busy >= BUSIER * median).then_some((broker, number, busy, median))
+        (busy >= OUTLIER_UTILIZATION && busy >= OUTLIER_FACTOR * median)
+            .then_some((broker, number, busy, median))
     }
 
-    /// How long topics keep messages that say nothing else, if all brokers agree.
-    pub fn usual_retention(&self) -> Option<Duration> {
+    /// The brokers' default retention, if they all agree.
+    pub fn default_retention(&self) -> Option<Duration> {
         let mut known = self.brokers.iter().filter_map(|broker| broker.retention);
         known.next().filter(|first| known.all(|other| other == *first))
     }
@@ -156,28 +158,28 @@ impl Snapshot {
         self.topics.get(at)
     }
 
-    /// Brokers that do not answer, and since when.
-    pub fn away(&self) -> Vec<(String, SystemTime)> {
-        let silent = |broker: &BrokerRow| Some((broker.name.clone(), broker.silent_since?));
-        self.brokers.iter().filter_map(silent).collect()
+    /// Masters that are offline or unresponsive, and since when.
+    pub fn offline_masters(&self) -> Vec<(String, SystemTime)> {
+        let offline = |broker: &BrokerRow| Some((broker.name.clone(), broker.unresponsive_since?));
+        self.brokers.iter().filter_map(offline).collect()
     }
 }
 
 impl BrokerRow {
-    /// Messages a second that arrive.
-    pub fn arrived(&self) -> f64 {
-        self.shards.iter().map(|shard| shard.arrived).sum()
+    /// Messages per second that are produced to this broker.
+    pub fn in_rate(&self) -> f64 {
+        self.shards.iter().map(|shard| shard.in_rate).sum()
     }
 
-    /// Messages a second that consumers get.
-    pub fn sent(&self) -> f64 {
-        self.shards.iter().map(|shard| shard.sent).sum()
+    /// Messages per second that this broker delivers to consumers.
+    pub fn out_rate(&self) -> f64 {
+        self.shards.iter().map(|shard| shard.out_rate).sum()
     }
 }
 
 impl TopicRow {
-    /// Topics that the system made, for failed messages, for example.
-    pub fn is_of_system(&self) -> bool {
+    /// Whether this is a retry, dead-letter or other system topic.
+    pub fn is_system(&self) -> bool {
         ["%RETRY%", DEAD_LETTER_PREFIX, "RMQ_SYS_"]
             .iter()
             .any(|prefix| self.name.starts_with(prefix))

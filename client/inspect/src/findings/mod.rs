@@ -3,40 +3,41 @@
 //!
 //! Invariants:
 //! - what is unknown is a finding, and an estimate errs towards the alarm;
-//! - no advice forgets a broker that is running, or a replica set that has a running replica;
+//! - no advice suggests forgetting a broker that is running, or a replica set that has a running
+//!   replica;
 //! - names in commands are quoted for a shell.
 
 mod brokers;
 mod functions;
 mod groups;
 mod peers;
-mod sets;
+mod replica_sets;
 mod topics;
 mod trash;
 
-use crate::cluster::{Health, Snapshot};
-use ringmq_units::{Precision, format_age, format_bytes};
+use crate::cluster::{ClusterHealth, ClusterSnapshot};
+use ringmq_units::{DisplayPrecision, format_age, format_bytes};
 use serde::Serialize;
 use std::time::Duration;
 
-pub use brokers::full_slave;
+pub use brokers::slave_disk_full_reason;
 
-/// How soon something is to be done. The first comes first.
+/// How urgent a finding is. The most urgent sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Urgency {
     /// Messages are rejected, or may be lost.
     Critical,
-    /// It becomes critical, or users notice it.
+    /// The condition will become critical, or users notice it.
     Warning,
-    /// Good to know.
+    /// For information only.
     Note,
 }
 
 /// What a finding is about. The names are in the JSON of `ringmq doctor`, so they never change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Kind {
+pub enum FindingKind {
     /// A name server is unreachable, or takes no part in the controller.
     NameServer,
     /// The controller cannot elect.
@@ -123,25 +124,27 @@ pub enum Kind {
     Host,
 }
 
-impl Kind {
+impl FindingKind {
     /// The Prometheus alert for the same condition, which is also a heading of the runbook.
     pub fn alert(self) -> Option<&'static str> {
         Some(match self {
-            Kind::NoQuorum => "RingmqNoElections",
-            Kind::BrokerOffline | Kind::BrokerUnresponsive | Kind::NoMaster => "RingmqBrokerAway",
-            Kind::ShardFailed => "RingmqStopped",
-            Kind::RejectsMessages => "RingmqRefusesMessages",
-            Kind::Corruption => "RingmqDamage",
-            Kind::DiskSpace | Kind::SlaveFull => "RingmqDiskNearlyFull",
-            Kind::SlaveBehind => "RingmqSlaveBehind",
-            Kind::UnderReplicated => "RingmqTooFewCopies",
-            Kind::ClockJump => "RingmqClock",
-            Kind::Certificate => "RingmqCertificateExpires",
-            Kind::GroupLag => "RingmqGroupLate",
-            Kind::GroupFailing => "RingmqGroupFailing",
-            Kind::DeadLetters => "RingmqDeadLetters",
-            Kind::FunctionFaults => "RingmqFunctionFaults",
-            Kind::FunctionMissing => "RingmqFunctionMissing",
+            FindingKind::NoQuorum => "RingmqNoElections",
+            FindingKind::BrokerOffline
+            | FindingKind::BrokerUnresponsive
+            | FindingKind::NoMaster => "RingmqBrokerAway",
+            FindingKind::ShardFailed => "RingmqStopped",
+            FindingKind::RejectsMessages => "RingmqRefusesMessages",
+            FindingKind::Corruption => "RingmqDamage",
+            FindingKind::DiskSpace | FindingKind::SlaveFull => "RingmqDiskNearlyFull",
+            FindingKind::SlaveBehind => "RingmqSlaveBehind",
+            FindingKind::UnderReplicated => "RingmqTooFewCopies",
+            FindingKind::ClockJump => "RingmqClock",
+            FindingKind::Certificate => "RingmqCertificateExpires",
+            FindingKind::GroupLag => "RingmqGroupLate",
+            FindingKind::GroupFailing => "RingmqGroupFailing",
+            FindingKind::DeadLetters => "RingmqDeadLetters",
+            FindingKind::FunctionFaults => "RingmqFunctionFaults",
+            FindingKind::FunctionMissing => "RingmqFunctionMissing",
             _ => return None,
         })
     }
@@ -150,8 +153,8 @@ impl Kind {
 /// Something that needs attention.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
-    /// What it is about.
-    pub kind: Kind,
+    /// What the finding is about.
+    pub kind: FindingKind,
     /// How soon something is to be done.
     pub urgency: Urgency,
     /// The server, group, topic or host.
@@ -167,37 +170,40 @@ pub struct Finding {
 impl Finding {
     /// A finding with the runbook's section for its kind.
     pub fn new(
-        kind: Kind,
+        kind: FindingKind,
         urgency: Urgency,
         subject: &str,
-        found: impl Into<String>,
+        problem: impl Into<String>,
         advice: impl Into<String>,
     ) -> Finding {
-        let (subject, found, advice) = (subject.to_owned(), found.into(), advice.into());
-        Finding { kind, urgency, subject, found, advice, runbook: kind.alert() }
+        let subject = subject.to_owned();
+        let problem = problem.into();
+        let advice = advice.into();
+        Finding { kind, urgency, subject, found: problem, advice, runbook: kind.alert() }
     }
 }
 
 /// The findings on the controller, replica sets and brokers, the most urgent first.
-pub fn of_brokers(health: &Health) -> Vec<Finding> {
-    let mut found = Vec::new();
-    sets::check(&health.roster, &mut found);
-    brokers::check(health, &mut found);
-    peers::check(health, &mut found);
-    trash::check(health, &mut found);
-    found.sort_by_key(|finding| finding.urgency);
-    found
+pub fn check_brokers(health: &ClusterHealth) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    replica_sets::check(&health.roster, &mut findings);
+    brokers::check(health, &mut findings);
+    peers::check(health, &mut findings);
+    trash::check(health, &mut findings);
+    findings.sort_by_key(|finding| finding.urgency);
+    findings
 }
 
-/// Those of [`of_brokers`], and the ones on trends and groups, the most urgent first.
-pub fn of_cluster(cluster: &Snapshot) -> Vec<Finding> {
-    let mut found = of_brokers(&cluster.health);
-    brokers::check_rows(cluster, &mut found);
-    topics::check(cluster, &mut found);
-    groups::check(cluster, &mut found);
-    functions::check(cluster, &mut found);
-    found.sort_by_key(|finding| finding.urgency);
-    found
+/// The findings of [`check_brokers`], and those on trends, topics, groups and functions, the most
+/// urgent first.
+pub fn check_cluster(cluster: &ClusterSnapshot) -> Vec<Finding> {
+    let mut findings = check_brokers(&cluster.health);
+    brokers::check_snapshot(cluster, &mut findings);
+    topics::check(cluster, &mut findings);
+    groups::check(cluster, &mut findings);
+    functions::check(cluster, &mut findings);
+    findings.sort_by_key(|finding| finding.urgency);
+    findings
 }
 
 /// Names a broker. A master has no number.
@@ -206,22 +212,22 @@ fn broker_name(set: &str, number: Option<u32>) -> String {
 }
 
 fn age(duration: Duration) -> String {
-    format_age(duration, Precision::Fixed)
+    format_age(duration, DisplayPrecision::Fixed)
 }
 
 fn bytes(count: u64) -> String {
-    format_bytes(count, Precision::Fixed)
+    format_bytes(count, DisplayPrecision::Fixed)
 }
 
-/// Without grouped digits, which logs and scripts would trip over.
-fn count(number: u64, what: &str) -> String {
-    format!("{number} {what}{}", if number == 1 { "" } else { "s" })
+/// Formats a count with its noun, without digit grouping, which logs and scripts would trip over.
+fn pluralize(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::{DeadLetters, GroupRow};
+    use crate::cluster::{DeadLetterStats, GroupRow};
     use crate::thresholds::GROUP_LAG;
     use std::time::SystemTime;
 
@@ -229,24 +235,24 @@ mod tests {
     fn the_most_urgent_comes_first() {
         let letters = |group: &str, hours: u64| {
             let last_at = Some(SystemTime::now() - Duration::from_secs(hours * 3600));
-            (group.to_owned(), DeadLetters { count: 1, last_at })
+            (group.to_owned(), DeadLetterStats { count: 1, last_at })
         };
         let group =
             |name: &str, oldest| GroupRow { name: name.into(), oldest, ..GroupRow::default() };
-        let cluster = Snapshot {
+        let cluster = ClusterSnapshot {
             groups: vec![group("a|b", GROUP_LAG + Duration::from_secs(1)), group("c", GROUP_LAG)],
-            letters: [letters("earlier", 30), letters("new", 1)].into(),
-            ..Snapshot::default()
+            dead_letters_by_group: [letters("earlier", 30), letters("new", 1)].into(),
+            ..ClusterSnapshot::default()
         };
-        let found = of_cluster(&cluster);
-        let kinds: Vec<_> = found.iter().map(|it| (it.urgency, it.kind, &*it.subject)).collect();
+        let findings = check_cluster(&cluster);
+        let kinds: Vec<_> = findings.iter().map(|it| (it.urgency, it.kind, &*it.subject)).collect();
         let expected = [
-            (Urgency::Critical, Kind::BrokerOffline, "cluster"),
-            (Urgency::Warning, Kind::GroupLag, "a|b"),
-            (Urgency::Warning, Kind::DeadLetters, "new"),
-            (Urgency::Note, Kind::DeadLetters, "earlier"),
+            (Urgency::Critical, FindingKind::BrokerOffline, "cluster"),
+            (Urgency::Warning, FindingKind::GroupLag, "a|b"),
+            (Urgency::Warning, FindingKind::DeadLetters, "new"),
+            (Urgency::Note, FindingKind::DeadLetters, "earlier"),
         ];
         assert_eq!(kinds, expected);
-        assert_eq!(found[1].advice, "`ringmq group describe 'a|b'`");
+        assert_eq!(findings[1].advice, "`ringmq group describe 'a|b'`");
     }
 }

@@ -1,27 +1,27 @@
 //! Findings on how brokers share definitions: who waits for whom, cluster names, and data formats.
 
 use super::Urgency::{Note, Warning};
-use super::{Finding, Kind, age};
-use crate::cluster::{Health, Probe};
-use crate::text::quoted;
+use super::{Finding, FindingKind, age};
+use crate::cluster::{BrokerProbe, ClusterHealth};
+use crate::text::shell_quote;
 use crate::thresholds::PEER_WAIT;
 use std::collections::BTreeSet;
 
-pub(super) fn check(health: &Health, found: &mut Vec<Finding>) {
+pub(super) fn check(health: &ClusterHealth, findings: &mut Vec<Finding>) {
     for probe in &health.probes {
-        awaited(health, probe, found);
+        check_awaited_peers(health, probe, findings);
     }
-    clusters(health, found);
-    unfinalized(health, found);
+    check_cluster_names(health, findings);
+    check_finalized(health, findings);
 }
 
-fn awaited(health: &Health, probe: &Probe, found: &mut Vec<Finding>) {
+fn check_awaited_peers(health: &ClusterHealth, probe: &BrokerProbe, findings: &mut Vec<Finding>) {
     let Ok(report) = &probe.report else { return };
-    for peer in &report.awaited {
+    for peer in &report.awaited_peers {
         let advice = match health.master(peer) {
             None => format!(
                 "start {peer}, or run `ringmq cluster forget {}` if it will not return",
-                quoted(peer)
+                shell_quote(peer)
             ),
             Some(_) if report.waited < PEER_WAIT => continue,
             Some(_) => {
@@ -33,11 +33,17 @@ fn awaited(health: &Health, probe: &Probe, found: &mut Vec<Finding>) {
              deletion_grace, and filter functions may wait too",
             age(report.waited)
         );
-        found.push(Finding::new(Kind::NotCaughtUp, Warning, &probe.status.broker, text, advice));
+        findings.push(Finding::new(
+            FindingKind::NotCaughtUp,
+            Warning,
+            &probe.status.broker,
+            text,
+            advice,
+        ));
     }
 }
 
-fn clusters(health: &Health, found: &mut Vec<Finding>) {
+fn check_cluster_names(health: &ClusterHealth, findings: &mut Vec<Finding>) {
     let names: BTreeSet<&str> = health.probes.iter().map(|it| &*it.status.cluster).collect();
     if names.len() > 1 {
         let text = format!(
@@ -46,13 +52,13 @@ fn clusters(health: &Health, found: &mut Vec<Finding>) {
             Vec::from_iter(names).join(", ")
         );
         let advice = "select one with --cluster-name or RINGMQ_CLUSTER_NAME";
-        found.push(Finding::new(Kind::SeveralClusters, Note, "cluster", text, advice));
+        findings.push(Finding::new(FindingKind::SeveralClusters, Note, "cluster", text, advice));
     }
 }
 
-/// Only once all brokers are upgraded.
-fn unfinalized(health: &Health, found: &mut Vec<Finding>) {
-    let state = |probe: &Probe| probe.report.as_ref().ok()?.is_finalized;
+/// Reports an unfinalized upgrade, but only once all brokers are upgraded.
+fn check_finalized(health: &ClusterHealth, findings: &mut Vec<Finding>) {
+    let state = |probe: &BrokerProbe| probe.report.as_ref().ok()?.is_finalized;
     let open = health.probes.iter().filter(|probe| state(probe) == Some(false));
     let names: BTreeSet<&str> = open.map(|probe| &*probe.status.broker).collect();
     if !names.is_empty() && health.probes.iter().all(|probe| state(probe).is_some()) {
@@ -61,6 +67,6 @@ fn unfinalized(health: &Health, found: &mut Vec<Finding>) {
             Vec::from_iter(names).join(", ")
         );
         let advice = "run `ringmq cluster finalize` when you will not roll back to 0.3.0";
-        found.push(Finding::new(Kind::NotFinalized, Note, "cluster", text, advice));
+        findings.push(Finding::new(FindingKind::NotFinalized, Note, "cluster", text, advice));
     }
 }

@@ -1,30 +1,30 @@
 //! Findings on messages in the trash of masters. Those of finished moves need no attention.
 
 use super::Urgency::{Critical, Note};
-use super::{Finding, Kind, count};
-use crate::cluster::Health;
-use crate::text::quoted;
+use super::{Finding, FindingKind, pluralize};
+use crate::cluster::ClusterHealth;
+use crate::text::shell_quote;
 
-pub(super) fn check(health: &Health, found: &mut Vec<Finding>) {
+pub(super) fn check(health: &ClusterHealth, findings: &mut Vec<Finding>) {
     for probe in health.probes.iter().filter(|probe| probe.status.broker_id == 0) {
         let Ok(report) = &probe.report else { continue };
         let conflict = "that may exist nowhere else: its log conflicted with the metadata \
                         of other brokers, as after a restore";
         let deleted = "of topics that were deleted while it was offline, or after its backup";
-        for (kind, urgency, messages, why) in [
-            (Kind::TrashConflict, Critical, report.trashed_conflicts, conflict),
-            (Kind::MessagesTrashed, Note, report.trashed_deletions, deleted),
+        for (kind, urgency, messages, reason) in [
+            (FindingKind::TrashConflict, Critical, report.trashed_conflicts, conflict),
+            (FindingKind::MessagesTrashed, Note, report.trashed_deletions, deleted),
         ] {
             if messages == 0 {
                 continue;
             }
-            let text = format!("its trash holds {} {why}", count(messages, "message"));
+            let text = format!("its trash holds {} {reason}", pluralize(messages, "message"));
             let advice = format!(
                 "`ringmq trash ls` lists them, `ringmq log trash {} --export TOPIC` on its host exports \
                  them, and `ringmq trash rm TOPIC` frees them; see docs/operating/trash.md",
-                quoted(&report.data_dir)
+                shell_quote(&report.data_dir)
             );
-            found.push(Finding::new(kind, urgency, &probe.status.broker, text, advice));
+            findings.push(Finding::new(kind, urgency, &probe.status.broker, text, advice));
         }
     }
 }

@@ -5,33 +5,33 @@
 //! bytes are evened out.
 
 /// An empty queue counts as this many bytes, so that empty ones are spread too.
-const QUEUE_BYTES: u64 = 1 << 20;
+const QUEUE_BASE_BYTES: u64 = 1 << 20;
 /// A broker may have this much more than the average, per shard.
 const TOLERANCE: f64 = 1.1;
 
 /// A queue that may move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Item {
-    /// Index of its broker.
+pub(super) struct MovableQueue {
+    /// Index of the broker that hosts the queue.
     pub(super) host: usize,
     pub(super) bytes: u64,
 }
 
 #[derive(Debug)]
-pub(super) struct Balance {
-    /// Of each broker; 0: it gets no queues.
+pub(super) struct QueueBalancer {
+    /// Number of shards of each broker; 0: it gets no queues.
     shards: Vec<u64>,
     loads: Vec<u64>,
     /// The queues of each topic, on each broker in the order of their numbers.
-    pub(super) topics: Vec<Vec<Item>>,
+    pub(super) topics: Vec<Vec<MovableQueue>>,
 }
 
-impl Balance {
+impl QueueBalancer {
     /// At least one broker must have shards.
-    pub(super) fn new(shards: Vec<u64>, topics: Vec<Vec<Item>>) -> Balance {
+    pub(super) fn new(shards: Vec<u64>, topics: Vec<Vec<MovableQueue>>) -> QueueBalancer {
         let mut loads = vec![0; shards.len()];
-        topics.iter().flatten().for_each(|item| loads[item.host] += item.bytes + QUEUE_BYTES);
-        Balance { shards, loads, topics }
+        topics.iter().flatten().for_each(|item| loads[item.host] += item.bytes + QUEUE_BASE_BYTES);
+        QueueBalancer { shards, loads, topics }
     }
 
     /// Moves all queues off a broker. Those of a topic for which `together` holds stay with each other.
@@ -39,9 +39,9 @@ impl Balance {
         for topic in 0..self.topics.len() {
             let mut to = None;
             while let Some(at) = self.topics[topic].iter().position(|it| it.host == host) {
-                to = to.filter(|_| together(topic)).or_else(|| self.neediest(topic));
+                to = to.filter(|_| together(topic)).or_else(|| self.most_underloaded(topic));
                 let Some(to) = to else { return };
-                self.put((topic, at), to);
+                self.assign((topic, at), to);
             }
         }
     }
@@ -49,7 +49,7 @@ impl Balance {
     /// Evens out the brokers that have shards.
     pub(super) fn even_out(&mut self) {
         for topic in 0..self.topics.len() {
-            while let Some(to) = self.neediest(topic) {
+            while let Some(to) = self.most_underloaded(topic) {
                 let excess = self.excess(topic);
                 let Some(from) = self.hosts().max_by(|a, b| excess[*a].total_cmp(&excess[*b]))
                 else {
@@ -58,21 +58,26 @@ impl Balance {
                 // The highest numbers leave first: then older clients find no gaps.
                 let last = self.topics[topic].iter().rposition(|it| it.host == from);
                 match last.filter(|_| excess[from] >= 1.0 || excess[to] <= -1.0) {
-                    Some(at) => self.put((topic, at), to),
+                    Some(at) => self.assign((topic, at), to),
                     None => break,
                 }
             }
         }
-        while self.relieve().is_some() {}
+        while self.relieve_fullest().is_some() {}
     }
 
-    /// Takes bytes from the fullest broker to the emptiest. Where a move would leave the topic's shares,
-    /// a smaller queue goes the other way.
-    fn relieve(&mut self) -> Option<()> {
-        let by_load = |a: &usize, b: &usize| self.load(*a, 0).total_cmp(&self.load(*b, 0));
-        let (from, to) = (self.hosts().max_by(by_load)?, self.hosts().min_by(by_load)?);
+    /// Moves a queue from the fullest broker to the emptiest. If that would violate the topic's
+    /// shares, a smaller queue goes the other way.
+    fn relieve_fullest(&mut self) -> Option<()> {
+        let by_load = |a: &usize, b: &usize| {
+            self.load_per_shard(*a, 0).total_cmp(&self.load_per_shard(*b, 0))
+        };
+        let from = self.hosts().max_by(by_load)?;
+        let to = self.hosts().min_by(by_load)?;
         let total: u64 = self.hosts().map(|host| self.loads[host]).sum();
-        if self.load(from, 0) <= TOLERANCE * total as f64 / self.shards.iter().sum::<u64>() as f64 {
+        if self.load_per_shard(from, 0)
+            <= TOLERANCE * total as f64 / self.shards.iter().sum::<u64>() as f64
+        {
             return None;
         }
         let mut best = None;
@@ -85,17 +90,20 @@ impl Balance {
                 smallest => smallest,
             };
             for at in on(from) {
-                let returned = back.map_or(0, |back| items[back].bytes + QUEUE_BYTES);
-                let gain = (items[at].bytes + QUEUE_BYTES).saturating_sub(returned);
+                let returned = back.map_or(0, |back| items[back].bytes + QUEUE_BASE_BYTES);
+                let gain = (items[at].bytes + QUEUE_BASE_BYTES).saturating_sub(returned);
                 // An exchange of similar queues would copy much for little.
-                if gain > returned && self.load(to, gain) * TOLERANCE.sqrt() < self.load(from, 0) {
+                if gain > returned
+                    && self.load_per_shard(to, gain) * TOLERANCE.sqrt()
+                        < self.load_per_shard(from, 0)
+                {
                     best = best.max(Some((gain, topic, at, back)));
                 }
             }
         }
         let (_, topic, at, back) = best?;
-        self.put((topic, at), to);
-        back.into_iter().for_each(|back| self.put((topic, back), from));
+        self.assign((topic, at), to);
+        back.into_iter().for_each(|back| self.assign((topic, back), from));
         Some(())
     }
 
@@ -103,8 +111,8 @@ impl Balance {
         (0..self.shards.len()).filter(|host| self.shards[*host] > 0)
     }
 
-    fn load(&self, host: usize, more: u64) -> f64 {
-        (self.loads[host] + more) as f64 / self.shards[host] as f64
+    fn load_per_shard(&self, host: usize, extra_bytes: u64) -> f64 {
+        (self.loads[host] + extra_bytes) as f64 / self.shards[host] as f64
     }
 
     /// How many queues of a topic each broker has beyond its share.
@@ -120,17 +128,19 @@ impl Balance {
             .collect()
     }
 
-    fn neediest(&self, topic: usize) -> Option<usize> {
+    fn most_underloaded(&self, topic: usize) -> Option<usize> {
         let excess = self.excess(topic);
         self.hosts().min_by(|a, b| {
-            excess[*a].total_cmp(&excess[*b]).then(self.load(*a, 0).total_cmp(&self.load(*b, 0)))
+            excess[*a]
+                .total_cmp(&excess[*b])
+                .then(self.load_per_shard(*a, 0).total_cmp(&self.load_per_shard(*b, 0)))
         })
     }
 
-    fn put(&mut self, (topic, at): (usize, usize), host: usize) {
+    fn assign(&mut self, (topic, at): (usize, usize), host: usize) {
         let item = &mut self.topics[topic][at];
-        self.loads[item.host] -= item.bytes + QUEUE_BYTES;
-        self.loads[host] += item.bytes + QUEUE_BYTES;
+        self.loads[item.host] -= item.bytes + QUEUE_BASE_BYTES;
+        self.loads[host] += item.bytes + QUEUE_BASE_BYTES;
         item.host = host;
     }
 }
@@ -140,43 +150,43 @@ mod tests {
     use super::*;
     use ringmq_schema::placement::mix;
 
-    fn queues(host: usize, count: usize, bytes: u64) -> Vec<Item> {
-        vec![Item { host, bytes }; count]
+    fn queues(host: usize, count: usize, bytes: u64) -> Vec<MovableQueue> {
+        vec![MovableQueue { host, bytes }; count]
     }
 
-    fn evened(shards: &[u64], topics: Vec<Vec<Item>>) -> Balance {
-        let mut balance = Balance::new(shards.to_vec(), topics);
+    fn balanced(shards: &[u64], topics: Vec<Vec<MovableQueue>>) -> QueueBalancer {
+        let mut balance = QueueBalancer::new(shards.to_vec(), topics);
         balance.even_out();
         balance
     }
 
-    fn counts(balance: &Balance) -> Vec<usize> {
+    fn counts(balance: &QueueBalancer) -> Vec<usize> {
         let on = |host| balance.topics.iter().flatten().filter(|it| it.host == host).count();
         (0..balance.shards.len()).map(on).collect()
     }
 
     #[test]
     fn brokers_get_queues_by_their_shards_and_the_first_ones_stay() {
-        let balance = evened(&[2, 4, 2, 0], vec![queues(0, 8, 1 << 30)]);
+        let balance = balanced(&[2, 4, 2, 0], vec![queues(0, 8, 1 << 30)]);
         assert_eq!(counts(&balance), [2, 4, 2, 0]);
         assert_eq!(balance.topics[0][..2], queues(0, 2, 1 << 30));
     }
 
     #[test]
     fn topics_of_one_queue_are_spread() {
-        assert_eq!(counts(&evened(&[1, 1, 1], vec![queues(0, 1, 0); 6])), [2, 2, 2]);
+        assert_eq!(counts(&balanced(&[1, 1, 1], vec![queues(0, 1, 0); 6])), [2, 2, 2]);
     }
 
     #[test]
-    fn a_backlog_changes_places_with_empty_queues() {
-        let balance = evened(&[1, 1], vec![[queues(0, 4, 1 << 30), queues(1, 4, 0)].concat()]);
+    fn queues_with_a_backlog_are_swapped_with_empty_ones() {
+        let balance = balanced(&[1, 1], vec![[queues(0, 4, 1 << 30), queues(1, 4, 0)].concat()]);
         assert_eq!((counts(&balance), balance.loads[0]), (vec![4, 4], balance.loads[1]));
     }
 
     #[test]
     fn an_evacuated_broker_is_empty_and_no_other_queue_moves() {
         let topics = vec![[queues(0, 4, 0), queues(1, 2, 0)].concat(), queues(0, 8, 0)];
-        let mut balance = Balance::new(vec![0, 1, 1], topics);
+        let mut balance = QueueBalancer::new(vec![0, 1, 1], topics);
         balance.evacuate(0, |topic| topic == 1);
         assert_eq!(
             (counts(&balance), &balance.topics[0][4..]),
@@ -197,14 +207,14 @@ mod tests {
             for topic in &mut topics {
                 topic.extend(
                     (0..1 + below(20))
-                        .map(|_| Item { host: below(2) as usize, bytes: 1 << below(34) }),
+                        .map(|_| MovableQueue { host: below(2) as usize, bytes: 1 << below(34) }),
                 );
             }
-            let first = evened(&shards, topics);
+            let first = balanced(&shards, topics);
             assert!(
                 (0..first.topics.len()).flat_map(|it| first.excess(it)).all(|it| it.abs() < 1.0)
             );
-            assert_eq!(evened(&shards, first.topics.clone()).topics, first.topics, "seed {seed}");
+            assert_eq!(balanced(&shards, first.topics.clone()).topics, first.topics, "seed {seed}");
         }
     }
 }

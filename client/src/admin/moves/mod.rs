@@ -1,5 +1,5 @@
-//! Moving queues between brokers. The client plans and watches; the brokers do the moves, and go on
-//! with them after restarts and failovers.
+//! Moving queues between brokers. The client plans and watches; the brokers do the moves, and
+//! resume them after restarts and failovers.
 
 mod balance;
 mod plan;
@@ -9,9 +9,9 @@ pub use plan::{MovePlan, Obstacle, PlannedMove};
 
 use super::{Admin, ShardStatus};
 use crate::boxed::BoxFuture;
-use crate::connection::Request;
+use crate::connection::RequestHeader;
 use crate::error::{Error, ErrorKind, Result};
-use crate::types::{Queue, time_of};
+use crate::types::{Queue, from_unix_ms};
 use ringmq_schema::move_terms::MoveRisk;
 use ringmq_schema::moves::{self as wire, MoveTerms, Stage};
 use ringmq_schema::names;
@@ -23,15 +23,15 @@ use std::time::{Duration, SystemTime};
 const BEGIN: &str = "move queues";
 const LIST: &str = "list moves";
 
-/// A queue on its way to another broker.
+/// A move of a queue to another broker that is in progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QueueMove {
     /// The queue.
     pub queue: Queue,
-    /// The broker that it leaves.
+    /// The source broker.
     pub from: String,
-    /// The broker that it goes to.
+    /// The target broker.
     pub to: String,
     /// How far the move has come.
     pub stage: MoveStage,
@@ -41,19 +41,20 @@ pub struct QueueMove {
     pub bytes_left: u64,
     /// An estimate from the speed so far, or the longest wait for delayed messages.
     pub time_left: Option<Duration>,
-    /// What it waits for, or why its last attempt failed.
+    /// What the move waits for, or why its last attempt failed.
     pub waits_for: Option<String>,
-    /// Whether its last attempt failed. The broker tries again.
+    /// Whether the move's last attempt failed. The broker tries again.
     pub has_failed: bool,
-    /// Corrupt messages that it has skipped since its broker started.
+    /// Corrupt messages that the move has skipped since its broker started.
     pub lost: u64,
     needs: Option<MoveTerms>,
 }
 
 impl QueueMove {
-    /// Whether it has met corrupt messages, and continues only with [`MovePlan::accepts_loss`].
+    /// Whether the move has found corrupt messages, and continues only with
+    /// [`MovePlan::accepts_loss`].
     pub fn is_corrupt(&self) -> bool {
-        self.needs.is_some_and(|it| it.accept(MoveRisk::Loss))
+        self.needs.is_some_and(|it| it.accepts(MoveRisk::Loss))
     }
 }
 
@@ -61,13 +62,13 @@ impl QueueMove {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum MoveStage {
-    /// Other moves have their turn (`max_moves`).
+    /// The move waits for a free slot (`max_moves`).
     Queued,
     /// The old broker serves the queue, and copies it.
     Copying,
     /// Consumers release the queue, and it is frozen for a moment.
     Switching,
-    /// The new broker has the queue. The old one passes on delayed and transactional messages.
+    /// The new broker has the queue. The old one forwards delayed and transactional messages.
     Forwarding,
 }
 
@@ -83,8 +84,8 @@ impl fmt::Display for MoveStage {
 }
 
 impl Admin {
-    /// Has the brokers carry out a plan, and returns when they have recorded it. Fails before anything
-    /// changes if the plan has [obstacles](MovePlan::obstacles).
+    /// Makes the brokers execute a plan, and returns when they have recorded it. Fails before
+    /// anything changes if the plan has [obstacles](MovePlan::obstacles).
     ///
     /// The plan of a retirement also drains its broker. Retries and dead letters leave after all other
     /// queues, so plan and begin again when the moves have ended, until the plan is empty.
@@ -103,42 +104,46 @@ impl Admin {
             self.check_one_cluster().await?;
             // Before the drain, which would send message groups to other queues.
             for topic in &plan.fixes {
-                self.fix_existing(topic, true).await?;
+                self.pin_existing_layout(topic, true).await?;
             }
-            let mut turn = plan.moves.iter().map(|it| turn_of(&it.queue)).min();
+            let mut phase = plan.moves.iter().map(|it| move_phase(&it.queue)).min();
             if let Some(broker) = &plan.retires {
-                self.drain_for(broker, plan).await?;
+                self.drain_for_retirement(broker, plan).await?;
                 let running = self.moves_from(broker).await?;
-                turn = running.iter().map(|it| turn_of(&it.queue)).chain(turn).min();
+                phase = running.iter().map(|it| move_phase(&it.queue)).chain(phase).min();
             }
             let mut requests: BTreeMap<(&str, &str), Vec<&PlannedMove>> =
-                plan.amended().map(|key| (key, Vec::new())).collect();
-            for planned in plan.moves.iter().filter(|it| Some(turn_of(&it.queue)) == turn) {
+                plan.amended_sources().map(|key| (key, Vec::new())).collect();
+            for planned in plan.moves.iter().filter(|it| Some(move_phase(&it.queue)) == phase) {
                 requests.entry((&planned.from, &planned.queue.topic)).or_default().push(planned);
             }
             for ((broker, topic), moves) in requests {
-                let sent = self.ask(broker, Request::new(Opcode::BeginMoves, BEGIN), |fbb| {
-                    let mut all = Vec::with_capacity(moves.len());
-                    for PlannedMove { queue, to, bytes, .. } in &moves {
-                        let (broker, peer) =
-                            (Some(fbb.create_string(&queue.broker)), Some(fbb.create_string(to)));
-                        let args = wire::MoveArgs {
-                            broker,
-                            queue: queue.id,
-                            peer,
-                            bytes: *bytes,
-                            ..Default::default()
+                let sent = self.call_broker(
+                    broker,
+                    RequestHeader::new(Opcode::BeginMoves, BEGIN),
+                    |fbb| {
+                        let mut all = Vec::with_capacity(moves.len());
+                        for PlannedMove { queue, to, bytes, .. } in &moves {
+                            let broker = Some(fbb.create_string(&queue.broker));
+                            let peer = Some(fbb.create_string(to));
+                            let args = wire::MoveArgs {
+                                broker,
+                                queue: queue.id,
+                                peer,
+                                bytes: *bytes,
+                                ..Default::default()
+                            };
+                            all.push(wire::Move::create(fbb, &args));
+                        }
+                        let terms = plan.write_terms(fbb, broker, topic);
+                        let args = wire::BeginMovesArgs {
+                            topic: Some(fbb.create_string(topic)),
+                            moves: Some(fbb.create_vector(&all)),
+                            terms: Some(fbb.create_vector(&terms)),
                         };
-                        all.push(wire::Move::create(fbb, &args));
-                    }
-                    let terms = plan.write_terms(fbb, broker, topic);
-                    let args = wire::BeginMovesArgs {
-                        topic: Some(fbb.create_string(topic)),
-                        moves: Some(fbb.create_vector(&all)),
-                        terms: Some(fbb.create_vector(&terms)),
-                    };
-                    wire::BeginMoves::create(fbb, &args)
-                });
+                        wire::BeginMoves::create(fbb, &args)
+                    },
+                );
                 match sent.await {
                     // The running moves have ended with their topic.
                     Err(error) if moves.is_empty() && error.kind() == ErrorKind::NotFound => {}
@@ -150,10 +155,10 @@ impl Admin {
     }
 
     /// Drains a broker, unless a target of its plan is drained: two that retire to each other would wait for ever.
-    async fn drain_for(&self, broker: &str, plan: &MovePlan) -> Result<()> {
+    async fn drain_for_retirement(&self, broker: &str, plan: &MovePlan) -> Result<()> {
         let is_drained = |shards: Vec<ShardStatus>| shards.iter().any(|it| it.drained);
         let was_drained = is_drained(self.shards(broker).await?);
-        // First, so that at least one of the two sees the other.
+        // Drain before checking, so that at least one of two concurrent retirements sees the other.
         self.drain(broker).await?;
         for target in plan.moves.iter().map(|it| &it.to).collect::<BTreeSet<_>>() {
             if !was_drained && self.shards(target).await.is_ok_and(is_drained) {
@@ -167,7 +172,7 @@ impl Admin {
         Ok(())
     }
 
-    /// The moves that have not ended, sorted by queue. Those away from offline brokers are not known.
+    /// The moves that have not ended, sorted by queue. Moves whose source is offline are not known.
     pub async fn moves(&self) -> Result<Vec<QueueMove>> {
         let mut all = Vec::new();
         for master in self.masters(LIST).await? {
@@ -177,42 +182,48 @@ impl Admin {
         Ok(all)
     }
 
-    /// The moves away from one broker. Fails while it is offline.
+    /// The moves whose source is this broker. Fails while it is offline.
     pub async fn moves_of(&self, broker: &str) -> Result<Vec<QueueMove>> {
-        self.meet(broker).await?;
+        self.discover_broker(broker).await?;
         self.moves_from(broker).await
     }
 
-    /// Cancels the moves whose queues are still on their old brokers, of one topic or of all. Copies are
-    /// discarded. Returns the moves that go on.
+    /// Cancels the moves whose queues are still on their old brokers, of one topic or of all.
+    /// Copies are discarded. Returns the moves that continue.
     pub async fn cancel_moves(&self, topic: Option<&str>) -> Result<Vec<QueueMove>> {
-        let is_meant = |it: &QueueMove| topic.is_none_or(|name| *name == *it.queue.topic);
-        let moves = self.moves().await?.into_iter().filter(is_meant);
+        let is_selected = |it: &QueueMove| topic.is_none_or(|name| *name == *it.queue.topic);
+        let moves = self.moves().await?.into_iter().filter(is_selected);
         for (broker, topic) in moves.map(|it| (it.from, it.queue.topic)).collect::<BTreeSet<_>>() {
-            let sent =
-                self.ask(&broker, Request::new(Opcode::CancelMoves, "cancel moves"), |fbb| {
+            let sent = self.call_broker(
+                &broker,
+                RequestHeader::new(Opcode::CancelMoves, "cancel moves"),
+                |fbb| {
                     let topic = Some(fbb.create_string(&topic));
                     wire::CancelMoves::create(fbb, &wire::CancelMovesArgs { topic })
-                });
+                },
+            );
             sent.await.map_err(|error| error.on(format!("{topic}/{broker}")))?;
         }
-        Ok(self.moves().await?.into_iter().filter(is_meant).collect())
+        Ok(self.moves().await?.into_iter().filter(is_selected).collect())
     }
 
     fn moves_from<'a>(&'a self, broker: &'a str) -> BoxFuture<'a, Result<Vec<QueueMove>>> {
         Box::pin(async move {
-            let (mut all, mut after, mut speed) = (Vec::new(), 0, 0_u64);
+            let mut all = Vec::new();
+            let mut after = 0;
+            let mut speed = 0_u64;
             loop {
                 let args = wire::ListMovesArgs { after, ..Default::default() };
-                let asked = self.ask(broker, Request::new(Opcode::ListMoves, LIST), |fbb| {
-                    wire::ListMoves::create(fbb, &args)
-                });
-                let answer = match asked.await {
+                let pending =
+                    self.call_broker(broker, RequestHeader::new(Opcode::ListMoves, LIST), |fbb| {
+                        wire::ListMoves::create(fbb, &args)
+                    });
+                let response = match pending.await {
                     // An older broker has none.
                     Err(error) if error.kind() == ErrorKind::Unsupported => break,
-                    answer => answer.map_err(|error| error.on(broker))?,
+                    response => response.map_err(|error| error.on(broker))?,
                 };
-                let page = answer.read::<wire::ListMovesAnswer<'_>>(LIST)?;
+                let page = response.read::<wire::ListMovesAnswer<'_>>(LIST)?;
                 for topic in page.topics().into_iter().flatten() {
                     after = after.max(topic.id());
                     for listed in topic.moves().into_iter().flatten() {
@@ -226,15 +237,16 @@ impl Admin {
             }
             let left = all.iter().map(|it| it.bytes_left).fold(0, u64::saturating_add);
             for queued in all.iter_mut().filter(|it| it.stage == MoveStage::Queued) {
-                queued.time_left = time_for(left, speed);
+                queued.time_left = copy_time(left, speed);
             }
             Ok(all)
         })
     }
 }
 
-/// Consumers of other queues add retries, and consumers of retries add dead letters.
-fn turn_of(queue: &Queue) -> u8 {
+/// The phase in which a queue moves: normal queues, then retries, then dead letters. Consumers of
+/// each phase add messages to the next.
+fn move_phase(queue: &Queue) -> u8 {
     match &*queue.topic {
         topic if topic.starts_with(names::RETRY_PREFIX) => 1,
         topic if names::is_per_shard(topic) => 2,
@@ -242,12 +254,13 @@ fn turn_of(queue: &Queue) -> u8 {
     }
 }
 
-fn time_for(bytes: u64, speed: u64) -> Option<Duration> {
+fn copy_time(bytes: u64, speed: u64) -> Option<Duration> {
     (speed > 0).then(|| Duration::from_secs(bytes.div_ceil(speed)))
 }
 
 fn read_move(broker: &str, topic: &str, listed: &wire::ListedMove<'_>) -> QueueMove {
-    let (entry, report) = (listed.entry(), listed.report());
+    let entry = listed.entry();
+    let report = listed.report();
     let (stage, bytes_left) = match (entry.stage(), report) {
         (Stage::Copying, None) => (MoveStage::Queued, entry.bytes()),
         (Stage::Copying, Some(report)) => (MoveStage::Copying, report.left_bytes()),
@@ -262,8 +275,10 @@ fn read_move(broker: &str, topic: &str, listed: &wire::ListedMove<'_>) -> QueueM
         bytes: entry.bytes(),
         bytes_left,
         time_left: match entry.stage() {
-            Stage::Waiting => time_of(entry.cutoff_ms()).duration_since(SystemTime::now()).ok(),
-            _ => time_for(bytes_left, listed.speed()),
+            Stage::Waiting => {
+                from_unix_ms(entry.cutoff_ms()).duration_since(SystemTime::now()).ok()
+            }
+            _ => copy_time(bytes_left, listed.speed()),
         },
         waits_for: report
             .and_then(|it| it.waits_for())

@@ -1,7 +1,7 @@
-//! Asks the cluster what it holds, and makes plans from that. Nothing here changes anything.
+//! Surveys the cluster and plans queue moves from the result. Nothing here changes the cluster.
 
 use super::QueueMove;
-use super::balance::{Balance, Item};
+use super::balance::{MovableQueue, QueueBalancer};
 use super::terms::PlanTerms;
 use crate::admin::{Admin, BrokerStatus, QueueStats, TopicDescription};
 use crate::boxed::BoxFuture;
@@ -11,23 +11,23 @@ use ringmq_schema::client::ListClientsAnswer;
 use ringmq_schema::frame::FEATURE_MOVES;
 use ringmq_schema::limits::MOVED_QUEUES_MAX;
 use ringmq_schema::names;
-use ringmq_units::{Precision, format_bytes};
+use ringmq_units::{DisplayPrecision, format_bytes};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) const PLAN: &str = "plan moves";
 
-/// Which queues are to move. [`Admin::begin_moves`] carries it out.
+/// Which queues are to move. [`Admin::begin_moves`] executes it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MovePlan {
-    /// Sorted by queue. Queues that are moving already are left out.
+    /// The moves, sorted by queue. Queues that are moving already are left out.
     pub moves: Vec<PlannedMove>,
     /// Topics that become [fixed](Admin::fix_topic), which cannot be undone.
     pub fixes: Vec<String>,
     /// The brokers that are online. Check that none is missing before topics become fixed: without a
     /// controller, name servers that have restarted do not know of offline brokers.
     pub brokers: Vec<String>,
-    /// Why the plan is refused. Remove those that you accept.
+    /// Why the plan is rejected. Remove those that you accept.
     pub obstacles: Vec<Obstacle>,
     /// Set it to let the moves skip corrupt messages, also those of this plan's broker or topics that
     /// have begun. Otherwise a move waits at such a message.
@@ -42,50 +42,50 @@ pub struct MovePlan {
 pub struct PlannedMove {
     /// The queue.
     pub queue: Queue,
-    /// The broker that has it.
+    /// The source broker.
     pub from: String,
-    /// The broker that is to get it.
+    /// The target broker.
     pub to: String,
-    /// Its size.
+    /// The queue's size in bytes.
     pub bytes: u64,
 }
 
-/// A reason to refuse a [`MovePlan`].
+/// A reason to reject a [`MovePlan`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub struct Obstacle {
-    /// What is wrong, and what helps.
+    /// What is wrong, and how to fix it.
     pub reason: String,
     /// The moves would succeed, at the cost that `reason` names.
     pub can_be_forced: bool,
-    /// The moves would succeed, without messages that are lost. `can_be_forced` is not set then.
+    /// The moves would succeed, but lose messages. `can_be_forced` is not set then.
     pub is_loss: bool,
 }
 
-/// A connected master.
-pub(super) struct Host {
+/// What the planner knows about an online master.
+pub(super) struct SurveyedBroker {
     pub(super) status: BrokerStatus,
     is_drained: bool,
     has_failed: bool,
     is_finalized: bool,
-    /// With offline ones, and only those that are in sync.
+    /// Number of replicas including offline ones, and number of in-sync replicas.
     pub(super) replicas: (usize, usize),
-    /// What each online replica can still store, by its id.
-    rooms: BTreeMap<u32, Option<u64>>,
-    /// With the features of those that it has reached.
+    /// Usable free space of each online replica, by broker id.
+    free_bytes: BTreeMap<u32, Option<u64>>,
+    /// The broker's name servers, with the features of those that it has reached.
     name_servers: Vec<(String, Option<u64>)>,
     topics: BTreeMap<String, TopicDescription>,
     /// Topics with messages, also delayed and half ones.
-    used: BTreeSet<String>,
+    nonempty_topics: BTreeSet<String>,
     /// By topic, the delayed and half messages of an average queue.
     pub(super) pending: BTreeMap<String, u64>,
 }
 
-struct Survey {
-    hosts: Vec<Host>,
+struct ClusterSurvey {
+    hosts: Vec<SurveyedBroker>,
     offline: Vec<String>,
     moving: Vec<QueueMove>,
-    /// Older servers and clients.
+    /// Obstacles found so far, such as older servers and clients.
     obstacles: BTreeSet<Obstacle>,
 }
 
@@ -93,7 +93,7 @@ impl Admin {
     /// Plans to spread these topics over the brokers of their cluster that are not drained, in proportion
     /// to their shards. Without names: all fixed topics, except those of the gateways.
     pub async fn plan_rebalance(&self, topics: &[&str]) -> Result<MovePlan> {
-        let mut survey = self.survey().await?;
+        let mut survey = self.survey_cluster().await?;
         let mut names: BTreeSet<&str> = topics.iter().copied().collect();
         if topics.is_empty() {
             let all = survey.hosts.iter().flat_map(|host| host.topics.values());
@@ -104,56 +104,59 @@ impl Admin {
         check_movable(&names)?;
         let all = self.queues_of(&survey, names).await?;
         // Fails if every broker is drained.
-        survey.balance(&all, |_| true)?;
+        survey.balancer(&all, |_| true)?;
         let mut queues = Vec::new();
         let mut chosen = Vec::new();
         let serving = survey.hosts.iter().filter(|it| !it.is_drained);
         for cluster in BTreeSet::from_iter(serving.map(|it| &it.status.cluster)) {
-            let is_member = |host: &Host| host.status.cluster == *cluster;
+            let is_member = |host: &SurveyedBroker| host.status.cluster == *cluster;
             let is_within = |it: &QueueStats| {
-                survey.find(it.queue.host()).is_ok_and(|at| is_member(&survey.hosts[at]))
+                survey.broker_index(it.queue.host()).is_ok_and(|at| is_member(&survey.hosts[at]))
             };
             let mut within = all.clone();
             within.iter_mut().for_each(|topic| topic.retain(is_within));
-            let mut balance = survey.balance(&within, is_member)?;
-            balance.even_out();
+            let mut balancer = survey.balancer(&within, is_member)?;
+            balancer.even_out();
             queues.extend(within);
-            chosen.extend(balance.topics);
+            chosen.extend(balancer.topics);
         }
         survey.require_online();
-        let plan = survey.plan(&queues, &chosen);
-        let is_meant = |it: &QueueMove| topics.is_empty() || topics.contains(&&*it.queue.topic);
-        self.with_terms(plan.with_running(&survey.moving, is_meant), &survey.hosts).await
+        let plan = survey.build_plan(&queues, &chosen);
+        let is_selected = |it: &QueueMove| topics.is_empty() || topics.contains(&&*it.queue.topic);
+        self.with_terms(plan.with_running(&survey.moving, is_selected), &survey.hosts).await
     }
 
     /// Plans to move everything off a broker: to these brokers or, without names, to all of its cluster
     /// that are not drained. An empty topic that other brokers have too needs no move.
     pub async fn plan_retirement(&self, broker: &str, to: &[&str]) -> Result<MovePlan> {
-        let mut survey = self.survey().await?;
-        let at = survey.find(broker)?;
-        to.iter().try_for_each(|name| survey.find(name).map(drop))?;
-        let (hosts, source) = (&survey.hosts, &survey.hosts[at]);
+        let mut survey = self.survey_cluster().await?;
+        let at = survey.broker_index(broker)?;
+        to.iter().try_for_each(|name| survey.broker_index(name).map(drop))?;
+        let hosts = &survey.hosts;
+        let source = &survey.hosts[at];
         let is_needed = |topic: &&TopicDescription| {
             let name = &topic.name;
-            let stays = |host: &Host| {
+            let stays = |host: &SurveyedBroker| {
                 host.name() != broker
                     && !host.is_drained
                     && host.status.cluster == source.status.cluster
                     && host.topics.contains_key(name)
             };
             match names::is_per_shard(name) {
-                true => source.used.contains(name),
-                false if topic.fixed || topic.latest_per_key || names::is_of_servers(name) => {
+                true => source.nonempty_topics.contains(name),
+                false if topic.fixed || topic.latest_per_key || names::is_server_topic(name) => {
                     topic.read_queues > 0
                 }
                 false => {
-                    hosts.iter().any(|host| host.used.contains(name)) || !hosts.iter().any(stays)
+                    hosts.iter().any(|host| host.nonempty_topics.contains(name))
+                        || !hosts.iter().any(stays)
                 }
             }
         };
         let is_finalized =
             hosts.iter().all(|it| it.is_finalized || it.status.cluster != source.status.cluster);
-        // Offsets move with their queues. In other topics a group needs its start, which needs format 8.
+        // Offsets move with their queues. In other topics a group needs its start offset, which
+        // needs format 8.
         let needs_start = |topic: &str| {
             let moves = source.topics.get(topic).is_some_and(|it| is_needed(&it));
             !topic.starts_with(names::RETRY_PREFIX) && (!moves || names::is_per_shard(topic))
@@ -163,26 +166,28 @@ impl Admin {
         let at_risk = progress.into_iter().find(|it| needs_start(&it.queue.topic));
         let names = source.topics.values().filter(is_needed).map(|it| &*it.name).collect();
         let queues = self.queues_of(&survey, names).await?;
-        let is_named = |host: &Host| {
+        let is_named = |host: &SurveyedBroker| {
             let is_default = to.is_empty() && host.status.cluster == source.status.cluster;
             host.name() != broker && (is_default || to.contains(&host.name()))
         };
-        let is_fit = |host: &Host| {
+        let is_fit = |host: &SurveyedBroker| {
             is_named(host) && host.replicas.1 >= source.replicas.0 && !host.has_failed
         };
-        let mut balance =
-            survey.balance(&queues, is_fit).or_else(|_| survey.balance(&queues, is_named))?;
-        balance.evacuate(at, |topic| {
-            queues[topic].iter().any(|it| names::is_of_servers(&it.queue.topic))
+        let mut balancer =
+            survey.balancer(&queues, is_fit).or_else(|_| survey.balancer(&queues, is_named))?;
+        balancer.evacuate(at, |topic| {
+            queues[topic].iter().any(|it| names::is_server_topic(&it.queue.topic))
         });
         if survey.moving.iter().any(|it| it.to == broker) {
-            survey.refuse(
+            survey.add_obstacle(
                 format!("queues are moving to {broker}: wait for them, or cancel their moves"),
                 false,
             );
         }
-        let plan =
-            MovePlan { retires: Some(broker.to_owned()), ..survey.plan(&queues, &balance.topics) };
+        let plan = MovePlan {
+            retires: Some(broker.to_owned()),
+            ..survey.build_plan(&queues, &balancer.topics)
+        };
         let mut plan = plan.with_running(&survey.moving, |it| it.from == broker);
         if let Some(progress) = at_risk {
             let reason = format!(
@@ -197,30 +202,31 @@ impl Admin {
 
     /// Plans to move these queues to a broker.
     pub async fn plan_moves(&self, queues: &[Queue], to: &str) -> Result<MovePlan> {
-        let mut survey = self.survey().await?;
-        let (host, names) = (survey.find(to)?, queues.iter().map(|it| &*it.topic).collect());
+        let mut survey = self.survey_cluster().await?;
+        let host = survey.broker_index(to)?;
+        let names = queues.iter().map(|it| &*it.topic).collect();
         check_movable(&names)?;
         let all = self.queues_of(&survey, names).await?;
-        let mut balance = survey.balance(&all, |it| it.name() == to)?;
+        let mut balancer = survey.balancer(&all, |it| it.name() == to)?;
         for queue in queues {
-            let mut items = all.iter().flatten().zip(balance.topics.iter_mut().flatten());
+            let mut items = all.iter().flatten().zip(balancer.topics.iter_mut().flatten());
             let text = "the topic has no such queue on a connected broker";
             let missing = || Error::new(ErrorKind::NotFound, PLAN, text).on(queue.to_string());
             items.find(|(it, _)| it.queue == *queue).ok_or_else(missing)?.1.host = host;
         }
-        let plan = survey.plan(&all, &balance.topics);
+        let plan = survey.build_plan(&all, &balancer.topics);
         let plan = plan.with_running(&survey.moving, |it| queues.contains(&it.queue));
         self.with_terms(plan, &survey.hosts).await
     }
 
-    fn survey(&self) -> BoxFuture<'_, Result<Survey>> {
+    fn survey_cluster(&self) -> BoxFuture<'_, Result<ClusterSurvey>> {
         Box::pin(async move {
             self.check_feature(PLAN, FEATURE_MOVES).await?;
             let masters = self.masters(PLAN).await?;
             let (online, away) = self.query_cluster().await?;
             let offline =
                 away.iter().filter(|it| it.broker_id == 0).map(|it| it.broker.clone()).collect();
-            let mut survey = Survey {
+            let mut survey = ClusterSurvey {
                 hosts: Vec::new(),
                 offline,
                 moving: self.moves().await?,
@@ -228,10 +234,10 @@ impl Admin {
             };
             for status in masters {
                 for client in self.older_clients(&status).await? {
-                    survey.refuse(format!("client {client} is older than 0.3.0, and would not follow the queues: upgrade it"), true);
+                    survey.add_obstacle(format!("client {client} is older than 0.3.0, and would not follow the queues: upgrade it"), true);
                 }
                 let lost = away.iter().filter(|it| it.broker == status.broker).count();
-                survey.hosts.push(self.host(status, &online, lost).await?);
+                survey.hosts.push(self.survey_broker(status, &online, lost).await?);
             }
             survey.check_name_servers();
             Ok(survey)
@@ -245,8 +251,8 @@ impl Admin {
                 for one in
                     page.read::<ListClientsAnswer<'_>>(PLAN)?.connected().into_iter().flatten()
                 {
-                    let (name, address) =
-                        (one.name().unwrap_or_default(), one.address().unwrap_or_default());
+                    let name = one.name().unwrap_or_default();
+                    let address = one.address().unwrap_or_default();
                     if one.registration().is_none()
                         && one.features() & FEATURE_MOVES == 0
                         && !name.starts_with(crate::admin::clients::BROKER_NAME)
@@ -260,18 +266,18 @@ impl Admin {
         Ok(older)
     }
 
-    async fn host(
+    async fn survey_broker(
         &self,
         status: BrokerStatus,
         online: &[BrokerStatus],
         offline_replicas: usize,
-    ) -> Result<Host> {
-        let (shards, report) =
-            (self.shards(&status.broker).await?, self.broker_report(&status).await?);
-        let mut rooms = BTreeMap::from([(0, report.room_bytes)]);
+    ) -> Result<SurveyedBroker> {
+        let shards = self.shards(&status.broker).await?;
+        let report = self.broker_report(&status).await?;
+        let mut free_bytes = BTreeMap::from([(0, report.free_bytes)]);
         for slave in online.iter().filter(|it| it.broker == status.broker && it.broker_id > 0) {
             let report = self.broker_report(slave).await;
-            rooms.insert(slave.broker_id, report.ok().and_then(|it| it.room_bytes));
+            free_bytes.insert(slave.broker_id, report.ok().and_then(|it| it.free_bytes));
         }
         let slaves = shards.iter().map(|it| it.slaves.len()).max().unwrap_or(0);
         let in_sync =
@@ -281,7 +287,7 @@ impl Admin {
             .await?
             .into_iter()
             .filter(|it| it.messages > it.handled || it.pending > 0);
-        Ok(Host {
+        Ok(SurveyedBroker {
             is_drained: shards.iter().any(|it| it.drained),
             has_failed: shards.iter().any(|it| it.failed.is_some()),
             replicas: (
@@ -289,13 +295,13 @@ impl Admin {
                 1 + in_sync.unwrap_or(0),
             ),
             is_finalized: report.is_finalized == Some(true),
-            rooms,
+            free_bytes,
             name_servers: report.name_servers,
             pending: used
                 .clone()
                 .map(|it| (it.topic, it.pending.div_ceil(it.queues.max(1).into())))
                 .collect(),
-            used: used.map(|it| it.topic).collect(),
+            nonempty_topics: used.map(|it| it.topic).collect(),
             topics: self
                 .topics_of(&status.broker)
                 .await?
@@ -309,14 +315,14 @@ impl Admin {
     /// The queues of each topic, by number.
     fn queues_of<'a>(
         &'a self,
-        survey: &'a Survey,
+        survey: &'a ClusterSurvey,
         topics: BTreeSet<&'a str>,
     ) -> BoxFuture<'a, Result<Vec<Vec<QueueStats>>>> {
         Box::pin(async move {
             let mut all = Vec::new();
             for topic in topics {
                 let mut queues = self.topic_stats(topic).await?;
-                queues.retain(|it| survey.find(it.queue.host()).is_ok());
+                queues.retain(|it| survey.broker_index(it.queue.host()).is_ok());
                 queues.sort_by_key(|it| it.queue.number());
                 all.push(queues);
             }
@@ -333,16 +339,17 @@ fn check_movable(topics: &BTreeSet<&str>) -> Result<()> {
         .map_or(Ok(()), |it| Err(Error::invalid(PLAN, text).on(*it)))
 }
 
-impl Host {
+impl SurveyedBroker {
     pub(super) fn name(&self) -> &str {
         &self.status.broker
     }
 
     /// Why no queue can move from here to that broker.
-    fn check_target(&self, to: &Host) -> Vec<String> {
+    fn check_target(&self, to: &SurveyedBroker) -> Vec<String> {
         let failed = [self, to].into_iter().filter(|it| it.has_failed);
         let advice = "repair its disk and restart it, or stop it and run `ringmq log salvage`";
-        let reason = |it: &Host| format!("a shard of broker {} has failed: {advice}", it.name());
+        let reason =
+            |it: &SurveyedBroker| format!("a shard of broker {} has failed: {advice}", it.name());
         let mut found = Vec::from_iter(failed.map(reason));
         if to.status.cluster != self.status.cluster {
             found.push(format!(
@@ -356,26 +363,28 @@ impl Host {
         found
     }
 
-    /// Why its replicas may not have space for this, and whether that can be forced.
-    fn check_room(&self, needed: u64) -> impl Iterator<Item = (String, bool)> {
-        self.rooms.iter().filter_map(move |(id, room)| {
+    /// Why the broker's replicas may not have space for `needed` bytes, and whether that can be
+    /// forced.
+    fn check_free_space(&self, needed: u64) -> impl Iterator<Item = (String, bool)> {
+        self.free_bytes.iter().filter_map(move |(id, free)| {
             let replica = match id {
                 0 => format!("broker {}", self.name()),
                 _ => format!("slave {} of broker {}", id - 1, self.name()),
             };
-            let Some(room) = *room else {
+            let Some(free) = *free else {
                 return Some((format!("{replica} does not report its free space"), true));
             };
-            let (gets, has) = (size(needed), size(room));
+            let gets = format_size(needed);
+            let has = format_size(free);
             let reason =
                 format!("{replica} would get {gets}, and has {has} above its minimum free space");
-            (needed >= room).then_some((reason, false))
+            (needed >= free).then_some((reason, false))
         })
     }
 }
 
-impl Survey {
-    fn find(&self, broker: &str) -> Result<usize> {
+impl ClusterSurvey {
+    fn broker_index(&self, broker: &str) -> Result<usize> {
         self.hosts.iter().position(|it| it.name() == broker).ok_or_else(|| {
             let (kind, text) = match self.offline.iter().any(|it| it == broker) {
                 true => (ErrorKind::Unreachable, "the broker is offline"),
@@ -385,12 +394,12 @@ impl Survey {
         })
     }
 
-    fn refuse(&mut self, reason: String, can_be_forced: bool) {
+    fn add_obstacle(&mut self, reason: String, can_be_forced: bool) {
         self.obstacles.insert(Obstacle { reason, can_be_forced, is_loss: false });
     }
 
-    /// An older name server drops the places from routes. Brokers are asked, because they also know the
-    /// name servers that are offline, or that this client was not given.
+    /// An older name server drops the places from routes. Brokers are queried, because they also
+    /// know the name servers that are offline, or that this client was not given.
     fn check_name_servers(&mut self) {
         let mut seen: BTreeMap<String, Vec<u64>> = BTreeMap::new();
         for (name, features) in self.hosts.iter().flat_map(|it| &it.name_servers) {
@@ -399,22 +408,28 @@ impl Survey {
         for (name, features) in seen {
             if features.is_empty() {
                 let reason = "so its version is unknown: start it, with 0.3.0 or later";
-                self.refuse(format!("no broker has reached name server {name}, {reason}"), true);
+                self.add_obstacle(
+                    format!("no broker has reached name server {name}, {reason}"),
+                    true,
+                );
             } else if features.iter().any(|it| it & FEATURE_MOVES == 0) {
-                self.refuse(format!("name server {name} is older than 0.3.0: upgrade it"), false);
+                self.add_obstacle(
+                    format!("name server {name} is older than 0.3.0: upgrade it"),
+                    false,
+                );
             }
         }
     }
 
     fn require_online(&mut self) {
         for broker in self.offline.clone() {
-            self.refuse(format!("broker {broker} is offline: start it, or remove it with `ringmq cluster forget`"), false);
+            self.add_obstacle(format!("broker {broker} is offline: start it, or remove it with `ringmq cluster forget`"), false);
         }
     }
 
     /// The move that takes a queue away from its host.
     fn move_of(&self, queue: &Queue) -> Option<&QueueMove> {
-        let is_it = |it: &&QueueMove| {
+        let is_same_queue = |it: &&QueueMove| {
             it.queue == *queue || it.queue.topic == queue.topic && names::is_per_shard(&queue.topic)
         };
         // A queue that has returned is not the one that its host still forwards for.
@@ -422,17 +437,18 @@ impl Survey {
             *it.from == **queue.host()
                 && !(it.stage == super::MoveStage::Forwarding && queue.has_moved())
         };
-        self.moving.iter().filter(leaves).find(is_it)
+        self.moving.iter().filter(leaves).find(is_same_queue)
     }
 
-    /// Queues that are moving count where they go.
-    fn balance(
+    /// Builds a balancer for these queues. A queue that is moving counts for its target.
+    fn balancer(
         &self,
         queues: &[Vec<QueueStats>],
-        may_get: impl Fn(&Host) -> bool,
-    ) -> Result<Balance> {
-        let shards =
-            |it: &Host| if may_get(it) && !it.is_drained { it.status.shards.into() } else { 0 };
+        is_eligible: impl Fn(&SurveyedBroker) -> bool,
+    ) -> Result<QueueBalancer> {
+        let shards = |it: &SurveyedBroker| {
+            if is_eligible(it) && !it.is_drained { it.status.shards.into() } else { 0 }
+        };
         let shards: Vec<u64> = self.hosts.iter().map(shards).collect();
         if shards.iter().all(|it| *it == 0) {
             let mut text = String::from(
@@ -446,20 +462,22 @@ impl Survey {
         }
         let item = |it: &QueueStats| {
             let host = self.move_of(&it.queue).map_or(&**it.queue.host(), |moving| &moving.to);
-            Ok(Item { host: self.find(host)?, bytes: it.bytes })
+            Ok(MovableQueue { host: self.broker_index(host)?, bytes: it.bytes })
         };
         let topics = queues.iter().map(|topic| topic.iter().map(item).collect());
-        Ok(Balance::new(shards, topics.collect::<Result<_>>()?))
+        Ok(QueueBalancer::new(shards, topics.collect::<Result<_>>()?))
     }
 
-    fn plan(&mut self, queues: &[Vec<QueueStats>], chosen: &[Vec<Item>]) -> MovePlan {
-        let (mut plan, mut found) = (MovePlan::default(), Vec::new());
+    fn build_plan(&mut self, queues: &[Vec<QueueStats>], chosen: &[Vec<MovableQueue>]) -> MovePlan {
+        let mut plan = MovePlan::default();
+        let mut found = Vec::new();
         for (topic, items) in queues.iter().zip(chosen) {
             let mut moved = topic.iter().filter(|it| it.queue.has_moved()).count();
             for (QueueStats { queue, bytes, .. }, item) in topic.iter().zip(items) {
-                let from = self.find(queue.host()).ok().filter(|from| *from != item.host);
+                let from = self.broker_index(queue.host()).ok().filter(|from| *from != item.host);
                 let Some(from) = from.filter(|_| self.move_of(queue).is_none()) else { continue };
-                let (from, to) = (&self.hosts[from], &self.hosts[item.host]);
+                let from = &self.hosts[from];
+                let to = &self.hosts[item.host];
                 let Some(described) = from.topics.get(&*queue.topic) else { continue };
                 found.extend(from.check_target(to).into_iter().map(|reason| (reason, false)));
                 moved += usize::from(!queue.has_moved());
@@ -475,7 +493,8 @@ impl Survey {
                 if !described.fixed && !names::is_per_shard(&queue.topic) {
                     plan.fixes.push(described.name.clone());
                 }
-                let (from, to) = (from.name().to_owned(), to.name().to_owned());
+                let from = from.name().to_owned();
+                let to = to.name().to_owned();
                 plan.moves.push(PlannedMove { queue: queue.clone(), from, to, bytes: *bytes });
             }
         }
@@ -486,9 +505,11 @@ impl Survey {
             let coming =
                 self.moving.iter().filter(|it| it.to == host.name()).map(|it| it.bytes_left);
             let needed = planned.chain(coming).fold(0, u64::saturating_add);
-            found.extend(host.check_room(needed));
+            found.extend(host.check_free_space(needed));
         }
-        found.into_iter().for_each(|(reason, can_be_forced)| self.refuse(reason, can_be_forced));
+        found
+            .into_iter()
+            .for_each(|(reason, can_be_forced)| self.add_obstacle(reason, can_be_forced));
         plan.fixes.dedup();
         plan.brokers = self.hosts.iter().map(|it| it.name().to_owned()).collect();
         if !plan.fixes.is_empty() {
@@ -502,6 +523,6 @@ impl Survey {
     }
 }
 
-fn size(bytes: u64) -> String {
-    format_bytes(bytes, Precision::Fixed)
+fn format_size(bytes: u64) -> String {
+    format_bytes(bytes, DisplayPrecision::Fixed)
 }

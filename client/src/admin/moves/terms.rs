@@ -1,17 +1,18 @@
-//! Runs the check of a move's target for a whole plan, and keeps the terms that its moves get.
+//! Runs the target broker's checks for an entire plan, and records the terms of its moves: the
+//! required replicas and the accepted risks.
 //!
 //! Invariant: the terms accept exactly the risks that the plan lists as obstacles. A plan begins only
 //! after its user has removed all of these.
 
 use super::QueueMove;
-use super::plan::{Host, MovePlan, Obstacle, PLAN};
+use super::plan::{MovePlan, Obstacle, PLAN, SurveyedBroker};
 use crate::admin::Admin;
 use crate::boxed::BoxFuture;
-use crate::connection::{Request, Tables};
+use crate::connection::{RequestHeader, TableBuilder};
 use crate::error::{ErrorKind, Result};
 use ringmq_schema::flatbuffers::WIPOffset;
 use ringmq_schema::move_terms::{
-    BrokerProfile, MoveRisk, Objection, PROFILE_TOPICS_MAX, Volume, objections,
+    BrokerProfile, MessageVolume, MoveObjection, MoveRisk, PROFILE_TOPICS_MAX, objections,
 };
 use ringmq_schema::moves::{self as wire, MoveTerms};
 use ringmq_schema::opcode::Opcode;
@@ -27,16 +28,17 @@ pub(super) struct PlanTerms {
 }
 
 impl MovePlan {
-    /// Takes up what running moves wait for, so that it can be accepted.
+    /// Adds the objections that block running moves as obstacles, so that they can be accepted.
     pub(super) fn with_running(
         mut self,
         all: &[QueueMove],
-        is_meant: impl Fn(&QueueMove) -> bool,
+        is_selected: impl Fn(&QueueMove) -> bool,
     ) -> MovePlan {
-        for running in all.iter().filter(|it| is_meant(it)) {
+        for running in all.iter().filter(|it| is_selected(it)) {
             let found = running.needs.zip(running.waits_for.clone());
-            let found = found.map(|(needs, reason)| Objection { reason, needs });
-            let terms = self.note(MoveTerms::new(u32::MAX, 0), found);
+            let found =
+                found.map(|(needs, reason)| MoveObjection { reason, required_terms: needs });
+            let terms = self.add_objections(MoveTerms::new(u32::MAX, 0), found);
             self.terms.relax(&running.from, &running.queue.topic, &running.to, terms);
             self.terms.running.push(running.clone());
         }
@@ -44,13 +46,13 @@ impl MovePlan {
     }
 
     /// Lists objections as obstacles, and returns the terms that accept them.
-    fn note(
+    fn add_objections(
         &mut self,
         mut terms: MoveTerms,
-        found: impl IntoIterator<Item = Objection>,
+        found: impl IntoIterator<Item = MoveObjection>,
     ) -> MoveTerms {
-        for Objection { reason, needs } in found {
-            let is_loss = needs.accept(MoveRisk::Loss);
+        for MoveObjection { reason, required_terms: needs } in found {
+            let is_loss = needs.accepts(MoveRisk::Loss);
             self.obstacles.push(Obstacle { reason, can_be_forced: !is_loss, is_loss });
             terms = terms.relaxed(needs);
         }
@@ -58,7 +60,7 @@ impl MovePlan {
     }
 
     /// The sources and topics of the running moves whose terms change.
-    pub(super) fn amended(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub(super) fn amended_sources(&self) -> impl Iterator<Item = (&str, &str)> {
         let changed =
             self.terms.running.iter().filter(|it| self.accepts_loss || it.needs.is_some());
         changed.map(|it| (&*it.from, &*it.queue.topic))
@@ -66,7 +68,7 @@ impl MovePlan {
 
     pub(super) fn write_terms(
         &self,
-        fbb: &mut Tables,
+        fbb: &mut TableBuilder,
         source: &str,
         topic: &str,
     ) -> Vec<WIPOffset<wire::TargetTerms<'static>>> {
@@ -96,7 +98,7 @@ impl Admin {
     pub(super) fn with_terms<'a>(
         &'a self,
         mut plan: MovePlan,
-        hosts: &'a [Host],
+        hosts: &'a [SurveyedBroker],
     ) -> BoxFuture<'a, Result<MovePlan>> {
         Box::pin(async move {
             let moves = std::mem::take(&mut plan.moves);
@@ -105,27 +107,29 @@ impl Admin {
                 let name = host.name();
                 let own = moves.iter().filter(|it| it.from == name || it.to == name);
                 let topics = Vec::from_iter(BTreeSet::from_iter(own.map(|it| &*it.queue.topic)));
-                // Of a source, only the settings count.
+                // For a source broker, only the settings matter.
                 let shards =
                     if moves.iter().any(|it| it.to == name) { host.status.shards } else { 1 };
-                brokers.insert(name, (host, self.profile(name, shards, &topics).await?));
+                brokers.insert(name, (host, self.query_profile(name, shards, &topics).await?));
             }
             for (to, (_, target)) in &brokers {
-                let mut arriving: BTreeMap<&str, Volume> = BTreeMap::new();
+                let mut arriving: BTreeMap<&str, MessageVolume> = BTreeMap::new();
                 let mut origins = BTreeSet::new();
                 for planned in moves.iter().filter(|it| it.to == *to) {
                     let topic = &*planned.queue.topic;
                     let delayed =
                         brokers[&*planned.from].0.pending.get(topic).copied().unwrap_or(0);
                     let sum = arriving.entry(topic).or_default();
-                    *sum = sum.plus(Volume { bytes: planned.bytes, delayed });
+                    *sum = sum.plus(MessageVolume { bytes: planned.bytes, delayed });
                     origins.insert((&*planned.from, topic));
                 }
                 for (from, topic) in origins {
                     let (host, source) = &brokers[from];
                     let strict = MoveTerms::new(target.min_in_sync.max(host.replicas.0 as u32), 0);
-                    let terms =
-                        plan.note(strict, objections(source, target, topic, &arriving, strict));
+                    let terms = plan.add_objections(
+                        strict,
+                        objections(source, target, topic, &arriving, strict),
+                    );
                     plan.terms.relax(from, topic, to, terms);
                 }
             }
@@ -135,18 +139,25 @@ impl Admin {
         })
     }
 
-    /// The profile of an older broker stays empty.
-    async fn profile(&self, broker: &str, shards: u16, topics: &[&str]) -> Result<BrokerProfile> {
+    /// Queries a broker's profile for these topics. That of an older broker stays empty.
+    async fn query_profile(
+        &self,
+        broker: &str,
+        shards: u16,
+        topics: &[&str],
+    ) -> Result<BrokerProfile> {
         let mut profile = BrokerProfile::new(broker);
         for page in topics.chunks(PROFILE_TOPICS_MAX) {
             for shard in 0..shards {
-                let request = Request::new(Opcode::QueryProfile, PLAN).shard(shard);
-                let response =
-                    match self.ask(broker, request, |fbb| BrokerProfile::query(fbb, page)).await {
-                        Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(profile),
-                        response => response.map_err(|error| error.on(broker))?,
-                    };
-                profile.add(shard, &response.read::<wire::QueryProfileAnswer<'_>>(PLAN)?);
+                let request = RequestHeader::new(Opcode::QueryProfile, PLAN).shard(shard);
+                let response = match self
+                    .call_broker(broker, request, |fbb| BrokerProfile::build_query(fbb, page))
+                    .await
+                {
+                    Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(profile),
+                    response => response.map_err(|error| error.on(broker))?,
+                };
+                profile.add_report(shard, &response.read::<wire::QueryProfileAnswer<'_>>(PLAN)?);
             }
         }
         Ok(profile)

@@ -1,19 +1,19 @@
-//! The positions of a feed, and which of them are committed.
+//! The consume positions of the assigned queues, and which of them are committed.
 
-use super::{Feed, HeldId, Holding, State};
-use crate::consumer::held::{Held, Position};
+use super::{AssignmentId, FetchBuffer, FetchBufferState, QueueAssignment};
+use crate::consumer::queue_buffer::{ConsumePosition, QueueBuffer};
 use crate::error::{Error, ErrorKind, Result};
 use crate::types::Queue;
 use std::sync::Arc;
 
 /// A position to commit.
 #[derive(Debug, Clone)]
-pub(in crate::consumer) struct Commit {
-    pub(in crate::consumer) id: HeldId,
-    /// The run of the broker in which the position is valid; see `runs`.
-    pub(in crate::consumer) run: u64,
-    pub(in crate::consumer) holding: Holding,
-    pub(in crate::consumer) at: Position,
+pub(in crate::consumer) struct OffsetCommit {
+    pub(in crate::consumer) id: AssignmentId,
+    /// The broker incarnation in which the position is valid; see `broker_restarts`.
+    pub(in crate::consumer) incarnation: u64,
+    pub(in crate::consumer) assignment: QueueAssignment,
+    pub(in crate::consumer) position: ConsumePosition,
 }
 
 /// A queue that the member lost before it had committed what it delivered.
@@ -22,10 +22,10 @@ pub(super) struct LostQueue {
     was_draining: bool,
 }
 
-impl State {
+impl FetchBufferState {
     /// Remembers what the application must learn about a queue that is no longer held.
-    pub(super) fn note_loss(&mut self, held: &Held, is_fenced: bool) {
-        let Holding { queue, lease: Some(_), .. } = &held.holding else { return };
+    pub(super) fn record_loss(&mut self, held: &QueueBuffer, is_fenced: bool) {
+        let QueueAssignment { queue, lease: Some(_), .. } = &held.assignment else { return };
         if held.delivered_to > held.committed_to {
             // A close does not fail for a queue that the member no longer owned when it began.
             let was_draining = self.stopped && !(is_fenced && held.was_revoked_before_close);
@@ -46,7 +46,7 @@ fn check_none_lost<'a>(lost: impl Iterator<Item = &'a Arc<Queue>>) -> Result<()>
     Err(Error::new(ErrorKind::Fenced, "commit", text).on(queues.join(", ")))
 }
 
-impl Feed {
+impl FetchBuffer {
     /// Returns an error for each queue that was lost during a replay, once.
     pub(in crate::consumer) fn take_lost_replay(&self) -> Option<Error> {
         let queue = self.lock().lost_replays.pop()?;
@@ -69,22 +69,22 @@ impl Feed {
         self.offsets(|held| held.position().offset)
     }
 
-    /// The same with the next offsets to deliver.
+    /// Returns the held queues that are not revoked, with the next offsets to deliver, sorted.
     pub(in crate::consumer) fn next_offsets(&self) -> Vec<(Queue, u64)> {
         self.offsets(|held| held.position().offset.max(held.delivered_to))
     }
 
-    fn offsets(&self, offset: fn(&Held) -> u64) -> Vec<(Queue, u64)> {
+    fn offsets(&self, offset: fn(&QueueBuffer) -> u64) -> Vec<(Queue, u64)> {
         let state = self.lock();
         let held = state.held.values().filter(|held| !held.revoked);
         let mut all: Vec<_> =
-            held.map(|held| ((*held.holding.queue).clone(), offset(held))).collect();
+            held.map(|held| ((*held.assignment.queue).clone(), offset(held))).collect();
         all.sort();
         all
     }
 
     /// Whether the position of a queue is committed. Also true if the queue is not held.
-    pub(in crate::consumer) fn is_committed(&self, id: HeldId) -> bool {
+    pub(in crate::consumer) fn is_committed(&self, id: AssignmentId) -> bool {
         self.lock().held.get(&id).is_none_or(|held| held.committed == Some(held.position()))
     }
 
@@ -95,37 +95,43 @@ impl Feed {
     }
 
     /// Returns positions that differ from the committed ones, of one queue or of all.
-    pub(in crate::consumer) fn to_commit(&self, only: Option<HeldId>) -> Vec<Commit> {
+    pub(in crate::consumer) fn uncommitted(&self, only: Option<AssignmentId>) -> Vec<OffsetCommit> {
         let state = self.lock();
         let chosen = state.held.iter().filter(|(id, _)| only.is_none_or(|only| only == **id));
         let changed = chosen.filter(|(_, held)| held.committed != Some(held.position()));
         changed
-            .map(|(id, held)| Commit {
+            .map(|(id, held)| OffsetCommit {
                 id: *id,
-                run: state.runs.get(&held.holding.place.broker).copied().unwrap_or(0),
-                holding: held.holding.clone(),
-                at: held.position(),
+                incarnation: state
+                    .incarnations
+                    .get(&held.assignment.place.broker)
+                    .copied()
+                    .unwrap_or(0),
+                assignment: held.assignment.clone(),
+                position: held.position(),
             })
             .collect()
     }
 
     /// Replaces the commits that the application has requested without waiting for them.
-    pub(in crate::consumer) fn set_pending_commits(&self, commits: &[Commit]) {
+    pub(in crate::consumer) fn set_pending_commits(&self, commits: &[OffsetCommit]) {
         self.lock().pending_commits = commits.iter().map(|it| (it.id, it.clone())).collect();
     }
 
-    pub(in crate::consumer) fn pending_commits(&self) -> Vec<Commit> {
+    pub(in crate::consumer) fn pending_commits(&self) -> Vec<OffsetCommit> {
         self.lock().pending_commits.values().cloned().collect()
     }
 
-    pub(in crate::consumer) fn committed(&self, commit: &Commit) {
-        let Commit { id, at, holding: Holding { queue, .. }, .. } = commit;
+    pub(in crate::consumer) fn mark_committed(&self, commit: &OffsetCommit) {
+        let OffsetCommit { id, position: at, assignment: QueueAssignment { queue, .. }, .. } =
+            commit;
         let mut state = self.lock();
         if let Some(held) = state.held.get_mut(id) {
             held.committed = Some(*at);
             held.committed_to = held.committed_to.max(at.offset);
         }
-        if state.pending_commits.get(id).is_some_and(|pending| pending.at.offset <= at.offset) {
+        if state.pending_commits.get(id).is_some_and(|pending| pending.position.offset <= at.offset)
+        {
             state.pending_commits.remove(id);
         }
         if state.lost.get(queue).is_some_and(|lost| lost.delivered_to <= at.offset) {

@@ -1,10 +1,12 @@
-//! Hands the records of a feed to listeners and polls, and notes how each delivery ends: consumed,
+//! Hands buffered records to listeners and polls, and records how each delivery ends: consumed,
 //! abandoned, or failed and due again after a backoff.
 
-use super::{Feed, HeldId, State};
-use crate::consumer::held::{Held, Next, Taken, Ticket, Waiting};
-use crate::consumer::lanes::{Buffered, Lane};
+use super::{AssignmentId, FetchBuffer, FetchBufferState};
+use crate::consumer::lanes::{BufferedRecord, LaneId};
 use crate::consumer::missed::{Missed, MissedCause};
+use crate::consumer::queue_buffer::{
+    BufferedPayload, DecodedRecord, DeliveryTicket, QueueBuffer, UnverifiedRecord,
+};
 use ringmq_schema::names::RETRY_PREFIX;
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -12,32 +14,34 @@ use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// A failed record that waits for its next attempt.
-pub(super) struct Delayed {
+pub(super) struct DelayedRetry {
     pub(super) due: Instant,
     sequence: u64,
-    pub(super) id: HeldId,
-    lane: Lane,
-    pub(super) record: Buffered,
+    pub(super) id: AssignmentId,
+    lane: LaneId,
+    pub(super) record: BufferedRecord,
 }
 
-impl State {
-    /// Takes the next record out of its queue, from each queue in turn.
-    fn next(&mut self, now: Instant) -> Option<Next> {
+impl FetchBufferState {
+    /// Takes the next record, round-robin across the queues.
+    fn take_next(&mut self, now: Instant) -> Option<UnverifiedRecord> {
         loop {
             let id = self.ready.pop_front()?;
             let Some(held) = self.held.get_mut(&id) else { continue };
-            held.listed = false;
+            held.in_ready_list = false;
             // promise: one-owner
-            if !held.can_give() || held.holding.lease.is_some_and(|lease| !lease.is_valid(now)) {
+            if !held.can_deliver()
+                || held.assignment.lease.is_some_and(|lease| !lease.is_valid(now))
+            {
                 continue;
             }
-            let Some((lane, record)) = held.waiting.take() else {
+            let Some((lane, record)) = held.lanes.take() else {
                 // The records may have joined a stuck message group, which frees their space.
                 held.fetcher.notify_one();
                 continue;
             };
-            if held.can_give() {
-                held.listed = true;
+            if held.can_deliver() {
+                held.in_ready_list = true;
                 self.ready.push_back(id);
             }
             return Some(held.deliver(id, lane, record));
@@ -46,11 +50,16 @@ impl State {
 
     /// Adds the records that may share a call with `first`. A retry is delivered alone, so that one
     /// bad message does not use up the attempts of others.
-    fn batch(&mut self, first: Next, records_max: usize, bytes_max: usize) -> Vec<Next> {
-        let Ticket { id, offset, bytes, lane } = first.ticket;
-        let is_retry = matches!(first.waiting, Waiting::Again(_))
+    fn fill_batch(
+        &mut self,
+        first: UnverifiedRecord,
+        records_max: usize,
+        bytes_max: usize,
+    ) -> Vec<UnverifiedRecord> {
+        let DeliveryTicket { id, offset, bytes, lane } = first.ticket;
+        let is_retry = matches!(first.payload, BufferedPayload::Retry(_))
             || first.queue.topic.starts_with(RETRY_PREFIX)
-            || (first.resumed.offset == offset && first.resumed.attempts > 0);
+            || (first.start_position.offset == offset && first.start_position.attempts > 0);
         let held = self.held.get_mut(&id).expect("a record was just taken from it");
         let mut bytes = bytes as usize;
         let mut lanes = vec![lane];
@@ -58,7 +67,7 @@ impl State {
         while !is_retry
             && batch.len() < records_max
             && bytes < bytes_max
-            && let Some((lane, record)) = held.waiting.take_more(&lanes)
+            && let Some((lane, record)) = held.lanes.take_more(&lanes)
         {
             bytes += record.bytes as usize;
             lanes.push(lane);
@@ -69,19 +78,19 @@ impl State {
     }
 }
 
-impl Feed {
-    /// Returns the next record, from each queue in turn. It first finishes the caller's `consumed`
-    /// record, so that workers contend for the lock only once for each message.
-    pub(in crate::consumer) fn take(
+impl FetchBuffer {
+    /// Returns the next record, round-robin across the queues. It first finishes the caller's
+    /// `consumed` record, so that workers contend for the lock only once for each message.
+    pub(in crate::consumer) fn take_one(
         &self,
-        consumed: Option<Ticket>,
+        consumed: Option<DeliveryTicket>,
         now: Instant,
-    ) -> Option<Taken> {
+    ) -> Option<DecodedRecord> {
         let mut state = self.lock();
         self.finish_locked(&mut state, consumed);
-        let next = state.next(now)?;
-        self.leave_rest(state);
-        Some(next.open())
+        let next = state.take_next(now)?;
+        self.unlock_and_wake(state);
+        Some(next.decode())
     }
 
     /// Returns the next records of one queue. The last one may exceed `bytes_max`.
@@ -90,39 +99,40 @@ impl Feed {
         now: Instant,
         records_max: usize,
         bytes_max: usize,
-    ) -> impl ExactSizeIterator<Item = Taken> {
+    ) -> impl ExactSizeIterator<Item = DecodedRecord> {
         let mut state = self.lock();
-        let batch = state.next(now).map(|first| state.batch(first, records_max, bytes_max));
-        self.leave_rest(state);
-        batch.unwrap_or_default().into_iter().map(Next::open)
+        let batch =
+            state.take_next(now).map(|first| state.fill_batch(first, records_max, bytes_max));
+        self.unlock_and_wake(state);
+        batch.unwrap_or_default().into_iter().map(UnverifiedRecord::decode)
     }
 
-    /// Returns the next records, from each queue in turn, until `bytes_left` is used up.
-    pub(in crate::consumer) fn take_some(
+    /// Returns the next records, round-robin across the queues, until `bytes_left` is used up.
+    pub(in crate::consumer) fn take_for_poll(
         &self,
         records_max: usize,
         bytes_left: &mut usize,
-    ) -> impl ExactSizeIterator<Item = Taken> + use<> {
+    ) -> impl ExactSizeIterator<Item = DecodedRecord> + use<> {
         let now = Instant::now();
         let mut state = self.lock();
-        let mut some = Vec::new();
-        while some.len() < records_max
+        let mut records = Vec::new();
+        while records.len() < records_max
             && *bytes_left > 0
-            && let Some(next) = state.next(now)
+            && let Some(next) = state.take_next(now)
         {
             *bytes_left = bytes_left.saturating_sub(next.ticket.bytes as usize);
-            some.push(next);
+            records.push(next);
         }
-        if !some.is_empty() && state.open_poll.is_none() {
-            state.ids += 1;
-            state.open_poll = Some(state.ids);
+        if !records.is_empty() && state.open_poll.is_none() {
+            state.last_id += 1;
+            state.open_poll = Some(state.last_id);
         }
-        self.leave_rest(state);
-        some.into_iter().map(Next::open)
+        self.unlock_and_wake(state);
+        records.into_iter().map(UnverifiedRecord::decode)
     }
 
     /// Unlocks the state, and wakes another taker if records are left.
-    fn leave_rest(&self, state: MutexGuard<'_, State>) {
+    fn unlock_and_wake(&self, state: MutexGuard<'_, FetchBufferState>) {
         let more = !state.ready.is_empty();
         drop(state);
         if more {
@@ -130,17 +140,24 @@ impl Feed {
         }
     }
 
-    /// Notes that a record was consumed, or is left out.
-    pub(in crate::consumer) fn finish(&self, ticket: Ticket) {
+    /// Marks a record as consumed or skipped.
+    pub(in crate::consumer) fn finish(&self, ticket: DeliveryTicket) {
         self.finish_all([ticket]);
     }
 
-    /// Notes that records were consumed, or are left out.
-    pub(in crate::consumer) fn finish_all(&self, tickets: impl IntoIterator<Item = Ticket>) {
+    /// Marks records as consumed or skipped.
+    pub(in crate::consumer) fn finish_all(
+        &self,
+        tickets: impl IntoIterator<Item = DeliveryTicket>,
+    ) {
         self.finish_locked(&mut self.lock(), tickets);
     }
 
-    fn finish_locked(&self, state: &mut State, tickets: impl IntoIterator<Item = Ticket>) {
+    fn finish_locked(
+        &self,
+        state: &mut FetchBufferState,
+        tickets: impl IntoIterator<Item = DeliveryTicket>,
+    ) {
         let mut wake = false;
         for ticket in tickets {
             wake |= self.finish_one(state, ticket);
@@ -154,18 +171,18 @@ impl Feed {
         }
     }
 
-    /// Returns whether somebody may wait for the end of this call.
-    fn finish_one(&self, state: &mut State, ticket: Ticket) -> bool {
-        let Ticket { id, offset, bytes, lane } = ticket;
+    /// Returns whether the queue is draining, so that a task may be waiting for this call to end.
+    fn finish_one(&self, state: &mut FetchBufferState, ticket: DeliveryTicket) -> bool {
+        let DeliveryTicket { id, offset, bytes, lane } = ticket;
         let Some(held) = state.held.get_mut(&id) else {
-            self.end_earlier(state, id);
+            self.finish_orphaned_call(state, id);
             return false;
         };
         held.in_process -= 1;
-        held.waiting.end(lane);
+        held.lanes.finish(lane);
         let had_space = held.has_space(&self.limits);
         state.bytes -= held.finish(offset, bytes);
-        self.list(id, held, &mut state.ready);
+        self.mark_ready(id, held, &mut state.ready);
         let is_draining = held.drain_to.is_some();
         if held.may_fetch() && held.has_space(&self.limits) {
             if !had_space {
@@ -178,7 +195,7 @@ impl Feed {
     }
 
     /// Wakes the fetch loop of a queue if the budget no longer holds it back.
-    fn recheck_budget(&self, state: &mut State, id: HeldId) {
+    fn recheck_budget(&self, state: &mut FetchBufferState, id: AssignmentId) {
         let usage = state.usage();
         if let Some(held) = state.held.get_mut(&id)
             && (held.bytes == 0 || self.limits.admits(held.bytes, usage))
@@ -189,46 +206,60 @@ impl Feed {
     }
 
     /// Reports a record that cannot be read, and that no consumer gets.
-    pub(in crate::consumer) fn leave_out(&self, ticket: &Ticket) {
-        let Some(holding) = self.holding(ticket.id) else { return };
-        let (queue, offsets) = ((*holding.queue).clone(), ticket.offset..ticket.offset + 1);
-        self.on_missed.tell([Missed { queue, offsets, cause: MissedCause::Damaged }]);
+    pub(in crate::consumer) fn report_corrupt(&self, ticket: &DeliveryTicket) {
+        let Some(assignment) = self.assignment(ticket.id) else { return };
+        let queue = (*assignment.queue).clone();
+        let offsets = ticket.offset..ticket.offset + 1;
+        self.on_missed.notify([Missed { queue, offsets, cause: MissedCause::Damaged }]);
     }
 
-    /// Returns a record that was taken and not consumed. The next holder of the queue gets it
-    /// again.
-    pub(in crate::consumer) fn abandon(&self, ticket: Ticket) {
+    /// Returns a record that was taken and not consumed. The next owner of the queue gets it again.
+    pub(in crate::consumer) fn abandon(&self, ticket: DeliveryTicket) {
         let mut state = self.lock();
         match state.held.get_mut(&ticket.id) {
             Some(held) => held.in_process -= 1,
-            None => self.end_earlier(&mut state, ticket.id),
+            None => self.finish_orphaned_call(&mut state, ticket.id),
         }
         drop(state);
         self.changed.notify_waiters();
     }
 
-    /// Gives out a record again after a pause. In an orderly queue, its lane waits for it.
-    pub(in crate::consumer) fn again(&self, ticket: Ticket, waiting: Waiting, pause: Duration) {
-        let Ticket { id, lane, offset, bytes } = ticket;
+    /// Schedules a record for redelivery after a backoff. In an orderly queue, its lane waits for
+    /// it.
+    pub(in crate::consumer) fn schedule_retry(
+        &self,
+        ticket: DeliveryTicket,
+        payload: BufferedPayload,
+        backoff: Duration,
+    ) {
+        let DeliveryTicket { id, lane, offset, bytes } = ticket;
         let mut guard = self.lock();
         let state = &mut *guard;
-        let Some(held) = state.held.get_mut(&id) else { return self.end_earlier(state, id) };
-        held.fail(offset, &waiting);
+        let Some(held) = state.held.get_mut(&id) else {
+            return self.finish_orphaned_call(state, id);
+        };
+        held.record_failure(offset, &payload);
         held.in_process -= 1;
         if held.will_deliver(offset) {
-            state.ids += 1;
-            let due = crate::deadline::after(pause);
-            let record = Buffered::new(offset, bytes, waiting);
-            state.delayed.push(Reverse(Delayed { due, sequence: state.ids, id, lane, record }));
-            self.relist(state, id);
+            state.last_id += 1;
+            let due = crate::deadline::after(backoff);
+            let record = BufferedRecord::new(offset, bytes, payload);
+            state.delayed.push(Reverse(DelayedRetry {
+                due,
+                sequence: state.last_id,
+                id,
+                lane,
+                record,
+            }));
+            self.mark_ready_by_id(state, id);
         }
         drop(guard);
         self.delayed.notify_one();
         self.changed.notify_waiters();
     }
 
-    /// Makes failed records ready that are due. Returns when the next one is.
-    pub(in crate::consumer) fn redeliver(&self) -> Option<Instant> {
+    /// Makes the retries that are due deliverable. Returns when the next one is due.
+    pub(in crate::consumer) fn redeliver_due(&self) -> Option<Instant> {
         let now = Instant::now();
         let mut guard = self.lock();
         let state = &mut *guard;
@@ -238,12 +269,12 @@ impl Feed {
                 next = Some(first.due);
                 break;
             }
-            let Some(Reverse(Delayed { id, lane, record, .. })) = state.delayed.pop() else {
+            let Some(Reverse(DelayedRetry { id, lane, record, .. })) = state.delayed.pop() else {
                 break;
             };
             let Some(held) = state.held.get_mut(&id) else { continue };
-            held.waiting.again(lane, record);
-            self.relist(state, id);
+            held.lanes.requeue(lane, record);
+            self.mark_ready_by_id(state, id);
         }
         let more = !state.ready.is_empty();
         drop(guard);
@@ -254,55 +285,60 @@ impl Feed {
         next
     }
 
-    pub(super) fn relist(&self, state: &mut State, id: HeldId) {
-        let State { held, ready, .. } = state;
+    pub(super) fn mark_ready_by_id(&self, state: &mut FetchBufferState, id: AssignmentId) {
+        let FetchBufferState { held, ready, .. } = state;
         if let Some(held) = held.get_mut(&id) {
-            self.list(id, held, ready);
+            self.mark_ready(id, held, ready);
         }
     }
 
-    fn list(&self, id: HeldId, held: &mut Held, ready: &mut VecDeque<HeldId>) {
-        if held.can_give() && !std::mem::replace(&mut held.listed, true) {
+    fn mark_ready(
+        &self,
+        id: AssignmentId,
+        held: &mut QueueBuffer,
+        ready: &mut VecDeque<AssignmentId>,
+    ) {
+        if held.can_deliver() && !std::mem::replace(&mut held.in_ready_list, true) {
             ready.push_back(id);
             self.ready.notify_one();
         }
     }
 
-    /// Notes the end of a listener call whose queue was dropped. If the queue is held again, it may
-    /// now give out records.
-    fn end_earlier(&self, state: &mut State, id: HeldId) {
-        let State { held, ready, running, .. } = state;
-        let Some((holding, calls)) = running.get_mut(&id) else { return };
+    /// Records the end of a listener call whose queue was dropped. If the queue is held again, it
+    /// may now deliver records.
+    fn finish_orphaned_call(&self, state: &mut FetchBufferState, id: AssignmentId) {
+        let FetchBufferState { held, ready, running, .. } = state;
+        let Some((assignment, calls)) = running.get_mut(&id) else { return };
         *calls -= 1;
-        let queue = Arc::clone(&holding.queue);
+        let queue = Arc::clone(&assignment.queue);
         if *calls == 0 {
             running.remove(&id);
         }
-        for (id, held) in held.iter_mut().filter(|(_, held)| held.holding.queue == queue) {
-            // A holding counts the calls that ran when it began, and only these can end here.
+        for (id, held) in held.iter_mut().filter(|(_, held)| held.assignment.queue == queue) {
+            // An assignment counts the calls that ran when it began, and only these can end here.
             held.earlier_calls = held.earlier_calls.saturating_sub(1);
-            self.list(*id, held, ready);
+            self.mark_ready(*id, held, ready);
         }
         self.changed.notify_waiters();
     }
 }
 
-impl PartialEq for Delayed {
-    fn eq(&self, other: &Delayed) -> bool {
+impl PartialEq for DelayedRetry {
+    fn eq(&self, other: &DelayedRetry) -> bool {
         self.sequence == other.sequence
     }
 }
 
-impl Eq for Delayed {}
+impl Eq for DelayedRetry {}
 
-impl PartialOrd for Delayed {
-    fn partial_cmp(&self, other: &Delayed) -> Option<std::cmp::Ordering> {
+impl PartialOrd for DelayedRetry {
+    fn partial_cmp(&self, other: &DelayedRetry) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Delayed {
-    fn cmp(&self, other: &Delayed) -> std::cmp::Ordering {
+impl Ord for DelayedRetry {
+    fn cmp(&self, other: &DelayedRetry) -> std::cmp::Ordering {
         (self.due, self.sequence).cmp(&(other.due, other.sequence))
     }
 }

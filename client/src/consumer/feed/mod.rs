@@ -1,6 +1,6 @@
 //! The queues that a consumer holds, their fetched records, and how far each is consumed.
 //!
-//! This file begins and ends holdings. Fetch loops add records (`fetches`), listeners and polls take
+//! This file adds and removes queues. Fetch loops add records (`fetches`), listeners and polls take
 //! them (`deliveries`), `commits` tracks the positions, and `ownership` the leases. One lock guards
 //! all, and is held briefly.
 //!
@@ -9,13 +9,13 @@
 //! - `unfinished` has, in order, every offset that was fetched and is not consumed, and some
 //!   consumed offsets after the first of them. So a queue's position is its first entry, or the
 //!   next offset to fetch if it is empty;
-//! - a queue is in at most one fetch at a time (`asked`), and an answer counts only for queues that
-//!   still wait for this fetch. A revoked queue waits for none, so that its position stays before
-//!   every record that no listener had;
-//! - a queue that was revoked and assigned again has another `HeldId`, so nothing earlier affects
-//!   it;
-//! - an orderly queue that was assigned again gives out nothing until the listener calls of its
-//!   earlier holdings have ended;
+//! - a queue is in at most one fetch at a time (`fetch_token`), and a response applies only to
+//!   queues that still wait for this fetch. A revoked queue waits for none, so that its position
+//!   stays before every undelivered record;
+//! - a queue that was revoked and assigned again has another `AssignmentId`, so nothing earlier
+//!   affects it;
+//! - an orderly queue that was assigned again delivers nothing until the listener calls of its
+//!   earlier assignments have ended;
 //! - a queue that the user paused stays paused until the user resumes it, even if another member
 //!   has it in between.
 
@@ -26,69 +26,70 @@ mod ownership;
 #[cfg(test)]
 mod tests;
 
-pub(super) use commits::Commit;
-pub(super) use fetches::Plan;
+pub(super) use commits::OffsetCommit;
+pub(super) use fetches::FetchPlan;
 
+use super::broker_restarts::FetchPosition;
 use super::budget::{BufferLimits, BufferUsage};
-use super::held::{Held, Position};
-use super::lanes::Lanes;
-use super::lease::Lease;
-use super::missed::{Missed, MissedCause, OnMissed};
-use super::runs::ReadTo;
+use super::lanes::DeliveryLanes;
+use super::lease::QueueLease;
+use super::missed::{Missed, MissedCause, MissedListener};
+use super::queue_buffer::{ConsumePosition, QueueBuffer};
 use crate::error::Error;
 use crate::filter::Filter;
 use crate::queues::BrokerShard;
 use crate::types::Queue;
-use deliveries::Delayed;
+use deliveries::DelayedRetry;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 use tokio::sync::Notify;
 
-/// Identity of one holding of a queue.
-pub(super) type HeldId = u64;
+/// Identifies one assignment of a queue to this consumer. A reassigned queue gets a new id.
+pub(super) type AssignmentId = u64;
 
 /// A broker's name and a shard of it.
-pub(super) type ShardKey = (Arc<str>, u16);
+pub(super) type BrokerShardKey = (Arc<str>, u16);
 
-/// A queue to hold.
+/// A queue assigned to this consumer, with what is needed to fetch from it and commit.
 #[derive(Debug, Clone)]
-pub(super) struct Holding {
+pub(super) struct QueueAssignment {
     pub(super) queue: Arc<Queue>,
     pub(super) place: BrokerShard,
     pub(super) topic_id: u32,
     /// Id of the group on this broker.
     pub(super) group_id: u32,
-    /// Generation of the assignment; 0: the user named the queue.
+    /// Generation of the assignment; 0: the queue was assigned manually.
     pub(super) generation: u32,
     pub(super) filter: Arc<Filter>,
     /// `None` if no group assigned the queue.
-    pub(super) lease: Option<Lease>,
+    pub(super) lease: Option<QueueLease>,
 }
 
-impl Holding {
-    /// See [`Queue::life`].
-    pub(super) fn life(&self) -> u32 {
-        self.queue.life(self.topic_id)
+impl QueueAssignment {
+    /// Identifies the incarnation of the queue's topic, which changes if the topic is recreated.
+    pub(super) fn topic_incarnation(&self) -> u32 {
+        self.queue.topic_incarnation(self.topic_id)
     }
 }
 
 #[derive(Default)]
-struct State {
-    /// Looked up for each message. There are few, and a tree finds them faster than a hash map.
-    held: BTreeMap<HeldId, Held>,
-    by_shard: HashMap<ShardKey, Vec<HeldId>>,
-    ready: VecDeque<HeldId>,
+struct FetchBufferState {
+    /// The assigned queues, looked up for each message. There are few, so a tree is faster than a
+    /// hash map.
+    held: BTreeMap<AssignmentId, QueueBuffer>,
+    by_shard: HashMap<BrokerShardKey, Vec<AssignmentId>>,
+    ready: VecDeque<AssignmentId>,
     /// Failed records, by due time.
-    delayed: BinaryHeap<Reverse<Delayed>>,
+    delayed: BinaryHeap<Reverse<DelayedRetry>>,
     /// Queues that were dropped during listener calls, and the number of these calls that still
     /// run.
-    running: BTreeMap<HeldId, (Holding, usize)>,
+    running: BTreeMap<AssignmentId, (QueueAssignment, usize)>,
     /// Queues that were dropped with delivered records that are not committed.
     lost: BTreeMap<Arc<Queue>, commits::LostQueue>,
     /// The positions of the last `commit_async` that no broker has confirmed.
-    pending_commits: BTreeMap<HeldId, Commit>,
+    pending_commits: BTreeMap<AssignmentId, OffsetCommit>,
     /// Identifies the poll whose records the application is processing.
     open_poll: Option<u64>,
     /// The sum of the bytes of the held queues.
@@ -97,18 +98,19 @@ struct State {
     awaits_budget: bool,
     /// Queues that the user paused, held or not.
     paused: HashSet<Queue>,
-    ids: u64,
-    /// For each broker, the run in which the positions in its queues are valid; see `runs`.
-    runs: HashMap<Arc<str>, u64>,
-    /// Queues that were dropped before their committed offset, to which a seek had led.
+    last_id: u64,
+    /// For each broker, the incarnation in which the positions in its queues are valid; see
+    /// `broker_restarts`.
+    incarnations: HashMap<Arc<str>, u64>,
+    /// Queues that were lost during a replay: a seek had moved them before their committed offset.
     lost_replays: Vec<Arc<Queue>>,
-    /// Why a broker permanently refuses a fetch: a filter with too many tags, for example. The next
+    /// Why a broker permanently rejects a fetch: a filter with too many tags, for example. The next
     /// poll returns it.
-    refused: Option<Error>,
+    fetch_error: Option<Error>,
     stopped: bool,
 }
 
-impl State {
+impl FetchBufferState {
     fn usage(&self) -> BufferUsage {
         BufferUsage {
             bytes: self.bytes,
@@ -117,29 +119,30 @@ impl State {
         }
     }
 
-    fn take_in(
+    fn add_queue(
         &mut self,
         orderly: bool,
-        holding: Holding,
-        start: Position,
-        committed: Option<Position>,
+        assignment: QueueAssignment,
+        start: ConsumePosition,
+        committed: Option<ConsumePosition>,
         fetcher: Arc<Notify>,
     ) {
-        self.ids += 1;
-        let id = self.ids;
-        let shard = (Arc::clone(&holding.place.broker), holding.place.shard);
+        self.last_id += 1;
+        let id = self.last_id;
+        let shard = (Arc::clone(&assignment.place.broker), assignment.place.shard);
         self.by_shard.entry(shard).or_default().push(id);
         fetcher.notify_one();
-        let earlier = self.running.values().filter(|(earlier, _)| earlier.queue == holding.queue);
+        let earlier =
+            self.running.values().filter(|(earlier, _)| earlier.queue == assignment.queue);
         let earlier_calls = if orderly { earlier.map(|(_, calls)| calls).sum() } else { 0 };
-        let paused = self.paused.contains(&*holding.queue);
-        let held = Held {
-            holding,
+        let paused = self.paused.contains(&*assignment.queue);
+        let held = QueueBuffer {
+            assignment,
             next_fetch: start.offset,
-            resumed: start,
-            failed: BTreeMap::new(),
-            asked: None,
-            waiting: Lanes::new(orderly),
+            start_position: start,
+            failed_attempts: BTreeMap::new(),
+            fetch_token: None,
+            lanes: DeliveryLanes::new(orderly),
             unfinished: VecDeque::new(),
             records: 0,
             bytes: 0,
@@ -150,57 +153,62 @@ impl State {
             delivered_to: start.offset,
             overtaken_to: 0,
             drain_to: None,
-            listed: false,
+            in_ready_list: false,
             revoked: false,
             was_revoked_before_close: false,
             exceeds_budget: false,
             paused,
             blocked_until: None,
-            checked: false,
+            verify_on_broker: false,
             is_unreadable: false,
-            damaged: 0..0,
+            corrupt: 0..0,
             fetcher,
         };
         self.held.insert(id, held);
     }
 
-    /// Stops holding a queue. Listener calls for it may still run.
-    fn let_go(&mut self, id: HeldId) -> Option<Held> {
+    /// Removes a queue. Listener calls for it may still run.
+    fn remove_queue(&mut self, id: AssignmentId) -> Option<QueueBuffer> {
         let held = self.held.remove(&id)?;
         self.bytes -= held.bytes;
-        let shard = (Arc::clone(&held.holding.place.broker), held.holding.place.shard);
+        let shard = (Arc::clone(&held.assignment.place.broker), held.assignment.place.shard);
         if let Some(ids) = self.by_shard.get_mut(&shard) {
             ids.retain(|other| *other != id);
         }
         self.delayed.retain(|delayed| delayed.0.id != id);
         if held.in_process > 0 {
-            self.running.insert(id, (held.holding.clone(), held.in_process));
+            self.running.insert(id, (held.assignment.clone(), held.in_process));
         }
         Some(held)
     }
 }
 
 /// The buffer between the fetch loops of a consumer and its listeners or polls.
-pub(super) struct Feed {
-    state: Mutex<State>,
+pub(super) struct FetchBuffer {
+    state: Mutex<FetchBufferState>,
     pub(super) limits: BufferLimits,
-    /// Records of a queue are given out one at a time, or one for each message group.
+    /// Records of a queue are delivered one at a time, or one for each message group.
     pub(super) orderly: bool,
     /// Called with the state unlocked.
-    pub(super) on_missed: OnMissed,
+    pub(super) on_missed: MissedListener,
     /// Notified when records can be taken. A taker that leaves some wakes the next one.
     pub(super) ready: Notify,
     /// Notified when a failed record must wait for its next attempt.
     pub(super) delayed: Notify,
-    /// Notified when a holding begins or ends, after a commit, and when a draining queue advances.
+    /// Notified when a queue is added or removed, after a commit, and when a draining queue
+    /// advances.
     changed: Notify,
-    /// A fetch was refused for a queue that may have moved.
-    pub(super) refused_as_closed: Notify,
+    /// Notified when a fetch is rejected for a queue that may have moved.
+    pub(super) maybe_moved: Notify,
 }
 
-impl Feed {
-    pub(super) fn new(limits: BufferLimits, orderly: bool, on_missed: OnMissed) -> Feed {
-        Feed {
+impl FetchBuffer {
+    pub(super) fn new(
+        limits: BufferLimits,
+        orderly: bool,
+        on_missed: MissedListener,
+    ) -> FetchBuffer {
+        FetchBuffer {
             state: Mutex::default(),
             limits,
             orderly,
@@ -208,19 +216,20 @@ impl Feed {
             ready: Notify::new(),
             delayed: Notify::new(),
             changed: Notify::new(),
-            refused_as_closed: Notify::new(),
+            maybe_moved: Notify::new(),
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, FetchBufferState> {
         self.state.lock().expect("no panic happens with the state locked")
     }
 
-    /// Waits until a condition on holdings, commits or draining holds. Returns `false` at `until`.
-    pub(super) async fn wait_until(&self, until: Instant, holds: impl Fn() -> bool) -> bool {
+    /// Waits until a condition on assignments, commits or draining holds. Returns `false` at
+    /// `until`.
+    pub(super) async fn wait_until(&self, until: Instant, condition: impl Fn() -> bool) -> bool {
         loop {
             let changed = self.changed.notified();
-            if holds() {
+            if condition() {
                 return true;
             }
             if Instant::now() >= until {
@@ -230,74 +239,80 @@ impl Feed {
         }
     }
 
-    /// Starts holding a queue at `start`, which is valid in this run of the broker. Returns `false`
+    /// Adds a queue at `start`, which is valid in this incarnation of the broker. Returns `false`
     /// if the broker has restarted since.
-    pub(super) fn hold(
+    pub(super) fn add_queue(
         &self,
-        holding: Holding,
-        run: u64,
-        start: Position,
-        committed: Option<Position>,
+        assignment: QueueAssignment,
+        incarnation: u64,
+        start: ConsumePosition,
+        committed: Option<ConsumePosition>,
         fetcher: Arc<Notify>,
     ) -> bool {
         let mut state = self.lock();
-        let is_met = state.runs.get(&holding.place.broker) == Some(&run);
-        if is_met && !state.stopped {
-            state.take_in(self.orderly, holding, start, committed, fetcher);
+        let is_current = state.incarnations.get(&assignment.place.broker) == Some(&incarnation);
+        if is_current && !state.stopped {
+            state.add_queue(self.orderly, assignment, start, committed, fetcher);
             self.changed.notify_waiters();
         }
-        is_met || state.stopped
+        is_current || state.stopped
     }
 
-    /// The run of a broker in which the positions in its queues are valid.
-    pub(super) fn run_of(&self, broker: &str) -> Option<u64> {
-        self.lock().runs.get(broker).copied()
+    /// The incarnation of a broker in which the positions in its queues are valid.
+    pub(super) fn incarnation_of(&self, broker: &str) -> Option<u64> {
+        self.lock().incarnations.get(broker).copied()
     }
 
     /// Returns how far each queue of a broker was read.
-    pub(super) fn read_to(&self, broker: &str) -> Vec<ReadTo> {
+    pub(super) fn fetch_positions(&self, broker: &str) -> Vec<FetchPosition> {
         let state = self.lock();
-        let of = state.held.iter().filter(|(_, held)| &*held.holding.place.broker == broker);
-        let read_to = |(id, held): (&HeldId, &Held)| {
-            let Holding { queue, place, topic_id, .. } = &held.holding;
-            let (place, queue) = (place.clone(), queue.number());
-            ReadTo { id: *id, place, topic_id: *topic_id, queue, offset: held.next_fetch }
+        let on_broker =
+            state.held.iter().filter(|(_, held)| &*held.assignment.place.broker == broker);
+        let read_to = |(id, held): (&AssignmentId, &QueueBuffer)| {
+            let QueueAssignment { queue, place, topic_id, .. } = &held.assignment;
+            let place = place.clone();
+            let queue = queue.number();
+            FetchPosition { id: *id, place, topic_id: *topic_id, queue, offset: held.next_fetch }
         };
-        of.map(read_to).collect()
+        on_broker.map(read_to).collect()
     }
 
-    /// Starts a new run of a broker. `ends` says where its queues ended at its start. Returns the
-    /// messages that were read and that the broker has lost. Does nothing if `ends` lacks a queue,
-    /// which was taken over meanwhile, or if another task has replaced the run `known`.
-    pub(super) fn meet(
+    /// Switches to a new incarnation of a broker. `ends` has the end offsets of its queues at its
+    /// start. Returns the messages that were read and that the broker has lost. Does nothing if
+    /// `ends` misses a queue, which was acquired meanwhile, or if another task has replaced the
+    /// incarnation `known`.
+    pub(super) fn set_incarnation(
         &self,
         broker: &Arc<str>,
         known: Option<u64>,
-        run: u64,
-        ends: &HashMap<HeldId, u64>,
+        incarnation: u64,
+        ends: &HashMap<AssignmentId, u64>,
     ) -> Vec<Missed> {
         let mut guard = self.lock();
         let state = &mut *guard;
-        let of = |held: &Held| held.holding.place.broker == *broker;
-        if state.runs.get(broker).copied() != known
-            || state.held.iter().any(|(id, held)| of(held) && !ends.contains_key(id))
+        let on_broker = |held: &QueueBuffer| held.assignment.place.broker == *broker;
+        if state.incarnations.get(broker).copied() != known
+            || state.held.iter().any(|(id, held)| on_broker(held) && !ends.contains_key(id))
         {
             return Vec::new();
         }
-        state.runs.insert(Arc::clone(broker), run);
+        state.incarnations.insert(Arc::clone(broker), incarnation);
         let mut missed = Vec::new();
-        let is_lost = |(id, held): &(&HeldId, &Held)| {
-            ends.get(id).is_some_and(|end| of(held) && held.next_fetch > *end)
+        let is_lost = |(id, held): &(&AssignmentId, &QueueBuffer)| {
+            ends.get(id).is_some_and(|end| on_broker(held) && held.next_fetch > *end)
         };
-        let lost: Vec<HeldId> = state.held.iter().filter(is_lost).map(|(id, _)| *id).collect();
+        let lost: Vec<AssignmentId> =
+            state.held.iter().filter(is_lost).map(|(id, _)| *id).collect();
         for id in lost {
-            let (Some(end), Some(mut held)) = (ends.get(&id), state.let_go(id)) else { continue };
-            missed.extend(held.take_damaged());
+            let (Some(end), Some(mut held)) = (ends.get(&id), state.remove_queue(id)) else {
+                continue;
+            };
+            missed.extend(held.take_corrupt());
             missed.push(held.missed(*end..held.next_fetch, MissedCause::Lost));
-            let start = Position::new(held.position().offset.min(*end));
+            let start = ConsumePosition::new(held.position().offset.min(*end));
             // A revoked queue goes to another member, which starts at the committed offset.
             if !held.revoked {
-                state.take_in(self.orderly, held.holding, start, None, held.fetcher);
+                state.add_queue(self.orderly, held.assignment, start, None, held.fetcher);
             }
         }
         drop(guard);
@@ -305,81 +320,90 @@ impl Feed {
         missed
     }
 
-    /// Whether this holding still exists.
-    pub(super) fn is_held(&self, id: HeldId) -> bool {
+    /// Whether this assignment still exists.
+    pub(super) fn is_assigned(&self, id: AssignmentId) -> bool {
         self.lock().held.contains_key(&id)
     }
 
-    /// Returns all holdings at a broker, also revoked ones.
-    pub(super) fn held_of(&self, broker: &str) -> Vec<(HeldId, Holding, bool)> {
+    /// Returns all assignments on a broker, each with whether it is revoked.
+    pub(super) fn assignments_on(
+        &self,
+        broker: &str,
+    ) -> Vec<(AssignmentId, QueueAssignment, bool)> {
         let state = self.lock();
-        let of = state.held.iter().filter(|(_, held)| &*held.holding.place.broker == broker);
-        of.map(|(id, held)| (*id, held.holding.clone(), held.revoked)).collect()
+        let on_broker =
+            state.held.iter().filter(|(_, held)| &*held.assignment.place.broker == broker);
+        on_broker.map(|(id, held)| (*id, held.assignment.clone(), held.revoked)).collect()
     }
 
-    /// Returns the holding of a queue, also of a revoked one.
-    pub(super) fn find(&self, queue: &Queue) -> Option<(HeldId, Holding)> {
+    /// Returns the assignment of a queue, even if it is revoked.
+    pub(super) fn find(&self, queue: &Queue) -> Option<(AssignmentId, QueueAssignment)> {
         let state = self.lock();
-        let found = state.held.iter().find(|(_, held)| *held.holding.queue == *queue);
-        found.map(|(id, held)| (*id, held.holding.clone()))
+        let found = state.held.iter().find(|(_, held)| *held.assignment.queue == *queue);
+        found.map(|(id, held)| (*id, held.assignment.clone()))
     }
 
-    /// Returns the holding with this id, if it still exists.
-    pub(super) fn holding(&self, id: HeldId) -> Option<Holding> {
-        self.lock().held.get(&id).map(|held| held.holding.clone())
+    /// Returns the assignment with this id, if it still exists.
+    pub(super) fn assignment(&self, id: AssignmentId) -> Option<QueueAssignment> {
+        self.lock().held.get(&id).map(|held| held.assignment.clone())
     }
 
-    pub(super) fn holdings(&self) -> Vec<(HeldId, Holding)> {
-        self.lock().held.iter().map(|(id, held)| (*id, held.holding.clone())).collect()
+    pub(super) fn assignments(&self) -> Vec<(AssignmentId, QueueAssignment)> {
+        self.lock().held.iter().map(|(id, held)| (*id, held.assignment.clone())).collect()
     }
 
-    /// A queue has moved. It keeps its records and its position.
-    pub(super) fn relocate(&self, id: HeldId, holding: Holding, fetcher: Arc<Notify>) {
-        let State { held, by_shard, .. } = &mut *self.lock();
+    /// Switches a moved queue to its new broker. It keeps its records and its position.
+    pub(super) fn relocate(
+        &self,
+        id: AssignmentId,
+        assignment: QueueAssignment,
+        fetcher: Arc<Notify>,
+    ) {
+        let FetchBufferState { held, by_shard, .. } = &mut *self.lock();
         let Some(held) = held.get_mut(&id) else { return };
         by_shard.values_mut().for_each(|ids| ids.retain(|other| *other != id));
         by_shard
-            .entry((Arc::clone(&holding.place.broker), holding.place.shard))
+            .entry((Arc::clone(&assignment.place.broker), assignment.place.shard))
             .or_default()
             .push(id);
         fetcher.notify_one();
-        (held.holding, held.fetcher, held.asked, held.blocked_until) =
-            (holding, fetcher, None, None);
+        (held.assignment, held.fetcher, held.fetch_token, held.blocked_until) =
+            (assignment, fetcher, None, None);
     }
 
     /// Drops a queue at once, with its records.
-    pub(super) fn drop_held(&self, id: HeldId) {
+    pub(super) fn unassign(&self, id: AssignmentId) {
         self.drop_queue(id, false);
     }
 
-    /// The same for a queue that another member owns already.
-    pub(super) fn drop_fenced(&self, id: HeldId) {
+    /// Drops a queue that another member already owns, with its records.
+    pub(super) fn drop_fenced(&self, id: AssignmentId) {
         self.drop_queue(id, true);
     }
 
-    fn drop_queue(&self, id: HeldId, is_fenced: bool) {
+    fn drop_queue(&self, id: AssignmentId, is_fenced: bool) {
         let mut state = self.lock();
-        let Some(mut held) = state.let_go(id) else { return };
-        state.note_loss(&held, is_fenced);
+        let Some(mut held) = state.remove_queue(id) else { return };
+        state.record_loss(&held, is_fenced);
         drop(state);
-        self.on_missed.tell(held.take_damaged());
+        self.on_missed.notify(held.take_corrupt());
         self.changed.notify_waiters();
         // A poll may have to report the loss.
         self.ready.notify_one();
     }
 
     /// Pauses or resumes a queue, also one that is not held at the moment.
-    pub(super) fn pause(&self, queue: &Queue, paused: bool) {
+    pub(super) fn set_paused(&self, queue: &Queue, paused: bool) {
         let mut state = self.lock();
         if paused {
             state.paused.insert(queue.clone());
         } else {
             state.paused.remove(queue);
         }
-        let State { held, ready, .. } = &mut *state;
-        for (id, held) in held.iter_mut().filter(|(_, held)| *held.holding.queue == *queue) {
+        let FetchBufferState { held, ready, .. } = &mut *state;
+        for (id, held) in held.iter_mut().filter(|(_, held)| *held.assignment.queue == *queue) {
             held.paused = paused;
-            if held.can_give() && !std::mem::replace(&mut held.listed, true) {
+            if held.can_deliver() && !std::mem::replace(&mut held.in_ready_list, true) {
                 ready.push_back(*id);
             }
             held.fetcher.notify_one();
@@ -388,19 +412,19 @@ impl Feed {
     }
 
     /// Moves to another offset, and drops the fetched records.
-    pub(super) fn seek(&self, id: HeldId, offset: u64) {
+    pub(super) fn seek(&self, id: AssignmentId, offset: u64) {
         let state = &mut *self.lock();
         if let Some(held) = state.held.get_mut(&id) {
             state.bytes -= held.bytes;
             held.delivered_to = offset;
             held.overtaken_to = 0;
-            held.waiting = Lanes::new(self.orderly);
+            held.lanes = DeliveryLanes::new(self.orderly);
             held.unfinished.clear();
-            held.failed.clear();
-            held.resumed = Position::new(offset);
+            held.failed_attempts.clear();
+            held.start_position = ConsumePosition::new(offset);
             (held.records, held.bytes) = (0, 0);
             held.next_fetch = offset;
-            held.asked = None;
+            held.fetch_token = None;
             held.blocked_until = None;
             // Makes sure that a step back is committed, too.
             held.committed = None;

@@ -1,10 +1,10 @@
-//! Tests of the feed with answers and calls that come late.
+//! Tests of the fetch buffer with late responses and late listener calls.
 
-use super::{Feed, Holding};
-use crate::connection::Answer;
+use super::{FetchBuffer, QueueAssignment};
+use crate::connection::ResponseFrame;
 use crate::consumer::budget::BufferLimits;
-use crate::consumer::held::{Position, Taken, Waiting};
-use crate::consumer::missed::OnMissed;
+use crate::consumer::missed::MissedListener;
+use crate::consumer::queue_buffer::{BufferedPayload, ConsumePosition, DecodedRecord};
 use crate::filter::Filter;
 use crate::queues::BrokerShard;
 use crate::record::Record;
@@ -13,7 +13,7 @@ use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{FetchAnswer, FetchAnswerArgs, FetchedQueue};
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::FlatBufferBuilder;
-use ringmq_schema::record::{Kind, RecordHeader};
+use ringmq_schema::record::{RecordHeader, RecordKind};
 use ringmq_schema::zerocopy::{FromBytes, IntoBytes};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,9 +22,9 @@ use tokio::sync::Notify;
 
 const TOPIC: u32 = 7;
 
-fn holding() -> Holding {
+fn assignment() -> QueueAssignment {
     let broker: Arc<str> = "broker-a".into();
-    Holding {
+    QueueAssignment {
         queue: Arc::new(Queue::new("orders", Arc::clone(&broker), 0)),
         place: BrokerShard { broker, shard: 0 },
         topic_id: TOPIC,
@@ -35,19 +35,19 @@ fn holding() -> Holding {
     }
 }
 
-/// Records of the queue with these offsets, as a broker answers.
-fn answer(offsets: std::ops::Range<u64>) -> Answer {
-    answer_with(offsets, Status::Ok)
+/// A fetch response with the queue's records at these offsets.
+fn response(offsets: std::ops::Range<u64>) -> ResponseFrame {
+    response_with_status(offsets, Status::Ok)
 }
 
-fn answer_with(offsets: std::ops::Range<u64>, status: Status) -> Answer {
-    let mut run = Vec::new();
+fn response_with_status(offsets: std::ops::Range<u64>, status: Status) -> ResponseFrame {
+    let mut records = Vec::new();
     for offset in offsets.clone() {
-        let mut header = RecordHeader::new(Kind::Message, 0);
+        let mut header = RecordHeader::new(RecordKind::Message, 0);
         header.topic = TOPIC.into();
         header.offset = offset.into();
         header.seal();
-        run.extend_from_slice(header.as_bytes());
+        records.extend_from_slice(header.as_bytes());
     }
     let mut fbb = FlatBufferBuilder::new();
     let count = offsets.clone().count() as u32;
@@ -55,117 +55,124 @@ fn answer_with(offsets: std::ops::Range<u64>, status: Status) -> Answer {
     let queues = Some(fbb.create_vector(&[fetched]));
     let table = FetchAnswer::create(&mut fbb, &FetchAnswerArgs { queues, ..Default::default() });
     fbb.finish(table, None);
-    Answer::of(fbb.finished_data(), &run)
+    ResponseFrame::from_parts(fbb.finished_data(), &records)
 }
 
 /// The first record of the queue.
 fn first_record() -> Record {
-    let (mut bytes, spec) = (Vec::new(), MessageSpec { body: b"never", ..MessageSpec::default() });
+    let mut bytes = Vec::new();
+    let spec = MessageSpec { body: b"never", ..MessageSpec::default() };
     RecordBuilder::new().append(&mut bytes, TOPIC, 0, &spec).expect("a good message");
     let (header, _) = RecordHeader::mut_from_prefix(&mut bytes).expect("it begins with that");
     header.seal();
-    Record::verify(&holding().queue, 0, bytes.into()).expect("as it was built")
+    Record::verify(&assignment().queue, 0, bytes.into()).expect("as it was built")
 }
 
-fn feed(orderly: bool) -> Feed {
+fn buffer_with_queue(orderly: bool) -> FetchBuffer {
     let limits = BufferLimits { queue_records: 100, queue_bytes: 1 << 20, budget_bytes: 1 << 20 };
-    let feed = Feed::new(limits, orderly, OnMissed::default());
-    feed.meet(&holding().place.broker, None, 0, &HashMap::new());
-    let start = Position::new(0);
-    feed.hold(holding(), 0, start, Some(start), Arc::new(Notify::new()));
+    let feed = FetchBuffer::new(limits, orderly, MissedListener::default());
+    feed.set_incarnation(&assignment().place.broker, None, 0, &HashMap::new());
+    let start = ConsumePosition::new(0);
+    feed.add_queue(assignment(), 0, start, Some(start), Arc::new(Notify::new()));
     feed
 }
 
 #[test]
 fn records_that_arrive_after_a_queue_was_revoked_are_not_committed() {
     for orderly in [false, true] {
-        let feed = feed(orderly);
+        let feed = buffer_with_queue(orderly);
         let broker: Arc<str> = "broker-a".into();
-        let plan = feed.plan(&broker, 0).expect("there is a queue to fetch");
-        feed.answered(&plan, &answer(0..3)).expect("a good answer");
+        let plan = feed.plan_fetch(&broker, 0).expect("there is a queue to fetch");
+        feed.apply_response(&plan, &response(0..3)).expect("a good answer");
         let taken: Vec<_> = std::iter::from_fn(|| {
-            let taken = feed.take(None, Instant::now())?;
+            let taken = feed.take_one(None, Instant::now())?;
             feed.finish(taken.ticket);
             Some(taken.ticket.id)
         })
         .collect();
         let [id, _, _] = taken[..] else { panic!("three were given out, not {taken:?}") };
-        let plan = feed.plan(&broker, 0).expect("there is room for more");
-        assert_eq!(plan.asks[0].offset, 3);
+        let plan = feed.plan_fetch(&broker, 0).expect("there is room for more");
+        assert_eq!(plan.queues[0].offset, 3);
 
         feed.revoke(id);
-        feed.answered(&plan, &answer(3..6)).expect("a good answer");
-        assert!(feed.take(None, Instant::now()).is_none(), "a revoked queue gives nothing out");
-        let commits = feed.to_commit(Some(id));
+        feed.apply_response(&plan, &response(3..6)).expect("a good answer");
+        assert!(feed.take_one(None, Instant::now()).is_none(), "a revoked queue gives nothing out");
+        let commits = feed.uncommitted(Some(id));
         // promise: at-least-once. No listener had more than the first three.
-        assert_eq!(commits.iter().map(|commit| commit.at.offset).collect::<Vec<_>>(), [3]);
+        assert_eq!(commits.iter().map(|commit| commit.position.offset).collect::<Vec<_>>(), [3]);
     }
 }
 
 #[test]
-fn after_a_fetch_that_broke_off_the_broker_checks_the_records() {
-    let feed = feed(false);
+fn after_a_failed_fetch_the_broker_verifies_the_records() {
+    let feed = buffer_with_queue(false);
     let broker: Arc<str> = "broker-a".into();
-    let plan = || feed.plan(&broker, 0).expect("there is a queue to fetch");
+    let plan = || feed.plan_fetch(&broker, 0).expect("there is a queue to fetch");
     let first = plan();
-    assert!(!first.checked);
-    feed.unask(&first);
+    assert!(!first.verify_on_broker);
+    feed.fail_fetch(&first);
     let checked = plan();
-    assert!(checked.checked);
-    feed.answered(&checked, &answer(0..3)).expect("a good answer");
+    assert!(checked.verify_on_broker);
+    feed.apply_response(&checked, &response(0..3)).expect("a good answer");
     let next = plan();
-    assert!(!next.checked, "files are sent again");
-    feed.answered(&next, &answer_with(3..3, Status::ReadFailed)).expect("a good answer");
-    let until = feed.plan(&broker, 0).err().flatten().expect("the queue waits a moment");
+    assert!(!next.verify_on_broker, "files are sent again");
+    feed.apply_response(&next, &response_with_status(3..3, Status::ReadFailed))
+        .expect("a good answer");
+    let until = feed.plan_fetch(&broker, 0).err().flatten().expect("the queue waits a moment");
     assert!(until > Instant::now());
 }
 
 #[test]
 fn the_next_owner_of_a_queue_continues_the_count_of_failed_attempts() {
-    let feed = feed(true);
+    let feed = buffer_with_queue(true);
     let broker: Arc<str> = "broker-a".into();
-    let plan = feed.plan(&broker, 0).expect("there is a queue to fetch");
-    feed.answered(&plan, &answer(0..2)).expect("a good answer");
-    assert!(feed.to_commit(None).is_empty(), "nothing was consumed");
-    let taken = feed.take(None, Instant::now()).expect("the first");
-    let message = first_record().on_attempt(4);
-    feed.again(taken.ticket, Waiting::Again(Box::new(message)), Duration::from_secs(60));
-    let commits = feed.to_commit(None);
+    let plan = feed.plan_fetch(&broker, 0).expect("there is a queue to fetch");
+    feed.apply_response(&plan, &response(0..2)).expect("a good answer");
+    assert!(feed.uncommitted(None).is_empty(), "nothing was consumed");
+    let taken = feed.take_one(None, Instant::now()).expect("the first");
+    let message = first_record().with_attempt(4);
+    feed.schedule_retry(
+        taken.ticket,
+        BufferedPayload::Retry(Box::new(message)),
+        Duration::from_secs(60),
+    );
+    let commits = feed.uncommitted(None);
     let [commit] = &commits[..] else { panic!("{} commits", commits.len()) };
-    assert_eq!(commit.at, Position { offset: 0, attempts: 3 });
-    feed.committed(commit);
-    assert!(feed.to_commit(None).is_empty());
+    assert_eq!(commit.position, ConsumePosition { offset: 0, attempts: 3 });
+    feed.mark_committed(commit);
+    assert!(feed.uncommitted(None).is_empty());
     feed.revoke(commit.id);
-    feed.drop_held(commit.id);
+    feed.unassign(commit.id);
 
-    let start = Position { offset: 0, attempts: 3 };
-    feed.hold(holding(), 0, start, Some(start), Arc::new(Notify::new()));
-    assert!(feed.to_commit(None).is_empty(), "as it was committed");
-    let mut taken = Taken { ticket: taken.ticket, record: Ok(first_record()), wanted: true };
-    taken.resume(start);
+    let start = ConsumePosition { offset: 0, attempts: 3 };
+    feed.add_queue(assignment(), 0, start, Some(start), Arc::new(Notify::new()));
+    assert!(feed.uncommitted(None).is_empty(), "as it was committed");
+    let mut taken =
+        DecodedRecord { ticket: taken.ticket, record: Ok(first_record()), matches_filter: true };
+    taken.resume_attempts(start);
     assert_eq!(taken.record.ok().map(|record| record.delivery_attempt()), Some(4));
 }
 
 #[test]
 fn an_orderly_queue_that_is_assigned_again_waits_for_the_call_that_still_runs() {
-    let feed = feed(true);
+    let feed = buffer_with_queue(true);
     let broker: Arc<str> = "broker-a".into();
     let fill = || {
-        let plan = feed.plan(&broker, 0).expect("there is a queue to fetch");
-        feed.answered(&plan, &answer(0..2)).expect("a good answer");
+        let plan = feed.plan_fetch(&broker, 0).expect("there is a queue to fetch");
+        feed.apply_response(&plan, &response(0..2)).expect("a good answer");
     };
     fill();
-    let first = feed.take(None, Instant::now()).expect("the first");
-    feed.drop_held(first.ticket.id);
-    let start = Position::new(0);
-    feed.hold(holding(), 0, start, Some(start), Arc::new(Notify::new()));
+    let first = feed.take_one(None, Instant::now()).expect("the first");
+    feed.unassign(first.ticket.id);
+    let start = ConsumePosition::new(0);
+    feed.add_queue(assignment(), 0, start, Some(start), Arc::new(Notify::new()));
     fill();
-    assert!(feed.take(None, Instant::now()).is_none(), "one message at a time");
+    assert!(feed.take_one(None, Instant::now()).is_none(), "one message at a time");
     assert!(!feed.is_idle(None), "the call still runs");
     feed.finish(first.ticket);
-    let again = feed.take(None, Instant::now()).expect("the first once more");
+    let again = feed.take_one(None, Instant::now()).expect("the first once more");
     assert_eq!(again.ticket.offset, 0);
-    assert!(feed.take(None, Instant::now()).is_none(), "one message at a time");
+    assert!(feed.take_one(None, Instant::now()).is_none(), "one message at a time");
     feed.finish(again.ticket);
-    assert!(feed.take(None, Instant::now()).is_some());
+    assert!(feed.take_one(None, Instant::now()).is_some());
 }

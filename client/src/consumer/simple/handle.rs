@@ -1,4 +1,4 @@
-//! Receipts as text, for a program that passes messages on and has their acknowledgements later.
+//! Receipt handles as text, for an application that forwards messages and acknowledges them later.
 
 use super::received::Received;
 use crate::error::{Error, Result};
@@ -7,14 +7,15 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-/// Names a received message until its group gets it again. You can store its text and parse it
+/// Identifies a received message until its group gets it again. You can store its text and parse it
 /// later, and [`GroupAccess::ack`](crate::GroupAccess::ack) takes it in any application.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ReceiptHandle {
     pub(crate) broker: Arc<str>,
     pub(crate) shard: u16,
     pub(crate) receipt: Receipt,
-    /// Set if its queue has moved. Then broker and queue are its name, and the route has its place.
+    /// Set if the queue has moved. Broker and queue id are then its original name, and the route
+    /// says which broker hosts it.
     pub(crate) topic: Option<Arc<str>>,
 }
 
@@ -33,10 +34,16 @@ impl ReceiptHandle {
 impl Received {
     /// The handle of this message. Extending its invisible time makes a new one.
     pub fn handle(&self) -> ReceiptHandle {
-        let (queue, mut receipt) = (self.record().queue(), self.receipt);
+        let queue = self.record().queue();
+        let mut receipt = self.receipt;
         receipt.set_queue(queue.id);
         let topic = queue.has_moved().then(|| Arc::clone(&queue.topic));
-        ReceiptHandle { broker: Arc::clone(&queue.broker), shard: self.place.shard, receipt, topic }
+        ReceiptHandle {
+            broker: Arc::clone(&queue.broker),
+            shard: self.target.shard,
+            receipt,
+            topic,
+        }
     }
 }
 
@@ -44,7 +51,8 @@ impl fmt::Display for ReceiptHandle {
     /// Broker, shard, id of the topic, queue, offset and nonce with slashes between.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ReceiptHandle { broker, shard, receipt, topic: name } = self;
-        let (topic, queue) = (receipt.topic(), receipt.queue());
+        let topic = receipt.topic();
+        let queue = receipt.queue();
         write!(f, "{broker}/{shard}/{topic}/{queue}/{}/{:x}", receipt.offset(), receipt.nonce())?;
         name.as_ref().map_or(Ok(()), |name| write!(f, "@{name}"))
     }

@@ -12,37 +12,37 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-/// Most requests at the same time, while many messages come.
-const AHEAD_MAX: usize = 4;
+/// Maximum number of concurrent requests under high throughput.
+const CONCURRENCY_MAX: usize = 4;
 /// A stream prefetches what the application takes in the invisible time divided by this.
 const PREFETCH_DIVISOR: u32 = 20;
 /// How long a request waits for messages.
-const WAIT: Duration = Duration::from_secs(15);
-/// Pause when no broker answers.
-const PAUSE: Duration = Duration::from_millis(200);
+const LONG_POLL_WAIT: Duration = Duration::from_secs(15);
+/// Backoff when no broker responds.
+const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
-type Receiving = Pin<Box<dyn Future<Output = Result<Vec<Received>>> + Send>>;
+type ReceiveFuture = Pin<Box<dyn Future<Output = Result<Vec<Received>>> + Send>>;
 
 /// Stream of messages. It ends when the consumer is closed. It waits for brokers that cannot be
 /// reached.
 #[must_use = "a stream does nothing unless it is polled"]
 pub struct Messages {
     consumer: SimpleConsumer,
-    demand: Demand,
-    receiving: FuturesUnordered<Receiving>,
-    /// Number of requests to keep open.
-    ahead: usize,
+    demand: PrefetchEstimator,
+    receiving: FuturesUnordered<ReceiveFuture>,
+    /// Number of requests to keep in flight.
+    concurrency: usize,
 }
 
 /// Counts the messages that the application takes in a window of time.
-struct Demand {
+struct PrefetchEstimator {
     window: Duration,
     since: Instant,
     count: usize,
     previous_count: usize,
 }
 
-impl Demand {
+impl PrefetchEstimator {
     /// The number of messages to prefetch. It doubles with each request of a fast application.
     fn estimate(&mut self, now: Instant) -> usize {
         let elapsed = now - self.since;
@@ -58,8 +58,9 @@ impl Demand {
 impl Messages {
     pub(super) fn new(consumer: SimpleConsumer) -> Messages {
         let window = consumer.shared.engine.settings.invisible / PREFETCH_DIVISOR;
-        let demand = Demand { window, since: Instant::now(), count: 0, previous_count: 0 };
-        Messages { consumer, demand, receiving: FuturesUnordered::new(), ahead: 1 }
+        let demand =
+            PrefetchEstimator { window, since: Instant::now(), count: 0, previous_count: 0 };
+        Messages { consumer, demand, receiving: FuturesUnordered::new(), concurrency: 1 }
     }
 
     /// Returns the next message, or `None` after the consumer was closed. Dropping the future loses
@@ -68,19 +69,20 @@ impl Messages {
         self.next().await.transpose()
     }
 
-    fn begin(&mut self) {
-        let wanted = self.demand.estimate(Instant::now());
-        while self.receiving.len() < self.ahead.min(wanted.div_ceil(POP_RECORDS_MAX)) {
+    fn start_receives(&mut self) {
+        let prefetch = self.demand.estimate(Instant::now());
+        while self.receiving.len() < self.concurrency.min(prefetch.div_ceil(POP_RECORDS_MAX)) {
             let consumer = self.consumer.clone();
             self.receiving.push(Box::pin(async move {
                 let engine = &consumer.shared.engine;
                 engine.start_sweeper()?;
-                let received = engine.receive(1, wanted.min(POP_RECORDS_MAX), WAIT).await;
+                let received =
+                    engine.receive(1, prefetch.min(POP_RECORDS_MAX), LONG_POLL_WAIT).await;
                 if let Err(error) = &received
                     && error.is_retryable()
                 {
                     tracing::warn!(%error, "cannot receive messages; trying again");
-                    tokio::time::sleep(error.retry_after().unwrap_or(PAUSE)).await;
+                    tokio::time::sleep(error.retry_after().unwrap_or(RETRY_BACKOFF)).await;
                 }
                 received
             }));
@@ -93,20 +95,20 @@ impl Stream for Messages {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
-            if let Some(message) = self.consumer.shared.engine.take(1).pop() {
+            if let Some(message) = self.consumer.shared.engine.take_ready(1).pop() {
                 self.demand.count += 1;
                 return Poll::Ready(Some(Ok(message)));
             }
-            self.begin();
+            self.start_receives();
             match self.receiving.poll_next_unpin(context) {
                 Poll::Ready(Some(Ok(mut received))) => {
-                    // Full answers: request more before these are used up. Empty ones: one request
-                    // is enough.
-                    self.ahead =
+                    // Full responses: request more before these are used up. Empty ones: one
+                    // request is enough.
+                    self.concurrency =
                         match received.len() + self.consumer.shared.engine.prefetched_count() {
                             0 => 1,
-                            POP_RECORDS_MAX.. => (self.ahead + 1).min(AHEAD_MAX),
-                            _ => self.ahead,
+                            POP_RECORDS_MAX.. => (self.concurrency + 1).min(CONCURRENCY_MAX),
+                            _ => self.concurrency,
                         };
                     if let Some(message) = received.pop() {
                         self.demand.count += 1;
@@ -116,7 +118,7 @@ impl Stream for Messages {
                 Poll::Ready(Some(Err(error))) if error.kind() == ErrorKind::Closed => {
                     return Poll::Ready(None);
                 }
-                Poll::Ready(Some(Err(error))) if error.is_retryable() => self.ahead = 1,
+                Poll::Ready(Some(Err(error))) if error.is_retryable() => self.concurrency = 1,
                 Poll::Ready(Some(Err(error))) => return Poll::Ready(Some(Err(error))),
                 Poll::Ready(None) => {}
                 Poll::Pending => return Poll::Pending,
@@ -134,7 +136,7 @@ mod tests {
         let window = Duration::from_secs(1);
         let since = Instant::now();
         for (count, windows, expected) in [(0, 0, 1), (8, 0, 8), (64, 2, 32), (32, 64, 1)] {
-            let mut demand = Demand { window, since, count, previous_count: 0 };
+            let mut demand = PrefetchEstimator { window, since, count, previous_count: 0 };
             assert_eq!(demand.estimate(since + window * windows), expected);
         }
     }

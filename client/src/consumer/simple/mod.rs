@@ -2,30 +2,30 @@
 //!
 //! The members of a group share the queues of a topic without an assignment. A shard hands each
 //! message to one member, and hides it from the others for its invisible time. A message that is
-//! not acknowledged by then goes to the next member that asks.
+//! not acknowledged by then goes to the next member that pops.
 
 mod engine;
 mod handle;
 mod messages;
-mod places;
 mod receipts;
 mod received;
 mod requests;
+mod targets;
 
 pub use handle::ReceiptHandle;
 pub use messages::Messages;
-pub(super) use receipts::{Receipts, Settle};
+pub(super) use receipts::{AckSender, SettleAction};
 pub use received::Received;
 
 use super::ConsumeFrom;
-use super::missed::{Missed, OnMissed};
-use super::push::check;
+use super::missed::{Missed, MissedListener};
+use super::push::validate_subscriptions;
 use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::filter::Filter;
-use crate::registration::Role;
-use engine::Engine;
+use crate::registration::RoleRegistration;
+use engine::PopEngine;
 use ringmq_schema::limits::{INVISIBLE_MS_LEAST, INVISIBLE_MS_MAX, POP_RECORDS_MAX};
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,54 +39,56 @@ pub struct SimpleConsumerBuilder {
     subscriptions: Vec<(String, Filter)>,
     from: ConsumeFrom,
     invisible: Duration,
-    keep_unwanted: bool,
+    keep_unmatched: bool,
     binds_by: Option<&'static str>,
-    on_missed: OnMissed,
+    on_missed: MissedListener,
 }
 
 /// A consumer that receives messages one by one, each with its own acknowledgement. Clones share
 /// it. When the last clone is dropped, it stops.
 #[derive(Clone)]
 pub struct SimpleConsumer {
-    shared: Arc<Shared>,
+    shared: Arc<SimpleConsumerInner>,
 }
 
-struct Shared {
-    engine: Arc<Engine>,
-    /// Lets operators see the consumer.
-    _role: Role,
+struct SimpleConsumerInner {
+    engine: Arc<PopEngine>,
+    /// The registration that makes the consumer visible to operators.
+    _role: RoleRegistration,
     _client: Client,
 }
 
-impl Drop for Shared {
+impl Drop for SimpleConsumerInner {
     fn drop(&mut self) {
         self.engine.stop();
     }
 }
 
 /// Settings of a running consumer.
-struct Settings {
+struct SimpleConsumerSettings {
     group: String,
-    subscriptions: Vec<super::reader::Subscription>,
+    subscriptions: Vec<super::reader::TopicSubscription>,
     from: ConsumeFrom,
     invisible: Duration,
-    keep_unwanted: bool,
+    keep_unmatched: bool,
     binds_by: Option<&'static str>,
-    on_missed: OnMissed,
+    on_missed: MissedListener,
 }
 
 impl SimpleConsumerBuilder {
     pub(crate) fn new(client: Client, group: String) -> SimpleConsumerBuilder {
-        let (from, invisible) = (ConsumeFrom::default(), Duration::from_secs(30));
-        let (subscriptions, on_missed) = (Vec::new(), OnMissed::default());
-        let keep_unwanted = false;
+        let from = ConsumeFrom::default();
+        let invisible = Duration::from_secs(30);
+        let subscriptions = Vec::new();
+        let on_missed = MissedListener::default();
+        let keep_unmatched = false;
         SimpleConsumerBuilder {
             client,
             group,
             subscriptions,
             from,
             invisible,
-            keep_unwanted,
+            keep_unmatched,
             binds_by: None,
             on_missed,
         }
@@ -105,14 +107,14 @@ impl SimpleConsumerBuilder {
         self
     }
 
-    /// Whether messages that the filter does not select stay available for consumers of the group with
-    /// other filters. By default, they count as consumed by the group. All consumers of a group should
-    /// use the same setting. In each queue, a group can leave 10 000 messages
-    /// (`max_pop_unwanted` of the broker); then its consumers with filters wait until others have taken
-    /// some. Brokers of 0.1.0 are refused with an error of kind
+    /// Whether messages that the filter does not select stay available for consumers of the group
+    /// with other filters. By default, they count as consumed by the group. All consumers of a
+    /// group should use the same setting. In each queue, a group can leave 10 000 messages
+    /// (`max_pop_unwanted` of the broker); then its consumers with filters wait until others have
+    /// taken some. Brokers of 0.1.0 are rejected with an error of kind
     /// [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported). Default: `false`.
     pub fn keep_unwanted(mut self, keep: bool) -> SimpleConsumerBuilder {
-        self.keep_unwanted = keep;
+        self.keep_unmatched = keep;
         self
     }
 
@@ -135,45 +137,47 @@ impl SimpleConsumerBuilder {
         mut self,
         listener: impl Fn(&Missed) + Send + Sync + 'static,
     ) -> SimpleConsumerBuilder {
-        self.on_missed = OnMissed::call(listener);
+        self.on_missed = MissedListener::new(listener);
         self
     }
 
-    /// Starts the consumer. The group then has begun on every shard that responds.
+    /// Starts the consumer. The group has then started on every shard that responds.
     pub async fn build(self) -> Result<SimpleConsumer> {
         self.start().await
     }
 
     fn start(self) -> BoxFuture<'static, Result<SimpleConsumer>> {
         Box::pin(async move {
-            let subscriptions = check(&self.group, &self.subscriptions)?;
+            let subscriptions = validate_subscriptions(&self.group, &self.subscriptions)?;
             let filters = self.subscriptions.iter().map(|(_, filter)| filter).collect();
             self.client.admin().check_functions(filters).await?;
-            check_time("subscribe", self.invisible, INVISIBLE_MS_LEAST)?;
+            check_invisible_time("subscribe", self.invisible, INVISIBLE_MS_LEAST)?;
             let SimpleConsumerBuilder { client, group, from, invisible, on_missed, .. } = self;
-            let (keep_unwanted, binds_by) = (self.keep_unwanted, self.binds_by);
-            let mut settings = Settings {
+            let keep_unmatched = self.keep_unmatched;
+            let binds_by = self.binds_by;
+            let mut settings = SimpleConsumerSettings {
                 group,
                 subscriptions,
                 from,
                 invisible,
-                keep_unwanted,
+                keep_unmatched,
                 binds_by,
                 on_missed,
             };
             let subscribed = settings.subscriptions.iter().map(|s| (&*s.topic, &*s.filter));
-            let _role = client.inner.pool().registrations.consumes(&settings.group, subscribed);
-            if keep_unwanted {
+            let _role =
+                client.inner.pool().registrations.register_consumer(&settings.group, subscribed);
+            if keep_unmatched {
                 for subscription in &mut settings.subscriptions {
-                    let filter = subscription.filter.exact();
+                    let filter = subscription.filter.to_exact();
                     filter.check().map_err(|error| error.on(&*subscription.topic))?;
                     subscription.filter = Arc::new(filter);
                 }
             }
-            let engine = Engine::new(&client, settings);
-            let shared = Arc::new(Shared { engine, _role, _client: client });
+            let engine = PopEngine::new(&client, settings);
+            let shared = Arc::new(SimpleConsumerInner { engine, _role, _client: client });
             let consumer = SimpleConsumer { shared };
-            consumer.shared.engine.begin_all().await?;
+            consumer.shared.engine.start_group_on_all().await?;
             Ok(consumer)
         })
     }
@@ -223,9 +227,9 @@ impl SimpleConsumer {
         self.shared.engine.drain(max.clamp(1, POP_RECORDS_MAX)).await
     }
 
-    /// See [`crate::gateway::silent_brokers`].
-    pub(crate) fn silent_brokers(&self) -> Vec<Arc<str>> {
-        self.shared.engine.silent_brokers().into_iter().collect()
+    /// See [`crate::gateway::unresponsive_brokers`].
+    pub(crate) fn unresponsive_brokers(&self) -> Vec<Arc<str>> {
+        self.shared.engine.unresponsive_brokers().into_iter().collect()
     }
 
     /// Returns the messages as a stream, which ends when the consumer is closed. While you take
@@ -249,32 +253,34 @@ impl SimpleConsumer {
     #[must_use = "a message that was not released is delivered again when its invisible time is \
                   over"]
     pub async fn give_back(&self, messages: impl IntoIterator<Item = Received>) -> Vec<Result<()>> {
-        received::give_back_all(&self.shared.engine.receipts, messages.into_iter().collect()).await
+        received::release_all(&self.shared.engine.receipts, messages.into_iter().collect()).await
     }
 
     /// Lets other members have the messages that this one received in advance, and takes no more
     /// until the next `receive`. Call it when you are busy for a while: the long polls of an earlier
     /// `receive` may still bring messages.
     pub async fn rest(&self) {
-        self.shared.engine.rest().await;
+        self.shared.engine.suspend().await;
     }
 
     /// Stops receiving. Messages that were received in advance and not returned to you go to other
     /// members at once. You can still acknowledge the messages that you have, and
     /// [`Client::shutdown`] waits for that.
-    pub async fn close(self, limit: Duration) -> Result<()> {
-        self.shared.engine.close(limit).await
+    pub async fn close(self, timeout: Duration) -> Result<()> {
+        self.shared.engine.close(timeout).await
     }
 }
 
-/// Checks an invisible time.
-pub(super) fn check_time(operation: &'static str, time: Duration, least_ms: u32) -> Result<u32> {
-    let (least, most) = (
-        Duration::from_millis(u64::from(least_ms)),
-        Duration::from_millis(u64::from(INVISIBLE_MS_MAX)),
-    );
-    if !(least..=most).contains(&time) {
-        let text = format!("the invisible time is {time:?}; {least:?} to {most:?} are allowed");
+/// Validates an invisible time, and returns it in milliseconds.
+pub(super) fn check_invisible_time(
+    operation: &'static str,
+    time: Duration,
+    min_ms: u32,
+) -> Result<u32> {
+    let min = Duration::from_millis(u64::from(min_ms));
+    let max = Duration::from_millis(u64::from(INVISIBLE_MS_MAX));
+    if !(min..=max).contains(&time) {
+        let text = format!("the invisible time is {time:?}; {min:?} to {max:?} are allowed");
         return Err(Error::invalid(operation, text));
     }
     Ok(time.as_millis() as u32)

@@ -1,11 +1,11 @@
-//! Sending acknowledgements. Those for a shard that come while another request is on its way are
-//! sent together.
+//! Sends acknowledgements and changes of invisible time. Acknowledgements for a shard that arrive
+//! while a request is in flight are batched.
 
 use super::received::bad_receipt;
-use crate::connection::{Answer, Request};
+use crate::connection::{RequestHeader, ResponseFrame};
 use crate::error::{Error, ErrorKind, Result};
-use crate::pool::{Key, Pool, Purpose};
-use crate::queues::Located;
+use crate::pool::{ConnectionKey, ConnectionPool, ConnectionPurpose};
+use crate::queues::QueueLocation;
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::RECEIPTS_MAX;
 use ringmq_schema::opcode::Opcode;
@@ -19,159 +19,172 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// Pause before an acknowledgement is repeated.
-const PAUSE: Duration = Duration::from_millis(50);
+/// Backoff before an acknowledgement is retried.
+const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Broker, shard and group id.
 pub(crate) type AckTarget = (Arc<str>, u16, u32);
 /// Statuses in the order of the receipts, and whether it is certain that no earlier attempt was
 /// executed.
-type Answered = Result<(Vec<u16>, bool)>;
+type AckResult = Result<(Vec<u16>, bool)>;
 
 /// Receipts of one call, and the channel for their results.
-struct Batch {
+struct PendingAcks {
     receipts: Vec<Receipt>,
-    answer: oneshot::Sender<Answered>,
+    response: oneshot::Sender<AckResult>,
 }
 
-type Waiting = Vec<Batch>;
+type AckQueue = Vec<PendingAcks>;
 
-/// See the module.
+/// Sends acknowledgements, releases and changes of invisible time for popped messages.
 #[derive(Clone)]
-pub(crate) struct Receipts {
-    pool: Arc<Pool>,
-    limit: Duration,
+pub(crate) struct AckSender {
+    pool: Arc<ConnectionPool>,
+    timeout: Duration,
     /// Acknowledgements that wait. An entry exists while some of its acknowledgements are being sent.
-    targets: Arc<Mutex<HashMap<AckTarget, Waiting>>>,
+    targets: Arc<Mutex<HashMap<AckTarget, AckQueue>>>,
 }
 
-/// What is done with one receipt.
+/// What to do with a popped message: acknowledge it, release it, or change its invisible time.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Settle {
+pub(crate) enum SettleAction {
     Ack,
-    GiveBack,
-    /// The same, but the attempt counts.
+    Release,
+    /// Releases the message, and counts the attempt.
     Nack,
-    /// The name of the operation, and the invisible time in ms.
+    /// Changes the invisible time. Has the operation's name for errors, and the time in ms.
     Hide(&'static str, u32),
-    /// The receipt stays valid.
+    /// Sets the invisible time, in ms, and keeps the receipt valid.
     Renew(u32),
 }
 
-impl Receipts {
-    pub(crate) fn new(pool: Arc<Pool>, limit: Duration) -> Receipts {
-        Receipts { pool, limit, targets: Arc::default() }
+impl AckSender {
+    pub(crate) fn new(pool: Arc<ConnectionPool>, timeout: Duration) -> AckSender {
+        AckSender { pool, timeout, targets: Arc::default() }
     }
 
-    /// Acknowledges messages of one place and group. Returns the results in their order.
+    /// Acknowledges messages of one shard and group. Returns the results in their order.
     pub(crate) async fn ack(&self, target: AckTarget, receipts: Vec<Receipt>) -> Vec<Result<()>> {
         let count = receipts.len();
-        let answered = self.enqueue(target, receipts).await;
-        match answered.unwrap_or_else(|_| Err(Error::closed(ACKNOWLEDGE))) {
+        let result = self.enqueue(target, receipts).await;
+        match result.unwrap_or_else(|_| Err(Error::closed(ACKNOWLEDGE))) {
             Ok((statuses, is_certain)) => {
                 let missing = Status::Internal.code();
                 let status = |at: usize| statuses.get(at).copied().unwrap_or(missing);
-                (0..count).map(|at| outcome(ACKNOWLEDGE, status(at), is_certain)).collect()
+                (0..count).map(|at| status_to_result(ACKNOWLEDGE, status(at), is_certain)).collect()
             }
             Err(error) => (0..count).map(|_| Err(error.clone())).collect(),
         }
     }
 
     /// Acknowledges a message without waiting for the result.
-    pub(super) fn ack_unseen(&self, target: AckTarget, receipt: Receipt) {
+    pub(super) fn ack_in_background(&self, target: AckTarget, receipt: Receipt) {
         drop(self.enqueue(target, vec![receipt]));
     }
 
-    fn enqueue(&self, target: AckTarget, receipts: Vec<Receipt>) -> oneshot::Receiver<Answered> {
-        let (answer, answered) = oneshot::channel();
-        let batch = Batch { receipts, answer };
+    fn enqueue(&self, target: AckTarget, receipts: Vec<Receipt>) -> oneshot::Receiver<AckResult> {
+        let (response, result) = oneshot::channel();
+        let batch = PendingAcks { receipts, response };
         let mut targets = self.targets.lock().expect("nothing panics with it locked");
         if let Some(waiting) = targets.get_mut(&target) {
             waiting.push(batch);
-            return answered;
+            return result;
         }
         targets.insert(target.clone(), vec![batch]);
-        let (pool, limit, targets) =
-            (Arc::clone(&self.pool), self.limit, Arc::clone(&self.targets));
+        let pool = Arc::clone(&self.pool);
+        let timeout = self.timeout;
+        let targets = Arc::clone(&self.targets);
         tokio::spawn(async move {
-            // Acknowledgements of the same turn are sent together.
+            // Lets other ready tasks add their acknowledgements to this batch.
             tokio::task::yield_now().await;
-            while let Some(waiting) = take(&targets, &target) {
-                send(&pool, limit, &target, waiting).await;
+            while let Some(waiting) = take_pending_acks(&targets, &target) {
+                flush_acks(&pool, timeout, &target, waiting).await;
             }
         });
-        answered
+        result
     }
 
-    /// Returns the receipt that the message has afterwards.
+    /// Applies an action to one message. Returns the receipt that it has afterwards.
     pub(crate) async fn settle(
         &self,
         target: AckTarget,
         receipt: Receipt,
-        how: Settle,
+        action: SettleAction,
     ) -> Result<Receipt> {
-        let mut done = match how {
-            Settle::Ack => self.ack(target, vec![receipt]).await,
-            Settle::GiveBack => self.give_back(&target, &[receipt]).await,
-            Settle::Hide(operation, ms) => {
-                return self.change_one(operation, &target, receipt, Change::Hide(ms)).await;
+        let mut done = match action {
+            SettleAction::Ack => self.ack(target, vec![receipt]).await,
+            SettleAction::Release => self.release(&target, &[receipt]).await,
+            SettleAction::Hide(operation, ms) => {
+                return self
+                    .change_visibility(operation, &target, receipt, VisibilityChange::Hide(ms))
+                    .await;
             }
-            Settle::Nack => {
-                return self.change_one(GIVE_BACK, &target, receipt, Change::Nack).await;
+            SettleAction::Nack => {
+                return self
+                    .change_visibility(RELEASE, &target, receipt, VisibilityChange::Nack)
+                    .await;
             }
-            Settle::Renew(ms) => {
-                return self.change_one("hide", &target, receipt, Change::Renew(ms)).await;
+            SettleAction::Renew(ms) => {
+                return self
+                    .change_visibility("hide", &target, receipt, VisibilityChange::Renew(ms))
+                    .await;
             }
         };
         done.pop().unwrap_or(Ok(())).map(|()| receipt)
     }
 
-    /// The same at the present place of its queue. The result has the topic and queue of `receipt`.
+    /// Like `settle`, on the broker that now hosts the queue. The result has the topic and queue of
+    /// `receipt`.
     pub(crate) async fn settle_at(
         &self,
-        at: Located,
+        at: QueueLocation,
         group: u32,
         receipt: Receipt,
-        how: Settle,
+        action: SettleAction,
     ) -> Result<Receipt> {
-        let ((topic, queue), offset) = (at.ids(), receipt.offset());
-        let there = Receipt::new(topic, queue, offset, receipt.nonce());
+        let (topic, queue) = at.ids();
+        let offset = receipt.offset();
+        let relocated = Receipt::new(topic, queue, offset, receipt.nonce());
         let nonce =
-            self.settle((at.place.broker, at.place.shard, group), there, how).await?.nonce();
+            self.settle((at.place.broker, at.place.shard, group), relocated, action).await?.nonce();
         Ok(Receipt::new(receipt.topic(), receipt.queue(), offset, nonce))
     }
 
-    async fn change_one(
+    async fn change_visibility(
         &self,
         operation: &'static str,
         target: &AckTarget,
         receipt: Receipt,
-        change: Change,
+        change: VisibilityChange,
     ) -> Result<Receipt> {
-        let (changed, is_certain) = self.change_all(operation, target, &[receipt], change).await?;
+        let (changed, is_certain) =
+            self.change_visibility_batch(operation, target, &[receipt], change).await?;
         let Some(changed) = changed.first() else {
             return Err(Error::protocol(operation, "the response names no receipt"));
         };
-        outcome(operation, changed.status(), is_certain)?;
+        status_to_result(operation, changed.status(), is_certain)?;
         Ok(Receipt::new(receipt.topic(), receipt.queue(), receipt.offset(), changed.nonce()))
     }
 
-    /// Gives messages of one place and group back, as if they had not been handed out. Returns the
+    /// Releases messages of one shard and group, as if they had not been delivered. Returns the
     /// results in their order.
-    pub(crate) async fn give_back(
+    pub(crate) async fn release(
         &self,
         target: &AckTarget,
         receipts: &[Receipt],
     ) -> Vec<Result<()>> {
         let mut results = Vec::with_capacity(receipts.len());
         for receipts in receipts.chunks(RECEIPTS_MAX) {
-            match self.change_all(GIVE_BACK, target, receipts, Change::GiveBack).await {
+            match self
+                .change_visibility_batch(RELEASE, target, receipts, VisibilityChange::Release)
+                .await
+            {
                 Ok((changed, is_certain)) => {
                     let missing = Status::Internal.code();
                     let status = |at: usize| changed.get(at).map_or(missing, Changed::status);
-                    let given =
-                        (0..receipts.len()).map(|at| outcome(GIVE_BACK, status(at), is_certain));
-                    results.extend(given);
+                    let released = (0..receipts.len())
+                        .map(|at| status_to_result(RELEASE, status(at), is_certain));
+                    results.extend(released);
                 }
                 Err(error) => results.extend(receipts.iter().map(|_| Err(error.clone()))),
             }
@@ -181,49 +194,57 @@ impl Receipts {
 
     /// Returns an entry for each receipt, and whether it is certain that no earlier attempt was
     /// executed.
-    async fn change_all(
+    async fn change_visibility_batch(
         &self,
         operation: &'static str,
         target: &AckTarget,
         receipts: &[Receipt],
-        change: Change,
+        change: VisibilityChange,
     ) -> Result<(Vec<Changed>, bool)> {
-        let mut tries = Tries::new(operation, self.limit);
-        let answer = loop {
-            match tries.within(self.ask_change(operation, target, receipts, change)).await {
-                Ok(answer) => break answer,
-                Err(error) => tries.after(error).await?,
+        let mut retry = AckRetry::new(operation, self.timeout);
+        let response = loop {
+            match retry
+                .run_attempt(self.send_change_invisible(operation, target, receipts, change))
+                .await
+            {
+                Ok(response) => break response,
+                Err(error) => retry.back_off(error).await?,
             }
         };
-        let table = answer.read::<ChangeInvisibleAnswer<'_>>(operation)?;
+        let table = response.read::<ChangeInvisibleAnswer<'_>>(operation)?;
         let changed = table.receipts().into_iter().flatten().copied().collect();
-        Ok((changed, tries.is_certain))
+        Ok((changed, retry.is_certain))
     }
 
-    async fn ask_change(
+    async fn send_change_invisible(
         &self,
         operation: &'static str,
         (broker, shard, group): &AckTarget,
         receipts: &[Receipt],
-        change: Change,
-    ) -> Result<Answer> {
-        let request = Request::new(Opcode::ChangeInvisible, operation).shard(*shard);
-        let connection = self.pool.get(&Key::broker(broker, *shard, Purpose::Control)).await?;
+        change: VisibilityChange,
+    ) -> Result<ResponseFrame> {
+        let request = RequestHeader::new(Opcode::ChangeInvisible, operation).shard(*shard);
+        let connection = self
+            .pool
+            .get(&ConnectionKey::broker(broker, *shard, ConnectionPurpose::Control))
+            .await?;
         let (invisible_ms, uncounted) = match change {
-            Change::Hide(invisible_ms) | Change::Renew(invisible_ms) => (invisible_ms, false),
-            Change::GiveBack => (0, true),
-            Change::Nack => (0, false),
+            VisibilityChange::Hide(invisible_ms) | VisibilityChange::Renew(invisible_ms) => {
+                (invisible_ms, false)
+            }
+            VisibilityChange::Release => (0, true),
+            VisibilityChange::Nack => (0, false),
         };
         connection
-            .call(request, self.limit, |fbb| {
+            .call(request, self.timeout, |fbb| {
                 let receipts = Some(fbb.create_vector(receipts));
                 let args = ChangeInvisibleArgs {
                     group: *group,
                     receipts,
                     invisible_ms,
                     uncounted,
-                    keeps_receipt: matches!(change, Change::Renew(_)),
-                    in_order: matches!(change, Change::Nack),
+                    keeps_receipt: matches!(change, VisibilityChange::Renew(_)),
+                    in_order: matches!(change, VisibilityChange::Nack),
                 };
                 ChangeInvisible::create(fbb, &args)
             })
@@ -231,29 +252,32 @@ impl Receipts {
     }
 }
 
-/// What becomes of messages that somebody has.
+/// How a `ChangeInvisible` request changes the visibility of popped messages.
 #[derive(Debug, Clone, Copy)]
-enum Change {
-    /// They are hidden for this many milliseconds from now on.
+enum VisibilityChange {
+    /// Hides the messages for this many milliseconds from now on.
     Hide(u32),
-    /// The same, and their receipts stay valid.
+    /// Like `Hide`, but the receipts stay valid.
     Renew(u32),
-    /// They are available at once, and their hand-out does not count as an attempt.
-    GiveBack,
-    /// The same, but it counts.
+    /// Makes the messages available at once. The delivery does not count as an attempt.
+    Release,
+    /// Makes the messages available at once. The delivery counts as an attempt.
     Nack,
 }
 
 /// Takes acknowledgements that wait for a target. Removes the target if there are none.
-fn take(targets: &Mutex<HashMap<AckTarget, Waiting>>, target: &AckTarget) -> Option<Waiting> {
+fn take_pending_acks(
+    targets: &Mutex<HashMap<AckTarget, AckQueue>>,
+    target: &AckTarget,
+) -> Option<AckQueue> {
     let mut targets = targets.lock().expect("nothing panics with it locked");
     let waiting = targets.get_mut(target)?;
     let mut count = 0;
-    let mut fits = |batch: &&Batch| {
+    let mut fits = |batch: &&PendingAcks| {
         count += batch.receipts.len();
         count <= RECEIPTS_MAX
     };
-    // The broker refuses a call with too many receipts, and says why.
+    // An oversized call is sent alone: the broker rejects it with the reason.
     let together = waiting.iter().take_while(|batch| fits(batch)).count().max(1).min(waiting.len());
     let rest = waiting.split_off(together);
     let first = std::mem::replace(waiting, rest);
@@ -264,100 +288,107 @@ fn take(targets: &Mutex<HashMap<AckTarget, Waiting>>, target: &AckTarget) -> Opt
     Some(first)
 }
 
-/// For errors of messages that are given back.
-const GIVE_BACK: &str = "give back";
+/// Operation name in the errors of releases.
+const RELEASE: &str = "give back";
 
-/// For errors of acknowledgements.
+/// Operation name in the errors of acknowledgements.
 const ACKNOWLEDGE: &str = "acknowledge";
 
-async fn send(pool: &Pool, limit: Duration, target: &AckTarget, waiting: Waiting) {
+async fn flush_acks(
+    pool: &ConnectionPool,
+    timeout: Duration,
+    target: &AckTarget,
+    waiting: AckQueue,
+) {
     let all = waiting.iter().flat_map(|batch| &batch.receipts);
     let receipts: Vec<Receipt> = all.copied().collect();
-    let answered = ask_ack(pool, limit, target, &receipts).await;
+    let result = send_ack_with_retry(pool, timeout, target, &receipts).await;
     let mut at = 0;
-    for Batch { receipts, answer } in waiting {
-        let of = at..at + receipts.len();
-        at = of.end;
-        let part = answered.as_ref().map(|(statuses, is_certain)| {
-            (statuses.get(of).unwrap_or_default().to_vec(), *is_certain)
+    for PendingAcks { receipts, response } in waiting {
+        let range = at..at + receipts.len();
+        at = range.end;
+        let part = result.as_ref().map(|(statuses, is_certain)| {
+            (statuses.get(range).unwrap_or_default().to_vec(), *is_certain)
         });
         // The caller may have been dropped.
-        let _ = answer.send(part.map_err(Error::clone));
+        let _ = response.send(part.map_err(Error::clone));
     }
 }
 
 /// Returns the statuses, and whether it is certain that no earlier attempt was executed.
-async fn ask_ack(
-    pool: &Pool,
-    limit: Duration,
+async fn send_ack_with_retry(
+    pool: &ConnectionPool,
+    timeout: Duration,
     target: &AckTarget,
     receipts: &[Receipt],
-) -> Answered {
-    let mut tries = Tries::new(ACKNOWLEDGE, limit);
+) -> AckResult {
+    let mut retry = AckRetry::new(ACKNOWLEDGE, timeout);
     loop {
-        match tries.within(ask_ack_once(pool, limit, target, receipts)).await {
-            Ok(answer) => {
-                let table = answer.read::<AckAnswer<'_>>(ACKNOWLEDGE)?;
-                return Ok((table.statuses().into_iter().flatten().collect(), tries.is_certain));
+        match retry.run_attempt(send_ack(pool, timeout, target, receipts)).await {
+            Ok(response) => {
+                let table = response.read::<AckAnswer<'_>>(ACKNOWLEDGE)?;
+                return Ok((table.statuses().into_iter().flatten().collect(), retry.is_certain));
             }
-            Err(error) => tries.after(error).await?,
+            Err(error) => retry.back_off(error).await?,
         }
     }
 }
 
-async fn ask_ack_once(
-    pool: &Pool,
-    limit: Duration,
+async fn send_ack(
+    pool: &ConnectionPool,
+    timeout: Duration,
     (broker, shard, group): &AckTarget,
     receipts: &[Receipt],
-) -> Result<Answer> {
-    let request = Request::new(Opcode::Ack, ACKNOWLEDGE).shard(*shard);
-    let connection = pool.get(&Key::broker(broker, *shard, Purpose::Control)).await?;
+) -> Result<ResponseFrame> {
+    let request = RequestHeader::new(Opcode::Ack, ACKNOWLEDGE).shard(*shard);
+    let connection =
+        pool.get(&ConnectionKey::broker(broker, *shard, ConnectionPurpose::Control)).await?;
     connection
-        .call(request, limit, |fbb| {
+        .call(request, timeout, |fbb| {
             let receipts = Some(fbb.create_vector(receipts));
             Ack::create(fbb, &AckArgs { group: *group, receipts })
         })
         .await
 }
 
-/// Repeats a request while that can help.
-struct Tries {
+/// Retries a request about receipts until a deadline, and tracks whether a failed attempt may have
+/// been executed.
+struct AckRetry {
     operation: &'static str,
     deadline: Instant,
     /// It is certain that no failed attempt was executed.
     is_certain: bool,
 }
 
-impl Tries {
-    fn new(operation: &'static str, limit: Duration) -> Tries {
-        Tries { operation, deadline: Instant::now() + limit, is_certain: true }
+impl AckRetry {
+    fn new(operation: &'static str, timeout: Duration) -> AckRetry {
+        AckRetry { operation, deadline: Instant::now() + timeout, is_certain: true }
     }
 
     /// Runs one attempt, which ends at the deadline.
-    async fn within<T>(&self, asked: impl Future<Output = Result<T>>) -> Result<T> {
-        tokio::time::timeout_at(self.deadline, asked).await.unwrap_or_else(|cause| {
+    async fn run_attempt<T>(&self, attempt: impl Future<Output = Result<T>>) -> Result<T> {
+        tokio::time::timeout_at(self.deadline, attempt).await.unwrap_or_else(|cause| {
             let text = "the broker did not respond in time; the request may have been executed";
-            Err(Error::new(ErrorKind::Unknown, self.operation, text).because(cause))
+            Err(Error::new(ErrorKind::Unknown, self.operation, text).caused_by(cause))
         })
     }
 
-    /// Waits before the next attempt. Returns the error if there is none.
-    async fn after(&mut self, error: Error) -> Result<()> {
-        let again = matches!(
+    /// Waits before the next attempt. Returns the error if no attempt follows.
+    async fn back_off(&mut self, error: Error) -> Result<()> {
+        let is_retryable = matches!(
             error.kind(),
             ErrorKind::Unknown | ErrorKind::Unreachable | ErrorKind::Busy | ErrorKind::Timeout
         );
-        if !again || Instant::now() >= self.deadline {
+        if !is_retryable || Instant::now() >= self.deadline {
             return Err(error.during(self.operation));
         }
         self.is_certain &= error.kind() != ErrorKind::Unknown;
-        tokio::time::sleep(error.retry_after().unwrap_or(PAUSE)).await;
+        tokio::time::sleep(error.retry_after().unwrap_or(RETRY_BACKOFF)).await;
         Ok(())
     }
 }
 
-fn outcome(operation: &'static str, status: u16, is_certain: bool) -> Result<()> {
+fn status_to_result(operation: &'static str, status: u16, is_certain: bool) -> Result<()> {
     match Status::from_code(status) {
         Status::Ok => Ok(()),
         Status::BadReceipt if is_certain => Err(bad_receipt(operation)),
@@ -366,6 +397,6 @@ fn outcome(operation: &'static str, status: u16, is_certain: bool) -> Result<()>
                         either that attempt was executed, or another member has the message";
             Err(Error::new(ErrorKind::Unknown, operation, text))
         }
-        status => Err(Error::of_status(operation, status)),
+        status => Err(Error::from_status(operation, status)),
     }
 }

@@ -1,14 +1,14 @@
 //! Messages that a simple consumer received, with their receipts.
 
-use super::check_time;
-use super::engine::Engine;
-use super::places::TopicShard;
-use super::receipts::{AckTarget, Receipts, Settle};
+use super::check_invisible_time;
+use super::engine::PopEngine;
+use super::receipts::{AckSender, AckTarget, SettleAction};
+use super::targets::PopTarget;
 use crate::boxed::BoxFuture;
 use crate::error::{Error, Result};
-use crate::queues::is_closed;
+use crate::queues::may_be_moving;
 use crate::record::Record;
-use crate::trace::{self, Delivering, TraceResult};
+use crate::trace::{self, DeliveryTrace, TraceResult};
 use ringmq_schema::pop::Receipt;
 use std::fmt;
 use std::ops::Deref;
@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// A received message. It has all methods of a [`Record`]. End it with [`Received::ack`] or
+/// A received message. It has all methods of a [`Record`]. Settle it with [`Received::ack`] or
 /// [`Received::retry_after`]; if you only drop it, it is delivered again when its invisible time is
 /// over.
 #[must_use = "a message that is not acknowledged is delivered again"]
@@ -24,11 +24,11 @@ pub struct Received {
     record: Record,
     pub(super) receipt: Receipt,
     pub(super) group_id: u32,
-    pub(super) place: Arc<TopicShard>,
+    pub(super) target: Arc<PopTarget>,
     /// About when another member may get the message.
-    until: Instant,
-    engine: Arc<Engine>,
-    traced: Option<Box<Delivering>>,
+    invisible_until: Instant,
+    engine: Arc<PopEngine>,
+    traced: Option<Box<DeliveryTrace>>,
     /// Makes a shutdown wait while the application has the message.
     _in_process: Option<watch::Receiver<()>>,
 }
@@ -38,34 +38,35 @@ impl Received {
         record: Record,
         receipt: Receipt,
         group_id: u32,
-        place: Arc<TopicShard>,
+        target: Arc<PopTarget>,
         until: Instant,
-        engine: Arc<Engine>,
+        engine: Arc<PopEngine>,
     ) -> Received {
         Received {
             record,
             receipt,
             group_id,
-            place,
-            until,
+            target,
+            invisible_until: until,
             engine,
             traced: None,
             _in_process: None,
         }
     }
 
-    /// Begins its delivery to the program.
-    pub(super) fn handed_out(mut self) -> Received {
-        let Engine { trace, settings, in_process, .. } = &*self.engine;
-        self.traced = trace::begin(trace.as_ref(), &self.record, &settings.group).map(Box::new);
+    /// Marks the message as delivered to the application, and begins its trace.
+    pub(super) fn begin_delivery(mut self) -> Received {
+        let PopEngine { trace, settings, in_process, .. } = &*self.engine;
+        self.traced =
+            trace::begin_delivery(trace.as_ref(), &self.record, &settings.group).map(Box::new);
         self._in_process = Some(in_process.subscribe());
         self
     }
 
     /// Reports how its delivery ended, if it is traced.
-    pub(super) fn ended(self, done: &Result<()>, result: TraceResult) {
+    pub(super) fn end_trace(self, done: &Result<()>, result: TraceResult) {
         if let Some(traced) = self.traced {
-            traced.answered(done, result);
+            traced.end_after_settle(done, result);
         }
     }
 
@@ -90,27 +91,27 @@ impl Received {
     /// # Ok(()) }
     /// ```
     pub async fn ack(self) -> Result<()> {
-        let done = self.settle(Settle::Ack).await.map(drop);
-        self.ended(&done, TraceResult::Consumed);
+        let done = self.settle(SettleAction::Ack).await.map(drop);
+        self.end_trace(&done, TraceResult::Consumed);
         done
     }
 
     /// Hides the message from the other members for this long, from the time of the call: up to 12
     /// h.
     pub async fn extend(&mut self, time: Duration) -> Result<()> {
-        let invisible_ms = check_time("extend", time, 0)?;
+        let invisible_ms = check_invisible_time("extend", time, 0)?;
         let begun = Instant::now();
-        self.receipt = self.settle(Settle::Hide("extend", invisible_ms)).await?;
-        self.until = begun + time;
+        self.receipt = self.settle(SettleAction::Hide("extend", invisible_ms)).await?;
+        self.invisible_until = begun + time;
         Ok(())
     }
 
     /// Rejects (nacks) the message. The group gets it again after this time, as the next attempt:
     /// up to 12 h.
     pub async fn retry_after(self, time: Duration) -> Result<()> {
-        let invisible_ms = check_time("retry", time, 0)?;
-        let done = self.settle(Settle::Hide("retry", invisible_ms)).await.map(drop);
-        self.ended(&done, TraceResult::RetriedLater);
+        let invisible_ms = check_invisible_time("retry", time, 0)?;
+        let done = self.settle(SettleAction::Hide("retry", invisible_ms)).await.map(drop);
+        self.end_trace(&done, TraceResult::RetriedLater);
         done
     }
 
@@ -118,8 +119,8 @@ impl Received {
     /// this delivery does not count as an attempt. Use it for messages that you did not begin to
     /// process. Brokers of 0.1.0 count the attempt.
     pub async fn give_back(self) -> Result<()> {
-        let done = self.settle(Settle::GiveBack).await.map(drop);
-        self.ended(&done, TraceResult::RetriedLater);
+        let done = self.settle(SettleAction::Release).await.map(drop);
+        self.end_trace(&done, TraceResult::RetriedLater);
         done
     }
 
@@ -130,43 +131,44 @@ impl Received {
 
     /// About how much of the invisible time is left.
     pub fn time_left(&self) -> Duration {
-        self.until.saturating_duration_since(Instant::now())
+        self.invisible_until.saturating_duration_since(Instant::now())
     }
 
     /// When the message is delivered again if it is not acknowledged.
-    pub(super) fn until(&self) -> Instant {
-        self.until
+    pub(super) fn invisible_until(&self) -> Instant {
+        self.invisible_until
     }
 
     /// Where its acknowledgement goes.
     pub(super) fn ack_target(&self) -> AckTarget {
-        self.place.ack_target(self.group_id)
+        self.target.ack_target(self.group_id)
     }
 
-    async fn settle(&self, how: Settle) -> Result<Receipt> {
-        // Its old broker may be gone.
-        if self.engine.routes.moved_on(self.record.queue()).is_some() {
-            return self.follow(how).await.map_err(|error| error.on(self.name()));
+    async fn settle(&self, action: SettleAction) -> Result<Receipt> {
+        // The queue's old broker may be gone.
+        if self.engine.routes.moved_queue(self.record.queue()).is_some() {
+            return self.settle_after_move(action).await.map_err(|error| error.on(self.name()));
         }
-        let mut done = self.engine.receipts.settle(self.ack_target(), self.receipt, how).await;
+        let mut done = self.engine.receipts.settle(self.ack_target(), self.receipt, action).await;
         if self.has_moved(&done) {
-            done = self.follow(how).await;
+            done = self.settle_after_move(action).await;
         }
         done.map_err(|error| error.on(self.name()))
     }
 
     /// Whether a request has failed because the queue moves, or is on another broker.
     fn has_moved<T>(&self, done: &Result<T>) -> bool {
-        let (routes, queue) = (&self.engine.routes, self.record.queue());
-        is_closed(done) && routes.known(&queue.topic).is_some_and(|route| route.has_moves())
-            || done.is_err() && routes.moved_on(queue).is_some()
+        let routes = &self.engine.routes;
+        let queue = self.record.queue();
+        may_be_moving(done) && routes.cached(&queue.topic).is_some_and(|route| route.has_moves())
+            || done.is_err() && routes.moved_queue(queue).is_some()
     }
 
-    fn follow(&self, how: Settle) -> BoxFuture<'_, Result<Receipt>> {
-        let Engine { asker, routes, receipts, settings, .. } = &*self.engine;
-        Box::pin(asker.following(routes, self.record.queue(), move |at| async move {
-            let group = asker.group_id(&at.place.broker, &settings.group).await?;
-            receipts.settle_at(at, group, self.receipt, how).await
+    fn settle_after_move(&self, action: SettleAction) -> BoxFuture<'_, Result<Receipt>> {
+        let PopEngine { rpc, routes, receipts, settings, .. } = &*self.engine;
+        Box::pin(rpc.call_following_moves(routes, self.record.queue(), move |at| async move {
+            let group = rpc.group_id(&at.place.broker, &settings.group).await?;
+            receipts.settle_at(at, group, self.receipt, action).await
         }))
     }
 
@@ -193,56 +195,61 @@ impl fmt::Debug for Received {
 }
 
 /// Acknowledges messages. Returns a result for each.
-pub(super) async fn ack_all(receipts: &Receipts, messages: Vec<Received>) -> Vec<Result<()>> {
-    settle(receipts, messages, TraceResult::Consumed).await
+pub(super) async fn ack_all(receipts: &AckSender, messages: Vec<Received>) -> Vec<Result<()>> {
+    settle_all(receipts, messages, TraceResult::Consumed).await
 }
 
-/// Gives messages back as if they had not been received. Returns a result for each.
-pub(super) async fn give_back_all(receipts: &Receipts, messages: Vec<Received>) -> Vec<Result<()>> {
-    settle(receipts, messages, TraceResult::RetriedLater).await
+/// Releases messages as if they had not been received. Returns a result for each.
+pub(super) async fn release_all(receipts: &AckSender, messages: Vec<Received>) -> Vec<Result<()>> {
+    settle_all(receipts, messages, TraceResult::RetriedLater).await
 }
 
-/// Ends messages with one request for those of a place that follow each other, as the messages of an
-/// answer do.
-async fn settle(
-    receipts: &Receipts,
+/// Acknowledges or releases messages. Consecutive ones from the same pop target, as in a response,
+/// share one request.
+async fn settle_all(
+    receipts: &AckSender,
     messages: Vec<Received>,
     result: TraceResult,
 ) -> Vec<Result<()>> {
-    let runs = messages.chunk_by(|a, b| Arc::ptr_eq(&a.place, &b.place));
-    let ending: Vec<_> = runs.map(|run| settle_run(receipts, run, result)).collect();
+    let chunks = messages.chunk_by(|a, b| Arc::ptr_eq(&a.target, &b.target));
+    let ending: Vec<_> = chunks.map(|chunk| settle_chunk(receipts, chunk, result)).collect();
     let done: Vec<Result<()>> =
         futures_util::future::join_all(ending).await.into_iter().flatten().collect();
-    messages.into_iter().zip(&done).for_each(|(message, done)| message.ended(done, result));
+    messages.into_iter().zip(&done).for_each(|(message, done)| message.end_trace(done, result));
     done
 }
 
-async fn settle_run(receipts: &Receipts, run: &[Received], result: TraceResult) -> Vec<Result<()>> {
-    let Some(first) = run.first() else { return Vec::new() };
-    let of: Vec<Receipt> = run.iter().map(|message| message.receipt).collect();
-    let how = if result == TraceResult::Consumed { Settle::Ack } else { Settle::GiveBack };
-    if first.engine.routes.moved_on(first.record.queue()).is_some() {
-        let each: Vec<_> = run.iter().map(|message| message.settle(how)).collect();
+async fn settle_chunk(
+    receipts: &AckSender,
+    chunk: &[Received],
+    result: TraceResult,
+) -> Vec<Result<()>> {
+    let Some(first) = chunk.first() else { return Vec::new() };
+    let handles: Vec<Receipt> = chunk.iter().map(|message| message.receipt).collect();
+    let action =
+        if result == TraceResult::Consumed { SettleAction::Ack } else { SettleAction::Release };
+    if first.engine.routes.moved_queue(first.record.queue()).is_some() {
+        let each: Vec<_> = chunk.iter().map(|message| message.settle(action)).collect();
         let done = futures_util::future::join_all(each).await;
         return done.into_iter().map(|it| it.map(drop)).collect();
     }
-    let mut done = match how {
-        Settle::Ack => receipts.ack(first.ack_target(), of).await,
-        _ => receipts.give_back(&first.ack_target(), &of).await,
+    let mut done = match action {
+        SettleAction::Ack => receipts.ack(first.ack_target(), handles).await,
+        _ => receipts.release(&first.ack_target(), &handles).await,
     };
-    let moved: Vec<usize> = (0..done.len()).filter(|at| run[*at].has_moved(&done[*at])).collect();
-    let following: Vec<_> = moved.iter().map(|at| run[*at].follow(how)).collect();
+    let moved: Vec<usize> = (0..done.len()).filter(|at| chunk[*at].has_moved(&done[*at])).collect();
+    let following: Vec<_> = moved.iter().map(|at| chunk[*at].settle_after_move(action)).collect();
     for (at, result) in moved.into_iter().zip(futures_util::future::join_all(following).await) {
         done[at] = result.map(drop);
     }
-    let named = done.into_iter().zip(run);
+    let named = done.into_iter().zip(chunk);
     named.map(|(done, message)| done.map_err(|error| error.on(message.name()))).collect()
 }
 
-/// The error for a refused receipt.
+/// The error for a rejected receipt.
 pub(super) fn bad_receipt(operation: &'static str) -> Error {
-    let mut error = Error::of_status(operation, ringmq_schema::error::Status::BadReceipt);
-    error.say(
+    let mut error = Error::from_status(operation, ringmq_schema::error::Status::BadReceipt);
+    error.set_message(
         "the receipt is outdated: the message was handed out again after its invisible time, or the group was reset",
     );
     error

@@ -1,29 +1,29 @@
-//! Counts the requests that are in flight at each place, and decides whether another may be sent.
+//! Counts the requests that are in flight at each pop target, and decides whether another may be
+//! sent.
 //!
 //! Invariants:
-//! - a place has no more requests than the consumer has calls of `receive`. Responses can overtake
+//! - a target has no more requests than the consumer has calls of `receive`. Responses can overtake
 //!   each other, so this is what keeps a queue in order for calls that follow each other;
-//! - a place has no more long polls than there are waiting calls, and at most [`POLLS`].
+//! - a target has no more long polls than there are waiting calls, and at most [`LONG_POLLS_MAX`].
 
-use super::places::TopicShardKey;
+use super::targets::PopTargetKey;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// Most long polls that wait at a shard.
-const POLLS: usize = 8;
+/// Maximum number of pending long polls at a shard.
+const LONG_POLLS_MAX: usize = 8;
 
-/// How long a request may take.
+/// Whether a request returns at once or waits at the broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
-    /// It is answered at once: a pop that does not wait, or a release of messages.
-    Brief,
-    /// A long poll.
-    Poll,
+pub(super) enum PopRequestKind {
+    /// Gets an immediate response: a pop that does not wait, or a release of messages.
+    Immediate,
+    LongPoll,
 }
 
-/// What a request says about its place.
+/// What a finished request shows about its pop target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(super) enum PopOutcome {
     /// The response was full: there may be more messages.
     Full,
     /// There are no more messages.
@@ -34,123 +34,127 @@ pub(super) enum Outcome {
 }
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-struct AtPlace {
+struct TargetRequests {
     polls: usize,
-    brief: usize,
+    immediate: usize,
     /// The last response was full.
     has_more: bool,
-    /// A brief request is late.
-    is_silent: bool,
+    /// The response to an immediate request is overdue.
+    is_overdue: bool,
     /// The last long poll failed.
     has_failed: bool,
 }
 
-/// The requests of one consumer.
+/// The requests that one simple consumer has in flight, by pop target.
 #[derive(Debug, Default)]
-pub(super) struct Requests {
-    places: HashMap<TopicShardKey, AtPlace>,
+pub(super) struct InFlightPops {
+    targets: HashMap<PopTargetKey, TargetRequests>,
     /// Number of calls of `receive`.
     pub(super) calls: usize,
-    /// Number of those that wait for long polls.
+    /// Number of `receive` calls that wait for long polls.
     pub(super) waiting: usize,
 }
 
-impl Requests {
-    fn at(&self, place: &TopicShardKey) -> AtPlace {
-        self.places.get(place).copied().unwrap_or_default()
+impl InFlightPops {
+    fn state_of(&self, target: &PopTargetKey) -> TargetRequests {
+        self.targets.get(target).copied().unwrap_or_default()
     }
 
-    fn change(&mut self, place: &TopicShardKey, change: impl FnOnce(&mut AtPlace)) {
-        let mut at = self.at(place);
-        change(&mut at);
-        if at == AtPlace::default() {
-            self.places.remove(place);
+    fn update(&mut self, target: &PopTargetKey, change: impl FnOnce(&mut TargetRequests)) {
+        let mut state = self.state_of(target);
+        change(&mut state);
+        if state == TargetRequests::default() {
+            self.targets.remove(target);
         } else {
-            self.places.insert(place.clone(), at);
+            self.targets.insert(target.clone(), state);
         }
     }
 
-    fn has_room(&self, at: AtPlace) -> bool {
-        at.polls + at.brief < self.calls
+    fn has_capacity(&self, state: TargetRequests) -> bool {
+        state.polls + state.immediate < self.calls
     }
 
-    pub(super) fn begin(&mut self, place: &TopicShardKey, kind: Kind) {
-        self.change(place, |at| match kind {
-            Kind::Brief => at.brief += 1,
-            Kind::Poll => at.polls += 1,
+    pub(super) fn begin(&mut self, target: &PopTargetKey, kind: PopRequestKind) {
+        self.update(target, |state| match kind {
+            PopRequestKind::Immediate => state.immediate += 1,
+            PopRequestKind::LongPoll => state.polls += 1,
         });
     }
 
-    pub(super) fn end(&mut self, place: &TopicShardKey, kind: Kind, outcome: Outcome) {
-        self.change(place, |at| {
+    pub(super) fn end(&mut self, target: &PopTargetKey, kind: PopRequestKind, outcome: PopOutcome) {
+        self.update(target, |state| {
             match kind {
-                Kind::Brief => at.brief -= 1,
-                Kind::Poll => at.polls -= 1,
+                PopRequestKind::Immediate => state.immediate -= 1,
+                PopRequestKind::LongPoll => state.polls -= 1,
             }
-            at.is_silent = false;
-            at.has_failed |= kind == Kind::Poll && outcome == Outcome::Failed;
-            if outcome != Outcome::Released {
-                at.has_more = outcome == Outcome::Full;
+            state.is_overdue = false;
+            state.has_failed |= kind == PopRequestKind::LongPoll && outcome == PopOutcome::Failed;
+            if outcome != PopOutcome::Released {
+                state.has_more = outcome == PopOutcome::Full;
             }
         });
     }
 
-    /// Notes that a place is late, so that nobody waits for it again before it has responded.
-    pub(super) fn note_silent(&mut self, place: &TopicShardKey) {
-        self.change(place, |at| at.is_silent = at.brief > 0);
+    /// Marks a target as overdue, so that nobody waits for it again before it has responded.
+    pub(super) fn mark_overdue(&mut self, target: &PopTargetKey) {
+        self.update(target, |state| state.is_overdue = state.immediate > 0);
     }
 
-    /// Allows a long poll at a place where the last one failed.
-    pub(super) fn forget_failure(&mut self, place: &TopicShardKey) {
-        self.change(place, |at| at.has_failed = false);
+    /// Allows a long poll at a target where the last one failed.
+    pub(super) fn clear_failure(&mut self, target: &PopTargetKey) {
+        self.update(target, |state| state.has_failed = false);
     }
 
-    /// Whether a brief request may be sent. A place with a waiting long poll has no messages, unless
-    /// its last response was full.
-    pub(super) fn may_ask(&self, place: &TopicShardKey) -> bool {
-        let at = self.at(place);
-        !at.is_silent && self.has_room(at) && (at.polls == 0 || at.has_more)
+    /// Whether an immediate request may be sent. A target with a waiting long poll has no messages,
+    /// unless its last response was full.
+    pub(super) fn may_short_poll(&self, target: &PopTargetKey) -> bool {
+        let state = self.state_of(target);
+        !state.is_overdue && self.has_capacity(state) && (state.polls == 0 || state.has_more)
     }
 
-    /// Whether a brief request has to end before another is sent, and is expected to do so soon.
-    pub(super) fn is_busy(&self, place: &TopicShardKey) -> bool {
-        let at = self.at(place);
-        !at.is_silent && at.brief > 0 && !self.has_room(at)
+    /// Whether an immediate request has to end before another is sent, and is expected to do so
+    /// soon.
+    pub(super) fn is_busy(&self, target: &PopTargetKey) -> bool {
+        let state = self.state_of(target);
+        !state.is_overdue && state.immediate > 0 && !self.has_capacity(state)
     }
 
-    /// Whether a brief request would probably bring messages.
-    pub(super) fn has_more(&self, place: &TopicShardKey) -> bool {
-        self.at(place).has_more && self.may_ask(place)
+    /// Whether an immediate request would probably bring messages.
+    pub(super) fn has_more(&self, target: &PopTargetKey) -> bool {
+        self.state_of(target).has_more && self.may_short_poll(target)
     }
 
-    pub(super) fn may_poll(&self, place: &TopicShardKey) -> bool {
-        let at = self.at(place);
-        let is_wanted = at.polls < self.waiting.min(POLLS);
-        is_wanted && self.has_room(at) && !at.has_more && !at.has_failed
+    pub(super) fn may_long_poll(&self, target: &PopTargetKey) -> bool {
+        let state = self.state_of(target);
+        let is_wanted = state.polls < self.waiting.min(LONG_POLLS_MAX);
+        is_wanted && self.has_capacity(state) && !state.has_more && !state.has_failed
     }
 
-    pub(super) fn has_polls(&self, place: &TopicShardKey) -> bool {
-        self.at(place).polls > 0
+    pub(super) fn has_polls(&self, target: &PopTargetKey) -> bool {
+        self.state_of(target).polls > 0
     }
 
-    pub(super) fn has_requests(&self, place: &TopicShardKey) -> bool {
-        let at = self.at(place);
-        at.polls + at.brief > 0
+    pub(super) fn has_requests(&self, target: &PopTargetKey) -> bool {
+        let state = self.state_of(target);
+        state.polls + state.immediate > 0
     }
 
-    /// Whether any place is late.
-    pub(super) fn has_silent(&self) -> bool {
-        self.places.values().any(|at| at.is_silent)
+    /// Whether the response of any target is overdue.
+    pub(super) fn has_overdue(&self) -> bool {
+        self.targets.values().any(|state| state.is_overdue)
     }
 
-    /// The brokers that owe the response to a brief request.
+    /// The brokers that owe the response to an immediate request.
     pub(super) fn awaited_brokers(&self) -> impl Iterator<Item = Arc<str>> {
-        self.places.iter().filter(|(_, at)| at.brief > 0).map(|(place, _)| Arc::clone(&place.0))
+        self.targets
+            .iter()
+            .filter(|(_, state)| state.immediate > 0)
+            .map(|(target, _)| Arc::clone(&target.0))
     }
 
-    /// Whether any place has a brief request.
-    pub(super) fn has_brief(&self) -> bool {
-        self.places.values().any(|at| at.brief > 0)
+    /// Whether any target has an immediate request in flight.
+    pub(super) fn has_immediate(&self) -> bool {
+        self.targets.values().any(|state| state.immediate > 0)
     }
 }
 
@@ -158,38 +162,38 @@ impl Requests {
 mod tests {
     use super::*;
 
-    fn place() -> TopicShardKey {
+    fn target() -> PopTargetKey {
         ("broker-a".into(), 1, 0, None)
     }
 
     #[test]
-    fn one_call_sends_nothing_beside_a_request_in_flight() {
-        for kind in [Kind::Brief, Kind::Poll] {
-            let mut requests = Requests { calls: 1, waiting: 1, ..Requests::default() };
-            requests.begin(&place(), kind);
-            requests.end(&place(), kind, Outcome::Full);
-            assert!(requests.has_more(&place()) && !requests.may_poll(&place()));
-            requests.begin(&place(), kind);
-            assert!(!requests.may_ask(&place()) && !requests.has_more(&place()));
-            requests.note_silent(&place());
-            assert!(!requests.is_busy(&place()) && !requests.may_poll(&place()));
-            requests.end(&place(), kind, Outcome::Drained);
-            assert!(requests.may_ask(&place()) && requests.may_poll(&place()));
-            assert!(requests.places.is_empty(), "nothing is kept of an idle place");
+    fn a_single_call_sends_nothing_while_a_request_is_in_flight() {
+        for kind in [PopRequestKind::Immediate, PopRequestKind::LongPoll] {
+            let mut requests = InFlightPops { calls: 1, waiting: 1, ..InFlightPops::default() };
+            requests.begin(&target(), kind);
+            requests.end(&target(), kind, PopOutcome::Full);
+            assert!(requests.has_more(&target()) && !requests.may_long_poll(&target()));
+            requests.begin(&target(), kind);
+            assert!(!requests.may_short_poll(&target()) && !requests.has_more(&target()));
+            requests.mark_overdue(&target());
+            assert!(!requests.is_busy(&target()) && !requests.may_long_poll(&target()));
+            requests.end(&target(), kind, PopOutcome::Drained);
+            assert!(requests.may_short_poll(&target()) && requests.may_long_poll(&target()));
+            assert!(requests.targets.is_empty(), "nothing is kept of an idle place");
         }
     }
 
     #[test]
-    fn several_calls_poll_side_by_side_up_to_the_limit() {
-        let mut requests = Requests { calls: 20, waiting: 20, ..Requests::default() };
+    fn several_calls_poll_concurrently_up_to_the_limit() {
+        let mut requests = InFlightPops { calls: 20, waiting: 20, ..InFlightPops::default() };
         let mut polls = 0;
-        while requests.may_poll(&place()) {
-            requests.begin(&place(), Kind::Poll);
+        while requests.may_long_poll(&target()) {
+            requests.begin(&target(), PopRequestKind::LongPoll);
             polls += 1;
         }
-        assert_eq!(polls, POLLS);
-        assert!(!requests.may_ask(&place()));
-        requests.end(&place(), Kind::Poll, Outcome::Full);
-        assert!(requests.may_ask(&place()));
+        assert_eq!(polls, LONG_POLLS_MAX);
+        assert!(!requests.may_short_poll(&target()));
+        requests.end(&target(), PopRequestKind::LongPoll, PopOutcome::Full);
+        assert!(requests.may_short_poll(&target()));
     }
 }

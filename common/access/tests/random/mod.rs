@@ -1,10 +1,10 @@
-//! Numbers that look random and are the same in each run.
+//! Deterministic pseudo-random numbers.
 
-/// See the module.
+/// A seeded splitmix64 generator.
 pub(crate) struct Random(u64);
 
 impl Random {
-    /// With this seed.
+    /// Creates a generator with this seed.
     pub(crate) fn new(seed: u64) -> Random {
         Random(seed)
     }

@@ -3,196 +3,203 @@
 //!
 //! Each sign and operator of a calculation counts as a term, so that the tree has a bounded depth.
 
-use super::{Parsed, Parser, Read, What, kind_of, test};
+use super::{FilterParser, ParseResult, Subexpr, SubexprKind, predicate_expr, type_name};
 use crate::DEPTH_MAX;
 use crate::call::{ARGUMENTS_MAX, CALLS_MAX, check_function_name};
 use crate::error::ErrorKind;
-use crate::number::{NotANumber, Number, Operator};
-use crate::token::{Keyword, Word};
-use crate::tree::{Calculation, Test, Value};
+use crate::number::{ArithmeticOp, Number, ParseNumberError};
+use crate::token::{Keyword, TokenKind};
+use crate::tree::{ArithmeticExpr, Predicate, ValueExpr};
 
-impl Parser<'_> {
+impl FilterParser<'_> {
     /// Parses a value, with the operators that bind loosest. Without an operator, it may also be a
     /// condition in parentheses.
-    pub(super) fn sum(&mut self) -> Parsed<Read> {
-        let mut left = self.product()?;
-        while let Word::Plus | Word::Minus = self.token.word {
-            let is_sum = self.token.word == Word::Plus;
-            let by = if is_sum { Operator::Add } else { Operator::Subtract };
-            left = self.operation(left, by, Parser::product)?;
+    pub(super) fn parse_sum(&mut self) -> ParseResult<Subexpr> {
+        let mut left = self.parse_product()?;
+        while let TokenKind::Plus | TokenKind::Minus = self.token.kind {
+            let is_sum = self.token.kind == TokenKind::Plus;
+            let op = if is_sum { ArithmeticOp::Add } else { ArithmeticOp::Subtract };
+            left = self.parse_binary(left, op, FilterParser::parse_product)?;
         }
         Ok(left)
     }
 
-    fn product(&mut self) -> Parsed<Read> {
-        let mut left = self.perhaps_signed()?;
-        while let Word::Star | Word::Slash = self.token.word {
-            let is_product = self.token.word == Word::Star;
-            let by = if is_product { Operator::Multiply } else { Operator::Divide };
-            left = self.operation(left, by, Parser::perhaps_signed)?;
+    fn parse_product(&mut self) -> ParseResult<Subexpr> {
+        let mut left = self.parse_unary()?;
+        while let TokenKind::Star | TokenKind::Slash = self.token.kind {
+            let is_product = self.token.kind == TokenKind::Star;
+            let op = if is_product { ArithmeticOp::Multiply } else { ArithmeticOp::Divide };
+            left = self.parse_binary(left, op, FilterParser::parse_unary)?;
         }
         Ok(left)
     }
 
-    /// Parses an operator and what follows it.
-    fn operation(
+    /// Parses an operator and its right operand.
+    fn parse_binary(
         &mut self,
-        left: Read,
-        by: Operator,
-        operand: impl Fn(&mut Self) -> Parsed<Read>,
-    ) -> Parsed<Read> {
+        left: Subexpr,
+        op: ArithmeticOp,
+        operand: impl Fn(&mut Self) -> ParseResult<Subexpr>,
+    ) -> ParseResult<Subexpr> {
         let at = left.at;
-        let left = self.calculable(left)?;
-        self.count(self.token.at)?;
+        let left = self.require_numeric(left)?;
+        self.count_term(self.token.at)?;
         self.advance()?;
         let right = operand(self)?;
-        let right = self.calculable(right)?;
-        let calculation = Calculation::Both { left, by, right };
-        Ok(Read { what: What::Value(Value::Calculated(Box::new(calculation))), at })
+        let right = self.require_numeric(right)?;
+        let calculation = ArithmeticExpr::Binary { left, op, right };
+        Ok(Subexpr { kind: SubexprKind::Value(ValueExpr::Calculated(Box::new(calculation))), at })
     }
 
-    /// Returns a value of which a number can be calculated.
-    pub(super) fn calculable(&self, read: Read) -> Parsed<Value> {
-        let at = read.at;
-        match self.value(read)? {
-            value @ (Value::Text(_) | Value::Truth(_)) => {
-                Err(self.wrong(ErrorKind::NotCalculable { found: kind_of(&value) }, at))
+    /// Returns the subexpression as an arithmetic operand. Strings, booleans and conditions are
+    /// errors.
+    pub(super) fn require_numeric(&self, expr: Subexpr) -> ParseResult<ValueExpr> {
+        let at = expr.at;
+        match self.require_value(expr)? {
+            value @ (ValueExpr::Text(_) | ValueExpr::Bool(_)) => {
+                Err(self.error(ErrorKind::NotNumeric { found: type_name(&value) }, at))
             }
             value => Ok(value),
         }
     }
 
-    fn perhaps_signed(&mut self) -> Parsed<Read> {
-        match self.token.word {
-            Word::Plus | Word::Minus => self.signed(self.token.at),
-            _ => self.primary(),
+    fn parse_unary(&mut self) -> ParseResult<Subexpr> {
+        match self.token.kind {
+            TokenKind::Plus | TokenKind::Minus => self.parse_signed(self.token.at),
+            _ => self.parse_primary(),
         }
     }
 
-    fn primary(&mut self) -> Parsed<Read> {
+    fn parse_primary(&mut self) -> ParseResult<Subexpr> {
         let at = self.token.at;
-        let value = match &self.token.word {
-            Word::Open => return self.parenthesis(at),
-            Word::Number(text) => Value::Number(self.number(text, false, at)?),
-            Word::Name(name) => Value::Name(name.clone().into_owned()),
-            Word::Text(text) => Value::Text(text.clone().into_owned()),
-            Word::Keyword(Keyword::True) => Value::Truth(true),
-            Word::Keyword(Keyword::False) => Value::Truth(false),
-            Word::Keyword(Keyword::Null) => return Err(self.wrong(ErrorKind::NullValue, at)),
+        let value = match &self.token.kind {
+            TokenKind::LeftParen => return self.parse_parenthesized(at),
+            TokenKind::Number(text) => ValueExpr::Number(self.parse_number(text, false, at)?),
+            TokenKind::Name(name) => ValueExpr::Property(name.clone().into_owned()),
+            TokenKind::Text(text) => ValueExpr::Text(text.clone().into_owned()),
+            TokenKind::Keyword(Keyword::True) => ValueExpr::Bool(true),
+            TokenKind::Keyword(Keyword::False) => ValueExpr::Bool(false),
+            TokenKind::Keyword(Keyword::Null) => return Err(self.error(ErrorKind::NullValue, at)),
             _ => return Err(self.unexpected("a property, a constant or (")),
         };
         self.advance()?;
         match value {
-            Value::Name(name) if self.token.word == Word::Open => self.call(name, at),
-            value => Ok(Read { what: What::Value(value), at }),
+            ValueExpr::Property(name) if self.token.kind == TokenKind::LeftParen => {
+                self.parse_call(name, at)
+            }
+            value => Ok(Subexpr { kind: SubexprKind::Value(value), at }),
         }
     }
 
     /// Parses the arguments of a call, from its parenthesis on.
-    fn call(&mut self, name: String, at: usize) -> Parsed<Read> {
-        check_function_name(&name).map_err(|kind| self.wrong(kind, at))?;
-        self.count(at)?;
+    fn parse_call(&mut self, name: String, at: usize) -> ParseResult<Subexpr> {
+        check_function_name(&name).map_err(|kind| self.error(kind, at))?;
+        self.count_term(at)?;
         self.calls += 1;
         if self.calls > CALLS_MAX {
-            return Err(self.wrong(ErrorKind::TooManyCalls, at));
+            return Err(self.error(ErrorKind::TooManyCalls, at));
         }
         self.advance()?;
         let mut arguments = Vec::new();
-        while !self.take(&Word::Close)? {
+        while !self.accept(&TokenKind::RightParen)? {
             if !arguments.is_empty() {
-                self.expect(&Word::Comma, "a comma or )")?;
+                self.expect(&TokenKind::Comma, "a comma or )")?;
             }
             if arguments.len() == ARGUMENTS_MAX {
-                return Err(self.wrong(ErrorKind::TooManyArguments, self.token.at));
+                return Err(self.error(ErrorKind::TooManyArguments, self.token.at));
             }
-            arguments.push(self.argument()?);
+            arguments.push(self.parse_argument()?);
         }
-        Ok(test(Test::Call { name, arguments, negated: false }, at))
+        Ok(predicate_expr(Predicate::Call { name, arguments, negated: false }, at))
     }
 
-    fn argument(&mut self) -> Parsed<Value> {
+    fn parse_argument(&mut self) -> ParseResult<ValueExpr> {
         let at = self.token.at;
-        let is_negative = self.take(&Word::Minus)?;
-        let is_signed = is_negative || self.take(&Word::Plus)?;
-        let value = match &self.token.word {
-            Word::Number(text) => Value::Number(self.number(text, is_negative, at)?.plain()),
+        let is_negative = self.accept(&TokenKind::Minus)?;
+        let is_signed = is_negative || self.accept(&TokenKind::Plus)?;
+        let value = match &self.token.kind {
+            TokenKind::Number(text) => {
+                ValueExpr::Number(self.parse_number(text, is_negative, at)?.normalized())
+            }
             _ if is_signed => return Err(self.unexpected("a number after the sign")),
-            Word::Text(text) => Value::Text(text.clone().into_owned()),
-            Word::Keyword(Keyword::True) => Value::Truth(true),
-            Word::Keyword(Keyword::False) => Value::Truth(false),
+            TokenKind::Text(text) => ValueExpr::Text(text.clone().into_owned()),
+            TokenKind::Keyword(Keyword::True) => ValueExpr::Bool(true),
+            TokenKind::Keyword(Keyword::False) => ValueExpr::Bool(false),
             _ => return Err(self.unexpected("a constant (a function reads properties itself)")),
         };
         self.advance()?;
         Ok(value)
     }
 
-    fn parenthesis(&mut self, at: usize) -> Parsed<Read> {
+    fn parse_parenthesized(&mut self, at: usize) -> ParseResult<Subexpr> {
         if self.depth == DEPTH_MAX {
-            return Err(self.wrong(ErrorKind::TooDeep, at));
+            return Err(self.error(ErrorKind::TooDeep, at));
         }
         self.depth += 1;
         self.advance()?;
-        let inner = self.any()?;
-        self.expect(&Word::Close, "AND, OR or )")?;
+        let inner = self.parse_or()?;
+        self.expect(&TokenKind::RightParen, "AND, OR or )")?;
         self.depth -= 1;
-        Ok(Read { what: inner.what, at })
+        Ok(Subexpr { kind: inner.kind, at })
     }
 
-    fn signed(&mut self, at: usize) -> Parsed<Read> {
-        let is_negative = self.advance()?.word == Word::Minus;
-        let value = match self.token.word {
-            Word::Number(text) => {
-                let number = self.number(text, is_negative, at)?;
+    fn parse_signed(&mut self, at: usize) -> ParseResult<Subexpr> {
+        let is_negative = self.advance()?.kind == TokenKind::Minus;
+        let value = match self.token.kind {
+            TokenKind::Number(text) => {
+                let number = self.parse_number(text, is_negative, at)?;
                 self.advance()?;
-                Value::Number(number)
+                ValueExpr::Number(number)
             }
-            Word::Name(_) | Word::Open => {
-                let operand = self.primary()?;
-                self.count(at)?;
-                self.calculable(operand)?.signed(is_negative)
+            TokenKind::Name(_) | TokenKind::LeftParen => {
+                let operand = self.parse_primary()?;
+                self.count_term(at)?;
+                self.require_numeric(operand)?.with_sign(is_negative)
             }
             _ => return Err(self.unexpected("a number, a property or ( after the sign")),
         };
-        Ok(Read { what: What::Value(value), at })
+        Ok(Subexpr { kind: SubexprKind::Value(value), at })
     }
 
-    fn number(&self, text: &str, is_negative: bool, at: usize) -> Parsed<Number> {
-        Number::written(text, is_negative).map_err(|why| match why {
-            NotANumber::Malformed => self.wrong(ErrorKind::BadNumber, at),
-            NotANumber::Range => self.wrong(ErrorKind::NumberRange, at),
+    fn parse_number(&self, text: &str, is_negative: bool, at: usize) -> ParseResult<Number> {
+        Number::parse_literal(text, is_negative).map_err(|error| match error {
+            ParseNumberError::Malformed => self.error(ErrorKind::BadNumber, at),
+            ParseNumberError::OutOfRange => self.error(ErrorKind::NumberRange, at),
         })
     }
 }
 
-impl Value {
+impl ValueExpr {
     /// The value as it is compared: there is no difference between 2 and 2.0.
-    pub(super) fn plain(self) -> Value {
+    pub(super) fn normalized(self) -> ValueExpr {
         match self {
-            Value::Number(number) => Value::Number(number.plain()),
+            ValueExpr::Number(number) => ValueExpr::Number(number.normalized()),
             other => other,
         }
     }
 
-    /// The value with a sign, which makes a number of a property.
-    fn signed(self, is_negative: bool) -> Value {
+    /// Applies a unary sign, which makes a property numeric.
+    fn with_sign(self, is_negative: bool) -> ValueExpr {
         match self {
-            Value::Number(number) if is_negative => Value::Number(number.negated()),
-            Value::Number(_) | Value::Calculated(_) if !is_negative => self,
-            value => Value::Calculated(Box::new(Calculation::Signed { is_negative, value })),
+            ValueExpr::Number(number) if is_negative => ValueExpr::Number(number.negated()),
+            ValueExpr::Number(_) | ValueExpr::Calculated(_) if !is_negative => self,
+            value => ValueExpr::Calculated(Box::new(ArithmeticExpr::Unary { is_negative, value })),
         }
     }
 
     /// The value, read as a number if it is a property.
-    pub(super) fn numeric(self) -> Value {
-        self.signed(false)
+    pub(super) fn numeric(self) -> ValueExpr {
+        self.with_sign(false)
     }
 
-    /// Number of signs and operators in it.
-    pub(super) fn calculations(&self) -> usize {
-        let Value::Calculated(calculation) = self else { return 0 };
+    /// Number of signs and operators in the value.
+    pub(super) fn operator_count(&self) -> usize {
+        let ValueExpr::Calculated(calculation) = self else { return 0 };
         match &**calculation {
-            Calculation::Signed { value, .. } => 1 + value.calculations(),
-            Calculation::Both { left, right, .. } => 1 + left.calculations() + right.calculations(),
+            ArithmeticExpr::Unary { value, .. } => 1 + value.operator_count(),
+            ArithmeticExpr::Binary { left, right, .. } => {
+                1 + left.operator_count() + right.operator_count()
+            }
         }
     }
 }

@@ -27,8 +27,8 @@ impl Random {
         (self.next() % end as u64) as usize
     }
 
-    pub fn pick<T: Copy>(&mut self, of: &[T]) -> T {
-        of[self.below(of.len())]
+    pub fn pick<T: Copy>(&mut self, items: &[T]) -> T {
+        items[self.below(items.len())]
     }
 
     pub fn once_in(&mut self, n: usize) -> bool {
@@ -36,10 +36,10 @@ impl Random {
     }
 }
 
-/// Properties and their spellings.
-pub type Name = (&'static str, &'static str);
+/// A property's name, and its spelling in an expression.
+pub type ModelProperty = (&'static str, &'static str);
 
-pub const NAMES: [Name; 6] = [
+pub const NAMES: [ModelProperty; 6] = [
     ("a", "a"),
     ("b", "\"b\""),
     ("TAGS", "TAGS"),
@@ -96,41 +96,41 @@ pub const NUMBERS: [&str; 16] = [
 ];
 
 #[derive(Debug, Clone, Copy)]
-pub enum Value {
-    Property(Name),
+pub enum ModelValue {
+    Property(ModelProperty),
     Number(&'static str),
     Text(&'static str),
-    Truth(bool),
-    /// `-` and `+` with one operand, or two operands. They are leaked, so that values can be copied.
-    Signed(char, &'static Value),
-    Both(&'static Value, char, &'static Value),
+    Bool(bool),
+    /// A sign and its operand. Operands are leaked, so that values can be copied.
+    Unary(char, &'static ModelValue),
+    Binary(&'static ModelValue, char, &'static ModelValue),
 }
 
 #[derive(Debug, Clone)]
-pub enum Tree {
-    Or(Box<Tree>, Box<Tree>),
-    And(Box<Tree>, Box<Tree>),
-    Not(Box<Tree>),
-    Compare(Value, &'static str, Value),
-    Between(Value, bool, Value, Value),
-    In(Name, bool, Vec<&'static str>),
-    Part(Name, bool, &'static str, &'static str),
+pub enum ModelExpr {
+    Or(Box<ModelExpr>, Box<ModelExpr>),
+    And(Box<ModelExpr>, Box<ModelExpr>),
+    Not(Box<ModelExpr>),
+    Compare(ModelValue, &'static str, ModelValue),
+    Between(ModelValue, bool, ModelValue, ModelValue),
+    In(ModelProperty, bool, Vec<&'static str>),
+    Substring(ModelProperty, bool, &'static str, &'static str),
     /// Characters, and whether each is a wildcard.
-    Like(Name, bool, Vec<(char, bool)>),
-    InNumbers(Value, bool, Vec<Value>),
-    Null(Name, bool),
-    Alone(Value),
+    Like(ModelProperty, bool, Vec<(char, bool)>),
+    InNumbers(ModelValue, bool, Vec<ModelValue>),
+    IsNull(ModelProperty, bool),
+    BareValue(ModelValue),
 }
 
-pub fn tree(random: &mut Random, depth: usize) -> Tree {
-    let inner = |random: &mut Random| Box::new(tree(random, depth - 1));
+pub fn random_expr(random: &mut Random, depth: usize) -> ModelExpr {
+    let inner = |random: &mut Random| Box::new(random_expr(random, depth - 1));
     match random.below(if depth == 0 { 8 } else { 14 }) {
-        12 | 13 => Tree::Or(inner(random), inner(random)),
-        8 | 9 => Tree::And(inner(random), inner(random)),
-        10 | 11 => Tree::Not(inner(random)),
-        0 => Tree::Alone(match random.below(3) {
-            0 => Value::Truth(random.once_in(2)),
-            _ => Value::Property(random.pick(&NAMES)),
+        12 | 13 => ModelExpr::Or(inner(random), inner(random)),
+        8 | 9 => ModelExpr::And(inner(random), inner(random)),
+        10 | 11 => ModelExpr::Not(inner(random)),
+        0 => ModelExpr::BareValue(match random.below(3) {
+            0 => ModelValue::Bool(random.once_in(2)),
+            _ => ModelValue::Property(random.pick(&NAMES)),
         }),
         6 => {
             let pieces = (0..random.below(5)).map(|_| match random.below(6) {
@@ -139,90 +139,101 @@ pub fn tree(random: &mut Random, depth: usize) -> Tree {
                 _ => (random.pick(&['x', 'y', '\'', '1', '.', '%', '_', '\\', '€']), false),
             });
             let pieces = pieces.collect();
-            Tree::Like(random.pick(&NAMES), random.once_in(2), pieces)
+            ModelExpr::Like(random.pick(&NAMES), random.once_in(2), pieces)
         }
         7 => {
-            let numbers = (0..=random.below(2)).map(|_| numeric(random)).collect();
-            Tree::InNumbers(numeric(random), random.once_in(2), numbers)
+            let numbers = (0..=random.below(2)).map(|_| random_numeric(random)).collect();
+            ModelExpr::InNumbers(random_numeric(random), random.once_in(2), numbers)
         }
-        1 => Tree::Null(random.pick(&NAMES), random.once_in(2)),
+        1 => ModelExpr::IsNull(random.pick(&NAMES), random.once_in(2)),
         2 => {
             let keyword = random.pick(&["CONTAINS", "STARTSWITH", "ENDSWITH"]);
-            Tree::Part(random.pick(&NAMES), random.once_in(2), keyword, random.pick(&TEXTS))
+            ModelExpr::Substring(
+                random.pick(&NAMES),
+                random.once_in(2),
+                keyword,
+                random.pick(&TEXTS),
+            )
         }
         3 => {
             let texts = (0..=random.below(4)).map(|_| random.pick(&TEXTS)).collect();
-            Tree::In(random.pick(&NAMES), random.once_in(2), texts)
+            ModelExpr::In(random.pick(&NAMES), random.once_in(2), texts)
         }
-        4 => between(random),
-        _ => comparison(random),
+        4 => random_between(random),
+        _ => random_comparison(random),
     }
 }
 
-fn numeric(random: &mut Random) -> Value {
+fn random_numeric(random: &mut Random) -> ModelValue {
     let depth = if random.once_in(4) { 1 + random.below(3) } else { 0 };
-    calculated(random, depth)
+    random_arithmetic(random, depth)
 }
 
-fn calculated(random: &mut Random, depth: usize) -> Value {
-    let mut inner = || -> &'static Value {
+fn random_arithmetic(random: &mut Random, depth: usize) -> ModelValue {
+    let mut inner = || -> &'static ModelValue {
         let depth = random.below(depth.max(1));
-        Box::leak(Box::new(calculated(random, depth)))
+        Box::leak(Box::new(random_arithmetic(random, depth)))
     };
     if depth > 0 {
-        let (left, right) = (inner(), inner());
+        let left = inner();
+        let right = inner();
         return match random.below(6) {
-            0 => Value::Signed('-', left),
-            1 => Value::Signed('+', left),
-            _ => Value::Both(left, random.pick(&['+', '-', '*', '/']), right),
+            0 => ModelValue::Unary('-', left),
+            1 => ModelValue::Unary('+', left),
+            _ => ModelValue::Binary(left, random.pick(&['+', '-', '*', '/']), right),
         };
     }
     if random.once_in(2) {
-        Value::Property(random.pick(&NAMES))
+        ModelValue::Property(random.pick(&NAMES))
     } else {
-        Value::Number(random.pick(&NUMBERS))
+        ModelValue::Number(random.pick(&NUMBERS))
     }
 }
 
-fn between(random: &mut Random) -> Tree {
-    let (mut low, mut high) = (numeric(random), numeric(random));
-    let constant = |value| size(value, &Message::new());
+fn random_between(random: &mut Random) -> ModelExpr {
+    let mut low = random_numeric(random);
+    let mut high = random_numeric(random);
+    let constant = |value| evaluate_number(value, &ModelMessage::new());
     if let (Some(a), Some(b)) = (constant(low), constant(high))
-        && compare(a.digits(), b.digits()) == Ordering::Greater
+        && compare_decimals(a.digits(), b.digits()) == Ordering::Greater
     {
         (low, high) = (high, low);
     }
-    Tree::Between(numeric(random), random.once_in(2), low, high)
+    ModelExpr::Between(random_numeric(random), random.once_in(2), low, high)
 }
 
-fn comparison(random: &mut Random) -> Tree {
+fn random_comparison(random: &mut Random) -> ModelExpr {
     if random.once_in(2) {
         let order = random.pick(&["<", "<=", ">", ">=", "=", "<>"]);
-        return Tree::Compare(numeric(random), order, numeric(random));
+        return ModelExpr::Compare(random_numeric(random), order, random_numeric(random));
     }
-    let property = Value::Property(random.pick(&NAMES));
+    let property = ModelValue::Property(random.pick(&NAMES));
     let constant = match random.below(3) {
-        0 => Value::Truth(random.once_in(2)),
-        1 => Value::Number(random.pick(&NUMBERS)),
-        _ => Value::Text(random.pick(&TEXTS)),
+        0 => ModelValue::Bool(random.once_in(2)),
+        1 => ModelValue::Number(random.pick(&NUMBERS)),
+        _ => ModelValue::Text(random.pick(&TEXTS)),
     };
     let equal = random.pick(&["=", "<>"]);
     match random.below(5) {
-        0 => Tree::Compare(constant, equal, property),
+        0 => ModelExpr::Compare(constant, equal, property),
         1 => match constant {
-            Value::Text(_) => Tree::Compare(constant, equal, Value::Text(random.pick(&TEXTS))),
-            Value::Truth(_) => Tree::Compare(constant, equal, Value::Truth(random.once_in(2))),
-            _ => Tree::Compare(constant, equal, Value::Number(random.pick(&NUMBERS))),
+            ModelValue::Text(_) => {
+                ModelExpr::Compare(constant, equal, ModelValue::Text(random.pick(&TEXTS)))
+            }
+            ModelValue::Bool(_) => {
+                ModelExpr::Compare(constant, equal, ModelValue::Bool(random.once_in(2)))
+            }
+            _ => ModelExpr::Compare(constant, equal, ModelValue::Number(random.pick(&NUMBERS))),
         },
-        _ => Tree::Compare(property, equal, constant),
+        _ => ModelExpr::Compare(property, equal, constant),
     }
 }
 
-/// The names and values of a message.
-pub type Message = Vec<(&'static str, &'static str)>;
+/// The names and values of a message's properties.
+pub type ModelMessage = Vec<(&'static str, &'static str)>;
 
-pub fn message(random: &mut Random) -> Message {
-    let mut message = Message::new();
+pub fn random_message(random: &mut Random) -> ModelMessage {
+    let mut message = ModelMessage::new();
     for (name, _) in NAMES {
         if !random.once_in(4) {
             message.push((name, random.pick(&TEXTS)));
@@ -231,69 +242,74 @@ pub fn message(random: &mut Random) -> Message {
     message
 }
 
-/// -1 false, 0 unknown, 1 true.
-pub fn meaning(tree: &Tree, message: &Message) -> i8 {
+/// Evaluates an expression for a message: -1 false, 0 unknown, 1 true.
+pub fn evaluate(tree: &ModelExpr, message: &ModelMessage) -> i8 {
     let sign = |negated: bool, truth: i8| if negated { -truth } else { truth };
     match tree {
-        Tree::Or(a, b) => meaning(a, message).max(meaning(b, message)),
-        Tree::And(a, b) => meaning(a, message).min(meaning(b, message)),
-        Tree::Not(a) => -meaning(a, message),
-        Tree::Alone(Value::Property(name)) => value(message, *name).map_or(0, truth),
-        Tree::Alone(Value::Truth(is)) => {
+        ModelExpr::Or(a, b) => evaluate(a, message).max(evaluate(b, message)),
+        ModelExpr::And(a, b) => evaluate(a, message).min(evaluate(b, message)),
+        ModelExpr::Not(a) => -evaluate(a, message),
+        ModelExpr::BareValue(ModelValue::Property(name)) => {
+            property_value(message, *name).map_or(0, parse_truth)
+        }
+        ModelExpr::BareValue(ModelValue::Bool(is)) => {
             if *is {
                 1
             } else {
                 -1
             }
         }
-        Tree::Alone(_) => unreachable!("not made"),
-        Tree::Null((name, _), negated) => {
+        ModelExpr::BareValue(_) => unreachable!("not made"),
+        ModelExpr::IsNull((name, _), negated) => {
             let has = message.iter().any(|(key, _)| key == name);
             sign(*negated, if has { -1 } else { 1 })
         }
-        Tree::Part(name, negated, keyword, text) => match value(message, *name) {
-            None => 0,
-            Some(value) => {
-                let at = value.windows(text.len().max(1)).position(|w| w == text.as_bytes());
-                let is = match *keyword {
-                    _ if text.is_empty() => true,
-                    "CONTAINS" => at.is_some(),
-                    "STARTSWITH" => at == Some(0),
-                    _ => {
-                        let from = value.len().checked_sub(text.len());
-                        from.is_some_and(|from| value[from..] == *text.as_bytes())
-                    }
-                };
-                sign(*negated, if is { 1 } else { -1 })
+        ModelExpr::Substring(name, negated, keyword, text) => {
+            match property_value(message, *name) {
+                None => 0,
+                Some(value) => {
+                    let at = value.windows(text.len().max(1)).position(|w| w == text.as_bytes());
+                    let is = match *keyword {
+                        _ if text.is_empty() => true,
+                        "CONTAINS" => at.is_some(),
+                        "STARTSWITH" => at == Some(0),
+                        _ => {
+                            let from = value.len().checked_sub(text.len());
+                            from.is_some_and(|from| value[from..] == *text.as_bytes())
+                        }
+                    };
+                    sign(*negated, if is { 1 } else { -1 })
+                }
             }
-        },
-        Tree::Like(name, negated, pattern) => match value(message, *name) {
+        }
+        ModelExpr::Like(name, negated, pattern) => match property_value(message, *name) {
             None => 0,
             Some(value) => {
                 let value: Vec<char> = std::str::from_utf8(value).unwrap().chars().collect();
                 sign(*negated, if is_like(&value, pattern) { 1 } else { -1 })
             }
         },
-        Tree::InNumbers(value, negated, numbers) => {
-            let equal = |number: &Value| {
-                let number = Value::Signed('+', Box::leak(Box::new(*number)));
-                meaning(&Tree::Compare(*value, "=", number), message)
+        ModelExpr::InNumbers(value, negated, numbers) => {
+            let equal = |number: &ModelValue| {
+                let number = ModelValue::Unary('+', Box::leak(Box::new(*number)));
+                evaluate(&ModelExpr::Compare(*value, "=", number), message)
             };
             sign(*negated, numbers.iter().map(equal).max().unwrap())
         }
-        Tree::In(name, negated, texts) => {
+        ModelExpr::In(name, negated, texts) => {
             let equal = |text: &&'static str| {
-                let (property, text) = (Value::Property(*name), Value::Text(text));
-                meaning(&Tree::Compare(property, "=", text), message)
+                let property = ModelValue::Property(*name);
+                let text = ModelValue::Text(text);
+                evaluate(&ModelExpr::Compare(property, "=", text), message)
             };
             sign(*negated, texts.iter().map(equal).max().unwrap())
         }
-        Tree::Between(value, negated, low, high) => {
-            let above = meaning(&Tree::Compare(*value, ">=", *low), message);
-            let below = meaning(&Tree::Compare(*value, "<=", *high), message);
+        ModelExpr::Between(value, negated, low, high) => {
+            let above = evaluate(&ModelExpr::Compare(*value, ">=", *low), message);
+            let below = evaluate(&ModelExpr::Compare(*value, "<=", *high), message);
             sign(*negated, above.min(below))
         }
-        Tree::Compare(left, by, right) => compared(*left, by, *right, message),
+        ModelExpr::Compare(left, op, right) => evaluate_comparison(*left, op, *right, message),
     }
 }
 
@@ -310,77 +326,88 @@ fn is_like(value: &[char], pattern: &[(char, bool)]) -> bool {
 
 /// A number in a calculation.
 #[derive(Debug, Clone, Copy)]
-enum Size {
-    Whole(i128),
-    Real(f64),
+enum ModelNumber {
+    Integer(i128),
+    Float(f64),
 }
 
-impl Size {
+impl ModelNumber {
     fn digits(self) -> (bool, String, String) {
         match self {
-            Size::Whole(whole) => digits_of(&format!("{whole}.0")),
-            Size::Real(real) => digits_of(&format!("{real:.1074}")),
+            ModelNumber::Integer(whole) => digits_of(&format!("{whole}.0")),
+            ModelNumber::Float(real) => digits_of(&format!("{real:.1074}")),
         }
     }
 }
 
-/// `None` is unknown.
-fn size(of: Value, message: &Message) -> Option<Size> {
+/// Evaluates a numeric value. `None` is unknown.
+fn evaluate_number(operand: ModelValue, message: &ModelMessage) -> Option<ModelNumber> {
     let real = |size| match size {
-        Size::Whole(whole) => whole as f64,
-        Size::Real(real) => real,
+        ModelNumber::Integer(whole) => whole as f64,
+        ModelNumber::Float(real) => real,
     };
     let read = |text: &str| {
-        number(text)?;
+        parse_decimal(text)?;
         let text = text.trim_end_matches('L');
-        let whole = text.parse::<i64>().map(|whole| Size::Whole(whole.into()));
-        whole.ok().or_else(|| text.parse().ok().map(Size::Real))
+        let whole = text.parse::<i64>().map(|whole| ModelNumber::Integer(whole.into()));
+        whole.ok().or_else(|| text.parse().ok().map(ModelNumber::Float))
     };
-    match of {
-        Value::Property(name) => read(std::str::from_utf8(value(message, name)?).unwrap()),
-        Value::Number(text) => read(text),
-        Value::Text(_) | Value::Truth(_) => unreachable!("not made"),
-        Value::Signed(sign, of) => {
-            let zero = Size::Whole(0);
-            match (size(*of, message)?, sign) {
-                (of, '+') => Some(of),
-                (Size::Real(real), _) => Some(Size::Real(-real)),
-                (of, _) => both(zero, '-', of, real),
+    match operand {
+        ModelValue::Property(name) => {
+            read(std::str::from_utf8(property_value(message, name)?).unwrap())
+        }
+        ModelValue::Number(text) => read(text),
+        ModelValue::Text(_) | ModelValue::Bool(_) => unreachable!("not made"),
+        ModelValue::Unary(sign, operand) => {
+            let zero = ModelNumber::Integer(0);
+            match (evaluate_number(*operand, message)?, sign) {
+                (operand, '+') => Some(operand),
+                (ModelNumber::Float(real), _) => Some(ModelNumber::Float(-real)),
+                (operand, _) => apply_operator(zero, '-', operand, real),
             }
         }
-        Value::Both(left, by, right) => {
-            both(size(*left, message)?, by, size(*right, message)?, real)
-        }
+        ModelValue::Binary(left, op, right) => apply_operator(
+            evaluate_number(*left, message)?,
+            op,
+            evaluate_number(*right, message)?,
+            real,
+        ),
     }
 }
 
-fn both(left: Size, by: char, right: Size, real: impl Fn(Size) -> f64) -> Option<Size> {
-    let (a, b) = (real(left), real(right));
-    if let (Size::Whole(a), Size::Whole(b)) = (left, right) {
-        let exact = match by {
+fn apply_operator(
+    left: ModelNumber,
+    op: char,
+    right: ModelNumber,
+    real: impl Fn(ModelNumber) -> f64,
+) -> Option<ModelNumber> {
+    let a = real(left);
+    let b = real(right);
+    if let (ModelNumber::Integer(a), ModelNumber::Integer(b)) = (left, right) {
+        let exact = match op {
             '+' => a + b,
             '-' => a - b,
             '*' => a * b,
             _ => a.checked_div(b)?,
         };
         if i64::try_from(exact).is_ok() {
-            return Some(Size::Whole(exact));
+            return Some(ModelNumber::Integer(exact));
         }
     }
-    let rounded = match by {
+    let rounded = match op {
         '+' => a + b,
         '-' => a - b,
         '*' => a * b,
         _ => a / b,
     };
-    (rounded.is_finite() && (by != '/' || b != 0.0)).then_some(Size::Real(rounded))
+    (rounded.is_finite() && (op != '/' || b != 0.0)).then_some(ModelNumber::Float(rounded))
 }
 
-fn value(message: &Message, (name, _): Name) -> Option<&[u8]> {
+fn property_value(message: &ModelMessage, (name, _): ModelProperty) -> Option<&[u8]> {
     message.iter().find(|(key, _)| *key == name).map(|(_, value)| value.as_bytes())
 }
 
-fn truth(text: &[u8]) -> i8 {
+fn parse_truth(text: &[u8]) -> i8 {
     match text.to_ascii_uppercase().as_slice() {
         b"TRUE" => 1,
         b"FALSE" => -1,
@@ -388,49 +415,62 @@ fn truth(text: &[u8]) -> i8 {
     }
 }
 
-fn compared(left: Value, by: &str, right: Value, message: &Message) -> i8 {
-    let is_one_of = |wanted: fn(&Value) -> bool| wanted(&left) || wanted(&right);
-    let equality = |equal: bool| if equal == (by == "=") { 1 } else { -1 };
-    if is_one_of(|v| matches!(v, Value::Truth(_))) {
-        let truth = |v: Value| match v {
-            Value::Truth(is) => {
+fn evaluate_comparison(
+    left: ModelValue,
+    op: &str,
+    right: ModelValue,
+    message: &ModelMessage,
+) -> i8 {
+    let is_one_of = |wanted: fn(&ModelValue) -> bool| wanted(&left) || wanted(&right);
+    let equality = |equal: bool| if equal == (op == "=") { 1 } else { -1 };
+    if is_one_of(|v| matches!(v, ModelValue::Bool(_))) {
+        let truth = |v: ModelValue| match v {
+            ModelValue::Bool(is) => {
                 if is {
                     1
                 } else {
                     -1
                 }
             }
-            Value::Property(name) => value(message, name).map_or(0, truth),
+            ModelValue::Property(name) => property_value(message, name).map_or(0, parse_truth),
             _ => unreachable!("not made"),
         };
-        let (left, right) = (truth(left), truth(right));
+        let left = truth(left);
+        let right = truth(right);
         return if left * right == 0 { 0 } else { equality(left == right) };
     }
-    let is_calculated = |v: &Value| matches!(v, Value::Signed(..) | Value::Both(..));
+    let is_calculated =
+        |v: &ModelValue| matches!(v, ModelValue::Unary(..) | ModelValue::Binary(..));
     if is_calculated(&left) || is_calculated(&right) {
-        let (Some(left), Some(right)) = (size(left, message), size(right, message)) else {
+        let (Some(left), Some(right)) =
+            (evaluate_number(left, message), evaluate_number(right, message))
+        else {
             return 0;
         };
-        return ordered(compare(left.digits(), right.digits()), by);
+        return truth_of_ordering(compare_decimals(left.digits(), right.digits()), op);
     }
-    let has_number = is_one_of(|v| matches!(v, Value::Number(_)));
-    let text = |v: Value| match v {
-        Value::Property(name) => {
-            value(message, name).map(|v| String::from_utf8(v.to_vec()).unwrap())
+    let has_number = is_one_of(|v| matches!(v, ModelValue::Number(_)));
+    let text = |v: ModelValue| match v {
+        ModelValue::Property(name) => {
+            property_value(message, name).map(|v| String::from_utf8(v.to_vec()).unwrap())
         }
-        Value::Text(text) | Value::Number(text) => Some(text.trim_end_matches('L').to_owned()),
-        Value::Truth(_) | Value::Signed(..) | Value::Both(..) => unreachable!("seen above"),
+        ModelValue::Text(text) | ModelValue::Number(text) => {
+            Some(text.trim_end_matches('L').to_owned())
+        }
+        ModelValue::Bool(_) | ModelValue::Unary(..) | ModelValue::Binary(..) => {
+            unreachable!("seen above")
+        }
     };
     let (Some(left), Some(right)) = (text(left), text(right)) else { return 0 };
-    if !has_number && (by == "=" || by == "<>") {
+    if !has_number && (op == "=" || op == "<>") {
         return equality(left == right);
     }
-    let (Some(left), Some(right)) = (number(&left), number(&right)) else { return 0 };
-    ordered(compare(left, right), by)
+    let (Some(left), Some(right)) = (parse_decimal(&left), parse_decimal(&right)) else { return 0 };
+    truth_of_ordering(compare_decimals(left, right), op)
 }
 
-fn ordered(order: Ordering, by: &str) -> i8 {
-    let is = match by {
+fn truth_of_ordering(order: Ordering, op: &str) -> i8 {
+    let is = match op {
         "=" => order == Ordering::Equal,
         "<>" => order != Ordering::Equal,
         "<" => order == Ordering::Less,
@@ -442,7 +482,7 @@ fn ordered(order: Ordering, by: &str) -> i8 {
 }
 
 /// The exact value of a number: its sign and the digits of its integer part and fraction.
-pub fn number(text: &str) -> Option<(bool, String, String)> {
+pub fn parse_decimal(text: &str) -> Option<(bool, String, String)> {
     let text = text.trim_end_matches('L');
     let digits: Vec<char> = text.chars().collect();
     let is_written = digits.iter().all(|c| c.is_ascii_digit() || "+-.eE".contains(*c));
@@ -461,69 +501,70 @@ fn digits_of(exact: &str) -> (bool, String, String) {
         None => (false, exact),
     };
     let (whole, fraction) = exact.split_once('.').unwrap();
-    let (whole, fraction) = (whole.trim_start_matches('0'), fraction.trim_end_matches('0'));
+    let whole = whole.trim_start_matches('0');
+    let fraction = fraction.trim_end_matches('0');
     let is_zero = whole.is_empty() && fraction.is_empty();
     (is_negative && !is_zero, whole.to_owned(), fraction.to_owned())
 }
 
-pub fn compare(a: (bool, String, String), b: (bool, String, String)) -> Ordering {
+pub fn compare_decimals(a: (bool, String, String), b: (bool, String, String)) -> Ordering {
     if a.0 != b.0 {
         return if a.0 { Ordering::Less } else { Ordering::Greater };
     }
-    let size = a.1.len().cmp(&b.1.len()).then(a.1.cmp(&b.1)).then(a.2.cmp(&b.2));
-    if a.0 { size.reverse() } else { size }
+    let magnitude = a.1.len().cmp(&b.1.len()).then(a.1.cmp(&b.1)).then(a.2.cmp(&b.2));
+    if a.0 { magnitude.reverse() } else { magnitude }
 }
 
-/// Returns a random spelling.
-pub fn write(tree: &Tree, random: &mut Random) -> String {
+/// Returns a random spelling of an expression.
+pub fn random_spelling(tree: &ModelExpr, random: &mut Random) -> String {
     let mut text = String::new();
-    put(tree, 0, random, &mut text);
+    write_expr(tree, 0, random, &mut text);
     text
 }
 
-/// 0: within OR or at the top, 1: within AND, 2: after NOT.
-fn put(tree: &Tree, level: u8, random: &mut Random, to: &mut String) {
+/// Writes an expression. `level` is 0 within OR or at the top, 1 within AND, and 2 after NOT.
+fn write_expr(tree: &ModelExpr, level: u8, random: &mut Random, out: &mut String) {
     let own = match tree {
-        Tree::Or(..) => 0,
-        Tree::And(..) => 1,
+        ModelExpr::Or(..) => 0,
+        ModelExpr::And(..) => 1,
         _ => 2,
     };
     let parentheses = own < level || random.once_in(8);
     let level = if parentheses { 0 } else { level };
-    to.push_str(if parentheses { "(" } else { "" });
+    out.push_str(if parentheses { "(" } else { "" });
     let not = |negated: bool| if negated { "NOT" } else { "" };
     match tree {
-        Tree::Or(a, b) => {
-            put(a, 0, random, to);
-            word("OR", random, to);
-            put(b, 0, random, to);
+        ModelExpr::Or(a, b) => {
+            write_expr(a, 0, random, out);
+            render_keyword("OR", random, out);
+            write_expr(b, 0, random, out);
         }
-        Tree::And(a, b) => {
-            put(a, 1, random, to);
-            word("AND", random, to);
-            put(b, 1, random, to);
+        ModelExpr::And(a, b) => {
+            write_expr(a, 1, random, out);
+            render_keyword("AND", random, out);
+            write_expr(b, 1, random, out);
         }
-        Tree::Not(a) => {
-            word("NOT", random, to);
-            put(a, level.max(2), random, to);
+        ModelExpr::Not(a) => {
+            render_keyword("NOT", random, out);
+            write_expr(a, level.max(2), random, out);
         }
-        Tree::Alone(value) => put_value(*value, random, to),
-        Tree::Null((_, name), negated) => {
-            to.push_str(name);
-            word("IS", random, to);
-            word(not(*negated), random, to);
-            word("NULL", random, to);
+        ModelExpr::BareValue(value) => write_value(*value, random, out),
+        ModelExpr::IsNull((_, name), negated) => {
+            out.push_str(name);
+            render_keyword("IS", random, out);
+            render_keyword(not(*negated), random, out);
+            render_keyword("NULL", random, out);
         }
-        Tree::Part((_, name), negated, keyword, text) => {
-            to.push_str(name);
-            word(not(*negated), random, to);
-            word(keyword, random, to);
-            put_value(Value::Text(text), random, to);
+        ModelExpr::Substring((_, name), negated, keyword, text) => {
+            out.push_str(name);
+            render_keyword(not(*negated), random, out);
+            render_keyword(keyword, random, out);
+            write_value(ModelValue::Text(text), random, out);
         }
-        Tree::Like((_, name), negated, pattern) => {
-            to.push_str(name);
-            word(not(*negated), random, to);
-            word("LIKE", random, to);
+        ModelExpr::Like((_, name), negated, pattern) => {
+            out.push_str(name);
+            render_keyword(not(*negated), random, out);
+            render_keyword("LIKE", random, out);
             let needs_escape = |(c, is_wildcard): &(char, bool)| !is_wildcard && "%_".contains(*c);
             let has_escape = pattern.iter().any(needs_escape) || random.once_in(4);
             let escape = Some(random.pick(&['!', '\\', 'x', '€'])).filter(|_| has_escape);
@@ -533,84 +574,84 @@ fn put(tree: &Tree, level: u8, random: &mut Random, to: &mut String) {
                 text.extend(escape.filter(|_| is_escaped));
                 text.push(*c);
             }
-            to.push_str(&format!("'{}'", text.replace('\'', "''")));
+            out.push_str(&format!("'{}'", text.replace('\'', "''")));
             if let Some(escape) = escape {
-                word("ESCAPE", random, to);
-                to.push_str(&format!("'{escape}'"));
+                render_keyword("ESCAPE", random, out);
+                out.push_str(&format!("'{escape}'"));
             }
         }
-        Tree::InNumbers(value, negated, numbers) => {
-            put_value(*value, random, to);
-            word(not(*negated), random, to);
-            word("IN", random, to);
-            to.push('(');
+        ModelExpr::InNumbers(value, negated, numbers) => {
+            write_value(*value, random, out);
+            render_keyword(not(*negated), random, out);
+            render_keyword("IN", random, out);
+            out.push('(');
             for (at, number) in numbers.iter().enumerate() {
-                to.push_str(if at > 0 { "," } else { "" });
-                put_value(*number, random, to);
+                out.push_str(if at > 0 { "," } else { "" });
+                write_value(*number, random, out);
             }
-            to.push(')');
+            out.push(')');
         }
-        Tree::In((_, name), negated, texts) => {
-            to.push_str(name);
-            word(not(*negated), random, to);
-            word("IN", random, to);
-            to.push('(');
+        ModelExpr::In((_, name), negated, texts) => {
+            out.push_str(name);
+            render_keyword(not(*negated), random, out);
+            render_keyword("IN", random, out);
+            out.push('(');
             for (at, text) in texts.iter().enumerate() {
-                to.push_str(if at > 0 { "," } else { "" });
-                put_value(Value::Text(text), random, to);
+                out.push_str(if at > 0 { "," } else { "" });
+                write_value(ModelValue::Text(text), random, out);
             }
-            to.push(')');
+            out.push(')');
         }
-        Tree::Between(value, negated, low, high) => {
-            put_value(*value, random, to);
-            word(not(*negated), random, to);
-            word("BETWEEN", random, to);
-            put_value(*low, random, to);
-            word("AND", random, to);
-            put_value(*high, random, to);
+        ModelExpr::Between(value, negated, low, high) => {
+            write_value(*value, random, out);
+            render_keyword(not(*negated), random, out);
+            render_keyword("BETWEEN", random, out);
+            write_value(*low, random, out);
+            render_keyword("AND", random, out);
+            write_value(*high, random, out);
         }
-        Tree::Compare(left, by, right) => {
-            put_value(*left, random, to);
-            to.push_str(random.pick(&["", " ", "\n"]));
-            to.push_str(by);
-            put_value(*right, random, to);
+        ModelExpr::Compare(left, op, right) => {
+            write_value(*left, random, out);
+            out.push_str(random.pick(&["", " ", "\n"]));
+            out.push_str(op);
+            write_value(*right, random, out);
         }
     }
-    to.push_str(if parentheses { ")" } else { "" });
+    out.push_str(if parentheses { ")" } else { "" });
 }
 
-fn word(word: &str, random: &mut Random, to: &mut String) {
+fn render_keyword(word: &str, random: &mut Random, out: &mut String) {
     let blank = random.pick(&[" ", "  ", "\t", "\r\n"]);
     let word = if random.once_in(2) { word.to_ascii_lowercase() } else { word.to_owned() };
-    to.push_str(blank);
-    to.push_str(&word);
-    to.push_str(blank);
+    out.push_str(blank);
+    out.push_str(&word);
+    out.push_str(blank);
 }
 
-fn put_value(value: Value, random: &mut Random, to: &mut String) {
+fn write_value(value: ModelValue, random: &mut Random, out: &mut String) {
     match value {
-        Value::Property((_, name)) => to.push_str(name),
-        Value::Number(text) => to.push_str(text),
-        Value::Text(text) => to.push_str(&format!("'{}'", text.replace('\'', "''"))),
-        Value::Truth(is) => word(if is { "TRUE" } else { "FALSE" }, random, to),
-        Value::Signed(sign, of) => {
-            to.push(sign);
-            put_operand(*of, random, to);
+        ModelValue::Property((_, name)) => out.push_str(name),
+        ModelValue::Number(text) => out.push_str(text),
+        ModelValue::Text(text) => out.push_str(&format!("'{}'", text.replace('\'', "''"))),
+        ModelValue::Bool(is) => render_keyword(if is { "TRUE" } else { "FALSE" }, random, out),
+        ModelValue::Unary(sign, operand) => {
+            out.push(sign);
+            write_operand(*operand, random, out);
         }
-        Value::Both(left, by, right) => {
-            put_operand(*left, random, to);
-            to.push_str(random.pick(&["", " ", "\n"]));
-            to.push(by);
-            to.push_str(random.pick(&[" ", "\t"]));
-            put_operand(*right, random, to);
+        ModelValue::Binary(left, op, right) => {
+            write_operand(*left, random, out);
+            out.push_str(random.pick(&["", " ", "\n"]));
+            out.push(op);
+            out.push_str(random.pick(&[" ", "\t"]));
+            write_operand(*right, random, out);
         }
     }
 }
 
-/// All that is more than a name stands in parentheses, needed or not.
-fn put_operand(value: Value, random: &mut Random, to: &mut String) {
-    let is_name = matches!(value, Value::Property(_)) && !random.once_in(4);
-    to.push_str(if is_name { "" } else { "(" });
-    put_value(value, random, to);
-    to.push_str(if is_name { "" } else { ")" });
+/// Writes an operand. Anything but a property name is parenthesized, needed or not.
+fn write_operand(value: ModelValue, random: &mut Random, out: &mut String) {
+    let is_name = matches!(value, ModelValue::Property(_)) && !random.once_in(4);
+    out.push_str(if is_name { "" } else { "(" });
+    write_value(value, random, out);
+    out.push_str(if is_name { "" } else { ")" });
 }

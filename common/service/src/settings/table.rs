@@ -3,7 +3,7 @@
 /// Declares a struct of settings with its `Default`, and beside it the constant `KEYS`.
 ///
 /// After `pub struct Name;`, a setting is `name: Type = default;`, or `name: Type as Format = default;`
-/// with a [`Format`](crate::settings::Format). Its doc comment is the help text.
+/// with a [`SettingFormat`](crate::settings::SettingFormat). Its doc comment is the help text.
 #[macro_export]
 macro_rules! settings {
     (
@@ -23,7 +23,7 @@ macro_rules! settings {
             }
         }
 
-        pub(crate) const KEYS: &[$crate::settings::Key<$config>] = &[$($crate::settings::Key {
+        pub(crate) const KEYS: &[$crate::settings::SettingKey<$config>] = &[$($crate::settings::SettingKey {
             name: stringify!($name),
             about: concat!($($about),+).trim_ascii(),
             set: |config, text| {
@@ -31,13 +31,13 @@ macro_rules! settings {
                 Ok(())
             },
             show: |config| $crate::settings!(@show $type $(as $format)?)(&config.$name),
-            doubt: $crate::settings!(@doubt $type $(as $format)?),
+            ambiguity: $crate::settings!(@ambiguity $type $(as $format)?),
         },)*];
     };
     (@$function:ident $type:ty) => {
-        $crate::settings!(@$function $type as $crate::settings::Usual)
+        $crate::settings!(@$function $type as $crate::settings::DefaultFormat)
     };
     (@$function:ident $type:ty as $format:ty) => {
-        <$format as $crate::settings::Format<$type>>::$function
+        <$format as $crate::settings::SettingFormat<$type>>::$function
     };
 }

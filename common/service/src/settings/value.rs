@@ -1,7 +1,7 @@
 //! Values of settings as people write them: "256 MiB", "72h", "500ms".
 //!
-//! A type has one usual spelling, its [`Value`]. A setting that is written differently, or whose type
-//! belongs to another crate, names a [`Format`].
+//! A type has one default text form, its [`SettingValue`]. A setting that is written differently, or whose
+//! type belongs to another crate, names a [`SettingFormat`].
 //!
 //! Invariant: `parse` reads what `show` writes as the same value, to the millisecond.
 
@@ -9,35 +9,35 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// A setting's type.
-pub trait Value: Sized {
-    /// Reads a value. The error says what is expected.
+/// A type that a setting can have, with its default text form.
+pub trait SettingValue: Sized {
+    /// Parses a value. The error says what is expected.
     fn parse(text: &str) -> Result<Self, String>;
-    /// Writes the value.
+    /// Formats the value so that `parse` accepts it.
     fn show(&self) -> String;
-    /// Returns a warning if the text may be meant differently from how it is read.
-    fn doubt(_text: &str) -> Option<String> {
+    /// Returns a warning if the text is ambiguous.
+    fn ambiguity(_text: &str) -> Option<String> {
         None
     }
 }
 
-/// A way to write values of type `T`. Its functions are those of [`Value`].
-pub trait Format<T> {
-    /// Reads a value. The error says what is expected.
+/// A text form for settings of type `T`. Its functions are those of [`SettingValue`].
+pub trait SettingFormat<T> {
+    /// Parses a value. The error says what is expected.
     fn parse(text: &str) -> Result<T, String>;
-    /// Writes the value.
+    /// Formats the value so that `parse` accepts it.
     fn show(value: &T) -> String;
-    /// Returns a warning if the text may be meant differently from how it is read.
-    fn doubt(_text: &str) -> Option<String> {
+    /// Returns a warning if the text is ambiguous.
+    fn ambiguity(_text: &str) -> Option<String> {
         None
     }
 }
 
-/// The format of a setting that names none.
+/// The format of a setting that specifies none: delegates to [`SettingValue`].
 #[derive(Debug)]
-pub struct Usual;
+pub struct DefaultFormat;
 
-impl<T: Value> Format<T> for Usual {
+impl<T: SettingValue> SettingFormat<T> for DefaultFormat {
     fn parse(text: &str) -> Result<T, String> {
         T::parse(text)
     }
@@ -46,28 +46,28 @@ impl<T: Value> Format<T> for Usual {
         value.show()
     }
 
-    fn doubt(text: &str) -> Option<String> {
-        T::doubt(text)
+    fn ambiguity(text: &str) -> Option<String> {
+        T::ambiguity(text)
     }
 }
 
 /// A number of bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub struct Bytes(pub u64);
+pub struct ByteSize(pub u64);
 
-impl Bytes {
+impl ByteSize {
     /// This many MiB.
-    pub const fn mib(count: u64) -> Bytes {
-        Bytes(count << 20)
+    pub const fn mib(count: u64) -> ByteSize {
+        ByteSize(count << 20)
     }
 
-    /// Returns the number as a size in memory.
+    /// Returns the size as a `usize`, saturating.
     pub fn as_usize(self) -> usize {
         usize::try_from(self.0).unwrap_or(usize::MAX)
     }
 }
 
-/// The largest first. A value is shown in the largest unit that divides it.
+/// Units of size, largest first. A value is shown in the largest unit that divides it.
 const BYTE_UNITS: &[(&str, u64)] = &[
     ("TiB", 1 << 40),
     ("GiB", 1 << 30),
@@ -92,9 +92,9 @@ fn show_with_unit(value: u64, units: &[(&str, u64)], space: &str) -> String {
     }
 }
 
-impl Value for Bytes {
-    fn parse(text: &str) -> Result<Bytes, String> {
-        ringmq_units::bytes(text).map(Bytes)
+impl SettingValue for ByteSize {
+    fn parse(text: &str) -> Result<ByteSize, String> {
+        ringmq_units::parse_bytes(text).map(ByteSize)
     }
 
     fn show(&self) -> String {
@@ -102,17 +102,17 @@ impl Value for Bytes {
     }
 }
 
-impl Value for Duration {
+impl SettingValue for Duration {
     fn parse(text: &str) -> Result<Duration, String> {
-        let time = ringmq_units::duration(text)?;
+        let time = ringmq_units::parse_duration(text)?;
         match time.subsec_nanos() % 1_000_000 {
             0 => Ok(time),
             _ => Err(format!("{text:?} is not a whole number of milliseconds")),
         }
     }
 
-    fn doubt(text: &str) -> Option<String> {
-        ringmq_units::doubt(text)
+    fn ambiguity(text: &str) -> Option<String> {
+        ringmq_units::duration_ambiguity(text)
     }
 
     fn show(&self) -> String {
@@ -123,7 +123,7 @@ impl Value for Duration {
 
 macro_rules! plain {
     ($($type:ty: $what:literal),*) => {$(
-        impl Value for $type {
+        impl SettingValue for $type {
             fn parse(text: &str) -> Result<$type, String> {
                 text.trim().parse().map_err(|_| format!(concat!("{:?} is not ", $what), text))
             }
@@ -140,7 +140,7 @@ plain! {
     SocketAddr: "an IP address with a port, as in 127.0.0.1:9876"
 }
 
-impl Value for String {
+impl SettingValue for String {
     fn parse(text: &str) -> Result<String, String> {
         Ok(text.to_owned())
     }
@@ -150,7 +150,7 @@ impl Value for String {
     }
 }
 
-impl Value for PathBuf {
+impl SettingValue for PathBuf {
     fn parse(text: &str) -> Result<PathBuf, String> {
         if text.is_empty() { Err("the path is empty".to_owned()) } else { Ok(PathBuf::from(text)) }
     }
@@ -161,7 +161,7 @@ impl Value for PathBuf {
 }
 
 /// Names, separated by `;`.
-impl Value for Vec<String> {
+impl SettingValue for Vec<String> {
     fn parse(text: &str) -> Result<Vec<String>, String> {
         let names = text.split(';').map(str::trim).filter(|name| !name.is_empty());
         Ok(names.map(str::to_owned).collect())
@@ -173,9 +173,9 @@ impl Value for Vec<String> {
 }
 
 /// `auto` or a number of bytes.
-impl Value for Option<Bytes> {
-    fn parse(text: &str) -> Result<Option<Bytes>, String> {
-        if text == "auto" { Ok(None) } else { Bytes::parse(text).map(Some) }
+impl SettingValue for Option<ByteSize> {
+    fn parse(text: &str) -> Result<Option<ByteSize>, String> {
+        if text == "auto" { Ok(None) } else { ByteSize::parse(text).map(Some) }
     }
 
     fn show(&self) -> String {
@@ -184,7 +184,7 @@ impl Value for Option<Bytes> {
 }
 
 /// `auto` or a number.
-impl Value for Option<u16> {
+impl SettingValue for Option<u16> {
     fn parse(text: &str) -> Result<Option<u16>, String> {
         if text == "auto" {
             return Ok(None);
@@ -201,7 +201,7 @@ impl Value for Option<u16> {
 }
 
 /// `auto` or text.
-impl Value for Option<String> {
+impl SettingValue for Option<String> {
     fn parse(text: &str) -> Result<Option<String>, String> {
         Ok((text != "auto" && !text.is_empty()).then(|| text.to_owned()))
     }
@@ -211,8 +211,8 @@ impl Value for Option<String> {
     }
 }
 
-/// Nothing or a path.
-impl Value for Option<PathBuf> {
+/// Empty, or a path.
+impl SettingValue for Option<PathBuf> {
     fn parse(text: &str) -> Result<Option<PathBuf>, String> {
         Ok((!text.is_empty()).then(|| PathBuf::from(text)))
     }
@@ -222,8 +222,8 @@ impl Value for Option<PathBuf> {
     }
 }
 
-/// `off`, nothing, or an IP address with a port.
-impl Value for Option<SocketAddr> {
+/// `off`, empty, or an IP address with a port.
+impl SettingValue for Option<SocketAddr> {
     fn parse(text: &str) -> Result<Option<SocketAddr>, String> {
         let text = text.trim();
         if matches!(text, "" | "off") {
@@ -239,8 +239,8 @@ impl Value for Option<SocketAddr> {
     }
 }
 
-/// Nothing or an IP address.
-impl Value for Option<IpAddr> {
+/// Empty, or an IP address.
+impl SettingValue for Option<IpAddr> {
     fn parse(text: &str) -> Result<Option<IpAddr>, String> {
         if text.trim().is_empty() { Ok(None) } else { IpAddr::parse(text).map(Some) }
     }
@@ -250,11 +250,12 @@ impl Value for Option<IpAddr> {
     }
 }
 
-/// `on` or `off`. Its flag needs a value, unlike that of a plain `bool`.
+/// Writes a boolean setting as `on` or `off`. Its flag needs a value, unlike that of a plain
+/// `bool`.
 #[derive(Debug)]
-pub struct Switch;
+pub struct OnOffFormat;
 
-impl Format<bool> for Switch {
+impl SettingFormat<bool> for OnOffFormat {
     fn parse(text: &str) -> Result<bool, String> {
         match text.trim().to_ascii_lowercase().as_str() {
             "on" | "true" => Ok(true),
@@ -270,11 +271,11 @@ impl Format<bool> for Switch {
 
 /// Any duration, shown in seconds or milliseconds.
 #[derive(Debug)]
-pub struct Seconds;
+pub struct SecondsFormat;
 
-impl Format<Duration> for Seconds {
+impl SettingFormat<Duration> for SecondsFormat {
     fn parse(text: &str) -> Result<Duration, String> {
-        ringmq_units::duration(text)
+        ringmq_units::parse_duration(text)
     }
 
     fn show(time: &Duration) -> String {
@@ -284,8 +285,8 @@ impl Format<Duration> for Seconds {
         }
     }
 
-    fn doubt(text: &str) -> Option<String> {
-        ringmq_units::doubt(text)
+    fn ambiguity(text: &str) -> Option<String> {
+        ringmq_units::duration_ambiguity(text)
     }
 }
 
@@ -305,9 +306,9 @@ mod tests {
             ("4k", 4000),
             ("4K", 4096),
         ] {
-            let value = Bytes::parse(text).unwrap();
+            let value = ByteSize::parse(text).unwrap();
             assert_eq!(value.0, bytes, "{text}");
-            assert_eq!(Bytes::parse(&value.show()), Ok(value), "{text}");
+            assert_eq!(ByteSize::parse(&value.show()), Ok(value), "{text}");
         }
         for (text, ms) in [("72h", 259_200_000), ("500ms", 500), ("5 s", 5000), ("1m", 60_000)] {
             let value = Duration::parse(text).unwrap();
@@ -315,7 +316,7 @@ mod tests {
             assert_eq!(Duration::parse(&value.show()), Ok(value), "{text} {}", value.show());
         }
         for bad in ["", "MiB", "1 XB", "-1", "99999999999 TiB"] {
-            assert!(Bytes::parse(bad).is_err(), "{bad}");
+            assert!(ByteSize::parse(bad).is_err(), "{bad}");
         }
         assert!(Duration::parse("1.5ms").is_err(), "it would be shown as another");
     }

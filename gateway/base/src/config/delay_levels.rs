@@ -1,7 +1,7 @@
 //! RocketMQ's delay levels, in the syntax of its setting `messageDelayLevel`.
 
 use ringmq_schema::limits::DELAY_LEVELS_MS;
-use ringmq_service::settings::Value;
+use ringmq_service::settings::SettingValue;
 use std::fmt;
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ impl fmt::Display for DelayLevels {
     }
 }
 
-impl Value for DelayLevels {
+impl SettingValue for DelayLevels {
     fn parse(text: &str) -> Result<DelayLevels, String> {
         let delay = |word: &str| {
             UNITS.into_iter().find_map(|(unit, seconds)| {

@@ -9,19 +9,19 @@ pub use value::MqttOrder;
 
 use ringmq::Tls;
 use ringmq_service::cluster_key;
-use ringmq_service::exposure::{self, Guards};
-use ringmq_service::settings::{self, ConfigError, Key, Seconds, Switch};
+use ringmq_service::exposure::{self, PortProtection};
+use ringmq_service::settings::{self, ConfigError, OnOffFormat, SecondsFormat, SettingKey};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use value::{Port, Size, Trimmed};
 
-/// A message of the largest size, and what is sent with it.
+/// A message of the largest size, and its headers.
 const MESSAGE_BYTES: usize = (4 << 20) + (64 << 10);
 /// How long brokers keep messages by default.
 const RETENTION: Duration = Duration::from_secs(72 * 3600);
 /// With a shorter interval, gateways would take each other for dead all the time.
-const CHECKPOINT_MIN: Duration = Duration::from_millis(100);
+const CHECKPOINT_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 ringmq_service::settings! {
     /// Settings of a gateway. Each field is a key of the file, `RINGMQ_GATEWAY_NAME` in the
@@ -41,7 +41,7 @@ ringmq_service::settings! {
     cluster_tls_key: String as Trimmed = String::new();
     /// Access control: off or on. With on, clients must authenticate, and requests are authorized
     /// by the ACLs of their user
-    access: bool as Switch = false;
+    access: bool as OnOffFormat = false;
     /// File with the shared secret that the cluster's servers use to authenticate each other;
     /// required with access = on
     cluster_key_file: String as Trimmed = String::new();
@@ -90,7 +90,7 @@ ringmq_service::settings! {
     tls_client_optional: bool = false;
     /// With on, a client without credentials is the user named in its certificate; needs
     /// tls_client_ca and access = on
-    certificate_users: bool as Switch = false;
+    certificate_users: bool as OnOffFormat = false;
     /// IP address advertised to clients; if not set, the address that the client connected to
     advertise: Option<IpAddr> = None;
     /// Allow listening on a non-loopback address without access = on, tls_required, tls_certificate
@@ -132,20 +132,20 @@ ringmq_service::settings! {
     /// Maximum number of queues locked by orderly consumers
     locks_max: usize = 1_000_000;
     /// Maximum time that a long poll waits for messages
-    poll_max: Duration as Seconds = Duration::from_secs(30);
+    poll_max: Duration as SecondsFormat = Duration::from_secs(30);
     /// Timeout for storing a message on a broker
-    send_timeout: Duration as Seconds = Duration::from_millis(2_500);
+    send_timeout: Duration as SecondsFormat = Duration::from_millis(2_500);
     /// Time after which a connection is closed if the client does not read any of the data sent to
     /// it
-    write_timeout: Duration as Seconds = Duration::from_secs(30);
+    write_timeout: Duration as SecondsFormat = Duration::from_secs(30);
     /// Time after which an idle connection is closed
-    idle_timeout: Duration as Seconds = Duration::from_secs(120);
+    idle_timeout: Duration as SecondsFormat = Duration::from_secs(120);
     /// Time without a heartbeat after which a client is considered offline
-    client_expiry: Duration as Seconds = Duration::from_secs(120);
+    client_expiry: Duration as SecondsFormat = Duration::from_secs(120);
     /// Time after which an orderly consumer's queue lock expires unless it is renewed
-    lock_time: Duration as Seconds = Duration::from_secs(60);
+    lock_time: Duration as SecondsFormat = Duration::from_secs(60);
     /// Maximum time that a gRPC push consumer may hold a message before it is redelivered
-    consume_timeout: Duration as Seconds = Duration::from_secs(3 * 3600);
+    consume_timeout: Duration as SecondsFormat = Duration::from_secs(3 * 3600);
     /// Maximum number of messages in a queue for a new consumer group to start at offset 0,
     /// provided that no message has expired yet
     young_queue_messages: u64 = 1_000_000;
@@ -184,23 +184,23 @@ ringmq_service::settings! {
     /// Maximum total size of buffered and unacknowledged messages per MQTT client
     mqtt_waiting_bytes_max: usize as Size = 1 << 20;
     /// Time that an MQTT subscriber may lag before its QoS 0 messages are dropped
-    mqtt_lag_max: Duration as Seconds = Duration::from_secs(30);
+    mqtt_lag_max: Duration as SecondsFormat = Duration::from_secs(30);
     /// Maximum number of lagging MQTT clients that catch up from the log concurrently
     mqtt_catching_up_max: usize = 64;
     /// Maximum memory for the index by which resumed MQTT sessions find the messages that they
     /// missed
     mqtt_index_bytes: usize as Size = 256 << 20;
     /// Time within which an MQTT client must send CONNECT
-    mqtt_connect_timeout: Duration as Seconds = Duration::from_secs(5);
+    mqtt_connect_timeout: Duration as SecondsFormat = Duration::from_secs(5);
     /// Timeout for storing a message from an MQTT or AMQP client
-    mqtt_send_timeout: Duration as Seconds = Duration::from_secs(30);
+    mqtt_send_timeout: Duration as SecondsFormat = Duration::from_secs(30);
     /// Maximum session expiry interval of a persistent MQTT session
-    mqtt_session_expiry_max: Duration as Seconds = RETENTION;
+    mqtt_session_expiry_max: Duration as SecondsFormat = RETENTION;
     /// Interval at which the gateway sends heartbeats to other gateways and checkpoints its MQTT
     /// sessions; must be the same on all gateways
-    mqtt_checkpoint_interval: Duration as Seconds = Duration::from_secs(5);
+    mqtt_checkpoint_interval: Duration as SecondsFormat = Duration::from_secs(5);
     /// Time within which the gateway disconnects its MQTT clients during shutdown
-    mqtt_drain_time: Duration as Seconds = Duration::from_secs(10);
+    mqtt_drain_time: Duration as SecondsFormat = Duration::from_secs(10);
     /// Maximum number of retained MQTT messages per user
     mqtt_retained_max: usize = 1_000_000;
     /// Maximum size of a retained MQTT message
@@ -226,14 +226,14 @@ ringmq_service::settings! {
     /// that connection
     amqp_waiting_bytes_max: usize as Size = 1 << 20;
     /// Maximum time from the first message sent in an AMQP transaction to its commit
-    amqp_transaction_timeout: Duration as Seconds = Duration::from_secs(900);
+    amqp_transaction_timeout: Duration as SecondsFormat = Duration::from_secs(900);
     /// Time within which an AMQP client must authenticate and open its connection
-    amqp_connect_timeout: Duration as Seconds = Duration::from_secs(5);
+    amqp_connect_timeout: Duration as SecondsFormat = Duration::from_secs(5);
     /// Time after which an idle AMQP connection is closed
-    amqp_idle_timeout: Duration as Seconds = Duration::from_secs(120);
+    amqp_idle_timeout: Duration as SecondsFormat = Duration::from_secs(120);
     /// Time within which an HTTP client must send the head of a request, and the longest pause in its
     /// body
-    http_api_read_timeout: Duration as Seconds = Duration::from_secs(10);
+    http_api_read_timeout: Duration as SecondsFormat = Duration::from_secs(10);
 }
 
 impl Config {
@@ -246,24 +246,26 @@ impl Config {
              `ringmq generate cluster-key FILE`, and set cluster_key_file"
         );
         let key = path.map(|path| cluster_key::read(Path::new(path))).transpose();
-        key.map_err(|why| anyhow::anyhow!("cluster_key_file: {why}"))
+        key.map_err(|reason| anyhow::anyhow!("cluster_key_file: {reason}"))
     }
 
-    /// Refuses guards that would have no effect, and to listen beyond loopback without all of them.
+    /// Rejects security settings that would have no effect, and a non-loopback listener without TLS
+    /// and access control.
     fn check_exposure(&self) -> Result<(), ConfigError> {
         if !self.tls_client_ca.is_empty() && !self.tls_required && !self.tls_client_optional {
             let reason = "clients without TLS would need no certificate of tls_client_ca: set \
                           tls_required, or tls_client_optional";
-            return Err(refused("tls_client_ca", reason));
+            return Err(invalid_setting("tls_client_ca", reason));
         }
         if self.certificate_users && (!self.access || self.tls_client_ca.is_empty()) {
             let reason = "it has no effect without tls_client_ca and access = on";
-            return Err(refused("certificate_users", reason));
+            return Err(invalid_setting("certificate_users", reason));
         }
-        if !exposure::needs_guards(self.listen.ip(), self.insecure) {
+        if !exposure::needs_protection(self.listen.ip(), self.insecure) {
             return Ok(());
         }
-        let cluster_tls = self.cluster_tls().map_err(|error| refused("cluster_tls_ca", error))?;
+        let cluster_tls =
+            self.cluster_tls().map_err(|error| invalid_setting("cluster_tls_ca", error))?;
         let guards = [
             (self.access, "access = on"),
             (self.tls_required, "tls_required"),
@@ -280,13 +282,14 @@ impl Config {
             self.listen,
             missing.join(", ")
         );
-        Err(refused("listen", reason))
+        Err(invalid_setting("listen", reason))
     }
 
     /// How connections to the cluster are encrypted, if they are.
     pub(crate) fn cluster_tls(&self) -> ringmq::Result<Option<Tls>> {
         let file = |path: &str| (!path.is_empty()).then(|| PathBuf::from(path));
-        let (cert, key) = (file(&self.cluster_tls_cert), file(&self.cluster_tls_key));
+        let cert = file(&self.cluster_tls_cert);
+        let key = file(&self.cluster_tls_key);
         match Tls::from_files(file(&self.cluster_tls_ca), cert, key)? {
             None => Tls::from_env(),
             named => Ok(named),
@@ -294,17 +297,17 @@ impl Config {
     }
 }
 
-impl settings::Config for Config {
-    const KEYS: &'static [Key<Config>] = KEYS;
-    const PREFIX: &'static str = "RINGMQ_GATEWAY_";
+impl settings::ServerSettings for Config {
+    const KEYS: &'static [SettingKey<Config>] = KEYS;
+    const ENV_PREFIX: &'static str = "RINGMQ_GATEWAY_";
     const SYNONYMS: &'static [(&'static str, &'static str)] = &[("tls_cert", "tls_certificate")];
 
     fn check(&self) -> Result<(), ConfigError> {
         self.check_exposure()?;
-        if self.mqtt_checkpoint_interval < CHECKPOINT_MIN {
-            return Err(refused(
+        if self.mqtt_checkpoint_interval < CHECKPOINT_INTERVAL_MIN {
+            return Err(invalid_setting(
                 "mqtt_checkpoint_interval",
-                format!("at least {CHECKPOINT_MIN:?}"),
+                format!("at least {CHECKPOINT_INTERVAL_MIN:?}"),
             ));
         }
         let counts = [
@@ -313,28 +316,30 @@ impl settings::Config for Config {
             ("address_login_failures_max", self.address_login_failures_max),
         ];
         match counts.into_iter().find(|(_, count)| *count == 0) {
-            Some((key, _)) => Err(refused(key, "at least 1")),
+            Some((key, _)) => Err(invalid_setting(key, "at least 1")),
             None => Ok(()),
         }
     }
 
     fn warning(&self) -> Option<String> {
-        let (tls, access_control) = (
-            self.tls_required && !self.tls_certificate.is_empty(),
-            self.metrics_token_file.is_some(),
-        );
-        exposure::metrics_warning(self.http_listen, self.insecure, Guards { tls, access_control })
+        let tls = self.tls_required && !self.tls_certificate.is_empty();
+        let access_control = self.metrics_token_file.is_some();
+        exposure::metrics_warning(
+            self.http_listen,
+            self.insecure,
+            PortProtection { tls, access_control },
+        )
     }
 }
 
-fn refused(key: &'static str, reason: impl ToString) -> ConfigError {
-    ConfigError::Refused { key, reason: reason.to_string() }
+fn invalid_setting(key: &'static str, reason: impl ToString) -> ConfigError {
+    ConfigError::Rejected { key, reason: reason.to_string() }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ringmq_service::settings::{Config as _, Layers, Source};
+    use ringmq_service::settings::{ServerSettings as _, SettingLayers, SettingSource};
 
     #[test]
     fn every_setting_reads_back_as_it_is_shown() {
@@ -347,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn values_that_cannot_work_are_refused() {
+    fn values_that_cannot_work_are_rejected() {
         let set = |name: &str, text: &str| {
             let key = KEYS.iter().find(|key| key.name == name).unwrap();
             (key.set)(&mut Config::default(), text).unwrap_err()
@@ -366,10 +371,10 @@ mod tests {
             ("cluster_tls_ca", "system"),
         ];
         for missing in 0..=guards.len() {
-            let mut layers = Layers::<Config>::default();
+            let mut layers = SettingLayers::<Config>::default();
             let given = guards.iter().enumerate().filter(|(at, _)| *at != missing).map(|it| it.1);
             for (name, value) in given.chain(&[("listen", "0.0.0.0:10920")]) {
-                layers.put(name, (*value).to_owned(), Source::Program).unwrap();
+                layers.put(name, (*value).to_owned(), SettingSource::Application).unwrap();
             }
             let config = layers.parse().unwrap();
             match (layers.resolve(), guards.get(missing)) {
@@ -385,10 +390,10 @@ mod tests {
     }
 
     #[test]
-    fn the_variables_of_a_kubernetes_service_are_no_settings() {
-        let mut layers = Layers::<Config>::default();
+    fn the_variables_of_a_kubernetes_service_are_ignored() {
+        let mut layers = SettingLayers::<Config>::default();
         let variable = ("RINGMQ_GATEWAY_MQTT_PORT".to_owned(), "tcp://10.0.0.7:1883".to_owned());
-        layers.environment([variable].into_iter()).unwrap();
+        layers.load_environment([variable].into_iter()).unwrap();
         assert_eq!(layers.resolve().unwrap(), Config::default());
     }
 }

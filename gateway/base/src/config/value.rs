@@ -1,17 +1,17 @@
 //! Values of settings that only the gateway has.
 
-use ringmq_service::settings::{Bytes, Format, Value};
+use ringmq_service::settings::{ByteSize, SettingFormat, SettingValue};
 
 /// What chooses the queue of an MQTT message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MqttOrder {
-    /// Its MQTT topic.
+    /// The message's MQTT topic.
     Topic,
     /// The user and client ID of its publisher.
     Publisher,
 }
 
-impl Value for MqttOrder {
+impl SettingValue for MqttOrder {
     fn parse(text: &str) -> Result<MqttOrder, String> {
         match text.trim() {
             "topic" => Ok(MqttOrder::Topic),
@@ -28,10 +28,10 @@ impl Value for MqttOrder {
     }
 }
 
-/// Text without the white space around it.
+/// The format of a string setting whose surrounding white space is removed.
 pub(super) struct Trimmed;
 
-impl Format<String> for Trimmed {
+impl SettingFormat<String> for Trimmed {
     fn parse(text: &str) -> Result<String, String> {
         Ok(text.trim().to_owned())
     }
@@ -41,10 +41,10 @@ impl Format<String> for Trimmed {
     }
 }
 
-/// A number, `any` for a free port, or `0` for none.
+/// The format of a port setting: a number, `any` for a free port, or `0` for none.
 pub(super) struct Port;
 
-impl Format<Option<u16>> for Port {
+impl SettingFormat<Option<u16>> for Port {
     fn parse(text: &str) -> Result<Option<u16>, String> {
         match text.trim() {
             "any" => Ok(Some(0)),
@@ -61,17 +61,18 @@ impl Format<Option<u16>> for Port {
     }
 }
 
-/// A size with its unit, up to what semaphores and lengths of frames can count.
+/// The format of a size setting: a number with its unit, up to what semaphores and frame lengths
+/// can represent.
 pub(super) struct Size;
 
-impl Format<usize> for Size {
+impl SettingFormat<usize> for Size {
     fn parse(text: &str) -> Result<usize, String> {
-        let fits = |bytes: &Bytes| (1..=u64::from(u32::MAX / 8)).contains(&bytes.0);
-        let bytes = Some(Bytes::parse(text)?).filter(fits);
-        bytes.map(Bytes::as_usize).ok_or_else(|| "1 byte to 511 MiB are possible".to_owned())
+        let fits = |bytes: &ByteSize| (1..=u64::from(u32::MAX / 8)).contains(&bytes.0);
+        let bytes = Some(ByteSize::parse(text)?).filter(fits);
+        bytes.map(ByteSize::as_usize).ok_or_else(|| "1 byte to 511 MiB are possible".to_owned())
     }
 
     fn show(bytes: &usize) -> String {
-        Bytes(*bytes as u64).show()
+        ByteSize(*bytes as u64).show()
     }
 }

@@ -1,10 +1,10 @@
 //! Compares the messages of a source queue with their copies, one by one and in order.
 
-use super::super::context::Context;
-use super::super::copies::{self, PAGE};
-use super::super::ledger::Assignment;
-use super::super::records::Original;
-use super::super::requests::MOST;
+use super::super::context::MirrorContext;
+use super::super::copies::{self, PAGE_MESSAGES};
+use super::super::ledger::QueueMapping;
+use super::super::records::SourceMessage;
+use super::super::requests::PULL_MESSAGES_MAX;
 use ringmq::{Queue, Record};
 use ringmq_gateway_rocketmq::codec::properties::SHARDING_KEY;
 use std::collections::VecDeque;
@@ -13,14 +13,14 @@ use std::ops::Range;
 /// Property that a broker adds when it dispatches a message to light message queues.
 const LIGHT_QUEUE_OFFSETS: &str = "INNER_MULTI_QUEUE_OFFSET";
 
-/// Messages with something wrong: how many, and the source offset of the first.
+/// Mismatched messages: their number, and the source offset of the first.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Wrong {
+pub(super) struct MismatchCount {
     pub(super) count: u64,
     pub(super) first: u64,
 }
 
-impl Wrong {
+impl MismatchCount {
     fn add(&mut self, offset: u64) {
         self.first = if self.count == 0 { offset } else { self.first };
         self.count += 1;
@@ -29,24 +29,24 @@ impl Wrong {
 
 /// How far a queue has been compared. Each round continues where the last one ended.
 #[derive(Debug, Default)]
-pub(super) struct Compared {
+pub(super) struct QueueComparison {
     /// The offsets that the source has, and its end when the check began.
     pub(super) bounds: Range<u64>,
-    pub(super) goal: Option<u64>,
-    /// The next source offset to compare, and the next offset here to read.
+    pub(super) initial_end: Option<u64>,
+    /// The next source offset to compare, and the next target offset to read.
     pub(super) next: u64,
-    next_here: u64,
+    next_target: u64,
     copies: VecDeque<Record>,
-    /// The offset here behind the last copy that was compared.
+    /// The target offset after the last copy that was compared.
     pub(super) copies_end: u64,
-    /// The queue here has lost messages from its beginning.
+    /// The target queue has lost messages from its beginning.
     pub(super) has_expired: bool,
-    /// The ranges of orphans that were known.
+    /// The number of orphan ranges that were known when the comparison started.
     orphans: usize,
     pub(super) equal: u64,
-    pub(super) different: Wrong,
-    pub(super) missing: Wrong,
-    /// Copies that have expired here, and those that are there twice.
+    pub(super) different: MismatchCount,
+    pub(super) missing: MismatchCount,
+    /// Copies that have expired in the target. `repeated` counts duplicate copies.
     pub(super) expired: u64,
     pub(super) repeated: u64,
     /// The source offset after the last message whose copy has expired.
@@ -60,28 +60,33 @@ pub(super) struct Compared {
     pub(super) newest_ms: Option<u64>,
 }
 
-impl Compared {
+impl QueueComparison {
     pub(super) async fn advance(
         &mut self,
-        cx: &Context,
+        cx: &MirrorContext,
         from: &Queue,
-        to: Option<&Assignment>,
+        to: Option<&QueueMapping>,
     ) -> anyhow::Result<()> {
-        let link = cx.link(&from.broker).await?;
+        let link = cx.source_connection(&from.broker).await?;
         if let Some(orphans) = to.map(|to| to.orphans.len()).filter(|it| *it != self.orphans) {
             // The mirror has found that the source has other messages at offsets that may have been compared.
-            *self = Compared { orphans, goal: self.goal, ..Compared::default() };
+            *self = QueueComparison {
+                orphans,
+                initial_end: self.initial_end,
+                ..QueueComparison::default()
+            };
         }
-        let bounds = link.bounds(from).await?;
+        let bounds = link.offset_range(from).await?;
         if bounds.end != self.bounds.end && !bounds.is_empty() {
-            self.newest_ms = link.message(from, bounds.end - 1).await?.map(|last| last.stored_ms);
+            self.newest_ms =
+                link.message_at(from, bounds.end - 1).await?.map(|last| last.stored_ms);
         }
         self.bounds = bounds;
-        let goal = *self.goal.get_or_insert(self.bounds.end);
+        let initial_end = *self.initial_end.get_or_insert(self.bounds.end);
         self.next = self.next.max(self.bounds.start);
         let Some(to) = to else { return Ok(()) };
         while self.next < self.bounds.end {
-            let pulled = link.pull(from, self.next, MOST, false).await?;
+            let pulled = link.pull(from, self.next, PULL_MESSAGES_MAX, false).await?;
             anyhow::ensure!(
                 pulled.next > self.next,
                 "{from} of the source cannot be read at offset {}",
@@ -92,7 +97,8 @@ impl Compared {
                     return Ok(());
                 }
                 self.next = original.offset + 1;
-                self.arrivals += u64::from(original.offset >= goal && !original.was_held());
+                self.arrivals +=
+                    u64::from(original.offset >= initial_end && !original.was_deferred());
                 self.has_sharding_keys |= original.property(SHARDING_KEY).is_some();
                 self.dispatched += u64::from(original.property(LIGHT_QUEUE_OFFSETS).is_some());
             }
@@ -101,29 +107,30 @@ impl Compared {
         Ok(())
     }
 
-    /// Returns `false` if the copy is still to come.
+    /// Compares one source message with its copy. Returns `false` if the copy is still to come.
     async fn compare(
         &mut self,
-        cx: &Context,
-        (from, to): (&Queue, &Assignment),
-        original: &Original,
+        cx: &MirrorContext,
+        (from, to): (&Queue, &QueueMapping),
+        original: &SourceMessage,
     ) -> anyhow::Result<bool> {
         if to.skipped.contains(&original.offset) {
             return Ok(true);
         }
-        let name = copies::name(from);
+        let name = copies::queue_name(from);
         loop {
             let Some(copy) = self.copies.front() else {
-                let at = self.next_here.max(to.floor);
-                let pulled = cx.admin.pull(&to.queue(from), at, PAGE as usize).await?;
+                let at = self.next_target.max(to.floor);
+                let pulled =
+                    cx.admin.pull(&to.target_queue(from), at, PAGE_MESSAGES as usize).await?;
                 self.has_expired |= pulled.min_offset > at;
                 if pulled.next_offset <= at {
                     return Ok(false);
                 }
-                (self.copies, self.next_here) = (pulled.records.into(), pulled.next_offset);
+                (self.copies, self.next_target) = (pulled.records.into(), pulled.next_offset);
                 continue;
             };
-            match copies::own(copy, &name, to).map(|mark| mark.offset) {
+            match copies::mark_if_copy_of(copy, &name, to).map(|mark| mark.offset) {
                 Some(offset) if offset > original.offset => {
                     if self.has_expired {
                         self.expired += 1;
@@ -134,7 +141,7 @@ impl Compared {
                     return Ok(true);
                 }
                 Some(offset) if offset == original.offset => {
-                    if original.is(copy) {
+                    if original.matches_record(copy) {
                         self.equal += 1
                     } else {
                         self.different.add(offset)

@@ -2,9 +2,9 @@
 //!
 //! Invariants:
 //! - what cannot be read is a finding against every step;
-//! - a round reads what the source holds back before it reads the ends of the queues, so a message that is
-//!   delivered meanwhile is in one of the two. While the source moves it, it can be in neither, so the
-//!   later steps need two safe rounds in a row.
+//! - a round reads the source's pending messages before it reads the ends of the queues, so a
+//!   message that is delivered meanwhile is in one of the two. While the source moves it, it can be
+//!   in neither, so the later steps need two safe rounds in a row.
 
 mod groups;
 mod inventory;
@@ -13,141 +13,159 @@ mod places;
 mod report;
 mod topics;
 
-pub use places::{SourcePlace, Verdict};
-pub use report::{Comparison, Finding, GroupComparison, Step, TopicComparison};
+pub use places::{PlaceVerdict, SourcePlace};
+pub use report::{
+    ClusterComparison, GroupComparison, MigrationFinding, MigrationStep, TopicComparison,
+};
 
-use super::Mirror;
-use super::cluster::{Broker, Cluster};
-use super::context::Context;
+use super::MirrorOptions;
+use super::cluster::{SourceBroker, SourceCluster};
+use super::context::MirrorContext;
 use super::errors::is_permanent;
-use super::failures::{Failure, Failures, Group};
-use super::groups::{AllOffsets, connected, consumed};
-use super::ledger::{self, Ledger};
-use super::source::Link;
-use super::waiting::Waiting;
-use groups::{Goals, Left};
-use inventory::Inventory;
-use messages::Compared;
-use report::{LATER, NONE};
+use super::failures::{FailedMessage, FailureScanner, SourceGroup};
+use super::groups::{OffsetsByBroker, connected_groups, topics_by_group};
+use super::ledger::{self, MirrorLedger};
+use super::pending::PendingMessages;
+use super::source::SourceConnection;
+use groups::{InitialOffsets, UncopiedFailures};
+use inventory::BrokerInventory;
+use messages::QueueComparison;
+use report::{LATER_STEPS, NO_STEPS};
 use ringmq::{Client, Queue};
 use ringmq_schema::names::retry_topic;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// Pause between two rounds.
-const PAUSE: Duration = Duration::from_secs(1);
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// The source counts as unused after this time without a new message or a commit.
-const QUIET: Duration = Duration::from_secs(5);
+const QUIET_PERIOD: Duration = Duration::from_secs(5);
 /// How long a check waits by default. One check-back round of the source is added if only that is missing.
-const WAIT: Duration = Duration::from_secs(30);
+const DEFAULT_WAIT: Duration = Duration::from_secs(30);
 
-/// What the rounds of a check remember.
+/// The state that a migration check keeps between its rounds.
 #[derive(Default)]
-struct Rounds {
-    brokers: BTreeMap<String, (Waiting, Failures)>,
-    compared: HashMap<String, BTreeMap<Queue, Compared>>,
-    goals: Goals,
-    left: HashMap<String, Left>,
-    /// By topic or group: a number that changes while it is used in the source, and when it did last.
-    used: HashMap<(bool, String), (i64, Option<Instant>)>,
+struct MigrationCheck {
+    brokers: BTreeMap<String, (PendingMessages, FailureScanner)>,
+    compared: HashMap<String, BTreeMap<Queue, QueueComparison>>,
+    goals: InitialOffsets,
+    uncopied: HashMap<String, UncopiedFailures>,
+    /// By topic or group: a number that changes while it is used in the source, and when it last
+    /// changed.
+    activity: HashMap<(bool, String), (i64, Option<Instant>)>,
 }
 
-pub(super) async fn run(
-    options: &Mirror,
+pub(super) async fn run_check(
+    options: &MirrorOptions,
     client: &Client,
-    step: Step,
+    step: MigrationStep,
     wait: Option<Duration>,
     accepted: &[SourcePlace],
-) -> anyhow::Result<Comparison> {
-    let called = Instant::now();
+) -> anyhow::Result<ClusterComparison> {
+    let called_at = Instant::now();
     // A mirror may be starting.
-    while !Ledger::exists(client).await? {
+    while !MirrorLedger::exists(client).await? {
         anyhow::ensure!(
-            called.elapsed() < wait.unwrap_or(WAIT),
+            called_at.elapsed() < wait.unwrap_or(DEFAULT_WAIT),
             "no mirror has run in this cluster: it has no topic {}",
-            ledger::TOPIC
+            ledger::LEDGER_TOPIC
         );
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(ROUND_INTERVAL).await;
     }
-    let (cx, mut rounds) = (Context::open(options, client).await?, Rounds::default());
+    let cx = MirrorContext::open(options, client).await?;
+    let mut rounds = MigrationCheck::default();
     // The first round takes as long as reading all messages does, so the time counts after it.
-    let mut begun = None;
+    let mut first_round_end = None;
     let mut was_safe = false;
     loop {
-        let (mut out, watched) =
-            (Comparison::default(), begun.map(|begun: Instant| begun.elapsed()));
-        match rounds.round(&cx, &mut out).await {
+        let mut out = ClusterComparison::default();
+        let observed_for =
+            first_round_end.map(|first_round_end: Instant| first_round_end.elapsed());
+        match rounds.run_round(&cx, &mut out).await {
             Err(error) if is_permanent(&error) => return Err(error),
-            Err(error) => out.unavailable("unreachable", format!("{error:#}")),
+            Err(error) => out.add_unavailable("unreachable", format!("{error:#}")),
             Ok(()) => {}
         }
-        let watched = watched.unwrap_or_default();
+        let observed_for = observed_for.unwrap_or_default();
         out.accept(accepted);
         let is_safe = out.is_safe(step);
         let is_final = match is_safe {
-            true => step == Step::Consumers || was_safe && watched >= QUIET,
-            false => watched >= wait.unwrap_or_else(|| default_wait(&out, step)),
+            true => step == MigrationStep::Consumers || was_safe && observed_for >= QUIET_PERIOD,
+            false => observed_for >= wait.unwrap_or_else(|| default_wait(&out, step)),
         };
         if is_final {
             return Ok(out);
         }
         was_safe = is_safe;
-        begun.get_or_insert_with(Instant::now);
-        tokio::time::sleep(PAUSE).await;
+        first_round_end.get_or_insert_with(Instant::now);
+        tokio::time::sleep(ROUND_INTERVAL).await;
     }
 }
 
-fn default_wait(found: &Comparison, step: Step) -> Duration {
+fn default_wait(found: &ClusterComparison, step: MigrationStep) -> Duration {
     let mut blocking = found.findings.iter().filter(|it| it.blocks.contains(&step));
     match blocking.all(|it| it.accept == Some(places::OPEN_TRANSACTIONS)) {
-        true => WAIT + found.check_back_interval,
-        false => WAIT,
+        true => DEFAULT_WAIT + found.check_back_interval,
+        false => DEFAULT_WAIT,
     }
 }
 
-impl Rounds {
-    async fn round(&mut self, cx: &Context, out: &mut Comparison) -> anyhow::Result<()> {
-        cx.discover().await?;
+impl MigrationCheck {
+    async fn run_round(
+        &mut self,
+        cx: &MirrorContext,
+        out: &mut ClusterComparison,
+    ) -> anyhow::Result<()> {
+        cx.refresh_source().await?;
         let cluster = cx.cluster();
-        let chosen = cluster.topics(&cx.options.topics);
-        let online = self.update(cx, out).await?;
-        let of = |broker: &Broker| &self.brokers[&broker.name].0;
+        let chosen = cluster.chosen_topics(&cx.options.topics);
+        let online = self.refresh_brokers(cx, out).await?;
+        let pending_of = |broker: &SourceBroker| &self.brokers[&broker.name].0;
         let waiting: BTreeMap<_, _> =
-            online.iter().map(|(broker, _)| (&*broker.name, of(broker))).collect();
+            online.iter().map(|(broker, _)| (&*broker.name, pending_of(broker))).collect();
         let offsets = waiting.iter().map(|(broker, waiting)| (*broker, &waiting.offsets)).collect();
-        let consumed = consumed(cx, &cluster, &offsets);
+        let consumed = topics_by_group(cx, &cluster, &offsets);
         let groups = &consumed.keys().copied().collect();
         for (broker, link) in &online {
-            let waiting = of(broker);
-            Inventory { options: &cx.options, chosen: &chosen, groups, broker, link, waiting }
-                .report(out)
-                .await?;
+            let waiting = pending_of(broker);
+            BrokerInventory {
+                options: &cx.options,
+                chosen: &chosen,
+                groups,
+                broker,
+                link,
+                pending: waiting,
+            }
+            .report(out)
+            .await?;
         }
         let mut found = HashMap::new();
         for &topic in &chosen {
             let compared = self.compared.entry(topic.to_owned()).or_default();
             found.insert(
                 topic,
-                topics::check((cx, &cluster, topic), compared, &waiting, out).await?,
+                topics::check_topic((cx, &cluster, topic), compared, &waiting, out).await?,
             );
             let delayed = waiting.values().filter_map(|it| it.arrivals.get(topic));
             let sent = delayed.copied().chain(compared.values().map(|it| it.arrivals)).sum::<u64>();
-            let is_used = is_used(&mut self.used, (false, topic), sent as i64);
-            out.mark(places::PRODUCERS, Verdict::LeftBehind, is_used.into());
+            let is_used = is_recently_active(&mut self.activity, (false, topic), sent as i64);
+            out.raise_verdict(places::PRODUCERS, PlaceVerdict::LeftBehind, is_used.into());
             out.add(
-                LATER,
+                LATER_STEPS,
                 "producers",
                 is_used.into(),
                 format!("producers still send to topic {topic} in the source"),
             );
         }
-        let (here, mut rows) = (connected(cx).await?, Vec::new());
+        let in_target = connected_groups(cx).await?;
+        let mut rows = Vec::new();
         for (group, topics) in consumed {
-            let sums =
-                waiting.values().flat_map(|it| it.offsets.all()).filter(|(of, ..)| *of == group);
-            let mut is_in_source = is_used(
-                &mut self.used,
+            let sums = waiting
+                .values()
+                .flat_map(|it| it.offsets.sums())
+                .filter(|(offset_group, ..)| *offset_group == group);
+            let mut is_in_source = is_recently_active(
+                &mut self.activity,
                 (true, group),
                 sums.fold(0, |all, (.., sum)| sum.wrapping_add(all)),
             );
@@ -157,20 +175,20 @@ impl Rounds {
             let mut row = GroupComparison {
                 group: group.to_owned(),
                 is_in_source,
-                is_here: here.contains(group),
+                is_in_target: in_target.contains(group),
                 ..Default::default()
             };
             out.add(
-                LATER,
+                LATER_STEPS,
                 "consumers",
                 is_in_source.into(),
                 format!("group {group} still has consumers in the source"),
             );
             if cluster.group_settings(group).orderly {
-                groups::orderly(cx, group, out).await?;
+                groups::check_orderly(cx, group, out).await?;
             }
             for topic in topics {
-                groups::offsets(
+                groups::check_offsets(
                     cx,
                     (topic, &found[topic]),
                     (&offsets, &mut self.goals),
@@ -183,52 +201,60 @@ impl Rounds {
         }
         // An offline broker may have their offsets, and blocks every step by itself.
         if online.len() == cx.brokers().len() && cx.vanished_brokers().is_empty() {
-            broadcasts(cx, &offsets, &rows, out);
+            report_broadcast_groups(cx, &offsets, &rows, out);
         }
-        self.failures((cx, &cluster, &chosen), &online, &mut rows, out).await?;
+        self.count_uncopied_failures((cx, &cluster, &chosen), &online, &mut rows, out).await?;
         out.groups = rows;
         if let Some((_, link)) = online.first() {
             let count = link.user_count().await;
             let text = format!(
                 "{count} users of the source and their ACLs are not copied: see `ringmq user key create --from-file`"
             );
-            out.add(NONE, "users", count, text);
+            out.add(NO_STEPS, "users", count, text);
         }
         Ok(())
     }
 
-    /// Reads what each broker holds back. Returns those that respond.
-    async fn update(
+    /// Reads the pending messages of each source broker. Returns the brokers that respond.
+    async fn refresh_brokers(
         &mut self,
-        cx: &Context,
-        out: &mut Comparison,
-    ) -> anyhow::Result<Vec<(Broker, Rc<Link>)>> {
+        cx: &MirrorContext,
+        out: &mut ClusterComparison,
+    ) -> anyhow::Result<Vec<(SourceBroker, Rc<SourceConnection>)>> {
         let advice = |name: &str| {
             format!("What it has is unknown. If it will not return, add --removed-broker {name}")
         };
         for name in cx.vanished_brokers() {
-            out.unavailable(
+            out.add_unavailable(
                 "offline",
                 format!("broker {name} of the source is offline. {}", advice(&name)),
             );
         }
-        let (brokers, mut online) = (cx.brokers(), Vec::new());
+        let brokers = cx.brokers();
+        let mut online = Vec::new();
         if brokers.is_empty() {
-            out.unavailable("offline", "the name servers of the source list no broker".to_owned());
+            out.add_unavailable(
+                "offline",
+                "the name servers of the source list no broker".to_owned(),
+            );
         }
         for broker in brokers {
-            if let Err(why) = &broker.master {
-                out.unavailable(
+            if let Err(reason) = &broker.master {
+                out.add_unavailable(
                     "offline",
-                    format!("broker {} of the source {why}. {}", broker.name, advice(&broker.name)),
+                    format!(
+                        "broker {} of the source {reason}. {}",
+                        broker.name,
+                        advice(&broker.name)
+                    ),
                 );
                 continue;
             }
-            let link = broker.link(&cx.servers).await?;
+            let link = broker.connection(&cx.servers).await?;
             let (waiting, failures) = self.brokers.entry(broker.name.clone()).or_default();
-            if !waiting.is_of(&link) {
+            if !waiting.was_read_over(&link) {
                 // Another master may have other messages at the same offsets.
-                *failures = Failures::default();
+                *failures = FailureScanner::default();
                 self.compared
                     .values_mut()
                     .for_each(|queues| queues.retain(|from, _| *from.broker != broker.name));
@@ -240,78 +266,77 @@ impl Rounds {
     }
 
     /// Counts the retries and dead letters of each group that are only in the source.
-    async fn failures(
+    async fn count_uncopied_failures(
         &mut self,
-        (cx, cluster, chosen): (&Context, &Cluster, &BTreeSet<&str>),
-        online: &[(Broker, Rc<Link>)],
+        (cx, cluster, chosen): (&MirrorContext, &SourceCluster, &BTreeSet<&str>),
+        online: &[(SourceBroker, Rc<SourceConnection>)],
         rows: &mut [GroupComparison],
-        out: &mut Comparison,
+        out: &mut ClusterComparison,
     ) -> anyhow::Result<()> {
-        for left in self.left.values_mut() {
-            *left = Left {
-                abandoned: std::mem::take(&mut left.abandoned),
-                used: std::mem::take(&mut left.used),
-                ..Left::default()
+        for uncopied in self.uncopied.values_mut() {
+            *uncopied = UncopiedFailures {
+                abandoned: std::mem::take(&mut uncopied.abandoned),
+                used_places: std::mem::take(&mut uncopied.used_places),
+                ..UncopiedFailures::default()
             };
         }
         for (broker, link) in online {
             let Some((waiting, failures)) = self.brokers.get_mut(&broker.name) else { continue };
-            let reviving = waiting.reviving(link, broker).await?;
+            let reviving = waiting.reviving_pops(link, broker).await?;
             for GroupComparison { group: name, .. } in &*rows {
-                let (group, left) = (
-                    Group { name, cluster, broker, link },
-                    self.left.entry(name.clone()).or_default(),
-                );
-                left.reviving +=
+                let group = SourceGroup { name, cluster, broker, link };
+                let uncopied = self.uncopied.entry(name.clone()).or_default();
+                uncopied.reviving +=
                     reviving.keys().filter(|popped| popped.group == *name).count() as u64;
                 let mut count =
-                    async |failure: Failure| left.count(cx, name, chosen, &failure).await;
-                failures.retries(group, waiting, &mut count).await?;
-                failures.letters(group, &mut count).await?;
+                    async |failure: FailedMessage| uncopied.count(cx, name, chosen, &failure).await;
+                failures.visit_retries(group, waiting, &mut count).await?;
+                failures.visit_dead_letters(group, &mut count).await?;
             }
         }
         for row in rows {
-            self.left.entry(row.group.clone()).or_default().report(row, out);
+            self.uncopied.entry(row.group.clone()).or_default().report(row, out);
         }
         Ok(())
     }
 }
 
-/// Whether a number has changed within [`QUIET`].
-fn is_used(
+/// Records the activity counter of a topic or group, and returns whether it has changed within
+/// [`QUIET_PERIOD`].
+fn is_recently_active(
     all: &mut HashMap<(bool, String), (i64, Option<Instant>)>,
     (is_group, name): (bool, &str),
-    number: i64,
+    counter: i64,
 ) -> bool {
-    let (known, changed) = all.entry((is_group, name.to_owned())).or_insert((number, None));
-    if *known != number {
-        (*known, *changed) = (number, Some(Instant::now()));
+    let (known, changed) = all.entry((is_group, name.to_owned())).or_insert((counter, None));
+    if *known != counter {
+        (*known, *changed) = (counter, Some(Instant::now()));
     }
-    changed.is_some_and(|changed| changed.elapsed() < QUIET)
+    changed.is_some_and(|changed| changed.elapsed() < QUIET_PERIOD)
 }
 
 /// Reports the groups that have had consumers, and have no offset on any broker.
-fn broadcasts(
-    cx: &Context,
-    offsets: &AllOffsets<'_>,
+fn report_broadcast_groups(
+    cx: &MirrorContext,
+    offsets: &OffsetsByBroker<'_>,
     rows: &[GroupComparison],
-    out: &mut Comparison,
+    out: &mut ClusterComparison,
 ) {
     let cluster = cx.cluster();
     let committing: HashSet<&str> =
-        offsets.values().flat_map(|it| it.all()).map(|(group, ..)| group).collect();
+        offsets.values().flat_map(|it| it.sums()).map(|(group, ..)| group).collect();
     for group in cluster
         .groups(&cx.options.source.group)
         .into_iter()
         .filter(|group| !committing.contains(group))
     {
         // The first heartbeat of any consumer creates the retry topic, which outlasts the connection.
-        let was_used = cluster.configs(&retry_topic(group)).next().is_some()
+        let was_used = cluster.topic_configs(&retry_topic(group)).next().is_some()
             || rows.iter().any(|row| row.is_in_source && row.group == group);
         let text = format!(
             "group {group} has had consumers and has no offsets in the source. If it broadcasts, its offsets are on its hosts and stay there"
         );
-        out.cannot_tell(places::BROADCAST_OFFSETS, "broadcast", was_used.into(), text);
+        out.add_unverifiable(places::BROADCAST_OFFSETS, "broadcast", was_used.into(), text);
     }
 }
 
@@ -321,11 +346,11 @@ mod tests {
 
     #[test]
     fn the_default_wait_includes_a_check_back_round_if_nothing_else_blocks() {
-        let mut found = Comparison::default();
-        found.cannot_tell(places::OPEN_TRANSACTIONS, "transactions", 1, String::new());
-        found.left_behind(places::TIMERS, "hidden", 1, String::new());
-        found.check_back_interval = 2 * WAIT;
-        assert_eq!(default_wait(&found, Step::Producers), 3 * WAIT);
-        assert_eq!(default_wait(&found, Step::Stop), WAIT);
+        let mut found = ClusterComparison::default();
+        found.add_unverifiable(places::OPEN_TRANSACTIONS, "transactions", 1, String::new());
+        found.add_left_behind(places::TIMERS, "hidden", 1, String::new());
+        found.check_back_interval = 2 * DEFAULT_WAIT;
+        assert_eq!(default_wait(&found, MigrationStep::Producers), 3 * DEFAULT_WAIT);
+        assert_eq!(default_wait(&found, MigrationStep::Stop), DEFAULT_WAIT);
     }
 }

@@ -2,15 +2,15 @@
 //!
 //! Invariant: the names are released, as values of `--accept` and in JSON.
 
-use super::report::{ANY, LATER, STOP, Step};
+use super::report::{ALL_STEPS, LATER_STEPS, MigrationStep, STOP_STEP};
 
 /// A place in the source that can hold messages or offsets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SourcePlace {
     /// The name by which an operator accepts what the mirror cannot copy from it.
     pub name: &'static str,
-    /// The steps that are not safe until then.
-    pub(super) blocks: &'static [Step],
+    /// The steps that are not safe until such findings are accepted.
+    pub(super) blocks: &'static [MigrationStep],
 }
 
 macro_rules! places {
@@ -26,54 +26,54 @@ macro_rules! places {
 
 places! {
     /// The readable queues of the chosen topics.
-    MESSAGES "messages" STOP;
+    MESSAGES "messages" STOP_STEP;
     /// Queues beyond a topic's `readQueueNums`.
-    HIDDEN_QUEUES "hidden-queues" STOP;
+    HIDDEN_QUEUES "hidden-queues" STOP_STEP;
     /// `SCHEDULE_TOPIC_XXXX`, with a queue for each level.
-    DELAY_LEVELS "delay-levels" STOP;
+    DELAY_LEVELS "delay-levels" STOP_STEP;
     /// The timer wheel, or RocksDB.
-    TIMERS "timers" STOP;
+    TIMERS "timers" STOP_STEP;
     /// `%RETRY%` topics, and the retries that wait at a delay level.
-    RETRIES "retries" STOP;
+    RETRIES "retries" STOP_STEP;
     /// Checkpoints of POP in the timer wheel, the revive log or RocksDB, and the retry topics of POP.
-    POPPED "popped-messages" STOP;
+    POPPED "popped-messages" STOP_STEP;
     /// `%DLQ%` topics.
-    DEAD_LETTERS "dead-letters" STOP;
+    DEAD_LETTERS "dead-letters" STOP_STEP;
     /// Half messages.
-    OPEN_TRANSACTIONS "open-transactions" LATER;
+    OPEN_TRANSACTIONS "open-transactions" LATER_STEPS;
     /// Half messages after `transactionCheckMax` check-backs.
-    DISCARDED_TRANSACTIONS "discarded-transactions" STOP;
+    DISCARDED_TRANSACTIONS "discarded-transactions" STOP_STEP;
     /// `%LMQ%` queues and their offsets.
-    LIGHT_QUEUES "light-queues" ANY;
+    LIGHT_QUEUES "light-queues" ALL_STEPS;
     /// Topics whose logical queues are mapped to physical ones.
-    STATIC_TOPICS "static-topics" ANY;
+    STATIC_TOPICS "static-topics" ALL_STEPS;
     /// Tiered storage, and other plugins of the message store.
-    STORE_PLUGINS "store-plugins" STOP;
+    STORE_PLUGINS "store-plugins" STOP_STEP;
     /// The trace topic.
-    TRACES "traces" STOP;
+    TRACES "traces" STOP_STEP;
     /// Every other topic that has messages, and that is left out for its name.
-    SYSTEM_TOPICS "system-topics" STOP;
+    SYSTEM_TOPICS "system-topics" STOP_STEP;
     /// The offsets of the groups in the chosen topics.
-    OFFSETS "offsets" ANY;
+    OFFSETS "offsets" ALL_STEPS;
     /// Offsets in dead-letter topics, and in the retry topics of other groups.
-    DEAD_LETTER_OFFSETS "dead-letter-offsets" ANY;
+    DEAD_LETTER_OFFSETS "dead-letter-offsets" ALL_STEPS;
     /// Files on the hosts of broadcasting consumers.
-    BROADCAST_OFFSETS "broadcast-offsets" ANY;
+    BROADCAST_OFFSETS "broadcast-offsets" ALL_STEPS;
     /// Groups whose names are invalid here, and what deleted groups have left.
-    SKIPPED_GROUPS "skipped-groups" ANY;
+    SKIPPED_GROUPS "skipped-groups" ALL_STEPS;
     /// Producers whose next message would go to the source.
-    PRODUCERS "producers" LATER;
+    PRODUCERS "producers" LATER_STEPS;
 }
 
-/// What a check has found in a place. Of several verdicts, the later one in this list counts.
+/// What a check has found in a place. Of several verdicts, the later one in this list wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Verdict {
-    /// It holds nothing.
+pub enum PlaceVerdict {
+    /// The place holds nothing.
     Empty,
-    /// All that it holds is here too.
+    /// Everything in the place is in the target too.
     Copied,
-    /// The source does not show all that it holds.
+    /// The source does not show all that the place holds.
     CannotTell,
-    /// It holds something that is not here.
+    /// The place holds something that is not in the target.
     LeftBehind,
 }

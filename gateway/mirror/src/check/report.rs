@@ -3,41 +3,42 @@
 //! Invariant: a place that is neither copied nor empty has a finding against the last step, unless it is accepted.
 //! What the mirror is still to copy cannot be accepted.
 
-use super::places::{SourcePlace, Verdict};
+use super::places::{PlaceVerdict, SourcePlace};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// A step of a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Step {
-    /// Consumers are switched.
+pub enum MigrationStep {
+    /// Consumers are switched to the target.
     Consumers,
-    /// Producers that have been stopped in the source start here.
+    /// Producers that have been stopped in the source start in the target.
     Producers,
     /// The mirror and the source are stopped.
     Stop,
 }
 
-/// The steps that a finding stands against.
-pub(super) const ANY: &[Step] = &[Step::Consumers, Step::Producers, Step::Stop];
-pub(super) const LATER: &[Step] = &[Step::Producers, Step::Stop];
-pub(super) const STOP: &[Step] = &[Step::Stop];
-/// It does not come along, and waiting does not change that.
-pub(super) const NONE: &[Step] = &[];
+/// This and the next three are the sets of steps that a finding can block.
+pub(super) const ALL_STEPS: &[MigrationStep] =
+    &[MigrationStep::Consumers, MigrationStep::Producers, MigrationStep::Stop];
+pub(super) const LATER_STEPS: &[MigrationStep] = &[MigrationStep::Producers, MigrationStep::Stop];
+pub(super) const STOP_STEP: &[MigrationStep] = &[MigrationStep::Stop];
+/// For a note: something is not migrated, and waiting does not change that.
+pub(super) const NO_STEPS: &[MigrationStep] = &[];
 
-/// Something that differs, is pending, or does not come along.
+/// Something that differs, is pending, or is not migrated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Finding {
-    /// The steps that are not safe because of it.
-    pub blocks: &'static [Step],
-    /// What it is about, as a stable word.
+pub struct MigrationFinding {
+    /// The steps that this finding makes unsafe.
+    pub blocks: &'static [MigrationStep],
+    /// The category of the finding, as a stable identifier.
     pub kind: &'static str,
-    /// How many messages, queues or groups it is about.
+    /// The number of messages, queues or groups concerned.
     pub count: u64,
     /// What was found, and what to do.
     pub text: String,
-    /// The place by whose name it can be accepted.
+    /// The place by whose name the finding can be accepted.
     pub accept: Option<SourcePlace>,
 }
 
@@ -45,19 +46,19 @@ pub struct Finding {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TopicComparison {
-    /// Its name.
+    /// The topic's name.
     pub topic: String,
-    /// Its queues in the source.
+    /// The number of source queues.
     pub queues: u64,
     /// The messages that the source stores.
     pub messages: u64,
-    /// Those of them whose copy has the same ID and body.
+    /// Source messages whose copy has the same ID and body.
     pub equal: u64,
-    /// Those that are not copied yet.
+    /// Source messages that are not copied yet.
     pub behind: u64,
-    /// Delayed messages that wait in the source, and those of them that wait here too.
+    /// Delayed messages that are pending in the source.
     pub delayed: u64,
-    /// See `delayed`.
+    /// Delayed messages that are pending in both clusters.
     pub delayed_copied: u64,
     /// When the source stored its newest message, in ms since 1970.
     pub newest_ms: Option<u64>,
@@ -67,15 +68,15 @@ pub struct TopicComparison {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupComparison {
-    /// Its name.
+    /// The group's name.
     pub group: String,
-    /// It has consumers in the source.
+    /// Whether the group has consumers in the source.
     pub is_in_source: bool,
-    /// It has consumers here.
-    pub is_here: bool,
-    /// Source queues of the topics that it consumes, and those of them whose offset is translated.
+    /// Whether the group has consumers in the target.
+    pub is_in_target: bool,
+    /// Source queues of the topics that the group consumes.
     pub queues: u64,
-    /// See `queues`.
+    /// Source queues whose current offset is translated.
     pub offsets_current: u64,
     /// Retries and unacknowledged popped messages that are only in the source.
     pub retries_pending: u64,
@@ -83,77 +84,79 @@ pub struct GroupComparison {
     pub dead_letters_pending: u64,
 }
 
-/// Both clusters, compared.
+/// The result of comparing the source and target clusters.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Comparison {
+pub struct ClusterComparison {
     /// The chosen topics.
     pub topics: Vec<TopicComparison>,
-    /// Their groups.
+    /// The consumer groups of the chosen topics.
     pub groups: Vec<GroupComparison>,
-    /// What is in the way, or stays behind.
-    pub findings: Vec<Finding>,
-    verdicts: BTreeMap<SourcePlace, Verdict>,
-    /// Within this time, the source decides transactions that it does not show.
+    /// What blocks a step, or is not migrated.
+    pub findings: Vec<MigrationFinding>,
+    verdicts: BTreeMap<SourcePlace, PlaceVerdict>,
+    /// Within this time, the source resolves transactions that it does not show.
     pub(super) check_back_interval: Duration,
 }
 
-impl Comparison {
-    /// Whether nothing stands against a step.
-    pub fn is_safe(&self, step: Step) -> bool {
+impl ClusterComparison {
+    /// Whether no finding blocks a step.
+    pub fn is_safe(&self, step: MigrationStep) -> bool {
         !self.findings.iter().any(|finding| finding.blocks.contains(&step))
     }
 
     /// What was found in a place, on all brokers.
-    pub fn verdict(&self, place: SourcePlace) -> Verdict {
-        self.verdicts.get(&place).copied().unwrap_or(Verdict::Empty)
+    pub fn verdict(&self, place: SourcePlace) -> PlaceVerdict {
+        self.verdicts.get(&place).copied().unwrap_or(PlaceVerdict::Empty)
     }
 
     /// Turns the findings of these places into notes.
     pub(super) fn accept(&mut self, places: &[SourcePlace]) {
         for finding in &mut self.findings {
             if finding.accept.is_some_and(|place| places.contains(&place)) {
-                finding.blocks = NONE;
+                finding.blocks = NO_STEPS;
             }
         }
     }
 
-    /// Gives a place at least this verdict, unless it holds for nothing.
-    pub(super) fn mark(&mut self, place: SourcePlace, verdict: Verdict, count: u64) {
+    /// Gives a place at least this verdict, unless `count` is 0.
+    pub(super) fn raise_verdict(&mut self, place: SourcePlace, verdict: PlaceVerdict, count: u64) {
         if count > 0 {
             self.verdicts.insert(place, self.verdict(place).max(verdict));
         }
     }
 
-    /// A part of the source cannot be asked, so any place may hold more.
-    pub(super) fn unavailable(&mut self, kind: &'static str, text: String) {
-        SourcePlace::ALL.iter().for_each(|place| self.mark(*place, Verdict::CannotTell, 1));
-        self.add(ANY, kind, 1, text);
+    /// Reports that a part of the source is unreachable, so any place may hold more.
+    pub(super) fn add_unavailable(&mut self, kind: &'static str, text: String) {
+        SourcePlace::ALL
+            .iter()
+            .for_each(|place| self.raise_verdict(*place, PlaceVerdict::CannotTell, 1));
+        self.add(ALL_STEPS, kind, 1, text);
     }
 
     /// Reports what the mirror cannot copy.
-    pub(super) fn left_behind(
+    pub(super) fn add_left_behind(
         &mut self,
         place: SourcePlace,
         kind: &'static str,
         count: u64,
         text: String,
     ) {
-        self.cannot_tell(place, kind, count, text);
-        self.mark(place, Verdict::LeftBehind, count);
+        self.add_unverifiable(place, kind, count, text);
+        self.raise_verdict(place, PlaceVerdict::LeftBehind, count);
     }
 
     /// Reports what the source does not show.
-    pub(super) fn cannot_tell(
+    pub(super) fn add_unverifiable(
         &mut self,
         place: SourcePlace,
         kind: &'static str,
         count: u64,
         text: String,
     ) {
-        self.mark(place, Verdict::CannotTell, count);
+        self.raise_verdict(place, PlaceVerdict::CannotTell, count);
         if count > 0 {
-            self.findings.push(Finding {
+            self.findings.push(MigrationFinding {
                 blocks: place.blocks,
                 kind,
                 count,
@@ -166,13 +169,13 @@ impl Comparison {
     /// Adds a finding, unless its count is 0.
     pub(super) fn add(
         &mut self,
-        blocks: &'static [Step],
+        blocks: &'static [MigrationStep],
         kind: &'static str,
         count: u64,
         text: String,
     ) {
         if count > 0 {
-            self.findings.push(Finding { blocks, kind, count, text, accept: None });
+            self.findings.push(MigrationFinding { blocks, kind, count, text, accept: None });
         }
     }
 }

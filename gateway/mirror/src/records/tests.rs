@@ -1,11 +1,11 @@
-//! Records that RocketMQ stored, and others that nobody should.
+//! Tests the decoding of valid and corrupt RocketMQ records.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::*;
 use bytes::{BufMut, BytesMut};
 
 /// Writes a record as RocketMQ does.
-fn written(topic: &str, body: &[u8], properties: &str, flags: i32) -> Vec<u8> {
+fn encode_record(topic: &str, body: &[u8], properties: &str, flags: i32) -> Vec<u8> {
     let mut out = Vec::new();
     let host = |out: &mut Vec<u8>, is_ipv6| {
         out.put_bytes(7, if is_ipv6 { 16 } else { 4 });
@@ -41,8 +41,8 @@ fn written(topic: &str, body: &[u8], properties: &str, flags: i32) -> Vec<u8> {
     out
 }
 
-pub(in super::super) fn original(body: &[u8], properties: &str) -> Original {
-    take(&mut written("t", body, properties, 0).into()).unwrap().unwrap()
+pub(in super::super) fn source_message(body: &[u8], properties: &str) -> SourceMessage {
+    next_record(&mut encode_record("t", body, properties, 0).into()).unwrap().unwrap()
 }
 
 #[test]
@@ -51,11 +51,11 @@ fn records_are_read_one_after_the_other() {
     let long = "t".repeat(200);
     let mut input = BytesMut::new();
     for (topic, flags) in [("orders", 0), (&long, BORN_IPV6), ("orders", BORN_IPV6 | STORE_IPV6)] {
-        input.put_slice(&written(topic, b"hello", properties, flags));
+        input.put_slice(&encode_record(topic, b"hello", properties, flags));
     }
     let mut input = input.freeze();
     for topic in ["orders", &long, "orders"] {
-        let original = take(&mut input).unwrap().unwrap();
+        let original = next_record(&mut input).unwrap().unwrap();
         assert_eq!((original.queue, original.offset, &*original.topic), (3, 41, topic));
         assert_eq!(
             (original.flag, &original.body[..], &*original.properties),
@@ -63,16 +63,19 @@ fn records_are_read_one_after_the_other() {
         );
         assert_eq!(original.born_host.port(), 10911);
         let to = Queue::new("orders", "b", 0);
-        assert_eq!(&original.copy(&to, &[]).unwrap().body()[..], b"hello");
+        assert_eq!(&original.to_message(&to, &[]).unwrap().body()[..], b"hello");
     }
-    assert_eq!(take(&mut input), Ok(None));
+    assert_eq!(next_record(&mut input), Ok(None));
 }
 
 #[test]
-fn damaged_records_are_refused_within_their_bounds() {
-    let good = written("orders", b"hello", "a\u{1}b\u{2}", 0);
+fn corrupt_records_are_rejected_within_their_bounds() {
+    let good = encode_record("orders", b"hello", "a\u{1}b\u{2}", 0);
     for length in 1..good.len() {
-        assert!(take(&mut Bytes::copy_from_slice(&good[..length])).is_err(), "{length} bytes");
+        assert!(
+            next_record(&mut Bytes::copy_from_slice(&good[..length])).is_err(),
+            "{length} bytes"
+        );
     }
     let mut random = 88_172_645_463_325_252_u64;
     let mut below = |end: usize| {
@@ -81,24 +84,26 @@ fn damaged_records_are_refused_within_their_bounds() {
         random ^= random << 17;
         (random % end as u64) as usize
     };
-    let (mut read, mut refused) = (0, 0);
+    let mut read = 0;
+    let mut rejected = 0;
     for _ in 0..50_000 {
         let mut bytes = good.clone();
         for _ in 0..=below(3) {
             let at = below(bytes.len());
             bytes[at] = below(256) as u8;
         }
-        match take(&mut Bytes::from(bytes)) {
+        match next_record(&mut Bytes::from(bytes)) {
             Ok(_) => read += 1,
-            Err(error) => refused += usize::from(!error.is_empty()),
+            Err(error) => rejected += usize::from(!error.is_empty()),
         }
     }
-    assert!(read > 1_000 && refused > 1_000, "{read} read, {refused} refused");
+    assert!(read > 1_000 && rejected > 1_000, "{read} read, {rejected} refused");
 }
 
 #[test]
 fn a_message_of_a_batch_has_the_id_that_its_consumers_see() {
-    let of_batch = original(b"x", "UNIQ_KEY\u{1}own\u{2}WAIT\u{1}true\u{2}UNIQ_KEY\u{1}batch\u{2}");
+    let of_batch =
+        source_message(b"x", "UNIQ_KEY\u{1}own\u{2}WAIT\u{1}true\u{2}UNIQ_KEY\u{1}batch\u{2}");
     assert_eq!(of_batch.id(), "batch");
 }
 
@@ -106,7 +111,8 @@ fn a_message_of_a_batch_has_the_id_that_its_consumers_see() {
 fn a_stored_batch_is_unpacked_whole_or_is_invalid() {
     let entry = |body: u8| [&[0, 0, 0, 26][..], &[0; 15], &[1, body, 0, 3], b"k\x01v"].concat();
     let batch = [entry(b'a'), entry(b'b')].concat();
-    let read = |body: &[u8], flags| messages(written("t", body, "", flags).into()).unwrap();
+    let read =
+        |body: &[u8], flags| decode_messages(encode_record("t", body, "", flags).into()).unwrap();
     let inner = read(&batch, INNER_BATCH);
     let found = Vec::from_iter(inner.iter().map(|it| (it.offset, it.body[0], it.property("k"))));
     assert_eq!(found, [(41, b'a', Some("v")), (42, b'b', Some("v"))]);
@@ -117,7 +123,11 @@ fn a_stored_batch_is_unpacked_whole_or_is_invalid() {
         let mut corrupt = batch.clone();
         corrupt[random % batch.len()] = (random >> 16) as u8;
         for message in read(&corrupt, INNER_BATCH) {
-            assert_eq!(message.copy(&to, &[]).is_err(), message.body == corrupt, "seed {seed}");
+            assert_eq!(
+                message.to_message(&to, &[]).is_err(),
+                message.body == corrupt,
+                "seed {seed}"
+            );
         }
     }
 }

@@ -1,10 +1,10 @@
-//! What gateways tell each other of a connection, and what each record means for another one with
-//! the same client id. No I/O.
+//! The records by which gateways announce connections, and what each record means for another
+//! connection with the same client id. No I/O.
 //!
 //! Invariant: unknown fields are ignored and missing ones have defaults, so that gateways of
 //! several versions work side by side.
 
-use crate::packet::{Properties, Publish};
+use crate::packet::{PublishPacket, PublishProperties};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -12,40 +12,40 @@ use serde::{Deserialize, Serialize};
 use std::cmp::Ordering::{Greater, Less};
 use std::net::IpAddr;
 
-/// Begins the keys of connections.
-pub(super) const CLIENT: &str = "client/";
+/// Prefix of the keys of connections.
+pub(super) const CLIENT_PREFIX: &str = "client/";
 
 /// The key of a client. Names of users have no slash.
-pub(super) fn key(user: &str, client: &str) -> String {
-    format!("{CLIENT}{user}/{client}")
+pub(super) fn client_key(user: &str, client: &str) -> String {
+    format!("{CLIENT_PREFIX}{user}/{client}")
 }
 
 /// The user and the client id in a key.
-pub(super) fn names(key: &str) -> Option<(&str, &str)> {
-    key.strip_prefix(CLIENT)?.split_once('/')
+pub(super) fn parse_key(key: &str) -> Option<(&str, &str)> {
+    key.strip_prefix(CLIENT_PREFIX)?.split_once('/')
 }
 
-/// The record of a connection.
+/// The record of an MQTT connection in the gateways' compacted topic.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Entry {
+pub(super) struct ConnectionRecord {
     /// The gateway, and the number of the connection there.
     pub(super) holder: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) will: Option<Box<Will>>,
+    pub(super) will: Option<Box<StoredWill>>,
     /// The connection has ended, and its will waits until this time, in ms since 1970.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) due_ms: Option<u64>,
     /// The gateway ended the connection in order to stop, so any return of the client cancels the will.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_handed_over: bool,
-    /// An earlier holder that did not answer. It must not publish its will any more.
+    /// An earlier holder that did not respond. It must not publish its will any more.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) settled: Option<String>,
     /// The offset of the holder's first record, if this is a later one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) claimed: Option<u64>,
-    /// It was written a while after its client was let in.
+    /// The record was written some time after its client was admitted.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_late: bool,
     /// When its client connected, in ms since 1970. The position of a late record does not tell that.
@@ -53,13 +53,13 @@ pub(super) struct Entry {
     pub(super) since_ms: Option<u64>,
 }
 
-impl Entry {
-    pub(super) fn bytes(&self) -> Bytes {
-        // Its keys are strings, so it can be written.
+impl ConnectionRecord {
+    pub(super) fn encode(&self) -> Bytes {
+        // Serialization cannot fail: all keys are strings.
         serde_json::to_vec(self).unwrap_or_default().into()
     }
 
-    pub(super) fn read(bytes: &Bytes) -> Option<Entry> {
+    pub(super) fn decode(bytes: &Bytes) -> Option<ConnectionRecord> {
         serde_json::from_slice(bytes).ok()
     }
 
@@ -79,103 +79,119 @@ impl Entry {
 /// A message to publish when a connection is lost.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Will {
+pub(super) struct StoredWill {
     pub(super) name: String,
     qos: u8,
     retain: bool,
     /// In base64.
     pub(super) body: String,
-    properties: Properties,
+    properties: PublishProperties,
     /// Seconds from the end of the connection until it is published.
     pub(super) delay: u32,
-    /// Where the client was: its rights may depend on that.
+    /// The client's address, on which its permissions may depend.
     pub(super) address: Option<IpAddr>,
-    /// The stamp of its user, by which a later user of that name differs.
+    /// The stamp of the will's user, which tells it from a later user of the same name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) owner: Option<u64>,
 }
 
-impl Will {
-    pub(super) fn new(publish: Publish, delay: u32, address: IpAddr, owner: Option<u64>) -> Will {
-        let Publish { name, qos, retain, body, properties, .. } = publish;
-        let (body, address) = (STANDARD.encode(body), Some(address));
-        Will { name, qos, retain, body, properties, delay, address, owner }
+impl StoredWill {
+    pub(super) fn new(
+        publish: PublishPacket,
+        delay: u32,
+        address: IpAddr,
+        owner: Option<u64>,
+    ) -> StoredWill {
+        let PublishPacket { name, qos, retain, body, properties, .. } = publish;
+        let body = STANDARD.encode(body);
+        let address = Some(address);
+        StoredWill { name, qos, retain, body, properties, delay, address, owner }
     }
 
-    pub(super) fn into_publish(self) -> Publish {
-        let Will { name, qos, retain, body, properties, .. } = self;
+    pub(super) fn into_publish(self) -> PublishPacket {
+        let StoredWill { name, qos, retain, body, properties, .. } = self;
         let body = STANDARD.decode(body).unwrap_or_default().into();
-        Publish { name, qos, retain, body, properties, ..Publish::default() }
+        PublishPacket { name, qos, retain, body, properties, ..PublishPacket::default() }
     }
 }
 
 /// Whether a connection still has its client id.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Fate {
+pub(super) enum ClaimStatus {
     #[default]
     Held,
     /// A newer connection has the id, and waits until this one has dealt with its will.
     Replaced,
-    /// Another gateway has dealt with the will, or a newer connection was let in without it.
-    Settled,
+    /// Another gateway has dealt with the will, or a newer connection was admitted without it.
+    WillResolved,
 }
 
-/// What one connection knows of its key.
+/// What one connection has learned from the records of its client id.
 #[derive(Debug, Default)]
-pub(super) struct Knowledge {
-    pub(super) fate: Fate,
-    /// The offset of its own first record, once that was read.
-    pub(super) claimed: Option<u64>,
-    /// Its client is let in, and its first record is not written yet.
+pub(super) struct ClaimView {
+    pub(super) status: ClaimStatus,
+    /// The offset of the connection's first record, once that was read.
+    pub(super) claim_offset: Option<u64>,
+    /// The client is admitted, and its first record is not written yet.
     pub(super) is_deferred: bool,
-    /// As in its record.
+    /// This and `since_ms` are as in the connection's [`ConnectionRecord`].
     pub(super) is_late: bool,
     pub(super) since_ms: Option<u64>,
     /// The last record of the earlier connection. `None`: that has left nothing to do.
-    pub(super) earlier: Option<Entry>,
-    /// A late record of an earlier connection hides its own.
-    pub(super) is_hidden: bool,
+    pub(super) earlier: Option<ConnectionRecord>,
+    /// A late record of an earlier connection has overwritten this connection's record.
+    pub(super) is_overwritten: bool,
     /// A newer connection at this gateway has the id, so the table has nothing more to tell.
     pub(super) is_replaced_here: bool,
-    /// Its will is published, or not needed.
-    pub(super) is_over: bool,
+    /// The will is published, or not needed.
+    pub(super) is_finished: bool,
 }
 
-impl Knowledge {
-    /// Takes the next record of the key. `own`: the holder of this connection.
-    pub(super) fn read(&mut self, own: &str, offset: u64, record: Option<Entry>) {
-        let is_newer = |entry: &Entry| entry.claimed.is_none() || entry.claimed > self.claimed;
+impl ClaimView {
+    /// Applies the next record of the key. `own`: the holder of this connection.
+    pub(super) fn apply_record(
+        &mut self,
+        own: &str,
+        offset: u64,
+        record: Option<ConnectionRecord>,
+    ) {
+        let is_newer =
+            |entry: &ConnectionRecord| entry.claimed.is_none() || entry.claimed > self.claim_offset;
         let times = record.as_ref().and_then(|entry| entry.since_ms.zip(self.since_ms));
         let connected = times.map(|(other_ms, own_ms)| other_ms.cmp(&own_ms));
         match record {
             Some(entry) if entry.holder == own => {
-                self.claimed.get_or_insert(offset);
-                self.is_hidden = false;
+                self.claim_offset.get_or_insert(offset);
+                self.is_overwritten = false;
             }
-            Some(Entry { due_ms: None, claimed: None, is_late: false, .. }) if self.is_deferred => {
-                self.fate = Fate::Replaced;
+            Some(ConnectionRecord { due_ms: None, claimed: None, is_late: false, .. })
+                if self.is_deferred =>
+            {
+                self.status = ClaimStatus::Replaced;
             }
-            Some(Entry { due_ms: None, settled: None, .. })
+            Some(ConnectionRecord { due_ms: None, settled: None, .. })
                 if self.is_late && connected == Some(Greater) =>
             {
-                self.fate = Fate::Replaced;
+                self.status = ClaimStatus::Replaced;
             }
-            record if self.claimed.is_none() => self.earlier = record,
-            Some(entry) if entry.settled.as_deref() == Some(own) => self.fate = Fate::Settled,
+            record if self.claim_offset.is_none() => self.earlier = record,
+            Some(entry) if entry.settled.as_deref() == Some(own) => {
+                self.status = ClaimStatus::WillResolved
+            }
             Some(entry)
                 if entry.due_ms.is_none()
                     && is_newer(&entry)
                     && !(entry.is_late && connected == Some(Less)) =>
             {
-                self.fate = self.fate.max(Fate::Replaced);
+                self.status = self.status.max(ClaimStatus::Replaced);
             }
-            record => (self.earlier, self.is_hidden) = (record, true),
+            record => (self.earlier, self.is_overwritten) = (record, true),
         }
     }
 
-    /// Whether an earlier connection has not said yet what becomes of its will.
-    pub(super) fn waits(&self) -> bool {
-        let is_open = |entry: &Entry| entry.will.is_some() && entry.due_ms.is_none();
+    /// Whether an earlier connection has not recorded yet what becomes of its will.
+    pub(super) fn awaits_earlier_will(&self) -> bool {
+        let is_open = |entry: &ConnectionRecord| entry.will.is_some() && entry.due_ms.is_none();
         self.earlier.as_ref().is_some_and(is_open)
     }
 }
@@ -184,80 +200,107 @@ impl Knowledge {
 mod tests {
     use super::*;
 
-    fn entry(holder: &str, due_ms: Option<u64>, settled: Option<&str>) -> Option<Entry> {
-        let (will, settled) = (Some(Box::default()), settled.map(str::to_owned));
-        Some(Entry { holder: holder.to_owned(), will, due_ms, settled, ..Entry::default() })
+    fn entry(holder: &str, due_ms: Option<u64>, settled: Option<&str>) -> Option<ConnectionRecord> {
+        let will = Some(Box::default());
+        let settled = settled.map(str::to_owned);
+        Some(ConnectionRecord {
+            holder: holder.to_owned(),
+            will,
+            due_ms,
+            settled,
+            ..ConnectionRecord::default()
+        })
     }
 
-    fn after(records: Vec<Option<Entry>>) -> (Fate, bool, bool) {
-        let mut known = Knowledge::default();
-        (0..).zip(records).for_each(|(offset, record)| known.read("b/1", offset, record));
-        (known.fate, known.waits(), known.is_hidden)
+    fn view_after(records: Vec<Option<ConnectionRecord>>) -> (ClaimStatus, bool, bool) {
+        let mut view = ClaimView::default();
+        (0..).zip(records).for_each(|(offset, record)| view.apply_record("b/1", offset, record));
+        (view.status, view.awaits_earlier_will(), view.is_overwritten)
     }
 
     #[test]
     fn the_order_of_the_records_decides_who_has_a_client_id() {
         let [older, own, newer] = ["a/1", "b/1", "c/1"].map(|holder| entry(holder, None, None));
-        let claimed =
-            |more: &[Option<Entry>]| after([&[older.clone(), own.clone()], more].concat());
-        assert_eq!(claimed(&[]), (Fate::Held, true, false));
+        let claimed = |more: &[Option<ConnectionRecord>]| {
+            view_after([&[older.clone(), own.clone()], more].concat())
+        };
+        assert_eq!(claimed(&[]), (ClaimStatus::Held, true, false));
         // The older connection ends, with a will that waits or without one.
-        assert_eq!(claimed(&[None]), (Fate::Held, false, true));
-        assert_eq!(claimed(&[entry("a/1", Some(5), None)]), (Fate::Held, false, true));
-        assert_eq!(claimed(&[None, own.clone()]), (Fate::Held, false, false));
-        assert_eq!(claimed(&[None, own.clone(), newer.clone()]).0, Fate::Replaced);
+        assert_eq!(claimed(&[None]), (ClaimStatus::Held, false, true));
+        assert_eq!(claimed(&[entry("a/1", Some(5), None)]), (ClaimStatus::Held, false, true));
+        assert_eq!(claimed(&[None, own.clone()]), (ClaimStatus::Held, false, false));
+        assert_eq!(claimed(&[None, own.clone(), newer.clone()]).0, ClaimStatus::Replaced);
         // The older connection writes its record again, and has not seen the claim yet.
-        let again = older.clone().map(|entry| Entry { claimed: Some(0), ..entry });
-        assert_eq!(claimed(&[again]), (Fate::Held, true, true));
+        let again = older.clone().map(|entry| ConnectionRecord { claimed: Some(0), ..entry });
+        assert_eq!(claimed(&[again]), (ClaimStatus::Held, true, true));
         // A gateway took this one for dead.
-        assert_eq!(claimed(&[entry("c/1", Some(5), Some("b/1")), newer]).0, Fate::Settled);
+        assert_eq!(
+            claimed(&[entry("c/1", Some(5), Some("b/1")), newer]).0,
+            ClaimStatus::WillResolved
+        );
     }
 
     #[test]
     fn a_connection_without_a_record_yields_only_to_a_newer_one() {
-        for (is_late, fate) in [(true, Fate::Held), (false, Fate::Replaced)] {
-            let mut known = Knowledge { is_deferred: true, ..Knowledge::default() };
-            known.read("b/1", 0, Some(Entry { is_late, ..Entry::default() }));
-            assert_eq!(known.fate, fate);
+        for (is_late, status) in [(true, ClaimStatus::Held), (false, ClaimStatus::Replaced)] {
+            let mut view = ClaimView { is_deferred: true, ..ClaimView::default() };
+            view.apply_record(
+                "b/1",
+                0,
+                Some(ConnectionRecord { is_late, ..ConnectionRecord::default() }),
+            );
+            assert_eq!(view.status, status);
         }
     }
 
     #[test]
     fn the_newer_connection_keeps_the_id_whichever_late_record_comes_first() {
         let record = |holder: &str, since_ms| {
-            let (holder, since_ms) = (holder.to_owned(), Some(since_ms));
-            Entry { holder, since_ms, is_late: true, ..Entry::default() }
+            let holder = holder.to_owned();
+            let since_ms = Some(since_ms);
+            ConnectionRecord { holder, since_ms, is_late: true, ..ConnectionRecord::default() }
         };
-        let (older, newer) = (record("a/1", 10), record("b/1", 11));
+        let older = record("a/1", 10);
+        let newer = record("b/1", 11);
         for log in [[&older, &newer], [&newer, &older]] {
-            let fates = [&older, &newer].map(|own| {
+            let statuses = [&older, &newer].map(|own| {
                 let since_ms = own.since_ms;
-                let mut known = Knowledge { is_late: true, since_ms, ..Knowledge::default() };
+                let mut view = ClaimView { is_late: true, since_ms, ..ClaimView::default() };
                 (0..)
                     .zip(log)
-                    .for_each(|(at, read)| known.read(&own.holder, at, Some(read.clone())));
-                known.fate
+                    .for_each(|(at, read)| view.apply_record(&own.holder, at, Some(read.clone())));
+                view.status
             });
-            assert_eq!(fates, [Fate::Replaced, Fate::Held]);
+            assert_eq!(statuses, [ClaimStatus::Replaced, ClaimStatus::Held]);
         }
     }
 
     #[test]
     fn only_a_connection_after_the_crash_continues_an_open_one() {
-        let open = Entry { since_ms: Some(10), ..Entry::default() };
+        let open = ConnectionRecord { since_ms: Some(10), ..ConnectionRecord::default() };
         assert!(open.is_continued_at(30, 20));
         assert!(!open.is_continued_at(15, 20) && !open.is_continued_at(9, 5));
-        assert!(!Entry { due_ms: Some(50), ..open }.is_continued_at(30, 20));
+        assert!(!ConnectionRecord { due_ms: Some(50), ..open }.is_continued_at(30, 20));
     }
 
     #[test]
-    fn a_will_comes_back_as_it_was() {
-        let properties = Properties { correlation: Some(vec![0, 255]), ..Properties::default() };
-        let (name, body) = ("gone/7".to_owned(), Bytes::from_static(&[0, 159, 146]));
-        let sent = Publish { name, qos: 2, retain: true, body, properties, ..Publish::default() };
-        let will = Will::new(sent.clone(), 5, [192, 0, 2, 7].into(), Some(1));
-        let written = Entry { will: Some(Box::new(will)), ..Entry::default() }.bytes();
-        assert_eq!(Entry::read(&written).unwrap().will.unwrap().into_publish(), sent);
-        assert_eq!(names(&key("", "a/b")), Some(("", "a/b")));
+    fn a_will_round_trips_through_its_record() {
+        let properties =
+            PublishProperties { correlation: Some(vec![0, 255]), ..PublishProperties::default() };
+        let name = "gone/7".to_owned();
+        let body = Bytes::from_static(&[0, 159, 146]);
+        let sent = PublishPacket {
+            name,
+            qos: 2,
+            retain: true,
+            body,
+            properties,
+            ..PublishPacket::default()
+        };
+        let will = StoredWill::new(sent.clone(), 5, [192, 0, 2, 7].into(), Some(1));
+        let written =
+            ConnectionRecord { will: Some(Box::new(will)), ..ConnectionRecord::default() }.encode();
+        assert_eq!(ConnectionRecord::decode(&written).unwrap().will.unwrap().into_publish(), sent);
+        assert_eq!(parse_key(&client_key("", "a/b")), Some(("", "a/b")));
     }
 }

@@ -21,7 +21,7 @@ pub(crate) fn next_entry<'a>(rest: &mut &'a [u8]) -> Option<BatchEntry<'a>> {
 }
 
 /// Body, flag and properties of the next message.
-pub fn next_of_batch(rest: &mut Bytes) -> Option<(Bytes, i32, Bytes)> {
+pub fn split_next_entry(rest: &mut Bytes) -> Option<(Bytes, i32, Bytes)> {
     let mut after = &rest[..];
     let BatchEntry { body, flag, properties } = next_entry(&mut after)?;
     let entry = (rest.slice_ref(body), flag, rest.slice_ref(properties));

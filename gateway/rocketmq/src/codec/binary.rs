@@ -1,7 +1,7 @@
 //! Headers in RocketMQ's own binary encoding.
 
-use super::fields::Fields;
-use super::frame::{Encoding, Header};
+use super::fields::HeaderFields;
+use super::frame::{HeaderEncoding, RemotingHeader};
 use bytes::{Buf, BufMut};
 
 /// Names of languages by their number.
@@ -10,28 +10,28 @@ pub(crate) const LANGUAGES: [&str; 14] = [
     "OMS", "RUST", "NODE_JS",
 ];
 
-const SHORT: &str = "the header ends too early";
+const TRUNCATED: &str = "the header ends too early";
 
-pub(super) fn read(mut bytes: &[u8]) -> Result<Header, String> {
+pub(super) fn decoded(mut bytes: &[u8]) -> Result<RemotingHeader, String> {
     let from = &mut bytes;
-    let code = from.try_get_i16().map_err(|_| SHORT)?;
-    let language = from.try_get_u8().map_err(|_| SHORT)?;
-    let version = from.try_get_i16().map_err(|_| SHORT)?;
-    let opaque = from.try_get_i32().map_err(|_| SHORT)?;
-    let flag = from.try_get_i32().map_err(|_| SHORT)?;
-    let remark_bytes = from.try_get_u32().map_err(|_| SHORT)?;
-    let remark = text(from, remark_bytes as usize)?;
-    let fields_bytes = from.try_get_u32().map_err(|_| SHORT)? as usize;
-    let mut fields = from.get(..fields_bytes).ok_or(SHORT)?;
-    let mut read = Fields::default();
+    let code = from.try_get_i16().map_err(|_| TRUNCATED)?;
+    let language = from.try_get_u8().map_err(|_| TRUNCATED)?;
+    let version = from.try_get_i16().map_err(|_| TRUNCATED)?;
+    let opaque = from.try_get_i32().map_err(|_| TRUNCATED)?;
+    let flag = from.try_get_i32().map_err(|_| TRUNCATED)?;
+    let remark_bytes = from.try_get_u32().map_err(|_| TRUNCATED)?;
+    let remark = read_str(from, remark_bytes as usize)?;
+    let fields_bytes = from.try_get_u32().map_err(|_| TRUNCATED)? as usize;
+    let mut fields = from.get(..fields_bytes).ok_or(TRUNCATED)?;
+    let mut read = HeaderFields::default();
     while !fields.is_empty() {
-        let key_bytes = fields.try_get_u16().map_err(|_| SHORT)?;
-        let key = text(&mut fields, key_bytes.into())?;
-        let value_bytes = fields.try_get_u32().map_err(|_| SHORT)?;
-        read.push(key, text(&mut fields, value_bytes as usize)?);
+        let key_bytes = fields.try_get_u16().map_err(|_| TRUNCATED)?;
+        let key = read_str(&mut fields, key_bytes.into())?;
+        let value_bytes = fields.try_get_u32().map_err(|_| TRUNCATED)?;
+        read.push(key, read_str(&mut fields, value_bytes as usize)?);
     }
-    Ok(Header {
-        encoding: Encoding::Binary,
+    Ok(RemotingHeader {
+        encoding: HeaderEncoding::Binary,
         code: code.into(),
         opaque,
         flag,
@@ -42,13 +42,13 @@ pub(super) fn read(mut bytes: &[u8]) -> Result<Header, String> {
     })
 }
 
-fn text<'a>(from: &mut &'a [u8], bytes: usize) -> Result<&'a str, &'static str> {
-    let text = from.split_off(..bytes).ok_or(SHORT)?;
+fn read_str<'a>(from: &mut &'a [u8], bytes: usize) -> Result<&'a str, &'static str> {
+    let text = from.split_off(..bytes).ok_or(TRUNCATED)?;
     std::str::from_utf8(text).map_err(|_| "a string in the header is not valid UTF-8")
 }
 
-pub(super) fn write<'a>(
-    header: &Header,
+pub(super) fn encode_header<'a>(
+    header: &RemotingHeader,
     fields: impl Iterator<Item = (&'a str, &'a str)>,
     out: &mut Vec<u8>,
 ) {

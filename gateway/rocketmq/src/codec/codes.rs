@@ -1,6 +1,6 @@
-//! Numbers of requests and answers, as RocketMQ counts them.
+//! RocketMQ's request and response codes.
 
-/// What clients ask.
+/// Request codes.
 pub mod request {
     pub(crate) const SEND_MESSAGE: i32 = 10;
     pub const PULL_MESSAGE: i32 = 11;
@@ -99,12 +99,12 @@ pub mod request {
     pub(crate) const POP_MESSAGE: i32 = 200_050;
     pub(crate) const ACK_MESSAGE: i32 = 200_051;
     pub(crate) const CHANGE_MESSAGE_INVISIBLETIME: i32 = 200_053;
-    /// Requests about cold data have numbers from one of these to the other.
+    /// The first and the last code of requests about cold data.
     pub(crate) const COLD_DATA: [i32; 2] = [2001, 2004];
 }
 
-/// How it went.
-pub mod answer {
+/// Response codes.
+pub mod response {
     pub const SUCCESS: i32 = 0;
     pub(crate) const SYSTEM_ERROR: i32 = 1;
     pub(crate) const SYSTEM_BUSY: i32 = 2;

@@ -1,7 +1,7 @@
-//! Bodies that RocketMQ's clients compressed. They are stored uncompressed, or in the one way that
-//! all clients of RingMQ read.
+//! Bodies that RocketMQ's clients compressed. They are stored uncompressed, or in the one format
+//! that all clients of RingMQ read.
 //!
-//! Invariant: no more than the longest body is ever unpacked, however small the packed one is.
+//! Invariant: decompression stops at the maximum body size, however small the input is.
 
 use bytes::Bytes;
 use ringmq::Message;
@@ -9,55 +9,58 @@ use std::io::Read;
 
 /// The body is compressed.
 pub(crate) const COMPRESSED: i32 = 1;
-/// Where the flags of a message say how.
-const KIND: i32 = 7 << 8;
+/// The flag bits with the compression type.
+const TYPE_MASK: i32 = 7 << 8;
 
-/// Returns the body of a message with these flags as its producer had it.
-pub fn unpack(flags: i32, body: Bytes) -> Result<Bytes, String> {
+/// Decompresses a body as the message's system flags say.
+pub fn decompress(flags: i32, body: Bytes) -> Result<Bytes, String> {
     if flags & COMPRESSED == 0 {
         return Ok(body);
     }
-    match (flags & KIND) >> 8 {
+    match (flags & TYPE_MASK) >> 8 {
         // Older clients do not say that it is zlib.
-        0 | 3 => zlib(&body),
-        1 => lz4(&body),
-        2 => zstd(&body),
+        0 | 3 => decompress_zlib(&body),
+        1 => decompress_lz4(&body),
+        2 => decompress_zstd(&body),
         other => Err(format!("the body is compressed in an unknown way ({other})")),
     }
 }
 
-/// Returns a body that is compressed in the way which its first bytes tell, as its producer had it.
-pub(crate) fn unpack_by_mark(body: &[u8]) -> Result<Bytes, String> {
+/// Decompresses a body whose format is detected from its magic bytes.
+pub(crate) fn decompress_by_magic(body: &[u8]) -> Result<Bytes, String> {
     match body {
-        [0x1F, 0x8B, ..] => read("gzip", flate2::read::MultiGzDecoder::new(body)),
-        [0x78, ..] => zlib(body),
-        [0x04, 0x22, 0x4D, 0x18, ..] => lz4(body),
-        [0x28, 0xB5, 0x2F, 0xFD, ..] => zstd(body),
+        [0x1F, 0x8B, ..] => read_bounded("gzip", flate2::read::MultiGzDecoder::new(body)),
+        [0x78, ..] => decompress_zlib(body),
+        [0x04, 0x22, 0x4D, 0x18, ..] => decompress_lz4(body),
+        [0x28, 0xB5, 0x2F, 0xFD, ..] => decompress_zstd(body),
         _ => Err("the body is not gzip, zlib, LZ4 or zstd".to_owned()),
     }
 }
 
-fn zlib(body: &[u8]) -> Result<Bytes, String> {
-    read("zlib", flate2::read::ZlibDecoder::new(body))
+fn decompress_zlib(body: &[u8]) -> Result<Bytes, String> {
+    read_bounded("zlib", flate2::read::ZlibDecoder::new(body))
 }
 
-fn lz4(body: &[u8]) -> Result<Bytes, String> {
-    read("LZ4", lz4_flex::frame::FrameDecoder::new(body))
+fn decompress_lz4(body: &[u8]) -> Result<Bytes, String> {
+    read_bounded("LZ4", lz4_flex::frame::FrameDecoder::new(body))
 }
 
-fn zstd(body: &[u8]) -> Result<Bytes, String> {
+fn decompress_zstd(body: &[u8]) -> Result<Bytes, String> {
     let decoder = zstd::stream::read::Decoder::with_buffer(body);
-    read("zstd", decoder.map_err(|error| damaged("zstd", error))?)
+    read_bounded("zstd", decoder.map_err(|error| corrupt_body_error("zstd", error))?)
 }
 
-fn damaged(kind: &str, error: impl std::fmt::Display) -> String {
+fn corrupt_body_error(kind: &str, error: impl std::fmt::Display) -> String {
     format!("the body is not valid {kind}: {error}")
 }
 
-fn read(kind: &str, packed: impl Read) -> Result<Bytes, String> {
+fn read_bounded(kind: &str, decoder: impl Read) -> Result<Bytes, String> {
     let max = Message::BODY_BYTES_MAX;
     let mut body = Vec::new();
-    packed.take(max as u64 + 1).read_to_end(&mut body).map_err(|error| damaged(kind, error))?;
+    decoder
+        .take(max as u64 + 1)
+        .read_to_end(&mut body)
+        .map_err(|error| corrupt_body_error(kind, error))?;
     if body.len() > max {
         return Err(format!("the unpacked body has more than {max} bytes, which is the limit"));
     }

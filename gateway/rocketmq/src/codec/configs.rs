@@ -51,10 +51,11 @@ fn unsupported_attribute(key: &str) -> String {
     }
 }
 
-/// A group. `fields.toml` says what becomes of its other settings.
+/// RocketMQ's configuration of a consumer group. `fields.toml` says what becomes of its other
+/// settings.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct GroupConfig {
+pub struct SubscriptionGroupConfig {
     pub group_name: String,
     #[serde(default)]
     consume_enable: Option<bool>,
@@ -63,7 +64,7 @@ pub struct GroupConfig {
     #[serde(default)]
     retry_max_times: Option<i32>,
     #[serde(default)]
-    group_retry_policy: Option<Policy>,
+    group_retry_policy: Option<GroupRetryPolicy>,
     #[serde(default)]
     retry_queue_nums: Option<i32>,
     #[serde(default)]
@@ -72,26 +73,26 @@ pub struct GroupConfig {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Policy {
+struct GroupRetryPolicy {
     r#type: Option<String>,
-    customized_retry_policy: Option<Listed>,
-    exponential_retry_policy: Option<Growing>,
+    customized_retry_policy: Option<CustomizedRetryPolicy>,
+    exponential_retry_policy: Option<ExponentialRetryPolicy>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Listed {
+struct CustomizedRetryPolicy {
     next: Vec<u64>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Growing {
+struct ExponentialRetryPolicy {
     initial: u64,
     max: u64,
     multiplier: u32,
 }
 
-impl GroupConfig {
-    /// Refuses settings that would change delivery in a way that RingMQ does not have.
+impl SubscriptionGroupConfig {
+    /// Rejects settings that would change delivery in a way that RingMQ does not support.
     pub fn check(&self) -> Result<(), String> {
         if self.retry_queue_nums.is_some_and(|queues| queues <= 0) {
             return Err(
@@ -102,8 +103,8 @@ impl GroupConfig {
         added.next().map_or(Ok(()), |(key, _)| Err(unsupported_attribute(key)))
     }
 
-    /// Settings of the group. What it does not name stays as it is.
-    pub fn settings(&self, mut settings: GroupSettings) -> GroupSettings {
+    /// Overrides `settings` with the fields that this configuration has.
+    pub fn apply_to(&self, mut settings: GroupSettings) -> GroupSettings {
         settings.consume_enabled = self.consume_enable.unwrap_or(settings.consume_enabled);
         settings.orderly = self.consume_message_orderly.unwrap_or(settings.orderly);
         settings.max_attempts = self.max_attempts().unwrap_or(settings.max_attempts);
@@ -111,7 +112,7 @@ impl GroupConfig {
         settings
     }
 
-    /// The settings that it names.
+    /// A group spec with only the fields that this configuration has.
     pub fn spec(&self) -> GroupSpec {
         let spec = GroupSpec::new(&*self.group_name);
         let spec = self.consume_enable.into_iter().fold(spec, GroupSpec::consume_enabled);
@@ -121,7 +122,7 @@ impl GroupConfig {
     }
 
     fn max_attempts(&self) -> Option<u16> {
-        // The first attempt is none of its retries. Below 0 there is no limit.
+        // The first attempt does not count as a retry. Below 0 there is no limit.
         let retries = u16::try_from(self.retry_max_times?);
         Some(retries.map_or(u16::MAX, |retries| retries.saturating_add(1)))
     }

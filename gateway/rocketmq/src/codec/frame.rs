@@ -1,27 +1,26 @@
 //! Frames: a length, a header in one of two encodings, and a body.
 //!
 //! Invariants:
-//! - limits are compared before anything is kept or allocated for a frame;
-//! - an answer has the encoding of its request.
+//! - limits are checked before anything is kept or allocated for a frame;
+//! - a response has the encoding of its request.
 
-use super::fields::{Fields, Text};
+use super::fields::{FieldText, HeaderFields};
 use super::{binary, json};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// Bytes in front of the header: the length of the rest, and encoding and length of the header.
-const PREFIX: usize = 8;
+const PREFIX_BYTES: usize = 8;
 /// Space for what comes before the body in the response to a send.
-const HEAD_BYTES_USUAL: usize = 384;
-/// Flag of an answer.
-const ANSWER: i32 = 1;
-/// Flag of a request to which nobody waits for an answer.
-const ONE_WAY: i32 = 2;
-/// The version that answers name: 5.3.3, as a position in RocketMQ's list of releases.
+const HEAD_CAPACITY_BYTES: usize = 384;
+const RESPONSE_FLAG: i32 = 1;
+/// Marks a request that gets no response.
+const ONE_WAY_FLAG: i32 = 2;
+/// The version in responses: 5.3.3, as a position in RocketMQ's list of releases.
 pub(crate) const VERSION: i32 = 479;
 
 /// How a header is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Encoding {
+pub enum HeaderEncoding {
     /// Type 0.
     #[default]
     Json,
@@ -29,109 +28,131 @@ pub enum Encoding {
     Binary,
 }
 
-/// The header of a request or an answer.
+/// The header of a request or a response.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Header {
-    pub encoding: Encoding,
-    /// What is asked, or how it went.
+pub struct RemotingHeader {
+    pub encoding: HeaderEncoding,
+    /// The request code or the response code.
     pub code: i32,
-    /// Number of the request, which its answer repeats.
+    /// The correlation id of a request, which its response repeats.
     pub opaque: i32,
     pub flag: i32,
     /// Release of the sender.
     pub version: i32,
     /// Programming language of the sender, by name.
-    pub(crate) language: Text,
-    /// Text for people.
+    pub(crate) language: FieldText,
+    /// A human-readable message.
     pub remark: Option<String>,
-    pub fields: Fields,
+    pub fields: HeaderFields,
 }
 
-impl Header {
-    pub fn is_answer(&self) -> bool {
-        self.flag & ANSWER != 0
+impl RemotingHeader {
+    pub fn is_response(&self) -> bool {
+        self.flag & RESPONSE_FLAG != 0
     }
 
     pub(crate) fn is_one_way(&self) -> bool {
-        self.flag & ONE_WAY != 0
+        self.flag & ONE_WAY_FLAG != 0
     }
 
-    /// What an answer repeats.
-    pub(crate) fn without_fields(&self) -> Header {
-        let Header { encoding, code, opaque, flag, version, ref language, .. } = *self;
-        let (language, remark, fields) = (language.clone(), None, Fields::default());
-        Header { encoding, code, opaque, flag, version, language, remark, fields }
+    /// A copy without fields and remark, which is enough to build the response.
+    pub(crate) fn without_fields(&self) -> RemotingHeader {
+        let RemotingHeader { encoding, code, opaque, flag, version, ref language, .. } = *self;
+        let language = language.clone();
+        let remark = None;
+        let fields = HeaderFields::default();
+        RemotingHeader { encoding, code, opaque, flag, version, language, remark, fields }
     }
 
-    /// The header of an answer to this request.
-    pub(crate) fn answered(&self, code: i32, remark: Option<String>, fields: Fields) -> Header {
-        Header { remark, fields, ..Header::response(self.encoding, self.opaque, code) }
+    /// The header of a response to this request.
+    pub(crate) fn to_response(
+        &self,
+        code: i32,
+        remark: Option<String>,
+        fields: HeaderFields,
+    ) -> RemotingHeader {
+        RemotingHeader {
+            remark,
+            fields,
+            ..RemotingHeader::response(self.encoding, self.opaque, code)
+        }
     }
 
-    /// The header of the response to the request with this encoding and number.
-    pub(crate) fn response(encoding: Encoding, opaque: i32, code: i32) -> Header {
-        Header { encoding, flag: ANSWER, ..Header::request(code, opaque, Fields::default()) }
+    /// The header of the response to the request with this encoding and correlation id.
+    pub(crate) fn response(encoding: HeaderEncoding, opaque: i32, code: i32) -> RemotingHeader {
+        RemotingHeader {
+            encoding,
+            flag: RESPONSE_FLAG,
+            ..RemotingHeader::request(code, opaque, HeaderFields::default())
+        }
     }
 
-    /// The header of a request to a client that waits for no answer.
-    pub(crate) fn one_way(code: i32, opaque: i32, fields: Fields) -> Header {
-        Header { flag: ONE_WAY, ..Header::request(code, opaque, fields) }
+    /// The header of a one-way request to a client.
+    pub(crate) fn one_way(code: i32, opaque: i32, fields: HeaderFields) -> RemotingHeader {
+        RemotingHeader { flag: ONE_WAY_FLAG, ..RemotingHeader::request(code, opaque, fields) }
     }
 
     /// The header of a request to a client.
-    pub fn request(code: i32, opaque: i32, fields: Fields) -> Header {
+    pub fn request(code: i32, opaque: i32, fields: HeaderFields) -> RemotingHeader {
         let language = "JAVA".into();
-        Header { code, opaque, version: VERSION, language, fields, ..Header::default() }
+        RemotingHeader {
+            code,
+            opaque,
+            version: VERSION,
+            language,
+            fields,
+            ..RemotingHeader::default()
+        }
     }
 }
 
 /// A frame as it arrived.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Frame {
-    pub header: Header,
+pub struct RemotingFrame {
+    pub header: RemotingHeader,
     pub body: Bytes,
 }
 
-/// A whole frame in the input, whose header is not parsed.
+/// A complete frame in the input, whose header is not parsed.
 pub(crate) struct RawFrame<'a> {
-    pub(crate) encoding: Encoding,
+    pub(crate) encoding: HeaderEncoding,
     pub(crate) header: &'a [u8],
     pub(crate) body: &'a [u8],
 }
 
 impl RawFrame<'_> {
-    /// Its length in the input.
+    /// The frame's length in the input.
     pub(crate) fn bytes(&self) -> usize {
-        PREFIX + self.header.len() + self.body.len()
+        PREFIX_BYTES + self.header.len() + self.body.len()
     }
 }
 
 /// The largest frames that are accepted.
 #[derive(Debug, Clone, Copy)]
-pub struct Limits {
+pub struct FrameLimits {
     pub frame_bytes: usize,
     pub header_bytes: usize,
 }
 
 /// Takes the next frame from the front of `input`, if all of it is there. After an error, the rest
 /// of the input cannot be understood.
-pub fn take(input: &mut BytesMut, limits: Limits) -> Result<Option<Frame>, String> {
+pub fn decode(input: &mut BytesMut, limits: FrameLimits) -> Result<Option<RemotingFrame>, String> {
     let Some(raw) = peek(input, limits)? else { return Ok(None) };
     let header = match raw.encoding {
-        Encoding::Json => json::read(raw.header),
-        Encoding::Binary => binary::read(raw.header),
+        HeaderEncoding::Json => json::decode_header(raw.header),
+        HeaderEncoding::Binary => binary::decoded(raw.header),
     };
-    let head_bytes = PREFIX + raw.header.len();
+    let head_bytes = PREFIX_BYTES + raw.header.len();
     let body_bytes = raw.body.len();
     input.advance(head_bytes);
     let body = input.split_to(body_bytes).freeze();
-    Ok(Some(Frame { header: header?, body }))
+    Ok(Some(RemotingFrame { header: header?, body }))
 }
 
-/// The frame that [`take`] would take.
+/// The frame that [`decode`] would return, without consuming or parsing it.
 #[inline]
-pub(crate) fn peek(input: &[u8], limits: Limits) -> Result<Option<RawFrame<'_>>, String> {
-    let Some(prefix) = input.first_chunk::<PREFIX>() else {
+pub(crate) fn peek(input: &[u8], limits: FrameLimits) -> Result<Option<RawFrame<'_>>, String> {
+    let Some(prefix) = input.first_chunk::<PREFIX_BYTES>() else {
         return match input.first_chunk::<4>() {
             Some(length) => {
                 check_length(u32::from_be_bytes(*length) as usize, limits).map(|()| None)
@@ -151,11 +172,11 @@ pub(crate) fn peek(input: &[u8], limits: Limits) -> Result<Option<RawFrame<'_>>,
         return Err(format!("a header of {header_bytes} bytes in a frame of {length}"));
     }
     let encoding = match kind[0] {
-        0 => Encoding::Json,
-        1 => Encoding::Binary,
+        0 => HeaderEncoding::Json,
+        1 => HeaderEncoding::Binary,
         other => return Err(format!("headers of type {other} are unknown; 0 and 1 are known")),
     };
-    let parts = input.get(PREFIX..4 + length).map(|parts| parts.split_at(header_bytes));
+    let parts = input.get(PREFIX_BYTES..4 + length).map(|parts| parts.split_at(header_bytes));
     Ok(parts.map(|(header, body)| RawFrame { encoding, header, body }))
 }
 
@@ -165,7 +186,7 @@ pub fn missing_bytes(input: &[u8]) -> usize {
     (u32::from_be_bytes(*length) as usize).saturating_sub(rest.len())
 }
 
-fn check_length(length: usize, limits: Limits) -> Result<(), String> {
+fn check_length(length: usize, limits: FrameLimits) -> Result<(), String> {
     let max = limits.frame_bytes;
     if length > max {
         return Err(format!("a frame of {length} bytes; at most {max} are allowed"));
@@ -176,17 +197,17 @@ fn check_length(length: usize, limits: Limits) -> Result<(), String> {
     Ok(())
 }
 
-/// Writes a frame.
-pub fn write(header: &Header, body: &[u8]) -> Bytes {
-    let mut out = Vec::with_capacity(HEAD_BYTES_USUAL + body.len());
+/// Encodes a complete frame.
+pub fn encode(header: &RemotingHeader, body: &[u8]) -> Bytes {
+    let mut out = Vec::with_capacity(HEAD_CAPACITY_BYTES + body.len());
     append_head(&mut out, header, header.fields.iter(), body.len());
     out.put_slice(body);
     out.into()
 }
 
 /// The part of a frame before its body.
-pub(crate) fn head(header: &Header, body_bytes: usize) -> Bytes {
-    let mut out = Vec::with_capacity(HEAD_BYTES_USUAL);
+pub(crate) fn encode_head(header: &RemotingHeader, body_bytes: usize) -> Bytes {
+    let mut out = Vec::with_capacity(HEAD_CAPACITY_BYTES);
     append_head(&mut out, header, header.fields.iter(), body_bytes);
     out.into()
 }
@@ -194,31 +215,31 @@ pub(crate) fn head(header: &Header, body_bytes: usize) -> Bytes {
 /// Appends the part of a frame before its body, with `fields` in place of the header's own.
 pub(crate) fn append_head<'a>(
     out: &mut Vec<u8>,
-    header: &Header,
+    header: &RemotingHeader,
     fields: impl Iterator<Item = (&'a str, &'a str)>,
     body_bytes: usize,
 ) {
     append_head_with(out, header.encoding, body_bytes, |out| match header.encoding {
-        Encoding::Json => json::write(header, fields, out),
-        Encoding::Binary => binary::write(header, fields, out),
+        HeaderEncoding::Json => json::encode_header(header, fields, out),
+        HeaderEncoding::Binary => binary::encode_header(header, fields, out),
     });
 }
 
-/// The same with the header that `write` appends.
+/// Like [`append_head`], but `write` appends the header.
 #[inline]
 pub(crate) fn append_head_with(
     out: &mut Vec<u8>,
-    encoding: Encoding,
+    encoding: HeaderEncoding,
     body_bytes: usize,
     write: impl FnOnce(&mut Vec<u8>),
 ) {
     let start = out.len();
-    out.extend_from_slice(&[0; PREFIX]);
+    out.extend_from_slice(&[0; PREFIX_BYTES]);
     write(out);
-    let kind = u32::from(encoding == Encoding::Binary) << 24;
+    let kind = u32::from(encoding == HeaderEncoding::Binary) << 24;
     let out = &mut out[start..];
-    let header_bytes = (out.len() - PREFIX) as u32;
+    let header_bytes = (out.len() - PREFIX_BYTES) as u32;
     let length = (out.len() - 4 + body_bytes) as u32;
     out[..4].copy_from_slice(&length.to_be_bytes());
-    out[4..PREFIX].copy_from_slice(&(kind | header_bytes).to_be_bytes());
+    out[4..PREFIX_BYTES].copy_from_slice(&(kind | header_bytes).to_be_bytes());
 }

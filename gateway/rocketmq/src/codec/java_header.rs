@@ -3,21 +3,21 @@
 //! Invariant: the result is that of the JSON parser, or there is none. Other orders of the members,
 //! spaces, and escapes other than the separators of properties are left to that parser.
 
-use super::fields::{FIELDS_USUAL, Fields, Span};
-use super::frame::{Encoding, Header};
+use super::fields::{FIELDS_CAPACITY, FieldSpan, HeaderFields};
+use super::frame::{HeaderEncoding, RemotingHeader};
 use std::ops::Range;
 
-pub(super) fn scan(json: &str) -> Option<Header> {
-    let mut scanner = Scanner::new(json);
+pub(super) fn scan(json: &str) -> Option<RemotingHeader> {
+    let mut scanner = JsonHeaderScanner::new(json);
     let code = scanner.number_after(br#"{"code":"#)?;
     scanner.skip(br#","extFields":{""#)?;
-    let fields = scanner.fields()?;
+    let fields = scanner.scan_fields()?;
     let flag = scanner.number_after(br#""},"flag":"#)?;
     let opaque = scanner.number_after(br#","language":"JAVA","opaque":"#)?;
-    let version = scanner.version()?;
-    let encoding = Encoding::Json;
+    let version = scanner.scan_version()?;
+    let encoding = HeaderEncoding::Json;
     let language = "JAVA".into();
-    Some(Header { encoding, code, opaque, flag, version, language, remark: None, fields })
+    Some(RemotingHeader { encoding, code, opaque, flag, version, language, remark: None, fields })
 }
 
 /// Marks the bytes that a JSON string must escape, by their highest bit. Only the lowest mark is exact.
@@ -29,15 +29,15 @@ fn special_bytes(word: [u8; 8]) -> u64 {
     (control | equal(b'"') | equal(b'\\')) & !word & (ONES << 7)
 }
 
-/// Its methods are always inlined, so that it stays in registers.
-pub(super) struct Scanner<'a> {
+/// A cursor in a JSON header. Its methods are always inlined, so that it stays in registers.
+pub(super) struct JsonHeaderScanner<'a> {
     json: &'a str,
     rest: &'a [u8],
 }
 
-impl<'a> Scanner<'a> {
-    pub(super) fn new(json: &'a str) -> Scanner<'a> {
-        Scanner { json, rest: json.as_bytes() }
+impl<'a> JsonHeaderScanner<'a> {
+    pub(super) fn new(json: &'a str) -> JsonHeaderScanner<'a> {
+        JsonHeaderScanner { json, rest: json.as_bytes() }
     }
 
     #[inline(always)]
@@ -70,9 +70,10 @@ impl<'a> Scanner<'a> {
         T::try_from(sign * number).ok()
     }
 
-    /// Advances to the next quote, backslash or control character. More than a word follows any field.
+    /// Advances to the next quote, backslash or control character. More than 8 bytes follow any
+    /// field.
     #[inline(always)]
-    pub(super) fn plain(&mut self) -> Option<Range<usize>> {
+    pub(super) fn scan_unescaped(&mut self) -> Option<Range<usize>> {
         let start = self.json.len() - self.rest.len();
         loop {
             let (word, rest) = self.rest.split_first_chunk()?;
@@ -88,12 +89,12 @@ impl<'a> Scanner<'a> {
     #[inline(always)]
     pub(super) fn text_after<const N: usize>(&mut self, before: &[u8; N]) -> Option<&'a str> {
         self.skip(before)?;
-        self.json.get(self.plain()?)
+        self.json.get(self.scan_unescaped()?)
     }
 
     /// Reads all that follows the member `opaque`.
     #[inline(always)]
-    pub(super) fn version(&mut self) -> Option<i32> {
+    pub(super) fn scan_version(&mut self) -> Option<i32> {
         let version = self.number_after(br#","serializeTypeCurrentRPC":"JSON","version":"#)?;
         (self.rest == b"}").then_some(version)
     }
@@ -101,33 +102,33 @@ impl<'a> Scanner<'a> {
     /// Reads from the first name to the quote after the last value. The fields point into a copy of the
     /// header, and values with escapes are appended to that.
     #[inline(always)]
-    fn fields(&mut self) -> Option<Fields> {
+    fn scan_fields(&mut self) -> Option<HeaderFields> {
         let mut text = String::with_capacity(2 * self.json.len());
         text.push_str(self.json);
-        let mut spans = Vec::with_capacity(FIELDS_USUAL);
+        let mut spans = Vec::with_capacity(FIELDS_CAPACITY);
         loop {
-            let name = self.plain()?;
+            let name = self.scan_unescaped()?;
             self.skip(br#"":""#)?;
-            let mut value = self.plain()?;
+            let mut value = self.scan_unescaped()?;
             if self.rest.first() == Some(&b'\\') {
                 let start = text.len();
                 text.push_str(&self.json[value]);
-                while let Some(separator) = self.separator() {
+                while let Some(separator) = self.scan_separator() {
                     text.push(separator);
-                    let part = self.plain()?;
+                    let part = self.scan_unescaped()?;
                     text.push_str(&self.json[part]);
                 }
                 value = start..text.len();
             }
-            spans.push(Span::new(&text, name, value));
+            spans.push(FieldSpan::new(&text, name, value));
             if self.skip(br#"",""#).is_none() {
-                return Some(Fields { text, spans });
+                return Some(HeaderFields { text, spans });
             }
         }
     }
 
     #[inline(always)]
-    fn separator(&mut self) -> Option<char> {
+    fn scan_separator(&mut self) -> Option<char> {
         let after_key = self.skip(br"\u0001").map(|()| '\u{1}');
         after_key.or_else(|| self.skip(br"\u0002").map(|()| '\u{2}'))
     }

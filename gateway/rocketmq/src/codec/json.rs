@@ -1,12 +1,12 @@
 //! Headers as JSON.
 
-use super::fields::{Fields, Text};
-use super::frame::{Encoding, Header};
+use super::fields::{FieldText, HeaderFields};
+use super::frame::{HeaderEncoding, RemotingHeader};
 use super::java_header;
 use serde::Deserialize;
 
 #[derive(Deserialize)]
-struct Read {
+struct JsonHeader {
     code: i32,
     #[serde(default)]
     flag: i32,
@@ -15,37 +15,41 @@ struct Read {
     #[serde(default)]
     version: i32,
     #[serde(default)]
-    language: Option<Text>,
+    language: Option<FieldText>,
     #[serde(default)]
     remark: Option<String>,
     #[serde(default, rename = "extFields")]
-    fields: Fields,
+    fields: HeaderFields,
 }
 
-pub(super) fn read(bytes: &[u8]) -> Result<Header, String> {
-    std::str::from_utf8(bytes).ok().and_then(java_header::scan).map_or_else(|| parse(bytes), Ok)
+pub(super) fn decode_header(bytes: &[u8]) -> Result<RemotingHeader, String> {
+    std::str::from_utf8(bytes)
+        .ok()
+        .and_then(java_header::scan)
+        .map_or_else(|| parse_with_serde(bytes), Ok)
 }
 
-pub(super) fn parse(bytes: &[u8]) -> Result<Header, String> {
+pub(super) fn parse_with_serde(bytes: &[u8]) -> Result<RemotingHeader, String> {
     // One check of UTF-8 for the whole header is faster than one for each string.
-    let read: Read = std::str::from_utf8(bytes)
+    let parsed: JsonHeader = std::str::from_utf8(bytes)
         .map_or_else(|_| serde_json::from_slice(bytes), serde_json::from_str)
         .map_err(|error| format!("the header is not valid JSON: {error}"))?;
-    Ok(Header {
-        encoding: Encoding::Json,
-        code: read.code,
-        opaque: read.opaque,
-        flag: read.flag,
-        version: read.version,
-        language: read.language.unwrap_or_default(),
-        remark: read.remark,
-        fields: read.fields,
+    Ok(RemotingHeader {
+        encoding: HeaderEncoding::Json,
+        code: parsed.code,
+        opaque: parsed.opaque,
+        flag: parsed.flag,
+        version: parsed.version,
+        language: parsed.language.unwrap_or_default(),
+        remark: parsed.remark,
+        fields: parsed.fields,
     })
 }
 
-/// Every response passes here. With serde it would take several times the instructions.
-pub(super) fn write<'a>(
-    header: &Header,
+/// Handwritten, because every response passes here. With serde it would take several times the
+/// instructions.
+pub(super) fn encode_header<'a>(
+    header: &RemotingHeader,
     fields: impl Iterator<Item = (&'a str, &'a str)>,
     out: &mut Vec<u8>,
 ) {
@@ -87,7 +91,7 @@ fn put_text(out: &mut Vec<u8>, before: &str, text: &str) {
 
 #[inline]
 pub(crate) fn needs_escapes(text: &[u8]) -> bool {
-    // Without an early end, the compiler tests many bytes at once.
+    // Without an early exit, the compiler tests many bytes at once.
     let is_special = |byte: u8| (byte < b' ') | (byte == b'"') | (byte == b'\\');
     text.iter().fold(false, |found, byte| found | is_special(*byte))
 }
@@ -100,11 +104,11 @@ mod tests {
     fn any_text_in_a_header_stays_text() {
         for character in ('\0'..='\u{100}').chain(['\u{2028}', '😀']) {
             let text = format!("a{character}b");
-            let fields = Fields::default().with(&text, &text).with("", "");
-            let header = Header::default().answered(i32::MIN, Some(text), fields);
+            let fields = HeaderFields::default().with(&text, &text).with("", "");
+            let header = RemotingHeader::default().to_response(i32::MIN, Some(text), fields);
             let mut written = Vec::new();
-            write(&header, header.fields.iter(), &mut written);
-            assert_eq!(read(&written), Ok(header));
+            encode_header(&header, header.fields.iter(), &mut written);
+            assert_eq!(decode_header(&written), Ok(header));
         }
     }
 }

@@ -1,26 +1,27 @@
-//! What the fast path needs of a send, and its usual request and response without a list of fields.
+//! The fast path for sends: parses the usual request and writes the usual response without building
+//! a list of fields.
 //!
 //! Invariant: [`scan`] finds what the JSON parser and `properties::read` find, or nothing.
 
-use super::frame::{Encoding, RawFrame};
-use super::java_header::Scanner;
+use super::frame::{HeaderEncoding, RawFrame};
+use super::java_header::JsonHeaderScanner;
 use super::json::put_number;
 use smallvec::SmallVec;
 
-/// Names and values. Most messages have so few that they need no allocation.
-pub(crate) type Properties<'a> = SmallVec<[(&'a str, &'a str); 8]>;
+/// A message's properties. Most messages have so few that they need no allocation.
+pub(crate) type PropertyList<'a> = SmallVec<[(&'a str, &'a str); 8]>;
 
 /// A send that expects a response, as slices of its frame.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct PlainSend<'a> {
-    pub(crate) encoding: Encoding,
+    pub(crate) encoding: HeaderEncoding,
     pub(crate) opaque: i32,
     pub(crate) topic: &'a str,
     pub(crate) broker: Option<&'a str>,
     pub(crate) queue: i32,
     pub(crate) born_ms: i64,
     pub(crate) user_flag: i32,
-    pub(crate) properties: Properties<'a>,
+    pub(crate) properties: PropertyList<'a>,
     pub(crate) is_batch: bool,
     pub(crate) body: &'a [u8],
 }
@@ -28,17 +29,17 @@ pub(crate) struct PlainSend<'a> {
 /// Reads an unsigned send of one message without flags, laid out as the Java client writes it.
 #[inline(never)] // In the connection's future, the scanner would not stay in registers.
 pub(crate) fn scan<'a>(frame: &RawFrame<'a>) -> Option<PlainSend<'a>> {
-    let RawFrame { encoding: Encoding::Json, header, body } = *frame else { return None };
+    let RawFrame { encoding: HeaderEncoding::Json, header, body } = *frame else { return None };
     let rest = header.strip_prefix(br#"{"code":310,"extFields":{"a":""#)?;
-    let scanner = &mut Scanner::new(std::str::from_utf8(rest).ok()?);
-    scanner.plain()?;
+    let scanner = &mut JsonHeaderScanner::new(std::str::from_utf8(rest).ok()?);
+    scanner.scan_unescaped()?;
     let topic = scanner.text_after(br#"","b":""#)?;
     scanner.skip(br#"","c":"TBW102","d":""#)?;
-    scanner.plain()?;
+    scanner.scan_unescaped()?;
     let queue = scanner.number_after(br#"","e":""#)?;
     let born_ms = scanner.number_after::<i64, _>(br#"","f":"0","g":""#)?.max(0);
     let user_flag = scanner.number_after(br#"","h":""#)?;
-    let mut properties = Properties::new();
+    let mut properties = PropertyList::new();
     let mut next_key = scanner.text_after(br#"","i":""#);
     while let Some(key) = next_key.filter(|key| !key.is_empty()) {
         let value = scanner.text_after(br"\u0001").filter(|value| !value.is_empty())?;
@@ -48,9 +49,9 @@ pub(crate) fn scan<'a>(frame: &RawFrame<'a>) -> Option<PlainSend<'a>> {
     scanner.skip(br#"","j":"0","k":"false","m":"false"#)?;
     let broker = scanner.text_after(br#"","n":""#).filter(|name| !name.is_empty());
     let opaque = scanner.number_after(br#""},"flag":0,"language":"JAVA","opaque":"#)?;
-    scanner.version()?;
+    scanner.scan_version()?;
     Some(PlainSend {
-        encoding: Encoding::Json,
+        encoding: HeaderEncoding::Json,
         opaque,
         topic,
         broker,

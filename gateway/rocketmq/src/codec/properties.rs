@@ -1,4 +1,4 @@
-//! Properties of a message as RocketMQ writes them: `key \x01 value \x02`, again and again.
+//! Properties of a message as RocketMQ writes them: `key \x01 value \x02`, repeated.
 
 use memchr::memchr;
 use ringmq::{Flush, Message};
@@ -34,8 +34,8 @@ pub(crate) const LITE_TOPIC: &str = "__LITE_TOPIC";
 pub(crate) const MULTI_DISPATCH: &str = "INNER_MULTI_DISPATCH";
 pub(crate) const TIMER_DELETE: &str = "TIMER_DEL_UNIQKEY";
 
-/// Names without a constant that RocketMQ keeps for itself, too.
-const OTHERS: [&str; 21] = [
+/// Further property names that RocketMQ reserves.
+const OTHER_RESERVED: [&str; 21] = [
     "REAL_TOPIC",
     "REAL_QID",
     "RECONSUME_TIME",
@@ -61,31 +61,32 @@ const OTHERS: [&str; 21] = [
 
 /// What becomes of a property when its message is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Role {
+pub(crate) enum PropertyRole {
     Tag,
     Keys,
     Id,
     Group,
     /// With the value `false`, the message is flushed asynchronously.
     Wait,
-    /// Dropped: a receipt is of one delivery, and a consumer that forwards a message sends it along.
+    /// Dropped: a receipt belongs to one delivery, and a consumer that forwards a message sends it
+    /// along.
     Receipt,
     /// Stays a property, and changes how the message is sent. That needs the general path.
     Directive,
     Plain,
 }
 
-pub(crate) fn role(key: &str) -> Role {
+pub(crate) fn role(key: &str) -> PropertyRole {
     match key {
-        TAGS => Role::Tag,
-        KEYS => Role::Keys,
-        UNIQ_KEY => Role::Id,
-        SHARDING_KEY => Role::Group,
-        WAIT => Role::Wait,
-        RECEIPT => Role::Receipt,
+        TAGS => PropertyRole::Tag,
+        KEYS => PropertyRole::Keys,
+        UNIQ_KEY => PropertyRole::Id,
+        SHARDING_KEY => PropertyRole::Group,
+        WAIT => PropertyRole::Wait,
+        RECEIPT => PropertyRole::Receipt,
         DELAY | DELAY_SEC | DELAY_MS | DELIVER_MS | PRIORITY | REPLY_TO | LITE_TOPIC
-        | MULTI_DISPATCH | TIMER_DELETE => Role::Directive,
-        _ => Role::Plain,
+        | MULTI_DISPATCH | TIMER_DELETE => PropertyRole::Directive,
+        _ => PropertyRole::Plain,
     }
 }
 
@@ -97,13 +98,13 @@ pub(crate) fn keys(value: &str) -> impl Iterator<Item = &str> {
 /// Adds a property to a message. Those with a meaning for RingMQ become parts of the message.
 pub fn add(message: Message, key: &str, value: &str) -> Message {
     match role(key) {
-        Role::Tag => message.tag(value),
-        Role::Keys => message.keys(keys(value)),
-        Role::Id => message.id(value),
-        Role::Group => message.group(value),
-        Role::Wait if value == "false" => message.flush(Flush::Async),
-        Role::Wait | Role::Receipt => message,
-        Role::Directive | Role::Plain => message.property(key, value),
+        PropertyRole::Tag => message.tag(value),
+        PropertyRole::Keys => message.keys(keys(value)),
+        PropertyRole::Id => message.id(value),
+        PropertyRole::Group => message.group(value),
+        PropertyRole::Wait if value == "false" => message.flush(Flush::Async),
+        PropertyRole::Wait | PropertyRole::Receipt => message,
+        PropertyRole::Directive | PropertyRole::Plain => message.property(key, value),
     }
 }
 
@@ -134,11 +135,11 @@ pub(crate) fn is_reserved(name: &str) -> bool {
         MULTI_DISPATCH,
         TIMER_DELETE,
     ];
-    known.contains(&name) || OTHERS.contains(&name) || name.starts_with("RMQ_SYS_")
+    known.contains(&name) || OTHER_RESERVED.contains(&name) || name.starts_with("RMQ_SYS_")
 }
 
 /// Reads properties. Entries without a key or a value are left out, as RocketMQ does.
-pub fn read(text: &str) -> impl Iterator<Item = (&str, &str)> {
+pub fn parse(text: &str) -> impl Iterator<Item = (&str, &str)> {
     let mut rest = text;
     std::iter::from_fn(move || {
         while !rest.is_empty() {
@@ -160,13 +161,13 @@ fn split_at_first(text: &str, separator: char) -> (&str, &str) {
 
 /// The value of a property.
 pub fn get<'a>(text: &'a str, name: &str) -> Option<&'a str> {
-    read(text).find(|(key, _)| *key == name).map(|(_, value)| value)
+    parse(text).find(|(key, _)| *key == name).map(|(_, value)| value)
 }
 
 /// Appends a property. One that is empty, or has a character that would end it early, cannot be
 /// written and is left out.
 pub fn write(out: &mut Vec<u8>, key: &str, value: &str) {
-    // Without an early end, the compiler tests many bytes at once.
+    // Without an early exit, the compiler tests many bytes at once.
     let fits = |text: &str, end: char| {
         let is_plain = |all, byte| all & (byte != end as u8) & (byte != VALUE_END as u8);
         text.bytes().fold(!text.is_empty(), is_plain)
@@ -180,8 +181,8 @@ pub fn write(out: &mut Vec<u8>, key: &str, value: &str) {
 }
 
 /// Returns the properties with another value for one of them.
-pub(crate) fn replaced(text: &str, name: &str, value: &str) -> String {
+pub(crate) fn with_value(text: &str, name: &str, value: &str) -> String {
     let entry =
         |(key, own)| format!("{key}{KEY_END}{}{VALUE_END}", if key == name { value } else { own });
-    read(text).map(entry).collect()
+    parse(text).map(entry).collect()
 }

@@ -3,8 +3,8 @@
 //! They sign the values of all fields, in the order of the names, and the body. A few fields are added
 //! after that.
 
-use super::fields::Fields;
-use super::frame::Header;
+use super::fields::HeaderFields;
+use super::frame::RemotingHeader;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ring::hmac;
@@ -14,13 +14,13 @@ use ringmq::access::AccessKey;
 const ACCESS_KEY: &str = "AccessKey";
 const SIGNATURE: &str = "Signature";
 /// Clients of 5.x add these to a signed request.
-const ADDED: [&str; 2] = ["__ZONE_NAME", "__ZONE_MODE"];
+const UNSIGNED_FIELDS: [&str; 2] = ["__ZONE_NAME", "__ZONE_MODE"];
 /// Clients up to release 4.9.3 leave this field out.
 const UNIQUE_KEY_QUERY: &str = "_UNIQUE_KEY_QUERY";
-const LAST_WITHOUT: i32 = 399;
+const VERSION_4_9_3: i32 = 399;
 
 /// A signed request.
-pub(crate) struct Signed<'a> {
+pub(crate) struct SignedRequest<'a> {
     pub(crate) access_key: &'a str,
     /// The signature's bytes.
     pub signature: Vec<u8>,
@@ -29,27 +29,27 @@ pub(crate) struct Signed<'a> {
 }
 
 /// The signature of a request, if it has one.
-pub(crate) fn of<'a>(header: &'a Header, body: &'a [u8]) -> Option<Signed<'a>> {
+pub(crate) fn extract<'a>(header: &'a RemotingHeader, body: &'a [u8]) -> Option<SignedRequest<'a>> {
     let fields = &header.fields;
     let access_key = fields.get(ACCESS_KEY).filter(|key| !key.is_empty())?;
-    // A signature that is no base64 is wrong like any other.
+    // Invalid base64 is treated as a wrong signature.
     let signature = STANDARD.decode(fields.get(SIGNATURE).unwrap_or_default()).unwrap_or_default();
     let is_signed = |name: &str| {
         name != SIGNATURE
-            && !ADDED.contains(&name)
-            && (name != UNIQUE_KEY_QUERY || header.version > LAST_WITHOUT)
+            && !UNSIGNED_FIELDS.contains(&name)
+            && (name != UNIQUE_KEY_QUERY || header.version > VERSION_4_9_3)
     };
     let mut signed: Vec<_> = fields.iter().filter(|(name, _)| is_signed(name)).collect();
     signed.sort_by_key(|(name, _)| *name);
     let values = signed.into_iter().map(|(_, value)| value.as_bytes());
-    Some(Signed { access_key, signature, parts: values.chain([body]).collect() })
+    Some(SignedRequest { access_key, signature, parts: values.chain([body]).collect() })
 }
 
 /// Signs a request without a body.
-pub fn sign(fields: Fields, key: &AccessKey) -> Fields {
-    let header = Header::request(0, 0, fields.with(ACCESS_KEY, key.name()));
+pub fn sign(fields: HeaderFields, key: &AccessKey) -> HeaderFields {
+    let header = RemotingHeader::request(0, 0, fields.with(ACCESS_KEY, key.name()));
     let secret = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, key.secret().as_bytes());
-    let signed = of(&header, b"").map(|signed| signed.parts.concat()).unwrap_or_default();
+    let signed = extract(&header, b"").map(|signed| signed.parts.concat()).unwrap_or_default();
     header.fields.with(SIGNATURE, STANDARD.encode(hmac::sign(&secret, &signed)))
 }
 
@@ -59,22 +59,22 @@ mod tests {
 
     #[test]
     fn the_values_are_signed_in_the_order_of_their_names() {
-        let fields = Fields::default()
+        let fields = HeaderFields::default()
             .with("b", 2)
             .with("Signature", "AAEC")
             .with("AccessKey", "AK")
             .with("__ZONE_NAME", "eu")
             .with("_UNIQUE_KEY_QUERY", "true")
             .with("a", "one");
-        let mut header = Header { fields, version: 401, ..Header::default() };
-        let signed = |header: &Header| {
-            let signed = of(header, b"body").unwrap();
+        let mut header = RemotingHeader { fields, version: 401, ..RemotingHeader::default() };
+        let signed = |header: &RemotingHeader| {
+            let signed = extract(header, b"body").unwrap();
             assert_eq!((signed.access_key, &*signed.signature), ("AK", &[0, 1, 2][..]));
             String::from_utf8(signed.parts.concat()).unwrap()
         };
         assert_eq!(signed(&header), "AKtrueone2body");
         header.version = 399;
         assert_eq!(signed(&header), "AKone2body");
-        assert!(of(&Header::default(), b"body").is_none());
+        assert!(extract(&RemotingHeader::default(), b"body").is_none());
     }
 }

@@ -1,4 +1,4 @@
-//! Messages as RocketMQ stores them: what pulls and look-ups return, one after the other.
+//! RocketMQ's stored message format, in which pulls and lookups return messages.
 //!
 //! A client that cannot read a record drops it and all that follow, without an error. So every
 //! length here fits its field.
@@ -23,25 +23,29 @@ const PROPERTIES_BYTES_MAX: usize = i16::MAX as usize;
 /// Property of a copy that `ringmq mirror` made: which message it is a copy of.
 pub const MIRRORED: &str = "RMQ_SYS_MIRRORED";
 
-/// What a record does not say by itself.
+/// The facts about a message's broker that the format needs, and that the record does not have.
 #[derive(Debug, Clone)]
-pub(crate) struct Place {
+pub(crate) struct StoringBroker {
     /// Where clients reach the broker of the message.
     pub host: SocketAddr,
     /// Number of the broker's shards.
     pub(crate) shards: u16,
-    /// Its cluster.
+    /// The name of the broker's cluster.
     pub cluster: Arc<str>,
 }
 
 /// Appends a record.
-pub(crate) fn append(out: &mut Vec<u8>, record: &Record, place: &Place) {
-    append_popped(out, record, place, "");
+pub(crate) fn append(out: &mut Vec<u8>, record: &Record, broker: &StoringBroker) {
+    append_popped(out, record, broker, "");
 }
 
-/// Appends a record that its client has for a while, with the text by which the client names it.
-/// An empty text is left out.
-pub(crate) fn append_popped(out: &mut Vec<u8>, record: &Record, place: &Place, receipt: &str) {
+/// Appends a record with its POP receipt handle. An empty handle is left out.
+pub(crate) fn append_popped(
+    out: &mut Vec<u8>,
+    record: &Record,
+    broker: &StoringBroker,
+    receipt: &str,
+) {
     let begin = out.len();
     let born = record.born_host().and_then(read_host);
     let born = born.unwrap_or_else(|| (Ipv4Addr::UNSPECIFIED, 0).into());
@@ -49,20 +53,25 @@ pub(crate) fn append_popped(out: &mut Vec<u8>, record: &Record, place: &Place, r
     let is_committed = own.iter().any(|(key, _)| *key == properties::TRANSACTION);
     let mut flags = if is_committed { COMMITTED } else { 0 };
     flags |= if born.is_ipv6() { BORN_IPV6 } else { 0 };
-    flags |= if place.host.is_ipv6() { STORE_IPV6 } else { 0 };
-    let (body, topic) = (record.body(), record.queue().topic.as_bytes());
+    flags |= if broker.host.is_ipv6() { STORE_IPV6 } else { 0 };
+    let body = record.body();
+    let topic = record.queue().topic.as_bytes();
     out.put_u32(0);
     out.put_u32(MAGIC);
     out.put_u32(crc32fast::hash(body) & 0x7FFF_FFFF);
     out.put_u32(record.queue().id);
     out.put_i32(record.flag());
     out.put_u64(record.offset());
-    out.put_u64(super::numbers::number(&record.stored_id(), record.queue(), place.shards));
+    out.put_u64(super::commit_log_offset::encode(
+        &record.stored_id(),
+        record.queue(),
+        broker.shards,
+    ));
     out.put_u32(flags);
     out.put_i64(unix_ms(record.born_at()));
     put_host(out, born);
     out.put_i64(unix_ms(record.stored_at()));
-    put_host(out, place.host);
+    put_host(out, broker.host);
     out.put_u32(record.delivery_attempt().saturating_sub(1));
     out.put_u64(0);
     out.put_u32(body.len() as u32);
@@ -71,7 +80,7 @@ pub(crate) fn append_popped(out: &mut Vec<u8>, record: &Record, place: &Place, r
     out.put_slice(topic);
     let length_at = out.len();
     out.put_u16(0);
-    put_properties(out, record, &own, &place.cluster, receipt);
+    put_properties(out, record, &own, &broker.cluster, receipt);
     let length = (out.len() - length_at - 2) as u16;
     out[length_at..length_at + 2].copy_from_slice(&length.to_be_bytes());
     let length = (out.len() - begin) as u32;
@@ -110,10 +119,10 @@ fn put_properties(
             // Names the topic for the reply.
             write(out, properties::CLUSTER, cluster);
         }
-        let whole = out.len();
+        let previous_len = out.len();
         write(out, key, value);
         if out.len() - begin > PROPERTIES_BYTES_MAX {
-            out.truncate(whole);
+            out.truncate(previous_len);
             tracing::warn!(
                 id = record.id(),
                 key,
@@ -137,7 +146,7 @@ fn put_host(out: &mut Vec<u8>, host: SocketAddr) {
     out.put_u32(host.port().into());
 }
 
-/// The id that says where a message is stored: address of the broker, and number of the message.
+/// RocketMQ's offset message id: the broker's address and the commit log offset, in hex.
 pub(crate) fn offset_id(host: SocketAddr, number: u64) -> String {
     offset_ids(host, [number].into_iter())
 }

@@ -1,20 +1,22 @@
-//! Frames that clients sent, and others that nobody should.
+//! Tests with frames captured from real clients, and with malformed ones.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use super::compressed::unpack;
-use super::fields::Fields;
-use super::frame::{Encoding, Frame, Header, Limits, RawFrame, take, write};
+use super::compressed::decompress;
+use super::fields::HeaderFields;
+use super::frame::{
+    FrameLimits, HeaderEncoding, RawFrame, RemotingFrame, RemotingHeader, decode, encode,
+};
 use super::{java_header, json, plain_send, properties};
 use bytes::{Bytes, BytesMut};
 use std::io::Write;
 
-const LIMITS: Limits = Limits { frame_bytes: 1 << 20, header_bytes: 4096 };
+const LIMITS: FrameLimits = FrameLimits { frame_bytes: 1 << 20, header_bytes: 4096 };
 
 /// What RocketMQ's Java client sent for the same message, by release and encoding.
-const SENDS: [(&[u8], Encoding, i32); 3] = [
-    (include_bytes!("../../tests/frames/send-4.9.8.bin"), Encoding::Json, 409),
-    (include_bytes!("../../tests/frames/send-5.3.3.bin"), Encoding::Json, 479),
-    (include_bytes!("../../tests/frames/send-5.3.3-binary.bin"), Encoding::Binary, 479),
+const SENDS: [(&[u8], HeaderEncoding, i32); 3] = [
+    (include_bytes!("../../tests/frames/send-4.9.8.bin"), HeaderEncoding::Json, 409),
+    (include_bytes!("../../tests/frames/send-5.3.3.bin"), HeaderEncoding::Json, 479),
+    (include_bytes!("../../tests/frames/send-5.3.3-binary.bin"), HeaderEncoding::Binary, 479),
 ];
 
 /// Numbers that look random, the same in each run.
@@ -38,15 +40,15 @@ impl Random {
 fn frames_of_the_java_client_are_understood() {
     for (bytes, encoding, version) in SENDS {
         let mut input = BytesMut::from(bytes);
-        let Frame { header, body } = take(&mut input, LIMITS).unwrap().unwrap();
+        let RemotingFrame { header, body } = decode(&mut input, LIMITS).unwrap().unwrap();
         assert!(input.is_empty());
         assert_eq!((header.encoding, header.version, header.code), (encoding, version, 310));
         assert_eq!((&*header.language, &*body), ("JAVA", &b"hello"[..]));
-        assert!(!header.is_answer() && !header.is_one_way());
-        assert_eq!(header.fields.text("b"), Ok("T"));
+        assert!(!header.is_response() && !header.is_one_way());
+        assert_eq!(header.fields.required("b"), Ok("T"));
         assert_eq!(header.fields.number::<i32>("d"), Ok(4));
-        assert!(!header.fields.is("m"));
-        let all: Vec<_> = properties::read(header.fields.text("i").unwrap()).collect();
+        assert!(!header.fields.is_true("m"));
+        let all: Vec<_> = properties::parse(header.fields.required("i").unwrap()).collect();
         assert!(all.contains(&("TAGS", "A")) && all.contains(&("KEYS", "k")), "{all:?}");
     }
 }
@@ -56,7 +58,7 @@ fn a_frame_waits_until_all_of_it_is_there() {
     for (bytes, ..) in SENDS {
         for length in 0..bytes.len() {
             let mut input = BytesMut::from(&bytes[..length]);
-            assert_eq!(take(&mut input, LIMITS), Ok(None));
+            assert_eq!(decode(&mut input, LIMITS), Ok(None));
             assert_eq!(input.len(), length, "nothing is taken");
         }
     }
@@ -69,8 +71,8 @@ fn any_header_is_read_as_it_was_written() {
         let fields =
             (0..random.below(6)).map(|at| (format!("{at}{}", random.text()), random.text()));
         let fields = fields.collect();
-        let header = Header {
-            encoding: if round % 2 == 0 { Encoding::Json } else { Encoding::Binary },
+        let header = RemotingHeader {
+            encoding: if round % 2 == 0 { HeaderEncoding::Json } else { HeaderEncoding::Binary },
             code: random.below(32_767) as i32,
             opaque: random.below(usize::MAX) as i32,
             flag: random.below(4) as i32,
@@ -80,32 +82,33 @@ fn any_header_is_read_as_it_was_written() {
             fields,
         };
         let body: Vec<u8> = (0..random.below(50)).map(|_| random.below(256) as u8).collect();
-        let mut input = BytesMut::from(&*write(&header, &body));
-        let frame = take(&mut input, LIMITS).unwrap().unwrap();
-        assert_eq!(frame, Frame { header, body: body.into() });
+        let mut input = BytesMut::from(&*encode(&header, &body));
+        let frame = decode(&mut input, LIMITS).unwrap().unwrap();
+        assert_eq!(frame, RemotingFrame { header, body: body.into() });
     }
 }
 
 #[test]
-fn changed_frames_are_refused_or_read_and_never_panic() {
+fn mutated_frames_are_rejected_or_read_and_never_panic() {
     let mut random = Random(7);
-    let (mut refused, mut taken) = (0, 0);
+    let mut rejected = 0;
+    let mut decoded = 0;
     for round in 0..60_000 {
         let mut bytes = SENDS[round % SENDS.len()].0.to_vec();
         for _ in 0..=random.below(4) {
             let at = random.below(bytes.len());
             bytes[at] = random.below(256) as u8;
         }
-        match take(&mut BytesMut::from(&*bytes), LIMITS) {
-            Ok(Some(_)) => taken += 1,
+        match decode(&mut BytesMut::from(&*bytes), LIMITS) {
+            Ok(Some(_)) => decoded += 1,
             Ok(None) => {}
             Err(error) => {
                 assert!(!error.is_empty());
-                refused += 1;
+                rejected += 1;
             }
         }
     }
-    assert!(refused > 1_000 && taken > 1_000, "{refused} refused, {taken} taken");
+    assert!(rejected > 1_000 && decoded > 1_000, "{rejected} refused, {decoded} taken");
 }
 
 #[test]
@@ -137,7 +140,7 @@ fn the_scanner_reads_a_header_as_the_json_parser_does_or_not_at_all() {
     let mut sends = 0;
     for (frame, ..) in &SENDS[..2] {
         let sent = std::str::from_utf8(&frame[8..frame.len() - b"hello".len()]).unwrap();
-        assert_eq!(java_header::scan(sent), Some(json::parse(sent.as_bytes()).unwrap()));
+        assert_eq!(java_header::scan(sent), Some(json::parse_with_serde(sent.as_bytes()).unwrap()));
         assert!(is_scanned_as_send(sent));
         for _ in 0..15_000 {
             let mut text = sent.to_owned();
@@ -150,7 +153,7 @@ fn the_scanner_reads_a_header_as_the_json_parser_does_or_not_at_all() {
             }
             sends += usize::from(is_scanned_as_send(&text));
             if let Some(header) = java_header::scan(&text) {
-                assert_eq!(json::parse(text.as_bytes()), Ok(header), "{text}");
+                assert_eq!(json::parse_with_serde(text.as_bytes()), Ok(header), "{text}");
                 scanned += 1;
             }
         }
@@ -159,24 +162,25 @@ fn the_scanner_reads_a_header_as_the_json_parser_does_or_not_at_all() {
     assert!((1_000..scanned).contains(&sends), "{sends}");
 }
 
-/// If it is, asserts that the JSON parser finds the same.
+/// Whether the fast path accepts this header. If so, asserts that the JSON parser finds the same.
 fn is_scanned_as_send(text: &str) -> bool {
-    let raw = RawFrame { encoding: Encoding::Json, header: text.as_bytes(), body: &[] };
+    let raw = RawFrame { encoding: HeaderEncoding::Json, header: text.as_bytes(), body: &[] };
     if plain_send::scan(&raw).is_none() {
         return false;
     }
-    let Header { code, flag, opaque, fields, .. } = json::parse(raw.header).unwrap();
+    let RemotingHeader { code, flag, opaque, fields, .. } =
+        json::parse_with_serde(raw.header).unwrap();
     assert_eq!((code, flag, fields.get("f")), (310, 0, Some("0")), "{text}");
     let parsed = plain_send::PlainSend {
-        encoding: Encoding::Json,
+        encoding: HeaderEncoding::Json,
         opaque,
-        topic: fields.text("b").unwrap(),
+        topic: fields.required("b").unwrap(),
         broker: fields.get("n").filter(|name| !name.is_empty()),
         queue: fields.number("e").unwrap(),
         born_ms: fields.number::<i64>("g").unwrap().max(0),
         user_flag: fields.number("h").unwrap(),
-        properties: properties::read(fields.get("i").unwrap_or_default()).collect(),
-        is_batch: fields.is("m"),
+        properties: properties::parse(fields.get("i").unwrap_or_default()).collect(),
+        is_batch: fields.is_true("m"),
         body: &[],
     };
     assert_eq!(plain_send::scan(&raw), Some(parsed), "{text}");
@@ -184,14 +188,14 @@ fn is_scanned_as_send(text: &str) -> bool {
 }
 
 #[test]
-fn frames_beyond_a_limit_are_refused_before_they_arrive() {
-    let refusal = |bytes: &[u8]| take(&mut BytesMut::from(bytes), LIMITS).unwrap_err();
-    assert!(refusal(&[0, 16, 0, 1]).contains("at most 1048576"));
-    assert!(refusal(&[0xff; 4]).contains("4294967295 bytes"));
-    assert!(refusal(&[0, 0, 0, 3]).contains("too short for a header"));
-    assert!(refusal(&[0, 0, 0x20, 0, 0, 0, 0x10, 1]).contains("at most 4096"));
-    assert!(refusal(&[0, 0, 0, 8, 0, 0, 0, 5]).contains("a header of 5 bytes in a frame of 8"));
-    assert!(refusal(&[0, 0, 0, 4, 9, 0, 0, 0]).contains("type 9"));
+fn frames_beyond_a_limit_are_rejected_before_they_arrive() {
+    let error = |bytes: &[u8]| decode(&mut BytesMut::from(bytes), LIMITS).unwrap_err();
+    assert!(error(&[0, 16, 0, 1]).contains("at most 1048576"));
+    assert!(error(&[0xff; 4]).contains("4294967295 bytes"));
+    assert!(error(&[0, 0, 0, 3]).contains("too short for a header"));
+    assert!(error(&[0, 0, 0x20, 0, 0, 0, 0x10, 1]).contains("at most 4096"));
+    assert!(error(&[0, 0, 0, 8, 0, 0, 0, 5]).contains("a header of 5 bytes in a frame of 8"));
+    assert!(error(&[0, 0, 0, 4, 9, 0, 0, 0]).contains("type 9"));
 }
 
 #[test]
@@ -199,15 +203,15 @@ fn fields_of_other_languages_are_read() {
     let json = br#"{"code":10,"extFields":{"a":1,"b":true,"c":null,"d":"x"},"suspended":false}"#;
     let mut frame = vec![0, 0, 0, 4 + json.len() as u8, 0, 0, 0, json.len() as u8];
     frame.extend_from_slice(json);
-    let header = take(&mut BytesMut::from(&*frame), LIMITS).unwrap().unwrap().header;
-    assert_eq!(header.fields, Fields::default().with("a", 1).with("b", true).with("d", "x"));
+    let header = decode(&mut BytesMut::from(&*frame), LIMITS).unwrap().unwrap().header;
+    assert_eq!(header.fields, HeaderFields::default().with("a", 1).with("b", true).with("d", "x"));
     let error = header.fields.number::<i32>("d").unwrap_err();
     assert!(error.remark.contains("field d has the value \"x\""), "{error:?}");
-    assert!(header.fields.text("c").unwrap_err().remark.contains("field c is missing"));
+    assert!(header.fields.required("c").unwrap_err().remark.contains("field c is missing"));
 }
 
 #[test]
-fn bodies_are_unpacked_however_a_client_packed_them() {
+fn bodies_are_decompressed_in_every_format() {
     let text = "a line that repeats itself\n".repeat(500);
     let mut zlib = flate2::write::ZlibEncoder::new(Vec::new(), flate2::Compression::default());
     zlib.write_all(text.as_bytes()).unwrap();
@@ -221,21 +225,21 @@ fn bodies_are_unpacked_however_a_client_packed_them() {
         [(1, &zlib), (1 | 3 << 8, &zlib), (1 | 1 << 8, &lz4), (1 | 2 << 8, &zstd)]
     {
         assert!(packed.len() < text.len());
-        assert_eq!(unpack(flags, packed.clone().into()).as_deref(), Ok(text.as_bytes()));
+        assert_eq!(decompress(flags, packed.clone().into()).as_deref(), Ok(text.as_bytes()));
         let cut = Bytes::copy_from_slice(&packed[..packed.len() / 2]);
-        assert!(unpack(flags, cut).unwrap_err().contains("not valid"), "{flags}");
+        assert!(decompress(flags, cut).unwrap_err().contains("not valid"), "{flags}");
     }
-    assert_eq!(unpack(0, Bytes::from_static(b"plain")).as_deref(), Ok(&b"plain"[..]));
-    assert!(unpack(1 | 5 << 8, Bytes::new()).unwrap_err().contains("unknown way"));
+    assert_eq!(decompress(0, Bytes::from_static(b"plain")).as_deref(), Ok(&b"plain"[..]));
+    assert!(decompress(1 | 5 << 8, Bytes::new()).unwrap_err().contains("unknown way"));
 }
 
 #[test]
-fn a_small_body_cannot_unpack_to_more_than_the_limit() {
+fn a_small_body_cannot_decompress_to_more_than_the_limit() {
     let mut zlib = flate2::write::ZlibEncoder::new(Vec::new(), flate2::Compression::best());
     zlib.write_all(&vec![0; 8 << 20]).unwrap();
     let packed = zlib.finish().unwrap();
     assert!(packed.len() < 10_000);
-    assert!(unpack(1, packed.into()).unwrap_err().contains("more than 4194304 bytes"));
+    assert!(decompress(1, packed.into()).unwrap_err().contains("more than 4194304 bytes"));
 }
 
 #[test]
@@ -247,8 +251,8 @@ fn properties_that_would_break_the_text_are_left_out() {
         properties::write(&mut text, key, value);
     }
     let text = String::from_utf8(text).unwrap();
-    assert_eq!(properties::read(&text).collect::<Vec<_>>(), [("a", "1"), ("d", "2\u{1}3")]);
+    assert_eq!(properties::parse(&text).collect::<Vec<_>>(), [("a", "1"), ("d", "2\u{1}3")]);
     // Older clients leave out the last character.
-    assert_eq!(properties::read("a\u{1}1\u{2}b\u{1}2").last(), Some(("b", "2")));
-    assert_eq!(properties::read("nonsense").next(), None);
+    assert_eq!(properties::parse("a\u{1}1\u{2}b\u{1}2").last(), Some(("b", "2")));
+    assert_eq!(properties::parse("nonsense").next(), None);
 }

@@ -1,10 +1,10 @@
 //! Connections: TLS or not by the first byte, then HTTP/2.
 
-use super::incoming::{Incoming, Place};
-use super::service::Service;
+use super::request_body::{BudgetedBody, RequestPermitSlot};
+use super::service::GrpcService;
 use super::wire::messaging_service_server::MessagingServiceServer;
-use crate::RocketMq;
-use crate::signatures::Senders;
+use crate::RocketMqGateway;
+use crate::authentication::ConnectionAuthenticator;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -17,56 +17,65 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tonic::codegen::Service as _;
 
-/// Most requests of a connection at a time. Clients keep further ones to themselves.
+/// Maximum number of concurrent requests on a connection. Clients queue further ones.
 const STREAMS_MAX: usize = 1_024;
 /// The smallest and the largest window of HTTP/2.
-const WINDOWS: [usize; 2] = [65_535, i32::MAX as usize];
+const WINDOW_RANGE: [usize; 2] = [65_535, i32::MAX as usize];
 
 /// Serves a connection until it ends.
-pub(crate) async fn serve(rocketmq: Arc<RocketMq>, stream: TcpStream) -> io::Result<()> {
-    let (peer, idle) = (stream.peer_addr()?, rocketmq.config.idle_timeout);
+pub(crate) async fn serve(rocketmq: Arc<RocketMqGateway>, stream: TcpStream) -> io::Result<()> {
+    let peer = stream.peer_addr()?;
+    let idle = rocketmq.config.idle_timeout;
     let host = rocketmq
         .config
         .advertise
         .map(|ip| SocketAddr::new(ip, rocketmq.config.grpc_port.unwrap_or(0)));
     let host = host.unwrap_or(stream.local_addr()?);
-    let Some((stream, visitor)) =
-        socket::open((&rocketmq.tls, tls::ANY), (stream, false), idle).await?
+    let Some((stream, peer_identity)) =
+        socket::open((&rocketmq.tls, tls::ALPN_DEFAULT), (stream, false), idle).await?
     else {
         return Ok(());
     };
-    let service = Service {
+    let service = GrpcService {
         rocketmq: Arc::clone(&rocketmq),
-        senders: Senders::new(visitor),
+        senders: ConnectionAuthenticator::new(peer_identity),
         peer,
         host,
-        waiting: Arc::default(),
+        unsent_bytes: Arc::default(),
         lite_client: Arc::default(),
     };
-    http(&rocketmq, stream, service).await
+    serve_http2(&rocketmq, stream, service).await
 }
 
-async fn http(rocketmq: &RocketMq, stream: socket::Stream, service: Service) -> io::Result<()> {
+async fn serve_http2(
+    rocketmq: &RocketMqGateway,
+    stream: socket::ClientStream,
+    service: GrpcService,
+) -> io::Result<()> {
     let config = &rocketmq.config;
     let streams = config.requests_max.min(STREAMS_MAX);
-    let most = config.request_bytes_max;
-    let room = Arc::new(Semaphore::new(most));
-    let has_asked = Arc::new(AtomicBool::new(false));
+    let max_bytes = config.request_bytes_max;
+    let budget = Arc::new(Semaphore::new(max_bytes));
+    let has_request = Arc::new(AtomicBool::new(false));
     let server = MessagingServiceServer::new(service);
     let server = server.max_decoding_message_size(config.frame_bytes_max);
-    let (asked, figures) = (Arc::clone(&has_asked), Arc::clone(&rocketmq.figures));
-    let answer = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
-        asked.store(true, Relaxed);
-        let (mut server, place, figures) = (server.clone(), Place::default(), Arc::clone(&figures));
-        let request = request.map(|body| Incoming::new(body, &room, most, &place));
+    let saw_request = Arc::clone(&has_request);
+    let metrics = Arc::clone(&rocketmq.metrics);
+    let handler = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
+        saw_request.store(true, Relaxed);
+        let mut server = server.clone();
+        let permit = RequestPermitSlot::default();
+        let metrics = Arc::clone(&metrics);
+        let request = request.map(|body| BudgetedBody::new(body, &budget, max_bytes, &permit));
         async move {
-            let answered = figures.stalls.watch(server.call(request)).await;
-            place.lock().expect("nothing panics with it locked").take();
-            answered
+            let response = metrics.stalls.measure(server.call(request)).await;
+            permit.lock().expect("nothing panics with it locked").take();
+            response
         }
     });
     let window = |streams: usize| {
-        config.grpc_window_bytes.saturating_mul(streams).clamp(WINDOWS[0], WINDOWS[1]) as u32
+        config.grpc_window_bytes.saturating_mul(streams).clamp(WINDOW_RANGE[0], WINDOW_RANGE[1])
+            as u32
     };
     let served = http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
@@ -76,17 +85,17 @@ async fn http(rocketmq: &RocketMq, stream: socket::Stream, service: Service) -> 
         .max_header_list_size(config.header_bytes_max as u32)
         .keep_alive_interval(config.idle_timeout / 2)
         .keep_alive_timeout(config.write_timeout)
-        .serve_connection(TokioIo::new(stream), answer);
-    let silent = async {
+        .serve_connection(TokioIo::new(stream), handler);
+    let idle_timeout = async {
         tokio::time::sleep(config.idle_timeout).await;
-        if has_asked.load(Relaxed) {
-            // From now on, HTTP/2 asks the client whether it is there.
+        if has_request.load(Relaxed) {
+            // From now on, HTTP/2 keep-alive pings detect a dead client.
             std::future::pending::<()>().await;
         }
     };
     tokio::select! {
         ended = served => ended.map_err(io::Error::other),
-        () = silent => Err(io::Error::new(io::ErrorKind::TimedOut, "the client exceeded the idle \
+        () = idle_timeout => Err(io::Error::new(io::ErrorKind::TimedOut, "the client exceeded the idle \
             timeout")),
     }
 }

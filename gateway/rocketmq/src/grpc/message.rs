@@ -1,12 +1,12 @@
 //! Messages in both directions: those that producers send, and those that consumers get.
 //!
-//! Invariant: any message that can be read from the wire is taken or refused, and never panics.
+//! Invariant: any message that can be read from the wire is accepted or rejected, and never panics.
 
-use super::refusal::Refusal;
+use super::error::GrpcError;
 use super::wire::{
     Code, Digest, DigestType, Encoding, Message, MessageType, Resource, SystemProperties,
 };
-use crate::codec::compressed::unpack_by_mark;
+use crate::codec::compressed::decompress_by_magic;
 use crate::codec::properties as names;
 use prost_types::Timestamp;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
@@ -24,17 +24,23 @@ const LITE_MESSAGE: i32 = 5;
 
 /// A message as its producer sent it.
 #[derive(Debug)]
-pub(super) struct Sent {
+pub(super) struct ProducedMessage {
     pub(super) message: ringmq::Message,
     pub(super) id: String,
     pub(super) kind: MessageType,
 }
 
 /// The name of a topic or group. A namespace is a part of it, as with the remoting protocol.
-pub(super) fn name(resource: Option<&Resource>, otherwise: Code) -> Result<String, Refusal> {
+pub(super) fn resource_name(
+    resource: Option<&Resource>,
+    code_if_missing: Code,
+) -> Result<String, GrpcError> {
     let Resource { resource_namespace, name } = resource.cloned().unwrap_or_default();
     if name.is_empty() {
-        return Err(Refusal::new(otherwise, "the request has no name of a topic or a group"));
+        return Err(GrpcError::new(
+            code_if_missing,
+            "the request has no name of a topic or a group",
+        ));
     }
     if resource_namespace.is_empty() {
         return Ok(name);
@@ -45,50 +51,52 @@ pub(super) fn name(resource: Option<&Resource>, otherwise: Code) -> Result<Strin
 /// Decodes a message and reads it, for the fuzz target.
 pub(crate) fn decode(bytes: &[u8]) -> Result<(), String> {
     let message = prost::Message::decode(bytes).map_err(|error| error.to_string())?;
-    read(message, std::net::Ipv4Addr::LOCALHOST.into()).map(drop).map_err(|refusal| refusal.text)
+    from_proto(message, std::net::Ipv4Addr::LOCALHOST.into()).map(drop).map_err(|error| error.text)
 }
 
 /// Reads a message from a producer at this address.
-pub(super) fn read(message: Message, peer: IpAddr) -> Result<Sent, Refusal> {
-    let topic = name(message.topic.as_ref(), Code::IllegalTopic)?;
-    let is_own = |prefix: &&str| topic.starts_with(prefix);
-    if [RETRY_PREFIX, DEAD_LETTER_PREFIX, SYSTEM_PREFIX].iter().any(is_own) {
+pub(super) fn from_proto(message: Message, peer: IpAddr) -> Result<ProducedMessage, GrpcError> {
+    let topic = resource_name(message.topic.as_ref(), Code::IllegalTopic)?;
+    let has_prefix = |prefix: &&str| topic.starts_with(prefix);
+    if [RETRY_PREFIX, DEAD_LETTER_PREFIX, SYSTEM_PREFIX].iter().any(has_prefix) {
         let text = format!("the topic {topic} is written by brokers only");
-        return Err(Refusal::new(Code::IllegalTopic, text));
+        return Err(GrpcError::new(Code::IllegalTopic, text));
     }
     let system = message.system_properties.unwrap_or_default();
     let kind =
         MessageType::try_from(system.message_type).map_err(|_| match system.message_type {
-            LITE_MESSAGE => Refusal::lite_topics(),
-            other => Refusal::new(Code::BadRequest, format!("the message type {other} is unknown")),
+            LITE_MESSAGE => GrpcError::lite_topics(),
+            other => {
+                GrpcError::new(Code::BadRequest, format!("the message type {other} is unknown"))
+            }
         })?;
     let body = if system.body_encoding() == Encoding::Gzip {
-        let unpacked = unpack_by_mark(&message.body);
-        unpacked.map_err(|error| Refusal::new(Code::MessageCorrupted, error))?
+        let unpacked = decompress_by_magic(&message.body);
+        unpacked.map_err(|error| GrpcError::new(Code::MessageCorrupted, error))?
     } else {
         message.body
     };
     if body.len() > ringmq::Message::BODY_BYTES_MAX {
         let max = ringmq::Message::BODY_BYTES_MAX;
         let text = format!("the body has {} bytes, and at most {max} are allowed", body.len());
-        return Err(Refusal::new(Code::MessageBodyTooLarge, text));
+        return Err(GrpcError::new(Code::MessageBodyTooLarge, text));
     }
     let SystemProperties { tag, keys, message_id, message_group, born_host, .. } = system;
     if message_id.is_empty() {
-        return Err(Refusal::new(Code::IllegalMessageId, "the message has no id"));
+        return Err(GrpcError::new(Code::IllegalMessageId, "the message has no id"));
     }
     let mut sent = lenient(ringmq::Message::new(topic.clone(), body)).id(message_id.clone());
     if let Some(tag) = tag.filter(|tag| !tag.is_empty()) {
-        if tag.trim().is_empty() || tag.contains('|') || !is_clean(&tag) {
+        if tag.trim().is_empty() || tag.contains('|') || !has_no_control_chars(&tag) {
             let text = format!("the tag {tag:?} is blank, or has | or control characters");
-            return Err(Refusal::new(Code::IllegalMessageTag, text));
+            return Err(GrpcError::new(Code::IllegalMessageTag, text));
         }
         sent = sent.tag(tag);
     }
     for key in keys {
-        if key.trim().is_empty() || !is_clean(&key) {
+        if key.trim().is_empty() || !has_no_control_chars(&key) {
             let text = format!("the key {key:?} is blank, or has control characters");
-            return Err(Refusal::new(Code::IllegalMessageKey, text));
+            return Err(GrpcError::new(Code::IllegalMessageKey, text));
         }
         sent = sent.key(key);
     }
@@ -96,12 +104,16 @@ pub(super) fn read(message: Message, peer: IpAddr) -> Result<Sent, Refusal> {
         let count = message.user_properties.len();
         let text =
             format!("the message has {count} properties, and at most {PROPERTIES_MAX} are allowed");
-        return Err(Refusal::new(Code::MessagePropertiesTooLarge, text));
+        return Err(GrpcError::new(Code::MessagePropertiesTooLarge, text));
     }
     for (key, value) in message.user_properties {
-        if key.is_empty() || names::is_reserved(&key) || !is_clean(&key) || !is_clean(&value) {
+        if key.is_empty()
+            || names::is_reserved(&key)
+            || !has_no_control_chars(&key)
+            || !has_no_control_chars(&value)
+        {
             let text = format!("the property {key:?} is reserved, or has control characters");
-            return Err(Refusal::new(Code::IllegalMessagePropertyKey, text));
+            return Err(GrpcError::new(Code::IllegalMessagePropertyKey, text));
         }
         sent = sent.property(key, value);
     }
@@ -109,11 +121,11 @@ pub(super) fn read(message: Message, peer: IpAddr) -> Result<Sent, Refusal> {
         sent = sent.property(names::TRACE_CONTEXT, context);
     }
     if let Some(born) = system.born_timestamp {
-        sent = sent.born(time(&born));
+        sent = sent.born(to_system_time(&born));
     }
     let host = if born_host.is_empty() { peer.to_string() } else { born_host };
     sent = sent.born_host(host);
-    let conflict = |text| Refusal::new(Code::MessagePropertyConflictWithType, text);
+    let conflict = |text| GrpcError::new(Code::MessagePropertyConflictWithType, text);
     match (kind, message_group.filter(|group| !group.is_empty())) {
         (MessageType::Fifo, None) => return Err(conflict("a FIFO message has a message group")),
         (_, Some(group)) => sent = sent.group(group),
@@ -121,9 +133,9 @@ pub(super) fn read(message: Message, peer: IpAddr) -> Result<Sent, Refusal> {
     }
     match (kind, system.delivery_timestamp) {
         (MessageType::Delay, None) => return Err(conflict("a delayed message has a time")),
-        // As in RocketMQ, the time counts with any type.
+        // As in RocketMQ, a delivery time applies to any message type.
         (_, Some(at)) if kind == MessageType::Delay || at.seconds > 0 => {
-            sent = sent.deliver_at(time(&at))
+            sent = sent.deliver_at(to_system_time(&at))
         }
         _ => {}
     }
@@ -135,21 +147,21 @@ pub(super) fn read(message: Message, peer: IpAddr) -> Result<Sent, Refusal> {
         _ => {}
     }
     if kind == MessageType::Transaction {
-        // The topic stands for the group of its producers.
+        // The topic's name serves as the producer group.
         sent = sent.property(names::TRANSACTION, "true").property(names::PRODUCER_GROUP, topic);
         if let Some(after) = system.orphaned_transaction_recovery_duration {
-            sent = sent.check_after(duration(&after));
+            sent = sent.check_after(to_duration(&after));
         }
     }
-    Ok(Sent { message: sent, id: message_id, kind })
+    Ok(ProducedMessage { message: sent, id: message_id, kind })
 }
 
-fn is_clean(text: &str) -> bool {
+fn has_no_control_chars(text: &str) -> bool {
     !text.contains(char::is_control)
 }
 
 /// The message of a record, for a consumer.
-pub(super) fn write(record: &Record, topic: Resource) -> Message {
+pub(super) fn to_proto(record: &Record, topic: Resource) -> Message {
     let properties = record.properties();
     let own = |name: &str| properties.iter().find(|(key, _)| *key == name).map(|(_, text)| *text);
     let kind = if own(names::TRANSACTION).is_some() {
@@ -186,10 +198,10 @@ pub(super) fn write(record: &Record, topic: Resource) -> Message {
         priority: own(names::PRIORITY).and_then(|priority| priority.parse().ok()),
         ..SystemProperties::default()
     };
-    let users = properties.iter().filter(|(key, _)| !names::is_reserved(key));
+    let user_properties = properties.iter().filter(|(key, _)| !names::is_reserved(key));
     Message {
         topic: Some(topic),
-        user_properties: users.map(text).collect(),
+        user_properties: user_properties.map(text).collect(),
         system_properties: Some(system),
         body,
     }
@@ -204,8 +216,8 @@ fn sha1(body: &[u8]) -> String {
     })
 }
 
-/// A time on the wire, to the millisecond. Any number is possible there.
-pub(super) fn time(at: &Timestamp) -> SystemTime {
+/// Converts a protobuf timestamp, to the millisecond. It may hold any number.
+pub(super) fn to_system_time(at: &Timestamp) -> SystemTime {
     let ms = at.seconds.saturating_mul(1000).saturating_add(i64::from(at.nanos) / 1_000_000);
     UNIX_EPOCH + Duration::from_millis(ms.max(0) as u64)
 }
@@ -215,8 +227,8 @@ pub(super) fn timestamp(at: SystemTime) -> Timestamp {
     Timestamp { seconds: ms / 1000, nanos: (ms % 1000) as i32 * 1_000_000 }
 }
 
-/// A duration on the wire. A negative one counts as none.
-pub(super) fn duration(time: &prost_types::Duration) -> Duration {
+/// Converts a protobuf duration. Negative parts count as zero.
+pub(super) fn to_duration(time: &prost_types::Duration) -> Duration {
     let seconds = u64::try_from(time.seconds).unwrap_or(0);
     Duration::new(seconds, u32::try_from(time.nanos).unwrap_or(0).min(999_999_999))
 }

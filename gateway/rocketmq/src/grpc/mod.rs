@@ -8,18 +8,18 @@
 //! | `generated/` | the interface, made from `proto/` |
 //! | `service.rs` | the requests of clients, and the client that sent each |
 //! | `message.rs` | messages in both directions, without I/O |
-//! | `listen.rs`, `incoming.rs` | connections, and how much they may ask at a time |
+//! | `listen.rs`, `request_body.rs` | connections, and the limit on their request bytes in flight |
 
-mod held;
-mod incoming;
+mod error;
+mod leases;
 mod listen;
 mod message;
 mod receive;
-mod refusal;
+mod request_body;
 mod routes;
 mod send;
 mod service;
-mod settings;
+mod telemetry;
 #[cfg(test)]
 mod tests;
 
@@ -29,7 +29,7 @@ mod tests;
 #[path = "generated/apache.rocketmq.v2.rs"]
 mod wire;
 
-pub(crate) use held::Held;
+pub(crate) use leases::PushConsumerLeases;
 pub(crate) use listen::serve;
 pub(crate) use message::decode;
-pub(crate) use settings::Stream;
+pub(crate) use telemetry::TelemetrySender;

@@ -1,19 +1,19 @@
 //! Messages for consumers, with long polls.
 
-use super::held;
-use super::message::{self, duration, name, timestamp};
-use super::refusal::{Refusal, ok};
-use super::service::Call;
+use super::error::{GrpcError, ok};
+use super::leases;
+use super::message::{self, resource_name, timestamp, to_duration};
+use super::service::GrpcCall;
 use super::wire::receive_message_response::Content;
 use super::wire::{
     Code, FilterExpression, FilterType, ReceiveMessageRequest, ReceiveMessageResponse,
 };
-use crate::RocketMq;
+use crate::RocketMqGateway;
 use crate::filters;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use ringmq::{Filter, Received};
-use ringmq_gateway_base::receivers::Subscription;
+use ringmq_gateway_base::receivers::ReceiveSubscription;
 use ringmq_gateway_base::stalls::LARGE_BYTES;
 use ringmq_schema::limits::{INVISIBLE_MS_MAX, INVISIBLE_MS_MIN, POP_RECORDS_MAX};
 use std::mem;
@@ -23,121 +23,134 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, SystemTime};
 use tokio::runtime::Handle;
 
-/// How long a message is first hidden that stays with its client until that acknowledges it.
-pub(super) const HELD: Duration = Duration::from_secs(60);
-/// The answer comes this long before the client stops waiting.
-const MARGIN: Duration = Duration::from_millis(500);
-/// How often a client is looked at that does not take its messages.
-const SLOW_PAUSE: Duration = Duration::from_millis(20);
+/// The invisible time of a message that the gateway renews until its client acknowledges it.
+pub(super) const AUTO_RENEW_INVISIBLE_TIME: Duration = Duration::from_secs(60);
+/// The response is sent this long before the client stops waiting.
+const DEADLINE_MARGIN: Duration = Duration::from_millis(500);
+/// How often a request checks whether its slow client has read the earlier responses.
+const SLOW_CLIENT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-type Answer = BoxStream<'static, Result<ReceiveMessageResponse, tonic::Status>>;
+type ReceiveResponseStream = BoxStream<'static, Result<ReceiveMessageResponse, tonic::Status>>;
 
 /// The filter that an expression stands for.
 pub(super) fn filter(expression: Option<&FilterExpression>) -> Filter {
     let Some(expression) = expression else { return Filter::all() };
     let kind = (expression.r#type() == FilterType::Sql).then_some("SQL92");
-    filters::filter(kind, &expression.expression)
+    filters::from_expression(kind, &expression.expression)
 }
 
-/// Messages on their way to a client.
-struct Sending {
-    rocketmq: Arc<RocketMq>,
+/// Messages that are being streamed to a client. If this is dropped early, they are released.
+struct ReceiveResponseParts {
+    rocketmq: Arc<RocketMqGateway>,
     group: String,
     /// Receipts of the messages.
     receipts: Vec<String>,
-    /// Their bytes, which count until the client has taken all.
+    /// The bytes of the messages, which count toward `unsent_bytes` until all are sent.
     bytes: usize,
-    waiting: Arc<AtomicUsize>,
+    unsent_bytes: Arc<AtomicUsize>,
     parts: std::vec::IntoIter<Content>,
-    /// The connection had room for all parts.
+    /// The connection has accepted all parts.
     is_sent: bool,
 }
 
-impl Drop for Sending {
+impl Drop for ReceiveResponseParts {
     fn drop(&mut self) {
-        self.waiting.fetch_sub(self.bytes, Relaxed);
+        self.unsent_bytes.fetch_sub(self.bytes, Relaxed);
         if self.is_sent {
             return;
         }
-        // The client has given up its request, and lives on: others can have the messages.
+        // The client has cancelled its request, so others can have the messages.
         if let Ok(runtime) = Handle::try_current() {
-            let (group, receipts) = (mem::take(&mut self.group), mem::take(&mut self.receipts));
-            runtime.spawn(held::give_back(Arc::clone(&self.rocketmq), group, receipts));
+            let group = mem::take(&mut self.group);
+            let receipts = mem::take(&mut self.receipts);
+            runtime.spawn(leases::release_undelivered(Arc::clone(&self.rocketmq), group, receipts));
         }
     }
 }
 
-impl Sending {
-    async fn next(mut self) -> Option<(Result<ReceiveMessageResponse, tonic::Status>, Sending)> {
+impl ReceiveResponseParts {
+    async fn next_part(
+        mut self,
+    ) -> Option<(Result<ReceiveMessageResponse, tonic::Status>, ReceiveResponseParts)> {
         if let Some(part) = self.parts.next() {
             return Some((Ok(ReceiveMessageResponse { content: Some(part) }), self));
         }
-        // After a pause, the connection asks again only when it had room for the last part.
+        // After a yield, the connection polls again only if it had capacity for the last part.
         tokio::task::yield_now().await;
         self.is_sent = true;
         None
     }
 }
 
-pub(super) async fn messages(
-    call: Result<Call, Refusal>,
+pub(super) async fn handle_receive(
+    call: Result<GrpcCall, GrpcError>,
     request: ReceiveMessageRequest,
-) -> Answer {
+) -> ReceiveResponseStream {
     let received = match &call {
         Ok(call) => {
             let receiving = call.sender.unless_revoked(&call.rocketmq, receive(call, request));
             receiving.await.unwrap_or_else(|revoked| Err(revoked.into()))
         }
-        Err(refusal) => Err(refusal.clone()),
+        Err(error) => Err(error.clone()),
     };
     match received {
-        Ok(sending) => stream::unfold(sending, Sending::next).boxed(),
-        Err(refusal) => {
-            tracing::debug!(code = ?refusal.code, refusal.text, "no messages");
-            let status = Content::Status(refusal.into());
+        Ok(sending) => stream::unfold(sending, ReceiveResponseParts::next_part).boxed(),
+        Err(error) => {
+            tracing::debug!(code = ?error.code, refusal.text = error.text, "no messages");
+            let status = Content::Status(error.into());
             stream::iter([Ok(ReceiveMessageResponse { content: Some(status) })]).boxed()
         }
     }
 }
 
-async fn receive(call: &Call, request: ReceiveMessageRequest) -> Result<Sending, Refusal> {
-    let (rocketmq, config) = (&call.rocketmq, &call.rocketmq.config);
+async fn receive(
+    call: &GrpcCall,
+    request: ReceiveMessageRequest,
+) -> Result<ReceiveResponseParts, GrpcError> {
+    let rocketmq = &call.rocketmq;
+    let config = &call.rocketmq.config;
     let topic = request.message_queue.and_then(|queue| queue.topic).unwrap_or_default();
-    let invisible = if request.auto_renew { HELD } else { invisible(request.invisible_duration)? };
-    let wanted = Subscription {
-        group: name(request.group.as_ref(), Code::IllegalConsumerGroup)?,
-        topic: name(Some(&topic), Code::IllegalTopic)?,
+    let invisible = if request.auto_renew {
+        AUTO_RENEW_INVISIBLE_TIME
+    } else {
+        check_invisible_time(request.invisible_duration)?
+    };
+    let subscription = ReceiveSubscription {
+        group: resource_name(request.group.as_ref(), Code::IllegalConsumerGroup)?,
+        topic: resource_name(Some(&topic), Code::IllegalTopic)?,
         filter: filter(request.filter_expression.as_ref()),
         invisible,
         from: None,
     };
-    let left = call.limit.map_or(Duration::MAX, |limit| limit.saturating_sub(MARGIN));
-    let asked = request.long_polling_timeout.map_or(Duration::MAX, |time| duration(&time));
-    let wait = asked.min(left).min(config.poll_max);
+    let left = call.timeout.map_or(Duration::MAX, |limit| limit.saturating_sub(DEADLINE_MARGIN));
+    let requested = request.long_polling_timeout.map_or(Duration::MAX, |time| to_duration(&time));
+    let wait = requested.min(left).min(config.poll_max);
     if request.auto_renew {
-        rocketmq.held.touch(call.client()?);
-        if rocketmq.held.is_full(config.held_max) {
+        rocketmq.leases.touch(call.client_id()?);
+        if rocketmq.leases.is_full(config.held_max) {
             let text = format!("consumers have {} messages, which is the limit", config.held_max);
-            return Err(Refusal::new(Code::TooManyRequests, text));
+            return Err(GrpcError::new(Code::TooManyRequests, text));
         }
     }
-    while call.waiting.load(Relaxed) > config.answer_bytes_max {
-        tokio::time::sleep(SLOW_PAUSE).await;
+    while call.unsent_bytes.load(Relaxed) > config.answer_bytes_max {
+        tokio::time::sleep(SLOW_CLIENT_POLL_INTERVAL).await;
     }
-    let consumer = rocketmq.receivers.get(rocketmq, call.agent(), &wanted).await?;
-    let most = (request.batch_size.max(1) as usize).min(POP_RECORDS_MAX);
-    let received: Vec<Received> = consumer.receive(most, wait).await?;
+    let consumer =
+        rocketmq.receivers.consumer_for(rocketmq, call.user_client(), &subscription).await?;
+    let max = (request.batch_size.max(1) as usize).min(POP_RECORDS_MAX);
+    let received: Vec<Received> = consumer.receive(max, wait).await?;
     if received.is_empty() {
-        return Err(Refusal::new(Code::MessageNotFound, "no message came"));
+        return Err(GrpcError::new(Code::MessageNotFound, "no message came"));
     }
-    let (mut parts, mut receipts) = (vec![Content::Status(ok())], Vec::new());
+    let mut parts = vec![Content::Status(ok())];
+    let mut receipts = Vec::new();
     let mut bytes = 0;
     for one in received {
         let handle = one.handle();
         let text = handle.to_string();
         let is_large = one.record().body().len() > LARGE_BYTES;
-        let written = pin!(async { message::write(one.record(), topic.clone()) });
-        let mut message = rocketmq.figures.stalls.aside(is_large, written).await;
+        let written = pin!(async { message::to_proto(one.record(), topic.clone()) });
+        let mut message = rocketmq.metrics.stalls.offload_if(is_large, written).await;
         if let Some(system) = &mut message.system_properties {
             system.receipt_handle = Some(text.clone());
             system.invisible_duration = Some(prost_types::Duration {
@@ -146,32 +159,33 @@ async fn receive(call: &Call, request: ReceiveMessageRequest) -> Result<Sending,
             });
         }
         if request.auto_renew {
-            rocketmq.held.add(call.client()?, &wanted.group, handle, &one);
+            rocketmq.leases.add(call.client_id()?, &subscription.group, handle, &one);
         }
         receipts.push(text);
         bytes += message.body.len();
         parts.push(Content::Message(message));
     }
     parts.push(Content::DeliveryTimestamp(timestamp(SystemTime::now())));
-    call.waiting.fetch_add(bytes, Relaxed);
-    Ok(Sending {
+    call.unsent_bytes.fetch_add(bytes, Relaxed);
+    Ok(ReceiveResponseParts {
         rocketmq: Arc::clone(rocketmq),
-        group: wanted.group,
+        group: subscription.group,
         receipts,
         bytes,
-        waiting: Arc::clone(&call.waiting),
+        unsent_bytes: Arc::clone(&call.unsent_bytes),
         parts: parts.into_iter(),
         is_sent: false,
     })
 }
 
-fn invisible(asked: Option<prost_types::Duration>) -> Result<Duration, Refusal> {
-    let (least, most) = (u64::from(INVISIBLE_MS_MIN), u64::from(INVISIBLE_MS_MAX));
-    let range = Duration::from_millis(least)..=Duration::from_millis(most);
-    let asked = asked.map(|time| duration(&time)).unwrap_or_default();
-    if range.contains(&asked) {
-        return Ok(asked);
+fn check_invisible_time(requested: Option<prost_types::Duration>) -> Result<Duration, GrpcError> {
+    let min = u64::from(INVISIBLE_MS_MIN);
+    let max = u64::from(INVISIBLE_MS_MAX);
+    let range = Duration::from_millis(min)..=Duration::from_millis(max);
+    let requested = requested.map(|time| to_duration(&time)).unwrap_or_default();
+    if range.contains(&requested) {
+        return Ok(requested);
     }
-    let text = format!("the invisible time is {asked:?}, and 10 s to 12 h are possible");
-    Err(Refusal::new(Code::IllegalInvisibleTime, text))
+    let text = format!("the invisible time is {requested:?}, and 10 s to 12 h are possible");
+    Err(GrpcError::new(Code::IllegalInvisibleTime, text))
 }

@@ -1,14 +1,14 @@
-//! Where clients find queues. All of them are at this gateway, which passes messages on.
+//! Routes and assignments. All their endpoints are this gateway, which forwards the messages.
 
-use super::message::name;
-use super::refusal::{Refusal, ok};
-use super::service::Call;
+use super::error::{GrpcError, ok};
+use super::message::resource_name;
+use super::service::GrpcCall;
 use super::wire::{
     Address, AddressScheme, Assignment, Broker, Code, Endpoints, MessageQueue, MessageType,
     Permission, QueryAssignmentRequest, QueryAssignmentResponse, QueryRouteRequest,
     QueryRouteResponse, Resource,
 };
-use crate::layout::{SHARDS_UNKNOWN, listed};
+use crate::layout::{SHARDS_UNKNOWN, route_brokers};
 use ringmq::BrokerRoute;
 use ringmq_access::Action;
 use ringmq_schema::admin::MessageType as Taken;
@@ -21,16 +21,16 @@ const READ: u8 = 4;
 /// Stands for all queues of a broker.
 const ALL_QUEUES: i32 = -1;
 
-pub(super) async fn of_topic(
-    call: &Call,
+pub(super) async fn query_route(
+    call: &GrpcCall,
     request: QueryRouteRequest,
-) -> Result<QueryRouteResponse, Refusal> {
+) -> Result<QueryRouteResponse, GrpcError> {
     let endpoints = endpoints(call, request.endpoints);
     let topic = request.topic.unwrap_or_default();
     let mut message_queues = Vec::new();
     let masters = match masters(call, &topic).await {
-        Err(refusal) if refusal.code == Code::TopicNotFound => {
-            message_queues.push(before_creation(call, &topic, &endpoints).await?.ok_or(refusal)?);
+        Err(error) if error.code == Code::TopicNotFound => {
+            message_queues.push(placeholder_queue(call, &topic, &endpoints).await?.ok_or(error)?);
             Vec::new()
         }
         masters => masters?,
@@ -45,7 +45,7 @@ pub(super) async fn of_topic(
                 (false, true) => Permission::Write,
                 (false, false) => continue,
             };
-            message_queues.push(queue(&topic, &broker, id as i32, permission, &endpoints));
+            message_queues.push(message_queue(&topic, &broker, id as i32, permission, &endpoints));
         }
     }
     Ok(QueryRouteResponse { status: Some(ok()), message_queues })
@@ -53,13 +53,13 @@ pub(super) async fn of_topic(
 
 /// The route of a topic that its first message would create. Clients send nothing without a route. Consumers
 /// ask for routes too, so the request itself must not create the topic.
-async fn before_creation(
-    call: &Call,
+async fn placeholder_queue(
+    call: &GrpcCall,
     topic: &Resource,
     endpoints: &Endpoints,
-) -> Result<Option<MessageQueue>, Refusal> {
+) -> Result<Option<MessageQueue>, GrpcError> {
     let admin = &call.rocketmq.admin;
-    if check_new_topic(&name(Some(topic), Code::IllegalTopic)?).is_err()
+    if check_new_topic(&resource_name(Some(topic), Code::IllegalTopic)?).is_err()
         || !admin.brokers_want_topics().await?
     {
         return Ok(None);
@@ -69,50 +69,53 @@ async fn before_creation(
         id: 0,
         permission: Permission::ReadWrite.into(),
         broker: Some(Broker { name: any.broker, id: 0, endpoints: Some(endpoints.clone()) }),
-        accept_message_types: accepted(Taken::Unspecified.0).iter().map(|&t| t.into()).collect(),
+        accept_message_types: accepted_types(Taken::Unspecified.0)
+            .iter()
+            .map(|&t| t.into())
+            .collect(),
     }))
 }
 
-/// What a push consumer asks for messages: each broker as a whole. Nobody shares out queues.
-pub(super) async fn for_consumer(
-    call: &Call,
+/// Assigns each readable broker as a whole to a push consumer. There is no rebalancing.
+pub(super) async fn query_assignment(
+    call: &GrpcCall,
     request: QueryAssignmentRequest,
-) -> Result<QueryAssignmentResponse, Refusal> {
+) -> Result<QueryAssignmentResponse, GrpcError> {
     let endpoints = endpoints(call, request.endpoints);
     let topic = request.topic.unwrap_or_default();
     let mut masters = masters(call, &topic).await?;
     if masters.iter().all(|broker| broker.shards == SHARDS_UNKNOWN) {
-        return Err(offline(&topic.name));
+        return Err(offline_error(&topic.name));
     }
     masters.retain(|broker| broker.permission & READ != 0 && broker.read_queues > 0);
     if masters.is_empty() {
         let text = format!("the topic {} cannot be read", topic.name);
-        return Err(Refusal::new(Code::Forbidden, text));
+        return Err(GrpcError::new(Code::Forbidden, text));
     }
     let assigned = masters.iter().map(|broker| {
-        let queue = queue(&topic, broker, ALL_QUEUES, Permission::Read, &endpoints);
+        let queue = message_queue(&topic, broker, ALL_QUEUES, Permission::Read, &endpoints);
         Assignment { message_queue: Some(queue) }
     });
     Ok(QueryAssignmentResponse { status: Some(ok()), assignments: assigned.collect() })
 }
 
 /// The brokers of a topic's route.
-async fn masters(call: &Call, topic: &Resource) -> Result<Vec<BrokerRoute>, Refusal> {
-    let name = name(Some(topic), Code::IllegalTopic)?;
-    call.sender.require(&call.rocketmq, Action::Get, &name).await?;
-    let brokers = listed(&call.rocketmq.admin.route(&name).await?);
+async fn masters(call: &GrpcCall, topic: &Resource) -> Result<Vec<BrokerRoute>, GrpcError> {
+    let name = resource_name(Some(topic), Code::IllegalTopic)?;
+    call.sender.authorize(&call.rocketmq, Action::Get, &name).await?;
+    let brokers = route_brokers(&call.rocketmq.admin.route(&name).await?);
     if brokers.is_empty() {
-        return Err(offline(&name));
+        return Err(offline_error(&name));
     }
     Ok(brokers)
 }
 
-fn offline(topic: &str) -> Refusal {
+fn offline_error(topic: &str) -> GrpcError {
     let text = format!("all brokers that have the topic {topic} are offline");
-    Refusal::new(Code::InternalServerError, text)
+    GrpcError::new(Code::InternalServerError, text)
 }
 
-fn queue(
+fn message_queue(
     topic: &Resource,
     broker: &BrokerRoute,
     id: i32,
@@ -125,11 +128,14 @@ fn queue(
         id,
         permission: permission.into(),
         broker: Some(own),
-        accept_message_types: accepted(broker.message_type).iter().map(|&t| t.into()).collect(),
+        accept_message_types: accepted_types(broker.message_type)
+            .iter()
+            .map(|&t| t.into())
+            .collect(),
     }
 }
 
-fn accepted(message_type: u8) -> &'static [MessageType] {
+fn accepted_types(message_type: u8) -> &'static [MessageType] {
     match Taken(message_type) {
         Taken::Normal => &[MessageType::Normal],
         Taken::Fifo => &[MessageType::Fifo],
@@ -142,8 +148,9 @@ fn accepted(message_type: u8) -> &'static [MessageType] {
     }
 }
 
-/// Where the client finds the gateway: as it did so far. This holds behind a load balancer, too.
-fn endpoints(call: &Call, given: Option<Endpoints>) -> Endpoints {
+/// The gateway's endpoints: those that the client already uses, which also works behind a load
+/// balancer.
+fn endpoints(call: &GrpcCall, given: Option<Endpoints>) -> Endpoints {
     given.filter(|given| !given.addresses.is_empty()).unwrap_or_else(|| {
         let ip = call.host.ip();
         let scheme = match ip {

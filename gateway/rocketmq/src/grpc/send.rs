@@ -1,8 +1,8 @@
-//! Messages from producers, and what becomes of them: transactions end, delayed ones are taken back.
+//! Requests of producers: send, commit or roll back a transaction, and recall a delayed message.
 
-use super::message::{self, Sent, name};
-use super::refusal::{Refusal, of_all, ok};
-use super::service::Call;
+use super::error::{GrpcError, combined_status, ok};
+use super::message::{self, ProducedMessage, resource_name};
+use super::service::GrpcCall;
 use super::wire::{
     Code, Encoding, EndTransactionRequest, EndTransactionResponse, Message, MessageType,
     RecallMessageRequest, RecallMessageResponse, SendMessageRequest, SendMessageResponse,
@@ -13,52 +13,57 @@ use ringmq::{MessageId, SendReceipt, StoredMessageId};
 use ringmq_gateway_base::stalls::LARGE_BYTES;
 use std::pin::pin;
 
-pub(super) async fn messages(
-    call: &Call,
+pub(super) async fn handle_send(
+    call: &GrpcCall,
     request: SendMessageRequest,
-) -> Result<SendMessageResponse, Refusal> {
-    let is_packed = |one: &Message| {
+) -> Result<SendMessageResponse, GrpcError> {
+    let is_compressed = |one: &Message| {
         one.system_properties
             .as_ref()
             .is_some_and(|system| system.body_encoding() == Encoding::Gzip)
     };
     let bytes: usize = request.messages.iter().map(|one| one.body.len()).sum();
-    let is_large = bytes > LARGE_BYTES || request.messages.iter().any(is_packed);
-    call.rocketmq.figures.stalls.aside(is_large, pin!(store(call, request))).await
+    let is_large = bytes > LARGE_BYTES || request.messages.iter().any(is_compressed);
+    call.rocketmq.metrics.stalls.offload_if(is_large, pin!(store_messages(call, request))).await
 }
 
-async fn store(call: &Call, request: SendMessageRequest) -> Result<SendMessageResponse, Refusal> {
-    let read = request.messages.into_iter().map(|one| message::read(one, call.peer));
-    let mut sent: Vec<Sent> = read.collect::<Result<_, _>>()?;
+async fn store_messages(
+    call: &GrpcCall,
+    request: SendMessageRequest,
+) -> Result<SendMessageResponse, GrpcError> {
+    let read = request.messages.into_iter().map(|one| message::from_proto(one, call.peer));
+    let mut sent: Vec<ProducedMessage> = read.collect::<Result<_, _>>()?;
     let entries = match (sent.pop(), sent.is_empty()) {
         (None, _) => {
-            return Err(Refusal::new(Code::MessageCorrupted, "the request has no message"));
+            return Err(GrpcError::new(Code::MessageCorrupted, "the request has no message"));
         }
-        (Some(one), true) if one.kind == MessageType::Transaction => vec![begin(call, one).await?],
-        (Some(Sent { message, id, .. }), true) => {
-            vec![entry(&call.agent().producer.send(message).await?, id)]
+        (Some(one), true) if one.kind == MessageType::Transaction => {
+            vec![begin_transaction(call, one).await?]
+        }
+        (Some(ProducedMessage { message, id, .. }), true) => {
+            vec![result_entry(&call.user_client().producer.send(message).await?, id)]
         }
         (Some(last), false) => {
             sent.push(last);
             if sent.iter().any(|one| !matches!(one.kind, MessageType::Normal | MessageType::Fifo)) {
                 let text = "only normal messages, or FIFO messages of one message group, can be sent together";
-                return Err(Refusal::new(Code::MessagePropertyConflictWithType, text));
+                return Err(GrpcError::new(Code::MessagePropertyConflictWithType, text));
             }
             let (ids, messages): (Vec<_>, Vec<_>) =
                 sent.into_iter().map(|one| (one.id, one.message)).unzip();
-            let receipts = call.agent().producer.send_batch(messages).await?;
-            receipts.iter().zip(ids).map(|(receipt, id)| entry(receipt, id)).collect()
+            let receipts = call.user_client().producer.send_batch(messages).await?;
+            receipts.iter().zip(ids).map(|(receipt, id)| result_entry(receipt, id)).collect()
         }
     };
-    let status = of_all(entries.iter().filter_map(|entry| entry.status.as_ref()));
+    let status = combined_status(entries.iter().filter_map(|entry| entry.status.as_ref()));
     Ok(SendMessageResponse { status: Some(status), entries })
 }
 
-fn entry(receipt: &SendReceipt, id: String) -> SendResultEntry {
+fn result_entry(receipt: &SendReceipt, id: String) -> SendResultEntry {
     let handle = receipt.recall_handle();
     SendResultEntry {
         status: Some(receipt.status.into()),
-        recall_handle: handle.map(|handle| recall::written(&handle, &id)).unwrap_or_default(),
+        recall_handle: handle.map(|handle| recall::encode_handle(&handle, &id)).unwrap_or_default(),
         message_id: id,
         transaction_id: String::new(),
         // A delayed message has no offset yet.
@@ -66,13 +71,17 @@ fn entry(receipt: &SendReceipt, id: String) -> SendResultEntry {
     }
 }
 
-/// Stores the message of a transaction. Its id says where it is, so that any gateway can end it.
-async fn begin(call: &Call, sent: Sent) -> Result<SendResultEntry, Refusal> {
+/// Stores a half message. The transaction id says where it is, so that any gateway can commit or
+/// roll it back.
+async fn begin_transaction(
+    call: &GrpcCall,
+    sent: ProducedMessage,
+) -> Result<SendResultEntry, GrpcError> {
     let rocketmq = &call.rocketmq;
     let group = sent.message.topic().to_owned();
-    rocketmq.clients.produces((call.client()?, &call.sender), &group);
+    rocketmq.clients.add_producer_group((call.client_id()?, &call.sender), &group);
     let producer =
-        rocketmq.transactions.producer(rocketmq, &call.sender.agent, (&group, false)).await?;
+        rocketmq.transactions.producer(rocketmq, &call.sender.user_client, (&group, false)).await?;
     let begun = producer.begin(sent.message).await?;
     Ok(SendResultEntry {
         status: Some(ok()),
@@ -83,25 +92,26 @@ async fn begin(call: &Call, sent: Sent) -> Result<SendResultEntry, Refusal> {
 }
 
 pub(super) async fn end_transaction(
-    call: &Call,
+    call: &GrpcCall,
     request: EndTransactionRequest,
-) -> Result<EndTransactionResponse, Refusal> {
+) -> Result<EndTransactionResponse, GrpcError> {
     let id: Result<StoredMessageId, _> = request.transaction_id.parse();
-    let id = id.map_err(|error| Refusal::new(Code::InvalidTransactionId, error.to_string()))?;
+    let id = id.map_err(|error| GrpcError::new(Code::InvalidTransactionId, error.to_string()))?;
     let message_id = (!request.message_id.is_empty()).then(|| MessageId::of(&request.message_id));
-    // Otherwise the broker asks again.
+    // Without a resolution, the broker checks back again.
     if request.resolution() != TransactionResolution::Unspecified {
         let commits = request.resolution() == TransactionResolution::Commit;
-        ringmq::gateway::end_transaction(&call.agent().admin, &id, message_id, commits).await?;
+        ringmq::gateway::end_transaction(&call.user_client().admin, &id, message_id, commits)
+            .await?;
     }
     Ok(EndTransactionResponse { status: Some(ok()) })
 }
 
-pub(super) async fn take_back(
-    call: &Call,
+pub(super) async fn handle_recall(
+    call: &GrpcCall,
     request: RecallMessageRequest,
-) -> Result<RecallMessageResponse, Refusal> {
-    name(request.topic.as_ref(), Code::IllegalTopic)?;
-    let message_id = recall::by_handle(call.agent(), &request.recall_handle).await?;
+) -> Result<RecallMessageResponse, GrpcError> {
+    resource_name(request.topic.as_ref(), Code::IllegalTopic)?;
+    let message_id = recall::recall_message(call.user_client(), &request.recall_handle).await?;
     Ok(RecallMessageResponse { status: Some(ok()), message_id })
 }

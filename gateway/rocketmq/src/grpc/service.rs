@@ -1,15 +1,15 @@
 //! The requests of clients, and the client that sent each.
 
-use super::refusal::{Refusal, status};
+use super::error::{GrpcError, status};
 use super::wire::messaging_service_server::MessagingService;
 use super::wire::*;
-use super::{held, receive, routes, send, settings};
-use crate::RocketMq;
-use crate::codec::signature::Signed;
-use crate::signatures::{Sender, Senders, Unknown};
+use super::{leases, receive, routes, send, telemetry};
+use crate::RocketMqGateway;
+use crate::authentication::{ConnectionAuthenticator, RequestAuthError, RequestPrincipal};
+use crate::codec::signature::SignedRequest;
 use futures_util::stream::BoxStream;
 use ringmq::GroupAccess;
-use ringmq_gateway_base::users::Agent;
+use ringmq_gateway_base::users::UserClient;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, OnceLock};
@@ -17,105 +17,109 @@ use std::time::Duration;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response};
 
-/// One connection.
-pub(super) struct Service {
-    pub(super) rocketmq: Arc<RocketMq>,
-    pub(super) senders: Senders,
+/// The gRPC service of one connection.
+pub(super) struct GrpcService {
+    pub(super) rocketmq: Arc<RocketMqGateway>,
+    pub(super) senders: ConnectionAuthenticator,
     /// The client's address.
     pub(super) peer: SocketAddr,
     /// Where the client reached the gateway.
     pub(super) host: SocketAddr,
-    /// Bytes of messages that the client has not taken yet.
-    pub(super) waiting: Arc<AtomicUsize>,
-    /// A client that was refused as a consumer of lite topics. The Java client then asks for its route again,
-    /// and reports only the last error.
+    /// Bytes of messages that the client has not read yet.
+    pub(super) unsent_bytes: Arc<AtomicUsize>,
+    /// A client that was rejected as a consumer of lite topics. The Java client then asks for its
+    /// route again, and reports only the last error.
     pub(super) lite_client: Arc<OnceLock<String>>,
 }
 
-/// The client that sent a request.
-pub(super) struct Call {
-    pub(super) rocketmq: Arc<RocketMq>,
-    pub(super) sender: Sender,
+/// The context of a request: its authenticated user, client and timeout.
+pub(super) struct GrpcCall {
+    pub(super) rocketmq: Arc<RocketMqGateway>,
+    pub(super) sender: RequestPrincipal,
     pub(super) peer: IpAddr,
     pub(super) host: SocketAddr,
-    pub(super) waiting: Arc<AtomicUsize>,
-    /// Empty if the client did not name itself.
-    client: String,
+    pub(super) unsent_bytes: Arc<AtomicUsize>,
+    /// Empty if the request has no client id.
+    client_id: String,
     pub(super) language: String,
     pub(super) version: String,
-    /// How long the client waits for the answer.
-    pub(super) limit: Option<Duration>,
+    /// How long the client waits for the response.
+    pub(super) timeout: Option<Duration>,
 }
 
-impl Call {
-    /// Through which requests go to brokers, with the rights of the sender.
-    pub(super) fn agent(&self) -> &Agent {
-        &self.sender.agent
+impl GrpcCall {
+    /// The RingMQ client that acts with the sender's permissions.
+    pub(super) fn user_client(&self) -> &UserClient {
+        &self.sender.user_client
     }
 
     /// Reads and commits for a group, with the rights of the sender.
     pub(super) fn group(&self, name: &str) -> GroupAccess {
-        self.rocketmq.group(&self.sender.agent, name)
+        self.rocketmq.group_access(&self.sender.user_client, name)
     }
 
-    /// The client's id.
-    pub(super) fn client(&self) -> Result<&str, Refusal> {
+    /// The client id, or an error if the request has none.
+    pub(super) fn client_id(&self) -> Result<&str, GrpcError> {
         let text = "the request has no header x-mq-client-id";
-        let refusal = || Refusal::new(Code::ClientIdRequired, text);
-        Some(&*self.client).filter(|id| !id.is_empty()).ok_or_else(refusal)
+        let error = || GrpcError::new(Code::ClientIdRequired, text);
+        Some(&*self.client_id).filter(|id| !id.is_empty()).ok_or_else(error)
     }
 }
 
-impl Service {
-    async fn call(&self, metadata: &MetadataMap) -> Result<Call, Refusal> {
+impl GrpcService {
+    async fn call(&self, metadata: &MetadataMap) -> Result<GrpcCall, GrpcError> {
         let text = |name| metadata.get(name).and_then(|value| value.to_str().ok());
         let owned = |name| text(name).unwrap_or_default().to_owned();
-        let signed = signed(text("authorization"), text("x-mq-date-time").unwrap_or_default());
-        let sender = self.senders.find(&self.rocketmq, signed).await;
+        let signed =
+            parse_authorization(text("authorization"), text("x-mq-date-time").unwrap_or_default());
+        let sender = self.senders.authenticate(&self.rocketmq, signed).await;
         let sender = sender.inspect_err(
             |error| tracing::info!(peer = %self.peer, %error, "a request is refused"),
         )?;
         if self.lite_client.get().is_some_and(|id| text("x-mq-client-id") == Some(id.as_str())) {
-            return Err(Refusal::lite_topics());
+            return Err(GrpcError::lite_topics());
         }
-        Ok(Call {
+        Ok(GrpcCall {
             sender,
             rocketmq: Arc::clone(&self.rocketmq),
             peer: self.peer.ip(),
             host: self.host,
-            waiting: Arc::clone(&self.waiting),
-            client: owned("x-mq-client-id"),
+            unsent_bytes: Arc::clone(&self.unsent_bytes),
+            client_id: owned("x-mq-client-id"),
             language: owned("x-mq-language"),
             version: owned("x-mq-client-version"),
-            limit: text("grpc-timeout").and_then(limit),
+            timeout: text("grpc-timeout").and_then(parse_timeout),
         })
     }
 }
 
-impl From<Unknown> for Refusal {
-    fn from(error: Unknown) -> Refusal {
+impl From<RequestAuthError> for GrpcError {
+    fn from(error: RequestAuthError) -> GrpcError {
         let code = match error {
-            Unknown::Denied(_) => Code::Forbidden,
+            RequestAuthError::Denied(_) => Code::Forbidden,
             _ if error.is_temporary() => Code::TooManyRequests,
             _ => Code::Unauthorized,
         };
-        Refusal::new(code, error.to_string())
+        GrpcError::new(code, error.to_string())
     }
 }
 
 /// Reads the header `authorization`: `MQv2-HMAC-SHA1 Credential=KEY, SignedHeaders=x-mq-date-time,
 /// Signature=HEX`. Some clients without an access key send an empty one.
-fn signed<'a>(authorization: Option<&'a str>, date: &'a str) -> Option<Signed<'a>> {
+fn parse_authorization<'a>(
+    authorization: Option<&'a str>,
+    date: &'a str,
+) -> Option<SignedRequest<'a>> {
     let (_, parts) = authorization?.split_once(' ')?;
     let part = |name: &str| {
         let mut parts = parts.split(',').filter_map(|part| part.trim().split_once('='));
-        parts.find(|(of, _)| *of == name).map(|(_, value)| value)
+        parts.find(|(key, _)| *key == name).map(|(_, value)| value)
     };
     // Clients for Go add a region.
     let access_key = part("Credential")?.split('/').next().filter(|key| !key.is_empty())?;
-    // A signature that cannot be read is wrong like any other.
+    // Invalid hex is treated as a wrong signature.
     let signature = unhex(part("Signature").unwrap_or_default()).unwrap_or_default();
-    Some(Signed { access_key, signature, parts: vec![date.as_bytes()] })
+    Some(SignedRequest { access_key, signature, parts: vec![date.as_bytes()] })
 }
 
 fn unhex(text: &str) -> Option<Vec<u8>> {
@@ -124,8 +128,8 @@ fn unhex(text: &str) -> Option<Vec<u8>> {
     text.as_bytes().chunks(2).map(byte).collect()
 }
 
-/// Reads a time limit as gRPC writes it: a number and the letter of its unit.
-pub(super) fn limit(text: &str) -> Option<Duration> {
+/// Parses a timeout as gRPC writes it: a number and the letter of its unit.
+pub(super) fn parse_timeout(text: &str) -> Option<Duration> {
     let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     // The protocol allows 8 digits.
     let number = u64::from(number.parse::<u32>().ok()?);
@@ -140,96 +144,96 @@ pub(super) fn limit(text: &str) -> Option<Duration> {
     })
 }
 
-type Answered<T> = Result<Response<T>, tonic::Status>;
+type TonicResult<T> = Result<Response<T>, tonic::Status>;
 
-/// An answer with a status.
-trait Answer: Default {
+/// A response message with a status field.
+trait StatusResponse: Default {
     fn set(&mut self, status: Option<Status>);
 }
 
-macro_rules! answers {
-    ($($name:ident)*) => {$(impl Answer for $name {
+macro_rules! status_responses {
+    ($($name:ident)*) => {$(impl StatusResponse for $name {
         fn set(&mut self, status: Option<Status>) {
             self.status = status;
         }
     })*};
 }
 
-answers! {
+status_responses! {
     QueryRouteResponse HeartbeatResponse SendMessageResponse QueryAssignmentResponse AckMessageResponse
     ForwardMessageToDeadLetterQueueResponse EndTransactionResponse NotifyClientTerminationResponse
     ChangeInvisibleDurationResponse RecallMessageResponse
 }
 
-impl Service {
-    /// The answer to what was done, or refused.
-    fn answer<T: Answer>(&self, done: Result<T, Refusal>) -> Answered<T> {
-        let refused = |refusal: Refusal| {
-            let Refusal { code, text } = &refusal;
+impl GrpcService {
+    /// Converts a handler's result to a response. An error becomes its status.
+    fn respond<T: StatusResponse>(&self, result: Result<T, GrpcError>) -> TonicResult<T> {
+        let error_response = |error: GrpcError| {
+            let GrpcError { code, text } = &error;
             tracing::debug!(?code, text, peer = %self.peer, "refused");
-            let mut answer = T::default();
-            answer.set(status(Err(refusal)));
-            answer
+            let mut response = T::default();
+            response.set(status(Err(error)));
+            response
         };
-        Ok(Response::new(done.unwrap_or_else(refused)))
+        Ok(Response::new(result.unwrap_or_else(error_response)))
     }
 }
 
-/// Methods that hand each request to its subject.
+/// Implements the service by dispatching each request to its handler.
 macro_rules! service {
     ($($name:ident($request:ident) -> $response:ident: $subject:path;)*) => {
         #[tonic::async_trait]
-        impl MessagingService for Service {
+        impl MessagingService for GrpcService {
             type ReceiveMessageStream =
                 BoxStream<'static, Result<ReceiveMessageResponse, tonic::Status>>;
             type TelemetryStream = BoxStream<'static, Result<TelemetryCommand, tonic::Status>>;
 
-            $(async fn $name(&self, request: Request<$request>) -> Answered<$response> {
+            $(async fn $name(&self, request: Request<$request>) -> TonicResult<$response> {
                 let done = match self.call(request.metadata()).await {
                     Ok(call) => $subject(&call, request.into_inner()).await,
-                    Err(refusal) => Err(refusal),
+                    Err(error) => Err(error),
                 };
-                self.answer(done)
+                self.respond(done)
             })*
 
             async fn receive_message(
                 &self,
                 request: Request<ReceiveMessageRequest>,
-            ) -> Answered<Self::ReceiveMessageStream> {
+            ) -> TonicResult<Self::ReceiveMessageStream> {
                 let call = self.call(request.metadata()).await;
-                Ok(Response::new(receive::messages(call, request.into_inner()).await))
+                Ok(Response::new(receive::handle_receive(call, request.into_inner()).await))
             }
 
             async fn telemetry(
                 &self,
                 request: Request<tonic::Streaming<TelemetryCommand>>,
-            ) -> Answered<Self::TelemetryStream> {
+            ) -> TonicResult<Self::TelemetryStream> {
                 let call = self.call(request.metadata()).await;
-                let call = call.map_err(|refusal| match refusal.code {
-                    Code::Unauthorized => tonic::Status::unauthenticated(refusal.text),
-                    _ => tonic::Status::unavailable(refusal.text),
+                let call = call.map_err(|error| match error.code {
+                    Code::Unauthorized => tonic::Status::unauthenticated(error.text),
+                    _ => tonic::Status::unavailable(error.text),
                 })?;
                 let lite_client = Arc::clone(&self.lite_client);
-                Ok(Response::new(settings::exchange(call, lite_client, request.into_inner())?))
+                Ok(Response::new(telemetry::exchange(call, lite_client, request.into_inner())?))
             }
         }
     };
 }
 
 service! {
-    query_route(QueryRouteRequest) -> QueryRouteResponse: routes::of_topic;
-    query_assignment(QueryAssignmentRequest) -> QueryAssignmentResponse: routes::for_consumer;
-    heartbeat(HeartbeatRequest) -> HeartbeatResponse: settings::heartbeat;
+    query_route(QueryRouteRequest) -> QueryRouteResponse: routes::query_route;
+    query_assignment(QueryAssignmentRequest) -> QueryAssignmentResponse: routes::query_assignment;
+    heartbeat(HeartbeatRequest) -> HeartbeatResponse: telemetry::handle_heartbeat;
     notify_client_termination(NotifyClientTerminationRequest) -> NotifyClientTerminationResponse:
-        settings::leave;
-    send_message(SendMessageRequest) -> SendMessageResponse: send::messages;
+        telemetry::handle_termination;
+    send_message(SendMessageRequest) -> SendMessageResponse: send::handle_send;
     end_transaction(EndTransactionRequest) -> EndTransactionResponse: send::end_transaction;
-    recall_message(RecallMessageRequest) -> RecallMessageResponse: send::take_back;
-    ack_message(AckMessageRequest) -> AckMessageResponse: held::acknowledge;
+    recall_message(RecallMessageRequest) -> RecallMessageResponse: send::handle_recall;
+    ack_message(AckMessageRequest) -> AckMessageResponse: leases::acknowledge;
     change_invisible_duration(ChangeInvisibleDurationRequest) -> ChangeInvisibleDurationResponse:
-        held::hide;
+        leases::change_invisible_duration;
     forward_message_to_dead_letter_queue(ForwardMessageToDeadLetterQueueRequest)
-        -> ForwardMessageToDeadLetterQueueResponse: held::bury;
+        -> ForwardMessageToDeadLetterQueueResponse: leases::forward_to_dead_letters;
 }
 
 #[cfg(test)]
@@ -239,7 +243,8 @@ mod tests {
     #[test]
     fn the_header_of_each_client_is_read() {
         let read = |text: &'static str| {
-            signed(Some(text), "now").map(|signed| (signed.access_key, signed.signature))
+            parse_authorization(Some(text), "now")
+                .map(|signed| (signed.access_key, signed.signature))
         };
         let rest = "SignedHeaders=x-mq-date-time, Signature=";
         let java = "MQv2-HMAC-SHA1 Credential=AK, SignedHeaders=x-mq-date-time, Signature=0AFF";

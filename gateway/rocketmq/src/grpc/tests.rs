@@ -1,17 +1,17 @@
-//! Messages that clients sent, and others that nobody should.
+//! Tests with valid and malformed gRPC messages.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use super::incoming::{Incoming, Place};
-use super::message::{duration, name, read, time};
-use super::refusal::Refusal;
-use super::service::limit;
+use super::error::GrpcError;
+use super::message::{from_proto, resource_name, to_duration, to_system_time};
+use super::request_body::{BudgetedBody, RequestPermitSlot};
+use super::service::parse_timeout;
 use super::wire::{Code, Encoding, Message, MessageType, Resource, SystemProperties};
 use bytes::Bytes;
 use hyper::body::{Body, Frame};
 use prost::Message as _;
 use prost_types::Timestamp;
 use ringmq_gateway_base::Config;
-use ringmq_gateway_base::tls::Acceptor;
+use ringmq_gateway_base::tls::GatewayTlsAcceptor;
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr};
 use std::pin::Pin;
@@ -42,7 +42,7 @@ impl Random {
         (0..self.below(4)).map(|_| PARTS[self.below(PARTS.len())]).collect()
     }
 
-    /// A time that is possible on the wire, and seldom one that is sensible.
+    /// A timestamp that is possible on the wire, but usually extreme.
     fn time(&mut self) -> Option<Timestamp> {
         let seconds = [i64::MIN, -1, 0, 1_790_000_000, i64::MAX][self.below(5)];
         let nanos = [i32::MIN, 0, i32::MAX][self.below(3)];
@@ -64,13 +64,13 @@ fn message() -> Message {
     Message { topic: Some(topic), user_properties, system_properties: Some(system), body }
 }
 
-/// Why a message is refused after this change.
-fn refused(change: impl FnOnce(&mut Message, &mut SystemProperties)) -> Code {
+/// The code with which a valid message is rejected after this change.
+fn rejection_code(change: impl FnOnce(&mut Message, &mut SystemProperties)) -> Code {
     let mut message = message();
     let mut system = message.system_properties.take().unwrap();
     change(&mut message, &mut system);
     message.system_properties = Some(system);
-    let Refusal { code, text } = read(message, PEER).unwrap_err();
+    let GrpcError { code, text } = from_proto(message, PEER).unwrap_err();
     assert!(!text.is_empty());
     code
 }
@@ -78,41 +78,45 @@ fn refused(change: impl FnOnce(&mut Message, &mut SystemProperties)) -> Code {
 #[test]
 fn the_generated_code_is_current() {
     let source = crc32fast::hash(include_bytes!("../../proto/messaging.proto"));
-    let made = include_str!("generated/apache.rocketmq.v2.rs").lines().next().unwrap();
-    assert_eq!(made, format!("// messaging.proto {source:08x}"), "run `cargo xtask codegen`");
+    let generated = include_str!("generated/apache.rocketmq.v2.rs").lines().next().unwrap();
+    assert_eq!(generated, format!("// messaging.proto {source:08x}"), "run `cargo xtask codegen`");
 }
 
 #[test]
-fn each_mistake_has_its_code() {
-    assert!(read(message(), PEER).is_ok());
-    assert_eq!(refused(|message, _| message.topic = None), Code::IllegalTopic);
+fn each_invalid_field_has_its_error_code() {
+    assert!(from_proto(message(), PEER).is_ok());
+    assert_eq!(rejection_code(|message, _| message.topic = None), Code::IllegalTopic);
     for topic in ["%RETRY%g", "%DLQ%g", "RMQ_SYS_TRACE_TOPIC"] {
         let named = |message: &mut Message| message.topic.as_mut().unwrap().name = topic.into();
-        assert_eq!(refused(|message, _| named(message)), Code::IllegalTopic, "{topic}");
+        assert_eq!(rejection_code(|message, _| named(message)), Code::IllegalTopic, "{topic}");
     }
     for tag in [" ", "a|b", "a\u{1}"] {
-        assert_eq!(refused(|_, system| system.tag = Some(tag.into())), Code::IllegalMessageTag);
+        assert_eq!(
+            rejection_code(|_, system| system.tag = Some(tag.into())),
+            Code::IllegalMessageTag
+        );
     }
-    assert_eq!(refused(|_, system| system.keys.push(" ".into())), Code::IllegalMessageKey);
-    assert_eq!(refused(|_, system| system.message_id.clear()), Code::IllegalMessageId);
+    assert_eq!(rejection_code(|_, system| system.keys.push(" ".into())), Code::IllegalMessageKey);
+    assert_eq!(rejection_code(|_, system| system.message_id.clear()), Code::IllegalMessageId);
     for key in ["", "TAGS", "RMQ_SYS_ID", "a\u{2}"] {
         let add = |message: &mut Message| message.user_properties.insert(key.into(), "x".into());
-        assert_eq!(refused(|message, _| _ = add(message)), Code::IllegalMessagePropertyKey);
+        assert_eq!(rejection_code(|message, _| _ = add(message)), Code::IllegalMessagePropertyKey);
     }
     let long = Bytes::from(vec![0; ringmq::Message::BODY_BYTES_MAX + 1]);
-    assert_eq!(refused(|message, _| message.body = long), Code::MessageBodyTooLarge);
+    assert_eq!(rejection_code(|message, _| message.body = long), Code::MessageBodyTooLarge);
     let packed = |system: &mut SystemProperties| system.body_encoding = Encoding::Gzip.into();
-    assert_eq!(refused(|_, system| packed(system)), Code::MessageCorrupted);
+    assert_eq!(rejection_code(|_, system| packed(system)), Code::MessageCorrupted);
     for kind in [MessageType::Fifo, MessageType::Delay] {
-        let conflict = refused(|_, system| system.message_type = kind.into());
+        let conflict = rejection_code(|_, system| system.message_type = kind.into());
         assert_eq!(conflict, Code::MessagePropertyConflictWithType);
     }
 }
 
 #[test]
-fn odd_messages_are_taken_or_refused_and_never_panic() {
+fn odd_messages_are_accepted_or_rejected_and_never_panic() {
     let mut random = Random(42);
-    let (mut taken, mut refused) = (0, 0);
+    let mut accepted = 0;
+    let mut rejected = 0;
     for _ in 0..20_000 {
         let mut message = message();
         let system = message.system_properties.as_mut().unwrap();
@@ -131,23 +135,25 @@ fn odd_messages_are_taken_or_refused_and_never_panic() {
         system.message_type = random.below(7) as i32 - 1;
         system.body_encoding = random.below(4) as i32 - 1;
         system.message_group = Some(random.text());
-        match read(message, PEER) {
-            Ok(_) => taken += 1,
-            Err(Refusal { text, .. }) => {
+        match from_proto(message, PEER) {
+            Ok(_) => accepted += 1,
+            Err(GrpcError { text, .. }) => {
                 assert!(!text.is_empty());
-                refused += 1;
+                rejected += 1;
             }
         }
     }
-    assert!(taken > 1_000 && refused > 1_000, "{taken} taken, {refused} refused");
+    assert!(accepted > 1_000 && rejected > 1_000, "{accepted} taken, {rejected} refused");
 }
 
 #[test]
-fn changed_bytes_are_refused_or_read_and_never_panic() {
-    let (mut random, whole) = (Random(7), message().encode_to_vec());
-    let (mut unreadable, mut read_again) = (0, 0);
+fn mutated_bytes_are_rejected_or_read_and_never_panic() {
+    let mut random = Random(7);
+    let intact = message().encode_to_vec();
+    let mut unreadable = 0;
+    let mut read_again = 0;
     for _ in 0..50_000 {
-        let mut bytes = whole.clone();
+        let mut bytes = intact.clone();
         for _ in 0..=random.below(3) {
             let at = random.below(bytes.len());
             bytes[at] = random.next() as u8;
@@ -155,7 +161,7 @@ fn changed_bytes_are_refused_or_read_and_never_panic() {
         match Message::decode(&*bytes) {
             Ok(message) => {
                 // Either result is right.
-                let _ = read(message, PEER);
+                let _ = from_proto(message, PEER);
                 read_again += 1;
             }
             Err(_) => unreadable += 1,
@@ -165,19 +171,19 @@ fn changed_bytes_are_refused_or_read_and_never_panic() {
 }
 
 #[test]
-fn times_beyond_all_clocks_are_read() {
-    let at = |seconds, nanos| time(&Timestamp { seconds, nanos });
+fn extreme_timestamps_and_durations_are_read() {
+    let at = |seconds, nanos| to_system_time(&Timestamp { seconds, nanos });
     assert_eq!(at(1, 500_000_000), UNIX_EPOCH + Duration::from_millis(1_500));
     assert_eq!(at(i64::MIN, i32::MIN), UNIX_EPOCH);
     assert!(at(i64::MAX, i32::MAX) > UNIX_EPOCH);
-    let lasts = |seconds, nanos| duration(&prost_types::Duration { seconds, nanos });
+    let lasts = |seconds, nanos| to_duration(&prost_types::Duration { seconds, nanos });
     assert_eq!(lasts(-5, -1), Duration::ZERO);
     assert_eq!(lasts(i64::MAX, i32::MAX), Duration::new(i64::MAX as u64, 999_999_999));
     for (text, time) in [("3S", Some(3_000)), ("250m", Some(250)), ("1H", Some(3_600_000))] {
-        assert_eq!(limit(text), time.map(Duration::from_millis));
+        assert_eq!(parse_timeout(text), time.map(Duration::from_millis));
     }
     for text in ["", "S", "3", "3x", "-3S", "99999999999S", "ä", "3ä"] {
-        assert_eq!(limit(text), None, "{text}");
+        assert_eq!(parse_timeout(text), None, "{text}");
     }
 }
 
@@ -187,18 +193,18 @@ fn a_namespace_is_a_part_of_the_name() {
         resource_namespace: space.to_owned(),
         name: name.to_owned(),
     };
-    let read = |resource: &Resource| name(Some(resource), Code::IllegalTopic).unwrap();
+    let read = |resource: &Resource| resource_name(Some(resource), Code::IllegalTopic).unwrap();
     assert_eq!((read(&named("", "t")), read(&named("shop", "t"))), ("t".into(), "shop%t".into()));
     assert_eq!(
-        name(None, Code::IllegalConsumerGroup).unwrap_err().code,
+        resource_name(None, Code::IllegalConsumerGroup).unwrap_err().code,
         Code::IllegalConsumerGroup
     );
 }
 
-/// The beginning of a request.
-struct Begun(Option<Bytes>);
+/// A request body that has only its first chunk.
+struct FirstChunkBody(Option<Bytes>);
 
-impl Body for Begun {
+impl Body for FirstChunkBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -211,48 +217,57 @@ impl Body for Begun {
 }
 
 #[test]
-fn a_request_is_read_when_there_is_room_for_it() {
-    const ROOM: usize = 100;
-    let room = Arc::new(Semaphore::new(ROOM));
-    let begun = |length: u8| {
-        let (place, data) = (Place::default(), Bytes::from(vec![0, 0, 0, 0, length, b'x']));
-        (Incoming::new(Begun(Some(data)), &room, ROOM, &place), place)
+fn a_request_is_read_when_the_byte_budget_allows_it() {
+    const BUDGET_BYTES: usize = 100;
+    let budget = Arc::new(Semaphore::new(BUDGET_BYTES));
+    let request = |length: u8| {
+        let permit = RequestPermitSlot::default();
+        let data = Bytes::from(vec![0, 0, 0, 0, length, b'x']);
+        (BudgetedBody::new(FirstChunkBody(Some(data)), &budget, BUDGET_BYTES, &permit), permit)
     };
     let context = &mut Context::from_waker(Waker::noop());
-    let is_read = |body: &mut Incoming<Begun>, context: &mut Context<'_>| matches!(Pin::new(body).poll_frame(context), Poll::Ready(Some(Ok(frame))) if frame.is_data());
-    let ((mut first, place), (mut second, _)) = (begun(60), begun(60));
+    let is_read = |body: &mut BudgetedBody<FirstChunkBody>, context: &mut Context<'_>| matches!(Pin::new(body).poll_frame(context), Poll::Ready(Some(Ok(frame))) if frame.is_data());
+    let (mut first, permit) = request(60);
+    let (mut second, _) = request(60);
     assert!(is_read(&mut first, context));
     assert!(!is_read(&mut second, context) && !second.is_end_stream());
-    // The first one is answered.
-    drop(place.lock().unwrap().take());
+    // The first request gets its response.
+    drop(permit.lock().unwrap().take());
     assert!(is_read(&mut second, context));
-    // One that is longer than all the room takes all of it, and is refused later.
-    let room = Arc::new(Semaphore::new(ROOM));
+    // A request that exceeds the budget takes all of it, and is rejected later.
+    let budget = Arc::new(Semaphore::new(BUDGET_BYTES));
     let data = Bytes::from(vec![0, 0xff, 0xff, 0xff, 0xff]);
-    let mut longest = Incoming::new(Begun(Some(data)), &room, ROOM, &Place::default());
+    let mut longest = BudgetedBody::new(
+        FirstChunkBody(Some(data)),
+        &budget,
+        BUDGET_BYTES,
+        &RequestPermitSlot::default(),
+    );
     assert!(is_read(&mut longest, context));
-    assert_eq!(room.available_permits(), 0);
+    assert_eq!(budget.available_permits(), 0);
 }
 
 #[test]
-fn a_gateway_has_the_certificate_that_is_set_or_makes_one() {
-    let folder = tempfile::tempdir().unwrap();
+fn a_gateway_uses_the_configured_certificate_or_generates_one() {
+    let directory = tempfile::tempdir().unwrap();
     let write = |name: &str, text: String| {
-        let path = folder.path().join(name);
+        let path = directory.path().join(name);
         std::fs::write(&path, text).unwrap();
         path.display().to_string()
     };
-    let made = rcgen::generate_simple_self_signed(["gateway".to_owned()]).unwrap();
+    let generated = rcgen::generate_simple_self_signed(["gateway".to_owned()]).unwrap();
     let pem = |kind: &str, der: &[u8]| {
         use base64::Engine;
         let text = base64::engine::general_purpose::STANDARD.encode(der);
         format!("-----BEGIN {kind}-----\n{text}\n-----END {kind}-----\n")
     };
-    let certificate = write("certificate.pem", pem("CERTIFICATE", made.cert.der()));
-    let key = write("key.pem", pem("PRIVATE KEY", &made.signing_key.serialize_der()));
+    let certificate = write("certificate.pem", pem("CERTIFICATE", generated.cert.der()));
+    let key = write("key.pem", pem("PRIVATE KEY", &generated.signing_key.serialize_der()));
     let with = |certificate: &str, key: &str| {
-        let (tls_certificate, tls_key) = (certificate.to_owned(), key.to_owned());
-        let set = Acceptor::new(&Config { tls_certificate, tls_key, ..Config::default() });
+        let tls_certificate = certificate.to_owned();
+        let tls_key = key.to_owned();
+        let set =
+            GatewayTlsAcceptor::new(&Config { tls_certificate, tls_key, ..Config::default() });
         set.map(drop).map_err(|error| format!("{error:#}"))
     };
     assert_eq!((with("", ""), with(&certificate, &key)), (Ok(()), Ok(())));

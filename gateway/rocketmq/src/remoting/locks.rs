@@ -8,39 +8,39 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-/// Who has locked a queue, and when the client last said so.
-type Held = (String, Instant);
+/// The client that holds a lock, and when it last renewed it.
+type QueueLock = (String, Instant);
 
-/// The locks of the clients here.
+/// The queue locks of this gateway's clients.
 #[derive(Debug)]
-pub(crate) struct Locks {
-    time: Duration,
-    /// Most locks.
+pub(crate) struct QueueLockTable {
+    ttl: Duration,
+    /// Maximum number of locks.
     max: usize,
     /// By group and queue.
-    held: Mutex<BTreeMap<(String, Queue), Held>>,
+    held: Mutex<BTreeMap<(String, Queue), QueueLock>>,
 }
 
-impl Locks {
-    pub(crate) fn new(time: Duration, max: usize) -> Locks {
-        Locks { time, max, held: Mutex::default() }
+impl QueueLockTable {
+    pub(crate) fn new(ttl: Duration, max: usize) -> QueueLockTable {
+        QueueLockTable { ttl, max, held: Mutex::default() }
     }
 
     /// Keeps those of the queues that `max` allows. The client asks for the others again, and old locks are
     /// forgotten meanwhile.
     pub(crate) fn retain_fitting(&self, group: &str, queues: &mut Vec<Queue>) {
         let held = self.held.lock().expect("nothing panics with it locked");
-        let mut room = self.max.saturating_sub(held.len());
+        let mut capacity = self.max.saturating_sub(held.len());
         queues.retain(|queue| {
             let is_new = !held.contains_key(&(group.to_owned(), queue.clone()));
-            let fits = !is_new || room > 0;
-            room -= usize::from(is_new && fits);
+            let fits = !is_new || capacity > 0;
+            capacity -= usize::from(is_new && fits);
             fits
         });
     }
 
-    /// A broker has granted a lock.
-    pub(crate) fn note(&self, group: &str, client: &str, queue: &Queue) {
+    /// Records a lock that a broker has granted.
+    pub(crate) fn record_granted(&self, group: &str, client: &str, queue: &Queue) {
         let mut held = self.held.lock().expect("nothing panics with it locked");
         held.insert((group.to_owned(), queue.clone()), (client.to_owned(), Instant::now()));
     }
@@ -51,14 +51,14 @@ impl Locks {
         let mut held = self.held.lock().expect("nothing panics with it locked");
         let key = (group.to_owned(), queue.clone());
         let (owner, since) = held.entry(key).or_insert_with(|| (client.to_owned(), Instant::now()));
-        if owner != client && since.elapsed() < self.time {
+        if owner != client && since.elapsed() < self.ttl {
             return false;
         }
         (*owner, *since) = (client.to_owned(), Instant::now());
         true
     }
 
-    /// Gives a queue up.
+    /// Releases a lock, if this client holds it.
     pub(crate) fn unlock(&self, group: &str, client: &str, queue: &Queue) {
         let mut held = self.held.lock().expect("nothing panics with it locked");
         let key = (group.to_owned(), queue.clone());
@@ -68,19 +68,19 @@ impl Locks {
     }
 
     /// Queues that clients of a group have locked.
-    pub(crate) fn of(&self, group: &str) -> Vec<Queue> {
+    pub(crate) fn locked_queues(&self, group: &str) -> Vec<Queue> {
         let held = self.held.lock().expect("nothing panics with it locked");
         let own = held
             .range((group.to_owned(), Queue::new("", "", 0))..)
-            .take_while(|((of, _), _)| of == group);
-        let locked = own.filter(|(_, (_, since))| since.elapsed() < self.time);
+            .take_while(|((owner_group, _), _)| owner_group == group);
+        let locked = own.filter(|(_, (_, since))| since.elapsed() < self.ttl);
         locked.map(|((_, queue), _)| queue.clone()).collect()
     }
 
     /// Forgets locks that nobody renewed.
     pub(crate) fn expire(&self) {
         let mut held = self.held.lock().expect("nothing panics with it locked");
-        held.retain(|_, (_, since)| since.elapsed() < self.time);
+        held.retain(|_, (_, since)| since.elapsed() < self.ttl);
     }
 }
 
@@ -89,8 +89,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lock_is_held_by_one_client_until_it_is_given_up_or_old() {
-        let locks = Locks::new(Duration::from_secs(3600), 2);
+    fn a_lock_is_held_by_one_client_until_it_is_released_or_expires() {
+        let locks = QueueLockTable::new(Duration::from_secs(3600), 2);
         let queue = Queue::new("t", "b", 0);
         assert!(locks.lock("g", "a", &queue) && locks.lock("g", "a", &queue));
         assert!(!locks.lock("g", "b", &queue));
@@ -100,12 +100,15 @@ mod tests {
             locks.retain_fitting(group, &mut queues);
             assert_eq!(queues.len(), fitting, "two locks are allowed");
         }
-        assert_eq!((locks.of("g"), locks.of("third")), (vec![queue.clone()], vec![]));
+        assert_eq!(
+            (locks.locked_queues("g"), locks.locked_queues("third")),
+            (vec![queue.clone()], vec![])
+        );
         locks.unlock("g", "b", &queue);
         assert!(!locks.lock("g", "b", &queue), "only its owner gives it up");
         locks.unlock("g", "a", &queue);
         assert!(locks.lock("g", "b", &queue));
-        let short = Locks::new(Duration::ZERO, 1);
+        let short = QueueLockTable::new(Duration::ZERO, 1);
         assert!(short.lock("g", "a", &queue) && short.lock("g", "b", &queue));
         short.expire();
         assert!(short.held.lock().unwrap().is_empty());

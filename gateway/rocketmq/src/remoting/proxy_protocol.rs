@@ -1,5 +1,5 @@
-//! The line in front of a connection that somebody passes on: a name server of RingMQ, or a load
-//! balancer. It is the PROXY protocol, version 1.
+//! The PROXY protocol, version 1: the line that a RingMQ name server or a load balancer puts in
+//! front of a forwarded connection.
 
 use bytes::{Buf, BytesMut};
 use std::io;
@@ -8,21 +8,20 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::timeout;
 
-/// Begins the line.
-const BEGIN: &[u8] = b"PROXY ";
+const PREFIX: &[u8] = b"PROXY ";
 /// Longest line.
 const LINE_BYTES_MAX: usize = 107;
 
 /// Reads the line if there is one: the address of the client, and the one that it connected to. All
 /// other bytes stay in `input`. Each read takes at most `limit`.
-pub(crate) async fn read(
+pub(crate) async fn read_header(
     stream: &mut (impl AsyncRead + Unpin),
     input: &mut BytesMut,
     limit: Duration,
 ) -> io::Result<Option<(SocketAddr, SocketAddr)>> {
     loop {
-        let begun = input.len().min(BEGIN.len());
-        if input[..begun] != BEGIN[..begun] {
+        let compared = input.len().min(PREFIX.len());
+        if input[..compared] != PREFIX[..compared] {
             return Ok(None);
         }
         if let Some(end) = input.windows(2).position(|bytes| bytes == b"\r\n") {
@@ -43,8 +42,10 @@ pub(crate) async fn read(
 
 fn parse(line: &[u8]) -> Option<(SocketAddr, SocketAddr)> {
     let mut words = std::str::from_utf8(line).ok()?.split(' ').skip(2);
-    let (from, to) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
-    let (from_port, to_port) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+    let from = words.next()?.parse().ok()?;
+    let to = words.next()?.parse().ok()?;
+    let from_port = words.next()?.parse().ok()?;
+    let to_port = words.next()?.parse().ok()?;
     Some((SocketAddr::new(from, from_port), SocketAddr::new(to, to_port)))
 }
 
@@ -52,23 +53,25 @@ fn parse(line: &[u8]) -> Option<(SocketAddr, SocketAddr)> {
 mod tests {
     use super::*;
 
-    async fn taken(mut bytes: &[u8]) -> (io::Result<Option<(SocketAddr, SocketAddr)>>, BytesMut) {
+    async fn read_from_bytes(
+        mut bytes: &[u8],
+    ) -> (io::Result<Option<(SocketAddr, SocketAddr)>>, BytesMut) {
         let mut rest = BytesMut::new();
-        let read = read(&mut bytes, &mut rest, Duration::from_secs(60)).await;
+        let read = read_header(&mut bytes, &mut rest, Duration::from_secs(60)).await;
         (read, rest)
     }
 
     #[tokio::test]
     async fn a_line_names_both_ends_and_other_bytes_stay() {
-        let (read, rest) = taken(b"PROXY TCP4 10.0.0.9 10.0.0.1 5000 9876\r\n\0\0").await;
+        let (read, rest) = read_from_bytes(b"PROXY TCP4 10.0.0.9 10.0.0.1 5000 9876\r\n\0\0").await;
         let ends = ("10.0.0.9:5000".parse().unwrap(), "10.0.0.1:9876".parse().unwrap());
         assert_eq!(read.unwrap(), Some(ends));
         assert_eq!(&*rest, b"\0\0");
-        let (read, rest) = taken(b"PROXY UNKNOWN\r\nx").await;
+        let (read, rest) = read_from_bytes(b"PROXY UNKNOWN\r\nx").await;
         assert_eq!((read.unwrap(), &*rest), (None, &b"x"[..]));
-        let (read, rest) = taken(b"\0\0\x01\x02PROXY").await;
+        let (read, rest) = read_from_bytes(b"\0\0\x01\x02PROXY").await;
         assert_eq!((read.unwrap(), &*rest), (None, &b"\0\0\x01\x02PROXY"[..]));
-        assert!(taken(&[b"PROXY ".as_slice(), &[b'x'; 200]].concat()).await.0.is_err());
-        assert_eq!(taken(b"PRO").await.0.unwrap(), None);
+        assert!(read_from_bytes(&[b"PROXY ".as_slice(), &[b'x'; 200]].concat()).await.0.is_err());
+        assert_eq!(read_from_bytes(b"PRO").await.0.unwrap(), None);
     }
 }

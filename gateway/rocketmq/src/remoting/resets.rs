@@ -1,9 +1,9 @@
-//! Commits that are under way, and resets of groups whose consumers are connected.
+//! Commits that are in flight, and offset resets of groups whose consumers are connected.
 //!
-//! These consumers still commit what they had before. So commits for a queue that was moved do not
-//! count until a consumer asks for its messages, and learns from where the group continues. Brokers see
-//! to that. For a broker of 0.2.0 it is done here: a move that was not made through this gateway is found
-//! before the next commit, because the group is not where the last one left it.
+//! These consumers still commit their old offsets. So after a reset, commits for the queue are
+//! ignored until a consumer pulls and learns the new offset. Brokers do that themselves. For a
+//! broker of 0.2.0 it is done here: a reset that was not made through this gateway is detected
+//! before the next commit, because the group's offset differs from the last commit.
 
 use ringmq::Queue;
 use std::collections::HashMap;
@@ -14,33 +14,33 @@ use std::time::Instant;
 use tokio::sync::Notify;
 
 /// New offsets by group and queue.
-type Moved = HashMap<(String, Queue), u64>;
+type ResetOffsets = HashMap<(String, Queue), u64>;
 
-/// The commits of a group in a queue since it was last moved.
+/// The commits of a group in a queue since its last reset.
 #[derive(Debug, Default)]
-pub(crate) struct Commits {
-    /// Locked while one is on its way.
-    pub(crate) last: tokio::sync::Mutex<Last>,
-    /// The newest offset that came with a pull, while it waits for its turn.
-    waiting: Mutex<Option<u64>>,
-    /// The group was moved, so they count no more.
+pub(crate) struct QueueCommitState {
+    /// Locked while a commit is in flight.
+    pub(crate) last: tokio::sync::Mutex<LastCommit>,
+    /// The newest offset that came with a pull, until it is committed.
+    pending: Mutex<Option<u64>>,
+    /// The offset was reset, so these commits are ignored.
     is_void: AtomicBool,
 }
 
 /// What is known of the last commit.
 #[derive(Debug, Default)]
-pub(crate) struct Last {
-    /// Where it left the group.
-    pub(crate) left: Option<u64>,
-    /// When the last request that may go back arrived.
+pub(crate) struct LastCommit {
+    /// The group's offset after that commit.
+    pub(crate) offset: Option<u64>,
+    /// When the last explicit commit arrived. Only those may move the offset backwards.
     pub(crate) arrived: Option<Instant>,
 }
 
-impl Commits {
-    /// Replaces the offset that waits. Returns the earlier one.
-    pub(crate) fn replace_waiting(&self, offset: Option<u64>) -> Option<u64> {
-        let mut waiting = self.waiting.lock().expect("nothing panics with it locked");
-        std::mem::replace(&mut waiting, offset)
+impl QueueCommitState {
+    /// Replaces the pending offset. Returns the earlier one.
+    pub(crate) fn replace_pending(&self, offset: Option<u64>) -> Option<u64> {
+        let mut pending = self.pending.lock().expect("nothing panics with it locked");
+        std::mem::replace(&mut pending, offset)
     }
 
     pub(crate) fn is_void(&self) -> bool {
@@ -48,64 +48,65 @@ impl Commits {
     }
 }
 
-type ByQueue = HashMap<(String, Queue), Arc<Commits>>;
+type CommitsByQueue = HashMap<(String, Queue), Arc<QueueCommitState>>;
 
 /// The commits of all groups, and their resets at brokers of 0.2.0.
 #[derive(Debug, Default)]
-pub(crate) struct Resets {
-    commits: Mutex<ByQueue>,
-    moved: Mutex<Moved>,
+pub(crate) struct OffsetResets {
+    commits: Mutex<CommitsByQueue>,
+    pending: Mutex<ResetOffsets>,
     changed: Notify,
 }
 
-impl Resets {
-    fn lock(&self) -> MutexGuard<'_, Moved> {
-        self.moved.lock().expect("nothing panics with it locked")
+impl OffsetResets {
+    fn lock(&self) -> MutexGuard<'_, ResetOffsets> {
+        self.pending.lock().expect("nothing panics with it locked")
     }
 
-    fn all_commits(&self) -> MutexGuard<'_, ByQueue> {
+    fn all_commits(&self) -> MutexGuard<'_, CommitsByQueue> {
         self.commits.lock().expect("nothing panics with it locked")
     }
 
-    /// What a commit belongs to that has just come. `None`: it does not count.
-    pub(crate) fn commits(&self, group: &str, queue: &Queue) -> Option<Arc<Commits>> {
+    /// The state for a commit that has just arrived. `None`: a reset is pending, so the commit is
+    /// ignored.
+    pub(crate) fn commit_state(&self, group: &str, queue: &Queue) -> Option<Arc<QueueCommitState>> {
         let mut all = self.all_commits();
-        let counts = !self.has(group, queue);
-        counts.then(|| Arc::clone(all.entry((group.to_owned(), queue.clone())).or_default()))
+        let applies = !self.is_pending(group, queue);
+        applies.then(|| Arc::clone(all.entry((group.to_owned(), queue.clone())).or_default()))
     }
 
-    /// The group continues at these offsets.
-    pub(crate) fn put(&self, group: &str, offsets: &[(Queue, u64)]) {
+    /// Records a reset to these offsets, and wakes the waiting pulls.
+    pub(crate) fn record_reset(&self, group: &str, offsets: &[(Queue, u64)]) {
         let mut all = self.all_commits();
-        offsets.iter().for_each(|(queue, _)| void(&mut all, group, queue));
+        offsets.iter().for_each(|(queue, _)| void_commits(&mut all, group, queue));
         let moved = offsets.iter().map(|(queue, to)| ((group.to_owned(), queue.clone()), *to));
         self.lock().extend(moved);
         self.changed.notify_waiters();
     }
 
-    /// A broker has told a consumer of a reset: what it sent before does not count.
-    pub(crate) fn void(&self, group: &str, queue: &Queue) {
-        void(&mut self.all_commits(), group, queue);
+    /// Discards the commits that a consumer sent before a broker told it of a reset.
+    pub(crate) fn void_commits(&self, group: &str, queue: &Queue) {
+        void_commits(&mut self.all_commits(), group, queue);
     }
 
-    /// Whether no consumer knows yet that a queue was moved.
-    pub(crate) fn has(&self, group: &str, queue: &Queue) -> bool {
+    /// Whether a queue has a reset that no consumer knows of yet.
+    pub(crate) fn is_pending(&self, group: &str, queue: &Queue) -> bool {
         let moved = self.lock();
         !moved.is_empty() && moved.contains_key(&(group.to_owned(), queue.clone()))
     }
 
-    fn take(&self, group: &str, queue: &Queue) -> Option<u64> {
+    fn take_pending(&self, group: &str, queue: &Queue) -> Option<u64> {
         let mut moved = self.lock();
         if moved.is_empty() { None } else { moved.remove(&(group.to_owned(), queue.clone())) }
     }
 
-    /// Waits until a queue is moved, and returns where the group continues.
-    pub(crate) async fn next(&self, group: &str, queue: &Queue) -> u64 {
+    /// Waits for a reset of the queue, and returns the new offset.
+    pub(crate) async fn wait_for_reset(&self, group: &str, queue: &Queue) -> u64 {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
-            // A move between the look and the wait must wake this, too.
+            // A reset between the check and the wait must wake this, too.
             changed.as_mut().enable();
-            if let Some(offset) = self.take(group, queue) {
+            if let Some(offset) = self.take_pending(group, queue) {
                 return offset;
             }
             changed.await;
@@ -119,7 +120,7 @@ impl Resets {
     }
 }
 
-fn void(all: &mut ByQueue, group: &str, queue: &Queue) {
+fn void_commits(all: &mut CommitsByQueue, group: &str, queue: &Queue) {
     if let Some(earlier) = all.remove(&(group.to_owned(), queue.clone())) {
         earlier.is_void.store(true, Relaxed);
     }
@@ -130,18 +131,19 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_waiting_consumer_learns_once_that_its_queue_was_moved() {
-        let (resets, queue) = (Resets::default(), Queue::new("t", "b", 0));
+    async fn a_waiting_consumer_learns_of_a_reset_once() {
+        let resets = OffsetResets::default();
+        let queue = Queue::new("t", "b", 0);
         let moving = async {
             tokio::task::yield_now().await;
-            resets.put("other", &[(queue.clone(), 1)]);
-            resets.put("g", &[(queue.clone(), 7)]);
-            assert!(resets.has("g", &queue));
+            resets.record_reset("other", &[(queue.clone(), 1)]);
+            resets.record_reset("g", &[(queue.clone(), 7)]);
+            assert!(resets.is_pending("g", &queue));
         };
-        let (offset, ()) = tokio::join!(resets.next("g", &queue), moving);
+        let (offset, ()) = tokio::join!(resets.wait_for_reset("g", &queue), moving);
         assert_eq!(offset, 7);
-        assert!(!resets.has("g", &queue) && resets.has("other", &queue));
+        assert!(!resets.is_pending("g", &queue) && resets.is_pending("other", &queue));
         resets.retain(|group| group != "other");
-        assert!(!resets.has("other", &queue));
+        assert!(!resets.is_pending("other", &queue));
     }
 }

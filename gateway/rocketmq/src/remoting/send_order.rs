@@ -19,52 +19,52 @@ pub(super) fn key_of(topic: &str, queue: i32) -> QueueKey {
     (fnv1a(topic.as_bytes()), queue)
 }
 
-/// The unfinished turns, by queue and sequence number.
-type Turns = BTreeMap<(QueueKey, u64), Option<Waker>>;
+/// The outstanding tickets, by queue and sequence number.
+type OutstandingTickets = BTreeMap<(QueueKey, u64), Option<Waker>>;
 
 /// The sends on the general path that the producer has not accepted yet.
 #[derive(Default)]
 pub(super) struct SendOrder {
-    turns: Arc<Mutex<Turns>>,
+    tickets: Arc<Mutex<OutstandingTickets>>,
     issued: u64,
 }
 
-/// The position of a send among those for its queue. Dropping it ends it.
-pub(crate) struct SendTurn {
-    turns: Arc<Mutex<Turns>>,
+/// The position of a send among those for its queue. Dropping it lets later sends pass.
+pub(crate) struct SendTicket {
+    tickets: Arc<Mutex<OutstandingTickets>>,
     queue: QueueKey,
     sequence: u64,
 }
 
-fn lock(turns: &Mutex<Turns>) -> MutexGuard<'_, Turns> {
-    turns.lock().expect("nothing panics with it locked")
+fn lock(tickets: &Mutex<OutstandingTickets>) -> MutexGuard<'_, OutstandingTickets> {
+    tickets.lock().expect("nothing panics with it locked")
 }
 
 impl SendOrder {
-    pub(super) fn next(&mut self, queue: QueueKey) -> SendTurn {
+    pub(super) fn next_ticket(&mut self, queue: QueueKey) -> SendTicket {
         self.issued += 1;
-        lock(&self.turns).insert((queue, self.issued), None);
-        SendTurn { turns: Arc::clone(&self.turns), queue, sequence: self.issued }
+        lock(&self.tickets).insert((queue, self.issued), None);
+        SendTicket { tickets: Arc::clone(&self.tickets), queue, sequence: self.issued }
     }
 
     /// Whether a new send for a queue would overtake none.
     pub(super) fn is_clear(&self, queue: impl FnOnce() -> QueueKey) -> bool {
-        let turns = lock(&self.turns);
-        turns.is_empty() || !has_earlier(&turns, queue(), u64::MAX)
+        let tickets = lock(&self.tickets);
+        tickets.is_empty() || !has_earlier(&tickets, queue(), u64::MAX)
     }
 }
 
-fn has_earlier(turns: &Turns, queue: QueueKey, sequence: u64) -> bool {
-    turns.range((queue, 0)..(queue, sequence)).next().is_some()
+fn has_earlier(tickets: &OutstandingTickets, queue: QueueKey, sequence: u64) -> bool {
+    tickets.range((queue, 0)..(queue, sequence)).next().is_some()
 }
 
-impl SendTurn {
-    /// Waits until all earlier turns of its queue have ended.
+impl SendTicket {
+    /// Waits until all earlier tickets for the same queue are released.
     pub(super) async fn wait(&self) {
         poll_fn(|context| {
-            let mut turns = lock(&self.turns);
-            let is_behind = has_earlier(&turns, self.queue, self.sequence);
-            match turns.get_mut(&(self.queue, self.sequence)) {
+            let mut tickets = lock(&self.tickets);
+            let is_behind = has_earlier(&tickets, self.queue, self.sequence);
+            match tickets.get_mut(&(self.queue, self.sequence)) {
                 Some(waker) if is_behind => {
                     *waker = Some(context.waker().clone());
                     Poll::Pending
@@ -76,21 +76,21 @@ impl SendTurn {
     }
 
     /// Lets later sends pass.
-    pub(super) fn end(&self) {
-        let mut turns = lock(&self.turns);
-        turns.remove(&(self.queue, self.sequence));
-        let first = turns.range_mut((self.queue, 0)..(self.queue, u64::MAX)).next();
+    pub(super) fn release(&self) {
+        let mut tickets = lock(&self.tickets);
+        tickets.remove(&(self.queue, self.sequence));
+        let first = tickets.range_mut((self.queue, 0)..(self.queue, u64::MAX)).next();
         let waker = first.and_then(|(_, waker)| waker.take());
-        drop(turns);
+        drop(tickets);
         if let Some(waker) = waker {
             waker.wake();
         }
     }
 }
 
-impl Drop for SendTurn {
+impl Drop for SendTicket {
     fn drop(&mut self) {
-        self.end();
+        self.release();
     }
 }
 
@@ -102,11 +102,11 @@ mod tests {
     #[test]
     fn a_send_that_fails_early_lets_none_overtake_those_before_it() {
         let mut order = SendOrder::default();
-        let [first, failing, last, elsewhere] = [0, 0, 0, 1].map(|id| order.next((7, id)));
-        let is_due = |turn: &SendTurn| turn.wait().now_or_never().is_some();
+        let [first, failing, last, elsewhere] = [0, 0, 0, 1].map(|id| order.next_ticket((7, id)));
+        let is_due = |ticket: &SendTicket| ticket.wait().now_or_never().is_some();
         drop(failing);
         assert!(is_due(&first) && is_due(&elsewhere) && !is_due(&last));
-        first.end();
+        first.release();
         assert!(is_due(&last) && !order.is_clear(|| (7, 0)));
         drop(last);
         assert!(order.is_clear(|| (7, 0)) && !order.is_clear(|| (7, 1)));

@@ -1,8 +1,8 @@
 //! The Raft log: votes and entries in one file, and in memory.
 
 use super::super::types::{LogEntry, LogId, NodeId, Types, Vote};
-use super::machine::Stored;
-use super::records::Records;
+use super::machine::DurableSnapshotWatch;
+use super::records::RecordFile;
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogId, RaftLogReader, StorageError, StorageIOError};
 use serde::{Deserialize, Serialize};
@@ -14,66 +14,66 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-enum Record {
+enum RaftLogRecord {
     Vote(Vote),
     Entry(LogEntry),
-    /// Entries from this one on do not count.
+    /// Discards the entries from this index on.
     Truncate(u64),
     /// Entries up to this one are in the snapshot.
     Purge(LogId),
-    /// Entries up to this one are committed. A late one does no harm.
+    /// Entries up to this one are committed. A stale value does no harm.
     Committed(Option<LogId>),
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct RaftLogState {
     vote: Option<Vote>,
     committed: Option<LogId>,
     purged: Option<LogId>,
     entries: BTreeMap<u64, LogEntry>,
 }
 
-impl State {
-    fn take(&mut self, record: Record) {
+impl RaftLogState {
+    fn apply(&mut self, record: RaftLogRecord) {
         match record {
-            Record::Vote(vote) => self.vote = Some(vote),
-            Record::Entry(entry) => {
+            RaftLogRecord::Vote(vote) => self.vote = Some(vote),
+            RaftLogRecord::Entry(entry) => {
                 self.entries.insert(entry.log_id.index, entry);
             }
-            Record::Truncate(from) => drop(self.entries.split_off(&from)),
-            Record::Purge(upto) => {
+            RaftLogRecord::Truncate(from) => drop(self.entries.split_off(&from)),
+            RaftLogRecord::Purge(upto) => {
                 self.entries = self.entries.split_off(&(upto.index + 1));
                 self.purged = Some(upto);
             }
-            Record::Committed(committed) => self.committed = committed,
+            RaftLogRecord::Committed(committed) => self.committed = committed,
         }
     }
 
-    /// The records of a new file that says the same.
-    fn records(&self) -> Vec<Record> {
-        let vote = self.vote.map(Record::Vote);
-        let purged = self.purged.map(Record::Purge);
-        let entries = self.entries.values().cloned().map(Record::Entry);
-        let committed = Record::Committed(self.committed);
+    /// The records of a compacted file with the same state.
+    fn to_records(&self) -> Vec<RaftLogRecord> {
+        let vote = self.vote.map(RaftLogRecord::Vote);
+        let purged = self.purged.map(RaftLogRecord::Purge);
+        let entries = self.entries.values().cloned().map(RaftLogRecord::Entry);
+        let committed = RaftLogRecord::Committed(self.committed);
         vote.into_iter().chain(purged).chain(entries).chain([committed]).collect()
     }
 }
 
 #[derive(Debug)]
-struct Inner {
+struct LogStoreInner {
     path: PathBuf,
-    file: Records,
-    state: State,
+    file: RecordFile,
+    state: RaftLogState,
 }
 
-/// See the module.
+/// Durable storage for Raft's votes and log entries. Clones share one log.
 #[derive(Debug, Clone)]
 pub struct LogStore {
-    inner: Arc<Mutex<Inner>>,
-    snapshot: Option<Stored>,
+    inner: Arc<Mutex<LogStoreInner>>,
+    snapshot: Option<DurableSnapshotWatch>,
 }
 
-fn encode(records: &[Record]) -> io::Result<Vec<Vec<u8>>> {
+fn encode(records: &[RaftLogRecord]) -> io::Result<Vec<Vec<u8>>> {
     records.iter().map(|record| serde_json::to_vec(record).map_err(io::Error::other)).collect()
 }
 
@@ -81,23 +81,26 @@ impl LogStore {
     /// Opens the log in this directory.
     pub fn open(directory: &Path) -> io::Result<LogStore> {
         let path = directory.join("log");
-        let (file, records) = Records::open(&path)?;
-        let mut state = State::default();
+        let (file, records) = RecordFile::open(&path)?;
+        let mut state = RaftLogState::default();
         for record in records {
-            state.take(serde_json::from_slice(&record)?);
+            state.apply(serde_json::from_slice(&record)?);
         }
-        Ok(LogStore { inner: Arc::new(Mutex::new(Inner { path, file, state })), snapshot: None })
+        Ok(LogStore {
+            inner: Arc::new(Mutex::new(LogStoreInner { path, file, state })),
+            snapshot: None,
+        })
     }
 
     /// Returns a log that drops entries only when this snapshot has them. The library asks for that
     /// while the snapshot from the leader is still to be written.
     #[must_use]
-    pub fn behind(self, snapshot: Stored) -> LogStore {
+    pub fn purging_after_snapshot(self, snapshot: DurableSnapshotWatch) -> LogStore {
         LogStore { snapshot: Some(snapshot), ..self }
     }
 
-    /// Makes this name server a candidate if it was the leader. The library would go on in the same term,
-    /// and on an old copy of the disk give new entries the ids of committed ones.
+    /// Makes this name server a candidate if it was the leader. The library would continue in the
+    /// same term, and on a stale copy of the disk give new entries the ids of committed ones.
     pub fn resign(&self, node: NodeId) {
         if let Some(vote) = &mut self.lock().state.vote {
             vote.committed &= vote.leader_id().voted_for() != Some(node);
@@ -111,15 +114,15 @@ impl LogStore {
         if own.is_none_or(|own| own == last) {
             return Ok(());
         }
-        self.write(vec![Record::Truncate(last.index)], true)
+        self.write(vec![RaftLogRecord::Truncate(last.index)], true)
     }
 
     /// Drops the entries of a durable snapshot which ends with `last`.
     pub fn drop_up_to(&self, last: Option<LogId>) -> io::Result<()> {
         let Some(last) = last else { return Ok(()) };
         let mut inner = self.lock();
-        inner.state.take(Record::Purge(last));
-        inner.file = Records::replace(&inner.path, &encode(&inner.state.records())?)?;
+        inner.state.apply(RaftLogRecord::Purge(last));
+        inner.file = RecordFile::replace(&inner.path, &encode(&inner.state.to_records())?)?;
         Ok(())
     }
 
@@ -128,19 +131,19 @@ impl LogStore {
         self.lock().state.purged
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, LogStoreInner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn write(&self, records: Vec<Record>, durable: bool) -> io::Result<()> {
+    fn write(&self, records: Vec<RaftLogRecord>, durable: bool) -> io::Result<()> {
         let mut inner = self.lock();
         inner.file.append(&encode(&records)?, durable)?;
-        records.into_iter().for_each(|record| inner.state.take(record));
+        records.into_iter().for_each(|record| inner.state.apply(record));
         Ok(())
     }
 }
 
-fn failed(error: &io::Error) -> StorageError<NodeId> {
+fn log_write_error(error: &io::Error) -> StorageError<NodeId> {
     StorageIOError::write_logs(error).into()
 }
 
@@ -157,7 +160,7 @@ impl RaftLogStorage<Types> for LogStore {
     type LogReader = LogStore;
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, StorageError<NodeId>> {
-        let State { purged, entries, .. } = &self.lock().state;
+        let RaftLogState { purged, entries, .. } = &self.lock().state;
         let last = entries.last_key_value().map(|(_, entry)| *entry.get_log_id());
         Ok(LogState { last_purged_log_id: *purged, last_log_id: last.or(*purged) })
     }
@@ -167,7 +170,7 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError<NodeId>> {
-        let saved = self.write(vec![Record::Vote(*vote)], true);
+        let saved = self.write(vec![RaftLogRecord::Vote(*vote)], true);
         saved.map_err(|error| StorageIOError::write_vote(&error).into())
     }
 
@@ -176,7 +179,8 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_committed(&mut self, upto: Option<LogId>) -> Result<(), StorageError<NodeId>> {
-        self.write(vec![Record::Committed(upto)], false).map_err(|error| failed(&error))
+        self.write(vec![RaftLogRecord::Committed(upto)], false)
+            .map_err(|error| log_write_error(&error))
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError<NodeId>> {
@@ -192,20 +196,21 @@ impl RaftLogStorage<Types> for LogStore {
         I: IntoIterator<Item = LogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let records = entries.into_iter().map(Record::Entry).collect();
-        self.write(records, true).map_err(|error| failed(&error))?;
+        let records = entries.into_iter().map(RaftLogRecord::Entry).collect();
+        self.write(records, true).map_err(|error| log_write_error(&error))?;
         callback.log_io_completed(Ok(()));
         Ok(())
     }
 
     async fn truncate(&mut self, from: LogId) -> Result<(), StorageError<NodeId>> {
-        self.write(vec![Record::Truncate(from.index)], true).map_err(|error| failed(&error))
+        self.write(vec![RaftLogRecord::Truncate(from.index)], true)
+            .map_err(|error| log_write_error(&error))
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), StorageError<NodeId>> {
         if let Some(snapshot) = &mut self.snapshot {
-            snapshot.wait_for(upto).await.map_err(|error| failed(&error))?;
+            snapshot.wait_for(upto).await.map_err(|error| log_write_error(&error))?;
         }
-        self.drop_up_to(Some(upto)).map_err(|error| failed(&error))
+        self.drop_up_to(Some(upto)).map_err(|error| log_write_error(&error))
     }
 }

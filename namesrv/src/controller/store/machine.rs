@@ -1,43 +1,43 @@
-//! The table of sets that the Raft log leads to, and its snapshot.
+//! The Raft state machine: the table of replica sets, and its snapshot.
 
-use super::super::types::{Applied, LogEntry, LogId, Membership, Node, NodeId, Types};
-use super::records::{self, Records};
+use super::super::types::{ApplyResult, LogEntry, LogId, Membership, NodeId, RaftNode, Types};
+use super::records::{self, RecordFile};
 use openraft::storage::{RaftStateMachine, Snapshot};
 use openraft::{
     AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, SnapshotMeta, StorageError,
     StorageIOError,
 };
-use ringmq_rules::table::Table;
+use ringmq_rules::table::ControllerTable;
 use std::collections::BTreeMap;
 use std::io::{self, Cursor};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
-/// What a snapshot says of itself.
-pub type Meta = SnapshotMeta<NodeId, Node>;
+/// Metadata of a snapshot: its last log entry and the membership.
+pub type RaftSnapshotMeta = SnapshotMeta<NodeId, RaftNode>;
 
 #[derive(Debug, Clone, Default)]
-struct State {
-    table: Table,
+struct AppliedState {
+    table: ControllerTable,
     applied: Option<LogId>,
     membership: Membership,
-    snapshot: Option<(Meta, Vec<u8>)>,
+    snapshot: Option<(RaftSnapshotMeta, Vec<u8>)>,
 }
 
 #[derive(Debug)]
-struct Inner {
+struct StateMachineInner {
     path: PathBuf,
-    state: Mutex<State>,
+    state: Mutex<AppliedState>,
     changes: watch::Sender<()>,
     stored: watch::Sender<Result<Option<LogId>, String>>,
 }
 
-/// The last entry of the snapshot on disk, or why the next one could not be written.
+/// Watches the last entry of the snapshot on disk, or why the next one could not be written.
 #[derive(Debug, Clone)]
-pub struct Stored(watch::Receiver<Result<Option<LogId>, String>>);
+pub struct DurableSnapshotWatch(watch::Receiver<Result<Option<LogId>, String>>);
 
-impl Stored {
+impl DurableSnapshotWatch {
     /// Waits until the snapshot on disk has this entry.
     pub async fn wait_for(&mut self, entry: LogId) -> io::Result<()> {
         let stored = self.0.wait_for(|last| !last.as_ref().is_ok_and(|last| *last < Some(entry)));
@@ -45,17 +45,17 @@ impl Stored {
     }
 }
 
-/// See the module. Clones share one table.
+/// Applies committed Raft entries to the controller's table. Clones share one table.
 #[derive(Debug, Clone)]
-pub struct Machine(Arc<Inner>);
+pub struct ControllerStateMachine(Arc<StateMachineInner>);
 
-impl Machine {
+impl ControllerStateMachine {
     /// Opens the snapshot in this directory. It must have everything up to `purged`.
-    pub fn open(directory: &Path, purged: Option<LogId>) -> io::Result<Machine> {
+    pub fn open(directory: &Path, purged: Option<LogId>) -> io::Result<ControllerStateMachine> {
         let path = directory.join("snapshot");
-        let mut state = State::default();
+        let mut state = AppliedState::default();
         if let [meta, data] = &records::read(&path)?.records[..] {
-            let meta: Meta = serde_json::from_slice(meta)?;
+            let meta: RaftSnapshotMeta = serde_json::from_slice(meta)?;
             state.install(meta, data.clone())?;
         }
         if state.applied < purged {
@@ -64,31 +64,40 @@ impl Machine {
         }
         let (changes, _) = watch::channel(());
         let (stored, _) = watch::channel(Ok(state.applied));
-        Ok(Machine(Arc::new(Inner { path, state: Mutex::new(state), changes, stored })))
+        Ok(ControllerStateMachine(Arc::new(StateMachineInner {
+            path,
+            state: Mutex::new(state),
+            changes,
+            stored,
+        })))
     }
 
     /// Replaces the snapshot in a directory that is not open.
-    pub fn store(directory: &Path, meta: &Meta, data: &[u8]) -> io::Result<()> {
-        write(&directory.join("snapshot"), meta, data)
+    pub fn store_snapshot(
+        directory: &Path,
+        meta: &RaftSnapshotMeta,
+        data: &[u8],
+    ) -> io::Result<()> {
+        write_snapshot(&directory.join("snapshot"), meta, data)
     }
 
-    /// Returns what follows the snapshot on disk.
-    pub fn stored(&self) -> Stored {
-        Stored(self.0.stored.subscribe())
+    /// Returns a watch on the last entry of the snapshot on disk.
+    pub fn watch_durable_snapshot(&self) -> DurableSnapshotWatch {
+        DurableSnapshotWatch(self.0.stored.subscribe())
     }
 
     /// Returns the newest snapshot.
-    pub fn snapshot(&self) -> Option<(Meta, Vec<u8>)> {
+    pub fn snapshot(&self) -> Option<(RaftSnapshotMeta, Vec<u8>)> {
         self.lock().snapshot.clone()
     }
 
-    /// Looks at the table. This takes a lock, so `look` must be short.
-    pub fn table<T>(&self, look: impl FnOnce(&Table) -> T) -> T {
-        look(&self.lock().table)
+    /// Calls `read` with the table. This takes a lock, so `read` must be short.
+    pub fn with_table<T>(&self, read: impl FnOnce(&ControllerTable) -> T) -> T {
+        read(&self.lock().table)
     }
 
-    /// Returns the name servers that vote, as a majority agreed on them.
-    pub fn voters(&self) -> BTreeMap<NodeId, Node> {
+    /// Returns the voters of the committed membership.
+    pub fn voters(&self) -> BTreeMap<NodeId, RaftNode> {
         voters(self.lock().membership.membership())
     }
 
@@ -97,31 +106,31 @@ impl Machine {
         self.0.changes.subscribe()
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, AppliedState> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn write(&self, meta: &Meta, data: &[u8]) -> io::Result<()> {
-        let written = write(&self.0.path, meta, data);
+    fn persist_snapshot(&self, meta: &RaftSnapshotMeta, data: &[u8]) -> io::Result<()> {
+        let written = write_snapshot(&self.0.path, meta, data);
         let stored = written.as_ref().map(|()| meta.last_log_id).map_err(io::Error::to_string);
         drop(self.0.stored.send_replace(stored));
         written
     }
 }
 
-fn write(path: &Path, meta: &Meta, data: &[u8]) -> io::Result<()> {
+fn write_snapshot(path: &Path, meta: &RaftSnapshotMeta, data: &[u8]) -> io::Result<()> {
     // A snapshot that cannot be read would keep the name server from starting.
-    serde_json::from_slice::<Table>(data)?;
-    Records::replace(path, &[serde_json::to_vec(meta)?, data.to_vec()]).map(drop)
+    serde_json::from_slice::<ControllerTable>(data)?;
+    RecordFile::replace(path, &[serde_json::to_vec(meta)?, data.to_vec()]).map(drop)
 }
 
-/// Returns the voters of a group with their nodes.
-pub fn voters(group: &openraft::Membership<NodeId, Node>) -> BTreeMap<NodeId, Node> {
+/// Returns the voters of a membership with their nodes.
+pub fn voters(group: &openraft::Membership<NodeId, RaftNode>) -> BTreeMap<NodeId, RaftNode> {
     group.voter_ids().filter_map(|id| Some((id, group.get_node(&id)?.clone()))).collect()
 }
 
-impl State {
-    fn install(&mut self, meta: Meta, data: Vec<u8>) -> io::Result<()> {
+impl AppliedState {
+    fn install(&mut self, meta: RaftSnapshotMeta, data: Vec<u8>) -> io::Result<()> {
         self.table = serde_json::from_slice(&data)?;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
@@ -130,43 +139,44 @@ impl State {
     }
 }
 
-fn failed(meta: &Meta, error: &io::Error) -> StorageError<NodeId> {
+fn snapshot_write_error(meta: &RaftSnapshotMeta, error: &io::Error) -> StorageError<NodeId> {
     StorageIOError::write_snapshot(Some(meta.signature()), AnyError::new(error)).into()
 }
 
-impl RaftSnapshotBuilder<Types> for Machine {
+impl RaftSnapshotBuilder<Types> for ControllerStateMachine {
     async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError<NodeId>> {
-        let State { table, applied, membership, .. } = self.lock().clone();
+        let AppliedState { table, applied, membership, .. } = self.lock().clone();
         let snapshot_id =
             applied.map_or_else(String::new, |id| format!("{}-{}", id.leader_id, id.index));
-        let meta = Meta { last_log_id: applied, last_membership: membership, snapshot_id };
+        let meta =
+            RaftSnapshotMeta { last_log_id: applied, last_membership: membership, snapshot_id };
         let data = serde_json::to_vec(&table).map_err(io::Error::from);
-        let data = data.and_then(|data| self.write(&meta, &data).map(|()| data));
-        let data = data.map_err(|error| failed(&meta, &error))?;
+        let data = data.and_then(|data| self.persist_snapshot(&meta, &data).map(|()| data));
+        let data = data.map_err(|error| snapshot_write_error(&meta, &error))?;
         self.lock().snapshot = Some((meta.clone(), data.clone()));
         Ok(Snapshot { meta, snapshot: Box::new(Cursor::new(data)) })
     }
 }
 
-impl RaftStateMachine<Types> for Machine {
-    type SnapshotBuilder = Machine;
+impl RaftStateMachine<Types> for ControllerStateMachine {
+    type SnapshotBuilder = ControllerStateMachine;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), StorageError<NodeId>> {
         let state = self.lock();
         Ok((state.applied, state.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Applied>, StorageError<NodeId>>
+    async fn apply<I>(&mut self, entries: I) -> Result<Vec<ApplyResult>, StorageError<NodeId>>
     where
         I: IntoIterator<Item = LogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let mut state = self.lock();
-        let mut take = |LogEntry { log_id, payload }| {
+        let mut apply_entry = |LogEntry { log_id, payload }| {
             state.applied = Some(log_id);
             match payload {
                 EntryPayload::Blank => None,
-                EntryPayload::Normal(order) => Some(state.table.apply(log_id.index, &order)),
+                EntryPayload::Normal(proposal) => Some(state.table.apply(log_id.index, &proposal)),
                 EntryPayload::Membership(membership) => {
                     if state.table.group == 0 {
                         let disks = membership.nodes().map(|(_, node)| node.disk);
@@ -177,13 +187,13 @@ impl RaftStateMachine<Types> for Machine {
                 }
             }
         };
-        let applied = entries.into_iter().map(&mut take).collect();
+        let applied = entries.into_iter().map(&mut apply_entry).collect();
         drop(state);
         self.0.changes.send_replace(());
         Ok(applied)
     }
 
-    async fn get_snapshot_builder(&mut self) -> Machine {
+    async fn get_snapshot_builder(&mut self) -> ControllerStateMachine {
         self.clone()
     }
 
@@ -195,13 +205,13 @@ impl RaftStateMachine<Types> for Machine {
 
     async fn install_snapshot(
         &mut self,
-        meta: &Meta,
+        meta: &RaftSnapshotMeta,
         snapshot: Box<Cursor<Vec<u8>>>,
     ) -> Result<(), StorageError<NodeId>> {
         let data = snapshot.into_inner();
-        let written = self.write(meta, &data);
+        let written = self.persist_snapshot(meta, &data);
         let installed = written.and_then(|()| self.lock().install(meta.clone(), data));
-        installed.map_err(|error| failed(meta, &error))?;
+        installed.map_err(|error| snapshot_write_error(meta, &error))?;
         self.0.changes.send_replace(());
         Ok(())
     }
@@ -221,19 +231,21 @@ mod tests {
     use openraft::testing::{StoreBuilder, Suite};
     use tempfile::TempDir;
 
-    struct Builder;
+    struct TestStoreBuilder;
 
-    impl StoreBuilder<Types, LogStore, Machine, TempDir> for Builder {
-        async fn build(&self) -> Result<(TempDir, LogStore, Machine), StorageError<NodeId>> {
-            let folder = tempfile::tempdir().unwrap();
-            let log = LogStore::open(folder.path()).unwrap();
-            let machine = Machine::open(folder.path(), None).unwrap();
-            Ok((folder, log, machine))
+    impl StoreBuilder<Types, LogStore, ControllerStateMachine, TempDir> for TestStoreBuilder {
+        async fn build(
+            &self,
+        ) -> Result<(TempDir, LogStore, ControllerStateMachine), StorageError<NodeId>> {
+            let dir = tempfile::tempdir().unwrap();
+            let log = LogStore::open(dir.path()).unwrap();
+            let machine = ControllerStateMachine::open(dir.path(), None).unwrap();
+            Ok((dir, log, machine))
         }
     }
 
     #[test]
     fn the_store_passes_the_librarys_own_tests() {
-        Suite::test_all(Builder).unwrap();
+        Suite::test_all(TestStoreBuilder).unwrap();
     }
 }

@@ -1,4 +1,4 @@
-//! What a name server of the controller keeps on disk: its log, a snapshot, and who it is.
+//! What a name server of the controller keeps on disk: its log, a snapshot, and its identity.
 //!
 //! ```text
 //! DIR/identity   number of this name server, and the random number of this disk
@@ -15,51 +15,52 @@ pub mod records;
 
 use super::types::NodeId;
 use anyhow::{Context, ensure};
-use records::Records;
+use records::RecordFile;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::path::Path;
 
-/// What helps a name server that cannot use its data directory.
+/// Advice for the operator when a name server cannot use its data directory.
 pub(super) const REMEDY: &str = "move the directory aside, and start this name server with a --controller number that was \
      never used";
 
-/// Who a data directory belongs to.
+/// The node that a data directory belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Identity {
-    /// Number of the name server.
+pub struct NodeIdentity {
+    /// Raft node id of the name server.
     pub node: NodeId,
-    /// Random number of this directory.
+    /// Random id of this directory.
     pub disk: u64,
 }
 
 /// An open data directory. No other process can open it meanwhile.
 #[derive(Debug)]
-pub struct Directory {
-    /// Who it belongs to.
-    pub identity: Identity,
+pub struct LockedDataDir {
+    /// The node that owns the directory.
+    pub identity: NodeIdentity,
     _lock: File,
 }
 
-/// Opens the data directory of name server `node`, or creates it with the random number `disk`.
-pub fn open(path: &Path, node: NodeId, disk: u64) -> anyhow::Result<Directory> {
+/// Opens the data directory of name server `node`, or creates it with the random id `disk`.
+pub fn open(path: &Path, node: NodeId, disk: u64) -> anyhow::Result<LockedDataDir> {
     std::fs::create_dir_all(path).with_context(|| format!("creating {}", path.display()))?;
     let lock = File::open(path).with_context(|| format!("opening {}", path.display()))?;
     flock(&lock, FlockOperation::NonBlockingLockExclusive)
         .with_context(|| format!("{} is in use by another name server", path.display()))?;
-    let (file, log) = (path.join("identity"), path.join("log"));
+    let file = path.join("identity");
+    let log = path.join("log");
     let known = records::read(&file)?.records;
     let Some(known) = known.first() else {
         let is_new = records::read(&log)?.records.is_empty();
         ensure!(is_new, "{} is missing or corrupt, but there is a log: {REMEDY}", file.display());
-        // The log is there first: an identity without it means that votes are lost.
-        Records::replace(&log, &[])?;
-        let identity = Identity { node, disk };
-        Records::replace(&file, &[serde_json::to_vec(&identity)?])?;
-        return Ok(Directory { identity, _lock: lock });
+        // The log is created first: an identity without it means that votes are lost.
+        RecordFile::replace(&log, &[])?;
+        let identity = NodeIdentity { node, disk };
+        RecordFile::replace(&file, &[serde_json::to_vec(&identity)?])?;
+        return Ok(LockedDataDir { identity, _lock: lock });
     };
-    let identity: Identity =
+    let identity: NodeIdentity =
         serde_json::from_slice(known).with_context(|| format!("reading {}", file.display()))?;
     let owner = identity.node;
     ensure!(
@@ -69,7 +70,7 @@ pub fn open(path: &Path, node: NodeId, disk: u64) -> anyhow::Result<Directory> {
         path.display()
     );
     ensure!(log.exists(), "{} is gone, and with it what was voted: {REMEDY}", log.display());
-    Ok(Directory { identity, _lock: lock })
+    Ok(LockedDataDir { identity, _lock: lock })
 }
 
 #[cfg(test)]
@@ -78,18 +79,18 @@ mod tests {
 
     #[test]
     fn a_directory_is_for_one_name_server_and_is_refused_if_a_part_is_missing() {
-        let folder = tempfile::tempdir().unwrap();
-        let fault = |node| format!("{:#}", open(folder.path(), node, 9).unwrap_err());
-        let first = open(folder.path(), 1, 7).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let fault = |node| format!("{:#}", open(dir.path(), node, 9).unwrap_err());
+        let first = open(dir.path(), 1, 7).unwrap();
         assert!(fault(1).contains("is in use"), "{}", fault(1));
         drop(first);
-        assert_eq!(open(folder.path(), 1, 8).unwrap().identity, Identity { node: 1, disk: 7 });
+        assert_eq!(open(dir.path(), 1, 8).unwrap().identity, NodeIdentity { node: 1, disk: 7 });
         assert!(fault(2).contains("--controller 1"), "{}", fault(2));
-        let log = folder.path().join("log");
+        let log = dir.path().join("log");
         std::fs::remove_file(&log).unwrap();
         assert!(fault(1).contains("never used"), "{}", fault(1));
-        Records::replace(&log, &[b"x".to_vec()]).unwrap();
-        std::fs::remove_file(folder.path().join("identity")).unwrap();
+        RecordFile::replace(&log, &[b"x".to_vec()]).unwrap();
+        std::fs::remove_file(dir.path().join("identity")).unwrap();
         assert!(fault(1).contains("never used"), "{}", fault(1));
     }
 }

@@ -1,13 +1,13 @@
-//! A file of checked records.
+//! A file of checksummed records.
 //!
 //! Each record begins with `b"RMQC"`, its length and a CRC-32 of the rest (4 bytes each, little
 //! endian), and then 8 bytes that say how far the file was durable when the record was written.
 //!
-//! They tell a write that a crash cut short from damage: if a later record says that the bad place
-//! was durable, the file is damaged, and reading fails. Dropping the rest could take back a vote.
-//! Otherwise the bad place and everything after it was never confirmed, and is dropped.
+//! That position distinguishes a torn write from corruption: if a later record says that the
+//! invalid bytes were durable, the file is corrupt and reading fails, because dropping the rest
+//! could revoke a vote. Otherwise nothing from there on was ever acknowledged, and it is dropped.
 //!
-//! Room is zeroed in advance. A write then changes no metadata, and does not wait for what others
+//! Space is zeroed in advance. A write then changes no metadata, and does not wait for what others
 //! write to the same file system.
 
 use std::fs::{File, OpenOptions};
@@ -16,30 +16,33 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 const MAGIC: &[u8; 4] = b"RMQC";
-const HEAD: usize = 20;
+const HEADER_BYTES: usize = 20;
 /// Bytes that are zeroed at once.
-const ROOM: u64 = 64 << 10;
+const ZERO_FILL_BYTES: u64 = 64 << 10;
 
-/// What a file has.
+/// The valid contents of a record file.
 #[derive(Debug, Default)]
-pub struct Read {
-    /// Whole records, in order.
+pub struct RecordFileContents {
+    /// Intact records, in order.
     pub records: Vec<Vec<u8>>,
-    /// Bytes that they take.
+    /// Length of these records in the file, in bytes.
     pub len: u64,
 }
 
 /// Reads a file. One that does not exist has no records.
-pub fn read(path: &Path) -> io::Result<Read> {
+pub fn read(path: &Path) -> io::Result<RecordFileContents> {
     let bytes = match std::fs::read(path) {
         Ok(bytes) => bytes,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Read::default()),
-        Err(error) => return Err(named(path, "reading", &error)),
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            return Ok(RecordFileContents::default());
+        }
+        Err(error) => return Err(error_with_path(path, "reading", &error)),
     };
-    let (mut records, mut at) = (Vec::new(), 0);
+    let mut records = Vec::new();
+    let mut at = 0;
     while let Some((_, record)) = record_at(&bytes[at..]) {
         records.push(record.to_vec());
-        at += HEAD + record.len();
+        at += HEADER_BYTES + record.len();
     }
     let was_durable =
         |from: &usize| record_at(&bytes[*from..]).is_some_and(|(durable, _)| durable > at as u64);
@@ -51,7 +54,7 @@ pub fn read(path: &Path) -> io::Result<Read> {
         );
         return Err(io::Error::new(ErrorKind::InvalidData, text));
     }
-    Ok(Read { records, len: at as u64 })
+    Ok(RecordFileContents { records, len: at as u64 })
 }
 
 /// Returns the record that begins here, and how far the file was durable.
@@ -60,8 +63,8 @@ fn record_at(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let (checksum, rest) = rest.split_first_chunk::<4>()?;
     let checked = rest.get(..(u32::from_le_bytes(*len) as usize).checked_add(8)?)?;
     let (durable, record) = checked.split_first_chunk::<8>()?;
-    let is_whole = crc32fast::hash(checked) == u32::from_le_bytes(*checksum);
-    is_whole.then_some((u64::from_le_bytes(*durable), record))
+    let is_intact = crc32fast::hash(checked) == u32::from_le_bytes(*checksum);
+    is_intact.then_some((u64::from_le_bytes(*durable), record))
 }
 
 fn encode(records: &[Vec<u8>], durable: u64) -> Vec<u8> {
@@ -76,13 +79,13 @@ fn encode(records: &[Vec<u8>], durable: u64) -> Vec<u8> {
     bytes
 }
 
-fn named(path: &Path, doing: &str, error: &io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("{doing} {}: {error}", path.display()))
+fn error_with_path(path: &Path, operation: &str, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{operation} {}: {error}", path.display()))
 }
 
-/// A file that grows.
+/// An append-only file of checksummed records.
 #[derive(Debug)]
-pub struct Records {
+pub struct RecordFile {
     path: PathBuf,
     file: File,
     /// End of the last record.
@@ -90,53 +93,53 @@ pub struct Records {
     /// The file is durable up to here.
     durable: u64,
     /// The file is zeroed up to here.
-    room: u64,
-    /// A write failed, so nobody knows what the disk has.
+    zeroed_end: u64,
+    /// A write failed, so the contents on disk are unknown.
     failed: bool,
 }
 
-impl Records {
-    /// Opens a file behind its last whole record, and returns the records.
-    pub fn open(path: &Path) -> io::Result<(Records, Vec<Vec<u8>>)> {
-        let Read { records, len } = read(path)?;
+impl RecordFile {
+    /// Opens a file for appending after its last intact record, and returns the records.
+    pub fn open(path: &Path) -> io::Result<(RecordFile, Vec<Vec<u8>>)> {
+        let RecordFileContents { records, len } = read(path)?;
         if len == 0 {
-            return Ok((Records::replace(path, &[])?, records));
+            return Ok((RecordFile::replace(path, &[])?, records));
         }
         let open = || {
             let file = OpenOptions::new().write(true).open(path)?;
-            // What follows could look like the next record one day.
+            // Truncate the torn tail: it could later be mistaken for a record.
             file.set_len(len)?;
             file.sync_all()?;
             io::Result::Ok(file)
         };
-        let file = open().map_err(|error| named(path, "opening", &error))?;
-        Ok((Records::at(path, file, len), records))
+        let file = open().map_err(|error| error_with_path(path, "opening", &error))?;
+        Ok((RecordFile::from_file(path, file, len), records))
     }
 
-    fn at(path: &Path, file: File, len: u64) -> Records {
+    fn from_file(path: &Path, file: File, len: u64) -> RecordFile {
         let path = path.to_owned();
-        Records { path, file, len, durable: len, room: len, failed: false }
+        RecordFile { path, file, len, durable: len, zeroed_end: len, failed: false }
     }
 
     /// Replaces a file by one with these records. After a crash there is the old or the new one.
-    pub fn replace(path: &Path, records: &[Vec<u8>]) -> io::Result<Records> {
+    pub fn replace(path: &Path, records: &[Vec<u8>]) -> io::Result<RecordFile> {
         let new = path.with_extension("new");
-        let len = records.iter().map(|record| (HEAD + record.len()) as u64).sum();
+        let len = records.iter().map(|record| (HEADER_BYTES + record.len()) as u64).sum();
         let write = || {
             // A file that is left from a crash is written over.
             let mut file = File::create(&new)?;
-            // The file gets its name when all of it is durable.
+            // The file is renamed only when all of it is durable.
             file.write_all(&encode(records, len))?;
             file.sync_all()?;
             std::fs::rename(&new, path)?;
-            path.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())?;
+            path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())?;
             io::Result::Ok(file)
         };
-        let file = write().map_err(|error| named(path, "writing", &error))?;
-        Ok(Records::at(path, file, len))
+        let file = write().map_err(|error| error_with_path(path, "writing", &error))?;
+        Ok(RecordFile::from_file(path, file, len))
     }
 
-    /// Appends records. They are durable when this returns, if `durable` asks for it.
+    /// Appends records. They are durable when this returns, if `durable` is set.
     pub fn append(&mut self, records: &[Vec<u8>], durable: bool) -> io::Result<()> {
         if self.failed {
             let text = format!("an earlier write to {} failed: restart", self.path.display());
@@ -144,16 +147,17 @@ impl Records {
         }
         let written = self.write(&encode(records, self.durable), durable);
         self.failed = written.is_err();
-        written.map_err(|error| named(&self.path, "writing", &error))
+        written.map_err(|error| error_with_path(&self.path, "writing", &error))
     }
 
     fn write(&mut self, bytes: &[u8], durable: bool) -> io::Result<()> {
         let end = self.len + bytes.len() as u64;
-        if end > self.room {
-            let room = end.next_multiple_of(ROOM);
-            self.file.write_all_at(&vec![0; (room - self.room) as usize], self.room)?;
+        if end > self.zeroed_end {
+            let zeroed_end = end.next_multiple_of(ZERO_FILL_BYTES);
+            self.file
+                .write_all_at(&vec![0; (zeroed_end - self.zeroed_end) as usize], self.zeroed_end)?;
             self.file.sync_all()?;
-            (self.room, self.durable) = (room, self.len);
+            (self.zeroed_end, self.durable) = (zeroed_end, self.len);
         }
         self.file.write_all_at(bytes, self.len)?;
         self.len = end;
@@ -170,29 +174,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_cut_short_is_dropped_and_damage_is_an_error() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("log");
-        let (mut file, records) = Records::open(&path).unwrap();
+    fn a_torn_write_is_dropped_and_corruption_is_an_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
+        let (mut file, records) = RecordFile::open(&path).unwrap();
         assert!(records.is_empty());
         let all = [b"one".to_vec(), b"two".to_vec(), b"three".to_vec(), b"four".to_vec()];
         file.append(&all[..1], true).unwrap();
         file.append(&all[1..2], true).unwrap();
         // Of one write, any part may reach the disk.
         file.append(&all[2..], true).unwrap();
-        let whole = std::fs::read(&path).unwrap();
+        let intact = std::fs::read(&path).unwrap();
         assert_eq!(read(&path).unwrap().records, all);
-        let (two, end) = (2 * (HEAD + 3), 4 * HEAD + 15);
+        let two = 2 * (HEADER_BYTES + 3);
+        let end = 4 * HEADER_BYTES + 15;
         for at in 0..end {
-            let mut damaged = whole.clone();
-            damaged[at] ^= 1;
-            std::fs::write(&path, damaged).unwrap();
-            match Records::open(&path) {
+            let mut corrupt = intact.clone();
+            corrupt[at] ^= 1;
+            std::fs::write(&path, corrupt).unwrap();
+            match RecordFile::open(&path) {
                 // The last write says that the first two records were durable.
                 Err(error) => assert!(at < two, "{error} at {at}"),
                 Ok((mut file, records)) => {
                     assert!(at >= two, "byte {at}");
-                    let kept = if at < two + HEAD + 5 { 2 } else { 3 };
+                    let kept = if at < two + HEADER_BYTES + 5 { 2 } else { 3 };
                     assert_eq!(records, all[..kept], "byte {at}");
                     file.append(&all[..1], true).unwrap();
                     assert_eq!(read(&path).unwrap().records.len(), kept + 1);

@@ -53,7 +53,7 @@ async fn an_order_is_billed(namesrv: &str) -> Result<()> {
 
 #[test]
 fn the_integration_test_passes() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let site = ringmq_tests::site::Site::new(folder.path(), &[]);
-    site.run(async |_| an_order_is_billed(&site.namesrv()).await)
+    let directory = tempfile::tempdir()?;
+    let cluster = ringmq_tests::test_cluster::TestCluster::new(directory.path(), &[]);
+    cluster.run(async |_| an_order_is_billed(&cluster.namesrv()).await)
 }

@@ -65,7 +65,8 @@ fn all() -> FilterExpression {
 }
 
 async fn simple() {
-    let (sending, consumer) = (producer("simple").await, consumer("simple").await);
+    let sending = producer("simple").await;
+    let consumer = consumer("simple").await;
     let message = |amount: &str, body: &str| {
         let message =
             MessageBuilder::builder().set_topic("simple").set_tag("paid").set_keys(vec!["k"]);
@@ -84,7 +85,8 @@ async fn simple() {
 }
 
 async fn simple_tag() {
-    let (sending, consumer) = (producer("simple-tag").await, consumer("simple-tag").await);
+    let sending = producer("simple-tag").await;
+    let consumer = consumer("simple-tag").await;
     for tag in ["open", "paid"] {
         let message = MessageBuilder::builder().set_topic("simple-tag").set_tag(tag);
         let message = message.set_body(tag.into()).build().expect("a valid message");
@@ -95,7 +97,8 @@ async fn simple_tag() {
 }
 
 async fn fifo() {
-    let (sending, consumer) = (producer("fifo").await, consumer("fifo").await);
+    let sending = producer("fifo").await;
+    let consumer = consumer("fifo").await;
     for number in 0..10 {
         let message = MessageBuilder::fifo_message_builder("fifo", vec![number], "group");
         sending.send(message.build().expect("a valid message")).await.expect("it is stored");
@@ -106,7 +109,8 @@ async fn fifo() {
 }
 
 async fn delayed() {
-    let (sending, consumer) = (producer("delayed").await, consumer("delayed").await);
+    let sending = producer("delayed").await;
+    let consumer = consumer("delayed").await;
     let now = || {
         SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("after 1970").as_secs()
             as i64
@@ -139,10 +143,12 @@ async fn transaction() {
 
 /// The group allows two attempts. The other half looks for the dead letter.
 async fn dead_letter() {
-    let (sending, consumer) = (producer("dead-letter").await, consumer("dead-letter").await);
+    let sending = producer("dead-letter").await;
+    let consumer = consumer("dead-letter").await;
     let message = MessageBuilder::builder().set_topic("dead-letter").set_body("poison".into());
     sending.send(message.build().expect("a valid message")).await.expect("it is stored");
-    let (begun, mut attempts) = (SystemTime::now(), Vec::new());
+    let begun = SystemTime::now();
+    let mut attempts = Vec::new();
     while attempts.len() < 2 {
         assert!(begun.elapsed().expect("the clock goes on") < PATIENCE, "{attempts:?}");
         // The shortest time. Nobody acknowledges the message, so it comes again after it.
@@ -156,9 +162,11 @@ async fn dead_letter() {
 
 /// The broker is killed and started again when half of the messages are sent.
 async fn restart() {
-    let (sending, consumer) = (producer("restart").await, consumer("restart").await);
+    let sending = producer("restart").await;
+    let consumer = consumer("restart").await;
     let receiving = tokio::spawn(async move {
-        let (begun, mut received) = (SystemTime::now(), BTreeSet::new());
+        let begun = SystemTime::now();
+        let mut received = BTreeSet::new();
         while received.len() < 200 {
             assert!(begun.elapsed().expect("the clock goes on") < 2 * PATIENCE, "{received:?}");
             // An error means that the broker is away.

@@ -1,124 +1,147 @@
 //! Which messages each group must still receive, and which it must not receive again.
 
-use super::knowledge::Knowledge;
-use super::messages::Messages;
-use super::{Event, Rule, Violation, violation};
-use crate::driver::Observation;
-use crate::step::{Group, MessageNumber, Object, Step, Topic};
+use super::knowledge::BrokerKnowledge;
+use super::messages::MessageModel;
+use super::{HistoryRule, HistoryViolation, JournaledStep, violation_for};
+use crate::driver::ClusterObservation;
+use crate::step::{HistoryGroup, HistoryStep, HistoryTopic, MessageNumber, MetadataObject};
 use std::collections::{BTreeMap, BTreeSet};
 
-type Numbers = BTreeSet<MessageNumber>;
+type MessageNumbers = BTreeSet<MessageNumber>;
 
-/// A group in a topic.
+/// What one group must and must not receive from one topic.
 #[derive(Default)]
-struct Subscription {
-    /// The step since which every new message is owed.
-    begun: Option<usize>,
-    owed: Numbers,
-    /// Before the committed offsets.
-    passed: Numbers,
-    repeated: Numbers,
+struct ExpectedSubscription {
+    /// The step since which the group must receive every new message.
+    started_at: Option<usize>,
+    must_receive: MessageNumbers,
+    /// Messages before the committed offsets.
+    committed: MessageNumbers,
+    repeated: MessageNumbers,
 }
 
 #[derive(Default)]
-pub(super) struct Groups {
-    subscriptions: BTreeMap<(Group, Topic), Subscription>,
-    /// Those that must be unhandled.
-    dead_letters: Numbers,
+pub(super) struct GroupModel {
+    subscriptions: BTreeMap<(HistoryGroup, HistoryTopic), ExpectedSubscription>,
+    /// Dead letters that must still be unhandled.
+    dead_letters: MessageNumbers,
 }
 
-impl Groups {
-    pub(super) fn apply(&mut self, event: &Event<'_>, knowledge: &Knowledge, messages: &Messages) {
+impl GroupModel {
+    pub(super) fn apply(
+        &mut self,
+        event: &JournaledStep<'_>,
+        knowledge: &BrokerKnowledge,
+        messages: &MessageModel,
+    ) {
         let is_stale = event.step.objects().into_iter().any(|object| knowledge.is_stale(object));
         let is_certain = event.is_certain && !is_stale;
-        let of = |topic| messages.sent.iter().filter(move |(_, message)| message.topic == topic);
+        let sent_to =
+            |topic| messages.sent.iter().filter(move |(_, message)| message.topic == topic);
         match *event.step {
-            Step::Send(ref batch) => {
+            HistoryStep::Send(ref batch) => {
                 for ((_, topic), subscription) in &mut self.subscriptions {
-                    if *topic == batch.topic && subscription.begun.is_some() {
-                        subscription.owed.extend(event.numbers());
+                    if *topic == batch.topic && subscription.started_at.is_some() {
+                        subscription.must_receive.extend(event.message_numbers());
                     }
                 }
             }
-            Step::Consume { group, topic, reject, .. } => {
+            HistoryStep::Consume { group, topic, reject, .. } => {
                 let is_first = !self.subscriptions.contains_key(&(group, topic));
                 let subscription = self.subscriptions.entry((group, topic)).or_default();
-                if group == Group::Earliest && is_first {
-                    subscription.owed.extend(of(topic).map(|(number, _)| number));
+                if group == HistoryGroup::Earliest && is_first {
+                    subscription.must_receive.extend(sent_to(topic).map(|(number, _)| number));
                 }
-                if let Some(begun) = subscription.begun.filter(|_| group != Group::Earliest) {
+                if let Some(started_at) =
+                    subscription.started_at.filter(|_| group != HistoryGroup::Earliest)
+                {
                     // A broker that cannot know the group starts it after its last message.
-                    let unaware = knowledge.unaware_of(begun);
-                    subscription.owed.retain(|it| messages.sent[it].hosts.is_disjoint(&unaware));
+                    let unaware = knowledge.unaware_of(started_at);
+                    subscription
+                        .must_receive
+                        .retain(|it| messages.sent[it].hosts.is_disjoint(&unaware));
                 }
                 subscription.receive(event, is_certain, messages);
-                self.dead_letters.extend(event.numbers().filter(|_| reject && is_certain));
+                self.dead_letters.extend(event.message_numbers().filter(|_| reject && is_certain));
             }
-            Step::Reset { group, topic, to_last } => {
+            HistoryStep::Reset { group, topic, to_last } => {
                 let subscription = self.subscriptions.entry((group, topic)).or_default();
-                let is_whole =
+                let is_complete =
                     is_certain && knowledge.all_online() && !knowledge.topology.is_mixed();
-                let queued = of(topic).filter(|(_, it)| is_whole && !it.is_pending).map(|it| it.0);
+                let queued =
+                    sent_to(topic).filter(|(_, it)| is_complete && !it.is_pending).map(|it| it.0);
                 if to_last {
-                    subscription.owed.clear();
+                    subscription.must_receive.clear();
                     // A short delay may still be pending.
-                    subscription.passed.extend(queued.filter(|_| topic != Topic::Delay));
+                    subscription.committed.extend(queued.filter(|_| topic != HistoryTopic::Delay));
                 } else {
-                    subscription.passed.clear();
-                    subscription.owed.extend(queued);
+                    subscription.committed.clear();
+                    subscription.must_receive.extend(queued);
                 }
-                subscription.begun = subscription.begun.or(is_whole.then_some(event.index));
+                subscription.started_at =
+                    subscription.started_at.or(is_complete.then_some(event.index));
             }
-            Step::DeleteOffsets { group, topic } => self.end(|it| it == (group, topic)),
-            Step::Delete { object: Object::Topic(topic), .. } => self.end(|it| it.1 == topic),
-            Step::Delete { object: Object::Group(group), .. } => {
-                self.end(|it| it.0 == group);
-                self.dead_letters.retain(|_| group != Group::Pop);
+            HistoryStep::DeleteOffsets { group, topic } => {
+                self.clear_subscriptions(|it| it == (group, topic))
             }
-            Step::RetryDeadLetters => {
-                let is_whole = is_certain && knowledge.all_online();
+            HistoryStep::Delete { object: MetadataObject::Topic(topic), .. } => {
+                self.clear_subscriptions(|it| it.1 == topic)
+            }
+            HistoryStep::Delete { object: MetadataObject::Group(group), .. } => {
+                self.clear_subscriptions(|it| it.0 == group);
+                self.dead_letters.retain(|_| group != HistoryGroup::Pop);
+            }
+            HistoryStep::RetryDeadLetters => {
+                let is_complete = is_certain && knowledge.all_online();
                 for number in
-                    std::mem::take(&mut self.dead_letters).into_iter().filter(|_| is_whole)
+                    std::mem::take(&mut self.dead_letters).into_iter().filter(|_| is_complete)
                 {
                     let Some(message) = messages.sent.get(&number) else { continue };
                     let subscription =
-                        self.subscriptions.entry((Group::Pop, message.topic)).or_default();
-                    subscription.owed.extend(subscription.begun.map(|_| number));
+                        self.subscriptions.entry((HistoryGroup::Pop, message.topic)).or_default();
+                    subscription.must_receive.extend(subscription.started_at.map(|_| number));
                 }
             }
-            Step::DiscardDeadLetters => self.dead_letters.clear(),
-            Step::Salvage { .. } => {
-                for number in event.numbers() {
+            HistoryStep::DiscardDeadLetters => self.dead_letters.clear(),
+            HistoryStep::Salvage { .. } => {
+                for number in event.message_numbers() {
                     self.dead_letters.remove(&number);
                 }
             }
             // The last release leaves the groups of empty topics behind.
-            Step::Retire { .. } if knowledge.topology.is_mixed() => {
-                self.subscriptions.values_mut().for_each(|it| it.begun = None);
+            HistoryStep::Retire { .. } if knowledge.topology.is_mixed() => {
+                self.subscriptions.values_mut().for_each(|it| it.started_at = None);
             }
             // Dead letters may have moved to this broker since its backup.
-            Step::Restore(_) if !knowledge.moved.is_empty() => self.dead_letters.clear(),
+            HistoryStep::Restore(_) if !knowledge.moved.is_empty() => self.dead_letters.clear(),
             _ => {}
         }
     }
 
-    fn end(&mut self, is_named: impl Fn((Group, Topic)) -> bool) {
-        for (_, subscription) in self.subscriptions.iter_mut().filter(|(key, _)| is_named(**key)) {
-            subscription.begun = None;
-            subscription.owed.clear();
-            subscription.passed.clear();
+    fn clear_subscriptions(&mut self, is_affected: impl Fn((HistoryGroup, HistoryTopic)) -> bool) {
+        for (_, subscription) in self.subscriptions.iter_mut().filter(|(key, _)| is_affected(**key))
+        {
+            subscription.started_at = None;
+            subscription.must_receive.clear();
+            subscription.committed.clear();
         }
     }
 
-    pub(super) fn judge(&self, seen: &Observation, has_consumed: bool) -> Vec<Violation> {
-        let lost = self.dead_letters.difference(&seen.dead_letters).copied();
-        let mut violations = Vec::from_iter(violation(Rule::Lost, "dead letters", lost));
+    pub(super) fn check(
+        &self,
+        observation: &ClusterObservation,
+        has_consumed: bool,
+    ) -> Vec<HistoryViolation> {
+        let lost = self.dead_letters.difference(&observation.dead_letters).copied();
+        let mut violations = Vec::from_iter(violation_for(HistoryRule::Lost, "dead letters", lost));
         for ((group, topic), subscription) in &self.subscriptions {
             let what = format!("{group} in {topic}");
-            let skipped = subscription.owed.intersection(&seen.readable).copied();
-            violations.extend(violation(Rule::Skipped, &what, skipped).filter(|_| has_consumed));
-            violations.extend(violation(
-                Rule::Repeated,
+            let skipped = subscription.must_receive.intersection(&observation.readable).copied();
+            violations.extend(
+                violation_for(HistoryRule::Skipped, &what, skipped).filter(|_| has_consumed),
+            );
+            violations.extend(violation_for(
+                HistoryRule::Repeated,
                 &what,
                 subscription.repeated.iter().copied(),
             ));
@@ -127,18 +150,18 @@ impl Groups {
     }
 }
 
-impl Subscription {
-    fn receive(&mut self, event: &Event<'_>, is_certain: bool, messages: &Messages) {
-        for number in event.numbers() {
-            self.owed.remove(&number);
-            let is_single = messages.sent.get(&number).is_some_and(|it| !it.has_copies);
-            if is_single && self.passed.contains(&number) {
+impl ExpectedSubscription {
+    fn receive(&mut self, event: &JournaledStep<'_>, is_certain: bool, messages: &MessageModel) {
+        for number in event.message_numbers() {
+            self.must_receive.remove(&number);
+            let is_single = messages.sent.get(&number).is_some_and(|it| !it.has_duplicates);
+            if is_single && self.committed.contains(&number) {
                 self.repeated.insert(number);
             }
         }
         if is_certain {
-            self.passed.extend(event.numbers());
-            self.begun.get_or_insert(event.index);
+            self.committed.extend(event.message_numbers());
+            self.started_at.get_or_insert(event.index);
         }
     }
 }

@@ -1,48 +1,48 @@
-//! What each broker must know. Without a quorum, some guarantees hold only on brokers that could have
-//! heard of a command.
+//! What each broker must know. Without a quorum, some guarantees hold only on brokers that could
+//! have learned of a command.
 //!
-//! A broker knows of a command if it was online then, or has started since beside one that knew.
-//! Gossip between running brokers takes time, and so does not count.
+//! A broker knows of a command if it was online then, or has started since while one that knew was
+//! online. Gossip between running brokers takes time, and so does not count.
 
-use super::Event;
-use crate::driver::Setup;
-use crate::step::{Broker, Object, Step, Topic};
-use crate::topology::{Brokers, Topology};
+use super::JournaledStep;
+use crate::driver::ClusterSetup;
+use crate::step::{HistoryBroker, HistoryStep, HistoryTopic, MetadataObject};
+use crate::topology::{ClusterTopology, HistoryBrokers};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
-pub(super) struct Knowledge {
-    pub(super) topology: Topology,
+pub(super) struct BrokerKnowledge {
+    pub(super) topology: ClusterTopology,
     /// For each step, the brokers that know of it.
-    informed: Vec<Brokers>,
+    informed: Vec<HistoryBrokers>,
     /// The last step that may have deleted each object, or offsets of a group.
-    deletions: BTreeMap<Object, usize>,
+    deletions: BTreeMap<MetadataObject, usize>,
     /// The steps that may have begun an incarnation of each topic or group that is not deleted.
-    incarnations: BTreeMap<Object, Vec<usize>>,
+    incarnations: BTreeMap<MetadataObject, Vec<usize>>,
     /// The brokers that the name servers remember.
-    listed: Brokers,
+    listed: HistoryBrokers,
     /// The brokers that each one waits for before it applies retention.
-    peers: BTreeMap<Broker, Brokers>,
+    peers: BTreeMap<HistoryBroker, HistoryBrokers>,
     /// A broker may have run without waiting for another, which it did not know or was told to forget.
     pub(super) has_unknown_peers: bool,
     pub(super) has_restored: bool,
     /// A drained broker takes no new topics.
     has_drained: bool,
     /// The topics whose queues may have moved.
-    pub(super) moved: BTreeSet<Topic>,
+    pub(super) moved: BTreeSet<HistoryTopic>,
 }
 
-impl Knowledge {
-    pub(super) fn new(setup: &Setup) -> Knowledge {
-        Knowledge { topology: Topology::new(setup), ..Knowledge::default() }
+impl BrokerKnowledge {
+    pub(super) fn new(setup: &ClusterSetup) -> BrokerKnowledge {
+        BrokerKnowledge { topology: ClusterTopology::new(setup), ..BrokerKnowledge::default() }
     }
 
-    pub(super) fn apply(&mut self, event: &Event<'_>) {
+    pub(super) fn apply(&mut self, event: &JournaledStep<'_>) {
         let online = self.topology.online.clone();
-        self.note_incarnations(event);
+        self.record_incarnations(event);
         match *event.step {
-            Step::Start { broker, .. } => {
-                // A drained broker does not pass on topics that it lacks.
+            HistoryStep::Start { broker, .. } => {
+                // A drained broker does not pass on topics that it does not have.
                 let sources = &online - &self.topology.drained;
                 for informed in self.informed.iter_mut().filter(|it| !it.is_disjoint(&sources)) {
                     informed.insert(broker);
@@ -52,61 +52,63 @@ impl Knowledge {
                 peers.extend(&self.listed);
                 self.has_unknown_peers |= !self.topology.existing().is_subset(peers);
             }
-            Step::Restore(broker) => {
+            HistoryStep::Restore(broker) => {
                 self.has_restored = true;
                 self.peers.remove(&broker);
                 for informed in &mut self.informed {
                     informed.remove(&broker);
                 }
             }
-            Step::RestartNameServers => self.listed.clone_from(&online),
-            Step::Forget(broker) => {
+            HistoryStep::RestartNameServers => self.listed.clone_from(&online),
+            HistoryStep::Forget(broker) => {
                 self.has_unknown_peers |= self.topology.stopped.contains(&broker)
             }
-            Step::Delete { object, .. } => _ = self.deletions.insert(object, event.index),
-            Step::DeleteOffsets { group, .. } => {
-                _ = self.deletions.insert(Object::Group(group), event.index)
+            HistoryStep::Delete { object, .. } => _ = self.deletions.insert(object, event.index),
+            HistoryStep::DeleteOffsets { group, .. } => {
+                _ = self.deletions.insert(MetadataObject::Group(group), event.index)
             }
-            Step::Rebalance { topic, .. } => _ = self.moved.insert(topic),
-            Step::Retire { .. } => self.moved.extend(Topic::ALL),
+            HistoryStep::Rebalance { topic, .. } => _ = self.moved.insert(topic),
+            HistoryStep::Retire { .. } => self.moved.extend(HistoryTopic::ALL),
             _ => {}
         }
-        self.informed.push(if event.is_certain { online } else { Brokers::new() });
+        self.informed.push(if event.is_certain { online } else { HistoryBrokers::new() });
         self.topology.apply(event.step, &event.outcome.status);
         self.has_drained |= !self.topology.drained.is_empty();
     }
 
-    fn note_incarnations(&mut self, event: &Event<'_>) {
+    fn record_incarnations(&mut self, event: &JournaledStep<'_>) {
         for object in event.step.objects() {
             let creates = match (event.step, object) {
-                (_, Object::User | Object::Function) => continue,
-                (Step::Delete { .. }, _) if event.is_certain => {
+                (_, MetadataObject::User | MetadataObject::Function) => continue,
+                (HistoryStep::Delete { .. }, _) if event.is_certain => {
                     self.incarnations.remove(&object);
                     continue;
                 }
-                (Step::Create { .. }, _) | (_, Object::Group(_)) => true,
+                (HistoryStep::Create { .. }, _) | (_, MetadataObject::Group(_)) => true,
                 _ => false,
             };
-            // What outlives its deletion is another incarnation too.
-            if creates && !self.are_known(object).any(|it| it) || self.is_stale(object) {
+            // An object that outlives its deletion is another incarnation too.
+            if creates && !self.incarnations_known(object).any(|it| it) || self.is_stale(object) {
                 self.incarnations.entry(object).or_default().push(event.index);
             }
         }
     }
 
     /// For each incarnation of an object, whether an online broker knows it.
-    fn are_known(&self, object: Object) -> impl Iterator<Item = bool> {
+    fn incarnations_known(&self, object: MetadataObject) -> impl Iterator<Item = bool> {
         let steps = self.incarnations.get(&object).into_iter().flatten();
         steps.map(|index| !self.informed[*index].is_disjoint(&self.topology.online))
     }
 
     /// Whether a step creates a topic that all online brokers have, or deletes one that none has.
-    pub(super) fn changes_nothing(&self, step: &Step) -> bool {
-        let [object @ Object::Topic(_)] = step.objects()[..] else { return false };
+    pub(super) fn is_no_op(&self, step: &HistoryStep) -> bool {
+        let [object @ MetadataObject::Topic(_)] = step.objects()[..] else { return false };
         let incarnations = self.incarnations.get(&object).map_or(&[][..], Vec::as_slice);
         let is_repeated = match (step, incarnations) {
-            (Step::Create { .. }, [only]) => self.unaware_of(*only).is_empty() && !self.has_drained,
-            (Step::Delete { .. }, []) => true,
+            (HistoryStep::Create { .. }, [only]) => {
+                self.unaware_of(*only).is_empty() && !self.has_drained
+            }
+            (HistoryStep::Delete { .. }, []) => true,
             _ => false,
         };
         is_repeated
@@ -117,7 +119,7 @@ impl Knowledge {
     }
 
     /// Whether this step may have begun an incarnation of the object.
-    pub(super) fn may_begin(&self, object: Object, index: usize) -> bool {
+    pub(super) fn may_start_incarnation(&self, object: MetadataObject, index: usize) -> bool {
         self.incarnations.get(&object).is_some_and(|steps| steps.contains(&index))
     }
 
@@ -130,19 +132,20 @@ impl Knowledge {
     }
 
     /// The online brokers that may not know of a step.
-    pub(super) fn unaware_of(&self, index: usize) -> Brokers {
+    pub(super) fn unaware_of(&self, index: usize) -> HistoryBrokers {
         &self.topology.online - &self.informed[index]
     }
 
     /// Whether an online broker may still have an incarnation of the object that was deleted.
-    pub(super) fn is_stale(&self, object: Object) -> bool {
+    pub(super) fn is_stale(&self, object: MetadataObject) -> bool {
         self.deletions.get(&object).is_some_and(|index| !self.unaware_of(*index).is_empty())
     }
 
-    /// Whether an earlier deletion or move may still take what is written to the topic now.
-    pub(super) fn is_in_conflict(&self, topic: Topic) -> bool {
+    /// Whether an earlier deletion or move may still remove what is written to the topic now.
+    pub(super) fn is_in_conflict(&self, topic: HistoryTopic) -> bool {
         let has_moved = self.moved.contains(&topic);
-        let goes_whole = topic == Topic::Compacted || has_moved || self.has_skew();
-        goes_whole && self.is_stale(Object::Topic(topic)) || has_moved && self.has_restored
+        let is_dropped_entirely = topic == HistoryTopic::Compacted || has_moved || self.has_skew();
+        is_dropped_entirely && self.is_stale(MetadataObject::Topic(topic))
+            || has_moved && self.has_restored
     }
 }

@@ -3,21 +3,25 @@
 //! The trash counts only after a conflict or a restore. A restore brings back what its backup has,
 //! even if a command has deleted that since.
 
-use super::definitions::Definitions;
-use super::knowledge::Knowledge;
-use super::{Event, Rule, Violation, violation};
-use crate::driver::{Observation, Status};
-use crate::step::{Batch, Broker, Field, MessageNumber, Object, SHORT_RETENTION_S, Step, Topic};
-use crate::topology::Brokers;
+use super::definitions::DefinitionModel;
+use super::knowledge::BrokerKnowledge;
+use super::{HistoryRule, HistoryViolation, JournaledStep, violation_for};
+use crate::driver::{ClusterObservation, StepStatus};
+use crate::step::{
+    HistoryBatch, HistoryBroker, HistoryStep, HistoryTopic, MessageNumber, MetadataObject,
+    ObjectField, SHORT_RETENTION_S,
+};
+use crate::topology::HistoryBrokers;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// More than a record adds to its body.
+/// An upper bound of the bytes that a record adds to its body.
 const RECORD_OVERHEAD_BYTES: u64 = 300;
-const SEGMENT_BYTES_MAX: u64 = 1 << 20;
+const MAX_SEGMENT_BYTES: u64 = 1 << 20;
 
-/// From the strongest claim that a message exists to the claim that it does not.
+/// Where a message must be, ordered from the strongest claim that it exists to the claim that it
+/// does not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Fate {
+enum ExpectedPresence {
     Kept,
     KeptOrTrashed,
     Unknown,
@@ -25,143 +29,171 @@ enum Fate {
 }
 
 pub(super) struct SentMessage {
-    pub(super) topic: Topic,
-    /// The brokers that may have it.
-    pub(super) hosts: Brokers,
-    /// It may not be in its queue yet.
+    pub(super) topic: HistoryTopic,
+    /// The brokers that may have the message.
+    pub(super) hosts: HistoryBrokers,
+    /// The message may not be in its queue yet.
     pub(super) is_pending: bool,
-    /// It may be in its topic twice.
-    pub(super) has_copies: bool,
+    /// The message may be in its topic twice.
+    pub(super) has_duplicates: bool,
     may_be_dead_letter: bool,
     key: u32,
     bytes: u64,
-    fate: Fate,
-    /// The brokers whose backups have it.
-    backups: Brokers,
-    /// More than a segment follows it in its queue.
+    expected: ExpectedPresence,
+    /// The brokers whose backups have the message.
+    backups: HistoryBrokers,
+    /// More than a segment follows the message in its queue.
     is_sealed: bool,
 }
 
 #[derive(Default)]
-pub(super) struct Messages {
+pub(super) struct MessageModel {
     pub(super) sent: BTreeMap<MessageNumber, SentMessage>,
     /// An upper bound of each topic's size.
-    bytes: BTreeMap<Topic, u64>,
-    /// The topics whose moves may go on.
-    moving: BTreeSet<Topic>,
+    bytes: BTreeMap<HistoryTopic, u64>,
+    /// The topics whose moves may still be in progress.
+    moving: BTreeSet<HistoryTopic>,
 }
 
 impl SentMessage {
-    fn weaken(&mut self, fate: Fate) {
-        self.fate = self.fate.max(fate);
+    fn weaken_expectation(&mut self, expected: ExpectedPresence) {
+        self.expected = self.expected.max(expected);
     }
 
-    /// Not even a restore has to bring it back.
-    fn may_expire(&mut self) {
-        self.weaken(Fate::Unknown);
+    /// Lets the message expire. Not even a restore has to bring it back.
+    fn allow_expiry(&mut self) {
+        self.weaken_expectation(ExpectedPresence::Unknown);
         self.backups.clear();
     }
 
-    fn restore(&mut self, broker: Broker) {
+    fn restore(&mut self, broker: HistoryBroker) {
         if self.backups.remove(&broker) {
-            let is_untouched = self.fate == Fate::Kept && self.hosts.len() == 1;
-            self.fate = if is_untouched { Fate::Kept } else { Fate::KeptOrTrashed };
-            self.hosts = Brokers::from([broker]);
-            self.is_pending |= matches!(self.topic, Topic::Transaction | Topic::Delay);
+            let is_untouched = self.expected == ExpectedPresence::Kept && self.hosts.len() == 1;
+            self.expected =
+                if is_untouched { ExpectedPresence::Kept } else { ExpectedPresence::KeptOrTrashed };
+            self.hosts = HistoryBrokers::from([broker]);
+            self.is_pending |=
+                matches!(self.topic, HistoryTopic::Transaction | HistoryTopic::Delay);
         } else if self.hosts.contains(&broker) {
-            self.fate = Fate::Unknown;
+            self.expected = ExpectedPresence::Unknown;
         }
     }
 }
 
-impl Messages {
+impl MessageModel {
     pub(super) fn apply(
         &mut self,
-        event: &Event<'_>,
-        knowledge: &Knowledge,
-        definitions: &Definitions,
+        event: &JournaledStep<'_>,
+        knowledge: &BrokerKnowledge,
+        definitions: &DefinitionModel,
     ) {
         // A topic that outlives its deletion still delivers what was pending.
-        for message in self.sent.values_mut().filter(|it| it.is_pending || it.topic == Topic::Delay)
+        for message in
+            self.sent.values_mut().filter(|it| it.is_pending || it.topic == HistoryTopic::Delay)
         {
-            if knowledge.is_stale(Object::Topic(message.topic)) {
-                message.fate = message.fate.min(Fate::Unknown);
+            if knowledge.is_stale(MetadataObject::Topic(message.topic)) {
+                message.expected = message.expected.min(ExpectedPresence::Unknown);
             }
         }
-        let removed_if = |is_removed: bool| if is_removed { Fate::Removed } else { Fate::Unknown };
+        let removed_if = |is_removed: bool| {
+            if is_removed { ExpectedPresence::Removed } else { ExpectedPresence::Unknown }
+        };
         match *event.step {
-            Step::Send(ref batch) => self.send(batch, event, knowledge),
-            Step::Delete { object: Object::Topic(topic), no_trash } => {
-                for message in self.of(topic) {
-                    message.weaken(removed_if(event.is_certain && !knowledge.has_skew()));
+            HistoryStep::Send(ref batch) => self.record_send(batch, event, knowledge),
+            HistoryStep::Delete { object: MetadataObject::Topic(topic), no_trash } => {
+                for message in self.in_topic(topic) {
+                    message
+                        .weaken_expectation(removed_if(event.is_certain && !knowledge.has_skew()));
                     message.backups.retain(|_| !no_trash);
                 }
             }
-            Step::Purge(topic) => {
+            HistoryStep::Purge(topic) => {
                 // A short delay may still be pending.
-                let is_whole = event.is_certain && knowledge.all_online() && topic != Topic::Delay;
-                for message in self.of(topic) {
+                let is_complete =
+                    event.is_certain && knowledge.all_online() && topic != HistoryTopic::Delay;
+                for message in self.in_topic(topic) {
                     // A transaction whose commit has failed may be in its queue.
-                    if !message.is_pending || topic == Topic::Transaction || knowledge.has_restored
+                    if !message.is_pending
+                        || topic == HistoryTopic::Transaction
+                        || knowledge.has_restored
                     {
-                        message.weaken(removed_if(is_whole && !message.is_pending));
+                        message.weaken_expectation(removed_if(is_complete && !message.is_pending));
                     }
                 }
-                self.lose_trash(|message| message.topic == topic);
+                self.allow_trash_loss(|message| message.topic == topic);
             }
-            Step::EmptyTrash(topic) => self.lose_trash(|message| message.topic == topic),
-            Step::Decommission(broker) => {
-                self.lose_trash(|message| message.hosts.contains(&broker))
+            HistoryStep::EmptyTrash(topic) => {
+                self.allow_trash_loss(|message| message.topic == topic)
             }
-            Step::Discard(_) => {
+            HistoryStep::Decommission(broker) => {
+                self.allow_trash_loss(|message| message.hosts.contains(&broker))
+            }
+            HistoryStep::Discard(_) => {
                 // A restore reopens what has been delivered and has moved since.
-                let fate = removed_if(
+                let expected = removed_if(
                     event.is_certain && (!knowledge.has_restored || knowledge.moved.is_empty()),
                 );
-                self.reported(event).for_each(|it| it.weaken(fate))
+                self.reported_by(event).for_each(|it| it.weaken_expectation(expected))
             }
-            Step::Salvage { .. } => self.reported(event).for_each(|it| it.weaken(Fate::Unknown)),
-            Step::Commit => self.reported(event).for_each(|it| it.is_pending &= !event.is_certain),
-            Step::Consume { reject: true, .. } => {
-                self.reported(event).for_each(|it| it.may_be_dead_letter = true)
+            HistoryStep::Salvage { .. } => self
+                .reported_by(event)
+                .for_each(|it| it.weaken_expectation(ExpectedPresence::Unknown)),
+            HistoryStep::Commit => {
+                self.reported_by(event).for_each(|it| it.is_pending &= !event.is_certain)
             }
-            Step::Resend(_) => self.copy(event.numbers().collect(), knowledge),
-            Step::ResendDeadLetters | Step::RetryDeadLetters => {
-                let letters = self.sent.iter().filter(|(_, it)| it.may_be_dead_letter);
-                self.copy(letters.map(|(number, _)| *number).collect(), knowledge);
+            HistoryStep::Consume { reject: true, .. } => {
+                self.reported_by(event).for_each(|it| it.may_be_dead_letter = true)
             }
-            Step::Backup(broker) => {
+            HistoryStep::Resend(_) => {
+                self.record_resend(event.message_numbers().collect(), knowledge)
+            }
+            HistoryStep::ResendDeadLetters | HistoryStep::RetryDeadLetters => {
+                let dead_letters = self.sent.iter().filter(|(_, it)| it.may_be_dead_letter);
+                self.record_resend(dead_letters.map(|(number, _)| *number).collect(), knowledge);
+            }
+            HistoryStep::Backup(broker) => {
                 for message in self.sent.values_mut() {
                     message.backups.remove(&broker);
-                    if message.fate == Fate::Kept && message.hosts.iter().eq([&broker]) {
+                    if message.expected == ExpectedPresence::Kept
+                        && message.hosts.iter().eq([&broker])
+                    {
                         message.backups.insert(broker);
                     }
                 }
             }
-            Step::Restore(broker) => {
+            HistoryStep::Restore(broker) => {
                 self.sent.values_mut().for_each(|message| message.restore(broker));
-                for topic in Topic::ALL {
+                for topic in HistoryTopic::ALL {
                     self.mark_conflict(topic, knowledge);
                 }
             }
-            Step::Rebalance { topic, wait } => self.move_queues(&[topic], wait, event, knowledge),
-            Step::Retire { wait, .. } => self.move_queues(&Topic::ALL, wait, event, knowledge),
+            HistoryStep::Rebalance { topic, wait } => {
+                self.move_queues(&[topic], wait, event, knowledge)
+            }
+            HistoryStep::Retire { wait, .. } => {
+                self.move_queues(&HistoryTopic::ALL, wait, event, knowledge)
+            }
             _ => {}
         }
-        self.lose_trash(|_| knowledge.topology.setup.full_disks);
-        self.expire(knowledge, definitions);
+        self.allow_trash_loss(|_| knowledge.topology.setup.full_disks);
+        self.apply_retention(knowledge, definitions);
     }
 
-    fn of(&mut self, topic: Topic) -> impl Iterator<Item = &mut SentMessage> {
+    fn in_topic(&mut self, topic: HistoryTopic) -> impl Iterator<Item = &mut SentMessage> {
         self.sent.values_mut().filter(move |message| message.topic == topic)
     }
 
-    fn reported(&mut self, event: &Event<'_>) -> impl Iterator<Item = &mut SentMessage> {
-        let numbers: BTreeSet<MessageNumber> = event.numbers().collect();
+    fn reported_by(&mut self, event: &JournaledStep<'_>) -> impl Iterator<Item = &mut SentMessage> {
+        let numbers: BTreeSet<MessageNumber> = event.message_numbers().collect();
         self.sent.iter_mut().filter_map(move |(number, it)| numbers.contains(number).then_some(it))
     }
 
-    fn send(&mut self, batch: &Batch, event: &Event<'_>, knowledge: &Knowledge) {
+    fn record_send(
+        &mut self,
+        batch: &HistoryBatch,
+        event: &JournaledStep<'_>,
+        knowledge: &BrokerKnowledge,
+    ) {
         let topic = batch.topic;
         let bytes = u64::from(batch.body_bytes) + RECORD_OVERHEAD_BYTES;
         let receipts: BTreeMap<_, _> = event.outcome.messages.iter().copied().collect();
@@ -173,36 +205,37 @@ impl Messages {
             let following = u64::from(batch.numbers.end - number - 1) * u64::from(batch.body_bytes);
             let message = SentMessage {
                 topic,
-                hosts: host.map_or_else(|| knowledge.topology.existing(), |it| Brokers::from([it])),
+                hosts: host
+                    .map_or_else(|| knowledge.topology.existing(), |it| HistoryBrokers::from([it])),
                 is_pending: batch.pending,
-                has_copies: topic == Topic::Compacted,
+                has_duplicates: topic == HistoryTopic::Compacted,
                 may_be_dead_letter: false,
                 key,
                 bytes,
-                fate: if knowledge.is_in_conflict(topic) {
-                    Fate::KeptOrTrashed
+                expected: if knowledge.is_in_conflict(topic) {
+                    ExpectedPresence::KeptOrTrashed
                 } else {
-                    Fate::Kept
+                    ExpectedPresence::Kept
                 },
-                backups: Brokers::new(),
-                is_sealed: event.is_certain && batch.keys == 1 && following > SEGMENT_BYTES_MAX,
+                backups: HistoryBrokers::new(),
+                is_sealed: event.is_certain && batch.keys == 1 && following > MAX_SEGMENT_BYTES,
             };
             self.sent.insert(number, message);
         }
     }
 
-    fn append(&mut self, topic: Topic, key: u32, bytes: u64) {
+    fn append(&mut self, topic: HistoryTopic, key: u32, bytes: u64) {
         *self.bytes.entry(topic).or_default() += bytes;
-        if topic == Topic::Compacted {
-            self.of(topic).filter(|it| it.key == key).for_each(SentMessage::may_expire);
+        if topic == HistoryTopic::Compacted {
+            self.in_topic(topic).filter(|it| it.key == key).for_each(SentMessage::allow_expiry);
         }
     }
 
-    fn copy(&mut self, numbers: Vec<MessageNumber>, knowledge: &Knowledge) {
+    fn record_resend(&mut self, numbers: Vec<MessageNumber>, knowledge: &BrokerKnowledge) {
         for number in numbers {
             let Some(message) = self.sent.get_mut(&number) else { continue };
-            message.has_copies = true;
-            message.fate = message.fate.min(Fate::Unknown);
+            message.has_duplicates = true;
+            message.expected = message.expected.min(ExpectedPresence::Unknown);
             message.hosts.extend(&knowledge.topology.online);
             let SentMessage { topic, key, bytes, .. } = *message;
             self.append(topic, key, bytes);
@@ -211,76 +244,89 @@ impl Messages {
 
     fn move_queues(
         &mut self,
-        topics: &[Topic],
+        topics: &[HistoryTopic],
         wait: bool,
-        event: &Event<'_>,
-        knowledge: &Knowledge,
+        event: &JournaledStep<'_>,
+        knowledge: &BrokerKnowledge,
     ) {
         for topic in topics {
-            self.of(*topic).for_each(|message| message.hosts.extend(&knowledge.topology.online));
+            self.in_topic(*topic)
+                .for_each(|message| message.hosts.extend(&knowledge.topology.online));
             self.mark_conflict(*topic, knowledge);
         }
-        if !wait || event.outcome.status != Status::Done {
+        if !wait || event.outcome.status != StepStatus::Done {
             self.moving.extend(topics);
         }
     }
 
-    fn mark_conflict(&mut self, topic: Topic, knowledge: &Knowledge) {
+    fn mark_conflict(&mut self, topic: HistoryTopic, knowledge: &BrokerKnowledge) {
         if knowledge.is_in_conflict(topic) {
-            self.of(topic).for_each(|message| message.weaken(Fate::KeptOrTrashed));
+            self.in_topic(topic)
+                .for_each(|message| message.weaken_expectation(ExpectedPresence::KeptOrTrashed));
         }
     }
 
-    fn lose_trash(&mut self, is_affected: impl Fn(&SentMessage) -> bool) {
+    fn allow_trash_loss(&mut self, is_affected: impl Fn(&SentMessage) -> bool) {
         for message in self.sent.values_mut() {
-            if message.fate == Fate::KeptOrTrashed && is_affected(message) {
-                message.fate = Fate::Unknown;
+            if message.expected == ExpectedPresence::KeptOrTrashed && is_affected(message) {
+                message.expected = ExpectedPresence::Unknown;
             }
         }
     }
 
-    fn expire(&mut self, knowledge: &Knowledge, definitions: &Definitions) {
+    fn apply_retention(&mut self, knowledge: &BrokerKnowledge, definitions: &DefinitionModel) {
         for (topic, bytes) in self.bytes.clone() {
-            let limit = |field| definitions.limit(topic, field, knowledge).unwrap_or(u64::MAX);
-            if limit(Field::Retention) > SHORT_RETENTION_S && limit(Field::RetentionBytes) > bytes {
+            let limit =
+                |field| definitions.lowest_limit(topic, field, knowledge).unwrap_or(u64::MAX);
+            if limit(ObjectField::Retention) > SHORT_RETENTION_S
+                && limit(ObjectField::RetentionBytes) > bytes
+            {
                 continue;
             }
-            for message in self.of(topic) {
+            for message in self.in_topic(topic) {
                 let is_not_due =
-                    topic == Topic::Delay && message.is_pending && !knowledge.has_restored;
-                let outlasts_retention = topic == Topic::Compacted || is_not_due;
-                // The trash keeps a conflict for the topic's retention.
-                if !outlasts_retention || message.fate != Fate::Kept {
-                    message.may_expire();
+                    topic == HistoryTopic::Delay && message.is_pending && !knowledge.has_restored;
+                let outlasts_retention = topic == HistoryTopic::Compacted || is_not_due;
+                // The trash keeps the messages of a conflict for the topic's retention.
+                if !outlasts_retention || message.expected != ExpectedPresence::Kept {
+                    message.allow_expiry();
                 }
             }
         }
     }
 
-    pub(super) fn judge(&self, seen: &Observation, definitions: &Definitions) -> Vec<Violation> {
-        let mut broken: BTreeMap<(Rule, &str), Vec<MessageNumber>> = BTreeMap::new();
+    pub(super) fn check(
+        &self,
+        observation: &ClusterObservation,
+        definitions: &DefinitionModel,
+    ) -> Vec<HistoryViolation> {
+        let mut broken: BTreeMap<(HistoryRule, &str), Vec<MessageNumber>> = BTreeMap::new();
         for (number, message) in &self.sent {
-            let is_there = seen.readable.contains(number)
-                || message.is_pending && seen.pending.contains(number);
-            let how = match message.fate {
-                Fate::Kept if !is_there && seen.trash.contains(number) => {
-                    (Rule::Lost, "only in the trash")
+            let is_there = observation.readable.contains(number)
+                || message.is_pending && observation.pending.contains(number);
+            let reason = match message.expected {
+                ExpectedPresence::Kept if !is_there && observation.trash.contains(number) => {
+                    (HistoryRule::Lost, "only in the trash")
                 }
-                Fate::Kept if !is_there => (Rule::Lost, "not readable"),
-                Fate::KeptOrTrashed if !is_there && !seen.trash.contains(number) => {
-                    (Rule::Lost, "neither readable nor in the trash")
+                ExpectedPresence::Kept if !is_there => (HistoryRule::Lost, "not readable"),
+                ExpectedPresence::KeptOrTrashed
+                    if !is_there && !observation.trash.contains(number) =>
+                {
+                    (HistoryRule::Lost, "neither readable nor in the trash")
                 }
-                Fate::Removed if is_there => (Rule::Undeleted, "deleted messages"),
+                ExpectedPresence::Removed if is_there => {
+                    (HistoryRule::Undeleted, "deleted messages")
+                }
                 _ if is_there && message.is_sealed && definitions.must_expire(message.topic) => {
-                    (Rule::Undeleted, "expired messages")
+                    (HistoryRule::Undeleted, "expired messages")
                 }
                 _ => continue,
             };
-            broken.entry(how).or_default().push(*number);
+            broken.entry(reason).or_default().push(*number);
         }
         broken
             .into_iter()
-            .filter_map(|((rule, what), it)| violation(rule, what, it.into_iter()))
+            .filter_map(|((rule, what), it)| violation_for(rule, what, it.into_iter()))
             .collect()
     }
 }

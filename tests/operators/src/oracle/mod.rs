@@ -9,30 +9,30 @@ mod groups;
 mod knowledge;
 mod messages;
 
-use crate::driver::{Observation, Outcome, Setup, Status};
-use crate::step::{Fields, MessageNumber, Object, Step, Topic};
-use definitions::Definitions;
-use groups::Groups;
-use knowledge::Knowledge;
-use messages::Messages;
+use crate::driver::{ClusterObservation, ClusterSetup, StepOutcome, StepStatus};
+use crate::step::{FieldValues, HistoryStep, HistoryTopic, MessageNumber, MetadataObject};
+use definitions::DefinitionModel;
+use groups::GroupModel;
+use knowledge::BrokerKnowledge;
+use messages::MessageModel;
 use std::collections::BTreeSet;
 
-/// What a history can break.
+/// The ways in which a history can violate the cluster's guarantees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Rule {
+pub enum HistoryRule {
     /// An acknowledged message is gone, and no command, retention or restore accounts for it.
     Lost,
     /// A group has not received a message that was sent after it began.
     Skipped,
     /// A group has received a message from before its committed offset.
     Repeated,
-    /// An object is missing, or a field does not have its last named value on every broker.
+    /// An object is missing, or a field does not have the value that was last set on every broker.
     Reverted,
     /// What was deleted or has expired is still there.
     Undeleted,
     /// A move does not end.
     Stuck,
-    /// The healed cluster refuses a read, a send or a repeated create.
+    /// The healed cluster rejects a read, a send or a repeated create.
     Unavailable,
     /// A server has crashed, or does not start.
     Crashed,
@@ -40,108 +40,121 @@ pub enum Rule {
 
 /// A broken rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Violation {
-    /// The rule.
-    pub rule: Rule,
+pub struct HistoryViolation {
+    /// The rule that is broken.
+    pub rule: HistoryRule,
     /// The messages or objects that break it.
     pub detail: String,
 }
 
-/// A step of the journal.
-struct Event<'a> {
+/// A performed step with its outcome, as the oracle's models get it.
+struct JournaledStep<'a> {
     index: usize,
-    step: &'a Step,
-    outcome: &'a Outcome,
-    /// It has succeeded in whole, and no restore has undone it.
+    step: &'a HistoryStep,
+    outcome: &'a StepOutcome,
+    /// The step has succeeded completely, and no restore has undone it.
     is_certain: bool,
 }
 
-pub(crate) struct Oracle {
-    knowledge: Knowledge,
-    definitions: Definitions,
-    messages: Messages,
-    groups: Groups,
+pub(crate) struct HistoryOracle {
+    knowledge: BrokerKnowledge,
+    definitions: DefinitionModel,
+    messages: MessageModel,
+    groups: GroupModel,
 }
 
-impl Oracle {
-    pub(crate) fn new(setup: &Setup, journal: &[(Step, Outcome)]) -> Oracle {
-        let mut knowledge = Knowledge::new(setup);
-        let mut definitions = Definitions::default();
-        let mut messages = Messages::default();
-        let mut groups = Groups::default();
+impl HistoryOracle {
+    pub(crate) fn new(
+        setup: &ClusterSetup,
+        journal: &[(HistoryStep, StepOutcome)],
+    ) -> HistoryOracle {
+        let mut knowledge = BrokerKnowledge::new(setup);
+        let mut definitions = DefinitionModel::default();
+        let mut messages = MessageModel::default();
+        let mut groups = GroupModel::default();
         let undone = undone_by_restores(journal);
         for (index, (step, outcome)) in journal.iter().enumerate() {
-            // The refusal of a repeated command must excuse no later loss.
-            let is_void = outcome.status != Status::Done && knowledge.changes_nothing(step);
-            let step = if is_void { &Step::Wait { ms: 0 } } else { step };
-            let is_certain = outcome.status == Status::Done && !undone.contains(&index);
-            let event = Event { index, step, outcome, is_certain };
+            // The rejection of a repeated command must excuse no later loss.
+            let is_no_op = outcome.status != StepStatus::Done && knowledge.is_no_op(step);
+            let step = if is_no_op { &HistoryStep::Wait { ms: 0 } } else { step };
+            let is_certain = outcome.status == StepStatus::Done && !undone.contains(&index);
+            let event = JournaledStep { index, step, outcome, is_certain };
             knowledge.apply(&event);
             definitions.apply(&event, &knowledge);
             messages.apply(&event, &knowledge, &definitions);
             groups.apply(&event, &knowledge, &messages);
         }
-        Oracle { knowledge, definitions, messages, groups }
+        HistoryOracle { knowledge, definitions, messages, groups }
     }
 
-    /// With `has_consumed`, all groups have read their topics to the end.
-    pub(crate) fn judge(&self, seen: &Observation, has_consumed: bool) -> Vec<Violation> {
-        let mut violations = self.messages.judge(seen, &self.definitions);
-        violations.extend(self.groups.judge(seen, has_consumed));
-        violations.extend(self.definitions.judge(seen, &self.knowledge));
-        if !seen.moves.is_empty() {
-            violations.push(Violation { rule: Rule::Stuck, detail: seen.moves.join("; ") });
+    /// Compares an observation with the models. With `has_consumed`, all groups have read their
+    /// topics to the end.
+    pub(crate) fn check(
+        &self,
+        observation: &ClusterObservation,
+        has_consumed: bool,
+    ) -> Vec<HistoryViolation> {
+        let mut violations = self.messages.check(observation, &self.definitions);
+        violations.extend(self.groups.check(observation, has_consumed));
+        violations.extend(self.definitions.check(observation, &self.knowledge));
+        if !observation.moves.is_empty() {
+            violations.push(HistoryViolation {
+                rule: HistoryRule::Stuck,
+                detail: observation.moves.join("; "),
+            });
         }
         violations
     }
 
     /// Whether the topic must exist, with a host for each queue.
-    pub(crate) fn is_usable(&self, topic: Topic) -> bool {
-        self.definitions.must_exist(Object::Topic(topic))
+    pub(crate) fn is_usable(&self, topic: HistoryTopic) -> bool {
+        self.definitions.must_exist(MetadataObject::Topic(topic))
     }
 
-    pub(crate) fn must_expire(&self, topic: Topic) -> bool {
+    pub(crate) fn must_expire(&self, topic: HistoryTopic) -> bool {
         self.definitions.must_expire(topic)
     }
 
-    /// The named fields that can have only one value.
-    pub(crate) fn certain_fields(&self, object: Object) -> Fields {
+    /// The explicitly set fields that can have only one value.
+    pub(crate) fn certain_fields(&self, object: MetadataObject) -> FieldValues {
         self.definitions.certain_fields(object)
     }
 }
 
-impl Event<'_> {
-    fn numbers(&self) -> impl Iterator<Item = MessageNumber> {
+impl JournaledStep<'_> {
+    fn message_numbers(&self) -> impl Iterator<Item = MessageNumber> {
         self.outcome.messages.iter().map(|(number, _)| *number)
     }
 }
 
 /// The indices of the steps between a backup and its restore. If a broker was decommissioned in
-/// between, the restored one may have been the only heir to all that came before.
-fn undone_by_restores(journal: &[(Step, Outcome)]) -> BTreeSet<usize> {
+/// between, the restored one may have been the only remaining holder of all earlier state.
+fn undone_by_restores(journal: &[(HistoryStep, StepOutcome)]) -> BTreeSet<usize> {
     let mut undone = BTreeSet::new();
     for (end, (step, _)) in journal.iter().enumerate() {
-        let Step::Restore(broker) = step else { continue };
-        let backup = journal[..end].iter().rposition(|(step, _)| *step == Step::Backup(*broker));
+        let HistoryStep::Restore(broker) = step else { continue };
+        let backup =
+            journal[..end].iter().rposition(|(step, _)| *step == HistoryStep::Backup(*broker));
         let backup = backup.expect("a restore has a backup");
-        let inherits = journal[backup..end].iter().any(|it| matches!(it.0, Step::Decommission(_)));
+        let inherits =
+            journal[backup..end].iter().any(|it| matches!(it.0, HistoryStep::Decommission(_)));
         undone.extend(if inherits { 0..end } else { backup..end });
     }
     undone
 }
 
 /// A violation by these messages, if there are any.
-fn violation(
-    rule: Rule,
+fn violation_for(
+    rule: HistoryRule,
     what: &str,
     numbers: impl Iterator<Item = MessageNumber>,
-) -> Option<Violation> {
-    let numbers = ranges(numbers);
-    (!numbers.is_empty()).then(|| Violation { rule, detail: format!("{what}: {numbers}") })
+) -> Option<HistoryViolation> {
+    let numbers = format_ranges(numbers);
+    (!numbers.is_empty()).then(|| HistoryViolation { rule, detail: format!("{what}: {numbers}") })
 }
 
-/// Numbers as in `1-4,7`.
-pub(crate) fn ranges(numbers: impl Iterator<Item = MessageNumber>) -> String {
+/// Formats numbers as in `1-4,7`.
+pub(crate) fn format_ranges(numbers: impl Iterator<Item = MessageNumber>) -> String {
     let numbers = Vec::from_iter(numbers.collect::<BTreeSet<_>>());
     let runs = numbers.chunk_by(|before, next| before + 1 == *next).map(|run| match run {
         [first, .., last] => format!("{first}-{last}"),

@@ -1,128 +1,132 @@
-//! Admins: topics come and go, offsets are reset, figures are asked for.
+//! The admin client: creates and deletes topics, resets offsets and queries statistics.
 
-use crate::client::{Context, Phase};
-use crate::oracle::topics::{Topic, TopicState};
-use crate::plan::{Plan, Scene};
-use crate::talk::{Entry, Intent, Keep, Reply};
+use crate::client::{ClientContext, WorkloadPhase};
+use crate::oracle::topics::{ExpectedTopic, TopicLifecycle};
+use crate::plan::{Scenario, SimulationPlan};
+use crate::protocol::{OffsetCommit, ParsedResponse, RequestIntent, RetentionLimits};
 
-/// Name of a topic that is there from the beginning and stays.
-pub fn lasting_topic(number: usize) -> String {
+/// Name of a topic that exists for the whole run.
+pub fn permanent_topic(number: usize) -> String {
     format!("lasting-{number}")
 }
 
-/// Its messages are kept for a short time.
-const BRIEF_TOPIC: &str = "brief";
+const SHORT_RETENTION_TOPIC: &str = "brief";
 
-/// Topics of one run at most: each is asked for after every restart.
+/// Maximum topics per run, because each is audited after every restart.
 const TOPICS_MAX: usize = 10;
 
-/// See the module.
+/// A client that sends random admin requests, with one topic change in flight at a time.
 #[derive(Debug)]
-pub struct Admin {
-    lasting: Vec<String>,
-    under_way: bool,
+pub struct SimAdmin {
+    permanent_topics: Vec<String>,
+    in_flight: bool,
 }
 
-impl Admin {
-    /// One that begins by making the plan's topics.
-    pub fn new(plan: &Plan) -> Admin {
-        let mut lasting: Vec<String> = (0..plan.topics).map(lasting_topic).collect();
-        if plan.scene == Scene::NarrowDisk {
-            lasting.push(BRIEF_TOPIC.to_owned());
+impl SimAdmin {
+    /// Creates an admin that first creates the plan's topics.
+    pub fn new(plan: &SimulationPlan) -> SimAdmin {
+        let mut permanent_topics: Vec<String> = (0..plan.topics).map(permanent_topic).collect();
+        if plan.scene == Scenario::NarrowDisk {
+            permanent_topics.push(SHORT_RETENTION_TOPIC.to_owned());
         }
-        Admin { lasting, under_way: false }
+        SimAdmin { permanent_topics, in_flight: false }
     }
 
-    /// See [`super::Client`].
-    pub fn wake(&mut self, context: &mut Context<'_>) {
-        if self.under_way || !context.listed || context.phase == Phase::Quiet {
+    /// Creates a missing permanent topic, or may send a random admin request.
+    pub fn wake(&mut self, context: &mut ClientContext<'_>) {
+        if self.in_flight || !context.topics_listed || context.phase == WorkloadPhase::Quiet {
             return;
         }
         let missing = self
-            .lasting
+            .permanent_topics
             .iter()
             .find(|name| !context.oracle.topics.live().any(|(_, _, topic)| topic.name == **name));
         if let Some(name) = missing.cloned() {
-            return self.create(context, &name);
+            return self.create_topic(context, &name);
         }
-        if context.phase != Phase::Living || context.plan.scene != Scene::Storm {
+        if context.phase != WorkloadPhase::Active || context.plan.scene != Scenario::Storm {
             return;
         }
         match context.random.below(24) {
             0 if context.oracle.topics.all().len() < TOPICS_MAX => {
                 let number = context.random.below(6);
-                self.create(context, &format!("passing-{number}"));
+                self.create_topic(context, &format!("passing-{number}"));
             }
-            1 => self.delete(context),
-            2 => self.reset(context),
+            1 => self.delete_topic(context),
+            2 => self.reset_offset(context),
             3 => {
                 let shard = context.random.below(u64::from(context.plan.shards)) as u16;
-                let request = context.words.figures(shard);
+                let request = context.requests.query_shard(shard);
                 context.send(request);
             }
             _ => {}
         }
     }
 
-    fn create(&mut self, context: &mut Context<'_>, name: &str) {
-        let there = |t: &Topic| t.name == name && t.state != TopicState::Absent;
-        if context.oracle.topics.all().iter().any(there) {
+    fn create_topic(&mut self, context: &mut ClientContext<'_>, name: &str) {
+        let exists = |t: &ExpectedTopic| t.name == name && t.state != TopicLifecycle::Absent;
+        if context.oracle.topics.all().iter().any(exists) {
             return;
         }
         let queues = context.random.skewed(1, 8) as u32;
         let flush = *context.random.pick(&[0, 0, 1, 2]);
-        // What lasts is kept, so that members and probes find everything.
-        let keep = match name {
-            BRIEF_TOPIC => Keep { ms: *context.random.pick(&[500, 2_000]), bytes: 0 },
-            _ if name.starts_with("passing") && context.random.percent(50) => {
-                Keep { ms: 0, bytes: *context.random.pick(&[1, 64 << 10, 256 << 10]) }
+        // Permanent topics have no retention limit, so that group members and probes find every
+        // message.
+        let retention = match name {
+            SHORT_RETENTION_TOPIC => {
+                RetentionLimits { ms: *context.random.pick(&[500, 2_000]), bytes: 0 }
             }
-            _ => Keep::default(),
+            _ if name.starts_with("passing") && context.random.percent(50) => {
+                RetentionLimits { ms: 0, bytes: *context.random.pick(&[1, 64 << 10, 256 << 10]) }
+            }
+            _ => RetentionLimits::default(),
         };
-        let expires = keep != Keep::default();
-        let is_storm = context.plan.scene == Scene::Storm;
+        let expires = retention != RetentionLimits::default();
+        let is_storm = context.plan.scene == Scenario::Storm;
         let is_fifo = !expires && is_storm && context.random.once_in(3);
-        let topic = context.oracle.topics.create(name, queues, flush, expires, is_fifo);
-        let request = context.words.create(topic, name, queues, flush, keep, is_fifo);
-        self.under_way = true;
+        let topic =
+            context.oracle.topics.record_create_request(name, queues, flush, expires, is_fifo);
+        let request = context.requests.create_topic(topic, name, queues, flush, retention, is_fifo);
+        self.in_flight = true;
         context.send(request);
     }
 
-    fn delete(&mut self, context: &mut Context<'_>) {
-        let passing = context.oracle.topics.live().find(|(_, _, t)| t.name.starts_with("passing"));
-        let Some((topic, name)) = passing.map(|(index, _, t)| (index, t.name.clone())) else {
+    fn delete_topic(&mut self, context: &mut ClientContext<'_>) {
+        let transient =
+            context.oracle.topics.live().find(|(_, _, t)| t.name.starts_with("passing"));
+        let Some((topic, name)) = transient.map(|(index, _, t)| (index, t.name.clone())) else {
             return;
         };
-        let request = context.words.delete(topic, &name);
-        self.under_way = true;
+        let request = context.requests.delete_topic(topic, &name);
+        self.in_flight = true;
         context.send(request);
     }
 
-    fn reset(&mut self, context: &mut Context<'_>) {
+    fn reset_offset(&mut self, context: &mut ClientContext<'_>) {
         let queues = context.queues();
-        let groups = context.oracle.groups.known();
+        let groups = context.oracle.groups.group_ids();
         if groups.is_empty() {
             return;
         }
         let group = *context.random.pick(&groups);
         let queue = *context.random.pick(&queues);
         // Only where the group has committed: elsewhere it may not be known.
-        let Some(end) = context.oracle.groups.floor(group, queue) else { return };
+        let Some(end) = context.oracle.groups.min_committed(group, queue) else { return };
         let offset = context.random.below(end + 1);
-        let entry = Entry { queue, offset, generation: 0 };
-        let request = context.words.reset(context.shard_of(queue), group, entry);
+        let entry = OffsetCommit { queue, offset, generation: 0 };
+        let request = context.requests.reset_offset(context.shard_of(queue), group, entry);
         context.send(request);
     }
 
-    /// See [`super::Client`].
-    pub fn hear(&mut self, intent: &Intent, _reply: &Reply) {
-        if matches!(intent, Intent::Create { .. } | Intent::Delete { .. }) {
-            self.under_way = false;
+    /// Marks a topic creation or deletion as finished.
+    pub fn handle_response(&mut self, intent: &RequestIntent, _response: &ParsedResponse) {
+        if matches!(intent, RequestIntent::Create { .. } | RequestIntent::Delete { .. }) {
+            self.in_flight = false;
         }
     }
 
-    /// See [`super::Client`].
-    pub fn cut(&mut self) {
-        self.under_way = false;
+    /// Forgets the request in flight.
+    pub fn abandon_requests(&mut self) {
+        self.in_flight = false;
     }
 }

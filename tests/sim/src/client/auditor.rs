@@ -1,10 +1,11 @@
-//! The auditor: after each restart it asks what is there before anything new is taken, then reads every queue
-//! from its beginning. In the last life it also sends one message through each queue.
+//! The auditor: after each restart it queries the topics and end offsets before new messages are
+//! accepted, then reads every queue from its beginning. In the last incarnation it also sends a
+//! probe message through each queue.
 
-use crate::client::producer::{Due, append};
-use crate::client::{Context, Phase};
-use crate::talk::{Fetched, Intent, QueueKey, Reply, Wanted};
-use crate::{Verdict, violation};
+use crate::client::producer::{DeliveryTime, build_batch};
+use crate::client::{ClientContext, WorkloadPhase};
+use crate::protocol::{FetchTarget, ParsedResponse, QueueFetchResult, QueueKey, RequestIntent};
+use crate::{CheckResult, violation};
 use ringmq_schema::error::Status;
 use std::collections::BTreeMap;
 
@@ -13,40 +14,40 @@ const SYNC: u8 = 1;
 const QUEUES_PER_FETCH: usize = 6;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
-    /// The ends of the queues are to be asked for.
+enum AuditStage {
+    /// The queues' end offsets are still to be queried.
     Ends,
     Reading,
     Done,
 }
 
 #[derive(Debug)]
-struct Audit {
-    stage: Stage,
+struct ShardAudit {
+    stage: AuditStage,
     waiting: bool,
     ends: BTreeMap<QueueKey, u64>,
     next: BTreeMap<QueueKey, u64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Probe {
+enum ProbeState {
     Sent,
     Stored(u64),
     Seen,
 }
 
-/// See the module.
+/// The client that reads all queues after each restart, so that the oracle can check recovery.
 #[derive(Debug)]
 pub struct Auditor {
     listed: bool,
     listing: bool,
-    shards: Vec<Audit>,
-    probes: BTreeMap<QueueKey, Probe>,
-    verdict: Verdict,
+    shards: Vec<ShardAudit>,
+    probes: BTreeMap<QueueKey, ProbeState>,
+    verdict: CheckResult,
 }
 
 impl Auditor {
-    /// One for so many shards.
+    /// Creates an auditor for a broker with `shards` shards.
     pub fn new(shards: u16) -> Auditor {
         let mut auditor = Auditor {
             listed: false,
@@ -55,8 +56,8 @@ impl Auditor {
             probes: BTreeMap::new(),
             verdict: Ok(()),
         };
-        auditor.shards.resize_with(usize::from(shards), || Audit {
-            stage: Stage::Ends,
+        auditor.shards.resize_with(usize::from(shards), || ShardAudit {
+            stage: AuditStage::Ends,
             waiting: false,
             ends: BTreeMap::new(),
             next: BTreeMap::new(),
@@ -64,76 +65,81 @@ impl Auditor {
         auditor
     }
 
-    /// Whether the topics of this life are known.
-    pub fn has_listed(&self) -> bool {
+    /// Whether the topics of this incarnation are known.
+    pub fn has_listed_topics(&self) -> bool {
         self.listed
     }
 
-    /// Whether a shard may take something new.
-    pub fn knows_ends(&self, shard: u16) -> bool {
-        self.shards[usize::from(shard)].stage != Stage::Ends
+    /// Whether a shard's recovered end offsets are known, so that it may accept new messages.
+    pub fn knows_end_offsets(&self, shard: u16) -> bool {
+        self.shards[usize::from(shard)].stage != AuditStage::Ends
     }
 
-    /// Whether all has been read.
+    /// Whether all queues have been read.
     pub fn is_done(&self) -> bool {
-        self.shards.iter().all(|audit| audit.stage == Stage::Done)
+        self.shards.iter().all(|audit| audit.stage == AuditStage::Done)
     }
 
     /// Whether a message went through each of these queues.
     pub fn has_probed(&self, queues: &[QueueKey]) -> bool {
-        queues.iter().all(|queue| self.probes.get(queue) == Some(&Probe::Seen))
+        queues.iter().all(|queue| self.probes.get(queue) == Some(&ProbeState::Seen))
     }
 
-    /// What was found wrong.
-    pub fn verdict(&self) -> Verdict {
+    /// The first violation that the auditor found, if any.
+    pub fn verdict(&self) -> CheckResult {
         self.verdict.clone()
     }
 
-    /// Where it is, for a report.
+    /// Describes the audit's progress, for failure reports.
     pub fn describe(&self) -> String {
         format!("listed {}, shards {:?}, probes {:?}", self.listed, self.shards, self.probes)
     }
 
-    /// See [`super::Client`].
-    pub fn wake(&mut self, context: &mut Context<'_>) {
+    /// Sends the next requests: the topic list, then reads, then probes.
+    pub fn wake(&mut self, context: &mut ClientContext<'_>) {
         if !self.listed {
             if !self.listing {
                 self.listing = true;
-                let request = context.words.list();
+                let request = context.requests.list_topics();
                 context.send(request);
             }
             return;
         }
         for shard in 0..context.plan.shards {
-            self.read(context, shard);
+            self.audit_shard(context, shard);
         }
-        if context.phase == Phase::Settling && self.is_done() {
-            self.probe(context);
+        if context.phase == WorkloadPhase::Settling && self.is_done() {
+            self.send_probes(context);
         }
     }
 
-    fn read(&mut self, context: &mut Context<'_>, shard: u16) {
+    fn audit_shard(&mut self, context: &mut ClientContext<'_>, shard: u16) {
         let audit = &mut self.shards[usize::from(shard)];
-        if audit.waiting || audit.stage == Stage::Done {
+        if audit.waiting || audit.stage == AuditStage::Done {
             return;
         }
         audit.waiting = true;
-        if audit.stage == Stage::Ends {
+        if audit.stage == AuditStage::Ends {
             let known = context.oracle.topics.known();
             let queues = known.flat_map(|(id, topic)| (0..topic.queues).map(move |q| (id, q)));
             let queues: Vec<QueueKey> = queues.collect();
             let queues = queues.into_iter().filter(|q| context.shard_of(*q) == shard).collect();
-            let request = context.words.search(shard, -2, queues);
+            let request = context.requests.search_offsets(shard, -2, queues);
             return context.send(request);
         }
-        let open: Vec<Wanted> = audit
+        let open: Vec<FetchTarget> = audit
             .next
             .iter()
             .filter(|(queue, next)| audit.ends[*queue] > **next)
-            .map(|(queue, next)| Wanted { queue: *queue, offset: *next, generation: 0, wish: None })
+            .map(|(queue, next)| FetchTarget {
+                queue: *queue,
+                offset: *next,
+                generation: 0,
+                wish: None,
+            })
             .collect();
         let from = context.random.index(open.len().max(1));
-        let wanted: Vec<Wanted> = open
+        let targets: Vec<FetchTarget> = open
             .iter()
             .cycle()
             .skip(from)
@@ -141,127 +147,136 @@ impl Auditor {
             .copied()
             .collect();
         let max_bytes = *context.random.pick(&[16 << 10, 64 << 10, 1 << 20]);
-        let request = context.words.fetch(shard, 0, 0, 10, max_bytes, 1024, wanted);
+        let request = context.requests.fetch(shard, 0, 0, 10, max_bytes, 1024, targets);
         context.send(request);
     }
 
-    fn probe(&mut self, context: &mut Context<'_>) {
+    fn send_probes(&mut self, context: &mut ClientContext<'_>) {
         for queue in context.queues() {
             let shard = context.shard_of(queue);
             match self.probes.get(&queue) {
                 None => {
                     let first = context.oracle.messages.count();
-                    let run = append(context, queue, 1, 200, SYNC, Due::Now);
-                    let intent = Intent::Produce { queue, first, count: 1 };
-                    let words = &mut context.words;
-                    let request = words.produce(shard, false, queue, 1, SYNC, &run, intent);
-                    self.probes.insert(queue, Probe::Sent);
+                    let run = build_batch(context, queue, 1, 200, SYNC, DeliveryTime::Now);
+                    let intent = RequestIntent::Produce { queue, first, count: 1 };
+                    let requests = &mut context.requests;
+                    let request = requests.produce(shard, false, queue, 1, SYNC, &run, intent);
+                    self.probes.insert(queue, ProbeState::Sent);
                     context.send(request);
                 }
-                Some(Probe::Stored(offset)) => {
+                Some(ProbeState::Stored(offset)) => {
                     let offset = *offset;
-                    let wanted = vec![Wanted { queue, offset, generation: 0, wish: None }];
-                    let request = context.words.fetch(shard, 0, 0, 100, 1 << 20, 1024, wanted);
+                    let targets = vec![FetchTarget { queue, offset, generation: 0, wish: None }];
+                    let request = context.requests.fetch(shard, 0, 0, 100, 1 << 20, 1024, targets);
                     context.send(request);
                 }
-                Some(Probe::Sent | Probe::Seen) => {}
+                Some(ProbeState::Sent | ProbeState::Seen) => {}
             }
         }
     }
 
-    /// See [`super::Client`].
-    pub fn hear(&mut self, context: &mut Context<'_>, shard: u16, intent: &Intent, reply: &Reply) {
-        let verdict = self.take(context, shard, intent, reply);
+    /// Handles a response, and keeps the first violation.
+    pub fn handle_response(
+        &mut self,
+        context: &mut ClientContext<'_>,
+        shard: u16,
+        intent: &RequestIntent,
+        response: &ParsedResponse,
+    ) {
+        let verdict = self.advance_audit(context, shard, intent, response);
         if self.verdict.is_ok() {
             self.verdict = verdict;
         }
     }
 
-    fn take(
+    fn advance_audit(
         &mut self,
-        context: &mut Context<'_>,
+        context: &mut ClientContext<'_>,
         shard: u16,
-        intent: &Intent,
-        reply: &Reply,
-    ) -> Verdict {
+        intent: &RequestIntent,
+        response: &ParsedResponse,
+    ) -> CheckResult {
         let audit = &mut self.shards[usize::from(shard)];
-        match (intent, reply) {
-            (Intent::List, Reply::Topics(topics)) => {
+        match (intent, response) {
+            (RequestIntent::List, ParsedResponse::Topics(topics)) => {
                 self.listed = true;
-                context.oracle.topics.listed(topics)?;
+                context.oracle.topics.check_listing(topics)?;
             }
-            (Intent::List, _) => self.listing = false,
-            (Intent::Search { queues, .. }, Reply::Found(found)) => {
+            (RequestIntent::List, _) => self.listing = false,
+            (RequestIntent::Search { queues, .. }, ParsedResponse::Found(found)) => {
                 audit.waiting = false;
-                audit.ends = ends(context, queues, found)?;
+                audit.ends = collect_end_offsets(context, queues, found)?;
                 audit.next = audit.ends.keys().map(|queue| (*queue, 0)).collect();
-                context.oracle.recovered(shard, &audit.ends)?;
-                audit.stage = Stage::Reading;
-                finish(context, shard, audit)?;
+                context.oracle.check_recovery(shard, &audit.ends)?;
+                audit.stage = AuditStage::Reading;
+                finish_if_all_read(context, shard, audit)?;
             }
-            (Intent::Produce { queue, .. }, Reply::Produced { base, .. }) => {
-                self.probes.insert(*queue, Probe::Stored(*base));
+            (RequestIntent::Produce { queue, .. }, ParsedResponse::Produced { base, .. }) => {
+                self.probes.insert(*queue, ProbeState::Stored(*base));
             }
-            (Intent::Produce { queue, .. }, _) => {
+            (RequestIntent::Produce { queue, .. }, _) => {
                 self.probes.remove(queue);
             }
-            (Intent::Fetch { .. }, Reply::Fetched(got)) if audit.stage == Stage::Done => {
-                self.probed(got);
+            (RequestIntent::Fetch { .. }, ParsedResponse::Fetched(fetched))
+                if audit.stage == AuditStage::Done =>
+            {
+                self.mark_probes_seen(fetched);
             }
-            (Intent::Fetch { .. }, Reply::Fetched(got)) => {
+            (RequestIntent::Fetch { .. }, ParsedResponse::Fetched(fetched)) => {
                 audit.waiting = false;
-                for one in got {
-                    take_fetched(context, audit, one)?;
+                for one in fetched {
+                    advance_cursor(context, audit, one)?;
                 }
-                finish(context, shard, audit)?;
+                finish_if_all_read(context, shard, audit)?;
             }
             _ => audit.waiting = false,
         }
-        // What can go on at once does: an audit is over before the pace of its life matters.
-        let is_stuck = matches!(reply, Reply::Fetched(got) if got.iter().all(has_failed));
-        if self.listed && !is_stuck && !matches!(reply, Reply::Refused { .. }) {
-            self.read(context, shard);
+        // Continue without waiting for a wake-up, so that the audit does not depend on the
+        // incarnation's pace.
+        let is_stuck = matches!(response, ParsedResponse::Fetched(fetched) if fetched.iter().all(is_read_failure));
+        if self.listed && !is_stuck && !matches!(response, ParsedResponse::Refused { .. }) {
+            self.audit_shard(context, shard);
         }
         Ok(())
     }
 
-    fn probed(&mut self, got: &[Fetched]) {
-        for one in got {
+    fn mark_probes_seen(&mut self, fetched: &[QueueFetchResult]) {
+        for one in fetched {
             let expired = one.status == Status::OffsetOutOfRange;
-            if let Some(Probe::Stored(offset)) = self.probes.get(&one.queue)
+            if let Some(ProbeState::Stored(offset)) = self.probes.get(&one.queue)
                 && (one.records.iter().any(|record| record.offset == *offset)
                     || expired && *offset < one.min_offset)
             {
-                self.probes.insert(one.queue, Probe::Seen);
+                self.probes.insert(one.queue, ProbeState::Seen);
             }
         }
     }
 
-    /// See [`super::Client`].
-    pub fn broken(&mut self, context: &Context<'_>, shard: u16) {
+    /// Forgets the requests in flight to `shard`, so that they are sent again.
+    pub fn handle_disconnect(&mut self, context: &ClientContext<'_>, shard: u16) {
         self.shards[usize::from(shard)].waiting = false;
         self.listing &= shard != 0;
         self.probes
-            .retain(|queue, probe| *probe != Probe::Sent || context.shard_of(*queue) != shard);
+            .retain(|queue, probe| *probe != ProbeState::Sent || context.shard_of(*queue) != shard);
     }
 
-    /// See [`super::Client`].
-    pub fn cut(&mut self) {
+    /// Starts the audit over after a crash, keeping any violation.
+    pub fn restart_audit(&mut self) {
         *self = Auditor { verdict: self.verdict.clone(), ..Auditor::new(self.shards.len() as u16) };
     }
 }
 
-fn has_failed(got: &Fetched) -> bool {
-    got.status == Status::ReadFailed
+fn is_read_failure(fetched: &QueueFetchResult) -> bool {
+    fetched.status == Status::ReadFailed
 }
 
-fn ends(
-    context: &Context<'_>,
-    asked: &[QueueKey],
+fn collect_end_offsets(
+    context: &ClientContext<'_>,
+    requested: &[QueueKey],
     found: &[(QueueKey, u64, Status)],
-) -> Verdict<BTreeMap<QueueKey, u64>> {
-    if asked.len() != found.len() {
-        return violation(format!("asked for the ends of {asked:?}, told {found:?}"));
+) -> CheckResult<BTreeMap<QueueKey, u64>> {
+    if requested.len() != found.len() {
+        return violation(format!("asked for the ends of {requested:?}, told {found:?}"));
     }
     let mut ends = BTreeMap::new();
     for (queue, end, status) in found {
@@ -274,35 +289,43 @@ fn ends(
     Ok(ends)
 }
 
-fn take_fetched(context: &Context<'_>, audit: &mut Audit, got: &Fetched) -> Verdict {
-    match got.status {
+fn advance_cursor(
+    context: &ClientContext<'_>,
+    audit: &mut ShardAudit,
+    fetched: &QueueFetchResult,
+) -> CheckResult {
+    match fetched.status {
         Status::Ok => {
-            audit.next.insert(got.queue, got.next_offset);
+            audit.next.insert(fetched.queue, fetched.next_offset);
         }
         Status::ReadFailed => {}
-        // Judged already: what is damaged is left out, what is retired is not there.
+        // The oracle has checked these statuses already. Skip corrupt and expired messages.
         Status::Corrupt => {
-            let next = audit.next.get(&got.queue).map_or(0, |asked| asked + 1);
-            audit.next.insert(got.queue, got.next_offset.max(next));
+            let next = audit.next.get(&fetched.queue).map_or(0, |requested| requested + 1);
+            audit.next.insert(fetched.queue, fetched.next_offset.max(next));
         }
-        Status::OffsetOutOfRange if audit.next.get(&got.queue) < Some(&got.min_offset) => {
-            audit.next.insert(got.queue, got.min_offset);
+        Status::OffsetOutOfRange if audit.next.get(&fetched.queue) < Some(&fetched.min_offset) => {
+            audit.next.insert(fetched.queue, fetched.min_offset);
         }
-        status if context.oracle.topics.must_serve(got.queue.0) => {
-            return violation(format!("the auditor's queue {:?} is {status}", got.queue));
+        status if context.oracle.topics.must_serve(fetched.queue.0) => {
+            return violation(format!("the auditor's queue {:?} is {status}", fetched.queue));
         }
         _ => {
-            audit.next.remove(&got.queue);
-            audit.ends.remove(&got.queue);
+            audit.next.remove(&fetched.queue);
+            audit.ends.remove(&fetched.queue);
         }
     }
     Ok(())
 }
 
-fn finish(context: &mut Context<'_>, shard: u16, audit: &mut Audit) -> Verdict {
+fn finish_if_all_read(
+    context: &mut ClientContext<'_>,
+    shard: u16,
+    audit: &mut ShardAudit,
+) -> CheckResult {
     if audit.next.iter().all(|(queue, next)| *next >= audit.ends[queue]) {
-        audit.stage = Stage::Done;
-        context.oracle.audited(shard, &audit.ends)?;
+        audit.stage = AuditStage::Done;
+        context.oracle.check_audit(shard, &audit.ends)?;
     }
     Ok(())
 }

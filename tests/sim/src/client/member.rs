@@ -1,115 +1,119 @@
-//! Members of groups: they heartbeat, take over queues, fetch, commit, leave in order or die without a word. Some
-//! messages they cannot process: those they send back, and commit no further until the broker has them.
+//! Consumer group members: they heartbeat, take over queues, fetch, commit, leave gracefully or die
+//! silently. They send back messages that they fail to process, and do not commit past them until
+//! the broker has stored the retry.
 
-use crate::client::admin::lasting_topic;
-use crate::client::{Context, Phase};
-use crate::plan::Plan;
-use crate::talk::{Back, Beat, Entry, Fetched, Intent, QueueKey, Reply, Wanted, Wish};
+use crate::client::admin::permanent_topic;
+use crate::client::{ClientContext, WorkloadPhase};
+use crate::plan::SimulationPlan;
+use crate::protocol::{
+    FetchTarget, HeartbeatParams, OffsetCommit, ParsedResponse, QueueFetchResult, QueueKey,
+    RequestIntent, SendBackParams, SimFilter,
+};
 use ringmq_schema::error::Status;
 use ringmq_schema::names;
 use ringmq_schema::placement::shard_of_group;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Of so many messages one cannot be processed.
-const FAILS: u64 = 12;
+/// Processing fails for one in this many messages.
+const FAILURE_ONE_IN: u64 = 12;
 
 /// A message that could not be processed.
 #[derive(Debug, Clone, Copy)]
-struct Failed {
+struct FailedMessage {
     /// Deliveries so far.
     attempts: u16,
-    /// Its request is under way.
+    /// The send-back request is in flight.
     sent: bool,
 }
 
 #[derive(Debug, Clone)]
-struct Owned {
+struct OwnedQueue {
     generation: u32,
-    /// Where to go on, once it is known.
+    /// The next offset to fetch, once it is known.
     next: Option<u64>,
     committed: Option<u64>,
-    /// The committed offset, or the first one, was asked for.
-    asking: bool,
-    /// By offset.
-    unfinished: BTreeMap<u64, Failed>,
+    /// A query for the committed or the first offset is in flight.
+    querying_offset: bool,
+    /// Failed messages whose send-back is not yet acknowledged, by offset.
+    unfinished: BTreeMap<u64, FailedMessage>,
 }
 
-impl Owned {
-    /// What may be committed.
-    fn position(&self, careless: bool) -> Option<u64> {
-        let first = self.unfinished.keys().next().filter(|_| !careless);
+impl OwnedQueue {
+    /// The offset that may be committed.
+    fn committable_offset(&self, commits_unfinished: bool) -> Option<u64> {
+        let first = self.unfinished.keys().next().filter(|_| !commits_unfinished);
         first.copied().or(self.next)
     }
 }
 
-/// See the module.
+/// A simulated queue-based consumer in a consumer group.
 #[derive(Debug)]
-pub struct Member {
+pub struct SimGroupMember {
     group: String,
-    /// What it wants of its topics; of what was sent back it wants all.
-    wish: Option<Wish>,
+    /// The filter for its topics. The retry topic is not filtered.
+    filter: Option<SimFilter>,
     topics: Vec<String>,
-    /// 0: not alive. It rests until that time.
+    /// The member id, or 0 while the member is dead.
     member: u128,
-    rests_until_us: u64,
-    /// Stands still with all it knows; so often it may.
+    idle_until_us: u64,
+    /// The member is frozen, but keeps its state.
     stalled: bool,
     stalls_left: u32,
     group_id: u32,
     version: u64,
-    beating: u32,
-    queues: BTreeMap<QueueKey, Owned>,
+    heartbeats_in_flight: u32,
+    queues: BTreeMap<QueueKey, OwnedQueue>,
     fetching: BTreeSet<u16>,
 }
 
-impl Member {
-    /// A member of group `number`, of all lasting topics.
-    pub fn new(number: usize, plan: &Plan) -> Member {
+impl SimGroupMember {
+    /// Creates a member of group `number` that subscribes to all permanent topics.
+    pub fn new(number: usize, plan: &SimulationPlan) -> SimGroupMember {
         let group = group_name(number);
         let retry_topic = names::retry_topic(&group);
-        Member {
+        SimGroupMember {
             group,
-            wish: plan.wishes[number % 2],
-            topics: (0..plan.topics).map(lasting_topic).chain([retry_topic]).collect(),
+            filter: plan.wishes[number % 2],
+            topics: (0..plan.topics).map(permanent_topic).chain([retry_topic]).collect(),
             member: 0,
-            rests_until_us: 0,
+            idle_until_us: 0,
             stalled: false,
             stalls_left: 2,
             group_id: 0,
             version: 0,
-            beating: 0,
+            heartbeats_in_flight: 0,
             queues: BTreeMap::new(),
             fetching: BTreeSet::new(),
         }
     }
 
-    /// Its group, and the group's id if it is known.
+    /// The group's name, and its id if known.
     pub fn group(&self) -> (&str, u32) {
         (&self.group, self.group_id)
     }
 
-    /// See [`super::Client`].
-    pub fn wake(&mut self, context: &mut Context<'_>) {
-        if context.phase == Phase::Quiet || context.now_us < self.rests_until_us {
+    /// Heartbeats, fetches and commits; occasionally stalls, leaves or dies.
+    pub fn wake(&mut self, context: &mut ClientContext<'_>) {
+        if context.phase == WorkloadPhase::Quiet || context.now_us < self.idle_until_us {
             return;
         }
         if self.member == 0 {
-            self.member = (u128::from(context.random.number()) << 64) | 1;
+            self.member = (u128::from(context.random.next_u64()) << 64) | 1;
         }
         if self.stalled {
             self.resume(context);
         }
-        if self.stalls(context) {
+        if self.maybe_stall(context) {
             return;
         }
-        if context.phase == Phase::Living && self.ends(context) {
+        if context.phase == WorkloadPhase::Active && self.maybe_leave_or_die(context) {
             return;
         }
-        if self.beating == 0 || context.random.once_in(40) {
-            self.beat(context);
+        if self.heartbeats_in_flight == 0 || context.random.once_in(40) {
+            self.send_heartbeat(context);
         }
         for shard in 0..context.plan.shards {
-            self.take_over(context, shard);
+            self.query_offsets(context, shard);
             self.send_back(context, shard);
             self.fetch(context, shard);
             if context.random.once_in(6) {
@@ -118,22 +122,22 @@ impl Member {
         }
     }
 
-    /// Stands still for a while, as a process does that is swapped out: when it goes on, it still believes
-    /// in what it owned, and others may own it.
-    fn stalls(&mut self, context: &mut Context<'_>) -> bool {
+    /// Occasionally freezes the member, like a process that is swapped out: it resumes with its old
+    /// assignment, although others may own the queues by then.
+    fn maybe_stall(&mut self, context: &mut ClientContext<'_>) -> bool {
         if self.stalls_left == 0 || self.queues.is_empty() || !context.random.once_in(40) {
             return false;
         }
         self.stalls_left -= 1;
         self.stalled = true;
         let session_us = u64::from(context.plan.session_ms) * 1000;
-        self.rests_until_us = context.now_us + context.random.below(4 * session_us);
+        self.idle_until_us = context.now_us + context.random.below(4 * session_us);
         true
     }
 
-    fn resume(&mut self, context: &mut Context<'_>) {
+    fn resume(&mut self, context: &mut ClientContext<'_>) {
         self.stalled = false;
-        self.cut();
+        self.abandon_requests();
         for owned in self.queues.values_mut() {
             owned.committed = None;
         }
@@ -142,8 +146,8 @@ impl Member {
         }
     }
 
-    /// Leaves or dies, now and then.
-    fn ends(&mut self, context: &mut Context<'_>) -> bool {
+    /// Occasionally leaves the group or dies. Returns whether it did.
+    fn maybe_leave_or_die(&mut self, context: &mut ClientContext<'_>) -> bool {
         let leaves = context.random.once_in(60);
         if !leaves && !context.random.once_in(120) {
             return false;
@@ -153,29 +157,29 @@ impl Member {
             for shard in 0..context.plan.shards {
                 self.commit(context, shard);
             }
-            let request = context.words.leave(shard, &self.group, self.member);
+            let request = context.requests.leave_group(shard, &self.group, self.member);
             context.send(request);
         } else if context.random.percent(50) {
             context.close(shard);
         }
         let session_us = u64::from(context.plan.session_ms) * 1000;
-        self.rests_until_us = context.now_us + context.random.below(2 * session_us);
-        self.forget();
+        self.idle_until_us = context.now_us + context.random.below(2 * session_us);
+        self.reset_membership();
         true
     }
 
-    fn forget(&mut self) {
+    fn reset_membership(&mut self) {
         self.member = 0;
         self.version = 0;
-        self.beating = 0;
+        self.heartbeats_in_flight = 0;
         self.queues.clear();
         self.fetching.clear();
     }
 
-    fn beat(&mut self, context: &mut Context<'_>) {
+    fn send_heartbeat(&mut self, context: &mut ClientContext<'_>) {
         let held: Vec<(QueueKey, u32)> =
             self.queues.iter().map(|(queue, owned)| (*queue, owned.generation)).collect();
-        let beat = Beat {
+        let beat = HeartbeatParams {
             group: &self.group,
             member: self.member,
             topics: &self.topics,
@@ -185,51 +189,58 @@ impl Member {
             held: &held,
         };
         let shard = shard_of_group(&self.group, context.plan.shards);
-        let request = context.words.beat(shard, &beat);
-        self.beating += 1;
+        let request = context.requests.heartbeat(shard, &beat);
+        self.heartbeats_in_flight += 1;
         context.send(request);
     }
 
-    /// Asks where to go on with new queues.
-    fn take_over(&mut self, context: &mut Context<'_>, shard: u16) {
+    /// Queries the committed offsets of newly assigned queues.
+    fn query_offsets(&mut self, context: &mut ClientContext<'_>, shard: u16) {
         let mut fresh = Vec::new();
         for (queue, owned) in &mut self.queues {
-            if owned.next.is_none() && !owned.asking && context.shard_of(*queue) == shard {
-                owned.asking = true;
+            if owned.next.is_none() && !owned.querying_offset && context.shard_of(*queue) == shard {
+                owned.querying_offset = true;
                 fresh.push(*queue);
             }
         }
         if !fresh.is_empty() {
-            let request = context.words.offsets(shard, self.group_id, fresh);
+            let request = context.requests.query_offsets(shard, self.group_id, fresh);
             context.send(request);
         }
     }
 
-    fn fetch(&mut self, context: &mut Context<'_>, shard: u16) {
+    fn fetch(&mut self, context: &mut ClientContext<'_>, shard: u16) {
         if self.fetching.contains(&shard) {
             return;
         }
-        let mut wanted = Vec::new();
-        for (queue, Owned { generation, next, .. }) in &self.queues {
+        let mut targets = Vec::new();
+        for (queue, OwnedQueue { generation, next, .. }) in &self.queues {
             if let (Some(offset), true) = (*next, context.shard_of(*queue) == shard) {
-                let wish = self.wish.filter(|_| context.oracle.topics.is_known(queue.0));
-                wanted.push(Wanted { queue: *queue, offset, generation: *generation, wish });
+                let filter = self.filter.filter(|_| context.oracle.topics.is_known(queue.0));
+                targets.push(FetchTarget {
+                    queue: *queue,
+                    offset,
+                    generation: *generation,
+                    wish: filter,
+                });
             }
         }
-        if !wanted.is_empty() {
-            let (group, member) = (self.group_id, self.member);
+        if !targets.is_empty() {
+            let group = self.group_id;
+            let member = self.member;
             let wait_ms = *context.random.pick(&[0, 20, 300]);
             let max_bytes = *context.random.pick(&[4 << 10, 64 << 10]);
             let request =
-                context.words.fetch(shard, group, member, wait_ms, max_bytes, 1024, wanted);
+                context.requests.fetch(shard, group, member, wait_ms, max_bytes, 1024, targets);
             self.fetching.insert(shard);
             context.send(request);
         }
     }
 
-    /// Sends back what could not be processed.
-    fn send_back(&mut self, context: &mut Context<'_>, shard: u16) {
-        let (group, member) = (self.group_id, self.member);
+    /// Sends failed messages back for retry.
+    fn send_back(&mut self, context: &mut ClientContext<'_>, shard: u16) {
+        let group = self.group_id;
+        let member = self.member;
         for (queue, owned) in &mut self.queues {
             if context.shard_of(*queue) != shard {
                 continue;
@@ -238,67 +249,79 @@ impl Member {
             for (offset, failed) in owned.unfinished.iter_mut().filter(|(_, failed)| !failed.sent) {
                 failed.sent = true;
                 let attempts = failed.attempts;
-                let message_id = context.oracle.retries.send(shard, attempts);
+                let message_id = context.oracle.retries.record_send_back(shard, attempts);
                 let delay_ms = *context.random.pick(&[1, 50, 2_000]);
                 let dead_letter = context.random.once_in(10);
-                let back = Back { member, attempts, delay_ms, dead_letter };
-                let (queue, offset) = (*queue, *offset);
-                let intent = Intent::Retry { group, queue, generation, offset, message_id };
-                let request = context.words.retry(shard, intent, &back);
+                let back = SendBackParams { member, attempts, delay_ms, dead_letter };
+                let queue = *queue;
+                let offset = *offset;
+                let intent = RequestIntent::Retry { group, queue, generation, offset, message_id };
+                let request = context.requests.send_back(shard, intent, &back);
                 context.send(request);
             }
         }
     }
 
-    fn commit(&mut self, context: &mut Context<'_>, shard: u16) {
-        // After a reset what was committed is to be committed again.
-        let again = context.phase == Phase::Settling;
+    fn commit(&mut self, context: &mut ClientContext<'_>, shard: u16) {
+        // While settling, commit unchanged offsets too: an admin may have reset them.
+        let again = context.phase == WorkloadPhase::Settling;
         let mut entries = Vec::new();
         for (queue, owned) in &self.queues {
-            let position = owned.position(context.careless);
+            let position = owned.committable_offset(context.commits_unfinished);
             if let Some(offset) = position.filter(|at| again || Some(*at) != owned.committed)
                 && context.shard_of(*queue) == shard
             {
-                entries.push(Entry { queue: *queue, offset, generation: owned.generation });
+                entries.push(OffsetCommit { queue: *queue, offset, generation: owned.generation });
             }
         }
         if !entries.is_empty() {
-            let request = context.words.commit(shard, self.group_id, self.member, entries);
+            let request = context.requests.commit(shard, self.group_id, self.member, entries);
             context.send(request);
         }
     }
 
-    /// See [`super::Client`].
-    pub fn hear(&mut self, context: &mut Context<'_>, shard: u16, intent: &Intent, reply: &Reply) {
+    /// Handles a response, unless the member is stalled.
+    pub fn handle_response(
+        &mut self,
+        context: &mut ClientContext<'_>,
+        shard: u16,
+        intent: &RequestIntent,
+        response: &ParsedResponse,
+    ) {
         if self.stalled {
             return;
         }
-        match (intent, reply) {
-            (Intent::Beat { member, .. }, _) if *member != self.member => {}
-            (Intent::Beat { .. }, Reply::Beat { group, version, queues }) => {
-                self.beating = self.beating.saturating_sub(1);
+        match (intent, response) {
+            (RequestIntent::Beat { member, .. }, _) if *member != self.member => {}
+            (RequestIntent::Beat { .. }, ParsedResponse::Beat { group, version, queues }) => {
+                self.heartbeats_in_flight = self.heartbeats_in_flight.saturating_sub(1);
                 self.group_id = *group;
-                // Answers of one connection come in order: the last is the newest.
+                // Responses on one connection come in order: the last is the newest.
                 self.version = *version;
-                self.own(queues);
+                self.apply_assignment(queues);
             }
-            (Intent::Beat { .. }, _) => {
-                self.beating = self.beating.saturating_sub(1);
+            (RequestIntent::Beat { .. }, _) => {
+                self.heartbeats_in_flight = self.heartbeats_in_flight.saturating_sub(1);
                 self.version = 0;
             }
-            (Intent::Fetch { .. }, _) => {
+            (RequestIntent::Fetch { .. }, _) => {
                 self.fetching.remove(&shard);
-                if let (Reply::Fetched(got), Intent::Fetch { wanted, .. }) = (reply, intent) {
-                    for one in got {
-                        let asked = wanted.iter().find(|w| w.queue == one.queue);
-                        let generation = asked.map_or(0, |w| w.generation);
-                        // Asked for before the queue was dropped and came back under the same generation.
-                        let stands_at = self.queues.get(&one.queue).and_then(|owned| owned.next);
-                        if asked.is_some_and(|w| stands_at != Some(w.offset)) {
+                if let (
+                    ParsedResponse::Fetched(fetched),
+                    RequestIntent::Fetch { wanted: targets, .. },
+                ) = (response, intent)
+                {
+                    for one in fetched {
+                        let requested = targets.iter().find(|w| w.queue == one.queue);
+                        let generation = requested.map_or(0, |w| w.generation);
+                        // Skip a fetch that was sent before the queue was dropped and reassigned
+                        // with the same generation.
+                        let position = self.queues.get(&one.queue).and_then(|owned| owned.next);
+                        if requested.is_some_and(|w| position != Some(w.offset)) {
                             continue;
                         }
-                        self.process(context, one, generation);
-                        self.go_on(
+                        self.process_messages(context, one, generation);
+                        self.advance_position(
                             context,
                             one.queue,
                             generation,
@@ -309,28 +332,32 @@ impl Member {
                     }
                 }
             }
-            (Intent::Retry { queue, generation, offset, .. }, reply) => {
-                self.sent_back((*queue, *generation), *offset, reply);
+            (RequestIntent::Retry { queue, generation, offset, .. }, response) => {
+                self.handle_send_back_response((*queue, *generation), *offset, response);
             }
-            (Intent::Offsets { queues, .. }, _) => self.begin(context, shard, queues, reply),
-            (Intent::Search { queues, .. }, _) => self.begin_at(queues, reply),
-            (Intent::Commit { member, entries, .. }, Reply::Committed(results))
+            (RequestIntent::Offsets { queues, .. }, _) => {
+                self.handle_offsets_response(context, shard, queues, response)
+            }
+            (RequestIntent::Search { queues, .. }, _) => {
+                self.handle_search_response(queues, response)
+            }
+            (RequestIntent::Commit { member, entries, .. }, ParsedResponse::Committed(results))
                 if *member == self.member =>
             {
-                self.committed(entries, results);
+                self.handle_commit_response(entries, results);
             }
             _ => {}
         }
     }
 
-    fn own(&mut self, queues: &[(QueueKey, u32)]) {
+    fn apply_assignment(&mut self, queues: &[(QueueKey, u32)]) {
         let before = std::mem::take(&mut self.queues);
         for (queue, generation) in queues {
-            let fresh = Owned {
+            let fresh = OwnedQueue {
                 generation: *generation,
                 next: None,
                 committed: None,
-                asking: false,
+                querying_offset: false,
                 unfinished: BTreeMap::new(),
             };
             let same = before.get(queue).filter(|owned| owned.generation == *generation);
@@ -338,34 +365,44 @@ impl Member {
         }
     }
 
-    /// Processes what came, or not.
-    fn process(&mut self, context: &mut Context<'_>, got: &Fetched, generation: u32) {
+    /// Processes fetched messages, failing some at random.
+    fn process_messages(
+        &mut self,
+        context: &mut ClientContext<'_>,
+        fetched: &QueueFetchResult,
+        generation: u32,
+    ) {
         let group = self.group_id;
-        let Some(owned) = self.queues.get_mut(&got.queue) else { return };
+        let Some(owned) = self.queues.get_mut(&fetched.queue) else { return };
         if owned.generation != generation {
             return;
         }
-        for record in got.records.iter().filter(|record| Some(record.offset) >= owned.next) {
-            let fails = context.phase == Phase::Living && context.random.once_in(FAILS);
+        for record in fetched.records.iter().filter(|record| Some(record.offset) >= owned.next) {
+            let fails =
+                context.phase == WorkloadPhase::Active && context.random.once_in(FAILURE_ONE_IN);
             let retries = &mut context.oracle.retries;
             if fails && !record.is_broken {
-                retries.begins((group, got.queue, generation), record.offset);
-                let failed = Failed { attempts: record.attempts + 1, sent: false };
+                retries.mark_unfinished((group, fetched.queue, generation), record.offset);
+                let failed = FailedMessage { attempts: record.attempts + 1, sent: false };
                 owned.unfinished.insert(record.offset, failed);
             } else {
-                retries.ends((group, got.queue, generation), record.offset);
+                retries.mark_finished((group, fetched.queue, generation), record.offset);
             }
         }
     }
 
-    /// What became of a message that was sent back.
-    fn sent_back(&mut self, held: (QueueKey, u32), offset: u64, reply: &Reply) {
+    fn handle_send_back_response(
+        &mut self,
+        held: (QueueKey, u32),
+        offset: u64,
+        response: &ParsedResponse,
+    ) {
         let (queue, generation) = held;
         let owned = self.queues.get_mut(&queue).filter(|owned| owned.generation == generation);
         let Some(owned) = owned else { return };
-        match reply {
-            Reply::Retried { .. } => drop(owned.unfinished.remove(&offset)),
-            Reply::Refused { status: Status::Fenced, .. } => {
+        match response {
+            ParsedResponse::Retried { .. } => drop(owned.unfinished.remove(&offset)),
+            ParsedResponse::Refused { status: Status::Fenced, .. } => {
                 self.queues.remove(&queue);
                 self.version = 0;
             }
@@ -377,9 +414,9 @@ impl Member {
         }
     }
 
-    fn go_on(
+    fn advance_position(
         &mut self,
-        context: &mut Context<'_>,
+        context: &mut ClientContext<'_>,
         queue: QueueKey,
         generation: u32,
         next: u64,
@@ -393,55 +430,61 @@ impl Member {
         match status {
             Status::Ok => owned.next = Some(next),
             Status::OffsetOutOfRange => {
-                context.oracle.retries.passes((self.group_id, queue, generation), min);
+                context.oracle.retries.skip_below((self.group_id, queue, generation), min);
                 owned.next = Some(min);
             }
-            // What is damaged is left out.
+            // Skip corrupt messages.
             Status::Corrupt => {
-                owned.next = owned.next.map(|asked| next.max(asked + 1));
+                owned.next = owned.next.map(|requested| next.max(requested + 1));
                 let below = owned.next.unwrap_or(next);
-                context.oracle.retries.passes((self.group_id, queue, generation), below);
+                context.oracle.retries.skip_below((self.group_id, queue, generation), below);
             }
             Status::Fenced => {
                 self.queues.remove(&queue);
-                // What it owns now is told by a full answer only.
+                // Request the full assignment with the next heartbeat.
                 self.version = 0;
             }
             _ => {}
         }
     }
 
-    fn begin(&mut self, context: &mut Context<'_>, shard: u16, asked: &[QueueKey], reply: &Reply) {
-        for queue in asked {
+    fn handle_offsets_response(
+        &mut self,
+        context: &mut ClientContext<'_>,
+        shard: u16,
+        requested: &[QueueKey],
+        response: &ParsedResponse,
+    ) {
+        for queue in requested {
             if let Some(owned) = self.queues.get_mut(queue) {
-                owned.asking = false;
+                owned.querying_offset = false;
             }
         }
-        let Reply::Offsets(told) = reply else { return };
+        let ParsedResponse::Offsets(offsets) = response else { return };
         let mut unknown = Vec::new();
-        for one in told.iter().filter(|one| one.status == Status::Ok) {
+        for one in offsets.iter().filter(|one| one.status == Status::Ok) {
             let Some(owned) = self.queues.get_mut(&one.queue) else { continue };
             if one.committed >= 0 {
                 owned.next = Some(one.committed as u64);
                 owned.committed = owned.next;
             } else {
-                owned.asking = true;
+                owned.querying_offset = true;
                 unknown.push(one.queue);
             }
         }
         if !unknown.is_empty() {
-            let request = context.words.search(shard, -1, unknown);
+            let request = context.requests.search_offsets(shard, -1, unknown);
             context.send(request);
         }
     }
 
-    fn begin_at(&mut self, asked: &[QueueKey], reply: &Reply) {
-        for queue in asked {
+    fn handle_search_response(&mut self, requested: &[QueueKey], response: &ParsedResponse) {
+        for queue in requested {
             if let Some(owned) = self.queues.get_mut(queue) {
-                owned.asking = false;
+                owned.querying_offset = false;
             }
         }
-        let Reply::Found(found) = reply else { return };
+        let ParsedResponse::Found(found) = response else { return };
         for (queue, offset, status) in found {
             let owned = self.queues.get_mut(queue).filter(|o| o.next.is_none());
             if let (Some(owned), Status::Ok) = (owned, *status) {
@@ -450,7 +493,7 @@ impl Member {
         }
     }
 
-    fn committed(&mut self, entries: &[Entry], results: &[(QueueKey, Status)]) {
+    fn handle_commit_response(&mut self, entries: &[OffsetCommit], results: &[(QueueKey, Status)]) {
         for (entry, (queue, status)) in entries.iter().zip(results) {
             let owned = self.queues.get_mut(queue).filter(|o| o.generation == entry.generation);
             match (owned, *status) {
@@ -464,20 +507,20 @@ impl Member {
         }
     }
 
-    /// See [`super::Client`].
-    pub fn cut(&mut self) {
-        // The member lives on; its requests have no answers.
+    /// Forgets the requests in flight, so that they are sent again.
+    pub fn abandon_requests(&mut self) {
+        // The member keeps its id and its queues.
         self.version = 0;
-        self.beating = 0;
+        self.heartbeats_in_flight = 0;
         self.fetching.clear();
         for owned in self.queues.values_mut() {
-            owned.asking = false;
+            owned.querying_offset = false;
             owned.unfinished.values_mut().for_each(|failed| failed.sent = false);
         }
     }
 }
 
-/// Two groups share the members.
+/// The group of member `number`. Members alternate between two groups.
 pub fn group_name(number: usize) -> String {
     format!("group-{}", number % 2)
 }

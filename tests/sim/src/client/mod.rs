@@ -1,101 +1,102 @@
-//! Clients of the simulated broker. Each does a step when it is woken, and hears of the answers to its requests.
+//! Clients of the simulated broker. Each acts when it is woken, and handles the responses to its
+//! requests.
 
 pub mod admin;
 pub mod auditor;
-pub mod keeper;
+pub mod compacted;
+pub mod faulty;
+pub mod idempotent_producer;
 pub mod member;
-pub mod popper;
+pub mod pop_consumer;
 pub mod producer;
 pub mod reader;
-pub mod repeater;
-pub mod transactor;
-pub mod vandal;
+pub mod transaction_producer;
 
 use crate::oracle::Oracle;
-use crate::plan::Plan;
-use crate::random::Random;
-use crate::talk::{Intent, QueueKey, Reply, Request, Words};
+use crate::plan::SimulationPlan;
+use crate::protocol::{ParsedResponse, QueueKey, RequestBuilder, RequestIntent, SimRequest};
+use crate::random::SeededRng;
 use ringmq_schema::placement::shard_of_queue;
 use std::collections::BTreeMap;
 
-/// What clients are up to.
+/// The phase of the workload, which decides what clients may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Phase {
-    /// Everything goes.
-    Living,
-    /// Nothing fails any more; what was begun must get through.
+pub enum WorkloadPhase {
+    /// All operations and faults are allowed.
+    Active,
+    /// No more faults; everything that was started must complete.
     Settling,
-    /// Nothing new is asked; only the auditor works.
+    /// Only the auditor sends new requests.
     Quiet,
 }
 
-/// Connections by client and shard; numbers are not used again.
+/// Open connection ids by client and shard. Ids are never reused.
 #[derive(Debug, Default)]
-pub struct Links {
+pub struct ClientConnections {
     open: BTreeMap<(usize, u16), u64>,
-    last: u64,
+    last_id: u64,
 }
 
-impl Links {
-    /// The connection of a client to a shard.
-    pub fn link(&mut self, client: usize, shard: u16) -> u64 {
+impl ClientConnections {
+    /// Returns the id of a client's connection to a shard, opening one if needed.
+    pub fn connect(&mut self, client: usize, shard: u16) -> u64 {
         *self.open.entry((client, shard)).or_insert_with(|| {
-            self.last += 1;
-            self.last
+            self.last_id += 1;
+            self.last_id
         })
     }
 
-    /// Closes one, if it was open.
+    /// Closes a client's connection to a shard. Returns its id if it was open.
     pub fn close(&mut self, client: usize, shard: u16) -> Option<u64> {
         self.open.remove(&(client, shard))
     }
 
-    /// All are gone.
-    pub fn cut(&mut self) {
+    /// Drops all connections.
+    pub fn close_all(&mut self) {
         self.open.clear();
     }
 }
 
-/// What a client has at hand in its step.
-pub struct Context<'a> {
-    /// Its number.
+/// The simulation state that a client may use during one step.
+pub struct ClientContext<'a> {
+    /// The client's index.
     pub client: usize,
-    /// Time, µs.
+    /// Simulated time, µs.
     pub now_us: u64,
     /// The broker's wall clock, ms.
     pub wall_ms: i64,
-    /// See [`Phase`].
-    pub phase: Phase,
-    /// The auditor has listed the topics of this life.
-    pub listed: bool,
-    /// Members commit what they got, finished or not (only a planted bug does).
-    pub careless: bool,
+    /// The current phase of the workload.
+    pub phase: WorkloadPhase,
+    /// The auditor has listed the topics in this incarnation.
+    pub topics_listed: bool,
+    /// Planted bug: group members commit offsets of messages that they have not finished.
+    pub commits_unfinished: bool,
     /// The run's plan.
-    pub plan: &'a Plan,
-    /// The run's chance.
-    pub random: &'a mut Random,
-    /// Where everything is noted.
+    pub plan: &'a SimulationPlan,
+    /// The run's random number generator.
+    pub random: &'a mut SeededRng,
+    /// Records and checks all requests and responses.
     pub oracle: &'a mut Oracle,
     /// Builds requests.
-    pub words: &'a mut Words,
-    /// Connections.
-    pub links: &'a mut Links,
+    pub requests: &'a mut RequestBuilder,
+    /// The open connections of all clients.
+    pub connections: &'a mut ClientConnections,
     /// Requests to send, each on its connection.
-    pub out: Vec<(u64, Request)>,
+    pub outgoing: Vec<(u64, SimRequest)>,
     /// Connections to close.
     pub closed: Vec<(u64, u16)>,
 }
 
-impl Context<'_> {
+impl ClientContext<'_> {
     /// Sends on the client's connection to the shard in the request.
-    pub fn send(&mut self, request: Request) {
-        let connection = self.links.link(self.client, request.shard);
-        self.out.push((connection, request));
+    pub fn send(&mut self, request: SimRequest) {
+        let connection = self.connections.connect(self.client, request.shard);
+        self.outgoing.push((connection, request));
     }
 
     /// Breaks the connection to a shard.
     pub fn close(&mut self, shard: u16) {
-        if let Some(connection) = self.links.close(self.client, shard) {
+        if let Some(connection) = self.connections.close(self.client, shard) {
             self.closed.push((connection, shard));
         }
     }
@@ -105,8 +106,8 @@ impl Context<'_> {
         shard_of_queue(queue.0, queue.1, self.plan.shards)
     }
 
-    /// Whether as much was sent as the plan has it.
-    pub fn has_all(&self) -> bool {
+    /// Whether the plan's number of messages or log bytes has been reached.
+    pub fn reached_send_limit(&self) -> bool {
         let messages = &self.oracle.messages;
         messages.count() >= self.plan.messages || messages.log_end() >= self.plan.log_bytes
     }
@@ -118,82 +119,94 @@ impl Context<'_> {
     }
 }
 
-/// One client.
+/// A simulated client of any kind.
 #[derive(Debug)]
 #[allow(missing_docs)]
-pub enum Client {
-    Producer(producer::Producer),
-    Repeater(repeater::Repeater),
-    Reader(reader::Reader),
-    Member(member::Member),
-    Popper(popper::Popper),
-    Transactor(transactor::Transactor),
-    Keeper(keeper::Keeper),
-    Admin(admin::Admin),
-    Vandal(vandal::Vandal),
+pub enum SimClient {
+    Producer(producer::SimProducer),
+    IdempotentProducer(idempotent_producer::SimIdempotentProducer),
+    Reader(reader::SimReader),
+    Member(member::SimGroupMember),
+    PopConsumer(pop_consumer::SimPopConsumer),
+    TransactionProducer(transaction_producer::SimTransactionProducer),
+    CompactedTopic(compacted::CompactedTopicClient),
+    Admin(admin::SimAdmin),
+    Faulty(faulty::FaultyClient),
     Auditor(auditor::Auditor),
 }
 
-impl Client {
-    /// Does something.
-    pub fn wake(&mut self, context: &mut Context<'_>) {
+impl SimClient {
+    /// Lets the client take its next step.
+    pub fn wake(&mut self, context: &mut ClientContext<'_>) {
         match self {
-            Client::Producer(producer) => producer.wake(context),
-            Client::Repeater(repeater) => repeater.wake(context),
-            Client::Reader(reader) => reader.wake(context),
-            Client::Member(member) => member.wake(context),
-            Client::Popper(popper) => popper.wake(context),
-            Client::Transactor(transactor) => transactor.wake(context),
-            Client::Keeper(keeper) => keeper.wake(context),
-            Client::Admin(admin) => admin.wake(context),
-            Client::Vandal(vandal) => vandal.wake(context),
-            Client::Auditor(auditor) => auditor.wake(context),
+            SimClient::Producer(producer) => producer.wake(context),
+            SimClient::IdempotentProducer(producer) => producer.wake(context),
+            SimClient::Reader(reader) => reader.wake(context),
+            SimClient::Member(member) => member.wake(context),
+            SimClient::PopConsumer(consumer) => consumer.wake(context),
+            SimClient::TransactionProducer(producer) => producer.wake(context),
+            SimClient::CompactedTopic(table_client) => table_client.wake(context),
+            SimClient::Admin(admin) => admin.wake(context),
+            SimClient::Faulty(client) => client.wake(context),
+            SimClient::Auditor(auditor) => auditor.wake(context),
         }
     }
 
-    /// Hears an answer from `shard`.
-    pub fn hear(&mut self, context: &mut Context<'_>, shard: u16, intent: &Intent, reply: &Reply) {
+    /// Handles a response from `shard`.
+    pub fn handle_response(
+        &mut self,
+        context: &mut ClientContext<'_>,
+        shard: u16,
+        intent: &RequestIntent,
+        response: &ParsedResponse,
+    ) {
         match self {
-            Client::Producer(producer) => producer.hear(context.now_us, reply),
-            Client::Repeater(repeater) => repeater.hear(intent, reply),
-            Client::Reader(reader) => reader.hear(shard, reply),
-            Client::Member(member) => member.hear(context, shard, intent, reply),
-            Client::Popper(popper) => popper.hear(shard, intent, reply),
-            Client::Transactor(transactor) => transactor.hear(context, shard, intent, reply),
-            Client::Keeper(keeper) => keeper.hear(context, intent, reply),
-            Client::Admin(admin) => admin.hear(intent, reply),
-            Client::Vandal(_) => {}
-            Client::Auditor(auditor) => auditor.hear(context, shard, intent, reply),
+            SimClient::Producer(producer) => producer.handle_response(context.now_us, response),
+            SimClient::IdempotentProducer(producer) => producer.handle_response(intent, response),
+            SimClient::Reader(reader) => reader.handle_response(shard, response),
+            SimClient::Member(member) => member.handle_response(context, shard, intent, response),
+            SimClient::PopConsumer(consumer) => consumer.handle_response(shard, intent, response),
+            SimClient::TransactionProducer(producer) => {
+                producer.handle_response(context, shard, intent, response)
+            }
+            SimClient::CompactedTopic(table_client) => {
+                table_client.handle_response(context, intent, response)
+            }
+            SimClient::Admin(admin) => admin.handle_response(intent, response),
+            SimClient::Faulty(_) => {}
+            SimClient::Auditor(auditor) => {
+                auditor.handle_response(context, shard, intent, response)
+            }
         }
     }
 
-    /// The broker closed the connection to a shard: what was under way there has no answer.
-    pub fn broken(&mut self, context: &mut Context<'_>, shard: u16) {
+    /// The broker closed the connection to a shard: requests in flight on it get no response.
+    pub fn handle_disconnect(&mut self, context: &mut ClientContext<'_>, shard: u16) {
         match self {
-            Client::Producer(producer) => producer.cut(),
-            Client::Reader(reader) => reader.broken(shard),
-            Client::Member(member) => member.cut(),
-            Client::Popper(popper) => popper.broken(shard),
-            Client::Transactor(transactor) => transactor.broken(shard),
-            Client::Keeper(keeper) => keeper.cut(),
-            Client::Admin(admin) => admin.cut(),
-            Client::Repeater(_) | Client::Vandal(_) => {}
-            Client::Auditor(auditor) => auditor.broken(context, shard),
+            SimClient::Producer(producer) => producer.abandon_requests(),
+            SimClient::Reader(reader) => reader.handle_disconnect(shard),
+            SimClient::Member(member) => member.abandon_requests(),
+            SimClient::PopConsumer(consumer) => consumer.handle_disconnect(shard),
+            SimClient::TransactionProducer(producer) => producer.handle_disconnect(shard),
+            SimClient::CompactedTopic(table_client) => table_client.abandon_requests(),
+            SimClient::Admin(admin) => admin.abandon_requests(),
+            SimClient::IdempotentProducer(_) | SimClient::Faulty(_) => {}
+            SimClient::Auditor(auditor) => auditor.handle_disconnect(context, shard),
         }
     }
 
-    /// The broker crashed: whatever was under way has no answer.
-    pub fn cut(&mut self) {
+    /// The broker crashed: requests in flight get no response.
+    pub fn abandon_requests(&mut self) {
         match self {
-            Client::Producer(producer) => producer.cut(),
-            Client::Reader(reader) => reader.cut(),
-            Client::Member(member) => member.cut(),
-            Client::Popper(popper) => popper.cut(),
-            Client::Transactor(transactor) => transactor.cut(),
-            Client::Keeper(keeper) => keeper.cut(),
-            Client::Admin(admin) => admin.cut(),
-            Client::Repeater(_) | Client::Vandal(_) => {}
-            Client::Auditor(auditor) => auditor.cut(),
+            SimClient::Producer(producer) => producer.abandon_requests(),
+            SimClient::Reader(reader) => reader.abandon_requests(),
+            SimClient::Member(member) => member.abandon_requests(),
+            SimClient::PopConsumer(consumer) => consumer.abandon_requests(),
+            SimClient::TransactionProducer(producer) => producer.abandon_requests(),
+            SimClient::CompactedTopic(table_client) => table_client.abandon_requests(),
+            SimClient::Admin(admin) => admin.abandon_requests(),
+            SimClient::IdempotentProducer(_) | SimClient::Faulty(_) => {}
+            SimClient::Auditor(auditor) => auditor.restart_audit(),
         }
     }
 }

@@ -1,239 +1,259 @@
-//! Producers: batches of messages, several requests under way on each connection.
+//! Producers: batches of messages, several requests in flight on each connection.
 
-use crate::client::{Context, Phase};
-use crate::oracle::messages::Sent;
-use crate::plan::{Plan, Scene};
-use crate::random::Random;
-use crate::talk::{Intent, QueueKey, Reply, Traits};
+use crate::client::{ClientContext, WorkloadPhase};
+use crate::oracle::messages::SentMessage;
+use crate::plan::{Scenario, SimulationPlan};
+use crate::protocol::{MessageAttributes, ParsedResponse, QueueKey, RequestIntent};
+use crate::random::SeededRng;
 use ringmq_core::config::FlushMode;
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::error::Status;
 use ringmq_schema::record;
 
-/// Tags in use; the empty one is none.
+/// The tags in use. The empty string means no tag.
 pub const TAGS: [&str; 4] = ["", "paid", "refunded", "open"];
 
-/// Longest delay: several lives end meanwhile.
+/// Maximum delivery delay. It spans several broker restarts.
 const DELAY_MS_MAX: u64 = 5_000;
-/// After a refusal for want of room it is tried again after this.
-const REST_US: u64 = 500_000;
-/// Rows in a page of delayed messages: crowds of this size end where a page does.
-const CROWD: u32 = 255;
+/// Backoff after a `DiskFull` error.
+const DISK_FULL_BACKOFF_US: u64 = 500_000;
+/// Rows in a page of delayed messages: bursts of this size end where a page does.
+const TIMER_PAGE_ROWS: u32 = 255;
 
-/// When a run of messages is to be delivered.
+/// When a batch of messages is to be delivered.
 #[derive(Debug, Clone, Copy)]
-pub enum Due {
+pub enum DeliveryTime {
     /// At once.
     Now,
-    /// Each after a time of its own, up to so many ms.
+    /// Each message after its own random delay of up to this many ms.
     Within(u64),
     /// All at this time, ms.
     At(i64),
-    /// When its transaction is committed, of which producers of this group know.
+    /// When the transaction is committed. Holds the producer group for check-backs.
     AtCommit(&'static str),
 }
 
 /// Delayed messages that are due in the same millisecond.
 #[derive(Debug, Clone, Copy)]
-struct Crowd {
+struct TimerBurst {
     due_ms: i64,
-    left: u32,
+    remaining: u32,
 }
 
-const DEFAULT: u8 = 0;
+const DEFAULT_FLUSH: u8 = 0;
 const SYNC: u8 = 1;
 const ASYNC: u8 = 2;
 
-/// See the module.
+/// A simulated producer of plain and delayed messages.
 #[derive(Debug)]
-pub struct Producer {
+pub struct SimProducer {
     window: u32,
-    batch: u64,
-    body: u64,
-    under_way: u32,
-    rests_until_us: u64,
-    crowd: Option<Crowd>,
+    max_batch: u64,
+    max_body_bytes: u64,
+    in_flight: u32,
+    backoff_until_us: u64,
+    burst: Option<TimerBurst>,
 }
 
-impl Producer {
-    /// One with habits of its own.
-    pub fn new(plan: &Plan, random: &mut Random) -> Producer {
-        let (window, batch, body) = match plan.scene {
-            Scene::Storm => (
+impl SimProducer {
+    /// Creates a producer whose window, batch size and body size suit the scenario.
+    pub fn new(plan: &SimulationPlan, random: &mut SeededRng) -> SimProducer {
+        let (window, max_batch, max_body_bytes) = match plan.scene {
+            Scenario::Storm => (
                 random.between(1, 16) as u32,
                 *random.pick(&[1, 4, 50]),
                 *random.pick(&[64, 1024, 20 << 10]),
             ),
-            Scene::Backlog | Scene::Crowds => (4, 85, 16),
-            Scene::Pauses => (1, 4, 1024),
-            Scene::NarrowDisk => (4, 10, *random.pick(&[1 << 10, 8 << 10])),
+            Scenario::Backlog | Scenario::Crowds => (4, 85, 16),
+            Scenario::Pauses => (1, 4, 1024),
+            Scenario::NarrowDisk => (4, 10, *random.pick(&[1 << 10, 8 << 10])),
         };
-        Producer { window, batch, body, under_way: 0, rests_until_us: 0, crowd: None }
+        SimProducer {
+            window,
+            max_batch,
+            max_body_bytes,
+            in_flight: 0,
+            backoff_until_us: 0,
+            burst: None,
+        }
     }
 
-    /// See [`super::Client`].
-    pub fn wake(&mut self, context: &mut Context<'_>) {
+    /// Sends batches; occasionally disconnects or recalls a delayed message.
+    pub fn wake(&mut self, context: &mut ClientContext<'_>) {
         let queues = context.queues();
-        if context.phase != Phase::Living
+        if context.phase != WorkloadPhase::Active
             || queues.is_empty()
-            || context.now_us < self.rests_until_us
+            || context.now_us < self.backoff_until_us
         {
             return;
         }
-        if context.plan.scene != Scene::Storm {
-            return self.work(context, &queues);
+        if context.plan.scene != Scenario::Storm {
+            return self.fill_window(context, &queues);
         }
         if context.random.once_in(100) {
             let shard = context.random.below(u64::from(context.plan.shards)) as u16;
             context.close(shard);
-            self.under_way = 0;
+            self.in_flight = 0;
         }
         if context.random.once_in(8) {
             recall(context);
         }
         for _ in 0..context.random.between(1, 3) {
-            if self.under_way < self.window {
+            if self.in_flight < self.window {
                 let queue = *context.random.pick(&queues);
-                self.send(context, queue);
+                self.send_random_batch(context, queue);
             }
         }
     }
 
-    /// As many messages as there is room for, of one kind.
-    fn work(&mut self, context: &mut Context<'_>, queues: &[QueueKey]) {
-        while self.under_way < self.window && !context.has_all() {
+    /// Fills the send window with the scenario's kind of messages.
+    fn fill_window(&mut self, context: &mut ClientContext<'_>, queues: &[QueueKey]) {
+        while self.in_flight < self.window && !context.reached_send_limit() {
             let is_kept = |queue: &&QueueKey| !context.oracle.topics.may_expire(queue.0);
-            let (kept, brief): (Vec<&QueueKey>, Vec<&QueueKey>) = queues.iter().partition(is_kept);
-            let mut queue = **context.random.pick(if kept.is_empty() { &brief } else { &kept });
-            let mut count = self.batch as u32;
-            let mut due = Due::Now;
+            let (kept, expiring): (Vec<&QueueKey>, Vec<&QueueKey>) =
+                queues.iter().partition(is_kept);
+            let mut queue = **context.random.pick(if kept.is_empty() { &expiring } else { &kept });
+            let mut count = self.max_batch as u32;
+            let mut due = DeliveryTime::Now;
             match context.plan.scene {
-                Scene::Crowds => {
+                Scenario::Crowds => {
                     let wall_ms = context.wall_ms;
-                    let crowd = self.crowd.get_or_insert_with(|| Crowd {
+                    let burst = self.burst.get_or_insert_with(|| TimerBurst {
                         due_ms: wall_ms + context.random.between(100, 3_000) as i64,
-                        left: context.random.between(1, 3) as u32 * CROWD,
+                        remaining: context.random.between(1, 3) as u32 * TIMER_PAGE_ROWS,
                     });
-                    count = count.min(crowd.left);
-                    crowd.left -= count;
-                    due = Due::At(crowd.due_ms);
-                    self.crowd = self.crowd.filter(|crowd| crowd.left > 0);
+                    count = count.min(burst.remaining);
+                    burst.remaining -= count;
+                    due = DeliveryTime::At(burst.due_ms);
+                    self.burst = self.burst.filter(|burst| burst.remaining > 0);
                 }
-                Scene::NarrowDisk => {
-                    if brief.is_empty() {
+                Scenario::NarrowDisk => {
+                    if expiring.is_empty() {
                         return;
                     }
-                    let keeps = context.oracle.messages.kept() < context.plan.kept
+                    let keeps = context.oracle.messages.retained_count() < context.plan.kept
                         && context.random.once_in(50);
                     if keeps {
                         count = 1;
                         let is_delayed = context.random.percent(30);
-                        due = if is_delayed { Due::Within(600_000) } else { Due::Now };
-                        context.oracle.messages.keep();
+                        due = if is_delayed {
+                            DeliveryTime::Within(600_000)
+                        } else {
+                            DeliveryTime::Now
+                        };
+                        context.oracle.messages.count_retained();
                     } else {
-                        queue = **context.random.pick(&brief);
-                        count = context.random.between(1, self.batch) as u32;
+                        queue = **context.random.pick(&expiring);
+                        count = context.random.between(1, self.max_batch) as u32;
                     }
                 }
-                Scene::Pauses if context.random.once_in(5) => due = Due::Within(DELAY_MS_MAX),
-                Scene::Storm | Scene::Backlog | Scene::Pauses => {}
+                Scenario::Pauses if context.random.once_in(5) => {
+                    due = DeliveryTime::Within(DELAY_MS_MAX)
+                }
+                Scenario::Storm | Scenario::Backlog | Scenario::Pauses => {}
             }
-            self.send_run(context, queue, count, false, DEFAULT, due);
+            self.send_batch(context, queue, count, false, DEFAULT_FLUSH, due);
         }
     }
 
-    fn send(&mut self, context: &mut Context<'_>, queue: QueueKey) {
+    fn send_random_batch(&mut self, context: &mut ClientContext<'_>, queue: QueueKey) {
         let one_way = context.random.once_in(20);
-        let by_request = *context.random.pick(&[DEFAULT, DEFAULT, SYNC, ASYNC]);
-        let by_request = if context.plan.is_async { ASYNC } else { by_request };
-        let count = context.random.skewed(1, self.batch) as u32;
+        let request_flush = *context.random.pick(&[DEFAULT_FLUSH, DEFAULT_FLUSH, SYNC, ASYNC]);
+        let request_flush = if context.plan.is_async { ASYNC } else { request_flush };
+        let count = context.random.skewed(1, self.max_batch) as u32;
         let is_delayed = context.random.once_in(5) && !context.oracle.topics.is_fifo(queue.0);
-        let due = if is_delayed { Due::Within(DELAY_MS_MAX) } else { Due::Now };
-        self.send_run(context, queue, count, one_way, by_request, due);
+        let due = if is_delayed { DeliveryTime::Within(DELAY_MS_MAX) } else { DeliveryTime::Now };
+        self.send_batch(context, queue, count, one_way, request_flush, due);
     }
 
-    fn send_run(
+    fn send_batch(
         &mut self,
-        context: &mut Context<'_>,
+        context: &mut ClientContext<'_>,
         queue: QueueKey,
         count: u32,
         one_way: bool,
-        by_request: u8,
-        due: Due,
+        request_flush: u8,
+        due: DeliveryTime,
     ) {
         let first = context.oracle.messages.count();
-        let run = append(context, queue, count, self.body, by_request, due);
+        let run = build_batch(context, queue, count, self.max_body_bytes, request_flush, due);
         let count = context.oracle.messages.count() - first;
-        let intent = Intent::Produce { queue, first, count };
+        let intent = RequestIntent::Produce { queue, first, count };
         let shard = context.shard_of(queue);
-        let request = context.words.produce(shard, one_way, queue, count, by_request, &run, intent);
-        self.under_way += u32::from(!one_way);
+        let request =
+            context.requests.produce(shard, one_way, queue, count, request_flush, &run, intent);
+        self.in_flight += u32::from(!one_way);
         context.send(request);
     }
 
-    /// See [`super::Client`].
-    pub fn hear(&mut self, now_us: u64, reply: &Reply) {
-        self.under_way = self.under_way.saturating_sub(1);
-        if matches!(reply, Reply::Refused { status: Status::DiskFull, .. }) {
-            self.rests_until_us = now_us + REST_US;
+    /// Frees a slot of the send window, and backs off if the disk is full.
+    pub fn handle_response(&mut self, now_us: u64, response: &ParsedResponse) {
+        self.in_flight = self.in_flight.saturating_sub(1);
+        if matches!(response, ParsedResponse::Refused { status: Status::DiskFull, .. }) {
+            self.backoff_until_us = now_us + DISK_FULL_BACKOFF_US;
         }
     }
 
-    /// See [`super::Client`].
-    pub fn cut(&mut self) {
-        self.under_way = 0;
+    /// Forgets the requests in flight.
+    pub fn abandon_requests(&mut self) {
+        self.in_flight = 0;
     }
 }
 
-/// Takes back one of the delayed messages, whoever sent it.
-fn recall(context: &mut Context<'_>) {
+/// Recalls a delayed message of any producer.
+fn recall(context: &mut ClientContext<'_>) {
     let nth = match context.plan.is_async {
         // The newest ones are only in the staging ring.
         true => u64::from(context.oracle.messages.count().saturating_sub(8)),
         false => context.random.below(1 << 20),
     };
-    let Some(timer) = context.oracle.messages.recallable(nth) else { return };
-    let request = context.words.recall(&timer);
+    let Some(timer) = context.oracle.messages.find_recallable(nth) else { return };
+    let request = context.requests.recall(&timer);
     context.send(request);
 }
 
-/// A run of at most `count` new messages of at most `body` bytes each, noted in the journal. With
-/// `by_request` `DEFAULT` each message may say itself how it is to be flushed.
-pub fn append(
-    context: &mut Context<'_>,
+/// Builds at most `count` new messages of at most `max_body_bytes` each, and records them in the
+/// journal. If `request_flush` is `DEFAULT_FLUSH`, each message may choose its own flush mode.
+pub fn build_batch(
+    context: &mut ClientContext<'_>,
     queue: QueueKey,
     count: u32,
-    body: u64,
-    by_request: u8,
-    due: Due,
+    max_body_bytes: u64,
+    request_flush: u8,
+    due: DeliveryTime,
 ) -> Vec<u8> {
-    let (mut run, mut records) = (Vec::new(), RecordBuilder::new());
+    let mut run = Vec::new();
+    let mut records = RecordBuilder::new();
     let shard = context.shard_of(queue);
-    let connection = context.links.link(context.client, shard);
-    let limit = run_bytes_max(context.plan);
+    let connection = context.connections.connect(context.client, shard);
+    let limit = max_batch_bytes(context.plan);
     for _ in 0..count {
-        let bytes = body_bytes(context.random, body, &run);
+        let bytes = random_body(context.random, max_body_bytes, &run);
         if run.len() + bytes.len() + 512 > limit && !run.is_empty() {
             break;
         }
         let tag = *context.random.pick(&TAGS);
-        let flush = match by_request {
-            DEFAULT => *context.random.pick(&[DEFAULT, DEFAULT, SYNC, ASYNC]),
-            _ => DEFAULT,
+        let flush = match request_flush {
+            DEFAULT_FLUSH => *context.random.pick(&[DEFAULT_FLUSH, DEFAULT_FLUSH, SYNC, ASYNC]),
+            _ => DEFAULT_FLUSH,
         };
         let message_id = context.oracle.messages.id(context.oracle.messages.count());
         let born_ms = context.random.between(1, 1 << 40) as i64;
         let deliver_ms = match due {
-            Due::AtCommit(_) if born_ms % 4 == 0 => context.wall_ms + born_ms % 1_000,
-            Due::Now | Due::AtCommit(_) => 0,
-            Due::Within(most) => context.wall_ms + context.random.skewed(1, most) as i64,
-            Due::At(due_ms) => due_ms,
+            DeliveryTime::AtCommit(_) if born_ms % 4 == 0 => context.wall_ms + born_ms % 1_000,
+            DeliveryTime::Now | DeliveryTime::AtCommit(_) => 0,
+            DeliveryTime::Within(max_ms) => {
+                context.wall_ms + context.random.skewed(1, max_ms) as i64
+            }
+            DeliveryTime::At(due_ms) => due_ms,
         };
-        let half_of = if let Due::AtCommit(group) = due { Some(group) } else { None };
-        let traits = Traits::draw(context.random, context.oracle.topics.is_fifo(queue.0));
-        let (amount, group) = (traits.amount(), traits.group());
+        let half_of = if let DeliveryTime::AtCommit(group) = due { Some(group) } else { None };
+        let attributes =
+            MessageAttributes::generate(context.random, context.oracle.topics.is_fifo(queue.0));
+        let amount = attributes.amount();
+        let group = attributes.group();
         let mut properties = vec![("amount", amount.as_str())];
-        properties.extend(traits.region().map(|region| ("region", region)));
+        properties.extend(attributes.region().map(|region| ("region", region)));
         let half_due = half_of.filter(|_| deliver_ms != 0).map(|_| deliver_ms.to_string());
         properties.extend(half_due.as_deref().map(|due| (record::DUE_PROPERTY, due)));
         let spec = MessageSpec {
@@ -246,38 +266,38 @@ pub fn append(
             born_ms,
             message_id,
             flush,
-            half_of,
+            producer_group: half_of,
             ..MessageSpec::default()
         };
         let at = run.len();
         records.append(&mut run, queue.0, queue.1, &spec).expect("within the limits");
-        let (_, record) = record::read_one(&run, at).expect("the builder builds records");
+        let (_, record) = record::read_at(&run, at).expect("the builder builds records");
         let payload = record.expect("a message is no control record").payload;
-        context.oracle.messages.send(Sent {
+        context.oracle.messages.record_send(SentMessage {
             queue,
             shard,
             connection,
             payload_checksum: crc32fast::hash(payload),
             payload_bytes: payload.len() as u32,
             tag_hash: spec.tag.map_or(0, record::tag_hash),
-            traits,
+            traits: attributes,
             born_ms,
             deliver_ms,
             is_half: half_of.is_some(),
             // The commit of a half message is durable as well.
-            sync: half_of.is_some() || is_sync(context, queue.0, by_request, flush),
+            sync: half_of.is_some() || is_sync(context, queue.0, request_flush, flush),
         });
     }
     run
 }
 
-/// Runs are kept well below a segment.
-fn run_bytes_max(plan: &Plan) -> usize {
+/// Batches stay well below the segment size.
+fn max_batch_bytes(plan: &SimulationPlan) -> usize {
     plan.config.segment_bytes as usize / 2 - 8192
 }
 
 /// Random bytes, or what looks like records of this very log.
-fn body_bytes(random: &mut Random, max: u64, run: &[u8]) -> Vec<u8> {
+fn random_body(random: &mut SeededRng, max: u64, run: &[u8]) -> Vec<u8> {
     let bytes = random.skewed(0, max) as usize;
     if random.once_in(50) && run.len() > 256 {
         return run[..bytes.min(run.len())].to_vec();
@@ -287,13 +307,15 @@ fn body_bytes(random: &mut Random, max: u64, run: &[u8]) -> Vec<u8> {
     body
 }
 
-fn is_sync(context: &Context<'_>, topic: u32, by_request: u8, by_message: u8) -> bool {
-    let of_topic = context.oracle.topics.live().find(|(_, id, _)| *id == topic);
-    let of_topic = of_topic.map_or(DEFAULT, |(_, _, topic)| topic.flush);
-    let of_broker = match context.plan.config.flush {
+fn is_sync(context: &ClientContext<'_>, topic: u32, request_flush: u8, message_flush: u8) -> bool {
+    let topic_flush = context.oracle.topics.live().find(|(_, id, _)| *id == topic);
+    let topic_flush = topic_flush.map_or(DEFAULT_FLUSH, |(_, _, topic)| topic.flush);
+    let broker_flush = match context.plan.config.flush {
         FlushMode::Sync => SYNC,
         FlushMode::Async => ASYNC,
     };
-    let said = [by_message, by_request, of_topic, of_broker].into_iter().find(|f| *f != DEFAULT);
-    said == Some(SYNC)
+    let effective = [message_flush, request_flush, topic_flush, broker_flush]
+        .into_iter()
+        .find(|f| *f != DEFAULT_FLUSH);
+    effective == Some(SYNC)
 }

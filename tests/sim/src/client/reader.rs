@@ -1,27 +1,27 @@
-//! Readers without a group: they begin somewhere, filter now and then, and wait for more.
+//! Readers without a group: they seek to random offsets, sometimes filter, and long-poll.
 
 use crate::client::producer::TAGS;
-use crate::client::{Context, Phase};
-use crate::plan::Scene;
-use crate::talk::{QueueKey, Reply, Wanted, Wish};
+use crate::client::{ClientContext, WorkloadPhase};
+use crate::plan::Scenario;
+use crate::protocol::{FetchTarget, ParsedResponse, QueueKey, SimFilter};
 use ringmq_schema::error::Status;
 use ringmq_schema::record;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// See the module.
+/// A simulated consumer without a group, with at most one fetch in flight per shard.
 #[derive(Debug, Default)]
-pub struct Reader {
-    next: BTreeMap<QueueKey, u64>,
+pub struct SimReader {
+    next_offsets: BTreeMap<QueueKey, u64>,
     waiting: BTreeSet<u16>,
 }
 
-impl Reader {
-    /// See [`super::Client`].
-    pub fn wake(&mut self, context: &mut Context<'_>) {
-        if context.phase == Phase::Quiet {
+impl SimReader {
+    /// Fetches from a random shard; occasionally disconnects.
+    pub fn wake(&mut self, context: &mut ClientContext<'_>) {
+        if context.phase == WorkloadPhase::Quiet {
             return;
         }
-        if context.plan.scene == Scene::Backlog {
+        if context.plan.scene == Scenario::Backlog {
             return self.catch_up(context);
         }
         let shard = context.random.below(u64::from(context.plan.shards)) as u16;
@@ -32,84 +32,91 @@ impl Reader {
         if self.waiting.contains(&shard) {
             return;
         }
-        let mut wanted = Vec::new();
+        let mut targets = Vec::new();
         for queue in context.queues() {
             if context.shard_of(queue) == shard && context.random.percent(70) {
-                wanted.push(self.want(context, queue));
+                targets.push(self.pick_fetch_target(context, queue));
             }
         }
-        if wanted.is_empty() {
+        if targets.is_empty() {
             return;
         }
         let wait_ms = *context.random.pick(&[0, 1, 20, 500]);
         let max_bytes = *context.random.pick(&[1, 4 << 10, 32 << 10, 1 << 20]);
         let max_records = *context.random.pick(&[1, 10, 1024]);
-        let request = context.words.fetch(shard, 0, 0, wait_ms, max_bytes, max_records, wanted);
+        let request = context.requests.fetch(shard, 0, 0, wait_ms, max_bytes, max_records, targets);
         self.waiting.insert(shard);
         context.send(request);
     }
 
-    /// Comes late, and reads everything in the order in which it lies there.
-    fn catch_up(&mut self, context: &mut Context<'_>) {
-        let comes = context.phase != Phase::Living || context.has_all();
-        if !comes || !self.waiting.is_empty() {
+    /// Starts once the backlog is complete, and reads it sequentially.
+    fn catch_up(&mut self, context: &mut ClientContext<'_>) {
+        let may_start = context.phase != WorkloadPhase::Active || context.reached_send_limit();
+        if !may_start || !self.waiting.is_empty() {
             return;
         }
-        let mut wanted = Vec::new();
+        let mut targets = Vec::new();
         for queue in context.queues() {
-            let offset = *self.next.entry(queue).or_insert(0);
-            wanted.push(Wanted { queue, offset, generation: 0, wish: None });
+            let offset = *self.next_offsets.entry(queue).or_insert(0);
+            targets.push(FetchTarget { queue, offset, generation: 0, wish: None });
         }
-        if !wanted.is_empty() {
+        if !targets.is_empty() {
             let max_bytes = *context.random.pick(&[64 << 10, 256 << 10, 1 << 20]);
             let wait_ms = *context.random.pick(&[500, 10_000]);
-            let request = context.words.fetch(0, 0, 0, wait_ms, max_bytes, 100_000, wanted);
+            let request = context.requests.fetch(0, 0, 0, wait_ms, max_bytes, 100_000, targets);
             self.waiting.insert(0);
             context.send(request);
         }
     }
 
-    fn want(&mut self, context: &mut Context<'_>, queue: QueueKey) -> Wanted {
-        let end = context.oracle.messages.end(queue);
-        let next = self.next.entry(queue).or_insert(0);
+    fn pick_fetch_target(
+        &mut self,
+        context: &mut ClientContext<'_>,
+        queue: QueueKey,
+    ) -> FetchTarget {
+        let end = context.oracle.messages.end_offset(queue);
+        let next = self.next_offsets.entry(queue).or_insert(0);
         if context.random.once_in(10) {
-            // Back into what lies on the disk.
+            // Seek back, to cause disk reads.
             *next = context.random.below(end + 1);
         }
         let tag = *context.random.pick(&TAGS[1..]);
-        let wish = match context.random.below(5) {
-            0 => Some(Wish::Tag(record::tag_hash(tag))),
-            1 => Some(Wish::draw(context.random, &TAGS[1..])),
+        let filter = match context.random.below(5) {
+            0 => Some(SimFilter::Tag(record::tag_hash(tag))),
+            1 => Some(SimFilter::generate(context.random, &TAGS[1..])),
             _ => None,
         };
-        Wanted { queue, offset: *next, generation: 0, wish }
+        FetchTarget { queue, offset: *next, generation: 0, wish: filter }
     }
 
-    /// See [`super::Client`].
-    pub fn hear(&mut self, shard: u16, reply: &Reply) {
+    /// Advances the offsets from a fetch response.
+    pub fn handle_response(&mut self, shard: u16, response: &ParsedResponse) {
         self.waiting.remove(&shard);
-        let Reply::Fetched(queues) = reply else { return };
-        for got in queues {
-            match got.status {
-                Status::Ok => self.next.insert(got.queue, got.next_offset),
-                Status::OffsetOutOfRange => self.next.insert(got.queue, got.min_offset),
-                // What is damaged is left out.
+        let ParsedResponse::Fetched(queues) = response else { return };
+        for fetched in queues {
+            match fetched.status {
+                Status::Ok => self.next_offsets.insert(fetched.queue, fetched.next_offset),
+                Status::OffsetOutOfRange => {
+                    self.next_offsets.insert(fetched.queue, fetched.min_offset)
+                }
+                // Skip corrupt messages.
                 Status::Corrupt => {
-                    let next = self.next.get(&got.queue).map_or(0, |asked| asked + 1);
-                    self.next.insert(got.queue, got.next_offset.max(next))
+                    let next =
+                        self.next_offsets.get(&fetched.queue).map_or(0, |requested| requested + 1);
+                    self.next_offsets.insert(fetched.queue, fetched.next_offset.max(next))
                 }
                 _ => None,
             };
         }
     }
 
-    /// See [`super::Client`].
-    pub fn broken(&mut self, shard: u16) {
+    /// Forgets the fetch in flight to `shard`.
+    pub fn handle_disconnect(&mut self, shard: u16) {
         self.waiting.remove(&shard);
     }
 
-    /// See [`super::Client`].
-    pub fn cut(&mut self) {
+    /// Forgets all fetches in flight.
+    pub fn abandon_requests(&mut self) {
         self.waiting.clear();
     }
 }

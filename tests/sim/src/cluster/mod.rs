@@ -3,8 +3,8 @@
 //! Brokers are real shards. The name server is a model, and so are the producers, which keep stale
 //! routes and place message groups with the client's functions (`ringmq_schema::placement`).
 //!
-//! The judge holds that:
-//! - a consumer that reads the queues in any order gets each message group in order, and whole;
+//! The oracle checks that:
+//! - a consumer that reads the queues in any order gets each message group in order, and complete;
 //! - an online broker accepts the messages of a fixed topic, also while it is drained.
 
 mod broker;
@@ -12,30 +12,29 @@ pub mod functions;
 pub mod moves;
 pub mod operators;
 mod topic;
-mod wire;
+mod transport;
 
 use crate::disk::CrashKind;
-use crate::random::Random;
-use crate::talk::{Intent, Reply, Wanted, Words, parse};
-use crate::{Verdict, violation};
-use broker::Broker;
+use crate::protocol::{FetchTarget, ParsedResponse, RequestBuilder, RequestIntent, parse_response};
+use crate::random::SeededRng;
+use crate::{CheckResult, violation};
+use broker::SingleShardBroker;
 use ringmq_core::route::TopicChange;
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
-use ringmq_schema::layout::Layout;
-use ringmq_schema::placement::{interleaved, of_message_group};
+use ringmq_schema::layout::TopicLayout;
+use ringmq_schema::placement::{interleaved_queues, queue_of_message_group};
 use ringmq_schema::produce::Flush;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
+const BROKER_NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 const MESSAGE_GROUPS: usize = 24;
-/// The bit of a topic's permission.
-const WRITE: u8 = 2;
+const PERMISSION_WRITE: u8 = 2;
 const STEPS: u32 = 400;
 
 /// Planted bugs. A run with one has only the changes that it names, so each must be caught alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Bug {
+pub enum OrderingBug {
     /// The topic is not fixed, and a drained broker leaves the list that groups are hashed over.
     DrainMovesGroups,
     /// The topic is not fixed, and a new broker joins that list.
@@ -44,14 +43,17 @@ pub enum Bug {
     LayoutIsIgnored,
 }
 
-impl Bug {
-    /// All of them.
-    pub const ALL: [Bug; 3] =
-        [Bug::DrainMovesGroups, Bug::NewBrokerMovesGroups, Bug::LayoutIsIgnored];
+impl OrderingBug {
+    /// Every planted bug.
+    pub const ALL: [OrderingBug; 3] = [
+        OrderingBug::DrainMovesGroups,
+        OrderingBug::NewBrokerMovesGroups,
+        OrderingBug::LayoutIsIgnored,
+    ];
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Change {
+enum TopologyChange {
     Drain(bool),
     Add,
     Crash,
@@ -59,16 +61,16 @@ enum Change {
     RestartNameServer,
 }
 
-/// The topic by broker, offline ones included.
-type Route = BTreeMap<Arc<str>, TopicChange>;
+/// The topic's settings by broker, offline brokers included.
+type SimRoute = BTreeMap<Arc<str>, TopicChange>;
 
-struct World {
-    random: Random,
-    bug: Option<Bug>,
-    words: Words,
-    brokers: BTreeMap<&'static str, Broker>,
-    name_server: Route,
-    producers: [Route; 2],
+struct OrderingSimulation {
+    random: SeededRng,
+    bug: Option<OrderingBug>,
+    requests: RequestBuilder,
+    brokers: BTreeMap<&'static str, SingleShardBroker>,
+    name_server: SimRoute,
+    producers: [SimRoute; 2],
     /// The consumer's next offset in each queue.
     offsets: BTreeMap<(&'static str, u32), u64>,
     /// Counts by message group. A message's id has its group and its number there.
@@ -76,151 +78,158 @@ struct World {
     delivered: [u64; MESSAGE_GROUPS],
 }
 
-/// One run. Returns the number of acknowledged messages.
-pub fn run(seed: u64, bug: Option<Bug>) -> Verdict<u64> {
-    let mut world = World {
-        random: Random::new(seed),
+/// Runs one seed. Returns the number of acknowledged messages.
+pub fn run(seed: u64, bug: Option<OrderingBug>) -> CheckResult<u64> {
+    let mut world = OrderingSimulation {
+        random: SeededRng::new(seed),
         bug,
-        words: Words::default(),
+        requests: RequestBuilder::default(),
         brokers: BTreeMap::new(),
-        name_server: Route::new(),
+        name_server: SimRoute::new(),
         producers: Default::default(),
         offsets: BTreeMap::new(),
         acknowledged: [0; MESSAGE_GROUPS],
         delivered: [0; MESSAGE_GROUPS],
     };
-    world.begin()?;
+    world.set_up()?;
     for _ in 0..STEPS {
-        let (name, producer) = (world.any_broker(), world.random.index(2));
+        let name = world.random_broker();
+        let producer = world.random.index(2);
         match world.random.below(100) {
-            0..10 => world.change(name)?,
+            0..10 => world.change_topology(name)?,
             10..20 => world.producers[producer].clone_from(&world.name_server),
             20..30 => world.consume(name, 2).map(drop)?,
             _ => world.produce(producer)?,
         }
     }
-    world.end()
+    world.check_all_delivered()
 }
 
-impl World {
-    fn names(&self) -> Vec<&'static str> {
+impl OrderingSimulation {
+    fn broker_names(&self) -> Vec<&'static str> {
         self.brokers.keys().copied().collect()
     }
 
-    fn any_broker(&mut self) -> &'static str {
-        let names = self.names();
+    fn random_broker(&mut self) -> &'static str {
+        let names = self.broker_names();
         names[self.random.index(names.len())]
     }
 
-    fn broker(&mut self, name: &'static str) -> &mut Broker {
-        self.brokers.entry(name).or_insert_with(|| Broker::new(name, &mut self.random))
+    fn broker(&mut self, name: &'static str) -> &mut SingleShardBroker {
+        self.brokers.entry(name).or_insert_with(|| SingleShardBroker::new(name, &mut self.random))
     }
 
-    fn begin(&mut self) -> Verdict {
+    fn set_up(&mut self) -> CheckResult {
         // New brokers sort before and after these.
-        let first = &NAMES[1..3 + self.random.index(2)];
+        let first = &BROKER_NAMES[1..3 + self.random.index(2)];
         let queues = self.random.between(1, 4) as u32;
-        let layout = Layout::new(first.iter().map(|name| ((*name).into(), queues)).collect());
+        let layout = TopicLayout::new(first.iter().map(|name| ((*name).into(), queues)).collect());
         let layout = layout.expect("the names are sorted");
         for name in first {
-            self.start(name)?;
+            self.start_broker(name)?;
             topic::create(self.broker(name), queues)?;
         }
-        if self.is_fixed() {
-            first.iter().try_for_each(|name| topic::fix(self.broker(name), &layout))?;
+        if self.has_fixed_layout() {
+            first.iter().try_for_each(|name| topic::fix_layout(self.broker(name), &layout))?;
         }
-        self.heartbeats();
+        self.send_heartbeats();
         self.producers.fill(self.name_server.clone());
         Ok(())
     }
 
-    fn is_fixed(&self) -> bool {
-        matches!(self.bug, None | Some(Bug::LayoutIsIgnored))
+    fn has_fixed_layout(&self) -> bool {
+        matches!(self.bug, None | Some(OrderingBug::LayoutIsIgnored))
     }
 
     /// Starts a broker unless it is online. It exchanges definitions with those that are.
-    fn start(&mut self, name: &'static str) -> Verdict {
-        let mut online = self.names();
+    fn start_broker(&mut self, name: &'static str) -> CheckResult {
+        let mut online = self.broker_names();
         online.retain(|other| self.brokers[other].is_online());
         if online.contains(&name) {
             return Ok(());
         }
         self.broker(name).start()?;
         for (from, to) in online.into_iter().flat_map(|other| [(other, name), (name, other)]) {
-            let definitions = topic::definitions(self.broker(from))?;
-            topic::take(self.broker(to), &definitions)?;
+            let definitions = topic::query_definitions(self.broker(from))?;
+            topic::merge_definitions(self.broker(to), &definitions)?;
         }
         Ok(())
     }
 
-    fn heartbeats(&mut self) {
+    fn send_heartbeats(&mut self) {
         for (name, broker) in &self.brokers {
             self.name_server.extend(broker.announced.clone().map(|it| ((*name).into(), it)));
         }
     }
 
-    fn change(&mut self, name: &'static str) -> Verdict {
-        use Change::{Add, Crash, Drain, RestartNameServer, Start};
-        let changes: &[Change] = match self.bug {
+    fn change_topology(&mut self, name: &'static str) -> CheckResult {
+        use TopologyChange::{Add, Crash, Drain, RestartNameServer, Start};
+        let changes: &[TopologyChange] = match self.bug {
             None => &[Drain(true), Drain(false), Add, Crash, Start, Start, RestartNameServer],
-            Some(Bug::DrainMovesGroups) => &[Drain(true), Drain(false)],
-            Some(Bug::NewBrokerMovesGroups) => &[Add],
-            Some(Bug::LayoutIsIgnored) => &[Crash, Start, RestartNameServer],
+            Some(OrderingBug::DrainMovesGroups) => &[Drain(true), Drain(false)],
+            Some(OrderingBug::NewBrokerMovesGroups) => &[Add],
+            Some(OrderingBug::LayoutIsIgnored) => &[Crash, Start, RestartNameServer],
         };
-        let new = *self.random.pick(&NAMES);
+        let new = *self.random.pick(&BROKER_NAMES);
         let crash = *self.random.pick(&[CrashKind::Kill, CrashKind::PowerLoss]);
         match *self.random.pick(changes) {
             Drain(_) | Crash if !self.broker(name).is_online() => {}
             Drain(drained) => topic::drain(self.broker(name), drained)?,
             Crash => self.broker(name).crash(crash),
-            Add => self.start(new)?,
-            Start => self.start(name)?,
+            Add => self.start_broker(new)?,
+            Start => self.start_broker(name)?,
             RestartNameServer => self.name_server.clear(),
         }
-        self.heartbeats();
+        self.send_heartbeats();
         Ok(())
     }
 
     /// The broker and queue of a message group, by a producer's route.
-    fn place(&self, route: &Route, group: &str) -> Option<(Arc<str>, u32)> {
+    fn select_queue(&self, route: &SimRoute, group: &str) -> Option<(Arc<str>, u32)> {
         let layout = route.values().filter_map(|topic| topic.settings.layout.as_ref()).max();
         let counts: Vec<(Arc<str>, u32)> = match layout {
-            Some(layout) if self.bug != Some(Bug::LayoutIsIgnored) => layout.brokers().to_vec(),
+            Some(layout) if self.bug != Some(OrderingBug::LayoutIsIgnored) => {
+                layout.brokers().to_vec()
+            }
             _ => route
                 .iter()
-                .filter(|(_, it)| it.settings.permission & WRITE != 0)
+                .filter(|(_, it)| it.settings.permission & PERMISSION_WRITE != 0)
                 .map(|(name, it)| (Arc::clone(name), it.settings.write_queues))
                 .collect(),
         };
-        let queues: Vec<(usize, u32)> = interleaved(&counts).collect();
-        let (at, id) = *queues.get(of_message_group(group, queues.len().max(1)))?;
+        let queues: Vec<(usize, u32)> = interleaved_queues(&counts).collect();
+        let (at, id) = *queues.get(queue_of_message_group(group, queues.len().max(1)))?;
         Some((Arc::clone(&counts[at].0), id))
     }
 
     /// Sends the next message of a group. It waits for a later step if its broker is offline.
-    fn produce(&mut self, producer: usize) -> Verdict {
-        let (number, route) = (self.random.index(MESSAGE_GROUPS), &self.producers[producer]);
+    fn produce(&mut self, producer: usize) -> CheckResult {
+        let number = self.random.index(MESSAGE_GROUPS);
+        let route = &self.producers[producer];
         let group = format!("group-{number}");
-        let Some((name, id)) = self.place(route, &group) else { return Ok(()) };
+        let Some((name, id)) = self.select_queue(route, &group) else { return Ok(()) };
         let broker = self.brokers.get_mut(&*name).filter(|broker| broker.is_online());
         let (Some(broker), Some(topic)) = (broker, route.get(&name)) else { return Ok(()) };
         let message_id = u128::from(self.acknowledged[number] + 1) << 64 | number as u128;
-        let (message_id, group) = (message_id.to_be_bytes(), Some(group.as_str()));
+        let message_id = message_id.to_be_bytes();
+        let group = Some(group.as_str());
         let spec = MessageSpec { body: b"x", message_id, group, ..MessageSpec::default() };
-        let (queue, mut run) = ((topic.id, id), Vec::new());
+        let queue = (topic.id, id);
+        let mut run = Vec::new();
         RecordBuilder::new().append(&mut run, topic.id, id, &spec).expect("within the limits");
-        let intent = Intent::Produce { queue, first: 0, count: 1 };
-        let request = self.words.produce(0, false, queue, 1, Flush::Sync.0, &run, intent);
-        match parse(&broker.call(&request.bytes)?, &request.intent)? {
-            Reply::Produced { .. } => self.acknowledged[number] += 1,
-            refused if self.is_fixed() => return violation(format!("{name}: {refused:?}")),
+        let intent = RequestIntent::Produce { queue, first: 0, count: 1 };
+        let request = self.requests.produce(0, false, queue, 1, Flush::Sync.0, &run, intent);
+        match parse_response(&broker.call(&request.bytes)?, &request.intent)? {
+            ParsedResponse::Produced { .. } => self.acknowledged[number] += 1,
+            error if self.has_fixed_layout() => return violation(format!("{name}: {error:?}")),
             _ => {}
         }
         Ok(())
     }
 
-    /// Reads at most `most` messages of each queue of a broker. Returns whether there were any.
-    fn consume(&mut self, name: &'static str, most: u32) -> Verdict<bool> {
+    /// Reads at most `max_records` messages of each queue of a broker. Returns whether there were
+    /// any.
+    fn consume(&mut self, name: &'static str, max_records: u32) -> CheckResult<bool> {
         let broker = self.brokers.get_mut(name).filter(|broker| broker.is_online());
         let (Some(broker), Some(topic)) = (broker, self.name_server.get(name)) else {
             return Ok(false);
@@ -228,15 +237,17 @@ impl World {
         let before = self.delivered;
         for id in 0..topic.settings.read_queues {
             let next = self.offsets.entry((name, id)).or_default();
-            let wanted = Wanted { queue: (topic.id, id), offset: *next, generation: 0, wish: None };
-            let request = self.words.fetch(0, 0, 0, 0, 256 << 10, most, vec![wanted]);
-            let fetched = match parse(&broker.call(&request.bytes)?, &request.intent)? {
-                Reply::Fetched(fetched) => fetched,
-                refused => return violation(format!("{name}/{id}: {refused:?}")),
+            let target =
+                FetchTarget { queue: (topic.id, id), offset: *next, generation: 0, wish: None };
+            let request = self.requests.fetch(0, 0, 0, 0, 256 << 10, max_records, vec![target]);
+            let fetched = match parse_response(&broker.call(&request.bytes)?, &request.intent)? {
+                ParsedResponse::Fetched(fetched) => fetched,
+                error => return violation(format!("{name}/{id}: {error:?}")),
             };
             for record in fetched.iter().flat_map(|queue| &queue.records) {
                 let message_id = u128::from_be_bytes(record.message_id);
-                let (number, group) = ((message_id >> 64) as u64, message_id as usize);
+                let number = (message_id >> 64) as u64;
+                let group = message_id as usize;
                 let last = std::mem::replace(&mut self.delivered[group], number);
                 if number != last + 1 {
                     return violation(format!(
@@ -249,13 +260,13 @@ impl World {
         Ok(self.delivered != before)
     }
 
-    fn end(&mut self) -> Verdict<u64> {
-        for name in self.names() {
-            self.start(name)?;
-            self.heartbeats();
+    fn check_all_delivered(&mut self) -> CheckResult<u64> {
+        for name in self.broker_names() {
+            self.start_broker(name)?;
+            self.send_heartbeats();
             while self.consume(name, 1000)? {}
         }
-        let World { acknowledged, delivered, .. } = self;
+        let OrderingSimulation { acknowledged, delivered, .. } = self;
         if delivered != acknowledged {
             return violation(format!("lost: {delivered:?} of {acknowledged:?} are delivered"));
         }

@@ -1,38 +1,38 @@
-//! What operators and other brokers ask a broker about the run's FIFO topic.
+//! Requests that operators and other brokers send about the run's FIFO topic.
 
-use super::broker::Broker;
-use crate::{Verdict, Violation, violation};
+use super::broker::SingleShardBroker;
+use crate::{CheckResult, Violation, violation};
 use ringmq_schema::admin::{self, MessageType, TopicArgs};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::frame::{Frame, read_table};
-use ringmq_schema::layout::{Layout, PERMISSION_FIXED};
+use ringmq_schema::layout::{PERMISSION_FIXED, TopicLayout};
 use ringmq_schema::opcode::Opcode;
 
-const NAME: &str = "orders";
+const TOPIC_NAME: &str = "orders";
 
-pub(super) fn ask<T>(
-    broker: &mut Broker,
+pub(super) fn call_ok<T>(
+    broker: &mut SingleShardBroker,
     opcode: Opcode,
     build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
-) -> Verdict<Frame<'_>> {
+) -> CheckResult<Frame<'_>> {
     let mut request = Vec::new();
     FrameBuilder::new().request(&mut request, opcode, 0, 1, &[], build);
-    accepted(opcode, broker.call(&request)?)
+    require_ok(opcode, broker.call(&request)?)
 }
 
-fn accepted(opcode: Opcode, response: Frame<'_>) -> Verdict<Frame<'_>> {
+fn require_ok(opcode: Opcode, response: Frame<'_>) -> CheckResult<Frame<'_>> {
     match response.header.status() {
         Status::Ok => Ok(response),
         status => violation(format!("{} is refused: {status}", opcode.name())),
     }
 }
 
-pub(super) fn create(broker: &mut Broker, queues: u32) -> Verdict {
-    let created = ask(broker, Opcode::CreateTopic, |fbb| {
+pub(super) fn create(broker: &mut SingleShardBroker, queues: u32) -> CheckResult {
+    let created = call_ok(broker, Opcode::CreateTopic, |fbb| {
         let args = TopicArgs {
-            name: Some(fbb.create_string(NAME)),
+            name: Some(fbb.create_string(TOPIC_NAME)),
             read_queues: queues,
             write_queues: queues,
             message_type: MessageType::Fifo,
@@ -46,10 +46,10 @@ pub(super) fn create(broker: &mut Broker, queues: u32) -> Verdict {
     created.map(drop)
 }
 
-pub(super) fn fix(broker: &mut Broker, layout: &Layout) -> Verdict {
-    let fixed = ask(broker, Opcode::AlterTopic, |fbb| {
+pub(super) fn fix_layout(broker: &mut SingleShardBroker, layout: &TopicLayout) -> CheckResult {
+    let fixed = call_ok(broker, Opcode::AlterTopic, |fbb| {
         let args = TopicArgs {
-            name: Some(fbb.create_string(NAME)),
+            name: Some(fbb.create_string(TOPIC_NAME)),
             layout: Some(fbb.create_vector(&layout.to_bytes())),
             permission: PERMISSION_FIXED,
             ..TopicArgs::default()
@@ -60,25 +60,26 @@ pub(super) fn fix(broker: &mut Broker, layout: &Layout) -> Verdict {
     fixed.map(drop)
 }
 
-pub(super) fn drain(broker: &mut Broker, drained: bool) -> Verdict {
+pub(super) fn drain(broker: &mut SingleShardBroker, drained: bool) -> CheckResult {
     let args = admin::DrainBrokerArgs { drained, retired: false };
-    ask(broker, Opcode::DrainBroker, |fbb| admin::DrainBroker::create(fbb, &args)).map(drop)
+    call_ok(broker, Opcode::DrainBroker, |fbb| admin::DrainBroker::create(fbb, &args)).map(drop)
 }
 
-/// What a broker tells the others of its topics.
-pub(super) fn definitions(broker: &mut Broker) -> Verdict<Vec<u8>> {
+/// Returns the definitions that a broker shares with its peers.
+pub(super) fn query_definitions(broker: &mut SingleShardBroker) -> CheckResult<Vec<u8>> {
     let args = admin::QueryDefinitionsArgs { after: 0 };
-    let page =
-        ask(broker, Opcode::QueryDefinitions, |fbb| admin::QueryDefinitions::create(fbb, &args))?;
+    let page = call_ok(broker, Opcode::QueryDefinitions, |fbb| {
+        admin::QueryDefinitions::create(fbb, &args)
+    })?;
     Ok(page.table.to_vec())
 }
 
-/// A broker takes over what is newer in another one's [`definitions`].
-pub(super) fn take(broker: &mut Broker, definitions: &[u8]) -> Verdict {
+/// Makes a broker adopt what is newer in a peer's result of [`query_definitions`].
+pub(super) fn merge_definitions(broker: &mut SingleShardBroker, definitions: &[u8]) -> CheckResult {
     let mut request = Vec::new();
     FrameBuilder::forward(&mut request, Opcode::TakeDefinitions, 1, definitions);
     loop {
-        let taken = accepted(Opcode::TakeDefinitions, broker.call(&request)?)?;
+        let taken = require_ok(Opcode::TakeDefinitions, broker.call(&request)?)?;
         let taken = read_table::<admin::TakeDefinitionsAnswer<'_>>(taken.table);
         if taken.map_err(|error| Violation(error.to_string()))?.changed() == 0 {
             return Ok(());

@@ -1,15 +1,15 @@
 //! The replica page: blocks that are written one at a time, each durably.
 
-use super::Disk;
-use ringmq_core::seam::BLOCK_BYTES;
+use super::SimDisk;
+use ringmq_core::interface::BLOCK_BYTES;
 
-impl Disk {
-    /// Its blocks; empty: there is none.
+impl SimDisk {
+    /// The replica page's blocks; empty if there is none.
     pub fn page(&self) -> &[u8] {
         &self.page
     }
 
-    /// A block of it is written.
+    /// Writes one block of the replica page.
     pub fn write_page(&mut self, block: u64, bytes: &[u8]) {
         let at = block as usize * BLOCK_BYTES;
         let length = self.page.len().max(at + bytes.len());
@@ -17,8 +17,8 @@ impl Disk {
         self.page[at..at + bytes.len()].copy_from_slice(bytes);
     }
 
-    /// The machine fails while a block is written: some of its sectors land.
-    pub fn write_page_in_part(&mut self, block: u64, bytes: &[u8]) {
+    /// Simulates a crash during a block write: random sectors are written.
+    pub fn write_page_torn(&mut self, block: u64, bytes: &[u8]) {
         let at = block as usize * BLOCK_BYTES;
         let mut mixed = vec![0; bytes.len()];
         if let Some(before) = self.page.get(at..at + bytes.len()) {

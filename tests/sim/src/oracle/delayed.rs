@@ -1,33 +1,35 @@
-//! What is judged of delayed messages.
+//! Checks for delayed messages:
 //!
 //! - promise never-early: none is seen before the wall clock has reached its time;
-//! - one that was acknowledged comes in the end, once, unless it was taken back;
-//! - one that was taken back does not come.
+//! - an acknowledged message is eventually delivered once, unless it was recalled;
+//! - a recalled message is not delivered.
 //!
-//! Where the medium was spoiled the record of a delivery may be gone, and a message come again, or never.
+//! Corruption may destroy the record of a delivery, so that a message is delivered again, or never.
 
-use super::messages::{Fate, Message, Messages};
+use super::messages::{MessageHistory, MessageJournal, MessageState};
 use crate::disk::CrashKind;
-use crate::talk::{Received, Timer};
-use crate::{Verdict, violation};
+use crate::protocol::{RecallTarget, ReceivedRecord};
+use crate::{CheckResult, violation};
 
-/// So many messages are looked at for one that can be taken back.
-const RECALLABLE_MAX: usize = 64;
+/// Maximum messages searched for one that can be recalled.
+const RECALL_SEARCH_MAX: usize = 64;
 
-impl Message {
-    fn waits(&self) -> bool {
-        self.sent.deliver_ms != 0 && self.fate == Fate::Acknowledged && self.offset.is_none()
+impl MessageHistory {
+    fn is_pending_timer(&self) -> bool {
+        self.sent.deliver_ms != 0
+            && self.fate == MessageState::Acknowledged
+            && self.offset.is_none()
     }
 }
 
-impl Messages {
-    /// The latest time to which one was delayed.
+impl MessageJournal {
+    /// The latest delivery time of any message.
     pub fn last_due_ms(&self) -> i64 {
         self.messages.iter().map(|message| message.sent.deliver_ms).max().unwrap_or(0)
     }
 
-    /// The broker's clock has come to this.
-    pub fn wall_reached(&mut self, wall_ms: i64) {
+    /// Records the highest time that the broker's wall clock has reached.
+    pub fn observe_wall_clock(&mut self, wall_ms: i64) {
         self.wall_ms = self.wall_ms.max(wall_ms);
     }
 
@@ -36,19 +38,20 @@ impl Messages {
         self.messages.iter().any(|m| m.sent.deliver_ms != 0 && m.sent.shard == shard)
     }
 
-    /// How many delayed messages of a shard may wait: those that were due before `overdue_ms` do not.
-    pub fn may_wait(&self, shard: u16, overdue_ms: i64) -> u64 {
-        let may_wait = |m: &&Message| m.sent.shard == shard && m.sent.deliver_ms >= overdue_ms;
+    /// Upper bound on a shard's pending delayed messages, excluding those due before `overdue_ms`.
+    pub fn max_pending_timers(&self, shard: u16, overdue_ms: i64) -> u64 {
+        let may_wait =
+            |m: &&MessageHistory| m.sent.shard == shard && m.sent.deliver_ms >= overdue_ms;
         self.messages.iter().filter(may_wait).count() as u64
     }
 
-    /// One of the delayed messages that were acknowledged, not far behind the one with this number.
-    pub fn recallable(&self, near: u64) -> Option<Timer> {
+    /// Finds an acknowledged, pending delayed message at or shortly after index `near`.
+    pub fn find_recallable(&self, near: u64) -> Option<RecallTarget> {
         let first = near as usize % self.messages.len().max(1);
-        let mut some = self.messages.iter().zip(0..).skip(first).take(RECALLABLE_MAX);
+        let mut some = self.messages.iter().zip(0..).skip(first).take(RECALL_SEARCH_MAX);
         let (message, index) =
-            some.find(|(message, _)| message.waits() && message.timer.is_some())?;
-        Some(Timer {
+            some.find(|(message, _)| message.is_pending_timer() && message.timer.is_some())?;
+        Some(RecallTarget {
             index,
             shard: message.sent.shard,
             queue: message.sent.queue,
@@ -58,23 +61,23 @@ impl Messages {
         })
     }
 
-    /// A half message was committed without an offset.
-    pub(super) fn committed_delayed(&mut self, index: u32) -> Verdict {
+    /// Records a commit without an offset, which is valid only for a delayed half message.
+    pub(super) fn record_delayed_commit(&mut self, index: u32) -> CheckResult {
         let message = &mut self.messages[index as usize];
         if message.sent.deliver_ms == 0 {
             return violation(format!("message {index} is committed, and not said where"));
         }
-        message.fate = Fate::Acknowledged;
+        message.fate = MessageState::Acknowledged;
         Ok(())
     }
 
-    /// One is asked to be taken back.
-    pub fn recalling(&mut self, index: u32) {
+    /// Records that a recall request has reached the shard.
+    pub fn record_recall_request(&mut self, index: u32) {
         self.messages[index as usize].recalls += 1;
     }
 
-    /// One was taken back, so it was said.
-    pub fn recalled(&mut self, index: u32) -> Verdict {
+    /// Records a successful recall, and checks that the message was not delivered.
+    pub fn check_recalled(&mut self, index: u32) -> CheckResult {
         let message = &mut self.messages[index as usize];
         message.recalled = true;
         if message.offset.is_some() && !message.doubtful {
@@ -83,18 +86,22 @@ impl Messages {
         Ok(())
     }
 
-    /// A recall did not find its message.
-    pub(super) fn not_recalled(&self, index: u32, serves: impl Fn(u32) -> bool) -> Verdict {
+    /// Checks that `NotFound` is a valid response to a recall.
+    pub(super) fn check_recall_not_found(
+        &self,
+        index: u32,
+        serves: impl Fn(u32) -> bool,
+    ) -> CheckResult {
         let message = &self.messages[index as usize];
-        let is_pending = message.waits() && self.wall_ms < message.sent.deliver_ms;
+        let is_pending = message.is_pending_timer() && self.wall_ms < message.sent.deliver_ms;
         if is_pending && message.recalls == 1 && !message.doubtful && serves(message.sent.queue.0) {
             return violation(format!("a recall does not find message {index}: {message:?}"));
         }
         Ok(())
     }
 
-    /// A delayed message was seen.
-    pub(super) fn check_time(&self, index: u32, record: &Received) -> Verdict {
+    /// Checks that a delivered message has its delivery time, is not early, and was not recalled.
+    pub(super) fn check_delivery_time(&self, index: u32, record: &ReceivedRecord) -> CheckResult {
         let message = &self.messages[index as usize];
         let due_ms = message.sent.deliver_ms;
         if record.deliver_ms != due_ms {
@@ -113,24 +120,25 @@ impl Messages {
         Ok(())
     }
 
-    /// A life ended: what was not durable, and what lies on a spoiled medium, may never come, or again.
-    pub(super) fn delayed_crashed(&mut self, kind: CrashKind) {
+    /// After a crash, marks undelivered delayed messages that need not survive it as in doubt.
+    pub(super) fn doubt_delayed_after_crash(&mut self, kind: CrashKind) {
         for message in self.messages.iter_mut().filter(|m| m.sent.deliver_ms != 0) {
             message.doubtful |= message.offset.is_none() && !message.must_survive(kind);
         }
     }
 
-    /// A write unit of a shard's log was spoiled.
-    pub(super) fn doubt_delayed(&mut self, shard: u16) {
-        let delayed =
-            |message: &&mut Message| message.sent.deliver_ms != 0 && message.sent.shard == shard;
+    /// Marks a shard's delayed messages as in doubt, after a write unit of its log was corrupted.
+    pub(super) fn doubt_delayed_after_corruption(&mut self, shard: u16) {
+        let delayed = |message: &&mut MessageHistory| {
+            message.sent.deliver_ms != 0 && message.sent.shard == shard
+        };
         self.messages.iter_mut().filter(delayed).for_each(|message| message.doubtful = true);
     }
 
-    /// Whatever was acknowledged, and belongs to a topic that `serves`, must have been seen.
-    pub(super) fn all_delivered(&self, serves: impl Fn(u32) -> bool) -> Verdict {
+    /// Checks that every acknowledged delayed message of a topic that `serves` was seen.
+    pub(super) fn check_all_delayed_delivered(&self, serves: impl Fn(u32) -> bool) -> CheckResult {
         let lost = self.messages.iter().zip(0_u32..).find(|(message, _)| {
-            message.waits()
+            message.is_pending_timer()
                 && !message.doubtful
                 && message.recalls == 0
                 && serves(message.sent.queue.0)

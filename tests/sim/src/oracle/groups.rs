@@ -1,64 +1,67 @@
-//! Who was told to own which queue under which generation, and which commits counted.
+//! Tracks which member was assigned which queue under which generation, and which commits were
+//! accepted.
 //!
-//! What is judged, promise one-owner:
+//! Checks, for promise one-owner:
 //! - a generation of a queue in a group belongs to one member, for ever;
-//! - once a generation was told, an older one is not told any more, and nothing committed under it counts;
-//! - an acknowledged commit never moves back but by a reset;
-//! - nothing counts after a reset that was committed under a generation told before it.
+//! - once a generation was assigned, no older one is assigned, and no commit under an older one is
+//!   accepted;
+//! - an acknowledged commit never moves back except by a reset;
+//! - after a reset, no commit under a generation assigned before it is accepted.
 
 use crate::disk::CrashKind;
-use crate::talk::{Entry, OffsetsOf, QueueKey};
-use crate::{Verdict, violation};
+use crate::protocol::{OffsetCommit, QueueKey, ReportedOffsets};
+use crate::{CheckResult, violation};
 use std::collections::BTreeMap;
 
 /// A queue in a group.
-type Place = (u32, QueueKey);
+type GroupQueueKey = (u32, QueueKey);
 
 #[derive(Debug, Default)]
-struct Committed {
-    /// Acknowledged commits of this life that count: when, and where to.
+struct CommitHistory {
+    /// Effective commits acknowledged in this incarnation: time and offset.
     recent: Vec<(u64, u64)>,
-    /// Acknowledged and safe from everything but a reset.
+    /// The durable committed offset. Only a reset lowers it.
     floor: Option<u64>,
-    /// Acknowledged shortly before a kill: safe once the log has recovered.
-    killed: Option<u64>,
-    /// Everything anybody asked for that may count, and the highest generation under which.
-    asked: BTreeMap<u64, u32>,
-    /// Resets under way; commits delivered before this moment do not count.
+    /// The offset acknowledged shortly before a kill. It is durable once the log has recovered.
+    before_kill: Option<u64>,
+    /// Requested offsets that may have taken effect, each with its highest generation.
+    requested: BTreeMap<u64, u32>,
+    /// Resets in flight. Commits delivered before `reset_event` have no effect.
     resets: u32,
-    reset_moment: u64,
-    /// Highest generation told before the resets under way, and before the last that was answered.
-    told_before: u32,
-    stale: u32,
-    /// Highest generation told or accepted, and when it was first.
+    reset_event: u64,
+    /// Highest generation assigned before the resets in flight, and before the last completed
+    /// reset.
+    assigned_before_reset: u32,
+    stale_generation: u32,
+    /// Highest generation assigned or accepted, and the event in which it first appeared.
     fence: (u32, u64),
 }
 
-impl Committed {
-    fn expected(&self) -> Option<u64> {
+impl CommitHistory {
+    fn min_committed(&self) -> Option<u64> {
         let recent = self.recent.iter().map(|(_, offset)| *offset).max();
-        recent.max(self.killed).max(self.floor)
+        recent.max(self.before_kill).max(self.floor)
     }
 }
 
-/// See the module.
+/// Checks queue ownership and committed offsets of consumer groups.
 #[derive(Debug, Default)]
-pub struct Groups {
-    owners: BTreeMap<(Place, u32), u128>,
-    committed: BTreeMap<Place, Committed>,
+pub struct GroupOracle {
+    owners: BTreeMap<(GroupQueueKey, u32), u128>,
+    committed: BTreeMap<GroupQueueKey, CommitHistory>,
 }
 
-impl Groups {
-    /// A member was told its queues.
-    pub fn told(
+impl GroupOracle {
+    /// Checks and records the queue assignment that a member received.
+    pub fn check_assignment(
         &mut self,
         group: u32,
         member: u128,
         queues: &[(QueueKey, u32)],
-        moment: u64,
-    ) -> Verdict {
+        event: u64,
+    ) -> CheckResult {
         for (queue, generation) in queues {
-            self.owns(group, *queue, *generation, member)?;
+            self.check_single_owner(group, *queue, *generation, member)?;
             let fence = &mut self.committed.entry((group, *queue)).or_default().fence;
             if *generation < fence.0 {
                 return violation(format!(
@@ -67,14 +70,20 @@ impl Groups {
                 ));
             }
             if *generation > fence.0 {
-                *fence = (*generation, moment);
+                *fence = (*generation, event);
             }
         }
         Ok(())
     }
 
     /// promise: one-owner
-    fn owns(&mut self, group: u32, queue: QueueKey, generation: u32, member: u128) -> Verdict {
+    fn check_single_owner(
+        &mut self,
+        group: u32,
+        queue: QueueKey,
+        generation: u32,
+        member: u128,
+    ) -> CheckResult {
         let owner = *self.owners.entry(((group, queue), generation)).or_insert(member);
         if owner != member || generation == 0 {
             return violation(format!(
@@ -84,24 +93,24 @@ impl Groups {
         Ok(())
     }
 
-    /// A commit goes out; a reset under the highest generation there can be.
-    pub fn asks(&mut self, group: u32, entry: &Entry) {
+    /// Records a commit request, whose offset may take effect from now on.
+    pub fn record_commit_request(&mut self, group: u32, entry: &OffsetCommit) {
         let committed = self.committed.entry((group, entry.queue)).or_default();
-        let generation = committed.asked.entry(entry.offset).or_default();
+        let generation = committed.requested.entry(entry.offset).or_default();
         *generation = entry.generation.max(*generation);
     }
 
-    /// A commit was accepted that had been delivered at moment `delivered`.
-    pub fn accepted(
+    /// Checks an accepted commit that reached the shard in event `delivered`.
+    pub fn check_accepted_commit(
         &mut self,
         group: u32,
         member: u128,
-        entry: &Entry,
+        entry: &OffsetCommit,
         delivered: u64,
         now: (u64, u64),
-    ) -> Verdict {
-        let (now_us, moment) = now;
-        self.owns(group, entry.queue, entry.generation, member)?;
+    ) -> CheckResult {
+        let (now_us, event) = now;
+        self.check_single_owner(group, entry.queue, entry.generation, member)?;
         let committed = self.committed.entry((group, entry.queue)).or_default();
         let (generation, since) = committed.fence;
         // promise: one-owner
@@ -112,99 +121,113 @@ impl Groups {
             ));
         }
         if entry.generation > generation {
-            committed.fence = (entry.generation, moment);
+            committed.fence = (entry.generation, event);
         }
-        if entry.generation <= committed.stale && delivered > committed.reset_moment {
+        if entry.generation <= committed.stale_generation && delivered > committed.reset_event {
             return violation(format!(
                 "group {group}, queue {:?}: a commit under generation {} counts after a reset when {} was told",
-                entry.queue, entry.generation, committed.stale
+                entry.queue, entry.generation, committed.stale_generation
             ));
         }
-        if committed.resets == 0 && delivered > committed.reset_moment {
+        if committed.resets == 0 && delivered > committed.reset_event {
             committed.recent.push((now_us, entry.offset));
         }
         Ok(())
     }
 
-    /// A reset is delivered: from now on either offset is right.
-    pub fn resetting(&mut self, group: u32, entry: &Entry) {
+    /// Records a reset request. From now on both the old and the new offset are valid.
+    pub fn record_reset_request(&mut self, group: u32, entry: &OffsetCommit) {
         let committed = self.committed.entry((group, entry.queue)).or_default();
-        committed.asked.insert(entry.offset, u32::MAX);
+        committed.requested.insert(entry.offset, u32::MAX);
         if committed.resets == 0 {
-            committed.told_before = committed.fence.0;
+            committed.assigned_before_reset = committed.fence.0;
         }
         committed.resets += 1;
         committed.floor = committed.floor.map(|floor| floor.min(entry.offset));
-        committed.killed = committed.killed.map(|killed| killed.min(entry.offset));
+        committed.before_kill = committed.before_kill.map(|killed| killed.min(entry.offset));
         for (_, offset) in &mut committed.recent {
             *offset = entry.offset.min(*offset);
         }
     }
 
-    /// A reset was answered, and done or not.
-    pub fn reset(&mut self, group: u32, entry: &Entry, done: bool, moment: u64) {
+    /// Records the response to a reset; `done` means that it succeeded.
+    pub fn record_reset_response(
+        &mut self,
+        group: u32,
+        entry: &OffsetCommit,
+        done: bool,
+        event: u64,
+    ) {
         let committed = self.committed.entry((group, entry.queue)).or_default();
         committed.resets = committed.resets.saturating_sub(1);
-        committed.reset_moment = moment;
+        committed.reset_event = event;
         if done {
-            let stale = committed.told_before.max(committed.stale);
-            committed.stale = stale;
-            committed.asked.retain(|_, generation| *generation > stale);
+            let stale = committed.assigned_before_reset.max(committed.stale_generation);
+            committed.stale_generation = stale;
+            committed.requested.retain(|_, generation| *generation > stale);
         }
     }
 
     /// Groups that have committed something.
-    pub fn known(&self) -> Vec<u32> {
+    pub fn group_ids(&self) -> Vec<u32> {
         let mut groups: Vec<u32> = self.committed.keys().map(|(group, _)| *group).collect();
         groups.dedup();
         groups
     }
 
-    /// What the group is known to have committed at least.
-    pub fn floor(&self, group: u32, queue: QueueKey) -> Option<u64> {
-        self.committed.get(&(group, queue)).and_then(Committed::expected)
+    /// The known lower bound of a group's committed offset.
+    pub fn min_committed(&self, group: u32, queue: QueueKey) -> Option<u64> {
+        self.committed.get(&(group, queue)).and_then(CommitHistory::min_committed)
     }
 
-    /// Offsets were told that were asked for when `floor` was known.
-    pub fn offsets(&self, group: u32, told: &OffsetsOf, floor: Option<u64>) -> Verdict {
-        let Some(committed) = self.committed.get(&(group, told.queue)) else { return Ok(()) };
-        // A reset between question and answer moves it back rightly.
-        let floor = floor.min(committed.expected());
-        let back = floor.is_some_and(|floor| told.committed < floor as i64);
-        if back {
+    /// Checks a reported committed offset. `floor` is its lower bound when the query arrived.
+    pub fn check_offsets(
+        &self,
+        group: u32,
+        reported: &ReportedOffsets,
+        floor: Option<u64>,
+    ) -> CheckResult {
+        let Some(committed) = self.committed.get(&(group, reported.queue)) else { return Ok(()) };
+        // A reset between request and response may lower the offset.
+        let floor = floor.min(committed.min_committed());
+        let went_back = floor.is_some_and(|floor| reported.committed < floor as i64);
+        if went_back {
             return violation(format!(
-                "group {group}: committed {told:?}, where {floor:?} had been acknowledged"
+                "group {group}: committed {reported:?}, where {floor:?} had been acknowledged"
             ));
         }
-        if told.committed >= 0 && !committed.asked.contains_key(&(told.committed as u64)) {
-            return violation(format!("group {group}: {told:?} was never committed"));
+        if reported.committed >= 0
+            && !committed.requested.contains_key(&(reported.committed as u64))
+        {
+            return violation(format!("group {group}: {reported:?} was never committed"));
         }
-        if told.committed > told.max_offset as i64 {
-            return violation(format!("group {group}: committed beyond the end, {told:?}"));
+        if reported.committed > reported.max_offset as i64 {
+            return violation(format!("group {group}: committed beyond the end, {reported:?}"));
         }
         Ok(())
     }
 
-    /// A life ended. Commits are flushed like ASYNC messages: power takes those younger than `interval_us`.
-    pub fn crashed(&mut self, kind: CrashKind, now_us: u64, interval_us: Option<u64>) {
+    /// Records a crash. Commits are flushed like ASYNC messages: a power loss may drop those
+    /// younger than `interval_us`.
+    pub fn record_crash(&mut self, kind: CrashKind, now_us: u64, interval_us: Option<u64>) {
         for committed in self.committed.values_mut() {
             committed.resets = 0;
             let recent = std::mem::take(&mut committed.recent);
             let safe = |at: u64| interval_us.is_some_and(|interval| at + interval < now_us);
             let kept = recent.iter().filter(|(at, _)| safe(*at)).map(|(_, offset)| *offset).max();
             let all = recent.iter().map(|(_, offset)| *offset).max();
-            committed.killed = match kind {
-                CrashKind::Kill => committed.killed.max(all),
+            committed.before_kill = match kind {
+                CrashKind::Kill => committed.before_kill.max(all),
                 CrashKind::PowerLoss => None,
             };
             committed.floor = committed.floor.max(kept);
         }
     }
 
-    /// Every shard has recovered, which makes durable what it found.
-    pub fn recovered(&mut self) {
+    /// Records that every shard has recovered, which makes the recovered commits durable.
+    pub fn record_recovery(&mut self) {
         for committed in self.committed.values_mut() {
-            committed.floor = committed.floor.max(committed.killed.take());
+            committed.floor = committed.floor.max(committed.before_kill.take());
         }
     }
 }

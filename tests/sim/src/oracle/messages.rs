@@ -1,47 +1,48 @@
 //! Every message ever sent, and where it was acknowledged or seen.
 //!
-//! What is judged:
-//! - promise ack-is-durable: an acknowledged message is there after a crash, as its flush mode says;
-//! - promise prefix: what is lost with the power lies behind all that is left, nothing lost comes back, and no
+//! Checks:
+//! - promise ack-is-durable: an acknowledged message survives a crash, as far as its flush mode
+//!   promises;
+//! - promise prefix: a power loss drops only a suffix of the log, nothing lost comes back, and no
 //!   byte is foreign;
-//! - promise fifo: an offset has one message and a message one offset, for as long as anybody may rely on it;
-//!   messages of one connection lie in the order in which they were sent;
-//! - what a consumer saw lies on the medium, and stays.
+//! - promise fifo: an offset has one message and a message one offset, for as long as anybody may
+//!   rely on it; messages of one connection are stored in the order in which they were sent;
+//! - a message that a consumer saw is on the medium, and stays there.
 
-use crate::disk::{CrashKind, Disk};
-use crate::talk::{QueueKey, Received, Traits};
-use crate::{Summary, Verdict, violation};
+use crate::disk::{CrashKind, SimDisk};
+use crate::protocol::{MessageAttributes, QueueKey, ReceivedRecord};
+use crate::{CheckResult, RunSummary, violation};
 use ringmq_schema::error::Status;
 use ringmq_schema::record::NO_OFFSET;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-/// What is known of a message.
+/// What the oracle knows about whether a message is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum MessageState {
     /// Sent; may or may not be stored.
     Open,
-    /// Stored, as its receipt says.
+    /// Stored, according to the broker's acknowledgement.
     Acknowledged,
-    /// Refused for good: must not be seen.
+    /// Definitely rejected: must not be seen.
     Refused,
-    /// Not there after a restart: must not come back.
+    /// Missing after a restart: must not come back.
     Gone,
 }
 
 /// A message as it was sent.
 #[derive(Debug, Clone, Copy)]
 #[allow(missing_docs)]
-pub struct Sent {
+pub struct SentMessage {
     pub queue: QueueKey,
     pub shard: u16,
     pub connection: u64,
     pub payload_checksum: u32,
     pub payload_bytes: u32,
     pub tag_hash: u32,
-    pub traits: Traits,
+    pub traits: MessageAttributes,
     pub born_ms: i64,
-    /// Not to be delivered before; 0: at once.
+    /// Earliest delivery time; 0: at once.
     pub deliver_ms: i64,
     /// A half message: it is delivered when its transaction is committed.
     pub is_half: bool,
@@ -50,101 +51,106 @@ pub struct Sent {
 }
 
 #[derive(Debug)]
-pub(super) struct Message {
-    pub(super) sent: Sent,
-    pub(super) fate: Fate,
+pub(super) struct MessageHistory {
+    pub(super) sent: SentMessage,
+    pub(super) fate: MessageState,
     pub(super) offset: Option<u64>,
     pub(super) position: Option<u64>,
-    /// When it was acknowledged in this life.
+    /// When the message was acknowledged, if in this incarnation.
     acknowledged_us: Option<u64>,
-    /// A consumer saw it, or it was acknowledged longer ago than the flush interval: it stays, whatever comes.
+    /// The message must survive any crash: a consumer saw it, or its acknowledgement is older than
+    /// the flush interval.
     pub(super) sure: bool,
-    /// Its offset is below the end of its queue, which damage may have moved: it may be gone with the power.
+    /// The message may have been lost in a power failure although its offset is below the queue's
+    /// end, which corruption may have moved.
     pub(super) doubtful: bool,
-    /// Where a delayed message waits, as it was acknowledged.
+    /// Log position of a delayed message, from its acknowledgement.
     pub(super) timer: Option<u64>,
     /// A half message whose commit nobody has sent, or that was rolled back.
     hidden: bool,
-    /// Its producer sends it again until it knows that it is stored.
+    /// An idempotent producer resends the message until it is acknowledged.
     pub(super) repeats: bool,
-    /// How many requests to recall it have arrived.
+    /// Number of recall requests that have reached the shard.
     pub(super) recalls: u32,
-    /// One of them has succeeded.
+    /// A recall has succeeded.
     pub(super) recalled: bool,
 }
 
-impl Message {
+impl MessageHistory {
     pub(super) fn must_survive(&self, kind: CrashKind) -> bool {
-        self.sure || self.fate == Fate::Acknowledged && (self.sent.sync || kind == CrashKind::Kill)
+        self.sure
+            || self.fate == MessageState::Acknowledged
+                && (self.sent.sync || kind == CrashKind::Kill)
     }
 
-    /// The power failed since it was acknowledged, and nobody has asked yet what was left.
-    pub(super) fn may_have_gone(&self) -> bool {
+    /// Whether a power loss since the acknowledgement may have dropped the message, which no audit
+    /// has checked yet.
+    pub(super) fn may_be_lost_in_crash(&self) -> bool {
         !self.sure && !self.sent.sync && self.acknowledged_us.is_none()
     }
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Queue {
+pub(super) struct QueueHistory {
     pub(super) slots: Vec<Option<u32>>,
     high_watermark: u64,
-    /// Offsets that were told to be damaged: nothing else ever gets them.
-    pub(super) lost: BTreeSet<u64>,
-    /// First offset that is still there, as told.
-    pub(super) min: u64,
+    /// Offsets that were reported as corrupt. No other message may get them.
+    pub(super) corrupt_offsets: BTreeSet<u64>,
+    /// The queue's minimum offset, as reported.
+    pub(super) min_offset: u64,
 }
 
-/// See the module.
+/// The journal of all sent messages, which checks their durability, offsets and order.
 #[derive(Debug)]
-pub struct Messages {
-    /// Marks this run's message ids.
-    mark: u64,
-    pub(super) messages: Vec<Message>,
-    pub(super) queues: BTreeMap<QueueKey, Queue>,
-    /// By shard: what was retired or punched, and what was spoiled on the medium.
+pub struct MessageJournal {
+    /// First half of all message ids of this run.
+    id_prefix: u64,
+    pub(super) messages: Vec<MessageHistory>,
+    pub(super) queues: BTreeMap<QueueKey, QueueHistory>,
+    /// Log ranges by shard: retired or punched ones, and corrupted ones.
     retired: BTreeMap<u16, Vec<Range<u64>>>,
-    pub(super) rotten: BTreeMap<u16, Vec<Range<u64>>>,
-    /// The highest that the broker's wall clock ever was.
+    pub(super) corrupt_ranges: BTreeMap<u16, Vec<Range<u64>>>,
+    /// The highest time that the broker's wall clock has reached.
     pub(super) wall_ms: i64,
-    /// Messages on a narrow disk that do not expire.
-    kept: u32,
-    /// The last position that was told.
+    /// Number of non-expiring messages sent in the `NarrowDisk` scenario.
+    retained_count: u32,
+    /// The highest acknowledged log position.
     log_end: u64,
 }
 
-impl Messages {
-    /// An empty journal; `mark` is in every message id.
-    pub fn new(mark: u64) -> Messages {
-        Messages {
-            mark,
+impl MessageJournal {
+    /// An empty journal; `id_prefix` is in every message id.
+    pub fn new(id_prefix: u64) -> MessageJournal {
+        MessageJournal {
+            id_prefix,
             messages: Vec::new(),
             queues: BTreeMap::new(),
             retired: BTreeMap::new(),
-            rotten: BTreeMap::new(),
+            corrupt_ranges: BTreeMap::new(),
             wall_ms: 0,
-            kept: 0,
+            retained_count: 0,
             log_end: 0,
         }
     }
 
-    /// How many were sent.
+    /// Number of messages sent.
     pub fn count(&self) -> u32 {
         self.messages.len() as u32
     }
 
-    /// The last position of a message that was told.
+    /// The highest acknowledged log position.
     pub fn log_end(&self) -> u64 {
         self.log_end
     }
 
-    /// Messages on a narrow disk that do not expire.
-    pub fn kept(&self) -> u32 {
-        self.kept
+    /// Number of non-expiring messages sent in the `NarrowDisk` scenario.
+    pub fn retained_count(&self) -> u32 {
+        self.retained_count
     }
 
-    /// One more is sent.
-    pub fn keep(&mut self) {
-        self.kept += 1;
+    /// Counts one more non-expiring message.
+    pub fn count_retained(&mut self) {
+        self.retained_count += 1;
     }
 
     /// Whether the acknowledgement of a message promises that it survives power loss.
@@ -155,26 +161,27 @@ impl Messages {
     /// The id of message `index`.
     pub fn id(&self, index: u32) -> [u8; 16] {
         let mut id = [0; 16];
-        id[..8].copy_from_slice(&self.mark.to_le_bytes());
+        id[..8].copy_from_slice(&self.id_prefix.to_le_bytes());
         id[8..].copy_from_slice(&u64::from(index).to_le_bytes());
         id
     }
 
-    fn index(&self, id: &[u8; 16]) -> Option<u32> {
+    fn index_of(&self, id: &[u8; 16]) -> Option<u32> {
         let mut parts = [[0; 8]; 2];
         parts[0].copy_from_slice(&id[..8]);
         parts[1].copy_from_slice(&id[8..]);
         let index = u64::from_le_bytes(parts[1]);
-        let known = u64::from_le_bytes(parts[0]) == self.mark && index < self.messages.len() as u64;
+        let known =
+            u64::from_le_bytes(parts[0]) == self.id_prefix && index < self.messages.len() as u64;
         known.then_some(index as u32)
     }
 
-    /// Notes what is about to be sent; its number is [`Messages::count`] before.
-    pub fn send(&mut self, sent: Sent) {
-        self.messages.push(Message {
+    /// Records a message about to be sent. Its index is [`MessageJournal::count`] before the call.
+    pub fn record_send(&mut self, sent: SentMessage) {
+        self.messages.push(MessageHistory {
             hidden: sent.is_half,
             sent,
-            fate: Fate::Open,
+            fate: MessageState::Open,
             offset: None,
             position: None,
             acknowledged_us: None,
@@ -187,22 +194,22 @@ impl Messages {
         });
     }
 
-    /// First offset of a queue that nobody is known to have seen or got acknowledged.
-    pub fn end(&self, queue: QueueKey) -> u64 {
+    /// The offset after the last one that was seen or acknowledged in a queue.
+    pub fn end_offset(&self, queue: QueueKey) -> u64 {
         self.queues.get(&queue).map_or(0, |q| q.slots.len() as u64)
     }
 
-    /// `count` messages from `first` on were acknowledged.
+    /// Checks and records the acknowledgement of `count` messages from index `first`.
     #[allow(clippy::too_many_arguments)]
-    pub fn acknowledged(
+    pub fn check_ack(
         &mut self,
         (first, count): (u32, u32),
         (base, records): (u64, u32),
         position: u64,
         now_us: u64,
-        disk: &Disk,
-        summary: &mut Summary,
-    ) -> Verdict {
+        disk: &SimDisk,
+        summary: &mut RunSummary,
+    ) -> CheckResult {
         if records != count {
             return violation(format!("{count} messages sent, {records} acknowledged"));
         }
@@ -211,10 +218,10 @@ impl Messages {
         for step in 0..count {
             let index = first + step;
             let message = &mut self.messages[index as usize];
-            if message.fate != Fate::Open {
+            if message.fate != MessageState::Open {
                 return violation(format!("message {index} acknowledged: {message:?}"));
             }
-            message.fate = Fate::Acknowledged;
+            message.fate = MessageState::Acknowledged;
             message.acknowledged_us = Some(now_us);
             durable |= message.sent.sync;
             if base == NO_OFFSET {
@@ -230,21 +237,23 @@ impl Messages {
                     return violation(format!("message {index} is not at {position}: {message:?}"));
                 }
             }
-            self.bind(index, base + u64::from(step))?;
+            self.bind_offset(index, base + u64::from(step))?;
         }
         summary.acknowledged += u64::from(count);
         // promise: ack-is-durable
         let shard = self.messages[first as usize].sent.shard;
-        if !disk.holds(position, &self.id(first), durable) && !self.is_retired(shard, position) {
+        if !disk.has_message(position, &self.id(first), durable)
+            && !self.is_retired(shard, position)
+        {
             let how = if durable { "SYNC, is not on the medium" } else { "ASYNC, is not written" };
             return violation(format!("message {first} at {position}, acknowledged {how}"));
         }
         Ok(())
     }
 
-    /// `count` messages from `first` on were refused.
-    pub fn refused(&mut self, (first, count): (u32, u32), status: Status) -> Verdict {
-        // After these the messages may be stored all the same.
+    /// Checks and records the rejection of `count` messages from index `first`.
+    pub fn check_rejection(&mut self, (first, count): (u32, u32), status: Status) -> CheckResult {
+        // After these errors the messages may still be stored.
         let unknown = matches!(
             status,
             Status::Internal
@@ -261,29 +270,29 @@ impl Messages {
                 };
             }
             if !unknown {
-                message.fate = Fate::Refused;
+                message.fate = MessageState::Refused;
             }
         }
         Ok(())
     }
 
-    /// A consumer or auditor got a record.
-    pub fn saw(&mut self, record: &Received, disk: &Disk) -> Verdict {
-        let Some(index) = self.index(&record.message_id) else {
+    /// Checks a record that a consumer or the auditor received against what was sent.
+    pub fn check_received(&mut self, record: &ReceivedRecord, disk: &SimDisk) -> CheckResult {
+        let Some(index) = self.index_of(&record.message_id) else {
             return violation(format!("a record that nobody sent: {record:?}"));
         };
-        // Its checksum says so: a consumer does not take it for what was sent.
+        // The checksum fails, so a consumer does not mistake the record for what was sent.
         if record.is_broken {
-            let is_rotten =
-                self.is_rotten(self.messages[index as usize].sent.shard, record.position);
-            if !is_rotten {
+            let is_corrupt =
+                self.is_corrupt(self.messages[index as usize].sent.shard, record.position);
+            if !is_corrupt {
                 return violation(format!("a consumer got a broken record: {record:?}"));
             }
-            self.bind(index, record.offset)?;
-            self.queues.entry(record.queue).or_default().lost.insert(record.offset);
+            self.bind_offset(index, record.offset)?;
+            self.queues.entry(record.queue).or_default().corrupt_offsets.insert(record.offset);
             return Ok(());
         }
-        self.check_time(index, record)?;
+        self.check_delivery_time(index, record)?;
         let message = &mut self.messages[index as usize];
         let sent = &message.sent;
         let same = sent.queue == record.queue
@@ -295,7 +304,7 @@ impl Messages {
         if !same {
             return violation(format!("message {index} came back changed: {record:?}, {sent:?}"));
         }
-        if matches!(message.fate, Fate::Refused | Fate::Gone) {
+        if matches!(message.fate, MessageState::Refused | MessageState::Gone) {
             return violation(format!("message {index} is visible: {message:?}"));
         }
         // promise: prefix
@@ -308,10 +317,10 @@ impl Messages {
         }
         message.position = Some(record.position);
         message.sure = true;
-        self.bind(index, record.offset)?;
-        // promise: prefix (visible-is-durable). What has expired since it was read is not there any more.
+        self.bind_offset(index, record.offset)?;
+        // promise: prefix (visible-is-durable). A record may have expired since it was read.
         let shard = self.messages[index as usize].sent.shard;
-        if !disk.holds(record.position, &record.message_id, true)
+        if !disk.has_message(record.position, &record.message_id, true)
             && !self.is_retired(shard, record.position)
         {
             return violation(format!(
@@ -321,21 +330,21 @@ impl Messages {
         Ok(())
     }
 
-    /// A half message may be seen from now on, or must not.
-    pub fn hide(&mut self, index: u32, hidden: bool) {
+    /// Sets whether a half message must be invisible to consumers.
+    pub fn set_hidden(&mut self, index: u32, hidden: bool) {
         self.messages[index as usize].hidden = hidden;
     }
 
-    /// A half message was committed, and is at this offset.
-    pub fn committed(&mut self, index: u32, offset: u64, now_us: u64) -> Verdict {
+    /// Records that a half message was committed at `offset`.
+    pub fn record_commit(&mut self, index: u32, offset: u64, now_us: u64) -> CheckResult {
         let message = &mut self.messages[index as usize];
-        message.fate = Fate::Acknowledged;
+        message.fate = MessageState::Acknowledged;
         message.acknowledged_us = Some(now_us);
-        self.bind(index, offset)
+        self.bind_offset(index, offset)
     }
 
-    /// A half message was rolled back.
-    pub fn rolled_back(&self, index: u32) -> Verdict {
+    /// Checks that a rolled-back half message was never seen.
+    pub fn check_rollback(&self, index: u32) -> CheckResult {
         let message = &self.messages[index as usize];
         if message.offset.is_some() {
             return violation(format!("message {index} was seen, and rolled back: {message:?}"));
@@ -344,22 +353,23 @@ impl Messages {
     }
 
     /// The half message with this id, and its queue.
-    pub fn half_of(&self, id: &[u8; 16]) -> Verdict<(u32, QueueKey)> {
-        let half = self.index(id).map(|index| (index, &self.messages[index as usize].sent));
+    pub fn half_message_by_id(&self, id: &[u8; 16]) -> CheckResult<(u32, QueueKey)> {
+        let half = self.index_of(id).map(|index| (index, &self.messages[index as usize].sent));
         match half.filter(|(_, sent)| sent.is_half) {
             Some((index, sent)) => Ok((index, sent.queue)),
             None => violation(format!("nobody sent the half message {id:?}")),
         }
     }
 
-    /// Which half message a producer is asked for.
-    pub fn half(&self, record: &Received) -> Verdict<u32> {
-        let index = self.index(&record.message_id);
+    /// Returns the index of the half message in a check-back, after comparing it with what was
+    /// sent.
+    pub fn match_half_message(&self, record: &ReceivedRecord) -> CheckResult<u32> {
+        let index = self.index_of(&record.message_id);
         let is_same = |index: &u32| {
             let message = &self.messages[*index as usize];
             let sent = &message.sent;
             sent.is_half
-                && message.fate != Fate::Refused
+                && message.fate != MessageState::Refused
                 && sent.queue == record.queue
                 && sent.payload_checksum == record.payload_checksum
                 && sent.born_ms == record.born_ms
@@ -371,9 +381,10 @@ impl Messages {
         }
     }
 
-    fn bind(&mut self, index: u32, offset: u64) -> Verdict {
+    fn bind_offset(&mut self, index: u32, offset: u64) -> CheckResult {
         let message = &mut self.messages[index as usize];
-        // Damage that took the record of a delivery may have it happen again.
+        // If corruption destroyed the record of a delivery, a delayed message may be delivered
+        // again.
         let may_repeat = message.sent.deliver_ms != 0 && message.doubtful;
         if !may_repeat && message.offset.is_some_and(|other| other != offset) {
             return violation(format!("message {index} is at {offset} as well: {message:?}"));
@@ -381,7 +392,9 @@ impl Messages {
         message.offset = Some(offset);
         let queue = self.queues.entry(message.sent.queue).or_default();
         // promise: fifo
-        if queue.lost.contains(&offset) && queue.slots.get(offset as usize) != Some(&Some(index)) {
+        if queue.corrupt_offsets.contains(&offset)
+            && queue.slots.get(offset as usize) != Some(&Some(index))
+        {
             let message = &self.messages[index as usize];
             return violation(format!(
                 "message {index} has {offset}, which was told to be lost: {message:?}"
@@ -397,15 +410,16 @@ impl Messages {
         }
         let is_delayed = message.sent.deliver_ms != 0;
         match slots[at] {
-            // It went with the power, and this one was delivered before anybody asked what was left.
+            // The other message was lost in a power failure, and this delayed one took its offset
+            // before the audit.
             Some(other)
                 if is_delayed
                     && other != index
-                    && self.messages[other as usize].may_have_gone() =>
+                    && self.messages[other as usize].may_be_lost_in_crash() =>
             {
                 slots[at] = Some(index);
                 let other = &mut self.messages[other as usize];
-                (other.fate, other.offset) = (Fate::Gone, None);
+                (other.fate, other.offset) = (MessageState::Gone, None);
                 Ok(())
             }
             // promise: fifo
@@ -420,33 +434,35 @@ impl Messages {
         }
     }
 
-    /// The high watermark of a queue was told.
-    pub fn high_watermark(&mut self, queue: QueueKey, told: u64) -> Verdict {
-        self.high_watermark_since(queue, told, None)
+    /// Checks that a queue's reported high watermark has not fallen, and records it.
+    pub fn check_high_watermark(&mut self, queue: QueueKey, reported: u64) -> CheckResult {
+        self.check_high_watermark_since(queue, reported, None)
     }
 
-    /// It was told in an answer that began when `since` was known.
-    pub fn high_watermark_since(
+    /// Like `check_high_watermark`, for a response that began when the known watermark was `since`.
+    pub fn check_high_watermark_since(
         &mut self,
         queue: QueueKey,
-        told: u64,
+        reported: u64,
         since: Option<u64>,
-    ) -> Verdict {
+    ) -> CheckResult {
         let known = &mut self.queues.entry(queue).or_default().high_watermark;
-        if told < since.unwrap_or(*known) {
-            return violation(format!("high watermark of {queue:?} fell from {known} to {told}"));
+        if reported < since.unwrap_or(*known) {
+            return violation(format!(
+                "high watermark of {queue:?} fell from {known} to {reported}"
+            ));
         }
-        *known = told.max(*known);
+        *known = reported.max(*known);
         Ok(())
     }
 
-    /// The last that was told.
-    pub fn told_watermark(&self, queue: QueueKey) -> u64 {
+    /// The highest watermark reported for a queue.
+    pub fn reported_watermark(&self, queue: QueueKey) -> u64 {
         self.queues.get(&queue).map_or(0, |queue| queue.high_watermark)
     }
 
-    /// A range of a shard's log was retired or punched, as the shard asked.
-    pub fn retired(&mut self, shard: u16, range: Range<u64>) {
+    /// Records that a range of a shard's log was retired or punched at the shard's request.
+    pub fn record_retired(&mut self, shard: u16, range: Range<u64>) {
         self.retired.entry(shard).or_default().push(range);
     }
 
@@ -456,20 +472,22 @@ impl Messages {
         retired.rev().any(|range| range.contains(&position))
     }
 
-    /// A write unit of a shard's log is spoiled on the medium.
-    pub fn rots(&mut self, shard: u16, unit: Range<u64>) {
-        self.rotten.entry(shard).or_default().push(unit);
-        self.doubt_delayed(shard);
+    /// Records that a write unit of a shard's log was corrupted on the medium.
+    pub fn record_corruption(&mut self, shard: u16, unit: Range<u64>) {
+        self.corrupt_ranges.entry(shard).or_default().push(unit);
+        self.doubt_delayed_after_corruption(shard);
     }
 
-    /// Whether a position is in a spoiled unit.
-    pub fn is_rotten(&self, shard: u16, position: u64) -> bool {
-        self.rotten.get(&shard).is_some_and(|units| units.iter().any(|u| u.contains(&position)))
+    /// Whether a position is in a corrupted unit.
+    pub fn is_corrupt(&self, shard: u16, position: u64) -> bool {
+        self.corrupt_ranges
+            .get(&shard)
+            .is_some_and(|units| units.iter().any(|u| u.contains(&position)))
     }
 
-    /// Whether anything of a shard's log is spoiled.
-    pub(super) fn has_rot(&self, shard: u16) -> bool {
-        self.rotten.contains_key(&shard)
+    /// Whether any part of a shard's log was corrupted.
+    pub(super) fn has_corruption(&self, shard: u16) -> bool {
+        self.corrupt_ranges.contains_key(&shard)
     }
 
     /// What is known of an offset, for a report.
@@ -478,66 +496,71 @@ impl Messages {
         format!("{:?}", slot.flatten().map(|index| &self.messages[index as usize]))
     }
 
-    /// An offset was told to be damaged; false: it cannot be.
-    pub fn lose(&mut self, key: QueueKey, shard: u16, offset: u64) -> bool {
-        let may_be = self.may_be_lost(key, shard, offset);
+    /// Records that an offset was reported as corrupt. Returns false if it cannot be.
+    pub fn mark_corrupt(&mut self, key: QueueKey, shard: u16, offset: u64) -> bool {
+        let may_be = self.may_be_corrupt(key, shard, offset);
         if may_be {
             let queue = self.queues.entry(key).or_default();
-            queue.lost.insert(offset);
+            queue.corrupt_offsets.insert(offset);
             let message = queue.slots.get(offset as usize).copied().flatten();
             let message = message.map(|index| &mut self.messages[index as usize]);
             if let Some(message) = message.filter(|message| message.doubtful && !message.sure) {
-                message.fate = Fate::Gone;
+                message.fate = MessageState::Gone;
             }
         }
         may_be
     }
 
-    /// Whether an offset may be damaged.
-    pub fn may_be_lost(&self, key: QueueKey, shard: u16, offset: u64) -> bool {
+    /// Whether an offset may be corrupt.
+    pub fn may_be_corrupt(&self, key: QueueKey, shard: u16, offset: u64) -> bool {
         let slot = self.queues.get(&key).and_then(|q| q.slots.get(offset as usize)).copied();
         let message = slot.flatten().map(|index| &self.messages[index as usize]);
-        // Also one that may have been delivered at another place before.
-        let has_rot = self.has_rot(shard);
-        let is_doubtful = |m: &Message| !m.sure || m.sent.deliver_ms != 0 && has_rot;
+        // This includes a delayed message that may have been delivered at another position before.
+        let has_corruption = self.has_corruption(shard);
+        let is_doubtful = |m: &MessageHistory| !m.sure || m.sent.deliver_ms != 0 && has_corruption;
         if message.is_some_and(|m| m.doubtful && is_doubtful(m)) {
             return true;
         }
         match message.map(|message| message.position) {
-            Some(Some(position)) => self.is_rotten(shard, position),
-            // Nobody knows where it lay, or whether there was one.
-            Some(None) | None => has_rot,
+            Some(Some(position)) => self.is_corrupt(shard, position),
+            // The position is unknown, or no message is known at this offset.
+            Some(None) | None => has_corruption,
         }
     }
 
-    /// Offsets are not there any more: only what was retired may go, and what is not kept (`may`), and only from
-    /// the front.
-    pub fn expired(&mut self, key: QueueKey, offsets: Range<u64>, may: bool) -> Verdict {
+    /// Checks offsets that expired from the front of a queue. They must have been retired, unless
+    /// the topic `may_expire`.
+    pub fn check_expired(
+        &mut self,
+        key: QueueKey,
+        offsets: Range<u64>,
+        may_expire: bool,
+    ) -> CheckResult {
         let Some(queue) = self.queues.get_mut(&key) else { return Ok(()) };
         for (slot, offset) in queue.slots.iter().zip(0..offsets.end).skip(offsets.start as usize) {
             let Some(message) = slot.map(|index| &self.messages[index as usize]) else { continue };
-            // A delayed one that went with the power came again, behind.
+            // A delayed message lost in a power failure was delivered again at a later offset.
             if message.doubtful && message.offset.is_some_and(|at| at != offset) {
                 continue;
             }
             let retired = self.retired.get(&message.sent.shard);
-            // A queue whose first records were damaged begins behind them.
-            let rotten = self.rotten.get(&message.sent.shard);
+            // A queue whose first records were corrupted begins after them.
+            let corrupt = self.corrupt_ranges.get(&message.sent.shard);
             let is_gone = |at: u64| {
-                retired.into_iter().chain(rotten).flatten().any(|range| range.contains(&at))
+                retired.into_iter().chain(corrupt).flatten().any(|range| range.contains(&at))
             };
-            let is_allowed = may || message.doubtful && !message.sure;
+            let is_allowed = may_expire || message.doubtful && !message.sure;
             if !is_allowed && message.position.is_some_and(|position| !is_gone(position)) {
                 return violation(format!("queue {key:?} begins at {}: {message:?}", offsets.end));
             }
         }
-        queue.min = queue.min.max(offsets.end);
+        queue.min_offset = queue.min_offset.max(offsets.end);
         Ok(())
     }
 
-    /// A life ended. ASYNC messages acknowledged longer ago than `interval_us` are durable by promise.
-    pub fn crashed(&mut self, now_us: u64, interval_us: Option<u64>) {
-        for message in self.messages.iter_mut().filter(|m| m.fate == Fate::Acknowledged) {
+    /// Records a crash. ASYNC messages acknowledged longer ago than `interval_us` must be durable.
+    pub fn record_crash(&mut self, now_us: u64, interval_us: Option<u64>) {
+        for message in self.messages.iter_mut().filter(|m| m.fate == MessageState::Acknowledged) {
             if let (Some(at), Some(interval)) = (message.acknowledged_us, interval_us) {
                 message.sure |= at + interval < now_us;
             }
@@ -546,23 +569,24 @@ impl Messages {
     }
 
     /// After `Stop` everything acknowledged is durable.
-    pub fn stopped(&mut self) {
-        for message in self.messages.iter_mut().filter(|m| m.fate == Fate::Acknowledged) {
+    pub fn record_clean_stop(&mut self) {
+        for message in self.messages.iter_mut().filter(|m| m.fate == MessageState::Acknowledged) {
             message.sure = true;
         }
     }
 
-    /// What a shard says it has after a restart: the end of each of its queues, before anything new.
-    pub fn recovered(
+    /// Checks the end offsets that a shard reports after a restart, before it accepts new messages.
+    pub fn check_recovery(
         &mut self,
         shard: u16,
         kind: CrashKind,
         ends: &BTreeMap<QueueKey, u64>,
-        summary: &mut Summary,
-    ) -> Verdict {
-        let (mut last_left, mut first_lost) = (None::<(u64, u32)>, None::<(u64, u32)>);
-        // Those that are due are delivered at once, and so the ends do not tell what was left.
-        let grows = self.has_delayed(shard);
+        summary: &mut RunSummary,
+    ) -> CheckResult {
+        let mut last_survivor = None::<(u64, u32)>;
+        let mut first_lost = None::<(u64, u32)>;
+        // Due delayed messages are delivered at once, so the end offsets do not show what survived.
+        let may_grow = self.has_delayed(shard);
         for (key, end) in ends {
             let Some(queue) = self.queues.get_mut(key) else { continue };
             let mut kept = *end as usize;
@@ -571,32 +595,34 @@ impl Messages {
                 let message = &mut self.messages[index as usize];
                 assert_eq!(message.sent.shard, shard, "queues are asked for at their shards");
                 let at = message.position.map(|position| (position, index));
-                let has_rot = self.rotten.contains_key(&shard);
-                // Doubt stays until somebody sees it.
+                let has_corruption = self.corrupt_ranges.contains_key(&shard);
+                // A message stays in doubt until a consumer sees it.
                 let in_doubt = message.doubtful && !message.sure || !message.must_survive(kind);
                 if (offset as u64) < *end
                     && in_doubt
-                    && grows
-                    && !queue.lost.contains(&(offset as u64))
+                    && may_grow
+                    && !queue.corrupt_offsets.contains(&(offset as u64))
                 {
-                    (message.fate, message.offset, message.position) = (Fate::Open, None, None);
+                    (message.fate, message.offset, message.position) =
+                        (MessageState::Open, None, None);
                     *slot = None;
                     continue;
                 }
-                if (offset as u64) < *end && has_rot && in_doubt {
+                if (offset as u64) < *end && has_corruption && in_doubt {
                     message.doubtful = true;
                     continue;
                 }
                 if (offset as u64) < *end {
-                    // A delayed one may have been delivered since.
+                    // A delayed message may have been delivered since.
                     if message.sent.deliver_ms == 0 {
-                        last_left = last_left.max(at);
+                        last_survivor = last_survivor.max(at);
                     }
                     // Recovery makes durable what it found before anybody sees it.
                     message.sure = true;
                     continue;
                 }
-                // It may have been delivered and seen since the ends were asked for.
+                // A delayed message may have been delivered and seen since the end offsets were
+                // queried.
                 if message.sent.deliver_ms != 0 && message.sure {
                     kept = kept.max(offset + 1);
                     continue;
@@ -610,17 +636,18 @@ impl Messages {
                 if let Some(at) = at {
                     first_lost = Some(first_lost.map_or(at, |lost| lost.min(at)));
                 }
-                summary.lost += u64::from(message.fate == Fate::Acknowledged);
-                message.fate = Fate::Gone;
+                summary.lost += u64::from(message.fate == MessageState::Acknowledged);
+                message.fate = MessageState::Gone;
                 if message.repeats {
-                    (message.fate, message.offset, message.position) = (Fate::Open, None, None);
+                    (message.fate, message.offset, message.position) =
+                        (MessageState::Open, None, None);
                 }
             }
             queue.slots.truncate(kept);
-            queue.lost.retain(|offset| *offset < *end);
+            queue.corrupt_offsets.retain(|offset| *offset < *end);
         }
         // promise: prefix
-        match (last_left, first_lost) {
+        match (last_survivor, first_lost) {
             (Some(left), Some(lost)) if left > lost => violation(format!(
                 "after {kind:?} shard {shard} has message {} at {}, and lost message {} at {} before it",
                 left.1, left.0, lost.1, lost.0
@@ -629,20 +656,32 @@ impl Messages {
         }
     }
 
-    /// Every queue of a shard was read to its end: what was sent before (`below`) and is not there, never will be.
-    pub fn audited(&mut self, shard: u16, below: u32, ends: &BTreeMap<QueueKey, u64>) -> Verdict {
+    /// Checks gaps and order after all of a shard's queues were read. A missing message with an
+    /// index under `below` must never appear.
+    pub fn check_audit(
+        &mut self,
+        shard: u16,
+        below: u32,
+        ends: &BTreeMap<QueueKey, u64>,
+    ) -> CheckResult {
         for message in self.messages[..below as usize].iter_mut() {
-            // A queue that is not in `ends` was not read: its topic may be about to go.
+            // A queue that is not in `ends` was not read: its topic may be about to be deleted.
             let read = message.sent.shard == shard && ends.contains_key(&message.sent.queue);
-            let waits = message.sent.deliver_ms != 0 || message.sent.is_half || message.repeats;
-            if read && !waits && message.offset.is_none() && message.fate == Fate::Open {
-                message.fate = Fate::Gone;
+            let may_appear_later =
+                message.sent.deliver_ms != 0 || message.sent.is_half || message.repeats;
+            if read
+                && !may_appear_later
+                && message.offset.is_none()
+                && message.fate == MessageState::Open
+            {
+                message.fate = MessageState::Gone;
             }
         }
         for (key, end) in ends {
             let Some(queue) = self.queues.get(key) else { continue };
-            let (slots, min) = (queue.slots.iter().take(*end as usize), queue.min as usize);
-            let is_hole = |at: &usize| *at >= min && !queue.lost.contains(&(*at as u64));
+            let slots = queue.slots.iter().take(*end as usize);
+            let min = queue.min_offset as usize;
+            let is_hole = |at: &usize| *at >= min && !queue.corrupt_offsets.contains(&(*at as u64));
             let mut holes = slots.enumerate().filter(|(_, slot)| slot.is_none()).map(|(at, _)| at);
             if let Some(hole) = holes.find(is_hole) {
                 return violation(format!("queue {key:?} was read to {end} without offset {hole}"));
@@ -653,12 +692,12 @@ impl Messages {
     }
 
     /// promise: fifo
-    fn check_order(&self, key: QueueKey, queue: &Queue) -> Verdict {
+    fn check_order(&self, key: QueueKey, queue: &QueueHistory) -> CheckResult {
         let mut last: BTreeMap<u64, u32> = BTreeMap::new();
         for (offset, index) in queue.slots.iter().enumerate().filter_map(|(o, i)| Some((o, (*i)?)))
         {
             let message = &self.messages[index as usize];
-            let Sent { connection, deliver_ms, is_half, .. } = message.sent;
+            let SentMessage { connection, deliver_ms, is_half, .. } = message.sent;
             if deliver_ms != 0 || is_half || message.repeats {
                 continue;
             }

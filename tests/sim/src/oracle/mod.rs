@@ -1,206 +1,221 @@
-//! The journal and the judge. It hears of every request when it is delivered and of every answer when it
-//! leaves the shard, which is the earliest moment at which a client may rely on it.
+//! The oracle: a journal and the checks against it. It sees every request when it is delivered and
+//! every response when it leaves the shard, which is the earliest moment at which a client may rely
+//! on it.
 
+pub mod compacted;
 pub mod delayed;
+pub mod disk_space;
+pub mod fifo;
+pub mod filters;
 pub mod groups;
-pub mod lanes;
+pub mod idempotence;
+pub mod liveness;
 pub mod messages;
-pub mod numbered;
 pub mod pops;
-pub mod ready;
 pub mod retries;
-pub mod room;
-pub mod tables;
 pub mod topics;
 pub mod transactions;
-pub mod wanted;
 
-use crate::disk::{CrashKind, Disk};
-use crate::plan::Plan;
-use crate::talk::{
-    Fetched, Intent, OffsetsOf, PopOf, PoppedOne, QueueKey, Received, Reply, Wanted, Wish,
+use crate::disk::{CrashKind, SimDisk};
+use crate::plan::SimulationPlan;
+use crate::protocol::{
+    FetchTarget, ParsedResponse, PopParams, PoppedEntry, QueueFetchResult, QueueKey,
+    ReceivedRecord, ReportedOffsets, RequestIntent, SimFilter,
 };
-use crate::{Summary, Verdict, violation};
-use groups::Groups;
-use messages::Messages;
-use pops::Pops;
-use ready::Ready;
-use retries::Retries;
+use crate::{CheckResult, RunSummary, violation};
+use disk_space::DiskSpaceOracle;
+use filters::GroupDeliveries;
+use groups::GroupOracle;
+use liveness::LivenessOracle;
+use messages::MessageJournal;
+use pops::PopOracle;
+use retries::RetryOracle;
 use ringmq_schema::error::{Retry, Status};
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::record::NO_OFFSET;
-use room::Room;
 use std::collections::BTreeMap;
-use topics::Topics;
-use transactions::Transactions;
-use wanted::Deliveries;
+use topics::TopicOracle;
+use transactions::TransactionJournal;
 
-/// A request that was delivered and not yet answered.
+/// A request that has no response yet.
 #[derive(Debug)]
 #[allow(missing_docs)]
-pub struct Pending {
+pub struct TrackedRequest {
     pub connection: u64,
     pub client: usize,
     pub shard: u16,
     pub one_way: bool,
-    pub intent: Intent,
-    /// See [`crate::talk::Request`].
+    pub intent: RequestIntent,
+    /// How long the request may long-poll, ms.
     pub wait_ms: u32,
-    /// Number of the event in which it was delivered, and its time; 0: on its way.
+    /// Number of the event that delivered the request, and its time; 0: still in transit.
     pub delivered: u64,
     pub delivered_us: u64,
-    /// What the group was known to have committed then.
+    /// The group's known minimum committed offsets at delivery, one per requested queue.
     pub floors: Vec<Option<u64>>,
-    /// High watermarks that had been told when an answer that takes its time began.
+    /// High watermarks that had been reported when a slow response began.
     pub watermarks: Option<BTreeMap<QueueKey, u64>>,
 }
 
-/// When something happens: µs, and the number of the event.
-pub type When = (u64, u64);
+/// A point in the simulation: time in µs, and event number.
+pub type EventTime = (u64, u64);
 
-/// See the module.
+/// Records all requests and responses of the single-broker simulation, and checks the guarantees.
 #[derive(Debug)]
 #[allow(missing_docs)]
 pub struct Oracle {
-    pub messages: Messages,
-    pub groups: Groups,
-    pub pops: Pops,
-    pub deliveries: Deliveries,
-    pub topics: Topics,
-    pub transactions: Transactions,
-    pub retries: Retries,
-    pub ready: Ready,
-    pub room: Room,
-    pub summary: Summary,
+    pub messages: MessageJournal,
+    pub groups: GroupOracle,
+    pub pops: PopOracle,
+    pub deliveries: GroupDeliveries,
+    pub topics: TopicOracle,
+    pub transactions: TransactionJournal,
+    pub retries: RetryOracle,
+    pub liveness: LivenessOracle,
+    pub disk_space: DiskSpaceOracle,
+    pub summary: RunSummary,
     /// By shard: the worst crash since its queues' ends were last compared.
     crashes: Vec<Option<CrashKind>>,
     /// Messages sent before the last crash.
-    sent_before: u32,
+    sent_before_crash: u32,
 }
 
 impl Oracle {
     /// An empty journal.
-    pub fn new(mark: u64, plan: &Plan) -> Oracle {
-        let forgets = plan.config.transactions_ended < 100;
+    pub fn new(mark: u64, plan: &SimulationPlan) -> Oracle {
+        let forgets = plan.config.transactions_resolved < 100;
         Oracle {
-            messages: Messages::new(mark),
-            groups: Groups::default(),
-            pops: Pops::new(plan.pop_attempts),
-            deliveries: Deliveries::default(),
-            topics: Topics::default(),
-            transactions: Transactions::new(forgets),
-            retries: Retries::default(),
-            ready: Ready::default(),
-            room: Room::default(),
-            summary: Summary::default(),
+            messages: MessageJournal::new(mark),
+            groups: GroupOracle::default(),
+            pops: PopOracle::new(plan.pop_attempts),
+            deliveries: GroupDeliveries::default(),
+            topics: TopicOracle::default(),
+            transactions: TransactionJournal::new(forgets),
+            retries: RetryOracle::default(),
+            liveness: LivenessOracle::default(),
+            disk_space: DiskSpaceOracle::default(),
+            summary: RunSummary::default(),
             crashes: vec![None; usize::from(plan.shards)],
-            sent_before: 0,
+            sent_before_crash: 0,
         }
     }
 
-    /// A request is handed to its shard.
-    pub fn delivered(&mut self, pending: &mut Pending, when: When) {
+    /// Records that a request has reached its shard.
+    pub fn record_request(&mut self, pending: &mut TrackedRequest, when: EventTime) {
         (pending.delivered_us, pending.delivered) = when;
         match &pending.intent {
-            Intent::Commit { group, entries, .. } => {
-                entries.iter().for_each(|entry| self.groups.asks(*group, entry));
+            RequestIntent::Commit { group, entries, .. } => {
+                entries.iter().for_each(|entry| self.groups.record_commit_request(*group, entry));
             }
-            Intent::Reset { group, entry } => {
-                self.groups.resetting(*group, entry);
-                self.retries.resets(*group, entry.queue);
-                self.pops.resets(*group, entry.queue);
+            RequestIntent::Reset { group, entry } => {
+                self.groups.record_reset_request(*group, entry);
+                self.retries.record_reset(*group, entry.queue);
+                self.pops.record_reset(*group, entry.queue);
             }
-            Intent::Offsets { group, queues } => {
-                pending.floors = queues.iter().map(|q| self.groups.floor(*group, *q)).collect();
+            RequestIntent::Offsets { group, queues } => {
+                pending.floors =
+                    queues.iter().map(|q| self.groups.min_committed(*group, *q)).collect();
             }
-            Intent::Change { group, receipts, ms, uncounted } => {
-                let changing = |of| self.pops.changing(*group, of, (*ms, *uncounted), when.0);
+            RequestIntent::Change { group, receipts, ms, uncounted } => {
+                let changing = |receipt| {
+                    self.pops.record_change_request(*group, receipt, (*ms, *uncounted), when.0)
+                };
                 receipts.iter().for_each(changing);
             }
-            Intent::Pop(_) => self.pops.asks(),
-            Intent::Ack { group, receipts } => {
-                receipts.iter().for_each(|receipt| self.pops.acking(*group, receipt));
+            RequestIntent::Pop(_) => self.pops.record_pop_request(),
+            RequestIntent::Ack { group, receipts } => {
+                receipts.iter().for_each(|receipt| self.pops.record_ack_request(*group, receipt));
             }
-            Intent::Delete { topic } => self.topics.deleting(*topic),
-            Intent::Recall { index } => self.messages.recalling(*index),
-            Intent::End { transaction, commits, following } => {
-                self.ending(*transaction, *commits);
-                following.iter().for_each(|next| self.ending(*next, true));
+            RequestIntent::Delete { topic } => self.topics.record_delete_request(*topic),
+            RequestIntent::Recall { index } => self.messages.record_recall_request(*index),
+            RequestIntent::End { transaction, commits, following } => {
+                self.record_resolve_request(*transaction, *commits);
+                following.iter().for_each(|next| self.record_resolve_request(*next, true));
             }
             _ => {}
         }
     }
 
-    /// An answer leaves the shard.
-    pub fn answered(
+    /// Checks and records a response as it leaves the shard.
+    pub fn check_response(
         &mut self,
-        pending: &Pending,
-        reply: &Reply,
-        when: When,
-        disk: &Disk,
-    ) -> Verdict {
-        if let Intent::Pop(_) = &pending.intent {
-            self.pops.heard();
+        pending: &TrackedRequest,
+        response: &ParsedResponse,
+        when: EventTime,
+        disk: &SimDisk,
+    ) -> CheckResult {
+        if let RequestIntent::Pop(_) = &pending.intent {
+            self.pops.record_pop_response();
         }
-        self.ready.check_time(pending, when.0)?;
-        if let Reply::Refused { status, message, maybe_stored } = reply {
+        self.liveness.check_deadline(pending, when.0)?;
+        if let ParsedResponse::Refused { status, message, maybe_stored } = response {
             let is_send = matches!(
                 pending.intent,
-                Intent::Produce { .. } | Intent::Begin { .. } | Intent::Retry { .. }
+                RequestIntent::Produce { .. }
+                    | RequestIntent::Begin { .. }
+                    | RequestIntent::Retry { .. }
             );
             if is_send && *maybe_stored {
                 return Ok(());
             }
-            return self.refused(pending, *status, message, when);
+            return self.check_error(pending, *status, message, when);
         }
         let summary = &mut self.summary;
-        match (&pending.intent, reply) {
+        match (&pending.intent, response) {
             (
-                Intent::Produce { queue, first, count },
-                Reply::Produced { base, records, position },
+                RequestIntent::Produce { queue, first, count },
+                ParsedResponse::Produced { base, records, position },
             ) => {
-                self.room.is_there(pending.shard);
+                self.disk_space.record_stored(pending.shard);
                 let messages = &self.messages;
                 if *base != NO_OFFSET && (*first..first + count).any(|m| messages.is_sync(m)) {
-                    self.ready.can_be_read(*queue, base + u64::from(*records), when.0);
+                    self.liveness.mark_readable(*queue, base + u64::from(*records), when.0);
                 }
-                let (sent, stored) = ((*first, *count), (*base, *records));
-                self.messages.acknowledged(sent, stored, *position, when.0, disk, summary)
+                let sent = (*first, *count);
+                let stored = (*base, *records);
+                self.messages.check_ack(sent, stored, *position, when.0, disk, summary)
             }
             (
-                Intent::Numbered { queue, first, count, .. },
-                Reply::Produced { base, records, position },
+                RequestIntent::Numbered { queue, first, count, .. },
+                ParsedResponse::Produced { base, records, position },
             ) => {
                 if self.messages.is_sync(*first) {
-                    self.ready.can_be_read(*queue, base + u64::from(*records), when.0);
+                    self.liveness.mark_readable(*queue, base + u64::from(*records), when.0);
                 }
-                let (sent, stored) = ((*first, *count), (*base, *records));
-                self.messages.numbered(sent, stored, *position, when.0, disk, summary)
+                let sent = (*first, *count);
+                let stored = (*base, *records);
+                self.messages.check_idempotent_ack(sent, stored, *position, when.0, disk, summary)
             }
-            (Intent::Recall { index }, _) => {
+            (RequestIntent::Recall { index }, _) => {
                 summary.recalled += 1;
-                self.messages.recalled(*index)
-            }
-            (Intent::Begin { index, queue }, Reply::Produced { base, position, .. }) => {
-                self.begun(pending, (*index, *queue), (*base, *position), when.1, disk)
+                self.messages.check_recalled(*index)
             }
             (
-                Intent::End { transaction, following: named, .. },
-                Reply::Ended { committed, offset, following },
+                RequestIntent::Begin { index, queue },
+                ParsedResponse::Produced { base, position, .. },
+            ) => self.check_half_ack(pending, (*index, *queue), (*base, *position), when.1, disk),
+            (
+                RequestIntent::End { transaction, following: named, .. },
+                ParsedResponse::Ended { committed, offset, following },
             ) => {
                 for (next, offset) in named.iter().zip(following) {
-                    self.ended(*next, (true, *offset), when)?;
+                    self.check_transaction_outcome(*next, (true, *offset), when)?;
                 }
-                self.ended(*transaction, (*committed, *offset), when)
+                self.check_transaction_outcome(*transaction, (*committed, *offset), when)
             }
-            (Intent::CheckBack, Reply::Checked(asked)) => self.asked(asked, when.1),
-            (Intent::ListOpen { after }, Reply::Open { transactions, more }) => {
-                self.listed(pending, *after, (transactions, *more), when.1)
+            (RequestIntent::CheckBack, ParsedResponse::Checked(check_backs)) => {
+                self.verify_check_backs(check_backs, when.1)
             }
-            (Intent::Damaged { .. } | Intent::Garbage, _) => {
-                violation(format!("garbage was taken: {:?}, {reply:?}", pending.intent))
+            (RequestIntent::ListOpen { after }, ParsedResponse::Open { transactions, more }) => {
+                self.check_transaction_listing(pending, *after, (transactions, *more), when.1)
             }
-            (Intent::Fetch { group, wanted, max_bytes, max_records }, Reply::Fetched(queues)) => {
+            (RequestIntent::Damaged { .. } | RequestIntent::Garbage, _) => {
+                violation(format!("garbage was taken: {:?}, {response:?}", pending.intent))
+            }
+            (
+                RequestIntent::Fetch { group, wanted: targets, max_bytes, max_records },
+                ParsedResponse::Fetched(queues),
+            ) => {
                 let total: usize = queues.iter().map(|q| q.records.len()).sum();
                 if total > *max_records as usize {
                     return violation(format!("{total} records where {max_records} were wanted"));
@@ -213,126 +228,147 @@ impl Oracle {
                 if total > 1 && bytes > u64::from(*max_bytes) {
                     return violation(format!("{bytes} bytes where {max_bytes} were wanted"));
                 }
-                self.ready.fetched(pending, wanted, queues)?;
+                self.liveness.check_fetch_progress(pending, targets, queues)?;
                 let known = pending.watermarks.as_ref();
                 for queue in queues {
-                    self.fetched(wanted, queue, known, disk)?;
+                    self.check_fetched(targets, queue, known, disk)?;
                     if queue.status == Status::Ok {
-                        self.ready.can_be_read(queue.queue, queue.high_watermark, when.0);
+                        self.liveness.mark_readable(queue.queue, queue.high_watermark, when.0);
                     }
-                    self.note_delivery(*group, wanted, queue);
+                    self.record_delivery(*group, targets, queue);
                 }
                 Ok(())
-            }
-            (Intent::Commit { group, member, entries }, Reply::Committed(results)) => {
-                self.committed(*group, *member, entries, results, pending.delivered, when)
             }
             (
-                Intent::Retry { group, queue, generation, offset, message_id },
-                Reply::Retried { dead_lettered, deliver_ms },
+                RequestIntent::Commit { group, member, entries },
+                ParsedResponse::Committed(results),
+            ) => self.check_commits(*group, *member, entries, results, pending.delivered, when),
+            (
+                RequestIntent::Retry { group, queue, generation, offset, message_id },
+                ParsedResponse::Retried { dead_lettered, deliver_ms },
             ) => {
                 self.summary.retries += 1;
-                self.retries.ends((*group, *queue, *generation), *offset);
-                self.retries.acknowledged(message_id, *dead_lettered, *deliver_ms)
+                self.retries.mark_finished((*group, *queue, *generation), *offset);
+                self.retries.record_ack(message_id, *dead_lettered, *deliver_ms)
             }
-            (Intent::Reset { group, entry }, reply) => {
-                let done =
-                    matches!(reply, Reply::Committed(r) if r.iter().all(|r| r.1 == Status::Ok));
-                self.groups.reset(*group, entry, done, when.1);
+            (RequestIntent::Reset { group, entry }, response) => {
+                let done = matches!(response, ParsedResponse::Committed(r) if r.iter().all(|r| r.1 == Status::Ok));
+                self.groups.record_reset_response(*group, entry, done, when.1);
                 Ok(())
             }
-            (Intent::Offsets { group, queues }, Reply::Offsets(told)) => {
-                if queues.len() != told.len() {
-                    return violation(format!("asked for {queues:?}, told {told:?}"));
+            (RequestIntent::Offsets { group, queues }, ParsedResponse::Offsets(reported)) => {
+                if queues.len() != reported.len() {
+                    return violation(format!("asked for {queues:?}, told {reported:?}"));
                 }
-                for ((told, key), floor) in told.iter().zip(queues).zip(&pending.floors) {
-                    if told.queue != *key {
-                        return violation(format!("asked for {key:?}, told {told:?}"));
+                for ((reported, key), floor) in reported.iter().zip(queues).zip(&pending.floors) {
+                    if reported.queue != *key {
+                        return violation(format!("asked for {key:?}, told {reported:?}"));
                     }
-                    if told.status == Status::Ok && !self.is_in_doubt(*key) {
-                        self.messages.high_watermark(*key, told.max_offset)?;
-                        self.ready.can_be_read(*key, told.max_offset, when.0);
-                        self.groups.offsets(*group, told, *floor)?;
-                    } else if told.status != Status::Ok {
-                        self.queue_refused(*key, told.status)?;
+                    if reported.status == Status::Ok && !self.is_in_doubt(*key) {
+                        self.messages.check_high_watermark(*key, reported.max_offset)?;
+                        self.liveness.mark_readable(*key, reported.max_offset, when.0);
+                        self.groups.check_offsets(*group, reported, *floor)?;
+                    } else if reported.status != Status::Ok {
+                        self.check_queue_error(*key, reported.status)?;
                     }
                 }
                 Ok(())
             }
-            (Intent::Pop(of), Reply::Popped(popped)) => {
+            (RequestIntent::Pop(pop), ParsedResponse::Popped(popped)) => {
                 let delivered = (pending.delivered_us, pending.delivered);
                 for (one, record) in popped {
-                    self.messages.saw(record, disk)?;
-                    self.check_wanted(of.wish, record)?;
-                    self.pops.popped(of.group, one, of.invisible_ms, delivered, when)?;
-                    self.check_lane(of, one, record, when)?;
+                    self.messages.check_received(record, disk)?;
+                    self.check_matches_filter(pop.wish, record)?;
+                    self.pops.check_popped(pop.group, one, pop.invisible_ms, delivered, when)?;
+                    self.check_fifo_order(pop, one, record, when)?;
                     self.summary.popped += 1;
                 }
-                if popped.len() > of.max_records as usize {
-                    return violation(format!("{} where {of:?} was asked", popped.len()));
+                if popped.len() > pop.max_records as usize {
+                    return violation(format!("{} where {pop:?} was asked", popped.len()));
                 }
                 Ok(())
             }
-            (Intent::Ack { group, receipts }, Reply::Acked(statuses)) => {
+            (RequestIntent::Ack { group, receipts }, ParsedResponse::Acked(statuses)) => {
                 let delivered = pending.delivered;
-                let acked = self.pops.acked(*group, receipts, statuses, delivered, when)?;
+                let acked = self.pops.check_acks(*group, receipts, statuses, delivered, when)?;
                 self.summary.acked += acked;
                 Ok(())
             }
-            (Intent::Change { group, receipts, ms, .. }, Reply::Changed(results)) => {
+            (
+                RequestIntent::Change { group, receipts, ms, .. },
+                ParsedResponse::Changed(results),
+            ) => {
                 let delivered = (pending.delivered_us, pending.delivered);
-                self.pops.changed(*group, receipts, results, *ms, delivered, when.1)
+                self.pops.check_change_response(*group, receipts, results, *ms, delivered, when.1)
             }
-            (Intent::PopsDone { group, wish, .. }, Reply::Offsets(told)) => {
-                told.iter().try_for_each(|told| self.pops_done(*group, *wish, told, when.0))
+            (
+                RequestIntent::PopsDone { group, wish: filter, .. },
+                ParsedResponse::Offsets(reported),
+            ) => reported.iter().try_for_each(|reported| {
+                self.check_pop_progress(*group, *filter, reported, when.0)
+            }),
+            (RequestIntent::Beat { member, .. }, ParsedResponse::Beat { group, queues, .. }) => {
+                self.groups.check_assignment(*group, *member, queues, when.1)
             }
-            (Intent::Beat { member, .. }, Reply::Beat { group, queues, .. }) => {
-                self.groups.told(*group, *member, queues, when.1)
+            (RequestIntent::Create { topic }, ParsedResponse::Topic(seen)) => {
+                self.topics.check_created(*topic, seen.as_ref())
             }
-            (Intent::Create { topic }, Reply::Topic(seen)) => {
-                self.topics.created(*topic, seen.as_ref())
-            }
-            (Intent::Delete { topic }, _) => {
-                self.topics.deleted(*topic);
+            (RequestIntent::Delete { topic }, _) => {
+                self.topics.record_deleted(*topic);
                 Ok(())
             }
             _ => Ok(()),
         }
     }
 
-    fn refused(&mut self, pending: &Pending, status: Status, text: &str, when: When) -> Verdict {
+    fn check_error(
+        &mut self,
+        pending: &TrackedRequest,
+        status: Status,
+        text: &str,
+        when: EventTime,
+    ) -> CheckResult {
         if status == Status::Internal {
             return violation(format!("{:?} is answered Internal: {text}", pending.intent));
         }
         // A change that a shard has not confirmed in time is completed later.
         let is_stored = text.contains("it is stored");
         let not_begun = matches!(status, Status::NotReady | Status::Busy) && !is_stored;
-        if status == Status::DiskFull && matches!(pending.intent, Intent::Produce { .. }) {
-            self.room.lacks(pending.shard, when.0)?;
+        if status == Status::DiskFull && matches!(pending.intent, RequestIntent::Produce { .. }) {
+            self.disk_space.check_disk_full(pending.shard, when.0)?;
         }
         match &pending.intent {
-            Intent::Produce { first, count, .. } | Intent::Damaged { first, count } => {
-                self.messages.refused((*first, *count), status)
+            RequestIntent::Produce { first, count, .. }
+            | RequestIntent::Damaged { first, count } => {
+                self.messages.check_rejection((*first, *count), status)
             }
-            Intent::Recall { index } if status == Status::NotFound => {
-                self.messages.not_recalled(*index, |topic| self.topics.must_serve(topic))
+            RequestIntent::Recall { index } if status == Status::NotFound => {
+                self.messages.check_recall_not_found(*index, |topic| self.topics.must_serve(topic))
             }
-            Intent::Begin { index, .. } => self.messages.refused((*index, 1), status),
-            Intent::Numbered { first, .. } => self.messages.numbered_refused(*first, status),
-            Intent::End { transaction, .. } => self.end_refused(*transaction, status, when),
-            Intent::Create { topic } if status.retry() == Retry::Never || not_begun => {
-                self.topics.refused(*topic);
+            RequestIntent::Begin { index, .. } => {
+                self.messages.check_rejection((*index, 1), status)
+            }
+            RequestIntent::Numbered { first, .. } => {
+                self.messages.check_idempotent_rejection(*first, status)
+            }
+            RequestIntent::End { transaction, .. } => {
+                self.check_resolve_error(*transaction, status, when)
+            }
+            RequestIntent::Create { topic } if status.retry() == Retry::Never || not_begun => {
+                self.topics.record_create_rejected(*topic);
                 Ok(())
             }
-            Intent::Delete { topic } if not_begun => {
-                self.topics.kept(*topic);
+            RequestIntent::Delete { topic } if not_begun => {
+                self.topics.record_delete_rejected(*topic);
                 Ok(())
             }
-            Intent::Reset { group, entry } => {
-                self.groups.reset(*group, entry, false, when.1);
+            RequestIntent::Reset { group, entry } => {
+                self.groups.record_reset_response(*group, entry, false, when.1);
                 Ok(())
             }
-            Intent::Retry { message_id, .. } => self.retries.refused(message_id, status),
+            RequestIntent::Retry { message_id, .. } => {
+                self.retries.check_rejection(message_id, status)
+            }
             _ => Ok(()),
         }
     }
@@ -342,30 +378,32 @@ impl Oracle {
         self.messages.last_due_ms().max(self.retries.last_due_ms(self.messages.wall_ms))
     }
 
-    /// Damage may have taken the end of a queue that the auditor does not look at: a group's own.
+    /// Whether corruption may have removed the end of a queue that is not audited: one of a group's
+    /// own topics.
     fn is_in_doubt(&self, queue: QueueKey) -> bool {
         let shard = shard_of_queue(queue.0, queue.1, self.crashes.len() as u16);
-        self.retries.is_damaged(shard) && !self.topics.is_known(queue.0)
+        self.retries.has_corruption(shard) && !self.topics.is_known(queue.0)
     }
 
     /// promise: at-least-once
-    fn pops_done(
+    fn check_pop_progress(
         &mut self,
         group: u32,
-        wish: Option<Wish>,
-        told: &OffsetsOf,
+        filter: Option<SimFilter>,
+        reported: &ReportedOffsets,
         now_us: u64,
-    ) -> Verdict {
-        let (queue, end) = (told.queue, u64::try_from(told.committed).unwrap_or(0));
-        if told.status != Status::Ok || self.topics.may_expire(queue.0) {
+    ) -> CheckResult {
+        let queue = reported.queue;
+        let end = u64::try_from(reported.committed).unwrap_or(0);
+        if reported.status != Status::Ok || self.topics.may_expire(queue.0) {
             return Ok(());
         }
-        self.pops.check_burial((group, queue, end), now_us)?;
+        self.pops.check_dead_lettering((group, queue, end), now_us)?;
         let shard = shard_of_queue(queue.0, queue.1, self.crashes.len() as u16);
-        for offset in self.pops.never_seen(group, queue, end) {
-            let is_unwanted =
-                wish.is_some_and(|wish| self.messages.may_be_left_out(queue, offset, &wish));
-            if !is_unwanted && !self.messages.lose(queue, shard, offset) {
+        for offset in self.pops.undelivered_offsets(group, queue, end) {
+            let is_filtered_out =
+                filter.is_some_and(|filter| self.messages.may_be_skipped(queue, offset, &filter));
+            if !is_filtered_out && !self.messages.mark_corrupt(queue, shard, offset) {
                 let what = self.messages.describe(queue, offset);
                 return violation(format!(
                     "group {group}, queue {queue:?}: {offset} of {end} is done and nobody got it: {what}"
@@ -375,7 +413,7 @@ impl Oracle {
         Ok(())
     }
 
-    fn queue_refused(&self, queue: QueueKey, status: Status) -> Verdict {
+    fn check_queue_error(&self, queue: QueueKey, status: Status) -> CheckResult {
         let gone = matches!(status, Status::UnknownTopic | Status::UnknownQueue);
         if gone && self.topics.must_serve(queue.0) {
             return violation(format!("queue {queue:?} of a live topic is {status}"));
@@ -386,147 +424,173 @@ impl Oracle {
         Ok(())
     }
 
-    fn fetched(
+    fn check_fetched(
         &mut self,
-        wanted: &[Wanted],
-        got: &Fetched,
+        targets: &[FetchTarget],
+        fetched: &QueueFetchResult,
         known: Option<&BTreeMap<QueueKey, u64>>,
-        disk: &Disk,
-    ) -> Verdict {
-        let Some(asked) = wanted.iter().find(|wanted| wanted.queue == got.queue) else {
-            return violation(format!("{:?} was not asked for", got.queue));
+        disk: &SimDisk,
+    ) -> CheckResult {
+        let Some(requested) = targets.iter().find(|targets| targets.queue == fetched.queue) else {
+            return violation(format!("{:?} was not asked for", fetched.queue));
         };
-        if got.status != Status::Ok {
-            return match (got.status, got.records.is_empty()) {
-                (_, false) => violation(format!("{} with records: {got:?}", got.status)),
-                (Status::Corrupt, true) => self.corrupt(asked, got),
-                (Status::OffsetOutOfRange, true) if asked.offset < got.min_offset => {
-                    let may = self.topics.may_expire(got.queue.0);
-                    self.summary.expired += u64::from(may);
-                    self.messages.expired(got.queue, asked.offset..got.min_offset, may)
+        if fetched.status != Status::Ok {
+            return match (fetched.status, fetched.records.is_empty()) {
+                (_, false) => violation(format!("{} with records: {fetched:?}", fetched.status)),
+                (Status::Corrupt, true) => self.check_corrupt_range(requested, fetched),
+                (Status::OffsetOutOfRange, true) if requested.offset < fetched.min_offset => {
+                    let may_expire = self.topics.may_expire(fetched.queue.0);
+                    self.summary.expired += u64::from(may_expire);
+                    self.messages.check_expired(
+                        fetched.queue,
+                        requested.offset..fetched.min_offset,
+                        may_expire,
+                    )
                 }
-                (status, true) => self.queue_refused(got.queue, status),
+                (status, true) => self.check_queue_error(fetched.queue, status),
             };
         }
-        let known = known.and_then(|known| known.get(&got.queue)).copied();
-        if !self.is_in_doubt(got.queue) {
-            self.messages.high_watermark_since(got.queue, got.high_watermark, known)?;
+        let known = known.and_then(|known| known.get(&fetched.queue)).copied();
+        if !self.is_in_doubt(fetched.queue) {
+            self.messages.check_high_watermark_since(
+                fetched.queue,
+                fetched.high_watermark,
+                known,
+            )?;
         }
-        let mut next = asked.offset;
-        for record in &got.records {
-            if record.queue != got.queue || record.offset >= got.high_watermark {
-                return violation(format!("{record:?} in an answer for {got:.200?}"));
+        let mut next = requested.offset;
+        for record in &fetched.records {
+            if record.queue != fetched.queue || record.offset >= fetched.high_watermark {
+                return violation(format!("{record:?} in an answer for {fetched:.200?}"));
             }
-            self.skipped(asked, next, record.offset)?;
-            match self.retries.is_one(&record.message_id) {
-                true => self.retries.delivered(record, disk)?,
-                false => self.messages.saw(record, disk)?,
+            self.check_skipped(requested, next, record.offset)?;
+            match self.retries.is_retry_id(&record.message_id) {
+                true => self.retries.check_redelivery(record, disk)?,
+                false => self.messages.check_received(record, disk)?,
             }
-            self.check_wanted(asked.wish, record)?;
+            self.check_matches_filter(requested.wish, record)?;
             self.summary.seen += 1;
             next = record.offset + 1;
         }
-        if got.next_offset < next || got.next_offset > got.high_watermark.max(asked.offset) {
-            let (told, end) = (got.next_offset, got.high_watermark);
-            return violation(format!("{asked:?}: {next} is next of {end}, told is {told}"));
+        if fetched.next_offset < next
+            || fetched.next_offset > fetched.high_watermark.max(requested.offset)
+        {
+            let reported = fetched.next_offset;
+            let end = fetched.high_watermark;
+            return violation(format!(
+                "{requested:?}: {next} is next of {end}, told is {reported}"
+            ));
         }
-        self.skipped(asked, next, got.next_offset)
+        self.check_skipped(requested, next, fetched.next_offset)
     }
 
-    /// Only what lay in a damaged unit is said to be damaged.
-    fn corrupt(&mut self, asked: &Wanted, got: &Fetched) -> Verdict {
-        let (from, to) = (asked.offset, got.next_offset);
+    /// Checks that only messages of a corrupted unit are reported as corrupt.
+    fn check_corrupt_range(
+        &mut self,
+        requested: &FetchTarget,
+        fetched: &QueueFetchResult,
+    ) -> CheckResult {
+        let from = requested.offset;
+        let to = fetched.next_offset;
         if to < from {
-            return violation(format!("{asked:?}: damaged, to go on at {to}"));
+            return violation(format!("{requested:?}: damaged, to go on at {to}"));
         }
-        let shard = shard_of_queue(got.queue.0, got.queue.1, self.crashes.len() as u16);
+        let shard = shard_of_queue(fetched.queue.0, fetched.queue.1, self.crashes.len() as u16);
         let mut found = false;
         for offset in from..to.max(from + 1) {
-            let filtered = asked
-                .wish
-                .is_some_and(|w| to > from && self.messages.may_be_left_out(got.queue, offset, &w));
+            let filtered = requested.wish.is_some_and(|w| {
+                to > from && self.messages.may_be_skipped(fetched.queue, offset, &w)
+            });
             if filtered {
-                // What nobody wants is not told to be damaged, nor to be whole.
-                found |= self.messages.may_be_lost(got.queue, shard, offset);
-            } else if self.messages.lose(got.queue, shard, offset) {
+                // A message that does not match the filter is reported neither as corrupt nor as
+                // intact.
+                found |= self.messages.may_be_corrupt(fetched.queue, shard, offset);
+            } else if self.messages.mark_corrupt(fetched.queue, shard, offset) {
                 found = true;
             } else {
                 return violation(format!(
-                    "{asked:?}: told damaged up to {to}, and offset {offset} is not: {}",
-                    self.messages.describe(got.queue, offset)
+                    "{requested:?}: told damaged up to {to}, and offset {offset} is not: {}",
+                    self.messages.describe(fetched.queue, offset)
                 ));
             }
         }
-        if !found && !self.messages.lose(got.queue, shard, to) {
-            return violation(format!("{asked:?}: told damaged up to {to}, and nothing is"));
+        if !found && !self.messages.mark_corrupt(fetched.queue, shard, to) {
+            return violation(format!("{requested:?}: told damaged up to {to}, and nothing is"));
         }
         Ok(())
     }
 
-    /// Only a filter leaves offsets out, and only those that it does not want.
-    fn skipped(&mut self, asked: &Wanted, from: u64, to: u64) -> Verdict {
+    /// Checks that offsets are skipped only by a filter, and only if they do not match it.
+    fn check_skipped(&mut self, requested: &FetchTarget, from: u64, to: u64) -> CheckResult {
         if from == to {
             return Ok(());
         }
-        let Some(wish) = asked.wish.filter(|_| from < to) else {
-            return violation(format!("{asked:?}: offset {to} comes where {from} was next"));
+        let Some(filter) = requested.wish.filter(|_| from < to) else {
+            return violation(format!("{requested:?}: offset {to} comes where {from} was next"));
         };
         self.summary.left_out += to - from;
-        let is_missed = |offset: &u64| !self.messages.may_be_left_out(asked.queue, *offset, &wish);
+        let is_missed =
+            |offset: &u64| !self.messages.may_be_skipped(requested.queue, *offset, &filter);
         match (from..to).find(is_missed) {
-            Some(offset) => violation(format!("{asked:?}: offset {offset} was left out")),
+            Some(offset) => violation(format!("{requested:?}: offset {offset} was left out")),
             None => Ok(()),
         }
     }
 
-    /// What does not verify comes whatever is wanted: the consumer sets it aside.
-    fn check_wanted(&self, wish: Option<Wish>, record: &Received) -> Verdict {
-        let Some(wish) = wish.filter(|_| !record.is_broken) else { return Ok(()) };
-        match self.messages.is_wanted(record.queue, record.offset, &wish) {
+    /// Checks that a record matches the filter. Corrupt records are delivered regardless, and the
+    /// consumer sets them aside.
+    fn check_matches_filter(
+        &self,
+        filter: Option<SimFilter>,
+        record: &ReceivedRecord,
+    ) -> CheckResult {
+        let Some(filter) = filter.filter(|_| !record.is_broken) else { return Ok(()) };
+        match self.messages.matches_filter(record.queue, record.offset, &filter) {
             true => Ok(()),
-            false => violation(format!("{record:?} is sent, and wanted was {wish:?}")),
+            false => violation(format!("{record:?} is sent, and wanted was {filter:?}")),
         }
     }
 
     /// promise: fifo
-    fn check_lane(
+    fn check_fifo_order(
         &mut self,
-        of: &PopOf,
-        one: &PoppedOne,
-        record: &Received,
-        when: When,
-    ) -> Verdict {
+        pop: &PopParams,
+        one: &PoppedEntry,
+        record: &ReceivedRecord,
+        when: EventTime,
+    ) -> CheckResult {
         if record.lane == 0 || record.is_broken {
             return Ok(());
         }
-        let before = self.messages.before_in_lane(one.queue, one.offset, record.lane, of.wish);
+        let before = self.messages.fifo_predecessors(one.queue, one.offset, record.lane, pop.wish);
         self.summary.ordered += u64::from(!before.is_empty());
-        self.pops.in_order(of.group, one, &before, when)
+        self.pops.check_predecessors_done(pop.group, one, &before, when)
     }
 
-    fn note_delivery(&mut self, group: u32, wanted: &[Wanted], got: &Fetched) {
-        let asked = wanted.iter().find(|wanted| wanted.queue == got.queue);
-        if let Some(asked) = asked.filter(|_| group != 0) {
-            let offsets = got.records.iter().map(|record| record.offset);
-            self.deliveries.came(group, asked.wish, got.queue, offsets);
+    fn record_delivery(&mut self, group: u32, targets: &[FetchTarget], fetched: &QueueFetchResult) {
+        let requested = targets.iter().find(|targets| targets.queue == fetched.queue);
+        if let Some(requested) = requested.filter(|_| group != 0) {
+            let offsets = fetched.records.iter().map(|record| record.offset);
+            self.deliveries.record(group, requested.wish, fetched.queue, offsets);
         }
     }
 
-    /// The members have consumed everything: what their groups want has come.
-    pub fn all_wanted_came(&self) -> Verdict {
-        let committed = |group, queue| self.groups.floor(group, queue);
-        self.deliveries.all_came(&self.messages, committed)
+    /// Once members have consumed everything, checks that each group received all messages that
+    /// match its filter.
+    pub fn check_all_matching_delivered(&self) -> CheckResult {
+        let committed = |group, queue| self.groups.min_committed(group, queue);
+        self.deliveries.check_complete(&self.messages, committed)
     }
 
-    fn committed(
+    fn check_commits(
         &mut self,
         group: u32,
         member: u128,
-        entries: &[crate::talk::Entry],
+        entries: &[crate::protocol::OffsetCommit],
         results: &[(QueueKey, Status)],
         delivered: u64,
-        when: When,
-    ) -> Verdict {
+        when: EventTime,
+    ) -> CheckResult {
         if entries.len() != results.len() {
             return violation(format!("{} commits, {} results", entries.len(), results.len()));
         }
@@ -536,50 +600,51 @@ impl Oracle {
             }
             if *status == Status::Ok {
                 self.summary.commits += 1;
-                self.groups.accepted(group, member, entry, delivered, when)?;
-                self.retries.committed((group, entry.queue, entry.generation), entry.offset)?;
+                self.groups.check_accepted_commit(group, member, entry, delivered, when)?;
+                self.retries.check_commit((group, entry.queue, entry.generation), entry.offset)?;
             } else {
-                self.queue_refused(*queue, *status)?;
+                self.check_queue_error(*queue, *status)?;
             }
         }
         Ok(())
     }
 
-    /// A life ended.
-    pub fn crashed(&mut self, kind: CrashKind, now_us: u64, interval_us: Option<u64>) {
+    /// Records a crash of the broker.
+    pub fn record_crash(&mut self, kind: CrashKind, now_us: u64, interval_us: Option<u64>) {
         self.summary.crashes += 1;
         self.summary.power_losses += u64::from(kind == CrashKind::PowerLoss);
         for crash in &mut self.crashes {
             *crash = (*crash).max(Some(kind));
         }
-        self.sent_before = self.messages.count();
-        self.messages.crashed(now_us, interval_us);
-        self.messages.delayed_crashed(kind);
-        self.groups.crashed(kind, now_us, interval_us);
-        self.pops.crashed(kind, now_us, interval_us);
+        self.sent_before_crash = self.messages.count();
+        self.messages.record_crash(now_us, interval_us);
+        self.messages.doubt_delayed_after_crash(kind);
+        self.groups.record_crash(kind, now_us, interval_us);
+        self.pops.record_crash(kind, now_us, interval_us);
     }
 
-    /// The ends of a shard's queues, as it tells them after a restart before it took anything new.
-    pub fn recovered(&mut self, shard: u16, ends: &BTreeMap<QueueKey, u64>) -> Verdict {
+    /// Checks the end offsets that a shard reports after a restart, before it accepts new messages.
+    pub fn check_recovery(&mut self, shard: u16, ends: &BTreeMap<QueueKey, u64>) -> CheckResult {
         if let Some(kind) = self.crashes[usize::from(shard)].take() {
-            self.messages.recovered(shard, kind, ends, &mut self.summary)?;
+            self.messages.check_recovery(shard, kind, ends, &mut self.summary)?;
         }
-        // What is due is delivered, and may be seen, after the ends were asked for.
+        // Delayed messages may fall due, and be seen, after the end offsets were queried.
         let since = self.messages.has_delayed(shard).then_some(0);
-        let told = |(queue, end): (&QueueKey, &u64)| {
-            self.messages.high_watermark_since(*queue, *end, since)
+        let check_end = |(queue, end): (&QueueKey, &u64)| {
+            self.messages.check_high_watermark_since(*queue, *end, since)
         };
-        ends.iter().try_for_each(told)
+        ends.iter().try_for_each(check_end)
     }
 
-    /// Everything is due, was read, and nothing failed: whatever was delayed must have come.
-    pub fn all_delivered(&self) -> Verdict {
+    /// Checks that every delayed message was delivered. Requires that all are due, all was read,
+    /// and nothing failed.
+    pub fn check_all_delayed_delivered(&self) -> CheckResult {
         let serves = |topic| self.topics.must_serve(topic) && !self.topics.may_expire(topic);
-        self.messages.all_delivered(serves)
+        self.messages.check_all_delayed_delivered(serves)
     }
 
-    /// All of a shard's queues were read to these ends.
-    pub fn audited(&mut self, shard: u16, ends: &BTreeMap<QueueKey, u64>) -> Verdict {
-        self.messages.audited(shard, self.sent_before, ends)
+    /// Checks the journal after all of a shard's queues were read to these end offsets.
+    pub fn check_audit(&mut self, shard: u16, ends: &BTreeMap<QueueKey, u64>) -> CheckResult {
+        self.messages.check_audit(shard, self.sent_before_crash, ends)
     }
 }

@@ -1,28 +1,29 @@
-//! Messages that members sent back, and what they had not finished.
+//! Tracks messages that group members sent back for retry, or have not finished.
 //!
-//! What is judged:
-//! - promise at-least-once: what was acknowledged as sent back is delivered from the retry topic, and a commit that
-//!   counts never passes a message that its member has neither consumed nor sent back;
-//! - promise never-early: it is not delivered before its time;
-//! - promise ack-is-durable: whatever befalls the broker in between.
+//! Checks:
+//! - promise at-least-once: what was acknowledged as sent back is delivered from the retry topic,
+//!   and an accepted commit never passes a message that its member has neither consumed nor sent
+//!   back;
+//! - promise never-early: a retry is not delivered before its time;
+//! - promise ack-is-durable: both hold across any broker failure.
 
-use crate::disk::Disk;
-use crate::talk::{QueueKey, Received};
-use crate::{Verdict, violation};
+use crate::disk::SimDisk;
+use crate::protocol::{QueueKey, ReceivedRecord};
+use crate::{CheckResult, violation};
 use ringmq_schema::error::Status;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// First half of the id of every message that is sent back.
-const MARK: [u8; 8] = *b"returned";
+const RETRY_ID_PREFIX: [u8; 8] = *b"returned";
 
-/// Longest pause that members ask for, ms.
+/// Longest retry backoff that members request, ms.
 const DELAY_MS_MAX: i64 = 2_000;
 
-/// A group's holding of a queue: group, queue, generation.
-pub type Held = (u32, QueueKey, u32);
+/// A group's ownership of a queue: group, queue, generation.
+pub type OwnershipKey = (u32, QueueKey, u32);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum RetryState {
     Open,
     /// To be delivered at that time, ms.
     Due(i64),
@@ -31,172 +32,180 @@ enum Fate {
 }
 
 #[derive(Debug)]
-struct Returned {
+struct SentBackMessage {
     shard: u16,
     attempts: u16,
-    fate: Fate,
+    fate: RetryState,
     delivered: Option<(QueueKey, u64)>,
 }
 
-/// See the module.
+/// Checks that sent-back messages are redelivered, and that commits do not pass unfinished
+/// messages.
 #[derive(Debug, Default)]
-pub struct Retries {
-    returned: Vec<Returned>,
-    /// What a member got and did not consume.
-    unfinished: BTreeMap<Held, BTreeSet<u64>>,
-    /// Shards on which damage may have taken what waited.
-    damaged: BTreeSet<u16>,
+pub struct RetryOracle {
+    sent_back: Vec<SentBackMessage>,
+    /// Offsets that a member received and failed to process.
+    unfinished: BTreeMap<OwnershipKey, BTreeSet<u64>>,
+    /// Shards on which corruption may have destroyed pending retries.
+    corrupt_shards: BTreeSet<u16>,
 }
 
-impl Retries {
-    /// Notes a message about to be sent back; returns its id.
-    pub fn send(&mut self, shard: u16, attempts: u16) -> [u8; 16] {
+impl RetryOracle {
+    /// Records a message about to be sent back; returns its id.
+    pub fn record_send_back(&mut self, shard: u16, attempts: u16) -> [u8; 16] {
         let mut id = [0; 16];
-        id[..8].copy_from_slice(&MARK);
-        id[8..].copy_from_slice(&(self.returned.len() as u64).to_le_bytes());
-        self.returned.push(Returned { shard, attempts, fate: Fate::Open, delivered: None });
+        id[..8].copy_from_slice(&RETRY_ID_PREFIX);
+        id[8..].copy_from_slice(&(self.sent_back.len() as u64).to_le_bytes());
+        self.sent_back.push(SentBackMessage {
+            shard,
+            attempts,
+            fate: RetryState::Open,
+            delivered: None,
+        });
         id
     }
 
-    fn of(&mut self, id: &[u8; 16]) -> Option<&mut Returned> {
+    fn find_mut(&mut self, id: &[u8; 16]) -> Option<&mut SentBackMessage> {
         let number = u64::from_le_bytes(id[8..].try_into().ok()?);
-        (id[..8] == MARK).then(|| self.returned.get_mut(number as usize)).flatten()
+        (id[..8] == RETRY_ID_PREFIX).then(|| self.sent_back.get_mut(number as usize)).flatten()
     }
 
-    /// Whether a record is one that was sent back.
-    pub fn is_one(&self, id: &[u8; 16]) -> bool {
-        id[..8] == MARK
+    /// Whether an id belongs to a message that was sent back.
+    pub fn is_retry_id(&self, id: &[u8; 16]) -> bool {
+        id[..8] == RETRY_ID_PREFIX
     }
 
-    /// The broker says that it has it.
-    pub fn acknowledged(&mut self, id: &[u8; 16], dead_lettered: bool, due_ms: i64) -> Verdict {
-        let Some(returned) = self.of(id) else { return violation("nobody sent that back") };
-        let fate = if dead_lettered { Fate::Dead } else { Fate::Due(due_ms) };
-        if returned.fate != Fate::Open {
-            return violation(format!("acknowledged as {fate:?}: {returned:?}"));
+    /// Records that the broker has stored a sent-back message.
+    pub fn record_ack(&mut self, id: &[u8; 16], dead_lettered: bool, due_ms: i64) -> CheckResult {
+        let Some(retry) = self.find_mut(id) else { return violation("nobody sent that back") };
+        let fate = if dead_lettered { RetryState::Dead } else { RetryState::Due(due_ms) };
+        if retry.fate != RetryState::Open {
+            return violation(format!("acknowledged as {fate:?}: {retry:?}"));
         }
-        returned.fate = fate;
+        retry.fate = fate;
         Ok(())
     }
 
-    /// The broker refused it.
-    pub fn refused(&mut self, id: &[u8; 16], status: Status) -> Verdict {
-        if let Some(returned) = self.of(id) {
-            if returned.delivered.is_some() {
-                return violation(format!("refused with {status}, but stored: {returned:?}"));
+    /// Records that a send-back was rejected, and checks that it was not stored.
+    pub fn check_rejection(&mut self, id: &[u8; 16], status: Status) -> CheckResult {
+        if let Some(retry) = self.find_mut(id) {
+            if retry.delivered.is_some() {
+                return violation(format!("refused with {status}, but stored: {retry:?}"));
             }
-            returned.fate = Fate::Refused;
+            retry.fate = RetryState::Refused;
         }
         Ok(())
     }
 
-    /// A consumer got one.
-    pub fn delivered(&mut self, record: &Received, disk: &Disk) -> Verdict {
-        let place = (record.queue, record.offset);
-        let damaged = self.damaged.clone();
-        let Some(returned) = self.of(&record.message_id) else {
+    /// Checks a sent-back message that a consumer received.
+    pub fn check_redelivery(&mut self, record: &ReceivedRecord, disk: &SimDisk) -> CheckResult {
+        let location = (record.queue, record.offset);
+        let corrupt_shards = self.corrupt_shards.clone();
+        let Some(retry) = self.find_mut(&record.message_id) else {
             return violation(format!("a record that nobody sent back: {record:?}"));
         };
-        let is_damaged = damaged.contains(&returned.shard);
+        let is_corrupt = corrupt_shards.contains(&retry.shard);
         if record.is_broken {
-            return match is_damaged {
+            return match is_corrupt {
                 true => Ok(()),
                 false => violation(format!("a consumer got a broken record: {record:?}")),
             };
         }
-        if record.attempts != returned.attempts || returned.fate == Fate::Refused {
-            return violation(format!("{returned:?} is delivered as {record:?}"));
+        if record.attempts != retry.attempts || retry.fate == RetryState::Refused {
+            return violation(format!("{retry:?} is delivered as {record:?}"));
         }
         // promise: never-early
-        let due_ms = if let Fate::Due(due_ms) = returned.fate { due_ms } else { record.deliver_ms };
+        let due_ms =
+            if let RetryState::Due(due_ms) = retry.fate { due_ms } else { record.deliver_ms };
         if record.deliver_ms != due_ms || record.store_ms < due_ms {
-            return violation(format!("{returned:?} is delivered early: {record:?}"));
+            return violation(format!("{retry:?} is delivered early: {record:?}"));
         }
-        if returned.delivered.is_some_and(|before| before != place) && !is_damaged {
-            return violation(format!("{returned:?} is delivered again: {record:?}"));
+        if retry.delivered.is_some_and(|before| before != location) && !is_corrupt {
+            return violation(format!("{retry:?} is delivered again: {record:?}"));
         }
-        returned.delivered = Some(place);
-        if !disk.holds(record.position, &record.message_id, true) {
+        retry.delivered = Some(location);
+        if !disk.has_message(record.position, &record.message_id, true) {
             return violation(format!("visible before it is durable: {record:?}"));
         }
         Ok(())
     }
 
-    /// The last time at which one is due, ms, where the broker's wall clock never was beyond `wall_ms`.
+    /// The latest time at which a retry is due, ms, if the broker's wall clock has never passed
+    /// `wall_ms`.
     pub fn last_due_ms(&self, wall_ms: i64) -> i64 {
-        let due = self.returned.iter().filter_map(|returned| match returned.fate {
-            Fate::Due(due_ms) => Some(due_ms),
-            // Perhaps it is stored, and its answer was lost.
-            Fate::Open => Some(wall_ms + DELAY_MS_MAX),
-            Fate::Dead | Fate::Refused => None,
+        let due = self.sent_back.iter().filter_map(|retry| match retry.fate {
+            RetryState::Due(due_ms) => Some(due_ms),
+            // The retry may be stored although its response was lost.
+            RetryState::Open => Some(wall_ms + DELAY_MS_MAX),
+            RetryState::Dead | RetryState::Refused => None,
         });
         due.max().unwrap_or(i64::MIN)
     }
 
-    /// How many messages that were sent back to a shard may wait: those that were due before `overdue_ms` do not.
-    pub fn may_wait(&self, shard: u16, overdue_ms: i64) -> u64 {
-        let may_wait = |returned: &&Returned| {
-            returned.shard == shard
-                && returned.delivered.is_none()
-                && match returned.fate {
-                    Fate::Open => true,
-                    Fate::Due(due_ms) => due_ms >= overdue_ms,
-                    Fate::Dead | Fate::Refused => false,
+    /// Upper bound on a shard's pending retries, excluding those due before `overdue_ms`.
+    pub fn max_pending_timers(&self, shard: u16, overdue_ms: i64) -> u64 {
+        let may_wait = |retry: &&SentBackMessage| {
+            retry.shard == shard
+                && retry.delivered.is_none()
+                && match retry.fate {
+                    RetryState::Open => true,
+                    RetryState::Due(due_ms) => due_ms >= overdue_ms,
+                    RetryState::Dead | RetryState::Refused => false,
                 }
         };
-        self.returned.iter().filter(may_wait).count() as u64
+        self.sent_back.iter().filter(may_wait).count() as u64
     }
 
-    /// One that was acknowledged and nobody got yet.
-    pub fn missing(&self) -> Option<String> {
-        let missing = |returned: &&Returned| {
-            matches!(returned.fate, Fate::Due(_))
-                && returned.delivered.is_none()
-                && !self.damaged.contains(&returned.shard)
+    /// Describes an acknowledged retry that has not been delivered, if any.
+    pub fn first_undelivered(&self) -> Option<String> {
+        let missing = |retry: &&SentBackMessage| {
+            matches!(retry.fate, RetryState::Due(_))
+                && retry.delivered.is_none()
+                && !self.corrupt_shards.contains(&retry.shard)
         };
-        self.returned.iter().find(missing).map(|returned| format!("sent back: {returned:?}"))
+        self.sent_back.iter().find(missing).map(|retry| format!("sent back: {retry:?}"))
     }
 
-    /// A shard's log is spoiled somewhere.
-    pub fn rots(&mut self, shard: u16) {
-        self.damaged.insert(shard);
+    /// Records that a shard's log was corrupted.
+    pub fn record_corruption(&mut self, shard: u16) {
+        self.corrupt_shards.insert(shard);
     }
 
-    /// Whether it is.
-    pub fn is_damaged(&self, shard: u16) -> bool {
-        self.damaged.contains(&shard)
+    /// Whether a shard's log was corrupted.
+    pub fn has_corruption(&self, shard: u16) -> bool {
+        self.corrupt_shards.contains(&shard)
     }
 
-    /// A member got a message and could not process it.
-    pub fn begins(&mut self, held: Held, offset: u64) {
-        self.unfinished.entry(held).or_default().insert(offset);
+    /// Records that a member failed to process a message.
+    pub fn mark_unfinished(&mut self, ownership: OwnershipKey, offset: u64) {
+        self.unfinished.entry(ownership).or_default().insert(offset);
     }
 
-    /// A member consumed a message, or the broker has it back.
-    pub fn ends(&mut self, held: Held, offset: u64) {
-        if let Some(offsets) = self.unfinished.get_mut(&held) {
+    /// Records that a member consumed a message, or that the broker stored its retry.
+    pub fn mark_finished(&mut self, ownership: OwnershipKey, offset: u64) {
+        if let Some(offsets) = self.unfinished.get_mut(&ownership) {
             offsets.remove(&offset);
         }
     }
 
-    /// What was below cannot be read any more.
-    pub fn passes(&mut self, held: Held, below: u64) {
-        if let Some(offsets) = self.unfinished.get_mut(&held) {
+    /// Drops unfinished offsets under `below`, which can no longer be read.
+    pub fn skip_below(&mut self, ownership: OwnershipKey, below: u64) {
+        if let Some(offsets) = self.unfinished.get_mut(&ownership) {
             *offsets = offsets.split_off(&below);
         }
     }
 
-    /// The group's offset of a queue is set: whoever owns it begins anew.
-    pub fn resets(&mut self, group: u32, queue: QueueKey) {
-        self.unfinished.retain(|(of, at, _), _| (*of, *at) != (group, queue));
+    /// Records an offset reset: the queue's owner starts over.
+    pub fn record_reset(&mut self, group: u32, queue: QueueKey) {
+        self.unfinished.retain(|(owner, at, _), _| (*owner, *at) != (group, queue));
     }
 
-    /// A commit counts. promise: at-least-once
-    pub fn committed(&self, held: Held, offset: u64) -> Verdict {
-        let first = self.unfinished.get(&held).and_then(BTreeSet::first);
+    /// Checks that an accepted commit passes no unfinished message. promise: at-least-once
+    pub fn check_commit(&self, ownership: OwnershipKey, offset: u64) -> CheckResult {
+        let first = self.unfinished.get(&ownership).and_then(BTreeSet::first);
         match first.filter(|first| **first < offset) {
             Some(first) => violation(format!(
-                "{held:?} (group, queue, generation) committed {offset}, and {first} is unfinished"
+                "{ownership:?} (group, queue, generation) committed {offset}, and {first} is unfinished"
             )),
             None => Ok(()),
         }

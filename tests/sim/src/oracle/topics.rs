@@ -1,53 +1,53 @@
-//! Topics as admins made and deleted them.
+//! Tracks the topics that admins created and deleted.
 //!
-//! What is judged: an acknowledged topic is there, with its id and settings, until its deletion; a deleted one
-//! stays away; ids are never used again.
+//! Checks that an acknowledged topic exists with its id and settings until it is deleted, that a
+//! deleted topic does not return, and that ids are never reused.
 
-use crate::talk::TopicSeen;
-use crate::{Verdict, violation};
+use crate::protocol::ReportedTopic;
+use crate::{CheckResult, violation};
 use ringmq_schema::names::is_reserved;
 use std::collections::BTreeMap;
 
-/// What is known of a topic.
+/// What the oracle knows about whether a topic exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TopicState {
-    /// Asked for; it may or may not come to be.
+pub enum TopicLifecycle {
+    /// Creation was requested; the outcome is unknown.
     Creating,
-    /// There.
+    /// The topic exists.
     Live,
-    /// Its end was asked for.
+    /// Deletion was requested; the outcome is unknown.
     Deleting,
-    /// Not there, and it stays so.
+    /// The topic does not exist, and must not appear.
     Absent,
 }
 
-/// One topic; made again under its name it is another.
+/// A topic as the oracle expects it. Recreating a name makes a new entry.
 #[derive(Debug, Clone)]
 #[allow(missing_docs)]
-pub struct Topic {
+pub struct ExpectedTopic {
     pub name: String,
     pub queues: u32,
     pub flush: u8,
     pub id: Option<u32>,
-    pub state: TopicState,
+    pub state: TopicLifecycle,
     /// Its creation was acknowledged, or the name servers were told: it must be served everywhere.
     pub told: bool,
-    /// Only so many bytes of it are kept.
+    /// The topic has a retention limit.
     pub expires: bool,
     /// Its messages have message groups, and come in their order.
     pub is_fifo: bool,
 }
 
-/// See the module.
+/// Checks the existence, ids and settings of topics.
 #[derive(Debug, Default)]
-pub struct Topics {
-    all: Vec<Topic>,
+pub struct TopicOracle {
+    all: Vec<ExpectedTopic>,
     ids: BTreeMap<u32, usize>,
 }
 
-impl Topics {
-    /// Notes a topic about to be asked for.
-    pub fn create(
+impl TopicOracle {
+    /// Records a topic whose creation is about to be requested. Returns its index.
+    pub fn record_create_request(
         &mut self,
         name: &str,
         queues: u32,
@@ -56,12 +56,12 @@ impl Topics {
         is_fifo: bool,
     ) -> usize {
         let name = name.to_owned();
-        self.all.push(Topic {
+        self.all.push(ExpectedTopic {
             name,
             queues,
             flush,
             id: None,
-            state: TopicState::Creating,
+            state: TopicLifecycle::Creating,
             told: false,
             expires,
             is_fifo,
@@ -69,41 +69,42 @@ impl Topics {
         self.all.len() - 1
     }
 
-    /// All of them.
-    pub fn all(&self) -> &[Topic] {
+    /// All topics of the run, deleted ones included.
+    pub fn all(&self) -> &[ExpectedTopic] {
         &self.all
     }
 
     /// Topics that can be used, with their ids.
-    pub fn live(&self) -> impl Iterator<Item = (usize, u32, &Topic)> {
-        let live = self.all.iter().enumerate().filter(|(_, t)| t.state == TopicState::Live);
+    pub fn live(&self) -> impl Iterator<Item = (usize, u32, &ExpectedTopic)> {
+        let live = self.all.iter().enumerate().filter(|(_, t)| t.state == TopicLifecycle::Live);
         live.filter_map(|(index, topic)| Some((index, topic.id?, topic)))
     }
 
-    /// Topics that are there or may be, with their ids.
-    pub fn known(&self) -> impl Iterator<Item = (u32, &Topic)> {
-        let known = |t: &&Topic| matches!(t.state, TopicState::Live | TopicState::Deleting);
+    /// Topics that exist or may still exist, with their ids.
+    pub fn known(&self) -> impl Iterator<Item = (u32, &ExpectedTopic)> {
+        let known =
+            |t: &&ExpectedTopic| matches!(t.state, TopicLifecycle::Live | TopicLifecycle::Deleting);
         self.all.iter().filter(known).filter_map(|topic| Some((topic.id?, topic)))
     }
 
     /// Whether a queue of this topic must be served.
     pub fn must_serve(&self, id: u32) -> bool {
         let topic = self.ids.get(&id).map(|index| &self.all[*index]);
-        topic.is_some_and(|topic| topic.told && topic.state == TopicState::Live)
+        topic.is_some_and(|topic| topic.told && topic.state == TopicLifecycle::Live)
     }
 
-    /// Whether an index must have every message of this topic. Of one that expires, those that have are left out when it
-    /// is made again; that no other is missing, readers show.
+    /// Whether an index must have every message of this topic. A rebuilt index omits expired
+    /// messages; for such topics, readers show that no others are missing.
     pub fn must_be_indexed(&self, id: u32) -> bool {
         self.must_serve(id) && !self.may_expire(id)
     }
 
-    /// Whether the admins made a topic with this id.
+    /// Whether the admins created a topic with this id.
     pub fn is_known(&self, id: u32) -> bool {
         self.ids.contains_key(&id)
     }
 
-    /// Whether messages of this topic may go from the front.
+    /// Whether this topic has a retention limit.
     pub fn may_expire(&self, id: u32) -> bool {
         self.ids.get(&id).is_some_and(|index| self.all[*index].expires)
     }
@@ -113,27 +114,27 @@ impl Topics {
         self.ids.get(&id).is_some_and(|index| self.all[*index].is_fifo)
     }
 
-    /// The name servers are told of a topic: it is on all shards.
-    pub fn told(&mut self, id: u32) {
+    /// Records that a topic was announced to the name servers, so it is on all shards.
+    pub fn mark_announced(&mut self, id: u32) {
         if let Some(index) = self.ids.get(&id) {
             self.all[*index].told = true;
         }
     }
 
-    /// A creation was answered.
-    pub fn created(&mut self, index: usize, seen: Option<&TopicSeen>) -> Verdict {
+    /// Checks and records the response to a topic creation.
+    pub fn check_created(&mut self, index: usize, seen: Option<&ReportedTopic>) -> CheckResult {
         let Some(seen) = seen else { return violation("a created topic is not named") };
-        self.adopt(index, seen)?;
+        self.check_and_mark_live(index, seen)?;
         self.all[index].told = true;
         Ok(())
     }
 
-    /// A creation was refused for good.
-    pub fn refused(&mut self, index: usize) {
-        self.all[index].state = TopicState::Absent;
+    /// Records that a creation was definitely rejected.
+    pub fn record_create_rejected(&mut self, index: usize) {
+        self.all[index].state = TopicLifecycle::Absent;
     }
 
-    fn adopt(&mut self, index: usize, seen: &TopicSeen) -> Verdict {
+    fn check_and_mark_live(&mut self, index: usize, seen: &ReportedTopic) -> CheckResult {
         let topic = &mut self.all[index];
         let same = topic.name == seen.name
             && topic.queues == seen.queues
@@ -148,46 +149,46 @@ impl Topics {
             return violation(format!("{seen:?} has the id of {:?}", self.all[owner]));
         }
         topic.id = Some(seen.id);
-        topic.state = TopicState::Live;
+        topic.state = TopicLifecycle::Live;
         Ok(())
     }
 
-    /// A deletion goes out.
-    pub fn deleting(&mut self, index: usize) {
-        self.all[index].state = TopicState::Deleting;
+    /// Records a deletion request.
+    pub fn record_delete_request(&mut self, index: usize) {
+        self.all[index].state = TopicLifecycle::Deleting;
     }
 
-    /// A deletion was refused before anything was done.
-    pub fn kept(&mut self, index: usize) {
-        self.all[index].state = TopicState::Live;
+    /// Records that a deletion was rejected without any effect.
+    pub fn record_delete_rejected(&mut self, index: usize) {
+        self.all[index].state = TopicLifecycle::Live;
     }
 
-    /// A deletion was answered.
-    pub fn deleted(&mut self, index: usize) {
-        self.all[index].state = TopicState::Absent;
+    /// Records a successful deletion.
+    pub fn record_deleted(&mut self, index: usize) {
+        self.all[index].state = TopicLifecycle::Absent;
     }
 
-    /// All topics after a restart, while no creation or deletion is under way.
-    pub fn listed(&mut self, seen: &[TopicSeen]) -> Verdict {
-        // Groups' own topics are the broker's, and so are those of the system.
+    /// Checks the topic list after a restart, while no creation or deletion is in flight.
+    pub fn check_listing(&mut self, seen: &[ReportedTopic]) -> CheckResult {
+        // Skip groups' own topics and system topics, which the broker manages.
         for one in seen.iter().filter(|one| !is_reserved(&one.name)) {
             let index = self.all.iter().rposition(|topic| {
                 topic.name == one.name
                     && topic.id.is_none_or(|id| id == one.id)
-                    && topic.state != TopicState::Absent
+                    && topic.state != TopicLifecycle::Absent
             });
             let Some(index) = index else {
                 return violation(format!("{one:?} is there, and should not: {:?}", self.all));
             };
-            self.adopt(index, one)?;
+            self.check_and_mark_live(index, one)?;
         }
         for topic in &mut self.all {
-            let there = seen.iter().any(|one| topic.id == Some(one.id));
-            if !there && topic.state == TopicState::Live {
+            let exists = seen.iter().any(|one| topic.id == Some(one.id));
+            if !exists && topic.state == TopicLifecycle::Live {
                 return violation(format!("{topic:?} is not there any more"));
             }
-            if !there {
-                topic.state = TopicState::Absent;
+            if !exists {
+                topic.state = TopicLifecycle::Absent;
             }
         }
         Ok(())

@@ -1,98 +1,106 @@
-//! What is judged of transactions.
+//! Checks for transactions:
 //!
 //! - promise prefix: nobody sees a half message before its commit was sent, nor one that was rolled back;
-//! - promise ack-is-durable: a transaction that was begun can be ended, and a committed message is at the offset that was
-//!   answered, whatever came in between;
-//! - the first end decides, and every later one is answered with it;
-//! - what is open is listed, and what has ended is not;
-//! - in the end producers were asked for everything that nobody ended.
+//! - promise ack-is-durable: after any failure, a begun transaction can be resolved, and a
+//!   committed message is at the reported offset;
+//! - the first commit or rollback decides, and every later one gets that outcome;
+//! - open transactions are listed, and resolved ones are not;
+//! - every unresolved transaction eventually gets a check-back.
 //!
-//! Half messages are durable when they are acknowledged, whatever flush mode they ask for: the number of one that went
-//! with the power may be another's.
+//! Half messages are durable when they are acknowledged, whatever flush mode they ask for: the
+//! number of one lost in a power failure could be reused.
 
-use super::{Oracle, Pending, When};
-use crate::disk::Disk;
-use crate::talk::{OpenOne, QueueKey, Received};
-use crate::{Verdict, violation};
+use super::{EventTime, Oracle, TrackedRequest};
+use crate::disk::SimDisk;
+use crate::protocol::{ListedTransaction, QueueKey, ReceivedRecord};
+use crate::{CheckResult, violation};
 use ringmq_schema::error::Status;
 use ringmq_schema::record::NO_OFFSET;
 use ringmq_schema::stored_id::StoredId;
 use std::collections::BTreeMap;
 
-/// A transaction whose number somebody was told.
+/// A transaction whose number a client has received.
 #[derive(Debug)]
-struct Transaction {
+struct TrackedTransaction {
     /// Its half message in the journal.
     index: u32,
     queue: QueueKey,
-    /// Event in which its number was told first.
+    /// The event in which its number was first reported.
     known: u64,
-    /// Somebody asked for its end.
+    /// A commit or rollback was requested.
     is_ending: bool,
-    /// Event in which it was said to be over, and whether it was committed, if that was said.
+    /// The event in which it was reported as resolved, and whether it was committed, if known.
     over: Option<(u64, Option<bool>)>,
 }
 
-/// See the module.
+/// All transactions whose numbers clients have received, with their outcomes.
 #[derive(Debug, Default)]
-pub struct Transactions {
-    /// By number.
-    all: BTreeMap<u64, Transaction>,
-    /// The broker forgets how transactions ended when there are many.
-    forgets: bool,
+pub struct TransactionJournal {
+    /// Transactions by number.
+    all: BTreeMap<u64, TrackedTransaction>,
+    /// The broker remembers so few outcomes that it may evict some.
+    evicts_outcomes: bool,
 }
 
-impl Transactions {
-    /// An empty journal. See the fields.
-    pub fn new(forgets: bool) -> Transactions {
-        Transactions { forgets, ..Transactions::default() }
+impl TransactionJournal {
+    /// Creates an empty journal. With `evicts_outcomes`, the broker may forget resolved
+    /// transactions.
+    pub fn new(evicts_outcomes: bool) -> TransactionJournal {
+        TransactionJournal { evicts_outcomes, ..TransactionJournal::default() }
     }
 
-    /// The number of any; with `again` only of one whose end was asked for and not answered.
-    pub fn some(&self, nth: u64, again: bool) -> Option<u64> {
-        let is_wanted = |one: &Transaction| !again || one.is_ending && one.over.is_none();
+    /// Picks a transaction's number; with `again`, only one whose commit or rollback got no
+    /// response.
+    pub fn pick(&self, nth: u64, again: bool) -> Option<u64> {
+        let is_candidate = |one: &TrackedTransaction| !again || one.is_ending && one.over.is_none();
         let count = self.all.len().max(1);
-        let mut some = self.all.iter().cycle().skip(nth as usize % count).take(count);
-        some.find(|(_, one)| is_wanted(one)).map(|(number, _)| *number)
+        let mut candidates = self.all.iter().cycle().skip(nth as usize % count).take(count);
+        candidates.find(|(_, one)| is_candidate(one)).map(|(number, _)| *number)
     }
 
-    /// The transactions after this one whose end nobody has asked for.
+    /// The transactions after `number` for which no commit or rollback was requested.
     pub fn open_after(&self, number: u64) -> impl Iterator<Item = u64> {
         self.all.range(number + 1..).filter(|(_, one)| !one.is_ending).map(|(number, _)| *number)
     }
 }
 
 impl Oracle {
-    fn place(&self, number: u64) -> StoredId {
+    fn stored_id(&self, number: u64) -> StoredId {
         StoredId::from_number(number, self.crashes.len() as u16)
     }
 
-    /// A half message was acknowledged.
-    pub(super) fn begun(
+    /// Checks and records the acknowledgement of a half message.
+    pub(super) fn check_half_ack(
         &mut self,
-        pending: &Pending,
+        pending: &TrackedRequest,
         (index, queue): (u32, QueueKey),
         (base, position): (u64, u64),
         event: u64,
-        disk: &Disk,
-    ) -> Verdict {
+        disk: &SimDisk,
+    ) -> CheckResult {
         if base != NO_OFFSET {
             return violation(format!("half message {index} got offset {base}"));
         }
         // promise: ack-is-durable
-        if !disk.holds(position, &self.messages.id(index), self.messages.is_sync(index)) {
+        if !disk.has_message(position, &self.messages.id(index), self.messages.is_sync(index)) {
             return violation(format!(
                 "half message {index} is acknowledged, and not at {position}"
             ));
         }
         self.summary.transactions += 1;
-        let place = StoredId { shard: pending.shard, position };
-        self.told(place.number(self.crashes.len() as u16), index, queue, event)
+        let id = StoredId { shard: pending.shard, position };
+        self.register_transaction(id.to_number(self.crashes.len() as u16), index, queue, event)
     }
 
-    /// Somebody is told the number of a transaction.
-    fn told(&mut self, number: u64, index: u32, queue: QueueKey, event: u64) -> Verdict {
-        let new = Transaction { index, queue, known: event, is_ending: false, over: None };
+    /// Records a reported transaction number, which must always name the same half message.
+    fn register_transaction(
+        &mut self,
+        number: u64,
+        index: u32,
+        queue: QueueKey,
+        event: u64,
+    ) -> CheckResult {
+        let new = TrackedTransaction { index, queue, known: event, is_ending: false, over: None };
         let known = self.transactions.all.entry(number).or_insert(new);
         if known.index != index {
             return violation(format!(
@@ -102,24 +110,24 @@ impl Oracle {
         Ok(())
     }
 
-    /// The end of a transaction reaches its shard.
-    pub(super) fn ending(&mut self, number: u64, commits: bool) {
+    /// Records that a commit or rollback has reached its shard.
+    pub(super) fn record_resolve_request(&mut self, number: u64, commits: bool) {
         let Some(one) = self.transactions.all.get_mut(&number) else { return };
         one.is_ending = true;
         if commits && !matches!(one.over, Some((_, Some(_)))) {
-            self.messages.hide(one.index, false);
+            self.messages.set_hidden(one.index, false);
         }
     }
 
-    /// How a transaction ended is answered.
-    pub(super) fn ended(
+    /// Checks and records the reported outcome of a transaction.
+    pub(super) fn check_transaction_outcome(
         &mut self,
         number: u64,
         (committed, offset): (bool, u64),
-        when: When,
-    ) -> Verdict {
+        when: EventTime,
+    ) -> CheckResult {
         let Some(one) = self.transactions.all.get_mut(&number) else { return Ok(()) };
-        // The first end decides.
+        // The first commit or rollback decides.
         if let Some((_, Some(before))) = one.over
             && before != committed
         {
@@ -127,66 +135,76 @@ impl Oracle {
                 "transaction {number} was decided, and another end is told ({committed}): {one:?}"
             ));
         }
-        let (index, queue) = (one.index, one.queue);
+        let index = one.index;
+        let queue = one.queue;
         one.over = Some((when.1, Some(committed)));
         self.summary.ended += 1;
         if committed {
             if offset == NO_OFFSET {
-                return self.messages.committed_delayed(index);
+                return self.messages.record_delayed_commit(index);
             }
-            // The home shard has deleted the topic, and this one does not know it yet: nobody reads the message, nor asked
-            // after the restart where its queue ends.
+            // The home shard has deleted the topic, and this shard does not know yet: nobody reads
+            // the message, and its queue was not audited after the restart.
             if !self.topics.must_serve(queue.0) {
                 return Ok(());
             }
-            self.ready.can_be_read(queue, offset + 1, when.0);
-            return self.messages.committed(index, offset, when.0);
+            self.liveness.mark_readable(queue, offset + 1, when.0);
+            return self.messages.record_commit(index, offset, when.0);
         }
-        self.messages.hide(index, true);
-        self.messages.rolled_back(index)
+        self.messages.set_hidden(index, true);
+        self.messages.check_rollback(index)
     }
 
-    /// An end was refused.
-    pub(super) fn end_refused(&mut self, number: u64, status: Status, when: When) -> Verdict {
+    /// Checks the error response to a commit or rollback.
+    pub(super) fn check_resolve_error(
+        &mut self,
+        number: u64,
+        status: Status,
+        when: EventTime,
+    ) -> CheckResult {
         let Some(one) = self.transactions.all.get_mut(&number) else { return Ok(()) };
         let is_unknown = matches!(status, Status::NotFound | Status::UnknownTopic);
         if !is_unknown || !self.topics.must_serve(one.queue.0) {
             return Ok(());
         }
-        if !self.transactions.forgets || !one.is_ending {
+        if !self.transactions.evicts_outcomes || !one.is_ending {
             return violation(format!("transaction {number} is {status}: {one:?}"));
         }
         one.over.get_or_insert((when.1, None));
         Ok(())
     }
 
-    /// Producers are asked for these.
-    pub(super) fn asked(&mut self, asked: &[(u64, Received)], event: u64) -> Verdict {
-        for (number, record) in asked {
-            let index = self.messages.half(record)?;
-            self.told(*number, index, record.queue, event)?;
+    /// Checks and records the half messages of a check-back response.
+    pub(super) fn verify_check_backs(
+        &mut self,
+        check_backs: &[(u64, ReceivedRecord)],
+        event: u64,
+    ) -> CheckResult {
+        for (number, record) in check_backs {
+            let index = self.messages.match_half_message(record)?;
+            self.register_transaction(*number, index, record.queue, event)?;
             self.summary.checks += 1;
         }
         Ok(())
     }
 
-    /// Open transactions were listed.
-    pub(super) fn listed(
+    /// Checks one page of the list of open transactions.
+    pub(super) fn check_transaction_listing(
         &mut self,
-        pending: &Pending,
+        pending: &TrackedRequest,
         after: u64,
-        (open, more): (&[OpenOne], bool),
+        (open, more): (&[ListedTransaction], bool),
         event: u64,
-    ) -> Verdict {
+    ) -> CheckResult {
         for one in open {
-            let (index, queue) = self.messages.half_of(&one.message_id)?;
-            self.told(one.number, index, queue, event)?;
+            let (index, queue) = self.messages.half_message_by_id(&one.message_id)?;
+            self.register_transaction(one.number, index, queue, event)?;
         }
         let last = if more { open.last().map_or(0, |one| one.number) } else { u64::MAX };
         let all = self.transactions.all.iter();
         let all = all.filter(|(number, _)| {
             (after.saturating_add(1)..=last).contains(*number)
-                && self.place(**number).shard == pending.shard
+                && self.stored_id(**number).shard == pending.shard
         });
         for (number, one) in all {
             let is_listed = open.iter().any(|listed| listed.number == *number);
@@ -202,10 +220,11 @@ impl Oracle {
         Ok(())
     }
 
-    /// A transaction that is not over, of a topic that is there.
+    /// Describes an unresolved transaction of a live topic, if any.
     pub fn open_transaction(&self) -> Option<String> {
         let mut all = self.transactions.all.iter();
-        let is_open = |one: &Transaction| one.over.is_none() && self.topics.must_serve(one.queue.0);
+        let is_open =
+            |one: &TrackedTransaction| one.over.is_none() && self.topics.must_serve(one.queue.0);
         let (number, one) = all.find(|(_, one)| is_open(one))?;
         Some(format!("transaction {number} is open: {one:?}"))
     }

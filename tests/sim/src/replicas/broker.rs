@@ -1,283 +1,296 @@
 //! One replica: its disk, its clock, and the shard while it is open.
 
-use super::World;
-use super::events::{Event, Happens};
-use super::planted::Bug;
-use crate::clock::Clock;
-use crate::disk::{CrashKind, Disk};
+use super::ReplicaSimulation;
+use super::events::{BrokerEvent, ReplicaSimEvent};
+use super::planted::ReplicationBug;
+use crate::clock::SimClock;
+use crate::disk::{CrashKind, SimDisk};
 use crate::memory::{SimBlock, SimMemory};
-use crate::random::Random;
-use crate::world::recovery::Files;
-use crate::{Verdict, violation};
-use ringmq_core::Replica;
+use crate::random::SeededRng;
+use crate::world::recovery::SimLogFiles;
+use crate::{CheckResult, violation};
+use ringmq_core::ShardReplica;
 use ringmq_core::config::ShardConfig;
-use ringmq_core::seam::{Input, Now, Outbox};
+use ringmq_core::interface::{Input, Now, Outbox};
 
-/// What a clock shows when it is started, us.
-const CLOCK_BEGINS_US: u64 = 1_000_000;
+/// A clock's initial monotonic time, µs.
+const CLOCK_START_US: u64 = 1_000_000;
 
-/// See the module.
-pub(super) struct Broker {
-    pub(super) core: Option<Replica<SimMemory>>,
-    pub(super) disk: Disk,
-    /// Its disk as it was some time ago.
-    pub(super) older: Option<Disk>,
-    /// The disk that an operator took away last.
-    pub(super) taken: Option<Disk>,
+/// A simulated broker with one shard, as a master or a slave.
+pub(super) struct SimReplica {
+    pub(super) core: Option<ShardReplica<SimMemory>>,
+    pub(super) disk: SimDisk,
+    /// An earlier snapshot of its disk.
+    pub(super) disk_snapshot: Option<SimDisk>,
+    /// The disk that an operator removed last.
+    pub(super) removed_disk: Option<SimDisk>,
     pub(super) config: ShardConfig,
     pub(super) out: Outbox<SimBlock>,
-    /// Another one at each start.
-    pub(super) life: u64,
+    /// Unique for each start; 0 while the broker is down.
+    pub(super) incarnation: u64,
     pub(super) tick_us: Option<u64>,
-    pub(super) turn: bool,
-    /// It does nothing before this time.
+    pub(super) turn_end_scheduled: bool,
+    /// The broker is frozen until this time.
     pub(super) paused_until_us: u64,
     /// The connection to its master.
     pub(super) link: Option<u64>,
     /// Where its log ended when it started.
-    pub(super) began: u64,
-    /// Whether it was ready as a master in this life.
+    pub(super) log_end_at_start: u64,
+    /// Whether it was ready as a master in this incarnation.
     pub(super) served: bool,
     /// Whether the power failed since it last served.
     pub(super) lost_power: bool,
     /// It lost its disk, and its master does not know.
     pub(super) is_replaced: bool,
-    /// After this many actions it dies.
-    pub(super) dies_in: Option<u64>,
-    /// A write has failed in this life.
+    /// Actions left until the broker crashes.
+    pub(super) crashes_in: Option<u64>,
+    /// A write has failed in this incarnation.
     pub(super) has_failed: bool,
-    /// Highest position of a message that it has acknowledged in this life.
+    /// Highest position of a message that it has acknowledged in this incarnation.
     pub(super) acknowledged: u64,
-    clock: Clock,
+    clock: SimClock,
     /// How fast its clock runs, in thousandths.
-    rate: u64,
+    clock_rate: u64,
 }
 
-impl Broker {
-    /// One with an empty disk.
-    pub(super) fn new(config: ShardConfig, disk: Disk, random: &mut Random) -> Broker {
-        Broker {
+impl SimReplica {
+    /// Creates an offline replica with a random clock drift.
+    pub(super) fn new(config: ShardConfig, disk: SimDisk, random: &mut SeededRng) -> SimReplica {
+        SimReplica {
             core: None,
             disk,
-            older: None,
-            taken: None,
+            disk_snapshot: None,
+            removed_disk: None,
             config,
             out: Outbox::default(),
-            life: 0,
+            incarnation: 0,
             tick_us: None,
-            turn: false,
+            turn_end_scheduled: false,
             paused_until_us: 0,
             link: None,
-            began: 0,
+            log_end_at_start: 0,
             served: false,
             lost_power: false,
             is_replaced: false,
-            dies_in: None,
+            crashes_in: None,
             has_failed: false,
             acknowledged: 0,
-            clock: Clock::new(),
-            rate: random.between(950, 1050),
+            clock: SimClock::new(),
+            clock_rate: random.between(950, 1050),
         }
     }
 
-    /// The time that it sees.
+    /// The replica's own time at simulation time `world_us`.
     pub(super) fn now(&mut self, world_us: u64) -> Now {
-        self.clock.advance(CLOCK_BEGINS_US + world_us * self.rate / 1000);
+        self.clock.advance(CLOCK_START_US + world_us * self.clock_rate / 1000);
         self.clock.now()
     }
 
-    /// When its clock will show this.
-    pub(super) fn world_us(&self, own_us: u64) -> u64 {
-        own_us.saturating_sub(CLOCK_BEGINS_US).saturating_mul(1000) / self.rate + 1
+    /// The simulation time at which the replica's clock reaches `own_us`.
+    pub(super) fn to_simulation_us(&self, own_us: u64) -> u64 {
+        own_us.saturating_sub(CLOCK_START_US).saturating_mul(1000) / self.clock_rate + 1
     }
 
-    /// Its clock differs from any other by less than a twentieth, as leases require.
-    pub(super) fn keeps_time(&mut self) {
-        self.rate = 976 + (self.rate - 950) * 48 / 100;
+    /// Limits the drift between any two clocks to less than a twentieth, as leases require.
+    pub(super) fn limit_clock_drift(&mut self) {
+        self.clock_rate = 976 + (self.clock_rate - 950) * 48 / 100;
     }
 
-    /// Its wall clock is set.
-    pub(super) fn jump(&mut self, ms: i64) {
+    pub(super) fn jump_wall_clock(&mut self, ms: i64) {
         self.clock.jump(ms);
     }
 
-    /// Whether it is open and leads.
-    pub(super) fn leads(&self) -> bool {
-        matches!(self.core, Some(Replica::Leads(_)))
+    /// Whether the replica is running as a master.
+    pub(super) fn is_master(&self) -> bool {
+        matches!(self.core, Some(ShardReplica::Master(_)))
     }
 }
 
-impl World {
-    /// A broker starts, as master if it is to lead. The machine may fail meanwhile.
-    pub(super) fn open(&mut self, broker: usize) -> Verdict {
-        let follows = self.begins(broker);
-        let forgets = self.planted.may_forget(broker);
-        let fails = self.troubles() && (forgets || self.random.percent(15));
+impl ReplicaSimulation {
+    /// Starts a broker in its designated role. It may crash during recovery.
+    pub(super) fn start_broker(&mut self, broker: usize) -> CheckResult {
+        let is_slave = self.choose_start_role(broker);
+        let forgets = self.planted.may_revert_page(broker);
+        let fails = self.faults_enabled() && (forgets || self.random.percent(15));
         let calls = fails.then(|| self.random.below(40));
-        let epoch_id = self.random.number() | 1;
-        self.lives += 1;
-        let (life, now_us) = (self.lives, self.now_us);
-        let mut others = self.other_replicas(broker, follows);
-        let one = &mut self.brokers[broker];
-        one.life = life;
-        one.config.replication.epoch_id = epoch_id;
-        self.planted.sets(&mut one.config.replication);
-        let now = one.now(now_us);
-        let before = follows.then(|| one.disk.clone());
-        let mut files = Files::new(&mut one.disk, calls);
-        let opened = Replica::open(
-            one.config.clone(),
-            follows,
+        let epoch_id = self.random.next_u64() | 1;
+        self.incarnations += 1;
+        let incarnation = self.incarnations;
+        let now_us = self.now_us;
+        let mut others = self.other_replicas(broker, is_slave);
+        let replica = &mut self.brokers[broker];
+        replica.incarnation = incarnation;
+        replica.config.replication.epoch_id = epoch_id;
+        self.planted.tamper_settings(&mut replica.config.replication);
+        let now = replica.now(now_us);
+        let before = is_slave.then(|| replica.disk.clone());
+        let mut files = SimLogFiles::new(&mut replica.disk, calls);
+        let opened = ShardReplica::open(
+            replica.config.clone(),
+            is_slave,
             SimMemory,
             (&mut files, &mut others),
             now,
-            &mut one.out,
+            &mut replica.out,
         );
-        let (failed, wrong) = (files.failed || others.is_waiting, files.wrong.take());
-        self.rot.repaired_at_start += others.repaired;
-        if let Some(wrong) = wrong {
-            return violation(format!("broker {broker} writes while it starts: {wrong}"));
+        let failed = files.crashed || others.is_waiting;
+        let reason = files.index_mismatch.take();
+        self.bit_rot.repaired_at_start += others.repaired;
+        if let Some(reason) = reason {
+            return violation(format!("broker {broker} writes while it starts: {reason}"));
         }
         if failed {
             self.trace(|| format!("broker {broker} dies while it starts"));
-            let kind = self.crash_kind();
-            self.went_down(broker, kind)?;
+            let kind = self.random_crash_kind();
+            self.take_down(broker, kind)?;
             let Some(mut before) = before else { return Ok(()) };
-            self.planted.forgets(broker, [&mut before, &mut self.brokers[broker].disk]);
-            // A power failure takes more than a cut.
+            self.planted.revert_page(broker, [&mut before, &mut self.brokers[broker].disk]);
+            // A power failure may lose more than a truncation, so check only after a kill.
             return match kind {
-                CrashKind::Kill => self.check_half_cut(broker, &before),
+                CrashKind::Kill => self.check_interrupted_truncation(broker, &before),
                 CrashKind::PowerLoss => Ok(()),
             };
         }
-        self.planted.remembers(broker);
+        self.planted.drop_saved_page(broker);
         let core = match opened {
             Ok(core) => core,
             Err(error) => return violation(format!("broker {broker} does not start: {error}")),
         };
-        // The planted bug is to be found by what follows from it.
-        let mut damage = core.damage().iter().filter(|_| !self.planted.is(Bug::LeadsUnrepaired));
-        if let Some(range) = damage.find(|range| !self.judge.is_gone_for_good(range.from)) {
+        // The planted bug must be detected by its consequences.
+        let mut corrupt_ranges = core
+            .corrupt_ranges()
+            .iter()
+            .filter(|_| !self.planted.is(ReplicationBug::LeadsUnrepaired));
+        if let Some(range) = corrupt_ranges.find(|range| !self.oracle.is_deleted(range.from)) {
             return violation(format!(
                 "broker {broker} starts with damage that no other disk has: {range:?}"
             ));
         }
-        let figures = core.figures();
+        let stats = core.metrics();
         self.trace(|| {
-            let role = if follows { "slave" } else { "master" };
-            format!("broker {broker} starts as {role}, log ends at {}", figures.flushed)
+            let role = if is_slave { "slave" } else { "master" };
+            format!("broker {broker} starts as {role}, log ends at {}", stats.flushed)
         });
-        self.brokers[broker].began = figures.flushed;
+        self.brokers[broker].log_end_at_start = stats.flushed;
         let known = &self.brokers[broker].config.replication.settings;
         let logged = core.shared_settings().filter(|logged| logged.number >= known.number);
         self.brokers[broker].core = Some(core);
         match before {
             Some(before) => {
-                if self.planted.is(Bug::RingOutlivesCut) {
-                    self.brokers[broker].disk.take_ring_of(&before);
+                if self.planted.is(ReplicationBug::RingOutlivesCut) {
+                    self.brokers[broker].disk.copy_ring_from(&before);
                 }
-                self.check_start(broker, &before)?;
-                if self.elections.is_some() && figures.cut_bytes > 0 && self.served_by == broker {
-                    // Another one was elected, and it has the log of that one now.
-                    self.served_by = self.brokers.len();
+                self.check_slave_start(broker, &before)?;
+                if self.elections.is_some()
+                    && stats.truncated_bytes > 0
+                    && self.last_master == broker
+                {
+                    // Another master was elected, and this broker now has that master's log.
+                    self.last_master = self.brokers.len();
                 }
-                self.later(broker, 1_000, Happens::Connect);
+                self.schedule_within(broker, 1_000, BrokerEvent::Connect);
             }
-            // With a controller, another master may still lead.
+            // With a controller, another master may still be serving.
             None if self.elections.is_some() => {}
-            None => self.leads_now(broker)?,
+            None => self.check_new_master_log(broker)?,
         }
-        self.begins_to_speak(broker);
-        self.carry_out_all(broker)?;
-        logged.map_or(Ok(()), |settings| self.adopts(broker, settings))?;
-        self.arm(broker);
+        self.start_agent(broker);
+        self.execute_outbox(broker)?;
+        logged.map_or(Ok(()), |settings| self.apply_settings(broker, settings))?;
+        self.schedule_tick(broker);
         Ok(())
     }
 
-    /// Something happens to this life of a broker within `us`.
-    pub(super) fn later(&mut self, broker: usize, us: u64, what: Happens) {
+    /// Schedules an event for the broker's current incarnation at a random time within `us`.
+    pub(super) fn schedule_within(&mut self, broker: usize, us: u64, event: BrokerEvent) {
         let at_us = self.now_us + self.random.between(1, us.max(1));
-        self.at(broker, at_us, what);
+        self.schedule_at(broker, at_us, event);
     }
 
-    pub(super) fn at(&mut self, broker: usize, at_us: u64, what: Happens) {
-        let life = self.brokers[broker].life;
-        self.events.at(at_us, Event::Broker { broker, life, what });
+    pub(super) fn schedule_at(&mut self, broker: usize, at_us: u64, event: BrokerEvent) {
+        let incarnation = self.brokers[broker].incarnation;
+        self.events.schedule(at_us, ReplicaSimEvent::Broker { broker, incarnation, kind: event });
     }
 
-    pub(super) fn crash_kind(&mut self) -> CrashKind {
+    pub(super) fn random_crash_kind(&mut self) -> CrashKind {
         *self.random.pick(&[CrashKind::Kill, CrashKind::PowerLoss])
     }
 
-    /// One step of a broker, and what follows from it.
-    pub(super) fn feed(&mut self, broker: usize, input: Input<'_, SimBlock>) -> Verdict {
-        let (now_us, is_tick) = (self.now_us, matches!(input, Input::Tick));
-        let one = &mut self.brokers[broker];
-        let now = one.now(now_us);
-        let Some(core) = one.core.as_mut() else { return Ok(()) };
-        core.handle(now, input, &mut one.out);
-        if let Some(reason) = core.failure().filter(|_| !one.has_failed) {
+    /// Passes an input to a broker, and executes the resulting actions.
+    pub(super) fn process_input(
+        &mut self,
+        broker: usize,
+        input: Input<'_, SimBlock>,
+    ) -> CheckResult {
+        let now_us = self.now_us;
+        let is_tick = matches!(input, Input::Tick);
+        let replica = &mut self.brokers[broker];
+        let now = replica.now(now_us);
+        let Some(core) = replica.core.as_mut() else { return Ok(()) };
+        core.handle(now, input, &mut replica.out);
+        if let Some(reason) = core.failure().filter(|_| !replica.has_failed) {
             return violation(format!("broker {broker} stopped writing on its own: {reason}"));
         }
         let stalled = match core {
-            Replica::Follows(slave) if is_tick => slave.stalled(),
+            ShardReplica::Slave(slave) if is_tick => slave.stalled(),
             _ => Vec::new(),
         };
         if !stalled.is_empty() {
             return violation(format!("slave {broker} forgot a reader: {stalled:?}"));
         }
-        if !one.served && core.is_ready() {
-            one.served = true;
-            if self.brokers[broker].leads() {
-                self.leads_late(broker)?;
+        if !replica.served && core.is_ready() {
+            replica.served = true;
+            if self.brokers[broker].is_master() {
+                self.check_master_epoch(broker)?;
             }
-            self.check_members(broker)?;
+            self.check_in_sync_slaves(broker)?;
         }
-        self.carry_out_all(broker)?;
-        self.has_news(broker);
-        self.arm(broker);
+        self.execute_outbox(broker)?;
+        self.wake_agent_on_change(broker);
+        self.schedule_tick(broker);
         Ok(())
     }
 
-    pub(super) fn arm(&mut self, broker: usize) {
+    pub(super) fn schedule_tick(&mut self, broker: usize) {
         let now_us = self.now_us;
-        let late_us = *self.random.pick(&[20, 20, 1000]);
-        let late_us = self.random.below(late_us);
-        let one = &mut self.brokers[broker];
-        let Some(core) = &one.core else { return };
-        let wake_us = core.next_wake().map_or(u64::MAX, |own_us| one.world_us(own_us));
-        let wanted = wake_us.min(now_us + 900_000);
-        let at_us = wanted.max(now_us + 1) + late_us;
-        if one.tick_us.is_none_or(|armed| wanted < armed.saturating_sub(1000)) {
-            one.tick_us = Some(at_us);
-            self.at(broker, at_us, Happens::Tick { at_us });
+        let jitter_us = *self.random.pick(&[20, 20, 1000]);
+        let jitter_us = self.random.below(jitter_us);
+        let replica = &mut self.brokers[broker];
+        let Some(core) = &replica.core else { return };
+        let wake_us = core.next_wake().map_or(u64::MAX, |own_us| replica.to_simulation_us(own_us));
+        let due_us = wake_us.min(now_us + 900_000);
+        let at_us = due_us.max(now_us + 1) + jitter_us;
+        if replica.tick_us.is_none_or(|armed| due_us < armed.saturating_sub(1000)) {
+            replica.tick_us = Some(at_us);
+            self.schedule_at(broker, at_us, BrokerEvent::Tick { at_us });
         }
     }
 
-    /// A broker is down, and will be back.
-    pub(super) fn went_down(&mut self, broker: usize, kind: CrashKind) -> Verdict {
+    /// Takes a broker down, and schedules its restart.
+    pub(super) fn take_down(&mut self, broker: usize, kind: CrashKind) -> CheckResult {
         self.brokers[broker].lost_power |= kind == CrashKind::PowerLoss;
-        if self.brokers[broker].leads() {
-            self.master_ended(broker)?;
-            let written = self.brokers[broker].core.as_ref().map_or(0, |it| it.figures().written);
+        if self.brokers[broker].is_master() {
+            self.record_master_end(broker)?;
+            let written = self.brokers[broker].core.as_ref().map_or(0, |it| it.metrics().written);
             let mut slaves = self.brokers.iter().filter_map(|it| it.link.and(it.core.as_ref()));
-            let is_overtaken = slaves.any(|slave| slave.figures().flushed > written);
+            let is_overtaken = slaves.any(|slave| slave.metrics().flushed > written);
             self.overtaken[usize::from(self.elections.is_some())] += u64::from(is_overtaken);
         }
-        let one = &mut self.brokers[broker];
-        one.core = None;
-        one.has_failed = false;
-        one.acknowledged = 0;
-        one.out = Outbox::default();
-        one.disk.crash(kind);
-        (one.life, one.tick_us, one.turn, one.link) = (0, None, false, None);
-        (one.served, one.dies_in, one.paused_until_us) = (false, None, 0);
+        let replica = &mut self.brokers[broker];
+        replica.core = None;
+        replica.has_failed = false;
+        replica.acknowledged = 0;
+        replica.out = Outbox::default();
+        replica.disk.crash(kind);
+        (replica.incarnation, replica.tick_us, replica.turn_end_scheduled, replica.link) =
+            (0, None, false, None);
+        (replica.served, replica.crashes_in, replica.paused_until_us) = (false, None, 0);
         self.close_links_of(broker);
-        self.clients_lose(broker);
-        self.forgets_orders(broker);
-        let pause_us = *self.random.pick(&[1_000, 100_000, 2_000_000]);
-        let at_us = self.now_us + self.random.between(1, pause_us);
-        self.events.at(at_us, Event::Return { broker });
+        self.disconnect_clients(broker);
+        self.drop_role_change(broker);
+        let downtime_us = *self.random.pick(&[1_000, 100_000, 2_000_000]);
+        let at_us = self.now_us + self.random.between(1, downtime_us);
+        self.events.schedule(at_us, ReplicaSimEvent::Restart { broker });
         Ok(())
     }
 }

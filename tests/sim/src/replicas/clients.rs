@@ -1,123 +1,135 @@
-//! Producers, a consumer, and one who makes the topics. They talk to the master, and begin anew with each life of one.
+//! Producers, a consumer, and an admin that creates topics. They use the master, and start over
+//! with each of its incarnations.
 
-use super::World;
-use super::events::{Event, Happens};
-use crate::talk::{Intent, Keep, QueueKey, Reply, Request, Wanted, parse};
-use crate::{Verdict, violation};
-use ringmq_core::seam::Input;
+use super::ReplicaSimulation;
+use super::events::{BrokerEvent, ReplicaSimEvent};
+use crate::protocol::{
+    FetchTarget, ParsedResponse, QueueKey, RequestIntent, RetentionLimits, SimRequest,
+    parse_response,
+};
+use crate::{CheckResult, violation};
+use ringmq_core::interface::Input;
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::frame::{self, Frame};
 use ringmq_schema::produce::{Flush, ProduceAnswer, SendStatus};
 use std::collections::{BTreeMap, VecDeque};
 
-/// Places among the clients; producers follow.
+/// Indexes in the client list; the producers follow.
 pub(super) const ADMIN: usize = 0;
 pub(super) const READER: usize = 1;
-/// Where topics are made all the time, one is made when the administrator has looked this often.
-const TOPIC_PAUSE: u64 = 20;
+/// In a mixed workload, the admin creates a topic in one of this many steps.
+const NEW_TOPIC_ONE_IN: u64 = 20;
 /// Queues of each topic.
 const QUEUES: u32 = 2;
-/// Requests of a producer that have no answer.
-const UNDER_WAY_MAX: usize = 4;
-/// Connections of clients have numbers from here on.
-pub(super) const CLIENTS_FROM: u64 = 1 << 40;
+/// Maximum requests in flight per producer.
+const MAX_IN_FLIGHT: usize = 4;
+pub(super) const FIRST_CLIENT_CONNECTION: u64 = 1 << 40;
 
-/// See the module.
+/// The connection state of one client of the replica set.
 #[derive(Debug, Default)]
-pub(super) struct Client {
-    /// On their way to the master.
-    pub(super) requests: VecDeque<Request>,
-    /// Without an answer, by correlation.
-    pub(super) waiting: BTreeMap<u64, Intent>,
-    /// What a consumer reads next.
+pub(super) struct ReplicaSetClient {
+    /// Requests in transit to the broker.
+    pub(super) requests: VecDeque<SimRequest>,
+    /// Requests without a response, by correlation id.
+    pub(super) waiting: BTreeMap<u64, RequestIntent>,
+    /// A consumer's next offset in each queue.
     pub(super) offsets: BTreeMap<QueueKey, u64>,
-    /// The broker that it talks to: a slave, or a master that was elected.
-    pub(super) at: usize,
+    /// The broker that the client is connected to: a slave, or a master that was elected.
+    pub(super) broker: usize,
 }
 
-impl World {
-    pub(super) fn wake(&mut self, client: usize) -> Verdict {
+impl ReplicaSimulation {
+    pub(super) fn wake_client(&mut self, client: usize) -> CheckResult {
         let at_us = self.now_us + self.random.between(1, 2 * self.plan.pace_us);
-        self.events.at(at_us, Event::Wake { client });
+        self.events.schedule(at_us, ReplicaSimEvent::Wake { client });
         if client == self.slave_reader() {
             self.read_from_slave();
             return Ok(());
         }
-        let server = self.server_of(client);
-        if !self.brokers[server].leads() {
+        let server = self.broker_for_client(client);
+        if !self.brokers[server].is_master() {
             return Ok(());
         }
         let waiting = self.clients[client].waiting.len();
         let request = match client {
             ADMIN | READER if waiting > 0 => return Ok(()),
-            ADMIN => self.administers(),
-            _ if Some(client) == self.popper() && waiting > 0 => return Ok(()),
-            _ if Some(client) == self.popper() => self.pops(),
+            ADMIN => self.next_admin_request(),
+            _ if Some(client) == self.pop_client() && waiting > 0 => return Ok(()),
+            _ if Some(client) == self.pop_client() => self.next_pop_request(),
             _ if Some(client) == self.operator_client() && waiting > 0 => return Ok(()),
-            _ if Some(client) == self.operator_client() => self.operates(),
-            READER => self.reads(READER),
-            _ if waiting >= UNDER_WAY_MAX || !self.produces => return Ok(()),
-            _ => self.sends_messages(),
+            _ if Some(client) == self.operator_client() => self.next_operator_request(),
+            READER => self.next_fetch_request(READER),
+            _ if waiting >= MAX_IN_FLIGHT || !self.is_producing => return Ok(()),
+            _ => self.next_produce_request(),
         };
         let Some(request) = request else { return Ok(()) };
-        let client_of = &mut self.clients[client];
-        client_of.waiting.insert(request.correlation, request.intent.clone());
-        client_of.requests.push_back(request);
-        self.later(server, 2 * self.plan.network_us, Happens::Request { client });
+        let state = &mut self.clients[client];
+        state.waiting.insert(request.correlation, request.intent.clone());
+        state.requests.push_back(request);
+        self.schedule_within(server, 2 * self.plan.network_us, BrokerEvent::Request { client });
         Ok(())
     }
 
-    fn administers(&mut self) -> Option<Request> {
+    fn next_admin_request(&mut self) -> Option<SimRequest> {
         if !self.has_listed {
-            return Some(self.words.list());
+            return Some(self.requests.list_topics());
         }
-        // They are made in order.
+        // Topics are created in order.
         let missing = self.topics.keys().filter(|name| name.starts_with('t')).count();
         if missing >= self.plan.topics {
             return None;
         }
-        if self.is_varied && !(self.produces && self.random.once_in(TOPIC_PAUSE)) {
+        if self.has_mixed_workload && !(self.is_producing && self.random.once_in(NEW_TOPIC_ONE_IN))
+        {
             return None;
         }
         let ms = if missing == 1 { self.plan.retention_ms } else { 0 };
-        let keep = Keep { ms, bytes: 0 };
-        Some(self.words.create(missing, &format!("t{missing}"), QUEUES, 0, keep, false))
+        let retention = RetentionLimits { ms, bytes: 0 };
+        Some(self.requests.create_topic(
+            missing,
+            &format!("t{missing}"),
+            QUEUES,
+            0,
+            retention,
+            false,
+        ))
     }
 
     pub(super) fn queues(&self) -> Vec<QueueKey> {
         self.topics.values().flat_map(|id| (0..QUEUES).map(|queue| (*id, queue))).collect()
     }
 
-    pub(super) fn reads(&mut self, client: usize) -> Option<Request> {
+    pub(super) fn next_fetch_request(&mut self, client: usize) -> Option<SimRequest> {
         let queues = self.queues();
         let offsets = &self.clients[client].offsets;
-        let wanted = |queue| Wanted {
+        let wanted = |queue| FetchTarget {
             queue,
             offset: offsets.get(&queue).copied().unwrap_or(0),
             generation: 0,
             wish: None,
         };
-        let wanted: Vec<Wanted> = queues.into_iter().map(wanted).collect();
+        let wanted: Vec<FetchTarget> = queues.into_iter().map(wanted).collect();
         if wanted.is_empty() {
             return None;
         }
         let wait_ms = *self.random.pick(&[0, 100, 2_000]);
-        Some(self.words.fetch(0, 0, 0, wait_ms, 256 << 10, 1000, wanted))
+        Some(self.requests.fetch(0, 0, 0, wait_ms, 256 << 10, 1000, wanted))
     }
 
-    fn sends_messages(&mut self) -> Option<Request> {
-        if self.topics.is_empty() || self.judge.sent() >= self.plan.messages {
+    fn next_produce_request(&mut self) -> Option<SimRequest> {
+        if self.topics.is_empty() || self.oracle.sent_count() >= self.plan.messages {
             return None;
         }
         let queues = self.queues();
         let queue = *self.random.pick(&queues);
-        let deliver_ms = self.delays(queue);
+        let deliver_ms = self.pick_delivery_time(queue);
         let count = if deliver_ms > 0 { 1 } else { self.random.skewed(1, 40) as u32 };
-        let (mut run, mut builder) = (Vec::new(), RecordBuilder::new());
+        let mut run = Vec::new();
+        let mut builder = RecordBuilder::new();
         for run_count in 0..count {
             let mut body = vec![0; self.random.skewed(1, 6_000) as usize];
             self.random.fill(&mut body);
-            let message_id = self.judge.next_id(run_count);
+            let message_id = self.oracle.next_id(run_count);
             let spec =
                 MessageSpec { body: &body, message_id, deliver_ms, ..MessageSpec::default() };
             builder.append(&mut run, queue.0, queue.1, &spec).expect("within the limits");
@@ -126,59 +138,67 @@ impl World {
             }
         }
         let flush = *self.random.pick(&[Flush::Sync, Flush::Async]);
-        let (first, count) = self.judge.sends(&run, flush == Flush::Sync);
-        let intent = Intent::Produce { queue, first, count };
-        Some(self.words.produce(0, false, queue, count, flush.0, &run, intent))
+        let (first, count) = self.oracle.record_batch(&run, flush == Flush::Sync);
+        let intent = RequestIntent::Produce { queue, first, count };
+        Some(self.requests.produce(0, false, queue, count, flush.0, &run, intent))
     }
 
-    /// The next request of a client comes in.
-    pub(super) fn request(&mut self, broker: usize, client: usize) -> Verdict {
+    /// Delivers a client's next request to the broker.
+    pub(super) fn deliver_request(&mut self, broker: usize, client: usize) -> CheckResult {
         let Some(request) = self.clients[client].requests.pop_front() else { return Ok(()) };
-        if matches!(request.intent, Intent::Idle) {
-            return self.changes_settings(broker, request.correlation);
+        if matches!(request.intent, RequestIntent::Idle) {
+            return self.deliver_settings_change(broker, request.correlation);
         }
-        let connection = CLIENTS_FROM + client as u64;
+        let connection = FIRST_CLIENT_CONNECTION + client as u64;
         let parsed = frame::parse(&request.bytes, u32::MAX);
         let frame = parsed.expect("clients send frames").expect("clients send whole frames");
-        self.turn_ends(broker);
-        self.feed(broker, Input::Request { connection, frame })
+        self.schedule_turn_end(broker);
+        self.process_input(broker, Input::Request { connection, frame })
     }
 
-    /// Requests that arrived together are handed over soon.
-    pub(super) fn turn_ends(&mut self, broker: usize) {
-        if !std::mem::replace(&mut self.brokers[broker].turn, true) {
-            self.later(broker, 30, Happens::TurnEnd);
+    /// Schedules the end of the event loop iteration, which submits the requests that arrived
+    /// together.
+    pub(super) fn schedule_turn_end(&mut self, broker: usize) {
+        if !std::mem::replace(&mut self.brokers[broker].turn_end_scheduled, true) {
+            self.schedule_within(broker, 30, BrokerEvent::TurnEnd);
         }
     }
 
-    /// The broker is down to which they were connected.
-    pub(super) fn clients_lose(&mut self, broker: usize) {
+    /// Disconnects the clients of a broker that went down.
+    pub(super) fn disconnect_clients(&mut self, broker: usize) {
         let reader = self.slave_reader();
-        if self.clients[reader].at == broker {
-            self.clients[reader].loses();
+        if self.clients[reader].broker == broker {
+            self.clients[reader].disconnect();
         }
-        let is_governed = self.elections.is_some();
-        if broker != self.served_by && !is_governed {
+        let has_controller = self.elections.is_some();
+        if broker != self.last_master && !has_controller {
             return;
         }
-        let its = self.clients.iter_mut().enumerate().filter(|(client, _)| *client != reader);
-        its.filter(|(_, client)| !is_governed || client.at == broker)
-            .for_each(|(_, client)| client.loses());
+        let others = self.clients.iter_mut().enumerate().filter(|(client, _)| *client != reader);
+        others
+            .filter(|(_, client)| !has_controller || client.broker == broker)
+            .for_each(|(_, client)| client.disconnect());
         self.has_listed = false;
         if self.random.percent(50) {
-            self.reads_all_again();
+            self.rewind_consumer();
         }
     }
 
-    /// The consumer begins with the first messages.
-    pub(super) fn reads_all_again(&mut self) {
+    /// Makes the consumer start again from the first messages.
+    pub(super) fn rewind_consumer(&mut self) {
         self.clients[READER].offsets.clear();
     }
 
-    pub(super) fn client_hears(&mut self, broker: usize, connection: u64, bytes: &[u8]) -> Verdict {
-        let Some(client) = connection.checked_sub(CLIENTS_FROM).map(|client| client as usize)
+    pub(super) fn handle_client_response(
+        &mut self,
+        broker: usize,
+        connection: u64,
+        bytes: &[u8],
+    ) -> CheckResult {
+        let Some(client) =
+            connection.checked_sub(FIRST_CLIENT_CONNECTION).map(|client| client as usize)
         else {
-            // A link that is closed.
+            // The response is for a closed replication link.
             return Ok(());
         };
         let parsed = frame::parse(bytes, u32::MAX);
@@ -190,41 +210,44 @@ impl World {
                 frame.header
             ));
         };
-        let reply = parse(&frame, &intent)?;
-        self.trace(|| format!("broker {broker} answers client {client}: {reply:.200?}"));
+        let response = parse_response(&frame, &intent)?;
+        self.trace(|| format!("broker {broker} answers client {client}: {response:.200?}"));
         if client == self.slave_reader() {
-            let Intent::Fetch { wanted, .. } = intent else { return Ok(()) };
-            return self.slave_answers(broker, &wanted, reply);
+            let RequestIntent::Fetch { wanted, .. } = intent else { return Ok(()) };
+            return self.handle_slave_response(broker, &wanted, response);
         }
-        if Some(client) == self.popper() {
-            return self.popper_hears(broker, reply);
+        if Some(client) == self.pop_client() {
+            return self.handle_pop_response(broker, response);
         }
         if Some(client) == self.operator_client() {
-            return self.operator_hears(broker, intent, reply);
+            return self.handle_operator_response(broker, intent, response);
         }
-        match (intent, reply) {
-            (Intent::Produce { queue, first, .. }, Reply::Produced { base, records, position }) => {
-                let status = status_of(&frame);
-                self.acknowledged(broker, (queue, base), (first, records), position, status)
+        match (intent, response) {
+            (
+                RequestIntent::Produce { queue, first, .. },
+                ParsedResponse::Produced { base, records, position },
+            ) => {
+                let status = send_status(&frame);
+                self.check_ack(broker, (queue, base), (first, records), position, status)
             }
-            (Intent::Fetch { wanted, .. }, Reply::Fetched(fetched)) => {
+            (RequestIntent::Fetch { wanted, .. }, ParsedResponse::Fetched(fetched)) => {
                 for fetched in &fetched {
                     let Some(wanted) = wanted.iter().find(|one| one.queue == fetched.queue) else {
                         return violation(format!("an answer about {:?}", fetched.queue));
                     };
-                    self.fetched(broker, wanted, fetched)?;
+                    self.check_fetched(broker, wanted, fetched)?;
                     let next = fetched.next_offset.max(fetched.min_offset);
                     self.clients[READER].offsets.insert(fetched.queue, next);
                 }
                 Ok(())
             }
-            (Intent::List, Reply::Topics(topics)) => {
+            (RequestIntent::List, ParsedResponse::Topics(topics)) => {
                 for (name, id) in &self.topics {
                     if !topics.iter().any(|topic| topic.name == *name && topic.id == *id) {
                         return violation(format!("topic {name} is gone from broker {broker}"));
                     }
                 }
-                let announced = &self.judge.announced;
+                let announced = &self.oracle.announced;
                 if let Some(name) =
                     announced.iter().find(|name| !topics.iter().any(|topic| topic.name == **name))
                 {
@@ -236,7 +259,7 @@ impl World {
                 self.has_listed = true;
                 Ok(())
             }
-            (Intent::Create { .. }, Reply::Topic(Some(topic))) => {
+            (RequestIntent::Create { .. }, ParsedResponse::Topic(Some(topic))) => {
                 self.topics.insert(topic.name, topic.id);
                 Ok(())
             }
@@ -245,7 +268,7 @@ impl World {
     }
 }
 
-fn status_of(frame: &Frame<'_>) -> SendStatus {
-    let answer = frame::read_table::<ProduceAnswer<'_>>(frame.table);
-    answer.map_or(SendStatus::SlaveNotAvailable, |answer| answer.status())
+fn send_status(frame: &Frame<'_>) -> SendStatus {
+    let response = frame::read_table::<ProduceAnswer<'_>>(frame.table);
+    response.map_or(SendStatus::SlaveNotAvailable, |response| response.status())
 }

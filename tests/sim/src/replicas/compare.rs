@@ -1,32 +1,34 @@
 //! Compares the logs of two replicas, unit by unit. Holes may differ, and the rest of a segment after its last
 //! unit.
 
-use super::World;
-use super::judge::Judge;
-use crate::disk::Disk;
-use crate::{Verdict, violation};
-use ringmq_core::Replica;
-use ringmq_core::replicate::page::{Page, Task};
-use ringmq_core::seam::BLOCK_BYTES;
-use ringmq_schema::record::{self, Kind, Prefix, RecordRef, UNIT_HEADER_BYTES, UnitHeader};
+use super::ReplicaSimulation;
+use super::oracle::ReplicationOracle;
+use crate::disk::SimDisk;
+use crate::{CheckResult, violation};
+use ringmq_core::ShardReplica;
+use ringmq_core::interface::BLOCK_BYTES;
+use ringmq_core::replicate::page::{PendingTruncation, ReplicaPage};
+use ringmq_schema::record::{
+    self, RecordKind, RecordPrefix, RecordRef, UNIT_HEADER_BYTES, UnitHeader,
+};
 use ringmq_schema::zerocopy::FromBytes;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
-/// The whole unit at a position, if there is one.
-pub(super) fn unit_at(disk: &Disk, position: u64) -> Option<&[u8]> {
+/// The intact unit at a position, if there is one.
+pub(super) fn unit_at(disk: &SimDisk, position: u64) -> Option<&[u8]> {
     let header = UnitHeader::read(disk.bytes(position, BLOCK)?)?;
     let bytes = u64::from(header.unit_bytes.get());
     let block = disk.bytes(position, bytes).filter(|_| header.position.get() == position)?;
     let mut at = UNIT_HEADER_BYTES;
     while at < block.len() {
-        let (next, found) = record::read_one(block, at).ok()?;
-        let is_whole = |found: RecordRef<'_>| {
+        let (next, found) = record::read_at(block, at).ok()?;
+        let is_intact = |found: RecordRef<'_>| {
             let belongs = found.header.position.get() == position + at as u64;
             belongs && found.check_header().and(found.check_payload()).is_ok()
         };
         // Padding runs to the end of the unit.
-        if !found.map_or(next == block.len(), is_whole) {
+        if !found.map_or(next == block.len(), is_intact) {
             return None;
         }
         at = next;
@@ -34,16 +36,16 @@ pub(super) fn unit_at(disk: &Disk, position: u64) -> Option<&[u8]> {
     Some(block)
 }
 
-/// Up to where a unit has content, and whether it is the last of its segment. Padding says nothing after its
-/// prefix, and a torn write may leave other bytes there.
-fn content(unit: &[u8]) -> (usize, bool) {
+/// The length of a unit's content, and whether it seals its segment. Padding after its prefix is
+/// undefined, and a torn write may leave other bytes there.
+fn content_extent(unit: &[u8]) -> (usize, bool) {
     let mut at = UNIT_HEADER_BYTES;
     while at < unit.len() {
-        let Ok((next, found)) = record::read_one(unit, at) else { break };
+        let Ok((next, found)) = record::read_at(unit, at) else { break };
         if found.is_none() {
-            let prefix = Prefix::read_from_prefix(&unit[at..]).ok();
-            let is_seal = prefix.is_some_and(|(prefix, _)| prefix.kind == Kind::Seal as u8);
-            return ((at + size_of::<Prefix>()).min(unit.len()), is_seal);
+            let prefix = RecordPrefix::read_from_prefix(&unit[at..]).ok();
+            let is_seal = prefix.is_some_and(|(prefix, _)| prefix.kind == RecordKind::Seal as u8);
+            return ((at + size_of::<RecordPrefix>()).min(unit.len()), is_seal);
         }
         at = next;
     }
@@ -51,45 +53,51 @@ fn content(unit: &[u8]) -> (usize, bool) {
 }
 
 /// Where two logs first differ below `end`.
-struct Difference {
+struct LogDivergence {
     at: u64,
     /// End of the last unit that both have.
     common: u64,
 }
 
-/// Finds a difference, or how far the first log goes. A slave never gets what its master has
-/// punched, even if that hole is gone with the power.
-fn differ(one: &Disk, other: &Disk, end: u64, judge: &Judge) -> Result<u64, Difference> {
-    let first = |disk: &Disk| disk.segments().first().map_or(u64::MAX, |segment| segment.base);
+/// Returns the first divergence, or how far the first log reaches. A slave never gets what its
+/// master has punched, even if a power loss undid that hole.
+fn compare_logs(
+    one: &SimDisk,
+    other: &SimDisk,
+    end: u64,
+    oracle: &ReplicationOracle,
+) -> Result<u64, LogDivergence> {
+    let first = |disk: &SimDisk| disk.segments().first().map_or(u64::MAX, |segment| segment.base);
     let from = first(one).max(first(other));
     let mut reached = from;
     for segment in one.segments().into_iter().filter(|s| s.base >= from && s.base < end) {
-        let (mut at, mut is_behind_hole) = (segment.base, false);
+        let mut at = segment.base;
+        let mut is_after_hole = false;
         while at < (segment.base + segment.bytes).min(end) {
             let Some(unit) = unit_at(one, at) else {
-                if judge.is_punched(at) {
-                    (at, is_behind_hole) = (at + BLOCK, true);
+                if oracle.is_hole_or_corrupt(at) {
+                    (at, is_after_hole) = (at + BLOCK, true);
                     continue;
                 }
-                if is_behind_hole {
+                if is_after_hole {
                     // The last unit of this segment was punched.
                     break;
                 }
                 return Ok(reached);
             };
-            is_behind_hole = false;
-            let (content, is_last) = content(unit);
+            is_after_hole = false;
+            let (content, is_last) = content_extent(unit);
             let mut is_compared = false;
             for block in (at..at + unit.len() as u64).step_by(BLOCK_BYTES) {
                 let from = (block - at) as usize;
                 let to = content.clamp(from, from + BLOCK_BYTES);
                 let is_same =
                     other.bytes(block, BLOCK).is_some_and(|its| its.starts_with(&unit[from..to]));
-                if judge.is_punched(block) {
+                if oracle.is_hole_or_corrupt(block) {
                     continue;
                 }
                 if !is_same {
-                    return Err(Difference { at, common: reached });
+                    return Err(LogDivergence { at, common: reached });
                 }
                 is_compared = true;
             }
@@ -105,19 +113,20 @@ fn differ(one: &Disk, other: &Disk, end: u64, judge: &Judge) -> Result<u64, Diff
     Ok(reached)
 }
 
-/// Up to where a log is whole.
-pub(super) fn whole_to(disk: &Disk, judge: &Judge) -> u64 {
+/// The position up to which a log is intact.
+pub(super) fn intact_end(disk: &SimDisk, oracle: &ReplicationOracle) -> u64 {
     let mut end = 0;
     for segment in disk.segments() {
-        let (mut at, mut is_behind_hole) = (segment.base, false);
+        let mut at = segment.base;
+        let mut is_after_hole = false;
         end = segment.base + segment.bytes;
         while at < end {
             match unit_at(disk, at) {
-                Some(unit) if content(unit).1 => break,
-                Some(unit) => (at, is_behind_hole) = (at + unit.len() as u64, false),
-                None if judge.is_punched(at) => (at, is_behind_hole) = (at + BLOCK, true),
+                Some(unit) if content_extent(unit).1 => break,
+                Some(unit) => (at, is_after_hole) = (at + unit.len() as u64, false),
+                None if oracle.is_hole_or_corrupt(at) => (at, is_after_hole) = (at + BLOCK, true),
                 // The last unit of this segment was punched.
-                None if is_behind_hole => break,
+                None if is_after_hole => break,
                 None => return at,
             }
         }
@@ -125,48 +134,51 @@ pub(super) fn whole_to(disk: &Disk, judge: &Judge) -> u64 {
     end
 }
 
-/// Whether a new segment holds a unit that belongs where it is. A restart would take it for a part of the log.
-pub(super) fn has_old_units(disk: &Disk, base: u64) -> bool {
+/// Whether a new segment holds a unit that is valid at its position. A restart would take it for a
+/// part of the log.
+pub(super) fn has_old_units(disk: &SimDisk, base: u64) -> bool {
     let segment = disk.segments().into_iter().find(|segment| segment.base == base);
     let end = segment.map_or(base, |segment| base + segment.bytes);
     (base..end).step_by(BLOCK_BYTES).any(|at| unit_at(disk, at).is_some())
 }
 
-impl World {
-    /// Members have everything that consumers may see.
-    pub(super) fn check_members(&mut self, master: usize) -> Verdict {
+impl ReplicaSimulation {
+    /// Checks that all in-sync slaves have the log up to the watermark.
+    pub(super) fn check_in_sync_slaves(&mut self, master: usize) -> CheckResult {
         let core = self.brokers[master].core.as_ref();
-        let watermark = core.map_or(0, |core| core.figures().watermark);
-        for member in self.members(master) {
-            let whole = whole_to(&self.brokers[member].disk, &self.judge);
-            if whole < watermark {
+        let watermark = core.map_or(0, |core| core.metrics().watermark);
+        for member in self.in_sync_slaves(master) {
+            let intact_to = intact_end(&self.brokers[member].disk, &self.oracle);
+            if intact_to < watermark {
                 return violation(format!(
-                    "member {member} has its log up to {whole}, and the watermark of master {master} is {watermark}"
+                    "member {member} has its log up to {intact_to}, and the watermark of master {master} is {watermark}"
                 ));
             }
         }
         Ok(())
     }
 
-    /// Members have the log of their master, byte for byte.
-    pub(super) fn check_logs(&mut self) -> Verdict {
+    /// Checks that in-sync slaves have the log of their master, byte for byte.
+    pub(super) fn check_logs(&mut self) -> CheckResult {
         let master = self.master;
-        // Before it serves, it may have more than the others.
-        if !self.brokers[master].leads() || !self.brokers[master].served {
+        // Before it serves, the master may have more than the others.
+        if !self.brokers[master].is_master() || !self.brokers[master].served {
             return Ok(());
         }
-        self.check_members(master)?;
-        let members = self.members(master);
-        self.once_members.extend(&members);
+        self.check_in_sync_slaves(master)?;
+        let members = self.in_sync_slaves(master);
+        self.ever_in_sync.extend(&members);
         for member in members {
-            let (leads, follows) = (&self.brokers[master], &self.brokers[member]);
-            let (Some(Replica::Leads(shard)), Some(Replica::Follows(copy))) =
-                (&leads.core, &follows.core)
+            let leader = &self.brokers[master];
+            let follower = &self.brokers[member];
+            let (Some(ShardReplica::Master(shard)), Some(ShardReplica::Slave(replica))) =
+                (&leader.core, &follower.core)
             else {
                 continue;
             };
-            let end = shard.figures().watermark.min(copy.figures().flushed);
-            if let Err(Difference { at, .. }) = differ(&leads.disk, &follows.disk, end, &self.judge)
+            let end = shard.metrics().watermark.min(replica.metrics().flushed);
+            if let Err(LogDivergence { at, .. }) =
+                compare_logs(&leader.disk, &follower.disk, end, &self.oracle)
             {
                 return violation(format!(
                     "the log of member {member} differs from its master's at {at}"
@@ -176,59 +188,67 @@ impl World {
         Ok(())
     }
 
-    /// A slave started: it has what it says. Of what it had, it still has what its master has too.
-    pub(super) fn check_start(&mut self, slave: usize, before: &Disk) -> Verdict {
+    /// Checks a slave after its start: it has the log that it reports, and has truncated nothing
+    /// that its master also has.
+    pub(super) fn check_slave_start(&mut self, slave: usize, before: &SimDisk) -> CheckResult {
         let one = &self.brokers[slave];
-        let flushed = one.core.as_ref().map_or(0, |core| core.figures().flushed);
+        let flushed = one.core.as_ref().map_or(0, |core| core.metrics().flushed);
         if one.disk.ring_file().is_some() {
             return violation(format!(
                 "slave {slave} keeps a ring, whose units outlive a truncation"
             ));
         }
-        let whole = whole_to(&one.disk, &self.judge);
-        if flushed > whole && !one.disk.segments().is_empty() {
-            return violation(format!("slave {slave} says that it has {flushed}, and has {whole}"));
+        let intact_to = intact_end(&one.disk, &self.oracle);
+        if flushed > intact_to && !one.disk.segments().is_empty() {
+            return violation(format!(
+                "slave {slave} says that it has {flushed}, and has {intact_to}"
+            ));
         }
         let master = self.master;
-        // Another master may have led when it began to cut.
-        if !self.brokers[master].leads() || !self.follows_leader(slave) {
+        // The slave may have begun to truncate under another master.
+        if !self.brokers[master].is_master() || !self.follows_current_master(slave) {
             return Ok(());
         }
-        let (Ok(common) | Err(Difference { common, .. })) =
-            differ(before, &self.brokers[master].disk, u64::MAX, &self.judge);
+        let (Ok(common) | Err(LogDivergence { common, .. })) =
+            compare_logs(before, &self.brokers[master].disk, u64::MAX, &self.oracle);
         // What the master has deleted cannot be compared.
         if self.brokers[master].disk.segments().first().is_some_and(|first| common <= first.base) {
             return Ok(());
         }
-        let figures = self.brokers[slave].core.as_ref().map(|core| core.figures());
-        // A torn tail is cut off once there is a master, with the whole units behind it.
-        let figures = figures.filter(|figures| unit_at(before, figures.flushed).is_some());
-        match figures.filter(|figures| figures.cut_bytes > 0 && figures.flushed < common) {
+        let stats = self.brokers[slave].core.as_ref().map(|core| core.metrics());
+        // A torn tail is truncated once there is a master, along with intact units after it.
+        let stats = stats.filter(|stats| unit_at(before, stats.flushed).is_some());
+        match stats.filter(|stats| stats.truncated_bytes > 0 && stats.flushed < common) {
             None => Ok(()),
-            Some(figures) => violation(format!(
+            Some(stats) => violation(format!(
                 "slave {slave} cut its log to {}, and its master has the same up to {common}",
-                figures.flushed
+                stats.flushed
             )),
         }
     }
 
-    /// A slave died while it started. If it has lost a part of its log, its page had said that it would cut it.
-    pub(super) fn check_half_cut(&self, slave: usize, before: &Disk) -> Verdict {
+    /// Checks a slave that crashed during its start: it may have lost log only if its replica page
+    /// had recorded a truncation.
+    pub(super) fn check_interrupted_truncation(
+        &self,
+        slave: usize,
+        before: &SimDisk,
+    ) -> CheckResult {
         let disk = &self.brokers[slave].disk;
-        let pages = before.page().chunks(BLOCK_BYTES).filter_map(Page::read);
+        let pages = before.page().chunks(BLOCK_BYTES).filter_map(ReplicaPage::decode);
         let newest = pages.max_by_key(|(_, counter)| *counter);
-        if newest.as_ref().is_some_and(|(page, _)| page.task != Task::None) {
+        if newest.as_ref().is_some_and(|(page, _)| page.truncation != PendingTruncation::None) {
             return Ok(());
         }
-        // Behind a hole that the page does not cover, units are a torn tail.
+        // After a hole that the page does not cover, units are a torn tail.
         let mut end = newest.map_or(0, |(page, _)| page.durable.0);
         while let Some(unit) = unit_at(before, end) {
             end += unit.len() as u64;
         }
-        let end = if self.judge.is_punched(end) { end } else { u64::MAX };
-        match differ(before, disk, end, &self.judge) {
+        let end = if self.oracle.is_hole_or_corrupt(end) { end } else { u64::MAX };
+        match compare_logs(before, disk, end, &self.oracle) {
             Ok(_) => Ok(()),
-            Err(Difference { at, .. }) => violation(format!(
+            Err(LogDivergence { at, .. }) => violation(format!(
                 "slave {slave} died while it cut its log, has lost what was at {at}, and its page did not say so"
             )),
         }

@@ -1,58 +1,65 @@
 //! Delayed messages, in runs with bit rot. Which of them are pending is derived from the log, so a
 //! repair that restores only bytes loses them.
 //!
-//! - One that a master acknowledged is delivered, unless it is lost with an unreplicated tail;
+//! - A message that a master acknowledged is delivered, unless it is lost with an unreplicated
+//!   tail;
 //! - none is delivered twice;
-//! - within a queue they come in the order of their times.
+//! - within a queue they are delivered in the order of their due times.
 
-use super::World;
-use super::judge::id_of;
-use crate::talk::QueueKey;
-use crate::{Verdict, violation};
+use super::ReplicaSimulation;
+use super::oracle::message_id_of;
+use crate::protocol::QueueKey;
+use crate::{CheckResult, violation};
 use std::collections::BTreeMap;
 
 /// Longest delay, ms.
 const DELAY_MS_MAX: u64 = 3_000;
 
 /// Queue, offset and position of a message.
-type Place = (QueueKey, u64, u64);
+type DeliveryLocation = (QueueKey, u64, u64);
 
-/// See the module. All by the number of the message.
+/// Due times, acknowledgements and deliveries of delayed messages, all by message number.
 #[derive(Debug, Default)]
-pub(super) struct Delayed {
+pub(super) struct DelayedMessageOracle {
     due_ms: BTreeMap<u32, i64>,
-    /// Position of those that were acknowledged.
+    /// Log positions of acknowledged messages.
     stored: BTreeMap<u32, u64>,
-    /// Where a consumer got them.
-    seen: BTreeMap<u32, Place>,
+    /// Where a consumer received each message.
+    seen: BTreeMap<u32, DeliveryLocation>,
 }
 
-impl Delayed {
-    pub(super) fn delivered(&self) -> u64 {
+impl DelayedMessageOracle {
+    pub(super) fn delivered_count(&self) -> u64 {
         self.seen.len() as u64
     }
 
-    pub(super) fn has(&self, number: u32) -> bool {
+    pub(super) fn contains(&self, number: u32) -> bool {
         self.due_ms.contains_key(&number)
     }
 
-    pub(super) fn acknowledged(&mut self, number: u32, position: u64) {
+    pub(super) fn record_ack(&mut self, number: u32, position: u64) {
         self.stored.insert(number, position);
     }
 
-    /// A consumer gets a message for the first time at this place.
-    pub(super) fn sees(&mut self, number: u32, (queue, offset, at): Place) -> Verdict {
+    /// Checks a message that a consumer receives at this location for the first time.
+    pub(super) fn check_delivery(
+        &mut self,
+        number: u32,
+        (queue, offset, at): DeliveryLocation,
+    ) -> CheckResult {
         let Some(due_ms) = self.due_ms.get(&number) else { return Ok(()) };
         if let Some(before) = self.seen.insert(number, (queue, offset, at)) {
             return violation(format!(
                 "delayed message {number} comes at offset {offset} of {queue:?}, and came at {before:?}"
             ));
         }
-        // One that arrives when it is due joins its queue at once, at the position where it was stored.
+        // A message that is already due on arrival joins its queue at once, at the position where
+        // it was stored.
         let Some(position) = self.stored.get(&number) else { return Ok(()) };
-        let overtakes = |(other, place): &(&u32, &Place)| {
-            let is_later = self.stored.get(other).is_some_and(|at| at > position && *at != place.2);
-            place.0 == queue && place.1 < offset && is_later && self.due_ms[other] > *due_ms
+        let overtakes = |(other, location): &(&u32, &DeliveryLocation)| {
+            let is_later =
+                self.stored.get(other).is_some_and(|at| at > position && *at != location.2);
+            location.0 == queue && location.1 < offset && is_later && self.due_ms[other] > *due_ms
         };
         match self.seen.iter().find(overtakes) {
             None => Ok(()),
@@ -63,29 +70,30 @@ impl Delayed {
     }
 }
 
-impl World {
-    /// The time of delivery of the next message; 0: it is not delayed.
-    pub(super) fn delays(&mut self, queue: QueueKey) -> i64 {
-        if !self.rot.is_on() || self.expires(queue) || !self.random.once_in(3) {
+impl ReplicaSimulation {
+    /// Chooses and records the next message's delivery time; 0: it is not delayed.
+    pub(super) fn pick_delivery_time(&mut self, queue: QueueKey) -> i64 {
+        if !self.bit_rot.is_enabled() || self.expires(queue) || !self.random.once_in(3) {
             return 0;
         }
         let now_ms = self.brokers[self.master].now(self.now_us).wall_ms;
         let due_ms = now_ms + self.random.between(1, DELAY_MS_MAX) as i64;
-        self.delayed.due_ms.insert(self.judge.sent() as u32, due_ms);
+        self.delayed.due_ms.insert(self.oracle.sent_count() as u32, due_ms);
         due_ms
     }
 
-    /// A master starts, and may lack a tail that was not replicated.
-    pub(super) fn forgets_delayed(&mut self, master: usize) {
-        let (disk, judge) = (&self.brokers[master].disk, &self.judge);
-        self.delayed
-            .stored
-            .retain(|number, at| *at < judge.watermark || disk.holds(*at, &id_of(*number), true));
+    /// Forgets delayed messages in an unreplicated tail that a new master does not have.
+    pub(super) fn drop_lost_delayed(&mut self, master: usize) {
+        let disk = &self.brokers[master].disk;
+        let oracle = &self.oracle;
+        self.delayed.stored.retain(|number, at| {
+            *at < oracle.watermark || disk.has_message(*at, &message_id_of(*number), true)
+        });
     }
 
-    /// A delayed message that was acknowledged, and that no consumer got.
-    pub(super) fn left_to_deliver(&self) -> Option<String> {
-        let Delayed { stored, seen, .. } = &self.delayed;
+    /// Describes a delayed message that was acknowledged, and that no consumer got.
+    pub(super) fn first_undelivered_delayed(&self) -> Option<String> {
+        let DelayedMessageOracle { stored, seen, .. } = &self.delayed;
         let (number, at) = stored.iter().find(|(number, _)| !seen.contains_key(number))?;
         Some(format!("delayed message {number} at {at} is not delivered"))
     }

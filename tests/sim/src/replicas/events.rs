@@ -1,106 +1,106 @@
-//! What is to happen to a set of replicas, by time; chance decides among things of one moment.
+//! The event queue of the replica simulation, ordered by time. Ties are broken at random.
 
-use crate::random::Random;
+use crate::random::SeededRng;
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// Something that happens to one life of a broker, and is nothing in another.
+/// An event for one incarnation of a broker. It is dropped if the broker has restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(missing_docs)]
-pub(super) enum Happens {
+pub(super) enum BrokerEvent {
     TurnEnd,
     Tick {
         at_us: u64,
     },
-    /// An operation of its disk ended.
-    Done {
+    /// A disk operation has completed.
+    DiskDone {
         op: u64,
     },
-    /// The next report of its staging ring.
-    Ring,
+    /// A staging ring operation has completed.
+    RingDone,
     /// The next request of a client comes in.
     Request {
         client: usize,
     },
-    /// It connects to its master.
+    /// The slave connects to its master.
     Connect,
     /// A connection is found to be closed.
     Closed {
         link: u64,
     },
-    /// Another replica sends a range that it asked for, or is away.
-    Answered {
-        of: usize,
+    /// Another replica returns a requested range, or is offline.
+    ReplicaResponse {
+        source: usize,
         position: u64,
         bytes: u32,
     },
-    /// It is told to stop.
-    Stops,
+    /// The broker is asked to shut down.
+    Stop,
     /// An operator restarts a broker whose disk has failed.
     Killed,
-    /// It speaks with the controller, because it is time or because it has news.
-    Speaks {
-        is_beat: bool,
+    /// The broker's agent polls, periodically or because its shard has changed.
+    PollAgent {
+        is_periodic: bool,
     },
 }
 
-/// Something that happens.
+/// An event of the replica simulation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(missing_docs)]
-pub(super) enum Event {
+pub(super) enum ReplicaSimEvent {
     Broker {
         broker: usize,
-        life: u64,
-        what: Happens,
+        incarnation: u64,
+        kind: BrokerEvent,
     },
     /// The next frame of a link arrives.
     Frame {
         link: u64,
         to_master: bool,
     },
-    /// Something arrives at the controller, or at a broker from there.
-    Letter {
+    /// A message between a broker and the controller arrives.
+    ControlMessage {
         number: u64,
     },
-    /// The controller looks for something to do.
-    Looks,
-    /// A client does something.
+    /// The controller runs its periodic work.
+    PollController,
+    /// A client takes its next step.
     Wake {
         client: usize,
     },
-    /// A fault, or something that operators do.
-    Trouble,
+    /// A fault or an operator's action is injected.
+    Fault,
     /// A broker that is down starts again.
-    Return {
+    Restart {
         broker: usize,
     },
 }
 
-/// See the module.
+/// A priority queue of future events.
 #[derive(Debug)]
-pub(super) struct Events {
-    /// By time, chance, and count.
-    all: BinaryHeap<Reverse<(u64, u64, u64, Event)>>,
+pub(super) struct ReplicaEventQueue {
+    /// Ordered by time, random tie-breaker and insertion number.
+    heap: BinaryHeap<Reverse<(u64, u64, u64, ReplicaSimEvent)>>,
     count: u64,
-    random: Random,
+    random: SeededRng,
 }
 
-impl Events {
-    /// Nothing yet.
-    pub(super) fn new(random: Random) -> Events {
-        Events { all: BinaryHeap::new(), count: 0, random }
+impl ReplicaEventQueue {
+    /// Creates an empty queue.
+    pub(super) fn new(random: SeededRng) -> ReplicaEventQueue {
+        ReplicaEventQueue { heap: BinaryHeap::new(), count: 0, random }
     }
 
-    /// It happens at that time.
-    pub(super) fn at(&mut self, at_us: u64, event: Event) {
+    /// Schedules an event for `at_us`.
+    pub(super) fn schedule(&mut self, at_us: u64, event: ReplicaSimEvent) {
         self.count += 1;
-        self.all.push(Reverse((at_us, self.random.number(), self.count, event)));
+        self.heap.push(Reverse((at_us, self.random.next_u64(), self.count, event)));
     }
 
-    /// The next thing and its time, unless it is later than `end_us`.
-    pub(super) fn pop_until(&mut self, end_us: u64) -> Option<(u64, Event)> {
-        self.all.peek().filter(|Reverse((at_us, ..))| *at_us <= end_us)?;
-        let Reverse((at_us, .., event)) = self.all.pop()?;
+    /// Removes the next event and its time, unless it is later than `end_us`.
+    pub(super) fn pop_until(&mut self, end_us: u64) -> Option<(u64, ReplicaSimEvent)> {
+        self.heap.peek().filter(|Reverse((at_us, ..))| *at_us <= end_us)?;
+        let Reverse((at_us, .., event)) = self.heap.pop()?;
         Some((at_us, event))
     }
 }

@@ -1,49 +1,52 @@
 //! Connections of slaves to their master. Frames of one direction arrive in their order, or not at all once
 //! the connection is closed. Each side learns of that in its own time.
 
-use super::World;
-use super::events::{Event, Happens};
-use crate::Verdict;
-use ringmq_core::seam::Input;
+use super::ReplicaSimulation;
+use super::events::{BrokerEvent, ReplicaSimEvent};
+use crate::CheckResult;
+use ringmq_core::interface::Input;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::{self, FrameHeader};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::replicate::ReplicateFetchAnswer;
 use std::collections::VecDeque;
 
-/// See the module.
+/// A slave's connection to its master, with the frames in transit.
 #[derive(Debug)]
-pub(super) struct Link {
+pub(super) struct SimReplicationLink {
     pub(super) slave: usize,
     pub(super) master: usize,
     to_master: VecDeque<Vec<u8>>,
     to_slave: VecDeque<Vec<u8>>,
-    /// End and time of what was sent to the slave last.
+    /// End position and send time of the last data sent to the slave.
     pub(super) sent: (u64, u64),
-    /// The slave has closed it. What it had sent may still arrive.
-    is_left: bool,
+    /// The slave has closed the link. What it had sent may still arrive.
+    closed_by_slave: bool,
 }
 
-impl World {
+impl ReplicaSimulation {
     /// Until when nothing gets from one broker to another.
-    pub(super) fn cut_until(&self, from: usize, to: usize) -> u64 {
-        self.cuts.get(&(from, to)).copied().unwrap_or(0)
+    pub(super) fn partitioned_until(&self, from: usize, to: usize) -> u64 {
+        self.partitions.get(&(from, to)).copied().unwrap_or(0)
     }
 
     /// Whether nothing gets from one broker to another, or back.
-    pub(super) fn is_cut(&self, one: usize, other: usize) -> bool {
-        self.cut_until(one, other).max(self.cut_until(other, one)) > self.now_us
+    pub(super) fn is_partitioned(&self, one: usize, other: usize) -> bool {
+        self.partitioned_until(one, other).max(self.partitioned_until(other, one)) > self.now_us
     }
 
-    /// A slave connects to its master, if it can.
-    pub(super) fn connect(&mut self, slave: usize) -> Verdict {
-        // It may have heard of another one.
-        let master = match self.troubles() && self.random.once_in(20) {
+    /// Connects a slave to its master, or schedules a retry.
+    pub(super) fn connect_to_master(&mut self, slave: usize) -> CheckResult {
+        // The slave may have a wrong master address.
+        let master = match self.faults_enabled() && self.random.once_in(20) {
             true => self.random.index(self.brokers.len()),
             false => self.master_of(slave),
         };
-        if slave == master || self.is_cut(slave, master) || self.brokers[master].core.is_none() {
-            self.later(slave, 200_000, Happens::Connect);
+        if slave == master
+            || self.is_partitioned(slave, master)
+            || self.brokers[master].core.is_none()
+        {
+            self.schedule_within(slave, 200_000, BrokerEvent::Connect);
             return Ok(());
         }
         if self.brokers[slave].link.is_some() {
@@ -51,53 +54,62 @@ impl World {
         }
         self.next_link += 1;
         let link = self.next_link;
-        let (to_master, to_slave) = (VecDeque::new(), VecDeque::new());
-        let pipe = Link { slave, master, to_master, to_slave, sent: (0, 0), is_left: false };
-        self.links.insert(link, pipe);
+        let to_master = VecDeque::new();
+        let to_slave = VecDeque::new();
+        let connection = SimReplicationLink {
+            slave,
+            master,
+            to_master,
+            to_slave,
+            sent: (0, 0),
+            closed_by_slave: false,
+        };
+        self.links.insert(link, connection);
         self.brokers[slave].link = Some(link);
-        self.notes_link(slave, master);
+        self.record_link(slave, master);
         self.trace(|| format!("broker {slave} connects to {master}: link {link}"));
-        self.feed(slave, Input::Linked)
+        self.process_input(slave, Input::MasterConnected)
     }
 
-    /// A frame is on its way.
-    pub(super) fn sends(&mut self, link: u64, to_master: bool, frame: Vec<u8>) {
-        let Some(pipe) = self.links.get_mut(&link) else { return };
+    /// Queues a frame on a link, and schedules its arrival.
+    pub(super) fn send_frame(&mut self, link: u64, to_master: bool, frame: Vec<u8>) {
+        let Some(connection) = self.links.get_mut(&link) else { return };
         match to_master {
-            true => pipe.to_master.push_back(frame),
-            false if pipe.is_left => return,
+            true => connection.to_master.push_back(frame),
+            false if connection.closed_by_slave => return,
             false => {
                 let header = frame::parse_header(&frame, u32::MAX).ok().flatten();
-                let is_greeted = |header: &FrameHeader| {
+                let is_handshake = |header: &FrameHeader| {
                     header.opcode() == Some(Opcode::ReplicateEpochs)
                         && header.status() == Status::Ok
                 };
-                self.brokers[pipe.slave].is_replaced &= !header.is_some_and(is_greeted);
-                pipe.sent = sent_by(&frame).unwrap_or(pipe.sent);
-                pipe.to_slave.push_back(frame);
+                self.brokers[connection.slave].is_replaced &= !header.is_some_and(is_handshake);
+                connection.sent = replicated_end(&frame).unwrap_or(connection.sent);
+                connection.to_slave.push_back(frame);
             }
         }
         let at_us = self.now_us + self.random.between(1, 2 * self.plan.network_us);
-        self.events.at(at_us, Event::Frame { link, to_master });
+        self.events.schedule(at_us, ReplicaSimEvent::Frame { link, to_master });
     }
 
-    /// The next frame of a link arrives.
-    pub(super) fn arrives(&mut self, link: u64, to_master: bool) -> Verdict {
-        let Some(pipe) = self.links.get(&link) else { return Ok(()) };
+    /// Delivers the next frame of a link, unless a partition or a freeze delays it.
+    pub(super) fn deliver_frame(&mut self, link: u64, to_master: bool) -> CheckResult {
+        let Some(connection) = self.links.get(&link) else { return Ok(()) };
         let (from, to) = match to_master {
-            true => (pipe.slave, pipe.master),
-            false => (pipe.master, pipe.slave),
+            true => (connection.slave, connection.master),
+            false => (connection.master, connection.slave),
         };
-        let late_us = self.cut_until(from, to).max(self.brokers[to].paused_until_us);
-        if late_us > self.now_us {
-            let at_us = late_us + self.random.between(1, 1000);
-            self.events.at(at_us, Event::Frame { link, to_master });
+        let blocked_until_us =
+            self.partitioned_until(from, to).max(self.brokers[to].paused_until_us);
+        if blocked_until_us > self.now_us {
+            let at_us = blocked_until_us + self.random.between(1, 1000);
+            self.events.schedule(at_us, ReplicaSimEvent::Frame { link, to_master });
             return Ok(());
         }
-        let pipe = self.links.get_mut(&link).expect("it was just there");
-        let next = if to_master { &mut pipe.to_master } else { &mut pipe.to_slave };
+        let connection = self.links.get_mut(&link).expect("it was just there");
+        let next = if to_master { &mut connection.to_master } else { &mut connection.to_slave };
         let Some(mut bytes) = next.pop_front() else { return Ok(()) };
-        if self.spoil(link, to_master, &mut bytes) {
+        if self.tamper_frame(link, to_master, &mut bytes) {
             self.close_link(link, false);
             return Ok(());
         }
@@ -105,71 +117,73 @@ impl World {
         let frame = parsed.expect("brokers send frames").expect("brokers send whole frames");
         if !to_master {
             return match self.brokers[to].link == Some(link) {
-                true => self.feed(to, Input::FromMaster { frame }),
+                true => self.process_input(to, Input::FromMaster { frame }),
                 false => Ok(()),
             };
         }
-        self.turn_ends(to);
-        self.feed(to, Input::Request { connection: link, frame })?;
-        self.check_replaced(to)
+        self.schedule_turn_end(to);
+        self.process_input(to, Input::Request { connection: link, frame })?;
+        self.check_deposed_master(to)
     }
 
-    /// A link is closed. `by_slave`: it knows.
+    /// Closes a link. With `by_slave`, the slave needs no notification.
     pub(super) fn close_link(&mut self, link: u64, by_slave: bool) {
-        let Some(pipe) = self.links.get_mut(&link) else { return };
-        let Link { slave, master, is_left, .. } = *pipe;
+        let Some(connection) = self.links.get_mut(&link) else { return };
+        let SimReplicationLink { slave, master, closed_by_slave, .. } = *connection;
         if by_slave && self.elections.is_some() {
-            pipe.is_left = true;
-            pipe.to_slave.clear();
+            connection.closed_by_slave = true;
+            connection.to_slave.clear();
         } else {
             self.links.remove(&link);
-            if is_left {
+            if closed_by_slave {
                 return;
             }
         }
-        // A side that hears nothing may take long to find out.
-        let late_us = *self.random.pick(&[1_000, 1_000, 3_000_000]);
+        // A silent connection loss may take long to detect.
+        let delay_us = *self.random.pick(&[1_000, 1_000, 3_000_000]);
         if self.brokers[master].core.is_some() {
-            self.later(master, late_us, Happens::Closed { link });
+            self.schedule_within(master, delay_us, BrokerEvent::Closed { link });
         }
         if !by_slave && self.brokers[slave].core.is_some() {
-            let late_us = *self.random.pick(&[1_000, 1_000, 3_000_000]);
-            self.later(slave, late_us, Happens::Closed { link });
+            let delay_us = *self.random.pick(&[1_000, 1_000, 3_000_000]);
+            self.schedule_within(slave, delay_us, BrokerEvent::Closed { link });
         }
     }
 
-    /// A broker is down.
+    /// Closes all links of a broker that went down.
     pub(super) fn close_links_of(&mut self, broker: usize) {
-        let is_its = |link: &Link| link.slave == broker && !link.is_left || link.master == broker;
-        let all = self.links.iter().filter(|(_, link)| is_its(link));
+        let involves_broker = |link: &SimReplicationLink| {
+            link.slave == broker && !link.closed_by_slave || link.master == broker
+        };
+        let all = self.links.iter().filter(|(_, link)| involves_broker(link));
         let links: Vec<u64> = all.map(|(link, _)| *link).collect();
         links.into_iter().for_each(|link| self.close_link(link, false));
     }
 
-    /// One side finds out that a link is closed.
-    pub(super) fn closed(&mut self, broker: usize, link: u64) -> Verdict {
+    /// Tells one side that its link is closed.
+    pub(super) fn notify_link_closed(&mut self, broker: usize, link: u64) -> CheckResult {
         if self.brokers[broker].link != Some(link) {
             // What the slave had sent before arrives first.
             let slave = self.links.get(&link).map_or(broker, |link| link.slave);
-            let cut_us = self.cut_until(slave, broker);
-            if slave != broker && cut_us > self.now_us {
-                self.at(broker, cut_us + 2_000, Happens::Closed { link });
+            let blocked_until_us = self.partitioned_until(slave, broker);
+            if slave != broker && blocked_until_us > self.now_us {
+                self.schedule_at(broker, blocked_until_us + 2_000, BrokerEvent::Closed { link });
                 return Ok(());
             }
             self.links.remove(&link);
-            return self.feed(broker, Input::ConnectionClosed { connection: link });
+            return self.process_input(broker, Input::ConnectionClosed { connection: link });
         }
         self.brokers[broker].link = None;
-        self.later(broker, 500_000, Happens::Connect);
-        self.feed(broker, Input::Unlinked)
+        self.schedule_within(broker, 500_000, BrokerEvent::Connect);
+        self.process_input(broker, Input::MasterDisconnected)
     }
 }
 
-/// Up to where the log is sent with an answer to a slave, and when it was.
-fn sent_by(bytes: &[u8]) -> Option<(u64, u64)> {
+/// The end position and the send time in a `ReplicateFetch` response.
+fn replicated_end(bytes: &[u8]) -> Option<(u64, u64)> {
     let frame = frame::parse(bytes, u32::MAX).ok().flatten()?;
     let is_fetch = frame.header.opcode() == Some(Opcode::ReplicateFetch);
-    let answer = frame::read_table::<ReplicateFetchAnswer<'_>>(frame.table).ok()?;
-    let end = answer.position() + answer.gap_bytes() + frame.run.len() as u64;
-    (is_fetch && frame.header.status() == Status::Ok).then_some((end, answer.sent_us()))
+    let response = frame::read_table::<ReplicateFetchAnswer<'_>>(frame.table).ok()?;
+    let end = response.position() + response.gap_bytes() + frame.run.len() as u64;
+    (is_fetch && frame.header.status() == Status::Ok).then_some((end, response.sent_us()))
 }

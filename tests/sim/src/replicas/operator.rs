@@ -5,12 +5,12 @@
 //! - a master never shows less than was acknowledged, nor more than was sent;
 //! - at the end all replicas have the same settings, with the master's retention if a slave's is shorter.
 
-use super::World;
-use super::clients::{CLIENTS_FROM, READER};
-use super::planted::Bug;
-use crate::talk::{Entry, Intent, QueueKey, Reply, Request};
-use crate::{Verdict, violation};
-use ringmq_core::seam::Input;
+use super::ReplicaSimulation;
+use super::clients::{FIRST_CLIENT_CONNECTION, READER};
+use super::planted::ReplicationBug;
+use crate::protocol::{OffsetCommit, ParsedResponse, QueueKey, RequestIntent, SimRequest};
+use crate::{CheckResult, violation};
+use ringmq_core::interface::Input;
 use ringmq_core::settings::{SettingsChange, SharedSettings};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::error::Status;
@@ -20,39 +20,40 @@ use std::sync::Arc;
 
 /// The override that is changed. Its value counts the changes.
 const SETTING: &str = "retention";
-/// It acts once in so many turns.
-const PAUSE: u64 = 10;
+/// The operator acts in one of this many steps.
+const ACT_ONE_IN: u64 = 10;
 
-/// The highest values of something that only rises.
+/// The highest acknowledged and the highest sent value of a quantity that only rises.
 #[derive(Debug, Clone, Copy, Default)]
-struct Rising {
+struct MonotonicBounds {
     acknowledged: Option<u64>,
     sent: Option<u64>,
 }
 
-impl Rising {
-    fn allows(self, shown: Option<u64>) -> bool {
-        (self.acknowledged..=self.sent).contains(&shown)
+impl MonotonicBounds {
+    fn allows(self, reported: Option<u64>) -> bool {
+        (self.acknowledged..=self.sent).contains(&reported)
     }
 }
 
-/// What it has changed so far.
+/// The offsets and the setting that the operator has changed so far.
 #[derive(Debug, Default)]
-pub(super) struct Operator {
+pub(super) struct SimOperator {
     group: Option<u32>,
-    offsets: BTreeMap<QueueKey, Rising>,
-    setting: Rising,
+    offsets: BTreeMap<QueueKey, MonotonicBounds>,
+    setting: MonotonicBounds,
 }
 
-impl World {
-    /// Its place among the clients, if the run has one.
+impl ReplicaSimulation {
+    /// The operator's client index, if the run has one.
     pub(super) fn operator_client(&self) -> Option<usize> {
         self.operator.as_ref().map(|_| self.clients.len() - 1)
     }
 
-    /// Its next request. One with [`Intent::Idle`] stands for a change of settings.
-    pub(super) fn operates(&mut self) -> Option<Request> {
-        if !self.random.once_in(PAUSE) {
+    /// The operator's next request. One with [`RequestIntent::Idle`] stands for a change of
+    /// settings.
+    pub(super) fn next_operator_request(&mut self) -> Option<SimRequest> {
+        if !self.random.once_in(ACT_ONE_IN) {
             return None;
         }
         let mut queues = self.queues();
@@ -61,64 +62,80 @@ impl World {
         if queues.is_empty() {
             return None;
         }
-        let Some(group) = operator.group else { return Some(self.words.group("readers", 1)) };
+        let Some(group) = operator.group else {
+            return Some(self.requests.create_group("readers", 1));
+        };
         match self.random.below(8) {
-            0 if self.produces => {
+            0 if self.is_producing => {
                 operator.setting.sent = Some(operator.setting.sent.map_or(1, |sent| sent + 1));
-                Some(self.words.figures(0))
+                Some(self.requests.query_shard(0))
             }
-            1..=3 if self.produces => {
+            1..=3 if self.is_producing => {
                 let queue = *self.random.pick(&queues);
-                let rising = operator.offsets.entry(queue).or_default();
-                rising.sent = rising.sent.max(self.clients[READER].offsets.get(&queue).copied());
-                let entry = Entry { queue, offset: rising.sent?, generation: 0 };
-                Some(self.words.reset(0, group, entry))
+                let bounds = operator.offsets.entry(queue).or_default();
+                bounds.sent = bounds.sent.max(self.clients[READER].offsets.get(&queue).copied());
+                let entry = OffsetCommit { queue, offset: bounds.sent?, generation: 0 };
+                Some(self.requests.reset_offset(0, group, entry))
             }
-            _ => Some(self.words.offsets(0, group, queues)),
+            _ => Some(self.requests.query_offsets(0, group, queues)),
         }
     }
 
-    /// The runtime of a master hands it the operator's change of settings.
-    pub(super) fn changes_settings(&mut self, broker: usize, correlation: u64) -> Verdict {
+    /// Passes the operator's change of settings to a master, as its runtime would.
+    pub(super) fn deliver_settings_change(
+        &mut self,
+        broker: usize,
+        correlation: u64,
+    ) -> CheckResult {
         let Some((operator, client)) = self.operator.as_ref().zip(self.operator_client()) else {
             return Ok(());
         };
         let mut response = Vec::new();
-        FrameBuilder::new().done(&mut response, Opcode::ChangeConfig.code(), correlation);
+        FrameBuilder::new().empty_response(&mut response, Opcode::ChangeConfig.code(), correlation);
         let value = operator.setting.sent.map(|sent| sent.to_string());
-        let (connection, overrides) = (CLIENTS_FROM + client as u64, vec![(SETTING.into(), value)]);
+        let connection = FIRST_CLIENT_CONNECTION + client as u64;
+        let overrides = vec![(SETTING.into(), value)];
         let change =
             SettingsChange { connection, correlation, overrides, dry_run: false, response };
-        self.feed(broker, Input::ChangeSettings(Box::new(change)))
+        self.process_input(broker, Input::ChangeSettings(Box::new(change)))
     }
 
-    /// The master answers it.
-    pub(super) fn operator_hears(&mut self, master: usize, asked: Intent, reply: Reply) -> Verdict {
+    /// Checks and records the master's response to the operator.
+    pub(super) fn handle_operator_response(
+        &mut self,
+        master: usize,
+        intent: RequestIntent,
+        response: ParsedResponse,
+    ) -> CheckResult {
         let in_force = &self.brokers[master].config.replication.settings;
         let in_force = in_force.overrides.get(SETTING).and_then(|value| value.parse().ok());
         let Some(operator) = &mut self.operator else { return Ok(()) };
-        match (asked, reply) {
-            (_, Reply::Group(group)) => operator.group = Some(group),
-            (_, Reply::Refused { status: Status::UnknownGroup, .. }) => {
+        match (intent, response) {
+            (_, ParsedResponse::Group(group)) => operator.group = Some(group),
+            (_, ParsedResponse::Refused { status: Status::UnknownGroup, .. }) => {
                 return violation(format!("broker {master} does not know the operator's group"));
             }
-            (Intent::Idle, Reply::Done) => operator.setting.acknowledged = operator.setting.sent,
-            (Intent::Reset { entry, .. }, Reply::Committed(all)) if all[0].1 == Status::Ok => {
+            (RequestIntent::Idle, ParsedResponse::Done) => {
+                operator.setting.acknowledged = operator.setting.sent
+            }
+            (RequestIntent::Reset { entry, .. }, ParsedResponse::Committed(all))
+                if all[0].1 == Status::Ok =>
+            {
                 operator.offsets.entry(entry.queue).or_default().acknowledged = Some(entry.offset);
             }
-            (_, Reply::Offsets(all)) => {
-                for shown in all.iter().filter(|shown| shown.status == Status::Ok) {
-                    let rising = operator.offsets.get(&shown.queue).copied().unwrap_or_default();
-                    if !rising.allows(u64::try_from(shown.committed).ok()) {
+            (_, ParsedResponse::Offsets(all)) => {
+                for reported in all.iter().filter(|reported| reported.status == Status::Ok) {
+                    let bounds = operator.offsets.get(&reported.queue).copied().unwrap_or_default();
+                    if !bounds.allows(u64::try_from(reported.committed).ok()) {
                         return violation(format!(
-                            "broker {master} shows {shown:?} for {rising:?}"
+                            "broker {master} shows {reported:?} for {bounds:?}"
                         ));
                     }
                 }
                 if !operator.setting.allows(in_force) {
-                    let rising = operator.setting;
+                    let bounds = operator.setting;
                     return violation(format!(
-                        "broker {master} leads with the setting {in_force:?} for {rising:?}"
+                        "broker {master} leads with the setting {in_force:?} for {bounds:?}"
                     ));
                 }
             }
@@ -127,26 +144,31 @@ impl World {
         Ok(())
     }
 
-    /// The runtime of a broker puts the settings of its replica set in force, and stores them.
-    pub(super) fn adopts(&mut self, broker: usize, settings: Arc<SharedSettings>) -> Verdict {
+    /// Applies and stores the replica set's settings on a broker, as its runtime would.
+    pub(super) fn apply_settings(
+        &mut self,
+        broker: usize,
+        settings: Arc<SharedSettings>,
+    ) -> CheckResult {
         let one = &mut self.brokers[broker];
-        if self.planted.is(Bug::SettingsStayLocal) && !(one.leads() && one.served) {
+        if self.planted.is(ReplicationBug::SettingsStayLocal) && !(one.is_master() && one.served) {
             return Ok(());
         }
         one.config.replication.settings = settings;
         let config = Box::new(one.config.clone());
-        self.feed(broker, Input::Settings(config))
+        self.process_input(broker, Input::Settings(config))
     }
 
-    /// A replica whose settings are not yet what they must become.
-    pub(super) fn left_to_adopt(&self) -> Option<String> {
+    /// Describes a replica whose settings have not yet converged.
+    pub(super) fn first_stale_settings(&self) -> Option<String> {
         self.operator.as_ref()?;
         let master = &self.brokers[self.master].config.replication;
         let is_promised = master.settings.masters.get(&master.replica) == Some(&master.retention);
         self.brokers.iter().map(|broker| &broker.config.replication).find_map(|own| {
             let is_behind = own.settings != master.settings
                 || own.retention.0[0] < master.retention.0[0] && !is_promised;
-            let (replica, settings) = (own.replica, &own.settings);
+            let replica = own.replica;
+            let settings = &own.settings;
             is_behind.then(|| format!("replica {replica} has {settings:?}: {master:?}"))
         })
     }

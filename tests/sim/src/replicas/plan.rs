@@ -1,21 +1,21 @@
-//! What a seed decides beforehand about a set of replicas.
+//! What a seed decides beforehand about a replica set.
 
-use crate::disk::{Device, Fill};
-use crate::plan::config;
-use crate::random::Random;
+use crate::disk::{DeviceProfile, SegmentFill};
+use crate::plan::random_shard_config;
+use crate::random::SeededRng;
 use ringmq_core::config::ShardConfig;
 
-/// See the module.
+/// All parameters of a replica set run, drawn from its seed.
 #[derive(Debug, Clone)]
-pub(super) struct Plan {
+pub(super) struct ReplicaSetPlan {
     /// Replicas, the master included.
     pub(super) brokers: usize,
     pub(super) config: ShardConfig,
-    pub(super) device: Device,
-    /// Typical times of a disk and of the network.
+    pub(super) device: DeviceProfile,
+    /// Typical latencies of a disk and of the network.
     pub(super) device_us: u64,
     pub(super) network_us: u64,
-    /// Pause of clients between two requests.
+    /// Average time between two requests of a client.
     pub(super) pace_us: u64,
     pub(super) producers: usize,
     pub(super) topics: usize,
@@ -28,34 +28,39 @@ pub(super) struct Plan {
     pub(super) retention_ms: u64,
 }
 
-impl Plan {
+impl ReplicaSetPlan {
     /// Whether a consumer reads from slaves.
     pub(super) fn reads_from_slaves(&self) -> bool {
         self.messages.is_multiple_of(2)
     }
 
-    /// The plan of a seed.
-    pub(super) fn draw(random: &mut Random) -> Plan {
-        let mut config = config(1, random);
-        config.log_id = random.number() | 1;
+    /// Generates a plan from `random`.
+    pub(super) fn generate(random: &mut SeededRng) -> ReplicaSetPlan {
+        let mut config = random_shard_config(1, random);
+        config.log_id = random.next_u64() | 1;
         config.waiting_produces = 4096;
         config.waiting_fetches = 1024;
-        // Small enough that segments turn often.
+        // Small enough that segments roll over often.
         config.first_segment_bytes = *random.pick(&[64 << 10, 128 << 10, 1 << 20]);
         let replication = &mut config.replication;
-        replication.waits = random.percent(60);
-        replication.beat_ms = *random.pick(&[50, 200]);
+        replication.is_sync_master = random.percent(60);
+        replication.heartbeat_ms = *random.pick(&[50, 200]);
         replication.silence_ms = *random.pick(&[300, 600]);
         replication.lag_ms = *random.pick(&[500, 2_000]);
         replication.timeout_ms = *random.pick(&[200, 3_000]);
-        let device = Device {
+        let device = DeviceProfile {
             fua: random.percent(60),
             sector: *random.pick(&[512, 4096, 4096]),
-            fill: *random.pick(&[Fill::Zeros, Fill::Garbage, Fill::Recycled, Fill::Recycled]),
+            fill: *random.pick(&[
+                SegmentFill::Zeros,
+                SegmentFill::Garbage,
+                SegmentFill::Recycled,
+                SegmentFill::Recycled,
+            ]),
             capacity: None,
             watermark: 0,
         };
-        Plan {
+        ReplicaSetPlan {
             brokers: *random.pick(&[2, 2, 3]),
             config,
             device,

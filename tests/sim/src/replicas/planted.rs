@@ -1,20 +1,20 @@
-//! Faults planted between the brokers of a set, on their disks, in their settings, and in what operators know. The
-//! core itself is left as it is.
+//! Bugs planted between the brokers of a replica set, on their disks, in their settings, and in
+//! what operators know. The core itself is left as it is.
 
-use super::World;
+use super::ReplicaSimulation;
 use super::clients::ADMIN;
 use super::compare::unit_at;
-use crate::disk::{Disk, Op};
-use crate::random::Random;
-use crate::talk::{Fetched, Intent, PoppedOne, Received, Wanted};
-use ringmq_core::config::Replication;
-use ringmq_core::replicate::page::{Page, Task};
-use ringmq_core::seam::BLOCK_BYTES;
+use crate::disk::{DiskOp, SimDisk};
+use crate::protocol::{FetchTarget, PoppedEntry, QueueFetchResult, ReceivedRecord, RequestIntent};
+use crate::random::SeededRng;
+use ringmq_core::config::ReplicationConfig;
+use ringmq_core::interface::BLOCK_BYTES;
+use ringmq_core::replicate::page::{PendingTruncation, ReplicaPage};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::{self, Frame};
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::record::{self, Kind, RecordHeader, UNIT_HEADER_BYTES, UnitHeader};
+use ringmq_schema::record::{self, RecordHeader, RecordKind, UNIT_HEADER_BYTES, UnitHeader};
 use ringmq_schema::replicate::{
     ReplicateFetch, ReplicateFetchAnswer, ReplicateFetchAnswerArgs, ReplicateFetchArgs,
 };
@@ -24,26 +24,26 @@ use std::collections::BTreeMap;
 /// A lease that is longer than others believe.
 const LONG_LEASE_MS: u64 = 3_000;
 
-/// What is wrong.
+/// A planted bug in replication or elections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Bug {
+pub enum ReplicationBug {
     /// What was sent to a slave counts as acknowledged.
     SentIsAcknowledged,
-    /// Slaves' writes are reported as durable when the device has taken them.
+    /// Slaves' writes are reported as durable when the device has only cached them.
     TakenIsDurable,
-    /// One copy is enough for a full acknowledgement.
+    /// One replica is enough for a full acknowledgement.
     MinimumTooLow,
-    /// A slave cuts off one unit too many.
+    /// A slave truncates one unit too many.
     CutsTooMuch,
-    /// A slave cuts off one unit too few.
+    /// A slave truncates one unit too few.
     CutsTooLittle,
-    /// The replica page is not durable when the log is cut, and the power fails meanwhile.
+    /// The replica page is not durable when the log is truncated, and the power fails meanwhile.
     CutIsForgotten,
-    /// A segment that was cut off becomes a later one, with all it holds.
+    /// A segment removed by truncation is recycled with its old content.
     CutIsReused,
-    /// A former master keeps its staging ring, so units that it has cut off return.
+    /// A former master keeps its staging ring, so units that it has truncated return.
     RingOutlivesCut,
-    /// A slave cuts off what all replicas had.
+    /// A slave truncates what all replicas had.
     CutsBelowWatermark,
     /// The master no longer waits for a slave, and operators are not told.
     ShrinksUntold,
@@ -51,17 +51,18 @@ pub enum Bug {
     EmptyIsPromoted,
     /// Consumers see everything that is durable at the master.
     SeenTooEarly,
-    /// After a crash a slave believes what the units say of the master's disk.
+    /// After a crash a slave trusts the flushed positions in its units, which describe the master's
+    /// disk.
     BelievesMaster,
     /// Epochs with the same number are taken for the same.
     EpochIdsIgnored,
-    /// A hole is treated as damage.
+    /// A hole is treated as corruption.
     HoleIsDamage,
-    /// A slave counts as member without the first unit of the epoch.
+    /// A slave counts as in sync without the first unit of the epoch.
     JoinsTooEarly,
     /// A slave shows its readers everything that it has.
     SlaveShowsAll,
-    /// A damaged range is repaired with units of another epoch.
+    /// A corrupt range is repaired with units of another epoch.
     RepairsFromAnotherEpoch,
     /// A master starts without what is corrupt on its disk, although another replica has it.
     LeadsUnrepaired,
@@ -71,12 +72,12 @@ pub enum Bug {
     SkipsWhileOffline,
     /// A slave fires timers: it delivers messages by itself, which its master does not know.
     SlaveFiresTimers,
-    /// A slave answers that an offset is out of range which only its master has so far.
+    /// A slave responds that an offset is out of range which only its master has so far.
     SlaveDeniesOffsets,
     /// Nonces of pops begin anew with each master.
     NoncesRepeat,
-    /// Others learn of a topic as soon as the master has it. A set has one shard here, so clients stand
-    /// for the other shards.
+    /// Others learn of a topic as soon as the master has it. A replica set has one shard here, so
+    /// clients stand for the other shards.
     TopicIsToldTooEarly,
     /// A change of settings stays with the broker that made it.
     SettingsStayLocal,
@@ -88,9 +89,9 @@ pub enum Bug {
     LeaseTooLong,
     /// The lease is counted from the time when the acknowledgement arrived.
     LeaseFromArrival,
-    /// The set grows at the controller first.
+    /// The in-sync set grows at the controller first.
     GrowsAtController,
-    /// The set shrinks before the controller agrees.
+    /// The in-sync set shrinks before the controller agrees.
     ShrinksTooEarly,
     /// A replica with an empty disk is elected.
     EmptyIsElected,
@@ -102,208 +103,217 @@ pub enum Bug {
     RosterIsForgotten,
 }
 
-impl Bug {
-    /// Every one.
-    pub const ALL: &'static [Bug] = &[
-        Bug::SentIsAcknowledged,
-        Bug::TakenIsDurable,
-        Bug::MinimumTooLow,
-        Bug::CutsTooMuch,
-        Bug::CutsTooLittle,
-        Bug::CutIsForgotten,
-        Bug::CutIsReused,
-        Bug::RingOutlivesCut,
-        Bug::CutsBelowWatermark,
-        Bug::ShrinksUntold,
-        Bug::EmptyIsPromoted,
-        Bug::SeenTooEarly,
-        Bug::BelievesMaster,
-        Bug::EpochIdsIgnored,
-        Bug::HoleIsDamage,
-        Bug::JoinsTooEarly,
-        Bug::SlaveShowsAll,
-        Bug::RepairsFromAnotherEpoch,
-        Bug::LeadsUnrepaired,
-        Bug::SkipsRepairable,
-        Bug::SkipsWhileOffline,
-        Bug::SlaveFiresTimers,
-        Bug::SlaveDeniesOffsets,
-        Bug::NoncesRepeat,
-        Bug::TopicIsToldTooEarly,
-        Bug::SettingsStayLocal,
-        Bug::PromiseIsIgnored,
-        Bug::PromiseIsForgotten,
-        Bug::LeaseTooLong,
-        Bug::LeaseFromArrival,
-        Bug::GrowsAtController,
-        Bug::ShrinksTooEarly,
-        Bug::EmptyIsElected,
-        Bug::OldApprovalCounts,
-        Bug::RestartIsUnnoticed,
-        Bug::RosterIsForgotten,
+impl ReplicationBug {
+    /// Every planted bug.
+    pub const ALL: &'static [ReplicationBug] = &[
+        ReplicationBug::SentIsAcknowledged,
+        ReplicationBug::TakenIsDurable,
+        ReplicationBug::MinimumTooLow,
+        ReplicationBug::CutsTooMuch,
+        ReplicationBug::CutsTooLittle,
+        ReplicationBug::CutIsForgotten,
+        ReplicationBug::CutIsReused,
+        ReplicationBug::RingOutlivesCut,
+        ReplicationBug::CutsBelowWatermark,
+        ReplicationBug::ShrinksUntold,
+        ReplicationBug::EmptyIsPromoted,
+        ReplicationBug::SeenTooEarly,
+        ReplicationBug::BelievesMaster,
+        ReplicationBug::EpochIdsIgnored,
+        ReplicationBug::HoleIsDamage,
+        ReplicationBug::JoinsTooEarly,
+        ReplicationBug::SlaveShowsAll,
+        ReplicationBug::RepairsFromAnotherEpoch,
+        ReplicationBug::LeadsUnrepaired,
+        ReplicationBug::SkipsRepairable,
+        ReplicationBug::SkipsWhileOffline,
+        ReplicationBug::SlaveFiresTimers,
+        ReplicationBug::SlaveDeniesOffsets,
+        ReplicationBug::NoncesRepeat,
+        ReplicationBug::TopicIsToldTooEarly,
+        ReplicationBug::SettingsStayLocal,
+        ReplicationBug::PromiseIsIgnored,
+        ReplicationBug::PromiseIsForgotten,
+        ReplicationBug::LeaseTooLong,
+        ReplicationBug::LeaseFromArrival,
+        ReplicationBug::GrowsAtController,
+        ReplicationBug::ShrinksTooEarly,
+        ReplicationBug::EmptyIsElected,
+        ReplicationBug::OldApprovalCounts,
+        ReplicationBug::RestartIsUnnoticed,
+        ReplicationBug::RosterIsForgotten,
     ];
 
-    /// Whether it concerns sets with a controller.
-    pub(super) fn is_of_elections(self) -> bool {
-        self as u8 >= Bug::PromiseIsIgnored as u8
+    /// Whether the bug needs a replica set with a controller.
+    pub(super) fn needs_controller(self) -> bool {
+        self as u8 >= ReplicationBug::PromiseIsIgnored as u8
     }
 
-    /// Whether it takes bit rot.
-    pub(super) fn is_of_repairs(self) -> bool {
+    /// Whether the bug needs a run with bit rot.
+    pub(super) fn needs_bit_rot(self) -> bool {
         matches!(
             self,
-            Bug::RepairsFromAnotherEpoch
-                | Bug::LeadsUnrepaired
-                | Bug::SkipsRepairable
-                | Bug::SkipsWhileOffline
+            ReplicationBug::RepairsFromAnotherEpoch
+                | ReplicationBug::LeadsUnrepaired
+                | ReplicationBug::SkipsRepairable
+                | ReplicationBug::SkipsWhileOffline
         )
     }
 
-    /// Whether it takes a consumer that pops, or topics that are made all the time.
-    pub(super) fn is_of_varied_runs(self) -> bool {
-        matches!(self, Bug::NoncesRepeat | Bug::TopicIsToldTooEarly)
+    /// Whether the bug needs a pop consumer, or continuous topic creation.
+    pub(super) fn needs_mixed_workload(self) -> bool {
+        matches!(self, ReplicationBug::NoncesRepeat | ReplicationBug::TopicIsToldTooEarly)
     }
 }
 
-/// The bug of a run, if it has one.
-pub(super) struct Planted {
-    bug: Option<Bug>,
-    random: Random,
+/// Injects a run's planted bug, if it has one.
+pub(super) struct ReplicationBugInjector {
+    bug: Option<ReplicationBug>,
+    random: SeededRng,
     frames: FrameBuilder,
-    /// Pages of brokers as they were before a cut.
+    /// Each broker's replica page as it was before a truncation.
     pages: BTreeMap<usize, Vec<u8>>,
-    /// The first nonce that each life of a master gave.
+    /// The first pop nonce of each incarnation of a master.
     nonces: BTreeMap<u64, u64>,
 }
 
-impl Planted {
-    pub(super) fn new(bug: Option<Bug>, random: Random) -> Planted {
-        let (pages, nonces) = (BTreeMap::new(), BTreeMap::new());
-        Planted { bug, random, frames: FrameBuilder::new(), pages, nonces }
+impl ReplicationBugInjector {
+    pub(super) fn new(bug: Option<ReplicationBug>, random: SeededRng) -> ReplicationBugInjector {
+        let pages = BTreeMap::new();
+        let nonces = BTreeMap::new();
+        ReplicationBugInjector { bug, random, frames: FrameBuilder::new(), pages, nonces }
     }
 
-    pub(super) fn is(&self, bug: Bug) -> bool {
+    pub(super) fn is(&self, bug: ReplicationBug) -> bool {
         self.bug == Some(bug)
     }
 
-    /// Before a broker starts.
-    pub(super) fn sets(&self, replication: &mut Replication) {
-        if self.is(Bug::MinimumTooLow) {
+    /// Applies the planted bug to a broker's settings before it starts.
+    pub(super) fn tamper_settings(&self, replication: &mut ReplicationConfig) {
+        if self.is(ReplicationBug::MinimumTooLow) {
             replication.min_in_sync = 1;
         }
-        if self.is(Bug::LeaseTooLong) {
+        if self.is(ReplicationBug::LeaseTooLong) {
             replication.lease_ms = LONG_LEASE_MS;
         }
-        replication.skips_unrepaired = self.is(Bug::SkipsWhileOffline);
-        if self.is(Bug::SkipsRepairable) {
+        replication.skips_unrepaired = self.is(ReplicationBug::SkipsWhileOffline);
+        if self.is(ReplicationBug::SkipsRepairable) {
             (replication.repair_wait_ms, replication.skips_unrepaired) = (0, true);
         }
-        if self.is(Bug::EpochIdsIgnored) {
+        if self.is(ReplicationBug::EpochIdsIgnored) {
             replication.epoch_id = 1;
         }
     }
 
-    /// How often a master dies at its start, in percent, and after how many actions at most. Two epochs
-    /// have the same number only then.
-    pub(super) fn dies_again(&self) -> (u64, u64) {
-        if self.is(Bug::EpochIdsIgnored) { (70, 30) } else { (20, 30) }
+    /// How often a master crashes at its start, in percent, and after how many actions at most. Two
+    /// epochs have the same number only then.
+    pub(super) fn startup_crash_odds(&self) -> (u64, u64) {
+        if self.is(ReplicationBug::EpochIdsIgnored) { (70, 30) } else { (20, 30) }
     }
 
-    /// Before a slave's disk begins an operation.
-    pub(super) fn starts(&mut self, slave: usize, disk: &Disk, op: &mut Op) {
+    /// Applies the planted bug to a slave's disk operation before it starts.
+    pub(super) fn tamper_slave_op(&mut self, slave: usize, disk: &SimDisk, op: &mut DiskOp) {
         match op {
-            Op::Write { durable, .. } if self.is(Bug::TakenIsDurable) => {
+            DiskOp::Write { durable, .. } if self.is(ReplicationBug::TakenIsDurable) => {
                 *durable = self.random.percent(50);
             }
-            Op::WritePage { bytes, .. } => {
-                let Some((mut page, counter)) = Page::read(bytes) else { return };
-                if let Task::Cut(to) = page.task {
-                    if self.is(Bug::CutIsForgotten) {
+            DiskOp::WritePage { bytes, .. } => {
+                let Some((mut page, counter)) = ReplicaPage::decode(bytes) else { return };
+                if let PendingTruncation::Truncate(to) = page.truncation {
+                    if self.is(ReplicationBug::CutIsForgotten) {
                         self.pages.insert(slave, disk.page().to_vec());
                     }
-                    page.task = Task::Cut(self.cuts(disk, to));
-                } else if self.is(Bug::BelievesMaster) {
-                    page.leads = true;
+                    page.truncation = PendingTruncation::Truncate(self.truncation_point(disk, to));
+                } else if self.is(ReplicationBug::BelievesMaster) {
+                    page.is_master = true;
                 }
-                if self.is(Bug::PromiseIsForgotten) {
-                    page.promised = 0;
+                if self.is(ReplicationBug::PromiseIsForgotten) {
+                    page.promised_epoch = 0;
                 }
-                *bytes = page.write(counter);
+                *bytes = page.encode(counter);
             }
             _ => {}
         }
     }
 
-    /// Where a slave cuts its log that should do so at `to`.
-    fn cuts(&self, disk: &Disk, to: u64) -> u64 {
+    /// Where a slave truncates its log when it should do so at `to`.
+    fn truncation_point(&self, disk: &SimDisk, to: u64) -> u64 {
         let block = BLOCK_BYTES as u64;
         let before = |end: u64| {
             let mut starts = (0..end / block).rev().map(|at| at * block);
             starts.find(|at| unit_at(disk, *at).is_some()).unwrap_or(end)
         };
         match self.bug {
-            Some(Bug::CutsTooMuch) => before(to),
-            Some(Bug::CutsTooLittle) => to + unit_at(disk, to).map_or(0, |unit| unit.len() as u64),
-            Some(Bug::CutsBelowWatermark) => (0..20).fold(to, |to, _| before(to)),
+            Some(ReplicationBug::CutsTooMuch) => before(to),
+            Some(ReplicationBug::CutsTooLittle) => {
+                to + unit_at(disk, to).map_or(0, |unit| unit.len() as u64)
+            }
+            Some(ReplicationBug::CutsBelowWatermark) => (0..20).fold(to, |to, _| before(to)),
             _ => to,
         }
     }
 
-    /// An answer to a slave says that all replicas have everything.
-    fn shows_all(&mut self, frame: &Frame<'_>, answer: &ReplicateFetchAnswer<'_>) -> Vec<u8> {
-        let (opcode, correlation) = (frame.header.opcode.get(), frame.header.correlation.get());
+    /// Rewrites a response to a slave so that its watermark is the log's end.
+    fn inflate_watermark(
+        &mut self,
+        frame: &Frame<'_>,
+        response: &ReplicateFetchAnswer<'_>,
+    ) -> Vec<u8> {
+        let opcode = frame.header.opcode.get();
+        let correlation = frame.header.correlation.get();
         let args = ReplicateFetchAnswerArgs {
-            position: answer.position(),
-            segment: answer.segment(),
-            segment_bytes: answer.segment_bytes(),
-            gap_bytes: answer.gap_bytes(),
-            first: answer.first(),
-            end: answer.end(),
-            watermark: answer.end(),
-            sent_us: answer.sent_us(),
+            position: response.position(),
+            segment: response.segment(),
+            segment_bytes: response.segment_bytes(),
+            gap_bytes: response.gap_bytes(),
+            first: response.first(),
+            end: response.end(),
+            watermark: response.end(),
+            sent_us: response.sent_us(),
             ..ReplicateFetchAnswerArgs::default()
         };
-        let mut spoilt = Vec::new();
-        self.frames.answer(&mut spoilt, opcode, correlation, frame.run.len(), |fbb| {
+        let mut tampered = Vec::new();
+        self.frames.response(&mut tampered, opcode, correlation, frame.run.len(), |fbb| {
             ReplicateFetchAnswer::create(fbb, &args)
         });
-        spoilt.extend_from_slice(frame.run);
-        spoilt
+        tampered.extend_from_slice(frame.run);
+        tampered
     }
 
-    /// What a master hands out in this life.
-    pub(super) fn hands_out(
+    /// May make pop nonces restart from zero in each incarnation of a master.
+    pub(super) fn tamper_nonces(
         &mut self,
-        life: u64,
-        mut popped: Vec<(PoppedOne, Received)>,
-    ) -> Vec<(PoppedOne, Received)> {
-        if self.is(Bug::NoncesRepeat) {
+        incarnation: u64,
+        mut popped: Vec<(PoppedEntry, ReceivedRecord)>,
+    ) -> Vec<(PoppedEntry, ReceivedRecord)> {
+        if self.is(ReplicationBug::NoncesRepeat) {
             for (one, _) in &mut popped {
-                one.nonce -= *self.nonces.entry(life).or_insert(one.nonce);
+                one.nonce -= *self.nonces.entry(incarnation).or_insert(one.nonce);
             }
         }
         popped
     }
 
-    /// A slave has written units. It may append one of its own, with the last message again.
-    pub(super) fn has_written(&mut self, disk: &mut Disk, position: u64, units: &[u8]) {
-        if !self.is(Bug::SlaveFiresTimers) {
+    /// May append a unit of the slave's own that repeats the last message it wrote.
+    pub(super) fn after_slave_write(&mut self, disk: &mut SimDisk, position: u64, units: &[u8]) {
+        if !self.is(ReplicationBug::SlaveFiresTimers) {
             return;
         }
         let end = position + units.len() as u64;
         let starts = (position..end).step_by(BLOCK_BYTES);
-        let messages =
-            starts.filter_map(|at| unit_at(disk, at)).filter_map(|unit| again(unit, end));
+        let messages = starts
+            .filter_map(|at| unit_at(disk, at))
+            .filter_map(|unit| duplicate_last_message(unit, end));
         if let Some(unit) = messages.last()
-            && disk.has(end, unit.len() as u64)
+            && disk.contains_range(end, unit.len() as u64)
             && unit_at(disk, end).is_none()
         {
-            disk.spoil(end..end + unit.len() as u64, &unit);
+            disk.corrupt_unit(end..end + unit.len() as u64, &unit);
         }
     }
 
-    /// The power fails while a broker starts.
-    pub(super) fn forgets(&mut self, broker: usize, disks: [&mut Disk; 2]) {
+    /// Restores the replica page from before the truncation, after a crash during startup.
+    pub(super) fn revert_page(&mut self, broker: usize, disks: [&mut SimDisk; 2]) {
         let Some(page) = self.pages.remove(&broker) else { return };
         for disk in disks {
             for (block, bytes) in (0..).zip(page.chunks(BLOCK_BYTES)) {
@@ -312,31 +322,34 @@ impl Planted {
         }
     }
 
-    /// It started well.
-    pub(super) fn remembers(&mut self, broker: usize) {
+    /// Drops the saved page after a successful start.
+    pub(super) fn drop_saved_page(&mut self, broker: usize) {
         self.pages.remove(&broker);
     }
 
-    /// Whether a broker that starts has a page that it will forget.
-    pub(super) fn may_forget(&self, broker: usize) -> bool {
+    /// Whether a crash during this broker's start would revert its replica page.
+    pub(super) fn may_revert_page(&self, broker: usize) -> bool {
         self.pages.contains_key(&broker)
     }
 }
 
-/// A unit at `position` that has the last message of another one, under the next offset of its queue.
-fn again(unit: &[u8], position: u64) -> Option<Vec<u8>> {
-    let (header, mut at, mut last) = (UnitHeader::read(unit)?, UNIT_HEADER_BYTES, None);
-    while let Ok((next, found)) = record::read_one(unit, at) {
-        if found.is_some_and(|found| found.header.prefix.kind == Kind::Message as u8) {
+/// Builds a unit at `position` that has the last message of another one, under the next offset of
+/// its queue.
+fn duplicate_last_message(unit: &[u8], position: u64) -> Option<Vec<u8>> {
+    let header = UnitHeader::read(unit)?;
+    let mut at = UNIT_HEADER_BYTES;
+    let mut last = None;
+    while let Ok((next, found)) = record::read_at(unit, at) {
+        if found.is_some_and(|found| found.header.prefix.kind == RecordKind::Message as u8) {
             last = Some(at..next);
         }
         at = next;
     }
     let mut message = unit[last?].to_vec();
-    let (of_message, _) = RecordHeader::mut_from_prefix(&mut message).ok()?;
-    of_message.position = (position + UNIT_HEADER_BYTES as u64).into();
-    of_message.offset = (of_message.offset.get() + 1).into();
-    of_message.seal();
+    let (record_header, _) = RecordHeader::mut_from_prefix(&mut message).ok()?;
+    record_header.position = (position + UNIT_HEADER_BYTES as u64).into();
+    record_header.offset = (record_header.offset.get() + 1).into();
+    record_header.seal();
     let bytes = (UNIT_HEADER_BYTES + message.len()).next_multiple_of(BLOCK_BYTES);
     let header = UnitHeader::new(
         bytes as u32,
@@ -355,19 +368,25 @@ fn again(unit: &[u8], position: u64) -> Option<Vec<u8>> {
     Some(unit)
 }
 
-impl World {
-    /// A slave answers a reader. It may deny offsets that its log does not reach yet.
-    pub(super) fn denies(&self, slave: usize, wanted: &[Wanted], fetched: &mut Vec<Fetched>) {
-        if !self.planted.is(Bug::SlaveDeniesOffsets) {
+impl ReplicaSimulation {
+    /// May add `OffsetOutOfRange` to a slave's response, for offsets that its log does not reach
+    /// yet.
+    pub(super) fn tamper_slave_fetch(
+        &self,
+        slave: usize,
+        targets: &[FetchTarget],
+        fetched: &mut Vec<QueueFetchResult>,
+    ) {
+        if !self.planted.is(ReplicationBug::SlaveDeniesOffsets) {
             return;
         }
         let core = self.brokers[slave].core.as_ref();
-        let end = core.map_or(0, |core| core.figures().flushed);
-        for &Wanted { queue, offset, .. } in wanted {
-            let before = offset.checked_sub(1).and_then(|last| self.judge.has_seen(queue, last));
-            let is_answered = fetched.iter().any(|got| got.queue == queue);
-            if !is_answered && before.is_some_and(|(_, position)| position >= end) {
-                fetched.push(Fetched {
+        let end = core.map_or(0, |core| core.metrics().flushed);
+        for &FetchTarget { queue, offset, .. } in targets {
+            let before = offset.checked_sub(1).and_then(|last| self.oracle.seen_at(queue, last));
+            let has_result = fetched.iter().any(|got| got.queue == queue);
+            if !has_result && before.is_some_and(|(_, position)| position >= end) {
+                fetched.push(QueueFetchResult {
                     queue,
                     next_offset: offset,
                     high_watermark: 0,
@@ -379,25 +398,27 @@ impl World {
         }
     }
 
-    /// A master has written a unit. Others may learn of its topics.
-    pub(super) fn tells_topics(&mut self, unit: &[u8]) {
+    /// May announce topics as soon as the master has written their records.
+    pub(super) fn announce_topics_early(&mut self, unit: &[u8]) {
         let mut at = UNIT_HEADER_BYTES;
-        while self.planted.is(Bug::TopicIsToldTooEarly)
-            && let Ok((next, found)) = record::read_one(unit, at)
+        while self.planted.is(ReplicationBug::TopicIsToldTooEarly)
+            && let Ok((next, found)) = record::read_at(unit, at)
         {
-            if found.is_some_and(|found| found.header.prefix.kind == Kind::Topic as u8) {
-                let made = self.clients[ADMIN].waiting.values().filter_map(|intent| match intent {
-                    Intent::Create { topic } => Some(format!("t{topic}")),
-                    _ => None,
-                });
-                self.judge.announced.extend(made);
+            if found.is_some_and(|found| found.header.prefix.kind == RecordKind::Topic as u8) {
+                let created =
+                    self.clients[ADMIN].waiting.values().filter_map(|intent| match intent {
+                        RequestIntent::Create { topic } => Some(format!("t{topic}")),
+                        _ => None,
+                    });
+                self.oracle.announced.extend(created);
             }
             at = next;
         }
     }
 
-    /// Before a frame arrives. Returns whether the connection breaks instead.
-    pub(super) fn spoil(&mut self, link: u64, to_master: bool, bytes: &mut Vec<u8>) -> bool {
+    /// Applies the planted bug to a replication frame. Returns whether the connection breaks
+    /// instead.
+    pub(super) fn tamper_frame(&mut self, link: u64, to_master: bool, bytes: &mut Vec<u8>) -> bool {
         if self.planted.bug.is_none() {
             return false;
         }
@@ -407,15 +428,16 @@ impl World {
             return false;
         }
         if !to_master {
-            let answer = frame::read_table::<ReplicateFetchAnswer<'_>>(frame.table);
-            if let Ok(answer) = &answer
-                && self.planted.is(Bug::SlaveShowsAll)
+            let response = frame::read_table::<ReplicateFetchAnswer<'_>>(frame.table);
+            if let Ok(response) = &response
+                && self.planted.is(ReplicationBug::SlaveShowsAll)
             {
-                let spoilt = self.planted.shows_all(&frame, answer);
-                *bytes = spoilt;
+                let tampered = self.planted.inflate_watermark(&frame, response);
+                *bytes = tampered;
                 return false;
             }
-            return answer.is_ok_and(|a| a.gap_bytes() > 0) && self.planted.is(Bug::HoleIsDamage);
+            return response.is_ok_and(|a| a.gap_bytes() > 0)
+                && self.planted.is(ReplicationBug::HoleIsDamage);
         }
         let Ok(request) = frame::read_table::<ReplicateFetch<'_>>(frame.table) else {
             return false;
@@ -427,34 +449,36 @@ impl World {
         let now_us = self.now_us;
         let arrived_us = self.brokers[master].now(now_us).mono_us;
         let Some(core) =
-            self.brokers[master].core.as_ref().filter(|_| self.brokers[master].leads())
+            self.brokers[master].core.as_ref().filter(|_| self.brokers[master].is_master())
         else {
             return false;
         };
-        let (mut flushed, mut sent_us) = (request.flushed(), request.sent_us());
+        let mut flushed = request.flushed();
+        let mut sent_us = request.sent_us();
         match self.planted.bug {
-            Some(Bug::SentIsAcknowledged) => {
+            Some(ReplicationBug::SentIsAcknowledged) => {
                 (flushed, sent_us) = (flushed.max(sent.0), sent_us.max(sent.1));
             }
-            Some(Bug::LeaseFromArrival) => sent_us = sent_us.max(arrived_us),
-            Some(Bug::SeenTooEarly) => flushed = flushed.max(core.figures().flushed),
-            Some(Bug::JoinsTooEarly) => {
-                let began = self.brokers[master].began;
+            Some(ReplicationBug::LeaseFromArrival) => sent_us = sent_us.max(arrived_us),
+            Some(ReplicationBug::SeenTooEarly) => flushed = flushed.max(core.metrics().flushed),
+            Some(ReplicationBug::JoinsTooEarly) => {
+                let began = self.brokers[master].log_end_at_start;
                 let first = unit_at(&self.brokers[master].disk, began);
                 let end = began + first.map_or(0, |unit| unit.len() as u64);
                 (flushed, sent_us) = (flushed.max(end), sent_us.max(sent.1));
             }
             _ => return false,
         }
-        let (correlation, mut spoilt) = (frame.header.correlation.get(), Vec::new());
+        let correlation = frame.header.correlation.get();
+        let mut tampered = Vec::new();
         let frames = &mut self.planted.frames;
-        frames.request(&mut spoilt, Opcode::ReplicateFetch, 0, correlation, &[], |fbb| {
+        frames.request(&mut tampered, Opcode::ReplicateFetch, 0, correlation, &[], |fbb| {
             ReplicateFetch::create(
                 fbb,
                 &ReplicateFetchArgs { flushed, sent_us, under_pressure: false },
             )
         });
-        *bytes = spoilt;
+        *bytes = tampered;
         false
     }
 }

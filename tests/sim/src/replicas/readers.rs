@@ -1,65 +1,65 @@
-//! A consumer that reads from slaves, now from one and then from another.
+//! A consumer that reads from slaves, and switches between them.
 //!
-//! What it gets, all members have: no later master may lack it. So it counts as seen, like everything that
-//! the consumer of the master gets.
+//! All in-sync replicas must have what it receives, so that every later master has it. It therefore
+//! counts as seen, like messages read from the master.
 
-use super::World;
-use super::clients::Client;
-use super::events::Happens;
-use crate::talk::{Fetched, Reply, Wanted};
-use crate::{Verdict, violation};
-use ringmq_core::Replica;
+use super::ReplicaSimulation;
+use super::clients::ReplicaSetClient;
+use super::events::BrokerEvent;
+use crate::protocol::{FetchTarget, ParsedResponse, QueueFetchResult};
+use crate::{CheckResult, violation};
+use ringmq_core::ShardReplica;
 use ringmq_schema::error::Status;
 
-/// Answers after which it goes to another slave, on average.
-const STAYS: u64 = 30;
+/// The reader switches slaves after this many responses, on average.
+const SWITCH_ONE_IN: u64 = 30;
 
-impl World {
-    /// Its place among the clients.
+impl ReplicaSimulation {
+    /// The slave reader's client index.
     pub(super) fn slave_reader(&self) -> usize {
         2 + self.plan.producers
     }
 
-    /// It asks the slave that it reads from.
+    /// Sends the reader's next fetch to a slave.
     pub(super) fn read_from_slave(&mut self) {
         let client = self.slave_reader();
         if !self.clients[client].waiting.is_empty() {
             return;
         }
-        if self.random.once_in(STAYS) {
+        if self.random.once_in(SWITCH_ONE_IN) {
             self.clients[client].offsets.clear();
         }
-        let follows = |at: &usize| matches!(self.brokers[*at].core, Some(Replica::Follows(_)));
-        let slaves: Vec<usize> = (0..self.brokers.len()).filter(follows).collect();
-        let at = self.clients[client].at;
-        let at = match slaves.contains(&at) && !self.random.once_in(STAYS) {
+        let is_slave = |at: &usize| matches!(self.brokers[*at].core, Some(ShardReplica::Slave(_)));
+        let slaves: Vec<usize> = (0..self.brokers.len()).filter(is_slave).collect();
+        let at = self.clients[client].broker;
+        let at = match slaves.contains(&at) && !self.random.once_in(SWITCH_ONE_IN) {
             true => at,
             false if slaves.is_empty() => return,
             false => *self.random.pick(&slaves),
         };
-        let Some(request) = self.reads(client) else { return };
+        let Some(request) = self.next_fetch_request(client) else { return };
         let one = &mut self.clients[client];
-        one.at = at;
+        one.broker = at;
         one.waiting.insert(request.correlation, request.intent.clone());
         one.requests.push_back(request);
-        self.later(at, 2 * self.plan.network_us, Happens::Request { client });
+        self.schedule_within(at, 2 * self.plan.network_us, BrokerEvent::Request { client });
     }
 
-    /// A slave answers it.
-    pub(super) fn slave_answers(
+    /// Checks a slave's response, and advances the reader's offsets.
+    pub(super) fn handle_slave_response(
         &mut self,
         slave: usize,
-        wanted: &[Wanted],
-        reply: Reply,
-    ) -> Verdict {
-        // It has no tables yet, or does not know the topic.
-        let Reply::Fetched(mut fetched) = reply else { return Ok(()) };
-        self.denies(slave, wanted, &mut fetched);
+        wanted: &[FetchTarget],
+        response: ParsedResponse,
+    ) -> CheckResult {
+        // The slave may have no tables yet, or not know the topic.
+        let ParsedResponse::Fetched(mut fetched) = response else { return Ok(()) };
+        self.tamper_slave_fetch(slave, wanted, &mut fetched);
         for got in &fetched {
             let Some(wanted) = wanted.iter().find(|one| one.queue == got.queue) else {
                 return violation(format!("an answer of slave {slave} about {:?}", got.queue));
             };
-            self.fetched_from_slave(slave, wanted, got)?;
+            self.check_slave_fetch(slave, wanted, got)?;
             let next = got.next_offset.max(got.min_offset);
             let client = self.slave_reader();
             self.clients[client].offsets.insert(got.queue, next);
@@ -67,25 +67,30 @@ impl World {
         Ok(())
     }
 
-    fn fetched_from_slave(&mut self, slave: usize, wanted: &Wanted, got: &Fetched) -> Verdict {
+    fn check_slave_fetch(
+        &mut self,
+        slave: usize,
+        wanted: &FetchTarget,
+        got: &QueueFetchResult,
+    ) -> CheckResult {
         if got.status == Status::OffsetOutOfRange && wanted.offset >= got.min_offset {
             return violation(format!(
                 "slave {slave} sends a consumer back, which wants what only its master may have: {wanted:?} {got:?}"
             ));
         }
         let master = self.master;
-        let leads = self.brokers[master].leads();
-        let mut copies = if leads { self.members(master) } else { Vec::new() };
-        copies.extend(leads.then_some(master));
-        copies.push(slave);
-        self.check_records(&copies, got)?;
+        let has_master = self.brokers[master].is_master();
+        let mut replicas = if has_master { self.in_sync_slaves(master) } else { Vec::new() };
+        replicas.extend(has_master.then_some(master));
+        replicas.push(slave);
+        self.check_records(&replicas, got)?;
         self.check_seen(slave, wanted, got)
     }
 }
 
-impl Client {
-    /// The broker is down to which it was connected.
-    pub(super) fn loses(&mut self) {
+impl ReplicaSetClient {
+    /// Drops all pending requests, because the client's broker went down.
+    pub(super) fn disconnect(&mut self) {
         self.requests.clear();
         self.waiting.clear();
     }

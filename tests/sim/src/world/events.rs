@@ -1,78 +1,78 @@
-//! What is to happen, by time; chance decides among things of one moment.
+//! The event queue of the single-broker simulation, ordered by time. Ties are broken at random.
 
-use crate::random::Random;
+use crate::random::SeededRng;
 use ringmq_core::peer::PeerMessage;
 use ringmq_core::route::TopicRoutes;
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 
-/// Something that happens. What concerns the broker bears the number of its life, and is nothing in another.
+/// A simulation event. Events for the broker carry its incarnation, and are dropped in any other.
 #[derive(Debug)]
 #[allow(missing_docs)]
-pub(super) enum Event {
+pub(super) enum SimEvent {
     Wake {
         client: usize,
     },
-    /// The next request of a connection comes in.
+    /// A connection's next request reaches its shard.
     Request {
-        life: u32,
+        incarnation: u32,
         connection: u64,
     },
-    /// The next answer of a connection comes out.
-    Answer {
-        life: u32,
+    /// A connection's next response reaches its client.
+    Response {
+        incarnation: u32,
         connection: u64,
     },
     Closed {
-        life: u32,
+        incarnation: u32,
         connection: u64,
         shard: u16,
     },
     TurnEnd {
-        life: u32,
+        incarnation: u32,
         shard: u16,
     },
     Tick {
-        life: u32,
+        incarnation: u32,
         shard: u16,
         at_us: u64,
     },
     DiskDone {
-        life: u32,
+        incarnation: u32,
         shard: u16,
         op: u64,
     },
-    /// The next report of a staging ring.
-    Ring {
-        life: u32,
+    /// A staging ring operation has completed.
+    RingDone {
+        incarnation: u32,
         shard: u16,
     },
-    /// A write is reported whose operation has not ended (only planted bugs do).
-    Reported {
-        life: u32,
+    /// A write is reported before it has completed (only planted bugs do).
+    WriteReportedEarly {
+        incarnation: u32,
         shard: u16,
         write: u64,
     },
     Peer {
-        life: u32,
+        incarnation: u32,
         from: u16,
         to: u16,
     },
     Routes {
-        life: u32,
+        incarnation: u32,
         shard: u16,
         routes: TopicRoutes,
     },
-    /// Whether disks have room is looked at.
-    LookAtDisks {
-        life: u32,
+    /// The periodic check of the disks' free space.
+    PollFreeSpace {
+        incarnation: u32,
     },
-    /// The wall clock is set right after a leap.
-    ComeBack,
-    DiskHasRoom {
-        life: u32,
+    /// The wall clock is corrected after a jump of days.
+    UndoClockJump,
+    DiskSpaceChanged {
+        incarnation: u32,
         shard: u16,
-        room: bool,
+        has_space: bool,
     },
 }
 
@@ -80,59 +80,59 @@ pub(super) enum Event {
 pub(super) type PeerQueue = std::collections::VecDeque<PeerMessage>;
 
 #[derive(Debug)]
-struct Scheduled {
+struct ScheduledEvent {
     at_us: u64,
-    chance: u64,
-    event: Event,
+    tie_breaker: u64,
+    event: SimEvent,
 }
 
-impl PartialEq for Scheduled {
-    fn eq(&self, other: &Scheduled) -> bool {
+impl PartialEq for ScheduledEvent {
+    fn eq(&self, other: &ScheduledEvent) -> bool {
         self.cmp(other) == Ordering::Equal
     }
 }
 
-impl Eq for Scheduled {}
+impl Eq for ScheduledEvent {}
 
-impl PartialOrd for Scheduled {
-    fn partial_cmp(&self, other: &Scheduled) -> Option<Ordering> {
+impl PartialOrd for ScheduledEvent {
+    fn partial_cmp(&self, other: &ScheduledEvent) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Scheduled {
-    // Turned round: a heap gives its greatest first.
-    fn cmp(&self, other: &Scheduled) -> Ordering {
-        (other.at_us, other.chance).cmp(&(self.at_us, self.chance))
+impl Ord for ScheduledEvent {
+    // Reversed, because `BinaryHeap` pops its greatest element first.
+    fn cmp(&self, other: &ScheduledEvent) -> Ordering {
+        (other.at_us, other.tie_breaker).cmp(&(self.at_us, self.tie_breaker))
     }
 }
 
-/// See the module.
+/// A priority queue of future events.
 #[derive(Debug)]
-pub(super) struct Events {
-    heap: BinaryHeap<Scheduled>,
-    random: Random,
+pub(super) struct SimEventQueue {
+    heap: BinaryHeap<ScheduledEvent>,
+    random: SeededRng,
 }
 
-impl Events {
-    /// Nothing yet.
-    pub(super) fn new(random: Random) -> Events {
-        Events { heap: BinaryHeap::new(), random }
+impl SimEventQueue {
+    /// Creates an empty queue.
+    pub(super) fn new(random: SeededRng) -> SimEventQueue {
+        SimEventQueue { heap: BinaryHeap::new(), random }
     }
 
-    /// It happens at that time.
-    pub(super) fn at(&mut self, at_us: u64, event: Event) {
-        let chance = self.random.number();
-        self.heap.push(Scheduled { at_us, chance, event });
+    /// Schedules an event for `at_us`.
+    pub(super) fn schedule(&mut self, at_us: u64, event: SimEvent) {
+        let tie_breaker = self.random.next_u64();
+        self.heap.push(ScheduledEvent { at_us, tie_breaker, event });
     }
 
-    /// When the next thing happens.
+    /// The time of the next event.
     pub(super) fn next_us(&self) -> Option<u64> {
         self.heap.peek().map(|scheduled| scheduled.at_us)
     }
 
-    /// The next thing and its time.
-    pub(super) fn pop(&mut self) -> Option<(u64, Event)> {
+    /// Removes the next event, and returns it with its time.
+    pub(super) fn pop(&mut self) -> Option<(u64, SimEvent)> {
         self.heap.pop().map(|scheduled| (scheduled.at_us, scheduled.event))
     }
 }

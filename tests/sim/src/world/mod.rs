@@ -1,121 +1,123 @@
-//! Time, shards and network: carries out what the shards of one broker ask for, and brings them what happens.
+//! Time, shards and network of one broker: executes the shards' actions and delivers their inputs.
 //!
-//! Rules kept here, as the seam has them: actions are carried out in their order; each operation ends once;
-//! requests of a connection and messages between two shards arrive in order; `TurnEnd` follows requests;
-//! `Tick` comes at `next_wake`, and at least each second. A crash may come between any two actions.
+//! It keeps the rules of the shard's interface: actions are executed in order; each operation
+//! completes once; requests of a connection and messages between two shards arrive in order;
+//! `TurnEnd` follows requests; `Tick` comes at `next_wake`, and at least each second. A crash may
+//! come between any two actions.
 
-mod beside;
-mod course;
+pub(crate) mod actions;
 mod events;
+mod lifecycle;
+mod maintenance;
 pub(crate) mod recovery;
-pub(crate) mod seam;
 mod staging;
 
-use crate::client::admin::Admin;
+use crate::client::admin::SimAdmin;
 use crate::client::auditor::Auditor;
-use crate::client::keeper::Keeper;
-use crate::client::member::Member;
-use crate::client::popper::Popper;
-use crate::client::producer::Producer;
-use crate::client::reader::Reader;
-use crate::client::repeater::Repeater;
-use crate::client::transactor::Transactor;
-use crate::client::vandal::Vandal;
-use crate::client::{Client, Context, Links, Phase};
-use crate::clock::Clock;
-use crate::disk::Disk;
+use crate::client::compacted::CompactedTopicClient;
+use crate::client::faulty::FaultyClient;
+use crate::client::idempotent_producer::SimIdempotentProducer;
+use crate::client::member::SimGroupMember;
+use crate::client::pop_consumer::SimPopConsumer;
+use crate::client::producer::SimProducer;
+use crate::client::reader::SimReader;
+use crate::client::transaction_producer::SimTransactionProducer;
+use crate::client::{ClientConnections, ClientContext, SimClient, WorkloadPhase};
+use crate::clock::SimClock;
+use crate::disk::SimDisk;
 use crate::memory::{SimBlock, SimMemory};
-use crate::oracle::{Oracle, Pending};
-use crate::plan::{Life, Plan};
-use crate::planted::{Bug, Planted};
-use crate::random::Random;
-use crate::talk::{Intent, Reply, Request, Words};
-use crate::{Verdict, violation};
-use events::{Event, Events, PeerQueue};
+use crate::oracle::{Oracle, TrackedRequest};
+use crate::plan::{IncarnationPlan, SimulationPlan};
+use crate::planted::{RuntimeBug, RuntimeBugInjector};
+use crate::protocol::{ParsedResponse, RequestBuilder, RequestIntent, SimRequest};
+use crate::random::SeededRng;
+use crate::{CheckResult, violation};
+use events::{PeerQueue, SimEvent, SimEventQueue};
 use ringmq_core::Shard;
+use ringmq_core::interface::{Input, Outbox};
 use ringmq_core::route::TopicChange;
-use ringmq_core::seam::{Input, Outbox};
 use ringmq_schema::frame;
 use ringmq_schema::limits::FRAME_BYTES_MAX;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Runs that never come to rest end here.
+/// Event limit, which stops runs that never settle.
 const EVENTS_MAX: u64 = 2_000_000;
-/// ms.
 const DAY_MS: i64 = 86_400_000;
-/// The auditor's place among the clients.
+/// The auditor's index in the client list.
 const AUDITOR: usize = 0;
 
-struct Slot {
+struct SimulatedShard {
     core: Option<Shard<SimMemory>>,
     log_id: u64,
-    disk: Disk,
+    disk: SimDisk,
     out: Outbox<SimBlock>,
-    turn: bool,
+    turn_end_scheduled: bool,
     tick_us: Option<u64>,
-    /// An operation failed in this life, and one after which nothing may be written.
+    /// An operation has failed in this incarnation; `poisoned`: one after which nothing may be
+    /// written.
     faulted: bool,
     poisoned: bool,
     /// Writes in the outbox that the shard had issued before that operation failed.
     earlier_writes: usize,
     stopped: bool,
-    /// Whether the disk had room when that was last looked at.
-    had_room: bool,
-    /// Operations reported before their end.
-    early: BTreeSet<u64>,
+    /// Whether the disk had enough free space at the last check.
+    had_space: bool,
+    /// Operations reported as complete before they were.
+    reported_early: BTreeSet<u64>,
     staging: staging::StagingHistory,
 }
 
-struct Connection {
+struct SimConnection {
     client: usize,
     shard: u16,
     open: bool,
-    /// Since when its next request waits.
-    held_us: Option<u64>,
-    requests: VecDeque<Request>,
-    replies: VecDeque<(Intent, Reply)>,
+    /// Since when the next request has been held back.
+    held_since_us: Option<u64>,
+    requests: VecDeque<SimRequest>,
+    responses: VecDeque<(RequestIntent, ParsedResponse)>,
 }
 
-/// See the module.
-pub struct World {
-    plan: Plan,
-    random: Random,
-    clock: Clock,
-    events: Events,
-    /// Number of the broker's life, and its plan.
-    life: u32,
-    living: Life,
-    phase: Phase,
+/// One run of a single broker: its shards, disks, clients and oracle.
+pub struct ShardSimulation {
+    plan: SimulationPlan,
+    random: SeededRng,
+    clock: SimClock,
+    events: SimEventQueue,
+    /// Number of the broker's incarnation, and its plan.
+    incarnation: u32,
+    incarnation_plan: IncarnationPlan,
+    phase: WorkloadPhase,
     up: bool,
-    /// When this life began to serve.
+    /// When this incarnation began to serve.
     began_us: u64,
-    /// How far the wall clock is ahead after a leap, ms.
-    leapt_ms: i64,
-    /// How much time shards are told has passed that has not (only a planted bug does).
-    slipped_us: u64,
-    shards: Vec<Slot>,
+    /// How far the wall clock is ahead after a jump of days, ms.
+    clock_jump_ms: i64,
+    /// Time added to the shards' monotonic clock (only a planted bug does that).
+    fake_elapsed_us: u64,
+    shards: Vec<SimulatedShard>,
     /// The files of shard 0 at an earlier time.
-    file_copy: Option<Disk>,
-    links: Links,
-    connections: BTreeMap<u64, Connection>,
-    clients: Vec<Client>,
+    file_copy: Option<SimDisk>,
+    connection_ids: ClientConnections,
+    connections: BTreeMap<u64, SimConnection>,
+    clients: Vec<SimClient>,
     oracle: Oracle,
-    words: Words,
-    pending: BTreeMap<u64, Pending>,
+    requests: RequestBuilder,
+    pending: BTreeMap<u64, TrackedRequest>,
     peers: BTreeMap<(u16, u16), PeerQueue>,
-    /// What a name server would know, and who asked for it.
+    /// The topics that a name server would know, and the shards that watch their routes.
     topics: BTreeMap<String, TopicChange>,
     watched: BTreeSet<(u16, String)>,
-    planted: Planted,
+    planted: RuntimeBugInjector,
     trace: bool,
     crashing: bool,
-    /// Count of events.
-    moment: u64,
-    /// Times that a client woke up with nothing to ask. Time limits these, and a slow answer makes many.
+    /// Number of the current event.
+    event_number: u64,
+    /// Client wake-ups in the quiet phase. They do not count towards the event limit: time bounds
+    /// them, and a slow response causes many.
     idle_wakes: u64,
 }
 
-/// Said only when a seed is replayed.
+/// Prints a trace line, only when a seed is replayed.
 macro_rules! trace {
     ($world:expr, $($text:tt)*) => {
         if $world.trace {
@@ -125,54 +127,54 @@ macro_rules! trace {
 }
 use trace;
 
-impl World {
-    /// The world of a seed.
-    pub fn new(seed: u64, bug: Option<Bug>, trace: bool) -> World {
-        let mut random = Random::new(seed);
-        let plan = Plan::draw(seed, &mut random);
+impl ShardSimulation {
+    /// Creates the simulation for a seed.
+    pub fn new(seed: u64, bug: Option<RuntimeBug>, trace: bool) -> ShardSimulation {
+        let mut random = SeededRng::new(seed);
+        let plan = SimulationPlan::generate(seed, &mut random);
         let mut slots = Vec::new();
         for _ in 0..plan.shards {
-            slots.push(Slot {
+            slots.push(SimulatedShard {
                 core: None,
-                log_id: random.number(),
-                disk: Disk::new(plan.device, random.fork()),
+                log_id: random.next_u64(),
+                disk: SimDisk::new(plan.device, random.fork()),
                 out: Outbox::default(),
-                turn: false,
+                turn_end_scheduled: false,
                 tick_us: None,
                 faulted: false,
                 poisoned: false,
                 earlier_writes: 0,
                 stopped: false,
-                had_room: true,
-                early: BTreeSet::new(),
+                had_space: true,
+                reported_early: BTreeSet::new(),
                 staging: Default::default(),
             });
         }
-        World {
-            clock: Clock::new(),
-            events: Events::new(random.fork()),
-            life: 0,
-            living: plan.lives[0].clone(),
-            phase: Phase::Living,
+        ShardSimulation {
+            clock: SimClock::new(),
+            events: SimEventQueue::new(random.fork()),
+            incarnation: 0,
+            incarnation_plan: plan.lives[0].clone(),
+            phase: WorkloadPhase::Active,
             up: false,
             began_us: 0,
-            leapt_ms: 0,
-            slipped_us: 0,
+            clock_jump_ms: 0,
+            fake_elapsed_us: 0,
             shards: slots,
             file_copy: None,
-            links: Links::default(),
+            connection_ids: ClientConnections::default(),
             connections: BTreeMap::new(),
-            clients: clients(&plan, &mut random),
-            oracle: Oracle::new(random.number(), &plan),
-            words: Words::default(),
+            clients: create_clients(&plan, &mut random),
+            oracle: Oracle::new(random.next_u64(), &plan),
+            requests: RequestBuilder::default(),
             pending: BTreeMap::new(),
             peers: BTreeMap::new(),
             topics: BTreeMap::new(),
             watched: BTreeSet::new(),
-            planted: Planted::new(bug, random.fork()),
+            planted: RuntimeBugInjector::new(bug, random.fork()),
             trace,
             crashing: false,
-            moment: 0,
+            event_number: 0,
             idle_wakes: 0,
             random,
             plan,
@@ -181,15 +183,19 @@ impl World {
 
     fn auditor(&self) -> &Auditor {
         match &self.clients[AUDITOR] {
-            Client::Auditor(auditor) => auditor,
+            SimClient::Auditor(auditor) => auditor,
             other => unreachable!("the first client is the auditor, not {other:?}"),
         }
     }
 
-    /// Goes on until `done`, the end of the life, or `end_us`. True: `done`.
-    fn until(&mut self, end_us: u64, done: impl Fn(&World) -> bool) -> Verdict<bool> {
+    /// Runs until `done`, a crash, or `end_us`. Returns whether `done` holds.
+    fn run_until(
+        &mut self,
+        end_us: u64,
+        done: impl Fn(&ShardSimulation) -> bool,
+    ) -> CheckResult<bool> {
         loop {
-            if self.moment.is_multiple_of(16) && done(self) {
+            if self.event_number.is_multiple_of(16) && done(self) {
                 return Ok(true);
             }
             if self.crashing {
@@ -204,166 +210,191 @@ impl World {
             }
             let (at_us, event) = self.events.pop().expect("it was just there");
             self.clock.advance(at_us.max(self.clock.mono_us()));
-            self.moment += 1;
+            self.event_number += 1;
             self.oracle.summary.events += 1;
-            let is_idle = self.phase == Phase::Quiet && matches!(event, Event::Wake { .. });
+            let is_idle =
+                self.phase == WorkloadPhase::Quiet && matches!(event, SimEvent::Wake { .. });
             self.idle_wakes += u64::from(is_idle);
-            if self.moment - self.idle_wakes > EVENTS_MAX {
+            if self.event_number - self.idle_wakes > EVENTS_MAX {
                 return violation("the world does not come to rest");
             }
-            self.happen(event)?;
+            self.handle_event(event)?;
         }
     }
 
-    fn happen(&mut self, event: Event) -> Verdict {
-        let now = |life: u32| life == self.life && self.up;
+    fn handle_event(&mut self, event: SimEvent) -> CheckResult {
+        let is_current = |incarnation: u32| incarnation == self.incarnation && self.up;
         match event {
-            Event::Wake { client } => return self.wake(client),
-            Event::ComeBack => self.come_back(),
-            Event::LookAtDisks { life } if now(life) => return self.look_at_disks(),
-            Event::Request { life, connection } if now(life) => return self.request(connection),
-            Event::Answer { life, connection } if now(life) => return self.answer(connection),
-            Event::Closed { life, connection, shard } if now(life) => {
-                return self.feed(shard, Input::ConnectionClosed { connection });
+            SimEvent::Wake { client } => return self.wake_client(client),
+            SimEvent::UndoClockJump => self.undo_clock_jump(),
+            SimEvent::PollFreeSpace { incarnation } if is_current(incarnation) => {
+                return self.poll_free_space();
             }
-            Event::TurnEnd { life, shard } if now(life) => {
-                self.shards[usize::from(shard)].turn = false;
-                return self.feed(shard, Input::TurnEnd);
+            SimEvent::Request { incarnation, connection } if is_current(incarnation) => {
+                return self.deliver_request(connection);
             }
-            Event::Tick { life, shard, at_us } if now(life) => {
+            SimEvent::Response { incarnation, connection } if is_current(incarnation) => {
+                return self.deliver_response(connection);
+            }
+            SimEvent::Closed { incarnation, connection, shard } if is_current(incarnation) => {
+                return self.process_input(shard, Input::ConnectionClosed { connection });
+            }
+            SimEvent::TurnEnd { incarnation, shard } if is_current(incarnation) => {
+                self.shards[usize::from(shard)].turn_end_scheduled = false;
+                return self.process_input(shard, Input::TurnEnd);
+            }
+            SimEvent::Tick { incarnation, shard, at_us } if is_current(incarnation) => {
                 let slot = &mut self.shards[usize::from(shard)];
                 if slot.tick_us != Some(at_us) {
-                    // An earlier one was armed since.
+                    // An earlier tick has replaced this one.
                     return Ok(());
                 }
                 slot.tick_us = None;
                 if self.planted.loses_tick() {
-                    self.arm(shard);
+                    self.schedule_tick(shard);
                     return Ok(());
                 }
-                return self.feed(shard, Input::Tick);
+                return self.process_input(shard, Input::Tick);
             }
-            Event::DiskDone { life, shard, op } if now(life) => return self.disk_done(shard, op),
-            Event::Ring { life, shard } if now(life) => {
-                let input = self.shards[usize::from(shard)].disk.ring_input();
-                return input.map_or(Ok(()), |input| self.feed(shard, input));
+            SimEvent::DiskDone { incarnation, shard, op } if is_current(incarnation) => {
+                return self.complete_disk_op(shard, op);
             }
-            Event::Reported { life, shard, write } if now(life) => {
-                return self.feed(shard, Input::Written { write, result: Ok(()) });
+            SimEvent::RingDone { incarnation, shard } if is_current(incarnation) => {
+                let input = self.shards[usize::from(shard)].disk.next_ring_completion();
+                return input.map_or(Ok(()), |input| self.process_input(shard, input));
             }
-            Event::Peer { life, from, to } if now(life) => {
+            SimEvent::WriteReportedEarly { incarnation, shard, write }
+                if is_current(incarnation) =>
+            {
+                return self.process_input(shard, Input::Written { write, result: Ok(()) });
+            }
+            SimEvent::Peer { incarnation, from, to } if is_current(incarnation) => {
                 let message = self.peers.get_mut(&(from, to)).and_then(VecDeque::pop_front);
                 let Some(message) = message else { return Ok(()) };
                 trace!(self, "shard {to} hears from {from}: {message:?}");
-                return self.feed(to, Input::Peer { from, message });
+                return self.process_input(to, Input::Peer { from, message });
             }
-            Event::Routes { life, shard, routes } if now(life) => {
-                return self.feed(shard, Input::Routes(routes));
+            SimEvent::Routes { incarnation, shard, routes } if is_current(incarnation) => {
+                return self.process_input(shard, Input::Routes(routes));
             }
-            Event::DiskHasRoom { life, shard, room } if now(life) => {
-                trace!(self, "shard {shard} disk has room: {room}");
-                // Nor does it then send from its files.
-                self.feed(shard, Input::CanTransfer(room))?;
-                return self.feed(shard, Input::DiskHasRoom(room));
+            SimEvent::DiskSpaceChanged { incarnation, shard, has_space }
+                if is_current(incarnation) =>
+            {
+                trace!(self, "shard {shard} disk has room: {has_space}");
+                // Transfers from file to socket are switched off and on along with it.
+                self.process_input(shard, Input::CanTransfer(has_space))?;
+                return self.process_input(shard, Input::DiskHasSpace(has_space));
             }
             _ => {}
         }
         Ok(())
     }
 
-    fn wake(&mut self, client: usize) -> Verdict {
-        let pace_us = self.living.pace_us;
+    fn wake_client(&mut self, client: usize) -> CheckResult {
+        let pace_us = self.incarnation_plan.pace_us;
         let audits = client == AUDITOR && !self.auditor().is_done();
         let pace_us = if audits { pace_us.min(1000) } else { pace_us };
         let next_us = self.clock.mono_us() + self.random.between(1, 2 * pace_us);
-        self.events.at(next_us, Event::Wake { client });
+        self.events.schedule(next_us, SimEvent::Wake { client });
         if !self.up {
             return Ok(());
         }
-        self.befall();
+        self.inject_host_faults();
         self.with_client(client, |client, context| client.wake(context));
         Ok(())
     }
 
-    /// What befalls the machine beside its operations.
-    fn befall(&mut self) {
-        let faults = self.living.faults;
+    /// May inject a clock jump or a full disk.
+    fn inject_host_faults(&mut self) {
+        let faults = self.incarnation_plan.faults;
         if faults.clock > 0 && self.random.once_in(faults.clock) {
             let ms = self.random.between(0, 10_000_000) as i64 - 5_000_000;
             trace!(self, "the wall clock jumps by {ms} ms");
             self.clock.jump(ms);
-            self.oracle.pops.jumped();
+            self.oracle.pops.record_clock_jump();
         }
-        if faults.leap > 0 && self.leapt_ms == 0 && self.random.once_in(faults.leap) {
-            self.leapt_ms = self.random.between(4, 40) as i64 * DAY_MS;
-            trace!(self, "the wall clock leaps ahead by {} days", self.leapt_ms / DAY_MS);
-            self.clock.jump(self.leapt_ms);
+        if faults.leap > 0 && self.clock_jump_ms == 0 && self.random.once_in(faults.leap) {
+            self.clock_jump_ms = self.random.between(4, 40) as i64 * DAY_MS;
+            trace!(self, "the wall clock leaps ahead by {} days", self.clock_jump_ms / DAY_MS);
+            self.clock.jump(self.clock_jump_ms);
             self.oracle.summary.leaps += 1;
-            self.oracle.pops.jumped();
-            if self.planted.believes_leaps() {
-                self.slipped_us += self.leapt_ms as u64 * 1000;
+            self.oracle.pops.record_clock_jump();
+            if self.planted.trusts_clock_jumps() {
+                self.fake_elapsed_us += self.clock_jump_ms as u64 * 1000;
             }
             let back_us = self.clock.mono_us() + self.random.below(5_000_000);
-            self.events.at(back_us, Event::ComeBack);
+            self.events.schedule(back_us, SimEvent::UndoClockJump);
         }
         if faults.full > 0 && self.random.once_in(faults.full) {
             let shard = self.random.below(u64::from(self.plan.shards)) as u16;
-            let (life, now_us) = (self.life, self.clock.mono_us());
-            let until_us = now_us + self.random.below(20 * self.living.pace_us);
-            self.events.at(now_us, Event::DiskHasRoom { life, shard, room: false });
-            self.events.at(until_us + 1, Event::DiskHasRoom { life, shard, room: true });
+            let incarnation = self.incarnation;
+            let now_us = self.clock.mono_us();
+            let until_us = now_us + self.random.below(20 * self.incarnation_plan.pace_us);
+            self.events.schedule(
+                now_us,
+                SimEvent::DiskSpaceChanged { incarnation, shard, has_space: false },
+            );
+            self.events.schedule(
+                until_us + 1,
+                SimEvent::DiskSpaceChanged { incarnation, shard, has_space: true },
+            );
         }
     }
 
-    fn with_client(&mut self, client: usize, act: impl FnOnce(&mut Client, &mut Context<'_>)) {
-        let listed = self.auditor().has_listed();
-        let mut context = Context {
+    fn with_client(
+        &mut self,
+        client: usize,
+        act: impl FnOnce(&mut SimClient, &mut ClientContext<'_>),
+    ) {
+        let listed = self.auditor().has_listed_topics();
+        let mut context = ClientContext {
             client,
             now_us: self.clock.mono_us(),
-            wall_ms: self.clock.now().wall_ms - self.leapt_ms,
+            wall_ms: self.clock.now().wall_ms - self.clock_jump_ms,
             phase: self.phase,
-            careless: self.planted.is_careless(),
-            listed,
+            commits_unfinished: self.planted.commits_unfinished(),
+            topics_listed: listed,
             plan: &self.plan,
             random: &mut self.random,
             oracle: &mut self.oracle,
-            words: &mut self.words,
-            links: &mut self.links,
-            out: Vec::new(),
+            requests: &mut self.requests,
+            connections: &mut self.connection_ids,
+            outgoing: Vec::new(),
             closed: Vec::new(),
         };
         act(&mut self.clients[client], &mut context);
-        let Context { out, closed, .. } = context;
+        let ClientContext { outgoing: out, closed, .. } = context;
         for (connection, shard) in closed {
-            self.close(connection, shard);
+            self.close_connection(connection, shard);
         }
         for (connection, request) in out {
-            self.send(client, connection, request);
+            self.send_request(client, connection, request);
         }
     }
 
-    fn close(&mut self, connection: u64, shard: u16) {
-        let Some(gone) = self.connections.get_mut(&connection) else { return };
-        trace!(self, "client {} closes connection {connection}", gone.client);
-        gone.open = false;
-        gone.requests.clear();
-        gone.replies.clear();
+    fn close_connection(&mut self, connection: u64, shard: u16) {
+        let Some(link) = self.connections.get_mut(&connection) else { return };
+        trace!(self, "client {} closes connection {connection}", link.client);
+        link.open = false;
+        link.requests.clear();
+        link.responses.clear();
         self.pending.retain(|_, pending| pending.connection != connection);
         let at_us = self.clock.mono_us() + self.random.between(1, self.plan.network_us);
-        self.events.at(at_us, Event::Closed { life: self.life, connection, shard });
+        self.events
+            .schedule(at_us, SimEvent::Closed { incarnation: self.incarnation, connection, shard });
     }
 
-    fn send(&mut self, client: usize, connection: u64, request: Request) {
+    fn send_request(&mut self, client: usize, connection: u64, request: SimRequest) {
         let shard = request.shard;
-        let link = self.connections.entry(connection).or_insert_with(|| Connection {
+        let link = self.connections.entry(connection).or_insert_with(|| SimConnection {
             client,
             shard,
             open: true,
-            held_us: None,
+            held_since_us: None,
             requests: VecDeque::new(),
-            replies: VecDeque::new(),
+            responses: VecDeque::new(),
         });
-        let pending = Pending {
+        let pending = TrackedRequest {
             connection,
             client,
             shard,
@@ -378,38 +409,41 @@ impl World {
         self.pending.insert(request.correlation, pending);
         link.requests.push_back(request);
         let waiting = link.requests.len();
-        if waiting > 1 && self.planted.overtakes() {
+        if waiting > 1 && self.planted.reorders_request() {
             link.requests.swap(waiting - 1, waiting - 2);
         }
         let at_us = self.clock.mono_us() + self.random.between(1, self.plan.network_us);
-        self.events.at(at_us, Event::Request { life: self.life, connection });
+        self.events
+            .schedule(at_us, SimEvent::Request { incarnation: self.incarnation, connection });
     }
 
-    /// The next request of a connection reaches its shard, if it may.
-    fn request(&mut self, connection: u64) -> Verdict {
+    /// Delivers a connection's next request to its shard, unless it must wait.
+    fn deliver_request(&mut self, connection: u64) -> CheckResult {
         let Some(link) = self.connections.get(&connection) else { return Ok(()) };
         let Some(next) = link.requests.front() else { return Ok(()) };
         if self.must_wait(link.shard, &next.intent) {
             let now_us = self.clock.mono_us();
             let link = self.connections.get_mut(&connection).expect("it was just there");
-            link.held_us.get_or_insert(now_us);
+            link.held_since_us.get_or_insert(now_us);
             let at_us = self.clock.mono_us() + self.random.between(20, 400);
-            self.events.at(at_us, Event::Request { life: self.life, connection });
+            self.events
+                .schedule(at_us, SimEvent::Request { incarnation: self.incarnation, connection });
             return Ok(());
         }
         let link = self.connections.get_mut(&connection).expect("it was just there");
-        let (shard, held_us) = (link.shard, link.held_us.take());
+        let shard = link.shard;
+        let held_us = link.held_since_us.take();
         let mut request = link.requests.pop_front().expect("it was just there");
-        self.planted.arrives(&request.intent, &mut request.bytes);
+        self.planted.tamper_request(&request.intent, &mut request.bytes);
         if self.planted.loses_request() {
             return Ok(());
         }
-        if let Some(reply) = self.planted.swallows(&request) {
-            return self.pretend(connection, &request, reply);
+        if let Some(response) = self.planted.intercept_request(&request) {
+            return self.fake_response(connection, &request, response);
         }
-        let when = (self.clock.mono_us(), self.moment);
+        let when = (self.clock.mono_us(), self.event_number);
         if let Some(pending) = self.pending.get_mut(&request.correlation) {
-            self.oracle.delivered(pending, when);
+            self.oracle.record_request(pending, when);
         }
         if request.one_way {
             self.pending.remove(&request.correlation);
@@ -423,70 +457,88 @@ impl World {
         let parsed = frame::parse(&request.bytes, FRAME_BYTES_MAX as u32);
         let frame = parsed.expect("clients send frames").expect("clients send whole frames");
         let slot = &mut self.shards[usize::from(shard)];
-        if !slot.turn {
-            slot.turn = true;
+        if !slot.turn_end_scheduled {
+            slot.turn_end_scheduled = true;
             let at_us = self.clock.mono_us() + self.random.below(30);
-            self.events.at(at_us, Event::TurnEnd { life: self.life, shard });
+            self.events.schedule(at_us, SimEvent::TurnEnd { incarnation: self.incarnation, shard });
         }
         let Some(since_us) = held_us else {
-            return self.feed(shard, Input::Request { connection, frame });
+            return self.process_input(shard, Input::Request { connection, frame });
         };
         let waited_us = self.clock.mono_us() - since_us;
-        self.feed(shard, Input::LateRequest { connection, frame, waited_us })
+        self.process_input(shard, Input::LateRequest { connection, frame, waited_us })
     }
 
-    /// A request is answered that never reached its shard.
-    fn pretend(&mut self, connection: u64, request: &Request, reply: Reply) -> Verdict {
+    /// Responds to a request that never reached its shard (only planted bugs do).
+    fn fake_response(
+        &mut self,
+        connection: u64,
+        request: &SimRequest,
+        response: ParsedResponse,
+    ) -> CheckResult {
         let Some(pending) = self.pending.remove(&request.correlation) else { return Ok(()) };
-        let when = (self.clock.mono_us(), self.moment);
+        let when = (self.clock.mono_us(), self.event_number);
         let disk = &self.shards[usize::from(request.shard)].disk;
-        self.oracle.answered(&pending, &reply, when, disk)?;
+        self.oracle.check_response(&pending, &response, when, disk)?;
         let link = self.connections.get_mut(&connection).expect("its request came on it");
-        link.replies.push_back((pending.intent, reply));
-        self.events.at(when.0 + 1, Event::Answer { life: self.life, connection });
+        link.responses.push_back((pending.intent, response));
+        self.events
+            .schedule(when.0 + 1, SimEvent::Response { incarnation: self.incarnation, connection });
         Ok(())
     }
 
-    /// Nothing new is taken before the auditor knows what was there; a congested shard is left alone.
-    fn must_wait(&self, shard: u16, intent: &Intent) -> bool {
+    /// Whether to hold back a write: until the auditor knows the recovered state, or while the
+    /// shard is congested.
+    fn must_wait(&self, shard: u16, intent: &RequestIntent) -> bool {
         let Some(core) = &self.shards[usize::from(shard)].core else { return true };
         match intent {
-            Intent::Produce { .. }
-            | Intent::Numbered { .. }
-            | Intent::Begin { .. }
-            | Intent::End { .. } => {
-                !self.auditor().knows_ends(shard)
+            RequestIntent::Produce { .. }
+            | RequestIntent::Numbered { .. }
+            | RequestIntent::Begin { .. }
+            | RequestIntent::End { .. } => {
+                !self.auditor().knows_end_offsets(shard)
                     || self.plan.heeds_congestion && core.is_congested()
             }
-            Intent::Create { .. } | Intent::Delete { .. } => !self.auditor().has_listed(),
+            RequestIntent::Create { .. } | RequestIntent::Delete { .. } => {
+                !self.auditor().has_listed_topics()
+            }
             _ => false,
         }
     }
 
-    /// The next answer of a connection reaches its client.
-    fn answer(&mut self, connection: u64) -> Verdict {
+    /// Delivers a connection's next response to its client.
+    fn deliver_response(&mut self, connection: u64) -> CheckResult {
         let Some(link) = self.connections.get_mut(&connection) else { return Ok(()) };
-        let Some((intent, reply)) = link.replies.pop_front() else { return Ok(()) };
-        let (client, shard) = (link.client, link.shard);
-        self.with_client(client, |client, context| client.hear(context, shard, &intent, &reply));
-        if let Client::Keeper(keeper) = &self.clients[client] {
-            keeper.verdict()?;
+        let Some((intent, response)) = link.responses.pop_front() else { return Ok(()) };
+        let client = link.client;
+        let shard = link.shard;
+        self.with_client(client, |client, context| {
+            client.handle_response(context, shard, &intent, &response)
+        });
+        if let SimClient::CompactedTopic(table_client) = &self.clients[client] {
+            table_client.verdict()?;
         }
         self.auditor().verdict()
     }
 }
 
-fn clients(plan: &Plan, random: &mut Random) -> Vec<Client> {
+fn create_clients(plan: &SimulationPlan, random: &mut SeededRng) -> Vec<SimClient> {
     let mut clients =
-        vec![Client::Auditor(Auditor::new(plan.shards)), Client::Admin(Admin::new(plan))];
-    clients.extend((0..plan.producers).map(|_| Client::Producer(Producer::new(plan, random))));
-    clients.extend((0..plan.readers).map(|_| Client::Reader(Reader::default())));
-    clients.extend((0..plan.members).map(|n| Client::Member(Member::new(n, plan))));
-    clients.extend((0..plan.poppers).map(|n| Client::Popper(Popper::new(n, plan))));
-    clients.extend((0..plan.transactors).map(|_| Client::Transactor(Transactor::default())));
-    clients.extend((0..plan.repeaters).map(|n| Client::Repeater(Repeater::new(n))));
-    let keeper = |n| Client::Keeper(Keeper::new(n, plan.table_keep));
-    clients.extend((0..plan.keepers).map(keeper));
-    clients.extend((0..plan.vandals).map(|_| Client::Vandal(Vandal)));
+        vec![SimClient::Auditor(Auditor::new(plan.shards)), SimClient::Admin(SimAdmin::new(plan))];
+    clients
+        .extend((0..plan.producers).map(|_| SimClient::Producer(SimProducer::new(plan, random))));
+    clients.extend((0..plan.readers).map(|_| SimClient::Reader(SimReader::default())));
+    clients.extend((0..plan.members).map(|n| SimClient::Member(SimGroupMember::new(n, plan))));
+    clients.extend((0..plan.poppers).map(|n| SimClient::PopConsumer(SimPopConsumer::new(n, plan))));
+    clients.extend(
+        (0..plan.transactors)
+            .map(|_| SimClient::TransactionProducer(SimTransactionProducer::default())),
+    );
+    clients.extend(
+        (0..plan.repeaters).map(|n| SimClient::IdempotentProducer(SimIdempotentProducer::new(n))),
+    );
+    let table_client = |n| SimClient::CompactedTopic(CompactedTopicClient::new(n, plan.table_keep));
+    clients.extend((0..plan.keepers).map(table_client));
+    clients.extend((0..plan.vandals).map(|_| SimClient::Faulty(FaultyClient)));
     clients
 }

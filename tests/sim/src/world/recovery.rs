@@ -1,91 +1,101 @@
 //! The log's files as a shard sees them while it recovers; the machine may fail meanwhile.
 
-use crate::disk::Disk;
-use ringmq_core::seam::{BLOCK_BYTES, DiskError, LogFiles, SegmentFile};
+use crate::disk::SimDisk;
+use ringmq_core::interface::{BLOCK_BYTES, DiskError, LogFiles, SegmentFile};
 use std::collections::BTreeSet;
 
-/// See the module.
-pub(crate) struct Files<'a> {
-    disk: &'a mut Disk,
-    /// Calls until the machine fails.
+/// Synchronous access to a simulated disk for recovery, with an optional crash after a number of
+/// calls.
+pub(crate) struct SimLogFiles<'a> {
+    disk: &'a mut SimDisk,
+    /// Calls left until the machine crashes.
     calls: Option<u64>,
-    /// Whether it did.
-    pub(crate) failed: bool,
-    /// Indexes that were written do not say what their segments say.
-    pub(crate) wrong: Option<String>,
-    /// Topics of which they leave out messages.
-    pub(crate) left_out: BTreeSet<u32>,
+    /// Whether the machine has crashed.
+    pub(crate) crashed: bool,
+    /// Set if recovery wrote an index that does not match its segment.
+    pub(crate) index_mismatch: Option<String>,
+    /// Topics with messages that the written indexes omit.
+    pub(crate) omitted_topics: BTreeSet<u32>,
 }
 
-impl<'a> Files<'a> {
-    /// Files of a disk; after `calls` calls nothing answers any more.
-    pub(crate) fn new(disk: &'a mut Disk, calls: Option<u64>) -> Files<'a> {
-        Files { disk, calls, failed: false, wrong: None, left_out: BTreeSet::new() }
+impl<'a> SimLogFiles<'a> {
+    /// Wraps a disk. After `calls` calls, every further one fails.
+    pub(crate) fn new(disk: &'a mut SimDisk, calls: Option<u64>) -> SimLogFiles<'a> {
+        SimLogFiles {
+            disk,
+            calls,
+            crashed: false,
+            index_mismatch: None,
+            omitted_topics: BTreeSet::new(),
+        }
     }
 
-    /// What is left for the next shard.
+    /// Calls left until the crash, which carry over to the next shard.
     pub(crate) fn calls_left(&self) -> Option<u64> {
         self.calls
     }
 
-    fn call(&mut self, operation: &str) -> Result<(), DiskError> {
+    fn count_call(&mut self, operation: &str) -> Result<(), DiskError> {
         let Some(calls) = &mut self.calls else { return Ok(()) };
         if *calls > 0 {
             *calls -= 1;
             return Ok(());
         }
-        self.failed = true;
+        self.crashed = true;
         let operation = operation.to_owned();
         Err(DiskError { operation, reason: "the simulated machine is gone".to_owned() })
     }
 
-    fn check(&self, what: &str, position: u64, bytes: u64) {
-        assert!(self.disk.has(position, bytes), "{what} of {bytes} at {position} is in no segment");
+    fn assert_in_segment(&self, operation: &str, position: u64, bytes: u64) {
+        assert!(
+            self.disk.contains_range(position, bytes),
+            "{operation} of {bytes} at {position} is in no segment"
+        );
     }
 }
 
-impl LogFiles for Files<'_> {
+impl LogFiles for SimLogFiles<'_> {
     fn segments(&mut self) -> Result<Vec<SegmentFile>, DiskError> {
-        self.call("list")?;
+        self.count_call("list")?;
         Ok(self.disk.segments())
     }
 
     fn read(&mut self, position: u64, out: &mut [u8]) -> Result<(), DiskError> {
-        self.call("read")?;
-        self.check("read", position, out.len() as u64);
+        self.count_call("read")?;
+        self.assert_in_segment("read", position, out.len() as u64);
         self.disk.read(position, out);
         Ok(())
     }
 
     fn wipe(&mut self, position: u64, bytes: u64) -> Result<(), DiskError> {
-        self.check("wipe", position, bytes);
+        self.assert_in_segment("wipe", position, bytes);
         let unit = BLOCK_BYTES as u64;
         assert!(
             position.is_multiple_of(unit) && bytes.is_multiple_of(unit),
             "wipe of {bytes} bytes at {position} is not aligned"
         );
-        if let Err(error) = self.call("wipe") {
-            self.disk.wipe_in_part(position, bytes);
+        if let Err(error) = self.count_call("wipe") {
+            self.disk.wipe_partially(position, bytes);
             return Err(error);
         }
         self.disk.wipe(position, bytes);
         Ok(())
     }
 
-    fn mend(&mut self, position: u64, units: &[u8]) -> Result<(), DiskError> {
-        self.check("repair", position, units.len() as u64);
-        self.call("repair")?;
-        self.disk.mend(position, units);
+    fn write_repair(&mut self, position: u64, units: &[u8]) -> Result<(), DiskError> {
+        self.assert_in_segment("repair", position, units.len() as u64);
+        self.count_call("repair")?;
+        self.disk.repair(position, units);
         Ok(())
     }
 
     fn index_bytes(&mut self, base: u64) -> Result<Option<u64>, DiskError> {
-        self.call("look at an index")?;
+        self.count_call("look at an index")?;
         Ok(self.disk.index(base).map(|index| index.len() as u64))
     }
 
     fn read_index(&mut self, base: u64, at: u64, out: &mut [u8]) -> Result<(), DiskError> {
-        self.call("read an index")?;
+        self.count_call("read an index")?;
         let range = at as usize..at as usize + out.len();
         let Some(bytes) = self.disk.index(base).and_then(|index| index.get(range)) else {
             let operation = format!("read {} bytes at {at} of index {base}", out.len());
@@ -97,11 +107,11 @@ impl LogFiles for Files<'_> {
 
     fn write_index(&mut self, base: u64, bytes: &[u8]) -> Result<(), DiskError> {
         match self.disk.compare_index(base, bytes) {
-            Ok(topics) => self.left_out.extend(topics),
-            Err(wrong) => self.wrong = Some(wrong),
+            Ok(topics) => self.omitted_topics.extend(topics),
+            Err(mismatch) => self.index_mismatch = Some(mismatch),
         }
-        if let Err(error) = self.call("write an index") {
-            self.disk.write_index_or_not(base, bytes);
+        if let Err(error) = self.count_call("write an index") {
+            self.disk.maybe_write_index(base, bytes);
             return Err(error);
         }
         if self.disk.is_full() {
@@ -114,17 +124,17 @@ impl LogFiles for Files<'_> {
     }
 
     fn remove_index(&mut self, base: u64) -> Result<(), DiskError> {
-        if let Err(error) = self.call("remove an index") {
-            self.disk.forget_index_or_not(base);
+        if let Err(error) = self.count_call("remove an index") {
+            self.disk.maybe_remove_index(base);
             return Err(error);
         }
-        self.disk.forget_index(base);
+        self.disk.remove_index(base);
         Ok(())
     }
 
     fn remove_segment(&mut self, base: u64) -> Result<(), DiskError> {
-        if let Err(error) = self.call("remove a segment") {
-            self.disk.remove_segment_or_not(base);
+        if let Err(error) = self.count_call("remove a segment") {
+            self.disk.maybe_remove_segment(base);
             return Err(error);
         }
         self.disk.remove_segment(base);
@@ -136,26 +146,26 @@ impl LogFiles for Files<'_> {
     }
 
     fn write_replica_page(&mut self, block: u64, bytes: &[u8]) -> Result<(), DiskError> {
-        if let Err(error) = self.call("write the replica page") {
-            self.disk.write_page_in_part(block, bytes);
+        if let Err(error) = self.count_call("write the replica page") {
+            self.disk.write_page_torn(block, bytes);
             return Err(error);
         }
         self.disk.write_page(block, bytes);
         Ok(())
     }
 
-    fn ring(&mut self) -> Result<Option<Vec<u8>>, DiskError> {
+    fn read_ring(&mut self) -> Result<Option<Vec<u8>>, DiskError> {
         Ok(self.disk.ring_file().map(<[u8]>::to_vec))
     }
 
     fn remove_ring(&mut self) -> Result<(), DiskError> {
-        self.call("remove the ring")?;
+        self.count_call("remove the ring")?;
         self.disk.remove_ring();
         Ok(())
     }
 
     fn sync(&mut self) -> Result<(), DiskError> {
-        self.call("sync")?;
+        self.count_call("sync")?;
         self.disk.sync_all();
         Ok(())
     }

@@ -1,14 +1,14 @@
 //! promise: ack-is-durable. Checks the staging ring at each step, because few crashes come in the moment
 //! in which a mistake would lose a message.
 
-use super::World;
-use super::recovery::Files;
-use crate::disk::Disk;
+use super::ShardSimulation;
+use super::recovery::SimLogFiles;
+use crate::disk::SimDisk;
 use crate::memory::SimMemory;
-use crate::oracle::Pending;
-use crate::talk::{Intent, Reply};
-use crate::{Verdict, violation};
-use ringmq_core::{Format, Outbox, Shard, ShardConfig};
+use crate::oracle::TrackedRequest;
+use crate::protocol::{ParsedResponse, RequestIntent};
+use crate::{CheckResult, violation};
+use ringmq_core::{DataFormat, Outbox, Shard, ShardConfig};
 use ringmq_schema::record::NO_OFFSET;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -16,69 +16,71 @@ use std::ops::Range;
 /// This many full units may be staged, however slow the disk is.
 const WINDOW_UNITS: u64 = 4;
 
-/// What a shard has staged in this life.
+/// What a shard has staged in this incarnation.
 #[derive(Default)]
 pub(super) struct StagingHistory {
     /// Units that may not be durable yet, each with the time of its copy.
     units: VecDeque<(Range<u64>, u64)>,
-    /// Times, and up to where the log was durable then.
+    /// Recent samples of time and flushed position.
     flushed: VecDeque<(u64, u64)>,
     /// Position of an acknowledged message that a consumer waits for.
     awaited: Option<u64>,
 }
 
-impl World {
-    pub(super) fn check_new_ring(&self) -> Verdict {
-        if self.plan.config.format_max < Format::STAGING {
+impl ShardSimulation {
+    pub(super) fn check_new_ring(&self) -> CheckResult {
+        if self.plan.config.format_max < DataFormat::STAGING {
             return violation("an upgrade that is not finalized gets a ring");
         }
         Ok(())
     }
 
-    /// A unit is copied to the ring.
-    pub(super) fn check_staged(&mut self, shard: u16, unit: Range<u64>) -> Verdict {
+    /// Checks that staging a unit stays within the ring, the flush interval and the disk's recent
+    /// throughput.
+    pub(super) fn check_staged(&mut self, shard: u16, unit: Range<u64>) -> CheckResult {
         let now_us = self.clock.mono_us();
         let config = &self.plan.config;
         let promised_us = config.async_flush_ms * 1000;
         let slot = &mut self.shards[usize::from(shard)];
-        let Some(figures) = slot.core.as_ref().map(Shard::figures) else { return Ok(()) };
+        let Some(stats) = slot.core.as_ref().map(Shard::metrics) else { return Ok(()) };
         let StagingHistory { units, flushed, .. } = &mut slot.staging;
         units.push_back((unit.clone(), now_us));
-        units.retain(|(it, _)| it.end > figures.flushed);
-        flushed.push_back((now_us, figures.flushed));
-        // An outbox can be carried out a little later.
+        units.retain(|(it, _)| it.end > stats.flushed);
+        flushed.push_back((now_us, stats.flushed));
+        // An outbox can be executed a little later.
         let is_old = |(at_us, _): &&(u64, u64)| at_us + promised_us + 1000 < now_us;
         flushed.drain(..flushed.iter().take_while(is_old).count().saturating_sub(1));
-        let lately_bytes = figures.flushed - flushed.front().filter(is_old).map_or(0, |it| it.1);
+        let recently_flushed_bytes =
+            stats.flushed - flushed.front().filter(is_old).map_or(0, |it| it.1);
 
         let Some((oldest, staged_us)) = units.front() else { return Ok(()) };
-        let unwritten = || units.iter().map(|it| &it.0).filter(|it| it.end > figures.written);
+        let unwritten = || units.iter().map(|it| &it.0).filter(|it| it.end > stats.written);
         let ring_bytes = config.staging_bytes.min(config.segment_bytes);
-        let window_bytes = lately_bytes.max(WINDOW_UNITS * config.unit_bytes as u64);
-        let mistake = if unwritten().any(|it| unit.end - it.start > ring_bytes) {
+        let window_bytes = recently_flushed_bytes.max(WINDOW_UNITS * config.unit_bytes as u64);
+        let reason = if unwritten().any(|it| unit.end - it.start > ring_bytes) {
             "over a unit that the device lacks"
         } else if now_us > staged_us + promised_us {
             "while a flush is overdue"
         } else if unit.end - oldest.start > window_bytes {
             "beyond what the disk has lately flushed"
-        } else if unwritten().map(|it| it.end - it.start).sum::<u64>() > figures.tail_bytes {
+        } else if unwritten().map(|it| it.end - it.start).sum::<u64>() > stats.tail_bytes {
             "and has evicted a unit that the device lacks"
         } else {
             return Ok(());
         };
-        violation(format!("shard {shard} stages {unit:?} {mistake}"))
+        violation(format!("shard {shard} stages {unit:?} {reason}"))
     }
 
-    /// Notes an acknowledged message for which an earlier fetch waits.
-    pub(super) fn note_awaited(&mut self, send: &Pending, reply: &Reply) {
-        let (Intent::Produce { queue, .. }, Reply::Produced { base, position, .. }) =
-            (&send.intent, reply)
+    /// Records an acknowledged message for which an earlier fetch waits.
+    pub(super) fn record_awaited(&mut self, send: &TrackedRequest, response: &ParsedResponse) {
+        let (RequestIntent::Produce { queue, .. }, ParsedResponse::Produced { base, position, .. }) =
+            (&send.intent, response)
         else {
             return;
         };
-        let waits = |fetch: &Pending| {
+        let waits = |fetch: &TrackedRequest| {
             (1..send.delivered).contains(&fetch.delivered)
-                && matches!(&fetch.intent, Intent::Fetch { wanted, .. }
+                && matches!(&fetch.intent, RequestIntent::Fetch { wanted, .. }
                     if wanted.iter().any(|it| it.queue == *queue && it.offset == *base))
         };
         if *base != NO_OFFSET && self.pending.values().any(waits) {
@@ -86,8 +88,8 @@ impl World {
         }
     }
 
-    /// The disk is not idle while a staged unit is awaited or overdue.
-    pub(super) fn check_draining(&mut self, shard: u16, is_tick: bool) -> Verdict {
+    /// Checks that the disk is not idle while a staged unit is awaited or overdue.
+    pub(super) fn check_draining(&mut self, shard: u16, is_tick: bool) -> CheckResult {
         let slot = &mut self.shards[usize::from(shard)];
         let awaited = slot.staging.awaited.take();
         let units = &mut slot.staging.units;
@@ -95,7 +97,7 @@ impl World {
         if !is_idle || units.is_empty() || !is_tick && awaited.is_none() {
             return Ok(());
         }
-        let flushed = slot.core.as_ref().map_or(u64::MAX, |core| core.figures().flushed);
+        let flushed = slot.core.as_ref().map_or(u64::MAX, |core| core.metrics().flushed);
         units.retain(|(it, _)| it.end > flushed);
         let Some((unit, staged_us)) = units.front() else { return Ok(()) };
         if awaited.is_some_and(|position| position >= flushed) {
@@ -109,17 +111,17 @@ impl World {
 
     /// Copies the files of shard 0, and pairs their ring and their log with those of the last copy. The
     /// wrong ring neither corrupts nor shortens a log.
-    pub(super) fn check_file_copy(&mut self) -> Verdict {
+    pub(super) fn check_file_copy(&mut self) -> CheckResult {
         let slot = &self.shards[0];
         let mut newer = slot.disk.clone();
         newer.finish_all();
         let Some(older) = self.file_copy.replace(newer.clone()) else { return Ok(()) };
         let config = ShardConfig { log_id: slot.log_id, ..self.plan.config.clone() };
         let now = self.clock.now();
-        let open = |mut disk: Disk| {
-            let mut files = Files::new(&mut disk, None);
+        let open = |mut disk: SimDisk| {
+            let mut files = SimLogFiles::new(&mut disk, None);
             match Shard::open(config.clone(), SimMemory, &mut files, now, &mut Outbox::default()) {
-                Ok(shard) => Ok((shard.damage().len(), shard.figures().flushed)),
+                Ok(shard) => Ok((shard.corrupt_ranges().len(), shard.metrics().flushed)),
                 Err(error) => violation(format!("a file copy does not open: {error}")),
             }
         };
@@ -127,7 +129,7 @@ impl World {
             let mut disk = log.clone();
             disk.remove_ring();
             let alone = open(disk.clone())?;
-            disk.take_ring_of(ring);
+            disk.copy_ring_from(ring);
             let paired = open(disk)?;
             if paired.0 > alone.0 || paired.1 < alone.1 {
                 return violation(format!(

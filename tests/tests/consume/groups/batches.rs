@@ -1,10 +1,12 @@
 //! Batch listeners, and the memory budget that limits batches, polls and prefetching.
 
-use super::leases::{fill, push, with_site};
-use super::{CLOSING, a_moment, committed, numbered, poll_all, topic};
+use super::leases::{create_filled_topic, push_builder, with_cluster};
+use super::{
+    CLOSE_TIMEOUT, committed_total, create_test_topic, let_time_pass, numbered_bodies, poll_all,
+};
 use ringmq::{Client, Compression, ConsumeFrom, Filter, GroupSpec, Message, Record};
-use ringmq_tests::site::{Site, bounds, send_all};
-use ringmq_tests::wait::{PATIENCE, until};
+use ringmq_tests::test_cluster::{TestCluster, queue_bounds, send_all};
+use ringmq_tests::wait::{WAIT_TIMEOUT, until};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
@@ -13,10 +15,10 @@ const MIB: usize = 1 << 20;
 
 #[test]
 fn a_failed_batch_is_retried_one_message_at_a_time() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    site.run(async |client| fill(&client, 2, 40).await);
-    let client = ringmq::blocking::Client::connect(site.namesrv()).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(directory.path(), &[]);
+    cluster.run(async |client| create_filled_topic(&client, 2, 40).await);
+    let client = ringmq::blocking::Client::connect(cluster.namesrv()).unwrap();
     for group in ["orderly", "concurrent"] {
         let spec = GroupSpec::new(group).max_attempts(2).retry_pauses([Duration::ZERO]);
         client.admin().create_group(spec).unwrap();
@@ -33,32 +35,32 @@ fn a_failed_batch_is_retried_one_message_at_a_time() {
             "orderly" => (builder.listen_orderly_batch(listener), 32),
             _ => (builder.max_batch(8).listen_batch(listener), 8),
         };
-        let mut ended = Vec::new();
+        let mut finished = Vec::new();
         let mut largest = 0;
-        while ended.len() < 80 {
-            let batch = reports.recv_timeout(PATIENCE).unwrap();
+        while finished.len() < 80 {
+            let batch = reports.recv_timeout(WAIT_TIMEOUT).unwrap();
             largest = largest.max(batch.len());
             assert!(batch.iter().all(|record| record.queue() == batch[0].queue()));
             let is_retry = batch.iter().any(|record| record.delivery_attempt() > 1);
             assert!(!is_retry || batch.len() == 1);
             if is_retry || !is_bad(&batch) {
-                ended.extend(batch.iter().map(Record::id));
+                finished.extend(batch.iter().map(Record::id));
             }
         }
-        consumer.unwrap().close(CLOSING).unwrap();
-        assert_eq!((largest, BTreeSet::from_iter(ended).len()), (size, 80));
-        site.run(async |client| {
+        consumer.unwrap().close(CLOSE_TIMEOUT).unwrap();
+        assert_eq!((largest, BTreeSet::from_iter(finished).len()), (size, 80));
+        cluster.run(async |client| {
             let topic = format!("%DLQ%{group}");
-            ringmq_tests::site::wait_for_topic(&client, &topic).await;
-            assert_eq!(bounds(&client, &topic).await.values().map(|it| it.1).sum::<u64>(), 2);
+            ringmq_tests::test_cluster::wait_for_topic(&client, &topic).await;
+            assert_eq!(queue_bounds(&client, &topic).await.values().map(|it| it.1).sum::<u64>(), 2);
         });
     }
     drop(client);
-    site.end();
+    cluster.shut_down();
 }
 
 #[derive(Default)]
-struct Journal {
+struct OrderlyBatchJournal {
     running: BTreeSet<String>,
     overlap_count: usize,
     consumed: BTreeMap<String, Vec<u64>>,
@@ -66,16 +68,16 @@ struct Journal {
 
 #[test]
 fn orderly_batches_keep_each_message_group_in_order_through_failures() {
-    with_site(async |_, client| {
-        topic(client, "t", 1).await;
-        let producer = client.producer("p").timeout(PATIENCE).build().await.unwrap();
+    with_cluster(async |_, client| {
+        create_test_topic(client, "t", 1).await;
+        let producer = client.producer("p").timeout(WAIT_TIMEOUT).build().await.unwrap();
         let message = |n: u32| Message::new("t", "").group((n * n / 7 % 23).to_string());
         send_all(&producer, (0..600).map(message)).await;
-        let journal = Arc::new(Mutex::new(Journal::default()));
-        let into = Arc::clone(&journal);
-        let builder = push(client).max_batch(7).orderly_pause(Duration::from_millis(2));
+        let journal = Arc::new(Mutex::new(OrderlyBatchJournal::default()));
+        let sink = Arc::clone(&journal);
+        let builder = push_builder(client).max_batch(7).orderly_pause(Duration::from_millis(2));
         let consumer = builder.listen_orderly_batch(move |batch| {
-            let journal = Arc::clone(&into);
+            let journal = Arc::clone(&sink);
             async move {
                 let group = |record: &Record| record.group().unwrap().to_owned();
                 let groups: BTreeSet<String> = batch.iter().map(group).collect();
@@ -83,7 +85,7 @@ fn orderly_batches_keep_each_message_group_in_order_through_failures() {
                     let mut journal = journal.lock().unwrap();
                     journal.overlap_count += usize::from(!journal.running.insert(group.clone()));
                 }
-                a_moment(Duration::from_millis(batch[0].offset() % 4)).await;
+                let_time_pass(Duration::from_millis(batch[0].offset() % 4)).await;
                 let mut journal = journal.lock().unwrap();
                 journal.running.retain(|group| !groups.contains(group));
                 if batch.iter().any(|it| it.offset() % 31 == 0 && it.delivery_attempt() < 3) {
@@ -97,8 +99,8 @@ fn orderly_batches_keep_each_message_group_in_order_through_failures() {
         });
         let consumer = consumer.await.unwrap();
         until("all are consumed", async || consumer.positions().iter().any(|it| it.1 == 600)).await;
-        consumer.close(CLOSING).await.unwrap();
-        assert_eq!(committed(client, "g").await, 600);
+        consumer.close(CLOSE_TIMEOUT).await.unwrap();
+        assert_eq!(committed_total(client, "g").await, 600);
         let journal = journal.lock().unwrap();
         assert_eq!(journal.overlap_count, 0);
         assert_eq!(journal.consumed.values().flatten().count(), 600);
@@ -108,18 +110,18 @@ fn orderly_batches_keep_each_message_group_in_order_through_failures() {
 
 /// Sends six messages of this size to each queue.
 async fn send_large(client: &Client, compression: Compression, bytes: usize) {
-    let producer = client.producer("p").compression(compression).timeout(PATIENCE);
+    let producer = client.producer("p").compression(compression).timeout(WAIT_TIMEOUT);
     let producer = producer.build().await.unwrap();
-    for queue in bounds(client, "t").await.into_keys() {
+    for queue in queue_bounds(client, "t").await.into_keys() {
         let message = |_| Message::new("t", vec![7; bytes]).queue(queue.clone());
-        send_all(&producer, numbered(0..6).map(message)).await;
+        send_all(&producer, numbered_bodies(0..6).map(message)).await;
     }
 }
 
 #[test]
 fn polls_and_batches_count_bodies_as_decompressed() {
-    with_site(async |_, client| {
-        topic(client, "t", 1).await;
+    with_cluster(async |_, client| {
+        create_test_topic(client, "t", 1).await;
         send_large(client, Compression::Lz4, MIB).await;
         send_large(client, Compression::Zstd, MIB).await;
         let builder = client.pull_consumer("").assign_topic("t", Filter::all());
@@ -127,10 +129,10 @@ fn polls_and_batches_count_bodies_as_decompressed() {
         let mut pull = builder.build().await.unwrap();
         let (report, mut reports) = tokio::sync::mpsc::unbounded_channel();
         let listener = move |batch: Vec<Record>| std::future::ready(report.send(batch.len()));
-        let builder = push(client).memory_budget(6 * MIB).concurrency(3);
+        let builder = push_builder(client).memory_budget(6 * MIB).concurrency(3);
         let _push = builder.listen_batch(listener).await.unwrap();
         for _ in 0..6 {
-            assert_eq!(pull.poll(PATIENCE).await.unwrap().len(), 2);
+            assert_eq!(pull.poll(WAIT_TIMEOUT).await.unwrap().len(), 2);
             assert_eq!(reports.recv().await, Some(2));
         }
     });
@@ -138,17 +140,17 @@ fn polls_and_batches_count_bodies_as_decompressed() {
 
 #[test]
 fn all_queues_share_one_budget_and_paused_ones_starve_no_other() {
-    with_site(async |site, client| {
-        topic(client, "t", 4).await;
+    with_cluster(async |cluster, client| {
+        create_test_topic(client, "t", 4).await;
         send_large(client, Compression::None, MIB - 1024).await;
         let builder = client.pull_consumer("").assign_topic("t", Filter::all());
         let builder = builder.from(ConsumeFrom::First).memory_budget(2 * MIB);
         let mut consumer = builder.build().await.unwrap();
-        let fetched = || site.broker().metric("rocketmq_messages_out_total");
+        let fetched = || cluster.broker().metric("rocketmq_messages_out_total");
         until("the budget is used", async || fetched() >= 2.0).await;
-        a_moment(Duration::from_secs(2)).await;
+        let_time_pass(Duration::from_secs(2)).await;
         assert!(fetched() <= 6.0, "{} MiB were fetched", fetched());
-        let queues: Vec<_> = bounds(client, "t").await.into_keys().collect();
+        let queues: Vec<_> = queue_bounds(client, "t").await.into_keys().collect();
         queues.iter().for_each(|queue| consumer.pause(queue));
         for queue in queues.iter().rev() {
             consumer.resume(queue);

@@ -1,20 +1,20 @@
-//! How far a group is behind.
+//! Consumer lag: how far a group is behind.
 
-use super::{CLOSING, poll_all, topic};
+use super::{CLOSE_TIMEOUT, create_test_topic, poll_all};
 use ringmq::{
     Client, ConsumeFrom, Filter, GroupLag, GroupSpec, LagBounds, Message, MessageType, TopicSpec,
 };
-use ringmq_tests::server::PATIENCE;
-use ringmq_tests::site::{Site, send_all};
+use ringmq_tests::server::WAIT_TIMEOUT;
+use ringmq_tests::test_cluster::{TestCluster, send_all};
 use ringmq_tests::wait::{eventually_ok, until, until_ok};
 use std::time::Duration;
 
 #[test]
-fn lag_is_exact_behind_filters_and_says_who_and_since_when() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    site.run(async |client| {
-        topic(&client, "orders", 2).await;
+fn lag_is_exact_with_filters_and_reports_owner_and_age() {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(directory.path(), &[]);
+    cluster.run(async |client| {
+        create_test_topic(&client, "orders", 2).await;
         let producer = client.producer("tests").build().await.unwrap();
         let tagged = |n: u32| {
             let tag = if n.is_multiple_of(5) { "paid" } else { "open" };
@@ -33,7 +33,7 @@ fn lag_is_exact_behind_filters_and_says_who_and_since_when() {
             assert_eq!(lag.iter().map(|lag| lag.messages).sum::<u64>(), expected, "{group}");
             assert!(lag.iter().all(|lag| !lag.at_least && lag.owner.is_some()), "{lag:?}");
             assert!(lag.iter().filter(|lag| lag.messages > 0).all(|lag| lag.age.is_some()));
-            // Offsets alone know no filter.
+            // `positions` reports plain offsets, and ignores the filter.
             let progress = client.admin().positions(group, None).await.unwrap();
             let behind = progress.iter().map(|one| one.max_offset - one.next_offset);
             assert_eq!(behind.sum::<u64>(), 5000, "{progress:?}");
@@ -47,10 +47,10 @@ fn lag_is_exact_behind_filters_and_says_who_and_since_when() {
             }));
             assert_eq!(lag.iter().map(|lag| lag.messages).sum::<u64>(), 0, "{lag:?}");
             assert!(lag.iter().all(|lag| lag.age.is_none() && lag.committed_at.is_some()));
-            consumer.close(CLOSING).await.unwrap();
+            consumer.close(CLOSE_TIMEOUT).await.unwrap();
         }
     });
-    site.end();
+    cluster.shut_down();
 }
 
 /// How many messages the topic of the test below holds: many sealed segments, and some in memory.
@@ -61,17 +61,17 @@ fn numbered_message(n: u32) -> Message {
     Message::new("orders", vec![b'x'; 100]).tag(tag).property("n", n.to_string())
 }
 
-/// A group that stands at the first message of both queues, and whose member is gone.
-async fn began(client: &Client, group: &str, filter: Filter) {
+/// Creates a group at the first offset of both queues, and closes its only member.
+async fn create_idle_group(client: &Client, group: &str, filter: Filter) {
     let builder = client.pull_consumer(group).subscribe("orders", filter);
     let mut consumer = builder.from(ConsumeFrom::First).build().await.unwrap();
     until("it owns both", async || consumer.positions().len() == 2).await;
     consumer.commit().await.unwrap();
-    consumer.close(CLOSING).await.unwrap();
+    consumer.close(CLOSE_TIMEOUT).await.unwrap();
 }
 
-/// What a group's lag comes to: messages, ready, in flight, delayed, retrying.
-async fn total(client: &Client, group: &str) -> [u64; 5] {
+/// A group's total lag: messages, ready, in flight, delayed, retrying.
+async fn lag_totals(client: &Client, group: &str) -> [u64; 5] {
     let lag = client.admin().lag(group).await.unwrap();
     let all = GroupLag::of(group, &lag);
     assert!(!all.at_least && lag.iter().all(|lag| lag.unreadable == 0), "{lag:?}");
@@ -79,103 +79,106 @@ async fn total(client: &Client, group: &str) -> [u64; 5] {
     [all.messages, all.ready, all.in_flight, all.delayed, all.retrying]
 }
 
-pub(super) async fn until_total(client: &Client, group: &str, expected: [u64; 5]) {
+pub(super) async fn wait_for_lag_totals(client: &Client, group: &str, expected: [u64; 5]) {
     until_ok(group, async || {
-        let found = total(client, group).await;
+        let found = lag_totals(client, group).await;
         if found == expected { Ok(()) } else { Err(format!("{found:?}, not {expected:?}")) }
     })
     .await;
 }
 
-/// Whatever the size: by tag, by expression, popped, delayed, retrying; and the same after kill -9 and a clean stop.
+/// Lag is exact for a large backlog: with tag and SQL filters, for popped, delayed and retrying
+/// messages, and after kill -9 or a clean stop.
 #[test]
 fn lag_is_counted_to_the_last_message() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(directory.path(), &[]);
     let day = Duration::from_secs(86_400);
-    let popped: u64 = site.run(async |client| {
+    let popped: u64 = cluster.run(async |client| {
         let spec = TopicSpec::new("orders").queues(2).message_type(MessageType::Unspecified);
         client.admin().create_topic(spec).await.unwrap();
         let producer = client.producer("tests").build().await.unwrap();
         send_all(&producer, (0..MESSAGES).map(numbered_message)).await;
         let later = |n| Message::new("orders", "later").property("n", n).deliver_after(day);
         send_all(&producer, (0..7).map(|n: u32| later(n.to_string()))).await;
-        // 300 messages fail; the first attempt is followed by a day's pause.
+        // 300 messages fail; the first attempt is followed by a day's backoff.
         let group = GroupSpec::new("failing").retry_pauses([day]);
         client.admin().create_group(group).await.unwrap();
         let consumer = client.push_consumer("failing").subscribe("orders", Filter::sql("n < 300"));
         let consumer = consumer.from(ConsumeFrom::First).listen(async |_| Err::<(), _>("no"));
         let consumer = consumer.await.unwrap();
-        until_total(&client, "failing", [0, 0, 0, 7, 300]).await;
-        consumer.close(CLOSING).await.unwrap();
-        // As many as are received are in flight; who receives them says what it wants.
+        wait_for_lag_totals(&client, "failing", [0, 0, 0, 7, 300]).await;
+        consumer.close(CLOSE_TIMEOUT).await.unwrap();
+        // Popped messages count as in flight, and the lag uses the filter of the consumer that
+        // pops.
         let consumer = client.simple_consumer("popping").subscribe("orders", Filter::tags("paid"));
         let consumer = consumer.from(ConsumeFrom::First).invisible_for(day / 4);
         let consumer = consumer.build().await.unwrap();
         let mut popped = 0;
         while popped < 100 {
-            let received = consumer.receive(32, PATIENCE).await.unwrap();
+            let received = consumer.receive(32, WAIT_TIMEOUT).await.unwrap();
             popped += received.len() as u64;
         }
-        let done = consumer.receive(1, PATIENCE).await.unwrap();
+        let done = consumer.receive(1, WAIT_TIMEOUT).await.unwrap();
         for message in done {
             message.ack().await.unwrap();
         }
-        until_total(&client, "popping", [9_999, 9_999 - popped, popped, 7, 0]).await;
-        consumer.close(CLOSING).await.unwrap();
-        began(&client, "by-tag", Filter::tags("paid")).await;
-        began(&client, "by-sql", Filter::sql("n BETWEEN 20000 AND 59999")).await;
+        wait_for_lag_totals(&client, "popping", [9_999, 9_999 - popped, popped, 7, 0]).await;
+        consumer.close(CLOSE_TIMEOUT).await.unwrap();
+        create_idle_group(&client, "by-tag", Filter::tags("paid")).await;
+        create_idle_group(&client, "by-sql", Filter::sql("n BETWEEN 20000 AND 59999")).await;
         popped
     });
-    let look = async |client: Client| {
+    let check_lag = async |client: Client| {
         for (group, filter, expected) in [
             ("by-tag", Filter::tags("paid"), 10_000),
             ("by-sql", Filter::sql("n BETWEEN 20000 AND 59999"), 40_000),
         ] {
-            // It polls nothing: what it was given ahead is in flight all the same.
+            // The consumer never polls, but its prefetched messages count as in flight.
             let builder = client.pull_consumer(group).subscribe("orders", filter);
             let consumer = builder.build().await.unwrap();
             until("it owns both", async || consumer.positions().len() == 2).await;
-            until("it was given some", async || total(&client, group).await[2] > 0).await;
-            let [messages, _, _, delayed, retrying] = total(&client, group).await;
+            until("it was given some", async || lag_totals(&client, group).await[2] > 0).await;
+            let [messages, _, _, delayed, retrying] = lag_totals(&client, group).await;
             assert_eq!([messages, delayed, retrying], [expected, 7, 0], "{group}");
             let lag = client.admin().lag(group).await.unwrap();
             assert!(lag.iter().all(|lag| lag.owner.is_some() && lag.age.is_some()), "{lag:?}");
-            consumer.close(CLOSING).await.unwrap();
+            consumer.close(CLOSE_TIMEOUT).await.unwrap();
         }
-        // Its filter is not known when nobody is there: everything counts, but what failed stays what it is.
-        let [messages, _, _, delayed, retrying] = total(&client, "failing").await;
+        // Without members the group's filter is unknown, so all messages count. The number of
+        // retrying messages stays.
+        let [messages, _, _, delayed, retrying] = lag_totals(&client, "failing").await;
         assert!(messages < u64::from(MESSAGES));
         assert_eq!([delayed, retrying], [7, 300]);
-        // What pops want is known when somebody does again.
+        // The filter of a group that pops is known again once it has a consumer.
         let consumer = client.simple_consumer("popping").subscribe("orders", Filter::tags("paid"));
         let consumer = consumer.build().await.unwrap();
-        until_total(&client, "popping", [9_999, 9_999 - popped, popped, 7, 0]).await;
-        consumer.close(CLOSING).await.unwrap();
+        wait_for_lag_totals(&client, "popping", [9_999, 9_999 - popped, popped, 7, 0]).await;
+        consumer.close(CLOSE_TIMEOUT).await.unwrap();
         let bounds = LagBounds::default().messages(1_000);
         let lag = client.admin().lag_within("by-tag", bounds).await.unwrap();
         assert!(lag.iter().all(|lag| !lag.at_least), "by tag to the end: {lag:?}");
     };
-    site.run(look);
-    let site = site.kill_and_restart();
-    site.run(look);
-    let site = site.stop_and_restart();
-    site.run(look);
-    // In metrics, before filters, once the shards have looked.
+    cluster.run(check_lag);
+    let cluster = cluster.kill_and_restart();
+    cluster.run(check_lag);
+    let cluster = cluster.stop_and_restart();
+    cluster.run(check_lag);
+    // The metrics show the lag without filters, once the shards have computed it.
     eventually_ok("the metrics say it", || {
-        let (_, text) = site.broker().http("/metrics");
-        let of = |name: &str, group: &str| {
+        let (_, text) = cluster.broker().http_get("/metrics");
+        let metric = |name: &str, group: &str| {
             let labels = format!("consumer_group=\"{group}\",topic=\"orders\"");
             let mut lines = text.lines().filter(|line| line.starts_with(name));
             let line = lines.find(|line| line.contains(&labels));
             line.and_then(|line| line.rsplit(' ').next()?.parse::<f64>().ok())
         };
-        let lag = of("rocketmq_consumer_lag_messages", "by-tag");
-        let in_flight = of("rocketmq_consumer_inflight_messages", "popping");
-        let both = [of("rocketmq_consumer_ready_messages", "popping"), in_flight];
-        let seconds = of("ringmq_consumer_lag_seconds", "by-tag");
+        let lag = metric("rocketmq_consumer_lag_messages", "by-tag");
+        let in_flight = metric("rocketmq_consumer_inflight_messages", "popping");
+        let both = [metric("rocketmq_consumer_ready_messages", "popping"), in_flight];
+        let seconds = metric("ringmq_consumer_lag_seconds", "by-tag");
         match (lag, both, seconds) {
-            // What its filter left out is committed past when the member goes.
+            // When the member leaves, it commits past the messages that its filter has skipped.
             (Some(lag), [Some(ready), Some(popping)], Some(seconds))
                 if lag > 90_000.0 && ready > 0.0 && popping == popped as f64 && seconds > 0.0 =>
             {
@@ -184,5 +187,5 @@ fn lag_is_counted_to_the_last_message() {
             other => Err(format!("{other:?}")),
         }
     });
-    site.end();
+    cluster.shut_down();
 }

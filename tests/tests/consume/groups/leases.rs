@@ -1,52 +1,60 @@
-//! A member delivers only while it owns a queue, and keeps the queue under an orderly call.
+//! A member delivers only while it owns a queue, and keeps the queue while an orderly listener call
+//! runs.
 
-use super::{CLOSING, Seen, a_moment, committed, numbered, poll_all, polling, send, topic};
+use super::{
+    CLOSE_TIMEOUT, DeliveryLog, committed_total, create_test_topic, let_time_pass, numbered_bodies,
+    poll_all, send, start_polling_member,
+};
 use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, Message, PushConsumerBuilder, Queue, Record, SeekTo,
 };
-use ringmq_tests::site::{Site, bounds, send_all};
-use ringmq_tests::wait::{PATIENCE, eventually, until};
+use ringmq_tests::test_cluster::{TestCluster, queue_bounds, send_all};
+use ringmq_tests::wait::{WAIT_TIMEOUT, eventually, until};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
 const SECOND: Duration = Duration::from_secs(1);
-const SESSION: Duration = Duration::from_secs(3);
+const SESSION_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub(super) fn with_site(test: impl AsyncFnOnce(&Site, &Client)) {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    site.run(async |client| test(&site, &client).await);
-    site.end();
+pub(super) fn with_cluster(test: impl AsyncFnOnce(&TestCluster, &Client)) {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(directory.path(), &[]);
+    cluster.run(async |client| test(&cluster, &client).await);
+    cluster.shut_down();
 }
 
-pub(super) fn push(client: &Client) -> PushConsumerBuilder {
+pub(super) fn push_builder(client: &Client) -> PushConsumerBuilder {
     client.push_consumer("g").subscribe("t", Filter::all()).from(ConsumeFrom::First)
 }
 
-/// Creates the topic with this many messages in each queue.
-pub(super) async fn fill(client: &Client, queues: u32, each: u32) -> Vec<Queue> {
-    topic(client, "t", queues).await;
-    let queues: Vec<Queue> = bounds(client, "t").await.into_keys().collect();
-    let producer = client.producer("p").timeout(PATIENCE).build().await.unwrap();
+/// Creates the topic `t` with `per_queue` messages in each queue.
+pub(super) async fn create_filled_topic(
+    client: &Client,
+    queues: u32,
+    per_queue: u32,
+) -> Vec<Queue> {
+    create_test_topic(client, "t", queues).await;
+    let queues: Vec<Queue> = queue_bounds(client, "t").await.into_keys().collect();
+    let producer = client.producer("p").timeout(WAIT_TIMEOUT).build().await.unwrap();
     for queue in &queues {
         let message = |body| Message::new("t", body).queue(queue.clone());
-        send_all(&producer, numbered(0..each).map(message)).await;
+        send_all(&producer, numbered_bodies(0..per_queue).map(message)).await;
     }
     queues
 }
 
 #[test]
 fn a_queue_stays_with_its_member_until_the_orderly_call_ends() {
-    with_site(async |_, client| {
-        fill(client, 8, 2).await;
-        let seen = Seen::default();
+    with_cluster(async |_, client| {
+        create_filled_topic(client, 8, 2).await;
+        let seen = DeliveryLog::default();
         let gate = Arc::new(Semaphore::new(0));
         let start = || {
             let seen = seen.clone();
             let gate = Arc::clone(&gate);
-            push(client).session_timeout(SESSION).listen_orderly(move |record| {
+            push_builder(client).session_timeout(SESSION_TIMEOUT).listen_orderly(move |record| {
                 seen.add(&record);
                 let gate = Arc::clone(&gate);
                 async move { gate.acquire().await.map(drop) }
@@ -56,27 +64,27 @@ fn a_queue_stays_with_its_member_until_the_orderly_call_ends() {
         until("each queue has a call", async || seen.all().len() == 8).await;
         let second = start().await.unwrap();
         until("queues are revoked", async || first.queues().len() < 8).await;
-        // Longer than the session timeout, and than a queue waits for concurrent calls.
-        a_moment(9 * SECOND).await;
+        // Wait longer than the session timeout, and than a queue waits for concurrent calls.
+        let_time_pass(9 * SECOND).await;
         assert_eq!(seen.all().len(), 8);
         gate.add_permits(1);
         until("all are consumed", async || seen.all().len() >= 16).await;
-        first.close(CLOSING).await.unwrap();
-        second.close(CLOSING).await.unwrap();
+        first.close(CLOSE_TIMEOUT).await.unwrap();
+        second.close(CLOSE_TIMEOUT).await.unwrap();
         assert_eq!(seen.all().len(), 16);
     });
 }
 
 #[test]
 fn releasing_queues_one_after_another_cancels_no_orderly_call() {
-    with_site(async |_, client| {
-        let count = fill(client, 32, 1).await.len();
-        let seen = Seen::default();
+    with_cluster(async |_, client| {
+        let count = create_filled_topic(client, 32, 1).await.len();
+        let seen = DeliveryLog::default();
         let gate = Arc::new(Semaphore::new(0));
         let start = || {
             let seen = seen.clone();
             let gate = Arc::clone(&gate);
-            let builder = push(client).session_timeout(SESSION).concurrency(count);
+            let builder = push_builder(client).session_timeout(SESSION_TIMEOUT).concurrency(count);
             builder.listen_orderly(move |record| {
                 seen.add(&record);
                 let gate = Arc::clone(&gate);
@@ -89,19 +97,19 @@ fn releasing_queues_one_after_another_cancels_no_orderly_call() {
         until("queues are revoked", async || first.queues().len() < count).await;
         // Releases are more frequent than heartbeats, for longer than a lease lasts.
         for _ in 0..count {
-            a_moment(SECOND / 5).await;
+            let_time_pass(SECOND / 5).await;
             gate.add_permits(1);
         }
         assert_eq!(seen.all().len(), count, "no call is repeated");
-        first.close(CLOSING).await.unwrap();
-        second.close(CLOSING).await.unwrap();
+        first.close(CLOSE_TIMEOUT).await.unwrap();
+        second.close(CLOSE_TIMEOUT).await.unwrap();
     });
 }
 
 #[test]
 fn an_expired_lease_cancels_the_orderly_call_and_starts_no_other() {
-    with_site(async |site, client| {
-        fill(client, 1, 3).await;
+    with_cluster(async |cluster, client| {
+        create_filled_topic(client, 1, 3).await;
         let calls = Arc::new(Mutex::new(Vec::new()));
         let gate = Arc::new(Semaphore::new(0));
         let listener = {
@@ -113,14 +121,18 @@ fn an_expired_lease_cancels_the_orderly_call_and_starts_no_other() {
                 async move { gate.acquire().await.map(drop) }
             }
         };
-        let _member = push(client).session_timeout(SESSION).listen_orderly(listener).await.unwrap();
+        let _member = push_builder(client)
+            .session_timeout(SESSION_TIMEOUT)
+            .listen_orderly(listener)
+            .await
+            .unwrap();
         until("a call runs", async || calls.lock().unwrap().len() == 1).await;
-        site.broker().freeze();
+        cluster.broker().freeze();
         until("it is cancelled", async || Arc::strong_count(&gate) == 2).await;
         gate.add_permits(1);
-        a_moment(SECOND / 2).await;
+        let_time_pass(SECOND / 2).await;
         assert_eq!(calls.lock().unwrap().len(), 1);
-        site.broker().thaw();
+        cluster.broker().thaw();
         until("it continues", async || calls.lock().unwrap().last() == Some(&(2, 1))).await;
         assert_eq!(calls.lock().unwrap()[..3], [(0, 1), (0, 1), (1, 1)], "no attempt is lost");
     });
@@ -128,18 +140,19 @@ fn an_expired_lease_cancels_the_orderly_call_and_starts_no_other() {
 
 #[test]
 fn a_listener_that_blocks_the_only_thread_keeps_its_session_and_commits() {
-    with_site(async |site, client| {
-        fill(client, 1, 3).await;
+    with_cluster(async |cluster, client| {
+        create_filled_topic(client, 1, 3).await;
         let (release, released) = std::sync::mpsc::channel::<()>();
         let released = Mutex::new(released);
-        let namesrv = site.namesrv();
+        let namesrv = cluster.namesrv();
         let application = async move {
             let client = Client::connect(namesrv).await.unwrap();
-            let seen = Seen::default();
-            let into = seen.clone();
-            let builder = push(&client).session_timeout(SESSION).commit_interval(SECOND / 10);
+            let seen = DeliveryLog::default();
+            let sink = seen.clone();
+            let builder =
+                push_builder(&client).session_timeout(SESSION_TIMEOUT).commit_interval(SECOND / 10);
             let listening = builder.listen(move |record| {
-                into.add(&record);
+                sink.add(&record);
                 if record.offset() == 1 {
                     released.lock().unwrap().recv().unwrap_err();
                 }
@@ -147,9 +160,9 @@ fn a_listener_that_blocks_the_only_thread_keeps_its_session_and_commits() {
             });
             let _consumer = listening.await.unwrap();
             while seen.all().len() < 3 {
-                a_moment(SECOND / 100).await;
+                let_time_pass(SECOND / 100).await;
             }
-            client.shutdown(CLOSING).await.unwrap();
+            client.shutdown(CLOSE_TIMEOUT).await.unwrap();
             seen.all().len()
         };
         let thread = std::thread::spawn(|| {
@@ -157,29 +170,29 @@ fn a_listener_that_blocks_the_only_thread_keeps_its_session_and_commits() {
             runtime.unwrap().block_on(application)
         });
         until("the group exists", async || client.admin().lag("g").await.is_ok()).await;
-        until("the first is committed", async || committed(client, "g").await == 1).await;
-        a_moment(2 * SESSION).await;
+        until("the first is committed", async || committed_total(client, "g").await == 1).await;
+        let_time_pass(2 * SESSION_TIMEOUT).await;
         assert!(client.admin().lag("g").await.unwrap().iter().all(|lag| lag.owner.is_some()));
         drop(release);
         assert_eq!(thread.join().unwrap(), 3);
-        assert_eq!(committed(client, "g").await, 3);
+        assert_eq!(committed_total(client, "g").await, 3);
     });
 }
 
 #[test]
 fn a_blocking_call_that_timed_out_keeps_its_message_group_and_its_slot() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    site.run(async |client| fill(&client, 1, 2).await);
-    let client = ringmq::blocking::Client::connect(site.namesrv()).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(directory.path(), &[]);
+    cluster.run(async |client| create_filled_topic(&client, 1, 2).await);
+    let client = ringmq::blocking::Client::connect(cluster.namesrv()).unwrap();
     for orderly in [true, false] {
         let events = Arc::new(Mutex::new(Vec::new()));
-        let into = Arc::clone(&events);
+        let sink = Arc::clone(&events);
         let listener = move |record: Record| {
             if (record.offset(), record.delivery_attempt()) == (0, 1) {
                 std::thread::sleep(SECOND);
             }
-            into.lock().unwrap().push((record.offset(), record.delivery_attempt()));
+            sink.lock().unwrap().push((record.offset(), record.delivery_attempt()));
             Ok::<(), Infallible>(())
         };
         let builder = client.push_consumer(orderly.to_string()).subscribe("t", Filter::all());
@@ -190,109 +203,109 @@ fn a_blocking_call_that_timed_out_keeps_its_message_group_and_its_slot() {
         };
         eventually("the second is consumed", || events.lock().unwrap().contains(&(1, 1)));
         assert_eq!(events.lock().unwrap()[0], (0, 1));
-        consumer.unwrap().close(CLOSING).unwrap();
+        consumer.unwrap().close(CLOSE_TIMEOUT).unwrap();
     }
     drop(client);
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
 fn a_revoked_queue_waits_for_the_commit_that_follows_a_poll() {
-    with_site(async |_, client| {
-        fill(client, 2, 5).await;
-        let mut first = polling(client, "g", "t").await;
+    with_cluster(async |_, client| {
+        create_filled_topic(client, 2, 5).await;
+        let mut first = start_polling_member(client, "g", "t").await;
         poll_all(&mut first, 10).await;
-        let second = polling(client, "g", "t").await;
+        let second = start_polling_member(client, "g", "t").await;
         until("a queue is revoked", async || first.positions().len() == 1).await;
-        a_moment(SECOND / 2).await;
+        let_time_pass(SECOND / 2).await;
         first.commit().await.unwrap();
-        assert_eq!(committed(client, "g").await, 10);
+        assert_eq!(committed_total(client, "g").await, 10);
         until("it has moved", async || second.positions().len() == 1).await;
     });
 }
 
 #[test]
 fn a_commit_reports_records_of_a_revoked_queue_once() {
-    with_site(async |_, client| {
-        fill(client, 2, 5).await;
-        let mut first = polling(client, "g", "t").await;
+    with_cluster(async |_, client| {
+        create_filled_topic(client, 2, 5).await;
+        let mut first = start_polling_member(client, "g", "t").await;
         poll_all(&mut first, 10).await;
-        let second = polling(client, "g", "t").await;
+        let second = start_polling_member(client, "g", "t").await;
         assert!(first.poll(Duration::ZERO).await.unwrap().is_empty());
         until("a queue has moved", async || second.positions().len() == 1).await;
         assert_eq!(first.commit().await.unwrap_err().kind(), ErrorKind::Fenced);
-        assert_eq!(committed(client, "g").await, 5, "the other queue is committed");
+        assert_eq!(committed_total(client, "g").await, 5, "the other queue is committed");
         first.commit().await.unwrap();
     });
 }
 
 #[test]
 fn a_poll_reports_a_replay_that_a_rebalance_ended() {
-    with_site(async |_, client| {
-        let queues = fill(client, 2, 5).await;
-        let mut first = polling(client, "g", "t").await;
+    with_cluster(async |_, client| {
+        let queues = create_filled_topic(client, 2, 5).await;
+        let mut first = start_polling_member(client, "g", "t").await;
         poll_all(&mut first, 10).await;
         first.commit().await.unwrap();
         for queue in &queues {
             first.seek(queue, SeekTo::First).await.unwrap();
         }
-        let second = polling(client, "g", "t").await;
+        let second = start_polling_member(client, "g", "t").await;
         until("a queue has moved", async || second.positions().len() == 1).await;
-        assert_eq!(first.poll(PATIENCE).await.unwrap_err().kind(), ErrorKind::Fenced);
+        assert_eq!(first.poll(WAIT_TIMEOUT).await.unwrap_err().kind(), ErrorKind::Fenced);
         assert_eq!(poll_all(&mut first, 5).await.len(), 5);
     });
 }
 
 #[test]
 fn a_commit_supersedes_an_earlier_one_that_failed() {
-    with_site(async |_, client| {
-        let queue = &fill(client, 1, 5).await[0];
-        let mut consumer = polling(client, "g", "t").await;
+    with_cluster(async |_, client| {
+        let queue = &create_filled_topic(client, 1, 5).await[0];
+        let mut consumer = start_polling_member(client, "g", "t").await;
         poll_all(&mut consumer, 5).await;
         consumer.pause(queue);
         consumer.seek(queue, SeekTo::Offset(99)).await.unwrap();
         consumer.commit_async().unwrap();
-        a_moment(SECOND / 2).await;
+        let_time_pass(SECOND / 2).await;
         consumer.seek(queue, SeekTo::Offset(5)).await.unwrap();
         consumer.commit().await.unwrap();
-        assert_eq!(committed(client, "g").await, 5);
-        consumer.close(CLOSING).await.unwrap();
+        assert_eq!(committed_total(client, "g").await, 5);
+        consumer.close(CLOSE_TIMEOUT).await.unwrap();
     });
 }
 
 #[test]
 fn a_seek_commits_no_record_of_another_queue() {
-    with_site(async |_, client| {
-        let queues = fill(client, 2, 5).await;
+    with_cluster(async |_, client| {
+        let queues = create_filled_topic(client, 2, 5).await;
         let builder = client.pull_consumer("g").subscribe("t", Filter::all());
         let builder = builder.from(ConsumeFrom::First).auto_commit(SECOND / 50);
         let mut consumer = builder.build().await.unwrap();
         until("it has both queues", async || consumer.positions().len() == 2).await;
-        let records = consumer.poll(PATIENCE).await.unwrap();
+        let records = consumer.poll(WAIT_TIMEOUT).await.unwrap();
         let other = queues.iter().find(|queue| *queue != records[0].queue()).unwrap();
         consumer.seek(other, SeekTo::Offset(0)).await.unwrap();
         drop(consumer);
         let is_free = |lag: &ringmq::QueueLag| lag.owner.is_none();
         until("it left", async || client.admin().lag("g").await.unwrap().iter().all(is_free)).await;
-        assert_eq!(committed(client, "g").await, 0);
+        assert_eq!(committed_total(client, "g").await, 0);
     });
 }
 
 #[test]
 fn a_seek_waits_for_the_first_assignment() {
-    with_site(async |_, client| {
-        let queue = &fill(client, 1, 5).await[0];
-        let mut consumer = polling(client, "g", "t").await;
+    with_cluster(async |_, client| {
+        let queue = &create_filled_topic(client, 1, 5).await[0];
+        let mut consumer = start_polling_member(client, "g", "t").await;
         consumer.seek(queue, SeekTo::Offset(3)).await.unwrap();
-        assert_eq!(consumer.poll(PATIENCE).await.unwrap()[0].offset(), 3);
+        assert_eq!(consumer.poll(WAIT_TIMEOUT).await.unwrap()[0].offset(), 3);
     });
 }
 
 #[test]
 fn messages_that_a_stream_prefetched_lose_no_attempt() {
-    with_site(async |_, client| {
-        topic(client, "t", 1).await;
-        send(client, "t", numbered(0..30)).await;
+    with_cluster(async |_, client| {
+        create_test_topic(client, "t", 1).await;
+        send(client, "t", numbered_bodies(0..30)).await;
         let group = ringmq::GroupSpec::new("g").shortest_invisible(SECOND);
         client.admin().create_group(group).await.unwrap();
         let builder = client.simple_consumer("g").subscribe("t", Filter::all());
@@ -304,7 +317,7 @@ fn messages_that_a_stream_prefetched_lose_no_attempt() {
             assert_eq!(message.delivery_attempt(), 1);
             message.ack().await.unwrap();
             if count == 10 {
-                a_moment(5 * SECOND).await;
+                let_time_pass(5 * SECOND).await;
             }
         }
     });
@@ -312,48 +325,50 @@ fn messages_that_a_stream_prefetched_lose_no_attempt() {
 
 #[test]
 fn a_member_that_stops_polling_leaves_until_its_next_poll() {
-    with_site(async |_, client| {
-        fill(client, 2, 5).await;
+    with_cluster(async |_, client| {
+        create_filled_topic(client, 2, 5).await;
         let builder = client.pull_consumer("g").subscribe("t", Filter::all());
         let builder = builder.from(ConsumeFrom::First).max_poll_interval(SECOND);
         let mut stalled = builder.build().await.unwrap();
         poll_all(&mut stalled, 1).await;
-        let mut other = polling(client, "g", "t").await;
+        let mut other = start_polling_member(client, "g", "t").await;
         poll_all(&mut other, 10).await;
-        other.close(CLOSING).await.unwrap();
+        other.close(CLOSE_TIMEOUT).await.unwrap();
         poll_all(&mut stalled, 10).await;
     });
 }
 
 #[test]
 fn a_polling_loop_that_blocks_the_only_thread_commits() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    site.run(async |client| fill(&client, 1, 3).await);
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(directory.path(), &[]);
+    cluster.run(async |client| create_filled_topic(&client, 1, 3).await);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let _consumer = runtime.block_on(async {
-        let builder = site.connect().await.pull_consumer("g").subscribe("t", Filter::all());
+        let builder = cluster.connect().await.pull_consumer("g").subscribe("t", Filter::all());
         let builder = builder.from(ConsumeFrom::First).max_records(1).auto_commit(SECOND / 10);
         let mut consumer = builder.build().await.unwrap();
         poll_all(&mut consumer, 3).await;
         consumer
     });
-    site.run(async |client| until("it commits", async || committed(&client, "g").await == 2).await);
+    cluster.run(async |client| {
+        until("it commits", async || committed_total(&client, "g").await == 2).await
+    });
     drop(runtime);
-    site.run(async |client| {
-        let mut next = polling(&client, "g", "t").await;
+    cluster.run(async |client| {
+        let mut next = start_polling_member(&client, "g", "t").await;
         assert_eq!(poll_all(&mut next, 1).await[0].offset(), 2, "it ended with its runtime");
     });
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
-fn a_closed_member_keeps_its_queue_under_a_blocking_orderly_call() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    site.run(async |client| fill(&client, 1, 2).await);
-    let client = ringmq::blocking::Client::connect(site.namesrv()).unwrap();
-    let seen = Seen::default();
+fn a_closed_member_keeps_its_queue_during_a_blocking_orderly_call() {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(directory.path(), &[]);
+    cluster.run(async |client| create_filled_topic(&client, 1, 2).await);
+    let client = ringmq::blocking::Client::connect(cluster.namesrv()).unwrap();
+    let seen = DeliveryLog::default();
     let gate = Arc::new(Mutex::new(()));
     let start = || {
         let seen = seen.clone();
@@ -373,7 +388,7 @@ fn a_closed_member_keeps_its_queue_under_a_blocking_orderly_call() {
     std::thread::sleep(SECOND);
     drop(closed);
     eventually("the queue moves", || seen.all().len() >= 2);
-    assert_eq!(seen.bodies(), ["00000", "00001"]);
+    assert_eq!(seen.sorted_bodies(), ["00000", "00001"]);
     drop((first, second, client));
-    site.end();
+    cluster.shut_down();
 }

@@ -1,10 +1,9 @@
-//! Rules of `docs/internals/guarantees.md` about groups: where one starts, where a reset sets it, who owns
-//! which queue, how large the lag is, and what pull and broadcasting consumers add.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! The guarantees of `docs/internals/guarantees.md` about consumer groups: start offsets, resets,
+//! queue assignment, lag, and pull and broadcasting consumers.
+#![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 mod assignment;
 mod batches;
-mod beginnings;
 mod broadcasting;
 mod draining;
 mod lag;
@@ -14,24 +13,25 @@ mod readers;
 mod reset;
 mod rollout;
 mod start;
+mod start_at_last;
 
 use ringmq::{
     Client, ConsumeFrom, Filter, Message, PullConsumer, PushConsumer, Queue, Record, TopicSpec,
 };
-use ringmq_tests::server::PATIENCE;
-use ringmq_tests::site::send_all;
+use ringmq_tests::server::WAIT_TIMEOUT;
+use ringmq_tests::test_cluster::send_all;
 use std::convert::Infallible;
 use std::future::pending;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-const CLOSING: Duration = Duration::from_secs(10);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a consumer was given, in its order.
+/// The queue, offset and body of each message delivered to a consumer, in order.
 #[derive(Clone, Default)]
-struct Seen(Arc<Mutex<Vec<(Queue, u64, String)>>>);
+struct DeliveryLog(Arc<Mutex<Vec<(Queue, u64, String)>>>);
 
-impl Seen {
+impl DeliveryLog {
     fn add(&self, record: &Record) {
         let body = String::from_utf8(record.body().to_vec()).unwrap();
         self.0.lock().unwrap().push((record.queue().clone(), record.offset(), body));
@@ -41,7 +41,7 @@ impl Seen {
         self.0.lock().unwrap().clone()
     }
 
-    fn bodies(&self) -> Vec<String> {
+    fn sorted_bodies(&self) -> Vec<String> {
         let mut bodies: Vec<String> = self.all().into_iter().map(|(_, _, body)| body).collect();
         bodies.sort_unstable();
         bodies
@@ -52,53 +52,59 @@ impl Seen {
     }
 }
 
-/// Time in which nothing that is waited for happens.
-async fn a_moment(time: Duration) {
+/// Lets a fixed time pass, where there is no condition to wait for.
+async fn let_time_pass(time: Duration) {
     let _ = tokio::time::timeout(time, pending::<()>()).await;
 }
 
-async fn topic(client: &Client, name: &str, queues: u32) {
+async fn create_test_topic(client: &Client, name: &str, queues: u32) {
     client.admin().create_topic(TopicSpec::new(name).queues(queues)).await.unwrap();
 }
 
 async fn send(client: &Client, topic: &str, bodies: impl IntoIterator<Item = String>) {
     let producer = client.producer("tests").build().await.unwrap();
     send_all(&producer, bodies.into_iter().map(|body| Message::new(topic, body))).await;
-    producer.close(CLOSING).await.unwrap();
+    producer.close(CLOSE_TIMEOUT).await.unwrap();
 }
 
-fn numbered(range: std::ops::Range<u32>) -> impl Iterator<Item = String> {
+fn numbered_bodies(range: std::ops::Range<u32>) -> impl Iterator<Item = String> {
     range.map(|n| format!("{n:05}"))
 }
 
-/// A member that takes everything in.
-async fn member(client: &Client, group: &str, topic: &str, seen: &Seen) -> PushConsumer {
-    let into = seen.clone();
+/// Starts a push consumer that records every message in `seen`, and never fails.
+async fn start_recording_member(
+    client: &Client,
+    group: &str,
+    topic: &str,
+    seen: &DeliveryLog,
+) -> PushConsumer {
+    let sink = seen.clone();
     let consumer = client.push_consumer(group).subscribe(topic, Filter::all());
     let consumer = consumer.from(ConsumeFrom::First).listen(move |record| {
-        into.add(&record);
+        sink.add(&record);
         async { Ok::<(), Infallible>(()) }
     });
     consumer.await.unwrap()
 }
 
-async fn committed(client: &Client, group: &str) -> u64 {
+async fn committed_total(client: &Client, group: &str) -> u64 {
     let lag = client.admin().lag(group).await.unwrap();
     let counted = lag.iter().filter(|lag| !lag.queue.topic.starts_with('%'));
     counted.filter_map(|lag| lag.committed).sum()
 }
 
-async fn polling(client: &Client, group: &str, topic: &str) -> PullConsumer {
+async fn start_polling_member(client: &Client, group: &str, topic: &str) -> PullConsumer {
     let builder = client.pull_consumer(group).subscribe(topic, Filter::all());
     builder.from(ConsumeFrom::First).build().await.unwrap()
 }
 
-/// Polls until so many came.
+/// Polls until `count` records have arrived.
 async fn poll_all(consumer: &mut PullConsumer, count: usize) -> Vec<Record> {
-    let (mut all, begun) = (Vec::new(), Instant::now());
+    let mut all = Vec::new();
+    let started = Instant::now();
     while all.len() < count {
         all.extend(consumer.poll(Duration::from_millis(100)).await.unwrap());
-        assert!(begun.elapsed() < PATIENCE, "{} of {count} came", all.len());
+        assert!(started.elapsed() < WAIT_TIMEOUT, "{} of {count} came", all.len());
     }
     all
 }

@@ -1,9 +1,12 @@
-//! Pull consumers: seek, pause, commit, room, polls that are dropped.
+//! Pull consumers: seek, pause, commit, prefetch limits, and cancelled polls.
 
-use super::{CLOSING, a_moment, committed, numbered, poll_all, polling, send, topic};
+use super::{
+    CLOSE_TIMEOUT, committed_total, create_test_topic, let_time_pass, numbered_bodies, poll_all,
+    send, start_polling_member,
+};
 use ringmq::{ConsumeFrom, Filter, Queue, Record, SeekTo};
-use ringmq_tests::server::PATIENCE;
-use ringmq_tests::site::{Site, bounds};
+use ringmq_tests::server::WAIT_TIMEOUT;
+use ringmq_tests::test_cluster::{TestCluster, queue_bounds};
 use ringmq_tests::wait::until;
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -11,17 +14,17 @@ use std::time::{Duration, Instant};
 
 #[test]
 fn pull_seeks_pauses_and_commits() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    site.run(async |client| {
-        topic(&client, "orders", 1).await;
-        send(&client, "orders", numbered(0..100)).await;
-        a_moment(Duration::from_millis(5)).await;
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(directory.path(), &[]);
+    cluster.run(async |client| {
+        create_test_topic(&client, "orders", 1).await;
+        send(&client, "orders", numbered_bodies(0..100)).await;
+        let_time_pass(Duration::from_millis(5)).await;
         let later = std::time::SystemTime::now();
-        send(&client, "orders", numbered(100..120)).await;
-        let queue = bounds(&client, "orders").await.into_keys().next().unwrap();
+        send(&client, "orders", numbered_bodies(100..120)).await;
+        let queue = queue_bounds(&client, "orders").await.into_keys().next().unwrap();
 
-        let mut consumer = polling(&client, "audit", "orders").await;
+        let mut consumer = start_polling_member(&client, "audit", "orders").await;
         assert_eq!(poll_all(&mut consumer, 120).await.len(), 120);
         for (to, first) in [
             (SeekTo::Offset(17), Some(17)),
@@ -36,29 +39,31 @@ fn pull_seeks_pauses_and_commits() {
             };
             assert_eq!(records.first().map(|record| record.offset()), first.map(|f| f as u64));
         }
-        // Paused: nothing comes, whatever is there.
+        // A paused queue returns no records, although it has some.
         consumer.seek(&queue, SeekTo::First).await.unwrap();
         consumer.pause(&queue);
         assert!(consumer.poll(Duration::from_millis(100)).await.unwrap().is_empty());
         consumer.resume(&queue);
         assert_eq!(poll_all(&mut consumer, 120).await.len(), 120);
 
-        // Sync, and async: the error of one is said by the next call.
+        // Synchronous and asynchronous commits. The next call reports the error of an asynchronous
+        // one.
         consumer.seek(&queue, SeekTo::Offset(30)).await.unwrap();
         consumer.commit().await.unwrap();
-        assert_eq!(committed(&client, "audit").await, 30);
+        assert_eq!(committed_total(&client, "audit").await, 30);
         consumer.seek(&queue, SeekTo::Offset(40)).await.unwrap();
         consumer.commit_async().unwrap();
-        until("it is committed", async || committed(&client, "audit").await == 40).await;
-        // Paused: a fetch from there would set it back to the queue's end, maybe before it is committed.
+        until("it is committed", async || committed_total(&client, "audit").await == 40).await;
+        // Pause first: a fetch from this offset would reset the position to the queue's end, maybe
+        // before it is committed.
         consumer.pause(&queue);
         consumer.seek(&queue, SeekTo::Offset(u64::MAX)).await.unwrap();
         consumer.commit_async().unwrap();
         until("the error is said", async || consumer.poll(Duration::from_millis(1)).await.is_err())
             .await;
-        consumer.close(CLOSING).await.unwrap();
+        consumer.close(CLOSE_TIMEOUT).await.unwrap();
 
-        // Explicitly: nothing is held, nothing waits.
+        // An explicit `pull` reads at a given offset, and neither buffers nor waits.
         let consumer = client.pull_consumer("audit").assign(queue.clone(), Filter::all());
         let consumer = consumer.build().await.unwrap();
         let pulled = consumer.pull(&queue, 110, 4).await.unwrap();
@@ -69,18 +74,18 @@ fn pull_seeks_pauses_and_commits() {
         assert_eq!((end.records.len(), end.next_offset), (0, 120));
         let beyond = consumer.pull(&queue, 500, 4).await.unwrap();
         assert_eq!((beyond.records.len(), beyond.next_offset), (0, 120));
-        consumer.close(CLOSING).await.unwrap();
+        consumer.close(CLOSE_TIMEOUT).await.unwrap();
     });
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
-fn pull_commits_by_itself_what_was_polled_before() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    site.run(async |client| {
-        topic(&client, "orders", 1).await;
-        send(&client, "orders", numbered(0..20)).await;
+fn auto_commit_covers_only_the_records_of_earlier_polls() {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(directory.path(), &[]);
+    cluster.run(async |client| {
+        create_test_topic(&client, "orders", 1).await;
+        send(&client, "orders", numbered_bodies(0..20)).await;
         let build = async || {
             let builder = client.pull_consumer("audit").subscribe("orders", Filter::all());
             let builder = builder.from(ConsumeFrom::First).max_records(10);
@@ -89,26 +94,27 @@ fn pull_commits_by_itself_what_was_polled_before() {
         let mut consumer = build().await;
         assert_eq!(poll_all(&mut consumer, 10).await.len(), 10);
         assert_eq!(consumer.positions()[0].1, 10);
-        // What is under way is not committed; dropping the consumer keeps it so.
-        a_moment(Duration::from_millis(100)).await;
-        assert_eq!(committed(&client, "audit").await, 0);
+        // The records of the last poll are still being processed, so they are not committed, even
+        // when the consumer is dropped.
+        let_time_pass(Duration::from_millis(100)).await;
+        assert_eq!(committed_total(&client, "audit").await, 0);
         drop(consumer);
         let mut consumer = build().await;
         assert_eq!(poll_all(&mut consumer, 10).await[0].offset(), 0);
         assert_eq!(poll_all(&mut consumer, 10).await[0].offset(), 10);
-        until("the first ten are", async || committed(&client, "audit").await == 10).await;
-        consumer.close(CLOSING).await.unwrap();
-        assert_eq!(committed(&client, "audit").await, 20);
+        until("the first ten are", async || committed_total(&client, "audit").await == 10).await;
+        consumer.close(CLOSE_TIMEOUT).await.unwrap();
+        assert_eq!(committed_total(&client, "audit").await, 20);
     });
-    site.end();
+    cluster.shut_down();
 }
 
 #[test]
-fn pull_keeps_to_its_room_and_a_dropped_poll_loses_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    site.run(async |client| {
-        topic(&client, "orders", 3).await;
+fn pull_keeps_to_its_buffer_limits_and_a_dropped_poll_loses_nothing() {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(directory.path(), &[]);
+    cluster.run(async |client| {
+        create_test_topic(&client, "orders", 3).await;
         let builder = client.pull_consumer("audit").subscribe("orders", Filter::all());
         let builder = builder.from(ConsumeFrom::First).max_records(7);
         let mut consumer = builder.max_waiting(20).max_waiting_bytes(4096).build().await.unwrap();
@@ -116,49 +122,50 @@ fn pull_keeps_to_its_room_and_a_dropped_poll_loses_nothing() {
             let client = client.clone();
             tokio::spawn(async move {
                 for part in 0..20 {
-                    send(&client, "orders", numbered(part * 100..part * 100 + 100)).await;
+                    send(&client, "orders", numbered_bodies(part * 100..part * 100 + 100)).await;
                 }
             })
         };
-        let (mut got, mut dropped) = (Vec::new(), 0u32);
+        let mut received = Vec::new();
+        let mut dropped = 0u32;
         let mut random = 0x9e37_79b9_7f4a_7c15u64;
-        let begun = Instant::now();
-        while got.len() < 2000 {
-            assert!(begun.elapsed() < PATIENCE, "{} came", got.len());
+        let started = Instant::now();
+        while received.len() < 2000 {
+            assert!(started.elapsed() < WAIT_TIMEOUT, "{} came", received.len());
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            let pause = Duration::from_micros(random >> 54);
+            let delay = Duration::from_micros(random >> 54);
             let polled = tokio::select! {
                 biased;
-                () = after(pause, random) => None,
+                () = random_cancel_point(delay, random) => None,
                 polled = consumer.poll(Duration::from_secs(1)) => Some(polled.unwrap()),
             };
             dropped += u32::from(polled.is_none());
-            got.extend(polled.into_iter().flatten());
+            received.extend(polled.into_iter().flatten());
         }
         sending.await.unwrap();
         let mut next: BTreeMap<Queue, u64> = BTreeMap::new();
-        for record in &got {
+        for record in &received {
             let next = next.entry(record.queue().clone()).or_default();
             assert_eq!(record.offset(), *next, "nothing is lost, nothing comes twice");
             *next += 1;
         }
-        ringmq_tests::say(format_args!("pull: 2000 records, {dropped} polls dropped"));
+        ringmq_tests::print_uncaptured(format_args!("pull: 2000 records, {dropped} polls dropped"));
         assert!(dropped > 0);
-        consumer.close(CLOSING).await.unwrap();
+        consumer.close(CLOSE_TIMEOUT).await.unwrap();
     });
-    site.end();
+    cluster.shut_down();
 }
 
-/// A moment: so many turns of the executor, or some time, or never.
-async fn after(pause: Duration, random: u64) {
+/// Completes at a random point: after a few yields, after a short time, or never.
+async fn random_cancel_point(delay: Duration, random: u64) {
     match random >> 40 & 3 {
-        0 => a_moment(pause).await,
+        0 => let_time_pass(delay).await,
         1 => {
             for _ in 0..random >> 50 & 7 {
                 tokio::task::yield_now().await;
             }
         }
-        2 => a_moment(pause / 8).await,
+        2 => let_time_pass(delay / 8).await,
         _ => pending().await,
     }
 }

@@ -1,56 +1,60 @@
 //! Where a new group starts.
 
-use super::{CLOSING, Seen, a_moment, member, numbered, send, topic};
+use super::{
+    CLOSE_TIMEOUT, DeliveryLog, create_test_topic, let_time_pass, numbered_bodies, send,
+    start_recording_member,
+};
 use ringmq::{ConsumeFrom, Filter};
-use ringmq_tests::site::Site;
+use ringmq_tests::test_cluster::TestCluster;
 use ringmq_tests::wait::until;
 use std::convert::Infallible;
 use std::time::Duration;
 
 #[test]
-fn a_new_group_starts_at_the_first_the_last_or_a_time_and_stays_with_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    site.run(async |client| {
-        topic(&client, "orders", 2).await;
-        send(&client, "orders", numbered(0..20)).await;
-        a_moment(Duration::from_millis(5)).await;
+fn a_new_group_starts_at_first_last_or_a_time_and_then_keeps_its_offsets() {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(directory.path(), &[]);
+    cluster.run(async |client| {
+        create_test_topic(&client, "orders", 2).await;
+        send(&client, "orders", numbered_bodies(0..20)).await;
+        let_time_pass(Duration::from_millis(5)).await;
         let later = std::time::SystemTime::now();
-        send(&client, "orders", numbered(20..30)).await;
+        send(&client, "orders", numbered_bodies(20..30)).await;
         let starts = [ConsumeFrom::First, ConsumeFrom::Time(later), ConsumeFrom::Last];
-        let (mut consumers, mut seen) = (Vec::new(), Vec::new());
+        let mut consumers = Vec::new();
+        let mut seen = Vec::new();
         for (number, start) in starts.into_iter().enumerate() {
-            let got = Seen::default();
-            let into = got.clone();
+            let received = DeliveryLog::default();
+            let sink = received.clone();
             let builder = client.push_consumer(format!("group-{number}"));
             let consumer = builder.subscribe("orders", Filter::all()).from(start);
             let consumer = consumer.listen(move |record| {
-                into.add(&record);
+                sink.add(&record);
                 async { Ok::<(), Infallible>(()) }
             });
             consumers.push(consumer.await.unwrap());
-            seen.push(got);
+            seen.push(received);
         }
         for consumer in &consumers {
             until("it has both queues", async || consumer.queues().len() == 2).await;
         }
-        send(&client, "orders", numbered(30..35)).await;
+        send(&client, "orders", numbered_bodies(30..35)).await;
         for (number, first) in [0, 20, 30].into_iter().enumerate() {
-            let expected: Vec<String> = numbered(first..35).collect();
+            let expected: Vec<String> = numbered_bodies(first..35).collect();
             until("all of them came", async || seen[number].all().len() >= expected.len()).await;
-            assert_eq!(seen[number].bodies(), expected);
+            assert_eq!(seen[number].sorted_bodies(), expected);
         }
         for consumer in consumers {
-            consumer.close(CLOSING).await.unwrap();
+            consumer.close(CLOSE_TIMEOUT).await.unwrap();
         }
-        // What was committed counts, whatever is asked for the second time.
-        let again = Seen::default();
-        let consumer = member(&client, "group-2", "orders", &again).await;
+        // Committed offsets take precedence over the `ConsumeFrom` of a later member.
+        let again = DeliveryLog::default();
+        let consumer = start_recording_member(&client, "group-2", "orders", &again).await;
         until("it has both queues", async || consumer.queues().len() == 2).await;
-        send(&client, "orders", numbered(35..36)).await;
+        send(&client, "orders", numbered_bodies(35..36)).await;
         until("it goes on", async || !again.all().is_empty()).await;
-        assert_eq!(again.bodies(), ["00035"]);
-        consumer.close(CLOSING).await.unwrap();
+        assert_eq!(again.sorted_bodies(), ["00035"]);
+        consumer.close(CLOSE_TIMEOUT).await.unwrap();
     });
-    site.end();
+    cluster.shut_down();
 }

@@ -1,6 +1,7 @@
-//! AMQP frames, values and message sections, up to the messages that are stored for them.
+//! Inputs for the AMQP decoder: frames, values and message sections, decoded and converted to
+//! stored messages.
 
-use super::{Shape, each, name, with_u32_length};
+use super::{InputShape, concat_parts, key_name, with_u32_length};
 use ringmq_gateway_amqp::fuzzing::read_amqp;
 
 const NULL: &[u8] = &[0x40];
@@ -11,66 +12,79 @@ const MAP: u8 = 0xd1;
 const ARRAY: u8 = 0xf0;
 
 const ANNOTATIONS: u8 = 0x72;
-const APPLICATION: u8 = 0x74;
+const APPLICATION_PROPERTIES: u8 = 0x74;
 const DATA: u8 = 0x75;
 const VALUE: u8 = 0x77;
 
-pub(super) fn shapes() -> Vec<Shape> {
-    let shape = |name, size, input| Shape::new(name, read_amqp, size, input);
+pub(super) fn shapes() -> Vec<InputShape> {
+    let shape = |name, size, input| InputShape::new(name, read_amqp, size, input);
     vec![
         shape("AMQP: properties of different names", 200, |n| {
-            sent(&described(APPLICATION, &map(n, |at| string(&name(at)))))
+            send_stream(&described(APPLICATION_PROPERTIES, &map(n, |at| string(&key_name(at)))))
         }),
         shape("AMQP: properties of one name", 200, |n| {
-            sent(&described(APPLICATION, &map(n, |_| string("k"))))
+            send_stream(&described(APPLICATION_PROPERTIES, &map(n, |_| string("k"))))
         }),
-        shape("AMQP: annotations", 200, |n| annotated(&map(n, |at| symbol(&name(at))))),
-        shape("AMQP: keys that are lists", 100, |n| annotated(&map(n, |at| list(&[&uint(at)])))),
-        shape("AMQP: keys that are maps", 100, |n| annotated(&map(n, |at| map(1, |_| uint(at))))),
+        shape("AMQP: annotations", 200, |n| {
+            send_with_annotations(&map(n, |at| symbol(&key_name(at))))
+        }),
+        shape("AMQP: keys that are lists", 100, |n| {
+            send_with_annotations(&map(n, |at| list(&[&uint(at)])))
+        }),
+        shape("AMQP: keys that are maps", 100, |n| {
+            send_with_annotations(&map(n, |at| map(1, |_| uint(at))))
+        }),
         shape("AMQP: keys that are NaN", 200, |n| {
-            annotated(&map(n, |at| [0x72, 0x7f, 0xc0, (at >> 8) as u8, at as u8].to_vec()))
+            send_with_annotations(&map(n, |at| {
+                [0x72, 0x7f, 0xc0, (at >> 8) as u8, at as u8].to_vec()
+            }))
         }),
-        shape("AMQP: a long list", 400, |n| annotation(&compound(LIST, n, &NULL.repeat(n)))),
+        shape("AMQP: a long list", 400, |n| {
+            send_with_annotation(&compound(LIST, n, &NULL.repeat(n)))
+        }),
         shape("AMQP: a long list, deeply nested", 400, |n| {
             let long = compound(LIST, n, &NULL.repeat(n));
-            annotation(&(0..12).fold(long, |inside, _| list(&[&inside])))
+            send_with_annotation(&(0..12).fold(long, |inside, _| list(&[&inside])))
         }),
         shape("AMQP: an array of numbers", 400, |n| {
-            annotation(&compound(ARRAY, n, &vec![0x50; n + 1]))
+            send_with_annotation(&compound(ARRAY, n, &vec![0x50; n + 1]))
         }),
-        shape("AMQP: an array of symbols", 400, |n| annotation(&symbols(n))),
+        shape("AMQP: an array of symbols", 400, |n| send_with_annotation(&symbols(n))),
         shape("AMQP: a list with a wrong count", 2_000, |n| {
-            annotation(&compound(LIST, n - 1, &NULL.repeat(n)))
+            send_with_annotation(&compound(LIST, n - 1, &NULL.repeat(n)))
         })
-        .refused("a count of values"),
-        shape("AMQP: data sections", 200, |n| sent(&described(DATA, b"\xa0\x01x").repeat(n))),
+        .expect_error("a count of values"),
+        shape("AMQP: data sections", 200, |n| {
+            send_stream(&described(DATA, b"\xa0\x01x").repeat(n))
+        }),
         shape("AMQP: repeated sections of properties", 50, |n| {
-            sent(&described(APPLICATION, &map(1, |_| string("k"))).repeat(n))
+            send_stream(&described(APPLICATION_PROPERTIES, &map(1, |_| string("k"))).repeat(n))
         }),
         shape("AMQP: properties of an open", 200, |n| {
-            let properties = map(n, |at| symbol(&name(at)));
+            let properties = map(n, |at| symbol(&key_name(at)));
             open(&[&[&string("c")[..]], &[NULL; 8][..], &[&properties]].concat())
         }),
         shape("AMQP: capabilities of an open", 400, |n| {
             open(&[&[&string("c")[..]], &[NULL; 6][..], &[&symbols(n)]].concat())
         }),
         shape("AMQP: filters of a source", 200, |n| {
-            let filters = map(n, |at| symbol(&name(at)));
-            attached(TRUE, &[&[&string("q")[..]], &[NULL; 6][..], &[&filters]].concat())
+            let filters = map(n, |at| symbol(&key_name(at)));
+            attach_stream(TRUE, &[&[&string("q")[..]], &[NULL; 6][..], &[&filters]].concat())
         }),
         shape("AMQP: messages in one read", 10, |n| {
             let message = |at| transfer(at, FALSE, &described(VALUE, NULL));
-            [attached(FALSE, &[]), each(n, message)].concat()
+            [attach_stream(FALSE, &[]), concat_parts(n, message)].concat()
         }),
         shape("AMQP: transfers of one message", 50, |n| {
-            let message = data(1_000 * n);
+            let message = data_section(1_000 * n);
             let parts: Vec<_> = message.chunks(1_000).map(|part| transfer(0, TRUE, part)).collect();
-            [attached(FALSE, &[]), parts.concat(), transfer(0, FALSE, b"")].concat()
+            [attach_stream(FALSE, &[]), parts.concat(), transfer(0, FALSE, b"")].concat()
         }),
         shape("AMQP: empty frames", 1_000, |n| {
             [open(&[&string("c")]), frame(b"").repeat(n)].concat()
         }),
-        shape("AMQP: a frame in pieces", 50_000, |n| sent(&data(n))).in_pieces_of(32),
+        shape("AMQP: a frame in pieces", 50_000, |n| send_stream(&data_section(n)))
+            .in_chunks_of(32),
     ]
 }
 
@@ -87,7 +101,11 @@ fn symbol(text: &str) -> Vec<u8> {
 }
 
 fn symbols(count: usize) -> Vec<u8> {
-    compound(ARRAY, count, &[vec![0xa3], each(count, |at| symbol(&name(at)).split_off(1))].concat())
+    compound(
+        ARRAY,
+        count,
+        &[vec![0xa3], concat_parts(count, |at| symbol(&key_name(at)).split_off(1))].concat(),
+    )
 }
 
 fn compound(code: u8, count: usize, values: &[u8]) -> Vec<u8> {
@@ -99,14 +117,14 @@ fn list(values: &[&[u8]]) -> Vec<u8> {
 }
 
 fn map(pairs: usize, key: impl Fn(usize) -> Vec<u8>) -> Vec<u8> {
-    compound(MAP, 2 * pairs, &each(pairs, |at| [key(at), uint(7)].concat()))
+    compound(MAP, 2 * pairs, &concat_parts(pairs, |at| [key(at), uint(7)].concat()))
 }
 
 fn described(code: u8, value: &[u8]) -> Vec<u8> {
     [&[0, 0x53, code], value].concat()
 }
 
-fn data(bytes: usize) -> Vec<u8> {
+fn data_section(bytes: usize) -> Vec<u8> {
     described(DATA, &[vec![0xb0], with_u32_length(vec![0; bytes])].concat())
 }
 
@@ -118,11 +136,11 @@ fn open(fields: &[&[u8]]) -> Vec<u8> {
     [b"AMQP\0\x01\0\0".to_vec(), frame(&described(0x10, &list(fields)))].concat()
 }
 
-/// A connection with a session, and a link with the fields of this source.
-fn attached(is_receiver: &[u8], source: &[&[u8]]) -> Vec<u8> {
+/// Encodes open, begin, and the attach of a link whose source has these fields.
+fn attach_stream(is_receiver: &[u8], source: &[&[u8]]) -> Vec<u8> {
     let begin = list(&[NULL, &uint(0), &uint(100), &uint(100)]);
-    let (source, target) =
-        (described(0x28, &list(source)), described(0x29, &list(&[&string("q")])));
+    let source = described(0x28, &list(source));
+    let target = described(0x29, &list(&[&string("q")]));
     let attach = list(&[&string("l"), &uint(0), is_receiver, NULL, NULL, &source, &target]);
     [open(&[&string("c")]), frame(&described(0x11, &begin)), frame(&described(0x12, &attach))]
         .concat()
@@ -133,16 +151,16 @@ fn transfer(delivery: usize, has_more: &[u8], payload: &[u8]) -> Vec<u8> {
     frame(&[&described(0x14, &fields), payload].concat())
 }
 
-/// A connection that sends one message with these sections.
-fn sent(sections: &[u8]) -> Vec<u8> {
-    [attached(FALSE, &[]), transfer(0, FALSE, sections)].concat()
+/// The byte stream of a connection that sends one message with these sections.
+fn send_stream(sections: &[u8]) -> Vec<u8> {
+    [attach_stream(FALSE, &[]), transfer(0, FALSE, sections)].concat()
 }
 
 /// The gateway decodes annotations, and encodes them again as a property.
-fn annotated(map: &[u8]) -> Vec<u8> {
-    sent(&described(ANNOTATIONS, map))
+fn send_with_annotations(map: &[u8]) -> Vec<u8> {
+    send_stream(&described(ANNOTATIONS, map))
 }
 
-fn annotation(value: &[u8]) -> Vec<u8> {
-    annotated(&compound(MAP, 2, &[&symbol("a"), value].concat()))
+fn send_with_annotation(value: &[u8]) -> Vec<u8> {
+    send_with_annotations(&compound(MAP, 2, &[&symbol("a"), value].concat()))
 }

@@ -1,7 +1,7 @@
 //! The WebSocket handshake, and frames that carry MQTT.
 
-use super::mqtt::{connect, messages, publish};
-use super::{Shape, each, name, with_u16_length};
+use super::mqtt::{connect, publish, publish_packets};
+use super::{InputShape, concat_parts, key_name, with_u16_length};
 use ringmq_gateway_mqtt::fuzzing::read_websocket;
 
 const FINAL: u8 = 0x80;
@@ -9,32 +9,35 @@ const BINARY: u8 = 2;
 const CLOSE: u8 = 8;
 const PING: u8 = 9;
 
-pub(super) fn shapes() -> Vec<Shape> {
-    let shape = |name, size, input| Shape::new(name, read_websocket, size, input);
+pub(super) fn shapes() -> Vec<InputShape> {
+    let shape = |name, size, input| InputShape::new(name, read_websocket, size, input);
     vec![
-        shape("WebSocket: a long header", 6_000, cookie),
-        shape("WebSocket: a long header in pieces", 6_000, cookie).in_pieces_of(200),
+        shape("WebSocket: a long header", 6_000, stream_with_cookie),
+        shape("WebSocket: a long header in pieces", 6_000, stream_with_cookie).in_chunks_of(200),
         shape("WebSocket: subprotocols", 800, |n| {
-            let offered: String = (0..n).map(|at| name(at) + ",").collect();
-            opened(&format!("Sec-WebSocket-Protocol: {offered}other\r\n"), &[])
+            let offered: String = (0..n).map(|at| key_name(at) + ",").collect();
+            client_stream(&format!("Sec-WebSocket-Protocol: {offered}other\r\n"), &[])
         }),
         shape("WebSocket: a message for each byte", 200, |n| {
             let packet = publish(&[0], &vec![0; n]);
-            opened("", &each(packet.len(), |at| frame(FINAL | BINARY, &packet[at..=at])))
+            client_stream(
+                "",
+                &concat_parts(packet.len(), |at| frame(FINAL | BINARY, &packet[at..=at])),
+            )
         }),
         shape("WebSocket: fragments of one message", 300, |n| {
             let packet = publish(&[0], &vec![0; 16 * n]);
             let fragments: Vec<_> = packet.chunks(16).map(|part| frame(0, part)).collect();
-            opened("", &[frame(BINARY, b""), fragments.concat(), frame(FINAL, b"")].concat())
+            client_stream("", &[frame(BINARY, b""), fragments.concat(), frame(FINAL, b"")].concat())
         }),
         shape("WebSocket: packets in one message", 30, |n| {
-            opened("", &frame(FINAL | BINARY, &messages(n)))
+            client_stream("", &frame(FINAL | BINARY, &publish_packets(n)))
         }),
-        shape("WebSocket: pings", 200, |n| opened("", &frame(FINAL | PING, b"p").repeat(n))),
+        shape("WebSocket: pings", 200, |n| client_stream("", &frame(FINAL | PING, b"p").repeat(n))),
         shape("WebSocket: a frame in pieces", 6_000, |n| {
-            opened("", &frame(FINAL | BINARY, &publish(&[0], &vec![0; n])))
+            client_stream("", &frame(FINAL | BINARY, &publish(&[0], &vec![0; n])))
         })
-        .in_pieces_of(16),
+        .in_chunks_of(16),
     ]
 }
 
@@ -47,17 +50,19 @@ fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {
     [&[kind], &length[..], &[0; 4], payload].concat()
 }
 
-/// A request with more headers, a CONNECT, these frames, and a close.
-fn opened(headers: &str, frames: &[u8]) -> Vec<u8> {
+/// A client's byte stream: an upgrade request with the extra `headers`, a CONNECT, `frames`, and a
+/// close frame.
+fn client_stream(headers: &str, frames: &[u8]) -> Vec<u8> {
     let request = format!(
         "GET /mqtt HTTP/1.1\r\nHost: gateway\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
          Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\
          {headers}Sec-WebSocket-Protocol: mqtt\r\n\r\n"
     );
-    let (first, last) = (frame(FINAL | BINARY, &connect(5, &[0])), frame(FINAL | CLOSE, b""));
+    let first = frame(FINAL | BINARY, &connect(5, &[0]));
+    let last = frame(FINAL | CLOSE, b"");
     [request.as_bytes(), &first, frames, &last].concat()
 }
 
-fn cookie(bytes: usize) -> Vec<u8> {
-    opened(&format!("Cookie: {}\r\n", "c".repeat(bytes)), &[])
+fn stream_with_cookie(bytes: usize) -> Vec<u8> {
+    client_stream(&format!("Cookie: {}\r\n", "c".repeat(bytes)), &[])
 }

@@ -1,4 +1,4 @@
-//! A host with the Debian package, made of namespaces. Only its home folder is on the real disk.
+//! A host with the Debian package, made of namespaces. Only its home directory is on the real disk.
 
 use ringmq_tests::server::all_binaries;
 use std::io::{BufRead, BufReader};
@@ -7,17 +7,18 @@ use std::process::{Child, Command, Output, Stdio};
 
 const PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 
-pub(super) struct Host {
+pub(super) struct VirtualHost {
     pub(super) name: &'static str,
     pub(super) home: PathBuf,
-    /// The parent of its process 1.
+    /// The parent process of the host's PID 1.
     unshare: Child,
 }
 
-impl Host {
-    /// Starts it in a network namespace, with this text as its `/etc/hosts`.
-    pub(super) fn boot(name: &'static str, folder: &Path, network: &str, hosts: &str) -> Host {
-        let (home, memory) = (folder.join(name), folder.join(format!("{name}-memory")));
+impl VirtualHost {
+    /// Boots the host in a network namespace, with `hosts` as its `/etc/hosts`.
+    pub(super) fn boot(name: &'static str, dir: &Path, network: &str, hosts: &str) -> VirtualHost {
+        let home = dir.join(name);
+        let memory = dir.join(format!("{name}-memory"));
         std::fs::create_dir(&home).and_then(|()| std::fs::create_dir(&memory)).unwrap();
         let mut unshare = Command::new("nsenter")
             .arg(format!("--net=/run/netns/{network}"))
@@ -32,13 +33,13 @@ impl Host {
             .unwrap();
         let mut lines = BufReader::new(unshare.stdout.as_mut().unwrap()).lines();
         let has_booted = lines.any(|line| line.unwrap() == "booted");
-        let host = Host { name, home, unshare };
+        let host = VirtualHost { name, home, unshare };
         assert!(has_booted, "{name} does not boot");
         host
     }
 
-    /// Runs commands as root in the home folder, up to the first that fails. As in a terminal that
-    /// stays open, they see what earlier ones have exported.
+    /// Runs commands as root in the home directory, up to the first that fails. As in a terminal
+    /// that stays open, they see what earlier ones have exported.
     pub(super) fn try_run(&self, commands: &str) -> Output {
         let script = format!(
             "cd; [ ! -e .exported ] || . ./.exported\n\
@@ -58,10 +59,11 @@ impl Host {
             .unwrap()
     }
 
-    /// The output of commands, or why they have failed.
+    /// Runs commands, and returns their stdout or a description of the failure.
     pub(super) fn output(&self, commands: &str) -> Result<String, String> {
         let Output { status, stdout, stderr } = self.try_run(commands);
-        let (out, errors) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
+        let out = String::from_utf8_lossy(&stdout);
+        let errors = String::from_utf8_lossy(&stderr);
         match status.success() {
             true => Ok(out.into_owned()),
             false => Err(format!("on {}, {status}:\n{commands}\n{out}{errors}", self.name)),
@@ -73,16 +75,16 @@ impl Host {
     pub(super) fn run(&self, commands: &str) -> String {
         match self.output(commands) {
             Ok(out) => out,
-            Err(why) => panic!("{why}"),
+            Err(reason) => panic!("{reason}"),
         }
     }
 
-    pub(super) fn write(&self, path: &str, text: &str) {
+    pub(super) fn write_file(&self, path: &str, text: &str) {
         self.run(&format!("cat > {path} <<'END'\n{text}\nEND"));
     }
 
-    /// Copies files from its home folder to that of another host.
-    pub(super) fn copy_to(&self, other: &Host, files: &str) {
+    /// Copies files from this host's home directory to that of another host.
+    pub(super) fn copy_to(&self, other: &VirtualHost, files: &str) {
         self.run(&format!("cp --parents {files} '{}'", other.home.display()));
     }
 
@@ -91,14 +93,14 @@ impl Host {
         text.unwrap().trim_end().to_owned()
     }
 
-    /// Ends process 1, so that the kernel kills all others.
+    /// Terminates PID 1, so that the kernel kills the host's other processes.
     pub(super) fn power_off(&mut self) {
         drop(self.unshare.stdin.take());
         let _ = self.unshare.wait();
     }
 }
 
-impl Drop for Host {
+impl Drop for VirtualHost {
     fn drop(&mut self) {
         self.power_off();
         if std::thread::panicking() {

@@ -1,48 +1,57 @@
-//! The team `http`: it sends, receives and settles, each at any gateway.
+//! The team `http`: it sends, receives and settles, each at a random gateway.
 
-use super::session::{PASSWORD, TIMEOUT, World};
-use ringmq_tests::http::{Http, HttpResponse, handles};
-use ringmq_tests::random::Random;
+use super::session::{FaultRunContext, PASSWORD, TIMEOUT};
+use ringmq_tests::http::{HttpResponse, HttpTestClient, receipt_handles_body};
+use ringmq_tests::random::SeededRng;
 use serde_json::json;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread::Scope;
 
 const TEAM: &str = "http";
-/// Each gateway has an address of its own.
+/// Both gateways use this port, each on its own IP address.
 pub(super) const PORT: u16 = 8083;
 
-struct Balancer<'a> {
-    world: &'a World,
-    random: Random,
-    connections: [Option<Http>; 2],
+struct BalancedHttpClient<'a> {
+    context: &'a FaultRunContext,
+    random: SeededRng,
+    connections: [Option<HttpTestClient>; 2],
 }
 
-pub(super) fn start<'a>(scope: &'a Scope<'a, '_>, world: &'a World, random: &mut Random) {
+pub(super) fn start<'a>(
+    scope: &'a Scope<'a, '_>,
+    context: &'a FaultRunContext,
+    random: &mut SeededRng,
+) {
     for work in [produce, consume] {
-        let balancer = Balancer { world, random: random.fork(), connections: [None, None] };
+        let balancer =
+            BalancedHttpClient { context, random: random.fork(), connections: [None, None] };
         scope.spawn(move || work(balancer));
     }
 }
 
-impl Balancer<'_> {
+impl BalancedHttpClient<'_> {
     fn post(&mut self, path: &str, body: &str) -> Option<HttpResponse> {
         let at = self.random.index(2);
-        let address = SocketAddr::new(self.world.gateways[at].ip(), PORT);
-        let connect = || Some(Http::try_connect(address, 2 * TIMEOUT)?.user(TEAM, PASSWORD));
+        let address = SocketAddr::new(self.context.gateways[at].ip(), PORT);
+        let connect = || {
+            Some(
+                HttpTestClient::try_connect(address, 2 * TIMEOUT)?.with_credentials(TEAM, PASSWORD),
+            )
+        };
         let mut connection = self.connections[at].take().or_else(connect)?;
-        connection.begin(path, body)?;
-        let response = connection.read()?;
+        connection.send_post(path, body)?;
+        let response = connection.read_response()?;
         self.connections[at] = Some(connection);
         Some(response)
     }
 }
 
-/// Sends each message once, alone or in a batch, and notes what the response claims.
-fn produce(mut balancer: Balancer<'_>) {
-    let world = balancer.world;
+/// Sends each message once, alone or in a batch, and records the outcome that the response claims.
+fn produce(mut balancer: BalancedHttpClient<'_>) {
+    let context = balancer.context;
     let mut bodies = (1..).map(|number| format!("{TEAM}:{number}"));
-    while world.goes_on_after(200) && world.produces.load(Relaxed) {
+    while context.is_running_after(200) && context.is_producing.load(Relaxed) {
         let bodies: Vec<_> = bodies.by_ref().take(1 + balancer.random.index(2)).collect();
         let lines: Vec<_> = bodies.iter().map(|body| json!({ "body": body }).to_string()).collect();
         let response = match &bodies[..] {
@@ -50,7 +59,7 @@ fn produce(mut balancer: Balancer<'_>) {
             _ => balancer.post("topics/http/batch", &lines.join("\n")),
         };
         let Some(response) = response else { continue };
-        let mut ledger = world.ledger();
+        let mut ledger = context.ledger();
         for (index, body) in bodies.into_iter().enumerate() {
             let problem = match response.json["failed"].as_array() {
                 Some(failed) => failed.iter().find(|problem| problem["index"] == index),
@@ -60,17 +69,18 @@ fn produce(mut balancer: Balancer<'_>) {
                 ledger.not_stored.insert(body.clone());
             }
             if problem.is_none() {
-                ledger.saw(TEAM, "send", &body);
+                ledger.record_operation(TEAM, "send", &body);
                 ledger.acknowledged.insert(body, None);
             }
         }
     }
 }
 
-/// Messages that it releases, or extends and abandons, have to come again.
-fn consume(mut balancer: Balancer<'_>) {
-    let world = balancer.world;
-    while world.goes_on_after(200) {
+/// Receives and settles messages. Those that it releases, or extends and abandons, must be
+/// redelivered.
+fn consume(mut balancer: BalancedHttpClient<'_>) {
+    let context = balancer.context;
+    while context.is_running_after(200) {
         let response = balancer.post("groups/http/receive?topic=http&max=32&invisible=10s", "");
         let Some(response) = response.filter(|response| response.status == 200) else { continue };
         let messages = response.messages();
@@ -78,8 +88,8 @@ fn consume(mut balancer: Balancer<'_>) {
         let verbs = ["ack", "ack", "release", "extend?invisible=1s"];
         let verb = if is_first { *balancer.random.pick(&verbs) } else { "ack" };
         for message in messages.iter().filter(|_| verb == "ack") {
-            world.ledger().consume(TEAM, "receive", message["body"].as_str().unwrap());
+            context.ledger().record_consumed(TEAM, "receive", message["body"].as_str().unwrap());
         }
-        balancer.post(&format!("groups/http/{verb}"), &handles(messages));
+        balancer.post(&format!("groups/http/{verb}"), &receipt_handles_body(messages));
     }
 }

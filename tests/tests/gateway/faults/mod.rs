@@ -6,23 +6,23 @@
 //! `RINGMQ_GATEWAY_SECONDS` the length of each. A seed fixes the faults but not the scheduling.
 //! `TEST_LOG=warn` shows the packets of the MQTT and AMQP clients.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 mod amqp;
+mod checker;
 mod http;
-mod judge;
 mod moves;
 mod mqtt;
 mod session;
 mod traffic;
 
-use judge::{Ledger, Verdict};
+use checker::{FaultRunVerdict, TrafficLedger};
 use ringmq::access::{AccessKey, Action, Rule, UserSpec};
 use ringmq::{MessageType, TopicSpec};
-use ringmq_tests::random::Random;
-use ringmq_tests::replica_set::{ReplicaSet, Server};
-use ringmq_tests::{rounds, say};
-use session::{BROKERS, PASSWORD, Planted, World};
+use ringmq_tests::random::SeededRng;
+use ringmq_tests::replica_set::{ServerId, SupervisedCluster};
+use ringmq_tests::{print_uncaptured, rounds};
+use session::{BROKERS, FaultRunContext, PASSWORD, PlantedBug};
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -32,28 +32,28 @@ use std::time::{Duration, Instant};
 const TEAMS: [&str; 4] = ["red", "blue", "grpc", "http"];
 /// The teams that log in with a password, and use MQTT and AMQP too.
 const USERS: [&str; 2] = ["red", "blue"];
-/// The messages of each kind that a user has had by MQTT and AMQP before the first fault. In the end, it
-/// needs one for every two seconds of faults.
-const WARM_UP: usize = 15;
-/// Servers that are down at a time, unless all are.
+/// The number of MQTT and AMQP messages of each kind that a user needs before the first fault. By
+/// the end, it needs one for every two seconds of faults.
+const WARM_UP_MESSAGES: usize = 15;
+/// The maximum number of servers that are down at once, except in a total outage.
 const DOWN_MAX: usize = 3;
-/// A lock from before the start of a broker may hold for a minute.
-const HEALING: Duration = Duration::from_secs(240);
-/// Runs at the same time. They wait most of the time.
-const AT_A_TIME: usize = 5;
+/// How long recovery may take. A queue lock from before a broker's restart may last for a minute.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
+/// The number of concurrent runs. They are idle most of the time.
+const PARALLEL_RUNS: usize = 5;
 
-fn start_with(mut set: ReplicaSet) -> ReplicaSet {
+fn start_cluster(mut set: SupervisedCluster) -> SupervisedCluster {
     for server in set.servers() {
         set.add_flags(
             server,
             match server {
-                Server::Names(_) => &[],
-                Server::Replica(_) => &[
+                ServerId::NameServer(_) => &[],
+                ServerId::Replica(_) => &[
                     "--transaction-timeout=1s",
                     "--transaction-check-interval=2s",
                     "--max-transaction-checks=1000",
                 ],
-                Server::Gateway(_) => &[
+                ServerId::Gateway(_) => &[
                     "--lock-time=6s",
                     "--anonymous-user=grpc",
                     "--mqtt-topics=red/one/#=red-one;red/many/#=red-many;\
@@ -66,30 +66,32 @@ fn start_with(mut set: ReplicaSet) -> ReplicaSet {
         );
     }
     for number in [0, 1] {
-        set.add_flags(Server::Gateway(number), &[&format!("--http-api-port={}", http::PORT)]);
+        set.add_flags(ServerId::Gateway(number), &[&format!("--http-api-port={}", http::PORT)]);
     }
     set.start_all();
     let admin = set.client().admin();
-    let mut step = |what: &str, work: &dyn Fn(&ReplicaSet) -> ringmq::Result<()>| {
-        set.wait(what, |set| match work(set) {
+    let mut step = |what: &str, work: &dyn Fn(&SupervisedCluster) -> ringmq::Result<()>| {
+        set.wait_until(what, |set| match work(set) {
             Err(error) if error.kind() != ringmq::ErrorKind::Exists => Err(error.to_string()),
             _ => Ok(()),
         });
     };
-    let has_both =
-        |set: &ReplicaSet| set.runtime.block_on(admin.brokers()).is_ok_and(|all| all.len() == 6);
+    let all_registered = |set: &SupervisedCluster| {
+        set.runtime.block_on(admin.brokers()).is_ok_and(|all| all.len() == 6)
+    };
     let root = UserSpec::new("root").password(PASSWORD).administrator(true);
     step("the first user", &|set| {
-        ringmq_tests::wait::eventually("all brokers register", || has_both(set));
+        ringmq_tests::wait::eventually("all brokers register", || all_registered(set));
         set.runtime.block_on(admin.create_user(root.clone()))
     });
     for team in TEAMS {
-        let (rule, own) = (Rule::allow([Action::Publish, Action::Subscribe]), format!("{team}*"));
+        let rule = Rule::allow([Action::Publish, Action::Subscribe]);
+        let own = format!("{team}*");
         let user = UserSpec::new(team)
             .password(PASSWORD)
             .rule(rule.clone().topics(&own))
             .rule(rule.groups(&own));
-        let (name, secret) = session::key(team);
+        let (name, secret) = session::access_key(team);
         let topic =
             TopicSpec::new(team).queues(session::QUEUES).message_type(MessageType::Unspecified);
         step("a user", &|set| {
@@ -118,34 +120,47 @@ fn start_with(mut set: ReplicaSet) -> ReplicaSet {
     set
 }
 
-fn traffic_needed(length: Duration) -> usize {
+fn required_messages(length: Duration) -> usize {
     length.as_secs() as usize / 2
 }
 
 /// Takes servers down and brings them back, for `length`, or up to twice as long while there was too
 /// little traffic. All are down together in the middle, and then every two minutes. Returns the number
 /// of faults.
-fn trouble(set: &mut ReplicaSet, random: &mut Random, world: &World, length: Duration) -> u64 {
-    let (begun, servers, mut faults) = (Instant::now(), set.servers(), 0);
-    let mut down: Vec<(Server, Instant)> = Vec::new();
-    let mut all_at = (length / 2).min(Duration::from_secs(60));
-    let ms = |random: &mut Random, most| Duration::from_millis(random.between(200, most));
-    let lacks_traffic =
-        || world.ledger().verdict(&Ledger::default(), traffic_needed(length)).has_enough().is_err();
-    let mut is_on = true;
-    while is_on || !down.is_empty() {
+fn inject_faults(
+    set: &mut SupervisedCluster,
+    random: &mut SeededRng,
+    context: &FaultRunContext,
+    length: Duration,
+) -> u64 {
+    let started = Instant::now();
+    let servers = set.servers();
+    let mut faults = 0;
+    let mut down: Vec<(ServerId, Instant)> = Vec::new();
+    let mut total_outage_at = (length / 2).min(Duration::from_secs(60));
+    let ms = |random: &mut SeededRng, max_ms| Duration::from_millis(random.between(200, max_ms));
+    let lacks_traffic = || {
+        context
+            .ledger()
+            .verdict(&TrafficLedger::default(), required_messages(length))
+            .check_coverage()
+            .is_err()
+    };
+    let mut is_injecting = true;
+    while is_injecting || !down.is_empty() {
         down.extract_if(.., |(_, at)| Instant::now() >= *at)
             .for_each(|(server, _)| set.start(server));
         set.supervise();
         let server = *random.pick(&servers);
-        is_on = begun.elapsed() < length || begun.elapsed() < 2 * length && lacks_traffic();
-        if is_on && begun.elapsed() >= all_at {
+        is_injecting =
+            started.elapsed() < length || started.elapsed() < 2 * length && lacks_traffic();
+        if is_injecting && started.elapsed() >= total_outage_at {
             eprintln!("[test] all servers are killed");
             set.kill(&servers);
             down =
                 servers.iter().map(|server| (*server, Instant::now() + ms(random, 4000))).collect();
-            (all_at, faults) = (all_at + Duration::from_secs(120), faults + 1);
-        } else if is_on
+            (total_outage_at, faults) = (total_outage_at + Duration::from_secs(120), faults + 1);
+        } else if is_injecting
             && down.len() < DOWN_MAX
             && down.iter().all(|(other, _)| *other != server)
             && random.percent(20)
@@ -165,60 +180,73 @@ fn trouble(set: &mut ReplicaSet, random: &mut Random, world: &World, length: Dur
     faults
 }
 
-/// Runs the traffic during `faults`, and then until it has caught up or `healing` is over. `faults` returns
-/// how many messages of each kind the run needs.
-fn run(
+/// Runs the traffic during `faults`, and then until it has caught up or `recovery_timeout` has
+/// passed. `faults` returns how many messages of each kind the run needs.
+fn run_with_faults(
     seed: u64,
-    planted: Option<Planted>,
-    healing: Duration,
-    faults: impl FnOnce(&mut ReplicaSet, &mut Random, &World) -> usize,
-) -> Verdict {
-    let folder = tempfile::tempdir().unwrap();
-    run_on(start_with(ReplicaSet::with_gateways(folder.path())), seed, planted, healing, faults)
+    planted: Option<PlantedBug>,
+    recovery_timeout: Duration,
+    faults: impl FnOnce(&mut SupervisedCluster, &mut SeededRng, &FaultRunContext) -> usize,
+) -> FaultRunVerdict {
+    let dir = tempfile::tempdir().unwrap();
+    run_on_cluster(
+        start_cluster(SupervisedCluster::with_gateways(dir.path())),
+        seed,
+        planted,
+        recovery_timeout,
+        faults,
+    )
 }
 
-fn run_on(
-    mut set: ReplicaSet,
+fn run_on_cluster(
+    mut set: SupervisedCluster,
     seed: u64,
-    planted: Option<Planted>,
-    healing: Duration,
-    faults: impl FnOnce(&mut ReplicaSet, &mut Random, &World) -> usize,
-) -> Verdict {
-    let mut random = Random::new(seed);
-    let world = World::new(&set, planted);
+    planted: Option<PlantedBug>,
+    recovery_timeout: Duration,
+    faults: impl FnOnce(&mut SupervisedCluster, &mut SeededRng, &FaultRunContext) -> usize,
+) -> FaultRunVerdict {
+    let mut random = SeededRng::new(seed);
+    let context = FaultRunContext::new(&set, planted);
     std::thread::scope(|scope| {
-        let _ends = world.ending();
-        traffic::start(scope, &world, &mut random);
-        // The faults of a seed do not depend on the clients.
-        let mut for_clients = Random::new(!seed);
-        mqtt::start(scope, &world, &mut for_clients);
-        amqp::start(scope, &world, &mut for_clients);
-        http::start(scope, &world, &mut for_clients);
-        let is_warm = |ledger: &Ledger| {
-            let nothing = Ledger::default();
-            ledger.flows_since(&nothing)?;
-            ledger.verdict(&nothing, if planted.is_some() { 0 } else { WARM_UP }).has_enough()
+        let _stop_guard = context.stop_guard();
+        traffic::start(scope, &context, &mut random);
+        // A separate generator keeps a seed's faults independent of these clients.
+        let mut for_clients = SeededRng::new(!seed);
+        mqtt::start(scope, &context, &mut for_clients);
+        amqp::start(scope, &context, &mut for_clients);
+        http::start(scope, &context, &mut for_clients);
+        let is_warm = |ledger: &TrafficLedger| {
+            let nothing = TrafficLedger::default();
+            ledger.check_progress_since(&nothing)?;
+            ledger
+                .verdict(&nothing, if planted.is_some() { 0 } else { WARM_UP_MESSAGES })
+                .check_coverage()
         };
-        ringmq_tests::wait::within(HEALING, "each kind of traffic flows", || {
-            set.supervise();
-            // A verdict takes time, in which the clients wait for the ledger.
-            sleep(Duration::from_millis(200));
-            is_warm(&world.ledger())
-        });
-        let least = faults(&mut set, &mut random, &world);
-        world.is_calm.store(true, Relaxed);
-        let (before, begun) = (world.ledger().clone(), Instant::now());
-        let mut wait = |is_done: &dyn Fn(&Ledger) -> bool| {
-            while !is_done(&world.ledger()) && begun.elapsed() < healing {
+        ringmq_tests::wait::eventually_within(
+            RECOVERY_TIMEOUT,
+            "each kind of traffic flows",
+            || {
+                set.supervise();
+                // Computing a verdict is slow, and blocks the clients on the ledger's lock.
+                sleep(Duration::from_millis(200));
+                is_warm(&context.ledger())
+            },
+        );
+        let min_messages = faults(&mut set, &mut random, &context);
+        context.faults_ended.store(true, Relaxed);
+        let before = context.ledger().clone();
+        let started = Instant::now();
+        let mut wait = |is_done: &dyn Fn(&TrafficLedger) -> bool| {
+            while !is_done(&context.ledger()) && started.elapsed() < recovery_timeout {
                 set.supervise();
                 sleep(Duration::from_millis(200));
             }
         };
-        wait(&|ledger| ledger.flows_since(&before).is_ok());
-        world.produces.store(false, Relaxed);
-        wait(&|ledger| ledger.verdict(&before, least).is_final());
+        wait(&|ledger| ledger.check_progress_since(&before).is_ok());
+        context.is_producing.store(false, Relaxed);
+        wait(&|ledger| ledger.verdict(&before, min_messages).is_final());
         assert!(!set.log().contains("panicked"), "a server has panicked");
-        world.ledger().verdict(&before, least)
+        context.ledger().verdict(&before, min_messages)
     })
 }
 
@@ -230,15 +258,17 @@ fn no_fault_of_any_server_costs_a_message_or_a_lock() {
     let length = Duration::from_secs(rounds("RINGMQ_GATEWAY_SECONDS", 20, 600));
     let is_clean = |seed: u64| {
         let mut faults = 0;
-        let verdict = run(seed, None, HEALING, |set, random, world| {
-            faults = trouble(set, random, world, length);
-            traffic_needed(length)
+        let verdict = run_with_faults(seed, None, RECOVERY_TIMEOUT, |set, random, context| {
+            faults = inject_faults(set, random, context, length);
+            required_messages(length)
         });
-        say(format_args!("gateway faults: seed {seed}, {length:?}, {faults} faults: {verdict}"));
-        verdict.kinds().is_empty()
+        print_uncaptured(format_args!(
+            "gateway faults: seed {seed}, {length:?}, {faults} faults: {verdict}"
+        ));
+        verdict.finding_kinds().is_empty()
     };
     let mut clean = 0;
-    for some in seeds.chunks(AT_A_TIME) {
+    for some in seeds.chunks(PARALLEL_RUNS) {
         std::thread::scope(|scope| {
             let runs: Vec<_> = some.iter().map(|seed| scope.spawn(|| is_clean(*seed))).collect();
             clean += runs.into_iter().filter_map(|run| run.join().ok()).filter(|is| *is).count();
@@ -247,27 +277,27 @@ fn no_fault_of_any_server_costs_a_message_or_a_lock() {
     assert_eq!(clean, seeds.len(), "runs that were clean");
 }
 
-/// The clients see what they would see at a faulty gateway, until the verdict shows it.
-fn catch(planted: Planted, shows: fn(&Verdict) -> bool) {
-    let verdict = run(1, Some(planted), Duration::from_secs(10), |set, _, world| {
-        world.is_planted.store(true, Relaxed);
-        ringmq_tests::wait::within(HEALING, "the fault has struck", || {
+/// Makes the clients simulate a gateway bug, and asserts that the verdict reports it.
+fn assert_bug_detected(planted: PlantedBug, is_detected: fn(&FaultRunVerdict) -> bool) {
+    let verdict = run_with_faults(1, Some(planted), Duration::from_secs(10), |set, _, context| {
+        context.is_bug_active.store(true, Relaxed);
+        ringmq_tests::wait::eventually_within(RECOVERY_TIMEOUT, "the fault has struck", || {
             set.supervise();
-            world.has_struck().then_some(()).ok_or_else(String::new)
+            context.bug_has_taken_effect().then_some(()).ok_or_else(String::new)
         });
-        world.is_planted.store(false, Relaxed);
+        context.is_bug_active.store(false, Relaxed);
         0
     });
-    assert!(shows(&verdict), "{planted:?}: {verdict}");
+    assert!(is_detected(&verdict), "{planted:?}: {verdict}");
 }
 
 #[test]
-fn the_judge_catches_planted_faults() {
-    catch(Planted::LocalLocks, |verdict| !verdict.overlaps.is_empty());
+fn the_checker_detects_planted_bugs() {
+    assert_bug_detected(PlantedBug::LocalLocks, |verdict| !verdict.overlaps.is_empty());
     if rounds("RINGMQ_GATEWAY_PLANTED", 1, 3) > 1 {
-        catch(Planted::PortsByDiscovery, |verdict| {
+        assert_bug_detected(PlantedBug::PortsByDiscovery, |verdict| {
             !verdict.lost.is_empty() || !verdict.out_of_order.is_empty()
         });
-        catch(Planted::OfflineIsDeleted, |verdict| !verdict.lost.is_empty());
+        assert_bug_detected(PlantedBug::OfflineIsDeleted, |verdict| !verdict.lost.is_empty());
     }
 }

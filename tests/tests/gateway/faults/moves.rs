@@ -5,26 +5,26 @@
 //! three, the cluster only shrinks, from two replica sets to one.
 
 use super::session::PASSWORD;
-use super::{HEALING, run_on, start_with, traffic_needed};
+use super::{RECOVERY_TIMEOUT, required_messages, run_on_cluster, start_cluster};
 use ringmq::{Filter, MoveStage, Queue, TopicSpec};
 use ringmq_schema::frame::{Frame, read_table};
 use ringmq_schema::moves::{AcceptMove, Import, ImportRun, Stage};
 use ringmq_schema::opcode::Opcode;
-use ringmq_tests::chaos::{self, Traffic};
-use ringmq_tests::mqtt::{Mqtt, Version};
-use ringmq_tests::proxy::Proxy;
-use ringmq_tests::replica_set::{ReplicaSet, SETS, Server};
-use ringmq_tests::{rounds, say};
+use ringmq_tests::chaos::{self, ChaosTraffic};
+use ringmq_tests::mqtt::{MqttTestClient, Version};
+use ringmq_tests::proxy::BrokerProxy;
+use ringmq_tests::replica_set::{REPLICA_SETS, ServerId, SupervisedCluster};
+use ringmq_tests::{print_uncaptured, rounds};
 use std::collections::{BTreeMap, VecDeque};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// Longer than a freeze and a master's lease.
+/// The length of each fault: longer than a move's freeze and a master's lease.
 const OUTAGE: Duration = Duration::from_secs(3);
-const GATEWAYS: [Server; 2] = [Server::Gateway(0), Server::Gateway(1)];
+const GATEWAYS: [ServerId; 2] = [ServerId::Gateway(0), ServerId::Gateway(1)];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Step {
+enum MoveStep {
     Freeze,
     Open,
     Copy,
@@ -34,29 +34,35 @@ enum Step {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Fault {
+enum MoveFault {
     KillSource,
     KillTarget,
     Partition,
 }
 
-impl Step {
-    const ALL: [Step; 6] =
-        [Step::Freeze, Step::Open, Step::Copy, Step::Tail, Step::Reserve, Step::Release];
+impl MoveStep {
+    const ALL: [MoveStep; 6] = [
+        MoveStep::Freeze,
+        MoveStep::Open,
+        MoveStep::Copy,
+        MoveStep::Tail,
+        MoveStep::Reserve,
+        MoveStep::Release,
+    ];
 
-    /// The step to which a request of the source belongs.
-    fn of(frame: &Frame<'_>) -> Option<Step> {
+    /// The step to which a request from the source broker belongs.
+    fn from_frame(frame: &Frame<'_>) -> Option<MoveStep> {
         match frame.header.opcode()? {
             Opcode::AcceptMove => {
                 match read_table::<AcceptMove<'_>>(frame.table).ok()?.entry().stage() {
-                    Stage::Copying => Some(Step::Reserve),
-                    _ => Some(Step::Open),
+                    Stage::Copying => Some(MoveStep::Reserve),
+                    _ => Some(MoveStep::Open),
                 }
             }
             Opcode::ImportRun => match read_table::<ImportRun<'_>>(frame.table).ok()?.kind() {
-                Import::Copy => Some(Step::Copy),
-                Import::State => Some(Step::Freeze),
-                Import::Tail | Import::Timers => Some(Step::Tail),
+                Import::Copy => Some(MoveStep::Copy),
+                Import::State => Some(MoveStep::Freeze),
+                Import::Tail | Import::Timers => Some(MoveStep::Tail),
                 _ => None,
             },
             _ => None,
@@ -64,30 +70,34 @@ impl Step {
     }
 }
 
-struct Operator<'a> {
-    set: &'a mut ReplicaSet,
-    /// In front of each replica.
-    proxies: &'a [Proxy],
-    faults: VecDeque<(Step, Fault)>,
-    /// What a group has committed.
+struct MoveDriver<'a> {
+    set: &'a mut SupervisedCluster,
+    /// One proxy in front of each replica.
+    proxies: &'a [BrokerProxy],
+    faults: VecDeque<(MoveStep, MoveFault)>,
+    /// The offsets that the group `auditor` has committed.
     committed: BTreeMap<Queue, u64>,
     moves: usize,
     /// How many replica sets were started.
     sets: usize,
 }
 
-impl Operator<'_> {
-    fn ask<T>(&mut self, what: &str, work: impl AsyncFn(ringmq::Admin) -> ringmq::Result<T>) -> T {
-        self.set.wait(what, |set| {
+impl MoveDriver<'_> {
+    fn retry_admin<T>(
+        &mut self,
+        what: &str,
+        work: impl AsyncFn(ringmq::Admin) -> ringmq::Result<T>,
+    ) -> T {
+        self.set.wait_until(what, |set| {
             set.runtime.block_on(work(set.client().admin())).map_err(|it| it.to_string())
         })
     }
 
     /// Retires a broker in favour of another or, without names, rebalances.
-    fn carry_out(&mut self, retired: Option<(&str, &str)>) {
+    fn run_moves(&mut self, retired: Option<(&str, &str)>) {
         loop {
-            self.set_trap();
-            let planned = self.ask("the plan is begun", async |admin| {
+            self.arm_next_fault();
+            let planned = self.retry_admin("the plan is begun", async |admin| {
                 let plan = match retired {
                     Some((broker, to)) => admin.plan_retirement(broker, &[to]).await?,
                     None => admin.plan_rebalance(&[]).await?,
@@ -95,106 +105,110 @@ impl Operator<'_> {
                 admin.begin_moves(&plan).await.map(|()| plan.moves.len())
             });
             self.moves += planned;
-            self.watch();
+            self.wait_for_moves();
             if planned == 0 || retired.is_none() {
                 return;
             }
         }
     }
 
-    fn set_trap(&self) {
+    fn arm_next_fault(&self) {
         let step = self.faults.front().map(|(step, _)| *step);
-        self.proxies
-            .iter()
-            .for_each(|it| it.cut_at(move |frame| step.is_some() && Step::of(frame) == step));
+        self.proxies.iter().for_each(|it| {
+            it.partition_at(move |frame| step.is_some() && MoveStep::from_frame(frame) == step)
+        });
     }
 
-    fn watch(&mut self) {
-        let (admin, mut begun) = (self.set.client().admin(), Instant::now());
+    fn wait_for_moves(&mut self) {
+        let admin = self.set.client().admin();
+        let mut started = Instant::now();
         loop {
             self.set.supervise();
-            let online = SETS.iter().take(self.sets);
+            let online = REPLICA_SETS.iter().take(self.sets);
             let listed: Result<Vec<_>, _> =
                 online.map(|it| self.set.runtime.block_on(admin.moves_of(it))).collect();
             let listed = listed.map(|all| all.concat());
-            assert!(begun.elapsed() < HEALING, "the moves do not end: {listed:?}");
+            assert!(started.elapsed() < RECOVERY_TIMEOUT, "the moves do not end: {listed:?}");
             let is_next = |step| self.faults.front().is_some_and(|it| it.0 == step);
             let mut releasing = listed
                 .iter()
                 .flatten()
                 .filter(|it| it.stage == MoveStage::Switching && it.waits_for.is_some());
-            let struck = match releasing.next().filter(|_| is_next(Step::Release)) {
-                Some(one) => self.master(&one.to).map(|target| (one.from.clone(), target)),
-                None => {
-                    self.proxies.iter().enumerate().find_map(|(at, it)| Some((it.cut_by()?, at)))
-                }
+            let triggered = match releasing.next().filter(|_| is_next(MoveStep::Release)) {
+                Some(one) => self.master_index(&one.to).map(|target| (one.from.clone(), target)),
+                None => self
+                    .proxies
+                    .iter()
+                    .enumerate()
+                    .find_map(|(at, it)| Some((it.partitioned_by()?, at))),
             };
-            if let Some((source, target)) = struck {
-                self.strike(&source, target);
-                begun = Instant::now();
+            if let Some((source, target)) = triggered {
+                self.inject_fault(&source, target);
+                started = Instant::now();
             } else if listed.is_ok_and(|all| all.is_empty()) {
-                return self.commit();
+                return self.check_and_commit_offsets();
             }
             sleep(Duration::from_millis(50));
         }
     }
 
-    fn master(&self, name: &str) -> Option<usize> {
+    fn master_index(&self, name: &str) -> Option<usize> {
         let brokers = self.set.runtime.block_on(self.set.client().admin().brokers()).ok()?;
         let master = brokers.iter().find(|it| it.broker == name && it.broker_id == 0)?;
         self.proxies.iter().position(|it| it.address.to_string() == master.address)
     }
 
-    fn strike(&mut self, source: &str, target: usize) {
-        let Some((source, (step, fault))) = self.master(source).zip(self.faults.front().copied())
+    fn inject_fault(&mut self, source: &str, target: usize) {
+        let Some((source, (step, fault))) =
+            self.master_index(source).zip(self.faults.front().copied())
         else {
             return;
         };
         eprintln!("[test] {fault:?} in step {step:?}, from replica {source} to {target}");
         self.faults.pop_front();
-        self.proxies.iter().for_each(|it| it.cut_at(|_| false));
+        self.proxies.iter().for_each(|it| it.partition_at(|_| false));
         let victim =
-            Server::Replica(if matches!(fault, Fault::KillSource) { source } else { target });
-        if !matches!(fault, Fault::Partition) {
+            ServerId::Replica(if matches!(fault, MoveFault::KillSource) { source } else { target });
+        if !matches!(fault, MoveFault::Partition) {
             self.set.kill(&[victim]);
         }
         for (at, proxy) in self.proxies.iter().enumerate() {
-            proxy.cut(at == target && matches!(fault, Fault::Partition));
+            proxy.set_partitioned(at == target && matches!(fault, MoveFault::Partition));
         }
         sleep(OUTAGE);
-        self.proxies[target].cut(false);
+        self.proxies[target].set_partitioned(false);
         self.set.start(victim);
-        self.commit();
-        self.set_trap();
+        self.check_and_commit_offsets();
+        self.arm_next_fault();
     }
 
-    /// Checks that no offset of a group has gone back, and commits the ends of the queues.
-    fn commit(&mut self) {
+    /// Checks that no offset of a group has moved backwards, and commits the ends of the queues.
+    fn check_and_commit_offsets(&mut self) {
         let group = self.set.client().group_access("auditor");
-        for stats in
-            self.ask("the queues are listed", async |admin| admin.topic_stats("ordered").await)
+        for stats in self
+            .retry_admin("the queues are listed", async |admin| admin.topic_stats("ordered").await)
         {
-            let found =
-                self.ask("the offset is read", async |_| group.committed(&stats.queue).await);
+            let found = self
+                .retry_admin("the offset is read", async |_| group.committed(&stats.queue).await);
             assert!(
                 found >= self.committed.get(&stats.queue).copied(),
                 "{} went back",
                 stats.queue
             );
-            self.ask("it is committed", async |_| {
+            self.retry_admin("it is committed", async |_| {
                 group.commit(&stats.queue, stats.max_offset).await
             });
             self.committed.insert(stats.queue, stats.max_offset);
         }
     }
 
-    fn device(&mut self, client: &str) -> Mqtt {
+    fn connect_mqtt(&mut self, client: &str) -> MqttTestClient {
         let address = self.set.address(GATEWAYS[0]);
         let address = std::net::SocketAddr::new(address.ip(), 1883);
-        self.set.wait("a device connects", |_| {
+        self.set.wait_until("a device connects", |_| {
             std::net::TcpStream::connect(address).map_err(|it| it.to_string())?;
-            let mut device = Mqtt::open(address, Version::V5_0);
-            let code = device.greet(client, Some(("root", PASSWORD)));
+            let mut device = MqttTestClient::open(address, Version::V5_0);
+            let code = device.handshake(client, Some(("root", PASSWORD)));
             (code == 0).then_some(device).ok_or(format!("code {code}"))
         })
     }
@@ -202,24 +216,26 @@ impl Operator<'_> {
 
 #[test]
 fn a_cluster_grows_and_shrinks_through_faults_and_loses_nothing() {
-    let (folder, [a, b, _]) = (tempfile::tempdir().unwrap(), SETS);
-    let mut set = ReplicaSet::with_spare_set(folder.path());
-    let replicas: Vec<Server> = (0..9).map(Server::Replica).collect();
-    let network = ringmq_tests::runtime::Runtime::new();
-    let proxies: Vec<Proxy> =
-        replicas.iter().map(|it| Proxy::new(&network, set.address(*it))).collect();
+    let dir = tempfile::tempdir().unwrap();
+    let [a, b, _] = REPLICA_SETS;
+    let mut set = SupervisedCluster::with_spare_set(dir.path());
+    let replicas: Vec<ServerId> = (0..9).map(ServerId::Replica).collect();
+    let network = ringmq_tests::runtime::TestRuntime::new();
+    let proxies: Vec<BrokerProxy> =
+        replicas.iter().map(|it| BrokerProxy::new(&network, set.address(*it))).collect();
     for (replica, proxy) in replicas.iter().zip(&proxies) {
         set.add_flags(
             *replica,
             &[&format!("--advertise={}", proxy.address), "--move-release=1s", "--max-moves=16"],
         );
     }
-    let kinds = [Fault::KillSource, Fault::Partition, Fault::KillTarget];
+    let kinds = [MoveFault::KillSource, MoveFault::Partition, MoveFault::KillTarget];
     let count = rounds("RINGMQ_MOVE_FAULTS", 3, 18) as usize;
-    let faults = (0..count).map(|n| (Step::ALL[n % 6], kinds[(n + n / 6) % 3])).collect();
-    let verdict = run_on(start_with(set), 1, None, HEALING, |set, _, _| {
-        let (traffic, begun) = (Traffic::start(set), Instant::now());
-        // It never finishes a message, so moves wait for it.
+    let faults = (0..count).map(|n| (MoveStep::ALL[n % 6], kinds[(n + n / 6) % 3])).collect();
+    let verdict = run_on_cluster(start_cluster(set), 1, None, RECOVERY_TIMEOUT, |set, _, _| {
+        let traffic = ChaosTraffic::start(set);
+        let started = Instant::now();
+        // This consumer never finishes a message, so moves wait for it.
         let slow = set.client().push_consumer("slow").subscribe("plain", Filter::all());
         let _slow = set
             .runtime
@@ -227,28 +243,28 @@ fn a_cluster_grows_and_shrinks_through_faults_and_loses_nothing() {
             .unwrap();
         let (committed, none) = Default::default();
         let mut operator =
-            Operator { set, proxies: &proxies, faults: none, committed, moves: 0, sets: 2 };
-        operator.ask("a topic", async |admin| {
+            MoveDriver { set, proxies: &proxies, faults: none, committed, moves: 0, sets: 2 };
+        operator.retry_admin("a topic", async |admin| {
             admin.create_topic(TopicSpec::new("lamp").queues(1)).await
         });
-        operator.device("lamp").retain("lamp", b"on");
-        traffic.wait_for_more(operator.set);
+        operator.connect_mqtt("lamp").publish_retained("lamp", b"on");
+        traffic.wait_for_more_acks(operator.set);
         let retired = if count > kinds.len() {
-            operator.carry_out(Some((b, a)));
+            operator.run_moves(Some((b, a)));
             replicas[6..].iter().for_each(|it| operator.set.start(*it));
             operator.sets = 3;
-            &SETS[..2]
+            &REPLICA_SETS[..2]
         } else {
-            &SETS[..1]
+            &REPLICA_SETS[..1]
         };
         operator.faults = faults;
         for cycle in 0.. {
-            for broker in &SETS[..operator.sets] {
-                operator.ask("it is in service", async |admin| admin.undrain(broker).await);
+            for broker in &REPLICA_SETS[..operator.sets] {
+                operator.retry_admin("it is in service", async |admin| admin.undrain(broker).await);
             }
-            operator.carry_out(None);
+            operator.run_moves(None);
             for broker in retired {
-                operator.carry_out(Some((broker, SETS[retired.len()])));
+                operator.run_moves(Some((broker, REPLICA_SETS[retired.len()])));
             }
             if operator.faults.is_empty() {
                 break;
@@ -257,22 +273,23 @@ fn a_cluster_grows_and_shrinks_through_faults_and_loses_nothing() {
         }
         operator.set.kill(&[&replicas[..3 * retired.len()], &GATEWAYS].concat());
         for broker in retired {
-            operator.ask("it is forgotten", async |admin| admin.forget_broker(broker).await);
+            operator
+                .retry_admin("it is forgotten", async |admin| admin.forget_broker(broker).await);
         }
         GATEWAYS.iter().for_each(|it| operator.set.start(*it));
-        let mut device = operator.device("panel");
+        let mut device = operator.connect_mqtt("panel");
         device.subscribe("lamp", 1);
-        assert_eq!(device.arrived().unwrap().body, b"on");
-        operator.commit();
-        traffic.wait_for_more(operator.set);
-        let verdict = chaos::verdict(operator.set, &traffic, true, HEALING);
+        assert_eq!(device.next_message().unwrap().body, b"on");
+        operator.check_and_commit_offsets();
+        traffic.wait_for_more_acks(operator.set);
+        let verdict = chaos::verify_traffic(operator.set, &traffic, true, RECOVERY_TIMEOUT);
         assert!(verdict.is_clean(), "{}", verdict.describe());
-        say(format_args!(
+        print_uncaptured(format_args!(
             "moves: {} queues, {count} faults, {} messages of Rust clients",
             operator.moves, verdict.acknowledged
         ));
-        traffic_needed(begun.elapsed())
+        required_messages(started.elapsed())
     });
-    say(format_args!("moves: {verdict}"));
-    assert!(verdict.kinds().is_empty(), "{verdict}");
+    print_uncaptured(format_args!("moves: {verdict}"));
+    assert!(verdict.finding_kinds().is_empty(), "{verdict}");
 }

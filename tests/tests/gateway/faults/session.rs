@@ -1,11 +1,11 @@
 //! A remoting client that outlives its servers. Like Java's 4.x, it caches routes, and knows a broker
 //! only by its address.
 
-use super::super::signatures::{Key, with_signature};
-use super::judge::{Client, Ledger};
-use ringmq_tests::random::Random;
-use ringmq_tests::remoting::{Answer, Remoting};
-use ringmq_tests::replica_set::{ReplicaSet, SECOND_SET, SET, Server};
+use super::super::signatures::{AccessKeyPair, with_signature};
+use super::checker::{TeamClientId, TrafficLedger};
+use ringmq_tests::random::SeededRng;
+use ringmq_tests::remoting::{RemotingFrame, RemotingTestClient};
+use ringmq_tests::replica_set::{FIRST_SET, SECOND_SET, ServerId, SupervisedCluster};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,103 +13,103 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-pub(super) const BROKERS: [&str; 2] = [SET, SECOND_SET];
-/// Of each topic on each broker.
+pub(super) const BROKERS: [&str; 2] = [FIRST_SET, SECOND_SET];
+/// The number of queues of each topic on each broker.
 pub(super) const QUEUES: u32 = 2;
-/// As RocketMQ's clients have it.
+/// The request timeout of RocketMQ's clients.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const PASSWORD: &str = "a long password";
-const HEARTBEAT: Duration = Duration::from_secs(3);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
 
-/// A fault of a gateway, as its clients would see it.
+/// A gateway bug whose effect the clients simulate, to test the checker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Planted {
+pub(super) enum PlantedBug {
     /// The port of one broker serves the other.
     PortsByDiscovery,
     /// A gateway grants a lock that a client has at the other one.
     LocalLocks,
-    /// A queue whose broker is offline counts as deleted, and its group begins anew at the end.
+    /// A queue whose broker is offline counts as deleted, and its group restarts at the max offset.
     OfflineIsDeleted,
 }
 
-/// What the clients of a run share.
-pub(super) struct World {
+/// The state that all clients of a fault run share.
+pub(super) struct FaultRunContext {
     pub(super) gateways: [SocketAddr; 2],
     name_servers: [SocketAddr; 3],
-    ledger: Mutex<Ledger>,
-    pub(super) produces: AtomicBool,
-    /// The faults have ended. Clients then keep their connections, so that one which is stuck shows.
-    pub(super) is_calm: AtomicBool,
-    goes_on: AtomicBool,
-    planted: Option<Planted>,
-    pub(super) is_planted: AtomicBool,
-    strikes: AtomicU64,
+    ledger: Mutex<TrafficLedger>,
+    pub(super) is_producing: AtomicBool,
+    /// The faults have ended. Clients then keep their connections, so that a stuck one is detected.
+    pub(super) faults_ended: AtomicBool,
+    is_running: AtomicBool,
+    planted: Option<PlantedBug>,
+    pub(super) is_bug_active: AtomicBool,
+    bug_hits: AtomicU64,
 }
 
-/// Ends the clients when it is dropped, also by a panic.
-pub(super) struct Ending<'a>(&'a World);
+/// Stops the clients when it is dropped, including during a panic.
+pub(super) struct StopClientsGuard<'a>(&'a FaultRunContext);
 
-impl Drop for Ending<'_> {
+impl Drop for StopClientsGuard<'_> {
     fn drop(&mut self) {
-        self.0.goes_on.store(false, Relaxed);
+        self.0.is_running.store(false, Relaxed);
     }
 }
 
-impl World {
-    pub(super) fn new(set: &ReplicaSet, planted: Option<Planted>) -> World {
-        World {
-            gateways: [0, 1].map(|number| set.address(Server::Gateway(number))),
-            name_servers: Server::NAMES.map(|server| set.address(server)),
+impl FaultRunContext {
+    pub(super) fn new(set: &SupervisedCluster, planted: Option<PlantedBug>) -> FaultRunContext {
+        FaultRunContext {
+            gateways: [0, 1].map(|number| set.address(ServerId::Gateway(number))),
+            name_servers: ServerId::NAME_SERVERS.map(|server| set.address(server)),
             ledger: Mutex::default(),
-            produces: AtomicBool::new(true),
-            is_calm: AtomicBool::new(false),
-            goes_on: AtomicBool::new(true),
+            is_producing: AtomicBool::new(true),
+            faults_ended: AtomicBool::new(false),
+            is_running: AtomicBool::new(true),
             planted,
-            is_planted: AtomicBool::new(false),
-            strikes: AtomicU64::new(0),
+            is_bug_active: AtomicBool::new(false),
+            bug_hits: AtomicU64::new(0),
         }
     }
 
-    pub(super) fn ledger(&self) -> MutexGuard<'_, Ledger> {
+    pub(super) fn ledger(&self) -> MutexGuard<'_, TrafficLedger> {
         self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn ending(&self) -> Ending<'_> {
-        Ending(self)
+    pub(super) fn stop_guard(&self) -> StopClientsGuard<'_> {
+        StopClientsGuard(self)
     }
 
-    pub(super) fn is_calm(&self) -> bool {
-        self.is_calm.load(Relaxed)
+    pub(super) fn faults_ended(&self) -> bool {
+        self.faults_ended.load(Relaxed)
     }
 
-    /// Pauses, and returns whether the run goes on.
-    pub(super) fn goes_on_after(&self, ms: u64) -> bool {
+    /// Sleeps for `ms`, and returns whether the run is still active.
+    pub(super) fn is_running_after(&self, ms: u64) -> bool {
         std::thread::sleep(Duration::from_millis(ms));
-        self.goes_on.load(Relaxed)
+        self.is_running.load(Relaxed)
     }
 
-    pub(super) fn strikes(&self, fault: Planted) -> bool {
-        let strikes = self.planted == Some(fault) && self.is_planted.load(Relaxed);
-        self.strikes.fetch_add(u64::from(strikes), Relaxed);
+    pub(super) fn hits_bug(&self, bug: PlantedBug) -> bool {
+        let strikes = self.planted == Some(bug) && self.is_bug_active.load(Relaxed);
+        self.bug_hits.fetch_add(u64::from(strikes), Relaxed);
         strikes
     }
 
-    /// Whether the planted fault has done harm.
-    pub(super) fn has_struck(&self) -> bool {
+    /// Whether the planted bug has had enough effect to be detected.
+    pub(super) fn bug_has_taken_effect(&self) -> bool {
         match self.planted {
             // Two consumers seldom want the same queue at once, and one overlap is proof.
-            Some(Planted::LocalLocks) => !self.ledger().overlaps().is_empty(),
-            // A loss shows only in the end, so these strike often enough to cause one.
-            Some(Planted::PortsByDiscovery | Planted::OfflineIsDeleted) => {
-                self.strikes.load(Relaxed) >= 40
+            Some(PlantedBug::LocalLocks) => !self.ledger().lock_overlaps().is_empty(),
+            // A loss is only detected at the end, so trigger these bugs often enough to cause one.
+            Some(PlantedBug::PortsByDiscovery | PlantedBug::OfflineIsDeleted) => {
+                self.bug_hits.load(Relaxed) >= 40
             }
             None => false,
         }
     }
 }
 
-/// With `TEST_LOG`, shows what a client does, at the time of day that the servers log.
-pub(super) fn trace((team, id): Client, what: std::fmt::Arguments<'_>) {
+/// With `TEST_LOG`, logs a client's action, with a timestamp that matches the servers' logs.
+pub(super) fn trace((team, id): TeamClientId, what: std::fmt::Arguments<'_>) {
     if std::env::var_os("TEST_LOG").is_some() {
         let ms = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis();
         eprintln!(
@@ -121,51 +121,63 @@ pub(super) fn trace((team, id): Client, what: std::fmt::Arguments<'_>) {
     }
 }
 
-pub(super) fn key(team: &str) -> Key {
+pub(super) fn access_key(team: &str) -> AccessKeyPair {
     (format!("key-of-{team}"), format!("secret-of-{team}"))
 }
 
-/// One client of a team.
-pub(super) struct Session<'a> {
-    pub(super) world: &'a World,
+/// One remoting client of a team.
+pub(super) struct RemotingSession<'a> {
+    pub(super) context: &'a FaultRunContext,
     pub(super) team: &'static str,
     pub(super) id: &'static str,
-    pub(super) random: Random,
+    pub(super) random: SeededRng,
     heartbeat: Vec<u8>,
     route: BTreeMap<String, SocketAddr>,
-    /// With the time of their last heartbeats.
-    connections: BTreeMap<SocketAddr, (Remoting, Option<Instant>)>,
-    /// Requests of gateways, and the broker at whose port each came.
-    pub(super) asked: Vec<(&'static str, Answer)>,
+    /// Open connections, each with the time of its last heartbeat.
+    connections: BTreeMap<SocketAddr, (RemotingTestClient, Option<Instant>)>,
+    /// Requests that gateways sent to this client, each with the broker at whose port it arrived.
+    pub(super) server_requests: Vec<(&'static str, RemotingFrame)>,
 }
 
-impl<'a> Session<'a> {
+impl<'a> RemotingSession<'a> {
     /// Every client claims to produce for the groups of both teams.
     pub(super) fn new(
-        world: &'a World,
+        context: &'a FaultRunContext,
         (team, id): (&'static str, &'static str),
         group: Option<&str>,
-        random: Random,
-    ) -> Session<'a> {
+        random: SeededRng,
+    ) -> RemotingSession<'a> {
         let consumer = |group| json!({ "groupName": group, "subscriptionDataSet": [{ "topic": team, "subString": "*" }] });
         let producers = ["red", "blue"].map(|team| json!({ "groupName": team }));
         let consumers: Vec<_> = group.map(consumer).into_iter().collect();
         let heartbeat =
             json!({ "clientID": id, "producerDataSet": producers, "consumerDataSet": consumers });
-        let (heartbeat, (route, connections, asked)) =
-            (heartbeat.to_string().into(), Default::default());
-        Session { world, team, id, random, heartbeat, route, connections, asked }
+        let heartbeat = heartbeat.to_string().into();
+        let (route, connections, server_requests) = Default::default();
+        RemotingSession {
+            context,
+            team,
+            id,
+            random,
+            heartbeat,
+            route,
+            connections,
+            server_requests,
+        }
     }
 
-    /// Asks any name server or gateway. A broker that it does not list keeps its address.
-    fn find_route(&mut self) -> Option<()> {
+    /// Queries a random name server or gateway. A broker that it does not list keeps its address.
+    fn refresh_route(&mut self) -> Option<()> {
         let address =
-            *self.random.pick(&[&self.world.gateways[..], &self.world.name_servers].concat());
-        let mut names = Remoting::try_connect(address, TIMEOUT)?;
-        let asked = with_signature(&key(self.team), &[("topic", self.team)], b"", |fields| {
-            names.try_call(105, fields, b"", &mut Vec::new())
-        });
-        for broker in asked.filter(|route| route.code == 0)?.json()["brokerDatas"].as_array()? {
+            *self.random.pick(&[&self.context.gateways[..], &self.context.name_servers].concat());
+        let mut namesrv = RemotingTestClient::try_connect(address, TIMEOUT)?;
+        let route_response =
+            with_signature(&access_key(self.team), &[("topic", self.team)], b"", |fields| {
+                namesrv.try_call(105, fields, b"", &mut Vec::new())
+            });
+        for broker in
+            route_response.filter(|route| route.code == 0)?.json()["brokerDatas"].as_array()?
+        {
             if let Some(address) = broker["brokerAddrs"]["0"].as_str() {
                 self.route.insert(broker["brokerName"].as_str()?.to_owned(), address.parse().ok()?);
             }
@@ -180,48 +192,49 @@ impl<'a> Session<'a> {
         code: i64,
         fields: &[(&str, &str)],
         body: &[u8],
-    ) -> Option<Answer> {
+    ) -> Option<RemotingFrame> {
         if !self.route.contains_key(broker) || self.random.once_in(200) {
-            self.find_route();
+            self.refresh_route();
         }
         let is_swapped =
-            code == super::traffic::SEND && self.world.strikes(Planted::PortsByDiscovery);
+            code == super::traffic::SEND && self.context.hits_bug(PlantedBug::PortsByDiscovery);
         let address =
             *self.route.get(BROKERS.into_iter().find(|other| (*other == broker) != is_swapped)?)?;
-        let (key, mut asked) = (key(self.team), Vec::new());
+        let key = access_key(self.team);
+        let mut server_requests = Vec::new();
         let mut attempt = || {
             let known = self.connections.remove(&address);
-            let (mut to, mut beaten) =
-                known.or_else(|| Some((Remoting::try_connect(address, TIMEOUT)?, None)))?;
+            let (mut connection, mut heartbeat_at) = known
+                .or_else(|| Some((RemotingTestClient::try_connect(address, TIMEOUT)?, None)))?;
             let mut call = |code, fields: &[(&str, &str)], body: &[u8]| {
                 with_signature(&key, fields, body, |fields| {
-                    to.try_call(code, fields, body, &mut asked)
+                    connection.try_call(code, fields, body, &mut server_requests)
                 })
             };
-            if beaten.is_none_or(|at| at.elapsed() > HEARTBEAT) {
-                beaten = (call(34, &[], &self.heartbeat)?.code == 0).then(Instant::now);
+            if heartbeat_at.is_none_or(|at| at.elapsed() > HEARTBEAT_INTERVAL) {
+                heartbeat_at = (call(34, &[], &self.heartbeat)?.code == 0).then(Instant::now);
             }
-            let answer = call(code, fields, body)?;
-            self.connections.insert(address, (to, beaten));
-            Some(answer)
+            let response = call(code, fields, body)?;
+            self.connections.insert(address, (connection, heartbeat_at));
+            Some(response)
         };
-        let answer = attempt();
-        self.asked.extend(asked.into_iter().map(|request| (broker, request)));
-        // Sometimes it keeps the route, and meets a gateway that has restarted.
-        if answer.is_none() && self.random.percent(30) {
-            self.find_route();
+        let response = attempt();
+        self.server_requests.extend(server_requests.into_iter().map(|request| (broker, request)));
+        // Sometimes keep the cached route, so that the client reaches a gateway that has restarted.
+        if response.is_none() && self.random.percent(30) {
+            self.refresh_route();
         }
-        answer
+        response
     }
 
-    /// The same, if the answer says that it has worked.
-    pub(super) fn ok(
+    /// Like `call`, but returns `None` unless the response code is success.
+    pub(super) fn call_ok(
         &mut self,
         broker: &'static str,
         code: i64,
         fields: &[(&str, &str)],
         body: &[u8],
-    ) -> Option<Answer> {
-        self.call(broker, code, fields, body).filter(|answer| answer.code == 0)
+    ) -> Option<RemotingFrame> {
+        self.call(broker, code, fields, body).filter(|response| response.code == 0)
     }
 }

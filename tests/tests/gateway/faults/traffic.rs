@@ -1,11 +1,11 @@
 //! The clients of a fault run. Both remoting teams use the same client ids.
 
-use super::super::remoting_faults::properties;
-use super::judge::{Place, Tenure};
-use super::session::{BROKERS, Planted, QUEUES, Session, TIMEOUT, World};
-use ringmq_tests::grpc::{Fields, Grpc};
-use ringmq_tests::random::Random;
-use ringmq_tests::remoting::{Answer, stored};
+use super::super::remoting_faults::encode_properties;
+use super::checker::{LockInterval, TeamQueue};
+use super::session::{BROKERS, FaultRunContext, PlantedBug, QUEUES, RemotingSession, TIMEOUT};
+use ringmq_tests::grpc::{GrpcTestClient, ProtoMessage};
+use ringmq_tests::random::SeededRng;
+use ringmq_tests::remoting::{RemotingFrame, decode_messages};
 use ringmq_tests::replica_set::GRPC_PORT;
 use serde_json::json;
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ const QUERY_OFFSET: i64 = 14;
 const COMMIT: i64 = 15;
 const MAX_OFFSET: i64 = 30;
 const END_TRANSACTION: i64 = 37;
-const CHECK: i64 = 39;
+const CHECK_TRANSACTION: i64 = 39;
 const LOCK: i64 = 41;
 const UNLOCK: i64 = 42;
 pub(super) const SEND: i64 = 310;
@@ -27,14 +27,21 @@ const PUSH_REPLY: i64 = 326;
 const POP: i64 = 200_050;
 const ACK: i64 = 200_051;
 const GRPC_OK: u64 = 20_000;
-/// Half of the gateways' `lock_time`, as with RocketMQ's clients.
-const TRUSTED: Duration = Duration::from_secs(3);
+/// How long a client relies on a queue lock: half of the gateways' `lock_time`, as with RocketMQ's
+/// clients.
+const LOCK_VALIDITY: Duration = Duration::from_secs(3);
 
-pub(super) fn start<'a>(scope: &'a Scope<'a, '_>, world: &'a World, random: &mut Random) {
+pub(super) fn start<'a>(
+    scope: &'a Scope<'a, '_>,
+    context: &'a FaultRunContext,
+    random: &mut SeededRng,
+) {
     for team in ["red", "blue"] {
-        let mut session =
-            |id, group: Option<&str>| Session::new(world, (team, id), group, random.fork());
-        let (producer, popper) = (session("host@1", None), session("host@1", None));
+        let mut session = |id, group: Option<&str>| {
+            RemotingSession::new(context, (team, id), group, random.fork())
+        };
+        let producer = session("host@1", None);
+        let popper = session("host@1", None);
         scope.spawn(|| produce(producer));
         scope.spawn(|| pop(popper));
         for id in ["host@1", "host@2"] {
@@ -43,24 +50,30 @@ pub(super) fn start<'a>(scope: &'a Scope<'a, '_>, world: &'a World, random: &mut
         }
     }
     let random = random.fork();
-    scope.spawn(|| use_grpc(world, random));
+    scope.spawn(|| run_grpc_client(context, random));
 }
 
-fn any_place(session: &mut Session<'_>) -> Place {
+fn random_queue(session: &mut RemotingSession<'_>) -> TeamQueue {
     (session.team, *session.random.pick(&BROKERS), session.random.below(QUEUES.into()) as u32)
 }
 
-fn text(body: &[u8]) -> String {
+fn body_text(body: &[u8]) -> String {
     String::from_utf8_lossy(body).into_owned()
 }
 
-/// Commits the transactions that gateways ask for, and takes replies.
-fn serve_gateways(session: &mut Session<'_>) {
-    for (broker, Answer { code, fields, body, .. }) in std::mem::take(&mut session.asked) {
+/// Responds to check-backs with a commit, and records pushed replies.
+fn handle_server_requests(session: &mut RemotingSession<'_>) {
+    for (broker, RemotingFrame { code, fields, body, .. }) in
+        std::mem::take(&mut session.server_requests)
+    {
         if code == PUSH_REPLY {
-            session.world.ledger().saw(session.team, "reply", &text(&body));
-        } else if code == CHECK {
-            session.world.ledger().saw(session.team, "check", &text(&stored(&body)[0].body));
+            session.context.ledger().record_operation(session.team, "reply", &body_text(&body));
+        } else if code == CHECK_TRANSACTION {
+            session.context.ledger().record_operation(
+                session.team,
+                "check",
+                &body_text(&decode_messages(&body)[0].body),
+            );
             let field = |name: &'static str| (name, fields[name].as_str().unwrap());
             session.call(
                 broker,
@@ -72,20 +85,22 @@ fn serve_gateways(session: &mut Session<'_>) {
     }
 }
 
-/// Sends each message once: plain ones, requests, and transactions that only a check-back ends.
-fn produce(mut session: Session<'_>) {
-    let (world, team) = (session.world, session.team);
-    for number in (1..).take_while(|_| world.goes_on_after(100)) {
-        let place @ (_, broker, queue) = any_place(&mut session);
-        if !world.produces.load(Relaxed) {
-            // Its heartbeats go on.
+/// Sends each message once: plain ones, requests, and transactions that only a check-back resolves.
+fn produce(mut session: RemotingSession<'_>) {
+    let context = session.context;
+    let team = session.team;
+    for number in (1..).take_while(|_| context.is_running_after(100)) {
+        let team_queue @ (_, broker, queue) = random_queue(&mut session);
+        if !context.is_producing.load(Relaxed) {
+            // Any request keeps the heartbeats going.
             session.call(broker, MAX_OFFSET, &[("topic", team), ("queueId", "0")], b"");
         } else {
-            let (body, queue) = (format!("{team}:{number}"), queue.to_string());
-            let (flags, own) = match session.random.below(10) {
-                0 => ("4", properties(&[("TRAN_MSG", "true"), ("PGROUP", team)])),
+            let body = format!("{team}:{number}");
+            let queue = queue.to_string();
+            let (flags, props) = match session.random.below(10) {
+                0 => ("4", encode_properties(&[("TRAN_MSG", "true"), ("PGROUP", team)])),
                 // On a busy machine, the consumer that replies is many seconds behind.
-                1 => ("0", properties(&[("REPLY_TO_CLIENT", session.id), ("TTL", "60000")])),
+                1 => ("0", encode_properties(&[("REPLY_TO_CLIENT", session.id), ("TTL", "60000")])),
                 _ => ("0", String::new()),
             };
             let fields = [
@@ -95,82 +110,88 @@ fn produce(mut session: Session<'_>) {
                 ("f", flags),
                 ("g", "1"),
                 ("h", "0"),
-                ("i", &own),
+                ("i", &props),
             ];
-            if session.ok(broker, SEND, &fields, body.as_bytes()).is_some() {
-                let mut ledger = world.ledger();
-                ledger.saw(team, "send", &body);
-                ledger.acknowledged.insert(body, (flags == "0").then_some(place));
+            if session.call_ok(broker, SEND, &fields, body.as_bytes()).is_some() {
+                let mut ledger = context.ledger();
+                ledger.record_operation(team, "send", &body);
+                ledger.acknowledged.insert(body, (flags == "0").then_some(team_queue));
             }
         }
-        serve_gateways(&mut session);
+        handle_server_requests(&mut session);
     }
 }
 
 /// Pops, replies to requests, and acknowledges.
-fn pop(mut session: Session<'_>) {
-    let (team, group) = (session.team, format!("{}-pop", session.team));
-    while session.world.goes_on_after(200) {
+fn pop(mut session: RemotingSession<'_>) {
+    let team = session.team;
+    let group = format!("{}-pop", session.team);
+    while session.context.is_running_after(200) {
         let broker = *session.random.pick(&BROKERS);
-        let of_group = [("consumerGroup", &*group), ("topic", team), ("queueId", "-1")];
+        let group_fields = [("consumerGroup", &*group), ("topic", team), ("queueId", "-1")];
         let limits = [("maxMsgNums", "32"), ("invisibleTime", "10000"), ("initMode", "0")];
-        let popped = session.ok(broker, POP, &[of_group, limits].concat(), b"");
-        for message in popped.iter().flat_map(|popped| stored(&popped.body)) {
-            session.world.ledger().consume(team, "pop", &text(&message.body));
-            if let Some(waiting) = message.properties.get("REPLY_TO_CLIENT") {
-                let own = properties(&[("REPLY_TO_CLIENT", waiting)]);
+        let popped = session.call_ok(broker, POP, &[group_fields, limits].concat(), b"");
+        for message in popped.iter().flat_map(|popped| decode_messages(&popped.body)) {
+            session.context.ledger().record_consumed(team, "pop", &body_text(&message.body));
+            if let Some(requester) = message.properties.get("REPLY_TO_CLIENT") {
+                let props = encode_properties(&[("REPLY_TO_CLIENT", requester)]);
                 session.call(
                     broker,
                     REPLY,
-                    &[("b", "default_REPLY_TOPIC"), ("f", "0"), ("i", &own)],
+                    &[("b", "default_REPLY_TOPIC"), ("f", "0"), ("i", &props)],
                     &message.body,
                 );
             }
-            let receipt = [of_group[0], ("extraInfo", &message.properties["POP_CK"])];
-            if session.ok(broker, ACK, &receipt, b"").is_none() {
+            let receipt = [group_fields[0], ("extraInfo", &message.properties["POP_CK"])];
+            if session.call_ok(broker, ACK, &receipt, b"").is_none() {
                 break;
             }
         }
-        serve_gateways(&mut session);
+        handle_server_requests(&mut session);
     }
 }
 
 /// Competes for all queues with the other consumer, as both do while their lists of members differ.
-fn consume_in_order(mut session: Session<'_>) {
-    while session.world.goes_on_after(100) {
-        let place @ (team, broker, queue) = any_place(&mut session);
+fn consume_in_order(mut session: RemotingSession<'_>) {
+    while session.context.is_running_after(100) {
+        let team_queue @ (team, broker, queue) = random_queue(&mut session);
         let queue = json!({ "brokerName": broker, "queueId": queue, "topic": team });
         let lock = json!({ "consumerGroup": format!("{team}-orderly"), "clientId": session.id, "mqSet": [queue] });
-        let (lock, asked_at) = (lock.to_string(), Instant::now());
+        let lock = lock.to_string();
+        let requested_at = Instant::now();
         let is_locked = session
-            .ok(broker, LOCK, &[], lock.as_bytes())
-            .is_some_and(|answer| answer.json()["lockOKMQSet"] != json!([]));
-        if is_locked || session.world.strikes(Planted::LocalLocks) {
-            let (from, trusted) = (Instant::now(), asked_at + TRUSTED);
-            consume_locked(&mut session, place, trusted);
-            let (client, until) = (session.id, Instant::now().min(trusted));
-            session.world.ledger().tenures.extend((from < until).then_some(Tenure {
-                place,
-                client,
-                from,
-                until,
-            }));
+            .call_ok(broker, LOCK, &[], lock.as_bytes())
+            .is_some_and(|response| response.json()["lockOKMQSet"] != json!([]));
+        if is_locked || session.context.hits_bug(PlantedBug::LocalLocks) {
+            let from = Instant::now();
+            let valid_until = requested_at + LOCK_VALIDITY;
+            consume_locked(&mut session, team_queue, valid_until);
+            let client = session.id;
+            let until = Instant::now().min(valid_until);
+            session.context.ledger().lock_intervals.extend(
+                (from < until).then_some(LockInterval { queue: team_queue, client, from, until }),
+            );
             session.call(broker, UNLOCK, &[], lock.as_bytes());
         }
-        serve_gateways(&mut session);
+        handle_server_requests(&mut session);
     }
 }
 
 fn consume_locked(
-    session: &mut Session<'_>,
-    place @ (team, broker, queue): Place,
-    trusted: Instant,
+    session: &mut RemotingSession<'_>,
+    team_queue @ (team, broker, queue): TeamQueue,
+    valid_until: Instant,
 ) -> Option<()> {
-    let (group, queue) = (format!("{team}-orderly"), queue.to_string());
-    let of_queue = [("consumerGroup", &*group), ("topic", team), ("queueId", &queue)];
-    let start =
-        if session.world.strikes(Planted::OfflineIsDeleted) { MAX_OFFSET } else { QUERY_OFFSET };
-    let mut offset = session.ok(broker, start, &of_queue, b"")?.number("offset").to_string();
+    let group = format!("{team}-orderly");
+    let queue = queue.to_string();
+    let queue_fields = [("consumerGroup", &*group), ("topic", team), ("queueId", &queue)];
+    let start = if session.context.hits_bug(PlantedBug::OfflineIsDeleted) {
+        MAX_OFFSET
+    } else {
+        QUERY_OFFSET
+    };
+    let mut offset =
+        session.call_ok(broker, start, &queue_fields, b"")?.number("offset").to_string();
     for _ in 0..session.random.between(1, 4) {
         let pull = [
             ("queueOffset", &*offset),
@@ -178,61 +199,68 @@ fn consume_locked(
             ("commitOffset", &offset),
             ("suspendTimeoutMillis", "300"),
         ];
-        let pulled = session.call(broker, PULL, &[&of_queue[..], &pull].concat(), b"")?;
-        (Instant::now() < trusted && pulled.fields.contains_key("nextBeginOffset")).then_some(())?;
-        for message in stored(&pulled.body) {
-            let (mut ledger, body) = (session.world.ledger(), text(&message.body));
-            if ledger.consume(team, "orderly", &body) {
-                ledger.ordered.entry(place).or_default().push(body);
+        let pulled = session.call(broker, PULL, &[&queue_fields[..], &pull].concat(), b"")?;
+        (Instant::now() < valid_until && pulled.fields.contains_key("nextBeginOffset"))
+            .then_some(())?;
+        for message in decode_messages(&pulled.body) {
+            let mut ledger = session.context.ledger();
+            let body = body_text(&message.body);
+            if ledger.record_consumed(team, "orderly", &body) {
+                ledger.ordered.entry(team_queue).or_default().push(body);
             }
         }
         offset = pulled.number("nextBeginOffset").to_string();
     }
     session
-        .call(broker, COMMIT, &[&of_queue[..], &[("commitOffset", &*offset)]].concat(), b"")
+        .call(broker, COMMIT, &[&queue_fields[..], &[("commitOffset", &*offset)]].concat(), b"")
         .map(drop)
 }
 
-/// Sends, receives, and acknowledges, each at any gateway.
-fn use_grpc(world: &World, mut random: Random) {
-    let mut connections: [Option<Grpc>; 2] = [None, None];
-    let mut call = |method: &str, request: &Fields| {
+/// Sends, receives, and acknowledges, each at a random gateway.
+fn run_grpc_client(context: &FaultRunContext, mut random: SeededRng) {
+    let mut connections: [Option<GrpcTestClient>; 2] = [None, None];
+    let mut call = |method: &str, request: &ProtoMessage| {
         let at = random.index(2);
-        let address = SocketAddr::new(world.gateways[at].ip(), GRPC_PORT);
+        let address = SocketAddr::new(context.gateways[at].ip(), GRPC_PORT);
         let mut connection =
-            connections[at].take().or_else(|| Grpc::try_connect(address, "host@1"))?;
-        let answer = connection.try_call(method, request, TIMEOUT)?;
+            connections[at].take().or_else(|| GrpcTestClient::try_connect(address, "host@1"))?;
+        let response = connection.try_call(method, request, TIMEOUT)?;
         connections[at] = Some(connection);
-        answer.ok().filter(|parts| {
-            parts.first().is_some_and(|first| first.get_part(1).get_number(1) == GRPC_OK)
+        response.ok().filter(|parts| {
+            parts.first().is_some_and(|first| first.nested_at(1).number_at(1) == GRPC_OK)
         })
     };
-    let queue = Fields::new().name(1, "grpc");
-    let invisible = Fields::new().number(1, 10);
-    let receive = Fields::new()
-        .name(1, "grpc")
-        .part(2, &queue)
+    let queue = ProtoMessage::new().resource(1, "grpc");
+    let invisible = ProtoMessage::new().number(1, 10);
+    let receive = ProtoMessage::new()
+        .resource(1, "grpc")
+        .nested(2, &queue)
         .number(4, 32)
-        .part(5, &invisible)
-        .part(7, &Fields::new());
-    for number in (1..).take_while(|_| world.goes_on_after(200)) {
+        .nested(5, &invisible)
+        .nested(7, &ProtoMessage::new());
+    for number in (1..).take_while(|_| context.is_running_after(200)) {
         let body = format!("grpc:{number}");
-        let message =
-            Fields::new().name(1, "grpc").part(3, &Fields::new().text(3, &body)).text(4, &body);
-        if world.produces.load(Relaxed)
-            && call("SendMessage", &Fields::new().part(1, &message)).is_some()
+        let message = ProtoMessage::new()
+            .resource(1, "grpc")
+            .nested(3, &ProtoMessage::new().text(3, &body))
+            .text(4, &body);
+        if context.is_producing.load(Relaxed)
+            && call("SendMessage", &ProtoMessage::new().nested(1, &message)).is_some()
         {
-            let mut ledger = world.ledger();
-            ledger.saw("grpc", "send", &body);
+            let mut ledger = context.ledger();
+            ledger.record_operation("grpc", "send", &body);
             ledger.acknowledged.insert(body, None);
         }
         for message in
-            call("ReceiveMessage", &receive).iter().flatten().flat_map(|part| part.get_parts(2))
+            call("ReceiveMessage", &receive).iter().flatten().flat_map(|part| part.repeated_at(2))
         {
-            world.ledger().consume("grpc", "receive", &message.get_text(4));
-            let entry = Fields::new().text(2, message.get_part(3).get_text(12));
-            if call("AckMessage", &Fields::new().name(1, "grpc").name(2, "grpc").part(3, &entry))
-                .is_none()
+            context.ledger().record_consumed("grpc", "receive", &message.text_at(4));
+            let entry = ProtoMessage::new().text(2, message.nested_at(3).text_at(12));
+            if call(
+                "AckMessage",
+                &ProtoMessage::new().resource(1, "grpc").resource(2, "grpc").nested(3, &entry),
+            )
+            .is_none()
             {
                 break;
             }

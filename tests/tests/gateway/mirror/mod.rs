@@ -1,65 +1,66 @@
 //! `ringmq mirror` and its check, with a mock of RocketMQ or a gateway as the source. `tests/interop` has
 //! real sources.
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+#![allow(clippy::unwrap_used)] // A panic fails the test.
 
 mod source;
 
 use ringmq::{GroupSpec, Message, Queue, TopicSpec};
-use ringmq_tests::cli::{self, Ran, ringmq};
-use ringmq_tests::mirror::{CheckReport, batch};
-use ringmq_tests::site::{Site, read_topic};
+use ringmq_tests::cli::{self, CommandOutput, ringmq};
+use ringmq_tests::mirror::{MirrorCheckReport, encode_batch};
+use ringmq_tests::test_cluster::{TestCluster, read_topic};
 use serde_json::json;
-use source::{MockSource, SourceState, stored_ms};
+use source::{MockSource, MockSourceState, stored_ms};
 use std::net::SocketAddr;
 
-const LEVELS: &str = "SCHEDULE_TOPIC_XXXX";
-const HALVES: &str = "RMQ_SYS_TRANS_HALF_TOPIC";
-const FOR_T: &str = "REAL_TOPIC=t REAL_QID=0";
+const SCHEDULE_TOPIC: &str = "SCHEDULE_TOPIC_XXXX";
+const HALF_TOPIC: &str = "RMQ_SYS_TRANS_HALF_TOPIC";
+const REAL_TOPIC_T: &str = "REAL_TOPIC=t REAL_QID=0";
 
-/// The cluster that gets the copies.
-struct Migration {
-    site: Site,
+/// The target cluster of a mirror, and the address of its source.
+struct MirrorFixture {
+    site: TestCluster,
     from: SocketAddr,
 }
 
-fn site() -> Site {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &["--shards=1"]);
+fn start_target() -> TestCluster {
+    let dir = tempfile::tempdir().unwrap();
+    let site = TestCluster::new(dir.path(), &["--shards=1"]);
     site.run(async |_| {});
-    site.owning(folder)
+    site.with_temp_dir(dir)
 }
 
-impl Migration {
-    /// Fills a mock, and copies it once.
-    fn of(fill: impl FnOnce(&mut SourceState)) -> (Migration, MockSource) {
-        let site = site();
+impl MirrorFixture {
+    /// Fills a mock source, and mirrors it once.
+    fn from_mock(fill: impl FnOnce(&mut MockSourceState)) -> (MirrorFixture, MockSource) {
+        let site = start_target();
         let source = MockSource::start(site.runtime());
         fill(&mut source.state());
-        let migration = Migration { site, from: source.address };
-        migration.copy("");
+        let migration = MirrorFixture { site, from: source.address };
+        migration.run_mirror("");
         (migration, source)
     }
 
-    fn copy(&self, flags: &str) -> Ran {
+    fn run_mirror(&self, flags: &str) -> CommandOutput {
         let line = format!("mirror {} --until-end {flags}", self.from);
-        let ran = ringmq(&self.site.namesrv(), line.trim_end());
-        assert_eq!(ran.code, Some(0), "{ran:?}");
-        ran
+        let output = ringmq(&self.site.namesrv(), line.trim_end());
+        assert_eq!(output.code, Some(0), "{output:?}");
+        output
     }
 
-    /// Checks, and expects exactly these findings to block.
+    /// Runs `ringmq mirror check`, and expects exactly these findings to block.
     #[track_caller]
-    fn check(&self, flags: &str, blocking: &[(&str, u64)]) -> CheckReport {
+    fn check(&self, flags: &str, blocking: &[(&str, u64)]) -> MirrorCheckReport {
         let line = format!("{} --wait 0s {flags}", self.from);
-        let report = CheckReport::run(&self.site.namesrv(), line.trim_end());
-        assert_eq!(Vec::from_iter(report.blocking()), blocking, "{}", report.0);
+        let report = MirrorCheckReport::run(&self.site.namesrv(), line.trim_end());
+        assert_eq!(Vec::from_iter(report.blocking_counts()), blocking, "{}", report.0);
         assert_eq!(report.is_safe(), blocking.is_empty());
         report
     }
 
-    /// Expects every place to be copied or empty. The check of the first step needs no quiet time.
+    /// Expects every category in the report's `places` to be copied or empty. Uses `--before
+    /// consumers`, which needs no quiet period.
     #[track_caller]
-    fn expect_complete(&self) -> CheckReport {
+    fn expect_complete(&self) -> MirrorCheckReport {
         let report = self.check("--before consumers", &[]);
         assert_eq!(
             report.places("left_behind") + &report.places("cannot_tell"),
@@ -72,7 +73,7 @@ impl Migration {
 
     /// Runs the command that a report advises.
     #[track_caller]
-    fn follow(&self, report: &CheckReport) {
+    fn follow_advice(&self, report: &MirrorCheckReport) {
         let findings = report.0["findings"].to_string();
         let command = findings.split('`').find_map(|part| part.strip_prefix("ringmq ")).unwrap();
         cli::json(&self.site.namesrv(), &format!("{command} --yes"));
@@ -92,113 +93,117 @@ impl Migration {
 
 #[test]
 fn timers_and_pops_that_the_source_does_not_list_block_until_it_has_delivered_them() {
-    let (migration, source) = Migration::of(|source| {
+    let (migration, source) = MirrorFixture::from_mock(|source| {
         source.settings = "timerWheelEnable=true".into();
-        source.store("rmq_sys_wheel_timer", 0, "1", FOR_T);
-        source.body(28)["table"] = json!({ "timerCongestNum": "26", "timerOffsetBehind": "0" });
-        source.body(61)["timingCount"] =
+        source.store("rmq_sys_wheel_timer", 0, "1", REAL_TOPIC_T);
+        source.response_body(28)["table"] =
+            json!({ "timerCongestNum": "26", "timerOffsetBehind": "0" });
+        source.response_body(61)["timingCount"] =
             json!({ "t": { "count": 25 }, "rmq_sys_REVIVE_LOG_trade": { "count": 1 } });
     });
     let report = migration.check("", &[("popped-messages", 1), ("timers", 25)]);
     assert_eq!(report.places("left_behind"), "timers");
     assert_eq!(report.places("cannot_tell"), "popped-messages");
     // The counts by topic can be too low, or too high.
-    source.state().body(28)["table"]["timerOffsetBehind"] = "2".into();
+    source.state().response_body(28)["table"]["timerOffsetBehind"] = "2".into();
     migration.check("--accept popped-messages", &[("timers", 27)]);
-    source.state().body(61)["timingCount"] = json!({ "other": { "count": 100 } });
+    source.state().response_body(61)["timingCount"] = json!({ "other": { "count": 100 } });
     migration.check("--topic t --accept popped-messages", &[("timers", 28)]);
-    source.state().body(28)["table"] = json!({ "timerCongestNum": "0", "timerOffsetBehind": "0" });
+    source.state().response_body(28)["table"] =
+        json!({ "timerCongestNum": "0", "timerOffsetBehind": "0" });
     migration.expect_complete();
 }
 
 #[test]
 fn delay_levels_that_the_source_does_not_list_block_until_it_has_delivered_them() {
-    let (migration, source) = Migration::of(|source| {
+    let (migration, source) = MirrorFixture::from_mock(|source| {
         source.settings = format!("messageDelayLevel={}6h 1d", "1s ".repeat(18));
-        source.list(LEVELS, 18);
-        [17, 18, 19, 19].into_iter().for_each(|queue| source.store(LEVELS, queue, "1", FOR_T));
+        source.declare_topic(SCHEDULE_TOPIC, 18);
+        [17, 18, 19, 19]
+            .into_iter()
+            .for_each(|queue| source.store(SCHEDULE_TOPIC, queue, "1", REAL_TOPIC_T));
     });
-    assert!(migration.check("", &[("delay-levels", 3)]).says("--delay-levels \"1s 1s"));
-    source.state().body(45)["offsetTable"] = json!({ "19": 1, "20": 2 });
+    assert!(migration.check("", &[("delay-levels", 3)]).mentions("--delay-levels \"1s 1s"));
+    source.state().response_body(45)["offsetTable"] = json!({ "19": 1, "20": 2 });
     assert_eq!(migration.expect_complete().places("copied"), "delay-levels,offsets");
-    // As up to 4.7.0.
-    source.state().list(LEVELS, 0);
+    // RocketMQ up to 4.7.0 does not list the schedule topic's queues.
+    source.state().declare_topic(SCHEDULE_TOPIC, 0);
     migration.check("", &[("delay-levels", 1)]);
 }
 
 #[test]
-fn an_idle_producer_is_named_and_a_source_that_cannot_list_it_is_not_asked() {
-    let (migration, source) = Migration::of(|source| {
+fn an_idle_producer_is_reported_and_a_source_that_cannot_list_it_is_not_queried() {
+    let (migration, source) = MirrorFixture::from_mock(|source| {
         source.store("t", 0, "1", "");
         let producers = json!([{ "remoteIP": "/127.0.0.9:4711" }]);
-        source.body(328)["data"] =
+        source.response_body(328)["data"] =
             json!({ "nightly": producers, "CLIENT_INNER_PRODUCER": producers });
     });
     let report = migration.check("", &[("producers", 1)]);
-    assert!(report.says("group nightly are connected to broker r, from 127.0.0.9:4711"));
+    assert!(report.mentions("group nightly are connected to broker r, from 127.0.0.9:4711"));
     assert_eq!(report.0["topics"][0]["newest_stored_ms"], stored_ms());
-    // 4.8.0 never responds to a request that it does not know.
+    // RocketMQ 4.8.0 never responds to a request that it does not know.
     source.state().version = 373;
     source.state().bodies.remove(&328);
-    source.state().unknown.clear();
+    source.state().unknown_codes.clear();
     assert_eq!(migration.check("", &[("producers", 1)]).places("cannot_tell"), "producers");
-    assert!(source.state().unknown.is_empty());
+    assert!(source.state().unknown_codes.is_empty());
 }
 
 #[test]
 fn stored_batches_arrive_as_their_messages() {
-    let store = |source: &mut SourceState, bodies: [&str; 3]| {
-        source.store_record(("t".into(), 0), 64 | 128, 3, &batch(&bodies), "UNIQ_KEY=batch");
+    let store = |source: &mut MockSourceState, bodies: [&str; 3]| {
+        source.store_record(("t".into(), 0), 64 | 128, 3, &encode_batch(&bodies), "UNIQ_KEY=batch");
     };
-    let (migration, source) = Migration::of(|source| {
+    let (migration, source) = MirrorFixture::from_mock(|source| {
         store(source, ["1", "2", "3"]);
         source.commit("g", "t", 2);
     });
     store(&mut source.state(), ["4", "5", "6"]);
-    migration.copy("");
+    migration.run_mirror("");
     assert_eq!(migration.unconsumed("t"), ["3", "4", "5", "6"]);
     assert_eq!(migration.expect_complete().0["findings"], json!([]));
 }
 
 #[test]
 fn a_backlog_whose_copies_are_gone_blocks_until_it_is_consumed_in_the_source() {
-    let (migration, source) = Migration::of(|source| {
+    let (migration, source) = MirrorFixture::from_mock(|source| {
         ["1", "2", "3"].iter().for_each(|body| source.store("t", 0, body, ""));
         source.commit("g", "t", 1);
     });
     assert_eq!(ringmq(&migration.site.namesrv(), "topic purge t --yes").code, Some(0));
     source.state().store("t", 0, "4", "");
-    migration.copy("");
+    migration.run_mirror("");
     migration.check("--before consumers", &[("offsets", 2)]);
     source.state().commit("g", "t", 3);
-    migration.copy("");
+    migration.run_mirror("");
     migration.expect_complete();
 }
 
 #[test]
 fn an_offset_in_a_dead_letter_topic_is_reported_before_its_consumers_move() {
-    let (migration, source) = Migration::of(|source| {
-        source.list("%DLQ%g", 1);
+    let (migration, source) = MirrorFixture::from_mock(|source| {
+        source.declare_topic("%DLQ%g", 1);
         (0..8).for_each(|number| source.store("%DLQ%g", 0, &number.to_string(), "RETRY_TOPIC=t"));
-        source.group("repair");
+        source.group_config("repair");
         source.commit("repair", "%DLQ%g", 5);
         source.commit("g", "%RETRY%g", 2);
     });
     let report = migration.check("--before consumers", &[("dead-letter-offsets", 5)]);
     assert_eq!(report.places("copied"), "dead-letters,offsets");
-    migration.follow(&report);
-    let letters = Queue::new("%DLQ%g", "broker-a", 0);
+    migration.follow_advice(&report);
+    let dlq = Queue::new("%DLQ%g", "broker-a", 0);
     let committed = migration
         .site
-        .run(async |client| client.group_access("repair").committed(&letters).await.unwrap());
+        .run(async |client| client.group_access("repair").committed(&dlq).await.unwrap());
     assert_eq!(committed, Some(0));
     source.state().commit("repair", "%DLQ%g", 0);
     migration.check("--before consumers", &[("dead-letter-offsets", 1)]);
 }
 
 #[test]
-fn what_stays_behind_blocks_until_each_place_is_accepted_by_name() {
-    let (migration, source) = Migration::of(|source| {
+fn uncopied_data_blocks_until_each_category_is_accepted_by_name() {
+    let (migration, source) = MirrorFixture::from_mock(|source| {
         source.settings = "enableLmq=true\nmessageStorePlugIn=Tiered\nmessageDelayLevel=1h".into();
         for topic in [
             "trade",
@@ -207,22 +212,22 @@ fn what_stays_behind_blocks_until_each_place_is_accepted_by_name() {
             "rmq_sys_new",
             "%DLQ%gone",
         ] {
-            source.list(topic, 1);
+            source.declare_topic(topic, 1);
             source.store(topic, 0, "1", "");
         }
         source.commit("g", "trade", 0);
         source.store("t", 0, "1", "INNER_MULTI_DISPATCH=%LMQ%dev1 INNER_MULTI_QUEUE_OFFSET=0");
         source.store("t", 3, "2", "");
-        source.body(21)["topicQueueMappingDetailMap"]["t"] = json!({});
-        source.group("everywhere");
-        source.list("%RETRY%everywhere", 1);
-        source.list("%DLQ%g", 1)["perm"] = 2.into();
+        source.response_body(21)["topicQueueMappingDetailMap"]["t"] = json!({});
+        source.group_config("everywhere");
+        source.declare_topic("%RETRY%everywhere", 1);
+        source.declare_topic("%DLQ%g", 1)["perm"] = 2.into();
         source.store("%DLQ%g", 0, "1", "RETRY_TOPIC=t");
         // Two messages of a batch have failed in the same millisecond.
-        source.list(LEVELS, 18);
+        source.declare_topic(SCHEDULE_TOPIC, 18);
         for body in ["1", "2"] {
             source.store(
-                LEVELS,
+                SCHEDULE_TOPIC,
                 0,
                 body,
                 "UNIQ_KEY=batch REAL_TOPIC=%RETRY%g REAL_QID=0 RETRY_TOPIC=t",
@@ -230,10 +235,10 @@ fn what_stays_behind_blocks_until_each_place_is_accepted_by_name() {
         }
     });
     assert_eq!(migration.unconsumed("trade"), ["1"], "a topic with the cluster's name");
-    // Their flags say that they are compressed, and they are not.
+    // These records are flagged as compressed, but are not.
     source.state().store_record(("t".into(), 0), 1, 1, b"3", "");
-    source.state().store_record((LEVELS.into(), 0), 1, 1, b"4", FOR_T);
-    migration.copy("--skip-invalid");
+    source.state().store_record((SCHEDULE_TOPIC.into(), 0), 1, 1, b"4", REAL_TOPIC_T);
+    migration.run_mirror("--skip-invalid");
     let blocking = [
         ("broadcast-offsets", 1),
         ("dead-letters", 1),
@@ -250,44 +255,45 @@ fn what_stays_behind_blocks_until_each_place_is_accepted_by_name() {
         ("traces", 1),
     ];
     let names = blocking.map(|(name, _)| name);
-    let refused = migration.check("", &blocking);
+    let blocked = migration.check("", &blocking);
     migration.check(&format!("--accept {}", names[1..].join(",")), &blocking[..1]);
     let all = format!("--accept {}", names.join(","));
-    assert_eq!(migration.check(&all, &[]).0["places"], refused.0["places"]);
+    assert_eq!(migration.check(&all, &[]).0["places"], blocked.0["places"]);
 
     // Neither a backlog nor an offline broker can be accepted.
     source.state().store("t", 0, "5", "");
     migration.check(&all, &[("behind", 1)]);
-    source.state().body(106)["brokerAddrTable"]["r"]["brokerAddrs"] = json!({});
+    source.state().response_body(106)["brokerAddrTable"]["r"]["brokerAddrs"] = json!({});
     let offline = migration.check(&all, &[("offline", 1)]);
     assert_eq!(offline.places("empty") + &offline.places("copied"), "");
     let manual = include_str!("../../../../docs/operating/migration.md");
     for place in offline.places("cannot_tell").split(',') {
         assert!(manual.contains(&format!("`{place}`")), "the manual lacks {place}");
     }
-    let ran =
+    let output =
         ringmq(&migration.site.namesrv(), &format!("mirror check {} --accept all", source.address));
-    assert!(ran.code == Some(2) && ran.err.contains("hidden-queues"), "{ran:?}");
+    assert!(output.code == Some(2) && output.stderr.contains("hidden-queues"), "{output:?}");
 }
 
 #[test]
 fn a_group_with_an_invalid_name_is_skipped_and_reported() {
-    let (migration, _source) = Migration::of(|source| {
+    let (migration, _source) = MirrorFixture::from_mock(|source| {
         source.store("t", 0, "1", "");
-        source.group(&"g".repeat(130));
-        source.group("order.service");
+        source.group_config(&"g".repeat(130));
+        source.group_config("order.service");
         source.commit("order.service", "t", 1);
     });
-    assert!(migration.copy("").err.contains("order.service"));
+    assert!(migration.run_mirror("").stderr.contains("order.service"));
     assert_eq!(migration.unconsumed("t"), ["1"]);
-    assert!(migration.check("", &[("skipped-groups", 2)]).says("at most 120"));
+    assert!(migration.check("", &[("skipped-groups", 2)]).mentions("at most 120"));
     migration.check("--topic t", &[("skipped-groups", 1)]);
 }
 
 #[test]
 fn the_orderly_setting_of_a_group_is_copied_and_followed() {
-    let (migration, source) =
-        Migration::of(|source| source.group("g")["consumeMessageOrderly"] = true.into());
+    let (migration, source) = MirrorFixture::from_mock(|source| {
+        source.group_config("g")["consumeMessageOrderly"] = true.into()
+    });
     let is_orderly = || {
         migration
             .site
@@ -295,49 +301,50 @@ fn the_orderly_setting_of_a_group_is_copied_and_followed() {
     };
     assert!(is_orderly());
     for orderly in [false, true] {
-        source.state().group("g")["consumeMessageOrderly"] = orderly.into();
-        migration.copy("");
+        source.state().group_config("g")["consumeMessageOrderly"] = orderly.into();
+        migration.run_mirror("");
         assert_eq!(is_orderly(), orderly);
     }
     // A new broker, whose name comes first, has created the group with defaults.
     let added = MockSource::start(migration.site.runtime());
-    source.state().body(106)["brokerAddrTable"]["a"] =
+    source.state().response_body(106)["brokerAddrTable"]["a"] =
         json!({ "cluster": "trade", "brokerAddrs": { "0": added.address.to_string() } });
-    migration.copy("");
+    migration.run_mirror("");
     assert!(is_orderly());
 }
 
 #[test]
 fn a_group_that_is_orderly_only_in_the_source_blocks_its_consumers() {
-    let (migration, source) = Migration::of(|_| {});
+    let (migration, source) = MirrorFixture::from_mock(|_| {});
     for group in ["g", "new"] {
-        source.state().group(group)["consumeMessageOrderly"] = true.into();
+        source.state().group_config(group)["consumeMessageOrderly"] = true.into();
     }
-    assert!(migration.check("--before consumers", &[("order", 2)]).says("start the mirror"));
-    migration.copy("");
-    // The mirror leaves alone what was changed here.
+    assert!(migration.check("--before consumers", &[("order", 2)]).mentions("start the mirror"));
+    migration.run_mirror("");
+    // The mirror does not overwrite a setting that was changed in the target.
     cli::json(&migration.site.namesrv(), "group alter g --orderly off");
-    migration.copy("");
-    migration.follow(&migration.check("--before consumers", &[("order", 1)]));
+    migration.run_mirror("");
+    migration.follow_advice(&migration.check("--before consumers", &[("order", 1)]));
     migration.expect_complete();
 }
 
 #[test]
 fn a_source_that_does_not_list_commits_decides_transactions_in_its_next_round() {
-    let (migration, source) =
-        Migration::of(|source| (0..3).for_each(|_| source.store(HALVES, 0, "1", FOR_T)));
+    let (migration, source) = MirrorFixture::from_mock(|source| {
+        (0..3).for_each(|_| source.store(HALF_TOPIC, 0, "1", REAL_TOPIC_T))
+    });
     // The half messages are listed from the first round on.
     for queues in [0, 1] {
-        source.state().list(HALVES, queues);
+        source.state().declare_topic(HALF_TOPIC, queues);
         let report = migration.check("--before producers", &[("open-transactions", 3)]);
         assert_eq!(report.places("cannot_tell"), "open-transactions");
-        assert!(report.says("next check-back round decides, within 60 s"));
+        assert!(report.mentions("next check-back round decides, within 60 s"));
     }
-    source.state().commit("CID_RMQ_SYS_TRANS", HALVES, 3);
+    source.state().commit("CID_RMQ_SYS_TRANS", HALF_TOPIC, 3);
     migration.expect_complete();
 
-    source.state().commit("CID_RMQ_SYS_TRANS", HALVES, 0);
-    source.state().list("RMQ_SYS_TRANS_OP_HALF_TOPIC", 1);
+    source.state().commit("CID_RMQ_SYS_TRANS", HALF_TOPIC, 0);
+    source.state().declare_topic("RMQ_SYS_TRANS_OP_HALF_TOPIC", 1);
     source.state().store("RMQ_SYS_TRANS_OP_HALF_TOPIC", 0, "0,2,", "");
     assert_eq!(
         migration.check("", &[("open-transactions", 1)]).places("left_behind"),
@@ -347,7 +354,7 @@ fn a_source_that_does_not_list_commits_decides_transactions_in_its_next_round() 
 
 #[test]
 fn a_gateway_is_a_source_of_messages_and_offsets() {
-    let old = super::gateway_site(&[]);
+    let old = super::gateway_cluster(&[]);
     old.run(async |client| {
         client.admin().create_group(GroupSpec::new("g")).await.unwrap();
         let producer = client.producer("p").build().await.unwrap();
@@ -361,10 +368,10 @@ fn a_gateway_is_a_source_of_messages_and_offsets() {
             client.group_access("g").commit(&queue, 1).await.unwrap();
         }
     });
-    let migration = Migration { site: site(), from: old.gateway().address() };
-    migration.copy("--topic t");
+    let migration = MirrorFixture { site: start_target(), from: old.gateway().address() };
+    migration.run_mirror("--topic t");
     assert_eq!(migration.unconsumed("t"), ["2", "3"]);
-    migration.copy("");
+    migration.run_mirror("");
     let report = migration.check("--before consumers --accept broadcast-offsets", &[]);
     assert_eq!(report.places("copied"), "messages,offsets");
     let hidden = "hidden-queues,delay-levels,timers,retries,popped-messages,open-transactions,broadcast-offsets";

@@ -2,7 +2,7 @@
 //!
 //! Like RocketMQ, it reports the offsets of any queue, and serves pulls only from the queues that it lists.
 
-use ringmq_tests::runtime::Runtime;
+use ringmq_tests::runtime::TestRuntime;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::io;
@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-/// When every message was stored. It is in the future, so delayed ones wait.
+/// The store timestamp of every message. It is in the future, so delayed messages are not due.
 pub(super) fn stored_ms() -> u64 {
     static STORED_MS: std::sync::LazyLock<u64> = std::sync::LazyLock::new(|| {
         std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64 + 3_600_000
@@ -19,42 +19,42 @@ pub(super) fn stored_ms() -> u64 {
     *STORED_MS
 }
 
-/// The records of a queue, with the offset behind each.
-type Records = Vec<(u64, Vec<u8>)>;
+/// The records of a queue, each with the offset that follows it.
+type QueueRecords = Vec<(u64, Vec<u8>)>;
 
 #[derive(Default)]
-pub(super) struct SourceState {
+pub(super) struct MockSourceState {
     pub(super) version: u32,
     pub(super) settings: String,
-    /// The responses with JSON, by the code of the request.
+    /// JSON response bodies, by request code.
     pub(super) bodies: BTreeMap<u64, Value>,
-    /// The codes of the requests that it did not know.
-    pub(super) unknown: Vec<u64>,
-    queues: BTreeMap<(String, u64), Records>,
+    /// The request codes that the mock received and does not support.
+    pub(super) unknown_codes: Vec<u64>,
+    queues: BTreeMap<(String, u64), QueueRecords>,
 }
 
-impl SourceState {
-    pub(super) fn body(&mut self, code: u64) -> &mut Value {
+impl MockSourceState {
+    pub(super) fn response_body(&mut self, code: u64) -> &mut Value {
         self.bodies.entry(code).or_default()
     }
 
-    pub(super) fn list(&mut self, topic: &str, queues: u32) -> &mut Value {
-        let config = &mut self.body(21)["topicConfigTable"][topic];
+    pub(super) fn declare_topic(&mut self, topic: &str, queues: u32) -> &mut Value {
+        let config = &mut self.response_body(21)["topicConfigTable"][topic];
         *config = json!({ "readQueueNums": queues, "writeQueueNums": queues, "perm": 6 });
         config
     }
 
-    pub(super) fn group(&mut self, name: &str) -> &mut Value {
-        let config = &mut self.body(201)["subscriptionGroupTable"][name];
+    pub(super) fn group_config(&mut self, name: &str) -> &mut Value {
+        let config = &mut self.response_body(201)["subscriptionGroupTable"][name];
         config["groupName"] = name.into();
         config
     }
 
     pub(super) fn commit(&mut self, group: &str, topic: &str, offset: u64) {
-        self.body(43)["offsetTable"][format!("{topic}@{group}")] = json!({ "0": offset });
+        self.response_body(43)["offsetTable"][format!("{topic}@{group}")] = json!({ "0": offset });
     }
 
-    /// `properties` are written as `a=1 b=2`.
+    /// Stores a message. `properties` are written as `a=1 b=2`.
     pub(super) fn store(&mut self, topic: &str, queue: u64, body: &str, properties: &str) {
         self.store_record((topic.to_owned(), queue), 0, 1, body.as_bytes(), properties);
     }
@@ -68,7 +68,7 @@ impl SourceState {
         body: &[u8],
         properties: &str,
     ) {
-        let offset = self.end(&queue);
+        let offset = self.max_offset(&queue);
         let properties = properties.replace('=', "\u{1}").replace(' ', "\u{2}");
         let number = |value: u64, bytes: usize| value.to_be_bytes()[8 - bytes..].to_vec();
         let sized = |part: &[u8], bytes| [&number(part.len() as u64, bytes)[..], part].concat();
@@ -93,16 +93,16 @@ impl SourceState {
         self.queues.entry(queue).or_default().push((offset + count, record));
     }
 
-    fn end(&self, queue: &(String, u64)) -> u64 {
+    fn max_offset(&self, queue: &(String, u64)) -> u64 {
         self.queues.get(queue).and_then(|all| all.last()).map_or(0, |last| last.0)
     }
 
-    /// Code, fields and body of the response.
+    /// Returns the code, fields and body of the response.
     fn respond(&mut self, code: u64, fields: &Value) -> (u32, Value, Vec<u8>) {
         let text = |name: &str| fields[name].as_str().unwrap_or_default();
         let number = |name: &str| text(name).parse::<u64>().unwrap_or_default();
         let queue = (text("topic").to_owned(), number("queueId"));
-        let end = self.end(&queue);
+        let end = self.max_offset(&queue);
         let listed = self.bodies[&21]["topicConfigTable"][&queue.0]["readQueueNums"].as_u64();
         let success = |body: Vec<u8>| (0, json!({}), body);
         let failure = |code| (code, json!({}), Vec::new());
@@ -116,7 +116,7 @@ impl SourceState {
                 (0, json!({ "nextBeginOffset": end, "maxOffset": end }), body.collect())
             }
             26 => success(self.settings.clone().into()),
-            // By time: only the last message counts as new.
+            // Search by timestamp: only the last message counts as new.
             29 => (0, json!({ "offset": end.saturating_sub(1).to_string() }), Vec::new()),
             30 => (0, json!({ "offset": end.to_string() }), Vec::new()),
             31 => (0, json!({ "offset": "0" }), Vec::new()),
@@ -129,7 +129,7 @@ impl SourceState {
             203 => failure(206),
             _ if self.bodies.contains_key(&code) => success(self.bodies[&code].to_string().into()),
             _ => {
-                self.unknown.push(code);
+                self.unknown_codes.push(code);
                 failure(3)
             }
         }
@@ -138,21 +138,21 @@ impl SourceState {
 
 pub(super) struct MockSource {
     pub(super) address: SocketAddr,
-    state: Arc<Mutex<SourceState>>,
+    state: Arc<Mutex<MockSourceState>>,
 }
 
 impl MockSource {
     /// Serves the empty topic `t` and its group `g` until the runtime ends.
-    pub(super) fn start(runtime: &Runtime) -> MockSource {
+    pub(super) fn start(runtime: &TestRuntime) -> MockSource {
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
         let address = listener.local_addr().unwrap();
-        let mut state = SourceState { version: 441, ..SourceState::default() };
-        state.body(106)["brokerAddrTable"]["r"] =
+        let mut state = MockSourceState { version: 441, ..MockSourceState::default() };
+        state.response_body(106)["brokerAddrTable"]["r"] =
             json!({ "cluster": "trade", "brokerAddrs": { "0": address.to_string() } });
-        state.body(45)["offsetTable"] = json!({});
-        state.body(328)["data"] = json!({});
-        state.list("t", 1);
-        state.group("g");
+        state.response_body(45)["offsetTable"] = json!({});
+        state.response_body(328)["data"] = json!({});
+        state.declare_topic("t", 1);
+        state.group_config("g");
         state.commit("g", "t", 0);
         let state = Arc::new(Mutex::new(state));
         let shared = Arc::clone(&state);
@@ -164,12 +164,12 @@ impl MockSource {
         MockSource { address, state }
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, SourceState> {
+    pub(super) fn state(&self) -> MutexGuard<'_, MockSourceState> {
         self.state.lock().unwrap()
     }
 }
 
-async fn serve(mut stream: TcpStream, state: Arc<Mutex<SourceState>>) -> io::Result<()> {
+async fn serve(mut stream: TcpStream, state: Arc<Mutex<MockSourceState>>) -> io::Result<()> {
     stream.set_nodelay(true)?;
     loop {
         let mut frame = vec![0; stream.read_u32().await? as usize];

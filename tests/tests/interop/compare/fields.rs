@@ -1,14 +1,14 @@
 //! `gateway/rocketmq/fields.toml` has exactly the fields of RocketMQ's classes, and the manual's page is
 //! generated from it. `INSTA_UPDATE=always` rewrites the page.
 
-use super::{Client, GENERATED};
-use crate::reference::{Reference, java};
-use ringmq_tests::say;
+use super::{ClientProgram, GENERATED};
+use crate::reference::{ReferenceServer, java_command};
+use ringmq_tests::print_uncaptured;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-const PAGE: &str = "docs/reference/rocketmq-fields.md";
+const PAGE_PATH: &str = "docs/reference/rocketmq-fields.md";
 const INTRODUCTION: &str = "# RocketMQ's fields
 
 <!-- Generated from gateway/rocketmq/fields.toml. -->
@@ -17,7 +17,8 @@ What the gateway does with each field that [RocketMQ's clients](../clients/rocke
 the Java clients 5.5.0 (remoting) and 5.2.2 (gRPC). A *refused* field causes an error unless it has its default value.
 ";
 
-/// The fields of a class, separated by white space.
+/// The fields of a RocketMQ class, grouped by how the gateway treats them. Names are separated by
+/// whitespace.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct ClassFields {
@@ -33,32 +34,32 @@ impl ClassFields {
     }
 }
 
-fn path(file: &str) -> PathBuf {
+fn repo_path(file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file)
 }
 
-fn read(file: &str) -> String {
-    std::fs::read_to_string(path(file)).unwrap()
+fn read_repo_file(file: &str) -> String {
+    std::fs::read_to_string(repo_path(file)).unwrap()
 }
 
-/// Classes by their names, under the headings of the page.
-fn sections() -> BTreeMap<String, BTreeMap<String, ClassFields>> {
-    toml::from_str(&read("gateway/rocketmq/fields.toml")).unwrap()
+/// Loads `fields.toml`: classes by name, grouped by the page's headings.
+fn load_sections() -> BTreeMap<String, BTreeMap<String, ClassFields>> {
+    toml::from_str(&read_repo_file("gateway/rocketmq/fields.toml")).unwrap()
 }
 
 /// The request codes that the gateway has a handler for, and its RPCs.
-fn served() -> Vec<String> {
+fn supported_requests() -> Vec<String> {
     let handlers = ["mod", "admin/mod"]
-        .map(|file| read(&format!("gateway/rocketmq/src/remoting/handlers/{file}.rs")))
+        .map(|file| read_repo_file(&format!("gateway/rocketmq/src/remoting/handlers/{file}.rs")))
         .concat();
     let words: BTreeSet<&str> =
         handlers.split(|it: char| !it.is_alphanumeric() && it != '_').collect();
-    let constants = read("gateway/rocketmq/src/codec/codes.rs");
+    let constants = read_repo_file("gateway/rocketmq/src/codec/codes.rs");
     let codes = constants.lines().take_while(|line| *line != "}").filter_map(|line| {
         let (name, number) = line.split_once("const ")?.1.split_once(": i32 = ")?;
         words.contains(name).then(|| number.replace(['_', ';'], ""))
     });
-    let proto = read("gateway/rocketmq/proto/messaging.proto");
+    let proto = read_repo_file("gateway/rocketmq/proto/messaging.proto");
     let rpcs = proto.lines().filter_map(|line| line.trim().strip_prefix("rpc ")?.split('(').next());
     // The requests about users and ACLs are dispatched as a range.
     let users = (3001..=3010).map(|code: i32| code.to_string());
@@ -67,18 +68,22 @@ fn served() -> Vec<String> {
 
 #[test]
 fn every_field_of_rocketmqs_classes_is_accounted_for() {
-    let clients = Client::all_of(Reference::RocketMq);
+    let clients = ClientProgram::for_reference(ReferenceServer::RocketMq);
     let Some(client) = clients.iter().find(|client| client.kind() == GENERATED) else {
-        return say(format_args!("the client {GENERATED} is not selected"));
+        return print_uncaptured(format_args!("the client {GENERATED} is not selected"));
     };
     let home = tempfile::tempdir().unwrap();
-    let output = java(&client.built, home.path()).arg("Fields").args(served()).output().unwrap();
+    let output = java_command(&client.artifact, home.path())
+        .arg("Fields")
+        .args(supported_requests())
+        .output()
+        .unwrap();
     assert!(output.status.success(), "{output:?}");
     let printed = String::from_utf8(output.stdout).unwrap();
     let mut unlisted: BTreeSet<&str> =
         printed.lines().filter_map(|line| line.strip_prefix("= ")).collect();
     let mut surplus = Vec::new();
-    for (class, fields) in sections().values().flatten() {
+    for (class, fields) in load_sections().values().flatten() {
         let names = fields.columns().into_iter().flat_map(str::split_whitespace);
         let names = names.map(|name| format!("{class} {name}"));
         surplus.extend(names.filter(|name| !unlisted.remove(name.as_str())));
@@ -92,7 +97,7 @@ fn every_field_of_rocketmqs_classes_is_accounted_for() {
 #[test]
 fn the_page_of_fields_is_generated_from_their_list() {
     let mut page = INTRODUCTION.to_owned();
-    for (heading, classes) in sections() {
+    for (heading, classes) in load_sections() {
         page += &format!("\n## {heading}\n\n");
         page += "| class | honoured | refused | without effect on delivery | note |\n";
         page += "|---|---|---|---|---|\n";
@@ -104,7 +109,10 @@ fn the_page_of_fields_is_generated_from_their_list() {
         }
     }
     if std::env::var("INSTA_UPDATE").is_ok_and(|update| update == "always") {
-        std::fs::write(path(PAGE), &page).unwrap();
+        std::fs::write(repo_path(PAGE_PATH), &page).unwrap();
     }
-    assert!(read(PAGE) == page, "{PAGE} is outdated: run this test with INSTA_UPDATE=always");
+    assert!(
+        read_repo_file(PAGE_PATH) == page,
+        "{PAGE_PATH} is outdated: run this test with INSTA_UPDATE=always"
+    );
 }

@@ -1,6 +1,6 @@
 //! The load of `bench/peers` for a client in Rust: RingMQ's, and Iggy's in `bench/peers/iggy`.
 
-use super::protocol::{CALLERS, Request, Response, body};
+use super::protocol::{CALLERS, GeneratorRequest, GeneratorResponse, body};
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::{Buf as _, Bytes};
 use futures_util::future::{FutureExt as _, try_join, try_join_all};
@@ -20,16 +20,16 @@ pub trait Topic: Clone + Send + Sync + 'static {
     type Consumer: Consumer;
 
     async fn create(&self) -> Result<()>;
-    /// The number of its messages at the broker.
+    /// The number of messages that the broker stores in this topic.
     async fn stored(&self) -> Result<u64>;
     /// Returns when the whole batch is acknowledged.
     fn publish(&self, body: Bytes, batch: u64) -> impl Future<Output = Result<()>> + Send;
-    /// It begins with the first message.
+    /// Creates a consumer that starts at the first message.
     fn consumer(&self) -> impl Future<Output = Result<Self::Consumer>> + Send;
 }
 
 pub trait Consumer: Send {
-    /// Passes on the bodies that come next, and returns their number: 0 after [`TIMEOUT`].
+    /// Calls `each` with the next message bodies, and returns their number: 0 after [`TIMEOUT`].
     fn poll(
         &mut self,
         each: &mut (impl FnMut(&[u8]) -> Result<()> + Send),
@@ -37,49 +37,60 @@ pub trait Consumer: Send {
     fn close(self) -> impl Future<Output = Result<()>> + Send;
 }
 
-/// One thread, as in `ringmq-bench`. It also sends heartbeats while another broker is measured.
+/// A runtime with one worker thread, as in `ringmq-bench`. It also sends heartbeats while another
+/// broker is measured.
 pub fn runtime() -> Result<Runtime> {
     Ok(Builder::new_multi_thread().worker_threads(1).enable_all().build()?)
 }
 
-/// What is measured is spawned, so that it runs on the thread of the client's connections.
-pub async fn execute(topic: impl Topic, request: Request) -> Result<Response> {
-    let load = Load { topic, body: body().into() };
+/// Executes a load request. The measured work is spawned, so that it runs on the thread of the
+/// client's connections.
+pub async fn execute(topic: impl Topic, request: GeneratorRequest) -> Result<GeneratorResponse> {
+    let load = TopicLoad { topic, body: body().into() };
     match request {
-        Request::Create => load.topic.create().await.map(|()| Response::default()),
-        Request::Delete | Request::Subscribe => bail!("{request:?} is not for this broker"),
-        Request::Stored => Ok(Response::new(load.topic.stored().await?, 0, Vec::new())),
-        Request::Send { callers, batch, millis, messages_max } => {
+        GeneratorRequest::Create => {
+            load.topic.create().await.map(|()| GeneratorResponse::default())
+        }
+        GeneratorRequest::Delete | GeneratorRequest::Subscribe => {
+            bail!("{request:?} is not for this broker")
+        }
+        GeneratorRequest::CountStored => {
+            Ok(GeneratorResponse::new(load.topic.stored().await?, 0, Vec::new()))
+        }
+        GeneratorRequest::Send { callers, batch, millis, messages_max } => {
             load.send(callers, batch, Duration::from_millis(millis), messages_max).await
         }
-        Request::Read(messages) => tokio::spawn(load.read(messages)).await?,
-        Request::EndToEnd { rate, messages } => {
+        GeneratorRequest::Read(messages) => tokio::spawn(load.read(messages)).await?,
+        GeneratorRequest::EndToEnd { rate, messages } => {
             tokio::spawn(load.end_to_end(rate, messages)).await?
         }
     }
 }
 
 #[derive(Clone)]
-struct Load<T> {
+struct TopicLoad<T> {
     topic: T,
     body: Bytes,
 }
 
-impl<T: Topic> Load<T> {
+impl<T: Topic> TopicLoad<T> {
     async fn send(
         &self,
         callers: u64,
         batch: u64,
-        limit: Duration,
+        duration: Duration,
         messages_max: u64,
-    ) -> Result<Response> {
-        let (taken, begun) = (Arc::new(AtomicU64::new(0)), Instant::now());
+    ) -> Result<GeneratorResponse> {
+        let claimed = Arc::new(AtomicU64::new(0));
+        let begun = Instant::now();
         let tasks = (0..callers).map(|_| {
-            let (load, taken) = (self.clone(), Arc::clone(&taken));
+            let load = self.clone();
+            let claimed = Arc::clone(&claimed);
             tokio::spawn(async move {
-                let (mut acknowledged, mut latencies) = (0, Vec::new());
-                while begun.elapsed() < limit
-                    && taken.fetch_add(batch, Ordering::Relaxed) + batch <= messages_max
+                let mut acknowledged = 0;
+                let mut latencies = Vec::new();
+                while begun.elapsed() < duration
+                    && claimed.fetch_add(batch, Ordering::Relaxed) + batch <= messages_max
                 {
                     let sent = Instant::now();
                     load.topic.publish(load.body.clone(), batch).await?;
@@ -91,11 +102,12 @@ impl<T: Topic> Load<T> {
         });
         let ended = try_join_all(tasks).await?.into_iter();
         let (counts, latencies): (Vec<u64>, Vec<Vec<u64>>) = ended.collect::<Result<_, _>>()?;
-        Ok(Response::new(counts.iter().sum(), elapsed_ns(begun), latencies.concat()))
+        Ok(GeneratorResponse::new(counts.iter().sum(), elapsed_ns(begun), latencies.concat()))
     }
 
-    async fn read(self, messages: u64) -> Result<Response> {
-        let (mut consumer, mut first) = (self.topic.consumer().await?, None);
+    async fn read(self, messages: u64) -> Result<GeneratorResponse> {
+        let mut consumer = self.topic.consumer().await?;
+        let mut first = None;
         let receiving = receive(&mut consumer, messages, |body| {
             first.get_or_insert_with(Instant::now);
             ensure!(self.body == body, "a body is corrupt");
@@ -104,15 +116,16 @@ impl<T: Topic> Load<T> {
         let received = receiving.await?;
         let elapsed = elapsed_ns(first.context("the backlog is empty")?);
         consumer.close().await?;
-        Ok(Response::new(received, elapsed, Vec::new()))
+        Ok(GeneratorResponse::new(received, elapsed, Vec::new()))
     }
 
-    async fn end_to_end(self, rate: u64, messages: u64) -> Result<Response> {
+    async fn end_to_end(self, rate: u64, messages: u64) -> Result<GeneratorResponse> {
         let mut consumer = self.topic.consumer().await?;
         self.send(CALLERS, 1, TIMEOUT, CALLERS).await?;
         receive(&mut consumer, CALLERS, |_| Ok(())).await?;
         let (due, mut bodies) = mpsc::channel(CALLERS as usize);
-        let (body, begun) = (self.body.clone(), Instant::now());
+        let body = self.body.clone();
+        let begun = Instant::now();
         // Tokio's timers can be a millisecond late.
         let pacer = tokio::task::spawn_blocking(move || {
             (0..messages).try_for_each(|number| {
@@ -133,14 +146,14 @@ impl<T: Topic> Load<T> {
             Ok(())
         });
         let ((), received) = try_join(sending, receiving).await?;
-        let response = Response::new(received, elapsed_ns(begun), latencies);
+        let response = GeneratorResponse::new(received, elapsed_ns(begun), latencies);
         pacer.await??;
         consumer.close().await?;
         Ok(response)
     }
 }
 
-/// Polls until at least this many messages have come. Returns how many.
+/// Polls until at least this many messages have arrived. Returns how many.
 async fn receive(
     consumer: &mut impl Consumer,
     messages: u64,

@@ -1,10 +1,10 @@
 //! RingMQ with default settings, and the client crate.
 
 use super::load::{self, Consumer, QUEUES, TIMEOUT, Topic};
-use super::protocol::{Request, Response};
-use super::{Driver, Setup};
+use super::protocol::{GeneratorRequest, GeneratorResponse};
+use super::{DurabilitySetup, LoadDriver};
 use crate::rig::consumer::subscribe;
-use crate::rig::server::{self, Server};
+use crate::rig::server::{self, ServerProcess};
 use anyhow::ensure;
 use bytes::Bytes;
 use ringmq::{Client, ConsumeFrom, Filter, Message, Producer, PullConsumer, TopicSpec};
@@ -14,31 +14,31 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 
 /// The client, the brokers and the name server.
-pub struct Native {
+pub struct RingmqDriver {
     producer: Producer,
     client: Client,
     runtime: Runtime,
-    _servers: Vec<Server>,
+    _servers: Vec<ServerProcess>,
 }
 
-impl Native {
-    pub fn start(home: &Path, setup: Setup) -> anyhow::Result<Native> {
-        let namesrv = server::namesrv()?;
+impl RingmqDriver {
+    pub fn start(home: &Path, setup: DurabilitySetup) -> anyhow::Result<RingmqDriver> {
+        let namesrv = server::start_namesrv()?;
         let address = namesrv.address("listen")?;
-        let mut servers: Vec<Server> = Vec::new();
+        let mut servers: Vec<ServerProcess> = Vec::new();
         for id in 0..setup.replicas() {
-            let mut options = server::Options::new(&home.join(format!("data-{id}")));
+            let mut options = server::BrokerLaunchOptions::new(&home.join(format!("data-{id}")));
             options.namesrv = Some(address);
             options.has_one_shard = false;
             options.flags = match (setup, servers.first()) {
-                (Setup::Durable, _) => Vec::new(),
-                (Setup::Async, _) => vec!["--flush=async".to_owned()],
-                (Setup::Replicated, None) => {
+                (DurabilitySetup::Durable, _) => Vec::new(),
+                (DurabilitySetup::Async, _) => vec!["--flush=async".to_owned()],
+                (DurabilitySetup::Replicated, None) => {
                     ["--role=sync_master", "--reject-under-replicated=true"]
                         .map(str::to_owned)
                         .into()
                 }
-                (Setup::Replicated, Some(master)) => vec![
+                (DurabilitySetup::Replicated, Some(master)) => vec![
                     "--role=slave".to_owned(),
                     format!("--broker-id={id}"),
                     format!("--master={}", master.address("listen")?),
@@ -48,7 +48,8 @@ impl Native {
         }
         let runtime = load::runtime()?;
         let (producer, client) = runtime.block_on(async {
-            let (client, begun) = (Client::connect(&address.to_string()).await?, Instant::now());
+            let client = Client::connect(&address.to_string()).await?;
+            let begun = Instant::now();
             loop {
                 let brokers = client.admin().brokers().await?;
                 let shards =
@@ -65,30 +66,35 @@ impl Native {
         // Slaves end first, so that they do not report the loss of their master.
         servers.reverse();
         servers.push(namesrv);
-        Ok(Native { producer, client, runtime, _servers: servers })
+        Ok(RingmqDriver { producer, client, runtime, _servers: servers })
     }
 }
 
-impl Driver for Native {
-    fn execute(&mut self, topic: &str, request: Request) -> anyhow::Result<Response> {
-        if request == Request::Subscribe {
+impl LoadDriver for RingmqDriver {
+    fn execute(
+        &mut self,
+        topic: &str,
+        request: GeneratorRequest,
+    ) -> anyhow::Result<GeneratorResponse> {
+        if request == GeneratorRequest::Subscribe {
             self.runtime.block_on(subscribe(&self.client, topic, topic))?;
-            return Ok(Response::default());
+            return Ok(GeneratorResponse::default());
         }
-        let (client, producer) = (self.client.clone(), self.producer.clone());
-        let topic = NativeTopic { client, producer, name: topic.into() };
+        let client = self.client.clone();
+        let producer = self.producer.clone();
+        let topic = RingmqTopic { client, producer, name: topic.into() };
         self.runtime.block_on(load::execute(topic, request))
     }
 }
 
 #[derive(Clone)]
-struct NativeTopic {
+struct RingmqTopic {
     client: Client,
     producer: Producer,
     name: Arc<str>,
 }
 
-impl Topic for NativeTopic {
+impl Topic for RingmqTopic {
     type Consumer = PullConsumer;
 
     async fn create(&self) -> anyhow::Result<()> {

@@ -1,35 +1,36 @@
-//! Where each peer comes from, and the settings of its servers. All listen on loopback only.
+//! How each compared broker is installed, and the settings of its servers. All listen on loopback
+//! only.
 
-use super::Setup;
-use super::generator::Generator;
-use crate::rig::java::{java, peer};
-use crate::rig::process::{Owned, free_address};
-use crate::rig::rocketmq::{self, ROCKETMQ};
+use super::DurabilitySetup;
+use super::generator::LoadGeneratorProcess;
+use crate::rig::java::{build_java_peer, java_command};
+use crate::rig::process::{ChildGuard, free_address};
+use crate::rig::rocketmq::{self, ROCKETMQ_VERSION};
 use anyhow::{Context as _, ensure};
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-const KAFKA: &str = "4.3.1";
+const KAFKA_VERSION: &str = "4.3.1";
 /// The release that published results use. Results name the one that was found.
-const NATS: &str = "2.15.3";
+const NATS_VERSION: &str = "2.15.3";
 /// Any 16 bytes in Base64.
-const KAFKA_CLUSTER: &str = "cmluZ21xLWJlbmNobWFyaw";
+const KAFKA_CLUSTER_ID: &str = "cmluZ21xLWJlbmNobWFyaw";
 
 /// Another broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Peer {
+pub enum ComparedBroker {
     Kafka,
     Nats,
     Rocketmq,
     Iggy,
 }
 
-/// A peer that is ready to start.
-pub struct Installed {
-    pub peer: Peer,
-    /// With its version.
+/// A compared broker that is installed and ready to start.
+pub struct InstalledPeer {
+    pub peer: ComparedBroker,
+    /// The broker's name and version.
     pub name: String,
     /// The class path of server and generator; for NATS and Iggy, the generator.
     program: String,
@@ -37,41 +38,51 @@ pub struct Installed {
     server: PathBuf,
 }
 
-impl Peer {
+impl ComparedBroker {
     pub fn is_java(self) -> bool {
-        matches!(self, Peer::Kafka | Peer::Rocketmq)
+        matches!(self, ComparedBroker::Kafka | ComparedBroker::Rocketmq)
     }
 
-    pub fn has(self, setup: Setup) -> bool {
-        setup != Setup::Replicated || matches!(self, Peer::Kafka | Peer::Nats)
+    pub fn supports(self, setup: DurabilitySetup) -> bool {
+        setup != DurabilitySetup::Replicated
+            || matches!(self, ComparedBroker::Kafka | ComparedBroker::Nats)
     }
 
     /// Finds or downloads the server, and builds the generator. `iggy` has Iggy's binaries.
-    pub fn install(self, iggy: Option<&Path>) -> anyhow::Result<Installed> {
+    pub fn install(self, iggy: Option<&Path>) -> anyhow::Result<InstalledPeer> {
         let mut server = PathBuf::new();
         let (name, program) = match self {
-            Peer::Kafka => (format!("Kafka {KAFKA}"), peer("kafka", KAFKA)?),
-            Peer::Nats => (format!("NATS {}", nats_version()?), build_nats_generator()?),
-            Peer::Rocketmq => (format!("RocketMQ {ROCKETMQ}"), peer("rocketmq", ROCKETMQ)?),
-            Peer::Iggy => {
-                let folder = iggy.context("Iggy needs --iggy, the directory of iggy-server")?;
-                server = std::path::absolute(folder.join("iggy-server"))?;
+            ComparedBroker::Kafka => {
+                (format!("Kafka {KAFKA_VERSION}"), build_java_peer("kafka", KAFKA_VERSION)?)
+            }
+            ComparedBroker::Nats => (format!("NATS {}", nats_version()?), build_nats_generator()?),
+            ComparedBroker::Rocketmq => (
+                format!("RocketMQ {ROCKETMQ_VERSION}"),
+                build_java_peer("rocketmq", ROCKETMQ_VERSION)?,
+            ),
+            ComparedBroker::Iggy => {
+                let dir = iggy.context("Iggy needs --iggy, the directory of iggy-server")?;
+                server = std::path::absolute(dir.join("iggy-server"))?;
                 (format!("Iggy {}", iggy_version(&server)?), build_iggy_generator()?)
             }
         };
-        Ok(Installed { peer: self, name, program, server })
+        Ok(InstalledPeer { peer: self, name, program, server })
     }
 }
 
-impl Installed {
+impl InstalledPeer {
     /// Starts servers and generator, with all their files in `home`.
-    pub(super) fn start(&self, home: &Path, setup: Setup) -> anyhow::Result<Generator> {
-        let is_durable = setup == Setup::Durable;
+    pub(super) fn start(
+        &self,
+        home: &Path,
+        setup: DurabilitySetup,
+    ) -> anyhow::Result<LoadGeneratorProcess> {
+        let is_durable = setup == DurabilitySetup::Durable;
         let started = match self.peer {
-            Peer::Kafka => start_kafka(&self.program, home, setup),
-            Peer::Nats => start_nats(&self.program, home, setup),
-            Peer::Rocketmq => start_rocketmq(&self.program, home, is_durable),
-            Peer::Iggy => start_iggy(&self.server, &self.program, home, is_durable),
+            ComparedBroker::Kafka => start_kafka(&self.program, home, setup),
+            ComparedBroker::Nats => start_nats(&self.program, home, setup),
+            ComparedBroker::Rocketmq => start_rocketmq(&self.program, home, is_durable),
+            ComparedBroker::Iggy => start_iggy(&self.server, &self.program, home, is_durable),
         };
         started.with_context(|| format!("starting {}", self.name))
     }
@@ -79,7 +90,9 @@ impl Installed {
 
 fn nats_version() -> anyhow::Result<String> {
     let output = Command::new("nats-server").arg("--version").output().with_context(|| {
-        format!("starting nats-server: put release {NATS} in PATH, or leave it out with --peers")
+        format!(
+            "starting nats-server: put release {NATS_VERSION} in PATH, or leave it out with --peers"
+        )
     })?;
     let text = String::from_utf8_lossy(&output.stdout);
     let version = text.trim().strip_prefix("nats-server: v");
@@ -112,40 +125,47 @@ fn build_iggy_generator() -> anyhow::Result<String> {
     Ok(format!("{target}/release/peers-iggy"))
 }
 
-/// Durability is an option of each topic, so the generator sets it.
+/// Starts Iggy. Durability is an option of each topic, so the generator sets it.
 fn start_iggy(
     server: &Path,
     program: &str,
     home: &Path,
     is_durable: bool,
-) -> anyhow::Result<Generator> {
+) -> anyhow::Result<LoadGeneratorProcess> {
     let address = free_address()?;
     let mut server = Command::new(server);
     server.arg("--with-default-root-credentials").current_dir(home).stdout(Stdio::null());
     server.env_clear().env("IGGY_TCP_ADDRESS", address.to_string());
     server
         .envs(["HTTP", "QUIC", "WEBSOCKET"].map(|name| (format!("IGGY_{name}_ENABLED"), "false")));
-    let mut server = Owned(server.spawn()?);
+    let mut server = ChildGuard(server.spawn()?);
     server.wait_for_port(address)?;
     let arguments = [address.to_string(), is_durable.to_string()];
     // Otherwise glibc returns each poll's buffer to the kernel, and reading is a third slower.
     let tunables = "glibc.malloc.mmap_threshold=33554432:glibc.malloc.trim_threshold=268435456";
     let mut generator = Command::new(program);
-    Generator::start(generator.args(arguments).env("GLIBC_TUNABLES", tunables), vec![server])
+    LoadGeneratorProcess::start(
+        generator.args(arguments).env("GLIBC_TUNABLES", tunables),
+        vec![server],
+    )
 }
 
 fn free_addresses(count: usize) -> anyhow::Result<Vec<SocketAddr>> {
     (0..count).map(|_| free_address()).collect()
 }
 
-/// The first node is also the controller.
-fn start_kafka(program: &str, home: &Path, setup: Setup) -> anyhow::Result<Generator> {
+/// Starts Kafka. The first node is also the controller.
+fn start_kafka(
+    program: &str,
+    home: &Path,
+    setup: DurabilitySetup,
+) -> anyhow::Result<LoadGeneratorProcess> {
     let addresses = free_addresses(setup.replicas())?;
     let controller = free_address()?;
     let durability = match setup {
-        Setup::Durable => "log.flush.interval.messages=1",
-        Setup::Async => "",
-        Setup::Replicated => "min.insync.replicas=2",
+        DurabilitySetup::Durable => "log.flush.interval.messages=1",
+        DurabilitySetup::Async => "",
+        DurabilitySetup::Replicated => "min.insync.replicas=2",
     };
     let mut servers = Vec::new();
     for (id, address) in addresses.iter().enumerate() {
@@ -164,25 +184,33 @@ fn start_kafka(program: &str, home: &Path, setup: Setup) -> anyhow::Result<Gener
         );
         let file = format!("settings-{id}");
         fs::write(home.join(&file), settings)?;
-        let mut format = java(program, home, "256m", "kafka.tools.StorageTool");
-        format.args(["format", "-t", KAFKA_CLUSTER, "-c", &file]);
+        let mut format = java_command(program, home, "256m", "kafka.tools.StorageTool");
+        format.args(["format", "-t", KAFKA_CLUSTER_ID, "-c", &file]);
         let output = format.stderr(Stdio::piped()).output().context("starting java")?;
         ensure!(output.status.success(), "formatting: {}", String::from_utf8_lossy(&output.stderr));
-        let mut server = java(program, home, "2g", "kafka.Kafka");
-        let mut server = Owned(server.arg(file).stdout(Stdio::null()).spawn()?);
+        let mut server = java_command(program, home, "2g", "kafka.Kafka");
+        let mut server = ChildGuard(server.arg(file).stdout(Stdio::null()).spawn()?);
         server.wait_for_port(*address)?;
         servers.push(server);
     }
     let arguments = [addresses[0].to_string(), servers.len().to_string()];
-    Generator::start(java(program, home, "1g", "KafkaDriver").args(arguments), servers)
+    LoadGeneratorProcess::start(
+        java_command(program, home, "1g", "KafkaDriver").args(arguments),
+        servers,
+    )
 }
 
-/// Servers are named after their ports, so that the generator finds the leader of a stream.
-fn start_nats(program: &str, home: &Path, setup: Setup) -> anyhow::Result<Generator> {
+/// Starts NATS. Servers are named after their ports, so that the generator finds the leader of a
+/// stream.
+fn start_nats(
+    program: &str,
+    home: &Path,
+    setup: DurabilitySetup,
+) -> anyhow::Result<LoadGeneratorProcess> {
     let addresses = free_addresses(setup.replicas())?;
     let routes = free_addresses(setup.replicas())?;
     let urls: Vec<String> = routes.iter().map(|route| format!("nats://{route}")).collect();
-    let is_durable = setup == Setup::Durable;
+    let is_durable = setup == DurabilitySetup::Durable;
     let flush = if is_durable { "sync_interval: always" } else { "" };
     let mut servers = Vec::new();
     for (address, route) in addresses.iter().zip(routes) {
@@ -191,25 +219,32 @@ fn start_nats(program: &str, home: &Path, setup: Setup) -> anyhow::Result<Genera
             "server_name: \"{name}\"\nlisten: \"{address}\"\nlog_file: \"log-{name}\"\n\
              jetstream {{\nstore_dir: \"data-{name}\"\n{flush}\n}}\n"
         );
-        if setup == Setup::Replicated {
+        if setup == DurabilitySetup::Replicated {
             settings +=
                 &format!("cluster {{\nname: peers\nlisten: \"{route}\"\nroutes: {urls:?}\n}}\n");
         }
         let file = format!("settings-{name}");
         fs::write(home.join(&file), settings)?;
         let mut server = Command::new("nats-server");
-        let mut server = Owned(server.args(["-c", &file]).current_dir(home).spawn()?);
+        let mut server = ChildGuard(server.args(["-c", &file]).current_dir(home).spawn()?);
         server.wait_for_port(*address)?;
         servers.push(server);
     }
     let arguments = [addresses[0].to_string(), is_durable.to_string(), servers.len().to_string()];
-    Generator::start(Command::new(program).args(arguments), servers)
+    LoadGeneratorProcess::start(Command::new(program).args(arguments), servers)
 }
 
-fn start_rocketmq(program: &str, home: &Path, is_durable: bool) -> anyhow::Result<Generator> {
+fn start_rocketmq(
+    program: &str,
+    home: &Path,
+    is_durable: bool,
+) -> anyhow::Result<LoadGeneratorProcess> {
     let flush = if is_durable { "SYNC_FLUSH" } else { "ASYNC_FLUSH" };
     // By default, a pull gets 32 messages.
     let settings = format!("flushDiskType={flush}\nmaxTransferCountOnMessageInMemory=256\n");
-    let (names, servers) = rocketmq::servers(program, home, &settings)?;
-    Generator::start(java(program, home, "1g", "RocketmqDriver").arg(names.to_string()), servers)
+    let (namesrv, servers) = rocketmq::start_servers(program, home, &settings)?;
+    LoadGeneratorProcess::start(
+        java_command(program, home, "1g", "RocketmqDriver").arg(namesrv.to_string()),
+        servers,
+    )
 }

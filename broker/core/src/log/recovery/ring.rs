@@ -1,29 +1,30 @@
 //! Writes the units of the staging ring to the log, before anything else reads or changes the log.
 //!
-//! Invariant: the ring is removed durably before the log is truncated or continued. So it only ever has
-//! units of one run, and replaying them is as if that run's last writes had landed. Recovery then finds
-//! the end as usual: a gap is a torn tail, because no unit says that it was flushed.
+//! Invariant: the ring is removed durably before the log is truncated or continued. So it only ever
+//! has units of one broker incarnation, and replaying them is as if its last writes had landed.
+//! Recovery then finds the end as usual: a gap is a torn tail, because no unit says that it was
+//! flushed.
 
-use super::list;
-use super::scan::Scan;
+use super::list_segments;
+use super::scan::UnitScanner;
 use crate::config::ShardConfig;
+use crate::interface::{LogFiles, SegmentFile};
 use crate::log::error::OpenError;
 use crate::log::ring_file::StagedUnits;
-use crate::seam::{LogFiles, SegmentFile};
 
-/// Writes the staged units that the log lacks, and removes the ring.
-/// After a crash meanwhile, the next start repeats it. Returns the bytes that a gap cuts off from the log.
+/// Writes the staged units that are missing from the log, and removes the ring. After a crash
+/// meanwhile, the next start repeats it. Returns the bytes that a gap cuts off from the log.
 pub(crate) fn replay_ring(
     config: &ShardConfig,
     files: &mut dyn LogFiles,
 ) -> Result<u64, OpenError> {
-    let Some(file) = files.ring()? else { return Ok(0) };
+    let Some(file) = files.read_ring()? else { return Ok(0) };
     let mut staged = StagedUnits::read(&file, Some(config.log_id))?;
-    let segments = list(files)?;
-    let mut scan = Scan::new(config, 0, true);
+    let segments = list_segments(files)?;
+    let mut scan = UnitScanner::new(config, 0, true);
     let ranges =
         Vec::from_iter(segments.iter().map(|it| SegmentFile { base: it.base, bytes: it.bytes }));
-    let cut_bytes = staged.reconcile(&ranges, |index, position, out| {
+    let dropped_bytes = staged.reconcile(&ranges, |index, position, out| {
         let read = scan.window.get(files, segments[index], position, out.len());
         read.map(|bytes| out.copy_from_slice(bytes))
     })?;
@@ -33,7 +34,7 @@ pub(crate) fn replay_ring(
         let end = position + unit.len() as u64;
         let segment = segments.iter().rfind(|it| it.base <= position && end <= it.end());
         let Some(&segment) = segment else { continue };
-        if scan.is_unit(files, segment, position)? {
+        if scan.has_valid_unit(files, segment, position)? {
             continue;
         }
         match missing.last_mut() {
@@ -46,8 +47,8 @@ pub(crate) fn replay_ring(
         }
     }
     for (position, run) in missing {
-        files.mend(position, &run)?;
+        files.write_repair(position, &run)?;
     }
     files.remove_ring()?;
-    Ok(cut_bytes)
+    Ok(dropped_bytes)
 }

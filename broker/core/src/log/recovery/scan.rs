@@ -1,13 +1,13 @@
-//! Reads units one after the other, and tells a torn tail from damage.
+//! Reads write units sequentially, and distinguishes a torn tail from corruption.
 
 use crate::config::ShardConfig;
-use crate::format::NEWER;
+use crate::format::WRITTEN_BY_NEWER_VERSION;
+use crate::interface::{BLOCK_BYTES, CorruptRange, DiskError, LogFiles};
 use crate::log::error::OpenError;
-use crate::log::recovery::Replay;
-use crate::log::salvage::{Salvage, Salvaged, intact_records};
-use crate::log::{Segment, check_unit, is_of};
-use crate::seam::{BLOCK_BYTES, DamagedRange, DiskError, LogFiles};
-use ringmq_schema::record::{self, Kind, Prefix, UNIT_HEADER_BYTES, UnitHeader};
+use crate::log::recovery::ReplayVisitor;
+use crate::log::salvage::{SalvageCursor, SalvageStep, intact_records};
+use crate::log::{Segment, check_unit, header_matches};
+use ringmq_schema::record::{self, RecordKind, RecordPrefix, UNIT_HEADER_BYTES, UnitHeader};
 use ringmq_schema::zerocopy::{FromBytes, IntoBytes as _};
 use std::collections::VecDeque;
 
@@ -16,12 +16,12 @@ const WINDOW_BYTES: usize = 4 << 20;
 
 /// A part of one segment in memory.
 #[derive(Default)]
-pub(crate) struct Window {
+pub(crate) struct ScanBuffer {
     start: u64,
     bytes: Vec<u8>,
 }
 
-impl Window {
+impl ScanBuffer {
     /// The `bytes` from `position` on, all within `segment`.
     pub(crate) fn get(
         &mut self,
@@ -34,7 +34,7 @@ impl Window {
         debug_assert!(position >= segment.base && end <= segment.end());
         if position < self.start || end > self.start + self.bytes.len() as u64 {
             let length = (segment.end() - position).min(WINDOW_BYTES.max(bytes) as u64) as usize;
-            // `resize` would copy the old bytes, and in the build of tests write each zero singly.
+            // `resize` would copy the old bytes, and in test builds write each zero singly.
             if self.bytes.len() < length {
                 self.bytes = vec![0; length];
             }
@@ -49,17 +49,17 @@ impl Window {
     }
 }
 
-/// What lies at a position.
-pub(crate) enum Found {
+/// The result of reading a write unit at a position.
+pub(crate) enum ScannedUnit {
     /// A valid unit: its length, and whether it is the last of its segment.
-    Unit { bytes: u64, seal: bool },
-    /// Not a unit of this log at this place, and why.
-    Nothing(&'static str),
+    Valid { bytes: u64, seal: bool },
+    /// No valid unit of this log begins here; has the reason.
+    Invalid(&'static str),
 }
 
-/// What the units after a position say. They are read once.
+/// Summary of the unit headers after a position. They are read once.
 #[derive(Debug, Clone, Copy)]
-struct Ahead {
+struct LookAheadSummary {
     /// Highest `flushed`.
     flushed: u64,
     /// End of the last unit, by its header.
@@ -67,26 +67,27 @@ struct Ahead {
     epoch: u32,
 }
 
-pub(crate) struct Scan {
-    pub(crate) window: Window,
+/// Reads and validates write units during recovery.
+pub(crate) struct UnitScanner {
+    pub(crate) window: ScanBuffer,
     log_id: u64,
     shard: u32,
     pub(crate) epoch: u32,
     pub(crate) records: u64,
-    /// At least this many bytes after a cut are wiped, even if they look empty: this much can have
-    /// been in flight.
+    /// At least this many bytes after a truncation point are wiped, even if they look empty: this
+    /// much can have been in flight.
     wipe_bytes: u64,
-    /// The log is known to be durable up to here. The units after it tell more if this replica wrote
-    /// them (`is_own`): in a copy they describe the disk of its master.
+    /// The log is known to be durable up to here. The units after it tell more if this replica
+    /// wrote them (`is_own`): on a slave they describe the disk of its master.
     durable: u64,
     is_own: bool,
-    ahead: Option<Ahead>,
+    ahead: Option<LookAheadSummary>,
 }
 
-impl Scan {
-    pub(crate) fn new(config: &ShardConfig, durable: u64, is_own: bool) -> Scan {
-        Scan {
-            window: Window::default(),
+impl UnitScanner {
+    pub(crate) fn new(config: &ShardConfig, durable: u64, is_own: bool) -> UnitScanner {
+        UnitScanner {
+            window: ScanBuffer::default(),
             log_id: config.log_id,
             shard: u32::from(config.shard),
             epoch: 0,
@@ -100,40 +101,40 @@ impl Scan {
 
     /// Reads the unit at `position`, and hands its records to `replay`. They change the tables from
     /// position `from` on.
-    pub(crate) fn unit(
+    pub(crate) fn replay_unit(
         &mut self,
         files: &mut dyn LogFiles,
         segment: Segment,
         position: u64,
         from: u64,
-        replay: &mut dyn Replay,
-    ) -> Result<Found, OpenError> {
+        replay: &mut dyn ReplayVisitor,
+    ) -> Result<ScannedUnit, OpenError> {
         let bytes = match self.check_header(files, segment, position)? {
             Ok(bytes) => bytes,
-            Err(what) => return Ok(Found::Nothing(what)),
+            Err(what) => return Ok(ScannedUnit::Invalid(what)),
         };
         let unit = self.window.get(files, segment, position, bytes as usize)?;
         let Some(header) = UnitHeader::read(unit) else {
-            return Ok(Found::Nothing("no write unit begins here"));
+            return Ok(ScannedUnit::Invalid("no write unit begins here"));
         };
         let epoch = header.epoch.get();
-        // The whole unit is checked before any record of it counts.
+        // The whole unit is checked before any record of it is replayed.
         let seal = match check_unit(unit, true) {
             Ok(seal) => seal,
-            Err(NEWER) => return Err(OpenError::Newer { position }),
-            Err(what) => return Ok(Found::Nothing(what)),
+            Err(WRITTEN_BY_NEWER_VERSION) => return Err(OpenError::Newer { position }),
+            Err(what) => return Ok(ScannedUnit::Invalid(what)),
         };
         let mut at = UNIT_HEADER_BYTES;
         while at < unit.len() {
-            let Ok((next, record)) = record::read_one(unit, at) else {
-                return Ok(Found::Nothing("a record cannot be read"));
+            let Ok((next, record)) = record::read_at(unit, at) else {
+                return Ok(ScannedUnit::Invalid("a record cannot be read"));
             };
             if let Some(record) = record {
                 self.records += 1;
-                if let Err(what) = replay.record(segment, &record, position >= from) {
+                if let Err(what) = replay.replay_record(segment, &record, position >= from) {
                     let position = position + at as u64;
                     return Err(match what {
-                        NEWER => OpenError::Newer { position },
+                        WRITTEN_BY_NEWER_VERSION => OpenError::Newer { position },
                         _ => OpenError::Impossible { position, what: what.to_owned() },
                     });
                 }
@@ -141,43 +142,45 @@ impl Scan {
             at = next;
         }
         self.epoch = epoch;
-        Ok(Found::Unit { bytes, seal })
+        Ok(ScannedUnit::Valid { bytes, seal })
     }
 
     /// Hands the intact records of a corrupt range to `replay`. They change the tables from position `from` on.
     pub(crate) fn salvage(
         &mut self,
         files: &mut dyn LogFiles,
-        (segment, range): (Segment, &DamagedRange),
+        (segment, range): (Segment, &CorruptRange),
         from: u64,
-        replay: &mut dyn Replay,
+        replay: &mut dyn ReplayVisitor,
     ) -> Result<(), DiskError> {
         let block = BLOCK_BYTES as u64;
-        let (mut salvage, mut needed) = (Salvage { position: range.from, end: range.to }, 0);
+        let mut salvage = SalvageCursor { position: range.from, end: range.to };
+        let mut needed = 0;
         while salvage.position < range.to {
             let start = salvage.position / block * block;
             let end = needed.max(start + WINDOW_BYTES as u64).min(range.to);
             let bytes = self.window.get(files, segment, start, (end - start) as usize)?;
             needed = loop {
                 match salvage.next((start, bytes), range.to) {
-                    // A snapshot that lacks a slice would pass for a whole one.
-                    Salvaged::Record(found) if found.header.prefix.kind == Kind::Snapshot as u8 => {
-                    }
-                    Salvaged::Record(found) => {
+                    // A snapshot that is missing a slice would pass for a complete one.
+                    SalvageStep::Record(found)
+                        if found.header.prefix.kind == RecordKind::Snapshot as u8 => {}
+                    SalvageStep::Record(found) => {
                         self.records += 1;
-                        // One that depends on a lost record must not keep the broker from starting.
-                        let _ = replay.record(segment, &found, range.from >= from);
+                        // A record that depends on a lost record must not keep the broker from
+                        // starting.
+                        let _ = replay.replay_record(segment, &found, range.from >= from);
                     }
-                    Salvaged::Longer(end) => break end.next_multiple_of(block),
-                    Salvaged::End => return Ok(()),
+                    SalvageStep::NeedsBytes(end) => break end.next_multiple_of(block),
+                    SalvageStep::End => return Ok(()),
                 }
             };
         }
         Ok(())
     }
 
-    /// Whether a whole, valid unit begins at `position`.
-    pub(crate) fn is_unit(
+    /// Whether a complete, valid unit begins at `position`.
+    pub(crate) fn has_valid_unit(
         &mut self,
         files: &mut dyn LogFiles,
         segment: Segment,
@@ -191,17 +194,20 @@ impl Scan {
         Ok(check_unit(unit, true).is_ok())
     }
 
-    /// The snapshots that units of a segment name, the newest last.
-    pub(crate) fn names(
+    /// The snapshots that units of a segment reference, the newest last.
+    pub(crate) fn referenced_snapshots(
         &mut self,
         files: &mut dyn LogFiles,
         segment: Segment,
     ) -> Result<Vec<u64>, DiskError> {
-        let (log_id, shard) = (self.log_id, self.shard);
-        let (mut position, mut names) = (segment.base, Vec::new());
+        let log_id = self.log_id;
+        let shard = self.shard;
+        let mut position = segment.base;
+        let mut names = Vec::new();
         while position < segment.end() {
             let block = self.window.get(files, segment, position, BLOCK_BYTES)?;
-            let header = UnitHeader::read(block).filter(|h| is_of(h, log_id, shard, position));
+            let header =
+                UnitHeader::read(block).filter(|h| header_matches(h, log_id, shard, position));
             let bytes = header.map_or(0, |header| u64::from(header.unit_bytes.get()));
             if let Some(header) = header
                 && header.snapshot.get() < position
@@ -249,9 +255,9 @@ impl Scan {
         Ok(Ok(bytes))
     }
 
-    /// Up to where the log is whole without a look at it. The last segment says more if this replica
-    /// wrote it.
-    pub(crate) fn whole_end(
+    /// Up to where the log is known to be durable without verifying it. The last segment's headers
+    /// raise this if this replica wrote them.
+    pub(crate) fn known_durable_end(
         &mut self,
         files: &mut dyn LogFiles,
         segments: &VecDeque<Segment>,
@@ -261,16 +267,16 @@ impl Scan {
         }
         for segment in segments.iter().rev() {
             // In the first segment, intact units may follow a corrupt first one.
-            if segment.number == 0 || self.is_unit(files, *segment, segment.base)? {
-                let whole = self.look_ahead(files, segments, segment.base)?.flushed;
+            if segment.number == 0 || self.has_valid_unit(files, *segment, segment.base)? {
+                let flushed = self.look_ahead(files, segments, segment.base)?.flushed;
                 self.ahead = None;
-                return Ok(whole);
+                return Ok(flushed);
             }
         }
         Ok(self.durable)
     }
 
-    /// Up to where the log was durable, according to the units after the damage at `end`.
+    /// Up to where the log was durable, according to the units after the corruption at `end`.
     pub(crate) fn durable_end(
         &mut self,
         files: &mut dyn LogFiles,
@@ -286,18 +292,19 @@ impl Scan {
         files: &mut dyn LogFiles,
         segments: &VecDeque<Segment>,
         end: u64,
-    ) -> Result<Ahead, OpenError> {
+    ) -> Result<LookAheadSummary, OpenError> {
         if let Some(ahead) = self.ahead {
             return Ok(ahead);
         }
-        let (log_id, shard) = (self.log_id, self.shard);
-        let mut ahead = Ahead { flushed: self.durable, end, epoch: self.epoch };
+        let log_id = self.log_id;
+        let shard = self.shard;
+        let mut ahead = LookAheadSummary { flushed: self.durable, end, epoch: self.epoch };
         for segment in segments.iter().filter(|s| s.end() > end) {
             let mut position = segment.base.max(end);
             while position < segment.end() {
                 let block = self.window.get(files, *segment, position, BLOCK_BYTES)?;
                 if let Some(header) = UnitHeader::read(block)
-                    && is_of(header, log_id, shard, position)
+                    && header_matches(header, log_id, shard, position)
                 {
                     ahead.end = ahead.end.max(position + u64::from(header.unit_bytes.get()));
                     ahead.epoch = ahead.epoch.max(header.epoch.get());
@@ -312,8 +319,8 @@ impl Scan {
         Ok(ahead)
     }
 
-    /// The next whole unit after the damage at `end`, or else the end of the segment. A copy may end
-    /// within the segment with a hole, and then continues there.
+    /// The next intact unit after the corruption at `end`, or else the end of the segment. A
+    /// slave's log may end within the segment with a hole, and then continues there.
     pub(crate) fn next_unit(
         &mut self,
         files: &mut dyn LogFiles,
@@ -322,7 +329,7 @@ impl Scan {
     ) -> Result<u64, OpenError> {
         let mut position = end + BLOCK_BYTES as u64;
         while position < segment.end() {
-            if self.is_unit(files, segment, position)? {
+            if self.has_valid_unit(files, segment, position)? {
                 return Ok(position);
             }
             position += BLOCK_BYTES as u64;
@@ -331,8 +338,8 @@ impl Scan {
         Ok(if ends_here { self.durable } else { segment.end() })
     }
 
-    /// Whether anything was written behind the last valid unit, which ends at `end`.
-    pub(crate) fn has_remains(
+    /// Whether anything was written after the last valid unit, which ends at `end`.
+    pub(crate) fn has_data_after(
         &mut self,
         files: &mut dyn LogFiles,
         segments: &VecDeque<Segment>,
@@ -350,8 +357,8 @@ impl Scan {
         Ok(intact_records(end, bytes).next().is_some())
     }
 
-    /// Wipes the rest of a torn tail. Returns how many bytes of units were cut off.
-    pub(crate) fn cut(
+    /// Wipes the rest of a torn tail. Returns how many bytes of units were truncated.
+    pub(crate) fn truncate_tail(
         &mut self,
         files: &mut dyn LogFiles,
         segments: &VecDeque<Segment>,
@@ -369,7 +376,7 @@ impl Scan {
     }
 }
 
-/// Whether a unit header's checksum fits this version, and not the one that it names.
+/// Whether a unit header's checksum matches this version, and not the one that it declares.
 fn has_corrupt_version(block: &[u8]) -> bool {
     let Ok((mut header, _)) = UnitHeader::read_from_prefix(block) else { return false };
     header.prefix.version = record::VERSION;
@@ -377,7 +384,7 @@ fn has_corrupt_version(block: &[u8]) -> bool {
 }
 
 /// Checks the first block of a segment. One that belongs to another log, or has a newer format, is
-/// refused and not treated as torn: somebody put the file there, so nothing is changed.
+/// rejected and not treated as torn: somebody put the file there, so nothing is changed.
 pub(crate) fn check_first_block(
     log_id: u64,
     shard: u32,
@@ -396,8 +403,8 @@ pub(crate) fn check_first_block(
         );
         return Err(OpenError::Foreign { base, what });
     }
-    let Ok((prefix, _)) = Prefix::ref_from_prefix(block) else { return Ok(()) };
-    let is_unit = prefix.magic == record::MAGIC && prefix.kind == Kind::Unit as u8;
+    let Ok((prefix, _)) = RecordPrefix::ref_from_prefix(block) else { return Ok(()) };
+    let is_unit = prefix.magic == record::MAGIC && prefix.kind == RecordKind::Unit as u8;
     if is_unit && prefix.version > record::VERSION && !has_corrupt_version(block) {
         let what = format!(
             "its format is version {}, this broker knows versions up to {}; start the newer version that \

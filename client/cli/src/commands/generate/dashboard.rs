@@ -2,20 +2,20 @@
 
 use serde_json::{Value, json};
 
-/// Width of a panel: three beside each other.
-const WIDTH: usize = 8;
-const HEIGHT: usize = 7;
+/// Three panels fit in a row.
+const PANEL_WIDTH: usize = 8;
+const PANEL_HEIGHT: usize = 7;
 
-/// A graph: its title, its unit, and queries with the names of their lines.
-struct Panel(&'static str, &'static str, &'static [(&'static str, &'static str)]);
+/// A graph: its title, its unit, and queries with their legends.
+struct GrafanaPanel(&'static str, &'static str, &'static [(&'static str, &'static str)]);
 
-const PANELS: &[Panel] = &[
-    Panel(
+const PANELS: &[GrafanaPanel] = &[
+    GrafanaPanel(
         "Messages in",
         "ops",
         &[("sum by (node_id) (rate(rocketmq_messages_in_total[$__rate_interval]))", "{{node_id}}")],
     ),
-    Panel(
+    GrafanaPanel(
         "Messages out",
         "ops",
         &[(
@@ -23,7 +23,7 @@ const PANELS: &[Panel] = &[
             "{{node_id}}",
         )],
     ),
-    Panel(
+    GrafanaPanel(
         "Bytes in and out",
         "Bps",
         &[
@@ -31,7 +31,7 @@ const PANELS: &[Panel] = &[
             ("sum(rate(rocketmq_throughput_out_total[$__rate_interval]))", "out"),
         ],
     ),
-    Panel(
+    GrafanaPanel(
         "Acknowledgement latency",
         "s",
         &[
@@ -45,7 +45,7 @@ const PANELS: &[Panel] = &[
             ),
         ],
     ),
-    Panel(
+    GrafanaPanel(
         "Flush latency",
         "s",
         &[
@@ -59,7 +59,7 @@ const PANELS: &[Panel] = &[
             ),
         ],
     ),
-    Panel(
+    GrafanaPanel(
         "Rejected requests",
         "ops",
         &[(
@@ -67,7 +67,7 @@ const PANELS: &[Panel] = &[
             "{{node_id}}",
         )],
     ),
-    Panel(
+    GrafanaPanel(
         "Consumer lag, in messages",
         "short",
         &[(
@@ -75,7 +75,7 @@ const PANELS: &[Panel] = &[
             "{{consumer_group}}",
         )],
     ),
-    Panel(
+    GrafanaPanel(
         "Consumer lag, in time",
         "s",
         &[(
@@ -83,7 +83,7 @@ const PANELS: &[Panel] = &[
             "{{consumer_group}}",
         )],
     ),
-    Panel(
+    GrafanaPanel(
         "Failed messages",
         "ops",
         &[
@@ -91,7 +91,7 @@ const PANELS: &[Panel] = &[
             ("sum(rate(ringmq_dead_letters_total[$__rate_interval]))", "dead letters"),
         ],
     ),
-    Panel(
+    GrafanaPanel(
         "Free disk space and its minimum",
         "bytes",
         &[
@@ -99,28 +99,28 @@ const PANELS: &[Panel] = &[
             ("ringmq_disk_watermark_bytes", "{{node_id}}: minimum free space"),
         ],
     ),
-    Panel(
+    GrafanaPanel(
         "Replication lag",
         "bytes",
         &[("max by (node_id) (ringmq_replica_lag_bytes)", "{{node_id}}")],
     ),
-    Panel("Connections", "short", &[("ringmq_connections", "{{node_id}}")]),
+    GrafanaPanel("Connections", "short", &[("ringmq_connections", "{{node_id}}")]),
 ];
 
 /// Returns the dashboard, for `Import` in Grafana.
 pub(super) fn json() -> Value {
     let source = json!({ "type": "prometheus", "uid": "${source}" });
-    let panels = PANELS.iter().enumerate().map(|(at, Panel(title, unit, queries))| {
+    let panels = PANELS.iter().enumerate().map(|(index, GrafanaPanel(title, unit, queries))| {
         let targets = queries.iter().enumerate().map(|(query, (expression, legend))| {
             let name = char::from(b'A' + query as u8).to_string();
             json!({ "refId": name, "expr": expression, "legendFormat": legend, "datasource": source })
         });
         json!({
-            "id": at + 1,
+            "id": index + 1,
             "type": "timeseries",
             "title": title,
             "datasource": source,
-            "gridPos": { "x": at * WIDTH % 24, "y": at * WIDTH / 24 * HEIGHT, "w": WIDTH, "h": HEIGHT },
+            "gridPos": { "x": index * PANEL_WIDTH % 24, "y": index * PANEL_WIDTH / 24 * PANEL_HEIGHT, "w": PANEL_WIDTH, "h": PANEL_HEIGHT },
             "fieldConfig": { "defaults": { "unit": unit, "min": 0 }, "overrides": [] },
             "targets": targets.collect::<Vec<_>>(),
         })

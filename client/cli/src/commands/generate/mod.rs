@@ -1,4 +1,5 @@
-//! `generate`: files for other programs, made from what this version has.
+//! `generate`: shell completions, manual pages, certificates and configuration files that match
+//! this version.
 
 mod dashboard;
 mod man;
@@ -6,17 +7,17 @@ mod man;
 mod settings;
 
 use clap::CommandFactory as _;
-use ringmq_args::{Arguments, GenerateVerb, SystemdUnit};
-use ringmq_terminal::failure::Failure;
+use ringmq_args::{CliArgs, GenerateVerb, SystemdUnit};
+use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output;
 
 use super::certificates;
 
-pub(super) fn run(verb: &GenerateVerb) -> Result<(), Failure> {
+pub(super) fn run(verb: &GenerateVerb) -> Result<(), CommandError> {
     match verb {
         GenerateVerb::Completions { shell } => {
             let mut script = Vec::new();
-            clap_complete::generate(*shell, &mut completed(), "ringmq", &mut script);
+            clap_complete::generate(*shell, &mut completion_command(), "ringmq", &mut script);
             output::print(&String::from_utf8_lossy(&script))
         }
         GenerateVerb::Certificates(args) => certificates::run(args),
@@ -26,16 +27,16 @@ pub(super) fn run(verb: &GenerateVerb) -> Result<(), Failure> {
             let key: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
             ringmq_service::cluster_key::write(file, &key).map_err(|error| {
                 let text = format!("cannot write {}: {error}", file.display());
-                Failure::new(text, "name a file that does not exist, in a directory that does")
+                CommandError::new(text, "name a file that does not exist, in a directory that does")
             })
         }
         GenerateVerb::PrometheusRules => output::print(include_str!("../../../assets/alerts.yml")),
         GenerateVerb::GrafanaDashboard => output::print(&format!("{:#}\n", dashboard::json())),
         GenerateVerb::Systemd { server } => output::print(unit_file(*server)),
         #[cfg(target_os = "linux")]
-        GenerateVerb::Config { server } => output::print(&settings::file(*server)),
-        GenerateVerb::Man { dir: None } => output::print(&man::page()?),
-        GenerateVerb::Man { dir: Some(dir) } => man::pages(dir),
+        GenerateVerb::Config { server } => output::print(&settings::default_settings_file(*server)),
+        GenerateVerb::Man { dir: None } => output::print(&man::render_main_page()?),
+        GenerateVerb::Man { dir: Some(dir) } => man::write_all_pages(dir),
     }
 }
 
@@ -50,23 +51,23 @@ fn unit_file(unit: SystemdUnit) -> &'static str {
 }
 
 /// The command line as shells complete it: a server's verb has the server's flags, and no global option.
-fn completed() -> clap::Command {
-    let mut command = Arguments::command();
-    // This hands the global options down to the verbs, so it comes first.
+fn completion_command() -> clap::Command {
+    let mut command = CliArgs::command();
+    // Propagates the global options to the subcommands, so it must precede their replacement.
     command.build();
     #[cfg(target_os = "linux")]
     for (verb, server) in super::server::commands() {
-        let place = command.find_subcommand_mut(verb).expect("each server has a verb");
-        *place = server.name(verb).bin_name(format!("ringmq {verb}"));
+        let subcommand = command.find_subcommand_mut(verb).expect("each server has a verb");
+        *subcommand = server.name(verb).bin_name(format!("ringmq {verb}"));
     }
     command
 }
 
 #[cfg(test)]
 mod tests {
-    /// A link to a heading that is not there leads nowhere at night.
+    /// An operator on call must not follow a dead link.
     #[test]
-    fn every_alert_leads_to_its_heading_in_the_runbook() {
+    fn every_alert_links_to_its_heading_in_the_runbook() {
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/runbook.md");
         let runbook = std::fs::read_to_string(page).unwrap();
         let alerts = include_str!("../../../assets/alerts.yml");

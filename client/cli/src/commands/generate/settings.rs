@@ -1,26 +1,26 @@
 //! Settings files with every setting, its meaning and its default.
 
-use ringmq_args::Server;
+use ringmq_args::ConfigurableServer;
 use ringmq_broker::BrokerConfig;
 use ringmq_gateway::Config as GatewayConfig;
 use ringmq_namesrv::NamesrvConfig;
-use ringmq_service::settings::Config;
+use ringmq_service::settings::ServerSettings;
 
-/// Returns the file for a server.
-pub(super) fn file(server: Server) -> String {
+/// Returns the default settings file of a server.
+pub(super) fn default_settings_file(server: ConfigurableServer) -> String {
     match server {
-        Server::Broker => of::<BrokerConfig>("ringmq-broker"),
-        Server::Namesrv => of::<NamesrvConfig>("ringmq-namesrv"),
-        Server::Gateway => of::<GatewayConfig>("ringmq-gateway"),
+        ConfigurableServer::Broker => render_defaults::<BrokerConfig>("ringmq-broker"),
+        ConfigurableServer::Namesrv => render_defaults::<NamesrvConfig>("ringmq-namesrv"),
+        ConfigurableServer::Gateway => render_defaults::<GatewayConfig>("ringmq-gateway"),
     }
 }
 
-/// All settings stand behind `#`, so that a newer version may have better defaults.
-fn of<C: Config>(program: &str) -> String {
+/// Renders all settings commented out, so that the better defaults of a newer version take effect.
+fn render_defaults<C: ServerSettings>(program: &str) -> String {
     let mut text = format!(
         "# Settings of {program}, each with its default. Remove the # in front of a setting to change it.\n\
          # Flags and environment variables ({}NAME) override this file.\n",
-        C::PREFIX
+        C::ENV_PREFIX
     );
     let defaults = C::default();
     for key in C::KEYS {
@@ -33,40 +33,40 @@ fn of<C: Config>(program: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ringmq_service::settings::Layers;
+    use ringmq_service::settings::SettingLayers;
 
-    fn read<C: Config>(text: &str) -> Layers<C> {
-        let mut layers = Layers::default();
-        layers.text(std::path::Path::new("printed.toml"), text).unwrap();
+    fn parse_settings<C: ServerSettings>(text: &str) -> SettingLayers<C> {
+        let mut layers = SettingLayers::default();
+        layers.load_toml(std::path::Path::new("printed.toml"), text).unwrap();
         layers
     }
 
     #[test]
-    fn servers_take_the_file_as_it_is_and_with_every_setting_switched_on() {
+    fn servers_accept_the_file_unchanged_and_with_every_setting_uncommented() {
         for (server, keys) in [
-            (Server::Broker, BrokerConfig::KEYS.len()),
-            (Server::Namesrv, NamesrvConfig::KEYS.len()),
-            (Server::Gateway, GatewayConfig::KEYS.len()),
+            (ConfigurableServer::Broker, BrokerConfig::KEYS.len()),
+            (ConfigurableServer::Namesrv, NamesrvConfig::KEYS.len()),
+            (ConfigurableServer::Gateway, GatewayConfig::KEYS.len()),
         ] {
-            let text = file(server);
+            let text = default_settings_file(server);
             let is_setting = |line: &&str| line.starts_with('#') && !line.starts_with("# ");
             assert_eq!(text.lines().filter(is_setting).count(), keys);
-            let on: String = text
+            let uncommented: String = text
                 .lines()
                 .map(|line| format!("{}\n", if is_setting(&line) { &line[1..] } else { line }))
                 .collect();
-            for text in [text, on] {
+            for text in [text, uncommented] {
                 match server {
-                    Server::Broker => {
-                        let layers = read::<BrokerConfig>(&text);
+                    ConfigurableServer::Broker => {
+                        let layers = parse_settings::<BrokerConfig>(&text);
                         assert_eq!(layers.resolve().unwrap(), BrokerConfig::default());
                     }
-                    Server::Gateway => {
-                        let layers = read::<GatewayConfig>(&text);
+                    ConfigurableServer::Gateway => {
+                        let layers = parse_settings::<GatewayConfig>(&text);
                         assert_eq!(layers.resolve().unwrap(), GatewayConfig::default());
                     }
-                    Server::Namesrv => {
-                        let config = read::<NamesrvConfig>(&text).resolve().unwrap();
+                    ConfigurableServer::Namesrv => {
+                        let config = parse_settings::<NamesrvConfig>(&text).resolve().unwrap();
                         assert_eq!(
                             format!("{config:?}"),
                             format!("{:?}", NamesrvConfig::default())

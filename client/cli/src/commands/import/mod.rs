@@ -1,7 +1,7 @@
 //! `config import`: turns a `broker.conf` of RocketMQ into settings of a RingMQ broker.
 //!
 //! Invariants:
-//! - no line is dropped in silence. What has no equivalent is named, with the reason;
+//! - no line is dropped silently. A property without an equivalent is reported, with the reason;
 //! - where the result is less safe than our default, or RocketMQ has read the line differently from
 //!   how it looks, a note says so.
 
@@ -11,64 +11,65 @@ use std::collections::HashMap;
 use std::fmt::Display;
 use std::path::Path;
 
-use ringmq_args::Global;
+use ringmq_args::GlobalOptions;
 use ringmq_broker::config::{ConfigError, Layers};
-use ringmq_terminal::failure::Failure;
-use ringmq_terminal::output::{self, Form, count};
-use ringmq_text::Text;
+use ringmq_terminal::failure::CommandError;
+use ringmq_terminal::output::{self, OutputFormat, count};
+use ringmq_text::DecodedText;
 use serde::Serialize;
 
-use properties::Property;
+use properties::JavaProperty;
 
-/// A line that was turned into one of ours.
+/// A RocketMQ property that was converted to a RingMQ setting.
 #[derive(Debug, PartialEq, Eq, Serialize)]
-struct Taken {
+struct ImportedSetting {
     key: &'static str,
     value: String,
     from: String,
     line: usize,
 }
 
-/// A line without an equivalent.
+/// A RocketMQ property that was not converted, with the reason.
 #[derive(Debug, PartialEq, Eq, Serialize)]
-struct LeftOut {
+struct SkippedProperty {
     key: String,
     value: String,
     why: &'static str,
     line: usize,
 }
 
-/// What a file becomes.
+/// The result of converting a `broker.conf`.
 #[derive(Debug, Default, Serialize)]
-struct Import {
-    settings: Vec<Taken>,
-    left_out: Vec<LeftOut>,
+struct ImportedConfig {
+    settings: Vec<ImportedSetting>,
+    left_out: Vec<SkippedProperty>,
     /// What to check before a broker starts with the result.
     notes: Vec<String>,
 }
 
-/// What a key of RocketMQ becomes.
-enum Equal {
+/// How a RocketMQ key maps to a RingMQ setting.
+enum KeyMapping {
     /// The same value under this name.
-    Same(&'static str),
-    /// A whole number, with this unit.
-    With(&'static str, &'static str),
+    Verbatim(&'static str),
+    /// An integer: the setting's name, and the unit to append.
+    Integer(&'static str, &'static str),
     /// `true` or `false`.
-    Switch(&'static str),
-    /// One of these values, in lower case and without `_FLUSH`.
-    Word(&'static str),
-    /// Nothing, for this reason.
-    Not(&'static str),
+    Boolean(&'static str),
+    /// An enum value, converted to lower case and without `_FLUSH`.
+    Keyword(&'static str),
+    /// No equivalent, for this reason.
+    Unsupported(&'static str),
 }
 
-const OTHER: &str = "there is no equivalent; `ringmq generate config broker` lists all settings";
-const AGAIN: &str = "a later line sets it again";
-const ASYNC_FLUSH: &str = "flushDiskType=ASYNC_FLUSH: a power loss can lose acknowledged messages. \
+const REASON_NO_EQUIVALENT: &str =
+    "there is no equivalent; `ringmq generate config broker` lists all settings";
+const REASON_OVERRIDDEN: &str = "a later line sets it again";
+const ASYNC_FLUSH_NOTE: &str = "flushDiskType=ASYNC_FLUSH: a power loss can lose acknowledged messages. \
                            Remove `flush` to get the default, which acknowledges after the flush";
-const ELECTED: &str = "RocketMQ assigned the ID and role of this broker. Give each replica its own \
+const ELECTED_ROLE_NOTE: &str = "RocketMQ assigned the ID and role of this broker. Give each replica its own \
                        broker_id, one of them role = \"sync_master\", and the others role = \"slave\"";
-/// RocketMQ's defaults that are not ours: our setting, and the note for a file without it.
-const DEFAULTS: [(&str, &str); 2] = [
+/// Settings whose default differs from RocketMQ's, each with the note for a file that omits it.
+const DIFFERING_DEFAULTS: [(&str, &str); 2] = [
     ("flush", "flushDiskType is not set: RocketMQ's default is ASYNC_FLUSH, RingMQ's is \"sync\""),
     (
         "auto_create_topics",
@@ -77,143 +78,168 @@ const DEFAULTS: [(&str, &str); 2] = [
     ),
 ];
 
-fn equal(key: &str) -> Equal {
-    use Equal::{Not, Same, Switch, With, Word};
+fn map_key(key: &str) -> KeyMapping {
+    use KeyMapping::{Boolean, Integer, Keyword, Unsupported, Verbatim};
     match key {
-        "brokerClusterName" => Same("cluster"),
-        "brokerName" => Same("broker"),
-        "brokerId" => With("broker_id", ""),
-        "brokerRole" => Word("role"),
-        "flushDiskType" => Word("flush"),
-        "listenPort" => With("port", ""),
-        "namesrvAddr" => Same("namesrv"),
-        "brokerIP1" => Same("advertise"),
-        "fileReservedTime" => With("retention", "h"),
-        "mapedFileSizeCommitLog" | "mappedFileSizeCommitLog" => With("segment_bytes", ""),
-        "autoCreateTopicEnable" => Switch("auto_create_topics"),
-        "autoCreateSubscriptionGroup" => Switch("create_groups"),
-        "inSyncReplicas" => With("min_in_sync", ""),
-        "slaveReadEnable" => Switch("read_from_slaves"),
-        "transactionTimeOut" => With("transaction_timeout", "ms"),
-        "transactionCheckInterval" => With("transaction_check_interval", "ms"),
-        "transactionCheckMax" => With("max_transaction_checks", ""),
-        "timerMaxDelaySec" => With("max_delay", "s"),
-        "deleteWhen" => Not("expired messages are deleted at any time of the day"),
-        "diskMaxUsedSpaceRatio" => Not("messages expire by age and size; see disk_free_percent"),
-        "maxMessageSize" => Not("a body has at most 4 MiB"),
-        "messageDelayLevel" => Not("a message can have any delay"),
-        "haListenPort" | "haMasterAddress" => Not("slaves find their master at the name servers"),
-        "waitTimeMillsInSendQueue" => Not("see max_request_wait, which needs a different value"),
-        "storePathRootDir" | "storePathCommitLog" => {
-            Not("RingMQ has a different storage format: choose an empty directory as data_dir")
+        "brokerClusterName" => Verbatim("cluster"),
+        "brokerName" => Verbatim("broker"),
+        "brokerId" => Integer("broker_id", ""),
+        "brokerRole" => Keyword("role"),
+        "flushDiskType" => Keyword("flush"),
+        "listenPort" => Integer("port", ""),
+        "namesrvAddr" => Verbatim("namesrv"),
+        "brokerIP1" => Verbatim("advertise"),
+        "fileReservedTime" => Integer("retention", "h"),
+        "mapedFileSizeCommitLog" | "mappedFileSizeCommitLog" => Integer("segment_bytes", ""),
+        "autoCreateTopicEnable" => Boolean("auto_create_topics"),
+        "autoCreateSubscriptionGroup" => Boolean("create_groups"),
+        "inSyncReplicas" => Integer("min_in_sync", ""),
+        "slaveReadEnable" => Boolean("read_from_slaves"),
+        "transactionTimeOut" => Integer("transaction_timeout", "ms"),
+        "transactionCheckInterval" => Integer("transaction_check_interval", "ms"),
+        "transactionCheckMax" => Integer("max_transaction_checks", ""),
+        "timerMaxDelaySec" => Integer("max_delay", "s"),
+        "deleteWhen" => Unsupported("expired messages are deleted at any time of the day"),
+        "diskMaxUsedSpaceRatio" => {
+            Unsupported("messages expire by age and size; see disk_free_percent")
         }
+        "maxMessageSize" => Unsupported("a body has at most 4 MiB"),
+        "messageDelayLevel" => Unsupported("a message can have any delay"),
+        "haListenPort" | "haMasterAddress" => {
+            Unsupported("slaves find their master at the name servers")
+        }
+        "waitTimeMillsInSendQueue" => {
+            Unsupported("see max_request_wait, which needs a different value")
+        }
+        "storePathRootDir" | "storePathCommitLog" => Unsupported(
+            "RingMQ has a different storage format: choose an empty directory as data_dir",
+        ),
         "aclEnable" | "authenticationEnabled" | "authorizationEnabled" | "tlsEnable" => {
-            Not("see \"Secure\" in docs/operating/operations.md")
+            Unsupported("see \"Secure\" in docs/operating/operations.md")
         }
         "enableControllerMode"
         | "controllerAddr"
         | "enableDLegerCommitLog"
         | "dLegerGroup"
         | "dLegerPeers"
-        | "dLegerSelfId" => {
-            Not("the controller runs in the name servers: see docs/operating/replication.md")
-        }
-        _ => Not(OTHER),
+        | "dLegerSelfId" => Unsupported(
+            "the controller runs in the name servers: see docs/operating/replication.md",
+        ),
+        _ => Unsupported(REASON_NO_EQUIVALENT),
     }
 }
 
-pub(super) fn run(file: &Path, global: &Global) -> Result<(), Failure> {
-    let wrong =
-        |why: &dyn Display, advice| Failure::new(format!("{}: {why}", file.display()), advice);
-    let text = Text::read(file).map_err(|error| wrong(&error, "name a broker.conf of RocketMQ"))?;
-    let text = text.unless_it_affects(|text| convert(text).map(|import| import.settings));
-    let import = convert(&text.map_err(|error| wrong(&error, ""))?).map_err(|line| {
-        let why = format!("line {line}: \\u is not followed by four hexadecimal digits");
-        wrong(&why, "in Java properties, write each backslash as \\\\")
+pub(super) fn run(file: &Path, global: &GlobalOptions) -> Result<(), CommandError> {
+    let file_error = |reason: &dyn Display, advice| {
+        CommandError::new(format!("{}: {reason}", file.display()), advice)
+    };
+    let text = DecodedText::read(file)
+        .map_err(|error| file_error(&error, "name a broker.conf of RocketMQ"))?;
+    let text = text.lossy_if_harmless(|text| convert(text).map(|import| import.settings));
+    let import = convert(&text.map_err(|error| file_error(&error, ""))?).map_err(|line| {
+        let reason = format!("line {line}: \\u is not followed by four hexadecimal digits");
+        file_error(&reason, "in Java properties, write each backslash as \\\\")
     })?;
     let settings = to_toml(&import);
     let mut layers = Layers::default();
-    let checked = layers.text(file, &settings).and_then(|()| layers.resolve());
-    checked.map_err(|error| refused(file, &import.settings, &error))?;
-    if global.output == Form::Json {
+    let checked = layers.load_toml(file, &settings).and_then(|()| layers.resolve());
+    checked.map_err(|error| invalid_value_error(file, &import.settings, &error))?;
+    if global.output == OutputFormat::Json {
         return output::json("import", &import);
     }
     output::print(&settings)?;
-    for LeftOut { key, value, why, .. } in &import.left_out {
-        eprintln!("skipped: {}={}: {why}", output::line(key, 80), output::line(value, 80));
+    for SkippedProperty { key, value, why: reason, .. } in &import.left_out {
+        eprintln!(
+            "skipped: {}={}: {reason}",
+            output::sanitize_line(key, 80),
+            output::sanitize_line(value, 80)
+        );
     }
     for note in &import.notes {
         eprintln!("note: {note}");
     }
     if !global.quiet {
-        let (taken, left) = (import.settings.len() as u64, import.left_out.len());
-        eprintln!("{}, {left} without an equivalent", count(taken, "setting"));
+        let imported = import.settings.len() as u64;
+        let skipped = import.left_out.len();
+        eprintln!("{}, {skipped} without an equivalent", count(imported, "setting"));
     }
     Ok(())
 }
 
-/// Names the line of the user's file, and not our setting.
-fn refused(file: &Path, settings: &[Taken], error: &ConfigError) -> Failure {
+/// Converts a validation error so that it names the line of `broker.conf` instead of the RingMQ
+/// setting.
+fn invalid_value_error(
+    file: &Path,
+    settings: &[ImportedSetting],
+    error: &ConfigError,
+) -> CommandError {
     let advice = "correct the value, and try again";
-    let (ConfigError::Value { key, reason, .. } | ConfigError::Refused { key, reason }) = error
+    let (ConfigError::Value { key, reason, .. } | ConfigError::Rejected { key, reason }) = error
     else {
-        return Failure::new(error.to_string(), advice);
+        return CommandError::new(error.to_string(), advice);
     };
-    let Some(Taken { from, line, value, .. }) = settings.iter().find(|taken| taken.key == *key)
+    let Some(ImportedSetting { from, line, value, .. }) =
+        settings.iter().find(|setting| setting.key == *key)
     else {
-        return Failure::new(error.to_string(), advice);
+        return CommandError::new(error.to_string(), advice);
     };
     let advice = if value.contains('#') {
         "move the comment to a line of its own: in Java properties it is a part of the value"
     } else {
         advice
     };
-    Failure::new(format!("{}: line {line}: {from}: {reason}", file.display()), advice)
+    CommandError::new(format!("{}: line {line}: {from}: {reason}", file.display()), advice)
 }
 
-fn to_toml(import: &Import) -> String {
+fn to_toml(import: &ImportedConfig) -> String {
     let mut text = "# From a broker.conf of RocketMQ. The broker listens on loopback until `listen` is set: see\n\
                     # \"Secure\" in docs/operating/operations.md.\n"
         .to_owned();
     for note in &import.notes {
         text.push_str(&format!("# Note: {note}.\n"));
     }
-    for Taken { key, value, from, .. } in &import.settings {
+    for ImportedSetting { key, value, from, .. } in &import.settings {
         text.push_str(&format!("{key} = {} # {from}\n", toml::Value::from(value.as_str())));
     }
     text
 }
 
-/// The error is the line of a malformed escape.
-fn convert(text: &str) -> Result<Import, usize> {
-    let all = properties::parse(text)?;
-    let mut import = Import::default();
-    let last_lines: HashMap<&str, usize> = all.iter().map(|one| (&*one.key, one.line)).collect();
-    for property in &all {
-        import.notes.extend(swallowed(property));
+/// Converts the text of a `broker.conf`. The error is the line number of a malformed escape.
+fn convert(text: &str) -> Result<ImportedConfig, usize> {
+    let parsed = properties::parse(text)?;
+    let mut import = ImportedConfig::default();
+    let last_lines: HashMap<&str, usize> = parsed.iter().map(|one| (&*one.key, one.line)).collect();
+    for property in &parsed {
+        import.notes.extend(line_continuation_note(property));
         if last_lines[&*property.key] == property.line {
-            import.add(property);
+            import.convert_property(property);
         } else {
-            import.leave_out(property, AGAIN);
+            import.skip_property(property, REASON_OVERRIDDEN);
         }
     }
-    let is_elected = |left: &LeftOut| match &*left.key {
-        "brokerId" => left.value == "-1",
-        "enableControllerMode" | "enableDLegerCommitLog" => left.value.eq_ignore_ascii_case("true"),
+    let is_elected = |skipped: &SkippedProperty| match &*skipped.key {
+        "brokerId" => skipped.value == "-1",
+        "enableControllerMode" | "enableDLegerCommitLog" => {
+            skipped.value.eq_ignore_ascii_case("true")
+        }
         _ => false,
     };
-    import.notes.extend(import.left_out.iter().any(is_elected).then(|| ELECTED.to_owned()));
-    import.notes.extend(import.left_out.iter().filter_map(lost_restriction));
-    let is_unset = |key: &str| import.settings.iter().all(|taken| taken.key != key);
-    let defaults = DEFAULTS.iter().filter(|(key, _)| is_unset(key));
+    import
+        .notes
+        .extend(import.left_out.iter().any(is_elected).then(|| ELECTED_ROLE_NOTE.to_owned()));
+    import.notes.extend(import.left_out.iter().filter_map(lost_restriction_note));
+    let is_unset = |key: &str| import.settings.iter().all(|setting| setting.key != key);
+    let defaults = DIFFERING_DEFAULTS.iter().filter(|(key, _)| is_unset(key));
     import.notes.extend(defaults.map(|(_, note)| (*note).to_owned()));
     Ok(import)
 }
 
-/// Returns a note if a setting that was left out kept clients from doing something.
-fn lost_restriction(LeftOut { key, value, line, why }: &LeftOut) -> Option<String> {
+/// Returns a note if a skipped property restricted what clients may do.
+fn lost_restriction_note(
+    SkippedProperty { key, value, line, why: reason }: &SkippedProperty,
+) -> Option<String> {
     let restricts = match &**key {
-        _ if *why == AGAIN => false,
+        _ if *reason == REASON_OVERRIDDEN => false,
         "aclEnable" | "authenticationEnabled" | "authorizationEnabled" | "tlsEnable" => {
             value.eq_ignore_ascii_case("true")
         }
@@ -225,65 +251,78 @@ fn lost_restriction(LeftOut { key, value, line, why }: &LeftOut) -> Option<Strin
 }
 
 /// Returns a note if a backslash at the end of a line has made a setting a part of a value.
-fn swallowed(property: &Property) -> Option<String> {
-    let Property { line, last_line, key, value } = property;
+fn line_continuation_note(property: &JavaProperty) -> Option<String> {
+    let JavaProperty { line, last_line, key, value } = property;
     (last_line > line && value.contains('=')).then(|| {
         format!(
             "line {line} ends with a backslash, so the value of {} goes on to line {last_line}, as \
              in RocketMQ. If that is another setting, write the backslash as \\\\",
-            output::line(key, 80)
+            output::sanitize_line(key, 80)
         )
     })
 }
 
-impl Import {
-    fn add(&mut self, property: &Property) {
-        let Property { line, key: from, value: raw, .. } = property;
+impl ImportedConfig {
+    fn convert_property(&mut self, property: &JavaProperty) {
+        let JavaProperty { line, key: from, value: raw, .. } = property;
         let value = raw.trim();
-        // RocketMQ trims only texts. It ignores a number that it cannot parse, and takes whatever
-        // is not `true` for false.
-        let (key, ours, is_read_alike) = match equal(from) {
-            Equal::Not(why) => return self.leave_out(property, why),
-            _ if value.is_empty() => return self.leave_out(property, "it has no value"),
-            Equal::With("broker_id", _) if value == "-1" => {
-                return self.leave_out(property, "the controller assigns no IDs: set broker_id");
+        // RocketMQ trims only strings. It ignores a number that it cannot parse, and treats
+        // anything but `true` as false.
+        let (key, converted, is_parsed_alike) = match map_key(from) {
+            KeyMapping::Unsupported(reason) => return self.skip_property(property, reason),
+            _ if value.is_empty() => return self.skip_property(property, "it has no value"),
+            KeyMapping::Integer("broker_id", _) if value == "-1" => {
+                return self
+                    .skip_property(property, "the controller assigns no IDs: set broker_id");
             }
-            Equal::Same(key) => (key, value.to_owned(), true),
-            Equal::With(key, unit) => match value.parse::<i64>() {
+            KeyMapping::Verbatim(key) => (key, value.to_owned(), true),
+            KeyMapping::Integer(key, unit) => match value.parse::<i64>() {
                 Ok(number) => (key, format!("{number}{unit}"), raw == value),
                 Err(_) if value.parse::<f64>().is_ok() => (key, format!("{value}{unit}"), false),
                 Err(_) => (key, value.to_owned(), false),
             },
-            Equal::Switch(key) => {
+            KeyMapping::Boolean(key) => {
                 let is_false = value.eq_ignore_ascii_case("false");
                 (key, value.to_ascii_lowercase(), is_false || raw.eq_ignore_ascii_case("true"))
             }
-            Equal::Word(key) => (key, value.to_ascii_lowercase().replace("_flush", ""), true),
+            KeyMapping::Keyword(key) => {
+                (key, value.to_ascii_lowercase().replace("_flush", ""), true)
+            }
         };
-        let shown = format!("line {line}: {from}={:?}", output::line(raw, 80));
-        let note = match (key, ours.as_str()) {
-            _ if !is_read_alike => Some(format!(
+        let shown = format!("line {line}: {from}={:?}", output::sanitize_line(raw, 80));
+        let note = match (key, converted.as_str()) {
+            _ if !is_parsed_alike => Some(format!(
                 "{shown}: RocketMQ does not understand this value, so it ran with another one"
             )),
-            ("flush", "async") => Some(ASYNC_FLUSH.to_owned()),
+            ("flush", "async") => Some(ASYNC_FLUSH_NOTE.to_owned()),
             ("retention", "0h") => Some(format!("{shown}: in RingMQ, 0 keeps messages for ever")),
-            _ if ours.contains('#') => Some(format!(
+            _ if converted.contains('#') => Some(format!(
                 "{shown}: in Java properties, a comment after a value is a part of the value"
             )),
             _ => None,
         };
         self.notes.extend(note);
-        // Two keys of RocketMQ can be one setting.
-        if let Some(at) = self.settings.iter().position(|taken| taken.key == key) {
-            let Taken { value, from: key, line, .. } = self.settings.remove(at);
-            self.left_out.push(LeftOut { key, value, why: AGAIN, line });
+        // Two RocketMQ keys can map to the same setting.
+        if let Some(at) = self.settings.iter().position(|setting| setting.key == key) {
+            let ImportedSetting { value, from: key, line, .. } = self.settings.remove(at);
+            self.left_out.push(SkippedProperty { key, value, why: REASON_OVERRIDDEN, line });
         }
-        self.settings.push(Taken { key, value: ours, from: from.clone(), line: *line });
+        self.settings.push(ImportedSetting {
+            key,
+            value: converted,
+            from: from.clone(),
+            line: *line,
+        });
     }
 
-    fn leave_out(&mut self, Property { line, key, value, .. }: &Property, why: &'static str) {
-        let (key, value) = (key.clone(), value.trim().to_owned());
-        self.left_out.push(LeftOut { key, value, why, line: *line });
+    fn skip_property(
+        &mut self,
+        JavaProperty { line, key, value, .. }: &JavaProperty,
+        reason: &'static str,
+    ) {
+        let key = key.clone();
+        let value = value.trim().to_owned();
+        self.left_out.push(SkippedProperty { key, value, why: reason, line: *line });
     }
 }
 
@@ -296,10 +335,10 @@ mod tests {
         namesrvAddr=10.0.0.1\\:9876;\\\n10.0.0.2:9876\nlistenPort 10911\nbrokerName: broker-b\nsomethingElse=7\n";
 
     #[test]
-    fn a_configuration_of_rocketmq_becomes_ours_and_the_rest_is_named() {
+    fn a_broker_conf_is_converted_and_skipped_keys_are_reported() {
         let import = convert(CONF).unwrap();
         let mut layers = Layers::default();
-        layers.text(Path::new("x"), &to_toml(&import)).unwrap();
+        layers.load_toml(Path::new("x"), &to_toml(&import)).unwrap();
         let config = layers.resolve().unwrap();
         assert_eq!(
             (config.cluster.as_str(), config.broker.as_str()),
@@ -307,24 +346,24 @@ mod tests {
         );
         assert_eq!((config.retention.as_secs(), config.port), (48 * 3600, 10911));
         assert_eq!(config.namesrv, ["10.0.0.1:9876", "10.0.0.2:9876"]);
-        assert_eq!(config.role, ringmq_broker::config::Role::SyncMaster);
+        assert_eq!(config.role, ringmq_broker::config::BrokerRole::SyncMaster);
         assert_eq!(config.flush, ringmq_broker::FlushMode::Async);
         let names: Vec<_> = import.left_out.iter().map(|left| left.key.as_str()).collect();
         assert_eq!(names, ["brokerName", "deleteWhen", "somethingElse"]);
     }
 
     #[test]
-    fn every_equal_is_a_setting() {
+    fn every_mapped_key_names_an_existing_setting() {
         let keys = "brokerClusterName brokerName brokerId brokerRole flushDiskType listenPort namesrvAddr brokerIP1 \
                     fileReservedTime mappedFileSizeCommitLog autoCreateTopicEnable autoCreateSubscriptionGroup \
                     inSyncReplicas slaveReadEnable transactionTimeOut transactionCheckInterval transactionCheckMax \
                     timerMaxDelaySec";
         let known = Layers::default().resolve().unwrap().describe(&Layers::default());
         for key in keys.split_whitespace() {
-            let (Equal::Same(ours)
-            | Equal::With(ours, _)
-            | Equal::Switch(ours)
-            | Equal::Word(ours)) = equal(key)
+            let (KeyMapping::Verbatim(ours)
+            | KeyMapping::Integer(ours, _)
+            | KeyMapping::Boolean(ours)
+            | KeyMapping::Keyword(ours)) = map_key(key)
             else {
                 panic!("{key} has no equal");
             };

@@ -1,14 +1,14 @@
 //! Reads Java's properties format, by the rules of `java.util.Properties.load`.
 
-/// Java knows no other white space.
-const BLANKS: [char; 3] = [' ', '\t', '\u{c}'];
+/// The only characters that the format treats as white space.
+const WHITESPACE: [char; 3] = [' ', '\t', '\u{c}'];
 
 /// A key with its value.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Property {
-    /// The line on which it begins, from 1.
+pub(super) struct JavaProperty {
+    /// Number of the property's first line, from 1.
     pub(super) line: usize,
-    /// The line on which it ends.
+    /// Number of the property's last line.
     pub(super) last_line: usize,
     pub(super) key: String,
     pub(super) value: String,
@@ -16,11 +16,13 @@ pub(super) struct Property {
 
 /// Returns the properties in the order of the text, whose lines end with `\n`. The error is the
 /// line of a `\u` without four hexadecimal digits.
-pub(super) fn parse(text: &str) -> Result<Vec<Property>, usize> {
-    let (mut all, mut joined, mut first) = (Vec::new(), String::new(), 0);
+pub(super) fn parse(text: &str) -> Result<Vec<JavaProperty>, usize> {
+    let mut properties = Vec::new();
+    let mut joined = String::new();
+    let mut first = 0;
     // The empty line ends a continuation at the end of the file.
     for (number, line) in (1..).zip(text.lines().chain([""])) {
-        let line = line.trim_start_matches(BLANKS);
+        let line = line.trim_start_matches(WHITESPACE);
         if joined.is_empty() {
             // A comment ends with its line, even after a backslash.
             if line.is_empty() || line.starts_with(['#', '!']) {
@@ -34,30 +36,31 @@ pub(super) fn parse(text: &str) -> Result<Vec<Property>, usize> {
             joined.pop();
             continue;
         }
-        let (key, value) = split(&joined);
+        let (key, value) = split_key_value(&joined);
         let (key, value) = unescape(key).zip(unescape(value)).ok_or(first)?;
         let last_line = if line.is_empty() { number - 1 } else { number };
-        all.push(Property { line: first, last_line, key, value });
+        properties.push(JavaProperty { line: first, last_line, key, value });
         joined.clear();
     }
-    Ok(all)
+    Ok(properties)
 }
 
 /// The key ends at the first blank, `=` or `:` that is not escaped.
-fn split(line: &str) -> (&str, &str) {
+fn split_key_value(line: &str) -> (&str, &str) {
     let mut is_escaped = false;
     let end = line.find(|character: char| {
-        let ends = !is_escaped && (matches!(character, '=' | ':') || BLANKS.contains(&character));
+        let ends =
+            !is_escaped && (matches!(character, '=' | ':') || WHITESPACE.contains(&character));
         is_escaped = !is_escaped && character == '\\';
         ends
     });
     let (key, rest) = line.split_at(end.unwrap_or(line.len()));
-    let rest = rest.trim_start_matches(BLANKS);
-    (key, rest.strip_prefix(['=', ':']).unwrap_or(rest).trim_start_matches(BLANKS))
+    let rest = rest.trim_start_matches(WHITESPACE);
+    (key, rest.strip_prefix(['=', ':']).unwrap_or(rest).trim_start_matches(WHITESPACE))
 }
 
 fn unescape(text: &str) -> Option<String> {
-    // Two escapes can be the halves of one character.
+    // Two escapes can form a UTF-16 surrogate pair.
     let mut units = Vec::with_capacity(text.len());
     let mut characters = text.chars();
     while let Some(mut character) = characters.next() {

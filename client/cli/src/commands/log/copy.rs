@@ -4,8 +4,8 @@
 //! Every byte is checked as it is copied. The full segments come first, then the end of each log,
 //! so that the copies of all shards end at about the same time. The home shard, which has the
 //! newest topics and groups, comes last. The copy of a shard is what a crash at that moment would
-//! have left: the segments that the broker still needs, up to the last whole unit. What `config set`
-//! changed is copied too.
+//! have left: the segments that the broker still needs, up to the last complete unit. What `config
+//! set` changed is copied too.
 //!
 //! Invariants:
 //! - the original is only read;
@@ -17,78 +17,79 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use ringmq_args::{Copy, Global};
+use ringmq_args::{GlobalOptions, LogCopyArgs};
 use ringmq_broker::file_names::IDENTITY;
-use ringmq_terminal::failure::Failure;
+use ringmq_terminal::failure::CommandError;
 
-use super::directory::{Directory, OPTIONAL_FILES, failure};
-use super::scan::{self, Scanned};
+use super::directory::{LogDirectory, OPTIONAL_FILES, read_error};
+use super::scan::{self, ShardScan};
 use super::shard_copy::ShardCopy;
 use super::verify;
 
-pub(super) fn run(args: &Copy, global: &Global) -> Result<(), Failure> {
-    let from = Directory::find(&args.from)?;
+pub(super) fn run(args: &LogCopyArgs, global: &GlobalOptions) -> Result<(), CommandError> {
+    let from = LogDirectory::find(&args.from)?;
     if !args.from.join(IDENTITY).is_file() {
         let message = format!("{} has no {IDENTITY}", args.from.display());
-        return Err(Failure::usage(message, "name the whole data directory of a broker"));
+        return Err(CommandError::usage(message, "name the whole data directory of a broker"));
     }
-    if let Some(folder) = from.shards.iter().find(|folder| folder.missing) {
+    if let Some(shard_dir) = from.shards.iter().find(|shard_dir| shard_dir.missing) {
         let message = format!(
             "{} is missing or empty, so a copy would lack its messages",
-            folder.path.display()
+            shard_dir.path.display()
         );
-        return Err(Failure::new(
+        return Err(CommandError::new(
             message,
             "mount its disk, or give it up with `ringmq log salvage`",
         ));
     }
-    let is_new = prepare(&args.from, &args.to)?;
-    let begun = Instant::now();
-    let copied = copy(&from, args, global).inspect_err(|_| discard(&args.to, is_new))?;
+    let is_new = prepare_destination(&args.from, &args.to)?;
+    let started_at = Instant::now();
+    let copied = copy_directory(&from, args, global)
+        .inspect_err(|_| remove_incomplete_copy(&args.to, is_new))?;
     let segments = copied.iter().flat_map(|shard| &shard.report.segments);
     let total = segments.map(|segment| segment.bytes).sum();
-    verify::report("copy", from.in_use, total, &copied, begun.elapsed(), global)?;
+    verify::print_report("copy", from.in_use, total, &copied, started_at.elapsed(), global)?;
     if !global.quiet {
         eprintln!("a broker can use {} as its data directory", args.to.display());
     }
-    scan::verdict(&copied)
+    scan::fail_if_corrupt(&copied)
 }
 
 /// Creates the new directory. It must be empty and outside of the original. Returns false if it existed.
-pub(super) fn prepare(from: &Path, to: &Path) -> Result<bool, Failure> {
+pub(super) fn prepare_destination(from: &Path, to: &Path) -> Result<bool, CommandError> {
     check_outside(from, to)?;
     let is_new = !to.exists();
-    fs::create_dir_all(to).map_err(|error| cannot_write(to, &error))?;
-    if !entries(to)?.is_empty() {
-        return Err(refuse(to, "is not empty"));
+    fs::create_dir_all(to).map_err(|error| write_error(to, &error))?;
+    if !list_entries(to)?.is_empty() {
+        return Err(bad_destination_error(to, "is not empty"));
     }
     Ok(is_new)
 }
 
-pub(super) fn check_outside(from: &Path, to: &Path) -> Result<(), Failure> {
+pub(super) fn check_outside(from: &Path, to: &Path) -> Result<(), CommandError> {
     let absolute = std::path::absolute(to)?;
     let parent = absolute.ancestors().find_map(|path| fs::canonicalize(path).ok());
     if parent
         .is_some_and(|parent| fs::canonicalize(from).is_ok_and(|from| parent.starts_with(from)))
     {
-        return Err(refuse(to, "is inside the directory that is copied"));
+        return Err(bad_destination_error(to, "is inside the directory that is copied"));
     }
     Ok(())
 }
 
-fn refuse(to: &Path, why: &str) -> Failure {
-    Failure::usage(format!("{} {why}", to.display()), "name a new directory for the copy")
+fn bad_destination_error(to: &Path, reason: &str) -> CommandError {
+    CommandError::usage(format!("{} {reason}", to.display()), "name a new directory for the copy")
 }
 
-/// What a directory has, besides what a new file system has.
-fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
+/// Lists a directory, without `lost+found`.
+fn list_entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let paths = fs::read_dir(dir)?.map(|entry| entry.map(|entry| entry.path()));
     paths.filter(|path| !path.as_ref().is_ok_and(|path| path.ends_with("lost+found"))).collect()
 }
 
-/// Removes an incomplete copy. If this fails, a broker and the next copy refuse what is left.
-pub(super) fn discard(to: &Path, is_new: bool) {
-    for path in entries(to).unwrap_or_default() {
+/// Removes an incomplete copy. If this fails, a broker and the next copy reject what is left.
+pub(super) fn remove_incomplete_copy(to: &Path, is_new: bool) {
+    for path in list_entries(to).unwrap_or_default() {
         let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
     }
     if is_new {
@@ -96,15 +97,19 @@ pub(super) fn discard(to: &Path, is_new: bool) {
     }
 }
 
-fn copy(from: &Directory, args: &Copy, global: &Global) -> Result<Vec<Scanned>, Failure> {
-    let bar = scan::bar(from.bytes(), global.quiet);
+fn copy_directory(
+    from: &LogDirectory,
+    args: &LogCopyArgs,
+    global: &GlobalOptions,
+) -> Result<Vec<ShardScan>, CommandError> {
+    let bar = scan::progress_bar(from.bytes(), global.quiet);
     let mut shards = Vec::new();
-    for folder in &from.shards {
-        let to = args.to.join(folder.path.file_name().unwrap_or_default());
-        shards.push(ShardCopy::begin(folder, &to, from.in_use)?);
+    for shard_dir in &from.shards {
+        let to = args.to.join(shard_dir.path.file_name().unwrap_or_default());
+        shards.push(ShardCopy::begin(shard_dir, &to, from.in_use)?);
     }
     for shard in &mut shards {
-        shard.copy_left(&bar)?;
+        shard.copy_full_segments(&bar)?;
     }
     let mut copied = Vec::new();
     for shard in shards.into_iter().rev() {
@@ -119,13 +124,13 @@ fn copy(from: &Directory, args: &Copy, global: &Global) -> Result<Vec<Scanned>, 
     Ok(copied)
 }
 
-fn copy_file(name: &str, from: &Path, to: &Path) -> Result<(), Failure> {
-    let text = fs::read(from.join(name)).map_err(|error| failure(from, &error))?;
+fn copy_file(name: &str, from: &Path, to: &Path) -> Result<(), CommandError> {
+    let text = fs::read(from.join(name)).map_err(|error| read_error(from, &error))?;
     write_file(name, &text, to)
 }
 
 /// Writes a file durably, after all else in its directory.
-pub(super) fn write_file(name: &str, text: &[u8], to: &Path) -> Result<(), Failure> {
+pub(super) fn write_file(name: &str, text: &[u8], to: &Path) -> Result<(), CommandError> {
     let new = to.join(format!("{name}.new"));
     let write = || -> io::Result<()> {
         sync(to)?;
@@ -134,16 +139,16 @@ pub(super) fn write_file(name: &str, text: &[u8], to: &Path) -> Result<(), Failu
         fs::rename(&new, to.join(name))?;
         sync(to)
     };
-    write().map_err(|error| cannot_write(to, &error))
+    write().map_err(|error| write_error(to, &error))
 }
 
-/// Makes a file or the names in a directory durable.
+/// Makes a file or a directory's entries durable.
 pub(super) fn sync(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
 /// The failure of a write to the copy.
-pub(super) fn cannot_write(path: &Path, error: &io::Error) -> Failure {
+pub(super) fn write_error(path: &Path, error: &io::Error) -> CommandError {
     let message = format!("cannot write {}: {error}", path.display());
-    Failure::new(message, "free space on this disk, or choose another one")
+    CommandError::new(message, "free space on this disk, or choose another one")
 }

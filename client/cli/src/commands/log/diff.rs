@@ -1,27 +1,27 @@
-//! `log diff`: compares the logs of two brokers of a set, unit by unit.
+//! `log diff`: compares the logs of two brokers of a replica set, unit by unit.
 //!
-//! What only one side still keeps is left out: segments that the other has deleted, and holes.
+//! Data that only one side retains is not compared: segments that the other has deleted, and holes.
 
 use std::path::Path;
 
-use ringmq_args::Global;
+use ringmq_args::GlobalOptions;
 use ringmq_core::{BLOCK_BYTES, SegmentFile};
 use ringmq_schema::record::UnitHeader;
-use ringmq_terminal::failure::Failure;
-use ringmq_terminal::output::{self, Column, bytes};
+use ringmq_terminal::failure::CommandError;
+use ringmq_terminal::output::{self, ListColumn, bytes};
 use serde::Serialize;
 
-use super::directory::{Directory, ShardFolder, failure};
+use super::directory::{LogDirectory, ShardDirectory, read_error};
 use super::segment_reader::SegmentReader;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-struct Row {
+struct ShardDiffRow {
     shard: u32,
     /// The ends of both logs.
     first_end: u64,
     second_end: u64,
     compared_bytes: u64,
-    /// Bytes that only the other side has, below the ends of both: holes or damage.
+    /// Bytes that only the other side has, below the ends of both: holes or corruption.
     first_lacks_bytes: u64,
     second_lacks_bytes: u64,
     /// First position at which the logs differ.
@@ -29,12 +29,12 @@ struct Row {
     why: Option<String>,
 }
 
-const COLUMNS: &[Column<Row>] = &[
-    Column::number("SHARD", |row: &Row| row.shard.to_string()),
-    Column::number("END OF FIRST", |row: &Row| row.first_end.to_string()),
-    Column::number("END OF SECOND", |row: &Row| row.second_end.to_string()),
-    Column::number("COMPARED", |row: &Row| bytes(row.compared_bytes)),
-    Column::text("STATE", |row: &Row| match (&row.why, row.differs_at) {
+const COLUMNS: &[ListColumn<ShardDiffRow>] = &[
+    ListColumn::number("SHARD", |row: &ShardDiffRow| row.shard.to_string()),
+    ListColumn::number("END OF FIRST", |row: &ShardDiffRow| row.first_end.to_string()),
+    ListColumn::number("END OF SECOND", |row: &ShardDiffRow| row.second_end.to_string()),
+    ListColumn::number("COMPARED", |row: &ShardDiffRow| bytes(row.compared_bytes)),
+    ListColumn::text("STATE", |row: &ShardDiffRow| match (&row.why, row.differs_at) {
         (Some(why), Some(at)) => format!("differs at {at}: {why}"),
         (Some(why), None) => why.clone(),
         _ if row.first_lacks_bytes + row.second_lacks_bytes > 0 => format!(
@@ -48,29 +48,30 @@ const COLUMNS: &[Column<Row>] = &[
     }),
 ];
 
-pub(super) fn run(first: &Path, second: &Path, global: &Global) -> Result<(), Failure> {
-    let (a, b) = (Directory::open(first, global)?, Directory::open(second, global)?);
+pub(super) fn run(first: &Path, second: &Path, global: &GlobalOptions) -> Result<(), CommandError> {
+    let a = LogDirectory::open(first, global)?;
+    let b = LogDirectory::open(second, global)?;
     if a.shards.len() != b.shards.len() {
         let message = format!("{} shards are compared with {}", a.shards.len(), b.shards.len());
-        return Err(Failure::usage(
+        return Err(CommandError::usage(
             message,
             "name the data directories of two brokers of a replica set",
         ));
     }
-    let rows = a.shards.iter().zip(&b.shards).map(|(a, b)| shard(a, b));
-    let rows = rows.collect::<Result<Vec<Row>, Failure>>()?;
+    let rows = a.shards.iter().zip(&b.shards).map(|(a, b)| diff_shard(a, b));
+    let rows = rows.collect::<Result<Vec<ShardDiffRow>, CommandError>>()?;
     output::list(global.output, "shards", &rows, COLUMNS)?;
     match rows.iter().filter(|row| row.why.is_some()).count() {
         0 => Ok(()),
-        count => Err(Failure::new(
+        count => Err(CommandError::new(
             format!("the logs of {} differ", output::count(count as u64, "shard")),
             "the slave truncates its log when it next replicates from the master",
         )),
     }
 }
 
-fn shard(a: &ShardFolder, b: &ShardFolder) -> Result<Row, Failure> {
-    let mut row = Row { shard: a.shard, ..Row::default() };
+fn diff_shard(a: &ShardDirectory, b: &ShardDirectory) -> Result<ShardDiffRow, CommandError> {
+    let mut row = ShardDiffRow { shard: a.shard, ..ShardDiffRow::default() };
     if a.log != b.log {
         row.why = Some("they are copies of different logs".to_owned());
         return Ok(row);
@@ -81,37 +82,44 @@ fn shard(a: &ShardFolder, b: &ShardFolder) -> Result<Row, Failure> {
         else {
             continue;
         };
-        let sides = (Side::open(a, *file, path)?, Side::open(b, *other, other_path)?);
+        let sides = (
+            ReplicaSegment::reader(a, *file, path)?,
+            ReplicaSegment::reader(b, *other, other_path)?,
+        );
         let log_id = a.log.map(|log| log.id);
         if row.why.is_none() {
-            compare(log_id, &sides, &mut row);
+            compare_segment(log_id, &sides, &mut row);
         }
     }
     Ok(row)
 }
 
-/// One file of a segment.
-struct Side {
+/// One replica's file of a segment.
+struct ReplicaSegment {
     file: SegmentFile,
-    open: SegmentReader,
+    reader: SegmentReader,
 }
 
-impl Side {
-    fn open(folder: &ShardFolder, file: SegmentFile, path: &Path) -> Result<Side, Failure> {
-        let open = SegmentReader::open(path, file.base, &folder.staged)
-            .map_err(|error| failure(path, &error))?;
-        Ok(Side { file, open })
+impl ReplicaSegment {
+    fn reader(
+        shard_dir: &ShardDirectory,
+        file: SegmentFile,
+        path: &Path,
+    ) -> Result<ReplicaSegment, CommandError> {
+        let open = SegmentReader::open(path, file.base, &shard_dir.staged)
+            .map_err(|error| read_error(path, &error))?;
+        Ok(ReplicaSegment { file, reader: open })
     }
 
-    /// Bytes of the log; `None`: they are not there.
+    /// Reads bytes of the log. Returns `None` if they cannot be read.
     fn read(&self, position: u64, bytes: usize) -> Option<Vec<u8>> {
         let mut out = vec![0; bytes];
-        self.open.read(position, &mut out).ok()?;
+        self.reader.read(position, &mut out).ok()?;
         Some(out)
     }
 
-    /// The whole unit that begins at a position.
-    fn unit(&self, log_id: Option<u64>, position: u64) -> Option<Vec<u8>> {
+    /// Reads the write unit that starts at a position.
+    fn read_unit(&self, log_id: Option<u64>, position: u64) -> Option<Vec<u8>> {
         let block = self.read(position, BLOCK_BYTES)?;
         let header = UnitHeader::read(&block)?;
         let length = header.unit_bytes.get() as usize;
@@ -124,13 +132,18 @@ impl Side {
 }
 
 /// Compares a segment that both have, up to the first difference.
-fn compare(log_id: Option<u64>, (a, b): &(Side, Side), row: &mut Row) {
+fn compare_segment(
+    log_id: Option<u64>,
+    (a, b): &(ReplicaSegment, ReplicaSegment),
+    row: &mut ShardDiffRow,
+) {
     let end = a.file.base + a.file.bytes.min(b.file.bytes);
     let mut position = a.file.base;
-    // What only one side had since the other's last unit.
-    let (mut only_first, mut only_second) = (0, 0);
+    // Bytes that only one side had since the other's last unit.
+    let mut only_first = 0;
+    let mut only_second = 0;
     while position < end {
-        let units = (a.unit(log_id, position), b.unit(log_id, position));
+        let units = (a.read_unit(log_id, position), b.read_unit(log_id, position));
         let length = match &units {
             (Some(a), Some(b)) => {
                 if a != b {

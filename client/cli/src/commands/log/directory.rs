@@ -1,32 +1,32 @@
-//! Finds a broker's segments in a data directory or in one shard's folder.
+//! Finds a broker's segments in a data directory or in one shard's directory.
 
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use ringmq_args::Global;
+use ringmq_args::GlobalOptions;
 use ringmq_broker::file_names::{
-    CHANGES, COMPLETE, FORMAT_MAX, IDENTITY, LOCK, PEERS, REMOVED_PEERS, base_of, shard_name,
+    COMPLETE, FORMAT_MAX, IDENTITY, LOCK, OVERRIDES_FILE, PEERS, REMOVED_PEERS, base_of, shard_name,
 };
-use ringmq_core::offline::Log;
+use ringmq_core::offline::LogIdentity;
 use ringmq_core::{SegmentFile, StagedUnits};
-use ringmq_terminal::failure::{Exit, Failure};
+use ringmq_terminal::failure::{CommandError, CommandExit};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
-use super::segment_reader::{replayed, staged_units};
+use super::segment_reader::{read_staged_units, replayable_units};
 
 /// The newest known format of a data directory.
-const FORMAT: u32 = ringmq_core::Format::NEWEST.0;
+const NEWEST_FORMAT: u32 = ringmq_core::DataFormat::NEWEST.0;
 /// Small files that belong in a backup, if they exist.
-pub(super) const OPTIONAL_FILES: [&str; 4] = [CHANGES, FORMAT_MAX, PEERS, REMOVED_PEERS];
+pub(super) const OPTIONAL_FILES: [&str; 4] = [OVERRIDES_FILE, FORMAT_MAX, PEERS, REMOVED_PEERS];
 const ADVICE: &str =
     "name the data directory of a broker, which has a ringmq.toml, or one of its shard-NNNN";
 
 /// The content of `ringmq.toml`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Identity {
+pub(super) struct DirectoryIdentity {
     pub(super) format: u32,
     pub(super) cluster: String,
     pub(super) broker: String,
@@ -35,34 +35,35 @@ pub(super) struct Identity {
     pub(super) log_ids: Vec<String>,
 }
 
-/// One shard's folder.
+/// One shard's directory, with its list of segments.
 #[derive(Debug, Clone)]
-pub(super) struct ShardFolder {
+pub(super) struct ShardDirectory {
     pub(super) path: PathBuf,
     pub(super) shard: u32,
-    /// `None`: unknown without `ringmq.toml`.
-    pub(super) log: Option<Log>,
-    /// Sorted by base.
+    /// The log's identity; `None` without `ringmq.toml`.
+    pub(super) log: Option<LogIdentity>,
+    /// Segment files, sorted by base position.
     pub(super) segments: Vec<(SegmentFile, PathBuf)>,
-    /// What its staging ring had before the segments were listed, if a broker would replay it.
+    /// The units in the staging ring before the segments were listed, if a broker would replay
+    /// them.
     pub(super) staged: Arc<StagedUnits>,
-    /// The identity names this folder, but it does not exist, or has lost its log.
+    /// `ringmq.toml` lists this shard, but its directory does not exist, or has lost its log.
     pub(super) missing: bool,
 }
 
-/// The directory that the command line names.
+/// The data directory, or single shard directory, given on the command line.
 #[derive(Debug)]
-pub(super) struct Directory {
-    pub(super) identity: Option<Identity>,
-    pub(super) shards: Vec<ShardFolder>,
+pub(super) struct LogDirectory {
+    pub(super) identity: Option<DirectoryIdentity>,
+    pub(super) shards: Vec<ShardDirectory>,
     /// Whether a broker uses it, so that its files change while they are read.
     pub(super) in_use: bool,
 }
 
-impl Directory {
+impl LogDirectory {
     /// Opens a directory for reading, and warns if a broker uses it.
-    pub(super) fn open(path: &Path, global: &Global) -> Result<Directory, Failure> {
-        let directory = Directory::find(path)?;
+    pub(super) fn open(path: &Path, global: &GlobalOptions) -> Result<LogDirectory, CommandError> {
+        let directory = LogDirectory::find(path)?;
         if directory.in_use && !global.quiet {
             eprintln!(
                 "warning: a broker has {} open; what it writes now may look like a torn tail",
@@ -72,40 +73,40 @@ impl Directory {
         Ok(directory)
     }
 
-    pub(super) fn find(path: &Path) -> Result<Directory, Failure> {
-        let is_dir = fs::metadata(path).map_err(|error| failure(path, &error))?.is_dir();
+    pub(super) fn find(path: &Path) -> Result<LogDirectory, CommandError> {
+        let is_dir = fs::metadata(path).map_err(|error| read_error(path, &error))?.is_dir();
         if !is_dir {
-            return Err(Failure::usage(format!("{} is a file", path.display()), ADVICE));
+            return Err(CommandError::usage(format!("{} is a file", path.display()), ADVICE));
         }
         // A shard on another disk belongs to the data directory that has the link.
         let is_linked_shard = path.is_symlink() && path.with_file_name(IDENTITY).exists();
         let found =
             if is_linked_shard { std::path::absolute(path) } else { fs::canonicalize(path) };
-        let path = &found.map_err(|error| failure(path, &error))?;
-        if let Some(identity) = identity(path)? {
+        let path = &found.map_err(|error| read_error(path, &error))?;
+        if let Some(identity) = read_identity(path)? {
             let shards = (0..identity.shards)
                 .map(|shard| {
-                    let folder = path.join(shard_name(shard));
-                    ShardFolder::open(&folder, u32::from(shard), Some(&identity))
+                    let shard_dir = path.join(shard_name(shard));
+                    ShardDirectory::open(&shard_dir, u32::from(shard), Some(&identity))
                 })
-                .collect::<Result<_, Failure>>()?;
+                .collect::<Result<_, CommandError>>()?;
             let in_use = is_in_use(path);
-            return Ok(Directory { identity: Some(identity), shards, in_use });
+            return Ok(LogDirectory { identity: Some(identity), shards, in_use });
         }
         let shard = path.file_name().and_then(|name| name.to_str()).and_then(shard_number);
-        let folder = ShardFolder::open(path, shard.unwrap_or(0), None)?;
-        if shard.is_none() && folder.segments.is_empty() {
+        let shard_dir = ShardDirectory::open(path, shard.unwrap_or(0), None)?;
+        if shard.is_none() && shard_dir.segments.is_empty() {
             let message = format!("{} has neither {IDENTITY} nor segments", path.display());
             if path.join("points").is_dir() {
                 let advice = format!("name a backup by its URL: file://{}", path.display());
-                return Err(Failure::not_found(message, advice));
+                return Err(CommandError::not_found(message, advice));
             }
-            return Err(Failure::not_found(message, ADVICE));
+            return Err(CommandError::not_found(message, ADVICE));
         }
         let Some(parent) = path.parent() else {
-            return Ok(Directory { identity: None, shards: vec![folder], in_use: false });
+            return Ok(LogDirectory { identity: None, shards: vec![shard_dir], in_use: false });
         };
-        let identity = identity(parent).unwrap_or_else(|failure| {
+        let identity = read_identity(parent).unwrap_or_else(|failure| {
             eprintln!(
                 "warning: {}; the log's identity is taken from its first unit",
                 failure.message
@@ -113,8 +114,8 @@ impl Directory {
             None
         });
         let in_use = is_in_use(parent) || is_locked(path);
-        let log = identity.as_ref().and_then(|identity| identity.log(folder.shard));
-        Ok(Directory { identity, shards: vec![ShardFolder { log, ..folder }], in_use })
+        let log = identity.as_ref().and_then(|identity| identity.log(shard_dir.shard));
+        Ok(LogDirectory { identity, shards: vec![ShardDirectory { log, ..shard_dir }], in_use })
     }
 
     /// Bytes of all segments.
@@ -123,32 +124,33 @@ impl Directory {
     }
 }
 
-impl Identity {
-    fn log(&self, shard: u32) -> Option<Log> {
+impl DirectoryIdentity {
+    fn log(&self, shard: u32) -> Option<LogIdentity> {
         let id = u64::from_str_radix(self.log_ids.get(shard as usize)?, 16).ok()?;
-        Some(Log { id, shard })
+        Some(LogIdentity { id, shard })
     }
 }
 
-impl ShardFolder {
+impl ShardDirectory {
     /// Reads the list of segments again.
-    pub(super) fn look_again(&self) -> Result<ShardFolder, Failure> {
-        let ShardFolder { path, shard, log, .. } = self;
-        Ok(ShardFolder { log: *log, ..ShardFolder::open(path, *shard, None)? })
+    pub(super) fn reload(&self) -> Result<ShardDirectory, CommandError> {
+        let ShardDirectory { path, shard, log, .. } = self;
+        Ok(ShardDirectory { log: *log, ..ShardDirectory::open(path, *shard, None)? })
     }
 
     pub(super) fn open(
         path: &Path,
         shard: u32,
-        identity: Option<&Identity>,
-    ) -> Result<ShardFolder, Failure> {
+        identity: Option<&DirectoryIdentity>,
+    ) -> Result<ShardDirectory, CommandError> {
         let log = identity.and_then(|identity| identity.log(shard));
-        let staged = staged_units(path, log.map(|log| log.id))?;
-        let (mut segments, path) = (Vec::new(), path.to_owned());
+        let staged = read_staged_units(path, log.map(|log| log.id))?;
+        let mut segments = Vec::new();
+        let path = path.to_owned();
         let entries = match fs::read_dir(&path) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Ok(ShardFolder {
+                return Ok(ShardDirectory {
                     path,
                     shard,
                     log,
@@ -157,7 +159,7 @@ impl ShardFolder {
                     missing: true,
                 });
             }
-            Err(error) => return Err(failure(&path, &error)),
+            Err(error) => return Err(read_error(&path, &error)),
         };
         for entry in entries {
             let file = entry?.path();
@@ -166,15 +168,15 @@ impl ShardFolder {
                     Ok(metadata) => metadata.len(),
                     // A running broker has deleted it since.
                     Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                    Err(error) => return Err(failure(&file, &error)),
+                    Err(error) => return Err(read_error(&file, &error)),
                 };
                 segments.push((SegmentFile { base, bytes }, file));
             }
         }
         segments.sort_by_key(|(file, _)| file.base);
-        let staged = replayed(staged, &segments);
+        let staged = replayable_units(staged, &segments);
         let missing = segments.is_empty() && path.with_file_name(COMPLETE).exists();
-        Ok(ShardFolder { path, shard, log, segments, staged, missing })
+        Ok(ShardDirectory { path, shard, log, segments, staged, missing })
     }
 }
 
@@ -189,45 +191,46 @@ pub(super) fn shard_number(name: &str) -> Option<u32> {
 }
 
 /// The failure to read a file or directory.
-pub(super) fn failure(path: &Path, error: &io::Error) -> Failure {
+pub(super) fn read_error(path: &Path, error: &io::Error) -> CommandError {
     let message = format!("cannot read {}: {error}", path.display());
     match error.kind() {
-        io::ErrorKind::NotFound => Failure::not_found(message, ADVICE),
-        io::ErrorKind::PermissionDenied => Failure {
-            exit: Exit::Denied,
+        io::ErrorKind::NotFound => CommandError::not_found(message, ADVICE),
+        io::ErrorKind::PermissionDenied => CommandError {
+            exit: CommandExit::Denied,
             message,
             advice: "repeat the command as the user of the broker".to_owned(),
         },
-        _ => Failure::new(message, "check the disk; the kernel's log may say more"),
+        _ => CommandError::new(message, "check the disk; the kernel's log may say more"),
     }
 }
 
-/// Reads `ringmq.toml`; `None`: the folder has none.
-pub(super) fn identity(path: &Path) -> Result<Option<Identity>, Failure> {
+/// Reads `ringmq.toml`; `None`: the directory has none.
+pub(super) fn read_identity(path: &Path) -> Result<Option<DirectoryIdentity>, CommandError> {
     let file = path.join(IDENTITY);
     let text = match fs::read_to_string(&file) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(failure(&file, &error)),
+        Err(error) => return Err(read_error(&file, &error)),
     };
     let advice = "restore it from a backup; the folder of a single shard can be read without it";
-    let damaged =
-        |why: String| Failure::new(format!("{} is corrupt: {why}", file.display()), advice);
+    let corrupt = |reason: String| {
+        CommandError::new(format!("{} is corrupt: {reason}", file.display()), advice)
+    };
     // The format is read first, because all else may differ in a newer one.
-    let table: toml::Table = toml::from_str(&text).map_err(|e| damaged(e.message().to_owned()))?;
+    let table: toml::Table = toml::from_str(&text).map_err(|e| corrupt(e.message().to_owned()))?;
     let format = table.get("format").and_then(toml::Value::as_integer).unwrap_or_default();
-    if format > i64::from(FORMAT) {
+    if format > i64::from(NEWEST_FORMAT) {
         let message = format!(
             "{} was written by a newer version: it has format {format}, and this version of ringmq \
-             supports formats up to {FORMAT}",
+             supports formats up to {NEWEST_FORMAT}",
             file.display()
         );
-        return Err(Failure::new(message, "use the ringmq of the same version as the broker"));
+        return Err(CommandError::new(message, "use the ringmq of the same version as the broker"));
     }
-    let identity: Identity =
-        toml::from_str(&text).map_err(|error| damaged(error.message().to_owned()))?;
+    let identity: DirectoryIdentity =
+        toml::from_str(&text).map_err(|error| corrupt(error.message().to_owned()))?;
     if (0..identity.shards).any(|shard| identity.log(u32::from(shard)).is_none()) {
-        return Err(damaged(format!("{} shards need a log id each", identity.shards)));
+        return Err(corrupt(format!("{} shards need a log id each", identity.shards)));
     }
     Ok(Some(identity))
 }
@@ -237,9 +240,10 @@ fn is_in_use(path: &Path) -> bool {
     is_locked(&path.join(LOCK))
 }
 
-/// Whether a broker holds the lock of a file, or of a shard's folder on another disk. Releases the shared lock at once.
+/// Whether a broker holds the lock of a file, or of a shard's directory on another disk. Releases
+/// the shared lock at once.
 pub(super) fn is_locked(path: &Path) -> bool {
     let Ok(lock) = File::open(path) else { return false };
-    let taken = flock(&lock, FlockOperation::NonBlockingLockShared);
-    taken == Err(rustix::io::Errno::WOULDBLOCK)
+    let result = flock(&lock, FlockOperation::NonBlockingLockShared);
+    result == Err(rustix::io::Errno::WOULDBLOCK)
 }

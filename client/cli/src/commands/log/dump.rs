@@ -5,29 +5,29 @@ use std::io::{self, BufWriter, Write as _};
 use std::ops::ControlFlow;
 
 use indicatif::ProgressBar;
-use ringmq_args::values::utc;
-use ringmq_args::{Dump, Global};
+use ringmq_args::values::format_utc;
+use ringmq_args::{GlobalOptions, LogDumpArgs};
 use ringmq_core::SegmentFile;
-use ringmq_core::offline::{Check, Event, Walk};
-use ringmq_schema::record::{Kind, RecordRef};
-use ringmq_terminal::failure::Failure;
-use ringmq_terminal::output::{self, Form, SCHEMA};
+use ringmq_core::offline::{LogWalker, VerifyLevel, WalkEvent};
+use ringmq_schema::record::{RecordKind, RecordRef};
+use ringmq_terminal::failure::CommandError;
+use ringmq_terminal::output::{self, OutputFormat, SCHEMA};
 use serde::Serialize;
 
-use super::directory::{ShardFolder, failure, segment_base};
+use super::directory::{ShardDirectory, read_error, segment_base};
 use super::scan;
 
 const HEADING: &str = "POSITION KIND EPOCH BYTES TOPIC QUEUE OFFSET STORED ID TAG\n";
 
 #[derive(Serialize, Default)]
-struct Line {
+struct DumpLine {
     schema: u32,
     position: u64,
     kind: String,
     length_bytes: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     epoch: Option<u32>,
-    /// The record is whole by its own checksums, but its unit is damaged.
+    /// The record's own checksums are valid, but its write unit is corrupt.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     in_damage: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -35,13 +35,13 @@ struct Line {
     #[serde(skip_serializing_if = "Option::is_none")]
     store_ms: Option<i64>,
     #[serde(flatten, skip_serializing_if = "Option::is_none")]
-    message: Option<MessagePart>,
+    message: Option<DumpMessageFields>,
     #[serde(flatten, skip_serializing_if = "Option::is_none")]
-    unit: Option<UnitPart>,
+    unit: Option<DumpUnitFields>,
 }
 
 #[derive(Serialize)]
-struct MessagePart {
+struct DumpMessageFields {
     topic_id: u32,
     queue: u32,
     offset: u64,
@@ -50,17 +50,17 @@ struct MessagePart {
 }
 
 #[derive(Serialize)]
-struct UnitPart {
+struct DumpUnitFields {
     log_id: String,
     shard: u32,
     durable_position: u64,
 }
 
-pub(super) fn run(args: &Dump, global: &Global) -> Result<(), Failure> {
+pub(super) fn run(args: &LogDumpArgs, global: &GlobalOptions) -> Result<(), CommandError> {
     let path = &args.segment;
-    let metadata = fs::metadata(path).map_err(|error| failure(path, &error))?;
+    let metadata = fs::metadata(path).map_err(|error| read_error(path, &error))?;
     let Some(base) = segment_base(path).filter(|_| metadata.is_file()) else {
-        return Err(Failure::usage(
+        return Err(CommandError::usage(
             format!("{} is not a segment", path.display()),
             "name a file DIR/shard-NNNN/<20 digits>.log; `ringmq log inspect DIR` lists the segments",
         ));
@@ -68,37 +68,37 @@ pub(super) fn run(args: &Dump, global: &Global) -> Result<(), Failure> {
     let bytes = metadata.len();
     let end = base.saturating_add(bytes);
     if args.from != 0 && !(base..end).contains(&args.from) {
-        return Err(Failure::usage(
+        return Err(CommandError::usage(
             format!("position {} is not in this segment ({base} to {end})", args.from),
             "name the segment with the highest number that is not above this position",
         ));
     }
-    let staged = ShardFolder::open(&path.with_file_name("."), 0, None)?.staged;
-    let mut walk = Walk::new(None, Check::Everything);
-    let mut out = Lines {
+    let staged = ShardDirectory::open(&path.with_file_name("."), 0, None)?.staged;
+    let mut walk = LogWalker::new(None, VerifyLevel::Everything);
+    let mut out = DumpWriter {
         out: BufWriter::with_capacity(64 << 10, io::stdout().lock()),
-        form: global.output,
+        format: global.output,
         from: args.from,
-        left: args.limit.unwrap_or(u64::MAX),
-        failed: None,
+        remaining_lines: args.limit.unwrap_or(u64::MAX),
+        write_error: None,
         epoch: 0,
-        damages: Vec::new(),
+        corrupt_positions: Vec::new(),
     };
-    out.begin()?;
+    out.write_heading()?;
     let file = SegmentFile { base, bytes };
     // `Break` means that the limit was reached, which is no error.
-    let _ = scan::segment(&mut walk, file, path, &staged, &ProgressBar::hidden(), &mut |e| {
-        out.event(&e)
+    let _ = scan::walk_segment(&mut walk, file, path, &staged, &ProgressBar::hidden(), &mut |e| {
+        out.handle_event(&e)
     })?;
-    if let Some(error) = out.failed.take() {
+    if let Some(error) = out.write_error.take() {
         return Err(error.into());
     }
     out.out.flush()?;
-    let interior = out.damages.iter().filter(|&&from| from < walk.flushed()).count();
+    let interior = out.corrupt_positions.iter().filter(|&&from| from < walk.flushed()).count();
     if interior == 0 {
         return Ok(());
     }
-    Err(Failure::new(
+    Err(CommandError::new(
         format!(
             "{} below the durable end {}",
             output::count(interior as u64, "corrupt range"),
@@ -108,30 +108,30 @@ pub(super) fn run(args: &Dump, global: &Global) -> Result<(), Failure> {
     ))
 }
 
-struct Lines<W: io::Write> {
+struct DumpWriter<W: io::Write> {
     out: W,
-    form: Form,
+    format: OutputFormat,
     from: u64,
-    left: u64,
-    failed: Option<io::Error>,
+    remaining_lines: u64,
+    write_error: Option<io::Error>,
     epoch: u32,
-    damages: Vec<u64>,
+    corrupt_positions: Vec<u64>,
 }
 
-impl<W: io::Write> Lines<W> {
-    fn begin(&mut self) -> io::Result<()> {
-        match self.form {
-            Form::Json => Ok(()),
-            Form::Table | Form::Wide => self.out.write_all(HEADING.as_bytes()),
+impl<W: io::Write> DumpWriter<W> {
+    fn write_heading(&mut self) -> io::Result<()> {
+        match self.format {
+            OutputFormat::Json => Ok(()),
+            OutputFormat::Table | OutputFormat::Wide => self.out.write_all(HEADING.as_bytes()),
         }
     }
 
-    fn event(&mut self, event: &Event<'_>) -> ControlFlow<()> {
-        if let Event::Unit { header } = event {
+    fn handle_event(&mut self, event: &WalkEvent<'_>) -> ControlFlow<()> {
+        if let WalkEvent::Unit { header } = event {
             self.epoch = header.epoch.get();
         }
-        let Some(line) = self.line(event) else { return ControlFlow::Continue(()) };
-        // A damaged range is listed if it ends after `from`, a record if it begins there or later.
+        let Some(line) = self.event_line(event) else { return ControlFlow::Continue(()) };
+        // A corrupt range is listed if it ends after `from`, a record if it begins there or later.
         let before = match line.damage {
             Some(_) => line.position + line.length_bytes <= self.from,
             None => line.position < self.from,
@@ -139,81 +139,85 @@ impl<W: io::Write> Lines<W> {
         if before {
             return ControlFlow::Continue(());
         }
-        if self.left == 0 {
+        if self.remaining_lines == 0 {
             return ControlFlow::Break(());
         }
-        self.left -= 1;
+        self.remaining_lines -= 1;
         if line.damage.is_some() {
-            self.damages.push(line.position);
+            self.corrupt_positions.push(line.position);
         }
-        if let Err(error) = write(&mut self.out, self.form, &line) {
-            self.failed = Some(error);
+        if let Err(error) = write_line(&mut self.out, self.format, &line) {
+            self.write_error = Some(error);
             return ControlFlow::Break(());
         }
         ControlFlow::Continue(())
     }
 
-    /// Returns the line for an event; `None` if this form does not list it.
-    fn line(&self, event: &Event<'_>) -> Option<Line> {
-        let wide = self.form == Form::Wide;
-        let control = |position, kind: &str, length_bytes| Line {
+    /// Returns the line for an event; `None` if this output format does not list it.
+    fn event_line(&self, event: &WalkEvent<'_>) -> Option<DumpLine> {
+        let wide = self.format == OutputFormat::Wide;
+        let control = |position, kind: &str, length_bytes| DumpLine {
             schema: SCHEMA,
             position,
             kind: kind.to_owned(),
             length_bytes,
             epoch: Some(self.epoch),
-            ..Line::default()
+            ..DumpLine::default()
         };
         match *event {
-            Event::Record { position, record, sound } => Some(of_record(position, &record, sound)),
-            Event::Damage(damage) => Some(Line {
+            WalkEvent::Record { position, record, in_valid_unit: sound } => {
+                Some(record_line(position, &record, sound))
+            }
+            WalkEvent::Corruption(damage) => Some(DumpLine {
                 epoch: None,
-                damage: Some(damage.what),
+                damage: Some(damage.reason),
                 ..control(damage.from, "damage", damage.to - damage.from)
             }),
-            Event::Unit { header } if wide => Some(Line {
-                unit: Some(UnitPart {
+            WalkEvent::Unit { header } if wide => Some(DumpLine {
+                unit: Some(DumpUnitFields {
                     log_id: format!("{:016x}", header.log_id),
                     shard: header.shard.get(),
                     durable_position: header.flushed.get(),
                 }),
                 ..control(header.position.get(), "unit", u64::from(header.unit_bytes.get()))
             }),
-            Event::Padding { position, bytes } if wide => Some(control(position, "pad", bytes)),
-            Event::Seal { position, bytes, .. } if wide => Some(control(position, "seal", bytes)),
-            Event::Free { from, to } if wide => {
-                Some(Line { epoch: None, ..control(from, "free", to - from) })
+            WalkEvent::Padding { position, bytes } if wide => Some(control(position, "pad", bytes)),
+            WalkEvent::Seal { position, bytes, .. } if wide => {
+                Some(control(position, "seal", bytes))
+            }
+            WalkEvent::Free { from, to } if wide => {
+                Some(DumpLine { epoch: None, ..control(from, "free", to - from) })
             }
             _ => None,
         }
     }
 }
 
-fn of_record(position: u64, record: &RecordRef<'_>, sound: bool) -> Line {
+fn record_line(position: u64, record: &RecordRef<'_>, is_unit_intact: bool) -> DumpLine {
     let header = record.header;
-    let kind = Kind::from_code(header.prefix.kind);
-    let message = (kind == Some(Kind::Message)).then(|| MessagePart {
+    let kind = RecordKind::from_code(header.prefix.kind);
+    let message = (kind == Some(RecordKind::Message)).then(|| DumpMessageFields {
         topic_id: header.topic.get(),
         queue: header.queue.get(),
         offset: header.offset.get(),
         message_id: ringmq::MessageId(header.message_id).to_string(),
         tag_hash: header.tag_hash.get(),
     });
-    Line {
+    DumpLine {
         schema: SCHEMA,
         position,
         kind: kind.map_or_else(String::new, |kind| format!("{kind:?}").to_lowercase()),
         length_bytes: record.bytes.len() as u64,
         epoch: Some(header.epoch.get()),
-        in_damage: !sound,
+        in_damage: !is_unit_intact,
         store_ms: Some(header.store_ms.get()),
         message,
-        ..Line::default()
+        ..DumpLine::default()
     }
 }
 
-fn write(out: &mut impl io::Write, form: Form, line: &Line) -> io::Result<()> {
-    if form == Form::Json {
+fn write_line(out: &mut impl io::Write, format: OutputFormat, line: &DumpLine) -> io::Result<()> {
+    if format == OutputFormat::Json {
         serde_json::to_writer(&mut *out, line)?;
         return out.write_all(b"\n");
     }
@@ -226,10 +230,10 @@ fn write(out: &mut impl io::Write, form: Form, line: &Line) -> io::Result<()> {
         None => write!(out, " - {}", line.length_bytes)?,
     }
     if let Some(unit) = &line.unit {
-        let UnitPart { log_id, shard, durable_position } = unit;
+        let DumpUnitFields { log_id, shard, durable_position } = unit;
         return writeln!(out, " log {log_id} shard {shard} durable to {durable_position}");
     }
-    let stored = line.store_ms.map_or_else(|| "-".to_owned(), utc);
+    let stored = line.store_ms.map_or_else(|| "-".to_owned(), format_utc);
     match &line.message {
         Some(message) => write!(
             out,

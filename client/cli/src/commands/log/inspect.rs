@@ -2,15 +2,15 @@
 
 use std::path::Path;
 
-use ringmq_args::Global;
-use ringmq_args::values::utc;
-use ringmq_core::offline::{Check, SegmentCount};
-use ringmq_terminal::failure::Failure;
-use ringmq_terminal::output::{self, Column, Form, bytes};
+use ringmq_args::GlobalOptions;
+use ringmq_args::values::format_utc;
+use ringmq_core::offline::{SegmentStats, VerifyLevel};
+use ringmq_terminal::failure::CommandError;
+use ringmq_terminal::output::{self, ListColumn, OutputFormat, bytes};
 use serde::Serialize;
 
-use super::directory::{Directory, Identity};
-use super::scan::{self, Scanned};
+use super::directory::{DirectoryIdentity, LogDirectory};
+use super::scan::{self, ShardScan};
 
 #[derive(Serialize)]
 struct SegmentRow {
@@ -30,22 +30,22 @@ struct SegmentRow {
     padding_bytes: u64,
     padding_share: f64,
     damages: u64,
-    /// Bytes of which the padding is a share.
+    /// The denominator of `padding_share`.
     #[serde(skip)]
     spent_bytes: u64,
 }
 
 #[derive(Serialize)]
-struct Document<'a> {
-    identity: &'a Option<Identity>,
+struct InspectDocument<'a> {
+    identity: &'a Option<DirectoryIdentity>,
     in_use: bool,
-    shards: Vec<ShardRow>,
+    shards: Vec<InspectShardRow>,
     segments: &'a [SegmentRow],
     totals: &'a SegmentRow,
 }
 
 #[derive(Serialize)]
-struct ShardRow {
+struct InspectShardRow {
     shard: u32,
     log_id: Option<String>,
     missing: bool,
@@ -53,44 +53,50 @@ struct ShardRow {
     durable_position: u64,
 }
 
-const COLUMNS: &[Column<SegmentRow>] = &[
-    Column::number("SHARD", |row: &SegmentRow| match row.base {
+const COLUMNS: &[ListColumn<SegmentRow>] = &[
+    ListColumn::number("SHARD", |row: &SegmentRow| match row.base {
         Some(_) => row.shard.to_string(),
         None => "all".to_owned(),
     }),
-    Column::number("BASE", |row: &SegmentRow| or_dash(row.base)),
-    Column::number("LENGTH", |row: &SegmentRow| bytes(row.length_bytes)),
-    Column::number("USED", |row: &SegmentRow| bytes(row.used_bytes)),
-    Column::number("UNITS", |row: &SegmentRow| row.units.to_string()).wide(),
-    Column::number("RECORDS", |row: &SegmentRow| row.records.to_string()),
-    Column::number("MESSAGES", |row: &SegmentRow| row.messages.to_string()),
-    Column::text("FIRST STORED", |row: &SegmentRow| row.first_store_ms.map_or("-".into(), utc)),
-    Column::text("LAST STORED", |row: &SegmentRow| row.last_store_ms.map_or("-".into(), utc)),
-    Column::text("EPOCHS", |row: &SegmentRow| match (row.first_epoch, row.last_epoch) {
+    ListColumn::number("BASE", |row: &SegmentRow| or_dash(row.base)),
+    ListColumn::number("LENGTH", |row: &SegmentRow| bytes(row.length_bytes)),
+    ListColumn::number("USED", |row: &SegmentRow| bytes(row.used_bytes)),
+    ListColumn::number("UNITS", |row: &SegmentRow| row.units.to_string()).wide(),
+    ListColumn::number("RECORDS", |row: &SegmentRow| row.records.to_string()),
+    ListColumn::number("MESSAGES", |row: &SegmentRow| row.messages.to_string()),
+    ListColumn::text("FIRST STORED", |row: &SegmentRow| {
+        row.first_store_ms.map_or("-".into(), format_utc)
+    }),
+    ListColumn::text("LAST STORED", |row: &SegmentRow| {
+        row.last_store_ms.map_or("-".into(), format_utc)
+    }),
+    ListColumn::text("EPOCHS", |row: &SegmentRow| match (row.first_epoch, row.last_epoch) {
         (Some(first), Some(last)) if first != last => format!("{first}-{last}"),
         (first, _) => or_dash(first),
     }),
-    Column::text("STATE", |row: &SegmentRow| row.state.to_owned()),
-    Column::number("PADDING", |row: &SegmentRow| format!("{:.1} %", row.padding_share * 100.0)),
-    Column::number("CORRUPTIONS", |row: &SegmentRow| row.damages.to_string()),
+    ListColumn::text("STATE", |row: &SegmentRow| row.state.to_owned()),
+    ListColumn::number("PADDING", |row: &SegmentRow| format!("{:.1} %", row.padding_share * 100.0)),
+    ListColumn::number("CORRUPTIONS", |row: &SegmentRow| row.damages.to_string()),
 ];
 
-pub(super) fn run(path: &Path, global: &Global) -> Result<(), Failure> {
-    let directory = Directory::open(path, global)?;
-    let all = scan::directory(&directory, Check::Headers, global)?;
-    let mut rows: Vec<SegmentRow> = all.iter().flat_map(rows).collect();
-    let totals = totals(&rows);
-    if global.output == Form::Json {
-        let shards = all.iter().map(|scanned| ShardRow {
+pub(super) fn run(path: &Path, global: &GlobalOptions) -> Result<(), CommandError> {
+    let directory = LogDirectory::open(path, global)?;
+    let scans = scan::all_shards(&directory, VerifyLevel::Headers, global)?;
+    let mut rows: Vec<SegmentRow> = scans.iter().flat_map(segment_rows).collect();
+    let totals = totals_row(&rows);
+    if global.output == OutputFormat::Json {
+        let shards = scans.iter().map(|scanned| InspectShardRow {
             shard: scanned.shard,
             log_id: scanned.log_id.map(|id| format!("{id:016x}")),
             missing: scanned.missing,
             end_position: scanned.report.end,
             durable_position: scanned.report.flushed,
         });
-        let (identity, shards) = (&directory.identity, shards.collect());
+        let identity = &directory.identity;
+        let shards = shards.collect();
         let in_use = directory.in_use;
-        let document = Document { identity, in_use, shards, segments: &rows, totals: &totals };
+        let document =
+            InspectDocument { identity, in_use, shards, segments: &rows, totals: &totals };
         output::json("log", &document)?;
     } else {
         if let Some(identity) = &directory.identity {
@@ -106,14 +112,14 @@ pub(super) fn run(path: &Path, global: &Global) -> Result<(), Failure> {
         rows.push(totals);
         output::list(global.output, "segments", &rows, COLUMNS)?;
     }
-    scan::verdict(&all)
+    scan::fail_if_corrupt(&scans)
 }
 
-fn rows(scanned: &Scanned) -> Vec<SegmentRow> {
+fn segment_rows(scanned: &ShardScan) -> Vec<SegmentRow> {
     let report = &scanned.report;
     let last_used = report.segments.iter().rposition(|segment| segment.units > 0);
-    let row = |(at, segment): (usize, &SegmentCount)| {
-        let end = report.segments.get(at + 1).map_or(u64::MAX, |next| next.base);
+    let row = |(index, segment): (usize, &SegmentStats)| {
+        let end = report.segments.get(index + 1).map_or(u64::MAX, |next| next.base);
         let spent_bytes = if segment.sealed { segment.bytes } else { segment.used_bytes };
         let within = |from: u64| from >= segment.base && from < end;
         SegmentRow {
@@ -129,24 +135,25 @@ fn rows(scanned: &Scanned) -> Vec<SegmentRow> {
             first_epoch: segment.epochs.map(|(first, _)| first),
             last_epoch: segment.epochs.map(|(_, last)| last),
             state: match segment {
-                SegmentCount { sealed: true, .. } => "sealed",
+                SegmentStats { sealed: true, .. } => "sealed",
                 _ if segment.end - segment.base == segment.bytes => "full",
                 // Later segments have records, so this one is sealed: its seal lies in a hole.
-                _ if last_used.is_some_and(|last| at < last) => "sealed",
-                SegmentCount { units: 0, .. } => "empty",
+                _ if last_used.is_some_and(|last| index < last) => "sealed",
+                SegmentStats { units: 0, .. } => "empty",
                 _ => "active",
             },
             padding_bytes: segment.padding_bytes,
-            padding_share: share(segment.padding_bytes, spent_bytes),
+            padding_share: ratio(segment.padding_bytes, spent_bytes),
             spent_bytes,
-            damages: report.losses.iter().filter(|loss| within(loss.damage.from)).count() as u64,
+            damages: report.losses.iter().filter(|loss| within(loss.corruption.from)).count()
+                as u64,
         }
     };
     report.segments.iter().enumerate().map(row).collect()
 }
 
-fn totals(rows: &[SegmentRow]) -> SegmentRow {
-    let sum = |of: fn(&SegmentRow) -> u64| rows.iter().map(of).sum::<u64>();
+fn totals_row(rows: &[SegmentRow]) -> SegmentRow {
+    let sum = |field: fn(&SegmentRow) -> u64| rows.iter().map(field).sum::<u64>();
     let padding_bytes = sum(|row| row.padding_bytes);
     // The space after a seal counts as padding.
     let spent_bytes = sum(|row| row.spent_bytes);
@@ -164,14 +171,14 @@ fn totals(rows: &[SegmentRow]) -> SegmentRow {
         last_epoch: rows.iter().filter_map(|row| row.last_epoch).max(),
         state: "",
         padding_bytes,
-        padding_share: share(padding_bytes, spent_bytes),
+        padding_share: ratio(padding_bytes, spent_bytes),
         spent_bytes,
         damages: sum(|row| row.damages),
     }
 }
 
-fn share(part: u64, whole: u64) -> f64 {
-    if whole == 0 { 0.0 } else { part as f64 / whole as f64 }
+fn ratio(part: u64, total: u64) -> f64 {
+    if total == 0 { 0.0 } else { part as f64 / total as f64 }
 }
 
 fn or_dash(value: Option<impl ToString>) -> String {

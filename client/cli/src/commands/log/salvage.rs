@@ -1,14 +1,14 @@
-//! `log salvage`: gives up the shards of a lost disk, so that the broker starts with the others.
+//! `log salvage`: abandons the shards of a lost disk, so that the broker starts with the others.
 
-use ringmq_args::{Global, SalvageShards};
-use ringmq_broker::Salvage;
-use ringmq_terminal::failure::Failure;
+use ringmq_args::{GlobalOptions, LogSalvageArgs};
+use ringmq_broker::SalvagePlan;
+use ringmq_terminal::failure::CommandError;
 
 const MANUAL: &str = "see docs/operating/disks.md#salvage-the-other-disks";
 
-pub(super) fn run(args: &SalvageShards, global: &Global) -> Result<(), Failure> {
-    let failure = |error| Failure::new(format!("{error:#}"), MANUAL);
-    let salvage = Salvage::plan(&args.dir, &args.extra_dirs).map_err(failure)?;
+pub(super) fn run(args: &LogSalvageArgs, global: &GlobalOptions) -> Result<(), CommandError> {
+    let failure = |error| CommandError::new(format!("{error:#}"), MANUAL);
+    let salvage = SalvagePlan::plan(&args.dir, &args.extra_dirs).map_err(failure)?;
     let mut lost: Vec<String> =
         salvage.lost_shards.iter().map(|shard| format!("shard {shard}")).collect();
     if salvage.is_directory_lost {
@@ -19,7 +19,7 @@ pub(super) fn run(args: &SalvageShards, global: &Global) -> Result<(), Failure> 
     let lost = lost.join(", ");
     if !lost.is_empty() && !args.accept_loss {
         let advice = "mount the disk, or use a replica or a backup; otherwise repeat this with --accept-loss";
-        return Err(Failure::new(format!("this would give up {lost}"), advice));
+        return Err(CommandError::new(format!("this would give up {lost}"), advice));
     }
     salvage.apply().map_err(failure)?;
     match lost.is_empty() {

@@ -5,80 +5,88 @@ use std::path::Path;
 use std::sync::Arc;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use ringmq_args::Global;
-use ringmq_core::offline::{Check, Event, Loss, Report, Survey, Verdict, Walk};
+use ringmq_args::GlobalOptions;
+use ringmq_core::offline::{
+    CorruptionClass, CorruptionImpact, LogVerifier, LogWalker, VerificationReport, VerifyLevel,
+    WalkEvent,
+};
 use ringmq_core::{SegmentFile, StagedUnits};
-use ringmq_terminal::failure::Failure;
+use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output;
 use serde::Serialize;
 
-use super::directory::{Directory, ShardFolder, failure};
+use super::directory::{LogDirectory, ShardDirectory, read_error};
 use super::segment_reader::SegmentReader;
 
-/// The findings of one shard.
-pub(super) struct Scanned {
+/// The result of scanning one shard's log.
+pub(super) struct ShardScan {
     pub(super) shard: u32,
     pub(super) log_id: Option<u64>,
-    pub(super) report: Report,
+    pub(super) report: VerificationReport,
     pub(super) missing: bool,
 }
 
 /// Reads all shards, with a progress bar on a terminal.
-pub(super) fn directory(
-    directory: &Directory,
-    check: Check,
-    global: &Global,
-) -> Result<Vec<Scanned>, Failure> {
-    directory_with(directory, check, global, &mut |_| {})
+pub(super) fn all_shards(
+    directory: &LogDirectory,
+    check: VerifyLevel,
+    global: &GlobalOptions,
+) -> Result<Vec<ShardScan>, CommandError> {
+    all_shards_with(directory, check, global, &mut |_| {})
 }
 
-/// The same, and shows each event to `visit`.
-pub(super) fn directory_with(
-    directory: &Directory,
-    check: Check,
-    global: &Global,
-    visit: &mut dyn FnMut(&Event<'_>),
-) -> Result<Vec<Scanned>, Failure> {
-    let bar = bar(directory.bytes(), global.quiet);
-    let mut all = Vec::new();
-    for folder in &directory.shards {
-        let mut scanned = shard(folder, directory.in_use, check, &bar, visit)?;
-        if directory.in_use && scanned.report.is_damaged() {
-            // A unit that was read while it was written looks damaged, and so does a segment that
-            // was retired meanwhile. Real damage is still there at the second reading.
-            let again = shard(&folder.look_again()?, true, check, &bar, visit)?;
-            let stays = |loss: &Loss| {
-                loss.verdict == Verdict::TornTail
-                    || again.report.losses.iter().any(|other| other.damage.from == loss.damage.from)
+/// Scans all shards, and passes each event to `visit`.
+pub(super) fn all_shards_with(
+    directory: &LogDirectory,
+    check: VerifyLevel,
+    global: &GlobalOptions,
+    visit: &mut dyn FnMut(&WalkEvent<'_>),
+) -> Result<Vec<ShardScan>, CommandError> {
+    let bar = progress_bar(directory.bytes(), global.quiet);
+    let mut scans = Vec::new();
+    for shard_dir in &directory.shards {
+        let mut scanned = scan_shard(shard_dir, directory.in_use, check, &bar, visit)?;
+        if directory.in_use && scanned.report.is_corrupt() {
+            // A unit that was read while it was written looks corrupt, and so does a segment that
+            // was retired meanwhile. Real corruption is found again by a second scan.
+            let rescan = scan_shard(&shard_dir.reload()?, true, check, &bar, visit)?;
+            let is_confirmed = |loss: &CorruptionImpact| {
+                loss.class == CorruptionClass::TornTail
+                    || rescan
+                        .report
+                        .losses
+                        .iter()
+                        .any(|other| other.corruption.from == loss.corruption.from)
             };
-            scanned.report.losses.retain(stays);
+            scanned.report.losses.retain(is_confirmed);
         }
-        all.push(scanned);
+        scans.push(scanned);
     }
     bar.finish_and_clear();
-    Ok(all)
+    Ok(scans)
 }
 
-fn shard(
-    folder: &ShardFolder,
+fn scan_shard(
+    shard_dir: &ShardDirectory,
     in_use: bool,
-    check: Check,
+    check: VerifyLevel,
     bar: &ProgressBar,
-    visit: &mut dyn FnMut(&Event<'_>),
-) -> Result<Scanned, Failure> {
-    let mut walk = Walk::new(folder.log, check);
-    let mut survey = Survey::default();
-    let mut segments = folder.segments.clone();
+    visit: &mut dyn FnMut(&WalkEvent<'_>),
+) -> Result<ShardScan, CommandError> {
+    let mut walk = LogWalker::new(shard_dir.log, check);
+    let mut survey = LogVerifier::default();
+    let mut segments = shard_dir.segments.clone();
     let mut end = 0;
     for round in 0..2 {
         for (file, path) in &segments {
-            let walked = segment(&mut walk, *file, path, &folder.staged, bar, &mut |event| {
-                survey.take(&event);
-                visit(&event);
-                ControlFlow::Continue(())
-            });
+            let walked =
+                walk_segment(&mut walk, *file, path, &shard_dir.staged, bar, &mut |event| {
+                    survey.handle_event(&event);
+                    visit(&event);
+                    ControlFlow::Continue(())
+                });
             match walked {
-                // A running broker has retired it.
+                // A running broker has retired the segment.
                 Err(_) if in_use && !path.exists() => {}
                 walked => _ = walked?,
             }
@@ -89,32 +97,32 @@ fn shard(
         }
         // The log now has a record of each hole that was punched before its segment was read, maybe
         // in a segment that is new since the first round.
-        segments = folder.look_again()?.segments;
+        segments = shard_dir.reload()?.segments;
         segments.retain(|(file, _)| file.base >= end);
     }
-    Ok(Scanned {
-        shard: folder.shard,
+    Ok(ShardScan {
+        shard: shard_dir.shard,
         log_id: walk.log().map(|log| log.id),
         report: survey.finish(walk.flushed()),
-        missing: folder.missing,
+        missing: shard_dir.missing,
     })
 }
 
 /// Reads the file of one segment.
-pub(super) fn segment(
-    walk: &mut Walk,
+pub(super) fn walk_segment(
+    walk: &mut LogWalker,
     file: SegmentFile,
     path: &Path,
     staged: &Arc<StagedUnits>,
     bar: &ProgressBar,
-    visit: &mut dyn FnMut(Event<'_>) -> ControlFlow<()>,
-) -> Result<ControlFlow<()>, Failure> {
-    let open =
-        SegmentReader::open(path, file.base, staged).map_err(|error| failure(path, &error))?;
-    let begun = bar.position();
-    let mut read = |position: u64, out: &mut [u8]| match open.read(position, out) {
+    visit: &mut dyn FnMut(WalkEvent<'_>) -> ControlFlow<()>,
+) -> Result<ControlFlow<()>, CommandError> {
+    let reader =
+        SegmentReader::open(path, file.base, staged).map_err(|error| read_error(path, &error))?;
+    let bar_start = bar.position();
+    let mut read = |position: u64, out: &mut [u8]| match reader.read(position, out) {
         Ok(()) => {
-            bar.set_position(begun + position - file.base);
+            bar.set_position(bar_start + position - file.base);
             true
         }
         Err(error) => {
@@ -122,12 +130,12 @@ pub(super) fn segment(
             false
         }
     };
-    let ended = walk.segment(file, &mut read, visit);
-    bar.set_position(begun + file.bytes);
-    Ok(ended)
+    let flow = walk.segment(file, &mut read, visit);
+    bar.set_position(bar_start + file.bytes);
+    Ok(flow)
 }
 
-pub(super) fn bar(bytes: u64, quiet: bool) -> ProgressBar {
+pub(super) fn progress_bar(bytes: u64, quiet: bool) -> ProgressBar {
     let target =
         if quiet { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr_with_hz(10) };
     let style = "{bar:40} {percent:>3} %  {binary_bytes} of {binary_total_bytes}  \
@@ -136,52 +144,57 @@ pub(super) fn bar(bytes: u64, quiet: bool) -> ProgressBar {
         .with_style(ProgressStyle::with_template(style).expect("a constant template that parses"))
 }
 
-/// A damaged range, for the output.
+/// An output row for a corrupt range.
 #[derive(Serialize)]
-pub(super) struct LossRow {
+pub(super) struct CorruptRangeRow {
     pub(super) shard: u32,
     pub(super) position: u64,
     pub(super) length_bytes: u64,
     pub(super) state: &'static str,
     pub(super) what: &'static str,
     pub(super) readable_records: u64,
-    pub(super) covers: Vec<CoverRow>,
+    pub(super) covers: Vec<AffectedOffsetsRow>,
 }
 
-/// Offsets of a queue in a damaged range.
+/// Offsets of a queue in a corrupt range.
 #[derive(Serialize)]
-pub(super) struct CoverRow {
+pub(super) struct AffectedOffsetsRow {
     pub(super) topic_id: u32,
     pub(super) queue: u32,
     pub(super) first_offset: u64,
     pub(super) end_offset: u64,
 }
 
-impl LossRow {
-    pub(super) fn new(shard: u32, loss: &Loss) -> LossRow {
-        let covers = loss.covers.iter().map(|(&(topic_id, queue), &(first_offset, end_offset))| {
-            CoverRow { topic_id, queue, first_offset, end_offset }
-        });
-        LossRow {
-            shard,
-            position: loss.damage.from,
-            length_bytes: loss.damage.to - loss.damage.from,
-            state: match loss.verdict {
-                Verdict::TornTail => "torn tail",
-                Verdict::Interior => "interior",
+impl CorruptRangeRow {
+    pub(super) fn new(shard: u32, loss: &CorruptionImpact) -> CorruptRangeRow {
+        let covers = loss.affected_offsets.iter().map(
+            |(&(topic_id, queue), &(first_offset, end_offset))| AffectedOffsetsRow {
+                topic_id,
+                queue,
+                first_offset,
+                end_offset,
             },
-            what: loss.damage.what,
+        );
+        CorruptRangeRow {
+            shard,
+            position: loss.corruption.from,
+            length_bytes: loss.corruption.to - loss.corruption.from,
+            state: match loss.class {
+                CorruptionClass::TornTail => "torn tail",
+                CorruptionClass::Interior => "interior",
+            },
+            what: loss.corruption.reason,
             readable_records: loss.readable_records,
             covers: covers.collect(),
         }
     }
 }
 
-/// Fails, with exit code 1, if durable data is damaged or a shard is missing.
-pub(super) fn verdict(all: &[Scanned]) -> Result<(), Failure> {
-    let missing = all.iter().filter(|scanned| scanned.missing).count();
-    let losses = all.iter().flat_map(|scanned| &scanned.report.losses);
-    let interior = losses.filter(|loss| loss.verdict == Verdict::Interior).count();
+/// Fails, with exit code 1, if durable data is corrupt or a shard is missing.
+pub(super) fn fail_if_corrupt(scans: &[ShardScan]) -> Result<(), CommandError> {
+    let missing = scans.iter().filter(|scanned| scanned.missing).count();
+    let losses = scans.iter().flat_map(|scanned| &scanned.report.losses);
+    let interior = losses.filter(|loss| loss.class == CorruptionClass::Interior).count();
     let mut parts = Vec::new();
     if interior > 0 {
         parts.push(format!(
@@ -195,7 +208,7 @@ pub(super) fn verdict(all: &[Scanned]) -> Result<(), Failure> {
     if parts.is_empty() {
         return Ok(());
     }
-    Err(Failure::new(
+    Err(CommandError::new(
         parts.join(", "),
         "first copy the directory; then `ringmq log verify` says what is lost, and `ringmq log \
          dump SEGMENT --from POSITION` shows the records around a position",

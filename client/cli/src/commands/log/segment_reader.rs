@@ -12,22 +12,28 @@ use std::sync::Arc;
 
 use ringmq_broker::file_names::STAGING_RING;
 use ringmq_core::{SegmentFile, StagedUnits};
-use ringmq_terminal::failure::Failure;
+use ringmq_terminal::failure::CommandError;
 
-/// Reads the staging ring in a shard's folder, if there is one.
-pub(super) fn staged_units(folder: &Path, log_id: Option<u64>) -> Result<StagedUnits, Failure> {
-    let path = folder.join(STAGING_RING);
+/// Reads the staging ring in a shard's directory, if there is one.
+pub(super) fn read_staged_units(
+    shard_dir: &Path,
+    log_id: Option<u64>,
+) -> Result<StagedUnits, CommandError> {
+    let path = shard_dir.join(STAGING_RING);
     match fs::read(&path) {
         Ok(file) => StagedUnits::read(&file, log_id).map_err(|error| {
-            Failure::new(format!("{}: {error}", folder.display()), "then repeat the command")
+            CommandError::new(
+                format!("{}: {error}", shard_dir.display()),
+                "then repeat the command",
+            )
         }),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(StagedUnits::default()),
-        Err(error) => Err(super::directory::failure(&path, &error)),
+        Err(error) => Err(super::directory::read_error(&path, &error)),
     }
 }
 
 /// The staged units that a broker would replay into these segments.
-pub(super) fn replayed(
+pub(super) fn replayable_units(
     mut staged: StagedUnits,
     segments: &[(SegmentFile, PathBuf)],
 ) -> Arc<StagedUnits> {
@@ -62,7 +68,7 @@ impl SegmentReader {
         Ok(SegmentReader { file: File::open(path)?, base, staged: Arc::clone(staged) })
     }
 
-    /// Fills `out` from a position of the log on.
+    /// Fills `out`, starting at a log position.
     pub(super) fn read(&self, position: u64, out: &mut [u8]) -> io::Result<()> {
         self.file.read_exact_at(out, position - self.base)?;
         self.staged.overlay(position, out);

@@ -1,19 +1,19 @@
-//! `log verify`: reads every byte and reports damage.
+//! `log verify`: reads every byte and reports corruption.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use ringmq_args::Global;
-use ringmq_core::offline::{Check, Loss, SegmentCount, Verdict};
-use ringmq_terminal::failure::Failure;
-use ringmq_terminal::output::{self, Column, Form, bytes, milliseconds};
+use ringmq_args::GlobalOptions;
+use ringmq_core::offline::{CorruptionClass, CorruptionImpact, SegmentStats, VerifyLevel};
+use ringmq_terminal::failure::CommandError;
+use ringmq_terminal::output::{self, ListColumn, OutputFormat, bytes, milliseconds};
 use serde::Serialize;
 
-use super::directory::Directory;
-use super::scan::{self, LossRow, Scanned};
+use super::directory::LogDirectory;
+use super::scan::{self, CorruptRangeRow, ShardScan};
 
 #[derive(Serialize)]
-struct ShardRow {
+struct VerifyShardRow {
     shard: u32,
     log_id: Option<String>,
     missing: bool,
@@ -28,70 +28,83 @@ struct ShardRow {
 }
 
 #[derive(Serialize)]
-struct Document<'a> {
+struct VerifyDocument<'a> {
     in_use: bool,
     read_bytes: u64,
     elapsed_ms: u64,
-    shards: &'a [ShardRow],
-    damages: &'a [LossRow],
+    shards: &'a [VerifyShardRow],
+    damages: &'a [CorruptRangeRow],
 }
 
-const SHARDS: &[Column<ShardRow>] = &[
-    Column::number("SHARD", |row: &ShardRow| row.shard.to_string()),
-    Column::text("LOG ID", |row: &ShardRow| row.log_id.clone().unwrap_or("-".into())).wide(),
-    Column::number("SEGMENTS", |row: &ShardRow| row.segments.to_string()),
-    Column::number("USED", |row: &ShardRow| bytes(row.used_bytes)),
-    Column::number("RECORDS", |row: &ShardRow| row.records.to_string()),
-    Column::number("MESSAGES", |row: &ShardRow| row.messages.to_string()),
-    Column::number("END", |row: &ShardRow| row.end_position.to_string()),
-    Column::number("DURABLE", |row: &ShardRow| row.durable_position.to_string()).wide(),
-    Column::number("TORN", |row: &ShardRow| bytes(row.torn_bytes)),
-    Column::text("STATE", |row: &ShardRow| match (row.missing, row.interior_damages) {
+const SHARD_COLUMNS: &[ListColumn<VerifyShardRow>] = &[
+    ListColumn::number("SHARD", |row: &VerifyShardRow| row.shard.to_string()),
+    ListColumn::text("LOG ID", |row: &VerifyShardRow| row.log_id.clone().unwrap_or("-".into()))
+        .wide(),
+    ListColumn::number("SEGMENTS", |row: &VerifyShardRow| row.segments.to_string()),
+    ListColumn::number("USED", |row: &VerifyShardRow| bytes(row.used_bytes)),
+    ListColumn::number("RECORDS", |row: &VerifyShardRow| row.records.to_string()),
+    ListColumn::number("MESSAGES", |row: &VerifyShardRow| row.messages.to_string()),
+    ListColumn::number("END", |row: &VerifyShardRow| row.end_position.to_string()),
+    ListColumn::number("DURABLE", |row: &VerifyShardRow| row.durable_position.to_string()).wide(),
+    ListColumn::number("TORN", |row: &VerifyShardRow| bytes(row.torn_bytes)),
+    ListColumn::text("STATE", |row: &VerifyShardRow| match (row.missing, row.interior_damages) {
         (true, _) => "missing".to_owned(),
         (false, 0) => "ok".to_owned(),
         (false, count) => output::count(count, "corrupt range"),
     }),
 ];
 
-const DAMAGES: &[Column<LossRow>] = &[
-    Column::number("SHARD", |row: &LossRow| row.shard.to_string()),
-    Column::number("POSITION", |row: &LossRow| row.position.to_string()),
-    Column::number("BYTES", |row: &LossRow| row.length_bytes.to_string()),
-    Column::text("STATE", |row: &LossRow| row.state.to_owned()),
-    Column::text("WHAT", |row: &LossRow| row.what.to_owned()),
-    Column::number("READABLE", |row: &LossRow| row.readable_records.to_string()).wide(),
-    Column::text("COVERS (TOPIC ID/QUEUE: OFFSETS)", covers),
+const CORRUPTION_COLUMNS: &[ListColumn<CorruptRangeRow>] = &[
+    ListColumn::number("SHARD", |row: &CorruptRangeRow| row.shard.to_string()),
+    ListColumn::number("POSITION", |row: &CorruptRangeRow| row.position.to_string()),
+    ListColumn::number("BYTES", |row: &CorruptRangeRow| row.length_bytes.to_string()),
+    ListColumn::text("STATE", |row: &CorruptRangeRow| row.state.to_owned()),
+    ListColumn::text("WHAT", |row: &CorruptRangeRow| row.what.to_owned()),
+    ListColumn::number("READABLE", |row: &CorruptRangeRow| row.readable_records.to_string()).wide(),
+    ListColumn::text("COVERS (TOPIC ID/QUEUE: OFFSETS)", format_affected_offsets),
 ];
 
-pub(super) fn run(path: &Path, global: &Global) -> Result<(), Failure> {
-    let directory = Directory::open(path, global)?;
-    let begun = Instant::now();
-    let all = scan::directory(&directory, Check::Everything, global)?;
-    report("verify", directory.in_use, directory.bytes(), &all, begun.elapsed(), global)?;
-    scan::verdict(&all)
+pub(super) fn run(path: &Path, global: &GlobalOptions) -> Result<(), CommandError> {
+    let directory = LogDirectory::open(path, global)?;
+    let started_at = Instant::now();
+    let scans = scan::all_shards(&directory, VerifyLevel::Everything, global)?;
+    print_report(
+        "verify",
+        directory.in_use,
+        directory.bytes(),
+        &scans,
+        started_at.elapsed(),
+        global,
+    )?;
+    scan::fail_if_corrupt(&scans)
 }
 
-/// Prints the findings and the speed of reading. `name` is the command's name, for JSON.
-pub(super) fn report(
+/// Prints the findings and the read throughput. `name` is the command's name, for JSON.
+pub(super) fn print_report(
     name: &'static str,
     in_use: bool,
     read_bytes: u64,
-    all: &[Scanned],
+    scans: &[ShardScan],
     elapsed: Duration,
-    global: &Global,
-) -> Result<(), Failure> {
-    let shards: Vec<ShardRow> = all.iter().map(shard_row).collect();
-    let damages: Vec<LossRow> = all.iter().flat_map(loss_rows).collect();
-    if global.output == Form::Json {
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let shards: Vec<VerifyShardRow> = scans.iter().map(shard_row).collect();
+    let corrupt_ranges: Vec<CorruptRangeRow> = scans.iter().flat_map(corrupt_range_rows).collect();
+    if global.output == OutputFormat::Json {
         let elapsed_ms = milliseconds(elapsed);
-        let document =
-            Document { in_use, read_bytes, elapsed_ms, shards: &shards, damages: &damages };
+        let document = VerifyDocument {
+            in_use,
+            read_bytes,
+            elapsed_ms,
+            shards: &shards,
+            damages: &corrupt_ranges,
+        };
         output::json(name, &document)?;
     } else {
-        output::list(global.output, "shards", &shards, SHARDS)?;
-        if !damages.is_empty() {
+        output::list(global.output, "shards", &shards, SHARD_COLUMNS)?;
+        if !corrupt_ranges.is_empty() {
             output::print("\n")?;
-            output::list(global.output, "damages", &damages, DAMAGES)?;
+            output::list(global.output, "damages", &corrupt_ranges, CORRUPTION_COLUMNS)?;
         }
     }
     if !global.quiet {
@@ -104,16 +117,16 @@ pub(super) fn report(
     Ok(())
 }
 
-fn loss_rows(scanned: &Scanned) -> Vec<LossRow> {
-    scanned.report.losses.iter().map(|loss| LossRow::new(scanned.shard, loss)).collect()
+fn corrupt_range_rows(scanned: &ShardScan) -> Vec<CorruptRangeRow> {
+    scanned.report.losses.iter().map(|loss| CorruptRangeRow::new(scanned.shard, loss)).collect()
 }
 
-fn shard_row(scanned: &Scanned) -> ShardRow {
+fn shard_row(scanned: &ShardScan) -> VerifyShardRow {
     let report = &scanned.report;
-    let sum = |of: fn(&SegmentCount) -> u64| report.segments.iter().map(of).sum::<u64>();
-    let (torn, interior): (Vec<&Loss>, Vec<&Loss>) =
-        report.losses.iter().partition(|loss| loss.verdict == Verdict::TornTail);
-    ShardRow {
+    let sum = |field: fn(&SegmentStats) -> u64| report.segments.iter().map(field).sum::<u64>();
+    let (torn, interior): (Vec<&CorruptionImpact>, Vec<&CorruptionImpact>) =
+        report.losses.iter().partition(|loss| loss.class == CorruptionClass::TornTail);
+    VerifyShardRow {
         shard: scanned.shard,
         log_id: scanned.log_id.map(|id| format!("{id:016x}")),
         missing: scanned.missing,
@@ -124,23 +137,24 @@ fn shard_row(scanned: &Scanned) -> ShardRow {
         end_position: report.end,
         durable_position: report.flushed,
         interior_damages: interior.len() as u64,
-        torn_bytes: torn.iter().map(|loss| loss.damage.to - loss.damage.from).sum(),
+        torn_bytes: torn.iter().map(|loss| loss.corruption.to - loss.corruption.from).sum(),
     }
 }
 
-fn covers(row: &LossRow) -> String {
+fn format_affected_offsets(row: &CorruptRangeRow) -> String {
     /// At most this many queues are named; JSON names all.
-    const SHOWN: usize = 8;
+    const QUEUES_SHOWN_MAX: usize = 8;
     if row.covers.is_empty() {
         return "unknown".to_owned();
     }
-    let shown = row.covers.iter().take(SHOWN).map(|cover| {
-        let (topic, queue) = (cover.topic_id, cover.queue);
+    let shown = row.covers.iter().take(QUEUES_SHOWN_MAX).map(|cover| {
+        let topic = cover.topic_id;
+        let queue = cover.queue;
         format!("{topic}/{queue}: {}-{}", cover.first_offset, cover.end_offset - 1)
     });
     let mut text = shown.collect::<Vec<_>>().join(", ");
-    if row.covers.len() > SHOWN {
-        let more = output::count((row.covers.len() - SHOWN) as u64, "more queue");
+    if row.covers.len() > QUEUES_SHOWN_MAX {
+        let more = output::count((row.covers.len() - QUEUES_SHOWN_MAX) as u64, "more queue");
         text.push_str(&format!(" and {more}"));
     }
     text

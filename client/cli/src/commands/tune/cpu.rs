@@ -1,33 +1,33 @@
-//! CPUs: their clock, the clock source, and interrupts of devices.
+//! CPU checks: the frequency governor, the clock source, and device interrupts.
 
 use std::collections::BTreeMap;
 
-use ringmq_args::values::Cpus;
+use ringmq_args::values::CpuList;
 
-use super::Finding;
-use super::host::Host;
+use super::HostFinding;
+use super::host::HostFiles;
 
-/// An interrupt is worth moving if it came at least this often since boot.
+/// An interrupt is worth moving if it fired at least this often since boot.
 const INTERRUPTS_MIN: u64 = 10_000;
-/// At most this many are named.
-const NAMED_MAX: usize = 4;
+/// Maximum number of interrupts that a finding lists.
+const INTERRUPTS_SHOWN_MAX: usize = 4;
 
-pub(super) fn checks(host: &Host, broker: Option<&Cpus>) -> Vec<Finding> {
-    vec![governor(host), clock_source(host), interrupts(host, broker)]
+pub(super) fn checks(host: &HostFiles, broker_cpus: Option<&CpuList>) -> Vec<HostFinding> {
+    vec![check_governor(host), check_clock_source(host), check_interrupts(host, broker_cpus)]
 }
 
-fn governor(host: &Host) -> Finding {
-    let finding = Finding::new(
+fn check_governor(host: &HostFiles) -> HostFinding {
+    let finding = HostFinding::new(
         "CPU governor",
         "a CPU that lowers its frequency when idle adds latency to the next message",
     );
-    let cpus = host.names("sys/devices/system/cpu");
+    let cpus = host.list_directory("sys/devices/system/cpu");
     let is_cpu =
         |name: &&String| name.strip_prefix("cpu").is_some_and(|n| n.parse::<u32>().is_ok());
     let mut governors: BTreeMap<String, usize> = BTreeMap::new();
     for cpu in cpus.iter().filter(is_cpu) {
         let path = format!("sys/devices/system/cpu/{cpu}/cpufreq/scaling_governor");
-        if let Some(governor) = host.text(&path) {
+        if let Some(governor) = host.read_text(&path) {
             *governors.entry(governor).or_default() += 1;
         }
     }
@@ -40,11 +40,11 @@ fn governor(host: &Host) -> Finding {
     }
 }
 
-fn clock_source(host: &Host) -> Finding {
+fn check_clock_source(host: &HostFiles) -> HostFinding {
     let finding =
-        Finding::new("clock source", "the broker reads the clock several times per message");
+        HostFinding::new("clock source", "the broker reads the clock several times per message");
     let path = "sys/devices/system/clocksource/clocksource0/current_clocksource";
-    match host.text(path) {
+    match host.read_text(path) {
         None => finding.unknown("unknown"),
         Some(source) if ["hpet", "acpi_pm", "jiffies", "xen"].contains(&source.as_str()) => finding
             .warn(
@@ -57,19 +57,18 @@ fn clock_source(host: &Host) -> Finding {
     }
 }
 
-/// An interrupt of a device.
-struct Interrupt {
+struct DeviceInterrupt {
     number: String,
     name: String,
-    on_broker: u64,
+    count_on_broker_cpus: u64,
 }
 
-fn interrupts(host: &Host, broker: Option<&Cpus>) -> Finding {
-    let finding = Finding::new(
+fn check_interrupts(host: &HostFiles, broker_cpus: Option<&CpuList>) -> HostFinding {
+    let finding = HostFinding::new(
         "interrupts",
         "an interrupt on a CPU of the broker delays the message that it works on",
     );
-    let Some(table) = host.text("proc/interrupts") else {
+    let Some(table) = host.read_text("proc/interrupts") else {
         return finding.unknown("/proc/interrupts cannot be read");
     };
     let mut lines = table.lines();
@@ -79,44 +78,49 @@ fn interrupts(host: &Host, broker: Option<&Cpus>) -> Finding {
         .split_whitespace()
         .filter_map(|word| word.strip_prefix("CPU")?.parse().ok())
         .collect();
-    let mine = |cpu: &u32| broker.is_none_or(|broker| broker.contains(*cpu));
-    let others: Vec<u32> = columns.iter().copied().filter(|cpu| !mine(cpu)).collect();
+    let is_broker_cpu =
+        |cpu: &u32| broker_cpus.is_none_or(|broker_cpus| broker_cpus.contains(*cpu));
+    let others: Vec<u32> = columns.iter().copied().filter(|cpu| !is_broker_cpu(cpu)).collect();
     if others.is_empty() {
         let found = "not checked: the broker uses all CPUs, unless --cpus names those that it uses";
         return finding.unknown(found);
     }
-    let mut busy: Vec<Interrupt> =
-        lines.filter_map(|line| interrupt(line, &columns, mine)).collect();
+    let mut busy: Vec<DeviceInterrupt> =
+        lines.filter_map(|line| parse_interrupt(line, &columns, is_broker_cpu)).collect();
     // NVMe disks have an interrupt for each CPU, which is right and cannot be changed.
     busy.retain(|interrupt| {
-        interrupt.on_broker >= INTERRUPTS_MIN && !interrupt.name.contains("nvme")
+        interrupt.count_on_broker_cpus >= INTERRUPTS_MIN && !interrupt.name.contains("nvme")
     });
-    busy.sort_by_key(|interrupt| std::cmp::Reverse(interrupt.on_broker));
+    busy.sort_by_key(|interrupt| std::cmp::Reverse(interrupt.count_on_broker_cpus));
     if busy.is_empty() {
         return finding.good("few on the CPUs of the broker");
     }
-    let named = |interrupt: &Interrupt| {
-        format!("{} ({}): {}", interrupt.number, interrupt.name, interrupt.on_broker)
+    let named = |interrupt: &DeviceInterrupt| {
+        format!("{} ({}): {}", interrupt.number, interrupt.name, interrupt.count_on_broker_cpus)
     };
-    let found: Vec<String> = busy.iter().take(NAMED_MAX).map(named).collect();
+    let found: Vec<String> = busy.iter().take(INTERRUPTS_SHOWN_MAX).map(named).collect();
     let list = others.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
-    let moved: Vec<String> = busy
+    let commands: Vec<String> = busy
         .iter()
-        .take(NAMED_MAX)
+        .take(INTERRUPTS_SHOWN_MAX)
         .map(|at| format!("echo {list} > /proc/irq/{}/smp_affinity_list", at.number))
         .collect();
     finding.warn(
         format!("on the broker's CPUs, since boot: {}", found.join(", ")),
         format!(
             "{} (and stop irqbalance, or exclude these CPUs in its settings)",
-            moved.join("; ")
+            commands.join("; ")
         ),
     )
 }
 
-/// Reads a line like ` 36:   0   8241645 PCI-MSIX-0000:00:02.0   1-edge   virtio1-req.0`. Only
+/// Parses a line like ` 36:   0   8241645 PCI-MSIX-0000:00:02.0   1-edge   virtio1-req.0`. Only
 /// interrupts with a number belong to devices.
-fn interrupt(line: &str, columns: &[u32], mine: impl Fn(&u32) -> bool) -> Option<Interrupt> {
+fn parse_interrupt(
+    line: &str,
+    columns: &[u32],
+    is_broker_cpu: impl Fn(&u32) -> bool,
+) -> Option<DeviceInterrupt> {
     let (number, rest) = line.trim().split_once(':')?;
     number.parse::<u32>().ok()?;
     let words: Vec<&str> = rest.split_whitespace().collect();
@@ -124,9 +128,9 @@ fn interrupt(line: &str, columns: &[u32], mine: impl Fn(&u32) -> bool) -> Option
     let on_broker = columns
         .iter()
         .zip(counts)
-        .filter(|(cpu, _)| mine(cpu))
+        .filter(|(cpu, _)| is_broker_cpu(cpu))
         .map(|(_, count)| count.parse::<u64>().unwrap_or(0))
         .sum();
     let name = words.last()?.to_string();
-    Some(Interrupt { number: number.to_owned(), name, on_broker })
+    Some(DeviceInterrupt { number: number.to_owned(), name, count_on_broker_cpus: on_broker })
 }

@@ -1,26 +1,26 @@
-//! The kernel, io_uring, memory, and limits of the process.
+//! Checks of the kernel, io_uring, memory, and the process's resource limits.
 
-use super::Finding;
-use super::host::Host;
+use super::HostFinding;
+use super::host::HostFiles;
 
-/// Lockable memory with which the broker can run an executor on each CPU, for one CPU.
+/// Lockable memory per CPU that the broker needs to run an executor on each CPU.
 const MEMLOCK_BYTES_PER_CPU: u64 = 512 << 10;
-/// With less, io_uring does not work, and the broker uses its portable runtime.
+/// With less lockable memory, io_uring does not work, and the broker uses its portable runtime.
 const MEMLOCK_BYTES_MIN: u64 = 512 << 10;
 /// Enough for the segments, indexes and connections of a medium broker.
 const OPEN_FILES_MIN: u64 = 65_536;
 const SWAPPINESS_MAX: u64 = 1;
 
-pub(super) fn checks(host: &Host) -> Vec<Finding> {
-    vec![huge_pages(host), memlock(host), open_files(host), swap(host)]
+pub(super) fn checks(host: &HostFiles) -> Vec<HostFinding> {
+    vec![check_huge_pages(host), check_memlock(host), check_open_files(host), check_swap(host)]
 }
 
-pub(super) fn kernel(host: &Host) -> Finding {
-    let finding = Finding::new(
+pub(super) fn check_kernel(host: &HostFiles) -> HostFinding {
+    let finding = HostFinding::new(
         "kernel",
         "newer kernels have a faster io_uring with fewer bugs; the broker needs 5.8 or newer",
     );
-    let Some(release) = host.text("proc/sys/kernel/osrelease") else {
+    let Some(release) = host.read_text("proc/sys/kernel/osrelease") else {
         return finding.unknown("/proc/sys/kernel/osrelease cannot be read");
     };
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(str::parse::<u32>);
@@ -37,10 +37,10 @@ pub(super) fn kernel(host: &Host) -> Finding {
     }
 }
 
-/// `is_refused`: a broker that starts here cannot use io_uring, whatever the setting says.
-pub(super) fn io_uring(host: &Host, is_refused: bool) -> Finding {
-    let finding = Finding::new("io_uring", "without it, the broker uses its portable runtime");
-    match host.number("proc/sys/kernel/io_uring_disabled") {
+/// `is_denied`: a broker that starts here cannot use io_uring, whatever the setting says.
+pub(super) fn check_io_uring(host: &HostFiles, is_denied: bool) -> HostFinding {
+    let finding = HostFinding::new("io_uring", "without it, the broker uses its portable runtime");
+    match host.read_number("proc/sys/kernel/io_uring_disabled") {
         Some(1) => finding.warn(
             "the kernel allows it only to root and to kernel.io_uring_group",
             "sysctl -w kernel.io_uring_disabled=0",
@@ -48,25 +48,25 @@ pub(super) fn io_uring(host: &Host, is_refused: bool) -> Finding {
         Some(2..) => finding
             .warn("the kernel denies it to all users", "sysctl -w kernel.io_uring_disabled=0"),
         // Kernels before 6.6 have no such setting.
-        Some(0) | None if is_refused => {
+        Some(0) | None if is_denied => {
             finding.unknown("the kernel does not deny it, but something else does: see runtime")
         }
         Some(0) | None => finding.good("the kernel does not deny it"),
     }
 }
 
-fn huge_pages(host: &Host) -> Finding {
-    let finding = Finding::new(
+fn check_huge_pages(host: &HostFiles) -> HostFinding {
+    let finding = HostFinding::new(
         "transparent huge pages",
         "with `always`, the kernel may stop a thread to form a huge page, and caches take more memory",
     );
     let path = "sys/kernel/mm/transparent_hugepage";
-    match host.choice(&format!("{path}/enabled")) {
+    match host.read_selected(&format!("{path}/enabled")) {
         None => finding.unknown("unknown"),
         Some(chosen) if chosen == "always" => {
             finding.warn(chosen, format!("echo madvise > /{path}/enabled"))
         }
-        Some(chosen) => match host.choice(&format!("{path}/defrag")) {
+        Some(chosen) => match host.read_selected(&format!("{path}/defrag")) {
             Some(defrag) if defrag == "always" => finding.warn(
                 format!("{chosen}, defrag always"),
                 format!("echo defer+madvise > /{path}/defrag"),
@@ -78,8 +78,8 @@ fn huge_pages(host: &Host) -> Finding {
 
 /// The soft limit of this process, which a broker started from here would have too. The inner
 /// `None` means unlimited.
-fn limit(host: &Host, name: &str) -> Option<Option<u64>> {
-    let limits = host.text("proc/self/limits")?;
+fn soft_limit(host: &HostFiles, name: &str) -> Option<Option<u64>> {
+    let limits = host.read_text("proc/self/limits")?;
     let line = limits.lines().find_map(|line| line.strip_prefix(name))?;
     match line.split_whitespace().next()? {
         "unlimited" => Some(None),
@@ -87,12 +87,13 @@ fn limit(host: &Host, name: &str) -> Option<Option<u64>> {
     }
 }
 
-fn memlock(host: &Host) -> Finding {
-    let finding = Finding::new("memlock", "io_uring locks memory for each executor of the broker");
-    let online = host.text("sys/devices/system/cpu/online").unwrap_or_default();
+fn check_memlock(host: &HostFiles) -> HostFinding {
+    let finding =
+        HostFinding::new("memlock", "io_uring locks memory for each executor of the broker");
+    let online = host.read_text("sys/devices/system/cpu/online").unwrap_or_default();
     let cpus = ringmq_args::values::cpus(&online).map_or(1, |cpus| cpus.count().max(1));
     let needed = MEMLOCK_BYTES_PER_CPU * cpus as u64;
-    match limit(host, "Max locked memory") {
+    match soft_limit(host, "Max locked memory") {
         None => finding.unknown("/proc/self/limits cannot be read"),
         Some(None) => finding.good("unlimited"),
         Some(Some(bytes)) if bytes >= needed => finding.good(format!("{} KiB", bytes >> 10)),
@@ -115,10 +116,10 @@ fn memlock(host: &Host) -> Finding {
     }
 }
 
-fn open_files(host: &Host) -> Finding {
+fn check_open_files(host: &HostFiles) -> HostFinding {
     let finding =
-        Finding::new("open files", "each segment, index and connection needs an open file");
-    match limit(host, "Max open files") {
+        HostFinding::new("open files", "each segment, index and connection needs an open file");
+    match soft_limit(host, "Max open files") {
         None => finding.unknown("/proc/self/limits cannot be read"),
         Some(Some(files)) if files < OPEN_FILES_MIN => finding.warn(
             files.to_string(),
@@ -132,12 +133,12 @@ fn open_files(host: &Host) -> Finding {
     }
 }
 
-fn swap(host: &Host) -> Finding {
-    let finding = Finding::new(
+fn check_swap(host: &HostFiles) -> HostFinding {
+    let finding = HostFinding::new(
         "swap",
         "a message waits for the disk if it needs memory that was swapped out",
     );
-    let Some(swaps) = host.text("proc/swaps") else {
+    let Some(swaps) = host.read_text("proc/swaps") else {
         return finding.unknown("/proc/swaps cannot be read");
     };
     let areas: Vec<&str> =
@@ -145,7 +146,7 @@ fn swap(host: &Host) -> Finding {
     if areas.is_empty() {
         return finding.good("none");
     }
-    match host.number("proc/sys/vm/swappiness") {
+    match host.read_number("proc/sys/vm/swappiness") {
         Some(swappiness) if swappiness <= SWAPPINESS_MAX => {
             finding.good(format!("{}, swappiness {swappiness}", areas.join(", ")))
         }

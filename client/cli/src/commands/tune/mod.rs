@@ -12,30 +12,30 @@ mod network;
 
 use std::path::Path;
 
-use ringmq_args::{Global, TuneCheck, TuneVerb};
-use ringmq_broker::RuntimeHere;
-use ringmq_commands::host_check::{Finding, State};
-use ringmq_terminal::failure::Failure;
-use ringmq_terminal::output::{self, Form};
+use ringmq_args::{GlobalOptions, TuneCheckArgs, TuneVerb};
+use ringmq_broker::DetectedRuntime;
+use ringmq_commands::host_check::{HostCheckVerdict, HostFinding};
+use ringmq_terminal::failure::CommandError;
+use ringmq_terminal::output::{self, OutputFormat};
 use serde::Serialize;
 
-use host::Host;
+use host::HostFiles;
 
 #[derive(Serialize)]
-struct Document<'a> {
+struct TuneDocument<'a> {
     directory: String,
-    findings: &'a [Finding],
+    findings: &'a [HostFinding],
 }
 
-pub(super) fn run(verb: &TuneVerb, global: &Global) -> Result<(), Failure> {
+pub(super) fn run(verb: &TuneVerb, global: &GlobalOptions) -> Result<(), CommandError> {
     let TuneVerb::Check(args) = verb;
-    let findings = check(args)?;
+    let findings = check_host(args)?;
     match global.output {
-        Form::Json => {
+        OutputFormat::Json => {
             let directory = args.dir.display().to_string();
-            output::json("tune", &Document { directory, findings: &findings })?;
+            output::json("tune", &TuneDocument { directory, findings: &findings })?;
         }
-        form => output::print(&text(&findings, form == Form::Wide))?,
+        form => output::print(&format_findings(&findings, form == OutputFormat::Wide))?,
     }
     if !global.quiet {
         eprintln!(
@@ -44,9 +44,9 @@ pub(super) fn run(verb: &TuneVerb, global: &Global) -> Result<(), Failure> {
         );
     }
     let count = |state| findings.iter().filter(|finding| finding.state == state).count();
-    match count(State::Bad) {
+    match count(HostCheckVerdict::Bad) {
         0 => Ok(()),
-        bad => Err(Failure::new(
+        bad => Err(CommandError::new(
             format!(
                 "a broker would not work well here: {}",
                 output::count(bad as u64, "bad finding")
@@ -56,63 +56,67 @@ pub(super) fn run(verb: &TuneVerb, global: &Global) -> Result<(), Failure> {
     }
 }
 
-pub(super) fn check_this_host(directory: &Path) -> Result<Vec<Finding>, Failure> {
-    check(&TuneCheck { dir: directory.into(), cpus: None, root: "/".into() })
+pub(super) fn check_this_host(directory: &Path) -> Result<Vec<HostFinding>, CommandError> {
+    check_host(&TuneCheckArgs { dir: directory.into(), cpus: None, root: "/".into() })
 }
 
-fn check(args: &TuneCheck) -> Result<Vec<Finding>, Failure> {
-    let host = Host::at(&args.root);
-    let is_here = args.root.as_path() == Path::new("/");
-    let directory = if is_here { nearest(&args.dir)? } else { args.dir.clone() };
+fn check_host(args: &TuneCheckArgs) -> Result<Vec<HostFinding>, CommandError> {
+    let host = HostFiles::with_root(&args.root);
+    let is_real_host = args.root.as_path() == Path::new("/");
+    let directory = if is_real_host { nearest_existing(&args.dir)? } else { args.dir.clone() };
     let mount = host.mount_of(&directory);
-    // Only a real host can be asked for a ring.
-    let runtime_here = is_here.then(ringmq_broker::runtime_here);
-    let is_refused = runtime_here.as_ref().is_some_and(|here| here.refusal.is_some());
-    let mut findings = vec![memory::kernel(&host), memory::io_uring(&host, is_refused)];
-    findings.extend(runtime_here.map(runtime));
+    // io_uring can only be probed on the real host.
+    let runtime_here = is_real_host.then(ringmq_broker::detect_runtime);
+    let is_io_uring_denied =
+        runtime_here.as_ref().is_some_and(|here| here.fallback_reason.is_some());
+    let mut findings =
+        vec![memory::check_kernel(&host), memory::check_io_uring(&host, is_io_uring_denied)];
+    findings.extend(runtime_here.map(runtime_finding));
     findings.extend(disk::checks(&host, mount.as_ref(), &directory));
     findings.extend(cpu::checks(&host, args.cpus.as_ref()));
     findings.extend(memory::checks(&host));
-    findings.push(network::congestion_control(&host));
+    findings.push(network::check_congestion_control(&host));
     Ok(findings)
 }
 
 /// The finding on the runtime that a broker uses here.
-fn runtime(here: RuntimeHere) -> Finding {
-    let finding = Finding::new(
+fn runtime_finding(here: DetectedRuntime) -> HostFinding {
+    let finding = HostFinding::new(
         "runtime",
         "the portable runtime has the same files and guarantees as io_uring, and takes a quarter more CPU for a \
          single message",
     );
-    match here.refusal {
+    match here.fallback_reason {
         None => finding.good(here.name),
-        Some(refusal) => finding.warn(here.name, refusal),
+        Some(reason) => finding.warn(here.name, reason),
     }
 }
 
 /// The directory itself, or the nearest existing one above it.
-fn nearest(directory: &Path) -> Result<std::path::PathBuf, Failure> {
+fn nearest_existing(directory: &Path) -> Result<std::path::PathBuf, CommandError> {
     let absolute = std::path::absolute(directory)?;
-    let there = absolute.ancestors().find_map(|path| path.canonicalize().ok());
-    there.ok_or_else(|| {
-        Failure::usage(format!("{} does not exist", directory.display()), "name a directory")
+    let existing = absolute.ancestors().find_map(|path| path.canonicalize().ok());
+    existing.ok_or_else(|| {
+        CommandError::usage(format!("{} does not exist", directory.display()), "name a directory")
     })
 }
 
-/// One line for each finding. Below a bad one, why it matters and what to do.
-fn text(findings: &[Finding], wide: bool) -> String {
+/// Formats one line for each finding. A problem is followed by why it matters and its remedy.
+fn format_findings(findings: &[HostFinding], wide: bool) -> String {
     let width = findings.iter().map(|finding| finding.check.len()).max().unwrap_or(0);
     let mut text = String::new();
     for finding in findings {
         let state = match finding.state {
-            State::Good => "good",
-            State::Warn => "WARN",
-            State::Bad => "BAD",
-            State::Unknown => "-",
+            HostCheckVerdict::Good => "good",
+            HostCheckVerdict::Warn => "WARN",
+            HostCheckVerdict::Bad => "BAD",
+            HostCheckVerdict::Unknown => "-",
         };
-        let (check, found) = (finding.check, &finding.found);
+        let check = finding.check;
+        let found = &finding.found;
         text.push_str(&format!("{state:<5} {check:<width$}  {found}\n"));
-        let explained = wide || matches!(finding.state, State::Warn | State::Bad);
+        let explained =
+            wide || matches!(finding.state, HostCheckVerdict::Warn | HostCheckVerdict::Bad);
         if explained {
             text.push_str(&format!("{:width$}        why     {}\n", "", finding.why));
         }

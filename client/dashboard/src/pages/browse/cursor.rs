@@ -1,9 +1,9 @@
-//! A place between two pages of messages, as it stands in a link.
+//! The position between two pages of messages, and its encoding in URLs.
 //!
 //! Its text is `BEGUN.NEAR`, then `*BROKER*QUEUE.OFFSET.OFFSET…` for each run of consecutive queues
 //! from `QUEUE` on. Numbers are hexadecimal.
 
-use super::{time_of, unix_ms};
+use super::{from_unix_ms, unix_ms};
 use crate::text;
 use jiff::Timestamp;
 use percent_encoding::percent_decode_str;
@@ -15,31 +15,31 @@ use std::time::SystemTime;
 
 /// An offset for each queue that has been read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Cursor {
+pub(crate) struct PageCursor {
     /// When the first page was shown. Times such as `-10m` count from then on all pages.
-    begun_ms: u64,
-    /// Store time of a message next to this place. It only guides the key index.
+    started_ms: u64,
+    /// Store time of a message next to the cursor. It only guides the key index.
     near_ms: Option<u64>,
-    /// For each broker and queue, the offset of the first message after this place.
+    /// For each broker and queue, the offset of the first message after the cursor.
     offsets: BTreeMap<Arc<str>, BTreeMap<u32, u64>>,
     /// No page was shown yet.
     is_new: bool,
 }
 
-impl Cursor {
-    /// Where a search begins.
-    pub(crate) fn new() -> Cursor {
-        let begun_ms = unix_ms(SystemTime::now());
-        Cursor { begun_ms, near_ms: None, offsets: BTreeMap::new(), is_new: true }
+impl PageCursor {
+    /// The cursor of a new search.
+    pub(crate) fn new() -> PageCursor {
+        let started_ms = unix_ms(SystemTime::now());
+        PageCursor { started_ms, near_ms: None, offsets: BTreeMap::new(), is_new: true }
     }
 
-    pub(crate) fn parse(text: &str) -> Option<Cursor> {
+    pub(crate) fn parse(text: &str) -> Option<PageCursor> {
         let time = |text: &str| {
             let ms = i64::from_str_radix(text, 16).ok()?;
             Timestamp::from_millisecond(ms).ok().and(u64::try_from(ms).ok())
         };
         let mut parts = text.split('*');
-        let (begun, near) = parts.next()?.split_once('.')?;
+        let (started, near) = parts.next()?.split_once('.')?;
         let near_ms = if near.is_empty() { None } else { Some(time(near)?) };
         let mut offsets: BTreeMap<Arc<str>, BTreeMap<u32, u64>> = BTreeMap::new();
         while let Some(broker) = parts.next() {
@@ -52,15 +52,15 @@ impl Cursor {
                 queues.insert(id, u64::from_str_radix(offset, 16).ok()?);
             }
         }
-        Some(Cursor { begun_ms: time(begun)?, near_ms, offsets, is_new: false })
+        Some(PageCursor { started_ms: time(started)?, near_ms, offsets, is_new: false })
     }
 
     pub(crate) fn is_new(&self) -> bool {
         self.is_new
     }
 
-    pub(crate) fn begun(&self) -> SystemTime {
-        time_of(self.begun_ms)
+    pub(crate) fn started_at(&self) -> SystemTime {
+        from_unix_ms(self.started_ms)
     }
 
     pub(super) fn near_ms(&self) -> Option<u64> {
@@ -72,18 +72,18 @@ impl Cursor {
     }
 
     /// A cursor for the next page, with the same offsets so far.
-    pub(super) fn near(&self, ms: Option<u64>) -> Cursor {
-        Cursor { near_ms: ms.or(self.near_ms), is_new: false, ..self.clone() }
+    pub(super) fn for_next_page(&self, ms: Option<u64>) -> PageCursor {
+        PageCursor { near_ms: ms.or(self.near_ms), is_new: false, ..self.clone() }
     }
 
-    pub(super) fn set(&mut self, queue: &Queue, offset: u64) {
+    pub(super) fn set_offset(&mut self, queue: &Queue, offset: u64) {
         self.offsets.entry(Arc::clone(&queue.broker)).or_default().insert(queue.id, offset);
     }
 }
 
-impl fmt::Display for Cursor {
+impl fmt::Display for PageCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:x}.", self.begun_ms)?;
+        write!(f, "{:x}.", self.started_ms)?;
         if let Some(ms) = self.near_ms {
             write!(f, "{ms:x}")?;
         }
@@ -92,7 +92,7 @@ impl fmt::Display for Cursor {
             for (id, offset) in offsets {
                 // Each run of consecutive queues names its broker.
                 if next != Some(*id) {
-                    write!(f, "*{}*{id:x}", text::encoded(broker))?;
+                    write!(f, "*{}*{id:x}", text::url_encode(broker))?;
                 }
                 write!(f, ".{offset:x}")?;
                 next = id.checked_add(1);

@@ -1,90 +1,91 @@
 //! Reads a page of a topic's messages from all of its queues, merged by store time.
 //!
 //! Invariants:
-//! - a page lies between two [`Cursor`]s, which have an offset for each queue. So pages neither
+//! - a page lies between two [`PageCursor`]s, which have an offset for each queue. So pages neither
 //!   overlap nor leave gaps, whatever the clocks of the brokers say;
-//! - a queue that cannot be read keeps its offset, and is named in [`Batch::gaps`];
+//! - a queue that cannot be read keeps its offset, and is named in [`ScannedPage::gaps`];
 //! - a page reads the next message of each of its queues, and beyond that at most a
-//!   [`Budget`]. Every page moves its cursor, unless nothing is left.
+//!   [`ScanBudget`]. Every page moves its cursor, unless nothing is left.
 
 mod cursor;
-mod keyed;
+mod key_index;
 mod queues;
 mod reader;
-mod selection;
+mod search_filter;
 
-pub(super) use cursor::Cursor;
-pub(super) use queues::Queues;
-pub(super) use selection::Selection;
+pub(super) use cursor::PageCursor;
+pub(super) use queues::TopicQueues;
+pub(super) use search_filter::SearchFilter;
 
 use crate::limits::SearchLimits;
 use futures_util::future::join_all;
-use reader::{Reader, Step};
+use reader::{QueueScanner, ReaderStep};
 use ringmq::{Admin, ErrorKind, Queue, Record, SeekTo};
 use std::collections::{BTreeMap, BinaryHeap};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Requests in flight to one broker.
-const AT_ONCE: usize = 32;
-/// Most gaps of each kind that a page names.
+/// Maximum requests in flight to one broker.
+const IN_FLIGHT_MAX: usize = 32;
+/// Maximum number of gaps of each kind that a page names.
 const GAPS_MAX: usize = 10;
 
-/// Where a page goes from its cursor.
+/// The direction in which a page is read from its cursor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Direction {
+pub(super) enum ScanDirection {
     Newer,
     Older,
 }
 
-/// What to read.
-pub(super) struct Scan<'a, T> {
+/// The parameters for reading one page of a topic's messages.
+pub(super) struct TopicScan<'a, T> {
     pub(super) admin: &'a Admin,
-    /// Sorted.
+    /// The queues to read, sorted.
     pub(super) queues: &'a [Queue],
-    /// With it, the search begins at its oldest message; without it, at its newest.
+    /// Start of the range. If set, the search begins at the oldest message, otherwise at the
+    /// newest.
     pub(super) from: Option<SeekTo>,
     pub(super) until: Option<SeekTo>,
-    pub(super) cursor: &'a Cursor,
-    pub(super) direction: Direction,
-    pub(super) selection: &'a Selection,
-    pub(super) most: usize,
+    pub(super) cursor: &'a PageCursor,
+    pub(super) direction: ScanDirection,
+    pub(super) filter: &'a SearchFilter,
+    pub(super) page_size: usize,
     pub(super) limits: SearchLimits,
-    /// What is kept of a message. A record holds its whole fetch in memory.
-    pub(super) keep: fn(&Record) -> T,
+    /// Extracts what the page needs of a message. A record holds its whole fetch in memory.
+    pub(super) extract: fn(&Record) -> T,
 }
 
-/// One side of a page.
-pub(super) struct Side {
-    pub(super) cursor: Cursor,
-    /// Messages of the range beyond this side, whether they match or not.
+/// The older or the newer boundary of a page of messages.
+pub(super) struct PageBoundary {
+    pub(super) cursor: PageCursor,
+    /// Messages of the range beyond this boundary, whether they match or not.
     pub(super) beyond: u64,
 }
 
 /// A page of messages.
-pub(super) struct Batch<T> {
-    /// The oldest first.
+pub(super) struct ScannedPage<T> {
+    /// The matching messages, oldest first.
     pub(super) messages: Vec<T>,
-    pub(super) older: Side,
-    pub(super) newer: Side,
-    /// The budget ended before the page was full.
+    pub(super) older: PageBoundary,
+    pub(super) newer: PageBoundary,
+    /// The budget ran out before the page was full.
     pub(super) is_cut_short: bool,
     /// Store time of the last message that was examined.
     pub(super) reached: Option<SystemTime>,
-    /// What could not be read, in sentences.
+    /// Warnings about what could not be read.
     pub(super) gaps: Vec<String>,
 }
 
 /// The work that one request may cause.
-struct Budget {
+struct ScanBudget {
     messages: usize,
     bytes: u64,
     ends: Instant,
 }
 
-impl Budget {
-    fn new(limits: SearchLimits) -> Budget {
-        let ends = Instant::now() + limits.browse_time;
-        Budget { messages: limits.browse_messages, bytes: limits.browse_bytes, ends }
+impl ScanBudget {
+    fn new(limits: SearchLimits) -> ScanBudget {
+        let deadline = Instant::now() + limits.browse_time;
+        ScanBudget { messages: limits.browse_messages, bytes: limits.browse_bytes, ends: deadline }
     }
 
     fn spend(&mut self, messages: usize, bytes: usize) {
@@ -102,17 +103,17 @@ fn unix_ms(at: SystemTime) -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn time_of(ms: u64) -> SystemTime {
+fn from_unix_ms(ms: u64) -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(ms)
 }
 
-/// The memory that a message takes. A compressed body is larger than what is stored.
-fn bytes_of(record: &Record) -> usize {
+/// The memory that a message takes. A decompressed body is larger than what is stored.
+fn memory_bytes(record: &Record) -> usize {
     record.stored_bytes().max(record.body().len())
 }
 
-/// What [`Scan::merge`] found.
-struct Merged<T> {
+/// What [`TopicScan::merge`] found.
+struct MergedMessages<T> {
     messages: Vec<T>,
     /// Store times of the first and of the last message that was examined.
     first_ms: Option<u64>,
@@ -120,76 +121,85 @@ struct Merged<T> {
     is_cut_short: bool,
 }
 
-impl<T> Scan<'_, T> {
+impl<T> TopicScan<'_, T> {
     /// Reads a page. Fails only if the user may not read the topic.
-    pub(super) async fn read(&self) -> ringmq::Result<Batch<T>> {
-        let mut readers: Vec<Reader<T>> = self.queues.iter().cloned().map(Reader::new).collect();
-        self.each(&mut readers, Step::Locate).await;
-        // The index is asked after the ends of the queues, so it knows every message before them.
-        // It would wait for a broker that has just failed to respond.
+    pub(super) async fn read_page(&self) -> ringmq::Result<ScannedPage<T>> {
+        let mut readers: Vec<QueueScanner<T>> =
+            self.queues.iter().cloned().map(QueueScanner::new).collect();
+        self.step_all_queues(&mut readers, ReaderStep::Locate).await;
+        // Query the key index after the queues' end offsets, so that it covers every message before
+        // them. Skip it after a failure: it would wait for the unresponsive broker.
         if readers.iter().all(|reader| reader.failure.is_none())
-            && let Some(window) = keyed::window(self).await
+            && let Some(window) = key_index::find_window(self).await
         {
-            self.each(&mut readers, Step::Index(&window)).await;
+            self.step_all_queues(&mut readers, ReaderStep::Index(&window)).await;
         }
-        self.each(&mut readers, Step::Fill).await;
-        let Merged { mut messages, first_ms, last_ms, is_cut_short } =
+        self.step_all_queues(&mut readers, ReaderStep::Fill).await;
+        let MergedMessages { mut messages, first_ms, last_ms, is_cut_short } =
             self.merge(&mut readers).await;
         let mut failures = readers.iter().filter_map(|reader| reader.failure.as_ref());
         if let Some(error) = failures.find(|error| error.kind() == ErrorKind::Denied) {
             return Err(error.clone());
         }
         let (older_ms, newer_ms) = match self.direction {
-            Direction::Newer => (first_ms, last_ms),
-            Direction::Older => {
+            ScanDirection::Newer => (first_ms, last_ms),
+            ScanDirection::Older => {
                 messages.reverse();
                 (last_ms, first_ms)
             }
         };
-        let side = |ms| Side { cursor: self.cursor.near(ms), beyond: 0 };
-        let (mut older, mut newer) = (side(older_ms), side(newer_ms));
+        let side = |ms| PageBoundary { cursor: self.cursor.for_next_page(ms), beyond: 0 };
+        let mut older = side(older_ms);
+        let mut newer = side(newer_ms);
         for reader in &readers {
-            let Some((range, page)) = reader.covered() else { continue };
-            older.cursor.set(&reader.queue, page.start);
+            let Some((range, page)) = reader.covered_ranges() else { continue };
+            older.cursor.set_offset(&reader.queue, page.start);
             older.beyond += page.start - range.start;
-            newer.cursor.set(&reader.queue, page.end);
+            newer.cursor.set_offset(&reader.queue, page.end);
             newer.beyond += range.end - page.end;
         }
-        let (reached, gaps) = (last_ms.map(time_of), gaps(&readers));
-        Ok(Batch { messages, older, newer, is_cut_short, reached, gaps })
+        let reached = last_ms.map(from_unix_ms);
+        let gaps = gap_warnings(&readers);
+        Ok(ScannedPage { messages, older, newer, is_cut_short, reached, gaps })
     }
 
-    /// Takes a step in all queues. A broker that does not respond holds up no other.
-    async fn each(&self, readers: &mut [Reader<T>], step: Step<'_>) {
+    /// Runs a step for all queues. An unresponsive broker does not delay the others.
+    async fn step_all_queues(&self, readers: &mut [QueueScanner<T>], step: ReaderStep<'_>) {
         let brokers = readers.chunk_by_mut(|a, b| a.queue.broker == b.queue.broker);
-        let brokers: Vec<_> = brokers.map(|readers| self.on_broker(readers, step)).collect();
+        let brokers: Vec<_> =
+            brokers.map(|readers| self.step_broker_queues(readers, step)).collect();
         join_all(brokers).await;
     }
 
-    async fn on_broker(&self, readers: &mut [Reader<T>], step: Step<'_>) {
-        let mut silence: Option<ringmq::Error> = None;
-        for some in readers.chunks_mut(AT_ONCE) {
-            if silence.is_some() {
-                some.iter_mut().for_each(|reader| reader.failure.clone_from(&silence));
+    async fn step_broker_queues(&self, readers: &mut [QueueScanner<T>], step: ReaderStep<'_>) {
+        let mut no_response: Option<ringmq::Error> = None;
+        for chunk in readers.chunks_mut(IN_FLIGHT_MAX) {
+            if no_response.is_some() {
+                chunk.iter_mut().for_each(|reader| reader.failure.clone_from(&no_response));
                 continue;
             }
-            let steps: Vec<_> = some.iter_mut().map(|reader| reader.take(self, step)).collect();
+            let steps: Vec<_> =
+                chunk.iter_mut().map(|reader| reader.run_step(self, step)).collect();
             join_all(steps).await;
-            let mut failures = some.iter().filter_map(|reader| reader.failure.as_ref());
-            silence = failures.find(|error| is_silence(error)).cloned();
+            let mut failures = chunk.iter().filter_map(|reader| reader.failure.as_ref());
+            no_response = failures.find(|error| is_unresponsive(error)).cloned();
         }
     }
 
-    /// Takes the next message of all queues until the page is full.
-    async fn merge(&self, readers: &mut [Reader<T>]) -> Merged<T> {
-        let mut merged =
-            Merged { messages: Vec::new(), first_ms: None, last_ms: None, is_cut_short: false };
-        let mut budget = Budget::new(self.limits);
+    /// Merges the queues' messages by store time until the page is full.
+    async fn merge(&self, readers: &mut [QueueScanner<T>]) -> MergedMessages<T> {
+        let mut merged = MergedMessages {
+            messages: Vec::new(),
+            first_ms: None,
+            last_ms: None,
+            is_cut_short: false,
+        };
+        let mut budget = ScanBudget::new(self.limits);
         let mut heads = BinaryHeap::new();
         let mut headless: Vec<usize> = (0..readers.len()).collect();
-        let sign = if self.direction == Direction::Older { 1 } else { -1 };
-        while merged.messages.len() < self.most {
-            // Which message is next is known only when each queue has shown its own.
+        let sign = if self.direction == ScanDirection::Older { 1 } else { -1 };
+        while merged.messages.len() < self.page_size {
+            // The next message is known only when the head of every queue has been read.
             while let Some(at) = headless.pop() {
                 let reader = &mut readers[at];
                 while reader.needs_fill(self.direction) {
@@ -197,10 +207,10 @@ impl<T> Scan<'_, T> {
                         merged.is_cut_short = true;
                         return merged;
                     }
-                    let (messages, bytes) = reader.take(self, Step::Fill).await;
+                    let (messages, bytes) = reader.run_step(self, ReaderStep::Fill).await;
                     budget.spend(messages, bytes);
                 }
-                if let Some(ms) = reader.next_ms() {
+                if let Some(ms) = reader.next_stored_ms() {
                     heads.push((sign * i128::from(ms), sign * at as i128, at));
                 }
             }
@@ -216,17 +226,18 @@ impl<T> Scan<'_, T> {
     }
 }
 
-/// The outcome of a request is unknown if it was sent and got no response.
-fn is_silence(error: &ringmq::Error) -> bool {
+/// Whether the broker did not respond. `Unknown` means that the request was sent and got no
+/// response.
+fn is_unresponsive(error: &ringmq::Error) -> bool {
     matches!(error.kind(), ErrorKind::Unreachable | ErrorKind::Timeout | ErrorKind::Unknown)
 }
 
-fn gaps<T>(readers: &[Reader<T>]) -> Vec<String> {
+fn gap_warnings<T>(readers: &[QueueScanner<T>]) -> Vec<String> {
     let mut failed: BTreeMap<&str, String> = BTreeMap::new();
     for reader in readers {
         let broker = &*reader.queue.broker;
         let gap = match &reader.failure {
-            Some(error) if is_silence(error) => queues::offline(broker),
+            Some(error) if is_unresponsive(error) => queues::offline_warning(broker),
             Some(error) => format!("Messages of {broker} are missing here: {error}."),
             None if reader.is_stalled => {
                 format!("Queues of {broker} changed while they were read. Reload the page.")
@@ -236,8 +247,10 @@ fn gaps<T>(readers: &[Reader<T>]) -> Vec<String> {
         failed.entry(broker).or_insert(gap);
     }
     let corrupt = readers.iter().filter_map(|reader| {
-        let (offsets, Queue { broker, id, .. }) = (reader.corrupt.as_ref()?, &reader.queue);
-        let (first, last) = (offsets.start, offsets.end - 1);
+        let offsets = reader.corrupt.as_ref()?;
+        let Queue { broker, id, .. } = &reader.queue;
+        let first = offsets.start;
+        let last = offsets.end - 1;
         Some(format!(
             "Queue {broker}/{id} has corrupt messages between offsets {first} and {last}."
         ))

@@ -5,16 +5,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// What the route of a topic says about its queues.
-pub(crate) struct Queues {
-    /// Sorted, also those of offline brokers.
+pub(crate) struct TopicQueues {
+    /// All queues, sorted, including those of offline brokers.
     pub(crate) all: Vec<Queue>,
     offline: BTreeSet<Arc<str>>,
     /// Replica sets that have been offline since the name servers started: their topics are unknown.
-    pub(crate) unheard: Vec<String>,
+    pub(crate) unregistered_sets: Vec<String>,
 }
 
-impl Queues {
-    pub(crate) async fn of(admin: &Admin, topic: &str) -> ringmq::Result<Queues> {
+impl TopicQueues {
+    pub(crate) async fn fetch(admin: &Admin, topic: &str) -> ringmq::Result<TopicQueues> {
         let route = admin.route(topic).await?;
         let masters: Vec<&BrokerRoute> =
             route.brokers.iter().filter(|on| on.broker_id == 0).collect();
@@ -23,28 +23,30 @@ impl Queues {
         let is_offline = |broker: &&Arc<str>| masters.iter().all(|on| on.broker != **broker);
         let offline = hosts.iter().filter(is_offline).cloned().collect();
         // A layout names all brokers of its topic. Not every user may list brokers.
-        let away = match route.layout() {
+        let offline_brokers = match route.layout() {
             Some(_) => Vec::new(),
             None => admin.brokers_away().await.unwrap_or_default(),
         };
-        let unheard = away.into_iter().filter(|set| set.shards == 0).map(|set| set.broker);
-        let unheard = unheard.filter(|set| !hosts.contains(set.as_str())).collect();
-        Ok(Queues { all, offline, unheard })
+        let unregistered_sets =
+            offline_brokers.into_iter().filter(|set| set.shards == 0).map(|set| set.broker);
+        let unregistered_sets =
+            unregistered_sets.filter(|set| !hosts.contains(set.as_str())).collect();
+        Ok(TopicQueues { all, offline, unregistered_sets })
     }
 
-    /// Those of these queues that can be read, and a sentence for each broker that is missing.
+    /// Returns the readable queues among `chosen`, and a warning for each offline broker.
     pub(crate) fn online(&self, chosen: &[Queue]) -> (Vec<Queue>, Vec<String>) {
         let (missing, online): (Vec<Queue>, Vec<Queue>) =
             chosen.iter().cloned().partition(|queue| self.offline.contains(queue.host()));
         let missing: BTreeSet<&str> = missing.iter().map(|queue| &**queue.host()).collect();
-        let unheard = self
-            .unheard
+        let unregistered = self
+            .unregistered_sets
             .iter()
             .map(|set| format!("Broker {set} is offline. It may have messages of this topic too."));
-        (online, missing.into_iter().map(offline).chain(unheard).collect())
+        (online, missing.into_iter().map(offline_warning).chain(unregistered).collect())
     }
 }
 
-pub(super) fn offline(broker: &str) -> String {
+pub(super) fn offline_warning(broker: &str) -> String {
     format!("Broker {broker} is offline or does not respond. Its messages are missing here.")
 }

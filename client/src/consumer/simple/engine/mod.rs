@@ -1,40 +1,41 @@
-//! Requests for messages, to the shards.
+//! Sends the pop requests of a simple consumer. A *target* is one topic on one shard, or one queue
+//! of a priority topic.
 //!
-//! A call of `receive` asks the shards one after the other. If none has a message, a long poll
-//! waits at each of them. Each request is a task of its own, and messages that it brings are kept
-//! for the next call, so a dropped `receive` loses nothing. A shard with a waiting long poll has no
-//! messages and is not asked. The exception is a shard whose last answer was full: it has more, so
-//! every call asks it.
+//! A call of `receive` pops from the shards one after the other. If none has a message, a long poll
+//! waits at each of them. Each request is its own task, and its messages are kept for the next
+//! call, so a dropped `receive` loses nothing. A shard with a pending long poll has no messages and
+//! is skipped. The exception is a shard whose last response was full: it has more, so every call
+//! pops from it.
 //!
 //! Invariants:
 //! - calls that follow each other get the messages of a shard in the order in which it hands them
-//!   out (see [`Requests`]);
+//!   out (see [`InFlightPops`]);
 //! - a poll that waits when a message arrives gets it in the same write that stores it;
-//! - a message whose invisible time is half over is not handed out any more, but given back;
-//! - a message that nobody was handed loses no attempt: it is given back uncounted.
+//! - a message whose invisible time is half over is released instead of delivered;
+//! - a message that never reached the application loses no attempt: it is released uncounted.
 
-mod ending;
 mod prefetch;
+mod shutdown;
 
-use super::Settings;
-use super::places::{TopicShard, TopicShardKey, TopicShards, by_priority};
-use super::receipts::Receipts;
-use super::received::{Received, give_back_all};
-use super::requests::{Kind, Outcome, Requests};
+use super::SimpleConsumerSettings;
+use super::receipts::AckSender;
+use super::received::{Received, release_all};
+use super::requests::{InFlightPops, PopOutcome, PopRequestKind};
+use super::targets::{PopTarget, PopTargetCache, PopTargetKey, order_by_priority};
 use crate::boxed::BoxFuture;
 use crate::client::Client;
-use crate::connection::{Answer, Connection, Request};
-use crate::consumer::begin::{Beginnings, MOMENT};
+use crate::connection::{Connection, RequestHeader, ResponseFrame};
+use crate::consumer::group_start::{GroupStartTracker, STRAGGLER_TIMEOUT};
 use crate::consumer::{ConsumeFrom, Missed, MissedCause};
 use crate::error::{Error, ErrorKind, Result};
-use crate::pool::Pool;
+use crate::pool::ConnectionPool;
 use crate::queues::{AT_FIRST, AT_LAST};
-use crate::race::{HEAD_START, side_by_side};
+use crate::race::{HEAD_START, join_with_grace};
 use crate::record::Record;
 use crate::retry::RetryDeadline;
-use crate::route::{Routes, TopicRoute};
-use crate::rpc::Asker;
-use crate::trace::Trace;
+use crate::route::{RouteCache, TopicRoute};
+use crate::rpc::BrokerRpc;
+use crate::trace::MessageTracer;
 use crate::types::Queue;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
@@ -48,145 +49,149 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinSet;
 
 /// How long a long poll waits at the broker.
-const POLL: Duration = Duration::from_secs(15);
-/// Most bytes of an answer.
-const BYTES: u32 = 4 << 20;
-/// `start` of a `Pop` from where the queues ended when the group began in the topic.
-const AT_BEGIN: i64 = -3;
-/// Pause before a shard is asked again that was not ready.
-const BEGIN_PAUSE: Duration = Duration::from_millis(20);
-/// Pause after a failed long poll, and while a topic has no queues.
-const PAUSE: Duration = Duration::from_millis(200);
-/// How long lower priorities wait for a place that does not respond, unless another one is late already.
-const PRIORITY_PATIENCE: Duration = Duration::from_secs(2);
+const LONG_POLL_WAIT: Duration = Duration::from_secs(15);
+/// Size limit of a pop response.
+const RESPONSE_BYTES_MAX: u32 = 4 << 20;
+/// Value of `start` in a `Pop` that selects the group's recorded start offsets.
+const AT_GROUP_START: i64 = -3;
+/// Backoff before retrying a shard that was not ready.
+const NOT_READY_BACKOFF: Duration = Duration::from_millis(20);
+/// Backoff after a failed long poll, and while a topic has no queues.
+const RETRY_BACKOFF: Duration = Duration::from_millis(200);
+/// How long lower priorities wait for a target that does not respond, unless another one is already
+/// overdue.
+const PRIORITY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// See the module.
-pub(super) struct Engine {
-    pub(super) settings: Settings,
-    pub(super) routes: Arc<Routes>,
-    pub(super) asker: Asker,
-    beginnings: Beginnings,
-    pub(super) receipts: Receipts,
-    places: TopicShards,
-    pub(super) trace: Option<Arc<Trace>>,
+/// The core of a simple consumer: it pops from the shards, and buffers messages until the
+/// application receives them.
+pub(super) struct PopEngine {
+    pub(super) settings: SimpleConsumerSettings,
+    pub(super) routes: Arc<RouteCache>,
+    pub(super) rpc: BrokerRpc,
+    group_starts: GroupStartTracker,
+    pub(super) receipts: AckSender,
+    targets: PopTargetCache,
+    pub(super) trace: Option<Arc<MessageTracer>>,
     /// Has a receiver for each message that the application holds.
     pub(super) in_process: watch::Sender<()>,
-    state: Mutex<State>,
+    state: Mutex<PopEngineState>,
     /// Notified when messages arrived, a request ended, or the consumer was closed.
     changed: Notify,
     runtime: Handle,
 }
 
-/// A connection, or room for one. Locked while it is opened.
-type Slot = Arc<tokio::sync::Mutex<Option<Arc<Connection>>>>;
+/// An optional connection. Locked while it is being opened.
+type PopConnectionSlot = Arc<tokio::sync::Mutex<Option<Arc<Connection>>>>;
 
-/// How a group has begun at a place.
+/// The result of starting the consumer group at a pop target.
 #[derive(Debug, Clone, Copy)]
-struct Begun {
-    /// Id of the group there.
+struct StartedGroup {
+    /// The group's id on the broker.
     group_id: u32,
-    /// The start of the broker to which this applies.
+    /// The broker incarnation to which this applies.
     instance: u64,
-    /// The broker knows where queues ended when the group began in the topic.
-    has_begun: bool,
+    /// The broker has recorded the group's start offsets in the topic.
+    has_start_offsets: bool,
 }
 
 #[derive(Default)]
-struct State {
+struct PopEngineState {
     ready: VecDeque<Received>,
     /// Connections of this consumer only. Closing them ends the waiting long polls.
-    connections: HashMap<(Arc<str>, u16), Slot>,
-    /// Places where the group has begun.
-    begun: HashMap<TopicShardKey, Begun>,
-    requests: Requests,
-    /// Until when a rate limit holds back a priority topic on a broker. Nobody asks for it meanwhile: a lower
-    /// priority would get what the limit allows next.
+    connections: HashMap<(Arc<str>, u16), PopConnectionSlot>,
+    /// Targets where the group has started.
+    started: HashMap<PopTargetKey, StartedGroup>,
+    requests: InFlightPops,
+    /// Until when a rate limit holds back a priority topic on a broker. It is not popped meanwhile:
+    /// a lower priority would get what the limit allows next.
     throttled: HashMap<(Arc<str>, u32), Instant>,
-    /// Places whose last request got no response.
-    unresponsive: HashSet<TopicShardKey>,
+    /// Targets whose last request got no response.
+    unresponsive: HashSet<PopTargetKey>,
     rotation: usize,
     tasks: JoinSet<()>,
-    /// No `receive` has begun since the last `rest`.
-    is_resting: bool,
+    /// No `receive` has begun since the last `suspend`.
+    is_suspended: bool,
     /// A task releases the messages that streams leave waiting.
     has_sweeper: bool,
     is_closed: bool,
-    /// How closing ended in the first stage of a shutdown.
+    /// The result of closing in the first stage of a shutdown.
     drained: Option<Result<()>>,
 }
 
-/// Counts a call as long as this exists.
-struct Counted<'a> {
-    engine: &'a Engine,
-    count: fn(&mut Requests) -> &mut usize,
+/// Keeps a counter of `receive` calls incremented until it is dropped.
+struct CallCountGuard<'a> {
+    engine: &'a PopEngine,
+    count: fn(&mut InFlightPops) -> &mut usize,
 }
 
-impl Counted<'_> {
-    fn begin(engine: &Engine, count: fn(&mut Requests) -> &mut usize) -> Counted<'_> {
+impl CallCountGuard<'_> {
+    fn new(engine: &PopEngine, count: fn(&mut InFlightPops) -> &mut usize) -> CallCountGuard<'_> {
         *count(&mut engine.lock().requests) += 1;
-        Counted { engine, count }
+        CallCountGuard { engine, count }
     }
 }
 
-impl Drop for Counted<'_> {
+impl Drop for CallCountGuard<'_> {
     fn drop(&mut self) {
         *(self.count)(&mut self.engine.lock().requests) -= 1;
     }
 }
 
-impl Engine {
-    pub(super) fn new(client: &Client, settings: Settings) -> Arc<Engine> {
-        let (pool, limit) = (client.inner.pool(), client.inner.request_timeout());
-        let asker = Asker { pool: Arc::clone(&pool), limit };
-        let engine = Arc::new(Engine {
-            beginnings: Beginnings::new(&settings.group, settings.from, asker.clone()),
+impl PopEngine {
+    pub(super) fn new(client: &Client, settings: SimpleConsumerSettings) -> Arc<PopEngine> {
+        let pool = client.inner.pool();
+        let timeout = client.inner.request_timeout();
+        let rpc = BrokerRpc { pool: Arc::clone(&pool), timeout };
+        let engine = Arc::new(PopEngine {
+            group_starts: GroupStartTracker::new(&settings.group, settings.from, rpc.clone()),
             settings,
             routes: client.inner.routes(),
-            asker,
-            receipts: Receipts::new(pool, limit),
-            places: TopicShards::default(),
+            rpc,
+            receipts: AckSender::new(pool, timeout),
+            targets: PopTargetCache::default(),
             trace: client.inner.trace().cloned(),
             in_process: watch::Sender::new(()),
             state: Mutex::default(),
             changed: Notify::new(),
             runtime: Handle::current(),
         });
-        client.inner.register(&engine);
+        client.inner.close_on_shutdown(&engine);
         engine
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, PopEngineState> {
         self.state.lock().expect("nothing panics with it locked")
     }
 
-    fn places(&self) -> Arc<Vec<Arc<TopicShard>>> {
-        self.places.get(&self.settings, &self.routes)
+    fn targets(&self) -> Arc<Vec<Arc<PopTarget>>> {
+        self.targets.get(&self.settings, &self.routes)
     }
 
-    /// Begins the group at every place where it has not begun yet.
-    pub(super) fn begin_all(&self) -> BoxFuture<'_, Result<()>> {
+    /// Starts the group at every target where it has not started yet.
+    pub(super) fn start_group_on_all(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             for subscription in &self.settings.subscriptions {
                 self.routes.get(&subscription.topic).await?;
             }
             let topics = self.settings.subscriptions.iter().map(|subscription| &subscription.topic);
-            self.beginnings.begin(&self.routes, topics).await?;
-            self.places.forget();
-            let places = self.places();
-            let mut beginning = Vec::new();
-            for place in places.iter() {
-                beginning.push(self.begin_soon(place));
+            self.group_starts.start_on_all(&self.routes, topics).await?;
+            self.targets.invalidate();
+            let targets = self.targets();
+            let mut starts = Vec::new();
+            for target in targets.iter() {
+                starts.push(self.start_group_with_retry(target));
             }
-            let (mut any, mut first) = (false, None);
-            let begun = side_by_side(beginning, MOMENT, |begun| {
-                any |= begun.is_ok();
-                if let Err(error) = begun {
+            let mut any = false;
+            let mut first = None;
+            let started = join_with_grace(starts, STRAGGLER_TIMEOUT, |started| {
+                any |= started.is_ok();
+                if let Err(error) = started {
                     first.get_or_insert(error);
                 }
                 any
             });
-            // On a broker that is away or silent, the group begins with the next request to it.
-            begun.await;
+            // On an offline or unresponsive broker, the group starts with the next request to it.
+            started.await;
             match first {
                 Some(error) if !any || !error.is_retryable() => Err(error),
                 _ => Ok(()),
@@ -194,88 +199,91 @@ impl Engine {
         })
     }
 
-    /// Begins the group at a place. Repeats this while the shard does not know the topic or the
+    /// Starts the group at a target, and retries while the shard does not know the topic or the
     /// group yet.
-    async fn begin_soon(&self, place: &TopicShard) -> Result<Begun> {
-        let deadline = Instant::now() + self.asker.limit;
+    async fn start_group_with_retry(&self, target: &PopTarget) -> Result<StartedGroup> {
+        let deadline = Instant::now() + self.rpc.timeout;
         loop {
-            match self.begin(place).await {
+            match self.start_group(target).await {
                 Err(error)
                     if error.is_retryable()
                         && error.kind() != ErrorKind::Unreachable
                         && Instant::now() < deadline =>
                 {
-                    tokio::time::sleep(error.retry_after().unwrap_or(BEGIN_PAUSE)).await;
+                    tokio::time::sleep(error.retry_after().unwrap_or(NOT_READY_BACKOFF)).await;
                 }
                 ended => return ended,
             }
         }
     }
 
-    /// Begins the group at a place.
-    async fn begin(&self, place: &TopicShard) -> Result<Begun> {
-        if let Some(begun) = self.lock().begun.get(&place.key())
-            && begun.instance == place.instance
+    /// Starts the group at a target, unless that was done in this incarnation of the broker.
+    async fn start_group(&self, target: &PopTarget) -> Result<StartedGroup> {
+        if let Some(started) = self.lock().started.get(&target.key())
+            && started.instance == target.instance
         {
-            return Ok(*begun);
+            return Ok(*started);
         }
-        let group_id = self.asker.group_id(&place.broker, &self.settings.group).await?;
-        let has_begun = self.begin_at(place, group_id).await?;
+        let group_id = self.rpc.group_id(&target.broker, &self.settings.group).await?;
+        let has_start_offsets = self.record_start_offsets(target, group_id).await?;
         let mut queues = Vec::new();
         if let ConsumeFrom::Time(_) = self.settings.from {
-            let at_ms = self.settings.from.at_ms();
-            let wanted: Vec<_> = place.queues.keys().map(|q| (place.topic_id, *q, at_ms)).collect();
-            for found in self.asker.search(&place.broker, place.shard, &wanted).await? {
+            let at_ms = self.settings.from.search_timestamp_ms();
+            let searches: Vec<_> =
+                target.queues.keys().map(|q| (target.topic_id, *q, at_ms)).collect();
+            for found in self.rpc.search_offsets(&target.broker, target.shard, &searches).await? {
                 match Status::from_code(found.status()) {
                     Status::Ok => {
                         queues.push(PopQueue::new(found.queue(), 0, found.offset() as i64));
                     }
-                    status => return Err(Error::of_status("search offsets", status)),
+                    status => return Err(Error::from_status("search offsets", status)),
                 }
             }
         }
-        let begun = Begun { group_id, instance: place.instance, has_begun };
-        self.ask(place, begun, &queues, 0, Duration::ZERO).await?;
-        self.lock().begun.insert(place.key(), begun);
-        Ok(begun)
+        let started = StartedGroup { group_id, instance: target.instance, has_start_offsets };
+        self.send_pop(target, started, &queues, 0, Duration::ZERO).await?;
+        self.lock().started.insert(target.key(), started);
+        Ok(started)
     }
 
-    /// Begins the group in the topic at the broker, if it starts at the last message. Returns
-    /// whether the broker knows where the queues ended then.
-    async fn begin_at(&self, place: &TopicShard, group_id: u32) -> Result<bool> {
+    /// Has the broker record the group's start offsets, if it starts at the last message. Returns
+    /// whether the broker has them.
+    async fn record_start_offsets(&self, target: &PopTarget, group_id: u32) -> Result<bool> {
         if self.settings.from != ConsumeFrom::Last {
             return Ok(false);
         }
-        let route = self.routes.known(&place.topic);
-        match route.as_ref().and_then(|route| route.master(&place.broker)) {
-            Some(broker) => self.beginnings.begin_at(broker, &place.topic, group_id).await,
+        let route = self.routes.cached(&target.topic);
+        match route.as_ref().and_then(|route| route.master(&target.broker)) {
+            Some(broker) => {
+                self.group_starts.start_on_broker(broker, &target.topic, group_id).await
+            }
             None => {
                 let text = "the topic's route does not name the broker at the moment";
-                Err(Error::new(ErrorKind::Unreachable, "receive", text).on(place.name()))
+                Err(Error::new(ErrorKind::Unreachable, "receive", text).on(target.name()))
             }
         }
     }
 
     /// Returns a connection of this consumer only.
-    async fn connection(&self, place: &TopicShard) -> Result<Arc<Connection>> {
+    async fn connection(&self, target: &PopTarget) -> Result<Arc<Connection>> {
         let slot = {
             let mut state = self.lock();
-            let key = (Arc::clone(&place.broker), place.shard);
+            let key = (Arc::clone(&target.broker), target.shard);
             Arc::clone(state.connections.entry(key).or_default())
         };
         let mut slot = slot.lock().await;
-        let pool: &Pool = &self.asker.pool;
+        let pool: &ConnectionPool = &self.rpc.pool;
         if let Some(connection) = slot.as_ref()
             && !connection.is_closed()
-            && pool.is_current(&place.broker, connection)
+            && pool.is_current(&target.broker, connection)
         {
             return Ok(Arc::clone(connection));
         }
-        let connection = pool.open(&place.broker, place.shard).await?;
+        let connection = pool.open(&target.broker, target.shard).await?;
         // Checked after opening: either `stop` sees the connection, or this sees that the consumer
         // is closed.
         if let Some(earlier) = slot.replace(Arc::clone(&connection)) {
-            earlier.close(moved());
+            earlier.close(broker_moved_error());
         }
         if self.lock().is_closed {
             connection.close(Error::closed("receive"));
@@ -284,66 +292,66 @@ impl Engine {
         Ok(connection)
     }
 
-    async fn ask(
+    async fn send_pop(
         &self,
-        place: &TopicShard,
-        begun: Begun,
+        target: &PopTarget,
+        started: StartedGroup,
         queues: &[PopQueue],
         max_records: u32,
         wait: Duration,
-    ) -> Result<Answer> {
-        let connection = self.connection(place).await?;
+    ) -> Result<ResponseFrame> {
+        let connection = self.connection(target).await?;
         let address = connection.address();
         tokio::select! {
             biased;
-            answer = self.ask_on(&connection, place, begun, queues, max_records, wait) => answer,
-            // A master that hangs would keep the request until its time is over.
-            () = self.asker.pool.leaves(&place.broker, 0, &address) => {
-                connection.close(moved());
-                Err(moved().on(place.name()))
+            response = self.send_pop_on(&connection, target, started, queues, max_records, wait) => response,
+            // A master that hangs would keep the request until it times out.
+            () = self.rpc.pool.wait_address_change(&target.broker, 0, &address) => {
+                connection.close(broker_moved_error());
+                Err(broker_moved_error().on(target.name()))
             }
         }
     }
 
-    /// A request for no messages ends the long polls on its connection.
-    async fn ask_on(
+    /// Sends a pop on this connection. A pop for 0 messages ends the connection's long polls.
+    async fn send_pop_on(
         &self,
         connection: &Connection,
-        place: &TopicShard,
-        begun: Begun,
+        target: &PopTarget,
+        started: StartedGroup,
         queues: &[PopQueue],
         max_records: u32,
         wait: Duration,
-    ) -> Result<Answer> {
-        let keep_unwanted = self.settings.keep_unwanted && !place.filter.is_all();
-        if keep_unwanted && !connection.keeps_unwanted() {
+    ) -> Result<ResponseFrame> {
+        let keep_unwanted = self.settings.keep_unmatched && !target.filter.is_all();
+        if keep_unwanted && !connection.keeps_unmatched() {
             let text = "the broker is too old to keep messages for other filters: upgrade it to 0.2.0 or later";
-            return Err(Error::new(ErrorKind::Unsupported, "receive", text).on(place.name()));
+            return Err(Error::new(ErrorKind::Unsupported, "receive", text).on(target.name()));
         }
-        let request = Request::new(Opcode::Pop, "receive").shard(place.shard);
+        let request = RequestHeader::new(Opcode::Pop, "receive").shard(target.shard);
         let start = match self.settings.from {
-            ConsumeFrom::Last if begun.has_begun => AT_BEGIN,
+            ConsumeFrom::Last if started.has_start_offsets => AT_GROUP_START,
             ConsumeFrom::Last => AT_LAST,
             // Queues that are added later have no earlier messages.
             ConsumeFrom::First | ConsumeFrom::Time(_) => AT_FIRST,
         };
-        let own = place.priority.filter(|_| queues.is_empty()).map(|_| {
-            place.queues.keys().map(|id| PopQueue::new(*id, 0, start)).collect::<Vec<_>>()
+        let own = target.priority.filter(|_| queues.is_empty()).map(|_| {
+            target.queues.keys().map(|id| PopQueue::new(*id, 0, start)).collect::<Vec<_>>()
         });
         let queues = own.as_ref().map_or(queues, |own| own);
-        let called = connection.call(request, wait + self.asker.limit, |fbb| {
-            let tags = place.filter.hashes().map(|hashes| fbb.create_vector(&hashes));
-            let sql = place.filter.sql_text().map(|text| fbb.create_string(text));
+        let called = connection.call(request, wait + self.rpc.timeout, |fbb| {
+            let tags = target.filter.tag_hashes().map(|hashes| fbb.create_vector(&hashes));
+            let sql = target.filter.sql_text().map(|text| fbb.create_string(text));
             let binds_by = self.settings.binds_by.map(|name| fbb.create_string(name));
             let args = PopArgs {
-                group: begun.group_id,
-                topic: place.topic_id,
+                group: started.group_id,
+                topic: target.topic_id,
                 queues: Some(fbb.create_vector(queues)),
                 start,
                 tags,
                 sql,
                 max_records,
-                max_bytes: BYTES,
+                max_bytes: RESPONSE_BYTES_MAX,
                 invisible_ms: self.settings.invisible.as_millis() as u32,
                 wait_ms: wait.as_millis() as u32,
                 keep_unwanted,
@@ -352,208 +360,216 @@ impl Engine {
             };
             Pop::create(fbb, &args)
         });
-        let answer = called.await.map_err(|error| error.on(place.name()))?;
-        let table = answer.read::<PopAnswer<'_>>("receive")?;
+        let response = called.await.map_err(|error| error.on(target.name()))?;
+        let table = response.read::<PopAnswer<'_>>("receive")?;
         let missed = table.missed().into_iter().flatten().filter_map(|missed| {
-            let queue = (**place.queues.get(&missed.queue())?).clone();
-            let is_damaged = missed.status() == Status::Corrupt.code();
-            let cause = if is_damaged { MissedCause::Damaged } else { MissedCause::Expired };
+            let queue = (**target.queues.get(&missed.queue())?).clone();
+            let is_corrupt = missed.status() == Status::Corrupt.code();
+            let cause = if is_corrupt { MissedCause::Damaged } else { MissedCause::Expired };
             Some(Missed { queue, offsets: missed.from()..missed.to(), cause })
         });
-        self.settings.on_missed.tell(missed);
-        Ok(answer)
+        self.settings.on_missed.notify(missed);
+        Ok(response)
     }
 
-    /// Asks a shard in a task of its own, which keeps the messages. The result is their number.
+    /// Pops from a shard in a separate task, which buffers the messages. The result is their
+    /// number.
     fn spawn_pop(
         self: &Arc<Self>,
-        place: &Arc<TopicShard>,
+        target: &Arc<PopTarget>,
         max: usize,
         wait: Duration,
     ) -> oneshot::Receiver<Result<usize>> {
-        let (done, answered) = oneshot::channel();
-        let (engine, place) = (Arc::clone(self), Arc::clone(place));
-        let kind = if wait.is_zero() { Kind::Brief } else { Kind::Poll };
+        let (done, receiver) = oneshot::channel();
+        let engine = Arc::clone(self);
+        let target = Arc::clone(target);
+        let kind =
+            if wait.is_zero() { PopRequestKind::Immediate } else { PopRequestKind::LongPoll };
         let mut state = self.lock();
-        state.requests.begin(&place.key(), kind);
+        state.requests.begin(&target.key(), kind);
         while state.tasks.try_join_next().is_some() {}
         state.tasks.spawn(async move {
-            let brought = match engine.pop(&place, max, wait).await {
-                Ok((received, outcome)) => engine.keep(&place, kind, received, outcome).await,
+            let popped = match engine.pop(&target, max, wait).await {
+                Ok((received, outcome)) => {
+                    engine.buffer_messages(&target, kind, received, outcome).await
+                }
                 Err(error) => {
                     if error.status().is_none() {
-                        engine.lock().unresponsive.insert(place.key());
+                        engine.lock().unresponsive.insert(target.key());
                     }
-                    engine.refresh(&place, &error).await;
-                    if kind == Kind::Poll {
+                    engine.refresh_route(&target, &error).await;
+                    if kind == PopRequestKind::LongPoll {
                         tracing::debug!(%error, "a long poll failed");
-                        tokio::time::sleep(PAUSE).await;
+                        tokio::time::sleep(RETRY_BACKOFF).await;
                     }
-                    engine.lock().requests.end(&place.key(), kind, Outcome::Failed);
+                    engine.lock().requests.end(&target.key(), kind, PopOutcome::Failed);
                     Err(error)
                 }
             };
-            engine.release_if_resting();
+            engine.release_if_suspended();
             engine.changed.notify_waiters();
             // The caller may have been dropped.
-            let _ = done.send(brought);
+            let _ = done.send(popped);
         });
-        answered
+        receiver
     }
 
-    /// Waits for the brief request of a call that was dropped, or for a release. Returns whether
-    /// there was one.
-    async fn await_brief(&self, place: &TopicShardKey) -> bool {
-        if !self.lock().requests.is_busy(place) {
+    /// Waits for the short poll of a call that was dropped, or for a release. Returns whether there
+    /// was one.
+    async fn await_short_poll(&self, target: &PopTargetKey) -> bool {
+        if !self.lock().requests.is_busy(target) {
             return false;
         }
         let ended = async {
             loop {
                 let changed = self.changed.notified();
-                if !self.lock().requests.is_busy(place) {
+                if !self.lock().requests.is_busy(target) {
                     return;
                 }
                 changed.await;
             }
         };
         if tokio::time::timeout(HEAD_START, ended).await.is_err() {
-            self.lock().requests.note_silent(place);
+            self.lock().requests.mark_overdue(target);
         }
         true
     }
 
-    /// Refreshes the route after a refusal that a newer route may solve.
-    async fn refresh(&self, place: &TopicShard, error: &Error) {
+    /// Refreshes the route after a rejection that a newer route may solve.
+    async fn refresh_route(&self, target: &PopTarget, error: &Error) {
         use Status as S;
         if let Some(S::UnknownTopic | S::UnknownQueue | S::UnknownGroup | S::NotMaster) =
             error.status()
         {
-            self.lock().begun.remove(&place.key());
-            // The known route stays valid while no name server answers.
-            let _ = self.routes.refresh(&place.topic).await;
-            self.places.forget();
+            self.lock().started.remove(&target.key());
+            // The known route stays valid while no name server responds.
+            let _ = self.routes.refresh(&target.topic).await;
+            self.targets.invalidate();
         }
     }
 
     async fn pop(
         self: &Arc<Self>,
-        place: &Arc<TopicShard>,
+        target: &Arc<PopTarget>,
         max: usize,
         wait: Duration,
-    ) -> Result<(Vec<Received>, Outcome)> {
-        let begun = self.begin(place).await?;
-        let group_id = begun.group_id;
-        let answer = self.ask(place, begun, &[], max as u32, wait).await?;
-        // The invisible time began when the broker recorded it, just before it answered.
+    ) -> Result<(Vec<Received>, PopOutcome)> {
+        let started = self.start_group(target).await?;
+        let group_id = started.group_id;
+        let response = self.send_pop(target, started, &[], max as u32, wait).await?;
+        // The invisible time began when the broker recorded it, just before it responded.
         let until = Instant::now() + self.settings.invisible;
-        let table = answer.read::<PopAnswer<'_>>("receive")?;
-        if place.priority.is_some() && table.throttled_ms() > 0 {
+        let table = response.read::<PopAnswer<'_>>("receive")?;
+        if target.priority.is_some() && table.throttled_ms() > 0 {
             let resume = Instant::now() + Duration::from_millis(table.throttled_ms().into());
-            self.lock().throttled.insert((Arc::clone(&place.broker), place.topic_id), resume);
+            self.lock().throttled.insert((Arc::clone(&target.broker), target.topic_id), resume);
         }
-        let run = answer.run();
+        let record_bytes = response.records();
         let is_full = table.records().is_some_and(|records| records.len() >= max.max(1))
-            || run.len() >= BYTES as usize / 2;
-        let (mut at, mut received) = (0, Vec::new());
+            || record_bytes.len() >= RESPONSE_BYTES_MAX as usize / 2;
+        let mut at = 0;
+        let mut received = Vec::new();
         for popped in table.records().into_iter().flatten() {
-            let (end, _) = record::read_one(&run, at)
-                .map_err(|error| Error::protocol("receive", error).on(place.name()))?;
-            let bytes = run.slice(at..end);
+            let (end, _) = record::read_at(&record_bytes, at)
+                .map_err(|error| Error::protocol("receive", error).on(target.name()))?;
+            let bytes = record_bytes.slice(at..end);
             at = end;
             let receipt =
-                Receipt::new(place.topic_id, popped.queue(), popped.offset(), popped.nonce());
+                Receipt::new(target.topic_id, popped.queue(), popped.offset(), popped.nonce());
             let arrived;
-            let queue = match place.queues.get(&popped.queue()) {
+            let queue = match target.queues.get(&popped.queue()) {
                 Some(queue) => queue,
                 None => {
-                    arrived = Box::pin(self.arrived(place, popped.queue())).await?;
+                    arrived = Box::pin(self.await_moved_queue(target, popped.queue())).await?;
                     &arrived
                 }
             };
-            match Record::verify(queue, place.shard, bytes) {
-                Ok(record) if place.filter.matches(record.tag()) => {
-                    let record = record.on_attempt(u32::from(popped.attempt()));
-                    let record = record.received_by(&self.asker);
-                    let (place, engine) = (Arc::clone(place), Arc::clone(self));
-                    received.push(Received::new(record, receipt, group_id, place, until, engine));
+            match Record::verify(queue, target.shard, bytes) {
+                Ok(record) if target.filter.matches(record.tag()) => {
+                    let record = record.with_attempt(u32::from(popped.attempt()));
+                    let record = record.with_reply_rpc(&self.rpc);
+                    let target = Arc::clone(target);
+                    let engine = Arc::clone(self);
+                    received.push(Received::new(record, receipt, group_id, target, until, engine));
                 }
                 // Another tag with the same hash: the group's filter does not select it.
-                Ok(_) => self.receipts.ack_unseen(place.ack_target(group_id), receipt),
-                // It is delivered again until its attempts are used up.
+                Ok(_) => self.receipts.ack_in_background(target.ack_target(group_id), receipt),
+                // An unreadable message is redelivered until its attempts are used up.
                 Err(error) => {
                     let offset = popped.offset();
                     tracing::error!(%queue, offset, %error, "a message cannot be read");
                 }
             }
         }
-        Ok((received, if is_full { Outcome::Full } else { Outcome::Drained }))
+        Ok((received, if is_full { PopOutcome::Full } else { PopOutcome::Drained }))
     }
 
-    /// A queue that has come to a shard since the pop was sent. Its route is on the way.
-    async fn arrived(&self, place: &TopicShard, number: u32) -> Result<Arc<Queue>> {
-        let find = |route: &TopicRoute| route.queue_at(&place.broker, number);
-        let deadline = Instant::now() + self.asker.limit;
+    /// Waits for the route of a queue that has moved to the shard since the pop was sent.
+    async fn await_moved_queue(&self, target: &PopTarget, number: u32) -> Result<Arc<Queue>> {
+        let find = |route: &TopicRoute| route.queue_at(&target.broker, number);
+        let deadline = Instant::now() + self.rpc.timeout;
         let route =
-            self.routes.get_until(&place.topic, deadline, |route| find(route).is_some()).await?;
-        find(&route).map(Arc::new).ok_or_else(|| route.nobody_there())
+            self.routes.get_until(&target.topic, deadline, |route| find(route).is_some()).await?;
+        find(&route).map(Arc::new).ok_or_else(|| route.all_offline_error())
     }
 
     /// Ends a request, and keeps its messages for the next call. Returns their number.
-    async fn keep(
+    async fn buffer_messages(
         &self,
-        place: &TopicShard,
-        kind: Kind,
+        target: &PopTarget,
+        kind: PopRequestKind,
         received: Vec<Received>,
-        outcome: Outcome,
+        outcome: PopOutcome,
     ) -> Result<usize> {
         {
-            // In one step: the call that takes the messages finds the place free.
+            // Under one lock: the call that takes the messages finds the target free.
             let mut state = self.lock();
-            state.requests.end(&place.key(), kind, outcome);
-            state.unresponsive.remove(&place.key());
+            state.requests.end(&target.key(), kind, outcome);
+            state.unresponsive.remove(&target.key());
             if !state.is_closed {
                 let count = received.len();
                 state.ready.extend(received);
-                if place.priority.is_some() {
+                if target.priority.is_some() {
                     // Long polls may have brought messages of several priorities.
                     let ready = state.ready.make_contiguous();
-                    ready
-                        .sort_by_key(|it| std::cmp::Reverse(it.place.priority.unwrap_or(u32::MAX)));
+                    ready.sort_by_key(|it| {
+                        std::cmp::Reverse(it.target.priority.unwrap_or(u32::MAX))
+                    });
                 }
                 return Ok(count);
             }
         }
-        give_back_all(&self.receipts, received).await;
-        Err(self.closed())
+        release_all(&self.receipts, received).await;
+        Err(self.closed_error())
     }
 
-    pub(super) fn take(self: &Arc<Self>, max: usize) -> Vec<Received> {
+    pub(super) fn take_ready(self: &Arc<Self>, max: usize) -> Vec<Received> {
         let mut state = self.lock();
-        let mut late = Vec::new();
+        let mut stale = Vec::new();
         let mut taken = Vec::with_capacity(max.min(state.ready.len()));
         let half_over = Instant::now() + self.settings.invisible / 2;
         while taken.len() < max
             && let Some(message) = state.ready.pop_front()
         {
-            if message.until() >= half_over {
-                taken.push(message.handed_out());
+            if message.invisible_until() >= half_over {
+                taken.push(message.begin_delivery());
             } else {
-                late.push(message);
+                stale.push(message);
             }
         }
-        self.give_back_later(&mut state, late);
+        self.spawn_release(&mut state, stale);
         taken
     }
 
-    /// When the place may be asked again, if a rate limit holds it back. That time may have passed: only the
-    /// next round, which begins with the highest priority, forgets it.
-    fn resume_of(&self, place: &TopicShard) -> Option<Instant> {
-        place.priority?;
-        self.lock().throttled.get(&(Arc::clone(&place.broker), place.topic_id)).copied()
+    /// When the target may be popped again, if a rate limit holds it back. That time may have
+    /// passed: only the next round, which begins with the highest priority, clears it.
+    fn throttled_until(&self, target: &PopTarget) -> Option<Instant> {
+        target.priority?;
+        self.lock().throttled.get(&(Arc::clone(&target.broker), target.topic_id)).copied()
     }
 
-    /// Counts on, for the next place in turn.
-    fn turn(&self) -> usize {
+    /// Advances the round-robin counter of targets.
+    fn next_rotation(&self) -> usize {
         let mut state = self.lock();
         state.rotation = state.rotation.wrapping_add(1);
         state.rotation
@@ -566,97 +582,109 @@ impl Engine {
         pop_max: usize,
         wait: Duration,
     ) -> Result<Vec<Received>> {
-        self.asker.pool.check_open("receive")?;
+        self.rpc.pool.check_open("receive")?;
         let wait = crate::deadline::capped(wait);
         let deadline = Instant::now() + wait;
         let mut retry = RetryDeadline::new(wait);
-        let _call = Counted::begin(self, |requests| &mut requests.calls);
-        self.lock().is_resting = false;
+        let _call = CallCountGuard::new(self, |requests| &mut requests.calls);
+        self.lock().is_suspended = false;
         loop {
             let routes = self.routes.changes();
-            let places = self.places();
-            let (mut failed, mut brought) = (Vec::new(), 0);
-            let has_priorities = places.iter().any(|place| place.priority.is_some());
-            let ranked =
-                if has_priorities { by_priority(&places, self.turn()) } else { Vec::new() };
+            let targets = self.targets();
+            let mut failed = Vec::new();
+            let mut popped = 0;
+            let has_priorities = targets.iter().any(|target| target.priority.is_some());
+            let ranked = if has_priorities {
+                order_by_priority(&targets, self.next_rotation())
+            } else {
+                Vec::new()
+            };
             self.lock().throttled.retain(|_, resume| *resume > Instant::now());
-            for at in 0..places.len() {
-                let taken = self.take(max);
+            for at in 0..targets.len() {
+                let taken = self.take_ready(max);
                 if !taken.is_empty() {
                     return Ok(taken);
                 }
                 self.check_open()?;
-                let place = ranked.get(at).unwrap_or_else(|| &places[self.turn() % places.len()]);
-                let key = place.key();
-                if self.await_brief(&key).await && !self.lock().ready.is_empty() {
-                    brought += 1;
+                let target = ranked
+                    .get(at)
+                    .unwrap_or_else(|| &targets[self.next_rotation() % targets.len()]);
+                let key = target.key();
+                if self.await_short_poll(&key).await && !self.lock().ready.is_empty() {
+                    popped += 1;
                     continue;
                 }
-                if self.resume_of(place).is_some() || !self.lock().requests.may_ask(&key) {
+                if self.throttled_until(target).is_some()
+                    || !self.lock().requests.may_short_poll(&key)
+                {
                     continue;
                 }
-                let popping = self.spawn_pop(place, pop_max, Duration::ZERO);
-                let is_ranked = place.priority.is_some() && !self.lock().requests.has_silent();
-                let patience = if is_ranked { PRIORITY_PATIENCE } else { HEAD_START };
-                match tokio::time::timeout(patience, popping).await {
-                    Ok(Ok(Ok(count))) => brought += count,
+                let popping = self.spawn_pop(target, pop_max, Duration::ZERO);
+                let is_ranked = target.priority.is_some() && !self.lock().requests.has_overdue();
+                let timeout = if is_ranked { PRIORITY_TIMEOUT } else { HEAD_START };
+                match tokio::time::timeout(timeout, popping).await {
+                    Ok(Ok(Ok(count))) => popped += count,
                     Ok(Ok(Err(error))) => failed.push(error),
-                    Ok(Err(_)) => return Err(self.closed()),
-                    // Asks the other places meanwhile.
-                    Err(_) => self.lock().requests.note_silent(&key),
+                    Ok(Err(_)) => return Err(self.closed_error()),
+                    // Pops from the other targets meanwhile.
+                    Err(_) => self.lock().requests.mark_overdue(&key),
                 }
             }
-            let taken = self.take(max);
+            let taken = self.take_ready(max);
             if !taken.is_empty() {
                 return Ok(taken);
             }
             self.check_open()?;
             let left = deadline.saturating_duration_since(Instant::now());
             match failed.pop() {
-                Some(error) if failed.len() + 1 == places.len() || !error.is_retryable() => {
-                    retry.after(error).await?;
+                Some(error) if failed.len() + 1 == targets.len() || !error.is_retryable() => {
+                    retry.back_off(error).await?;
                     continue;
                 }
                 _ if left.is_zero() => return Ok(Vec::new()),
                 // Another call took the messages. There may be more.
-                _ if brought > 0 => continue,
+                _ if popped > 0 => continue,
                 _ => {}
             }
-            let until = places
+            let until = targets
                 .iter()
-                .filter_map(|place| self.resume_of(place))
+                .filter_map(|target| self.throttled_until(target))
                 .fold(deadline, Instant::min);
-            let open: Vec<_> =
-                places.iter().filter(|place| self.resume_of(place).is_none()).cloned().collect();
-            let taken = self.wait(&open, max, pop_max, until, routes).await?;
+            let open: Vec<_> = targets
+                .iter()
+                .filter(|target| self.throttled_until(target).is_none())
+                .cloned()
+                .collect();
+            let taken = self.wait_for_messages(&open, max, pop_max, until, routes).await?;
             if !taken.is_empty() {
                 return Ok(taken);
             }
         }
     }
 
-    /// Waits with long polls at all places, until a message comes, the time is over, all
-    /// requests have ended, or the `routes` from which the places were taken change.
-    async fn wait(
+    /// Waits with long polls at all targets, until a message comes, the time is over, all requests
+    /// have ended, or the `routes` from which the targets were taken change.
+    async fn wait_for_messages(
         self: &Arc<Self>,
-        places: &[Arc<TopicShard>],
+        targets: &[Arc<PopTarget>],
         max: usize,
         pop_max: usize,
         deadline: Instant,
         mut routes: watch::Receiver<u64>,
     ) -> Result<Vec<Received>> {
-        let _waiting = Counted::begin(self, |requests| &mut requests.waiting);
-        places.iter().for_each(|place| self.lock().requests.forget_failure(&place.key()));
+        let _waiting = CallCountGuard::new(self, |requests| &mut requests.waiting);
+        targets.iter().for_each(|target| self.lock().requests.clear_failure(&target.key()));
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
-            // After that, or a request that ends meanwhile would leave its place without a poll.
-            self.park(places, pop_max, deadline);
-            let taken = self.take(max);
+            // Only after enabling the notification, or a request that ends meanwhile would leave
+            // its target without a poll.
+            self.start_long_polls(targets, pop_max, deadline);
+            let taken = self.take_ready(max);
             let (has_requests, has_more) = {
                 let state = self.lock();
-                let keys = || places.iter().map(|place| place.key());
+                let keys = || targets.iter().map(|target| target.key());
                 (
                     keys().any(|key| state.requests.has_requests(&key)),
                     keys().any(|key| state.requests.has_more(&key)),
@@ -666,9 +694,9 @@ impl Engine {
                 return Ok(taken);
             }
             self.check_open()?;
-            // Without a place, only a new route can bring messages.
-            let until = if places.is_empty() {
-                deadline.min(Instant::now() + PAUSE)
+            // Without a target, only a new route can bring messages.
+            let until = if targets.is_empty() {
+                deadline.min(Instant::now() + RETRY_BACKOFF)
             } else if has_requests {
                 deadline
             } else {
@@ -676,36 +704,41 @@ impl Engine {
             };
             tokio::select! {
                 () = changed => {}
-                _ = routes.changed() => return Ok(self.take(max)),
-                () = tokio::time::sleep_until(until.into()) => return Ok(self.take(max)),
+                _ = routes.changed() => return Ok(self.take_ready(max)),
+                () = tokio::time::sleep_until(until.into()) => return Ok(self.take_ready(max)),
             }
         }
     }
 
-    /// Starts a long poll at each place that may have another.
-    fn park(self: &Arc<Self>, places: &[Arc<TopicShard>], max: usize, deadline: Instant) {
+    /// Starts a long poll at each target that may have another.
+    fn start_long_polls(
+        self: &Arc<Self>,
+        targets: &[Arc<PopTarget>],
+        max: usize,
+        deadline: Instant,
+    ) {
         let left = deadline.saturating_duration_since(Instant::now());
-        let wait = left.min(POLL).max(Duration::from_millis(1));
-        for place in places {
-            let wants = {
+        let wait = left.min(LONG_POLL_WAIT).max(Duration::from_millis(1));
+        for target in targets {
+            let may_poll = {
                 let state = self.lock();
-                !state.is_closed && state.requests.may_poll(&place.key())
+                !state.is_closed && state.requests.may_long_poll(&target.key())
             };
-            if wants {
-                drop(self.spawn_pop(place, max, wait));
+            if may_poll {
+                drop(self.spawn_pop(target, max, wait));
             }
         }
     }
 
-    fn closed(&self) -> Error {
+    fn closed_error(&self) -> Error {
         Error::new(ErrorKind::Closed, "receive", "it was closed").on(self.settings.group.as_str())
     }
 
     fn check_open(&self) -> Result<()> {
-        if self.lock().is_closed { Err(self.closed()) } else { Ok(()) }
+        if self.lock().is_closed { Err(self.closed_error()) } else { Ok(()) }
     }
 }
 
-fn moved() -> Error {
+fn broker_moved_error() -> Error {
     Error::new(ErrorKind::Unknown, "receive", "the broker has moved to another address")
 }

@@ -3,11 +3,11 @@
 //! Invariant: a release counts as a request at its shard, because a pop that overtook it would
 //! bring later messages first.
 
-use super::super::places::TopicShardKey;
-use super::super::receipts::Receipts;
-use super::super::received::{Received, give_back_all};
-use super::super::requests::{Kind, Outcome};
-use super::{Engine, State};
+use super::super::receipts::AckSender;
+use super::super::received::{Received, release_all};
+use super::super::requests::{PopOutcome, PopRequestKind};
+use super::super::targets::PopTargetKey;
+use super::{PopEngine, PopEngineState};
 use crate::error::Result;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use tokio::runtime::Handle;
 /// What a stream prefetched may wait for the invisible time divided by this.
 const STALE_DIVISOR: u32 = 10;
 
-impl Engine {
+impl PopEngine {
     pub(in super::super) fn prefetched_count(&self) -> usize {
         self.lock().ready.len()
     }
@@ -26,14 +26,14 @@ impl Engine {
         if std::mem::replace(&mut self.lock().has_sweeper, true) {
             return Ok(());
         }
-        let background = self.asker.pool.background()?;
-        let receipts = Receipts::new(background.pool, self.asker.limit);
-        let patience = self.settings.invisible / STALE_DIVISOR;
-        let left_min = self.settings.invisible - patience;
+        let background = self.rpc.pool.background()?;
+        let receipts = AckSender::new(background.pool, self.rpc.timeout);
+        let stale_after = self.settings.invisible / STALE_DIVISOR;
+        let left_min = self.settings.invisible - stale_after;
         let engine = Arc::downgrade(self);
         background.runtime.spawn(async move {
             loop {
-                tokio::time::sleep(patience / 2).await;
+                tokio::time::sleep(stale_after / 2).await;
                 let Some(engine) = engine.upgrade() else { return };
                 let mut state = engine.lock();
                 // All are released, so that no later message overtakes a stale one.
@@ -48,7 +48,11 @@ impl Engine {
 
     /// Releases messages in tasks of their own. Those for which that fails are redelivered when
     /// their invisible time is over.
-    pub(super) fn give_back_later(self: &Arc<Self>, state: &mut State, messages: Vec<Received>) {
+    pub(super) fn spawn_release(
+        self: &Arc<Self>,
+        state: &mut PopEngineState,
+        messages: Vec<Received>,
+    ) {
         if !messages.is_empty() {
             self.release_on(&self.runtime, &self.receipts, state, messages);
         }
@@ -57,21 +61,25 @@ impl Engine {
     fn release_on(
         self: &Arc<Self>,
         runtime: &Handle,
-        receipts: &Receipts,
-        state: &mut State,
+        receipts: &AckSender,
+        state: &mut PopEngineState,
         messages: Vec<Received>,
     ) {
-        let mut by_place: HashMap<TopicShardKey, Vec<Received>> = HashMap::new();
+        let mut by_target: HashMap<PopTargetKey, Vec<Received>> = HashMap::new();
         for message in messages {
-            by_place.entry(message.place.key()).or_default().push(message);
+            by_target.entry(message.target.key()).or_default().push(message);
         }
-        for (place, messages) in by_place {
-            state.requests.begin(&place, Kind::Brief);
+        for (target, messages) in by_target {
+            state.requests.begin(&target, PopRequestKind::Immediate);
             let engine = Arc::clone(self);
             let receipts = receipts.clone();
             runtime.spawn(async move {
-                give_back_all(&receipts, messages).await;
-                engine.lock().requests.end(&place, Kind::Brief, Outcome::Released);
+                release_all(&receipts, messages).await;
+                engine.lock().requests.end(
+                    &target,
+                    PopRequestKind::Immediate,
+                    PopOutcome::Released,
+                );
                 engine.changed.notify_waiters();
             });
         }

@@ -1,7 +1,7 @@
-//! Queues that orderly consumers lock. Brokers hold the locks, so they count at every gateway.
+//! Queues that orderly consumers lock. Brokers hold the locks, so they apply at every gateway.
 
-use super::{Answered, Call, Refusal};
-use crate::commits::Consumer;
+use super::{HandlerResult, RemotingCall, RemotingError};
+use crate::commits::GroupConsumer;
 use crate::queue;
 use futures_util::future::join_all;
 use ringmq::{ErrorKind, Queue};
@@ -12,7 +12,7 @@ use std::collections::HashSet;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Lock {
+struct LockRequest {
     consumer_group: String,
     client_id: String,
     #[serde(default)]
@@ -34,27 +34,31 @@ impl LockedQueue {
 }
 
 /// Reads a request, which is for the queues of one broker.
-async fn read(call: &Call) -> Result<(Lock, Consumer), Refusal> {
-    let lock: Lock = call.json()?;
+async fn parse_request(call: &RemotingCall) -> Result<(LockRequest, GroupConsumer), RemotingError> {
+    let lock: LockRequest = call.json_body()?;
     let group = &lock.consumer_group;
     call.check_group(group)?;
     if lock.mq_set.len() > QUEUES_PER_REQUEST_MAX {
-        return Err(Refusal::invalid(format!(
+        return Err(RemotingError::invalid(format!(
             "at most {QUEUES_PER_REQUEST_MAX} queues can be locked at once"
         )));
     }
     let broker = lock.mq_set.first().map(|first| first.broker_name.as_str()).unwrap_or_default();
     if lock.mq_set.iter().any(|other| other.broker_name != broker) {
-        return Err(Refusal::invalid("the queues are of several brokers: ask each at its address"));
+        return Err(RemotingError::invalid(
+            "the queues are of several brokers: ask each at its address",
+        ));
     }
-    call.link.consuming().set_holder(group, call.sender.holder(&lock.client_id, group));
+    call.link.consumer_state().set_holder(group, call.sender.lock_holder(&lock.client_id, group));
     let consumer = call.consumer(group);
     Ok((lock, consumer))
 }
 
-pub(super) async fn lock(call: &Call) -> Answered {
-    let (Lock { consumer_group: group, client_id, mut mq_set }, consumer) = read(call).await?;
-    let (rocketmq, locks) = (&call.rocketmq, &call.rocketmq.locks);
+pub(super) async fn lock(call: &RemotingCall) -> HandlerResult {
+    let (LockRequest { consumer_group: group, client_id, mut mq_set }, consumer) =
+        parse_request(call).await?;
+    let rocketmq = &call.rocketmq;
+    let locks = &call.rocketmq.locks;
     let mut queues: Vec<Queue> = mq_set.iter().map(LockedQueue::queue).collect();
     locks.retain_fitting(&group, &mut queues);
     let locked = if queues.is_empty() {
@@ -64,54 +68,60 @@ pub(super) async fn lock(call: &Call) -> Answered {
             .foreign
             .lock(&queues, Some(rocketmq.config.lock_time), call.header.opaque)
             .await?;
-        locked.iter().for_each(|queue| locks.note(&group, &client_id, queue));
+        locked.iter().for_each(|queue| locks.record_granted(&group, &client_id, queue));
         locked
     } else {
-        lock_here(call, &consumer, &client_id, queues).await
+        lock_locally(call, &consumer, &client_id, queues).await
     };
-    locked.iter().for_each(|queue| call.link.consuming().locked(&group, queue, call.header.opaque));
+    locked.iter().for_each(|queue| {
+        call.link.consumer_state().record_lock(&group, queue, call.header.opaque)
+    });
     mq_set.retain(|it| locked.contains(&it.queue()));
     Ok(json!({ "lockOKMQSet": mq_set }).into())
 }
 
 /// Locks queues of a broker of 0.2.0, for this gateway alone.
-async fn lock_here(
-    call: &Call,
-    consumer: &Consumer,
+async fn lock_locally(
+    call: &RemotingCall,
+    consumer: &GroupConsumer,
     client: &str,
     mut queues: Vec<Queue>,
 ) -> HashSet<Queue> {
-    let (rocketmq, group) = (&call.rocketmq, &consumer.group);
-    if rocketmq.sharing.is_mixed(group) {
-        let standings = join_all(queues.iter().map(|queue| consumer.access.committed(queue))).await;
-        let is_owned = |standing: &ringmq::Result<_>| {
-            standing.as_ref().is_err_and(|error| error.kind() == ErrorKind::Fenced)
+    let rocketmq = &call.rocketmq;
+    let group = &consumer.group;
+    if rocketmq.membership.is_mixed(group) {
+        let offsets = join_all(queues.iter().map(|queue| consumer.access.committed(queue))).await;
+        let is_owned = |offset: &ringmq::Result<_>| {
+            offset.as_ref().is_err_and(|error| error.kind() == ErrorKind::Fenced)
         };
-        let mut owned = standings.iter().map(is_owned);
+        let mut owned = offsets.iter().map(is_owned);
         queues.retain(|_| owned.next() == Some(false));
         // Brokers leave these queues to their consumers until they are unlocked.
-        rocketmq.clients.mark(group);
+        rocketmq.clients.mark_changed(group);
     }
     queues.into_iter().filter(|queue| rocketmq.locks.lock(group, client, queue)).collect()
 }
 
-pub(super) async fn unlock(call: &Call) -> Answered {
-    let (Lock { consumer_group: group, client_id, mq_set }, consumer) = read(call).await?;
-    let (rocketmq, mut queues) =
-        (&call.rocketmq, mq_set.iter().map(LockedQueue::queue).collect::<Vec<_>>());
+pub(super) async fn unlock(call: &RemotingCall) -> HandlerResult {
+    let (LockRequest { consumer_group: group, client_id, mq_set }, consumer) =
+        parse_request(call).await?;
+    let rocketmq = &call.rocketmq;
+    let mut queues = mq_set.iter().map(LockedQueue::queue).collect::<Vec<_>>();
     // promise: one-owner. The client relies on the lock that it asked for afterwards.
-    queues.retain(|queue| !call.link.consuming().is_before_lock(&group, queue, call.header.opaque));
+    queues.retain(|queue| {
+        !call.link.consumer_state().is_before_lock(&group, queue, call.header.opaque)
+    });
     // Afterwards the offsets that came with pulls would be fenced.
     for committed in
-        join_all(queues.iter().map(|queue| rocketmq.commit_waiting(&consumer, queue))).await
+        join_all(queues.iter().map(|queue| rocketmq.flush_pending_commit(&consumer, queue))).await
     {
         if let Err(error) = committed {
             tracing::debug!(%error, "an offset was not committed");
         }
     }
     queues.iter().for_each(|queue| rocketmq.locks.unlock(&group, &client_id, queue));
-    if rocketmq.sharing.is_mixed(&group) {
-        rocketmq.clients.mark(&group);
+    if rocketmq.membership.is_mixed(&group) {
+        rocketmq.clients.mark_changed(&group);
     }
     if !queues.is_empty() && consumer.foreign.has_state_at(&queues[0]).await? {
         consumer.foreign.lock(&queues, None, call.header.opaque).await?;

@@ -1,11 +1,11 @@
-//! Messages for consumers, with long polls.
+//! Pull requests, with long polling.
 
-use super::offsets::{follow_topic, may_be_absent, queue_of};
-use super::{Answer, Answered, Call, Refusal};
-use crate::clients::{BROADCASTING, Line};
-use crate::codec::codes::answer;
-use crate::codec::fields::Fields;
-use crate::filters::filter;
+use super::offsets::{detect_recreated_topic, may_be_absent, requested_queue};
+use super::{HandlerResult, RemotingCall, RemotingError, RemotingResponse};
+use crate::clients::{BROADCASTING, ClientChannel};
+use crate::codec::codes::response;
+use crate::codec::fields::HeaderFields;
+use crate::filters::from_expression;
 use ringmq::gateway::Fetched;
 use ringmq::{ErrorKind, Filter, Pulled, Queue, Record};
 use ringmq_gateway_base::drops::Protocol;
@@ -15,57 +15,61 @@ use tokio::time::Instant;
 
 /// Flags of a pull: commit the offset that it names, wait for messages, and the filter is in the
 /// request.
-const COMMIT: u32 = 1;
-const WAIT: u32 = 2;
-const FILTER: u32 = 4;
-/// How often a topic is looked for that does not exist yet.
-const ABSENT_PAUSE: Duration = Duration::from_millis(500);
+const COMMIT_FLAG: u32 = 1;
+const SUSPEND_FLAG: u32 = 2;
+const SUBSCRIPTION_FLAG: u32 = 4;
+/// How often a pull checks for a retry topic that does not exist yet.
+const ABSENT_TOPIC_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) async fn messages(call: &Call) -> Answered {
-    let (fields, rocketmq) = (&call.header.fields, &call.rocketmq);
-    let group = fields.text("consumerGroup")?;
-    let queue = queue_of(call).await?;
+pub(super) async fn handle_pull(call: &RemotingCall) -> HandlerResult {
+    let fields = &call.header.fields;
+    let rocketmq = &call.rocketmq;
+    let group = fields.required("consumerGroup")?;
+    let queue = requested_queue(call).await?;
     let flags: u32 = fields.number_or("sysFlag", 0)?;
     let offset: i64 = fields.number("queueOffset")?;
     let offset = offset.max(0) as u64;
     let max: usize = fields.number_or("maxMsgNums", 32)?;
     let wait_ms =
-        if flags & WAIT == 0 { 0 } else { fields.number_or("suspendTimeoutMillis", 0)? };
+        if flags & SUSPEND_FLAG == 0 { 0 } else { fields.number_or("suspendTimeoutMillis", 0)? };
     let wait = Duration::from_millis(wait_ms).min(rocketmq.config.poll_max);
-    let filter = wanted(call, group, &queue, flags)?;
+    let filter = resolve_filter(call, group, &queue, flags)?;
     let consumer = call.consumer(group);
     // The topic was deleted and created again: all of its messages are new.
-    let begins_again = async || {
-        let is_new = follow_topic(call, &consumer, &queue).await && offset > 0;
-        is_new.then(|| answered(answer::PULL_OFFSET_MOVED, 0, (0, 0)))
+    let reset_if_recreated = async || {
+        let is_new = detect_recreated_topic(call, &consumer, &queue).await && offset > 0;
+        is_new.then(|| pull_response(response::PULL_OFFSET_MOVED, 0, (0, 0)))
     };
-    if let Some(moved) = begins_again().await {
+    if let Some(moved) = reset_if_recreated().await {
         return Ok(moved);
     }
-    if flags & COMMIT != 0 {
+    if flags & COMMIT_FLAG != 0 {
         let committed: i64 = fields.number_or("commitOffset", 0)?;
-        rocketmq.commit_soon(&consumer, &queue, committed.max(0) as u64);
+        rocketmq.schedule_commit(&consumer, &queue, committed.max(0) as u64);
     }
     if rocketmq.is_fenced(group, &queue) {
-        // Fails while a member owns the queue.
+        // Fails while another member owns the queue.
         let committed = consumer.access.committed(&queue).await?.unwrap_or(offset);
-        rocketmq.unfence(group, &queue);
+        rocketmq.clear_fenced(group, &queue);
         if committed > offset {
-            return Ok(answered(answer::PULL_OFFSET_MOVED, committed, (0, 0)));
+            return Ok(pull_response(response::PULL_OFFSET_MOVED, committed, (0, 0)));
         }
     }
-    // Messages are not read for a client that does not take those it has.
-    let is_slow = || call.link.waiting_bytes() > rocketmq.config.answer_bytes_max;
-    call.link.until_taken(rocketmq.config.answer_bytes_max).await;
-    rocketmq.begin(&consumer, &queue, offset).await;
+    // Backpressure: nothing is fetched for a client that does not read its responses.
+    let is_slow = || call.link.unsent_bytes() > rocketmq.config.answer_bytes_max;
+    call.link.wait_for_drain(rocketmq.config.answer_bytes_max).await;
+    rocketmq.commit_start_offset(&consumer, &queue, offset).await;
     let deadline = Instant::now() + wait;
     let mut is_broadcasting = false;
-    let broadcasts =
-        || rocketmq.clients.way(group).is_some_and(|way| way.message_model == BROADCASTING);
+    let broadcasts = || {
+        rocketmq.clients.consume_mode(group).is_some_and(|mode| mode.message_model == BROADCASTING)
+    };
     let pulled = loop {
         let left = deadline.saturating_duration_since(Instant::now());
         let pulling = async {
-            let (queue, filter, max) = (&queue, &filter, max.max(1));
+            let queue = &queue;
+            let filter = &filter;
+            let max = max.max(1);
             if is_broadcasting {
                 consumer.access.pull(queue, filter, offset, max, left).await.map(Fetched::Records)
             } else {
@@ -74,93 +78,104 @@ pub(super) async fn messages(call: &Call) -> Answered {
         };
         let pulled = tokio::select! {
             biased;
-            moved = rocketmq.resets.next(group, &queue) => {
-                return Ok(answered(answer::PULL_OFFSET_MOVED, moved, (0, 0)));
+            moved = rocketmq.resets.wait_for_reset(group, &queue) => {
+                return Ok(pull_response(response::PULL_OFFSET_MOVED, moved, (0, 0)));
             }
             pulled = pulling => pulled,
         };
         match pulled {
-            // Such a consumer keeps its own offsets, and reads whoever owns the queue.
+            // A broadcasting consumer keeps its own offsets, and reads regardless of who owns the
+            // queue.
             Ok(Fetched::Reset(_)) if broadcasts() => is_broadcasting = true,
             Ok(Fetched::Reset(moved)) => {
-                rocketmq.resets.void(group, &queue);
-                return Ok(answered(answer::PULL_OFFSET_MOVED, moved, (0, 0)));
+                rocketmq.resets.void_commits(group, &queue);
+                return Ok(pull_response(response::PULL_OFFSET_MOVED, moved, (0, 0)));
             }
             Err(error) if error.kind() == ErrorKind::Fenced && !is_broadcasting => {
                 is_broadcasting = broadcasts();
                 if !is_broadcasting {
-                    rocketmq.fence(group, &queue);
+                    rocketmq.mark_fenced(group, &queue);
                     return Err(error.into());
                 }
             }
             Err(error) if error.kind() == ErrorKind::NotFound && may_be_absent(&queue) => {
                 if left.is_zero() {
-                    return Ok(answered(answer::PULL_NOT_FOUND, offset, (0, 0)));
+                    return Ok(pull_response(response::PULL_NOT_FOUND, offset, (0, 0)));
                 }
-                tokio::time::sleep(ABSENT_PAUSE.min(left)).await;
+                tokio::time::sleep(ABSENT_TOPIC_POLL_INTERVAL.min(left)).await;
             }
             Err(error) => {
                 let range = error.readable_offsets().unwrap_or_default();
                 let next =
-                    rocketmq.figures.drops.skip_corrupt(Protocol::Remoting, &queue, error)?;
-                return Ok(answered(answer::PULL_RETRY_IMMEDIATELY, next, range));
+                    rocketmq.metrics.drops.skip_corrupt(Protocol::Remoting, &queue, error)?;
+                return Ok(pull_response(response::PULL_RETRY_IMMEDIATELY, next, range));
             }
             Ok(Fetched::Records(pulled)) => break pulled,
         }
     };
-    if let Some(moved) = begins_again().await {
+    if let Some(moved) = reset_if_recreated().await {
         return Ok(moved);
     }
     let Pulled { records, next_offset, min_offset, max_offset, .. } = pulled;
     let range = (min_offset, max_offset);
     if records.is_empty() {
         let code = match next_offset {
-            next if next < offset => answer::PULL_OFFSET_MOVED,
-            next if next > offset => answer::PULL_RETRY_IMMEDIATELY,
-            _ => answer::PULL_NOT_FOUND,
+            next if next < offset => response::PULL_OFFSET_MOVED,
+            next if next > offset => response::PULL_RETRY_IMMEDIATELY,
+            _ => response::PULL_NOT_FOUND,
         };
-        return Ok(answered(code, next_offset, range));
+        return Ok(pull_response(code, next_offset, range));
     }
     if is_slow() {
         // Many polls ended at once. The client asks for these messages again.
-        return Ok(answered(answer::PULL_RETRY_IMMEDIATELY, offset, range));
+        return Ok(pull_response(response::PULL_RETRY_IMMEDIATELY, offset, range));
     }
-    let (mut body, all) = (Vec::new(), records.iter().map(|record| (record, "")));
-    let taken = call.append_records(&mut body, &all.collect::<Vec<_>>()).await?;
-    let next_offset = records.get(taken).map_or(next_offset, Record::offset);
-    Ok(Answer { body: body.into(), ..answered(answer::SUCCESS, next_offset, range) })
+    let mut body = Vec::new();
+    let all = records.iter().map(|record| (record, ""));
+    let appended = call.append_records(&mut body, &all.collect::<Vec<_>>()).await?;
+    let next_offset = records.get(appended).map_or(next_offset, Record::offset);
+    Ok(RemotingResponse {
+        body: body.into(),
+        ..pull_response(response::SUCCESS, next_offset, range)
+    })
 }
 
 /// The filter of the request, or the one that the group's consumers named in their heartbeats.
-fn wanted(call: &Call, group: &str, queue: &Queue, flags: u32) -> Result<Filter, Refusal> {
+fn resolve_filter(
+    call: &RemotingCall,
+    group: &str,
+    queue: &Queue,
+    flags: u32,
+) -> Result<Filter, RemotingError> {
     let fields = &call.header.fields;
-    if flags & FILTER != 0
+    if flags & SUBSCRIPTION_FLAG != 0
         && let Some(expression) = fields.get("subscription")
     {
-        return Ok(filter(fields.get("expressionType"), expression));
+        return Ok(from_expression(fields.get("expressionType"), expression));
     }
-    let (line, topic) = (Line::Remoting(Arc::clone(&call.link)), &*queue.topic);
+    let channel = ClientChannel::Remoting(Arc::clone(&call.link));
+    let topic = &*queue.topic;
     let version = fields.number_or("subVersion", 0)?;
-    match call.rocketmq.clients.filter(&line, (group, topic), version) {
+    match call.rocketmq.clients.pull_filter(&channel, (group, topic), version) {
         Some((filter, known)) if known >= version => Ok(filter),
         // The old filter would skip messages that the consumer wants.
         Some(_) => {
             let text = "the consumer's subscription is newer than its last heartbeat";
-            Err(Refusal::new(answer::SUBSCRIPTION_NOT_LATEST, text))
+            Err(RemotingError::new(response::SUBSCRIPTION_NOT_LATEST, text))
         }
         None => {
             let text = format!("no consumer of group {group} has subscribed to topic {topic}");
-            Err(Refusal::new(answer::SUBSCRIPTION_NOT_EXIST, text))
+            Err(RemotingError::new(response::SUBSCRIPTION_NOT_EXIST, text))
         }
     }
 }
 
 /// Clients need all of these fields, whatever the code is.
-fn answered(code: i32, next: u64, (min, max): (u64, u64)) -> Answer {
-    let fields = Fields::default()
+fn pull_response(code: i32, next: u64, (min, max): (u64, u64)) -> RemotingResponse {
+    let fields = HeaderFields::default()
         .with("suggestWhichBrokerId", 0)
         .with("nextBeginOffset", next)
         .with("minOffset", min)
         .with("maxOffset", max);
-    Answer { code, fields, ..Answer::default() }
+    RemotingResponse { code, fields, ..RemotingResponse::default() }
 }

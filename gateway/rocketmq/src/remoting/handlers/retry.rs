@@ -3,10 +3,10 @@
 //! RingMQ's brokers keep them in the same topics as RocketMQ does: `%RETRY%group`, and `%DLQ%group`
 //! for dead letters. Nobody else writes there.
 
-use super::send::Header;
-use super::{Answer, Answered, Call, Refusal};
-use crate::codec::codes::answer;
-use crate::codec::fields::Fields;
+use super::send::SendHeader;
+use super::{HandlerResult, RemotingCall, RemotingError, RemotingResponse};
+use crate::codec::codes::response;
+use crate::codec::fields::HeaderFields;
 use crate::codec::properties as names;
 use crate::codec::stored::offset_id;
 use crate::queue;
@@ -17,11 +17,11 @@ use ringmq_schema::names::RETRY_PREFIX;
 use std::time::Duration;
 
 /// What the message's last error says.
-const ERROR: &str = "a RocketMQ client returned it";
+const SEND_BACK_REASON: &str = "a RocketMQ client returned it";
 /// Longest search for the original of a copy. After 3 s, clients send the copy again.
-const LOOK_UP: Duration = Duration::from_millis(1_500);
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Properties that describe a delivery, and not the message.
-const OF_DELIVERY: [&str; 9] = [
+const DELIVERY_PROPERTIES: [&str; 9] = [
     names::DELAY,
     names::RETRY_TOPIC,
     names::ORIGIN_MESSAGE_ID,
@@ -33,35 +33,40 @@ const OF_DELIVERY: [&str; 9] = [
     "MAX_OFFSET",
 ];
 
-/// Delivers a message again, after a pause.
-pub(super) async fn later(call: &Call) -> Answered {
+/// Redelivers a message after a backoff, or makes it a dead letter.
+pub(super) async fn handle_send_back(call: &RemotingCall) -> HandlerResult {
     let fields = &call.header.fields;
-    let group = fields.text("group")?;
+    let group = fields.required("group")?;
     let number = fields.number("offset")?;
 
     call.check_group(group)?;
-    // The message has a number and no topic here. It is returned with the rights of the sender.
-    let record = returned(call, number).await?;
+    // The request identifies the message by commit log offset, not by topic. It is returned with
+    // the sender's permissions.
+    let record = find_message(call, number).await?;
     if call.check_topic(Action::Get, &record.queue().topic).await.is_err() {
         let text = format!("the user may not read the message at offset {number}");
-        return Err(Refusal::new(answer::NO_PERMISSION, text));
+        return Err(RemotingError::new(response::NO_PERMISSION, text));
     }
-    if call.message_id("originMsgId", number).is_some_and(|meant| meant != record.message_id()) {
+    if call
+        .message_id("originMsgId", number)
+        .is_some_and(|expected| expected != record.message_id())
+    {
         // Java's client then sends its own copy.
         let text = "another message has this offset: the broker was restored or replaced";
-        return Err(Refusal::new(answer::SYSTEM_ERROR, text));
+        return Err(RemotingError::new(response::SYSTEM_ERROR, text));
     }
     let level: i32 = fields.number_or("delayLevel", 0)?;
     let max: i32 = fields.number_or("maxReconsumeTimes", -1)?;
-    let consumed_again = record.delivery_attempt().saturating_sub(1) as i32;
-    let is_dead = (level < 0 || max >= 0).then_some(level < 0 || consumed_again >= max);
-    let how = Return { pause: pause(call, level), is_dead, error: ERROR };
-    call.consumer(group).foreign.return_message(&record, how).await?;
-    Ok(Answer::default())
+    let retries = record.delivery_attempt().saturating_sub(1) as i32;
+    let is_dead = (level < 0 || max >= 0).then_some(level < 0 || retries >= max);
+    let options = Return { pause: level_backoff(call, level), is_dead, error: SEND_BACK_REASON };
+    call.consumer(group).foreign.return_message(&record, options).await?;
+    Ok(RemotingResponse::default())
 }
 
-/// The message with this number. If its queue has moved since it was pulled, its id finds it.
-async fn returned(call: &Call, number: u64) -> Result<ringmq::Record, Refusal> {
+/// The message at this commit log offset. If its queue has moved since it was pulled, its id finds
+/// it.
+async fn find_message(call: &RemotingCall, number: u64) -> Result<ringmq::Record, RemotingError> {
     let admin = &call.rocketmq.admin;
     let found = async { Ok(admin.message(None, call.stored_id(number).await?).await?) }.await;
     if found.is_err()
@@ -74,14 +79,17 @@ async fn returned(call: &Call, number: u64) -> Result<ringmq::Record, Refusal> {
     found
 }
 
-/// The pause of a delay level. Level 0 leaves it to the group's settings.
-fn pause(call: &Call, level: i32) -> Option<Duration> {
+/// The backoff of a delay level. Level 0 leaves it to the group's settings.
+fn level_backoff(call: &RemotingCall, level: i32) -> Option<Duration> {
     call.rocketmq.config.delay_levels.delay(u64::try_from(level).ok()?)
 }
 
-/// A client sends a message to its retry topic by itself: returning it failed before, or an orderly
-/// consumer gives it up. That copy is stored: several messages may have its id.
-pub(super) async fn sent_again(call: &Call, header: &Header<'_>) -> Answered {
+/// Handles a copy that a client sends to its retry topic itself, because the send-back failed or an
+/// orderly consumer gave up. The copy is what is stored, since several messages may have its id.
+pub(super) async fn handle_retry_send(
+    call: &RemotingCall,
+    header: &SendHeader<'_>,
+) -> HandlerResult {
     let topic = header.topic()?;
     let group = topic.strip_prefix(RETRY_PREFIX).unwrap_or(topic);
     let property = |name| names::get(header.properties(), name);
@@ -89,7 +97,7 @@ pub(super) async fn sent_again(call: &Call, header: &Header<'_>) -> Answered {
     let id = property(names::ORIGIN_MESSAGE_ID).or_else(|| property(names::UNIQ_KEY));
     let (Some(origin), Some(id)) = (property(names::RETRY_TOPIC), id) else {
         let text = format!("only messages that were consumed before can be sent to {topic}");
-        return Err(Refusal::new(answer::MESSAGE_ILLEGAL, text));
+        return Err(RemotingError::new(response::MESSAGE_ILLEGAL, text));
     };
     call.check_group(group)?;
     // Orderly consumers leave out the namespace, which the group has too.
@@ -97,8 +105,8 @@ pub(super) async fn sent_again(call: &Call, header: &Header<'_>) -> Answered {
     let missing = namespace.filter(|namespace| !origin.starts_with(namespace));
     let origin = format!("{}{origin}", missing.unwrap_or_default());
     // The original may have expired, or its broker may be offline.
-    let looking = call.agent().admin.message(Some(&origin), MessageId::of(id));
-    let found = match tokio::time::timeout(LOOK_UP, looking).await {
+    let lookup = call.user_client().admin.message(Some(&origin), MessageId::of(id));
+    let found = match tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await {
         Ok(Err(error)) if error.kind() == ErrorKind::NotFound || error.is_retryable() => None,
         Ok(found) => Some(found?),
         Err(_) => None,
@@ -107,38 +115,44 @@ pub(super) async fn sent_again(call: &Call, header: &Header<'_>) -> Answered {
         Some(record) => record.queue().clone(),
         None => any_queue(call, &origin).await?,
     };
-    let own = names::read(header.properties()).filter(|(key, _)| !OF_DELIVERY.contains(key));
+    let own =
+        names::parse(header.properties()).filter(|(key, _)| !DELIVERY_PROPERTIES.contains(key));
     let add = |message, (key, value)| names::add(message, key, value);
-    let message = own.fold(header.single(call, &queue)?, add);
+    let message = own.fold(header.single_message(call, &queue)?, add);
     // The offset of another message would mislead an operator who looks for the original.
     let offset = found.as_ref().filter(|it| it.body() == message.body()).map(|it| it.offset());
     let (attempts, max) = header.attempts()?;
     // As in RocketMQ: a group with locks is orderly, and its clients 4.x count one attempt less. Brokers
     // know the locks that other gateways took.
-    let is_dead = attempts > max || !call.rocketmq.locks.of(group).is_empty();
+    let is_dead = attempts > max || !call.rocketmq.locks.locked_queues(group).is_empty();
     let is_dead = (is_dead || max < i32::MAX).then_some(is_dead);
     let level = property(names::DELAY).and_then(|level| level.parse().ok()).unwrap_or(0);
     let copy = (&message, u32::try_from(attempts).unwrap_or(0));
-    let how = Return { pause: pause(call, level), is_dead, error: ERROR };
-    call.consumer(group).foreign.return_copy(copy, (&queue, offset), how).await?;
-    let place = call.place(queue.host()).await?;
-    let id =
-        offset_id(place.host, found.map_or(0, |record| record.stored_id().number(place.shards)));
-    let fields = Fields::default().with("msgId", id).with("queueId", 0).with("queueOffset", 0);
+    let options = Return { pause: level_backoff(call, level), is_dead, error: SEND_BACK_REASON };
+    call.consumer(group).foreign.return_copy(copy, (&queue, offset), options).await?;
+    let storing = call.storing_broker(queue.host()).await?;
+    let id = offset_id(
+        storing.host,
+        found.map_or(0, |record| record.stored_id().number(storing.shards)),
+    );
+    let fields =
+        HeaderFields::default().with("msgId", id).with("queueId", 0).with("queueOffset", 0);
     Ok(fields.into())
 }
 
 /// A queue of a topic at a broker that is online.
-async fn any_queue(call: &Call, topic: &str) -> Result<ringmq::Queue, Refusal> {
+async fn any_queue(call: &RemotingCall, topic: &str) -> Result<ringmq::Queue, RemotingError> {
     // The cached route needs no name server, but has only writable queues.
-    let (mut cached, asked) = (call.agent().untyped.queues(topic).await?, call.broker().await.ok());
-    cached.sort_by_key(|queue| Some(&queue.broker) != asked.as_ref());
+    let mut cached = call.user_client().any_type_producer.queues(topic).await?;
+    let target = call.target_broker().await.ok();
+    cached.sort_by_key(|queue| Some(&queue.broker) != target.as_ref());
     if let Some(queue) = cached.into_iter().next() {
         return Ok(queue);
     }
-    let route = ringmq::gateway::by_name(&call.agent().admin.route(topic).await?);
+    let route = ringmq::gateway::by_name(&call.user_client().admin.route(topic).await?);
     let master = route.brokers.iter().find(|on| on.broker_id == 0 && on.read_queues > 0);
     let text = || format!("no broker of topic {topic} is online");
-    let master = master.ok_or_else(|| Refusal::new(answer::SERVICE_NOT_AVAILABLE, text()))?;
+    let master =
+        master.ok_or_else(|| RemotingError::new(response::SERVICE_NOT_AVAILABLE, text()))?;
     Ok(queue(topic, &master.broker, 0))
 }

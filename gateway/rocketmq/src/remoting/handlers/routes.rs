@@ -1,8 +1,8 @@
-//! What clients ask name servers: where queues are.
+//! Name server requests: topic routes and cluster info.
 
-use super::{Answer, Answered, Call, Refusal};
-use crate::codec::codes::answer;
-use crate::layout::listed;
+use super::{HandlerResult, RemotingCall, RemotingError, RemotingResponse};
+use crate::codec::codes::response;
+use crate::layout::route_brokers;
 use ringmq::{BrokerRoute, ErrorKind};
 use ringmq_access::Action;
 use ringmq_schema::names::RETRY_PREFIX;
@@ -11,19 +11,19 @@ use std::collections::BTreeMap;
 
 /// The topic after whose settings others are created: clients that send to an unknown topic ask for
 /// its route.
-const TEMPLATE: &str = "TBW102";
-/// Most queues on each broker of a topic that is created by sending to it.
+const TEMPLATE_TOPIC: &str = "TBW102";
+/// Maximum number of queues on each broker of a topic that is created by sending to it.
 pub(super) const TEMPLATE_QUEUES: u32 = 8;
-/// Ends the name of the topic to which consumers send replies. It exists only in routes.
+/// Suffix of the topic to which consumers send replies. It exists only in routes.
 const REPLY_SUFFIX: &str = "_REPLY_TOPIC";
-/// Where order settings of topics are among the pairs that tools set.
-const ORDER_SETTINGS: &str = "ORDER_TOPIC_CONFIG";
-/// Permissions: to read, to write, and to create topics alike.
+/// The KV config namespace with the order settings of topics.
+const ORDER_NAMESPACE: &str = "ORDER_TOPIC_CONFIG";
+/// RocketMQ's permission bits: read and write, and use as a template for new topics.
 const READ_WRITE: u8 = 6;
 const INHERIT: u8 = 1;
 
-/// A topic on a broker.
-struct Place {
+/// A topic's queues on one broker.
+struct BrokerRouteEntry {
     cluster: String,
     broker: String,
     shards: u16,
@@ -32,9 +32,9 @@ struct Place {
     permission: u8,
 }
 
-impl From<&BrokerRoute> for Place {
-    fn from(route: &BrokerRoute) -> Place {
-        Place {
+impl From<&BrokerRoute> for BrokerRouteEntry {
+    fn from(route: &BrokerRoute) -> BrokerRouteEntry {
+        BrokerRouteEntry {
             cluster: route.cluster.clone(),
             broker: route.broker.to_string(),
             shards: route.shards,
@@ -45,62 +45,65 @@ impl From<&BrokerRoute> for Place {
     }
 }
 
-pub(super) async fn of_topic(call: &Call) -> Answered {
-    let topic = call.header.fields.text("topic")?;
+pub(super) async fn topic_route(call: &RemotingCall) -> HandlerResult {
+    let topic = call.header.fields.required("topic")?;
     let admin = &call.rocketmq.admin;
     let unknown = || {
         let text = format!("No topic route info in name server for the topic: {topic}");
-        Refusal::new(answer::TOPIC_NOT_EXIST, text)
+        RemotingError::new(response::TOPIC_NOT_EXIST, text)
     };
-    if topic != TEMPLATE
+    if topic != TEMPLATE_TOPIC
         && !call.rocketmq.is_cluster(topic)
         && let Err(denied) = call.check_topic(Action::Get, topic).await
     {
         // After an error, a client keeps the route that it has. With another one, it would move its sharding
         // keys to other queues once it has the right again.
-        let has_route = call.link.routed().contains(topic);
-        let is_final = denied.code == answer::NO_PERMISSION;
-        return if has_route || !is_final { Err(denied) } else { for_anybody(call).await };
+        let has_route = call.link.routed_topics().contains(topic);
+        let is_final = denied.code == response::NO_PERMISSION;
+        return if has_route || !is_final { Err(denied) } else { placeholder_route(call).await };
     }
-    let places: Vec<Place> = if topic == TEMPLATE {
+    let entries: Vec<BrokerRouteEntry> = if topic == TEMPLATE_TOPIC {
         if !admin.brokers_want_topics().await? {
             return Err(unknown());
         }
-        everywhere(call, |_| TEMPLATE_QUEUES, READ_WRITE | INHERIT).await?
+        entries_for_all_masters(call, |_| TEMPLATE_QUEUES, READ_WRITE | INHERIT).await?
     } else {
         match admin.route(topic).await {
             Ok(route) => {
                 if call.rocketmq.config.access {
-                    call.link.routed().insert(topic.into());
+                    call.link.routed_topics().insert(topic.into());
                 }
-                let mut places: Vec<Place> = listed(&route).iter().map(Place::from).collect();
-                // Consumers send there what they give up, and the gateway returns it for them.
-                for place in places.iter_mut().filter(|_| topic.starts_with(RETRY_PREFIX)) {
-                    (place.write_queues, place.permission) = (place.read_queues, READ_WRITE);
+                let mut entries: Vec<BrokerRouteEntry> =
+                    route_brokers(&route).iter().map(BrokerRouteEntry::from).collect();
+                // Consumers send failed messages to their retry topic, so it is shown as writable.
+                // The gateway returns them on their behalf.
+                for entry in entries.iter_mut().filter(|_| topic.starts_with(RETRY_PREFIX)) {
+                    (entry.write_queues, entry.permission) = (entry.read_queues, READ_WRITE);
                 }
                 if route.layout().is_some() {
-                    check_ports(call, &places).await?;
+                    check_ports(call, &entries).await?;
                 }
-                places
+                entries
             }
-            // Brokers create this topic with the first message that is consumed again, and with as
-            // many queues. New consumers ask for it before they say that their group exists, and
-            // would take half a minute to see it.
+            // Brokers create a retry topic with the first retry, with one queue per shard. New
+            // consumers ask for it before they say that their group exists, and would take half a
+            // minute to see it.
             Err(error)
                 if error.kind() == ErrorKind::NotFound && topic.starts_with(RETRY_PREFIX) =>
             {
-                everywhere(call, u32::from, READ_WRITE).await?
+                entries_for_all_masters(call, u32::from, READ_WRITE).await?
             }
             Err(error) if error.kind() == ErrorKind::NotFound && topic.ends_with(REPLY_SUFFIX) => {
-                everywhere(call, |_| 1, READ_WRITE).await?
+                entries_for_all_masters(call, |_| 1, READ_WRITE).await?
             }
             // Clients create a topic on the brokers of this route.
             Err(error)
                 if error.kind() == ErrorKind::NotFound && call.rocketmq.is_cluster(topic) =>
             {
-                let mut places = everywhere(call, |_| 1, READ_WRITE | INHERIT).await?;
-                places.retain(|place| place.cluster == topic);
-                places
+                let mut entries =
+                    entries_for_all_masters(call, |_| 1, READ_WRITE | INHERIT).await?;
+                entries.retain(|entry| entry.cluster == topic);
+                entries
             }
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Invalid) => {
                 return Err(unknown());
@@ -108,48 +111,57 @@ pub(super) async fn of_topic(call: &Call) -> Answered {
             Err(error) => return Err(error.into()),
         }
     };
-    let order = call.rocketmq.pairs.get(ORDER_SETTINGS, topic);
-    written(call, &places, order).await.ok_or_else(unknown)
+    let order = call.rocketmq.kv_config.get(ORDER_NAMESPACE, topic);
+    route_response(call, &entries, order).await.ok_or_else(unknown)
 }
 
 /// Checks that no broker will be left out of a route. Clients keep their route after an error.
-async fn check_ports(call: &Call, places: &[Place]) -> Result<(), Refusal> {
-    for place in places {
-        if address(call, place).await.is_none() {
-            let text = format!("the gateway has no port for broker {}: see its log", place.broker);
-            return Err(Refusal::new(answer::SYSTEM_ERROR, text));
+async fn check_ports(
+    call: &RemotingCall,
+    entries: &[BrokerRouteEntry],
+) -> Result<(), RemotingError> {
+    for entry in entries {
+        if broker_address(call, entry).await.is_none() {
+            let text = format!("the gateway has no port for broker {}: see its log", entry.broker);
+            return Err(RemotingError::new(response::SYSTEM_ERROR, text));
         }
     }
     Ok(())
 }
 
-/// One queue on each broker: says nothing of the topic.
-pub(super) async fn for_anybody(call: &Call) -> Answered {
-    let places = everywhere(call, |_| 1, READ_WRITE).await?;
-    let none = || Refusal::new(answer::SYSTEM_ERROR, "no broker can be reached");
-    written(call, &places, None).await.ok_or_else(none)
+/// A route with one queue on each broker, which reveals nothing about the topic.
+pub(super) async fn placeholder_route(call: &RemotingCall) -> HandlerResult {
+    let entries = entries_for_all_masters(call, |_| 1, READ_WRITE).await?;
+    let none = || RemotingError::new(response::SYSTEM_ERROR, "no broker can be reached");
+    route_response(call, &entries, None).await.ok_or_else(none)
 }
 
-/// The route with these places, unless none can be reached. With order settings, producers send only to
-/// the queues that those name.
-async fn written(call: &Call, places: &[Place], order: Option<String>) -> Option<Answer> {
-    let (mut brokers, mut queues) = (Vec::new(), Vec::new());
-    for place in places {
-        // A broker without a port is left out, and its port is tried again with the next question.
-        let Some(address) = address(call, place).await else { continue };
-        brokers.push(broker(&place.cluster, &place.broker, &address));
+/// The route with these brokers, unless none can be reached. With order settings, producers send
+/// only to the queues that those name.
+async fn route_response(
+    call: &RemotingCall,
+    entries: &[BrokerRouteEntry],
+    order: Option<String>,
+) -> Option<RemotingResponse> {
+    let mut brokers = Vec::new();
+    let mut queues = Vec::new();
+    for entry in entries {
+        // A broker without a port is left out, and its port is tried again with the next request.
+        let Some(address) = broker_address(call, entry).await else { continue };
+        brokers.push(broker_json(&entry.cluster, &entry.broker, &address));
         queues.push(json!({
-            "brokerName": place.broker,
-            "perm": place.permission,
-            "readQueueNums": place.read_queues,
+            "brokerName": entry.broker,
+            "perm": entry.permission,
+            "readQueueNums": entry.read_queues,
             "topicSysFlag": 0,
-            "writeQueueNums": place.write_queues,
+            "writeQueueNums": entry.write_queues,
         }));
     }
     if queues.is_empty() {
         return None;
     }
-    let (brokers, queues) = (Value::from(brokers), Value::from(queues));
+    let brokers = Value::from(brokers);
+    let queues = Value::from(queues);
     let mut route =
         json!({ "brokerDatas": brokers, "filterServerTable": {}, "queueDatas": queues });
     if let Some(order) = order {
@@ -158,15 +170,15 @@ async fn written(call: &Call, places: &[Place], order: Option<String>) -> Option
     Some(route.into())
 }
 
-/// A topic on every broker, with as many queues as `queues` makes of a number of shards.
-async fn everywhere(
-    call: &Call,
+/// Route entries for all masters. `queues` maps a broker's shard count to its queue count.
+async fn entries_for_all_masters(
+    call: &RemotingCall,
     queues: impl Fn(u16) -> u32,
     permission: u8,
-) -> Result<Vec<Place>, Refusal> {
+) -> Result<Vec<BrokerRouteEntry>, RemotingError> {
     let brokers = call.rocketmq.admin.brokers().await?;
     let masters = brokers.into_iter().filter(|broker| broker.broker_id == 0);
-    let place = |broker: ringmq::BrokerStatus| Place {
+    let entry = |broker: ringmq::BrokerStatus| BrokerRouteEntry {
         cluster: broker.cluster,
         read_queues: queues(broker.shards),
         write_queues: queues(broker.shards),
@@ -174,16 +186,16 @@ async fn everywhere(
         shards: broker.shards,
         permission,
     };
-    Ok(masters.map(place).collect())
+    Ok(masters.map(entry).collect())
 }
 
-async fn address(call: &Call, place: &Place) -> Option<String> {
-    let broker = place.broker.as_str().into();
-    let reached = call.rocketmq.reach(&broker, place.shards, &place.cluster).await?;
-    Some(std::net::SocketAddr::new(call.link.host, reached.port).to_string())
+async fn broker_address(call: &RemotingCall, entry: &BrokerRouteEntry) -> Option<String> {
+    let broker = entry.broker.as_str().into();
+    let broker_port = call.rocketmq.ensure_port(&broker, entry.shards, &entry.cluster).await?;
+    Some(std::net::SocketAddr::new(call.link.host, broker_port.port).to_string())
 }
 
-fn broker(cluster: &str, name: &str, address: &str) -> Value {
+fn broker_json(cluster: &str, name: &str, address: &str) -> Value {
     json!({
         "brokerAddrs": { "0": address },
         "brokerName": name,
@@ -192,12 +204,14 @@ fn broker(cluster: &str, name: &str, address: &str) -> Value {
     })
 }
 
-pub(super) async fn of_cluster(call: &Call) -> Answered {
-    let (mut brokers, mut clusters) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
-    for place in everywhere(call, u32::from, READ_WRITE).await? {
-        if let Some(address) = address(call, &place).await {
-            brokers.insert(place.broker.clone(), broker(&place.cluster, &place.broker, &address));
-            clusters.entry(place.cluster).or_default().push(place.broker);
+pub(super) async fn cluster_info(call: &RemotingCall) -> HandlerResult {
+    let mut brokers = BTreeMap::new();
+    let mut clusters = BTreeMap::<_, Vec<_>>::new();
+    for entry in entries_for_all_masters(call, u32::from, READ_WRITE).await? {
+        if let Some(address) = broker_address(call, &entry).await {
+            brokers
+                .insert(entry.broker.clone(), broker_json(&entry.cluster, &entry.broker, &address));
+            clusters.entry(entry.cluster).or_default().push(entry.broker);
         }
     }
     Ok(json!({ "brokerAddrTable": brokers, "clusterAddrTable": clusters }).into())

@@ -1,14 +1,14 @@
 //! Messages from producers: the general path, and what it shares with `fast_send.rs`.
 
-use super::reply::{self, Expected};
+use super::reply::{self, AwaitedReply};
 use super::routes::TEMPLATE_QUEUES;
-use super::{Answer, Answered, Call, Refusal, retry};
-use crate::codec::batch::{next_entry, next_of_batch};
-use crate::codec::codes::{answer, request};
-use crate::codec::compressed::{COMPRESSED, unpack};
-use crate::codec::fields::Fields;
-use crate::codec::frame::{self, Frame};
-use crate::codec::numbers;
+use super::{HandlerResult, RemotingCall, RemotingError, RemotingResponse, retry};
+use crate::codec::batch::{next_entry, split_next_entry};
+use crate::codec::codes::{request, response};
+use crate::codec::commit_log_offset;
+use crate::codec::compressed::{COMPRESSED, decompress};
+use crate::codec::fields::HeaderFields;
+use crate::codec::frame::{self, RemotingFrame};
 use crate::codec::properties as names;
 use crate::codec::stored::{offset_id, offset_ids};
 use crate::queue;
@@ -24,109 +24,120 @@ use ringmq_schema::names::RETRY_PREFIX;
 use std::str::FromStr;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Flags of a message that belongs to a transaction, and their value until that ends.
-pub(super) const TRANSACTION: i32 = 12;
+/// The system flag bits with the transaction state, and their value for a half message.
+pub(super) const TRANSACTION_MASK: i32 = 12;
 const HALF: i32 = 4;
-/// Ends of transactions.
+/// Transaction states in `END_TRANSACTION`.
 const COMMIT: i32 = 8;
 const ROLLBACK: i32 = 12;
 
-/// A compressed body of this length expands to 1 MiB at most with zlib. The other ways are faster.
-const PACKED_BYTES_SMALL: usize = 1 << 10;
+/// A compressed body of this length expands to 1 MiB at most with zlib. The other formats are
+/// faster.
+const SMALL_COMPRESSED_BYTES: usize = 1 << 10;
 
 /// A batch of this length is stored, however large its records are (RocketMQ `maxMessageSize`).
 const CLIENT_BATCH_BYTES_MAX: usize = 4 << 20;
 /// Bodies of this length together are copied and compressed within a millisecond.
 const LIGHT_BATCH_BYTES: usize = 256 << 10;
 
-/// How long a one-way message is tried, and the pause in between.
-const ONE_WAY_LIMIT: Duration = Duration::from_secs(10);
-const ONE_WAY_PAUSE: Duration = Duration::from_millis(100);
+/// How long a one-way message is retried, and the backoff in between.
+const ONE_WAY_TIMEOUT: Duration = Duration::from_secs(10);
+const ONE_WAY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The fields of a send, whose names are short or long.
-pub(super) struct Header<'a> {
-    fields: &'a Fields,
+pub(super) struct SendHeader<'a> {
+    fields: &'a HeaderFields,
     code: i32,
     is_short: bool,
 }
 
-impl<'a> Header<'a> {
-    pub(super) fn of(call: &'a Call) -> Header<'a> {
-        Header::from_frame(&call.header)
+impl<'a> SendHeader<'a> {
+    pub(super) fn from_call(call: &'a RemotingCall) -> SendHeader<'a> {
+        SendHeader::from_frame(&call.header)
     }
 
-    pub(super) fn from_frame(header: &'a frame::Header) -> Header<'a> {
+    pub(super) fn from_frame(header: &'a frame::RemotingHeader) -> SendHeader<'a> {
         let is_long = [request::SEND_MESSAGE, request::SEND_REPLY_MESSAGE];
-        Header {
+        SendHeader {
             fields: &header.fields,
             code: header.code,
             is_short: !is_long.contains(&header.code),
         }
     }
 
-    pub(super) fn name(&self, short: &'static str, long: &'static str) -> &'static str {
+    pub(super) fn field_name(&self, short: &'static str, long: &'static str) -> &'static str {
         if self.is_short { short } else { long }
     }
 
-    fn number<T: FromStr>(&self, short: &'static str, long: &'static str) -> Result<T, Refusal> {
-        self.fields.number(self.name(short, long))
+    fn number<T: FromStr>(
+        &self,
+        short: &'static str,
+        long: &'static str,
+    ) -> Result<T, RemotingError> {
+        self.fields.number(self.field_name(short, long))
     }
 
-    pub(super) fn topic(&self) -> Result<&'a str, Refusal> {
-        self.fields.text(self.name("b", "topic"))
+    pub(super) fn topic(&self) -> Result<&'a str, RemotingError> {
+        self.fields.required(self.field_name("b", "topic"))
     }
 
     /// Whether the body holds several messages. The client for C++ says so only in a field.
     pub(super) fn is_batch(&self) -> bool {
-        self.code == request::SEND_BATCH_MESSAGE || self.fields.is(self.name("m", "batch"))
+        self.code == request::SEND_BATCH_MESSAGE
+            || self.fields.is_true(self.field_name("m", "batch"))
     }
 
-    /// The one message of a send, without what the properties say.
-    pub(super) fn single(&self, call: &Call, queue: &Queue) -> Result<Message, Refusal> {
-        let body = unpack(self.flags()?, call.body.clone())
-            .map_err(|error| Refusal::new(answer::MESSAGE_ILLEGAL, error))?;
-        Ok(plain(call, queue, body, (self.user_flag()?, self.born()?)))
+    /// The one message of a send, before its properties are applied.
+    pub(super) fn single_message(
+        &self,
+        call: &RemotingCall,
+        queue: &Queue,
+    ) -> Result<Message, RemotingError> {
+        let body = decompress(self.flags()?, call.body.clone())
+            .map_err(|error| RemotingError::new(response::MESSAGE_ILLEGAL, error))?;
+        Ok(base_message(call, queue, body, (self.user_flag()?, self.born_at()?)))
     }
 
-    /// Whether unpacking the body may take long.
+    /// Whether decompressing the body may take long.
     pub(super) fn may_expand(&self, body: &[u8]) -> bool {
-        body.len() > PACKED_BYTES_SMALL && self.flags().is_ok_and(|flags| flags & COMPRESSED != 0)
+        body.len() > SMALL_COMPRESSED_BYTES
+            && self.flags().is_ok_and(|flags| flags & COMPRESSED != 0)
     }
 
-    pub(super) fn user_flag(&self) -> Result<i32, Refusal> {
+    pub(super) fn user_flag(&self) -> Result<i32, RemotingError> {
         self.number("h", "flag")
     }
 
-    /// Negative if the client leaves the choice.
-    pub(super) fn queue_id(&self) -> Result<i32, Refusal> {
+    /// Negative if the client leaves the choice of queue to the broker.
+    pub(super) fn queue_id(&self) -> Result<i32, RemotingError> {
         self.number("e", "queueId")
     }
 
-    pub(super) fn flags(&self) -> Result<i32, Refusal> {
+    pub(super) fn flags(&self) -> Result<i32, RemotingError> {
         self.number("f", "sysFlag")
     }
 
     pub(super) fn properties(&self) -> &'a str {
-        self.fields.get(self.name("i", "properties")).unwrap_or_default()
+        self.fields.get(self.field_name("i", "properties")).unwrap_or_default()
     }
 
     /// How often the message was consumed, and how often it may be.
-    pub(super) fn attempts(&self) -> Result<(i32, i32), Refusal> {
-        let attempts = self.fields.number_or(self.name("j", "reconsumeTimes"), 0)?;
-        let max = self.fields.number_or(self.name("l", "maxReconsumeTimes"), i32::MAX)?;
+    pub(super) fn attempts(&self) -> Result<(i32, i32), RemotingError> {
+        let attempts = self.fields.number_or(self.field_name("j", "reconsumeTimes"), 0)?;
+        let max = self.fields.number_or(self.field_name("l", "maxReconsumeTimes"), i32::MAX)?;
         Ok((attempts, max))
     }
 
-    /// The queue for which the message is. If the client leaves the choice, it is any of the
-    /// broker.
-    async fn queue(&self, call: &Call) -> Result<Queue, Refusal> {
-        let (topic, broker) = (self.topic()?, call.broker().await?);
+    /// The queue to send to. If the client leaves the choice, it is any queue of the target broker.
+    async fn target_queue(&self, call: &RemotingCall) -> Result<Queue, RemotingError> {
+        let topic = self.topic()?;
+        let broker = call.target_broker().await?;
         self.prepare_topic(call, topic).await?;
         let id = self.queue_id()?;
         if let Ok(id) = u32::try_from(id) {
             return Ok(queue(topic, &broker, id));
         }
-        let mut queues = call.agent().untyped.queues(topic).await?;
+        let mut queues = call.user_client().any_type_producer.queues(topic).await?;
         if queues.is_empty() {
             // Fails if the topic is offline, which is not the same as missing.
             Box::pin(call.rocketmq.admin.topic_stats(topic)).await?;
@@ -134,56 +145,67 @@ impl<'a> Header<'a> {
         queues.retain(|queue| queue.broker == broker);
         let at = call.header.opaque.unsigned_abs() as usize % queues.len().max(1);
         queues.into_iter().nth(at).ok_or_else(|| {
-            Refusal::new(answer::TOPIC_NOT_EXIST, format!("topic {topic} has no queue on {broker}"))
+            RemotingError::new(
+                response::TOPIC_NOT_EXIST,
+                format!("topic {topic} has no queue on {broker}"),
+            )
         })
     }
 
     /// Creates a missing topic with the queues that its producer already hashes over: as many as it
     /// asks for, and at most those of the template's route.
-    async fn prepare_topic(&self, call: &Call, topic: &str) -> Result<(), Refusal> {
-        let asked = self.fields.get(self.name("d", "defaultTopicQueueNums"));
-        let asked = asked.and_then(|asked| asked.parse::<u32>().ok()).filter(|asked| *asked > 0);
-        let queues = asked.map_or(TEMPLATE_QUEUES, |asked| asked.min(TEMPLATE_QUEUES));
-        let prepare = || call.agent().untyped.prepare_topic(topic, queues);
+    async fn prepare_topic(&self, call: &RemotingCall, topic: &str) -> Result<(), RemotingError> {
+        let requested = self.fields.get(self.field_name("d", "defaultTopicQueueNums"));
+        let requested = requested
+            .and_then(|requested| requested.parse::<u32>().ok())
+            .filter(|requested| *requested > 0);
+        let queues = requested.map_or(TEMPLATE_QUEUES, |requested| requested.min(TEMPLATE_QUEUES));
+        let prepare = || call.user_client().any_type_producer.prepare_topic(topic, queues);
         if call.header.is_one_way() {
-            return Ok(Box::pin(patiently(prepare)).await?);
+            return Ok(Box::pin(retry_one_way(prepare)).await?);
         }
         Ok(prepare().await?)
     }
 
-    fn born(&self) -> Result<SystemTime, Refusal> {
+    fn born_at(&self) -> Result<SystemTime, RemotingError> {
         Ok(UNIX_EPOCH + Duration::from_millis(self.born_ms()? as u64))
     }
 
-    pub(super) fn born_ms(&self) -> Result<i64, Refusal> {
+    pub(super) fn born_ms(&self) -> Result<i64, RemotingError> {
         Ok(self.number::<i64>("g", "bornTimestamp")?.max(0))
     }
 }
 
-/// The queue in whose order a send takes its turn.
-pub(in crate::remoting) fn queue_key(header: &frame::Header) -> QueueKey {
-    let header = Header::from_frame(header);
+/// The key of the queue within which a send is ordered.
+pub(in crate::remoting) fn queue_key(header: &frame::RemotingHeader) -> QueueKey {
+    let header = SendHeader::from_frame(header);
     key_of(header.topic().unwrap_or_default(), header.queue_id().unwrap_or(-1))
 }
 
 /// Waits until the producer has the connection's earlier sends to the same queue.
-async fn wait_for_turn(call: &Call) -> Result<(), Refusal> {
-    let Some(turn) = &call.send_turn else { return Ok(()) };
-    let limit = call.rocketmq.config.send_timeout;
-    tokio::time::timeout(limit, turn.wait()).await.map_err(|_| {
-        let text = format!("earlier sends to this queue still wait after {limit:?} (send_timeout)");
-        Refusal::new(answer::SYSTEM_BUSY, text)
+async fn wait_for_earlier_sends(call: &RemotingCall) -> Result<(), RemotingError> {
+    let Some(ticket) = &call.send_ticket else { return Ok(()) };
+    let timeout = call.rocketmq.config.send_timeout;
+    tokio::time::timeout(timeout, ticket.wait()).await.map_err(|_| {
+        let text =
+            format!("earlier sends to this queue still wait after {timeout:?} (send_timeout)");
+        RemotingError::new(response::SYSTEM_BUSY, text)
     })
 }
 
-fn end_turn(call: &Call) {
-    if let Some(turn) = &call.send_turn {
-        turn.end();
+fn unblock_later_sends(call: &RemotingCall) {
+    if let Some(ticket) = &call.send_ticket {
+        ticket.release();
     }
 }
 
-/// The message without what the properties say.
-fn plain(call: &Call, queue: &Queue, body: Bytes, (flag, born): (i32, SystemTime)) -> Message {
+/// Builds a message without its properties.
+fn base_message(
+    call: &RemotingCall,
+    queue: &Queue,
+    body: Bytes,
+    (flag, born): (i32, SystemTime),
+) -> Message {
     let message = Message::new(queue.topic.clone(), body).queue(queue.clone());
     unattended(lenient(message), call.header.is_one_way())
         .flag(flag)
@@ -193,12 +215,12 @@ fn plain(call: &Call, queue: &Queue, body: Bytes, (flag, born): (i32, SystemTime
 
 /// Adds the properties of RocketMQ to a message, and delays it as they say.
 fn with_properties(
-    call: &Call,
+    call: &RemotingCall,
     mut message: Message,
     properties: &str,
-) -> Result<Message, Refusal> {
+) -> Result<Message, RemotingError> {
     let mut has_delay = false;
-    for (key, value) in names::read(properties) {
+    for (key, value) in names::parse(properties) {
         match key {
             names::DELAY | names::DELAY_SEC | names::DELAY_MS | names::DELIVER_MS => {
                 has_delay = true;
@@ -210,28 +232,32 @@ fn with_properties(
         }
         message = names::add(message, key, value);
     }
-    if has_delay { delayed(call, message, properties) } else { Ok(message) }
+    if has_delay { apply_delay(call, message, properties) } else { Ok(message) }
 }
 
 #[cold]
-fn unsupported(property: &str) -> Refusal {
+fn unsupported(property: &str) -> RemotingError {
     let reason = match property {
         names::TIMER_DELETE => "recall a delayed message by its recall handle",
         _ => "RingMQ has neither lite topics nor light message queues",
     };
     let text = format!("the property {property} is not supported: {reason}");
-    Refusal::new(answer::MESSAGE_ILLEGAL, text)
+    RemotingError::new(response::MESSAGE_ILLEGAL, text)
 }
 
 /// Delays a message by the first of these that it has, as RocketMQ does: a level above 0, seconds,
 /// milliseconds, a timestamp. The order on the wire is that of a hash table.
-fn delayed(call: &Call, message: Message, properties: &str) -> Result<Message, Refusal> {
+fn apply_delay(
+    call: &RemotingCall,
+    message: Message,
+    properties: &str,
+) -> Result<Message, RemotingError> {
     let number = |key: &str| {
         let Some(value) = names::get(properties, key) else { return Ok(None) };
         // As in RocketMQ, what is negative is due at once.
         value.parse::<i64>().map(|number| Some(number.max(0) as u64)).map_err(|_| {
             let text = format!("the property {key} is {value:.40}, which is not a number");
-            Refusal::new(answer::MESSAGE_ILLEGAL, text)
+            RemotingError::new(response::MESSAGE_ILLEGAL, text)
         })
     };
     let level = number(names::DELAY)?.unwrap_or(0);
@@ -248,55 +274,65 @@ fn delayed(call: &Call, message: Message, properties: &str) -> Result<Message, R
     })
 }
 
-pub(super) async fn message(call: &Call) -> Answered {
-    let header = Header::of(call);
+pub(super) async fn handle_send(call: &RemotingCall) -> HandlerResult {
+    let header = SendHeader::from_call(call);
     let topic = header.topic()?;
     if topic.starts_with(RETRY_PREFIX) {
-        end_turn(call);
-        return Box::pin(retry::sent_again(call, &header)).await;
+        unblock_later_sends(call);
+        return Box::pin(retry::handle_retry_send(call, &header)).await;
     }
-    let queue = header.queue(call).await?;
+    let queue = header.target_queue(call).await?;
     check_broker(call, &queue).await?;
     // The name is long, so this search is much faster than parsing the properties.
     let has_priority = header.properties().contains(names::PRIORITY);
-    let queue =
-        if has_priority { Box::pin(by_priority(call, &header, queue)).await? } else { queue };
-    let message = header.single(call, &queue)?;
+    let queue = if has_priority {
+        Box::pin(queue_for_priority(call, &header, queue)).await?
+    } else {
+        queue
+    };
+    let message = header.single_message(call, &queue)?;
     let message = match reply::request_of(header.properties(), &call.header.language) {
         Some(request) => {
-            let expected = Box::pin(Expected::open(call, &header, &queue, request)).await?;
-            let message = with_properties(call, message, &expected.properties)?;
+            let awaited = Box::pin(AwaitedReply::open(call, &header, &queue, request)).await?;
+            let message = with_properties(call, message, &awaited.properties)?;
             // Also if the send fails: the request may be stored.
-            expected.wait(call);
+            awaited.spawn_delivery(call);
             message
         }
         None => with_properties(call, message, header.properties())?,
     };
-    if header.flags()? & TRANSACTION == HALF {
-        // Its commit gives it a position in the queue.
-        end_turn(call);
-        return Box::pin(half(call, &header, message)).await;
+    if header.flags()? & TRANSACTION_MASK == HALF {
+        // A half message needs no ordering: its commit gives it a position in the queue.
+        unblock_later_sends(call);
+        return Box::pin(begin_transaction(call, &header, message)).await;
     }
-    let send = |message| send_in_turn(&call.agent().untyped, message, || end_turn(call));
+    let send = |message| {
+        send_in_turn(&call.user_client().any_type_producer, message, || unblock_later_sends(call))
+    };
     let receipt = if call.header.is_one_way() {
-        // The wait counts towards its patience, or the sends of a queue would use up theirs in series.
+        // The wait counts toward the retry timeout, or the timeouts of a queue's sends would run
+        // one after another.
         let attempt = || async {
-            if let Some(turn) = &call.send_turn {
-                turn.wait().await;
+            if let Some(ticket) = &call.send_ticket {
+                ticket.wait().await;
             }
             send(message.clone()).await
         };
-        Box::pin(patiently(attempt)).await?
+        Box::pin(retry_one_way(attempt)).await?
     } else {
-        wait_for_turn(call).await?;
+        wait_for_earlier_sends(call).await?;
         send(message).await?
     };
-    sent(call, &[receipt], header.properties()).await
+    response_for_receipts(call, &[receipt], header.properties()).await
 }
 
 /// The queue of a message's priority on the broker of `chosen`. As in RocketMQ, the type of the topic does not
 /// matter, and delayed, transactional and ordered messages keep the queue that their client chose.
-async fn by_priority(call: &Call, header: &Header<'_>, chosen: Queue) -> Result<Queue, Refusal> {
+async fn queue_for_priority(
+    call: &RemotingCall,
+    header: &SendHeader<'_>,
+    chosen: Queue,
+) -> Result<Queue, RemotingError> {
     let get = |name| names::get(header.properties(), name);
     let others =
         [names::DELAY, names::DELAY_MS, names::DELAY_SEC, names::DELIVER_MS, names::SHARDING_KEY];
@@ -304,7 +340,7 @@ async fn by_priority(call: &Call, header: &Header<'_>, chosen: Queue) -> Result<
         && get(names::TRANSACTION) != Some("true");
     let priority = get(names::PRIORITY).and_then(|priority| priority.parse().ok());
     let Some(priority) = priority.filter(|_| is_plain) else { return Ok(chosen) };
-    let queues = call.agent().untyped.queues(&chosen.topic).await?;
+    let queues = call.user_client().any_type_producer.queues(&chosen.topic).await?;
     let count = queues.iter().filter(|queue| queue.broker == chosen.broker).count() as u32;
     if count == 0 {
         return Ok(chosen);
@@ -312,75 +348,86 @@ async fn by_priority(call: &Call, header: &Header<'_>, chosen: Queue) -> Result<
     Ok(Queue::new(chosen.topic, chosen.broker, ringmq_schema::priority::queue(priority, count)))
 }
 
-/// Refuses a message for a broker that is away, if others take messages of the topic: the client
-/// then chooses one of those at once. Otherwise the message waits for its broker.
-async fn check_broker(call: &Call, queue: &Queue) -> Result<(), Refusal> {
+/// Rejects a message for a broker that is offline, if others accept messages of the topic: the
+/// client then chooses one of those at once. Otherwise the message waits for its broker.
+async fn check_broker(call: &RemotingCall, queue: &Queue) -> Result<(), RemotingError> {
     if call.rocketmq.only_broker().is_some() {
         return Ok(());
     }
     // A topic that nobody knows may be created by this message.
-    let here = call.agent().untyped.queues(&queue.topic).await.unwrap_or_default();
-    if here.is_empty() || here.contains(queue) {
+    let writable =
+        call.user_client().any_type_producer.queues(&queue.topic).await.unwrap_or_default();
+    if writable.is_empty() || writable.contains(queue) {
         return Ok(());
     }
     let text = format!("{queue} accepts no messages at the moment, and other queues do");
-    Err(Refusal::new(answer::SERVICE_NOT_AVAILABLE, text))
+    Err(RemotingError::new(response::SERVICE_NOT_AVAILABLE, text))
 }
 
-/// Repeats a step of a send for which nobody waits. Its client does not repeat it, so it gets more
-/// time: the first message to a topic may have to wait until the topic is created.
-async fn patiently<T, F>(attempt: impl Fn() -> F) -> ringmq::Result<T>
+/// Retries a step of a one-way send. Its client does not retry, so it gets more time: the first
+/// message to a topic may have to wait until the topic is created.
+async fn retry_one_way<T, F>(attempt: impl Fn() -> F) -> ringmq::Result<T>
 where
     F: Future<Output = ringmq::Result<T>>,
 {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         let error = match attempt().await {
             Ok(done) => return Ok(done),
             Err(error) => error,
         };
-        // None of these stored it.
+        // After these errors, the message is known not to be stored.
         let had_no_effect =
             matches!(error.kind(), ErrorKind::Busy | ErrorKind::Timeout | ErrorKind::Unreachable);
-        if !had_no_effect || begun.elapsed() > ONE_WAY_LIMIT {
+        if !had_no_effect || started.elapsed() > ONE_WAY_TIMEOUT {
             return Err(error);
         }
-        tokio::time::sleep(error.retry_after().unwrap_or(ONE_WAY_PAUSE)).await;
+        tokio::time::sleep(error.retry_after().unwrap_or(ONE_WAY_BACKOFF)).await;
     }
 }
 
-/// The answer to a send. The ids of a batch are joined by commas.
-async fn sent(call: &Call, receipts: &[SendReceipt], properties: &str) -> Answered {
+/// The response to a send. The ids of a batch are joined by commas.
+async fn response_for_receipts(
+    call: &RemotingCall,
+    receipts: &[SendReceipt],
+    properties: &str,
+) -> HandlerResult {
     let Some(first) = receipts.first() else {
-        return Err(Refusal::new(answer::MESSAGE_ILLEGAL, "the batch has no message"));
+        return Err(RemotingError::new(response::MESSAGE_ILLEGAL, "the batch has no message"));
     };
-    let place = call.place(first.broker()).await?;
+    let storing = call.storing_broker(first.broker()).await?;
     let number = |receipt: &SendReceipt| {
-        receipt.stored_id().map_or(0, |id| numbers::number(&id, &receipt.queue, place.shards))
+        receipt
+            .stored_id()
+            .map_or(0, |id| commit_log_offset::encode(&id, &receipt.queue, storing.shards))
     };
-    let ids = offset_ids(place.host, receipts.iter().map(number));
+    let ids = offset_ids(storing.host, receipts.iter().map(number));
     let unique_key = names::get(properties, names::UNIQ_KEY);
-    let mut fields: Fields =
+    let mut fields: HeaderFields =
         with_response_fields(first, &ids, unique_key, |fields| fields.iter().copied().collect());
     if let (Some(key), Some(handle)) = (unique_key, first.recall_handle()) {
-        fields = fields.with("recallHandle", recall::written(&handle, key));
+        fields = fields.with("recallHandle", recall::encode_handle(&handle, key));
     }
-    // The parts of a large batch can differ.
-    let weaker = receipts.iter().find(|receipt| receipt.status != SendStatus::SendOk);
-    Ok(Answer { code: code(weaker.unwrap_or(first).status), fields, ..Answer::default() })
+    // The parts of a large batch can have different statuses.
+    let degraded = receipts.iter().find(|receipt| receipt.status != SendStatus::SendOk);
+    Ok(RemotingResponse {
+        code: response_code(degraded.unwrap_or(first).status),
+        fields,
+        ..RemotingResponse::default()
+    })
 }
 
 /// The code of the response to a send that is stored.
-pub(super) fn code(status: SendStatus) -> i32 {
+pub(super) fn response_code(status: SendStatus) -> i32 {
     match status {
-        SendStatus::FlushDiskTimeout => answer::FLUSH_DISK_TIMEOUT,
-        SendStatus::FlushSlaveTimeout => answer::FLUSH_SLAVE_TIMEOUT,
-        SendStatus::SlaveNotAvailable => answer::SLAVE_NOT_AVAILABLE,
-        _ => answer::SUCCESS,
+        SendStatus::FlushDiskTimeout => response::FLUSH_DISK_TIMEOUT,
+        SendStatus::FlushSlaveTimeout => response::FLUSH_SLAVE_TIMEOUT,
+        SendStatus::SlaveNotAvailable => response::SLAVE_NOT_AVAILABLE,
+        _ => response::SUCCESS,
     }
 }
 
-/// Passes the fields of that response to `write`.
+/// Passes the fields of a send's response to `write`.
 pub(super) fn with_response_fields<T>(
     first: &SendReceipt,
     offset_ids: &str,
@@ -401,31 +448,37 @@ pub(super) fn with_response_fields<T>(
     write(&fields[..fields.len() - usize::from(unique_key.is_none())])
 }
 
-pub(super) async fn batch(call: &Call) -> Answered {
-    let header = Header::of(call);
-    let queue = header.queue(call).await?;
+pub(super) async fn handle_batch(call: &RemotingCall) -> HandlerResult {
+    let header = SendHeader::from_call(call);
+    let queue = header.target_queue(call).await?;
     check_broker(call, &queue).await?;
     let mut messages = Vec::new();
-    let born = header.born()?;
+    let born = header.born_at()?;
     let mut rest = call.body.clone();
     while !rest.is_empty() {
-        let (body, flag, properties) = next_of_batch(&mut rest)
-            .ok_or_else(|| Refusal::new(answer::MESSAGE_ILLEGAL, "the batch is corrupt"))?;
-        let properties = std::str::from_utf8(&properties)
-            .map_err(|_| Refusal::new(answer::MESSAGE_ILLEGAL, "properties are not valid UTF-8"))?;
-        messages.push(with_properties(call, plain(call, &queue, body, (flag, born)), properties)?);
+        let (body, flag, properties) = split_next_entry(&mut rest)
+            .ok_or_else(|| RemotingError::new(response::MESSAGE_ILLEGAL, "the batch is corrupt"))?;
+        let properties = std::str::from_utf8(&properties).map_err(|_| {
+            RemotingError::new(response::MESSAGE_ILLEGAL, "properties are not valid UTF-8")
+        })?;
+        messages.push(with_properties(
+            call,
+            base_message(call, &queue, body, (flag, born)),
+            properties,
+        )?);
     }
-    wait_for_turn(call).await?;
+    wait_for_earlier_sends(call).await?;
     let may_split = call.body.len() <= CLIENT_BATCH_BYTES_MAX;
-    let accepted = || end_turn(call);
+    let accepted = || unblock_later_sends(call);
     let receipts =
-        send_batch_in_turn(&call.agent().untyped, messages, may_split, &accepted).await?;
-    sent(call, &receipts, "").await
+        send_batch_in_turn(&call.user_client().any_type_producer, messages, may_split, &accepted)
+            .await?;
+    response_for_receipts(call, &receipts, "").await
 }
 
 /// Whether a request sends a single message that needs no compression or decompression.
-pub(crate) fn is_short_send(frame: &Frame) -> bool {
-    let header = Header::from_frame(&frame.header);
+pub(crate) fn is_short_send(frame: &RemotingFrame) -> bool {
+    let header = SendHeader::from_frame(&frame.header);
     matches!(frame.header.code, request::SEND_MESSAGE | request::SEND_MESSAGE_V2)
         && frame.body.len() + header.properties().len() < COMPRESSED_BYTES_MIN
         && header.flags().is_ok_and(|flags| flags & COMPRESSED == 0)
@@ -433,20 +486,24 @@ pub(crate) fn is_short_send(frame: &Frame) -> bool {
 }
 
 /// Whether a request is a batch that takes less time than handing it to another thread is worth.
-pub(super) fn is_light_batch(call: &Call) -> bool {
+pub(super) fn is_light_batch(call: &RemotingCall) -> bool {
     call.header.code == request::SEND_BATCH_MESSAGE && is_light(&call.body)
 }
 
-/// Only what is not a body needs parsing.
+/// Whether a batch is short, and has few bytes besides bodies, which need no parsing.
 pub(super) fn is_light(mut batch: &[u8]) -> bool {
     let bytes = batch.len();
     let bodies = std::iter::from_fn(|| next_entry(&mut batch)).map(|entry| entry.body.len());
     bytes <= LIGHT_BATCH_BYTES && bytes - bodies.sum::<usize>() <= LARGE_BYTES
 }
 
-/// Begins a transaction.
-async fn half(call: &Call, header: &Header<'_>, mut message: Message) -> Answered {
-    let group = header.fields.text(header.name("a", "producerGroup"))?;
+/// Stores the half message of a transaction.
+async fn begin_transaction(
+    call: &RemotingCall,
+    header: &SendHeader<'_>,
+    mut message: Message,
+) -> HandlerResult {
+    let group = header.fields.required(header.field_name("a", "producerGroup"))?;
     let after = names::get(header.properties(), names::CHECK_AFTER);
     if let Some(seconds) = after.and_then(|seconds| seconds.parse().ok()) {
         message = message.check_after(Duration::from_secs(seconds));
@@ -454,14 +511,17 @@ async fn half(call: &Call, header: &Header<'_>, mut message: Message) -> Answere
     let producer = call
         .rocketmq
         .transactions
-        .producer(&call.rocketmq, &call.sender.agent, (group, true))
+        .producer(&call.rocketmq, &call.sender.user_client, (group, true))
         .await?;
     let begun = producer.begin(message).await?;
     let id = begun.id();
-    let place = call.place(&id.broker).await?;
+    let storing = call.storing_broker(&id.broker).await?;
     let unique = names::get(header.properties(), names::UNIQ_KEY);
-    let fields = Fields::default()
-        .with("msgId", offset_id(place.host, numbers::number(&id, begun.queue(), place.shards)))
+    let fields = HeaderFields::default()
+        .with(
+            "msgId",
+            offset_id(storing.host, commit_log_offset::encode(&id, begun.queue(), storing.shards)),
+        )
         .with("queueId", header.queue_id()?.max(0))
         .with("queueOffset", 0)
         .with("transactionId", unique.unwrap_or_default())
@@ -470,22 +530,25 @@ async fn half(call: &Call, header: &Header<'_>, mut message: Message) -> Answere
     Ok(fields.into())
 }
 
-/// Ends a transaction. The client says nothing while it does not know how.
-pub(super) async fn end_transaction(call: &Call) -> Answered {
+/// Commits or rolls back a transaction. An unknown state changes nothing.
+pub(super) async fn end_transaction(call: &RemotingCall) -> HandlerResult {
     let fields = &call.header.fields;
     let number = fields.number("commitLogOffset")?;
-    let (id, message_id) = (call.stored_id(number).await?, call.message_id("msgId", number));
+    let id = call.stored_id(number).await?;
+    let message_id = call.message_id("msgId", number);
     if let end @ (COMMIT | ROLLBACK) = fields.number::<i32>("commitOrRollback")? {
-        let admin = &call.agent().admin;
+        let admin = &call.user_client().admin;
         ringmq::gateway::end_transaction(admin, &id, message_id, end == COMMIT).await?;
     }
     Ok(Default::default())
 }
 
 /// Recalls a delayed message.
-pub(super) async fn take_back(call: &Call) -> Answered {
-    let id = recall::by_handle(call.agent(), call.header.fields.text("recallHandle")?).await?;
-    Ok(Fields::default().with("msgId", id).into())
+pub(super) async fn handle_recall(call: &RemotingCall) -> HandlerResult {
+    let id =
+        recall::recall_message(call.user_client(), call.header.fields.required("recallHandle")?)
+            .await?;
+    Ok(HeaderFields::default().with("msgId", id).into())
 }
 
 #[cfg(test)]

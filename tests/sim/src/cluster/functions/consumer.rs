@@ -1,11 +1,14 @@
 //! A consumer with one request at a time. It compares what it gets with the journal.
 
-use super::Bug;
-use super::journal::{Journal, QUEUES, Selector};
-use crate::cluster::broker::whole;
-use crate::random::Random;
-use crate::talk::{Fetched, Intent, PopOf, ReceiptOf, Reply, Words, parse};
-use crate::{Verdict, violation};
+use super::FunctionBug;
+use super::journal::{DeployJournal, QUEUES, SqlSelector};
+use crate::cluster::broker::parse_frame;
+use crate::protocol::{
+    ParsedResponse, PopParams, QueueFetchResult, RequestBuilder, RequestIntent, SimReceipt,
+    parse_response,
+};
+use crate::random::SeededRng;
+use crate::{CheckResult, violation};
 use ringmq_schema::consume::{Fetch, FetchArgs, FetchQueue, TagFilter, TagFilterArgs};
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::INVISIBLE_MS_MIN;
@@ -14,7 +17,7 @@ use ringmq_schema::pop::{Pop, PopArgs};
 use std::collections::BTreeMap;
 
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Kind {
+pub(super) enum ConsumeMode {
     Fetch,
     /// `keeps`: messages that do not match stay for other filters.
     Pop {
@@ -24,58 +27,74 @@ pub(super) enum Kind {
 }
 
 /// Fetches or pops with one filter.
-pub(super) struct Consumer {
-    kind: Kind,
-    selector: Selector,
-    /// Its request, and the deploy after which it was sent.
-    asked: Option<(Intent, usize)>,
-    next: [u64; QUEUES as usize],
-    /// By queue and offset: the deploy after which it asked for the message.
-    got: BTreeMap<(u32, u64), usize>,
+pub(super) struct FilteringConsumer {
+    mode: ConsumeMode,
+    selector: SqlSelector,
+    /// The request in flight, and the deploy after which it was sent.
+    in_flight: Option<(RequestIntent, usize)>,
+    next_offsets: [u64; QUEUES as usize],
+    /// Received messages by queue and offset, with the deploy after which each was requested.
+    received: BTreeMap<(u32, u64), usize>,
 }
 
-impl Consumer {
-    pub(super) fn new(kind: Kind, selector: Selector) -> Consumer {
-        Consumer { kind, selector, asked: None, next: Default::default(), got: BTreeMap::new() }
+impl FilteringConsumer {
+    pub(super) fn new(mode: ConsumeMode, selector: SqlSelector) -> FilteringConsumer {
+        FilteringConsumer {
+            mode,
+            selector,
+            in_flight: None,
+            next_offsets: Default::default(),
+            received: BTreeMap::new(),
+        }
     }
 
-    pub(super) fn delivered(&self) -> u64 {
-        self.got.len() as u64
+    pub(super) fn delivered_count(&self) -> u64 {
+        self.received.len() as u64
     }
 
     /// The broker has crashed. Fetches begin again, so they read from disk.
     pub(super) fn disconnect(&mut self) {
-        (self.asked, self.next) = Default::default();
+        (self.in_flight, self.next_offsets) = Default::default();
     }
 
-    /// Its next request, unless one is in flight.
-    pub(super) fn ask(
+    /// Builds the next request, unless one is in flight.
+    pub(super) fn next_request(
         &mut self,
-        words: &mut Words,
+        requests: &mut RequestBuilder,
         topic: u32,
-        journal: &Journal,
-        random: &mut Random,
+        journal: &DeployJournal,
+        random: &mut SeededRng,
     ) -> Option<Vec<u8>> {
-        if self.asked.is_some() {
+        if self.in_flight.is_some() {
             return None;
         }
-        let (wait_ms, max_records) = (*random.pick(&[0, 50, 15_000]), *random.pick(&[1, 5, 32]));
-        let request = match self.kind {
-            Kind::Fetch => words.request(Opcode::Fetch, 0, false, &[], Intent::ReadTable, |fbb| {
-                let sql = Some(fbb.create_string(self.selector.sql()));
-                let filter = TagFilter::create(fbb, &TagFilterArgs { hashes: None, sql });
-                let queue = |(id, offset)| FetchQueue::new(topic, id, offset, 0, 1, 0);
-                let queues: Vec<_> = (0..).zip(self.next).map(queue).collect();
-                let (queues, filters) =
-                    (Some(fbb.create_vector(&queues)), Some(fbb.create_vector(&[filter])));
-                Fetch::create(
-                    fbb,
-                    &FetchArgs { wait_ms, max_records, queues, filters, ..FetchArgs::default() },
-                )
-            }),
-            Kind::Pop { group, keeps } => {
-                let (max_bytes, invisible_ms) = (64 << 10, INVISIBLE_MS_MIN);
-                let pop = PopOf {
+        let wait_ms = *random.pick(&[0, 50, 15_000]);
+        let max_records = *random.pick(&[1, 5, 32]);
+        let request = match self.mode {
+            ConsumeMode::Fetch => {
+                requests.request(Opcode::Fetch, 0, false, &[], RequestIntent::ReadTable, |fbb| {
+                    let sql = Some(fbb.create_string(self.selector.sql()));
+                    let filter = TagFilter::create(fbb, &TagFilterArgs { hashes: None, sql });
+                    let queue = |(id, offset)| FetchQueue::new(topic, id, offset, 0, 1, 0);
+                    let queues: Vec<_> = (0..).zip(self.next_offsets).map(queue).collect();
+                    let queues = Some(fbb.create_vector(&queues));
+                    let filters = Some(fbb.create_vector(&[filter]));
+                    Fetch::create(
+                        fbb,
+                        &FetchArgs {
+                            wait_ms,
+                            max_records,
+                            queues,
+                            filters,
+                            ..FetchArgs::default()
+                        },
+                    )
+                })
+            }
+            ConsumeMode::Pop { group, keeps } => {
+                let max_bytes = 64 << 10;
+                let invisible_ms = INVISIBLE_MS_MIN;
+                let pop = PopParams {
                     group,
                     topic,
                     max_records,
@@ -85,7 +104,7 @@ impl Consumer {
                     wish: None,
                     keeps,
                 };
-                words.request(Opcode::Pop, 0, false, &[], Intent::Pop(pop), |fbb| {
+                requests.request(Opcode::Pop, 0, false, &[], RequestIntent::Pop(pop), |fbb| {
                     let sql = Some(fbb.create_string(self.selector.sql()));
                     let from_first =
                         PopArgs { start: -1, keep_unwanted: keeps, ..PopArgs::default() };
@@ -105,39 +124,49 @@ impl Consumer {
                 })
             }
         };
-        self.asked = Some((request.intent, journal.deploy()));
+        self.in_flight = Some((request.intent, journal.latest_deploy()));
         Some(request.bytes)
     }
 
-    /// Takes a response. Returns the group and the receipts to acknowledge.
-    pub(super) fn hear(
+    /// Checks a response. Returns the group and the receipts to acknowledge.
+    pub(super) fn handle_response(
         &mut self,
         bytes: &[u8],
-        journal: &Journal,
-        bug: Option<Bug>,
-    ) -> Verdict<Option<(u32, Vec<ReceiptOf>)>> {
-        let Some((intent, since)) = self.asked.take() else {
+        journal: &DeployJournal,
+        bug: Option<FunctionBug>,
+    ) -> CheckResult<Option<(u32, Vec<SimReceipt>)>> {
+        let Some((intent, since)) = self.in_flight.take() else {
             return violation("a second response");
         };
-        let waits = journal.was_missing(since) && self.selector != Selector::WithoutCall;
-        match (parse(&whole(bytes)?, &intent)?, self.kind) {
-            (Reply::Refused { status: Status::NotReady, .. }, _) if waits => Ok(None),
-            (Reply::Fetched(queues), _) if !waits => {
-                queues.iter().try_for_each(|queue| self.fetched(queue, since, journal))?;
+        let expects_not_ready =
+            journal.was_missing(since) && self.selector != SqlSelector::WithoutCall;
+        match (parse_response(&parse_frame(bytes)?, &intent)?, self.mode) {
+            (ParsedResponse::Refused { status: Status::NotReady, .. }, _) if expects_not_ready => {
                 Ok(None)
             }
-            (Reply::Popped(popped), Kind::Pop { group, keeps }) if !waits => {
+            (ParsedResponse::Fetched(queues), _) if !expects_not_ready => {
+                queues.iter().try_for_each(|queue| self.check_fetched(queue, since, journal))?;
+                Ok(None)
+            }
+            (ParsedResponse::Popped(popped), ConsumeMode::Pop { group, keeps })
+                if !expects_not_ready =>
+            {
                 let mut receipts = Vec::new();
                 for (one, _) in popped {
-                    let place = (one.queue.1, one.offset);
+                    let message = (one.queue.1, one.offset);
                     // A redelivery was selected by an earlier version.
-                    self.check(journal, place, if one.attempt == 1 { since } else { 0 }, true)?;
+                    self.check_filter_result(
+                        journal,
+                        message,
+                        if one.attempt == 1 { since } else { 0 },
+                        true,
+                    )?;
                     let is_marked =
-                        self.got.range(place..(place.0 + 1, 0)).any(|(_, at)| *at < since);
-                    if !(bug == Some(Bug::MarksSurviveDeploy) && keeps && is_marked) {
-                        self.got.insert(place, since);
+                        self.received.range(message..(message.0 + 1, 0)).any(|(_, at)| *at < since);
+                    if !(bug == Some(FunctionBug::MarksSurviveDeploy) && keeps && is_marked) {
+                        self.received.insert(message, since);
                     }
-                    receipts.push(ReceiptOf {
+                    receipts.push(SimReceipt {
                         queue: one.queue,
                         offset: one.offset,
                         nonce: one.nonce,
@@ -151,14 +180,19 @@ impl Consumer {
         }
     }
 
-    fn fetched(&mut self, fetched: &Fetched, since: usize, journal: &Journal) -> Verdict {
+    fn check_fetched(
+        &mut self,
+        fetched: &QueueFetchResult,
+        since: usize,
+        journal: &DeployJournal,
+    ) -> CheckResult {
         let queue = fetched.queue.1;
-        let from = std::mem::replace(&mut self.next[queue as usize], fetched.next_offset);
+        let from = std::mem::replace(&mut self.next_offsets[queue as usize], fetched.next_offset);
         let mut offsets = fetched.records.iter().map(|record| record.offset).peekable();
         for offset in from..fetched.next_offset {
             let is_delivered = offsets.next_if_eq(&offset).is_some();
-            self.check(journal, (queue, offset), since, is_delivered)?;
-            self.got.extend(is_delivered.then_some(((queue, offset), since)));
+            self.check_filter_result(journal, (queue, offset), since, is_delivered)?;
+            self.received.extend(is_delivered.then_some(((queue, offset), since)));
         }
         match (fetched.status, offsets.next()) {
             (Status::Ok, None) => Ok(()),
@@ -166,34 +200,45 @@ impl Consumer {
         }
     }
 
-    fn check(
+    fn check_filter_result(
         &self,
-        journal: &Journal,
-        place: (u32, u64),
+        journal: &DeployJournal,
+        message: (u32, u64),
         since: usize,
         is_delivered: bool,
-    ) -> Verdict {
-        if journal.allows(self.selector, place, since, is_delivered) {
+    ) -> CheckResult {
+        if journal.allows(self.selector, message, since, is_delivered) {
             return Ok(());
         }
         let what = if is_delivered { "delivered" } else { "skipped" };
-        violation(format!("wrongly {what}: {place:?} for {:?} with {:?}", self.kind, self.selector))
+        violation(format!(
+            "wrongly {what}: {message:?} for {:?} with {:?}",
+            self.mode, self.selector
+        ))
     }
 
-    /// Checks that it has got everything.
-    pub(super) fn check_end(&self, journal: &Journal) -> Verdict {
+    /// Checks that the consumer has received every matching message.
+    pub(super) fn check_complete(&self, journal: &DeployJournal) -> CheckResult {
         for queue in 0..QUEUES {
-            let since = match self.kind {
-                Kind::Fetch if self.next[queue as usize] == journal.end(queue) => continue,
-                Kind::Fetch => {
-                    return violation(format!("{:?} is stuck at {:?}", self.selector, self.next));
+            let since = match self.mode {
+                ConsumeMode::Fetch
+                    if self.next_offsets[queue as usize] == journal.end_offset(queue) =>
+                {
+                    continue;
                 }
-                Kind::Pop { keeps: true, .. } => journal.deploy(),
-                Kind::Pop { keeps: false, .. } => 0,
+                ConsumeMode::Fetch => {
+                    return violation(format!(
+                        "{:?} is stuck at {:?}",
+                        self.selector, self.next_offsets
+                    ));
+                }
+                ConsumeMode::Pop { keeps: true, .. } => journal.latest_deploy(),
+                ConsumeMode::Pop { keeps: false, .. } => 0,
             };
-            let all = (0..journal.end(queue)).map(|offset| (queue, offset));
-            let mut skipped = all.filter(|place| !self.got.contains_key(place));
-            skipped.try_for_each(|place| self.check(journal, place, since, false))?;
+            let all = (0..journal.end_offset(queue)).map(|offset| (queue, offset));
+            let mut skipped = all.filter(|message| !self.received.contains_key(message));
+            skipped
+                .try_for_each(|message| self.check_filter_result(journal, message, since, false))?;
         }
         Ok(())
     }

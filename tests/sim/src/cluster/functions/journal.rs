@@ -1,13 +1,13 @@
 //! What a broker was sent, and which versions of the function it had since. Whether a message matches is
 //! decided here, without running anything.
 
-use crate::modules::FAULTS;
+use crate::modules::FAULT_BYTES;
 
 pub(super) const QUEUES: u32 = 2;
 
 /// A version of the function.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Version {
+pub(super) enum FunctionVersion {
     Missing,
     Plain,
     Inverse,
@@ -15,85 +15,93 @@ pub(super) enum Version {
 
 /// The filter of a consumer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Selector {
+pub(super) enum SqlSelector {
     WithoutCall,
     Call,
     NotCall,
     PaidAndCall,
 }
 
-impl Selector {
-    pub(super) const ALL: [Selector; 4] =
-        [Selector::WithoutCall, Selector::Call, Selector::NotCall, Selector::PaidAndCall];
+impl SqlSelector {
+    pub(super) const ALL: [SqlSelector; 4] = [
+        SqlSelector::WithoutCall,
+        SqlSelector::Call,
+        SqlSelector::NotCall,
+        SqlSelector::PaidAndCall,
+    ];
 
     pub(super) fn sql(self) -> &'static str {
         match self {
-            Selector::WithoutCall => "TAGS = 'paid'",
-            Selector::Call => "f('a')",
-            Selector::NotCall => "NOT f('a')",
-            Selector::PaidAndCall => "TAGS = 'paid' AND f('a')",
+            SqlSelector::WithoutCall => "TAGS = 'paid'",
+            SqlSelector::Call => "f('a')",
+            SqlSelector::NotCall => "NOT f('a')",
+            SqlSelector::PaidAndCall => "TAGS = 'paid' AND f('a')",
         }
     }
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Sent {
-    last: u8,
+struct JournaledMessage {
+    last_byte: u8,
     is_paid: bool,
-    /// The deploy after which it was sent.
+    /// The deploy after which the message was sent.
     deploy: usize,
 }
 
 /// The messages and deploys of one broker, in order.
-pub(super) struct Journal {
-    queues: [Vec<Sent>; QUEUES as usize],
-    versions: Vec<Version>,
+pub(super) struct DeployJournal {
+    queues: [Vec<JournaledMessage>; QUEUES as usize],
+    versions: Vec<FunctionVersion>,
 }
 
-impl Journal {
-    pub(super) fn new() -> Journal {
-        Journal { queues: Default::default(), versions: vec![Version::Missing] }
+impl DeployJournal {
+    pub(super) fn new() -> DeployJournal {
+        DeployJournal { queues: Default::default(), versions: vec![FunctionVersion::Missing] }
     }
 
     /// The number of the last deploy.
-    pub(super) fn deploy(&self) -> usize {
+    pub(super) fn latest_deploy(&self) -> usize {
         self.versions.len() - 1
     }
 
-    pub(super) fn deployed(&mut self, version: Version) {
+    pub(super) fn record_deploy(&mut self, version: FunctionVersion) {
         self.versions.push(version);
     }
 
     pub(super) fn was_missing(&self, deploy: usize) -> bool {
-        self.versions[deploy] == Version::Missing
+        self.versions[deploy] == FunctionVersion::Missing
     }
 
-    pub(super) fn sent(&mut self, queue: u32, last: u8, is_paid: bool) {
-        let deploy = self.deploy();
-        self.queues[queue as usize].push(Sent { last, is_paid, deploy });
+    pub(super) fn record_send(&mut self, queue: u32, last_byte: u8, is_paid: bool) {
+        let deploy = self.latest_deploy();
+        self.queues[queue as usize].push(JournaledMessage { last_byte, is_paid, deploy });
     }
 
-    pub(super) fn end(&self, queue: u32) -> u64 {
+    pub(super) fn end_offset(&self, queue: u32) -> u64 {
         self.queues[queue as usize].len() as u64
     }
 
-    /// Whether some version since a deploy, and since the message was sent, delivers it or else skips it.
+    /// Whether any version since deploy `since`, and since the message was sent, gives the filter
+    /// result `delivered`.
     pub(super) fn allows(
         &self,
-        selector: Selector,
+        selector: SqlSelector,
         (queue, offset): (u32, u64),
         since: usize,
         delivered: bool,
     ) -> bool {
-        let Sent { last, is_paid, deploy } = self.queues[queue as usize][offset as usize];
-        let delivers = |version: &Version| match selector {
-            Selector::WithoutCall => Some(is_paid),
-            Selector::PaidAndCall if !is_paid => Some(false),
-            _ if *version == Version::Missing => None,
-            _ if FAULTS.contains(&last) => Some(true),
-            _ if last == b'?' => Some(false),
+        let JournaledMessage { last_byte, is_paid, deploy } =
+            self.queues[queue as usize][offset as usize];
+        let delivers = |version: &FunctionVersion| match selector {
+            SqlSelector::WithoutCall => Some(is_paid),
+            SqlSelector::PaidAndCall if !is_paid => Some(false),
+            _ if *version == FunctionVersion::Missing => None,
+            _ if FAULT_BYTES.contains(&last_byte) => Some(true),
+            _ if last_byte == b'?' => Some(false),
             _ => Some(
-                (last == b'a') ^ (*version == Version::Inverse) ^ (selector == Selector::NotCall),
+                (last_byte == b'a')
+                    ^ (*version == FunctionVersion::Inverse)
+                    ^ (selector == SqlSelector::NotCall),
             ),
         };
         self.versions[deploy.max(since)..]

@@ -5,14 +5,14 @@
 //! - a compacted queue has the last value of every key;
 //! - nothing expires from a topic that is below its size limit.
 
-use super::set::Set;
-use super::{Bug, EVENTS, ORDERS, PRICES, World};
-use crate::{Verdict, violation};
+use super::replica_set::SimReplicaSet;
+use super::{EVENTS, MoveBug, MoveSimulation, ORDERS, PRICES};
+use crate::{CheckResult, violation};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::shard_of_queue;
-use ringmq_schema::places::Place;
+use ringmq_schema::places::QueuePlace;
 use ringmq_schema::record::{DUE_PROPERTY, NO_OFFSET, records};
 use ringmq_schema::stored_id::StoredId;
 use ringmq_schema::{consume, pop, produce, timer, transaction};
@@ -28,45 +28,46 @@ const EVENT_BODY_BYTES: u64 = 3_000;
 pub(super) const EVENTS_BYTES: u64 = EVENTS_MAX as u64 * (EVENT_BODY_BYTES + 300);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum SentMessageKind {
     Plain,
     Delayed(i64),
-    /// With its delivery time, if it has one.
+    /// A half message, with its delivery time if it has one.
     Half(Option<i64>),
 }
 
 #[derive(Debug)]
-struct Sent {
-    kind: Kind,
+struct TrackedMessage {
+    kind: SentMessageKind,
     is_acknowledged: bool,
-    /// Whether it must be delivered, or must not. `None`: a recall has an unknown outcome.
+    /// Whether the message must be delivered, or must not. `None`: a recall has an unknown outcome.
     is_wanted: Option<bool>,
 }
 
-/// The set, shard, topic id and number of a place.
-type Address = ((usize, u16), u32, u32);
+/// A place as replica set and shard, topic id and queue number.
+type QueueAddress = ((usize, u16), u32, u32);
 
-pub(super) struct Journal {
+/// Drives the clients of one queue, and records what they sent and received.
+pub(super) struct QueueJournal {
     pub(super) topic: &'static str,
     pub(super) id: u32,
-    /// Where its clients believe it to be, and everywhere that it was.
-    route: Place,
-    places: Vec<Place>,
-    /// Only the last one can lack its acknowledgement, and is sent again.
-    sent: Vec<Sent>,
+    /// The place in the clients' route, which may be stale. `places` has all known places so far.
+    route: QueuePlace,
+    places: Vec<QueuePlace>,
+    /// Sent messages. Only the last can be unacknowledged, and is then resent.
+    sent: Vec<TrackedMessage>,
     offsets: BTreeMap<u64, usize>,
     read_to: u64,
     committed: u64,
     popped: BTreeSet<u64>,
-    /// Offsets and nonces.
+    /// Offsets and nonces of popped messages that are not yet acknowledged.
     receipts: Vec<(u64, u64)>,
 }
 
-impl Journal {
-    pub(super) fn new(topic: &'static str, id: u32, world: &World) -> Journal {
-        let (route, (sent, offsets, popped, receipts)) =
-            (world.place(topic, id), Default::default());
-        Journal {
+impl QueueJournal {
+    pub(super) fn new(topic: &'static str, id: u32, world: &MoveSimulation) -> QueueJournal {
+        let route = world.place(topic, id);
+        let (sent, offsets, popped, receipts) = Default::default();
+        QueueJournal {
             topic,
             id,
             places: vec![route.clone()],
@@ -80,21 +81,22 @@ impl Journal {
         }
     }
 
-    pub(super) fn moves(&self) -> u64 {
+    pub(super) fn move_count(&self) -> u64 {
         self.places.len() as u64 - 1
     }
 
-    /// Commits and pops are answered before they are durable, so the host's power loss may take them.
-    pub(super) fn crashed(&mut self, set: &Set) {
+    /// Commits and pops are acknowledged before they are durable, so the host's power loss may lose
+    /// them.
+    pub(super) fn handle_crash(&mut self, set: &SimReplicaSet) {
         if set.announced[self.topic].settings.places().place(&"a".into(), self.id).host == set.name
         {
             (self.committed, self.popped, self.receipts) = Default::default();
         }
     }
 
-    pub(super) fn act(&mut self, world: &mut World) -> Verdict {
+    pub(super) fn run_random_operation(&mut self, world: &mut MoveSimulation) -> CheckResult {
         if world.random.once_in(4) {
-            self.refresh(world)?;
+            self.refresh_route(world)?;
         }
         match world.random.below(if self.topic == ORDERS { 13 } else { 6 }) {
             0..5 => self.send(world),
@@ -104,35 +106,36 @@ impl Journal {
             10 => self.recall(world),
             _ => {
                 let at = world.random.index(self.places.len());
-                self.end_transaction(world, at).map(drop)
+                self.resolve_transaction(world, at).map(drop)
             }
         }
     }
 
-    /// Repeats the last send and ends transactions. Returns whether nothing is left.
-    pub(super) fn finish(&mut self, world: &mut World) -> Verdict<bool> {
-        self.refresh(world)?;
+    /// Repeats the last send and resolves transactions. Returns whether nothing is left.
+    pub(super) fn finish(&mut self, world: &mut MoveSimulation) -> CheckResult<bool> {
+        self.refresh_route(world)?;
         let mut is_done = self.sent.last().is_none_or(|it| it.is_acknowledged);
         if !is_done {
             self.send(world)?;
         }
         for at in 0..self.places.len() {
-            is_done &= self.end_transaction(world, at)?;
+            is_done &= self.resolve_transaction(world, at)?;
         }
         Ok(is_done)
     }
 
-    fn wrong<T>(&self, text: String) -> Verdict<T> {
+    fn queue_violation<T>(&self, text: String) -> CheckResult<T> {
         violation(format!("{text} ({}/{} at {:?})", self.topic, self.id, self.route))
     }
 
-    fn address(&self, world: &World, place: &Place) -> Address {
-        let at = world.index(&place.host);
-        let (set, topic) = (&world.sets[at], world.sets[at].announced[self.topic].id);
+    fn address(&self, world: &MoveSimulation, place: &QueuePlace) -> QueueAddress {
+        let at = world.set_index(&place.host);
+        let set = &world.sets[at];
+        let topic = world.sets[at].announced[self.topic].id;
         ((at, shard_of_queue(topic, place.number, set.shards)), topic, place.number)
     }
 
-    fn refresh(&mut self, world: &mut World) -> Verdict {
+    fn refresh_route(&mut self, world: &mut MoveSimulation) -> CheckResult {
         self.route = world.place(self.topic, self.id);
         if !self
             .places
@@ -145,7 +148,7 @@ impl Journal {
         for place in &self.places {
             let (to, topic, queue) = self.address(world, place);
             let group = world.groups[to.0][0];
-            let response = world.ask(to, Opcode::QueryOffsets, &[], |fbb| {
+            let response = world.call(to, Opcode::QueryOffsets, &[], |fbb| {
                 let queues = Some(fbb.create_vector(&[consume::QueueRef::new(topic, queue)]));
                 consume::QueryOffsets::create(
                     fbb,
@@ -153,11 +156,11 @@ impl Journal {
                 )
             })?;
             let Some(response) = response else { continue };
-            let all = response.read::<consume::QueryOffsetsAnswer<'_>>()?.queues();
+            let all = response.table::<consume::QueryOffsetsAnswer<'_>>()?.queues();
             for found in all.into_iter().flatten().filter(|it| it.status() == 0) {
                 open += 1;
                 if (found.committed().max(0) as u64) < self.committed {
-                    return self.wrong(format!(
+                    return self.queue_violation(format!(
                         "went back: {} after a commit of {}",
                         found.committed(),
                         self.committed
@@ -165,50 +168,59 @@ impl Journal {
                 }
             }
         }
-        if open > 1 { self.wrong("open in two places".to_owned()) } else { Ok(()) }
+        if open > 1 { self.queue_violation("open in two places".to_owned()) } else { Ok(()) }
     }
 
     fn message_id(&self, number: usize) -> u128 {
         u128::from(self.id + 1) << 64 | number as u128
     }
 
-    fn send(&mut self, world: &mut World) -> Verdict {
+    fn send(&mut self, world: &mut MoveSimulation) -> CheckResult {
         let now_ms = world.clock.now().wall_ms;
         if self.sent.last().is_none_or(|it| it.is_acknowledged) {
             if self.topic == EVENTS && self.sent.len() == EVENTS_MAX {
                 return Ok(());
             }
             let kind = match world.random.below(if self.topic == ORDERS { 8 } else { 1 }) {
-                0..3 => Kind::Plain,
-                3 => Kind::Delayed(now_ms + world.random.between(1, 2_000) as i64),
-                4 => Kind::Delayed(now_ms + FAR_MS),
-                7 if self.sent.len().is_multiple_of(2) => Kind::Half(Some(now_ms + FAR_MS)),
-                _ => Kind::Half(None),
+                0..3 => SentMessageKind::Plain,
+                3 => SentMessageKind::Delayed(now_ms + world.random.between(1, 2_000) as i64),
+                4 => SentMessageKind::Delayed(now_ms + FAR_MS),
+                7 if self.sent.len().is_multiple_of(2) => {
+                    SentMessageKind::Half(Some(now_ms + FAR_MS))
+                }
+                _ => SentMessageKind::Half(None),
             };
-            let is_wanted = Some(!matches!(kind, Kind::Half(_)) || world.random.percent(80));
-            self.sent.push(Sent { kind, is_acknowledged: false, is_wanted });
+            let is_wanted =
+                Some(!matches!(kind, SentMessageKind::Half(_)) || world.random.percent(80));
+            self.sent.push(TrackedMessage { kind, is_acknowledged: false, is_wanted });
         }
-        let (number, mut place) = (self.sent.len() - 1, self.route.clone());
-        if world.bug == Some(Bug::StaleRouteAccepted)
+        let number = self.sent.len() - 1;
+        let mut place = self.route.clone();
+        if world.bug == Some(MoveBug::StaleRouteAccepted)
             && world.place(self.topic, self.id).host != place.host
         {
             place.number ^= 1;
         }
-        let ((to, topic, queue), kind) = (self.address(world, &place), self.sent[number].kind);
+        let (to, topic, queue) = self.address(world, &place);
+        let kind = self.sent[number].kind;
         let bytes =
             if self.topic == EVENTS { EVENT_BODY_BYTES } else { world.random.skewed(1, 6_000) };
         let body = vec![7; bytes as usize];
         let key = key_of(number).to_string();
         let mut run = Vec::new();
-        let due = if let Kind::Half(Some(due_ms)) = kind { Some(due_ms.to_string()) } else { None };
+        let due = if let SentMessageKind::Half(Some(due_ms)) = kind {
+            Some(due_ms.to_string())
+        } else {
+            None
+        };
         let due = due.as_deref().map(|due| (DUE_PROPERTY, due));
         let spec = MessageSpec {
             properties: due.as_slice(),
             body: &body,
             keys: &[&key],
             born_ms: now_ms,
-            deliver_ms: if let Kind::Delayed(due_ms) = kind { due_ms } else { 0 },
-            half_of: matches!(kind, Kind::Half(_)).then_some("shop"),
+            deliver_ms: if let SentMessageKind::Delayed(due_ms) = kind { due_ms } else { 0 },
+            producer_group: matches!(kind, SentMessageKind::Half(_)).then_some("shop"),
             message_id: self.message_id(number).to_be_bytes(),
             producer: (u64::from(self.id) + 1, number as u32),
             ..MessageSpec::default()
@@ -228,63 +240,64 @@ impl Journal {
             ..Default::default()
         };
         let Some(response) =
-            world.ask(to, Opcode::Produce, &run, |fbb| produce::Produce::create(fbb, &args))?
+            world.call(to, Opcode::Produce, &run, |fbb| produce::Produce::create(fbb, &args))?
         else {
             return Ok(());
         };
-        let stored = response.read::<produce::ProduceAnswer<'_>>()?;
+        let stored = response.table::<produce::ProduceAnswer<'_>>()?;
         self.sent[number].is_acknowledged = true;
         if stored.base_offset() == NO_OFFSET {
             Ok(())
         } else {
-            self.note(stored.base_offset(), number)
+            self.record_offset(stored.base_offset(), number)
         }
     }
 
-    fn note(&mut self, offset: u64, number: usize) -> Verdict {
+    fn record_offset(&mut self, offset: u64, number: usize) -> CheckResult {
         match *self.offsets.entry(offset).or_insert(number) {
             other if other != number => {
-                self.wrong(format!("offset {offset} has messages {other} and {number}"))
+                self.queue_violation(format!("offset {offset} has messages {other} and {number}"))
             }
             _ => Ok(()),
         }
     }
 
-    /// Returns the numbers of the next messages.
-    fn read(&mut self, world: &mut World) -> Verdict<Vec<usize>> {
+    /// Fetches and checks the next messages. Returns their numbers.
+    fn fetch_next(&mut self, world: &mut MoveSimulation) -> CheckResult<Vec<usize>> {
         let (to, topic, queue) = self.address(world, &self.route);
-        let wanted = consume::FetchQueue::new(topic, queue, self.read_to, 0, 0, 0);
-        let response = world.ask(to, Opcode::Fetch, &[], |fbb| {
-            let queues = Some(fbb.create_vector(&[wanted]));
+        let target = consume::FetchQueue::new(topic, queue, self.read_to, 0, 0, 0);
+        let response = world.call(to, Opcode::Fetch, &[], |fbb| {
+            let queues = Some(fbb.create_vector(&[target]));
             consume::Fetch::create(fbb, &consume::FetchArgs { queues, ..Default::default() })
         })?;
         let (Some(response), mut numbers) = (response, Vec::new()) else { return Ok(Vec::new()) };
         for found in records(&response.1).flatten() {
-            let (id, offset) =
-                (u128::from_be_bytes(found.header.message_id), found.header.offset.get());
+            let id = u128::from_be_bytes(found.header.message_id);
+            let offset = found.header.offset.get();
             let number = id as u64 as usize;
             if id != self.message_id(number) || found.check_payload().is_err() {
-                return self.wrong(format!("offset {offset} has a message of another queue"));
+                return self
+                    .queue_violation(format!("offset {offset} has a message of another queue"));
             }
-            if matches!(self.sent[number].kind, Kind::Delayed(ms) | Kind::Half(Some(ms)) if ms > world.clock.now().wall_ms)
+            if matches!(self.sent[number].kind, SentMessageKind::Delayed(ms) | SentMessageKind::Half(Some(ms)) if ms > world.clock.now().wall_ms)
             {
-                return self.wrong(format!("early: message {number}"));
+                return self.queue_violation(format!("early: message {number}"));
             }
-            self.note(offset, number)?;
+            self.record_offset(offset, number)?;
             numbers.push(number);
         }
-        for found in response.read::<consume::FetchAnswer<'_>>()?.queues().into_iter().flatten() {
+        for found in response.table::<consume::FetchAnswer<'_>>()?.queues().into_iter().flatten() {
             self.read_to = self.read_to.max(found.next_offset()).max(found.min_offset());
         }
         Ok(numbers)
     }
 
-    fn consume(&mut self, world: &mut World) -> Verdict {
-        self.read(world)?;
+    fn consume(&mut self, world: &mut MoveSimulation) -> CheckResult {
+        self.fetch_next(world)?;
         let (to, topic, queue) = self.address(world, &self.route);
-        let (group, entry) =
-            (world.groups[to.0][0], consume::CommitEntry::new(topic, queue, self.read_to, 0, 0, 0));
-        let response = world.ask(to, Opcode::CommitOffsets, &[], |fbb| {
+        let group = world.groups[to.0][0];
+        let entry = consume::CommitEntry::new(topic, queue, self.read_to, 0, 0, 0);
+        let response = world.call(to, Opcode::CommitOffsets, &[], |fbb| {
             let entries = Some(fbb.create_vector(&[entry]));
             consume::CommitOffsets::create(
                 fbb,
@@ -293,7 +306,7 @@ impl Journal {
         })?;
         let Some(response) = response else { return Ok(()) };
         if response
-            .read::<consume::CommitOffsetsAnswer<'_>>()?
+            .table::<consume::CommitOffsetsAnswer<'_>>()?
             .entries()
             .into_iter()
             .flatten()
@@ -304,10 +317,10 @@ impl Journal {
         Ok(())
     }
 
-    fn pop(&mut self, world: &mut World) -> Verdict {
+    fn pop(&mut self, world: &mut MoveSimulation) -> CheckResult {
         let (to, topic, queue) = self.address(world, &self.route);
         let group = world.groups[to.0][1];
-        let response = world.ask(to, Opcode::Pop, &[], |fbb| {
+        let response = world.call(to, Opcode::Pop, &[], |fbb| {
             let queues = Some(fbb.create_vector(&[pop::PopQueue::new(queue, 0, 0)]));
             pop::Pop::create(
                 fbb,
@@ -322,45 +335,48 @@ impl Journal {
             )
         })?;
         let Some(response) = response else { return Ok(()) };
-        for popped in response.read::<pop::PopAnswer<'_>>()?.records().into_iter().flatten() {
+        for popped in response.table::<pop::PopAnswer<'_>>()?.records().into_iter().flatten() {
             if !self.popped.insert(popped.offset()) {
-                return self.wrong(format!("popped twice: offset {}", popped.offset()));
+                return self.queue_violation(format!("popped twice: offset {}", popped.offset()));
             }
             self.receipts.push((popped.offset(), popped.nonce()));
         }
         Ok(())
     }
 
-    fn acknowledge(&mut self, world: &mut World) -> Verdict {
+    fn acknowledge(&mut self, world: &mut MoveSimulation) -> CheckResult {
         if self.receipts.is_empty() {
             return Ok(());
         }
         let (offset, nonce) = self.receipts.swap_remove(world.random.index(self.receipts.len()));
         let (to, topic, queue) = self.address(world, &self.route);
         let group = world.groups[to.0][1];
-        let response = world.ask(to, Opcode::Ack, &[], |fbb| {
+        let response = world.call(to, Opcode::Ack, &[], |fbb| {
             let receipts =
                 Some(fbb.create_vector(&[pop::Receipt::new(topic, queue, offset, nonce)]));
             pop::Ack::create(fbb, &pop::AckArgs { group, receipts })
         })?;
         let Some(response) = response else { return Ok(()) };
         match response
-            .read::<pop::AckAnswer<'_>>()?
+            .table::<pop::AckAnswer<'_>>()?
             .statuses()
             .map(|it| Status::from_code(it.get(0)))
         {
             Some(Status::Ok) => {}
             Some(Status::NotReady) => self.receipts.push((offset, nonce)),
-            other => return self.wrong(format!("the receipt of offset {offset} gets {other:?}")),
+            other => {
+                return self
+                    .queue_violation(format!("the receipt of offset {offset} gets {other:?}"));
+            }
         }
         Ok(())
     }
 
-    /// Asks the earlier places first, as the client does.
-    fn recall(&mut self, world: &mut World) -> Verdict {
+    /// Recalls a delayed message, trying the earlier places first, as the client does.
+    fn recall(&mut self, world: &mut MoveSimulation) -> CheckResult {
         let number = world.random.index(self.sent.len() + 1);
-        let Some(&Sent {
-            kind: Kind::Delayed(due_ms),
+        let Some(&TrackedMessage {
+            kind: SentMessageKind::Delayed(due_ms),
             is_acknowledged: true,
             is_wanted: Some(true),
         }) = self.sent.get(number)
@@ -369,7 +385,8 @@ impl Journal {
         };
         self.sent[number].is_wanted = None;
         for place in &self.places {
-            let ((to, topic, queue), id) = (self.address(world, place), self.message_id(number));
+            let (to, topic, queue) = self.address(world, place);
+            let id = self.message_id(number);
             let args = timer::RecallArgs {
                 topic,
                 queue,
@@ -380,7 +397,7 @@ impl Journal {
                 moved: true,
             };
             if world
-                .ask(to, Opcode::Recall, &[], |fbb| timer::Recall::create(fbb, &args))?
+                .call(to, Opcode::Recall, &[], |fbb| timer::Recall::create(fbb, &args))?
                 .is_some()
             {
                 self.sent[number].is_wanted = Some(false);
@@ -390,15 +407,16 @@ impl Journal {
         Ok(())
     }
 
-    /// Ends a transaction that is open at one of the places. Returns whether there is certainly none.
-    fn end_transaction(&self, world: &mut World, at: usize) -> Verdict<bool> {
+    /// Resolves a transaction that is open at one of the places. Returns whether there is certainly
+    /// none.
+    fn resolve_transaction(&self, world: &mut MoveSimulation, at: usize) -> CheckResult<bool> {
         let (to, ..) = self.address(world, &self.places[at]);
-        let listed = world.ask(to, Opcode::ListTransactions, &[], |fbb| {
+        let listed = world.call(to, Opcode::ListTransactions, &[], |fbb| {
             transaction::ListTransactions::create(fbb, &Default::default())
         })?;
         let Some(listed) = listed else { return Ok(false) };
         let mut all = listed
-            .read::<transaction::ListTransactionsAnswer<'_>>()?
+            .table::<transaction::ListTransactionsAnswer<'_>>()?
             .transactions()
             .into_iter()
             .flatten();
@@ -407,8 +425,8 @@ impl Journal {
         else {
             return Ok(true);
         };
-        let is_wanted = self.sent[open.id_low() as usize].is_wanted == Some(true);
-        let outcome = if is_wanted {
+        let commits = self.sent[open.id_low() as usize].is_wanted == Some(true);
+        let outcome = if commits {
             transaction::Outcome::Committed
         } else {
             transaction::Outcome::RolledBack
@@ -420,47 +438,50 @@ impl Journal {
             following: None,
         };
         let shard = StoredId::from_number(open.transaction(), world.sets[to.0].shards).shard;
-        world.ask((to.0, shard), Opcode::EndTransaction, &[], |fbb| {
+        world.call((to.0, shard), Opcode::EndTransaction, &[], |fbb| {
             transaction::EndTransaction::create(fbb, &args)
         })?;
         Ok(false)
     }
 
     /// Reads the whole queue. Returns the number of acknowledged messages.
-    pub(super) fn audit(&mut self, world: &mut World) -> Verdict<u64> {
-        self.refresh(world)?;
-        let (mut all, mut before) = (Vec::new(), None);
+    pub(super) fn audit(&mut self, world: &mut MoveSimulation) -> CheckResult<u64> {
+        self.refresh_route(world)?;
+        let mut all = Vec::new();
+        let mut before = None;
         self.read_to = 0;
         while before.replace(self.read_to) != Some(self.read_to) {
-            all.extend(self.read(world)?);
+            all.extend(self.fetch_next(world)?);
         }
         if self.topic == PRICES {
             let last = |all: &mut dyn Iterator<Item = usize>| {
                 all.map(|it| (key_of(it), it)).collect::<BTreeMap<_, _>>()
             };
-            let (found, wanted) = (last(&mut all.into_iter()), last(&mut (0..self.sent.len())));
-            return if found == wanted {
+            let found = last(&mut all.into_iter());
+            let expected = last(&mut (0..self.sent.len()));
+            return if found == expected {
                 Ok(self.sent.len() as u64)
             } else {
-                self.wrong(format!("lost: the keys have {found:?}, not {wanted:?}"))
+                self.queue_violation(format!("lost: the keys have {found:?}, not {expected:?}"))
             };
         }
         for (number, sent) in self.sent.iter().enumerate() {
             match (all.iter().filter(|it| **it == number).count(), sent.is_wanted) {
                 (0, Some(true)) => {
-                    return self.wrong(format!("lost: message {number}, {:?}", sent.kind));
+                    return self
+                        .queue_violation(format!("lost: message {number}, {:?}", sent.kind));
                 }
                 (1.., Some(false)) | (2.., _) => {
-                    return self.wrong(format!("too often: message {number}, {sent:?}"));
+                    return self.queue_violation(format!("too often: message {number}, {sent:?}"));
                 }
                 _ => {}
             }
         }
-        all.retain(|it| self.sent[*it].kind == Kind::Plain);
+        all.retain(|it| self.sent[*it].kind == SentMessageKind::Plain);
         if all.is_sorted() {
             Ok(self.sent.len() as u64)
         } else {
-            self.wrong(format!("out of order: {all:?}"))
+            self.queue_violation(format!("out of order: {all:?}"))
         }
     }
 }

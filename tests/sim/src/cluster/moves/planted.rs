@@ -1,30 +1,31 @@
-//! Bugs that the world must notice. They are planted between the cores and their disks or network.
+//! Bugs that the simulation must detect. They are planted between the cores and their disks or
+//! network.
 
-use super::super::broker::whole;
-use super::super::wire::Call;
-use super::{World, request};
-use crate::Verdict;
+use super::super::broker::parse_frame;
+use super::super::transport::PendingPeerCall;
+use super::{MoveSimulation, encode_request};
+use crate::CheckResult;
 use crate::memory::SimBlock;
 use ringmq_core::Block;
 use ringmq_core::peer::{PeerMessage, TopicSize};
 use ringmq_schema::frame::read_table;
 use ringmq_schema::moves::{self as wire, Stage};
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::places::Place;
+use ringmq_schema::places::QueuePlace;
 use ringmq_schema::record::{FLAG_MOVED, HEADER_BYTES, records};
 use ringmq_schema::zerocopy::IntoBytes;
 use std::rc::Rc;
 
-/// A mistake in moves.
+/// A planted bug in queue moves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Bug {
+pub enum MoveBug {
     /// Replay takes the positions in imported messages for those of its own log.
     ForeignPositions,
     /// A queue that returns opens under its first number, with what was stored there.
     NumberUsedAgain,
     /// A send with a stale route reaches another queue of the broker.
     StaleRouteAccepted,
-    /// A target that has heard nothing opens its copy.
+    /// A target opens its copy of the queue when the source is silent.
     OpensOnTimeout,
     /// Each shard keeps an equal share of `retention_bytes`, whatever the others hold.
     EqualShardShares,
@@ -32,20 +33,20 @@ pub enum Bug {
     NoCheckBeforeGiven,
 }
 
-impl Bug {
-    /// All of them.
-    pub const ALL: [Bug; 6] = [
-        Bug::ForeignPositions,
-        Bug::NumberUsedAgain,
-        Bug::StaleRouteAccepted,
-        Bug::OpensOnTimeout,
-        Bug::EqualShardShares,
-        Bug::NoCheckBeforeGiven,
+impl MoveBug {
+    /// Every planted bug.
+    pub const ALL: [MoveBug; 6] = [
+        MoveBug::ForeignPositions,
+        MoveBug::NumberUsedAgain,
+        MoveBug::StaleRouteAccepted,
+        MoveBug::OpensOnTimeout,
+        MoveBug::EqualShardShares,
+        MoveBug::NoCheckBeforeGiven,
     ];
 }
 
-/// Removes the mark from the imported messages of a write unit.
-pub(super) fn unmark(block: &mut Rc<SimBlock>) {
+/// Clears `FLAG_MOVED` in the imported messages of a write unit.
+pub(super) fn clear_moved_flags(block: &mut Rc<SimBlock>) {
     let mut bytes = block.bytes().to_vec();
     for found in records(block.bytes()).flatten() {
         let mut header = *found.header;
@@ -53,27 +54,31 @@ pub(super) fn unmark(block: &mut Rc<SimBlock>) {
         header.seal();
         bytes[found.at..found.at + HEADER_BYTES].copy_from_slice(header.as_bytes());
     }
-    *block = Rc::new(SimBlock::holding(bytes));
+    *block = Rc::new(SimBlock::from_bytes(bytes));
 }
 
 /// Responds to a shard's sizes as if the other shard needed its whole share.
-pub(super) fn claim_share(message: &PeerMessage) -> Option<PeerMessage> {
+pub(super) fn claim_retention_share(message: &PeerMessage) -> Option<PeerMessage> {
     let PeerMessage::TopicSizes(sizes) = message else { return None };
     let full = sizes.iter().map(|size| TopicSize { bytes: u64::MAX, ..*size });
     Some(PeerMessage::TopicSizes(full.collect()))
 }
 
-impl World {
+impl MoveSimulation {
     /// While a queue is frozen, its target repeats its earlier profile.
-    pub(super) fn skip_last_check(&mut self, call: &Call, response: &mut Vec<u8>) -> Verdict {
-        if whole(&call.frame)?.header.opcode() != Some(Opcode::QueryProfile) {
+    pub(super) fn skip_last_check(
+        &mut self,
+        call: &PendingPeerCall,
+        response: &mut Vec<u8>,
+    ) -> CheckResult {
+        if parse_frame(&call.frame)?.header.opcode() != Some(Opcode::QueryProfile) {
             return Ok(());
         }
         let topics = self.sets.iter().flat_map(|it| it.announced.values());
         let is_switching = topics
             .flat_map(|it| it.settings.moves())
             .any(|it| it.stage == Stage::Frozen && *it.peer == *call.to);
-        let key = (self.index(&call.to), call.frame.clone());
+        let key = (self.set_index(&call.to), call.frame.clone());
         match self.profiles.get(&key) {
             Some(earlier) if is_switching => response.clone_from(earlier),
             _ => _ = self.profiles.insert(key, response.clone()),
@@ -81,17 +86,22 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn use_number_again(&self, call: &mut Call) -> Option<()> {
-        let frame =
-            whole(&call.frame).ok().filter(|it| it.header.opcode() == Some(Opcode::StepMove))?;
+    pub(super) fn reuse_queue_number(&self, call: &mut PendingPeerCall) -> Option<()> {
+        let frame = parse_frame(&call.frame)
+            .ok()
+            .filter(|it| it.header.opcode() == Some(Opcode::StepMove))?;
         let step = read_table::<wire::StepMove<'_>>(frame.table)
             .ok()
             .filter(|it| it.next() == Stage::Given)?;
-        let mut moves = self.sets[self.index(&call.to)].announced[step.topic()].settings.moves();
+        let mut moves =
+            self.sets[self.set_index(&call.to)].announced[step.topic()].settings.moves();
         let peer_number = moves.find(|it| it.id == step.id() && it.peer == it.name.0)?.name.1;
-        call.frame = request(Opcode::StepMove, 0, &[], |fbb| {
-            let (id, stage, round, next, end) =
-                (step.id(), step.stage(), step.round(), step.next(), step.end());
+        call.frame = encode_request(Opcode::StepMove, 0, &[], |fbb| {
+            let id = step.id();
+            let stage = step.stage();
+            let round = step.round();
+            let next = step.next();
+            let end = step.end();
             let topic = Some(fbb.create_string(step.topic()));
             wire::StepMove::create(
                 fbb,
@@ -102,19 +112,19 @@ impl World {
     }
 
     /// Opens the copies whose source is offline.
-    pub(super) fn open_on_timeout(&mut self, at: usize) -> Verdict {
+    pub(super) fn open_on_timeout(&mut self, at: usize) -> CheckResult {
         for (name, topic) in self.sets[at].announced.clone() {
-            let is_left = |it: &&ringmq_core::moves::Move| {
-                it.stage == Stage::Incoming && !self.sets[self.index(&it.peer)].is_online()
+            let is_orphaned = |it: &&ringmq_core::moves::QueueMove| {
+                it.stage == Stage::Incoming && !self.sets[self.set_index(&it.peer)].is_online()
             };
-            let Some(entry) = topic.settings.moves().find(is_left) else { continue };
-            let place = Place {
+            let Some(entry) = topic.settings.moves().find(is_orphaned) else { continue };
+            let place = QueuePlace {
                 generation: entry.generation,
                 host: self.sets[at].name.clone(),
                 number: entry.number,
             };
             let places = topic.settings.places().with_place(&entry.name, &place);
-            self.ask((at, 0), Opcode::AcceptMove, &[], |fbb| {
+            self.call((at, 0), Opcode::AcceptMove, &[], |fbb| {
                 let broker = Some(fbb.create_string(&entry.name.0));
                 let args = wire::MoveArgs {
                     broker,
@@ -123,11 +133,11 @@ impl World {
                     stage: Stage::Given,
                     ..Default::default()
                 };
-                let (topic, entry) =
-                    (Some(fbb.create_string(&name)), Some(wire::Move::create(fbb, &args)));
+                let topic = Some(fbb.create_string(&name));
+                let entry = Some(wire::Move::create(fbb, &args));
                 let args = wire::AcceptMoveArgs {
                     topic,
-                    life: super::LIFE,
+                    life: super::CREATION_STAMP,
                     places: places.write(fbb),
                     entry,
                 };

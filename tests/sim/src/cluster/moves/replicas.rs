@@ -1,46 +1,51 @@
 //! Stops the slave of a target while a queue switches, and checks that the switch waits for it.
 
-use super::super::broker::whole;
-use super::super::wire::Call;
-use super::World;
-use crate::{Verdict, violation};
+use super::super::broker::parse_frame;
+use super::super::transport::PendingPeerCall;
+use super::MoveSimulation;
+use crate::{CheckResult, violation};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::read_table;
 use ringmq_schema::move_terms::MoveRisk;
 use ringmq_schema::moves::{Import, ImportRun, MoveTerms, Stage, StepMove};
 use ringmq_schema::opcode::Opcode;
 
-impl World {
+impl MoveSimulation {
     /// The operator accepts a smaller replica set, but requires all of its replicas.
     pub(super) fn terms_for(&self, target: &str) -> Option<MoveTerms> {
-        let replicas = self.sets[self.index(target)].replicas();
+        let replicas = self.sets[self.set_index(target)].replicas();
         self.has_terms.then(|| MoveTerms::new(replicas, MoveRisk::Replication as u32))
     }
 
-    /// A mover's request has got this response.
-    pub(super) fn watch_replicas(&mut self, call: &Call, response: &[u8]) -> Verdict {
-        if whole(response)?.header.status() != Status::Ok {
+    /// Inspects a mover's successful request: tracks imports that the slave missed, and stage
+    /// changes.
+    pub(super) fn observe_mover_call(
+        &mut self,
+        call: &PendingPeerCall,
+        response: &[u8],
+    ) -> CheckResult {
+        if parse_frame(response)?.header.status() != Status::Ok {
             return Ok(());
         }
-        let frame = whole(&call.frame)?;
-        let at = self.index(&call.to);
+        let frame = parse_frame(&call.frame)?;
+        let at = self.set_index(&call.to);
         if frame.header.opcode() == Some(Opcode::ImportRun)
             && let Ok(import) = read_table::<ImportRun<'_>>(frame.table)
             && import.kind() != Import::Probe
-            && self.sets[at].lacks_slave()
+            && self.sets[at].is_slave_offline()
         {
             self.sets[at].unreplicated_moves.insert(import.id());
         }
         if frame.header.opcode() == Some(Opcode::StepMove)
             && let Ok(step) = read_table::<StepMove<'_>>(frame.table)
         {
-            return self.stepped(at, &step);
+            return self.handle_stage_change(at, &step);
         }
         Ok(())
     }
 
     /// Lets time pass until the master acknowledges without its slave.
-    fn stop_slave(&mut self, at: usize) -> Verdict {
+    fn stop_slave(&mut self, at: usize) -> CheckResult {
         if self.sets[at].replicas() == 1 {
             return Ok(());
         }
@@ -52,10 +57,10 @@ impl World {
         Ok(())
     }
 
-    fn stepped(&mut self, source: usize, step: &StepMove<'_>) -> Verdict {
+    fn handle_stage_change(&mut self, source: usize, step: &StepMove<'_>) -> CheckResult {
         let settings = &self.sets[source].announced[step.topic()].settings;
         let Some(entry) = settings.moves().find(|it| it.id == step.id()) else { return Ok(()) };
-        let at = self.index(&entry.peer);
+        let at = self.set_index(&entry.peer);
         let target = &self.sets[at];
         match step.next() {
             Stage::Releasing if self.has_faults && self.random.once_in(5) => self.stop_slave(at),

@@ -1,9 +1,10 @@
-//! Runs the histories of `ringmq_operators` on real shards, exchanges and movers, with skewed clocks,
-//! crashes between any two actions, and full disks.
+//! Runs the histories of `ringmq_operators` on real shards, metadata syncs and movers, with skewed
+//! clocks, crashes between any two actions, and full disks.
 //!
 //! The name server and the clients are models. There are no slaves, dead letters or older releases:
 //! those are left to the driver of real processes.
 
+mod control_plane;
 mod definitions;
 mod moves;
 mod node;
@@ -11,48 +12,47 @@ mod observer;
 mod planted;
 mod requests;
 mod routes;
-mod server;
 mod traffic;
 
-pub use planted::Bug;
+pub use planted::MetadataBug;
 
-use crate::clock::Clock;
+use crate::clock::SimClock;
 use crate::disk::CrashKind;
-use crate::random::Random;
-use node::{DELETION_GRACE_MS, Node};
-use requests::Fallible;
-use ringmq_core::exchange::BrokerListing;
+use crate::random::SeededRng;
+use node::{BrokerHost, DELETION_GRACE_MS};
+use requests::StepResult;
+use ringmq_core::metadata_sync::BrokerListing;
 use ringmq_operators::{
-    Broker, Driver, History, MessageNumber, Observation, Outcome, Rule, Setup, Status, Step,
-    Verdict, Violation,
+    ClusterDriver, ClusterObservation, ClusterSetup, HistoryBroker, HistoryRule, HistoryStep,
+    HistoryVerdict, HistoryViolation, MessageNumber, OperatorHistory, StepOutcome, StepStatus,
 };
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 const TICK_MS: u64 = 20;
-/// The most that a broker's clock differs from the operator's.
+/// Maximum difference between a broker's clock and the operator's.
 const SKEW_MS_MAX: u64 = 3_000;
 /// A broker that has not registered after this time never will.
-const START_MS_MAX: u64 = 20_000;
+const REGISTRATION_TIMEOUT_MS: u64 = 20_000;
 
-struct World {
-    random: Random,
-    setup: Setup,
+struct OperatorSimulation {
+    random: SeededRng,
+    setup: ClusterSetup,
     has_crashes: bool,
     /// The steps of the history that are yet to come. Those that heal the cluster meet no fault.
-    faulty_steps: Vec<Step>,
-    planted: planted::Planted,
-    /// Of operators and applications.
-    clock: Clock,
-    nodes: Vec<Node>,
+    faulty_steps: Vec<HistoryStep>,
+    planted: planted::MetadataBugInjector,
+    /// The clock of operators and applications.
+    clock: SimClock,
+    nodes: Vec<BrokerHost>,
     /// The messages that the current step reports.
-    reported: Vec<(MessageNumber, Option<Broker>)>,
+    reported: Vec<(MessageNumber, Option<HistoryBroker>)>,
 }
 
-/// The history of a seed.
-pub fn draw(seed: u64) -> History {
-    let mut random = Random::new(!seed);
-    let mut history = History::draw(seed);
-    history.setup = Setup {
+/// Generates the operator history of a seed.
+pub fn generate_history(seed: u64) -> OperatorHistory {
+    let mut random = SeededRng::new(!seed);
+    let mut history = OperatorHistory::from_seed(seed);
+    history.setup = ClusterSetup {
         replica_set: None,
         controller: false,
         clock_skew: random.percent(20),
@@ -63,85 +63,91 @@ pub fn draw(seed: u64) -> History {
 }
 
 /// Runs a history with the faults of a seed.
-pub fn run(history: &History, seed: u64, bug: Option<Bug>) -> Verdict {
-    let mut world = World::new(history, seed, bug);
-    let mut verdict = ringmq_operators::run(history, &mut world);
+pub fn run(history: &OperatorHistory, seed: u64, bug: Option<MetadataBug>) -> HistoryVerdict {
+    let mut world = OperatorSimulation::new(history, seed, bug);
+    let mut verdict = ringmq_operators::run_history(history, &mut world);
     if verdict.violations.is_empty()
-        && let Err(detail) = world.guarded(World::outlast_trash).flatten()
+        && let Err(detail) = world.catch_panic(OperatorSimulation::check_trash_expires).flatten()
     {
-        verdict.violations.push(Violation { rule: Rule::Undeleted, detail });
+        verdict.violations.push(HistoryViolation { rule: HistoryRule::Undeleted, detail });
     }
     verdict
 }
 
-impl Driver for World {
-    fn apply(&mut self, step: &Step) -> Outcome {
-        let status = self.guarded(|world| world.perform_with_faults(step));
-        let status = status.unwrap_or_else(Status::Crashed);
-        Outcome { status, messages: std::mem::take(&mut self.reported) }
+impl ClusterDriver for OperatorSimulation {
+    fn apply(&mut self, step: &HistoryStep) -> StepOutcome {
+        let status = self.catch_panic(|world| world.perform_with_faults(step));
+        let status = status.unwrap_or_else(StepStatus::Crashed);
+        StepOutcome { status, messages: std::mem::take(&mut self.reported) }
     }
 
-    fn observe(&mut self) -> Result<Observation, String> {
-        self.guarded(World::observation)?.map_err(|error| error.text)
+    fn observe(&mut self) -> Result<ClusterObservation, String> {
+        self.catch_panic(OperatorSimulation::observation)?.map_err(|error| error.text)
     }
 }
 
-impl World {
-    fn new(history: &History, seed: u64, bug: Option<Bug>) -> World {
-        let mut random = Random::new(seed).fork();
+impl OperatorSimulation {
+    fn new(history: &OperatorHistory, seed: u64, bug: Option<MetadataBug>) -> OperatorSimulation {
+        let mut random = SeededRng::new(seed).fork();
         let setup = history.setup.clone();
         let node = |(broker, shards)| {
             let skew_ms = random.below(2 * SKEW_MS_MAX) as i64 - SKEW_MS_MAX as i64;
-            let mut clock = Clock::new();
+            let mut clock = SimClock::new();
             clock.jump(if setup.clock_skew { skew_ms } else { 0 });
-            Node::new(Broker(broker), shards, clock, bug, &mut random)
+            BrokerHost::new(HistoryBroker(broker), shards, clock, bug, &mut random)
         };
-        World {
+        OperatorSimulation {
             nodes: (0..).zip(setup.shards).map(node).collect(),
             has_crashes: random.percent(40),
             random,
             setup,
             faulty_steps: history.steps.clone(),
-            planted: planted::Planted::new(bug),
-            clock: Clock::new(),
+            planted: planted::MetadataBugInjector::new(bug),
+            clock: SimClock::new(),
             reported: Vec::new(),
         }
     }
 
     /// Turns a panic of a shard or a disk into an error.
-    fn guarded<T>(&mut self, work: impl FnOnce(&mut World) -> T) -> Result<T, String> {
+    fn catch_panic<T>(
+        &mut self,
+        work: impl FnOnce(&mut OperatorSimulation) -> T,
+    ) -> Result<T, String> {
         catch_unwind(AssertUnwindSafe(|| work(self)))
             .map_err(|panic| crate::panic_text(panic.as_ref()).to_owned())
     }
 
-    fn perform_with_faults(&mut self, step: &Step) -> Status {
-        let crashes = |world: &World| world.nodes.iter().map(|it| it.crashes).sum::<u64>();
+    fn perform_with_faults(&mut self, step: &HistoryStep) -> StepStatus {
+        let crashes =
+            |world: &OperatorSimulation| world.nodes.iter().map(|it| it.crashes).sum::<u64>();
         let crashes_before = crashes(self);
         if let Some(index) = self.faulty_steps.iter().position(|it| it == step) {
             self.faulty_steps.remove(index);
             self.plan_fault(step);
         }
-        let status = self.perform(step).unwrap_or_else(|error| Status::Failed(error.text));
+        let status = self.perform_step(step).unwrap_or_else(|error| StepStatus::Failed(error.text));
         for node in &mut self.nodes {
             node.crashes_in = None;
-            node.set_full(false);
+            node.set_disk_full(false);
         }
         self.await_registrations();
         let pause_ms = self.random.between(1, 100);
         self.wait(pause_ms);
         // Without this, the step would count as having reached the broker while that restarted.
-        let needs_all = !step.objects().is_empty() && !matches!(step, Step::Rebalance { .. });
-        if status == Status::Done && needs_all && crashes(self) > crashes_before {
-            return Status::Failed("a broker has crashed".to_owned());
+        let needs_all =
+            !step.objects().is_empty() && !matches!(step, HistoryStep::Rebalance { .. });
+        if status == StepStatus::Done && needs_all && crashes(self) > crashes_before {
+            return StepStatus::Failed("a broker has crashed".to_owned());
         }
         status
     }
 
-    /// The oracle expects a broker that starts to read those that are online, so these stay healthy.
-    fn plan_fault(&mut self, step: &Step) {
-        let masters = self.masters();
+    /// May schedule a crash or a full disk for a step. While a broker starts, its peers stay
+    /// healthy, because the oracle expects it to sync from them.
+    fn plan_fault(&mut self, step: &HistoryStep) {
+        let masters = self.online_masters();
         let at = match step {
-            Step::Start { broker, .. } => usize::from(broker.0),
+            HistoryStep::Start { broker, .. } => usize::from(broker.0),
             _ if masters.is_empty() => return,
             _ => *self.random.pick(&masters),
         };
@@ -149,84 +155,96 @@ impl World {
             self.nodes[at].crashes_in = Some(self.random.skewed(1, 200));
         }
         if self.setup.full_disks && masters.contains(&at) && self.random.percent(25) {
-            self.nodes[at].set_full(true);
+            self.nodes[at].set_disk_full(true);
             self.wait(1_100);
         }
     }
 
-    fn perform(&mut self, step: &Step) -> Fallible<Status> {
-        let at = |broker: Broker| usize::from(broker.0);
+    fn perform_step(&mut self, step: &HistoryStep) -> StepResult<StepStatus> {
+        let at = |broker: HistoryBroker| usize::from(broker.0);
         match *step {
-            Step::Start { broker, .. } => {
-                self.nodes[at(broker)].is_wanted = true;
+            HistoryStep::Start { broker, .. } => {
+                self.nodes[at(broker)].should_run = true;
                 self.await_registrations();
             }
-            Step::Stop { broker, kill } => self.stop(at(broker), kill),
-            Step::Decommission(broker) => {
-                self.stop(at(broker), false);
-                self.forget(at(broker));
+            HistoryStep::Stop { broker, kill } => self.stop_broker(at(broker), kill),
+            HistoryStep::Decommission(broker) => {
+                self.stop_broker(at(broker), false);
+                self.forget_broker(at(broker));
             }
-            Step::Forget(broker) => self.forget(at(broker)),
-            Step::Backup(broker) => self.nodes[at(broker)].back_up(),
-            Step::Restore(broker) => self.nodes[at(broker)].restore(),
-            Step::RestartNameServers => self.nodes.iter_mut().for_each(Node::lose_name_server),
-            Step::Wait { ms } => self.wait(ms),
-            Step::Create { object, ref fields } => self.create(object, fields)?,
-            Step::Alter { object, ref fields, only_on } => {
+            HistoryStep::Forget(broker) => self.forget_broker(at(broker)),
+            HistoryStep::Backup(broker) => self.nodes[at(broker)].back_up(),
+            HistoryStep::Restore(broker) => self.nodes[at(broker)].restore(),
+            HistoryStep::RestartNameServers => {
+                self.nodes.iter_mut().for_each(BrokerHost::lose_name_server)
+            }
+            HistoryStep::Wait { ms } => self.wait(ms),
+            HistoryStep::Create { object, ref fields } => self.create(object, fields)?,
+            HistoryStep::Alter { object, ref fields, only_on } => {
                 self.alter(object, fields, only_on.map(at))?;
             }
-            Step::Delete { object, no_trash } => self.delete(object, no_trash)?,
-            Step::Purge(topic) => self.purge(topic)?,
-            Step::EmptyTrash(topic) => self.empty_trash(topic)?,
-            Step::Send(ref batch) => self.send(batch)?,
-            Step::Consume { group, topic, max, reject: false } => {
+            HistoryStep::Delete { object, no_trash } => self.delete(object, no_trash)?,
+            HistoryStep::Purge(topic) => self.purge(topic)?,
+            HistoryStep::EmptyTrash(topic) => self.empty_trash(topic)?,
+            HistoryStep::Send(ref batch) => self.send(batch)?,
+            HistoryStep::Consume { group, topic, max, reject: false } => {
                 self.consume(group, topic, max)?
             }
-            Step::Reset { group, topic, to_last } => self.reset(group, topic, to_last)?,
-            Step::DeleteOffsets { group, topic } => self.delete_offsets(group, topic)?,
-            Step::Commit => return self.end_transactions(true),
-            Step::Discard(ringmq_operators::Topic::Transaction) => {
-                return self.end_transactions(false);
+            HistoryStep::Reset { group, topic, to_last } => {
+                self.reset_offsets(group, topic, to_last)?
             }
-            Step::Fix(topic) => self.fix(topic)?,
-            Step::Grow(topic) => return self.grow(topic),
-            Step::Rebalance { topic, wait } => self.rebalance(topic, wait)?,
-            Step::Retire { broker, to, wait } => self.retire(at(broker), to.map(at), wait)?,
-            Step::CancelMoves => self.cancel_moves()?,
-            Step::Drain(broker) => self.drain(at(broker), true, false)?,
-            Step::Undrain(broker) => self.drain(at(broker), false, false)?,
-            _ => return Ok(Status::Skipped),
+            HistoryStep::DeleteOffsets { group, topic } => self.delete_offsets(group, topic)?,
+            HistoryStep::Commit => return self.resolve_transactions(true),
+            HistoryStep::Discard(ringmq_operators::HistoryTopic::Transaction) => {
+                return self.resolve_transactions(false);
+            }
+            HistoryStep::Fix(topic) => self.fix_layout(topic)?,
+            HistoryStep::Grow(topic) => return self.grow_topic(topic),
+            HistoryStep::Rebalance { topic, wait } => self.rebalance(topic, wait)?,
+            HistoryStep::Retire { broker, to, wait } => {
+                self.retire(at(broker), to.map(at), wait)?
+            }
+            HistoryStep::CancelMoves => self.cancel_moves()?,
+            HistoryStep::Drain(broker) => self.drain(at(broker), true, false)?,
+            HistoryStep::Undrain(broker) => self.drain(at(broker), false, false)?,
+            _ => return Ok(StepStatus::Skipped),
         }
-        Ok(Status::Done)
+        Ok(StepStatus::Done)
     }
 
-    fn stop(&mut self, at: usize, kill: bool) {
+    fn stop_broker(&mut self, at: usize, kill: bool) {
         let node = &mut self.nodes[at];
-        node.is_wanted = false;
+        node.should_run = false;
         if !kill {
             node.begin_stop();
         }
-        node.end(if kill { CrashKind::PowerLoss } else { CrashKind::Kill });
+        node.terminate(if kill { CrashKind::PowerLoss } else { CrashKind::Kill });
     }
 
-    fn forget(&mut self, at: usize) {
-        self.nodes[at].listed = None;
-        for server in self.nodes.iter().flat_map(|it| &it.server) {
+    fn forget_broker(&mut self, at: usize) {
+        self.nodes[at].registered_topics = None;
+        for server in self.nodes.iter().flat_map(|it| &it.control_plane) {
             server.peers().forget(&self.nodes[at].name);
         }
     }
 
     fn await_registrations(&mut self) {
-        let is_done = |world: &World| world.nodes.iter().all(|it| it.is_wanted == it.is_online());
-        assert!(self.wait_until(START_MS_MAX, is_done), "a broker does not register");
+        let is_done = |world: &OperatorSimulation| {
+            world.nodes.iter().all(|it| it.should_run == it.is_online())
+        };
+        assert!(self.wait_until(REGISTRATION_TIMEOUT_MS, is_done), "a broker does not register");
     }
 
     fn wait(&mut self, ms: u64) {
         (0..ms.div_ceil(TICK_MS)).for_each(|_| self.tick(TICK_MS));
     }
 
-    fn wait_until(&mut self, limit_ms: u64, mut is_done: impl FnMut(&World) -> bool) -> bool {
-        for _ in 0..limit_ms / TICK_MS {
+    fn wait_until(
+        &mut self,
+        timeout_ms: u64,
+        mut is_done: impl FnMut(&OperatorSimulation) -> bool,
+    ) -> bool {
+        for _ in 0..timeout_ms / TICK_MS {
             if is_done(self) {
                 return true;
             }
@@ -235,13 +253,13 @@ impl World {
         false
     }
 
-    /// Lets time pass, and the exchanges and movers send some requests.
+    /// Advances time, and lets the metadata syncs and movers send some requests.
     fn tick(&mut self, ms: u64) {
         self.clock.advance(self.clock.mono_us() + ms * 1000);
         for at in 0..self.nodes.len() {
             self.nodes[at].tick(self.clock.mono_us());
             if self.nodes[at].is_heartbeat_due() {
-                let listing = self.listing(at);
+                let listing = self.broker_listing(at);
                 self.nodes[at].heartbeat(&listing);
             }
         }
@@ -252,32 +270,33 @@ impl World {
                     break;
                 }
                 for mut call in calls {
-                    let to = self.index(&call.to);
+                    let to = self.node_index(&call.to);
                     let now_ms = self.clock.now().wall_ms;
-                    self.planted.rewrite(&mut call.frame, now_ms);
-                    self.nodes[to].request(call.shard, call.frame, call.response);
+                    self.planted.rewrite_request(&mut call.frame, now_ms);
+                    self.nodes[to].handle_request(call.shard, call.frame, call.response);
                 }
             }
         }
     }
 
     /// The other brokers, as the name server lists them.
-    fn listing(&self, at: usize) -> BrokerListing {
+    fn broker_listing(&self, at: usize) -> BrokerListing {
         let others = self.nodes.iter().filter(|it| it.name != self.nodes[at].name);
-        let entry = |it: &Node| (it.name.to_string(), it.is_online().then_some(it.started_us));
-        others.filter(|it| it.listed.is_some()).map(entry).collect()
+        let entry =
+            |it: &BrokerHost| (it.name.to_string(), it.is_online().then_some(it.started_us));
+        others.filter(|it| it.registered_topics.is_some()).map(entry).collect()
     }
 
-    fn index(&self, name: &str) -> usize {
+    fn node_index(&self, name: &str) -> usize {
         self.nodes.iter().position(|it| *it.name == *name).expect("only these brokers are named")
     }
 
-    fn masters(&self) -> Vec<usize> {
+    fn online_masters(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|at| self.nodes[*at].is_online()).collect()
     }
 
-    /// After the grace, the trash has only conflicts.
-    fn outlast_trash(&mut self) -> Result<(), String> {
+    /// Waits out the deletion grace period, and checks that only conflicts remain in the trash.
+    fn check_trash_expires(&mut self) -> Result<(), String> {
         self.tick(DELETION_GRACE_MS);
         self.wait(3_000);
         let mut entries = self.trash_entries().map_err(|error| error.text)?;

@@ -1,28 +1,29 @@
-//! Fixes and grows topics, and moves their queues. A plan chooses its targets at random.
+//! Fixes the layout of topics, grows them, and moves their queues. A plan chooses its targets at
+//! random.
 
-use super::World;
-use super::requests::{Fallible, fail};
-use super::routes::{Route, RoutedQueue};
+use super::OperatorSimulation;
+use super::requests::{StepResult, fail};
+use super::routes::{RoutedQueue, SimTopicRoute};
 use ringmq_core::Shard;
-use ringmq_operators::Topic;
+use ringmq_operators::HistoryTopic;
 use ringmq_schema::error::Status;
-use ringmq_schema::layout::{Layout, PERMISSION_FIXED};
+use ringmq_schema::layout::{PERMISSION_FIXED, TopicLayout};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::{admin, moves};
 
 /// How long an operator waits for moves, or for peers to drop a retired broker.
-const PATIENCE_MS: u64 = 20_000;
+const WAIT_TIMEOUT_MS: u64 = 20_000;
 
-impl World {
-    pub(super) fn fix(&mut self, topic: Topic) -> Fallible {
-        let agrees = |world: &World, route: Route| {
+impl OperatorSimulation {
+    pub(super) fn fix_layout(&mut self, topic: HistoryTopic) -> StepResult {
+        let agrees = |world: &OperatorSimulation, route: SimTopicRoute| {
             let mut layouts = route
                 .masters
                 .iter()
                 .map(|at| &world.nodes[*at].topics[&topic.to_string()].settings.layout);
             layouts.all(|it| it.is_some() == route.layout.is_some())
         };
-        if !self.wait_until(PATIENCE_MS, |world| {
+        if !self.wait_until(WAIT_TIMEOUT_MS, |world| {
             world.route(topic).ok().is_none_or(|it| agrees(world, it))
         }) {
             return fail("it is fixed on only some brokers");
@@ -31,18 +32,25 @@ impl World {
         match route.layout {
             Some(_) => Ok(()),
             None if route.has_offline => fail("a broker of the topic is offline"),
-            None if route.hosts().is_empty() => self.fix_on(topic, &route.masters, &route.masters),
-            None => self.fix_on(topic, &route.hosts(), &route.masters),
+            None if route.hosts().is_empty() => {
+                self.fix_layout_on(topic, &route.masters, &route.masters)
+            }
+            None => self.fix_layout_on(topic, &route.hosts(), &route.masters),
         }
     }
 
     /// Gives `brokers` a layout of the queues that `hosts` have.
-    pub(super) fn fix_on(&mut self, topic: Topic, hosts: &[usize], brokers: &[usize]) -> Fallible {
+    pub(super) fn fix_layout_on(
+        &mut self,
+        topic: HistoryTopic,
+        hosts: &[usize],
+        brokers: &[usize],
+    ) -> StepResult {
         let counts = hosts.iter().map(|at| &self.nodes[*at]).filter_map(|node| {
             Some((node.name.clone(), node.topics.get(&topic.to_string())?.settings.write_queues))
         });
-        let layout = Layout::new(counts.collect()).or_else(|error| fail(error.to_string()))?;
-        let sent = self.ask_all(brokers, Opcode::AlterTopic, Status::Ok, |fbb| {
+        let layout = TopicLayout::new(counts.collect()).or_else(|error| fail(error.to_string()))?;
+        let sent = self.broadcast_change(brokers, Opcode::AlterTopic, Status::Ok, |fbb| {
             let args = admin::TopicArgs {
                 name: Some(fbb.create_string(&topic.to_string())),
                 layout: Some(fbb.create_vector(&layout.to_bytes())),
@@ -55,16 +63,21 @@ impl World {
         sent.map(drop)
     }
 
-    pub(super) fn grow(&mut self, topic: Topic) -> Fallible<ringmq_operators::Status> {
+    pub(super) fn grow_topic(
+        &mut self,
+        topic: HistoryTopic,
+    ) -> StepResult<ringmq_operators::StepStatus> {
         let route = self.route(topic)?;
         let online = route.queues.iter().filter(|it| it.is_writable).count() as u32;
-        let is_online = |it: &&Layout| it.brokers().iter().map(|it| it.1).sum::<u32>() == online;
-        let Some(layout) = route.layout.as_ref().filter(is_online).filter(|_| topic != Topic::Fifo)
+        let is_online =
+            |it: &&TopicLayout| it.brokers().iter().map(|it| it.1).sum::<u32>() == online;
+        let Some(layout) =
+            route.layout.as_ref().filter(is_online).filter(|_| topic != HistoryTopic::Fifo)
         else {
-            return Ok(ringmq_operators::Status::Skipped);
+            return Ok(ringmq_operators::StepStatus::Skipped);
         };
         for opens in [false, true] {
-            self.ask_all(&route.hosts(), Opcode::GrowTopic, Status::Ok, |fbb| {
+            self.broadcast_change(&route.hosts(), Opcode::GrowTopic, Status::Ok, |fbb| {
                 let topic = Some(fbb.create_string(&topic.to_string()));
                 let layout = Some(fbb.create_vector(&layout.to_bytes()));
                 moves::GrowTopic::create(
@@ -73,67 +86,70 @@ impl World {
                 )
             })?;
         }
-        Ok(ringmq_operators::Status::Done)
+        Ok(ringmq_operators::StepStatus::Done)
     }
 
-    pub(super) fn drain(&mut self, at: usize, drained: bool, retired: bool) -> Fallible {
+    pub(super) fn drain(&mut self, at: usize, drained: bool, retired: bool) -> StepResult {
         let args = admin::DrainBrokerArgs { drained, retired };
-        self.ask((at, 0), Opcode::DrainBroker, |fbb| admin::DrainBroker::create(fbb, &args))
+        self.request((at, 0), Opcode::DrainBroker, |fbb| admin::DrainBroker::create(fbb, &args))
             .map(drop)
     }
 
-    pub(super) fn rebalance(&mut self, topic: Topic, waits: bool) -> Fallible {
+    pub(super) fn rebalance(&mut self, topic: HistoryTopic, waits: bool) -> StepResult {
         self.check_all_online()?;
-        let targets = self.targets(|_| true)?;
-        self.fix(topic)?;
+        let targets = self.move_targets(|_| true)?;
+        self.fix_layout(topic)?;
         for queue in self.route(topic)?.queues {
             self.begin_move(topic, &queue, &targets)?;
         }
         if waits { self.await_moves() } else { Ok(()) }
     }
 
-    pub(super) fn retire(&mut self, at: usize, to: Option<usize>, waits: bool) -> Fallible {
-        let targets = self.targets(|it| it != at && to.is_none_or(|to| to == it))?;
+    pub(super) fn retire(&mut self, at: usize, to: Option<usize>, waits: bool) -> StepResult {
+        let targets = self.move_targets(|it| it != at && to.is_none_or(|to| to == it))?;
         let topics = self.nodes.iter().flat_map(|it| it.topics.values());
         let name = self.nodes[at].name.clone();
         if topics.flat_map(|it| it.settings.moves()).any(|it| it.is_outgoing() && it.peer == name) {
             return fail("queues are moving to it");
         }
-        let leaving = self.leaving(at)?;
+        let leaving = self.queues_to_evacuate(at)?;
         if !leaving.is_empty() {
             self.check_all_online()?;
         }
-        leaving.iter().try_for_each(|(topic, _)| self.fix(*topic))?;
+        leaving.iter().try_for_each(|(topic, _)| self.fix_layout(*topic))?;
         self.drain(at, true, false)?;
         leaving.iter().try_for_each(|(topic, queue)| self.begin_move(*topic, queue, &targets))?;
         if !waits {
             return Ok(());
         }
         self.await_moves()?;
-        let is_emptied = |world: &World| {
-            world.nodes[at].is_online() && world.nodes[at].shards.iter().all(Shard::is_emptied)
+        let is_emptied = |world: &OperatorSimulation| {
+            world.nodes[at].is_online()
+                && world.nodes[at].shards.iter().all(Shard::is_drain_complete)
         };
-        if !self.wait_until(PATIENCE_MS, is_emptied) || !self.leaving(at)?.is_empty() {
+        if !self.wait_until(WAIT_TIMEOUT_MS, is_emptied) || !self.queues_to_evacuate(at)?.is_empty()
+        {
             return fail("it is not empty");
         }
         self.drain(at, true, true)?;
-        let is_dropped = self.wait_until(PATIENCE_MS, |world| {
-            let mut servers = world.nodes.iter().filter(|it| it.is_wanted).map(|it| &it.server);
+        let is_dropped = self.wait_until(WAIT_TIMEOUT_MS, |world| {
+            let mut servers =
+                world.nodes.iter().filter(|it| it.should_run).map(|it| &it.control_plane);
             servers.all(|it| it.as_ref().is_some_and(|it| !it.peers().names().contains(&*name)))
         });
         if is_dropped { Ok(()) } else { fail("a peer has not read its definitions") }
     }
 
     /// The queues that a retirement moves. An empty topic that another broker has stays behind.
-    fn leaving(&mut self, at: usize) -> Fallible<Vec<(Topic, RoutedQueue)>> {
+    fn queues_to_evacuate(&mut self, at: usize) -> StepResult<Vec<(HistoryTopic, RoutedQueue)>> {
         let mut leaving = Vec::new();
-        for topic in Topic::ALL {
+        for topic in HistoryTopic::ALL {
             let Ok(route) = self.route(topic) else { continue };
             let mut is_needed = route.layout.is_some()
                 || route.hosts().iter().all(|host| *host == at)
-                || !self.pending(topic)?.is_empty();
+                || !self.pending_messages(topic)?.is_empty();
             for queue in &route.queues {
-                is_needed |= !self.bounds(queue)?.is_empty();
+                is_needed |= !self.offset_range(queue)?.is_empty();
             }
             let queues = route.queues.into_iter().filter(|it| is_needed && it.shard.0 == at);
             leaving.extend(queues.map(|queue| (topic, queue)));
@@ -141,27 +157,34 @@ impl World {
         Ok(leaving)
     }
 
-    fn check_all_online(&self) -> Fallible {
-        match self.nodes.iter().find(|it| it.listed.is_some() && !it.is_online()) {
+    fn check_all_online(&self) -> StepResult {
+        match self.nodes.iter().find(|it| it.registered_topics.is_some() && !it.is_online()) {
             Some(node) => fail(format!("{} is offline", node.name)),
             None => Ok(()),
         }
     }
 
-    fn targets(&self, is_named: impl Fn(usize) -> bool) -> Fallible<Vec<usize>> {
-        let mut targets = self.masters();
+    fn move_targets(&self, is_named: impl Fn(usize) -> bool) -> StepResult<Vec<usize>> {
+        let mut targets = self.online_masters();
         targets.retain(|at| is_named(*at) && !self.nodes[*at].is_drained());
         if targets.is_empty() { fail("no broker can take queues") } else { Ok(targets) }
     }
 
-    fn begin_move(&mut self, topic: Topic, queue: &RoutedQueue, targets: &[usize]) -> Fallible {
-        let (from, to, topic) = (queue.shard.0, *self.random.pick(targets), topic.to_string());
+    fn begin_move(
+        &mut self,
+        topic: HistoryTopic,
+        queue: &RoutedQueue,
+        targets: &[usize],
+    ) -> StepResult {
+        let from = queue.shard.0;
+        let to = *self.random.pick(targets);
+        let topic = topic.to_string();
         let settings = self.nodes[from].topics.get(&topic).map(|it| &it.settings);
         if from == to || settings.is_some_and(|it| it.moves().any(|it| it.name == queue.name)) {
             return Ok(());
         }
         let peer = self.nodes[to].name.clone();
-        let begun = self.ask((from, 0), Opcode::BeginMoves, |fbb| {
+        let begun = self.request((from, 0), Opcode::BeginMoves, |fbb| {
             let entry = moves::MoveArgs {
                 broker: Some(fbb.create_string(&queue.name.0)),
                 queue: queue.name.1,
@@ -169,39 +192,42 @@ impl World {
                 ..Default::default()
             };
             let entry = moves::Move::create(fbb, &entry);
-            let (topic, moves) =
-                (Some(fbb.create_string(&topic)), Some(fbb.create_vector(&[entry])));
+            let topic = Some(fbb.create_string(&topic));
+            let moves = Some(fbb.create_vector(&[entry]));
             moves::BeginMoves::create(fbb, &moves::BeginMovesArgs { topic, moves, terms: None })
         });
         begun.map(drop)
     }
 
-    fn await_moves(&mut self) -> Fallible {
-        let have_ended = self.wait_until(PATIENCE_MS, |world| {
+    fn await_moves(&mut self) -> StepResult {
+        let have_ended = self.wait_until(WAIT_TIMEOUT_MS, |world| {
             world.nodes.iter().all(|node| {
                 let mut moves = node.topics.values().flat_map(|it| it.settings.moves());
-                node.is_wanted == node.is_online() && !moves.any(|it| it.is_outgoing())
+                node.should_run == node.is_online() && !moves.any(|it| it.is_outgoing())
             })
         });
-        if have_ended { Ok(()) } else { fail(self.open_moves().join("; ")) }
+        if have_ended { Ok(()) } else { fail(self.describe_unfinished_moves().join("; ")) }
     }
 
-    pub(super) fn open_moves(&self) -> Vec<String> {
+    pub(super) fn describe_unfinished_moves(&self) -> Vec<String> {
         let mut open = Vec::new();
-        for (node, server) in self.nodes.iter().filter_map(|it| Some((it, it.server.as_ref()?))) {
+        for (node, server) in
+            self.nodes.iter().filter_map(|it| Some((it, it.control_plane.as_ref()?)))
+        {
             let moves = node.topics.values().flat_map(|it| it.settings.moves());
             open.extend(moves.filter(|it| it.is_outgoing()).map(|it| {
-                let (from, why) = (&node.name, server.move_failure.borrow());
-                format!("{:?} from {from} to {} is {:?}: {why}", it.name, it.peer, it.stage)
+                let from = &node.name;
+                let reason = server.move_failure.borrow();
+                format!("{:?} from {from} to {} is {:?}: {reason}", it.name, it.peer, it.stage)
             }));
         }
         open
     }
 
-    pub(super) fn cancel_moves(&mut self) -> Fallible {
-        for at in self.masters() {
+    pub(super) fn cancel_moves(&mut self) -> StepResult {
+        for at in self.online_masters() {
             for topic in self.nodes[at].topics.clone().into_keys() {
-                self.ask((at, 0), Opcode::CancelMoves, |fbb| {
+                self.request((at, 0), Opcode::CancelMoves, |fbb| {
                     let topic = Some(fbb.create_string(&topic));
                     moves::CancelMoves::create(fbb, &moves::CancelMovesArgs { topic })
                 })?;

@@ -1,88 +1,89 @@
-//! A host with one broker. Its disks finish at once, its shards run in random order, and it can crash
-//! between any two of their actions. It restarts for as long as it is wanted.
+//! A host with one broker. Its disks finish at once, its shards run in random order, and it can
+//! crash between any two of their actions. It restarts as long as `should_run` is set.
 
-use super::super::broker::{carry_out, whole};
-use super::super::wire::{Call, ResponseSlot};
-use super::planted::{self, Bug};
-use super::server::Server;
-use crate::clock::Clock;
-use crate::disk::{CrashKind, Device, Disk, Fill};
+use super::super::broker::{execute_disk_action, parse_frame};
+use super::super::transport::{PendingPeerCall, ResponseSlot};
+use super::control_plane::SimControlPlane;
+use super::planted::{self, MetadataBug};
+use crate::clock::SimClock;
+use crate::disk::{CrashKind, DeviceProfile, SegmentFill, SimDisk};
 use crate::memory::{SimBlock, SimMemory};
-use crate::random::Random;
-use crate::world::recovery::Files;
-use ringmq_core::exchange::{BrokerListing, add_peer_response};
+use crate::random::SeededRng;
+use crate::world::recovery::SimLogFiles;
+use ringmq_core::interface::{Action, Input, Outbox};
+use ringmq_core::metadata_sync::{BrokerListing, add_peer_response};
 use ringmq_core::route::TopicChange;
-use ringmq_core::seam::{Action, Input, Outbox};
 use ringmq_core::{Shard, ShardConfig};
-use ringmq_operators::Broker;
+use ringmq_operators::HistoryBroker;
 use ringmq_schema::admin::PeerName;
 use ringmq_schema::frame::{ANY_SHARD, read_table};
 use ringmq_schema::opcode::Opcode;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// Longer than any history.
+/// The deletion grace period, which is longer than any history.
 pub(super) const DELETION_GRACE_MS: u64 = 1_800_000;
 const SECOND_US: u64 = 1_000_000;
 
-pub(super) type Topics = BTreeMap<String, TopicChange>;
+pub(super) type TopicsByName = BTreeMap<String, TopicChange>;
 
 #[derive(Clone)]
-pub(super) struct DataDirectory {
-    pub(super) disks: Vec<Disk>,
+pub(super) struct SimDataDirectory {
+    pub(super) disks: Vec<SimDisk>,
     config: ShardConfig,
     peers: BTreeSet<String>,
     removed: BTreeSet<String>,
 }
 
-enum Event {
+enum HostEvent {
     Input(Input<'static, SimBlock>),
     Request(u64, Vec<u8>),
 }
 
-pub(super) struct Node {
+pub(super) struct BrokerHost {
     pub(super) name: Arc<str>,
-    pub(super) directory: DataDirectory,
-    backup: Option<DataDirectory>,
-    clock: Clock,
-    random: Random,
-    bug: Option<Bug>,
-    pub(super) is_wanted: bool,
-    is_full: bool,
-    /// It crashes after this many actions.
+    pub(super) directory: SimDataDirectory,
+    backup: Option<SimDataDirectory>,
+    clock: SimClock,
+    random: SeededRng,
+    bug: Option<MetadataBug>,
+    pub(super) should_run: bool,
+    is_disk_full: bool,
+    /// Actions left until the broker crashes.
     pub(super) crashes_in: Option<u64>,
     pub(super) crashes: u64,
-    /// Its topics at the name server, if that knows it.
-    pub(super) listed: Option<Topics>,
+    /// The broker's topics at the name server, if the name server knows the broker.
+    pub(super) registered_topics: Option<TopicsByName>,
 
     pub(super) started_us: u64,
-    pub(super) server: Option<Server>,
+    pub(super) control_plane: Option<SimControlPlane>,
     pub(super) shards: Vec<Shard<SimMemory>>,
-    pub(super) topics: Topics,
-    /// For each shard.
-    events: Vec<VecDeque<Event>>,
-    /// Each request has its own connection.
-    waiting: BTreeMap<u64, ResponseSlot>,
+    pub(super) topics: TopicsByName,
+    /// Pending events of each shard.
+    events: Vec<VecDeque<HostEvent>>,
+    /// Pending responses by connection. Each request has its own connection.
+    pending_responses: BTreeMap<u64, ResponseSlot>,
     last_connection: u64,
-    /// The second, and whether the broker was starting and caught up, when the shards were last told.
-    told: Option<(u64, bool, bool)>,
+    /// The last catch-up status sent to the shards: its second, and whether the broker was starting
+    /// and caught up.
+    last_catch_up: Option<(u64, bool, bool)>,
 }
 
-impl Node {
+impl BrokerHost {
     pub(super) fn new(
-        broker: Broker,
+        broker: HistoryBroker,
         shards: u16,
-        clock: Clock,
-        bug: Option<Bug>,
-        random: &mut Random,
-    ) -> Node {
+        clock: SimClock,
+        bug: Option<MetadataBug>,
+        random: &mut SeededRng,
+    ) -> BrokerHost {
         let segment_bytes = *random.pick(&[128 << 10, 256 << 10]);
         let config = ShardConfig {
             broker: broker.to_string(),
             segment_bytes,
             first_segment_bytes: 64 << 10,
             snapshot_bytes: segment_bytes,
-            snapshot_pause_ms: 500,
+            snapshot_interval_ms: 500,
             unit_bytes: 32 << 10,
             small_unit_bytes: 8 << 10,
             tail_cache_bytes: *random.pick(&[8 << 10, 1 << 20]),
@@ -90,14 +91,20 @@ impl Node {
             scrub_rate: 0,
             clock_hold_ms: 0,
             deletion_grace_ms: planted::deletion_grace_ms(bug),
-            ..ShardConfig::new(0, shards, random.number() | 1)
+            ..ShardConfig::new(0, shards, random.next_u64() | 1)
         };
         let fua = random.percent(50);
-        let device = Device { fua, sector: 4096, fill: Fill::Zeros, capacity: None, watermark: 0 };
-        let disks = (0..shards).map(|_| Disk::new(device, random.fork())).collect();
-        Node {
+        let device = DeviceProfile {
+            fua,
+            sector: 4096,
+            fill: SegmentFill::Zeros,
+            capacity: None,
+            watermark: 0,
+        };
+        let disks = (0..shards).map(|_| SimDisk::new(device, random.fork())).collect();
+        BrokerHost {
             name: broker.to_string().into(),
-            directory: DataDirectory {
+            directory: SimDataDirectory {
                 disks,
                 config,
                 peers: BTreeSet::new(),
@@ -107,19 +114,19 @@ impl Node {
             clock,
             random: random.fork(),
             bug,
-            is_wanted: false,
-            is_full: false,
+            should_run: false,
+            is_disk_full: false,
             crashes_in: None,
             crashes: 0,
-            listed: None,
+            registered_topics: None,
             started_us: 0,
-            server: None,
+            control_plane: None,
             shards: Vec::new(),
-            topics: Topics::new(),
+            topics: TopicsByName::new(),
             events: Vec::new(),
-            waiting: BTreeMap::new(),
+            pending_responses: BTreeMap::new(),
             last_connection: 0,
-            told: None,
+            last_catch_up: None,
         }
     }
 
@@ -128,55 +135,57 @@ impl Node {
     }
 
     pub(super) fn is_online(&self) -> bool {
-        self.server.as_ref().is_some_and(|it| it.is_registered)
+        self.control_plane.as_ref().is_some_and(|it| it.is_registered)
     }
 
     pub(super) fn is_drained(&self) -> bool {
-        self.shards.iter().any(|it| it.figures().drained)
+        self.shards.iter().any(|it| it.metrics().drained)
     }
 
     fn start(&mut self) {
         self.started_us = self.clock.mono_us();
-        let server = Server::new(&self.name, &self.directory.peers, self.started_us);
-        server.peers().learn_removed(self.directory.removed.iter().map(String::as_str));
-        self.server = Some(server);
+        let server = SimControlPlane::new(&self.name, &self.directory.peers, self.started_us);
+        server.peers().merge_removed(self.directory.removed.iter().map(String::as_str));
+        self.control_plane = Some(server);
         self.directory.config.rates = Arc::default();
         let mut opened = Vec::new();
         for (shard, disk) in (0..).zip(&mut self.directory.disks) {
             let mut config = ShardConfig { shard, ..self.directory.config.clone() };
-            config.replication.epoch_id = self.random.number() | 1;
-            let (mut files, mut out) = (Files::new(disk, None), Outbox::default());
+            config.replication.epoch_id = self.random.next_u64() | 1;
+            let mut files = SimLogFiles::new(disk, None);
+            let mut out = Outbox::default();
             let shard = Shard::open(config, SimMemory, &mut files, self.clock.now(), &mut out);
             self.shards.push(shard.expect("the broker starts"));
             self.events.push(VecDeque::new());
             opened.push(out);
         }
-        self.tell_catch_up();
-        opened.into_iter().enumerate().for_each(|(shard, out)| self.act(shard, out));
-        self.settle();
+        self.notify_catch_up();
+        opened.into_iter().enumerate().for_each(|(shard, out)| self.execute_actions(shard, out));
+        self.run_until_idle();
         planted::after_start(self.bug, self);
     }
 
     pub(super) fn begin_stop(&mut self) {
-        self.tell(|| Input::Stop);
-        self.settle();
+        self.broadcast(|| Input::Stop);
+        self.run_until_idle();
     }
 
     /// Ends the process.
-    pub(super) fn end(&mut self, kind: CrashKind) {
+    pub(super) fn terminate(&mut self, kind: CrashKind) {
         self.store_peers();
-        (self.server, self.told, self.crashes_in, self.is_full) = (None, None, None, false);
+        (self.control_plane, self.last_catch_up, self.crashes_in, self.is_disk_full) =
+            (None, None, None, false);
         self.shards.clear();
         self.events.clear();
         self.topics.clear();
-        for slot in std::mem::take(&mut self.waiting).into_values() {
+        for slot in std::mem::take(&mut self.pending_responses).into_values() {
             slot.set(Some(Err(format!("the connection to {} broke", self.name))));
         }
         self.directory.disks.iter_mut().for_each(|disk| disk.crash(kind));
     }
 
     fn store_peers(&mut self) {
-        if let Some(server) = &self.server {
+        if let Some(server) = &self.control_plane {
             self.directory.peers = server.peers().names();
             self.directory.removed.clone_from(server.peers().removed());
         }
@@ -194,143 +203,149 @@ impl Node {
         self.directory = self.backup.take().expect("a restore has a backup");
     }
 
-    /// Other files take the disks below their minimum free space, or are removed.
-    pub(super) fn set_full(&mut self, is_full: bool) {
-        if std::mem::replace(&mut self.is_full, is_full) != is_full {
-            self.tell(|| Input::DiskHasRoom(!is_full));
+    /// Simulates other files taking the disks below their minimum free space, or being removed.
+    pub(super) fn set_disk_full(&mut self, is_full: bool) {
+        if std::mem::replace(&mut self.is_disk_full, is_full) != is_full {
+            self.broadcast(|| Input::DiskHasSpace(!is_full));
         }
     }
 
     pub(super) fn lose_name_server(&mut self) {
-        self.listed = None;
-        if let Some(server) = &mut self.server {
+        self.registered_topics = None;
+        if let Some(server) = &mut self.control_plane {
             server.is_registered = false;
-            server.peers().unregistered(self.clock.mono_us());
+            server.peers().on_unregistered(self.clock.mono_us());
         }
     }
 
     pub(super) fn is_heartbeat_due(&self) -> bool {
-        self.server.as_ref().is_some_and(|it| it.is_heartbeat_due(self.clock.mono_us()))
+        self.control_plane.as_ref().is_some_and(|it| it.is_heartbeat_due(self.clock.mono_us()))
             && self.shards.iter().all(Shard::is_ready)
     }
 
     pub(super) fn heartbeat(&mut self, listing: &BrokerListing) {
-        self.server.iter_mut().for_each(|it| it.heartbeat(listing, self.clock.mono_us()));
-        self.announce();
+        self.control_plane.iter_mut().for_each(|it| it.heartbeat(listing, self.clock.mono_us()));
+        self.register_topics();
     }
 
-    fn announce(&mut self) {
+    fn register_topics(&mut self) {
         if self.is_online() {
-            self.listed = Some(self.topics.clone());
+            self.registered_topics = Some(self.topics.clone());
         }
     }
 
-    /// Returns the requests of its exchange and its movers.
-    pub(super) fn poll(&mut self) -> Vec<Call> {
-        let Some(server) = &mut self.server else { return Vec::new() };
+    /// Returns the requests of the broker's metadata sync and movers.
+    pub(super) fn poll(&mut self) -> Vec<PendingPeerCall> {
+        let Some(server) = &mut self.control_plane else { return Vec::new() };
         server.poll(&self.name, &self.topics, self.clock.mono_us())
     }
 
     pub(super) fn tick(&mut self, now_us: u64) {
         self.clock.advance(now_us);
-        if self.is_wanted && self.server.is_none() {
+        if self.should_run && self.control_plane.is_none() {
             self.start();
         }
-        let is_told = self.tell_catch_up();
+        let was_notified = self.notify_catch_up();
         for (shard, events) in self.shards.iter().zip(&mut self.events) {
-            if is_told || shard.next_wake().is_some_and(|us| us <= now_us) {
-                events.push_back(Event::Input(Input::Tick));
+            if was_notified || shard.next_wake().is_some_and(|us| us <= now_us) {
+                events.push_back(HostEvent::Input(Input::Tick));
             }
         }
-        self.settle();
+        self.run_until_idle();
     }
 
-    fn tell_catch_up(&mut self) -> bool {
-        let Some(server) = &self.server else { return false };
+    fn notify_catch_up(&mut self) -> bool {
+        let Some(server) = &self.control_plane else { return false };
         let now_us = self.clock.mono_us();
-        let news = planted::catch_up(self.bug, server, now_us);
-        let state = (now_us / SECOND_US, news.is_starting, news.lease_us > 0);
-        let is_news = self.told.replace(state) != Some(state);
-        if is_news {
-            self.tell(|| Input::CatchUp(news));
+        let status = planted::catch_up(self.bug, server, now_us);
+        let state = (now_us / SECOND_US, status.is_starting, status.lease_us > 0);
+        let has_changed = self.last_catch_up.replace(state) != Some(state);
+        if has_changed {
+            self.broadcast(|| Input::CatchUp(status));
         }
-        is_news
+        has_changed
     }
 
-    fn tell(&mut self, input: impl Fn() -> Input<'static, SimBlock>) {
-        self.events.iter_mut().for_each(|events| events.push_back(Event::Input(input())));
+    fn broadcast(&mut self, input: impl Fn() -> Input<'static, SimBlock>) {
+        self.events.iter_mut().for_each(|events| events.push_back(HostEvent::Input(input())));
     }
 
-    pub(super) fn request(&mut self, shard: u16, bytes: Vec<u8>, response: ResponseSlot) {
-        let Some(server) = &self.server else {
+    pub(super) fn handle_request(&mut self, shard: u16, bytes: Vec<u8>, response: ResponseSlot) {
+        let Some(server) = &self.control_plane else {
             return response.set(Some(Err(format!("{} is offline", self.name))));
         };
-        let frame = whole(&bytes).expect("requests are whole");
+        let frame = parse_frame(&bytes).expect("requests are whole");
         if frame.header.opcode() == Some(Opcode::AddPeer) {
             let peer = read_table::<PeerName<'_>>(frame.table).expect("requests are valid");
             server.peers().add(peer.broker(), self.clock.mono_us());
             return response.set(Some(Ok(add_peer_response(&server.peers(), 1))));
         }
         self.last_connection += 1;
-        self.waiting.insert(self.last_connection, response);
+        self.pending_responses.insert(self.last_connection, response);
         let shard = if shard == ANY_SHARD { 0 } else { usize::from(shard) };
-        self.events[shard].push_back(Event::Request(self.last_connection, bytes));
-        self.settle();
+        self.events[shard].push_back(HostEvent::Request(self.last_connection, bytes));
+        self.run_until_idle();
     }
 
-    fn settle(&mut self) {
+    fn run_until_idle(&mut self) {
         while self.events.iter().any(|events| !events.is_empty()) {
             let at = self.random.index(self.events.len());
-            let (shard, now, mut out) = (&mut self.shards[at], self.clock.now(), Outbox::default());
+            let shard = &mut self.shards[at];
+            let now = self.clock.now();
+            let mut out = Outbox::default();
             match self.events[at].pop_front() {
                 None => continue,
-                Some(Event::Input(input)) => shard.handle(now, input, &mut out),
-                Some(Event::Request(connection, bytes)) => {
-                    let frame = whole(&bytes).expect("requests are whole");
+                Some(HostEvent::Input(input)) => shard.handle(now, input, &mut out),
+                Some(HostEvent::Request(connection, bytes)) => {
+                    let frame = parse_frame(&bytes).expect("requests are whole");
                     shard.handle(now, Input::Request { connection, frame }, &mut out);
                     shard.handle(now, Input::TurnEnd, &mut out);
                 }
             }
-            self.act(at, out);
+            self.execute_actions(at, out);
         }
     }
 
-    fn act(&mut self, at: usize, mut out: Outbox<SimBlock>) {
+    fn execute_actions(&mut self, at: usize, mut out: Outbox<SimBlock>) {
         for action in out.actions.drain(..) {
             if self.crashes_in == Some(0) {
                 self.crashes += 1;
                 let kind = *self.random.pick(&[CrashKind::Kill, CrashKind::PowerLoss]);
-                self.end(kind);
+                self.terminate(kind);
             }
-            if self.server.is_none() {
+            if self.control_plane.is_none() {
                 return;
             }
             self.crashes_in = self.crashes_in.map(|left| left - 1);
             match action {
-                Action::Answer { connection, head, slices } => {
+                Action::Respond { connection, head, slices } => {
                     let mut bytes = out.heads[head].to_vec();
                     out.slices[slices].iter().for_each(|it| bytes.extend_from_slice(it.bytes()));
-                    let slot = self.waiting.remove(&connection).expect("one response to a request");
+                    let slot = self
+                        .pending_responses
+                        .remove(&connection)
+                        .expect("one response to a request");
                     slot.set(Some(Ok(bytes)));
                 }
                 Action::Peer { to, message } => {
                     let input = Input::Peer { from: at as u16, message };
-                    self.events[usize::from(to)].push_back(Event::Input(input));
+                    self.events[usize::from(to)].push_back(HostEvent::Input(input));
                 }
                 Action::Topic(change) if at == 0 => {
                     match change.deleted {
                         true => self.topics.remove(&change.settings.name),
                         false => self.topics.insert(change.settings.name.clone(), change),
                     };
-                    self.announce();
+                    self.register_topics();
                 }
                 Action::RaiseFormat(format) => {
                     self.directory.config.format = self.directory.config.format.max(format);
                 }
                 Action::Topic(_) | Action::User(_) | Action::Discarded(_) | Action::Stopped => {}
                 action => {
-                    let done = carry_out(&mut self.directory.disks[at], action);
-                    self.events[at].extend(done.expect("the disk accepts it").map(Event::Input));
+                    let done = execute_disk_action(&mut self.directory.disks[at], action);
+                    self.events[at]
+                        .extend(done.expect("the disk accepts it").map(HostEvent::Input));
                 }
             }
         }

@@ -1,75 +1,85 @@
 //! Reads what the cluster holds. The trash is read from the disks, as `ringmq log trash` does.
 
-use super::World;
-use super::definitions::FLUSHES;
-use super::requests::{Fallible, ShardAddress};
-use super::traffic::number_of;
-use crate::disk::Disk;
-use crate::modules::module;
-use ringmq_core::offline::{Check, Event, TrashScan, Walk};
+use super::OperatorSimulation;
+use super::definitions::FLUSH_MODES;
+use super::requests::{ShardAddress, StepResult};
+use super::traffic::message_number;
+use crate::disk::SimDisk;
+use crate::modules::filter_wasm;
+use ringmq_core::offline::{LogWalker, TrashScan, VerifyLevel, WalkEvent};
 use ringmq_core::peer::TopicSettings;
-use ringmq_operators::{Broker, Field, Fields, Group, MessageNumber, Object, Observation, Topic};
+use ringmq_operators::{
+    ClusterObservation, FieldValues, HistoryBroker, HistoryGroup, HistoryTopic, MessageNumber,
+    MetadataObject, ObjectField,
+};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::record::RecordRef;
 use ringmq_schema::{access, admin, function, retry, timer, transaction};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-/// More than a history has pending.
+/// Page size of listings: more than any history has pending.
 const LISTED_MAX: u32 = 1000;
 
-type Definitions = Vec<(Object, Fields)>;
+type ObservedDefinitions = Vec<(MetadataObject, FieldValues)>;
 
-impl World {
-    pub(super) fn observation(&mut self) -> Fallible<Observation> {
-        let mut seen = Observation { moves: self.open_moves(), ..Observation::default() };
-        // A move that its target refuses waits for the operator.
+impl OperatorSimulation {
+    pub(super) fn observation(&mut self) -> StepResult<ClusterObservation> {
+        let mut seen = ClusterObservation {
+            moves: self.describe_unfinished_moves(),
+            ..ClusterObservation::default()
+        };
+        // A move that its target rejects waits for the operator.
         seen.moves.retain(|it| !it.contains("--force"));
-        for at in self.masters() {
+        for at in self.online_masters() {
             let all = [self.topics(at), self.groups(at)?, self.users(at)?, self.functions(at)?];
             for (object, fields) in all.concat() {
-                seen.definitions.insert((object, Broker(at as u8)), fields.into_iter().collect());
+                seen.definitions
+                    .insert((object, HistoryBroker(at as u8)), fields.into_iter().collect());
             }
         }
-        for topic in Topic::ALL {
+        for topic in HistoryTopic::ALL {
             let Ok(route) = self.route(topic) else { continue };
             for queue in &route.queues {
-                seen.readable.extend(self.read(queue, 0, u32::MAX)?.0);
+                seen.readable.extend(self.read_queue(queue, 0, u32::MAX)?.0);
             }
-            seen.pending.extend(self.pending(topic)?);
+            seen.pending.extend(self.pending_messages(topic)?);
         }
         for (at, shard) in BTreeSet::from_iter(self.trash_entries()?.into_iter().map(|it| it.0)) {
             let disk = &self.nodes[at].directory.disks[usize::from(shard)];
             let mut scan = TrashScan::default();
-            each_record(disk, &mut |record| scan.take(record));
-            each_record(disk, &mut |record| {
-                if scan.entries().any(|entry| scan.is_in(entry, record)) {
-                    seen.trash.insert(number_of(record));
+            for_each_record(disk, &mut |record| scan.add_record(record));
+            for_each_record(disk, &mut |record| {
+                if scan.entries().any(|entry| scan.entry_contains(entry, record)) {
+                    seen.trash.insert(message_number(record));
                 }
             });
         }
         Ok(seen)
     }
 
-    /// The reason of each entry.
-    pub(super) fn trash_entries(&mut self) -> Fallible<Vec<(ShardAddress, String)>> {
+    /// Lists the trash entries of all shards, each with its reason.
+    pub(super) fn trash_entries(&mut self) -> StepResult<Vec<(ShardAddress, String)>> {
         let mut all = Vec::new();
         for shard in self.all_shards() {
-            let response = self.ask(shard, Opcode::ListTrash, |fbb| {
+            let response = self.request(shard, Opcode::ListTrash, |fbb| {
                 retry::ListTrash::create(fbb, &Default::default())
             })?;
-            let entries = response.read::<retry::ListTrashAnswer<'_>>().entries();
+            let entries = response.parse_table::<retry::ListTrashAnswer<'_>>().entries();
             all.extend(entries.into_iter().flatten().map(|it| (shard, it.reason().to_owned())));
         }
         Ok(all)
     }
 
-    pub(super) fn pending(&mut self, topic: Topic) -> Fallible<Vec<MessageNumber>> {
+    pub(super) fn pending_messages(
+        &mut self,
+        topic: HistoryTopic,
+    ) -> StepResult<Vec<MessageNumber>> {
         let mut numbers = Vec::new();
         for shard in self.all_shards() {
-            if topic == Topic::Transaction {
+            if topic == HistoryTopic::Transaction {
                 numbers.extend(self.open_transactions(shard)?.iter().map(|it| it.0));
-            } else if topic == Topic::Delay
+            } else if topic == HistoryTopic::Delay
                 && let Some(known) = self.nodes[shard.0].topics.get(&topic.to_string())
             {
                 let args = timer::ListTimersArgs {
@@ -77,25 +87,26 @@ impl World {
                     max: LISTED_MAX,
                     ..Default::default()
                 };
-                let response = self
-                    .ask(shard, Opcode::ListTimers, |fbb| timer::ListTimers::create(fbb, &args))?;
-                let timers = response.read::<timer::ListTimersAnswer<'_>>().timers();
+                let response = self.request(shard, Opcode::ListTimers, |fbb| {
+                    timer::ListTimers::create(fbb, &args)
+                })?;
+                let timers = response.parse_table::<timer::ListTimersAnswer<'_>>().timers();
                 numbers.extend(timers.into_iter().flatten().map(|it| it.id_low() as MessageNumber));
             }
         }
         Ok(numbers)
     }
 
-    /// Each with its message and its id.
+    /// Lists a shard's open transactions, as message number and transaction id.
     pub(super) fn open_transactions(
         &mut self,
         shard: ShardAddress,
-    ) -> Fallible<Vec<(MessageNumber, u64)>> {
+    ) -> StepResult<Vec<(MessageNumber, u64)>> {
         let args = transaction::ListTransactionsArgs { max: LISTED_MAX, ..Default::default() };
-        let response = self.ask(shard, Opcode::ListTransactions, |fbb| {
+        let response = self.request(shard, Opcode::ListTransactions, |fbb| {
             transaction::ListTransactions::create(fbb, &args)
         })?;
-        let open = response.read::<transaction::ListTransactionsAnswer<'_>>().transactions();
+        let open = response.parse_table::<transaction::ListTransactionsAnswer<'_>>().transactions();
         Ok(open
             .into_iter()
             .flatten()
@@ -103,87 +114,94 @@ impl World {
             .collect())
     }
 
-    fn topics(&self, at: usize) -> Definitions {
-        let definitions = Topic::ALL.into_iter().filter_map(|topic| {
+    fn topics(&self, at: usize) -> ObservedDefinitions {
+        let definitions = HistoryTopic::ALL.into_iter().filter_map(|topic| {
             let change = self.nodes[at].topics.get(&topic.to_string())?;
-            Some((Object::Topic(topic), fields_of(&change.settings)))
+            Some((MetadataObject::Topic(topic), topic_fields(&change.settings)))
         });
         definitions.collect()
     }
 
-    fn groups(&mut self, at: usize) -> Fallible<Definitions> {
-        let response = self.ask((at, 0), Opcode::ListGroups, |fbb| {
+    fn groups(&mut self, at: usize) -> StepResult<ObservedDefinitions> {
+        let response = self.request((at, 0), Opcode::ListGroups, |fbb| {
             admin::ListGroups::create(fbb, &Default::default())
         })?;
         let default = admin::GroupSettingsArgs::default().max_attempts;
-        let groups = response.read::<admin::ListGroupsAnswer<'_>>().groups();
+        let groups = response.parse_table::<admin::ListGroupsAnswer<'_>>().groups();
         let definitions = groups.into_iter().flatten().filter_map(|it| {
-            let group = Group::ALL.into_iter().find(|group| group.to_string() == it.name())?;
+            let group =
+                HistoryGroup::ALL.into_iter().find(|group| group.to_string() == it.name())?;
             let attempts = Some(it.settings()?.max_attempts()).filter(|it| *it != default);
             let fields = vec![
-                (Field::Orderly, it.settings()?.orderly().unwrap_or(false).into()),
-                (Field::MaxAttempts, attempts.unwrap_or(0).into()),
-                (Field::ConsumeRate, it.settings()?.max_consume_rate().unwrap_or(0).into()),
+                (ObjectField::Orderly, it.settings()?.orderly().unwrap_or(false).into()),
+                (ObjectField::MaxAttempts, attempts.unwrap_or(0).into()),
+                (ObjectField::ConsumeRate, it.settings()?.max_consume_rate().unwrap_or(0).into()),
             ];
-            Some((Object::Group(group), fields))
+            Some((MetadataObject::Group(group), fields))
         });
         Ok(definitions.collect())
     }
 
-    fn users(&mut self, at: usize) -> Fallible<Definitions> {
-        let response = self.ask((at, 0), Opcode::ListUsers, |fbb| {
-            let prefix = Some(fbb.create_string(&Object::User.to_string()));
+    fn users(&mut self, at: usize) -> StepResult<ObservedDefinitions> {
+        let response = self.request((at, 0), Opcode::ListUsers, |fbb| {
+            let prefix = Some(fbb.create_string(&MetadataObject::User.to_string()));
             access::ListUsers::create(fbb, &access::ListUsersArgs { prefix, own: false })
         })?;
         let number = |name: &str| name.rsplit('-').next()?.parse().ok();
-        let users = response.read::<access::ListUsersAnswer<'_>>().users();
+        let users = response.parse_table::<access::ListUsersAnswer<'_>>().users();
         let definitions = users.into_iter().flatten().map(|user| {
             let rules = user.rules().into_iter().flatten().filter_map(|it| number(it.name()?));
             let keys = user.access_keys().into_iter().flatten().filter_map(|it| number(it.name()));
-            let items = rules.map(Field::Acl).chain(keys.map(Field::AccessKey)).map(|it| (it, 1));
+            let items = rules
+                .map(ObjectField::Acl)
+                .chain(keys.map(ObjectField::AccessKey))
+                .map(|it| (it, 1));
             let limits = [
-                (Field::MaxConnections, user.quotas().map_or(0, |it| it.connections().into())),
-                (Field::MaxTopics, user.limits().map_or(0, |it| it.topics().into())),
+                (
+                    ObjectField::MaxConnections,
+                    user.quotas().map_or(0, |it| it.connections().into()),
+                ),
+                (ObjectField::MaxTopics, user.limits().map_or(0, |it| it.topics().into())),
             ];
-            (Object::User, items.chain(limits).collect())
+            (MetadataObject::User, items.chain(limits).collect())
         });
         Ok(definitions.collect())
     }
 
-    fn functions(&mut self, at: usize) -> Fallible<Definitions> {
-        let response = self.ask((at, 0), Opcode::ListFunctions, |fbb| {
+    fn functions(&mut self, at: usize) -> StepResult<ObservedDefinitions> {
+        let response = self.request((at, 0), Opcode::ListFunctions, |fbb| {
             function::ListFunctions::create(fbb, &Default::default())
         })?;
-        let functions = response.read::<function::ListFunctionsAnswer<'_>>().functions();
+        let functions = response.parse_table::<function::ListFunctionsAnswer<'_>>().functions();
         let definitions = functions.into_iter().flatten().map(|it| {
-            let version = u64::from(it.bytes()) - module(false, 0).len() as u64;
-            (Object::Function, vec![(Field::Module, version)])
+            let version = u64::from(it.bytes()) - filter_wasm(false, 0).len() as u64;
+            (MetadataObject::Function, vec![(ObjectField::Module, version)])
         });
         Ok(definitions.collect())
     }
 }
 
-pub(super) fn fields_of(topic: &TopicSettings) -> Fields {
-    let flush = FLUSHES.iter().position(|it| it.0 == topic.flush).expect("these are all");
+pub(super) fn topic_fields(topic: &TopicSettings) -> FieldValues {
+    let flush = FLUSH_MODES.iter().position(|it| it.0 == topic.flush).expect("these are all");
     vec![
-        (Field::Queues, topic.write_queues.into()),
-        (Field::Retention, topic.retention_ms / 1000),
-        (Field::RetentionBytes, topic.retention_bytes),
-        (Field::Flush, flush as u64),
-        (Field::SendRate, topic.send_rate.into()),
-        (Field::ConsumeRate, topic.consume_rate.into()),
+        (ObjectField::Queues, topic.write_queues.into()),
+        (ObjectField::Retention, topic.retention_ms / 1000),
+        (ObjectField::RetentionBytes, topic.retention_bytes),
+        (ObjectField::Flush, flush as u64),
+        (ObjectField::SendRate, topic.send_rate.into()),
+        (ObjectField::ConsumeRate, topic.consume_rate.into()),
     ]
 }
 
-fn each_record(disk: &Disk, visit: &mut dyn FnMut(&RecordRef<'_>)) {
-    let mut walk = Walk::new(None, Check::Everything);
+fn for_each_record(disk: &SimDisk, visit: &mut dyn FnMut(&RecordRef<'_>)) {
+    let mut walk = LogWalker::new(None, VerifyLevel::Everything);
     let mut read = |position, out: &mut [u8]| {
         disk.read(position, out);
         true
     };
     for segment in disk.segments() {
         let _ = walk.segment(segment, &mut read, &mut |event| {
-            if let Event::Record { record, .. } = event {
+            if let WalkEvent::Record { record, .. } = event {
                 visit(&record);
             }
             ControlFlow::Continue(())

@@ -1,13 +1,13 @@
 //! Bugs that the histories must reveal. They are planted between the shards and their runtime or network.
 
-use super::super::broker::whole;
-use super::node::{DELETION_GRACE_MS, Node};
-use super::observer::fields_of;
-use super::server::Server;
+use super::super::broker::parse_frame;
+use super::control_plane::SimControlPlane;
+use super::node::{BrokerHost, DELETION_GRACE_MS};
+use super::observer::topic_fields;
 use super::traffic::empty_trash_request;
+use ringmq_core::interface::MetadataSyncStatus;
 use ringmq_core::peer::TopicSettings;
-use ringmq_core::seam::CatchUp;
-use ringmq_operators::{Field, Fields, Topic};
+use ringmq_operators::{FieldValues, HistoryTopic, ObjectField};
 use ringmq_schema::admin::{Definition, Definitions};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::frame::read_large_table;
@@ -15,9 +15,9 @@ use ringmq_schema::opcode::Opcode;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// A mistake in how brokers share their metadata.
+/// A planted bug in how brokers share their metadata.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Bug {
+pub enum MetadataBug {
     /// An alter replaces the fields that it does not name too.
     WholeObjectMerge,
     /// An alter drops a named value that the broker has already.
@@ -44,94 +44,115 @@ pub enum Bug {
     StartNotSpread,
 }
 
-/// The bug of a run, and what it remembers.
+/// The planted bug of a run, and its state.
 #[derive(Default)]
-pub(super) struct Planted {
-    bug: Option<Bug>,
+pub(super) struct MetadataBugInjector {
+    bug: Option<MetadataBug>,
     /// The times of the last send and the last alter.
     pub(super) sent_ms: i64,
     altered_ms: i64,
     restamped: BTreeMap<u64, i64>,
 }
 
-pub(super) fn deletion_grace_ms(bug: Option<Bug>) -> u64 {
-    DELETION_GRACE_MS * if bug == Some(Bug::PinNeverFreed) { 1_000 } else { 1 }
+pub(super) fn deletion_grace_ms(bug: Option<MetadataBug>) -> u64 {
+    DELETION_GRACE_MS * if bug == Some(MetadataBug::PinNeverFreed) { 1_000 } else { 1 }
 }
 
-pub(super) fn catch_up(bug: Option<Bug>, server: &Server, now_us: u64) -> CatchUp {
+pub(super) fn catch_up(
+    bug: Option<MetadataBug>,
+    server: &SimControlPlane,
+    now_us: u64,
+) -> MetadataSyncStatus {
     let peers = server.peers();
-    let news = peers.catch_up(now_us);
+    let status = peers.catch_up_status(now_us);
     let is_early = match bug {
-        Some(Bug::UngatedRetention) => true,
-        Some(Bug::OnePeerSuffices) => peers.awaited(now_us).len() < peers.names().len(),
-        Some(Bug::OneRoundSuffices) => peers.names().is_subset(&server.called),
+        Some(MetadataBug::UngatedRetention) => true,
+        Some(MetadataBug::OnePeerSuffices) => {
+            peers.unsynced_peers(now_us).len() < peers.names().len()
+        }
+        Some(MetadataBug::OneRoundSuffices) => peers.names().is_subset(&server.called),
         _ => false,
     };
-    if is_early && !news.is_starting { CatchUp { lease_us: u64::MAX, ..news } } else { news }
+    if is_early && !status.is_starting {
+        MetadataSyncStatus { lease_us: u64::MAX, ..status }
+    } else {
+        status
+    }
 }
 
-pub(super) fn after_start(bug: Option<Bug>, node: &mut Node) {
-    for topic in Topic::ALL.into_iter().filter(|_| bug == Some(Bug::PinLostAtRestart)) {
+pub(super) fn after_start(bug: Option<MetadataBug>, node: &mut BrokerHost) {
+    for topic in
+        HistoryTopic::ALL.into_iter().filter(|_| bug == Some(MetadataBug::PinLostAtRestart))
+    {
         for shard in 0..node.shard_count() {
-            node.request(shard, empty_trash_request(topic, shard), Rc::default());
+            node.handle_request(shard, empty_trash_request(topic, shard), Rc::default());
         }
     }
 }
 
-impl Planted {
-    pub(super) fn new(bug: Option<Bug>) -> Planted {
-        Planted { bug, ..Planted::default() }
+impl MetadataBugInjector {
+    pub(super) fn new(bug: Option<MetadataBug>) -> MetadataBugInjector {
+        MetadataBugInjector { bug, ..MetadataBugInjector::default() }
     }
 
     /// The fields that a create writes as an alter does.
-    pub(super) fn after_create(&self, fields: &Fields) -> Option<Fields> {
-        (self.bug == Some(Bug::StrongCreate)).then(|| fields.clone())
+    pub(super) fn after_create(&self, fields: &FieldValues) -> Option<FieldValues> {
+        (self.bug == Some(MetadataBug::StrongCreate)).then(|| fields.clone())
     }
 
-    /// The fields that an alter writes. Of two values, the first counts.
-    pub(super) fn altered(&mut self, named: &Fields, topic: &TopicSettings, now_ms: i64) -> Fields {
+    /// The fields that an alter writes. Of two values, the first applies.
+    pub(super) fn fields_to_alter(
+        &mut self,
+        named: &FieldValues,
+        topic: &TopicSettings,
+        now_ms: i64,
+    ) -> FieldValues {
         self.altered_ms = now_ms;
-        let (mut fields, present) = (named.clone(), fields_of(topic));
+        let mut fields = named.clone();
+        let present = topic_fields(topic);
         match self.bug {
-            Some(Bug::WholeObjectMerge) => {
-                fields.extend(present.into_iter().filter(|it| it.0 != Field::Queues));
+            Some(MetadataBug::WholeObjectMerge) => {
+                fields.extend(present.into_iter().filter(|it| it.0 != ObjectField::Queues));
             }
-            Some(Bug::PlainDiff) => fields.retain(|it| !present.contains(it)),
+            Some(MetadataBug::PlainDiff) => fields.retain(|it| !present.contains(it)),
             _ => {}
         }
         fields
     }
 
-    /// Changes a request of an exchange.
-    pub(super) fn rewrite(&mut self, request: &mut Vec<u8>, now_ms: i64) {
-        let frame = whole(request).expect("requests are whole");
+    /// Applies the planted bug to a `TakeDefinitions` request.
+    pub(super) fn rewrite_request(&mut self, request: &mut Vec<u8>, now_ms: i64) {
+        let frame = parse_frame(request).expect("requests are whole");
         if self.bug.is_none() || frame.header.opcode() != Some(Opcode::TakeDefinitions) {
             return;
         }
         let page = read_large_table::<Definitions<'_>>(frame.table).expect("it is valid");
         let mut table = frame.table.to_vec();
         for definition in page.definitions().into_iter().flatten() {
-            self.patch(&definition, &mut table, now_ms);
+            self.patch_definition(&definition, &mut table, now_ms);
         }
         request.clear();
         FrameBuilder::forward(request, Opcode::TakeDefinitions, 1, &table);
     }
 
     /// Changes a definition in a copy of its table.
-    fn patch(&mut self, definition: &Definition<'_>, table: &mut [u8], now_ms: i64) {
-        let (tab, stamp) = (&definition._tab, definition.changed());
+    fn patch_definition(&mut self, definition: &Definition<'_>, table: &mut [u8], now_ms: i64) {
+        let tab = &definition._tab;
+        let stamp = definition.changed();
         let until_ms = match (self.bug, definition.group_start()) {
-            (Some(Bug::StartNotSpread), Some(start)) => {
+            (Some(MetadataBug::StartNotSpread), Some(start)) => {
                 // No topic has this name.
                 table[start.topic().as_ptr().addr() - tab.buf().as_ptr().addr()] = b'x';
                 return;
             }
             _ if definition.deleted_topic().is_none() => return,
-            (Some(Bug::TombstoneTakesNewerMessages), _) => self.sent_ms,
-            (Some(Bug::TombstoneTakesNewerAlters), _) if self.sent_ms < (stamp >> 16) as i64 => {
+            (Some(MetadataBug::TombstoneTakesNewerMessages), _) => self.sent_ms,
+            (Some(MetadataBug::TombstoneTakesNewerAlters), _)
+                if self.sent_ms < (stamp >> 16) as i64 =>
+            {
                 self.altered_ms
             }
-            (Some(Bug::RestampedTombstone), _) => {
+            (Some(MetadataBug::RestampedTombstone), _) => {
                 *self.restamped.entry(definition.life()).or_insert(now_ms)
             }
             _ => return,

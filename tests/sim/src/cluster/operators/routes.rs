@@ -1,21 +1,20 @@
 //! The route of a topic, by the rules of `namesrv/src/route.rs`.
 
-use super::World;
-use super::requests::{Fallible, ShardAddress, fail};
-use ringmq_operators::Topic;
-use ringmq_schema::layout::Layout;
+use super::OperatorSimulation;
+use super::requests::{ShardAddress, StepResult, fail};
+use ringmq_operators::HistoryTopic;
+use ringmq_schema::layout::TopicLayout;
 use ringmq_schema::placement::shard_of_queue;
-use ringmq_schema::places::{Places, QueueName};
+use ringmq_schema::places::{QueueName, QueuePlaces};
 
-/// The bit of a topic's permission.
-const WRITE: u8 = 2;
+const PERMISSION_WRITE: u8 = 2;
 
-pub(super) struct Route {
+pub(super) struct SimTopicRoute {
     /// The online brokers that have the topic.
     pub(super) masters: Vec<usize>,
     pub(super) has_offline: bool,
-    pub(super) layout: Option<Layout>,
-    /// Those on online brokers.
+    pub(super) layout: Option<TopicLayout>,
+    /// The queues on online brokers.
     pub(super) queues: Vec<RoutedQueue>,
 }
 
@@ -29,11 +28,12 @@ pub(super) struct RoutedQueue {
     pub(super) is_writable: bool,
 }
 
-impl World {
-    pub(super) fn route(&self, topic: Topic) -> Fallible<Route> {
+impl OperatorSimulation {
+    pub(super) fn route(&self, topic: HistoryTopic) -> StepResult<SimTopicRoute> {
         let name = topic.to_string();
         let listed = self.nodes.iter().enumerate();
-        let listed = listed.filter_map(|(at, node)| Some((at, node.listed.as_ref()?.get(&name)?)));
+        let listed = listed
+            .filter_map(|(at, node)| Some((at, node.registered_topics.as_ref()?.get(&name)?)));
         let (online, offline): (Vec<_>, Vec<_>) =
             listed.partition(|(at, _)| self.nodes[*at].is_online());
         if online.is_empty() {
@@ -42,25 +42,29 @@ impl World {
         let is_fixed = online.iter().any(|(_, it)| it.settings.layout.is_some());
         let deciding = if is_fixed { &online } else { &offline }.iter().map(|(_, it)| &it.settings);
         let layout = deciding.clone().filter_map(|it| it.layout.clone()).max();
-        let places = deciding.fold(Places::default(), |all, it| all.merged(&it.places()));
+        let places = deciding.fold(QueuePlaces::default(), |all, it| all.merged(&it.places()));
         let mut queues = Vec::new();
         for (at, change) in &online {
-            let (node, settings) = (&self.nodes[*at], &change.settings);
-            for (number, name) in places.hosted(&node.name, settings.read_queues) {
+            let node = &self.nodes[*at];
+            let settings = &change.settings;
+            for (number, name) in places.hosted_queues(&node.name, settings.read_queues) {
                 let is_writable = match &layout {
-                    Some(layout) => name.1 < layout.queues_of(&name.0),
-                    None => number < settings.write_queues && settings.permission & WRITE != 0,
+                    Some(layout) => name.1 < layout.queue_count_on(&name.0),
+                    None => {
+                        number < settings.write_queues
+                            && settings.permission & PERMISSION_WRITE != 0
+                    }
                 };
                 let shard = (*at, shard_of_queue(change.id, number, node.shard_count()));
                 queues.push(RoutedQueue { name, shard, topic: change.id, number, is_writable });
             }
         }
         let masters = online.iter().map(|(at, _)| *at).collect();
-        Ok(Route { masters, has_offline: !offline.is_empty(), layout, queues })
+        Ok(SimTopicRoute { masters, has_offline: !offline.is_empty(), layout, queues })
     }
 
     /// The route for a step that needs queues.
-    pub(super) fn route_to_queues(&self, topic: Topic) -> Fallible<Route> {
+    pub(super) fn route_with_queues(&self, topic: HistoryTopic) -> StepResult<SimTopicRoute> {
         let route = self.route(topic)?;
         if route.queues.is_empty() {
             fail("all queues of the topic are offline")
@@ -70,7 +74,7 @@ impl World {
     }
 }
 
-impl Route {
+impl SimTopicRoute {
     /// The online brokers with queues of the layout.
     pub(super) fn hosts(&self) -> Vec<usize> {
         let is_host = |at: &usize| self.queues.iter().any(|it| it.is_writable && it.shard.0 == *at);

@@ -1,307 +1,323 @@
-//! Sets with a controller: name servers elect their masters.
+//! Replica sets with a controller: name servers elect their masters.
 //!
 //! | part | what it is |
 //! |---|---|
-//! | `register` | the controller of the name servers. It is sometimes out of reach |
-//! | `agent` | a broker towards it: what it asks for, and what follows from the answers |
-//! | `post` | requests and answers, on their way |
-//! | `leads` | who led when, and whether two ever answered at the same time |
+//! | `state` | the controller of the name servers. It is sometimes unreachable |
+//! | `agent` | a broker's requests to the controller, and the effects of the responses |
+//! | `network` | requests and responses in transit |
+//! | `leadership` | the master of each epoch, and whether two ever served at the same time |
 //! | `outage` | a restart of everything, snapshots of disks, full disks and wrong clocks |
-//! | `planted` | faults that the judge must find |
-//! | `trouble` | cuts between brokers and controller, lost disks, operators |
+//! | `planted` | bugs that the oracle must find |
+//! | `faults` | partitions between brokers and controller, lost disks, operators |
 //!
-//! The rules of both sides are those of the product: `ringmq_rules` and
-//! `ringmq_core::elect`. What is between them is written anew here.
+//! The rules of both sides are those of the product: `ringmq_rules` and `ringmq_core::election`. The
+//! code between them is reimplemented here.
 
 mod agent;
-mod leads;
+mod faults;
+mod leadership;
+mod network;
 mod outage;
 mod planted;
-mod post;
-mod register;
-mod trouble;
+mod state;
 
-use super::World;
-use super::broker::Broker;
-use super::events::{Event, Happens};
-use super::planted::Bug;
-use crate::clock::Clock;
-use crate::disk::Disk;
-use crate::{Verdict, violation};
-use agent::{Agent, Orders};
-use leads::Led;
+use super::ReplicaSimulation;
+use super::broker::SimReplica;
+use super::events::{BrokerEvent, ReplicaSimEvent};
+use super::planted::ReplicationBug;
+use crate::clock::SimClock;
+use crate::disk::SimDisk;
+use crate::{CheckResult, violation};
+use agent::{ControllerAgent, ShardDirectives};
+use leadership::LeadershipHistory;
+use network::ControllerMessage;
 use outage::WRONG_CLOCK_MS;
-use post::Letter;
-use register::Register;
-use ringmq_core::elect::{Me, Next, Wish};
-use ringmq_core::replicate::page::Page;
-use ringmq_core::seam::{BLOCK_BYTES, Input};
+use ringmq_core::election::{DesiredRole, LocalReplica, NextRole};
+use ringmq_core::interface::{BLOCK_BYTES, Input};
+use ringmq_core::replicate::page::ReplicaPage;
+use state::SimController;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// How often the controller looks for something to do, and a broker for something to say.
-const LOOK_US: u64 = 50_000;
+/// Interval at which the controller and each broker check for due work.
+const POLL_INTERVAL_US: u64 = 50_000;
 
-/// See the module.
-pub(super) struct Elections {
-    register: Register,
-    agents: Vec<Agent>,
-    letters: BTreeMap<u64, Letter>,
-    next_letter: u64,
-    /// The last change that all brokers were told.
-    told: u64,
-    led: Led,
+/// The simulated controller, each broker's agent, and the messages between them.
+pub(super) struct ElectionState {
+    controller: SimController,
+    agents: Vec<ControllerAgent>,
+    in_transit: BTreeMap<u64, ControllerMessage>,
+    next_message_id: u64,
+    /// The last change that was broadcast to all brokers.
+    broadcast_change: u64,
+    leadership: LeadershipHistory,
 }
 
-impl Elections {
-    pub(super) fn new(brokers: usize, silence_ms: u64) -> Elections {
-        Elections {
-            register: Register::new(silence_ms),
-            agents: (0..brokers).map(|_| Agent::default()).collect(),
-            letters: BTreeMap::new(),
-            next_letter: 0,
-            told: 0,
-            led: Led::default(),
+impl ElectionState {
+    pub(super) fn new(brokers: usize, silence_ms: u64) -> ElectionState {
+        ElectionState {
+            controller: SimController::new(silence_ms),
+            agents: (0..brokers).map(|_| ControllerAgent::default()).collect(),
+            in_transit: BTreeMap::new(),
+            next_message_id: 0,
+            broadcast_change: 0,
+            leadership: LeadershipHistory::default(),
         }
     }
 
     /// Elections that ended with a master.
     pub(super) fn count(&self) -> u64 {
-        self.register.table.elections
+        self.controller.table.elections
     }
 }
 
 /// The replica page of a disk.
-fn page_of(disk: &Disk) -> Option<Page> {
-    let pages = disk.page().chunks(BLOCK_BYTES).filter_map(Page::read);
+fn replica_page(disk: &SimDisk) -> Option<ReplicaPage> {
+    let pages = disk.page().chunks(BLOCK_BYTES).filter_map(ReplicaPage::decode);
     pages.max_by_key(|(_, counter)| *counter).map(|(page, _)| page)
 }
 
 /// Identity of the disk that a broker has now.
-fn disk_id(broker: &Broker) -> u64 {
-    page_of(&broker.disk).map_or(broker.config.replication.replica_id, |page| page.replica_id)
+fn disk_id(broker: &SimReplica) -> u64 {
+    replica_page(&broker.disk).map_or(broker.config.replication.replica_id, |page| page.replica_id)
 }
 
-impl World {
-    /// A broker starts: whether it follows. It may have been elected.
-    pub(super) fn begins(&mut self, broker: usize) -> bool {
+impl ReplicaSimulation {
+    /// Decides the role of a starting broker, which may have been elected. Returns whether it is a
+    /// slave.
+    pub(super) fn choose_start_role(&mut self, broker: usize) -> bool {
         let Some(elections) = &mut self.elections else { return broker != self.master };
-        let number = self.random.number() | 1;
+        let number = self.random.next_u64() | 1;
         let one = &mut self.brokers[broker];
-        let page = page_of(&one.disk);
+        let page = replica_page(&one.disk);
         let agent = &mut elections.agents[broker];
         let elected = agent.take_election();
-        let Me { mut run, mut claims, is_confirmed, .. } = agent.candidate.me();
+        let LocalReplica { incarnation: mut run, claims_master: mut claims, is_confirmed, .. } =
+            agent.candidate.local_replica();
         if elected.is_none() {
             run = number;
         }
         if !agent.restarts {
-            // Its settings make broker 0 a master, also when it has led nothing yet.
-            claims = broker == 0 || page.as_ref().is_some_and(|page| page.leads);
+            // Its settings make broker 0 a master, even if it has never been one.
+            claims = broker == 0 || page.as_ref().is_some_and(|page| page.is_master);
         }
-        let is_known = elections.register.set().is_some();
+        let is_known = elections.controller.replica_set().is_some();
         let is_slave = match page {
-            // One that lost its disk finds the set at the name servers.
+            // A broker that lost its disk finds the replica set at the name servers.
             None => broker != 0 || is_known && one.disk.segments().is_empty(),
-            Some(page) => page.is_governed || !page.leads,
+            Some(page) => page.has_controller || !page.is_master,
         };
         let follows = elected.is_none() && (agent.restarts || is_slave);
         let is_confirmed = is_confirmed && agent.restarts;
-        let me = Me { replica: broker as u32, run, claims, leads: !follows, is_confirmed };
+        let me = LocalReplica {
+            replica: broker as u32,
+            incarnation: run,
+            claims_master: claims,
+            is_master: !follows,
+            is_confirmed,
+        };
         let lease_ms = self.plan.config.replication.lease_ms;
-        let past = std::mem::take(&mut agent.past);
-        *agent = Agent::new(me, lease_ms, elected.as_ref(), past);
+        let history = std::mem::take(&mut agent.history);
+        *agent = ControllerAgent::new(me, lease_ms, elected.as_ref(), history);
         one.config.replication.elected = elected;
         follows
     }
 
-    /// A broker was opened.
-    pub(super) fn begins_to_speak(&mut self, broker: usize) {
+    /// Starts the periodic controller polls of a broker that has just opened.
+    pub(super) fn start_agent(&mut self, broker: usize) {
         if self.elections.is_some() {
-            self.later(broker, LOOK_US, Happens::Speaks { is_beat: true });
+            self.schedule_within(
+                broker,
+                POLL_INTERVAL_US,
+                BrokerEvent::PollAgent { is_periodic: true },
+            );
         }
     }
 
-    /// A broker did something. The controller may have to hear of it at once.
-    pub(super) fn has_news(&mut self, broker: usize) {
+    /// Schedules an early poll if the shard has a change for the controller.
+    pub(super) fn wake_agent_on_change(&mut self, broker: usize) {
         let Some(elections) = &mut self.elections else { return };
         let Some(core) = &self.brokers[broker].core else { return };
         let agent = &mut elections.agents[broker];
-        if std::mem::replace(&mut agent.news, core.news()) != core.news() {
-            self.later(broker, 1_000, Happens::Speaks { is_beat: false });
+        if std::mem::replace(&mut agent.seen_change, core.view_version()) != core.view_version() {
+            self.schedule_within(broker, 1_000, BrokerEvent::PollAgent { is_periodic: false });
         }
     }
 
-    /// A broker does what the controller decided, and sends what is due.
-    pub(super) fn speaks(&mut self, broker: usize, is_beat: bool) -> Verdict {
-        if is_beat {
-            self.later(broker, LOOK_US, Happens::Speaks { is_beat });
+    /// Sends a broker's due requests to the controller, and applies the controller's decisions.
+    pub(super) fn poll_agent(&mut self, broker: usize, is_periodic: bool) -> CheckResult {
+        if is_periodic {
+            self.schedule_within(broker, POLL_INTERVAL_US, BrokerEvent::PollAgent { is_periodic });
         }
         let now_us = self.now_us;
         let Some(elections) = &mut self.elections else { return Ok(()) };
-        let clock_ms = self.brokers[broker].now(now_us).wall_ms - Clock::new().now().wall_ms;
+        let clock_ms = self.brokers[broker].now(now_us).wall_ms - SimClock::new().now().wall_ms;
         let Some(core) = &self.brokers[broker].core else { return Ok(()) };
-        let mut views = [core.view()];
+        let mut views = [core.controller_view()];
         if !views[0].is_open {
             return Ok(());
         }
         let agent = &mut elections.agents[broker];
-        agent.shows(&self.planted, &mut views[0]);
-        views[0].is_full |= now_us < agent.past.full_until_us;
-        let error_ms = if now_us < agent.past.ahead_until_us { WRONG_CLOCK_MS } else { 0 };
+        agent.tamper_view(&self.planted, &mut views[0]);
+        views[0].is_full |= now_us < agent.history.full_until_us;
+        let error_ms = if now_us < agent.history.ahead_until_us { WRONG_CLOCK_MS } else { 0 };
         agent.clock_ahead_ms = clock_ms - (now_us / 1000) as i64 + error_ms;
-        let wish = agent.candidate.wish(&views);
-        agent.mistakes(&self.planted);
-        for mut text in agent.requests(&views, now_us) {
-            planted::says(&self.planted, &mut text);
-            self.posts(broker, text);
+        let desired = agent.candidate.desired_role(&views);
+        agent.replay_old_approval(&self.planted);
+        for mut payload in agent.due_requests(&views, now_us) {
+            planted::tamper_request(&self.planted, &mut payload);
+            self.send_control(broker, payload);
         }
-        self.obeys(broker, wish)
+        self.apply_desired_role(broker, desired)
     }
 
-    fn obeys(&mut self, broker: usize, wish: Wish) -> Verdict {
+    fn apply_desired_role(&mut self, broker: usize, desired: DesiredRole) -> CheckResult {
         let Some(elections) = &mut self.elections else { return Ok(()) };
         let agent = &mut elections.agents[broker];
-        if wish == Wish::default() {
+        if desired == DesiredRole::default() {
             return Ok(());
         }
-        let Wish { promise, may_lose, master, in_sync, next, roster } = wish;
-        let is_slave = in_sync.is_none() && next != Some(Next::Follows);
+        let DesiredRole { promise, may_lose, master, in_sync, next, roster } = desired;
+        let is_slave = in_sync.is_none() && next != Some(NextRole::Slave);
         if is_slave && next.is_none() {
             agent.master = master.and_then(|master| master.parse().ok());
         }
-        if let Some(next) = next.filter(|_| agent.next.is_none()) {
-            self.later(broker, 2_000, Happens::Stops);
+        if let Some(next) = next.filter(|_| agent.next_role.is_none()) {
+            self.schedule_within(broker, 2_000, BrokerEvent::Stop);
             self.trace(|| format!("broker {broker} is to start again: {next:?}"));
             let Some(elections) = &mut self.elections else { return Ok(()) };
-            elections.agents[broker].next = Some(next);
+            elections.agents[broker].next_role = Some(next);
         }
         let Some(elections) = &mut self.elections else { return Ok(()) };
         let agent = &mut elections.agents[broker];
-        let in_sync = in_sync.map(|told| Arc::new(agent.tells(&self.planted, told)));
-        let orders = Orders { promise, may_lose, in_sync, roster };
-        if agent.orders.as_ref() == Some(&orders) {
+        let in_sync = in_sync.map(|members| Arc::new(agent.tamper_in_sync(&self.planted, members)));
+        let orders = ShardDirectives { promise, may_lose, in_sync, roster };
+        if agent.directives.as_ref() == Some(&orders) {
             return Ok(());
         }
-        agent.orders = Some(orders.clone());
+        agent.directives = Some(orders.clone());
         if !orders.roster.is_empty() {
-            self.feed(broker, Input::Roster(&orders.roster))?;
+            self.process_input(broker, Input::Roster(&orders.roster))?;
         }
         match orders.in_sync {
-            Some(in_sync) => self.feed(broker, Input::InSync(in_sync)),
-            None if self.planted.is(Bug::PromiseIsIgnored) => Ok(()),
-            None => self.feed(broker, Input::Promise { epoch: promise, may_lose }),
+            Some(in_sync) => self.process_input(broker, Input::InSync(in_sync)),
+            None if self.planted.is(ReplicationBug::PromiseIsIgnored) => Ok(()),
+            None => self.process_input(broker, Input::Promise { epoch: promise, may_lose }),
         }
     }
 
-    /// A broker has ended in order. `reopens`: it begins to cut its log.
-    pub(super) fn leaves(&mut self, broker: usize, reopens: bool) {
+    /// Handles a broker's clean shutdown. `reopens`: it restarts to truncate its log.
+    pub(super) fn handle_clean_stop(&mut self, broker: usize, reopens: bool) {
         let Some(elections) = &mut self.elections else { return };
         let agent = &mut elections.agents[broker];
         if reopens {
-            // What was begun with the log comes first.
-            agent.next = None;
+            // The pending work on the log takes precedence over a role change.
+            agent.next_role = None;
         }
-        agent.restarts = reopens || agent.next.is_some();
+        agent.restarts = reopens || agent.next_role.is_some();
         let Some(core) = &self.brokers[broker].core else { return };
-        if let Some(text) = agent.steps_down(&[core.view()]) {
-            self.posts(broker, text);
+        if let Some(payload) = agent.step_down_request(&[core.controller_view()]) {
+            self.send_control(broker, payload);
         }
     }
 
-    /// A broker died.
-    pub(super) fn forgets_orders(&mut self, broker: usize) {
+    /// Drops the pending role change of a broker that crashed.
+    pub(super) fn drop_role_change(&mut self, broker: usize) {
         if let Some(elections) = &mut self.elections {
             let agent = &mut elections.agents[broker];
             if !agent.restarts {
-                agent.next = None;
+                agent.next_role = None;
             }
         }
     }
 
-    /// The name servers do what is due.
-    pub(super) fn looks(&mut self) -> Verdict {
-        self.events.at(self.now_us + LOOK_US, Event::Looks);
-        let (now_us, troubles) = (self.now_us, self.troubles());
+    /// Runs the controller's periodic work, and broadcasts changes.
+    pub(super) fn poll_controller(&mut self) -> CheckResult {
+        self.events.schedule(self.now_us + POLL_INTERVAL_US, ReplicaSimEvent::PollController);
+        let now_us = self.now_us;
+        let faults_enabled = self.faults_enabled();
         let Some(elections) = &mut self.elections else { return Ok(()) };
-        if troubles && elections.register.is_out(now_us) {
+        if faults_enabled && elections.controller.is_unavailable(now_us) {
             return Ok(());
         }
-        if let Err(wrong) = elections.register.look(now_us / 1000) {
-            return violation(wrong);
+        if let Err(reason) = elections.controller.run_elections(now_us / 1000) {
+            return violation(reason);
         }
-        self.tells_all();
+        self.broadcast_entry();
         Ok(())
     }
 
-    /// Whether the master that a slave follows is still the one that leads.
-    pub(super) fn follows_leader(&self, slave: usize) -> bool {
-        self.elections.as_ref().is_none_or(|all| all.agents[slave].past.copied == Some(self.master))
+    /// Whether the broker that a slave last replicated from is still the master.
+    pub(super) fn follows_current_master(&self, slave: usize) -> bool {
+        self.elections
+            .as_ref()
+            .is_none_or(|all| all.agents[slave].history.last_master == Some(self.master))
     }
 
-    /// A slave connects to a master.
-    pub(super) fn notes_link(&mut self, slave: usize, master: usize) {
+    /// Records the master that a slave connects to.
+    pub(super) fn record_link(&mut self, slave: usize, master: usize) {
         if let Some(elections) = &mut self.elections {
-            elections.agents[slave].past.copied = Some(master);
+            elections.agents[slave].history.last_master = Some(master);
         }
     }
 
-    /// Whom a slave copies from; itself: it does not know.
+    /// The master that a slave should replicate from; the slave itself if it knows none.
     pub(super) fn master_of(&mut self, slave: usize) -> usize {
         let Some(elections) = &self.elections else { return self.master };
         let agent = &elections.agents[slave];
-        if agent.candidate.entry().change > 0 {
+        if agent.candidate.entry().revision > 0 {
             return agent.master.unwrap_or(slave);
         }
         // The name servers may list a master that was replaced.
         let listed: Vec<usize> =
-            (0..self.brokers.len()).filter(|n| self.brokers[*n].leads()).collect();
+            (0..self.brokers.len()).filter(|n| self.brokers[*n].is_master()).collect();
         if listed.is_empty() { slave } else { *self.random.pick(&listed) }
     }
 
-    /// Which broker a client talks to. It learns late that another one leads.
-    pub(super) fn server_of(&mut self, client: usize) -> usize {
+    /// The broker that a client sends to. Clients learn of a new master with a delay.
+    pub(super) fn broker_for_client(&mut self, client: usize) -> usize {
         if self.elections.is_none() {
             return self.master;
         }
         let one = &self.clients[client];
         let stays = !one.waiting.is_empty() || self.random.percent(90);
-        if !self.brokers[one.at].leads() || !stays {
-            self.clients[client].at = self.master;
+        if !self.brokers[one.broker].is_master() || !stays {
+            self.clients[client].broker = self.master;
         }
-        self.clients[client].at
+        self.clients[client].broker
     }
 
-    /// The members that the controller counts and that may lead, without this one.
-    pub(super) fn counted(&mut self, master: usize) -> Option<Vec<usize>> {
+    /// The replicas other than `master` that the controller lists as in sync and that can become
+    /// master.
+    pub(super) fn electable_replicas(&mut self, master: usize) -> Option<Vec<usize>> {
         self.elections.as_ref()?;
-        self.sees_old_disks();
+        self.clear_old_disk_flags();
         let elections = self.elections.as_ref()?;
-        let set = elections.register.set()?;
+        let set = elections.controller.replica_set()?;
         // A controller that has lost its entries lists all replicas, in sync or not.
         if set.election.as_ref().is_some_and(|election| election.is_recovery) {
             return Some(Vec::new());
         }
         let can_lead = |number: usize, id: u64| {
-            let has_all = !elections.agents[number].past.has_old_disk;
+            let has_all = !elections.agents[number].history.has_old_disk;
             number != master && has_all && disk_id(&self.brokers[number]) == id
         };
         let members = set.in_sync.iter().map(|(number, member)| (*number as usize, member.id));
         Some(members.filter(|(n, id)| can_lead(*n, *id)).map(|(n, _)| n).collect())
     }
 
-    /// A replica with an old copy of its disk has everything again when it has caught up.
-    fn sees_old_disks(&mut self) {
+    /// Clears `has_old_disk` of replicas that have caught up.
+    fn clear_old_disk_flags(&mut self) {
         let Some(elections) = &mut self.elections else { return };
         let leader = &self.brokers[self.master];
-        let Some(leads) = leader.core.as_ref().filter(|_| leader.leads()) else { return };
-        let watermark = leads.figures().watermark;
+        let Some(leads) = leader.core.as_ref().filter(|_| leader.is_master()) else { return };
+        let watermark = leads.metrics().watermark;
         for (agent, broker) in elections.agents.iter_mut().zip(&self.brokers) {
             let has_all = broker.core.as_ref().is_some_and(|core| {
-                let figures = core.figures();
-                !figures.is_in_doubt && figures.flushed >= watermark
+                let stats = core.metrics();
+                !stats.is_in_doubt && stats.flushed >= watermark
             });
-            agent.past.has_old_disk &= broker.is_replaced || !has_all;
+            agent.history.has_old_disk &= broker.is_replaced || !has_all;
         }
     }
 }

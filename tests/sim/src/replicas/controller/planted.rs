@@ -1,98 +1,112 @@
-//! Faults planted between brokers and controller: in what a shard shows, in what it is told, and in
-//! what the controller says.
+//! Bugs planted between brokers and the controller: in what a shard reports, in what it receives,
+//! and in the controller's responses.
 
-use super::super::planted::{Bug, Planted};
-use super::agent::Agent;
-use super::post::Text;
-use ringmq_core::config::InSync;
-use ringmq_core::elect::Entry;
-use ringmq_core::replicate::view::View;
-use ringmq_rules::set::Command;
+use super::super::planted::{ReplicationBug, ReplicationBugInjector};
+use super::agent::ControllerAgent;
+use super::network::ControllerPayload;
+use ringmq_core::config::InSyncSet;
+use ringmq_core::election::ReplicaSetEntry;
+use ringmq_core::replicate::view::ShardView;
+use ringmq_rules::replica_set::ControllerCommand;
 
-/// What a broker remembers across its starts, for the faults and for the judge.
+/// An agent's state that survives broker restarts, for fault injection and for the oracle.
 #[derive(Debug, Default)]
-pub(super) struct Past {
-    /// It has an old copy of its disk, and did not catch up yet.
+pub(super) struct AgentHistory {
+    /// The broker has an old copy of its disk, and has not caught up yet.
     pub(super) has_old_disk: bool,
-    /// After a restart of everything it stays down until then.
-    pub(super) returns_us: u64,
-    /// The name servers are new, and do not answer before this time.
-    pub(super) unheard_until_us: u64,
-    /// Until then it reports a full disk, and a clock that is days ahead.
+    /// After a restart of everything the broker stays down until then.
+    pub(super) down_until_us: u64,
+    /// The name servers are new, and do not respond before this time.
+    pub(super) unreachable_until_us: u64,
+    /// Until these times the broker reports a full disk, and a clock that is days ahead.
     pub(super) full_until_us: u64,
     pub(super) ahead_until_us: u64,
     /// The master that it connected to last.
-    pub(super) copied: Option<usize>,
+    pub(super) last_master: Option<usize>,
     /// The longest log that it had, and its epoch.
-    shown: (u64, u32),
-    /// Entries that it got.
-    entries: Vec<Entry>,
+    longest_log: (u64, u32),
+    /// Replica set entries received from the controller.
+    entries: Vec<ReplicaSetEntry>,
 }
 
-/// What a broker tells the controller.
-pub(super) fn says(planted: &Planted, text: &mut Text) {
-    match text {
-        Text::Give(Command::Promise { promise, .. }) if planted.is(Bug::RestartIsUnnoticed) => {
+/// Applies the planted bug to a request for the controller.
+pub(super) fn tamper_request(planted: &ReplicationBugInjector, payload: &mut ControllerPayload) {
+    match payload {
+        ControllerPayload::Give(ControllerCommand::Promise { promise, .. })
+            if planted.is(ReplicationBug::RestartIsUnnoticed) =>
+        {
             promise.restarted = false;
         }
-        Text::Give(Command::Register(broker)) if planted.is(Bug::RosterIsForgotten) => {
+        ControllerPayload::Give(ControllerCommand::Register(broker))
+            if planted.is(ReplicationBug::RosterIsForgotten) =>
+        {
             broker.roster.clear();
         }
         _ => {}
     }
 }
 
-impl Agent {
-    /// What a shard shows.
-    pub(super) fn shows(&mut self, planted: &Planted, view: &mut View) {
+impl ControllerAgent {
+    /// Applies the planted bug to the state that a shard reports.
+    pub(super) fn tamper_view(&mut self, planted: &ReplicationBugInjector, view: &mut ShardView) {
         let electing = self.candidate.entry().electing;
-        if planted.is(Bug::PromiseIsIgnored) && electing > 0 && !view.leads {
-            (view.promised, view.is_quiet) = (electing.max(view.promised), true);
+        if planted.is(ReplicationBug::PromiseIsIgnored) && electing > 0 && !view.is_master {
+            (view.promised_epoch, view.is_quiescent) = (electing.max(view.promised_epoch), true);
         }
-        if planted.is(Bug::EmptyIsElected) && !view.leads {
-            let shown = &mut self.past.shown;
-            *shown = (shown.0.max(view.end), shown.1.max(view.epoch));
-            (view.end, view.epoch) = *shown;
+        if planted.is(ReplicationBug::EmptyIsElected) && !view.is_master {
+            let longest = &mut self.history.longest_log;
+            *longest = (longest.0.max(view.end), longest.1.max(view.epoch));
+            (view.end, view.epoch) = *longest;
         }
     }
 
-    /// Whom a master is to wait for.
-    pub(super) fn tells(&self, planted: &Planted, mut told: InSync) -> InSync {
-        let asked = self.candidate.asked_change();
-        if planted.is(Bug::GrowsAtController) {
-            told.members.retain(|member| member.is_approved);
+    /// Applies the planted bug to the in-sync set that a master waits for.
+    pub(super) fn tamper_in_sync(
+        &self,
+        planted: &ReplicationBugInjector,
+        mut in_sync: InSyncSet,
+    ) -> InSyncSet {
+        let requested = self.candidate.requested_change();
+        if planted.is(ReplicationBug::GrowsAtController) {
+            in_sync.members.retain(|member| member.is_approved);
         }
-        if planted.is(Bug::ShrinksTooEarly)
-            && let Some(leaves) = asked.filter(|change| !change.add)
+        if planted.is(ReplicationBug::ShrinksTooEarly)
+            && let Some(removal) = requested.filter(|change| !change.add)
         {
-            told.members.retain(|member| member.replica != leaves.replica);
+            in_sync.members.retain(|member| member.replica != removal.replica);
         }
-        told
+        in_sync
     }
 
-    /// An entry came. Perhaps an earlier one comes again, and is taken for the answer.
-    pub(super) fn learns(&mut self, planted: &Planted, entry: Entry) {
-        if planted.is(Bug::OldApprovalCounts) {
-            self.past.entries.push(entry.clone());
+    /// Applies an entry from the controller. The planted bug also keeps it, to replay it later.
+    pub(super) fn handle_entry(
+        &mut self,
+        planted: &ReplicationBugInjector,
+        entry: ReplicaSetEntry,
+    ) {
+        if planted.is(ReplicationBug::OldApprovalCounts) {
+            self.history.entries.push(entry.clone());
         }
-        self.candidate.learn(entry);
+        self.candidate.update_entry(entry);
     }
 
-    /// See [`Agent::learns`].
-    pub(super) fn mistakes(&mut self, planted: &Planted) {
-        let Some(asked) = self.candidate.asked_change().filter(|change| !change.add) else {
+    /// Planted bug: takes an earlier entry for the approval of a pending removal from the in-sync
+    /// set.
+    pub(super) fn replay_old_approval(&mut self, planted: &ReplicationBugInjector) {
+        let Some(requested) = self.candidate.requested_change().filter(|change| !change.add) else {
             return;
         };
-        let is_without = |entry: &&Entry| {
+        let is_without = |entry: &&ReplicaSetEntry| {
             let mut replicas = entry.replicas.iter();
-            let counts = replicas.any(|known| known.replica == asked.replica && known.in_sync);
-            entry.epoch == asked.epoch && entry.electing == 0 && !counts
+            let is_in_sync =
+                replicas.any(|known| known.replica == requested.replica && known.in_sync);
+            entry.epoch == requested.epoch && entry.electing == 0 && !is_in_sync
         };
-        if planted.is(Bug::OldApprovalCounts)
-            && let Some(old) = self.past.entries.iter().rev().find(is_without)
+        if planted.is(ReplicationBug::OldApprovalCounts)
+            && let Some(old) = self.history.entries.iter().rev().find(is_without)
         {
-            let change = self.candidate.entry().change;
-            self.candidate.learn(Entry { change, ..old.clone() });
+            let change = self.candidate.entry().revision;
+            self.candidate.update_entry(ReplicaSetEntry { revision: change, ..old.clone() });
         }
     }
 }

@@ -1,122 +1,137 @@
-//! The connections of one persistent session. Until the faults have ended, it leaves its gateway at
-//! random: with a DISCONNECT, by closing the socket, or by connecting again while the socket stays open.
+//! The connections of one persistent session. Until the faults have ended, the client leaves its
+//! gateway at random: with a DISCONNECT, by closing the socket, or by connecting again while the
+//! socket stays open.
 
-use super::super::judge::Client;
-use super::super::session::{PASSWORD, TIMEOUT, World, trace};
-use ringmq_tests::mqtt::{Control, Socket, Version};
-use ringmq_tests::random::Random;
+use super::super::checker::TeamClientId;
+use super::super::session::{FaultRunContext, PASSWORD, TIMEOUT, trace};
+use ringmq_tests::mqtt::{ControlPacket, RawMqttClient, Version};
+use ringmq_tests::random::SeededRng;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 const PORT: u16 = 1883;
-const POLL: Duration = Duration::from_millis(100);
+const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 /// A PINGREQ is sent after this much silence. Its response may take [`TIMEOUT`].
-const PING: Duration = Duration::from_secs(1);
+const PING_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) struct Device<'a> {
-    pub(super) world: &'a World,
-    pub(super) client: Client,
-    pub(super) random: Random,
+pub(super) struct MqttDevice<'a> {
+    pub(super) context: &'a FaultRunContext,
+    pub(super) client: TeamClientId,
+    pub(super) random: SeededRng,
     version: Version,
-    socket: Option<Socket>,
-    /// The last connection, of which the gateway has not seen the end.
-    abandoned: Option<Socket>,
+    socket: Option<RawMqttClient>,
+    /// An earlier connection that is left open, so that the gateway does not see it end.
+    abandoned: Option<RawMqttClient>,
     /// Packets that came together with the CONNACK.
-    early: Vec<Control>,
-    heard_at: Instant,
+    early_packets: Vec<ControlPacket>,
+    received_at: Instant,
     pinged_at: Option<Instant>,
-    leaves_at: Instant,
+    disconnect_at: Instant,
 }
 
-impl<'a> Device<'a> {
-    pub(super) fn new(world: &'a World, client: Client, mut random: Random) -> Device<'a> {
+impl<'a> MqttDevice<'a> {
+    pub(super) fn new(
+        context: &'a FaultRunContext,
+        client: TeamClientId,
+        mut random: SeededRng,
+    ) -> MqttDevice<'a> {
         let version = *random.pick(&[Version::V3_1_1, Version::V5_0]);
-        let ((socket, abandoned, early, pinged_at), now) = (Default::default(), Instant::now());
-        let (heard_at, leaves_at) = (now, now);
-        Device {
-            world,
+        let (socket, abandoned, early_packets, pinged_at) = Default::default();
+        let now = Instant::now();
+        let received_at = now;
+        let disconnect_at = now;
+        MqttDevice {
+            context,
             client,
             random,
             version,
             socket,
             abandoned,
-            early,
-            heard_at,
+            early_packets,
+            received_at,
             pinged_at,
-            leaves_at,
+            disconnect_at,
         }
     }
 
-    /// Connects to any gateway, until one accepts. `false`: the run has ended.
+    /// Tries random gateways until one accepts the connection. Returns `false` if the run has
+    /// ended.
     pub(super) fn connect(&mut self) -> bool {
-        let mut pause_ms = if self.random.percent(25) { self.random.below(4_000) } else { 0 };
-        while self.world.goes_on_after(pause_ms) {
+        let mut backoff_ms = if self.random.percent(25) { self.random.below(4_000) } else { 0 };
+        while self.context.is_running_after(backoff_ms) {
             if self.try_connect().is_some() {
                 let stay = Duration::from_millis(self.random.between(200, 12_000));
-                (self.heard_at, self.pinged_at) = (Instant::now(), None);
-                self.leaves_at = self.heard_at + stay;
+                (self.received_at, self.pinged_at) = (Instant::now(), None);
+                self.disconnect_at = self.received_at + stay;
                 return true;
             }
-            pause_ms = 300;
+            backoff_ms = 300;
         }
         false
     }
 
     fn try_connect(&mut self) -> Option<()> {
-        let (gateway, (team, id)) = (self.random.index(2), self.client);
-        let address = SocketAddr::new(self.world.gateways[gateway].ip(), PORT);
+        let gateway = self.random.index(2);
+        let (team, id) = self.client;
+        let address = SocketAddr::new(self.context.gateways[gateway].ip(), PORT);
         trace(self.client, format_args!("connects to gateway-{gateway}, {:?}", self.version));
-        let mut socket = Socket::connect(address, self.version, id, (team, PASSWORD))?;
+        let mut socket = RawMqttClient::connect(address, self.version, id, (team, PASSWORD))?;
         let until = Instant::now() + TIMEOUT * self.random.between(1, 4) as u32;
         let mut packets = Vec::new();
         while packets.is_empty() {
-            (Instant::now() < until && self.world.goes_on_after(0)).then_some(())?;
-            packets = socket.poll(POLL)?;
+            (Instant::now() < until && self.context.is_running_after(0)).then_some(())?;
+            packets = socket.poll(POLL_TIMEOUT)?;
         }
         trace(self.client, format_args!("gets {packets:?}"));
-        let Control::Connack { code: 0, is_present } = packets.remove(0) else { return None };
-        self.world.ledger().mqtt.connected(self.client, is_present);
-        (self.socket, self.early) = (Some(socket), packets);
+        let ControlPacket::Connack { code: 0, session_present: is_present } = packets.remove(0)
+        else {
+            return None;
+        };
+        self.context.ledger().mqtt.record_connack(self.client, is_present);
+        (self.socket, self.early_packets) = (Some(socket), packets);
         Some(())
     }
 
-    pub(super) fn send(&mut self, packet: &Control) {
+    pub(super) fn send(&mut self, packet: &ControlPacket) {
         trace(self.client, format_args!("sends {packet:?}"));
         self.socket.as_mut().unwrap().send(packet);
     }
 
-    /// The packets that come within a moment. `None`: the connection has ended.
-    pub(super) fn poll(&mut self) -> Option<Vec<Control>> {
+    /// Returns the packets that arrive within [`POLL_TIMEOUT`], or `None` if the connection has
+    /// ended.
+    pub(super) fn poll(&mut self) -> Option<Vec<ControlPacket>> {
         let Some(mut packets) = self.try_poll() else {
             trace(self.client, format_args!("is disconnected"));
             self.socket = None;
             return None;
         };
-        packets.retain(|packet| !matches!(packet, Control::Pingresp | Control::Disconnect { .. }));
+        packets.retain(|packet| {
+            !matches!(packet, ControlPacket::Pingresp | ControlPacket::Disconnect { .. })
+        });
         Some(packets)
     }
 
-    fn try_poll(&mut self) -> Option<Vec<Control>> {
-        self.world.goes_on_after(0).then_some(())?;
-        if !self.early.is_empty() {
-            return Some(std::mem::take(&mut self.early));
+    fn try_poll(&mut self) -> Option<Vec<ControlPacket>> {
+        self.context.is_running_after(0).then_some(())?;
+        if !self.early_packets.is_empty() {
+            return Some(std::mem::take(&mut self.early_packets));
         }
-        if Instant::now() > self.leaves_at && !self.world.is_calm() {
+        if Instant::now() > self.disconnect_at && !self.context.faults_ended() {
             match self.random.below(3) {
-                0 => self.send(&Control::Disconnect { code: 0 }),
+                0 => self.send(&ControlPacket::Disconnect { code: 0 }),
                 1 => drop(std::mem::replace(&mut self.abandoned, self.socket.take())),
                 _ => {}
             }
             return None;
         }
-        let packets = self.socket.as_mut()?.poll(POLL)?;
+        let packets = self.socket.as_mut()?.poll(POLL_TIMEOUT)?;
         if !packets.is_empty() {
             trace(self.client, format_args!("gets {packets:?}"));
-            (self.heard_at, self.pinged_at) = (Instant::now(), None);
+            (self.received_at, self.pinged_at) = (Instant::now(), None);
         } else if let Some(at) = self.pinged_at {
             (at.elapsed() < TIMEOUT).then_some(())?;
-        } else if self.heard_at.elapsed() > PING {
-            self.send(&Control::Pingreq);
+        } else if self.received_at.elapsed() > PING_INTERVAL {
+            self.send(&ControlPacket::Pingreq);
             self.pinged_at = Some(Instant::now());
         }
         Some(packets)

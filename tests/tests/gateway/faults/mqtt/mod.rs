@@ -3,15 +3,15 @@
 //! `TEAM/one/…` is a RingMQ topic with one queue, in which all messages of a publisher stay in order.
 //! `TEAM/many/…` has queues on both replica sets, and keeps the order of each MQTT topic.
 
+pub(super) mod checker;
 mod device;
-pub(super) mod judge;
 mod publisher;
 mod subscriber;
 
 use super::USERS;
-use super::session::World;
-use device::Device;
-use ringmq_tests::random::Random;
+use super::session::FaultRunContext;
+use device::MqttDevice;
+use ringmq_tests::random::SeededRng;
 use std::thread::Scope;
 
 /// The MQTT topics of a team, each with the only one of [`FILTERS`] that matches it.
@@ -25,9 +25,13 @@ const TOPICS: [(&str, &str); 6] = [
 ];
 const FILTERS: [&str; 4] = ["+/a", "one/b", "many/b", "+/c"];
 
-pub(super) fn start<'a>(scope: &'a Scope<'a, '_>, world: &'a World, random: &mut Random) {
+pub(super) fn start<'a>(
+    scope: &'a Scope<'a, '_>,
+    context: &'a FaultRunContext,
+    random: &mut SeededRng,
+) {
     for team in USERS {
-        let mut device = |id| Device::new(world, (team, id), random.fork());
+        let mut device = |id| MqttDevice::new(context, (team, id), random.fork());
         for (id, qos_2_percent) in [("sensor-1", 0), ("sensor-2", 80)] {
             let device = device(id);
             scope.spawn(move || publisher::run(device, qos_2_percent));

@@ -1,126 +1,143 @@
-//! A subscriber that lags and changes its subscriptions. It takes a QoS 2 message at its PUBLISH, and
-//! ignores that packet id until the PUBREL (MQTT 5, 4.3.3).
+//! A subscriber that lags and changes its subscriptions. It accepts a QoS 2 message at its PUBLISH,
+//! and ignores that packet id until the PUBREL (MQTT 5, 4.3.3).
 
 use super::super::USERS;
 use super::FILTERS;
-use super::device::Device;
-use ringmq_tests::mqtt::Control;
+use super::device::MqttDevice;
+use ringmq_tests::mqtt::ControlPacket;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-/// It has one request in flight at a time.
+/// One packet id is enough, because only one request is in flight at a time.
 const REQUEST_ID: u16 = 1;
 
-/// A request that is repeated until it is answered, because nobody knows what became of it.
+/// A SUBSCRIBE or UNSUBSCRIBE. It is resent until it gets a response, because its outcome is
+/// unknown until then.
 #[derive(Clone, Copy)]
-enum Request {
+enum SubscriptionRequest {
     Subscribe(&'static str),
     Unsubscribe(&'static str),
-    /// To the topics of the other user, which its ACLs do not allow.
+    /// A SUBSCRIBE to the other user's topics, which the ACLs deny.
     Forbidden,
 }
 
-struct Subscriber<'a> {
-    device: Device<'a>,
+struct MqttSubscriber<'a> {
+    device: MqttDevice<'a>,
     qos: u8,
     filters: BTreeSet<&'static str>,
-    request: Option<Request>,
+    request: Option<SubscriptionRequest>,
     /// The request was sent on this connection.
-    is_asking: bool,
+    is_request_sent: bool,
     unreleased: BTreeSet<u16>,
 }
 
-pub(super) fn run(device: Device<'_>, qos: u8) {
-    let (world, (filters, request, is_asking, unreleased)) = (device.world, Default::default());
-    let mut subscriber = Subscriber { device, qos, filters, request, is_asking, unreleased };
+pub(super) fn run(device: MqttDevice<'_>, qos: u8) {
+    let context = device.context;
+    let (filters, request, is_request_sent, unreleased) = Default::default();
+    let mut subscriber =
+        MqttSubscriber { device, qos, filters, request, is_request_sent, unreleased };
     let mut due = Instant::now();
     while subscriber.device.connect() {
-        subscriber.is_asking = false;
+        subscriber.is_request_sent = false;
         loop {
             if Instant::now() > due && subscriber.request.is_none() {
-                subscriber.choose();
-                let most_ms = if subscriber.filters.len() < 2 { 500 } else { 6_000 };
+                subscriber.choose_request();
+                let max_ms = if subscriber.filters.len() < 2 { 500 } else { 6_000 };
                 due =
-                    Instant::now() + Duration::from_millis(subscriber.device.random.below(most_ms));
+                    Instant::now() + Duration::from_millis(subscriber.device.random.below(max_ms));
             }
-            subscriber.ask();
-            if !world.is_calm() && subscriber.device.random.once_in(100) {
-                world.goes_on_after(subscriber.device.random.below(6_000));
+            subscriber.send_request();
+            if !context.faults_ended() && subscriber.device.random.once_in(100) {
+                context.is_running_after(subscriber.device.random.below(6_000));
             }
             let Some(packets) = subscriber.device.poll() else { break };
-            packets.into_iter().for_each(|packet| subscriber.take(packet));
+            packets.into_iter().for_each(|packet| subscriber.handle_packet(packet));
         }
     }
 }
 
-impl Subscriber<'_> {
-    /// The first filter stays for the whole run. Without faults, subscriptions are only added.
-    fn choose(&mut self) {
-        let (world, client) = (self.device.world, self.device.client);
+impl MqttSubscriber<'_> {
+    /// Picks the next subscription change. The first filter stays for the whole run. Without
+    /// faults, subscriptions are only added.
+    fn choose_request(&mut self) {
+        let context = self.device.context;
+        let client = self.device.client;
         let random = &mut self.device.random;
         let filter = if self.filters.is_empty() { FILTERS[0] } else { *random.pick(&FILTERS[1..]) };
         if !self.filters.contains(filter) {
-            world.ledger().mqtt.subscribing(client, filter, self.qos);
-            self.request = Some(Request::Subscribe(filter));
+            context.ledger().mqtt.record_subscribe(client, filter, self.qos);
+            self.request = Some(SubscriptionRequest::Subscribe(filter));
         } else if random.percent(20) {
-            self.request = Some(Request::Forbidden);
-        } else if !world.is_calm() {
-            world.ledger().mqtt.unsubscribing(client, filter);
-            self.request = Some(Request::Unsubscribe(filter));
+            self.request = Some(SubscriptionRequest::Forbidden);
+        } else if !context.faults_ended() {
+            context.ledger().mqtt.record_unsubscribe(client, filter);
+            self.request = Some(SubscriptionRequest::Unsubscribe(filter));
         }
     }
 
-    fn ask(&mut self) {
-        let Some(request) = self.request.filter(|_| !self.is_asking) else { return };
-        let (team, id, qos) = (self.device.client.0, REQUEST_ID, self.qos);
+    fn send_request(&mut self) {
+        let Some(request) = self.request.filter(|_| !self.is_request_sent) else { return };
+        let team = self.device.client.0;
+        let id = REQUEST_ID;
+        let qos = self.qos;
         let other = USERS.into_iter().find(|other| *other != team).unwrap();
-        self.is_asking = true;
+        self.is_request_sent = true;
         self.device.send(&match request {
-            Request::Subscribe(it) => {
-                Control::Subscribe { id, filter: format!("{team}/{it}"), qos }
+            SubscriptionRequest::Subscribe(it) => {
+                ControlPacket::Subscribe { id, filter: format!("{team}/{it}"), qos }
             }
-            Request::Unsubscribe(it) => Control::Unsubscribe { id, filter: format!("{team}/{it}") },
-            Request::Forbidden => Control::Subscribe { id, filter: format!("{other}/#"), qos },
+            SubscriptionRequest::Unsubscribe(it) => {
+                ControlPacket::Unsubscribe { id, filter: format!("{team}/{it}") }
+            }
+            SubscriptionRequest::Forbidden => {
+                ControlPacket::Subscribe { id, filter: format!("{other}/#"), qos }
+            }
         });
     }
 
-    fn take(&mut self, packet: Control) {
-        let (world, client) = (self.device.world, self.device.client);
+    fn handle_packet(&mut self, packet: ControlPacket) {
+        let context = self.device.context;
+        let client = self.device.client;
         match (&packet, self.request) {
-            (&Control::Publish { id, qos: qos @ 1.., ref topic, ref body, .. }, _) => {
+            (&ControlPacket::Publish { id, qos: qos @ 1.., ref topic, ref body, .. }, _) => {
                 if qos == 1 || self.unreleased.insert(id) {
-                    let mut ledger = world.ledger();
-                    ledger.saw(client.0, client.1, body);
-                    ledger.mqtt.delivered(client, (topic, body), qos);
+                    let mut ledger = context.ledger();
+                    ledger.record_operation(client.0, client.1, body);
+                    ledger.mqtt.record_delivery(client, (topic, body), qos);
                 }
                 let code = 0;
                 let ack = if qos == 1 {
-                    Control::Puback { id, code }
+                    ControlPacket::Puback { id, code }
                 } else {
-                    Control::Pubrec { id, code }
+                    ControlPacket::Pubrec { id, code }
                 };
                 return self.device.send(&ack);
             }
-            (&Control::Pubrel { id }, _) => {
+            (&ControlPacket::Pubrel { id }, _) => {
                 self.unreleased.remove(&id);
-                return self.device.send(&Control::Pubcomp { id });
+                return self.device.send(&ControlPacket::Pubcomp { id });
             }
-            (Control::Suback { code: 0x80.., .. }, Some(Request::Subscribe(_))) => {
-                self.is_asking = false;
-                world.goes_on_after(300);
+            (
+                ControlPacket::Suback { code: 0x80.., .. },
+                Some(SubscriptionRequest::Subscribe(_)),
+            ) => {
+                self.is_request_sent = false;
+                context.is_running_after(300);
                 return;
             }
-            (Control::Suback { code, .. }, Some(Request::Subscribe(it))) if *code == self.qos => {
-                world.ledger().mqtt.subscribed(client, it);
+            (ControlPacket::Suback { code, .. }, Some(SubscriptionRequest::Subscribe(it)))
+                if *code == self.qos =>
+            {
+                context.ledger().mqtt.record_suback(client, it);
                 self.filters.insert(it);
             }
-            (Control::Unsuback { .. }, Some(Request::Unsubscribe(filter))) => {
-                world.ledger().mqtt.unsubscribed(client, filter);
+            (ControlPacket::Unsuback { .. }, Some(SubscriptionRequest::Unsubscribe(filter))) => {
+                context.ledger().mqtt.record_unsuback(client, filter);
                 self.filters.remove(filter);
             }
-            (Control::Suback { code: 0x80.., .. }, Some(Request::Forbidden)) => {}
-            _ => world.ledger().mqtt.unexpected(client, &packet),
+            (ControlPacket::Suback { code: 0x80.., .. }, Some(SubscriptionRequest::Forbidden)) => {}
+            _ => context.ledger().mqtt.record_unexpected(client, &packet),
         }
-        (self.request, self.is_asking) = (None, false);
+        (self.request, self.is_request_sent) = (None, false);
     }
 }

@@ -6,18 +6,18 @@ use std::io;
 use std::ops::Range;
 
 use ringmq_broker::file_names::file_name;
-use ringmq_core::hole::Holes;
-use ringmq_core::offline::{Check, Log, LogPiece, Walk};
+use ringmq_core::hole::LogHoles;
+use ringmq_core::offline::{LogIdentity, LogWalker, UnitOrBlock, VerifyLevel};
 use ringmq_core::{BLOCK_BYTES, SegmentFile};
 use ringmq_schema::record::UnitHeader;
-use ringmq_terminal::failure::Failure;
+use ringmq_terminal::failure::CommandError;
 
-use super::super::directory::{ShardFolder, failure};
+use super::super::directory::{ShardDirectory, read_error};
 use super::super::segment_reader::SegmentReader;
 
 pub(super) struct SegmentCursor {
     file: DirectFile,
-    walk: Walk,
+    walk: LogWalker,
     base: u64,
     end: u64,
 }
@@ -28,45 +28,45 @@ struct DirectFile {
 }
 
 impl SegmentCursor {
-    /// `None`: the broker has removed the segment.
+    /// Opens a segment. Returns `None` if the broker has removed it.
     pub(super) fn open(
-        folder: &ShardFolder,
+        shard_dir: &ShardDirectory,
         segment: SegmentFile,
-    ) -> Result<Option<SegmentCursor>, Failure> {
-        let path = folder.path.join(file_name(segment.base));
-        let reader = match SegmentReader::open(&path, segment.base, &folder.staged) {
+    ) -> Result<Option<SegmentCursor>, CommandError> {
+        let path = shard_dir.path.join(file_name(segment.base));
+        let reader = match SegmentReader::open(&path, segment.base, &shard_dir.staged) {
             Ok(reader) => reader,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(failure(&path, &error)),
+            Err(error) => return Err(read_error(&path, &error)),
         };
         // Not every file system has direct I/O.
         let _ = rustix::fs::fcntl_setfl(&reader.file, rustix::fs::OFlags::DIRECT);
         Ok(Some(SegmentCursor {
             file: DirectFile { reader, buffer: Vec::new() },
-            walk: Walk::new(folder.log, Check::Everything),
+            walk: LogWalker::new(shard_dir.log, VerifyLevel::Everything),
             base: segment.base,
-            end: range_of(segment).end,
+            end: segment_range(segment).end,
         }))
     }
 
-    pub(super) fn piece(&mut self, position: u64, holes: &mut Holes) -> LogPiece<'_> {
-        self.walk.piece(position, self.end, &mut |at, out| self.file.read(at, out), holes)
+    pub(super) fn read_piece(&mut self, position: u64, holes: &mut LogHoles) -> UnitOrBlock<'_> {
+        self.walk.read_piece(position, self.end, &mut |at, out| self.file.read(at, out), holes)
     }
 
-    /// Forgets what was read ahead.
-    pub(super) fn refresh(&mut self) {
-        self.walk = Walk::new(self.walk.log(), Check::Everything);
+    /// Discards the read-ahead buffer.
+    pub(super) fn discard_read_ahead(&mut self) {
+        self.walk = LogWalker::new(self.walk.log(), VerifyLevel::Everything);
     }
 
-    /// The header of the first valid unit in a range that `is_wanted`.
+    /// The header of the first valid unit in a range that matches `predicate`.
     pub(super) fn find_unit(
         &mut self,
         mut range: Range<u64>,
-        is_wanted: impl Fn(&UnitHeader) -> bool,
+        predicate: impl Fn(&UnitHeader) -> bool,
     ) -> Option<UnitHeader> {
         while range.start < range.end.min(self.end) {
-            let piece = self.piece(range.start, &mut Holes::default());
-            if piece.header.as_ref().is_some_and(&is_wanted) {
+            let piece = self.read_piece(range.start, &mut LogHoles::default());
+            if piece.header.as_ref().is_some_and(&predicate) {
                 return piece.header;
             }
             range.start = piece.next;
@@ -88,11 +88,11 @@ impl SegmentCursor {
     }
 
     /// Reads only the header of the unit at a position.
-    pub(super) fn header(&mut self, position: u64) -> Option<UnitHeader> {
+    pub(super) fn read_header(&mut self, position: u64) -> Option<UnitHeader> {
         let mut block = [0; BLOCK_BYTES];
         let is_read = self.file.read(position, &mut block);
         let header = *UnitHeader::read(&block).filter(|_| is_read)?;
-        let log = Log { id: header.log_id.get(), shard: header.shard.get() };
+        let log = LogIdentity { id: header.log_id.get(), shard: header.shard.get() };
         (header.position.get() == position && Some(log) == self.walk.log()).then_some(header)
     }
 }
@@ -108,7 +108,7 @@ impl DirectFile {
     }
 }
 
-/// The positions of a segment. The end saturates, because a file's name may have any number.
-pub(super) fn range_of(segment: SegmentFile) -> Range<u64> {
+/// The log positions of a segment. The end saturates, because a file's name may have any number.
+pub(super) fn segment_range(segment: SegmentFile) -> Range<u64> {
     segment.base..segment.base.saturating_add(segment.bytes)
 }

@@ -13,23 +13,23 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-use ringmq_core::hole::{Hole, Holes};
+use ringmq_core::hole::{LogHoles, SegmentHoles};
 use ringmq_schema::checksum::crc32;
-use ringmq_terminal::failure::Failure;
+use ringmq_terminal::failure::CommandError;
 use serde::{Deserialize, Serialize};
 
-use super::super::directory::Identity;
-use super::store::{REQUESTS_MAX, Request, Store};
+use super::super::directory::DirectoryIdentity;
+use super::store::{BackupStore, REQUESTS_MAX, StoreRequest};
 
-pub(super) const FORMAT: u32 = 1;
-pub(super) const POINTS: &str = "points";
-pub(super) const DATA: &str = "data";
+pub(super) const BACKUP_FORMAT: u32 = 1;
+pub(super) const POINTS_PREFIX: &str = "points";
+pub(super) const DATA_PREFIX: &str = "data";
 /// A page has this many JSON objects on average.
 const PAGE_ENTRIES: u32 = 64;
 
-/// The name of a restore point, and what it says.
+/// The object name of a restore point, and the fields encoded in it.
 #[derive(Debug, Clone)]
-pub(super) struct PointName {
+pub(super) struct RestorePointName {
     pub(super) name: String,
     pub(super) round: u64,
     /// Nothing in the point is newer.
@@ -40,15 +40,15 @@ pub(super) struct PointName {
 pub(super) struct RestorePoint {
     pub(super) format: u32,
     pub(super) host: String,
-    pub(super) identity: Identity,
+    pub(super) identity: DirectoryIdentity,
     /// The point has all that the data directory had at this time.
     pub(super) begun_ms: u64,
     pub(super) pages: Vec<String>,
 }
 
-/// A data directory.
+/// Describes the backed-up content of a data directory.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Manifest {
+pub(super) struct BackupManifest {
     /// The small files, by name.
     pub(super) files: BTreeMap<String, String>,
     pub(super) shards: Vec<ShardManifest>,
@@ -56,87 +56,95 @@ pub(super) struct Manifest {
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct ShardManifest {
-    /// By base.
+    /// Segments by base position.
     pub(super) segments: BTreeMap<u64, SegmentEntry>,
-    /// By position. Between them are zeros.
-    pub(super) chunks: BTreeMap<u64, Chunk>,
-    /// First positions and ends of the durable ranges that have neither valid units nor a hole.
+    /// Chunks by log position. The gaps between them are zeros.
+    pub(super) chunks: BTreeMap<u64, SegmentChunk>,
+    /// Start and end positions of the durable ranges that have neither valid units nor a hole.
     pub(super) corrupt: BTreeMap<u64, u64>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct SegmentEntry {
     pub(super) bytes: u64,
-    /// First positions and lengths. A chunk may be older than a hole in it.
+    /// Start position and length of each hole. A chunk may be older than a hole in it.
     pub(super) holes: Vec<(u64, u64)>,
 }
 
-/// Adjacent bytes of one segment.
+/// A contiguous range of one segment, stored as one object.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Chunk {
+pub(super) struct SegmentChunk {
     /// `None`: the chunk ends in a corrupt range.
-    pub(super) last_unit: Option<UnitMark>,
+    pub(super) last_unit: Option<WriteUnitId>,
     pub(super) bytes: u64,
     pub(super) object: String,
 }
 
 /// Identifies a write unit. Two logs that have the same one are equal up to it.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(super) struct UnitMark {
+pub(super) struct WriteUnitId {
     pub(super) position: u64,
     pub(super) epoch: u32,
     pub(super) epoch_id: u64,
-    /// The snapshot that the unit names.
+    /// Position of the snapshot that the unit refers to.
     pub(super) snapshot: u64,
     /// Where the log continues.
     pub(super) next: u64,
 }
 
 /// Why a restore point cannot be read.
-pub(super) enum ReadError {
+pub(super) enum BackupReadError {
     BadObject { name: String, state: &'static str },
-    Other(Failure),
+    Other(CommandError),
 }
 
-impl From<Failure> for ReadError {
-    fn from(failure: Failure) -> ReadError {
-        ReadError::Other(failure)
+impl From<CommandError> for BackupReadError {
+    fn from(failure: CommandError) -> BackupReadError {
+        BackupReadError::Other(failure)
     }
 }
 
-impl PointName {
-    pub(super) fn new(round: u64, time_ms: u64, content: &[u8]) -> PointName {
-        let name = format!("{POINTS}/{round:010}-{time_ms}-{}", sha256(content));
-        PointName { name, round, time_ms }
+impl RestorePointName {
+    pub(super) fn new(round: u64, time_ms: u64, content: &[u8]) -> RestorePointName {
+        let name = format!("{POINTS_PREFIX}/{round:010}-{time_ms}-{}", sha256(content));
+        RestorePointName { name, round, time_ms }
     }
 
-    /// All points or those after one, the oldest first.
-    pub(super) fn list(store: &Store, after: Option<&str>) -> Result<Vec<PointName>, Failure> {
+    /// Lists all restore points, or those after the name `after`, oldest first.
+    pub(super) fn list(
+        store: &BackupStore,
+        after: Option<&str>,
+    ) -> Result<Vec<RestorePointName>, CommandError> {
         let parse = |name: String| {
             let time_ms = name.split('-').nth(1)?.parse().ok()?;
-            Some(PointName { round: round_of(&name)?, time_ms, name })
+            Some(RestorePointName { round: object_round(&name)?, time_ms, name })
         };
-        Ok(store.list(POINTS, after)?.into_keys().filter_map(parse).collect())
+        Ok(store.list(POINTS_PREFIX, after)?.into_keys().filter_map(parse).collect())
     }
 
-    pub(super) fn read(&self, store: &Store) -> Result<RestorePoint, ReadError> {
-        let content = concatenate(store, std::slice::from_ref(&self.name))?;
+    pub(super) fn read(&self, store: &BackupStore) -> Result<RestorePoint, BackupReadError> {
+        let content = download_concatenated(store, std::slice::from_ref(&self.name))?;
         let point = serde_json::from_slice::<RestorePoint>(&content).ok();
-        Ok(point.filter(|point| point.format == FORMAT).ok_or_else(|| unknown_format(store))?)
+        Ok(point
+            .filter(|point| point.format == BACKUP_FORMAT)
+            .ok_or_else(|| unknown_format_error(store))?)
     }
 
     pub(super) fn read_with_manifest(
         &self,
-        store: &Store,
-    ) -> Result<(RestorePoint, Manifest), ReadError> {
+        store: &BackupStore,
+    ) -> Result<(RestorePoint, BackupManifest), BackupReadError> {
         let point = self.read(store)?;
-        let manifest = serde_json::from_slice(&concatenate(store, &point.pages)?).ok();
-        Ok((point, manifest.filter(Manifest::is_valid).ok_or_else(|| unknown_format(store))?))
+        let manifest = serde_json::from_slice(&download_concatenated(store, &point.pages)?).ok();
+        Ok((
+            point,
+            manifest.filter(BackupManifest::is_valid).ok_or_else(|| unknown_format_error(store))?,
+        ))
     }
 }
 
-impl Manifest {
-    pub(super) fn chunks(&self) -> impl Iterator<Item = &Chunk> {
+impl BackupManifest {
+    pub(super) fn chunks(&self) -> impl Iterator<Item = &SegmentChunk> {
         self.shards.iter().flat_map(|shard| shard.chunks.values())
     }
 
@@ -144,8 +152,8 @@ impl Manifest {
         self.chunks().map(|chunk| chunk.bytes).sum()
     }
 
-    /// Splits the JSON at places that depend on the content, so that a round changes only few pages.
-    pub(super) fn pages(&self) -> Vec<Vec<u8>> {
+    /// Splits the JSON at content-defined boundaries, so that a round changes only few pages.
+    pub(super) fn split_into_pages(&self) -> Vec<Vec<u8>> {
         let json = serde_json::to_vec(self).expect("its keys are numbers and strings");
         let entries: Vec<&[u8]> = json.split_inclusive(|byte| *byte == b'}').collect();
         let pages = entries.split_inclusive(|entry| crc32(entry).is_multiple_of(PAGE_ENTRIES));
@@ -168,7 +176,7 @@ impl Manifest {
 }
 
 impl ShardManifest {
-    pub(super) fn last_unit(&self) -> Option<UnitMark> {
+    pub(super) fn last_unit(&self) -> Option<WriteUnitId> {
         self.chunks.values().rev().find_map(|chunk| chunk.last_unit)
     }
 
@@ -189,10 +197,14 @@ impl ShardManifest {
         gaps
     }
 
-    pub(super) fn holes(&self) -> Holes {
-        let mut holes = Holes::default();
+    pub(super) fn holes(&self) -> LogHoles {
+        let mut holes = LogHoles::default();
         for (&base, segment) in &self.segments {
-            holes.insert(Hole { base, ranges: segment.holes.clone(), ..Hole::default() });
+            holes.insert(SegmentHoles {
+                base,
+                ranges: segment.holes.clone(),
+                ..SegmentHoles::default()
+            });
         }
         holes
     }
@@ -200,41 +212,47 @@ impl ShardManifest {
 
 /// Downloads and verifies objects, and yields them in order.
 pub(super) fn download<'a>(
-    store: &'a Store,
+    store: &'a BackupStore,
     names: impl Iterator<Item = &'a String>,
-) -> impl Iterator<Item = Result<Vec<u8>, ReadError>> {
+) -> impl Iterator<Item = Result<Vec<u8>, BackupReadError>> {
     let mut requests = names.map(|name| (name, store.get(name)));
-    let mut in_flight = VecDeque::<(&String, Request<Option<Vec<u8>>>)>::new();
+    let mut in_flight = VecDeque::<(&String, StoreRequest<Option<Vec<u8>>>)>::new();
     std::iter::from_fn(move || {
         let free = REQUESTS_MAX - in_flight.len();
         in_flight.extend(requests.by_ref().take(free));
         let (name, request) = in_flight.pop_front()?;
         let state = match store.wait(request) {
-            Ok(Some(content)) if sha256(&content) == checksum_of(name) => return Some(Ok(content)),
+            Ok(Some(content)) if sha256(&content) == object_checksum(name) => {
+                return Some(Ok(content));
+            }
             Ok(Some(_)) => "corrupt",
             Ok(None) => "missing",
-            Err(failure) => return Some(Err(ReadError::Other(failure))),
+            Err(failure) => return Some(Err(BackupReadError::Other(failure))),
         };
-        Some(Err(ReadError::BadObject { name: name.clone(), state }))
+        Some(Err(BackupReadError::BadObject { name: name.clone(), state }))
     })
 }
 
-fn concatenate(store: &Store, names: &[String]) -> Result<Vec<u8>, ReadError> {
+fn download_concatenated(
+    store: &BackupStore,
+    names: &[String],
+) -> Result<Vec<u8>, BackupReadError> {
     Ok(download(store, names.iter()).collect::<Result<Vec<_>, _>>()?.concat())
 }
 
 /// Turns a missing or corrupt object into `None`.
-pub(super) fn if_intact<T>(read: Result<T, ReadError>) -> Result<Option<T>, Failure> {
+pub(super) fn if_intact<T>(read: Result<T, BackupReadError>) -> Result<Option<T>, CommandError> {
     match read {
         Ok(value) => Ok(Some(value)),
-        Err(ReadError::BadObject { .. }) => Ok(None),
-        Err(ReadError::Other(failure)) => Err(failure),
+        Err(BackupReadError::BadObject { .. }) => Ok(None),
+        Err(BackupReadError::Other(failure)) => Err(failure),
     }
 }
 
-pub(super) fn unknown_format(store: &Store) -> Failure {
-    let message = format!("{} has a restore point of another format than {FORMAT}", store.url);
-    Failure::new(message, "use the version of ringmq that wrote it")
+pub(super) fn unknown_format_error(store: &BackupStore) -> CommandError {
+    let message =
+        format!("{} has a restore point of another format than {BACKUP_FORMAT}", store.url);
+    CommandError::new(message, "use the version of ringmq that wrote it")
 }
 
 pub(super) fn sha256(content: &[u8]) -> String {
@@ -242,13 +260,13 @@ pub(super) fn sha256(content: &[u8]) -> String {
     digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-pub(super) fn checksum_of(name: &str) -> &str {
+pub(super) fn object_checksum(name: &str) -> &str {
     name.rsplit('-').next().unwrap_or_default()
 }
 
 /// The round that uploaded an object; `None`: the object is no part of this backup.
-pub(super) fn round_of(name: &str) -> Option<u64> {
+pub(super) fn object_round(name: &str) -> Option<u64> {
     let (round, rest) = name.split_once('/')?.1.split_once('-')?;
-    let is_ours = round.len() == 10 && checksum_of(rest).len() == 64 && !rest.contains('/');
+    let is_ours = round.len() == 10 && object_checksum(rest).len() == 64 && !rest.contains('/');
     round.parse().ok().filter(|_| is_ours)
 }

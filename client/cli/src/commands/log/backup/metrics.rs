@@ -5,19 +5,19 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, SystemTime};
 
 use indicatif::ProgressBar;
-use ringmq_service::http::Report;
+use ringmq_service::http::StatusReporter;
 use ringmq_terminal::output::epoch_ms;
 
-pub(super) struct Metrics {
+pub(super) struct BackupMetrics {
     pub(super) interval: Duration,
-    /// The time of which the newest restore point has everything; 0: none is known.
+    /// Time up to which the newest restore point is complete; 0: no point is known.
     pub(super) newest_ms: AtomicU64,
-    /// Counts bytes, also while it is hidden.
+    /// Counts uploaded bytes, even while the bar is hidden.
     pub(super) uploaded: ProgressBar,
     pub(super) failures: AtomicU64,
 }
 
-impl Report for Metrics {
+impl StatusReporter for BackupMetrics {
     fn metrics(&self) -> Result<String, fmt::Error> {
         let age = match self.newest_ms.load(Relaxed) {
             0 => "+Inf".to_owned(),

@@ -19,38 +19,38 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, SystemTime};
 
 use indicatif::{ProgressBar, ProgressStyle};
-use ringmq_args::values::{Place, utc};
-use ringmq_args::{Copy, Global, StoreAccess};
-use ringmq_terminal::failure::{Exit, Failure};
-use ringmq_terminal::interrupt::Interrupt;
-use ringmq_terminal::output::{self, Column, Form, bytes, epoch_ms};
+use ringmq_args::values::{QueuePositionArg, format_utc};
+use ringmq_args::{GlobalOptions, LogCopyArgs, ObjectStoreAuthArgs};
+use ringmq_terminal::failure::{CommandError, CommandExit};
+use ringmq_terminal::interrupt::InterruptListener;
+use ringmq_terminal::output::{self, ListColumn, OutputFormat, bytes, epoch_ms};
 use serde::Serialize;
 use serde_json::json;
 
-use super::directory::{Directory, Identity};
+use super::directory::{DirectoryIdentity, LogDirectory};
 use super::{copy, scan};
 use crate::commands::metrics_port;
-use manifest::{Manifest, PointName, if_intact, sha256};
-use metrics::Metrics;
-use store::Store;
-use writer::Writer;
+use manifest::{BackupManifest, RestorePointName, if_intact, sha256};
+use metrics::BackupMetrics;
+use store::BackupStore;
+use writer::BackupWriter;
 
-/// A failed round is repeated after this time at the latest.
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
+/// Maximum backoff after a failed backup round.
+const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Serialize)]
-struct PointRow {
+struct RestorePointRow {
     round: u64,
     time_ms: u64,
 }
 
-const COLUMNS: &[Column<PointRow>] = &[
-    Column::number("ROUND", |row: &PointRow| row.round.to_string()),
-    Column::text("TIME", |row: &PointRow| utc(row.time_ms as i64)),
+const COLUMNS: &[ListColumn<RestorePointRow>] = &[
+    ListColumn::number("ROUND", |row: &RestorePointRow| row.round.to_string()),
+    ListColumn::text("TIME", |row: &RestorePointRow| format_utc(row.time_ms as i64)),
 ];
 
 /// The argument, if it is a URL and not a directory.
-pub(super) fn url(argument: &Path) -> Option<&str> {
+pub(super) fn as_store_url(argument: &Path) -> Option<&str> {
     let text = argument.to_str()?;
     let (scheme, rest) = text.split_once(":/")?;
     // With one slash, it is a mistyped URL.
@@ -58,24 +58,28 @@ pub(super) fn url(argument: &Path) -> Option<&str> {
     is_url.then_some(text)
 }
 
-pub(super) fn back_up(url: &str, args: &Copy, global: &Global) -> Result<(), Failure> {
+pub(super) fn back_up(
+    url: &str,
+    args: &LogCopyArgs,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
     if args.every.is_some_and(|every| every.is_zero()) {
-        return Err(Failure::usage("--every must be more than 0", "write --every 60s"));
+        return Err(CommandError::usage("--every must be more than 0", "write --every 60s"));
     }
-    let store = Store::open(url, &args.access)?;
-    if let Some(folder) = url.strip_prefix("file://") {
-        copy::check_outside(&args.from, Path::new(folder))?;
+    let store = BackupStore::open(url, &args.access)?;
+    if let Some(directory) = url.strip_prefix("file://") {
+        copy::check_outside(&args.from, Path::new(directory))?;
     }
-    let _lock = lock(&args.from, &store)?;
+    let _lock = lock_backup(&args.from, &store)?;
     let style = ProgressStyle::with_template("uploaded {binary_bytes}  {binary_bytes_per_sec}");
-    let metrics = Arc::new(Metrics {
+    let metrics = Arc::new(BackupMetrics {
         interval: args.every.unwrap_or_default(),
         newest_ms: 0.into(),
         uploaded: if global.quiet { ProgressBar::hidden() } else { ProgressBar::no_length() }
             .with_style(style.expect("a constant template that parses")),
         failures: 0.into(),
     });
-    let mut writer = Writer {
+    let mut writer = BackupWriter {
         dir: &args.from,
         store: &store,
         metrics: &metrics,
@@ -84,16 +88,19 @@ pub(super) fn back_up(url: &str, args: &Copy, global: &Global) -> Result<(), Fai
         newest: None,
     };
     let mut round = || {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let before = metrics.uploaded.position();
-        let (name, manifest) = writer.round()?;
+        let (name, manifest) = writer.run_round()?;
         let uploaded = metrics.uploaded.position() - before;
-        metrics.uploaded.suspend(|| report(&name, manifest, Some(uploaded), begun, global))
+        metrics
+            .uploaded
+            .suspend(|| print_restore_point(&name, manifest, Some(uploaded), started_at, global))
     };
     let Some(every) = args.every else { return round() };
     store.runtime.block_on(async {
-        let mut interrupt = Interrupt::listen()?;
-        // A round may end anywhere. The first process of a container ends only by a handler.
+        let mut interrupt = InterruptListener::listen()?;
+        // A round can be aborted at any point. PID 1 of a container ignores signals unless it has a
+        // handler.
         tokio::spawn(async move {
             interrupt.wait().await;
             std::process::exit(0);
@@ -102,59 +109,60 @@ pub(super) fn back_up(url: &str, args: &Copy, global: &Global) -> Result<(), Fai
         metrics_port::serve(args.http_listen, token_file, Arc::clone(&metrics) as _).await
     })?;
     loop {
-        let begun = Instant::now();
-        let pause = match round() {
+        let started_at = Instant::now();
+        let delay = match round() {
             Ok(()) => every,
-            // Nobody reads the output any more.
-            Err(failure) if failure.exit == Exit::Done => every,
-            Err(failure) if failure.exit == Exit::Usage => {
+            // The reader of stdout has closed it.
+            Err(failure) if failure.exit == CommandExit::Done => every,
+            Err(failure) if failure.exit == CommandExit::Usage => {
                 return Err(failure);
             }
             Err(failure) => {
                 metrics.failures.fetch_add(1, Relaxed);
-                metrics.uploaded.suspend(|| failure.show(global.quiet));
-                every.min(RETRY_PAUSE_MAX)
+                metrics.uploaded.suspend(|| failure.print(global.quiet));
+                every.min(RETRY_BACKOFF_MAX)
             }
         };
-        std::thread::sleep(pause.saturating_sub(begun.elapsed()));
+        std::thread::sleep(delay.saturating_sub(started_at.elapsed()));
     }
 }
 
-/// Keeps out a second writer on this host. The name of a socket needs no writable directory.
-fn lock(dir: &Path, store: &Store) -> Result<UnixListener, Failure> {
+/// Excludes a second writer on this host. The lock is an abstract socket, which needs no writable
+/// directory.
+fn lock_backup(dir: &Path, store: &BackupStore) -> Result<UnixListener, CommandError> {
     let dir: std::path::PathBuf = std::path::absolute(dir)?.components().collect();
     let job = format!("{} to {}", dir.display(), store.url);
     let name = SocketAddr::from_abstract_name(format!("ringmq-{}", sha256(job.as_bytes())))?;
     UnixListener::bind_addr(&name).map_err(|error| match error.kind() {
         std::io::ErrorKind::AddrInUse => {
-            Failure::new(format!("another process backs up {job}"), "stop it first")
+            CommandError::new(format!("another process backs up {job}"), "stop it first")
         }
         _ => error.into(),
     })
 }
 
 /// Prints a restore point. Fails if its log has corrupt ranges.
-fn report(
-    name: &PointName,
-    manifest: &Manifest,
+fn print_restore_point(
+    name: &RestorePointName,
+    manifest: &BackupManifest,
     uploaded_bytes: Option<u64>,
-    begun: Instant,
-    global: &Global,
-) -> Result<(), Failure> {
+    started_at: Instant,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
     let corrupt: u64 = manifest.shards.iter().map(|shard| shard.corrupt.len() as u64).sum();
-    if global.output == Form::Json {
+    if global.output == OutputFormat::Json {
         let document = json!({
             "round": name.round,
             "time_ms": name.time_ms,
             "log_bytes": manifest.bytes(),
             "uploaded_bytes": uploaded_bytes,
             "corrupt_ranges": corrupt,
-            "elapsed_ms": output::milliseconds(begun.elapsed()),
+            "elapsed_ms": output::milliseconds(started_at.elapsed()),
         });
         output::json("restore_point", &document)?;
     } else if !global.quiet {
         let done = uploaded_bytes.map_or("verified".into(), |it| format!("{} uploaded", bytes(it)));
-        let time = utc(name.time_ms as i64);
+        let time = format_utc(name.time_ms as i64);
         output::print(&format!(
             "restore point {time}: {} of log, {done}\n",
             bytes(manifest.bytes())
@@ -164,74 +172,98 @@ fn report(
         return Ok(());
     }
     let ranges = output::count(corrupt, "corrupt range");
-    Err(Failure::new(
+    Err(CommandError::new(
         format!("the restore point is stored, but its log has {ranges}"),
         "`ringmq log verify DIR` says what the broker has lost",
     ))
 }
 
 /// Returns the newest point that is not after `at`, and those before it.
-fn select(store: &Store, at: Option<SystemTime>) -> Result<(PointName, Vec<PointName>), Failure> {
-    let mut points = PointName::list(store, None)?;
-    let Some(oldest) = points.first().map(|it| utc(it.time_ms as i64)) else {
+fn select_restore_point(
+    store: &BackupStore,
+    at: Option<SystemTime>,
+) -> Result<(RestorePointName, Vec<RestorePointName>), CommandError> {
+    let mut points = RestorePointName::list(store, None)?;
+    let Some(oldest) = points.first().map(|it| format_utc(it.time_ms as i64)) else {
         let message = format!("{} has no restore point", store.url);
-        return Err(Failure::not_found(message, "name the same URL as the backup did"));
+        return Err(CommandError::not_found(message, "name the same URL as the backup did"));
     };
     points.retain(|it| at.is_none_or(|at| it.time_ms <= epoch_ms(at)));
     let point = points.pop().ok_or_else(|| {
         let message = format!("the oldest restore point of {} is {oldest}", store.url);
-        Failure::not_found(message, "choose a later time for --at")
+        CommandError::not_found(message, "choose a later time for --at")
     })?;
     Ok((point, points))
 }
 
-pub(super) fn restore(url: &str, args: &Copy, global: &Global) -> Result<(), Failure> {
-    let begun = Instant::now();
-    let store = Store::open(url, &args.access)?;
-    let (point, earlier) = select(&store, args.at.and_then(Place::time))?;
-    let is_new = copy::prepare(&args.from, &args.to)?;
-    restore::write(&store, &point, &args.to, args.broker_id, global.quiet).map_err(|error| {
-        copy::discard(&args.to, is_new);
-        restore::explain(&store, error, &earlier, global.quiet)
-    })?;
-    let restored = Directory::find(&args.to)?;
-    let shards = restore::check(&restored, global)?;
-    super::verify::report("copy", false, restored.bytes(), &shards, begun.elapsed(), global)?;
-    if let Some(Identity { cluster, broker, broker_id, .. }) = restored.identity
+pub(super) fn restore(
+    url: &str,
+    args: &LogCopyArgs,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let started_at = Instant::now();
+    let store = BackupStore::open(url, &args.access)?;
+    let (point, earlier) = select_restore_point(&store, args.at.and_then(QueuePositionArg::time))?;
+    let is_new = copy::prepare_destination(&args.from, &args.to)?;
+    restore::restore_directory(&store, &point, &args.to, args.broker_id, global.quiet).map_err(
+        |error| {
+            copy::remove_incomplete_copy(&args.to, is_new);
+            restore::explain_read_error(&store, error, &earlier, global.quiet)
+        },
+    )?;
+    let restored = LogDirectory::find(&args.to)?;
+    let shards = restore::check_restored(&restored, global)?;
+    super::verify::print_report(
+        "copy",
+        false,
+        restored.bytes(),
+        &shards,
+        started_at.elapsed(),
+        global,
+    )?;
+    if let Some(DirectoryIdentity { cluster, broker, broker_id, .. }) = restored.identity
         && !global.quiet
     {
         eprintln!(
             "restored the point {}; its broker needs --data-dir {} --cluster {cluster} --broker \
              {broker} --broker-id {broker_id}",
-            utc(point.time_ms as i64),
+            format_utc(point.time_ms as i64),
             args.to.display()
         );
     }
-    scan::verdict(&shards)
+    scan::fail_if_corrupt(&shards)
 }
 
-pub(super) fn verify(url: &str, access: &StoreAccess, global: &Global) -> Result<(), Failure> {
-    let begun = Instant::now();
-    let store = Store::open(url, access)?;
-    let (point, earlier) = select(&store, None)?;
+pub(super) fn verify(
+    url: &str,
+    access: &ObjectStoreAuthArgs,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let started_at = Instant::now();
+    let store = BackupStore::open(url, access)?;
+    let (point, earlier) = select_restore_point(&store, None)?;
     let manifest = restore::verify(&store, &point, &mut HashSet::new(), global.quiet)
-        .map_err(|error| restore::explain(&store, error, &earlier, global.quiet))?;
-    report(&point, &manifest, None, begun, global)
+        .map_err(|error| restore::explain_read_error(&store, error, &earlier, global.quiet))?;
+    print_restore_point(&point, &manifest, None, started_at, global)
 }
 
-pub(super) fn inspect(url: &str, access: &StoreAccess, global: &Global) -> Result<(), Failure> {
-    let store = Store::open(url, access)?;
-    let (point, earlier) = select(&store, None)?;
-    let row = |it: &PointName| PointRow { round: it.round, time_ms: it.time_ms };
-    let rows: Vec<PointRow> = earlier.iter().chain([&point]).map(row).collect();
+pub(super) fn inspect(
+    url: &str,
+    access: &ObjectStoreAuthArgs,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let store = BackupStore::open(url, access)?;
+    let (point, earlier) = select_restore_point(&store, None)?;
+    let row = |it: &RestorePointName| RestorePointRow { round: it.round, time_ms: it.time_ms };
+    let rows: Vec<RestorePointRow> = earlier.iter().chain([&point]).map(row).collect();
     let mut newest = json!(null);
     let mut summary = "its manifest is missing or corrupt".to_owned();
     if let Some((head, manifest)) = if_intact(point.read_with_manifest(&store))? {
-        // The two numbers tell which replica is ahead.
+        // Epoch and position show which replica is ahead.
         let units = || manifest.shards.iter().filter_map(|shard| shard.last_unit());
         let epoch = units().map(|unit| unit.epoch).max().unwrap_or(0);
         let position = units().map(|unit| unit.next).fold(0, u64::saturating_add);
-        let Identity { broker, broker_id, .. } = &head.identity;
+        let DirectoryIdentity { broker, broker_id, .. } = &head.identity;
         summary = format!(
             "{broker} (id {broker_id}) on {}, epoch {epoch}, position {position}, {} of log",
             head.host,
@@ -245,7 +277,7 @@ pub(super) fn inspect(url: &str, access: &StoreAccess, global: &Global) -> Resul
             "log_bytes": manifest.bytes(),
         });
     }
-    if global.output == Form::Json {
+    if global.output == OutputFormat::Json {
         return output::json("backup", &json!({ "restore_points": rows, "newest": newest }));
     }
     output::list(global.output, "restore_points", &rows, COLUMNS)?;

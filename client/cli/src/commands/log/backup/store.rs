@@ -1,7 +1,7 @@
 //! A prefix of an object store, with blocking calls.
 //!
 //! Invariant: without keys no client is built, unless `--instance-credentials` allows it: the
-//! library would ask the host's metadata service.
+//! library would query the host's metadata service.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,71 +13,78 @@ use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ClientConfigKey, Error, ObjectStore, ObjectStoreExt as _, RetryConfig};
-use ringmq_args::StoreAccess;
-use ringmq_terminal::failure::{Exit, Failure};
+use ringmq_args::ObjectStoreAuthArgs;
+use ringmq_terminal::failure::{CommandError, CommandExit};
 use rustix::fs::Mode;
 use rustix::process::umask;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
-/// Requests in flight.
+/// Maximum number of requests in flight.
 pub(super) const REQUESTS_MAX: usize = 4;
 /// No chunk is longer, even with the longest write unit at its end.
 const OBJECT_BYTES_MAX: u64 = 128 << 20;
-/// For one request, unless `AWS_TIMEOUT` is set.
-const TIMEOUT: &str = "120s";
-/// A failed round is repeated anyway.
+/// Timeout of one request, unless `AWS_TIMEOUT` is set.
+const REQUEST_TIMEOUT: &str = "120s";
+/// Few retries per request, because a failed round is repeated anyway.
 const RETRIES_MAX: usize = 3;
 const RETRY_TIME_MAX: Duration = Duration::from_secs(10);
 const URL_FORMS: &str = "write s3://BUCKET/PREFIX or file:///DIRECTORY";
 
 /// A request in flight.
-pub(super) type Request<T> = JoinHandle<Result<T, Error>>;
+pub(super) type StoreRequest<T> = JoinHandle<Result<T, Error>>;
 
-pub(super) struct Store {
+pub(super) struct BackupStore {
     pub(super) url: String,
     pub(super) runtime: Runtime,
     objects: Arc<dyn ObjectStore>,
 }
 
-impl Store {
-    pub(super) fn open(url: &str, access: &StoreAccess) -> Result<Store, Failure> {
-        // Like a data directory, `file://` and a restore are not for the host's other users.
+impl BackupStore {
+    pub(super) fn open(
+        url: &str,
+        access: &ObjectStoreAuthArgs,
+    ) -> Result<BackupStore, CommandError> {
+        // Like a data directory, a `file://` backup and a restore must be inaccessible to the
+        // host's other users.
         umask(umask(Mode::RWXO) | Mode::RWXO);
-        let invalid = || Failure::usage(format!("{url} names no object store"), URL_FORMS);
+        let invalid = || CommandError::usage(format!("{url} names no object store"), URL_FORMS);
         let objects: Arc<dyn ObjectStore> = match url.split_once("://") {
-            Some(("file", folder)) if folder.starts_with('/') || folder.starts_with("./") => {
-                let folder = std::path::absolute(folder).map_err(|_| invalid())?;
-                let prefix = Path::from_absolute_path(folder).map_err(|_| invalid())?;
+            Some(("file", directory))
+                if directory.starts_with('/') || directory.starts_with("./") =>
+            {
+                let directory = std::path::absolute(directory).map_err(|_| invalid())?;
+                let prefix = Path::from_absolute_path(directory).map_err(|_| invalid())?;
                 Arc::new(PrefixStore::new(LocalFileSystem::new().with_fsync(true), prefix))
             }
             Some(("s3", rest)) => {
                 let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
-                let prefix = Path::parse(prefix).ok().filter(|_| is_name(bucket));
+                let prefix = Path::parse(prefix).ok().filter(|_| is_valid_name(bucket));
                 let prefix = prefix.ok_or_else(invalid)?;
                 let builder = s3_settings(access)?.with_bucket_name(bucket);
-                // An error means that a provider is installed.
-                let _ = Arc::unwrap_or_clone(ringmq_tls::provider()).install_default();
-                let bucket = builder
-                    .build()
-                    .map_err(|error| Failure { exit: Exit::Usage, ..failure(url, &error) })?;
+                // An error means that a crypto provider is already installed.
+                let _ = Arc::unwrap_or_clone(ringmq_tls::crypto_provider()).install_default();
+                let bucket = builder.build().map_err(|error| CommandError {
+                    exit: CommandExit::Usage,
+                    ..store_error(url, &error)
+                })?;
                 Arc::new(PrefixStore::new(bucket, prefix))
             }
             _ => return Err(invalid()),
         };
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-        Ok(Store { url: url.trim_end_matches('/').to_owned(), runtime, objects })
+        Ok(BackupStore { url: url.trim_end_matches('/').to_owned(), runtime, objects })
     }
 
-    pub(super) fn put(&self, name: &str, content: Vec<u8>) -> Request<()> {
+    pub(super) fn put(&self, name: &str, content: Vec<u8>) -> StoreRequest<()> {
         let objects = Arc::clone(&self.objects);
         let path = Path::from(name);
         self.runtime.spawn(async move { objects.put(&path, content.into()).await.map(drop) })
     }
 
     /// The result is `None` for a missing object, and empty for one that is too long to be ours.
-    pub(super) fn get(&self, name: &str) -> Request<Option<Vec<u8>>> {
+    pub(super) fn get(&self, name: &str) -> StoreRequest<Option<Vec<u8>>> {
         let objects = Arc::clone(&self.objects);
         let path = Path::from(name);
         self.runtime.spawn(async move {
@@ -90,29 +97,30 @@ impl Store {
         })
     }
 
-    pub(super) fn wait<T>(&self, request: Request<T>) -> Result<T, Failure> {
+    pub(super) fn wait<T>(&self, request: StoreRequest<T>) -> Result<T, CommandError> {
         let result = self.runtime.block_on(request).map_err(std::io::Error::other)?;
-        result.map_err(|error| failure(&self.url, &error))
+        result.map_err(|error| store_error(&self.url, &error))
     }
 
-    /// The names and sizes of a folder's objects, all or those after a name.
+    /// Lists the names and sizes of the objects in a directory: all, or those after the name
+    /// `after`.
     pub(super) fn list(
         &self,
-        folder: &str,
+        directory: &str,
         after: Option<&str>,
-    ) -> Result<BTreeMap<String, u64>, Failure> {
-        let folder = Path::from(folder);
+    ) -> Result<BTreeMap<String, u64>, CommandError> {
+        let directory = Path::from(directory);
         let listed = self.runtime.block_on(async {
             let objects = match after {
-                Some(name) => self.objects.list_with_offset(Some(&folder), &Path::from(name)),
-                None => self.objects.list(Some(&folder)),
+                Some(name) => self.objects.list_with_offset(Some(&directory), &Path::from(name)),
+                None => self.objects.list(Some(&directory)),
             };
             objects.map_ok(|object| (object.location.to_string(), object.size)).try_collect().await
         });
-        listed.map_err(|error| failure(&self.url, &error))
+        listed.map_err(|error| store_error(&self.url, &error))
     }
 
-    pub(super) fn delete(&self, names: Vec<String>) -> Result<(), Failure> {
+    pub(super) fn delete(&self, names: Vec<String>) -> Result<(), CommandError> {
         let delete = |name: String| async move {
             match self.objects.delete(&Path::from(name)).await {
                 Err(Error::NotFound { .. }) => Ok(()),
@@ -120,18 +128,18 @@ impl Store {
             }
         };
         let deleted = stream::iter(names).map(delete).buffered(REQUESTS_MAX).try_collect::<()>();
-        self.runtime.block_on(deleted).map_err(|error| failure(&self.url, &error))
+        self.runtime.block_on(deleted).map_err(|error| store_error(&self.url, &error))
     }
 }
 
-/// Reads the variables `AWS_*`. The library panics on values that fit no URL or header.
-fn s3_settings(access: &StoreAccess) -> Result<AmazonS3Builder, Failure> {
+/// Reads the variables `AWS_*`. The library panics on values that are invalid in a URL or header.
+fn s3_settings(access: &ObjectStoreAuthArgs) -> Result<AmazonS3Builder, CommandError> {
     let builder = AmazonS3Builder::from_env();
     let value = |key: Key| builder.get_config_value(&key);
     let is_set = |key: Key| value(key).is_some_and(|text| !text.is_empty());
     let has_keys = is_set(Key::AccessKeyId) && is_set(Key::SecretAccessKey);
     if !has_keys && !access.instance_credentials {
-        return Err(Failure::usage(
+        return Err(CommandError::usage(
             "there are no keys for the object store",
             "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or use the role of this host or pod \
              with --instance-credentials",
@@ -142,20 +150,20 @@ fn s3_settings(access: &StoreAccess) -> Result<AmazonS3Builder, Failure> {
             .is_none_or(|text| is_valid(&text))
         {
             true => Ok(()),
-            false => Err(Failure::usage(format!("{variable} is invalid"), advice)),
+            false => Err(CommandError::usage(format!("{variable} is invalid"), advice)),
         };
     let trim = "remove spaces and line breaks";
-    check(Key::AccessKeyId, "AWS_ACCESS_KEY_ID", is_word, trim)?;
-    check(Key::Token, "AWS_SESSION_TOKEN", is_word, trim)?;
-    check(Key::Region, "AWS_REGION", is_name, "write it like eu-west-1")?;
+    check(Key::AccessKeyId, "AWS_ACCESS_KEY_ID", is_visible_ascii, trim)?;
+    check(Key::Token, "AWS_SESSION_TOKEN", is_visible_ascii, trim)?;
+    check(Key::Region, "AWS_REGION", is_valid_name, "write it like eu-west-1")?;
     check(Key::Endpoint, "AWS_ENDPOINT_URL", is_endpoint, "write https://HOST:PORT")?;
     check(Key::S3Endpoint, "AWS_ENDPOINT_URL_S3", is_endpoint, "write https://HOST:PORT")?;
     let endpoint = value(Key::S3Endpoint).or_else(|| value(Key::Endpoint)).unwrap_or_default();
-    let timeout = std::env::var("AWS_TIMEOUT").unwrap_or_else(|_| TIMEOUT.to_owned());
+    let timeout = std::env::var("AWS_TIMEOUT").unwrap_or_else(|_| REQUEST_TIMEOUT.to_owned());
     Ok(builder
         .with_allow_http(endpoint.starts_with("http://"))
         .with_config(Key::Client(ClientConfigKey::Timeout), timeout)
-        // Some stores lack that request.
+        // Some stores do not support bulk deletion.
         .with_disable_bulk_delete(true)
         .with_retry(RetryConfig {
             max_retries: RETRIES_MAX,
@@ -164,21 +172,21 @@ fn s3_settings(access: &StoreAccess) -> Result<AmazonS3Builder, Failure> {
         }))
 }
 
-fn is_word(text: &str) -> bool {
+fn is_visible_ascii(text: &str) -> bool {
     text.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
-fn is_name(text: &str) -> bool {
+fn is_valid_name(text: &str) -> bool {
     !text.is_empty() && text.chars().all(|it| it.is_ascii_alphanumeric() || "-._".contains(it))
 }
 
 fn is_endpoint(text: &str) -> bool {
     let rest = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
-    rest.is_some_and(|rest| is_name(&rest.replace([':', '/', '[', ']'], "")))
+    rest.is_some_and(|rest| is_valid_name(&rest.replace([':', '/', '[', ']'], "")))
         && reqwest::Url::parse(text).is_ok()
 }
 
-fn failure(url: &str, error: &Error) -> Failure {
+fn store_error(url: &str, error: &Error) -> CommandError {
     let mut message = format!("{url}: {error}");
     // Only the innermost error tells a refused connection from a bad certificate.
     let cause = anyhow::Chain::new(error).next_back().map(ToString::to_string);
@@ -188,11 +196,14 @@ fn failure(url: &str, error: &Error) -> Failure {
     let is_unreachable = anyhow::Chain::new(error).any(|cause| cause.is::<reqwest::Error>());
     // The error of a listing has its status only in the text.
     let (exit, advice) = if message.contains("403 Forbidden") {
-        (Exit::Denied, "check the keys, and that they may list, get, put and delete objects")
+        (CommandExit::Denied, "check the keys, and that they may list, get, put and delete objects")
     } else if is_unreachable {
-        (Exit::Unreachable, "check AWS_ENDPOINT_URL; SSL_CERT_FILE names a private CA")
+        (CommandExit::Unreachable, "check AWS_ENDPOINT_URL; SSL_CERT_FILE names a private CA")
     } else {
-        (Exit::Failed, "check that the bucket or directory exists and has space, and AWS_REGION")
+        (
+            CommandExit::Failed,
+            "check that the bucket or directory exists and has space, and AWS_REGION",
+        )
     };
-    Failure { exit, message, advice: advice.to_owned() }
+    CommandError { exit, message, advice: advice.to_owned() }
 }

@@ -3,44 +3,45 @@
 use std::collections::{HashMap, VecDeque};
 
 use indicatif::ProgressBar;
-use ringmq_terminal::failure::Failure;
+use ringmq_terminal::failure::CommandError;
 
-use super::manifest::{DATA, checksum_of, sha256};
-use super::store::{REQUESTS_MAX, Request, Store};
+use super::manifest::{DATA_PREFIX, object_checksum, sha256};
+use super::store::{BackupStore, REQUESTS_MAX, StoreRequest};
 
-pub(super) struct Uploads<'a> {
-    store: &'a Store,
+pub(super) struct RoundUploads<'a> {
+    store: &'a BackupStore,
     round: u64,
     /// The names of the objects that this round may use, by checksum.
     usable: HashMap<String, String>,
-    in_flight: VecDeque<(Request<()>, u64)>,
-    /// Counts the bytes that the store has taken.
+    in_flight: VecDeque<(StoreRequest<()>, u64)>,
+    /// Counts the bytes that the store has acknowledged.
     progress: &'a ProgressBar,
 }
 
-impl<'a> Uploads<'a> {
+impl<'a> RoundUploads<'a> {
     pub(super) fn new(
-        store: &'a Store,
+        store: &'a BackupStore,
         round: u64,
         usable: Vec<String>,
         progress: &'a ProgressBar,
-    ) -> Uploads<'a> {
-        let usable = usable.into_iter().map(|name| (checksum_of(&name).to_owned(), name)).collect();
-        Uploads { store, round, usable, in_flight: VecDeque::new(), progress }
+    ) -> RoundUploads<'a> {
+        let usable =
+            usable.into_iter().map(|name| (object_checksum(&name).to_owned(), name)).collect();
+        RoundUploads { store, round, usable, in_flight: VecDeque::new(), progress }
     }
 
-    pub(super) fn has(&self, name: &str) -> bool {
-        self.usable.get(checksum_of(name)).is_some_and(|usable| usable == name)
+    pub(super) fn has_object(&self, name: &str) -> bool {
+        self.usable.get(object_checksum(name)).is_some_and(|usable| usable == name)
     }
 
     /// Starts an upload, unless the store has this content. Returns the object's name.
-    pub(super) fn add(&mut self, content: Vec<u8>) -> Result<String, Failure> {
+    pub(super) fn upload(&mut self, content: Vec<u8>) -> Result<String, CommandError> {
         let checksum = sha256(&content);
         if let Some(name) = self.usable.get(&checksum) {
             return Ok(name.clone());
         }
-        self.wait_until(REQUESTS_MAX - 1)?;
-        let name = format!("{DATA}/{:010}-{checksum}", self.round);
+        self.drain_to(REQUESTS_MAX - 1)?;
+        let name = format!("{DATA_PREFIX}/{:010}-{checksum}", self.round);
         let bytes = content.len() as u64;
         self.in_flight.push_back((self.store.put(&name, content), bytes));
         self.usable.insert(checksum, name.clone());
@@ -48,11 +49,11 @@ impl<'a> Uploads<'a> {
     }
 
     /// Waits until the store has all objects.
-    pub(super) fn finish(mut self) -> Result<(), Failure> {
-        self.wait_until(0)
+    pub(super) fn finish(mut self) -> Result<(), CommandError> {
+        self.drain_to(0)
     }
 
-    fn wait_until(&mut self, in_flight_max: usize) -> Result<(), Failure> {
+    fn drain_to(&mut self, in_flight_max: usize) -> Result<(), CommandError> {
         while self.in_flight.len() > in_flight_max
             && let Some((request, bytes)) = self.in_flight.pop_front()
         {
@@ -63,7 +64,7 @@ impl<'a> Uploads<'a> {
     }
 }
 
-impl Drop for Uploads<'_> {
+impl Drop for RoundUploads<'_> {
     fn drop(&mut self) {
         self.in_flight.iter().for_each(|(request, _)| request.abort());
     }

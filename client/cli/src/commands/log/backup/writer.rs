@@ -1,9 +1,9 @@
-//! Makes restore points, and deletes old ones.
+//! Creates restore points, and deletes old ones.
 //!
 //! Invariants:
 //! - a point is stored after its objects, and deleted before them;
 //! - ages count from the newest point, so nothing expires while rounds fail;
-//! - after an error, all that is known of the store is read again;
+//! - after an error, the cached state of the store is read again;
 //! - the data directory is only read. Its lock is not even probed, which could fail a broker's start.
 
 use std::collections::{HashMap, HashSet};
@@ -13,118 +13,130 @@ use std::time::{Duration, Instant, SystemTime};
 use std::{fs, io};
 
 use ringmq_broker::file_names::{IDENTITY, shard_name};
-use ringmq_terminal::failure::Failure;
+use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output::{epoch_ms, milliseconds};
 
-use super::super::directory::{self, Identity, OPTIONAL_FILES, ShardFolder};
-use super::manifest::{DATA, FORMAT, Manifest, PointName, RestorePoint, if_intact, round_of};
-use super::metrics::Metrics;
+use super::super::directory::{self, DirectoryIdentity, OPTIONAL_FILES, ShardDirectory};
+use super::manifest::{
+    BACKUP_FORMAT, BackupManifest, DATA_PREFIX, RestorePoint, RestorePointName, if_intact,
+    object_round,
+};
+use super::metrics::BackupMetrics;
 use super::shard;
-use super::store::Store;
-use super::uploads::Uploads;
+use super::store::BackupStore;
+use super::uploads::RoundUploads;
 
 /// The store is listed this many times within `keep`, to find objects that are old or lost.
-const AUDITS: u32 = 24;
+const AUDITS_PER_RETENTION: u32 = 24;
 const AUDIT_INTERVAL_MAX: Duration = Duration::from_secs(3600);
-/// Between audits, a longer corrupt range in the last segment is taken for the end of the log.
+/// Between audits, a longer corrupt range in the last segment is treated as the end of the log.
 const LOOKAHEAD_BYTES: u64 = 2 << 20;
 /// If reading all shards takes longer, it is repeated, so that they end at about the same time.
 const SWEEP_TIME_MAX: Duration = Duration::from_secs(2);
 const SWEEPS_MAX: u32 = 3;
 
-pub(super) struct Writer<'a> {
+pub(super) struct BackupWriter<'a> {
     pub(super) dir: &'a Path,
-    pub(super) store: &'a Store,
-    pub(super) metrics: &'a Metrics,
+    pub(super) store: &'a BackupStore,
+    pub(super) metrics: &'a BackupMetrics,
     pub(super) keep: Duration,
-    /// Applies to the first point only: two writers must not take turns.
+    /// `--take-over`. Applies only to the first point, so that two writers cannot alternate.
     pub(super) takes_over: bool,
-    pub(super) newest: Option<NewestPoint>,
+    pub(super) newest: Option<NewestRestorePoint>,
 }
 
-/// What the next round builds on.
-pub(super) struct NewestPoint {
-    name: Option<PointName>,
-    /// That of an earlier point, if the newest is corrupt.
+/// The newest restore point, on which the next round builds.
+pub(super) struct NewestRestorePoint {
+    name: Option<RestorePointName>,
+    /// The newest point's own object, or that of an earlier point if it is corrupt.
     head: Option<RestorePoint>,
-    manifest: Manifest,
+    manifest: BackupManifest,
     /// The objects that exist, and that the next round may use.
     usable: Vec<String>,
-    audited: Instant,
+    audited_at: Instant,
 }
 
-impl Writer<'_> {
-    /// Makes a restore point.
-    pub(super) fn round(&mut self) -> Result<(PointName, &Manifest), Failure> {
-        let identity = self.identity()?;
+impl BackupWriter<'_> {
+    /// Runs one backup round, which creates a restore point.
+    pub(super) fn run_round(
+        &mut self,
+    ) -> Result<(RestorePointName, &BackupManifest), CommandError> {
+        let identity = self.read_identity()?;
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-        let mut point = RestorePoint { format: FORMAT, host, identity, begun_ms: 0, pages: vec![] };
-        let interval = (self.keep / AUDITS).min(AUDIT_INTERVAL_MAX);
-        let cached = self.newest.take().filter(|it| it.audited.elapsed() < interval);
+        let mut point =
+            RestorePoint { format: BACKUP_FORMAT, host, identity, begun_ms: 0, pages: vec![] };
+        let interval = (self.keep / AUDITS_PER_RETENTION).min(AUDIT_INTERVAL_MAX);
+        let cached = self.newest.take().filter(|it| it.audited_at.elapsed() < interval);
         let lookahead_bytes = if cached.is_some() { LOOKAHEAD_BYTES } else { u64::MAX };
-        let NewestPoint { name: last, head, mut manifest, usable, audited } =
+        let NewestRestorePoint { name: last, head, mut manifest, usable, audited_at: audited } =
             cached.map_or_else(|| self.audit(&point), Ok)?;
         self.check_owner(head.as_ref(), &point)?;
 
         let round = last.as_ref().map_or(0, |it| it.round) + 1;
-        let mut uploads = Uploads::new(self.store, round, usable, &self.metrics.uploaded);
+        let mut uploads = RoundUploads::new(self.store, round, usable, &self.metrics.uploaded);
         point.begun_ms =
-            self.read(&point.identity, &mut manifest, lookahead_bytes, &mut uploads)?;
+            self.back_up_shards(&point.identity, &mut manifest, lookahead_bytes, &mut uploads)?;
         let time_ms = epoch_ms(SystemTime::now());
-        for page in manifest.pages() {
-            point.pages.push(uploads.add(page)?);
+        for page in manifest.split_into_pages() {
+            point.pages.push(uploads.upload(page)?);
         }
         uploads.finish()?;
 
         self.check_unchanged(last.as_ref())?;
         let content = serde_json::to_vec(&point).expect("it has no map");
-        let name = PointName::new(round, time_ms, &content);
+        let name = RestorePointName::new(round, time_ms, &content);
         let bytes = content.len() as u64;
         self.store.wait(self.store.put(&name.name, content))?;
         self.metrics.uploaded.inc(bytes);
         self.metrics.newest_ms.store(point.begun_ms, Relaxed);
         self.takes_over = false;
-        let usable = objects_of(&point, &manifest);
-        let newest =
-            NewestPoint { name: Some(name.clone()), head: Some(point), manifest, usable, audited };
+        let usable = referenced_objects(&point, &manifest);
+        let newest = NewestRestorePoint {
+            name: Some(name.clone()),
+            head: Some(point),
+            manifest,
+            usable,
+            audited_at: audited,
+        };
         Ok((name, &self.newest.insert(newest).manifest))
     }
 
     /// Checks that the point which this round builds on still exists, and is the newest.
-    fn check_unchanged(&self, last: Option<&PointName>) -> Result<(), Failure> {
+    fn check_unchanged(&self, last: Option<&RestorePointName>) -> Result<(), CommandError> {
         let just_before = last.and_then(|it| it.name.rsplit_once('-')).map(|(start, _)| start);
-        let newest = PointName::list(self.store, just_before)?.pop();
+        let newest = RestorePointName::list(self.store, just_before)?.pop();
         if newest.as_ref().map(|it| &it.name) == last.map(|it| &it.name) {
             return Ok(());
         }
         let message =
             format!("{} has lost its newest restore point, or got another", self.store.url);
-        Err(Failure::new(message, "check that nothing else deletes or writes there"))
+        Err(CommandError::new(message, "check that nothing else deletes or writes there"))
     }
 
-    fn identity(&self) -> Result<Identity, Failure> {
-        directory::identity(self.dir)?.ok_or_else(|| {
+    fn read_identity(&self) -> Result<DirectoryIdentity, CommandError> {
+        directory::read_identity(self.dir)?.ok_or_else(|| {
             let message = format!("{} has no {IDENTITY}", self.dir.display());
-            Failure::not_found(message, "name the whole data directory of a broker")
+            CommandError::not_found(message, "name the whole data directory of a broker")
         })
     }
 
-    /// Updates the manifest. Returns the time of which it has everything.
-    fn read(
+    /// Uploads the changes of all shards and updates the manifest. Returns the time up to which it
+    /// is complete.
+    fn back_up_shards(
         &self,
-        identity: &Identity,
-        manifest: &mut Manifest,
+        identity: &DirectoryIdentity,
+        manifest: &mut BackupManifest,
         mut lookahead_bytes: u64,
-        uploads: &mut Uploads<'_>,
-    ) -> Result<u64, Failure> {
+        uploads: &mut RoundUploads<'_>,
+    ) -> Result<u64, CommandError> {
         manifest.shards.resize_with(identity.shards.into(), Default::default);
-        let mut begun = SystemTime::now();
+        let mut started_at = SystemTime::now();
         for _ in 0..SWEEPS_MAX {
-            begun = SystemTime::now();
+            started_at = SystemTime::now();
             // The home shard has the newest topics and groups, and comes last.
             for (number, shard) in (0..identity.shards).zip(&mut manifest.shards).rev() {
                 let path = self.dir.join(shard_name(number));
-                let open = || ShardFolder::open(&path, number.into(), Some(identity));
+                let open = || ShardDirectory::open(&path, number.into(), Some(identity));
                 let before = shard.last_unit().map(|unit| (unit.epoch, unit.next));
                 shard::update(shard, &open, lookahead_bytes, uploads)?;
                 // After a failover or a power loss, the log continues in a later epoch.
@@ -134,11 +146,11 @@ impl Writer<'_> {
                     let message = format!("{} is behind its backup", path.display());
                     let advice = "wait until the replica has caught up; after a restore, choose another \
                                   prefix or add --take-over";
-                    return Err(Failure::new(message, advice));
+                    return Err(CommandError::new(message, advice));
                 }
             }
             lookahead_bytes = LOOKAHEAD_BYTES;
-            if begun.elapsed().is_ok_and(|time| time < SWEEP_TIME_MAX) {
+            if started_at.elapsed().is_ok_and(|time| time < SWEEP_TIME_MAX) {
                 break;
             }
         }
@@ -149,17 +161,21 @@ impl Writer<'_> {
             match fs::read_to_string(&path) {
                 Ok(text) => _ = manifest.files.insert(name.to_owned(), text),
                 Err(error) if error.kind() == io::ErrorKind::NotFound && name != IDENTITY => {}
-                Err(error) => return Err(directory::failure(&path, &error)),
+                Err(error) => return Err(directory::read_error(&path, &error)),
             }
         }
-        if self.identity()?.log_ids != identity.log_ids {
+        if self.read_identity()?.log_ids != identity.log_ids {
             let message = format!("{} was replaced while it was read", self.dir.display());
-            return Err(Failure::new(message, "repeat the command"));
+            return Err(CommandError::new(message, "repeat the command"));
         }
-        Ok(epoch_ms(begun))
+        Ok(epoch_ms(started_at))
     }
 
-    fn check_owner(&self, head: Option<&RestorePoint>, own: &RestorePoint) -> Result<(), Failure> {
+    fn check_owner(
+        &self,
+        head: Option<&RestorePoint>,
+        own: &RestorePoint,
+    ) -> Result<(), CommandError> {
         let Some(RestorePoint { host, identity, .. }) = head else { return Ok(()) };
         let is_own = *host == own.host
             && identity.broker_id == own.identity.broker_id
@@ -172,12 +188,12 @@ impl Writer<'_> {
             self.store.url, identity.broker, identity.broker_id
         );
         let advice = "choose another prefix, or add --take-over; its restore points then expire after --keep";
-        Err(Failure::usage(message, advice))
+        Err(CommandError::usage(message, advice))
     }
 
     /// Reads the state of the store, and deletes what has expired.
-    fn audit(&self, own: &RestorePoint) -> Result<NewestPoint, Failure> {
-        let points = PointName::list(self.store, None)?;
+    fn audit(&self, own: &RestorePoint) -> Result<NewestRestorePoint, CommandError> {
+        let points = RestorePointName::list(self.store, None)?;
         let mut heads = points.iter().rev().map(|name| if_intact(name.read(self.store)));
         let head = heads.find_map(Result::transpose).transpose()?;
         self.check_owner(head.as_ref(), own)?;
@@ -185,46 +201,53 @@ impl Writer<'_> {
         let name = points.last().cloned();
         let newest = name.as_ref().map(|name| if_intact(name.read_with_manifest(self.store)));
         let (mut usable, manifest) = match newest.transpose()?.flatten() {
-            Some((point, manifest)) => (objects_of(&point, &manifest), manifest),
+            Some((point, manifest)) => (referenced_objects(&point, &manifest), manifest),
             None => Default::default(),
         };
-        let stored = self.store.list(DATA, None)?;
+        let stored = self.store.list(DATA_PREFIX, None)?;
         let sizes: HashMap<_, _> = manifest.chunks().map(|it| (&it.object, it.bytes)).collect();
         usable.retain(|name| {
             stored.get(name).is_some_and(|bytes| sizes.get(name).is_none_or(|size| size == bytes))
         });
         // An interrupted round continues with what it has uploaded.
         let round = name.as_ref().map_or(0, |it| it.round) + 1;
-        usable.extend(stored.keys().filter(|name| round_of(name) == Some(round)).cloned());
-        // A store that refuses deletions still gets new points.
+        usable.extend(stored.keys().filter(|name| object_round(name) == Some(round)).cloned());
+        // A store that rejects deletions still gets new points.
         if let Err(failure) = self.prune(&points, stored.into_keys().collect()) {
             self.metrics.failures.fetch_add(1, Relaxed);
             eprintln!("warning: old restore points stay: {}", failure.message);
         }
-        Ok(NewestPoint { name, head, manifest, usable, audited: Instant::now() })
+        Ok(NewestRestorePoint { name, head, manifest, usable, audited_at: Instant::now() })
     }
 
     /// Deletes what no restore to a time within `keep` needs.
-    fn prune(&self, points: &[PointName], mut objects: Vec<String>) -> Result<(), Failure> {
+    fn prune(
+        &self,
+        points: &[RestorePointName],
+        mut objects: Vec<String>,
+    ) -> Result<(), CommandError> {
         let limit_ms =
             points.last().map_or(0, |it| it.time_ms).saturating_sub(milliseconds(self.keep));
         let oldest = points.iter().take_while(|it| it.time_ms <= limit_ms).last();
-        let Some(&PointName { round, .. }) = oldest else { return Ok(()) };
+        let Some(&RestorePointName { round, .. }) = oldest else { return Ok(()) };
         let mut used = HashSet::new();
         // A request that timed out may have stored a second point of this round.
         for name in points.iter().filter(|it| it.round == round) {
             let read = if_intact(name.read_with_manifest(self.store))?;
-            // Its objects are unknown. A later audit keeps a later point.
+            // The point is unreadable, so its objects are unknown. A later audit prunes up to a
+            // later point.
             let Some((point, manifest)) = read else { return Ok(()) };
-            used.extend(objects_of(&point, &manifest));
+            used.extend(referenced_objects(&point, &manifest));
         }
         let expired = points.iter().filter(|it| it.round < round);
         self.store.delete(expired.map(|it| it.name.clone()).collect())?;
-        objects.retain(|name| round_of(name).is_some_and(|it| it <= round) && !used.contains(name));
+        objects.retain(|name| {
+            object_round(name).is_some_and(|it| it <= round) && !used.contains(name)
+        });
         self.store.delete(objects)
     }
 }
 
-fn objects_of(point: &RestorePoint, manifest: &Manifest) -> Vec<String> {
+fn referenced_objects(point: &RestorePoint, manifest: &BackupManifest) -> Vec<String> {
     manifest.chunks().map(|chunk| &chunk.object).chain(&point.pages).cloned().collect()
 }

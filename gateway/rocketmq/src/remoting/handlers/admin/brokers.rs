@@ -1,9 +1,9 @@
-//! Figures and settings of brokers.
+//! Runtime statistics and settings of brokers.
 //!
 //! Everything here is what brokers tell their clients. Tools need more keys than that: without one of
 //! them, they show nothing at all. Those keys have the value that RocketMQ gives for "none".
 
-use super::super::{Answered, Call};
+use super::super::{HandlerResult, RemotingCall};
 use crate::codec::frame::VERSION;
 use ringmq::{Message, ShardStatus, SlaveStatus};
 use ringmq_gateway_base::time::unix_ms;
@@ -13,13 +13,13 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
 /// For how long messages are counted for a rate.
-const RATE_TIME: Duration = Duration::from_millis(500);
-/// What RocketMQ says of a disk that it cannot look at. Older brokers do not tell its size.
+const RATE_WINDOW: Duration = Duration::from_millis(500);
+/// What RocketMQ reports for a disk that it cannot measure. Older brokers do not report its size.
 const UNKNOWN_RATIO: &str = "-1.0";
 
-/// Keys whose parts RingMQ does not have: pools of threads, a page cache, a dispatcher, and a second
-/// log for timers.
-const NONE: [&str; 24] = [
+/// Keys for components that RingMQ does not have: pools of threads, a page cache, a dispatcher, and
+/// a second log for timers.
+const ZERO_KEYS: [&str; 24] = [
     "sendThreadPoolQueueSize",
     "sendThreadPoolQueueCapacity",
     "sendThreadPoolQueueHeadWaitTimeMills",
@@ -48,26 +48,26 @@ const NONE: [&str; 24] = [
 
 /// Sums over the shards of a broker.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-struct Totals {
+struct BrokerTotals {
     messages_in: u64,
     messages_out: u64,
     bytes_in: u64,
     appended: u64,
     flushed: u64,
     log_bytes: u64,
-    /// Of the disk, which all shards share.
+    /// The size of the disk with the least free space.
     disk_bytes: u64,
     disk_free_bytes: u64,
     uptime: Duration,
     is_active: bool,
 }
 
-impl Totals {
-    fn of(shards: &[ShardStatus]) -> Totals {
-        let sum = |of: fn(&ShardStatus) -> u64| shards.iter().map(of).sum();
+impl BrokerTotals {
+    fn from_shards(shards: &[ShardStatus]) -> BrokerTotals {
+        let sum = |field: fn(&ShardStatus) -> u64| shards.iter().map(field).sum();
         let measured = shards.iter().filter(|shard| shard.disk_bytes > 0);
         let fullest = measured.min_by_key(|shard| shard.disk_free_bytes);
-        Totals {
+        BrokerTotals {
             messages_in: sum(|shard| shard.messages_in),
             messages_out: sum(|shard| shard.messages_out),
             bytes_in: sum(|shard| shard.bytes_in),
@@ -82,12 +82,16 @@ impl Totals {
     }
 }
 
-/// The figures as tools read them, from two looks and the time between them.
-fn table(before: &Totals, now: &Totals, between: Duration) -> BTreeMap<&'static str, String> {
+/// RocketMQ's runtime statistics, from two samples and the time between them.
+fn runtime_table(
+    before: &BrokerTotals,
+    now: &BrokerTotals,
+    between: Duration,
+) -> BTreeMap<&'static str, String> {
     let mut table: BTreeMap<&'static str, String> =
-        NONE.into_iter().map(|key| (key, "0".to_owned())).collect();
+        ZERO_KEYS.into_iter().map(|key| (key, "0".to_owned())).collect();
     let mut put = |key, value: String| drop(table.insert(key, value));
-    // RocketMQ has one for the last 10 s, minute and 10 minutes.
+    // RocketMQ has a rate each for the last 10 s, minute and 10 minutes.
     let rate = |before: u64, now: u64| {
         let rate = now.saturating_sub(before) as f64 / between.as_secs_f64().max(0.001);
         [format!("{rate:.2}").as_str(); 3].join(" ")
@@ -121,16 +125,19 @@ fn table(before: &Totals, now: &Totals, between: Duration) -> BTreeMap<&'static 
     let started = unix_ms(clock - now.uptime).to_string();
     put("startAcceptSendRequestTimeStamp", started.clone());
     put("bootTimestamp", started);
-    // Nobody is told when the oldest message was stored: its age is shown as 0 hours.
+    // Brokers do not report when the oldest message was stored: its age is shown as 0 hours.
     put("earliestMessageTimeStamp", unix_ms(clock).to_string());
     let seconds = now.uptime.as_secs();
-    let (days, hours, minutes) = (seconds / 86_400, seconds / 3600 % 24, seconds / 60 % 60);
+    let days = seconds / 86_400;
+    let hours = seconds / 3600 % 24;
+    let minutes = seconds / 60 % 60;
     let seconds = seconds % 60;
     put("runtime", format!("[ {days} days, {hours} hours, {minutes} minutes, {seconds} seconds ]"));
     put("brokerActive", now.is_active.to_string());
     put("brokerVersion", VERSION.to_string());
     put("brokerVersionDesc", "RingMQ".to_owned());
-    let (disk, free) = (now.disk_bytes, now.disk_free_bytes);
+    let disk = now.disk_bytes;
+    let free = now.disk_free_bytes;
     let ratio = match disk {
         0 => UNKNOWN_RATIO.to_owned(),
         _ => format!("{:.4}", disk.saturating_sub(free) as f64 / disk as f64),
@@ -143,32 +150,36 @@ fn table(before: &Totals, now: &Totals, between: Duration) -> BTreeMap<&'static 
     table
 }
 
-pub(super) async fn figures(call: &Call) -> Answered {
-    let (broker, admin) = (call.broker().await?, &call.agent().admin);
-    let (before, begun) = (Totals::of(&admin.shards(&broker).await?), Instant::now());
-    tokio::time::sleep(RATE_TIME).await;
-    let now = Totals::of(&admin.shards(&broker).await?);
-    Ok(json!({ "table": table(&before, &now, begun.elapsed()) }).into())
+pub(super) async fn runtime_info(call: &RemotingCall) -> HandlerResult {
+    let broker = call.target_broker().await?;
+    let admin = &call.user_client().admin;
+    let before = BrokerTotals::from_shards(&admin.shards(&broker).await?);
+    let started = Instant::now();
+    tokio::time::sleep(RATE_WINDOW).await;
+    let now = BrokerTotals::from_shards(&admin.shards(&broker).await?);
+    Ok(json!({ "table": runtime_table(&before, &now, started.elapsed()) }).into())
 }
 
 /// What is known of a broker's settings, under the names of RocketMQ.
-pub(super) async fn settings(call: &Call) -> Answered {
-    let (broker, admin) = (call.broker().await?, &call.agent().admin);
-    let place = call.place(&broker).await?;
+pub(super) async fn broker_config(call: &RemotingCall) -> HandlerResult {
+    let broker = call.target_broker().await?;
+    let admin = &call.user_client().admin;
+    let storing = call.storing_broker(&broker).await?;
     let shards = admin.shards(&broker).await?;
-    let waits = shards.iter().flat_map(|shard| &shard.slaves).any(|slave| slave.is_in_sync);
+    let has_in_sync_slave =
+        shards.iter().flat_map(|shard| &shard.slaves).any(|slave| slave.is_in_sync);
     let settings = [
         ("autoCreateSubscriptionGroup", "true".to_owned()),
         ("autoCreateTopicEnable", admin.brokers_want_topics().await?.to_string()),
-        ("brokerClusterName", place.cluster.to_string()),
+        ("brokerClusterName", storing.cluster.to_string()),
         ("brokerId", "0".to_owned()),
         ("brokerName", broker.to_string()),
-        ("brokerRole", if waits { "SYNC_MASTER" } else { "ASYNC_MASTER" }.to_owned()),
-        // Each topic has its own, and brokers do not tell theirs.
+        ("brokerRole", if has_in_sync_slave { "SYNC_MASTER" } else { "ASYNC_MASTER" }.to_owned()),
+        // Retention is per topic, and brokers do not report their default.
         ("fileReservedTime", String::new()),
         ("filterServerNums", "0".to_owned()),
         ("flushDiskType", String::new()),
-        ("listenPort", place.host.port().to_string()),
+        ("listenPort", storing.host.port().to_string()),
         ("maxMessageSize", Message::BODY_BYTES_MAX.to_string()),
         ("messageDelayLevel", call.rocketmq.config.delay_levels.to_string()),
         ("msgTraceTopicName", TRACE_TOPIC.to_owned()),
@@ -180,24 +191,25 @@ pub(super) async fn settings(call: &Call) -> Answered {
     Ok(settings.map(|(key, value)| format!("{key}={value}\n")).concat().into())
 }
 
-/// The slaves of a broker, each over all shards.
-pub(super) async fn slaves(call: &Call) -> Answered {
-    let shards = call.agent().admin.shards(&call.broker().await?).await?;
+/// The replication state of a broker's slaves, summed over all shards.
+pub(super) async fn ha_status(call: &RemotingCall) -> HandlerResult {
+    let shards = call.user_client().admin.shards(&call.target_broker().await?).await?;
     let mut slaves: BTreeMap<u32, Vec<&SlaveStatus>> = BTreeMap::new();
     for slave in shards.iter().flat_map(|shard| &shard.slaves) {
         slaves.entry(slave.number).or_default().push(slave);
     }
-    let end = Totals::of(&shards).appended;
-    let (mut in_sync, mut connections) = (0, Vec::new());
+    let end = BrokerTotals::from_shards(&shards).appended;
+    let mut in_sync = 0;
+    let mut connections = Vec::new();
     for parts in slaves.values() {
-        let lacks: u64 = parts.iter().map(|part| part.lacks).sum();
+        let lag_bytes: u64 = parts.iter().map(|part| part.lacks).sum();
         let is_in_sync = parts.iter().all(|part| part.is_in_sync);
         in_sync += u32::from(is_in_sync);
         connections.push(json!({
             "addr": parts[0].address,
-            "diff": lacks,
+            "diff": lag_bytes,
             "inSync": is_in_sync,
-            "slaveAckOffset": end.saturating_sub(lacks),
+            "slaveAckOffset": end.saturating_sub(lag_bytes),
         }));
     }
     let body = json!({
@@ -214,9 +226,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_have_the_form_that_the_exporter_reads() {
-        let before = Totals { messages_in: 100, messages_out: 10, ..Totals::default() };
-        let now = Totals {
+    fn statistics_have_the_form_that_the_exporter_reads() {
+        let before = BrokerTotals { messages_in: 100, messages_out: 10, ..BrokerTotals::default() };
+        let now = BrokerTotals {
             messages_in: 150,
             messages_out: 30,
             bytes_in: 300,
@@ -228,7 +240,7 @@ mod tests {
             uptime: Duration::from_secs(86_400 + 3 * 3600 + 125),
             is_active: true,
         };
-        let table = table(&before, &now, Duration::from_millis(500));
+        let table = runtime_table(&before, &now, Duration::from_millis(500));
         for (key, value) in [
             ("putTps", "100.00 100.00 100.00"),
             ("getTransferedTps", "40.00 40.00 40.00"),
@@ -241,7 +253,7 @@ mod tests {
         ] {
             assert_eq!(table[key], value, "{key}");
         }
-        // The exporter cuts it at blanks.
+        // The exporter splits this value at spaces.
         let words: Vec<&str> = table["commitLogDirCapacity"].split(' ').collect();
         assert_eq!((words[2], words[6]), ("8000", "6000"));
     }

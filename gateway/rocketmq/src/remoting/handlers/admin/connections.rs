@@ -1,40 +1,43 @@
-//! Who is connected, and what is asked of a client itself.
+//! Admin requests that list connected clients, or that are forwarded to a client.
 //!
-//! Brokers know the clients of all gateways, and RingMQ's own ones. Questions reach only clients with
-//! the remoting protocol that are connected here.
+//! Brokers know the clients of all gateways, and RingMQ's own ones. Forwarded requests reach only
+//! clients with the remoting protocol that are connected here.
 
-use super::super::{Answer, Answered, Call, Refusal};
-use crate::clients::REMOTING;
+use super::super::{HandlerResult, RemotingCall, RemotingError, RemotingResponse};
+use crate::clients::REMOTING_VERSION_PREFIX;
 use crate::codec::binary::LANGUAGES;
-use crate::codec::codes::{answer, request};
-use crate::codec::fields::Fields;
+use crate::codec::codes::{request, response};
+use crate::codec::fields::HeaderFields;
 use crate::codec::frame::VERSION;
+use crate::codec::queue_maps::{by_queue, extract_sole_map};
 use crate::codec::stored;
-use crate::codec::tables::{by_queue, only_table};
-use crate::remoting::connection::Link;
+use crate::remoting::connection::RemotingConnection;
 use ringmq::{ConnectedClient, ErrorKind, Filter, MessageId, MessageRef};
-use ringmq_gateway_base::NAME;
+use ringmq_gateway_base::GATEWAY_NAME;
 use ringmq_gateway_base::time::unix_ms;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-/// Longest wait for the answer of a client.
-const CLIENT_LIMIT: Duration = Duration::from_secs(10);
+/// Timeout of a request that is forwarded to a client.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// All clients but gateways.
-async fn clients(call: &Call) -> Result<Vec<ConnectedClient>, Refusal> {
-    let mut clients = call.agent().admin.clients().await?;
+async fn connected_clients(call: &RemotingCall) -> Result<Vec<ConnectedClient>, RemotingError> {
+    let mut clients = call.user_client().admin.clients().await?;
     let is_gateway = |client: &ConnectedClient| {
         // Ids begin with the name of the program.
-        id_of(client).strip_prefix(NAME).is_some_and(|rest| rest.starts_with('@'))
+        id_of(client).strip_prefix(GATEWAY_NAME).is_some_and(|rest| rest.starts_with('@'))
     };
     clients.retain(|client| !is_gateway(client));
     Ok(clients)
 }
 
-async fn consumers_of(call: &Call, group: &str) -> Result<Vec<ConnectedClient>, Refusal> {
-    let mut clients = clients(call).await?;
+async fn consumers_of(
+    call: &RemotingCall,
+    group: &str,
+) -> Result<Vec<ConnectedClient>, RemotingError> {
+    let mut clients = connected_clients(call).await?;
     clients.retain(|client| {
         client.subscriptions.iter().any(|one| one.group.as_deref() == Some(group))
     });
@@ -45,31 +48,33 @@ fn id_of(client: &ConnectedClient) -> &str {
     client.id.as_deref().unwrap_or(&client.name)
 }
 
-/// Names of languages that RocketMQ does not know are an error to its tools.
+/// A client's language, or `OTHER`: RocketMQ's tools fail on a name that they do not know.
 fn language(client: &ConnectedClient) -> String {
     let name = client.language.as_deref().unwrap_or_default().to_uppercase();
     if LANGUAGES.contains(&&*name) { name } else { "OTHER".to_owned() }
 }
 
-/// The release of RocketMQ that a client has. Others count as the one that the gateway stands for.
-fn release(client: &ConnectedClient) -> i32 {
-    let version = client.version.as_deref().and_then(|version| version.strip_prefix(REMOTING));
+/// A client's RocketMQ version code. Clients of other protocols get the version that the gateway
+/// emulates.
+fn version_code(client: &ConnectedClient) -> i32 {
+    let version =
+        client.version.as_deref().and_then(|version| version.strip_prefix(REMOTING_VERSION_PREFIX));
     version.and_then(|version| version.parse().ok()).unwrap_or(VERSION)
 }
 
-/// Where a client is. The brokers know only the gateway of those behind one.
-fn address(call: &Call, client: &ConnectedClient) -> String {
+/// A client's address. For a client behind a gateway, brokers know only the gateway's.
+fn address(call: &RemotingCall, client: &ConnectedClient) -> String {
     let link = call.rocketmq.clients.link(id_of(client), None);
     let address = link.map(|link| link.peer).or_else(|| client.addresses.first().copied());
     address.map_or_else(String::new, |address| address.to_string())
 }
 
-fn connection(call: &Call, client: &ConnectedClient) -> Value {
+fn connection_json(call: &RemotingCall, client: &ConnectedClient) -> Value {
     json!({
         "clientAddr": address(call, client),
         "clientId": id_of(client),
         "language": language(client),
-        "version": release(client),
+        "version": version_code(client),
     })
 }
 
@@ -98,48 +103,50 @@ fn subscriptions(clients: &[ConnectedClient], group: &str) -> Map<String, Value>
     all.map(|one| (one.topic.clone(), subscription_data(&one.topic, &one.filter))).collect()
 }
 
-pub(super) async fn consumers(call: &Call) -> Answered {
-    let group = call.header.fields.text("consumerGroup")?;
+pub(super) async fn consumer_connections(call: &RemotingCall) -> HandlerResult {
+    let group = call.header.fields.required("consumerGroup")?;
     let clients = consumers_of(call, group).await?;
     if clients.is_empty() {
         let text = format!("the consumer group[{group}] not online");
-        return Err(Refusal::new(answer::CONSUMER_NOT_ONLINE, text));
+        return Err(RemotingError::new(response::CONSUMER_NOT_ONLINE, text));
     }
-    let way = call.rocketmq.clients.way(group).unwrap_or_default();
-    let connections: Vec<Value> = clients.iter().map(|client| connection(call, client)).collect();
+    let mode = call.rocketmq.clients.consume_mode(group).unwrap_or_default();
+    let connections: Vec<Value> =
+        clients.iter().map(|client| connection_json(call, client)).collect();
     let body = json!({
         "connectionSet": connections,
-        "consumeFromWhere": way.consume_from,
-        "consumeType": way.consume_type,
-        "messageModel": way.message_model,
+        "consumeFromWhere": mode.consume_from,
+        "consumeType": mode.consume_type,
+        "messageModel": mode.message_model,
         "subscriptionTable": subscriptions(&clients, group),
     });
     Ok(body.into())
 }
 
-pub(super) async fn producers(call: &Call) -> Answered {
-    let group = call.header.fields.text("producerGroup")?;
-    let mut clients = clients(call).await?;
+pub(super) async fn producer_connections(call: &RemotingCall) -> HandlerResult {
+    let group = call.header.fields.required("producerGroup")?;
+    let mut clients = connected_clients(call).await?;
     clients.retain(|client| client.producer_groups.contains(group));
     if clients.is_empty() {
         let text = format!("the producer group[{group}] not exist");
-        return Err(Refusal::new(answer::SYSTEM_ERROR, text));
+        return Err(RemotingError::new(response::SYSTEM_ERROR, text));
     }
-    let connections: Vec<Value> = clients.iter().map(|client| connection(call, client)).collect();
+    let connections: Vec<Value> =
+        clients.iter().map(|client| connection_json(call, client)).collect();
     Ok(json!({ "connectionSet": connections }).into())
 }
 
-pub(super) async fn all_producers(call: &Call) -> Answered {
+pub(super) async fn all_producers(call: &RemotingCall) -> HandlerResult {
     let mut groups: BTreeMap<String, Vec<Value>> = BTreeMap::new();
-    // They are connected at this moment.
+    // All listed clients are connected, so their last update is now.
     let now = unix_ms(SystemTime::now());
-    for client in clients(call).await? {
+    for client in connected_clients(call).await? {
         let info = json!({
             "clientId": id_of(&client),
             "language": language(&client),
             "lastUpdateTimestamp": now,
             "remoteIP": format!("/{}", address(call, &client)),
-            "version": release(&client),
+            "version": version_code(&client),
         });
         for group in client.producer_groups {
             groups.entry(group).or_default().push(info.clone());
@@ -148,9 +155,10 @@ pub(super) async fn all_producers(call: &Call) -> Answered {
     Ok(json!({ "data": groups }).into())
 }
 
-pub(super) async fn subscription(call: &Call) -> Answered {
+pub(super) async fn group_subscription(call: &RemotingCall) -> HandlerResult {
     let fields = &call.header.fields;
-    let (group, topic) = (fields.text("group")?, fields.text("topic")?);
+    let group = fields.required("group")?;
+    let topic = fields.required("topic")?;
     let data = subscriptions(&consumers_of(call, group).await?, group).remove(topic);
     let mut body = json!({ "group": group, "topic": topic });
     if let Some(data) = data {
@@ -159,30 +167,39 @@ pub(super) async fn subscription(call: &Call) -> Answered {
     Ok(body.into())
 }
 
-/// Passes a question on to a client, and its answer back.
-async fn pass_on(link: &Link, code: i32, fields: Fields, body: &[u8]) -> Answered {
-    let Some(frame) = link.ask(code, fields, body, CLIENT_LIMIT).await else {
-        let text = format!("the client {} did not respond within {CLIENT_LIMIT:?}", link.peer);
-        return Err(Refusal::new(answer::CONSUMER_SILENT, text));
+/// Forwards a request to a client, and returns its response.
+async fn forward_to_client(
+    link: &RemotingConnection,
+    code: i32,
+    fields: HeaderFields,
+    body: &[u8],
+) -> HandlerResult {
+    let Some(frame) = link.request(code, fields, body, CLIENT_TIMEOUT).await else {
+        let text = format!("the client {} did not respond within {CLIENT_TIMEOUT:?}", link.peer);
+        return Err(RemotingError::new(response::CONSUMER_SILENT, text));
     };
-    let (header, body) = (frame.header, frame.body);
-    Ok(Answer { code: header.code, remark: header.remark, fields: header.fields, body })
+    let header = frame.header;
+    let body = frame.body;
+    Ok(RemotingResponse { code: header.code, remark: header.remark, fields: header.fields, body })
 }
 
-/// What a consumer does, as it says itself. For others, the gateway says what brokers know.
-pub(super) async fn running(call: &Call) -> Answered {
+/// A consumer's running info, from the consumer itself if it has a remoting connection here, and
+/// otherwise from the brokers.
+pub(super) async fn consumer_running_info(call: &RemotingCall) -> HandlerResult {
     let fields = &call.header.fields;
-    let (group, id) = (fields.text("consumerGroup")?, fields.text("clientId")?);
+    let group = fields.required("consumerGroup")?;
+    let id = fields.required("clientId")?;
     call.check_group(group)?;
     if let Some(link) = call.rocketmq.clients.consumer_link(id, group) {
-        return pass_on(&link, request::GET_CONSUMER_RUNNING_INFO, fields.clone(), b"").await;
+        return forward_to_client(&link, request::GET_CONSUMER_RUNNING_INFO, fields.clone(), b"")
+            .await;
     }
     let clients = consumers_of(call, group).await?;
     let Some(client) = clients.iter().find(|client| id_of(client) == id) else {
         let text = format!("The Consumer <{group}> <{id}> not online");
-        return Err(Refusal::new(answer::CONSUMER_NOT_ONLINE, text));
+        return Err(RemotingError::new(response::CONSUMER_NOT_ONLINE, text));
     };
-    let progress = call.agent().admin.positions(group, None).await.unwrap_or_default();
+    let progress = call.user_client().admin.positions(group, None).await.unwrap_or_default();
     let members = client.memberships.iter().filter(|member| member.group == group);
     let queues = members.flat_map(|member| &member.queues).map(|queue| {
         let offset =
@@ -200,7 +217,8 @@ pub(super) async fn running(call: &Call) -> Answered {
     });
     let subscribed = subscriptions(std::slice::from_ref(client), group);
     let subscribed: Vec<Value> = subscribed.into_values().collect();
-    let (subscribed, none) = (Value::from(subscribed), "{}");
+    let subscribed = Value::from(subscribed);
+    let none = "{}";
     let body = format!(
         "{{\"mqPopTable\":{none},\"mqTable\":{queues},\"properties\":{properties},\
          \"statusTable\":{none},\"subscriptionSet\":{subscribed}}}"
@@ -209,44 +227,46 @@ pub(super) async fn running(call: &Call) -> Answered {
 }
 
 /// Lets a client consume a message at once.
-pub(super) async fn consume(call: &Call) -> Answered {
+pub(super) async fn consume_directly(call: &RemotingCall) -> HandlerResult {
     let fields = &call.header.fields;
-    let (id, message) = (fields.text("clientId")?, fields.text("msgId")?);
-    let group = fields.text("consumerGroup")?;
+    let id = fields.required("clientId")?;
+    let message = fields.required("msgId")?;
+    let group = fields.required("consumerGroup")?;
     call.check_group(group)?;
     let Some(link) = call.rocketmq.clients.consumer_link(id, group) else {
         let text = format!(
             "no consumer {id} of group {group} with the remoting protocol is connected to this gateway, \
              and others cannot be told to consume a message"
         );
-        return Err(Refusal::new(answer::CONSUMER_NOT_ONLINE, text));
+        return Err(RemotingError::new(response::CONSUMER_NOT_ONLINE, text));
     };
-    let asked: MessageRef = match number_of(message) {
+    let query: MessageRef = match parse_offset_id(message) {
         Some(number) => call.stored_id(number).await?.into(),
         None => MessageId::of(message).into(),
     };
-    let record = match call.agent().admin.message(None, asked).await {
+    let record = match call.user_client().admin.message(None, query).await {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             let text = format!("there is no message {message}");
-            return Err(Refusal::new(answer::SYSTEM_ERROR, text));
+            return Err(RemotingError::new(response::SYSTEM_ERROR, text));
         }
         found => found?,
     };
     let mut body = Vec::new();
-    stored::append(&mut body, &record, &call.place(record.broker()).await?);
-    pass_on(&link, request::CONSUME_MESSAGE_DIRECTLY, fields.clone(), &body).await
+    stored::append(&mut body, &record, &call.storing_broker(record.broker()).await?);
+    forward_to_client(&link, request::CONSUME_MESSAGE_DIRECTLY, fields.clone(), &body).await
 }
 
-/// The number of a message in its offset id, which has 32 digits, or 56 with an IPv6 address.
-fn number_of(id: &str) -> Option<u64> {
+/// The commit log offset in an offset message id, which has 32 digits, or 56 with an IPv6 address.
+fn parse_offset_id(id: &str) -> Option<u64> {
     let digits = id.get(id.len().checked_sub(16)?..)?;
     [32, 56].contains(&id.len()).then(|| u64::from_str_radix(digits, 16).ok())?
 }
 
-/// Where the consumers of a group are in a topic, as they say themselves.
-pub(super) async fn offsets(call: &Call) -> Answered {
+/// Asks the consumers of a group for their own offsets in a topic.
+pub(super) async fn consumer_status(call: &RemotingCall) -> HandlerResult {
     let fields = &call.header.fields;
-    let (group, topic) = (fields.text("group")?, fields.text("topic")?);
+    let group = fields.required("group")?;
+    let topic = fields.required("topic")?;
     let only = fields.get("clientAddr").filter(|id| !id.is_empty());
     let mut tables = Vec::new();
     for client in consumers_of(call, group).await? {
@@ -255,10 +275,11 @@ pub(super) async fn offsets(call: &Call) -> Answered {
         if only.is_some_and(|only| only != id) {
             continue;
         }
-        let asked = Fields::default().with("topic", topic).with("group", group);
-        let answer = pass_on(&link, request::GET_CONSUMER_STATUS_FROM_CLIENT, asked, b"").await?;
-        let body = String::from_utf8_lossy(&answer.body);
-        if let Some(table) = only_table(&body, "messageQueueTable") {
+        let query = HeaderFields::default().with("topic", topic).with("group", group);
+        let response =
+            forward_to_client(&link, request::GET_CONSUMER_STATUS_FROM_CLIENT, query, b"").await?;
+        let body = String::from_utf8_lossy(&response.body);
+        if let Some(table) = extract_sole_map(&body, "messageQueueTable") {
             tables.push(format!("{}:{table}", Value::from(id)));
         }
     }
@@ -286,8 +307,8 @@ mod tests {
 
     #[test]
     fn only_offset_ids_have_a_number() {
-        assert_eq!(number_of("7F00000100002AA900000000000004D2"), Some(1234));
-        assert_eq!(number_of("my id"), None);
-        assert_eq!(number_of("äöüäöüäöüäöüäöüä"), None);
+        assert_eq!(parse_offset_id("7F00000100002AA900000000000004D2"), Some(1234));
+        assert_eq!(parse_offset_id("my id"), None);
+        assert_eq!(parse_offset_id("äöüäöüäöüäöüäöüä"), None);
     }
 }

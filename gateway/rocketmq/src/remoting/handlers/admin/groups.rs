@@ -1,59 +1,66 @@
-//! Groups and their settings.
+//! Admin requests for consumer groups and their settings.
 
-use super::super::{Answered, Call, Refusal};
+use super::super::{HandlerResult, RemotingCall, RemotingError};
 use super::topics::data_version;
-use crate::codec::codes::answer;
-use crate::codec::configs::GroupConfig;
+use crate::codec::codes::response;
+use crate::codec::configs::SubscriptionGroupConfig;
 use ringmq::{ErrorKind, GroupSettings, GroupSpec, RetryPauses};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use std::time::Duration;
 
-async fn put_one(call: &Call, wanted: &GroupConfig) -> Result<(), Refusal> {
-    wanted.check().map_err(Refusal::invalid)?;
-    let (admin, name) = (&call.agent().admin, &*wanted.group_name);
+async fn create_or_update(
+    call: &RemotingCall,
+    config: &SubscriptionGroupConfig,
+) -> Result<(), RemotingError> {
+    config.check().map_err(RemotingError::invalid)?;
+    let admin = &call.user_client().admin;
+    let name = &*config.group_name;
     match settings_of(call, name).await? {
-        None => admin.create_group(wanted.spec()).await?,
+        None => admin.create_group(config.spec()).await?,
         // The tool asks each broker in turn, and its user may only be allowed to create.
-        Some(present) if wanted.settings(present.clone()) == present => {}
-        Some(_) => admin.update_group(wanted.spec()).await?,
+        Some(current) if config.apply_to(current.clone()) == current => {}
+        Some(_) => admin.update_group(config.spec()).await?,
     }
     Ok(())
 }
 
-async fn settings_of(call: &Call, group: &str) -> Result<Option<GroupSettings>, Refusal> {
-    match call.agent().admin.describe_group(group).await {
+async fn settings_of(
+    call: &RemotingCall,
+    group: &str,
+) -> Result<Option<GroupSettings>, RemotingError> {
+    match call.user_client().admin.describe_group(group).await {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         described => Ok(Some(described?.settings)),
     }
 }
 
-pub(super) async fn put(call: &Call) -> Answered {
-    put_one(call, &call.json()?).await?;
+pub(super) async fn put(call: &RemotingCall) -> HandlerResult {
+    create_or_update(call, &call.json_body()?).await?;
     Ok(Default::default())
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct WantedGroups {
-    group_config_list: Vec<GroupConfig>,
+struct GroupConfigList {
+    group_config_list: Vec<SubscriptionGroupConfig>,
 }
 
-pub(super) async fn put_all(call: &Call) -> Answered {
-    for group in call.json::<WantedGroups>()?.group_config_list {
-        put_one(call, &group).await?;
+pub(super) async fn put_all(call: &RemotingCall) -> HandlerResult {
+    for group in call.json_body::<GroupConfigList>()?.group_config_list {
+        create_or_update(call, &group).await?;
     }
     Ok(Default::default())
 }
 
-pub(super) async fn delete(call: &Call) -> Answered {
+pub(super) async fn delete(call: &RemotingCall) -> HandlerResult {
     let fields = &call.header.fields;
-    let group = fields.text("groupName")?;
-    let admin = &call.agent().admin;
+    let group = fields.required("groupName")?;
+    let admin = &call.user_client().admin;
     // The second name is that of 4.9. Older tools send neither, and could otherwise delete no group.
     let keeps_offsets = ["cleanOffset", "removeOffset"]
         .into_iter()
-        .any(|name| fields.get(name).is_some() && !fields.is(name));
+        .any(|name| fields.get(name).is_some() && !fields.is_true(name));
     let deleting = async {
         if !keeps_offsets || !admin.positions(group, None).await?.iter().any(|it| it.has_consumed) {
             return admin.delete_group(group).await;
@@ -71,7 +78,7 @@ pub(super) async fn delete(call: &Call) -> Answered {
     Ok(Default::default())
 }
 
-fn written(name: &str, settings: &GroupSettings) -> Value {
+fn group_config_json(name: &str, settings: &GroupSettings) -> Value {
     let ms = |pause: &Duration| pause.as_millis() as u64;
     let policy = match &settings.retry {
         RetryPauses::List(pauses) => {
@@ -103,21 +110,23 @@ fn written(name: &str, settings: &GroupSettings) -> Value {
     })
 }
 
-pub(super) async fn describe(call: &Call) -> Answered {
-    let group = call.header.fields.text("group")?;
+pub(super) async fn describe(call: &RemotingCall) -> HandlerResult {
+    let group = call.header.fields.required("group")?;
     match settings_of(call, group).await? {
-        Some(settings) => Ok(written(group, &settings).into()),
+        Some(settings) => Ok(group_config_json(group, &settings).into()),
         None => {
             let text = format!("there is no group {group}");
-            Err(Refusal::new(answer::GROUP_NOT_EXIST, text))
+            Err(RemotingError::new(response::GROUP_NOT_EXIST, text))
         }
     }
 }
 
-pub(super) async fn describe_all(call: &Call) -> Answered {
-    let groups = call.agent().admin.group_settings("").await?;
-    let table: Map<String, Value> =
-        groups.iter().map(|(name, settings)| (name.clone(), written(name, settings))).collect();
+pub(super) async fn describe_all(call: &RemotingCall) -> HandlerResult {
+    let groups = call.user_client().admin.group_settings("").await?;
+    let table: Map<String, Value> = groups
+        .iter()
+        .map(|(name, settings)| (name.clone(), group_config_json(name, settings)))
+        .collect();
     let version = data_version(groups.len() as u64);
     Ok(json!({ "dataVersion": version, "forbiddenTable": {}, "subscriptionGroupTable": table })
         .into())
@@ -129,37 +138,38 @@ mod tests {
 
     use super::*;
 
-    fn read(rest: &str) -> GroupConfig {
+    fn read(rest: &str) -> SubscriptionGroupConfig {
         serde_json::from_str(&format!(r#"{{"groupName":"g"{rest}}}"#)).unwrap()
     }
 
     #[test]
     fn settings_of_groups_are_read_as_they_are_written() {
         let second = Duration::from_secs(1);
-        let pauses = [
+        let backoffs = [
             RetryPauses::Default,
             RetryPauses::List(vec![second, second * 5]),
             RetryPauses::Growing { first: second, factor_percent: 200, longest: second * 60 },
         ];
-        for retry in pauses {
+        for retry in backoffs {
             let mut settings = GroupSettings::default();
             (settings.consume_enabled, settings.max_attempts, settings.retry) = (false, 5, retry);
             settings.orderly = true;
-            let wanted: GroupConfig = serde_json::from_value(written("g", &settings)).unwrap();
-            assert_eq!(wanted.settings(GroupSettings::default()), settings);
+            let config: SubscriptionGroupConfig =
+                serde_json::from_value(group_config_json("g", &settings)).unwrap();
+            assert_eq!(config.apply_to(GroupSettings::default()), settings);
         }
     }
 
     #[test]
-    fn what_a_tool_does_not_name_stays() {
-        let mut present = GroupSettings::default();
-        present.retry = RetryPauses::List(vec![Duration::from_secs(7)]);
-        let same = read("").settings(present.clone());
-        assert_eq!(same, present);
+    fn omitted_settings_keep_their_values() {
+        let mut current = GroupSettings::default();
+        current.retry = RetryPauses::List(vec![Duration::from_secs(7)]);
+        let same = read("").apply_to(current.clone());
+        assert_eq!(same, current);
         let changed = read(r#","retryMaxTimes":3,"groupRetryPolicy":{"type":"CUSTOMIZED"}"#);
-        let changed = changed.settings(present.clone());
-        assert_eq!((changed.max_attempts, &changed.retry), (4, &present.retry));
-        let endless = read(r#","retryMaxTimes":-1"#).settings(present);
+        let changed = changed.apply_to(current.clone());
+        assert_eq!((changed.max_attempts, &changed.retry), (4, &current.retry));
+        let endless = read(r#","retryMaxTimes":-1"#).apply_to(current);
         assert_eq!(endless.max_attempts, u16::MAX);
     }
 }

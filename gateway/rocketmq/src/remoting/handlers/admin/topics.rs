@@ -1,21 +1,21 @@
-//! Topics and their settings.
+//! Admin requests for topics and their settings.
 
-use super::super::{Answer, Answered, Call, Refusal};
-use crate::codec::codes::answer;
+use super::super::{HandlerResult, RemotingCall, RemotingError, RemotingResponse};
+use crate::codec::codes::response;
 use crate::codec::configs::{MESSAGE_TYPE, check_topic_attribute, message_type};
 use ringmq::{ErrorKind, MessageType, Permission, TopicDescription, TopicSpec};
-use ringmq_schema::names::{RETRY_PREFIX, SYSTEM_PREFIX, group_of, retry_topic};
+use ringmq_schema::names::{RETRY_PREFIX, SYSTEM_PREFIX, owning_group, retry_topic};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// To read and to write.
+/// RocketMQ's permission bits for reading and writing.
 const READ_WRITE: u8 = 6;
 
-/// A topic as tools want it.
+/// The configuration of a topic in a request to create or update it.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Wanted {
+struct TopicConfigRequest {
     topic_name: String,
     read_queue_nums: u32,
     write_queue_nums: u32,
@@ -29,26 +29,27 @@ fn read_write() -> u8 {
     READ_WRITE
 }
 
-impl Wanted {
-    /// The type of its messages, if one is named.
-    fn message_type(&self) -> Result<Option<MessageType>, Refusal> {
+impl TopicConfigRequest {
+    /// The message type in the attributes, if there is one.
+    fn message_type(&self) -> Result<Option<MessageType>, RemotingError> {
         if self.attributes.contains_key(&format!("-{MESSAGE_TYPE}")) {
             return Ok(Some(MessageType::Unspecified));
         }
         let added = format!("+{MESSAGE_TYPE}");
         let named = self.attributes.get(&added).or_else(|| self.attributes.get(MESSAGE_TYPE));
-        named.map(|named| message_type(named).map_err(Refusal::invalid)).transpose()
+        named.map(|named| message_type(named).map_err(RemotingError::invalid)).transpose()
     }
 
     /// Creates the topic on all brokers, or changes what the tool says about it.
-    async fn put(self, call: &Call) -> Result<(), Refusal> {
-        let (admin, name) = (&call.agent().admin, &*self.topic_name);
-        let permission = permission(self.perm);
+    async fn create_or_update(self, call: &RemotingCall) -> Result<(), RemotingError> {
+        let admin = &call.user_client().admin;
+        let name = &*self.topic_name;
+        let permission = permission_from_bits(self.perm);
         let named = self.message_type()?;
         for (key, value) in &self.attributes {
-            check_topic_attribute(key, value).map_err(Refusal::invalid)?;
+            check_topic_attribute(key, value).map_err(RemotingError::invalid)?;
         }
-        if let Some(group) = group_of(name)
+        if let Some(group) = owning_group(name)
             && matches!(permission, Permission::Read | Permission::ReadWrite)
         {
             // Scripts do this to make dead letters readable. They always are, and brokers create the topics of a
@@ -59,13 +60,13 @@ impl Wanted {
             .read_queues(self.read_queue_nums)
             .write_queues(self.write_queue_nums)
             .permission(permission);
-        let mut present = described(call, name).await?;
-        if present.is_empty() {
+        let mut current = topic_descriptions(call, name).await?;
+        if current.is_empty() {
             let spec = spec.clone().message_type(named.unwrap_or(MessageType::Unspecified));
             match admin.create_topic(spec).await {
                 // Another client created it at the same moment.
                 Err(error) if error.kind() == ErrorKind::Exists => {
-                    present = described(call, name).await?;
+                    current = topic_descriptions(call, name).await?;
                 }
                 created => return Ok(created?),
             }
@@ -78,18 +79,18 @@ impl Wanted {
                 && topic.permission == permission
                 && named.is_none_or(|kind| kind == topic.message_type)
         };
-        if present.iter().all(is_done) {
+        if current.iter().all(is_done) {
             return Ok(());
         }
         let mut spec = named.into_iter().fold(spec, TopicSpec::message_type);
-        if present.iter().any(|topic| self.read_queue_nums < topic.read_queues) {
+        if current.iter().any(|topic| self.read_queue_nums < topic.read_queues) {
             spec = spec.shrink_to(self.write_queue_nums);
         }
         Ok(admin.update_topic(spec).await?)
     }
 }
 
-fn permission(code: u8) -> Permission {
+fn permission_from_bits(code: u8) -> Permission {
     match (code & 4 != 0, code & 2 != 0) {
         (true, true) => Permission::ReadWrite,
         (true, false) => Permission::Read,
@@ -99,79 +100,81 @@ fn permission(code: u8) -> Permission {
 }
 
 /// A topic's settings on each broker; none if there is no such topic.
-async fn described(call: &Call, topic: &str) -> Result<Vec<TopicDescription>, Refusal> {
-    match call.agent().admin.describe_topic(topic).await {
+async fn topic_descriptions(
+    call: &RemotingCall,
+    topic: &str,
+) -> Result<Vec<TopicDescription>, RemotingError> {
+    match call.user_client().admin.describe_topic(topic).await {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
         described => Ok(described?),
     }
 }
 
-pub(super) async fn create(call: &Call) -> Answered {
+pub(super) async fn create(call: &RemotingCall) -> HandlerResult {
     let fields = &call.header.fields;
     let attributes = fields.get("attributes").unwrap_or_default().split(',');
     let attributes = attributes.filter(|one| !one.is_empty());
     let attributes = attributes.map(|one| one.split_once('=').unwrap_or((one, "")));
-    let wanted = Wanted {
-        topic_name: fields.text("topic")?.to_owned(),
+    let requested = TopicConfigRequest {
+        topic_name: fields.required("topic")?.to_owned(),
         read_queue_nums: fields.number("readQueueNums")?,
         write_queue_nums: fields.number("writeQueueNums")?,
         perm: fields.number_or("perm", READ_WRITE)?,
         attributes: attributes.map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
     };
-    wanted.put(call).await?;
+    requested.create_or_update(call).await?;
     Ok(Default::default())
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct WantedTopics {
-    topic_config_list: Vec<Wanted>,
+struct TopicConfigList {
+    topic_config_list: Vec<TopicConfigRequest>,
 }
 
-pub(super) async fn create_all(call: &Call) -> Answered {
-    let wanted: WantedTopics = call.json()?;
-    for topic in wanted.topic_config_list {
-        topic.put(call).await?;
+pub(super) async fn create_all(call: &RemotingCall) -> HandlerResult {
+    let requested: TopicConfigList = call.json_body()?;
+    for topic in requested.topic_config_list {
+        topic.create_or_update(call).await?;
     }
     Ok(Default::default())
 }
 
-pub(super) async fn delete(call: &Call) -> Answered {
-    match call.agent().admin.delete_topic(call.header.fields.text("topic")?).await {
+pub(super) async fn delete(call: &RemotingCall) -> HandlerResult {
+    match call.user_client().admin.delete_topic(call.header.fields.required("topic")?).await {
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         deleted => deleted?,
     }
     Ok(Default::default())
 }
 
-/// A list of topics.
-pub(super) fn named(topics: &[String]) -> Answer {
+pub(super) fn topic_list_response(topics: &[String]) -> RemotingResponse {
     json!({ "topicList": topics }).into()
 }
 
 /// All topics. Tools find groups by their retry topics: each group has one here, also before its
 /// first message fails.
-pub(super) async fn list(call: &Call) -> Answered {
-    let admin = &call.agent().admin;
+pub(super) async fn list(call: &RemotingCall) -> HandlerResult {
+    let admin = &call.user_client().admin;
     let mut topics: BTreeSet<String> = admin.topics("").await?.into_iter().collect();
     topics.extend(admin.groups("").await?.iter().map(|group| retry_topic(group)));
-    Ok(named(&Vec::from_iter(topics)))
+    Ok(topic_list_response(&Vec::from_iter(topics)))
 }
 
-pub(super) async fn of_cluster(call: &Call) -> Answered {
-    let cluster = call.header.fields.text("cluster")?;
-    let brokers = call.agent().admin.brokers().await?;
+pub(super) async fn list_by_cluster(call: &RemotingCall) -> HandlerResult {
+    let cluster = call.header.fields.required("cluster")?;
+    let brokers = call.user_client().admin.brokers().await?;
     if brokers.iter().any(|broker| broker.cluster == cluster) {
         return list(call).await;
     }
-    Ok(named(&[]))
+    Ok(topic_list_response(&[]))
 }
 
-pub(super) async fn of_system(call: &Call) -> Answered {
-    Ok(named(&call.agent().admin.topics(SYSTEM_PREFIX).await?))
+pub(super) async fn list_system_topics(call: &RemotingCall) -> HandlerResult {
+    Ok(topic_list_response(&call.user_client().admin.topics(SYSTEM_PREFIX).await?))
 }
 
-fn written(topic: &TopicDescription) -> Value {
+fn description_json(topic: &TopicDescription) -> Value {
     let kind = match topic.message_type {
         MessageType::Normal => "NORMAL",
         MessageType::Fifo => "FIFO",
@@ -186,11 +189,12 @@ fn written(topic: &TopicDescription) -> Value {
         Permission::Read => 4,
         Permission::ReadWrite => READ_WRITE,
     };
-    let (name, queues) = (&topic.name, [topic.read_queues, topic.write_queues]);
-    config(name, queues, perm, json!({ MESSAGE_TYPE: kind }))
+    let name = &topic.name;
+    let queues = [topic.read_queues, topic.write_queues];
+    topic_config_json(name, queues, perm, json!({ MESSAGE_TYPE: kind }))
 }
 
-fn config(name: &str, [read, write]: [u32; 2], perm: u8, attributes: Value) -> Value {
+fn topic_config_json(name: &str, [read, write]: [u32; 2], perm: u8, attributes: Value) -> Value {
     json!({
         "attributes": attributes,
         "order": false,
@@ -203,27 +207,28 @@ fn config(name: &str, [read, write]: [u32; 2], perm: u8, attributes: Value) -> V
     })
 }
 
-/// A topic's settings on the broker that is asked.
-pub(super) async fn describe(call: &Call) -> Answered {
-    let (topic, broker) = (call.header.fields.text("topic")?, call.broker().await?);
-    let described = described(call, topic).await?;
+/// A topic's settings on the target broker.
+pub(super) async fn describe(call: &RemotingCall) -> HandlerResult {
+    let topic = call.header.fields.required("topic")?;
+    let broker = call.target_broker().await?;
+    let described = topic_descriptions(call, topic).await?;
     if let Some(found) = described.iter().find(|one| *one.broker == *broker) {
-        return Ok(written(found).into());
+        return Ok(description_json(found).into());
     }
     if topic.starts_with(RETRY_PREFIX) && described.is_empty() {
-        // As its route says.
-        let queues = [u32::from(call.place(&broker).await?.shards); 2];
-        return Ok(config(topic, queues, READ_WRITE, json!({})).into());
+        // A retry topic that does not exist yet has the queues that its route shows.
+        let queues = [u32::from(call.storing_broker(&broker).await?.shards); 2];
+        return Ok(topic_config_json(topic, queues, READ_WRITE, json!({})).into());
     }
     let text = format!("No topic in this broker. topic: {topic}");
-    Err(Refusal::new(answer::TOPIC_NOT_EXIST, text))
+    Err(RemotingError::new(response::TOPIC_NOT_EXIST, text))
 }
 
-pub(super) async fn describe_all(call: &Call) -> Answered {
-    let topics = call.agent().admin.topics_of(&call.broker().await?).await?;
+pub(super) async fn describe_all(call: &RemotingCall) -> HandlerResult {
+    let topics = call.user_client().admin.topics_of(&call.target_broker().await?).await?;
     let version = topics.iter().map(|topic| topic.version).max().unwrap_or(0);
     let table: Map<String, Value> =
-        topics.iter().map(|topic| (topic.name.clone(), written(topic))).collect();
+        topics.iter().map(|topic| (topic.name.clone(), description_json(topic))).collect();
     Ok(json!({ "dataVersion": data_version(version), "topicConfigTable": table }).into())
 }
 
@@ -240,7 +245,7 @@ mod tests {
 
     #[test]
     fn topics_are_read_as_tools_write_them() {
-        let read = |attributes: &str| -> Wanted {
+        let read = |attributes: &str| -> TopicConfigRequest {
             let text = format!(
                 r#"{{"topicName":"T","readQueueNums":4,"writeQueueNums":8,"attributes":{attributes},"order":false}}"#
             );
@@ -254,19 +259,19 @@ mod tests {
                 assert_eq!(topic.message_type(), Ok(Some(kind)));
             }
         }
-        let refusal = read(r#"{"+message.type":"LITE"}"#).message_type().unwrap_err();
-        assert!(refusal.remark.contains("type LITE"), "{refusal:?}");
+        let error = read(r#"{"+message.type":"LITE"}"#).message_type().unwrap_err();
+        assert!(error.remark.contains("type LITE"), "{error:?}");
     }
 
     #[test]
-    fn permissions_are_sums_as_in_rocketmq() {
+    fn permissions_are_bit_flags_as_in_rocketmq() {
         for (code, meaning) in [
             (0, Permission::None),
             (2, Permission::Write),
             (4, Permission::Read),
             (7, Permission::ReadWrite),
         ] {
-            assert_eq!(permission(code), meaning);
+            assert_eq!(permission_from_bits(code), meaning);
         }
     }
 }

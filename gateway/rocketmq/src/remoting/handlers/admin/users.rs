@@ -5,8 +5,8 @@
 //! Invariant: only an administrator that has signed its request changes or sees anything. Without
 //! `access` the gateway would act with its own rights, for anybody.
 
-use super::super::{Answer, Answered, Call, Refusal};
-use crate::codec::codes::{answer, request as code};
+use super::super::{HandlerResult, RemotingCall, RemotingError, RemotingResponse};
+use crate::codec::codes::{request as code, response};
 use ringmq::ErrorKind;
 use ringmq::access::{AccessKey, Action, Rule, User, UserSpec};
 use serde::Deserialize;
@@ -25,39 +25,40 @@ const ACTIONS: [(&str, Action); 7] = [
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct UserInfo {
+struct UserRequest {
     password: Option<String>,
     user_type: Option<String>,
     user_status: Option<String>,
 }
 
 #[derive(Deserialize)]
-struct AclInfo {
-    policies: Vec<Policy>,
+struct AclRequest {
+    policies: Vec<AclPolicy>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Policy {
+struct AclPolicy {
     policy_type: Option<String>,
-    entries: Vec<Entry>,
+    entries: Vec<AclPolicyEntry>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Entry {
+struct AclPolicyEntry {
     resource: String,
     actions: Vec<String>,
     source_ips: Option<Vec<String>>,
     decision: String,
 }
 
-pub(super) async fn answer(call: &Call) -> Answered {
+pub(super) async fn dispatch(call: &RemotingCall) -> HandlerResult {
     if !call.rocketmq.config.access {
         let text = "the gateway has `access = off`, so it cannot tell an administrator: use `ringmq user` and `ringmq acl`";
-        return Err(Refusal::new(answer::REQUEST_CODE_NOT_SUPPORTED, text));
+        return Err(RemotingError::new(response::REQUEST_CODE_NOT_SUPPORTED, text));
     }
-    let (fields, admin) = (&call.header.fields, &call.agent().admin);
+    let fields = &call.header.fields;
+    let admin = &call.user_client().admin;
     let users = admin.users("").await?;
     let filter = |name| fields.get(name).unwrap_or_default();
     let name = match call.header.code {
@@ -71,87 +72,95 @@ pub(super) async fn answer(call: &Call) -> Answered {
             let acls = listed.filter_map(|user| acl_info(user, filter("resourceFilter")));
             return Ok(acls.collect::<Value>().into());
         }
-        code::CREATE_USER..=code::GET_USER => fields.text("username")?,
+        code::CREATE_USER..=code::GET_USER => fields.required("username")?,
         _ => fields
-            .text("subject")?
+            .required("subject")?
             .strip_prefix("User:")
-            .ok_or_else(|| Refusal::invalid("a subject is User:NAME"))?,
+            .ok_or_else(|| RemotingError::invalid("a subject is User:NAME"))?,
     };
     match (call.header.code, users.into_iter().find(|user| user.name == name)) {
         (code::CREATE_USER, known) => create(call, name, known).await?,
         (code::GET_USER, Some(user)) => return Ok(user_info(&user).into()),
         (code::GET_ACL, Some(user)) => {
-            return Ok(acl_info(&user, "").map(Answer::from).unwrap_or_default());
+            return Ok(acl_info(&user, "").map(RemotingResponse::from).unwrap_or_default());
         }
         (code::GET_USER | code::DELETE_USER, None) => {}
         (_, None) => {
-            return Err(Refusal::new(answer::SYSTEM_ERROR, format!("there is no user {name}")));
+            return Err(RemotingError::new(
+                response::SYSTEM_ERROR,
+                format!("there is no user {name}"),
+            ));
         }
         (code::DELETE_USER, _) => admin.delete_user(name).await?,
         (code::UPDATE_USER, Some(user)) => update(call, user).await?,
         (code::DELETE_ACL, Some(user)) => {
             check_policy(fields.get("policyType"))?;
             let only = fields.get("resource").filter(|resource| !resource.is_empty());
-            let gone = only.map(|only| of_resource(Rule::allow([]), only)).transpose()?;
+            let gone = only.map(|only| rules_for_resource(Rule::allow([]), only)).transpose()?;
             let is_gone =
                 |rule: &Rule| gone.as_ref().is_none_or(|gone| has_resource_of(gone, rule));
             admin.update_user(without_rules(user, is_gone)).await?;
         }
         (_, Some(user)) => {
-            let new = rules(call.json()?)?;
+            let new = to_acl_rules(call.json_body()?)?;
             // As in RocketMQ, an entry replaces the one for its resource.
             let spec = without_rules(user, |rule| has_resource_of(&new, rule));
             admin.update_user(new.into_iter().fold(spec, UserSpec::rule)).await?;
         }
     }
-    Ok(Answer::default())
+    Ok(RemotingResponse::default())
 }
 
 fn without_rules(user: User, is_removed: impl Fn(&Rule) -> bool) -> UserSpec {
     user.rules.into_iter().filter(is_removed).fold(UserSpec::new(user.name), UserSpec::without_rule)
 }
 
-impl UserInfo {
-    /// Whether the user is to be an administrator, if that is said.
-    fn is_administrator(&self) -> Result<Option<bool>, Refusal> {
+impl UserRequest {
+    /// Whether the user is to be an administrator, if the request has a user type.
+    fn is_administrator(&self) -> Result<Option<bool>, RemotingError> {
         if self.user_status.as_ref().is_some_and(|status| !status.eq_ignore_ascii_case("enable")) {
-            return Err(Refusal::invalid(
+            return Err(RemotingError::invalid(
                 "a user cannot be disabled: delete it, or its access key",
             ));
         }
         match self.user_type.as_deref().map(str::to_lowercase).as_deref() {
             None => Ok(None),
             Some(kind @ ("super" | "normal")) => Ok(Some(kind == "super")),
-            Some(_) => Err(Refusal::invalid("the type of a user is Super or Normal")),
+            Some(_) => Err(RemotingError::invalid("the type of a user is Super or Normal")),
         }
     }
 }
 
-async fn create(call: &Call, name: &str, known: Option<User>) -> Result<(), Refusal> {
-    let (info, admin) = (call.json::<UserInfo>()?, &call.agent().admin);
+async fn create(call: &RemotingCall, name: &str, known: Option<User>) -> Result<(), RemotingError> {
+    let info = call.json_body::<UserRequest>()?;
+    let admin = &call.user_client().admin;
     let is_administrator = info.is_administrator()?.unwrap_or(false);
-    let password = info.password.ok_or_else(|| Refusal::invalid("a user needs a password"))?;
+    let password =
+        info.password.ok_or_else(|| RemotingError::invalid("a user needs a password"))?;
     if let Some(user) = known {
         // The tool asks each broker in turn.
         let is_same = user.is_administrator == is_administrator
             && user.access_keys.iter().any(|key| key == name)
             && call.rocketmq.admin.has_password(name, &password).await?;
-        let exists = || Refusal::new(answer::SYSTEM_ERROR, format!("the user {name} exists"));
+        let exists =
+            || RemotingError::new(response::SYSTEM_ERROR, format!("the user {name} exists"));
         return is_same.then_some(()).ok_or_else(exists);
     }
     admin
         .create_user(UserSpec::new(name).password(&password).administrator(is_administrator))
         .await?;
     if let Err(error) = admin.create_access_key(name, &AccessKey::new(name, password)).await {
-        // So the command can be repeated.
+        // Rolls back, so that the command can be repeated.
         admin.delete_user(name).await?;
         return Err(error.into());
     }
     Ok(())
 }
 
-async fn update(call: &Call, user: User) -> Result<(), Refusal> {
-    let (info, admin, name) = (call.json::<UserInfo>()?, &call.agent().admin, user.name);
+async fn update(call: &RemotingCall, user: User) -> Result<(), RemotingError> {
+    let info = call.json_body::<UserRequest>()?;
+    let admin = &call.user_client().admin;
+    let name = user.name;
     let spec =
         info.is_administrator()?.into_iter().fold(UserSpec::new(&name), UserSpec::administrator);
     let Some(password) = info.password else { return Ok(admin.update_user(spec).await?) };
@@ -163,12 +172,14 @@ async fn update(call: &Call, user: User) -> Result<(), Refusal> {
     Ok(admin.create_access_key(&name, &AccessKey::new(&name, password)).await?)
 }
 
-fn check_policy(kind: Option<&str>) -> Result<(), Refusal> {
+fn check_policy(kind: Option<&str>) -> Result<(), RemotingError> {
     let is_custom = kind.is_none_or(|kind| kind.is_empty() || kind.eq_ignore_ascii_case("custom"));
-    is_custom.then_some(()).ok_or_else(|| Refusal::invalid("the only type of a policy is Custom"))
+    is_custom
+        .then_some(())
+        .ok_or_else(|| RemotingError::invalid("the only type of a policy is Custom"))
 }
 
-fn rules(acl: AclInfo) -> Result<Vec<Rule>, Refusal> {
+fn to_acl_rules(acl: AclRequest) -> Result<Vec<Rule>, RemotingError> {
     let mut rules = Vec::new();
     for policy in acl.policies {
         check_policy(policy.policy_type.as_deref())?;
@@ -181,7 +192,7 @@ fn rules(acl: AclInfo) -> Result<Vec<Rule>, Refusal> {
                 let count = actions.len();
                 actions.extend(ACTIONS.into_iter().filter(is_named).map(|(_, action)| action));
                 if actions.len() == count {
-                    return Err(Refusal::invalid(format!(
+                    return Err(RemotingError::invalid(format!(
                         "{name:?} is no action, such as Pub, Sub or All"
                     )));
                 }
@@ -189,21 +200,22 @@ fn rules(acl: AclInfo) -> Result<Vec<Rule>, Refusal> {
             let rule = match entry.decision.to_lowercase().as_str() {
                 "allow" => Rule::allow(actions),
                 "deny" => Rule::deny(actions),
-                _ => return Err(Refusal::invalid("a decision is Allow or Deny")),
+                _ => return Err(RemotingError::invalid("a decision is Allow or Deny")),
             };
             let rule = entry
                 .source_ips
                 .iter()
                 .flatten()
                 .try_fold(rule, |rule, ip| rule.from_network(ip))?;
-            rules.extend(of_resource(rule, &entry.resource)?);
+            rules.extend(rules_for_resource(rule, &entry.resource)?);
         }
     }
     Ok(rules)
 }
 
-/// The rule for each resource that RocketMQ names so.
-fn of_resource(rule: Rule, resource: &str) -> Result<Vec<Rule>, Refusal> {
+/// Applies a rule to a RocketMQ resource name. `*` gives a rule each for topics, groups and the
+/// cluster.
+fn rules_for_resource(rule: Rule, resource: &str) -> Result<Vec<Rule>, RemotingError> {
     let (kind, pattern) = resource.split_once(':').unwrap_or((resource, ""));
     Ok(match (kind.to_lowercase().as_str(), pattern) {
         ("*", "") => vec![rule.clone().topics("*"), rule.clone().groups("*"), rule],
@@ -212,7 +224,7 @@ fn of_resource(rule: Rule, resource: &str) -> Result<Vec<Rule>, Refusal> {
         ("group", _) => vec![rule.groups(pattern)],
         ("mqtttopic", _) => vec![rule.mqtt_topics(pattern)],
         _ => {
-            return Err(Refusal::invalid(format!(
+            return Err(RemotingError::invalid(format!(
                 "{resource:?} is no resource: use Topic:NAME, Group:NAME, Cluster:NAME or *"
             )));
         }
@@ -220,10 +232,10 @@ fn of_resource(rule: Rule, resource: &str) -> Result<Vec<Rule>, Refusal> {
 }
 
 fn has_resource_of(rules: &[Rule], rule: &Rule) -> bool {
-    rules.iter().any(|other| resource(other) == resource(rule))
+    rules.iter().any(|other| resource_name(other) == resource_name(rule))
 }
 
-fn resource(rule: &Rule) -> String {
+fn resource_name(rule: &Rule) -> String {
     match rule.resource() {
         "topic" => format!("Topic:{}", rule.pattern()),
         "group" => format!("Group:{}", rule.pattern()),
@@ -236,7 +248,7 @@ fn subject(user: &User) -> String {
     format!("User:{}", user.name)
 }
 
-/// Nobody can read a password.
+/// A user as `mqadmin` shows it, without the password, which nobody can read.
 fn user_info(user: &User) -> Value {
     let kind = if user.is_administrator { "Super" } else { "Normal" };
     json!({ "username": user.name, "userType": kind, "userStatus": "enable" })
@@ -248,10 +260,10 @@ fn acl_info(user: &User, filter: &str) -> Option<Value> {
         let named = ACTIONS.iter().filter(|(_, action)| rule.actions().any(|own| own == *action));
         let actions: Vec<&str> = named.map(|(name, _)| *name).collect();
         let decision = if rule.denies() { "Deny" } else { "Allow" };
-        json!({ "resource": resource(rule), "actions": actions, "sourceIps": rule.networks(), "decision": decision })
+        json!({ "resource": resource_name(rule), "actions": actions, "sourceIps": rule.networks(), "decision": decision })
     };
     let entries: Vec<Value> =
-        user.rules.iter().filter(|rule| resource(rule).contains(filter)).map(entry).collect();
+        user.rules.iter().filter(|rule| resource_name(rule).contains(filter)).map(entry).collect();
     let has_entries = !entries.is_empty();
     has_entries.then(|| json!({ "subject": subject(user), "policies": [{ "policyType": "Custom", "entries": entries }] }))
 }

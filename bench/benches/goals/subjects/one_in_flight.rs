@@ -1,0 +1,126 @@
+//! One durable message in flight, against a raw durable write and a round trip.
+
+use crate::baseline::server::{BareLogConfig, BareServer};
+use crate::rig::bare_client::BareClient;
+use crate::rig::bench_env::BenchEnv;
+use crate::rig::cpus::{CpuRole, pin_to};
+use crate::rig::raw_disk::FileBlockState;
+use crate::rig::requests::PrebuiltBatch;
+use crate::rig::testbed::{BrokerTestbed, closed_loop, runtime};
+use anyhow::ensure;
+use ringmq_bench::args::FlushMode;
+use ringmq_bench::goals::{GoalBound, SubjectResults, rounds_note};
+use ringmq_load::check::DeliveryChecker;
+use ringmq_load::generator::LoadGenerator;
+use ringmq_load::limits::{CpuPlacement, DurableWriteProbe, RoundTripProbe};
+use ringmq_load::record::LatencyHistogram;
+use ringmq_load::run::LoadRun;
+use ringmq_load::session::BenchSession;
+use ringmq_schema::produce::Flush;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Long enough for the broker to zero-fill blocks, and for the client to fetch the route.
+const WARM_UP: Duration = Duration::from_secs(2);
+
+#[derive(Debug, clap::Args)]
+pub struct OneInFlightArgs {
+    /// Turns of each side
+    #[arg(long, default_value_t = 10)]
+    rounds: usize,
+    /// Milliseconds of each
+    #[arg(long, default_value_t = 1000)]
+    slice_ms: u64,
+    /// Bytes of a body
+    #[arg(long, default_value_t = 1024)]
+    body: usize,
+    /// Flags for the broker
+    #[arg(long, value_name = "FLAG", allow_hyphen_values = true)]
+    broker: Vec<String>,
+}
+
+pub fn run(place: &BenchEnv, options: &OneInFlightArgs) -> anyhow::Result<SubjectResults> {
+    let mut results = SubjectResults::new("one");
+    let slice = Duration::from_millis(options.slice_ms);
+    let mut trips = RoundTripProbe::start(CpuPlacement::OnTwoCpus)?;
+    // On the broker's CPU: a write takes longer on a CPU that the disk does not interrupt.
+    pin_to(CpuRole::Broker)?;
+    let mut writes = DurableWriteProbe::start(&place.dir)?;
+    let bed = BrokerTestbed::start(place, &options.broker)?;
+    let runtime = runtime()?;
+    let mut wire = bed.connect()?;
+    let topic = wire.create_topic("bare", 1)?;
+    let message = PrebuiltBatch::new((topic, 0), 1, options.body);
+    let store = BareLogConfig { bytes: 256 << 20, blocks: FileBlockState::Recycled, durable: true };
+    let server = BareServer::start(place.temp_dir()?, 1, store)?;
+    let mut floor_wire = BareClient::connect(server.address)?;
+    let mut bare = LatencyHistogram::default();
+    let mut floor = LatencyHistogram::default();
+    let one_by_one = |wire: &mut BareClient, into: &mut LatencyHistogram| {
+        let latencies = wire.measure_serial_sends(&message, Flush::Sync, slice)?;
+        into.merge(&latencies);
+        anyhow::Ok(latencies.percentile_ns(50.0) as f64 / 1e3)
+    };
+    let load = closed_loop(1, 1, options.body, FlushMode::Sync);
+    let (session, producers) = runtime.block_on(async {
+        let session = BenchSession::open(&bed.target(1)?, true).await?;
+        let producers = session.producers(&load).await?;
+        anyhow::Ok((session, producers))
+    })?;
+    let run =
+        Arc::new(LoadRun::start(WARM_UP.as_nanos() as u64, |id| DeliveryChecker::new(id, None)));
+    let mut sending =
+        LoadGenerator::new(&run, &producers, session.topic(), &load, u64::MAX, Duration::ZERO);
+    runtime.block_on(sending.send_for(WARM_UP))?;
+    wire.measure_serial_sends(&message, Flush::Sync, WARM_UP)?;
+    let mut medians = Vec::new();
+    let mut floors = Vec::new();
+    for _ in 0..options.rounds {
+        writes.measure(slice)?;
+        trips.measure(slice / 2)?;
+        floors.push(one_by_one(&mut floor_wire, &mut floor)?);
+        medians.push(one_by_one(&mut wire, &mut bare)?);
+        runtime.block_on(sending.send_for(slice))?;
+    }
+    ensure!(run.progress().failed == 0, "{} messages failed", run.progress().failed);
+    runtime.block_on(async {
+        drop(producers);
+        session.close().await
+    })?;
+    drop(floor_wire);
+    server.finish()?;
+    let raw = writes.finish()?;
+    let trip = trips.finish()?;
+    let produced = run.produced();
+    let client = &produced.response;
+    let us =
+        |latencies: &LatencyHistogram, percentile| latencies.percentile_ns(percentile) as f64 / 1e3;
+    let sum = us(&raw, 50.0) + us(&trip, 50.0);
+    let limit = GoalBound::AtMost(1.25);
+    for (side, latencies, goal) in [
+        ("bare client", &bare, limit),
+        ("client crate", client, limit),
+        ("bare client of a bare server", &floor, GoalBound::Shown),
+    ] {
+        let p50 = (us(latencies, 50.0), sum);
+        let tail = (us(latencies, 99.9), us(&raw, 99.9));
+        let both = "a raw durable write and a round trip";
+        results.add_ratio(format!("p50, {side}"), "us", p50, both, goal);
+        results.add_ratio(
+            format!("p99.9, {side}"),
+            "us",
+            tail,
+            "a raw durable write",
+            GoalBound::Shown,
+        );
+    }
+    for (side, latencies) in [("bare client", &bare), ("client crate", client)] {
+        let p50 = (us(latencies, 50.0), us(&floor, 50.0));
+        results.add_ratio(format!("p50, {side}"), "us", p50, "a bare server", GoalBound::Shown);
+    }
+    results.add_value("raw 4 KiB O_DSYNC write, p50", "us", us(&raw, 50.0), GoalBound::Shown);
+    results.add_value("loopback round trip, p50", "us", us(&trip, 50.0), GoalBound::Shown);
+    results.add_note(rounds_note("p50, bare client, us", &medians));
+    results.add_note(rounds_note("p50, bare server, us", &floors));
+    Ok(results)
+}

@@ -1,0 +1,115 @@
+//! The queue of requests that wait for their turn to call filter functions.
+//!
+//! Invariants:
+//! - consumer groups are served round-robin, however many requests each has;
+//! - a request is dequeued after [`WAIT_TIMEOUT_US`], so that it gets a response before its client
+//!   times out. Its group keeps its position, so no group starves.
+
+use crate::interface::ConnectionId;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::rc::Rc;
+
+const WAIT_TIMEOUT_US: u64 = 1_000_000;
+/// How often a fetch or pop is queued before it completes with the messages found so far. The
+/// second time is for a record that has to be read from disk in its first turn.
+pub(crate) const ENQUEUES_MAX: u8 = 2;
+/// Requests keep their read buffer only if the queue is shorter than this. Others rely on the read
+/// cache.
+const PINNED_BLOCKS_MAX: usize = 64;
+
+/// The id of a request that calls filter functions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FunctionCaller {
+    Fetch(u64),
+    Pop(u64),
+    Count(u64),
+}
+
+/// Requests with the same key share one position in the round-robin order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum FairnessKey {
+    Group(u32),
+    /// Consumers without a group, and count requests.
+    Connection(ConnectionId),
+}
+
+/// A request in the wait queue. Its connection may have closed since.
+#[derive(Debug)]
+pub(crate) struct QueuedCaller<B> {
+    pub(crate) caller: FunctionCaller,
+    pub(crate) since_us: u64,
+    /// The log position and buffer of the data that was read for the request.
+    pub(crate) block: Option<(u64, Rc<B>)>,
+    key: FairnessKey,
+}
+
+/// The requests of one shard that wait to call filter functions.
+#[derive(Debug)]
+pub(crate) struct FunctionWaitQueue<B> {
+    /// The requests by ticket number, oldest first.
+    queued: BTreeMap<u64, QueuedCaller<B>>,
+    /// The tickets of each key in `order`.
+    tickets: BTreeMap<FairnessKey, BTreeSet<u64>>,
+    order: VecDeque<FairnessKey>,
+}
+
+impl<B> Default for FunctionWaitQueue<B> {
+    fn default() -> FunctionWaitQueue<B> {
+        FunctionWaitQueue {
+            queued: BTreeMap::new(),
+            tickets: BTreeMap::new(),
+            order: VecDeque::new(),
+        }
+    }
+}
+
+impl<B> FunctionWaitQueue<B> {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.queued.is_empty()
+    }
+
+    pub(crate) fn contains(&self, caller: FunctionCaller) -> bool {
+        self.queued.values().any(|queued| queued.caller == caller)
+    }
+
+    pub(crate) fn enqueue(
+        &mut self,
+        key: FairnessKey,
+        caller: FunctionCaller,
+        block: Option<(u64, Rc<B>)>,
+        since_us: u64,
+    ) {
+        let ticket = self.queued.last_key_value().map_or(0, |(last, _)| last + 1);
+        let block = block.filter(|_| self.queued.len() < PINNED_BLOCKS_MAX);
+        self.queued.insert(ticket, QueuedCaller { caller, since_us, block, key });
+        if !self.tickets.contains_key(&key) {
+            self.order.push_back(key);
+        }
+        self.tickets.entry(key).or_default().insert(ticket);
+    }
+
+    /// Removes the request whose turn it is.
+    pub(crate) fn dequeue(&mut self) -> Option<QueuedCaller<B>> {
+        loop {
+            let key = self.order.pop_front()?;
+            if let Some(ticket) = self.tickets.get_mut(&key).and_then(BTreeSet::pop_first) {
+                self.order.push_back(key);
+                return self.queued.remove(&ticket);
+            }
+            self.tickets.remove(&key);
+        }
+    }
+
+    /// When the wait of the oldest request times out.
+    pub(crate) fn next_overdue_us(&self) -> Option<u64> {
+        self.queued.first_key_value().map(|(_, oldest)| oldest.since_us + WAIT_TIMEOUT_US)
+    }
+
+    /// Removes the oldest request if its wait has timed out.
+    pub(crate) fn pop_overdue(&mut self, now_us: u64) -> Option<QueuedCaller<B>> {
+        self.next_overdue_us().filter(|due_us| *due_us <= now_us)?;
+        let (ticket, oldest) = self.queued.pop_first()?;
+        self.tickets.get_mut(&oldest.key)?.remove(&ticket);
+        Some(oldest)
+    }
+}

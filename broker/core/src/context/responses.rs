@@ -1,0 +1,145 @@
+//! Sends responses, errors, and messages to other shards.
+
+use crate::context::ShardContext;
+use crate::context::deferred::DeferredStep;
+use crate::interface::{Action, BlockSlice, Memory, Outbox};
+use crate::peer::PeerMessage;
+use crate::request::{ReplyTo, RequestError, push_response};
+use ringmq_schema::connection::RefusalArgs;
+use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
+use ringmq_schema::opcode::Opcode;
+
+/// A SYNC message that is not durable after this time is acknowledged with `FlushDiskTimeout`
+/// (RocketMQ `syncFlushTimeout`, 5 s).
+const FLUSH_TIMEOUT_US: u64 = 5_000_000;
+
+impl<M: Memory> ShardContext<M> {
+    /// Sends a response without messages.
+    pub(crate) fn respond<T>(
+        &mut self,
+        reply_to: ReplyTo,
+        out: &mut Outbox<M::Block>,
+        build: impl FnOnce(
+            &mut ringmq_schema::flatbuffers::FlatBufferBuilder<'static>,
+        ) -> ringmq_schema::flatbuffers::WIPOffset<T>,
+    ) {
+        if reply_to.one_way {
+            return;
+        }
+        let start = out.heads.len();
+        self.frames.response(&mut out.heads, reply_to.opcode, reply_to.correlation, 0, build);
+        push_response(reply_to.connection, start, out);
+    }
+
+    /// Sends a response with a FlatBuffers table and a run of records.
+    pub(crate) fn respond_with_records<T>(
+        &mut self,
+        reply_to: ReplyTo,
+        run: &[u8],
+        out: &mut Outbox<M::Block>,
+        build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
+    ) {
+        if reply_to.one_way || run.is_empty() {
+            return self.respond(reply_to, out, build);
+        }
+        let head = out.heads.len();
+        let slice = out.slices.len();
+        let ReplyTo { connection, correlation, opcode, .. } = reply_to;
+        self.frames.response(&mut out.heads, opcode, correlation, run.len(), build);
+        let block = self.log.copy_to_block(run);
+        out.slices.push(BlockSlice { block, range: 0..run.len() as u32 });
+        let head = head..out.heads.len();
+        let slices = slice..out.slices.len();
+        out.actions.push(Action::Respond { connection, head, slices });
+    }
+
+    pub(crate) fn respond_ok(&mut self, reply_to: ReplyTo, out: &mut Outbox<M::Block>) {
+        if reply_to.one_way {
+            return;
+        }
+        let start = out.heads.len();
+        self.frames.empty_response(&mut out.heads, reply_to.opcode, reply_to.correlation);
+        push_response(reply_to.connection, start, out);
+    }
+
+    pub(crate) fn reject(
+        &mut self,
+        reply_to: ReplyTo,
+        error: &RequestError,
+        out: &mut Outbox<M::Block>,
+    ) {
+        self.metrics.rejected += 1;
+        self.metrics.produces_rejected += u64::from(reply_to.opcode == Opcode::Produce as u16);
+        if reply_to.one_way {
+            return;
+        }
+        let RequestError { status, message, retry_after_ms, shard, fence, maybe_stored } = error;
+        let details = RefusalArgs {
+            retry_after_ms: *retry_after_ms,
+            shard: *shard,
+            fence: *fence,
+            maybe_stored: *maybe_stored,
+            ..RefusalArgs::default()
+        };
+        let start = out.heads.len();
+        let ReplyTo { opcode, correlation, .. } = reply_to;
+        self.frames.error_response_with(
+            &mut out.heads,
+            opcode,
+            correlation,
+            *status,
+            message,
+            &details,
+        );
+        push_response(reply_to.connection, start, out);
+    }
+
+    /// Responds when the log is durable up to `end` or, if `durable` is false, when it is written
+    /// up to there.
+    pub(crate) fn respond_at<T>(
+        &mut self,
+        end: u64,
+        durable: bool,
+        reply_to: ReplyTo,
+        build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
+    ) {
+        if reply_to.one_way {
+            return;
+        }
+        let mut bytes = Vec::with_capacity(256);
+        self.frames.response(&mut bytes, reply_to.opcode, reply_to.correlation, 0, build);
+        self.deferred.push(end, durable, DeferredStep::Respond(reply_to, bytes));
+    }
+
+    /// Responds when everything that was appended is durable.
+    pub(crate) fn respond_when_durable<T>(
+        &mut self,
+        reply_to: ReplyTo,
+        build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
+    ) {
+        self.sync_target = self.log.appended();
+        self.respond_at(self.log.appended(), true, reply_to, build);
+    }
+
+    /// Responds to producers whose messages were not durable in time.
+    pub(crate) fn expire_produces(&mut self, out: &mut Outbox<M::Block>) {
+        let slaves_us = self.config.replication.timeout_ms * 1000;
+        let timeouts = (FLUSH_TIMEOUT_US, slaves_us);
+        self.deferred.expire(self.log.flushed(), timeouts, self.now, out);
+    }
+
+    /// Sends a message to a shard of this broker. This shard handles its own messages within the
+    /// same step.
+    pub(crate) fn send_to_shard(
+        &mut self,
+        to: u16,
+        message: PeerMessage,
+        out: &mut Outbox<M::Block>,
+    ) {
+        if to == self.config.shard {
+            self.loopback.push_back(message);
+        } else {
+            out.actions.push(Action::Peer { to, message });
+        }
+    }
+}

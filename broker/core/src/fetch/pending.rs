@@ -1,0 +1,345 @@
+//! Pending fetches, which wait for messages, for their deadline, or for the disk.
+
+use crate::context::ShardContext;
+use crate::fetch::log_order::{LogOrderScan, RunCandidate};
+use crate::fetch::read_slots::{DiskReadSlots, ReadSlotState};
+use crate::fetch::resume::LastFetch;
+use crate::fetch::serve::FetchStep;
+use crate::filter::MessageFilter;
+use crate::hash_map::IntMap;
+use crate::index::IndexEntry;
+use crate::interface::{ConnectionId, Memory, Outbox};
+use crate::peer::{GroupMemberId, QueueId};
+use crate::queue::ConsumerWaiter;
+use crate::queue::locate::IndexPageRange;
+use ringmq_schema::consume::FetchedQueue;
+use ringmq_schema::placement::mix;
+use std::collections::BTreeSet;
+
+/// One queue of a fetch, with the offset that the fetch has reached in it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FetchQueueCursor {
+    pub(crate) id: QueueId,
+    pub(crate) slot: u32,
+    /// The offset in the request.
+    pub(crate) requested_offset: u64,
+    /// The next offset to examine: the requested one, advanced past the records that filters have
+    /// skipped.
+    pub(crate) offset: u64,
+    pub(crate) generation: u32,
+    /// Index into the filters plus one; 0 without a filter.
+    pub(crate) filter: u16,
+    /// The record at this offset is known to match the filter.
+    pub(crate) matched_offset: Option<u64>,
+    /// Its record or its index could not be read.
+    pub(crate) failed: bool,
+    /// The queue cannot be served, and the response has its error. Its records are not looked up.
+    pub(super) has_error: bool,
+}
+
+impl FetchQueueCursor {
+    /// Whether the response may contain records of this queue.
+    pub(super) fn is_served(&self) -> bool {
+        self.slot != u32::MAX && !self.failed && !self.has_error
+    }
+}
+
+/// A read of the log for a fetch.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FetchDiskRead {
+    /// Where the read begins.
+    pub(crate) start: u64,
+    /// Index of the queue whose record is read.
+    pub(crate) queue_index: usize,
+    /// The record's index entry, the base of its segment, and its position in the log.
+    pub(crate) entry: IndexEntry,
+    pub(crate) base: u64,
+    pub(crate) position: u64,
+    /// Only that record is read, because a longer read failed.
+    pub(crate) is_single: bool,
+}
+
+/// How rate limits apply to a fetch.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FetchThrottle {
+    /// `max_records` of the request.
+    pub(super) requested_records: u32,
+    /// Messages are held back, and the fetch is served again at this time.
+    pub(super) resume_us: Option<u64>,
+}
+
+/// The state of one fetch request, until its response is sent.
+#[derive(Debug, Default)]
+pub(crate) struct PendingFetch {
+    pub(crate) connection: ConnectionId,
+    pub(crate) correlation: u64,
+    pub(crate) group: u32,
+    pub(crate) member: GroupMemberId,
+    pub(crate) due_us: u64,
+    pub(super) min_bytes: u64,
+    pub(crate) max_bytes: u64,
+    pub(crate) max_records: u32,
+    pub(super) is_long_poll: bool,
+    /// `None`: no rate limit applies.
+    pub(super) throttle: Option<FetchThrottle>,
+    /// The client could not read the last run: records are read and checked before they are sent.
+    pub(crate) verifies_records: bool,
+    /// Queues are read only while no member owns them.
+    pub(crate) unowned: bool,
+    /// The fetch copies moving queues, whether or not consumers may read them.
+    pub(crate) moving: bool,
+    /// With `unowned`: its consumer is told of resets.
+    pub(crate) follows_resets: bool,
+    pub(crate) queues: Vec<FetchQueueCursor>,
+    /// The request's encoded queue list, if the next fetch may resume this one.
+    pub(crate) encoded_queues: Vec<u8>,
+    pub(crate) filters: Vec<MessageFilter>,
+    pub(crate) reading: Option<FetchDiskRead>,
+    /// Index reads in flight, and how many rounds of them were started.
+    pub(crate) index_reads: u32,
+    pub(crate) index_rounds: u32,
+    /// Bases of segments whose index could not be read.
+    pub(crate) unreadable: Vec<u64>,
+    /// Number of reads of the log that failed for it.
+    pub(super) failures: u32,
+    /// Work of its filters since it last waited.
+    pub(crate) work: u32,
+    /// Queues in its response, by index, and the offsets at which they continue.
+    pub(crate) next_offsets: Vec<(usize, u64)>,
+    /// Index pages to read when the run is sent, for the records after it.
+    pub(crate) prefetch_pages: BTreeSet<IndexPageRange>,
+    /// The log-order scan that the fetch follows, if any.
+    pub(super) scan: Option<LogOrderScan>,
+    /// A log-order scan that is suspended while queues are served from memory.
+    pub(crate) suspended_scan: Option<LogOrderScan>,
+    /// The position of each queue's next record is read from the index, even if the record is the
+    /// first of its queue in a segment.
+    pub(super) is_exact: bool,
+    /// The tail cache is missing a record that is ready: everything is read from disk.
+    pub(super) bypasses_tail: bool,
+    /// Records or index pages for this fetch came from disk.
+    pub(super) was_on_disk: bool,
+    /// It waits for `min_bytes`, and fewer bytes are ready.
+    pub(super) is_below_min_bytes: bool,
+    /// When all its queues were last checked.
+    pub(super) checked_us: u64,
+    /// The fetch has waited, so it may be in its queues' waiter lists.
+    has_waited: bool,
+    /// Its connection closed during a read.
+    pub(super) orphaned: bool,
+    pub(crate) read_slot: ReadSlotState,
+    /// How often it has queued to call functions since it last waited for messages.
+    pub(super) times_queued: u8,
+    /// The read to continue with once the fetch may call functions.
+    pub(super) deferred: Option<FetchDiskRead>,
+}
+
+impl PendingFetch {
+    pub(crate) fn is_reading(&self) -> bool {
+        self.reading.is_some() || self.index_reads > 0
+    }
+
+    /// When a rate limit allows the messages that it holds back.
+    pub(super) fn resume_us(&self) -> Option<u64> {
+        self.throttle?.resume_us
+    }
+
+    /// Whether it waits for its turn to read, or to call functions.
+    pub(crate) fn is_queued(&self) -> bool {
+        matches!(self.read_slot, ReadSlotState::Queued | ReadSlotState::AwaitsFunctions)
+    }
+}
+
+/// The pending fetches of a shard, by id.
+#[derive(Debug, Default)]
+pub(crate) struct PendingFetches {
+    pub(crate) pending: IntMap<u64, PendingFetch>,
+    /// Deadlines and ids of the fetches that wait for messages.
+    pub(crate) due: BTreeSet<(u64, u64)>,
+    /// Resume times and ids of the fetches that a rate limit holds back.
+    resumes: BTreeSet<(u64, u64)>,
+    /// When `stalled` checks waiting fetches next, and the last one that it checked.
+    pub(super) stall_check_us: u64,
+    pub(crate) stall_cursor: (u64, u64),
+    pub(crate) next_id: u64,
+    pub(crate) rotation: u64,
+    /// The queue that has its turn after a failed read. This advances only when a queue has had its
+    /// turn, so that each gets one.
+    pub(crate) retry_rotation: usize,
+    pub(crate) read_slots: DiskReadSlots,
+    /// Finished fetches, kept to reuse their allocations.
+    pub(super) spare: Vec<PendingFetch>,
+    /// Per-queue results of the fetch being served: first the errors, then the other entries of its
+    /// response.
+    pub(super) queue_results: Vec<FetchedQueue>,
+    pub(crate) candidates: Vec<RunCandidate>,
+    /// The last fetch of each connection.
+    pub(crate) last: IntMap<ConnectionId, LastFetch>,
+}
+
+impl PendingFetches {
+    pub(crate) fn len(&self) -> usize {
+        self.pending.len()
+    }
+
+    /// Returns with which of `queues` queues the next fetch begins. The counter is hashed: two
+    /// consumers that take turns would otherwise each begin with the same queues every time.
+    pub(super) fn first_queue_index(&self, queues: usize) -> usize {
+        mix(self.rotation) as usize % queues
+    }
+
+    pub(crate) fn next_due(&self) -> Option<u64> {
+        self.due.first().into_iter().chain(self.resumes.first()).map(|(due, _)| *due).min()
+    }
+
+    /// Suspends a fetch, and adds it to the waiter lists of its queues.
+    pub(crate) fn park<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        fetch_id: u64,
+        mut pending: PendingFetch,
+    ) {
+        for cursor in pending.queues.iter().filter(|cursor| cursor.slot != u32::MAX) {
+            let waiting = &mut cx.state.queues.at_mut(cursor.slot).waiting;
+            if !waiting.contains(&ConsumerWaiter::Fetch(fetch_id)) {
+                waiting.push(ConsumerWaiter::Fetch(fetch_id));
+            }
+        }
+        (pending.work, pending.has_waited, pending.bypasses_tail) = (0, true, false);
+        pending.times_queued = 0;
+        self.read_slots.release(&mut pending);
+        self.due.insert((pending.due_us, fetch_id));
+        if let Some(resume_us) = pending.resume_us() {
+            self.resumes.insert((resume_us, fetch_id));
+        }
+        self.pending.insert(fetch_id, pending);
+    }
+
+    /// Ends a fetch and recycles its allocations.
+    pub(crate) fn finish<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        fetch_id: u64,
+        mut pending: PendingFetch,
+    ) {
+        self.due.remove(&(pending.due_us, fetch_id));
+        stop_waiting(cx, fetch_id, &mut pending);
+        self.read_slots.release(&mut pending);
+        pending.queues.clear();
+        pending.encoded_queues.clear();
+        if let Some(scan) = pending.scan.take().or(pending.suspended_scan.take()) {
+            self.candidates = scan.into_candidates();
+        }
+        if self.spare.len() < 1024 {
+            let PendingFetch { queues, encoded_queues, mut filters, mut unreadable, .. } = pending;
+            filters.clear();
+            unreadable.clear();
+            let emptied = PendingFetch {
+                queues,
+                encoded_queues,
+                filters,
+                unreadable,
+                ..PendingFetch::default()
+            };
+            self.spare.push(emptied);
+        }
+    }
+
+    /// Serves a waiting fetch, unless it waits for the disk.
+    pub(crate) fn serve_pending<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        fetch_id: u64,
+        expired: bool,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let Some(pending) = self.pending.remove(&fetch_id) else { return };
+        if pending.is_reading() || pending.is_queued() {
+            self.pending.insert(fetch_id, pending);
+        } else {
+            if let Some(resume_us) = pending.resume_us() {
+                self.resumes.remove(&(resume_us, fetch_id));
+            }
+            self.serve(cx, fetch_id, pending, (FetchStep::Plan, expired), out);
+        }
+    }
+
+    pub(crate) fn expire<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let now = cx.now;
+        while let Some(&(due, fetch_id)) = self.due.first() {
+            if due > now.mono_us {
+                break;
+            }
+            self.due.pop_first();
+            self.serve_pending(cx, fetch_id, true, out);
+        }
+        while let Some(&(_, fetch_id)) = self.resumes.first().filter(|(at, _)| *at <= now.mono_us) {
+            self.resumes.pop_first();
+            self.serve_pending(cx, fetch_id, false, out);
+        }
+    }
+
+    /// Completes all waiting fetches with what is ready, because the shard stops.
+    pub(crate) fn complete_all<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let waiting: Vec<u64> = self.due.iter().map(|(_, fetch_id)| *fetch_id).collect();
+        for fetch_id in waiting {
+            self.serve_pending(cx, fetch_id, true, out);
+        }
+    }
+
+    pub(crate) fn close_connection<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        connection: ConnectionId,
+    ) {
+        self.last.remove(&connection);
+        self.read_slots.close(connection);
+        let on_connection = |(fetch_id, pending): (&u64, &PendingFetch)| {
+            (pending.connection == connection).then_some(*fetch_id)
+        };
+        let mut gone: Vec<u64> = self.pending.iter().filter_map(on_connection).collect();
+        gone.sort_unstable();
+        for fetch_id in gone {
+            let Some(mut pending) = self.pending.remove(&fetch_id) else { continue };
+            if pending.is_reading() {
+                pending.orphaned = true;
+                self.pending.insert(fetch_id, pending);
+            } else {
+                self.finish(cx, fetch_id, pending);
+            }
+        }
+    }
+}
+
+/// Whether none of a fetch's queues has too many waiting fetches. `read_queues` checks this too,
+/// but not for a fetch that resumes where the last response ended.
+pub(crate) fn may_wait<M: Memory>(cx: &ShardContext<M>, pending: &PendingFetch) -> bool {
+    let mut named = pending.queues.iter().filter(|cursor| cursor.slot != u32::MAX);
+    pending.has_waited
+        || named.all(|queue| cx.state.queues.at(queue.slot).waiting.len() < cx.config.queue_fetches)
+}
+
+/// Removes a fetch from the waiter lists of its queues.
+pub(super) fn stop_waiting<M: Memory>(
+    cx: &mut ShardContext<M>,
+    fetch_id: u64,
+    pending: &mut PendingFetch,
+) {
+    let waited = if pending.has_waited { &pending.queues[..] } else { &[] };
+    for cursor in waited.iter().filter(|cursor| cursor.slot != u32::MAX) {
+        cx.state
+            .queues
+            .at_mut(cursor.slot)
+            .waiting
+            .retain(|waiting| *waiting != ConsumerWaiter::Fetch(fetch_id));
+    }
+    pending.has_waited = false;
+}

@@ -1,0 +1,127 @@
+//! Determines the per-queue errors of a fetch.
+
+use crate::context::ShardContext;
+use crate::fetch::pending::{FetchQueueCursor, PendingFetch};
+use crate::fetch::throttle::throttle;
+use crate::interface::Memory;
+use crate::peer::QueueId;
+use ringmq_schema::consume::FetchedQueue;
+use ringmq_schema::error::Status;
+
+/// Checks the queues at `indexes`, and adds each that cannot be served to `fetched`, with its error
+/// status.
+pub(super) fn collect_queue_errors<M: Memory>(
+    cx: &mut ShardContext<M>,
+    pending: &mut PendingFetch,
+    indexes: impl IntoIterator<Item = usize>,
+    fetched: &mut Vec<FetchedQueue>,
+) {
+    let PendingFetch { queues, group, member, unowned, follows_resets, moving, .. } = pending;
+    // What this replica is missing may exist on the master.
+    let may_be_behind = cx.role.may_be_behind();
+    let settings = cx.state.registry.group(*group).map(|group| &group.settings);
+    let is_disabled = settings.is_some_and(|settings| !settings.consume_enabled);
+    let mut is_limited = settings.is_some_and(|settings| settings.consume_rate > 0);
+    // The last topic and its number of readable queues: most queues follow one of the same topic.
+    let mut topic = (0, 0);
+    for at in indexes {
+        let cursor = &mut queues[at];
+        let mut min = 0;
+        let mut max = 0;
+        if cursor.id.topic != topic.0 {
+            let (readable, has_limit) = cx.readable_queues(cursor.id.topic);
+            (topic, is_limited) = ((cursor.id.topic, readable), is_limited || has_limit);
+        }
+        // A queue that has a slot is known to belong to this shard.
+        let is_readable = (cursor.id.queue < topic.1 || *moving) && cursor.slot != u32::MAX;
+        let readable = if is_readable { Ok(()) } else { cx.check_readable(cursor.id) };
+        let status = match readable {
+            _ if may_be_behind && awaits_replication(cx, *group, cursor) => {
+                cursor.has_error = true;
+                continue;
+            }
+            Err(error) => error.status,
+            // promise: one-owner
+            Ok(())
+                if (*group != 0 || cursor.generation != 0)
+                    && !cx.state.offsets.admit_fetch(
+                        (*group, cursor.id),
+                        (*member, cursor.generation),
+                        cursor.offset,
+                    ) =>
+            {
+                Status::Fenced
+            }
+            Ok(())
+                if *unowned
+                    && cursor.generation == 0
+                    && !cx.state.offsets.may_consume(*group, cursor.id, *member, 0) =>
+            {
+                Status::Fenced
+            }
+            Ok(()) if *follows_resets && misses_reset(cx, *group, cursor) => Status::WasReset,
+            Ok(()) if is_disabled => Status::NotReadable,
+            Ok(()) => {
+                // A queue without a slot was not readable when the fetch arrived, and became
+                // readable since.
+                let queue = match cursor.slot {
+                    u32::MAX => cx.state.queues.get(cursor.id),
+                    slot => Some(cx.state.queues.at(slot)),
+                };
+                let next = queue.map_or(0, |queue| queue.next);
+                if let Some(queue) = queue {
+                    (min, max) = (queue.min, queue.visible);
+                }
+                if cursor.offset < min || cursor.offset > next && !may_be_behind {
+                    Status::OffsetOutOfRange
+                } else if cursor.failed {
+                    Status::ReadFailed
+                } else {
+                    Status::Ok
+                }
+            }
+        };
+        cursor.has_error = status != Status::Ok;
+        if cursor.has_error {
+            let QueueId { topic, queue } = cursor.id;
+            let code = status.code();
+            let reset =
+                (status == Status::WasReset).then(|| cx.state.offsets.get(*group, cursor.id));
+            let next = reset.and_then(|progress| progress.committed).unwrap_or(cursor.offset);
+            let entry = FetchedQueue::new(topic, queue, next, max, min, 0, code, 0);
+            fetched.push(entry);
+        }
+    }
+    if is_limited || pending.throttle.is_some() {
+        throttle(cx, pending);
+    }
+}
+
+/// Whether the group was reset to another offset than this one. Otherwise its consumer has applied
+/// the reset, which is then no longer pending.
+fn misses_reset<M: Memory>(
+    cx: &mut ShardContext<M>,
+    group: u32,
+    cursor: &FetchQueueCursor,
+) -> bool {
+    let progress = cx.state.offsets.get(group, cursor.id);
+    let misses = progress.is_reset && progress.committed != Some(cursor.offset);
+    if progress.is_reset && !misses {
+        cx.state.offsets.set_reset_pending(group, cursor.id, false);
+    }
+    misses
+}
+
+/// Whether the master may have this topic or this owner of the queue already: then the fetch waits for it.
+fn awaits_replication<M: Memory>(
+    cx: &ShardContext<M>,
+    group: u32,
+    cursor: &FetchQueueCursor,
+) -> bool {
+    let topic = cursor.id.topic;
+    let registry = &cx.state.registry;
+    let is_new = registry.topic(topic).is_none() && !registry.is_deleted(topic);
+    cx.role.is_partial()
+        || is_new
+        || cursor.generation > cx.state.offsets.get(group, cursor.id).generation
+}

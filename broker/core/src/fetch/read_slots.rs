@@ -1,0 +1,108 @@
+//! Limits how many fetches of one connection read from disk at a time.
+//!
+//! Invariants:
+//! - at most [`ShardConfig::connection_reads`](crate::ShardConfig::connection_reads) fetches of a
+//!   connection read at a time. So a connection with one fetch is served soon, however many another
+//!   one has (promise: isolation);
+//! - a fetch is queued only while others of its connection hold the read slots, and a released slot
+//!   goes to the next one (promise: live).
+
+use crate::context::ShardContext;
+use crate::fetch::pending::{PendingFetch, PendingFetches};
+use crate::fetch::serve::{FetchStep, is_due};
+use crate::hash_map::IntMap;
+use crate::interface::{ConnectionId, Memory, Outbox};
+use std::collections::VecDeque;
+
+/// Whether a fetch holds or awaits one of its connection's disk read slots.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum ReadSlotState {
+    /// The fetch has not needed the disk.
+    #[default]
+    None,
+    Queued,
+    Held,
+    /// The fetch waits for a turn to call functions, and has released its slot meanwhile.
+    AwaitsFunctions,
+}
+
+/// The disk read slots of each connection that reads.
+#[derive(Debug, Default)]
+pub(crate) struct DiskReadSlots {
+    connections: IntMap<ConnectionId, ConnectionReadSlots>,
+    /// Queued fetches that were granted a slot, and are yet to be served.
+    granted: VecDeque<u64>,
+}
+
+#[derive(Debug, Default)]
+struct ConnectionReadSlots {
+    /// Number of slots that fetches hold.
+    in_use: usize,
+    queued: VecDeque<u64>,
+}
+
+impl DiskReadSlots {
+    /// Gives a fetch a read slot, or queues it. Returns whether it may read.
+    pub(super) fn acquire(
+        &mut self,
+        fetch_id: u64,
+        pending: &mut PendingFetch,
+        max: usize,
+    ) -> bool {
+        if pending.read_slot == ReadSlotState::Held {
+            return true;
+        }
+        let slots = self.connections.entry(pending.connection).or_default();
+        let is_free = slots.in_use < max;
+        if is_free {
+            slots.in_use += 1;
+            pending.read_slot = ReadSlotState::Held;
+        } else {
+            slots.queued.push_back(fetch_id);
+            pending.read_slot = ReadSlotState::Queued;
+        }
+        is_free
+    }
+
+    /// Releases the slot of a fetch, if it holds one, and grants it to the next.
+    pub(super) fn release(&mut self, pending: &mut PendingFetch) {
+        if std::mem::take(&mut pending.read_slot) != ReadSlotState::Held {
+            return;
+        }
+        let Some(slots) = self.connections.get_mut(&pending.connection) else { return };
+        if let Some(next) = slots.queued.pop_front() {
+            self.granted.push_back(next);
+            return;
+        }
+        slots.in_use -= 1;
+        if slots.in_use == 0 {
+            self.connections.remove(&pending.connection);
+        }
+    }
+
+    /// Whether a fetch of the connection holds a slot, whose release wakes the next one.
+    pub(crate) fn any_in_use(&self, connection: ConnectionId) -> bool {
+        self.connections.get(&connection).is_some_and(|slots| slots.in_use > 0)
+    }
+
+    /// Removes the slots of a connection that was closed. Its fetches are gone.
+    pub(super) fn close(&mut self, connection: ConnectionId) {
+        self.connections.remove(&connection);
+    }
+}
+
+impl PendingFetches {
+    /// Serves the queued fetches that were granted a read slot.
+    pub(crate) fn serve_granted<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        out: &mut Outbox<M::Block>,
+    ) {
+        while let Some(fetch_id) = self.read_slots.granted.pop_front() {
+            let Some(mut pending) = self.pending.remove(&fetch_id) else { continue };
+            pending.read_slot = ReadSlotState::Held;
+            let expired = is_due(cx, &pending);
+            self.serve(cx, fetch_id, pending, (FetchStep::Plan, expired), out);
+        }
+    }
+}

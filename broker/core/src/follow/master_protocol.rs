@@ -1,0 +1,263 @@
+//! A slave's side of the replication protocol: its requests to the master, and the handling of the
+//! responses.
+
+use crate::follow::{MasterLinkState, MasterProgress, SlaveShard};
+use crate::format::DataFormat;
+use crate::interface::{Action, Memory, Outbox};
+use crate::log::epochs::EpochHistory;
+use crate::log::replica_page::PendingTruncation;
+use crate::position::LogPosition;
+use ringmq_schema::connection::Refusal;
+use ringmq_schema::error::Status;
+use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
+use ringmq_schema::frame::{self, Frame};
+use ringmq_schema::opcode::Opcode;
+use ringmq_schema::replicate::{
+    ReplicateEpochs, ReplicateEpochsAnswer, ReplicateEpochsArgs, ReplicateFetch,
+    ReplicateFetchAnswer, ReplicateFetchArgs, Retention,
+};
+
+/// Responses that the master may send ahead of their acknowledgement. Each has up to 1 MiB, and
+/// recovery wipes this much of a torn tail.
+pub(super) const CREDITS: usize = 8;
+
+impl<M: Memory> SlaveShard<M> {
+    fn send_to_master<T>(
+        &mut self,
+        opcode: Opcode,
+        out: &mut Outbox<M::Block>,
+        build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
+    ) {
+        self.correlation += 1;
+        let start = out.heads.len();
+        let shard = self.config.shard;
+        self.frames.request(&mut out.heads, opcode, shard, self.correlation, &[], build);
+        out.actions.push(Action::ToMaster { head: start..out.heads.len() });
+    }
+
+    /// Sends `ReplicateEpochs`, with this log's epochs and end.
+    pub(super) fn send_handshake(&mut self, out: &mut Outbox<M::Block>) {
+        if self.link == MasterLinkState::Truncating || self.stopping || self.failed.is_some() {
+            return;
+        }
+        self.link = MasterLinkState::Handshaking;
+        self.master.at_us = self.now.mono_us;
+        self.writes.clear_send_times();
+        let mut epochs = self.page.page.epochs.clone();
+        epochs.truncate(self.next);
+        let epochs: Vec<_> = epochs.to_wire().collect();
+        let log_id = self.config.log_id;
+        let replica_id = self.page.page.replica_id;
+        let replica = self.config.replication.replica;
+        let end = self.next.0;
+        let address = self.config.replication.address.clone();
+        let [time_ms, bytes, tombstones_ms] = self.config.replication.retention.0;
+        let overrides = self.config.replication.settings.checksum();
+        self.send_to_master(Opcode::ReplicateEpochs, out, |fbb| {
+            let epochs = Some(fbb.create_vector(&epochs));
+            let address = Some(fbb.create_string(&address));
+            let args = ReplicateEpochsArgs {
+                log_id,
+                replica,
+                replica_id,
+                epochs,
+                end,
+                address,
+                format: DataFormat::NEWEST.0,
+                retention: Some(&Retention::new(time_ms, bytes, tombstones_ms)),
+                overrides,
+            };
+            ReplicateEpochs::create(fbb, &args)
+        });
+    }
+
+    pub(super) fn on_disconnected(&mut self) {
+        if self.link != MasterLinkState::Truncating {
+            self.link = MasterLinkState::Disconnected;
+        }
+    }
+
+    pub(super) fn request_more(&mut self, sent_us: u64, out: &mut Outbox<M::Block>) {
+        if self.link == MasterLinkState::Replicating && !self.stopping {
+            let flushed = self.writes.flushed();
+            assert!(flushed <= self.next, "a slave reports only what is durable");
+            self.acknowledged_us = self.now.mono_us;
+            let under_pressure = self.metrics.host.is_under_pressure();
+            let args = ReplicateFetchArgs { flushed: flushed.0, sent_us, under_pressure };
+            self.send_to_master(Opcode::ReplicateFetch, out, |fbb| {
+                ReplicateFetch::create(fbb, &args)
+            });
+        }
+    }
+
+    /// Handles a response of the master. An error closes the connection.
+    pub(super) fn handle_master_response(&mut self, frame: &Frame<'_>, out: &mut Outbox<M::Block>) {
+        self.master.at_us = self.now.mono_us;
+        let result = match (self.link, frame.header.opcode()) {
+            _ if frame.header.status() != Status::Ok => Err(rejection_reason(frame)),
+            (MasterLinkState::Handshaking, Some(Opcode::ReplicateEpochs)) => {
+                self.handle_handshake_response(frame, out)
+            }
+            (MasterLinkState::Replicating, Some(Opcode::ReplicateFetch)) => {
+                self.handle_fetch_response(frame, out)
+            }
+            _ => Ok(()),
+        };
+        if let Err(reason) = result {
+            self.on_disconnected();
+            out.actions.push(Action::DisconnectMaster { reason });
+        }
+    }
+
+    /// Handles the handshake response, which says where replication resumes. Truncates the log if
+    /// it has diverged.
+    fn handle_handshake_response(
+        &mut self,
+        frame: &Frame<'_>,
+        out: &mut Outbox<M::Block>,
+    ) -> Result<(), String> {
+        let response = frame::read_table::<ReplicateEpochsAnswer<'_>>(frame.table)
+            .map_err(|error| format!("its response is malformed: {error}"))?;
+        let epochs = EpochHistory::from_wire(response.epochs().iter().flatten().copied());
+        self.check_epoch(&epochs)?;
+        let from = LogPosition(response.from());
+        let end = self.next;
+        // What was acknowledged last is above the watermark. And a shard that has nothing more than the backup
+        // is needed as a whole, if this replica is promoted for another one that has.
+        let is_restored =
+            self.page.page.sync_replication && epochs.is_restored(&self.page.page.epochs);
+        // A log that has lost its page has lost its watermark too: all of it may have been acknowledged.
+        let is_pageless = self.page.page.epochs.last().is_none();
+        let watermark = if is_pageless { end } else { self.watermark().min(end) };
+        // A log without a segment has nothing to remove.
+        let is_empty = self.segments.is_empty();
+        if !is_empty && (response.anew() || from < end) {
+            let mut shared = if response.anew() { LogPosition(response.end()) } else { from };
+            // Its units still have the numbers of their epochs. A master that has less must not
+            // seem to have it all once its own log has grown.
+            if is_pageless && let Some(later) = epochs.after(self.epoch) {
+                shared = shared.min(later.start);
+            }
+            let loss_reason = match is_restored {
+                true => "it was restored from a backup, and may lack messages".to_owned(),
+                false => format!(
+                    "it has the log up to {shared} only, but messages were acknowledged up to {watermark}"
+                ),
+            };
+            let is_loss = is_restored || shared < watermark;
+            if is_loss && !self.promises.may_lose {
+                let set = &self.config.broker;
+                let replica = self.config.replication.replica;
+                return Err(format!(
+                    "{loss_reason}. This replica may have their last copy, and keeps it unless the \
+                     controller says that an operator accepted their loss. To serve them, and \
+                     discard what the current master has stored since, run `ringmq cluster \
+                     failover {set} --to {replica} --accept-loss`, or, if there is no \
+                     controller, stop that master and run `ringmq cluster promote {set} --number \
+                     {replica} --force`"
+                ));
+            }
+            self.schedule_truncation(
+                if response.anew() {
+                    PendingTruncation::Resync(from.0)
+                } else {
+                    PendingTruncation::Truncate(from.0)
+                },
+                out,
+            );
+            if is_loss {
+                return Err(format!(
+                    "{loss_reason}. An operator accepted their loss: they are discarded"
+                ));
+            }
+            return Ok(());
+        }
+        if from != end && !is_empty {
+            return Err(format!("it would send from {from} on, and this log ends at {end}"));
+        }
+        if self.has_torn_tail {
+            self.schedule_truncation(PendingTruncation::Truncate(end.0), out);
+            return Ok(());
+        }
+        if is_empty {
+            self.next = from;
+            self.writes.begin_at(from);
+        }
+        if !self.has_caught_up() {
+            self.catch_up_to = Some(LogPosition(response.end()));
+        }
+        let page = &mut self.page.page;
+        // What this disk has lost comes from this master, which may have another log there.
+        page.watermark = page.watermark.min(end);
+        self.master.watermark = self.master.watermark.min(end);
+        if page.epochs == epochs
+            && page.sync_replication == response.waits()
+            && !self.page_in_flight
+        {
+            self.start_replicating(out);
+        } else {
+            (page.epochs, page.sync_replication) = (epochs, response.waits());
+            self.link = MasterLinkState::StoringEpochs;
+            self.store_page(out);
+        }
+        Ok(())
+    }
+
+    /// Records a truncation in the replica page. Once that is durable, the shard reopens and
+    /// carries it out.
+    pub(super) fn schedule_truncation(
+        &mut self,
+        task: PendingTruncation,
+        out: &mut Outbox<M::Block>,
+    ) {
+        (self.page.page.truncation, self.link) = (task, MasterLinkState::Truncating);
+        self.store_page(out);
+    }
+
+    pub(super) fn start_replicating(&mut self, out: &mut Outbox<M::Block>) {
+        self.link = MasterLinkState::Replicating;
+        // What came on an earlier connection may still wait for the disk, and is in memory.
+        for _ in self.writes.len()..CREDITS {
+            self.request_more(0, out);
+        }
+    }
+
+    fn handle_fetch_response(
+        &mut self,
+        frame: &Frame<'_>,
+        out: &mut Outbox<M::Block>,
+    ) -> Result<(), String> {
+        let response = frame::read_table::<ReplicateFetchAnswer<'_>>(frame.table)
+            .map_err(|error| format!("its response is malformed: {error}"))?;
+        self.apply_master_metadata(&response, out)?;
+        self.readers.call_functions_from(LogPosition(response.functions_from()));
+        self.append_response(&response, frame.run, out)?;
+        // A new master does not know the watermark yet.
+        let end = LogPosition(response.end());
+        let watermark = LogPosition(response.watermark()).max(self.master.watermark);
+        let first = Some(LogPosition(response.first()));
+        self.master = MasterProgress { end, watermark, first, ..self.master };
+        self.served_us = self.now.mono_us;
+        self.readers.set_master_end(end);
+        let has_retired = self.segments.front().is_some_and(|first| first.base < response.first());
+        if has_retired && self.master_start.is_none() {
+            self.master_start = Some((end, LogPosition(response.first())));
+        }
+        self.responses += 1;
+        // Older responses may have waited in the socket while this slave was paused.
+        if self.is_in_doubt && self.responses > 2 * CREDITS {
+            self.doubt_ends_at.get_or_insert(end);
+        }
+        self.acknowledge(out);
+        if self.writes.flushed() >= end {
+            self.caught_up_us = self.now.mono_us;
+        }
+        Ok(())
+    }
+}
+
+fn rejection_reason(frame: &Frame<'_>) -> String {
+    let refusal = frame::read_table::<Refusal<'_>>(frame.table).ok();
+    let message = refusal.and_then(|refusal| refusal.message()).unwrap_or("no reason given");
+    format!("it rejected the request: {message}")
+}

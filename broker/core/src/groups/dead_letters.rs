@@ -1,0 +1,247 @@
+//! Operator requests that redeliver dead letters to their group, or discard them.
+//!
+//! A group of queue-based consumers gets the dead letter through its retry topic. A group that pops
+//! does not read that topic, so the original message is made available to it again. Both lie on the
+//! shard of the dead letter.
+//!
+//! Invariants:
+//! - no other group gets anything;
+//! - a handled dead letter is not redelivered, however many requests name it;
+//! - promise: at-least-once. The redelivery precedes the mark in the log: after a crash between
+//!   them, the dead letter is still unhandled.
+
+use crate::context::ShardContext;
+use crate::format::DataFormat;
+use crate::groups::admin::find_group;
+use crate::groups::retry::{group_topic_queue, readdress_record};
+use crate::interface::{Memory, Outbox};
+use crate::peer::QueueId;
+use crate::produce::check_payloads;
+use crate::queue::Queue;
+use crate::request::{
+    ReplyTo, RequestError, RequestResult, check_queue_count, no_queues_error, parse_table,
+    request_error,
+};
+use crate::state::in_flight::InFlightMessage;
+use crate::state::pop_ops::{PopOp, PopOpWriter};
+use crate::state::removals::MessageRemoval;
+use ringmq_schema::error::Status;
+use ringmq_schema::frame::Frame;
+use ringmq_schema::limits::QUEUES_PER_REQUEST_MAX;
+use ringmq_schema::names;
+use ringmq_schema::record::{self, RecordKind};
+use ringmq_schema::retry::{
+    DiscardLetters, ListHandled, ListHandledAnswer, ListHandledAnswerArgs, Offsets, RemovedAnswer,
+    RemovedAnswerArgs, Retried, RetryLetter, RetryLetterAnswer, RetryLetterAnswerArgs,
+};
+
+/// How a dead letter is redelivered to its group.
+enum RedeliveryRoute {
+    RetryTopic,
+    /// The group pops the message at this offset again.
+    Original(QueueId, u64),
+    /// The original may be on another broker.
+    Moved,
+}
+
+pub(crate) fn retry_dead_letter<M: Memory>(
+    cx: &mut ShardContext<M>,
+    reply_to: ReplyTo,
+    frame: Frame<'_>,
+    out: &mut Outbox<M::Block>,
+) -> RequestResult {
+    let request = parse_table::<RetryLetter<'_>>(frame.table)?;
+    let id = QueueId { topic: request.topic(), queue: request.queue() };
+    let from = request.offset();
+    let to = request.offset().saturating_add(1);
+    let group = find_group(cx, dead_letter_group(cx, id)?)?.id;
+    let is_new = cx.state.removals.unhandled_count(queue_reaching(cx, id, to)?, from..to) > 0;
+    cx.check_can_write()?;
+    cx.check_format(DataFormat::REMOVALS)?;
+    let response = |outcome| {
+        move |fbb: &mut _| RetryLetterAnswer::create(fbb, &RetryLetterAnswerArgs { outcome })
+    };
+    if is_new {
+        cx.check_capacity(frame.run.len())?;
+        cx.validate_batch(id, frame.run, 1, true, || true)?;
+        check_payloads(frame.run)?;
+        match redelivery_route(cx, group, frame.run, request.to_retries())? {
+            RedeliveryRoute::Moved => {
+                cx.respond(reply_to, out, response(Retried::OriginalMoved));
+                return Ok(());
+            }
+            RedeliveryRoute::RetryTopic => {
+                let retries = group_topic_queue(cx, group, false, out)?;
+                let slot = cx.state.queues.slot_or_new(retries);
+                cx.append_messages(slot, &readdress_record(frame.run, retries, 0, 0), 1, true, out);
+                cx.metrics.retries += 1;
+            }
+            // Only the sender can compare the dead letter with the original: the topic may have
+            // been created again.
+            RedeliveryRoute::Original(queue, _) if queue.topic != request.original() => {
+                cx.respond(reply_to, out, response(Retried::NeedsOriginal));
+                return Ok(());
+            }
+            RedeliveryRoute::Original(queue, offset) => {
+                requeue_for_pop(cx, group, (queue, offset), InFlightMessage::held_back(0), out)?
+            }
+        }
+    }
+    // Mark it even if it is already handled: the earlier mark may not be durable yet.
+    let end = cx.append_removals(&[MessageRemoval::Handled { queue: id, from, to }], out);
+    let outcome = if is_new { Retried::Redelivered } else { Retried::WasHandled };
+    cx.respond_at(end, true, reply_to, response(outcome));
+    Ok(())
+}
+
+pub(crate) fn discard_dead_letters<M: Memory>(
+    cx: &mut ShardContext<M>,
+    reply_to: ReplyTo,
+    table: &[u8],
+    out: &mut Outbox<M::Block>,
+) -> RequestResult {
+    let request = parse_table::<DiscardLetters<'_>>(table)?;
+    let id = QueueId { topic: request.topic(), queue: request.queue() };
+    dead_letter_group(cx, id)?;
+    let letters = request.letters().ok_or_else(no_queues_error)?;
+    check_queue_count(letters.len())?;
+    let mut removals = Vec::with_capacity(letters.len());
+    let mut messages = 0;
+    let mut last = 0;
+    for (from, to) in letters.iter().map(|offsets| (offsets.from(), offsets.to())) {
+        if from < last || to <= from {
+            let text = format!("the offsets {from}..{to} are empty or not in ascending order");
+            return Err(request_error(Status::BadRequest, text));
+        }
+        messages += cx.state.removals.unhandled_count(queue_reaching(cx, id, to)?, from..to);
+        removals.push(MessageRemoval::Handled { queue: id, from, to });
+        last = to;
+    }
+    cx.check_can_write()?;
+    cx.check_format(DataFormat::REMOVALS)?;
+    let end = cx.append_removals(&removals, out);
+    let args = RemovedAnswerArgs { messages };
+    cx.respond_at(end, true, reply_to, |fbb| RemovedAnswer::create(fbb, &args));
+    Ok(())
+}
+
+pub(crate) fn list_handled<M: Memory>(
+    cx: &mut ShardContext<M>,
+    reply_to: ReplyTo,
+    table: &[u8],
+    out: &mut Outbox<M::Block>,
+) -> RequestResult {
+    let request = parse_table::<ListHandled<'_>>(table)?;
+    let id = QueueId { topic: request.topic(), queue: request.queue() };
+    dead_letter_group(cx, id)?;
+    let handled =
+        cx.state.removals.handled_ranges(id, request.after()).take(QUEUES_PER_REQUEST_MAX);
+    let letters: Vec<Offsets> = handled.map(|it| Offsets::new(it.start, it.end)).collect();
+    let more = letters.len() == QUEUES_PER_REQUEST_MAX;
+    cx.respond(reply_to, out, |fbb| {
+        let letters = Some(fbb.create_vector(&letters));
+        ListHandledAnswer::create(fbb, &ListHandledAnswerArgs { letters, more })
+    });
+    Ok(())
+}
+
+/// The name of the group whose dead letters a queue has. They outlive the group.
+fn dead_letter_group<M: Memory>(cx: &ShardContext<M>, id: QueueId) -> Result<&str, RequestError> {
+    let name = &cx.topic_of(id)?.settings.name;
+    name.strip_prefix(names::DEAD_LETTER_PREFIX).ok_or_else(|| {
+        request_error(Status::BadRequest, format!("{name} is not a dead-letter topic"))
+    })
+}
+
+/// The queue, if it reaches this offset. A mark beyond its end would hide future dead letters.
+fn queue_reaching<M: Memory>(
+    cx: &ShardContext<M>,
+    id: QueueId,
+    end: u64,
+) -> Result<&Queue, RequestError> {
+    cx.state.queues.get(id).filter(|queue| end <= queue.visible).ok_or_else(|| {
+        let text = format!("queue {} has no dead letter at offset {}", id.queue, end - 1);
+        request_error(Status::OffsetOutOfRange, text)
+    })
+}
+
+/// Chooses how to redeliver a dead letter. Rejects one that no consumer of the group would get.
+fn redelivery_route<M: Memory>(
+    cx: &ShardContext<M>,
+    group: u32,
+    run: &[u8],
+    to_retries: bool,
+) -> Result<RedeliveryRoute, RequestError> {
+    let letter = record::read_at(run, 0).ok().and_then(|(_, found)| found?.message().ok());
+    let origin =
+        letter.and_then(|it| Some((it.origin_topic()?, it.origin_queue(), it.origin_offset())));
+    let (name, queue, offset) = origin
+        .ok_or_else(|| request_error(Status::BadRecord, "the dead letter names no origin"))?;
+    let registry = &cx.state.registry;
+    let undeliverable = |reason: &str| {
+        let text = format!("the dead letter came from topic {name}, which {reason}");
+        request_error(Status::BadRequest, text)
+    };
+    let topic =
+        registry.topic_named(name).ok_or_else(|| undeliverable("does not exist any more"))?.id;
+    let has_moved = registry.moves(topic).is_some();
+    if has_moved && !to_retries {
+        return Ok(RedeliveryRoute::Moved);
+    }
+    let origin = QueueId { topic, queue };
+    let progress = cx.state.offsets.get(group, origin);
+    if !has_moved && progress.owner == 0 && cx.state.pops.get(group, origin).is_some() {
+        return Ok(RedeliveryRoute::Original(origin, offset));
+    }
+    let retries = registry.group(group).map(|group| names::retry_topic(&group.name));
+    let reads_retries = progress.generation > 0
+        || cx.state.offsets.has_committed(group, topic)
+        || retries.is_some_and(|retries| {
+            registry.topic_named(&retries).is_some()
+                || registry.group_starts().started_at_ms(group, &retries).is_some()
+        });
+    if reads_retries {
+        Ok(RedeliveryRoute::RetryTopic)
+    } else {
+        Err(undeliverable("the group does not consume"))
+    }
+}
+
+/// Makes a message available to a group that pops, when and with the attempts that `flight` says.
+pub(super) fn requeue_for_pop<M: Memory>(
+    cx: &mut ShardContext<M>,
+    group: u32,
+    (id, offset): (QueueId, u64),
+    flight: InFlightMessage,
+    out: &mut Outbox<M::Block>,
+) -> RequestResult {
+    let is_readable = |slot: &u32| {
+        let queue = cx.state.queues.at(*slot);
+        (queue.min..queue.visible).contains(&offset)
+    };
+    let slot = cx.state.queues.slot(id).filter(is_readable);
+    let (Some(slot), Some(flights)) = (slot, cx.state.pops.get(group, id)) else {
+        return Err(request_error(Status::OffsetOutOfRange, "the original message has expired"));
+    };
+    let next_in_flight = flights.iter_after(offset.checked_sub(1)).next();
+    if offset >= flights.next_offset() || next_in_flight.is_some_and(|(at, _)| at == offset) {
+        // The group was reset, and gets it anyway.
+        return Ok(());
+    }
+    let max = cx.config.pop_in_flight;
+    if flights.len() >= max {
+        let text = format!(
+            "{max} messages of the queue are in flight or wait to be redelivered, the most \
+             allowed: the group's consumers must acknowledge some first"
+        );
+        return Err(RequestError { retry_after_ms: 200, ..request_error(Status::Busy, text) });
+    }
+    let op = PopOp::Out { offset, message: flight };
+    let mut ops = PopOpWriter::new(group, cx.state.pops.now_ms(cx.now));
+    cx.state.pops.apply(group, id, op);
+    ops.add(id, op);
+    cx.log.append_state(RecordKind::Pop, &ops.finish(), true, cx.now, out);
+    let waiting = std::mem::take(&mut cx.state.queues.at_mut(slot).waiting);
+    cx.wake(waiting);
+    Ok(())
+}

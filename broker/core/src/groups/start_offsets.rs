@@ -1,0 +1,535 @@
+//! Serves `BeginGroup`, which fixes a group's start offsets in topics ([`crate::state::start_offsets`]
+//! has the results).
+//!
+//! The group's shard asks every shard whether the group has committed offsets in the topics; if so,
+//! it has begun there before. For the other topics every shard records where its queues end. When
+//! all of that is durable, the group's shard records that the group has begun, and responds when
+//! that is durable too. If a step fails, the next request repeats it.
+//!
+//! Invariants:
+//! - promise: at-least-once. A group is reported to have begun only after all its start offsets are
+//!   durable;
+//! - promise: isolation. One step covers the topics of about [`QUEUES_PER_STEP`] queues.
+
+use crate::context::ShardContext;
+use crate::context::deferred::{DeferredStep, PendingStartReport};
+use crate::groups::heartbeat::{GroupCoordinator, check_subscriptions};
+use crate::interface::{Memory, Outbox};
+use crate::lookup::{ActiveLookups, QueueTimeSearch, SearchPurpose};
+use crate::peer::{PeerMessage, QueueId};
+use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
+use crate::state::records as state;
+use crate::state::records::StartOffsetEntry;
+use crate::state::start_offsets::topic_name_hash;
+use ringmq_schema::consume::{BeginGroup, BeginGroupAnswer, BeginGroupAnswerArgs};
+use ringmq_schema::error::Status;
+use ringmq_schema::names;
+use ringmq_schema::record::RecordKind;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// Queues that are examined in one step: about 500 µs.
+const QUEUES_PER_STEP: u32 = 4096;
+/// Maximum number of start entries in one log record.
+const STARTS_PER_RECORD: usize = 4096;
+/// If a shard has not responded after this time, the request is rejected and the client has to try
+/// again.
+const TIMEOUT_US: u64 = 3_000_000;
+/// Maximum number of requests that wait for an earlier one of the same group.
+const QUEUED_MAX: usize = 16_384;
+
+/// One topic of a `BeginGroup` request.
+#[derive(Debug, Clone, Copy)]
+struct BeginGroupTopic {
+    id: u32,
+    name_hash: u64,
+    since_ms: u64,
+    /// Some shard reports that the group has committed an offset there.
+    has_consumed: bool,
+}
+
+#[derive(Debug)]
+struct BeginGroupRequest {
+    reply_to: ReplyTo,
+    group: u32,
+    topics: Vec<BeginGroupTopic>,
+    is_query: bool,
+}
+
+/// A `BeginGroup` request that the shards are working on.
+#[derive(Debug)]
+struct InFlightGroupStart {
+    request: BeginGroupRequest,
+    number: u64,
+    /// Topics of the current step, and those of later steps. The group is not known to have begun
+    /// in them.
+    step: Vec<BeginGroupTopic>,
+    remaining: VecDeque<BeginGroupTopic>,
+    /// Whether the shards now record where queues end, or only report where the group has
+    /// committed.
+    is_writing: bool,
+    /// Shards that have not responded to the current step.
+    missing: BTreeSet<u16>,
+    /// This shard has appended a record for the group.
+    has_begun: bool,
+    since_us: u64,
+    /// Later requests of the same group.
+    queued: VecDeque<BeginGroupRequest>,
+}
+
+/// The `BeginGroup` requests in flight, by group.
+#[derive(Debug, Default)]
+pub(crate) struct PendingGroupStarts {
+    in_flight: BTreeMap<u32, InFlightGroupStart>,
+    /// Groups for which all shards have responded.
+    ready: BTreeSet<u32>,
+    last_number: u64,
+}
+
+impl PendingGroupStarts {
+    /// When `step_group_starts` is due, in `Now::mono_us`.
+    pub(crate) fn next_wake(&self) -> Option<u64> {
+        (!self.ready.is_empty()).then_some(0)
+    }
+}
+
+impl GroupCoordinator {
+    pub(crate) fn begin_group<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
+        table: &[u8],
+        out: &mut Outbox<M::Block>,
+    ) -> RequestResult {
+        let request = parse_table::<BeginGroup<'_>>(table)?;
+        let name = request.group();
+        let is_query = request.only_ask();
+        names::check_group(name).map_err(|e| request_error(Status::BadName, e.to_string()))?;
+        cx.check_group_shard(name)?;
+        let named = request.topics().unwrap_or_default();
+        check_subscriptions(named.len())?;
+        let Some(group) = cx.state.registry.group_named(name).map(|group| group.id) else {
+            if is_query {
+                respond_with_start_ages(cx, reply_to, 0, &vec![-1; named.len()], out);
+                return Ok(());
+            }
+            return create_on_first_use(cx, name, out);
+        };
+        let mut topics = Vec::with_capacity(named.len());
+        for topic in named {
+            let name = topic.topic();
+            // The client cannot ask brokers that are retired or offline.
+            let since_ms = topic.since_ms().max(cx.start_age_ms(group, name));
+            // 0: the topic does not exist here, but the group may have begun in it before it was
+            // deleted.
+            let id = cx.state.registry.topic_named(name).map_or(0, |topic| topic.id);
+            let name = topic_name_hash(name);
+            topics.push(BeginGroupTopic { id, name_hash: name, since_ms, has_consumed: false });
+        }
+        self.submit_group_start(cx, BeginGroupRequest { reply_to, group, topics, is_query }, out)
+    }
+
+    fn submit_group_start<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        request: BeginGroupRequest,
+        out: &mut Outbox<M::Block>,
+    ) -> RequestResult {
+        let now = cx.now;
+        let group = request.group;
+        if let Some(in_flight) = self.pending_starts.in_flight.get_mut(&group) {
+            if in_flight.queued.len() >= QUEUED_MAX {
+                let text = "too many members are joining the group at once";
+                return Err(RequestError {
+                    retry_after_ms: 200,
+                    ..request_error(Status::Busy, text)
+                });
+            }
+            in_flight.queued.push_back(request);
+            return Ok(());
+        }
+        let is_new = |topic: &&BeginGroupTopic| {
+            topic.id != 0 && cx.state.start_offsets.started_at_ms(group, topic.name_hash).is_none()
+        };
+        let remaining: VecDeque<BeginGroupTopic> =
+            request.topics.iter().filter(is_new).copied().collect();
+        if remaining.is_empty() {
+            respond_to_begin_group(cx, &request, out);
+            return Ok(());
+        }
+        cx.check_can_write()?;
+        self.pending_starts.last_number += 1;
+        let in_flight = InFlightGroupStart {
+            request,
+            number: self.pending_starts.last_number,
+            remaining,
+            step: Vec::new(),
+            is_writing: false,
+            missing: BTreeSet::new(),
+            has_begun: false,
+            since_us: now.mono_us,
+            queued: VecDeque::new(),
+        };
+        self.pending_starts.in_flight.insert(group, in_flight);
+        self.pending_starts.ready.insert(group);
+        Ok(())
+    }
+
+    /// Takes the next step for groups whose shards have all responded.
+    pub(crate) fn step_group_starts<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        out: &mut Outbox<M::Block>,
+    ) {
+        for group in std::mem::take(&mut self.pending_starts.ready) {
+            if let Some(mut in_flight) = self.pending_starts.in_flight.remove(&group) {
+                match next_step(cx, &mut in_flight, out) {
+                    Some(message) => {
+                        self.pending_starts.in_flight.insert(group, in_flight);
+                        for shard in 0..cx.config.shards {
+                            cx.send_to_shard(shard, message.clone(), out);
+                        }
+                    }
+                    None => self.finish_group_start(cx, in_flight, out),
+                }
+            }
+        }
+    }
+
+    fn finish_group_start<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        in_flight: InFlightGroupStart,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let group = in_flight.request.group;
+        if in_flight.has_begun && cx.log.failure().is_none() {
+            self.pending_starts.in_flight.insert(group, in_flight);
+            cx.deferred.push(cx.log.appended(), true, DeferredStep::GroupStarted(group));
+            return;
+        }
+        respond_to_begin_group(cx, &in_flight.request, out);
+        self.submit_queued_starts(cx, in_flight.queued, out);
+    }
+
+    /// Responds to `BeginGroup` once the record of the group's start is durable.
+    pub(crate) fn on_group_start_durable<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        group: u32,
+        out: &mut Outbox<M::Block>,
+    ) {
+        if let Some(in_flight) = self.pending_starts.in_flight.remove(&group) {
+            respond_to_begin_group(cx, &in_flight.request, out);
+            self.submit_queued_starts(cx, in_flight.queued, out);
+        }
+    }
+
+    fn submit_queued_starts<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        queued: VecDeque<BeginGroupRequest>,
+        out: &mut Outbox<M::Block>,
+    ) {
+        for request in queued {
+            let reply_to = request.reply_to;
+            if let Err(error) = self.submit_group_start(cx, request, out) {
+                cx.reject(reply_to, &error, out);
+            }
+        }
+    }
+
+    /// Records a shard's response to the current step of a group's start.
+    pub(crate) fn on_start_report(
+        &mut self,
+        from: u16,
+        (number, group): (u64, u32),
+        consumed: &[bool],
+    ) {
+        let Some(in_flight) = self.pending_starts.in_flight.get_mut(&group) else { return };
+        if in_flight.number != number || !in_flight.missing.remove(&from) {
+            return;
+        }
+        for (topic, consumed) in in_flight.step.iter_mut().zip(consumed) {
+            topic.has_consumed |= consumed;
+        }
+        if in_flight.missing.is_empty() {
+            self.pending_starts.ready.insert(group);
+        }
+    }
+
+    /// Rejects `BeginGroup` requests whose wait for a shard has timed out.
+    pub(super) fn expire_group_starts<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let now = cx.now;
+        let expired = |_: &u32, in_flight: &mut InFlightGroupStart| {
+            !in_flight.missing.is_empty() && now.mono_us > in_flight.since_us + TIMEOUT_US
+        };
+        let text = "the shards of this broker have not yet confirmed the group's start offsets";
+        let error = RequestError { retry_after_ms: 500, ..request_error(Status::NotReady, text) };
+        let expired: Vec<InFlightGroupStart> = self
+            .pending_starts
+            .in_flight
+            .extract_if(.., expired)
+            .map(|(_, expired)| expired)
+            .collect();
+        reject_group_starts(cx, expired, &error, out);
+    }
+
+    /// Rejects all `BeginGroup` requests of `group`, or of all groups: the group was deleted, or
+    /// the shard stops.
+    pub(super) fn abort_group_starts<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        group: Option<u32>,
+        error: &RequestError,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let ends = |id: &u32, _: &mut InFlightGroupStart| group.is_none_or(|group| group == *id);
+        let ended = self.pending_starts.in_flight.extract_if(.., ends).map(|(_, ended)| ended);
+        let ended: Vec<InFlightGroupStart> = ended.collect();
+        reject_group_starts(cx, ended, error, out);
+    }
+}
+
+impl<M: Memory> ShardContext<M> {
+    pub(crate) fn send_start_report(
+        &mut self,
+        report: PendingStartReport,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let PendingStartReport { to, number, group } = report;
+        let message = PeerMessage::StartOffsetsDone { number, group, consumed: Vec::new() };
+        self.send_to_shard(to, message, out);
+    }
+}
+
+/// Has an unknown group created on first use, if that is allowed. The request is rejected either
+/// way.
+fn create_on_first_use<M: Memory>(
+    cx: &mut ShardContext<M>,
+    name: &str,
+    out: &mut Outbox<M::Block>,
+) -> RequestResult {
+    if !cx.config.create_groups {
+        let text = format!("there is no group {name} on broker {}", cx.config.broker);
+        return Err(request_error(Status::UnknownGroup, text));
+    }
+    cx.check_can_write()?;
+    cx.check_group_limit(name)?;
+    cx.request_group_creation(name, out);
+    let text = "the group is being created";
+    Err(RequestError { retry_after_ms: 5, ..request_error(Status::NotReady, text) })
+}
+
+/// Returns what all shards have to do next; `None` if nothing is left.
+fn next_step<M: Memory>(
+    cx: &mut ShardContext<M>,
+    in_flight: &mut InFlightGroupStart,
+    out: &mut Outbox<M::Block>,
+) -> Option<PeerMessage> {
+    let now = cx.now;
+    assert!(in_flight.missing.is_empty(), "a group begins only after every shard has responded");
+    let step = std::mem::take(&mut in_flight.step);
+    let (begun, new): (Vec<BeginGroupTopic>, Vec<BeginGroupTopic>) =
+        step.into_iter().partition(|topic| in_flight.is_writing || topic.has_consumed);
+    if !begun.is_empty() {
+        in_flight.has_begun = true;
+        record_topic_starts(cx, in_flight.request.group, &begun, out);
+    }
+    in_flight.is_writing = !new.is_empty() && !in_flight.request.is_query;
+    if in_flight.is_writing {
+        in_flight.step = new;
+    } else {
+        let mut queues = 0;
+        while queues < QUEUES_PER_STEP
+            && let Some(topic) = in_flight.remaining.pop_front()
+        {
+            let settings = cx.state.registry.topic(topic.id).map(|topic| &topic.settings);
+            queues += settings.map_or(1, |s| s.read_queues.max(s.write_queues));
+            in_flight.step.push(topic);
+        }
+    }
+    if in_flight.step.is_empty() {
+        return None;
+    }
+    in_flight.missing = (0..cx.config.shards).collect();
+    in_flight.since_us = now.mono_us;
+    Some(PeerMessage::StartOffsets {
+        number: in_flight.number,
+        group: in_flight.request.group,
+        topics: in_flight.step.iter().map(|topic| (topic.id, topic.since_ms)).collect(),
+        write: in_flight.is_writing,
+    })
+}
+
+/// Records that the group has begun in these topics.
+fn record_topic_starts<M: Memory>(
+    cx: &mut ShardContext<M>,
+    group: u32,
+    topics: &[BeginGroupTopic],
+    out: &mut Outbox<M::Block>,
+) {
+    let now = cx.now;
+    let now_ms = cx.state.pops.now_ms(now);
+    let began_ms = |topic: &BeginGroupTopic| {
+        if topic.has_consumed {
+            // The start time is unknown: 0 is before every message that it has not consumed.
+            0
+        } else {
+            now_ms.saturating_sub_unsigned(topic.since_ms).max(0)
+        }
+    };
+    let began = topics.iter().map(|topic| {
+        let at_ms = began_ms(topic);
+        StartOffsetEntry::Topic { group, topic_hash: topic.name_hash, at_ms }
+    });
+    append_starts(cx, &began.collect::<Vec<_>>(), out);
+    let topics = cx.state.registry.topics().map(|topic| topic.settings.name.as_str());
+    cx.state.start_offsets.prune_deleted_topics(cx.config.topics, topics);
+}
+
+fn append_starts<M: Memory>(
+    cx: &mut ShardContext<M>,
+    starts: &[StartOffsetEntry],
+    out: &mut Outbox<M::Block>,
+) -> u64 {
+    let now = cx.now;
+    let mut end = cx.log.appended();
+    for part in starts.chunks(STARTS_PER_RECORD) {
+        part.iter().for_each(|starts| cx.state.start_offsets.apply(starts));
+        let payload = state::write_start_entries(part);
+        end = cx.log.append_state(RecordKind::Begin, &payload, true, now, out);
+    }
+    end
+}
+
+fn respond_to_begin_group<M: Memory>(
+    cx: &mut ShardContext<M>,
+    request: &BeginGroupRequest,
+    out: &mut Outbox<M::Block>,
+) {
+    let now = cx.now;
+    let now_ms = cx.state.pops.now_ms(now);
+    let since = |topic: &BeginGroupTopic| {
+        let began_ms = cx.state.start_offsets.started_at_ms(request.group, topic.name_hash);
+        began_ms.map_or(-1, |began_ms| now_ms.saturating_sub(began_ms).max(0))
+    };
+    let since: Vec<i64> = request.topics.iter().map(since).collect();
+    for (topic, _) in request.topics.iter().zip(&since).filter(|(_, since)| **since >= 0) {
+        cx.report_start(request.group, topic.id, out);
+    }
+    respond_with_start_ages(cx, request.reply_to, request.group, &since, out);
+}
+
+fn respond_with_start_ages<M: Memory>(
+    cx: &mut ShardContext<M>,
+    reply_to: ReplyTo,
+    group: u32,
+    since_ms: &[i64],
+    out: &mut Outbox<M::Block>,
+) {
+    cx.respond(reply_to, out, |fbb| {
+        let since_ms = Some(fbb.create_vector(since_ms));
+        BeginGroupAnswer::create(fbb, &BeginGroupAnswerArgs { group, since_ms })
+    });
+}
+
+/// Handles one step of a group's start on this shard: reports in which topics the group has
+/// consumed or, with `write`, records its start offsets.
+pub(crate) fn handle_start_step<M: Memory>(
+    cx: &mut ShardContext<M>,
+    lookups: &mut ActiveLookups<M::Block>,
+    (to, number, group): (u16, u64, u32),
+    topics: &[(u32, u64)],
+    write: bool,
+    out: &mut Outbox<M::Block>,
+) {
+    let now = cx.now;
+    if !write {
+        let consumed = topics.iter().map(|(topic, _)| has_consumed(cx, group, *topic));
+        let message = PeerMessage::StartOffsetsDone { number, group, consumed: consumed.collect() };
+        return cx.send_to_shard(to, message, out);
+    }
+    let report = PendingStartReport { to, number, group };
+    let mut ends = Vec::new();
+    let mut times = Vec::new();
+    for (topic, since_ms) in topics {
+        for slot in cx.state.queues.slots_of(*topic) {
+            let queue = cx.state.queues.at(*slot);
+            // The source of a move knows where the group began.
+            let moves = cx.state.registry.moves(*topic);
+            let is_copy = moves
+                .and_then(|it| it.move_by_queue(queue.id.queue))
+                .is_some_and(|it| !it.is_outgoing());
+            if is_copy
+                || queue.next == 0
+                || cx.state.start_offsets.start_offset(group, queue.id).is_some()
+            {
+                continue;
+            }
+            match since_ms {
+                // Messages that are not visible yet were sent before the group began.
+                0 => ends.push((queue.id, queue.next)),
+                _ => {
+                    let at_ms = now.wall_ms.saturating_sub_unsigned(*since_ms);
+                    times.push(QueueTimeSearch::new(queue.id, at_ms));
+                }
+            }
+        }
+    }
+    if times.is_empty() {
+        return store_start_offsets(cx, report, &ends, out);
+    }
+    times.extend(ends.iter().map(|(id, end)| QueueTimeSearch::with_result(*id, *end, Status::Ok)));
+    lookups.search_past_end_offsets(cx, SearchPurpose::Group(report), times, out);
+}
+
+/// Whether a group has committed or popped in a topic, as far as this shard knows.
+pub(crate) fn has_consumed<M: Memory>(cx: &ShardContext<M>, group: u32, topic: u32) -> bool {
+    let first = QueueId { topic, queue: 0 };
+    let popped = cx.state.pops.iter_from((group, first)).next();
+    cx.state.offsets.has_committed(group, topic)
+        || popped.is_some_and(|(id, queue, _)| (id, queue.topic) == (group, topic))
+}
+
+/// Logs the ends of queues at a group's start time as its start offsets, then reports to the
+/// group's shard.
+pub(crate) fn store_start_offsets<M: Memory>(
+    cx: &mut ShardContext<M>,
+    report: PendingStartReport,
+    ends: &[(QueueId, u64)],
+    out: &mut Outbox<M::Block>,
+) {
+    let group = report.group;
+    // An end at 0 needs no record. A shard that cannot write can give its queues to no member, so
+    // nothing is lost.
+    if cx.log.failure().is_some() {
+        return cx.send_start_report(report, out);
+    }
+    let starts: Vec<StartOffsetEntry> = ends
+        .iter()
+        .filter(|(_, end)| *end > 0)
+        .map(|(queue, end)| StartOffsetEntry::Queue { group, queue: *queue, end: *end })
+        .collect();
+    let end = append_starts(cx, &starts, out);
+    if starts.is_empty() {
+        cx.send_start_report(report, out);
+    } else {
+        cx.deferred.push(end, true, DeferredStep::QueueEndsStored(report));
+    }
+}
+
+fn reject_group_starts<M: Memory>(
+    cx: &mut ShardContext<M>,
+    ended: Vec<InFlightGroupStart>,
+    error: &RequestError,
+    out: &mut Outbox<M::Block>,
+) {
+    for InFlightGroupStart { request, queued, .. } in ended {
+        cx.reject(request.reply_to, error, out);
+        queued.iter().for_each(|request| cx.reject(request.reply_to, error, out));
+    }
+}

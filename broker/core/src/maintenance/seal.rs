@@ -1,0 +1,162 @@
+//! The steps of [sealing](crate::state::sealing).
+
+use crate::context::ShardContext;
+use crate::index::{IndexCoverage, IndexSummary, TopicTotalsRow};
+use crate::interface::{Action, DiskError, Memory, Outbox};
+use crate::log::{SealedRows, Segment};
+use crate::maintenance::LogMaintenance;
+use crate::state::sealing::SealStage;
+use crate::timers::TimerScheduler;
+use std::sync::Arc;
+
+/// Queues handled in one step.
+const QUEUES_PER_STEP: usize = 1000;
+
+/// Backoff before a failed index write is retried.
+const RETRY_BACKOFF_US: u64 = 5_000_000;
+
+/// Takes the next step of sealing. Returns a segment whose index is in use from here on, with the
+/// topics that it holds.
+fn step_sealing<M: Memory>(
+    cx: &mut ShardContext<M>,
+    out: &mut Outbox<M::Block>,
+) -> Option<(u32, Box<[TopicTotalsRow]>)> {
+    let now = cx.now;
+    let mut completed = None;
+    let step = std::mem::take(&mut cx.sealing.step);
+    cx.sealing.step = match step {
+        SealStage::Idle => match cx.log.take_sealed_rows() {
+            None => SealStage::Idle,
+            Some(mut sealed) => {
+                let rows = &mut sealed.rows;
+                if rows.base < cx.indexes.gaps_until && rows.coverage == IndexCoverage::Complete {
+                    rows.coverage = IndexCoverage::Unknown;
+                }
+                let segment = sealed.segment.number;
+                let touched = cx.sealing.take_slots(segment);
+                SealStage::Gather { segment, rows: sealed.rows, touched, at: 0 }
+            }
+        },
+        SealStage::Gather { segment, mut rows, touched, at } => {
+            let end = (at + QUEUES_PER_STEP).min(touched.len());
+            for &slot in &touched[at..end] {
+                cx.state.queues.at_mut(slot).collect_index_rows(slot, segment, &mut rows);
+            }
+            if end < touched.len() {
+                SealStage::Gather { segment, rows, touched, at: end }
+            } else {
+                let rows = Arc::new(rows);
+                out.actions.push(Action::WriteIndex { rows: Arc::clone(&rows) });
+                SealStage::Write { segment, rows }
+            }
+        }
+        SealStage::Retry { segment, rows, due_us } if now.mono_us >= due_us => {
+            out.actions.push(Action::WriteIndex { rows: Arc::clone(&rows) });
+            SealStage::Write { segment, rows }
+        }
+        SealStage::Replace { segment, indexed, at } => {
+            let stretches = &indexed.stretches;
+            let mut end = (at + QUEUES_PER_STEP).min(stretches.len());
+            // A queue's stretches are replaced all at once.
+            while end > at
+                && end < stretches.len()
+                && stretches[end].slot == stretches[end - 1].slot
+            {
+                end += 1;
+            }
+            for queue_stretches in stretches[at..end].chunk_by(|a, b| a.slot == b.slot) {
+                cx.state.queues.switch_to_index(segment, queue_stretches);
+            }
+            if end < stretches.len() {
+                SealStage::Replace { segment, indexed, at: end }
+            } else {
+                completed = Some((segment, indexed.topics));
+                SealStage::Idle
+            }
+        }
+        unchanged => unchanged,
+    };
+    completed
+}
+
+/// At shutdown, once everything is durable: writes the indexes that are still missing, and last
+/// that of the active segment. Returns whether all is done.
+pub(super) fn finish_sealing<M: Memory>(
+    cx: &mut ShardContext<M>,
+    out: &mut Outbox<M::Block>,
+) -> bool {
+    loop {
+        match &cx.sealing.step {
+            SealStage::Stopped => return true,
+            SealStage::Gather { .. } | SealStage::Replace { .. } => return false,
+            SealStage::Write { .. } | SealStage::WriteFinal { .. } => return false,
+            // The index write failed. The next start reads the segment instead.
+            SealStage::Retry { .. } => cx.sealing.step = SealStage::Stopped,
+            SealStage::Idle => cx.sealing.step = write_active_index(cx, out),
+        }
+    }
+}
+
+fn write_active_index<M: Memory>(
+    cx: &mut ShardContext<M>,
+    out: &mut Outbox<M::Block>,
+) -> SealStage {
+    let Some(SealedRows { segment, mut rows }) = cx.log.take_active_rows() else {
+        return SealStage::Stopped;
+    };
+    if cx.indexes.is_incomplete(segment.base) {
+        // The next start reads the segment instead, and finds what was repaired.
+        return SealStage::Stopped;
+    }
+    for slot in cx.sealing.take_slots(segment.number) {
+        cx.state.queues.at_mut(slot).collect_index_rows(slot, segment.number, &mut rows);
+    }
+    out.actions.push(Action::WriteIndex { rows: Arc::new(rows) });
+    SealStage::WriteFinal { base: segment.base }
+}
+
+impl LogMaintenance {
+    /// Handles the completed or failed index write of the segment being sealed.
+    pub(super) fn complete_seal_write<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        base: u64,
+        result: Result<IndexSummary, DiskError>,
+    ) {
+        let now = cx.now;
+        // Pages of an index that was replaced are out of date.
+        cx.index_pages.remove_segment(base);
+        let step = std::mem::take(&mut cx.sealing.step);
+        cx.sealing.step = match (step, result) {
+            (SealStage::Write { segment, rows }, Ok(indexed)) if rows.base == base => {
+                cx.metrics.segments_indexed += 1;
+                cx.log.set_index(segment, indexed.pages);
+                SealStage::Replace { segment, indexed, at: 0 }
+            }
+            (SealStage::Write { segment, rows }, Err(_)) if rows.base == base => {
+                // On a full disk this may last until the segment itself is deleted, so retention
+                // must know its topics.
+                self.record_segment_topics(cx, segment, &rows.summary().topics);
+                SealStage::Retry { segment, rows, due_us: now.mono_us + RETRY_BACKOFF_US }
+            }
+            // If the final index could not be written, the next start creates it.
+            (SealStage::WriteFinal { base: last }, _) if last == base => SealStage::Stopped,
+            (other, _) => other,
+        };
+    }
+
+    /// Takes the next step of sealing.
+    pub(crate) fn advance_sealing<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        timers: &mut TimerScheduler,
+        out: &mut Outbox<M::Block>,
+    ) {
+        if let Some((segment, topics)) = step_sealing(cx, out) {
+            self.handle_segment_indexed(cx, timers, segment, &topics);
+            if let Some(Segment { base, .. }) = cx.log.segment_by_number(segment) {
+                cx.rebuild_index_if_incomplete(base);
+            }
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! Assigns messages before they are durable, to pops that may wait. The record of the delivery is
+//! appended in the same event loop iteration as the messages, so it follows them in the same write
+//! unit, and one write makes both durable. Otherwise a message would wait for two writes, one after
+//! the other.
+//!
+//! Invariants:
+//! - the response is sent when both are durable: no consumer sees a message that a power loss could
+//!   undo (promise: prefix);
+//! - only messages that can be selected by the index in memory are delivered this way. An
+//!   expression or a message group needs the record, which cannot be read from a unit that is not
+//!   closed. Where filters leave messages to others, these would get them too late.
+
+use crate::context::ShardContext;
+use crate::filter::MessageFilter;
+use crate::interface::{Block, BlockSlice, Memory, Outbox};
+use crate::pop::collect::PopCollector;
+use crate::pop::pending::PendingPops;
+use crate::pop::{PendingPopResponse, PoppedBytes};
+use crate::queue::ConsumerWaiter;
+use ringmq_schema::pop::Popped;
+
+impl<B: Block> PendingPops<B> {
+    /// Serves pops that wait for the messages just appended, before these are written.
+    pub(crate) fn pop_before_flush<M: Memory<Block = B>>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let mut appended = std::mem::take(&mut cx.appended);
+        for slot in appended.drain(..) {
+            let queue = cx.state.queues.at(slot);
+            let pop = |waiter: &ConsumerWaiter| match waiter {
+                ConsumerWaiter::Pop(pop) => Some(*pop),
+                ConsumerWaiter::Fetch(_) => None,
+            };
+            let waiting: Vec<u64> = queue.waiting.iter().filter_map(pop).collect();
+            for pop in waiting {
+                let Some(pending) = self.pending.get(&pop) else { continue };
+                let queue = cx.state.queues.at(slot);
+                let flights = cx.state.pops.get(pending.group, queue.id);
+                // Other pops of the group may have taken the new messages.
+                if flights.is_some_and(|flights| flights.next_offset() < queue.next) {
+                    self.serve_parked(cx, pop, out);
+                }
+            }
+        }
+        cx.appended = appended;
+    }
+}
+
+/// The first offset of a queue that a pop cannot receive yet.
+pub(super) fn poppable_end<M: Memory>(
+    cx: &ShardContext<M>,
+    queue_index: usize,
+    collector: &PopCollector<'_, M::Block>,
+) -> u64 {
+    let queue = cx.state.queues.at(collector.queue(queue_index).slot);
+    let is_sql = matches!(collector.pending.filter, Some(MessageFilter::Sql(_)));
+    let by_index = !collector.has_lanes() && !is_sql && collector.pending.sharing_filter.is_none();
+    if collector.pending.may_wait && by_index { queue.next } else { queue.visible }
+}
+
+/// The records of a response and their bytes. Records evicted from the tail cache are left out and
+/// redelivered later. This happens only with a cache smaller than the units in flight.
+pub(super) fn resolve_response_bytes<M: Memory>(
+    cx: &ShardContext<M>,
+    response: PendingPopResponse<M::Block>,
+) -> (Vec<Popped>, Vec<BlockSlice<M::Block>>) {
+    let pairs = response.records.into_iter().zip(response.pieces);
+    let found = pairs.filter_map(|(record, piece)| match piece {
+        PoppedBytes::Ready(slice) => Some((record, slice)),
+        PoppedBytes::Unflushed(position, bytes) => {
+            // promise: prefix
+            assert!(position < cx.log.progress().watermark().0, "no pop above the watermark");
+            Some((record, cx.log.tail.slice(position, bytes)?))
+        }
+    });
+    found.unzip()
+}

@@ -1,0 +1,290 @@
+//! Delivers new messages to a group: from `next` on, without those that do not match the filter. A
+//! message is held back while its lane is with another consumer (`lanes.rs`).
+
+use crate::context::ShardContext;
+use crate::filter::MessageFilter;
+use crate::interface::{Block, Memory};
+use crate::peer::QueueId;
+use crate::pop::PoppedBytes;
+use crate::pop::before_flush::poppable_end;
+use crate::pop::collect::{
+    FILTER_WORK_MAX, PopCollector, RecordLookup, RequiredRead, apply_op, load_record, matches_sql,
+};
+use crate::pop::missed::record_missed;
+use crate::pop::pending::PendingPops;
+use crate::queue::locate::{LocateResult, locate, record_position};
+use crate::state::ShardState;
+use crate::state::in_flight::{InFlightMessage, QueuePopState};
+use crate::state::pop_ops::PopOp;
+use ringmq_schema::error::Status;
+use std::rc::Rc;
+
+/// Maximum messages that one step holds back: each is read for its message group.
+const HELD_BACK_MAX: u32 = 1_024;
+/// After this many messages without a delivery the position is logged. Fewer are examined again
+/// after a restart.
+const LOG_NEXT_AFTER: u64 = 1_000;
+
+/// The next messages of a queue that may match a pop's filter, found in the index.
+struct CandidateBatch {
+    /// Offset, position and length of each candidate.
+    found: Vec<(u64, u64, u32)>,
+    /// Sorted offsets between the candidates that are left to other filters.
+    unmatched: Vec<u64>,
+    /// The offset after the last one examined.
+    end: u64,
+    stop_reason: ScanStopReason,
+}
+
+enum ScanStopReason {
+    /// The queue has no more messages.
+    End,
+    /// The limit of messages left to other filters is reached.
+    UnmatchedLimit,
+    /// The requested number of messages was found.
+    Enough,
+    NeedsRead(RequiredRead),
+    Unreadable,
+    BudgetSpent,
+}
+
+impl<B: Block> PendingPops<B> {
+    /// Delivers new messages of a queue.
+    pub(super) fn collect_new<M: Memory<Block = B>>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        queue_index: usize,
+        collector: &mut PopCollector<'_, M::Block>,
+    ) {
+        let group = collector.pending.group;
+        let id = collector.queue(queue_index).id;
+        let start = cx.state.pops.get(group, id).map_or(0, QueuePopState::next_offset);
+        let delivered = collector.collected.records.len();
+        let next = self.deliver_candidates(cx, queue_index, collector);
+        collector.pending.missed.truncate_at(id.queue, next);
+        // At the in-flight limit `next` did not move, and the expired messages are reported later.
+        let min = cx.state.queues.at(collector.queue(queue_index).slot).min.min(next);
+        if start < min {
+            record_missed(cx, queue_index, start..min, collector);
+        }
+        cx.state.pops.apply(group, id, PopOp::Next { next });
+        if next >= start + LOG_NEXT_AFTER || collector.collected.records.len() > delivered {
+            collector.ops.add(id, PopOp::Next { next });
+        }
+    }
+
+    /// Delivers new messages until a limit is reached. Returns the next offset to examine.
+    fn deliver_candidates<M: Memory<Block = B>>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        queue_index: usize,
+        collector: &mut PopCollector<'_, M::Block>,
+    ) -> u64 {
+        let group = collector.pending.group;
+        let id = collector.queue(queue_index).id;
+        let mut next = cx.state.pops.get(group, id).map_or(0, QueuePopState::next_offset);
+        loop {
+            let in_flight = cx.state.pops.get(group, id).map_or(0, QueuePopState::claimed_count);
+            let capacity = collector
+                .remaining_capacity()
+                .min(cx.config.pop_in_flight.saturating_sub(in_flight))
+                .min(cx.config.pops_in_flight.saturating_sub(cx.state.pops.in_flight()));
+            if capacity == 0 {
+                return next;
+            }
+            let CandidateBatch { found, unmatched, end, stop_reason } =
+                scan_candidates(cx, queue_index, next, capacity, collector);
+            let mut unmatched = unmatched.into_iter().peekable();
+            if let Some((_, position, _)) = found.last() {
+                cx.state.pops.set_delivered_position(group, id, *position, cx.now);
+            }
+            let visible = cx.state.queues.at(collector.queue(queue_index).slot).visible;
+            for (offset, position, bytes) in found {
+                while let Some(earlier) = unmatched.next_if(|unmatched| *unmatched < offset) {
+                    self.leave_unmatched(cx, queue_index, earlier, collector);
+                }
+                if offset >= visible {
+                    let piece = PoppedBytes::Unflushed(position, bytes);
+                    if !self.deliver(
+                        cx,
+                        queue_index,
+                        offset,
+                        InFlightMessage::held_back(0),
+                        piece,
+                        collector,
+                    ) {
+                        return offset;
+                    }
+                    continue;
+                }
+                let slice = match load_record(cx, queue_index, offset, position, bytes, collector) {
+                    RecordLookup::Found(slice) => slice,
+                    RecordLookup::Gone => {
+                        record_missed(cx, queue_index, offset..offset + 1, collector);
+                        continue;
+                    }
+                    RecordLookup::Wait | RecordLookup::FilteredOut => return offset,
+                };
+                if let Some(MessageFilter::Sql(sql)) = &collector.pending.filter {
+                    let sql = Rc::clone(sql);
+                    if collector.filter_work >= FILTER_WORK_MAX {
+                        collector.collected.is_cut_short = true;
+                        return offset;
+                    }
+                    let Some(matches) = matches_sql(cx, &sql, &slice, (position, bytes), collector)
+                    else {
+                        return offset;
+                    };
+                    if !matches {
+                        if collector.pending.sharing_filter.is_some() {
+                            if unmatched_capacity(cx, group, id) == 0 {
+                                return offset;
+                            }
+                            self.leave_unmatched(cx, queue_index, offset, collector);
+                        }
+                        continue;
+                    }
+                }
+                let lane = if collector.has_lanes() { collector.lane_of(&slice) } else { 0 };
+                let flight = InFlightMessage::held_back(lane);
+                if lane != 0 && !self.may_deliver_in_lane(cx, queue_index, lane, collector) {
+                    collector.held_back += 1;
+                    self.hold_back(cx, queue_index, (offset, flight), collector);
+                } else if !self.deliver(
+                    cx,
+                    queue_index,
+                    offset,
+                    flight,
+                    PoppedBytes::Ready(slice),
+                    collector,
+                ) {
+                    return offset;
+                }
+            }
+            unmatched.for_each(|offset| self.leave_unmatched(cx, queue_index, offset, collector));
+            next = end;
+            match stop_reason {
+                ScanStopReason::Enough if collector.held_back < HELD_BACK_MAX => {}
+                ScanStopReason::Enough | ScanStopReason::BudgetSpent => {
+                    collector.collected.is_cut_short = true;
+                    return next;
+                }
+                ScanStopReason::End | ScanStopReason::UnmatchedLimit => return next,
+                ScanStopReason::NeedsRead(need) => {
+                    collector.require_read(queue_index, need);
+                    return next;
+                }
+                ScanStopReason::Unreadable => {
+                    collector.pending.queues[queue_index].failed = true;
+                    return next;
+                }
+            }
+        }
+    }
+
+    /// Leaves a message to other filters.
+    fn leave_unmatched<M: Memory<Block = B>>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        queue_index: usize,
+        offset: u64,
+        collector: &mut PopCollector<'_, M::Block>,
+    ) {
+        let group = collector.pending.group;
+        let id = collector.queue(queue_index).id;
+        apply_op(
+            cx,
+            queue_index,
+            PopOp::Out { offset, message: InFlightMessage::held_back(0) },
+            collector,
+        );
+        if let Some(filter) = &collector.pending.sharing_filter {
+            cx.state.pops.mark_skipped(group, id, offset, filter);
+        }
+        // Another pop may wait for this message.
+        self.schedule_redelivery(collector.now_ms);
+    }
+}
+
+/// How many more messages of a queue the filters of a group may leave to others.
+fn unmatched_capacity<M: Memory>(cx: &ShardContext<M>, group: u32, id: QueueId) -> usize {
+    let unmatched = cx.state.pops.get(group, id).map_or(0, QueuePopState::unclaimed_count);
+    let all = cx.config.pops_in_flight.saturating_sub(cx.state.pops.in_flight());
+    cx.config.pop_unmatched.saturating_sub(unmatched).min(all)
+}
+
+/// Finds the next messages that may match the filter, at most `capacity`.
+fn scan_candidates<M: Memory>(
+    cx: &mut ShardContext<M>,
+    queue_index: usize,
+    from: u64,
+    capacity: usize,
+    collector: &mut PopCollector<'_, M::Block>,
+) -> CandidateBatch {
+    let limit = poppable_end(cx, queue_index, collector);
+    let keeps_unmatched = collector.pending.sharing_filter.is_some();
+    let unmatched_max =
+        unmatched_capacity(cx, collector.pending.group, collector.queue(queue_index).id);
+    let ShardContext {
+        log,
+        index_pages,
+        scratch,
+        metrics: figures,
+        state: ShardState { queues, .. },
+        ..
+    } = cx;
+    let slot = collector.queue(queue_index).slot;
+    let queue = queues.at(slot);
+    let max_entries = if collector.pending.filter.is_none() { capacity as u32 } else { u32::MAX };
+    let found = Vec::new();
+    let unmatched = Vec::new();
+    let end = from.max(queue.min);
+    let mut ahead = CandidateBatch { found, unmatched, end, stop_reason: ScanStopReason::End };
+    while ahead.end < limit {
+        if ahead.found.len() >= capacity {
+            ahead.stop_reason = ScanStopReason::Enough;
+            break;
+        }
+        let place = (slot, ahead.end);
+        let (base, entries) = match locate(queues, log, index_pages, scratch, place, max_entries) {
+            LocateResult::Found(base, entries) => (base, entries),
+            LocateResult::NeedsPages(page) => {
+                ahead.stop_reason = ScanStopReason::NeedsRead(RequiredRead::Page(page));
+                break;
+            }
+            LocateResult::Lost(_) if cx.repairs.awaits_missing_rows(cx.now) => break,
+            LocateResult::Lost(next) => {
+                let end = next.min(limit);
+                figures.corrupt_reads += end - ahead.end;
+                let queue = collector.queue(queue_index).id.queue;
+                collector.pending.missed.add(queue, ahead.end..end, Status::Corrupt);
+                ahead.end = end;
+                continue;
+            }
+            LocateResult::Unreadable => {
+                ahead.stop_reason = ScanStopReason::Unreadable;
+                break;
+            }
+            LocateResult::NotFound => break,
+        };
+        for entry in entries {
+            if ahead.end >= limit || ahead.found.len() >= capacity {
+                break;
+            }
+            if collector.pending.filter.as_ref().is_none_or(|filter| filter.may_match(entry)) {
+                ahead.found.push((ahead.end, record_position(base, entry), entry.bytes));
+            } else if collector.filter_work >= FILTER_WORK_MAX {
+                ahead.stop_reason = ScanStopReason::BudgetSpent;
+                return ahead;
+            } else if keeps_unmatched && ahead.unmatched.len() >= unmatched_max {
+                ahead.stop_reason = ScanStopReason::UnmatchedLimit;
+                return ahead;
+            } else {
+                collector.filter_work += 1;
+                ahead.unmatched.extend(keeps_unmatched.then_some(ahead.end));
+            }
+            ahead.end += 1;
+        }
+    }
+    ahead
+}

@@ -1,0 +1,418 @@
+//! Pops that wait for messages, for their timeout, or for the disk.
+
+use crate::context::ShardContext;
+use crate::filter::MessageFilter;
+use crate::hash_map::IntMap;
+use crate::interface::{Block, ConnectionId, DiskError, Memory, Now, Outbox};
+use crate::peer::QueueId;
+use crate::pop::PendingPopResponse;
+use crate::pop::bindings::LaneBindings;
+use crate::pop::expiry::InFlightSweeper;
+use crate::pop::filters::{FilterMix, PopFilters};
+use crate::pop::missed::MissedRanges;
+use crate::queue::ConsumerWaiter;
+use crate::request::ReplyTo;
+use crate::state::in_flight::QueuePopState;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+/// Backoff after an available message could not be delivered.
+const REDELIVERY_BACKOFF_MS: i64 = 1_000;
+
+/// One queue of a pop request.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PopQueue {
+    pub(crate) id: QueueId,
+    pub(crate) slot: u32,
+    /// The group's start offset, as given in the request.
+    pub(crate) start: i64,
+    /// The queue's next message could not be read.
+    pub(crate) failed: bool,
+}
+
+/// A pop request that has no response yet.
+#[derive(Debug)]
+pub(crate) struct PendingPop<B> {
+    pub(crate) reply_to: ReplyTo,
+    pub(crate) group: u32,
+    pub(crate) topic: u32,
+    /// Messages that the pop skipped, and has not reported yet.
+    pub(super) missed: MissedRanges,
+    pub(crate) queues: Vec<PopQueue>,
+    pub(crate) filter: Option<MessageFilter>,
+    /// Name of the filter, if unmatched messages stay available for others.
+    pub(super) sharing_filter: Option<Rc<str>>,
+    /// Name of the property whose value binds messages to the connection.
+    pub(super) binds_by: Option<Box<str>>,
+    pub(crate) max_records: usize,
+    pub(crate) max_bytes: u64,
+    pub(super) invisible_ms: i64,
+    /// The pop also accepts messages that are not durable yet: its response is sent when they are.
+    pub(crate) may_wait: bool,
+    pub(crate) due_us: u64,
+    /// A rate limit delays the pop until this time.
+    pub(super) resume_us: Option<u64>,
+    /// The pop's queues have messages that wait for `resume_us`.
+    pub(super) is_throttled: bool,
+    /// The block that was read last for the pop, with its position.
+    pub(crate) block: Option<(u64, Rc<B>)>,
+    /// Index of the queue for which a read is in flight.
+    pub(crate) reading: Option<usize>,
+    /// Index of the queue for which something was read last. It is served first, so that the read
+    /// is not in vain.
+    pub(crate) last_read_queue: Option<usize>,
+    /// Only the record that is needed is read, because a longer read failed.
+    pub(crate) is_read_isolated: bool,
+    pub(crate) read_rounds: u32,
+    /// Whether the pop is queued to call filter functions, and how often it was since it last
+    /// waited for messages.
+    pub(super) is_queued: bool,
+    pub(super) times_queued: u8,
+    /// An internal pop without a client: the shard uses it to move messages to the dead letters.
+    pub(super) is_dead_lettering: bool,
+}
+
+impl<B> PendingPop<B> {
+    /// The earliest time at which a message of a queue can be redelivered to this pop.
+    fn next_redelivery_ms(&self, flights: &QueuePopState) -> Option<i64> {
+        match &self.sharing_filter {
+            Some(filter) => flights.next_visible_for_filter(filter),
+            None => flights.next_visible_ms(),
+        }
+    }
+}
+
+/// Pending pops, and responses that wait for their log record, by id.
+#[derive(Debug)]
+pub(crate) struct PendingPops<B> {
+    pub(crate) pending: IntMap<u64, PendingPop<B>>,
+    due: BTreeSet<(u64, u64)>,
+    /// Pops that a rate limit holds back: when to serve them again, and their ids.
+    resumes: BTreeSet<(u64, u64)>,
+    /// When to look for messages that are available again, ms since epoch.
+    redelivery_check_ms: Option<i64>,
+    pub(crate) responses: IntMap<u64, PendingPopResponse<B>>,
+    pub(crate) rotation: usize,
+    filters: PopFilters,
+    pub(super) sweeper: InFlightSweeper,
+    pub(super) bindings: LaneBindings,
+    last_id: u64,
+}
+
+impl<B> Default for PendingPops<B> {
+    fn default() -> PendingPops<B> {
+        PendingPops {
+            pending: IntMap::default(),
+            due: BTreeSet::new(),
+            resumes: BTreeSet::new(),
+            redelivery_check_ms: None,
+            responses: IntMap::default(),
+            rotation: 0,
+            filters: PopFilters::default(),
+            sweeper: InFlightSweeper::default(),
+            bindings: LaneBindings::default(),
+            last_id: 0,
+        }
+    }
+}
+
+impl<B> PendingPops<B> {
+    pub(crate) fn len(&self) -> usize {
+        self.pending.len()
+    }
+
+    /// Pops that wait for a read.
+    pub(crate) fn readers(&self) -> impl Iterator<Item = u64> {
+        let reads = |(pop, pending): (&u64, &PendingPop<B>)| pending.reading.map(|_| *pop);
+        self.pending.iter().filter_map(reads)
+    }
+
+    pub(crate) fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    /// Makes the pops of a group leave messages to each other while their filters differ.
+    pub(super) fn register_filter(&mut self, pop: &mut PendingPop<B>, now_us: u64) {
+        let mix = self.filters.register(pop, now_us);
+        if mix != FilterMix::Uniform {
+            pop.sharing_filter = pop.filter.as_ref().map(MessageFilter::identity);
+        }
+        if mix == FilterMix::Changed {
+            for waiting in self.pending.values_mut() {
+                if waiting.group == pop.group && waiting.topic == pop.topic {
+                    waiting.sharing_filter = waiting.filter.as_ref().map(MessageFilter::identity);
+                }
+            }
+        }
+    }
+
+    /// The filter by which the group's lag is counted. `None`: all messages count.
+    pub(crate) fn lag_filter(&self, group: u32, topic: u32) -> Option<MessageFilter> {
+        self.filters.lag_filter(group, topic)
+    }
+
+    pub(crate) fn forget_topic(&mut self, topic: u32) {
+        self.filters.forget(|_, id| id == topic);
+    }
+
+    pub(crate) fn forget_group(&mut self, group: u32) {
+        self.filters.forget(|id, _| id == group);
+    }
+
+    /// When the next step is due, in `Now::mono_us`. `now` is the time of the last step, and
+    /// `now_ms` the same time for pops.
+    pub(crate) fn next_wake(&self, now: Now, now_ms: i64) -> Option<u64> {
+        let at = |ms: i64| {
+            let left = ms.saturating_sub(now_ms).clamp(0, 3_600_000);
+            now.mono_us + left as u64 * 1000
+        };
+        let due = self.due.first().into_iter().chain(self.resumes.first());
+        due.map(|(due, _)| *due).chain(self.redelivery_check_ms.map(at)).min()
+    }
+
+    /// Schedules a check for when a message will be available again, if a pop waits.
+    pub(super) fn schedule_redelivery(&mut self, until_ms: i64) {
+        if !self.due.is_empty() {
+            self.redelivery_check_ms =
+                Some(self.redelivery_check_ms.map_or(until_ms, |alarm| alarm.min(until_ms)));
+        }
+    }
+}
+
+impl<B: Block> PendingPops<B> {
+    /// Parks a pop, and registers it as a waiter of its queues.
+    pub(crate) fn park<M: Memory<Block = B>>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        pop: u64,
+        mut pending: PendingPop<M::Block>,
+    ) {
+        self.due.insert((pending.due_us, pop));
+        if let Some(resume_us) = pending.resume_us {
+            self.resumes.insert((resume_us, pop));
+        }
+        (pending.read_rounds, pending.times_queued) = (0, 0);
+        pending.is_read_isolated = false;
+        (pending.block, pending.last_read_queue) = (None, None);
+        let now_ms = cx.state.pops.now_ms(cx.now);
+        if pending.binds_by.is_some() {
+            let wait_ms = pending.due_us.saturating_sub(cx.now.mono_us) / 1000;
+            self.bindings.keep_alive(pending.reply_to.connection, now_ms + wait_ms as i64);
+        }
+        for pop_queue in &mut pending.queues {
+            pop_queue.failed = false;
+            let waiting = &mut cx.state.queues.at_mut(pop_queue.slot).waiting;
+            if !waiting.contains(&ConsumerWaiter::Pop(pop)) {
+                waiting.push(ConsumerWaiter::Pop(pop));
+            }
+        }
+        for pop_queue in &pending.queues {
+            let flights = cx.state.pops.get(pending.group, pop_queue.id);
+            if let Some(until_ms) = flights.and_then(|flights| pending.next_redelivery_ms(flights))
+            {
+                // A message that is available but was not delivered waits for the disk, for
+                // capacity, or for the holder of its lane.
+                let has_expired = until_ms <= now_ms;
+                let alarm_ms = if has_expired { now_ms + REDELIVERY_BACKOFF_MS } else { until_ms };
+                self.schedule_redelivery(alarm_ms);
+            }
+        }
+        self.pending.insert(pop, pending);
+    }
+
+    /// Ends a pop, and removes it from the waiter lists of its queues.
+    pub(crate) fn unregister<M: Memory<Block = B>>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        pop: u64,
+        pending: PendingPop<M::Block>,
+    ) {
+        self.due.remove(&(pending.due_us, pop));
+        for pop_queue in pending.queues {
+            cx.state
+                .queues
+                .at_mut(pop_queue.slot)
+                .waiting
+                .retain(|waiting| *waiting != ConsumerWaiter::Pop(pop));
+        }
+    }
+
+    /// Continues a pop that has its turn to call functions, or has waited for too long.
+    pub(crate) fn resume_queued<M: Memory<Block = B>>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        pop: u64,
+        block: Option<(u64, Rc<B>)>,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let Some(mut pending) = self.pending.remove(&pop) else { return };
+        (pending.is_queued, pending.block) = (false, block);
+        self.serve(cx, pop, pending, out);
+    }
+
+    /// Serves a waiting pop, unless it waits for the disk or for its turn to call functions.
+    pub(crate) fn serve_parked<M: Memory<Block = B>>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        pop: u64,
+        out: &mut Outbox<M::Block>,
+    ) {
+        match self.pending.remove(&pop) {
+            Some(pending) if pending.reading.is_some() || pending.is_queued => {
+                _ = self.pending.insert(pop, pending)
+            }
+            Some(pending) => {
+                if let Some(resume_us) = pending.resume_us {
+                    self.resumes.remove(&(resume_us, pop));
+                }
+                self.serve(cx, pop, pending, out);
+            }
+            None => {}
+        }
+    }
+
+    /// Ends the wait of a connection's pops for a group, or of all. Those that wait for the disk
+    /// respond after their read.
+    pub(crate) fn end_long_polls<M: Memory<Block = B>>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        only: Option<(ConnectionId, u32)>,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let is_selected = |pending: &PendingPop<B>| {
+            !pending.is_dead_lettering
+                && only.is_none_or(|it| it == (pending.reply_to.connection, pending.group))
+        };
+        for pop in self.sorted_pops(is_selected) {
+            if let Some(pending) = self.pending.get_mut(&pop) {
+                self.due.remove(&(pending.due_us, pop));
+                pending.due_us = cx.now.mono_us;
+            }
+            self.serve_parked(cx, pop, out);
+        }
+    }
+
+    /// Responds to pops that have timed out, and serves those for which a message is available
+    /// again.
+    pub(crate) fn tick<M: Memory<Block = B>>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let now = cx.now;
+        while let Some(&(due, pop)) = self.due.first() {
+            if due > now.mono_us {
+                break;
+            }
+            self.due.pop_first();
+            self.serve_parked(cx, pop, out);
+        }
+        while let Some(&(_, pop)) = self.resumes.first().filter(|(at, _)| *at <= now.mono_us) {
+            self.resumes.pop_first();
+            self.serve_parked(cx, pop, out);
+        }
+        self.step_dead_lettering(cx, out);
+        self.sweep_expired(cx, out);
+        let now_ms = cx.state.pops.now_ms(now);
+        if self.redelivery_check_ms.is_none_or(|alarm| alarm > now_ms) {
+            return;
+        }
+        self.redelivery_check_ms = None;
+        for pop in self.sorted_pops(|_| true) {
+            let Some(pending) = self.pending.get(&pop) else { continue };
+            let earliest = |pop_queue: &PopQueue| {
+                pending.next_redelivery_ms(cx.state.pops.get(pending.group, pop_queue.id)?)
+            };
+            match pending.queues.iter().filter_map(earliest).min() {
+                Some(until_ms) if until_ms <= now_ms => self.serve_parked(cx, pop, out),
+                Some(until_ms) => self.schedule_redelivery(until_ms),
+                None => {}
+            }
+        }
+    }
+
+    fn sorted_pops(&self, predicate: impl Fn(&PendingPop<B>) -> bool) -> Vec<u64> {
+        let pending = self.pending.iter().filter(|(_, pending)| predicate(pending));
+        let mut pops: Vec<u64> = pending.map(|(pop, _)| *pop).collect();
+        pops.sort_unstable();
+        pops
+    }
+
+    /// Serves the waiting pops of a group that is gone, or all of them (`None`) because the shard
+    /// stops: they get a response or an error.
+    pub(crate) fn finish_all<M: Memory<Block = B>>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        group: Option<u32>,
+        out: &mut Outbox<M::Block>,
+    ) {
+        for pop in self.sorted_pops(|pending| group.is_none_or(|group| pending.group == group)) {
+            self.serve_parked(cx, pop, out);
+        }
+    }
+
+    pub(crate) fn close_connection<M: Memory<Block = B>>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        connection: ConnectionId,
+    ) {
+        for pop in self.sorted_pops(|pending| pending.reply_to.connection == connection) {
+            if let Some(pending) = self.pending.remove(&pop) {
+                self.unregister(cx, pop, pending);
+            }
+        }
+        self.filters.close_connection(connection);
+        if self.bindings.close_connection(connection) {
+            self.schedule_redelivery(cx.state.pops.now_ms(cx.now));
+        }
+    }
+
+    /// Continues a pop after its index read has completed or failed.
+    pub(crate) fn complete_index_read<M: Memory<Block = B>>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        pop: u64,
+        is_readable: bool,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let now = cx.now;
+        let Some(mut pending) = self.pending.remove(&pop) else { return };
+        let reading = pending.reading.take();
+        pending.last_read_queue = reading;
+        if let Some(at) = reading.filter(|_| !is_readable) {
+            pending.queues[at].failed = true;
+        }
+        self.serve(cx, pop, pending, out);
+        cx.log.group_commit(now, out);
+    }
+
+    /// Continues a pop after its log read has completed or failed.
+    pub(crate) fn complete_log_read<M: Memory<Block = B>>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        pop: u64,
+        start: u64,
+        result: Result<&Rc<M::Block>, &DiskError>,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let now = cx.now;
+        let Some(mut pending) = self.pending.remove(&pop) else { return };
+        let reading = pending.reading.take();
+        pending.last_read_queue = reading;
+        let was_isolated = std::mem::take(&mut pending.is_read_isolated);
+        match (result, reading) {
+            (Ok(block), _) => pending.block = Some((start, Rc::clone(block))),
+            // Another part of the range may be the corrupt one: read only the record.
+            (Err(_), _) if !was_isolated => pending.is_read_isolated = true,
+            (Err(_), Some(at)) => {
+                cx.metrics.failed_reads += 1;
+                cx.reads.report_corrupt(start);
+                pending.queues[at].failed = true;
+            }
+            (Err(_), None) => {}
+        }
+        self.serve(cx, pop, pending, out);
+        cx.log.group_commit(now, out);
+    }
+}

@@ -1,0 +1,82 @@
+//! Runs the steps that wait for the log to reach a position.
+
+use crate::context::deferred::{AbortedRequest, AckPositions, DeferredStep};
+use crate::interface::{Memory, Outbox};
+use crate::peer::PeerMessage;
+use crate::request::{RequestError, push_response};
+use crate::shard::Shard;
+
+impl<M: Memory> Shard<M> {
+    /// Runs every step whose records are staged, or durable if the step needs that.
+    pub(super) fn run_deferred_steps(&mut self, out: &mut Outbox<M::Block>) {
+        if self.cx.log.failure().is_some() {
+            return;
+        }
+        let reached = self.reached_positions();
+        while let Some(step) = self.cx.deferred.next_due(&reached, out) {
+            match step {
+                DeferredStep::Respond(reply_to, bytes) => {
+                    let start = out.heads.len();
+                    out.heads.extend_from_slice(&bytes);
+                    push_response(reply_to.connection, start, out);
+                }
+                DeferredStep::Popped(number) => {
+                    self.pending_pops.complete_response(&mut self.cx, number, out)
+                }
+                DeferredStep::Registry { version } => self.apply_change(version, out),
+                DeferredStep::WholeRegistry(registry) => self.restore_registry(&registry, out),
+                DeferredStep::Assigned { to, ownership, accepted } => {
+                    let message = PeerMessage::Assigned { ownership, accepted };
+                    self.cx.send_to_shard(to, message, out);
+                }
+                DeferredStep::QueueEndsStored(pending) => self.cx.send_start_report(pending, out),
+                DeferredStep::GroupStarted(group) => {
+                    self.groups.on_group_start_durable(&mut self.cx, group, out)
+                }
+                DeferredStep::Trashed(number) => self.cx.report_deletion(number, false, out),
+                DeferredStep::Epoch => self.handle_epoch_durable(out),
+                DeferredStep::Hole(base) => self.maintenance.punch_hole(&mut self.cx, base, out),
+                DeferredStep::Snapshot { begin } => {
+                    self.maintenance.complete_snapshot(&mut self.cx, begin, out)
+                }
+            }
+        }
+    }
+
+    /// The log positions up to which responses are due. A `sync_master` waits for its slaves for
+    /// every message.
+    fn reached_positions(&self) -> AckPositions {
+        let log = &self.cx.log;
+        let settings = &self.cx.config.replication;
+        let staged = log.staged();
+        let watermark = log.watermark();
+        let status = self.replicas.send_status(settings);
+        // Without a lease, another master may have been elected that lacks these messages.
+        match settings.is_sync_master || !self.replicas.has_lease(settings, self.cx.now) {
+            true => {
+                let taken = staged.min(self.replicas.watermark_limit(&self.cx).0);
+                AckPositions { async_end: taken, sync_end: watermark, watermark, status }
+            }
+            false => AckPositions { async_end: staged, sync_end: log.flushed(), watermark, status },
+        }
+    }
+
+    /// The shard failed: every request that waits for the log is rejected, none is acknowledged.
+    pub(super) fn reject_waiting(&mut self, out: &mut Outbox<M::Block>) {
+        let waiting = std::mem::take(&mut self.cx.deferred);
+        let Err(rejection) = self.cx.check_can_write() else { return };
+        // A request's record may have reached the disk or a slave.
+        let message = format!("the request may be stored, but {}", rejection.message);
+        let unknown_outcome = RequestError { message, maybe_stored: true, ..rejection };
+        for waiter in waiting.abort_all() {
+            match waiter {
+                AbortedRequest::Request(reply_to) => {
+                    self.cx.reject(reply_to, &unknown_outcome, out)
+                }
+                AbortedRequest::Popped(number) => {
+                    self.pending_pops.fail_response(&mut self.cx, number, &rejection, out);
+                }
+            }
+        }
+    }
+}

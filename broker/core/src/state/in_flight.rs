@@ -1,0 +1,485 @@
+//! Pop state of a shard's queues: each group's in-flight messages and their invisible times.
+//!
+//! This is plain data that only [`PopOp`]s change. The shard applies them as it appends them to its
+//! log, and replay applies them again. An op sets a state, so applying it twice changes nothing
+//! (see `crate::state::snapshot`).
+//!
+//! Invariants:
+//! - a message below `next` is in flight, or permanently done;
+//! - in a lane (a message group of a FIFO topic) only the first message in flight is available to
+//!   all: the others wait for it, or go to the consumer that has it (`crate::pop::lanes`);
+//! - nonces grow, so the receipt of an earlier delivery never matches a later one;
+//! - time only moves forward, also across restarts, even if the wall clock is set back: no message
+//!   is redelivered early, and none stays invisible for too long.
+
+use crate::id_base;
+use crate::interface::Now;
+use crate::peer::QueueId;
+use crate::state::filter_cursors::FilterCursors;
+use crate::state::offset_maps::{DueSet, OffsetMap};
+use crate::state::pop_ops::PopOp;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+/// A popped message that is not acknowledged yet: delivered, or held back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct InFlightMessage {
+    /// End of the invisible time, by [`PopTable::now_ms`].
+    pub(crate) until_ms: i64,
+    /// Nonce of the last delivery; 0: no receipt is valid, because the message was never delivered
+    /// or was released.
+    pub(crate) nonce: u64,
+    /// Hash of its message group; 0: unordered.
+    pub(crate) lane: u64,
+    /// Number of deliveries so far.
+    pub(crate) attempt: u16,
+}
+
+impl InFlightMessage {
+    /// A FIFO message that waits for an earlier one of its message group.
+    pub(crate) fn held_back(lane: u64) -> InFlightMessage {
+        InFlightMessage { until_ms: i64::MIN, nonce: 0, lane, attempt: 0 }
+    }
+
+    /// The message as it was before its last delivery. It is available at once, ahead of all
+    /// expired messages, and released messages keep their relative order. Its receipt becomes
+    /// invalid, so that one delivery cannot be released twice.
+    pub(crate) fn to_released(self) -> InFlightMessage {
+        let attempt = self.attempt.saturating_sub(1);
+        InFlightMessage { attempt, ..InFlightMessage::held_back(self.lane) }
+    }
+
+    /// Whether the message is available to all consumers, because a filter skipped it or it was
+    /// released.
+    pub(crate) fn is_unclaimed(&self) -> bool {
+        self.until_ms == i64::MIN && self.lane == 0
+    }
+}
+
+/// The pop state of one group in one queue.
+#[derive(Debug, Default, Clone)]
+pub(crate) struct QueuePopState {
+    next: u64,
+    /// Position in the log of the last new message that was delivered. It only decides which queue
+    /// is served first, and is not logged.
+    delivered_position: u64,
+    last_used_ms: i64,
+    messages: OffsetMap<InFlightMessage>,
+    /// Deliverable messages, by the time at which they become visible.
+    due: DueSet,
+    /// The group's maximum deliveries of one message; 0: unknown.
+    attempts_max: u16,
+    /// The messages in `due` that were delivered `attempts_max` times.
+    exhausted: BTreeSet<(i64, u64)>,
+    lanes: BTreeMap<u64, BTreeSet<u64>>,
+    /// Number of [unclaimed](InFlightMessage::is_unclaimed) messages.
+    unclaimed: usize,
+    filter_cursors: FilterCursors,
+}
+
+impl PartialEq for QueuePopState {
+    /// Compares only `next` and `messages`: the indexes are derived, and replay need not reproduce
+    /// the other fields.
+    fn eq(&self, other: &QueuePopState) -> bool {
+        self.next == other.next && self.iter_after(None).eq(other.iter_after(None))
+    }
+}
+
+impl Eq for QueuePopState {}
+
+impl QueuePopState {
+    /// The first offset that was never examined.
+    pub(crate) fn next_offset(&self) -> u64 {
+        self.next
+    }
+
+    /// Position in the log up to which new messages were delivered; 0 if it is not known.
+    pub(crate) fn delivered_position(&self) -> u64 {
+        self.delivered_position
+    }
+
+    /// When the group last started or got new messages, by [`PopTable::now_ms`]. After a replay, any
+    /// later record of the queue counts too.
+    pub(crate) fn last_used_ms(&self) -> i64 {
+        self.last_used_ms
+    }
+
+    /// Every message before this offset is done.
+    pub(crate) fn first_unacked_offset(&self) -> u64 {
+        self.iter_after(None).next().map_or(self.next, |(offset, _)| offset)
+    }
+
+    /// Number of messages in flight, including those that are left for other filters.
+    pub(crate) fn len(&self) -> usize {
+        self.messages.len()
+    }
+
+    /// Number of messages that are left for other filters.
+    pub(crate) fn unclaimed_count(&self) -> usize {
+        self.unclaimed
+    }
+
+    /// Number of messages that members have, or had.
+    pub(crate) fn claimed_count(&self) -> usize {
+        self.messages.len() - self.unclaimed
+    }
+
+    /// Number of messages that can be redelivered, or wait for another of their lane. Its cost
+    /// grows with the messages in flight.
+    pub(crate) fn waiting_count(&self, now_ms: i64) -> usize {
+        match self.has_blocked_messages() {
+            true => self.messages.count(|message| message.until_ms <= now_ms),
+            false => self.due.range(..=(now_ms, u64::MAX)).count(),
+        }
+    }
+
+    /// When the next message becomes visible.
+    pub(crate) fn next_visible_ms(&self) -> Option<i64> {
+        self.due.first().map(|(until_ms, _)| until_ms)
+    }
+
+    /// Messages whose invisible time has expired, earliest first.
+    pub(crate) fn expired(&self, now_ms: i64) -> impl Iterator<Item = (u64, InFlightMessage)> + '_ {
+        let expired = self.due.range(..=(now_ms, u64::MAX));
+        expired.filter_map(|(_, offset)| Some((offset, *self.messages.get(&offset)?)))
+    }
+
+    /// Expired messages that this filter has not skipped yet.
+    pub(crate) fn expired_for_filter(
+        &self,
+        filter: &Rc<str>,
+        now_ms: i64,
+    ) -> impl Iterator<Item = (u64, InFlightMessage)> + '_ {
+        let found = self.filter_cursors.unexamined(filter, &self.due, now_ms);
+        found.filter_map(|(_, offset)| Some((offset, *self.messages.get(&offset)?)))
+    }
+
+    /// When the next message that this filter has not skipped becomes visible.
+    pub(crate) fn next_visible_for_filter(&self, filter: &Rc<str>) -> Option<i64> {
+        self.filter_cursors.earliest_ms(filter, &self.due)
+    }
+
+    /// Expired messages that have no delivery attempts left.
+    pub(crate) fn exhausted(
+        &self,
+        now_ms: i64,
+    ) -> impl Iterator<Item = (u64, InFlightMessage)> + '_ {
+        let exhausted = self.exhausted.range(..=(now_ms, u64::MAX));
+        exhausted.filter_map(|(_, offset)| Some((*offset, *self.messages.get(offset)?)))
+    }
+
+    /// The earliest end of invisible time among messages with no attempts left.
+    fn next_exhausted_ms(&self) -> Option<i64> {
+        self.exhausted.first().map(|(until_ms, _)| *until_ms)
+    }
+
+    fn set_attempts_max(&mut self, attempts_max: u16) {
+        self.attempts_max = attempts_max;
+        let is_exhausted =
+            |offset: &u64| self.messages.get(offset).is_some_and(|f| self.is_exhausted(f));
+        self.exhausted = self.due.range(..).filter(|(_, offset)| is_exhausted(offset)).collect();
+    }
+
+    fn is_exhausted(&self, message: &InFlightMessage) -> bool {
+        self.attempts_max > 0 && message.attempt >= self.attempts_max
+    }
+
+    /// Whether a message of this lane is in flight.
+    pub(crate) fn is_lane_busy(&self, lane: u64) -> bool {
+        lane != 0 && self.lanes.contains_key(&lane)
+    }
+
+    /// Whether a message of this lane is in flight that comes before `offset`.
+    pub(crate) fn is_lane_busy_before(&self, lane: u64, offset: u64) -> bool {
+        let first = self.lanes.get(&lane).and_then(|lane| lane.first());
+        first.is_some_and(|first| *first < offset)
+    }
+
+    /// The first message of a lane that is in flight, from this offset on.
+    pub(crate) fn first_in_lane(&self, lane: u64, from: u64) -> Option<(u64, InFlightMessage)> {
+        let offset = *self.lanes.get(&lane)?.range(from..).next()?;
+        Some((offset, *self.messages.get(&offset)?))
+    }
+
+    /// Whether a message waits for another of its lane.
+    pub(crate) fn has_blocked_messages(&self) -> bool {
+        self.due.len() < self.messages.len()
+    }
+
+    /// The message that a receipt names, if the receipt is still valid.
+    pub(crate) fn find_by_receipt(&self, offset: u64, nonce: u64) -> Option<InFlightMessage> {
+        self.messages.get(&offset).filter(|message| nonce != 0 && message.nonce == nonce).copied()
+    }
+
+    /// Messages in flight after an offset, or all, sorted by offset.
+    pub(crate) fn iter_after(
+        &self,
+        last: Option<u64>,
+    ) -> impl Iterator<Item = (u64, InFlightMessage)> + '_ {
+        let from = last.map_or(0, |last| last.saturating_add(1));
+        self.messages.iter_from(from)
+    }
+
+    /// Changes the state. The log has this op, or gets it in the same step.
+    pub(crate) fn apply(&mut self, op: PopOp) {
+        match op {
+            PopOp::Begin { next } => {
+                let QueuePopState { attempts_max, last_used_ms: used_ms, .. } = *self;
+                *self = QueuePopState {
+                    next,
+                    attempts_max,
+                    last_used_ms: used_ms,
+                    ..QueuePopState::default()
+                };
+            }
+            PopOp::Next { next } => self.next = self.next.max(next),
+            PopOp::Out { offset, message } => self.insert(offset, message),
+            PopOp::Done { offset } => self.remove(offset),
+            PopOp::Used { at_ms } => self.last_used_ms = self.last_used_ms.max(at_ms),
+        }
+    }
+
+    fn insert(&mut self, offset: u64, message: InFlightMessage) {
+        if offset < self.next {
+            self.remove(offset);
+        }
+        self.next = self.next.max(offset + 1);
+        self.messages.insert(offset, message);
+        self.unclaimed += usize::from(message.is_unclaimed());
+        if message.lane != 0 {
+            let lane = self.lanes.entry(message.lane).or_default();
+            let first = lane.first().copied();
+            lane.insert(offset);
+            match first.filter(|first| *first < offset) {
+                Some(_) => return,
+                None => first.map(|first| self.unschedule_offset(first)),
+            };
+        }
+        self.schedule(offset, &message);
+    }
+
+    fn remove(&mut self, offset: u64) {
+        let Some(message) = self.messages.remove(&offset) else { return };
+        self.unclaimed -= usize::from(message.is_unclaimed());
+        self.unschedule(offset, &message);
+        let Some(lane) = self.lanes.get_mut(&message.lane) else { return };
+        lane.remove(&offset);
+        let first = lane.first().copied();
+        match first {
+            None => _ = self.lanes.remove(&message.lane),
+            Some(first) => {
+                if let Some(message) = self.messages.get(&first).copied() {
+                    self.schedule(first, &message);
+                }
+            }
+        }
+    }
+
+    /// Makes a message deliverable once its invisible time ends.
+    fn schedule(&mut self, offset: u64, message: &InFlightMessage) {
+        self.due.insert((message.until_ms, offset));
+        self.filter_cursors.mark_available((message.until_ms, offset));
+        if self.is_exhausted(message) {
+            self.exhausted.insert((message.until_ms, offset));
+        }
+    }
+
+    fn unschedule(&mut self, offset: u64, message: &InFlightMessage) {
+        self.due.remove(&(message.until_ms, offset));
+        self.filter_cursors.mark_unavailable((message.until_ms, offset));
+        self.exhausted.remove(&(message.until_ms, offset));
+    }
+
+    fn unschedule_offset(&mut self, offset: u64) {
+        if let Some(message) = self.messages.get(&offset).copied() {
+            self.unschedule(offset, &message);
+        }
+    }
+}
+
+/// The pop state of a shard, by group and queue.
+#[derive(Debug, Default)]
+pub(crate) struct PopTable {
+    queues: BTreeMap<(u32, QueueId), QueuePopState>,
+    /// Each group's maximum deliveries of one message. It comes from the registry, not from pop
+    /// records.
+    attempts_max: BTreeMap<u32, u16>,
+    /// For each group and queue, the earliest end of invisible time among messages with no attempts
+    /// left.
+    exhausted: BTreeSet<(i64, (u32, QueueId))>,
+    /// Nonce of the last delivery.
+    nonce: u64,
+    in_flight: usize,
+    /// Number of in-flight messages that are left for other filters.
+    unclaimed: usize,
+    /// The latest time in the log.
+    clock_ms: i64,
+    /// When the shard was opened, by the monotonic clock, and the time for pops at that moment.
+    opened_us: u64,
+    opened_ms: i64,
+}
+
+impl PopTable {
+    /// Initializes the pop clock and the nonces for a new epoch.
+    pub(crate) fn open(&mut self, epoch: u32, now: Now) {
+        self.opened_us = now.mono_us;
+        self.opened_ms = now.wall_ms.max(self.clock_ms);
+        self.nonce = id_base::sequence_base(epoch, self.opened_ms);
+    }
+
+    /// The time for pops, ms since epoch: it begins with the wall clock when the shard is opened,
+    /// and then follows the monotonic clock.
+    pub(crate) fn now_ms(&self, now: Now) -> i64 {
+        self.opened_ms + ((now.mono_us - self.opened_us) / 1000) as i64
+    }
+
+    /// The latest time seen in the log.
+    pub(crate) fn logged_ms(&self) -> i64 {
+        self.clock_ms
+    }
+
+    /// Advances the logged time to that of a record.
+    pub(crate) fn observe_time(&mut self, at_ms: i64) {
+        self.clock_ms = self.clock_ms.max(at_ms);
+    }
+
+    /// Returns the nonce of a new delivery.
+    pub(crate) fn new_nonce(&mut self) -> u64 {
+        self.nonce += 1;
+        self.nonce
+    }
+
+    /// Number of messages that are left for other filters, of all groups and queues.
+    pub(crate) fn unclaimed_count(&self) -> usize {
+        self.unclaimed
+    }
+
+    /// Records that an available message does not match a filter, and is left to other consumers.
+    pub(crate) fn mark_skipped(
+        &mut self,
+        group: u32,
+        queue: QueueId,
+        offset: u64,
+        filter: &Rc<str>,
+    ) {
+        let Some(state) = self.queues.get_mut(&(group, queue)) else { return };
+        if let Some(message) = state.messages.get(&offset) {
+            state.filter_cursors.mark_skipped(filter, (message.until_ms, offset), &state.due);
+        }
+    }
+
+    /// Number of messages in flight, of all groups and queues.
+    pub(crate) fn in_flight(&self) -> usize {
+        self.in_flight
+    }
+
+    pub(crate) fn get(&self, group: u32, queue: QueueId) -> Option<&QueuePopState> {
+        self.queues.get(&(group, queue))
+    }
+
+    /// Applies an operation to a group's pop state in a queue.
+    pub(crate) fn apply(&mut self, group: u32, queue: QueueId, op: PopOp) {
+        let state = self.queues.entry((group, queue)).or_insert_with(|| {
+            let attempts_max = self.attempts_max.get(&group).copied().unwrap_or(0);
+            QueuePopState { attempts_max, ..QueuePopState::default() }
+        });
+        let exhausted_ms = state.next_exhausted_ms();
+        (self.in_flight, self.unclaimed) =
+            (self.in_flight - state.len(), self.unclaimed - state.unclaimed);
+        state.apply(op);
+        (self.in_flight, self.unclaimed) =
+            (self.in_flight + state.len(), self.unclaimed + state.unclaimed);
+        update_exhausted_index(
+            &mut self.exhausted,
+            (group, queue),
+            exhausted_ms,
+            state.next_exhausted_ms(),
+        );
+    }
+
+    /// Sets a group's maximum deliveries of one message.
+    pub(crate) fn set_attempts_max(&mut self, group: u32, attempts_max: u16) {
+        if self.attempts_max.insert(group, attempts_max) == Some(attempts_max) {
+            return;
+        }
+        let bound = |id| (group, QueueId { topic: id, queue: id });
+        for (key, state) in self.queues.range_mut(bound(0)..=bound(u32::MAX)) {
+            let exhausted_ms = state.next_exhausted_ms();
+            state.set_attempts_max(attempts_max);
+            update_exhausted_index(
+                &mut self.exhausted,
+                *key,
+                exhausted_ms,
+                state.next_exhausted_ms(),
+            );
+        }
+    }
+
+    /// The earliest end of invisible time among messages with no attempts left, with its group and
+    /// queue.
+    pub(crate) fn next_exhausted(
+        &self,
+        is_closed: impl Fn(QueueId) -> bool,
+    ) -> Option<(i64, (u32, QueueId))> {
+        self.exhausted.iter().find(|(_, (_, queue))| !is_closed(*queue)).copied()
+    }
+
+    /// Records the log position of the last new message that was delivered.
+    pub(crate) fn set_delivered_position(
+        &mut self,
+        group: u32,
+        queue: QueueId,
+        position: u64,
+        now: Now,
+    ) {
+        let now_ms = self.now_ms(now);
+        if let Some(state) = self.queues.get_mut(&(group, queue)) {
+            state.delivered_position = position;
+            state.last_used_ms = now_ms;
+        }
+    }
+
+    /// The pop states from this group and queue on, sorted.
+    pub(crate) fn iter_from(
+        &self,
+        first: (u32, QueueId),
+    ) -> impl Iterator<Item = (u32, QueueId, &QueuePopState)> {
+        self.queues.range(first..).map(|((group, queue), state)| (*group, *queue, state))
+    }
+
+    pub(crate) fn forget_topic(&mut self, topic: u32) {
+        self.forget_if(|_, queue| queue.topic == topic);
+    }
+
+    pub(crate) fn forget_group(&mut self, group: u32) {
+        self.attempts_max.remove(&group);
+        self.forget_if(|id, _| id == group);
+    }
+
+    pub(super) fn forget_if(&mut self, should_remove: impl Fn(u32, QueueId) -> bool) {
+        self.exhausted.retain(|(_, (group, queue))| !should_remove(*group, *queue));
+        let in_flight = &mut self.in_flight;
+        let unclaimed = &mut self.unclaimed;
+        self.queues.retain(|(group, queue), state| {
+            let gone = should_remove(*group, *queue);
+            *in_flight -= if gone { state.len() } else { 0 };
+            *unclaimed -= if gone { state.unclaimed } else { 0 };
+            !gone
+        });
+    }
+}
+
+fn update_exhausted_index(
+    index: &mut BTreeSet<(i64, (u32, QueueId))>,
+    key: (u32, QueueId),
+    from_ms: Option<i64>,
+    to_ms: Option<i64>,
+) {
+    if from_ms != to_ms {
+        from_ms.map(|ms| index.remove(&(ms, key)));
+        index.extend(to_ms.map(|ms| (ms, key)));
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,230 @@
+//! Operations on the pop state, and their encoding in the log.
+//!
+//! ```text
+//! u8 version, then
+//! 7 Time   i64 when the group used the queues that follow. The last one: when it was written
+//! 1 Queue  u32 group, u32 topic, u32 queue: what follows is about it
+//! 2 Begin  u64 next: the group begins here, or was set back; nothing is in flight
+//! 3 Next   u64 next: messages below it are in flight or done
+//! 4 Out    u64 first offset, u32 count, i64 until, u64 nonce, u16 attempt
+//! 5 Lane   u64 offset, i64 until, u64 nonce, u16 attempt, u64 lane: as Out, in a lane
+//! 6 Done   u64 first offset, u32 count
+//! ```
+
+use crate::peer::QueueId;
+use crate::reader::ByteReader;
+use crate::state::in_flight::InFlightMessage;
+
+const VERSION: u8 = 1;
+/// Maximum number of offsets in one run: more than any record has.
+const RUN_LENGTH_MAX: u32 = 1 << 20;
+
+/// One logged change of a group's pop state in a queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PopOp {
+    /// The group starts at `next`, with nothing in flight.
+    Begin { next: u64 },
+    /// Messages below `next` are done unless they are in flight.
+    Next { next: u64 },
+    /// The message is in flight, with this state.
+    Out { offset: u64, message: InFlightMessage },
+    /// The message is acknowledged or otherwise finished.
+    Done { offset: u64 },
+    /// The group used the queue at this time. A reader gets it before the queue's other ops. Only a copy of
+    /// older state writes it: otherwise it is the time of the record.
+    Used { at_ms: i64 },
+}
+
+/// Consecutive offsets with the same change, to which more may be added.
+#[derive(Debug, Clone, Copy)]
+struct OffsetRun {
+    first: u64,
+    count: u32,
+    /// `None`: the messages are done.
+    message: Option<InFlightMessage>,
+}
+
+/// Writes the payload of a `Pop` record.
+#[derive(Debug)]
+pub(crate) struct PopOpWriter {
+    bytes: Vec<u8>,
+    group: u32,
+    queue: Option<QueueId>,
+    run: Option<OffsetRun>,
+    now_ms: i64,
+    /// The last timestamp written to `bytes`.
+    time_ms: i64,
+}
+
+impl PopOpWriter {
+    pub(crate) fn new(group: u32, now_ms: i64) -> PopOpWriter {
+        let mut bytes = vec![VERSION, 7];
+        bytes.extend_from_slice(&now_ms.to_le_bytes());
+        PopOpWriter { bytes, group, queue: None, run: None, now_ms, time_ms: now_ms }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.queue.is_none()
+    }
+
+    /// Sets the group of the following changes.
+    pub(crate) fn set_group(&mut self, group: u32) {
+        self.flush_run();
+        if self.group != group {
+            (self.group, self.queue) = (group, None);
+        }
+    }
+
+    /// The length so far, without the last run.
+    pub(crate) fn len(&self) -> usize {
+        self.bytes.len()
+    }
+
+    pub(crate) fn add(&mut self, queue: QueueId, op: PopOp) {
+        if let PopOp::Used { at_ms } = op {
+            self.set_time(at_ms);
+        }
+        if self.queue != Some(queue) {
+            self.flush_run();
+            self.queue = Some(queue);
+            self.bytes.push(1);
+            self.put_u32(self.group);
+            self.put_u32(queue.topic);
+            self.put_u32(queue.queue);
+        }
+        match op {
+            PopOp::Begin { next } => self.put_tagged(2, next),
+            PopOp::Next { next } => self.put_tagged(3, next),
+            PopOp::Out { offset, message } if message.lane != 0 => {
+                self.flush_run();
+                self.bytes.push(5);
+                self.put_u64(offset);
+                self.put_in_flight(&message);
+                self.put_u64(message.lane);
+            }
+            PopOp::Out { offset, message } => self.extend_run(offset, Some(message)),
+            PopOp::Done { offset } => self.extend_run(offset, None),
+            PopOp::Used { .. } => {}
+        }
+    }
+
+    pub(crate) fn finish(mut self) -> Vec<u8> {
+        self.flush_run();
+        self.set_time(self.now_ms);
+        self.bytes
+    }
+
+    fn set_time(&mut self, at_ms: i64) {
+        if self.time_ms != at_ms {
+            self.put_tagged(7, at_ms as u64);
+            self.time_ms = at_ms;
+            self.queue = None;
+        }
+    }
+
+    fn extend_run(&mut self, offset: u64, message: Option<InFlightMessage>) {
+        if let Some(run) = &mut self.run
+            && run.message == message
+            && run.first + u64::from(run.count) == offset
+            && run.count < RUN_LENGTH_MAX
+        {
+            run.count += 1;
+            return;
+        }
+        self.flush_run();
+        self.run = Some(OffsetRun { first: offset, count: 1, message });
+    }
+
+    fn flush_run(&mut self) {
+        let Some(OffsetRun { first, count, message }) = self.run.take() else { return };
+        self.bytes.push(if message.is_some() { 4 } else { 6 });
+        self.put_u64(first);
+        self.put_u32(count);
+        if let Some(message) = message {
+            self.put_in_flight(&message);
+        }
+    }
+
+    fn put_tagged(&mut self, tag: u8, value: u64) {
+        self.flush_run();
+        self.bytes.push(tag);
+        self.put_u64(value);
+    }
+
+    fn put_in_flight(&mut self, message: &InFlightMessage) {
+        self.bytes.extend_from_slice(&message.until_ms.to_le_bytes());
+        self.put_u64(message.nonce);
+        self.bytes.extend_from_slice(&message.attempt.to_le_bytes());
+    }
+
+    fn put_u32(&mut self, value: u32) {
+        self.bytes.extend_from_slice(&value.to_le_bytes());
+    }
+
+    fn put_u64(&mut self, value: u64) {
+        self.bytes.extend_from_slice(&value.to_le_bytes());
+    }
+}
+
+/// Reads what an [`PopOpWriter`] wrote, and calls `visit` for each change. Returns the time at which
+/// it was written, or `None` if it does not parse.
+pub(crate) fn read_pop_ops(
+    payload: &[u8],
+    mut visit: impl FnMut(u32, QueueId, PopOp),
+) -> Option<i64> {
+    let mut reader = ByteReader(payload);
+    if reader.u8()? != VERSION {
+        return None;
+    }
+    let mut current_queue = None;
+    let mut written_ms = i64::MIN;
+    while !reader.0.is_empty() {
+        let tag = reader.u8()?;
+        if tag == 1 {
+            let group = reader.u32()?;
+            let queue = QueueId { topic: reader.u32()?, queue: reader.u32()? };
+            current_queue = Some((group, queue));
+            visit(group, queue, PopOp::Used { at_ms: written_ms });
+            continue;
+        }
+        if tag == 7 {
+            written_ms = reader.u64()? as i64;
+            continue;
+        }
+        let (group, queue) = current_queue?;
+        match tag {
+            2 => visit(group, queue, PopOp::Begin { next: reader.u64()? }),
+            3 => visit(group, queue, PopOp::Next { next: reader.u64()? }),
+            4 | 6 => {
+                let first = reader.u64()?;
+                let count = reader.u32()?;
+                let message = if tag == 4 { Some(read_in_flight(&mut reader)?) } else { None };
+                if count > RUN_LENGTH_MAX || first > u64::MAX - u64::from(RUN_LENGTH_MAX) {
+                    return None;
+                }
+                for offset in first..first + u64::from(count) {
+                    let op = match message {
+                        Some(message) => PopOp::Out { offset, message },
+                        None => PopOp::Done { offset },
+                    };
+                    visit(group, queue, op);
+                }
+            }
+            5 => {
+                let offset = reader.u64()?;
+                let message = read_in_flight(&mut reader)?;
+                let message = InFlightMessage { lane: reader.u64()?, ..message };
+                visit(group, queue, PopOp::Out { offset, message });
+            }
+            _ => return None,
+        }
+    }
+    Some(written_ms)
+}
+
+fn read_in_flight(reader: &mut ByteReader<'_>) -> Option<InFlightMessage> {
+    let until_ms = reader.u64()? as i64;
+    let nonce = reader.u64()?;
+    let attempt = u16::from_le_bytes(reader.take(2)?.try_into().ok()?);
+    Some(InFlightMessage { until_ms, nonce, lane: 0, attempt })
+}

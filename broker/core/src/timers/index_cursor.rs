@@ -1,0 +1,282 @@
+//! Reads the pending timers of one sealed segment from its index, in the order in which they are
+//! due.
+//!
+//! Invariants:
+//! - at most two pages are in memory, and one is being read;
+//! - timers that are not known yet come after `floor`, so nothing is delivered ahead of a page that
+//!   is still missing.
+
+use crate::index::{
+    IndexLayout, IndexSection, PLACE_BYTES, TimeSearchStep, TimerRow, TimerSearch, check_page,
+    decode_row,
+};
+use crate::state::timer_key::TimerKey;
+
+/// The next page is read when this many rows of the current one are left.
+const PREFETCH_ROWS: u32 = 64;
+
+/// Reads the pending timers of one sealed segment from its index, in delivery order.
+#[derive(Debug)]
+pub(crate) struct TimerIndexCursor {
+    base: u64,
+    pages: IndexLayout,
+    state: TimerCursorState,
+    page: Option<TimerIndexPage>,
+    prefetched: Option<TimerIndexPage>,
+    requested_page: Option<u32>,
+    /// All remaining timers come after this key.
+    floor: TimerKey,
+}
+
+#[derive(Debug)]
+enum TimerCursorState {
+    /// Searching for the first pending row.
+    Seeking(TimerSearch),
+    /// The next timer is in this row.
+    At(u32),
+    /// The index is being rebuilt.
+    Invalidated,
+}
+
+#[derive(Debug)]
+struct TimerIndexPage {
+    number: u32,
+    payload: Box<[u8]>,
+}
+
+/// The next pending timer of one segment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NextSegmentTimer {
+    /// The timer's key and the length of its record.
+    Known(TimerKey, u32),
+    /// Not known yet, but it comes after this key.
+    After(TimerKey),
+    /// Nothing is left.
+    End,
+}
+
+impl TimerIndexCursor {
+    /// A cursor over the timers after a key in a segment's index.
+    pub(crate) fn new(base: u64, pages: IndexLayout, after: TimerKey) -> TimerIndexCursor {
+        let state = TimerCursorState::Seeking(TimerSearch::new(
+            base,
+            &pages,
+            (after.due_ms, after.position),
+        ));
+        TimerIndexCursor {
+            base,
+            pages,
+            state,
+            page: None,
+            prefetched: None,
+            requested_page: None,
+            floor: after,
+        }
+    }
+
+    /// Another reader of the same index, for the timers after a key.
+    pub(super) fn fork(&self, after: TimerKey) -> TimerIndexCursor {
+        let mut view = TimerIndexCursor::new(self.base, self.pages, after);
+        if matches!(self.state, TimerCursorState::Invalidated) {
+            view.state = TimerCursorState::Invalidated;
+        }
+        view
+    }
+
+    /// Stops reading the index, which is no longer valid.
+    pub(super) fn invalidate(&mut self) {
+        self.state = TimerCursorState::Invalidated;
+        (self.page, self.prefetched, self.requested_page) = (None, None, None);
+    }
+
+    pub(crate) fn is_invalidated(&self) -> bool {
+        matches!(self.state, TimerCursorState::Invalidated)
+    }
+
+    /// How many rows are left; all of them while that is not known.
+    pub(crate) fn remaining(&self) -> u32 {
+        match self.state {
+            TimerCursorState::At(row) => self.pages.timer_rows - row,
+            TimerCursorState::Seeking(_) | TimerCursorState::Invalidated => self.pages.timer_rows,
+        }
+    }
+
+    pub(crate) fn peek(&self) -> NextSegmentTimer {
+        let TimerCursorState::At(number) = self.state else {
+            return NextSegmentTimer::After(self.floor);
+        };
+        if number >= self.pages.timer_rows {
+            return NextSegmentTimer::End;
+        }
+        let spot = self.pages.locate_timer_row(number);
+        let page = self.page.as_ref().filter(|page| page.number == spot.page);
+        match page.and_then(|page| decode_row::<TimerRow>(&page.payload, spot.row)) {
+            Some(row) => NextSegmentTimer::Known(self.key(&row), row.bytes),
+            None => NextSegmentTimer::After(self.floor),
+        }
+    }
+
+    fn key(&self, row: &TimerRow) -> TimerKey {
+        let position = self.base + u64::from(row.place) * PLACE_BYTES;
+        TimerKey { due_ms: row.due_ms, position }
+    }
+
+    /// Advances past the next timer, which must be known.
+    pub(crate) fn advance(&mut self, key: TimerKey) {
+        let TimerCursorState::At(number) = &mut self.state else { return };
+        *number += 1;
+        self.floor = self.floor.max(key);
+        let page = self.pages.locate_timer_row(*number).page;
+        if self.page.as_ref().is_some_and(|cached| cached.number != page) {
+            self.page = self.prefetched.take();
+        }
+    }
+
+    /// The page to be read now. It is not returned again until it has arrived.
+    pub(crate) fn request_page(&mut self) -> Option<u32> {
+        if self.requested_page.is_some() {
+            return None;
+        }
+        self.requested_page = self.needed_page();
+        self.requested_page
+    }
+
+    fn needed_page(&mut self) -> Option<u32> {
+        if let TimerCursorState::Seeking(search) = &mut self.state {
+            let cached = self.page.as_ref();
+            let found = search.step(|number| {
+                cached.filter(|page| page.number == number).map(|page| &page.payload[..])
+            });
+            match found {
+                TimeSearchStep::NeedsPage(page) | TimeSearchStep::Corrupt(page) => {
+                    return Some(page);
+                }
+                TimeSearchStep::Done(row) => self.state = TimerCursorState::At(row),
+            }
+        }
+        let TimerCursorState::At(number) = self.state else { return None };
+        if number >= self.pages.timer_rows {
+            self.page = None;
+            return None;
+        }
+        let spot = self.pages.locate_timer_row(number);
+        if self.page.as_ref().is_none_or(|page| page.number != spot.page) {
+            return Some(spot.page);
+        }
+        let per_page = IndexSection::Timers.rows_per_page();
+        let is_near = spot.row as u32 + PREFETCH_ROWS >= per_page;
+        let next = spot.page + 1;
+        let last = self.pages.locate_timer_row(self.pages.timer_rows - 1).page;
+        (is_near && next <= last && self.prefetched.is_none()).then_some(next)
+    }
+
+    /// Discards the stale result of a page read, so that the page is requested again.
+    pub(crate) fn discard_stale_page(&mut self, number: u32) {
+        self.requested_page.take_if(|requested| *requested == number);
+    }
+
+    /// Handles the result of a page read. Returns `false` if the page is unreadable or corrupt.
+    pub(crate) fn accept_page(&mut self, number: u32, bytes: Option<&[u8]>) -> bool {
+        if self.requested_page != Some(number) {
+            return true;
+        }
+        self.requested_page = None;
+        let payload = bytes.and_then(|bytes| check_page(self.base, number, bytes));
+        let Some(payload) = payload else {
+            self.invalidate();
+            return false;
+        };
+        let page = TimerIndexPage { number, payload: payload[..].into() };
+        // The previous page may still be held only because the search ended at its last row. Then
+        // this one replaces it.
+        let is_ahead = self
+            .page
+            .as_ref()
+            .is_some_and(|cached| self.is_on_page(cached) && cached.number < number);
+        if is_ahead {
+            self.prefetched = Some(page);
+        } else {
+            self.page = Some(page);
+        }
+        true
+    }
+
+    /// Whether the next timer lies on this page.
+    fn is_on_page(&self, page: &TimerIndexPage) -> bool {
+        let TimerCursorState::At(row) = self.state else { return false };
+        row < self.pages.timer_rows && self.pages.locate_timer_row(row).page == page.number
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::index::IndexHeader;
+    use crate::index::LogOrderRow;
+    use crate::index::NO_QUEUE;
+    use crate::index::PAGE_BYTES;
+    use crate::index::SegmentIndexRows;
+
+    const BASE: u64 = 1 << 20;
+
+    /// The index of a segment with this many timers, all due at the same time, and their keys.
+    fn build_index(timers: u32) -> (Vec<u8>, IndexLayout, Vec<TimerKey>) {
+        let row = |n: u32| TimerRow { due_ms: 5_000, place: 100 + n * 16, bytes: 128 };
+        let records = (0..timers).map(row);
+        let records = records.map(|TimerRow { place, bytes, .. }| LogOrderRow {
+            place,
+            bytes,
+            queue: NO_QUEUE,
+        });
+        let rows = SegmentIndexRows {
+            base: BASE,
+            bytes: 1 << 20,
+            end: BASE + (1 << 20),
+            order: records.collect(),
+            timers: (0..timers).map(row).collect(),
+            timers_ms: 1,
+            ..SegmentIndexRows::default()
+        };
+        let key =
+            |n| TimerKey { due_ms: 5_000, position: BASE + u64::from(row(n).place) * PLACE_BYTES };
+        let file = rows.encode();
+        let pages = IndexHeader::from_file(&file).unwrap().layout();
+        (file, pages, (0..timers).map(key).collect())
+    }
+
+    #[test]
+    fn a_cursor_starts_at_any_row_and_reads_each_page_once() {
+        let per_page = IndexSection::Timers.rows_per_page();
+        for timers in [1, per_page, per_page + 1, 2 * per_page, 5 * per_page + 7] {
+            let (file, pages, keys) = build_index(timers);
+            let last = timers as usize - 1;
+            let ends = (0..=last).step_by(per_page as usize).flat_map(|n| [n, n + 1, n + 2]);
+            let before = ends.chain([last + 1]).filter(|n| *n <= last + 1);
+            for finished in before.chain((0..last).step_by(61)) {
+                let after = finished.checked_sub(1).map_or(TimerKey::MIN, |row| keys[row]);
+                let mut cursor = TimerIndexCursor::new(BASE, pages, after);
+                let mut remaining = Vec::new();
+                let mut reads = 0;
+                loop {
+                    while let Some(page) = cursor.request_page() {
+                        reads += 1;
+                        assert!(reads < 20, "{finished} of {timers} are over: page {page} again");
+                        let begin = page as usize * PAGE_BYTES;
+                        assert!(cursor.accept_page(page, file.get(begin..begin + PAGE_BYTES)));
+                    }
+                    match cursor.peek() {
+                        NextSegmentTimer::Known(key, _) => {
+                            remaining.push(key);
+                            cursor.advance(key);
+                        }
+                        NextSegmentTimer::End => break,
+                        NextSegmentTimer::After(_) => {
+                            panic!("{finished} of {timers} are over: nothing is asked for")
+                        }
+                    }
+                }
+                assert!(remaining == keys[finished..], "{finished} of {timers} are over");
+            }
+        }
+    }
+}

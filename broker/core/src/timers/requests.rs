@@ -1,0 +1,425 @@
+//! Requests that recall or list pending timers. Each reads record headers, a list also index pages,
+//! and resumes when the reads complete.
+//!
+//! Invariant: at most [`crate::ShardConfig::lookups`] of them run at once, and each examines a
+//! bounded number of records.
+
+use super::batch::TimerReadState;
+use crate::context::ShardContext;
+use crate::context::checks::unknown_topic;
+use crate::interface::{ConnectionId, Memory, Outbox};
+use crate::peer::QueueId;
+use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
+use crate::state::timer_key::TimerKey;
+use crate::timers::TimerScheduler;
+use crate::timers::batch::TimerBatch;
+use crate::timers::read::{RecordAvailability, TimerReadPurpose, staged_record};
+use crate::timers::recall::{RecallSearch, RecallTarget};
+use crate::timers::sources::{NextTimer, TimerLocation, TimerSources};
+use ringmq_access::{AclResource, Caller};
+use ringmq_schema::error::Status;
+use ringmq_schema::limits::{BATCH_BYTES_MAX, LIST_TIMERS_MAX};
+use ringmq_schema::moves::ExportTimers;
+use ringmq_schema::record::{HEADER_BYTES, RecordHeader};
+use ringmq_schema::timer::{ListTimers, ListTimersAnswer, ListTimersAnswerArgs, PendingTimer};
+use ringmq_schema::zerocopy::FromBytes;
+
+/// A recall, list or export request in progress.
+#[derive(Debug)]
+pub(crate) struct TimerJob {
+    pub(crate) reply_to: ReplyTo,
+    pub(crate) batch: TimerBatch,
+    pub(crate) kind: TimerJobKind,
+}
+
+#[derive(Debug)]
+pub(crate) enum TimerJobKind {
+    Recall(RecallTarget),
+    /// Looks for the message that is to be recalled.
+    Search(Box<RecallSearch>),
+    List(Box<TimerListing>),
+}
+
+/// A scan of pending timers for `ListTimers` or `ExportTimers`.
+#[derive(Debug)]
+pub(crate) struct TimerListing {
+    view: TimerSources,
+    topic: u32,
+    /// If set, only topics that this user may see are listed.
+    caller: Option<Caller>,
+    max_results: usize,
+    found: Vec<PendingTimer>,
+    /// Number of timers pulled from `view`.
+    pulled: usize,
+    last_pulled: Option<TimerKey>,
+    last_examined: TimerKey,
+    unreadable: u32,
+    export: Option<TimerExport>,
+}
+
+/// A listing for a queue move: it collects the complete records of one queue, and omits none.
+#[derive(Debug)]
+struct TimerExport {
+    queue: u32,
+    records: Vec<u8>,
+    /// Bytes that may still be read.
+    bytes_left: usize,
+    /// A record could not be read, and may become readable later.
+    is_incomplete: bool,
+}
+
+impl TimerJob {
+    pub(crate) fn sources(&mut self) -> Option<&mut TimerSources> {
+        match &mut self.kind {
+            TimerJobKind::Recall(_) => None,
+            TimerJobKind::Search(search) => Some(&mut search.view),
+            TimerJobKind::List(list) => Some(&mut list.view),
+        }
+    }
+}
+
+/// The result of advancing a timer request.
+pub(crate) enum TimerJobProgress {
+    Pending,
+    Done,
+    Rejected(RequestError),
+}
+
+impl TimerScheduler {
+    pub(super) fn check_job_limit<M: Memory>(&self, cx: &ShardContext<M>) -> RequestResult {
+        let max = cx.config.lookups;
+        if self.jobs.len() < max {
+            return Ok(());
+        }
+        let text = format!("{max} requests about delayed messages are running, which is the limit");
+        Err(RequestError { retry_after_ms: 100, ..request_error(Status::Busy, text) })
+    }
+
+    pub(crate) fn list_timers<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
+        table: &[u8],
+        out: &mut Outbox<M::Block>,
+    ) -> RequestResult {
+        let request = parse_table::<ListTimers<'_>>(table)?;
+        if request.topic() != 0 && cx.state.registry.topic(request.topic()).is_none() {
+            return Err(unknown_topic(request.topic()));
+        }
+        let after = TimerKey { due_ms: request.after_due_ms(), position: request.after_position() };
+        self.begin_list(cx, reply_to, (request.topic(), after, request.max() as usize), None, out)
+    }
+
+    pub(crate) fn export_timers<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
+        table: &[u8],
+        out: &mut Outbox<M::Block>,
+    ) -> RequestResult {
+        let request = parse_table::<ExportTimers<'_>>(table)?;
+        if self.is_relocating() || self.relocated_end > cx.log.watermark() {
+            return Err(request_error(Status::NotReady, "delayed messages are being rewritten"));
+        }
+        let after = TimerKey { due_ms: request.after_due_ms(), position: request.after_position() };
+        let bytes_left = (request.max_bytes() as usize).min(BATCH_BYTES_MAX);
+        let export = TimerExport {
+            queue: request.number(),
+            records: Vec::new(),
+            bytes_left,
+            is_incomplete: false,
+        };
+        self.begin_list(cx, reply_to, (request.topic(), after, LIST_TIMERS_MAX), Some(export), out)
+    }
+
+    fn begin_list<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        reply_to: ReplyTo,
+        (topic, after, requested): (u32, TimerKey, usize),
+        export: Option<TimerExport>,
+        out: &mut Outbox<M::Block>,
+    ) -> RequestResult {
+        self.check_job_limit(cx)?;
+        let relocating = self.relocation.iter().flat_map(|relocating| relocating.batch.timers());
+        let extra =
+            self.staged.timers().chain(relocating).chain(cx.state.timer_marks.stragglers(None));
+        // Read extra rows, because up to `recalled_count()` of them may have been recalled.
+        let max = LIST_TIMERS_MAX + cx.state.timer_marks.recalled_count();
+        let view = self.sources.view(
+            after,
+            max,
+            |base| cx.state.timer_marks.finished_through(base),
+            extra,
+        );
+        let list = TimerListing {
+            view,
+            topic,
+            export,
+            caller: cx.caller.clone().filter(|_| !cx.may_list(AclResource::AllTopics)),
+            max_results: requested.clamp(1, LIST_TIMERS_MAX),
+            found: Vec::new(),
+            pulled: 0,
+            last_pulled: None,
+            last_examined: after,
+            unreadable: 0,
+        };
+        let kind = TimerJobKind::List(Box::new(list));
+        self.begin_job(cx, TimerJob { reply_to, batch: TimerBatch::default(), kind }, out);
+        Ok(())
+    }
+
+    pub(super) fn begin_job<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        job: TimerJob,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let job_id = self.next_id();
+        self.jobs.insert(job_id, job);
+        self.run_job(cx, job_id, out);
+    }
+
+    /// Continues a request until it ends or has to wait.
+    pub(super) fn run_job<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        job_id: u64,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let Some(job) = self.jobs.get(&job_id) else { return };
+        let progress = match &job.kind {
+            TimerJobKind::Recall(wanted) => {
+                let wanted = *wanted;
+                self.run_recall(cx, job_id, &wanted, out)
+            }
+            TimerJobKind::Search(_) => self.run_search(cx, job_id, out),
+            TimerJobKind::List(_) => self.run_list(cx, job_id, out),
+        };
+        if matches!(progress, TimerJobProgress::Pending) {
+            return;
+        }
+        let Some(job) = self.jobs.remove(&job_id) else { return };
+        if let TimerJobProgress::Rejected(rejection) = progress {
+            cx.reject(job.reply_to, &rejection, out);
+        }
+    }
+
+    fn run_list<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        job_id: u64,
+        out: &mut Outbox<M::Block>,
+    ) -> TimerJobProgress {
+        loop {
+            self.read_pages(cx, TimerReadPurpose::Job(job_id), out);
+            if let Some(progress) = self.pull_for_list(cx, job_id) {
+                return progress;
+            }
+            self.read_records(cx, TimerReadPurpose::Job(job_id), out);
+            let is_full = self.examine_headers(cx, job_id);
+            let Some(job) = self.jobs.get(&job_id) else { return TimerJobProgress::Done };
+            let TimerJobKind::List(list) = &job.kind else { return TimerJobProgress::Done };
+            let is_at_limit = is_full || list.pulled >= LIST_TIMERS_MAX;
+            // The view has no more timers than fit in a response. The client requests the rest.
+            let is_exhausted = !is_at_limit && list.view.head().is_none();
+            if is_full || job.batch.len() == 0 && (is_exhausted || is_at_limit) {
+                self.send_list_response(cx, job_id, !(is_exhausted && job.batch.len() == 0), out);
+                return TimerJobProgress::Done;
+            }
+            if job.batch.len() > 0 || !list.view.needs_read() {
+                return TimerJobProgress::Pending;
+            }
+        }
+    }
+
+    /// Pulls more timers into a listing's batch. `Some`: the listing cannot continue.
+    fn pull_for_list<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        job_id: u64,
+    ) -> Option<TimerJobProgress> {
+        let Some(job) = self.jobs.get_mut(&job_id) else { return Some(TimerJobProgress::Done) };
+        let TimerJobKind::List(list) = &mut job.kind else { return Some(TimerJobProgress::Done) };
+        while list.pulled < LIST_TIMERS_MAX
+            && let Some(NextTimer::Known(_)) = list.view.head()
+            && let Some(timer) = list.view.pull()
+        {
+            if let Some(export) = &mut list.export {
+                if list.pulled > 0 && timer.bytes as usize > export.bytes_left {
+                    list.pulled = LIST_TIMERS_MAX;
+                    break;
+                }
+                export.bytes_left = export.bytes_left.saturating_sub(timer.bytes as usize);
+                // Skipped timers count too, or the end of the view would be mistaken for the end of
+                // all timers.
+                list.pulled += 1;
+            }
+            let is_duplicate = list.last_pulled.replace(timer.key) == Some(timer.key);
+            let segment = cx.log.segment_of(timer.key.position);
+            let Some(segment) = segment.filter(|_| !is_duplicate) else { continue };
+            let is_readable = timer.key.position < cx.log.open_position();
+            if is_readable && cx.state.timer_marks.is_pending(segment.base, timer.key) {
+                list.pulled += usize::from(list.export.is_none());
+                let bytes = if list.export.is_some() { timer.bytes } else { HEADER_BYTES as u32 };
+                job.batch.add(TimerLocation { bytes, ..timer });
+            }
+        }
+        list.view.awaits_index_rebuild().then(|| {
+            let text = "the index of a segment is corrupt and is being rebuilt";
+            TimerJobProgress::Rejected(RequestError {
+                retry_after_ms: 1000,
+                ..request_error(Status::ReadFailed, text)
+            })
+        })
+    }
+
+    /// Examines the headers that were read. Returns whether the list is full.
+    fn examine_headers<M: Memory>(&mut self, cx: &mut ShardContext<M>, job_id: u64) -> bool {
+        loop {
+            let Some(job) = self.jobs.get(&job_id) else { return true };
+            let Some((key, staged)) = job.batch.first() else { return false };
+            let is_finished = !cx.state.timer_marks.is_pending(staged.base, key);
+            let is_corrupt = staged.is_corrupt();
+            let has_failed = matches!(staged.state, TimerReadState::Failed);
+            let record = match staged_record(cx, key, staged) {
+                RecordAvailability::Pending => return false,
+                RecordAvailability::Ready(record) => Some(record),
+                RecordAvailability::Lost => None,
+            };
+            let Some(job) = self.jobs.get_mut(&job_id) else { return true };
+            let TimerJobKind::List(list) = &mut job.kind else { return true };
+            if list.found.len() >= list.max_results {
+                return true;
+            }
+            let header = record.as_ref().and_then(|record| {
+                RecordHeader::ref_from_prefix(record.as_slice()).ok().map(|(header, _)| header)
+            });
+            match header {
+                None if is_finished => {}
+                None => {
+                    list.unreadable += 1;
+                    if let Some(export) = &mut list.export {
+                        export.is_incomplete |=
+                            has_failed || is_corrupt && cx.awaits_repair(key.position);
+                    }
+                }
+                Some(header) if list.topic != 0 && header.topic.get() != list.topic => {}
+                Some(header) if !cx.may_list_topic(list.caller.as_ref(), header.topic.get()) => {}
+                Some(header) if is_handed_over(cx, header) => {}
+                Some(header) => match (&mut list.export, &record) {
+                    (None, _) => list.found.push(to_pending_timer(key, header)),
+                    (Some(export), Some(record))
+                        if export.queue == header.queue.get() && !is_finished =>
+                    {
+                        export.records.extend_from_slice(record.as_slice())
+                    }
+                    (Some(_), _) => {}
+                },
+            }
+            list.last_examined = key;
+            job.batch.pop_first();
+        }
+    }
+
+    fn send_list_response<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        job_id: u64,
+        more: bool,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let Some(job) = self.jobs.remove(&job_id) else { return };
+        let TimerJobKind::List(mut list) = job.kind else { return };
+        if let Some(export) = &list.export {
+            if export.is_incomplete {
+                return cx.reject(
+                    job.reply_to,
+                    &request_error(Status::ReadFailed, "a delayed message cannot be read"),
+                    out,
+                );
+            }
+            list.last_examined = list.last_pulled.unwrap_or(list.last_examined);
+        }
+        let mut names = Vec::new();
+        for timer in &mut list.found {
+            let (broker, id) = cx
+                .state
+                .registry
+                .queue_name(QueueId { topic: timer.topic(), queue: timer.queue() });
+            timer.set_queue(id);
+            names.push(broker);
+        }
+        let local_broker = cx.config.broker.clone();
+        let records = list.export.as_ref().map_or(&[][..], |export| &export.records);
+        let pending = match &list.caller {
+            None => cx.state.delayed.total(),
+            Some(reader) => {
+                let all = cx.state.delayed.iter_from(QueueId { topic: 0, queue: 0 });
+                all.filter(|(queue, _)| cx.may_list_topic(Some(reader), queue.topic))
+                    .map(|(_, count)| count)
+                    .sum()
+            }
+        };
+        cx.respond_with_records(job.reply_to, records, out, |fbb| {
+            let timers = Some(fbb.create_vector(&list.found));
+            let brokers = names.iter().any(Option::is_some).then(|| {
+                let all: Vec<_> = names
+                    .iter()
+                    .map(|it| fbb.create_string(it.as_deref().unwrap_or(&local_broker)))
+                    .collect();
+                fbb.create_vector(&all)
+            });
+            let args = ListTimersAnswerArgs {
+                timers,
+                brokers,
+                more,
+                next_due_ms: list.last_examined.due_ms,
+                next_position: list.last_examined.position,
+                unreadable: list.unreadable,
+                pending,
+            };
+            ListTimersAnswer::create(fbb, &args)
+        });
+    }
+
+    /// Drops the requests of a connection that was closed.
+    pub(crate) fn close_connection(&mut self, connection: ConnectionId) {
+        self.jobs.retain(|_, job| job.reply_to.connection != connection);
+    }
+
+    /// Rejects all pending requests when the shard stops.
+    pub(crate) fn reject_all<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let mut remaining: Vec<_> = self.jobs.drain().collect();
+        remaining.sort_unstable_by_key(|(job_id, _)| *job_id);
+        for (_, job) in remaining {
+            let text = format!("shard {} is stopping", cx.config.shard);
+            let rejection =
+                RequestError { retry_after_ms: 100, ..request_error(Status::NotReady, text) };
+            cx.reject(job.reply_to, &rejection, out);
+        }
+    }
+}
+
+fn is_handed_over<M: Memory>(cx: &ShardContext<M>, timer: &RecordHeader) -> bool {
+    cx.state.registry.topic(timer.topic.get()).is_some() && !cx.state.registry.should_deliver(timer)
+}
+
+fn to_pending_timer(key: TimerKey, header: &RecordHeader) -> PendingTimer {
+    let id = u128::from_be_bytes(header.message_id);
+    PendingTimer::new(
+        key.due_ms,
+        key.position,
+        (id >> 64) as u64,
+        id as u64,
+        header.store_ms.get(),
+        header.topic.get(),
+        header.queue.get(),
+        header.prefix.length.get(),
+        0,
+    )
+}

@@ -1,0 +1,290 @@
+//! Compacted topics, which keep the newest message of each key: a reader from the first offset gets
+//! every key.
+#![allow(clippy::unwrap_used)]
+
+use crate::harness::{MemoryFiles, TestShard, XorShiftRng};
+use ringmq_core::{Input, ShardConfig};
+use ringmq_schema::admin::{
+    AlterTopic, AlterTopicArgs, CreateTopic, CreateTopicArgs, Topic, TopicAnswer, TopicArgs,
+};
+use ringmq_schema::build::{MessageSpec, RecordBuilder};
+use ringmq_schema::compacted::write_permission;
+use ringmq_schema::connection::Refusal;
+use ringmq_schema::consume::{FetchAnswer, FetchQueue};
+use ringmq_schema::error::Status;
+use ringmq_schema::frame::read_table;
+use ringmq_schema::opcode::Opcode;
+use ringmq_schema::produce::Flush;
+use ringmq_schema::record::{FLAG_REAPPENDED, records};
+use std::collections::BTreeMap;
+
+fn config() -> ShardConfig {
+    ShardConfig {
+        segment_bytes: 64 << 10,
+        unit_bytes: 16 << 10,
+        small_unit_bytes: 8 << 10,
+        tail_cache_bytes: 16 << 10,
+        snapshot_bytes: 64 << 10,
+        snapshot_interval_ms: 0,
+        clock_hold_ms: 0,
+        retention_ms: 60_000,
+        ..ShardConfig::new(0, 1, 77)
+    }
+}
+
+/// Settings of a compacted topic.
+fn settings(queues: u32) -> TopicArgs<'static> {
+    TopicArgs {
+        read_queues: queues,
+        write_queues: queues,
+        permission: write_permission(6, true),
+        latest_per_key: true,
+        ..TopicArgs::default()
+    }
+}
+
+fn create(shard: &mut TestShard, name: &str, settings: &TopicArgs<'_>) -> Result<u32, String> {
+    let response = shard.call(Opcode::CreateTopic, &[], |fbb| {
+        let name = Some(fbb.create_string(name));
+        let topic = Some(Topic::create(fbb, &TopicArgs { name, ..*settings }));
+        CreateTopic::create(fbb, &CreateTopicArgs { topic })
+    });
+    if response.status != Status::Ok {
+        return Err(error_message(&response.table));
+    }
+    let response = read_table::<TopicAnswer<'_>>(&response.table).unwrap();
+    assert_eq!(response.topic().unwrap().latest_per_key(), settings.latest_per_key);
+    Ok(response.topic().unwrap().id())
+}
+
+fn alter(shard: &mut TestShard, name: &str, settings: &TopicArgs<'_>) -> Result<bool, String> {
+    let response = shard.call(Opcode::AlterTopic, &[], |fbb| {
+        let name = Some(fbb.create_string(name));
+        let topic = Some(Topic::create(fbb, &TopicArgs { name, ..*settings }));
+        AlterTopic::create(fbb, &AlterTopicArgs { topic })
+    });
+    if response.status != Status::Ok {
+        return Err(error_message(&response.table));
+    }
+    let response = read_table::<TopicAnswer<'_>>(&response.table).unwrap();
+    Ok(response.topic().unwrap().latest_per_key())
+}
+
+fn error_message(table: &[u8]) -> String {
+    read_table::<Refusal<'_>>(table).unwrap().message().unwrap().to_owned()
+}
+
+fn put(
+    shard: &mut TestShard,
+    topic: u32,
+    keys: &[&str],
+    body: &[u8],
+) -> Result<(), (Status, String)> {
+    let mut builder = RecordBuilder::new();
+    let mut run = Vec::new();
+    let spec = MessageSpec { body, keys, ..MessageSpec::default() };
+    builder.append(&mut run, topic, 0, &spec).unwrap();
+    let sent = shard.produce(topic, 0, &run, 1, Flush::Sync);
+    shard.handle(Input::TurnEnd);
+    let response = shard.take_response(sent).expect("answered");
+    if response.status == Status::Ok {
+        Ok(())
+    } else {
+        Err((response.status, error_message(&response.table)))
+    }
+}
+
+/// Every message from the first offset on: key, body, and whether it was appended again.
+fn read_all(shard: &mut TestShard, topic: u32) -> Vec<(String, Vec<u8>, bool)> {
+    let mut next = 0;
+    let mut all = Vec::new();
+    loop {
+        let sent = shard.fetch(&[FetchQueue::new(topic, 0, next, 0, 0, 0)], 0);
+        shard.handle(Input::TurnEnd);
+        let response = shard.take_response(sent).expect("answered at once");
+        let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
+        // A response omits queues that have nothing new.
+        let Some(queue) = table.queues().and_then(|queues| queues.iter().next()) else {
+            return all;
+        };
+        if Status::from_code(queue.status()) == Status::OffsetOutOfRange {
+            next = queue.min_offset();
+            continue;
+        }
+        for found in records(&response.run) {
+            let found = found.unwrap();
+            let message = found.message().unwrap();
+            let body = message.body().map_or(Vec::new(), |body| body.bytes().to_vec());
+            let is_copy = found.header.flags.get() & FLAG_REAPPENDED != 0;
+            all.push((message.keys().unwrap().get(0).to_owned(), body, is_copy));
+        }
+        if queue.next_offset() >= queue.high_watermark() {
+            return all;
+        }
+        next = queue.next_offset();
+    }
+}
+
+/// The newest message of each key that was not deleted.
+fn latest_values(shard: &mut TestShard, topic: u32) -> BTreeMap<String, Vec<u8>> {
+    let mut table = BTreeMap::new();
+    for (key, body, _) in read_all(shard, topic) {
+        if body.is_empty() {
+            table.remove(&key)
+        } else {
+            table.insert(key, body)
+        };
+    }
+    table
+}
+
+fn pass_time(shard: &mut TestShard, ms: u64) {
+    for _ in 0..ms.div_ceil(1_000) {
+        shard.advance(1_000);
+    }
+}
+
+/// Fills segments with messages that expire.
+fn fill(shard: &mut TestShard, other: u32, count: u32) {
+    for _ in 0..count {
+        put(shard, other, &[], &[1; 2_000]).unwrap();
+    }
+}
+
+#[test]
+fn keys_outlive_their_segments() {
+    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let topic = create(&mut shard, "sessions", &settings(1)).unwrap();
+    let other = shard.create_topic("orders", 1);
+    for key in 0..300 {
+        put(&mut shard, topic, &[&*format!("old-{key}"), "second"], &[9; 100]).unwrap();
+    }
+    put(&mut shard, topic, &["gone"], b"x").unwrap();
+    put(&mut shard, topic, &["gone"], b"").unwrap();
+    let first = *shard.files.0.borrow().keys().next().unwrap();
+    for round in 0..12u8 {
+        fill(&mut shard, other, 40);
+        put(&mut shard, topic, &["new"], &[round + 1]).unwrap();
+        pass_time(&mut shard, 30_000);
+        if round == 6 {
+            shard = shard.reopen();
+        }
+    }
+    let oldest = *shard.files.0.borrow().keys().next().unwrap();
+    assert!(oldest > first + (128 << 10), "segments went: {oldest}");
+    let all = read_all(&mut shard, topic);
+    assert!(all.iter().any(|(.., is_copy)| *is_copy) && all.len() < 1_000, "{}", all.len());
+    let found = latest_values(&mut shard, topic);
+    assert_eq!(found.len(), 301);
+    assert_eq!(found["new"], [12]);
+    assert_eq!(shard.core.metrics().compacted_lost, 0);
+}
+
+/// Whatever happens in between, including restarts, readers end with the last value that was
+/// written for each key.
+#[test]
+fn readers_get_the_last_written_value_of_each_key() {
+    for seed in 1..=12 {
+        let mut random = XorShiftRng(seed);
+        let config = ShardConfig {
+            deleted_keys_ms: [0, 20_000, 86_400_000][random.below(3) as usize],
+            ..config()
+        };
+        let mut shard = TestShard::open(config, MemoryFiles::default());
+        let keep = TopicArgs { retention_ms: 5_000, ..settings(1) };
+        let topic = create(&mut shard, "sessions", &keep).unwrap();
+        let other = shard.create_topic("orders", 1);
+        let mut written = BTreeMap::new();
+        for number in 0..1_500u32 {
+            match random.below(40) {
+                0 => fill(&mut shard, other, 10),
+                1 => pass_time(&mut shard, 1_000 * random.below(20)),
+                2 if random.below(4) == 0 => shard = shard.reopen(),
+                3 => assert_eq!(latest_values(&mut shard, topic), written, "seed {seed}, {number}"),
+                _ => {
+                    let key = format!("key-{}", random.below(50));
+                    let length = if random.below(5) == 0 { 0 } else { 4 + random.below(900) };
+                    let mut body = vec![0; length as usize];
+                    body.iter_mut().zip(number.to_le_bytes()).for_each(|(to, byte)| *to = byte);
+                    put(&mut shard, topic, &[&key], &body).unwrap();
+                    if length == 0 {
+                        written.remove(&key)
+                    } else {
+                        written.insert(key, body)
+                    };
+                }
+            }
+        }
+        pass_time(&mut shard, 200_000);
+        assert_eq!(latest_values(&mut shard, topic), written, "seed {seed}");
+        assert_eq!(latest_values(&mut shard.reopen(), topic), written, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_tombstone_is_kept_for_a_time_and_then_expires() {
+    let config = ShardConfig { deleted_keys_ms: 600_000, ..config() };
+    let mut shard = TestShard::open(config, MemoryFiles::default());
+    let topic = create(&mut shard, "sessions", &settings(1)).unwrap();
+    let other = shard.create_topic("orders", 1);
+    put(&mut shard, topic, &["gone"], b"x").unwrap();
+    put(&mut shard, topic, &["gone"], b"").unwrap();
+    let round = |shard: &mut TestShard, ms| {
+        fill(shard, other, 40);
+        pass_time(shard, ms);
+        read_all(shard, topic)
+    };
+    for _ in 0..4 {
+        let found = round(&mut shard, 100_000);
+        assert_eq!(found.last().map(|(key, body, _)| (&**key, body.len())), Some(("gone", 0)));
+    }
+    assert!(shard.core.metrics().compacted_rewritten > 1, "it was appended again more than once");
+    for _ in 0..6 {
+        round(&mut shard, 100_000);
+    }
+    assert_eq!(read_all(&mut shard, topic), []);
+    assert_eq!(shard.core.metrics().compacted_keys, 0);
+}
+
+#[test]
+fn a_message_without_a_key_is_rejected() {
+    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let topic = create(&mut shard, "sessions", &settings(1)).unwrap();
+    for keys in [&[][..], &[""]] {
+        let (status, text) = put(&mut shard, topic, keys, b"x").unwrap_err();
+        assert_eq!(status, Status::BadRecord);
+        assert!(text.contains("sessions") && text.contains("has no key"), "{text}");
+    }
+}
+
+#[test]
+fn the_number_of_keys_is_limited() {
+    let mut shard =
+        TestShard::open(ShardConfig { latest_keys: 3, ..config() }, MemoryFiles::default());
+    let topic = create(&mut shard, "sessions", &settings(1)).unwrap();
+    for key in ["a", "b", "c", "a"] {
+        put(&mut shard, topic, &[key], b"x").unwrap();
+    }
+    let (status, text) = put(&mut shard, topic, &["d"], b"x").unwrap_err();
+    assert!(status == Status::TooMany && text.contains("max_latest_keys"), "{status}: {text}");
+    put(&mut shard, topic, &["b"], b"").unwrap();
+}
+
+#[test]
+fn only_a_new_topic_can_be_compacted() {
+    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let plain = TopicArgs { latest_per_key: false, permission: 6, ..settings(2) };
+    create(&mut shard, "orders", &plain).unwrap();
+    create(&mut shard, "sessions", &settings(2)).unwrap();
+    let text = create(&mut shard, "sessions", &plain).unwrap_err();
+    assert!(text.contains("latest per key on (not off)"), "{text}");
+    let text = alter(&mut shard, "orders", &settings(2)).unwrap_err();
+    assert!(text.contains("only be enabled when a topic is created"), "{text}");
+    // An alter from a client that does not know the setting.
+    assert_eq!(alter(&mut shard, "sessions", &TopicArgs { retention_ms: 5, ..plain }), Ok(true));
+    let text = alter(&mut shard, "sessions", &settings(3)).unwrap_err();
+    assert!(text.contains("number of queues cannot change"), "{text}");
+    // How brokers that do not know the setting see the request: they reject the topic.
+    let unknown = TopicArgs { latest_per_key: false, ..settings(2) };
+    assert!(create(&mut shard, "other", &unknown).unwrap_err().contains("unknown permission"));
+}

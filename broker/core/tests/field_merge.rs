@@ -1,0 +1,291 @@
+//! Topics, groups and users merge per field.
+
+use crate::definitions::sync_definitions;
+use crate::harness::{MemoryFiles, START, TestShard, XorShiftRng, config};
+use ringmq_access::scram::ScramKeys;
+use ringmq_access::{AclRule, ActionSet, ResourcePattern, User};
+use ringmq_core::{DataFormat, Input, ShardConfig};
+use ringmq_schema::access::{ChangeAccess, ChangeAccessArgs};
+use ringmq_schema::admin::*;
+use ringmq_schema::entries::ENTRIES_BYTES_MAX;
+use ringmq_schema::error::Status;
+use ringmq_schema::field_ids::{group, topic};
+use ringmq_schema::frame::read_table;
+use ringmq_schema::opcode::Opcode;
+
+const CREATE: Opcode = Opcode::CreateTopic;
+const ALTER: Opcode = Opcode::AlterTopic;
+const MONTH: u64 = 30 * 86_400_000;
+
+fn broker(log_id: u64, format_max: DataFormat) -> TestShard {
+    TestShard::open(ShardConfig { log_id, format_max, ..config() }, MemoryFiles::default())
+}
+
+fn change_stamp(step: u64) -> u64 {
+    (START.wall_ms as u64 + step) << 16
+}
+
+/// An older client's request for all brokers: a full topic definition that names no fields.
+fn full_update(step: u64, retention_ms: u64) -> TopicArgs<'static> {
+    let args = TopicArgs { read_queues: 2, write_queues: 2, ..TopicArgs::default() };
+    TopicArgs { shared: true, change: change_stamp(step), retention_ms, ..args }
+}
+
+fn retention_update(step: u64, retention_ms: u64) -> TopicArgs<'static> {
+    TopicArgs { named: Some(1 << topic::RETENTION), ..full_update(step, retention_ms) }
+}
+
+/// Creates or alters topic `t`.
+fn upsert_topic(shard: &mut TestShard, opcode: Opcode, args: &TopicArgs<'_>) -> Status {
+    let response = shard.call(opcode, &[], |fbb| {
+        let name = Some(fbb.create_string("t"));
+        let topic = Some(Topic::create(fbb, &TopicArgs { name, ..*args }));
+        CreateTopic::create(fbb, &CreateTopicArgs { topic })
+    });
+    response.status
+}
+
+/// Creates or alters group `g`.
+fn upsert_group(shard: &mut TestShard, opcode: Opcode, args: &GroupSettingsArgs<'_>) -> Status {
+    let response = shard.call(opcode, &[], |fbb| {
+        let name = Some(fbb.create_string("g"));
+        let settings = Some(GroupSettings::create(fbb, args));
+        CreateGroup::create(fbb, &CreateGroupArgs { name, settings })
+    });
+    response.status
+}
+
+fn definitions_page(shard: &mut TestShard, after: u64) -> Vec<u8> {
+    let args = QueryDefinitionsArgs { after };
+    shard.call(Opcode::QueryDefinitions, &[], |fbb| QueryDefinitions::create(fbb, &args)).table
+}
+
+fn latest_version(shard: &mut TestShard) -> u64 {
+    let mut after = 0;
+    loop {
+        let table = definitions_page(shard, after);
+        let page = read_table::<Definitions<'_>>(&table).unwrap();
+        after = page.version();
+        if !page.more() {
+            return after;
+        }
+    }
+}
+
+/// Retention, send rate and write queues of the topic; attempts and consume rate of the group.
+fn field_values(shard: &mut TestShard) -> [u64; 5] {
+    let table = definitions_page(shard, 0);
+    let all = read_table::<Definitions<'_>>(&table).unwrap().definitions().unwrap();
+    let topic = all.iter().find_map(|it| it.topic()).unwrap();
+    let group = all.iter().find_map(|it| it.group()?.settings());
+    [
+        topic.retention_ms(),
+        topic.max_send_rate().unwrap_or(0).into(),
+        topic.write_queues().into(),
+        group.map_or(0, |it| it.max_attempts()).into(),
+        group.and_then(|it| it.max_consume_rate()).unwrap_or(0).into(),
+    ]
+}
+
+/// Alters one of the [`field_values`], by a request that names only that field.
+fn set_field(shard: &mut TestShard, step: u64, index: usize, value: u32, shared: bool) {
+    let mut topic_args = TopicArgs {
+        shared,
+        named: Some(0),
+        write_queues: value,
+        ..full_update(step, value.into())
+    };
+    let mut group_args = GroupSettingsArgs {
+        named: Some(0),
+        change: change_stamp(step),
+        max_attempts: value as u16,
+        ..GroupSettingsArgs::default()
+    };
+    match index {
+        0 => topic_args.named = Some(1 << topic::RETENTION),
+        1 => topic_args.max_send_rate = Some(value),
+        2 => topic_args.named = Some(1 << topic::RESIZE),
+        3 => group_args.named = Some(1 << group::MAX_ATTEMPTS),
+        _ => group_args.max_consume_rate = Some(value),
+    }
+    let status = match index {
+        0..3 => upsert_topic(shard, ALTER, &topic_args),
+        _ => upsert_group(shard, Opcode::AlterGroup, &group_args),
+    };
+    assert_eq!(status, Status::Ok);
+}
+
+/// Exchanges definitions until no broker changes.
+fn converge(brokers: &mut [TestShard]) {
+    let count = brokers.len();
+    for _ in 0..5 {
+        let before: Vec<_> = brokers.iter_mut().map(latest_version).collect();
+        for pair in 0..count * count {
+            if let Ok([from, to]) = brokers.get_disjoint_mut([pair / count, pair % count]) {
+                sync_definitions(from, to);
+            }
+        }
+        if brokers.iter_mut().map(latest_version).eq(before) {
+            return;
+        }
+    }
+    panic!("the exchange does not end");
+}
+
+/// Runs commands that reach some of three brokers. Returns the brokers, and the values that were
+/// last set for each.
+fn run_history(
+    seed: u64,
+    format: DataFormat,
+    restarts: bool,
+    overrides: bool,
+) -> (Vec<TestShard>, [[u64; 5]; 3]) {
+    let mut random = XorShiftRng(seed);
+    let mut brokers: Vec<_> = (1..=3).map(|number| broker(number, format)).collect();
+    assert_eq!(upsert_topic(&mut brokers[0], CREATE, &retention_update(1, 1)), Status::Ok);
+    assert_eq!(upsert_group(&mut brokers[0], Opcode::CreateGroup, &Default::default()), Status::Ok);
+    converge(&mut brokers);
+    let mut expected = [field_values(&mut brokers[0]); 3];
+    for step in 2..20 {
+        let [at, other] = [(); 2].map(|()| random.below(3) as usize);
+        let index = random.below(5) as usize;
+        let value = 1 + random.below(3) as u32;
+        let kind = random.below(10);
+        if kind == 0 && restarts {
+            // A clean stop writes a snapshot.
+            if value == 1 {
+                brokers[at].handle(Input::Stop);
+            }
+            let stopped = brokers.remove(at);
+            brokers.insert(at, stopped.reopen());
+        } else if kind < 3 && index < 3 && overrides {
+            set_field(&mut brokers[at], step, index, value, false);
+            expected[at][index] = value.into();
+        } else {
+            set_field(&mut brokers[at], step, index, value, true);
+            expected.iter_mut().for_each(|values| values[index] = value.into());
+        }
+        // The sync between brokers can overtake the request.
+        if let (0, Ok([from, to])) = (random.below(3), brokers.get_disjoint_mut([at, other])) {
+            sync_definitions(from, to);
+        }
+        if kind > 6 {
+            set_field(&mut brokers[other], step, index, value, true);
+        }
+    }
+    converge(&mut brokers);
+    (brokers, expected)
+}
+
+#[test]
+fn each_field_converges_to_its_last_set_value() {
+    for seed in 1..=60 {
+        let (mut brokers, expected) = run_history(seed, DataFormat::NEWEST, true, true);
+        assert_eq!(Vec::from_iter(brokers.iter_mut().map(field_values)), expected, "seed {seed}");
+    }
+}
+
+#[test]
+fn an_older_format_merges_until_a_restart_and_agrees_after_one() {
+    for seed in 1..=60 {
+        let restarts = seed > 10;
+        let (mut brokers, [named, ..]) = run_history(seed, DataFormat::MOVES, restarts, false);
+        let expected = if restarts { field_values(&mut brokers[0]) } else { named };
+        for shard in &mut brokers {
+            assert_eq!(field_values(shard), expected, "seed {seed}");
+            assert!(!shard.formats.contains(&DataFormat::METADATA));
+        }
+    }
+}
+
+#[test]
+fn full_updates_with_one_stamp_agree_on_the_longer_retention() {
+    let mut brokers = [1, 2].map(|number| broker(number, DataFormat::MOVES));
+    assert_eq!(upsert_topic(&mut brokers[0], CREATE, &full_update(1, 10)), Status::Ok);
+    converge(&mut brokers);
+    assert_eq!(upsert_topic(&mut brokers[0], ALTER, &retention_update(2, MONTH)), Status::Ok);
+    brokers.iter_mut().for_each(|shard| set_field(shard, 3, 1, 7, true));
+    let mut brokers = brokers.map(TestShard::reopen);
+    converge(&mut brokers);
+    assert_eq!(brokers.each_mut().map(field_values), [[MONTH, 7, 2, 0, 0]; 2]);
+}
+
+#[test]
+fn a_full_update_on_a_stale_broker_keeps_the_longer_retention() {
+    // In the second case, the user of the stale broker may have explicitly set the retention that
+    // it still has.
+    for (created, altered) in [(10, MONTH), (MONTH, 10)] {
+        let mut brokers = [1, 2].map(|number| broker(number, DataFormat::NEWEST));
+        assert_eq!(upsert_topic(&mut brokers[0], CREATE, &full_update(1, created)), Status::Ok);
+        converge(&mut brokers);
+        assert_eq!(upsert_topic(&mut brokers[0], ALTER, &full_update(2, altered)), Status::Ok);
+        let stale = TopicArgs { max_send_rate: Some(7), ..full_update(3, created) };
+        assert_eq!(upsert_topic(&mut brokers[1], ALTER, &stale), Status::Ok);
+        converge(&mut brokers);
+        assert_eq!(brokers.each_mut().map(field_values), [[MONTH, 7, 2, 0, 0]; 2]);
+    }
+}
+
+#[test]
+fn a_request_that_names_an_unknown_field_is_rejected() {
+    let mut shard = broker(1, DataFormat::NEWEST);
+    let named = Some(1 << 15);
+    assert_eq!(upsert_topic(&mut shard, CREATE, &full_update(1, 5)), Status::Ok);
+    assert_eq!(
+        upsert_topic(&mut shard, ALTER, &TopicArgs { named, ..full_update(2, 6) }),
+        Status::BadRequest
+    );
+    let args = GroupSettingsArgs { named, ..GroupSettingsArgs::default() };
+    assert_eq!(upsert_group(&mut shard, Opcode::CreateGroup, &args), Status::BadRequest);
+}
+
+#[test]
+fn removed_acl_rules_do_not_add_up_beyond_the_limit() {
+    let mut brokers = [1, 2].map(|number| broker(number, DataFormat::NEWEST));
+    let mut user =
+        User { is_administrator: true, ..User::new("ann", ScramKeys::decoy(b"", "ann")) };
+    let rule = |number| AclRule {
+        denies: true,
+        subject: ResourcePattern::Topic(format!("{number:0120}"), false),
+        actions: ActionSet::ALL,
+        sources: Vec::new(),
+    };
+    for round in 0..8 {
+        user.rules = (round * 100..).take(100).map(rule).collect();
+        let response = brokers[0].call(Opcode::ChangeAccess, &[], |fbb| {
+            let user = Some(user.write(fbb, true));
+            let args = ChangeAccessArgs { user, creates: round == 0, ..Default::default() };
+            ChangeAccess::create(fbb, &args)
+        });
+        assert_eq!(response.status, Status::Ok);
+        converge(&mut brokers);
+        brokers[1].handle(Input::Stop);
+        brokers = brokers.map(TestShard::reopen);
+        let table = definitions_page(&mut brokers[1], 0);
+        let found = read_table::<Definitions<'_>>(&table).unwrap().definitions().unwrap().get(0);
+        assert!(found.entries().unwrap_or_default().len() <= ENTRIES_BYTES_MAX);
+        assert_eq!(User::from_bytes(found.user().unwrap().bytes()).unwrap(), user);
+    }
+}
+
+#[test]
+fn a_change_costs_the_same_among_1_000_and_10_000_topics() {
+    let config = ShardConfig { topics: 10_001, segment_bytes: 64 << 20, ..config() };
+    let mut shard = TestShard::open(config, MemoryFiles::default());
+    assert_eq!(upsert_topic(&mut shard, CREATE, &retention_update(1, 5)), Status::Ok);
+    let [among_few, among_many] = [1..1_000, 1_000..10_000].map(|numbers| {
+        let step = numbers.end;
+        for number in numbers {
+            shard.create_topic(&format!("t{number}"), 1);
+        }
+        let before = latest_version(&mut shard);
+        shard.writes.clear();
+        assert_eq!(upsert_topic(&mut shard, ALTER, &retention_update(step, step)), Status::Ok);
+        let written: Vec<_> = shard.writes.iter().map(|(_, bytes, _)| *bytes).collect();
+        assert_eq!(written.len(), 1);
+        let sent = definitions_page(&mut shard, before);
+        assert_eq!(read_table::<Definitions<'_>>(&sent).unwrap().definitions().unwrap().len(), 1);
+        (written, sent.len())
+    });
+    assert_eq!(among_few, among_many);
+}

@@ -1,0 +1,759 @@
+//! A shard with a reliable disk in memory and one client. Time passes only when the test says so.
+#![allow(dead_code, unreachable_pub, missing_docs, clippy::unwrap_used)] // Each test file uses its part.
+
+mod files;
+
+pub use files::{FailingFiles, MemoryFiles};
+
+use ringmq_core::index::SegmentIndexRows;
+use ringmq_core::offline::{self, VerificationReport};
+use ringmq_core::peer::PeerMessage;
+use ringmq_core::{
+    Action, Block, CorruptionEvent, DiskError, Input, LogFiles, MemberLeaveReason, NoReplicas, Now,
+    OtherReplicas, Outbox, RingLayout, SegmentFile, Shard, ShardConfig,
+};
+use ringmq_schema::admin::{
+    CreateTopic, CreateTopicArgs, DeleteTopic, DeleteTopicArgs, Topic, TopicAnswer, TopicArgs,
+};
+use ringmq_schema::build::{FrameBuilder, MessageSpec, RecordBuilder};
+use ringmq_schema::consume::{Fetch, FetchArgs, FetchQueue};
+use ringmq_schema::error::Status;
+use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
+use ringmq_schema::frame;
+use ringmq_schema::opcode::Opcode;
+use ringmq_schema::produce::{Flush, Produce, ProduceArgs};
+use ringmq_sim::memory::{SimBlock, SimMemory};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+use std::rc::Rc;
+use std::sync::Arc;
+
+/// Crashes the shard before action number `stop_at`. `name` labels each action until then.
+#[derive(Clone, Copy)]
+pub struct CrashPoint {
+    pub name: fn(&Action<SimBlock>) -> &'static str,
+    pub stop_at: usize,
+}
+
+pub fn parse_response(connection: u64, bytes: &[u8]) -> TestResponse {
+    let frame = frame::parse(bytes, u32::MAX).unwrap().expect("whole");
+    assert_eq!(frame.header.length.get() as usize, bytes.len());
+    TestResponse {
+        connection,
+        correlation: frame.header.correlation.get(),
+        status: frame.header.status(),
+        table: frame.table.to_vec(),
+        run: frame.run.to_vec(),
+        frame: bytes.to_vec(),
+    }
+}
+
+fn read_error() -> DiskError {
+    DiskError { operation: "read".to_owned(), reason: "input/output error".to_owned() }
+}
+
+/// An owned copy of a response frame.
+#[derive(Debug, Clone)]
+pub struct TestResponse {
+    pub connection: u64,
+    pub correlation: u64,
+    pub status: Status,
+    pub table: Vec<u8>,
+    pub run: Vec<u8>,
+    /// The complete frame, as it was sent.
+    pub frame: Vec<u8>,
+}
+
+/// A shard with an in-memory disk, a manual clock, and switches that inject faults.
+pub struct TestShard {
+    pub core: Shard<SimMemory>,
+    pub out: Outbox<SimBlock>,
+    pub files: MemoryFiles,
+    pub now: Now,
+    /// The connection that requests are sent on.
+    pub connection: u64,
+    /// Requests have waited in the runtime for this long.
+    pub waited_us: u64,
+    pub responses: Vec<TestResponse>,
+    /// Writes are carried out, but the shard sees their completion only through `finish_writes`.
+    pub hold_writes: bool,
+    pub held_writes: Vec<u64>,
+    pub writes: Vec<(u64, usize, bool)>,
+    pub syncs: usize,
+    /// How long a copy to the staging ring takes. With `None` it fails, and so does a new ring.
+    pub staging_us: Option<u64>,
+    ring: Option<RingLayout>,
+    pub reads: usize,
+    pub index_reads: usize,
+    pub index_bytes: u64,
+    pub transfers: usize,
+    pub stopped: bool,
+    pub wants_reopening: bool,
+    /// Messages for other shards.
+    pub peer_messages: Vec<(u16, PeerMessage)>,
+    /// Addresses and log ranges that the shard requested from replicas.
+    pub replica_reads: Vec<(String, u64, u32)>,
+    /// The shard's reports of corruption.
+    pub findings: Vec<CorruptionEvent>,
+    /// The events that the shard logged for discarded data.
+    pub discards: Vec<ringmq_core::discard::DiscardEvent>,
+    /// Formats that the data directory was to record.
+    pub formats: Vec<ringmq_core::DataFormat>,
+    /// Why members left their groups.
+    pub leave_reasons: Vec<MemberLeaveReason>,
+    /// No segment can be created.
+    pub disk_full: bool,
+    /// Size of the disk. Segments and indexes take space, and holes free it.
+    pub capacity: u64,
+    /// Blocks of segments that were punched.
+    punched: BTreeSet<u64>,
+    /// Segments are created only by `finish_segments`.
+    pub hold_segments: bool,
+    held_segments: Vec<Action<SimBlock>>,
+    /// Indexes are written only by `finish_indexes`.
+    pub hold_indexes: bool,
+    pub held_indexes: Vec<Arc<SegmentIndexRows>>,
+    /// Reads are carried out by `finish_reads`.
+    pub hold_reads: bool,
+    pub held_reads: Vec<Action<SimBlock>>,
+    /// All reads fail.
+    pub failing_reads: bool,
+    /// Reads of the log that touch these ranges fail.
+    pub unreadable: Vec<std::ops::Range<u64>>,
+    pub crash_point: Option<CrashPoint>,
+    pub step_names: Vec<&'static str>,
+    /// The crash point was reached: no more actions are carried out.
+    pub has_crashed: bool,
+    /// Whether to assert after each step that every waiter has something to wake it
+    /// (promise: live).
+    pub checks_liveness: bool,
+    idle_ticks: u32,
+    frames: FrameBuilder,
+    request: Vec<u8>,
+    correlation: u64,
+}
+
+/// The generator xorshift64*.
+pub struct XorShiftRng(pub u64);
+
+impl XorShiftRng {
+    pub fn next(&mut self) -> u64 {
+        self.0 ^= self.0 >> 12;
+        self.0 ^= self.0 << 25;
+        self.0 ^= self.0 >> 27;
+        self.0.wrapping_mul(0x2545_f491_4f6c_dd1d)
+    }
+
+    pub fn below(&mut self, limit: u64) -> u64 {
+        self.next() % limit
+    }
+}
+
+/// No input leads to this many rounds of actions and results.
+const ROUNDS_MAX: u32 = 100_000;
+
+/// The time when test shards are opened.
+pub const START: Now = Now { mono_us: 1_000_000, wall_ms: 1_700_000_000_000 };
+
+pub fn config() -> ShardConfig {
+    ShardConfig {
+        segment_bytes: 1 << 20,
+        unit_bytes: 256 << 10,
+        tail_cache_bytes: 1 << 20,
+        // Tests of other subjects count reads.
+        scrub_rate: 0,
+        ..ShardConfig::new(0, 1, 77)
+    }
+}
+
+impl TestShard {
+    pub fn open(config: ShardConfig, files: MemoryFiles) -> TestShard {
+        TestShard::open_at(config, files, START)
+    }
+
+    pub fn open_at(config: ShardConfig, files: MemoryFiles, now: Now) -> TestShard {
+        TestShard::open_with(config, files, now, u64::MAX, BTreeSet::new())
+    }
+
+    /// A shard on an empty disk of this size.
+    pub fn with_capacity(capacity: u64, config: ShardConfig) -> TestShard {
+        TestShard::open_with(config, MemoryFiles::default(), START, capacity, BTreeSet::new())
+    }
+
+    fn open_with(
+        config: ShardConfig,
+        files: MemoryFiles,
+        now: Now,
+        capacity: u64,
+        punched: BTreeSet<u64>,
+    ) -> TestShard {
+        let mut shard = TestShard::new(config, (files, &mut NoReplicas), now, None);
+        (shard.capacity, shard.punched) = (capacity, punched);
+        shard.run_actions();
+        assert!(shard.core.is_ready());
+        shard
+    }
+
+    /// One of several shards. It is ready when it has exchanged messages with the others.
+    pub fn one_of_several(config: ShardConfig, files: MemoryFiles, now: Now) -> TestShard {
+        let mut shard = TestShard::new(config, (files, &mut NoReplicas), now, None);
+        shard.run_actions();
+        shard
+    }
+
+    /// A shard that stops at some step, perhaps before it is ready.
+    pub fn with_crash_point(
+        config: ShardConfig,
+        files: MemoryFiles,
+        crash_point: CrashPoint,
+    ) -> TestShard {
+        let mut shard = TestShard::new(config, (files, &mut NoReplicas), START, Some(crash_point));
+        shard.run_actions();
+        shard
+    }
+
+    /// A master that can read from other replicas while it starts.
+    pub fn in_replica_set(
+        config: ShardConfig,
+        set: (MemoryFiles, &mut dyn OtherReplicas),
+        now: Now,
+    ) -> TestShard {
+        let mut shard = TestShard::new(config, set, now, None);
+        shard.run_actions();
+        shard
+    }
+
+    fn new(
+        config: ShardConfig,
+        (files, others): (MemoryFiles, &mut dyn OtherReplicas),
+        now: Now,
+        crash_point: Option<CrashPoint>,
+    ) -> TestShard {
+        let mut out = Outbox::default();
+        let mut log_files = files.clone();
+        let shard =
+            Shard::open_in_replica_set(config, SimMemory, (&mut log_files, others), now, &mut out)
+                .expect("opens");
+        TestShard {
+            core: shard,
+            out,
+            files,
+            now,
+            connection: 9,
+            waited_us: 0,
+            responses: Vec::new(),
+            hold_writes: false,
+            held_writes: Vec::new(),
+            writes: Vec::new(),
+            syncs: 0,
+            staging_us: None,
+            ring: None,
+            reads: 0,
+            index_reads: 0,
+            index_bytes: 0,
+            transfers: 0,
+            stopped: false,
+            wants_reopening: false,
+            peer_messages: Vec::new(),
+            replica_reads: Vec::new(),
+            findings: Vec::new(),
+            discards: Vec::new(),
+            formats: Vec::new(),
+            leave_reasons: Vec::new(),
+            disk_full: false,
+            capacity: u64::MAX,
+            punched: BTreeSet::new(),
+            hold_segments: false,
+            held_segments: Vec::new(),
+            hold_indexes: false,
+            held_indexes: Vec::new(),
+            hold_reads: false,
+            held_reads: Vec::new(),
+            failing_reads: false,
+            unreadable: Vec::new(),
+            crash_point,
+            step_names: Vec::new(),
+            has_crashed: false,
+            checks_liveness: true,
+            idle_ticks: 0,
+            frames: FrameBuilder::new(),
+            request: Vec::new(),
+            correlation: 0,
+        }
+    }
+
+    pub fn handle(&mut self, input: Input<'_, SimBlock>) {
+        let is_tick = matches!(input, Input::Tick);
+        self.core.handle(self.now, input, &mut self.out);
+        let is_idle = is_tick && self.out.actions.is_empty();
+        let wants_another = self.core.next_wake().is_some_and(|wake| wake <= self.now.mono_us);
+        self.idle_ticks = if is_idle && wants_another { self.idle_ticks + 1 } else { 0 };
+        assert!(self.idle_ticks < 1_000, "the shard wants ticks without end and does nothing");
+        self.run_actions();
+        if self.checks_liveness && !self.has_crashed {
+            assert_eq!(self.core.stalled_requests(), [""; 0]);
+        }
+    }
+
+    fn read_fails(&self, position: u64, bytes: u32) -> bool {
+        let end = position + u64::from(bytes);
+        let touches = |range: &std::ops::Range<u64>| range.start < end && position < range.end;
+        self.failing_reads || self.unreadable.iter().any(touches)
+    }
+
+    /// Bytes that segments and indexes take of the disk.
+    pub fn used_bytes(&self) -> u64 {
+        let files: usize = self.files.0.borrow().values().map(Vec::len).sum();
+        let indexes: usize = self.files.1.borrow().values().map(Vec::len).sum();
+        (files + indexes) as u64 - 4096 * self.punched.len() as u64
+    }
+
+    /// Opens the shard again from the same disk, as after a kill.
+    pub fn reopen(self) -> TestShard {
+        let config = self.core.config().clone();
+        TestShard::open_with(config, self.files, self.now, self.capacity, self.punched)
+    }
+
+    pub fn finish_segments(&mut self) {
+        self.hold_segments = false;
+        self.out.actions.append(&mut self.held_segments);
+        self.run_actions();
+    }
+
+    pub fn run_actions(&mut self) {
+        let mut rounds = 0;
+        while !self.out.actions.is_empty() {
+            rounds += 1;
+            assert!(rounds < ROUNDS_MAX, "the shard always has something to do");
+            let mut out = std::mem::take(&mut self.out);
+            let mut next = Vec::new();
+            for action in out.actions.drain(..) {
+                if let Some(crash_point) = self.crash_point {
+                    self.has_crashed |= self.step_names.len() == crash_point.stop_at;
+                    if self.has_crashed {
+                        continue;
+                    }
+                    self.step_names.push((crash_point.name)(&action));
+                }
+                let action = match action {
+                    Action::WriteUnits { write, position, blocks, durable } => {
+                        Action::Write { write, position, block: SimBlock::concat(&blocks), durable }
+                    }
+                    other => other,
+                };
+                match action {
+                    Action::WriteUnits { .. } => unreachable!("they were joined"),
+                    Action::OpenRing { log_id, bytes } => {
+                        let result = self.staging_us.ok_or_else(read_error).map(|_| {
+                            let layout =
+                                self.ring.insert(RingLayout { log_id, key: !0 / 7, bytes });
+                            self.files.3.replace(Some(vec![0; layout.file_bytes() as usize]));
+                            self.files.write_ring(0, &layout.header());
+                        });
+                        next.push(Input::RingReady { result });
+                    }
+                    Action::Stage(unit) => {
+                        let placed = self.ring.unwrap().write_unit(&unit, |at, pieces| {
+                            self.staging_us.ok_or_else(read_error)?;
+                            self.files.write_ring(at, &pieces.concat());
+                            Ok(())
+                        });
+                        let end = unit.position + unit.block.bytes().len() as u64;
+                        let result = placed.map(|()| self.staging_us.unwrap());
+                        next.push(Input::Staged { end, result });
+                    }
+                    Action::Write { write, position, block, durable } => {
+                        self.files.write(position, block.bytes());
+                        self.writes.push((position, block.bytes().len(), durable));
+                        if self.hold_writes {
+                            self.held_writes.push(write);
+                        } else {
+                            next.push(Input::Written { write, result: Ok(()) });
+                        }
+                    }
+                    Action::Sync { sync, .. } => {
+                        self.syncs += 1;
+                        next.push(Input::Synced { sync, result: Ok(()) });
+                    }
+                    action @ Action::MakeSegment { .. } if self.hold_segments => {
+                        self.held_segments.push(action);
+                    }
+                    Action::MakeSegment { base, bytes }
+                        if self.disk_full
+                            || self.used_bytes().saturating_add(bytes) > self.capacity =>
+                    {
+                        let operation = "make segment".to_owned();
+                        let reason = "no space left on device".to_owned();
+                        let result = Err(DiskError { operation, reason });
+                        next.push(Input::SegmentReady { base, result });
+                    }
+                    Action::MakeSegment { base, bytes } => {
+                        let file = vec![0; bytes as usize];
+                        self.files.0.borrow_mut().insert(base, file);
+                        next.push(Input::SegmentReady { base, result: Ok(()) });
+                    }
+                    action @ (Action::Read { .. } | Action::ReadIndex { .. })
+                        if self.hold_reads =>
+                    {
+                        self.held_reads.push(action);
+                    }
+                    Action::Read { read, position, bytes } if self.read_fails(position, bytes) => {
+                        next.push(Input::Read { read, result: Err(read_error()) });
+                    }
+                    Action::ReadIndex { read, .. } if self.failing_reads => {
+                        next.push(Input::IndexRead { read, result: Err(read_error()) });
+                    }
+                    Action::Read { read, position, bytes } => {
+                        self.reads += 1;
+                        let mut block = SimBlock::from_bytes(vec![0; bytes as usize]);
+                        self.files.read_at(position, block.bytes_mut());
+                        next.push(Input::Read { read, result: Ok(Rc::new(block)) });
+                    }
+                    Action::Respond { connection, head, slices } if slices.is_empty() => {
+                        let mut frames = &out.heads[head];
+                        while !frames.is_empty() {
+                            let header = frame::parse_header(frames, u32::MAX).unwrap().unwrap();
+                            let (one, rest) = frames.split_at(header.length.get() as usize);
+                            self.responses.push(parse_response(connection, one));
+                            frames = rest;
+                        }
+                    }
+                    Action::Respond { connection, head, slices } => {
+                        let mut bytes = out.heads[head].to_vec();
+                        for slice in &out.slices[slices] {
+                            let range = slice.range.start as usize..slice.range.end as usize;
+                            bytes.extend_from_slice(&slice.block.bytes()[range]);
+                        }
+                        self.responses.push(parse_response(connection, &bytes));
+                    }
+                    Action::Transfer { connection, head, position, bytes: length } => {
+                        self.transfers += 1;
+                        let mut bytes = out.heads[head].to_vec();
+                        let at = bytes.len();
+                        bytes.append(&mut vec![0; length as usize]);
+                        self.files.read_at(position, &mut bytes[at..]);
+                        self.responses.push(parse_response(connection, &bytes));
+                    }
+                    Action::WriteIndex { rows } if self.hold_indexes => {
+                        self.held_indexes.push(rows);
+                    }
+                    Action::WriteIndex { rows } if self.used_bytes() >= self.capacity => {
+                        let operation = "write index".to_owned();
+                        let reason = "no space left on device".to_owned();
+                        let result = Err(DiskError { operation, reason });
+                        next.push(Input::IndexWritten { base: rows.base, result });
+                    }
+                    Action::WriteIndex { rows } => {
+                        let index = rows.encode();
+                        let result = Ok(rows.summary());
+                        self.files.1.borrow_mut().insert(rows.base, index);
+                        next.push(Input::IndexWritten { base: rows.base, result });
+                    }
+                    Action::ReadIndex { read, base, at, bytes } => {
+                        self.index_reads += 1;
+                        self.index_bytes += u64::from(bytes);
+                        let mut block = SimBlock::from_bytes(vec![0; bytes as usize]);
+                        self.files.read_index(base, at, block.bytes_mut()).unwrap();
+                        next.push(Input::IndexRead { read, result: Ok(Rc::new(block)) });
+                    }
+                    Action::RetireSegment { base } => {
+                        let file = self.files.0.borrow_mut().remove(&base);
+                        let end = base + file.map_or(0, |file| file.len() as u64);
+                        self.punched.retain(|block| !(base..end).contains(block));
+                        self.files.1.borrow_mut().remove(&base);
+                    }
+                    Action::PunchHole { position, bytes } => {
+                        self.files.write(position, &vec![0; bytes as usize]);
+                        self.punched.extend((position..position + bytes).step_by(4096));
+                        next.push(Input::Punched { position, result: Ok(()) });
+                    }
+                    Action::Stopped => self.stopped = true,
+                    Action::Peer { to, message } => self.peer_messages.push((to, message)),
+                    Action::MemberLeft { reason, .. } => self.leave_reasons.push(reason),
+                    Action::WritePage { block, bytes } => {
+                        let result = self.files.write_replica_page(block, &bytes);
+                        next.push(Input::PageWritten { result });
+                    }
+                    Action::ReadFromReplica { address, position, bytes } => {
+                        self.replica_reads.push((address, position, bytes));
+                    }
+                    Action::WriteRepair { position, block } => {
+                        self.files.write(position, block.bytes());
+                        next.push(Input::RepairWritten { result: Ok(()) });
+                    }
+                    Action::Discarded(event) => self.discards.push(*event),
+                    Action::Report(finding) => self.findings.push(finding),
+                    Action::RaiseFormat(format) => self.formats.push(format),
+                    Action::Topic(_)
+                    | Action::User(_)
+                    | Action::Settings(_)
+                    | Action::WatchRoute { .. } => {}
+                    Action::Reopen { .. } => self.wants_reopening = true,
+                    other @ (Action::ToMaster { .. } | Action::DisconnectMaster { .. }) => {
+                        unreachable!("a shard that leads does not ask for {other:?}")
+                    }
+                }
+            }
+            out.clear();
+            self.out = out;
+            for input in next {
+                self.core.handle(self.now, input, &mut self.out);
+            }
+        }
+    }
+
+    /// What the offline tools report about the files.
+    pub fn survey(&self) -> VerificationReport {
+        let log = offline::LogIdentity { id: self.core.config().log_id, shard: 0 };
+        survey(&self.files.0.borrow(), Some(log))
+    }
+
+    pub fn finish_writes(&mut self) {
+        for write in std::mem::take(&mut self.held_writes) {
+            self.handle(Input::Written { write, result: Ok(()) });
+        }
+    }
+
+    /// Completes the index writes that `hold_indexes` held back. They fail unless `succeeds`.
+    pub fn finish_indexes(&mut self, succeeds: bool) {
+        for rows in std::mem::take(&mut self.held_indexes) {
+            let base = rows.base;
+            let result = if succeeds {
+                self.files.1.borrow_mut().insert(base, rows.encode());
+                Ok(rows.summary())
+            } else {
+                Err(read_error())
+            };
+            self.handle(Input::IndexWritten { base, result });
+        }
+    }
+
+    /// Carries out the first of the reads that `hold_reads` held back. Returns whether there was
+    /// one.
+    pub fn finish_one_read(&mut self) -> bool {
+        if self.held_reads.is_empty() {
+            return false;
+        }
+        self.reads += 1;
+        let block = |bytes: u32| SimBlock::from_bytes(vec![0; bytes as usize]);
+        match self.held_reads.remove(0) {
+            Action::Read { read, position, bytes } => {
+                let mut block = block(bytes);
+                self.files.read_at(position, block.bytes_mut());
+                self.handle(Input::Read { read, result: Ok(Rc::new(block)) });
+            }
+            Action::ReadIndex { read, base, at, bytes } => {
+                let mut block = block(bytes);
+                self.files.read_index(base, at, block.bytes_mut()).unwrap();
+                self.handle(Input::IndexRead { read, result: Ok(Rc::new(block)) });
+            }
+            _ => unreachable!("only reads are held"),
+        }
+        true
+    }
+
+    pub fn finish_reads(&mut self) {
+        self.out.actions.append(&mut self.held_reads);
+        self.run_actions();
+    }
+
+    pub fn advance(&mut self, ms: u64) {
+        self.now.mono_us += ms * 1000;
+        self.now.wall_ms += ms as i64;
+        self.handle(Input::Tick);
+    }
+
+    /// Sends a request, but does not end the turn.
+    pub fn send<T>(
+        &mut self,
+        opcode: Opcode,
+        run: &[u8],
+        build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
+    ) -> u64 {
+        self.correlation += 1;
+        let mut request = std::mem::take(&mut self.request);
+        request.clear();
+        self.frames.request(&mut request, opcode, 0, self.correlation, run, build);
+        let frame = frame::parse(&request, u32::MAX).unwrap().expect("whole");
+        let connection = self.connection;
+        let waited_us = self.waited_us;
+        self.handle(match waited_us {
+            0 => Input::Request { connection, frame },
+            _ => Input::LateRequest { connection, frame, waited_us },
+        });
+        self.request = request;
+        self.correlation
+    }
+
+    pub fn call<T>(
+        &mut self,
+        opcode: Opcode,
+        run: &[u8],
+        build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
+    ) -> TestResponse {
+        let correlation = self.send(opcode, run, build);
+        self.handle(Input::TurnEnd);
+        // Work that is done in slices continues by itself.
+        for _ in 0..1000 {
+            let has_response = self.responses.iter().any(|a| a.correlation == correlation);
+            let is_due = self.core.next_wake().is_some_and(|due| due <= self.now.mono_us);
+            if has_response || !is_due {
+                break;
+            }
+            self.handle(Input::Tick);
+        }
+        self.take_response(correlation).expect("answered")
+    }
+
+    /// Sends a request with a table that another shard built.
+    pub fn forward(&mut self, opcode: Opcode, table: &[u8]) -> TestResponse {
+        self.correlation += 1;
+        let mut request = Vec::new();
+        FrameBuilder::forward(&mut request, opcode, self.correlation, table);
+        let frame = frame::parse(&request, u32::MAX).unwrap().expect("whole");
+        self.handle(Input::Request { connection: self.connection, frame });
+        self.handle(Input::TurnEnd);
+        self.take_response(self.correlation).expect("answered")
+    }
+
+    pub fn take_response(&mut self, correlation: u64) -> Option<TestResponse> {
+        let index = self.responses.iter().position(|a| a.correlation == correlation)?;
+        Some(self.responses.remove(index))
+    }
+
+    pub fn create_topic(&mut self, name: &str, queues: u32) -> u32 {
+        self.try_create_topic(name, queues).expect("answered")
+    }
+
+    pub fn create_expiring_topic(&mut self, name: &str, queues: u32, retention_ms: u64) -> u32 {
+        self.try_create_expiring_topic(name, queues, retention_ms).expect("answered")
+    }
+
+    pub fn try_create_topic(&mut self, name: &str, queues: u32) -> Option<u32> {
+        self.try_create_expiring_topic(name, queues, 0)
+    }
+
+    pub fn try_create_expiring_topic(
+        &mut self,
+        name: &str,
+        queues: u32,
+        retention_ms: u64,
+    ) -> Option<u32> {
+        let sent = self.send(Opcode::CreateTopic, &[], |fbb| {
+            let name = Some(fbb.create_string(name));
+            let args = TopicArgs {
+                name,
+                read_queues: queues,
+                write_queues: queues,
+                permission: 6,
+                retention_ms,
+                ..TopicArgs::default()
+            };
+            let topic = Some(Topic::create(fbb, &args));
+            CreateTopic::create(fbb, &CreateTopicArgs { topic })
+        });
+        self.handle(Input::TurnEnd);
+        let response = self.take_response(sent)?;
+        assert_eq!(response.status, Status::Ok);
+        let response = frame::read_table::<TopicAnswer<'_>>(&response.table).unwrap();
+        Some(response.topic().unwrap().id())
+    }
+
+    pub fn delete_topic(&mut self, name: &str) {
+        let response = self.call(Opcode::DeleteTopic, &[], |fbb| {
+            let name = Some(fbb.create_string(name));
+            DeleteTopic::create(fbb, &DeleteTopicArgs { name, no_trash: false, change: 0 })
+        });
+        assert_eq!(response.status, Status::Ok);
+    }
+
+    pub fn produce(
+        &mut self,
+        topic: u32,
+        queue: u32,
+        run: &[u8],
+        records: u32,
+        flush: Flush,
+    ) -> u64 {
+        self.send(Opcode::Produce, run, |fbb| {
+            let args = ProduceArgs {
+                topic,
+                queue,
+                records,
+                flush,
+                timeout_ms: 3000,
+                ..Default::default()
+            };
+            Produce::create(fbb, &args)
+        })
+    }
+
+    pub fn fetch(&mut self, queues: &[FetchQueue], wait_ms: u32) -> u64 {
+        self.fetch_with(queues, wait_ms, false)
+    }
+
+    pub fn fetch_with(&mut self, queues: &[FetchQueue], wait_ms: u32, checked: bool) -> u64 {
+        self.send(Opcode::Fetch, &[], |fbb| {
+            let queues = Some(fbb.create_vector(queues));
+            let args = FetchArgs { wait_ms, queues, checked, ..FetchArgs::default() };
+            Fetch::create(fbb, &args)
+        })
+    }
+}
+
+/// What the offline tools report about these segments.
+pub fn survey(
+    disk: &BTreeMap<u64, Vec<u8>>,
+    log: Option<offline::LogIdentity>,
+) -> VerificationReport {
+    let mut walk = offline::LogWalker::new(log, offline::VerifyLevel::Everything);
+    let mut survey = offline::LogVerifier::default();
+    for (&base, file) in disk {
+        let mut read = |position: u64, out: &mut [u8]| {
+            let at = (position - base) as usize;
+            let bytes = file.get(at..at + out.len());
+            bytes.map(|bytes| out.copy_from_slice(bytes)).is_some()
+        };
+        let segment = SegmentFile { base, bytes: file.len() as u64 };
+        let ended = walk.segment(segment, &mut read, &mut |event| {
+            survey.handle_event(&event);
+            ControlFlow::Continue(())
+        });
+        assert!(ended.is_continue());
+    }
+    survey.finish(walk.flushed())
+}
+
+/// A body of at least 8 bytes that begins with its number.
+pub fn numbered_body(number: u64, bytes: usize) -> Vec<u8> {
+    let mut body = vec![number as u8; bytes.max(8)];
+    body[..8].copy_from_slice(&number.to_le_bytes());
+    body
+}
+
+/// A batch of encoded messages. Their bodies have `bytes` bytes and begin with the numbers from
+/// `first` on.
+pub fn build_batch(topic: u32, queue: u32, first: u64, count: u64, bytes: usize) -> Vec<u8> {
+    let mut builder = RecordBuilder::new();
+    let mut out = Vec::new();
+    for n in first..first + count {
+        let body = numbered_body(n, bytes);
+        let tag = if n % 2 == 0 { "even" } else { "odd" };
+        let spec = MessageSpec { body: &body, tag: Some(tag), ..MessageSpec::default() };
+        builder.append(&mut out, topic, queue, &spec).expect("fits");
+    }
+    out
+}
+
+/// The numbers in the bodies of a batch.
+pub fn body_numbers(run: &[u8]) -> Vec<u64> {
+    ringmq_schema::record::records(run)
+        .map(|record| {
+            let record = record.unwrap();
+            record.check_header().unwrap();
+            record.check_payload().unwrap();
+            let body = record.message().unwrap().body().unwrap().bytes();
+            u64::from_le_bytes(body[..8].try_into().unwrap())
+        })
+        .collect()
+}

@@ -1,0 +1,429 @@
+//! Discovers the replica set before a broker starts: which broker is the master, and which logs a
+//! new slave must replicate.
+
+use super::dial::connect;
+use super::peer::ServerConnection;
+use crate::advertise::advertised_address;
+use crate::config::{BrokerConfig, BrokerRole};
+use crate::data_dir::{DataDir, InitialLogs, random_id};
+use anyhow::{Context, bail};
+use ringmq_access::handshake::ServerHello;
+use ringmq_addresses::Backoff;
+use ringmq_core::replicate::page::ReplicaPage;
+use ringmq_schema::admin::{QueryBroker, QueryBrokerAnswer, QueryBrokerArgs};
+use ringmq_schema::controller::{
+    QueryController, QueryControllerAnswer, QueryControllerArgs, RegisterReplica,
+    RegisterReplicaArgs, ShardLog,
+};
+use ringmq_schema::frame;
+use ringmq_schema::opcode::Opcode;
+use ringmq_schema::replicate::{ReplicateEpochs, ReplicateEpochsAnswer, ReplicateEpochsArgs};
+use ringmq_schema::route::{QueryCluster, QueryClusterAnswer, QueryClusterArgs};
+use ringmq_service::tls::PeerDialer;
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+/// How long a starting broker waits for its master or for the name servers.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_BACKOFF: Duration = Duration::from_millis(200);
+/// Within this time, a running broker has registered at a name server that has just started.
+const REGISTRATION_GRACE: Duration =
+    Backoff::NAME_SERVERS.max.saturating_add(Duration::from_secs(1));
+/// A broker without a heartbeat at the name server for this long counts as offline.
+const OFFLINE_AFTER_MS: u64 = 3_000;
+
+/// The replica set's master belongs to another cluster. Not retriable.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the broker {broker} at {address} is in the cluster {there}, and this one would be in {here}: start it with \
+     --cluster {there}, or give it another --broker name"
+)]
+struct ClusterMismatch {
+    broker: String,
+    address: String,
+    there: String,
+    here: String,
+}
+
+fn block_on<T>(work: impl Future<Output = T>) -> anyhow::Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    Ok(runtime.context("making a runtime for the first requests")?.block_on(work))
+}
+
+/// Returns the role in which a broker starts. One that has been in a replica set keeps the role
+/// that it had last, unless another broker is the master by now: that one may have messages that
+/// this log is missing. `page` is the replica page of a shard, if there is one.
+pub(crate) fn startup_role(
+    (config, dial): (&BrokerConfig, &PeerDialer),
+    page: Option<&ReplicaPage>,
+    advertised: &str,
+) -> anyhow::Result<BrokerRole> {
+    let Some(page) = page else {
+        if config.role == BrokerRole::Slave && config.broker_id == 0 {
+            bail!("a slave needs its own ID in replica set {}: use --broker-id 1", config.broker);
+        }
+        return match config.role {
+            BrokerRole::Slave => Ok(BrokerRole::Slave),
+            _ if DataDir::exists(&config.data_dir) => {
+                block_on(role_of_unreplicated(config, dial, advertised))?
+            }
+            _ => block_on(role_of_empty(config, dial, advertised))?,
+        };
+    };
+    // With a controller, the broker is a slave until it is elected.
+    if page.has_controller
+        || !page.is_master
+        || config.role == BrokerRole::Slave && config.master.is_some()
+    {
+        return Ok(BrokerRole::Slave);
+    }
+    let other = block_on(find_master(config, dial))?.filter(|master| master != advertised);
+    if let Some(other) = other {
+        tracing::warn!(
+            "{other} is now the master of replica set {}: this broker becomes its slave",
+            config.broker
+        );
+        return Ok(BrokerRole::Slave);
+    }
+    Ok(master_role(config.role, Some(page)))
+}
+
+/// Returns the role of a broker that has a log and no replica page. It has never had a slave, or it
+/// was restored from a backup. Then it must acknowledge nothing that the master of its replica set
+/// would truncate.
+async fn role_of_unreplicated(
+    config: &BrokerConfig,
+    dial: &PeerDialer,
+    advertised: &str,
+) -> anyhow::Result<BrokerRole> {
+    let set =
+        discover_conclusively(config, dial, "may be a restored backup", Duration::ZERO).await?;
+    let is_slave = match set.master.filter(|master| master != advertised) {
+        Some(master) if !set.has_controller => {
+            query_log_ids(config, dial, &master).await.is_ok_and(|(_, is_replicated)| is_replicated)
+        }
+        _ => set.has_controller,
+    };
+    if is_slave {
+        tracing::warn!(
+            "replica set {} has a controller or another master, and this log may be a restored backup: \
+             the broker starts as a slave",
+            config.broker
+        );
+    }
+    Ok(if is_slave { BrokerRole::Slave } else { config.role })
+}
+
+/// Returns the role of a broker with an empty directory. If its replica set has messages, it
+/// replicates them: its disk was replaced.
+async fn role_of_empty(
+    config: &BrokerConfig,
+    dial: &PeerDialer,
+    advertised: &str,
+) -> anyhow::Result<BrokerRole> {
+    let DiscoveredReplicaSet { master, has_slaves, has_controller, .. } =
+        discover_conclusively(config, dial, "is empty", REGISTRATION_GRACE).await?;
+    let master = master.filter(|master| master != advertised);
+    if let Some(master) = &master {
+        // If that master's log was never replicated, it has the same name by mistake. It keeps the
+        // name.
+        let is_replicated = match query_log_ids(config, dial, master).await {
+            Err(error) if error.is::<ClusterMismatch>() => return Err(error),
+            found => found.is_ok_and(|(_, is_replicated)| is_replicated),
+        };
+        return Ok(if is_replicated { BrokerRole::Slave } else { config.role });
+    }
+    if has_controller {
+        // The controller will elect one of the other replicas.
+        return Ok(BrokerRole::Slave);
+    }
+    if has_slaves {
+        bail!(
+            "{} is new, and replica set {} has slaves with its messages: promote one first \
+             (`ringmq cluster promote {}`), then this broker replicates from it",
+            config.data_dir.display(),
+            config.broker,
+            config.broker
+        );
+    }
+    Ok(config.role)
+}
+
+/// Queries the name servers; a `sync_master` retries until the result is conclusive. With a
+/// replaced disk it must not begin a second log only because it started first, or because restarted
+/// name servers have not heard of its slaves yet. They get `grace` for that. `state` describes the
+/// data directory.
+async fn discover_conclusively(
+    config: &BrokerConfig,
+    dial: &PeerDialer,
+    state: &str,
+    grace: Duration,
+) -> anyhow::Result<DiscoveredReplicaSet> {
+    let started = Instant::now();
+    let has_servers = !config.name_servers().is_empty() || config.namesrv_endpoint()?.is_some();
+    let mut reported = false;
+    let mut conclusive_since = None;
+    loop {
+        let set = discover(config, dial).await;
+        conclusive_since = set.is_conclusive.then(|| conclusive_since.unwrap_or_else(Instant::now));
+        let exists =
+            set.has_controller || set.is_conclusive && (set.master.is_some() || set.has_slaves);
+        let is_new = conclusive_since.is_some_and(|since| since.elapsed() >= grace);
+        if exists || is_new || config.role != BrokerRole::SyncMaster || !has_servers {
+            return Ok(set);
+        }
+        let reason = format!(
+            "the data directory {state}, and no name server can tell whether replica set {} exists",
+            config.broker
+        );
+        if started.elapsed() > DISCOVERY_TIMEOUT && !set.is_conclusive {
+            bail!("{reason}: start the name servers, or correct `namesrv`");
+        }
+        if !std::mem::replace(&mut reported, true) {
+            tracing::info!("waiting: {reason}");
+        }
+        tokio::time::sleep(RETRY_BACKOFF).await;
+    }
+}
+
+/// Returns the role of a broker that is the master. A promoted slave inherits the replication mode
+/// of its former master.
+pub(crate) fn master_role(configured: BrokerRole, page: Option<&ReplicaPage>) -> BrokerRole {
+    match configured {
+        BrokerRole::Slave if page.is_some_and(|page| page.sync_replication) => {
+            BrokerRole::SyncMaster
+        }
+        BrokerRole::Slave => BrokerRole::AsyncMaster,
+        role => role,
+    }
+}
+
+/// Returns the log ids of the master, for a slave without a data directory. Waits for the master.
+pub(crate) fn wait_for_master_logs(
+    config: &BrokerConfig,
+    dial: &PeerDialer,
+) -> anyhow::Result<InitialLogs> {
+    let disk = random_id();
+    block_on(async {
+        let started = Instant::now();
+        let mut reported = false;
+        loop {
+            let mut known = None;
+            let master = match &config.master {
+                Some(master) => Some(master.clone()),
+                None => known.insert(discover(config, dial).await).master.clone(),
+            };
+            let found = match master {
+                Some(address) => query_log_ids(config, dial, &address).await.map(|(ids, _)| ids),
+                None if known.as_ref().is_some_and(|set| set.has_controller) => {
+                    Err(anyhow::anyhow!(
+                        "none is elected. Start a replica that has its data. If all have lost their disks, \
+                     run `ringmq cluster forget {}` and start them again",
+                        config.broker
+                    ))
+                }
+                None => Err(anyhow::anyhow!("no name server knows one, and `master` is not set")),
+            };
+            let error = match found {
+                Ok(ids) => return Ok(ids),
+                Err(error) => error,
+            };
+            if started.elapsed() > DISCOVERY_TIMEOUT || error.is::<ClusterMismatch>() {
+                return Err(error).with_context(|| {
+                    format!("this new slave needs the master of replica set {}", config.broker)
+                });
+            }
+            if !std::mem::replace(&mut reported, true) {
+                tracing::info!(
+                    "waiting for the master of replica set {}: {error:#}",
+                    config.broker
+                );
+            }
+            let known = match known {
+                Some(known) => known,
+                None => discover(config, dial).await,
+            };
+            report_empty_disk(config, dial, &known.electing, disk).await;
+            tokio::time::sleep(RETRY_BACKOFF).await;
+        }
+    })?
+}
+
+/// Tells these name servers that this replica has lost its disk. Their election may be waiting for it,
+/// while it waits for the winner.
+async fn report_empty_disk(
+    config: &BrokerConfig,
+    dial: &PeerDialer,
+    servers: &[String],
+    disk: u64,
+) {
+    let address = advertised_address(config, SocketAddr::new(config.listen, config.port.max(1)));
+    for server in servers {
+        let report = async {
+            let mut peer = ServerConnection::connect(dial, server, &config.broker).await?;
+            let request = peer.request(Opcode::RegisterReplica, |fbb| {
+                let args = RegisterReplicaArgs {
+                    set: Some(fbb.create_string(&config.broker)),
+                    replica: config.broker_id,
+                    id: disk,
+                    run: disk,
+                    address: Some(fbb.create_string(&address)),
+                    cluster: Some(fbb.create_string(&config.cluster)),
+                    shards: Some(fbb.create_vector(&[ShardLog::new(0, 0)])),
+                    ..Default::default()
+                };
+                RegisterReplica::create(fbb, &args)
+            });
+            request.await.map(drop)
+        };
+        if let Err(error) = report.await {
+            tracing::debug!("name server {server}: {error:#}");
+        }
+    }
+}
+
+/// Returns the addresses of the other replicas that name servers know, including offline ones, and
+/// whether a controller knows the replica set.
+pub(crate) fn other_replicas(
+    config: &BrokerConfig,
+    dial: &PeerDialer,
+) -> anyhow::Result<(BTreeSet<String>, bool)> {
+    let DiscoveredReplicaSet { mut replicas, has_controller, .. } =
+        block_on(discover(config, dial))?;
+    replicas.extend(config.master.clone());
+    replicas.retain(|address| Some(address) != config.advertise.as_ref());
+    Ok((replicas, has_controller))
+}
+
+/// What the name servers know of the brokers that share this broker's name.
+#[derive(Debug, Default)]
+struct DiscoveredReplicaSet {
+    master: Option<String>,
+    has_slaves: bool,
+    /// A controller manages the replica set.
+    has_controller: bool,
+    /// The name servers that say that the controller is electing a master.
+    electing: Vec<String>,
+    /// A name server responded, and its controller, if it has one, has a leader.
+    is_conclusive: bool,
+    /// Addresses of all replicas.
+    replicas: BTreeSet<String>,
+}
+
+/// Returns the master's address, if one is configured or a name server knows one.
+async fn find_master(config: &BrokerConfig, dial: &PeerDialer) -> Option<String> {
+    match &config.master {
+        Some(master) => Some(master.clone()),
+        None => discover(config, dial).await.master,
+    }
+}
+
+async fn name_servers(config: &BrokerConfig) -> Vec<String> {
+    let mut servers = config.name_servers().to_vec();
+    if let Ok(Some(endpoint)) = config.namesrv_endpoint() {
+        servers.extend(endpoint.fetch_addresses().await.unwrap_or_default());
+    }
+    servers
+}
+
+/// Queries all name servers for this broker's replica set, and merges the results.
+async fn discover(config: &BrokerConfig, dial: &PeerDialer) -> DiscoveredReplicaSet {
+    let mut all = DiscoveredReplicaSet::default();
+    for server in name_servers(config).await {
+        match query_name_server(config, dial, &server).await {
+            Ok(known) => {
+                all.master = all.master.or(known.master);
+                all.has_slaves |= known.has_slaves;
+                all.has_controller |= known.has_controller;
+                all.electing.extend(known.electing);
+                all.is_conclusive |= known.is_conclusive;
+                all.replicas.extend(known.replicas);
+            }
+            Err(error) => tracing::debug!("name server {server}: {error:#}"),
+        }
+    }
+    all
+}
+
+async fn query_name_server(
+    config: &BrokerConfig,
+    dial: &PeerDialer,
+    server: &str,
+) -> anyhow::Result<DiscoveredReplicaSet> {
+    // An offline name server must not delay startup for long.
+    let probe = connect(dial, server, server);
+    tokio::time::timeout(Duration::from_secs(1), probe).await.context("connecting")??;
+    let mut peer = ServerConnection::connect(dial, server, &config.broker).await?;
+    let response =
+        peer.request(Opcode::QueryCluster, |fbb| QueryCluster::create(fbb, &QueryClusterArgs {}));
+    let response = response.await?;
+    let table = frame::read_large_table::<QueryClusterAnswer<'_>>(&response)?;
+    let mut set = DiscoveredReplicaSet { is_conclusive: true, ..DiscoveredReplicaSet::default() };
+    let brokers = table.brokers().into_iter().flatten();
+    for broker in brokers.filter(|b| b.broker() == config.broker && b.idle_ms() < OFFLINE_AFTER_MS)
+    {
+        match broker.broker_id() {
+            0 => set.master = Some(broker.address().to_owned()),
+            _ => set.has_slaves = true,
+        }
+    }
+    let all = table.brokers().into_iter().chain(table.away()).flatten();
+    let replicas = all.filter(|broker| broker.broker() == config.broker);
+    set.replicas.extend(replicas.map(|broker| broker.address().to_owned()));
+    // A name server without a controller rejects this.
+    let response = peer.request(Opcode::QueryController, |fbb| {
+        QueryController::create(fbb, &QueryControllerArgs {})
+    });
+    if let Ok(response) = response.await {
+        let table = frame::read_large_table::<QueryControllerAnswer<'_>>(&response)?;
+        let entry = table.sets().into_iter().flatten().find(|entry| entry.set() == config.broker);
+        (set.has_controller, set.is_conclusive) = (entry.is_some(), table.leader() != 0);
+        set.electing.extend(entry.filter(|entry| entry.electing() > 0).map(|_| server.to_owned()));
+        let replicas = entry.and_then(|entry| entry.replicas()).into_iter().flatten();
+        set.replicas.extend(replicas.map(|replica| replica.address().to_owned()));
+    }
+    Ok(set)
+}
+
+/// Returns the log ids of a master, and whether its log has been replicated before.
+async fn query_log_ids(
+    config: &BrokerConfig,
+    dial: &PeerDialer,
+    address: &str,
+) -> anyhow::Result<(InitialLogs, bool)> {
+    let mut peer = ServerConnection::connect(dial, address, &config.broker).await?;
+    let ServerHello { cluster, broker, broker_id: id, shards, .. } = peer.server().clone();
+    if (broker.as_str(), id) != (config.broker.as_str(), 0) {
+        bail!("{address} is broker {broker:?} with the id {id}, not the master");
+    }
+    if cluster != config.cluster {
+        return Err(anyhow::Error::new(ClusterMismatch {
+            broker: config.broker.clone(),
+            address: address.to_owned(),
+            there: cluster,
+            here: config.cluster.clone(),
+        }));
+    }
+    let mut ids = Vec::new();
+    let mut is_replicated = false;
+    for shard in 0..shards {
+        let response = peer.request_shard(Opcode::ReplicateEpochs, shard, |fbb| {
+            let args = ReplicateEpochsArgs {
+                replica: config.broker_id,
+                format: ringmq_core::DataFormat::NEWEST.0,
+                ..Default::default()
+            };
+            ReplicateEpochs::create(fbb, &args)
+        });
+        let response = response.await?;
+        let response = frame::read_table::<ReplicateEpochsAnswer<'_>>(&response)?;
+        ids.push(response.log_id());
+        is_replicated |= response.in_set();
+    }
+    let args = QueryBrokerArgs::default();
+    let report = peer.request(Opcode::QueryBroker, |fbb| QueryBroker::create(fbb, &args)).await?;
+    let is_finalized =
+        frame::read_table::<QueryBrokerAnswer<'_>>(&report)?.finalized() == Some(true);
+    Ok((InitialLogs { ids, is_finalized }, is_replicated))
+}

@@ -1,0 +1,158 @@
+//! Gives the log's durable writes priority over reads for consumers that catch up.
+//!
+//! On a disk that has long reads to do, a short write waits for them, and then its flush waits for
+//! the next ones: 100 KiB that take 0.6 ms alone took 8 ms beside one reader (measured). So a
+//! thread that reads pauses while durable writes are in progress, but not longer than it has been
+//! reading: at worst it keeps half of the disk. A thread that finds everything in the page cache
+//! does not pause.
+
+use crate::sys::blocks_read_by_thread;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
+
+/// Interval between checks for writes in flight.
+const POLL_INTERVAL: Duration = Duration::from_micros(100);
+
+/// Counts the durable writes in flight, by shard.
+#[derive(Debug)]
+pub(crate) struct DurableWrites {
+    shards: Vec<PaddedCounter>,
+}
+
+/// A counter padded to two cache lines, which the processor fetches together, because executors
+/// count each write here.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+struct PaddedCounter(AtomicU32);
+
+/// Counts a durable write as in flight until it is dropped.
+#[derive(Debug)]
+pub(crate) struct DurableWriteGuard<'a>(&'a AtomicU32);
+
+impl DurableWrites {
+    pub(crate) fn new(shards: usize) -> DurableWrites {
+        DurableWrites { shards: (0..shards).map(|_| PaddedCounter::default()).collect() }
+    }
+
+    pub(crate) fn begin(&self, shard: u16) -> DurableWriteGuard<'_> {
+        let PaddedCounter(count) = &self.shards[usize::from(shard)];
+        count.fetch_add(1, Ordering::Relaxed);
+        DurableWriteGuard(count)
+    }
+}
+
+impl Drop for DurableWriteGuard<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Pauses a thread that reads from a disk in favour of durable writes.
+#[derive(Debug)]
+pub(crate) struct ReadThrottle {
+    writes: Arc<DurableWrites>,
+    /// The shards on its disk.
+    shards: Vec<usize>,
+    blocks_read: u64,
+    /// Time spent reading since bytes last came from the disk.
+    read_time: Duration,
+    /// How long the thread may still pause.
+    pause_budget: Duration,
+    /// Limit of `pause_budget`: a stalled disk delays consumers no longer than this.
+    pause_max: Duration,
+}
+
+impl ReadThrottle {
+    pub(crate) fn new(
+        writes: Arc<DurableWrites>,
+        shards: Vec<usize>,
+        pause_max: Duration,
+    ) -> ReadThrottle {
+        let read_time = Duration::ZERO;
+        let pause_budget = Duration::ZERO;
+        ReadThrottle { writes, shards, blocks_read: 0, read_time, pause_budget, pause_max }
+    }
+
+    /// Lets durable writes go first. Must be called before each read.
+    pub(crate) fn yield_to_writes(&mut self) {
+        // A system call tells whether the bytes came from the disk. It is not needed while nothing
+        // is written.
+        if !self.read_time.is_zero() && self.has_writes_in_flight() {
+            self.update_budget(blocks_read_by_thread());
+        }
+        while !self.pause_budget.is_zero() && self.has_writes_in_flight() {
+            let started = Instant::now();
+            std::thread::sleep(POLL_INTERVAL);
+            self.pause_budget = self.pause_budget.saturating_sub(started.elapsed());
+        }
+    }
+
+    /// Records time spent reading, from the disk or from the page cache.
+    pub(crate) fn record_read(&mut self, time: Duration) {
+        self.read_time += time;
+    }
+
+    fn has_writes_in_flight(&self) -> bool {
+        self.shards.iter().any(|shard| self.writes.shards[*shard].0.load(Ordering::Relaxed) > 0)
+    }
+
+    fn update_budget(&mut self, blocks_read: u64) {
+        if blocks_read != self.blocks_read {
+            self.blocks_read = blocks_read;
+            self.pause_budget =
+                (self.pause_budget + std::mem::take(&mut self.read_time)).min(self.pause_max);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    fn new_throttle() -> (Arc<DurableWrites>, ReadThrottle) {
+        let writes = Arc::new(DurableWrites::new(3));
+        let reader = ReadThrottle::new(Arc::clone(&writes), vec![0, 2], 20 * MS);
+        (writes, reader)
+    }
+
+    #[test]
+    fn a_reader_yields_to_writes_for_as_long_as_it_has_read() {
+        let (writes, mut reader) = new_throttle();
+        reader.record_read(3 * MS);
+        reader.update_budget(8);
+        reader.yield_to_writes();
+        assert_eq!(reader.pause_budget, 3 * MS, "nothing is written");
+        let elsewhere = writes.begin(1);
+        reader.yield_to_writes();
+        assert_eq!(reader.pause_budget, 3 * MS, "another disk's");
+        drop(elsewhere);
+        let here = writes.begin(2);
+        reader.yield_to_writes();
+        assert_eq!(reader.pause_budget, Duration::ZERO);
+        // The reader continues although the write does not end.
+        reader.yield_to_writes();
+        drop(here);
+        reader.record_read(1000 * MS);
+        reader.update_budget(16);
+        assert_eq!(reader.pause_budget, 20 * MS);
+    }
+
+    #[test]
+    fn reads_from_the_page_cache_do_not_pause() {
+        let (writes, mut reader) = new_throttle();
+        let _write = writes.begin(0);
+        reader.record_read(MS);
+        reader.update_budget(0);
+        assert_eq!(reader.pause_budget, Duration::ZERO);
+        reader.record_read(MS);
+        reader.update_budget(8);
+        assert_eq!(
+            reader.pause_budget,
+            2 * MS,
+            "a window is read ahead while the last one is sent"
+        );
+    }
+}

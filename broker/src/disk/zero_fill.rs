@@ -1,0 +1,245 @@
+//! Writes zeros ahead of the log's end, so that writes find blocks that were written before.
+//!
+//! On fresh blocks of a file each write also waits for a kernel thread to convert an extent, and a
+//! durable one for the file system's journal: 154–222 µs instead of 121 for 4 KiB (measured). While
+//! the log is slow, the zeros cost almost nothing. At the speed of the disk they would double the
+//! work, so then this stops.
+//!
+//! Invariants:
+//! - zeros are never written at or below the highest position that a write was announced for;
+//! - a log write that overlaps a zero write in flight waits for it.
+
+use super::memory::{BlockMemory, new_buffer};
+use super::names::disk_error;
+use super::segment::ShardSegments;
+use crate::signal::{TaskWaiters, WakeSignal};
+use crate::sys::runtime::IoRuntime;
+use glommio::io::DmaBuffer;
+use ringmq_core::{DiskError, Memory};
+use std::cell::{Cell, RefCell};
+use std::ops::Range;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+/// Zeros written at once. 128 appends of 4 KiB then share one conversion of an extent.
+const CHUNK_BYTES: u64 = 512 << 10;
+/// A non-durable write up to this size benefits from zero-filling. For a larger one, the extent
+/// conversion is negligible.
+const SHORT_WRITE_BYTES: u64 = 8 << 10;
+/// A durable write, which also waits for the journal, benefits from zero-filling up to this size.
+const SHORT_DURABLE_BYTES: u64 = 32 << 10;
+/// Gap between the log's end and the first zeros, so that they rarely overlap.
+const GAP_BYTES: u64 = 128 << 10;
+/// Above this the log runs at the speed of the disk, and zeros are expensive.
+const LOG_BYTES_PER_SECOND_MAX: u64 = 48 << 20;
+/// The log's speed is measured over at least this time.
+const RATE_WINDOW: Duration = Duration::from_millis(50);
+
+/// Pre-fills the space after the end of one shard's log with zeros.
+#[derive(Debug)]
+pub(crate) struct ZeroFiller {
+    /// How far ahead zeros are written; 0 switches this off.
+    ahead_bytes: u64,
+    /// End of the highest write that has begun.
+    end: Cell<u64>,
+    /// End of the highest write that is short enough to benefit from zeros. `None` before the
+    /// first.
+    short_write_end: Cell<Option<u64>>,
+    zeroed: Cell<u64>,
+    in_flight: RefCell<Option<Range<u64>>>,
+    waiters: TaskWaiters,
+    signal: WakeSignal,
+    stopped: Cell<bool>,
+    /// The error of a failed sync of zeros. The kernel reports each failure only once per
+    /// descriptor: the log's own sync of the same file would succeed, although its data may be
+    /// lost.
+    failure: RefCell<Option<DiskError>>,
+}
+
+impl ZeroFiller {
+    pub(crate) fn new(bytes: u64) -> ZeroFiller {
+        ZeroFiller {
+            ahead_bytes: bytes,
+            end: Cell::new(0),
+            short_write_end: Cell::new(None),
+            zeroed: Cell::new(0),
+            in_flight: RefCell::new(None),
+            waiters: TaskWaiters::default(),
+            signal: WakeSignal::default(),
+            stopped: Cell::new(bytes == 0),
+            failure: RefCell::new(None),
+        }
+    }
+
+    /// Records the range that the log is about to write. Must be called before anything is awaited.
+    pub(crate) fn announce_write(&self, position: u64, bytes: u64, durable: bool) {
+        let end = (position + bytes).max(self.end.get());
+        self.end.set(end);
+        if bytes <= SHORT_WRITE_BYTES || durable && bytes <= SHORT_DURABLE_BYTES {
+            self.short_write_end.set(Some(end));
+            if !self.stopped.get() && self.zeroed.get() < end + self.ahead_bytes {
+                self.signal.set();
+            }
+        }
+    }
+
+    /// Waits until no zero write in flight overlaps this range.
+    pub(crate) async fn wait_until_clear(&self, position: u64, bytes: u64) {
+        let overlaps = || {
+            let in_flight = self.in_flight.borrow();
+            in_flight.as_ref().is_some_and(|z| z.start < position + bytes && position < z.end)
+        };
+        if overlaps() {
+            self.waiters.wait_while(overlaps).await;
+        }
+    }
+
+    /// Returns the error of a failed sync of zeros, after which no sync of these files can be
+    /// trusted.
+    pub(crate) fn failure(&self) -> Option<DiskError> {
+        self.failure.borrow().clone()
+    }
+
+    /// Wakes the zero-fill task, for example after a segment was created.
+    pub(crate) fn wake(&self) {
+        self.signal.set();
+    }
+
+    /// Ends [`ZeroFiller::run`].
+    pub(crate) fn stop(&self) {
+        self.stopped.set(true);
+        self.signal.set();
+    }
+
+    /// Returns the next range to be zeroed, if there is one within a segment.
+    fn next_range(&self, segments: &ShardSegments) -> Option<Range<u64>> {
+        let target = self.short_write_end.get()? + self.ahead_bytes;
+        let end = self.end.get();
+        let zeroed = self.zeroed.get();
+        // The log has overtaken the zeros. They continue a little ahead of it.
+        let start = if zeroed < end + GAP_BYTES / 2 { end + GAP_BYTES } else { zeroed };
+        let start = start.next_multiple_of(4096);
+        let segment = segments.containing(start)?;
+        if segment.is_recycled {
+            // Blocks of a retired segment were written before.
+            self.zeroed.set(segment.end());
+            drop(segment);
+            return self.next_range(segments);
+        }
+        let stop = (start + CHUNK_BYTES).min(segment.end());
+        (start + CHUNK_BYTES <= target).then_some(start..stop)
+    }
+
+    /// Keeps the zeros ahead of the log until it is stopped.
+    pub(crate) async fn run(&self, segments: &ShardSegments, runtime: &IoRuntime) {
+        let mut zeros: Option<Rc<DmaBuffer>> = None;
+        let mut window_start = (Instant::now(), 0);
+        while !self.stopped.get() {
+            let Some(range) = self.next_range(segments) else {
+                zeros = None;
+                self.signal.wait().await;
+                // The existing zeros suffice until the log's write rate is known, so a burst gets
+                // the whole disk.
+                window_start = (Instant::now(), self.end.get());
+                runtime.sleep(RATE_WINDOW).await;
+                continue;
+            };
+            let since = window_start.0.elapsed();
+            let end = self.end.get();
+            if since >= RATE_WINDOW {
+                let speed =
+                    (end - window_start.1).saturating_mul(1000) / since.as_millis().max(1) as u64;
+                window_start = (Instant::now(), end);
+                if speed > LOG_BYTES_PER_SECOND_MAX {
+                    runtime.sleep(RATE_WINDOW).await;
+                    continue;
+                }
+            }
+            let buffer = zeros.get_or_insert_with(|| {
+                let mut block = BlockMemory.allocate(CHUNK_BYTES as usize);
+                ringmq_core::Block::bytes_mut(&mut block).fill(0);
+                block.io_buffer()
+            });
+            if let Err(error) = self.write_zeros(segments, runtime, Rc::clone(buffer), range).await
+            {
+                // A failed write of zeros only makes later writes slower. A failed sync makes the
+                // log's next one fail too.
+                tracing::warn!("zeros are no longer written ahead of the log: {error}");
+                self.stopped.set(true);
+            }
+        }
+    }
+
+    async fn write_zeros(
+        &self,
+        segments: &ShardSegments,
+        runtime: &IoRuntime,
+        zeros: Rc<DmaBuffer>,
+        range: Range<u64>,
+    ) -> Result<(), DiskError> {
+        let operation = || format!("write zeros at {}", range.start);
+        let Some(segment) = segments.containing(range.start) else { return Ok(()) };
+        let file = segment.file(runtime, false).await?;
+        // Opening the file took time, and the log may have reached this range.
+        let end = self.end.get();
+        if range.start < end + GAP_BYTES / 2 {
+            return Ok(());
+        }
+        let zeros = match (range.end - range.start) as usize {
+            bytes if bytes == zeros.len() => zeros,
+            bytes => {
+                let mut short = new_buffer(bytes);
+                short.as_bytes_mut().fill(0);
+                Rc::new(short)
+            }
+        };
+        assert!(range.start >= end, "zeros never touch what the log writes");
+        *self.in_flight.borrow_mut() = Some(range.clone());
+        let written = runtime.write(&file, zeros, range.start - segment.base).await;
+        *self.in_flight.borrow_mut() = None;
+        self.waiters.wake();
+        written.map_err(|error| disk_error(operation(), error))?;
+        // This converts the extents of the chunk at once, not with the next append.
+        if let Err(error) = runtime.sync(&file).await {
+            let error = disk_error(operation(), error);
+            *self.failure.borrow_mut() = Some(error.clone());
+            return Err(error);
+        }
+        self.zeroed.set(range.end);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ringmq_core::SegmentFile;
+    use std::path::PathBuf;
+
+    #[test]
+    fn zeros_run_ahead_only_of_short_writes() {
+        let file = SegmentFile { base: 0, bytes: 8 << 20 };
+        let segments = ShardSegments::new(PathBuf::new(), &[file], Vec::new());
+        let filler = ZeroFiller::new(2 << 20);
+        assert_eq!(filler.next_range(&segments), None, "nothing was written");
+        filler.announce_write(0, 1 << 20, false);
+        assert_eq!(filler.next_range(&segments), None, "a sync finds written blocks no faster");
+        filler.announce_write(0, SHORT_DURABLE_BYTES + 4096, true);
+        assert_eq!(
+            filler.next_range(&segments),
+            None,
+            "zeros would double the bytes of bulk writes"
+        );
+        filler.announce_write(1 << 20, 4096, true);
+        let first = (1 << 20) + 4096 + GAP_BYTES;
+        assert_eq!(filler.next_range(&segments), Some(first..first + CHUNK_BYTES));
+        filler.announce_write((1 << 20) + 4096, 2 << 20, false);
+        assert_eq!(
+            filler.next_range(&segments),
+            None,
+            "the log came further than zeros were wanted"
+        );
+        filler.announce_write((3 << 20) + 4096, SHORT_WRITE_BYTES, false);
+        assert!(filler.next_range(&segments).is_some());
+    }
+}

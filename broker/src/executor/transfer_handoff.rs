@@ -1,0 +1,144 @@
+//! Hands connections to the transfer threads, which send from file to socket.
+//!
+//! Invariant: a transfer that times out on the disk is abandoned. Its connections are closed, and
+//! until the transfer returns, the executor itself reads for that shard, with deadlines and proper
+//! error responses.
+
+use super::executor::Executor;
+use super::transfer_tracker::FinishedTransfer;
+use crate::net::connection::{Connection, TransferHandoff};
+use crate::net::output::FileRange;
+use crate::net::transfer::{TRANSFER_JOB_BYTES_MAX, TransferJob, TransferResult};
+use ringmq_core::Input;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+impl Executor {
+    /// Starts a transfer of the file range at the front of the connection's output, now or when
+    /// there is capacity.
+    pub(super) fn start_transfer(self: &Rc<Self>, connection: Rc<Connection>) {
+        if !self.loans.has_capacity(self.transfer_bytes()) {
+            return self.loans.push_waiting(connection);
+        }
+        let Some((head, range)) = connection.next_file(self.job_bytes_max()) else { return };
+        if self.loans.is_stuck(range.slot) {
+            return connection.kill();
+        }
+        self.submit_transfer(&connection, head, &range);
+    }
+
+    /// Queues one more range at the thread that already sends for the connection, so that it need
+    /// not wait for the executor: that round trip took 0.14 ms of the 4 ms in which a response is
+    /// read from the disk (measured).
+    pub(super) fn pipeline_transfer(self: &Rc<Self>, connection: &Rc<Connection>) {
+        let handoff = connection.handoff.get();
+        let has_stopped =
+            connection.is_dead() || connection.transfer_stopped.load(Ordering::Relaxed);
+        // Connections that wait for capacity go first.
+        let is_next =
+            self.loans.waiting_count() == 0 && self.loans.has_capacity(self.transfer_bytes());
+        if handoff.jobs != 1 || has_stopped || !is_next {
+            return;
+        }
+        let next = connection.next_file(self.job_bytes_max());
+        if let Some((head, range)) = next.filter(|(_, range)| range.slot == handoff.slot) {
+            self.submit_transfer(connection, head, &range);
+        }
+    }
+
+    fn transfer_bytes(&self) -> usize {
+        self.state.config.transfer_bytes.as_usize()
+    }
+
+    /// Maximum number of file bytes in one transfer job.
+    fn job_bytes_max(&self) -> usize {
+        TRANSFER_JOB_BYTES_MAX.min(self.transfer_bytes())
+    }
+
+    fn submit_transfer(&self, connection: &Rc<Connection>, head: Vec<u8>, range: &FileRange) {
+        let socket = match connection.transfer_socket() {
+            Ok(socket) => socket,
+            Err(error) => {
+                tracing::warn!(
+                    connection = connection.id,
+                    "closed: its socket cannot be given to a transfer thread: {error}"
+                );
+                return connection.kill();
+            }
+        };
+        let handoff = connection.handoff.get();
+        let same_thread = (handoff.jobs > 0).then_some(handoff.thread);
+        let job_bytes = head.len() + range.bytes;
+        let job = TransferJob {
+            executor: self.id,
+            connection: connection.id,
+            id: self.loans.begin(connection.id, range),
+            socket,
+            head,
+            file: range.segment.transfer_file(),
+            offset: range.position - range.segment.base,
+            bytes: range.bytes,
+            stopped: Arc::clone(&connection.transfer_stopped),
+        };
+        let shard = self.slots[range.slot].number;
+        let thread = self.state.threads.transfers.submit(shard, job, same_thread);
+        let jobs = handoff.jobs + 1;
+        let bytes = handoff.bytes + job_bytes;
+        let slot = range.slot;
+        connection.handoff.set(TransferHandoff { jobs, bytes, thread, slot });
+    }
+
+    /// Handles a finished transfer: its connection continues, and waiting connections may start
+    /// theirs.
+    pub(super) fn finish_transfer(self: &Rc<Self>, completion: TransferResult) {
+        let Some(FinishedTransfer { slot, disk_recovered }) = self.loans.end(completion.id) else {
+            return;
+        };
+        if disk_recovered {
+            self.drive(slot, self.state.now(), Input::CanTransfer(true));
+        }
+        self.state
+            .control
+            .transferred
+            .fetch_add(completion.file_bytes_sent as u64, Ordering::Relaxed);
+        if let Some(connection) = self.connections.find(completion.connection) {
+            if let Err(error) = &completion.result {
+                tracing::info!(connection = connection.id, "closed: a transfer failed: {error}");
+            }
+            let next = connection.complete_transfer(&completion);
+            self.continue_output(connection, next);
+        }
+        self.start_waiting_transfers();
+        self.slots[slot].disk.close_surplus();
+    }
+
+    fn start_waiting_transfers(self: &Rc<Self>) {
+        for _ in 0..self.loans.waiting_count() {
+            match self.loans.pop_waiting() {
+                Some(connection) if !connection.is_dead() => self.start_transfer(connection),
+                _ => {}
+            }
+        }
+    }
+
+    /// Abandons transfers that are stuck on the disk, and closes their connections.
+    pub(super) fn abandon_overdue_transfers(self: &Rc<Self>) {
+        let config = &self.state.config;
+        // A transfer to a stalled socket returns within `send_timeout`, so a later one is stuck on
+        // the disk.
+        let overdue = self.loans.expire(config.disk_timeout + config.send_timeout);
+        if overdue.is_empty() {
+            return;
+        }
+        for (slot, connection) in overdue {
+            let shard = self.slots[slot].number;
+            tracing::error!(shard, connection, "closed: a transfer timed out on the disk");
+            self.drive(slot, self.state.now(), Input::CanTransfer(false));
+            if let Some(connection) = self.connections.find(connection) {
+                connection.kill();
+            }
+        }
+        self.start_waiting_transfers();
+    }
+}

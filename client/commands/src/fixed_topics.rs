@@ -1,0 +1,122 @@
+//! What `doctor`, `cluster drain` and `cluster forget` report about fixed topics.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::future::join_all;
+use futures_util::stream::{self, StreamExt as _};
+use ringmq::{Admin, MessageType, TopicDescription, TopicRoute};
+
+/// Number of routes that are queried at a time.
+const CONCURRENT_QUERIES: usize = 16;
+/// Maximum number of topic names in one line.
+const NAMES_MAX: usize = 10;
+
+/// The state of the topics whose order depends on their set of queues.
+#[derive(Debug, Default)]
+pub(crate) struct OrderedTopicSurvey {
+    /// FIFO and compacted topics that are not fixed, each with its number of brokers.
+    pub(crate) unfixed: BTreeMap<String, usize>,
+    /// Brokers that no name server knows, each with the fixed topics that have queues there.
+    pub(crate) missing: BTreeMap<String, Vec<String>>,
+    /// Fixed topics, each with the brokers outside its layout that have messages of it. Brokers
+    /// resolve conflicting layouts when they sync, so these messages are the only sign of a
+    /// conflict.
+    pub(crate) conflicts: BTreeMap<String, Vec<String>>,
+    /// The routes of all fixed topics.
+    routes: Vec<TopicRoute>,
+}
+
+impl OrderedTopicSurvey {
+    /// Queries all masters. Those that do not respond are left out.
+    pub(super) async fn collect(admin: &Admin) -> OrderedTopicSurvey {
+        let mut masters = admin.brokers().await.unwrap_or_default();
+        masters.retain(|broker| broker.broker_id == 0);
+        let lists = join_all(masters.iter().map(|master| admin.topics_of(&master.broker))).await;
+        let mut survey = OrderedTopicSurvey::default();
+        let mut fixed = BTreeSet::new();
+        for topic in lists.into_iter().flatten().flatten() {
+            if topic.fixed {
+                fixed.insert(topic.name);
+            } else if is_ordered(&topic) {
+                *survey.unfixed.entry(topic.name).or_default() += 1;
+            }
+        }
+        survey.unfixed.retain(|name, _| !fixed.contains(name));
+        let queries = fixed.iter().map(async |topic| admin.route(topic).await);
+        let routes: Vec<_> = stream::iter(queries).buffered(CONCURRENT_QUERIES).collect().await;
+        for route in routes.into_iter().flatten() {
+            for broker in missing_brokers(&route) {
+                survey.missing.entry(broker).or_default().push(route.topic.to_string());
+            }
+            let outside = brokers_outside_layout(admin, &route).await;
+            if !outside.is_empty() {
+                survey.conflicts.insert(route.topic.to_string(), outside);
+            }
+            survey.routes.push(route);
+        }
+        survey
+    }
+}
+
+/// The brokers that have messages of a fixed topic and are not in its layout.
+async fn brokers_outside_layout(admin: &Admin, route: &TopicRoute) -> Vec<String> {
+    let Some(layout) = route.layout() else { return Vec::new() };
+    let is_outside = |broker: &str| layout.iter().all(|(name, _)| **name != *broker);
+    if !route.brokers.iter().any(|on| on.read_queues > 0 && is_outside(&on.broker)) {
+        return Vec::new();
+    }
+    let mut queues = admin.topic_stats(&route.topic).await.unwrap_or_default();
+    queues.retain(|stats| stats.max_offset > stats.min_offset && is_outside(&stats.queue.broker));
+    let mut brokers: Vec<_> = queues.iter().map(|stats| stats.queue.broker.to_string()).collect();
+    brokers.dedup();
+    brokers
+}
+
+/// The fixed topics that have queues on this offline broker, and on no other.
+pub(super) async fn topics_only_on(admin: &Admin, broker: &str) -> Vec<String> {
+    let is_only_there =
+        |route: &&TopicRoute| route.queues().iter().all(|queue| **queue.host() == *broker);
+    let routes = OrderedTopicSurvey::collect(admin).await.routes;
+    routes.iter().filter(is_only_there).map(|route| route.topic.to_string()).collect()
+}
+
+/// Whether a topic is FIFO or compacted. System topics are excluded: each is on one broker, so its
+/// keys never move.
+fn is_ordered(topic: &TopicDescription) -> bool {
+    (topic.message_type == MessageType::Fifo || topic.latest_per_key)
+        && !topic.name.starts_with("RMQ_SYS_")
+}
+
+/// Brokers of a topic's layout that the name servers know neither as online nor as offline.
+pub(super) fn missing_brokers(route: &TopicRoute) -> Vec<String> {
+    let all = || route.brokers.iter().chain(&route.away);
+    let queues = if route.layout().is_some() { route.queues() } else { Vec::new() };
+    let hosts: BTreeSet<_> = queues.iter().map(|queue| queue.host()).collect();
+    let missing =
+        hosts.into_iter().filter(|name| !all().any(|on| on.broker_id == 0 && on.broker == **name));
+    missing.map(ToString::to_string).collect()
+}
+
+/// The fixed topics with queues on a broker that is online; none if it does not respond.
+pub(super) async fn topics_on(admin: &Admin, broker: &str) -> Vec<String> {
+    let topics = admin.topics_of(broker).await.unwrap_or_default().into_iter();
+    topics.filter(|topic| topic.fixed && topic.write_queues > 0).map(|topic| topic.name).collect()
+}
+
+/// What to do about a missing broker.
+pub(super) fn missing_broker_advice(broker: &str) -> String {
+    format!(
+        "start a broker named {broker}, with an empty data directory if its own is lost; or delete \
+         these topics and create them again"
+    )
+}
+
+/// Lists the first topic names, and how many more there are.
+pub(super) fn format_names(topics: &[String]) -> String {
+    match topics.split_at_checked(NAMES_MAX) {
+        Some((first, rest)) if !rest.is_empty() => {
+            format!("{} and {} more", first.join(", "), rest.len())
+        }
+        _ => topics.join(", "),
+    }
+}

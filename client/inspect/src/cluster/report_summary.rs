@@ -1,0 +1,97 @@
+//! What findings need of a broker's report: its settings, metrics and clock. Slaves report too.
+
+use crate::metrics::MetricsScrape;
+use ringmq::BrokerReport;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+const PEER_WAIT_METRIC: &str = "ringmq_peer_wait_seconds";
+
+/// The part of a broker's report that findings need. The full report grows with the number of
+/// topics and groups.
+#[derive(Debug, Clone, Default)]
+pub struct BrokerReportSummary {
+    /// The broker's data directory, on its own host.
+    pub data_dir: String,
+    pub(crate) release: String,
+    pub(crate) is_finalized: Option<bool>,
+    /// The peers whose definitions the broker is waiting for, and how long it has waited.
+    pub(crate) awaited_peers: Vec<String>,
+    pub(crate) waited: Duration,
+    /// How far the broker's clock is ahead of the local one; negative if it is behind.
+    pub(crate) clock_ahead_ms: i64,
+    /// The largest error of `clock_ahead_ms`.
+    pub(crate) clock_error_ms: u64,
+    /// How far the broker's clock is ahead of the time that retention uses.
+    pub(crate) clock_jump: Duration,
+    pub(crate) certificate_expiry: Option<SystemTime>,
+    /// The broker's default retention.
+    pub(crate) retention: Option<Duration>,
+    /// Required in-sync replicas, including the broker itself. `None` unless it is a sync master.
+    pub(crate) min_in_sync: Option<usize>,
+    /// Free bytes on its disk, and the minimum; `None`: not measured yet.
+    pub(crate) disk: Option<(u64, u64)>,
+    pub(crate) segment_bytes: u64,
+    pub(crate) has_failed: bool,
+    pub(crate) unrepaired_bytes: u64,
+    pub(crate) queues_set_back: u64,
+    pub(crate) truncated_files: u64,
+    /// Messages in the broker's trash, by reason.
+    pub(crate) trashed_conflicts: u64,
+    pub(crate) trashed_deletions: u64,
+    /// Moves of queues whose last attempt failed.
+    pub(crate) failing_moves: u64,
+}
+
+/// The release of a broker. Brokers of 0.2.0 call themselves 0.1.0, and those of 0.1.0 give no report.
+pub fn release_of(report: &BrokerReport) -> &str {
+    if report.version == "0.1.0" { "0.2.0" } else { &report.version }
+}
+
+impl BrokerReportSummary {
+    pub(super) fn from_report(report: &BrokerReport) -> BrokerReportSummary {
+        let metrics = MetricsScrape::parse(&report.metrics);
+        let sum = |name| metrics.sum(name) as u64;
+        let trashed = |reason: &str| {
+            let samples = metrics.all("ringmq_trash_messages");
+            samples.filter(|it| it.label("reason") == reason).map(|it| it.value).sum::<f64>() as u64
+        };
+        let seconds = |name| Duration::try_from_secs_f64(metrics.max(name)).unwrap_or_default();
+        let setting = |key: &str| {
+            let found = report.settings.iter().find(|setting| setting.key == key);
+            found.map_or("", |setting| setting.value.as_str())
+        };
+        let expiry = Some(seconds("ringmq_certificate_expiry_seconds")).filter(|at| !at.is_zero());
+        let disk = (sum("ringmq_disk_free_bytes"), sum("ringmq_disk_watermark_bytes"));
+        let is_sync_master = setting("role") == "sync_master";
+        BrokerReportSummary {
+            data_dir: setting("data_dir").to_owned(),
+            release: release_of(report).to_owned(),
+            is_finalized: report.is_finalized,
+            awaited_peers: metrics
+                .all(PEER_WAIT_METRIC)
+                .map(|it| it.label("peer").to_owned())
+                .collect(),
+            waited: seconds(PEER_WAIT_METRIC),
+            clock_ahead_ms: report.clock_ahead_ms,
+            clock_error_ms: report.took_ms / 2,
+            clock_jump: seconds("ringmq_clock_ahead_seconds"),
+            certificate_expiry: expiry.and_then(|since| UNIX_EPOCH.checked_add(since)),
+            retention: ringmq_units::parse_duration(setting("retention")).ok(),
+            min_in_sync: setting("min_in_sync").parse().ok().filter(|_| is_sync_master),
+            disk: Some(disk).filter(|disk| *disk != (0, 0)),
+            segment_bytes: ringmq_units::parse_bytes(setting("segment_bytes")).unwrap_or(0),
+            has_failed: sum("ringmq_shard_failed") > 0,
+            unrepaired_bytes: sum("ringmq_unrepaired_bytes"),
+            queues_set_back: sum("ringmq_queues_set_back_total"),
+            truncated_files: sum("ringmq_truncated_files"),
+            trashed_conflicts: trashed("conflict"),
+            trashed_deletions: trashed("deleted"),
+            failing_moves: sum("ringmq_moves_failing"),
+        }
+    }
+
+    /// The free bytes, if the next segment of its log does not fit into them.
+    pub(crate) fn free_bytes_if_full(&self) -> Option<u64> {
+        self.disk.map(|(free, _)| free).filter(|free| *free < self.segment_bytes)
+    }
+}

@@ -1,0 +1,58 @@
+//! Decides when a group is lagging: its oldest unread message has exceeded the threshold for some
+//! time. This hysteresis keeps the status from flapping.
+
+use std::time::{Duration, Instant};
+
+/// Tracks whether a group is lagging, with hysteresis.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct LagDetector {
+    is_late: bool,
+    /// Since when the age of the oldest message has contradicted `is_lagging`.
+    since: Option<Instant>,
+}
+
+/// The state changes after the lag threshold divided by this: 15 s for one minute.
+const HYSTERESIS_DIVISOR: u32 = 4;
+
+impl LagDetector {
+    /// Records the age of the oldest message, and returns whether the group is lagging.
+    pub(crate) fn note(&mut self, oldest: Duration, threshold: Duration, now: Instant) -> bool {
+        if (oldest > threshold) == self.is_late {
+            self.since = None;
+            return self.is_late;
+        }
+        let since = *self.since.get_or_insert(now);
+        // A message this old has been above the threshold for long enough.
+        if now.duration_since(since) >= threshold / HYSTERESIS_DIVISOR
+            || oldest > threshold + threshold / HYSTERESIS_DIVISOR
+        {
+            *self = LagDetector { is_late: !self.is_late, since: None };
+        }
+        self.is_late
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lag_state_changes_with_hysteresis_in_both_directions() {
+        let threshold = Duration::from_secs(60);
+        let begin = Instant::now();
+        let after = |seconds| begin + Duration::from_secs(seconds);
+        let old = Duration::from_secs(65);
+        let mut detector = LagDetector::default();
+        assert!(!detector.note(old, threshold, after(0)));
+        assert!(
+            !detector.note(Duration::ZERO, threshold, after(10)),
+            "it was above it for a moment"
+        );
+        assert!(!detector.note(old, threshold, after(11)));
+        assert!(!detector.note(old, threshold, after(25)));
+        assert!(detector.note(old, threshold, after(26)));
+        assert!(detector.note(Duration::ZERO, threshold, after(30)));
+        assert!(!detector.note(Duration::ZERO, threshold, after(45)));
+        assert!(detector.note(Duration::from_secs(76), threshold, after(46)), "it began 16 s ago");
+    }
+}

@@ -1,0 +1,298 @@
+//! Connection handles. Each request is sent as the client itself, or on behalf of a user that the
+//! application impersonates. Gateways impersonate users, since they authenticate as servers of the
+//! cluster.
+//!
+//! Invariants:
+//! - a socket is only handed out together with the user that it acts for, so no request is
+//!   accidentally sent with a server's permissions;
+//! - a user is announced to the server before the first request with that user's number, on the
+//!   same socket.
+
+use super::{
+    ConnectOptions, PipelinedSocket, RequestHeader, ResponseCallback, ResponseFrame, SocketState,
+    TableBuilder,
+};
+use crate::clock::ServerClock;
+use crate::error::{Error, ErrorKind, Result};
+use bytes::Bytes;
+use ringmq_access::handshake::Credentials;
+use ringmq_schema::connection::{ActFor, ActForArgs};
+use ringmq_schema::flatbuffers::WIPOffset;
+use ringmq_schema::frame::{ANY_SHARD, FEATURE_ACCESS, FEATURE_ACT_FOR, FLAG_ONE_WAY};
+use ringmq_schema::limits::ACTORS_MAX;
+use ringmq_schema::opcode::Opcode;
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// A user on whose behalf requests are sent, and the address of its client.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct ImpersonatedUser {
+    pub(crate) user: Arc<str>,
+    pub(crate) address: IpAddr,
+    /// The user's messages were authorized by the ACL rules for MQTT topics.
+    pub(crate) is_mqtt: bool,
+}
+
+/// A handle to a shared socket, with the user on whose behalf it sends requests, if any.
+#[derive(Clone)]
+pub(crate) struct Connection {
+    socket: Arc<PipelinedSocket>,
+    acts_for: Option<Arc<ImpersonatedUser>>,
+}
+
+impl Connection {
+    /// Connects and performs the handshake.
+    pub(crate) async fn open(
+        address: Arc<str>,
+        options: ConnectOptions,
+    ) -> Result<Arc<Connection>> {
+        let acts_for = options.acts_for.clone();
+        let socket = PipelinedSocket::open(address, options).await?;
+        Ok(Arc::new(Connection { socket, acts_for }))
+    }
+
+    /// Returns a handle to the same socket that sends requests on behalf of this user.
+    pub(crate) fn on_behalf_of(
+        self: &Arc<Connection>,
+        acts_for: Option<&Arc<ImpersonatedUser>>,
+    ) -> Arc<Connection> {
+        match acts_for {
+            None => Arc::clone(self),
+            Some(_) => Arc::new(Connection {
+                socket: Arc::clone(&self.socket),
+                acts_for: acts_for.cloned(),
+            }),
+        }
+    }
+
+    /// Sends a request and waits up to `timeout` for its response.
+    pub(crate) async fn call<T>(
+        &self,
+        request: RequestHeader,
+        timeout: Duration,
+        build: impl FnOnce(&mut TableBuilder) -> WIPOffset<T>,
+    ) -> Result<ResponseFrame> {
+        self.call_with_records(request, timeout, &Bytes::new(), build).await
+    }
+
+    /// Like [`Connection::call`], with records after the table.
+    pub(crate) async fn call_with_records<T>(
+        &self,
+        request: RequestHeader,
+        timeout: Duration,
+        records: &Bytes,
+        build: impl FnOnce(&mut TableBuilder) -> WIPOffset<T>,
+    ) -> Result<ResponseFrame> {
+        self.socket
+            .call_with_records((request, self.acts_for.as_ref()), timeout, records, build)
+            .await
+    }
+
+    /// Sends a request. `callback` is called with its response, unless this function fails. With
+    /// `corked`, the bytes wait for [`Connection::uncork`].
+    pub(crate) fn send_request<T>(
+        &self,
+        request: RequestHeader,
+        build: impl FnOnce(&mut TableBuilder) -> WIPOffset<T>,
+        records: &Bytes,
+        callback: Option<ResponseCallback>,
+        corked: bool,
+    ) -> Result<u64> {
+        self.socket.send_request(request, self.acts_for.as_ref(), build, records, callback, corked)
+    }
+
+    /// Writes the bytes of corked requests.
+    pub(crate) fn uncork(&self) {
+        self.socket.uncork();
+    }
+
+    /// Number of bytes that wait to be written.
+    pub(crate) fn unwritten_bytes(&self) -> usize {
+        self.socket.unwritten_bytes()
+    }
+
+    /// Range of the unwritten bytes within the stream of all bytes ever queued.
+    pub(crate) fn queued_range(&self) -> std::ops::Range<u64> {
+        self.socket.queued_range()
+    }
+
+    /// Stops waiting for a response.
+    pub(crate) fn remove_waiter(&self, correlation: u64) {
+        self.socket.remove_waiter(correlation);
+    }
+
+    /// The address that the connection was opened with.
+    pub(crate) fn address(&self) -> Arc<str> {
+        self.socket.address()
+    }
+
+    /// The resolved address.
+    pub(crate) fn peer(&self) -> SocketAddr {
+        self.socket.peer()
+    }
+
+    /// The server's wall clock.
+    pub(crate) fn clock(&self) -> ServerClock {
+        self.socket.clock()
+    }
+
+    /// Identifies the server's incarnation: it changes with each restart.
+    pub(crate) fn instance(&self) -> u64 {
+        self.socket.instance()
+    }
+
+    /// Whether the broker wants producers to create topics that no broker has.
+    pub(crate) fn auto_creates_topics(&self) -> bool {
+        self.socket.auto_creates_topics()
+    }
+
+    /// Whether the broker can end pending pop long polls on request.
+    pub(crate) fn supports_end_pops(&self) -> bool {
+        self.socket.supports_end_pops()
+    }
+
+    /// Whether the broker holds the locks and resets of gateways' consumers.
+    pub(crate) fn has_gateway_state(&self) -> bool {
+        self.socket.has_gateway_state()
+    }
+
+    /// Whether the broker can keep non-matching messages for other filters of a consumer group.
+    pub(crate) fn keeps_unmatched(&self) -> bool {
+        self.socket.keeps_unmatched()
+    }
+
+    pub(crate) fn has_compacted_topics(&self) -> bool {
+        self.socket.has_compacted_topics()
+    }
+
+    /// Whether the name server passes on the features of brokers.
+    pub(crate) fn reports_features(&self) -> bool {
+        self.socket.reports_features()
+    }
+
+    /// Whether the server has access control enabled.
+    pub(crate) fn requires_auth(&self) -> bool {
+        self.socket.requires_auth()
+    }
+
+    /// Whether requests can no longer be sent.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.socket.is_closed()
+    }
+
+    /// Waits until either side has closed the connection.
+    pub(crate) async fn wait_closed(&self) {
+        self.socket.wait_closed().await;
+    }
+
+    /// Closes the socket for all its handles. All waiting requests fail with this error.
+    pub(crate) fn close(&self, error: Error) {
+        self.socket.close(error);
+    }
+
+    /// Whether the server accepts these credentials. Only for a connection that is not yet
+    /// authenticated.
+    pub(crate) async fn verify_credentials(
+        &self,
+        credentials: &Credentials,
+        timeout: Duration,
+    ) -> Result<bool> {
+        self.socket.verify_credentials(credentials, timeout).await
+    }
+
+    /// Whether the server responds to a ping on a new connection to the same shard.
+    pub(crate) async fn probe_new_connection(&self, options: &ConnectOptions) -> Result<()> {
+        self.socket.probe_new_connection(options).await
+    }
+}
+
+/// The numbers that identify impersonated users on a socket, with LRU eviction.
+#[derive(Default)]
+pub(super) struct UserNumbers {
+    /// Each user's number, and the value of `use_count` at that user's last request.
+    by_user: HashMap<Arc<ImpersonatedUser>, (u16, u64)>,
+    use_count: u64,
+}
+
+impl UserNumbers {
+    /// Returns the number of a user, and whether it is new to the server. If all are taken, the
+    /// least recently active user loses its number.
+    fn lookup_or_assign(&mut self, actor: &Arc<ImpersonatedUser>) -> (u16, bool) {
+        self.use_count += 1;
+        if let Some((number, used)) = self.by_user.get_mut(actor) {
+            *used = self.use_count;
+            return (*number, false);
+        }
+        let mut number = self.by_user.len() as u16 + 1;
+        if self.by_user.len() >= ACTORS_MAX {
+            let oldest = self.by_user.iter().min_by_key(|(_, (_, used))| *used);
+            let oldest = oldest.map(|(actor, (number, _))| (Arc::clone(actor), *number));
+            let (actor, freed) = oldest.expect("the limit is above 0");
+            self.by_user.remove(&actor);
+            number = freed;
+        }
+        self.by_user.insert(Arc::clone(actor), (number, self.use_count));
+        (number, true)
+    }
+}
+
+impl PipelinedSocket {
+    /// Returns this user's number, and prepends an `ActFor` request if the number is new to the
+    /// server. Returns 0 for a server with neither impersonation nor access control.
+    pub(super) fn announce_user(
+        &self,
+        state: &mut SocketState,
+        actor: &Arc<ImpersonatedUser>,
+        operation: &'static str,
+    ) -> Result<u16> {
+        let features = self.features.load(Ordering::Relaxed);
+        if features & FEATURE_ACT_FOR == 0 {
+            if features & FEATURE_ACCESS == 0 {
+                return Ok(0);
+            }
+            let text = "the server is too old to act for users: upgrade it to 0.2.0 or later";
+            return Err(Error::new(ErrorKind::Unsupported, operation, text).on(&*self.address));
+        }
+        let (number, is_new) = state.user_numbers.lookup_or_assign(actor);
+        if is_new {
+            let head = &mut state.head;
+            let opcode = Opcode::ActFor;
+            state.frames.request_head(head, opcode, FLAG_ONE_WAY, ANY_SHARD, 0, 0, |fbb| {
+                let user = Some(fbb.create_string(&actor.user));
+                let address = Some(fbb.create_string(&actor.address.to_string()));
+                ActFor::create(fbb, &ActForArgs { number, user, address, mqtt: actor.is_mqtt })
+            });
+        }
+        Ok(number)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_least_recently_active_user_loses_its_number() {
+        let actor = |user: usize| {
+            Arc::new(ImpersonatedUser {
+                user: user.to_string().into(),
+                address: IpAddr::from([127, 0, 0, 1]),
+                is_mqtt: false,
+            })
+        };
+        let mut numbers = UserNumbers::default();
+        for user in 0..ACTORS_MAX {
+            assert_eq!(numbers.lookup_or_assign(&actor(user)), (user as u16 + 1, true));
+        }
+        assert_eq!(numbers.lookup_or_assign(&actor(0)), (1, false));
+        assert_eq!(
+            numbers.lookup_or_assign(&actor(ACTORS_MAX)),
+            (2, true),
+            "user 1 was silent for longest"
+        );
+        assert_eq!(numbers.lookup_or_assign(&actor(1)), (3, true));
+    }
+}

@@ -1,0 +1,106 @@
+//! Brokers that restarted, perhaps with older data, such as a restored backup.
+//!
+//! A position is valid in the incarnation of the broker in which it was determined. Before the
+//! first fetch or commit in another incarnation, the consumer asks the broker where its queues
+//! ended when it started. Messages that were read beyond this end are lost. New messages get their
+//! offsets, so reading continues at the end.
+
+use super::feed::AssignmentId;
+use super::reader::QueueConsumer;
+use crate::connection::{Connection, RequestHeader};
+use crate::error::{Error, ErrorKind, Result};
+use crate::queues::BrokerShard;
+use crate::rpc::BrokerRpc;
+use ringmq_schema::consume as wire;
+use ringmq_schema::limits::QUEUES_PER_REQUEST_MAX;
+use ringmq_schema::opcode::Opcode;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+/// A held queue, and how far it was read.
+#[derive(Debug, Clone)]
+pub(super) struct FetchPosition {
+    pub(super) id: AssignmentId,
+    pub(super) place: BrokerShard,
+    pub(super) topic_id: u32,
+    pub(super) queue: u32,
+    pub(super) offset: u64,
+}
+
+impl QueueConsumer {
+    /// Adjusts the positions in a broker's queues to the incarnation of the broker on this
+    /// connection.
+    pub(super) async fn sync_incarnation(
+        &self,
+        broker: &Arc<str>,
+        connection: &Connection,
+    ) -> Result<()> {
+        let incarnation = connection.instance();
+        // Without a lock, which a task of a blocked application could hold against the heartbeats.
+        while let known = self.buffer.incarnation_of(broker)
+            && known != Some(incarnation)
+        {
+            let control = self.background_rpc.control_connection(broker).await?;
+            if control.instance() != incarnation {
+                let text = "the broker is restarting";
+                return Err(Error::new(ErrorKind::Unreachable, "fetch", text).on(&**broker));
+            }
+            let mut by_shard: BTreeMap<u16, Vec<FetchPosition>> = BTreeMap::new();
+            for queue in self.buffer.fetch_positions(broker) {
+                by_shard.entry(queue.place.shard).or_default().push(queue);
+            }
+            let mut ends = HashMap::new();
+            for (shard, queues) in &by_shard {
+                for queues in queues.chunks(QUEUES_PER_REQUEST_MAX) {
+                    ends.extend(
+                        self.background_rpc.end_offsets_at_start(&control, *shard, queues).await?,
+                    );
+                }
+            }
+            let missed = self.buffer.set_incarnation(broker, known, incarnation, &ends);
+            self.buffer.on_missed.notify(missed);
+        }
+        Ok(())
+    }
+}
+
+impl BrokerRpc {
+    /// Returns where queues of a shard ended when the broker started.
+    async fn end_offsets_at_start(
+        &self,
+        connection: &Connection,
+        shard: u16,
+        queues: &[FetchPosition],
+    ) -> Result<Vec<(AssignmentId, u64)>> {
+        let operation = "query offsets";
+        let request = RequestHeader::new(Opcode::QueryOffsets, operation).shard(shard);
+        let refs: Vec<_> =
+            queues.iter().map(|queue| wire::QueueRef::new(queue.topic_id, queue.queue)).collect();
+        let read_to: Vec<u64> = queues.iter().map(|queue| queue.offset).collect();
+        let call = connection.call(request, self.timeout, |fbb| {
+            let queues = fbb.create_vector(&refs);
+            let read_to = fbb.create_vector(&read_to);
+            let args =
+                wire::QueryOffsetsArgs { group: 0, queues: Some(queues), read_to: Some(read_to) };
+            wire::QueryOffsets::create(fbb, &args)
+        });
+        let response = call.await?;
+        let table = response.read::<wire::QueryOffsetsAnswer<'_>>(operation)?;
+        let found: Vec<_> = table.queues().into_iter().flatten().collect();
+        if found.len() != queues.len() {
+            return Err(Error::protocol(operation, "the response names other queues"));
+        }
+        let opened: Vec<u64> = table.opened().into_iter().flatten().collect();
+        let ends = queues.iter().zip(found).enumerate().map(|(at, (queue, found))| {
+            let end = match found.status() {
+                // Older brokers do not report the end offset at their start. Then the queue has
+                // lost messages only if it ends before the position.
+                0 => opened.get(at).copied().unwrap_or(found.max_offset().max(found.min_offset())),
+                // The next fetch is rejected with the reason.
+                _ => u64::MAX,
+            };
+            (queue.id, end)
+        });
+        Ok(ends.collect())
+    }
+}

@@ -1,0 +1,369 @@
+//! The state of one assigned queue: its buffered records, and how far it is consumed.
+//!
+//! The invariants are those of `feed`, which has the lock.
+
+use super::budget::BufferLimits;
+use super::feed::{AssignmentId, QueueAssignment};
+use super::lanes::{BufferedRecord, DeliveryLanes, LaneId};
+use super::missed::{Missed, MissedCause};
+use crate::filter::Filter;
+use crate::queues::MOVE_BACKOFF;
+use crate::record::Record;
+use crate::types::Queue;
+use bytes::Bytes;
+use ringmq_schema::consume::FetchedQueue;
+use ringmq_schema::error::Status;
+use ringmq_schema::record as wire;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::Notify;
+
+/// Backoff before fetching a queue again after the broker rejected it.
+const REJECTED_BACKOFF: Duration = Duration::from_millis(500);
+/// Consumed offsets behind an unfinished one are forgotten when there are this many.
+const CONSUMED_OFFSETS_MAX: usize = 16_384;
+
+/// How far a queue is consumed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct ConsumePosition {
+    /// Next offset to consume.
+    pub(super) offset: u64,
+    /// How often the message at this offset has failed.
+    pub(super) attempts: u16,
+}
+
+impl ConsumePosition {
+    /// A position whose message has not failed.
+    pub(super) fn new(offset: u64) -> ConsumePosition {
+        ConsumePosition { offset, attempts: 0 }
+    }
+}
+
+/// The fetched records and the consume progress of one assigned queue.
+pub(super) struct QueueBuffer {
+    pub(super) assignment: QueueAssignment,
+    /// Position at which the queue was acquired.
+    pub(super) start_position: ConsumePosition,
+    /// Messages that wait for another attempt here, and how often they failed.
+    pub(super) failed_attempts: BTreeMap<u64, u16>,
+    pub(super) next_fetch: u64,
+    pub(super) fetch_token: Option<u64>,
+    pub(super) lanes: DeliveryLanes,
+    pub(super) unfinished: VecDeque<(u64, bool)>,
+    /// Number and bytes of the records that are not consumed.
+    pub(super) records: usize,
+    pub(super) bytes: usize,
+    pub(super) in_process: usize,
+    /// Listener calls of earlier assignments of this queue that still run. An orderly queue waits
+    /// for them.
+    pub(super) earlier_calls: usize,
+    pub(super) committed: Option<ConsumePosition>,
+    /// The highest offset that was committed, or at which the assignment began.
+    pub(super) committed_to: u64,
+    /// The offset after the last delivered record, or the target of a later seek.
+    pub(super) delivered_to: u64,
+    /// The offset after the last record that was consumed before an earlier one.
+    pub(super) overtaken_to: u64,
+    /// Set while the queue drains: it fetches nothing, and delivers only before this offset.
+    pub(super) drain_to: Option<u64>,
+    /// The queue is in the list of those with records to take.
+    pub(super) in_ready_list: bool,
+    pub(super) revoked: bool,
+    pub(super) was_revoked_before_close: bool,
+    /// Only the budget kept the queue out of the last fetch.
+    pub(super) exceeds_budget: bool,
+    pub(super) paused: bool,
+    pub(super) blocked_until: Option<Instant>,
+    /// The broker must verify the records of the next response, because the last one could not be
+    /// read.
+    pub(super) verify_on_broker: bool,
+    /// The broker could not read the records of the last fetch.
+    pub(super) is_unreadable: bool,
+    /// Offsets of corrupt messages that were skipped and are not reported yet: more may follow, and
+    /// they are reported together.
+    pub(super) corrupt: Range<u64>,
+    /// Wakes the shard's fetch loop.
+    pub(super) fetcher: Arc<Notify>,
+}
+
+/// The content of a buffered record: raw bytes as fetched, or a decoded record that is retried.
+#[derive(Debug, Clone)]
+pub(super) enum BufferedPayload {
+    /// The header was verified on arrival. The rest is verified on delivery.
+    Raw(Bytes),
+    Retry(Box<Record>),
+}
+
+/// Identifies a delivered record when it is finished, abandoned or retried.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct DeliveryTicket {
+    pub(super) id: AssignmentId,
+    pub(super) offset: u64,
+    /// Size of the record, as the queue counts it.
+    pub(super) bytes: u32,
+    pub(super) lane: LaneId,
+}
+
+/// A record taken from the buffer and decoded, about to be delivered to the application.
+pub(super) struct DecodedRecord {
+    pub(super) ticket: DeliveryTicket,
+    /// `Err` if it cannot be read.
+    pub(super) record: Result<Record, UnreadableRecord>,
+    /// Whether the filter selects its tag.
+    pub(super) matches_filter: bool,
+}
+
+impl DecodedRecord {
+    /// Continues the count of attempts of a message that failed at the queue's previous owner.
+    pub(super) fn resume_attempts(&mut self, resumed: ConsumePosition) {
+        if self.ticket.offset != resumed.offset || resumed.attempts == 0 {
+            return;
+        }
+        let attempt = u32::from(resumed.attempts) + 1;
+        if let Ok(record) = &mut self.record
+            && record.delivery_attempt() < attempt
+        {
+            *record = record.clone().with_attempt(attempt);
+        }
+    }
+}
+
+/// A record with a valid header and an invalid message.
+pub(super) struct UnreadableRecord {
+    pub(super) reason: String,
+    pub(super) raw: Bytes,
+}
+
+impl QueueBuffer {
+    pub(super) fn position(&self) -> ConsumePosition {
+        let offset = self.unfinished.front().map_or(self.next_fetch, |(offset, _)| *offset);
+        let before = (offset == self.start_position.offset).then_some(self.start_position.attempts);
+        let attempts = self.failed_attempts.get(&offset).copied().or(before).unwrap_or(0);
+        ConsumePosition { offset, attempts }
+    }
+
+    /// Records the failed attempts of a message that waits for a local retry.
+    pub(super) fn record_failure(&mut self, offset: u64, payload: &BufferedPayload) {
+        if let BufferedPayload::Retry(record) = payload
+            && record.delivery_attempt() > 1
+        {
+            let failed = u16::try_from(record.delivery_attempt() - 1).unwrap_or(u16::MAX);
+            self.failed_attempts.insert(offset, failed);
+        }
+    }
+
+    pub(super) fn may_fetch(&self) -> bool {
+        self.fetch_token.is_none() && self.drain_to.is_none() && !self.paused
+    }
+
+    /// The records that count for the queue's limit. A stuck message group must not fill it.
+    pub(super) fn unstuck_records(&self) -> usize {
+        self.records - self.lanes.stuck_count()
+    }
+
+    /// Half of the queue's buffer must be free, so that fetches are large.
+    pub(super) fn has_space(&self, limits: &BufferLimits) -> bool {
+        self.unstuck_records() <= limits.queue_records / 2 && self.bytes <= limits.queue_bytes / 2
+    }
+
+    pub(super) fn can_deliver(&self) -> bool {
+        self.lanes.may_deliver() && !self.paused && self.earlier_calls == 0
+    }
+
+    pub(super) fn will_deliver(&self, offset: u64) -> bool {
+        self.drain_to.is_none_or(|end| offset < end)
+    }
+
+    /// Whether records after the position are consumed.
+    pub(super) fn has_gap(&self) -> bool {
+        self.unfinished.front().is_some_and(|(first, _)| *first < self.overtaken_to)
+    }
+
+    /// Buffers a fetched record. Returns the bytes that it takes of the budget.
+    pub(super) fn add(&mut self, offset: u64, bytes: u32, raw: Bytes) -> usize {
+        // An earlier record was already delivered.
+        if offset < self.next_fetch {
+            return 0;
+        }
+        self.next_fetch = offset + 1;
+        self.records += 1;
+        self.bytes += bytes as usize;
+        self.unfinished.push_back((offset, false));
+        self.lanes.add(BufferedRecord::new(offset, bytes, BufferedPayload::Raw(raw)));
+        bytes as usize
+    }
+
+    /// Starts the delivery of a record that has left `lanes`.
+    #[inline]
+    pub(super) fn deliver(
+        &mut self,
+        id: AssignmentId,
+        lane: LaneId,
+        record: BufferedRecord,
+    ) -> UnverifiedRecord {
+        let BufferedRecord { offset, bytes, payload, .. } = record;
+        self.in_process += 1;
+        self.delivered_to = self.delivered_to.max(offset + 1);
+        UnverifiedRecord {
+            ticket: DeliveryTicket { id, offset, bytes, lane },
+            payload,
+            queue: Arc::clone(&self.assignment.queue),
+            shard: self.assignment.place.shard,
+            filter: Some(&self.assignment.filter).filter(|filter| !filter.is_all()).cloned(),
+            start_position: self.start_position,
+        }
+    }
+
+    /// Marks a record as consumed. Returns the bytes of the budget that become free.
+    pub(super) fn finish(&mut self, offset: u64, bytes: u32) -> usize {
+        if self.unfinished.pop_front_if(|(first, _)| *first == offset).is_some() {
+            while self.unfinished.pop_front_if(|(_, done)| *done).is_some() {}
+        } else {
+            let found = self.unfinished.binary_search_by_key(&offset, |(offset, _)| *offset);
+            // Otherwise, a seek has dropped the record.
+            let Ok(at) = found else { return 0 };
+            self.unfinished[at].1 = true;
+            self.overtaken_to = self.overtaken_to.max(offset + 1);
+            if self.unfinished.len() >= self.records + CONSUMED_OFFSETS_MAX {
+                self.unfinished.retain(|(_, done)| !done);
+            }
+        }
+        if !self.failed_attempts.is_empty() {
+            self.failed_attempts.remove(&offset);
+        }
+        self.records -= 1;
+        self.bytes -= bytes as usize;
+        bytes as usize
+    }
+
+    /// Handles a response that could not be read. The broker must verify the next one. If it
+    /// verified this one, the next fetch backs off.
+    pub(super) fn handle_bad_response(&mut self) {
+        self.fetch_token = None;
+        if std::mem::replace(&mut self.verify_on_broker, true) {
+            self.blocked_until = Some(Instant::now() + REJECTED_BACKOFF);
+        }
+    }
+
+    /// Takes the corrupt messages that are not reported yet.
+    pub(super) fn take_corrupt(&mut self) -> Option<Missed> {
+        let offsets = std::mem::take(&mut self.corrupt);
+        (!offsets.is_empty()).then(|| self.missed(offsets, MissedCause::Damaged))
+    }
+
+    pub(super) fn missed(&self, offsets: Range<u64>, cause: MissedCause) -> Missed {
+        Missed { queue: (*self.assignment.queue).clone(), offsets, cause }
+    }
+
+    /// Applies the queue's status and next offset from a fetch response. Returns whether the queue
+    /// is fenced.
+    pub(super) fn apply_fetch_status(
+        &mut self,
+        fetched: &FetchedQueue,
+        missed: &mut Vec<Missed>,
+    ) -> bool {
+        self.is_unreadable = false;
+        let from = self.next_fetch;
+        match (fetched.status() != 0).then(|| Status::from_code(fetched.status())) {
+            None => {
+                missed.extend(self.take_corrupt());
+                self.next_fetch = from.max(fetched.next_offset());
+            }
+            Some(Status::OffsetOutOfRange) => {
+                missed.extend(self.take_corrupt());
+                let min = fetched.min_offset();
+                let max = fetched.high_watermark();
+                let to = from.clamp(min, max.max(min));
+                if to > from {
+                    missed.push(self.missed(from..to, MissedCause::Expired));
+                } else if to == from {
+                    self.blocked_until = Some(Instant::now() + REJECTED_BACKOFF);
+                } else {
+                    let queue = &self.assignment.queue;
+                    tracing::warn!(%queue, from, to, "the queue is shorter than before");
+                    self.delivered_to = self.delivered_to.min(to);
+                    self.committed_to = self.committed_to.min(to);
+                }
+                self.next_fetch = to;
+            }
+            Some(Status::Corrupt) => {
+                let to = fetched.next_offset();
+                if to <= from {
+                    self.blocked_until = Some(Instant::now() + REJECTED_BACKOFF);
+                } else if self.corrupt.end == from && !self.corrupt.is_empty() {
+                    self.corrupt.end = to;
+                } else {
+                    missed.extend(self.take_corrupt());
+                    self.corrupt = from..to;
+                }
+                self.next_fetch = from.max(to);
+                if to >= fetched.high_watermark() {
+                    // These are the last messages, and the next response may take long.
+                    missed.extend(self.take_corrupt());
+                }
+            }
+            Some(Status::Fenced | Status::UnknownMember) => return true,
+            Some(Status::NotReady) => self.blocked_until = Some(Instant::now() + MOVE_BACKOFF),
+            Some(Status::ReadFailed) => {
+                let queue = &self.assignment.queue;
+                let offset = from;
+                tracing::warn!(%queue, offset, "waiting: the broker cannot read or is repairing this message");
+                self.is_unreadable = true;
+                self.blocked_until = Some(Instant::now() + REJECTED_BACKOFF);
+            }
+            Some(status) => {
+                let queue = &self.assignment.queue;
+                tracing::warn!(%queue, %status, "the broker refuses to read a queue");
+                self.blocked_until = Some(Instant::now() + REJECTED_BACKOFF);
+            }
+        }
+        false
+    }
+}
+
+/// Whether a record that arrives can be accepted. Its payload is normally verified when it is taken,
+/// which is too late to fetch it again.
+pub(super) fn is_intact(found: Option<&wire::RecordRef<'_>>, verify_payload: bool) -> bool {
+    found.is_none_or(|found| {
+        found.check_header().is_ok() && (!verify_payload || found.check_payload().is_ok())
+    })
+}
+
+/// A record taken from the buffer and not yet verified. Verification needs no lock.
+pub(super) struct UnverifiedRecord {
+    pub(super) ticket: DeliveryTicket,
+    pub(super) payload: BufferedPayload,
+    pub(super) queue: Arc<Queue>,
+    pub(super) shard: u16,
+    /// `None` if the filter selects every message.
+    pub(super) filter: Option<Arc<Filter>>,
+    pub(super) start_position: ConsumePosition,
+}
+
+impl UnverifiedRecord {
+    /// Verifies and decodes the record, and applies the tag filter.
+    pub(super) fn decode(self) -> DecodedRecord {
+        let UnverifiedRecord { ticket, payload, queue, shard, filter, start_position: resumed } =
+            self;
+        let mut taken = match payload {
+            BufferedPayload::Retry(record) => {
+                DecodedRecord { ticket, record: Ok(*record), matches_filter: true }
+            }
+            BufferedPayload::Raw(raw) => match Record::verify_payload(queue, shard, raw) {
+                Ok(record) => {
+                    let matches_filter = filter.is_none_or(|filter| filter.matches(record.tag()));
+                    DecodedRecord { ticket, record: Ok(record), matches_filter }
+                }
+                Err((reason, raw)) => DecodedRecord {
+                    ticket,
+                    record: Err(UnreadableRecord { reason, raw }),
+                    matches_filter: false,
+                },
+            },
+        };
+        taken.resume_attempts(resumed);
+        taken
+    }
+}

@@ -1,0 +1,119 @@
+//! The targets from which a simple consumer pops: each shard of each master that has queues of a
+//! topic. In a priority topic, each queue is a target.
+
+use super::SimpleConsumerSettings;
+use super::receipts::AckTarget;
+use crate::filter::Filter;
+use crate::route::{RouteCache, TopicRoute};
+use crate::types::Queue;
+use ringmq_schema::admin::MessageType;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+/// What a pop request addresses: one topic on one shard, or one queue of a priority topic.
+#[derive(Debug)]
+pub(super) struct PopTarget {
+    pub(super) broker: Arc<str>,
+    /// Identifies the broker's incarnation: it changes with each restart.
+    pub(super) instance: u64,
+    pub(super) shard: u16,
+    pub(super) topic: Arc<str>,
+    pub(super) topic_id: u32,
+    pub(super) filter: Arc<Filter>,
+    /// In a priority topic: the number of its only queue.
+    pub(super) priority: Option<u32>,
+    /// The target's queues, by number.
+    pub(super) queues: BTreeMap<u32, Arc<Queue>>,
+}
+
+/// Identifies a pop target, even across restarts and failovers: a request that waits for the old
+/// master goes on to the new one, and would overtake a second request there.
+pub(super) type PopTargetKey = (Arc<str>, u32, u16, Option<u32>);
+
+impl PopTarget {
+    pub(super) fn key(&self) -> PopTargetKey {
+        (Arc::clone(&self.broker), self.topic_id, self.shard, self.priority)
+    }
+
+    /// Where this group's acknowledgements go.
+    pub(super) fn ack_target(&self, group_id: u32) -> AckTarget {
+        (Arc::clone(&self.broker), self.shard, group_id)
+    }
+
+    pub(super) fn name(&self) -> String {
+        format!("{}/{} shard {}", self.topic, self.broker, self.shard)
+    }
+}
+
+/// All pop targets of a consumer. They are recomputed when a route changes.
+#[derive(Debug, Default)]
+pub(super) struct PopTargetCache {
+    cache: Mutex<(u64, Arc<Vec<Arc<PopTarget>>>)>,
+}
+
+impl PopTargetCache {
+    pub(super) fn get(
+        &self,
+        settings: &SimpleConsumerSettings,
+        routes: &RouteCache,
+    ) -> Arc<Vec<Arc<PopTarget>>> {
+        let epoch = routes.epoch();
+        let mut cache = self.cache.lock().expect("nothing panics with it locked");
+        if cache.0 != epoch {
+            let mut targets = Vec::new();
+            for subscription in &settings.subscriptions {
+                if let Some(route) = routes.cached(&subscription.topic) {
+                    add_targets(&route, &subscription.filter, &mut targets);
+                }
+            }
+            *cache = (epoch, Arc::new(targets));
+        }
+        Arc::clone(&cache.1)
+    }
+
+    /// Makes the next call recompute the targets, because routes were queried.
+    pub(super) fn invalidate(&self) {
+        self.cache.lock().expect("nothing panics with it locked").0 = 0;
+    }
+}
+
+/// The order in which a call pops from the targets, if some have a priority: round-robin from
+/// `first` on, but within a priority topic the highest priority first.
+pub(super) fn order_by_priority(targets: &[Arc<PopTarget>], first: usize) -> Vec<Arc<PopTarget>> {
+    let mut order = targets.to_vec();
+    order.rotate_left(first % targets.len().max(1));
+    let mut topics: Vec<&Arc<str>> = Vec::new();
+    for target in &order {
+        if !topics.contains(&&target.topic) {
+            topics.push(&target.topic);
+        }
+    }
+    let topics: Vec<Arc<str>> = topics.into_iter().cloned().collect();
+    let topic_rank = |target: &PopTarget| topics.iter().position(|topic| *topic == target.topic);
+    order.sort_by_key(|target| (topic_rank(target), Reverse(target.priority)));
+    order
+}
+
+fn add_targets(route: &TopicRoute, filter: &Arc<Filter>, targets: &mut Vec<Arc<PopTarget>>) {
+    for broker in route.masters().filter(|broker| broker.is_readable()) {
+        let has_priorities = broker.message_type == MessageType::Priority.0;
+        let mut shards: BTreeMap<_, BTreeMap<u32, Arc<Queue>>> = BTreeMap::new();
+        for queue in route.queues_on(broker) {
+            let target = (broker.shard_of(queue.number()), has_priorities.then_some(queue.id));
+            shards.entry(target).or_default().insert(queue.number(), Arc::new(queue));
+        }
+        targets.extend(shards.into_iter().map(|((shard, priority), queues)| {
+            Arc::new(PopTarget {
+                broker: Arc::clone(&broker.broker),
+                instance: broker.instance,
+                shard,
+                topic: Arc::clone(&route.topic),
+                topic_id: broker.topic_id,
+                filter: Arc::clone(filter),
+                priority,
+                queues,
+            })
+        }));
+    }
+}

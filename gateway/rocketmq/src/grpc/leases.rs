@@ -1,0 +1,330 @@
+//! Receipts, and messages that stay with push consumers until those acknowledge them.
+//!
+//! A push consumer does not say how long it needs. So the gateway keeps renewing the invisible time
+//! of its messages, as long as the client lives and at most for `consume_timeout`. The receipt
+//! stays valid, so the client can acknowledge at any gateway. Only a broker of 0.2.0 gives a new
+//! one, which is then kept here.
+//!
+//! Invariant: an invisible time is not renewed once the acknowledgement is in flight.
+
+use super::error::{GrpcError, combined_status, ok, status};
+use super::message::{resource_name, to_duration};
+use super::receive::AUTO_RENEW_INVISIBLE_TIME;
+use super::service::GrpcCall;
+use super::wire::{
+    AckMessageRequest, AckMessageResponse, AckMessageResultEntry, ChangeInvisibleDurationRequest,
+    ChangeInvisibleDurationResponse, Code, ForwardMessageToDeadLetterQueueRequest,
+    ForwardMessageToDeadLetterQueueResponse,
+};
+use crate::RocketMqGateway;
+use futures_util::future::join_all;
+use futures_util::stream::{self, StreamExt};
+use ringmq::gateway::{Foreign, Holder};
+use ringmq::{Error, ErrorKind, Queue, ReceiptHandle, Received};
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+/// How often leases are checked for renewal.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// A client without a command stream here is gone after this time without a request. Behind a load
+/// balancer, its stream may be at another gateway.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum number of concurrent changes of invisible time.
+const CONCURRENCY_MAX: usize = 64;
+/// What the last error of a dead letter says.
+const DEAD_LETTER_REASON: &str = "a RocketMQ client gave it up";
+
+/// The newest receipt of a message; `None` once it is used up, or others have the message.
+type CurrentReceipt = Arc<tokio::sync::Mutex<Option<ReceiptHandle>>>;
+
+struct LeasedMessage {
+    client: String,
+    group: String,
+    /// Number of this delivery, from 1 on.
+    attempt: u32,
+    delivered_at: Instant,
+    invisible_until: Instant,
+    receipt: CurrentReceipt,
+}
+
+#[derive(Default)]
+struct LeaseTable {
+    /// Keyed by the receipt handles that clients have.
+    messages: HashMap<String, LeasedMessage>,
+    /// The time of each client's last request.
+    last_seen: HashMap<String, Instant>,
+    /// The limit of attempts that each connected push consumer was told.
+    attempts_max: HashMap<String, u32>,
+}
+
+/// The unacknowledged messages of gRPC push consumers, whose invisible time the gateway renews.
+#[derive(Default)]
+pub(crate) struct PushConsumerLeases {
+    table: Mutex<LeaseTable>,
+}
+
+impl PushConsumerLeases {
+    fn lock(&self) -> MutexGuard<'_, LeaseTable> {
+        self.table.lock().expect("nothing panics with it locked")
+    }
+
+    pub(super) fn is_full(&self, max: usize) -> bool {
+        self.lock().messages.len() >= max
+    }
+
+    /// Postpones the time at which a client counts as gone.
+    pub(super) fn touch(&self, client: &str) {
+        if let Some(seen) = self.lock().last_seen.get_mut(client) {
+            *seen = Instant::now();
+        }
+    }
+
+    pub(super) fn set_attempts_max(&self, client: &str, attempts: u32) {
+        let mut table = self.lock();
+        table.attempts_max.insert(client.to_owned(), attempts);
+        table.last_seen.insert(client.to_owned(), Instant::now());
+    }
+
+    /// Whether a push consumer holds this receipt, and the message will not be delivered again.
+    fn is_last_attempt(&self, receipt_text: &str) -> bool {
+        let table = self.lock();
+        table
+            .messages
+            .get(receipt_text)
+            .is_some_and(|it| table.attempts_max.get(&it.client) == Some(&it.attempt))
+    }
+
+    /// Starts renewing the invisible time of a message that a client has received.
+    pub(super) fn add(
+        &self,
+        client: &str,
+        group: &str,
+        handle: ReceiptHandle,
+        received: &Received,
+    ) {
+        let receipt_text = handle.to_string();
+        let message = LeasedMessage {
+            client: client.to_owned(),
+            group: group.to_owned(),
+            attempt: received.record().delivery_attempt(),
+            delivered_at: Instant::now(),
+            invisible_until: Instant::now() + received.time_left(),
+            receipt: Arc::new(tokio::sync::Mutex::new(Some(handle))),
+        };
+        let mut table = self.lock();
+        table.messages.insert(receipt_text, message);
+        table.last_seen.insert(client.to_owned(), Instant::now());
+    }
+
+    /// Ends the renewal of a message, and returns its current receipt.
+    async fn claim_receipt(&self, receipt_text: &str) -> Result<ClaimedReceipt, GrpcError> {
+        let message = self.lock().messages.remove(receipt_text);
+        if let Some(message) = message {
+            let receipt = message.receipt.lock().await.take();
+            if let Some(handle) = receipt {
+                return Ok(ClaimedReceipt { handle, message: Some(message) });
+            }
+        }
+        let handle = receipt_text.parse();
+        let invalid = |error: Error| GrpcError::new(Code::InvalidReceiptHandle, error.to_string());
+        Ok(ClaimedReceipt { handle: handle.map_err(invalid)?, message: None })
+    }
+
+    /// Resumes the renewal of a message whose receipt was not used up.
+    async fn restore_lease(
+        &self,
+        receipt_text: &str,
+        ClaimedReceipt { handle, message }: ClaimedReceipt,
+    ) {
+        if let Some(message) = message {
+            *message.receipt.lock().await = Some(handle);
+            self.lock().messages.insert(receipt_text.to_owned(), message);
+        }
+    }
+
+    /// Releases all messages of a client that has left, for redelivery.
+    pub(super) fn release_client(&self, rocketmq: &Arc<RocketMqGateway>, client: &str) {
+        let is_of_client = |_: &String, message: &mut LeasedMessage| message.client == client;
+        let released: Vec<_> = self.lock().messages.extract_if(is_of_client).collect();
+        let rocketmq = Arc::clone(rocketmq);
+        tokio::spawn(async move {
+            let hide = |(_, message): (String, LeasedMessage)| {
+                set_invisible_time(&rocketmq, message.group, message.receipt, Duration::ZERO)
+            };
+            stream::iter(released).for_each_concurrent(CONCURRENCY_MAX, hide).await;
+        });
+    }
+
+    /// Renews and releases messages until this future is dropped.
+    pub(crate) async fn run_renewals(&self, rocketmq: &RocketMqGateway) {
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL.min(rocketmq.config.consume_timeout)).await;
+            let hide = |(group, receipt, time)| set_invisible_time(rocketmq, group, receipt, time);
+            stream::iter(self.collect_due(rocketmq))
+                .for_each_concurrent(CONCURRENCY_MAX, hide)
+                .await;
+        }
+    }
+
+    /// The messages whose invisible time must change, each with the new time. Zero releases a
+    /// message.
+    fn collect_due(&self, rocketmq: &RocketMqGateway) -> Vec<(String, CurrentReceipt, Duration)> {
+        let mut due = Vec::new();
+        let config = &rocketmq.config;
+        let LeaseTable { messages, last_seen, attempts_max } = &mut *self.lock();
+        attempts_max.retain(|client, _| {
+            last_seen.contains_key(client) || rocketmq.clients.is_connected(client)
+        });
+        last_seen.retain(|_, at| at.elapsed() < CLIENT_TIMEOUT.min(config.client_expiry));
+        messages.retain(|receipt_text, message| {
+            if message.receipt.try_lock().is_ok_and(|receipt| receipt.is_none()) {
+                return false;
+            }
+            let client = &message.client;
+            let is_timed_out = message.delivered_at.elapsed() >= config.consume_timeout;
+            if is_timed_out {
+                tracing::warn!(
+                    text = receipt_text,
+                    client,
+                    "a client loses a message after consume_timeout"
+                );
+            }
+            let is_lost = is_timed_out
+                || !last_seen.contains_key(client) && !rocketmq.clients.is_connected(client);
+            let left = message.invisible_until.saturating_duration_since(Instant::now());
+            if is_lost || left < AUTO_RENEW_INVISIBLE_TIME * 2 / 3 {
+                let group = message.group.clone();
+                let receipt = Arc::clone(&message.receipt);
+                due.push((
+                    group,
+                    receipt,
+                    if is_lost { Duration::ZERO } else { AUTO_RENEW_INVISIBLE_TIME },
+                ));
+                message.invisible_until = Instant::now() + AUTO_RENEW_INVISIBLE_TIME;
+            }
+            !is_lost
+        });
+        due
+    }
+}
+
+/// Releases messages that never reached their client.
+pub(super) async fn release_undelivered(
+    rocketmq: Arc<RocketMqGateway>,
+    group: String,
+    receipts: Vec<String>,
+) {
+    let leases = &rocketmq.leases;
+    let group = &rocketmq.group_access(&rocketmq.own_client, &group);
+    let hide = |receipt_text: String| async move {
+        if let Ok(ClaimedReceipt { handle, .. }) = leases.claim_receipt(&receipt_text).await
+            && let Err(error) = group.hide(&handle, Duration::ZERO).await
+        {
+            tracing::debug!(%error, "a message will be redelivered after its invisible time");
+        }
+    };
+    stream::iter(receipts).for_each_concurrent(CONCURRENCY_MAX, hide).await;
+}
+
+async fn set_invisible_time(
+    rocketmq: &RocketMqGateway,
+    group: String,
+    receipt: CurrentReceipt,
+    time: Duration,
+) {
+    let mut receipt = receipt.lock().await;
+    let Some(handle) = receipt.as_ref() else { return };
+    let group = rocketmq.group_access(&rocketmq.own_client, &group);
+    let hidden = match time.is_zero() {
+        true => group.hide(handle, time).await,
+        false => Foreign::new(group, Holder::default()).renew(handle, time).await,
+    };
+    match hidden {
+        Ok(handle) => *receipt = Some(handle),
+        Err(error) if error.kind() == ErrorKind::BadReceipt => *receipt = None,
+        // The renewal is retried before the time expires. While the broker is offline, nobody gets
+        // the message.
+        Err(error) => tracing::debug!(%error, "a message is not hidden any longer"),
+    }
+}
+
+/// A receipt that a request is using, with the lease to restore if that fails.
+struct ClaimedReceipt {
+    handle: ReceiptHandle,
+    message: Option<LeasedMessage>,
+}
+
+/// Runs an operation that uses up a receipt. If it fails and the receipt is still valid, the lease
+/// is restored.
+async fn with_receipt<T>(
+    call: &GrpcCall,
+    receipt_text: &str,
+    operation: impl AsyncFnOnce(&ReceiptHandle) -> Result<T, Error>,
+) -> Result<T, GrpcError> {
+    let leases = &call.rocketmq.leases;
+    let claimed = leases.claim_receipt(receipt_text).await?;
+    let result = operation(&claimed.handle).await;
+    if result.as_ref().is_err_and(|error| error.kind() != ErrorKind::BadReceipt) {
+        leases.restore_lease(receipt_text, claimed).await;
+    }
+    Ok(result?)
+}
+
+pub(super) async fn acknowledge(
+    call: &GrpcCall,
+    request: AckMessageRequest,
+) -> Result<AckMessageResponse, GrpcError> {
+    let group = resource_name(request.group.as_ref(), Code::IllegalConsumerGroup)?;
+    let group = call.group(&group);
+    let acked = request.entries.into_iter().map(|entry| async {
+        let done =
+            with_receipt(call, &entry.receipt_handle, async |handle| group.ack(handle).await);
+        AckMessageResultEntry {
+            status: status(done.await),
+            message_id: entry.message_id,
+            receipt_handle: entry.receipt_handle,
+        }
+    });
+    let entries = join_all(acked).await;
+    let status = combined_status(entries.iter().filter_map(|entry| entry.status.as_ref()));
+    Ok(AckMessageResponse { status: Some(status), entries })
+}
+
+/// Delays the redelivery of a message, or extends the time for processing it.
+pub(super) async fn change_invisible_duration(
+    call: &GrpcCall,
+    request: ChangeInvisibleDurationRequest,
+) -> Result<ChangeInvisibleDurationResponse, GrpcError> {
+    let group = resource_name(request.group.as_ref(), Code::IllegalConsumerGroup)?;
+    let group = call.group(&group);
+    let time = request.invisible_duration.map(|time| to_duration(&time)).unwrap_or_default();
+    // A backoff before the dead letter would only hold up the messages behind it.
+    let is_last = call.rocketmq.leases.is_last_attempt(&request.receipt_handle);
+    let time = if is_last { Duration::ZERO } else { time };
+    let hidden = async |handle: &ReceiptHandle| group.hide(handle, time).await;
+    let handle = with_receipt(call, &request.receipt_handle, hidden).await?;
+    Ok(ChangeInvisibleDurationResponse { status: Some(ok()), receipt_handle: handle.to_string() })
+}
+
+/// Moves a message to the dead-letter queue, then acknowledges it. A gateway that is killed in
+/// between leaves a copy with the group.
+pub(super) async fn forward_to_dead_letters(
+    call: &GrpcCall,
+    request: ForwardMessageToDeadLetterQueueRequest,
+) -> Result<ForwardMessageToDeadLetterQueueResponse, GrpcError> {
+    let group = resource_name(request.group.as_ref(), Code::IllegalConsumerGroup)?;
+    let topic = resource_name(request.topic.as_ref(), Code::IllegalTopic)?;
+    let group = call.group(&group);
+    let forward = async |handle: &ReceiptHandle| {
+        let (queue, offset) = handle.place();
+        let queue = Queue::new(topic, Arc::clone(handle.broker()), queue);
+        let found = call.user_client().admin.pull(&queue, offset, 1).await?;
+        if let Some(record) = found.records.first().filter(|record| record.offset() == offset) {
+            group.return_message(record, None, true, DEAD_LETTER_REASON).await?;
+        }
+        group.ack(handle).await
+    };
+    with_receipt(call, &request.receipt_handle, forward).await?;
+    Ok(ForwardMessageToDeadLetterQueueResponse { status: Some(ok()) })
+}

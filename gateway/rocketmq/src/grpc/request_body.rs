@@ -1,0 +1,92 @@
+//! Request bodies that are read only while the connection's byte budget allows it.
+//!
+//! Invariant: a request reserves its whole message before more of it is read, so requests cannot
+//! deadlock. The HTTP/2 windows hold the first bytes of all that wait.
+
+use bytes::{Buf, Bytes};
+use hyper::body::{Body, Frame, SizeHint};
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// Bytes in front of a message: whether it is compressed, and its length.
+const PREFIX_BYTES: usize = 5;
+
+/// A request's share of the byte budget, which it holds until its response.
+pub(super) type RequestPermitSlot = Arc<Mutex<Option<OwnedSemaphorePermit>>>;
+
+type PermitFuture = Pin<Box<dyn Future<Output = Option<OwnedSemaphorePermit>> + Send>>;
+
+/// A request body that reserves its size from the connection's budget before it is read.
+pub(super) struct BudgetedBody<B> {
+    body: B,
+    budget: Arc<Semaphore>,
+    /// The size of the whole budget.
+    max_bytes: usize,
+    permit: RequestPermitSlot,
+    /// The beginning of the message, while it waits for its permit.
+    first: Option<(Bytes, PermitFuture)>,
+    has_begun: bool,
+}
+
+impl<B> BudgetedBody<B> {
+    pub(super) fn new(
+        body: B,
+        budget: &Arc<Semaphore>,
+        max_bytes: usize,
+        permit: &RequestPermitSlot,
+    ) -> BudgetedBody<B> {
+        let budget = Arc::clone(budget);
+        let permit = Arc::clone(permit);
+        BudgetedBody { body, budget, max_bytes, permit, first: None, has_begun: false }
+    }
+
+    /// The bytes to reserve for the message that begins with this chunk.
+    fn bytes_to_reserve(&self, first: &[u8]) -> u32 {
+        let length =
+            first.get(1..PREFIX_BYTES).map_or(self.max_bytes, |mut bytes| bytes.get_u32() as usize);
+        length.clamp(1, self.max_bytes) as u32
+    }
+}
+
+impl<B: Body<Data = Bytes> + Unpin> Body for BudgetedBody<B> {
+    type Data = Bytes;
+    type Error = B::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+        loop {
+            if let Some((_, acquiring)) = &mut self.first {
+                let acquired = ready!(acquiring.as_mut().poll(context));
+                *self.permit.lock().expect("nothing panics with it locked") = acquired;
+                let first = self.first.take().map(|(first, _)| Ok(Frame::data(first)));
+                return Poll::Ready(first);
+            }
+            let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+            let data = match frame {
+                Some(Ok(frame)) if !self.has_begun => match frame.into_data() {
+                    Ok(data) => data,
+                    Err(frame) => return Poll::Ready(Some(Ok(frame))),
+                },
+                other => return Poll::Ready(other),
+            };
+            self.has_begun = true;
+            let budget = Arc::clone(&self.budget);
+            let bytes = self.bytes_to_reserve(&data);
+            let acquiring = Box::pin(async move { budget.acquire_many_owned(bytes).await.ok() });
+            self.first = Some((data, acquiring));
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.first.is_none() && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::default()
+    }
+}

@@ -1,0 +1,318 @@
+//! Decides when the controller's leader begins and ends elections. No I/O; the time is a parameter.
+
+use crate::candidates::{ElectionCandidates, ElectionPolicy};
+use crate::liveness::{LivenessTracker, LivenessVerdict, ReplicaHeartbeat};
+use crate::replica_set::{
+    ControllerCommand, ElectedMaster, InSyncMember, ReplicaNumber, ReplicaSetState,
+};
+use crate::table::{CommandProposal, ControllerTable};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A second master can dispute the adoption of a replica set for this long. Brokers that start
+/// together find a name server within it.
+const DISPUTE_WINDOW_MS: u64 = 3_000;
+
+/// An elected broker may send no heartbeats for this long before it becomes master.
+const MASTER_STARTUP_MS: u64 = 5_000;
+
+/// A new master is silent while it waits for a member that it cannot reach, for at most this long.
+const MEMBER_WAIT_MS: u64 = 2_500;
+
+/// High watermarks are recorded at most this often.
+const WATERMARK_INTERVAL_MS: u64 = 1_000;
+
+/// A master is replaced when its disk has been full for this long. Retention may free space sooner.
+const DISK_FULL_GRACE_MS: u64 = 2_000;
+
+/// An action that the controller's leader must take for a replica set.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LeaderAction {
+    /// Propose this command.
+    Propose(CommandProposal),
+    /// The master's heartbeats have stopped. Propose this command if a majority of the name servers
+    /// agrees.
+    SuspectMaster(ElectedMaster, CommandProposal),
+}
+
+/// The policy and the timers by which the controller's leader begins and ends elections.
+#[derive(Debug)]
+pub struct ElectionScheduler {
+    policy: ElectionPolicy,
+    /// By replica set: since when the election for this epoch has had a candidate, or only a master
+    /// that is stepping down.
+    candidate_since: BTreeMap<String, ((u32, bool), u64)>,
+    /// When the leader first saw each newly adopted replica set.
+    adopted_since: BTreeMap<String, u64>,
+    /// By replica set: since when the master's disk has been full.
+    disk_full_since: BTreeMap<String, u64>,
+    /// When high watermarks were last recorded, for any replica set.
+    recorded_ms: Option<u64>,
+}
+
+impl ElectionScheduler {
+    /// Creates a scheduler with no timer running.
+    pub fn new(policy: ElectionPolicy) -> ElectionScheduler {
+        let candidates = BTreeMap::new();
+        let adopted = BTreeMap::new();
+        let full = BTreeMap::new();
+        ElectionScheduler {
+            policy,
+            candidate_since: candidates,
+            adopted_since: adopted,
+            disk_full_since: full,
+            recorded_ms: None,
+        }
+    }
+
+    /// Resets all timers, because this name server is not the leader.
+    pub fn reset(&mut self) {
+        *self = ElectionScheduler::new(self.policy);
+    }
+
+    /// Returns the actions that are due now.
+    pub fn due_actions(
+        &mut self,
+        table: &ControllerTable,
+        liveness: &LivenessTracker,
+        now_ms: u64,
+    ) -> Vec<LeaderAction> {
+        let mut due = Vec::new();
+        let watermarks_due =
+            self.recorded_ms.is_none_or(|at_ms| now_ms >= at_ms + WATERMARK_INTERVAL_MS);
+        for (name, entry) in table.sets.iter().filter(|(_, entry)| entry.set.rivals.is_empty()) {
+            let view = ReplicaSetStatus { name, set: &entry.set, presence: liveness, now_ms };
+            let propose =
+                |command| LeaderAction::Propose(CommandProposal { set: name.clone(), command });
+            let reported = view.command_from_heartbeat(watermarks_due);
+            if matches!(&reported, Some(ControllerCommand::Reached { watermarks, .. }) if !watermarks.is_empty())
+            {
+                self.recorded_ms = Some(now_ms);
+            }
+            due.extend(reported.map(propose));
+            due.extend(self.settle_adoption(&view).map(propose));
+            if entry.set.election.is_some() {
+                due.extend(
+                    view.revoke_expired_loss().or_else(|| self.end_election(&view)).map(propose),
+                );
+            } else {
+                self.candidate_since.remove(name);
+                due.extend(
+                    view.suspect_master().or_else(|| self.replace_full_master(&view).map(propose)),
+                );
+            }
+        }
+        due
+    }
+
+    fn settle_adoption(&mut self, view: &ReplicaSetStatus<'_>) -> Option<ControllerCommand> {
+        if view.set.settled || view.set.in_sync.is_empty() {
+            self.adopted_since.remove(view.name);
+            return None;
+        }
+        let since_ms = *self.adopted_since.entry(view.name.to_owned()).or_insert(view.now_ms);
+        let is_over = view.now_ms.saturating_sub(since_ms) >= DISPUTE_WINDOW_MS;
+        is_over.then_some(ControllerCommand::Settle { epoch: view.set.epoch })
+    }
+
+    /// Replaces a master whose disk is full, if a member has space and a good clock.
+    fn replace_full_master(&mut self, view: &ReplicaSetStatus<'_>) -> Option<ControllerCommand> {
+        let ReplicaSetStatus { name, set, presence: liveness, now_ms } = *view;
+        let is_full = |n: ReplicaNumber| {
+            liveness.last_heartbeat(name, n, now_ms).is_some_and(|(_, b)| b.is_full)
+        };
+        let is_better = |(number, member): (&ReplicaNumber, &InSyncMember)| {
+            let skew_ms = liveness.clock_skew_ms(name, set, *number).unsigned_abs();
+            let is_online = view.is_online(*number, member.id);
+            is_online && !is_full(*number) && skew_ms <= self.policy.clock_skew_ms_max
+        };
+        let master = set.master.map(|master| master.number).filter(|master| is_full(*master));
+        let Some(master) = master.filter(|_| set.in_sync.iter().any(is_better)) else {
+            self.disk_full_since.remove(name);
+            return None;
+        };
+        let since_ms = *self.disk_full_since.entry(name.to_owned()).or_insert(now_ms);
+        if now_ms.saturating_sub(since_ms) < DISK_FULL_GRACE_MS {
+            return None;
+        }
+        self.disk_full_since.remove(name);
+        let ReplicaSetState { epoch, version, .. } = *set;
+        Some(ControllerCommand::Call {
+            epoch,
+            version,
+            leaving: Some(master),
+            is_cut_off: false,
+            forbids_loss: false,
+        })
+    }
+
+    /// Ends an election as soon as no better candidate can be expected.
+    fn end_election(&mut self, view: &ReplicaSetStatus<'_>) -> Option<ControllerCommand> {
+        let ReplicaSetStatus { name, set, presence: liveness, now_ms } = *view;
+        let election = set.election.as_ref()?;
+        let candidates = ElectionCandidates::new((name, set), liveness, self.policy, now_ms)?;
+        let barred = set.barred_replica();
+        let best = candidates.best_candidate();
+        // If no replica can take over, the master that wanted to step down stays.
+        let can_stay = |(n, promise)| barred == Some(n) && !candidates.is_surpassed(promise);
+        let stays = || barred.filter(|_| candidates.eligible().any(can_stay));
+        // The replica that an operator names would discard what another winner lacks.
+        let is_acceptable =
+            |n: &ReplicaNumber| !election.accept_loss || election.wanted.is_none_or(|it| it == *n);
+        let Some(winner) = best.or_else(stays).filter(is_acceptable) else {
+            self.candidate_since.remove(name);
+            return None;
+        };
+        let stage = (election.epoch, best.is_some());
+        let first = self.candidate_since.entry(name.to_owned()).or_insert((stage, now_ms));
+        if first.0 != stage {
+            *first = (stage, now_ms);
+        }
+        let waited_ms = now_ms.saturating_sub(first.1);
+        let awaited = candidates.awaited_members();
+        // Connected members are being asked for their promise now. One that steps down may have no
+        // disk.
+        let is_promise_pending =
+            |n: &ReplicaNumber| barred != Some(*n) && view.is_online(*n, set.in_sync[n].id);
+        let has_promised =
+            |wanted: ReplicaNumber| candidates.connected_promises().any(|(n, _)| n == wanted);
+        let awaits_preferred = election.wanted.is_some_and(|wanted| !has_promised(wanted));
+        let mut others = candidates.eligible().filter(|(number, _)| barred != Some(*number));
+        let all_crashed = others.all(|(_, promise)| promise.crashed);
+        let all_restarted = !candidates.has_confirmed();
+        let wait_ms =
+            if awaited.is_empty() && !awaits_preferred && candidates.eligible().next().is_some() {
+                0
+            } else if !election.accept_loss && !candidates.is_certain() {
+                candidates.has_majority().then_some(self.policy.return_wait_ms)?
+            } else if all_crashed && !election.accept_loss {
+                self.policy.return_wait_ms
+            } else if awaited.iter().any(is_promise_pending) || awaits_preferred || all_restarted {
+                self.policy.silence_ms
+            } else {
+                0
+            };
+        if waited_ms < wait_ms {
+            return None;
+        }
+        let present = candidates.next_in_sync(winner);
+        if set.winner(&present).is_some_and(|(number, _)| number == winner) {
+            return Some(ControllerCommand::Choose { epoch: election.epoch, present });
+        }
+        // The state machine ranks by logs alone, so name the winner with a `FailOver` first.
+        let ReplicaSetState { epoch, version, .. } = *set;
+        Some(ControllerCommand::FailOver {
+            epoch,
+            version,
+            to: Some(winner),
+            accept_loss: election.accept_loss,
+        })
+    }
+}
+
+/// A replica set and the liveness of its replicas at one point in time.
+#[derive(Clone, Copy)]
+struct ReplicaSetStatus<'a> {
+    name: &'a str,
+    set: &'a ReplicaSetState,
+    presence: &'a LivenessTracker,
+    now_ms: u64,
+}
+
+impl ReplicaSetStatus<'_> {
+    fn is_online(&self, number: ReplicaNumber, id: u64) -> bool {
+        self.presence.is_online(self.name, number, id, self.now_ms)
+    }
+
+    /// Returns the command that records what the master's last heartbeat reported, if anything is
+    /// new.
+    fn command_from_heartbeat(&self, watermarks_due: bool) -> Option<ControllerCommand> {
+        let ReplicaSetState { epoch, version, .. } = *self.set;
+        let number = self.set.master?.number;
+        let (_, heartbeat) = self.presence.last_heartbeat(self.name, number, self.now_ms)?;
+        let id = self.set.in_sync.get(&number)?.id;
+        if heartbeat.id != id {
+            return None;
+        }
+        if heartbeat.alone && heartbeat.master_epoch > epoch {
+            return Some(ControllerCommand::Alone {
+                epoch,
+                led: heartbeat.master_epoch,
+                number,
+                id,
+                run: heartbeat.incarnation,
+            });
+        }
+        let is_new =
+            |number: &ReplicaNumber| self.set.in_sync.get(number).is_some_and(|m| m.epoch < epoch);
+        let numbers: BTreeSet<_> = heartbeat.reached.iter().copied().filter(is_new).collect();
+        let recorded = |shard: usize| self.set.watermarks.get(shard).copied().unwrap_or(0);
+        let has_risen = (0..).zip(&heartbeat.watermarks).any(|(shard, end)| *end > recorded(shard));
+        let is_needed = self.set.replicas.len() > self.set.in_sync.len();
+        let watermarks_due = watermarks_due && is_needed && has_risen;
+        let watermarks = if watermarks_due { heartbeat.watermarks.clone() } else { Vec::new() };
+        let is_master = heartbeat.master_epoch == epoch && self.set.election.is_none();
+        (is_master && (watermarks_due || !numbers.is_empty()))
+            .then_some(ControllerCommand::Reached { epoch, version, numbers, watermarks })
+    }
+
+    /// Revokes an expired acceptance of data loss: the next replica to start must not win by it.
+    fn revoke_expired_loss(&self) -> Option<ControllerCommand> {
+        let is_accepted = self.set.election.as_ref()?.accept_loss;
+        let ReplicaSetState { epoch, version, .. } = *self.set;
+        let call = ControllerCommand::Call {
+            epoch,
+            version,
+            leaving: None,
+            is_cut_off: false,
+            forbids_loss: true,
+        };
+        (is_accepted && !self.presence.accepts_loss(self.name, self.now_ms)).then_some(call)
+    }
+
+    /// Suspects a master whose heartbeats have stopped, if another in-sync replica is online.
+    fn suspect_master(&self) -> Option<LeaderAction> {
+        let master = self.set.master?;
+        let others = || self.set.in_sync.iter().filter(|(number, _)| **number != master.number);
+        let opinion = self.presence.verdict(self.name, master.number, master.run, self.now_ms);
+        // An elected broker first restarts and replays its log. Its incarnation stays the same:
+        // another incarnation has lost the master's disk, and will not become master.
+        let last = self.presence.last_heartbeat(self.name, master.number, self.now_ms);
+        let is_starting = |(idle_ms, heartbeat): (u64, &ReplicaHeartbeat)| {
+            let is_elected_incarnation = [0, master.run].contains(&heartbeat.incarnation);
+            let seeks_member = others().any(|(_, member)| member.epoch < self.set.epoch);
+            let wait_ms = if seeks_member { MEMBER_WAIT_MS } else { 0 };
+            is_elected_incarnation
+                && idle_ms
+                    < if heartbeat.master_epoch < self.set.epoch {
+                        MASTER_STARTUP_MS
+                    } else {
+                        wait_ms
+                    }
+        };
+        if last.is_some_and(is_starting) {
+            return None;
+        }
+        if opinion != LivenessVerdict::Silent
+            || !others().any(|(number, m)| self.is_online(*number, m.id))
+        {
+            return None;
+        }
+        let ReplicaSetState { epoch, version, .. } = *self.set;
+        let command = ControllerCommand::Call {
+            epoch,
+            version,
+            leaving: None,
+            is_cut_off: false,
+            forbids_loss: false,
+        };
+        Some(LeaderAction::SuspectMaster(
+            master,
+            CommandProposal { set: self.name.to_owned(), command },
+        ))
+    }
+}
+
+#[cfg(test)]
+mod restarts;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,154 @@
+//! Tests of the oracle and the shrinker, on stub clusters with a fixed state.
+
+use ringmq_operators::{
+    ClusterDriver, ClusterObservation, ClusterSetup, HistoryBatch, HistoryBroker, HistoryGroup,
+    HistoryRule, HistoryStep, HistoryTopic, MetadataObject, ObjectField, OperatorHistory,
+    StepOutcome, StepStatus, run_history, shrink,
+};
+
+const A: HistoryBroker = HistoryBroker(0);
+const TOPIC: HistoryTopic = HistoryTopic::Normal;
+const OBJECT: MetadataObject = MetadataObject::Topic(TOPIC);
+const START: HistoryStep = HistoryStep::Start { broker: A, released: false };
+const SEND: HistoryStep = HistoryStep::Send(HistoryBatch {
+    topic: TOPIC,
+    numbers: 0..1,
+    body_bytes: 32,
+    keys: 1,
+    pending: false,
+});
+const DELETE: HistoryStep = HistoryStep::Delete { object: OBJECT, no_trash: false };
+const CONSUME: HistoryStep =
+    HistoryStep::Consume { group: HistoryGroup::Latest, topic: TOPIC, max: 1, reject: false };
+
+/// A driver with a fixed state, whose only message is number 0.
+#[derive(Default)]
+struct StubCluster {
+    /// `None`: the topic does not exist.
+    retention: Option<u64>,
+    is_readable: bool,
+    is_trashed: bool,
+    delivers: bool,
+    rejects: Option<HistoryStep>,
+}
+
+impl ClusterDriver for StubCluster {
+    fn apply(&mut self, step: &HistoryStep) -> StepOutcome {
+        if self.rejects.as_ref() == Some(step) {
+            return StepStatus::Failed(String::new()).into();
+        }
+        let reports = *step == SEND || self.delivers && matches!(step, HistoryStep::Consume { .. });
+        StepOutcome {
+            status: StepStatus::Done,
+            messages: Vec::from_iter(reports.then_some((0, Some(A)))),
+        }
+    }
+
+    fn observe(&mut self) -> Result<ClusterObservation, String> {
+        let mut observation = ClusterObservation::default();
+        observation.readable.extend(self.is_readable.then_some(0));
+        observation.trash.extend(self.is_trashed.then_some(0));
+        observation
+            .definitions
+            .extend(self.retention.map(|it| ((OBJECT, A), [(ObjectField::Retention, it)].into())));
+        Ok(observation)
+    }
+}
+
+fn broken_rules(steps: &[HistoryStep], mut cluster: StubCluster) -> Vec<HistoryRule> {
+    let steps =
+        [&[START, HistoryStep::Create { object: OBJECT, fields: Vec::new() }], steps].concat();
+    let verdict =
+        run_history(&OperatorHistory { setup: ClusterSetup::default(), steps }, &mut cluster);
+    verdict.violations.iter().map(|violation| violation.rule).collect()
+}
+
+fn alter_retention(seconds: u64) -> HistoryStep {
+    HistoryStep::Alter {
+        object: OBJECT,
+        fields: vec![(ObjectField::Retention, seconds)],
+        only_on: None,
+    }
+}
+
+fn empty_cluster(retention: u64) -> StubCluster {
+    StubCluster { retention: Some(retention), ..StubCluster::default() }
+}
+
+fn intact_cluster() -> StubCluster {
+    StubCluster { is_readable: true, ..empty_cluster(0) }
+}
+
+#[test]
+fn only_a_later_command_or_a_current_retention_excuses_a_loss() {
+    assert_eq!(broken_rules(&[SEND], intact_cluster()), []);
+    assert_eq!(broken_rules(&[SEND, HistoryStep::Purge(TOPIC)], empty_cluster(0)), []);
+    assert_eq!(
+        broken_rules(&[HistoryStep::Purge(TOPIC), SEND], empty_cluster(0)),
+        [HistoryRule::Lost]
+    );
+    assert_eq!(
+        broken_rules(&[alter_retention(1), SEND, alter_retention(999)], empty_cluster(999)),
+        []
+    );
+    assert_eq!(
+        broken_rules(&[alter_retention(1), alter_retention(999), SEND], empty_cluster(999)),
+        [HistoryRule::Lost]
+    );
+}
+
+#[test]
+fn a_failed_alter_may_have_applied_but_a_failed_repeated_create_has_not() {
+    let create = HistoryStep::Create { object: OBJECT, fields: vec![(ObjectField::Retention, 1)] };
+    let rejecting =
+        |step: &HistoryStep| StubCluster { rejects: Some(step.clone()), ..empty_cluster(0) };
+    assert_eq!(broken_rules(&[SEND, alter_retention(1)], rejecting(&alter_retention(1))), []);
+    assert_eq!(broken_rules(&[SEND, create.clone()], rejecting(&create)), [HistoryRule::Lost]);
+}
+
+#[test]
+fn the_trash_counts_only_after_a_restore() {
+    let trashed = || StubCluster { is_trashed: true, ..empty_cluster(0) };
+    let stop = HistoryStep::Stop { broker: A, kill: false };
+    let restored = [SEND, HistoryStep::Backup(A), DELETE, stop, HistoryStep::Restore(A)];
+    assert_eq!(broken_rules(&restored, trashed()), []);
+    assert_eq!(broken_rules(&restored, empty_cluster(0)), [HistoryRule::Lost]);
+    assert_eq!(broken_rules(&[SEND], trashed()), [HistoryRule::Lost]);
+}
+
+#[test]
+fn commands_must_have_their_effect() {
+    assert_eq!(
+        broken_rules(&[SEND, HistoryStep::Purge(TOPIC)], intact_cluster()),
+        [HistoryRule::Undeleted]
+    );
+    assert_eq!(broken_rules(&[DELETE], empty_cluster(0)), [HistoryRule::Undeleted]);
+    assert_eq!(
+        broken_rules(&[alter_retention(888), alter_retention(999)], empty_cluster(888)),
+        [HistoryRule::Reverted]
+    );
+    assert_eq!(broken_rules(&[], StubCluster::default()), [HistoryRule::Reverted]);
+}
+
+#[test]
+fn a_group_gets_each_later_message_once() {
+    assert_eq!(broken_rules(&[SEND, CONSUME], intact_cluster()), []);
+    assert_eq!(broken_rules(&[CONSUME, SEND], intact_cluster()), [HistoryRule::Skipped]);
+    assert_eq!(
+        broken_rules(&[SEND, CONSUME], StubCluster { delivers: true, ..intact_cluster() }),
+        [HistoryRule::Repeated]
+    );
+}
+
+#[test]
+fn shrinking_keeps_only_what_the_failure_needs() {
+    let fails = |history: &OperatorHistory| {
+        let mut steps = history.steps.iter();
+        steps.any(|it| matches!(it, HistoryStep::Stop { .. }))
+            && steps.any(|it| matches!(it, HistoryStep::Send(_)))
+    };
+    for history in (0..50).map(OperatorHistory::from_seed).filter(fails) {
+        let shrunk = history.subsequence(&shrink(&history, |all| all.iter().map(fails).collect()));
+        assert!(fails(&shrunk) && shrunk.steps.len() == 2, "{shrunk:?}");
+    }
+}

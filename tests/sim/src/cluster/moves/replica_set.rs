@@ -1,0 +1,337 @@
+//! A replica set: a master and perhaps a slave, with one or two shards each. Disks and the links
+//! within the set finish at once, so a request is a call. The set can crash between any two of its
+//! actions.
+
+use super::super::broker::{execute_disk_action, parse_frame};
+use super::planted::{self, MoveBug};
+use crate::clock::SimClock;
+use crate::disk::{CrashKind, DeviceProfile, SegmentFill, SimDisk};
+use crate::memory::{SimBlock, SimMemory};
+use crate::random::SeededRng;
+use crate::world::recovery::SimLogFiles;
+use crate::{CheckResult, Violation};
+use ringmq_core::interface::{Action, Input, Outbox};
+use ringmq_core::route::TopicChange;
+use ringmq_core::{NoReplicas, ShardConfig, ShardReplica};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+/// The connection of a slave at its master.
+const SLAVE_CONNECTION: u64 = 1;
+
+struct ReplicaNode {
+    config: ShardConfig,
+    disk: SimDisk,
+    core: Option<ShardReplica<SimMemory>>,
+}
+
+enum ReplicaSetEvent {
+    Input(Input<'static, SimBlock>),
+    Request(u64, Vec<u8>),
+    FromMaster(Vec<u8>),
+}
+
+pub(super) struct SimReplicaSet {
+    pub(super) name: Arc<str>,
+    pub(super) shards: u16,
+    /// The shards of the master, then those of the slave.
+    nodes: Vec<ReplicaNode>,
+    clock: SimClock,
+    random: SeededRng,
+    events: VecDeque<(usize, ReplicaSetEvent)>,
+    connection: u64,
+    response: Option<Vec<u8>>,
+    /// The topics as last registered with the name server.
+    pub(super) announced: BTreeMap<String, TopicChange>,
+    /// Actions left until the replica set crashes.
+    pub(super) crashes_in: Option<u64>,
+    pub(super) crashes: u64,
+    pub(super) failovers: u64,
+    /// Moves that have imported data since the slave was stopped.
+    pub(super) unreplicated_moves: BTreeSet<u64>,
+    pub(super) bug: Option<MoveBug>,
+}
+
+impl SimReplicaSet {
+    pub(super) fn new(name: &str, random: &mut SeededRng) -> SimReplicaSet {
+        let shards = random.between(1, 2) as u16;
+        let members = random.between(1, 2);
+        let log_id = random.next_u64() | 1;
+        let segment_bytes = *random.pick(&[128 << 10, 512 << 10]);
+        let cache = *random.pick(&[8 << 10, 1 << 20]);
+        let mut nodes = Vec::new();
+        for (member, shard) in
+            (0..members).flat_map(|member| (0..shards).map(move |shard| (member, shard)))
+        {
+            let mut config = ShardConfig {
+                broker: name.to_owned(),
+                segment_bytes,
+                first_segment_bytes: segment_bytes,
+                snapshot_bytes: segment_bytes,
+                unit_bytes: 32 << 10,
+                tail_cache_bytes: cache,
+                transfer_bytes_min: 0,
+                scrub_rate: 0,
+                clock_hold_ms: 0,
+                ..ShardConfig::new(shard, shards, log_id)
+            };
+            (config.replication.replica, config.replication.replica_id) =
+                (member as u32, member + 1);
+            config.replication.is_sync_master = members > 1;
+            let fua = random.percent(50);
+            let device = DeviceProfile {
+                fua,
+                sector: 4096,
+                fill: SegmentFill::Zeros,
+                capacity: None,
+                watermark: 0,
+            };
+            nodes.push(ReplicaNode {
+                config,
+                disk: SimDisk::new(device, random.fork()),
+                core: None,
+            });
+        }
+        SimReplicaSet {
+            name: name.into(),
+            shards,
+            nodes,
+            clock: SimClock::new(),
+            random: random.fork(),
+            events: VecDeque::new(),
+            connection: SLAVE_CONNECTION,
+            response: None,
+            announced: BTreeMap::new(),
+            crashes_in: None,
+            crashes: 0,
+            failovers: 0,
+            unreplicated_moves: BTreeSet::new(),
+            bug: None,
+        }
+    }
+
+    pub(super) fn is_online(&self) -> bool {
+        self.nodes[0].core.is_some()
+    }
+
+    pub(super) fn is_ready(&self) -> bool {
+        self.nodes[..self.shards.into()]
+            .iter()
+            .all(|it| it.core.as_ref().is_some_and(ShardReplica::is_ready))
+    }
+
+    pub(super) fn replicas(&self) -> u32 {
+        self.nodes.len() as u32 / u32::from(self.shards)
+    }
+
+    /// Whether the replica set never loses power or its master, so that ASYNC messages must survive
+    /// too.
+    pub(super) fn is_only_killed(&self) -> bool {
+        self.replicas() == 1 && self.nodes[0].config.log_id.is_multiple_of(3)
+    }
+
+    pub(super) fn is_slave_offline(&self) -> bool {
+        self.nodes[self.shards.into()..].iter().any(|it| it.core.is_none())
+    }
+
+    pub(super) fn stop_slave(&mut self) -> CheckResult {
+        for (master, node) in self.nodes[self.shards.into()..].iter_mut().enumerate() {
+            node.core = None;
+            node.disk.crash(CrashKind::Kill);
+            let closed = Input::ConnectionClosed { connection: SLAVE_CONNECTION };
+            self.events.push_back((master, ReplicaSetEvent::Input(closed)));
+        }
+        self.run_until_idle()
+    }
+
+    /// Starts the replicas that are offline.
+    pub(super) fn start(&mut self) -> CheckResult {
+        self.unreplicated_moves.clear();
+        // A crash in between would leave a slave without its master.
+        let crashes_in = self.crashes_in.take();
+        for at in 0..self.nodes.len() {
+            if self.nodes[at].core.is_none() {
+                self.open_shard(at)?;
+            }
+        }
+        self.crashes_in = crashes_in;
+        self.run_until_idle()
+    }
+
+    fn open_shard(&mut self, at: usize) -> CheckResult {
+        let is_slave = at >= self.shards.into();
+        let mut out = Outbox::default();
+        let ReplicaNode { config, disk, core } = &mut self.nodes[at];
+        config.replication.epoch_id = self.random.next_u64() | 1;
+        let mut files = SimLogFiles::new(disk, None);
+        let now = self.clock.now();
+        let opened = ShardReplica::open(
+            config.clone(),
+            is_slave,
+            SimMemory,
+            (&mut files, &mut NoReplicas),
+            now,
+            &mut out,
+        );
+        *core = Some(
+            opened.map_err(|error| Violation(format!("{} does not start: {error}", self.name)))?,
+        );
+        self.execute_actions(at, out)?;
+        if is_slave {
+            self.reconnect_slave(at);
+        }
+        Ok(())
+    }
+
+    fn reconnect_slave(&mut self, slave: usize) {
+        let master = slave - usize::from(self.shards);
+        let is_on_link = |(at, event): &(usize, ReplicaSetEvent)| match event {
+            ReplicaSetEvent::Request(SLAVE_CONNECTION, _) => *at == master,
+            ReplicaSetEvent::FromMaster(_) => *at == slave,
+            _ => false,
+        };
+        self.events.retain(|it| !is_on_link(it));
+        self.events.push_front((
+            master,
+            ReplicaSetEvent::Input(Input::ConnectionClosed { connection: SLAVE_CONNECTION }),
+        ));
+        self.events.push_back((slave, ReplicaSetEvent::Input(Input::MasterConnected)));
+    }
+
+    /// Crashes all replicas. An in-sync slave may become the next master.
+    fn crash(&mut self) {
+        let masters = &self.nodes[..self.shards.into()];
+        let is_in_sync = self.is_ready()
+            && !self.is_slave_offline()
+            && masters.iter().flat_map(|it| &it.core).all(|it| it.metrics().in_sync > 1);
+        let kind = *self.random.pick(&[CrashKind::Kill, CrashKind::PowerLoss]);
+        let kind = if self.is_only_killed() { CrashKind::Kill } else { kind };
+        for node in &mut self.nodes {
+            node.core = None;
+            node.disk.crash(kind);
+        }
+        if is_in_sync && self.random.percent(70) {
+            self.nodes.rotate_left(self.shards.into());
+            self.failovers += 1;
+        }
+        self.events.clear();
+        (self.crashes_in, self.crashes) = (None, self.crashes + 1);
+    }
+
+    /// Sends a request, and returns the response if it comes without time passing.
+    pub(super) fn call(&mut self, shard: u16, request: &[u8]) -> CheckResult<Option<Vec<u8>>> {
+        (self.connection, self.response) = (self.connection + 1, None);
+        self.events
+            .push_back((shard.into(), ReplicaSetEvent::Request(self.connection, request.to_vec())));
+        self.run_until_idle()?;
+        for _ in 0..3 {
+            if self.response.is_none() {
+                self.tick(self.clock.mono_us())?;
+            }
+        }
+        Ok(self.response.take())
+    }
+
+    pub(super) fn tick(&mut self, now_us: u64) -> CheckResult {
+        self.clock.advance(now_us);
+        self.events
+            .extend((0..self.nodes.len()).map(|at| (at, ReplicaSetEvent::Input(Input::Tick))));
+        self.run_until_idle()
+    }
+
+    fn run_until_idle(&mut self) -> CheckResult {
+        while let Some((at, event)) = self.events.pop_front() {
+            let Some(core) = &mut self.nodes[at].core else { continue };
+            let now = self.clock.now();
+            let mut out = Outbox::default();
+            match event {
+                ReplicaSetEvent::Input(input) => core.handle(now, input, &mut out),
+                ReplicaSetEvent::Request(connection, bytes) => {
+                    core.handle(
+                        now,
+                        Input::Request { connection, frame: parse_frame(&bytes)? },
+                        &mut out,
+                    );
+                    core.handle(now, Input::TurnEnd, &mut out);
+                }
+                ReplicaSetEvent::FromMaster(bytes) => {
+                    core.handle(now, Input::FromMaster { frame: parse_frame(&bytes)? }, &mut out);
+                    core.handle(now, Input::TurnEnd, &mut out);
+                }
+            }
+            self.execute_actions(at, out)?;
+        }
+        Ok(())
+    }
+
+    fn execute_actions(&mut self, at: usize, mut out: Outbox<SimBlock>) -> CheckResult {
+        let shards = usize::from(self.shards);
+        for mut action in out.actions.drain(..) {
+            if self.crashes_in == Some(0) {
+                self.crash();
+                return Ok(());
+            }
+            self.crashes_in = self.crashes_in.map(|left| left - 1);
+            if let Action::Write { block, .. } = &mut action
+                && self.bug == Some(MoveBug::ForeignPositions)
+            {
+                planted::clear_moved_flags(block);
+            }
+            match action {
+                Action::Respond { connection, head, slices } => {
+                    let mut bytes = out.heads[head].to_vec();
+                    out.slices[slices]
+                        .iter()
+                        .for_each(|slice| bytes.extend_from_slice(slice.bytes()));
+                    if connection == SLAVE_CONNECTION {
+                        self.events.push_back((at + shards, ReplicaSetEvent::FromMaster(bytes)));
+                    } else if connection == self.connection {
+                        self.response = Some(bytes);
+                    }
+                }
+                Action::ToMaster { head } => {
+                    let mut rest = &out.heads[head];
+                    while !rest.is_empty() {
+                        let frame;
+                        (frame, rest) =
+                            rest.split_at(parse_frame(rest)?.header.length.get() as usize);
+                        self.events.push_back((
+                            at - shards,
+                            ReplicaSetEvent::Request(SLAVE_CONNECTION, frame.to_vec()),
+                        ));
+                    }
+                }
+                Action::Peer { to, message } => {
+                    if self.bug == Some(MoveBug::EqualShardShares)
+                        && let Some(message) = planted::claim_retention_share(&message)
+                    {
+                        self.events.push_back((
+                            at,
+                            ReplicaSetEvent::Input(Input::Peer { from: to, message }),
+                        ));
+                    }
+                    let input = Input::Peer { from: (at % shards) as u16, message };
+                    self.events.push_back((
+                        at - at % shards + usize::from(to),
+                        ReplicaSetEvent::Input(input),
+                    ));
+                }
+                Action::DisconnectMaster { .. } => self.reconnect_slave(at),
+                Action::Reopen { .. } => {
+                    self.events.retain(|(node, _)| *node != at);
+                    self.nodes[at].disk.crash(CrashKind::Kill);
+                    return self.open_shard(at);
+                }
+                Action::Topic(change) if at == 0 => {
+                    _ = self.announced.insert(change.settings.name.clone(), change)
+                }
+                Action::Topic(_) | Action::Report(_) => {}
+                action => {
+                    let done = execute_disk_action(&mut self.nodes[at].disk, action)?;
+                    self.events.extend(done.map(|input| (at, ReplicaSetEvent::Input(input))));
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,202 @@
+//! The name servers' controller. They all agree on its table, so the simulation has a single copy.
+
+use super::outage::WRONG_CLOCK_MS;
+use ringmq_core::election::{RegisteredReplica, ReplicaSetEntry};
+use ringmq_rules::candidates::ElectionPolicy;
+use ringmq_rules::handover::review_in_sync_change;
+use ringmq_rules::liveness::{LivenessTracker, ReplicaHeartbeat};
+use ringmq_rules::replica_set::{
+    CommandRejection, ControllerCommand, ElectionPromise, ReplicaSetState,
+};
+use ringmq_rules::scheduler::{ElectionScheduler, LeaderAction};
+use ringmq_rules::table::{CommandProposal, ControllerTable, unknown_replica_set};
+
+const SET_NAME: &str = "set";
+
+/// Runs the real election rules for one replica set, without Raft.
+pub(super) struct SimController {
+    pub(super) table: ControllerTable,
+    presence: LivenessTracker,
+    duties: ElectionScheduler,
+    silence_ms: u64,
+    /// Number of commands that changed the table.
+    changes: u64,
+    /// The name servers have no quorum until this time.
+    pub(super) unavailable_until_us: u64,
+}
+
+impl SimController {
+    pub(super) fn new(silence_ms: u64) -> SimController {
+        SimController {
+            table: ControllerTable { group: 1, ..ControllerTable::default() },
+            presence: LivenessTracker::new(silence_ms, 0),
+            duties: ElectionScheduler::new(ElectionPolicy {
+                silence_ms,
+                ..ElectionPolicy::default()
+            }),
+            silence_ms,
+            changes: 0,
+            unavailable_until_us: 0,
+        }
+    }
+
+    pub(super) fn is_unavailable(&self, now_us: u64) -> bool {
+        now_us < self.unavailable_until_us
+    }
+
+    pub(super) fn replica_set(&self) -> Option<&ReplicaSetState> {
+        self.table.sets.get(SET_NAME).map(|entry| &entry.set)
+    }
+
+    /// Number of the last change.
+    pub(super) fn last_change(&self) -> u64 {
+        self.table.sets.get(SET_NAME).map_or(0, |entry| entry.change)
+    }
+
+    /// Simulates a new controller leader, which restarts all timers.
+    pub(super) fn change_leader(&mut self) {
+        self.duties.reset();
+    }
+
+    /// Restarts all name servers, optionally with empty disks.
+    pub(super) fn restart(&mut self, now_ms: u64, loses_disks: bool) {
+        self.presence = LivenessTracker::new(self.silence_ms, now_ms);
+        self.duties.reset();
+        if loses_disks {
+            self.table.sets.clear();
+            self.table.group += 1;
+        }
+    }
+
+    /// Returns the command to execute in place of `command`; `None`: nothing yet.
+    pub(super) fn review_command(
+        &mut self,
+        command: ControllerCommand,
+        min_in_sync: u32,
+        now_ms: u64,
+    ) -> Option<ControllerCommand> {
+        let Some(entry) = self.table.sets.get(SET_NAME) else { return Some(command) };
+        review_in_sync_change(
+            (SET_NAME, &entry.set),
+            &mut self.presence,
+            (command, min_in_sync),
+            now_ms,
+        )
+    }
+
+    /// Whether the controller regards a promised log as an old copy.
+    pub(super) fn is_outdated(&self, promise: &ElectionPromise) -> bool {
+        let set = self.replica_set();
+        set.is_some_and(|set| self.presence.is_outdated(SET_NAME, set, &[promise.length]))
+    }
+
+    /// Executes a command, as the name servers' leader does.
+    pub(super) fn execute(
+        &mut self,
+        mut command: ControllerCommand,
+        now_ms: u64,
+    ) -> Result<ReplicaSetEntry, CommandRejection> {
+        if let ControllerCommand::Promise { promise, .. } = &mut command {
+            promise.outdated = self.is_outdated(promise);
+        }
+        let order = CommandProposal { set: SET_NAME.to_owned(), command };
+        let changes = self.table.dry_run(&order)?.is_some();
+        let sender = match &order.command {
+            ControllerCommand::Register(broker) => Some((broker.number, broker.id)),
+            ControllerCommand::Promise { number, promise, .. } => Some((*number, promise.id)),
+            _ => None,
+        };
+        if let Some((number, id)) = sender {
+            self.presence.touch(SET_NAME, number, id, now_ms);
+        }
+        if changes {
+            self.changes += 1;
+            self.table.apply(self.changes, &order)?;
+        }
+        self.entry().ok_or_else(|| unknown_replica_set(SET_NAME))
+    }
+
+    /// Records a heartbeat, unless its replica is not registered.
+    pub(super) fn record_heartbeat(
+        &mut self,
+        number: u32,
+        heartbeat: ReplicaHeartbeat,
+        now_ms: u64,
+    ) -> Result<(), CommandRejection> {
+        let replica = self.replica_set().and_then(|set| set.replicas.get(&number));
+        if replica.is_none_or(|replica| {
+            (replica.id, replica.run) != (heartbeat.id, heartbeat.incarnation)
+        }) {
+            return Err(unknown_replica_set(SET_NAME));
+        }
+        self.presence.record_heartbeat(SET_NAME, number, heartbeat, now_ms);
+        Ok(())
+    }
+
+    /// Starts and completes the elections that are due.
+    pub(super) fn run_elections(&mut self, now_ms: u64) -> Result<(), String> {
+        for duty in self.duties.due_actions(&self.table, &self.presence, now_ms) {
+            let (LeaderAction::Propose(order) | LeaderAction::SuspectMaster(_, order)) = duty;
+            let before = self.replica_set().cloned().unwrap_or_default();
+            // An earlier command of this round may have made this one stale, so only `Impossible`
+            // is an error.
+            if let Err(error @ CommandRejection::Impossible(_)) =
+                self.execute(order.command.clone(), now_ms)
+            {
+                return Err(format!("the controller wants {order:?}, and refuses it: {error}"));
+            }
+            if matches!(order.command, ControllerCommand::Choose { .. }) {
+                self.check_clock(&before, now_ms)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a new master's clock is right, unless no other in-sync replica had its disk.
+    fn check_clock(&self, before: &ReplicaSetState, now_ms: u64) -> Result<(), String> {
+        let Some(master) = self.replica_set().and_then(|set| set.master) else { return Ok(()) };
+        let last = self.presence.last_heartbeat(SET_NAME, master.number, now_ms);
+        let ahead_ms = last.and_then(|(_, heartbeat)| heartbeat.clock_ahead_ms).unwrap_or(0);
+        let has_others = before.in_sync.iter().any(|(number, member)| {
+            *number != master.number
+                && before.replicas.get(number).is_some_and(|r| r.id == member.id)
+        });
+        // Its clock may have gone wrong after it was named.
+        let was_named = before.election.as_ref().is_some_and(|e| e.wanted == Some(master.number));
+        match ahead_ms > WRONG_CLOCK_MS / 2 && has_others && !was_named {
+            true => Err(format!("{master:?} is elected with a clock that is {ahead_ms} ms ahead")),
+            false => Ok(()),
+        }
+    }
+
+    /// The replica set's state as it is sent to brokers.
+    pub(super) fn entry(&self) -> Option<ReplicaSetEntry> {
+        let set = self.replica_set()?;
+        let known = |(number, replica): (&u32, &ringmq_rules::replica_set::RegisteredReplica)| {
+            let member = set.in_sync.get(number).map(|member| member.id);
+            RegisteredReplica {
+                replica: *number,
+                id: replica.id,
+                address: replica.address.clone(),
+                in_sync: member == Some(replica.id),
+                other_disk: member.is_some_and(|id| id != replica.id),
+                votes: replica.votes,
+            }
+        };
+        let election = set.election.as_ref();
+        Some(ReplicaSetEntry {
+            controller_id: self.table.group,
+            revision: self.last_change(),
+            epoch: set.epoch,
+            version: set.version,
+            master: set.master.map_or(0, |master| master.number),
+            master_incarnation: set.master.map_or(0, |master| master.run),
+            loss_accepted: set.loss_accepted,
+            loss_epoch: set.loss_epoch,
+            electing: election.map_or(0, |election| election.epoch),
+            polls_all_replicas: election.is_some_and(|election| election.accept_loss),
+            is_disputed: !set.rivals.is_empty(),
+            replicas: set.replicas.iter().map(known).collect(),
+        })
+    }
+}

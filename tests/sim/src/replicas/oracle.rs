@@ -1,0 +1,418 @@
+//! The oracle of a replica set: what was acknowledged by whom, what consumers saw, and which disks
+//! must have it.
+//!
+//! - What a consumer saw is durable on every in-sync replica, and never changes or disappears;
+//! - what a `sync_master` acknowledged with `SendOk` is in the log of every in-sync replica;
+//! - everything below the watermark survives when an in-sync slave is promoted;
+//! - bit rot on one disk makes no consumer skip an offset;
+//! - a master that restarts still has what it acknowledged. Only a power failure loses ASYNC
+//!   messages.
+
+use super::ReplicaSimulation;
+use super::broker::SimReplica;
+use super::planted::ReplicationBug;
+use crate::disk::SimDisk;
+use crate::protocol::{FetchTarget, QueueFetchResult, QueueKey};
+use crate::{CheckResult, violation};
+use ringmq_core::ShardReplica;
+use ringmq_core::hole::SegmentHoles;
+use ringmq_core::interface::{BLOCK_BYTES, Input, Outbox};
+use ringmq_schema::admin::QueryShardAnswer;
+use ringmq_schema::error::Status;
+use ringmq_schema::frame;
+use ringmq_schema::produce::SendStatus;
+use ringmq_schema::record::{self, RecordKind, UNIT_HEADER_BYTES, records};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+/// A message that a producer sent.
+#[derive(Debug, Clone, Copy)]
+struct ProducedMessage {
+    checksum: u32,
+    /// Length of its record.
+    bytes: u64,
+    is_sync: bool,
+}
+
+/// A message that was acknowledged.
+#[derive(Debug, Clone, Copy)]
+struct AckedMessage {
+    number: u32,
+    queue: QueueKey,
+    offset: u64,
+    /// All in-sync replicas had the message when it was acknowledged.
+    is_everywhere: bool,
+}
+
+/// The journal against which replication and failover are checked.
+#[derive(Debug, Default)]
+pub(super) struct ReplicationOracle {
+    sent: Vec<ProducedMessage>,
+    /// Acknowledged messages by log position.
+    stored: BTreeMap<u64, AckedMessage>,
+    /// Number and position of each message that a consumer got.
+    seen: BTreeMap<QueueKey, BTreeMap<u64, (u32, u64)>>,
+    /// Everything below was on all in-sync replicas when the last master ended.
+    pub(super) watermark: u64,
+    /// Everything before this position may be deleted, and so may the `punched` blocks.
+    retired_to: u64,
+    punched: BTreeSet<u64>,
+    /// Blocks that are corrupt on one disk and not yet repaired.
+    corrupt: BTreeSet<u64>,
+    /// Corrupt blocks that the other replicas have already deleted.
+    unrepairable: BTreeSet<u64>,
+    /// Topics that were announced outside the shard.
+    pub(super) announced: BTreeSet<String>,
+}
+
+impl ReplicationOracle {
+    pub(super) fn sent_count(&self) -> u64 {
+        self.sent.len() as u64
+    }
+
+    /// The id of the message at `index` in the next batch.
+    pub(super) fn next_id(&self, index: u32) -> [u8; 16] {
+        (self.sent.len() as u128 + u128::from(index) + 1).to_be_bytes()
+    }
+
+    /// Records a sent batch. Returns its first number, and how many messages it has.
+    pub(super) fn record_batch(&mut self, run: &[u8], is_sync: bool) -> (u32, u32) {
+        let first = self.sent.len();
+        for record in records(run) {
+            let record = record.expect("producers build whole records");
+            let checksum = crc32fast::hash(record.payload);
+            let bytes = u64::from(record.header.prefix.length.get());
+            self.sent.push(ProducedMessage { checksum, bytes, is_sync });
+        }
+        (first as u32, (self.sent.len() - first) as u32)
+    }
+
+    pub(super) fn record_retired(&mut self, disk: &SimDisk, base: u64) {
+        let segment = disk.segments().into_iter().find(|segment| segment.base == base);
+        let end = segment.map_or(0, |segment| segment.base + segment.bytes);
+        self.retired_to = self.retired_to.max(end);
+    }
+
+    pub(super) fn record_punched(&mut self, range: Range<u64>) {
+        self.punched.extend(range.step_by(BLOCK_BYTES));
+    }
+
+    /// Records the holes in a unit that a master writes. Their ranges are gone for slaves, even if
+    /// the master crashes before it frees the space.
+    pub(super) fn record_hole_records(&mut self, unit: &[u8]) {
+        let mut at = UNIT_HEADER_BYTES;
+        while let Ok((next, found)) = record::read_at(unit, at) {
+            let hole = found.filter(|found| found.header.prefix.kind == RecordKind::Hole as u8);
+            let hole = hole.and_then(|found| SegmentHoles::decode(found.payload));
+            for (position, bytes) in hole.into_iter().flat_map(|hole| hole.ranges) {
+                self.record_punched(position..position + bytes);
+            }
+            at = next;
+        }
+    }
+
+    /// Records that blocks are corrupt on one disk.
+    pub(super) fn record_corruption(&mut self, range: Range<u64>) {
+        self.corrupt.extend(range.step_by(BLOCK_BYTES));
+    }
+
+    /// Records that the corrupt blocks are intact on all replicas again.
+    pub(super) fn mark_repaired(&mut self) {
+        self.corrupt.clear();
+    }
+
+    /// Records that another replica has deleted the corrupt blocks, so they cannot be repaired.
+    pub(super) fn mark_unrepairable(&mut self) {
+        self.unrepairable.append(&mut self.corrupt);
+    }
+
+    /// Whether a block is in a hole of any broker, or corrupt on one.
+    pub(super) fn is_hole_or_corrupt(&self, block: u64) -> bool {
+        [&self.punched, &self.corrupt, &self.unrepairable].iter().any(|all| all.contains(&block))
+    }
+
+    /// Whether a position was deleted somewhere.
+    pub(super) fn is_deleted(&self, position: u64) -> bool {
+        let block = position - position % BLOCK_BYTES as u64;
+        position < self.retired_to || self.punched.contains(&block)
+    }
+
+    fn may_be_missing(&self, position: u64) -> bool {
+        position < self.retired_to
+            || self.is_hole_or_corrupt(position - position % BLOCK_BYTES as u64)
+    }
+
+    /// Number and position of a message that a consumer got.
+    pub(super) fn seen_at(&self, queue: QueueKey, offset: u64) -> Option<(u32, u64)> {
+        self.seen.get(&queue)?.get(&offset).copied()
+    }
+
+    /// The numbers of acknowledged and of consumed messages.
+    pub(super) fn counts(&self) -> (u64, u64) {
+        (self.stored.len() as u64, self.seen.values().map(|queue| queue.len() as u64).sum())
+    }
+}
+
+pub(super) fn message_id_of(number: u32) -> [u8; 16] {
+    (u128::from(number) + 1).to_be_bytes()
+}
+
+impl ReplicaSimulation {
+    /// Whether messages of a queue expire.
+    pub(super) fn expires(&self, queue: QueueKey) -> bool {
+        self.plan.retention_ms > 0 && self.topics.get("t1") == Some(&queue.0)
+    }
+
+    /// Describes a message that was acknowledged, and that the consumer has not seen.
+    pub(super) fn first_unconsumed(&self) -> Option<String> {
+        let unseen = |(position, stored): &(&u64, &AckedMessage)| {
+            !self.oracle.is_deleted(**position)
+                && !self.expires(stored.queue)
+                && self.oracle.seen_at(stored.queue, stored.offset).is_none()
+        };
+        let (position, stored) = self.oracle.stored.iter().find(unseen)?;
+        Some(format!("{stored:?} at {position} is not seen"))
+    }
+
+    /// The in-sync slaves of a master, according to the controller or else to the master.
+    pub(super) fn in_sync_slaves(&mut self, master: usize) -> Vec<usize> {
+        if let Some(electable) = self.electable_replicas(master) {
+            return electable;
+        }
+        let request = self.requests.query_shard(0);
+        let frame = frame::parse(&request.bytes, u32::MAX).expect("a frame").expect("a whole one");
+        let now_us = self.now_us;
+        let one = &mut self.brokers[master];
+        let now = one.now(now_us);
+        let Some(ShardReplica::Master(shard)) = &mut one.core else { return Vec::new() };
+        let mut out = Outbox::default();
+        shard.handle(now, Input::Request { connection: u64::MAX, frame }, &mut out);
+        let response = frame::parse(&out.heads, u32::MAX).expect("an answer").expect("a whole one");
+        let response =
+            frame::read_table::<QueryShardAnswer<'_>>(response.table).expect("it verifies");
+        let slaves = response.slaves().into_iter().flatten();
+        let members =
+            slaves.filter(|slave| slave.is_member()).map(|slave| slave.replica() as usize);
+        // The master may not know yet that a disk was replaced. Operators do.
+        let knows = !self.planted.is(ReplicationBug::EmptyIsPromoted);
+        members.filter(|member| !(knows && self.brokers[*member].is_replaced)).collect()
+    }
+
+    /// Checks that a batch which a master acknowledges is on the required disks, and records it.
+    pub(super) fn check_ack(
+        &mut self,
+        master: usize,
+        (queue, base): (QueueKey, u64),
+        (first, count): (u32, u32),
+        position: u64,
+        status: SendStatus,
+    ) -> CheckResult {
+        let is_deposed = self.check_master_epoch(master)?;
+        let waits = self.plan.config.replication.is_sync_master;
+        let is_everywhere = waits && status == SendStatus::SendOk;
+        let members = if is_everywhere { self.in_sync_slaves(master) } else { Vec::new() };
+        let mut at = position;
+        for (number, offset) in (first..first + count).zip(base..=u64::MAX) {
+            let sent = self.oracle.sent[number as usize];
+            if is_deposed {
+                // The new master must have what the deposed one acknowledges.
+                let leader = &self.brokers[self.master];
+                let has_it = !leader.is_master()
+                    || leader.disk.has_message(at, &message_id_of(number), false);
+                if status == SendStatus::SendOk && !has_it {
+                    return violation(format!(
+                        "broker {master} acknowledges message {number} at {at}, and broker {} leads by now",
+                        self.master
+                    ));
+                }
+                at += sent.bytes;
+                continue;
+            }
+            for member in &members {
+                if !self.brokers[*member].disk.has_message(at, &message_id_of(number), true) {
+                    return violation(format!(
+                        "message {number} at {at} is acknowledged with SendOk, and member {member} lacks it"
+                    ));
+                }
+            }
+            // An ASYNC message may be in the cache of the master's disk only.
+            let holds = |disk: &SimDisk| disk.has_message(at, &message_id_of(number), sent.is_sync);
+            // A slave may lose its disk between its acknowledgement and the master's.
+            let has_it =
+                |b: &&SimReplica| holds(&b.disk) || b.removed_disk.as_ref().is_some_and(holds);
+            let mut replicas = self.brokers.iter().filter(has_it);
+            if is_everywhere && replicas.nth(1).is_none() {
+                return violation(format!("message {number} at {at} has one copy, and SendOk"));
+            }
+            let is_durable = sent.is_sync && status != SendStatus::FlushDiskTimeout;
+            if !self.brokers[master].disk.has_message(at, &message_id_of(number), is_durable) {
+                return violation(format!("message {number} at {at} is acknowledged too early"));
+            }
+            if let Some((seen, _)) =
+                self.oracle.seen_at(queue, offset).filter(|(n, _)| *n != number)
+            {
+                return violation(format!(
+                    "offset {offset} of {queue:?} is given to message {number}, and a consumer saw {seen} there"
+                ));
+            }
+            if self.delayed.contains(number) {
+                self.delayed.record_ack(number, at);
+            } else {
+                self.oracle
+                    .stored
+                    .insert(at, AckedMessage { number, queue, offset, is_everywhere });
+            }
+            at += sent.bytes;
+        }
+        Ok(())
+    }
+
+    /// Checks a master's fetch result for one queue.
+    pub(super) fn check_fetched(
+        &mut self,
+        master: usize,
+        target: &FetchTarget,
+        fetched: &QueueFetchResult,
+    ) -> CheckResult {
+        let mut replicas = self.in_sync_slaves(master);
+        replicas.push(master);
+        self.check_records(&replicas, fetched)?;
+        self.check_seen(master, target, fetched)
+    }
+
+    /// Checks that all `replicas` have the fetched records, and that no consumer got others at
+    /// their offsets.
+    pub(super) fn check_records(
+        &mut self,
+        replicas: &[usize],
+        fetched: &QueueFetchResult,
+    ) -> CheckResult {
+        let queue = fetched.queue;
+        for record in &fetched.records {
+            let number = (u128::from_be_bytes(record.message_id) as u32).wrapping_sub(1);
+            let offset = record.offset;
+            let at = record.position;
+            let sent = self.oracle.sent.get(number as usize);
+            if sent.is_none_or(|sent| sent.checksum != record.payload_checksum) {
+                return violation(format!("a consumer gets what nobody sent: {record:?}"));
+            }
+            match self.oracle.seen_at(queue, offset) {
+                Some(before) if before == (number, at) => continue,
+                Some(before) => {
+                    return violation(format!(
+                        "a consumer gets message {number} of {at} at offset {offset} of {queue:?}, and got {before:?} before"
+                    ));
+                }
+                None => {}
+            }
+            for broker in replicas {
+                let disk = &self.brokers[*broker].disk;
+                if !disk.has_message(at, &message_id_of(number), true)
+                    && !self.oracle.may_be_missing(at)
+                {
+                    return violation(format!(
+                        "a consumer gets message {number} of {at}, which broker {broker} does not have durably"
+                    ));
+                }
+            }
+            self.delayed.check_delivery(number, (queue, offset, at))?;
+            self.oracle.seen.entry(queue).or_default().insert(offset, (number, at));
+        }
+        Ok(())
+    }
+
+    /// Checks that a fetch returns every message seen earlier in the offset range that it covers.
+    pub(super) fn check_seen(
+        &self,
+        broker: usize,
+        target: &FetchTarget,
+        fetched: &QueueFetchResult,
+    ) -> CheckResult {
+        let queue = fetched.queue;
+        // A slave may have a hole before its tables know of it, and nobody repairs what has expired.
+        let may_fail = !self.brokers[broker].is_master() || self.bit_rot.count() > 0;
+        let first = self.oracle.seen_at(queue, target.offset);
+        let is_deleted = first.map_or(self.expires(queue), |(_, at)| self.oracle.is_deleted(at));
+        let end = match fetched.status {
+            Status::Ok => fetched.next_offset,
+            Status::ReadFailed | Status::Corrupt if may_fail && is_deleted => fetched.next_offset,
+            // The consumer waits for a repair.
+            Status::ReadFailed if self.bit_rot.count() > 0 => target.offset,
+            Status::Corrupt => {
+                return violation(format!(
+                    "broker {broker} makes a consumer skip what is not lost: {fetched:?}"
+                ));
+            }
+            _ if target.offset < fetched.min_offset => fetched.min_offset,
+            _ => u64::MAX,
+        };
+        let oracle = &self.oracle;
+        let seen = oracle.seen.get(&queue).into_iter().flat_map(|seen| seen.range(target.offset..));
+        for (offset, (number, at)) in seen.take_while(|(offset, _)| **offset < end) {
+            let is_present = fetched.records.iter().any(|record| record.offset == *offset);
+            let has_expired = *offset < fetched.min_offset && self.expires(queue);
+            if !is_present && !oracle.is_deleted(*at) && !has_expired {
+                return violation(format!(
+                    "a consumer saw message {number} at offset {offset} of {queue:?}, and it is gone: {fetched:?}"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Records the watermark and the in-sync slaves of a master that ends. Only these may succeed
+    /// it.
+    pub(super) fn record_master_end(&mut self, master: usize) -> CheckResult {
+        let one = &self.brokers[master];
+        let watermark = one.core.as_ref().map_or(0, |core| core.metrics().watermark);
+        if one.served {
+            self.promotable = match self.planted.is(ReplicationBug::ShrinksUntold) {
+                true => self.ever_in_sync.iter().copied().collect(),
+                false => self.in_sync_slaves(master),
+            };
+            self.oracle.watermark = self.oracle.watermark.max(watermark);
+        }
+        let promotable = self.promotable.clone();
+        self.trace(|| {
+            format!("master {master} ends, {promotable:?} may lead, watermark {watermark}")
+        });
+        Ok(())
+    }
+
+    /// Checks that a new master's log has every message that must survive, and forgets those
+    /// legitimately lost.
+    pub(super) fn check_new_master_log(&mut self, master: usize) -> CheckResult {
+        let is_another = master != self.last_master;
+        self.last_master = master;
+        self.ever_in_sync.clear();
+        self.drop_lost_delayed(master);
+        let disk = &self.brokers[master].disk;
+        let lost_power = self.brokers[master].lost_power;
+        let mut lost = Vec::new();
+        for (at, stored) in &self.oracle.stored {
+            let AckedMessage { number, queue, offset, is_everywhere } = *stored;
+            if self.oracle.may_be_missing(*at)
+                || disk.has_message(*at, &message_id_of(number), true)
+            {
+                continue;
+            }
+            let is_below = *at < self.oracle.watermark;
+            let is_seen = self.oracle.seen_at(queue, offset).is_some();
+            let must_be_there = match is_another {
+                true => is_everywhere,
+                false => !lost_power || self.oracle.sent[number as usize].is_sync,
+            };
+            if must_be_there || is_below || is_seen {
+                return violation(format!(
+                    "master {master} lacks message {number} at {at}, which was acknowledged ({stored:?}, below the \
+                     watermark: {is_below}, seen: {is_seen})"
+                ));
+            }
+            lost.push(*at);
+        }
+        self.lost += lost.len() as u64;
+        lost.iter().for_each(|at| _ = self.oracle.stored.remove(at));
+        self.brokers[master].lost_power = false;
+        Ok(())
+    }
+}

@@ -1,0 +1,506 @@
+//! The shard's interface: delivers its inputs, and executes the actions that it emits.
+
+use super::events::SimEvent;
+use super::{ShardSimulation, trace};
+use crate::disk::{DiskOp, StagingOutcome};
+use crate::memory::SimBlock;
+use crate::protocol::parse_response;
+use crate::{CheckResult, violation};
+use ringmq_core::interface::{Action, Block, BlockSlice, Input};
+use ringmq_core::peer::PeerMessage;
+use ringmq_core::route::{BrokerRoute, TopicChange, TopicRoutes};
+use ringmq_schema::frame;
+use std::rc::Rc;
+
+impl ShardSimulation {
+    /// Passes an input to a shard, and executes the resulting actions unless they are batched.
+    pub(super) fn process_input(&mut self, shard: u16, input: Input<'_, SimBlock>) -> CheckResult {
+        let mut now = self.clock.now();
+        self.oracle.messages.observe_wall_clock(now.wall_ms);
+        now.wall_ms += self.planted.wall_clock_lead_ms();
+        now.mono_us += self.fake_elapsed_us;
+        let defers_outbox =
+            self.plan.batched && matches!(input, Input::Request { .. } | Input::LateRequest { .. });
+        let is_tick = matches!(input, Input::Tick);
+        let slot = &mut self.shards[usize::from(shard)];
+        let Some(core) = slot.core.as_mut() else { return Ok(()) };
+        if is_tick && self.incarnation % 2 == 1 {
+            // The clock's low bits stand for the varying memory use of other processes.
+            let bytes = [0, 64 << 10, 1 << 20, 1 << 20][now.mono_us as usize % 4];
+            let spare = ringmq_core::SpareMemory { bytes, keep_us: 50_000 };
+            core.handle(now, Input::SpareMemory(spare), &mut slot.out);
+        }
+        core.handle(now, input, &mut slot.out);
+        if !slot.faulted
+            && let Some(reason) = core.failure()
+        {
+            return violation(format!("shard {shard} stopped writing on its own: {reason}"));
+        }
+        // promise: live. Stalled fetches that the shard detected itself are missed wake-ups too.
+        if is_tick && (core.metrics().stalled_fetches > 0 || !core.stalled_requests().is_empty()) {
+            return violation(format!(
+                "shard {shard} forgot a fetch: {:?}",
+                core.stalled_requests()
+            ));
+        }
+        if !defers_outbox {
+            self.execute_outbox(shard)?;
+            self.check_draining(shard, is_tick)?;
+        }
+        self.schedule_tick(shard);
+        Ok(())
+    }
+
+    pub(super) fn schedule_tick(&mut self, shard: u16) {
+        let now_us = self.clock.mono_us();
+        let slot = &mut self.shards[usize::from(shard)];
+        let Some(core) = &slot.core else { return };
+        let wake_us = core.next_wake().unwrap_or(u64::MAX).saturating_sub(self.fake_elapsed_us);
+        let due_us = wake_us.min(now_us + 1_000_000);
+        // Late by up to a millisecond, as a timer is; never at once, or time would stand still.
+        let jitter_us = *self.random.pick(&[20, 20, 20, 1000]);
+        let at_us = due_us.max(now_us + 1) + self.random.below(jitter_us);
+        if slot.tick_us.is_none_or(|armed| due_us < armed.saturating_sub(1000)) {
+            slot.tick_us = Some(at_us);
+            self.events
+                .schedule(at_us, SimEvent::Tick { incarnation: self.incarnation, shard, at_us });
+        }
+    }
+
+    /// Executes a shard's outbox. A crash may come before any action.
+    pub(super) fn execute_outbox(&mut self, shard: u16) -> CheckResult {
+        let slot = &mut self.shards[usize::from(shard)];
+        let mut out = std::mem::take(&mut slot.out);
+        for action in out.actions.drain(..) {
+            if let Some(left) = &mut self.incarnation_plan.crash_at_action {
+                if *left == 0 {
+                    trace!(self, "the crash comes before {action:.100?}");
+                    self.crashing = true;
+                    break;
+                }
+                *left -= 1;
+            }
+            self.execute_action(shard, action, &out.heads, &out.slices)?;
+        }
+        out.clear();
+        self.shards[usize::from(shard)].out = out;
+        Ok(())
+    }
+
+    fn execute_action(
+        &mut self,
+        shard: u16,
+        action: Action<SimBlock>,
+        heads: &[u8],
+        slices: &[BlockSlice<SimBlock>],
+    ) -> CheckResult {
+        match action {
+            Action::Write { write, position, block, durable } => {
+                let slot = &mut self.shards[usize::from(shard)];
+                if slot.earlier_writes > 0 {
+                    slot.earlier_writes -= 1;
+                } else if slot.poisoned {
+                    return violation(format!("shard {shard} writes after a failed write or sync"));
+                }
+                self.start_disk_op(
+                    shard,
+                    DiskOp::Write { write, position, block, durable, covers: 0 },
+                )
+            }
+            Action::WriteUnits { write, position, blocks, durable } => {
+                let block = SimBlock::concat(&blocks);
+                self.execute_action(
+                    shard,
+                    Action::Write { write, position, block, durable },
+                    heads,
+                    slices,
+                )
+            }
+            Action::OpenRing { log_id, bytes } => {
+                self.shards[usize::from(shard)].disk.open_ring(log_id, bytes);
+                self.schedule_ring_completion(shard, self.plan.device_us);
+                self.check_new_ring()
+            }
+            Action::Stage(unit) => {
+                let end = unit.position + unit.block.bytes().len() as u64;
+                self.check_staged(shard, unit.position..end)?;
+                let outcome = self.pick_staging_outcome();
+                trace!(self, "shard {shard} stages {}: {outcome:?}", unit.position);
+                self.oracle.summary.staged += 1;
+                self.schedule_ring_completion(shard, 3);
+                self.shards[usize::from(shard)].disk.stage(&unit, outcome)
+            }
+            Action::Sync { sync, from, to } => {
+                self.start_disk_op(shard, DiskOp::Sync { sync, from, to, covers: 0 })
+            }
+            Action::MakeSegment { base, bytes } => {
+                self.start_disk_op(shard, DiskOp::Make { base, bytes })
+            }
+            Action::Read { read, position, bytes } => {
+                self.start_disk_op(shard, DiskOp::Read { read, position, bytes, early: None })
+            }
+            Action::WriteIndex { rows } => self.start_disk_op(shard, DiskOp::WriteIndex { rows }),
+            Action::ReadIndex { read, base, at, bytes } => {
+                self.start_disk_op(shard, DiskOp::ReadIndex { read, base, at, bytes })
+            }
+            Action::RetireSegment { base } => self.retire_segment(shard, base),
+            Action::PunchHole { position, bytes } => self.punch_hole(shard, position, bytes),
+            Action::Transfer { connection, head, position, bytes } => {
+                let head = heads[head].to_vec();
+                self.start_transfer(shard, DiskOp::Transfer { connection, head, position, bytes })
+            }
+            Action::Respond { connection, head, slices: slice_range } => {
+                if slice_range.is_empty() {
+                    return self.emit_responses(shard, connection, &heads[head]);
+                }
+                let mut bytes = heads[head].to_vec();
+                for slice in &slices[slice_range] {
+                    let range = slice.range.start as usize..slice.range.end as usize;
+                    bytes.extend_from_slice(&slice.block.bytes()[range]);
+                }
+                self.emit_response(shard, connection, &bytes)
+            }
+            Action::Peer { to, message } => {
+                self.send_to_peer(shard, to, message);
+                Ok(())
+            }
+            Action::Topic(change) => self.handle_topic_change(shard, change),
+            Action::WatchRoute { topic } => {
+                self.send_routes(shard, &topic);
+                self.watched.insert((shard, topic));
+                Ok(())
+            }
+            Action::MemberLeft { .. } | Action::Report(_) | Action::User(_) => Ok(()),
+            Action::RaiseFormat(_) | Action::Discarded(_) | Action::Settings(_) => Ok(()),
+            // This broker is not replicated.
+            Action::WritePage { .. }
+            | Action::ToMaster { .. }
+            | Action::DisconnectMaster { .. }
+            | Action::ReadFromReplica { .. }
+            | Action::WriteRepair { .. }
+            | Action::Reopen { .. } => {
+                violation(format!("shard {shard} asks for what only replicas need: {action:.100?}"))
+            }
+            Action::Stopped => {
+                trace!(self, "shard {shard} has stopped");
+                self.shards[usize::from(shard)].stopped = true;
+                Ok(())
+            }
+        }
+    }
+
+    fn pick_staging_outcome(&mut self) -> StagingOutcome {
+        let faults = self.incarnation_plan.faults;
+        if self.planted.fakes_staging() {
+            StagingOutcome::IsPretended
+        } else if faults.beside > 0 && self.random.once_in(10 * faults.beside) {
+            StagingOutcome::Fails
+        } else if faults.slow > 0 && self.random.once_in(faults.slow) {
+            StagingOutcome::Takes(10_000)
+        } else {
+            StagingOutcome::Takes(2)
+        }
+    }
+
+    fn schedule_ring_completion(&mut self, shard: u16, within_us: u64) {
+        let at_us = self.clock.mono_us() + self.random.between(1, within_us);
+        self.events.schedule(at_us, SimEvent::RingDone { incarnation: self.incarnation, shard });
+    }
+
+    pub(super) fn start_disk_op(&mut self, shard: u16, mut op: DiskOp) -> CheckResult {
+        let early = self.planted.on_op_start(&mut op);
+        let mut latency_us = self.pick_latency_us(&op);
+        if let (true, DiskOp::Write { write, .. }) = (early, &op) {
+            let incarnation = self.incarnation;
+            let write = *write;
+            self.events.schedule(
+                self.clock.mono_us() + 1,
+                SimEvent::WriteReportedEarly { incarnation, shard, write },
+            );
+            latency_us *= 20;
+        }
+        trace!(self, "shard {shard} starts {}, takes {latency_us} µs", describe_op(&op));
+        if matches!(op, DiskOp::Make { .. }) {
+            self.oracle.summary.segments += 1;
+        }
+        let slot = &mut self.shards[usize::from(shard)];
+        let id = slot.disk.start(op)?;
+        if early {
+            slot.reported_early.insert(id);
+        }
+        let at_us = self.clock.mono_us() + latency_us;
+        self.events
+            .schedule(at_us, SimEvent::DiskDone { incarnation: self.incarnation, shard, op: id });
+        Ok(())
+    }
+
+    fn pick_latency_us(&mut self, op: &DiskOp) -> u64 {
+        let factor = match op {
+            DiskOp::Write { durable: false, .. }
+            | DiskOp::Read { .. }
+            | DiskOp::ReadIndex { .. } => 1,
+            DiskOp::Write { .. } | DiskOp::Sync { .. } | DiskOp::Transfer { .. } => 3,
+            DiskOp::WritePage { .. } | DiskOp::Mend { .. } => 3,
+            DiskOp::Make { .. } | DiskOp::Retire { .. } | DiskOp::Punch { .. } => 10,
+            DiskOp::WriteIndex { .. } => 20,
+        };
+        let slow = self.incarnation_plan.faults.slow;
+        let slow = slow > 0 && self.random.once_in(slow);
+        let tail = if self.random.once_in(50) { 10 } else { 1 };
+        let base = self.plan.device_us * factor * tail * if slow { 100 } else { 1 };
+        self.random.between(base / 2 + 1, base * 2)
+    }
+
+    /// Longest time of an operation that is not slowed down by a fault.
+    pub(super) fn device_us_max(&self) -> u64 {
+        self.plan.device_us * 10 * 10 * 2
+    }
+
+    pub(super) fn complete_disk_op(&mut self, shard: u16, id: u64) -> CheckResult {
+        let faults = self.incarnation_plan.faults;
+        let slot = &mut self.shards[usize::from(shard)];
+        if slot.disk.must_wait(id) {
+            let at_us = self.clock.mono_us() + self.random.between(1, self.plan.device_us);
+            self.events.schedule(
+                at_us,
+                SimEvent::DiskDone { incarnation: self.incarnation, shard, op: id },
+            );
+            return Ok(());
+        }
+        let op = slot.disk.op(id);
+        let one_in = match op {
+            DiskOp::Write { .. } => faults.write,
+            DiskOp::Sync { .. } => faults.sync,
+            DiskOp::Make { .. } => faults.make,
+            DiskOp::Read { .. } | DiskOp::ReadIndex { .. } | DiskOp::Transfer { .. } => faults.read,
+            DiskOp::WriteIndex { .. } | DiskOp::Punch { .. } => faults.beside,
+            DiskOp::Retire { .. } | DiskOp::WritePage { .. } | DiskOp::Mend { .. } => 0,
+        };
+        if self.planted.misdirects_write()
+            && let DiskOp::Write { position, block, .. } = op
+        {
+            let at = *position + 4096;
+            let bytes = block.bytes().len() as u64;
+            if slot.disk.contains_range(at, bytes)
+                && let DiskOp::Write { position, .. } = slot.disk.op(id)
+            {
+                *position = at;
+            }
+        }
+        let early = slot.reported_early.remove(&id);
+        let fails = one_in > 0 && self.random.once_in(one_in);
+        if !early && (fails || slot.disk.is_too_full_for(id)) {
+            return self.fail_disk_op(shard, id);
+        }
+        if self.planted.skips_op(slot.disk.op(id)) {
+            let op = slot.disk.skip(id);
+            return self.report_disk_op(shard, op, None);
+        }
+        if self.planted.drops_completion(slot.disk.op(id)) {
+            drop(slot.disk.skip(id));
+            return Ok(());
+        }
+        let (op, read) = slot.disk.finish(id);
+        trace!(self, "shard {shard} has done {}", describe_op(&op));
+        if early {
+            return Ok(());
+        }
+        self.report_disk_op(shard, op, read)
+    }
+
+    fn report_disk_op(&mut self, shard: u16, op: DiskOp, read: Option<Vec<u8>>) -> CheckResult {
+        match op {
+            DiskOp::Write { write, .. } => {
+                self.process_input(shard, Input::Written { write, result: Ok(()) })
+            }
+            DiskOp::Sync { sync, .. } => {
+                self.process_input(shard, Input::Synced { sync, result: Ok(()) })
+            }
+            DiskOp::Make { base, .. } => {
+                self.process_input(shard, Input::SegmentReady { base, result: Ok(()) })
+            }
+            DiskOp::Read { read: id, position, .. } => {
+                let mut bytes = read.expect("reads bring bytes");
+                let slot = &self.shards[usize::from(shard)];
+                self.planted.tamper_read(&slot.disk, position, &mut bytes);
+                self.planted.tamper_rewrite_read(id, &mut bytes);
+                let block = Rc::new(SimBlock::from_bytes(bytes));
+                self.process_input(shard, Input::Read { read: id, result: Ok(block) })
+            }
+            other => self.report_maintenance_op(shard, other, read),
+        }
+    }
+
+    fn fail_disk_op(&mut self, shard: u16, id: u64) -> CheckResult {
+        let slot = &mut self.shards[usize::from(shard)];
+        self.oracle.summary.failed_operations += 1;
+        let (op, error) = slot.disk.fail(id);
+        slot.faulted |=
+            matches!(op, DiskOp::Write { .. } | DiskOp::Sync { .. } | DiskOp::Make { .. });
+        // promise: ack-is-durable. After a failed write or sync nothing is written any more.
+        if !slot.poisoned {
+            let is_write = |action: &&Action<SimBlock>| {
+                matches!(action, Action::Write { .. } | Action::WriteUnits { .. })
+            };
+            slot.earlier_writes = slot.out.actions.iter().filter(is_write).count();
+        }
+        slot.poisoned |= matches!(op, DiskOp::Write { .. } | DiskOp::Sync { .. });
+        trace!(self, "shard {shard} FAILS {}", describe_op(&op));
+        match op {
+            DiskOp::Write { write, .. } => {
+                self.process_input(shard, Input::Written { write, result: Err(error) })
+            }
+            DiskOp::Sync { sync, .. } => {
+                self.process_input(shard, Input::Synced { sync, result: Err(error) })
+            }
+            DiskOp::Make { base, .. } => {
+                self.process_input(shard, Input::SegmentReady { base, result: Err(error) })
+            }
+            DiskOp::Read { read, .. } => {
+                self.process_input(shard, Input::Read { read, result: Err(error) })
+            }
+            other => self.report_maintenance_failure(shard, other, error),
+        }
+    }
+
+    /// Handles each response in a buffer. Frames without records may be concatenated.
+    fn emit_responses(&mut self, shard: u16, connection: u64, mut frames: &[u8]) -> CheckResult {
+        while let Ok(Some(header)) = frame::parse_header(frames, u32::MAX) {
+            let Some((one, rest)) = frames.split_at_checked(header.length.get() as usize) else {
+                break;
+            };
+            self.emit_response(shard, connection, one)?;
+            frames = rest;
+        }
+        match frames.len() {
+            0 => Ok(()),
+            bytes => violation(format!("shard {shard}: {bytes} bytes of an answer are no frame")),
+        }
+    }
+
+    pub(super) fn emit_response(
+        &mut self,
+        shard: u16,
+        connection: u64,
+        bytes: &[u8],
+    ) -> CheckResult {
+        let frame = match frame::parse(bytes, u32::MAX) {
+            Ok(Some(frame)) => frame,
+            other => return violation(format!("shard {shard} answers {other:?}")),
+        };
+        let header = frame.header;
+        if header.length.get() as usize != bytes.len() || !header.is_response() {
+            return violation(format!("an answer of {} bytes says {header:?}", bytes.len()));
+        }
+        match self.connections.get(&connection) {
+            None => {
+                return violation(format!("an answer on connection {connection}, which never was"));
+            }
+            Some(link) if !link.open => return Ok(()),
+            Some(_) => {}
+        }
+        let correlation = header.correlation.get();
+        let pending = self.pending.remove(&correlation);
+        let Some(pending) = pending.filter(|p| p.connection == connection && p.shard == shard)
+        else {
+            return violation(format!("an answer nobody waits for: {header:?}"));
+        };
+        let mut response = parse_response(&frame, &pending.intent)?;
+        self.planted.tamper_response(&pending.intent, &mut response);
+        trace!(self, "shard {shard} answers {correlation}: {response:.200?}");
+        let when = (self.clock.mono_us(), self.event_number);
+        let disk = &self.shards[usize::from(shard)].disk;
+        self.oracle.check_response(&pending, &response, when, disk)?;
+        self.record_awaited(&pending, &response);
+        let link = self.connections.get_mut(&connection).expect("it was just there");
+        link.responses.push_back((pending.intent, response));
+        let at_us = self.clock.mono_us() + self.random.between(1, self.plan.network_us);
+        self.events
+            .schedule(at_us, SimEvent::Response { incarnation: self.incarnation, connection });
+        Ok(())
+    }
+
+    fn send_to_peer(&mut self, from: u16, to: u16, message: PeerMessage) {
+        if self.planted.loses_peer_message() {
+            return;
+        }
+        let (from, to, message) = match self.planted.intercept_peer_message(&message) {
+            Some(response) => (to, from, response),
+            None => (from, to, message),
+        };
+        self.peers.entry((from, to)).or_default().push_back(message);
+        let at_us = self.clock.mono_us() + self.random.between(1, 200);
+        self.events.schedule(at_us, SimEvent::Peer { incarnation: self.incarnation, from, to });
+    }
+
+    fn handle_topic_change(&mut self, shard: u16, change: TopicChange) -> CheckResult {
+        if shard != 0 {
+            return violation(format!("shard {shard} is not home and tells of {change:?}"));
+        }
+        trace!(self, "{change:?}");
+        let topic = change.settings.name.clone();
+        if change.deleted {
+            self.topics.remove(&topic);
+        } else {
+            self.oracle.topics.mark_announced(change.id);
+            self.topics.insert(topic.clone(), change);
+        }
+        for shard in 0..self.plan.shards {
+            if self.watched.contains(&(shard, topic.clone())) {
+                self.send_routes(shard, &topic);
+            }
+        }
+        Ok(())
+    }
+
+    fn send_routes(&mut self, shard: u16, topic: &str) {
+        let mut brokers = Vec::new();
+        if let Some(change) = self.topics.get(topic) {
+            brokers.push(BrokerRoute {
+                broker: self.plan.config.broker.clone(),
+                broker_id: 0,
+                topic: change.id,
+                shards: self.plan.shards,
+                read_queues: change.settings.read_queues,
+            });
+            if self.plan.other_broker {
+                let broker = "broker-b".to_owned();
+                let topic = 77;
+                let shards = 2;
+                let read_queues = 4;
+                brokers.push(BrokerRoute { broker, broker_id: 0, topic, shards, read_queues });
+            }
+        }
+        let routes = TopicRoutes { topic: topic.to_owned(), brokers };
+        // A fixed delay keeps route updates in order.
+        let at_us = self.clock.mono_us() + 2 * self.plan.network_us;
+        self.events
+            .schedule(at_us, SimEvent::Routes { incarnation: self.incarnation, shard, routes });
+    }
+}
+
+/// Describes a disk operation for the trace, without its data.
+pub(crate) fn describe_op(op: &DiskOp) -> String {
+    match op {
+        DiskOp::Write { write, position, block, durable, .. } => {
+            let how = if *durable { "durable" } else { "plain" };
+            format!("{how} write {write} of {} bytes at {position}", block.bytes().len())
+        }
+        DiskOp::Sync { sync, from, to, .. } => format!("sync {sync} of {from}..{to}"),
+        DiskOp::Make { base, bytes } => format!("segment {base} of {bytes} bytes"),
+        DiskOp::Read { read, position, bytes, .. } => {
+            format!("read {read} of {bytes} bytes at {position}")
+        }
+        DiskOp::WriteIndex { rows } => format!("index of {}..{}", rows.base, rows.end),
+        DiskOp::ReadIndex { read, base, at, bytes } => {
+            format!("read {read} of {bytes} bytes at {at} of index {base}")
+        }
+        DiskOp::Retire { base } => format!("retirement of segment {base}"),
+        DiskOp::Punch { position, bytes } => format!("hole of {bytes} bytes at {position}"),
+        DiskOp::Transfer { connection, position, bytes, .. } => {
+            format!("transfer of {bytes} bytes at {position} to connection {connection}")
+        }
+        DiskOp::Mend { position, .. } => format!("repair at {position}"),
+        DiskOp::WritePage { block, .. } => format!("block {block} of the replica page"),
+    }
+}

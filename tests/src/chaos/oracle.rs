@@ -1,0 +1,161 @@
+//! Compares what producers were promised with what the topics hold and what the groups received.
+//! Plain data: no I/O and no clock.
+//!
+//! Duplicates are allowed, and so are messages whose send failed: its outcome is unknown.
+
+use crate::transactions::{LocalOutcome, local_outcome};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// An ordered message is in the message group of its number modulo this.
+pub const MESSAGE_GROUPS: u64 = 3;
+
+/// A kind of traffic. Each has its own topic, producer and consumer group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TrafficKind {
+    /// Sent in bursts, and read by a push consumer.
+    Plain,
+    /// Sent one by one in message groups, and read by an orderly consumer.
+    Ordered,
+    /// With a delivery time.
+    Delayed,
+    /// Committed, rolled back, or left to a check-back.
+    Transactional,
+    /// Read by a simple consumer, which lets some be redelivered.
+    Popped,
+}
+
+impl TrafficKind {
+    /// All kinds, in the order of [`PerTrafficKind`].
+    pub const ALL: [TrafficKind; 5] = [
+        TrafficKind::Plain,
+        TrafficKind::Ordered,
+        TrafficKind::Delayed,
+        TrafficKind::Transactional,
+        TrafficKind::Popped,
+    ];
+
+    /// The name of its topic, and of its consumer group.
+    pub fn topic(self) -> &'static str {
+        ["plain", "ordered", "delayed", "transactional", "popped"][self as usize]
+    }
+}
+
+/// One value for each [`TrafficKind`].
+pub type PerTrafficKind<T> = [T; 5];
+
+/// A message that was read from its topic, or delivered to its group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ObservedMessage {
+    /// The message's number. Producers count up from 0.
+    pub number: u64,
+    /// It was seen before its delivery time.
+    pub is_early: bool,
+}
+
+/// The messages that broke each promise.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ChaosFindings {
+    /// How many acknowledged messages were looked for.
+    pub acknowledged: usize,
+    /// Acknowledged, and not in the topic.
+    pub lost: Vec<(TrafficKind, u64)>,
+    /// Visible before their delivery time.
+    pub early: Vec<(TrafficKind, u64)>,
+    /// First seen after a later message of their message group.
+    pub out_of_order: Vec<(TrafficKind, u64)>,
+    /// Acknowledged and in the topic, and never delivered to the group.
+    pub skipped: Vec<(TrafficKind, u64)>,
+    /// Visible, although their local transaction failed.
+    pub uncommitted: Vec<(TrafficKind, u64)>,
+}
+
+impl ChaosFindings {
+    /// Each list of violating messages, with its name.
+    pub fn findings(&self) -> [(&'static str, &[(TrafficKind, u64)]); 5] {
+        [
+            ("lost", &self.lost),
+            ("early", &self.early),
+            ("out of order", &self.out_of_order),
+            ("skipped", &self.skipped),
+            ("uncommitted", &self.uncommitted),
+        ]
+    }
+
+    /// Whether every promise was kept.
+    pub fn is_clean(&self) -> bool {
+        self.findings().iter().all(|(_, messages)| messages.is_empty())
+    }
+
+    /// What was found, with the count and the range of numbers for each topic.
+    pub fn describe(&self) -> String {
+        let mut parts = Vec::new();
+        for (name, messages) in self.findings() {
+            for of_kind in messages.chunk_by(|a, b| a.0 == b.0) {
+                let (kind, first) = of_kind[0];
+                let (_, last) = of_kind[of_kind.len() - 1];
+                parts.push(format!(
+                    "{} {name} in {} ({first} to {last})",
+                    of_kind.len(),
+                    kind.topic()
+                ));
+            }
+        }
+        format!("of {} acknowledged: {}", self.acknowledged, parts.join(", "))
+    }
+}
+
+/// Checks all guarantees. `expected` has the numbers that must be in the topics and have reached
+/// the groups. `stored` is in the order of each queue, `delivered` in the order of delivery.
+pub fn check_guarantees(
+    expected: &PerTrafficKind<BTreeSet<u64>>,
+    stored: &PerTrafficKind<Vec<ObservedMessage>>,
+    delivered: &PerTrafficKind<Vec<ObservedMessage>>,
+) -> ChaosFindings {
+    let mut verdict = ChaosFindings::default();
+    for kind in TrafficKind::ALL {
+        let at = kind as usize;
+        let expected = &expected[at];
+        let stored = &stored[at];
+        let delivered = &delivered[at];
+        let record = |list: &mut Vec<(TrafficKind, u64)>, numbers: BTreeSet<u64>| {
+            list.extend(numbers.into_iter().map(|number| (kind, number)));
+        };
+        let seen = || stored.iter().chain(delivered);
+        verdict.acknowledged += expected.len();
+        record(&mut verdict.lost, expected - &numbers(stored));
+        record(&mut verdict.skipped, &(expected & &numbers(stored)) - &numbers(delivered));
+        record(&mut verdict.early, numbers(seen().filter(|it| it.is_early)));
+        if kind == TrafficKind::Ordered {
+            record(
+                &mut verdict.out_of_order,
+                &find_out_of_order(expected, stored) | &find_out_of_order(expected, delivered),
+            );
+        }
+        if kind == TrafficKind::Transactional {
+            let failed = seen().filter(|it| local_outcome(it.number) == LocalOutcome::Fails);
+            record(&mut verdict.uncommitted, numbers(failed));
+        }
+    }
+    verdict
+}
+
+/// The numbers of these messages.
+pub fn numbers<'a>(observed: impl IntoIterator<Item = &'a ObservedMessage>) -> BTreeSet<u64> {
+    observed.into_iter().map(|message| message.number).collect()
+}
+
+/// Returns acknowledged messages first seen after a later one of their message group. Each was
+/// stored before the next was sent, so this must not happen.
+fn find_out_of_order(expected: &BTreeSet<u64>, observed: &[ObservedMessage]) -> BTreeSet<u64> {
+    let mut seen = BTreeSet::new();
+    let mut highest = BTreeMap::new();
+    let mut reordered = BTreeSet::new();
+    for ObservedMessage { number, .. } in observed.iter().filter(|it| seen.insert(it.number)) {
+        let highest = highest.entry(number % MESSAGE_GROUPS).or_insert(*number);
+        if *number < *highest && expected.contains(number) {
+            reordered.insert(*number);
+        }
+        *highest = (*highest).max(*number);
+    }
+    reordered
+}

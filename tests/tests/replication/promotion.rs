@@ -1,0 +1,81 @@
+//! Pending state survives the promotion of a slave: offsets, popped and delayed messages, and open
+//! transactions.
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+use crate::replication::replicas::{SET, TOPIC, start_replica_set, wait_until_in_sync};
+use ringmq::{
+    Client, ConsumeFrom, Filter, Message, MessageType, PullConsumer, Resolution, TopicSpec,
+};
+use ringmq_tests::runtime::TestRuntime;
+use ringmq_tests::server::WAIT_TIMEOUT;
+use std::time::{Duration, Instant};
+
+const MESSAGES: usize = 10;
+
+async fn join_group(client: &Client) -> PullConsumer {
+    let consumer = client.pull_consumer("reads").subscribe(TOPIC, Filter::all());
+    consumer.from(ConsumeFrom::First).max_records(4).build().await.unwrap()
+}
+
+/// Polls until messages arrive, and returns their bodies.
+async fn poll_bodies(consumer: &mut PullConsumer) -> Vec<String> {
+    let started = Instant::now();
+    loop {
+        let records = consumer.poll(Duration::from_millis(500)).await.unwrap();
+        let text = |record: &ringmq::Record| String::from_utf8_lossy(record.body()).into_owned();
+        let texts: Vec<String> = records.iter().map(text).collect();
+        if !texts.is_empty() {
+            return texts;
+        }
+        assert!(started.elapsed() < WAIT_TIMEOUT, "nothing comes");
+    }
+}
+
+#[test]
+fn pending_state_carries_over_to_the_next_master() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut set = start_replica_set(dir.path(), "sync_master");
+    let runtime = TestRuntime::new();
+    runtime.block_on(async {
+        let client = set.connect().await;
+        let topic = TopicSpec::new(TOPIC).queues(1).message_type(MessageType::Unspecified);
+        client.admin().create_topic(topic).await.unwrap();
+        wait_until_in_sync(&client).await;
+        // After the promotion only one replica is left.
+        let producer = client.producer("p").accept_weaker(true);
+        let producer = producer.transactional(|_| async { Resolution::Unknown });
+        let producer = producer.build().await.unwrap();
+        for number in 0..MESSAGES {
+            let _ = producer.send(Message::new(TOPIC, number.to_string())).await.unwrap();
+        }
+        let mut consumer = join_group(&client).await;
+        let mut seen = poll_bodies(&mut consumer).await;
+        consumer.commit().await.unwrap();
+        consumer.close(WAIT_TIMEOUT).await.unwrap();
+        let pop_consumer = client.simple_consumer("pops").subscribe(TOPIC, Filter::all());
+        let pop_consumer = pop_consumer.from(ConsumeFrom::First).build().await.unwrap();
+        let mut popped = pop_consumer.receive(2, WAIT_TIMEOUT).await.unwrap();
+        let transaction = producer.begin(Message::new(TOPIC, "paid")).await.unwrap();
+        let delayed = Message::new(TOPIC, "late").deliver_after(Duration::from_secs(3));
+        let _ = producer.send(delayed).await.unwrap();
+        wait_until_in_sync(&client).await;
+
+        set.kill(0);
+        client.admin().promote(SET, Some(1), true).await.unwrap();
+        for message in popped.drain(..) {
+            message.ack().await.unwrap();
+        }
+        let _ = transaction.commit().await.unwrap();
+        let mut consumer = join_group(&client).await;
+        while seen.len() < MESSAGES + 2 {
+            seen.extend(poll_bodies(&mut consumer).await);
+        }
+        seen.sort();
+        let mut all: Vec<String> = (0..MESSAGES).map(|number| number.to_string()).collect();
+        all.extend(["late", "paid"].map(str::to_owned));
+        assert_eq!(seen, all, "each message comes once");
+        consumer.close(WAIT_TIMEOUT).await.unwrap();
+        producer.close(WAIT_TIMEOUT).await.unwrap();
+        client.shutdown(WAIT_TIMEOUT).await.unwrap();
+    });
+}

@@ -1,0 +1,415 @@
+//! promise: ack-is-durable. Data directories written by released brokers open intact.
+//!
+//! `tests/samples` has data directories of brokers that were killed: `log-format-1` from the first
+//! release, and `log-format-1-short-segments` from the first that had short segments, and recorded
+//! groups' start offsets and when topics were changed. Each holds `orders` (2 queues, 500 messages
+//! of 3.9 KB, of which the group `billing` has committed 100), `pieces` (20 messages, 5 of them in
+//! flight for the group `workers`), `later` (20 delayed messages), and what is left of `gone`, a
+//! deleted topic.
+//!
+//! `log-format-1-transactions` is from the first release with transactions. It holds 14 of them in
+//! `orders`: 4 committed, 3 rolled back, 7 open, and one of these given up.
+//!
+//! `log-format-1-replica-set` is from 0.2.0 (8a4dd619): the controller's directory and those of two
+//! replicas, with their replica pages, all killed at once. It holds the users `ann` (an
+//! administrator) and `shop` (who may publish to `orders`), the compacted topic `prices`, a
+//! retained MQTT message, and 20 messages in `orders`, with a clock jump of -120 s after the tenth.
+//!
+//! `log-format-2-settings` is from 0.3.0: a slave without its `config-set.toml`. Its log has 3
+//! messages in `orders`, the overrides `retention=36500d` and `max_topics=77`, and that its master
+//! retains tombstones for 7 days.
+//!
+//! `log-format-2-fixed-topic` is from 0.3.0, too. Its topic `orders` is fixed with 2 queues here
+//! and 2 on the broker `other`, and has 3 messages here.
+//!
+//! `log-format-3-removals` is from 0.3.0, with removals recorded both in a snapshot and after it.
+//! `shipping` has 5 dead letters from `orders`: the first is discarded and the third retried.
+//! `purged` had 9 messages, and only the last is left.
+//!
+//! `log-format-4-functions` is from 0.3.0. A snapshot has the function `same` and the deletion of
+//! `gone`, and `other` was deployed after it. `orders` has the messages `a` and `b`.
+//!
+//! `log-format-5-limits` is from 0.3.0. A snapshot has the user `shop` with all four limits, and
+//! `cars` got an ACL rule for MQTT topics after it.
+//!
+//! `log-format-6-flow-control` is from 0.3.0. `jobs` is a priority topic with a message of priority
+//! 1 and one of 2, `orders` has both rate limits, and the group `billing` has its own.
+//!
+//! `log-format-7-moves` is from 0.3.0. The queue of `orders` came from the retired broker `first`,
+//! with the messages 0 to 9, of which `billing` has consumed four. It is about to move back.
+//!
+//! `log-format-8-metadata` is from 0.4.0. A snapshot has the trash with 4 messages of `gone`, the
+//! start offsets of `billing` and `audit` in `orders`, and definitions with single altered fields.
+//! After it, `audit` lost its offsets, `orders` got a second rate limit, and a queue of `moving`
+//! began to move.
+//!
+//! `log-format-9-staging` is from 0.4.0. Of the 7 messages in `orders`, the last 5 are only in the
+//! staging ring, which has wrapped around. The group `billing` is orderly, and the user `ann` has a
+//! creation time.
+//!
+//! `log-format-9-delayed-halves` is from 0.4.0. `orders` has three pairs of delayed half messages:
+//! open in a snapshot, committed, and open after the snapshot. One of each pair was due soon after
+//! the kill, and the other is due in 2100.
+//!
+//! Add a sample here whenever a release changes what is stored.
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+use ringmq::access::{Action, Rule};
+use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, Message, Record, TopicSpec};
+use ringmq_tests::mqtt::{MqttTestClient, Version};
+use ringmq_tests::server::{BrokerOptions, ServerProcess, WAIT_TIMEOUT, binary, start_namesrv};
+use ringmq_tests::test_cluster::{TestCluster, read_topic, wait_for_topic};
+use ringmq_tests::wait::until_ok;
+use std::collections::BTreeMap;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+fn body_text(record: &Record) -> String {
+    String::from_utf8(record.body().to_vec()).unwrap()
+}
+
+async fn check_format_1_sample(client: &Client) {
+    for topic in ["orders", "pieces", "later"] {
+        wait_for_topic(client, topic).await;
+    }
+    assert!(!client.admin().topics("").await.unwrap().contains(&"gone".to_owned()));
+
+    let orders = read_topic(client, "orders").await;
+    let mut lines: Vec<String> = orders.values().flatten().map(body_text).collect();
+    lines.sort_unstable();
+    let padding = ".".repeat(3900);
+    let sent: Vec<String> = (0..500).map(|number| format!("order {number:03} {padding}")).collect();
+    assert!(lines == sent, "{} of 500 orders are as they were sent", lines.len());
+    let order = &orders[&0][0];
+    assert_eq!((order.tag(), order.keys()), (Some("paid"), vec!["customer-7"]));
+    assert_eq!(order.property("region"), Some("north"));
+
+    let billing = client.pull_consumer("billing").subscribe("orders", Filter::all());
+    let mut billing = billing.from(ConsumeFrom::First).build().await.unwrap();
+    let mut rest = Vec::new();
+    let started = Instant::now();
+    while rest.len() < 400 {
+        assert!(started.elapsed() < WAIT_TIMEOUT, "{} of 400 came", rest.len());
+        rest.extend(billing.poll(Duration::from_millis(100)).await.unwrap());
+    }
+    let mut first_offsets = BTreeMap::new();
+    for record in &rest {
+        first_offsets.entry(record.queue().id).or_insert(record.offset());
+    }
+    assert_eq!(
+        first_offsets.values().sum::<u64>(),
+        100,
+        "where it had committed: {first_offsets:?}"
+    );
+    billing.close(WAIT_TIMEOUT).await.unwrap();
+
+    let workers = client.simple_consumer("workers").subscribe("pieces", Filter::all());
+    let workers = workers.from(ConsumeFrom::First).build().await.unwrap();
+    let mut pieces = 0;
+    let mut redelivered = 0;
+    let started = Instant::now();
+    while pieces < 20 {
+        assert!(started.elapsed() < WAIT_TIMEOUT, "{pieces} of 20 came");
+        for message in workers.receive(32, Duration::from_millis(100)).await.unwrap() {
+            pieces += 1;
+            redelivered += u32::from(message.delivery_attempt() == 2);
+            message.ack().await.unwrap();
+        }
+    }
+    assert_eq!(redelivered, 5, "those that had been received before");
+    workers.close(WAIT_TIMEOUT).await.unwrap();
+
+    let started = Instant::now();
+    while read_topic(client, "later").await.values().flatten().count() < 20 {
+        assert!(started.elapsed() < WAIT_TIMEOUT, "delayed messages do not come");
+    }
+    let producer = client.producer("after").build().await.unwrap();
+    let _receipt = producer.send(Message::new("orders", "one more")).await.unwrap();
+}
+
+#[test]
+fn a_directory_of_log_format_1_opens_intact() {
+    assert_sample_opens("log-format-1", check_format_1_sample);
+}
+
+#[test]
+fn a_directory_with_short_segments_opens_intact() {
+    assert_sample_opens("log-format-1-short-segments", check_format_1_sample);
+}
+
+#[test]
+fn a_directory_with_transactions_opens_intact() {
+    assert_sample_opens("log-format-1-transactions", async |client| {
+        let open = client.admin().open_transactions(100).await.unwrap();
+        assert_eq!(
+            (open.len(), open.iter().filter(|transaction| transaction.is_given_up).count()),
+            (7, 1)
+        );
+        for transaction in open {
+            let (_, half) = client.admin().open_transaction(&transaction.id).await.unwrap();
+            assert_eq!((&*transaction.producer_group, half.topic()), ("shop", "orders"));
+            client.admin().commit_transaction(&transaction.id).await.unwrap();
+        }
+        let orders = read_topic(client, "orders").await;
+        let mut bodies: Vec<String> = orders.values().flatten().map(body_text).collect();
+        bodies.sort_unstable();
+        let numbers = [0, 1, 2, 5, 7, 8, 9, 10, 11, 12].map(|number| format!("order {number:02}"));
+        assert_eq!(bodies, [&["given up".to_owned()], &numbers[..]].concat());
+    });
+}
+
+#[test]
+fn a_replica_set_with_users_a_compacted_topic_and_a_clock_jump_opens_intact() {
+    let dir = unpack_sample("log-format-1-replica-set");
+    let ringmq = |arguments: &[&str]| {
+        let output = Command::new(binary("ringmq")).args(arguments).current_dir(&dir).output();
+        let output = output.unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let records = ringmq(&["log", "dump", "replica-1/shard-0000/00000000000000000000.log"]);
+    assert!(records.contains(" leap "), "{records}");
+    ringmq(&["generate", "cluster-key", "key"]);
+    let key = format!("--cluster-key-file={}", dir.path().join("key").display());
+    let controller = format!("--data-dir={}", dir.path().join("names").display());
+    let flags = ["--listen=127.0.0.1:0", "--http-listen=off", "--controller=1", &controller];
+    let flags: Vec<_> = flags.into_iter().chain(["--access=on", &key]).map(Into::into).collect();
+    let mut cluster = TestCluster::from_name_servers(
+        dir.path(),
+        vec![ServerProcess::start("names", "ringmq-namesrv", &flags)],
+    );
+    for (number, role) in ["--role=sync_master", "--role=slave"].into_iter().enumerate() {
+        let id = format!("--broker-id={number}");
+        let options = cluster.broker_options("sample", &["--access=on", &key, role, &id]);
+        let data_dir = dir.path().join(format!("replica-{number}"));
+        cluster.add_broker(BrokerOptions { data_dir, shards: 1, ..options });
+    }
+
+    let connect = async |user: &str| {
+        let client =
+            Client::builder(cluster.namesrv()).credentials(user, format!("password-of-{user}"));
+        until_ok("the user is known", async || client.clone().connect().await).await
+    };
+    cluster.runtime().block_on(async {
+        let ann = connect("ann").await;
+        let shop = connect("shop").await;
+        wait_for_topic(&ann, "orders").await;
+        wait_for_topic(&ann, "prices").await;
+        let orders = read_topic(&ann, "orders").await;
+        let mut orders: Vec<String> = orders.values().flatten().map(body_text).collect();
+        orders.sort_unstable();
+        assert_eq!(orders, (0..20).map(|number| format!("order {number:02}")).collect::<Vec<_>>());
+        let prices = read_topic(&ann, "prices").await;
+        let latest: BTreeMap<_, _> =
+            prices[&0].iter().map(|record| (record.keys()[0], body_text(record))).collect();
+        assert_eq!(latest, [("apple", "3".to_owned()), ("pear", "2".to_owned())].into());
+        let keyless =
+            ann.producer("after").build().await.unwrap().send(Message::new("prices", "4")).await;
+        assert_eq!(keyless.unwrap_err().kind(), ErrorKind::Invalid, "it is still compacted");
+
+        let producer = shop.producer("after").build().await.unwrap();
+        let send = async || producer.send(Message::new("orders", "one more")).await;
+        let _receipt = until_ok("both replicas are in sync", send).await;
+        let denied = producer.send(Message::new("prices", "4").key("plum")).await;
+        assert_eq!(denied.unwrap_err().kind(), ErrorKind::Denied);
+    });
+
+    let cluster = cluster.with_gateway(&["--access=on", &key]);
+    let mut device =
+        MqttTestClient::open(cluster.gateway().ready_value("mqtt").parse().unwrap(), Version::V5_0);
+    assert_eq!(device.handshake("device", Some(("ann", "password-of-ann"))), 0);
+    assert_eq!(device.subscribe("hall/lamp", 1), 1);
+    let retained = device.next_message().unwrap();
+    assert_eq!((retained.body.as_slice(), retained.retain), (&b"on"[..], true));
+}
+
+#[test]
+fn a_directory_with_the_settings_of_its_replica_set_opens_intact() {
+    let dir = unpack_sample("log-format-2-settings");
+    let mut cluster = TestCluster::without_brokers(dir.path(), &["names"]);
+    let options = cluster.broker_options("sample", &["--role=slave", "--broker-id=1"]);
+    cluster.add_broker(BrokerOptions { data_dir: dir.path().join("data"), shards: 1, ..options });
+    cluster.run(async |client| {
+        client.admin().promote("sample", Some(1), true).await.unwrap();
+        wait_for_topic(&client, "orders").await;
+        assert_eq!(read_topic(&client, "orders").await.values().flatten().count(), 3);
+        let brokers = client.admin().brokers().await.unwrap();
+        let settings = client.admin().broker_report(&brokers[0]).await.unwrap().settings;
+        let value = |key| &*settings.iter().find(|setting| setting.key == key).unwrap().value;
+        let values = ["retention", "max_topics", "keep_deleted_keys"].map(value);
+        assert_eq!(values, ["36500d", "77", "7d"]);
+    });
+    cluster.shut_down();
+}
+
+#[test]
+fn a_directory_with_a_fixed_topic_opens_intact() {
+    assert_sample_opens("log-format-2-fixed-topic", async |client| {
+        wait_for_topic(client, "orders").await;
+        let route = client.admin().route("orders").await.unwrap();
+        assert_eq!(route.layout().unwrap(), [("other".into(), 2), ("sample".into(), 2)]);
+        assert_eq!(read_topic(client, "orders").await.values().flatten().count(), 3);
+        let altered = client.admin().alter_topic(TopicSpec::new("orders").queues(3)).await;
+        assert!(altered.unwrap_err().to_string().contains("is fixed"));
+    });
+}
+
+#[test]
+fn a_directory_with_purged_messages_and_handled_dead_letters_opens_intact() {
+    assert_sample_opens("log-format-3-removals", async |client| {
+        wait_for_topic(client, "purged").await;
+        wait_for_topic(client, "%DLQ%shipping").await;
+        let remaining: Vec<_> =
+            read_topic(client, "purged").await[&0].iter().map(body_text).collect();
+        assert_eq!(remaining, ["9"]);
+        let dead_letters = client.admin().dead_letters("shipping").await.unwrap();
+        assert_eq!(dead_letters[0].unhandled, [1..2, 3..5]);
+        let shipping = client.simple_consumer("shipping").subscribe("orders", Filter::all());
+        let shipping = shipping.build().await.unwrap();
+        let retried = shipping.receive(32, WAIT_TIMEOUT).await.unwrap();
+        assert_eq!(retried.iter().map(|it| body_text(it)).collect::<Vec<_>>(), ["order 2"]);
+        shipping.close(WAIT_TIMEOUT).await.unwrap();
+    });
+}
+
+#[test]
+fn a_directory_with_functions_opens_intact() {
+    assert_sample_opens("log-format-4-functions", async |client| {
+        wait_for_topic(client, "orders").await;
+        let functions = client.admin().functions().await.unwrap();
+        assert_eq!(functions.iter().map(|it| &it.name).collect::<Vec<_>>(), ["other", "same"]);
+        let filter = Filter::sql("same('b') AND other('a')");
+        let billing = client.simple_consumer("billing").subscribe("orders", filter);
+        let billing = billing.from(ConsumeFrom::First).build().await.unwrap();
+        let received = billing.receive(32, WAIT_TIMEOUT).await.unwrap();
+        assert_eq!(received.iter().map(|it| body_text(it)).collect::<Vec<_>>(), ["b"]);
+        billing.close(WAIT_TIMEOUT).await.unwrap();
+    });
+}
+
+#[test]
+fn a_directory_with_limits_and_mqtt_acl_rules_opens_intact() {
+    assert_sample_opens("log-format-5-limits", async |client| {
+        wait_for_topic(client, "orders").await;
+        let [cars, _, shop] = &client.admin().users("").await.unwrap()[..] else { panic!() };
+        let rule = Rule::allow([Action::Publish]).mqtt_topics("cars/${clientid}/#");
+        assert_eq!(cars.rules, [rule]);
+        let limits = (shop.max_topics, shop.max_groups, shop.max_stored_bytes, shop.max_delayed);
+        assert_eq!(limits, (Some(3), Some(4), Some(5 << 20), Some(6)));
+    });
+}
+
+#[test]
+fn a_directory_with_priorities_and_rate_limits_opens_intact() {
+    assert_sample_opens("log-format-6-flow-control", async |client| {
+        let admin = client.admin();
+        wait_for_topic(client, "jobs").await;
+        assert_eq!(
+            admin.describe_topic("jobs").await.unwrap()[0].message_type,
+            ringmq::MessageType::Priority
+        );
+        let jobs = read_topic(client, "jobs").await;
+        assert_eq!([1, 2].map(|queue| jobs[&queue][0].priority()), [Some(1), Some(2)]);
+        let orders = &admin.describe_topic("orders").await.unwrap()[0];
+        assert_eq!((orders.max_send_rate, orders.max_consume_rate), (Some(100), Some(200)));
+        let billing = admin.describe_group("billing").await.unwrap().settings;
+        assert_eq!((billing.max_consume_rate, billing.max_attempts), (Some(300), 4));
+    });
+}
+
+#[test]
+fn a_directory_with_moved_queues_opens_intact() {
+    assert_sample_opens("log-format-7-moves", async |client| {
+        let queue = ringmq::Queue::new("orders", "first", 0);
+        wait_for_topic(client, "orders").await;
+        let records = client.admin().pull(&queue, 0, 99).await.unwrap().records;
+        assert_eq!(records.iter().map(body_text).collect::<String>(), "0123456789");
+        assert_eq!(client.group_access("billing").committed(&queue).await.unwrap(), Some(4));
+        let moves = client.admin().moves().await.unwrap();
+        assert!(
+            matches!(&moves[..], [one] if one.queue == queue && one.to == "first"),
+            "{moves:?}"
+        );
+    });
+}
+
+#[test]
+fn a_directory_with_a_trash_and_merged_definitions_opens_intact() {
+    assert_sample_opens("log-format-8-metadata", async |client| {
+        let admin = client.admin();
+        wait_for_topic(client, "orders").await;
+        let trash = admin.trash(&admin.brokers().await.unwrap()[0], None).await.unwrap().entries;
+        assert!(matches!(&trash[..], [it] if it.name == "gone" && it.messages == 4), "{trash:?}");
+        let orders = &admin.describe_topic("orders").await.unwrap()[0];
+        assert_eq!((orders.max_send_rate, orders.max_consume_rate), (Some(500), Some(600)));
+        assert_eq!(admin.describe_group("billing").await.unwrap().settings.max_attempts, 4);
+        assert_eq!(admin.users("shop").await.unwrap()[0].rules.len(), 2);
+        let queue = ringmq::Queue::new("orders", "sample", 0);
+        let records = admin.pull(&queue, 0, 99).await.unwrap().records;
+        assert_eq!(records.iter().map(body_text).collect::<String>(), "0123456789");
+        assert_eq!(client.group_access("billing").committed(&queue).await.unwrap(), Some(4));
+        assert_eq!(client.group_access("audit").committed(&queue).await.unwrap(), None);
+        assert_eq!(admin.moves().await.unwrap()[0].to, "other");
+    });
+}
+
+#[test]
+fn a_directory_with_a_staging_ring_opens_intact() {
+    assert_sample_opens("log-format-9-staging", async |client| {
+        wait_for_topic(client, "orders").await;
+        let bodies: Vec<String> =
+            read_topic(client, "orders").await[&0].iter().map(body_text).collect();
+        let sent =
+            (0..7).map(|number| number.to_string().repeat(if number < 2 { 1 } else { 9000 }));
+        assert!(bodies == Vec::from_iter(sent), "{} of 7 orders are there", bodies.len());
+        assert!(client.admin().describe_group("billing").await.unwrap().settings.orderly);
+        assert_eq!(client.admin().users("ann").await.unwrap().len(), 1);
+    });
+}
+
+#[test]
+fn a_directory_with_delayed_half_messages_opens_intact() {
+    assert_sample_opens("log-format-9-delayed-halves", async |client| {
+        let admin = client.admin();
+        wait_for_topic(client, "orders").await;
+        let open = admin.open_transactions(100).await.unwrap();
+        assert_eq!(open.len(), 4);
+        for transaction in open {
+            admin.commit_transaction(&transaction.id).await.unwrap();
+        }
+        let started = Instant::now();
+        while read_topic(client, "orders").await.values().flatten().count() < 3 {
+            assert!(started.elapsed() < WAIT_TIMEOUT, "delayed messages do not come");
+        }
+        let mut bodies: Vec<String> =
+            read_topic(client, "orders").await[&0].iter().map(body_text).collect();
+        bodies.sort_unstable();
+        assert_eq!(bodies, ["committed soon", "open soon", "snapshot soon"]);
+        assert_eq!(admin.pending_messages(Some("orders"), 100).await.unwrap().messages.len(), 3);
+    });
+}
+
+fn unpack_sample(sample: &str) -> tempfile::TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    let sample = format!("{}/samples/{sample}.tar.gz", env!("CARGO_MANIFEST_DIR"));
+    let unpacked = Command::new("tar").args(["xzf", &sample, "-C"]).arg(dir.path()).status();
+    assert!(unpacked.unwrap().success());
+    dir
+}
+
+fn assert_sample_opens(sample: &str, check: impl AsyncFn(&Client)) {
+    let dir = unpack_sample(sample);
+    let name_server = start_namesrv("names");
+    let mut options = BrokerOptions::new("sample", &dir.path().join("data"));
+    options.namesrv = vec![name_server.address()];
+    options.shards = 1;
+    let broker = options.start();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    runtime.block_on(async {
+        let client = Client::connect(name_server.address().to_string()).await.unwrap();
+        check(&client).await;
+        client.shutdown(WAIT_TIMEOUT).await.unwrap();
+    });
+    assert_eq!(broker.terminate(), Some(0));
+    assert_eq!(options.start().terminate(), Some(0), "and once more");
+}
